@@ -78,6 +78,9 @@ func (r *Reporter) Find() []catalog.Problem {
 				"cannot listen on %s for %s: %s", l.Address, cmp.Or(purposeOf(l.Name), l.Name), l.Waiting)
 		}
 	}
+	for _, p := range r.cfg.Proxies.Status() {
+		all = append(all, p.Problems...)
+	}
 	r.addStuckProxies(&all)
 	r.addSilentProxy(&all)
 	r.addRejectedProxy(&all)

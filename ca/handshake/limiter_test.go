@@ -2,12 +2,43 @@ package handshake_test
 
 import (
 	"net"
+	"net/netip"
+	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
 
 	"github.com/meshd/meshd/ca/handshake"
 )
+
+func TestHostsTakeTurns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		limiter := handshake.NewLimiter(1)
+		busy, quiet := netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
+
+		first := limiter.Turn(busy)
+		first.Take()
+
+		var served []netip.Addr
+		for _, host := range []netip.Addr{busy, busy, busy, quiet} {
+			go func() {
+				turn := limiter.Turn(host)
+				turn.Take()
+				served = append(served, host)
+				turn.End()
+			}()
+			synctest.Wait()
+		}
+
+		first.End()
+		synctest.Wait()
+
+		want := []netip.Addr{busy, quiet, busy, busy}
+		if !slices.Equal(served, want) {
+			t.Errorf("served %v, want %v", served, want)
+		}
+	})
+}
 
 // TestLimiter: of many connections whose first message has arrived, as many go on as there are slots. One that waits for its peer
 // holds none, and one that has answered needs none.

@@ -51,6 +51,15 @@ func (l *memoryLimit) parse(text string) error {
 	return errors.New("must be auto, off, or a size of at least 16MiB, such as 256MiB or 2GiB")
 }
 
+// bytes returns the current limit, or 0 if there is none.
+func (l *memoryLimit) bytes() int64 {
+	if *l == limitOfCgroup {
+		return findCgroup(os.DirFS("/")).limit
+	}
+
+	return int64(max(*l, 0))
+}
+
 // memoryMeter measures memory use without allocating. Otherwise, garbage from ten readings a second would dominate an idle proxy's memory.
 type memoryMeter struct {
 	fixed       memoryLimit

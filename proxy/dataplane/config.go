@@ -9,6 +9,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/filter"
@@ -36,11 +37,13 @@ type Config struct {
 	Certificates *certstore.Store
 	// Filters lists the filter types that plans can refer to. They must have passed filterchain.Check.
 	Filters []filter.Type
+	// Overloaded receives the current resource shortages whenever they change. It must not block, and may be nil.
+	Overloaded func([]catalog.Problem)
 }
 
 // Limits caps the resources that other proxies and applications can make this proxy use. Zero fields use the defaults.
 type Limits struct {
-	// Connections limits open connections per listener (default 10,000). Excess connections are reset immediately.
+	// Connections limits open connections per listener (default 12,500). See DefaultConnections.
 	Connections int
 	// Handshakes limits concurrent TLS handshake computations (default 4 per CPU). See handshake.Limiter.
 	Handshakes int
@@ -67,7 +70,7 @@ type Limits struct {
 }
 
 func (l Limits) withDefaults() Limits {
-	l.Connections = cmp.Or(l.Connections, 10_000)
+	l.Connections = cmp.Or(l.Connections, baseConnections)
 	l.Handshakes = cmp.Or(l.Handshakes, 4*runtime.GOMAXPROCS(0))
 	l.HandshakeTimeout = cmp.Or(l.HandshakeTimeout, 5*time.Second)
 	l.ConnectTimeout = cmp.Or(l.ConnectTimeout, time.Second)

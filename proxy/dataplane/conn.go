@@ -43,6 +43,7 @@ type connection struct {
 	peer      *peerAuth // nil without a connection to another proxy; outbound: mu guards it
 	started   time.Time
 	app       *sock.Conn // outbound: the application's side
+	permit    *permit
 
 	// requested is the address or name that a captured or tunneling client asked for, and nil for other clients. mu guards writes.
 	requested *target
@@ -98,6 +99,10 @@ type connection struct {
 	shared   bool          // HTTP/2: many requests run at a time, and each can be cut alone
 	role     roleState
 	closing  *closeSchedule // nil unless a gradual close is scheduled
+
+	inFlight    int       // the length of requests
+	lastRequest time.Time // when the latest request started
+	retirement  int       // the steps left in closing a reclaimed HTTP/1 link
 
 	// passed holds the admission checks that a TCP session passed when it started. stopFilters is nil unless filters ran for it.
 	passed      *admission
@@ -192,7 +197,9 @@ func abortReason(r Reason) l7.Reason {
 	switch r {
 	case ReasonDraining, ReasonDrained:
 		return l7.Draining
-	case ReasonLost:
+	case ReasonOverload:
+		return l7.Overload
+	case ReasonLost, ReasonClientGone:
 		return l7.ClientGone
 	default:
 		return l7.PolicyChanged

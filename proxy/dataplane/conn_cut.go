@@ -97,9 +97,14 @@ func (c *connection) cutOf(linkErr error) flow.Cut {
 
 // knownCutReason validates a reason from another proxy, which must not be able to put arbitrary text into logs and counters.
 func knownCutReason(text string) Reason {
+	if parseRefusal(text) != nil {
+		return ReasonOverload
+	}
+
 	switch reason := Reason(text); reason {
 	case ReasonPolicyChanged, ReasonRemoved, ReasonRoleLost, ReasonDraining, ReasonDrained, ReasonIdle, ReasonAged, ReasonExpired,
-		ReasonUntrusted, ReasonRevoked, ReasonLost, ReasonFilterRefused, ReasonFilterFailed, ReasonFilterMissing:
+		ReasonUntrusted, ReasonRevoked, ReasonLost, ReasonFilterRefused, ReasonFilterFailed, ReasonFilterMissing,
+		ReasonOverload, ReasonClientGone:
 		return reason
 	default:
 		return ReasonOther

@@ -147,6 +147,10 @@ func (f *forwarder) find(t egress.Target) (to forwardTarget, rule *egress.Rule, 
 	if d.guard != nil && !d.guard.admits(&f.owner, f.client) {
 		return to, nil, &l7.Error{Reason: l7.Denied, Detail: f.owner.denial(f.source)}
 	}
+	if f.conn.permit.refused() != nil {
+		f.conn.retire()
+		return to, nil, overloadError(f.conn.permit.refused())
+	}
 	var err error
 	service, inside := t.Service()
 	if to.outside = !inside; to.outside {
@@ -177,6 +181,7 @@ func (f *forwarder) find(t egress.Target) (to forwardTarget, rule *egress.Rule, 
 func (f *forwarder) take(to forwardTarget, outside string) *connection {
 	c := f.plane.conns.newConnection(flow.Outbound)
 	c.forwarder, c.source, c.listener, c.app, c.sides[0] = f, f.source, to.upstream, f.client, f.client
+	c.permit = permitOf(f.ctx)
 	if c.leaving = to.outside; to.outside {
 		c.outside = outside
 	} else if outside != "" {
@@ -240,6 +245,8 @@ func tunnelReason(r l7.Reason) Reason {
 		return ReasonDenied
 	case l7.NoLeaf:
 		return ReasonNoLeaf
+	case l7.Overload:
+		return ReasonOverload
 	case l7.Draining:
 		return ReasonDraining
 	default:

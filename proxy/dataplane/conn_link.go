@@ -5,12 +5,14 @@ import (
 	"context"
 	"crypto/tls"
 	"log/slog"
+	"sync/atomic"
 	"time"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/internal/liveness"
+	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/ratelimit"
 	"github.com/meshd/meshd/proxy/sock"
@@ -34,7 +36,7 @@ const (
 	inboundLinkAge      = 2 * maxLinkAge
 )
 
-// inboundLink is an authenticated connection on the mesh port. Its fields are immutable, so every session that it carries has the
+// inboundLink is an authenticated connection on the mesh port. Its identities are immutable, so every session that it carries has the
 // same caller and the same instance.
 type inboundLink struct {
 	socket   *sock.Conn
@@ -42,6 +44,9 @@ type inboundLink struct {
 	source   spiffe.ID
 	name     string // the server name
 	listener string
+	user     share.User
+
+	idleAtAge atomic.Int64 // of a kept link: its age when its last session ended
 }
 
 // authenticate fills in l after a handshake that started under the snapshot begun.
@@ -57,12 +62,14 @@ func (l *inboundLink) authenticate(t *telemetry, monitor *liveness.Monitor, conn
 		}
 	}
 	l.auth, err = newPeerAuth(t, conn, cs, meshlink.Destination, own, begun, monitor.Watch(l.socket))
+	l.user = share.User{Service: identityOf(own), Caller: l.source}
 	return err
 }
 
 // newConnection returns the table entry for the link's next session, or for its only use.
-func (l *inboundLink) newConnection(t *connTable) *connection {
+func (l *inboundLink) newConnection(t *connTable, permit *permit) *connection {
 	c := t.newConnection(flow.Inbound)
+	c.permit = permit
 	c.source, c.sourceKey, c.name, c.peer = l.source, ratelimit.SourceKey(l.source), l.name, l.auth
 	return c
 }
@@ -78,22 +85,23 @@ func (l *inboundLink) reusable(now time.Time, s *snapshot) bool {
 func (l *inboundLink) sending() bool { return l.socket.Unsent() }
 
 // serveKeptLink serves the TCP sessions of a link one after another. Each is admitted, counted and recorded like a new
-// connection. done releases the first session's slot on the listener.
-func (p *Plane) serveKeptLink(ctx context.Context, l *inboundLink, begun *snapshot, done func()) {
+// connection. It takes ownership of permit, which is the first session's.
+func (p *Plane) serveKeptLink(ctx context.Context, l *inboundLink, begun *snapshot, permit *permit) {
 	p.tasks.Add(1) // between sessions, the listeners don't count this goroutine
 	defer p.tasks.Done()
 	stop := context.AfterFunc(ctx, l.auth.link.Close) // no table has the link yet
 	session, err := l.auth.link.Accept(time.Now().Add(p.limits.HandshakeTimeout))
 	if stop(); err != nil { // the caller has given up, or violated the protocol
 		p.log.LogAttrs(ctx, slog.LevelDebug, "link closed before its first session", slog.String("source", l.source.String()), slog.Any("error", err))
-		done()
+		p.listeners.release(permit)
 	}
 	for session != nil {
 		alpn := alpnTCP
 		if session.WantsReceipt() {
 			alpn = alpnReceipt
 		}
-		c := l.newConnection(&p.conns)
+		c := l.newConnection(&p.conns, permit)
+		done := func() { p.listeners.release(c.permit) }
 		if p.serveInbound(ctx, c, begun, l.socket, session, alpn, done); c.tunneled {
 			return // an HTTP server has taken over the session, and its link
 		}
@@ -101,14 +109,15 @@ func (p *Plane) serveKeptLink(ctx context.Context, l *inboundLink, begun *snapsh
 		if !session.Release(linkDoneTimeout) {
 			return
 		}
-		session, begun, done = p.nextSession(l)
+		session, begun, permit = p.nextSession(ctx, l)
 	}
 	l.auth.link.Close()
 }
 
 // nextSession waits for the caller to reuse an idle link, and returns a nil session if the link must be closed instead. Closing it
 // is always safe: the caller has sent no data yet, and falls back to a new connection, which is refused with a reason if necessary.
-func (p *Plane) nextSession(l *inboundLink) (session *meshlink.Session, s *snapshot, done func()) {
+func (p *Plane) nextSession(ctx context.Context, l *inboundLink) (session *meshlink.Session, s *snapshot, next *permit) {
+	l.idleAtAge.Store(int64(time.Since(l.auth.opened)))
 	idle := &p.conns.idleLinks
 	idle.add(l) // first, so that a concurrent plan change or drain either finds the link, or is seen below
 	now := time.Now()
@@ -124,10 +133,11 @@ func (p *Plane) nextSession(l *inboundLink) (session *meshlink.Session, s *snaps
 	if s = p.plan.current(); !l.reusable(time.Now(), s) {
 		return nil, nil, nil
 	}
-	if done = p.listeners.readmit(l.listener); done == nil {
+	next = p.listeners.readmit(ctx, l)
+	if next == nil {
 		return nil, nil, nil
 	}
-	return session, s, done
+	return session, s, next
 }
 
 // closeIdleLinks closes the idle inbound links for which keep returns false.
@@ -139,14 +149,23 @@ func (t *connTable) closeIdleLinks(keep func(*inboundLink) bool) {
 	}
 }
 
-// readmit counts a session on a kept link as a connection that the listener has accepted, and returns the function that ends it. It
-// returns nil if the listener is closed or wouldn't accept a connection now.
-func (ls *listeners) readmit(name string) (done func()) {
+// readmit counts a session on a kept link, or a channel, as a connection that the listener has accepted. It returns nil if the listener is
+// closed, or if the link's user has no room.
+func (ls *listeners) readmit(ctx context.Context, link *inboundLink) *permit {
 	ls.mu.Lock()
-	defer ls.mu.Unlock()
-	l := ls.byName[name]
-	if l == nil || !ls.reserve(l) {
+	l := ls.byName[link.listener]
+	if l == nil {
+		ls.mu.Unlock()
 		return nil
 	}
-	return func() { ls.release(l) }
+
+	p := ls.reserve(l)
+	ls.mu.Unlock()
+
+	if p.acquire(ctx, link.user) != "" {
+		ls.release(p)
+		return nil
+	}
+
+	return p
 }

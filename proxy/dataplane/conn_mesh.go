@@ -36,8 +36,21 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 		done()
 		return
 	}
+
+	permit := permitOf(ctx)
+	lacking := permit.acquire(ctx, l.user)
+	switch {
+	case lacking == "":
+	case l.auth.multiplexed: // no request is waiting for it
+		reset(nc)
+		done()
+		return
+	default:
+		permit.refuse(nc, lacking)
+	}
+
 	if cs.NegotiatedProtocol == alpnLinkTCP {
-		p.serveKeptLink(ctx, l, begun, done)
+		p.serveKeptLink(ctx, l, begun, permit)
 		return
 	}
 	if l.auth.multiplexed {
@@ -45,7 +58,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 		return
 	}
 	alpn, _ := carriedProtocol(cs.NegotiatedProtocol)
-	p.serveInbound(ctx, l.newConnection(&p.conns), begun, nc, conn, alpn, done)
+	p.serveInbound(ctx, l.newConnection(&p.conns, permit), begun, nc, conn, alpn, done)
 }
 
 // serveInbound serves an authenticated connection, or one session on a kept link, and then calls done. conn runs over nc. The
@@ -58,7 +71,7 @@ func (p *Plane) serveInbound(ctx context.Context, c *connection, begun *snapshot
 		done()
 	}
 	in, v, reason := p.admit(ctx, c, begun, alpn)
-	if reason == "" && v == 0 && !p.rateLimits.admitConnection(c, in) {
+	if reason == "" && v == 0 && c.permit.refused() == nil && !p.rateLimits.admitConnection(c, in) {
 		reason = ReasonRateLimited
 	}
 	if reason == "" {
@@ -80,6 +93,8 @@ func (p *Plane) serveInbound(ctx context.Context, c *connection, begun *snapshot
 			Source:      c.source, ForwardedClientCert: l7.ForwardedClientCert(in.Service, c.source), Scheme: "http", Authority: in.Local, User: c,
 		}, leave)
 		return
+	case c.permit.refused() != nil:
+		c.refuseSession(ctx, conn, alpn, c.permit.refused())
 	case in.Egress:
 		p.serveEgress(ctx, c, conn, alpn)
 	case in.Protocol == catalog.ProtocolUDP:
@@ -108,6 +123,12 @@ func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRout
 	}
 	app, err := p.appDialer.dialSession(ctx, c, in, nc, greeting)
 	if err != nil {
+		refusal := c.dialRefusal(err)
+		if refusal != nil {
+			c.refuseSession(ctx, conn, alpn, refusal)
+			return
+		}
+
 		p.log.LogAttrs(ctx, slog.LevelDebug, "cannot connect to the application", slog.String("address", in.Local), slog.Any("error", err))
 		p.telemetry.refuse(ctx, c, ReasonConnect)
 		rejectInbound(conn, alpn, ReasonConnect)
@@ -153,7 +174,7 @@ func newMeshPort(plan *activePlan, limits Limits) meshPort {
 func (m *meshPort) handshake(ctx context.Context, nc *sock.Conn, config *tls.Config) (*tlsrecord.Conn, tls.ConnectionState, error) {
 	ctx, cancel := context.WithTimeout(ctx, m.timeout)
 	defer cancel()
-	during := &handshakeConn{Conn: nc, Turn: m.handshakes.Turn()}
+	during := &handshakeConn{Conn: nc, Turn: m.handshakes.Turn(addrPort(nc.RemoteAddr()).Addr())}
 	defer during.End()
 	return tlsrecord.Server(ctx, during, config)
 }

@@ -32,12 +32,16 @@ func awaitReceipt(ctx context.Context, conn net.Conn) error {
 	if !stop() {
 		return ctx.Err()
 	}
-	return receiptError(receipt[:n], err)
+	return receiptError(conn, receipt[:n], err)
 }
 
 // receiptError returns the result of awaitReceipt for a read that returned receipt and err.
-func receiptError(receipt []byte, err error) error {
+func receiptError(conn net.Conn, receipt []byte, err error) error {
+	refusal := remoteRefusal(conn)
+
 	switch {
+	case refusal != nil:
+		return refusal
 	case len(receipt) == 0:
 		return err
 	case receipt[0] == receiptRefused:
@@ -54,7 +58,8 @@ func rejectInbound(conn net.Conn, alpn string, reason Reason) {
 		return
 	}
 	receipt := byte(receiptDenied)
-	if reason == ReasonConnect || reason == ReasonUnknownName || reason == ReasonDraining || reason == ReasonFilterMissing {
+	if reason == ReasonConnect || reason == ReasonUnknownName || reason == ReasonDraining || reason == ReasonFilterMissing ||
+		reason == ReasonOverload {
 		receipt = receiptRefused
 	}
 	_, _ = conn.Write([]byte{receipt}) // a disconnected caller doesn't need a receipt

@@ -46,16 +46,16 @@ func (p *Plane) serveSharedLink(ctx context.Context, inbound *inboundLink, conn 
 // request on it until it is accepted.
 func (p *Plane) serveChannel(ctx context.Context, l *sharedLink, c *multiplex.Channel) {
 	now, s := time.Now(), p.plan.current()
-	var done func()
+	var permit *permit
 	if l.wanted(now, s) && l.auth.proof().review(now, s, l.auth.trustEpoch != s.trustEpoch, verdicts{}) == "" && p.listeners.halfEmpty(l.listener) {
-		done = p.listeners.readmit(l.listener)
+		permit = p.listeners.readmit(ctx, l.inboundLink)
 	}
-	if done == nil {
+	if permit == nil {
 		reset(c)
 		l.channels.Drain()
 		return
 	}
-	p.serveInbound(ctx, l.newConnection(&p.conns), s, l.socket, c, alpnHTTP1, done)
+	p.serveInbound(ctx, l.newConnection(&p.conns, permit), s, l.socket, c, alpnHTTP1, func() { p.listeners.release(permit) })
 }
 
 // wanted reports whether the link should get new channels under s. It doesn't check revocations or roots.

@@ -121,11 +121,22 @@ func (p *pump) run() error {
 		switch {
 		case err == nil:
 		case ended(err) && p.closedCleanly():
-			return wrapWriteError(p.dst.CloseWrite())
+			return wrapWriteError(p.forwardEnd())
 		default:
 			return err
 		}
 	}
+}
+
+// forwardEnd half-closes dst, and records that for connection.closeIfAbandoned.
+func (p *pump) forwardEnd() error {
+	if p.up {
+		defer p.conn.usage.clientEnded.Store(true)
+	} else {
+		p.conn.usage.serverEnded.Store(true)
+	}
+
+	return p.dst.CloseWrite()
 }
 
 // bulk splices data without copying, if both sides are plain sockets, until reads become small.

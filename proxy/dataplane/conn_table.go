@@ -96,20 +96,6 @@ func (t *connTable) closeDialed() {
 	}
 }
 
-// endKeepAlive closes HTTP connections after their next response. With closeIdle, it also closes idle ones, which may be holding the memory.
-func (t *connTable) endKeepAlive(closeIdle bool) {
-	t.closeIdleLinks((*inboundLink).sending)
-	for _, c := range t.live.all() {
-		c.mu.Lock()
-		if closeIdle && c.http != nil {
-			c.drainLocked()
-		} else {
-			retire(c.http)
-		}
-		c.mu.Unlock()
-	}
-}
-
 // set is a set of live connections. It is safe for concurrent use, and takes its lock when a connection starts and ends, not per
 // request. The zero set is empty.
 type set[T comparable] struct {

@@ -20,6 +20,7 @@ func (p *Plane) serveUpstream(ctx context.Context, nc *sock.Conn, listener strin
 func (p *Plane) serveRequested(ctx context.Context, nc *sock.Conn, key string, requested *target) {
 	c := p.conns.newConnection(flow.Outbound)
 	c.listener, c.app, c.requested = key, nc, requested
+	c.permit = permitOf(ctx)
 	c.hold(0, nc)
 	p.conns.enter(c)
 	defer p.conns.leave(c)

@@ -20,6 +20,9 @@ type usage struct {
 	open           atomic.Bool
 	sent, received atomic.Int64 // bytes from and to the client
 	history        meter.Ref    // outbound: the session's counters in the traffic history
+
+	// clientEnded is set after the client's FIN has been forwarded, and serverEnded before the server's is.
+	clientEnded, serverEnded atomic.Bool
 }
 
 // touch records activity that isn't a client's data.

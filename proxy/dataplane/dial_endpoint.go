@@ -82,9 +82,10 @@ func (m *meshDialer) dialEndpoint(ctx context.Context, e *endpoint, alpn string)
 	return conn, nil
 }
 
-// isLocalFailure reports whether connecting failed because of this host, or because the caller gave up, and not because of the endpoint.
+// isLocalFailure reports whether connecting failed because of this host, an overloaded proxy or a caller that gave up, and not because of the endpoint.
 func isLocalFailure(err error) bool {
-	return errors.Is(err, context.Canceled) || errors.Is(err, ca.ErrNoLeaf) || errors.Is(err, errOverflow) || sock.Exhausted(err)
+	return errors.Is(err, context.Canceled) || errors.Is(err, ca.ErrNoLeaf) || errors.Is(err, errOverflow) || sock.Exhausted(err) ||
+		isRefusal(err)
 }
 
 // causeOf returns the text of an error without ports, which differ each time.

@@ -118,7 +118,7 @@ func (m *meshDialer) reuseLink(ctx context.Context, e *endpoint) (stream, error)
 		return session, nil
 	}
 	reset(d)
-	if ctx.Err() != nil || errors.Is(err, errAppUnavailable) {
+	if ctx.Err() != nil || errors.Is(err, errAppUnavailable) || isRefusal(err) {
 		return nil, err
 	}
 	e.links.flush() // the other links have been idle for longer, and have most likely died, too
@@ -139,7 +139,7 @@ func awaitKeptReceipt(ctx context.Context, d *dialedConn, session *meshlink.Sess
 	if !stop() {
 		return ctx.Err()
 	}
-	return receiptError(receipt[:n], err)
+	return receiptError(session, receipt[:n], err)
 }
 
 // keepLink returns the link of a finished session to its endpoint's pool, or closes it.

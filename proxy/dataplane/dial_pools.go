@@ -109,7 +109,7 @@ type servers struct {
 
 func (p *Plane) newServers(limits Limits, direction flow.Direction, handler func(httpVersion) l7.Handler) servers {
 	first := l7.ServerConfig{
-		Log: p.log, IdleTimeout: limits.IdleTimeout, StreamIdle: limits.IdleTimeout, Crowded: p.listeners.crowded.Load, Limits: limits.Head,
+		Log: p.log, IdleTimeout: limits.IdleTimeout, StreamIdle: limits.IdleTimeout, Limits: limits.Head,
 		Sink: func(r *l7.Record) { p.telemetry.requestEnded(direction, r) }, Handler: handler(v1),
 	}
 	second := http2.ServerConfig{ServerConfig: first, Bounds: limits.HTTP2, Counters: &p.http2}

@@ -53,8 +53,14 @@ func (f *upstreamSide) choose(context.Context) Reason {
 }
 
 func (f *upstreamSide) admit(context.Context) Reason {
+	refusal := f.conn.permit.refused()
+	if refusal != nil {
+		f.conn.cause = refusal.Error()
+		return ReasonOverload
+	}
+
 	if over := f.to.breaker.takeSession(); over != "" {
-		f.to.overflow(over)
+		f.conn.cause = f.to.overflowed(over).Detail
 		return ReasonOverload
 	}
 	f.load = f.to.breaker.load
@@ -98,6 +104,12 @@ func (f *upstreamSide) dial(ctx context.Context) Reason {
 			f.conn.endpoint = "" // no instance is to blame
 			return ReasonNoLeaf  // it is our certificate, so another endpoint would not help
 		case ctx.Err() != nil || !f.tryNextInstance(how, true) && !f.awaitOutage(ctx):
+			refusal := f.conn.dialRefusal(err)
+			if refusal != nil {
+				f.conn.endpoint, f.conn.cause = "", refusal.Error() // no instance is to blame
+				return ReasonOverload
+			}
+
 			f.conn.cause = certificateCause(e, err)
 			return ReasonConnect
 		}

@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"time"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/http2"
 )
@@ -38,8 +39,21 @@ func Sweep(ctx context.Context, p *Plane, now time.Time) { p.sweep(ctx, now) }
 // ForApplications returns the limits for connections to applications.
 func ForApplications(l Limits) Limits { return l.application() }
 
-// Crowded reports whether connections run short.
-func Crowded(p *Plane) bool { return p.listeners.crowded.Load() }
+// SetMemoryAt is Plane.SetMemory at another time.
+func SetMemoryAt(ctx context.Context, p *Plane, now time.Time, used, limit int64) {
+	p.pressure.update(ctx, now, used, limit)
+}
+
+// Problems returns the shortages that the plane would report at the given time.
+func Problems(p *Plane, now time.Time) []catalog.Problem { return p.shares.reporter.Problems(now) }
+
+// Granted returns the number of descriptors that are charged to users.
+func Granted(p *Plane) int {
+	p.shares.mu.Lock()
+	defer p.shares.mu.Unlock()
+
+	return p.shares.ledger.Total().Descriptors
+}
 
 // CutID removes the mesh's member from a line of baggage.
 func CutID(line string) ([]byte, uint64) { return cutID(nil, line, 0) }
@@ -69,4 +83,22 @@ func Expiring(p *Plane, by time.Time) (n int) {
 		}
 	}
 	return n
+}
+
+// SetDescriptors replaces the process's limit on open files, unless limit is 0.
+func SetDescriptors(p *Plane, limit int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	if limit > 0 {
+		p.shares.readFileLimit = func() int { return limit }
+		p.shares.fileLimit.Store(int64(limit))
+	}
+}
+
+// PauseSweeps blocks sweeps and plan changes until resume is called.
+func PauseSweeps(p *Plane) (resume func()) {
+	p.mu.Lock()
+
+	return p.mu.Unlock
 }

@@ -58,6 +58,7 @@ func (p *Plane) serveIngress(ctx context.Context, nc *sock.Conn, listener string
 	}
 	c := p.conns.newConnection(flow.Outbound)
 	c.listener, c.source = listener, l.of.Source
+	c.permit = permitOf(ctx)
 	c.ingress = &ingressConn{peer: ingress.NewPeer(addrPort(nc.RemoteAddr())), called: addrPort(nc.LocalAddr()), protocol: l.Protocol, servers: plan.servers}
 	c.hold(0, nc)
 	p.conns.enter(c)
@@ -101,7 +102,7 @@ func (s *ingressShared) acceptClient(c *connection, l *ingressListener, nc *sock
 	if client = nc; l.Protocol == gateway.Passthrough {
 		name, err = peekServerName(nc)
 	} else if l.Protocol.EndsTLS() {
-		during := &handshakeConn{Conn: nc, Turn: s.handshakes.Turn()}
+		during := &handshakeConn{Conn: nc, Turn: s.handshakes.Turn(in.peer.Address.Addr())}
 		session, state, failed := tlsrecord.Accept(during, l.tls)
 		during.End()
 		client, name, in.alpn, err = session, state.ServerName, state.NegotiatedProtocol, failed

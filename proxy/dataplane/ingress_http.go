@@ -123,7 +123,7 @@ func (in *ingressRequest) call(to *ingressBackend) l7.Response {
 		r.conn.observeDenied(route, r)
 		return r.fail(r.conn.denied(route))
 	}
-	if err := r.plane.pressure.shed(); err != nil {
+	if err := r.checkShare(route.usesHTTP1(r.version) && !in.edge.NeedsHTTP2()); err != nil {
 		return r.fail(err)
 	}
 	if head := &r.ex.Request; head.PolicyPath == intentions.OpaquePath && !route.router.RoutesOpaque(head.Readings) {

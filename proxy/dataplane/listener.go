@@ -11,10 +11,12 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/datagram"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/listen"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/sock"
@@ -60,7 +62,7 @@ type listeners struct {
 	log      *slog.Logger
 	metrics  *metrics.Metrics
 	plan     *activePlan
-	pressure *memoryPressure
+	shares   *shares
 	activity *activity
 	kinds    map[proxy.ListenerKind]listenerKind
 	receive  func(context.Context, *listener, *datagram.Socket) // serves a UDP listener until it is closed
@@ -68,7 +70,6 @@ type listeners struct {
 	accepting sync.WaitGroup // the accept loops
 	serving   sync.WaitGroup // the accepted connections
 	accepted  atomic.Int64   // how many of them are still open
-	crowded   atomic.Bool    // some listener is close to its connection limit
 
 	mu     sync.Mutex // accept loops never take it
 	byName map[string]*listener
@@ -82,8 +83,11 @@ type listener struct {
 	name   string
 	kind   proxy.ListenerKind
 	cookie uint64
-	ln     net.Listener // TCP or, for an upstream, unix
+	ln     net.Listener              // TCP or, for an upstream, unix
+	source atomic.Pointer[spiffe.ID] // the service that owns it; zero for the mesh port
 	open   atomic.Int64
+
+	nextScan time.Time // see reclaimer.closeAbandonedOf
 }
 
 // start begins accepting, on the current listeners and on those that later plans add.
@@ -111,6 +115,9 @@ func (ls *listeners) update(ctx context.Context, wanted []proxy.Listener, socket
 		keep[want.Name] = true
 		file := sockets[want.Name]
 		have := ls.byName[want.Name]
+		if have != nil {
+			have.source.Store(new(want.Source))
+		}
 		if file == nil {
 			if have == nil {
 				ls.log.LogAttrs(ctx, slog.LevelWarn, "listener is waiting for its socket", slog.String("listener", want.Name))
@@ -154,7 +161,11 @@ func newListener(want proxy.Listener, kind listenerKind, file *os.File, cookie u
 		_ = ln.Close()
 		return nil, fmt.Errorf("listen on %s: the socket is bound to %s", want.Address, ln.Addr())
 	}
-	return &listener{listenerKind: kind, name: want.Name, kind: want.Kind, cookie: cookie, ln: ln}, nil
+
+	l := &listener{listenerKind: kind, name: want.Name, kind: want.Kind, cookie: cookie, ln: ln}
+	l.source.Store(new(want.Source))
+
+	return l, nil
 }
 
 // close closes all listeners permanently. Their connections stay open.
@@ -184,31 +195,19 @@ func (ls *listeners) export(out map[string]*os.File) error {
 	return nil
 }
 
-// checkCrowded records whether any listener has reached 80% of the limit. Slow clients then get shorter timeouts.
-func (ls *listeners) checkCrowded(limit int) {
-	ls.mu.Lock()
-	defer ls.mu.Unlock()
-	crowded := false
-	for _, l := range ls.byName {
-		crowded = crowded || l.open.Load()*5 >= int64(limit)*4
-	}
-	ls.crowded.Store(crowded)
-}
-
 func (ls *listeners) accept(ctx context.Context, l *listener) {
 	if udp, ok := l.ln.(datagramSocket); ok {
 		ls.receive(ctx, l, udp.Socket)
 		return
 	}
 	overload := ls.metrics.Refused.WithLabelValues(string(l.direction), string(ReasonOverload))
-	done := func() { ls.release(l) }
 	for {
 		nc, err := l.ln.Accept()
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
 		if err != nil {
-			ls.log.LogAttrs(ctx, slog.LevelWarn, "accept failed", slog.String("listener", l.name), slog.Any("error", err))
+			ls.acceptFailed(ctx, l, err)
 			select {
 			case <-time.After(acceptPause):
 				continue
@@ -216,8 +215,13 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 				return
 			}
 		}
+
+		p := ls.reserve(l)
+		done := func() { ls.release(p) }
+
 		s, ok := nc.(sock.Stream)
-		if !ok || !ls.reserve(l) { // TCP and unix sockets are streams
+		if !ok || !ls.admit(ctx, p, nc) { // TCP and unix sockets are streams
+			done()
 			overload.Inc()
 			reset(nc)
 			continue
@@ -227,25 +231,68 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 			if tc, ok := nc.(*net.TCPConn); ok && l.kind != proxy.ListenGateway {
 				_ = tc.SetKeepAliveConfig(dial.KeepAlive()) // it fails if the connection is gone already
 			}
-			l.serve(ctx, sock.New(s), l.name, done)
+			l.serve(context.WithValue(ctx, permitKey{}, p), sock.New(s), l.name, done)
 		}()
 	}
 }
 
-// reserve counts a new connection on l, unless l is at its limit or the process is short of memory. Call release when it ends.
-func (ls *listeners) reserve(l *listener) bool {
-	ls.activity.touch()
-	if l.open.Add(1) > int64(ls.plan.current().limits.Connections) || ls.pressure.level.Load() >= shedConnections {
-		l.open.Add(-1)
-		return false
+func (ls *listeners) acceptFailed(ctx context.Context, l *listener, err error) {
+	lacking := exhaustedResource(err)
+	if lacking == "" {
+		ls.log.LogAttrs(ctx, slog.LevelWarn, "accept failed", slog.String("listener", l.name), slog.Any("error", err))
+		return
 	}
-	ls.accepted.Add(1)
-	ls.serving.Add(1)
+
+	ls.shares.reporter.Report(lacking, share.User{}, err.Error())
+	ls.shares.reclaimer.trimPools(0)
+}
+
+// admit charges a new connection to its listener's service, and returns false if it must be reset. A connection to the mesh port is
+// charged after its handshake.
+func (ls *listeners) admit(ctx context.Context, p *permit, nc net.Conn) bool {
+	l := p.listener
+	if l.kind == proxy.ListenMesh {
+		p.awaitHandshake(nc)
+		return true
+	}
+
+	source := *l.source.Load()
+	p.user = share.User{Service: source, Caller: source}
+
+	limit := int64(ls.plan.current().limits.Connections)
+	if l.open.Load() > limit {
+		ls.shares.reclaimer.closeAbandonedOf(ctx, l)
+	}
+
+	lacking := share.Connections
+	if l.open.Load() <= limit {
+		lacking = p.acquire(ctx, p.user)
+	}
+
+	switch {
+	case lacking == "":
+	case l.kind == proxy.ListenGateway, l.kind == proxy.ListenRelay: // an explanation would cost a handshake with an unknown client
+		ls.shares.reporter.Report(lacking, p.user, "")
+		return false
+	default:
+		p.refuse(nc, lacking)
+	}
+
 	return true
 }
 
-func (ls *listeners) release(l *listener) {
-	l.open.Add(-1)
+// reserve counts a new connection on l, and returns its permit, which is still empty. Call release when the connection ends.
+func (ls *listeners) reserve(l *listener) *permit {
+	ls.activity.touch()
+	l.open.Add(1)
+	ls.accepted.Add(1)
+	ls.serving.Add(1)
+
+	return &permit{shares: ls.shares, listener: l}
+}
+
+func (ls *listeners) release(p *permit) {
+	p.release()
 	ls.accepted.Add(-1)
 	ls.serving.Done()
 }

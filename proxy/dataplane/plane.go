@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/proxy/filterchain"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/internal/liveness"
+	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/l7"
 	peerrelay "github.com/meshd/meshd/proxy/meshgateway"
 	"github.com/meshd/meshd/proxy/metrics"
@@ -47,6 +48,8 @@ type Plane struct {
 	conns     connTable
 	telemetry telemetry
 	pressure  memoryPressure
+	shares    shares
+	reclaimer reclaimer
 	shutdown  shutdownPhase
 	activity  *activity
 	liveness  *liveness.Monitor
@@ -102,10 +105,16 @@ func New(cfg Config) *Plane {
 	t := &p.telemetry
 	newLimitMetrics(cfg.Registerer, &p.http2)
 	p.conns = connTable{telemetry: t}
-	p.pressure = memoryPressure{log: p.log, metrics: t.metrics, conns: &p.conns}
+	p.reclaimer = reclaimer{plan: &p.plan, conns: &p.conns}
+	p.pressure = memoryPressure{log: p.log, metrics: t.metrics, conns: &p.conns, reclaimer: &p.reclaimer}
+	p.shares = shares{
+		plan: &p.plan, pressure: &p.pressure, reclaimer: &p.reclaimer, publish: cfg.Overloaded, readFileLimit: descriptorLimit,
+		reporter: share.NewReporter(p.log), lobby: share.NewLobby(), ledger: share.NewLedger(),
+	}
+	p.shares.fileLimit.Store(int64(descriptorLimit()))
 
 	p.listeners = listeners{
-		log: p.log, metrics: t.metrics, plan: &p.plan, pressure: &p.pressure, activity: p.activity,
+		log: p.log, metrics: t.metrics, plan: &p.plan, shares: &p.shares, activity: p.activity,
 		kinds: p.listenerKinds(), receive: p.receive, byName: map[string]*listener{},
 	}
 	p.meshPort = newMeshPort(&p.plan, p.limits)
@@ -232,8 +241,8 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 	p.conns.renewLinks(now, s)
 	p.telemetry.warnOfLimits(ctx, now)
 	s.renewNamed(now)
-	p.listeners.checkCrowded(s.limits.Connections)
 	p.conns.resetLostConns(ctx, now, s)
+	p.shares.sweep(ctx, now)
 	p.sweeps.Add(1)
 	if aged := s.ageDepartures(now, p.lateCalls); !aged && !s.pendingOverdue(now) && !s.stale(now) {
 		return

@@ -42,6 +42,7 @@ const (
 	ReasonClosed           Reason = "closed"              // the peer closed the connection during the handshake
 	ReasonPeerRefused      Reason = "refused-by-peer"     // the peer did not accept our certificate
 	ReasonLost             Reason = "lost"                // the remote side stopped acknowledging data: its host or the network is down
+	ReasonClientGone       Reason = "client-gone"         // the client's socket no longer exists, but the server kept its side open
 	ReasonNotHTTP          Reason = "not-http"            // denied: the matching intention has HTTP rules, and this is not HTTP
 	ReasonFilterRefused    Reason = "filter-refused"      // one of the service's filters rejected it
 	ReasonFilterFailed     Reason = "filter-failed"       // an error or a panic of a filter

@@ -37,6 +37,9 @@ type request struct {
 	before    *request // in the connection's list
 	after     *request
 
+	concurrent int // the connection's requests when this one started, including itself
+	memoryCut  atomic.Pointer[memoryCut]
+
 	progress
 	chain
 	plane   *Plane
@@ -120,6 +123,8 @@ func (p *Plane) begin(c *connection, ex *l7.Exchange, v httpVersion) *request {
 		r.after.before = r
 	}
 	c.requests = r
+	c.inFlight++
+	r.concurrent, c.lastRequest = c.inFlight, ex.Record.Start
 	c.mu.Unlock()
 	return r
 }
@@ -138,6 +143,10 @@ func (r *request) end() {
 		r.after.before = r.before
 	}
 	r.before, r.after = nil, nil
+	c.inFlight--
+	if r.memoryCut.Load() != nil {
+		r.memoryCut.Store(nil)
+	}
 	r.forPolicy = intentions.HTTPRequest{}
 	r.headers.forget()
 	r.bearer.Reset()
@@ -237,7 +246,7 @@ func (r *request) isCanceled() bool {
 func (r *request) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	head, err := r.response.Head(w)
 	if err != nil {
-		return nil, err
+		return nil, r.explainCut(err)
 	}
 	if r.grpc {
 		r.status = statusOf(head.Fields)

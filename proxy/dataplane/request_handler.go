@@ -46,7 +46,7 @@ func (h inboundHandler) Handle(ex *l7.Exchange) l7.Response {
 	if err := r.cutSlashes(); err != nil {
 		return r.refuse(err)
 	}
-	if err := h.p.pressure.shed(); err != nil {
+	if err := r.checkShare(h.v == v2 && in.appVersion(v2) == v1); err != nil {
 		return r.refuse(err)
 	}
 	if in.limits != nil {
@@ -102,7 +102,7 @@ func (h outboundHandler) route(c *connection, ex *l7.Exchange) l7.Response {
 		c.follow(route)
 		r.edge, r.target = c.edge, c.target
 	}
-	if err := h.p.pressure.shed(); err != nil {
+	if err := r.checkShare(h.v == v2 && route.usesHTTP1(v2)); err != nil {
 		return r.refuse(err)
 	}
 	if r.opaque && !route.router.RoutesOpaque(ex.Request.Readings) {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/l7"
 )
 
@@ -94,9 +95,13 @@ func (s *callStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 		return head, nil
 	}
 	failure := l7.AsError(err)
+	refusal := r.conn.dialRefusal(err)
 	switch {
 	case errors.Is(err, errOverflow) && isTimeout(err) && r.try.endpoint.history.timedOut.Load():
 		r.routing.noteDialError(r.try.endpoint, err) // it queued behind attempts that timed out
+	case refusal != nil:
+		failure, r.try.local = overloadError(refusal), refusal.Resource != share.Ports // another address has its own ports
+		r.ex.Record.Endpoint = ""
 	case errors.Is(err, errOverflow):
 		failure, r.try.local = r.routing.to.overflowed(capPending), true
 	case errors.Is(err, ca.ErrNoLeaf):

@@ -102,6 +102,12 @@ func (s *deliverStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	}
 	if err != nil {
 		r.ex.Undelivered = !r.try.call.Sent()
+
+		refusal := r.conn.dialRefusal(err)
+		if refusal != nil {
+			return nil, overloadError(refusal)
+		}
+
 		if _, untrusted := errors.AsType[*tls.CertificateVerificationError](err); untrusted || r.in.Egress {
 			err = withCause(err)
 		}

@@ -365,21 +365,9 @@ func TestLimitOfConnections(t *testing.T) {
 	exchange(t, second, "2")
 	wantRefused(t, m.upstream)
 	_ = first.Close()
-	check.Eventually(t, "a place is free again", func() bool { return m.a.metric("mesh_connections_open") == 1 })
+	check.Eventually(t, "a place is free again", func() bool { return m.a.plane.Left() == 1 && m.b.plane.Left() == 1 })
 	exchange(t, dial(t, m.upstream), "3")
 	if n := m.a.metric("mesh_connections_refused_total", "reason", "overload"); n != 1 {
 		t.Errorf("%v were counted", n)
-	}
-}
-
-// TestCrowded: slow clients get less time only while a listener has nearly as many connections as it may.
-func TestCrowded(t *testing.T) {
-	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{serveTCP(t, echo)}, intention: allow(), limits: dataplane.Limits{Connections: 5}})
-	for n, want := range []bool{false, false, false, true} {
-		exchange(t, dial(t, m.upstream), "x")
-		dataplane.Sweep(t.Context(), m.a.plane, time.Now())
-		if got := dataplane.Crowded(m.a.plane); got != want {
-			t.Errorf("with %d of 5 connections: %v", n+1, got)
-		}
 	}
 }

@@ -153,7 +153,7 @@ func (f *flowCounter) countAttempt(r *request) {
 
 // countDial counts an attempt to open a TCP session for its instance.
 func (f *flowCounter) countDial(c *connection, e *endpoint, err error) {
-	c.rejectedRemotely = errors.Is(err, errAppUnavailable)
+	c.rejectedRemotely = errors.Is(err, errAppUnavailable) || isRefusal(err)
 	o := meter.Outcome{Side: tally.Attempt, Decision: flow.Passed}
 	if err != nil {
 		if isLocalFailure(err) {

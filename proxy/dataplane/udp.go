@@ -206,6 +206,8 @@ func readReceipt(conn net.Conn) Reason {
 	_ = conn.SetReadDeadline(time.Now().Add(receiptTimeout)) // Read fails, too
 	_, err := io.ReadFull(conn, receipt[:])
 	switch {
+	case remoteRefusal(conn) != nil:
+		return ReasonOverload
 	case receipt[0] == receiptDenied:
 		return ReasonDenied
 	case err != nil || receipt[0] != receiptAccepted || conn.SetReadDeadline(time.Time{}) != nil:

@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/proxy/datagram"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/share"
 )
 
 // Each flow to an application may cost a socket. A link has at most maxLinkFlows. While the process
@@ -110,6 +111,7 @@ func (l *downlink) trim(limit int, before time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.flows.Trim(limit, before)
+	l.conn.permit.shrink(l.flows.Len())
 }
 
 func (l *downlink) drop(reason Reason) { l.udp.drop(flow.Inbound, reason, 1) }
@@ -138,6 +140,10 @@ func (l *downlink) flow(id uint32) (f appFlow, err error) {
 	limit := maxLinkFlows
 	if l.udp.flows.Load() >= maxAppFlows {
 		limit = max(l.flows.Len(), minLinkFlows)
+	}
+	if l.via == nil && l.flows.Len() < limit && !l.conn.permit.cover(l.flows.Len()+1) {
+		l.conn.permit.shares.reporter.Report(share.Descriptors, l.conn.permit.user, "new UDP flows replace the oldest ones")
+		limit = l.flows.Len()
 	}
 	l.flows.Trim(limit-1, time.Time{})
 	answer := func(payload []byte) { l.answer(id, payload) }

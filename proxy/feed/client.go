@@ -18,6 +18,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/tlscert"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/internal/system"
@@ -99,13 +100,15 @@ type ClientConfig struct {
 
 // Client is mesh-proxy's end of the feed.
 type Client struct {
-	cfg           ClientConfig
-	session       string
-	reportPending chan struct{} // capacity 1; signals that there is something to report
+	cfg             ClientConfig
+	session         string
+	reportPending   chan struct{} // capacity 1; signals that there is something to report
+	problemsChanged chan struct{} // capacity 1
 
 	mu        sync.Mutex
 	state     SetTo // as of Report
 	restarted []Restarted
+	problems  []catalog.Problem
 
 	// Only the goroutine of Run uses these fields.
 	parts       map[string]proxy.Part // of the plan in force
@@ -154,7 +157,7 @@ func NewClient(cfg ClientConfig) *Client {
 	}
 	c := &Client{
 		cfg: cfg, session: rand.Text(), reportPending: make(chan struct{}, 1), parts: map[string]proxy.Part{},
-		keys: map[spiffe.ID]clientKey{}, sockets: map[string]*clientSocket{},
+		keys: map[spiffe.ID]clientKey{}, sockets: map[string]*clientSocket{}, problemsChanged: make(chan struct{}, 1),
 		failed: map[string]string{}, answering: map[uint64]context.CancelFunc{}, pieces: make(chan Answer),
 	}
 	c.state.To = cmp.Or(cfg.State, Active)
@@ -261,6 +264,8 @@ func (c *Client) loop(ctx context.Context, h Handler, events <-chan event) error
 			return nil
 		case <-c.reportPending:
 			c.report(ctx)
+		case <-c.problemsChanged:
+			c.answer(ctx, Applied{Open: c.lastApplied.Open})
 		case <-alone.C:
 			c.bootFromCache(ctx, h)
 		case <-c.pollDue(ticker):
@@ -499,6 +504,7 @@ func (c *Client) answer(ctx context.Context, a Applied) {
 	if c.cfg.Leaving != nil {
 		a.Leaving = c.cfg.Leaving()
 	}
+	a.Problems = c.currentProblems()
 	c.lastApplied = a
 	c.write(ctx, Frame{Applied: &a})
 }

@@ -115,6 +115,8 @@ type Applied struct {
 	Open int `json:"open"`
 	// Leaving is how many of them depend on the plan's Leaving root.
 	Leaving int `json:"leaving,omitempty"`
+	// Problems are the process's current resource shortages. Older agents ignore them.
+	Problems []catalog.Problem `json:"problems,omitempty"`
 }
 
 // Bye ends a session on purpose: the process is about to exit.

@@ -121,6 +121,8 @@ type ProxyStatus struct {
 	Open int `json:"open"`
 	// Leaving is how many connections depend on the plan's Leaving root.
 	Leaving int `json:"leaving,omitempty"`
+	// Problems are the process's current resource shortages.
+	Problems []catalog.Problem `json:"-"`
 	// Until is when a draining process closes its remaining connections; zero means never.
 	Until time.Time `json:"until,omitzero"`
 	// Sockets are the names of the listening sockets that it was given or offered, sorted.

@@ -213,6 +213,7 @@ func (s *Server) applied(sess *session, a *Applied) {
 	defer s.mu.Unlock()
 	st := &sess.status
 	st.Applied, st.Open, st.Leaving = a.Position, a.Open, a.Leaving
+	st.Problems = a.Problems
 	st.Closed += a.Closed
 	if a.Seq != 0 && a.Seq == sess.sent {
 		sess.answered = a.Seq

@@ -19,26 +19,27 @@ type condition struct {
 type conditionKind uint8
 
 const (
-	nodeDown       conditionKind = iota // the node's proxy carries no traffic
-	nodeCutOff                          // the node can't connect to some other node
-	linkBlocked                         // the node can't connect to the other
-	linkSlow                            // the network delays the service's calls to the other
-	serviceDown                         // instances of the service can't accept calls
-	serviceGone                         // the service has no healthy instances
-	serviceFails                        // calls to the service fail
-	serviceRejects                      // the service responds with far more 4xx than usual
-	serviceSlow                         // calls to the service are slow
-	versionSlow                         // some instances of the service are slower than the rest
-	instanceFails                       // callers have ejected the service's instance on the node
-	rateLimited                         // the service's rate limit rejects calls
-	misrouted                           // a drill, a route or a service policy breaks calls to the service
-	noCertificate                       // the service has no valid certificate on the node
-	cannotCall                          // the service's host can't forward its calls
-	callsDenied                         // the service's calls to the other are denied
-	callsOverflow                       // the service's calls to the other exceed a circuit breaker limit
-	callsFail                           // the service's calls to the other fail, for any reason
-	callsSlow                           // the service's calls to the other are slow, for any reason
-	undiagnosed                         // the finding with this ID is waiting for evidence
+	nodeDown        conditionKind = iota // the node's proxy carries no traffic
+	nodeCutOff                           // the node can't connect to some other node
+	linkBlocked                          // the node can't connect to the other
+	linkSlow                             // the network delays the service's calls to the other
+	serviceDown                          // instances of the service can't accept calls
+	serviceGone                          // the service has no healthy instances
+	serviceFails                         // calls to the service fail
+	serviceRejects                       // the service responds with far more 4xx than usual
+	serviceSlow                          // calls to the service are slow
+	versionSlow                          // some instances of the service are slower than the rest
+	instanceFails                        // callers have ejected the service's instance on the node
+	rateLimited                          // the service's rate limit rejects calls
+	misrouted                            // a drill, a route or a service policy breaks calls to the service
+	noCertificate                        // the service has no valid certificate on the node
+	cannotCall                           // the service's host can't forward its calls
+	callsDenied                          // the service's calls to the other are denied
+	callsOverflow                        // the service's calls to the other exceed a circuit breaker limit
+	proxyOverloaded                      // a proxy refuses calls from or to the service
+	callsFail                            // the service's calls to the other fail, for any reason
+	callsSlow                            // the service's calls to the other are slow, for any reason
+	undiagnosed                          // the finding with this ID is waiting for evidence
 )
 
 func is(kind conditionKind, of string) condition { return condition{kind: kind, of: of} }

@@ -204,6 +204,11 @@ func (in *inference) diagnoseErrors(e *edge, own verdict, since time.Time) verdi
 	}
 	switch e.failsBy() {
 	case byLimit:
+		if hasOverloadedProxy(in.state, e) {
+			v.dueTo = []condition{is(proxyOverloaded, e.from.key), is(proxyOverloaded, s.key)}
+			break
+		}
+
 		in.limit(e)
 		v.dueTo = []condition{e.is(callsOverflow)}
 	case byPolicy:

@@ -13,6 +13,23 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
+// codeProxyOverloaded is the problem of a proxy that refuses work because it is low on a resource.
+const codeProxyOverloaded = "proxy_overloaded"
+
+// hasOverloadedProxy reports whether a proxy at either end of an edge refuses its service's work. Callers see the same reason as for a
+// circuit breaker.
+func hasOverloadedProxy(s *state.Snapshot, e *edge) bool {
+	for _, status := range state.NodeStatuses.All(s) {
+		for _, p := range status.Value.Problems {
+			if p.Code == codeProxyOverloaded && (p.Service == e.from.key || p.Service == e.to.key) {
+				return true
+			}
+		}
+	}
+
+	return false
+}
+
 // hostFindings returns the findings for a node's own problems. It adds the upstreams that the node reports as missing to missing.
 func hostFindings(s *state.Snapshot, node string, problems []catalog.Problem, missing map[catalog.Name]bool) (all []finding) {
 	for i, alert := range diagnosis.Problems(node, problems) {

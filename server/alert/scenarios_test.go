@@ -102,6 +102,14 @@ var scenarios = map[string]struct {
 		},
 		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
 	}, "proxy_down/vm-db/detached", chain},
+	"overloaded proxy": {script{
+		0: set("db", fault{reason: "overload"}),
+		4: func(s *simulation) {
+			s.report("vm-db", catalog.Problem{
+				Code: "proxy_overloaded", Kind: "memory", Severity: catalog.SeverityError, Service: "default/db", Text: "no",
+			})
+		},
+	}, "proxy_overloaded/db/vm-db/memory", chain},
 	"dead proxy that reset its connections": {script{
 		0: set("db", fault{reason: "connect-failed", cause: "connection refused"}),
 		4: func(s *simulation) {

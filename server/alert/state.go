@@ -94,6 +94,8 @@ func fact(s *state.Snapshot, a client.Alert) finding {
 		f.explains = []condition{is(cannotCall, a.Service), {noCertificate, a.Service, a.Node}}
 	case string(catalog.ProblemUpstreamPort):
 		f.explains = []condition{is(cannotCall, a.Service)}
+	case codeProxyOverloaded:
+		f.explains = []condition{is(proxyOverloaded, a.Service)}
 	case "role_conflict", diagnosis.CodeServiceChanging:
 		f.explains = []condition{is(serviceDown, a.Service)}
 	case "drill", "authorizer":

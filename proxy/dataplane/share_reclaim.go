@@ -1,0 +1,331 @@
+package dataplane
+
+import (
+	"context"
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+const (
+	// recentUse is how long after its last use a connection is likely to be needed again.
+	recentUse = time.Second
+	// retirementSweeps is how many sweeps a reclaimed HTTP/1 link stays open for a request in transit.
+	retirementSweeps = 3
+	// abandonedAfter is how long a half-closed session must be silent before sweeps check on its client.
+	abandonedAfter = 5 * time.Second
+
+	// After a scan of more than smallTable connections, the next one waits for scanPause per connection. That bounds the CPU time that a
+	// user can consume by being refused.
+	smallTable = 256
+	scanPause  = 20 * time.Microsecond
+)
+
+// socketState is the result of pollSocket.
+type socketState struct {
+	hungUp bool // it was reset, or both directions are closed; a half-close isn't enough
+	full   bool // a write would block
+}
+
+// reclaimer frees the resources that no client is using: first idle links, and then the sessions of clients that are gone.
+type reclaimer struct {
+	plan  *activePlan
+	conns *connTable
+
+	mu       sync.Mutex // serializes makeRoom, so that a burst of claims waits for one scan
+	nextScan time.Time
+}
+
+// pauseAfterScan returns how long to wait before scanning a table of the given size again.
+func pauseAfterScan(connections int) time.Duration {
+	return time.Duration(max(connections-smallTable, 0)) * scanPause
+}
+
+// makeRoom reclaims until a claim fits, or nothing is left to reclaim.
+func (r *reclaimer) makeRoom(ctx context.Context, wanted claim) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	now := time.Now()
+	if now.Before(r.nextScan) || wanted.fits() {
+		return
+	}
+
+	all := r.conns.live.all()
+	r.conns.drainSharedLinks() // callers then close their idle channels
+
+	reclaimed, dominant := 0, wanted.dominates()
+	for _, link := range unusedLinks(all, now) {
+		// A heavy user must not make its neighbors pay for a handshake with every request.
+		if dominant && link.conn.permit.user != wanted.user && now.Sub(link.since) < recentUse {
+			continue
+		}
+
+		link.conn.yield()
+		reclaimed++
+
+		if reclaimed > len(all)/16 && wanted.fits() { // a batch, so that the next claims need no scan
+			return
+		}
+	}
+
+	if !wanted.fits() {
+		closeAbandoned(ctx, all, now)
+	}
+
+	r.nextScan = now.Add(pauseAfterScan(len(all)))
+}
+
+// closeAbandonedOf ends the abandoned sessions of a full listener. Only its accept loop may call it.
+func (r *reclaimer) closeAbandonedOf(ctx context.Context, l *listener) {
+	now := time.Now()
+	if now.Before(l.nextScan) {
+		return
+	}
+
+	all := r.conns.live.all()
+	l.nextScan = now.Add(pauseAfterScan(len(all)))
+
+	own := slices.DeleteFunc(all, func(c *connection) bool { return c.permit == nil || c.permit.listener != l })
+	closeAbandoned(ctx, own, now)
+}
+
+// reclaimAll reclaims everything that hasn't been used recently.
+func (r *reclaimer) reclaimAll(ctx context.Context, all []*connection, now time.Time) {
+	r.trimPools(recentUse)
+
+	for _, link := range unusedLinks(all, now) {
+		if now.Sub(link.since) >= recentUse && !link.conn.auth().multiplexed {
+			link.conn.yield()
+		}
+	}
+
+	closeAbandoned(ctx, all, now)
+}
+
+// sweep finishes closing reclaimed links, refunds descriptors, and ends abandoned sessions.
+func (r *reclaimer) sweep(ctx context.Context, now time.Time) {
+	nearLimit := map[string]bool{}
+	for key, breaker := range r.plan.current().breakers {
+		if 5*breaker.sessions.Load() >= 4*int64(breaker.limits.Connections) || 5*breaker.requests.Load() >= 4*int64(breaker.perInstance) {
+			nearLimit[key.Cluster] = true
+		}
+	}
+
+	for _, c := range r.conns.live.all() {
+		if c.permit == nil {
+			continue
+		}
+
+		c.mu.Lock()
+		if c.shared {
+			c.permit.shrink(c.inFlight)
+		}
+
+		c.continueRetirementLocked()
+		urgent := nearLimit[c.cluster]
+		c.mu.Unlock()
+
+		c.closeIfAbandoned(ctx, now, urgent)
+	}
+}
+
+// eachPool calls visit for the HTTP pools of every endpoint, application and external host.
+func (s *snapshot) eachPool(visit func(*pools)) {
+	for _, e := range s.endpoints {
+		visit(&e.pools)
+	}
+
+	for _, app := range s.apps {
+		visit(app.pools.Load())
+	}
+
+	s.egressState.mu.Lock()
+	defer s.egressState.mu.Unlock()
+
+	for _, app := range s.egressState.apps {
+		visit(app.pools.Load())
+	}
+}
+
+// pooledSockets counts the sockets that no permit covers.
+func (r *reclaimer) pooledSockets() int {
+	current := r.plan.current()
+	count := r.conns.idleLinks.len()
+
+	current.eachPool(func(ps *pools) {
+		if ps.http1 != nil {
+			count += ps.http1.Idle()
+		}
+
+		if ps.http2 != nil {
+			count += ps.http2.Sockets()
+		}
+	})
+
+	for _, e := range current.endpoints {
+		e.links.mu.Lock()
+		count += len(e.links.idle)
+		e.links.mu.Unlock()
+	}
+
+	return count
+}
+
+// trimPools closes the pooled connections and kept links that have been idle for at least age.
+func (r *reclaimer) trimPools(age time.Duration) {
+	current, now := r.plan.current(), time.Now()
+
+	current.eachPool(func(ps *pools) {
+		if ps.http1 != nil {
+			ps.http1.Trim(age)
+		}
+
+		if ps.http2 != nil {
+			ps.http2.Trim(age)
+		}
+	})
+
+	for _, e := range current.endpoints {
+		e.links.expire(now.Add(linkIdleTimeout - age))
+	}
+
+	r.conns.closeIdleLinks(func(l *inboundLink) bool {
+		return now.Sub(l.auth.opened)-time.Duration(l.idleAtAge.Load()) < age || l.sending()
+	})
+}
+
+// unusedLink is an HTTP connection from another proxy that has no request in progress.
+type unusedLink struct {
+	conn  *connection
+	since time.Time
+}
+
+// unusedLinks returns the links that can be reclaimed, least recently used first.
+func unusedLinks(all []*connection, now time.Time) []unusedLink {
+	var links []unusedLink
+
+	for _, c := range all {
+		c.mu.Lock()
+		awaitsFirstRequest := c.lastRequest.IsZero() && now.Sub(c.started) < recentUse
+		if c.isIdleHTTPLocked() && c.fromMeshLocked() && !awaitsFirstRequest {
+			links = append(links, unusedLink{c, c.lastRequest})
+		}
+		c.mu.Unlock()
+	}
+
+	slices.SortFunc(links, func(a, b unusedLink) int { return a.since.Compare(b.since) })
+
+	return links
+}
+
+// isIdleHTTPLocked reports whether c holds a place only to wait for another request. A tunneled connection is a client's TCP session, so
+// it doesn't count. c.mu must be held.
+func (c *connection) isIdleHTTPLocked() bool {
+	switch c.http.(type) {
+	case *l7.ServerConn, *http2.ServerConn:
+		return c.requests == nil && !c.tunneled && c.permit != nil && c.permit.refusal == nil && !c.permit.yielded.Load()
+	default:
+		return false
+	}
+}
+
+// yield gives up an unused link's place at once, and starts closing the link in a way that loses no request.
+func (c *connection) yield() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	if !c.isIdleHTTPLocked() {
+		return
+	}
+
+	c.permit.shrink(0)
+	c.permit.setYielded(true)
+	retire(c.http)
+
+	if !c.shared && !c.peer.multiplexed { // otherwise, the caller is told to go away, and acknowledges that
+		c.retirement = retirementSweeps + 1
+		c.continueRetirementLocked()
+	}
+}
+
+// continueRetirementLocked takes the next step in closing a reclaimed HTTP/1 link. HTTP/1 has no GOAWAY, so the link stays open until the
+// caller's host has had the announcement for a while. The announcement is repeated in case the caller read it along with its last response.
+// c.mu must be held.
+func (c *connection) continueRetirementLocked() {
+	if c.retirement == 0 || c.requests != nil {
+		return
+	}
+
+	if c.retirement <= retirementSweeps && hasUndeliveredData(c.sides[0]) {
+		return
+	}
+
+	c.retirement--
+
+	switch {
+	case c.retirement == 0:
+		c.drainLocked()
+	case c.peer.link != nil:
+		c.peer.link.AnnounceRetirement()
+	}
+}
+
+// hasUndeliveredData reports whether the remote host has yet to receive something that was written to nc.
+func hasUndeliveredData(nc net.Conn) bool {
+	socket, ok := under(nc).(interface {
+		Unsent() bool
+		Unacknowledged() bool
+	})
+
+	return ok && (socket.Unsent() || socket.Unacknowledged())
+}
+
+func closeAbandoned(ctx context.Context, all []*connection, now time.Time) {
+	for _, c := range all {
+		c.closeIfAbandoned(ctx, now, true)
+	}
+}
+
+// closeIfAbandoned ends a session or an HTTP/1 request whose client is provably gone, although its server hasn't noticed. A FIN is no
+// proof, but the reset that a keep-alive probe gets from a closed socket is. Unless room is urgently needed, the client's data must have
+// been delivered, as it would be on a direct connection.
+func (c *connection) closeIfAbandoned(ctx context.Context, now time.Time, urgent bool) {
+	halfClosed := c.usage.clientEnded.Load()
+	if c.permit == nil || !halfClosed && !urgent {
+		return
+	}
+
+	silence, clientWroteLast := c.lastWrite(now)
+	waiting := halfClosed || clientWroteLast
+
+	c.mu.Lock()
+	client, server := c.sides[0], c.sides[1]
+	if c.requests != nil && !c.shared {
+		silence, waiting = c.requests.ex.SilentFor(), true
+	}
+	c.mu.Unlock()
+
+	switch {
+	case !waiting || silence < recentUse:
+		return
+	case !urgent && (silence < abandonedAfter || hasUndeliveredData(server)):
+		return
+	case !pollSocket(client).hungUp || c.usage.serverEnded.Load(): // in this order: our own FIN also completes a hangup
+		return
+	}
+
+	// An application that got the whole stream gets no reset, so it can still process it.
+	app, _ := server.(stream)
+	if halfClosed && plainSocket(app) != nil {
+		c.hold(1, nil)
+		defer func() { _ = app.Close() }()
+	}
+
+	c.abort(ctx, ReasonClientGone)
+	c.permit.release() // a claim may be waiting
+}

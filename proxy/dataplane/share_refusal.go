@@ -1,0 +1,110 @@
+package dataplane
+
+import (
+	"context"
+	"errors"
+	"net"
+	"strings"
+	"syscall"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/internal/share"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// overloadPrefix precedes the resource in the cut frame that explains a refused session.
+const overloadPrefix = string(ReasonOverload) + "/"
+
+func overloadError(refusal *share.Refusal) *l7.Error {
+	return &l7.Error{Reason: l7.Overload, Detail: refusal.Error(), Err: refusal}
+}
+
+func isRefusal(err error) bool {
+	_, ok := errors.AsType[*share.Refusal](err)
+
+	return ok
+}
+
+// checkShare returns the error for a request that exceeds its user's share, or nil. ownSocket is set if the request will be forwarded over
+// HTTP/1.
+func (r *request) checkShare(ownSocket bool) *l7.Error {
+	p := r.conn.permit
+
+	switch {
+	case p == nil:
+		return nil
+	case p.refusal != nil:
+		r.conn.retire()
+		return overloadError(p.refusal)
+	case p.yielded.Load(): // the request was in transit when its link was reclaimed
+		p.setYielded(false)
+	}
+
+	switch {
+	case r.plane.pressure.refuses(p.user, shedRequests):
+		return overloadError(p.report(share.Memory))
+	case ownSocket && !p.cover(r.concurrent):
+		return overloadError(p.report(share.Descriptors))
+	default:
+		return nil
+	}
+}
+
+// usesHTTP1 reports whether requests that were received over version v leave this route over HTTP/1.
+func (route *upstreamRoute) usesHTTP1(v httpVersion) bool {
+	return route.auto && v == v1 || route.cluster.Protocol == catalog.ProtocolHTTP && !route.cluster.Upgrade
+}
+
+// refuseSession rejects an inbound TCP session or UDP link, and tells the caller's proxy which resource is lacking.
+func (c *connection) refuseSession(ctx context.Context, conn net.Conn, alpn string, refusal *share.Refusal) {
+	c.cause = refusal.Error()
+	c.telemetry.refuse(ctx, c, ReasonOverload)
+	c.peer.announceCut(Reason(overloadPrefix + string(refusal.Resource)))
+	rejectInbound(conn, alpn, ReasonOverload)
+}
+
+// parseRefusal returns the refusal in the reason of a cut frame, or nil.
+func parseRefusal(reason string) *share.Refusal {
+	name, ok := strings.CutPrefix(reason, overloadPrefix)
+	if !ok || !share.Resource(name).Known() {
+		return nil
+	}
+
+	return &share.Refusal{Resource: share.Resource(name), AtDestination: true}
+}
+
+// remoteRefusal returns the refusal that the destination's proxy has announced on a dialed connection, or nil.
+func remoteRefusal(conn net.Conn) *share.Refusal {
+	dialed := dialedUnder(conn)
+	if dialed == nil || dialed.auth.cause() == nil {
+		return nil
+	}
+
+	return parseRefusal(dialed.auth.cause().Reason)
+}
+
+// dialRefusal returns the refusal behind a failed dial, or nil if neither proxy lacked a resource. It reports a shortage on this host.
+func (c *connection) dialRefusal(err error) *share.Refusal {
+	if refusal, ok := errors.AsType[*share.Refusal](err); ok {
+		return refusal
+	}
+
+	lacking := exhaustedResource(err)
+	if lacking == "" || c.permit == nil {
+		return nil
+	}
+
+	return c.permit.report(lacking)
+}
+
+// exhaustedResource returns the resource that the kernel has run out of, or "" for any other error.
+func exhaustedResource(err error) share.Resource {
+	switch {
+	case errors.Is(err, syscall.EMFILE), errors.Is(err, syscall.ENFILE):
+		return share.Descriptors
+	case errors.Is(err, syscall.ENOMEM), errors.Is(err, syscall.ENOBUFS):
+		return share.Memory
+	default:
+		return ""
+	}
+}

@@ -1,0 +1,134 @@
+package share
+
+import (
+	"cmp"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+)
+
+const (
+	problemCode catalog.ProblemCode = "proxy_overloaded"
+
+	// clearAfter is how long a problem outlasts its last refusal.
+	clearAfter = 30 * time.Second
+	// logInterval is the minimum time between log lines about one problem.
+	logInterval = 10 * time.Second
+)
+
+// Reporter turns refusals into rate-limited log lines, and into host problems, which become alerts. It is safe for concurrent use.
+type Reporter struct {
+	log *slog.Logger
+
+	mu        sync.Mutex
+	shortages map[shortageKey]*shortage
+}
+
+// shortageKey has no caller, so that remote hosts can't multiply the entries.
+type shortageKey struct {
+	resource Resource
+	service  spiffe.ID
+}
+
+type shortage struct {
+	user         User      // named in the problem
+	userRefused  time.Time // when user was last refused
+	last, logged time.Time
+	unlogged     int
+}
+
+// NewReporter returns a Reporter without problems.
+func NewReporter(log *slog.Logger) *Reporter {
+	return &Reporter{log: log, shortages: map[shortageKey]*shortage{}}
+}
+
+// Report records that a user's work was refused or ended. detail is for the log, and may be empty.
+func (r *Reporter) Report(resource Resource, user User, detail string) {
+	count := r.count(resource, user)
+	if count == 0 {
+		return
+	}
+
+	log := r.log
+	if detail != "" {
+		log = log.With(slog.String("detail", detail))
+	}
+
+	log.Warn("refusing work because the proxy is low on a resource",
+		slog.String("resource", string(resource)), slog.String("refused", user.String()), slog.Int("count", count))
+}
+
+// count returns the number of refusals to log now, or 0.
+func (r *Reporter) count(resource Resource, user User) int {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	key := shortageKey{resource, user.Service}
+	if r.shortages[key] == nil {
+		r.shortages[key] = &shortage{}
+	}
+
+	s, now := r.shortages[key], time.Now()
+	s.last = now
+	s.unlogged++
+
+	// Agents report a problem only once its text is stable.
+	if user == s.user || now.Sub(s.userRefused) >= clearAfter {
+		s.user, s.userRefused = user, now
+	}
+
+	if now.Sub(s.logged) < logInterval {
+		return 0
+	}
+
+	count := s.unlogged
+	s.logged, s.unlogged = now, 0
+
+	return count
+}
+
+// Prolong keeps a resource's problems from clearing. Call it while the shortage lasts, because refused clients may stop trying.
+func (r *Reporter) Prolong(resource Resource, now time.Time) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	for key, s := range r.shortages {
+		if key.resource == resource {
+			s.last = now
+		}
+	}
+}
+
+// Problems returns a problem for each resource and local service with recent refusals, in a stable order.
+func (r *Reporter) Problems(now time.Time) []catalog.Problem {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	var problems []catalog.Problem
+	for key, s := range r.shortages {
+		if now.Sub(s.last) >= clearAfter {
+			delete(r.shortages, key)
+			continue
+		}
+
+		name, remedy := key.resource.describe()
+		problem := catalog.Problem{
+			Code: problemCode, Kind: catalog.ProblemKind(key.resource), Severity: catalog.SeverityError,
+			Text: fmt.Sprintf("mesh-proxy is low on %s: it is refusing %s → %s", name, s.user, remedy),
+		}
+		if !key.service.IsZero() {
+			problem.Service = nameOf(key.service).String()
+		}
+
+		problems = append(problems, problem)
+	}
+
+	slices.SortFunc(problems, func(a, b catalog.Problem) int { return cmp.Compare(a.Text, b.Text) })
+
+	return problems
+}
