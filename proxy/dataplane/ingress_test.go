@@ -401,7 +401,21 @@ func TestIngressCompression(t *testing.T) {
 	}))
 	const takes = "|Accept-Encoding: br, gzip;q=0.5"
 	e.expectAll([][]string{
-		{"GET /" + takes, "Encoding: gzip", `ETag: W/"v1"`, "Vary: Accept-Encoding", "!Accept-Ranges"},
+		{"GET /" + takes, "Encoding: gzip", `ETag: "v1-gw-gzip"`, "Vary: Accept-Encoding", "!Accept-Ranges"},
+		{"HEAD /" + takes, `ETag: "v1-gw-gzip"`, "Length: 2000"},
+		{"GET /?Etag=W/%22v1%22" + takes, "Encoding: gzip", `ETag: W/"v1"`},
+		{`PUT /|If-Match: "v1-gw-gzip"`, "^200"},
+		{`PUT /|If-Match: "a,b-gw-gzip", "v1-gw-gzip", "c"` + takes, "^200"},
+		{`PUT /|If-Match: "v0-gw-gzip"` + takes, "^412"},
+		{`PUT /|If-Match: W/"v1-gw-gzip"` + takes, "^412"},
+		{`PUT /|If-None-Match: "v1-gw-gzip"` + takes, "^412"},
+		{`GET /|If-None-Match: "v0", W/"v1-gw-gzip"` + takes, "^304", `ETag: "v1-gw-gzip"`},
+		{`HEAD /|If-None-Match: "v1-gw-gzip"` + takes, "^304", `ETag: "v1-gw-gzip"`},
+		{`GET /|If-None-Match: "v1", "v1-gw-gzip"|Accept-Encoding: identity`, "^304", `ETag: "v1"`},
+		{`GET /|If-None-Match: "v1"` + takes, "^304", `ETag: "v1"`},
+		{`GET /|Range: bytes=5-|If-Range: "v1"` + takes, "^206", `ETag: "v1"`},
+		{`GET /|Range: bytes=5-|If-Range: "v1-gw-gzip"` + takes, "^200", "Encoding: gzip"},
+		{`GET /|Range: bytes=5-|If-Match: "v1-gw-gzip"` + takes, "^200", "Encoding: gzip"},
 		{"GET /|Accept-Encoding: gzip;q=0.0", "!gzip", "Vary: Accept-Encoding"},
 		{"GET /small" + takes, "!gzip"},
 		{"GET /|Range: bytes=0-1500" + takes, "^206", "!gzip"},

@@ -46,14 +46,23 @@ func (r *Request) compress() {
 	if encoded || untouchable || small || h.Status == 101 || h.Status == 206 || r.ex.IsGRPC() || !compressible(of.Types, view(contentType)) {
 		return
 	}
-	if h.Fields = vary(h.Fields, "Accept-Encoding"); !r.acceptsGzip || h.NoBody {
+
+	h.Fields = vary(h.Fields, "Accept-Encoding")
+	if !r.acceptsGzip || h.NoBody && r.asked.Method != "HEAD" {
 		return
 	}
-	// These headers describe the uncompressed bytes.
-	h.Fields = append(without(h.Fields, "Accept-Ranges", "Content-MD5", "Digest", "Content-Digest", "Repr-Digest"), field("Content-Encoding", bytesOf("gzip")))
-	if tag, _ := h.Fields.Value("ETag", 0); len(tag) > 0 && tag[0] == '"' {
-		h.Fields.Set(bytesOf("ETag"), r.join("W/", view(tag)))
+
+	h.Fields = without(h.Fields, "Accept-Ranges")
+	if tag, ok := strongTag(h.Fields); ok {
+		h.Fields.Set(bytesOf("ETag"), r.gzipTag(tag))
 	}
+
+	if h.NoBody { // HEAD has the same tag as GET, but keeps the length that clients send it for
+		return
+	}
+
+	// These headers describe the uncompressed bytes.
+	h.Fields = append(without(h.Fields, "Content-MD5", "Digest", "Content-Digest", "Repr-Digest"), field("Content-Encoding", bytesOf("gzip")))
 	h.Length, r.body.coding = -1, gzipped
 }
 

@@ -19,6 +19,7 @@ type Request struct {
 	bearer     intentions.Bearer
 	scratch    []byte // append-only
 	unverified []*access
+	cachedTags []string // the If-None-Match values, as received
 	answer     answer
 	head       l7.ResponseHead
 	trailers   [2]http1.Field
@@ -182,7 +183,10 @@ func (r *Request) Route(health traffic.Health) (*traffic.Choice, *Refusal) {
 	if refusal := r.limitBody(); refusal != nil {
 		return nil, refusal
 	}
-	r.acceptsGzip = s.Compression != nil && acceptsGzip(head.Fields)
+	if s.Compression != nil {
+		r.acceptsGzip = acceptsGzip(head.Fields)
+		r.restoreTags()
+	}
 	if s.GRPCWeb && r.ex.IsGRPC() && r.ex.Upgrade == "" {
 		r.fromWeb()
 	}
@@ -210,6 +214,8 @@ func (r *Request) End() {
 	r.bearer.Reset()
 	clear(r.scratch) // it may contain a password
 	clear(r.unverified)
+	clear(r.cachedTags)
+	r.cachedTags = r.cachedTags[:0]
 	clear(r.trailers[:])
 	clear(r.head.Fields)
 	clear(r.answer.head.Fields)

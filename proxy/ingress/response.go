@@ -38,7 +38,7 @@ func (r *Request) Head(from *l7.ResponseHead) *l7.ResponseHead {
 }
 
 // notModified keeps a 304 from corrupting a cached response, whose fields it replaces (RFC 9111, section 3.2). It must therefore have
-// either the complete Vary or none. The 304 doesn't show whether the cached response was compressed, but the client's ETag does.
+// either the complete Vary or none.
 func (r *Request) notModified(original http1.Fields) {
 	h, compresses := &r.head, r.Site.Compression != nil
 	if _, varies := original.Value("Vary", 0); !varies {
@@ -46,12 +46,7 @@ func (r *Request) notModified(original http1.Fields) {
 	} else if compresses {
 		h.Fields = vary(h.Fields, "Accept-Encoding")
 	}
-	if tag, _ := h.Fields.Value("ETag", 0); compresses && len(tag) > 0 && tag[0] == '"' {
-		weak := r.join("W/", view(tag))
-		if stored, _ := r.ex.Request.Fields.Value("If-None-Match", 0); bytes.Contains(stored, weak) {
-			h.Fields.Set(bytesOf("ETag"), weak)
-		}
-	}
+	r.tagNotModified()
 }
 
 // Decorate adds the site's headers to any response, including errors. It modifies fields in place.

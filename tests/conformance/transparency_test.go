@@ -67,7 +67,7 @@ type probe struct {
 func probes() []probe {
 	const pathRules = "limits redirects prefix groups everything"
 	all := []probe{
-		{"GET /page.txt|Accept-Encoding: gzip|If-Match: $etag", "compression everything", 412},
+		{"GET /page.txt|Accept-Encoding: gzip|Range: bytes=5-|If-Match: $etag", "compression everything", 200},
 		{"GET /page.txt|Accept-Encoding: gzip|Range: bytes=5-|If-Range: $etag", "compression everything", 200},
 		{"GET /echo/|Host: $HOST", "*", 200},
 		{"GET /echo/|Host: $host.:443", "*", 200},
@@ -87,10 +87,11 @@ func probes() []probe {
 	}
 	for _, start := range []string{"GET /page.txt", "HEAD /page.txt", "GET /page.txt|Accept-Encoding: gzip|Origin: https://page.test", "HEAD /page.txt|Accept-Encoding: gzip"} {
 		add(start, "", "|If-None-Match: $etag", `|If-None-Match: "other", $etag`, "|If-None-Match: *", `|If-None-Match: "other"`, `|If-Match: "other"`,
+			"|If-Match: $etag", `|If-Match: "other", $etag`,
 			"|If-Modified-Since: $date", "|If-Unmodified-Since: $date", "|Range: bytes=0-", "|Range: bytes=10-2999", "|Range: bytes=-5", "|Range: bytes=0-1,5-2999",
 			"|Range: bytes=999999-", "|Range: bytes=5-|If-Range: $date", `|Range: bytes=5-|If-Range: "other"`)
 	}
-	add("GET /page.txt|", "If-Match: $etag", "Range: bytes=5-|If-Range: $etag", "Origin: https://other.test", "Origin: null")
+	add("GET /page.txt|", "Range: bytes=5-|If-Range: $etag", "Origin: https://other.test", "Origin: null")
 	add("GET /page.txt|Accept-Encoding: ", "br", "identity", "*", "gzip;q=0", "br, gzip; q=0.0", "gzip;q=0.5")
 	for target := range strings.FieldsSeq("/folder /folder?a=b /missing /empty.txt /zipped/page.txt /no-content") {
 		add("GET "+target, "", "|Accept-Encoding: gzip")
@@ -195,7 +196,7 @@ func (v visitor) visit(t *testing.T, f feature, request string) experience {
 		h.Del("Content-Encoding")
 	}
 	if takesGzip && strings.Contains(f.settings, "compression") {
-		h.Set("Etag", strings.TrimPrefix(h.Get("Etag"), "W/"))
+		h.Set("Etag", strings.Replace(h.Get("Etag"), "-gw-gzip", "", 1))
 		ignored = append(ignored, "Content-Length", "Accept-Ranges")
 	}
 	if kind, boundary, ok := strings.Cut(h.Get("Content-Type"), "boundary="); ok {
