@@ -61,7 +61,7 @@ func (m *Manager) hasRateLimits() bool {
 func (m *Manager) exchangeShares(ctx context.Context, grant *ratelimit.Grant) error {
 	ctx, cancel := context.WithTimeout(ctx, shareTimeout)
 	defer cancel()
-	usage, err := m.cfg.Feed.Share(ctx, m.cfg.ID, grant.Shares)
+	usage, err := m.cfg.Feed.CollectUsage(ctx, m.cfg.ID, grant.Shares)
 	if err != nil {
 		return err
 	}

@@ -24,17 +24,33 @@ const (
 type Shares struct {
 	Granted []ratelimit.Share `json:"granted,omitempty"`
 	Usage   []ratelimit.Usage `json:"usage,omitempty"`
+	// Report is set if the agent will send the usage to the leader. Only then does it include request counts.
+	Report bool `json:"report,omitzero"`
 }
 
 // Share applies shares in a proxy's active process, and returns its usage. Errors wrap ErrNoProxy or ctx.Err().
 func (s *Server) Share(ctx context.Context, proxyID string, shares []ratelimit.Share) ([]ratelimit.Usage, error) {
+	return s.sendShares(ctx, proxyID, &Shares{Granted: shares})
+}
+
+// CollectUsage is like Share, but also takes the proxy's request counts, which it reports only once.
+func (s *Server) CollectUsage(ctx context.Context, proxyID string, shares []ratelimit.Share) ([]ratelimit.Usage, error) {
+	shares = slices.Clone(shares)
+	for i := range shares {
+		shares[i].Counts = nil // they are from the previous exchange
+	}
+
+	return s.sendShares(ctx, proxyID, &Shares{Granted: shares, Report: true})
+}
+
+func (s *Server) sendShares(ctx context.Context, proxyID string, shares *Shares) ([]ratelimit.Usage, error) {
 	answer := make(chan []ratelimit.Usage, 1)
 	s.mu.Lock()
 	sess := s.active(proxyID)
 	ready := sess != nil && sess.status.FeatureLevel >= sharesLevel && sess.usage == nil // don't pile up frames for a hung process
 	if ready {
 		sess.usage = answer
-		sess.enqueue(Frame{Shares: &Shares{Granted: shares}})
+		sess.enqueue(Frame{Shares: shares})
 	}
 	s.mu.Unlock()
 	if !ready {
@@ -71,6 +87,9 @@ func (c *Client) share(ctx context.Context, f *Shares) {
 	if limits := c.cfg.RateLimits; limits != nil {
 		limits.Grant(f.Granted, now)
 		answer.Usage = limits.Usage(now)
+		if f.Report {
+			limits.AddCounts(answer.Usage)
+		}
 		defer c.saveShares(ctx, now)
 	}
 	c.write(ctx, Frame{Shares: answer})

@@ -9,7 +9,7 @@ import (
 const (
 	// ways is the number of slots that a key can occupy.
 	ways = 8
-	// maxSlots bounds the keys of one rate on one host, at 56 bytes each.
+	// maxSlots bounds the keys of one rate on one host, at 72 bytes each.
 	maxSlots = 16384
 	// earlyGrants is how many of a new key's shares can predate the other hosts' reports. The first host to report a key
 	// seems to be its only one, and would take the part of the burst that the others have already spent.
@@ -80,7 +80,7 @@ func (s *slot) used() float64 {
 	if s.key == 0 {
 		return -1
 	}
-	return s.capacity - s.tokens + float64(s.asked) + s.demand
+	return s.capacity - s.tokens + s.spent + float64(s.asked) + s.demand
 }
 
 // grow doubles the slots. Each set splits into two, so every key finds room.
@@ -128,7 +128,7 @@ func (k *keyed) measure(elapsed, now time.Duration, busy func(key uint64, demand
 		switch s.fill(k.rate, now); {
 		case s.demand > k.guess/4:
 			busy(s.key, s.demand)
-		case s.tokens == s.capacity && s.demand < k.guess/100:
+		case s.tokens == s.capacity && s.spent == 0 && s.demand < k.guess/100:
 			*s = slot{}
 		}
 	}

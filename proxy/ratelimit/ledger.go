@@ -38,6 +38,9 @@ type account struct {
 	total           division
 	keys            map[uint64]division
 	busy            bool
+
+	tallies     [3]tally // by Kind
+	allCounting bool     // every host reports its counts
 }
 
 type holder struct {
@@ -69,12 +72,21 @@ func (l *Ledger) Report(host string, usage []Usage, hostsOf func(ID) map[string]
 			a = &account{hosts: map[string]*holder{}, unheard: maps.Clone(hosts), opened: now}
 			l.accounts[u.ID] = a
 		}
+		var lastReport time.Time
+		if known, ok := a.hosts[host]; ok {
+			lastReport = known.heard
+		}
 		h := a.note(host, u, now)
 		if hosts != nil {
 			a.plan(hosts, now)
 		}
-		grant.Shares = append(grant.Shares, a.share(h))
-		if a.busy || len(u.Keys) > 0 || u.Demand >= u.Held/2 {
+
+		share := a.share(h)
+		share.Counts = a.count(u.Counts, countBudget(len(usage)), lastReport, now)
+		grant.Shares = append(grant.Shares, share)
+
+		spending := slices.ContainsFunc(share.Counts, func(c Count) bool { return len(c.Keys) > 0 })
+		if a.busy || spending || len(u.Keys) > 0 || u.Demand >= u.Held/2 {
 			grant.Next = BusyInterval
 		}
 	}
@@ -129,7 +141,9 @@ func (a *account) plan(hosts map[string]bool, now time.Time) {
 	free, sum := 1-newcomerShare-a.taken, 0.0
 	var demands []float64
 	ofKeys := map[uint64][]float64{}
+	a.allCounting = len(a.unheard) == 0 || now.Sub(a.opened) <= silentAfter
 	for _, h := range a.hosts {
+		a.allCounting = a.allCounting && len(h.usage.Counts) > 0 && now.Sub(h.heard) <= silentAfter
 		if a.taken += h.taken; now.Sub(h.heard) > silentAfter {
 			free -= h.taken
 			continue

@@ -56,6 +56,7 @@ type Limiter struct {
 	total            bucket
 	sources, headers keyed
 	measured         time.Duration
+	mirrors          *Limiter // nil until it is used
 }
 
 // Admit counts a request against its rule's limit and its port's limit, either of which may be nil. A request that one
@@ -76,17 +77,36 @@ func Admit(rule, port *Limiter, req *Request) (refusal Refusal, ok bool) {
 			return refusal, false
 		}
 	}
-	take(&ofRule)
-	take(&ofPort)
+	rule.take(&ofRule)
+	port.take(&ofPort)
 	return refusal, true
 }
 
-func take(from *[3]*bucket) {
-	for _, b := range from {
-		if b != nil {
-			b.tokens--
+// take counts a request in the buckets that ask found. l may be nil if there are none.
+func (l *Limiter) take(from *[3]*bucket) {
+	for kind := Total; kind <= PerHeader; kind++ {
+		if from[kind] != nil {
+			r, _ := l.rateFor(kind)
+			from[kind].take(*r)
 		}
 	}
+}
+
+// ForMirrors returns a separate limiter for mirrored requests, which allows the whole limit on each host. It returns nil if l is nil.
+func (l *Limiter) ForMirrors(now time.Time) *Limiter {
+	if l == nil {
+		return nil
+	}
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	if l.mirrors == nil {
+		l.mirrors = &Limiter{epoch: now, share: Share{ID: l.share.ID, Total: 1}}
+		l.mirrors.configure(l.spec, 0)
+	}
+
+	return l.mirrors
 }
 
 // ask finds a request's buckets, by Kind. It checks the narrowest first, so that a flood rejected there adds no demand to the wider ones.
@@ -127,7 +147,7 @@ func (l *Limiter) configure(spec traffic.RateLimit, now time.Duration) {
 		l.headers, l.header = keyed{rate: rateOf(spec.PerHeader.Rate)}, strings.ToLower(spec.PerHeader.Name)
 	}
 	if spec != l.spec {
-		l.spec = spec
+		l.spec, l.mirrors = spec, nil
 		l.resize(now)
 	}
 }
@@ -137,6 +157,7 @@ func (l *Limiter) grant(s Share, now time.Duration) {
 	defer l.mu.Unlock()
 	l.share = s
 	l.resize(now)
+	l.applyCounts(s.Counts, now)
 }
 
 func (l *Limiter) resize(now time.Duration) {

@@ -37,6 +37,7 @@ type host struct {
 	limiter   *ratelimit.Limiter
 	due       time.Time
 	cut, gone bool
+	old       bool // it reports no counts
 }
 
 func newFleet(t *testing.T, hosts int, spec traffic.RateLimit) *fleet {
@@ -45,6 +46,15 @@ func newFleet(t *testing.T, hosts int, spec traffic.RateLimit) *fleet {
 	for range hosts {
 		f.add()
 	}
+	return f
+}
+
+// withoutCounts makes the hosts rely on their shares alone, as they do under an older leader.
+func (f *fleet) withoutCounts() *fleet {
+	for _, h := range f.hosts {
+		h.old = true
+	}
+
 	return f
 }
 
@@ -64,8 +74,11 @@ func (f *fleet) members(ratelimit.ID) map[string]bool {
 	return all
 }
 
-func (f *fleet) report(h *host) {
+func (f *fleet) exchange(h *host) {
 	usage := h.Usage(f.now)
+	if !h.old {
+		h.AddCounts(usage)
+	}
 	if h.due = f.now.Add(ratelimit.BusyInterval); h.cut || f.ledger == nil {
 		return
 	}
@@ -73,6 +86,11 @@ func (f *fleet) report(h *host) {
 		h.Grant(grant.Shares, f.now)
 		h.due = f.now.Add(grant.Next)
 	}
+}
+
+// report is exchange, and checks the sum of the shares.
+func (f *fleet) report(h *host) {
+	f.exchange(h)
 	sum := 0.0
 	for _, h := range f.hosts {
 		if !h.gone {
@@ -127,6 +145,9 @@ func TestSharesFollowTheLoad(t *testing.T) {
 		"per header": {PerHeader: traffic.HeaderRate{Name: "X-User", Rate: perSecond(300)}},
 	} {
 		f := newFleet(t, 3, spec)
+		if name != "total" {
+			f.run(2, 600, 100, 20) // spends the key's burst; see TestQuotaOvershootIsBounded
+		}
 		for _, load := range [][]float64{{600, 100, 20}, {20, 100, 600}, {0, 1000, 0}, {1000, 0, 0}, {400, 400, 400}} {
 			f.want(name, 300, load...)
 		}
@@ -192,7 +213,7 @@ func TestCountIsTheBurstSize(t *testing.T) {
 		for _, count := range []int{1, 2, 5, 20, 30} {
 			r := traffic.Rate{Count: count, Period: time.Hour}
 			for _, spec := range []traffic.RateLimit{{Total: r}, {PerSource: r}, {PerHeader: traffic.HeaderRate{Name: "x", Rate: r}}} {
-				f, admitted := newFleet(t, hosts, spec), 0
+				f, admitted := newFleet(t, hosts, spec).withoutCounts(), 0
 				f.run(4)
 				for f.admit(f.hosts[admitted%hosts], 1, "ann") {
 					admitted++
@@ -221,7 +242,7 @@ func TestBurstSurvivesMovingShares(t *testing.T) {
 
 func TestNewKeyGetsOneBurst(t *testing.T) {
 	for _, load := range [][]float64{{100, 100, 100}, {100}} {
-		f := newFleet(t, 3, traffic.RateLimit{PerSource: traffic.Rate{Count: 30, Period: time.Hour}})
+		f := newFleet(t, 3, traffic.RateLimit{PerSource: traffic.Rate{Count: 30, Period: time.Hour}}).withoutCounts()
 		f.run(4)
 		if admitted, _ := f.run(4, load...); 4*admitted != 30 {
 			t.Errorf("on %d hosts, %v requests were admitted, want 30", len(load), 4*admitted)

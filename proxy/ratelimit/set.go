@@ -79,3 +79,13 @@ func (s *Set) Usage(now time.Time) (all []Usage) {
 	}
 	return all
 }
+
+// AddCounts adds the requests that were admitted since the last call to a report. Each request is reported only once.
+func (s *Set) AddCounts(report []Usage) {
+	limiters := s.current()
+	for i := range report {
+		if l, ok := limiters[report[i].ID]; ok {
+			report[i].Counts = l.takeCounts(countBudget(len(report)))
+		}
+	}
+}

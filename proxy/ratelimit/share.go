@@ -25,6 +25,8 @@ type Share struct {
 	// Keys holds the shares of the sources and header values that the host reported, by hash. Every other key gets 1/Hosts.
 	Keys  map[uint64]float64 `json:"keys,omitempty"`
 	Hosts int                `json:"hosts"`
+	// Counts are valid only when they are granted, so a Share that is applied again must not have them.
+	Counts []Count `json:"counts,omitempty"`
 }
 
 // A Usage reports a host's current share of a limit and the demand on it.
@@ -35,6 +37,8 @@ type Usage struct {
 	Demand float64 `json:"demand,omitempty"`
 	// Keys holds the demand for the busiest keys.
 	Keys map[uint64]float64 `json:"keys,omitempty"`
+	// Counts is empty if the host's agent or proxy is 0.3.0 or older.
+	Counts []Count `json:"counts,omitempty"`
 }
 
 // A Grant is the response to a host's report.
