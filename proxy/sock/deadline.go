@@ -277,7 +277,8 @@ func (c *DeadlineConn) Idle() bool {
 	return errors.Is(err, syscall.EAGAIN)
 }
 
-// PeerClosed reports, without blocking, whether the remote side has closed or reset the connection. Unread data masks the close.
+// PeerClosed reports, without blocking, whether the remote side has closed or reset the connection. Unread data masks the close,
+// except for the alert that a TLS client sends before it.
 func (c *DeadlineConn) PeerClosed() bool {
 	if c.closed.Load() {
 		return true
@@ -286,6 +287,9 @@ func (c *DeadlineConn) PeerClosed() bool {
 		return false
 	}
 	n, err := c.socket.Peek()
+	if tcp, ok := c.socket.(interface{ closedAfterAlert() bool }); ok && c.tls && n > 0 {
+		return tcp.closedAfterAlert()
+	}
 	return n == 0 && !errors.Is(err, syscall.EAGAIN)
 }
 

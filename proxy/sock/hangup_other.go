@@ -1,0 +1,10 @@
+//go:build !linux
+
+package sock
+
+import "time"
+
+// LastSegmentAge reports false, because it isn't available on this platform.
+func (*Conn) LastSegmentAge() (age time.Duration, known bool) { return 0, false }
+
+func (*Conn) closedAfterAlert() bool { return false }
