@@ -20,6 +20,7 @@ type State struct {
 	slowStart
 	latency latency
 	answers answers
+	hang    hangState
 	ejection
 }
 
@@ -93,7 +94,7 @@ const (
 )
 
 // Result classifies how an attempt ended. Don't report failures that say nothing about the endpoint, such as a denial, a proxy limit,
-// an injected fault or a client disconnect.
+// an injected fault or a client disconnect (but see Pool.Abandoned).
 type Result uint8
 
 // The results.

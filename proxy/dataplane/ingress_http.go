@@ -218,10 +218,9 @@ func (in *ingressRequest) end() {
 }
 
 // externalDeadlineHit reports whether an attempt hit a deadline set by an external client. That must not count against the instance, or
-// any client could get it ejected.
+// any client could get it ejected. Such an attempt is treated as abandoned instead.
 func (r *request) externalDeadlineHit(now time.Time) bool {
-	const early = 10 * time.Millisecond // the destination's copy of the deadline is rounded down
-	return r.ingress.inUse() && !r.times.own.IsZero() && passed(r.times.own, now.Add(early))
+	return r.ingress.inUse() && r.times.clientDeadlineHit(now)
 }
 
 // clientText returns the connection's client address, unless a trusted proxy reported a different one.

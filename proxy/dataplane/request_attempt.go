@@ -30,6 +30,7 @@ type attempt struct {
 	confirmedUndelivered bool      // the destination's proxy confirmed undelivered
 	local                bool      // it failed because of this host
 	headed               bool      // a final head came
+	hung                 bool      // the client gave up on an instance that is hung
 	injected             bool
 	retried              bool // the failure was already retried further down the call chain
 	pushedBack           bool

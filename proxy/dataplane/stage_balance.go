@@ -19,6 +19,8 @@ type balanceStage struct {
 	latency  time.Duration
 	reported bool
 	waited   bool // for the body, so the head's timestamp is out of date
+
+	accounted bool // the balancer knows of a response or a failure
 }
 
 func (s *balanceStage) forward() l7.Response {
@@ -56,6 +58,7 @@ func (s *balanceStage) pick() *l7.Error {
 		return &l7.Error{Reason: l7.NoHealthyInstance, Err: errNoEndpoint}
 	}
 	s.from, s.reported, s.waited, r.try.zone = to.balancer, false, false, to.zones[s.index]
+	s.accounted = false
 	r.slots.instance.Store(s.from.endpoints[s.index].state)
 	return nil
 }
@@ -68,6 +71,9 @@ func (s *balanceStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	}
 	try := &s.r.try
 	s.latency = try.answered.Sub(s.r.routing.now)
+	if err == nil {
+		s.noteResponse()
+	}
 	if err != nil || try.failed() || head.NoBody || head.Length <= 0 && !s.r.grpc {
 		s.report(try.answered)
 	}
@@ -97,12 +103,16 @@ func (s *balanceStage) report(now time.Time) {
 		if result == balance.Throttled && s.r.routing.hash != 0 {
 			o.Result = balance.Success // one instance gets all of a throttled user's requests, so it can't be compared with the others
 		}
+		s.accounted = true
 		s.from.report(s.index, o)
 	}
 }
 
 // Close implements l7.Response.
 func (s *balanceStage) Close() {
+	if !s.accounted {
+		s.checkHung()
+	}
 	s.link.Close()
 	s.r.plane.telemetry.flows.countAttempt(s.r)
 	s.r.slots.releaseInstance()

@@ -19,6 +19,13 @@ type times struct {
 
 func (t *times) first() time.Time { return earlier(t.end, t.answer) }
 
+// deadlineRounding is how early a deadline can expire at the next hop, whose copy is rounded down.
+const deadlineRounding = 10 * time.Millisecond
+
+func (t *times) clientDeadlineHit(now time.Time) bool {
+	return !t.own.IsZero() && passed(t.own, now.Add(deadlineRounding))
+}
+
 func earlier(a, b time.Time) time.Time {
 	if a.IsZero() || !b.IsZero() && b.Before(a) {
 		return b

@@ -134,6 +134,8 @@ func (f *flowCounter) countAttempt(r *request) {
 	}
 	o := meter.Outcome{Side: tally.Attempt, Class: 2, Decision: verdictOf(try.reason)}
 	switch {
+	case try.hung:
+		o.Class = 5
 	case try.local && o.Decision == flow.Failed && try.reason != l7.Timeout:
 		return
 	case !try.headed && o.Decision == flow.Passed:
