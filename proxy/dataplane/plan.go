@@ -113,6 +113,7 @@ type upstreamRoute struct {
 	auto         bool          // no protocol is declared
 	memory       *protocolHint // of auto
 	needs        needs
+	namesRules   bool // its requests may need l7.FieldRule
 	router       *traffic.Router
 	fixed        *destination   // the destination of every request, or nil if the router must decide
 	choices      []*destination // by Choice.ID

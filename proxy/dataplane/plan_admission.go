@@ -98,7 +98,7 @@ func (s *snapshot) attachFilters(filters *filterchain.Set) {
 }
 
 // needs returns the stages that a request must go through, or the error to reject it with.
-func (a *admission) needs(r *request) (n needs, _ *l7.Error) {
+func (a *admission) needs(r *request, in *inboundRoute) (n needs, _ *l7.Error) {
 	head := &r.ex.Request
 	if a.noHTTP != "" {
 		return 0, &l7.Error{Reason: l7.FilterMissing, Detail: a.noHTTP}
@@ -117,7 +117,7 @@ func (a *admission) needs(r *request) (n needs, _ *l7.Error) {
 		}
 		return 0, &l7.Error{Reason: l7.BadRequest, Detail: "the path is ambiguous: applications may interpret it differently, and " + why}
 	}
-	if a.limiter != nil && !r.ex.Mesh.Mirror { // a mirrored request must not consume quota
+	if a.limiter != nil && !in.expectsMirror(r) { // the original has already consumed quota
 		n |= withLimitService
 	}
 	return n, nil

@@ -116,6 +116,7 @@ func (c *routeCompiler) route(source spiffe.ID, cl *proxy.Cluster) (*upstreamRou
 		route.memory = cmp.Or(c.s.ports[key], c.before.ports[key], &protocolHint{})
 		c.s.ports[key] = route.memory
 	}
+	route.namesRules = needsRuleNames(&route.cluster.Traffic)
 	if router.Draws() {
 		route.needs |= withRules
 	}

@@ -93,6 +93,52 @@ func TestRateLimitOfOtherSpellings(t *testing.T) {
 	})
 }
 
+// limitByRoute gives the destination the limits of a route, whatever route the caller has.
+func (m *routed) limitByRoute(rules string) {
+	callee, _ := traffic.Specs{Route: traffic.Route{Rules: trafficPlan(m.t, rules).Rules}}.Callee("main")
+	m.callee(callee)
+}
+
+func TestDestinationMatchesRuleLimits(t *testing.T) {
+	const (
+		search  = `{"name": "search", "match": {"path": "/search"}, "rate_limit": {"per_source": "2/h"}}`
+		plain   = `"rules": [` + search + `]`
+		rewrite = `"rules": [{"match": {"path": "/free"}, "rewrite": {"path": "/search"}}, ` + search + `]`
+	)
+
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
+		m := p.mesh(t, plain, says("ok"))
+		m.limitByRoute(plain)
+		m.do("GET /search", nil).want(t, 200, "ok") // both proxies match it, and it counts once
+
+		m.route("")
+		m.do("GET /search", nil).want(t, 200, "ok")
+		m.do("GET /search", nil).want(t, 429, "rate-limited")
+		m.do("GET /x/../SEARCH", nil).want(t, 429, "rate-limited")
+		m.do("GET /other", nil).want(t, 200, "ok")
+
+		m.route(rewrite)
+		m.limitByRoute(rewrite)
+		m.do("GET /free", nil).want(t, 200, "ok")
+		m.do("GET /search", nil).want(t, 429, "rate-limited")
+
+		m.route(`"unrouted": true`)
+		m.do("GET /search", nil).want(t, 429, "rate-limited")
+	})
+}
+
+func TestMirroredRequestsHaveTheirOwnLimit(t *testing.T) {
+	m := pairing{}.mesh(t, `"rules": [{"mirror": {"subset": "b"}}]`, says("ok"), says("ok"))
+	m.callee(traffic.Callee{RateLimits: []traffic.ScopedLimit{{RateLimit: traffic.RateLimit{PerSource: hourly(2)}}}})
+
+	for _, want := range []int{200, 200, 429, 429, 429} {
+		same(t, "status", m.do("GET /", nil).status, want)
+	}
+
+	check.Eventually(t, "all copies have arrived", func() bool { return m.b.metric("mesh_mirror_received_total") == 5 })
+	same(t, "admitted copies", m.b.metric("mesh_mirror_received_total", "class", "2xx"), 2)
+}
+
 func TestRateLimitOfConnections(t *testing.T) {
 	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{serveTCP(t, echo)}, intention: allow()})
 	m.callee(traffic.Callee{RateLimits: []traffic.ScopedLimit{{RateLimit: traffic.RateLimit{Total: hourly(1)}}}})
@@ -108,7 +154,10 @@ func TestAllocationsWithRateLimits(t *testing.T) {
 	m.route(`"rules": [{"name": "search", "match": {"path": "/Search"}, "rate_limit": {"total": "9/s"}}, {"name": "all", "rate_limit": {"total": "9/s"}}]`)
 	r := traffic.Rate{Count: 1e8, Period: time.Second}
 	every := traffic.RateLimit{Total: r, PerSource: r, PerHeader: traffic.HeaderRate{Name: "x-request-id", Rate: r}}
-	m.callee(traffic.Callee{RateLimits: []traffic.ScopedLimit{{Rule: "all", RateLimit: every}, {RateLimit: every}}})
+	m.callee(traffic.Callee{
+		RateLimits: []traffic.ScopedLimit{{Rule: "all", RateLimit: every}, {RateLimit: every}},
+		Rules:      m.a.plan.Clusters[0].Traffic.Rules,
+	})
 	c := newBenchClient(t, m.upstream)
 	const requests = 100
 	per := check.Allocations(mallocsPerRequest, requests, func() {

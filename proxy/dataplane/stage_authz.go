@@ -165,6 +165,9 @@ func (s *limitStage) ask() (verdict callout.Verdict) {
 	switch {
 	case err != nil && r.isCanceled():
 		return callout.Verdict{}
+	case err != nil && passed(r.ex.Deadline, time.Now().Add(deadlineRounding)): // the caller's own deadline must not make the check fail open
+		result = resultUnavailable
+		verdict = callout.Verdict{Refusal: &l7.Error{Reason: l7.Timeout, Detail: "while waiting for the rate limit service", Err: errTooLate}}
 	case err != nil:
 		verdict, result = callout.Verdict{}, resultUnavailable
 		l.warn(r, "rate limit service is unavailable; allowing requests without its limits", err)

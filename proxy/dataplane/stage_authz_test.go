@@ -356,3 +356,18 @@ func TestRateLimitService(t *testing.T) {
 		}
 	})
 }
+
+func TestRateLimitServiceCountsUnexpectedMirrors(t *testing.T) {
+	eachPlace(t, says("ok"), func(t *testing.T, m *routed, _ *envoyServer, at traffic.Remote) { //nolint:thelper // it is the test
+		limit := traffic.RateLimitService{Remote: at, Domain: "shop", Descriptors: []traffic.Descriptor{
+			{Entries: []traffic.DescriptorEntry{{Key: "user", Header: "X-User"}}},
+		}}
+		m.route(`"rules": [{"mirror": {"subset": "a"}}]`)
+
+		for class, rules := range map[string][]traffic.Rule{"4xx": nil, "2xx": m.a.plan.Clusters[0].Traffic.Rules} {
+			m.callee(traffic.Callee{RateLimitService: &limit, Rules: rules})
+			m.do("GET /", nil, "x-user", "greedy").wantError(t, 429, "rate-limited")
+			check.Eventually(t, "the copy gets a "+class, func() bool { return m.a.metric("mesh_mirror_requests_total", "class", class) == 1 })
+		}
+	})
+}

@@ -75,7 +75,7 @@ func (s *callStage) forward() l7.Response {
 	if override := r.routing.asked.Override; override != "" {
 		fields.Set(bytesOf(l7.FieldRoute), bytesOf(override))
 	}
-	if r.needs&withRules != 0 && (r.routing.to.Action.RateLimit != nil || r.routing.route.router.LimitsPaths()) {
+	if r.routing.route.namesRules && !r.mirrored {
 		r.nameRules()
 	}
 	s.send(r.try.endpoint.upstream(r.version, r.ex.Upgrade))

@@ -26,7 +26,7 @@ func (r *request) toApp(in *inboundRoute) l7.Response {
 		r.times.answer = time.Time{}
 	}
 	if in.admission != nil {
-		more, err := in.admission.needs(r)
+		more, err := in.admission.needs(r, in)
 		if err != nil {
 			return r.refuse(err)
 		}
