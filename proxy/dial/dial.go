@@ -36,6 +36,7 @@ type Dialer struct {
 	// Unchecked disables the address filter in Addresses, for a caller that does its own checks.
 	Unchecked bool
 
+	ports sourcePorts
 	tasks sync.WaitGroup
 	mu    sync.Mutex
 	hosts map[string]*host
@@ -72,7 +73,7 @@ func (d *Dialer) dialWith(ctx context.Context, dialer net.Dialer, address string
 	dialer.KeepAliveConfig = KeepAlive()
 	return d.try(ctx, func(timeout time.Duration) (*net.TCPConn, error) {
 		dialer.Timeout = timeout
-		nc, err := dialer.DialContext(ctx, "tcp", address)
+		nc, err := d.ports.dial(ctx, dialer, address)
 		if err != nil {
 			return nil, err
 		}

@@ -69,6 +69,9 @@ func (n *Network) dial(ctx context.Context, to netip.AddrPort) (*net.TCPConn, er
 	if errors.Is(err, unix.EINPROGRESS) {
 		err = connected(ctx, file)
 	}
+	if errors.Is(err, unix.EADDRNOTAVAIL) {
+		return nil, fmt.Errorf("%w: %w", ErrNoPorts, err)
+	}
 	if err != nil {
 		return nil, os.NewSyscallError("connect", err)
 	}
