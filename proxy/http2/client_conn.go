@@ -13,10 +13,8 @@ import (
 )
 
 const (
-	// clientHeadTimeout is the time limit for a new connection's first SETTINGS, and for any header block.
-	clientHeadTimeout = 10 * time.Second
-	// clientWriteTimeout is how long the upstream may go without reading.
-	clientWriteTimeout = 5 * time.Minute
+	// appHeadTimeout is the time limit for an application's first SETTINGS, and for any header block. It outlasts a long pause.
+	appHeadTimeout = 15 * time.Minute
 	// defaultStreams is a pool's stream limit until the remote side announces its own. RFC 9113 section
 	// 6.5.2 recommends at least 100. Streams above the actual limit are refused.
 	defaultStreams = 100
@@ -36,6 +34,7 @@ type clientConn struct {
 	hasSettings     bool  // the remote side's SETTINGS arrived
 	connects        bool  // it accepts extended CONNECT
 	retiring        bool  // it accepts no more exchanges
+	spreads         bool  // it has been saturated; see pool_spread.go
 	waitForSettings []*clientStream
 
 	nextID uint32 // owned by the writer
@@ -64,9 +63,8 @@ func newClientConn(p *Pool, nc net.Conn) *clientConn {
 		uc.nagle.detected = &p.usesNagle
 	}
 	uc.isClient, uc.lostReason, uc.malformedReason = true, l7.UpstreamReset, l7.UpstreamProtocol
-	uc.writeTimeout, uc.headTimeout = clientWriteTimeout, clientHeadTimeout
-	if uc.callsProxy { // an outage must not end its streams; see suspect
-		uc.writeTimeout, uc.headTimeout = 0, 0
+	if !uc.callsProxy { // an outage must not end the streams to a proxy; see suspect
+		uc.headTimeout = appHeadTimeout
 	}
 	uc.listLimits = hpack.Limits{ListSize: uint32(p.cfg.Limits.HeadBytes), Fields: p.cfg.Limits.Fields + 1} //nolint:gosec // a limit
 	if p.cfg.HTTP1 {

@@ -58,6 +58,8 @@ type conn struct {
 	isClient bool
 	// callsProxy is set on a client connection to another proxy, which is known to speak HTTP/2.
 	callsProxy bool
+	// servesProxy is set on a server connection from another proxy.
+	servesProxy bool
 	// writeTimeout is how long the remote side may go without reading.
 	writeTimeout time.Duration
 	// headTimeout is the time limit for a header block, and for the first SETTINGS.
@@ -104,6 +106,8 @@ type conn struct {
 	recvWindow  int64 // connection window granted by us
 	consumed    int   // part of recvWindow that is consumed but not yet granted again
 	extraWindow int   // total that streams hold beyond their initial window; see window.go
+	pathWindow  pathWindow
+	saturation  saturation
 
 	writerRuns     bool
 	writerWaits    bool
@@ -124,9 +128,10 @@ type conn struct {
 
 // peerSettings holds the settings that the remote side announced.
 type peerSettings struct {
-	window     int64
-	maxStreams uint32
-	connect    bool // extended CONNECT (RFC 8441)
+	window      int64
+	maxStreams  uint32
+	connect     bool // extended CONNECT (RFC 8441)
+	holdsBodies bool // see settingHoldsBodies
 }
 
 // init initializes c. The caller must have set listLimits and the fields up to headTimeout.
@@ -135,12 +140,13 @@ func (c *conn) init(h connHandler, l Limits, count *Counters) {
 	c.dec, c.enc = hpack.NewDecoder(), hpack.NewEncoder(4096)
 	c.peer = peerSettings{window: initialWindow, maxStreams: unlimitedStreams}
 	c.tableSize = 4096
-	c.sendWindow, c.recvWindow = initialWindow, int64(c.limits.Window)
+	c.sendWindow = initialWindow
 	c.controlAllowed, c.lastAccepted = c.limits.Control, lastStream
 	c.writerWake, c.writerEnded = make(chan struct{}, 1), make(chan struct{})
 	c.writeFunc = c.write
 	c.began = sock.Nanotime()
 	c.lastTick, c.floods.since = c.began, c.began
+	c.initPathWindow()
 	c.queuePreface()
 }
 
@@ -156,10 +162,13 @@ func (c *conn) queuePreface() {
 		settings = appendSetting(settings, settingMaxStreams, uint32(c.limits.Streams)) //nolint:gosec // a small number
 		settings = appendSetting(settings, settingConnect, 1)
 	}
+	if c.limits.Budget != nil && (c.callsProxy || c.servesProxy) {
+		settings = appendSetting(settings, settingHoldsBodies, 1)
+	}
 	settings = appendSetting(settings, settingWindow, streamWindow)
 	settings = appendSetting(settings, settingListSize, c.listLimits.ListSize)
 	c.control = append(appendHeader(c.control, len(settings), frameSettings, 0, 0), settings...)
-	if more := c.limits.Window - initialWindow; more > 0 {
+	if more := int(c.recvWindow) - initialWindow; more > 0 {
 		c.control = appendWindowUpdate(c.control, 0, more)
 	}
 }
@@ -368,7 +377,7 @@ func (c *conn) open(s *stream, id uint32) bool {
 		return false
 	}
 	s.id, s.sendWindow = id, c.peer.window
-	s.window = window{size: streamWindow, left: streamWindow}
+	s.window = window{}
 	if c.streams == nil {
 		c.streams = map[uint32]*stream{}
 	}

@@ -48,6 +48,10 @@ const (
 	largestMaxFrameSize = 1<<24 - 1
 )
 
+// settingHoldsBodies is a private setting between proxies. A client promises not to rely on a narrow window to keep a request body
+// replayable. A server promises a WINDOW_UPDATE once it has passed on 32 KiB of a body, however wide the window is.
+const settingHoldsBodies = 0xf4d5
+
 type frameHeader struct {
 	length int
 	kind   byte

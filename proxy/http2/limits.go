@@ -10,12 +10,14 @@ type Limits struct {
 	// Streams limits the remote side's concurrent exchanges. The default is 1000. Streams
 	// that it has reset count until they also finish on this side.
 	Streams int
-	// StreamWindow limits the data buffered for one stream. The default is 4 MiB. Each
-	// stream's window starts at 64 KiB, and grows while its reader keeps up.
+	// StreamWindow limits the data buffered for one stream. The default is 8 MiB. A stream's window is
+	// at least 64 KiB, and grows with the round-trip time and while its reader keeps up.
 	StreamWindow int
 	// Window limits the data buffered for a connection. The default is 64 KiB for each of Streams,
-	// plus a shared 16 MiB. With less, stalled streams can block the others.
+	// plus a shared 16 MiB, or twice that with a Budget. With less, stalled streams can block the others.
 	Window int
+	// Budget, if not nil, lets streams start with a window that fits the round-trip time. It is ignored if Window is below 16 MiB.
+	Budget *Budget
 	// Resets limits how many streams may be reset within 30 s, either prematurely by the remote side or by us for invalid input. The default
 	// is 100. A request with an oversized head counts as a reset. The remote side may always reset as many as Streams.
 	Resets int
@@ -46,14 +48,36 @@ func (l Limits) WithDefaults() Limits {
 		}
 	}
 	def(&l.Streams, 1000)
-	def(&l.StreamWindow, 4<<20)
+	def(&l.StreamWindow, 8<<20)
+	if l.Budget != nil {
+		def(&l.Window, 2*min(l.Streams*streamWindow+sharedWindow, maxWindow/2))
+	}
 	def(&l.Window, min(l.Streams*streamWindow+sharedWindow, maxWindow))
 	def(&l.Resets, 100)
 	def(&l.Control, 1000)
 	def(&l.Continuations, 32)
 	def(&l.Answers, 16<<10)
 	l.Window = max(l.Window, initialWindow)
+	if l.Window < sharedWindow {
+		l.Budget = nil
+	}
 	return l
+}
+
+// reserve returns the part of Window that is withheld while stream windows are wide.
+func (l *Limits) reserve() int {
+	if l.Budget == nil {
+		return 0
+	}
+
+	return l.Window / 2
+}
+
+// growthPool returns how much all stream windows together may grow. By default, they still fit into the reserve.
+func (l *Limits) growthPool() int {
+	spare := l.Window - l.Streams*streamWindow
+
+	return max(spare-l.reserve(), min(spare, sharedWindow))
 }
 
 // Counters counts limit violations and protocol errors by the remote side. Many connections can share one Counters, and it can be read

@@ -25,9 +25,9 @@ type PoolConfig struct {
 	// PingTimeout is how long a PING may go unanswered before the connection gets no new exchanges. Those in progress continue. The
 	// default is 5 s.
 	PingTimeout time.Duration
-	// MaxConns limits the number of connections. The default is 16. A new one is opened when the existing ones have reached their stream limits.
+	// MaxConns limits the number of connections. The default is 1024. A new one is opened when the existing ones have reached their stream limits.
 	MaxConns int
-	// MaxWaiting limits the exchanges waiting for a connection or a stream. The default is 1024. Any more fail with Overload.
+	// MaxWaiting limits the exchanges waiting for a connection or a stream. The default is 1,000,000. Any more fail with Overload.
 	MaxWaiting int
 	// HTTP2 holds the remaining limits on the upstream. Streams is the number of exchanges per connection, if the upstream allows that many,
 	// and defaults to 256. Window is raised if necessary, so that streams with stalled clients can't block the others.
@@ -57,6 +57,7 @@ type Pool struct {
 	closed  bool
 	// initialStreams is a new connection's stream limit until its SETTINGS arrive. It follows the endpoint's last announcement.
 	initialStreams int
+	spreadDials    int // connections still to open; see pool_spread.go
 }
 
 // NewPool returns an empty Pool. It panics if cfg.Dial is nil.
@@ -67,8 +68,8 @@ func NewPool(cfg PoolConfig) *Pool {
 	cfg.PoolConfig = cfg.PoolConfig.WithDefaults()
 	l7.SetDefault(&cfg.PingAfter, 15*time.Second)
 	l7.SetDefault(&cfg.PingTimeout, 5*time.Second)
-	cfg.MaxConns = cmp.Or(cfg.MaxConns, 16)
-	cfg.MaxWaiting = cmp.Or(cfg.MaxWaiting, 1024)
+	cfg.MaxConns = cmp.Or(cfg.MaxConns, 1024)
+	cfg.MaxWaiting = cmp.Or(cfg.MaxWaiting, 1_000_000)
 	cfg.HTTP2.Streams = cmp.Or(cfg.HTTP2.Streams, 256)
 	if cfg.Counters == nil {
 		cfg.Counters = &Counters{}
@@ -143,7 +144,7 @@ func (p *Pool) assign(x *clientStream) {
 func (p *Pool) connWithRoom() *clientConn {
 	for _, uc := range p.conns {
 		if !uc.full() && !uc.suspect() {
-			return uc
+			return p.leastBusy(uc)
 		}
 	}
 	return nil
@@ -185,6 +186,7 @@ func (p *Pool) unlockAndAssign() {
 		}
 	}
 	p.grow()
+	p.dialSpread()
 	p.mu.Unlock()
 	for _, x := range over {
 		x.failUnassigned(errClosed)
@@ -305,6 +307,7 @@ func (p *Pool) unqueue(x *clientStream, generation uint64) {
 // leave is called when an exchange has left its connection.
 func (p *Pool) leave(uc *clientConn) {
 	p.mu.Lock()
+	p.planSpread(uc)
 	uc.active--
 	if uc.active == 0 {
 		uc.idleSince = sock.Nanotime()

@@ -162,6 +162,8 @@ func (c *conn) acceptData(h frameHeader, size int, end bool) (uint32, error) {
 		return 0, errOverrun
 	}
 	c.recvWindow -= int64(h.length)
+	c.countHeld()
+	c.countTransfer(size)
 	c.grant(nil, h.length-size) // the padding, and its length
 	code := NoError
 	switch {
@@ -171,21 +173,26 @@ func (c *conn) acceptData(h frameHeader, size int, end bool) (uint32, error) {
 	case s == nil, s.resetByPeer:
 		c.grant(nil, size)
 		inFlight := s == nil && h.stream <= c.resetUpTo // it may have been sent before our reset arrived
+		wide := c.pathWindow.widest > streamWindow
 		c.mu.Unlock()
+		if inFlight && wide && size > 0 { // a wide window holds more small frames than the control budget allows
+			return 0, nil
+		}
 		if inFlight {
 			return 0, c.countControl()
 		}
 		return 0, c.refuse(h.stream, StreamClosed)
 	case s.ended, s.abandonedAt != 0:
 		code = StreamClosed
-	case int64(h.length) > s.window.left:
+	case int64(h.length) > int64(c.pathWindow.widest)+s.window.balance:
 		code = FlowControlError
 	case end && s.declined && s.received+int64(size) < s.expected:
 		c.abandon(s, size)
 		c.mu.Unlock()
 		return 0, nil
 	default:
-		s.window.left -= int64(h.length)
+		s.window.balance -= int64(h.length)
+		s.window.consumed += h.length - size
 		s.received += int64(size)
 		if s.expected >= 0 && (s.received > s.expected || end && s.received != s.expected) {
 			code = ProtocolError
@@ -358,7 +365,7 @@ func (c *conn) handleReset(h frameHeader, p []byte) error {
 		return nil
 	}
 	if answered { // not a rapid reset: the client waited for the application to respond
-		return c.countControl()
+		return nil
 	}
 	return c.countPeerReset()
 }
@@ -407,6 +414,7 @@ func (c *conn) handleWindowUpdate(h frameHeader, p []byte) error {
 	case s.sendWindow+n > maxWindow:
 		code = FlowControlError
 	default:
+		s.awaitsGrant = false
 		if s.sendWindow += n; s.needsWindow && s.sendWindow > 0 {
 			c.enqueue(s)
 		}

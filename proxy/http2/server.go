@@ -81,6 +81,7 @@ func (s *Server) NewConn(nc net.Conn, info l7.ConnInfo) *ServerConn {
 	}
 	cfg := &s.cfg
 	c.nc = sock.NewDeadlineConn(nc)
+	c.servesProxy = cfg.Mesh
 	if !cfg.Mesh {
 		c.nagle.detected = &c.usesNagle
 	}

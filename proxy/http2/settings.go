@@ -11,6 +11,7 @@ func (c *conn) handleSettings(h frameHeader, p []byte) error {
 		return errFrameSize
 	case h.flags&flagAck != 0:
 		c.settingsAcked = true
+		c.settingsApplied()
 		return c.countControl()
 	}
 	c.gotSettings = true
@@ -50,6 +51,8 @@ func (c *conn) set(id uint16, v uint32) error {
 		if v < smallestMaxFrame || v > largestMaxFrameSize {
 			return errSetting
 		}
+	case settingHoldsBodies:
+		c.peer.holdsBodies = v == 1
 	case settingConnect:
 		if v > 1 || v == 0 && c.peer.connect {
 			return errSetting

@@ -7,28 +7,33 @@ import (
 )
 
 const (
-	// streamWindow is each stream's initial receive window.
+	// streamWindow is the smallest receive window of a stream. See [pathWindow] for larger ones.
 	streamWindow = 64 << 10
 	// sharedWindow is the default additional window that a connection's streams share.
 	sharedWindow = 16 << 20
-	// growWithin is how quickly half of a window must be consumed for it to grow. A sender that
+	// maxGrownWindow limits growth, so that one stream can't take much of the shared window.
+	maxGrownWindow = 4 << 20
+	// growWithin is how quickly half of a window must be consumed for it to grow, in addition to the round-trip time. A sender that
 	// is limited by flow control consumes a whole window per round trip.
-	growWithin = int64(250 * time.Millisecond)
+	growWithin = 250 * time.Millisecond
 	// maxLags is the number of consecutive updates without an empty queue after which a window shrinks.
 	maxLags = 4
 )
 
-// window is one stream's receive window. It grows while the stream's reader keeps up, and shrinks when the reader falls
-// behind. Anything beyond [streamWindow] comes from a pool that all of the connection's streams share. Their windows
-// therefore never add up to more than the connection's, and a stalled stream can't block the others.
+// window is one stream's receive window. It starts at the connection's [pathWindow], grows while the stream's reader keeps up, and
+// shrinks when the reader falls behind. Growth comes from a pool that all of the connection's streams share.
 type window struct {
-	size     int   // maximum to buffer: queued, lent or not yet sent
-	left     int64 // bytes that the remote side may still send
+	extra    int   // taken from the pool
+	balance  int64 // bytes granted by WINDOW_UPDATE, minus bytes received
 	consumed int   // bytes consumed but not yet granted again
+	granted  bool  // there has been a grant
 	renewed  int64 // time of the last grant
 	emptied  bool  // the queue has been empty since then
 	lags     int   // consecutive grants without an empty queue
 }
+
+// receiving reports whether more data is welcome on s. conn.mu must be held.
+func (s *stream) receiving() bool { return !s.ended && !s.reset && s.readErr == nil }
 
 // grant marks n bytes as consumed, so that the remote side may send that many more on
 // the connection, and on s if s is not nil. c.mu must be held.
@@ -36,21 +41,49 @@ func (c *conn) grant(s *stream, n int) {
 	if n <= 0 {
 		return
 	}
-	if c.consumed += n; c.consumed >= c.grantSize() {
+
+	c.consumed += n
+	c.renewConnWindow()
+	c.countHeld()
+	if s == nil || !s.receiving() {
+		return
+	}
+
+	w := &s.window
+	w.consumed += n
+	if w.consumed < c.streamGrantSize(w) {
+		return
+	}
+
+	now := sock.Nanotime()
+	c.noteBulk(now)
+	c.resizeWindow(w, now)
+	c.renewStreamWindow(s)
+}
+
+// streamGrantSize returns how much of w must be consumed before a WINDOW_UPDATE is sent.
+func (c *conn) streamGrantSize(w *window) int {
+	if !w.granted { // the sender may be waiting for it; see stream.awaitsGrant
+		return streamWindow / 2
+	}
+
+	// Credit that is withheld can't be in flight, which matters on a distant path.
+	return (max(streamWindow, c.pathWindow.size/4) + w.extra) / 2
+}
+
+func (c *conn) renewConnWindow() {
+	if c.consumed >= c.grantSize() {
 		c.sendWindowUpdate(0, c.consumed)
 		c.recvWindow += int64(c.consumed)
 		c.consumed = 0
 	}
-	if s == nil || s.ended || s.reset || s.readErr != nil {
-		return
-	}
+}
+
+func (c *conn) renewStreamWindow(s *stream) {
 	w := &s.window
-	if w.consumed += n; w.consumed < w.size/2 {
-		return
-	}
-	if c.resizeWindow(w); w.consumed > 0 {
+	if w.consumed > 0 {
 		c.sendWindowUpdate(s.id, w.consumed)
-		w.left += int64(w.consumed)
+		w.balance += int64(w.consumed)
 		w.consumed = 0
 	}
 }
@@ -66,29 +99,44 @@ func (c *conn) sendWindowUpdate(id uint32, n int) {
 func (c *conn) grantSize() int { return min(c.limits.Window/2, 1<<20) }
 
 // resizeWindow grows or shrinks w, based on how the stream was read since the last grant.
-func (c *conn) resizeWindow(w *window) {
-	now := sock.Nanotime()
-	soon := now-w.renewed < growWithin
-	w.renewed = now
-	size := w.size
-	if w.emptied {
+func (c *conn) resizeWindow(w *window, now int64) {
+	soon := w.granted && time.Duration(now-w.renewed) < growWithin+c.pathWindow.rtt
+	w.granted, w.renewed = true, now
+
+	size := c.pathWindow.size + w.extra
+	switch {
+	case w.emptied:
 		w.emptied, w.lags = false, 0
 		if soon {
-			free := c.limits.Window - c.limits.Streams*streamWindow - c.grantSize() - c.extraWindow
-			size = min(2*size, c.limits.StreamWindow, size+max(free, 0))
+			free := c.limits.growthPool() - c.grantSize() - c.extraWindow
+			size += min(size, max(free, 0))
 		}
-	} else if w.lags++; w.lags >= maxLags {
+	case w.lags+1 < maxLags:
+		w.lags++
+	default:
 		w.lags = 0
-		size = max(size/2, streamWindow)
+		size /= 2
 	}
-	grown := size - w.size
+
+	size = min(size, maxGrownWindow, c.limits.StreamWindow)
+	grown := max(size-c.pathWindow.size, 0) - w.extra
 	c.extraWindow += grown
-	w.size += grown
+	w.extra += grown
 	w.consumed += grown
 }
 
 // reclaimWindow returns a stream's share of the shared window.
 func (c *conn) reclaimWindow(s *stream) {
-	c.extraWindow -= max(s.window.size-streamWindow, 0)
-	s.window.size = 0
+	c.extraWindow -= s.window.extra
+	s.window.extra = 0
+}
+
+// sendable returns how many bytes s may send now, which can be negative. Only the writer may call it. c.mu must be held.
+func (c *conn) sendable(s *stream) int64 {
+	n := min(s.sendWindow, c.sendWindow)
+	if s.awaitsGrant && c.peer.holdsBodies {
+		return min(n, streamWindow-s.sent)
+	}
+
+	return n
 }
