@@ -51,11 +51,11 @@ type Limits struct {
 	HandshakeTimeout time.Duration
 	// ConnectTimeout limits a TCP connect to an endpoint or a local application (default 1 s).
 	ConnectTimeout time.Duration
-	// IdleTimeout is how long an HTTP connection may wait for a request, and how long a client may pause within a body; 5 min.
+	// IdleTimeout is how long an HTTP connection may wait for a request (default 5 min).
 	IdleTimeout time.Duration
-	// ResponseTimeout is how long a request may be idle before its response starts (default 1 h). Negative means no limit.
+	// ResponseTimeout is how long a request may be idle before its response starts (default none).
 	ResponseTimeout time.Duration
-	// StreamIdle is the idle timeout for TCP sessions, tunnels, gRPC calls and started responses (default none).
+	// StreamIdle is the idle timeout for TCP sessions, tunnels, gRPC calls, started responses and stalled clients (default none).
 	StreamIdle time.Duration
 	// PingAfter is how long an HTTP/2 connection to another proxy may be silent before the proxy pings it; 15 s. The proxy never
 	// pings applications.
@@ -67,6 +67,9 @@ type Limits struct {
 	Head http1.Limits
 	// HTTP2 holds the remaining limits on the remote side of an HTTP/2 connection.
 	HTTP2 http2.Limits
+
+	// ingressHead is Head for the clients of ingress gateways.
+	ingressHead http1.Limits
 }
 
 func (l Limits) withDefaults() Limits {
@@ -75,7 +78,6 @@ func (l Limits) withDefaults() Limits {
 	l.HandshakeTimeout = cmp.Or(l.HandshakeTimeout, 5*time.Second)
 	l.ConnectTimeout = cmp.Or(l.ConnectTimeout, time.Second)
 	l.IdleTimeout = cmp.Or(l.IdleTimeout, 5*time.Minute)
-	l.ResponseTimeout = cmp.Or(l.ResponseTimeout, time.Hour)
 	l.Attempts = cmp.Or(l.Attempts, 3)
 	return l
 }

@@ -121,7 +121,7 @@ func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRout
 			greeting = proxyproto.AddSource(greeting, c.sourceName)
 		}
 	}
-	app, err := p.appDialer.dialSession(ctx, c, in, nc, greeting)
+	app, err := p.appDialer.awaitSession(ctx, c, in, nc, alpn, greeting)
 	if err != nil {
 		refusal := c.dialRefusal(err)
 		if refusal != nil {

@@ -61,6 +61,10 @@ const namedAge = 30 * time.Second
 
 // initPools creates the connection pools of a new application.
 func (d *appDialer) initPools(app *application, named bool, limits Limits, protocol catalog.Protocol, timeout time.Duration) {
+	if app.outside == nil {
+		limits.HTTP2.Budget = nil // too close to need wide windows
+	}
+
 	build := func() *pools {
 		return new(newPools(d.http2, limits.application(), protocol, false, timeout, nil, func(ctx context.Context, v httpVersion) (net.Conn, error) {
 			return d.dial(ctx, app, v, nil)

@@ -109,10 +109,11 @@ type servers struct {
 
 func (p *Plane) newServers(limits Limits, direction flow.Direction, handler func(httpVersion) l7.Handler) servers {
 	first := l7.ServerConfig{
-		Log: p.log, IdleTimeout: limits.IdleTimeout, StreamIdle: limits.IdleTimeout, Limits: limits.Head,
-		Sink: func(r *l7.Record) { p.telemetry.requestEnded(direction, r) }, Handler: handler(v1),
+		Log: p.log, IdleTimeout: limits.IdleTimeout, HeadTimeout: meshHeadTimeout, StreamIdle: limits.stallTimeout(),
+		Limits: limits.Head,
+		Sink:   func(r *l7.Record) { p.telemetry.requestEnded(direction, r) }, Handler: handler(v1),
 	}
-	second := http2.ServerConfig{ServerConfig: first, Bounds: limits.HTTP2, Counters: &p.http2}
+	second := http2.ServerConfig{ServerConfig: first, Bounds: limits.local(), Counters: &p.http2}
 	second.Handler = handler(v2)
 	if direction == flow.Inbound {
 		second.Mesh, second.Bounds = true, limits.mesh()

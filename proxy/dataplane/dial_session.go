@@ -81,7 +81,7 @@ func (f *upstreamSide) dial(ctx context.Context) Reason {
 			return ReasonNoInstance
 		}
 		f.conn.endpoint = e.key.Instance
-		conn, err := f.dialer.dialEndpoint(ctx, e, alpn)
+		conn, err := f.dialInstance(ctx, e, alpn)
 		f.conn.telemetry.flows.countDial(f.conn, e, err)
 		if err == nil {
 			f.endpoint, f.server = e, conn

@@ -36,6 +36,9 @@ func LimitsOf(plan proxy.Limits) (own Limits, mesh, upstream http2.Limits) {
 // Sweep does what the plane does each second, as if it were another time.
 func Sweep(ctx context.Context, p *Plane, now time.Time) { p.sweep(ctx, now) }
 
+// StallTimeout returns how long a client may pause a transfer.
+func StallTimeout(l Limits) time.Duration { return l.stallTimeout() }
+
 // ForApplications returns the limits for connections to applications.
 func ForApplications(l Limits) Limits { return l.application() }
 

@@ -183,7 +183,7 @@ func (c *routeCompiler) ingressBackend(plain map[traffic.Target]*ingressBackend,
 
 func (p *Plane) newIngressServers(limits Limits) servers {
 	first := l7.ServerConfig{
-		Log: p.log, IdleTimeout: limits.IdleTimeout, StreamIdle: min(limits.IdleTimeout, ingressStallTimeout), Limits: limits.Head,
+		Log: p.log, IdleTimeout: limits.IdleTimeout, StreamIdle: min(limits.IdleTimeout, ingressStallTimeout), Limits: limits.ingressHead,
 		Crowded: func() bool { return true }, // a slow body holds a connection of the application, however many the gateway has left
 		Sink:    p.ingressRequestEnded, Handler: ingressHandler{p},
 	}

@@ -17,8 +17,8 @@ func (l Limits) with(plan proxy.Limits) Limits {
 	set(&l.Head.HeadBytes, plan.HeadBytes)
 	set(&l.Head.LineBytes, plan.LineBytes)
 	set(&l.Head.Fields, plan.Fields)
-	l.Head = l.Head.WithDefaults()
-	l.Head.LineBytes = min(l.Head.LineBytes, l.Head.HeadBytes)
+	l.ingressHead = headLimits(l.Head, ingressHeadBytes, ingressFields)
+	l.Head = headLimits(l.Head, defaultHeadBytes, defaultFields)
 	if l.ResponseTimeout = plan.ResponseTimeout.Or(l.ResponseTimeout); l.ResponseTimeout == 0 {
 		l.ResponseTimeout = -1
 	}
@@ -44,7 +44,7 @@ const (
 func (l Limits) mesh() http2.Limits {
 	h := l.HTTP2
 	h.Streams, h.Resets = max(h.Streams, sharedStreams), max(h.Resets, sharedResets)
-	if least := (http2.Limits{Streams: h.Streams}).WithDefaults().Window; h.Window < least {
+	if least := (http2.Limits{Streams: h.Streams, Budget: h.Budget}).WithDefaults().Window; h.Window < least {
 		h.Window = least
 	}
 	return h

@@ -54,6 +54,9 @@ func TestEveryLimitHasACounter(t *testing.T) {
 	}
 	labels := dataplane.HTTP2Limits(&count)
 	for field := range reflect.TypeFor[http2.Limits]().Fields() {
+		if field.Name == "Budget" { // it rejects nothing
+			continue
+		}
 		if row, ok := limits[field.Name]; !ok || labels[row.label] == nil {
 			t.Errorf("http2.Limits.%s has no counter", field.Name)
 		}

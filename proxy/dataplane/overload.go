@@ -67,6 +67,7 @@ func ShedsAt(limit int64) int64 { return limit / 100 * shedConnectionsAt }
 // SetMemory records the process's memory usage and limit in bytes (0 means no limit), and reports whether the plane is shedding
 // load. Call it several times a second, from one goroutine.
 func (p *Plane) SetMemory(ctx context.Context, used, limit int64) (shedding bool) {
+	p.limits.HTTP2.Budget.SetLimit(limit / windowBudgetShare)
 	return p.pressure.update(ctx, time.Now(), used, limit)
 }
 

@@ -30,7 +30,7 @@ func numbered(t *testing.T, instances int) *mesh {
 
 func TestLimitOfAnInstance(t *testing.T) {
 	m := numbered(t, 2)
-	if n := m.a.metric("mesh_upstream_limit", "limit", "requests_per_instance"); n != 512 {
+	if n := m.a.metric("mesh_upstream_limit", "limit", "requests_per_instance"); n != 500_000 {
 		t.Errorf("the default is %v, want half of the requests", n)
 	}
 	m.a.plan.Clusters[0].Traffic.Settings.Limits.RequestsPerInstance = 2

@@ -12,9 +12,9 @@ import (
 	"github.com/meshd/meshd/proxy/balance"
 )
 
-// defaultLimit is a cluster's default limit on connections, requests and pending connections. It matches Envoy's default: high
-// enough for healthy traffic, and low enough to catch trouble early.
-const defaultLimit = 1024
+// defaultLimit is a cluster's default limit on connections, requests and pending connections. It is the highest that an operator can
+// set, because only they know how many WebSockets or long polls are too many.
+const defaultLimit = 1_000_000
 
 // errOverflow means that a dial was skipped because too many connections are already pending.
 var errOverflow = errors.New("too many pending connections to the service")

@@ -99,6 +99,7 @@ type Applied struct {
 // New returns a Plane with no plan, so it has no listeners and accepts no traffic. Each Plane needs its own Registerer.
 func New(cfg Config) *Plane {
 	p := &Plane{log: cfg.Log, limits: cfg.Limits.withDefaults(), lateCalls: lateCallWindow, activity: newActivity()}
+	p.limits.HTTP2.Budget = new(http2.Budget)
 	p.dialer = &dial.Dialer{Log: p.log, Timeout: p.limits.ConnectTimeout}
 	p.liveness = liveness.NewMonitor(liveness.Connect)
 	p.telemetry = newTelemetry(cfg, &p.plan)

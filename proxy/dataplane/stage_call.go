@@ -63,7 +63,12 @@ func (s *callStage) forward() l7.Response {
 	r := s.r
 	fields := &r.ex.Request.Fields
 	if r.attempts > 1 { // this attempt may have another destination, without a time-out
-		*fields = slices.DeleteFunc(*fields, func(f http1.Field) bool { return http1.EqualFold(f.Name, l7.FieldTimeout) })
+		*fields = slices.DeleteFunc(*fields, func(f http1.Field) bool {
+			return http1.EqualFold(f.Name, l7.FieldTimeout) || http1.EqualFold(f.Name, l7.FieldWait)
+		})
+	}
+	if r.routing.waitsForBacklog() {
+		*fields = append(*fields, http1.Field{Name: bytesOf(l7.FieldWait), Value: bytesOf("1"), ID: http1.MeshHeader})
 	}
 	switch {
 	case !r.covered && !r.parent.retries:

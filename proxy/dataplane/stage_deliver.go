@@ -42,7 +42,10 @@ func (r *request) toApp(in *inboundRoute) l7.Response {
 }
 
 // deliverStage hands a request to the local application.
-type deliverStage struct{ sender }
+type deliverStage struct {
+	sender
+	pool l7.Upstream
+}
 
 func (s *deliverStage) forward() l7.Response {
 	r := s.r
@@ -63,12 +66,11 @@ func (s *deliverStage) forward() l7.Response {
 			}
 		}
 	}
-	var up l7.Upstream
-	up, r.blocking = r.in.upstream(r.version)
+	s.pool, r.blocking = r.in.upstream(r.version)
 	if r.ex.Mesh.Ready && r.blocking {
 		r.ex.Mesh.Ready, r.ex.ReportReady = false, true
 	}
-	s.send(up)
+	s.send(s.pool)
 	return s
 }
 
@@ -93,6 +95,11 @@ func (s *deliverStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 		return s.r.readyNow(), nil
 	}
 	head, err := s.Response.Head(w)
+	for err != nil && !pending(err) && s.r.waitsForApp(err) {
+		s.Close()
+		s.send(s.pool)
+		head, err = s.Response.Head(w)
+	}
 	if pending(err) {
 		return nil, err
 	}

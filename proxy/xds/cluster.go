@@ -35,7 +35,7 @@ const (
 )
 
 // defaultCap is mesh-proxy's default for each cluster limit.
-const defaultCap = 1024
+const defaultCap = 1_000_000
 
 func wireOf(p catalog.Protocol) wire {
 	switch p.OrAuto() {
@@ -243,10 +243,10 @@ func (t *translator) protocolOptions(w wire, maxAge *durationpb.Duration) map[st
 	first, second := &corepb.Http1ProtocolOptions{EnableTrailers: true}, &corepb.Http2ProtocolOptions{}
 	options := &httppb.HttpProtocolOptions{CommonHttpProtocolOptions: &corepb.HttpProtocolOptions{MaxConnectionDuration: maxAge}}
 	// Otherwise, Envoy's default limits would apply to responses.
-	if size := t.plan.Limits.HeadBytes >> 10; size > envoyResponseKiB {
+	if size := cmp.Or(t.plan.Limits.HeadBytes, defaultHeadBytes) >> 10; size > envoyResponseKiB {
 		options.CommonHttpProtocolOptions.MaxResponseHeadersKb = count(size)
 	}
-	if fields := t.plan.Limits.Fields; fields > defaultFields {
+	if fields := cmp.Or(t.plan.Limits.Fields, defaultFields); fields > envoyFields {
 		options.CommonHttpProtocolOptions.MaxHeadersCount = count(fields)
 	}
 	explicit := &httppb.HttpProtocolOptions_ExplicitHttpConfig{}

@@ -24,8 +24,10 @@ import (
 const meshFields = `mesh[-_].*|mesh.source|x[-_]forwarded[-_]client[-_]cert|x[-_]envoy[-_].*`
 
 const (
-	// defaultHeadBytes is mesh-proxy's default. defaultFields is the default of both proxies.
-	defaultHeadBytes, defaultFields = 32 << 10, 100
+	// defaultHeadBytes and defaultFields are mesh-proxy's defaults.
+	defaultHeadBytes, defaultFields = 128 << 10, 1000
+	// envoyFields is Envoy's default limit on the number of headers.
+	envoyFields = 100
 	// envoyResponseKiB is the smallest of Envoy's default limits on response header size.
 	envoyResponseKiB = 60
 )

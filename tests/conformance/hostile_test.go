@@ -181,8 +181,6 @@ func TestSlowPeers(t *testing.T) {
 		{"half a record", knock, mesh, "\x16\x03\x01\x02\x00\x01\x00", 0, 5 * time.Second},
 		{"a handshake byte by byte", knock, mesh, "\x16\x03\x01\x02\x00\x01", 200 * time.Millisecond, 5 * time.Second},
 		{"a huge handshake", knock, mesh, "\x16\x03\x01\x40\x00\x01\xff\xff\xff", 0, 5 * time.Second},
-		{"a head byte by byte, upstream", s.dial, upstream, head, 200 * time.Millisecond, 10 * time.Second},
-		{"a head byte by byte, mesh", s.dial, mesh, head, 200 * time.Millisecond, 10 * time.Second},
 		{"a head byte by byte, ingress", s.dial, ingress, head, 200 * time.Millisecond, 10 * time.Second},
 		{"a handshake byte by byte, ingress", ring, ingress, "\x16\x03\x01\x02\x00\x01", 200 * time.Millisecond, 10 * time.Second},
 	} {

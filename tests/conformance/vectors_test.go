@@ -231,11 +231,11 @@ func lineVectors() []vector {
 		"parenthesis in the name", head("X(A: b\r\n"),
 		"a request as a field", head("GET /smuggled HTTP/1.1\r\n"),
 	), refused(431,
-		"101 fields", head(strings.Repeat("X-A: b\r\n", 101)),
-		"a long line", head("X-A: "+strings.Repeat("a", 33000)+"\r\n"),
-		"a long head", head(strings.Repeat("X-A: "+strings.Repeat("a", 8000)+"\r\n", 6)),
+		"1,001 fields", head(strings.Repeat("X-A: b\r\n", 1001)),
+		"a long line", head("X-A: "+strings.Repeat("a", 132_000)+"\r\n"),
+		"a long head", head(strings.Repeat("X-A: "+strings.Repeat("a", 8000)+"\r\n", 17)),
 	), refused(414,
-		"a long target", get("/ok/"+strings.Repeat("a", 33000)),
+		"a long target", get("/ok/"+strings.Repeat("a", 132_000)),
 	), passed("GET /ok/x", 0, "an empty line first", "\r\n"+head("")))
 }
 
