@@ -55,13 +55,24 @@ func (m *meshDialer) dialEndpoint(ctx context.Context, e *endpoint, alpn string)
 		}
 		defer b.pending.Add(-1)
 	}
-	// With more handshakes than can finish in time, they would all time out together and start over.
-	select {
-	case e.dials <- struct{}{}:
-		defer func() { <-e.dials }()
-	case <-ctx.Done():
-		return nil, fmt.Errorf("%w: %d connection attempts to %s are in progress: %w", errOverflow, cap(e.dials), e.key.address, ctx.Err())
+
+	var timeout time.Duration
+	if alpn == alpnHTTP1 || alpn == alpnHTTP2 {
+		timeout = m.setupTimeout(e)
 	}
+
+	// With more handshakes than can finish in time, they would all time out together and start over.
+	if err := e.takeDialSlot(ctx, timeout); err != nil {
+		return nil, err
+	}
+	defer func() { <-e.dials }()
+
+	if timeout > 0 {
+		limited, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		ctx = limited
+	}
+
 	began := time.Now()
 	conn, err := stream(nil), errNoKeptLink
 	if isSession(alpn) {
@@ -115,7 +126,7 @@ func (m *meshDialer) newEndpoint(s *snapshot, key endpointKey, port string) *end
 	if key.relayed { // the nearest gateway acknowledges everything, so only a PING reveals a silent path
 		limits.PingAfter = liveness.MinAckTimeout
 	}
-	e.pools = newPools(m.http2, limits, key.protocol, key.upgrade, key.connect+m.limits.HandshakeTimeout+key.extraTimeout(), m.newSharedPool(s, e),
+	e.pools = newPools(m.http2, limits, key.protocol, key.upgrade, kernelConnectTimeout+m.setupTimeout(e), m.newSharedPool(s, e),
 		func(ctx context.Context, v httpVersion) (net.Conn, error) {
 			alpn := alpnHTTP1
 			if v == v2 {
