@@ -16,9 +16,8 @@ import (
 // waitsForBacklog reports whether the instance that was just picked is a call's last chance, and no operator has limited the wait.
 func (w *routeState) waitsForBacklog() bool {
 	last := len(w.refused)+1 >= min(len(w.to.endpoints), maxRefusals) && len(w.spent)+1 >= len(w.route.targets)
-	limited := w.to.cluster.Traffic.Settings.Timeouts.Connect != nil || w.route.cluster.Traffic.Timeouts.Connect != 0
 
-	return last && !limited
+	return last && !w.hasConnectTimeout()
 }
 
 // mayAcceptLater reports whether to repeat a connection attempt that failed with err, for a call that started at since.
@@ -43,25 +42,12 @@ func (r *request) waitsForApp(err error) bool {
 func (d *appDialer) awaitSession(ctx context.Context, c *connection, in *inboundRoute, link *sock.Conn, alpn string, greeting []byte) (net.Conn, error) {
 	for {
 		app, err := d.dialSession(ctx, c, in, link, greeting)
-		if err == nil || alpn == alpnReceipt || !in.mayAcceptLater(err, c.started) || ctx.Err() != nil || isClosed(link) {
+		if err == nil || alpn == alpnReceipt || !in.mayAcceptLater(err, c.started) || ctx.Err() != nil || c.clientLeft(sock.ClosedByPeer) {
 			return app, err
 		}
 
 		c.cause, c.dialErr = "", nil
 	}
-}
-
-// isClosed reports whether either side has closed a socket, even if it has unread data.
-func isClosed(socket *sock.Conn) bool {
-	raw, err := socket.SyscallConn()
-	if err != nil {
-		return true
-	}
-
-	closed := true
-	_ = raw.Control(func(fd uintptr) { closed = sock.ClosedByPeer(fd) }) // it fails if this side has closed
-
-	return closed
 }
 
 // dialInstance opens a session to e. If e is the last chance and its application was too slow to accept, it tries again without a

@@ -80,11 +80,14 @@ type outageWait struct {
 	superseded, stale bool
 }
 
+// hasConnectTimeout reports whether an operator has limited how long the call may take to connect.
+func (w *routeState) hasConnectTimeout() bool {
+	return w.to.cluster.Traffic.Settings.Timeouts.Connect != nil || w.route.cluster.Traffic.Timeouts.Connect != 0
+}
+
 // noteDialError records that the call couldn't connect to an endpoint.
 func (w *routeState) noteDialError(e *endpoint, err error) {
-	policy := &w.to.cluster.Traffic
-	limitedByOperator := policy.Settings.Timeouts.Connect != nil || w.route.cluster.Traffic.Timeouts.Connect != 0
-	if !isTimeout(err) || limitedByOperator || e.key.relayed { // mesh gateways report an outage themselves
+	if !isTimeout(err) || w.hasConnectTimeout() || e.key.relayed { // mesh gateways report an outage themselves
 		return
 	}
 

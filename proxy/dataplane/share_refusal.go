@@ -8,6 +8,7 @@ import (
 	"syscall"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/l7"
 )
@@ -100,6 +101,8 @@ func (c *connection) dialRefusal(err error) *share.Refusal {
 // exhaustedResource returns the resource that the kernel has run out of, or "" for any other error.
 func exhaustedResource(err error) share.Resource {
 	switch {
+	case errors.Is(err, dial.ErrNoPorts):
+		return share.Ports
 	case errors.Is(err, syscall.EMFILE), errors.Is(err, syscall.ENFILE):
 		return share.Descriptors
 	case errors.Is(err, syscall.ENOMEM), errors.Is(err, syscall.ENOBUFS):
