@@ -3,6 +3,7 @@
 package dial
 
 import (
+	"errors"
 	"io"
 	"net"
 	"net/netip"
@@ -74,6 +75,12 @@ func TestRecycledPortReplacesTimeWait(t *testing.T) {
 
 		if got := netip.MustParseAddrPort(conn.LocalAddr().String()).Port(); got != port {
 			t.Errorf("connection %d came from port %d, want %d", i, got, port)
+		}
+
+		// While the connection is open, a dialer that has only this port has none left.
+		_, err = new(sourcePorts).dial(t.Context(), *withSourcePort(source, port), listener.Addr().String())
+		if !errors.Is(err, ErrNoPorts) {
+			t.Errorf("with the only port in use, got %v", err)
 		}
 
 		// The side that closes first keeps the TIME_WAIT entry.

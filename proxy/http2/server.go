@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/proxy/hpack"
+	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -63,9 +64,10 @@ type ServerConn struct {
 	xfcc []byte
 
 	// Owned by the reader.
-	idleSince  int64  // when the last stream ended
-	spareArena []byte // reused from the last oversized head
-	usesNagle  atomic.Bool
+	idleSince   int64        // when the last stream ended
+	spareArena  []byte       // reused from the last oversized head
+	spareFields http1.Fields // likewise
+	usesNagle   atomic.Bool
 
 	// Guarded by mu.
 	drainedAt int64 // when Drain sent the first GOAWAY, 0 for never

@@ -299,6 +299,7 @@ func (c *ServerConn) onHeaders(id uint32, s *stream, block []byte, end bool) err
 	}
 	if c.spareArena != nil {
 		x.head.arena, c.spareArena = c.spareArena, nil
+		x.head.fields, c.spareFields = c.spareFields, nil
 	}
 	if err := x.head.read(c.dec, block, c.listLimits, &c.srv.cfg.Limits); err != nil {
 		return err
@@ -306,6 +307,7 @@ func (c *ServerConn) onHeaders(id uint32, s *stream, block []byte, end bool) err
 	tooLarge := x.head.refused == errHeadTooLarge
 	if tooLarge { // cheap to send but expensive to receive, so at least reuse the memory
 		x.head.arena, c.spareArena = nil, x.head.arena[:0]
+		x.head.fields, c.spareFields = nil, x.head.fields
 	}
 	x.client = c
 	x.begin(&c.conn, x)
