@@ -371,3 +371,17 @@ func TestRateLimitServiceCountsUnexpectedMirrors(t *testing.T) {
 		}
 	})
 }
+
+func TestShortDeadlineDoesNotSkipRateLimitService(t *testing.T) {
+	unchecked := func(http.ResponseWriter, *http.Request) { t.Error("a request reached the application without a decision") }
+
+	eachPlace(t, unchecked, func(_ *testing.T, m *routed, _ *envoyServer, at traffic.Remote) {
+		m.callee(traffic.Callee{RateLimitService: &traffic.RateLimitService{Remote: at, Domain: "shop", Descriptors: []traffic.Descriptor{
+			{Entries: []traffic.DescriptorEntry{{Key: "user", Header: "X-User"}}},
+		}}})
+
+		for range 3 {
+			m.grpc("/a.B/C", "x-user", "slow", "grpc-timeout", "30m")
+		}
+	})
+}
