@@ -67,7 +67,7 @@ func (s *State) Sample(kind CallKind, latency time.Duration) {
 }
 
 func toMillis(d time.Duration) uint64 {
-	return uint64(min(max(d.Milliseconds(), 1), noResponse)) //nolint:gosec // it is positive
+	return uint64(min(max(d.Milliseconds(), 1), noResponse))
 }
 
 func (l *callLog) add(kind CallKind, millis uint64) {

@@ -217,12 +217,6 @@ func (in *ingressRequest) end() {
 	in.left, in.overdue = time.Time{}, false
 }
 
-// externalDeadlineHit reports whether an attempt hit a deadline set by an external client. That must not count against the instance, or
-// any client could get it ejected. Such an attempt is treated as abandoned instead.
-func (r *request) externalDeadlineHit(now time.Time) bool {
-	return r.ingress.inUse() && r.times.clientDeadlineHit(now)
-}
-
 // clientText returns the connection's client address, unless a trusted proxy reported a different one.
 func (r *request) clientText() string {
 	if in := r.ingress; in.inUse() && in.edge.Client.IsValid() && in.edge.Client != r.conn.ingress.peer.Address.Addr() {

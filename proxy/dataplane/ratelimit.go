@@ -205,7 +205,8 @@ func needsRuleNames(p *traffic.Plan) bool {
 
 // nameRules tells the destination's proxy which rules' limits an attempt counts against. That proxy matches the rules too, but
 // can't see the request as it was before a rule modified it.
-func (r *request) nameRules() {
+func (s *callStage) nameRules() {
+	r := s.r
 	head, w := &r.ex.Request, &r.routing
 	if r.attempts > 1 {
 		head.Fields = slices.DeleteFunc(head.Fields, func(f http1.Field) bool { return http1.EqualFold(f.Name, l7.FieldRule) })

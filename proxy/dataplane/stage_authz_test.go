@@ -373,7 +373,9 @@ func TestRateLimitServiceCountsUnexpectedMirrors(t *testing.T) {
 }
 
 func TestShortDeadlineDoesNotSkipRateLimitService(t *testing.T) {
-	unchecked := func(http.ResponseWriter, *http.Request) { t.Error("a request reached the application without a decision") }
+	unchecked := func(http.ResponseWriter, *http.Request) {
+		t.Error("a request reached the application without a decision")
+	}
 
 	eachPlace(t, unchecked, func(_ *testing.T, m *routed, _ *envoyServer, at traffic.Remote) {
 		m.callee(traffic.Callee{RateLimitService: &traffic.RateLimitService{Remote: at, Domain: "shop", Descriptors: []traffic.Descriptor{

@@ -97,7 +97,7 @@ func (s *balanceStage) Next(limit int, w l7.Waker) ([]byte, error) {
 
 func (s *balanceStage) report(now time.Time) {
 	s.reported = true
-	if result, ok := s.r.try.result(); ok && !s.r.externalDeadlineHit(now) && !s.r.failedOutside(result) {
+	if result, ok := s.r.try.result(); ok && !s.externalDeadlineHit(now) && !s.r.failedOutside(result) {
 		o := balance.Outcome{Result: result, Now: now, Latency: s.latency}
 		s.r.routing.to.failover.note(s.r.routing.to, o)
 		if result == balance.Throttled && s.r.routing.hash != 0 {
@@ -106,6 +106,12 @@ func (s *balanceStage) report(now time.Time) {
 		s.accounted = true
 		s.from.report(s.index, o)
 	}
+}
+
+// externalDeadlineHit reports whether an attempt hit a deadline set by an external client. Such an attempt is treated as abandoned
+// instead of failed, or any client could get the instance ejected.
+func (s *balanceStage) externalDeadlineHit(now time.Time) bool {
+	return s.r.ingress.inUse() && s.r.times.clientDeadlineHit(now)
 }
 
 // Close implements l7.Response.

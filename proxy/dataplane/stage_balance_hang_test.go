@@ -38,7 +38,7 @@ func awaitHungEjection(t *testing.T, m *mesh, c *http.Client, timeout time.Durat
 	})
 }
 
-func TestHungInstanceIsEjected(t *testing.T) {
+func TestHungInstanceIsEjected(t *testing.T) { //nolint:tparallel // the subtests call it in the callback
 	t.Parallel()
 
 	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test

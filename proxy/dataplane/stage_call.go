@@ -81,7 +81,7 @@ func (s *callStage) forward() l7.Response {
 		fields.Set(bytesOf(l7.FieldRoute), bytesOf(override))
 	}
 	if r.routing.route.namesRules && !r.mirrored {
-		r.nameRules()
+		s.nameRules()
 	}
 	s.send(r.try.endpoint.upstream(r.version, r.ex.Upgrade))
 	return s
