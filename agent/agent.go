@@ -60,8 +60,9 @@ type Agent struct {
 	log   *slog.Logger
 	bound chan struct{}
 
-	handover dns.Handover
-	xds      XDS
+	handover        dns.Handover
+	captureHandover capture.Handover
+	xds             XDS
 	// machineStopping is nil unless DetectShutdown was called.
 	machineStopping func(context.Context) bool
 }
@@ -96,7 +97,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	if err := CheckWriters(a.cfg.ServicesDir); err != nil {
 		return err
 	}
-	h, err := newHost(a.cfg, a.log, dir, stop) //nolint:contextcheck // consulkv uses a context only as a signal that it has changed servers
+	h, err := newHost(a.cfg, a.log, dir, a.captureHandover, stop) //nolint:contextcheck // consulkv uses a context only as a signal that it has changed servers
 	if err != nil {
 		return err
 	}
@@ -225,7 +226,7 @@ type host struct {
 
 // newHost builds the parts and loads the previous process's state. Function literals defer access to
 // parts that are built later; nothing calls them before Run starts the parts.
-func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.CancelCauseFunc) (*host, error) {
+func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, standby capture.Handover, stop context.CancelCauseFunc) (*host, error) {
 	h := &host{cfg: cfg, log: log, session: rand.Text(), started: time.Now(), dir: dir, stop: stop}
 	var err error
 	if h.access, err = newAccess(cfg); err != nil {
@@ -259,7 +260,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 		Registering:     func() bool { return !h.syncer.Status().Current },
 	})
 	h.topics = &subscriptions{view: h.view, uses: ondemand.Load(dir, log), dns: cfg.DNS != nil}
-	h.capture = capture.Open(capture.Agent{Log: log, Dir: dir, Inputs: h.captureInputs, Await: h.awaitCaptured})
+	h.capture = capture.Open(capture.Agent{Log: log, Dir: dir, Inputs: h.captureInputs, Await: h.awaitCaptured, Handover: standby})
 	h.transparent = newTransparentProxy(h)
 	h.topics.capture, h.topics.transparent = h.capture, h.transparent.Allocations
 	h.syncer = registry.NewSyncer(registry.SyncConfig{Log: log, Session: h.session, Client: h.identity.Client})

@@ -100,6 +100,13 @@ func (h *host) captureProblems() []catalog.Problem {
 			all.Add(catalog.ProblemCapture, "incomplete", catalog.SeverityError, service, "%s", p.Text)
 		}
 	}
+
+	// Networks usually share the cause, so one warning is enough. The host's is first.
+	gaps := slices.Concat(status.ReloadGaps, h.transparent.ReloadGaps())
+	if len(gaps) > 0 {
+		all.Add(catalog.ProblemCapture, "firewall-reload", catalog.SeverityWarning, "", "%s", gaps[0])
+	}
+
 	for _, s := range h.services.Snapshot().Services {
 		d := s.Definition
 		if s.Transparent != nil {

@@ -55,8 +55,10 @@ type dnsListeners struct {
 
 // KeepSockets hands the agent the sockets that the previous process passed to keep. Call it before Run.
 func (a *Agent) KeepSockets(kept []*os.File, keep func(syscall.Conn) error) {
-	a.handover.Keep = keep
-	a.handover.Adopt(kept, a.cfg.DNS)
+	a.handover.Keep, a.captureHandover.Keep = keep, keep
+
+	others := a.captureHandover.Adopt(kept)
+	a.handover.Adopt(others, a.cfg.DNS)
 }
 
 // consulTokenFile returns the file with the token for Consul's names, or "" if they are off or have no token.

@@ -61,7 +61,7 @@ func (h *host) status() localapi.Status {
 	if s.TrustDomain != "" {
 		s.Recent = slices.DeleteFunc(catalog.TrimProblems(h.problems.Find()), func(p catalog.Problem) bool { return slices.Contains(s.Broken, p) })
 	}
-	s.Findings = exposed(h.unprotected(services.Services))
+	s.Findings = slices.Concat(exposed(h.unprotected(services.Services)), h.capture.Status().Findings)
 	return s
 }
 

@@ -20,7 +20,10 @@ import (
 )
 
 // guardTable has the rules that cmd/consul-cni loads when Nomad creates an allocation's network.
-const guardTable = "inet meshd_guard"
+const (
+	guardTable = "inet " + guardName
+	guardName  = "meshd_guard"
+)
 
 // Allocations captures the connections of instances that have source.Transparent set, whether or not the host's capture is on. It
 // needs no state file and no cleanup: each network has one caller with a fixed port, and its rules are destroyed with it. It is safe
@@ -39,17 +42,19 @@ type Allocations struct {
 // allocation is the desired and the actual state of one network.
 type allocation struct {
 	source.Admission
-	key, origin string
-	service     catalog.Name
-	noDNS       bool
-	want        *Rules // nil until the ranges are known
-	kernel      network
-	guarded     uint32 // the ruleset's generation when guardTable was last found
+	key, origin  string
+	service      catalog.Name
+	noDNS        bool
+	want         *Rules // nil until the ranges are known
+	kernel       network
+	guarded      uint32 // the ruleset's generation when guardTable was last found
+	guardStandby *standby
 }
 
 // allocationsView is an immutable copy of the state.
 type allocationsView struct {
-	all   map[string]allocation
+	all   map[string]allocation // their standby tables are shared, and must not be read
+	gaps  []string
 	notes []Problem
 }
 
@@ -96,12 +101,19 @@ func (a *Allocations) derive(ctx context.Context) {
 		one := before[name]
 		if one == nil || one.key != key {
 			one = &allocation{key: key, origin: s.Origin, service: s.Definition.Ref(), noDNS: s.Transparent.NoDNS}
+			one.kernel.standby, one.guardStandby = &standby{source: tableName}, &standby{source: guardName}
+			one.guardStandby.invalidate()
 			one.Waiting, changed = "the rules for transparent_proxy are not loaded yet", true
 		}
 		if want := d.transparent[name]; want != nil && !reflect.DeepEqual(want, one.want) {
 			one.want, one.kernel.next, changed = want, time.Time{}, true
 		}
 		a.all[name] = one
+	}
+	for name, one := range before {
+		if a.all[name] != one {
+			one.release()
+		}
 	}
 	if a.show(); changed || len(a.all) != len(before) {
 		a.changed.Announce()
@@ -112,7 +124,15 @@ func (a *Allocations) show() {
 	view := &allocationsView{all: map[string]allocation{}, notes: a.notes}
 	for name, one := range a.all {
 		view.all[name] = *one
+
+		for _, s := range []*standby{one.kernel.standby, one.guardStandby} {
+			if s.err != nil {
+				view.gaps = append(view.gaps, s.gap(one.origin))
+				break
+			}
+		}
 	}
+	slices.Sort(view.gaps)
 	a.shown.Store(view)
 }
 
@@ -146,24 +166,45 @@ func (a *allocation) keep(ctx context.Context) {
 		if refusal = a.checkGuard(ctx); refusal != nil {
 			return refusal
 		}
+		a.guardStandby.sync(ctx, a.guarded)
 		if a.kernel.rules == nil { // keep the previous process's routes, which open connections use
 			if refusal = a.want.checkRanges(); refusal != nil {
 				return refusal
 			}
 			a.kernel.rules = a.want
 		}
-		_, err := a.kernel.keep(ctx, a.want, 0)
+		_, err := a.kernel.keepWithStandby(ctx, a.want, 0)
 		return err
 	})
+	if errors.Is(err, netns.ErrGone) {
+		a.release()
+	}
 	a.kernel.err, a.kernel.next = err, time.Now().Add(retryInterval)
 	switch {
 	case err == nil:
-		a.Admission, a.kernel.next = source.Admission{}, time.Now().Add(containerInterval)
+		a.Admission, a.kernel.next = source.Admission{}, time.Now().Add(a.kernel.checkInterval())
 	case refusal != nil && !errors.Is(refusal, errGuardUnknown):
 		a.Admission = source.Admission{Refused: "proxy.transparent_proxy: " + refusal.Error()}
 	default:
 		a.Admission = source.Admission{Waiting: "cannot load the rules for transparent_proxy: " + err.Error()}
 	}
+}
+
+// release deletes the standby tables, whose sockets would keep the network namespace alive.
+func (a *allocation) release() {
+	a.kernel.releaseContainer()
+
+	_ = a.guardStandby.release() // only the host's can fail
+	a.guardStandby.invalidate()
+}
+
+// restoreGuard recreates the CNI plugin's table if it was deleted. Nomad runs the plugin only once.
+func (a *allocation) restoreGuard() error {
+	if a.guardStandby.outdated() || hasTable(guardName) {
+		return nil
+	}
+
+	return restoreFromStandby(a.guardStandby.socket, guardName)
 }
 
 // errGuardUnknown marks a failure of nft, which must not fail a running allocation's checks.
@@ -174,6 +215,9 @@ func (a *allocation) checkGuard(ctx context.Context) error {
 	now, err := generation()
 	if err != nil || now == a.guarded {
 		return err
+	}
+	if err := a.restoreGuard(); err != nil {
+		return fmt.Errorf("%w: %w", errGuardUnknown, err)
 	}
 	chains, err := nft(ctx, "list chains inet\n")
 	if err != nil {
@@ -226,6 +270,9 @@ func (a *Allocations) Captures(n netns.Namespace, address netip.Addr) bool {
 	}
 	return false
 }
+
+// ReloadGaps describes the harm that a firewall reload inside an allocation can still do.
+func (a *Allocations) ReloadGaps() []string { return a.shown.Load().gaps }
 
 // Problems returns why instances are not captured as their jobs ask.
 func (a *Allocations) Problems() []Problem {

@@ -1,6 +1,6 @@
 // Package capture implements traffic capture (transparent proxying). It redirects the connections of
 // unmodified applications to mesh-proxy, and blocks access to their ports from outside the mesh. It
-// maintains one nftables table and the routes for virtual addresses in the network namespace of the
+// maintains an nftables table, its standby copy and the routes for virtual addresses in the network namespace of the
 // host and of each container. See DESIGN.md.
 package capture
 

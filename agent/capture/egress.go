@@ -47,10 +47,10 @@ func (s *script) egress() {
 	}
 	s.rule("fib daddr type local accept")
 	for _, c := range s.Callers {
-		s.rule("%stcp dport %s %s goto streams", c.expression(), list(c.EgressPorts), opens)
-		s.rule("%saccept", c.expression())
+		s.rule("%stcp dport %s %s goto streams", s.match(c.Match), list(c.EgressPorts), opens)
+		s.rule("%saccept", s.match(c.Match))
 	}
 	for _, c := range s.Refused {
-		s.rule("%stcp dport %s %s goto streams", c.expression(), list(c.EgressPorts), opens)
+		s.rule("%stcp dport %s %s goto streams", s.match(c.Match), list(c.EgressPorts), opens)
 	}
 }

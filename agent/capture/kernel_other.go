@@ -20,3 +20,13 @@ func removeRoutes() error                 { return nil }
 func cgroupFolder(string) string          { return "" }
 func cgroupID(string) uint64              { return 0 }
 func uptime() time.Duration               { return 0 }
+
+func openNetfilterSocket() (*os.File, error)       { return nil, system.NeedsLinux("capture") }
+func copyToStandby(*os.File, string, uint32) error { return system.NeedsLinux("capture") }
+func restoreFromStandby(*os.File, string) error    { return system.NeedsLinux("capture") }
+func holdNAT(*os.File, string) error               { return system.NeedsLinux("capture") }
+func deleteTable(*os.File, string) error           { return nil }
+func deleteSavedStandby()                          {}
+func isNetfilterSocket(*os.File) bool              { return false }
+func hasTable(string) bool                         { return false }
+func hasRoutingRules() bool                        { return false }

@@ -40,6 +40,8 @@ type Agent struct {
 	// Await waits until the proxy has exactly the listeners for Manager.Rules. After a few seconds, it
 	// returns an error that explains why it doesn't.
 	Await func(context.Context) error
+	// Handover has the previous process's standby table, if any.
+	Handover Handover
 }
 
 // Manager turns capture on and off and reconciles the kernel's rules with the desired state. The rules
@@ -57,11 +59,12 @@ type Manager struct {
 	deriving sync.Mutex
 	facts    facts
 
-	mu       sync.Mutex
-	state    state
-	networks map[string]*network
-	err      error // from stateFile, or from the last attempt to turn capture off
-	repairs  int
+	mu          sync.Mutex
+	state       state
+	networks    map[string]*network
+	hostStandby *standby // outlives the host's entry in networks, because the service manager keeps its socket
+	err         error    // from stateFile, or from the last attempt to turn capture off
+	repairs     int
 }
 
 // wanted is the latest desired state. It has no networks until the ranges are known.
@@ -78,6 +81,7 @@ type wanted struct {
 // rules are left unchanged until an operator turns capture on or off.
 func Open(agent Agent) *Manager {
 	m := &Manager{agent: agent, networks: map[string]*network{}, facts: facts{units: map[string]unit{}}}
+	m.hostStandby = &standby{Handover: agent.Handover, source: tableName, host: true}
 	if m.state, m.err = readState(agent.Dir); m.err != nil {
 		m.err = fmt.Errorf("%w → meshctl capture on, or meshctl capture off", m.err)
 	}
@@ -85,11 +89,23 @@ func Open(agent Agent) *Manager {
 	if m.state.Mode != Off {
 		m.wanted.Store(&wanted{networks: m.state.Networks, nextPort: m.state.NextPort, units: m.state.Units})
 		for name, r := range m.state.Networks {
-			m.networks[name] = &network{rules: r}
+			m.networks[name] = m.newNetwork(name, r)
 		}
+		m.hostStandby.store()
+	} else {
+		_ = m.hostStandby.release() // this can't fail before the service manager has the socket
 	}
 	m.show()
 	return m
+}
+
+// newNetwork returns the state of a network. loaded are the previous process's rules, or nil.
+func (m *Manager) newNetwork(name string, loaded *Rules) *network {
+	if name == "" {
+		return &network{rules: loaded, standby: m.hostStandby}
+	}
+
+	return &network{rules: loaded, standby: &standby{source: tableName}}
 }
 
 // Active reports whether capture is on, or is being turned on. It does not block.
@@ -246,7 +262,7 @@ func (m *Manager) keep(ctx context.Context, deadline time.Time) bool {
 		return true // it is being turned off
 	}
 	for name, n := range m.networks {
-		if w.networks[name] == nil && (n.rules == nil || clean(ctx, n.rules.Network) == nil) {
+		if w.networks[name] == nil && n.standby.release() == nil && (n.rules == nil || clean(ctx, n.rules.Network) == nil) {
 			delete(m.networks, name)
 		}
 	}
@@ -266,7 +282,7 @@ func (m *Manager) keep(ctx context.Context, deadline time.Time) bool {
 func (m *Manager) keepNetwork(ctx context.Context, r *Rules) bool {
 	name := r.Network.Name()
 	if m.networks[name] == nil {
-		m.networks[name] = &network{}
+		m.networks[name] = m.newNetwork(name, nil)
 	}
 	n := m.networks[name]
 	if time.Now().Before(n.next) && (n.err != nil || n.rules == r) {
@@ -274,9 +290,12 @@ func (m *Manager) keepNetwork(ctx context.Context, r *Rules) bool {
 	}
 	var repaired bool
 	err := enter(r.Network, func() (err error) {
-		repaired, err = n.keep(ctx, r, m.state.trial())
+		repaired, err = n.keepWithStandby(ctx, r, m.state.trial())
 		return err
 	})
+	if errors.Is(err, netns.ErrGone) {
+		n.releaseContainer()
+	}
 	if repaired {
 		m.repairs++
 		m.agent.Log.WarnContext(ctx, "another process changed the capture rules; reloading them", slog.String("network", name))
@@ -287,7 +306,7 @@ func (m *Manager) keepNetwork(ctx context.Context, r *Rules) bool {
 	if n.err = err; err != nil {
 		n.next = time.Now().Add(retryInterval)
 	} else if !r.host() {
-		n.next = time.Now().Add(containerInterval)
+		n.next = time.Now().Add(n.checkInterval())
 	}
 	return true
 }
@@ -295,8 +314,16 @@ func (m *Manager) keepNetwork(ctx context.Context, r *Rules) bool {
 // undo removes all rules. On failure it sets m.err, and Run retries. mu must be held.
 func (m *Manager) undo(ctx context.Context) {
 	m.state.Mode = Off
+
+	for name, n := range m.networks {
+		if name != "" {
+			n.releaseContainer()
+		}
+	}
 	clear(m.networks)
-	if m.err = m.state.undo(ctx, m.agent.Dir); m.err == nil {
+
+	m.err = errors.Join(m.hostStandby.release(), m.state.undo(ctx, m.agent.Dir))
+	if m.err == nil {
 		m.state.Networks = nil
 	}
 }

@@ -12,13 +12,67 @@ import (
 
 // network is the kernel's last known state in one network namespace.
 type network struct {
-	rules      *Rules // as last loaded
-	current    bool   // loaded by this process, for the trial's current state
-	listing    string // nft's listing after loading; empty if unknown
-	generation uint32
-	oneWay     bool
-	next       time.Time // time of the next check
-	err        error
+	rules       *Rules // as last loaded
+	current     bool   // loaded by this process, for the trial's current state
+	listing     string // nft's listing after loading; empty if unknown
+	generation  uint32
+	oneWay      bool
+	cgroupPaths bool
+	standby     *standby  // nil in a process that only loads the rules and exits
+	next        time.Time // time of the next check
+	err         error
+}
+
+// keepWithStandby is keep for the agent, which also maintains the standby table.
+func (n *network) keepWithStandby(ctx context.Context, want *Rules, trial time.Duration) (repaired bool, err error) {
+	changed := !n.current || n.rules != want
+
+	repaired, err = n.keep(ctx, want, trial)
+	if !n.current {
+		return repaired, err
+	}
+
+	if changed && n.rules == want {
+		n.standby.invalidate()
+	}
+
+	var verified uint32
+	if n.listing != "" {
+		verified = n.generation
+	}
+
+	n.standby.sync(ctx, verified)
+
+	return repaired, err
+}
+
+// releaseContainer deletes a container's standby table, whose socket would keep the network namespace alive.
+func (n *network) releaseContainer() {
+	_ = n.standby.release() // only the host's can fail
+	n.standby.invalidate()  // in case the network is used again
+}
+
+// checkInterval returns the wait before the next check of a container's network.
+func (n *network) checkInterval() time.Duration {
+	if n.standby.outdated() && n.standby.err == nil {
+		return retryInterval
+	}
+
+	return containerInterval
+}
+
+// reloadGaps describes the harm that a firewall reload can do in the network.
+func (n *network) reloadGaps(where string) (gaps []string) {
+	if n.standby.err != nil {
+		gaps = append(gaps, n.standby.gap(where))
+	}
+
+	if n.cgroupPaths {
+		gaps = append(gaps, "a firewall reload fails if its saved ruleset includes the meshd tables of "+where+
+			" and a captured container has stopped since: the kernel lacks the nft_hash module")
+	}
+
+	return gaps
 }
 
 // enter runs f in a network.
@@ -61,12 +115,19 @@ func (n *network) keep(ctx context.Context, want *Rules, trial time.Duration) (r
 }
 
 func (n *network) load(ctx context.Context, begin string, r Rules, trial time.Duration) error {
-	_, err := nft(ctx, begin+r.Script(trial))
-	if r.OneWay = err != nil && strings.Contains(err.Error(), "udp sport set"); r.OneWay { // nft quotes the rule that was refused
-		_, err = nft(ctx, begin+r.Script(trial))
+	for {
+		_, err := nft(ctx, begin+r.Script(trial))
+
+		switch { // nft quotes the rule that was refused
+		case err != nil && !r.OneWay && strings.Contains(err.Error(), "udp sport set"):
+			r.OneWay = true
+		case err != nil && !r.CgroupPaths && strings.Contains(err.Error(), "jhash"):
+			r.CgroupPaths = true
+		default:
+			n.oneWay, n.cgroupPaths = r.OneWay, r.CgroupPaths && err == nil
+			return err
+		}
 	}
-	n.oneWay = r.OneWay
-	return err
 }
 
 // moveRoutes removes the old routes if the ranges or exclusions have changed.
@@ -80,7 +141,7 @@ func (n *network) moveRoutes(want *Rules) error {
 	return removeRoutes()
 }
 
-// withLiveCgroups returns the rules without cgroups that no longer exist. A single missing cgroup would make nft reject all rules.
+// withLiveCgroups returns the rules without cgroups that no longer exist. A single missing path would make nft reject all rules.
 func (r Rules) withLiveCgroups() Rules {
 	ended := func(c Caller) bool { return c.Cgroup != "" && cgroupID(c.Cgroup) != c.CgroupID }
 	r.Callers, r.Refused = slices.DeleteFunc(slices.Clone(r.Callers), ended), slices.DeleteFunc(slices.Clone(r.Refused), ended)
@@ -93,6 +154,7 @@ func clean(ctx context.Context, n netns.Namespace) error {
 		if _, err := generation(); err != nil {
 			return err
 		}
+		deleteSavedStandby()
 		routes := removeRoutes()
 		_, err := nft(ctx, dropTable)
 		return errors.Join(routes, err)

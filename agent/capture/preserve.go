@@ -53,7 +53,7 @@ func (s *script) swapAddresses() {
 		s.addresses("%s daddr %s accept", append([]netip.Prefix{parsePrefix("127.0.0.0/8"), parsePrefix("::1/128")}, s.Ranges...))
 		for _, c := range s.Callers {
 			if c.Cgroup != "" { // most containers run as root
-				s.rule("%saccept", c.expression())
+				s.rule("%saccept", s.match(c.Match))
 			}
 		}
 		for _, app := range apps {

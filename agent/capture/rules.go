@@ -36,6 +36,8 @@ type Rules struct {
 	// OneWay omits the rules for UDP replies. Newer kernels don't let rules modify packets in a network
 	// owned by a user namespace, such as a rootless container's.
 	OneWay bool `json:"-"`
+	// CgroupPaths matches cgroups by path, for kernels without the nft_hash module.
+	CgroupPaths bool `json:"-"`
 }
 
 // Match selects a service's sockets within its network namespace. The zero value matches all sockets.

@@ -9,13 +9,16 @@ import (
 )
 
 const (
-	table = "inet meshd"
+	tableName = "meshd"
+	table     = "inet " + tableName
 	// dropTable and emptyTable start a transaction, whether or not the table exists. emptyTable preserves
 	// the counters and the ports of UDP flows that are awaiting a reply.
 	dropTable  = "add table " + table + "\ndelete table " + table + "\n"
 	emptyTable = "add table " + table + "\nflush table " + table + "\n"
 	// firstMark is the first of the packet marks that identify a datagram's caller across the loopback interface.
 	firstMark = 0x6d000000
+	// minTimeoutMillis is the shortest timeout of a set element. A timeout shorter than a kernel tick might never expire.
+	minTimeoutMillis = 20
 
 	opens   = "tcp flags & (syn | ack) == syn"
 	answers = "tcp flags & (syn | ack) == syn | ack"
@@ -57,7 +60,7 @@ func (r Rules) Script(trial time.Duration) string {
 
 func (s *script) declare() {
 	if s.trial > 0 {
-		left := max(s.trial, 20*time.Millisecond) // a timeout shorter than a kernel tick might never expire
+		left := max(s.trial, minTimeoutMillis*time.Millisecond)
 		fmt.Fprintf(&s.text, "\tset trial { type nf_proto; flags timeout; elements = { ipv4 timeout %[1]ds%[2]dms, ipv6 timeout %[1]ds%[2]dms }; }\n",
 			int64(left.Seconds()), left.Milliseconds()%1000)
 	}
@@ -115,10 +118,10 @@ func (s *script) streams() {
 	s.rule("tcp dport %s accept", list(s.BypassPorts))
 	s.addresses("%s daddr %s accept", s.BypassAddresses)
 	for _, c := range s.Callers {
-		s.rule("%smeta l4proto tcp redirect to :%d comment %q", c.expression(), c.Port, c.Service.Short())
+		s.rule("%smeta l4proto tcp redirect to :%d comment %q", s.match(c.Match), c.Port, c.Service.Short())
 	}
 	for _, c := range s.Refused {
-		s.rule("%sgoto refuse comment %q", c.expression(), c.Service.Short())
+		s.rule("%sgoto refuse comment %q", s.match(c.Match), c.Service.Short())
 	}
 }
 
@@ -137,7 +140,7 @@ func (s *script) datagrams() {
 		s.rule("%s daddr %s ct status & confirmed == 0 delete @ports_%[1]s { %[3]s . udp sport : udp dport }", ip(p.Addr()), p, to)
 	}
 	for _, c := range s.Callers {
-		s.rule("%smeta mark set %#x accept comment %q", c.expression(), c.mark(), c.Service.Short())
+		s.rule("%smeta mark set %#x accept comment %q", s.match(c.Match), c.mark(), c.Service.Short())
 	}
 	s.rule("goto refuse")
 }
@@ -220,7 +223,7 @@ func (s *script) protectLocal() {
 	for _, p := range s.Protected {
 		for _, c := range s.Callers {
 			if c.Service == p.Service {
-				s.rule("%s dport %d %sreturn", p.Transport, p.Port, c.expression())
+				s.rule("%s dport %d %sreturn", p.Transport, p.Port, s.match(c.Match))
 			}
 		}
 	}
@@ -228,7 +231,7 @@ func (s *script) protectLocal() {
 	s.rule("meta skuid %s return", list(s.ExcludedUsers))
 	for _, c := range s.Callers {
 		if c.Cgroup != "" { // most containers run as root
-			s.rule("%sgoto protect", c.expression())
+			s.rule("%sgoto protect", s.match(c.Match))
 		}
 	}
 	s.rule("meta skuid != %s jump protect", list(s.Trusted))
@@ -253,13 +256,13 @@ func (p Protected) counter() string { return fmt.Sprintf("bypass_%s_%d", p.Trans
 
 func (c Caller) mark() int { return firstMark + int(c.Port)%maxCallers }
 
-// expression returns the nft expression for m. It ends with a space unless it is empty.
-func (m Match) expression() (text string) {
+// match returns the nft expression for m. It ends with a space unless it is empty.
+func (s *script) match(m Match) (text string) {
 	if m.User != 0 {
 		text = fmt.Sprintf("meta skuid %d ", m.User)
 	}
 	if m.Cgroup != "" {
-		text += fmt.Sprintf(`socket cgroupv2 level %d "%s" `, strings.Count(m.Cgroup, "/"), strings.TrimPrefix(cgroupFolder(m.Cgroup), cgroupMount+"/"))
+		text += m.cgroupExpression(s.CgroupPaths)
 	}
 	return text
 }

@@ -108,7 +108,11 @@ func (s state) undo(ctx context.Context, dir statedir.Dir) error {
 // Undo turns capture off while no agent runs.
 func Undo(ctx context.Context, dir statedir.Dir) error {
 	s, _ := readState(dir) // the host's own network can be cleaned without the state
-	return s.undo(ctx, dir)
+	if err := s.undo(ctx, dir); err != nil {
+		return err
+	}
+
+	return awaitStandbyRelease(ctx)
 }
 
 // Restore loads the host's last rules, if they were confirmed, while no agent is running. It needs only the loopback interface.

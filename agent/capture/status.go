@@ -22,6 +22,10 @@ type Status struct {
 	Problems  []Problem    `json:"problems,omitempty"`
 	// Repairs counts the times that this agent has reloaded its table because another process changed it.
 	Repairs int `json:"repairs"`
+	// ReloadGaps describe the harm that a firewall reload can do while the agent runs. They are also among the Problems.
+	ReloadGaps []string `json:"-"`
+	// Findings are warnings about how the agent is run, for the local check.
+	Findings []string `json:"-"`
 }
 
 // PortStatus is a protected port.
@@ -64,7 +68,14 @@ func (m *Manager) show() {
 		}
 		if n.current {
 			s.add(n.rules)
+			s.ReloadGaps = append(s.ReloadGaps, n.reloadGaps(where)...)
 		}
+	}
+	for _, gap := range s.ReloadGaps {
+		s.Problems = append(s.Problems, Problem{Harmless: true, Text: gap})
+	}
+	if m.hostStandby.socket != nil && !m.hostStandby.stored {
+		s.Findings = append(s.Findings, stoppedAgentGap+"; this includes restarts, because the agent is not running as a systemd service")
 	}
 	m.shown.Store(s)
 	m.loaded.Store(cmp.Or(m.networks[""], &network{}).rules)

@@ -138,6 +138,25 @@ func (vm *captureVM) captures() {
 	captureHas(vm.T, vm.fromAfar(), "refused")
 }
 
+// reloadFirewall checks that the protected port stays closed after reloads that no agent can repair.
+func (vm *captureVM) reloadFirewall() {
+	vm.T.Helper()
+
+	// Between the two agents of a restart.
+	vm.Must(`cd /etc/systemd/system/meshd-agent.service.d &&
+printf '[Service]\nExecStartPre=+sh -c "nft flush ruleset; nft list ruleset >/run/between-agents"\n' >flush.conf &&
+systemctl daemon-reload && systemctl start nftables && systemctl restart meshd-agent && rm flush.conf && systemctl daemon-reload`)
+	captureHas(vm.T, vm.Must("cat /run/between-agents"), "bypass_tcp_8080")
+
+	for _, verb := range []string{"reload", "restart"} {
+		vm.Must("systemctl stop meshd-agent && systemctl " + verb + " nftables")
+		captureSays(vm.T, "refused", vm.fromAfar)
+	}
+
+	vm.Must("systemctl start meshd-agent")
+	vm.captures()
+}
+
 func (vm *captureVM) isAs(before string) {
 	vm.T.Helper()
 	check.Within(vm.T, check.Timeout, "the host is as before:\n"+before, func() string {
@@ -173,6 +192,7 @@ func TestCaptureKeepsSSH(t *testing.T) {
 	vm.says("meshctl capture on", "will roll back in")
 	vm.captures()
 	captureHas(t, vm.login("meshctl capture confirm"), "capture is on SERVICE")
+	vm.reloadFirewall()
 	vm.killAtRandom(check.Size(6, 100))
 	vm.Must(`for p in meshd mesh-proxy; do cp /mnt/$p /mnt/new && mv /mnt/new /mnt/$p; done; systemctl reload mesh-proxy && systemctl restart meshd-agent`) // as an upgrade does
 	vm.captures()

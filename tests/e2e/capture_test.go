@@ -443,12 +443,15 @@ func (r *captureRig) flush() {
 		check.Target(t, "the repair after "+damage, took, time.Second)
 		exchange(t, open, "after")
 	}
+	captureHas(t, r.ctl("check", "--local"), "the agent is not running as a systemd service")
 	r.near.agent.Kill(syscall.SIGKILL)
 	exchange(t, open, "without an agent")
+	captureHas(t, r.ctl("check", "--local"), "while the agent is stopped, a firewall reload")
 	// Where a user namespace owns the network, as in LXC, the kernel takes fewer kinds of rules.
 	rootless := r.near.Run("unshare", "-rn", "sh", "-ec", `ip link set lo up; "$0" capture restore --config agent.hcl; nft list ruleset`, bin+"/meshctl")
 	captureHas(t, rootless.Stdout+rootless.Stderr, "capture is on", "redirect to")
 	r.near.Run("nft", "flush", "ruleset")
+	captureSays(t, "[]", func() string { return "[" + r.near.Run("nft", "list", "tables").Stdout + "]" }) // the standby table is gone, too
 	if answer := captureRequest(r.dial(captureStranger, port)); strings.Contains(answer, "HTTP") {
 		t.Errorf("without rules, the port of web answers: %s", answer)
 	}

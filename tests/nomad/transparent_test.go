@@ -169,6 +169,6 @@ func TestTransparentProxy(t *testing.T) {
 	client.WaitFor("[wget: ", inJob("web", "0", callAPI))
 
 	t.Log("An allocation without the plugin's rules is reported.")
-	client.Must(`nsenter -n -t "$(docker inspect -f '{{.State.Pid}}' "$(docker ps -qf name=early-batch)")" nft delete table inet meshd_guard`)
+	client.Must(`nsenter -n -t "$(docker inspect -f '{{.State.Pid}}' "$(docker ps -qf name=early-batch)")" nft 'flush chain inet meshd_guard inbound; delete chain inet meshd_guard inbound'`)
 	client.WaitFor("consul-cni plugin has not closed", "meshctl check --local --agent-socket agent.sock")
 }

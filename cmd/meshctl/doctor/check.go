@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 )
 
@@ -91,9 +92,20 @@ func check(ctx context.Context, a *cli.App, f checkFlags) error {
 		if r.Failed { // the report shows the cause of err, such as unreachable servers
 			_ = r.show(a, f.verbose) // err is more informative than the failed verdict
 		}
+		if f.local && cli.ExitCode(err) == cli.ExitUnreachable {
+			noteCaptureGap(a)
+		}
 		return err
 	}
 	return r.show(a, f.verbose)
+}
+
+// noteCaptureGap warns that capture is on while no agent protects its rules.
+func noteCaptureGap(a *cli.App) {
+	gap := capture.StoppedAgentGap()
+	if gap != "" {
+		a.Note("%s", gap)
+	}
 }
 
 // waitUntilHealthy repeats a check, whose first result was r and err, until no transient problems remain or limit expires. It
