@@ -29,7 +29,8 @@ func (in *inboundRoute) mayAcceptLater(err error, since time.Time) bool {
 }
 
 // waitsForApp reports whether a request that failed with err should be handed to the application's pool again.
-func (r *request) waitsForApp(err error) bool {
+func (s *deliverStage) waitsForApp(err error) bool {
+	r := s.r
 	if !r.ex.Mesh.Wait || l7.AsError(err).Reason != l7.ConnectFailed || r.try.call.Sent() {
 		return false
 	}

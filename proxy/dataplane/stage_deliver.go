@@ -95,7 +95,7 @@ func (s *deliverStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 		return s.r.readyNow(), nil
 	}
 	head, err := s.Response.Head(w)
-	for err != nil && !pending(err) && s.r.waitsForApp(err) {
+	for err != nil && !pending(err) && s.waitsForApp(err) {
 		s.Close()
 		s.send(s.pool)
 		head, err = s.Response.Head(w)

@@ -120,6 +120,7 @@ type conn struct {
 	failure        *ConnError    // the remote side's violation, if that is why
 	writeFailed    bool
 	abortReason    l7.Reason
+	earlyResets    int    // streams that the client reset before their response, and that aren't detached yet
 	resetUpTo      uint32 // we may have reset streams up to this ID without the remote side knowing yet
 	lastAccepted   uint32 // last stream ID in the remote side's GOAWAY
 	controlAllowed int    // remaining budget of non-data frames; see [Limits.Control]
@@ -146,7 +147,7 @@ func (c *conn) init(h connHandler, l Limits, count *Counters) {
 	c.writeFunc = c.write
 	c.began = sock.Nanotime()
 	c.lastTick, c.floods.since = c.began, c.began
-	c.initPathWindow()
+	c.pathWindow.start(c)
 	c.queuePreface()
 }
 

@@ -10,6 +10,9 @@ import (
 // yieldResets is the number of resets after which the reader yields to other goroutines.
 const yieldResets = 32
 
+// maxEarlyResets bounds the memory that a rapid reset flood can hold, however many streams a client may open.
+const maxEarlyResets = 1000
+
 // floodCounters counts events that cost us more than the remote side, since the start of the current [resetPeriod].
 type floodCounters struct {
 	since      int64

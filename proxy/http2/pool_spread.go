@@ -29,9 +29,9 @@ type saturation struct {
 	since int64
 }
 
-// countTransfer counts data in either direction. c.mu must be held.
-func (c *conn) countTransfer(n int) {
-	rtt, s := c.pathWindow.minRTT, &c.saturation
+// count adds data that c moved in either direction. c.mu must be held.
+func (s *saturation) count(c *conn, n int) {
+	rtt := c.pathWindow.minRTT
 	if rtt < minSpreadRTT || c.limits.Budget == nil {
 		return
 	}

@@ -162,8 +162,8 @@ func (c *conn) acceptData(h frameHeader, size int, end bool) (uint32, error) {
 		return 0, errOverrun
 	}
 	c.recvWindow -= int64(h.length)
-	c.countHeld()
-	c.countTransfer(size)
+	c.pathWindow.countHeld(c)
+	c.saturation.count(c, size)
 	c.grant(nil, h.length-size) // the padding, and its length
 	code := NoError
 	switch {
@@ -350,6 +350,10 @@ func (c *conn) handleReset(h frameHeader, p []byte) error {
 		s.resetByPeer = true
 		x, serves := s.owner.(*serverStream)
 		answered = serves && x.ex.Responded()
+		if serves && !answered && !s.resetEarly {
+			s.resetEarly = true
+			c.earlyResets++
+		}
 	}
 	delete(c.leftovers, h.stream)
 	c.mu.Unlock()

@@ -276,7 +276,7 @@ func (c *ServerConn) onHeaders(id uint32, s *stream, block []byte, end bool) err
 	}
 	c.mu.Lock()
 	isNew, wasOpened, mayBeReset := id > c.highestID, c.wasOpened(id), id <= c.resetUpTo
-	crowded, refuseNew := len(c.streams) >= c.limits.Streams, c.refuseNew
+	crowded, refuseNew := len(c.streams) >= c.limits.Streams || c.earlyResets >= maxEarlyResets, c.refuseNew
 	c.mu.Unlock()
 	switch {
 	case !isNew && !wasOpened:

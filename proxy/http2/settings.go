@@ -11,7 +11,7 @@ func (c *conn) handleSettings(h frameHeader, p []byte) error {
 		return errFrameSize
 	case h.flags&flagAck != 0:
 		c.settingsAcked = true
-		c.settingsApplied()
+		c.pathWindow.acknowledged(c)
 		return c.countControl()
 	}
 	c.gotSettings = true

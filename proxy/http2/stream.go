@@ -68,6 +68,7 @@ type stream struct {
 	reset       bool // the stream was reset, or the connection ended
 	resetErr    *l7.Error
 	resetByPeer bool
+	resetEarly  bool // counted in conn.earlyResets
 	detached    bool
 	pinned      bool // a reset is under way, or the reader uses the stream: the writer must wait
 	readyAgain  bool // Wake was called while pinned
@@ -341,6 +342,10 @@ func (c *conn) detach(s *stream) {
 	s.discard(c)
 	s.releaseLent(c)
 	c.reclaimWindow(s)
+	if s.resetEarly {
+		s.resetEarly = false
+		c.earlyResets--
+	}
 	s.detached = true
 	unused := !s.ready && !s.pinned // otherwise the writer, or finishReset, recycles it
 	if len(c.streams) == 0 {

@@ -44,25 +44,25 @@ func (c *conn) grant(s *stream, n int) {
 
 	c.consumed += n
 	c.renewConnWindow()
-	c.countHeld()
+	c.pathWindow.countHeld(c)
 	if s == nil || !s.receiving() {
 		return
 	}
 
 	w := &s.window
 	w.consumed += n
-	if w.consumed < c.streamGrantSize(w) {
+	if w.consumed < w.grantSize(c) {
 		return
 	}
 
 	now := sock.Nanotime()
-	c.noteBulk(now)
-	c.resizeWindow(w, now)
-	c.renewStreamWindow(s)
+	c.pathWindow.noteBulk(c, now)
+	w.resize(c, now)
+	s.renewWindow(c)
 }
 
-// streamGrantSize returns how much of w must be consumed before a WINDOW_UPDATE is sent.
-func (c *conn) streamGrantSize(w *window) int {
+// grantSize returns how much of w must be consumed before a WINDOW_UPDATE is sent.
+func (w *window) grantSize(c *conn) int {
 	if !w.granted { // the sender may be waiting for it; see stream.awaitsGrant
 		return streamWindow / 2
 	}
@@ -79,7 +79,7 @@ func (c *conn) renewConnWindow() {
 	}
 }
 
-func (c *conn) renewStreamWindow(s *stream) {
+func (s *stream) renewWindow(c *conn) {
 	w := &s.window
 	if w.consumed > 0 {
 		c.sendWindowUpdate(s.id, w.consumed)
@@ -98,8 +98,8 @@ func (c *conn) sendWindowUpdate(id uint32, n int) {
 // grantSize returns how much of the connection's window must be consumed before a WINDOW_UPDATE is sent.
 func (c *conn) grantSize() int { return min(c.limits.Window/2, 1<<20) }
 
-// resizeWindow grows or shrinks w, based on how the stream was read since the last grant.
-func (c *conn) resizeWindow(w *window, now int64) {
+// resize grows or shrinks w, based on how the stream was read since the last grant.
+func (w *window) resize(c *conn, now int64) {
 	soon := w.granted && time.Duration(now-w.renewed) < growWithin+c.pathWindow.rtt
 	w.granted, w.renewed = true, now
 
@@ -132,7 +132,7 @@ func (c *conn) reclaimWindow(s *stream) {
 }
 
 // sendable returns how many bytes s may send now, which can be negative. Only the writer may call it. c.mu must be held.
-func (c *conn) sendable(s *stream) int64 {
+func (s *stream) sendable(c *conn) int64 {
 	n := min(s.sendWindow, c.sendWindow)
 	if s.awaitsGrant && c.peer.holdsBodies {
 		return min(n, streamWindow-s.sent)

@@ -39,41 +39,39 @@ type pathWindow struct {
 	minRTT   time.Duration
 }
 
-// initPathWindow starts with narrow windows. The preface is the first probe.
-func (c *conn) initPathWindow() {
-	c.pathWindow = pathWindow{
+// start sets up narrow windows. The preface is the first probe.
+func (p *pathWindow) start(c *conn) {
+	*p = pathWindow{
 		size: streamWindow, widest: streamWindow, wanted: streamWindow,
 		reserve: c.limits.reserve(), pending: true, probing: true, probedAt: c.began,
 	}
-	c.recvWindow = int64(c.limits.Window - c.pathWindow.reserve)
+	c.recvWindow = int64(c.limits.Window - p.reserve)
 }
 
 // noteBulk is called when a stream has consumed enough for a WINDOW_UPDATE. Connections that carry only small messages never get here,
 // so they send no extra frames. c.mu must be held.
-func (c *conn) noteBulk(now int64) {
+func (p *pathWindow) noteBulk(c *conn, now int64) {
 	// Other proxies may rely on a narrow window to keep a request body replayable.
 	if c.limits.Budget == nil || c.servesProxy && !c.peer.holdsBodies {
 		return
 	}
 
-	p := &c.pathWindow
 	p.enabled = true
 	if p.pending || now-p.probedAt < probeInterval {
-		c.tunePathWindow()
+		p.tune(c)
 		return
 	}
 
 	p.probing, p.probedAt = true, now
-	c.announceWindow(c.affordableWindow())
+	p.announce(c, p.affordable(c))
 }
 
-// settingsApplied handles the acknowledgment of our SETTINGS. They serve as the probe because the kernel measures only the first hop
+// acknowledged handles the acknowledgment of our SETTINGS. They serve as the probe because the kernel measures only the first hop
 // of a relayed connection, and gRPC servers reject frequent PINGs.
-func (c *conn) settingsApplied() {
+func (p *pathWindow) acknowledged(c *conn) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	p := &c.pathWindow
 	if p.probing {
 		p.rtt = time.Duration(sock.Nanotime() - p.probedAt)
 		p.minRTT = min(cmp.Or(p.minRTT, p.rtt), p.rtt)
@@ -84,36 +82,34 @@ func (c *conn) settingsApplied() {
 	}
 
 	p.pending, p.probing = false, false
-	c.tunePathWindow()
+	p.tune(c)
 }
 
 // countHeld updates the count of unread data after some was received or consumed. c.mu must be held.
-func (c *conn) countHeld() {
+func (p *pathWindow) countHeld(c *conn) {
 	if c.limits.Budget == nil {
 		return
 	}
 
-	p := &c.pathWindow
 	held := (c.limits.Window - p.reserve - int(c.recvWindow) - c.consumed) / heldUnit * heldUnit
 	if held != p.held {
 		c.limits.Budget.used.Add(int64(held - p.held))
 		p.held = held
-		c.tunePathWindow()
+		p.tune(c)
 	}
 }
 
-// tunePathWindow takes the next step toward the right window, once the previous step has been acknowledged. c.mu must be held.
-func (c *conn) tunePathWindow() {
-	p := &c.pathWindow
+// tune takes the next step toward the right window, once the previous step has been acknowledged. c.mu must be held.
+func (p *pathWindow) tune(c *conn) {
 	if c.limits.Budget == nil || p.pending {
 		return
 	}
 
-	size := c.affordableWindow()
+	size := p.affordable(c)
 	switch {
 	case size != p.size:
-		c.announceWindow(size)
-	case p.reserve > 0 && c.freeWindow() <= 0:
+		p.announce(c, size)
+	case p.reserve > 0 && p.free(c) <= 0:
 		// Stalled streams hold what was granted. They have no credit left now, so the reserve goes to the others.
 		c.consumed += p.reserve
 		p.reserve = 0
@@ -124,21 +120,20 @@ func (c *conn) tunePathWindow() {
 	}
 }
 
-// freeWindow returns how much more unread data fits before the connection needs its reserve. The margin covers credit that is too
+// free returns how much more unread data fits before the connection needs its reserve. The margin covers credit that is too
 // small to have been granted yet.
-func (c *conn) freeWindow() int {
-	return c.limits.Window - c.limits.reserve() - 2*c.grantSize() - c.pathWindow.held
+func (p *pathWindow) free(c *conn) int {
+	return c.limits.Window - c.limits.reserve() - 2*c.grantSize() - p.held
 }
 
-// affordableWindow returns the window that the path calls for, but at most half of the free memory.
-func (c *conn) affordableWindow() int {
-	p := &c.pathWindow
+// affordable returns the window that the path calls for, but at most half of the free memory.
+func (p *pathWindow) affordable(c *conn) int {
 	reserveIntact := p.reserve > 0 && c.consumed >= 0
 	if !p.enabled || !reserveIntact {
 		return streamWindow
 	}
 
-	room := min(c.freeWindow(), c.limits.Budget.free()) / 2
+	room := min(p.free(c), c.limits.Budget.free()) / 2
 	if room > p.size { // widening needs a margin, or the size would flap
 		room = max(p.size, room-room/4)
 	}
@@ -155,13 +150,12 @@ func floorWindow(n int) int {
 	return 1 << (bits.Len(uint(n)) - 1)
 }
 
-// announceWindow changes the window of all current and future streams (RFC 9113, section 6.9.2).
-func (c *conn) announceWindow(size int) {
+// announce changes the window of all current and future streams (RFC 9113, section 6.9.2).
+func (p *pathWindow) announce(c *conn, size int) {
 	if c.closing {
 		return
 	}
 
-	p := &c.pathWindow
 	narrows := size < p.size
 	p.size, p.widest, p.pending = size, max(p.widest, size), true
 
@@ -176,7 +170,7 @@ func (c *conn) announceWindow(size int) {
 	// Credit that wasn't worth an update before may be all that a stream has now.
 	for _, s := range c.streams {
 		if s.receiving() {
-			c.renewStreamWindow(s)
+			s.renewWindow(c)
 		}
 	}
 }

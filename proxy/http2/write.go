@@ -194,7 +194,7 @@ func (c *conn) pullFailed(s *stream, err error) {
 func (c *conn) writeBody(s *stream) {
 	frame, written := -1, 0 // offset of the last DATA frame; bytes written in this call
 	c.mu.Lock()
-	window := int(max(min(c.sendable(s), maxFrame), 0)) // only the writer uses it up
+	window := int(max(min(s.sendable(c), maxFrame), 0)) // only the writer uses it up
 	c.mu.Unlock()
 	for {
 		if len(s.pending) == 0 && !s.pendingEnd {
@@ -261,7 +261,7 @@ func (c *conn) useWindow(s *stream, n int) {
 	defer c.mu.Unlock()
 	s.sendWindow -= int64(n)
 	c.sendWindow -= int64(n)
-	c.countTransfer(n)
+	c.saturation.count(c, n)
 	c.allowControl(controlPerData)
 	c.windowOwed += 2 * int64(n) // for the stream, and for the connection
 }
@@ -270,7 +270,7 @@ func (c *conn) useWindow(s *stream, n int) {
 func (c *conn) continueLater(s *stream) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.sendable(s) > 0 {
+	if s.sendable(c) > 0 {
 		c.enqueue(s)
 		return
 	}
