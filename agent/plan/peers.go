@@ -161,7 +161,12 @@ func (b *builder) exports(gateway catalog.Name, all map[string]proxy.Export) {
 		e := proxy.Export{Service: service, To: reach.To}
 		for _, i := range reach.Instances {
 			for _, p := range i.Ports {
-				e.Endpoints = append(e.Endpoints, peerEndpoint(service, i, p))
+				exported := peerEndpoint(service, i, p)
+				if i.Tier == catalog.TierStale {
+					exported.Tier = 1
+				}
+
+				e.Endpoints = append(e.Endpoints, exported)
 			}
 		}
 		all[key] = e

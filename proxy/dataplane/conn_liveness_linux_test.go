@@ -101,7 +101,7 @@ func TestDestinationGivesUpOnlyOnAStaleCaller(t *testing.T) {
 
 	m.b.plan.StaleCallers = []ca.Hash{ca.KeyOf(m.a.keys[0].Chain()[0])}
 	m.b.apply()
-	m.b.later(time.Minute)
+	m.b.later(10 * time.Minute)
 	same(t, "sessions lost", m.b.metric("mesh_connections_cut_total", "reason", "lost"), 1)
 }
 

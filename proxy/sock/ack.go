@@ -15,6 +15,8 @@ type AckState struct {
 	Probes int
 	// SinceAck and SinceData are the times since an acknowledgment and data last arrived.
 	SinceAck, SinceData time.Duration
+	// Segments counts received packets, including the remote side's keepalive probes. It wraps around.
+	Segments uint32
 	// RTT is the smoothed round-trip time.
 	RTT time.Duration
 }

@@ -126,7 +126,9 @@ func Reach(s *state.Snapshot, gateway, service catalog.Name) (peers.Reach, bool)
 	}
 	r := peers.Reach{To: export.Value.To, Instances: instances(s, service, traffic.ServicePolicy{})}
 	for i := range r.Instances {
-		r.Instances[i].Tier = 0 // health would change the gateway's plan all the time
+		if r.Instances[i].Tier != catalog.TierStale { // the gateway gives up sooner on a stale node
+			r.Instances[i].Tier = 0 // health would change the gateway's plan all the time
+		}
 	}
 	return r, true
 }

@@ -39,6 +39,7 @@ func (t *Hub) advance(from *state.Snapshot) *state.Snapshot {
 	t.access.touchEgress(changes)
 	t.touchPeering(changes)
 	t.touchTraffic(from, changes)
+	t.services.touchStaleCallers(changes)
 	if slices.ContainsFunc(changes, changesBundles) {
 		t.trust.fillBundles()
 	}
@@ -49,6 +50,7 @@ func (t *Hub) advance(from *state.Snapshot) *state.Snapshot {
 func (t *Hub) rebuild(flip bool) {
 	clear(t.access.policies)
 	clear(t.services.holdbacks)
+	t.services.stale.reload()
 	t.listings.fillListed()
 	t.access.fillEgress()
 	t.fillPeering()
@@ -135,6 +137,9 @@ func (t *Hub) touchIntention(key intentions.Key, readable bool) {
 			set.mark()
 		}
 		delete(t.access.policies, destination)
+		if t.services.traffic[destination] != nil && len(t.services.stale.leaves) > 0 {
+			t.services.fillTraffic(destination)
+		}
 	}
 	if only := (catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}); readable && only.Name != "*" && only.Namespace != "*" {
 		touch(only)
@@ -148,6 +153,11 @@ func (t *Hub) touchIntention(key intentions.Key, readable bool) {
 	}
 	for destination := range t.services.endpoints {
 		if t.access.intentions[destination] == nil && covers(destination) {
+			touch(destination)
+		}
+	}
+	for destination := range t.services.traffic { // listing its stale callers caches its policy
+		if t.access.intentions[destination] == nil && t.services.endpoints[destination] == nil && covers(destination) {
 			touch(destination)
 		}
 	}

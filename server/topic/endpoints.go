@@ -25,12 +25,13 @@ type serviceSets struct {
 	gateways  map[catalog.Name]*itemset
 	census    Census // of all servers
 	holdbacks holdbacks
+	stale     *staleCallers
 	changing  map[catalog.Name]bool // the destinations whose instances differ from their service
 }
 
-func newServiceSets(v *view) *serviceSets {
+func newServiceSets(v *view, access *policySets) *serviceSets {
 	return &serviceSets{
-		view: v, holdbacks: holdbacks{}, changing: map[catalog.Name]bool{},
+		view: v, holdbacks: holdbacks{}, changing: map[catalog.Name]bool{}, stale: newStaleCallers(access),
 		endpoints: map[catalog.Name]*itemset{}, traffic: map[catalog.Name]*itemset{}, gateways: map[catalog.Name]*itemset{},
 	}
 }

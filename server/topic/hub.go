@@ -72,7 +72,7 @@ func New(cfg Config) *Hub {
 		trust:     &trustSets{view: v, currentRoots: cfg.Roots, roots: newItemset(), ca: newItemset(), bundles: newItemset()},
 		nodes:     &nodeSets{view: v, advertise: cfg.Advertise, servers: newItemset(), specs: map[string]*itemset{}},
 		access:    access,
-		services:  newServiceSets(v),
+		services:  newServiceSets(v, access),
 		peering:   newPeerSets(v),
 		directory: &directory{view: v, asked: make(chan struct{})},
 		listings:  &listings{view: v},

@@ -79,6 +79,11 @@ func (t *serviceSets) fillTraffic(name catalog.Name) {
 		if raw, revision := t.declaredItem(name); raw != nil {
 			put(itemDeclared, raw, revision)
 		}
+
+		staleKeys := t.stale.keysFor(name)
+		if len(staleKeys) > 0 {
+			put(t.derived(t.traffic[name], itemStaleCallers, staleKeys))
+		}
 	})
 }
 

@@ -117,6 +117,7 @@ func (t *Hub) release(sub *subscription) {
 		delete(t.access.intentions, sub.destination)
 	case topicTraffic:
 		delete(t.services.traffic, sub.destination)
+		delete(t.access.policies, sub.destination)
 	case topicGateway:
 		delete(t.services.gateways, sub.destination)
 	case topicAddresses:

@@ -223,6 +223,10 @@ func TestPeeringLinkCut(t *testing.T) {
 	}
 	began, local := time.Now(), b.app.stream(peerLocalURL, 10)
 	dials, writes := peerMetric(b.gateways[0], "mesh_peer_dials_total"), revision()
+	session := caMust(b.app.Dial(peerEcho))
+	t.Cleanup(func() { _ = session.Close() })
+	check.NoError(t, caPing(session))
+
 	link(cut, 0)
 	var more strings.Builder
 	for i := range services {
@@ -231,7 +235,11 @@ func TestPeeringLinkCut(t *testing.T) {
 	a.apply("%s", more.String())
 	link(cut, outage)
 	b.shows("unreachable", "peers")
-	t.Logf("a call over the cut link is refused in %s", b.gets(peerURL, "connect-failed"))
+	// A call on a pooled connection waits for the network, so the client needs a timeout.
+	check.Eventually(t, "calls over the cut link are refused", func() bool {
+		_, headers, _ := b.app.curl("--max-time", "5", peerURL)
+		return headers["mesh-error"] == "connect-failed"
+	})
 	b.gets(peerURL, "behind a mesh gateway")
 	b.shows("no connection to peer mesh a", "peers", "-o", "json")
 	if check.Full() {
@@ -251,6 +259,9 @@ func TestPeeringLinkCut(t *testing.T) {
 	link(heal, 0)
 	back := b.gets(peerURL, "instance=a") + a.gets(peerURL, "instance=b")
 	b.shows(fmt.Sprintf(`connected .* %d `, 4+services), "peers")
+	if err := caPing(session); err != nil {
+		t.Errorf("a session from before the outage: %v", err)
+	}
 	lost(t, "local calls", local.between(began, time.Now()))
 	t.Logf("in %.0f s of cut and flapping: %v dials of the gateway, %d writes of the server; calls passed %s after it", seconds, dials, writes, back)
 	if dials > 3*seconds || float64(writes) > 2*seconds {

@@ -35,7 +35,8 @@ type Link struct {
 	mu       sync.Mutex
 	nextPoll int64
 	recheck  *time.Timer   // fires when a write reaches the ACK timeout between two checks
-	reached  int64         // when the remote host accepted a new connection during this silence
+	reached  int64         // when the remote host first proved to be up during this silence
+	segments uint32        // packets received before this silence
 	extended time.Duration // the timeout that the socket's options have been changed for
 	closed   bool
 }
@@ -125,6 +126,11 @@ func (l *Link) observe() {
 	if l.Silent() {
 		respondedSince := now-int64(sinceHeard(state)) > l.silentSince.Load()+int64(MinAckTimeout/2)
 		if !respondedSince {
+			// A destination can't connect to its caller, but does receive the caller's keepalive probes once the network is back.
+			if l.path == nil && l.reached == 0 && state.Segments != l.segments {
+				l.reached = now
+			}
+
 			return
 		}
 
@@ -135,6 +141,7 @@ func (l *Link) observe() {
 	case unanswered(state) && silence >= timeout:
 		l.doubtPath(silence)
 		l.silentSince.Store(now - int64(silence))
+		l.segments = state.Segments
 	case state.Queued:
 		l.waitingSince.CompareAndSwap(0, now)
 		l.recheckAfter(timeout - silence)

@@ -243,3 +243,20 @@ func TestLinksShareOneProbe(t *testing.T) {
 		}
 	})
 }
+
+func TestStaleCallerThatSendsProbesGetsMoreTime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		socket := &fakeSocket{acked: time.Now(), data: time.Now()}
+		link := testLink{newMonitor().Watch(socket), socket}
+		stale := liveness.Policy{NodeDown: true}
+
+		link.loseWrite(0)
+		link.lostAfter(25*time.Second, stale)
+		socket.set(sock.AckState{Queued: true, Retransmits: 9, Segments: 1})
+
+		got := link.lostAfter(time.Hour, stale)
+		if got != 122*time.Second {
+			t.Errorf("lost %s after the caller's probe, want just over TCP's longest backoff", got)
+		}
+	})
+}

@@ -1,0 +1,40 @@
+package plan
+
+import (
+	"bytes"
+	"encoding/json"
+	"slices"
+
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+)
+
+// standbyNodes returns the value of proxy.Cluster.StandbyNodes.
+func standbyNodes(instances []catalog.Endpoint) (nodes []string) {
+	for _, e := range instances {
+		if !e.Stale && e.Tier() == catalog.TierRefused {
+			nodes = append(nodes, e.Instance.Node)
+		}
+	}
+
+	slices.Sort(nodes)
+
+	return slices.Compact(nodes)
+}
+
+// staleCallers returns the value of proxy.Config.StaleCallers.
+func (b *builder) staleCallers() (all []ca.Hash) {
+	for service := range b.policies {
+		var keys []ca.Hash
+
+		data, ok := b.in.View.Get(view.Traffic(service), "stale-callers")
+		if ok && json.Unmarshal(data, &keys) == nil {
+			all = append(all, keys...)
+		}
+	}
+
+	slices.SortFunc(all, func(a, b ca.Hash) int { return bytes.Compare(a[:], b[:]) })
+
+	return slices.Compact(all)
+}
