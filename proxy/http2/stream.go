@@ -341,7 +341,7 @@ func (c *conn) detach(s *stream) {
 	}
 	s.discard(c)
 	s.releaseLent(c)
-	c.reclaimWindow(s)
+	s.reclaimWindow(c)
 	if s.resetEarly {
 		s.resetEarly = false
 		c.earlyResets--

@@ -126,7 +126,7 @@ func (w *window) resize(c *conn, now int64) {
 }
 
 // reclaimWindow returns a stream's share of the shared window.
-func (c *conn) reclaimWindow(s *stream) {
+func (s *stream) reclaimWindow(c *conn) {
 	c.extraWindow -= s.window.extra
 	s.window.extra = 0
 }
