@@ -14,7 +14,7 @@ func TestSessionsFillTheMemory(t *testing.T) {
 	}
 
 	w := newWorld(t, echoApp(t))
-	w.agent()
+	agent, _ := w.agent()
 	w.proxy("--memory-limit", "32MiB", "--log-level", "info")
 	var open []net.Conn
 	for len(open) < 3000 {
@@ -33,6 +33,11 @@ func TestSessionsFillTheMemory(t *testing.T) {
 		check.NoError(t, echo(c))
 		check.NoError(t, c.Close())
 	}
+	check.Eventually(t, "the agent knows the cause", func() bool {
+		status := agent.Status()
+
+		return len(status) == 1 && len(status[0].Problems) > 0 && status[0].Problems[0].Kind == "memory"
+	})
 	check.Eventually(t, "it accepts again", func() bool {
 		_, err := w.talk()
 		return err == nil

@@ -37,7 +37,7 @@ func parse(args []string, out io.Writer) (config, error) {
 	fs.DurationVar(&cfg.handover, "restart-drain-timeout", 10*time.Minute, "how long to let open connections drain after a new process takes over; 0 means no limit")
 	fs.BoolVar(&cfg.restart, "restart", false, "gracefully restart the running proxy that uses the --state directory, and wait until the new process is serving")
 	fs.BoolVar(&cfg.successor, "heir", false, "take over from the parent process (for internal use by mesh-proxy)")
-	fs.Func("memory-limit", "reject new connections and requests as memory use approaches this `size`, such as 256MiB; auto uses the cgroup's limit, off disables it (default auto)", cfg.memory.parse)
+	fs.Func("memory-limit", "reject the heaviest service's new connections and requests as memory use approaches this `size`, such as 256MiB; auto uses the cgroup's limit, off disables it (default auto)", cfg.memory.parse)
 	fs.TextVar(&cfg.level, "log-level", slog.LevelInfo, "log `level`: debug, info, warn or error; debug logs every decision")
 	fs.BoolVar(&cfg.version, "version", false, "print the version and exit")
 	err := fs.Parse(args)

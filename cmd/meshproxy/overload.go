@@ -107,7 +107,7 @@ func (p *process) watchMemory(ctx context.Context) {
 	m := &memoryMeter{fixed: p.cfg.memory, statm: statm}
 	defer func() { _, _ = m.statm.Close(), m.stat.Close() }()
 	configured := debug.SetMemoryLimit(-1) // GOMEMLIMIT
-	goal, shedding, collected := configured, false, time.Time{}
+	goal, shedding, gc := configured, false, newCollector()
 	var woken <-chan struct{}
 	for timer := time.NewTimer(0); ; {
 		select {
@@ -118,19 +118,17 @@ func (p *process) watchMemory(ctx context.Context) {
 		}
 		used, limit := m.measure()
 		// Don't shed load because of garbage. The collector runs only after allocations, and a proxy that is shedding makes few.
-		if limit > 0 && (shedding || used >= dataplane.ShedsAt(limit)) && time.Since(collected) >= collectInterval {
-			debug.FreeOSMemory()
-			collected = time.Now()
+		if limit > 0 && (shedding || used >= dataplane.ShedsAt(limit)) {
+			gc.collect()
 			used, limit = m.measure()
 		}
 		shedding = p.plane.SetMemory(ctx, used, limit)
 		wanted := configured
 		if limit > 0 {
-			wanted = min(configured, dataplane.ShedsAt(limit))
+			wanted = min(configured, gc.goal(used, limit))
 		}
-		if max(wanted-goal, goal-wanted) > wanted/32 { // skip small changes, because each one stops the world
+		if max(wanted-goal, goal-wanted) > wanted/32 && gc.setGoal(wanted) { // skip small changes, because each one stops the world
 			goal = wanted
-			debug.SetMemoryLimit(goal)
 		}
 		var wait time.Duration
 		wait, woken = nextMemoryCheck(used, limit, shedding, p.plane.Active())

@@ -6,8 +6,12 @@ import (
 	"time"
 )
 
-// lobbyGrace is how long a connection may stay in a full lobby before it counts as stalled.
-const lobbyGrace = 2 * time.Second
+const (
+	// lobbyGrace is how long a connection may stay in a full lobby before its origin counts as stalled.
+	lobbyGrace = 3 * time.Second
+	// stalledGrace replaces it for a stalled origin. It lets a host that has recovered finish a handshake.
+	stalledGrace = 500 * time.Millisecond
+)
 
 // Lobby limits the connections that aren't charged to any user, because they are still in their handshake or are only waiting to be told
 // of a refusal. It is safe for concurrent use.
@@ -71,8 +75,13 @@ func (l *Lobby) tryEnter(seat *Seat, from string, capacity int) (evicted *Seat, 
 		largest := l.largestOrigin()
 		evicted = largest.oldest()
 
-		wait = lobbyGrace - time.Since(evicted.since)
-		if wait > 0 && !largest.stalled {
+		grace := lobbyGrace
+		if largest.stalled {
+			grace = stalledGrace
+		}
+
+		wait = grace - time.Since(evicted.since)
+		if wait > 0 {
 			return nil, wait
 		}
 

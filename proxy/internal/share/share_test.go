@@ -107,7 +107,7 @@ func TestLobbyEvictsOnlyStalledOrigins(t *testing.T) {
 
 		enter("quick")
 
-		if diff := cmp.Diff([]string{"silent", "silent", "silent", "silent"}, evicted); diff != "" || time.Since(start) != 2*time.Second {
+		if diff := cmp.Diff([]string{"silent", "silent", "silent", "silent"}, evicted); diff != "" || time.Since(start) != 3500*time.Millisecond {
 			t.Errorf("after %s: %s", time.Since(start), diff)
 		}
 	})
