@@ -30,6 +30,7 @@ const finalWriteTimeout = time.Second
 // The buffers have one byte more, as the record layer also decrypts the type of the last record into them.
 var (
 	pumpBuffers      = sock.BufferPool{Size: pumpSize + 1}
+	smallPumpBuffers = sock.BufferPool{Size: pumpSize/8 + 1}
 	largePumpBuffers = sock.BufferPool{Size: 2*pumpSize + 1}
 )
 
@@ -77,6 +78,9 @@ func (p *pump) GetBuffer() []byte {
 	pool := &pumpBuffers
 	if _, filtered := p.src.(*filteredStream); p.busy && !filtered { // a filter keeps the buffer while it waits
 		pool = &largePumpBuffers
+	}
+	if p.conn.permit.savesMemory() {
+		pool = &smallPumpBuffers
 	}
 	p.buf = pool.Get()
 	switch p.dst.(type) {

@@ -3,6 +3,7 @@ package dataplane
 import (
 	"net"
 	"syscall"
+	"unsafe"
 
 	"golang.org/x/sys/unix"
 )
@@ -40,9 +41,15 @@ func pollSocket(nc net.Conn) (state socketState) {
 	}
 
 	_ = raw.Control(func(fd uintptr) { // it fails only for a closed connection
-		polled := []unix.PollFd{{Fd: int32(fd), Events: unix.POLLOUT}} //nolint:gosec // a descriptor is small
-		if _, err := unix.Poll(polled, 0); err == nil {
-			state = socketState{hungUp: polled[0].Revents&unix.POLLHUP != 0, full: polled[0].Revents == 0}
+		polled := unix.PollFd{Fd: int32(fd), Events: unix.POLLOUT} //nolint:gosec // a descriptor is small
+
+		var noWait unix.Timespec
+
+		// After an ordinary system call, a scan may have to queue behind every busy connection.
+		//nolint:gosec // both values outlive the call
+		_, _, errno := unix.RawSyscall6(unix.SYS_PPOLL, uintptr(unsafe.Pointer(&polled)), 1, uintptr(unsafe.Pointer(&noWait)), 0, 0, 0)
+		if errno == 0 {
+			state = socketState{hungUp: polled.Revents&unix.POLLHUP != 0, full: polled.Revents == 0}
 		}
 	})
 

@@ -116,6 +116,18 @@ func (p *permit) refused() *share.Refusal {
 	return p.refusal
 }
 
+// savesMemory reports whether the connection should use small buffers, because many sessions can stall faster than they can be cut. Until
+// the heavy users are known, that applies to everyone. p may be nil.
+func (p *permit) savesMemory() bool {
+	if p == nil || p.shares.pressure.level.Load() == shedNothing {
+		return false
+	}
+
+	heavy := p.shares.pressure.heavy.Load()
+
+	return heavy == nil || heavy.Has(p.user)
+}
+
 // cover makes the permit include a number of upstream sockets, and reports whether the user's share allows that. It takes a lock only
 // when the number reaches a new peak. Only the goroutine that reads the connection may call it.
 func (p *permit) cover(sockets int) bool {

@@ -109,7 +109,7 @@ var scenarios = map[string]struct {
 				Code: "proxy_overloaded", Kind: "memory", Severity: catalog.SeverityError, Service: "default/db", Text: "no",
 			})
 		},
-	}, "proxy_overloaded/db/vm-db/memory", chain},
+	}, "proxy_overloaded/vm-db/db/memory", chain},
 	"dead proxy that reset its connections": {script{
 		0: set("db", fault{reason: "connect-failed", cause: "connection refused"}),
 		4: func(s *simulation) {
