@@ -1,7 +1,6 @@
 package dataplane
 
 import (
-	"slices"
 	"time"
 )
 
@@ -49,8 +48,10 @@ func AgeLinks(p *Plane, d time.Duration) {
 
 // CopyIdleLink adds n copies of one of a destination's idle links, as stand-ins for links from other callers.
 func CopyIdleLink(p *Plane, n int) (remove func()) {
-	copies := slices.Repeat([]inboundLink{*p.conns.idleLinks.all()[0]}, n)
+	l := p.conns.idleLinks.all()[0]
+	copies := make([]inboundLink, n)
 	for i := range copies {
+		copies[i] = inboundLink{socket: l.socket, auth: l.auth, source: l.source, name: l.name, listener: l.listener, user: l.user}
 		p.conns.idleLinks.add(&copies[i])
 	}
 	return func() {

@@ -42,14 +42,14 @@ type work struct {
 
 // add measures a connection, and reports whether it holds on to a request that was cut.
 func (n *census) add(c *connection, now time.Time) (stuck bool) {
-	if c.permit == nil {
+	if c.permit == nil || c.permit.refusal != nil { // the lobby bounds refused connections
 		return false
 	}
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if c.cut || c.permit.refusal != nil || c.permit.yielded.Load() {
+	if c.cut || c.permit.yielded.Load() {
 		n.leaving += connectionMemory
 		return false
 	}

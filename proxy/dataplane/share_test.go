@@ -28,8 +28,7 @@ func newNeighbors(t *testing.T, protocol catalog.Protocol, app string) neighbors
 
 	const name = "upstream/batch/api/main"
 
-	limits := dataplane.Limits{ConnectTimeout: check.Timeout, HandshakeTimeout: check.Timeout}
-	m := newMesh(t, options{protocol: protocol, apps: []string{app}, intention: allow(), limits: limits})
+	m := newMesh(t, options{protocol: protocol, apps: []string{app}, intention: allow(), limits: slowMachine})
 	address := m.a.socket(name)
 
 	cluster := m.a.plan.Clusters[0]
@@ -146,7 +145,7 @@ func TestHeavyCallerLeavesRoomForItsNeighbor(t *testing.T) {
 
 func TestRefusedSessionBlamesNoInstance(t *testing.T) {
 	app := serveTCP(t, echo)
-	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{app, app}, intention: allow()})
+	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{app, app}, intention: allow(), limits: slowMachine})
 	m.b.limitConnections(1)
 
 	idle := dial(t, m.upstream)
