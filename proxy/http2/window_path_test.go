@@ -69,10 +69,10 @@ func newDistantProxies(t *testing.T, rtt time.Duration, caller, destination *htt
 	server := http2.NewServer(cfg)
 
 	p := &distantProxies{t: t}
-	dial := func(context.Context) (net.Conn, error) { //nolint:contextcheck // the server outlives the dial
+	dial := func(context.Context) (net.Conn, error) {
 		p.dials.Add(1)
 		near, far := distant(rtt/2, false)
-		go func() { _ = server.NewConn(far, l7.ConnInfo{}).Serve(t.Context()) }()
+		go func() { _ = server.NewConn(far, l7.ConnInfo{}).Serve(t.Context()) }() //nolint:contextcheck // the server outlives the dial
 		return near, nil
 	}
 	p.pool = http2.NewPool(http2.PoolConfig{PoolConfig: l7.PoolConfig{Dial: dial}, HTTP2: http2.Limits{Budget: caller}})
