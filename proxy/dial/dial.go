@@ -42,8 +42,11 @@ type Dialer struct {
 	hosts map[string]*host
 }
 
-// Wait waits for the goroutines that the Dialer started.
-func (d *Dialer) Wait() { d.tasks.Wait() }
+// Wait waits for the goroutines that the Dialer started. It cancels slow lookups.
+func (d *Dialer) Wait() {
+	defer time.AfterFunc(lookupWait, d.cancelLookups).Stop()
+	d.tasks.Wait()
+}
 
 // SplitHost splits host:port, and reports whether the host is a name rather than an IP address.
 func SplitHost(address string) (host, port string, named bool) {

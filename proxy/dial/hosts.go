@@ -1,6 +1,7 @@
 package dial
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -22,8 +23,10 @@ const (
 	staleTime = time.Minute
 	// retryTime is the wait after a lookup that failed.
 	retryTime = time.Second
-	// lookupTimeout bounds a lookup.
-	lookupTimeout = 2 * time.Second
+	// lookupWait is how long after the start of a lookup its callers stop waiting.
+	lookupWait = 2 * time.Second
+	// lookupTimeout bounds the lookup itself. A resolver takes 5 s to skip a nameserver that is down, and can have three.
+	lookupTimeout = 12 * time.Second
 	// maxAddresses is how many addresses of a host are used.
 	maxAddresses = 16
 	// maxHosts bounds the hosts that are remembered.
@@ -40,6 +43,8 @@ type host struct {
 	tried     time.Time       // when the last lookup ended
 	err       error           // of the last lookup
 	running   chan struct{}   // closed when the current lookup ends; nil if none is running
+	started   time.Time       // when the current or last lookup started
+	cancel    func()          // ends that lookup
 	first     int             // the address that the last caller got first
 	former    []formerAddress // oldest first
 }
@@ -60,7 +65,7 @@ func (d *Dialer) Addresses(ctx context.Context, name string) ([]netip.Addr, erro
 	case h.err != nil:
 		return nil, h.err
 	default:
-		return nil, fmt.Errorf("look up %s: %w", name, ctx.Err())
+		return nil, fmt.Errorf("look up %s: %w", name, cmp.Or(ctx.Err(), context.DeadlineExceeded))
 	}
 }
 
@@ -76,8 +81,12 @@ func (d *Dialer) refresh(name string, maxAge, pause time.Duration) *host {
 		d.hosts[name] = h
 	}
 	if now := time.Now(); h.running == nil && now.Sub(h.answered) >= maxAge && now.Sub(h.tried) >= pause {
-		h.running = make(chan struct{})
-		d.tasks.Go(func() { d.lookup(name, h) })
+		ctx, cancel := context.WithTimeout(context.Background(), lookupTimeout)
+		h.running, h.started, h.cancel = make(chan struct{}), now, cancel
+		d.tasks.Go(func() {
+			defer cancel()
+			d.lookup(ctx, name, h)
+		})
 	}
 	return h
 }
@@ -85,18 +94,30 @@ func (d *Dialer) refresh(name string, maxAge, pause time.Duration) *host {
 // await waits for a host's lookup, if one is running. d.mu must be held, and is released meanwhile.
 func (d *Dialer) await(ctx context.Context, h *host) {
 	if running := h.running; running != nil {
+		wait := lookupWait - time.Since(h.started)
 		d.mu.Unlock()
 		defer d.mu.Lock()
 		select {
 		case <-running:
+		case <-time.After(wait):
 		case <-ctx.Done():
 		}
 	}
 }
 
-func (d *Dialer) lookup(name string, h *host) {
-	ctx, cancel := context.WithTimeout(context.Background(), lookupTimeout)
-	defer cancel()
+// cancelLookups ends the lookups that are running.
+func (d *Dialer) cancelLookups() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	for _, h := range d.hosts {
+		if h.running != nil {
+			h.cancel()
+		}
+	}
+}
+
+func (d *Dialer) lookup(ctx context.Context, name string, h *host) {
 	lookup := d.Lookup
 	if lookup == nil {
 		lookup = func(ctx context.Context, name string) ([]netip.Addr, error) {
@@ -118,15 +139,15 @@ func (d *Dialer) lookup(name string, h *host) {
 	h.tried, h.err = time.Now(), err
 	if err != nil {
 		if !failed {
-			d.Log.Warn("cannot resolve an external destination; keeping its last known addresses",
+			d.Log.WarnContext(ctx, "cannot resolve an external destination; keeping its last known addresses",
 				slog.String("host", name), slog.Any("known", h.addresses), slog.Any("error", err))
 		}
 		return
 	}
 	if !slices.Equal(found, h.addresses) {
-		d.Log.Info("resolved an external destination", slog.String("host", name), slog.Any("addresses", found))
+		d.Log.InfoContext(ctx, "resolved an external destination", slog.String("host", name), slog.Any("addresses", found))
 	} else if failed {
-		d.Log.Info("external destination is resolving again", slog.String("host", name))
+		d.Log.InfoContext(ctx, "external destination is resolving again", slog.String("host", name))
 	}
 	h.remember(found)
 	h.addresses, h.answered = found, h.tried

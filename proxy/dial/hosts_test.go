@@ -98,3 +98,28 @@ func TestForgedAddresses(t *testing.T) {
 		}
 	})
 }
+
+func TestLookupOutlastsADeadNameserver(t *testing.T) {
+	t.Parallel()
+
+	synctest.Test(t, func(t *testing.T) {
+		d := &dial.Dialer{Log: slog.New(slog.DiscardHandler), Lookup: func(ctx context.Context, _ string) ([]netip.Addr, error) {
+			select {
+			case <-time.After(5 * time.Second):
+				return []netip.Addr{netip.MustParseAddr("192.0.2.1")}, nil
+			case <-ctx.Done():
+				return nil, ctx.Err()
+			}
+		}}
+		defer d.Wait()
+
+		if _, err := d.Addresses(t.Context(), "db.example.com"); !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("the first call got %v, want a timeout", err)
+		}
+
+		time.Sleep(4 * time.Second)
+		if _, err := d.Addresses(t.Context(), "db.example.com"); err != nil {
+			t.Errorf("after the second nameserver responded: %v", err)
+		}
+	})
+}

@@ -32,6 +32,7 @@ func TestDataPathLimits(t *testing.T) {
 		{"Wait for the last instance", "dataplane/dial_outage.go", "staleOutageLimit"},
 		{"Connecting to an egress host", "dial/dial.go", "HostTimeout"},
 		{"Resolving an external name", "dial/hosts.go", "lookupTimeout"},
+		{"Resolving an external name", "dial/hosts.go", "lookupWait"},
 		{"First call to an undeclared service", "dataplane/plan_directory.go", "firstUseTimeout"},
 		{"Protocol detection", "dataplane/conn_sniff.go", "sniffTimeout"},
 		{"Tunnel request or ClientHello for egress", "dataplane/egress.go", "helloTimeout"},
