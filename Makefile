@@ -72,13 +72,13 @@ JOBS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 # go test's cache doesn't know the programs that a suite runs, hence -count=1.
 SUITE := go test -tags integration -count=1 -timeout 60m
 # The directories in tests/ that are integration suites with targets of their own.
-SUITE_DIRS := tests/(docs|e2e|hybrid|fault|conformance|traffic|consultest|interop|packages|images|terraform|ansible|ui|motion|incidents|databases|nomad|remedies)
+SUITE_DIRS := tests/(docs|e2e|hybrid|fault|conformance|traffic|consultest|interop|packages|images|terraform|ansible|ui|motion|incidents|databases|nomad|remedies|differential)
 
 # The lanes of `make ci`: a niceness, then targets that run in order. Two lanes of tests
 # keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
 # e2e and fault each start dozens of processes, so they share a lane. The shorter suites,
 # longest first, go to whichever lane is free, so that both finish together.
-SHORT := $(addprefix test-,terraform motion tagged race nomad databases packages conformance ui day churn reach hybrid images traffic consultest)
+SHORT := $(addprefix test-,terraform motion tagged race nomad databases packages conformance ui day churn reach hybrid differential images traffic consultest)
 LANES = \
 	'0 test-e2e test-fault $(SHORT)' \
 	'0 test test-docs test-ansible $(SHORT)' \
@@ -506,6 +506,12 @@ test-databases: ## PostgreSQL with Patroni through a switchover, as the guide se
 databases: programs ## every recipe of the database guide through a failover, and long sessions; needs micromamba (root)
 	@tests/setup/tools.sh test patroni databases
 	$(SUITE) -v -parallel $(if $(FULL),1,2) ./tests/databases
+
+.PHONY: test-differential differential
+test-differential: setup ## the same workloads directly and through the mesh, under a few faults (root)
+	$(SUITE) -run '^TestAgainstDirect$$' ./tests/differential
+differential: setup programs ## the same under every fault, and with the latest release's proxy; FAULT=NAME runs some (root)
+	FULL=1 $(SUITE) -v -parallel 2 -run '/$(FAULT)' ./tests/differential
 
 .PHONY: remedies
 remedies: setup-nomad programs ## follow the advice of every alert and error, including the slow scenarios (root)

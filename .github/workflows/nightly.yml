@@ -83,6 +83,7 @@ jobs:
         target:
           - race
           - fault
+          - differential
           - motion
           - soak
           - soak-alerts

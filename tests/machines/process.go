@@ -120,6 +120,29 @@ func (p *Process) Kill(sig syscall.Signal) {
 	}
 }
 
+// Freeze suspends the process and its workers, and waits until all threads of the process have stopped.
+func (p *Process) Freeze(t *testing.T) {
+	t.Helper()
+	check.NoError(t, syscall.Kill(-p.PID(), syscall.SIGSTOP))
+
+	check.Eventually(t, p.Name+" is suspended", func() bool {
+		threads, _ := filepath.Glob("/proc/" + strconv.Itoa(p.PID()) + "/task/*/stat") // the pattern is valid
+		for _, path := range threads {
+			stat, err := os.ReadFile(path)
+			if err != nil || !bytes.Contains(stat, []byte(") T ")) {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// Thaw resumes a frozen process.
+func (p *Process) Thaw(t *testing.T) {
+	t.Helper()
+	check.NoError(t, syscall.Kill(-p.PID(), syscall.SIGCONT))
+}
+
 // groupLives reports whether a process of a group may still have sockets. A zombie has none.
 func groupLives(group int) bool {
 	all, _ := filepath.Glob("/proc/[0-9]*/stat") // the pattern is valid

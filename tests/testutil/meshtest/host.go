@@ -29,6 +29,7 @@ proxy {
   mesh_address = %[3]q
   mesh_port    = %[5]d
   metrics      = %[6]q
+  %[7]s
 }
 `
 
@@ -38,6 +39,12 @@ type HostConfig struct {
 	Agent, Proxy programs.Release
 	// AgentHCL is appended to the agent's configuration file.
 	AgentHCL string
+	// ProxyHCL is added to that file's proxy block.
+	ProxyHCL string
+	// ProxyFlags are added to the proxy's command line.
+	ProxyFlags []string
+	// ProxyDescriptors limits the proxy's open files. Zero inherits the test's limit.
+	ProxyDescriptors int
 }
 
 // Host is a machine with an agent and a proxy.
@@ -54,7 +61,7 @@ func (m *Mesh) Join(name string, config HostConfig) *Host {
 
 	machine := m.addMachine(name)
 	metrics := ports.Address(m.t)
-	m.configureAgent(machine, metrics, config.AgentHCL)
+	m.configureAgent(machine, metrics, config)
 
 	host := &Host{Machine: machine, MetricsURL: "http://" + metrics + "/metrics"}
 	host.Agent = &Process{
@@ -71,6 +78,8 @@ func (m *Mesh) Join(name string, config HostConfig) *Host {
 		args:    []string{"--feed", machine.Path("feed.sock"), "--state", machine.Path(proxyStateDir), "--metrics", metrics},
 		probe:   host.probeProxy,
 	}
+	host.Proxy.args = append(host.Proxy.args, config.ProxyFlags...)
+	host.Proxy.descriptors = config.ProxyDescriptors
 
 	host.Agent.install(config.Agent)
 	host.Proxy.install(config.Proxy)
@@ -81,7 +90,7 @@ func (m *Mesh) Join(name string, config HostConfig) *Host {
 	return host
 }
 
-func (m *Mesh) configureAgent(machine *machines.Host, proxyMetrics, extraHCL string) {
+func (m *Mesh) configureAgent(machine *machines.Host, proxyMetrics string, config HostConfig) {
 	m.t.Helper()
 
 	// An election can interrupt the request, and an unused token is harmless.
@@ -99,8 +108,9 @@ func (m *Mesh) configureAgent(machine *machines.Host, proxyMetrics, extraHCL str
 		servers = append(servers, server.address(server.port))
 	}
 
-	config := fmt.Sprintf(agentHCL, machine.Name, machine.Dir, machine.Address, hclList(servers), ports.Free(m.t), proxyMetrics)
-	machine.Write(config+extraHCL+"\n", 0o600, "agent.hcl")
+	hcl := fmt.Sprintf(agentHCL,
+		machine.Name, machine.Dir, machine.Address, hclList(servers), ports.Free(m.t), proxyMetrics, config.ProxyHCL)
+	machine.Write(hcl+config.AgentHCL+"\n", 0o600, "agent.hcl")
 	check.NoError(m.t, os.Mkdir(machine.Path("services.d"), 0o700))
 }
 
@@ -116,6 +126,17 @@ func (m *Mesh) findProxy(node string) error {
 		}
 	}
 	return fmt.Errorf("the servers list only %+v", status.Proxies)
+}
+
+// Run runs a program on the host, and returns its standard output. The program must succeed.
+func (h *Host) Run(program string, args ...string) string {
+	h.Machine.T.Helper()
+
+	result := h.Machine.Run(program, args...)
+	if result.Code != 0 {
+		h.Machine.T.Fatalf("%s %q: exit code %d\n%s%s", program, args, result.Code, result.Stdout, result.Stderr)
+	}
+	return result.Stdout
 }
 
 func (h *Host) probeProxy() error {

@@ -48,6 +48,14 @@ func (m *Mesh) AwaitOutput(want string, args ...string) {
 	})
 }
 
+// Meshctl runs a meshctl command that talks to this host's agent, and returns its standard output.
+// The command must succeed.
+func (h *Host) Meshctl(args ...string) string {
+	h.Machine.T.Helper()
+	meshctl := binary(h.Machine.T, Checkout(), programs.Meshctl)
+	return h.Run(meshctl, slices.Concat(args, []string{"--agent-socket", h.Machine.Path("agent.sock")})...)
+}
+
 func (s *Server) meshctl(args ...string) machines.Result {
 	s.Machine.T.Helper()
 	meshctl := binary(s.Machine.T, Checkout(), programs.Meshctl)

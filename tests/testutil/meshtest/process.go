@@ -1,6 +1,7 @@
 package meshtest
 
 import (
+	"fmt"
 	"os"
 	"path"
 	"syscall"
@@ -17,6 +18,8 @@ type Process struct {
 	name    string
 	program string
 	args    []string
+	// descriptors limits the open files, unless it is zero.
+	descriptors int
 	// probe returns nil once the process serves its local endpoint.
 	probe func() error
 
@@ -45,6 +48,20 @@ func (p *Process) Kill() {
 	p.requireRunning()
 	p.running.Kill(syscall.SIGKILL)
 	p.running = nil
+}
+
+// Freeze suspends the process until Thaw is called. The kernel still acknowledges data on its sockets.
+func (p *Process) Freeze() {
+	p.machine.T.Helper()
+	p.requireRunning()
+	p.running.Freeze(p.machine.T)
+}
+
+// Thaw resumes a frozen process.
+func (p *Process) Thaw() {
+	p.machine.T.Helper()
+	p.requireRunning()
+	p.running.Thaw(p.machine.T)
 }
 
 // Restart stops the process and starts it again.
@@ -91,7 +108,12 @@ func (p *Process) launch() {
 	if p.running != nil {
 		t.Fatalf("%s is already running", p.running.Name)
 	}
-	started := p.machine.Start(p.name, p.executable(), p.args...)
+
+	command := append([]string{p.executable()}, p.args...)
+	if p.descriptors > 0 {
+		command = append([]string{"prlimit", fmt.Sprint("--nofile=", p.descriptors)}, command...)
+	}
+	started := p.machine.Start(p.name, command[0], command[1:]...)
 	p.running = started
 
 	// This runs just before the cleanup that kills the process, and prints its log if the test failed.

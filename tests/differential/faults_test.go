@@ -1,0 +1,148 @@
+//go:build integration
+
+package differential_test
+
+import (
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/tests/testutil/meshtest"
+)
+
+// fault is something that goes wrong while the workloads run.
+type fault struct {
+	name     string
+	duration time.Duration
+	inject   injector
+	// breaks selects the cells that can fail without the mesh, too. All others must succeed directly.
+	// Declaring them keeps a lucky direct call from deciding the verdict.
+	breaks selector
+
+	site siteConfig
+	// workloads run in addition to the common ones.
+	workloads []workload
+	// short includes the fault in the short form, and mixed in TestMixedReleases.
+	short, mixed bool
+}
+
+// injector starts a fault, and returns the function that ends it. One of the two must prove that the fault took effect.
+type injector func(*trial) (heal func())
+
+func (f fault) worksDirectly(c cell) bool { return !f.breaks.has(c) }
+
+func (f fault) mustSucceed(c cell) bool {
+	return f.worksDirectly(c) && !exceptions[f.name].cells.has(c)
+}
+
+// exceptions are the only accepted differences, by the name of the fault.
+var exceptions = map[string]struct {
+	cells  selector
+	reason string
+}{
+	"caller proxy crashes":      {withPools(in(throughout)), "a proxy's connections end with its process"},
+	"destination proxy crashes": {in(throughout, onset), "a proxy's connections end with its process"},
+	"host isolated 50s": {
+		in(throughout, onset, during),
+		"work ends after 30 s of silence if the servers have lost the node too",
+	},
+	"app restarts": {
+		in(recovery),
+		"an instance gets no calls until its agent has reported that it listens again",
+	},
+	"firewall forgets flows": {
+		in(onset),
+		"a request that was sent on a dead pooled link may have been delivered, so it isn't retried",
+	},
+	"firewall resets flows": {
+		in(onset),
+		"a request that was sent on a dead pooled link may have been delivered, so it isn't retried",
+	},
+}
+
+func in(phases ...phase) selector {
+	return func(c cell) bool { return slices.Contains(phases, c.phase) }
+}
+
+// withPools adds the calls that may reuse a client's connection from before the fault.
+func withPools(others selector) selector {
+	return func(c cell) bool { return others.has(c) || c.pooled && c.phase != before }
+}
+
+func faults() []fault { return slices.Concat(networkFaults, hostFaults, applicationFaults) }
+
+var networkFaults = []fault{
+	{name: "outage 3s", duration: 3 * time.Second, inject: filterBoth(dropAll), mixed: true},
+	{name: "outage 15s", duration: 15 * time.Second, inject: filterBoth(dropAll), short: true},
+	{name: "outage 45s", duration: 45 * time.Second, inject: filterBoth(dropAll), mixed: true},
+	// The kernel sends its last SYN after about a minute.
+	{name: "outage 120s", duration: 120 * time.Second, inject: filterBoth(dropAll), breaks: withPools(in(onset, during))},
+	{name: "outage with full buffers", duration: 15 * time.Second, inject: filterBoth(dropAll), workloads: backlogWorkloads},
+	{name: "outage without servers", duration: 45 * time.Second, inject: together(cutOffServers, filterBoth(dropAll))},
+	// The first three packets are the SYN, the ACK, and the ClientHello or the start of a request.
+	{name: "outage in handshakes", duration: 9 * time.Second, inject: filterRequests("ct original packets > 3 counter drop"), short: true},
+	{name: "requests dropped", duration: 15 * time.Second, inject: filterRequests(dropAll)},
+	{name: "responses dropped", duration: 15 * time.Second, inject: filterResponses(dropAll)},
+	{
+		name: "random loss", duration: 15 * time.Second,
+		inject: filterBoth("numgen random mod 100 < 10 counter drop"), site: siteConfig{reno: true},
+	},
+	{name: "firewall forgets flows", duration: 15 * time.Second, inject: forgetFlows("drop"), breaks: withPools(in(throughout))},
+	{
+		name: "firewall resets flows", duration: 6 * time.Second,
+		inject: forgetFlows("reject with tcp reset"), breaks: withPools(in(throughout)),
+	},
+	{
+		name: "firewall rejects packets", duration: 6 * time.Second,
+		inject: filterRequests("counter reject with icmp type host-unreachable"), breaks: in(onset, during),
+	},
+	{name: "small MTU", duration: 3 * time.Second, inject: shrinkMTU},
+	{name: "delay 280ms", duration: 6 * time.Second, inject: delay(280 * time.Millisecond), mixed: true},
+	{name: "delay 1200ms", duration: 9 * time.Second, inject: delay(1200 * time.Millisecond)},
+	{name: "congestion", duration: 9 * time.Second, inject: throttle("2mbit"), site: siteConfig{reno: true}},
+}
+
+var hostFaults = []fault{
+	{name: "servers cut off", duration: 45 * time.Second, inject: cutOffServers},
+	{name: "agents killed", duration: 3 * time.Second, inject: killAgents, short: true, mixed: true},
+	{name: "agents restarted", duration: 3 * time.Second, inject: stopAgents},
+	{name: "proxies hot restarted", duration: 3 * time.Second, inject: hotRestartProxies},
+	{name: "caller proxy crashes", duration: 3 * time.Second, inject: crashProxy(callerHost)},
+	{name: "destination proxy crashes", duration: 3 * time.Second, inject: crashProxy(destinationHost)},
+	{name: "host isolated 50s", duration: 50 * time.Second, inject: isolateDestination},
+	{
+		name: "machine paused", duration: 15 * time.Second,
+		inject: together(isolateDestination, freezeMesh(destinationHost), pauseApp),
+	},
+	{name: "destination frozen", duration: 45 * time.Second, inject: together(freezeMesh(destinationHost), pauseApp)},
+	{name: "caller frozen", duration: 45 * time.Second, inject: freezeMesh(callerHost)},
+	{name: "firewall reload", duration: 3 * time.Second, inject: reloadFirewalls, site: siteConfig{captured: true}},
+	{
+		name: "few ports", duration: 6 * time.Second, inject: limitPorts, site: siteConfig{onHostAddress: true},
+		workloads: []workload{{name: "series", services: []service{tcpService}, call: series(fewPorts / 2)}},
+	},
+	{
+		name: "neighbor takes descriptors", duration: 6 * time.Second, inject: noisyNeighbor(tcpService, echoOnce),
+		site: siteConfig{destination: meshtest.HostConfig{ProxyDescriptors: 800}},
+	},
+	{
+		name: "neighbor takes connections", duration: 6 * time.Second, inject: noisyNeighbor(http1Service, echoOnce),
+		site: siteConfig{destination: meshtest.HostConfig{ProxyHCL: "limits { connections = 400 }"}},
+	},
+	{
+		name: "neighbor takes memory", duration: 6 * time.Second, inject: noisyNeighbor(http2Service, abandonDownload),
+		site: siteConfig{caller: meshtest.HostConfig{ProxyFlags: []string{"--memory-limit", "64MiB"}}},
+	},
+}
+
+var applicationFaults = []fault{
+	{name: "app restarts", duration: 3 * time.Second, inject: restartApp, breaks: withPools(in(throughout, onset, during))},
+	{name: "app paused 12s", duration: 12 * time.Second, inject: pauseApp, short: true},
+	{name: "app paused 45s", duration: 45 * time.Second, inject: pauseApp},
+	{name: "app accepts slowly", duration: 9 * time.Second, inject: stopAccepting},
+	{name: "app reads slowly", duration: 45 * time.Second, inject: stopReading, workloads: backlogWorkloads, mixed: true},
+	{name: "app closes idle connections", duration: 3 * time.Second, inject: closeIdle("fin"), breaks: withPools(nil)},
+	{name: "app resets idle connections", duration: 3 * time.Second, inject: closeIdle("reset"), breaks: withPools(nil)},
+	{name: "app sends GOAWAY", duration: 3 * time.Second, inject: sendGoAway},
+	{name: "app resets requests", duration: 3 * time.Second, inject: resetRequests, short: true, mixed: true},
+	{name: "clients cancel requests", duration: 3 * time.Second, inject: cancelRequests},
+}
