@@ -90,7 +90,9 @@ func (p *Plane) serveKeptLink(ctx context.Context, l *inboundLink, begun *snapsh
 	p.tasks.Add(1) // between sessions, the listeners don't count this goroutine
 	defer p.tasks.Done()
 	stop := context.AfterFunc(ctx, l.auth.link.Close) // no table has the link yet
-	session, err := l.auth.link.Accept(time.Now().Add(p.limits.HandshakeTimeout))
+
+	// An outage can delay the first session, but it must not start on an expired certificate.
+	session, err := l.auth.link.Accept(earlier(time.Now().Add(kernelConnectTimeout), l.auth.proof().until))
 	if stop(); err != nil { // the caller has given up, or violated the protocol
 		p.log.LogAttrs(ctx, slog.LevelDebug, "link closed before its first session", slog.String("source", l.source.String()), slog.Any("error", err))
 		p.listeners.release(permit)

@@ -26,7 +26,7 @@ import (
 func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, done func()) {
 	accepted := time.Now()
 	begun := p.plan.current()
-	conn, cs, err := p.meshPort.handshake(ctx, nc, p.meshPort.tls)
+	conn, cs, err := p.meshPort.handshakeWithProxy(ctx, nc)
 	l := &inboundLink{socket: nc, listener: listener}
 	if err == nil {
 		err = l.authenticate(&p.telemetry, p.liveness, conn, &cs, begun)
@@ -179,10 +179,24 @@ func (m *meshPort) handshake(ctx context.Context, nc *sock.Conn, config *tls.Con
 	return tlsrecord.Server(ctx, during, config)
 }
 
+// handshakeWithProxy is handshake for the mesh port, where the timeout ends with this side's response. A caller that has received
+// the response considers the link open and sends its call, so from then on the link must outlast an outage.
+func (m *meshPort) handshakeWithProxy(ctx context.Context, nc *sock.Conn) (*tlsrecord.Conn, tls.ConnectionState, error) {
+	ctx, cancel := context.WithTimeout(ctx, kernelConnectTimeout)
+	defer cancel()
+
+	during := &handshakeConn{Conn: nc, Turn: m.handshakes.Turn(addrPort(nc.RemoteAddr()).Addr()), awaitsHello: true}
+	defer during.End()
+
+	_ = nc.SetReadDeadline(time.Now().Add(m.timeout)) // if this fails, so does the handshake
+	return tlsrecord.Server(ctx, during, m.tls)
+}
+
 // handshakeConn is handshake.Conn over a socket, whose other methods the record layer needs.
 type handshakeConn struct {
 	*sock.Conn
 	handshake.Turn
+	awaitsHello bool // the socket has a read deadline, which the first write clears
 }
 
 // Read implements net.Conn.
@@ -197,6 +211,11 @@ func (c *handshakeConn) Read(b []byte) (int, error) {
 
 // Write implements net.Conn.
 func (c *handshakeConn) Write(b []byte) (int, error) {
+	if c.awaitsHello {
+		c.awaitsHello = false
+		_ = c.SetReadDeadline(time.Time{})
+	}
+
 	c.Answer()
 	return c.Conn.Write(b)
 }

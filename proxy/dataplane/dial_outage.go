@@ -3,6 +3,7 @@ package dataplane
 import (
 	"context"
 	"errors"
+	"fmt"
 	"math/rand/v2"
 	"net"
 	"slices"
@@ -58,6 +59,20 @@ func (h *dialHistory) silentFor(limit time.Duration) bool {
 }
 
 func isTimeout(err error) bool { return err != nil && causes.OfConnection(err) == flow.FailureTimeout }
+
+// markRemoteTimeout turns a late reset of a connection attempt into a timeout. If this process stalls, the destination's handshake
+// timeout can expire before its own.
+func (m *meshDialer) markRemoteTimeout(err error, start time.Time) error {
+	if err == nil || time.Since(start) < m.limits.HandshakeTimeout || causes.OfConnection(err) != flow.FailureReset {
+		return err
+	}
+	return fmt.Errorf("%w: %w", context.DeadlineExceeded, err)
+}
+
+// extendTimeout gives the next connection attempts more time.
+func (h *dialHistory) extendTimeout() {
+	h.patientUntil.Store(sock.Nanotime() + int64(patientConnectTimeout))
+}
 
 // currentDialer returns the dialer for the next connection to the endpoint's own address.
 func (e *endpoint) currentDialer() *dial.Dialer {
@@ -147,7 +162,7 @@ func countIn(endpoints []proxy.Endpoint, subset string) int {
 // startOver makes all instances available to a waiting call again. It returns false if enough other calls are probing the endpoint.
 func (w *routeState) startOver() bool {
 	e := w.outage.endpoint
-	e.history.patientUntil.Store(sock.Nanotime() + int64(patientConnectTimeout))
+	e.history.extendTimeout()
 	if e.history.timedOut.Load() && len(e.dials) >= outageDials {
 		return false
 	}

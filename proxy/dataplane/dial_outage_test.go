@@ -4,9 +4,11 @@ import (
 	"errors"
 	"io"
 	"math"
+	"net"
 	"net/http"
 	"os"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -42,7 +44,7 @@ func (m *linkMesh) awaitSecondRound(t *testing.T) {
 	check.Eventually(t, "the call starts over", func() bool { return int(m.links.Load()) > instances })
 }
 
-func TestRequestOutlastsOutage(t *testing.T) {
+func TestRequestOutlastsOutage(t *testing.T) { //nolint:tparallel // the subtests are parallel, inside eachPairing
 	t.Parallel()
 
 	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
@@ -75,6 +77,50 @@ func TestHalfClosedSessionOutlastsOutage(t *testing.T) {
 	m := newSilentMesh(t, catalog.ProtocolTCP, serveTCP(t, echo))
 	m.silenced.Store(2)
 	m.session(t, "hello")
+}
+
+// The caller sends its data along with its last handshake message, so it can't retry if the destination gives up on that message.
+func TestOutageAtEndOfHandshake(t *testing.T) {
+	t.Parallel()
+
+	limits := dataplane.Limits{HandshakeTimeout: time.Second}
+	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{serveTCP(t, echo)}, intention: allow(), limits: limits})
+
+	m.a.plan.Clusters[0].Endpoints[0].Address = serveTCP(t, func(near *net.TCPConn) {
+		far, err := net.Dial("tcp", m.port)
+		if err != nil {
+			return
+		}
+
+		var responses sync.WaitGroup
+		responses.Go(func() {
+			_, _ = io.Copy(near, far)
+			_ = near.Close()
+		})
+
+		// The first TLS record is the ClientHello.
+		var header [5]byte
+		_, _ = io.ReadFull(io.TeeReader(near, far), header[:])
+		_, _ = io.CopyN(far, near, int64(header[3])<<8|int64(header[4]))
+
+		<-time.After(2 * limits.HandshakeTimeout) // the outage
+		_, _ = io.Copy(far, near)
+		_ = far.Close()
+		responses.Wait()
+	})
+	m.a.apply()
+
+	got, err := sendAll(dial(t, m.upstream), "hello")
+	check.NoError(t, err)
+	same(t, "echo", got, "hello")
+
+	// A client that sends no ClientHello gets no extra time.
+	silent := dial(t, m.port)
+	check.NoError(t, silent.SetDeadline(time.Now().Add(time.Minute)))
+	if _, err := silent.Read(make([]byte, 1)); errors.Is(err, os.ErrDeadlineExceeded) {
+		t.Error("the mesh port kept a silent connection")
+	}
+	check.Eventually(t, "the timeout is counted", func() bool { return m.b.metric("mesh_handshake_errors_total", "reason", "timeout") > 0 })
 }
 
 func TestWaitingCallEndsWithItsClient(t *testing.T) {

@@ -343,6 +343,11 @@ func (r *relay) link(ctx context.Context, w *routeState, route string, index int
 		r.links[current.key] = current
 	}
 
+	// If no instance can be reached in time, the path may just be slow.
+	if key.endpoint.history.timedOut.Load() && !w.hasConnectTimeout() && (!w.hasAlternative() || allEjected(w.to.endpoints)) {
+		key.endpoint.history.extendTimeout()
+	}
+
 	c := r.newConnection(w, route)
 	w.credit(&c.subject)
 	c.endpoint, c.zone, c.subset, c.port = key.endpoint.key.Instance, w.to.zones[index], w.to.subset, w.to.cluster.Port
