@@ -217,11 +217,3 @@ func TestMinimumRTOIsNegotiated(t *testing.T) {
 		}
 	}
 }
-
-func TestQueuedDialOutlastsTheConnectAndHandshakeTimeouts(t *testing.T) {
-	t.Parallel()
-
-	m := newMesh(t, options{protocol: catalog.ProtocolHTTP, apps: []string{serveHTTP(t, repeats)}, intention: allow()})
-	dataplane.OccupyDials(m.a.plane, 7*time.Second)
-	m.postOK(t, clientOf(t, false), "/queued")
-}

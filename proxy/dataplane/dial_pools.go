@@ -35,10 +35,6 @@ func newPools(counters *http2.Counters, limits Limits, protocol catalog.Protocol
 	if protocol == catalog.ProtocolHTTP || protocol == catalog.ProtocolAuto {
 		cfg := config(v1)
 		cfg.Shared = shared
-		if shared != nil {
-			// Each step of a dial within this mesh has its own timeout, so this one limits only how long a burst queues behind maxDials.
-			cfg.ConnectTimeout = max(timeout, kernelConnectTimeout)
-		}
 		ps.http1, ps.shared = l7.NewPool(cfg), shared
 	}
 	if protocol == catalog.ProtocolHTTP2 || protocol == catalog.ProtocolGRPC || protocol == catalog.ProtocolAuto || upgrade {

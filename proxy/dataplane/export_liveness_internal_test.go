@@ -2,7 +2,6 @@ package dataplane
 
 import (
 	"syscall"
-	"time"
 
 	"github.com/meshd/meshd/proxy/internal/liveness"
 )
@@ -47,14 +46,4 @@ func HasSilentLink(p *Plane) bool {
 	}
 
 	return false
-}
-
-// OccupyDials makes new connections to every endpoint queue for a while, as they do in a burst.
-func OccupyDials(p *Plane, duration time.Duration) {
-	for _, e := range p.plan.current().endpoints {
-		for range cap(e.dials) {
-			e.dials <- struct{}{}
-			time.AfterFunc(duration, func() { <-e.dials })
-		}
-	}
 }
