@@ -8,6 +8,7 @@ import (
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
 )
 
 // standbyNodes returns the value of proxy.Cluster.StandbyNodes.
@@ -24,11 +25,11 @@ func standbyNodes(instances []catalog.Endpoint) (nodes []string) {
 }
 
 // staleCallers returns the value of proxy.Config.StaleCallers.
-func (b *builder) staleCallers() (all []ca.Hash) {
-	for service := range b.policies {
+func staleCallers(seen *view.Snapshot, policies map[catalog.Name]proxy.Policy) (all []ca.Hash) {
+	for service := range policies {
 		var keys []ca.Hash
 
-		data, ok := b.in.View.Get(view.Traffic(service), "stale-callers")
+		data, ok := seen.Get(view.Traffic(service), "stale-callers")
 		if ok && json.Unmarshal(data, &keys) == nil {
 			all = append(all, keys...)
 		}

@@ -133,7 +133,7 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 		Peers: others, Exports: exports,
 		Position: in.View.Position(), Bundle: in.Bundle, TrustDomain: in.TrustDomain, Zone: in.Zone, AccessLog: in.AccessLog, Limits: in.Limits,
 		Listeners: sorted(b.listeners), Inbounds: sorted(b.inbounds), Clusters: sorted(b.clusters), Tracing: in.Tracing,
-		Gateways: sorted(b.gateways), Egress: rules, Drains: b.drains(), StaleCallers: b.staleCallers(),
+		Gateways: sorted(b.gateways), Egress: rules, Drains: b.drains(), StaleCallers: staleCallers(in.View, b.policies),
 	}
 	for _, name := range slices.SortedFunc(maps.Keys(b.policies), catalog.Name.Compare) {
 		config.Policies = append(config.Policies, b.policies[name])
