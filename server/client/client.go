@@ -229,10 +229,10 @@ func (c *Client) DeleteSet(ctx context.Context, name string, prune bool) (Result
 
 // History returns the changes to the selected intentions, newest first. The servers eventually discard old changes.
 func (c *Client) History(ctx context.Context, sel HistorySelection) (History, error) {
-	return c.history(ctx, KindIntention, sel)
+	return history(ctx, c, KindIntention, sel)
 }
 
-func (c *Client) history(ctx context.Context, kind Kind, sel HistorySelection) (History, error) {
+func history(ctx context.Context, c *Client, kind Kind, sel HistorySelection) (History, error) {
 	var all History
 	q := parameters("namespace", sel.Namespace, "source", sel.Source, "destination", sel.Destination)
 	if !sel.Since.IsZero() {

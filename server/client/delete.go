@@ -11,6 +11,8 @@ type DeleteRequest struct {
 	// Prune also deletes the members of any sets in Resources.
 	Prune  bool `json:"prune,omitempty"`
 	DryRun bool `json:"dry_run,omitempty"`
+	// RefuseConnected is as in ApplyRequest.
+	RefuseConnected bool `json:"refuse_connected,omitempty"`
 }
 
 // DeleteAll deletes resources atomically. It returns an *Error with CodeNotFound if one does not exist. It can take up to two

@@ -42,7 +42,7 @@ type Ejected struct {
 
 // RouteHistory is like History, but for routes and service policies. The selection's Destination is their service, and Source isn't used.
 func (c *Client) RouteHistory(ctx context.Context, sel HistorySelection) (History, error) {
-	return c.history(ctx, KindRoute, sel)
+	return history(ctx, c, KindRoute, sel)
 }
 
 // UndoRoute is like Undo, but for a change to routes and service policies.

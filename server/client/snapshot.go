@@ -18,6 +18,36 @@ type Restored struct {
 	Snapshot Snapshot         `json:"snapshot"`
 	// Changes summarizes the differences by record kind, including kinds that users don't write.
 	Changes []RecordChange `json:"changes"`
+	// Hosts lists the hosts that are in only one of the two states, by node name.
+	Hosts    []RestoredHost `json:"hosts,omitempty"`
+	Warnings []string       `json:"warnings,omitempty"`
+	// DryRun means that nothing was changed, so Position equals Before.
+	DryRun bool `json:"dry_run,omitempty"`
+}
+
+// RestoredHost describes the effect of a restore on one host.
+type RestoredHost struct {
+	Node string `json:"node"`
+	// Change is HostKept, HostDropped, HostReturning or HostRevoked.
+	Change string `json:"change"`
+	Reason string `json:"reason"`
+	// Services are the patterns that a kept or returning host may run.
+	Services []string `json:"services,omitempty"`
+}
+
+// The effects of a restore on a host.
+const (
+	HostKept      = "kept"      // it joined after the snapshot, and stays in the mesh
+	HostDropped   = "dropped"   // the servers reject it until it joins again
+	HostReturning = "returning" // it was removed after the snapshot, and can connect again
+	HostRevoked   = "revoked"   // see RestoreOptions.RevokeLaterHosts
+)
+
+// RestoreOptions modifies a restore.
+type RestoreOptions struct {
+	DryRun bool
+	// RevokeLaterHosts revokes every host that joined after the snapshot, with all its certificates.
+	RevokeLaterHosts bool
 }
 
 // Snapshot is the metadata of a snapshot.
@@ -54,10 +84,24 @@ func (c *Client) SaveSnapshot(ctx context.Context, w io.Writer) (int64, error) {
 
 // RestoreSnapshot replaces the entire state with the snapshot read from r.
 func (c *Client) RestoreSnapshot(ctx context.Context, r io.Reader) (Restored, error) {
+	return c.RestoreSnapshotWith(ctx, r, RestoreOptions{})
+}
+
+// RestoreSnapshotWith is RestoreSnapshot with options. If any is set, servers up to 0.3.0 change nothing and return CodeNotFound.
+func (c *Client) RestoreSnapshotWith(ctx context.Context, r io.Reader, options RestoreOptions) (Restored, error) {
+	method, path := http.MethodPut, "/v1/snapshot"
+	if options != (RestoreOptions{}) {
+		// Older servers would ignore the parameters on the route that they know.
+		method = http.MethodPost
+		path = fmt.Sprintf("/v1/snapshot/restore?dry_run=%t&revoke_later_hosts=%t", options.DryRun, options.RevokeLaterHosts)
+	}
+
 	var out Restored
-	resp, err := c.send(ctx, http.MethodPut, "/v1/snapshot", "application/octet-stream", r)
+
+	resp, err := c.send(ctx, method, path, "application/octet-stream", r)
 	if err != nil {
 		return out, err
 	}
-	return out, c.read(resp, http.MethodPut, "/v1/snapshot", &out)
+
+	return out, c.read(resp, method, path, &out)
 }

@@ -183,6 +183,9 @@ type ApplyRequest struct {
 	Set string `json:"set,omitempty"`
 	// Prune deletes the members of the set that aren't in Resources.
 	Prune bool `json:"prune,omitempty"`
+	// RefuseConnected makes the request fail with CodeConflict if it would prune a node whose host is connected. Servers up to 0.3.0
+	// reject it with CodeInvalid.
+	RefuseConnected bool `json:"refuse_connected,omitempty"`
 }
 
 // HistorySelection filters the intention history. The zero value selects everything.

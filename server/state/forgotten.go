@@ -133,15 +133,7 @@ func JoinCreated(r Reader, node string) bool {
 // manages is kept.
 func (tx *Tx) ForgetNode(name string, now time.Time) error {
 	node, _ := Nodes.Get(tx, name)
-	identity, _ := NodeIdentities.Get(tx, name)
-	status, _ := NodeStatuses.Get(tx, name)
-	f := ForgottenNode{
-		Identity: identity.Value, Time: now.UTC(), Until: tx.base.CertificateExpiry(name), MayServeUntil: tx.base.MayServeUntil(name),
-		Status: catalog.NodeStatus{Version: status.Value.Version, FeatureLevel: status.Value.FeatureLevel, Joined: status.Value.Joined},
-	}
-	if f.Until.IsZero() {
-		f.Until = f.Time.Add(ca.MaxTTL)
-	}
+	f := tx.newForgottenNode(name, now)
 	revoked := NodeRevoked(tx, name)
 	if JoinCreated(tx, name) {
 		f.Node = node.Value
@@ -160,6 +152,25 @@ func (tx *Tx) ForgetNode(name string, now time.Time) error {
 		return nil // the revocation keeps the name closed
 	}
 	return ForgottenNodes.Put(tx, name, f)
+}
+
+// newForgottenNode returns the tombstone of a node's current host, without the node's record and drains.
+func (tx *Tx) newForgottenNode(name string, now time.Time) ForgottenNode {
+	identity, _ := NodeIdentities.Get(tx, name)
+	status, _ := NodeStatuses.Get(tx, name)
+
+	tombstone := ForgottenNode{
+		Identity:      identity.Value,
+		Status:        catalog.NodeStatus{Version: status.Value.Version, FeatureLevel: status.Value.FeatureLevel, Joined: status.Value.Joined},
+		Time:          now.UTC(),
+		Until:         tx.base.CertificateExpiry(name),
+		MayServeUntil: tx.base.MayServeUntil(name),
+	}
+	if tombstone.Until.IsZero() {
+		tombstone.Until = tombstone.Time.Add(ca.MaxTTL)
+	}
+
+	return tombstone
 }
 
 // RestoreNode undoes ForgetNode. The caller must have checked that the tombstone's host is the one that asks. It reports false, and changes

@@ -71,12 +71,12 @@ func (s *State) rewrite(ctx context.Context, fn func(*Tx) error) (catalog.Positi
 	return catalog.Position(position), nil
 }
 
-// over yields pairs, prepared for another generation and merged with the transaction's writes, in key order.
-func (tx *Tx) over(pairs []store.Pair) iter.Seq2[store.Pair, error] {
+// merge returns pairs with the transaction's writes, in key order. The pairs that it didn't write pass through adapt.
+func (tx *Tx) merge(pairs []store.Pair, adapt func(store.Pair) store.Pair) []store.Pair {
 	merged := make([]store.Pair, 0, len(pairs)+len(tx.writes))
 	for _, p := range pairs {
 		if _, written := tx.writes[p.Key]; !written {
-			merged = append(merged, carry(p))
+			merged = append(merged, adapt(p))
 		}
 	}
 	for key, w := range tx.writes {
@@ -85,6 +85,12 @@ func (tx *Tx) over(pairs []store.Pair) iter.Seq2[store.Pair, error] {
 		}
 	}
 	slices.SortFunc(merged, func(a, b store.Pair) int { return cmp.Compare(a.Key, b.Key) })
+	return merged
+}
+
+// over yields pairs, prepared for another generation and merged with the transaction's writes, in key order.
+func (tx *Tx) over(pairs []store.Pair) iter.Seq2[store.Pair, error] {
+	merged := tx.merge(pairs, carry)
 	return func(yield func(store.Pair, error) bool) {
 		for _, p := range merged {
 			if !yield(p, nil) {

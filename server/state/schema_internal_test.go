@@ -35,6 +35,14 @@ var advisoryFields = map[string]string{
 
 const problemDetail = "agents report it on their own, and older servers use the problem's code and text instead"
 
+// undoRecords lists the new tables and fields that, with everything in them, only let an operator readmit a host. They need no feature
+// level, because a server that ignores or drops them keeps the host out.
+var undoRecords = []string{"pruned-node", "node-identity.grant", "forgotten-node.identity.grant"}
+
+func isUndoRecord(path string) bool {
+	return slices.ContainsFunc(undoRecords, func(root string) bool { return path == root || strings.HasPrefix(path, root+".") })
+}
+
 // TestNewFieldsAreGated checks that the servers can't store anything that the latest release doesn't
 // know without raising the feature level. Otherwise, a downgrade would silently ignore it.
 func TestNewFieldsAreGated(t *testing.T) {
@@ -156,7 +164,7 @@ func (r schemaRules) check(fields []storedField) map[string]violation {
 		case slices.Contains(r.released, field.path):
 		case !field.optional && slices.Contains(r.released, field.parent):
 			violations[field.path] = alwaysWritten
-		case r.advisory[field.path] != "":
+		case r.advisory[field.path] != "" || isUndoRecord(field.path):
 			if field.strict {
 				violations[field.path] = notIgnorable
 			}

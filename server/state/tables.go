@@ -54,6 +54,8 @@ type NodeIdentity struct {
 	Attested string `json:"attested,omitempty"`
 	// Origin is the join rule or token that admitted the host. It is zero if an older server did.
 	Origin Origin `json:"origin,omitzero"`
+	// Grant is nil unless a join rule admitted the host. An older server doesn't record it.
+	Grant *RuleGrant `json:"grant,omitempty"`
 	// Expires is when the host's last node certificate expires. See Snapshot.CertificateExpiry.
 	Expires time.Time `json:"expires,omitzero"`
 }
@@ -204,7 +206,7 @@ var tables = []anyTable{
 	Federations, FetchedBundles, JWTKeys,
 	Peers, Pairings, PeerStreams, Exports, Imports,
 	NodeStatuses, Leases, Tokens, JoinTokens, Authorities, Clusters, NodeIdentities,
-	RevokedSecrets, RevokedProofs, ForgottenNodes, ForgetTimers,
+	RevokedSecrets, RevokedProofs, ForgottenNodes, ForgetTimers, PrunedNodes,
 	WantedRanges, AddressPools, VirtualAddresses,
 	Rollouts, Progresses, Shifts, Drills, Injections,
 	Sets, SetMembers, Managers, NodeDrains, InstanceDrains, IntentionEdits, Servers,
