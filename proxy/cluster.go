@@ -50,6 +50,8 @@ type Cluster struct {
 	// RoleHolders lists, by role, the instances ("NODE/ID") whose TCP sessions for that role may stay open. Roles that keep their
 	// sessions are omitted.
 	RoleHolders map[string][]string `json:"role_holders,omitempty"`
+	// Roles is nil unless the service has instance roles. Endpoints and RoleHolders are complete without it.
+	Roles *ClusterRoles `json:"roles,omitempty"`
 	// StandbyNodes lists the nodes that aren't stale, and have an instance that is missing from Endpoints, for example because it is
 	// draining. Open connections to these nodes survive a network outage, unlike connections to a removed node.
 	StandbyNodes []string `json:"standby_nodes,omitempty"`

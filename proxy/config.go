@@ -35,6 +35,8 @@ type Config struct {
 	Drains []Drain `json:"drains,omitempty"`
 	// StaleCallers lists the certificate keys of callers whose nodes are stale. Their connections are reset sooner if they go silent.
 	StaleCallers []ca.Hash `json:"stale_callers,omitempty"`
+	// Roles is nil unless the host runs or calls a service with instance roles.
+	Roles *HostRoles `json:"roles,omitempty"`
 	// Egress has the rules for names outside the mesh.
 	Egress []catalog.Egress `json:"egress,omitempty"`
 	// AccessLog is the target of the access log: the absolute path of a file, or

@@ -70,6 +70,7 @@ type planPart struct {
 	Leaving     ca.Hash          `json:"leaving,omitzero"`
 	Peers       []Peer           `json:"peers,omitempty"`
 	Drains      []Drain          `json:"drains,omitempty"`
+	Roles       *HostRoles       `json:"roles,omitempty"`
 
 	StaleCallers []ca.Hash `json:"stale_callers,omitempty"`
 	// Callees holds the Traffic of each Policy. In the policy's own part, it would make an older proxy deny everything.
@@ -98,6 +99,7 @@ func Split(c Config) ([]Part, error) {
 	}
 	head.Leaving, head.Peers, head.Drains = c.Leaving, c.Peers, c.Drains
 	head.StaleCallers = c.StaleCallers
+	head.Roles = c.Roles
 	head.Observing = map[catalog.Name]observing{}
 	add(PartBundle, "", c.Bundle)
 	if revoked := c.Bundle.Revoked(); len(revoked) > 0 {
@@ -185,6 +187,7 @@ func Assemble(parts []Part) (Config, error) {
 	}
 	c.Leaving, c.Peers, c.Drains = head.Leaving, head.Peers, head.Drains
 	c.StaleCallers = head.StaleCallers
+	c.Roles = head.Roles
 	for i, p := range c.Policies {
 		c.Policies[i].Traffic = head.Callees[p.Service]
 		if o, ok := head.Observing[p.Service]; ok {

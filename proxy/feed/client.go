@@ -81,6 +81,8 @@ type ClientConfig struct {
 	Watcher Watcher
 	// Leaving counts the connections that depend on the plan's Leaving root. It may be nil.
 	Leaving func() int
+	// Following is told whether the process runs the latest plan of an attached agent. It must not block, and may be nil.
+	Following func(bool)
 	// Cache persists the plan and keys. If nil, nothing is persisted.
 	Cache *DiskCache
 	// Sockets are listening sockets that another process has passed, by listener name. The Client owns them from now on.
@@ -369,6 +371,7 @@ func (c *Client) detached(ctx context.Context, err error) {
 		c.cfg.Log.LogAttrs(ctx, slog.LevelWarn, "lost connection to the agent; keeping the last configuration", slog.Any("error", err))
 	}
 	c.conn, c.pending = nil, nil
+	c.reportFollowing(false)
 	c.forgetQueries()
 }
 
@@ -451,6 +454,7 @@ func (c *Client) plan(ctx context.Context, h Handler, p *Plan) {
 	alone := c.alone
 	c.alone = false
 	res, err := c.accept(ctx, h, parts)
+	c.reportFollowing(err == nil)
 	if err != nil {
 		c.alone = alone
 		c.cfg.Log.LogAttrs(ctx, slog.LevelError, "configuration rejected; keeping the last good configuration",
@@ -587,6 +591,7 @@ func (c *Client) bootFromCache(ctx context.Context, h Handler) {
 		return
 	}
 	c.alone, c.config = true, cfg
+	c.reportFollowing(false)
 	c.openMissing(ctx, cfg)
 	if _, err := c.accept(ctx, h, parts); err != nil {
 		c.alone, c.config = false, proxy.Config{}

@@ -69,6 +69,9 @@ type Frame struct {
 	Counters  *Counters        `json:"counters,omitempty"`  // on a TakeoverConn only
 
 	Certificates *Certificates `json:"certificates,omitempty"` // both ways
+
+	RoleQuery  *proxy.RoleQuery  `json:"role_query,omitempty"`  // proxy to agent, on a one-off connection: see AskRoles
+	RoleStatus *proxy.RoleStatus `json:"role_status,omitempty"` // the response to the above
 }
 
 // Is reports whether the frame is a Step to a stage.

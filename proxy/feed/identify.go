@@ -50,11 +50,15 @@ func identify(ctx context.Context, socket string, p proxy.Process) (proxy.Proces
 
 // askAgent sends one frame on a new connection, and returns the answer.
 func askAgent(ctx context.Context, socket string, f Frame) (Frame, error) {
+	return askAgentWith(ctx, nil, socket, f)
+}
+
+func askAgentWith(ctx context.Context, dialer system.Dialer, socket string, f Frame) (Frame, error) {
 	question, err := AppendFrame(nil, f)
 	if err != nil {
 		return Frame{}, err
 	}
-	nc, err := system.Dial(ctx, socket)
+	nc, err := system.DialWith(ctx, dialer, socket)
 	if err != nil {
 		return Frame{}, err
 	}

@@ -48,6 +48,8 @@ type ServerConfig struct {
 	Take func(*tracing.Batch) tracing.Receipt
 	// Want subscribes to a destination, or returns why it can't. If nil, such queries are rejected. It is called concurrently.
 	Want func(proxy.Want) error
+	// Roles reports the roles of local instances. If nil, such queries are rejected. It is called concurrently.
+	Roles func(proxy.RoleQuery) proxy.RoleStatus
 }
 
 // Server is the agent's end of the feed. Its methods are safe for concurrent use. Only Run, Restart and Ask block on proxies.
