@@ -93,6 +93,8 @@ type outageWait struct {
 	// plan is the snapshot that superseded and stale were derived from.
 	plan              *snapshot
 	superseded, stale bool
+	// seenUp is when the node was last seen not to be stale, if it ever was.
+	seenUp time.Time
 }
 
 // hasConnectTimeout reports whether an operator has limited how long the call may take to connect.
@@ -106,11 +108,12 @@ func (w *routeState) noteDialError(e *endpoint, err error) {
 		return
 	}
 
-	since := w.now
+	wait := &outageWait{since: w.now, endpoint: e, to: w.to, cause: err}
 	if w.outage != nil {
-		since = w.outage.since
+		wait.since = w.outage.since
+		wait.seenUp = w.outage.seenUp
 	}
-	w.outage = &outageWait{since: since, endpoint: e, to: w.to, cause: err}
+	w.outage = wait
 }
 
 // worthwhile reports whether the call should keep waiting under the plan s. o may be nil.
@@ -122,7 +125,13 @@ func (o *outageWait) worthwhile(s *snapshot) bool {
 	if o.plan != s {
 		o.review(s)
 	}
-	hostIsDown := o.stale && o.endpoint.history.silentFor(staleOutageLimit)
+	if !o.stale {
+		o.seenUp = time.Now()
+	}
+
+	// The news that a node is stale may arrive because the network is back, so it takes another attempt to confirm it.
+	confirmedStale := o.stale && time.Since(o.seenUp) > 3*patientConnectTimeout
+	hostIsDown := confirmedStale && o.endpoint.history.silentFor(staleOutageLimit)
 	return !o.superseded && !hostIsDown
 }
 

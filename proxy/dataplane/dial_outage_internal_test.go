@@ -4,6 +4,7 @@ import (
 	"context"
 	"net"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/meshd/meshd/proxy"
@@ -45,4 +46,26 @@ func TestLimitsOfOutageWait(t *testing.T) {
 			t.Errorf("%s: the call keeps waiting: %v, want %v", name, got, tt.want)
 		}
 	}
+}
+
+func TestOutageWaitOutlastsFreshStaleReport(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		planWith := func(tier int) *snapshot {
+			return &snapshot{config: proxy.Config{Clusters: []proxy.Cluster{{Endpoints: []proxy.Endpoint{{Tier: tier}}}}}}
+		}
+		up, stale := planWith(0), planWith(1)
+
+		e := &endpoint{}
+		e.history.silentSince.Store(sock.Nanotime() - int64(staleOutageLimit))
+		wait := &outageWait{since: time.Now(), endpoint: e, to: &destination{cluster: &up.config.Clusters[0]}}
+
+		if !wait.worthwhile(up) || !wait.worthwhile(stale) {
+			t.Error("the call failed as soon as its node was reported stale")
+		}
+
+		time.Sleep(10 * time.Second)
+		if wait.worthwhile(stale) {
+			t.Error("the call keeps waiting for a node that stays stale and silent")
+		}
+	})
 }

@@ -78,6 +78,8 @@ var networkFaults = []fault{
 	{name: "outage 120s", duration: 120 * time.Second, inject: filterBoth(dropAll), breaks: withPools(in(onset, during))},
 	{name: "outage with full buffers", duration: 15 * time.Second, inject: filterBoth(dropAll), workloads: backlogWorkloads},
 	{name: "outage without servers", duration: 45 * time.Second, inject: together(cutOffServers, filterBoth(dropAll))},
+	{name: "outage and late caller", duration: 33 * time.Second, inject: together(reconnectLast(callerHost), filterBoth(dropAll))},
+	{name: "outage and late destination", duration: 33 * time.Second, inject: together(reconnectLast(destinationHost), filterBoth(dropAll))},
 	// The first three packets are the SYN, the ACK, and the ClientHello or the start of a request.
 	{name: "outage in handshakes", duration: 9 * time.Second, inject: filterRequests("ct original packets > 3 counter drop"), short: true},
 	{name: "requests dropped", duration: 15 * time.Second, inject: filterRequests(dropAll)},
@@ -96,7 +98,12 @@ var networkFaults = []fault{
 		inject: filterRequests("counter reject with icmp type host-unreachable"), breaks: in(onset, during),
 	},
 	{name: "small MTU", duration: 3 * time.Second, inject: shrinkMTU},
-	{name: "delay 280ms", duration: 6 * time.Second, inject: delay(280 * time.Millisecond), mixed: true},
+	{name: "delay 280ms", duration: 6 * time.Second, inject: delay(280 * time.Millisecond)},
+	{
+		// A busy machine adds to the delay, and 0.3.0 would then fail calls after its default connect timeout.
+		name: "delay 50ms", duration: 3 * time.Second, inject: delay(50 * time.Millisecond), mixed: true,
+		site: siteConfig{policy: `timeouts = { connect = "1m" }`},
+	},
 	{name: "delay 1200ms", duration: 9 * time.Second, inject: delay(1200 * time.Millisecond)},
 	{name: "congestion", duration: 9 * time.Second, inject: throttle("2mbit"), site: siteConfig{reno: true}},
 }

@@ -122,6 +122,23 @@ func cutOffServers(tr *trial) func() {
 	}
 }
 
+// reconnectLast cuts off the servers, and lets one host reach them only after the other has seen it as stale.
+func reconnectLast(host func(*trial) *meshtest.Host) injector {
+	return func(tr *trial) func() {
+		healPartition := cutOffServers(tr)
+		server := tr.Servers[0].Machine.Address
+		host(tr).Run("ip", "route", "add", "blackhole", server)
+
+		return func() {
+			healPartition()
+			tr.AwaitOutput(",connected", "nodes", "-o", "csv")
+
+			<-time.After(3 * time.Second) // how much longer the fault lasts for this host
+			host(tr).Run("ip", "route", "del", "blackhole", server)
+		}
+	}
+}
+
 func isolateDestination(tr *trial) func() {
 	tr.Partition(tr.destination.Machine, tr.caller.Machine, tr.Servers[0].Machine)
 	return func() {

@@ -21,6 +21,8 @@ const capturedUser = 65534
 // siteConfig describes how a site differs from the defaults.
 type siteConfig struct {
 	caller, destination meshtest.HostConfig
+	// policy is the body of a service policy for each service.
+	policy string
 	// captured sends TCP traffic into the mesh with traffic capture, instead of upstreams.
 	captured bool
 	// onHostAddress makes the destination's proxy reach the application at the host's address, instead of loopback.
@@ -59,6 +61,10 @@ func startSite(t *testing.T, config siteConfig) *site {
 
 	s.Meshctl("intention", "allow", "*", "*")
 	for _, service := range services {
+		if config.policy != "" {
+			s.Apply(fmt.Sprintf("service_policy %q { %s }", service.name, config.policy))
+		}
+
 		settings := fmt.Sprintf("port = %d\n%s\n", service.port, service.settings)
 		if config.onHostAddress {
 			settings += fmt.Sprintf("address = %q", s.destination.Machine.Address)

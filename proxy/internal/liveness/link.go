@@ -36,6 +36,7 @@ type Link struct {
 	nextPoll int64
 	recheck  *time.Timer   // fires when a write reaches the ACK timeout between two checks
 	reached  int64         // when the remote host first proved to be up during this silence
+	downAt   int64         // when the remote node was reported down during this silence
 	segments uint32        // packets received before this silence
 	extended time.Duration // the timeout that the socket's options have been changed for
 	closed   bool
@@ -178,6 +179,7 @@ func (l *Link) recheckAfter(wait time.Duration) {
 func (l *Link) endSilence() {
 	l.silentSince.Store(0)
 	l.reached = 0
+	l.downAt = 0
 
 	if l.extended != 0 {
 		l.extended = 0
@@ -197,6 +199,7 @@ func (l *Link) Lost(now time.Time, policy Policy) bool {
 
 	clock := l.monitor.clock(now)
 	silence := time.Duration(clock - l.silentSince.Load())
+	nodeDown := l.confirmNodeDown(clock, policy.NodeDown)
 
 	switch {
 	case silence >= cmp.Or(policy.Timeout, defaultTimeout):
@@ -205,13 +208,33 @@ func (l *Link) Lost(now time.Time, policy Policy) bool {
 		return silence >= DownTimeout || l.failedAlone(clock, silence, policy.Address)
 	case silence < DownTimeout:
 		return false
-	case policy.NodeDown && l.hostGone(clock, policy.Address):
+	case nodeDown && l.hostGone(clock, policy.Address):
 		return true
 	}
 
 	l.extendKernelTimeouts(policy.Timeout)
 
 	return false
+}
+
+// confirmNodeDown reports whether to act on a report that the remote node is down. A report that comes late in the silence suggests
+// that this host was cut off too, and has merely reconnected first. The other host then gets time to do the same. l.mu must be held.
+func (l *Link) confirmNodeDown(clock int64, reported bool) bool {
+	// The servers need about 10 s to notice a dead host.
+	const lateReport = 20 * time.Second
+
+	if !reported {
+		l.downAt = 0
+		return false
+	}
+
+	if l.downAt == 0 {
+		l.downAt = l.monitor.now()
+	}
+
+	timely := time.Duration(l.downAt-l.silentSince.Load()) < lateReport
+
+	return timely || time.Duration(clock-l.downAt) >= DownTimeout
 }
 
 // hostGone confirms the silence with a new connection. TCP backs off, so a link can stay silent for twice as long as the outage

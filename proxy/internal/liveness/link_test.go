@@ -260,3 +260,24 @@ func TestStaleCallerThatSendsProbesGetsMoreTime(t *testing.T) {
 		}
 	})
 }
+
+// After an outage of the whole network, the host that reconnects first sees all others as stale for a moment.
+func TestLateReportOfStaleNode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		socket := &fakeSocket{acked: time.Now(), data: time.Now()}
+		link := testLink{newMonitor().Watch(socket), socket}
+		stale := liveness.Policy{NodeDown: true}
+
+		link.loseWrite(0)
+		for range 2 {
+			link.lostAfter(45*time.Second, liveness.Policy{})
+			if link.lostAfter(25*time.Second, stale) != 0 {
+				t.Fatal("the link was lost before its node had time to reconnect")
+			}
+		}
+
+		if link.lostAfter(10*time.Second, stale) == 0 {
+			t.Error("the link was kept although its node stayed stale")
+		}
+	})
+}
