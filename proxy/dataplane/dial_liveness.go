@@ -2,10 +2,14 @@ package dataplane
 
 import (
 	"net"
+	"time"
 
 	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/sock"
 )
+
+// distantRTT is the round-trip time from which copying an upload is cheaper than pausing it.
+const distantRTT = 3 * time.Millisecond
 
 // newDialedLink wraps a new connection that will carry alpn to an endpoint.
 func (m *meshDialer) newDialedLink(tc *net.TCPConn, e *endpoint, alpn string, viaGateway bool) *dialedConn {
@@ -16,6 +20,10 @@ func (m *meshDialer) newDialedLink(tc *net.TCPConn, e *endpoint, alpn string, vi
 
 	d := &dialedConn{Conn: sock.New(tc), set: m.dialed, endpoint: e, viaGateway: viaGateway, datagrams: alpn == alpnUDP}
 	d.liveness = m.liveness.WatchDialed(d.Conn, path)
+
+	if alpn == alpnHTTP1 || alpn == alpnHTTP2 {
+		e.distant.Store(viaGateway || d.AckState().RTT >= distantRTT)
+	}
 
 	return d
 }

@@ -21,6 +21,8 @@ const (
 	localStreams = 10_000
 	// windowBudgetShare is the fraction of the memory limit (1/n) that unread HTTP/2 data may take before windows narrow.
 	windowBudgetShare = 8
+	// replayBudgetShare is the same for the copies of uploads to distant instances.
+	replayBudgetShare = 16
 )
 
 // headLimits fills in the limits that the operator hasn't set.

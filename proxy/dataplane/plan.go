@@ -163,6 +163,7 @@ type endpoint struct {
 	viaGatewayUntil atomic.Int64
 
 	history dialHistory
+	distant atomic.Bool // as measured by the latest connection
 }
 
 // newSnapshot returns a snapshot with only limits and servers. It reuses both from before, if that is non-nil and has the same limits.

@@ -54,6 +54,8 @@ type Plane struct {
 	activity  *activity
 	liveness  *liveness.Monitor
 
+	replayBudget l7.ReplayBudget
+
 	// These parts accept and admit traffic.
 	listeners   listeners
 	meshPort    meshPort

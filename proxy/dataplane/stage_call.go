@@ -83,6 +83,9 @@ func (s *callStage) forward() l7.Response {
 	if r.routing.route.namesRules && !r.mirrored {
 		s.nameRules()
 	}
+	if r.ex.AwaitReady {
+		r.ex.Replay.AllowGrowth(&r.plane.replayBudget, &r.try.endpoint.distant)
+	}
 	s.send(r.try.endpoint.upstream(r.version, r.ex.Upgrade))
 	return s
 }

@@ -54,6 +54,7 @@ func (s *retryStage) forward() l7.Response {
 	if r.ex.Body != nil && r.ex.Upgrade == "" { // an upgrade request's body is not read before the response
 		s.body.Begin(r.ex.Body, r.ex.Request.Length)
 		r.ex.Body, s.replaying = &s.body, true
+		r.ex.Replay = &s.body
 		r.ex.AwaitReady = r.routing.hasAlternative()
 	}
 	s.Response = s.pass()

@@ -369,7 +369,7 @@ func (x *clientStream) writeHead() (bool, error) {
 	if failed != nil {
 		return false, failed
 	}
-	x.awaitsGrant = x.ex.AwaitReady // the reader can't see the stream yet
+	x.awaitsGrant, x.replayable = x.ex.AwaitReady, x.ex.Replay // the reader can't see the stream yet
 	if !uc.open(&x.stream, id) {
 		return false, uc.closedError()
 	}

@@ -63,9 +63,10 @@ type stream struct {
 	nextReady   *stream
 	ready       bool // in the list of ready streams
 	sendWindow  int64
-	needsWindow bool // has data to send, and no window
-	awaitsGrant bool // sends only what can be replayed until a WINDOW_UPDATE shows that the application has the request
-	reset       bool // the stream was reset, or the connection ended
+	needsWindow bool       // has data to send, and no window
+	awaitsGrant bool       // sends only what can be replayed until a WINDOW_UPDATE shows that the application has the request
+	replayable  *l7.Replay // sets the limit for awaitsGrant; may be nil
+	reset       bool       // the stream was reset, or the connection ended
 	resetErr    *l7.Error
 	resetByPeer bool
 	resetEarly  bool // counted in conn.earlyResets

@@ -135,7 +135,7 @@ func (s *stream) reclaimWindow(c *conn) {
 func (s *stream) sendable(c *conn) int64 {
 	n := min(s.sendWindow, c.sendWindow)
 	if s.awaitsGrant && c.peer.holdsBodies {
-		return min(n, streamWindow-s.sent)
+		return min(n, s.replayable.Limit()-s.sent)
 	}
 
 	return n

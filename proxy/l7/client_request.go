@@ -502,7 +502,7 @@ func (r *clientRequest) runSendBody() {
 	defer func() { r.sendEnded <- struct{}{} }()
 	body, w := r.ex.Body, &r.writer
 	for ready := r.ready == nil; ; {
-		if !ready && w.bytes > MaxReplay {
+		if !ready && w.bytes > r.ex.Replay.Limit() {
 			if ready = r.awaitReady(); !ready {
 				return
 			}

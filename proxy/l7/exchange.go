@@ -124,6 +124,8 @@ type Exchange struct {
 	// AwaitReady makes a [Pool] keep the body replayable until the upstream has sent [StatusReady]. ReportReady makes a Pool
 	// return that response once it has a connection. The handler may set them.
 	AwaitReady, ReportReady bool
+	// Replay is the source of Body if the handler can replay it, and otherwise nil.
+	Replay *Replay
 	// HTTPS is set if the target of an HTTP/1 request was an absolute https URL.
 	HTTPS bool
 	// Deadline, if not zero, ends the exchange with [Timeout]. The handler may set it.

@@ -25,6 +25,10 @@ type Replay struct {
 	lost     atomic.Bool // the start of the body is no longer needed or available
 	complete atomic.Bool
 
+	budget   *ReplayBudget // nil unless AllowGrowth was called
+	distant  *atomic.Bool
+	reserved atomic.Int64 // bytes of the budget
+
 	mu       sync.Mutex
 	canceled Reason
 	held     bool
@@ -92,8 +96,9 @@ func (b *Replay) Rewind() {
 // End releases the memory, after the last reader's response was closed.
 func (b *Replay) End() {
 	b.Forget()
-	b.copied.Release()
-	b.src, b.copied, b.last, b.err, b.at = nil, nil, nil, nil, 0
+	b.releaseCopy()
+	b.src, b.last, b.err = nil, nil, nil
+	b.budget, b.distant = nil, nil
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.waker = nil
@@ -140,7 +145,7 @@ func (b *Replay) unread(limit int) (view []byte, end bool) {
 // pull reads the source's next part into b.last.
 func (b *Replay) pull(limit int, w Waker) error {
 	b.mu.Lock()
-	full := b.at > MaxReplay
+	full := int64(b.at) > b.Limit()
 	canceled, held := b.canceled, full && b.held
 	if full && !held {
 		b.lost.Store(true)
@@ -164,17 +169,17 @@ func (b *Replay) pull(limit int, w Waker) error {
 	b.last, b.err = view, err
 	b.left -= int64(len(view))
 	b.complete.Store(b.left == 0 || err != nil)
+	b.growLimit()
 	return nil
 }
 
 func (b *Replay) keepLast() {
 	switch {
 	case b.lost.Load():
-		b.copied.Release()
-		b.copied, b.at = nil, 0
+		b.releaseCopy()
 	case len(b.last) == 0:
 	default:
-		if before := b.copied; before == nil || b.at > len(before.B) {
+		if before := b.copied; before == nil || min(b.at, largeSize) > len(before.B) {
 			pool := &buffers
 			if b.at > bufferSize {
 				pool = &largeBuffers
@@ -183,6 +188,9 @@ func (b *Replay) keepLast() {
 				b.copied.W = copy(b.copied.B, before.Unread())
 				before.Release()
 			}
+		}
+		for b.at > len(b.copied.B) {
+			b.copied.Grow(maxDistantReplay)
 		}
 		b.copied.W += copy(b.copied.B[b.copied.W:], b.last)
 	}
