@@ -189,6 +189,7 @@ type host struct {
 	egress   *egressRules
 	services *source.Set
 	checks   *check.Group
+	roles    *roleExchange
 	nomad    *nomad.Watcher   // nil without a nomad block
 	sidecars *consulapi.Nomad // nil unless Connect jobs are supported
 	exposed  *expose.Server
@@ -265,9 +266,11 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, standby capture.Han
 	h.topics.capture, h.topics.transparent = h.capture, h.transparent.Allocations
 	h.syncer = registry.NewSyncer(registry.SyncConfig{Log: log, Session: h.session, Client: h.identity.Client})
 	h.departure, h.prober = h.newDeparture(), reach.New(h.view, cfg.Machine)
+	h.roles = &roleExchange{host: h}
 	h.feed = feed.NewServer(feed.ServerConfig{
 		Log: log, Proxy: cfg.Proxy.ID, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify, Want: h.topics.want,
-		Take: func(b *tracing.Batch) tracing.Receipt { return h.telemetry.TakeSpans(b) },
+		Take:  func(b *tracing.Batch) tracing.Receipt { return h.telemetry.TakeSpans(b) },
+		Roles: h.roles.respond,
 	})
 	if err := errors.Join(h.loadServices(), h.view.Load(), h.identity.Leaves().Load()); err != nil {
 		return nil, err

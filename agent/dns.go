@@ -97,7 +97,7 @@ func newDNS(h *host) *dns.Server {
 		return nil
 	}
 	parts := dns.Host{
-		View: h.view, Use: h.topics.use, Captured: h.capture.Active, Reachable: h.prober.Reachable,
+		View: h.view, Use: h.topics.use, Captured: h.capture.Active, Reachable: h.prober.Reachable, ResolvedRole: h.roles.lookup,
 		Plan: func() proxy.Config { return h.proxy.State().Config }, Root: "/",
 	}
 	if h.consulNames != nil {

@@ -22,10 +22,10 @@ func (h *host) proxyConfig() proxyhost.Config {
 		Identity: h.identity, View: h.view, Leaves: leaves.Services, HasCertificate: h.identity.HasCertificate,
 		Services: func() *source.Snapshot { return withRoles(h.services.Snapshot(), h.checks) },
 		Places:   cfg.places, Uses: h.topics.inUse, Listing: h.topics.listing,
-		CaptureRules: h.transparent.captureRules, EgressTopics: h.topics.egressTopics,
+		CaptureRules: h.transparent.captureRules, EgressTopics: h.topics.egressTopics, Offline: h.roles.offline,
 		Triggers: []changes.Source{
 			h.services.Changed, h.checks.Changed, h.view.Changed, h.topics.uses.Changed, h.capture.Changed, leaves.Changed, h.identity.RootsChanged, h.identity.FilesChanged,
-			h.transparent.Changed,
+			h.transparent.Changed, h.roles.connectionChanged,
 		},
 		NoSockets: cfg.Machine != nil,
 		Arrived:   h.reregister.Announce,

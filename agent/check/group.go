@@ -86,6 +86,7 @@ type entry struct {
 	check    catalog.Check
 	network  netns.Namespace
 	tracker  *tracker
+	observed bool               // this process has a result
 	cancel   context.CancelFunc // nil until the check is started
 	reported time.Time          // TTL checks: when the TTL started, or zero if it isn't running
 	report   changes.Signal     // TTL checks: signals a change to reported
@@ -269,6 +270,7 @@ func (g *Group) Assume(instance, name string, health catalog.Health) {
 
 // observe records a result. g.mu is held.
 func (g *Group) observe(instance string, e *entry, r result) {
+	e.observed = true
 	before := e.tracker.state.Health
 	if !e.tracker.observe(r, time.Now()) {
 		return

@@ -17,6 +17,29 @@ func (g *Group) Role(instance string, checks []catalog.Check) string {
 	return ""
 }
 
+// RoleChecked reports false while Role rests on a previous process's result.
+func (g *Group) RoleChecked(instance string, checks []catalog.Check) bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	for _, c := range checks {
+		if c.Role == "" {
+			continue
+		}
+
+		e := g.entries[entryKey{instance: instance, check: c.Name}]
+		if e == nil {
+			return false
+		}
+
+		if e.tracker.state.Health == catalog.HealthPassing {
+			return e.observed
+		}
+	}
+
+	return true
+}
+
 // confirms reports whether a role check is passing. A warning isn't enough: a script that exits with 1 means no.
 func (g *Group) confirms(instance string, c catalog.Check) bool {
 	g.mu.Lock()

@@ -24,6 +24,15 @@ func TestRoleSurvivesOnlyARestart(t *testing.T) {
 	want("before the checks are set", primary, "primary")
 	g.Set(map[string][]catalog.Check{web: primary})
 	want("after a restart", primary, "primary")
+
+	if g.RoleChecked(web, primary) {
+		t.Error("the previous process's result counts as a current check")
+	}
+
+	if err := g.Report(web, "leader", catalog.HealthPassing, ""); err != nil || !g.RoleChecked(web, primary) {
+		t.Errorf("a new result doesn't count as a current check; error: %v", err)
+	}
+
 	want("for another role", []catalog.Check{{Name: "leader", Role: "replica", TTL: primary[0].TTL}}, "")
 
 	g.Set(nil)

@@ -93,6 +93,12 @@ func (s *Server) targetsOf(found *plan.Found, port, group string, virtual netip.
 	settings, best, captured := found.Specs.Policy.For(port), catalog.TierStale, s.host.Captured()
 	_, subset := settings.Subsets[group]
 	for _, e := range found.Endpoints {
+		if s.host.ResolvedRole != nil && len(found.Specs.Policy.Roles) > 0 {
+			if resolved, ok := s.host.ResolvedRole(e.Instance.Key()); ok {
+				e = plan.WithResolvedRole(e, resolved)
+			}
+		}
+
 		i := e.Instance
 		e.Stale = e.Stale || e.Quarantined && !s.host.Reachable(i.Node)
 		at := locate(i, port, captured, virtual)

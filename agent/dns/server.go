@@ -54,6 +54,8 @@ type Host struct {
 	Captured func() bool
 	// Reachable reports whether this host can connect to a quarantined node. It must not block.
 	Reachable func(node string) bool
+	// ResolvedRole returns what the proxy's role probes have found about an instance. It must not block, and may be nil.
+	ResolvedRole func(catalog.InstanceKey) (proxy.ResolvedRole, bool)
 	// Plan returns the newest plan of the proxy, which has the egress rules and their intentions.
 	Plan func() proxy.Config
 	// Consul and Datacenter are required if Config.Consul is set.

@@ -88,6 +88,7 @@ func (b *builder) port(r records, source, destination catalog.Name, port string)
 		instances := b.instances(name, r)
 		b.endpoints(&c, p, specs.Policy.Roles.Resolve(instances), specs.Subsets(port))
 		c.RoleHolders = roleHolders(specs.Policy.Roles, instances)
+		c.Roles = clusterRoles(b.identity(source), specs, p, instances)
 		c.StandbyNodes = standbyNodes(instances)
 		b.callers(&c, r)
 	}

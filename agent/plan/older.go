@@ -26,6 +26,7 @@ func (b *builder) withoutLevel4(c *proxy.Config) {
 	for i, cluster := range c.Clusters {
 		if cluster.Protocol == catalog.ProtocolUDP { // keep the cluster, because a route may refer to it
 			c.Clusters[i].Protocol, c.Clusters[i].Endpoints = catalog.ProtocolTCP, nil
+			c.Clusters[i].Roles = nil
 		}
 	}
 	for _, p := range c.Policies { // keep these: the proxy can't parse them, so it denies

@@ -47,6 +47,8 @@ type Inputs struct {
 	// Captured are the callers that need no upstream. Listing, which is derived from View, provides additional destinations for them.
 	Captured []Captured
 	Listing  *view.Listing
+	// Offline is set while the agent has no connection to a server.
+	Offline bool
 	// OlderProxy is set if a proxy below feature level 4 receives the plan.
 	OlderProxy bool
 	// NoCallerAddress is set if the proxy that accepts connections doesn't support preserve_caller_address.
@@ -138,6 +140,7 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 	for _, name := range slices.SortedFunc(maps.Keys(b.policies), catalog.Name.Compare) {
 		config.Policies = append(config.Policies, b.policies[name])
 	}
+	config.Roles = hostRoles(b, config)
 	if in.OlderProxy {
 		b.withoutLevel4(&config)
 	}

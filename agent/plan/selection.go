@@ -54,6 +54,7 @@ func narrowed(whole proxy.Cluster, name, subset string) proxy.Cluster {
 	c.Name, c.Limits, c.Failover, c.Endpoints = name, settings.Limits.Limits, nil, nil
 	c.Traffic = traffic.Plan{Source: whole.Traffic.Source, Node: whole.Traffic.Node, Settings: settings, Overlay: traffic.Overlay{Drill: whole.Traffic.Drill}}
 	c.Traffic.Unrouted = hasRuleLimits(whole.Traffic)
+	c.Roles = narrowedRoles(whole.Roles, subset)
 	for _, ep := range whole.Endpoints {
 		if subset != "" && ep.In(subset) {
 			c.Endpoints = append(c.Endpoints, ep)

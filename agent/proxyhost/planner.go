@@ -102,6 +102,7 @@ func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
 	in.Places, in.Uses = m.cfg.Places(services), m.cfg.Uses(services)
 	in.Captured, in.Listing = m.captured(), m.cfg.Listing(in.View)
 	in.OlderProxy = m.OlderProxy()
+	in.Offline = m.cfg.Offline != nil && m.cfg.Offline()
 	// A draining proxy doesn't count, because it accepts no connections.
 	in.NoCallerAddress = slices.ContainsFunc(m.cfg.Feed.Status(), func(s feed.ProxyStatus) bool { return s.FeatureLevel < callerAddressLevel && s.State == feed.Active })
 	in.NoParentProxy = in.NoCallerAddress // they have the same feature level
@@ -110,6 +111,7 @@ func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
 		departed = services.DepartedServices()
 	}
 	if p.made && slices.Equal(departed, p.departed) && in.OlderProxy == p.inputs.OlderProxy && slices.Equal(in.Uses, p.inputs.Uses) && reflect.DeepEqual(in.Captured, p.inputs.Captured) &&
+		(in.Offline == p.inputs.Offline || p.config.Roles == nil) &&
 		in.NoCallerAddress == p.inputs.NoCallerAddress && reflect.DeepEqual(in.Places, p.inputs.Places) && in.View == p.inputs.View && in.Bundle.Equal(p.inputs.Bundle) && reflect.DeepEqual(in.Definitions, p.inputs.Definitions) {
 		return
 	}

@@ -69,6 +69,8 @@ type Config struct {
 	Uses         func(*source.Snapshot) []ondemand.Use
 	Listing      func(*view.Snapshot) *view.Listing
 	CaptureRules func() []*capture.Rules
+	// Offline reports whether the agent has no connection to a server. It may be nil.
+	Offline func() bool
 	// EgressTopics returns the topics that a forward proxy needs before it accepts connections.
 	EgressTopics func() []view.Topic
 	// Triggers signal that any of the above may have changed.

@@ -63,10 +63,12 @@ func run(stop <-chan struct{}, cfg config, version string, filters []filter.Type
 		return 0, err
 	}
 	certificates := new(certstore.Store)
+	cache := feed.NewDiskCache(cfg.state)
 	p.plane = dataplane.New(dataplane.Config{
 		Deliver: feed.Deliver(cfg.feed),
 		Log:     p.log, Registerer: registry, StateDir: cfg.state, Certificates: certificates,
 		Want: feed.Want(cfg.feed), Filters: filters,
+		Roles:      feed.RoleConfig(nil, cfg.feed, cache),
 		Limits:     dataplane.Limits{Connections: dataplane.DefaultConnections(cfg.memory.bytes())},
 		Overloaded: func(problems []catalog.Problem) { p.client.ReportProblems(problems) },
 		Identify: func(caller proxy.Process, patient bool) (proxy.Process, error) {
@@ -74,14 +76,13 @@ func run(stop <-chan struct{}, cfg config, version string, filters []filter.Type
 		},
 	})
 	p.threads.Active = p.plane.Active
-	cache := feed.NewDiskCache(cfg.state)
 	if err := cache.CheckMode(); err != nil {
 		return 0, err
 	}
 	client := feed.ClientConfig{
 		Socket: cfg.feed, Proxy: cfg.id, Version: version, FeatureLevel: catalog.FeatureLevel, Log: p.log,
 		Cache: cache, Watcher: p.plane, Restart: p.replaceLater, Leaving: p.plane.Leaving, RateLimits: p.plane.RateLimits(),
-		Certificates: certificates,
+		Certificates: certificates, Following: p.plane.SetFollowing,
 	}
 	if cfg.successor {
 		if p.predecessor, err = connectPredecessor(); err != nil {

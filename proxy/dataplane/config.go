@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/proxy/filter"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/roles"
 	"github.com/meshd/meshd/proxy/tracing"
 )
 
@@ -31,6 +32,8 @@ type Config struct {
 	Identify func(p proxy.Process, wait bool) (proxy.Process, error)
 	// Want requests a destination from the agent, like feed.Want. If nil, callers can reach only destinations already in the plan.
 	Want func(context.Context, proxy.Want) error
+	// Roles is the result of feed.RoleConfig. If it is zero, the roles of local instances count as frozen.
+	Roles roles.Config
 	// Deliver hands spans to the agent; required for plans with tracing.
 	Deliver tracing.Deliver
 	// Certificates holds the certificates that ingress gateways present. It may be nil.

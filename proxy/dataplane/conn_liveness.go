@@ -12,8 +12,8 @@ import (
 
 // resetLostConns applies the rule of package liveness to the connections with other proxies and external hosts. Connections with
 // applications and the clients of ingress gateways are left to the kernel.
-func (t *connTable) resetLostConns(ctx context.Context, now time.Time, s *snapshot) {
-	nodes := nodeStates{config: &s.config}
+func (t *connTable) resetLostConns(ctx context.Context, now time.Time, config *proxy.Config) {
+	nodes := nodeStates{config: config}
 
 	// Sessions come first, so that each is closed with a reason before its link is.
 	for _, c := range t.live.all() {

@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/roles"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/proxyproto"
@@ -41,7 +42,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 	lacking := permit.acquire(ctx, l.user)
 	switch {
 	case lacking == "":
-	case l.auth.multiplexed: // no request is waiting for it
+	case l.auth.multiplexed, cs.NegotiatedProtocol == roles.ALPN: // no request is waiting for it
 		reset(nc)
 		done()
 		return
@@ -49,6 +50,11 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 		permit.refuse(nc, lacking)
 	}
 
+	if cs.NegotiatedProtocol == roles.ALPN {
+		p.serveRoleProbes(ctx, l, conn, begun)
+		done()
+		return
+	}
 	if cs.NegotiatedProtocol == alpnLinkTCP {
 		p.serveKeptLink(ctx, l, begun, permit)
 		return
@@ -162,6 +168,7 @@ func newMeshPort(plan *activePlan, limits Limits) meshPort {
 		Accept: ca.AcceptAny,
 		ALPN: []string{ // in order of preference
 			alpnSharedHTTP1, alpnLinkHTTP2, alpnLinkHTTP1, alpnLinkTCP, alpnLinkUDP, alpnHTTP2, alpnHTTP1, alpnReceipt, alpnTCP, alpnUDP,
+			roles.ALPN,
 		},
 	})
 	explainRefusals(config)

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/internal/liveness"
+	"github.com/meshd/meshd/proxy/internal/roles"
 	"github.com/meshd/meshd/proxy/l7"
 	peerrelay "github.com/meshd/meshd/proxy/meshgateway"
 	"github.com/meshd/meshd/proxy/meshlink"
@@ -38,6 +39,7 @@ type meshDialer struct {
 	telemetry *telemetry
 	dialed    *set[*dialedConn] // see connTable
 	liveness  *liveness.Monitor
+	roles     *roles.Tracker
 
 	relays peerrelay.Caller
 }
@@ -85,6 +87,7 @@ func (m *meshDialer) dialEndpoint(ctx context.Context, e *endpoint, alpn string)
 	if err != nil {
 		if !isLocalFailure(err) {
 			e.history.record(err)
+			m.roles.Suspect(e.key.source, e.key.service)
 			m.telemetry.endpointChanged(ctx, e, e.state.ConnectFailed(time.Now(), time.Since(began), err, b.ejection))
 		}
 		return nil, err

@@ -78,6 +78,7 @@ func (f *upstreamSide) dial(ctx context.Context) Reason {
 		}
 		e, i := f.pick(true)
 		if e == nil {
+			f.dialer.roles.Suspect(f.route.source, f.to.cluster.Service)
 			return ReasonNoInstance
 		}
 		f.conn.endpoint = e.key.Instance

@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/proxy/filterchain"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/internal/liveness"
+	"github.com/meshd/meshd/proxy/internal/roles"
 	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/l7"
 	peerrelay "github.com/meshd/meshd/proxy/meshgateway"
@@ -53,6 +54,7 @@ type Plane struct {
 	shutdown  shutdownPhase
 	activity  *activity
 	liveness  *liveness.Monitor
+	roles     *roles.Tracker
 
 	replayBudget l7.ReplayBudget
 
@@ -76,6 +78,7 @@ type Plane struct {
 	// mu serializes plan changes with sweeps and shutdown, and guards the fields below. The data path never takes it.
 	mu      sync.Mutex
 	filters *filterchain.Set
+	planned proxy.Config // the agent's plan, without the results of role probes
 	leaving leavingCount
 	stopped bool
 	sweeps  atomic.Int64
@@ -104,6 +107,7 @@ func New(cfg Config) *Plane {
 	p.limits.HTTP2.Budget = new(http2.Budget)
 	p.dialer = &dial.Dialer{Log: p.log, Timeout: p.limits.ConnectTimeout}
 	p.liveness = liveness.NewMonitor(liveness.Connect)
+	p.roles = newRoleTracker(cfg, p.dialer)
 	p.telemetry = newTelemetry(cfg, &p.plan)
 	t := &p.telemetry
 	newLimitMetrics(cfg.Registerer, &p.http2)
@@ -130,7 +134,7 @@ func New(cfg Config) *Plane {
 
 	p.meshDialer = meshDialer{
 		log: p.log, limits: &p.limits, dialer: p.dialer, http2: &p.http2, plan: &p.plan, telemetry: t, dialed: &p.conns.dialed,
-		liveness: p.liveness,
+		liveness: p.liveness, roles: p.roles,
 	}
 	p.appDialer = appDialer{log: p.log, limits: &p.limits, dialer: p.dialer, http2: &p.http2, external: &p.conns.external, liveness: p.liveness}
 	p.egressDialer = egressDialer{
@@ -162,10 +166,13 @@ func (p *Plane) Apply(ctx context.Context, plan proxy.Config, keys []*ca.Leaf, s
 		return Applied{}, ErrStopped
 	}
 	before := p.plan.current()
-	next, err := p.compile(plan, keys, before) //nolint:contextcheck // new servers outlive the call
+	p.roles.Update(plan, keys)
+	next, err := p.compile(p.roles.Resolved(), keys, before) //nolint:contextcheck // new servers outlive the call
 	if err != nil {
+		p.roles.Update(p.planned, slices.Collect(maps.Values(before.leaves)))
 		return Applied{}, err
 	}
+	p.planned = plan
 	now := time.Now()
 	p.plan.appliedAt.Store(now.UnixNano())
 	p.telemetry.access.SetTarget(plan.AccessLog)
@@ -206,6 +213,7 @@ func (p *Plane) Run(ctx context.Context) error {
 	defer stopLog() // after the last connection
 	defer p.telemetry.startOutbox(ctx)()
 	p.tasks.Go(func() { p.meshGateway.Run(ctx) })
+	p.tasks.Go(func() { p.roles.Run(ctx, p.applyRoles) })
 	p.runSweeps(ctx)
 	p.mu.Lock()
 	p.stopped = true
@@ -244,7 +252,7 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 	p.conns.renewLinks(now, s)
 	p.telemetry.warnOfLimits(ctx, now)
 	s.renewNamed(now)
-	p.conns.resetLostConns(ctx, now, s)
+	p.conns.resetLostConns(ctx, now, &p.planned)
 	p.shares.sweep(ctx, now)
 	p.sweeps.Add(1)
 	if aged := s.ageDepartures(now, p.lateCalls); !aged && !s.pendingOverdue(now) && !s.stale(now) {

@@ -70,7 +70,7 @@ type Frame struct {
 
 	Certificates *Certificates `json:"certificates,omitempty"` // both ways
 
-	RoleQuery  *proxy.RoleQuery  `json:"role_query,omitempty"`  // proxy to agent, on a one-off connection: see AskRoles
+	RoleQuery  *proxy.RoleQuery  `json:"role_query,omitempty"`  // proxy to agent, on a one-off connection: see RoleConfig
 	RoleStatus *proxy.RoleStatus `json:"role_status,omitempty"` // the response to the above
 }
 

@@ -29,7 +29,7 @@ func (a *API) drain(c *call) (any, error) {
 	}
 	d := state.Drain{By: c.who.String(), Since: a.cfg.Now().UTC(), Reason: req.Reason, CloseSessionsWithin: req.CloseSessionsWithin}
 	return a.changeDrain(c, func(t *transaction, key catalog.InstanceKey) (string, error) {
-		t.result.Warnings = lastInstanceWarnings(t.tx.Snapshot(), key)
+		t.result.Warnings = slices.Concat(lastInstanceWarnings(t.tx.Snapshot(), key), lastHolderWarnings(t.tx.Snapshot(), key))
 		old, is := drainOf(t.tx, key)
 		switch {
 		case is && old.Value.Reason == req.Reason && old.Value.CloseSessionsWithin == req.CloseSessionsWithin:

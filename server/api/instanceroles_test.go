@@ -45,3 +45,32 @@ func TestExplainAndAlertOnExclusiveRole(t *testing.T) {
 		}
 	}
 }
+
+func TestDrainWarnsOfLastHolder(t *testing.T) {
+	t.Parallel()
+
+	w := newWorld(t).found(t)
+	w.do(t, "PUT", "/v1/services/default/api", `{"name":"api","ports":[{"name":"default"}]}`, http.StatusOK, nil)
+	w.do(t, "PUT", apiPolicy, `{"name":"api","roles":[{"name":"primary","exclusive":true},{"name":"replica"}]}`, http.StatusOK, nil)
+
+	for node, role := range map[string]string{"vm-a": "primary", "vm-b": "replica", "vm-c": "replica"} {
+		i := catalog.Definition{Name: "api", Port: 5432}.WithRole(role).Instance(node, "10.0.0.1:7443")
+		w.update(t, func(tx *state.Tx) error {
+			return errors.Join(state.Nodes.Put(tx, node, catalog.Node{Name: node, Services: []string{"api"}}),
+				state.Instances.Put(tx, i.Key(), i), state.Leases.Put(tx, node, catalog.Lease{}),
+				state.InstanceStatuses.Put(tx, i.Key(), catalog.InstanceStatus{Health: catalog.HealthPassing}))
+		})
+	}
+
+	for _, step := range []struct{ target, role string }{
+		{"instances/default/api/vm-a/api", "primary"},
+		{"nodes/vm-a", "primary"},
+		{"nodes/vm-b", ""},
+		{"nodes/vm-c", "replica"},
+	} {
+		body := w.as(t, w.token, "PUT", "/v1/"+step.target+"/drain", "", http.StatusOK, nil)
+		if strings.Contains(body, "with the role "+step.role) != (step.role != "") {
+			t.Errorf("drain %s: want a warning for the role %q only: %s", step.target, step.role, body)
+		}
+	}
+}

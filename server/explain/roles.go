@@ -50,6 +50,8 @@ func (e *explanation) addRoles() {
 		target := traffic.Target{Service: e.Destination, Port: specs.PortName(e.Port), Subset: role.Name}
 		if holders := e.instancesOf(target); len(holders) > 0 {
 			e.fact(client.FactOK, "role %s: %s", role.Name, firstFew(holders))
+		} else if len(role.Claims(endpointsOf(e.State, e.Destination)).Stale) > 0 {
+			e.fact(client.FactWarn, "role %s has no confirmed, healthy holder: %s", role.Name, e.whyEmpty(target))
 		} else {
 			e.fact(client.FactWarn, "role %s takes no new calls: %s", role.Name, e.whyEmpty(target))
 		}
@@ -74,7 +76,8 @@ func whyNoHolder(role traffic.Role, c traffic.Claims) string {
 	case len(c.Current) > 0:
 		return ""
 	case len(c.Stale) > 0:
-		return "only instances on unreachable nodes claim the role: " + instanceList(c.Stale)
+		return "only instances on unreachable nodes claim the role: " + instanceList(c.Stale) +
+			"; callers that support role probes still use a holder that responds to them"
 	default:
 		return "no instance has the role"
 	}

@@ -17,7 +17,6 @@ func TestExpectedFailures(t *testing.T) {
 	t.Parallel()
 
 	for rule, scenario := range map[string]func(*world) error{
-		"a primary keeps its role without the servers":     primaryLosesServers,
 		"calls work when hosts boot before the servers":    orderlySiteShutdown,
 		"applying a pruned node again readmits its host":   undoPrune,
 		"a deny is not confirmed while a host is rejected": denyAfterPrune,
@@ -42,38 +41,6 @@ func TestExpectedFailures(t *testing.T) {
 
 // settleTime is longer than a node's lease, and than a reconnection after a short outage.
 const settleTime = 30 * time.Second
-
-func primaryLosesServers(w *world) error {
-	api, db := w.hostOf("api"), w.hostOf("db")
-	db.DefineService("db", `
-		port     = 8003
-		protocol = "tcp"
-		check "primary" {
-			tcp      = "127.0.0.1:8003"
-			interval = "1s"
-			role     = "primary"
-		}`)
-	w.apply(client.Resource{
-		Kind: client.KindServicePolicy,
-		Spec: []byte(`{"name": "db", "default_subset": "primary", "roles": [{"name": "primary", "exclusive": true}]}`),
-	})
-
-	hasPrimary := func() error {
-		for _, endpoint := range api.Proxy.Plan().Endpoints(apiToDB) {
-			if endpoint.In("primary") {
-				return nil
-			}
-		}
-
-		return errors.New("the caller has no primary")
-	}
-	check.NoError(w.t, sim.Await(settleTime, hasPrimary))
-
-	w.cutOff(db.Host)
-	time.Sleep(settleTime)
-
-	return hasPrimary()
-}
 
 func orderlySiteShutdown(w *world) error {
 	web, api := w.hostOf("web"), w.hostOf("api")

@@ -14,9 +14,12 @@ import (
 type Proxy struct {
 	// OnApply, if set, is called with every plan, from the proxy's goroutine. Set it before the host starts.
 	OnApply func(*Plan)
+	// RoleProbeActivity increases whenever the proxy serves a role probe.
+	RoleProbeActivity atomic.Int64
 
 	host    *Host
 	process *process
+	roles   roleTracker
 	plan    atomic.Pointer[Plan]
 }
 
@@ -32,6 +35,7 @@ func (p *Proxy) Plan() *Plan {
 
 func (p *Proxy) start() {
 	host := p.host
+	p.roles = p.newRoleTracker()
 	handler := feedHandler{p}
 	feedClient := feed.NewClient(feed.ClientConfig{
 		Socket:       host.config.Proxy.Socket,
@@ -40,6 +44,7 @@ func (p *Proxy) start() {
 		FeatureLevel: catalog.FeatureLevel,
 		Log:          host.mesh.history.logger(host.String() + " proxy"),
 		Watcher:      handler,
+		Following:    p.roles.SetFollowing,
 		Cache:        feed.NewDiskCache(host.config.Proxy.StateDir),
 	})
 
@@ -47,6 +52,7 @@ func (p *Proxy) start() {
 		host.machine.openPort(agent.DefaultMeshPort)
 		defer host.machine.closePort(agent.DefaultMeshPort)
 		defer p.plan.Store(nil)
+		defer p.startRoleProbes(ctx)()
 
 		if err := feedClient.Run(ctx, handler); err != nil {
 			host.mesh.t.Errorf("the proxy of %s exited: %v", host, err)
@@ -64,6 +70,7 @@ func (h feedHandler) Apply(_ context.Context, update feed.Update) (feed.Result, 
 
 	plan := &Plan{Config: update.Config, Leaves: update.Keys}
 	h.proxy.plan.Store(plan)
+	h.proxy.roles.Update(update.Config, update.Keys)
 
 	if h.proxy.OnApply != nil {
 		h.proxy.OnApply(plan)

@@ -78,6 +78,7 @@ func (w *world) pickStep() func() {
 	add(3, w.partitionServer)
 	add(3, w.partitionHosts)
 	add(2, w.changeLatency)
+	add(2, w.switchOverDuringOutage)
 	add(2, w.repair)
 
 	add(6, func() { w.allow(route) })

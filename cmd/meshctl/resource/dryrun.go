@@ -125,6 +125,7 @@ func warnOfLastInstances(ctx context.Context, a *cli.App, api *client.Client, re
 		if !served[service] {
 			a.Note("warning: service %s would have no healthy instances left", service.Short())
 		}
+		warnOfLastHolders(ctx, a, api, ref, service, all)
 	}
 	return nil
 }

@@ -1,0 +1,108 @@
+package plan
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy"
+)
+
+// hostRoles returns the value of proxy.Config.Roles.
+func hostRoles(b *builder, config proxy.Config) *proxy.HostRoles {
+	calls := slices.ContainsFunc(config.Clusters, func(c proxy.Cluster) bool { return c.Roles != nil })
+	serves := slices.ContainsFunc(config.Policies, func(p proxy.Policy) bool {
+		_, declared := b.in.View.Get(view.Traffic(p.Service), itemRoles)
+		return declared
+	})
+
+	if !calls && !serves {
+		return nil
+	}
+
+	return &proxy.HostRoles{Node: b.node(), Offline: calls && b.in.Offline}
+}
+
+// clusterRoles returns the value of proxy.Cluster.Roles.
+func clusterRoles(source spiffe.ID, specs traffic.Specs, port catalog.ServicePort, instances []catalog.Endpoint) *proxy.ClusterRoles {
+	if len(specs.Policy.Roles) == 0 {
+		return nil
+	}
+
+	roles := &proxy.ClusterRoles{Source: source, Declared: specs.Policy.Roles}
+	subsetsOf := specs.Subsets(port.Name)
+	byKey := func(a, b catalog.Endpoint) int { return a.Instance.Key().Compare(b.Instance.Key()) }
+
+	for _, e := range slices.SortedFunc(slices.Values(instances), byKey) {
+		if len(e.Instance.Ports) == 0 {
+			continue
+		}
+
+		candidate := proxy.RoleCandidate{RoleMember: roleMember(e), Subsets: map[string]string{}}
+		candidate.Endpoint, _ = endpoint(e, port) // an instance without the port can still contest a role
+
+		possible := []string{"", candidate.Role}
+		for _, role := range roles.Declared {
+			possible = append(possible, role.Name)
+		}
+
+		for _, role := range possible {
+			candidate.Subsets[role] = strings.Join(subsetsOf(metaWithRole(e.Instance.Meta, role)), ",")
+		}
+
+		if candidate.Role == "" { // keep the subsets that select a value that can't be a role
+			candidate.Subsets[""] = strings.Join(subsetsOf(e.Instance.Meta), ",")
+		}
+
+		roles.Candidates = append(roles.Candidates, candidate)
+	}
+
+	return roles
+}
+
+func roleMember(e catalog.Endpoint) proxy.RoleMember {
+	i := e.Instance
+	member := proxy.RoleMember{
+		Node: i.Node, Instance: i.ID, Address: i.MeshAddress,
+		ServerName: proxy.ServerName(i.Ports[0].Name, i.ID, i.Service, i.Ref().Namespace),
+		Healthy:    e.Status.Health.Usable(), Drained: e.Status.Drain, Stale: e.Stale, Quarantined: e.Quarantined,
+	}
+
+	if catalog.CheckLabel(i.Meta[catalog.MetaRole]) == nil {
+		member.Role = i.Meta[catalog.MetaRole]
+	}
+
+	return member
+}
+
+// narrowedRoles returns proxy.Cluster.Roles for a cluster that selects a subset, or an instance if subset is empty.
+func narrowedRoles(whole *proxy.ClusterRoles, subset string) *proxy.ClusterRoles {
+	if whole == nil || subset == "" {
+		return nil
+	}
+
+	roles := *whole
+	roles.Subset = subset
+
+	return &roles
+}
+
+// WithResolvedRole returns an instance as the proxy sees it after role probes.
+func WithResolvedRole(e catalog.Endpoint, resolved proxy.ResolvedRole) catalog.Endpoint {
+	e.Instance.Meta = metaWithRole(e.Instance.Meta, resolved.Role)
+	e.Stale = resolved.Tier > 0
+
+	e.Status.Health = catalog.HealthCritical
+	if resolved.Usable {
+		e.Status.Health = catalog.HealthPassing
+	}
+
+	return e
+}
+
+func metaWithRole(meta map[string]string, role string) map[string]string {
+	return catalog.Definition{Meta: meta}.WithRole(role).Meta
+}

@@ -1,0 +1,63 @@
+package dataplane
+
+import (
+	"context"
+	"log/slog"
+	"maps"
+	"net"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/internal/roles"
+)
+
+func newRoleTracker(cfg Config, dialer *dial.Dialer) *roles.Tracker {
+	config := cfg.Roles
+	config.Log = cfg.Log
+	config.Dial = func(ctx context.Context, _, address string) (net.Conn, error) { return dialer.TCP(ctx, address) }
+
+	return config.NewTracker()
+}
+
+// SetFollowing records whether the plane runs the latest plan of an attached agent. If not, it probes instances for their roles.
+func (p *Plane) SetFollowing(following bool) { p.roles.SetFollowing(following) }
+
+// applyRoles recompiles the plan with the latest results of role probes.
+func (p *Plane) applyRoles(ctx context.Context) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	if p.stopped {
+		return
+	}
+
+	before := p.plan.current()
+
+	next, err := p.compile(p.roles.Resolved(), slices.Collect(maps.Values(before.leaves)), before) //nolint:contextcheck // as in Apply
+	if err != nil {
+		p.log.LogAttrs(ctx, slog.LevelError, "cannot apply the results of role probes", slog.Any("error", err))
+		return
+	}
+
+	p.replace(ctx, time.Now(), before, next)
+}
+
+// serveRoleProbes reports an instance's role to a caller that the intentions may allow. The link isn't in the connection table, so the
+// caller is authorized again for each probe. begun is the snapshot at the start of the handshake.
+func (p *Plane) serveRoleProbes(ctx context.Context, l *inboundLink, conn net.Conn, begun *snapshot) {
+	trustEpoch := begun.trustEpoch
+
+	p.roles.Serve(ctx, conn, l.name, func() bool {
+		s := p.plan.current()
+		if p.shutdown.draining.Load() || s.trustEpoch != trustEpoch || l.auth.proof().expired(time.Now()) {
+			return false
+		}
+
+		in := s.inbounds[l.name]
+
+		return in != nil && in.policy.MayAllow(l.source)
+	})
+
+	_ = l.socket.Close()
+}
