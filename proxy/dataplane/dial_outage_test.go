@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -162,6 +163,7 @@ func TestWaitingCallFollowsThePlan(t *testing.T) {
 			conn := dial(t, m.upstream)
 			m.awaitSecondRound(t)
 
+			m.a.plan.Clusters = slices.Clone(m.a.plan.Clusters) // the waiting call reads the applied plan
 			change(&m.a.plan.Clusters[0])
 			m.a.apply()
 
