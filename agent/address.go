@@ -68,9 +68,9 @@ func readNetwork(ctx context.Context, servers []string) (network, error) {
 	return n, nil
 }
 
-// fingerprint returns a string that changes whenever the host's interfaces or addresses do. It is
+// addressFingerprint returns a string that changes whenever the host's interfaces or addresses do. It is
 // cheap even with many interfaces, as on a container host.
-func fingerprint() (string, error) {
+func addressFingerprint() (string, error) {
 	interfaces, err := net.Interfaces()
 	if err != nil {
 		return "", fmt.Errorf("list network interfaces: %w", err)
@@ -218,7 +218,7 @@ func (h *host) watchAddress(ctx context.Context) error {
 func (h *host) updateAddress() func(context.Context) (again bool) {
 	settledAt := "" // the fingerprint for which the address is settled
 	return func(ctx context.Context) bool {
-		now, err := fingerprint()
+		now, err := addressFingerprint()
 		if err != nil || now == settledAt {
 			return err != nil
 		}

@@ -12,7 +12,6 @@ package agent
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -198,6 +197,7 @@ type host struct {
 
 	// The connection to the servers.
 	identity   *identity.Manager
+	clone      *cloneVerdict
 	view       *view.View
 	topics     *subscriptions
 	syncer     *registry.Syncer
@@ -228,7 +228,8 @@ type host struct {
 // newHost builds the parts and loads the previous process's state. Function literals defer access to
 // parts that are built later; nothing calls them before Run starts the parts.
 func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, standby capture.Handover, stop context.CancelCauseFunc) (*host, error) {
-	h := &host{cfg: cfg, log: log, session: rand.Text(), started: time.Now(), dir: dir, stop: stop}
+	clone := loadCloneVerdict(dir, log)
+	h := &host{cfg: cfg, log: log, clone: clone, session: clone.session, started: time.Now(), dir: dir, stop: stop}
 	var err error
 	if h.access, err = newAccess(cfg); err != nil {
 		return nil, err
@@ -250,6 +251,8 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, standby capture.Han
 		Hello: func() *meshpb.Hello {
 			return &meshpb.Hello{Session: h.session, Version: cfg.Version, FeatureLevel: catalog.FeatureLevel, Address: h.meshAddress(), Proxy: cfg.Proxy.program()}
 		},
+		Services: func() []catalog.Definition { return h.services.Definitions() },
+		Cloned:   clone.set,
 	})
 	h.identity = identity.New(identity.Config{
 		Log: log, Dir: dir, LeafDir: leaves, DataDir: cfg.DataDir, Rejoin: cfg.Join.Rejoin, View: h.view, Files: h.registry,

@@ -10,7 +10,7 @@ import (
 
 // identify loads the host's identity, or joins to get one. Then it waits for an address.
 func (h *host) identify(ctx context.Context) error {
-	if err := h.identity.Establish(ctx); err != nil {
+	if err := establishIdentity(ctx, h); err != nil {
 		return err
 	}
 	read := func() (network, error) { return readNetwork(ctx, h.identity.Servers()) }

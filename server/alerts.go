@@ -46,7 +46,7 @@ func newAlerts(m *member) *alerts {
 			return m.timeline.List(math.MaxInt, matches).Events
 		},
 		Used: func(since time.Time) iter.Seq2[spiffe.ID, spiffe.ID] { return m.flows.Served(since) },
-	}, a.inState, a.ofServers, a.ofFleet, a.own, a.ofPeers))
+	}, a.inState, a.ofServers, a.ofFleet, a.ofRejected, a.own, a.ofPeers))
 	return a
 }
 

@@ -27,12 +27,15 @@ func (f fleet) ask(req rpc.FleetRequest) rpc.Fleet { return f.rpc.AskFleet(conte
 
 // Propagation implements api.Fleet.
 func (f fleet) Propagation(at catalog.Position, services []catalog.Name) (client.Propagation, <-chan struct{}) {
-	changed := f.changed()
+	changed := f.rpc.FleetChanged()
+	poll := !f.alone()
 	progress, unasked := f.rpc.Propagation(context.Background(), at, services)
 	out := client.Propagation{Position: at, Done: len(unasked) == 0, Unasked: unasked}
 	for _, r := range progress {
 		out.Services = append(out.Services, client.RolloutService{Service: r.Service.Short(), Applied: r.Applied, Total: r.Proxies})
-		out.Done = out.Done && r.Applied == r.Proxies
+		out.Done = out.Done && r.Applied == r.Proxies && !r.Uncertain
+		poll = poll || r.Uncertain || len(r.Rejected) > 0 // these end without an event
+		out.Mismatched = append(out.Mismatched, describeRejected(r.Rejected)...)
 		out.Closed += r.Closed
 		for _, p := range r.Refusals {
 			out.Refused = append(out.Refused, fmt.Sprintf("proxy %s on node %s: %s", p.ID, p.Node, p.Refused))
@@ -43,15 +46,14 @@ func (f fleet) Propagation(at catalog.Position, services []catalog.Name) (client
 	}
 	slices.Sort(out.Mismatched)
 	out.Mismatched = slices.Compact(out.Mismatched) // a proxy can serve several of the services
+	if poll {
+		changed = orNextPoll(changed)
+	}
 	return out, changed
 }
 
-// changed returns a channel that is closed when something may have changed at any server.
-func (f fleet) changed() <-chan struct{} {
-	here := f.rpc.FleetChanged()
-	if f.alone() {
-		return here
-	}
+// orNextPoll returns a channel that is closed when here is, or after propagationInterval.
+func orNextPoll(here <-chan struct{}) <-chan struct{} {
 	either := make(chan struct{})
 	timer := time.NewTimer(propagationInterval)
 	go func() {

@@ -39,3 +39,23 @@ func TestTrustObserverFollowsTheLastHandshake(t *testing.T) {
 		}
 	}
 }
+
+func TestHandshakeReportsARejectedCertificate(t *testing.T) {
+	server := httptest.NewUnstartedServer(nil)
+	server.EnableHTTP2 = true
+	server.TLS = &tls.Config{ClientAuth: tls.RequireAndVerifyClientCert}
+	server.StartTLS()
+	defer server.Close()
+
+	conn, err := new(net.Dialer).DialContext(t.Context(), "tcp", server.Listener.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	config := &tls.Config{InsecureSkipVerify: true, Certificates: server.TLS.Certificates}
+	observer := trustObserver{untrusted: new(atomic.Bool), TransportCredentials: credentials.NewTLS(config)}
+
+	if _, _, err := observer.ClientHandshake(t.Context(), "server", conn); !errors.Is(err, errCertificateRejected) {
+		t.Errorf("got %v, want a rejected certificate", err)
+	}
+}

@@ -118,7 +118,7 @@ func (m *Manager) Dial(server string) (*grpc.ClientConn, error) {
 		Leaf: m.NodeCertificate, Bundle: m.Roots, ServerName: meshpb.ServerName, ALPN: []string{"h2"},
 		Accept: ca.ExpectKind(m.TrustDomain(), spiffe.KindServer),
 	})
-	return grpc.NewClient("passthrough:///"+server, grpc.WithTransportCredentials(trustObserver{credentials.NewTLS(config), &m.untrusted}),
+	return grpc.NewClient("passthrough:///"+server, grpc.WithTransportCredentials(trustObserver{credentials.NewTLS(config), &m.untrusted, m.cfg.Join.Node}),
 		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
 			ctx, cancel := context.WithTimeout(ctx, tcpTimeout)
 			defer cancel()

@@ -44,6 +44,8 @@ type planner struct {
 	revoked revokedKeys
 	// proxyless is the time since which no proxy has been accepting connections, or zero if one is.
 	proxyless time.Time
+	// suspended is set while the plan is empty because of Config.Suspended.
+	suspended bool
 
 	// The last inputs and results, to notice changes.
 	inputs   plan.Inputs
@@ -71,7 +73,7 @@ func (m *Manager) planProxy(ctx context.Context) error {
 	return changes.Follow(func(ctx context.Context) {
 		services := m.cfg.Services()
 		p.step = m.cfg.Identity.Step()
-		p.makePlan(ctx, services)
+		p.makePlanUnlessSuspended(ctx, services)
 		held := p.holdBack(services)
 		arrived, waits := p.arriving(services)
 		p.passKeys(ctx)
@@ -90,6 +92,24 @@ func (m *Manager) planProxy(ctx context.Context) error {
 		m.planned.Announce()
 		retry.Sleep(ctx, PlanGap)
 	}, append(slices.Clone(m.cfg.Triggers), m.cfg.Feed.Changed, again.Next)...)(ctx)
+}
+
+// makePlanUnlessSuspended is like makePlan, but gives a suspended proxy an empty plan. That closes its listeners and connections, and
+// replaces its cached plan, so it stays suspended without the agent.
+func (p *planner) makePlanUnlessSuspended(ctx context.Context, services *source.Snapshot) {
+	suspended := p.m.cfg.Suspended()
+	if suspended != p.suspended {
+		p.suspended = suspended
+		p.made = false
+	}
+
+	p.makePlan(ctx, services)
+
+	if suspended {
+		p.config = proxy.Config{}
+		p.origin = feed.Origin{}
+		p.made = true
+	}
 }
 
 // makePlan makes a new plan if an input changed.

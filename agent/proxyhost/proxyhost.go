@@ -73,6 +73,8 @@ type Config struct {
 	Offline func() bool
 	// EgressTopics returns the topics that a forward proxy needs before it accepts connections.
 	EgressTopics func() []view.Topic
+	// Suspended reports whether the proxy must carry no traffic, because this host is a clone.
+	Suspended func() bool
 	// Triggers signal that any of the above may have changed.
 	Triggers []changes.Source
 

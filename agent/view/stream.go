@@ -53,7 +53,7 @@ func (v *View) stream(ctx context.Context, server string) (connected bool, err e
 	defer watchdog.Stop()
 
 	client := meshpb.NewMeshClient(conn)
-	s, err := client.Sync(ctx)
+	s, err := client.Sync(v.withServices(ctx))
 	if err != nil {
 		return false, cause(ctx, err)
 	}
@@ -63,6 +63,7 @@ func (v *View) stream(ctx context.Context, server string) (connected bool, err e
 		return false, cause(ctx, err)
 	}
 	first, err := s.Recv()
+	v.reportVerdict(err)
 	if err != nil {
 		return false, cause(ctx, err)
 	}

@@ -51,6 +51,10 @@ type Config struct {
 	Servers func() []string
 	// Hello returns the first message of a stream. The View adds the problems.
 	Hello func() *meshpb.Hello
+	// Services, if set, returns the host's services.
+	Services func() []catalog.Definition
+	// Cloned, if set, is called by Run with true when a server rejects this host as a clone, and with false when one accepts it.
+	Cloned func(bool)
 }
 
 // Connection is the connection to the server that holds this node's lease. Other

@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/internal/logs"
 	"github.com/meshd/meshd/cmd/internal/notify"
+	"github.com/meshd/meshd/internal/fingerprint"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/dataplane"
@@ -77,6 +78,9 @@ func run(stop <-chan struct{}, cfg config, version string, filters []filter.Type
 	})
 	p.threads.Active = p.plane.Active
 	if err := cache.CheckMode(); err != nil {
+		return 0, err
+	}
+	if err := discardCopiedCache(cfg, cache, fingerprint.Local(), p.log); err != nil {
 		return 0, err
 	}
 	client := feed.ClientConfig{

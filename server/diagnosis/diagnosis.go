@@ -18,6 +18,7 @@ import (
 // Alert codes that other packages check for.
 const (
 	CodeNodeStale         = "node_stale"
+	CodeHostRejected      = "host_rejected"
 	CodeIntention         = "intention"
 	CodeIntentionExpiring = "intention_expiring"
 )

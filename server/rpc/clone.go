@@ -70,6 +70,9 @@ func (s *leaseGuard) claimLease(ctx context.Context, c caller, hello *meshpb.Hel
 	who := claimant{caller: c, hello: hello, address: remoteIP(ctx), problems: hello.GetProblems()}
 	rec, held := state.Leases.Get(s.state.Snapshot(), c.node)
 	lease := rec.Value
+	if lease.Session != hello.GetSession() && isKnownClone(s.state.Snapshot(), who) {
+		return who, s.refuseClone(ctx, who, lease)
+	}
 	if !held || rec.Err != nil {
 		return who, nil //nolint:nilerr // an unreadable lease counts as free
 	}
@@ -85,21 +88,24 @@ func (s *leaseGuard) claimLease(ctx context.Context, c caller, hello *meshpb.Hel
 		status, _ := state.NodeStatuses.Get(s.state.Snapshot(), c.node)
 		who.rival = catalog.Rival{Session: lease.Session, Address: status.Value.Address}
 		return who, nil
-	case slices.ContainsFunc(lease.Rivals, func(r catalog.Rival) bool { return r.Session == hello.GetSession() }):
-		return who, s.refuseClone(ctx, who, lease)
 	}
-	switch s.livenessOf(ctx, lease, c.node) {
-	case livenessAlive:
+
+	holder, location := s.livenessOf(ctx, lease, c.node)
+
+	switch {
+	case holder == livenessAlive:
+		s.recordClone(ctx, who, location)
 		return who, s.refuseClone(ctx, who, lease)
-	case livenessSilent:
-	default:
+	case slices.ContainsFunc(lease.Rivals, func(r catalog.Rival) bool { return r.Session == hello.GetSession() }):
+		return who, overtaken(c.node) // an agent that is called a clone suspends its proxy, so that needs proof
+	case holder != livenessSilent:
 		who.before = lease.Session
 	}
 	return who, ctx.Err()
 }
 
-// livenessOf asks the server that holds a lease whether the agent is alive.
-func (s *leaseGuard) livenessOf(ctx context.Context, lease catalog.Lease, node string) liveness {
+// livenessOf asks the server that holds a lease whether the agent is alive and, if so, for its location.
+func (s *leaseGuard) livenessOf(ctx context.Context, lease catalog.Lease, node string) (liveness, string) {
 	question := LivenessRequest{Node: node, Session: lease.Session}
 	if lease.Server == s.config.Server {
 		return s.awaitLiveness(ctx, question)
@@ -108,27 +114,27 @@ func (s *leaseGuard) livenessOf(ctx context.Context, lease catalog.Lease, node s
 	i := slices.IndexFunc(peers, func(p Peer) bool { return p.Name == lease.Server })
 	// Only the leader knows which servers are down. A follower has to try.
 	if i < 0 || s.config.leads() && !s.config.alive(lease.Server) {
-		return livenessUnknown
+		return livenessUnknown, ""
 	}
 	ctx, cancel := context.WithTimeout(ctx, maxMissed*s.config.Heartbeat+fleetTimeout)
 	defer cancel()
 	request, err := json.Marshal(FleetRequest{Liveness: &question})
 	if err != nil {
-		return livenessUnknown
+		return livenessUnknown, ""
 	}
 	raw, err := peers[i].Fleet(ctx, request)
 	var reply FleetReply
 	if err != nil || json.Unmarshal(raw, &reply) != nil {
-		return livenessUnknown
+		return livenessUnknown, ""
 	}
-	return reply.Liveness
+	return reply.Liveness, reply.Location
 }
 
-// awaitLiveness waits for the next message from an agent connected to this server.
-func (s *leaseGuard) awaitLiveness(ctx context.Context, q LivenessRequest) liveness {
+// awaitLiveness waits for the next message from an agent connected to this server. If one arrives, it also returns the agent's location.
+func (s *leaseGuard) awaitLiveness(ctx context.Context, q LivenessRequest) (liveness, string) {
 	st := s.fleet.stream(q.Node)
 	if st == nil || st.hello.GetSession() != q.Session {
-		return livenessAway
+		return livenessAway, ""
 	}
 	// Ignore messages that may already be in flight: those from a process that has exited arrive before its stream closes.
 	after := time.Now().Add(s.config.Heartbeat / 8)
@@ -139,11 +145,11 @@ func (s *leaseGuard) awaitLiveness(ctx context.Context, q LivenessRequest) liven
 	for {
 		select {
 		case <-st.done:
-			return livenessAway
+			return livenessAway, ""
 		case <-ctx.Done():
-			return livenessUnknown
+			return livenessUnknown, ""
 		case <-silent.C:
-			return livenessSilent
+			return livenessSilent, ""
 		case <-look.C:
 		}
 		if st.heard.Load().After(after) {
@@ -152,9 +158,9 @@ func (s *leaseGuard) awaitLiveness(ctx context.Context, q LivenessRequest) liven
 	}
 	// A replacement host may have just taken over the node name.
 	if newest, err := s.state.Fresh(ctx); err != nil || st.admitted(newest) != nil {
-		return livenessAway
+		return livenessAway, ""
 	}
-	return livenessAlive
+	return livenessAlive, locationOf(st.source, st.hello)
 }
 
 // refuseClone rejects an agent whose node is running on another host, and records the attempt.
@@ -166,7 +172,9 @@ func (s *leaseGuard) refuseClone(ctx context.Context, who claimant, lease catalo
 		node, cmp.Or(status.Value.Address, unknownAddress), cmp.Or(who.address, unknownAddress), shell.Command("meshctl token join --node %s --replace", node))
 	now := time.Now()
 	known := slices.IndexFunc(lease.Rivals, func(r catalog.Rival) bool { return r.Session == who.hello.GetSession() })
-	if known >= 0 && now.Sub(lease.Rivals[known].Seen) <= rivalSeen {
+	// With more clones than the list holds, each attempt would otherwise displace another, and cause a write.
+	full := len(lease.Rivals) >= maxRivals && now.Sub(lease.Rivals[maxRivals-1].Seen) <= rivalSeen
+	if lease.Session == "" || full || known >= 0 && now.Sub(lease.Rivals[known].Seen) <= rivalSeen {
 		return refusal
 	}
 	if known < 0 {

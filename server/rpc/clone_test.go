@@ -76,11 +76,11 @@ func TestCloneIsKeptOut(t *testing.T) {
 			t.Errorf("a clone made %d writes in ten minutes", writes)
 		}
 
-		// The original is gone for good, and whoever is left is the node.
+		// The original may only be rebooting, so the clone stays out.
 		end()
 		original.hangUp()
 		wait(rpc.DefaultLease + 10*time.Second)
-		if lease := c.lease("vm-a"); lease.Session != "clone" || lease.Lost {
+		if lease := c.lease("vm-a"); lease.Session != "original" || !lease.Lost {
 			t.Errorf("after the end of the original: %+v", lease)
 		}
 		cancel()
@@ -198,4 +198,61 @@ func TestCloneTakesOver(t *testing.T) {
 		taken.hangUp()
 		wait(time.Second)
 	})
+}
+
+// Older agents start a new session on every restart, so only their addresses identify them.
+func TestCloneIsRecognizedByItsAddresses(t *testing.T) {
+	t.Parallel()
+
+	for name, row := range map[string]struct {
+		source, advertised string
+		recognized         bool
+	}{
+		"behind the same NAT":         {"10.0.0.5", "10.0.0.9:7443", true},
+		"with a copied advertise":     {"10.0.0.9", "10.0.0.5:7443", true},
+		"at the original's addresses": {"10.0.0.5", "10.0.0.5:7443", false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			cluster3(t, func(t *testing.T, c *several) { //nolint:thelper // the body of the test
+				leaf := c.servers["s1"].join("vm-a", "web")
+				isRejected := func(session, source, advertised string) bool {
+					pipe, err := c.servers["s2"].tryPipe(at(t.Context(), leaf, source), &meshpb.Hello{Session: session, Address: advertised})
+					if err == nil {
+						pipe.hangUp()
+					}
+
+					wait(time.Second)
+
+					return err != nil
+				}
+
+				original, err := c.servers["s1"].tryPipe(at(t.Context(), leaf, "10.0.0.5"), &meshpb.Hello{Session: "original", Address: "10.0.0.5:7443"})
+				if err != nil {
+					t.Fatal(err)
+				}
+
+				running, stop := context.WithCancel(t.Context())
+				original.beat(running)
+				wait(time.Second)
+
+				if !isRejected("clone", row.source, row.advertised) {
+					t.Error("the clone connected alongside the original")
+				}
+
+				stop()
+				original.hangUp()
+				wait(time.Minute)
+
+				if isRejected("restarted", row.source, row.advertised) != row.recognized {
+					t.Errorf("a new session at the clone's addresses: want rejected to be %t", row.recognized)
+				}
+
+				if isRejected("rebooted", "10.0.0.6", "10.0.0.6:7443") {
+					t.Error("the original was rejected at a new address")
+				}
+			})
+		})
+	}
 }

@@ -49,6 +49,10 @@ type Propagation struct {
 	Refusals []Proxy
 	// Mismatches are the proxies with a Mismatch. Applied doesn't count them.
 	Mismatches []Proxy
+	// Rejected are the hosts that still run the service, although the catalog no longer lists them. Each counts as one offline proxy.
+	Rejected []RejectedHost
+	// Uncertain is set while the servers have been running too briefly to know whether there are such hosts.
+	Uncertain bool
 	// Closed is the total number of connections that these proxies closed. Its increase across a change is the number that the change
 	// closed.
 	Closed uint64

@@ -160,7 +160,7 @@ func (s *joiner) consume(tx *state.Tx, n joinRequest) (joinResult, error) {
 		// The key that used the token is admitted again, unless another host has taken over the name.
 		return result, s.auth.admit(tx, caller{node: n.node, key: n.key})
 	}
-	if err := cmp.Or(refuseDismissed(tx, n, token), usedUp(token)); err != nil {
+	if err := cmp.Or(refuseDismissed(tx, n, token), refuseCloneJoin(tx, n, token), usedUp(token)); err != nil {
 		return result, err
 	}
 	takeover, err := claimName(tx, n, token)

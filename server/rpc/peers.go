@@ -46,6 +46,8 @@ type FleetRequest struct {
 	Census bool `json:"census,omitempty"`
 	// Shares reports a node's rate limit usage, and asks for its next shares.
 	Shares *ShareRequest `json:"shares,omitempty"`
+	// Rejected asks for the rejected hosts. With Propagation, it asks for those that run the services.
+	Rejected bool `json:"rejected,omitempty"`
 	// Liveness asks whether one agent is alive.
 	Liveness *LivenessRequest `json:"sign,omitempty"`
 }
@@ -71,6 +73,11 @@ type FleetReply struct {
 	Census      topic.Census               `json:"census,omitempty"`
 	Shares      *ratelimit.Grant           `json:"shares,omitempty"`
 	Liveness    liveness                   `json:"sign,omitempty"`
+	// Location identifies the machine of an agent that is alive; see locationOf.
+	Location string         `json:"location,omitempty"`
+	Rejected []RejectedHost `json:"rejected,omitempty"`
+	// Starting means that Rejected may be incomplete, because the server has just started.
+	Starting bool `json:"starting,omitempty"`
 }
 
 // NodePropagation is one server's view of how far a change has propagated to a node's proxies.
@@ -108,6 +115,12 @@ func (s *Server) localFleet(req FleetRequest) FleetReply {
 	if req.Propagation != nil {
 		out.Propagation = s.localPropagation(*req.Propagation)
 	}
+	if req.Rejected && req.Propagation != nil {
+		out.Rejected = s.rejected.running(req.Propagation.Services)
+		out.Starting = time.Since(s.started) < s.config.Lease
+	} else if req.Rejected {
+		out.Rejected = s.rejected.retrying()
+	}
 	for _, destination := range req.Callers {
 		out.Callers = append(out.Callers, s.Callers(destination)...)
 	}
@@ -141,9 +154,12 @@ func (s *Server) ServeFleet(ctx context.Context, request []byte) ([]byte, error)
 	if err := json.Unmarshal(request, &req); err != nil {
 		return nil, fmt.Errorf("decode the fleet request from another server: %w", err)
 	}
+	if req.Rejected && req.Propagation != nil {
+		s.awaitPosition(ctx, req.Propagation.Position)
+	}
 	answer := s.localFleet(req)
 	if req.Liveness != nil {
-		answer.Liveness = s.guard.awaitLiveness(ctx, *req.Liveness)
+		answer.Liveness, answer.Location = s.guard.awaitLiveness(ctx, *req.Liveness)
 	}
 	reply, err := json.Marshal(answer)
 	if err != nil {
@@ -288,13 +304,16 @@ func compareProxies(a, b Proxy) int {
 // A proxy also counts as having reached the position if its agent was sent everything up to that position and the proxy has applied the
 // latest of it. Most changes don't affect most nodes, and unaffected nodes are sent nothing.
 func (s *Server) Propagation(ctx context.Context, at catalog.Position, services []catalog.Name) (all []Propagation, unasked []string) {
+	s.awaitPosition(ctx, at)
 	return s.askPropagation(ctx, PropagationRequest{Position: at, Services: services})
 }
 
 func (s *Server) askPropagation(ctx context.Context, req PropagationRequest) (all []Propagation, unasked []string) {
-	f := s.AskFleet(ctx, FleetRequest{Propagation: &req})
+	f := s.AskFleet(ctx, FleetRequest{Propagation: &req, Rejected: !req.Inbound})
 	snapshot := s.state.Snapshot()
-	return f.Propagation(req.Services, func(service catalog.Name) []string { return slices.Sorted(maps.Keys(nodesOf(snapshot, service))) }), f.Unasked
+	all = f.Propagation(req.Services, func(service catalog.Name) []string { return slices.Sorted(maps.Keys(nodesOf(snapshot, service))) })
+	s.countRejected(all, f)
+	return all, f.Unasked
 }
 
 // caughtUp reports whether all connected proxies of the services enforce a position on inbound traffic.

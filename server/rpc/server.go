@@ -122,6 +122,7 @@ type Server struct {
 	limits    *limits
 	admission *admission
 	cpu       cpuTurns
+	started   time.Time
 
 	auth      *authenticator
 	fleet     *fleet
@@ -129,6 +130,7 @@ type Server struct {
 	resync    resyncer
 	leases    *leases
 	guard     *leaseGuard
+	rejected  *rejections
 	reports   *problemReports
 	issuer    *issuer
 	joiner    *joiner
@@ -152,7 +154,7 @@ func New(config Config, st *state.State, authority Authority, log *slog.Logger) 
 	s := &Server{
 		config: config, state: st, log: log, auth: auth, fleet: newFleet(), reports: newProblemReports(st, log),
 		limits: newLimits(config), admission: newAdmission(config.Syncs), cpu: make(cpuTurns, runtime.GOMAXPROCS(0)),
-		stop: make(chan struct{}),
+		stop: make(chan struct{}), started: time.Now(), rejected: newRejections(auth, st),
 	}
 	s.topics = topic.New(topic.Config{
 		Server: config.Server, TrustDomain: config.TrustDomain, Advertise: config.Advertise, State: st, Log: log,

@@ -15,6 +15,7 @@ type stream struct {
 	caller caller
 	hello  *meshpb.Hello
 	opened time.Time
+	source string // the agent's IP address
 	// admitted returns an error if the caller's node was deleted, revoked or replaced.
 	admitted func(state.Reader) error
 	// subscriber holds the agent's topics, and agreement tracks the state of the agent's copy.

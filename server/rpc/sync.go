@@ -23,6 +23,7 @@ func (s *Server) Sync(wire syncStream) error {
 	ctx := wire.Context()
 	c, err := s.auth.authenticateSync(ctx)
 	if err != nil {
+		s.rejected.refused(ctx, err)
 		return err
 	}
 	// The receiving goroutine exits when the stream closes, after this function returns.
@@ -49,6 +50,7 @@ func (s *Server) Sync(wire syncStream) error {
 	}
 	who, err := s.guard.claimLease(ctx, c, hello)
 	if err != nil {
+		s.rejected.refused(ctx, err)
 		return err
 	}
 	leave, ok := s.admission.enter(ctx)
@@ -57,6 +59,8 @@ func (s *Server) Sync(wire syncStream) error {
 	}
 	defer leave()
 	st := newStream(c, hello, func(r state.Reader) error { return s.auth.admit(r, c) })
+	st.source = who.address
+	defer s.rejected.watch(st)()
 	granted, err := s.leases.connect(ctx, st.admitted, who)
 	if err != nil {
 		return storeError(s.log, err, "record the lease of node "+c.node)

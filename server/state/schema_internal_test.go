@@ -39,8 +39,12 @@ const problemDetail = "agents report it on their own, and older servers use the 
 // level, because a server that ignores or drops them keeps the host out.
 var undoRecords = []string{"pruned-node", "node-identity.grant", "forgotten-node.identity.grant"}
 
-func isUndoRecord(path string) bool {
-	return slices.ContainsFunc(undoRecords, func(root string) bool { return path == root || strings.HasPrefix(path, root+".") })
+// cloneRecords lists the fields that keep a clone out while the original is off. Servers write them on their own, so they can't raise the
+// level. They hold no operator's decision, and a server that ignores them treats clones as its release always has.
+var cloneRecords = []string{"node-identity.clones", "forgotten-node.identity.clones"}
+
+func needsNoLevel(path string) bool {
+	return slices.ContainsFunc(slices.Concat(undoRecords, cloneRecords), func(root string) bool { return path == root || strings.HasPrefix(path, root+".") })
 }
 
 // TestNewFieldsAreGated checks that the servers can't store anything that the latest release doesn't
@@ -164,7 +168,7 @@ func (r schemaRules) check(fields []storedField) map[string]violation {
 		case slices.Contains(r.released, field.path):
 		case !field.optional && slices.Contains(r.released, field.parent):
 			violations[field.path] = alwaysWritten
-		case r.advisory[field.path] != "" || isUndoRecord(field.path):
+		case r.advisory[field.path] != "" || needsNoLevel(field.path):
 			if field.strict {
 				violations[field.path] = notIgnorable
 			}

@@ -58,6 +58,8 @@ type NodeIdentity struct {
 	Grant *RuleGrant `json:"grant,omitempty"`
 	// Expires is when the host's last node certificate expires. See Snapshot.CertificateExpiry.
 	Expires time.Time `json:"expires,omitzero"`
+	// Clones are the copies of this host that the servers have rejected.
+	Clones []Clone `json:"clones,omitempty"`
 }
 
 // Allocation identifies a Nomad allocation, a Kubernetes pod or an ECS task. See OfKubernetes.

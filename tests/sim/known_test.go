@@ -17,12 +17,10 @@ func TestExpectedFailures(t *testing.T) {
 	t.Parallel()
 
 	for rule, scenario := range map[string]func(*world) error{
-		"calls work when hosts boot before the servers":    orderlySiteShutdown,
-		"applying a pruned node again readmits its host":   undoPrune,
-		"a deny is not confirmed while a host is rejected": denyAfterPrune,
-		"a restore keeps a host that the snapshot admits":  restoreAfterScaleOut,
-		"a rejected clone loses when the original reboots": cloneAndReboot,
-		"an unrelated write causes no new plan":            unrelatedWrite,
+		"calls work when hosts boot before the servers":   orderlySiteShutdown,
+		"applying a pruned node again readmits its host":  undoPrune,
+		"a restore keeps a host that the snapshot admits": restoreAfterScaleOut,
+		"an unrelated write causes no new plan":           unrelatedWrite,
 	} {
 		t.Run(rule, func(t *testing.T) {
 			t.Parallel()
@@ -75,17 +73,6 @@ func undoPrune(w *world) error {
 	return sim.Await(settleTime, w.checkServers)
 }
 
-func denyAfterPrune(w *world) error {
-	pruneFleet(w)
-
-	confirmed := w.confirmDeny(webToAPI, w.deny(webToAPI))
-	if confirmed && w.hostOf("api").Proxy.Plan().Allows(webToAPI) {
-		return errors.New("the deny was confirmed, but the destination allows the call")
-	}
-
-	return nil
-}
-
 func restoreAfterScaleOut(w *world) error {
 	request := client.JoinTokenRequest{NamePrefix: "vm-", Services: mainServices, MaxUses: 10, TTL: catalog.Duration(time.Hour)}
 	token := send(w, (*client.Client).JoinToken, request).Token
@@ -98,25 +85,6 @@ func restoreAfterScaleOut(w *world) error {
 	w.restore(len(w.snapshots) - 1)
 
 	return sim.Await(settleTime, w.checkPlans)
-}
-
-func cloneAndReboot(w *world) error {
-	web, api := w.hostOf("web"), w.hostOf("api")
-	api.PowerOff()
-	clone := api.Clone()
-	w.converge()
-
-	clone.StartApp(appPorts["api"])
-	clone.Start()
-	time.Sleep(10 * time.Second)
-	check.NoError(w.t, web.Call(webToAPI, api.Host))
-
-	api.Shutdown()
-	time.Sleep(settleTime)
-	api.Start()
-	time.Sleep(settleTime)
-
-	return web.Call(webToAPI, api.Host)
 }
 
 func unrelatedWrite(w *world) error {

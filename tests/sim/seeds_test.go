@@ -95,6 +95,8 @@ func (w *world) pickStep() func() {
 		add(4, func() { w.toggleDeployment(n) })
 		add(5, func() { w.revoke(n) })
 		add(2, func() { w.revokeLeaf(n) })
+		add(1, func() { w.deleteRunningNode(n) })
+		add(1, func() { w.rebootWithClone(n) })
 	}
 
 	if n.exists {

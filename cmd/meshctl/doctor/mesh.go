@@ -118,7 +118,7 @@ func nodeReport(ctx context.Context, api *client.Client, name string) (report, e
 	r := report{}
 	item, err := api.Get(ctx, client.Ref{Kind: client.KindNode, Parts: []string{name}})
 	if err != nil {
-		return r, err
+		return r, withRejectedHost(ctx, api, name, err)
 	}
 	st, err := api.Status(ctx)
 	if err != nil {
@@ -173,6 +173,21 @@ func nodeReport(ctx context.Context, api *client.Client, name string) (report, e
 	}
 	r.addAlerts(slices.DeleteFunc(activeAlerts(ctx, api), func(a client.Alert) bool { return a.Node != name }))
 	return r, nil
+}
+
+// withRejectedHost adds to the error for a missing node that its host is still running, if it is.
+func withRejectedHost(ctx context.Context, api *client.Client, node string, err error) error {
+	if client.CodeOf(err) != client.CodeNotFound {
+		return err
+	}
+
+	for _, alert := range activeAlerts(ctx, api) {
+		if alert.Node == node && alert.Code == diagnosis.CodeHostRejected {
+			return &client.Error{Code: client.CodeNotFound, Message: alert.Summary + ": " + alert.Cause, Next: alert.Remedy}
+		}
+	}
+
+	return err
 }
 
 // aboutNode adds the problems that hosts have reported about the named node.
