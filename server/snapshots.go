@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/server/api"
 	"github.com/meshd/meshd/server/backup"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/internal/restore"
 	"github.com/meshd/meshd/server/keyring"
 	"github.com/meshd/meshd/server/pki"
 	"github.com/meshd/meshd/server/pki/rotation"
@@ -138,34 +139,83 @@ func (s snapshots) Export(ctx context.Context, w io.Writer) (catalog.Position, e
 
 // Import implements api.Snapshots. A snapshot of another cluster, or of a newer
 // version, changes nothing.
-func (s snapshots) Import(ctx context.Context, r io.Reader) (client.Restored, error) {
-	now, err := s.authority.state.Fresh(ctx)
-	if err != nil {
-		return client.Restored{}, fmt.Errorf("restore: %w", err)
-	}
-	keys, err := s.keys.NewRestore(now)
-	if err != nil {
-		return client.Restored{}, fmt.Errorf("restore: %w", err)
-	}
-	seen := &restoreCheck{authority: s.authority, now: now, following: map[string]bool{}, dropped: map[string]bool{}}
-	seen.keepRollouts(catalog.DefaultNamespace)
-	done, err := backup.Restore(ctx, r, s.engine, s.cluster(), backup.Policy{
-		Header: keys.Header,
-		Check:  func(pair store.Pair) error { return cmp.Or(keys.Check(pair), seen.check(pair)) },
-		Keep:   seen.keep,
-		Rewrite: func(pairs iter.Seq2[store.Pair, error]) iter.Seq2[store.Pair, error] {
-			return keys.Rewrite(seen.rewrite(pairs))
-		},
-	})
+func (s snapshots) Import(ctx context.Context, r io.Reader, by string, options client.RestoreOptions) (client.Restored, error) {
+	restored, err := s.restore(ctx, r, by, options)
 	switch {
 	case errors.Is(err, backup.ErrForeign):
 		return client.Restored{}, &client.Error{Code: client.CodeConflict, Message: err.Error(), Next: "nothing was changed; restore the snapshot to the cluster it came from; if it predates a key rotation, add the old key at the top of this server's cluster_key_file"}
 	case errors.Is(err, backup.ErrFormat), errors.Is(err, backup.ErrDamaged):
 		return client.Restored{}, &client.Error{Code: client.CodeInvalid, Message: err.Error(), Next: "nothing was changed; examine the file with meshctl snapshot inspect FILE"}
-	case err != nil:
+	default:
+		return restored, err
+	}
+}
+
+// conditionalRestores is how often a restore starts over because of a concurrent write, which may be a join or a revocation. After that it
+// overwrites such writes, so that a busy or hostile client can't prevent it.
+const conditionalRestores = 3
+
+func (s snapshots) restore(ctx context.Context, r io.Reader, by string, options client.RestoreOptions) (client.Restored, error) {
+	contents, err := backup.Read(r, s.cluster())
+	if err != nil {
 		return client.Restored{}, err
 	}
+
+	request := restore.Request{Saved: state.Load(contents.Pairs), Taken: contents.Header.Created, RevokeLater: options.RevokeLaterHosts, By: by}
+
+	for attempt := 0; ; attempt++ {
+		request.Now = time.Now()
+
+		request.Live, err = s.authority.state.Fresh(ctx)
+		if err != nil {
+			return client.Restored{}, fmt.Errorf("restore: %w", err)
+		}
+
+		policy := backup.Policy{DryRun: options.DryRun}
+		if attempt < conditionalRestores {
+			policy.From = store.Position(request.Live.Position())
+		}
+
+		restored, err := s.attemptRestore(ctx, contents, request, policy)
+		if attempt == conditionalRestores || !errors.Is(err, store.ErrConflict) {
+			return restored, err
+		}
+	}
+}
+
+// attemptRestore completes a policy for the live state of a request, and restores the snapshot with it.
+func (s snapshots) attemptRestore(ctx context.Context, contents backup.Contents, request restore.Request, policy backup.Policy) (client.Restored, error) {
+	keys, err := s.keys.NewRestore(request.Live)
+	if err != nil {
+		return client.Restored{}, fmt.Errorf("restore: %w", err)
+	}
+
+	keys.Header(contents.Header)
+
+	seen := &restoreCheck{authority: s.authority, now: request.Live, following: map[string]bool{}}
+	seen.keepRollouts(catalog.DefaultNamespace)
+
+	var report restore.Report
+
+	policy.Check = func(pair store.Pair) error { return cmp.Or(keys.Check(pair), seen.check(pair)) }
+	policy.Keep = seen.keep
+	policy.Amend = func(pairs []store.Pair) ([]store.Pair, error) {
+		return state.Amend(pairs, func(tx *state.Tx) (err error) {
+			report, err = restore.Hosts(tx, request)
+			return err
+		})
+	}
+	policy.Rewrite = func(pairs iter.Seq2[store.Pair, error]) iter.Seq2[store.Pair, error] {
+		return keys.Rewrite(state.Carry(pairs))
+	}
+
+	done, err := backup.Restore(ctx, contents, s.engine, policy)
+	if err != nil {
+		return client.Restored{}, err
+	}
+
 	out := client.Restored{
+		Hosts: report.Hosts, Warnings: report.Warnings, DryRun: policy.DryRun,
 		Before: catalog.Position(done.Before), Position: catalog.Position(done.After), Changes: []client.RecordChange{},
 		Snapshot: client.Snapshot{
 			TrustDomain: done.Header.TrustDomain, Server: done.Header.Server, Version: done.Header.Version,
@@ -188,11 +238,9 @@ type restoreCheck struct {
 	same   bool // it was taken from this cluster
 	level  int
 	serial uint64 // serial of its trust record
-	// following holds the keys of current records that are kept based on what check has seen: the snapshot's namespaces, nodes, federations,
+	// following holds the keys of current records that are kept based on what check has seen: the snapshot's namespaces, tokens, federations,
 	// and issuers.
 	following map[string]bool
-	// dropped holds the keys of the snapshot's records that are not restored.
-	dropped map[string]bool
 }
 
 // keep implements backup.Policy.Keep. A restore doesn't change the set of servers. Nor does it undo a rotation or revocation in the same
@@ -213,7 +261,7 @@ func (c *restoreCheck) keep(key string) bool {
 			return true
 		}
 		return c.same && c.level < state.CALevel && (rotated || state.Revocations.Len(c.now)+state.Rollouts.Len(c.now)+state.Drills.Len(c.now) > 0)
-	case state.Rollouts.Kind(), state.Progresses.Kind(), state.Shifts.Kind(), state.NodeIdentities.Kind(), state.NodeStatuses.Kind():
+	case state.Rollouts.Kind(), state.Progresses.Kind(), state.Shifts.Kind():
 		return c.same && c.following[key]
 	case state.FetchedBundles.Kind(), state.ProviderKeys.Kind(): // the publisher may have withdrawn the snapshot's roots or keys
 		return c.following[key]
@@ -224,7 +272,7 @@ func (c *restoreCheck) keep(key string) bool {
 	case state.Leaves.Kind(), state.Revocations.Kind():
 		return c.same && c.now.Has(key)
 	case state.ACMEAccounts.Kind(), state.ACMECertificates.Kind(): // the snapshot's certificates may have expired
-		return c.now.Has(key) // these records sort before the cluster record, so c.same is not known yet
+		return c.now.Has(key)
 	case state.JWTKeys.Kind(), state.CARequests.Kind(): // issued JWTs and CSRs need these; an emergency rotation or a use retired the old ones
 		return c.same && (rotated || c.now.Has(key))
 	case state.Tokens.Kind(), state.JoinTokens.Kind(): // see keepRevoked
@@ -250,8 +298,6 @@ func (c *restoreCheck) keepRollouts(namespace string) {
 
 // check implements backup.Policy.Check.
 func (c *restoreCheck) check(pair store.Pair) error {
-	c.keepSuccessor(pair)
-	c.dropReplaced(pair)
 	c.keepRevoked(pair)
 	if namespace, ok := strings.CutPrefix(pair.Key, string(state.Namespaces.Kind())+"/"); ok {
 		c.keepRollouts(namespace)

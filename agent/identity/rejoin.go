@@ -72,7 +72,7 @@ func (r *rejoiner) check(ctx context.Context) {
 	case r.mayAttest(status):
 		r.attest(ctx)
 		r.attested = time.Now()
-	case m.cfg.Join.Proof == nil:
+	case m.cfg.Join.Proof == nil || r.rejected == meshpb.ReasonNodeUnknown && !m.cfg.Rejoin:
 		r.resume(ctx)
 	}
 }
@@ -80,7 +80,9 @@ func (r *rejoiner) check(ctx context.Context) {
 // resume rejoins with the node's key alone, which works if the host missed a cross-signed root rotation. It does nothing if the
 // servers have rejected the node, or if it has just tried.
 func (r *rejoiner) resume(ctx context.Context) {
-	if r.rejected != "" || !r.m.Expired().IsZero() || time.Since(r.attested) <= resumeInterval {
+	// A prune or deletion may have been undone since the host last completed a handshake.
+	mayBeBack := r.rejected == meshpb.ReasonNodeUnknown && r.m.lockedOut(r.m.cfg.View.Status())
+	if r.rejected != "" && !mayBeBack || !r.m.Expired().IsZero() || time.Since(r.attested) <= resumeInterval {
 		return
 	}
 	cfg := r.m.cfg.Join

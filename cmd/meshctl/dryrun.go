@@ -30,7 +30,8 @@ func dryRunSave(ctx context.Context, a *cli.App, api *client.Client, path string
 	return a.ShowDryRun(change)
 }
 
-func dryRunRestore(ctx context.Context, a *cli.App, api *client.Client, path string, h backup.Header) error {
+func dryRunRestore(ctx context.Context, a *cli.App, api *client.Client, file *os.File, h backup.Header, options client.RestoreOptions) error {
+	path := file.Name()
 	if err := requireWrite(ctx, api, acl.Snapshot, ""); err != nil {
 		return err
 	}
@@ -42,7 +43,15 @@ func dryRunRestore(ctx context.Context, a *cli.App, api *client.Client, path str
 	if err == nil {
 		detail += fmt.Sprintf(", which is now at revision %d", status.Position.Revision)
 	}
-	return a.ShowDryRun(cli.Change{Kind: "snapshot", Name: path, Change: "restored", Detail: detail})
+
+	preview, err := sendSnapshot(ctx, a, api, file, options)
+	if err != nil {
+		return err
+	}
+
+	changes := []cli.Change{{Kind: "snapshot", Name: path, Change: "restored", Detail: detail}}
+
+	return a.ShowDryRun(append(changes, hostChanges(preview.Hosts)...)...)
 }
 
 func dryRunKeygen(a *cli.App, path string) error {

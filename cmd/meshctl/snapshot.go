@@ -172,24 +172,30 @@ position      revision %d of generation %s
 }
 
 func snapshotRestoreCommand(a *cli.App) *cobra.Command {
-	var yes bool
+	var yes, revokeLater bool
 	c := &cobra.Command{
 		Use: "restore FILE", Short: "Replace the servers' state with a snapshot", Args: cli.Exactly(1, "the file to read"),
 		Long: `Atomically replace the entire state with a snapshot. Agents apply the restored state
-immediately. Tokens and nodes that were created after the snapshot are lost. The
-cluster's current rotations, revocations, rollouts, fault drills and drains are
-preserved.
+immediately. Tokens and other resources that were created after the snapshot are
+lost. The cluster's current rotations, revocations, rollouts, fault drills and
+drains are preserved.
 
-Unless you pass --yes, you must confirm by typing the trust domain. A dry run checks
-that the file is complete and belongs to this mesh, but does not decrypt it.`,
+A host that joined after the snapshot is kept if its join token, join rule or node
+is in the snapshot. A dry run lists the kept, dropped and returning hosts. After a
+break-in, use --revoke-later-hosts.
+
+Unless you pass --yes, you must confirm by typing the trust domain.`,
 		Example: "  meshctl snapshot restore mesh.snapshot --dry-run\n  meshctl snapshot restore mesh.snapshot",
-		RunE:    func(cmd *cobra.Command, args []string) error { return restoreSnapshot(cmd.Context(), a, args[0], yes) },
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return restoreSnapshot(cmd.Context(), a, args[0], yes, client.RestoreOptions{DryRun: a.DryRun, RevokeLaterHosts: revokeLater})
+		},
 	}
+	c.Flags().BoolVar(&revokeLater, "revoke-later-hosts", false, "revoke every host that joined after the snapshot, with all its certificates")
 	c.Flags().BoolVar(&yes, "yes", false, "skip the confirmation prompt")
 	return c
 }
 
-func restoreSnapshot(ctx context.Context, a *cli.App, path string, yes bool) error {
+func restoreSnapshot(ctx context.Context, a *cli.App, path string, yes bool, options client.RestoreOptions) error {
 	file, err := os.Open(path) //nolint:gosec // the user supplies the path
 	if err != nil {
 		return cli.Usage("%v", err)
@@ -207,7 +213,7 @@ func restoreSnapshot(ctx context.Context, a *cli.App, path string, yes bool) err
 		return err
 	}
 	if a.DryRun {
-		return dryRunRestore(ctx, a, api, path, report.Header)
+		return dryRunRestore(ctx, a, api, file, report.Header, options)
 	}
 	if !yes {
 		if err := confirmRestore(ctx, a, api, path, report.Header); err != nil {
@@ -215,12 +221,15 @@ func restoreSnapshot(ctx context.Context, a *cli.App, path string, yes bool) err
 		}
 	}
 	defer a.Progress("Restoring the snapshot")()
-	done, err := api.RestoreSnapshot(ctx, io.Reader(file))
+	done, err := sendSnapshot(ctx, a, api, file, options)
 	if err != nil {
 		return err
 	}
 	a.Note("restored the snapshot from %s\nbefore: revision %d of generation %s\nnow:    revision %d of generation %s",
 		done.Snapshot.Created.Local().Format(cli.Clock), done.Before.Revision, done.Before.Generation, done.Position.Revision, done.Position.Generation)
+	for _, host := range hostChanges(done.Hosts) {
+		a.Note("host %s: %s (%s)", host.Name, host.Change, host.Detail)
+	}
 	t := cli.Table{Columns: []string{"KIND", "ADDED", "CHANGED", "REMOVED"}}
 	for _, c := range done.Changes {
 		t.Add(c.Kind, c.Kind, strconv.Itoa(c.Added), strconv.Itoa(c.Changed), strconv.Itoa(c.Removed))
@@ -230,6 +239,47 @@ func restoreSnapshot(ctx context.Context, a *cli.App, path string, yes bool) err
 		return nil
 	}
 	return a.Show(t, done)
+}
+
+// sendSnapshot requests a restore, and prints its warnings. If the server is too old for a plain dry run, the result is empty.
+func sendSnapshot(ctx context.Context, a *cli.App, api *client.Client, file io.Reader, options client.RestoreOptions) (client.Restored, error) {
+	done, err := api.RestoreSnapshotWith(ctx, file, options)
+
+	code := client.CodeOf(err)
+	if code == client.CodeUnknown && options != (client.RestoreOptions{}) {
+		// An older server may reset the connection in the middle of a large upload, so ask it again with an empty one.
+		_, probeErr := api.RestoreSnapshotWith(ctx, nil, client.RestoreOptions{DryRun: true})
+		code = client.CodeOf(probeErr)
+	}
+
+	if code == client.CodeNotFound && options.RevokeLaterHosts {
+		return done, cli.Fail(cli.ExitConflict, "the server is too old to revoke later hosts, so nothing was changed: upgrade the servers first")
+	}
+
+	if code == client.CodeNotFound && options.DryRun {
+		a.Warn([]string{"the server is too old to list the affected hosts, and it rejects all new nodes that joined after the snapshot"})
+		return done, nil
+	}
+
+	a.Warn(done.Warnings)
+
+	return done, err
+}
+
+// hostChanges describes the effect of a restore on each host.
+func hostChanges(hosts []client.RestoredHost) []cli.Change {
+	var changes []cli.Change
+
+	for _, host := range hosts {
+		detail := host.Reason
+		if host.Change == client.HostKept || host.Change == client.HostReturning {
+			detail += "; it may run " + cmp.Or(strings.Join(host.Services, ", "), "no services")
+		}
+
+		changes = append(changes, cli.Change{Kind: "host", Name: host.Node, Change: host.Change, Detail: detail})
+	}
+
+	return changes
 }
 
 // restoreTarget returns the status of the servers, or an error if the snapshot belongs to another mesh.

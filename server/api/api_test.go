@@ -78,7 +78,7 @@ func (e engineSnapshots) Export(ctx context.Context, w io.Writer) (catalog.Posit
 	return catalog.Position(all.Position), store.WriteDump(w, all)
 }
 
-func (e engineSnapshots) Import(ctx context.Context, r io.Reader) (client.Restored, error) {
+func (e engineSnapshots) Import(ctx context.Context, r io.Reader, _ string, _ client.RestoreOptions) (client.Restored, error) {
 	_, pairs, err := store.ReadDump(r)
 	if err != nil {
 		return client.Restored{}, err

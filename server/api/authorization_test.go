@@ -97,6 +97,7 @@ var routeRows = map[string]string{
 	"GET /v1/debug/{part}":        readers,
 	"POST /v1/held-nodes/release": nobody,
 	"GET /v1/snapshot":            nobody,
+	"POST /v1/snapshot/restore":   nobody,
 	"PUT /v1/snapshot":            nobody,
 	"GET /v1/audit":               nobody,
 

@@ -231,7 +231,7 @@ func (a *API) revokeJoinToken(c *call) (any, error) {
 
 // survivingTokenWarning warns that deleting a node doesn't revoke the reusable token that admitted its host.
 func survivingTokenWarning(s *state.Snapshot, node string) []string {
-	host, _ := state.HostOf(s, node)
+	host, _ := state.LastHostOf(s, node)
 	if host.Origin.Token == "" {
 		return nil
 	}
@@ -244,15 +244,18 @@ func survivingTokenWarning(s *state.Snapshot, node string) []string {
 	return nil
 }
 
-// revokeWithNode makes deleting a node revoke any credentials that could readmit its host. That also works for a forgotten node.
+// revokeWithNode makes deleting a node revoke any credentials that could readmit its host. That also works for a forgotten or pruned node.
 func revokeWithNode(t *table[string, catalog.Node]) {
 	t.beforeRemove = func(tx *state.Tx, name string) error {
 		state.RevokeJoinTokens(tx, tx.Snapshot().PendingJoinTokens(name, time.Now()))
+		finalizePrune(tx, name)
 		_, err := tx.DeleteForgotten(name)
 		return err
 	}
 	t.removeHidden = func(tx *state.Tx, name string) (bool, error) {
-		if _, forgotten := state.ForgottenNodes.Get(tx, name); !forgotten {
+		_, forgotten := state.ForgottenNodes.Get(tx, name)
+		_, pruned := state.PrunedNodes.Get(tx, name)
+		if !forgotten && !pruned {
 			return false, nil
 		}
 		return true, t.beforeRemove(tx, name)
@@ -264,6 +267,7 @@ func revokeWithNode(t *table[string, catalog.Node]) {
 			state.NodeIdentities.Delete(tx, name)
 			state.NodeStatuses.Delete(tx, name)
 		}
+		finalizePrune(tx, name) // if a set is writing the node, undoPrune decides afterward
 		warnings, err := check(tx, who, name, n)
 		if s := tx.Snapshot(); s.Forgotten(name) && !s.Has(state.Nodes.Path(name)) {
 			warnings = append(warnings, fmt.Sprintf("node %s was forgotten, and its host can still rejoin and run these services: if you meant a different host, run %s and create the node again",

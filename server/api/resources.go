@@ -219,6 +219,7 @@ func (a *API) deleteAll(c *call) (any, error) {
 	}
 	a.sortForRemoval(req.Resources)
 	return a.transact(c, "", req.DryRun, func(t *transaction) error {
+		t.refuseConnected = req.RefuseConnected
 		for _, ref := range req.Resources {
 			var err error
 			if ref.Kind == client.KindSet {

@@ -149,6 +149,13 @@ func (a *API) routes() []route {
 			summary: "Restore a snapshot, replacing the entire state", media: "application/octet-stream", body: []byte{}, answer: client.Restored{},
 			errors: []client.Code{client.CodeConflict}, limit: maxSnapshot,
 		}},
+		{http.MethodPost, "/v1/snapshot/restore", acl.Write, acl.Snapshot, nil, a.restoreSnapshot, operation{
+			summary: "Restore a snapshot with options", media: "application/octet-stream", body: []byte{}, answer: client.Restored{},
+			errors: []client.Code{client.CodeConflict}, limit: maxSnapshot, query: []parameter{
+				{"dry_run", "Report the effects without changing anything", boolean},
+				{"revoke_later_hosts", "Revoke every host that joined after the snapshot", boolean},
+			},
+		}},
 		{http.MethodGet, "/v1/audit", acl.Read, acl.Audit, nil, a.auditLog, operation{
 			summary: "List audit records, oldest first", answer: client.AuditLog{}, query: []parameter{
 				{"server", "Filter by server", text},

@@ -53,6 +53,7 @@ func leaveSet(tx *state.Tx, r client.Ref) {
 func (a *API) applySet(c *call, req client.ApplyRequest, resources []resource) (any, error) {
 	now := a.cfg.Now().UTC()
 	return a.transact(c, "set "+req.Set, req.DryRun, func(t *transaction) error {
+		t.refuseConnected = req.RefuseConnected
 		_, exists := state.Sets.Get(t.tx, req.Set)
 		there := map[state.Member]bool{}
 		for i, r := range resources {
@@ -62,11 +63,14 @@ func (a *API) applySet(c *call, req client.ApplyRequest, resources []resource) (
 			if err := t.join(req.Set, r.ref(), t.result.Changes[i].Name); err != nil {
 				return err
 			}
+			if err := t.undoPrune(req.Set, r.ref()); err != nil {
+				return err
+			}
 			there[memberOf(r.ref())] = true
 		}
 		left := slices.DeleteFunc(membersOf(t.tx.Snapshot(), req.Set), func(r client.Ref) bool { return there[memberOf(r)] })
 		if req.Prune {
-			if err := t.removeMembers(left); err != nil {
+			if err := t.removeMembers(req.Set, left); err != nil {
 				return err
 			}
 		} else if len(left) > 0 {
@@ -101,7 +105,7 @@ func (t *transaction) join(set string, r client.Ref, name string) error {
 }
 
 // removeMembers deletes resources that belong to a set. It skips resources that are already gone, and kinds that only newer versions know.
-func (t *transaction) removeMembers(members []client.Ref) error {
+func (t *transaction) removeMembers(set string, members []client.Ref) error {
 	t.api.sortForRemoval(members)
 	for _, r := range members {
 		k := t.api.collection(r.Kind)
@@ -115,12 +119,12 @@ func (t *transaction) removeMembers(members []client.Ref) error {
 		if err := t.call.authorize(acl.Write, resourceOf(r.Kind), what); err != nil {
 			return err
 		}
-		if err := t.remove(k, r, client.AnyRevision); err != nil && client.CodeOf(err) != client.CodeNotFound {
+		if err := t.prune(set, k, r); err != nil && client.CodeOf(err) != client.CodeNotFound {
 			return err
 		}
 		state.SetMembers.Delete(t.tx, memberOf(r))
 	}
-	return nil
+	return t.reviewConnected(set, members)
 }
 
 // deleteSet deletes a set and, with ?prune=true, its members.
@@ -147,7 +151,7 @@ func (t *transaction) removeSet(name string, prune bool) error {
 	}
 	members := membersOf(t.tx.Snapshot(), name)
 	if prune {
-		if err := t.removeMembers(members); err != nil {
+		if err := t.removeMembers(name, members); err != nil {
 			return err
 		}
 	}
@@ -156,7 +160,7 @@ func (t *transaction) removeSet(name string, prune bool) error {
 	}
 	state.Sets.Delete(t.tx, name)
 	t.add(nil, client.Change{Kind: client.KindSet, Name: name, Change: client.ChangeDeleted, Before: old.Raw})
-	return nil
+	return t.reservePruned(name, members)
 }
 
 // checkSet validates how a request specifies its set.

@@ -4,7 +4,10 @@ import (
 	"context"
 	"io"
 	"log/slog"
+	"maps"
 	"net/http"
+	"slices"
+	"strings"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
@@ -15,7 +18,8 @@ type Snapshots interface {
 	// Export writes the encrypted state, followed by its checksum.
 	Export(ctx context.Context, w io.Writer) (catalog.Position, error)
 	// Import atomically replaces the state with the output of Export. The error is a *client.Error if the snapshot is at fault.
-	Import(ctx context.Context, r io.Reader) (client.Restored, error)
+	// by identifies the caller.
+	Import(ctx context.Context, r io.Reader, by string, options client.RestoreOptions) (client.Restored, error)
 }
 
 // saveSnapshot streams the state. A failure partway through closes the connection, leaving a truncated snapshot that cannot be restored.
@@ -33,10 +37,67 @@ func (a *API) saveSnapshot(c *call) (any, error) {
 }
 
 func (a *API) restoreSnapshot(c *call) (any, error) {
-	done, err := a.cfg.Snapshots.Import(c.Context(), c.Body)
+	options, err := restoreOptions(c)
 	if err != nil {
 		return nil, err
 	}
+
+	done, err := a.cfg.Snapshots.Import(c.Context(), c.Body, c.who.String(), options)
+	if err != nil {
+		return nil, err
+	}
+
+	if options.DryRun {
+		c.detail = "dry run"
+		return done, nil
+	}
+
 	c.revision = done.Position.Revision
+	c.detail = summarizeHosts(done.Hosts)
+
 	return done, nil
+}
+
+// restoreOptions parses the query of a restore. A misspelled option must not lead to a plain restore.
+func restoreOptions(c *call) (client.RestoreOptions, error) {
+	var options client.RestoreOptions
+
+	query := c.URL.Query()
+	for name := range query {
+		var err error
+
+		switch {
+		case name != "dry_run" && name != "revoke_later_hosts":
+			if c.Method == http.MethodPost { // PUT has always ignored unknown parameters
+				err = badField(name, "unknown parameter")
+			}
+		case query.Get(name) == "":
+			err = badField(name, "must be true or false")
+		case name == "dry_run":
+			options.DryRun, err = boolParameter(query, name)
+		default:
+			options.RevokeLaterHosts, err = boolParameter(query, name)
+		}
+
+		if err != nil {
+			return options, err
+		}
+	}
+
+	return options, nil
+}
+
+// summarizeHosts describes a restore's effect on hosts for the audit log.
+func summarizeHosts(hosts []client.RestoredHost) string {
+	nodes := map[string][]string{}
+	for _, host := range hosts {
+		nodes[host.Change] = append(nodes[host.Change], host.Node)
+	}
+
+	var parts []string
+	for _, change := range slices.Sorted(maps.Keys(nodes)) {
+		parts = append(parts, change+" hosts: "+someOf(nodes[change]))
+	}
+
+	return strings.Join(parts, "; ")
 }

@@ -22,6 +22,8 @@ type transaction struct {
 	// removed holds the scope of each deleted resource, by the index of its change.
 	removed map[int]acl.Request
 	undoing bool
+	// refuseConnected forbids pruning a node whose host is connected.
+	refuseConnected bool
 }
 
 // errDryRun ends a transaction that must not be committed.

@@ -94,7 +94,7 @@ func TestRestoreGivesBackWhatWasSaved(t *testing.T) {
 		t.Fatal(err)
 	}
 	ended := false
-	got, err := backup.Restore(t.Context(), bytes.NewReader(file), e, c, backup.Policy{
+	got, err := restore(t, bytes.NewReader(file), e, c, backup.Policy{
 		Keep:  func(key string) bool { return strings.HasPrefix(key, "server/") },
 		Check: func(p store.Pair) error { ended = p.Key == ""; return nil },
 	})
@@ -161,7 +161,7 @@ func TestDamageIsRefusedAsAWhole(t *testing.T) {
 	}
 	refused := func(what string, r io.Reader, kinds ...error) {
 		t.Helper()
-		_, err := backup.Restore(t.Context(), r, e, c, backup.Policy{})
+		_, err := restore(t, r, e, c, backup.Policy{})
 		if !slices.ContainsFunc(kinds, func(kind error) bool { return errors.Is(err, kind) }) {
 			t.Errorf("%s: %v", what, err)
 		}
@@ -197,7 +197,7 @@ func TestDamageIsRefusedAsAWhole(t *testing.T) {
 	} {
 		refused("chunks "+name, bytes.NewReader(rechunk(t, file, f)), backup.ErrDamaged)
 	}
-	if _, err := backup.Restore(t.Context(), bytes.NewReader(file), e, c, backup.Policy{}); err != nil {
+	if _, err := restore(t, bytes.NewReader(file), e, c, backup.Policy{}); err != nil {
 		t.Errorf("the intact file: %v", err)
 	}
 }
@@ -239,7 +239,7 @@ func TestForeignSnapshotIsRefused(t *testing.T) {
 		"a record":             {ours, func(p store.Pair) error { return onKey(p, "node/vm-001", refuse) }, refuse},
 		"what is not there":    {ours, func(p store.Pair) error { return onKey(p, "", refuse) }, refuse},
 	} {
-		_, err := backup.Restore(t.Context(), bytes.NewReader(save(t, e, row.by)), e, ours, backup.Policy{Check: row.check})
+		_, err := restore(t, bytes.NewReader(save(t, e, row.by)), e, ours, backup.Policy{Check: row.check})
 		if !errors.Is(err, row.want) {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -273,4 +273,15 @@ func FuzzInspect(f *testing.F) {
 		}
 		_, _ = backup.Inspect(bytes.NewReader(data), ca.ClusterKey{}) // whatever it says: no panic
 	})
+}
+
+func restore(t *testing.T, file io.Reader, e store.Engine, c backup.Cluster, p backup.Policy) (backup.Restored, error) {
+	t.Helper()
+
+	contents, err := backup.Read(file, c)
+	if err != nil {
+		return backup.Restored{}, err
+	}
+
+	return backup.Restore(t.Context(), contents, e, p)
 }

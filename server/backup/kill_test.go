@@ -72,7 +72,7 @@ func child(t *testing.T, dir string) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := backup.Restore(t.Context(), bytes.NewReader(file), e, backup.Cluster{TrustDomain: "mesh.test", Key: key}, backup.Policy{}); err != nil {
+		if _, err := restore(t, bytes.NewReader(file), e, backup.Cluster{TrustDomain: "mesh.test", Key: key}, backup.Policy{}); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := fmt.Fprintln(os.Stdout, "restored "+name); err != nil {

@@ -79,7 +79,7 @@ func Node(name string, n client.NodeStatus, now time.Time) (f Findings) {
 		f.Add(withExpiry(a, n))
 	default:
 		if n.Forgotten {
-			f.ok("node %s has no host: its ephemeral host is gone", name)
+			f.ok("node %s has no host: its ephemeral host is gone, or its pruned host hasn't reconnected", name)
 			break
 		}
 		a.Code, a.Summary, a.Command = "node_never_joined", "node "+name+" has never joined", shell.Command("meshctl token join --node %s", name)

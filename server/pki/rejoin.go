@@ -29,18 +29,19 @@ func (p PKI) revokeJoinTokens(ctx context.Context, s *state.Snapshot, node strin
 	return total, nil
 }
 
-// revokeHost keeps a revoked node's host from rejoining, whether by node attestation or as a forgotten node.
+// revokeHost keeps a revoked node's host from rejoining, whether by node attestation or as a forgotten or pruned node.
 func revokeHost(tx *state.Tx, node string, r state.Revocation) error {
 	if err := revokeProof(tx, node, r); err != nil {
 		return err
 	}
+	state.PrunedNodes.Delete(tx, node)
 	_, err := tx.DeleteForgotten(node)
 	return err
 }
 
 // reusableTokenWarning warns if the host of a node joined with a reusable token that is still valid, because it may have kept a copy.
 func reusableTokenWarning(s *state.Snapshot, node string) []string {
-	host, _ := state.HostOf(s, node)
+	host, _ := state.LastHostOf(s, node)
 	for _, rec := range state.JoinTokens.All(s) {
 		if t := rec.Value; t.Reusable() && t.Accessor == host.Origin.Token && t.Pending(time.Now()) {
 			return []string{"node " + node + " joined with a reusable token, which its host could use to join under another name: to prevent that, run " +
@@ -52,7 +53,7 @@ func reusableTokenWarning(s *state.Snapshot, node string) []string {
 
 // revokeProof keeps join rules from admitting the node's latest host again, under any name.
 func revokeProof(tx *state.Tx, node string, r state.Revocation) error {
-	host, _ := state.HostOf(tx, node)
+	host, _ := state.LastHostOf(tx, node)
 	attested := host.Attested
 	for hash, rec := range tx.Snapshot().JoinTokensOf(node) { // the node may be deleted, or an older server may have admitted it
 		if t := rec.Value; attested == "" && t.Machine != "" && t.Used != nil && t.Used.Equal(r.Joined[len(r.Joined)-1]) {

@@ -59,8 +59,8 @@ func (p PKI) Revoke(ctx context.Context, by string, req client.RevokeRequest) (c
 		if before, again := state.Revocations.Get(tx, key); err != nil || again && len(before.Value.Joined) == len(r.Joined) {
 			return err
 		}
-		if n := len(s.RevokedKeys()) + len(s.RevokedBy(key, r)); n > maxRevoked {
-			return refusal(client.CodeTooLarge, "delete the nodes, then run meshctl ca rotate --emergency", "%d certificates would be revoked, but the limit is %d", n, maxRevoked)
+		if err := CheckRevocationLimit(s, len(s.RevokedBy(key, r))); err != nil {
+			return err
 		}
 		return state.Revocations.Put(tx, key, r)
 	})
@@ -87,6 +87,16 @@ func (p PKI) Revoke(ctx context.Context, by string, req client.RevokeRequest) (c
 	return out, nil
 }
 
+// CheckRevocationLimit returns an error if the list of revoked keys has no room for more.
+func CheckRevocationLimit(s *state.Snapshot, added int) error {
+	total := len(s.RevokedKeys()) + added
+	if total > maxRevoked {
+		return refusal(client.CodeTooLarge, "delete the nodes, then run meshctl ca rotate --emergency", "%d certificates would be revoked, but the limit is %d", total, maxRevoked)
+	}
+
+	return nil
+}
+
 // findLeaf looks up a leaf by serial number, in the format printed by meshctl, the audit log or openssl.
 func findLeaf(s *state.Snapshot, serial string) (state.LeafKey, error) {
 	want := strings.TrimLeft(strings.NewReplacer("serial=", "", "0x", "", ":", "").Replace(strings.ToLower(strings.TrimSpace(serial))), "0")
@@ -111,6 +121,9 @@ func revokeIdentity(tx *state.Tx, node string) ([]time.Time, error) {
 	}
 	if forgotten, ok := state.ForgottenNodes.Get(tx, node); ok {
 		joined = append(joined, forgotten.Value.Identity.Since)
+	}
+	if pruned, ok := state.PrunedNodes.Get(tx, node); ok {
+		joined = append(joined, pruned.Value.Host.Identity.Since)
 	}
 	if identity, ok := state.NodeIdentities.Get(tx, node); ok {
 		joined, identity.Value.Keys = append(joined, identity.Value.Since), nil
@@ -199,6 +212,7 @@ func (p PKI) sweep(ctx context.Context, s *state.Snapshot) (time.Duration, error
 			}
 			return over(r.Time) && len(s.RevokedBy(key, r)) == 0 && lifted
 		}),
+		remove(ctx, p.State, s, state.PrunedNodes, func(_ string, node state.PrunedNode) bool { return node.Expired(time.Now()) }),
 		// A restore brings the first CA back, with its keys.
 		remove(ctx, p.State, s, state.Authorities, func(string, json.RawMessage) bool { return state.Trusts.Len(s) > 0 }),
 		remove(ctx, p.State, s, state.CADrills, func(_ state.Singleton, d state.CADrill) bool { return time.Since(d.Started) > sweepInterval }),

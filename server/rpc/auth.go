@@ -114,6 +114,11 @@ func (s *authenticator) admit(r state.Reader, c caller) error {
 	if forgotten, ok := state.ForgottenNodes.Get(r, c.node); ok && !joined && s.knows(forgotten.Value.Identity, c) {
 		return refuse(codes.Aborted, meshpb.ReasonLeft, "ephemeral node %s was forgotten: it rejoins when its agent reconnects", c.node)
 	}
+	if pruned, ok := state.PrunedNodes.Get(r, c.node); ok && s.knows(pruned.Value.Host.Identity, c) {
+		return refuse(codes.PermissionDenied, meshpb.ReasonNodeUnknown,
+			"node %s was deleted by a prune: apply it to set %s again before %s, or rejoin it with a new token",
+			c.node, pruned.Value.Set, pruned.Value.Time.Add(state.PruneGrace).Format(time.RFC3339))
+	}
 	if !exists {
 		return refuse(codes.PermissionDenied, meshpb.ReasonNodeUnknown,
 			"node %s has no record: it was deleted or never joined; rejoin it with a new token", c.node)

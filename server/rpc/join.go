@@ -253,7 +253,9 @@ func refuseNameInUse(n joinRequest, token acl.JoinToken, status catalog.NodeStat
 func recordHost(tx *state.Tx, n joinRequest, identity state.NodeIdentity) error {
 	if n.proved != nil {
 		identity.Allocation, identity.Attested = n.proved.allocation, n.proved.attested
+		identity.Grant = &n.proved.grant
 	}
+	state.PrunedNodes.Delete(tx, n.node)
 	if err := state.NodeIdentities.Put(tx, n.node, identity); err != nil {
 		return fmt.Errorf("record the key of node %s: %w", n.node, err)
 	}
@@ -364,7 +366,7 @@ func sweepTokens(ctx context.Context, st *state.State, now time.Time) error {
 		if token.Machine != "" {
 			_, exists := state.Nodes.Get(r, token.Node)
 			// An older server may have admitted the host without recording its machine.
-			if host, _ := state.HostOf(r, token.Node); host.Attested == hash || exists && host.Attested == "" {
+			if host, _ := state.LastHostOf(r, token.Node); host.Attested == hash || exists && host.Attested == "" {
 				return false
 			}
 		}

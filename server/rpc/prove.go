@@ -27,6 +27,7 @@ type proved struct {
 	allocation state.Allocation
 	// attested becomes state.NodeIdentity.Attested.
 	attested string
+	grant    state.RuleGrant
 }
 
 // prove verifies the host's proof against the requested join rule.
@@ -71,6 +72,7 @@ func (s *joiner) prove(ctx context.Context, n joinRequest) (*proved, error) {
 	}
 	p := &proved{
 		id: acl.Hash([]byte("proof " + shown.ID)), rule: record.Revision,
+		grant: state.RuleGrant{Digest: state.RuleDigest(rule), Services: node.Services},
 		token: acl.JoinToken{
 			Accessor: acl.Hash([]byte(shown.ID))[:16], Node: node.Name, Services: node.Services, Replace: rule.Replace, Created: n.now, Expires: shown.Expires.UTC(),
 			Rule: name, Takeover: rule.Takeover, ForgetAfter: rule.ForgetAfter,

@@ -48,11 +48,11 @@ func NewPrunedNode(tx *Tx, name, set string, now time.Time) (PrunedNode, bool) {
 		return PrunedNode{}, false
 	}
 
-	return PrunedNode{Set: set, Time: now.UTC(), Services: node.Value.Services, Host: tx.base.hostTombstone(name, now)}, true
+	return PrunedNode{Set: set, Time: now.UTC(), Services: node.Value.Services, Host: hostTombstone(tx.base, name, now)}, true
 }
 
 // hostTombstone returns the tombstone that lets a node's host rejoin, without the node's record.
-func (s *Snapshot) hostTombstone(name string, now time.Time) ForgottenNode {
+func hostTombstone(s *Snapshot, name string, now time.Time) ForgottenNode {
 	if s.Forgotten(name) {
 		forgotten, _ := ForgottenNodes.Get(s, name)
 		forgotten.Value.Node = catalog.Node{}
@@ -69,7 +69,7 @@ func (s *Snapshot) hostTombstone(name string, now time.Time) ForgottenNode {
 
 // UndoablePrune returns the record of a pruned node, unless it has expired, or its host was revoked or replaced. Older servers do those
 // things without deleting the record.
-func (s *Snapshot) UndoablePrune(name string, now time.Time) (PrunedNode, bool) {
+func UndoablePrune(s *Snapshot, name string, now time.Time) (PrunedNode, bool) {
 	record, ok := PrunedNodes.Get(s, name)
 	if !ok || record.Err != nil || record.Value.Expired(now) {
 		return PrunedNode{}, false
@@ -77,7 +77,7 @@ func (s *Snapshot) UndoablePrune(name string, now time.Time) (PrunedNode, bool) 
 
 	joined := record.Value.Host.Identity.Since
 
-	return record.Value, !s.HostRevoked(name, joined) && !s.HostReplaced(name, joined)
+	return record.Value, !s.HostRevoked(name, joined) && !HostReplaced(s, name, joined)
 }
 
 // LastHostOf is like HostOf, but also returns the host of a pruned node.
@@ -99,7 +99,7 @@ func (s *Snapshot) HostRevoked(node string, joined time.Time) bool {
 
 // HostReplaced reports whether another host has had a node's name after the one that joined at the given time. If the name has no host, it
 // relies on certificate records, which survive deletions and restores until they expire.
-func (s *Snapshot) HostReplaced(node string, joined time.Time) bool {
+func HostReplaced(s *Snapshot, node string, joined time.Time) bool {
 	if current, ok := HostOf(s, node); ok && !current.Since.IsZero() {
 		return !current.Since.Equal(joined)
 	}

@@ -5,9 +5,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/sim"
 )
 
@@ -17,10 +14,8 @@ func TestExpectedFailures(t *testing.T) {
 	t.Parallel()
 
 	for rule, scenario := range map[string]func(*world) error{
-		"calls work when hosts boot before the servers":   orderlySiteShutdown,
-		"applying a pruned node again readmits its host":  undoPrune,
-		"a restore keeps a host that the snapshot admits": restoreAfterScaleOut,
-		"an unrelated write causes no new plan":           unrelatedWrite,
+		"calls work when hosts boot before the servers": orderlySiteShutdown,
+		"an unrelated write causes no new plan":         unrelatedWrite,
 	} {
 		t.Run(rule, func(t *testing.T) {
 			t.Parallel()
@@ -50,41 +45,6 @@ func orderlySiteShutdown(w *world) error {
 	web.Start()
 
 	return sim.Await(settleTime, func() error { return web.Call(webToAPI, api.Host) })
-}
-
-// pruneFleet prunes the nodes of all hosts, and returns their resources.
-func pruneFleet(w *world) []client.Resource {
-	var nodes []client.Resource
-
-	for _, n := range w.nodes[:len(mainServices)] {
-		nodes = append(nodes, resource(client.KindNode, n.spec()))
-		n.host.registered = false
-	}
-
-	w.applySet(nodes...)
-	w.applySet()
-	time.Sleep(time.Second)
-
-	return nodes
-}
-
-func undoPrune(w *world) error {
-	w.applySet(pruneFleet(w)...)
-	return sim.Await(settleTime, w.checkServers)
-}
-
-func restoreAfterScaleOut(w *world) error {
-	request := client.JoinTokenRequest{NamePrefix: "vm-", Services: mainServices, MaxUses: 10, TTL: catalog.Duration(time.Hour)}
-	token := send(w, (*client.Client).JoinToken, request).Token
-	w.saveSnapshot()
-
-	added := w.nodes[len(mainServices)]
-	added.host = w.boot(added, token)
-	w.converge()
-
-	w.restore(len(w.snapshots) - 1)
-
-	return sim.Await(settleTime, w.checkPlans)
 }
 
 func unrelatedWrite(w *world) error {

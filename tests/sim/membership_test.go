@@ -20,10 +20,12 @@ func (w *world) joinToken(n *node, replace bool, expected ...client.Code) string
 }
 
 // join gives a node's name to a new host. A host that held the name keeps running, and must stay out.
-func (w *world) join(n *node) {
+func (w *world) join(n *node) { w.joinWith(n, w.joinToken(n, true)) }
+
+func (w *world) joinWith(n *node, token string) {
 	w.Logf("join a new host as %s", n.name)
 
-	newcomer := w.boot(n, w.joinToken(n, true))
+	newcomer := w.boot(n, token)
 	hasCertificate := func() error {
 		if newcomer.Proxy.Plan().Leaf(n.service) == nil {
 			return fmt.Errorf("%s has no certificate", newcomer)
@@ -41,6 +43,7 @@ func (w *world) join(n *node) {
 	n.host = newcomer
 	n.exists = true
 	n.revoked = false
+	n.pruned = nil
 }
 
 // lockOut records that a node's host must receive no more updates.
@@ -94,9 +97,10 @@ func (w *world) deleteNode(n *node) {
 
 func (w *world) pruneNode(n *node) {
 	w.Logf("add node %s to a set, and prune it", n.name)
-	w.applySet(resource(client.KindNode, n.spec()))
-	w.applySet()
+	w.applyNodeSet(n, resource(client.KindNode, n.spec()))
+	w.applyNodeSet(n)
 
+	n.pruned = n.host
 	n.exists = false
 	w.expel(n)
 }

@@ -188,8 +188,10 @@ func (w *world) saveSnapshot() {
 	w.snapshots = append(w.snapshots, saved)
 }
 
-func (w *world) restore(index int) {
-	w.Logf("restore snapshot %d", index)
+func (w *world) restore(index int) { w.restoreWith(index, client.RestoreOptions{}) }
+
+func (w *world) restoreWith(index int, options client.RestoreOptions) {
+	w.Logf("restore snapshot %d with %+v", index, options)
 
 	saved := w.snapshots[index]
 	w.intentions = maps.Clone(saved.intentions)
@@ -205,7 +207,7 @@ func (w *world) restore(index int) {
 	}
 
 	restore := func(api *client.Client, ctx context.Context, data []byte) (client.Restored, error) {
-		return api.RestoreSnapshot(ctx, bytes.NewReader(data))
+		return api.RestoreSnapshotWith(ctx, bytes.NewReader(data), options)
 	}
 
 	// An attempt with an unknown outcome may have started a generation too.
@@ -214,11 +216,12 @@ func (w *world) restore(index int) {
 
 	for _, n := range w.nodes {
 		n.exists = saved.nodes[n.name]
+		n.pruned = nil
 	}
 }
 
 // restoreAndCleanUp restores a random snapshot, and then follows the manual: it deletes the nodes that have returned, and gives the hosts
-// that joined later new join tokens. Revoked hosts must stay out without any help.
+// that the snapshot doesn't admit new join tokens. Revoked hosts must stay out without any help.
 func (w *world) restoreAndCleanUp() {
 	w.restore(w.random.IntN(len(w.snapshots)))
 

@@ -89,6 +89,7 @@ func (w *world) pickStep() func() {
 	add(2, w.rotateRoot)
 	add(1, w.rotateClusterKey)
 	add(6, func() { w.join(n) })
+	add(3, func() { w.joinAndRestore(n, w.joinToken(n, true), w.flipCoin()) })
 
 	if n.host != nil {
 		add(2, func() { w.toggleApp(n) })
@@ -101,7 +102,12 @@ func (w *world) pickStep() func() {
 
 	if n.exists {
 		add(2, func() { w.deleteNode(n) })
-		add(2, func() { w.pruneNode(n) })
+		add(4, func() { w.pruneNode(n) })
+	}
+
+	if n.pruned != nil {
+		add(20, func() { w.undoPrune(n, false) })
+		add(5, func() { w.undoPrune(n, true) })
 	}
 
 	if n.revoked {

@@ -52,6 +52,8 @@ type node struct {
 	host          *host // nil if no host should be able to use the name
 	exists        bool  // the servers have a record for it
 	revoked       bool
+	// pruned is the host that returns if the node is applied to its set again.
+	pruned *host
 	// leakedToken is an unused join token from before the revocation.
 	leakedToken string
 }

@@ -128,6 +128,8 @@ func readOnly(req *http.Request) bool {
 		}
 		body, err := req.GetBody()
 		return err == nil && json.NewDecoder(body).Decode(&fields) == nil && fields.DryRun
+	case "POST /v1/snapshot/restore":
+		return req.URL.Query().Get("dry_run") == "true"
 	default:
 		return req.Method == http.MethodGet
 	}

@@ -30,6 +30,9 @@ track them, name a set with --set. Apply then warns about resources that are no
 longer in the files, and --prune deletes them. This includes resources from files
 that were empty or skipped, so run "meshctl diff" first.
 
+Pruning a node locks out its host. To undo that, apply the node to the same set
+again within 24 hours.
+
 A resource can belong to only one set. If it already belongs to another, nothing
 changes and the exit code is 7. Applying a large set can fail with exit code 6
 while other clients write continuously; it is safe to retry.`,
@@ -55,6 +58,7 @@ while other clients write continuously; it is safe to retry.`,
 	}
 	fileFlag(c, &paths)
 	setFlags(c, &req)
+	refuseConnectedFlag(c, &req.RefuseConnected)
 	w.flags(c)
 	return a.Writes(c)
 }
@@ -63,6 +67,10 @@ while other clients write continuously; it is safe to retry.`,
 func setFlags(c *cobra.Command, req *client.ApplyRequest) {
 	c.Flags().StringVar(&req.Set, "set", "", "track the resources as members of this named set (no size limit)")
 	c.Flags().BoolVar(&req.Prune, "prune", false, "delete members of the set that are no longer in the files")
+}
+
+func refuseConnectedFlag(c *cobra.Command, value *bool) {
+	c.Flags().BoolVar(value, "refuse-connected", false, "exit with code 7 instead of pruning a node whose host is connected")
 }
 
 // specs converts manifest resources to their API form.

@@ -36,6 +36,7 @@ Deleting a set keeps its resources unless you add --prune.`,
 	}
 	fileFlag(c, &paths)
 	c.Flags().BoolVar(&req.Prune, "prune", false, "when deleting a set, also delete its resources")
+	refuseConnectedFlag(c, &req.RefuseConnected)
 	return a.Writes(c)
 }
 
@@ -45,6 +46,9 @@ func deleteResources(ctx context.Context, a *cli.App, req client.DeleteRequest) 
 	if req.Prune && one.Kind != client.KindSet {
 		return cli.Usage("--prune applies only to sets")
 	}
+	if req.RefuseConnected && !req.Prune {
+		return cli.Usage("--refuse-connected applies only to a prune")
+	}
 	api, err := a.Client()
 	if err != nil {
 		return err
@@ -52,7 +56,7 @@ func deleteResources(ctx context.Context, a *cli.App, req client.DeleteRequest) 
 	req.DryRun = a.DryRun
 	var result client.Result
 	switch { // a single resource uses the endpoint that all server versions support
-	case len(req.Resources) > 1 || req.DryRun:
+	case len(req.Resources) > 1 || req.DryRun || req.RefuseConnected:
 		result, err = api.DeleteAll(ctx, req)
 	case one.Kind == client.KindSet:
 		result, err = api.DeleteSet(ctx, one.Parts[0], req.Prune)
