@@ -59,6 +59,7 @@ func TestSessionInAnOutage(t *testing.T) {
 
 			m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{serveTCP(t, echo)}, intention: allow(), limits: slowMachine})
 			dataplane.FailHostProbes(m.a.plane)
+			m.a.apply() // publishes that change to the goroutines that serve connections
 			c := dial(t, m.upstream)
 			exchange(t, c, "before")
 
