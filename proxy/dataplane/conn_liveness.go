@@ -15,6 +15,11 @@ import (
 func (t *connTable) resetLostConns(ctx context.Context, now time.Time, config *proxy.Config) {
 	nodes := nodeStates{config: config}
 
+	// A host probe can finish at any moment. Judging the links first ensures that the sessions of a lost link are lost too.
+	lostLinks := slices.DeleteFunc(slices.Concat(t.dialed.all(), t.external.all()), func(d *dialedConn) bool {
+		return !nodes.dialedLost(now, d)
+	})
+
 	// Sessions come first, so that each is closed with a reason before its link is.
 	for _, c := range t.live.all() {
 		if c.lost(now, &nodes) {
@@ -22,10 +27,8 @@ func (t *connTable) resetLostConns(ctx context.Context, now time.Time, config *p
 		}
 	}
 
-	for _, d := range slices.Concat(t.dialed.all(), t.external.all()) {
-		if nodes.dialedLost(now, d) {
-			d.cut(ReasonLost)
-		}
+	for _, d := range lostLinks {
+		d.cut(ReasonLost)
 	}
 
 	for _, l := range t.sharedLinks.all() {

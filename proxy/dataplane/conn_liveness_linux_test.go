@@ -28,6 +28,16 @@ func (h *host) dropLinkPackets() (restore func()) {
 		}
 	}
 
+	// The links can still send, and a retransmission would show the other side that they are alive.
+	for _, socket := range sockets {
+		check.Eventually(h.t, "the link's data is acknowledged", func() bool {
+			queued := 0
+			_ = check.Must(socket.SyscallConn()).Control(func(fd uintptr) { queued, _ = unix.IoctlGetInt(int(fd), unix.SIOCOUTQ) })
+
+			return queued == 0
+		})
+	}
+
 	setMinTTL(255)
 
 	return func() { setMinTTL(0) }
