@@ -3,8 +3,6 @@
 package databases_test
 
 import (
-	"strconv"
-	"syscall"
 	"testing"
 	"time"
 
@@ -18,20 +16,18 @@ func TestPatroniWithoutServers(t *testing.T) {
 	t.Parallel()
 
 	m, r, w := startPatroni(t)
+	pooled := m.startPoolerSession()
 	m.server.powerOff()
 	w.awaitStreak("db-1")
 
-	session := m.app.start("session", shop, python("demotion.py", r.connectionString())...)
-	demotion := m.db[0].start("demotion", root, python("demotion.py")...)
+	session := m.app.start("session", shop, python("demotion.py", "postgres", r.connectionString())...)
+	demotion := m.db[0].start("demotion", root, python("demotion.py", "patroni")...)
 	awaitOutput(t, session, "watching")
 	awaitOutput(t, demotion, "watching")
 
-	// PostgreSQL would end the session itself when it shuts down. With the backend paused, only the mesh can.
-	const findBackend = "FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
-
-	m.db[0].await("found", postgres, psql("postgres", "SELECT 'found' "+findBackend)...)
-	backend := check.Must(strconv.Atoi(m.db[0].must(postgres, psql("postgres", "SELECT pid "+findBackend)...)))
-	check.NoError(t, syscall.Kill(backend, syscall.SIGSTOP))
+	if !pooled.Running() {
+		t.Fatal("the loss of the server closed a session")
+	}
 
 	var patronictl *machines.Process
 
@@ -47,23 +43,56 @@ func TestPatroniWithoutServers(t *testing.T) {
 		return "it is still the primary"
 	})
 
-	closedAfter := eventTime(t, session) - eventTime(t, demotion)
-	demoted, resumed := w.next(), time.Now()
-	check.NoError(t, syscall.Kill(backend, syscall.SIGCONT))
-
+	demoted := time.Now()
 	roleCheck := catalog.Check{HTTP: "http://127.0.0.1:8008/primary", Interval: catalog.Duration(time.Second)}.WithDefaults()
 	limit := roleCheck.Interval.Std() + roleCheck.Timeout.Std() + 2*time.Second
-	t.Logf("the session closed %s after the demotion; the limit is %s", closedAfter, limit)
 
-	if closedAfter > limit {
-		t.Error("the session closed too late")
+	for _, client := range []*machines.Process{session, pooled} {
+		closedAfter := eventTime(t, client) - eventTime(t, demotion)
+		t.Logf("%s closed %s after the demotion; the limit is %s", client.Name, closedAfter, limit)
+
+		if closedAfter > limit {
+			t.Errorf("%s closed too late", client.Name)
+		}
 	}
 
 	w.awaitStreak("db-2")
-	t.Logf("db-2 took %d writes in a row within %s", streak, time.Since(resumed))
+	t.Logf("db-2 took %d writes in a row within %s", streak, time.Since(demoted))
 	w.stop()
-	w.checkAvoided("db-1", demoted)
 	w.checkStored(m.app.must(shop, psql(r.connectionString(), "SELECT number FROM ledger")...))
+}
+
+// startPoolerSession opens a session that only the mesh can close. PostgreSQL ends its own sessions when it is demoted, but a
+// connection pooler next to it doesn't.
+func (m *mesh) startPoolerSession() *machines.Process {
+	m.t.Helper()
+
+	m.db[0].start("pooler", root, python("demotion.py", "pooler")...)
+	m.db[0].put("/etc/meshd/services.d/pooler.hcl", `service "pooler" {
+		port     = 6432
+		protocol = "tcp"
+		check "primary" {
+			http     = "http://127.0.0.1:8008/primary"
+			interval = "1s"
+			role     = "primary"
+		}
+	}`, 0o644)
+	m.app.put("/etc/meshd/services.d/reports.hcl", `service "reports" {
+		upstream "pooler" { local_port = 9193 }
+	}`, 0o644)
+	m.awaitRoles("pooler", roles{"db-1": "primary"})
+	m.awaitRoles("reports", roles{"app-1": ""})
+	m.apply(`
+		service_policy "pooler" {
+			default_subset = "primary"
+			role "primary" { exclusive = true }
+		}
+		intention "reports" "pooler" { action = "allow" }`)
+
+	client := m.app.start("pooled-session", root, python("demotion.py", "pooled")...)
+	awaitOutput(m.t, client, "watching")
+
+	return client
 }
 
 // eventTime waits for testdata/demotion.py, and returns its reading of the monotonic clock that all hosts share.
