@@ -51,7 +51,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 	}
 
 	if cs.NegotiatedProtocol == roles.ALPN {
-		p.serveRoleProbes(ctx, l, conn, begun)
+		serveRoleProbes(ctx, p, l, conn, begun)
 		done()
 		return
 	}

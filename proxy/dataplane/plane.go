@@ -213,7 +213,7 @@ func (p *Plane) Run(ctx context.Context) error {
 	defer stopLog() // after the last connection
 	defer p.telemetry.startOutbox(ctx)()
 	p.tasks.Go(func() { p.meshGateway.Run(ctx) })
-	p.tasks.Go(func() { p.roles.Run(ctx, p.applyRoles) })
+	p.tasks.Go(func() { p.roles.Run(ctx, func(ctx context.Context) { applyRoles(ctx, p) }) })
 	p.runSweeps(ctx)
 	p.mu.Lock()
 	p.stopped = true

@@ -24,7 +24,7 @@ func newRoleTracker(cfg Config, dialer *dial.Dialer) *roles.Tracker {
 func (p *Plane) SetFollowing(following bool) { p.roles.SetFollowing(following) }
 
 // applyRoles recompiles the plan with the latest results of role probes.
-func (p *Plane) applyRoles(ctx context.Context) {
+func applyRoles(ctx context.Context, p *Plane) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
@@ -45,7 +45,7 @@ func (p *Plane) applyRoles(ctx context.Context) {
 
 // serveRoleProbes reports an instance's role to a caller that the intentions may allow. The link isn't in the connection table, so the
 // caller is authorized again for each probe. begun is the snapshot at the start of the handshake.
-func (p *Plane) serveRoleProbes(ctx context.Context, l *inboundLink, conn net.Conn, begun *snapshot) {
+func serveRoleProbes(ctx context.Context, p *Plane, l *inboundLink, conn net.Conn, begun *snapshot) {
 	trustEpoch := begun.trustEpoch
 
 	p.roles.Serve(ctx, conn, l.name, func() bool {
