@@ -81,6 +81,8 @@ type Config struct {
 	// PeerPort is the port for server-to-server traffic. Zero means DefaultPeerPort. The server listens on Bind and advertises the host in
 	// Advertise.
 	PeerPort uint16 `json:"peer_port,omitempty"`
+	// ElectionTimeout is how long the Raft leader can be silent before it is replaced. The default is 1.5 seconds.
+	ElectionTimeout catalog.Duration `json:"election_timeout,omitzero"`
 	// NonVoter makes the server a replica that serves requests but doesn't vote, so it doesn't slow down the others.
 	NonVoter  bool      `json:"non_voter,omitempty"`
 	Autopilot Autopilot `json:"autopilot,omitzero"`
@@ -271,6 +273,11 @@ func (c Config) validateCluster(p *catalog.Problems) {
 	if d := c.Autopilot.RemoveDeadAfter.Std(); d != 0 && d < minRemoveDead {
 		p.Add("autopilot.remove_dead_after", "%s is too short to distinguish a failed server from a restarting one: must be at least %s", d, minRemoveDead)
 	}
+
+	timeout := c.withDefaults().ElectionTimeout.Std()
+	if timeout < cluster.MinElectionTimeout || timeout > cluster.MaxElectionTimeout {
+		p.Add("election_timeout", "%s is out of range: must be between %s and %s", timeout, cluster.MinElectionTimeout, cluster.MaxElectionTimeout)
+	}
 }
 
 // maxNames is the maximum number of names in a certificate.
@@ -296,6 +303,9 @@ func (c Config) withDefaults() Config {
 		c.BootstrapExpect = 1
 	}
 	c.Snapshots, c.Audit = c.Snapshots.withDefaults(c.DataDir), c.Audit.withDefaults()
+	if c.ElectionTimeout == 0 {
+		c.ElectionTimeout = catalog.Duration(cluster.DefaultElectionTimeout)
+	}
 	if c.Autopilot.RemoveDeadAfter == 0 {
 		c.Autopilot.RemoveDeadAfter = catalog.Duration(DefaultRemoveDeadAfter)
 	}

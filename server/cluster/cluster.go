@@ -28,6 +28,13 @@ import (
 	"github.com/meshd/meshd/server/store/raftstore"
 )
 
+// The default and the range of Config.ElectionTimeout.
+const (
+	DefaultElectionTimeout = raftstore.DefaultTimeout
+	MinElectionTimeout     = 500 * time.Millisecond
+	MaxElectionTimeout     = aliveWithin
+)
+
 const (
 	// aliveWithin is how recently a server must have responded to the leader to count as alive.
 	aliveWithin = 5 * time.Second
@@ -35,12 +42,14 @@ const (
 	ageInterval = 100 * time.Millisecond
 )
 
-// Config describes this server. All fields except Network and SegmentBytes are required.
+// Config describes this server. All fields except Network, SegmentBytes and ElectionTimeout are required.
 type Config struct {
 	// Dir is the state directory of the store, Name the name of this server.
 	Dir, Name string
 	// SegmentBytes is as in raftstore.Config.
 	SegmentBytes int
+	// ElectionTimeout sets all of the Raft timeouts in raftstore.Config.
+	ElectionTimeout time.Duration
 	// Version is the binary's version, and Started is when the process started.
 	Version string
 	Started time.Time
@@ -92,7 +101,7 @@ func New(config Config, newState func(store.Engine) *state.State, log *slog.Logg
 	}
 	c := &Cluster{ID: id, config: config, log: log, syncs: newSyncHistogram()}
 	engine := raftstore.Config{
-		Dir: config.Dir, ID: id, SegmentBytes: config.SegmentBytes,
+		Dir: config.Dir, ID: id, SegmentBytes: config.SegmentBytes, HeartbeatTimeout: config.ElectionTimeout,
 		ObserveSync: func(took time.Duration) { c.syncs.Observe(took.Seconds()) },
 	}
 	if c.peer, err = config.Connect(id, log); err != nil {

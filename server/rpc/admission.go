@@ -56,7 +56,7 @@ func (s *Server) watchQuorum(ctx context.Context) error {
 	told := false // a server that is starting hasn't redirected any agents
 	for {
 		away := s.config.Quorum()
-		switch isolated := away > quorumTimeout; {
+		switch isolated := away > quorumTimeout+s.config.QuorumGrace; {
 		case isolated == s.auth.isolated.Load():
 		case isolated:
 			s.auth.isolated.Store(true)

@@ -65,6 +65,8 @@ type Config struct {
 	// Quorum returns how long this server has been without a leader that has a quorum, or 0 if it has one. After 2 s, agents are redirected
 	// to other servers. Nil means that it always has one.
 	Quorum func() time.Duration
+	// QuorumGrace extends those 2 s, for a cluster whose failovers take longer.
+	QuorumGrace time.Duration
 	// Peers returns the other servers in the cluster, including unreachable ones. Nil means none.
 	Peers func() []Peer
 	// Syncs is how many agents can receive their initial sync concurrently. Others wait.
@@ -150,7 +152,7 @@ var _ meshpb.MeshServer = (*Server)(nil)
 func New(config Config, st *state.State, authority Authority, log *slog.Logger) *Server {
 	config = config.withDefaults()
 	auth := &authenticator{config: config, state: st, authority: authority, log: log}
-	auth.isolated.Store(config.Quorum != nil && config.Quorum() > quorumTimeout)
+	auth.isolated.Store(config.Quorum != nil && config.Quorum() > quorumTimeout+config.QuorumGrace)
 	s := &Server{
 		config: config, state: st, log: log, auth: auth, fleet: newFleet(), reports: newProblemReports(st, log),
 		limits: newLimits(config), admission: newAdmission(config.Syncs), cpu: make(cpuTurns, runtime.GOMAXPROCS(0)),

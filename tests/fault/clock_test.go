@@ -25,7 +25,7 @@ func TestClocks(t *testing.T) {
 				s.SetClock(offsets[(i+round)%len(offsets)])
 			}
 			l.NextAck(r.T, l.Now(), check.Timeout)
-			<-time.After(1500 * time.Millisecond) // three election timeouts
+			<-time.After(1500 * time.Millisecond) // the election timeout
 		}
 		for round := range r.Rounds(2) {
 			c.NoElection("F19 clocks jump by an hour", func() {

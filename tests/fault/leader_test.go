@@ -47,7 +47,7 @@ func TestLeaderDies(t *testing.T) {
 			leader.Ready(check.Timeout)
 		}
 		l.Check(r.T)
-		r.Measured("F1 the leader is killed: to the next write", took, time.Second, 1500*time.Millisecond)
+		r.Measured("F1 the leader is killed: to the next write", took, 2*time.Second, 3*time.Second)
 	})
 }
 
@@ -101,6 +101,6 @@ func TestLeaderFreezes(t *testing.T) {
 		}
 		l.Check(r.T)
 		r.Measured("F2 the leader freezes: to a new leader", elected, 2*time.Second, 2*time.Second)
-		r.Measured("F2 the leader freezes: to the next write", acked, 2*time.Second, 2*time.Second)
+		r.Measured("F2 the leader freezes: to the next write", acked, 2500*time.Millisecond, 3*time.Second)
 	})
 }

@@ -33,7 +33,7 @@ func TestLeaderIsCutOff(t *testing.T) {
 			leader.Ready(check.Timeout)
 		}
 		l.Check(r.T)
-		r.Measured("F10 the leader is cut off: to the next write", took, 1500*time.Millisecond, 3*time.Second)
+		r.Measured("F10 the leader is cut off: to the next write", took, 2500*time.Millisecond, 3*time.Second)
 	})
 }
 
@@ -61,7 +61,7 @@ func TestOneWay(t *testing.T) {
 			leader.Ready(check.Timeout)
 		}
 		l.Check(r.T)
-		r.Measured("F11 one way to or from the leader is cut: to the next write", took, 1500*time.Millisecond, 3*time.Second)
+		r.Measured("F11 one way to or from the leader is cut: to the next write", took, 2500*time.Millisecond, 3*time.Second)
 	})
 }
 

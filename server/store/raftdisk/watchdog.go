@@ -24,6 +24,9 @@ const CheckInterval = stallLimit / 15
 
 // Watchdog measures how long pending writes have been blocked. Its zero value is ready to use.
 type Watchdog struct {
+	// StallLimit, if it is above the default of 1.5 s, extends both time limits by the difference.
+	StallLimit time.Duration
+
 	mu    sync.Mutex
 	count uint64
 	begun map[uint64]time.Time
@@ -66,15 +69,17 @@ func (w *Watchdog) discount(gap time.Duration) {
 	}
 }
 
-// Stalled returns ErrDiskHung while a write takes longer than 1.5 s.
+func (w *Watchdog) extension() time.Duration { return max(w.StallLimit-stallLimit, 0) }
+
+// Stalled returns ErrDiskHung while a write takes longer than the stall limit.
 func (w *Watchdog) Stalled() error {
-	if age := w.age(); age >= stallLimit {
+	if age := w.age(); age >= stallLimit+w.extension() {
 		return fmt.Errorf("%w: a write has been blocked for %v", ErrDiskHung, age.Round(100*time.Millisecond))
 	}
 	return nil
 }
 
-// Watch calls fail with ErrDiskHung when a write takes longer than 5 s. It returns then, or
+// Watch calls fail with ErrDiskHung when a write takes longer than the hang limit. It returns then, or
 // when ctx ends.
 func (w *Watchdog) Watch(ctx context.Context, fail func(error)) {
 	tick := time.NewTicker(CheckInterval)
@@ -88,7 +93,7 @@ func (w *Watchdog) Watch(ctx context.Context, fail func(error)) {
 		if gap := time.Since(last); gap > stallLimit/2 {
 			w.discount(gap)
 		}
-		if age := w.age(); age >= hangLimit {
+		if age := w.age(); age >= hangLimit+w.extension() {
 			fail(fmt.Errorf("%w: a write has been blocked for %v", ErrDiskHung, age.Round(100*time.Millisecond)))
 			return
 		}

@@ -204,8 +204,3 @@ func (e *Engine) header(t *transport) raft.RPCHeader {
 	id := raft.ServerID(e.cfg.ID)
 	return raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(id), Addr: t.EncodePeer(id, t.LocalAddr())}
 }
-
-// leaderTimeout is how long a call waits for a leader: two elections.
-func (e *Engine) leaderTimeout() time.Duration {
-	return 2 * (e.cfg.HeartbeatTimeout + e.cfg.ElectionTimeout)
-}

@@ -31,8 +31,7 @@ type Config struct {
 	ObserveSync func(time.Duration)
 
 	// HeartbeatTimeout is how long a follower waits for its leader, ElectionTimeout is how long a candidate waits for votes, and LeaderLease
-	// is how long a leader continues without a quorum. They default to 500, 500 and 250 ms. With these values, a killed leader was replaced in
-	// 650 to 1257 ms, and 45 s of CPU overload caused no spurious election.
+	// is how long a leader continues without a quorum. The first defaults to DefaultTimeout, and the others to the first.
 	HeartbeatTimeout time.Duration
 	ElectionTimeout  time.Duration
 	LeaderLease      time.Duration
@@ -56,9 +55,9 @@ type Config struct {
 const standaloneAddress = "local"
 
 func (c Config) withDefaults() Config {
-	c.HeartbeatTimeout = cmp.Or(c.HeartbeatTimeout, 500*time.Millisecond)
-	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, 500*time.Millisecond)
-	c.LeaderLease = cmp.Or(c.LeaderLease, 250*time.Millisecond)
+	c.HeartbeatTimeout = cmp.Or(c.HeartbeatTimeout, DefaultTimeout)
+	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, c.HeartbeatTimeout)
+	c.LeaderLease = cmp.Or(c.LeaderLease, c.HeartbeatTimeout)
 	c.CommitInterval = cmp.Or(c.CommitInterval, 10*time.Millisecond)
 	c.SegmentBytes = cmp.Or(c.SegmentBytes, 64<<20)
 	c.SnapshotEntries = cmp.Or(c.SnapshotEntries, 8192)

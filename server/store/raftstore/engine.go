@@ -43,7 +43,7 @@ var ErrRemoved = errors.New("this server was removed from its cluster")
 // it. Earlier calls block.
 //
 // All calls work on every member: Commit, Barrier, Stage and the methods of a Stage are forwarded to the leader. If there is no
-// leader, they wait for two elections and then return store.ErrNoLeader.
+// leader, they wait for as long as a failover takes and then return store.ErrNoLeader.
 type Engine struct {
 	cfg      Config
 	log      *slog.Logger
@@ -109,6 +109,7 @@ func New(cfg Config, log *slog.Logger) (*Engine, error) {
 		cfg:       cfg.withDefaults(),
 		log:       log,
 		keyspace:  store.NewKeyspace(),
+		writes:    raftdisk.Watchdog{StallLimit: cfg.HeartbeatTimeout},
 		life:      life,
 		endLife:   endLife,
 		closing:   make(chan struct{}),
@@ -203,7 +204,7 @@ func (e *Engine) raftConfig(logger hclog.Logger) *raft.Config {
 	cfg.LocalID = raft.ServerID(e.cfg.ID)
 	cfg.Logger = logger
 	cfg.HeartbeatTimeout = e.cfg.HeartbeatTimeout
-	cfg.ElectionTimeout = e.cfg.ElectionTimeout
+	cfg.ElectionTimeout = e.cfg.ElectionTimeout + timeoutNudge // it must never be below the heartbeat timeout
 	cfg.LeaderLeaseTimeout = e.cfg.LeaderLease
 	cfg.CommitTimeout = e.cfg.CommitInterval
 	cfg.SnapshotThreshold = e.cfg.SnapshotEntries
@@ -248,6 +249,7 @@ func (e *Engine) start(d *raftdisk.Disk, t *transport, logger hclog.Logger) (*ra
 	e.changed.Announce()
 	e.mu.Unlock()
 	logs.raft.Store(r)
+	t.raft.Store(r)
 	go t.relay(logs)
 	close(e.opened)
 	return r, nil
@@ -267,6 +269,7 @@ func (e *Engine) serve(ctx context.Context, r *raft.Raft) error {
 	e.spawn(func() { e.disk.WatchRoom(e.life) })
 	tick := time.NewTicker(raftdisk.CheckInterval)
 	defer tick.Stop()
+	started := time.Now()
 	e.catchUp(r) //nolint:contextcheck // runs for the lifetime of the engine, which may outlive ctx
 	for {
 		select {
@@ -281,6 +284,9 @@ func (e *Engine) serve(ctx context.Context, r *raft.Raft) error {
 		case <-tick.C:
 			e.checkHungDisk(r)
 			e.checkFullDisk()
+			if err := e.checkHeartbeats(r, started); err != nil {
+				return err
+			}
 		case err := <-e.fatal:
 			return err
 		case <-e.closing:

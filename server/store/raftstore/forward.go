@@ -86,6 +86,7 @@ func (e *Engine) barrier(ctx context.Context) (store.Position, error) {
 // onLeader calls local if this member is the leader, and otherwise calls remote with the leader. It retries on store.ErrNoLeader until it
 // times out.
 func (e *Engine) onLeader(ctx context.Context, local func() error, remote func(id, address string) error) error {
+	started := time.Now()
 	var timeout <-chan time.Time
 	for {
 		changed := e.Changed()
@@ -107,7 +108,7 @@ func (e *Engine) onLeader(ctx context.Context, local func() error, remote func(i
 			return err
 		}
 		if timeout == nil {
-			timeout = time.After(e.leaderTimeout())
+			timeout = time.After(max(e.leaderTimeout()-time.Since(started), electionAllowance))
 		}
 		var retry <-chan time.Time
 		if asked {

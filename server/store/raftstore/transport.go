@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -21,6 +22,7 @@ var errOtherMember = errors.New("a different member responded at this address")
 //   - remembers when each member responded last, and how long its log was;
 //   - corrects what a leader says about committed entries (clampCommitIndex, splitCommitted);
 //   - keeps snapshots from replacing entries that this member already has (installSnapshot, compactedLog.skipCompacted);
+//   - keeps elections short (RequestPreVote, servePreVote);
 //   - can pass this member a request of its own (startElection).
 type transport struct {
 	raft.Transport
@@ -29,6 +31,13 @@ type transport struct {
 	rpcs      chan raft.RPC
 	done      chan struct{}
 	committed uint64 // the highest that splitCommitted has returned; used by relay only
+
+	raft     atomic.Pointer[raft.Raft]                  // set before relay runs
+	campaign atomic.Pointer[raft.RequestPreVoteRequest] // this member's latest request
+	rivals   rivals
+	// deposed is the last member that campaigned while this member still followed it. Only relay uses these fields.
+	deposed   raft.ServerID
+	deposedAt time.Time
 
 	mu        sync.Mutex
 	responses map[raft.ServerID]response
@@ -54,10 +63,15 @@ func (t *transport) relay(log *compactedLog) {
 	for {
 		select {
 		case rpc := <-in:
-			if snapshot, ok := rpc.Command.(*raft.InstallSnapshotRequest); ok {
-				t.installSnapshot(rpc, snapshot, log)
+			switch request := rpc.Command.(type) {
+			case *raft.InstallSnapshotRequest:
+				t.installSnapshot(rpc, request, log)
+				continue
+			case *raft.RequestPreVoteRequest:
+				t.servePreVote(rpc, request)
 				continue
 			}
+
 			rpc = clampCommitIndex(rpc)
 			if before, ok := t.splitCommitted(rpc); ok {
 				t.pass(log.skipCompacted(before))
@@ -210,21 +224,6 @@ func (t *transport) RequestVote(id raft.ServerID, target raft.ServerAddress, arg
 		return err
 	}
 	if err := t.Transport.RequestVote(id, target, args, resp); err != nil {
-		return err
-	}
-	return t.checkResponder(id, resp.RPCHeader, 0)
-}
-
-// RequestPreVote implements raft.WithPreVote.
-func (t *transport) RequestPreVote(id raft.ServerID, target raft.ServerAddress, args *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse) error {
-	if err := t.stalled(); err != nil {
-		return err
-	}
-	inner, ok := t.Transport.(raft.WithPreVote)
-	if !ok {
-		return fmt.Errorf("the transport %T does not support pre-votes", t.Transport)
-	}
-	if err := inner.RequestPreVote(id, target, args, resp); err != nil {
 		return err
 	}
 	return t.checkResponder(id, resp.RPCHeader, 0)
