@@ -70,7 +70,7 @@ func (c *several) config(name string) rpc.Config {
 	return rpc.Config{
 		Server: name, TrustDomain: trustDomain, JoinRate: 1e6,
 		Leads: func() bool { return c.leads(name) },
-		Alive: func(server string) bool { return !c.unreachable(server) },
+		Alive: func(server string) bool { return c.leads(name) && !c.unreachable(server) }, // as with Raft
 		Quorum: func() time.Duration {
 			c.mu.Lock()
 			defer c.mu.Unlock()

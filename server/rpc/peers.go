@@ -78,6 +78,8 @@ type FleetReply struct {
 	Rejected []RejectedHost `json:"rejected,omitempty"`
 	// Starting means that Rejected may be incomplete, because the server has just started.
 	Starting bool `json:"starting,omitempty"`
+	// DownServers lists the servers that have stopped responding to the leader. Only the leader sends it, along with Silent.
+	DownServers []string `json:"down_servers,omitempty"`
 }
 
 // NodePropagation is one server's view of how far a change has propagated to a node's proxies.
@@ -141,6 +143,7 @@ func (s *Server) localFleet(req FleetRequest) FleetReply {
 	}
 	if req.Silent {
 		out.Silent = s.leases.silent()
+		out.DownServers = s.leases.downServers()
 	}
 	if req.Probes {
 		out.Probes = s.localProbes()

@@ -134,6 +134,8 @@ func (l *leases) gather(ctx context.Context, snapshot *state.Snapshot, now time.
 			began = rec.Value.Quarantined
 		}
 	}
+
+	unheard := unheardServers(fleet)
 	e := evidence{down: map[string]bool{}}
 	for node, rec := range state.Leases.All(snapshot) {
 		switch lease := rec.Value; {
@@ -143,18 +145,40 @@ func (l *leases) gather(ctx context.Context, snapshot *state.Snapshot, now time.
 				e.nodes, e.silent = e.nodes+1, e.silent+1
 			}
 		// If a node's server is up but doesn't respond, the node's health is unknown.
-		case silent[node] || !lease.Quarantined.IsZero() || slices.Contains(fleet.Unasked, lease.Server) && l.config.alive(lease.Server):
+		case silent[node] || !lease.Quarantined.IsZero() || slices.Contains(unheard, lease.Server):
 			e.nodes, e.silent = e.nodes+1, e.silent+1
 		default:
 			e.nodes++
 		}
 	}
-	if !slices.ContainsFunc(fleet.Unasked, l.config.alive) { // otherwise, a caller that can connect may be missing
+	if len(unheard) == 0 { // otherwise, a caller that can connect may be missing
 		for node, reachable := range probes {
 			e.down[node] = !reachable
 		}
 	}
 	return e
+}
+
+// downServers returns the servers that are down, or nil on a follower, which exchanges heartbeats only with the leader.
+func (l *leases) downServers() []string {
+	if !l.config.leads() {
+		return nil
+	}
+
+	var down []string
+	for _, peer := range l.config.peers() {
+		if !l.config.alive(peer.Name) {
+			down = append(down, peer.Name)
+		}
+	}
+	return down
+}
+
+// unheardServers returns the servers that didn't reply, but may still have agents because the leader hasn't reported them as down.
+func unheardServers(fleet Fleet) []string {
+	return slices.DeleteFunc(slices.Clone(fleet.Unasked), func(server string) bool {
+		return slices.ContainsFunc(fleet.Replies, func(reply FleetReply) bool { return slices.Contains(reply.DownServers, server) })
+	})
 }
 
 // heardLately reports whether a node has really sent a message in the last half of a lease, as opposed to having had its timer restarted.
