@@ -110,9 +110,12 @@ func dryRunDeleteToken(ctx context.Context, a *cli.App, api *client.Client, acce
 			}
 		}
 	}
-	if _, err := api.Token(ctx, accessor); unlessDenied(err) != nil && len(doomed) == 1 { // --cascade also works for a deleted token
-		return err
+
+	token, err := api.Token(ctx, accessor)
+	if unlessDenied(err) != nil && len(doomed) == 1 && (!options.Cascade || !leftJoinTokens(ctx, api, accessor)) {
+		return err // --cascade also works for a deleted token, if something is left to revoke
 	}
+
 	changes := make([]cli.Change, len(doomed))
 	for i, one := range doomed {
 		if err := requireWrite(ctx, api, acl.Tokens, one); err != nil {
@@ -124,7 +127,18 @@ func dryRunDeleteToken(ctx context.Context, a *cli.App, api *client.Client, acce
 		return cli.Fail(cli.ExitConflict, "this would delete the last token with full permissions\n  → create another one first, or add --force")
 	}
 	changes[0].Detail = "its unused join and peering tokens would also be revoked"
+	if options.Cascade && token.User != "" {
+		changes[0].Detail += ", along with the join tokens from this user's other logins"
+	}
 	return a.ShowDryRun(changes...)
+}
+
+// leftJoinTokens reports whether the caller can see a join token that has outlived an API token.
+func leftJoinTokens(ctx context.Context, api *client.Client, accessor string) bool {
+	all, err := api.JoinTokens(ctx, "")
+	return err == nil && slices.ContainsFunc(all.Tokens, func(t client.JoinTokenInfo) bool {
+		return t.CreatedBy == "token:"+accessor && t.CreatorState != ""
+	})
 }
 
 // removesLastAdmin reports whether doomed includes every token with full permissions. Only an admin is sure to see all tokens.

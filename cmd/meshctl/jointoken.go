@@ -148,6 +148,22 @@ func rootWarnings(tokens []client.JoinTokenInfo) (warnings []string) {
 	return warnings
 }
 
+// creatorWarnings names the join tokens that have outlived their creators' permissions.
+func creatorWarnings(tokens []client.JoinTokenInfo) (warnings []string) {
+	for _, t := range tokens {
+		if t.CreatorState == "" {
+			continue
+		}
+
+		problem := "no longer has the permissions to create it"
+		if t.CreatorState == client.JoinTokenCreatorInactive {
+			problem = "no longer has a valid token or login"
+		}
+		warnings = append(warnings, fmt.Sprintf("join token %s still admits hosts, but its creator, %s, %s", t.Accessor, t.CreatedBy, problem))
+	}
+	return warnings
+}
+
 func joinListCommand(a *cli.App) *cobra.Command {
 	var node string
 	c := &cobra.Command{
@@ -159,6 +175,7 @@ func joinListCommand(a *cli.App) *cobra.Command {
 				return err
 			}
 			a.Warn(rootWarnings(all.Tokens))
+			a.Warn(creatorWarnings(all.Tokens))
 			return a.Show(joinTokenTable(a, all.Tokens), all.Tokens)
 		}),
 	}

@@ -27,6 +27,8 @@ type tokenDeletion struct {
 	force, cascade bool
 	now            time.Time
 	revoked        client.RevokedWithToken
+	// creator is the creatorName of the token, or "" if it no longer existed.
+	creator string
 }
 
 func (a *API) deleteToken(c *call) (any, error) {
@@ -59,7 +61,9 @@ func (a *API) deleteToken(c *call) (any, error) {
 	if n := len(d.revoked.Tokens) + d.revoked.JoinTokens + d.revoked.PeeringTokens; n > 0 {
 		c.detail = fmt.Sprintf("also revoked: %d API tokens, %d join tokens, %d peering tokens", len(d.revoked.Tokens), d.revoked.JoinTokens, d.revoked.PeeringTokens)
 	}
-	out.Warnings = d.survivors(a.cfg.State.Snapshot())
+
+	after := a.cfg.State.Snapshot()
+	out.Warnings = append(d.survivors(after), d.survivingJoinTokens(after)...)
 	return out, nil
 }
 
@@ -73,9 +77,13 @@ func (d *tokenDeletion) doomed(r state.Reader) map[string]bool {
 
 // deleteOwn validates the whole deletion and revokes the token's own secrets.
 func (d *tokenDeletion) deleteOwn(tx *state.Tx) (client.Token, error) {
-	shown, _, exists := d.api.show(tx, d.accessor)
+	shown, token, exists := d.api.show(tx, d.accessor)
+	if exists {
+		d.creator = creatorName(token)
+	}
+
 	doomed := d.doomed(tx)
-	if !exists && (!d.cascade || len(doomed) == 1 && !wasRevoked(tx, d.accessor)) {
+	if !exists && (!d.cascade || len(doomed) == 1 && !wasRevoked(tx, d.accessor) && !hasPendingJoinTokens(tx, d.accessor, d.now)) {
 		return shown, d.api.noToken(d.call, tx)
 	}
 	var admin *acl.Token
@@ -146,7 +154,8 @@ func (d *tokenDeletion) revokeSome(tx *state.Tx) (batch client.RevokedWithToken,
 	}
 	var pending []string
 	for hash, rec := range state.JoinTokens.All(tx) {
-		if issuers[rec.Value.Parent] && rec.Value.Pending(d.now) && len(pending) < revokeBatch {
+		issued := issuers[rec.Value.Parent] || d.cascade && d.fromOtherLogin(rec.Value)
+		if issued && rec.Value.Pending(d.now) && len(pending) < revokeBatch {
 			pending = append(pending, hash)
 		}
 	}
@@ -175,6 +184,28 @@ func (d *tokenDeletion) survivors(s *state.Snapshot) []string {
 	}
 	return []string{fmt.Sprintf("tokens created by this token are still valid: %s. If its secret has leaked, run %s",
 		someOf(slices.Sorted(maps.Keys(left))), d.cascadeCommand())}
+}
+
+// fromOtherLogin reports whether the deleted login's user created a join token, in a login that the caller could delete too.
+func (d *tokenDeletion) fromOtherLogin(t acl.JoinToken) bool {
+	return t.Parent != "" && t.CreatedBy == d.creator && d.call.may(acl.Write, acl.Tokens, named(t.Parent))
+}
+
+// survivingJoinTokens warns about the join tokens from the user's other logins.
+func (d *tokenDeletion) survivingJoinTokens(s *state.Snapshot) []string {
+	var left []string
+	for _, rec := range state.JoinTokens.All(s) {
+		t := rec.Value
+		if d.fromOtherLogin(t) && t.Pending(d.now) && mayManageJoinToken(d.call, s, acl.Read, t) == nil {
+			left = append(left, t.Accessor)
+		}
+	}
+	if len(left) == 0 {
+		return nil
+	}
+
+	slices.Sort(left)
+	return []string{"join tokens that this user created in other logins are still valid: " + someOf(left)}
 }
 
 func (d *tokenDeletion) cascadeCommand() string {

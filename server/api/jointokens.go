@@ -122,6 +122,7 @@ func (a *API) joinTokens(c *call) (any, error) {
 	node := c.URL.Query().Get("node")
 	host, _ := state.HostOf(s, node)
 	admitted, rootState := admittedByToken(s), pki.RootStates(s, a.cfg.Now())
+	issuers := newCreators(s, a.cfg.Now())
 	out := client.JoinTokens{Position: s.Position(), Tokens: []client.JoinTokenInfo{}}
 	for _, rec := range state.JoinTokens.All(s) {
 		t := rec.Value
@@ -129,6 +130,7 @@ func (a *API) joinTokens(c *call) (any, error) {
 		if selected && rec.Err == nil && !t.IsProof() && mayManageJoinToken(c, s, acl.Read, t) == nil {
 			info := joinTokenInfo(s, t, admitted[t.Accessor], a.cfg.Now())
 			info.RootState = rootState(t)
+			info.CreatorState = issuers.stateOf(t)
 			out.Tokens = append(out.Tokens, info)
 		}
 	}

@@ -58,7 +58,19 @@ type JoinTokenInfo struct {
 	Forgotten []string `json:"forgotten,omitempty"`
 	// RootState is set in a list of tokens if an unused or active token needs to be replaced because of a root rotation.
 	RootState JoinTokenRootState `json:"root_state,omitempty"`
+	// CreatorState is set in a list of tokens if an unused or active token has outlived its creator's permissions. The token still works.
+	CreatorState JoinTokenCreatorState `json:"creator_state,omitempty"`
 }
+
+// JoinTokenCreatorState reports why a join token's creator could no longer create it.
+type JoinTokenCreatorState string
+
+const (
+	// JoinTokenCreatorInactive means that the API token has expired or is gone, or that the user isn't logged in.
+	JoinTokenCreatorInactive JoinTokenCreatorState = "inactive"
+	// JoinTokenCreatorUnauthorized means that the creator has lost a permission that the join token needs.
+	JoinTokenCreatorUnauthorized JoinTokenCreatorState = "unauthorized"
+)
 
 // JoinTokens lists join tokens by node, the oldest first. Each stays listed for a day after it expires.
 type JoinTokens struct {
