@@ -33,16 +33,18 @@ func (h *host) updateServices(ctx context.Context) {
 	h.updateChecks(ctx, services)
 	services = withRoles(services, h.checks)
 	nodeChecks := h.nodeChecks.States()
+	fallback := findFallbackSpecs(h)
 	registrations, err := registry.Registrations(h.withListings(h.proxy.AnnouncedPorts(h.withProxies(services.Services))), h.cfg.NodeName, h.cfg.Zone, h.meshAddress(), func(s source.Service) catalog.InstanceStatus {
 		return h.proxy.AnnouncedHealth(s.Definition, registeredStatus(h.health(s), nodeChecks))
 	})
 	if err != nil {
 		h.log.ErrorContext(ctx, "cannot register services", slog.Any("error", err))
 	} else {
+		registry.Conform(registrations, fallback)
 		h.syncer.Set(registrations)
 	}
 	h.identity.Want(h.services.Definitions())
-	h.view.Subscribe(h.topics.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.topics.egressTopics(), h.topics.remoteTopics(), relayTopics(h), plan.DepartedTopics(services.DepartedServices())), view.CA(), view.Peers()), services))
+	h.view.Subscribe(h.topics.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.topics.egressTopics(), h.topics.remoteTopics(), relayTopics(h), fallback.topics(), plan.DepartedTopics(services.DepartedServices())), view.CA(), view.Peers()), services))
 }
 
 // updateChecks runs the checks of the current definitions and watches their ports.

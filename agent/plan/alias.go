@@ -17,11 +17,28 @@ const maxPorts = 64
 
 // Declared returns the mesh-wide spec of a local service that has ports, or the zero value if it is unknown.
 func Declared(name catalog.Name, seen *view.Snapshot) (service catalog.Service) {
-	if data, ok := seen.Get(view.Traffic(name), "declared"); !ok || json.Unmarshal(data, &service) != nil {
+	data, ok := seen.Get(view.Traffic(name), itemDeclared)
+	if !ok {
+		data, ok = seen.Get(FallbackTopic(name), "service")
+	}
+
+	if !ok || json.Unmarshal(data, &service) != nil {
 		return catalog.Service{}
 	}
 	return service
 }
+
+// itemDeclared is the key of the service's spec in its traffic topic.
+const itemDeclared = "declared"
+
+// NeedsFallback reports whether the server has sent a local service's traffic topic without its spec, as servers before 0.3.0 do.
+func NeedsFallback(name catalog.Name, seen *view.Snapshot) bool {
+	_, sent := seen.Get(view.Traffic(name), itemDeclared)
+	return !sent && seen.Has(view.Traffic(name))
+}
+
+// FallbackTopic returns a topic in which every server sends a local service's spec, whatever the intentions are.
+func FallbackTopic(name catalog.Name) view.Topic { return view.Upstream(name, name) }
 
 // Alias returns a second name for an instance's default port, or "" if it needs none. While the default port is being renamed, each
 // instance also serves it under the service's name for it, so that callers reach old and new instances alike.

@@ -39,6 +39,26 @@ func admitDefinitions(tx *state.Tx, chunk []registration) []error {
 	return out
 }
 
+// updateRejected keeps the health of a stored instance current while its new definition is rejected, as it is when a server is downgraded
+// during a port change. If the host serves none of the stored ports anymore, the instance is removed.
+func updateRejected(tx *state.Tx, r registration) error {
+	stored, ok := state.Instances.Get(tx, r.key)
+	if !ok {
+		return nil
+	}
+
+	served := func(old catalog.InstancePort) bool {
+		return slices.ContainsFunc(r.instance.Ports, func(p catalog.InstancePort) bool { return p.Name == old.Name })
+	}
+	if len(stored.Value.Ports) == 0 || slices.ContainsFunc(stored.Value.Ports, served) {
+		return state.InstanceStatuses.PutRaw(tx, r.key, r.raw.GetStatus())
+	}
+
+	state.Instances.Delete(tx, r.key)
+	state.InstanceStatuses.Delete(tx, r.key)
+	return nil
+}
+
 // storedInstance returns the JSON to store for a registration's instance. An older agent sends the protocols only as part of the
 // service, so they are copied to the instance's ports. Everything else is stored as it was sent.
 func storedInstance(r registration) ([]byte, error) {

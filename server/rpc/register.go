@@ -218,7 +218,7 @@ func chunks(all []registration) func(yield func([]registration) bool) {
 }
 
 // registerChunk writes instances of one service. An instance rejected for lack of permission is removed from keep, so its older
-// registration is deleted too. Any other rejection leaves the older registration in effect.
+// registration is deleted too. Any other rejection leaves the older registration to updateRejected.
 func (s *registrar) registerChunk(ctx context.Context, c caller, session string, chunk []registration, keep map[catalog.InstanceKey]bool) ([]*meshpb.Refusal, error) {
 	var refused []error // in the order of chunk
 	permitted := true
@@ -238,6 +238,9 @@ func (s *registrar) registerChunk(ctx context.Context, c caller, session string,
 		refused = admitDefinitions(tx, chunk)
 		for i, r := range chunk {
 			if refused[i] != nil {
+				if err := updateRejected(tx, r); err != nil {
+					return fmt.Errorf("status of %s: %w", r.key, err)
+				}
 				continue
 			}
 			_, known := state.Instances.Get(tx, r.key)
