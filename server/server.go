@@ -393,7 +393,7 @@ func (m *member) serveGRPC(ctx context.Context, listener net.Listener, agents *r
 	server := grpc.NewServer(
 		grpc.Creds(tlsmux.Credentials{}),
 		grpc.MaxRecvMsgSize(meshpb.MaxMessage),
-		grpc.MaxSendMsgSize(meshpb.MaxMessage),
+		// Sending has no limit, because an update that is too large would keep every later deny from its host.
 		grpc.MaxConcurrentStreams(maxStreams),
 		grpc.ReadBufferSize(readBuffer), // agents send little data
 		grpc.StaticStreamWindowSize(meshpb.Window), grpc.StaticConnWindowSize(meshpb.Window),

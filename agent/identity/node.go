@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"math"
 	"net"
 	"slices"
 	"time"
@@ -126,7 +127,8 @@ func (m *Manager) Dial(server string) (*grpc.ClientConn, error) {
 			return m.cfg.Join.DialServer(ctx, address)
 		}),
 		grpc.WithStaticStreamWindowSize(meshpb.Window), grpc.WithStaticConnWindowSize(meshpb.Window),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(meshpb.MaxMessage)))
+		// An update can't be split, and rejecting a large one would block every later deny.
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))
 }
 
 // Client returns a client for the server that the view is connected to, or nil if there is none, and a

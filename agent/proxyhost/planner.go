@@ -60,6 +60,7 @@ type planner struct {
 	logged            []plan.Problem
 	leaves            []*ca.Leaf
 	passed            map[string]*os.File
+	partLimit         int // that the plan was made for
 }
 
 // planProxy keeps the plan, the certificates and the sockets of the host's proxy up to
@@ -130,14 +131,16 @@ func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
 	if !m.cfg.Envoy { // Envoy drains a removed instance's connections by itself
 		departed = services.DepartedServices()
 	}
-	if p.made && slices.Equal(departed, p.departed) && in.OlderProxy == p.inputs.OlderProxy && slices.Equal(in.Uses, p.inputs.Uses) && reflect.DeepEqual(in.Captured, p.inputs.Captured) &&
+	partLimit := m.cfg.Feed.PartLimit()
+	if p.made && partLimit == p.partLimit && slices.Equal(departed, p.departed) && in.OlderProxy == p.inputs.OlderProxy && slices.Equal(in.Uses, p.inputs.Uses) && reflect.DeepEqual(in.Captured, p.inputs.Captured) &&
 		(in.Offline == p.inputs.Offline || p.config.Roles == nil) &&
 		in.NoCallerAddress == p.inputs.NoCallerAddress && reflect.DeepEqual(in.Places, p.inputs.Places) && in.View == p.inputs.View && in.Bundle.Equal(p.inputs.Bundle) && reflect.DeepEqual(in.Definitions, p.inputs.Definitions) {
 		return
 	}
-	p.inputs, p.departed = in, departed
+	p.inputs, p.departed, p.partLimit = in, departed, partLimit
 	config, problems := plan.Build(in)
 	plan.KeepDeparted(&config, in, departed)
+	problems = append(problems, plan.FitPolicies(&config, in.View, partLimit)...)
 	problems = append(problems, m.envoyGaps(config)...)
 	refused := ""
 	if err := config.Validate(); err != nil {

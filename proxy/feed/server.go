@@ -213,6 +213,19 @@ func (s *Server) SetPlanFrom(proxyID string, cfg proxy.Config, origin Origin) er
 	return nil
 }
 
+// PartLimit returns the size in bytes of the largest plan part that all connected proxy processes accept.
+func (s *Server) PartLimit() int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	for sess := range s.sessions {
+		if !sess.largeParts {
+			return maxSmallPart
+		}
+	}
+	return maxPart
+}
+
 // SetKeys replaces the proxy's leaf certificates, one per identity.
 func (s *Server) SetKeys(proxyID string, leaves []*ca.Leaf) error {
 	keys := make(map[spiffe.ID]heldKey, len(leaves))

@@ -36,6 +36,11 @@ func (t *transaction) reviewQuotas() error {
 			}
 		}
 	}
+
+	if err := t.tx.CheckIntentionSizes(); err != nil {
+		return &client.Error{Code: client.CodeConflict, Message: err.Error(), Next: "delete or shorten other intentions first; a deny without rules is always accepted"}
+	}
+
 	err := t.tx.CheckQuotas()
 	if errors.Is(err, state.ErrQuota) {
 		return &client.Error{Code: client.CodeConflict, Message: err.Error(), Next: "delete unused resources, or ask an operator to raise the namespace's quota"}

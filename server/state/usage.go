@@ -50,6 +50,9 @@ func (d *usageDelta) add(c counter, record any, sign int) {
 	if d.counters == nil {
 		d.counters, d.costs = map[counter]int{}, map[string]int{}
 	}
+	if intention, ok := record.(*intentionEntry); ok {
+		d.counters[sizeCounter(destinationOf(intention.key))] += sign * len(intention.Raw)
+	}
 	switch spec := e.spec().(type) {
 	case *catalog.Instance, *catalog.Service: // the bulk of the state, and without expressions
 		d.counters[c] += sign
