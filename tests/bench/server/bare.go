@@ -12,7 +12,7 @@ import (
 	"github.com/meshd/meshd/tests/bench/server/drive"
 )
 
-// The library needs up to three timeouts to notice a failure, so these give it the same worst case as meshd's election timeout.
+// The timers of meshd's servers: those of raftstore.Config.
 const (
 	raftHeartbeat = 500 * time.Millisecond
 	raftElection  = 500 * time.Millisecond

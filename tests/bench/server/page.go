@@ -21,7 +21,7 @@ func (r *report) notes() []string {
 		"**Bare hashicorp/raft** shows the cost of Raft and the disk alone. Its clients connect directly to the leader over plain TCP.",
 		"**Rounds:** Each round measures every store once, in rotating order. Confidence intervals are order statistics, or the whole range with fewer than nine rounds.",
 		fmt.Sprintf("**Leader failover** is the time from the signal to the next acknowledged write. Clients on the remaining servers retry %s after an error, or after %s without a response. "+
-			"meshd uses its default election timeout, and bare hashicorp/raft uses %s (heartbeat), %s (election) and %s (leader lease).",
+			"Both stores use the same Raft timeouts: %s (heartbeat), %s (election) and %s (leader lease).",
 			tryPause, tryTimeout, raftHeartbeat, raftElection, raftLease),
 		"**Large mesh:** The agents run in one process, without proxies, and each has its own certificate and TLS connection. That process collects garbage between changes. " +
 			"Propagation is timed from the API request, and memory is measured 15s after the last change. A restart is complete when the server can serve a linearizable read.",
