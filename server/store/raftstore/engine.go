@@ -284,7 +284,7 @@ func (e *Engine) serve(ctx context.Context, r *raft.Raft) error {
 		case <-tick.C:
 			e.checkHungDisk(r)
 			e.checkFullDisk()
-			if err := e.checkHeartbeats(r, started); err != nil {
+			if err := checkHeartbeats(r, e.cfg.HeartbeatTimeout, started); err != nil {
 				return err
 			}
 		case err := <-e.fatal:

@@ -196,7 +196,7 @@ func (e *Engine) serversCommitted(list []raft.Server) {
 // Removed notifies this member that another cluster member doesn't recognize it, since Raft doesn't notify a removed member. Run returns
 // ErrRemoved, unless this member is in contact with a leader.
 func (e *Engine) Removed() {
-	if e.Contact() > e.contactTimeout() {
+	if e.Contact() > e.cfg.contactTimeout() {
 		e.fail(fmt.Errorf("%w: the other servers do not recognize %q", ErrRemoved, e.cfg.ID))
 	}
 }
@@ -237,7 +237,7 @@ func (e *Engine) Add(ctx context.Context, id, address string, voter bool) error 
 // alive reports whether the leader must assume that another member is alive: it has responded recently, or the leader is too new to know.
 func (e *Engine) alive(s Server) bool {
 	_, leads, _ := e.current()
-	lately := e.contactTimeout()
+	lately := e.cfg.contactTimeout()
 	return leads == nil || time.Since(leads.begun) < lately || s.Contact >= 0 && s.Contact < lately
 }
 
@@ -335,7 +335,7 @@ func (e *Engine) Transfer(ctx context.Context, id string) error {
 		return store.ErrNoLeader
 	}
 	candidates := slices.DeleteFunc(e.Servers(), func(s Server) bool {
-		alive := s.Contact >= 0 && s.Contact < e.contactTimeout()
+		alive := s.Contact >= 0 && s.Contact < e.cfg.contactTimeout()
 		return s.Self || !s.Voter || id != "" && s.ID != id || id == "" && !alive
 	})
 	if len(candidates) == 0 {

@@ -15,6 +15,8 @@ import (
 const (
 	refusedRetry     = 50 * time.Millisecond
 	unreachableRetry = 400 * time.Millisecond
+	// quickRetries covers the pooled connections to a member that has restarted, each of which fails once.
+	quickRetries = 3
 	// rivalWait is how long a candidate listens for rivals, and rivalTurn is the time that it gives each better one to win.
 	rivalWait = 20 * time.Millisecond
 	rivalTurn = 400 * time.Millisecond
@@ -69,6 +71,7 @@ func (r *rivals) delay(own *raft.RequestPreVoteRequest) time.Duration {
 func (t *transport) RequestPreVote(id raft.ServerID, target raft.ServerAddress, args *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse) error {
 	t.campaign.Store(args)
 
+	failures := 0
 	for {
 		*resp = raft.RequestPreVoteResponse{}
 		err := t.sendPreVote(id, target, args, resp)
@@ -76,7 +79,10 @@ func (t *transport) RequestPreVote(id raft.ServerID, target raft.ServerAddress, 
 		pause := refusedRetry
 		switch {
 		case err != nil:
-			pause = unreachableRetry
+			failures++
+			if failures > quickRetries {
+				pause = unreachableRetry
+			}
 		case resp.Term > args.Term:
 			return nil
 		case resp.Granted:

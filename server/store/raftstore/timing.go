@@ -24,10 +24,10 @@ const (
 //
 // On its own, Raft (v1.8.0) takes up to three timeouts to notice a silent leader. It also derives the heartbeat interval from the
 // leader's timeout, which would be too slow for followers with a shorter one.
-func (e *Engine) checkHeartbeats(r *raft.Raft, started time.Time) error {
+func checkHeartbeats(r *raft.Raft, timeout time.Duration, started time.Time) error {
 	state := r.State()
 	leadsOthers := state == raft.Leader && len(servers(r)) > 1
-	timedOut := state == raft.Follower && time.Since(r.LastContact()) >= e.cfg.HeartbeatTimeout
+	timedOut := state == raft.Follower && time.Since(r.LastContact()) >= timeout
 
 	if leadsOthers || timedOut && time.Since(started) >= startupWait {
 		return fireHeartbeatTimer(r)
@@ -55,6 +55,6 @@ func (e *Engine) leaderTimeout() time.Duration {
 }
 
 // contactTimeout is how long a member can be silent before membership changes treat it as down.
-func (e *Engine) contactTimeout() time.Duration {
-	return max(e.cfg.HeartbeatTimeout, time.Second)
+func (c Config) contactTimeout() time.Duration {
+	return max(c.HeartbeatTimeout, time.Second)
 }

@@ -14,9 +14,9 @@ import (
 
 // The timers of meshd's servers: those of raftstore.Config.
 const (
-	raftHeartbeat = 500 * time.Millisecond
-	raftElection  = 500 * time.Millisecond
-	raftLease     = 250 * time.Millisecond
+	raftHeartbeat = 1500 * time.Millisecond
+	raftElection  = 1500 * time.Millisecond
+	raftLease     = 1500 * time.Millisecond
 )
 
 // bareStore is package bareraft, which this program serves itself.
