@@ -29,6 +29,7 @@ import (
 	"github.com/meshd/meshd/agent/expose"
 	"github.com/meshd/meshd/agent/identity"
 	"github.com/meshd/meshd/agent/identity/join"
+	"github.com/meshd/meshd/agent/internal/outage"
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/ondemand"
 	"github.com/meshd/meshd/agent/problems"
@@ -205,6 +206,7 @@ type host struct {
 	leaving    sync.Mutex     // one leave at a time
 	departure  *departure
 	prober     *reach.Prober
+	outage     *outage.Monitor
 
 	// The proxy and its traffic.
 	feed        *feed.Server
@@ -279,6 +281,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, standby capture.Han
 		return nil, err
 	}
 	h.topics.services = h.services
+	h.outage = loadOutageMonitor(h)
 	h.dns = newDNS(h)
 	h.exposed = expose.New(log, h.services)
 	h.proxy = proxyhost.New(h.proxyConfig())

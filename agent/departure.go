@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -16,6 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/meshd/meshd/agent/procnet"
+	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/meshpb"
@@ -44,7 +46,7 @@ func (a *Agent) DetectShutdown(machineStopping func(context.Context) bool) {
 	a.machineStopping = machineStopping
 }
 
-// departure tells the servers that the agent is stopping, and drains the host if the machine is shutting down. None of its state is saved,
+// departure tells the servers that the agent is stopping, and drains the host if the machine is shutting down. The drain isn't saved,
 // so the host comes back undrained.
 type departure struct {
 	log     *slog.Logger
@@ -57,7 +59,12 @@ type departure struct {
 	// inbound counts the connections from callers.
 	inbound func() (int, error)
 
+	services       func() *source.Snapshot
+	recordShutdown func()
+
 	draining atomic.Bool
+	// running holds the services from the start of the drain.
+	running atomic.Pointer[source.Snapshot]
 
 	mu      sync.Mutex // held during a drain
 	drained bool
@@ -68,9 +75,53 @@ func (h *host) newDeparture() *departure {
 	address, _ := netip.ParseAddr(h.cfg.Proxy.MeshAddress) // it may be empty
 	return &departure{
 		log: h.log, session: h.session, view: h.view, dial: h.identity.Dial, reregister: h.reregister.Announce,
-		registered: func() bool { return h.syncer.Status().Current },
-		inbound:    func() (int, error) { return procnet.Accepted(address, h.cfg.Proxy.MeshPort) },
+		registered:     func() bool { return h.syncer.Status().Current },
+		inbound:        func() (int, error) { return procnet.Accepted(address, h.cfg.Proxy.MeshPort) },
+		services:       func() *source.Snapshot { return h.services.Snapshot() },
+		recordShutdown: func() { h.outage.RecordShutdown() },
 	}
+}
+
+// withStopped adds the services that have disappeared since the drain started, as containers do during a shutdown. That preserves their
+// registrations and certificates, which they need if the host boots before the servers.
+func (d *departure) withStopped(current *source.Snapshot) *source.Snapshot {
+	running := d.running.Load()
+	if running == nil {
+		return current
+	}
+
+	present := map[string]bool{}
+	for _, service := range current.Services {
+		present[source.Key(service.Definition)] = true
+	}
+
+	all := *current
+	all.Services = slices.Clone(all.Services)
+	all.Definitions = slices.Clone(all.Definitions)
+
+	for _, service := range running.Services {
+		if !present[source.Key(service.Definition)] {
+			all.Services = append(all.Services, service)
+			all.Definitions = append(all.Definitions, service.Definition)
+		}
+	}
+
+	return &all
+}
+
+// withHeldTopics is like withStopped, for subscriptions.
+func (d *departure) withHeldTopics(topics []view.Topic) []view.Topic {
+	if !d.draining.Load() {
+		return topics
+	}
+
+	held := d.view.Reported()
+	topics = slices.AppendSeq(topics, held.Topics())
+	slices.SortFunc(topics, func(a, b view.Topic) int {
+		return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Name, b.Name), cmp.Compare(a.Source, b.Source))
+	})
+
+	return fitTopics(slices.Compact(topics), held.Has)
 }
 
 // begin runs when the agent is asked to stop, while all of its parts are still running. machineStopping may be nil.
@@ -96,9 +147,11 @@ func (d *departure) drain(ctx context.Context) error {
 	d.log.InfoContext(ctx, "the machine is shutting down; draining its instances")
 	d.servers = slices.Clone(d.view.Snapshot().AnnouncedServers())
 	rand.Shuffle(len(d.servers), func(i, j int) { d.servers[i], d.servers[j] = d.servers[j], d.servers[i] }) //nolint:gosec // it spreads load
+	d.running.CompareAndSwap(nil, d.services())
 	d.draining.Store(true)
 	d.view.RetryNow() // after an outage, the backoff can be longer than announceTimeout
 	d.reregister()
+	d.recordShutdown()
 	err := d.awaitCallers(ctx)
 	d.drained = ctx.Err() == nil
 	if c, _ := d.view.Connection(); c != nil {

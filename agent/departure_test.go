@@ -5,6 +5,8 @@ import (
 	"context"
 	"log/slog"
 	"net/http"
+	"os"
+	"path/filepath"
 	"sync/atomic"
 	"testing"
 
@@ -81,5 +83,31 @@ func TestDeparture(t *testing.T) {
 			b.start()
 			b.seen("an undrained instance", func(s agenttest.Seen) bool { return len(s.Registered) == 1 && !drained(s) })
 		})
+	}
+}
+
+// Containers stop before the agent does. Their services must still be usable if the host then boots before the servers.
+func TestShutdownKeepsStoppedServices(t *testing.T) {
+	t.Parallel()
+
+	b := newBench(t)
+	b.write("services.d/app.hcl", `service "web" {}`)
+	b.start()
+
+	leaf := filepath.Join(b.cfg.DataDir, "leaves", "service.default.web.pem")
+	hasLeaf := func() bool {
+		_, err := os.Stat(leaf)
+		return err == nil
+	}
+	check.Eventually(t, "a certificate", hasLeaf)
+
+	_, _, err := b.callContext(t.Context(), http.MethodPost, "/v1/agent/pre-shutdown", "")
+	check.NoError(t, err)
+
+	b.write("services.d/app.hcl", `service "api" {}`)
+	b.seen("both services", func(s agenttest.Seen) bool { return len(s.Registered) == 2 })
+
+	if !hasLeaf() {
+		t.Error("the stopped service's certificate was deleted")
 	}
 }

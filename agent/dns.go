@@ -86,7 +86,7 @@ func (c Config) validateDNS(p *catalog.Problems) {
 // consulDirectory returns the catalog behind Consul's names, or nil if they are off.
 func (c Config) consulDirectory(api *consulapi.Server) *consulapi.Directory {
 	if file := c.consulTokenFile(); file != "" {
-		return consulapi.NewDirectory(api, file)
+		return consulapi.LoadDirectory(api, file)
 	}
 	return nil
 }

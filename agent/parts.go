@@ -67,6 +67,7 @@ func (h *host) joinedParts() []part {
 		h.view.Run,
 		h.identity.Run,
 		h.syncer.Run,
+		h.outage.Run,
 		changes.Follow(h.updateServices, h.egress.moved.Next, h.services.Changed, h.checks.Changed, h.topics.uses.Changed, h.capture.Changed, h.transparent.Changed, h.reregister.Next, h.topics.changed.Next),
 		changes.Follow(watchFallbackSpecs(h), h.view.Changed, h.syncer.Changed),
 		changes.Follow(h.topics.watchRemotes(), h.view.Changed, h.services.Changed),

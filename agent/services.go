@@ -31,7 +31,7 @@ const verdictsFile = "checks.json"
 func (h *host) updateServices(ctx context.Context) {
 	services := h.services.Snapshot()
 	h.updateChecks(ctx, services)
-	services = withRoles(services, h.checks)
+	services = h.departure.withStopped(withRoles(services, h.checks))
 	nodeChecks := h.nodeChecks.States()
 	fallback := findFallbackSpecs(h)
 	registrations, err := registry.Registrations(h.withListings(h.proxy.AnnouncedPorts(h.withProxies(services.Services))), h.cfg.NodeName, h.cfg.Zone, h.meshAddress(), func(s source.Service) catalog.InstanceStatus {
@@ -43,8 +43,9 @@ func (h *host) updateServices(ctx context.Context) {
 		registry.Conform(registrations, fallback)
 		h.syncer.Set(registrations)
 	}
-	h.identity.Want(h.services.Definitions())
-	h.view.Subscribe(h.topics.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.topics.egressTopics(), h.topics.remoteTopics(), relayTopics(h), fallback.topics(), plan.DepartedTopics(services.DepartedServices())), view.CA(), view.Peers()), services))
+	h.identity.Want(services.Definitions)
+	topics := h.topics.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.topics.egressTopics(), h.topics.remoteTopics(), relayTopics(h), fallback.topics(), plan.DepartedTopics(services.DepartedServices())), view.CA(), view.Peers()), services)
+	h.view.Subscribe(h.departure.withHeldTopics(topics))
 }
 
 // updateChecks runs the checks of the current definitions and watches their ports.

@@ -25,11 +25,13 @@ func (h *host) proxyConfig() proxyhost.Config {
 		CaptureRules: h.transparent.captureRules, EgressTopics: h.topics.egressTopics, Offline: h.roles.offline,
 		Triggers: []changes.Source{
 			h.services.Changed, h.checks.Changed, h.view.Changed, h.topics.uses.Changed, h.capture.Changed, leaves.Changed, h.identity.RootsChanged, h.identity.FilesChanged,
-			h.transparent.Changed, h.roles.connectionChanged, h.clone.changed.Next,
+			h.transparent.Changed, h.roles.connectionChanged, h.clone.changed.Next, h.outage.Changed, h.reregister.Next,
 		},
 		Suspended: h.clone.rejected.Load,
 		NoSockets: cfg.Machine != nil,
 		Arrived:   h.reregister.Announce,
+		Node:      cfg.NodeName,
+		Ready:     func(services *source.Snapshot) map[string]bool { return readyInstances(h, services) },
 	}
 }
 

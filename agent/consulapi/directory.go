@@ -6,7 +6,9 @@ import (
 	"errors"
 	"math"
 	"net/http"
+	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/hashicorp/consul/api"
 
@@ -24,6 +26,10 @@ type Directory struct {
 	wanted  chan struct{}
 	want    sync.Once
 	changed changes.Signal
+
+	persistent bool
+	saved      atomic.Pointer[savedNames] // the previous process's names, until a server responds
+	savedIndex uint64                     // used only by Run
 
 	mu     sync.Mutex
 	mirror *mirror // nil until it is loaded
@@ -44,11 +50,12 @@ func (d *Directory) Run(ctx context.Context) error {
 	for ctx.Err() == nil {
 		_, reconnected := d.server.host.View.Connection()
 		err := d.follow(ctx)
-		if err == nil {
+		if err == nil || ctx.Err() != nil {
 			continue
 		}
 		if failureOf(err) != errNoServer { // without a server, the previous token's mirror is the best there is
 			d.set(nil, err)
+			d.discardSaved()
 		}
 		select {
 		case <-ctx.Done():
@@ -83,8 +90,10 @@ func (d *Directory) follow(ctx context.Context) error {
 			d.set(m, nil)
 			loading = nil
 		}
+		d.save(m, token)
 		select {
 		case <-ctx.Done():
+			d.save(m, token)
 			return nil
 		case <-m.ended:
 			return m.cause()
@@ -113,6 +122,7 @@ func (d *Directory) set(m *mirror, err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.mirror, d.err = m, err
+	d.saved.Store(nil)
 	d.changed.Announce()
 }
 
@@ -141,6 +151,11 @@ func (d *Directory) current() (*mirror, error) {
 
 // Node returns the address of a node, or "" if the token sees no such node.
 func (d *Directory) Node(name string) (string, error) {
+	saved := d.saved.Load()
+	if saved != nil {
+		return saved.Nodes[name], nil
+	}
+
 	m, err := d.current()
 	if err != nil {
 		return "", err
@@ -152,16 +167,30 @@ func (d *Directory) Node(name string) (string, error) {
 
 // Targets returns the instances of a service that have an address, and no critical check in health/service. captured has the
 // same meaning as in catalog.Instance.Locate.
-func (d *Directory) Targets(name catalog.Name, captured bool) (all []consul.Target, err error) {
+func (d *Directory) Targets(name catalog.Name, captured bool) ([]consul.Target, error) {
+	saved := d.saved.Load()
+
+	switch {
+	case saved != nil && captured:
+		return slices.Clone(saved.Captured[name.String()]), nil
+	case saved != nil:
+		return slices.Clone(saved.Direct[name.String()]), nil
+	}
+
 	m, err := d.current()
 	if err != nil {
 		return nil, err
 	}
+
+	return m.targets(name, captured), nil
+}
+
+func (m *mirror) targets(name catalog.Name, captured bool) (all []consul.Target) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	s := m.services[name]
 	if s == nil {
-		return nil, nil
+		return nil
 	}
 	for _, i := range s.instances {
 		n, status := m.nodes[i.Node], append(i.checks(), i.nodeChecks()...).AggregatedStatus()
@@ -182,7 +211,7 @@ func (d *Directory) Targets(name catalog.Name, captured bool) (all []consul.Targ
 			all = append(all, t)
 		}
 	}
-	return all, nil
+	return all
 }
 
 func toUint16(n int) uint16 { return uint16(min(max(n, 0), math.MaxUint16)) }

@@ -36,6 +36,7 @@ var (
 // View is the agent's stream from the servers; see view.View.
 type View interface {
 	Snapshot() *view.Snapshot
+	Reported() *view.Snapshot
 	Changed() <-chan struct{}
 	Status() view.Status
 	Connection() (*view.Connection, <-chan struct{})

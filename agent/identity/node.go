@@ -72,7 +72,7 @@ func (m *Manager) setJoinError(err error) {
 func (m *Manager) adopt(ctx context.Context, identity *join.Identity, take func(*ca.Leaf) error) error {
 	m.rotation.updating.Lock()
 	m.identity.Store(identity)
-	m.rotation.before = m.cfg.View.Snapshot()
+	m.rotation.before = m.cfg.View.Reported()
 	m.rotation.updating.Unlock()
 	m.updateRoots(ctx)
 	return take(identity.Leaf)

@@ -74,7 +74,7 @@ func (m *Manager) updateRoots(ctx context.Context) {
 	r := &m.rotation
 	r.updating.Lock()
 	defer r.updating.Unlock()
-	seen, unsaved := m.cfg.View.Snapshot(), r.unsaved.Load()
+	seen, unsaved := m.cfg.View.Reported(), r.unsaved.Load()
 	if seen != r.before {
 		r.before = nil
 		m.keepRoots(ctx, seen)

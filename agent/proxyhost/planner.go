@@ -51,6 +51,7 @@ type planner struct {
 	inputs   plan.Inputs
 	config   proxy.Config // the newest valid plan
 	departed []catalog.Name
+	ready    map[string]bool
 	made     bool          // config is set
 	fed      *proxy.Config // the part of config that was sent to the proxy
 	// origin and fedOrigin identify the content that config and fed were built from.
@@ -132,16 +133,19 @@ func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
 		departed = services.DepartedServices()
 	}
 	partLimit := m.cfg.Feed.PartLimit()
-	if p.made && partLimit == p.partLimit && slices.Equal(departed, p.departed) && in.OlderProxy == p.inputs.OlderProxy && slices.Equal(in.Uses, p.inputs.Uses) && reflect.DeepEqual(in.Captured, p.inputs.Captured) &&
+	ready := m.cfg.Ready(services)
+	if p.made && maps.Equal(ready, p.ready) && partLimit == p.partLimit && slices.Equal(departed, p.departed) && in.OlderProxy == p.inputs.OlderProxy && slices.Equal(in.Uses, p.inputs.Uses) && reflect.DeepEqual(in.Captured, p.inputs.Captured) &&
 		(in.Offline == p.inputs.Offline || p.config.Roles == nil) &&
 		in.NoCallerAddress == p.inputs.NoCallerAddress && reflect.DeepEqual(in.Places, p.inputs.Places) && in.View == p.inputs.View && in.Bundle.Equal(p.inputs.Bundle) && reflect.DeepEqual(in.Definitions, p.inputs.Definitions) {
 		return
 	}
 	p.inputs, p.departed, p.partLimit = in, departed, partLimit
+	p.ready = ready
 	config, problems := plan.Build(in)
 	plan.KeepDeparted(&config, in, departed)
 	problems = append(problems, plan.FitPolicies(&config, in.View, partLimit)...)
 	problems = append(problems, m.envoyGaps(config)...)
+	plan.AddReadiness(&config, m.cfg.Node, ready)
 	refused := ""
 	if err := config.Validate(); err != nil {
 		refused = err.Error()

@@ -75,6 +75,9 @@ type Config struct {
 	EgressTopics func() []view.Topic
 	// Suspended reports whether the proxy must carry no traffic, because this host is a clone.
 	Suspended func() bool
+	// Ready returns the instances on Node that pass readiness probes; see plan.AddReadiness.
+	Node  string
+	Ready func(*source.Snapshot) map[string]bool
 	// Triggers signal that any of the above may have changed.
 	Triggers []changes.Source
 

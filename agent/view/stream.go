@@ -114,7 +114,7 @@ func (v *View) read(s syncStream, state *session, received func()) error {
 		received()
 		switch m := m.GetMessage().(type) {
 		case *meshpb.SyncResponse_Batch:
-			next, changed, err := state.batch(v.Snapshot(), m.Batch)
+			next, changed, err := state.batch(v.Reported(), m.Batch)
 			if err != nil {
 				return err
 			}
@@ -125,7 +125,7 @@ func (v *View) read(s syncStream, state *session, received func()) error {
 				return errRestored
 			}
 		case *meshpb.SyncResponse_Alive:
-			next, changed, err := state.alive(v.Snapshot(), m.Alive)
+			next, changed, err := state.alive(v.Reported(), m.Alive)
 			if err != nil {
 				return err
 			}

@@ -114,7 +114,9 @@ type View struct {
 
 	mu         sync.Mutex
 	snapshot   *Snapshot
-	unsaved    bool // the snapshot has content that is not on disk
+	overlay    Overlay
+	overlaid   *Snapshot // caches the overlay's result for snapshot
+	unsaved    bool      // the snapshot has content that is not on disk
 	alive      time.Time
 	savedAlive time.Time // the alive that is on disk
 	topics     []Topic
@@ -150,11 +152,20 @@ func (v *View) RetryNow() {
 	}
 }
 
-// Snapshot returns the current content. It never returns nil.
+// Snapshot returns the current content, including any overlay. It never returns nil.
 func (v *View) Snapshot() *Snapshot {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	return v.snapshot
+
+	if v.overlay == nil {
+		return v.snapshot
+	}
+
+	if v.overlaid == nil {
+		v.overlaid = v.overlay(v.snapshot)
+	}
+
+	return v.overlaid
 }
 
 // Changed returns a channel that is closed when there is a newer Snapshot. Call it before calling Snapshot.
@@ -330,6 +341,7 @@ func (v *View) set(s *Snapshot, content bool, alive time.Time) {
 	first := v.alive.IsZero() && !alive.IsZero()
 	changed := content || first || s.position != v.snapshot.position || s.confirmation != v.snapshot.confirmation
 	v.snapshot, v.unsaved = s, v.unsaved || content
+	v.overlaid = nil
 	if !alive.IsZero() {
 		v.alive = alive
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/readiness"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/internal/roles"
 	"github.com/meshd/meshd/proxy/l7"
@@ -28,6 +29,12 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 	accepted := time.Now()
 	begun := p.plan.current()
 	conn, cs, err := p.meshPort.handshakeWithProxy(ctx, nc)
+	if readiness.IsProbe(cs.ServerName) { // the handshake was the response, and isn't a failed call
+		_ = nc.Close()
+		done()
+		return
+	}
+
 	l := &inboundLink{socket: nc, listener: listener}
 	if err == nil {
 		err = l.authenticate(&p.telemetry, p.liveness, conn, &cs, begun)

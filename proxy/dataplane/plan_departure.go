@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"time"
 
+	"github.com/meshd/meshd/internal/readiness"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/filterchain"
 )
@@ -31,7 +32,7 @@ func (s *snapshot) compileDepartures(before *snapshot, apps *appDialer) {
 		}
 	}
 	for _, in := range before.config.Inbounds {
-		if s.inbounds[in.ServerName] == nil && in.Role == nil { // a lost role accepts no late calls
+		if s.inbounds[in.ServerName] == nil && in.Role == nil && !readiness.IsProbe(in.ServerName) { // roles and readiness end at once
 			s.departures[in.ServerName] = &departure{route: before.inbounds[in.ServerName], since: time.Now(), accepts: true}
 		}
 	}

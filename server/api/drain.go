@@ -158,6 +158,7 @@ func (a *API) leave(c *call) (any, error) {
 	node := c.PathValue("name")
 	out := client.Result{Changes: []client.Change{}}
 	for {
+		var offline []catalog.InstanceKey
 		removed, err := a.transact(c, "", false, func(t *transaction) error {
 			if _, ok := state.Nodes.Get(t.tx, node); !ok {
 				return missing(c, c.kind, t.tx.Snapshot(), refOf(c.Request, client.KindNode))
@@ -167,6 +168,10 @@ func (a *API) leave(c *call) (any, error) {
 					Code: client.CodeConflict, Message: fmt.Sprintf("node %s is still connected, so its agent would register its instances again", node),
 					Next: "stop the agent first, drain the node, or delete the node to keep it out of the mesh",
 				}
+			}
+			offline = state.OfflineOn(t.tx.Snapshot(), node)
+			for _, key := range offline[:min(len(offline), leaveChunk)] {
+				state.OfflineInstances.Delete(t.tx, key)
 			}
 			for key := range t.tx.Snapshot().InstancesOn(node) {
 				if len(t.result.Changes) == leaveChunk {
@@ -182,7 +187,7 @@ func (a *API) leave(c *call) (any, error) {
 			return nil, err
 		}
 		out.Position, out.Changes = removed.Position, append(out.Changes, removed.Changes...)
-		if len(removed.Changes) < leaveChunk {
+		if len(removed.Changes) < leaveChunk && len(offline) <= leaveChunk {
 			return out, nil
 		}
 	}

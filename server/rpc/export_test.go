@@ -9,3 +9,6 @@ func (s *Server) Watchable() int {
 
 // SweepForgotten lets tests use a smaller limit.
 var SweepForgotten = sweepForgotten
+
+// SweepOffline lets tests choose the time and the limit.
+var SweepOffline = sweepOffline

@@ -87,7 +87,7 @@ func (s *retirer) forgetNodes(ctx context.Context) {
 		err := f.round(ctx, step)
 		if time.Since(swept) >= reapInterval {
 			swept = time.Now()
-			err = errors.Join(err, sweepForgotten(ctx, s.state, swept, maxForgotten))
+			err = errors.Join(err, sweepForgotten(ctx, s.state, swept, maxForgotten), sweepOffline(ctx, s.state, swept, maxOffline))
 		}
 		if err != nil && ctx.Err() == nil {
 			s.log.WarnContext(ctx, "failed to forget ephemeral nodes; retrying", slog.Any("error", err))

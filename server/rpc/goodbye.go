@@ -49,6 +49,11 @@ func (s *registrar) Goodbye(ctx context.Context, req *meshpb.GoodbyeRequest) (*m
 // shutDown removes a node's instances and ends its lease, as long as holds returns true. The instances go first, because callers treat
 // an instance without a lease as connected.
 func (s *registrar) shutDown(ctx context.Context, node string, holds func(state.Reader) bool) error {
+	if err := saveOffline(ctx, s.state, node, holds); err != nil {
+		s.log.WarnContext(ctx, "failed to record a node's instances; after it boots, they get no calls until it reaches a server",
+			slog.String("node", node), slog.Any("error", err))
+	}
+
 	if err := removeInstances(ctx, s.state, node, func(r state.Reader, _ catalog.InstanceKey) bool { return holds(r) }); err != nil {
 		return err
 	}

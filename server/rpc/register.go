@@ -61,7 +61,8 @@ func (s *registrar) Register(ctx context.Context, req *meshpb.RegisterRequest) (
 	if n := len(req.GetRegistrations()); n > maxRegistrations {
 		return nil, refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "too many instances: %d on node %s, the limit is %d", n, c.node, maxRegistrations)
 	}
-	if err := s.holds(s.state.Snapshot(), c.node, req.GetSession()); err != nil {
+	before := s.state.Snapshot()
+	if err := s.holds(before, c.node, req.GetSession()); err != nil {
 		return nil, err
 	}
 	response := &meshpb.RegisterResponse{}
@@ -83,6 +84,9 @@ func (s *registrar) Register(ctx context.Context, req *meshpb.RegisterRequest) (
 		return late == nil && !keep[key]
 	})
 	if err := cmp.Or(err, late); err != nil {
+		return nil, storeError(s.log, err, "remove old instances of node "+c.node)
+	}
+	if err := deleteOffline(ctx, s.state, before, state.OfflineOn(before, c.node)); err != nil {
 		return nil, storeError(s.log, err, "remove old instances of node "+c.node)
 	}
 	response.Position = topic.WirePosition(s.state.Snapshot().Position())

@@ -31,7 +31,15 @@ var advisoryFields = map[string]string{
 	"node-status.problems.subject":           problemDetail,
 	"forgotten-node.status.problems.kind":    problemDetail,
 	"forgotten-node.status.problems.subject": problemDetail,
+
+	"offline-instance":          probeHint,
+	"offline-instance.instance": probeHint,
+	"offline-instance.joined":   probeHint,
+	"offline-instance.since":    probeHint,
+	"offline-instance.until":    probeHint,
 }
+
+const probeHint = "it only tells callers which hosts to probe during an outage, and callers of an older server wait for it to return"
 
 const problemDetail = "agents report it on their own, and older servers use the problem's code and text instead"
 

@@ -28,6 +28,7 @@ func (t *Hub) advance(from *state.Snapshot) *state.Snapshot {
 	for _, c := range changes {
 		t.touch(c)
 		t.services.touchOverlay(c)
+		t.services.touchOffline(c)
 		t.listings.touchListed(c)
 	}
 	t.services.touchShapes(changes)

@@ -48,6 +48,7 @@ func (t *serviceSets) fillEndpoints(destination catalog.Name) {
 		t.serviceItems(destination, ifPresent(put))
 		t.trafficItems(destination, ifPresent(put))
 		t.overlayItems(destination, ifPresent(put))
+		t.returningItems(destination, ifPresent(put))
 		if raw := t.callersItem(destination); raw != nil {
 			put(itemCallers, raw, t.revision())
 		}
@@ -76,6 +77,7 @@ func (t *serviceSets) syncInstance(key catalog.InstanceKey) {
 		set.mark()
 	}
 	t.syncLease(key.Service, key.Node)
+	t.syncTo(set)(t.returning(key))
 }
 
 // status returns an instance's state as callers see it: the agent's report, combined with any operator drain. Its revision never decreases

@@ -36,7 +36,8 @@ func (t *peerSets) fillPeers() {
 	t.routes.refill(t.revision(), func(put func(string, []byte, uint64)) {
 		for name := range state.Pairings.All(t.snapshot) {
 			if route, ok := peering.Route(t.snapshot, name); ok {
-				put(t.derived(t.routes, name, route))
+				item := routeItem{Route: route, Returning: peering.ReturningGateways(t.snapshot, route.Near.Service)}
+				put(t.derived(t.routes, name, item))
 			}
 		}
 	})
@@ -99,7 +100,7 @@ func (t *Hub) touchPeering(changes []state.Change) {
 	}
 	touched := peering.Touched(t.snapshot, changes)
 	for _, spec := range state.Peers.All(t.snapshot) {
-		if touched[spec.Value.GatewayRef()] {
+		if touched[spec.Value.GatewayRef()] || slices.ContainsFunc(changes, affectsOffline) {
 			t.peering.fillPeers()
 			break
 		}

@@ -5,6 +5,7 @@ package consultest_test
 import (
 	"fmt"
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -58,9 +59,17 @@ func TestConsulDNS(t *testing.T) {
 	ct.Check(t, os.WriteFile(file, []byte(m.Token(t, "admin").Secret), 0o600))
 	becomes("secret.service.consul A", "127.0.0.1")
 
+	ct.Eventually(t, "true", func() string {
+		saved, _ := filepath.Glob(b.Dir + "/*/consul-names.json")
+		return fmt.Sprint(len(saved) == 1)
+	})
 	m.Kill()
 	ct.Eventually(t, "500 Internal Server Error", func() string { return ct.Get(b.API + "/v1/status/peers") })
 	has(t, ct.Dig(server, "secret.service.consul A"), "127.0.0.1")
+	b.Kill()
+	b.Process = ct.Start(t, "meshd", "agent", "--config", b.Config)
+	becomes("secret.service.consul A", "127.0.0.1")
+	becomes("a.node.consul A", ct.IP())
 	m.Start(t)
 	ct.Eventually(t, "<nil>", func() string { return fmt.Sprint(agent.ServiceDeregister("s1")) })
 	becomes("secret.service.consul A", "NXDOMAIN")

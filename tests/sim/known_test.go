@@ -14,8 +14,7 @@ func TestExpectedFailures(t *testing.T) {
 	t.Parallel()
 
 	for rule, scenario := range map[string]func(*world) error{
-		"calls work when hosts boot before the servers": orderlySiteShutdown,
-		"an unrelated write causes no new plan":         unrelatedWrite,
+		"an unrelated write causes no new plan": unrelatedWrite,
 	} {
 		t.Run(rule, func(t *testing.T) {
 			t.Parallel()
@@ -34,18 +33,6 @@ func TestExpectedFailures(t *testing.T) {
 
 // settleTime is longer than a node's lease, and than a reconnection after a short outage.
 const settleTime = 30 * time.Second
-
-func orderlySiteShutdown(w *world) error {
-	web, api := w.hostOf("web"), w.hostOf("api")
-	api.Shutdown()
-	web.Shutdown()
-	w.StopServers()
-
-	api.Start()
-	web.Start()
-
-	return sim.Await(settleTime, func() error { return web.Call(webToAPI, api.Host) })
-}
 
 func unrelatedWrite(w *world) error {
 	time.Sleep(settleTime)

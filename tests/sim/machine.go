@@ -48,7 +48,10 @@ func (m *machine) ListeningSockets() ([]procnet.Socket, error) {
 
 func (m *machine) SocketClosed() <-chan struct{} { return m.portClosed.Next() }
 
-func (m *machine) openPort(port uint16) {
+func (m *machine) openPort(port uint16) { m.servePort(port, func(net.Conn) {}) }
+
+// servePort is like openPort, but passes each connection to serve before it closes it.
+func (m *machine) servePort(port uint16, serve func(net.Conn)) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
@@ -66,7 +69,10 @@ func (m *machine) openPort(port uint16) {
 				return
 			}
 
-			_ = conn.Close()
+			go func() {
+				serve(conn)
+				_ = conn.Close()
+			}()
 		}
 	}()
 }

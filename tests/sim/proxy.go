@@ -49,7 +49,7 @@ func (p *Proxy) start() {
 	})
 
 	p.process = startProcess(func(ctx context.Context) {
-		host.machine.openPort(agent.DefaultMeshPort)
+		host.machine.servePort(agent.DefaultMeshPort, p.handshake)
 		defer host.machine.closePort(agent.DefaultMeshPort)
 		defer p.plan.Store(nil)
 		defer p.startRoleProbes(ctx)()

@@ -75,6 +75,7 @@ func (w *world) pickStep() func() {
 	add(1, w.replaceServerDisk)
 	add(1, func() { w.revertServerDisks(route) })
 	add(8, w.failHost)
+	add(2, w.shutDownSite)
 	add(3, w.partitionServer)
 	add(3, w.partitionHosts)
 	add(2, w.changeLatency)

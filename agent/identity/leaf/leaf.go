@@ -91,6 +91,7 @@ type Manager struct {
 	order   []spiffe.ID // sorted keys of entries; nil if they must be sorted again
 	wanted  map[spiffe.ID]bool
 	fresh   map[spiffe.ID]*ca.Leaf // on disk, and put into use by the next publish
+	retired map[spiffe.ID]bool     // no longer wanted, but still on disk
 	retries uint64                 // calls of Retry
 }
 
@@ -110,7 +111,10 @@ type entry struct {
 
 // New returns a Manager without leaves.
 func New(cfg Config) *Manager {
-	return &Manager{cfg: cfg, entries: map[spiffe.ID]*entry{}, wanted: map[spiffe.ID]bool{}, fresh: map[spiffe.ID]*ca.Leaf{}}
+	return &Manager{
+		cfg: cfg, entries: map[spiffe.ID]*entry{}, wanted: map[spiffe.ID]bool{}, fresh: map[spiffe.ID]*ca.Leaf{},
+		retired: map[spiffe.ID]bool{},
+	}
 }
 
 // Load reads the leaves on disk. It ignores damaged and expired ones, for which
@@ -185,6 +189,7 @@ func (m *Manager) use(l *ca.Leaf) {
 	defer m.mu.Unlock()
 	m.entries[l.ID()], m.order = m.newEntry(l), nil
 	delete(m.fresh, l.ID())
+	delete(m.retired, l.ID())
 	m.changed.Announce()
 	m.wake.Announce()
 }
@@ -198,15 +203,18 @@ func fileOf(id spiffe.ID) string {
 	return "service." + id.Namespace + "." + id.Name + suffix
 }
 
-// Want replaces the set of identities that need leaves. All other leaves are dropped and deleted from disk.
+// Want replaces the set of identities that need leaves. All other leaves are dropped. They stay on disk until a server has recorded the
+// removal, because a container that restarts during an outage can't get a new one.
 func (m *Manager) Want(ids []spiffe.ID) {
+	inSync := m.inSync()
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.wanted = make(map[spiffe.ID]bool, len(ids))
 	for _, id := range ids {
 		m.wanted[id] = true
 		if m.entries[id] == nil {
-			m.entries[id], m.order = &entry{}, nil
+			m.entries[id], m.order = m.reinstate(id), nil
 		}
 	}
 	for id := range m.entries {
@@ -216,9 +224,10 @@ func (m *Manager) Want(ids []spiffe.ID) {
 		delete(m.entries, id)
 		delete(m.fresh, id)
 		m.order = nil
-		if err := m.cfg.Dir.Remove(fileOf(id)); err != nil {
-			m.cfg.Log.Error("cannot delete the certificate of a removed service", slog.Any("error", err))
-		}
+		m.retired[id] = true
+	}
+	if inSync {
+		m.deleteRetired()
 	}
 	m.changed.Announce()
 	m.wake.Announce()
@@ -226,8 +235,13 @@ func (m *Manager) Want(ids []spiffe.ID) {
 
 // Retry makes Run retry failed requests immediately. Call it when something has changed on the servers.
 func (m *Manager) Retry() {
+	inSync := m.inSync()
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if inSync {
+		m.deleteRetired()
+	}
 	m.retries++
 	for _, e := range m.entries {
 		e.retryAt = time.Time{}

@@ -1,0 +1,35 @@
+package outage
+
+import (
+	"encoding/json"
+	"maps"
+	"slices"
+
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog/peers"
+)
+
+// restoreGateways undoes the shutdown of local mesh gateways. They have no readiness names, so callers try them only if no other is left.
+func restoreGateways(reported *view.Snapshot, edits view.Edits) {
+	for peer, raw := range reported.Items(view.Peers()) {
+		var route struct {
+			peers.Route
+
+			Returning map[string]string `json:"returning"`
+		}
+
+		if json.Unmarshal(raw, &route) != nil || len(route.Returning) == 0 {
+			continue
+		}
+
+		route.Drained = slices.DeleteFunc(route.Drained, func(node string) bool { return route.Returning[node] != "" })
+
+		if len(route.Near.Addresses) == 0 {
+			addresses := slices.Compact(slices.Sorted(maps.Values(route.Returning)))
+			route.Near.Addresses = addresses[:min(len(addresses), peers.MaxAddresses)]
+		}
+
+		restored, _ := json.Marshal(route.Route) // a value that was just decoded can be encoded
+		edits.Set(view.Peers(), peer, restored)
+	}
+}
