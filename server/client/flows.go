@@ -235,7 +235,7 @@ func failedNext(r flow.Record, destination string) []string {
 	case "bad-request", "request-timeout":
 		return []string{"fix the client: docs/reference/errors.md lists the HTTP requests that are rejected"}
 	case "overload":
-		return []string{shell.Command("meshctl top --dst %s", destination), "raise the upstream's limits in services.d, unless a proxy_overloaded alert is active"}
+		return []string{shell.Command("meshctl top --dst %s", destination), "raise the upstream's limits in services.d"}
 	case "no-leaf":
 		return []string{"meshctl check # on node " + terminal.Line(r.Node)}
 	default:
