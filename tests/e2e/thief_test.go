@@ -101,8 +101,10 @@ func TestStolenNodeKey(t *testing.T) {
 	if r := s.meshctl(0, "instances", "api", "-o", "json"); strings.Contains(r.Stdout, "thief") {
 		t.Errorf("the instances of api: %s", r.Stdout)
 	}
+	// The thief uses the host's own address. At any other, the servers would remember it as a clone.
 	hello := func(session string) *meshpb.SyncRequest {
-		return &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Hello{Hello: &meshpb.Hello{Session: session, FeatureLevel: 1}}}
+		greeting := &meshpb.Hello{Session: session, FeatureLevel: 1, Address: s.web.Address + ":7443"}
+		return &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Hello{Hello: greeting}}
 	}
 	// While the agent lives, who has its key gets no lease beside it.
 	stream, err := mesh.Sync(ctx)
