@@ -24,14 +24,14 @@ func TestJoinTokensOutliveTheirCreators(t *testing.T) {
 
 	logIn := func() (*client.Client, string) {
 		api := l.as(certain(l.login()).Secret)
-		return api, certain(api.Whoami(ctx)).Token.Accessor
+		return api, certain(api.Whoami(t.Context())).Token.Accessor
 	}
 	inviteAndLogOut := func(node string) (issued, string) {
 		api, accessor := logIn()
 		token := l.invite(api, client.JoinTokenRequest{Node: node})
 		l.wantCreatorState(token, "")
 
-		certain(api.Logout(ctx))
+		certain(api.Logout(t.Context()))
 		l.wantCreatorState(token, client.JoinTokenCreatorInactive)
 		return token, accessor
 	}

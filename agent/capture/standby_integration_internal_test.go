@@ -234,7 +234,12 @@ func TestStandbyHandover(t *testing.T) {
 
 	r := newReloadRig(t)
 	r.network.standby.Keep = func(socket syscall.Conn) error {
-		return withDescriptor(socket.(*os.File), func(fd int) error {
+		file, ok := socket.(*os.File)
+		if !ok {
+			t.Fatalf("the socket is a %T, want a file", socket)
+		}
+
+		return withDescriptor(file, func(fd int) error {
 			duplicate, err := unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 0)
 			stored = append(stored, os.NewFile(uintptr(duplicate), "kept"))
 

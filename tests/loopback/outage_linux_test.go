@@ -145,7 +145,7 @@ func (s *featureSite) awaitCalls(when string) {
 
 	check.Retry(s.t, "a datagram is echoed", func() error {
 		conn := check.Must(net.Dial("udp", s.udp))
-		defer conn.Close()
+		defer func() { _ = conn.Close() }()
 
 		check.NoError(s.t, conn.SetDeadline(time.Now().Add(2*time.Second)))
 		check.Must(conn.Write([]byte("ping")))

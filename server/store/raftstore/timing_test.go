@@ -44,6 +44,8 @@ func TestFailoverTime(t *testing.T) {
 
 	for _, size := range []int{3, 5} {
 		t.Run(fmt.Sprint(size, " members"), func(t *testing.T) {
+			t.Parallel()
+
 			synctest.Test(t, func(t *testing.T) {
 				c := newClusterOf(t, size, func(cfg *raftstore.Config) {
 					cfg.CommitInterval = 100 * time.Millisecond // saves CPU time
@@ -106,6 +108,8 @@ func TestLeaderSurvivesSilence(t *testing.T) {
 		"both followers have less time": {[]time.Duration{short, short, long}, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
 			synctest.Test(t, func(t *testing.T) {
 				c := newTimedCluster(t, tt.timeouts...)
 				leader := c.members[2]
