@@ -130,7 +130,7 @@ func (ls *listeners) update(ctx context.Context, wanted []proxy.Listener, socket
 		}
 		var l *listener
 		if err == nil {
-			l, err = newListener(want, ls.kinds[want.Kind], file, cookie)
+			l, err = newListener(want, ls.kinds[want.Kind], file, cookie) //nolint:contextcheck,nolintlint // only Windows binds here, which doesn't block
 		}
 		if err != nil {
 			ls.log.LogAttrs(ctx, slog.LevelError, "cannot use the listener's socket", slog.String("listener", want.Name), slog.Any("error", err))
