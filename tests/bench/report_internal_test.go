@@ -57,7 +57,7 @@ func TestPage(t *testing.T) {
 		"| HTTP/1.1 at 1,000 requests/s | added median | 0.00 | 0.20 | 0.20 | 0.24 | 0.40 | ",
 		"| HTTP/1.1 at 1,000 requests/s | ratio of added medians | – | – | 1.000 (1.000 to 1.000) | 0.833 (0.833 to 0.833) | 0.500 (0.500 to 0.500) | ",
 	)
-	const server = "\n## Writes\n| clients | store | writes/s |\n| 16 | meshd | 25 (20 to 30) |\n| 16 | etcd | 25 (20 to 30) |\n"
+	server := string(check.Must(os.ReadFile("../../docs/benchmarks-server.md")))
 	readme, err := headline.Section(page, server)
 	check.NoError(t, err)
 	wantLines(t, readme,
@@ -66,7 +66,8 @@ func TestPage(t *testing.T) {
 		"50 instances | 30.0 µs | 25–25% less | tie |\n",
 		"| Redis GET, 50 connections | 30.0 µs | 50–50% less | **50–50% more** |\n",
 		"| Very first TCP connection to a service | 30.0 µs | ",
-		"add 0.20 ms to the median latency", "uses 5.0 MiB of private memory",
+		"add 0.20 ms to the median latency",
+		"| HTTP/1.1 request at full load | Envoy | CPU 1.5× |\n",
 	)
 }
 

@@ -1,161 +1,162 @@
 // Package headline generates the README's Performance section from the tables of the two
-// benchmark pages, so that a reader can find each of its numbers there.
+// benchmark pages. The section lists every workload that another proxy wins, and quotes no
+// difference that the control, a second copy of mesh-proxy, contradicts.
 package headline
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/meshd/meshd/tests/bench/figure"
 )
 
 const (
-	httpTable = "HTTP and gRPC"
-	tcpTable  = "TCP"
-	mesh      = "mesh-proxy"
-	tie       = "tie"
+	httpTable    = "HTTP and gRPC"
+	tcpTable     = "TCP"
+	latencyTable = "Latency"
+	steady       = "HTTP/1.1 at 1,000 requests/s"
+	mesh         = "mesh-proxy"
+	control      = "control"
+	ratioPrefix  = "÷ "
 )
 
 // Section returns the body of the section, given the Markdown of the proxy and server benchmark
-// pages. It fails if a page lacks a result that the section quotes.
+// pages. It fails if a page lacks a result that the section quotes, or if the proxy page has an unknown table.
 func Section(proxyPage, serverPage string) (string, error) {
-	proxy, server := &page{text: proxyPage}, &page{text: serverPage}
+	proxy, server := parsePage(proxyPage), parsePage(serverPage)
+
 	var out strings.Builder
 	out.WriteString("<!-- Generated from the benchmark pages by: go test ./tests/bench/headline -update -->\n\n")
-	writeProxies(&out, proxy)
-	ours, etcd := server.cell("Writes", "16 | meshd", "writes/s"), server.cell("Writes", "16 | etcd", "writes/s")
-	fmt.Fprintf(&out, "In the [server benchmarks](docs/benchmarks-server.md) with 16 clients, meshd handles %s writes per second and etcd handles %s, %s.\n",
-		ours, etcd, server.compareWrites(ours, etcd))
+	writeCPU(&out, proxy)
+	writeLosses(&out, proxy.losses())
+	writeLatency(&out, proxy)
+	writeMemory(&out, server)
+	writeServers(&out, server)
+
 	return out.String(), errors.Join(proxy.err, server.err)
 }
 
-// writeProxies writes the comparison with other proxies.
-func writeProxies(out *strings.Builder, proxy *page) {
-	const steady = "HTTP/1.1 at 1,000 requests/s"
-	out.WriteString("This table shows the total CPU time of two mesh-proxy hops with mutual TLS. " +
-		"Each peer is in its best measured configuration for the row. Performance on more than two cores is unmeasured.\n" +
-		"Responses are 100 bytes unless noted. A warm connection follows one that just closed, and a cold one opens while the service's existing links are all in use.\n" +
-		"The ranges are the 95% confidence intervals from the [proxy benchmarks](docs/benchmarks.md), or the full range where there were few samples. A tie means that the difference is within the noise.\n\n" +
+// title returns the README's name for a workload, which defaults to its name on the proxy page.
+func title(workload string) string {
+	titles := map[string]string{
+		steady: "HTTP/1.1 request at 1,000 per second",
+
+		"HTTP/1.1, 100 B":                     "HTTP/1.1 request at full load",
+		"realistic, 50 instances":             "2 KiB POST with 15 headers and a 1 KiB response, 50 instances",
+		"gRPC unary, 100 B":                   "gRPC unary call at full load",
+		"Redis, 50 connections":               "Redis GET, 50 connections",
+		"bulk transfer":                       "Bulk TCP",
+		"new connection, warm":                "New TCP connection, warm",
+		"new connection, cold":                "New TCP connection, cold",
+		"very first connection":               "Very first TCP connection to a service",
+		"new connection, in a burst of 100":   "Burst of 100 connections",
+		"burst of 100 with no link":           "Burst of 100 connections to a new service",
+		"next to two downloads":               "Requests next to two downloads at full speed",
+		"next to downloads at equal rates":    "Requests next to downloads at a fixed rate",
+		"1% loss and 20 ms of delay":          "Requests with 1% packet loss and 20 ms of delay",
+		"instances: 1 of 3 fails immediately": "One of three instances fails",
+		"instances: 1 of 2 fails immediately": "One of two instances fails",
+	}
+
+	return cmp.Or(titles[workload], workload)
+}
+
+// writeCPU writes the CPU time of a selection of common workloads.
+func writeCPU(out *strings.Builder, proxy *page) {
+	out.WriteString("This is the CPU time of two hops with mutual TLS, from the [proxy benchmarks](docs/benchmarks.md) on two cores. " +
+		"Each peer is in its best measured configuration, and responses are 100 bytes unless noted.\n" +
+		"Ranges span all samples, or the 95% confidence interval if there are enough. " +
+		"A difference is a tie unless it also holds for a second copy of mesh-proxy.\n\n" +
 		"| Traffic | mesh-proxy | vs. HAProxy | vs. Envoy |\n|---|---|---|---|\n")
-	for _, r := range []struct {
-		title, table, row string
+
+	for _, w := range []struct {
+		table, workload string
 		// optional rows are quoted only if the page has them.
 		optional bool
 	}{
-		{"HTTP/1.1 request at full load", httpTable, "HTTP/1.1, 100 B", false},
-		{"HTTP/1.1 request at 1,000 per second", httpTable, steady, false},
-		{"2 KiB POST with 15 headers and a 1 KiB response, 50 instances", httpTable, "realistic, 50 instances", true},
-		{"gRPC unary call at full load", httpTable, "gRPC unary, 100 B", false},
-		{"Redis GET, 50 connections", tcpTable, "Redis, 50 connections", true},
-		{"Bulk TCP", tcpTable, "bulk transfer", false},
-		{"New TCP connection, warm", tcpTable, "new connection, warm", false},
-		{"New TCP connection, cold", tcpTable, "new connection, cold", false},
-		{"Very first TCP connection to a service", tcpTable, "very first connection", true},
+		{httpTable, "HTTP/1.1, 100 B", false},
+		{httpTable, steady, false},
+		{httpTable, "realistic, 50 instances", true},
+		{httpTable, "gRPC unary, 100 B", false},
+		{tcpTable, "Redis, 50 connections", true},
+		{tcpTable, "bulk transfer", false},
+		{tcpTable, "new connection, warm", false},
+		{tcpTable, "new connection, cold", false},
+		{tcpTable, "very first connection", true},
 	} {
-		if _, ok := proxy.lookup(r.table, r.row, mesh); !ok && r.optional {
+		if _, ok := proxy.lookup(w.table, w.workload); !ok && w.optional {
 			continue
 		}
 
-		haproxy := proxy.compareCPU(proxy.bestOf(r.table, r.row, "HAProxy"))
-		envoy := proxy.compareCPU(proxy.bestOf(r.table, r.row, "Envoy"))
-		fmt.Fprintf(out, "| %s | %s | %s | %s |\n", r.title, proxy.cell(r.table, r.row, mesh), haproxy, envoy)
+		r := proxy.row(w.table, w.workload)
+		fmt.Fprintf(out, "| %s | %s | %s | %s |\n",
+			title(w.workload), proxy.cell(r, mesh), proxy.describeCPU(r, "HAProxy"), proxy.describeCPU(r, "Envoy"))
 	}
-	added := func(what, name string) string { return proxy.cell("Latency", steady+" | added "+what, name) }
-	fmt.Fprintf(out, "\nAt 1,000 requests per second, the two hops add %s ms to the median latency and %s ms to the p99 (HAProxy: %s and %s ms). "+
-		"An idle mesh-proxy uses %s of private memory, not counting the pages of its binary.\n",
-		added("median", mesh), added("p99", mesh), added("median", "HAProxy"), added("p99", "HAProxy"), proxy.cell("Memory", mesh, "caller's proxy"))
+
+	out.WriteString("\nA warm connection follows one that just closed. " +
+		"Cold ones are measured once eight connections per instance are open, so they exclude the TLS handshakes that those eight pay for.\n\n")
 }
 
-// page reads results from a benchmark page, and collects the errors of all lookups.
-type page struct {
-	text string
-	err  error
-}
+// describeCPU compares mesh-proxy with the peer's configuration that uses the least CPU time. Losses are bold.
+func (p *page) describeCPU(r row, peer string) string {
+	ratio, overHTTP2 := p.cell(r, ratioPrefix+peer), r.get(ratioPrefix+peer+"-h2")
+	if ratio == figure.Missing || (overHTTP2 != figure.Missing && p.number(overHTTP2) > p.number(ratio)) {
+		ratio = overHTTP2
+	}
+	if ratio == figure.Missing {
+		return ratio
+	}
 
-// bestOf returns the ratio to the peer's configuration that uses the least CPU time.
-func (p *page) bestOf(heading, row, peer string) string {
-	overHTTP2, _ := p.lookup(heading, row, "÷ "+peer+"-h2")
-	return p.higher(p.cell(heading, row, "÷ "+peer), overHTTP2)
-}
+	low, high := p.interval(ratio)
 
-// cell is like lookup, but records an error if the cell doesn't exist.
-func (p *page) cell(heading, row, column string) string {
-	cell, ok := p.lookup(heading, row, column)
-	if !ok {
-		p.err = errors.Join(p.err, fmt.Errorf("table %q has no cell in row %q and column %q", heading, row, column))
-	}
-	return cell
-}
-
-// lookup returns a cell of the table under a heading. row is the text of the row's leading cells.
-func (p *page) lookup(heading, row, column string) (cell string, ok bool) {
-	_, section, _ := strings.Cut(p.text, "\n## "+heading+"\n")
-	section, _, _ = strings.Cut(section, "\n## ")
-	var header []string
-	for line := range strings.Lines(section) {
-		if !strings.HasPrefix(line, "| ") {
-			continue
-		}
-		cells := strings.Split(strings.Trim(line, "| \n"), " | ")
-		if header == nil {
-			header = cells
-		} else if i := slices.Index(header, column); i >= 0 && i < len(cells) && strings.HasPrefix(line, "| "+row+" | ") {
-			return cells[i], true
-		}
-	}
-	return figure.Missing, false
-}
-
-// interval returns the bounds in a cell such as "68.3 (0.67 to 1.10)".
-func (p *page) interval(cell string) (low, high float64) {
-	_, bounds, _ := strings.Cut(cell, "(")
-	if _, err := fmt.Sscanf(bounds, "%f to %f)", &low, &high); err != nil {
-		p.err = errors.Join(p.err, fmt.Errorf("read the interval in %q: %w", cell, err))
-	}
-	return low, high
-}
-
-// higher returns the cell with the higher ratio, which is the less favorable one for mesh-proxy. Either cell may be empty.
-func (p *page) higher(a, b string) string {
-	if a == figure.Missing {
-		return b
-	}
-	if b == figure.Missing {
-		return a
-	}
-	lowA, highA := p.interval(a)
-	if lowB, highB := p.interval(b); lowB+highB > lowA+highA {
-		return b
-	}
-	return a
-}
-
-// compareCPU turns the interval of a CPU time ratio into percentages. Losses are bold.
-func (p *page) compareCPU(cell string) string {
-	if cell == figure.Missing {
-		return cell
-	}
-	switch low, high := p.interval(cell); {
-	case high < 1:
+	switch p.compareRatio(ratio, p.cell(r, ratioPrefix+control)) {
+	case won:
 		return fmt.Sprintf("%.0f–%.0f%% less", 100*(1-high), 100*(1-low))
-	case low > 1:
+	case lost:
 		return fmt.Sprintf("**%.0f–%.0f%% more**", 100*(low-1), 100*(high-1))
 	default:
-		return tie
+		return "tie"
 	}
 }
 
-// compareWrites names the faster store, unless the intervals of their write rates overlap.
-func (p *page) compareWrites(ours, etcd string) string {
-	low, high := p.interval(ours)
-	switch etcdLow, etcdHigh := p.interval(etcd); {
-	case low > etcdHigh:
-		return "so meshd is faster"
-	case high < etcdLow:
-		return "so etcd is faster"
-	default:
-		return "which is a " + tie
+// writeLatency writes the added median of the slower copy of mesh-proxy, and HAProxy's unless it is a tie.
+func writeLatency(out *strings.Builder, proxy *page) {
+	added := proxy.row(latencyTable, steady, "added median")
+	slower := max(proxy.number(added.get(mesh)), proxy.number(added.get(control)))
+	fmt.Fprintf(out, "At 1,000 requests per second, the two hops add %.2f ms to the median latency", slower)
+
+	ratios := proxy.row(latencyTable, steady, "ratio of added medians")
+	if proxy.compareRatio(ratios.get("HAProxy"), ratios.get(control)) != tied {
+		fmt.Fprintf(out, " (HAProxy: %s ms)", added.get("HAProxy"))
 	}
+
+	out.WriteString(".\n")
+}
+
+// writeMemory writes the memory of an agent and its proxy. The sizing table repeats one real host's
+// measurement in every column, and labels it as extrapolated only because that host's mesh is smaller.
+func writeMemory(out *strings.Builder, server *page) {
+	busy := server.row("Sizing", "per host: agent and proxy private memory, MiB")
+	fmt.Fprintf(out, "With that load, 20 services and a changing mesh, "+
+		"a host's agent and proxy together use [%.0f MiB](docs/benchmarks-server.md#sizing) of private memory.\n",
+		server.number(server.cell(busy, "20 hosts")))
+}
+
+// writeServers compares the servers' writes with etcd's.
+func writeServers(out *strings.Builder, server *page) {
+	const rate, cpu = "writes/s", "CPU µs per write"
+
+	ours, etcd := server.row("Writes", "16", "meshd"), server.row("Writes", "16", "etcd")
+	conclusions := map[verdict]string{won: "so meshd is faster", lost: "so etcd is faster", tied: "which is a tie"}
+	fmt.Fprintf(out, "In the [server benchmarks](docs/benchmarks-server.md) with 16 clients, meshd handles %.0f writes per second and etcd %.0f, %s.",
+		server.number(ours.get(rate)), server.number(etcd.get(rate)),
+		conclusions[server.compareIntervals(ours.get(rate), etcd.get(rate), higherIsBetter)])
+
+	if server.compareIntervals(ours.get(cpu), etcd.get(cpu), lowerIsBetter) == lost {
+		fmt.Fprintf(out, " meshd uses %.0f%% more CPU per write.", 100*(server.number(ours.get(cpu))/server.number(etcd.get(cpu))-1))
+	}
+
+	out.WriteString("\n")
 }
