@@ -18,6 +18,16 @@ func Size[T any](usual, full T) T {
 	return usual
 }
 
+// Quick returns short under -short, as in make test, and long otherwise, as in CI. Call it from a
+// test, because flags aren't parsed yet when package variables are initialized.
+func Quick[T any](short, long T) T {
+	if testing.Short() {
+		return short
+	}
+
+	return long
+}
+
 // Target fails the test if something took longer than its target. It does nothing unless
 // [Full] is true, because elapsed time on a busy machine says nothing about the product.
 func Target(tb testing.TB, what string, took, target time.Duration) {
