@@ -41,10 +41,9 @@ func (m *meshDialer) addGroups(s *snapshot, e *endpoint) {
 	}
 
 	config := multiplex.GroupConfig{
-		Budget:  &m.windows,
-		Bulk:    &upstream.bulk,
-		Paused:  m.pauseLogger(e),
-		Dialing: func() bool { return len(e.dials) > 0 },
+		Budget: &m.windows,
+		Bulk:   &upstream.bulk,
+		Paused: m.pauseLogger(e),
 		DialSubflow: func(ctx context.Context, link multiplex.Conn) (multiplex.Flow, error) {
 			flow, err := m.dialSubflow(ctx, e, link.RemoteAddr().String())
 			if err != nil {

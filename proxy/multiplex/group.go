@@ -26,8 +26,6 @@ type GroupConfig struct {
 	Usable func(Conn) bool
 	// DialSubflow is called when channels of a link are waiting for the network.
 	DialSubflow SubflowDialer
-	// Dialing reports whether a connection to the endpoint is being set up. It must not block.
-	Dialing func() bool
 	// Paused is as in PoolConfig.
 	Paused func(cause error, pause time.Duration)
 }
@@ -159,11 +157,8 @@ func (g *Group) TakeIdle() *Channel {
 		return nil
 	}
 
-	// After bulk, requests move to dedicated links one at a time. Otherwise, a whole pool would wait for its handshakes at once.
+	// Idle channels stay in use after bulk, because replacing each one would make a request wait for a handshake.
 	afterBulk := g.cfg.Bulk.pause.running()
-	if afterBulk && !g.cfg.Dialing() {
-		return nil
-	}
 
 	count, turn := int64(len(members)), g.turn.Add(1)
 	for i := range count {

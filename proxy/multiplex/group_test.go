@@ -28,7 +28,6 @@ type group struct {
 	accepted chan *multiplex.Channel
 	wires    []*wire // the caller's
 	unusable multiplex.Conn
-	dialing  bool
 }
 
 func newGroup(t *testing.T) *group {
@@ -36,11 +35,10 @@ func newGroup(t *testing.T) *group {
 
 	g := &group{t: t, accepted: make(chan *multiplex.Channel, 1)}
 	g.Group = multiplex.NewGroup(multiplex.GroupConfig{
-		Budget:  &g.budget,
-		Bulk:    &g.bulk,
-		Usable:  func(conn multiplex.Conn) bool { return conn != g.unusable },
-		Paused:  func(error, time.Duration) {},
-		Dialing: func() bool { return g.dialing },
+		Budget: &g.budget,
+		Bulk:   &g.bulk,
+		Usable: func(conn multiplex.Conn) bool { return conn != g.unusable },
+		Paused: func(error, time.Duration) {},
 		DialSubflow: func(context.Context, multiplex.Conn) (multiplex.Flow, error) {
 			return nil, net.ErrClosed
 		},
@@ -363,7 +361,7 @@ func TestDrainingLinkWaitsOnlyForUndeliveredData(t *testing.T) {
 	}
 }
 
-func TestRequestsLeaveGraduallyAfterBulk(t *testing.T) {
+func TestIdleChannelsAreReusedAfterBulk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newGroup(t)
 
@@ -373,13 +371,12 @@ func TestRequestsLeaveGraduallyAfterBulk(t *testing.T) {
 		caller.Release()
 
 		g.bulk.Note(1 << 20)
-		if g.TakeIdle() != nil {
-			t.Fatal("the first request after bulk got a channel instead of a dedicated link")
+		if g.TakeIdle() != caller {
+			t.Error("a request must wait for a handshake, although a channel is idle")
 		}
 
-		g.dialing = true
-		if g.TakeIdle() != caller {
-			t.Error("a request must make a second handshake, although a channel is idle")
+		if g.Reserve() != nil {
+			t.Error("a new channel was opened during the pause for bulk")
 		}
 	})
 }
