@@ -24,16 +24,16 @@ var loadCheckout = sync.OnceValues(func() (*arch.Tree, error) {
 // the rules of shape.
 func TestImports(t *testing.T) {
 	t.Parallel()
+	tree, err := loadCheckout()
+	if err != nil {
+		t.Fatal(err)
+	}
 	if *update {
-		tree, err := loadCheckout()
-		if err != nil {
-			t.Fatal(err)
-		}
 		if err := os.WriteFile("imports.txt", []byte(tree.ImportList()), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
-	problems, err := arch.Check(os.DirFS("../../.."))
+	problems, err := arch.CheckTree(os.DirFS("../../.."), tree)
 	if err != nil {
 		t.Fatal(err)
 	}

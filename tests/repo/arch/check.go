@@ -18,6 +18,12 @@ func Check(fsys fs.FS) ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	return CheckTree(fsys, tree)
+}
+
+// CheckTree is like Check, for a module that is already loaded.
+func CheckTree(fsys fs.FS, tree *Tree) ([]string, error) {
 	rows, err := Table(fsys)
 	if err != nil {
 		return nil, err

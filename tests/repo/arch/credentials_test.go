@@ -18,17 +18,12 @@ func eachDeclaration(t *testing.T, visit func(file string, decl ast.Decl, fset *
 	if err != nil {
 		t.Fatal(err)
 	}
-	fset := token.NewFileSet()
 	for _, file := range tree.Files {
 		if file.Test || file.Generated || strings.HasPrefix(file.Path, "tests/") || strings.Contains(file.Path, "test/") {
 			continue
 		}
-		parsed, err := parser.ParseFile(fset, "../../../"+file.Path, nil, parser.SkipObjectResolution)
-		if err != nil {
-			t.Fatal(err)
-		}
-		for _, decl := range parsed.Decls {
-			visit(file.Path, decl, fset)
+		for _, decl := range file.Syntax.Decls {
+			visit(file.Path, decl, tree.Positions)
 		}
 	}
 }

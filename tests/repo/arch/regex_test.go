@@ -2,10 +2,7 @@ package arch_test
 
 import (
 	"go/ast"
-	"go/parser"
-	"go/token"
 	"go/types"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -33,10 +30,7 @@ func TestOnlyOnePackageCompilesExpressions(t *testing.T) {
 		if f.Test || exempt[f.Path] != "" || strings.HasPrefix(f.Path, "tests/") || strings.HasPrefix(f.Path, "internal/regex/") {
 			continue
 		}
-		file, err := parser.ParseFile(token.NewFileSet(), filepath.Join("../../..", f.Path), nil, parser.SkipObjectResolution)
-		if err != nil {
-			t.Fatal(err)
-		}
+		file := f.Syntax
 		var prefixes []string
 		for _, spec := range file.Imports {
 			name := spec.Path.Value[strings.LastIndexAny(spec.Path.Value, "/-")+1:]

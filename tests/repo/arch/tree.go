@@ -33,6 +33,8 @@ type Tree struct {
 	Packages map[string]*Package
 	// Files are the Go files of Packages, and test files.
 	Files []File
+	// Positions resolves the positions in the syntax trees of Files.
+	Positions *token.FileSet
 
 	// unbuilt are the folders that hold a Go file which no build includes.
 	unbuilt map[string]bool
@@ -57,6 +59,7 @@ type File struct {
 	Inits     []int // lines on which an init function starts
 	Sleeps    []int // lines that use time.Sleep on the real clock
 	Nolints   []Nolint
+	Syntax    *ast.File
 }
 
 // Load reads the module at the root of fsys. It fails on the first file that
@@ -70,7 +73,7 @@ func Load(fsys fs.FS) (*Tree, error) {
 	if err != nil {
 		return nil, err
 	}
-	t := &Tree{Module: module, Packages: map[string]*Package{}, unbuilt: map[string]bool{}}
+	t := &Tree{Module: module, Positions: token.NewFileSet(), Packages: map[string]*Package{}, unbuilt: map[string]bool{}}
 	err = fs.WalkDir(fsys, ".", func(name string, d fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
@@ -134,7 +137,7 @@ func (t *Tree) add(fsys fs.FS, name string) error {
 	if err != nil {
 		return err
 	}
-	fset := token.NewFileSet()
+	fset := t.Positions
 	f, err := parser.ParseFile(fset, name, src, parser.ParseComments|parser.SkipObjectResolution)
 	if err != nil {
 		return err
@@ -153,6 +156,7 @@ func (t *Tree) add(fsys fs.FS, name string) error {
 		Inits:     inits(fset, f),
 		Sleeps:    realClockSleeps(name, fset, f),
 		Nolints:   nolints(fset, f),
+		Syntax:    f,
 	}
 	t.Files = append(t.Files, file)
 	if file.Test {

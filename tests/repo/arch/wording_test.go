@@ -6,14 +6,11 @@ import (
 	"go/token"
 	"go/types"
 	"os"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 	"testing"
-
-	"github.com/meshd/meshd/tests/repo/arch"
 )
 
 var (
@@ -33,7 +30,7 @@ var (
 func TestNoCodeReadsMessages(t *testing.T) {
 	t.Parallel()
 
-	tree, err := arch.Load(os.DirFS("../../.."))
+	tree, err := loadCheckout()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -45,12 +42,7 @@ func TestNoCodeReadsMessages(t *testing.T) {
 			continue
 		}
 
-		file, err := parser.ParseFile(token.NewFileSet(), filepath.Join("../../..", f.Path), nil, parser.SkipObjectResolution)
-		if err != nil {
-			t.Fatal(err)
-		}
-
-		for _, decl := range file.Decls {
+		for _, decl := range f.Syntax.Decls {
 			place := f.Path
 			if function, ok := decl.(*ast.FuncDecl); ok {
 				place += ":" + function.Name.Name
