@@ -126,7 +126,7 @@ const restartTimeout = 70 * time.Second
 func restartCommand(a *cli.App) *cobra.Command {
 	host := cli.Agent{Timeout: restartTimeout}
 	c := &cobra.Command{
-		Use: "restart [PROXY]", Short: "Restart this host's proxy without dropping connections", Args: cobra.MaximumNArgs(1),
+		Use: "restart [PROXY]", Short: "Restart this host's proxy, letting open connections drain", Args: cobra.MaximumNArgs(1),
 		Long: `Start a new mesh-proxy process from the installed binary, for example after an
 upgrade. The new process takes over the listening sockets. The old process stops
 accepting connections and exits once its connections finish or its drain timeout
