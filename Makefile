@@ -13,7 +13,11 @@ export CGO_ENABLED := 0
 # Programs, tests, linters and tools use the same flags, so each package is compiled once.
 # Tests skip vet, because lint includes its checks. Skipping DWARF shortens every compile:
 # stack traces and profiles don't need it, and a debugger builds its own binary.
-export GOFLAGS := -trimpath -buildvcs=false -vet=off -gcflags=all=-dwarf=false $(TOOLEXEC)
+RELEASE_FLAGS := -trimpath -buildvcs=false -vet=off -gcflags=all=-dwarf=false $(TOOLEXEC)
+# Envoy's generated API is huge and has only accessors and validators, so only `make package` optimizes it.
+export GOFLAGS := $(RELEASE_FLAGS) $(foreach owner,envoyproxy cncf,'-gcflags=github.com/$(owner)/...=-N -l -dwarf=false')
+# Where every CPU is busy anyway, single-threaded compilers and linkers need less CPU time.
+SINGLE_THREADED := '-toolexec=env GOMAXPROCS=1 GOGC=800'
 # For commands that only compile or analyze: trade memory for time.
 FAST := GOGC=400 GOMEMLIMIT=4GiB
 # For code that is compiled only to be checked, and never runs: skip the optimizer.
@@ -86,12 +90,12 @@ FAULT_PKGS := ./tests/fault $(addprefix ./tests/fault/,cluster disk faultfs hist
 # The lanes of `make ci`: a niceness, then targets that run in order. Two lanes of tests
 # keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
 # e2e and fault each start dozens of processes, so they share a lane. The shorter suites,
-# longest first, go to whichever lane is free, so that both finish together.
+# longest first, go to whichever lane is free, so that all of them finish together.
 SHORT := $(addprefix test-,terraform motion tagged race nomad databases packages conformance ui day churn reach hybrid differential images traffic consultest)
 LANES = \
 	'0 test-e2e test-fault $(SHORT)' \
 	'0 test test-docs test-ansible $(SHORT)' \
-	'10 prebuild-race gen-check $(LINTS) site cross-check'
+	'10 prebuild-race gen-check $(LINTS) site cross-check 0 $(SHORT)'
 
 .PHONY: help
 help: ## list the main targets; ALL=1 lists the others too
@@ -120,14 +124,20 @@ cross-check: #: check that Windows and macOS still compile
 	GOOS=windows GOARCH=amd64 $(FAST) $(UNOPTIMIZED) go build ./cmd/meshctl ./cmd/meshd ./cmd/mesh-proxy
 	GOOS=darwin GOARCH=arm64 $(FAST) $(UNOPTIMIZED) go build -o /dev/null ./cmd/meshctl
 
-# go test starts packages in the order given, so the longest go first and the rest fill their waits.
-LONGEST := ./proxy/dataplane ./server ./tests/e2e/remedies ./tests/e2e/loopback ./cmd/meshctl ./server/store/raftstore
-# With the default GOGC, the linker and the tests spend much of their time collecting small heaps.
-UNIT = GOGC=400 go test -p $$((2 * $(JOBS))) -parallel $(JOBS) -timeout 30m $(if $(filter ./...,$(PKGS)),$(LONGEST)) $(PKGS)
+# go test starts packages in the order given. Those that compile quickly give the first results,
+# the longest come next, and the rest fill their waits.
+ORDER := ./ca/spiffe ./catalog/... ./intentions/... ./proxy/dataplane ./proxy/l7 ./proxy/http2 ./server/store/... \
+	./server ./server/alert ./tests/model/... ./cmd/meshctl ./tests/e2e/loopback ./tests/e2e/remedies ./tests/...
 
+# The tests of one run check only once that the programs are up to date; see tests/testutil/programs.
+test ci: export MESHTEST_RUN := $(or $(MESHTEST_RUN),$(shell date +%s)-$(shell echo $$$$))
+
+# With the default GOGC, the tests spend much of their time collecting small heaps.
 .PHONY: test
-test: ## run the tests that need only Go; LONG=1 runs the randomized and stress tests at full size
-	$(UNIT) $(if $(LONG),,-short)
+test: ## run the tests that need only Go; LONG=1 runs the exhaustive and stress tests at full size
+	@echo 'Compiling and running the tests. The first run also compiles every dependency.'
+	@GOGC=400 go run ./tests/testutil/progress $(SINGLE_THREADED) -p $$((2 * $(JOBS))) -parallel $(JOBS) -timeout 30m \
+		$(if $(LONG),,-short) $(if $(filter ./...,$(PKGS)),$(ORDER)) $(PKGS)
 
 .PHONY: suite
 suite: ## run the integration suite NAME, at full size with FULL=1; without NAME, list the suites (root)
@@ -138,13 +148,12 @@ suite: ## run the integration suite NAME, at full size with FULL=1; without NAME
 	[[ -z '$(NAME)' ]] || { echo 'make suite: unknown suite $(NAME): choose one of the above' >&2; exit 2; }
 
 .PHONY: ci
-# CI keeps every CPU busy, and a single-threaded compiler needs a sixth less CPU time.
 # -toolexec also reaches the builds that tests start, but not the programs under test.
-ci: export TOOLEXEC := '-toolexec=env GOMAXPROCS=1 GOGC=400'
+ci: export TOOLEXEC := $(SINGLE_THREADED)
 ci: ## what CI runs: lint, gen-check, test, test-race and the integration suites, side by side (root)
 	@[[ $$(id -u) == 0 ]] || { echo "make ci: the integration suites need root; make test and make lint don't" >&2; exit 1; }
 	@tests/testutil/setup/lanes.sh '0 setup-ci' '0 prebuild'
-	@LONG=1 tests/testutil/setup/lanes.sh $(LANES)
+	@LONG=1 INSTALLED_SETS='$(CI_SETS)' tests/testutil/setup/lanes.sh $(LANES)
 
 .PHONY: check
 check: ci race bench-guard ## everything that a change must pass: ci, race and bench-guard (root)
@@ -157,8 +166,9 @@ setup-fleet:
 setup-nomad:
 	@tests/testutil/setup/tools.sh test fleet nomad
 # Lanes must not install the same thing at once, so this installs all that they share.
+CI_SETS := test fleet nomad patroni lint gen
 setup-ci:
-	@tests/testutil/setup/tools.sh test fleet nomad patroni lint gen
+	@tests/testutil/setup/tools.sh $(CI_SETS)
 	@$(MAKE) --no-print-directory $(ANSIBLE) $(NODE_MODULES)
 
 # Compiles what several lanes need, so that they don't all compile it at once.
@@ -197,7 +207,7 @@ test-hybrid: setup-nomad #: VMs, containers and Nomad allocations in one mesh (r
 
 .PHONY: test-fault
 test-fault: setup programs #: servers, networks and disks fail while clients use them (root)
-	$(SUITE) -p 1 -parallel 3 $(FAULT_PKGS)
+	$(SUITE) -p 1 -parallel 3 $(filter-out %/history,$(FAULT_PKGS)) # make test runs that package
 
 .PHONY: test-churn
 test-churn: setup-nomad #: containers and allocations come and go under load (root)
@@ -301,11 +311,9 @@ test-docs: setup #: parse or run every snippet of the documentation
 	$(SUITE) ./tests/repo/docs/...
 
 # The programs that tests run are built without cgo, so they come from the cache.
-# Envoy's generated API is huge and rarely runs, so it isn't optimized.
-RACE_FLAGS := -race '-gcflags=github.com/envoyproxy/...=-N -l -dwarf=false'
 # The detector crashes if two threads fire timers of one synctest bubble at once (golang/go#78156),
 # hence -cpu 1. It looks for missing synchronization, so it doesn't need parallel execution.
-RACE := CGO_ENABLED=1 go test $(RACE_FLAGS) -cpu 1 -parallel 2 -p $(JOBS) -exec 'env CGO_ENABLED=0' -timeout 30m
+RACE := CGO_ENABLED=1 go test -race -cpu 1 -parallel 2 -p $(JOBS) -exec 'env CGO_ENABLED=0' -timeout 30m
 .PHONY: race
 race: setup programs ## every package but the suites under the race detector (root)
 	packages=$$(go list -tags integration $(PKGS) | grep -v -P '/($(SUITE_DIRS)|tests/(bench(?!/ceilings)|repo/arch))(/|$$)'); \
@@ -318,7 +326,7 @@ RACE_IN_CI = $$(go list ./tests/model/sim ./proxy/... | grep -v -E '/proxy/(hpac
 test-race: #: the proxy and the simulation under the race detector (needs gcc)
 	GOGC=400 $(RACE) -short $(RACE_IN_CI)
 prebuild-race:
-	CGO_ENABLED=1 $(FAST) go list $(RACE_FLAGS) -test -export -f '' $(RACE_IN_CI) >/dev/null
+	CGO_ENABLED=1 $(FAST) go list -race -test -export -f '' $(RACE_IN_CI) >/dev/null
 
 .PHONY: sim
 sim: #: random failures and operations in a simulated mesh; SEEDS=50, from SEED=1
@@ -388,10 +396,12 @@ lint-python: $(TOOLS)/ruff-$(RUFF) $(TOOLS)/mypy-$(MYPY)
 	$(TOOLS)/ruff-$(RUFF)/bin/ruff format --check --line-length 120 $$(git ls-files '*.py')
 	$(TOOLS)/mypy-$(MYPY)/bin/python -m mypy --strict --ignore-missing-imports $$(git ls-files '*.py' ':!ansible')
 
+# ansible-lint starts Ansible once per playbook, so it needs a bytecode cache.
 lint-ansible: $(TOOLS)/mypy-$(MYPY) $(ANSIBLE)
 	@mkdir -p $(COLLECTION) && ln -sfn $(CURDIR)/ansible $(COLLECTION)/mesh
 	cd bin/lint && $(CURDIR)/$(TOOLS)/mypy-$(MYPY)/bin/python -m mypy --strict --ignore-missing-imports -p ansible_collections.meshd.mesh
-	cd $(COLLECTION)/mesh && PATH=$(CURDIR)/$(ANSIBLE)/bin:$$PATH ANSIBLE_COLLECTIONS_PATH=$(CURDIR)/bin/lint PYTHONWARNINGS=ignore ansible-lint --offline
+	cd $(COLLECTION)/mesh && PATH=$(CURDIR)/$(ANSIBLE)/bin:$$PATH ANSIBLE_COLLECTIONS_PATH=$(CURDIR)/bin/lint PYTHONWARNINGS=ignore \
+		PYTHONDONTWRITEBYTECODE= PYTHONPYCACHEPREFIX=$(CURDIR)/bin/lint/bytecode ansible-lint --offline
 
 $(NODE_MODULES): server/ui/package-lock.json
 	@tests/testutil/setup/tools.sh lint
@@ -448,6 +458,7 @@ package test-packages adoption: export NFPM := $(abspath $(TOOLS)/nfpm-$(NFPM))
 package test-packages: export SBOM := $(abspath $(TOOLS)/cyclonedx-gomod-$(CYCLONEDX_GOMOD))
 
 .PHONY: package
+package: export GOFLAGS := $(RELEASE_FLAGS)
 package: $(PACKAGERS) ## build deb, rpm, apk, tarballs and container images into bin/package
 	@tests/testutil/setup/tools.sh package
 	cmd/packaging/build.sh '$(VERSION)' bin/package
@@ -579,6 +590,9 @@ remedies: setup-nomad programs #: follow the advice of every alert and error, in
 clean: ## remove what was built, the tools too
 	rm -rf bin
 
+# These tools run for seconds, which doesn't repay optimizing them. The standard library is already compiled.
+$(TOOLS)/tfplugindocs-$(TFPLUGINDOCS) $(TOOLS)/cyclonedx-gomod-$(CYCLONEDX_GOMOD): TOOL_FLAGS := '-gcflags=all=-N -l -dwarf=false' -gcflags=std=-dwarf=false
+
 # A tool's file carries its version, so that a new pin builds a new one and an
 # old one is kept over `git switch`. $(1) name, $(2) version, $(3) package.
 # With a fourth argument, conda-forge's build is used where micromamba is installed, to save compiling it.
@@ -588,7 +602,7 @@ $(TOOLS)/$(1)-$(2):
 ifneq ($(and $(4),$(shell command -v micromamba)),)
 	micromamba create -y -q --always-copy --no-deps -p $(CURDIR)/$(TOOLS)/$(1).tmp -c conda-forge $(1)=$(2:v%=%)
 else
-	GOBIN=$(CURDIR)/$(TOOLS)/$(1).tmp/bin $(FAST) go install -ldflags '-s -w' $(3)@$(2)
+	GOBIN=$(CURDIR)/$(TOOLS)/$(1).tmp/bin $(FAST) go install $$(TOOL_FLAGS) -ldflags '-s -w' $(3)@$(2)
 endif
 	@mv $(TOOLS)/$(1).tmp/bin/$(1) $$@
 	@rm -r $(TOOLS)/$(1).tmp

@@ -28,15 +28,24 @@ const ConsulShim = "cmd/meshd-consul-shim"
 
 // Install builds main packages, given by their paths from the module root, and puts the
 // programs into dir, which it creates. It is safe to call from several processes at once.
+//
+// Even finding a program up to date takes the go command about a second. If the environment variable
+// MESHTEST_RUN holds an ID that is unique to this run of the tests, only the run's first caller pays for that.
 func Install(dir string, packages ...string) error {
 	root, err := Root()
 	if err != nil {
 		return err
 	}
-	if err := trackSources(root, packages); err != nil {
-		return err
+
+	// go test records the variables that a test reads, so a new ID also invalidates its cached result.
+	runID := os.Getenv("MESHTEST_RUN")
+	if runID == "" {
+		if err := trackSources(root, packages); err != nil {
+			return err
+		}
 	}
-	return install(root, "checkout", dir, packages, func(to, pkg string) error {
+
+	return install(root, "checkout", runID, dir, packages, func(to, pkg string) error {
 		return build(root, to, pkg, "")
 	})
 }
@@ -67,7 +76,8 @@ func trackSources(root string, packages []string) error {
 }
 
 // install calls update for each program in the shared directory with this name, and copies it to dir.
-func install(root, name, dir string, packages []string, update func(to, pkg string) error) error {
+// It skips the update if runID isn't empty and that run has already done it.
+func install(root, name, runID, dir string, packages []string, update func(to, pkg string) error) error {
 	dir, err := filepath.Abs(dir)
 	if err == nil {
 		err = os.MkdirAll(dir, 0o755)
@@ -86,7 +96,8 @@ func install(root, name, dir string, packages []string, update func(to, pkg stri
 			// The checkout is read-only, or another user ran the tests before.
 			err = update(to, pkg)
 		} else {
-			if err = update(shared+".program", pkg); err == nil {
+			err = oncePerRun(shared+".run", runID, func() error { return update(shared+".program", pkg) })
+			if err == nil {
 				err = copyProgram(shared+".program", to)
 			}
 			err = errors.Join(err, held.Close())
@@ -96,6 +107,20 @@ func install(root, name, dir string, packages []string, update func(to, pkg stri
 		}
 	}
 	return nil
+}
+
+// oncePerRun calls update, unless the stamp file says that its last success was in the same run.
+func oncePerRun(stamp, runID string, update func() error) error {
+	lastRun, err := os.ReadFile(stamp)
+	if err == nil && runID != "" && string(lastRun) == runID {
+		return nil
+	}
+
+	if err := update(); err != nil {
+		return err
+	}
+
+	return os.WriteFile(stamp, []byte(runID), 0o644)
 }
 
 // lock waits for an exclusive lock, which lasts until the file is closed.

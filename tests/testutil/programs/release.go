@@ -19,6 +19,7 @@ func Releases() []Release {
 		{Version: "v0.1.0", Commit: "bcc48266d0127341c84110492900e6cf45bfc885"},
 		{Version: "v0.2.0", Commit: "67555692d7475e1f46c5700f75f81e6c4feb5fa0"},
 		{Version: "v0.3.0", Commit: "a6db0d5e7d420963a436d1c3197d93cde513059f"},
+		{Version: "v0.4.0", Commit: "d1824e2bd78ac317b817eaa1dca94a3094020902"},
 	}
 }
 
@@ -28,6 +29,17 @@ func Latest() Release {
 	return all[len(all)-1]
 }
 
+// MustRelease returns the release with a version, such as "v0.3.0", and panics if there is none.
+// Use it instead of [Latest] when a test depends on what that release lacks.
+func MustRelease(version string) Release {
+	for _, release := range Releases() {
+		if release.Version == version {
+			return release
+		}
+	}
+	panic("programs: unknown release " + version)
+}
+
 // Install is like the function [Install], for the programs of this release. The first call
 // needs the commit, which a shallow clone lacks, and may download modules.
 func (r Release) Install(dir string, packages ...string) error {
@@ -35,7 +47,7 @@ func (r Release) Install(dir string, packages ...string) error {
 	if err != nil {
 		return err
 	}
-	return install(root, r.Commit, dir, packages, func(to, pkg string) error {
+	return install(root, r.Commit, "", dir, packages, func(to, pkg string) error {
 		if _, err := os.Stat(to); err == nil {
 			return nil // a commit never changes
 		}

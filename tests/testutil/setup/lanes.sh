@@ -3,7 +3,7 @@
 #
 #   lanes.sh 'NICENESS TARGET...'...      one argument for each lane
 #
-# The targets of a lane run in order, at the lane's niceness. A target that is listed in
+# The targets of a lane run in order, and a number sets the niceness of those after it. A target in
 # several lanes runs once, in the lane that reaches it first. A failure doesn't stop the
 # others, so one run reports every problem. Each target's output goes to
 # bin/logs/TARGET.log, and is printed in one piece when the target ends.
@@ -30,9 +30,11 @@ run() { # run NICENESS TARGET
 
 for lane in "$@"; do
 	read -r -a words <<<"$lane"
-	for target in "${words[@]:1}"; do
-		if mkdir "$state/started-$target" 2>/dev/null; then
-			run "${words[0]}" "$target"
+	for word in "${words[@]}"; do
+		if [[ $word == [0-9]* ]]; then
+			niceness=$word
+		elif mkdir "$state/started-$word" 2>/dev/null; then
+			run "$niceness" "$word"
 		fi
 	done &
 done
@@ -42,5 +44,5 @@ printf '\n%-18s %5s  %5s  %5s\n' target start took CPU
 cat "$summary"
 printf '%-18s %5s  %s\n' total '' "$(clock "$SECONDS")"
 # A lane that was killed has no line, so count the lines too.
-expected=$(printf '%s\n' "${@#* }" | tr ' ' '\n' | sort -u | wc -l)
+expected=$(printf '%s\n' "$@" | tr ' ' '\n' | sort -u | grep -c '^[a-z]')
 [[ $(grep -c ' ok$' "$summary") == "$expected" ]]

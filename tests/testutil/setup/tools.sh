@@ -5,6 +5,8 @@
 #
 #   tools.sh [--check] SET...      a set: test, fleet, nomad, reboot, consul, prometheus, patroni, databases, adoption, versions, package, bench, windows, gen, lint (see the table)
 #
+# INSTALLED_SETS lists the sets that the caller has already installed, which aren't checked again.
+#
 # Exit status: 0 all there, 3 something is missing and was not installed,
 # 1 the installation failed, 2 wrong usage.
 set -euo pipefail
@@ -129,6 +131,13 @@ missing() {
 	done <<<"$table"
 }
 
+# update_index downloads apt's package lists, once per run.
+index_updated=''
+update_index() {
+	[[ -n $index_updated ]] || apt-get -q -o Acquire::Retries=3 update
+	index_updated=yes
+}
+
 # install PACKAGE... installs without a question and starts no service:
 # distributions start servers on installation, some on every address.
 install() {
@@ -141,7 +150,7 @@ install() {
 	fi
 	export DEBIAN_FRONTEND=noninteractive
 	{
-		apt-get -q -o Acquire::Retries=3 update
+		update_index
 		apt-get -q -y -o Acquire::Retries=3 -o DPkg::Lock::Timeout=300 \
 			install --no-install-recommends "$@"
 	} </dev/null >&2
@@ -214,7 +223,7 @@ fetch_resolvers() {
 	mkdir -p "$to.part"
 	(
 		cd "$to.part"
-		apt-get -q -o Acquire::Retries=3 update
+		update_index
 		# With the libraries that they need, as far as those are missing or older here.
 		apt-get --simulate --reinstall --no-install-recommends install systemd-resolved dnsmasq-base unbound |
 			sed -n 's/^Inst \([^ ]*\).*/\1/p' | xargs apt-get -q -o Acquire::Retries=3 -o APT::Sandbox::User=root download
@@ -450,7 +459,9 @@ main() {
 	for set in "$@"; do
 		case $set in
 		--check) check=yes ;;
-		test | fleet | nomad | reboot | consul | prometheus | patroni | databases | adoption | versions | package | bench | windows | gen | lint) sets+=("$set") ;;
+		test | fleet | nomad | reboot | consul | prometheus | patroni | databases | adoption | versions | package | bench | windows | gen | lint)
+			[[ " ${INSTALLED_SETS:-} " == *" $set "* ]] || sets+=("$set")
+			;;
 		*)
 			echo "usage: ${0##*/} [--check] test|fleet|nomad|reboot|consul|prometheus|patroni|databases|adoption|versions|package|bench|windows|gen|lint..." >&2
 			return 2
