@@ -281,25 +281,21 @@ func (m *randomMesh) crash(service string, drained bool) {
 	})
 }
 
-func (m *randomMesh) Recall(ctx context.Context, q tally.Question) (rpc.Recalled, error) {
-	table := tally.Table{}
-	got, err := m.Scan(ctx, q, table.Add)
-	got.Table = table
+func (m *randomMesh) Scan(ctx context.Context, q tally.Question, each func(*tally.Key, *tally.Value)) (rpc.Recalled, error) {
+	got, err := m.Recall(ctx, q)
+	eachRow(got.Table, each)
+	got.Table = nil
 
 	return got, err
 }
 
-func (m *randomMesh) Scan(_ context.Context, q tally.Question, each func(*tally.Key, *tally.Value)) (rpc.Recalled, error) {
+func (m *randomMesh) Recall(_ context.Context, q tally.Question) (rpc.Recalled, error) {
 	table, inexact, err := m.store.Read(q, time.Now())
 	if inexact != "" && (q.By == flow.ByCall || q.Services != nil) {
 		m.t.Errorf("the question %+v doesn't fit the hosts' buckets: %s", q, inexact)
 	}
 
-	for k, v := range table {
-		each(&k, v)
-	}
-
-	got := rpc.Recalled{Answered: map[string]tally.Remark{}}
+	got := rpc.Recalled{Table: table, Answered: map[string]tally.Remark{}}
 	for node := range state.Leases.All(m.state.Snapshot()) {
 		got.Answered[node] = tally.Remark{}
 	}

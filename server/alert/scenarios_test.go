@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // A script maps seconds to events. Traffic starts at -60, and the incident at 0.
@@ -208,6 +209,8 @@ func rootCauses(alerts []client.Alert) (ids []string) {
 // No second may show a wrong root cause. The right ones must show from second 30 until the repair at 50, if there is one, even on a server
 // that has just started.
 func TestScenarios(t *testing.T) {
+	secondsPerScan := check.Quick(5, 1)
+
 	for name, scenario := range scenarios {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -217,11 +220,14 @@ func TestScenarios(t *testing.T) {
 					if event := scenario.script[second]; event != nil {
 						event(s)
 					}
-					if s.tick(); second < 0 {
+					s.tick()
+
+					newServer := second == 12 || second == 49
+					if second < 0 || second%secondsPerScan != 0 && !newServer {
 						continue
 					}
 					alerts := running.Alerts(t.Context())
-					if second == 12 || second == 49 {
+					if newServer {
 						alerts = s.monitor().Alerts(t.Context())
 					}
 					got, due := rootCauses(alerts), second >= 30 && (second < 50 || !repaired)

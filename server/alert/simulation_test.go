@@ -292,6 +292,15 @@ func (s *simulation) count(from, to string, took time.Duration, v tally.Value, s
 	}
 }
 
+// eachRow calls each with every row. It reuses the key, which would otherwise be allocated for each row.
+func eachRow(table tally.Table, each func(*tally.Key, *tally.Value)) {
+	var key tally.Key
+	for k, v := range table {
+		key = k
+		each(&key, v)
+	}
+}
+
 func (s *simulation) Recall(_ context.Context, q tally.Question) (rpc.Recalled, error) {
 	out := rpc.Recalled{Table: tally.Table{}, Answered: map[string]tally.Remark{}}
 	for name := range dependencies {
@@ -304,21 +313,19 @@ func (s *simulation) Recall(_ context.Context, q tally.Question) (rpc.Recalled, 
 		if second < since || second >= until {
 			continue
 		}
-		for k, v := range rows {
-			if !s.silent[k.Own().Name] && selected(&k, v) {
+		eachRow(rows, func(k *tally.Key, v *tally.Value) {
+			if !s.silent[k.Own().Name] && selected(k, v) {
 				k.Time -= (k.Time - since) % cmp.Or(int64(q.Step.Std().Seconds()), until)
-				out.Table.Add(&k, v)
+				out.Table.Add(k, v)
 			}
-		}
+		})
 	}
 	return out, nil
 }
 
 func (s *simulation) Scan(ctx context.Context, q tally.Question, each func(*tally.Key, *tally.Value)) (rpc.Recalled, error) {
 	got, err := s.Recall(ctx, q)
-	for k, v := range got.Table {
-		each(&k, v)
-	}
+	eachRow(got.Table, each)
 
 	return got, err
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"flag"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -13,6 +14,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 var seeds = flag.Uint64("seeds", 1, "how many random runs of each trend, and how many healthy hours, to simulate")
@@ -231,11 +233,22 @@ var trendCases = map[string]trendCase{
 	},
 }
 
+// shortTrends are the cases that run with -short: one for each kind of alert.
+var shortTrends = []string{
+	"rare bursts", "403 for one caller", "one slow endpoint", "one host", "ejected instance",
+	"slow instance that is avoided and fails", "crash loop", "host that keeps disconnecting",
+}
+
 // Each incident must have one root cause, from dueAfter until its repair. The alert must then resolve, and nothing else may ever be blamed.
 func TestTrends(t *testing.T) {
 	t.Parallel()
 
-	for name, c := range trendCases {
+	for _, name := range check.Quick(shortTrends, slices.Sorted(maps.Keys(trendCases))) {
+		c, ok := trendCases[name]
+		if !ok {
+			t.Fatalf("unknown case %q", name)
+		}
+
 		for seed := range *seeds {
 			t.Run(fmt.Sprint(name, "/", seed), func(t *testing.T) {
 				t.Parallel()
@@ -321,7 +334,9 @@ func (c trendCase) judge(alerts []client.Alert, second, end int) string {
 func TestNewServerFindsOldTrend(t *testing.T) {
 	t.Parallel()
 
-	for _, name := range []string{"one endpoint", "401 for everyone", "rarely called"} {
+	names := []string{"one endpoint", "401 for everyone", "rarely called"}
+
+	for _, name := range check.Quick(names[:1], names) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
@@ -381,6 +396,8 @@ func routine(m *randomMesh) {
 func TestHealthyHours(t *testing.T) {
 	t.Parallel()
 
+	seconds := check.Quick(900, 3600) // the short run has three deploys and the scanner
+
 	for seed := range *seeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
@@ -388,7 +405,7 @@ func TestHealthyHours(t *testing.T) {
 				m := newRandomMesh(t, seed)
 				m.load = []float64{3, 1, 8}[seed%3]
 
-				for monitor := m.monitor(); m.second < 3600; {
+				for monitor := m.monitor(); m.second < seconds; {
 					if m.step(routine); m.second%scanInterval != 0 {
 						continue
 					}
