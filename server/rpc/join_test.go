@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 func TestJoin(t *testing.T) {
@@ -144,7 +145,7 @@ func TestJoinReplace(t *testing.T) {
 // Two at once with one token: one wins, whatever the interleaving.
 func TestJoinRace(t *testing.T) {
 	t.Parallel()
-	const races = 500 // two goroutines each
+	races := check.Quick(50, 500) // two goroutines each
 	c := start(t, rpc.Config{JoinRate: 1e6})
 	c.listen()
 	client := c.dial(nil)
@@ -152,7 +153,7 @@ func TestJoinRace(t *testing.T) {
 	for i := range identities {
 		identities[i] = newIdentity(t)
 	}
-	var winners [races]atomic.Int32
+	winners := make([]atomic.Int32, races)
 	var group sync.WaitGroup
 	gate := make(chan struct{})
 	for race := range races {

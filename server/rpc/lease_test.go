@@ -22,6 +22,7 @@ import (
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // pipe is a Sync without a network, so that it can run under a fake clock.
@@ -144,9 +145,14 @@ func (s *session) beat(ctx context.Context) {
 // bubble runs fn with a cluster under a fake clock.
 func bubble(t *testing.T, fn func(t *testing.T, c *cluster)) {
 	t.Helper()
+	bubbleWithConfig(t, rpc.Config{JoinRate: 1e6}, fn)
+}
+
+func bubbleWithConfig(t *testing.T, config rpc.Config, fn func(t *testing.T, c *cluster)) {
+	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(context.Background())
-		c, wait := startIn(ctx, t, rpc.Config{JoinRate: 1e6}, store.NewMemory(), newAuthority(t))
+		c, wait := startIn(ctx, t, config, store.NewMemory(), newAuthority(t))
 		fn(t, c)
 		cancel()
 		wait()
@@ -177,7 +183,12 @@ func (c *cluster) lost() int {
 
 func TestLeaseLife(t *testing.T) {
 	t.Parallel()
-	bubble(t, func(t *testing.T, c *cluster) { //nolint:thelper // the body of the test
+
+	// Simulating the default of three days takes seconds of CPU time.
+	config := rpc.Config{JoinRate: 1e6, ReapAfter: check.Quick(time.Hour, 0)}
+	reapAfter := check.Quick(config.ReapAfter, rpc.DefaultReapAfter)
+
+	bubbleWithConfig(t, config, func(t *testing.T, c *cluster) { //nolint:thelper // the body of the test
 		leaf := c.join("vm-a", "web")
 		if _, err := c.rpc.Register(as(t.Context(), leaf), &meshpb.RegisterRequest{
 			Registrations: []*meshpb.Registration{definition(t, "vm-a", web(""), catalog.HealthPassing)},
@@ -232,18 +243,32 @@ func TestLeaseLife(t *testing.T) {
 		if !c.lease().Lost {
 			t.Error("never lost after a clean end")
 		}
-		wait(rpc.DefaultReapAfter - time.Minute)
+		if testing.Short() {
+			c.ageJoinTokens(rpc.DefaultReapAfter - reapAfter)
+		}
+		wait(reapAfter - time.Minute)
 		if len(c.onA()) != 1 {
 			t.Error("reaped too early")
 		}
 		wait(3 * time.Minute)
 		if len(c.onA()) != 0 || state.Leases.Len(c.state.Snapshot()) != 0 {
-			t.Errorf("after 72 h: %v, %+v", c.onA(), c.lease())
+			t.Errorf("after %s: %v, %+v", reapAfter, c.onA(), c.lease())
 		}
 		if n := state.JoinTokens.Len(c.state.Snapshot()); n != 0 {
 			t.Errorf("%d join tokens of days ago are kept", n)
 		}
 	})
+}
+
+// ageJoinTokens makes all join tokens expire earlier.
+func (c *cluster) ageJoinTokens(by time.Duration) {
+	c.tb.Helper()
+
+	for hash, record := range state.JoinTokens.All(c.state.Snapshot()) {
+		token := record.Value
+		token.Expires = token.Expires.Add(-by)
+		c.update(func(tx *state.Tx) error { return state.JoinTokens.Put(tx, hash, token) })
+	}
 }
 
 // More than half of more than five at once are held, until they are released or back.

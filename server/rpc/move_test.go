@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 func reasonOf(err error) meshpb.Reason {
@@ -122,7 +123,7 @@ func TestQuorumLost(t *testing.T) {
 				t.Errorf("a call was refused by %q", reason)
 			}
 		}
-		wait(time.Hour)
+		wait(check.Quick(5*time.Minute, time.Hour))
 		if c.lease("vm-0").Lost {
 			t.Error("lost while no server had a majority")
 		}

@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // onA lists what is registered on vm-a.
@@ -313,7 +314,7 @@ func TestLateRegistration(t *testing.T) {
 	try("no stream yet", set("s1", 1), meshpb.ReasonLeft, 0)
 	c.connect(leaf, "s1")
 	try("connected", set("s1", 2), "", 2)
-	for range 20 {
+	for range check.Quick(4, 20) {
 		// As many as take several transactions, so that the node leaves between two.
 		under := make(chan error, 1)
 		go func() {
