@@ -11,6 +11,7 @@ import (
 
 	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // network is some servers that crash, and whose messages are lost, repeated and late, as a seed
@@ -183,7 +184,7 @@ func TestNeverTwoClusters(t *testing.T) {
 	for _, s := range []shape{{3, 3}, {4, 3}, {5, 3}, {5, 5}, {6, 3}, {7, 3}, {7, 5}} {
 		t.Run(fmt.Sprintf("%d of %d", s.expect, s.servers), func(t *testing.T) {
 			founded := 0
-			for seed := range uint64(120) {
+			for seed := range check.Quick[uint64](20, 120) {
 				w := newNetwork(t, seed, s.servers, s.expect)
 				for range 150 {
 					w.act()
