@@ -192,16 +192,19 @@ func changes() (all [][2]string) {
 // TestChanges makes each change in each order, and loses no request on the way.
 func TestChanges(t *testing.T) {
 	// Without FULL=1, each change runs in a sample of the orders.
-	stride := 2
-	if testing.Short() {
-		stride = 4
+	sampled := func(change, write, step int) bool {
+		if testing.Short() {
+			return change%8 == 2*(write+1)+step // one of the eight, in turn
+		}
+
+		return (change+write+step)%2 == 0
 	}
 
 	m := newMesh(t)
 	for n, c := range changes() {
 		for write, order := range map[int]string{-1: "implicit", 0: "service first", 1: "service between", 2: "service last"} {
 			for i, step := range []func(*fleet, int, string){(*fleet).edit, (*fleet).replace} {
-				if check.Full() || (n+write+i)%stride == 0 {
+				if check.Full() || sampled(n, write, i) {
 					t.Run(fmt.Sprintf("%s to %s, %s, %s", c[0], c[1], order, []string{"edited", "replaced"}[i]), func(t *testing.T) {
 						m.newFleet(t, c[0], false).change(c[0], c[1], write, step)
 					})
@@ -209,8 +212,8 @@ func TestChanges(t *testing.T) {
 			}
 		}
 	}
-	for _, c := range [][2]string{{"default:tcp", "default:http"}, {"default:http", "default:grpc"}, {"default:grpc", "default:http"}, {"default:http", "web:http admin:http"}} {
-		for _, write := range []int{0, 2} {
+	for n, c := range [][2]string{{"default:tcp", "default:http"}, {"default:http", "default:grpc"}, {"default:grpc", "default:http"}, {"default:http", "web:http admin:http"}} {
+		for _, write := range check.Quick([]int{n % 2 * 2}, []int{0, 2}) {
 			t.Run(fmt.Sprintf("older hosts, %s to %s, write %d", c[0], c[1], write), func(t *testing.T) {
 				m.newFleet(t, c[0], true).change(c[0], c[1], write, (*fleet).replace)
 			})
