@@ -32,9 +32,6 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-// rounds is how often each team uses every feature.
-const rounds = 4
-
 // fullSeeds is how many seeds it takes for every feature to succeed once.
 const fullSeeds = 3
 
@@ -90,14 +87,14 @@ func TestTeamsAreIsolated(t *testing.T) {
 	succeeded := map[string]bool{}
 	for seed := first; seed <= last; seed++ {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
-			t.Logf("repeat with TENANCY_SEEDS=%d", seed)
+			t.Logf("repeat with TENANCY_SEEDS=%d and -short=%t", seed, testing.Short())
 			r := &run{t: t, shared: newMesh(t, teamA, teamB), alone: newMesh(t, teamB), succeeded: succeeded}
 			r.play(rand.New(rand.NewPCG(seed, 0)))
 		})
 	}
 	// A generator whose writes are always refused tests nothing. With other or fewer seeds, that may be chance.
 	for _, feature := range slices.Sorted(maps.Keys(succeeded)) {
-		if !succeeded[feature] && first == 1 && last == fullSeeds && !t.Failed() {
+		if !succeeded[feature] && first == 1 && last == fullSeeds && !testing.Short() && !t.Failed() {
 			t.Errorf("%s never succeeded", feature)
 		}
 	}
@@ -120,6 +117,9 @@ func (r *run) failf(format string, args ...any) {
 }
 
 func (r *run) play(random *rand.Rand) {
+	// In a round, each team uses every feature.
+	rounds := check.Quick(2, 4)
+
 	r.compare(true)
 	for round := range rounds {
 		var deck []func()
