@@ -121,6 +121,7 @@ func TestHostsBootBeforeServers(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
+			skipUnlessSampled(t, name, "the servers fail during the drain")
 			runSite(t, func(s site) {
 				shutDown(s)
 				s.StopServers()
@@ -186,6 +187,7 @@ func TestOperatorDecisionsOutlastOutage(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
+			skipUnlessSampled(t, name, "leave", "revoke")
 			runSite(t, func(s site) {
 				s.api.Shutdown()
 				decide(s, s.nodes[slices.Index(mainServices, "api")])
@@ -332,6 +334,7 @@ func TestWaitCountsProbedInstances(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
+			skipUnlessSampled(t, name, "the host reconnects")
 			runSite(t, func(s site) {
 				s.api.Shutdown()
 				s.requireWait("api", time.Second, true) // scaling in delays nothing

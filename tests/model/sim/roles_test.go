@@ -132,6 +132,7 @@ func TestRolesWithoutServers(t *testing.T) {
 		"only one instance boots":       formerPrimaryBootsAlone,
 	} {
 		t.Run(name, func(t *testing.T) {
+			skipUnlessSampled(t, name, "the primary loses the servers", "a site shutdown")
 			t.Parallel()
 
 			sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {

@@ -1,6 +1,7 @@
 package sim_test
 
 import (
+	"cmp"
 	"flag"
 	"slices"
 	"strconv"
@@ -8,11 +9,12 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/tests/model/sim"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 var (
 	firstSeed = flag.Uint64("seed", 1, "the first seed")
-	seedCount = flag.Uint64("seeds", 3, "how many consecutive seeds to run")
+	seedCount = flag.Uint64("seeds", 0, "how many consecutive seeds to run (default 3, or 1 with -short)")
 	rounds    = flag.Int("rounds", 1, "how many times each seed breaks and repairs the mesh")
 )
 
@@ -22,7 +24,9 @@ const stepsPerRound = 8
 func TestSeeds(t *testing.T) {
 	t.Parallel()
 
-	for seed := *firstSeed; seed < *firstSeed+*seedCount; seed++ {
+	count := cmp.Or(*seedCount, check.Quick[uint64](1, 3))
+
+	for seed := *firstSeed; seed < *firstSeed+count; seed++ {
 		t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) {
 			t.Parallel()
 

@@ -1,6 +1,7 @@
 package sim_test
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -11,14 +12,16 @@ import (
 
 func TestWaitNamesHostsThatShutDown(t *testing.T) {
 	runSite(t, func(s site) {
-		requireWarning := func(service string, want bool) {
+		checkWarning := func(service string, want bool) error {
 			names := []catalog.Name{check.Must(catalog.ParseName(service))}
 			progress := check.Must(s.Servers[0].API.WaitRollout(s.Context(), s.position(), names, rejectionLimit))
 
 			named := strings.Contains(strings.Join(progress.Warnings, "\n"), s.api.Node)
 			if !progress.Done || named != want {
-				s.t.Errorf("%s: got %+v, want it done, with a warning: %t", service, progress, want)
+				return fmt.Errorf("%s: got %+v, want it done, with a warning: %t", service, progress, want)
 			}
+
+			return nil
 		}
 
 		s.api.Shutdown()
@@ -29,11 +32,17 @@ func TestWaitNamesHostsThatShutDown(t *testing.T) {
 		time.Sleep(time.Minute)
 		s.soon(s.call)
 
-		requireWarning("api", true)
-		requireWarning("unrelated", false)
+		check.NoError(s.t, checkWarning("api", true))
+		check.NoError(s.t, checkWarning("unrelated", false))
 
 		s.Network.Heal()
+
+		if testing.Short() { // simulate only as much of the limit as the hosts need
+			s.require("the warning clears", convergenceLimit, func() error { return checkWarning("api", false) })
+			return
+		}
+
 		time.Sleep(convergenceLimit)
-		requireWarning("api", false)
+		check.NoError(s.t, checkWarning("api", false))
 	})
 }
