@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/proxy/balance"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // service is a stand-in for instances: it says how one answers at a time of the simulation. Troubles begin at 0.
@@ -45,8 +46,12 @@ func clock(at time.Duration) time.Time { return time.Unix(1_800_000_000, 0).Add(
 
 // simulate sends requests at a constant rate from -10 s on, and returns them in the order of their ends.
 func (p pool) simulate(s service, rate int, until time.Duration) (ended []attempt) {
+	const warmUp = 10 * time.Second
+
+	ended = make([]attempt, 0, rate*int((warmUp+until)/time.Second+1))
+
 	var open []attempt
-	for at := -10 * time.Second; at < until; at += time.Second / time.Duration(rate) {
+	for at := -warmUp; at < until; at += time.Second / time.Duration(rate) {
 		for ; len(open) > 0 && open[0].at+open[0].latency <= at; open = open[1:] {
 			a := open[0]
 			a.change = p.Report(a.instance, balance.Outcome{Result: a.result, Now: clock(a.at + a.latency), Latency: a.latency})
@@ -91,7 +96,7 @@ func TestASlowInstanceDoesNotSetThe99thPercentile(t *testing.T) {
 		}
 		return balance.Success, healthy()
 	}
-	for _, n := range []int{2, 3, 9} {
+	for _, n := range check.Quick([]int{3}, []int{2, 3, 9}) {
 		for _, rate := range []int{100, 5000} {
 			all := picker(instances(n)...).simulate(slow, rate, 30*time.Second)
 			if share := shareOfFirst(all, 2*time.Second); share >= .01 || len(ejections(all)) > 0 {
@@ -122,7 +127,7 @@ func TestAFailingInstanceIsEjected(t *testing.T) {
 	}
 	for name, s := range map[string]service{"fails": firstFail(1, 1), "hangs": hangs, "dies": dies} {
 		for _, algorithm := range []balance.Algorithm{balance.PeakEWMA, balance.LeastRequest, balance.RoundRobin, balance.Random} {
-			for _, n := range []int{2, 3, 4, 9, 200} {
+			for _, n := range check.Quick([]int{2, 9}, []int{2, 3, 4, 9, 200}) {
 				all := newPool(instances(n), balance.Config{Algorithm: algorithm}).simulate(s, max(1000, 40*n), 6*time.Second)
 				got := ejections(all)
 				if at, ok := got[0]; !ok || len(got) != 1 || at > 2*time.Second || shareOfFirst(all, 2*time.Second) > .001 {
@@ -175,7 +180,7 @@ func TestASharedFailureEjectsNobody(t *testing.T) {
 		"times out": outage(5*time.Second, time.Second),
 	} {
 		for _, algorithm := range []balance.Algorithm{balance.PeakEWMA, balance.LeastRequest, balance.RoundRobin} {
-			for _, n := range []int{2, 3, 9, 200} {
+			for _, n := range check.Quick([]int{3}, []int{2, 3, 9, 200}) {
 				if got := ejections(newPool(instances(n), balance.Config{Algorithm: algorithm}).simulate(s, 1000, 10*time.Second)); len(got) > 0 {
 					t.Errorf("the database of %d instances %s, %s: ejected %v", n, name, algorithm, got)
 				}
@@ -186,7 +191,7 @@ func TestASharedFailureEjectsNobody(t *testing.T) {
 
 // The first answers of a partial outage can look like one bad instance by chance, so this counts how often.
 func TestASharedPartialFailureRarelyEjects(t *testing.T) {
-	for _, n := range []int{2, 3, 9} {
+	for _, n := range check.Quick([]int{3}, []int{2, 3, 9}) {
 		unlucky := 0
 		for range 50 {
 			unlucky += min(1, len(ejections(picker(instances(n)...).simulate(firstFail(n, .5), 300, 20*time.Second))))
@@ -236,7 +241,7 @@ func TestEqualInstancesWithUnequalRequestsShare(t *testing.T) {
 func TestAFleetStaysWithinTheBudget(t *testing.T) {
 	const callers, seconds = 400, 40
 	allowance := balance.NewAllowance(20, 10, callers)
-	for _, rate := range []int{1, 25} {
+	for _, rate := range check.Quick([]int{1}, []int{1, 25}) {
 		var retries [seconds]int
 		for range callers {
 			p, budget, gap := picker(instances(5)...), new(balance.Budget), time.Second/time.Duration(rate)

@@ -97,6 +97,8 @@ func TestAutoHTTP(t *testing.T) {
 
 // TestAutoOfManyKinds: all protocols reach the application unchanged, whichever side speaks first.
 func TestAutoOfManyKinds(t *testing.T) {
+	t.Parallel()
+
 	tests := map[string]struct {
 		app   func(*net.TCPConn)
 		use   func(*testing.T, net.Conn)
@@ -148,6 +150,8 @@ func TestAutoOfManyKinds(t *testing.T) {
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
 			m := newMesh(t, options{protocol: catalog.ProtocolAuto, apps: []string{serveTCP(t, tt.app)}, intention: allow()})
 			for range 2 { // the second one when the port is learnt
 				c := dial(t, m.upstream)
@@ -248,7 +252,9 @@ func TestAutoLearnsAnew(t *testing.T) {
 }
 
 // TestAutoAnswersWhoSpeaksHTTP: if the connection is denied or there is no instance, HTTP gets an answer, and other protocols a reset.
-func TestAutoAnswersWhoSpeaksHTTP(t *testing.T) {
+func TestAutoAnswersWhoSpeaksHTTP(t *testing.T) { //nolint:tparallel // the subtests share one mesh
+	t.Parallel()
+
 	m := newMesh(t, options{protocol: catalog.ProtocolAuto, apps: []string{"127.0.0.1:1"}, intention: allow()})
 	endpoints := m.a.plan.Clusters[0].Endpoints
 	for name, tt := range map[string]struct {

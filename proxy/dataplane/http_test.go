@@ -415,7 +415,7 @@ func TestKeepAliveThroughRefusals(t *testing.T) {
 	}
 }
 
-// A thousand requests pass while both plans change all the time.
+// Every request succeeds while both plans change all the time.
 func TestPlanChangesLoseNoRequest(t *testing.T) {
 	var served atomic.Int64
 	handle := func(w http.ResponseWriter, r *http.Request) {
@@ -426,11 +426,12 @@ func TestPlanChangesLoseNoRequest(t *testing.T) {
 		protocol: catalog.ProtocolHTTP, apps: []string{serveHTTP(t, handle), serveHTTP(t, handle)}, intention: allow(),
 	})
 	var enough atomic.Bool
-	changes := make(chan int, 1)
+	var sent, changes atomic.Int64
+	stopped := make(chan struct{})
 	go func() {
-		n := 0
+		defer close(stopped)
 		endpoints := m.a.plan.Clusters[0].Endpoints
-		for ; !enough.Load(); n++ {
+		for n := 0; !enough.Load(); n++ {
 			// Every change removes an endpoint or adds it again, and some renew a leaf.
 			m.a.plan.Clusters[0].Endpoints = slices.Clone(endpoints[:1+n%2])
 			if n%10 == 0 {
@@ -439,17 +440,19 @@ func TestPlanChangesLoseNoRequest(t *testing.T) {
 			}
 			m.a.apply()
 			m.b.apply()
+			changes.Add(1)
 			pause := time.NewTimer(3 * time.Millisecond)
 			<-pause.C
 		}
-		changes <- n
 	}()
-	const workers, each = 8, 125
+	const workers, minChanges = 8, 20
+	each := check.Quick(10, 125)
 	var wg sync.WaitGroup
 	for w := range workers {
 		wg.Go(func() {
 			c := client(t)
-			for i := range each {
+			for i := 0; (i < each || changes.Load() < minChanges) && !t.Failed(); i++ {
+				sent.Add(1)
 				body := fmt.Sprintf("%d/%d", w, i)
 				req, err := http.NewRequestWithContext(t.Context(), "POST", "http://"+m.upstream+"/", strings.NewReader(body))
 				if err != nil {
@@ -471,11 +474,9 @@ func TestPlanChangesLoseNoRequest(t *testing.T) {
 	}
 	wg.Wait()
 	enough.Store(true)
-	if n := <-changes; n < 10 {
-		t.Errorf("only %d changes of plan happened meanwhile", n)
-	}
-	if n := served.Load(); n != workers*each {
-		t.Errorf("the applications served %d requests, want %d, each once", n, workers*each)
+	<-stopped
+	if n := served.Load(); n != sent.Load() {
+		t.Errorf("the applications served %d requests, want %d, each once", n, sent.Load())
 	}
 }
 

@@ -90,6 +90,8 @@ func TestPooledConnectionsFollowARepoint(t *testing.T) {
 }
 
 func TestRepointToAnEmptyServiceFailsInTheEnd(t *testing.T) {
+	t.Parallel()
+
 	m := newMesh(t, options{protocol: catalog.ProtocolHTTP, apps: []string{serveHTTP(t, ok)}, intention: allow()})
 	c := client(t)
 	get(t, c, "GET", "http://"+m.upstream+"/", "")

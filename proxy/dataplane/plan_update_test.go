@@ -192,7 +192,7 @@ func TestIncrementalPlansEqualFullRebuilds(t *testing.T) {
 	initial := callersPlan(authority.bundle(t), 2, 3, 2)
 	scopes := map[delta.Scope]int{}
 
-	for seed := range check.Size(10, 100) {
+	for seed := range check.Size(check.Quick(1, 10), 100) {
 		var incremental, rebuilt dataplane.SnapshotPrinter
 
 		r := rand.New(rand.NewPCG(uint64(seed), 0))

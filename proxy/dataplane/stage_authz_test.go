@@ -227,7 +227,7 @@ func TestEachRequestHasItsOwnDecision(t *testing.T) {
 		var clients sync.WaitGroup
 		for client := range 8 {
 			clients.Go(func() {
-				for i := range 20 {
+				for i := range check.Quick(6, 20) {
 					body := fmt.Sprint(client, "-", i)
 					user, want := "ann", "200 "+body+"11"
 					if (client+i)%2 == 0 {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // TestWeightsAndZones sends requests to three applications. Plans change which of them get the requests.
@@ -33,7 +34,7 @@ func TestWeightsAndZones(t *testing.T) {
 		{"no zone of one's own", "", [3]string{"r1", "r2", "r2"}, [3]int{}, 0, [3]float64{.333, .333, .333}},
 		{"none in the zone", "r9", [3]string{"r1", "r2", "r2"}, [3]int{}, 0, [3]float64{.333, .333, .333}},
 	}
-	for _, tt := range tests {
+	for _, tt := range check.Quick(tests[:2], tests) {
 		m.a.plan.Zone, cluster.ZoneWeight = tt.zone, tt.zoneWeight
 		for i := range cluster.Endpoints {
 			cluster.Endpoints[i].Zone, cluster.Endpoints[i].Weight = tt.zones[i], tt.weights[i]

@@ -78,7 +78,8 @@ func breaks(_ http.ResponseWriter, r *http.Request) {
 
 func TestUndeliveredGoesElsewhere(t *testing.T) {
 	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
-		for _, size := range []int{0, 10, 20_000, l7.MaxReplay, l7.MaxReplay + 1, 1 << 20} {
+		sizes := check.Quick([]int{0, l7.MaxReplay, l7.MaxReplay + 1}, []int{0, 10, 20_000, l7.MaxReplay, l7.MaxReplay + 1, 1 << 20})
+		for _, size := range sizes {
 			var s script
 			m := p.mesh(t, `"settings": {`+inTurn+`}`, nil, nil, nil, nil, s.app("e"))
 			text := textOf(size)

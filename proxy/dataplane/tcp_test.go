@@ -45,6 +45,8 @@ func TestTCPAllowed(t *testing.T) {
 }
 
 func TestTCPDeniedIsReset(t *testing.T) {
+	t.Parallel()
+
 	rules := allow()
 	rules.Action, rules.Rules = "", []intentions.Rule{{Action: intentions.Allow, PathPrefix: "/v1/"}}
 	tests := map[string]struct {
@@ -58,6 +60,8 @@ func TestTCPDeniedIsReset(t *testing.T) {
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
 			m := newMesh(t, options{protocol: tt.protocol, apps: []string{serveTCP(t, echo)}, intention: tt.intention})
 			wantRefused(t, m.upstream)
 			if n := m.b.metric("mesh_intention_decisions_total", "decision", "deny", "reason", string(tt.reason)); n != 1 {
@@ -263,7 +267,7 @@ func TestLastWordsArrive(t *testing.T) {
 	})
 	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{app}, intention: allow()})
 	part := make([]byte, 256<<10)
-	for range 30 {
+	for range check.Quick(5, 30) {
 		c := dial(t, m.upstream)
 		var err error
 		for err == nil {

@@ -16,11 +16,10 @@ import (
 )
 
 func TestSavesStayWithinBudget(t *testing.T) {
-	const (
-		planSize = 500 << 10
-		seconds  = 1200
-		budget   = seconds * saveRate / planSize
-	)
+	const planSize = 500 << 10
+
+	seconds := check.Quick(250, 1200)
+	budget := seconds * saveRate / planSize
 
 	parts := delta.Parts{}.With(check.Must(proxy.Split(proxy.Config{Zone: strings.Repeat("x", planSize)})), nil)
 

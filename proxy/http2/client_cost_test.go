@@ -9,6 +9,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/l7test"
 )
 
@@ -63,17 +64,17 @@ func drain(resp l7.Response, want int) error {
 	}
 }
 
-// TestExchangesCostNoMemory counts what 20,000 exchanges allocate, in client,
+// TestExchangesCostNoMemory counts what thousands of exchanges allocate, in client,
 // proxy and application together, and how many goroutines are there.
 func TestExchangesCostNoMemory(t *testing.T) {
 	run := oneHop(t, 100)
 	run(2000, 8)
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
-	const n = 20000
+	n := check.Quick(4000, 20000)
 	run(n, 8)
 	runtime.ReadMemStats(&after)
-	each := float64(after.Mallocs-before.Mallocs) / n
+	each := float64(after.Mallocs-before.Mallocs) / float64(n)
 	t.Logf("%.3f allocations per exchange", each)
 	if each > 2 && !raceEnabled { // one is the application's answer here
 		t.Errorf("%.2f allocations per exchange", each)

@@ -1,6 +1,7 @@
 package http2_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"io"
@@ -69,13 +70,13 @@ func (a *acking) QuickAck() {
 
 func collect(from net.Conn, to chan<- []byte) {
 	defer close(to)
+	b := make([]byte, 64<<10)
 	for {
-		b := make([]byte, 64<<10)
 		n, err := from.Read(b)
 		if err != nil {
 			return
 		}
-		to <- b[:n]
+		to <- bytes.Clone(b[:n])
 	}
 }
 

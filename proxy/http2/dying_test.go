@@ -12,6 +12,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // failingConn is a connection whose first write waits for fail, and fails.
@@ -91,7 +92,7 @@ func TestGoAwayUnderLoad(t *testing.T) {
 	var clients sync.WaitGroup
 	for range 8 {
 		clients.Go(func() {
-			for range 200 {
+			for range check.Quick(40, 200) {
 				// Three attempts may all come too late.
 				if g := pull(pool.Forward(newExchange("GET /", nil)), true); g.Body != "ok" && g.Reason != l7.UpstreamReset {
 					t.Errorf("%+v", g)

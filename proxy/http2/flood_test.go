@@ -26,7 +26,7 @@ func TestFloods(t *testing.T) {
 	newStreams := func(each func(r *raw, id uint32)) func(r *raw) {
 		return func(r *raw) {
 			r.check(r.WriteSettingsAck()) // else it could not know better
-			for id := uint32(1); id < 2*most; id += 2 {
+			for id := uint32(1); id < 2*most && !r.closed.Load(); id += 2 {
 				each(r, id)
 			}
 		}
@@ -285,7 +285,9 @@ func TestWindowUpdatesForReceivedData(t *testing.T) {
 	receive(piece)
 
 	for range 4 * backlog / piece {
-		_ = r.WriteWindowUpdate(0, piece) // the server closes the connection at some point
+		if r.WriteWindowUpdate(0, piece) != nil {
+			break // the server has closed the connection
+		}
 	}
 	if err := s.NextEnd(t); !errors.Is(err, http2.ErrControl) {
 		t.Errorf("Serve returned %v, want %v", err, http2.ErrControl)

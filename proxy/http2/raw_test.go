@@ -7,6 +7,7 @@ import (
 	"net"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -26,6 +27,8 @@ type raw struct {
 	nc  net.Conn
 	out bytes.Buffer
 	enc *xhpack.Encoder
+
+	closed atomic.Bool // set once check has seen a network error
 }
 
 // dialRaw connects, and sends the preface and SETTINGS.
@@ -69,7 +72,9 @@ func newRaw(tb testing.TB, nc net.Conn) *raw {
 // test will see.
 func (r *raw) check(err error) {
 	r.tb.Helper()
-	if err != nil && !errors.As(err, new(*net.OpError)) {
+	if errors.As(err, new(*net.OpError)) {
+		r.closed.Store(true)
+	} else if err != nil {
 		r.tb.Error(err)
 	}
 }

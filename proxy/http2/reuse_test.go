@@ -7,6 +7,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/l7test"
 )
 
@@ -19,7 +20,7 @@ func TestClosedAtAnyMoment(t *testing.T) {
 	var wg sync.WaitGroup
 	for range 4 {
 		wg.Go(func() {
-			for range 5000 {
+			for range check.Quick(1000, 5000) {
 				resp := pool.Forward(newExchange("GET /", nil))
 				_, err := resp.Head(l7.DontWait{})
 				resp.Close()
@@ -30,7 +31,7 @@ func TestClosedAtAnyMoment(t *testing.T) {
 			}
 		})
 		wg.Go(func() {
-			for range 500 {
+			for range check.Quick(100, 500) {
 				if g := pull(pool.Forward(newExchange("GET /", nil)), true); g.Body != "ok" || g.Reason != l7.None {
 					t.Errorf("got %+v", g)
 					return

@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/l7test"
 )
 
@@ -132,7 +133,8 @@ func (p *distantProxies) stall(n int, hasAlternative bool) (sent int64, end func
 func TestWindowsFollowThePath(t *testing.T) {
 	t.Parallel()
 
-	for _, rtt := range []time.Duration{50 * time.Millisecond, 280 * time.Millisecond} {
+	rtts := []time.Duration{50 * time.Millisecond, 280 * time.Millisecond}
+	for _, rtt := range check.Quick(rtts[:1], rtts) {
 		for name, transfer := range map[string]func(*distantProxies) time.Duration{
 			"upload": (*distantProxies).upload, "download": (*distantProxies).download,
 		} {

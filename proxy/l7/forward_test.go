@@ -16,6 +16,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/l7test"
 )
 
@@ -292,9 +293,9 @@ func TestExpectContinue(t *testing.T) {
 	c.ended()
 }
 
-// TestLargeBodies carries 64 MiB each way, at once, with checksums.
+// TestLargeBodies carries 64 MiB (4 MiB with -short) each way, at once, with checksums.
 func TestLargeBodies(t *testing.T) {
-	const size = 64 << 20
+	size := check.Quick[int64](4<<20, 64<<20)
 	upstream := l7test.App(t, func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/sized" {
 			w.Header().Set("Content-Length", fmt.Sprint(size))

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/l7test"
 )
 
@@ -24,6 +25,7 @@ const (
 func TestPatience(t *testing.T) {
 	t.Parallel()
 	const rest = "0123456789"
+	silence := check.Quick(3*hour, 30*hour)
 	for name, row := range map[string]struct {
 		request string        // what the client sends
 		pause   time.Duration // before it sends rest
@@ -38,8 +40,8 @@ func TestPatience(t *testing.T) {
 	}{
 		"a long poll":                  {request: "GET / HTTP/1.1\r\nHost: a\r\n\r\n", wait: 59 * time.Minute, answer: "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", status: 200, ends: "ok"},
 		"an answer that never comes":   {request: "GET / HTTP/1.1\r\nHost: a\r\n\r\n", wait: 2 * hour, status: 504},
-		"a stream that is silent":      {request: "GET / HTTP/1.1\r\nHost: a\r\n\r\n", answer: streams, later: 30 * hour, more: "4\r\nlast\r\n0\r\n\r\n", status: 200, ends: "firstlast"},
-		"a WebSocket that is silent":   {request: upgrade, answer: "HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Accept: x\r\n\r\n", later: 30 * hour, more: "last", status: 101, ends: "last"},
+		"a stream that is silent":      {request: "GET / HTTP/1.1\r\nHost: a\r\n\r\n", answer: streams, later: silence, more: "4\r\nlast\r\n0\r\n\r\n", status: 200, ends: "firstlast"},
+		"a WebSocket that is silent":   {request: upgrade, answer: "HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Accept: x\r\n\r\n", later: silence, more: "last", status: 101, ends: "last"},
 		"an upload that pauses":        {request: "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\n", pause: 4 * time.Minute, rest: rest, answer: "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", status: 200, ends: "ok"},
 		"an upload that has stopped":   {request: "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\n", pause: 6 * time.Minute, status: 408},
 		"one when connections are few": {request: "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\n", pause: 30 * time.Second, crowded: true, status: 408},

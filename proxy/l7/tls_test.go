@@ -19,6 +19,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/l7test"
 )
 
@@ -88,7 +89,7 @@ func TestTwoHopsOverTLS(t *testing.T) {
 	})
 	near := twoHops(t, upstream, nil)
 	client := l7test.Client(t, 1)
-	for _, size := range []int{0, 1, 100, 16 << 10, 16<<10 + 1, 200_000, 20 << 20} {
+	for _, size := range []int{0, 1, 100, 16 << 10, 16<<10 + 1, 200_000, check.Quick(2<<20, 20<<20)} {
 		for _, chunked := range []bool{false, true} {
 			body := strings.Repeat("0123456789abcdef", size/16+1)[:size]
 			var r io.Reader = strings.NewReader(body)

@@ -7,6 +7,7 @@ import (
 
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy/ratelimit"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // wait advances the clock without sending requests.
@@ -43,7 +44,7 @@ func eachQuota(t *testing.T, test func(t *testing.T, f *fleet, r traffic.Rate, s
 
 	for spec, r := range specs {
 		for name, pick := range distributions {
-			for _, hosts := range []int{1, 3, 25} {
+			for _, hosts := range check.Quick([]int{3}, []int{1, 3, 25}) {
 				t.Run(fmt.Sprint(r, " ", name, " ", hosts), func(t *testing.T) {
 					f, sent := newFleet(t, hosts, spec), 0
 					f.wait(4 * time.Second)

@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy/ratelimit"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 var api = ratelimit.ID{Service: catalog.Name{Namespace: "default", Name: "api"}, Scope: "service"}
@@ -191,7 +192,7 @@ func TestSharesNeverExceedTheLimit(t *testing.T) {
 	f := newFleet(t, 5, traffic.RateLimit{Total: perSecond(300)})
 	f.run(2)
 	f.loss = 0.3
-	for range 500 {
+	for range check.Quick(100, 500) {
 		var rates []float64
 		for _, h := range f.hosts {
 			h.cut = f.random.IntN(4) == 0
