@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 func mustMarshal(value any) string {
@@ -41,7 +42,7 @@ func cover[T any](covered fieldCoverage, values ...T) {
 func TestIncrementalEqualsFullRebuild(t *testing.T) {
 	t.Parallel()
 
-	histories := uint64(10)
+	histories := check.Quick[uint64](2, 10)
 	if os.Getenv("FULL") != "" {
 		histories = 300
 	}
@@ -84,6 +85,10 @@ func TestIncrementalEqualsFullRebuild(t *testing.T) {
 			cover(covered, got.Clusters...)
 			cover(covered, got.Policies...)
 		}
+	}
+
+	if testing.Short() {
+		return // too few histories to set every field
 	}
 
 	for field, set := range covered {

@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/cmd/meshctl/resource"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // TestFormatsAgree holds the three formats to one meaning.
@@ -145,7 +146,7 @@ func TestLimits(t *testing.T) {
 		}
 		// What is deep must be refused before something recursive reads it.
 		for _, open := range []string{"[", "{a:", "(", "{a={", "- ", "!", "-", "\"${", "a ? ", "[{"} {
-			text := strings.Repeat(open, (manifest.MaxSize-16)/len(open))
+			text := strings.Repeat(open, check.Quick(16<<10, manifest.MaxSize-16)/len(open))
 			if name == "a.hcl" {
 				text = "x = " + text // where a value is wanted
 			}

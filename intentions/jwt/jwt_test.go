@@ -103,7 +103,7 @@ func TestCache(t *testing.T) {
 		runtime.ReadMemStats(&m)
 		return int(m.HeapAlloc)
 	}
-	const tokens = 3000
+	tokens := check.Quick(1500, 3000) // either is more than the cache holds
 	before, most := heap(), 0
 	for n := range tokens {
 		v.Verify([]byte(signer.Token(now, fmt.Sprintf(`"groups":[%s"%d"]`, strings.Repeat(`"a-group-with-a-long-name",`, 150), n))), now, cache)

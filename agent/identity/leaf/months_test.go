@@ -43,8 +43,14 @@ func TestNinetyDays(t *testing.T) {
 	dir := newBench(t).dir
 	synctest.Test(t, func(t *testing.T) {
 		const day = 24 * time.Hour
+		// The intermediate becomes due at an age of 182.5 days, which is before the last outage.
+		age, length, betweenOutages := 150*day, 90*day, 9*day
+		if testing.Short() {
+			age, length, betweenOutages = 182*day, 3*day, day
+		}
+
 		key, s, ids := ca.GenerateClusterKey(), &servers{}, []spiffe.ID{web, api, node}
-		stored := check.Must(builtin.Create(key, web.TrustDomain, time.Now().Add(-150*day))) // its intermediate becomes due
+		stored := check.Must(builtin.Create(key, web.TrustDomain, time.Now().Add(-age)))
 		authority := check.Must(builtin.Open(stored, key, builtin.Config{}))
 		roots := check.Must(authority.Roots(t.Context()))
 		s.authority.Store(authority)
@@ -83,8 +89,8 @@ func TestNinetyDays(t *testing.T) {
 		}
 		restart()
 		began, outages := time.Now(), 0
-		for ; time.Since(began) < 90*day; outages++ {
-			pass(9 * day)
+		for ; time.Since(began) < length; outages++ {
+			pass(betweenOutages)
 			pass(time.Until(m.Status()[0].RenewAt) - time.Second)
 			s.authority.Store(nil)
 			pass(5 * time.Hour)

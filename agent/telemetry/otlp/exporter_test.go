@@ -196,13 +196,15 @@ func TestMalformedAnswerIsNotQuoted(t *testing.T) {
 func TestLongOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e, _ := run(t, otlp.Config{OTLP: "http://collector.invalid", HeadersFile: filepath.Join(t.TempDir(), "missing")})
+		queued := check.Quick(600, 8000) // more than one export holds
+
 		for i, step := range []struct {
 			after time.Duration
 			spans int
 			want  tracing.Receipt
 		}{
-			{0, 8000, tracing.Receipt{}},
-			{time.Second, 200, tracing.Receipt{Full: true}},
+			{0, queued, tracing.Receipt{}},
+			{time.Second, 8200 - queued, tracing.Receipt{Full: true}},
 			{time.Minute, 0, tracing.Receipt{Pause: true}},
 			{2 * time.Hour, 0, tracing.Receipt{}},
 		} {
@@ -218,7 +220,7 @@ func TestLongOutage(t *testing.T) {
 				t.Errorf("step %d: %+v, want %+v", i, got, step.want)
 			}
 		}
-		await(t, e, "Exported:0 Dropped:8000 Queued:0")
+		await(t, e, fmt.Sprintf("Exported:0 Dropped:%d Queued:0", queued))
 	})
 }
 

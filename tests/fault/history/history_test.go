@@ -105,7 +105,7 @@ func TestCheck(t *testing.T) {
 // TestCheckAtLength: histories of a key that was real, with many unknown outcomes,
 // are decided quickly; and so is that one acknowledged write was lost.
 func TestCheckAtLength(t *testing.T) {
-	for seed := range uint64(5) {
+	for seed := range check.Quick[uint64](1, 5) {
 		ops := simulate(seed, 1500, -1)
 		if err := checkWithinCPUTime(t, ops, 20*time.Second); err != nil {
 			t.Errorf("seed %d: %v", seed, err)

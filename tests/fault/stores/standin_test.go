@@ -5,7 +5,6 @@ import (
 	"crypto/rand"
 	"encoding/json"
 	"fmt"
-	"maps"
 	"net/http"
 	"slices"
 	"strconv"
@@ -23,6 +22,7 @@ type standIn struct {
 	mu       sync.Mutex
 	index    uint64
 	keys     map[string]api.KVPair
+	sorted   []string                 // the names in keys, so that a prefix query needs no scan
 	sessions map[string]time.Duration // their lock delays
 	delayed  map[string]time.Time
 	changed  chan struct{}
@@ -95,18 +95,26 @@ func (s *standIn) txn(r *http.Request) (int, any) {
 
 // store deletes the key for a zero pair.
 func (s *standIn) store(key string, p api.KVPair) {
-	if s.keys[key] = p; p.Key == "" {
+	i, exists := slices.BinarySearch(s.sorted, key)
+	if p.Key != "" {
+		s.keys[key] = p
+		if !exists {
+			s.sorted = slices.Insert(s.sorted, i, key)
+		}
+	} else if exists {
 		delete(s.keys, key)
+		s.sorted = slices.Delete(s.sorted, i, i+1)
 	}
 }
 
 func (s *standIn) tree(prefix string) (pairs []api.KVPair) {
-	for key := range s.keys {
-		if strings.HasPrefix(key, prefix) {
-			pairs = append(pairs, s.keys[key])
+	first, _ := slices.BinarySearch(s.sorted, prefix)
+	for _, key := range s.sorted[first:] {
+		if !strings.HasPrefix(key, prefix) {
+			break
 		}
+		pairs = append(pairs, s.keys[key])
 	}
-	slices.SortFunc(pairs, func(a, b api.KVPair) int { return strings.Compare(a.Key, b.Key) })
 	return pairs
 }
 
@@ -185,12 +193,12 @@ func (s *standIn) renew(r *http.Request) (int, any) {
 
 func (s *standIn) destroy(r *http.Request) (int, any) {
 	id := r.PathValue("id")
-	maps.DeleteFunc(s.keys, func(key string, p api.KVPair) bool {
+	for key, p := range s.keys {
 		if p.Session == id {
 			s.delayed[key] = time.Now().Add(s.sessions[id])
+			s.store(key, api.KVPair{})
 		}
-		return p.Session == id
-	})
+	}
 	delete(s.sessions, id)
 	s.advance()
 	return http.StatusOK, true
