@@ -26,39 +26,7 @@ var recordRelease = flag.Bool("record-release", false, "rewrite "+schemaFile+"; 
 
 // advisoryFields lists the new fields that need no feature level, each with the reason that a released
 // server can safely ignore or drop it. A field that affects access or routing never belongs here.
-var advisoryFields = map[string]string{
-	"node-status.problems.kind":              problemDetail,
-	"node-status.problems.subject":           problemDetail,
-	"forgotten-node.status.problems.kind":    problemDetail,
-	"forgotten-node.status.problems.subject": problemDetail,
-
-	"offline-instance":          probeHint,
-	"offline-instance.instance": probeHint,
-	"offline-instance.joined":   probeHint,
-	"offline-instance.since":    probeHint,
-	"offline-instance.until":    probeHint,
-
-	"write-pause":       restoreAid,
-	"write-pause.since": restoreAid,
-
-	"instance.ports.stage": "agents report it only for a service with an adoption, which has already raised the level",
-
-	// An exception to the rule above: see docs/adr/0086-service-ownership.md.
-	"instance.tenancy":                 ownership,
-	"instance.tenancy.nomad_namespace": ownership,
-	"instance.tenancy.namespace":       ownership,
-	"instance.tenancy.excluded":        ownership,
-	"service-owner":                    ownership,
-	"service-owner.namespace":          ownership,
-}
-
-const ownership = "no operator writes it, and an excluded instance has no ports; an older server admits jobs as it always has"
-
-const restoreAid = "it lasts only during a restore, which starts over if an older server ignores it"
-
-const probeHint = "it only tells callers which hosts to probe during an outage, and callers of an older server wait for it to return"
-
-const problemDetail = "agents report it on their own, and older servers use the problem's code and text instead"
+var advisoryFields = map[string]string{}
 
 // undoRecords lists the new tables and fields that, with everything in them, only let an operator readmit a host. They need no feature
 // level, because a server that ignores or drops them keeps the host out.

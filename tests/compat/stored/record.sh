@@ -17,7 +17,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
 umask 077
-mkdir expected services.d
+mkdir expected {agent,offline,pruned}.d
 export PATH=$programs:$PATH MESH_ADDR=unix://$work/server/admin.sock
 
 await() {
@@ -34,6 +34,33 @@ server() { # server NAME TRUST_DOMAIN ADDRESS
 	await meshctl --addr "unix://$work/$1/admin.sock" get namespaces
 }
 other() { meshctl --addr "unix://$work/other/admin.sock" "$@"; }
+get() { curl --silent --show-error --fail --unix-socket server/admin.sock "http://mesh/v1/$1"; }
+has() { get "$1" | grep "$2"; } # has PATH PATTERN
+
+agent() { # agent DIRECTORY NODE ADDRESS JOIN_SETTINGS
+	cat >"$1.hcl" <<-EOF
+		node_name    = "$2"
+		advertise    = "$3"
+		servers      = ["127.37.0.1:7400"]
+		data_dir     = "$work/$1"
+		services_dir = "$work/$1.d"
+		socket       = "$work/$1.sock"
+		group        = "root"
+		join {
+		  $4
+		}
+		proxy {
+		  socket = "$work/$1-proxy.sock"
+		  user   = "root"
+		}
+	EOF
+	meshd agent --config "$work/$1.hcl" --log-level error &
+}
+
+stop() {
+	kill "$1"
+	wait "$1"
+}
 
 server other other.test 127.37.0.2
 other_pid=$!
@@ -42,10 +69,13 @@ server_pid=$!
 
 # Resources. The other mesh connects to this one, so a server that opens the state dials nothing.
 meshctl apply --set base -f "$manifest"
-jq -n --arg pem "$(other ca roots)" '[
+certify() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 36500 -subj "/CN=$1" -keyout "$1.key" -out "$1.pem" "${@:2}"; }
+certify fleet
+jq -n --arg pem "$(other ca roots)" --rawfile fleet fleet.pem '[
 	{kind: "federation", name: "partner.test", bundle: $pem},
-	{kind: "join_rule", name: "fleet", x509: {ca_pem: $pem}, match: {dns: "*.example.com"}, node: "{host}", services: ["web"],
-		takeover: true, forget_after: "30m"}
+	{kind: "join_rule", name: "fleet", x509: {ca_pem: $fleet}, match: {dns: "*.example.com"}, node: "{host}", services: ["web"],
+		takeover: true, forget_after: "30m"},
+	{kind: "join_rule", name: "batch", x509: {ca_pem: $fleet}, match: {dns: "*.example.com"}, node: "{host}", services: ["worker"]}
 ]' >trust.json
 meshctl apply -f trust.json
 meshctl peer token site-b >peer.token
@@ -59,9 +89,31 @@ meshctl operator keygen new.key
 cat new.key >>server/cluster.key
 await meshctl operator key rotate
 
+# A host that a join rule admits, and that then shuts down.
+certify vm-offline -CA fleet.pem -CAkey fleet.key -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:vm-offline.example.com
+printf 'service "worker" {\n  port = 8080\n  protocol = "tcp"\n}\n' >offline.d/worker.hcl
+agent offline vm-offline 127.37.0.4 "rule = \"batch\"
+	roots = \"$(meshd server fingerprint --config "$work/server.hcl")\"
+	certificate_file = \"$work/vm-offline.pem\"
+	key_file = \"$work/vm-offline.key\""
+await has instances vm-offline
+meshd pre-shutdown --force --socket "$work/offline.sock"
+stop $!
+
+# A host whose node is pruned.
+echo 'node "vm-pruned" { services = ["worker"] }' | meshctl apply --set hosts -f -
+meshctl token join --node vm-pruned >pruned.token
+cp offline.d/worker.hcl pruned.d
+agent pruned vm-pruned 127.37.0.5 "token_file = \"$work/pruned.token\""
+await has instances vm-pruned
+stop $!
+echo 'node "vm-spare" {}' | meshctl apply --set hosts --prune -f -
+
 # A host on which web calls api. The proxy's metrics endpoint stands in for api.
+# The invalid file makes the host report a problem.
 meshctl token join --node vm-a --services web,api >join.token
-cat >services.d/all.hcl <<-EOF
+echo 'service "broken" { no_such_setting = true }' >agent.d/broken.hcl
+cat >agent.d/all.hcl <<-EOF
 	service "web" {
 	  upstream "api" { local_port = 9191 }
 	}
@@ -71,34 +123,28 @@ cat >services.d/all.hcl <<-EOF
 	  meta     = { version = "v1" }
 	}
 EOF
-cat >agent.hcl <<-EOF
-	node_name    = "vm-a"
-	advertise    = "127.37.0.3"
-	data_dir     = "$work/agent"
-	services_dir = "$work/services.d"
-	socket       = "$work/agent.sock"
-	group        = "root"
-	join { token_file = "$work/join.token" }
-	proxy {
-	  socket = "$work/proxy.sock"
-	  user   = "root"
-	}
-EOF
-meshd agent --config "$work/agent.hcl" --log-level error &
+agent agent vm-a 127.37.0.3 "token_file = \"$work/join.token\""
 agent_pid=$!
-mesh-proxy --feed "$work/proxy.sock" --state "$work/proxy" --log-level error --drain-timeout 1s &
+mesh-proxy --feed "$work/agent-proxy.sock" --state "$work/proxy" --log-level error --drain-timeout 1s &
 proxy_pid=$!
 await curl --silent --show-error --fail --noproxy '*' http://127.0.0.1:9191/metrics
 
+# An acknowledged incident, and a silence.
+await has nodes no_such_setting
+await has incidents node_never_joined
+incident=$(get incidents | jq -r 'first(.incidents[] | select(.cause.code == "node_never_joined")).id')
+meshctl alerts ack "$incident" --for 30d --comment "on order"
+meshctl alerts silence --service shop/cart --for 30d --comment "migration"
+get "incidents/$incident" >expected/incident.json
+
 # What the release itself reports is what later versions must report.
 for kind in $(meshctl __complete get '' 2>/dev/null | grep -o '^[a-z_]*'); do
-	[[ $kind == members ]] || curl --silent --show-error --fail --unix-socket server/admin.sock "http://mesh/v1/$kind" >"expected/$kind.json"
+	[[ $kind == members ]] || get "$kind" >"expected/$kind.json"
 done
 meshctl ca roots >expected/roots.pem
 meshctl snapshot save snapshot
 for pid in "$proxy_pid" "$agent_pid" "$other_pid" "$server_pid"; do
-	kill "$pid"
-	wait "$pid"
+	stop "$pid"
 done
 meshctl audit verify server/audit --cluster-key server/cluster.key -o json >expected/audit.json
 tar --exclude='*.sock' --sort=name --owner=0 --group=0 --numeric-owner -c agent expected proxy server snapshot | gzip -n9 >"$archive"

@@ -45,12 +45,15 @@ type recording struct {
 var recordings = map[string]recording{
 	"v0.2.0": {kinds: kindsSinceLevel4, level: 4},
 	"v0.3.0": {kinds: kindsSinceLevel4, level: 5},
+	"v0.4.0": {kinds: kindsSinceLevel6, level: 6},
 }
 
 var kindsSinceLevel4 = []client.Kind{
 	"namespace", "node", "service", "instance", "egress", "peer", "export", "label", "jwt_provider", "intention",
 	"service_policy", "route", "rollout", "gateway", "set", "policy", "role", "join_rule", "federation",
 }
+
+var kindsSinceLevel6 = slices.Concat(kindsSinceLevel4, []client.Kind{"adoption"})
 
 func TestReleasedState(t *testing.T) {
 	t.Parallel()
@@ -68,6 +71,9 @@ func TestReleasedState(t *testing.T) {
 				api := serve(t, filepath.Join(dir, "server"), key)
 				checkServer(t, api, dir, recorded.kinds)
 				checkLevel(t, api, recorded.level)
+				if recorded.level >= 6 {
+					checkIncident(t, api, dir)
+				}
 			})
 			t.Run("audit log", func(t *testing.T) { checkAudit(t, dir, key) })
 			t.Run("snapshot", func(t *testing.T) {
@@ -77,6 +83,9 @@ func TestReleasedState(t *testing.T) {
 				checkServer(t, api, dir, recorded.kinds)
 				checkLevel(t, api, recorded.level)
 			})
+			if recorded.level >= 6 {
+				t.Run("internal records", func(t *testing.T) { checkInternalRecords(t, dir, key) })
+			}
 			t.Run("agent", func(t *testing.T) { checkAgent(t, dir) })
 			t.Run("proxy", func(t *testing.T) { checkProxy(t, dir) })
 		})
@@ -261,9 +270,28 @@ func extract(t *testing.T, archive string) string {
 		}
 		file, err := os.OpenFile(path, os.O_CREATE|os.O_WRONLY, 0o600)
 		check.NoError(t, err)
-		_, err = io.Copy(file, files)
-		check.NoError(t, errors.Join(err, file.Close()))
+		check.NoError(t, errors.Join(copySparse(file, files, header.Size), file.Close()))
 	}
+}
+
+// copySparse copies size bytes, and skips blocks of zeros. Each archive has 128 MiB of preallocated Raft log.
+func copySparse(to *os.File, from io.Reader, size int64) error {
+	const blockSize = 64 << 10
+	buffer, zeros := make([]byte, blockSize), make([]byte, blockSize)
+
+	for offset := int64(0); offset < size; offset += blockSize {
+		block := buffer[:min(blockSize, size-offset)]
+		if _, err := io.ReadFull(from, block); err != nil {
+			return err
+		}
+		if bytes.Equal(block, zeros[:len(block)]) {
+			continue
+		}
+		if _, err := to.WriteAt(block, offset); err != nil {
+			return err
+		}
+	}
+	return to.Truncate(size)
 }
 
 func read(t *testing.T, path ...string) []byte {

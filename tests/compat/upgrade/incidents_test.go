@@ -13,12 +13,12 @@ import (
 	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
-// TestIncidentsWithAnOlderServer checks that incidents are recorded while a released server is in the cluster, that they don't raise the
-// feature level, and that the server gets them once it is upgraded.
+// TestIncidentsWithAnOlderServer checks that incidents are recorded while the cluster has a 0.3.0 server, which lacks them, that
+// they don't raise the feature level, and that the server gets them once it is upgraded.
 func TestIncidentsWithAnOlderServer(t *testing.T) {
 	t.Parallel()
 
-	m := meshtest.Start(t, meshtest.Config{Servers: 3, ServerReleases: []programs.Release{programs.Latest()}})
+	m := meshtest.Start(t, meshtest.Config{Servers: 3, ServerReleases: []programs.Release{programs.MustRelease("v0.3.0")}})
 	older := m.Servers[0]
 
 	m.Apply(`node "vm-z" {}`)

@@ -63,6 +63,9 @@ func TestOnlyOperatorsRaiseFeatureLevel(t *testing.T) {
 	m.AwaitCluster()
 	m.Apply(`namespace "shop" { quota = { services = 50 } }`)
 	checkLevel(t, m, "after an operator set a quota", 5)
+
+	m.Meshctl("alerts", "silence", "--node", "vm-a", "--for", "1h")
+	checkLevel(t, m, "after an operator silenced a node", 6)
 }
 
 func checkLevel(t *testing.T, m *meshtest.Mesh, when string, want int) {

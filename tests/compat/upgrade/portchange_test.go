@@ -31,7 +31,7 @@ func TestDowngradeDuringPortChange(t *testing.T) {
 	client := host.Client(&http.Transport{DisableKeepAlives: true})
 	meshtest.AwaitResponse(t, client, url, hello)
 
-	m.Servers[0].Upgrade(programs.Releases()[1])
+	m.Servers[0].Upgrade(programs.MustRelease("v0.2.0"))
 
 	// The older server must learn of changes in health, which also proves that the agent has reconnected.
 	define(ports.Free(t))

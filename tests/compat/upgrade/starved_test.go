@@ -18,7 +18,7 @@ import (
 	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
-// TestStarvedServers counts elections during six minutes next to eight busy loops. A cluster of the latest release is the control.
+// TestStarvedServers counts elections during six minutes next to eight busy loops. A 0.3.0 cluster is the control.
 func TestStarvedServers(t *testing.T) {
 	clusters := startComparedClusters(t)
 
@@ -86,12 +86,12 @@ func startComparedClusters(t *testing.T) map[string]*meshtest.Mesh {
 		t.Skip("a benchmark that needs the whole machine: set FULL=1")
 	}
 
-	released := programs.Latest()
+	released := programs.MustRelease("v0.3.0") // the last release with short election timeouts
 	current := meshtest.Start(t, meshtest.Config{Servers: 3})
 	mixed := meshtest.Start(t, meshtest.Config{Servers: 3, ServerReleases: []programs.Release{released}})
 	control := meshtest.Start(t, meshtest.Config{Servers: 3, ServerReleases: []programs.Release{released, released, released}})
 
-	// A released leader would step down on its own short lease.
+	// A 0.3.0 leader would step down on its own short lease.
 	mixed.Servers[0].Restart()
 	mixed.AwaitCluster()
 

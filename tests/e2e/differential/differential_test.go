@@ -59,33 +59,42 @@ func TestMixedReleases(t *testing.T) {
 	forEachFault(t, selected, 3, func(t *testing.T, f fault) {
 		t.Helper()
 
-		var trials errgroup.Group
-		start := func(name string, caller, destination programs.Release, results *outcomes) {
-			mixed := f
-			mixed.site.caller.Proxy = caller
-			mixed.site.destination.Proxy = destination
-
-			trials.Go(func() error {
-				t.Run(name, func(t *testing.T) { *results = runTrial(t, mixed) })
-				return nil
-			})
-		}
-
-		var baseline, oldCaller, oldDestination outcomes
-		start("both old", programs.Latest(), programs.Latest(), &baseline)
-		start("old caller", programs.Latest(), meshtest.Checkout(), &oldCaller)
-		start("old destination", meshtest.Checkout(), programs.Latest(), &oldDestination)
-		_ = trials.Wait()
-
-		worked := reliableCells(baseline, f.mustSucceed)
-		requireSuccess(t, "worse with only the destination upgraded", oldCaller, worked)
-		requireSuccess(t, "worse with only the caller upgraded", oldDestination, worked)
+		// The outage guide makes this promise for 0.3.0, the last release with shorter timeouts.
+		compareWithRelease(t, f, programs.MustRelease("v0.3.0"))
+		compareWithRelease(t, f, programs.Latest())
 	})
+}
+
+// compareWithRelease runs a fault with a release's proxy on both sides, and on each side alone.
+func compareWithRelease(t *testing.T, f fault, old programs.Release) {
+	t.Helper()
+
+	var trials errgroup.Group
+	start := func(name string, caller, destination programs.Release, results *outcomes) {
+		mixed := f
+		mixed.site.caller.Proxy = caller
+		mixed.site.destination.Proxy = destination
+
+		trials.Go(func() error {
+			t.Run(old.Version+" "+name, func(t *testing.T) { *results = runTrial(t, mixed) })
+			return nil
+		})
+	}
+
+	var baseline, oldCaller, oldDestination outcomes
+	start("both", old, old, &baseline)
+	start("caller", old, meshtest.Checkout(), &oldCaller)
+	start("destination", meshtest.Checkout(), old, &oldDestination)
+	_ = trials.Wait()
+
+	worked := reliableCells(baseline, f.mustSucceed, racySessions[old.Version])
+	requireSuccess(t, "worse than "+old.Version+" with only the destination upgraded", oldCaller, worked)
+	requireSuccess(t, "worse than "+old.Version+" with only the caller upgraded", oldDestination, worked)
 }
 
 // reliableCells selects the candidates that didn't succeed by luck. Calls compete for the proxy's
 // pooled connections, so if one fails, any other call in that phase could have failed instead.
-func reliableCells(results outcomes, candidates selector) selector {
+func reliableCells(results outcomes, candidates selector, racy []cell) selector {
 	unreliable := map[phase]bool{}
 	for c, err := range results {
 		if err != nil && candidates(c) && c.phase != throughout {
@@ -94,14 +103,16 @@ func reliableCells(results outcomes, candidates selector) selector {
 	}
 
 	return func(c cell) bool {
-		return candidates(c) && results[c] == nil && !unreliable[c.phase] && !slices.Contains(racyInLatestRelease, c)
+		return candidates(c) && results[c] == nil && !unreliable[c.phase] && !slices.Contains(racy, c)
 	}
 }
 
-// racyInLatestRelease are the sessions that 0.3.0 loses or keeps depending on timing.
-var racyInLatestRelease = []cell{
-	{workload: "unused connection", service: autoService.name, phase: throughout},
-	{workload: "unread download", service: http2Service.name, phase: throughout},
+// racySessions lists, by version, the sessions that a release loses or keeps depending on timing.
+var racySessions = map[string][]cell{
+	"v0.3.0": {
+		{workload: "unused connection", service: autoService.name, phase: throughout},
+		{workload: "unread download", service: http2Service.name, phase: throughout},
+	},
 }
 
 // forEachFault runs subtests concurrently, longest first. They mostly wait, so the limit doesn't depend on the number of CPUs.

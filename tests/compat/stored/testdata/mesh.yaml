@@ -17,6 +17,11 @@ ports:
   - {name: http, protocol: http, default: true}
   - {name: admin, protocol: tcp}
 ---
+# Declared, because the servers would remove an implicit service whose hosts are gone.
+kind: service
+name: worker
+ports: [{name: default, protocol: tcp, default: true}]
+---
 kind: egress
 name: "*.example.com"
 service: example
@@ -70,6 +75,8 @@ tls_origination: {server_name: cart.example.com}
 kind: service_policy
 name: db
 default_subset: primary
+multiplex: false
+aperture: false
 roles: [{name: primary, exclusive: true}, {name: replica, keep_sessions: true}]
 ---
 kind: route
@@ -94,6 +101,18 @@ listeners: [{name: http, port: 80, protocol: http}]
 sites:
   - {name: remote, hosts: [remote.example.com], service: "site-b:api"}
   - {name: all, hosts: ["*"], service: api, max_body_bytes: 1000000, rules: [{balance: maglev, hash_on: {source: true}}]}
+---
+kind: adoption
+namespace: shop
+name: cart
+stage: closed
+addresses: [{address: "192.0.2.8:8080", node: vm-b, instance: cart-1, port: http}]
+open_ports: [admin]
+gateways: [default/edge]
+---
+kind: adoption
+name: api
+stage: seen
 ---
 kind: join_rule
 name: nomad-workloads
