@@ -4,12 +4,17 @@
 package skew_test
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/fault/cluster"
+	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
@@ -24,6 +29,7 @@ type fleet struct {
 	mesh    *cluster.Mesh
 	load    *cluster.Load
 	traffic *cluster.Traffic
+	changes int // made by awaitPropagation
 }
 
 // TestUpgrade upgrades a mesh from each release in the order of docs/operations/upgrade.md,
@@ -70,7 +76,7 @@ func (f *fleet) servers(programs string) {
 		s.Start()
 		s.Ready(30 * time.Second)
 		f.load.NextAck(f.T, f.load.Now(), 15*time.Second)
-		<-time.After(500 * time.Millisecond) // the mixture serves
+		f.serve()
 	}
 }
 
@@ -80,7 +86,8 @@ func (f *fleet) agents(programs string) {
 		m.Agent.Stop()
 		m.Agent.UsePrograms(programs)
 		m.Agent.Launch()
-		<-time.After(1500 * time.Millisecond)
+		f.awaitPropagation()
+		f.serve()
 	}
 }
 
@@ -91,7 +98,8 @@ func (f *fleet) handOver(programs string) {
 		if r := m.Run(filepath.Join(programs, "mesh-proxy"), "--restart", "--state", m.Path("proxy")); r.Code != 0 {
 			f.Fatalf("hand over on %s: exit %d: %s", m.Name, r.Code, r.Stderr)
 		}
-		<-time.After(1500 * time.Millisecond)
+		f.awaitPropagation()
+		f.serve()
 	}
 }
 
@@ -105,6 +113,46 @@ func (f *fleet) proxies(programs string) {
 		m.Proxy.Process.Stop(f.T, 40*time.Second)
 		m.Proxy.UsePrograms(programs)
 		m.Proxy.Launch()
-		<-time.After(1500 * time.Millisecond)
+		f.awaitPropagation()
+		f.serve()
 	}
+}
+
+// awaitPropagation adds an intention that doesn't affect the traffic, and waits until both proxies
+// have applied it. Only a host whose agent and proxy have reconnected can confirm that.
+func (f *fleet) awaitPropagation() {
+	f.Helper()
+
+	f.changes++
+	spec := fmt.Appendf(nil, `{"source": "unused-%d", "destination": "*", "action": "deny"}`, f.changes)
+	request := client.ApplyRequest{Resources: []client.Resource{{Kind: client.KindIntention, Spec: spec}}}
+	services := []catalog.Name{{Namespace: "default", Name: "web"}, {Namespace: "default", Name: "api"}}
+
+	api := f.cluster.Leader().API()
+	defer api.CloseIdleConnections()
+
+	var result client.Result
+	check.Retry(f.T, "the intention is stored", func() (err error) {
+		result, err = api.Apply(f.Context(), request)
+		return err
+	})
+	check.Retry(f.T, "both proxies apply the intention", func() error {
+		progress, err := api.WaitRollout(f.Context(), result.Position, services, time.Second)
+		if err != nil {
+			return err
+		}
+
+		unserved := slices.ContainsFunc(progress.Services, func(s client.RolloutService) bool { return s.Applied == 0 })
+		if !progress.Done || unserved {
+			return fmt.Errorf("the progress is %+v", progress)
+		}
+		return nil
+	})
+}
+
+// serve lets 40 requests pass through the current mix of versions.
+func (f *fleet) serve() {
+	f.Helper()
+	f.traffic.More(f.T)
+	f.traffic.More(f.T)
 }
