@@ -63,6 +63,9 @@ type Log struct {
 	stats      Stats
 	callers    map[string]*allowance
 	changed    changes.Signal
+
+	queued, written uint64         // request records since New
+	attempted       changes.Signal // announces each write, even if it failed
 }
 
 // allowance is a token bucket.
@@ -114,10 +117,18 @@ func (l *Log) Reserve() (func(client.AuditRecord), error) {
 	}
 	select {
 	case l.places <- struct{}{}:
-		return func(r client.AuditRecord) { l.entries <- r }, nil // never blocks, because each entry holds a slot
+		return l.enqueue, nil
 	default:
 		return nil, fmt.Errorf("%w: %d records are waiting to be written to disk", ErrUnavailable, queueSize)
 	}
+}
+
+func (l *Log) enqueue(r client.AuditRecord) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	l.queued++
+	l.entries <- r // never blocks, because each entry holds a slot
 }
 
 // Note records a denial or a read. If the queue is full or the caller exceeds its rate limit, the record is only counted. Note does not block.
@@ -206,6 +217,7 @@ func (l *Log) setBroken(ctx context.Context, err error) {
 	l.mu.Lock()
 	was := l.broken
 	l.broken = err
+	l.attempted.Announce()
 	l.mu.Unlock()
 	switch {
 	case err != nil && was == nil:
@@ -293,6 +305,11 @@ func (l *Log) put(ctx context.Context, w *writer, batch []client.AuditRecord) er
 	if err == nil {
 		l.mu.Lock()
 		l.head = w.head
+		for i := range batch {
+			if batch[i].Event == "" { // not one of the log's own events
+				l.written++
+			}
+		}
 		l.changed.Announce()
 		l.mu.Unlock()
 	}

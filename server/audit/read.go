@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"time"
 
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
@@ -19,6 +20,8 @@ import (
 const (
 	blockSize    = 64 << 10
 	defaultLimit = 100
+	// maxQueueWait keeps the log readable while the disk hangs. It is shorter than the timeout of a read from another server.
+	maxQueueWait = 4 * time.Second
 )
 
 // backward yields a file's complete lines in reverse order, each with its starting offset. A line is valid only until the next iteration. An
@@ -63,8 +66,33 @@ func backward(file *os.File, err *error) iter.Seq2[[]byte, int64] {
 	}
 }
 
+// awaitQueued waits until the records that were queued before the call are written, including the record of a new key.
+// It gives up if the log is unwritable or closed, when ctx is done, or after maxQueueWait.
+func (l *Log) awaitQueued(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, maxQueueWait)
+	defer cancel()
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	target := l.queued
+	for (l.written < target || l.nextKey != nil) && l.broken == nil && !l.closed && ctx.Err() == nil {
+		attempted := l.attempted.Next()
+
+		l.mu.Unlock()
+		select {
+		case <-attempted:
+		case <-ctx.Done():
+		}
+		l.mu.Lock()
+	}
+}
+
 // Read returns the records that match q, oldest first. It scans files backward, so recent records are fast to find and rare ones are slow.
+// It first waits a few seconds at most for queued records, so that a client sees the requests that it has completed.
 func (l *Log) Read(ctx context.Context, q client.AuditQuery) ([]client.AuditRecord, error) {
+	l.awaitQueued(ctx)
+
 	files, err := l.openAll()
 	if err != nil {
 		return nil, fmt.Errorf("read the audit log: %w", err)
