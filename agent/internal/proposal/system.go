@@ -3,12 +3,13 @@ package proposal
 import (
 	"regexp"
 	"strings"
+	"sync"
 
 	"github.com/meshd/meshd/catalog"
 )
 
-// systemUnit matches the services that must not become identities, and their template instances.
-var systemUnit = regexp.MustCompile(`^(` +
+// systemUnitPattern matches the services that must not become identities, and their template instances.
+const systemUnitPattern = `^(` +
 	// These run commands for any user or job, all of which would share the identity.
 	`cron|crond|cronie|fcron|anacron|atd|rc-local|x?inetd|openbsd-inetd|` +
 	`sshd?(-.*)?|dropbear|teleport|cockpit(-.*)?|xrdp(-.*)?|` +
@@ -28,15 +29,21 @@ var systemUnit = regexp.MustCompile(`^(` +
 
 	// These get a new name for each command or connection.
 	`run-[urp][0-9a-f]+(-i\d+)?|.*@\d+-.*:\d+` +
-	`)(@.*)?\.service$`)
+	`)(@.*)?\.service$`
 
-// containerName matches the names that Docker and Podman allow.
-var containerName = regexp.MustCompile(`^[a-zA-Z0-9][\w.-]{0,254}$`)
+// containerNamePattern matches the names that Docker and Podman allow.
+const containerNamePattern = `^[a-zA-Z0-9][\w.-]{0,254}$`
+
+// These are compiled on first use, because they would slow down every start of meshctl.
+var (
+	systemUnit    = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(systemUnitPattern) })
+	containerName = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(containerNamePattern) })
+)
 
 // isApplication reports whether a workload is suitable as an identity. Scopes, such as login sessions, never are.
 func isApplication(workload catalog.Workload) bool {
 	if workload.Container != "" {
-		return containerName.MatchString(workload.Container)
+		return containerName().MatchString(workload.Container)
 	}
-	return strings.HasSuffix(workload.ExactUnit, ".service") && !systemUnit.MatchString(workload.ExactUnit)
+	return strings.HasSuffix(workload.ExactUnit, ".service") && !systemUnit().MatchString(workload.ExactUnit)
 }
