@@ -4,7 +4,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -61,7 +60,7 @@ func checkTail(dir string, state types.PersistentState, meta *metaFile) (_ uint6
 		return 0, fmt.Errorf("read the last log segment: %w", err)
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
-	data, err := io.ReadAll(f)
+	data, err := os.ReadFile(path) //nolint:gosec // a file of the log
 	if err != nil {
 		return 0, fmt.Errorf("read the last log segment: %w", err)
 	}
