@@ -43,7 +43,7 @@ type pods struct {
 
 func newPods(t *testing.T, jwksURL string) pods {
 	t.Helper()
-	p := pods{signer: attesttest.NewSigner("Kubernetes stand-in", nil)}
+	p := pods{signer: attesttest.SharedSigner("Kubernetes stand-in")}
 	p.api = kubetest.New(p.signer.JWKS())
 	to, stop, err := p.api.Serve(nil, t.TempDir())
 	t.Cleanup(stop)

@@ -96,7 +96,7 @@ func TestWorkloadLoginRefusals(t *testing.T) {
 		{"nomad-workloads", a.nomad.JWT(taskIdentity("a").With("nomad_job_id", "db")), "claim nomad_job_id"},
 		{"nomad-workloads", a.nomad.JWT(taskIdentity("stopped")), "is stopped"},
 		{"nomad-workloads", a.nomad.JWT(taskIdentity("purged")), "no longer exists"},
-		{"nomad-workloads", attesttest.NewNomad().JWT(taskIdentity("a")), "key"},
+		{"nomad-workloads", attesttest.NewSigner(a.nomad.KeyID, nil).JWT(taskIdentity("a")), "key"},
 		{"nomad", good, "no join rule nomad that allows logins"},
 		{"absent", good, "no join rule absent"},
 		{good, good, "must be the name of a join rule"},

@@ -21,9 +21,9 @@ type Nomad struct {
 	refused     int
 }
 
-// NewNomad returns a Nomad with no ACLs or allocations.
+// NewNomad returns a Nomad with no ACLs or allocations. All calls share the same key.
 func NewNomad() *Nomad {
-	return &Nomad{Signer: NewSigner("Nomad stand-in", nil), allocations: map[string]Claims{}}
+	return &Nomad{Signer: SharedSigner("Nomad stand-in"), allocations: map[string]Claims{}}
 }
 
 // NomadClaims returns the claims of an allocation's workload identity.

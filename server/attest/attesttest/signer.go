@@ -12,6 +12,7 @@ import (
 	"encoding/json"
 	"encoding/pem"
 	"maps"
+	"sync"
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
@@ -40,6 +41,18 @@ type Signer struct {
 // NewSigner returns a signer certified by issuer, or a self-signed one if issuer is nil.
 func NewSigner(name string, issuer *Signer) Signer {
 	return signerWithKey(generateKey(), name, issuer)
+}
+
+// sharedKeys maps a signer's name to a function that returns its key.
+var sharedKeys sync.Map
+
+// SharedSigner returns a self-signed signer. Signers with the same name share a key, because RSA key
+// generation is slow. Use [NewSigner] for an untrusted signer.
+func SharedSigner(name string) Signer {
+	stored, _ := sharedKeys.LoadOrStore(name, sync.OnceValue(generateKey))
+	key, _ := stored.(func() *rsa.PrivateKey)
+
+	return signerWithKey(key(), name, nil)
 }
 
 func generateKey() *rsa.PrivateKey { return must(rsa.GenerateKey(rand.Reader, 2048)) }

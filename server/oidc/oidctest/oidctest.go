@@ -52,7 +52,7 @@ type StandIn struct {
 
 // Start starts a StandIn, and writes the files for its Config to dir. The caller must close it.
 func Start(dir string) (*StandIn, error) {
-	s := &StandIn{Signer: attesttest.NewSigner("key-1", nil), grants: map[string]url.Values{}}
+	s := &StandIn{Signer: attesttest.SharedSigner("key-1"), grants: map[string]url.Values{}}
 	s.issue = s.Signer.JWT
 	s.Server = httptest.NewTLSServer(s)
 	s.Config = &oidc.Config{
