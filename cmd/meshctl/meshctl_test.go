@@ -90,6 +90,7 @@ func startServer(env *testscript.Env) error {
 	s, err := server.New(server.Config{
 		TrustDomain: "mesh.example.com", Name: "s1", DataDir: filepath.Join(dir, "data"), AdminSocket: socket,
 		BootstrapTokenFile: tokenFile, Listener: listener, Version: "test",
+		LogSegmentBytes: 2 << 20, // a server reads a whole segment when it starts
 	}, slog.New(slog.NewTextHandler(log, nil)))
 	if err != nil {
 		return err

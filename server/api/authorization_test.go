@@ -287,6 +287,7 @@ func TestEveryRouteIsAuthorized(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	tokens := w.team(t)
+	handler := w.api.Handler(false)
 	rows := map[string]bool{}
 	for _, r := range w.api.Routes() {
 		row, ok := routeRows[r.Method+" "+r.Pattern]
@@ -318,7 +319,7 @@ func TestEveryRouteIsAuthorized(t *testing.T) {
 			if status, body := call(t, r.Method, w.local+path, "", "{}"); status == http.StatusUnauthorized || status == http.StatusForbidden {
 				t.Errorf("%s %s on the admin socket: %d %s", r.Method, path, status, body)
 			}
-			if status := withCertificate(t, w, r.Method, path); row != public && status != http.StatusUnauthorized {
+			if status := withCertificate(t, handler, r.Method, path); row != public && status != http.StatusUnauthorized {
 				t.Errorf("%s %s by a node's certificate: %d", r.Method, path, status)
 			}
 		}
@@ -345,13 +346,13 @@ func allowedBy(row, who string, object byte) bool {
 
 // withCertificate calls as a host does: the HTTP API takes no certificate for a
 // token.
-func withCertificate(t *testing.T, w *world, method, path string) int {
+func withCertificate(t *testing.T, handler http.Handler, method, path string) int {
 	t.Helper()
 	req := httptest.NewRequestWithContext(t.Context(), method, path, strings.NewReader("{}"))
 	id := &url.URL{Scheme: "spiffe", Host: trustDomain, Path: "/node/n"}
 	req.TLS = &tls.ConnectionState{HandshakeComplete: true, PeerCertificates: []*x509.Certificate{{URIs: []*url.URL{id}}}}
 	out := httptest.NewRecorder()
-	w.api.Handler(false).ServeHTTP(out, req)
+	handler.ServeHTTP(out, req)
 	return out.Code
 }
 

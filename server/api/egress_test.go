@@ -9,6 +9,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 func TestEgressRulesAndTheirService(t *testing.T) {
@@ -72,7 +73,7 @@ func TestEgressRulesAtTheSameTime(t *testing.T) {
 		all.Wait()
 	}
 	const out, put, remove = "/v1/services/default/out", http.MethodPut, http.MethodDelete
-	for range 100 {
+	for range check.Quick(15, 100) {
 		together([2]string{put, "a.test"})
 		together([2]string{put, "b.test"}, [2]string{remove, "a.test"}, [2]string{put, "c.test"})
 		w.do(t, http.MethodGet, out, "", http.StatusOK, nil)

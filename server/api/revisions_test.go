@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // TestRevisionIsTheWriters: of many who write one resource, each is told a revision of
@@ -21,7 +22,7 @@ func TestRevisionIsTheWriters(t *testing.T) {
 	var all sync.WaitGroup
 	for i := range 32 {
 		all.Go(func() {
-			for n := range 40 {
+			for n := range check.Quick(5, 40) {
 				owner := fmt.Sprintf("w%d-%d", i, n)
 				status, body := call(t, http.MethodPut, w.url+"/v1/services/default/api", w.token, `{"namespace":"default","name":"api","owner":"`+owner+`"}`)
 				if status == http.StatusServiceUnavailable {

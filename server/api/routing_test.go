@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // found writes the record that a cluster has from its first start.
@@ -68,7 +69,7 @@ func TestRouteNeedsItsDestinations(t *testing.T) {
 func TestRouteRacesWithItsSubset(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t).found(t)
-	for range 50 {
+	for range check.Quick(10, 50) {
 		w.do(t, "PUT", apiPolicy, `{"name":"api","subsets":{"v1":{}}}`, http.StatusOK, nil)
 		var group sync.WaitGroup
 		var added, removed int

@@ -14,13 +14,14 @@ import (
 	"github.com/meshd/meshd/cmd/meshctl/consulimport"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/tests/interop/consultest"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // TestVerifyAgreesWithEveryPair compares Verify, which groups sources, with a walk over all pairs.
 func TestVerifyAgreesWithEveryPair(t *testing.T) {
 	t.Parallel()
 	type object = map[string]any
-	for seed := range uint64(60) {
+	for seed := range check.Quick[uint64](10, 60) {
 		random := rand.New(rand.NewPCG(seed, 0))
 		pick := func(all ...string) string { return all[random.IntN(len(all))] }
 		name := func() (namespace, service string) {
@@ -110,7 +111,8 @@ func TestWorkGrowsWithTheInput(t *testing.T) {
 			runtime.ReadMemStats(&after)
 			return after.TotalAlloc - before.TotalAlloc
 		}
-		if small, large := allocated(150), allocated(1500); large > 15*small {
+		size := check.Quick(50, 150)
+		if small, large := allocated(size), allocated(10*size); large > 15*small {
 			t.Errorf("%s: 10 times the input allocates %d times as much", shape, large/small)
 		}
 	}

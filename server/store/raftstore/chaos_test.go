@@ -143,7 +143,7 @@ func TestChaos(t *testing.T) {
 	t.Parallel()
 
 	synctest.Test(t, func(t *testing.T) {
-		const span = 8 * time.Second
+		span := check.Quick(4*time.Second, 8*time.Second)
 		c := newCluster(t, 5)
 		ctx, stop := context.WithTimeout(t.Context(), span)
 		defer stop()

@@ -16,6 +16,7 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // childDir is the environment variable that makes TestKill write until it is
@@ -72,7 +73,7 @@ func TestKill(t *testing.T) {
 		child(t, dir)
 		return
 	}
-	const kills = 12
+	kills := check.Quick(3, 12)
 	dir := filepath.Join(t.TempDir(), "state")
 	acked := [writers]int{-1, -1, -1}
 	var last store.Position

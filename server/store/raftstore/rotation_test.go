@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // TestCrashWhileTheLogBeginsAnotherFile starts from copies of the directory that
@@ -18,7 +19,7 @@ func TestCrashWhileTheLogBeginsAnotherFile(t *testing.T) {
 	cfg.SnapshotEntries = 1 << 20
 	m := serving(t, run(t, cfg))
 	value := make([]byte, 100<<10)
-	for i := range 45 { // 4 files
+	for i := range check.Quick(13, 45) { // a file holds about 11 values
 		at, err := m.Commit(t.Context(), store.Txn{Ops: []store.Op{{Key: fmt.Sprintf("k%d", i%3), Value: value}}})
 		if err != nil {
 			t.Fatal(err)

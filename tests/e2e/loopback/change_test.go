@@ -25,7 +25,7 @@ func load(t *testing.T, url, want string) (calls *atomic.Int64, stop func()) {
 	for name, transport := range map[string]*http.Transport{"new": {DisableKeepAlives: true}, "pooled": {}, "HTTP/2": {Protocols: h2}} {
 		group.Go(func() {
 			defer transport.CloseIdleConnections()
-			for pace := time.Tick(5 * time.Millisecond); ctx.Err() == nil; <-pace {
+			for pace := time.Tick(check.Quick(50*time.Millisecond, 5*time.Millisecond)); ctx.Err() == nil; <-pace {
 				if got := meshtest.Get(&http.Client{Transport: transport, Timeout: check.Timeout}, url); got != "200 [] "+want {
 					t.Errorf("call %d, %s connection: %s", calls.Load(), name, got)
 					return
@@ -42,6 +42,8 @@ func load(t *testing.T, url, want string) (calls *atomic.Int64, stop func()) {
 
 // TestServiceChangesUnderLoad edits the service files of two hosts, one after the other, while a third host calls the default port.
 func TestServiceChangesUnderLoad(t *testing.T) {
+	t.Parallel()
+
 	m := meshtest.Start(t, meshtest.Config{})
 	first := m.Join("vm-a", meshtest.HostConfig{})
 	second := m.Join("vm-b", meshtest.HostConfig{})

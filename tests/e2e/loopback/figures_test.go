@@ -42,6 +42,8 @@ type figures struct {
 // TestFiguresAgree compares top, the traffic history that flows and the web UI read, and Prometheus, across restarts of every process.
 // It compares counts instead of rates, so that the machine's speed doesn't matter.
 func TestFiguresAgree(t *testing.T) {
+	t.Parallel()
+
 	m := meshtest.Start(t, meshtest.Config{})
 	m.Join("vm-b", meshtest.HostConfig{}).RunService("api", func(w http.ResponseWriter, r *http.Request) {
 		<-time.After(serviceTime)

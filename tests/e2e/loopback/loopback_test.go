@@ -15,6 +15,8 @@ func TestMain(m *testing.M) { meshtest.Main(m) }
 
 // TestDenyAllowDeny has web on one host call api on another, while an intention is created and deleted.
 func TestDenyAllowDeny(t *testing.T) {
+	t.Parallel()
+
 	var served atomic.Int64
 	m := meshtest.Start(t, meshtest.Config{})
 	caller := m.Join("vm-a", meshtest.HostConfig{})

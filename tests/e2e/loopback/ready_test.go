@@ -19,6 +19,8 @@ func readinessEndpoint(t *testing.T) (setting, url string) {
 }
 
 func TestDrainedGatewayFailsReadinessAndKeepsServing(t *testing.T) {
+	t.Parallel()
+
 	m := meshtest.Start(t, meshtest.Config{})
 	setting, ready := readinessEndpoint(t)
 	edge := m.Join("vm-a", meshtest.HostConfig{AgentHCL: setting})

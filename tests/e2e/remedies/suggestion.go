@@ -17,6 +17,8 @@ type Suggestion struct {
 // String returns the suggestion on one line.
 func (s Suggestion) String() string { return s.File + ": " + strings.Join(strings.Fields(s.Text), " ") }
 
+const settingVerbs = "add|change|configure|decrease|disable|enable|increase|lower|omit|pass|raise|reduce|remove|repeat|rerun|retry|run|set|specify|unset|use"
+
 var (
 	commandStart = regexp.MustCompile(`(?:^|[\s"(…` + "`" + `])((?:meshctl|meshd|systemctl|journalctl) )`)
 	shellWord    = regexp.MustCompile(`^(?:'[^'\n]*'|\\'|[^\s'"();` + "`" + `])+|^"[^"\s][^"\n]*"`)
@@ -26,12 +28,24 @@ var (
 	verb         = regexp.MustCompile(`(?i)\b(run:?|see|sudo|use) $`)
 	meshdCommand = regexp.MustCompile(`^(agent|dev|init|join|pre-shutdown|server|service|sidecar)$`)
 	// settingAdvice matches an imperative clause that names a flag, an environment variable or a configuration key.
-	settingAdvice = regexp.MustCompile(`(?:^|[:;,.→(] ?|\b(?:or|and|then) )(?i:add|change|configure|decrease|disable|enable|increase|lower|omit|pass|raise|reduce|remove|repeat|rerun|retry|run|set|specify|unset|use) ` +
+	settingAdvice = regexp.MustCompile(`(?:^|[:;,.→(] ?|\b(?:or|and|then) )(?i:` + settingVerbs + `) ` +
 		`[^:;\n]*?(--[a-z]|\b[a-z]+_[a-z]+|\b[A-Z]+_[A-Z]+|\w = |\b[a-z]{3,}\.[a-z]{4,}([^.\w]|$))`)
 )
 
 func (s Suggestion) advises() bool {
-	return len(Commands(s.Text)) > 0 || settingAdvice.MatchString(s.Text)
+	return len(Commands(s.Text)) > 0 || hasSettingVerb(s.Text) && settingAdvice.MatchString(s.Text)
+}
+
+// hasSettingVerb is a fast filter for settingAdvice, which is too slow to run on every string in the module.
+func hasSettingVerb(text string) bool {
+	text = strings.ToLower(text)
+	for word := range strings.SplitSeq(settingVerbs, "|") {
+		if strings.Contains(text, word+" ") {
+			return true
+		}
+	}
+
+	return false
 }
 
 // Find returns the text that the suggestion produced in a program's output, or "".
