@@ -132,11 +132,12 @@ ORDER := ./ca/spiffe ./catalog/... ./intentions/... ./proxy/dataplane ./proxy/l7
 # The tests of one run check only once that the programs are up to date; see tests/testutil/programs.
 test ci: export MESHTEST_RUN := $(or $(MESHTEST_RUN),$(shell date +%s)-$(shell echo $$$$))
 
-# With the default GOGC, the tests spend much of their time collecting small heaps.
+# With the default GOGC, the tests spend much of their time collecting small heaps. The packages already
+# fill the CPUs, so more threads per process only add scheduling. LONG=1 keeps them, to find more races.
 .PHONY: test
 test: ## run the tests that need only Go; LONG=1 runs the exhaustive and stress tests at full size
 	@echo 'Compiling and running the tests. The first run also compiles every dependency.'
-	@GOGC=400 go run ./tests/testutil/progress $(SINGLE_THREADED) -p $$((2 * $(JOBS))) -parallel $(JOBS) -timeout 30m \
+	@GOGC=400 $(if $(LONG),,GOMAXPROCS=1) go run -p $(JOBS) ./tests/testutil/progress $(SINGLE_THREADED) -p $$((2 * $(JOBS))) -parallel $(JOBS) -timeout 30m \
 		$(if $(LONG),,-short) $(if $(filter ./...,$(PKGS)),$(ORDER)) $(PKGS)
 
 .PHONY: suite
@@ -186,7 +187,7 @@ programs:
 TAGGED = $(shell grep -r -l --include='*_test.go' --exclude-dir={bin,node_modules} '^//go:build.*integration' . | grep -v -P '^./$(SUITE_DIRS)/')
 .PHONY: test-tagged
 test-tagged: setup #: the integration tests next to the code: real etcd, Envoy, OpenSSL, nftables (root)
-	@$(SUITE) -run "^($$(sed -n -E 's/^func (Test\w+)\(t .*/\1/p' $(TAGGED) | paste -sd'|'))$$" $(sort $(dir $(TAGGED)))
+	@$(SUITE) -parallel $(JOBS) -run "^($$(sed -n -E 's/^func (Test\w+)\(t .*/\1/p' $(TAGGED) | paste -sd'|'))$$" $(sort $(dir $(TAGGED)))
 
 .PHONY: e2e
 e2e: test-conformance test-e2e #: test-conformance and test-e2e (root)
@@ -205,9 +206,11 @@ test-e2e: setup #: the real programs with real clients, in network namespaces (r
 test-hybrid: setup-nomad #: VMs, containers and Nomad allocations in one mesh (root)
 	$(SUITE) -skip '^Test(Day|Fleet|JobFiles|Reach)' ./tests/e2e/hybrid/...
 
+# make test runs the history package. skew starts one mesh per release.
 .PHONY: test-fault
 test-fault: setup programs #: servers, networks and disks fail while clients use them (root)
-	$(SUITE) -p 1 -parallel 3 $(filter-out %/history,$(FAULT_PKGS)) # make test runs that package
+	$(SUITE) -p 1 -parallel 3 $(filter-out %/history %/skew,$(FAULT_PKGS))
+	$(SUITE) -parallel 4 ./tests/compat/skew
 
 .PHONY: test-churn
 test-churn: setup-nomad #: containers and allocations come and go under load (root)

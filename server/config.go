@@ -114,6 +114,8 @@ type Config struct {
 	PeerDialer system.Dialer `json:"-"`
 	// LogSegmentBytes, if set, is the size of the Raft log's preallocated files. Small ones make a server cheaper to start in tests.
 	LogSegmentBytes int `json:"-"`
+	// CommitInterval, if set, is how often an idle Raft leader repeats its commit index. A long one makes simulated time cheaper in tests.
+	CommitInterval time.Duration `json:"-"`
 	// ListenAdmin, if set, is called instead of creating AdminSocket. Every client of its listener has admin access.
 	ListenAdmin func() (net.Listener, error) `json:"-"`
 }

@@ -29,6 +29,7 @@ func (m *member) openStores(ctx context.Context, api net.Addr) (err error) {
 	config := cluster.Config{
 		Dir: storeDir(m.config), Name: m.name, Version: m.config.Version, Started: m.begun, SegmentBytes: m.config.LogSegmentBytes,
 		ElectionTimeout: m.config.ElectionTimeout.Std(),
+		CommitInterval:  m.config.CommitInterval,
 		RemoveDeadAfter: func() time.Duration { return m.live.now().Autopilot.RemoveDeadAfter.Std() },
 		Agents:          m.countAgents, Broken: m.broken, Ask: m.answerAsk, Handlers: m.peerHandlers(),
 	}

@@ -25,11 +25,11 @@ import (
 // pairing is the versions of HTTP of a client and of an application. Each has its own way to wait and to hold a body.
 type pairing struct{ client2, app2 bool }
 
-// eachPairing runs a test for each pairing of HTTP versions. With -short, it leaves out the mixed ones, which TestVersionsOfHTTP covers.
+// eachPairing runs a test for each pairing of HTTP versions. make test leaves out the mixed ones, which TestVersionsOfHTTP covers.
 func eachPairing(t *testing.T, test func(*testing.T, pairing)) {
 	t.Helper()
 	for name, p := range map[string]pairing{"1 to 1": {}, "1 to 2": {app2: true}, "2 to 1": {client2: true}, "2 to 2": {true, true}} {
-		if testing.Short() && p.client2 != p.app2 {
+		if check.Sampling() && p.client2 != p.app2 {
 			continue
 		}
 

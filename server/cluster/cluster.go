@@ -44,12 +44,13 @@ const (
 	ageInterval = 100 * time.Millisecond
 )
 
-// Config describes this server. All fields except Network, SegmentBytes and ElectionTimeout are required.
+// Config describes this server. All fields except Network, SegmentBytes, CommitInterval and ElectionTimeout are required.
 type Config struct {
 	// Dir is the state directory of the store, Name the name of this server.
 	Dir, Name string
-	// SegmentBytes is as in raftstore.Config.
-	SegmentBytes int
+	// SegmentBytes and CommitInterval are as in raftstore.Config.
+	SegmentBytes   int
+	CommitInterval time.Duration
 	// ElectionTimeout sets all of the Raft timeouts in raftstore.Config.
 	ElectionTimeout time.Duration
 	// Version is the binary's version, and Started is when the process started.
@@ -103,7 +104,7 @@ func New(config Config, newState func(store.Engine) *state.State, log *slog.Logg
 	}
 	c := &Cluster{ID: id, config: config, log: log, syncs: newSyncHistogram()}
 	engine := raftstore.Config{
-		Dir: config.Dir, ID: id, SegmentBytes: config.SegmentBytes, HeartbeatTimeout: config.ElectionTimeout,
+		Dir: config.Dir, ID: id, SegmentBytes: config.SegmentBytes, HeartbeatTimeout: config.ElectionTimeout, CommitInterval: config.CommitInterval,
 		ObserveSync: func(took time.Duration) { c.syncs.Observe(took.Seconds()) },
 	}
 	if c.peer, err = config.Connect(id, log); err != nil {

@@ -12,7 +12,7 @@ import (
 func TestCloneIsRejectedByEveryServer(t *testing.T) {
 	t.Parallel()
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		w := newWorld(t, mesh, 0, len(mainServices))
 		web, api := w.hostOf("web"), w.hostOf("api")
 

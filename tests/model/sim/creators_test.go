@@ -67,7 +67,7 @@ func (w *world) pickCreatorState() client.JoinTokenCreatorState {
 func TestJoinTokensOutliveTheirCreators(t *testing.T) {
 	t.Parallel()
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		w := newWorld(t, mesh, 0, 1)
 
 		w.outliveCreator(w.nodes[1], client.JoinTokenCreatorInactive)

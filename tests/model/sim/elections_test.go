@@ -79,7 +79,7 @@ func TestElectionTimeout(t *testing.T) {
 		"configured": {5 * time.Second, 1800 * time.Millisecond, 6 * time.Second},
 	} {
 		t.Run(name, func(t *testing.T) {
-			sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+			simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 				mesh.AddServers(3)
 				for _, server := range mesh.Servers {
 					server.Config.ElectionTimeout = catalog.Duration(tt.timeout)

@@ -174,7 +174,7 @@ func (c *alertCluster) requireSent(alertID, want string) {
 func TestNotificationsSurviveElections(t *testing.T) {
 	t.Parallel()
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		c := newAlertCluster(t, mesh, true)
 
 		c.breakService()
@@ -208,7 +208,7 @@ func TestNotificationsSurviveElections(t *testing.T) {
 func TestAlertsWithoutQuorum(t *testing.T) {
 	t.Parallel()
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		c := newAlertCluster(t, mesh, true)
 
 		c.breakService()
@@ -252,7 +252,7 @@ func TestAlertsWithoutQuorum(t *testing.T) {
 func TestPartitionedServersRecordOneIncident(t *testing.T) {
 	t.Parallel()
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		c := newAlertCluster(t, mesh, true)
 
 		c.Logf("all servers record the incident on their own")
@@ -274,7 +274,7 @@ func TestPartitionedServersRecordOneIncident(t *testing.T) {
 func TestIncidentsAreRecordedWithoutReceivers(t *testing.T) {
 	t.Parallel()
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		c := newAlertCluster(t, mesh, false)
 
 		c.breakService()
@@ -305,7 +305,7 @@ func TestIncidentsAreRecordedWithoutReceivers(t *testing.T) {
 func TestSilenceSurvivesElectionsAndExpires(t *testing.T) {
 	t.Parallel()
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		c := newAlertCluster(t, mesh, true)
 		api := client.NewIncidentClient(c.Servers[0].API)
 

@@ -27,7 +27,7 @@ func TestIntentionsFitTheirHosts(t *testing.T) {
 
 	const fitting = 40 // just under the limit for a wildcard
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		w := newWorld(t, mesh, 0, 2)
 
 		// The hosts then have to accept everything in one update.

@@ -27,7 +27,7 @@ func runSite(t *testing.T, test func(site)) {
 	t.Helper()
 	t.Parallel()
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		w := newWorld(t, mesh, 0, 2)
 		test(site{world: w, web: w.hostOf("web"), api: w.hostOf("api")})
 	})
@@ -121,7 +121,6 @@ func TestHostsBootBeforeServers(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			skipUnlessSampled(t, name, "the servers fail during the drain")
 			runSite(t, func(s site) {
 				shutDown(s)
 				s.StopServers()
@@ -187,7 +186,6 @@ func TestOperatorDecisionsOutlastOutage(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			skipUnlessSampled(t, name, "leave", "revoke")
 			runSite(t, func(s site) {
 				s.api.Shutdown()
 				decide(s, s.nodes[slices.Index(mainServices, "api")])
@@ -334,7 +332,6 @@ func TestWaitCountsProbedInstances(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			skipUnlessSampled(t, name, "the host reconnects")
 			runSite(t, func(s site) {
 				s.api.Shutdown()
 				s.requireWait("api", time.Second, true) // scaling in delays nothing

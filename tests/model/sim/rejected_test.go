@@ -102,7 +102,7 @@ func (w *world) rebootWithClone(n *node) {
 func TestRejectedHostFailsWait(t *testing.T) {
 	t.Parallel()
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		w := newWorld(t, mesh, 0, len(mainServices))
 		webNode, apiNode, dbNode := w.nodes[0], w.nodes[1], w.nodes[2]
 		web, api, db := webNode.host, apiNode.host, dbNode.host
@@ -153,7 +153,7 @@ func TestRejectedHostFailsWait(t *testing.T) {
 func TestRejectedCloneStaysOut(t *testing.T) {
 	t.Parallel()
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		w := newWorld(t, mesh, 0, len(mainServices))
 		web, api := w.hostOf("web"), w.hostOf("api")
 		clone := w.startClone(w.nodes[1])

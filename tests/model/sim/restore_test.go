@@ -19,7 +19,7 @@ import (
 func TestRestoreKeepsReplacedHostOut(t *testing.T) {
 	t.Parallel()
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		w := newWorld(t, mesh, 0, len(mainServices))
 		n := w.nodes[0]
 
@@ -41,7 +41,7 @@ func TestRestoreKeepsReplacedHostOut(t *testing.T) {
 func TestRestoreKeepsConcurrentRevocations(t *testing.T) {
 	t.Parallel()
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		w := newWorld(t, mesh, 0, 1)
 
 		const tokenCount = 150
@@ -99,7 +99,7 @@ func deleteTokens(ctx context.Context, t *testing.T, api *client.Client, accesso
 func TestRebuiltClusterAdmitsOnlyTheSnapshotsHosts(t *testing.T) {
 	t.Parallel()
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		w := newWorld(t, mesh, 0, 2)
 		n := w.nodes[1]
 		original := n.host

@@ -132,10 +132,9 @@ func TestRolesWithoutServers(t *testing.T) {
 		"only one instance boots":       formerPrimaryBootsAlone,
 	} {
 		t.Run(name, func(t *testing.T) {
-			skipUnlessSampled(t, name, "the primary loses the servers", "a site shutdown")
 			t.Parallel()
 
-			sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+			simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 				w := newWorld(t, mesh, 0, len(mainServices))
 				w.join(w.nodes[5])
 				w.converge()

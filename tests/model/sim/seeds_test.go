@@ -1,7 +1,6 @@
 package sim_test
 
 import (
-	"cmp"
 	"flag"
 	"slices"
 	"strconv"
@@ -9,12 +8,11 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/tests/model/sim"
-	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 var (
 	firstSeed = flag.Uint64("seed", 1, "the first seed")
-	seedCount = flag.Uint64("seeds", 0, "how many consecutive seeds to run (default 3, or 1 with -short)")
+	seedCount = flag.Uint64("seeds", 3, "how many consecutive seeds to run")
 	rounds    = flag.Int("rounds", 1, "how many times each seed breaks and repairs the mesh")
 )
 
@@ -24,13 +22,11 @@ const stepsPerRound = 8
 func TestSeeds(t *testing.T) {
 	t.Parallel()
 
-	count := cmp.Or(*seedCount, check.Quick[uint64](1, 3))
-
-	for seed := *firstSeed; seed < *firstSeed+count; seed++ {
+	for seed := *firstSeed; seed < *firstSeed+*seedCount; seed++ {
 		t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) {
 			t.Parallel()
 
-			sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+			simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 				mesh.Logf("go test ./tests/model/sim -run TestSeeds -seed %d -seeds 1 -rounds %d", seed, *rounds)
 
 				w := newWorld(t, mesh, seed, fleetSize-1)

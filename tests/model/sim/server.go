@@ -53,6 +53,8 @@ func (m *Mesh) AddServers(count int) {
 			BootstrapExpect: count,
 			RetryJoin:       ips,
 			LogSegmentBytes: raftdisk.MinSegment,
+			// At the default interval, an idle Raft cluster takes 40% of a simulation's CPU time.
+			CommitInterval: check.Quick(100*time.Millisecond, 0),
 		}
 		check.NoError(m.t, ca.WriteClusterKey(config.ClusterKeyFile, key))
 

@@ -59,7 +59,7 @@ func (w *world) joinAndRestore(n *node, token string, revoke bool) {
 func TestUndoPrune(t *testing.T) {
 	t.Parallel()
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		w := newWorld(t, mesh, 0, len(mainServices))
 		web, api, db := w.nodes[0], w.nodes[1], w.nodes[2]
 
@@ -99,7 +99,7 @@ func TestUndoPrune(t *testing.T) {
 func TestRestoreAfterScaleOut(t *testing.T) {
 	t.Parallel()
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		w := newWorld(t, mesh, 0, len(mainServices))
 
 		request := client.JoinTokenRequest{NamePrefix: "vm-", Services: mainServices, MaxUses: 10, TTL: catalog.Duration(time.Hour)}

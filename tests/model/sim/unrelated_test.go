@@ -13,7 +13,7 @@ const settleTime = 30 * time.Second
 func TestUnrelatedWriteCausesNoNewPlan(t *testing.T) {
 	t.Parallel()
 
-	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		w := newWorld(t, mesh, 0, len(mainServices))
 		time.Sleep(settleTime)
 

@@ -1,7 +1,6 @@
 package sim_test
 
 import (
-	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -12,16 +11,14 @@ import (
 
 func TestWaitNamesHostsThatShutDown(t *testing.T) {
 	runSite(t, func(s site) {
-		checkWarning := func(service string, want bool) error {
+		requireWarning := func(service string, want bool) {
 			names := []catalog.Name{check.Must(catalog.ParseName(service))}
 			progress := check.Must(s.Servers[0].API.WaitRollout(s.Context(), s.position(), names, rejectionLimit))
 
 			named := strings.Contains(strings.Join(progress.Warnings, "\n"), s.api.Node)
 			if !progress.Done || named != want {
-				return fmt.Errorf("%s: got %+v, want it done, with a warning: %t", service, progress, want)
+				s.t.Errorf("%s: got %+v, want it done, with a warning: %t", service, progress, want)
 			}
-
-			return nil
 		}
 
 		s.api.Shutdown()
@@ -32,17 +29,11 @@ func TestWaitNamesHostsThatShutDown(t *testing.T) {
 		time.Sleep(time.Minute)
 		s.soon(s.call)
 
-		check.NoError(s.t, checkWarning("api", true))
-		check.NoError(s.t, checkWarning("unrelated", false))
+		requireWarning("api", true)
+		requireWarning("unrelated", false)
 
 		s.Network.Heal()
-
-		if testing.Short() { // simulate only as much of the limit as the hosts need
-			s.require("the warning clears", convergenceLimit, func() error { return checkWarning("api", false) })
-			return
-		}
-
 		time.Sleep(convergenceLimit)
-		check.NoError(s.t, checkWarning("api", false))
+		requireWarning("api", false)
 	})
 }

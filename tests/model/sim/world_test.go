@@ -153,15 +153,6 @@ func (w *world) expel(n *node) {
 	}
 }
 
-// skipUnlessSampled skips a table's row with -short, unless it is in the sample.
-func skipUnlessSampled(t *testing.T, row string, sample ...string) {
-	t.Helper()
-
-	if testing.Short() && !slices.Contains(sample, row) {
-		t.Skipf("-short runs only %q", sample)
-	}
-}
-
 func pick[T any](w *world, choices []T) T {
 	return choices[w.random.IntN(len(choices))]
 }

@@ -28,6 +28,10 @@ func Quick[T any](short, long T) T {
 	return long
 }
 
+// Sampling reports whether a test may leave out whole cases, as in make test. The race detector
+// also runs with -short, but it needs every case, because each takes other paths through the code.
+func Sampling() bool { return testing.Short() && !raceEnabled }
+
 // Target fails the test if something took longer than its target. It does nothing unless
 // [Full] is true, because elapsed time on a busy machine says nothing about the product.
 func Target(tb testing.TB, what string, took, target time.Duration) {

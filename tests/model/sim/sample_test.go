@@ -1,0 +1,34 @@
+package sim_test
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/meshd/meshd/tests/model/sim"
+	"github.com/meshd/meshd/tests/testutil/check"
+)
+
+// sample lists the simulations that make test runs: one random seed, and one scenario for each subject.
+var sample = []string{
+	"TestSeeds/1",
+	"TestHostsBootBeforeServers/the_servers_fail_during_the_drain",
+	"TestIncidentsAreRecordedWithoutReceivers",
+	"TestJoinTokensOutliveTheirCreators",
+	"TestRejectedCloneStaysOut",
+	"TestRestoreKeepsConcurrentRevocations",
+	"TestRolesWithoutServers/the_primary_loses_the_servers",
+	"TestUndoPrune",
+	"TestUnrelatedWriteCausesNoNewPlan",
+	"TestWaitCountsProbedInstances/the_host_reconnects",
+}
+
+// simulate is sim.Run, except that make test skips the simulations outside the sample.
+func simulate(t *testing.T, test func(*testing.T, *sim.Mesh)) {
+	t.Helper()
+
+	if check.Sampling() && !slices.Contains(sample, t.Name()) {
+		t.Skip("not in the sample for -short; run make test LONG=1")
+	}
+
+	sim.Run(t, test)
+}
