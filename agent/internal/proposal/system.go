@@ -3,13 +3,12 @@ package proposal
 import (
 	"regexp"
 	"strings"
-	"sync"
 
 	"github.com/meshd/meshd/catalog"
 )
 
-// systemUnitPattern matches the services that must not become identities, and their template instances.
-const systemUnitPattern = `^(` +
+// systemUnit matches the services that must not become identities, and their template instances.
+var systemUnit = regexp.MustCompile(`^(` +
 	// These run commands for any user or job, all of which would share the identity.
 	`cron|crond|cronie|fcron|anacron|atd|rc-local|x?inetd|openbsd-inetd|` +
 	`sshd?(-.*)?|dropbear|teleport|cockpit(-.*)?|xrdp(-.*)?|` +
@@ -29,21 +28,15 @@ const systemUnitPattern = `^(` +
 
 	// These get a new name for each command or connection.
 	`run-[urp][0-9a-f]+(-i\d+)?|.*@\d+-.*:\d+` +
-	`)(@.*)?\.service$`
+	`)(@.*)?\.service$`)
 
-// containerNamePattern matches the names that Docker and Podman allow.
-const containerNamePattern = `^[a-zA-Z0-9][\w.-]{0,254}$`
-
-// These are compiled on first use, because they would slow down every start of meshctl.
-var (
-	systemUnit    = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(systemUnitPattern) })
-	containerName = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(containerNamePattern) })
-)
+// containerName matches the names that Docker and Podman allow.
+var containerName = regexp.MustCompile(`^[a-zA-Z0-9][\w.-]{0,254}$`)
 
 // isApplication reports whether a workload is suitable as an identity. Scopes, such as login sessions, never are.
 func isApplication(workload catalog.Workload) bool {
 	if workload.Container != "" {
-		return containerName().MatchString(workload.Container)
+		return containerName.MatchString(workload.Container)
 	}
-	return strings.HasSuffix(workload.ExactUnit, ".service") && !systemUnit().MatchString(workload.ExactUnit)
+	return strings.HasSuffix(workload.ExactUnit, ".service") && !systemUnit.MatchString(workload.ExactUnit)
 }

@@ -2,6 +2,7 @@ package nomadjob
 
 import (
 	"errors"
+	"regexp"
 	"strings"
 
 	"github.com/hashicorp/hcl/v2"
@@ -25,7 +26,7 @@ var (
 	errTooExpensive = errors.New("the file's values are too large or too expensive to evaluate")
 	errOutOfRange   = errors.New("the number is out of range")
 
-	hugeExponent = lazyRegexp(`^[+-]?[\d.]+[eEpP][+-]?\d{4,}$`)
+	hugeExponent = regexp.MustCompile(`^[+-]?[\d.]+[eEpP][+-]?\d{4,}$`)
 )
 
 // A meter evaluates the expressions of one file within fileBudget. The zero value is ready to use.
@@ -215,5 +216,5 @@ func (s *valueSize) add(value cty.Value) {
 
 func isHugeNumber(text string) bool {
 	digits := len(text) - len(strings.TrimLeft(text, "+-.0123456789"))
-	return digits > maxDigits || digits > 0 && hugeExponent().MatchString(text)
+	return digits > maxDigits || digits > 0 && hugeExponent.MatchString(text)
 }

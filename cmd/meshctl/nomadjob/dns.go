@@ -2,6 +2,7 @@ package nomadjob
 
 import (
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -9,11 +10,11 @@ import (
 )
 
 // dnsName captures the start of a URL's host, the name (empty if it is a variable), the kind of lookup, the domain and a port.
-var dnsName = lazyRegexp(`(://|@)?([\w.-]*)\.(service|node|virtual|addr|query|connect|ingress)((?:\.(?:[\w-]+|\$\{[^}\n]*\}|\{\{[^}\n]*\}\}))+)(:\d)?`)
+var dnsName = regexp.MustCompile(`(://|@)?([\w.-]*)\.(service|node|virtual|addr|query|connect|ingress)((?:\.(?:[\w-]+|\$\{[^}\n]*\}|\{\{[^}\n]*\}\}))+)(:\d)?`)
 
 // dnsNames judges the DNS names of Consul in a text.
 func (j *judge) dnsNames(in, text string) {
-	for _, match := range dnsName().FindAllStringSubmatch(strings.ToLower(text), -1) {
+	for _, match := range dnsName.FindAllStringSubmatch(strings.ToLower(text), -1) {
 		name := match[2][strings.LastIndex(match[2], ".")+1:]
 		kind, domain := match[3], match[4]
 		isHost := match[1] != "" || match[5] != ""

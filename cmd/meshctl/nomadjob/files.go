@@ -5,20 +5,21 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 )
 
 var (
-	jobFileName  = lazyRegexp(`(?i)\.(nomad|hcl)|\.job($|\.)|\.json$`)
-	documentName = lazyRegexp(`(?i)\.(md|mdx|rst|adoc)$`)
-	jobContent   = lazyRegexp(`(?m)(^|\]\]|%\})\s*job\s+\S.*\{|"TaskGroups"\s*:`)
+	jobFileName  = regexp.MustCompile(`(?i)\.(nomad|hcl)|\.job($|\.)|\.json$`)
+	documentName = regexp.MustCompile(`(?i)\.(md|mdx|rst|adoc)$`)
+	jobContent   = regexp.MustCompile(`(?m)(^|\]\]|%\})\s*job\s+\S.*\{|"TaskGroups"\s*:`)
 
-	jinjaName    = lazyRegexp(`(?i)\.(j2|jinja2?)($|\.)`)
-	jinjaSyntax  = lazyRegexp(`\{%[-+]?\s*(if|for|set|include|extends|import|from|macro|block|raw)\b|(?m:^\s*\{#)|(=|job)\s*"?\{\{\s*\w[\w.]*\s*(\||\}\})`)
-	packSyntax   = lazyRegexp(`\[\[-?\s*(\.[A-Za-z_]|\$\w+\s*:=|(var|template|define|meta|if|range|with|or|env|consulKey\w*|fileContents)\s)`)
-	templateName = lazyRegexp(`(?i)\.(tpl|tmpl|tftpl|template|erb)($|\.)`)
+	jinjaName    = regexp.MustCompile(`(?i)\.(j2|jinja2?)($|\.)`)
+	jinjaSyntax  = regexp.MustCompile(`\{%[-+]?\s*(if|for|set|include|extends|import|from|macro|block|raw)\b|(?m:^\s*\{#)|(=|job)\s*"?\{\{\s*\w[\w.]*\s*(\||\}\})`)
+	packSyntax   = regexp.MustCompile(`\[\[-?\s*(\.[A-Za-z_]|\$\w+\s*:=|(var|template|define|meta|if|range|with|or|env|consulKey\w*|fileContents)\s)`)
+	templateName = regexp.MustCompile(`(?i)\.(tpl|tmpl|tftpl|template|erb)($|\.)`)
 	// Nomad's own variables are in uppercase or contain a dot.
-	placeholder = lazyRegexp(`\$\{\s*[a-z]\w*\s*\}|<%`)
+	placeholder = regexp.MustCompile(`\$\{\s*[a-z]\w*\s*\}|<%`)
 )
 
 // Skipped is a file, a directory or a job that got no verdict.
@@ -96,9 +97,9 @@ func (s *scan) entry(path string) {
 		s.fail(path, err)
 	case info.IsDir():
 		s.directory(path)
-	case documentName().MatchString(name):
+	case documentName.MatchString(name):
 		s.skip(path, "documentation")
-	case jobFileName().MatchString(name):
+	case jobFileName.MatchString(name):
 		s.file(path, true)
 	case !info.Mode().IsRegular() || info.Size() > maxHCL:
 		s.skip(path, "not a job file")
@@ -116,7 +117,7 @@ func (s *scan) file(path string, expected bool) {
 	}
 
 	var jobs []Job
-	if expected || jobContent().Match(data) {
+	if expected || jobContent.Match(data) {
 		jobs = Parse(path, data, s.variables)
 	}
 	if len(jobs) == 0 {
@@ -129,16 +130,16 @@ func (s *scan) file(path string, expected bool) {
 // in strings. But a job can also embed an application's templates, so a file that parsed needs stronger evidence.
 func templateKind(path string, data []byte, parsed bool) string {
 	name := filepath.Base(path)
-	suspect := !parsed || templateName().MatchString(name)
+	suspect := !parsed || templateName.MatchString(name)
 
 	switch {
-	case jinjaName().MatchString(name):
+	case jinjaName.MatchString(name):
 		return "a Jinja template"
-	case packSyntax().Match(data) && (suspect || !bytes.Contains(data, []byte(`"[["`))):
+	case packSyntax.Match(data) && (suspect || !bytes.Contains(data, []byte(`"[["`))):
 		return "a Nomad Pack or Levant template"
-	case suspect && jinjaSyntax().Match(data):
+	case suspect && jinjaSyntax.Match(data):
 		return "a Jinja template"
-	case templateName().MatchString(name) && placeholder().Match(data):
+	case templateName.MatchString(name) && placeholder.Match(data):
 		return "a template for Terraform or a similar tool"
 	default:
 		return ""

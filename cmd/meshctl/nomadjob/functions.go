@@ -6,6 +6,7 @@ import (
 	"os"
 	"path"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -119,7 +120,7 @@ func indentCost(args []cty.Value) int64 {
 }
 
 // formatVerb captures the width and the precision of a verb.
-var formatVerb = lazyRegexp(`%[-+# 0]*(\d*)\.?(\d*)`)
+var formatVerb = regexp.MustCompile(`%[-+# 0]*(\d*)\.?(\d*)`)
 
 // formatCost assumes that every verb prints the largest argument, once for each element of the longest list.
 func formatCost(args []cty.Value) int64 {
@@ -136,7 +137,7 @@ func formatCost(args []cty.Value) int64 {
 		return row
 	}
 
-	for _, verb := range formatVerb().FindAllStringSubmatch(args[0].AsString(), -1) {
+	for _, verb := range formatVerb.FindAllStringSubmatch(args[0].AsString(), -1) {
 		width, _ := strconv.ParseInt(verb[1], 10, 32) // 0 if absent, and the maximum on overflow
 		precision, _ := strconv.ParseInt(verb[2], 10, 32)
 		row += width + precision

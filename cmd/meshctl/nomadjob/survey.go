@@ -2,13 +2,14 @@ package nomadjob
 
 import (
 	"maps"
+	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/meshd/meshd/internal/platform/nomad"
 )
 
-var commentLine = lazyRegexp(`(?m)^[ \t]*#.*$`)
+var commentLine = regexp.MustCompile(`(?m)^[ \t]*#.*$`)
 
 // A survey is what a set of jobs reveals about their cluster. One job's verdict can depend on another's configuration.
 type survey struct {
@@ -24,7 +25,7 @@ func newSurvey(jobs []Job) survey {
 			s.services[strings.ToLower(name)] = true
 		}
 		for _, group := range job.TaskGroups {
-			s.connectByDefault = s.connectByDefault || groupEnables(group, connectByDefault())
+			s.connectByDefault = s.connectByDefault || groupEnables(group, connectByDefault)
 		}
 	}
 	return s
@@ -41,7 +42,7 @@ func taskText(task nomad.Task) string {
 		commandLine := []any{task.Config["command"], task.Config["args"]}
 		writeText(&text, []any{task.Env, task.Meta, task.Config, commandLine})
 	}
-	return commentLine().ReplaceAllString(text.String(), "")
+	return commentLine.ReplaceAllString(text.String(), "")
 }
 
 // writeText writes a list as a command line, and a map as lines of KEY=VALUE.

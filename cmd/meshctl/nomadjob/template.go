@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"net/url"
+	"regexp"
 	"slices"
 	"strings"
 	"text/template/parse"
@@ -23,12 +24,12 @@ const (
 
 var (
 	// localFunction matches the template functions that don't call Consul.
-	localFunction = lazyRegexp(`^(and|or|not|eq|ne|lt|le|gt|ge|len|index|slice|call|html|js|urlquery|print(f|ln)?|` +
+	localFunction = regexp.MustCompile(`^(and|or|not|eq|ne|lt|le|gt|ge|len|index|slice|call|html|js|urlquery|print(f|ln)?|` +
 		`(sprig|spew)_\w+|(nomad|base64|by|contains|explode|mergeMap|parse|regex|split|to|trim)([A-Z]\w*)?|` +
 		`env|mustEnv|envOrDefault|file|secrets?|pkiCert|scratch|executeTemplate|in|indent|loop|join|replaceAll|timestamp|sockaddr|` +
 		`writeToFile|md5sum|sha256Hex|hmacSHA256Hex|add|subtract|multiply|divide|modulo|minimum|maximum)$`)
-	nameVariable = lazyRegexp(`^(NOMAD_(\w+_NAME|\w+_ID|ALLOC_INDEX|NAMESPACE)|node\.unique\.name|attr\.unique\.(hostname|consul\.name))$`)
-	onlyVariable = lazyRegexp(`^\s*\$\{[\w.]+\}\s*$`)
+	nameVariable = regexp.MustCompile(`^(NOMAD_(\w+_NAME|\w+_ID|ALLOC_INDEX|NAMESPACE)|node\.unique\.name|attr\.unique\.(hostname|consul\.name))$`)
+	onlyVariable = regexp.MustCompile(`^\s*\$\{[\w.]+\}\s*$`)
 )
 
 // A templateScan judges the calls in one template.
@@ -44,7 +45,7 @@ func (j *judge) template(in string, t nomad.Template, env map[string]string) {
 	unknown := func(why string) {
 		j.add(Unevaluated, in, "", fmt.Sprintf("the template for %s %s: check whether it reads Consul's KV store", t.DestPath, why))
 	}
-	if t.EmbeddedTmpl == "" && t.SourcePath != "" || onlyVariable().MatchString(t.EmbeddedTmpl) {
+	if t.EmbeddedTmpl == "" && t.SourcePath != "" || onlyVariable.MatchString(t.EmbeddedTmpl) {
 		unknown("is not in the job")
 		return
 	}
@@ -176,7 +177,7 @@ func (s *templateScan) call(name string, args []string) string {
 	case "env", "mustEnv", "print", "printf":
 		return s.compute(name, args)
 	default:
-		if !localFunction().MatchString(name) {
+		if !localFunction.MatchString(name) {
 			j.add(Unevaluated, s.in, setting, "this function could call Consul, or be a placeholder of a Jinja template")
 		}
 	}
@@ -202,7 +203,7 @@ func (s *templateScan) compute(name string, args []string) string {
 			text = strings.Replace(text, "%s", arg, 1)
 		}
 		return text
-	case nameVariable().MatchString(args[0]):
+	case nameVariable.MatchString(args[0]):
 		return anyName
 	default:
 		return s.env[args[0]]

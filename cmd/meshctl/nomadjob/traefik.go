@@ -11,8 +11,8 @@ import (
 
 var (
 	// These match Traefik's options as flags, environment variables, YAML and TOML. They capture a value of false.
-	connectAware     = lazyRegexp(`(?i)connectAware\b["']?(\s*[:=]\s*["']?false)?`)
-	connectByDefault = lazyRegexp(`(?i)connectByDefault\b["']?(\s*[:=]\s*["']?false)?`)
+	connectAware     = regexp.MustCompile(`(?i)connectAware\b["']?(\s*[:=]\s*["']?false)?`)
+	connectByDefault = regexp.MustCompile(`(?i)connectByDefault\b["']?(\s*[:=]\s*["']?false)?`)
 )
 
 func enables(text string, option *regexp.Regexp) bool {
@@ -25,11 +25,11 @@ func groupEnables(group nomad.Group, option *regexp.Regexp) bool {
 
 // traefik judges a task's text as Traefik's configuration.
 func (j *judge) traefik(in, text string) {
-	if enables(text, connectAware()) {
+	if enables(text, connectAware) {
 		j.add(Needs, in, needClients, "Traefik's connectAware mode gets its certificate only if this setting lists its serviceName")
 		j.add(nomad.Differs, in, "connectAware", "works only with the built-in CA, and with destinations whose hosts run mesh-proxy")
 	}
-	if enables(text, connectByDefault()) {
+	if enables(text, connectByDefault) {
 		j.add(Needs, in, needByDefault, "Traefik's connectByDefault mode depends on this setting on the destinations' hosts")
 	}
 }
@@ -96,7 +96,7 @@ func traefikTasks(group nomad.Group) map[string]bool {
 	for _, task := range group.Tasks {
 		image, _ := task.Config["image"].(string)
 		repository, _, _ := strings.Cut(image[strings.LastIndex(image, "/")+1:], ":")
-		aware := enables(taskText(task), connectAware())
+		aware := enables(taskText(task), connectAware)
 		if aware || repository == "traefik" {
 			tasks[task.Name] = aware
 			tasks[""] = tasks[""] || aware

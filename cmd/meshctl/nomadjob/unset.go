@@ -3,6 +3,7 @@ package nomadjob
 import (
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 
 	"github.com/hashicorp/hcl/v2"
@@ -13,12 +14,12 @@ import (
 var errUnset = errors.New("has no value")
 
 // incidentalPath matches the settings and blocks of a job that have nothing to do with Consul.
-var incidentalPath = lazyRegexp(`^(group\.)?(task\.)?(service\.connect\.sidecar_task\.)?(` +
+var incidentalPath = regexp.MustCompile(`^(group\.)?(task\.)?(service\.connect\.sidecar_task\.)?(` +
 	`count|datacenters|region|priority|node_pool|constraint|affinity|spread|periodic|scaling|restart|reschedule|migrate|update|` +
 	`resources|logs|volume|volume_mount|ephemeral_disk|user|vault|kill_timeout|kill_signal|config\.(auth|force_pull))($|\.)`)
 
 // imagePath matches the image of an application's task.
-var imagePath = lazyRegexp(`^(group\.)?task\.config\.image$`)
+var imagePath = regexp.MustCompile(`^(group\.)?task\.config\.image$`)
 
 // attribute evaluates an attribute of the current block. It returns nil for an unset variable that can't affect the verdict.
 func (e *evaluator) attribute(a *hclsyntax.Attribute, scope *hcl.EvalContext) (result any, err error) {
@@ -27,7 +28,7 @@ func (e *evaluator) attribute(a *hclsyntax.Attribute, scope *hcl.EvalContext) (r
 	switch {
 	case err == nil:
 		result = plain(value)
-	case errors.Is(err, errUnset) && imagePath().MatchString(e.pathTo(a.Name)):
+	case errors.Is(err, errUnset) && imagePath.MatchString(e.pathTo(a.Name)):
 		result = e.partialImage(a.Expr, scope)
 	case !e.isIncidental(a.Name, err):
 		return nil, err
@@ -38,7 +39,7 @@ func (e *evaluator) attribute(a *hclsyntax.Attribute, scope *hcl.EvalContext) (r
 
 // isIncidental reports whether the verdict stands although a part of the current block failed with err.
 func (e *evaluator) isIncidental(name string, err error) bool {
-	return errors.Is(err, errUnset) && incidentalPath().MatchString(e.pathTo(name))
+	return errors.Is(err, errUnset) && incidentalPath.MatchString(e.pathTo(name))
 }
 
 func (e *evaluator) pathTo(name string) string {

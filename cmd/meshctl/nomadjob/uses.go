@@ -3,6 +3,7 @@ package nomadjob
 import (
 	"cmp"
 	"fmt"
+	"regexp"
 	"strings"
 
 	"github.com/meshd/meshd/internal/platform/nomad"
@@ -26,16 +27,16 @@ const (
 )
 
 var (
-	consulAPI = lazyRegexp(`:850[01]\b|consul_sd_configs|CONSUL_HTTP_ADDR|discovery\.consul|fabiolb/|\bconsul://|(?i:providers[._]consul|consulCatalog"?:)`)
-	consulKV  = lazyRegexp(`/v1/(kv/|session/|txn\b)|(?i:providers[._]consul[._\]])|\bconsul +(kv|lock)\b|(storage|backend) +"consul"|store: *"?consul\b|PATRONI_CONSUL_|\bconsul://`)
-	consulDNS = lazyRegexp(`[:#@]8600\b`)
+	consulAPI = regexp.MustCompile(`:850[01]\b|consul_sd_configs|CONSUL_HTTP_ADDR|discovery\.consul|fabiolb/|\bconsul://|(?i:providers[._]consul|consulCatalog"?:)`)
+	consulKV  = regexp.MustCompile(`/v1/(kv/|session/|txn\b)|(?i:providers[._]consul[._\]])|\bconsul +(kv|lock)\b|(storage|backend) +"consul"|store: *"?consul\b|PATRONI_CONSUL_|\bconsul://`)
+	consulDNS = regexp.MustCompile(`[:#@]8600\b`)
 	// missingEndpoint matches only at the root of a URL, because Prometheus has /api/v1/query.
-	missingEndpoint = lazyRegexp(`(?:[\s"'=}]|:850[01]|consul|CONSUL_HTTP_ADDR)(/v1/(?:catalog/(?:register|deregister|gateway-services)|` +
+	missingEndpoint = regexp.MustCompile(`(?:[\s"'=}]|:850[01]|consul|CONSUL_HTTP_ADDR)(/v1/(?:catalog/(?:register|deregister|gateway-services)|` +
 		`health/ingress|query|event/(?:fire|list)|coordinate|operator|snapshot|config|peerings?|connect/intentions|discovery-chain|agent/service/maintenance))\b`)
-	consulCommand = lazyRegexp(`\bconsul +(connect +(?:envoy|proxy)|config +(?:write|read|list|delete)|snapshot +(?:save|agent|restore)|` +
+	consulCommand = regexp.MustCompile(`\bconsul +(connect +(?:envoy|proxy)|config +(?:write|read|list|delete)|snapshot +(?:save|agent|restore)|` +
 		`intention +(?:create|delete|check|list)|acl +(?:token|policy|role|bootstrap)|operator +(?:raft|autopilot)|(?:agent|join|event|exec|watch) +-)`)
-	consulTool  = lazyRegexp(`(?m)\b(consul-template|consul-replicate|consul-esm|envconsul)(?: +-|:\w| *$)`)
-	lostMetrics = lazyRegexp(`/v1/agent/metrics|envoy_(metrics|cluster|server|listener|http)`)
+	consulTool  = regexp.MustCompile(`(?m)\b(consul-template|consul-replicate|consul-esm|envconsul)(?: +-|:\w| *$)`)
+	lostMetrics = regexp.MustCompile(`/v1/agent/metrics|envoy_(metrics|cluster|server|listener|http)`)
 )
 
 // group judges a task group, including the features of Consul other than Connect that it depends on.
@@ -184,25 +185,25 @@ func (j *judge) searchText(in, text string) {
 	j.dnsNames(in, text)
 	j.traefik(in, text)
 
-	if consulDNS().MatchString(text) {
+	if consulDNS.MatchString(text) {
 		j.add(Needs, in, needDNS, "appears to query Consul's DNS port: the agent must listen at that address")
 	}
-	if consulKV().MatchString(text) {
+	if consulKV.MatchString(text) {
 		j.add(Needs, in, needKV, "appears to use Consul's KV store or sessions: "+keepServers)
 	}
-	if lostMetrics().MatchString(text) {
+	if lostMetrics.MatchString(text) {
 		j.add(nomad.Differs, in, "metrics", "appears to read Envoy's or Consul's metrics, which no longer exist: the mesh's metrics have other names")
 	}
-	for _, match := range consulCommand().FindAllStringSubmatch(text, -1) {
+	for _, match := range consulCommand.FindAllStringSubmatch(text, -1) {
 		j.add(Unevaluated, in, "consul "+strings.Fields(match[1])[0], "appears to run this command, which can depend on a real Consul")
 	}
-	for _, match := range consulTool().FindAllStringSubmatch(text, -1) {
+	for _, match := range consulTool.FindAllStringSubmatch(text, -1) {
 		j.add(Unevaluated, in, match[1], "appears to run this program, whose calls to Consul the importer cannot see")
 	}
 
-	if consulAPI().MatchString(text) {
+	if consulAPI.MatchString(text) {
 		j.add(Needs, in, needAPI, callsAPI)
-		for _, match := range missingEndpoint().FindAllStringSubmatch(text, -1) {
+		for _, match := range missingEndpoint.FindAllStringSubmatch(text, -1) {
 			j.add(Unevaluated, in, match[1], "appears to call this endpoint, which the agent supports only in part or not at all")
 		}
 	}
