@@ -3,6 +3,10 @@ package stored_test
 import (
 	"bytes"
 	"encoding/json"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
 	"testing"
 	"time"
 
@@ -58,20 +62,43 @@ func checkRoundTrip[K comparable, V any](t *testing.T, snapshot *state.Snapshot,
 	}
 }
 
-// checkIncident checks that a server reads the release's incident journal. Servers keep incidents
-// for 30 days, so it checks nothing in an older archive.
+// rejuvenateIncidents moves the times in the release's incident journal, and in the expected incident,
+// to about a day ago. Otherwise, a server would drop the incidents once the archive is 30 days old.
+func rejuvenateIncidents(t *testing.T, dir string) {
+	t.Helper()
+
+	const day = 24 * time.Hour
+
+	shift := time.Since(expectedIncident(t, dir).Start).Truncate(day) - day
+	date := regexp.MustCompile(`\d{4}-\d\d-\d\dT`)
+
+	for _, name := range []string{"server/incidents.jsonl", "expected/incident.json"} {
+		moved := date.ReplaceAllFunc(read(t, dir, name), func(text []byte) []byte {
+			const layout = time.DateOnly + "T"
+			return check.Must(time.Parse(layout, string(text))).Add(shift).AppendFormat(nil, layout)
+		})
+		check.NoError(t, os.WriteFile(filepath.Join(dir, name), moved, 0o600))
+	}
+}
+
+func expectedIncident(t *testing.T, dir string) (incident client.Incident) {
+	t.Helper()
+	check.NoError(t, json.Unmarshal(read(t, dir, "expected", "incident.json"), &incident))
+
+	return incident
+}
+
+// checkIncident checks that a server reads the release's incident journal.
 func checkIncident(t *testing.T, api testServer, dir string) {
 	t.Helper()
 
-	var want client.Incident
-	check.NoError(t, json.Unmarshal(read(t, dir, "expected", "incident.json"), &want))
-	if time.Since(want.Start) > 29*24*time.Hour {
-		return
-	}
+	want := expectedIncident(t, dir)
 
-	got, err := client.NewIncidentClient(api.Client).Get(t.Context(), want.ID)
+	got, err := client.NewIncidentClient(api.Client).List(t.Context(), client.IncidentQuery{Since: want.Start})
 	check.NoError(t, err)
-	if got.Cause.ID != want.Cause.ID || !got.Start.Equal(want.Start) {
-		t.Errorf("the incident is %+v, want %+v", got, want)
+
+	matches := func(i client.Incident) bool { return i.Cause.ID == want.Cause.ID && i.Start.Equal(want.Start) }
+	if !slices.ContainsFunc(got.Incidents, matches) {
+		t.Errorf("the incidents are %+v, want %+v among them", got, want)
 	}
 }

@@ -68,6 +68,10 @@ func TestReleasedState(t *testing.T) {
 			dir := extract(t, filepath.Join("testdata", version+".tar.gz"))
 			key := filepath.Join(dir, "server", "cluster.key")
 			t.Run("data directory", func(t *testing.T) {
+				if recorded.level >= 6 {
+					rejuvenateIncidents(t, dir)
+				}
+
 				api := serve(t, filepath.Join(dir, "server"), key)
 				checkServer(t, api, dir, recorded.kinds)
 				checkLevel(t, api, recorded.level)
