@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 
 	"github.com/meshd/meshd/tests/bench/figure"
@@ -22,6 +23,9 @@ const (
 	ratioPrefix  = "÷ "
 )
 
+// measuredBuild finds the version of mesh-proxy in the header of the proxy page.
+var measuredBuild = regexp.MustCompile(`(?m)^- mesh-proxy (\S+),`)
+
 // Section returns the body of the section, given the Markdown of the proxy and server benchmark
 // pages. It fails if a page lacks a result that the section quotes, or if the proxy page has an unknown table.
 func Section(proxyPage, serverPage string) (string, error) {
@@ -34,6 +38,10 @@ func Section(proxyPage, serverPage string) (string, error) {
 	writeLatency(&out, proxy)
 	writeMemory(&out, server)
 	writeServers(&out, server)
+
+	if build := measuredBuild.FindStringSubmatch(proxyPage); build != nil {
+		fmt.Fprintf(&out, "\nThe proxy figures were measured at `%s`, and don't reflect later changes.\n", build[1])
+	}
 
 	return out.String(), errors.Join(proxy.err, server.err)
 }
@@ -68,7 +76,7 @@ func writeCPU(out *strings.Builder, proxy *page) {
 	out.WriteString("This is the CPU time of two hops with mutual TLS, from the [proxy benchmarks](docs/benchmarks.md) on two cores. " +
 		"Each peer is in its best measured configuration, and responses are 100 bytes unless noted.\n" +
 		"Ranges span all samples, or the 95% confidence interval if there are enough. " +
-		"A difference is a tie unless it also holds for a second copy of mesh-proxy.\n\n" +
+		"A difference in CPU time or latency is a tie unless it also holds for a second copy of mesh-proxy.\n\n" +
 		"| Traffic | mesh-proxy | vs. HAProxy | vs. Envoy |\n|---|---|---|---|\n")
 
 	for _, w := range []struct {
