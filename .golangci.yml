@@ -147,7 +147,7 @@ linters:
       # tests/repo/arch checks that tests sleep only under testing/synctest.
       - { path: '(_test\.go$|^tests/)', linters: [forbidigo], text: 'time\.Sleep' }
       - { path: '(_test\.go|^tests/.*\.go)$', linters: [gosec, noctx] }
-      - { source: 'simulate\(t, func', linters: [thelper] } # its callback is the test's body
+      - { source: 'sim\.Run\(|simulate\(t, func', linters: [thelper] } # its callback is the test's body
 issues:
   max-issues-per-linter: 0
   max-same-issues: 0

@@ -10,14 +10,17 @@ BUILD    := -ldflags '-X main.version=$(VERSION)'
 
 # Binaries carry no libc, so that one build runs on every distribution.
 export CGO_ENABLED := 0
-# Programs, tests, linters and tools use the same flags, so each package is compiled once.
 # Tests skip vet, because lint includes its checks. Skipping DWARF shortens every compile:
 # stack traces and profiles don't need it, and a debugger builds its own binary.
-RELEASE_FLAGS := -trimpath -buildvcs=false -vet=off -gcflags=all=-dwarf=false $(TOOLEXEC)
-# Envoy's generated API is huge and has only accessors and validators, so only `make package` optimizes it.
-export GOFLAGS := $(RELEASE_FLAGS) $(foreach owner,envoyproxy cncf,'-gcflags=github.com/$(owner)/...=-N -l -dwarf=false')
-# Where every CPU is busy anyway, single-threaded compilers and linkers need less CPU time.
-SINGLE_THREADED := '-toolexec=env GOMAXPROCS=1 GOGC=800'
+export GOFLAGS = -trimpath -buildvcs=false -vet=off -gcflags=all=-dwarf=false $(TEST_GOFLAGS) $(TOOLEXEC)
+# Tests take longer to compile the control plane than to run it, so they skip inlining, and for the
+# largest packages also the optimizer. mesh-proxy's packages are always
+# optimized, and so is everything in builds, packages, benchmarks and the suites' full sizes.
+NO_INLINING  := $(addprefix github.com/meshd/meshd/,agent/ cmd/meshctl/ cmd/meshd/ terraform/ tests/) github.com/hashicorp/terraform go.etcd.io/
+NO_OPTIMIZER := $(addprefix github.com/meshd/meshd/,server/ tests/compat/) github.com/envoyproxy/ github.com/cncf/
+QUICK_COMPILE := $(foreach p,$(NO_INLINING),'-gcflags=$(p)...=-l -dwarf=false') $(foreach p,$(NO_OPTIMIZER),'-gcflags=$(p)...=-N -l -dwarf=false')
+test race ci lint-go: export TEST_GOFLAGS := $(QUICK_COMPILE)
+test-%: export TEST_GOFLAGS := $(if $(FULL),,$(QUICK_COMPILE))
 # For commands that only compile or analyze: trade memory for time.
 FAST := GOGC=400 GOMEMLIMIT=4GiB
 # For code that is compiled only to be checked, and never runs: skip the optimizer.
@@ -75,6 +78,7 @@ SEED  ?= 1
 SEEDS ?= 50
 # What `make test`, `make race` and `make lint` look at.
 PKGS ?= ./...
+ALL_PKGS = $(filter ./...,$(PKGS))
 
 # Most tests wait more than they compute, so run more of them at once than there are CPUs.
 JOBS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
@@ -90,7 +94,7 @@ FAULT_PKGS := ./tests/fault $(addprefix ./tests/fault/,cluster disk faultfs hist
 # The lanes of `make ci`: a niceness, then targets that run in order. Two lanes of tests
 # keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
 # e2e and fault each start dozens of processes, so they share a lane. The shorter suites,
-# longest first, go to whichever lane is free, so that all of them finish together.
+# longest first, go to whichever lane is free, including the linters' once they are done.
 SHORT := $(addprefix test-,terraform motion tagged race nomad databases packages conformance ui day churn reach hybrid differential images traffic consultest)
 LANES = \
 	'0 test-e2e test-fault $(SHORT)' \
@@ -124,10 +128,10 @@ cross-check: #: check that Windows and macOS still compile
 	GOOS=windows GOARCH=amd64 $(FAST) $(UNOPTIMIZED) go build ./cmd/meshctl ./cmd/meshd ./cmd/mesh-proxy
 	GOOS=darwin GOARCH=arm64 $(FAST) $(UNOPTIMIZED) go build -o /dev/null ./cmd/meshctl
 
-# go test starts packages in the order given. Those that compile quickly give the first results,
-# the longest come next, and the rest fill their waits.
-ORDER := ./ca/spiffe ./catalog/... ./intentions/... ./proxy/dataplane ./proxy/l7 ./proxy/http2 ./server/store/... \
-	./server ./server/alert ./tests/model/... ./cmd/meshctl ./tests/e2e/loopback ./tests/e2e/remedies ./tests/...
+# go test starts packages in the order given. Following the layers gives steady results while it
+# compiles. Within a layer, the longest packages go first, and the rest fill their waits.
+ORDER := ./ca/spiffe ./internal/... ./intentions/... ./proxy/dataplane ./proxy/... ./server/store/... ./server/state ./server/rpc ./server/alert \
+	./server/api ./server ./tests/model/... ./cmd/meshctl ./tests/e2e/loopback ./tests/e2e/remedies ./tests/... ./agent ./cmd/... ./server/...
 
 # The tests of one run check only once that the programs are up to date; see tests/testutil/programs.
 test ci: export MESHTEST_RUN := $(or $(MESHTEST_RUN),$(shell date +%s)-$(shell echo $$$$))
@@ -137,8 +141,8 @@ test ci: export MESHTEST_RUN := $(or $(MESHTEST_RUN),$(shell date +%s)-$(shell e
 .PHONY: test
 test: ## run the tests that need only Go; LONG=1 runs the exhaustive and stress tests at full size
 	@echo 'Compiling and running the tests. The first run also compiles every dependency.'
-	@GOGC=400 $(if $(LONG),,GOMAXPROCS=1) go run -p $(JOBS) ./tests/testutil/progress $(SINGLE_THREADED) -p $$((2 * $(JOBS))) -parallel $(JOBS) -timeout 30m \
-		$(if $(LONG),,-short) $(if $(filter ./...,$(PKGS)),$(ORDER)) $(PKGS)
+	@GOGC=400 $(if $(LONG),,$(if $(ALL_PKGS),GOMAXPROCS=1)) go run -p $(JOBS) ./tests/testutil/progress -p $$((2 * $(JOBS))) -parallel $(JOBS) -timeout 30m \
+		$(if $(LONG),,-short) $(if $(ALL_PKGS),$(ORDER)) $(PKGS)
 
 .PHONY: suite
 suite: ## run the integration suite NAME, at full size with FULL=1; without NAME, list the suites (root)
@@ -149,8 +153,9 @@ suite: ## run the integration suite NAME, at full size with FULL=1; without NAME
 	[[ -z '$(NAME)' ]] || { echo 'make suite: unknown suite $(NAME): choose one of the above' >&2; exit 2; }
 
 .PHONY: ci
+# CI keeps every CPU busy, and a single-threaded compiler needs a sixth less CPU time.
 # -toolexec also reaches the builds that tests start, but not the programs under test.
-ci: export TOOLEXEC := $(SINGLE_THREADED)
+ci: export TOOLEXEC := '-toolexec=env GOMAXPROCS=1 GOGC=400'
 ci: ## what CI runs: lint, gen-check, test, test-race and the integration suites, side by side (root)
 	@[[ $$(id -u) == 0 ]] || { echo "make ci: the integration suites need root; make test and make lint don't" >&2; exit 1; }
 	@tests/testutil/setup/lanes.sh '0 setup-ci' '0 prebuild'
@@ -206,11 +211,10 @@ test-e2e: setup #: the real programs with real clients, in network namespaces (r
 test-hybrid: setup-nomad #: VMs, containers and Nomad allocations in one mesh (root)
 	$(SUITE) -skip '^Test(Day|Fleet|JobFiles|Reach)' ./tests/e2e/hybrid/...
 
-# make test runs the history package. skew starts one mesh per release.
+# make test runs the history package.
 .PHONY: test-fault
 test-fault: setup programs #: servers, networks and disks fail while clients use them (root)
-	$(SUITE) -p 1 -parallel 3 $(filter-out %/history %/skew,$(FAULT_PKGS))
-	$(SUITE) -parallel 4 ./tests/compat/skew
+	$(SUITE) -p 1 -parallel 3 $(filter-out %/history,$(FAULT_PKGS))
 
 .PHONY: test-churn
 test-churn: setup-nomad #: containers and allocations come and go under load (root)
@@ -461,7 +465,6 @@ package test-packages adoption: export NFPM := $(abspath $(TOOLS)/nfpm-$(NFPM))
 package test-packages: export SBOM := $(abspath $(TOOLS)/cyclonedx-gomod-$(CYCLONEDX_GOMOD))
 
 .PHONY: package
-package: export GOFLAGS := $(RELEASE_FLAGS)
 package: $(PACKAGERS) ## build deb, rpm, apk, tarballs and container images into bin/package
 	@tests/testutil/setup/tools.sh package
 	cmd/packaging/build.sh '$(VERSION)' bin/package

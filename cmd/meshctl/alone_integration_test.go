@@ -15,9 +15,9 @@ const alone = `TMPDIR=$WORK exec unshare --map-root-user --mount sh -ec 'mount -
 // TestScriptsWithoutAMesh runs the scripts that need a mount namespace to hide this machine's sockets.
 func TestScriptsWithoutAMesh(t *testing.T) {
 	t.Parallel()
-	runScripts(t, "testdata/alone", func(env *testscript.Env) error {
+	runScripts(t, testscript.Params{Dir: "testdata/alone", Setup: func(env *testscript.Env) error {
 		env.Setenv("PATH", bin+string(os.PathListSeparator)+os.Getenv("PATH"))
 		env.Setenv("alone", alone)
 		return nil
-	})
+	}})
 }

@@ -51,17 +51,30 @@ func run(m *testing.M) int {
 // in $WORK/admin.token.
 func TestScripts(t *testing.T) {
 	t.Parallel()
-	runScripts(t, "testdata", startServer)
+
+	if !check.Sampling() {
+		runScripts(t, testscript.Params{Dir: "testdata", Setup: startServer})
+		return
+	}
+
+	// All scripts together start meshctl about a thousand times, so make test runs those for the everyday commands.
+	var sample []string
+	for _, name := range []string{"diff", "drain", "errors", "export", "help", "intention", "manifests", "remote", "resources", "routes", "services", "wait"} {
+		sample = append(sample, filepath.Join("testdata", name+".txtar"))
+	}
+
+	runScripts(t, testscript.Params{Files: sample, Setup: startServer})
 }
 
-func runScripts(t *testing.T, dir string, setup func(*testscript.Env) error) {
+func runScripts(t *testing.T, scripts testscript.Params) {
 	t.Helper()
 	meshctl(t)
 	testscript.Run(t, testscript.Params{
-		Dir:                 dir,
+		Dir:                 scripts.Dir,
+		Files:               scripts.Files,
 		RequireExplicitExec: true,
 		RequireUniqueNames:  true,
-		Setup:               setup,
+		Setup:               scripts.Setup,
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
 			"exits": exits, "follow": follow, "sees": sees, "interrupt": interrupt, "host": host, "capture": captureMatch,
 		},

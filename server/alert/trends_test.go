@@ -233,11 +233,8 @@ var trendCases = map[string]trendCase{
 	},
 }
 
-// shortTrends are the cases that run with -short: one for each kind of alert.
-var shortTrends = []string{
-	"rare bursts", "403 for one caller", "one slow endpoint", "one host", "ejected instance",
-	"slow instance that is avoided and fails", "crash loop", "host that keeps disconnecting",
-}
+// shortTrends are the cases that make test runs.
+var shortTrends = []string{"403 for one caller", "one slow endpoint", "one host", "crash loop"}
 
 // Each incident must have one root cause, from dueAfter until its repair. The alert must then resolve, and nothing else may ever be blamed.
 func TestTrends(t *testing.T) {

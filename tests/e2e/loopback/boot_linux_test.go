@@ -25,6 +25,7 @@ func boot(hosts ...*meshtest.Host) {
 
 // Only the site that shuts down has a WAN address, so the other site must keep dialing it.
 func TestPeerMeshBootsBeforeItsServers(t *testing.T) {
+	check.Long(t, "TestFeaturesSurviveOutages")
 	t.Parallel()
 
 	east := meshtest.Start(t, meshtest.Config{})
@@ -84,6 +85,7 @@ func TestPeerMeshBootsBeforeItsServers(t *testing.T) {
 }
 
 func TestConsulClientsBootBeforeServers(t *testing.T) {
+	check.Long(t, "TestFeaturesSurviveOutages")
 	t.Parallel()
 
 	mesh := meshtest.Start(t, meshtest.Config{})
@@ -148,6 +150,7 @@ func TestConsulClientsBootBeforeServers(t *testing.T) {
 }
 
 func TestRoleNamesWithoutServers(t *testing.T) {
+	check.Long(t, "TestFeaturesSurviveOutages")
 	t.Parallel()
 
 	mesh := meshtest.Start(t, meshtest.Config{})

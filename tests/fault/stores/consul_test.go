@@ -62,6 +62,8 @@ func (r running) consulCalls(t *testing.T) {
 // boundedJournal: old entries go, and a reader that needed them is told so.
 func (r running) boundedJournal(t *testing.T) {
 	t.Helper()
+	check.Long(t, "the contract suite")
+
 	const commits = 2600
 	endpoints := r.endpoints(t, newPrefix())
 	e := serve(t, endpoints...)

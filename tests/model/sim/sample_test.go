@@ -8,7 +8,7 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-// sample lists the simulations that make test runs: one random seed, and one scenario for each subject.
+// sample lists the simulations that make test runs: one random seed, and scenarios for the main subjects.
 var sample = []string{
 	"TestSeeds/1",
 	"TestHostsBootBeforeServers/the_servers_fail_during_the_drain",
@@ -26,8 +26,8 @@ var sample = []string{
 func simulate(t *testing.T, test func(*testing.T, *sim.Mesh)) {
 	t.Helper()
 
-	if check.Sampling() && !slices.Contains(sample, t.Name()) {
-		t.Skip("not in the sample for -short; run make test LONG=1")
+	if !slices.Contains(sample, t.Name()) {
+		check.Long(t, "the sample in sample_test.go")
 	}
 
 	sim.Run(t, test)

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"path/filepath"
+	"testing"
 	"time"
 
 	"github.com/meshd/meshd/ca"
@@ -53,9 +54,12 @@ func (m *Mesh) AddServers(count int) {
 			BootstrapExpect: count,
 			RetryJoin:       ips,
 			LogSegmentBytes: raftdisk.MinSegment,
-			// At the default interval, an idle Raft cluster takes 40% of a simulation's CPU time.
-			CommitInterval: check.Quick(100*time.Millisecond, 0),
 		}
+		if testing.Short() {
+			// At the default interval, an idle Raft cluster takes 40% of a simulation's CPU time.
+			config.CommitInterval = 100 * time.Millisecond
+		}
+
 		check.NoError(m.t, ca.WriteClusterKey(config.ClusterKeyFile, key))
 
 		api := check.Must(client.New(client.Config{Address: "unix://" + config.AdminSocket}))

@@ -18,19 +18,28 @@ func Size[T any](usual, full T) T {
 	return usual
 }
 
-// Quick returns short under -short, as in make test, and long otherwise, as in CI. Call it from a
-// test, because flags aren't parsed yet when package variables are initialized.
+// Sampling reports whether a test may run only a sample of its cases, as in make test. The race
+// detector also runs with -short, but it needs every case, because each takes other paths through the
+// code. Call it from a test, because flags aren't parsed yet when package variables are initialized.
+func Sampling() bool { return testing.Short() && !raceEnabled }
+
+// Quick returns short if [Sampling] is true, and long otherwise.
 func Quick[T any](short, long T) T {
-	if testing.Short() {
+	if Sampling() {
 		return short
 	}
 
 	return long
 }
 
-// Sampling reports whether a test may leave out whole cases, as in make test. The race detector
-// also runs with -short, but it needs every case, because each takes other paths through the code.
-func Sampling() bool { return testing.Short() && !raceEnabled }
+// Long skips a test if [Sampling] is true. shortVariant names the test that stands in for it.
+func Long(tb testing.TB, shortVariant string) {
+	tb.Helper()
+
+	if Sampling() {
+		tb.Skipf("needs make test LONG=1; the short variant is %s", shortVariant)
+	}
+}
 
 // Target fails the test if something took longer than its target. It does nothing unless
 // [Full] is true, because elapsed time on a busy machine says nothing about the product.

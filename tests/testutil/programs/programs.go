@@ -12,6 +12,8 @@ import (
 	"os/exec"
 	"path"
 	"path/filepath"
+	"runtime"
+	"strconv"
 	"strings"
 	"syscall"
 )
@@ -76,8 +78,8 @@ func trackSources(root string, packages []string) error {
 }
 
 // install calls update for each program in the shared directory with this name, and copies it to dir.
-// It skips the update if runID isn't empty and that run has already done it.
-func install(root, name, runID, dir string, packages []string, update func(to, pkg string) error) error {
+// It skips the update if key isn't empty and the last update had the same key.
+func install(root, name, key, dir string, packages []string, update func(to, pkg string) error) error {
 	dir, err := filepath.Abs(dir)
 	if err == nil {
 		err = os.MkdirAll(dir, 0o755)
@@ -96,7 +98,7 @@ func install(root, name, runID, dir string, packages []string, update func(to, p
 			// The checkout is read-only, or another user ran the tests before.
 			err = update(to, pkg)
 		} else {
-			err = oncePerRun(shared+".run", runID, func() error { return update(shared+".program", pkg) })
+			err = updateOnce(shared+".program", key, func() error { return update(shared+".program", pkg) })
 			if err == nil {
 				err = copyProgram(shared+".program", to)
 			}
@@ -109,10 +111,12 @@ func install(root, name, runID, dir string, packages []string, update func(to, p
 	return nil
 }
 
-// oncePerRun calls update, unless the stamp file says that its last success was in the same run.
-func oncePerRun(stamp, runID string, update func() error) error {
-	lastRun, err := os.ReadFile(stamp)
-	if err == nil && runID != "" && string(lastRun) == runID {
+// updateOnce calls update, unless the program exists and was last updated with the same nonempty key.
+func updateOnce(program, key string, update func() error) error {
+	stamp := program + ".key"
+
+	lastKey, _ := os.ReadFile(stamp) // without a stamp, the program is updated
+	if _, err := os.Stat(program); err == nil && key != "" && string(lastKey) == key {
 		return nil
 	}
 
@@ -120,7 +124,7 @@ func oncePerRun(stamp, runID string, update func() error) error {
 		return err
 	}
 
-	return os.WriteFile(stamp, []byte(runID), 0o644)
+	return os.WriteFile(stamp, []byte(key), 0o644)
 }
 
 // lock waits for an exclusive lock, which lasts until the file is closed.
@@ -144,7 +148,9 @@ func build(source, to, pkg, version string) error {
 	if version != "" {
 		flags += " -X main.version=" + version
 	}
-	_, err := run(source, "go", "build", "-buildvcs=false", "-ldflags", flags, "-o", to, "./"+pkg)
+
+	// The default for -p is GOMAXPROCS, which make test sets to 1.
+	_, err := run(source, "go", "build", "-p", strconv.Itoa(runtime.NumCPU()), "-buildvcs=false", "-ldflags", flags, "-o", to, "./"+pkg)
 	return err
 }
 

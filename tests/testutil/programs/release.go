@@ -47,10 +47,11 @@ func (r Release) Install(dir string, packages ...string) error {
 	if err != nil {
 		return err
 	}
-	return install(root, r.Commit, "", dir, packages, func(to, pkg string) error {
-		if _, err := os.Stat(to); err == nil {
-			return nil // a commit never changes
-		}
+
+	// A commit never changes, but a benchmark must not get the unoptimized build of a test.
+	key := "GOFLAGS=" + os.Getenv("GOFLAGS")
+
+	return install(root, r.Commit, key, dir, packages, func(to, pkg string) error {
 		source, err := os.MkdirTemp("", "meshd-release-")
 		if err != nil {
 			return fmt.Errorf("create a directory for the source of %s: %w", r.Version, err)
