@@ -9,7 +9,8 @@
 # NFPM and SBOM name the programs nfpm and cyclonedx-gomod. ARCHS is "amd64 arm64".
 # PROVIDER_PLATFORMS lists the provider's platforms, such as "darwin_arm64"; the default is
 # Linux on ARCHS. provider.sh describes SIGNING_KEY. ONLY limits the build to the listed
-# package formats, such as "deb rpm".
+# package formats, such as "deb rpm". COMPRESSION is nfpm's setting for the deb and the rpm,
+# such as "gzip:1"; the default is gzip's slowest level.
 set -euo pipefail
 umask 022
 cd "$(dirname "$0")/../.."
@@ -74,8 +75,8 @@ for arch in ${ARCHS:-amd64 arm64}; do
 	build "$arch" "$stage/nomad" ./cmd/meshd-consul-shim
 	mv "$stage"/nomad/{meshd-consul-shim,consul}
 	build "$arch" "$stage/nomad/cni" ./cmd/consul-cni
-	sed "s|\${ARCH}|$arch|; s|\${PACKAGE_VERSION}|$package_version|; s|\${DATE}|$date|; s|\${STAGE}|$stage|" \
-		cmd/packaging/nfpm.yaml >"$stage/nfpm.yaml"
+	sed -e "s|\${ARCH}|$arch|; s|\${PACKAGE_VERSION}|$package_version|; s|\${DATE}|$date|; s|\${STAGE}|$stage|" \
+		-e "s|\${COMPRESSION}|${COMPRESSION:-gzip}|" cmd/packaging/nfpm.yaml >"$stage/nfpm.yaml"
 	for kind in ${ONLY:-deb rpm apk}; do
 		"${NFPM:?}" package --config "$stage/nfpm.yaml" --packager "$kind" --target "$out/" >/dev/null
 	done

@@ -54,9 +54,11 @@ overrides:
       preremove: ${STAGE}/scripts/preremove.sh
 
 deb:
+  compression: ${COMPRESSION}
   fields:
     Bugs: https://github.com/meshd/meshd/issues
 rpm:
+  compression: ${COMPRESSION}
   group: System Environment/Daemons
   buildhost: localhost
 apk:

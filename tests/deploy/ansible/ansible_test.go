@@ -55,7 +55,7 @@ func build(t *testing.T, version string) string {
 	if _, err := os.Stat(out); err != nil {
 		cmd := exec.CommandContext(t.Context(), "cmd/packaging/build.sh", version, out)
 		cmd.Dir = "../../.."
-		cmd.Env = append(os.Environ(), "ARCHS="+runtime.GOARCH, "ONLY=deb", "SOURCE_DATE_EPOCH=1700000000")
+		cmd.Env = append(os.Environ(), "ARCHS="+runtime.GOARCH, "ONLY=deb", "COMPRESSION=gzip:1", "SOURCE_DATE_EPOCH=1700000000")
 		if said, err := cmd.CombinedOutput(); err != nil {
 			t.Fatalf("build %s: %v\n%s", version, err, said)
 		}

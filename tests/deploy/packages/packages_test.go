@@ -89,7 +89,7 @@ func typePage(t *testing.T, vm *machines.Debian) {
 }
 
 func TestPackages(t *testing.T) {
-	first, second := build(t, "v1.0.0"), build(t, "v1.1.0-rc.1", "ONLY=deb rpm")
+	first, second := build(t, "v1.0.0"), build(t, "v1.1.0-rc.1", "ONLY=deb rpm", "COMPRESSION=gzip:1")
 	t.Run("deb", func(t *testing.T) { deb(t, first, second) })
 	t.Run("rpm", func(t *testing.T) { rpm(t, first, second) })
 	t.Run("setup", func(t *testing.T) { setup(t, first) })
