@@ -95,11 +95,11 @@ FAULT_PKGS := ./tests/fault $(addprefix ./tests/fault/,cluster disk faultfs hist
 # keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
 # e2e and fault each start dozens of processes, so they share a lane. The shorter suites,
 # longest first, go to whichever lane is free, including the linters' once they are done.
-SHORT := $(addprefix test-,terraform motion tagged race nomad databases packages conformance ui day churn reach hybrid differential images traffic consultest)
+SHORT := $(addprefix test-,race terraform tagged motion nomad databases packages conformance ui day churn reach hybrid differential images traffic consultest)
 LANES = \
 	'0 test-e2e test-fault $(SHORT)' \
 	'0 test test-docs test-ansible $(SHORT)' \
-	'10 prebuild-race gen-check $(LINTS) site cross-check 0 $(SHORT)'
+	'10 gen-check $(LINTS) site cross-check 0 $(SHORT)'
 
 .PHONY: help
 help: ## list the main targets; ALL=1 lists the others too
@@ -329,11 +329,9 @@ race: setup programs ## every package but the suites under the race detector (ro
 # The simulation and the proxy's concurrent packages. The codecs have no goroutines, dataplane's
 # tests use the balancer concurrently, and xds runs in the agent and takes minutes to compile.
 RACE_IN_CI = $$(go list ./tests/model/sim ./proxy/... | grep -v -E '/proxy/(hpack|http1|balance|xds)$$')
-.PHONY: test-race prebuild-race
+.PHONY: test-race
 test-race: #: the proxy and the simulation under the race detector (needs gcc)
 	GOGC=400 $(RACE) -short $(RACE_IN_CI)
-prebuild-race:
-	CGO_ENABLED=1 $(FAST) go list -race -test -export -f '' $(RACE_IN_CI) >/dev/null
 
 .PHONY: sim
 sim: #: random failures and operations in a simulated mesh; SEEDS=50, from SEED=1
