@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/meter"
@@ -72,7 +71,6 @@ type connection struct {
 	// Only the goroutine that serves the connection touches these fields. They are set before the first byte. For HTTP, each request has
 	// a subject of its own.
 	subject
-	destination      catalog.Name
 	caller           callerAddress // of HTTP from the mesh; made for the first request
 	callerOnce       sync.Once     // a request with admission checks reaches this on its own goroutine
 	sourceName       string        // inbound: as reported to applications
@@ -141,7 +139,7 @@ func (c *connection) follow(route *upstreamRoute) {
 		c.cluster = route.cluster.Name
 	}
 	c.mu.Unlock()
-	c.destination, c.target = route.destination, route.cluster.Service
+	c.target = route.cluster.Service
 	c.edge = c.telemetry.edge(flow.Outbound, route.source, route.cluster.Service)
 }
 

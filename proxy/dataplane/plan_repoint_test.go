@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dataplane"
+	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -86,6 +87,38 @@ func TestPooledConnectionsFollowARepoint(t *testing.T) {
 				})
 			})
 		}
+	}
+}
+
+// A service keeps its name when an upstream moves to a peer mesh, or when the peer is removed. Only its trust domain changes.
+func TestPooledConnectionRecordsDenialForCurrentMesh(t *testing.T) {
+	m := newMesh(t, options{protocol: catalog.ProtocolHTTP, apps: []string{serveHTTP(t, ok)}, intention: allow()})
+	cluster := &m.a.plan.Clusters[0]
+	cluster.Denied, cluster.Endpoints = "no intention allows web to call api", nil
+	m.a.apply()
+
+	c := client(t)
+	get(t, c, "GET", "http://"+m.upstream+"/", "")
+
+	cluster.Service.TrustDomain = "site-b" + catalog.UnpairedSuffix
+	cluster.Denied = "this mesh has no peering with a peer named site-b"
+	m.a.apply()
+	postPooled(t, c, m.upstream)
+
+	var denials []flow.Record
+
+	check.Eventually(t, "both denials are recorded", func() bool {
+		denials = m.a.watches(flow.Query{Want: flow.Denials}).all().Records
+		return len(denials) == 2
+	})
+
+	for _, denial := range denials {
+		want := service("api")
+		if denial.Method == http.MethodPost {
+			want = cluster.Service
+		}
+
+		same(t, "the destination of the "+denial.Method, denial.Destination, want)
 	}
 }
 

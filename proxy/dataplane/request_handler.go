@@ -90,7 +90,7 @@ func (h outboundHandler) route(c *connection, ex *l7.Exchange) l7.Response {
 		}
 	}
 	ex.Record.Destination = route.destination
-	if c.destination != route.destination { // the listener's destination has changed since this connection was accepted
+	if c.target != route.cluster.Service { // the destination or its mesh has changed since this connection was accepted
 		c.follow(route)
 	}
 	r.edge, r.target = c.edge, c.target
