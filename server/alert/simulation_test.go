@@ -105,7 +105,7 @@ func newSimulation(t *testing.T) *simulation {
 	return s
 }
 
-func put[K comparable, V any](s *simulation, table *state.Table[K, V], key K, value V) {
+func put[K comparable, V any](s *simulation, table state.Table[K, V], key K, value V) {
 	_, err := s.state.Update(s.t.Context(), func(tx *state.Tx) error { return table.Put(tx, key, value) })
 	check.NoError(s.t, err)
 }

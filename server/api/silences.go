@@ -256,7 +256,7 @@ func (m alertMarker) commit(c *call, detail string, write func(*state.Tx) error)
 }
 
 // putMark writes a silence or an acknowledgment if its team has room for it.
-func putMark[V any](tx *state.Tx, table *state.Table[string, V], key string, mark V, teamOf func(V) string) error {
+func putMark[V any](tx *state.Tx, table state.Table[string, V], key string, mark V, teamOf func(V) string) error {
 	held, used := 0, 0
 	for other, stored := range table.All(tx.Snapshot()) {
 		if other == key && teamOf(stored.Value) == teamOf(mark) {

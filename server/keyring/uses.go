@@ -36,19 +36,19 @@ func (u Use) covers(purpose string) bool {
 }
 
 // InTable returns the Use for a table whose secrets are wrapped for one of a fixed list of purposes.
-func InTable[K comparable, V any](t *state.Table[K, V], purposes ...string) Use {
+func InTable[K comparable, V any](t state.Table[K, V], purposes ...string) Use {
 	u := InRecords(t, "", func(string, []byte) []string { return purposes })
 	u.prefixes = purposes
 	return u
 }
 
 // ByPath returns the Use for a table whose secrets are wrapped for their record's path.
-func ByPath[K comparable, V any](t *state.Table[K, V]) Use {
+func ByPath[K comparable, V any](t state.Table[K, V]) Use {
 	return InRecords(t, string(t.Kind())+"/", func(path string, _ []byte) []string { return []string{path} })
 }
 
 // InRecords returns the Use for a table whose purposes depend on the record. All of them start with prefix.
-func InRecords[K comparable, V any](t *state.Table[K, V], prefix string, purposes func(path string, raw []byte) []string) Use {
+func InRecords[K comparable, V any](t state.Table[K, V], prefix string, purposes func(path string, raw []byte) []string) Use {
 	return Use{prefixes: []string{prefix}, kind: t.Kind(), purposes: purposes, records: func(s *state.Snapshot) iter.Seq[record] {
 		return func(yield func(record) bool) {
 			for k, rec := range t.All(s) {

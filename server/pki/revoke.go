@@ -220,7 +220,7 @@ func (p PKI) sweep(ctx context.Context, s *state.Snapshot) (time.Duration, error
 }
 
 // remove deletes the records in s for which useless returns true, unless they have changed since s.
-func remove[K comparable, V any](ctx context.Context, st *state.State, s *state.Snapshot, table *state.Table[K, V], useless func(K, V) bool) error {
+func remove[K comparable, V any](ctx context.Context, st *state.State, s *state.Snapshot, table state.Table[K, V], useless func(K, V) bool) error {
 	var keys []K
 	for key, rec := range table.All(s) {
 		if rec.Err == nil && useless(key, rec.Value) {

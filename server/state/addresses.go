@@ -31,13 +31,13 @@ func advertisedKeys(name string, status catalog.NodeStatus) []string {
 
 // NodesListing yields the nodes that have an IP address in their addresses, by name.
 func (s *Snapshot) NodesListing(a netip.Addr) iter.Seq2[string, Record[catalog.Node]] {
-	return Nodes.under(s, joinPath(indexListed, a.String())+"/")
+	return tableImpl(Nodes).under(s, joinPath(indexListed, a.String())+"/")
 }
 
 // NodesAdvertising yields the nodes whose agents advertise an IP address, by name. An agent can
 // advertise any address, so this must never decide where traffic goes.
 func (s *Snapshot) NodesAdvertising(a netip.Addr) iter.Seq2[string, Record[catalog.NodeStatus]] {
-	return NodeStatuses.under(s, joinPath(indexAdvertised, a.String())+"/")
+	return tableImpl(NodeStatuses).under(s, joinPath(indexAdvertised, a.String())+"/")
 }
 
 // IsVirtual reports whether an IP address is in the ranges of virtual addresses, current or configured.

@@ -70,17 +70,17 @@ var (
 	Revocations = atLevel(byLeaf[Revocation]("revocation"), CALevel)
 )
 
-func singleton[V any](kind Kind) *Table[Singleton, V] {
-	return &Table[Singleton, V]{kind: kind, encode: Clusters.encode, decode: Clusters.decode, read: lenient[Singleton, V]}
+func singleton[V any](kind Kind) Table[Singleton, V] {
+	return newTable(table[Singleton, V]{kind: kind, encode: encodeSingleton, decode: decodeSingleton, read: lenient[Singleton, V]})
 }
 
-func atLevel[K comparable, V any](t *Table[K, V], level int) *Table[K, V] {
-	t.level = func(V) int { return level }
+func atLevel[K comparable, V any](t Table[K, V], level int) Table[K, V] {
+	tableImpl(t).level = func(V) int { return level }
 	return t
 }
 
-func byLeaf[V any](kind Kind) *Table[LeafKey, V] {
-	return &Table[LeafKey, V]{
+func byLeaf[V any](kind Kind) Table[LeafKey, V] {
+	return newTable(table[LeafKey, V]{
 		kind: kind, read: lenient[LeafKey, V],
 		encode: func(k LeafKey) []string { return []string{k.Node, k.Key.String()} },
 		decode: func(s []string) (LeafKey, error) {
@@ -90,12 +90,12 @@ func byLeaf[V any](kind Kind) *Table[LeafKey, V] {
 			key, err := ca.ParseHash(s[1])
 			return LeafKey{s[0], key}, err
 		},
-	}
+	})
 }
 
 // LeavesOf yields the leaves that were signed for a node.
 func (s *Snapshot) LeavesOf(node string) iter.Seq2[LeafKey, Record[Leaf]] {
-	return Leaves.under(s, joinPath(string(Leaves.kind), node)+"/")
+	return tableImpl(Leaves).under(s, joinPath(string(Leaves.Kind()), node)+"/")
 }
 
 // RevokedBy returns the recorded leaves that the revocation under a key covers.

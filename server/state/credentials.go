@@ -34,9 +34,9 @@ var (
 	RevokedProofs = byName[RevokedProof]("revoked-proof")
 )
 
-func tokens() *Table[string, acl.Token] {
+func tokens() Table[string, acl.Token] {
 	t := byName[acl.Token]("token")
-	t.level = func(token acl.Token) int {
+	tableImpl(t).level = func(token acl.Token) int {
 		if token.Workload != nil {
 			return 5
 		}
@@ -45,15 +45,15 @@ func tokens() *Table[string, acl.Token] {
 	return t
 }
 
-func joinTokens() *Table[string, acl.JoinToken] {
+func joinTokens() Table[string, acl.JoinToken] {
 	t := byName[acl.JoinToken]("join-token")
-	t.also = func(hash string, token acl.JoinToken) []string {
+	tableImpl(t).also = func(hash string, token acl.JoinToken) []string {
 		if token.Reusable() {
 			return nil // it belongs to no node, and is not revoked with one
 		}
 		return []string{joinPath(indexJoinToken, token.Node, hash)}
 	}
-	t.level = func(token acl.JoinToken) int {
+	tableImpl(t).level = func(token acl.JoinToken) int {
 		if token.Reusable() || token.ForgetAfter != 0 {
 			return 5
 		}
@@ -64,7 +64,7 @@ func joinTokens() *Table[string, acl.JoinToken] {
 
 // JoinTokensOf yields a node's join tokens, and the records of the attestations that it joined with.
 func (s *Snapshot) JoinTokensOf(node string) iter.Seq2[string, Record[acl.JoinToken]] {
-	return JoinTokens.under(s, joinPath(indexJoinToken, node)+"/")
+	return tableImpl(JoinTokens).under(s, joinPath(indexJoinToken, node)+"/")
 }
 
 // PendingJoinTokens returns the keys of the join tokens that could still admit a host as a node.

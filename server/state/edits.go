@@ -73,14 +73,14 @@ type History = Table[EditsKey, Edits]
 
 // isHistory reports whether a key of the store belongs to a History.
 func isHistory(key string) bool {
-	return strings.HasPrefix(key, IntentionEdits.prefix()) || strings.HasPrefix(key, TrafficEdits.prefix())
+	return strings.HasPrefix(key, IntentionEdits.Kind().prefix()) || strings.HasPrefix(key, TrafficEdits.Kind().prefix())
 }
 
 // NewestEdits yields the records of changes, the newest first.
-func (s *Snapshot) NewestEdits(h *History) iter.Seq2[EditsKey, Record[Edits]] {
+func (s *Snapshot) NewestEdits(h History) iter.Seq2[EditsKey, Record[Edits]] {
 	return func(yield func(EditsKey, Record[Edits]) bool) {
 		it := s.tree.Root().ReverseIterator()
-		it.SeekPrefix([]byte(h.prefix()))
+		it.SeekPrefix([]byte(h.Kind().prefix()))
 		for _, value, ok := it.Previous(); ok; _, value, ok = it.Previous() {
 			if e, is := value.(*entry[EditsKey, Edits]); is && !yield(e.key, e.Record) {
 				return
@@ -97,15 +97,17 @@ func (tx *Tx) Sign(by Author, at time.Time, note string) {
 // recordEdits adds the transaction's changes to the histories. The forget parameter limits how many old records each History evicts.
 func (tx *Tx) recordEdits(forget int) error {
 	return cmp.Or(
-		tx.record(IntentionEdits, forget, func(key string) (string, bool) { return strings.CutPrefix(key, Intentions.prefix()) }),
+		tx.record(IntentionEdits, forget, func(key string) (string, bool) { return strings.CutPrefix(key, Intentions.Kind().prefix()) }),
 		tx.record(TrafficEdits, forget, func(key string) (string, bool) {
-			return key, strings.HasPrefix(key, Routes.prefix()) || strings.HasPrefix(key, ServicePolicies.prefix()) || strings.HasPrefix(key, Shifts.prefix())
+			return key, strings.HasPrefix(key, Routes.Kind().prefix()) ||
+				strings.HasPrefix(key, ServicePolicies.Kind().prefix()) ||
+				strings.HasPrefix(key, Shifts.Kind().prefix())
 		}),
 	)
 }
 
 // record adds the changes to h, for the keys that editKey accepts.
-func (tx *Tx) record(h *History, forget int, editKey func(string) (string, bool)) error {
+func (tx *Tx) record(h History, forget int, editKey func(string) (string, bool)) error {
 	var edits []Edit
 	for _, key := range tx.order {
 		text, is := editKey(key)

@@ -6,7 +6,7 @@ import "github.com/meshd/meshd/catalog"
 const egressLevel, parentProxyLevel = 4, 5
 
 // Egresses are the rules for names outside the mesh, by their pattern.
-var Egresses = &Table[string, catalog.Egress]{
+var Egresses = newTable(table[string, catalog.Egress]{
 	kind: "egress", encode: encodeName, decode: decodeName, read: named(func(e catalog.Egress) string { return e.Name }),
 	level: func(e catalog.Egress) int {
 		if e.Proxy != "" {
@@ -14,13 +14,13 @@ var Egresses = &Table[string, catalog.Egress]{
 		}
 		return egressLevel
 	},
-}
+})
 
 // egressChanges counts the changes to each service's egress rules. Every writer updates it and HasEgress reads it, so two transactions that
 // depend on each other's rules can't both commit.
-var egressChanges = &Table[catalog.Name, uint64]{
+var egressChanges = newTable(table[catalog.Name, uint64]{
 	kind: "egress-changes", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, uint64],
-}
+})
 
 // AddEgress notes that the transaction writes a rule of the service.
 func (tx *Tx) AddEgress(service catalog.Name) error {
@@ -57,7 +57,7 @@ func (s *Snapshot) DirectEgress(service catalog.Name) (hosts []string) {
 func (tx *Tx) HasEgress(service catalog.Name, except string) bool {
 	egressChanges.Get(tx, service)
 	names := func(e catalog.Egress) bool { return e.Name != except && e.Ref() == service }
-	for _, key := range tx.tables[Egresses.kind].keys {
+	for _, key := range tx.tables[Egresses.Kind()].keys {
 		if e, ok := tx.writes[key].entry.(*entry[string, catalog.Egress]); ok && names(e.Value) {
 			return true
 		}

@@ -15,9 +15,9 @@ const policyLevel = 3
 // The tables for the resources that intentions refer to, by name.
 var (
 	Labels       = namedKind("label", policyLevel, func(l intentions.Label) string { return l.Name })
-	JWTProviders = &Table[string, intentions.JWTProvider]{
+	JWTProviders = newTable(table[string, intentions.JWTProvider]{
 		kind: "jwt-provider", encode: encodeName, decode: decodeName, read: named(func(p intentions.JWTProvider) string { return p.Name }), level: providerLevel,
-	}
+	})
 	// ProviderKeys has a record for each JWT provider with a URL.
 	ProviderKeys = byName[FetchedKeys]("jwt-provider-keys")
 )

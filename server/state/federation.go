@@ -35,5 +35,5 @@ var (
 	FetchedBundles = byName[FetchedBundle]("fetched-bundle")
 	// JWTKeys has one record, which lists the oldest key first. Deleting it revokes all JWT-SVIDs, and the leader generates new keys. It needs
 	// no feature level, because older servers don't sign JWT-SVIDs.
-	JWTKeys = &Table[Singleton, []JWTKey]{kind: "jwt-keys", encode: Clusters.encode, decode: Clusters.decode, read: lenient[Singleton, []JWTKey]}
+	JWTKeys = singleton[[]JWTKey]("jwt-keys")
 )

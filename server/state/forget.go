@@ -20,7 +20,7 @@ type historyRecord struct {
 
 // evictEdits evicts old records if the history, including the added edits, exceeds KeptEdits changes. The most parameter limits their number.
 // It evicts from the namespace with the most changes, so that a busy team can't erase changes that a quiet one may need to undo.
-func (tx *Tx) evictEdits(h *History, added []Edit, most int) {
+func (tx *Tx) evictEdits(h History, added []Edit, most int) {
 	shares, kept := historyShares(tx.base, h)
 	owner := namespaceOfEdits(h, added)
 	shares[owner] = historyShare{shares[owner].edits + len(added), shares[owner].records}
@@ -38,7 +38,7 @@ func (tx *Tx) evictEdits(h *History, added []Edit, most int) {
 
 // historyShares divides a history by namespace, and counts its changes. All parts of a transaction go to
 // one share, because undo relies on the first part being removed first.
-func historyShares(s *Snapshot, h *History) (shares map[string]historyShare, edits int) {
+func historyShares(s *Snapshot, h History) (shares map[string]historyShare, edits int) {
 	shares = map[string]historyShare{}
 	var parts []historyRecord
 	owner := ""
@@ -65,10 +65,10 @@ func historyShares(s *Snapshot, h *History) (shares map[string]historyShare, edi
 }
 
 // namespaceOfEdits returns the namespace that all edits are about, or "" if there are several.
-func namespaceOfEdits(h *History, edits []Edit) (common string) {
+func namespaceOfEdits(h History, edits []Edit) (common string) {
 	for i, e := range edits {
 		key := e.Key
-		if h.kind == TrafficEdits.kind {
+		if h.Kind() == TrafficEdits.Kind() {
 			_, key, _ = strings.Cut(key, "/") // the table
 		}
 		namespace := fair.Namespace(key)

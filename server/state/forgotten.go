@@ -125,7 +125,7 @@ func (s *Snapshot) MayServeUntil(node string) time.Time {
 // JoinCreated reports whether a node's record belongs to its host rather than to a user, so that the servers may delete or reset it.
 func JoinCreated(r Reader, node string) bool {
 	identity, _ := NodeIdentities.Get(r, node)
-	_, inSet := SetMembers.Get(r, Member{Kind: string(Nodes.kind), Name: node})
+	_, inSet := SetMembers.Get(r, Member{Kind: string(Nodes.Kind()), Name: node})
 	return identity.Value.Origin.Created && !inSet
 }
 

@@ -73,8 +73,8 @@ var (
 	ServedCertificates = byGatewayPart[tlscert.Report]("served-certificates")
 )
 
-func byGatewayPart[V any](kind Kind) *Table[GatewayPart, V] {
-	return &Table[GatewayPart, V]{
+func byGatewayPart[V any](kind Kind) Table[GatewayPart, V] {
+	return newTable(table[GatewayPart, V]{
 		kind: kind, read: lenient[GatewayPart, V],
 		encode: func(k GatewayPart) []string { return append(encodeService(k.Gateway), k.Name) },
 		decode: func(s []string) (GatewayPart, error) {
@@ -83,5 +83,5 @@ func byGatewayPart[V any](kind Kind) *Table[GatewayPart, V] {
 			}
 			return GatewayPart{Gateway: catalog.Name{Namespace: s[0], Name: s[1]}, Name: s[2]}, nil
 		},
-	}
+	})
 }

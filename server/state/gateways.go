@@ -16,7 +16,7 @@ const peerSiteLevel = 5
 const bodyLimitLevel = 5
 
 // Gateways holds the ingress gateways, by service name.
-var Gateways = &Table[catalog.Name, gateway.Gateway]{
+var Gateways = newTable(table[catalog.Name, gateway.Gateway]{
 	kind: "gateway", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, gateway.Gateway],
 	level: func(g gateway.Gateway) int {
 		level := gatewayLevel
@@ -31,4 +31,4 @@ var Gateways = &Table[catalog.Name, gateway.Gateway]{
 		}
 		return level
 	},
-}
+})

@@ -35,6 +35,6 @@ func TestLevelsOfHashKeysAndParentProxies(t *testing.T) {
 	}
 }
 
-func putting[K comparable, V any](table *state.Table[K, V], key K, value V) func(*state.Tx) error {
+func putting[K comparable, V any](table state.Table[K, V], key K, value V) func(*state.Tx) error {
 	return func(tx *state.Tx) error { return table.Put(tx, key, value) }
 }

@@ -8,9 +8,9 @@ import (
 
 // ImplicitServices has a record for each service that only its instances have created. The record outlives the service, so that a
 // redeployment finds the same ports. It needs no feature level: an older server treats every service as declared.
-var ImplicitServices = &Table[catalog.Name, ImplicitService]{
+var ImplicitServices = newTable(table[catalog.Name, ImplicitService]{
 	kind: "implicit-service", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, ImplicitService],
-}
+})
 
 // ImplicitService is what the servers remember about a service that no user has declared.
 type ImplicitService struct {
@@ -23,7 +23,9 @@ type ImplicitService struct {
 }
 
 // NeedLevelOf raises the cluster's feature level as if the transaction wrote the service. The error wraps ErrFeatureLevel.
-func (tx *Tx) NeedLevelOf(s catalog.Service) error { return Services.allowLevel(tx, s.Ref(), s) }
+func (tx *Tx) NeedLevelOf(s catalog.Service) error {
+	return tableImpl(Services).allowLevel(tx, s.Ref(), s)
+}
 
 // ServerBelow returns the name of a server that doesn't support a feature level, or "" if all do.
 func (s *Snapshot) ServerBelow(level int) string {

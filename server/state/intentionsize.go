@@ -98,7 +98,7 @@ func (tx *Tx) CheckIntentionSizes() error {
 func intentionGrowthOf(tx *Tx) map[catalog.Name]intentionGrowth {
 	growth := map[catalog.Name]intentionGrowth{}
 
-	for _, path := range tx.tables[Intentions.kind].keys {
+	for _, path := range tx.tables[Intentions.Kind()].keys {
 		var key intentions.Key
 		var before, after Record[intentions.Intention]
 		if e, ok := tx.base.lookup(path).(*intentionEntry); ok {

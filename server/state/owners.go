@@ -8,9 +8,9 @@ import (
 
 // ServiceOwners has a record for each service that a Nomad job has registered. It outlives the owner's instances, so that no other team
 // takes over during a restart. It needs no feature level: see docs/adr/0086-service-ownership.md.
-var ServiceOwners = &Table[catalog.Name, ServiceOwner]{
+var ServiceOwners = newTable(table[catalog.Name, ServiceOwner]{
 	kind: "service-owner", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, ServiceOwner],
-}
+})
 
 // ServiceOwner says whose jobs can run a service.
 type ServiceOwner struct {
@@ -20,5 +20,5 @@ type ServiceOwner struct {
 
 // RegisteredInstances is like Snapshot.InstancesOf, but includes the instances that are excluded from the mesh.
 func RegisteredInstances(s *Snapshot, service catalog.Name) iter.Seq2[catalog.InstanceKey, Record[catalog.Instance]] {
-	return Instances.under(s, joinPath(string(Instances.kind), service.Namespace, service.Name)+"/")
+	return tableImpl(Instances).under(s, joinPath(string(Instances.Kind()), service.Namespace, service.Name)+"/")
 }

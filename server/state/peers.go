@@ -91,14 +91,14 @@ var (
 	PeerStreams = byName[PeerStream]("peer-stream")
 	Exports     = namespacedKind[peers.Export]("export", peeringLevel)
 	// Imports is read through Snapshot.Import.
-	Imports = &Table[ImportKey, peers.Service]{
+	Imports = newTable(table[ImportKey, peers.Service]{
 		kind: "import", read: lenient[ImportKey, peers.Service],
 		encode: func(k ImportKey) []string { return append([]string{k.Peer}, encodeService(k.Service)...) },
 		decode: func(s []string) (ImportKey, error) {
 			service, err := decodeService(s[1:])
 			return ImportKey{s[0], service}, err
 		},
-	}
+	})
 )
 
 // Import returns a service of a peer whose catalog is complete.
@@ -112,7 +112,7 @@ func (s *Snapshot) Import(key ImportKey) (Record[peers.Service], bool) {
 
 // ImportsOf yields the stored part of a peer's catalog, even if it is incomplete.
 func (s *Snapshot) ImportsOf(peer string) iter.Seq2[ImportKey, Record[peers.Service]] {
-	return Imports.under(s, joinPath(string(Imports.kind), peer)+"/")
+	return tableImpl(Imports).under(s, joinPath(string(Imports.Kind()), peer)+"/")
 }
 
 // PeerDomains returns the trust domain of each paired peer. In a transaction, it adds a dependency on all pairings.

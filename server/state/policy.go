@@ -19,8 +19,8 @@ const anyName = "*"
 func (s *Snapshot) IntentionsFor(destination catalog.Name) iter.Seq2[intentions.Key, Record[intentions.Intention]] {
 	return func(yield func(intentions.Key, Record[intentions.Intention]) bool) {
 		for _, prefix := range intentionPrefixes(destination) {
-			for key, record := range Intentions.under(s, prefix) {
-				record = Intentions.effective(s, key, record)
+			for key, record := range tableImpl(Intentions).under(s, prefix) {
+				record = tableImpl(Intentions).effective(s, key, record)
 				if !yield(key, record) {
 					return
 				}
@@ -69,15 +69,15 @@ func (s *Snapshot) UnreadableIntentions(destination catalog.Name) iter.Seq[Probl
 
 func intentionPrefixes(d catalog.Name) []string {
 	return []string{
-		joinPath(Intentions.prefix()+encodeSegment(d.Namespace), d.Name) + "/",
-		joinPath(Intentions.prefix()+encodeSegment(d.Namespace), anyName) + "/",
-		joinPath(Intentions.prefix()+encodeSegment(anyName), anyName) + "/",
+		joinPath(Intentions.Kind().prefix()+encodeSegment(d.Namespace), d.Name) + "/",
+		joinPath(Intentions.Kind().prefix()+encodeSegment(d.Namespace), anyName) + "/",
+		joinPath(Intentions.Kind().prefix()+encodeSegment(anyName), anyName) + "/",
 	}
 }
 
 // FormatIntentionKey formats an intention's key as a single word, for use on the wire and in paths. ParseIntentionKey parses it.
 func FormatIntentionKey(key intentions.Key) string {
-	return strings.TrimPrefix(Intentions.Path(key), Intentions.prefix())
+	return strings.TrimPrefix(Intentions.Path(key), Intentions.Kind().prefix())
 }
 
 // ParseIntentionKey reads what FormatIntentionKey wrote.

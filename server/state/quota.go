@@ -29,14 +29,14 @@ type quota struct {
 
 var (
 	tableQuotas = withDefaultQuotas(tables, map[Kind]*quota{
-		Services.kind:        {noun: "services", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.Services }},
-		Instances.kind:       {noun: "instances", defaultLimit: 200_000, field: func(q *catalog.Quota) *int { return q.Instances }},
-		Intentions.kind:      {noun: "allow intentions", defaultLimit: 200_000, field: func(q *catalog.Quota) *int { return q.Intentions }},
-		Routes.kind:          {noun: "routes", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.Routes }},
-		ServicePolicies.kind: {noun: "service policies", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.ServicePolicies }},
-		Rollouts.kind:        {noun: "rollouts", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.Rollouts }},
-		Gateways.kind:        {noun: "gateways", defaultLimit: 2_000, field: func(q *catalog.Quota) *int { return q.Gateways }},
-		Exports.kind:         {noun: "exports", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.Exports }},
+		Services.Kind():        {noun: "services", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.Services }},
+		Instances.Kind():       {noun: "instances", defaultLimit: 200_000, field: func(q *catalog.Quota) *int { return q.Instances }},
+		Intentions.Kind():      {noun: "allow intentions", defaultLimit: 200_000, field: func(q *catalog.Quota) *int { return q.Intentions }},
+		Routes.Kind():          {noun: "routes", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.Routes }},
+		ServicePolicies.Kind(): {noun: "service policies", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.ServicePolicies }},
+		Rollouts.Kind():        {noun: "rollouts", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.Rollouts }},
+		Gateways.Kind():        {noun: "gateways", defaultLimit: 2_000, field: func(q *catalog.Quota) *int { return q.Gateways }},
+		Exports.Kind():         {noun: "exports", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.Exports }},
 	})
 	// regexQuota counts KiB.
 	regexQuota = &quota{noun: "MiB of compiled regular expressions", defaultLimit: 256, shift: 10, field: func(q *catalog.Quota) *int { return q.RegexMiB }}

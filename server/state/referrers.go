@@ -27,8 +27,8 @@ func (r Referrer) String() string { return r.Kind.Public() + " " + r.Name }
 
 // Resource returns the kind that access policies name to allow access to the record.
 func (r Referrer) Resource() string {
-	if r.Kind == ServicePolicies.kind || r.Kind == Adoptions.kind {
-		return string(Services.kind)
+	if r.Kind == ServicePolicies.Kind() || r.Kind == Adoptions.Kind() {
+		return string(Services.Kind())
 	}
 	return r.Kind.Public()
 }
@@ -40,8 +40,8 @@ var ForeignReferences = byName[[]Target]("foreign-references")
 // referringKinds lists the tables whose specs renamer.walk knows.
 func referringKinds() []Kind {
 	return []Kind{
-		Intentions.kind, Labels.kind, Nodes.kind, ForgottenNodes.kind, JoinTokens.kind, JoinRules.kind, Policies.kind, Roles.kind,
-		Exports.kind, ServicePolicies.kind, Gateways.kind, Adoptions.kind,
+		Intentions.Kind(), Labels.Kind(), Nodes.Kind(), ForgottenNodes.Kind(), JoinTokens.Kind(), JoinRules.Kind(), Policies.Kind(), Roles.Kind(),
+		Exports.Kind(), ServicePolicies.Kind(), Gateways.Kind(), Adoptions.Kind(),
 	}
 }
 

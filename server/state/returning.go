@@ -25,21 +25,21 @@ type OfflineInstance struct {
 }
 
 // OfflineInstances needs no feature level. An older server ignores it, and its callers then wait for the hosts to register again.
-var OfflineInstances = &Table[catalog.InstanceKey, OfflineInstance]{
+var OfflineInstances = newTable(table[catalog.InstanceKey, OfflineInstance]{
 	kind: "offline-instance", encode: encodeInstance, decode: decodeInstance, read: lenient[catalog.InstanceKey, OfflineInstance],
 	also: func(k catalog.InstanceKey, _ OfflineInstance) []string {
 		return []string{joinPath(indexOffline, k.Node, k.Service.Namespace, k.Service.Name, k.ID)}
 	},
-}
+})
 
 // OfflineOf yields the offline instances of a service.
 func OfflineOf(s *Snapshot, service catalog.Name) iter.Seq2[catalog.InstanceKey, Record[OfflineInstance]] {
-	return OfflineInstances.under(s, joinPath(string(OfflineInstances.kind), service.Namespace, service.Name)+"/")
+	return tableImpl(OfflineInstances).under(s, joinPath(string(OfflineInstances.Kind()), service.Namespace, service.Name)+"/")
 }
 
 // OfflineOn returns the offline instances of a node.
 func OfflineOn(s *Snapshot, node string) (keys []catalog.InstanceKey) {
-	for key := range OfflineInstances.under(s, joinPath(indexOffline, node)+"/") {
+	for key := range tableImpl(OfflineInstances).under(s, joinPath(indexOffline, node)+"/") {
 		keys = append(keys, key)
 	}
 

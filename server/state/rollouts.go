@@ -60,11 +60,11 @@ type Tally struct {
 	Latency   flow.Sketch `json:"latency"`
 }
 
-func rolloutTable[V any](kind Kind) *Table[catalog.Name, V] {
-	return &Table[catalog.Name, V]{
+func rolloutTable[V any](kind Kind) Table[catalog.Name, V] {
+	return newTable(table[catalog.Name, V]{
 		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V],
 		level: func(v V) int { return max(rolloutLevel, hashKeysLevel(v)) },
-	}
+	})
 }
 
 // overlayOf returns a service's overlay. It adds no transaction dependencies, because a route is valid under any overlay.

@@ -84,7 +84,7 @@ func TestSchemaRulesCatchMistakes(t *testing.T) {
 		Future int                `json:"future,omitzero"`
 		Hint   string             `json:"hint,omitempty"`
 	}
-	records := byName[record]("record")
+	records := tableImpl(byName[record]("record"))
 	records.level = func(r record) int {
 		if r.Future != 0 {
 			return 7
@@ -110,9 +110,9 @@ func TestSchemaRulesCatchMistakes(t *testing.T) {
 	}
 	got := rules.check(slices.Concat(
 		records.fields(),
-		namedKind("grant", 1, noName).fields(),
-		namedKind("gated-kind", 6, noName).fields(),
-		byName[string]("ungated-kind").fields(),
+		tableImpl(namedKind("grant", 1, noName)).fields(),
+		tableImpl(namedKind("gated-kind", 6, noName)).fields(),
+		tableImpl(byName[string]("ungated-kind")).fields(),
 	))
 
 	want := map[string]violation{
@@ -183,7 +183,7 @@ type storedField struct {
 	level func() int
 }
 
-func (t *Table[K, V]) fields() []storedField {
+func (t *table[K, V]) fields() []storedField {
 	var key K
 	_, err := t.read(key, []byte(`{"unknown_field": true}`))
 

@@ -48,7 +48,7 @@ const indexSet = "\x00set"
 // MembersOf yields the members of a set in the order of their kinds and names.
 func (s *Snapshot) MembersOf(set string) iter.Seq[Member] {
 	return func(yield func(Member) bool) {
-		for m := range SetMembers.under(s, joinPath(indexSet, set)+"/") {
+		for m := range tableImpl(SetMembers).under(s, joinPath(indexSet, set)+"/") {
 			if !yield(m) {
 				return
 			}

@@ -46,9 +46,6 @@ var (
 	Acknowledgments = alertMarks[Acknowledgment]("acknowledgment")
 )
 
-func alertMarks[V any](kind Kind) *Table[string, V] {
-	table := byName[V](kind)
-	table.level = func(V) int { return alertMarkLevel }
-
-	return table
+func alertMarks[V any](kind Kind) Table[string, V] {
+	return atLevel(byName[V](kind), alertMarkLevel)
 }

@@ -68,17 +68,17 @@ func (s *Snapshot) InstancesOf(service catalog.Name) iter.Seq2[catalog.InstanceK
 // InstancesOn yields the instances that a node has registered, by service and ID.
 // An instance whose record can't be read belongs to no node.
 func (s *Snapshot) InstancesOn(node string) iter.Seq2[catalog.InstanceKey, Record[catalog.Instance]] {
-	return Instances.under(s, joinPath(indexNode, node)+"/")
+	return tableImpl(Instances).under(s, joinPath(indexNode, node)+"/")
 }
 
 // TroubledBy yields the nodes that report a problem with a service, sorted by name.
 func (s *Snapshot) TroubledBy(service catalog.Name) iter.Seq2[string, Record[catalog.NodeStatus]] {
-	return NodeStatuses.under(s, joinPath(indexTrouble, service.Namespace, service.Name)+"/")
+	return tableImpl(NodeStatuses).under(s, joinPath(indexTrouble, service.Namespace, service.Name)+"/")
 }
 
 // Runs reports whether an instance of the service is registered on the node, and not excluded from the mesh.
 func (s *Snapshot) Runs(node string, service catalog.Name) bool {
-	for _, rec := range Instances.under(s, joinPath(indexNode, node, service.Namespace, service.Name)+"/") {
+	for _, rec := range tableImpl(Instances).under(s, joinPath(indexNode, node, service.Namespace, service.Name)+"/") {
 		if !rec.Value.Tenancy.Excluded {
 			return true
 		}
@@ -174,11 +174,11 @@ func (s *Snapshot) apply(batch store.Batch) (*Snapshot, []Change, []Problem) {
 	}
 	used.applyTo(txn)
 	next.tree = txn.Commit()
-	tombstonesChanged := slices.ContainsFunc(changes, func(c Change) bool { return c.Kind == Tombstones.kind })
+	tombstonesChanged := slices.ContainsFunc(changes, func(c Change) bool { return c.Kind == Tombstones.Kind() })
 	if tombstonesChanged {
 		next.tombstoneIndex = indexTombstones(next)
 	}
-	if tombstonesChanged || slices.ContainsFunc(changes, func(c Change) bool { return c.Kind == Policies.kind || c.Kind == Roles.kind }) {
+	if tombstonesChanged || slices.ContainsFunc(changes, func(c Change) bool { return c.Kind == Policies.Kind() || c.Kind == Roles.Kind() }) {
 		next.access = bookOf(next)
 	}
 	return next, changes, problems

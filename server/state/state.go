@@ -221,7 +221,7 @@ func (s *State) queueFor(key string) chan struct{} {
 	switch {
 	case isHistory(key):
 		return s.editing
-	case strings.HasPrefix(key, quotaClaims.prefix()):
+	case strings.HasPrefix(key, quotaClaims.Kind().prefix()):
 		return s.claiming
 	default:
 		return nil

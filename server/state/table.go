@@ -12,6 +12,9 @@ import (
 // Kind is the name of a table, and the first segment of its keys in the store.
 type Kind string
 
+// prefix returns the prefix of the table's keys in the store.
+func (k Kind) prefix() string { return string(k) + "/" }
+
 // Record is one stored value.
 type Record[V any] struct {
 	// Value is the decoded form of Raw, and the zero V when Err is set. References to deleted
@@ -37,7 +40,74 @@ type Reader interface {
 
 // Table provides typed access to one kind of record. The tables in this package are effectively constants. Their methods are
 // safe for concurrent use if the Reader is: a Snapshot is, but a Tx belongs to one goroutine.
-type Table[K comparable, V any] struct {
+//
+// Table has one implementation. It is an interface because the compiler generates every method of a generic struct again in each package
+// that mentions it, once for each table, which roughly doubles the time to compile the server.
+type Table[K comparable, V any] interface {
+	// Kind returns the name of the table.
+	Kind() Kind
+
+	// Get returns the record under key. Within a transaction it makes the
+	// transaction depend on that record: if it is changed, created or deleted before
+	// the commit, the transaction is run again.
+	Get(r Reader, key K) (Record[V], bool)
+
+	// All yields all records in key order. Within a transaction, it doesn't see pending writes and adds no dependencies.
+	All(r Reader) iter.Seq2[K, Record[V]]
+
+	// Keys returns the keys of all records, in their order.
+	Keys(r Reader) []K
+
+	// After yields the records whose keys come after the given one, in the order of
+	// All, whether there is a record under that key or not.
+	After(r Reader, key K) iter.Seq2[K, Record[V]]
+
+	// Len returns how many records the table has, without reading them.
+	Len(r Reader) int
+
+	// Pending returns the number of records in the table, including the transaction's pending writes.
+	Pending(tx *Tx) int
+
+	// Put writes value, encoded as JSON. It is for system-generated records; use PutRaw for user-written specs.
+	Put(tx *Tx, key K, value V) error
+
+	// PutRaw writes raw unchanged. It returns an error if the table couldn't decode it, and an error that wraps ErrFeatureLevel if some members of
+	// the cluster might not support it. The caller must validate the value.
+	PutRaw(tx *Tx, key K, raw []byte) error
+
+	// Delete removes the record under key, if there is one.
+	Delete(tx *Tx, key K)
+
+	// Expect makes the transaction conditional on the record under key having the given revision, where 0 means that it doesn't exist. On a
+	// mismatch, it immediately returns an error that wraps ErrRevision, which is not retried.
+	Expect(tx *Tx, key K, revision uint64) error
+
+	// Key returns the key of the changed record. ok is false if the change belongs to another table or its key is unreadable.
+	Key(c Change) (key K, ok bool)
+
+	// Path returns the store key for the record under key.
+	Path(key K) string
+
+	// Read decodes a value as the table does for the record under key.
+	Read(key K, raw []byte) (V, error)
+
+	// Effective returns the JSON and the revision to send to agents for the record under key, or nil if
+	// there is none. The JSON is what was written, unless the record has broken references.
+	Effective(s *Snapshot, key K) (raw []byte, revision uint64)
+}
+
+// newTable returns the Table with the given definition.
+func newTable[K comparable, V any](definition table[K, V]) Table[K, V] { return &definition }
+
+// tableImpl gives this package access to the unexported parts of a table.
+func tableImpl[K comparable, V any](t Table[K, V]) *table[K, V] {
+	impl, _ := t.(*table[K, V]) // newTable creates every Table
+
+	return impl
+}
+
+// table implements Table.
+type table[K comparable, V any] struct {
 	kind   Kind
 	encode func(K) []string
 	decode func([]string) (K, error)
@@ -57,13 +127,9 @@ type entry[K comparable, V any] struct {
 	Record[V]
 }
 
-// Kind returns the name of the table.
-func (t *Table[K, V]) Kind() Kind { return t.kind }
+func (t *table[K, V]) Kind() Kind { return t.kind }
 
-// Get returns the record under key. Within a transaction it makes the
-// transaction depend on that record: if it is changed, created or deleted before
-// the commit, the transaction is run again.
-func (t *Table[K, V]) Get(r Reader, key K) (Record[V], bool) {
+func (t *table[K, V]) Get(r Reader, key K) (Record[V], bool) {
 	e, ok := r.lookup(t.Path(key)).(*entry[K, V])
 	if !ok {
 		return Record[V]{}, false
@@ -71,11 +137,9 @@ func (t *Table[K, V]) Get(r Reader, key K) (Record[V], bool) {
 	return t.resolve(r.snapshot(), e), true
 }
 
-// All yields all records in key order. Within a transaction, it doesn't see pending writes and adds no dependencies.
-func (t *Table[K, V]) All(r Reader) iter.Seq2[K, Record[V]] { return t.under(r, t.prefix()) }
+func (t *table[K, V]) All(r Reader) iter.Seq2[K, Record[V]] { return t.under(r, t.kind.prefix()) }
 
-// Keys returns the keys of all records, in their order.
-func (t *Table[K, V]) Keys(r Reader) []K {
+func (t *table[K, V]) Keys(r Reader) []K {
 	var keys []K
 	for key := range t.All(r) {
 		keys = append(keys, key)
@@ -83,11 +147,9 @@ func (t *Table[K, V]) Keys(r Reader) []K {
 	return keys
 }
 
-// After yields the records whose keys come after the given one, in the order of
-// All, whether there is a record under that key or not.
-func (t *Table[K, V]) After(r Reader, key K) iter.Seq2[K, Record[V]] {
+func (t *table[K, V]) After(r Reader, key K) iter.Seq2[K, Record[V]] {
 	return func(yield func(K, Record[V]) bool) {
-		after, prefix := t.Path(key), t.prefix()
+		after, prefix := t.Path(key), t.kind.prefix()
 		it := r.snapshot().tree.Root().Iterator()
 		it.SeekLowerBound([]byte(after))
 		for path, value, ok := it.Next(); ok && strings.HasPrefix(string(path), prefix); path, value, ok = it.Next() {
@@ -98,17 +160,14 @@ func (t *Table[K, V]) After(r Reader, key K) iter.Seq2[K, Record[V]] {
 	}
 }
 
-// Len returns how many records the table has, without reading them.
-func (t *Table[K, V]) Len(r Reader) int {
+func (t *table[K, V]) Len(r Reader) int {
 	_, index := tableOf(t.kind)
 	return r.snapshot().counts[index]
 }
 
-// Pending returns the number of records in the table, including the transaction's pending writes.
-func (t *Table[K, V]) Pending(tx *Tx) int { return t.Len(tx) + tx.tables[t.kind].added }
+func (t *table[K, V]) Pending(tx *Tx) int { return t.Len(tx) + tx.tables[t.kind].added }
 
-// Put writes value, encoded as JSON. It is for system-generated records; use PutRaw for user-written specs.
-func (t *Table[K, V]) Put(tx *Tx, key K, value V) error {
+func (t *table[K, V]) Put(tx *Tx, key K, value V) error {
 	raw, err := json.Marshal(value)
 	if err != nil {
 		return fmt.Errorf("encode %s %s: %w", t.kind, t.name(key), err)
@@ -116,9 +175,7 @@ func (t *Table[K, V]) Put(tx *Tx, key K, value V) error {
 	return t.PutRaw(tx, key, raw)
 }
 
-// PutRaw writes raw unchanged. It returns an error if the table couldn't decode it, and an error that wraps ErrFeatureLevel if some members of
-// the cluster might not support it. The caller must validate the value.
-func (t *Table[K, V]) PutRaw(tx *Tx, key K, raw []byte) error {
+func (t *table[K, V]) PutRaw(tx *Tx, key K, raw []byte) error {
 	value, err := t.read(key, raw)
 	if err != nil {
 		return fmt.Errorf("write %s %s: %w", t.kind, t.name(key), err)
@@ -130,12 +187,9 @@ func (t *Table[K, V]) PutRaw(tx *Tx, key K, raw []byte) error {
 	return nil
 }
 
-// Delete removes the record under key, if there is one.
-func (t *Table[K, V]) Delete(tx *Tx, key K) { tx.delete(t.Path(key)) }
+func (t *table[K, V]) Delete(tx *Tx, key K) { tx.delete(t.Path(key)) }
 
-// Expect makes the transaction conditional on the record under key having the given revision, where 0 means that it doesn't exist. On a
-// mismatch, it immediately returns an error that wraps ErrRevision, which is not retried.
-func (t *Table[K, V]) Expect(tx *Tx, key K, revision uint64) error {
+func (t *table[K, V]) Expect(tx *Tx, key K, revision uint64) error {
 	have := uint64(0)
 	if rec, ok := t.Get(tx, key); ok {
 		have = rec.Revision
@@ -146,8 +200,7 @@ func (t *Table[K, V]) Expect(tx *Tx, key K, revision uint64) error {
 	return nil
 }
 
-// Key returns the key of the changed record. ok is false if the change belongs to another table or its key is unreadable.
-func (t *Table[K, V]) Key(c Change) (key K, ok bool) {
+func (t *table[K, V]) Key(c Change) (key K, ok bool) {
 	if c.Kind != t.kind {
 		return key, false
 	}
@@ -155,17 +208,13 @@ func (t *Table[K, V]) Key(c Change) (key K, ok bool) {
 	return key, ok
 }
 
-// Path returns the store key for the record under key.
-func (t *Table[K, V]) Path(key K) string { return joinPath(string(t.kind), t.encode(key)...) }
+func (t *table[K, V]) Path(key K) string { return joinPath(string(t.kind), t.encode(key)...) }
 
-// Read decodes a value as the table does for the record under key.
-func (t *Table[K, V]) Read(key K, raw []byte) (V, error) { return t.read(key, raw) }
+func (t *table[K, V]) Read(key K, raw []byte) (V, error) { return t.read(key, raw) }
 
-func (t *Table[K, V]) prefix() string { return string(t.kind) + "/" }
+func (t *table[K, V]) name(key K) string { return strings.Join(t.encode(key), "/") }
 
-func (t *Table[K, V]) name(key K) string { return strings.Join(t.encode(key), "/") }
-
-func (t *Table[K, V]) under(r Reader, prefix string) iter.Seq2[K, Record[V]] {
+func (t *table[K, V]) under(r Reader, prefix string) iter.Seq2[K, Record[V]] {
 	return func(yield func(K, Record[V]) bool) {
 		it := r.snapshot().tree.Root().Iterator()
 		it.SeekPrefix([]byte(prefix))
@@ -177,14 +226,14 @@ func (t *Table[K, V]) under(r Reader, prefix string) iter.Seq2[K, Record[V]] {
 	}
 }
 
-func (t *Table[K, V]) allowLevel(tx *Tx, key K, value V) error {
+func (t *table[K, V]) allowLevel(tx *Tx, key K, value V) error {
 	if t.level == nil {
 		return nil
 	}
 	return tx.needLevel(t.level(value), string(t.kind)+" "+t.name(key))
 }
 
-func (t *Table[K, V]) minLevel() int {
+func (t *table[K, V]) minLevel() int {
 	if t.level == nil {
 		return 1
 	}
@@ -192,7 +241,7 @@ func (t *Table[K, V]) minLevel() int {
 	return t.level(empty)
 }
 
-func (t *Table[K, V]) needsQuota() bool { return t.hasQuota }
+func (t *table[K, V]) needsQuota() bool { return t.hasQuota }
 
 // anyTable is a Table without its type parameters.
 type anyTable interface {
@@ -203,10 +252,20 @@ type anyTable interface {
 	needsQuota() bool
 }
 
+// anyTables converts Tables of different types to their common interface.
+func anyTables(typed ...interface{ Kind() Kind }) []anyTable {
+	all := make([]anyTable, len(typed))
+	for i, t := range typed {
+		all[i], _ = t.(anyTable) // newTable creates every Table
+	}
+
+	return all
+}
+
 // load decodes one stored pair. For an undecodable value, the error is both stored in the record and returned. An undecodable key yields no
 // value.
-func (t *Table[K, V]) load(path string, raw []byte, revision uint64) (any, any, []string, error) {
-	segments, err := splitPath(strings.TrimPrefix(path, t.prefix()))
+func (t *table[K, V]) load(path string, raw []byte, revision uint64) (any, any, []string, error) {
+	segments, err := splitPath(strings.TrimPrefix(path, t.kind.prefix()))
 	if err != nil {
 		return nil, nil, nil, err
 	}
@@ -223,7 +282,7 @@ func (t *Table[K, V]) load(path string, raw []byte, revision uint64) (any, any, 
 	return e, key, t.indexes(e), nil
 }
 
-func (t *Table[K, V]) indexes(value any) []string {
+func (t *table[K, V]) indexes(value any) []string {
 	e, ok := value.(*entry[K, V])
 	if !ok || t.also == nil || e.Err != nil {
 		return nil

@@ -72,36 +72,36 @@ type Allocation struct {
 // The tables. Records that users declare or agents register are stored as written. The servers generate the rest.
 var (
 	// Namespaces, by name.
-	Namespaces = &Table[string, catalog.Namespace]{
+	Namespaces = newTable(table[string, catalog.Namespace]{
 		kind: "namespace", encode: encodeName, decode: decodeName, read: lenient[string, catalog.Namespace], level: namespaceLevel,
-	}
+	})
 	// Nodes holds each node's permissions, by name.
-	Nodes = &Table[string, catalog.Node]{
+	Nodes = newTable(table[string, catalog.Node]{
 		kind: "node", encode: encodeName, decode: decodeName, read: lenient[string, catalog.Node], level: nodeLevel, also: listedKeys,
-	}
+	})
 	// Services, by namespace and name.
-	Services = &Table[catalog.Name, catalog.Service]{
+	Services = newTable(table[catalog.Name, catalog.Service]{
 		kind: "service", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, catalog.Service], level: serviceLevel,
-	}
+	})
 	// Instances, by service, node and ID. See also Snapshot.InstancesOf and
 	// InstancesOn.
-	Instances = &Table[catalog.InstanceKey, catalog.Instance]{
+	Instances = newTable(table[catalog.InstanceKey, catalog.Instance]{
 		kind: "instance", encode: encodeInstance, decode: decodeInstance, read: lenient[catalog.InstanceKey, catalog.Instance],
 		also: func(k catalog.InstanceKey, _ catalog.Instance) []string {
 			return []string{joinPath(indexNode, k.Node, k.Service.Namespace, k.Service.Name, k.ID)}
 		},
-	}
+	})
 	// Intentions, by destination and source. See also Snapshot.IntentionsFor
 	// and Policy.
-	Intentions = &Table[intentions.Key, intentions.Intention]{
+	Intentions = newTable(table[intentions.Key, intentions.Intention]{
 		kind: "intention", encode: encodeIntention, decode: decodeIntention, read: readIntention, level: intentionLevel,
-	}
+	})
 	// InstanceStatuses holds the health of instances, under the instances' keys.
-	InstanceStatuses = &Table[catalog.InstanceKey, catalog.InstanceStatus]{
+	InstanceStatuses = newTable(table[catalog.InstanceKey, catalog.InstanceStatus]{
 		kind: "instance-status", encode: encodeInstance, decode: decodeInstance, read: lenient[catalog.InstanceKey, catalog.InstanceStatus],
-	}
+	})
 	// NodeStatuses holds the status that each agent reports, by node. See also Snapshot.TroubledBy.
-	NodeStatuses = &Table[string, catalog.NodeStatus]{
+	NodeStatuses = newTable(table[string, catalog.NodeStatus]{
 		kind: "node-status", encode: encodeName, decode: decodeName, read: lenient[string, catalog.NodeStatus],
 		also: func(node string, st catalog.NodeStatus) (keys []string) {
 			for _, p := range st.Problems {
@@ -111,7 +111,7 @@ var (
 			}
 			return append(keys, advertisedKeys(node, st)...)
 		},
-	}
+	})
 	// Leases, by node.
 	Leases = byName[catalog.Lease]("lease")
 	// Tokens, by acl.Hash of their secret.
@@ -122,84 +122,79 @@ var (
 	// Trusts. What is secret in it is wrapped under the cluster key.
 	Authorities = byName[json.RawMessage]("authority")
 	// Clusters has one record.
-	Clusters = &Table[Singleton, Cluster]{
-		kind:   "cluster",
-		encode: func(Singleton) []string { return []string{"this"} },
-		decode: func(s []string) (Singleton, error) { return Singleton{}, wantLen(s, 1) },
-		read:   lenient[Singleton, Cluster],
-	}
+	Clusters = singleton[Cluster]("cluster")
 	// NodeIdentities, by node.
 	NodeIdentities = byName[NodeIdentity]("node-identity")
 	// Sets, by name.
 	Sets = byName[Set]("set")
 	// SetMembers maps each resource to the set that it belongs to, if any. See also Snapshot.MembersOf.
-	SetMembers = &Table[Member, Membership]{
+	SetMembers = newTable(table[Member, Membership]{
 		kind: "set-member", encode: encodeMember, decode: decodeMember, read: lenient[Member, Membership],
 		also: func(m Member, v Membership) []string {
 			return []string{joinPath(indexSet, append([]string{v.Set}, encodeMember(m)...)...)}
 		},
-	}
+	})
 	// Managers maps resources to the provisioning tool that wrote them. It needs no feature level, because it is only used for warnings.
-	Managers = &Table[Member, Manager]{kind: "manager", encode: encodeMember, decode: decodeMember, read: lenient[Member, Manager]}
+	Managers = newTable(table[Member, Manager]{kind: "manager", encode: encodeMember, decode: decodeMember, read: lenient[Member, Manager]})
 	// NodeDrains holds the nodes that an operator has drained. See also
 	// Snapshot.Drained.
 	NodeDrains = byName[Drain]("node-drain")
 	// InstanceDrains holds the instances that an operator has drained.
-	InstanceDrains = &Table[catalog.InstanceKey, Drain]{
+	InstanceDrains = newTable(table[catalog.InstanceKey, Drain]{
 		kind: "instance-drain", encode: encodeInstance, decode: decodeInstance, read: lenient[catalog.InstanceKey, Drain],
-	}
+	})
 	// IntentionEdits is the history of intentions. Update writes it. See also
 	// Snapshot.NewestEdits.
-	IntentionEdits = &Table[EditsKey, Edits]{
+	IntentionEdits = newTable(table[EditsKey, Edits]{
 		kind: "intention-edits", encode: encodeEdits, decode: decodeEdits, read: lenient[EditsKey, Edits],
-	}
+	})
 	// Servers holds the members of the cluster, by name.
 	Servers = byName[Server]("server")
 	// Policies holds the access policies, by name. Built-in policies are not stored. See also Snapshot.Access.
-	Policies = &Table[string, catalog.Policy]{
+	Policies = newTable(table[string, catalog.Policy]{
 		kind: "policy", encode: encodeName, decode: decodeName,
 		read:  named(func(p catalog.Policy) string { return p.Name }),
 		level: func(p catalog.Policy) int { return groupsLevel(p.Groups) },
-	}
+	})
 	// Roles holds lists of policies, by name.
-	Roles = &Table[string, catalog.Role]{
+	Roles = newTable(table[string, catalog.Role]{
 		kind: "role", encode: encodeName, decode: decodeName,
 		read:  named(func(r catalog.Role) string { return r.Name }),
 		level: func(r catalog.Role) int { return groupsLevel(r.Groups) },
-	}
+	})
 	// JoinRuleSponsors has the last writers of JoinRules that could not write all services. It needs
 	// no feature level: an older server admits hosts as it always did.
 	JoinRuleSponsors = byName[acl.Sponsor]("join-rule-sponsor")
 	// JoinRules says which hosts are admitted without a join token, by name.
-	JoinRules = &Table[string, catalog.JoinRule]{
+	JoinRules = newTable(table[string, catalog.JoinRule]{
 		kind: "join-rule", encode: encodeName, decode: decodeName,
 		read: named(func(r catalog.JoinRule) string { return r.Name }), level: joinRuleLevel,
-	}
+	})
 )
 
 // SentAlerts has the alerts that are open at each receiver.
 var SentAlerts = byName[json.RawMessage]("sent-alerts")
 
 // byName returns a table whose keys are names.
-func byName[V any](kind Kind) *Table[string, V] {
-	return &Table[string, V]{kind: kind, encode: encodeName, decode: decodeName, read: lenient[string, V]}
+func byName[V any](kind Kind) Table[string, V] {
+	return newTable(table[string, V]{kind: kind, encode: encodeName, decode: decodeName, read: lenient[string, V]})
 }
 
 // namedKind returns the table of a resource kind that has no namespace and needs a feature level.
-func namedKind[V any](kind Kind, level int, name func(V) string) *Table[string, V] {
-	return &Table[string, V]{kind: kind, encode: encodeName, decode: decodeName, read: named(name), level: func(V) int { return level }}
+func namedKind[V any](kind Kind, level int, name func(V) string) Table[string, V] {
+	return newTable(table[string, V]{kind: kind, encode: encodeName, decode: decodeName, read: named(name), level: func(V) int { return level }})
 }
 
 // namespacedKind returns the table of a resource kind that is in namespaces and needs a feature level.
 // Each namespace has a quota for it: see tableQuotas.
-func namespacedKind[V any](kind Kind, level int) *Table[catalog.Name, V] {
-	return &Table[catalog.Name, V]{
+func namespacedKind[V any](kind Kind, level int) Table[catalog.Name, V] {
+	return newTable(table[catalog.Name, V]{
 		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V], level: func(V) int { return level }, hasQuota: true,
-	}
+	})
 }
 
 // tables lists all tables. A snapshot doesn't load the records of any other.
-var tables = []anyTable{
+var tables = anyTables(
 	Namespaces, Nodes, Services, Instances, Intentions, InstanceStatuses, SentAlerts, Labels, JWTProviders, ProviderKeys,
 	Trusts, NodeAnswers, ServerAnswers, CADrills, CARequests, Leaves, Revocations, Keyrings,
 	ACMEAccounts, ACMECertificates, ServedCertificates,
@@ -214,7 +209,7 @@ var tables = []anyTable{
 	Rollouts, Progresses, Shifts, Drills, Injections,
 	Sets, SetMembers, Managers, NodeDrains, InstanceDrains, IntentionEdits, Servers,
 	Policies, Roles, JoinRules, JoinRuleSponsors, ServicePolicies, Routes, Gateways, RouteStatuses, TrafficEdits, HoldbackEnds,
-}
+)
 
 func tableOf(kind Kind) (anyTable, int) {
 	for i, r := range tables {
@@ -288,6 +283,10 @@ func wantLen(segments []string, n int) error {
 	}
 	return nil
 }
+
+func encodeSingleton(Singleton) []string { return []string{"this"} }
+
+func decodeSingleton(s []string) (Singleton, error) { return Singleton{}, wantLen(s, 1) }
 
 func encodeName(name string) []string { return []string{name} }
 

@@ -39,7 +39,7 @@ type TombstoneKey struct {
 
 // Tombstones needs no feature level, because a delete must not wait for an upgrade. An older server
 // ignores the table, and resolves references by name alone.
-var Tombstones = &Table[TombstoneKey, Tombstone]{
+var Tombstones = newTable(table[TombstoneKey, Tombstone]{
 	kind: "tombstone", read: lenient[TombstoneKey, Tombstone],
 	encode: func(k TombstoneKey) []string { return []string{string(k.Kind), k.Name, strconv.Itoa(k.Number)} },
 	decode: func(s []string) (TombstoneKey, error) {
@@ -52,7 +52,7 @@ var Tombstones = &Table[TombstoneKey, Tombstone]{
 		}
 		return TombstoneKey{Target{Kind(s[0]), s[1]}, number}, nil
 	},
-}
+})
 
 const (
 	// DeletedMark is part of every alias. No new target may have it in its name.
@@ -95,7 +95,7 @@ func (tx *Tx) Bury(target Target, t Tombstone) error {
 
 // TombstonesOf yields the tombstones of a target.
 func (s *Snapshot) TombstonesOf(target Target) iter.Seq2[TombstoneKey, Record[Tombstone]] {
-	return Tombstones.under(s, joinPath(string(Tombstones.kind), string(target.Kind), target.Name)+"/")
+	return tableImpl(Tombstones).under(s, joinPath(string(Tombstones.Kind()), string(target.Kind), target.Name)+"/")
 }
 
 // RestorePeer restores the references to a deleted peer, if the same mesh is paired under its name again.
@@ -175,7 +175,7 @@ func brokenBy(mentions []Mention, target Target) (Mention, bool) {
 func isBroken(m Mention) bool { return m.Broken }
 
 // resolve returns the record of an entry, with a Value in which broken references are disabled.
-func (t *Table[K, V]) resolve(s *Snapshot, e *entry[K, V]) Record[V] {
+func (t *table[K, V]) resolve(s *Snapshot, e *entry[K, V]) Record[V] {
 	rec, byPath := e.Record, s.tombstoneIndex.mentions[t.kind]
 	if byPath == nil || rec.Revision == 0 || rec.Err != nil {
 		return rec
@@ -246,16 +246,14 @@ func denyOf(i intentions.Intention, deleted Target) intentions.Intention {
 	}
 }
 
-// Effective returns the JSON and the revision to send to agents for the record under key, or nil if
-// there is none. The JSON is what was written, unless the record has broken references.
-func (t *Table[K, V]) Effective(s *Snapshot, key K) (raw []byte, revision uint64) {
+func (t *table[K, V]) Effective(s *Snapshot, key K) (raw []byte, revision uint64) {
 	rec, _ := t.Get(s, key)
 	rec = t.effective(s, key, rec)
 	return rec.Raw, rec.Revision
 }
 
 // effective makes Raw and Revision match a Value that resolve has returned.
-func (t *Table[K, V]) effective(s *Snapshot, key K, rec Record[V]) Record[V] {
+func (t *table[K, V]) effective(s *Snapshot, key K, rec Record[V]) Record[V] {
 	byPath := s.tombstoneIndex.mentions[t.kind]
 	if byPath == nil || rec.Raw == nil || rec.Err != nil {
 		return rec
@@ -285,7 +283,7 @@ func (s *Snapshot) brokenEntries(label string) (services []string, revision uint
 			services = append(services, service)
 		}
 	}
-	return services, Labels.effective(s, label, written.Record).Revision
+	return services, tableImpl(Labels).effective(s, label, written.Record).Revision
 }
 
 // residualDeny returns a deny intention for the services that dropped out of an intention's source label, if the intention restricted them.

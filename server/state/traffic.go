@@ -33,16 +33,16 @@ var (
 	ServicePolicies = trafficTable[traffic.ServicePolicy]("service-policy")
 	Routes          = trafficTable[traffic.Route]("route")
 	// RouteStatuses has a record for each route that injects a fault.
-	RouteStatuses = &Table[catalog.Name, traffic.RouteStatus]{
+	RouteStatuses = newTable(table[catalog.Name, traffic.RouteStatus]{
 		kind: "route-status", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, traffic.RouteStatus],
-	}
+	})
 )
 
 // HoldbackEnds holds the position of the routes that each server last withheld. Writing it creates the revision at which they are sent.
 var HoldbackEnds = byName[catalog.Position]("holdback-end")
 
 // TrafficEdits is the history of routes, service policies and the Shifts of rollouts. Update writes it.
-var TrafficEdits = &History{kind: "traffic-edits", encode: encodeEdits, decode: decodeEdits, read: lenient[EditsKey, Edits]}
+var TrafficEdits = newTable(table[EditsKey, Edits]{kind: "traffic-edits", encode: encodeEdits, decode: decodeEdits, read: lenient[EditsKey, Edits]})
 
 // ParseTrafficKey reads the Key of an Edit in TrafficEdits.
 func ParseTrafficKey(key string) (Kind, catalog.Name, error) {
@@ -56,8 +56,8 @@ type trafficSpec interface {
 	RateLimits() []traffic.ScopedLimit
 }
 
-func trafficTable[V trafficSpec](kind Kind) *Table[catalog.Name, V] {
-	return &Table[catalog.Name, V]{
+func trafficTable[V trafficSpec](kind Kind) Table[catalog.Name, V] {
+	return newTable(table[catalog.Name, V]{
 		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V],
 		level: func(v V) int {
 			route, _ := any(v).(traffic.Route)
@@ -70,7 +70,7 @@ func trafficTable[V trafficSpec](kind Kind) *Table[catalog.Name, V] {
 			}
 			return keys
 		},
-	}
+	})
 }
 
 // settingsLevel returns the feature level that a spec needs, apart from the conditions of its rules.
@@ -111,8 +111,8 @@ func (s *Snapshot) SendersTo(service catalog.Name) []catalog.Name {
 	return slices.Compact(names)
 }
 
-func senders[V any](s *Snapshot, t *Table[catalog.Name, V], to catalog.Name) (names []catalog.Name) {
-	for name := range t.under(s, joinPath(indexSenders+string(t.kind), to.Namespace, to.Name)+"/") {
+func senders[V any](s *Snapshot, t Table[catalog.Name, V], to catalog.Name) (names []catalog.Name) {
+	for name := range tableImpl(t).under(s, joinPath(indexSenders+string(t.Kind()), to.Namespace, to.Name)+"/") {
 		names = append(names, name)
 	}
 	return names

@@ -12,15 +12,15 @@ import (
 // The tables for virtual addresses. They need no feature level: an older server preserves them without reading them, and they grant no access.
 var (
 	// WantedRanges holds the ranges that a server was last started with. No service gets an address until this record exists.
-	WantedRanges = &Table[Singleton, catalog.VirtualRanges]{
-		kind: "virtual-ranges", encode: Clusters.encode, decode: Clusters.decode, read: lenient[Singleton, catalog.VirtualRanges],
-	}
+	WantedRanges = newTable(table[Singleton, catalog.VirtualRanges]{
+		kind: "virtual-ranges", encode: encodeSingleton, decode: decodeSingleton, read: lenient[Singleton, catalog.VirtualRanges],
+	})
 	// AddressPools has one record.
-	AddressPools = &Table[Singleton, AddressPool]{
-		kind: "virtual-pool", encode: Clusters.encode, decode: Clusters.decode, read: lenient[Singleton, AddressPool],
-	}
+	AddressPools = newTable(table[Singleton, AddressPool]{
+		kind: "virtual-pool", encode: encodeSingleton, decode: decodeSingleton, read: lenient[Singleton, AddressPool],
+	})
 	// VirtualAddresses is keyed by IPv4 address, so that no two services can share one.
-	VirtualAddresses = &Table[netip.Addr, VirtualAddress]{
+	VirtualAddresses = newTable(table[netip.Addr, VirtualAddress]{
 		kind:   "virtual-address",
 		encode: func(a netip.Addr) []string { return []string{a.String()} },
 		decode: func(s []string) (netip.Addr, error) {
@@ -30,7 +30,7 @@ var (
 			return netip.ParseAddr(s[0])
 		},
 		read: lenient[netip.Addr, VirtualAddress],
-	}
+	})
 )
 
 // AddressPool is the allocation state of virtual addresses.

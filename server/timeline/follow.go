@@ -46,7 +46,7 @@ type step struct {
 }
 
 // compare records an event for each change for which describe returns a summary. describe receives nil for an absent record.
-func compare[K comparable, V any](s step, table *state.Table[K, V], describe func(key K, was, is *V) client.TimelineEvent) {
+func compare[K comparable, V any](s step, table state.Table[K, V], describe func(key K, was, is *V) client.TimelineEvent) {
 	var keys []K
 	if !s.listed {
 		keys = append(table.Keys(s.before), table.Keys(s.after)...)

@@ -28,7 +28,7 @@ func (l *Log) CleanUp(ctx context.Context, st *state.State) error {
 	})
 }
 
-func deleteObsolete[V any](ctx context.Context, st *state.State, table *state.Table[string, V], obsolete func(V) bool) error {
+func deleteObsolete[V any](ctx context.Context, st *state.State, table state.Table[string, V], obsolete func(V) bool) error {
 	var keys []string
 	for key, stored := range table.All(st.Snapshot()) {
 		if obsolete(stored.Value) {

@@ -19,7 +19,7 @@ import (
 // A journal is a change history whose entries can be listed and undone.
 type journal struct {
 	*Registry
-	table *state.History
+	table state.History
 	// kind names it in messages and in commands.
 	kind client.Kind
 	// refOf parses the key of an edit.

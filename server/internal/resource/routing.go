@@ -39,7 +39,7 @@ func serviceRoutes() Collection {
 	return t
 }
 
-func trafficKind[V trafficSpec](kind client.Kind, stored *state.Table[catalog.Name, V]) *table[catalog.Name, V] {
+func trafficKind[V trafficSpec](kind client.Kind, stored state.Table[catalog.Name, V]) *table[catalog.Name, V] {
 	t := inNamespace(kind, stored)
 	t.beforeWrite = func(_ *state.Tx, who acl.Identity, k catalog.Name, v V) ([]string, error) {
 		for _, to := range v.Others() {
@@ -111,7 +111,7 @@ func rejectBypasses(tx *state.Tx, services []catalog.Name) error {
 
 // review adds a spec's errors to refusal, and its warnings to the result. For a spec that the transaction doesn't write, only newly introduced
 // problems count. Every message starts with "KIND NAME: ", which meshctl uses to locate the file.
-func review[V trafficSpec](t *Transaction, refusal *client.Error, kind client.Kind, stored *state.Table[catalog.Name, V], name catalog.Name) {
+func review[V trafficSpec](t *Transaction, refusal *client.Error, kind client.Kind, stored state.Table[catalog.Name, V], name catalog.Name) {
 	rec, ok := stored.Get(t.tx.Peek(), name)
 	if !ok || rec.Err != nil {
 		return

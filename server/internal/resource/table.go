@@ -66,7 +66,7 @@ type Resource interface {
 // and set the hooks that they need.
 type table[K comparable, V interface{ Validate() error }] struct {
 	name  client.Kind
-	table *state.Table[K, V]
+	table state.Table[K, V]
 	// key converts the parts of a Ref, whose count is already checked, to a key. parts is its inverse.
 	key   func(parts []string) (K, error)
 	parts func(K) []string
@@ -109,7 +109,7 @@ type table[K comparable, V interface{ Validate() error }] struct {
 }
 
 // byName returns the table of a kind whose resources have a name and no namespace.
-func byName[V interface{ Validate() error }](kind client.Kind, stored *state.Table[string, V], name func(V) string) *table[string, V] {
+func byName[V interface{ Validate() error }](kind client.Kind, stored state.Table[string, V], name func(V) string) *table[string, V] {
 	return &table[string, V]{
 		name: kind, table: stored,
 		key:   func(parts []string) (string, error) { return parts[0], catalog.CheckLabel(parts[0]) },
@@ -127,7 +127,7 @@ type namespacedSpec interface {
 }
 
 // inNamespace returns the table of a kind whose resources have a namespace and a name.
-func inNamespace[V namespacedSpec](kind client.Kind, stored *state.Table[catalog.Name, V]) *table[catalog.Name, V] {
+func inNamespace[V namespacedSpec](kind client.Kind, stored state.Table[catalog.Name, V]) *table[catalog.Name, V] {
 	return &table[catalog.Name, V]{
 		name: kind, table: stored,
 		key:       func(parts []string) (catalog.Name, error) { return catalog.ParseName(parts[0] + "/" + parts[1]) },

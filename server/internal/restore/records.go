@@ -109,7 +109,7 @@ func (r *review) keepInstances(name string, services []string) error {
 }
 
 // copyRecord copies a live record to the restored state, if it exists and is readable.
-func copyRecord[K comparable, V any](r *review, table *state.Table[K, V], key K) error {
+func copyRecord[K comparable, V any](r *review, table state.Table[K, V], key K) error {
 	if record, ok := table.Get(r.Live, key); ok && record.Err == nil {
 		return table.PutRaw(r.tx, key, record.Raw)
 	}

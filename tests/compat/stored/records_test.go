@@ -44,7 +44,7 @@ func checkInternalRecords(t *testing.T, dir, keyFile string) {
 }
 
 // checkRoundTrip checks that a table has records, and that decoding and encoding them changes nothing.
-func checkRoundTrip[K comparable, V any](t *testing.T, snapshot *state.Snapshot, table *state.Table[K, V]) {
+func checkRoundTrip[K comparable, V any](t *testing.T, snapshot *state.Snapshot, table state.Table[K, V]) {
 	t.Helper()
 
 	if len(table.Keys(snapshot)) == 0 {
