@@ -320,7 +320,10 @@ test-docs: setup #: parse or run every snippet of the documentation
 # The programs that tests run are built without cgo, so they come from the cache.
 # The detector crashes if two threads fire timers of one synctest bubble at once (golang/go#78156),
 # hence -cpu 1. It looks for missing synchronization, so it doesn't need parallel execution.
-RACE := CGO_ENABLED=1 go test -race -cpu 1 -parallel 2 -p $(JOBS) -exec 'env CGO_ENABLED=0' -timeout 30m
+# The standard library's curve and lattice arithmetic isn't instrumented: it works on local values and
+# immutable keys, and instrumenting it more than doubles the time of every TLS handshake.
+NO_RACE := $(foreach p,bigmod edwards25519 mlkem nistec,'-gcflags=crypto/internal/fips140/$(p)/...=-race=false -d=checkptr=0 -dwarf=false')
+RACE := CGO_ENABLED=1 go test -race $(NO_RACE) -cpu 1 -parallel 2 -p $(JOBS) -exec 'env CGO_ENABLED=0' -timeout 30m
 .PHONY: race
 race: setup programs ## every package but the suites under the race detector (root)
 	packages=$$(go list -tags integration $(PKGS) | grep -v -P '/($(SUITE_DIRS)|tests/(bench(?!/ceilings)|repo/arch))(/|$$)'); \
@@ -415,18 +418,22 @@ $(NODE_MODULES): server/ui/package-lock.json
 # Python and Ansible find a collection by the folders that it is in.
 COLLECTION := bin/lint/ansible_collections/meshd
 
+# Prefer the distribution's Python if it's recent enough. It's built with profile-guided optimization, unlike
+# the default builds of pyenv and similar tools, and Ansible is limited by the interpreter's speed.
+PYTHON ?= $(shell /usr/bin/python3 -c 'import ensurepip, sys; assert sys.version_info >= (3, 11); print(sys.executable)' 2>/dev/null || echo python3)
+
 # Python's tools come from PyPI, each into a folder of its own.
 $(TOOLS)/ruff-$(RUFF) $(TOOLS)/mypy-$(MYPY) $(TOOLS)/zensical-$(ZENSICAL):
 	@tests/testutil/setup/tools.sh lint
 	@rm -rf $@.tmp
-	python3 -m venv $@.tmp
+	$(PYTHON) -m venv $@.tmp
 	$@.tmp/bin/pip install --quiet --disable-pip-version-check --no-compile $(subst -,==,$(@F))
 	@mv $@.tmp $@
 
 $(ANSIBLE):
 	@tests/testutil/setup/tools.sh lint
 	@rm -rf $@.tmp
-	python3 -m venv $@.tmp
+	$(PYTHON) -m venv $@.tmp
 	$@.tmp/bin/pip install --quiet --disable-pip-version-check --no-compile ansible-core==$(ANSIBLE_CORE) ansible-lint==$(ANSIBLE_LINT)
 	@sed -i 's|$@.tmp|$@|g' $$(grep -lI '$@.tmp' $@.tmp/bin/*)
 	@mv $@.tmp $@
@@ -497,7 +504,7 @@ lint-galaxy: $(GALAXY)
 $(GALAXY):
 	@tests/testutil/setup/tools.sh lint
 	@rm -rf $@.tmp
-	python3 -m venv $@.tmp
+	$(PYTHON) -m venv $@.tmp
 	$@.tmp/bin/pip install --quiet --disable-pip-version-check --no-compile galaxy-importer==$(GALAXY_IMPORTER) ansible-core==$(ANSIBLE_CORE)
 	@sed -i 's|$@.tmp|$@|g' $$(grep -lI '$@.tmp' $@.tmp/bin/*)
 	@mv $@.tmp $@
