@@ -122,6 +122,30 @@ func TestPooledConnectionRecordsDenialForCurrentMesh(t *testing.T) {
 	}
 }
 
+func TestDenyClosesStreamAfterDeniedRequestToAnotherService(t *testing.T) {
+	streaming := func(w http.ResponseWriter, r *http.Request) {
+		_ = http.NewResponseController(w).Flush()
+		<-r.Context().Done()
+	}
+	m := newMesh(t, options{protocol: catalog.ProtocolHTTP, apps: []string{serveHTTP(t, streaming)}, intention: allow()})
+	api := m.a.plan.Clusters[0]
+
+	c := clientOf(t, true)
+	request := check.Must(http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+m.upstream+"/", nil))
+
+	stream, err := c.Do(request)
+	check.NoError(t, err)
+	defer func() { _ = stream.Body.Close() }()
+
+	orders := proxy.Cluster{Name: "web>orders:main", Service: service("orders"), Protocol: catalog.ProtocolHTTP, Denied: "denied"}
+	same(t, "closed by the repoint", m.repoint("web", orders).Closed, 0)
+	same(t, "the status of a new request", postPooled(t, c, m.upstream)[:3], "403")
+
+	api.Denied, api.Endpoints = "denied", nil
+	m.a.plan.Clusters = append(m.a.plan.Clusters, api)
+	same(t, "closed by a deny of the stream's destination", m.a.apply().Closed, 1)
+}
+
 func TestRepointToAnEmptyServiceFailsInTheEnd(t *testing.T) {
 	t.Parallel()
 

@@ -91,14 +91,14 @@ func (h outboundHandler) route(c *connection, ex *l7.Exchange) l7.Response {
 	}
 	ex.Record.Destination = route.destination
 	if c.target != route.cluster.Service { // the destination or its mesh has changed since this connection was accepted
-		c.follow(route)
+		c.attributeTo(route)
 	}
 	r.edge, r.target = c.edge, c.target
 	if route.cluster.Denied != "" {
 		c.observeDenied(route, r)
 		return r.refuse(c.denied(route))
 	}
-	if c.cluster != route.cluster.Name { // it was denied until now, or it leads to another port or mesh
+	if c.cluster != route.cluster.Name { // it was denied until now, or it leads to another service or port
 		c.follow(route)
 		r.edge, r.target = c.edge, c.target
 	}
