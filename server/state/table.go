@@ -101,9 +101,7 @@ func newTable[K comparable, V any](definition table[K, V]) Table[K, V] { return 
 
 // tableImpl gives this package access to the unexported parts of a table.
 func tableImpl[K comparable, V any](t Table[K, V]) *table[K, V] {
-	impl, _ := t.(*table[K, V]) // newTable creates every Table
-
-	return impl
+	return t.(*table[K, V]) //nolint:errcheck // the only implementation
 }
 
 // table implements Table.
@@ -256,7 +254,7 @@ type anyTable interface {
 func anyTables(typed ...interface{ Kind() Kind }) []anyTable {
 	all := make([]anyTable, len(typed))
 	for i, t := range typed {
-		all[i], _ = t.(anyTable) // newTable creates every Table
+		all[i] = t.(anyTable) //nolint:errcheck // the only implementation is an anyTable
 	}
 
 	return all
