@@ -419,8 +419,9 @@ $(NODE_MODULES): server/ui/package-lock.json
 COLLECTION := bin/lint/ansible_collections/meshd
 
 # Prefer the distribution's Python if it's recent enough. It's built with profile-guided optimization, unlike
-# the default builds of pyenv and similar tools, and Ansible is limited by the interpreter's speed.
-PYTHON ?= $(shell /usr/bin/python3 -c 'import ensurepip, sys; assert sys.version_info >= (3, 11); print(sys.executable)' 2>/dev/null || echo python3)
+# the default builds of pyenv and similar tools, and Ansible is limited by the interpreter's speed. The recipes' shell
+# runs this check, because tools.sh may have to install ensurepip first.
+PYTHON = $$(/usr/bin/python3 -c 'import ensurepip, sys; assert sys.version_info >= (3, 11); print(sys.executable)' 2>/dev/null || echo python3)
 
 # Python's tools come from PyPI, each into a folder of its own.
 $(TOOLS)/ruff-$(RUFF) $(TOOLS)/mypy-$(MYPY) $(TOOLS)/zensical-$(ZENSICAL):

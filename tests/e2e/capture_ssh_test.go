@@ -43,7 +43,6 @@ service "door" {
   protect = true
 }
 END
-rm -f /root/.bashrc
 usermod -p '*' root
 systemctl daemon-reload
 systemd-run --quiet --unit=door -p DefaultDependencies=no /usr/sbin/sshd -D -f /dev/null -p 2222 -h /mnt/key -o AuthorizedKeysFile=/mnt/key.pub -o StrictModes=no

@@ -59,7 +59,7 @@ mkdir run/old
 pivot_root . run/old
 umount -l run/old
 $rebooted || rm -rf /etc/meshd /var/lib/meshd /var/lib/mesh-proxy # of a mesh that the host runs; only here no link leads out of the overlay
-$rebooted || rm -f /root/.bashrc /root/.bash_profile /root/.profile # every SSH command would run the developer's startup files
+$rebooted || rm -f /root/.bashrc /root/.bash_profile /root/.bash_login /root/.profile # every SSH command would run the developer's startup files
 exec env -i container=test PATH=/usr/sbin:/usr/bin:/sbin:/bin /lib/systemd/systemd --system --unit=vm.target --show-status=no </dev/null`
 
 // Debian is a host that runs a whole Debian: its own systemd, packages and files, and
