@@ -139,12 +139,6 @@ func (c *connection) follow(route *upstreamRoute) {
 		c.cluster = route.cluster.Name
 	}
 	c.mu.Unlock()
-	c.attributeTo(route)
-}
-
-// attributeTo reports an outbound connection's next calls for the route's destination. Unlike follow, it leaves the cluster
-// unchanged, so a denial of that cluster still closes the calls in progress.
-func (c *connection) attributeTo(route *upstreamRoute) {
 	c.target = route.cluster.Service
 	c.edge = c.telemetry.edge(flow.Outbound, route.source, route.cluster.Service)
 }

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/l7"
 )
 
@@ -90,8 +91,11 @@ func (h outboundHandler) route(c *connection, ex *l7.Exchange) l7.Response {
 		}
 	}
 	ex.Record.Destination = route.destination
-	if c.target != route.cluster.Service { // the destination or its mesh has changed since this connection was accepted
-		c.attributeTo(route)
+	if c.target != route.cluster.Service {
+		// The destination or its mesh has changed. Unlike follow, this keeps the connection's cluster
+		// if the new route is denied, so that a denial of that cluster still closes the open streams.
+		c.target = route.cluster.Service
+		c.edge = c.telemetry.edge(flow.Outbound, route.source, c.target)
 	}
 	r.edge, r.target = c.edge, c.target
 	if route.cluster.Denied != "" {
