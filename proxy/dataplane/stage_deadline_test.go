@@ -19,8 +19,20 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
+// warmUpPath is the path of an untimed request that opens the links, so that handshakes don't count against a deadline.
+const warmUpPath = "/warm-up"
+
+// afterWarmUp returns an application that responds to warmUpPath at once, and passes other requests to app.
+func afterWarmUp(app http.HandlerFunc) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path != warmUpPath {
+			app(w, r)
+		}
+	}
+}
+
+// The requests must reach their applications before a real deadline, so this test doesn't run in parallel with others.
 func TestTimeouts(t *testing.T) {
-	t.Parallel()
 	const message = "\x00\x00\x00\x00\x01x"
 	stalls := func(text string, header ...string) http.HandlerFunc {
 		return func(w http.ResponseWriter, r *http.Request) {
@@ -35,8 +47,9 @@ func TestTimeouts(t *testing.T) {
 		<-time.After(2200 * time.Millisecond)
 		w.Header().Set(http.TrailerPrefix+"Grpc-Status", "0")
 	}
-	var all sync.WaitGroup // they all wait, so they do it together
-	defer all.Wait()
+
+	var calls []func()
+
 	for _, tt := range []struct {
 		timeouts string
 		app      http.HandlerFunc
@@ -52,20 +65,30 @@ func TestTimeouts(t *testing.T) {
 		{`"request": "2s", "per_try": "1900ms"`, outlasts, 200, "0"},
 	} {
 		for _, p := range []pairing{{}, {true, true}} {
-			m := p.mesh(t, `"settings": {"timeouts": {`+tt.timeouts+`}}`, tt.app)
+			m := p.mesh(t, `"settings": {}`, afterWarmUp(tt.app))
 			m.callee(traffic.Callee{Follow: true})
+			m.do("GET "+warmUpPath, nil).want(t, 200, "")
+			m.route(`"settings": {"timeouts": {` + tt.timeouts + `}}`)
+
 			if tt.status >= 0 {
-				all.Go(func() {
+				calls = append(calls, func() {
 					got := m.do("GET /", nil)
 					same(t, tt.timeouts, got.status, tt.status)
 					same(t, tt.timeouts+": the client gave up", strings.Contains(got.body, "Client.Timeout"), false)
 				})
 			}
 			if p.app2 && tt.grpc != "" {
-				all.Go(func() { same(t, "gRPC, "+tt.timeouts, m.grpc("/").header.Get("Grpc-Status"), tt.grpc) })
+				calls = append(calls, func() { same(t, "gRPC, "+tt.timeouts, m.grpc("/").header.Get("Grpc-Status"), tt.grpc) })
 			}
 		}
 	}
+
+	var all sync.WaitGroup // they all wait, so they do it together
+	for _, call := range calls {
+		all.Go(call)
+	}
+
+	all.Wait()
 }
 
 // hops is web → api → s1 → s2 → s3. Each application calls the next with the baggage that it got, as one with OpenTelemetry does.
@@ -139,16 +162,23 @@ func TestFourHopsDoNotMultiply(t *testing.T) {
 	}
 }
 
-// TestFourHopsEndAtTheDeadline: only the first hop has a time-out, and no application cancels its calls.
+// TestFourHopsEndAtTheDeadline: only the first hop has a time-out, and no application cancels its calls. Like
+// TestTimeouts, it doesn't run in parallel.
 func TestFourHopsEndAtTheDeadline(t *testing.T) {
-	t.Parallel()
 	for _, slow := range []int{3, 1} {
 		h := newHops(t, `"settings": {"retry": {"on": ["5xx"]}}`, traffic.Callee{Follow: true}, func(hop int, w http.ResponseWriter, r *http.Request) bool {
-			if hop == slow {
+			if hop == slow && r.URL.Path != warmUpPath {
 				hangs(w, r) // and then calls the next, as if it had not noticed
 			}
 			return true
 		})
+
+		h.do("GET "+warmUpPath, nil).want(t, 200, "")
+		for i := range h.calls {
+			h.calls[i].Store(0)
+			h.done[i].Store(0)
+		}
+
 		h.route(`"settings": {"timeouts": {"request": "1500ms"}}`)
 		h.do("GET /", nil).want(t, 504, "")
 		ended := time.Now()

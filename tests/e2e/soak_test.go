@@ -39,6 +39,10 @@ const (
 // soakCall is how long a stream of gRPC lives, in messages.
 const soakCall = 50
 
+// soakSamples is the minimum number of samples of each process. A busy machine misses ticks, and
+// with fewer samples the baseline could be a single one, of a proxy that has just started.
+const soakSamples = 10
+
 // soakTime is how long TestSoak runs: SOAKTIME, and short in `make test`.
 func soakTime(t *testing.T) time.Duration {
 	t.Helper()
@@ -338,7 +342,7 @@ func TestSoak(t *testing.T) {
 	all := s.measured()
 	dial := s.web.dialer()
 
-	ctx, stop := context.WithTimeout(t.Context(), length)
+	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
 	load := &traffic{}
 	var running sync.WaitGroup
@@ -346,7 +350,7 @@ func TestSoak(t *testing.T) {
 	changes := 0
 	change := time.NewTicker(time.Second / soakChanges)
 	defer change.Stop()
-	period := min(time.Minute, length/10)
+	period := min(time.Minute, length/soakSamples)
 	row := time.NewTicker(period)
 	defer row.Stop()
 	// By turns on one host and the other: what is compared is then also one process with another.
@@ -354,9 +358,8 @@ func TestSoak(t *testing.T) {
 	defer handOver.Stop()
 	handovers := 0
 	begun, before := time.Now(), value(t, all[0].metrics(), "mesh_plan_revision")
-	for ctx.Err() == nil {
+	for time.Since(begun) < length || len(all[0].seen) < soakSamples {
 		select {
-		case <-ctx.Done():
 		case <-change.C:
 			changes++
 			s.changePlan(changes)
@@ -377,6 +380,7 @@ func TestSoak(t *testing.T) {
 			say("%s", line) // at once: a soak is long
 		}
 	}
+	stop()
 	running.Wait()
 	if got := value(t, all[0].metrics(), "mesh_plan_revision") - before; got < float64(changes)/2 {
 		t.Errorf("%d changes moved the caller's plan by %.0f revisions only", changes, got)
