@@ -136,12 +136,16 @@ ORDER := ./ca/spiffe ./internal/... ./intentions/... ./proxy/dataplane ./proxy/.
 # The tests of one run check only once that the programs are up to date; see tests/testutil/programs.
 test ci: export MESHTEST_RUN := $(or $(MESHTEST_RUN),$(shell date +%s)-$(shell echo $$$$))
 
+# How many packages make test runs at once. In CI, the other lanes fill the waits, and more would starve their processes.
+TEST_PACKAGES ?= $(shell echo $$((2 * $(JOBS))))
+ci: export TEST_PACKAGES := $(JOBS)
+
 # With the default GOGC, the tests spend much of their time collecting small heaps. The packages already
 # fill the CPUs, so more threads per process only add scheduling. LONG=1 keeps them, to find more races.
 .PHONY: test
 test: ## run the tests that need only Go; LONG=1 runs the exhaustive and stress tests at full size
 	@echo 'Compiling and running the tests. The first run also compiles every dependency.'
-	@GOGC=400 $(if $(LONG),,$(if $(ALL_PKGS),GOMAXPROCS=1)) go run -p $(JOBS) ./tests/testutil/progress -p $$((2 * $(JOBS))) -parallel $(JOBS) -timeout 30m \
+	@GOGC=400 $(if $(LONG),,$(if $(ALL_PKGS),GOMAXPROCS=1)) go run -p $(JOBS) ./tests/testutil/progress -p $(TEST_PACKAGES) -parallel $(JOBS) -timeout 30m \
 		$(if $(LONG),,-short) $(if $(ALL_PKGS),$(ORDER)) $(PKGS)
 
 .PHONY: suite
