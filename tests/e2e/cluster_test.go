@@ -22,6 +22,9 @@ type cluster struct {
 	mesh   *meshtest.Mesh
 	server *host
 	daemon *meshtest.Server
+
+	// proxyHCL is added to the proxy block of each host that joins.
+	proxyHCL string
 }
 
 // adminToken is the operator's own first token.
@@ -137,6 +140,7 @@ func (c *cluster) prepare(name string) *member {
 	rig := c.mesh.AddHost(machine.Host, meshtest.HostConfig{
 		Servers:  []*meshtest.Server{c.daemon},
 		AgentHCL: fmt.Sprintf("metrics { address = \"%s:7490\" }", machine.Address),
+		ProxyHCL: c.proxyHCL,
 	})
 
 	side := map[string]programs.Side{"vm-a": programs.Caller, "vm-b": programs.Destination}[name]

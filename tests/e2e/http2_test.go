@@ -93,7 +93,13 @@ func (nowhere) Close() error { return nil }
 // two proxies, over HTTP/2 and over HTTP/1.1, from end to end and translated.
 func TestHTTP2Peers(t *testing.T) { //nolint:tparallel // the peers share two hosts
 	t.Parallel()
-	m := newReal(t, offer{name: "sink", protocol: "http2", port: 8601, local: 9601}, offer{name: "nghttpd", protocol: "http2", port: 8602, local: 9602},
+
+	// Stream windows follow the round-trip time, which includes scheduling delays. Pin them to the size that
+	// they reach on an idle machine, so that the memory of the large transfers doesn't depend on the load.
+	mesh := newCluster(t)
+	mesh.proxyHCL = "limits {\n  http2 { stream_window = 4194304 }\n}"
+
+	m := newRealIn(t, mesh, offer{name: "sink", protocol: "http2", port: 8601, local: 9601}, offer{name: "nghttpd", protocol: "http2", port: 8602, local: 9602},
 		offer{name: "old", protocol: "http", port: 8604, local: 9604})
 	c := &crowd{size: manyStreams, full: make(chan struct{}), begun: make(chan struct{}, 16), gone: make(chan error, 16)}
 	srv := sink2(m.far.Listen("127.0.0.1:8601"), c)

@@ -35,7 +35,13 @@ type real struct {
 
 func newReal(t *testing.T, offers ...offer) *real {
 	t.Helper()
-	r := &real{cluster: newCluster(t)}
+	return newRealIn(t, newCluster(t), offers...)
+}
+
+// newRealIn is like newReal, for a cluster that the test has configured.
+func newRealIn(t *testing.T, c *cluster, offers ...offer) *real {
+	t.Helper()
+	r := &real{cluster: c}
 	var names []string
 	upstreams, services := "service \"web\" {\n", ""
 	for _, o := range offers {
