@@ -6,7 +6,8 @@
 # The targets of a lane run in order, and a number sets the niceness of those after it. A target in
 # several lanes runs once, in the lane that reaches it first. A failure doesn't stop the
 # others, so one run reports every problem. Each target's output goes to
-# bin/logs/TARGET.log, and is printed in one piece when the target ends.
+# bin/logs/TARGET.log, and is printed in one piece when the target ends. Failures are
+# repeated at the end, because CI systems truncate long logs.
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 logs=bin/logs
@@ -39,6 +40,11 @@ for lane in "$@"; do
 	done &
 done
 wait
+
+awk '$NF == "FAILED" { print $1 }' "$summary" | while read -r target; do
+	printf '\n=== %s failed; the full log is %s\n' "$target" "$logs/$target.log"
+	grep -a -m 3 -A 25 -E '^ *(--- FAIL|panic:|WARNING: DATA RACE)' "$logs/$target.log" || tail -n 30 "$logs/$target.log"
+done
 
 printf '\n%-18s %5s  %5s  %5s\n' target start took CPU
 cat "$summary"
