@@ -220,24 +220,37 @@ async function incompleteStream(page: Page) {
   await row(page, /POST \/v1\/charges\/17/).waitFor();
 }
 
+/**
+ * Runs in the page: hides it, and returns the timers that this sets instead of starting them. Playwright's fake clock
+ * can't be used here. Each setTimeout postpones its next tick, so it stands still while a busy stream resets its timeout.
+ */
+function hideAndHoldTimers() {
+  const held: { fire: () => void; delay: number }[] = [];
+  const realSetTimeout = window.setTimeout;
+
+  Object.assign(window, { setTimeout: (fire: () => void, delay: number) => held.push({ fire, delay }) });
+  Object.defineProperty(document, "hidden", { value: true });
+  document.dispatchEvent(new Event("visibilitychange"));
+  window.setTimeout = realSetTimeout;
+
+  return held;
+}
+
 /** The stream also passes through meshctl's local proxy, and closes when the tab stays hidden. */
 async function hiddenTab(page: Page) {
   const gateway = spawn("meshctl", ["ui"]);
   const tab = await page.context().newPage();
   try {
-    await tab.clock.install();
     await tab.goto(String(await once(gateway.stdout, "data")).trim());
     await link(tab, "Live requests").click();
     await row(tab, /POST \/entries/).waitFor();
 
-    await tab.evaluate(() => {
-      Object.defineProperty(document, "hidden", { value: true });
-      document.dispatchEvent(new Event("visibilitychange"));
-    });
-    await tab.clock.fastForward(30_000);
+    const timers = await tab.evaluateHandle(hideAndHoldTimers);
+    assert.deepEqual(await timers.evaluate((held) => held.map((timer) => timer.delay)), [60_000]);
+
     await button(tab, "Clear").click();
     await row(tab, /POST \/entries/).waitFor();
-    await Promise.all([tapClosed(tab), tab.clock.fastForward(31_000)]);
+    await Promise.all([tapClosed(tab), timers.evaluate(([timer]) => timer?.fire())]);
   } finally {
     await tab.close();
     gateway.kill();
