@@ -11,9 +11,12 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"math"
 	"os"
 	"path/filepath"
 	"strings"
+
+	"golang.org/x/sys/unix"
 )
 
 // minSecret is the shortest secret that is looked for: shorter ones are found
@@ -88,13 +91,15 @@ func (s *Searcher) add(secret, form string, b []byte) {
 	s.longest = max(s.longest, len(b))
 }
 
-// chunk is how much is looked at in one go.
-const chunk = 1 << 20
+// chunk is how many bytes are searched at a time. Every file and file name allocates one, so it's small.
+const chunk = 32 << 10
+
+// zeros is a chunk that needs no search. It's never written.
+var zeros [chunk]byte
 
 // Reader looks at all that r gives. Path is for the report.
 func (s *Searcher) Reader(path string, r io.Reader) ([]Find, error) {
 	var finds []Find
-	zeros := make([]byte, chunk)
 	buf := make([]byte, 0, s.longest+chunk)
 	begin := int64(0) // of buf in what is read
 	for {
@@ -148,9 +153,30 @@ func (s *Searcher) Tree(root string, but func(path string) bool) ([]Find, error)
 			return fmt.Errorf("look for secrets: %w", err)
 		}
 		defer f.Close() //nolint:errcheck // it is only read
-		found, err := s.Reader(path, f)
+		found, err := s.Reader(path, io.NewSectionReader(f, 0, dataEnd(f)))
 		finds = append(finds, found...)
 		return err
 	})
 	return finds, err
+}
+
+// dataEnd returns the offset after which a file has only holes. Most of a Raft log segment is such
+// preallocated space. If the file system can't tell, the result covers the whole file.
+func dataEnd(file *os.File) int64 {
+	var end int64
+
+	for {
+		start, err := file.Seek(end, unix.SEEK_DATA)
+		if errors.Is(err, unix.ENXIO) {
+			return end
+		}
+		if err != nil {
+			return math.MaxInt64
+		}
+
+		end, err = file.Seek(start, unix.SEEK_HOLE)
+		if err != nil {
+			return math.MaxInt64
+		}
+	}
 }

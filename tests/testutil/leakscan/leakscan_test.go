@@ -16,6 +16,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/leakscan"
 )
 
@@ -124,6 +125,26 @@ func TestTree(t *testing.T) {
 	}
 	if strings.Contains(finds[0].String(), string(token)) {
 		t.Error("the report tells the secret")
+	}
+}
+
+func TestSecretBetweenHoles(t *testing.T) {
+	t.Parallel()
+
+	const offset = 5 << 20
+
+	dir := t.TempDir()
+	file := check.Must(os.Create(filepath.Join(dir, "segment.wal")))
+	check.NoError(t, file.Truncate(2*offset))
+	check.Must(file.WriteString("header"))
+	check.Must(file.WriteAt(token, offset))
+	check.NoError(t, file.Close())
+
+	finds, err := searcher(t).Tree(dir, func(string) bool { return false })
+	check.NoError(t, err)
+
+	if len(finds) != 1 || finds[0].Offset != offset {
+		t.Errorf("found %v, want the token at byte %d", finds, offset)
 	}
 }
 
