@@ -93,13 +93,7 @@ func (nowhere) Close() error { return nil }
 // two proxies, over HTTP/2 and over HTTP/1.1, from end to end and translated.
 func TestHTTP2Peers(t *testing.T) { //nolint:tparallel // the peers share two hosts
 	t.Parallel()
-
-	// Stream windows follow the round-trip time, which includes scheduling delays. Pin them to the size that
-	// they reach on an idle machine, so that the memory of the large transfers doesn't depend on the load.
-	mesh := newCluster(t)
-	mesh.proxyHCL = "limits {\n  http2 { stream_window = 4194304 }\n}"
-
-	m := newRealIn(t, mesh, offer{name: "sink", protocol: "http2", port: 8601, local: 9601}, offer{name: "nghttpd", protocol: "http2", port: 8602, local: 9602},
+	m := newReal(t, offer{name: "sink", protocol: "http2", port: 8601, local: 9601}, offer{name: "nghttpd", protocol: "http2", port: 8602, local: 9602},
 		offer{name: "old", protocol: "http", port: 8604, local: 9604})
 	c := &crowd{size: manyStreams, full: make(chan struct{}), begun: make(chan struct{}, 16), gone: make(chan error, 16)}
 	srv := sink2(m.far.Listen("127.0.0.1:8601"), c)
@@ -274,34 +268,71 @@ func (m *real) vanishHTTP2(t *testing.T, c *crowd) {
 	m.web.answers("200", atHTTP2+"/")
 }
 
-// gigabyteHTTP2 uploads and downloads at the same time, on one connection.
+// gigabyteHTTP2 bounds the memory of one large transfer at a time, with the default limits.
 func (m *real) gigabyteHTTP2(t *testing.T) {
-	size := bulkSize()
-	sum, client := sumOf(t, size), m.web.client(prior())
+	upload, download := m.http2Transfers(t)
+
+	m.grows(t, "up over HTTP/2", upload)
+	m.grows(t, "down over HTTP/2", download)
+}
+
+// TestHTTP2FullDuplex uploads and downloads at the same time, on one connection.
+func TestHTTP2FullDuplex(t *testing.T) {
+	t.Parallel()
+
+	// Stream windows follow the round-trip time, which includes scheduling delays. On a busy machine,
+	// two streams at the default limit of 8 MiB could take all of maxGrowth, so each gets half.
+	mesh := newCluster(t)
+	mesh.proxyHCL = "limits {\n  http2 { stream_window = 4194304 }\n}"
+
+	m := newRealIn(t, mesh, offer{name: "sink", protocol: "http2", port: 8601, local: 9601})
+	app := sink2(m.far.Listen("127.0.0.1:8601"), &crowd{})
+	t.Cleanup(func() { _ = app.Close() })
+	m.reaches("sink")
+	m.web.answers("200", atHTTP2+"/")
+
+	upload, download := m.http2Transfers(t)
 	m.grows(t, "up and down over HTTP/2", func() {
 		var both sync.WaitGroup
-		both.Go(func() {
-			resp, err := client.Post(atHTTP2+"/sum", "application/octet-stream", io.LimitReader(newPattern(size), size))
-			if err != nil {
-				t.Error(err)
-				return
-			}
-			defer resp.Body.Close() //nolint:errcheck // read to its end
-			if body, err := io.ReadAll(resp.Body); err != nil || !strings.Contains(string(body), fmt.Sprint("POST ", size, " ", sum)) {
-				t.Errorf("the server got %q, %v, want %s", body, err, sum)
-			}
-		})
-		both.Go(func() {
-			resp, err := client.Get(fmt.Sprint(atHTTP2, "/bytes/", size))
-			if err != nil {
-				t.Error(err)
-				return
-			}
-			defer resp.Body.Close() //nolint:errcheck // read to its end
-			if got, err := sumUp(resp.Body); err != nil || got != sum {
-				t.Errorf("the client got %s, %v, want %s", got, err, sum)
-			}
-		})
+		both.Go(upload)
+		both.Go(download)
 		both.Wait()
 	})
+}
+
+// http2Transfers returns two large transfers that share a client, and verify their checksums.
+func (m *real) http2Transfers(t *testing.T) (upload, download func()) {
+	t.Helper()
+
+	size := bulkSize()
+	sum := sumOf(t, size)
+	client := m.web.client(prior())
+
+	upload = func() {
+		resp, err := client.Post(atHTTP2+"/sum", "application/octet-stream", io.LimitReader(newPattern(size), size))
+		if err != nil {
+			t.Error(err)
+			return
+		}
+		defer resp.Body.Close() //nolint:errcheck // read to its end
+
+		if body, err := io.ReadAll(resp.Body); err != nil || !strings.Contains(string(body), fmt.Sprint("POST ", size, " ", sum)) {
+			t.Errorf("the server got %q, %v, want %s", body, err, sum)
+		}
+	}
+
+	download = func() {
+		resp, err := client.Get(fmt.Sprint(atHTTP2, "/bytes/", size))
+		if err != nil {
+			t.Error(err)
+			return
+		}
+		defer resp.Body.Close() //nolint:errcheck // read to its end
+
+		if got, err := sumUp(resp.Body); err != nil || got != sum {
+			t.Errorf("the client got %s, %v, want %s", got, err, sum)
+		}
+	}
+
+	return upload, download
 }
