@@ -15,7 +15,7 @@ export CGO_ENABLED := 0
 export GOFLAGS = -trimpath -buildvcs=false -vet=off -gcflags=all=-dwarf=false $(TEST_GOFLAGS) $(TOOLEXEC)
 # Tests take longer to compile the control plane than to run it, so they skip inlining, and for the
 # largest packages also the optimizer. mesh-proxy's packages are always
-# optimized, and so is everything in builds, packages, benchmarks and the suites' full sizes.
+# optimized, and so is everything in make build, make package, benchmarks and the suites' full sizes.
 NO_INLINING  := $(addprefix github.com/meshd/meshd/,agent/ cmd/meshctl/ cmd/meshd/ terraform/ tests/) github.com/hashicorp/terraform go.etcd.io/
 NO_OPTIMIZER := $(addprefix github.com/meshd/meshd/,server/ tests/compat/) github.com/envoyproxy/ github.com/cncf/
 QUICK_COMPILE := $(foreach p,$(NO_INLINING),'-gcflags=$(p)...=-l -dwarf=false') $(foreach p,$(NO_OPTIMIZER),'-gcflags=$(p)...=-N -l -dwarf=false')

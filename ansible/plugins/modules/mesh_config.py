@@ -74,7 +74,7 @@ RETURN = r"""
 outdated:
   description:
     - The running systemd units that must be restarted to pick up the current files.
-    - With C(program=agent), the list can include C(mesh-proxy), which needs only a reload and drops no connections.
+    - With C(program=agent), the list can include C(mesh-proxy), which needs only a reload that drains its connections.
   returned: success
   type: list
   elements: str

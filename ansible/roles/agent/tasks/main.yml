@@ -154,7 +154,7 @@
       loop: [mesh-proxy, meshd-agent]
       when: mesh__config.installed
 
-    # Reloading mesh-proxy starts the installed version without dropping connections.
+    # Reloading mesh-proxy starts the installed version, while the old process drains its connections.
     - name: Restart or reload outdated units
       ansible.builtin.systemd:
         name: "{{ item }}"
