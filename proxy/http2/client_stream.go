@@ -51,6 +51,7 @@ type clientStream struct {
 	dialed     l7.Dialing
 	deadline   int64
 	fires      int64       // when the timer fires; 0 if it is not set
+	connectBy  time.Time   // a copy of ex.ConnectBy
 	giveUp     *time.Timer // enforces ConnectBy if the exchange was queued
 
 	interim      []*responseHead
@@ -141,15 +142,11 @@ func (x *clientStream) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	if !x.started {
 		x.started = true
 		if x.failed == nil {
-			x.inUse = true
+			x.inUse, x.connectBy = true, x.ex.ConnectBy
 			x.startTimer(x.ex.Deadline)
 			x.mu.Unlock()
 			x.pool.assign(x)
 			x.mu.Lock()
-			if by := x.ex.ConnectBy; x.on == nil && !by.IsZero() {
-				generation := x.generation
-				x.giveUp = time.AfterFunc(time.Until(by), func() { x.pool.giveUp(x, generation) })
-			}
 		}
 	}
 	for {
@@ -182,6 +179,23 @@ func (x *clientStream) Head(w l7.Waker) (*l7.ResponseHead, error) {
 		x.mu.Unlock()
 		return nil, err
 	}
+}
+
+// limitWait enforces ConnectBy each time x is queued. The dial is shared with other exchanges, so it continues regardless.
+func (x *clientStream) limitWait() {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+
+	if x.closed || x.connectBy.IsZero() {
+		return
+	}
+
+	if x.giveUp != nil {
+		x.giveUp.Stop()
+	}
+
+	generation := x.generation
+	x.giveUp = time.AfterFunc(time.Until(x.connectBy), func() { x.pool.giveUp(x, generation) })
 }
 
 // cancelledAtDeadline reports whether the upstream's timer fired before ours. A gRPC server resets a call

@@ -135,6 +135,7 @@ func (p *Pool) assign(x *clientStream) {
 	default:
 		x.queuedAt = sock.Nanotime()
 		p.queue = append(p.queue, x)
+		x.limitWait()
 		p.unlockAndAssign()
 	}
 }
