@@ -165,6 +165,8 @@ func (s *limitStage) ask() (verdict callout.Verdict) {
 	switch {
 	case err != nil && r.isCanceled():
 		return callout.Verdict{}
+	case err != nil && r.plane.shutdown.ended.Load(): // a shutdown may cut the check's connection before the request's
+		return callout.Verdict{Refusal: &l7.Error{Reason: l7.Draining}}
 	case err != nil && passed(r.ex.Deadline, time.Now()):
 		result = resultUnavailable
 		verdict = callout.Verdict{Refusal: &l7.Error{Reason: l7.Timeout, Detail: "while waiting for the rate limit service", Err: errTooLate}}

@@ -26,6 +26,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/proxy/tracing"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
@@ -390,6 +391,28 @@ func TestShortDeadlineDoesNotSkipRateLimitService(t *testing.T) {
 		for range 3 {
 			m.grpc("/a.B/C", "x-user", "slow", "grpc-timeout", "30m")
 		}
+	})
+}
+
+func TestShutdownDoesNotSkipRateLimitService(t *testing.T) {
+	unchecked := func(http.ResponseWriter, *http.Request) {
+		t.Error("a request reached the application without a decision")
+	}
+
+	eachPlace(t, unchecked, func(t *testing.T, m *routed, s *envoyServer, at traffic.Remote) { //nolint:thelper // it is the test
+		m.callee(traffic.Callee{RateLimitService: &traffic.RateLimitService{Remote: at, Domain: "shop", Descriptors: []traffic.Descriptor{
+			{Entries: []traffic.DescriptorEntry{{Key: "user", Header: "X-User"}}},
+		}}})
+
+		response := make(chan answer, 1)
+		go func() { response <- m.grpc("/a.B/C", "x-user", "slow") }()
+		check.Eventually(t, "the check is in progress", func() bool { return s.waiting.Load() == 1 })
+
+		dataplane.MarkEnded(m.b.plane)
+		s.stop()
+		<-response
+
+		same(t, "checks that failed open", m.b.metric("mesh_rate_limit_service_requests_total", "result", "unavailable"), 0)
 	})
 }
 
