@@ -5,7 +5,7 @@
 // stores the states.
 //
 // Picking an endpoint and reporting a result don't allocate, except to widen an aperture, and wait for a lock only if an endpoint is
-// ejected or about to be. The package never reads the clock.
+// ejected or about to be, or to report a failure to a pool that hashes. The package never reads the clock.
 package balance
 
 import (
@@ -115,6 +115,8 @@ type Outcome struct {
 	Now    time.Time
 	// Latency is the time from the pick to the head of the response, or to the failure.
 	Latency time.Duration
+	// Key is the Request.Hash of the attempt, or 0. Failures with a key, except Refused, eject an endpoint only if they span two keys.
+	Key uint64
 }
 
 func (o *Outcome) began() int64 { return o.Now.UnixNano() - int64(o.Latency) }

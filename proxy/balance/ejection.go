@@ -67,6 +67,8 @@ type ejection struct {
 	changed   atomic.Int64 // unix nanoseconds: when it was last ejected or came back
 	connected atomic.Int64 // unix nanoseconds: when it last accepted a connection
 
+	failedProbeKey atomic.Uint64 // the hash key of the last probe that failed in this ejection, or 0
+
 	// mu is for changes, which are rare.
 	mu      sync.Mutex
 	probing bool
@@ -138,6 +140,7 @@ func (s *State) restore(now time.Time) Change {
 		return Change{}
 	}
 	s.probing = false
+	s.failedProbeKey.Store(0)
 	s.failures.Store(0)
 	s.answers.forget()
 	s.latency.forget()

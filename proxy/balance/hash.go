@@ -48,7 +48,7 @@ func (s *search) byHash(g *group) int {
 
 // mayOwn reports whether a candidate can take a request with a key. It may start a probe, so the caller must then use the candidate.
 func (s *search) mayOwn(i int) bool {
-	return !s.wasTried(i) && (s.all || !s.state(i).Ejected() || len(s.tried) == 0 && s.state(i).probe(s.now))
+	return !s.wasTried(i) && (s.all || !s.state(i).Ejected() || len(s.tried) == 0 && s.state(i).probeWithKey(s.hash, s.now))
 }
 
 // ID returns the value of Request.Pinned for a candidate that Pick returned. It is the same for all callers.

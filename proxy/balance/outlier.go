@@ -36,6 +36,7 @@ type answers struct {
 	failed      atomic.Int64  // the last failure
 	repeated    atomic.Int64  // the last failure that followed another
 	window      window
+	keys        failedKeys
 }
 
 func (a *answers) failing() bool { return a.consecutive.Load() > 1 }
@@ -76,6 +77,7 @@ func (a *answers) forget() {
 	a.consecutive.Store(0)
 	a.recent.Store(0)
 	a.window.clear()
+	a.keys.forget()
 }
 
 // Report notes the outcome of an attempt at the candidate that Pick returned. Call it at most once for an attempt.
@@ -111,7 +113,13 @@ func (p *Pool) probed(s *State, o *Outcome) Change {
 	if o.Result == Success || o.Result != NoAnswer && (reason == ConnectFailed || p.cfg.Ejection.Disabled) {
 		return s.restore(o.Now)
 	}
-	return s.eject(o.Now, reason, cause, p.cfg.Ejection)
+
+	change := s.eject(o.Now, reason, cause, p.cfg.Ejection)
+	if change.Backoff > 0 {
+		s.failedProbeKey.Store(o.Key)
+	}
+
+	return change
 }
 
 // evaluate notes a failure, and ejects the endpoint if it is clearly worse than the others of its tier.
@@ -121,6 +129,10 @@ func (p *Pool) evaluate(i int, o *Outcome) Change {
 	requests, failures := s.answers.window.sum(o.Now.Unix())
 	byRun := consecutive*o.failureWeight() >= cfg.Failures
 	byRate := o.Result != Throttled && requests >= cfg.MinRequests && (requests-failures)*100 < requests*cfg.SuccessPercent
+	if p.ids != nil {
+		runSpans, windowSpans := s.answers.keys.add(o, consecutive)
+		byRun, byRate = byRun && runSpans, byRate && windowSpans
+	}
 	if cfg.Disabled || !byRun && !byRate || !p.mayEject(t) {
 		return Change{}
 	}

@@ -99,6 +99,9 @@ func (s *balanceStage) report(now time.Time) {
 	s.reported = true
 	if result, ok := s.r.try.result(); ok && !s.externalDeadlineHit(now) && !s.r.failedOutside(result) {
 		o := balance.Outcome{Result: result, Now: now, Latency: s.latency}
+		if !s.r.try.undelivered { // a connection failure doesn't depend on the user
+			o.Key = s.r.routing.hash
+		}
 		s.r.routing.to.failover.note(s.r.routing.to, o)
 		if result == balance.Throttled && s.r.routing.hash != 0 {
 			o.Result = balance.Success // one instance gets all of a throttled user's requests, so it can't be compared with the others

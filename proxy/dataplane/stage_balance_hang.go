@@ -46,7 +46,7 @@ func (s *balanceStage) checkHung() {
 
 	r.try.hung = s.from.pool.Abandoned(s.index, callKindOf(r.ex), r.try.began, waited)
 	if r.try.hung {
-		s.from.report(s.index, balance.Outcome{Result: balance.NoAnswer, Now: now, Latency: now.Sub(r.try.began)})
+		s.from.report(s.index, balance.Outcome{Result: balance.NoAnswer, Now: now, Latency: now.Sub(r.try.began), Key: r.routing.hash})
 	}
 }
 

@@ -96,7 +96,13 @@ func TestRetryAfterConcernsOnlyItsRequest(t *testing.T) {
 	}
 }
 
-func TestAThrottledUserEjectsNoInstance(t *testing.T) {
+func TestAThrottledUserEjectsNoInstance(t *testing.T) { testUserEjectsNoInstance(t, 429) }
+
+func TestAFailingUserEjectsNoInstance(t *testing.T) { testUserEjectsNoInstance(t, 500) }
+
+func testUserEjectsNoInstance(t *testing.T, failure int) {
+	t.Helper()
+
 	var s script
 	m := pairing{}.mesh(t, `"settings": {"balance": "maglev", "hash_on": {"header": "x-user"}}`, s.app("a"), s.app("b"))
 	instanceOf := func(user string, status int) string {
@@ -109,7 +115,7 @@ func TestAThrottledUserEjectsNoInstance(t *testing.T) {
 		other += "b"
 	}
 	for range 40 {
-		same(t, "the throttled user's instance", instanceOf("ann", 429), home)
+		same(t, "the user's instance", instanceOf("ann", failure), home)
 		instanceOf(other, 200)
 	}
 }
