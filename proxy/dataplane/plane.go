@@ -213,7 +213,9 @@ func (p *Plane) replace(ctx context.Context, now time.Time, before, next *snapsh
 // Run serves traffic until ctx is done; Apply may be called before or after it starts. It then closes the remaining connections,
 // waits for its goroutines, and returns nil. Call it only once.
 func (p *Plane) Run(ctx context.Context) error {
-	p.listeners.start(ctx)
+	// Canceling this context cuts HTTP connections, which must not happen before shutdown.ended is set.
+	serving, stopServing := context.WithCancel(context.WithoutCancel(ctx))
+	p.listeners.start(serving)
 	stopLog := p.telemetry.access.Start()
 	defer stopLog() // after the last connection
 	defer p.telemetry.startOutbox(ctx)()
@@ -224,6 +226,7 @@ func (p *Plane) Run(ctx context.Context) error {
 	p.stopped = true
 	p.shutdown.draining.Store(true)
 	p.shutdown.ended.Store(true)
+	stopServing()
 	p.listeners.close()
 	p.filters.Commit() // of no plan
 	p.mu.Unlock()
@@ -323,6 +326,7 @@ func (p *Plane) Drain(ctx, idleGrace context.Context) Drained {
 			}
 		case <-ctx.Done():
 			waiting = false
+			p.shutdown.ended.Store(true)
 			out.Cut = p.conns.abortAll(ctx)
 		}
 	}

@@ -431,3 +431,24 @@ func TestRateLimitCheckKeepsItsOwnTimeout(t *testing.T) {
 		}
 	})
 }
+
+func TestStopDoesNotSkipRateLimitService(t *testing.T) {
+	unchecked := func(http.ResponseWriter, *http.Request) {
+		t.Error("a request reached the application without a decision")
+	}
+
+	eachPlace(t, unchecked, func(t *testing.T, m *routed, s *envoyServer, at traffic.Remote) { //nolint:thelper // it is the test
+		m.callee(traffic.Callee{RateLimitService: &traffic.RateLimitService{Remote: at, Domain: "shop", Descriptors: []traffic.Descriptor{
+			{Entries: []traffic.DescriptorEntry{{Key: "user", Header: "X-User"}}},
+		}}})
+
+		response := make(chan answer, 1)
+		go func() { response <- m.grpc("/a.B/C", "x-user", "slow") }()
+		check.Eventually(t, "the check is in progress", func() bool { return s.waiting.Load() == 1 })
+
+		m.b.stop()
+		<-response
+
+		same(t, "checks that failed open", m.b.metric("mesh_rate_limit_service_requests_total", "result", "unavailable"), 0)
+	})
+}
