@@ -58,8 +58,10 @@ type Cluster struct {
 	// LastResort lists the instances that are missing from Endpoints only because their application has stopped listening. They may
 	// have restarted since, so a proxy may try them for a call that has no endpoint.
 	LastResort []Endpoint `json:"last_resort,omitempty"`
-	// NoMultiplex keeps TCP sessions and HTTP/1 requests off shared links.
+	// NoMultiplex keeps TCP sessions and HTTP/1 requests off multiplexed links.
 	NoMultiplex bool `json:"no_multiplex,omitzero"`
+	// MultiplexSessions lets TCP sessions use multiplexed links.
+	MultiplexSessions bool `json:"multiplex_sessions,omitzero"`
 	// NoAperture spreads calls across all Endpoints, however many there are and however quiet the caller is.
 	NoAperture bool `json:"no_aperture,omitzero"`
 }

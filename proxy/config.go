@@ -152,8 +152,10 @@ type Inbound struct {
 	Role *InboundRole `json:"role,omitempty"`
 	// ConsulName, if not empty, is the SNI by which Traefik reaches the port; see ca.ConsulID. Instances of one service share it.
 	ConsulName string `json:"consul_name,omitempty"`
-	// NoMultiplex makes the proxy decline shared links, even from callers that don't know Cluster.NoMultiplex.
+	// NoMultiplex makes the proxy decline multiplexed links, even from callers that don't know Cluster.NoMultiplex.
 	NoMultiplex bool `json:"no_multiplex,omitzero"`
+	// MultiplexSessions makes the proxy accept TCP sessions on multiplexed links.
+	MultiplexSessions bool `json:"multiplex_sessions,omitzero"`
 }
 
 // Seeds returns the two listeners needed for an inbound in another network namespace, or nil for other

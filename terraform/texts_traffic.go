@@ -143,7 +143,7 @@ func admissionTexts() map[string]string {
 		entry + ".value":                 "A fixed value.",
 		entry + ".header":                "The header to read the value from. If the header is missing, the value is `(none)`.",
 		entry + ".from":                  "The request attribute to use as the value: `source`, `method` or `path`.",
-		"multiplex":                      "Whether TCP sessions and HTTP/1.1 requests can share connections between proxies. Defaults to `true`.",
+		"multiplex":                      "Whether TCP sessions and HTTP/1.1 requests can share connections between proxies. If unset, only small HTTP/1.1 requests do.",
 		"aperture":                       "Whether quiet callers use a rotating subset of the instances, if there are more than 100. Defaults to `true`.",
 		"tls_origination":                "Makes the service's proxies connect to its instances with TLS. Instances in a container's network are not affected.",
 		"tls_origination.server_name":    "The name to send as SNI and to verify in the certificate. Defaults to the instance's address.",

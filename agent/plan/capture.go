@@ -142,7 +142,8 @@ func (b *builder) instance(source catalog.Name, p view.ListedPort) string {
 	whole := b.serviceCluster(source, p)
 	c := proxy.Cluster{
 		Name: whole.Name + "@" + p.Node + "/" + p.ID, Service: whole.Service, Port: whole.Port, Protocol: whole.Protocol, Upgrade: whole.Upgrade,
-		Denied: whole.Denied, Observed: whole.Observed, Limits: whole.Limits, NoMultiplex: whole.NoMultiplex,
+		Denied: whole.Denied, Observed: whole.Observed, Limits: whole.Limits,
+		NoMultiplex: whole.NoMultiplex, MultiplexSessions: whole.MultiplexSessions,
 		Traffic: traffic.Plan{Settings: traffic.Settings{Timeouts: whole.Traffic.Settings.Timeouts, Retry: whole.Traffic.Settings.Retry}},
 	}
 	c.Traffic.Unrouted = hasRuleLimits(whole.Traffic)

@@ -72,7 +72,8 @@ func (b *builder) port(r records, source, destination catalog.Name, port string)
 	c := proxy.Cluster{
 		Name: name, Service: b.identity(destination), Port: port, Protocol: catalog.ProtocolAuto,
 		Limits: settings.Limits.Limits, Traffic: traffic.Plan{Settings: settings},
-		NoMultiplex: disabled(specs.Policy.Multiplex), NoAperture: disabled(specs.Policy.Aperture),
+		NoMultiplex: disabled(specs.Policy.Multiplex), MultiplexSessions: enabled(specs.Policy.Multiplex),
+		NoAperture: disabled(specs.Policy.Aperture),
 	}
 	p, ok := specs.Service.Port(port)
 	if ok {

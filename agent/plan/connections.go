@@ -19,13 +19,17 @@ func readConnections(b *builder, r records, policy *traffic.ServicePolicy) {
 	}
 }
 
-// multiplexDisabled reports whether a local service's policy turns multiplexing off.
-func multiplexDisabled(b *builder, service catalog.Name) bool {
-	specs := b.specs(records{view: b.view, topic: view.Traffic(service)})
-	return disabled(specs.Policy.Multiplex)
+// multiplexSetting returns the multiplex setting of a local service's policy, or nil.
+func multiplexSetting(b *builder, service catalog.Name) *bool {
+	return b.specs(records{view: b.view, topic: view.Traffic(service)}).Policy.Multiplex
 }
 
-// disabled reports whether a setting that defaults to true is turned off.
+// enabled reports whether a setting is explicitly turned on.
+func enabled(setting *bool) bool {
+	return setting != nil && *setting
+}
+
+// disabled reports whether a setting is explicitly turned off.
 func disabled(setting *bool) bool {
 	return setting != nil && !*setting
 }

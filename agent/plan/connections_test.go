@@ -14,10 +14,10 @@ func TestConnectionSettings(t *testing.T) {
 	web := catalog.Name{Namespace: "default", Name: "web"}
 	api := catalog.Name{Namespace: "default", Name: "api"}
 
-	for item, want := range map[string]struct{ noMultiplex, noAperture bool }{
+	for item, want := range map[string]struct{ noMultiplex, sessions, noAperture bool }{
 		`{}`:                                  {},
 		`{"multiplex":false}`:                 {noMultiplex: true},
-		`{"multiplex":true,"aperture":false}`: {noAperture: true},
+		`{"multiplex":true,"aperture":false}`: {sessions: true, noAperture: true},
 	} {
 		built, problems := plan.Build(plan.Inputs{
 			TrustDomain: "mesh.test",
@@ -35,6 +35,10 @@ func TestConnectionSettings(t *testing.T) {
 		cluster, inbound := built.Clusters[0], built.Inbounds[0]
 		if cluster.NoMultiplex != want.noMultiplex || cluster.NoAperture != want.noAperture || inbound.NoMultiplex != want.noMultiplex {
 			t.Errorf("%s: got %+v and %+v, want %+v", item, cluster, inbound, want)
+		}
+
+		if cluster.MultiplexSessions != want.sessions || inbound.MultiplexSessions != want.sessions {
+			t.Errorf("%s: sessions are multiplexed at the caller: %t, at the destination: %t", item, cluster.MultiplexSessions, inbound.MultiplexSessions)
 		}
 	}
 }

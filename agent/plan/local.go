@@ -41,11 +41,12 @@ func (b *builder) place(d catalog.Definition) Place {
 func (b *builder) inbound(d catalog.Definition) {
 	ref := d.Ref()
 	for _, p := range d.Ports {
+		multiplex := multiplexSetting(b, ref)
 		name := proxy.ServerName(p.Name, d.ID, ref.Name, ref.Namespace)
 		in := proxy.Inbound{
 			ServerName: name, Service: b.identity(ref), Instance: d.ID, Port: p.Name, Protocol: p.Protocol,
 			Local: join(d.Host(), p.Port), Outside: outside(d, p.Port), Delivery: p.Delivery, Network: b.place(d).Network, Egress: b.place(d).Egress,
-			NoMultiplex: multiplexDisabled(b, ref),
+			NoMultiplex: disabled(multiplex), MultiplexSessions: enabled(multiplex),
 		}
 		if relay := b.place(d).Relay; in.Outside != nil && relay != nil {
 			in.Local, in.Outside.Relay = relay.Address, relay // never the application's own port

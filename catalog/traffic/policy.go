@@ -36,7 +36,8 @@ type ServicePolicy struct {
 	Filters          []Filter          `json:"filters,omitempty"`
 	// TLSOrigination, if set, makes the service's own proxies connect to its instances with TLS.
 	TLSOrigination *catalog.ExternalTLS `json:"tls_origination,omitempty"`
-	// Multiplex, if false, gives each TCP session and HTTP/1 connection its own connection between the proxies. nil means true.
+	// Multiplex, if true, lets TCP sessions share connections between proxies. If nil, only small HTTP/1.1 requests share them, and
+	// if false, neither do.
 	Multiplex *bool `json:"multiplex,omitempty"`
 	// Aperture, if false, makes even a quiet caller of a large service use all of its instances. nil means true.
 	Aperture *bool `json:"aperture,omitempty"`

@@ -10,7 +10,7 @@ import (
 
 // chain holds the stages that process a request. The stages are reused along with the request, so a request doesn't allocate.
 type chain struct {
-	outbound, inbound link // each precedes the first stage of its list
+	outbound, inbound stageBase // each precedes the first stage of its list
 
 	route      routeStage
 	filter     filterStage
@@ -63,7 +63,7 @@ type stage interface {
 	// forward passes the request on without blocking. It returns the stage itself, wrapping the next stage's response, or that
 	// response directly if the stage doesn't need to intercept it.
 	forward() l7.Response
-	base() *link
+	base() *stageBase
 }
 
 // needs is the set of features that a request uses. A request skips the stages it doesn't need: their code goes cold between
@@ -89,19 +89,19 @@ type step struct {
 	when  needs
 }
 
-// link is embedded in every stage. A stage overrides the response methods it needs, but never Cancel, Blocking or Trailers: the
+// stageBase is embedded in every stage. A stage overrides the response methods it needs, but never Cancel, Blocking or Trailers: the
 // request implements those for the whole chain, so only the consumer's goroutine touches a stage.
-type link struct {
+type stageBase struct {
 	l7.Response
 	r    *request
 	step step
-	next *link
+	next *stageBase
 }
 
-func (l *link) base() *link { return l }
+func (l *stageBase) base() *stageBase { return l }
 
 // pass forwards to the next stage that the request needs.
-func (l *link) pass() l7.Response {
+func (l *stageBase) pass() l7.Response {
 	next := l.next
 	for next.step.when&^l.r.needs != 0 {
 		next = next.next
@@ -110,20 +110,20 @@ func (l *link) pass() l7.Response {
 }
 
 // Close implements l7.Response.
-func (l *link) Close() {
+func (l *stageBase) Close() {
 	if l.Response != nil {
 		l.Response.Close()
 		l.Response = nil
 	}
 }
 
-func (r *request) compose(steps ...step) (start link) {
-	var next *link
+func (r *request) compose(steps ...step) (start stageBase) {
+	var next *stageBase
 	for _, s := range slices.Backward(steps) {
 		l := s.stage.base()
-		*l, next = link{r: r, step: s, next: next}, l
+		*l, next = stageBase{r: r, step: s, next: next}, l
 	}
-	return link{r: r, next: next}
+	return stageBase{r: r, next: next}
 }
 
 // final reports whether a head is the last one of its response.

@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/meter"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/multiplex"
@@ -36,11 +37,11 @@ const refusalGrace = 10 * time.Second
 type connection struct {
 	telemetry *telemetry
 	direction flow.Direction
-	listener  string    // outbound: the name of the listener
-	name      string    // inbound: the server name
-	source    spiffe.ID // inbound: the peer
-	sourceKey uint64    // of the peer, for rate limits
-	peer      *peerAuth // nil without a connection to another proxy; outbound: mu guards it
+	listener  string      // outbound: the name of the listener
+	name      string      // inbound: the server name
+	source    spiffe.ID   // inbound: the peer
+	sourceKey uint64      // of the peer, for rate limits
+	stream    link.Stream // nil without a connection to another proxy; outbound: mu guards it
 	started   time.Time
 	app       *sock.Conn // outbound: the application's side
 	permit    *permit
@@ -149,7 +150,7 @@ func (c *connection) hold(i int, nc net.Conn) {
 	defer c.mu.Unlock()
 	c.sides[i] = nc
 	if c.cut && nc != nil {
-		reset(nc)
+		sock.Reset(nc)
 	}
 }
 
@@ -161,6 +162,23 @@ func (c *connection) client() net.Addr {
 		return nil
 	}
 	return c.sides[0].RemoteAddr()
+}
+
+// clientLeft applies a test to the client's socket. It also returns true if the proxy has closed that socket, or if there is none,
+// as in a call to an authorizer.
+func (c *connection) clientLeft(closed func(fd uintptr) bool) bool {
+	c.mu.Lock()
+	client, accepted := c.sides[0], c.stream
+	c.mu.Unlock()
+
+	if c.direction == flow.Inbound && accepted != nil {
+		return accepted.Abandoned()
+	}
+
+	left := true
+	sock.Control(client, func(fd uintptr) { left = closed(fd) })
+
+	return left
 }
 
 // abort resets both sides of the connection. It returns false if the connection was already aborted.
@@ -180,7 +198,7 @@ func (c *connection) abort(ctx context.Context, reason Reason) bool {
 	}
 	for _, side := range c.sides {
 		if side != nil {
-			reset(side)
+			sock.Reset(side)
 		}
 	}
 	c.telemetry.metrics.Cut.WithLabelValues(string(c.direction), string(reason)).Inc()
@@ -345,11 +363,11 @@ func (c *connection) reviewOutbound(s *snapshot) Reason {
 // reviewHTTP closes a connection when one of its newest certificates expires. Normally, both sides have proved renewed ones long
 // before that, or the caller's proxy has switched connections (see renewMargin). Any that remain are drained shortly before expiry.
 func (c *connection) reviewHTTP(now time.Time) Reason {
-	peer := c.peer.proof()
-	if peer.expired(now) {
+	peer := c.authLocked().Proof()
+	if peer.Expired(now) {
 		return ReasonExpired
 	}
-	if peer.expired(now.Add(drainMargin)) {
+	if peer.Expired(now.Add(drainMargin)) {
 		c.drainLocked()
 	}
 	if c.aged(now) {
@@ -365,9 +383,9 @@ func (c *connection) aged(now time.Time) bool { return c.maxAge > 0 && now.Sub(c
 // newest certificates has expired.
 func (c *connection) reviewTCP(now time.Time, limit time.Duration) Reason {
 	idle, asking := c.lastWrite(now)
-	peer := c.peer.proof()
+	peer := c.authLocked().Proof()
 	switch {
-	case peer.expired(now) && (idle >= sweepInterval || peer.expired(now.Add(-expiryGrace))):
+	case peer.Expired(now) && (idle >= sweepInterval || peer.Expired(now.Add(-expiryGrace))):
 		return ReasonExpired
 	case c.spliced && limit > 0 && idle > limit:
 		return ReasonIdle

@@ -36,7 +36,7 @@ func (p *Plane) serveCaptured(ctx context.Context, nc *sock.Conn, listener strin
 	p.telemetry.metrics.Refused.WithLabelValues(string(flow.Outbound), string(reason)).Inc()
 	p.log.LogAttrs(ctx, slog.LevelDebug, "connection rejected", slog.String("listener", listener), slog.String("address", to.String()),
 		slog.String("reason", string(reason)), slog.Any("error", err))
-	reset(nc)
+	sock.Reset(nc)
 }
 
 // uncaptured reports whether c was captured but capture has since been turned off for its caller. The connection would hang without

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // These constants shape the gradual close of sessions that are still allowed. See ADR 0049.
@@ -98,7 +99,7 @@ func (c *connection) activityLocked(now time.Time) (idle time.Duration, busy boo
 	if idle, busy = c.lastWrite(now); busy || idle < shortPause {
 		return idle, busy
 	}
-	socket, ok := under(c.sides[0]).(interface{ Unsent() bool })
+	socket, ok := sock.Bare(c.sides[0]).(interface{ Unsent() bool })
 	return idle, ok && socket.Unsent()
 }
 
@@ -123,7 +124,7 @@ func (c *connection) drainWindow(now time.Time, s *snapshot) (w closeWindow) {
 
 // fromMeshLocked reports whether c is an admitted connection from another proxy. A local application's call to an external host is
 // inbound too, but has no peer. c.mu must be held.
-func (c *connection) fromMeshLocked() bool { return c.admitted && c.peer != nil && c.inbound != nil }
+func (c *connection) fromMeshLocked() bool { return c.admitted && c.stream != nil && c.inbound != nil }
 
 // lingerWindow returns the window before a connection to a removed instance, listener or site reaches proxy.LingerTime. c.mu must be held.
 func (c *connection) lingerWindow(now time.Time) closeWindow {
@@ -135,13 +136,13 @@ func (c *connection) lingerWindow(now time.Time) closeWindow {
 
 // expiryWindow returns the window before a certificate expires on a TCP session that can't switch to a renewed one. c.mu must be held.
 func (c *connection) expiryWindow(now time.Time) closeWindow {
-	if c.peer == nil || c.peer.renewable() || !c.usage.open.Load() {
+	if c.stream == nil || c.authLocked().Renewable() || !c.usage.open.Load() {
 		return closeWindow{}
 	}
-	proof := c.peer.proof()
-	until := proof.until
-	if proof.own != nil && proof.own.NotAfter().Before(until) {
-		until = proof.own.NotAfter()
+	proof := c.authLocked().Proof()
+	until := proof.Until
+	if proof.Own != nil && proof.Own.NotAfter().Before(until) {
+		until = proof.Own.NotAfter()
 	}
 	return upcoming(now, closeWindow{reason: ReasonExpired, until: until, optional: true}, min(closeLead, until.Sub(c.started)/10))
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/internal/link"
 )
 
 // This file serves Traefik, which calls the mesh port as it would call a Consul sidecar (ADR 0088). Its SNI names a service rather than
@@ -89,28 +90,6 @@ func (s *snapshot) consulRoute(serverName string) *consulRoute {
 	return s.consulRoutes[strings.ToLower(serverName)]
 }
 
-// withConsulRoutes returns the mesh port's TLS configuration for a handshake that starts under s. Clients are verified in the same way
-// for all names.
-func withConsulRoutes(base *tls.Config, s *snapshot) *tls.Config {
-	if len(s.consulRoutes) == 0 {
-		return base
-	}
-
-	config := base.Clone()
-	config.GetConfigForClient = func(hello *tls.ClientHelloInfo) (chosen *tls.Config, _ error) {
-		route := s.consulRoute(hello.ServerName)
-		if route != nil {
-			chosen = base.Clone()
-			chosen.NextProtos = route.protocols()
-			chosen.GetCertificate = route.certificate
-		}
-
-		return chosen, nil
-	}
-
-	return config
-}
-
 func (r *consulRoute) certificate(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	if r.leaf == nil {
 		return nil, &noLeafError{id: r.service}
@@ -122,10 +101,10 @@ func (r *consulRoute) certificate(*tls.ClientHelloInfo) (*tls.Certificate, error
 // protocols returns the ALPN protocols in order of preference. Traefik always offers h2, whatever the application supports.
 func (r *consulRoute) protocols() []string {
 	if slices.ContainsFunc(r.ports, func(port consulPort) bool { return port.appVersion(v1) == v1 }) {
-		return []string{alpnHTTP1, alpnHTTP2}
+		return []string{link.HTTP1, link.HTTP2}
 	}
 
-	return []string{alpnHTTP2, alpnHTTP1}
+	return []string{link.HTTP2, link.HTTP1}
 }
 
 // resolveConsulName picks an instance for a completed handshake that used a Consul name. It changes cs to the server name and the
@@ -161,10 +140,10 @@ func (p consulPort) defaultProtocol(source spiffe.ID) string {
 	refusal, _ := p.refusesSession()
 
 	if p.declaredTCP && decision.Reason != intentions.ReasonNotHTTP && refusal == "" {
-		return alpnTCP
+		return link.TCP
 	}
 
-	return alpnHTTP1
+	return link.HTTP1
 }
 
 // reviewConsulCaller drains an HTTP connection whose instance no longer takes Traefik's calls. Traefik would keep using it, because

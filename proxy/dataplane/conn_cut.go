@@ -7,59 +7,10 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/meter"
 	"github.com/meshd/meshd/proxy/flow/tally"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/meshlink"
-	"github.com/meshd/meshd/proxy/multiplex"
 )
-
-// announceCut records why a link is about to be reset, and tells the other proxy if it supports that. It never blocks.
-func (a *peerAuth) announceCut(reason Reason) {
-	if a == nil {
-		return
-	}
-	a.conn.SetCause(&meshlink.CutError{Reason: string(reason)})
-	if a.link != nil {
-		a.link.AnnounceCut(string(reason))
-	}
-}
-
-// cause returns why either proxy reset the link, or nil.
-func (a *peerAuth) cause() *meshlink.CutError {
-	if a == nil {
-		return nil
-	}
-	return meshlink.AsCut(a.conn.Cause())
-}
-
-// cut resets a connection to another proxy or to an external host, with a reason for the requests that fail as a result.
-func (d *dialedConn) cut(reason Reason) {
-	d.auth.announceCut(reason)
-	reset(d)
-}
-
-// announceCutOn is announceCut for conn, which is the link or one of its channels.
-func (a *peerAuth) announceCutOn(conn net.Conn, reason Reason) {
-	channel, isChannel := conn.(*multiplex.Channel)
-
-	// These reasons are about to reset the whole link, which discards queued frames. The link's own frame comes first, because it is
-	// dropped while they are being written.
-	if !isChannel || reason == ReasonRevoked || reason == ReasonUntrusted {
-		a.announceCut(reason)
-	}
-
-	if isChannel {
-		channel.AnnounceCut(string(reason))
-	}
-}
-
-// causeOn is cause for conn, which is the link, one of its channels, or nil.
-func (a *peerAuth) causeOn(conn net.Conn) *meshlink.CutError {
-	if channel, ok := conn.(*multiplex.Channel); ok {
-		return cmp.Or(channel.Cut(), a.cause())
-	}
-
-	return a.cause()
-}
 
 // meshSideLocked returns the side that leads to the other proxy, or nil. c.mu must be held.
 func (c *connection) meshSideLocked() net.Conn {
@@ -72,9 +23,14 @@ func (c *connection) meshSideLocked() net.Conn {
 
 // announceCutLocked announces an abort on the links that it will reset. c.mu must be held.
 func (c *connection) announceCutLocked(reason Reason) {
-	link := c.meshSideLocked()
-	if link != nil { // otherwise, the link may already carry its next session
-		c.peer.announceCutOn(link, reason)
+	if c.stream != nil && c.meshSideLocked() != nil { // otherwise, the link may already carry its next session
+		// These reasons are about to reset the whole link, which discards queued frames. The link's own frame comes first, because it
+		// is dropped while they are being written.
+		if auth := c.stream.Auth(); auth.Multiplexed && (reason == ReasonRevoked || reason == ReasonUntrusted) {
+			auth.AnnounceCut(string(reason))
+		}
+
+		c.stream.AnnounceCut(string(reason))
 	}
 	if c.direction == flow.Outbound {
 		for r := c.requests; r != nil; r = r.after {
@@ -89,11 +45,8 @@ func (r *request) announceCut(reason Reason) {
 	defer r.mu.Unlock()
 	if call, ok := r.awaited.(l7.SocketOwner); ok {
 		call.WithSocket(func(socket net.Conn) {
-			switch socket := socket.(type) {
-			case *dialedConn:
-				socket.auth.announceCut(reason)
-			case *multiplex.Channel:
-				socket.AnnounceCut(string(reason))
+			if announcer, ok := socket.(interface{ AnnounceCut(reason string) }); ok {
+				announcer.AnnounceCut(string(reason))
 			}
 		})
 	}
@@ -103,11 +56,12 @@ func (r *request) announceCut(reason Reason) {
 // connection doesn't own, and may be nil.
 func (c *connection) cutOf(linkErr error) flow.Cut {
 	c.mu.Lock()
-	reason, cause := c.reason, c.peer.causeOn(c.meshSideLocked())
-	c.mu.Unlock()
-	if cause == nil {
-		cause = meshlink.AsCut(linkErr)
+	reason, cause := c.reason, meshlink.AsCut(linkErr)
+	if c.stream != nil {
+		cause = cmp.Or(c.stream.Cut(), cause)
 	}
+	c.mu.Unlock()
+
 	self := c.direction.Party()
 	switch {
 	case reason != "":
@@ -115,19 +69,19 @@ func (c *connection) cutOf(linkErr error) flow.Cut {
 	case cause == nil:
 		return flow.Cut{}
 	case cause.Remote:
-		return flow.Cut{Reason: string(knownCutReason(cause.Reason)), By: self.Other(), ReportedBy: self}
+		return flow.Cut{Reason: string(knownCutReason(cause)), By: self.Other(), ReportedBy: self}
 	default:
 		return flow.Cut{Reason: cause.Reason, By: self, ReportedBy: self}
 	}
 }
 
 // knownCutReason validates a reason from another proxy, which must not be able to put arbitrary text into logs and counters.
-func knownCutReason(text string) Reason {
-	if parseRefusal(text) != nil {
+func knownCutReason(cause *meshlink.CutError) Reason {
+	if link.RefusalOf(cause) != nil {
 		return ReasonOverload
 	}
 
-	switch reason := Reason(text); reason {
+	switch reason := Reason(cause.Reason); reason {
 	case ReasonPolicyChanged, ReasonRemoved, ReasonRoleLost, ReasonDraining, ReasonDrained, ReasonIdle, ReasonAged, ReasonExpired,
 		ReasonUntrusted, ReasonRevoked, ReasonLost, ReasonFilterRefused, ReasonFilterFailed, ReasonFilterMissing,
 		ReasonOverload, ReasonClientGone:
@@ -163,8 +117,8 @@ func (f *flowCounter) requestCut(rec *l7.Record, r *request) flow.Cut {
 	return cut
 }
 
-func (f *flowCounter) countCut(link meter.Link, cut flow.Cut) {
-	if cut.Reason != "" && !link.Destination.IsZero() {
-		f.meter.Edge(link).Counter(&meter.Outcome{Side: tally.Ejection, Reason: tally.CutReason(cut)}).Session()
+func (f *flowCounter) countCut(edge meter.Link, cut flow.Cut) {
+	if cut.Reason != "" && !edge.Destination.IsZero() {
+		f.meter.Edge(edge).Counter(&meter.Outcome{Side: tally.Ejection, Reason: tally.CutReason(cut)}).Session()
 	}
 }

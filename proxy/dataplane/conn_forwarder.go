@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/proxy/detect"
 	"github.com/meshd/meshd/proxy/egress"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -268,7 +269,7 @@ func (f *forwarder) forwardTraffic(to forwardTarget, t egress.Target, hello []by
 		reason = f.toGateway(append(t.Preamble(), hello...))
 	default:
 		var in *inboundRoute
-		if in, _, reason = p.admit(f.ctx, c, p.plan.current(), alpnTCP); reason == "" {
+		if in, _, reason = p.admit(f.ctx, c, p.plan.current(), link.TCP); reason == "" {
 			p.spliceOutside(f.ctx, c, in, f.client, hello)
 		}
 	}
@@ -315,7 +316,7 @@ func (f *forwarder) handle(ex *l7.Exchange, v httpVersion) l7.Response {
 		}
 	default:
 		if ex.Conn.User = f.take(to, ""); to.direct != "" {
-			if _, _, reason := p.admit(f.ctx, f.conn, p.plan.current(), alpnHTTP1); reason != "" {
+			if _, _, reason := p.admit(f.ctx, f.conn, p.plan.current(), link.HTTP1); reason != "" {
 				ex.Conn.User, refusal = f.take(forwardTarget{}, ""), &l7.Error{Reason: l7.Draining, Detail: string(reason)}
 			}
 		}

@@ -11,7 +11,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/proxy/internal/liveness"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/ratelimit"
@@ -19,28 +19,18 @@ import (
 	"github.com/meshd/meshd/proxy/tlsrecord"
 )
 
-// The timeouts of kept links (ADR 0045).
-const (
-	// linkIdleTimeout is how long a caller keeps an idle link.
-	linkIdleTimeout = 30 * time.Second
-	// maxLinkAge is the age from which a caller opens no more sessions on a link, so that traffic keys are replaced regularly.
-	maxLinkAge = 5 * time.Minute
-	// linkDoneTimeout is how long a link may take to become ready after a session, before it is closed instead.
-	linkDoneTimeout = time.Second
-)
-
 // The destination's limits on kept links. Its timeouts are longer than the caller's, so the caller normally closes a link first.
 const (
 	maxIdleInboundLinks = 2048
-	inboundLinkIdle     = 2 * linkIdleTimeout
-	inboundLinkAge      = 2 * maxLinkAge
+	inboundLinkIdle     = 2 * link.IdleTimeout
+	inboundLinkAge      = 2 * link.MaxAge
 )
 
 // inboundLink is an authenticated connection on the mesh port. Its identities are immutable, so every session that it carries has the
 // same caller and the same instance.
 type inboundLink struct {
 	socket   *sock.Conn
-	auth     *peerAuth
+	auth     *link.Auth
 	source   spiffe.ID
 	name     string // the server name
 	listener string
@@ -51,28 +41,29 @@ type inboundLink struct {
 }
 
 // authenticate fills in l after a handshake that started under the snapshot begun.
-func (l *inboundLink) authenticate(t *telemetry, monitor *liveness.Monitor, conn *tlsrecord.Conn, cs *tls.ConnectionState, begun *snapshot) (err error) {
+func (l *inboundLink) authenticate(links *link.Manager, conn *tlsrecord.Conn, cs *tls.ConnectionState, begun, current *snapshot) (err error) {
 	if l.source, err = ca.PeerID(*cs); err != nil {
 		return err
 	}
 	l.name = cs.ServerName
 	var own *ca.Leaf
-	for _, s := range [...]*snapshot{begun, t.plan.current()} { // the instance may have been added during the handshake
+	for _, s := range [...]*snapshot{begun, current} { // the instance may have been added during the handshake
 		if in := s.inbounds[l.name]; in != nil {
 			own = cmp.Or(own, in.leaf)
 		}
 	}
-	l.auth, err = newPeerAuth(t, conn, cs, meshlink.Destination, own, begun, monitor.Watch(l.socket))
-	l.user = share.User{Service: identityOf(own), Caller: l.source}
+	handshake := link.Handshake{Conn: conn, State: cs, Role: meshlink.Destination, Own: own, TrustEpoch: begun.trustEpoch}
+	l.auth, err = links.NewAuth(handshake, links.Liveness.Watch(l.socket))
+	l.user = share.User{Service: l.auth.Proof().OwnID(), Caller: l.source}
 	return err
 }
 
-// newConnection returns the table entry for the link's next session, or for its only use.
-func (l *inboundLink) newConnection(t *connTable, permit *permit) *connection {
+// newConnection returns the table entry for one of the link's streams.
+func (l *inboundLink) newConnection(t *connTable, permit *permit, accepted link.Stream) *connection {
 	c := t.newConnection(flow.Inbound)
 	c.permit = permit
 	c.consul = l.consul
-	c.source, c.sourceKey, c.name, c.peer = l.source, ratelimit.SourceKey(l.source), l.name, l.auth
+	c.source, c.sourceKey, c.name, c.stream = l.source, ratelimit.SourceKey(l.source), l.name, accepted
 	c.origin = origin{remote: addrPort(l.socket.RemoteAddr()).Addr(), local: addrPort(l.socket.LocalAddr()).Addr()}
 	return c
 }
@@ -80,7 +71,7 @@ func (l *inboundLink) newConnection(t *connTable, permit *permit) *connection {
 // reusable reports whether the link may accept another session under s.
 func (l *inboundLink) reusable(now time.Time, s *snapshot) bool {
 	in := s.inbounds[l.name]
-	return in != nil && in.Service == identityOf(l.auth.proof().own) && l.auth.reusable(now, s, inboundLinkAge)
+	return in != nil && in.Service == l.auth.Proof().OwnID() && l.auth.Reusable(now, s.trust(), inboundLinkAge)
 }
 
 // sending reports whether the last session's data is still waiting for a slow client. The link then stays open even if it can't be
@@ -92,38 +83,38 @@ func (l *inboundLink) sending() bool { return l.socket.Unsent() }
 func (p *Plane) serveKeptLink(ctx context.Context, l *inboundLink, begun *snapshot, permit *permit) {
 	p.tasks.Add(1) // between sessions, the listeners don't count this goroutine
 	defer p.tasks.Done()
-	stop := context.AfterFunc(ctx, l.auth.link.Close) // no table has the link yet
+	stop := context.AfterFunc(ctx, l.auth.Frames.Close) // no table has the link yet
 
 	// An outage can delay the first session, but it must not start on an expired certificate.
-	session, err := l.auth.link.Accept(earlier(time.Now().Add(kernelConnectTimeout), l.auth.proof().until))
+	session, err := l.auth.Frames.Accept(earlier(time.Now().Add(kernelConnectTimeout), l.auth.Proof().Until))
 	if stop(); err != nil { // the caller has given up, or violated the protocol
 		p.log.LogAttrs(ctx, slog.LevelDebug, "link closed before its first session", slog.String("source", l.source.String()), slog.Any("error", err))
 		p.listeners.release(permit)
 	}
 	for session != nil {
-		alpn := alpnTCP
+		alpn := link.TCP
 		if session.WantsReceipt() {
-			alpn = alpnReceipt
+			alpn = link.TCPReceipt
 		}
-		c := l.newConnection(&p.conns, permit)
+		c := l.newConnection(&p.conns, permit, l.auth.SessionStream(session))
 		c.origin.relayed = session.Client()
 		done := func() { p.listeners.release(c.permit) }
-		if p.serveInbound(ctx, c, begun, l.socket, session, alpn, done); c.tunneled {
+		if p.serveInbound(ctx, c, begun, l.socket, alpn, done); c.tunneled {
 			return // an HTTP server has taken over the session, and its link
 		}
 		c.hold(0, nil) // a review that still has c must not reset the next session
-		if !session.Release(linkDoneTimeout) {
+		if !session.Release(link.DoneTimeout) {
 			return
 		}
 		session, begun, permit = p.nextSession(ctx, l)
 	}
-	l.auth.link.Close()
+	l.auth.Frames.Close()
 }
 
 // nextSession waits for the caller to reuse an idle link, and returns a nil session if the link must be closed instead. Closing it
 // is always safe: the caller has sent no data yet, and falls back to a new connection, which is refused with a reason if necessary.
 func (p *Plane) nextSession(ctx context.Context, l *inboundLink) (session *meshlink.Session, s *snapshot, next *permit) {
-	l.idleAtAge.Store(int64(time.Since(l.auth.opened)))
+	l.idleAtAge.Store(int64(time.Since(l.auth.Opened)))
 	idle := &p.conns.idleLinks
 	idle.add(l) // first, so that a concurrent plan change or drain either finds the link, or is seen below
 	now := time.Now()
@@ -132,7 +123,7 @@ func (p *Plane) nextSession(ctx context.Context, l *inboundLink) (session *meshl
 		idle.remove(l)
 		return nil, nil, nil
 	}
-	session, err := l.auth.link.Accept(now.Add(inboundLinkIdle))
+	session, err := l.auth.Frames.Accept(now.Add(inboundLinkIdle))
 	if !idle.take(l) || err != nil {
 		return nil, nil, nil
 	}
@@ -150,16 +141,16 @@ func (p *Plane) nextSession(ctx context.Context, l *inboundLink) (session *meshl
 func (t *connTable) closeIdleLinks(keep func(*inboundLink) bool) {
 	for _, l := range t.idleLinks.all() {
 		if !keep(l) && t.idleLinks.take(l) { // otherwise, a session has just started
-			l.auth.link.Close()
+			l.auth.Frames.Close()
 		}
 	}
 }
 
 // readmit counts a session on a kept link, or a channel, as a connection that the listener has accepted. It returns nil if the listener is
 // closed, or if the link's user has no room.
-func (ls *listeners) readmit(ctx context.Context, link *inboundLink) *permit {
+func (ls *listeners) readmit(ctx context.Context, from *inboundLink) *permit {
 	ls.mu.Lock()
-	l := ls.byName[link.listener]
+	l := ls.byName[from.listener]
 	if l == nil {
 		ls.mu.Unlock()
 		return nil
@@ -168,7 +159,7 @@ func (ls *listeners) readmit(ctx context.Context, link *inboundLink) *permit {
 	p := ls.reserve(l)
 	ls.mu.Unlock()
 
-	if p.acquire(ctx, link.user) != "" {
+	if p.acquire(ctx, from.user) != "" {
 		ls.release(p)
 		return nil
 	}

@@ -7,7 +7,9 @@ import (
 
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/liveness"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // resetLostConns applies the rule of package liveness to the connections with other proxies and external hosts. Connections with
@@ -16,7 +18,7 @@ func (t *connTable) resetLostConns(ctx context.Context, now time.Time, config *p
 	nodes := nodeStates{config: config}
 
 	// A host probe can finish at any moment. Judging the links first ensures that the sessions of a lost link are lost too.
-	lostLinks := slices.DeleteFunc(slices.Concat(t.dialed.all(), t.external.all()), func(d *dialedConn) bool {
+	lostLinks := slices.DeleteFunc(slices.Concat(t.dialed.All(), t.external.All()), func(d *link.Conn) bool {
 		return !nodes.dialedLost(now, d)
 	})
 
@@ -28,13 +30,13 @@ func (t *connTable) resetLostConns(ctx context.Context, now time.Time, config *p
 	}
 
 	for _, d := range lostLinks {
-		d.cut(ReasonLost)
+		d.Cut(string(ReasonLost))
 	}
 
-	for _, l := range t.sharedLinks.all() {
+	for _, l := range t.multiplexedLinks.all() {
 		if nodes.acceptedLost(now, l.auth) {
-			l.auth.announceCut(ReasonLost)
-			reset(l.socket)
+			l.auth.AnnounceCut(string(ReasonLost))
+			sock.Reset(l.socket)
 		}
 	}
 }
@@ -42,14 +44,17 @@ func (t *connTable) resetLostConns(ctx context.Context, now time.Time, config *p
 // lost reports whether a link that the connection depends on is lost.
 func (c *connection) lost(now time.Time, nodes *nodeStates) bool {
 	c.mu.Lock()
-	peer, server := c.peer, c.sides[1]
+	peer, server := c.authLocked(), c.sides[1]
 	c.mu.Unlock()
 
 	if c.direction == flow.Inbound && peer != nil && nodes.acceptedLost(now, peer) {
 		return true
 	}
 
-	dialed := dialedUnder(server)
+	dialed, _ := sock.Bare(server).(*link.Conn) // it may lead to an external host
+	if c.direction == flow.Outbound && peer != nil && server != nil {
+		dialed = peer.Dialed()
+	}
 
 	return dialed != nil && nodes.dialedLost(now, dialed)
 }
@@ -61,37 +66,37 @@ type nodeStates struct {
 	up       map[string]bool // by node; false if it is stale
 }
 
-func (n *nodeStates) acceptedLost(now time.Time, auth *peerAuth) bool {
-	if !auth.liveness.Check(now) {
+func (n *nodeStates) acceptedLost(now time.Time, auth *link.Auth) bool {
+	if !auth.Liveness.Check(now) {
 		return false
 	}
 
-	return auth.liveness.Lost(now, liveness.Policy{
+	return auth.Liveness.Lost(now, liveness.Policy{
 		Timeout:  n.config.Limits.UnreachableTimeout.Std(),
-		NodeDown: slices.Contains(n.config.StaleCallers, auth.proof().key),
+		NodeDown: slices.Contains(n.config.StaleCallers, auth.Proof().Key),
 	})
 }
 
-func (n *nodeStates) dialedLost(now time.Time, d *dialedConn) bool {
-	if !d.liveness.Check(now) {
+func (n *nodeStates) dialedLost(now time.Time, d *link.Conn) bool {
+	if !d.Liveness.Check(now) {
 		return false
 	}
 
 	address := d.RemoteAddr().String()
 
-	return d.liveness.Lost(now, liveness.Policy{
+	return d.Liveness.Lost(now, liveness.Policy{
 		Timeout:   n.config.Limits.UnreachableTimeout.Std(),
-		NodeDown:  d.endpoint != nil && n.nextHopDown(d, address),
+		NodeDown:  d.Endpoint != nil && n.nextHopDown(d, address),
 		Address:   address,
-		Datagrams: d.datagrams,
+		Datagrams: d.Datagrams,
 	})
 }
 
 // nextHopDown reports whether the node at the other end of a link's TCP connection is stale or removed.
-func (n *nodeStates) nextHopDown(d *dialedConn, address string) bool {
-	key := &d.endpoint.key
-	if d.viaGateway {
-		peer := n.config.Peer(key.service.TrustDomain)
+func (n *nodeStates) nextHopDown(d *link.Conn, address string) bool {
+	target := d.Endpoint
+	if d.ViaGateway {
+		peer := n.config.Peer(target.Service.TrustDomain)
 		return peer == nil || !slices.Contains(peer.Gateways, address)
 	}
 
@@ -99,11 +104,11 @@ func (n *nodeStates) nextHopDown(d *dialedConn, address string) bool {
 		n.buildIndex()
 	}
 
-	if up, ok := n.up[key.Node]; ok {
+	if up, ok := n.up[target.Node]; ok {
 		return !up
 	}
 
-	return n.clusters[key.Cluster] // without the cluster, the node's absence means nothing
+	return n.clusters[target.Cluster] // without the cluster, the node's absence means nothing
 }
 
 func (n *nodeStates) buildIndex() {

@@ -3,25 +3,22 @@ package dataplane
 import (
 	"cmp"
 	"context"
-	"crypto/tls"
 	"log/slog"
 	"net"
 	"time"
 
-	"github.com/meshd/meshd/ca"
-	"github.com/meshd/meshd/ca/handshake"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/internal/readiness"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/roles"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/proxyproto"
 	"github.com/meshd/meshd/proxy/sock"
-	"github.com/meshd/meshd/proxy/tlsrecord"
 )
 
 // serveMesh serves one connection from another proxy.
@@ -29,7 +26,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 	accepted := time.Now()
 	begun := p.plan.current()
 	conn, cs, err := p.meshPort.handshakeWithProxy(ctx, nc, begun)
-	if readiness.IsProbe(cs.ServerName) { // the handshake was the response, and isn't a failed call
+	if readiness.IsProbe(cs.ServerName) || cs.NegotiatedProtocol == link.Subflow { // closing is the response, and isn't a failed call
 		_ = nc.Close()
 		done()
 		return
@@ -38,7 +35,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 	l := &inboundLink{socket: nc, listener: listener}
 	if err == nil {
 		l.consul = resolveConsulName(&cs, begun, p.plan.current())
-		err = l.authenticate(&p.telemetry, p.liveness, conn, &cs, begun)
+		err = l.authenticate(&p.links, conn, &cs, begun, p.plan.current())
 	}
 	if err != nil {
 		p.telemetry.refuseHandshake(ctx, nc, accepted, err, cs.ServerName)
@@ -50,8 +47,8 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 	lacking := permit.acquire(ctx, l.user)
 	switch {
 	case lacking == "":
-	case l.auth.multiplexed, cs.NegotiatedProtocol == alpnSubflow, cs.NegotiatedProtocol == roles.ALPN: // no call depends on these
-		reset(nc)
+	case l.auth.Multiplexed, cs.NegotiatedProtocol == roles.ALPN: // no call depends on these
+		sock.Reset(nc)
 		done()
 		return
 	default:
@@ -63,26 +60,20 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 		done()
 		return
 	}
-	if cs.NegotiatedProtocol == alpnSubflow {
-		serveSubflow(ctx, p, l)
-		done()
-		return
-	}
-	if cs.NegotiatedProtocol == alpnLinkTCP {
+	if cs.NegotiatedProtocol == link.Kept {
 		p.serveKeptLink(ctx, l, begun, permit)
 		return
 	}
-	if l.auth.multiplexed {
-		p.serveSharedLink(ctx, l, cs.NegotiatedProtocol, done)
+	if l.auth.Multiplexed {
+		p.serveMultiplexedLink(ctx, l, cs.NegotiatedProtocol, done)
 		return
 	}
-	alpn, _ := carriedProtocol(cs.NegotiatedProtocol)
-	p.serveInbound(ctx, l.newConnection(&p.conns, permit), begun, nc, conn, alpn, done)
+	p.serveInbound(ctx, l.newConnection(&p.conns, permit, l.auth.Stream()), begun, nc, link.Carried(cs.NegotiatedProtocol), done)
 }
 
-// serveInbound serves an authenticated connection, or one session on a kept link, and then calls done. conn runs over nc. The
-// order matters: identity, table, policy.
-func (p *Plane) serveInbound(ctx context.Context, c *connection, begun *snapshot, nc *sock.Conn, conn stream, alpn string, done func()) {
+// serveInbound serves one stream of the link on nc, and then calls done. The order matters: identity, table, policy.
+func (p *Plane) serveInbound(ctx context.Context, c *connection, begun *snapshot, nc *sock.Conn, alpn string, done func()) {
+	conn := c.stream.Conn()
 	c.hold(0, conn)
 	p.conns.enter(c)
 	leave := func() {
@@ -101,10 +92,10 @@ func (p *Plane) serveInbound(ctx context.Context, c *connection, begun *snapshot
 		p.refuseEgress(ctx, c, conn, alpn, reason)
 	case reason != "":
 		p.telemetry.refuse(ctx, c, reason)
-		rejectInbound(conn, alpn, reason)
+		c.reject(alpn, reason)
 	case v != 0:
 		client := net.Conn(conn)
-		if c.tunneled = isSession(alpn); c.tunneled {
+		if c.tunneled = link.IsSession(alpn); c.tunneled {
 			client, v = acceptTunneled(conn, alpn, v)
 		}
 		p.goServeHTTP(ctx, c, v, client, l7.ConnInfo{
@@ -114,7 +105,7 @@ func (p *Plane) serveInbound(ctx context.Context, c *connection, begun *snapshot
 		}, leave)
 		return
 	case c.permit.refused() != nil:
-		c.refuseSession(ctx, conn, alpn, c.permit.refused())
+		c.refuseSession(ctx, alpn, c.permit.refused())
 	case in.Egress:
 		p.serveEgress(ctx, c, conn, alpn)
 	case in.Protocol == catalog.ProtocolUDP:
@@ -126,12 +117,12 @@ func (p *Plane) serveInbound(ctx context.Context, c *connection, begun *snapshot
 }
 
 // serveSession proxies an admitted TCP session to the application. conn is TLS over nc.
-func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRoute, nc *sock.Conn, conn stream, alpn string) {
+func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRoute, nc *sock.Conn, conn sock.Duplex, alpn string) {
 	filtered, stop, reason := c.filterSession(ctx, in)
 	defer stop()
 	if reason != "" {
 		p.telemetry.refuse(ctx, c, reason)
-		rejectInbound(conn, alpn, reason)
+		c.reject(alpn, reason)
 		return
 	}
 	var greeting []byte
@@ -145,19 +136,19 @@ func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRout
 	if err != nil {
 		refusal := c.dialRefusal(err)
 		if refusal != nil {
-			c.refuseSession(ctx, conn, alpn, refusal)
+			c.refuseSession(ctx, alpn, refusal)
 			return
 		}
 
 		p.log.LogAttrs(ctx, slog.LevelDebug, "cannot connect to the application", slog.String("address", in.Local), slog.Any("error", err))
 		p.telemetry.refuse(ctx, c, ReasonConnect)
-		rejectInbound(conn, alpn, ReasonConnect)
+		c.reject(alpn, ReasonConnect)
 		return
 	}
-	server, _ := app.(stream) // always a stream, because the port isn't HTTP
+	server, _ := app.(sock.Duplex) // always a stream, because the port isn't HTTP
 	c.hold(1, server)
-	if alpn == alpnReceipt {
-		_, _ = conn.Write([]byte{receiptAccepted}) // the session finds out if the connection is broken
+	if alpn == link.TCPReceipt {
+		_, _ = conn.Write([]byte{link.ReceiptAccepted}) // the session finds out if the connection is broken
 	}
 	s := p.splicer.newSession(c, conn)
 	if s.open(server); filtered != nil {
@@ -167,81 +158,19 @@ func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRout
 	s.run()
 }
 
-// meshPort runs the server side of TLS handshakes with other proxies, and limits how many compute at once.
-type meshPort struct {
-	tls        *tls.Config
-	handshakes *handshake.Limiter
-	timeout    time.Duration
-}
-
-func newMeshPort(plan *activePlan, limits Limits) meshPort {
-	config := ca.ServerConfig(ca.ServerOptions{
-		Leaf:   plan.inboundCertificate,
-		Bundle: plan.bundle,
-		// Authorization is left to the intentions, which are checked once the connection is in the table.
-		Accept: ca.AcceptAny,
-		ALPN: []string{ // in order of preference
-			alpnSharedHTTP1, alpnLinkHTTP2, alpnLinkHTTP1, alpnLinkTCP, alpnLinkUDP, alpnHTTP2, alpnHTTP1, alpnReceipt, alpnTCP, alpnUDP,
-			roles.ALPN,
-		},
-	})
-	if canMultiplex {
-		config.NextProtos = append([]string{alpnMultiplexed, alpnSubflow}, config.NextProtos...)
-	}
-	explainRefusals(config)
-	// Short records at first would cost a system call for each 1,208 bytes.
-	config.DynamicRecordSizingDisabled = true
-	return meshPort{tls: config, handshakes: handshake.NewLimiter(limits.Handshakes), timeout: limits.HandshakeTimeout}
-}
-
-// handshake authenticates the remote side with a TLS server handshake.
-func (m *meshPort) handshake(ctx context.Context, nc *sock.Conn, config *tls.Config) (*tlsrecord.Conn, tls.ConnectionState, error) {
-	ctx, cancel := context.WithTimeout(ctx, m.timeout)
-	defer cancel()
-	during := &handshakeConn{Conn: nc, Turn: m.handshakes.Turn(addrPort(nc.RemoteAddr()).Addr())}
-	defer during.End()
-	return tlsrecord.Server(ctx, during, config)
-}
-
-// handshakeWithProxy is handshake for the mesh port, where the timeout ends with this side's response. A caller that has received
-// the response considers the link open and sends its call, so from then on the link must outlast an outage.
-func (m *meshPort) handshakeWithProxy(ctx context.Context, nc *sock.Conn, begun *snapshot) (*tlsrecord.Conn, tls.ConnectionState, error) {
-	ctx, cancel := context.WithTimeout(ctx, kernelConnectTimeout)
-	defer cancel()
-
-	during := &handshakeConn{Conn: nc, Turn: m.handshakes.Turn(addrPort(nc.RemoteAddr()).Addr()), awaitsHello: true}
-	defer during.End()
-
-	_ = nc.SetReadDeadline(time.Now().Add(m.timeout)) // if this fails, so does the handshake
-	return tlsrecord.Server(ctx, during, withConsulRoutes(m.tls, begun))
-}
-
-// handshakeConn is handshake.Conn over a socket, whose other methods the record layer needs.
-type handshakeConn struct {
-	*sock.Conn
-	handshake.Turn
-	awaitsHello bool // the socket has a read deadline, which the first write clears
-}
-
-// Read implements net.Conn.
-func (c *handshakeConn) Read(b []byte) (int, error) {
-	c.Release()
-	n, err := c.Conn.Read(b)
-	if err == nil {
-		c.Take()
-	}
-	return n, err
-}
-
-// Write implements net.Conn.
-func (c *handshakeConn) Write(b []byte) (int, error) {
-	if c.awaitsHello {
-		c.awaitsHello = false
-		_ = c.SetReadDeadline(time.Time{})
+// reject rejects an inbound stream before any data has been forwarded.
+func (c *connection) reject(alpn string, reason Reason) {
+	if alpn != link.TCPReceipt && alpn != link.UDP {
+		sock.Reset(c.stream.Conn())
+		return
 	}
 
-	c.Answer()
-	return c.Conn.Write(b)
+	switch reason {
+	case ReasonConnect, ReasonUnknownName, ReasonDraining, ReasonFilterMissing, ReasonOverload:
+		c.stream.Reject(link.ReceiptRefused)
+	default:
+		c.stream.Reject(link.ReceiptDenied)
+	}
 }
 
 // admit authorizes a connection that is already in the table, and rechecks if the plan changes in the meantime. begun is the
@@ -250,7 +179,7 @@ func (p *Plane) admit(ctx context.Context, c *connection, begun *snapshot, alpn 
 	for {
 		s := p.plan.current()
 		in = s.inbounds[c.name]
-		if in == nil && (alpn == alpnHTTP1 || alpn == alpnHTTP2) {
+		if in == nil && (alpn == link.HTTP1 || alpn == link.HTTP2) {
 			in = begun.inbounds[c.name] // a request is in transit and needs a response; see connection.survivesRemoval
 		}
 		if in == nil {
@@ -268,7 +197,7 @@ func (p *Plane) admit(ctx context.Context, c *connection, begun *snapshot, alpn 
 			return nil, 0, ReasonProtocol
 		}
 		if s != begun { // the roots that the handshake trusted may be gone
-			if reason := c.peer.proof().review(time.Now(), s, true, verdicts{}); reason != "" {
+			if reason := s.reviewProof(c.auth().Proof(), time.Now(), true, link.Verdicts{}); reason != "" {
 				return nil, 0, reason
 			}
 		}

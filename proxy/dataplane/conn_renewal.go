@@ -4,8 +4,8 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
-	"github.com/meshd/meshd/proxy/meshlink"
 )
 
 // maxOffers limits the renewals that one sweep starts in each direction. One new certificate can apply to thousands of links, and
@@ -17,13 +17,13 @@ const maxOffers = 250
 func (t *connTable) renewLinks(now time.Time, s *snapshot) {
 	offers := 0
 	for _, c := range t.live.all() {
-		if auth := c.pollLink(); c.direction == flow.Inbound && offers < maxOffers && auth.offerRenewal(now, s) {
+		if auth := c.pollLink(); c.direction == flow.Inbound && offers < maxOffers && auth.OfferRenewal(now, s.trust()) {
 			offers++
 		}
 	}
 	offers = 0
-	for _, d := range t.dialed.all() {
-		if offers < maxOffers && !d.idle.Load() && d.auth.offerRenewal(now, s) {
+	for _, d := range t.dialed.All() {
+		if offers < maxOffers && !d.Pooled() && d.Auth.OfferRenewal(now, s.trust()) {
 			offers++
 		}
 	}
@@ -32,26 +32,22 @@ func (t *connTable) renewLinks(now time.Time, s *snapshot) {
 // pollLink handles waiting frames in the two states in which no goroutine reads a link: a half-closed TCP session, and an HTTP/1
 // response at the destination. It returns the connection's authentication state, or nil for an idle HTTP/1 connection, which the
 // caller's pool would discard if it received a frame.
-func (c *connection) pollLink() *peerAuth {
+func (c *connection) pollLink() *link.Auth {
 	c.mu.Lock()
-	auth, sides, http, idle := c.peer, c.sides, c.http, c.requests == nil
+	auth, current, http, idle := c.authLocked(), c.stream, c.http, c.requests == nil
 	c.mu.Unlock()
-	if !auth.renewable() {
+	if !auth.Renewable() {
 		return nil
 	}
-	if auth.multiplexed { // a shared link always has a reader
+	if auth.Multiplexed { // it always has a reader
 		return auth
 	}
-	for _, side := range sides {
-		if session, ok := side.(*meshlink.Session); ok {
-			session.Poll()
-		}
-	}
+	current.PollFrames()
 	if server, ok := http.(*l7.ServerConn); ok && c.direction == flow.Inbound {
 		if idle && !c.tunneled { // tunneled was set before c.http
 			return nil
 		}
-		server.BetweenReads(auth.link.Poll)
+		server.BetweenReads(auth.Frames.Poll)
 	}
 	return auth
 }

@@ -92,7 +92,7 @@ type sniffedConn struct {
 	settled chan struct{} // closed with the outcome
 
 	// Upstream state. Read these fields only after ready is closed.
-	server stream
+	server sock.Duplex
 	done   func()
 	reason Reason        // why the far side is not open
 	ready  chan struct{} // closed once it is open, or can't be opened
@@ -132,7 +132,7 @@ func (p *Plane) serveAuto(ctx context.Context, c *connection, nc *sock.Conn, rou
 	case denied:
 		c.observeDenied(route, nil)
 		p.telemetry.refuse(ctx, c, ReasonDenied)
-		reset(nc)
+		sock.Reset(nc)
 	case is == speaksOther:
 		s.learn(s.peeker.protocol.String())
 		p.serveTCP(ctx, c, nc, route)
@@ -309,7 +309,7 @@ func (s *sniffedConn) race(ctx context.Context) {
 	if s.reason != "" {
 		<-s.over
 		s.plane.telemetry.refuse(ctx, s.conn, s.reason)
-		reset(s.client)
+		sock.Reset(s.client)
 		return
 	}
 	defer s.done()
@@ -330,7 +330,7 @@ func (s *sniffedConn) closeServer() {
 	}
 	s.conn.hold(1, nil)
 	s.conn.mu.Lock()
-	s.conn.peer, s.conn.maxAge = nil, 0
+	s.conn.stream, s.conn.maxAge = nil, 0
 	s.conn.mu.Unlock()
 	s.conn.endpoint = ""
 	s.conn.follow(s.route) // the session may have been for another service

@@ -4,13 +4,13 @@ import (
 	"cmp"
 	"errors"
 	"io"
-	"net"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/multiplex"
 	"github.com/meshd/meshd/proxy/sock"
@@ -34,18 +34,11 @@ var (
 	largePumpBuffers = sock.BufferPool{Size: 2*pumpSize + 1}
 )
 
-// stream is either side of a TCP session, plain or over TLS.
-type stream interface {
-	net.Conn
-	ReadPooled(l sock.BufferSource) (int, error)
-	CloseWrite() error
-}
-
 // pump copies one direction of a TCP session. It holds no buffer while idle.
 type pump struct {
 	conn     *connection
 	pipes    *sock.Pipes
-	src, dst stream
+	src, dst sock.Duplex
 	bytes    prometheus.Counter
 	up       bool // from the client
 	busy     bool // the last read was large
@@ -158,8 +151,8 @@ func (p *pump) bulk() error {
 }
 
 // plainSocket returns the socket of a side, or nil if it is wrapped, for example by TLS or a filter.
-func plainSocket(side stream) *sock.Conn {
-	if d, ok := side.(*dialedConn); ok {
+func plainSocket(side sock.Duplex) *sock.Conn {
+	if d, ok := side.(*link.Conn); ok {
 		return d.Conn
 	}
 	socket, _ := side.(*sock.Conn)
@@ -205,17 +198,17 @@ type splicer struct {
 type session struct {
 	splicer        *splicer
 	conn           *connection
-	client, server stream
+	client, server sock.Duplex
 	up, down       pump
 	broken         atomic.Bool
 }
 
-func (sp *splicer) newSession(c *connection, client stream) *session {
+func (sp *splicer) newSession(c *connection, client sock.Duplex) *session {
 	return &session{splicer: sp, conn: c, client: client}
 }
 
 // open sets the far side.
-func (s *session) open(server stream) {
+func (s *session) open(server sock.Duplex) {
 	s.server = server
 	s.up = pump{conn: s.conn, pipes: &s.splicer.pipes, src: s.client, dst: server, bytes: s.conn.edge.BytesSent, up: true}
 	s.down = pump{conn: s.conn, pipes: &s.splicer.pipes, src: server, dst: s.client, bytes: s.conn.edge.BytesReceived}
@@ -250,8 +243,8 @@ func (s *session) finish(p *pump) {
 }
 
 func (s *session) abort() {
-	reset(s.client)
-	reset(s.server)
+	sock.Reset(s.client)
+	sock.Reset(s.server)
 	if stop := s.conn.stopFilters; stop != nil { // one may hold up the other direction
 		stop()
 	}
@@ -278,7 +271,7 @@ func (s *session) end(other <-chan struct{}) {
 }
 
 // splice proxies a TCP session until it ends.
-func (sp *splicer) splice(c *connection, client, server stream) {
+func (sp *splicer) splice(c *connection, client, server sock.Duplex) {
 	s := sp.newSession(c, client)
 	s.open(server)
 	s.run()

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/link"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // connTable tracks every open connection, so that a plan change or a sweep can review it. A connection must be entered before its
@@ -16,11 +18,11 @@ type connTable struct {
 	telemetry *telemetry
 
 	live     set[*connection] // accepted connections, and UDP links
-	dialed   set[*dialedConn] // to other proxies, including pooled connections
-	external set[*dialedConn] // to hosts outside the mesh
+	dialed   link.Registry    // to other proxies, including pooled connections
+	external link.Registry    // to hosts outside the mesh
 
-	idleLinks   set[*inboundLink] // accepted TCP links that are between sessions
-	sharedLinks set[*sharedLink]  // accepted links whose channels are in live
+	idleLinks        set[*inboundLink]     // accepted TCP links that are between sessions
+	multiplexedLinks set[*multiplexedLink] // accepted links whose channels are in live
 
 	shutdownWindow closeWindow // set by Plane.CloseBy; Plane.mu guards it
 	shutdownCuts   cutCount
@@ -48,12 +50,12 @@ func (t *connTable) leave(c *connection) {
 // review checks every live connection under a snapshot, and returns how many connections and streams it cut.
 func (t *connTable) review(ctx context.Context, now time.Time, s *snapshot, rootsChanged bool) int {
 	cut := 0
-	verdicts := verdicts{}
+	known := link.Verdicts{}
 	for _, c := range t.live.all() {
 		reason, streams := c.review(now, s)
 		cut += streams
 		if reason == "" && (rootsChanged || len(s.config.Bundle.Revoked()) > 0) {
-			reason = c.auth().proof().review(now, s, rootsChanged, verdicts)
+			reason = s.reviewProof(c.auth().Proof(), now, rootsChanged, known)
 		}
 		if reason == "" {
 			t.scheduleClose(ctx, c, now, s)
@@ -61,21 +63,21 @@ func (t *connTable) review(ctx context.Context, now time.Time, s *snapshot, root
 			cut++
 		}
 	}
-	t.reviewDialed(now, s, rootsChanged, verdicts)
-	t.reviewSharedLinks(now, s, rootsChanged, verdicts)
+	t.reviewDialed(now, s, rootsChanged, known)
+	t.reviewMultiplexedLinks(now, s, rootsChanged, known)
 	t.closeIdleLinks(func(l *inboundLink) bool { return l.reusable(now, s) || l.sending() })
 	return cut
 }
 
 // reviewDialed resets connections to other proxies that are no longer trusted. Idle TCP sessions are closed earlier; see
 // connection.review. Certificates are renewed or pools replaced before expiry, so a connection still open long afterward is stuck.
-func (t *connTable) reviewDialed(now time.Time, s *snapshot, rootsChanged bool, known verdicts) {
-	for _, d := range t.dialed.all() {
-		proof := d.auth.proof()
-		if proof.expired(now.Add(-expiryGrace)) {
-			d.cut(ReasonExpired)
-		} else if reason := proof.review(now, s, rootsChanged, known); reason != "" {
-			d.cut(reason)
+func (t *connTable) reviewDialed(now time.Time, s *snapshot, rootsChanged bool, known link.Verdicts) {
+	for _, d := range t.dialed.All() {
+		proof := d.Auth.Proof()
+		if proof.Expired(now.Add(-expiryGrace)) {
+			d.Cut(string(ReasonExpired))
+		} else if reason := s.reviewProof(proof, now, rootsChanged, known); reason != "" {
+			d.Cut(string(reason))
 		}
 	}
 }
@@ -91,11 +93,11 @@ func (t *connTable) abortAll(ctx context.Context) (cut int) {
 }
 
 func (t *connTable) closeDialed() {
-	for _, d := range slices.Concat(t.dialed.all(), t.external.all()) {
-		if d.auth != nil && d.auth.multiplexed { // the channels' own reasons may still be queued
-			d.auth.announceCut(ReasonDraining)
+	for _, d := range slices.Concat(t.dialed.All(), t.external.All()) {
+		if d.Auth != nil && d.Auth.Multiplexed { // the channels' own reasons may still be queued
+			d.Auth.AnnounceCut(string(ReasonDraining))
 		}
-		reset(d)
+		sock.Reset(d)
 	}
 }
 

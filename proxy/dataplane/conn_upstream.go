@@ -34,7 +34,7 @@ func (p *Plane) serveRegistered(ctx context.Context, c *connection) {
 	switch {
 	case reason != "":
 		p.telemetry.refuse(ctx, c, reason)
-		reset(nc)
+		sock.Reset(nc)
 	case route.auto:
 		p.serveAuto(ctx, c, nc, route)
 	case route.http:
@@ -58,7 +58,7 @@ func (p *Plane) serveTCP(ctx context.Context, c *connection, nc *sock.Conn, rout
 	server, done, reason := p.meshDialer.connect(ctx, c, route)
 	if reason != "" {
 		p.telemetry.refuse(ctx, c, reason)
-		reset(nc)
+		sock.Reset(nc)
 		return
 	}
 	defer done()

@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
@@ -24,7 +25,7 @@ type appDialer struct {
 	limits   *Limits
 	dialer   *dial.Dialer
 	http2    *http2.Counters
-	external *set[*dialedConn] // see connTable
+	external *link.Registry // see connTable
 	liveness *liveness.Monitor
 
 	networks networks
@@ -154,7 +155,7 @@ func (d *appDialer) compileApp(s, before *snapshot, in proxy.Inbound, seeds [2]s
 	return app
 }
 
-// dial connects to an inbound's target for HTTP version v. If v is 0, the connection is plain TCP and implements stream. greeting
+// dial connects to an inbound's target for HTTP version v. If v is 0, the connection is plain TCP and implements sock.Duplex. greeting
 // is sent first, before TLS.
 func (d *appDialer) dial(ctx context.Context, app *application, v httpVersion, greeting []byte) (net.Conn, error) {
 	o := app.outside
@@ -174,9 +175,7 @@ func (d *appDialer) dial(ctx context.Context, app *application, v httpVersion, g
 	if o == nil {
 		return sock.New(tc), nil
 	}
-	nc := &dialedConn{Conn: sock.New(tc), set: d.external} // to notice a host that is gone
-	nc.liveness = d.liveness.WatchDialed(nc.Conn, liveness.Path{Destination: tc.RemoteAddr().String()})
-	d.external.add(nc)
+	nc := d.external.AddExternal(sock.New(tc), d.liveness)
 	if o.tls == nil {
 		return nc, nil
 	}

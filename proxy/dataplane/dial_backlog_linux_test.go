@@ -4,12 +4,12 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"strings"
 	"syscall"
 	"testing"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -56,15 +56,29 @@ func TestFullAcceptQueue(t *testing.T) {
 		})
 	}
 
-	t.Run("a connect timeout that was set applies", func(t *testing.T) {
-		t.Parallel()
+	for _, protocol := range []catalog.Protocol{catalog.ProtocolTCP, catalog.ProtocolHTTP} {
+		t.Run(string(protocol)+" honors an explicit connect timeout", func(t *testing.T) {
+			t.Parallel()
 
-		m := newMesh(t, options{protocol: catalog.ProtocolHTTP, apps: []string{fullListener(t).Addr().String()}, intention: allow()})
-		m.a.plan.Clusters[0].Traffic.Settings.Timeouts.Connect = new(catalog.Duration(time.Second))
-		m.a.apply()
+			const timeout = 3 * time.Second
 
-		if got := get(t, client(t), "GET", "http://"+m.upstream, ""); got.status != 503 || !strings.Contains(got.body, "cannot connect") {
-			t.Errorf("got %d %q", got.status, got.body)
-		}
-	})
+			m := newMesh(t, options{protocol: protocol, apps: []string{fullListener(t).Addr().String()}, intention: allow()})
+			dataplane.AssumeShortPaths(m.a.plane)
+			m.a.plan.Clusters[0].Traffic.Settings.Timeouts.Connect = new(catalog.Duration(timeout))
+			m.a.apply()
+
+			start := time.Now()
+			conn := dial(t, m.upstream)
+			check.NoError(t, conn.SetDeadline(start.Add(time.Minute))) // before the default wait would end
+
+			if protocol == catalog.ProtocolTCP {
+				wantReset(t, conn)
+			} else {
+				status, _ := request(t, conn, false)
+				same(t, "status", status, http.StatusServiceUnavailable)
+			}
+
+			same(t, "waited for the whole timeout", time.Since(start) >= timeout, true)
+		})
+	}
 }

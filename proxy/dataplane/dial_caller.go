@@ -12,7 +12,7 @@ import (
 
 var errNotLoopback = errors.New("preserve_caller_address requires an application on a loopback address in the proxy's network")
 
-// dialSession connects a TCP session to an inbound's target. greeting is sent first. The connection implements stream.
+// dialSession connects a TCP session to an inbound's target. greeting is sent first. The connection implements sock.Duplex.
 // If the caller's address can't be preserved, the reason is recorded in c.cause.
 func (d *appDialer) dialSession(ctx context.Context, c *connection, in *inboundRoute, greeting []byte) (net.Conn, error) {
 	if o := in.app.outside; o != nil && o.relay != nil {

@@ -1,7 +1,6 @@
 package dataplane
 
 import (
-	"cmp"
 	"crypto/tls"
 	"errors"
 	"net"
@@ -71,17 +70,6 @@ func (s *snapshot) checkLeaf(id spiffe.ID, leaf *ca.Leaf) error {
 	default:
 		return nil
 	}
-}
-
-// callerCertificate returns the certificate to present to an endpoint. A call that started before its source left the plan still
-// uses the certificate that it started with.
-func (m *meshDialer) callerCertificate(e *endpoint) (*tls.Certificate, error) {
-	s := m.plan.current()
-	leaf := cmp.Or(s.leaves[e.key.source], e.leaf)
-	if err := s.checkLeaf(e.key.source, leaf); err != nil {
-		return nil, err
-	}
-	return leaf.TLS(), nil
 }
 
 // explainRefusals makes a server send a specific alert when it has no certificate to present. crypto/tls would send only

@@ -2,7 +2,6 @@ package dataplane_test
 
 import (
 	"bytes"
-	"context"
 	"crypto/rand"
 	"fmt"
 	"io"
@@ -14,8 +13,6 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
-
-	"golang.org/x/time/rate"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
@@ -30,11 +27,7 @@ type linkMesh struct {
 	links    atomic.Int32 // how many were opened
 	silenced atomic.Int32 // up to this many, links swallow what the caller sends
 	severed  atomic.Int32 // up to this many, links close when the caller sends anything
-	capped   atomic.Bool  // new links forward at most cappedRate from the caller
 }
-
-// cappedRate is in bytes per second.
-const cappedRate = 2 << 20
 
 func newLinkMesh(t *testing.T, limits dataplane.Limits, apps ...string) *linkMesh {
 	t.Helper()
@@ -59,15 +52,8 @@ func (m *linkMesh) relay(near *net.TCPConn) {
 		_ = near.Close()
 	}()
 
-	limiter := rate.NewLimiter(rate.Inf, 32<<10)
-	if m.capped.Load() {
-		limiter.SetLimit(cappedRate)
-		_ = near.SetReadBuffer(limiter.Burst())
-	}
-
-	for buf := make([]byte, limiter.Burst()); ; {
+	for buf := make([]byte, 32<<10); ; {
 		size, err := near.Read(buf)
-		_ = limiter.WaitN(context.Background(), size)
 		if err != nil || n <= m.severed.Load() {
 			return
 		}

@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/egress"
 	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -73,11 +74,11 @@ var errCut = errors.New("the connection closed without a TLS close_notify")
 
 // truncationConn makes close-delimited HTTP/1 bodies safe. crypto/tls treats a TCP EOF between two records like close_notify, so a
 // truncated body would otherwise look complete.
-type truncationConn struct{ *dialedConn }
+type truncationConn struct{ *link.Conn }
 
 // Read implements net.Conn.
 func (c truncationConn) Read(b []byte) (int, error) {
-	n, err := c.dialedConn.Read(b)
+	n, err := c.Conn.Read(b)
 	if errors.Is(err, io.EOF) {
 		err = errCut
 	}
@@ -85,15 +86,15 @@ func (c truncationConn) Read(b []byte) (int, error) {
 }
 
 // handshake starts TLS with the server name and roots from the service definition. Mesh certificates aren't involved.
-func (o *outside) handshake(ctx context.Context, nc *dialedConn, v httpVersion) (*tls.Conn, error) {
+func (o *outside) handshake(ctx context.Context, nc *link.Conn, v httpVersion) (*tls.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, dial.HostTimeout)
 	defer cancel()
 	config := o.tls.Clone()
 	switch {
 	case v == v2:
-		config.NextProtos = []string{alpnHTTP2}
+		config.NextProtos = []string{link.HTTP2}
 	case v == v1 && o.http:
-		config.NextProtos = []string{alpnHTTP1}
+		config.NextProtos = []string{link.HTTP1}
 	}
 	if o.roots != nil {
 		roots, err := o.roots.read()
@@ -108,7 +109,7 @@ func (o *outside) handshake(ctx context.Context, nc *dialedConn, v httpVersion) 
 	}
 	conn := tls.Client(under, config)
 	err := conn.HandshakeContext(ctx)
-	if err == nil && v == v2 && conn.ConnectionState().NegotiatedProtocol != alpnHTTP2 {
+	if err == nil && v == v2 && conn.ConnectionState().NegotiatedProtocol != link.HTTP2 {
 		err = errNoHTTP2
 	}
 	if err != nil {
@@ -167,7 +168,7 @@ func (r *rootsFile) read() (*x509.CertPool, error) {
 // tlsStream is TLS with a host outside the mesh. It keeps its buffers while it waits, as crypto/tls does.
 type tlsStream struct{ *tls.Conn }
 
-// ReadPooled implements stream.
+// ReadPooled implements sock.Duplex.
 func (s tlsStream) ReadPooled(l sock.BufferSource) (int, error) {
 	n, err := s.Read(l.GetBuffer())
 	if n == 0 {

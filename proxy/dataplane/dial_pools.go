@@ -15,14 +15,13 @@ import (
 
 // pools are the connections to one endpoint or application, by version of HTTP. A pool that its protocol never needs is nil.
 type pools struct {
-	http1  *l7.Pool
-	http2  *http2.Pool
-	shared *multiplex.Pool // used by http1; nil for applications and peer meshes
+	http1 *l7.Pool
+	http2 *http2.Pool
 }
 
 // newPools creates the pools that a protocol needs. timeout applies to dial. If upgrade is set, HTTP/1 requests are sent over HTTP/2.
 // shared may be nil.
-func newPools(counters *http2.Counters, limits Limits, protocol catalog.Protocol, upgrade bool, timeout time.Duration, shared *multiplex.Pool,
+func newPools(counters *http2.Counters, limits Limits, protocol catalog.Protocol, upgrade bool, timeout time.Duration, shared *multiplex.Group,
 	dial func(context.Context, httpVersion) (net.Conn, error),
 ) (ps pools) {
 	protocol = protocol.OrAuto()
@@ -35,7 +34,7 @@ func newPools(counters *http2.Counters, limits Limits, protocol catalog.Protocol
 	if protocol == catalog.ProtocolHTTP || protocol == catalog.ProtocolAuto {
 		cfg := config(v1)
 		cfg.Shared = shared
-		ps.http1, ps.shared = l7.NewPool(cfg), shared
+		ps.http1 = l7.NewPool(cfg)
 	}
 	if protocol == catalog.ProtocolHTTP2 || protocol == catalog.ProtocolGRPC || protocol == catalog.ProtocolAuto || upgrade {
 		ps.http2 = http2.NewPool(http2.PoolConfig{
@@ -53,9 +52,6 @@ func (ps *pools) retire() {
 	}
 	if ps.http2 != nil {
 		ps.http2.CloseIdle()
-	}
-	if ps.shared != nil {
-		ps.shared.Close()
 	}
 }
 

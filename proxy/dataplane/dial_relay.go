@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -35,9 +36,9 @@ func (r *agentRelay) routeFor(d *appDialer, in *inboundRoute, caller spiffe.ID) 
 		to.app = &application{local: in.Local}
 		to.app.pools.Store(new(newPools(d.http2, d.limits.application(), in.Protocol, false, relayTimeout, nil, func(ctx context.Context, v httpVersion) (net.Conn, error) {
 			if v == v2 {
-				return r.dial(ctx, caller, alpnHTTP2)
+				return r.dial(ctx, caller, link.HTTP2)
 			}
-			return r.dial(ctx, caller, alpnHTTP1)
+			return r.dial(ctx, caller, link.HTTP1)
 		})))
 		if r.callers[caller] = to.app; r.retired {
 			to.app.retire()
@@ -55,7 +56,7 @@ func (r *agentRelay) retire() {
 	}
 }
 
-// dial returns once the agent has connected, so that the caller can safely retry a failure elsewhere. The connection implements stream.
+// dial returns once the agent has connected, so that the caller can safely retry a failure elsewhere. The connection implements sock.Duplex.
 func (r *agentRelay) dial(ctx context.Context, caller spiffe.ID, alpn string) (net.Conn, error) {
 	nc, err := new(net.Dialer).DialContext(ctx, "unix", r.Socket)
 	if err != nil {

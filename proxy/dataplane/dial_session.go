@@ -1,6 +1,7 @@
 package dataplane
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"math/rand/v2"
@@ -9,10 +10,9 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/internal/causes"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
-	"github.com/meshd/meshd/proxy/meshlink"
-	"github.com/meshd/meshd/proxy/metrics"
-	"github.com/meshd/meshd/proxy/multiplex"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // upstreamSide is the upstream side of a TCP session: its dial state, and the resources it holds until the session ends.
@@ -22,11 +22,11 @@ type upstreamSide struct {
 	conn     *connection
 	load     *load
 	endpoint *endpoint
-	server   stream
+	opened   link.Stream
 }
 
 // connect opens the upstream side of a TCP session. Call done when the session is over.
-func (m *meshDialer) connect(ctx context.Context, c *connection, route *upstreamRoute) (server stream, done func(), reason Reason) {
+func (m *meshDialer) connect(ctx context.Context, c *connection, route *upstreamRoute) (server sock.Duplex, done func(), reason Reason) {
 	f := &upstreamSide{dialer: m, conn: c, routeState: routeState{route: route, now: time.Now(), asked: traffic.Request{Random: random()}}}
 	if c.ingress != nil {
 		f.asked.Client = c.ingress.peer.Address.Addr()
@@ -41,7 +41,7 @@ func (m *meshDialer) connect(ctx context.Context, c *connection, route *upstream
 			return nil, nil, reason
 		}
 	}
-	return f.server, f.release, ""
+	return f.opened.Conn(), f.release, ""
 }
 
 func (f *upstreamSide) choose(context.Context) Reason {
@@ -76,76 +76,173 @@ func (f *upstreamSide) overloaded(failure *l7.Error) Reason {
 	return ReasonOverload
 }
 
+// dial carries out the decisions of routeState.next.
 func (f *upstreamSide) dial(ctx context.Context) Reason {
-	alpn := alpnTCP
-	if f.hasAlternative() { // a receipt costs a round trip
-		alpn = alpnReceipt
-	}
+	var (
+		e       *endpoint
+		index   int
+		err     error
+		outcome attemptOutcome
+	)
+
 	for {
-		f.awaitTrial(ctx)
-		if f.inTrial() {
-			alpn = alpnReceipt
+		f.limit(&outcome)
+		wasTrial := f.inTrial()
+		next, wait := f.next(outcome, time.Now())
+
+		if outcome.miss != missNone && next != actionQueue {
+			f.missed(ctx, e, err, wasTrial)
+
+			if next != actionFail && !wasTrial {
+				f.count(f.conn.telemetry.traffic.Retries, retryUndelivered)
+			}
 		}
-		if f.to.sessions != nil {
-			f.to = f.to.sessions
-		}
-		e, i := f.pick(true)
-		if e == nil {
-			f.dialer.roles.Suspect(f.route.source, f.to.cluster.Service)
-			return ReasonNoInstance
-		}
-		f.conn.endpoint = e.key.Instance
-		conn, err := f.dialInstance(ctx, e, alpn)
-		if f.missedTrial(err) {
-			e.state.End()
-			continue
-		}
-		f.conn.telemetry.flows.countDial(f.conn, e, err)
-		if err == nil {
-			f.endpoint, f.server = e, conn
-			f.to.pool.SessionOpened(i)
-			f.opened(conn, f.to.zones[i])
-			f.conn.recheckRole(ctx, f.dialer.plan)
-			return ""
-		}
-		e.state.End()
-		f.conn.telemetry.endpointFailed(ctx, e, err)
-		f.noteDialError(e, err)
-		how := missUnreachable
-		if errors.Is(err, errAppUnavailable) {
-			how = missRefused
-		}
-		switch f.now = time.Now(); {
-		case errors.Is(err, errOverflow):
-			return f.overloaded(f.to.dialOverflowed(err))
-		case errors.Is(err, ca.ErrNoLeaf):
-			f.conn.endpoint = "" // no instance is to blame
-			return ReasonNoLeaf  // it is our certificate, so another endpoint would not help
-		case ctx.Err() != nil || !f.tryNextInstance(how, true) && !f.awaitOutage(ctx):
-			refusal := f.conn.dialRefusal(err)
-			if refusal != nil {
-				f.conn.endpoint, f.conn.cause = "", refusal.Error() // no instance is to blame
-				return ReasonOverload
+
+		switch next {
+		case actionFail:
+			return f.failure(e, err)
+		case actionWait:
+			select {
+			case <-ctx.Done():
+				return ReasonConnect
+			case <-time.After(wait):
 			}
 
-			f.conn.cause = certificateCause(e, err)
-			if errors.Is(err, causes.ErrHandshakeTimeout) {
-				f.conn.cause, f.conn.dialErr = causeOf(err), err
+			outcome = attemptOutcome{}
+
+			continue
+		case actionQueue:
+			f.now = time.Now()
+			f.opened, err = e.links.DialDedicated(ctx, link.TCP)
+		case actionTry:
+			f.now, f.to = time.Now(), cmp.Or(f.to.sessions, f.to)
+
+			e, index = f.pick(true)
+			if e == nil {
+				f.dialer.roles.Suspect(f.route.source, f.to.cluster.Service)
+				return ReasonNoInstance
 			}
-			return ReasonConnect
+
+			f.opened, err = f.dialInstance(ctx, e)
 		}
-		f.count(f.conn.telemetry.traffic.Retries, retryUndelivered)
+
+		if err == nil {
+			f.established(e, index)
+			f.conn.recheckRole(ctx, f.dialer.plan)
+
+			return ""
+		}
+
+		outcome = f.outcomeOf(e, err)
+		if outcome.miss == missNone || ctx.Err() != nil {
+			f.missed(ctx, e, err, false)
+			return f.failure(e, err)
+		}
 	}
 }
 
-func (f *upstreamSide) opened(conn stream, zone *metrics.ZoneBytes) {
+// limit adds what restricts the session's next step to an outcome.
+func (f *upstreamSide) limit(outcome *attemptOutcome) {
+	outcome.plan = f.dialer.plan.current()
+	if outcome.miss != missNone || f.outage != nil {
+		outcome.clientLeft = f.conn.clientLeft(closedWithoutData)
+	}
+}
+
+// closedWithoutData reports whether a client has closed before it sent anything. After data, a FIN may be a half-close.
+func closedWithoutData(fd uintptr) bool {
+	if !sock.ClosedByPeer(fd) {
+		return false
+	}
+	n, _ := sock.Look(fd, make([]byte, 1))
+	return n <= 0
+}
+
+func (f *upstreamSide) dialInstance(ctx context.Context, e *endpoint) (link.Stream, error) {
+	f.conn.endpoint = e.key.Instance
+
+	// A receipt costs a round trip. Without one, the destination's proxy decides how long to wait at a full backlog.
+	alpn := link.TCP
+	if f.hasAlternative() || f.inTrial() || f.to.patience > 0 && !e.links.Distant.Load() {
+		alpn = link.TCPReceipt
+	}
+
+	if deadline := f.connectBy(e); !deadline.IsZero() {
+		limited, cancel := context.WithDeadline(ctx, deadline)
+		defer cancel()
+
+		ctx = limited
+	}
+
+	return f.dialer.dialEndpoint(ctx, e, alpn)
+}
+
+// outcomeOf classifies a failed attempt. It returns the zero value if the cause is on this host, so that no other attempt would help.
+func (f *upstreamSide) outcomeOf(e *endpoint, err error) attemptOutcome {
+	outcome := attemptOutcome{miss: missUnreachable, endpoint: e, began: f.now, responded: errors.Is(err, link.ErrAppUnavailable)}
+
+	switch {
+	case link.IsTimeout(err):
+		outcome.timeout = err
+	case errors.Is(err, link.ErrOverflow), errors.Is(err, ca.ErrNoLeaf), f.inTrial() && link.IsLocalFailure(err):
+		return attemptOutcome{}
+	case outcome.responded && time.Since(f.now) >= f.dialer.links.AppTimeout:
+		outcome.miss = missBacklog
+	case outcome.responded:
+		outcome.miss = missRefused
+	}
+
+	return outcome
+}
+
+// missed records a failed attempt. A stopped instance is expected to fail, so a trial isn't counted.
+func (f *upstreamSide) missed(ctx context.Context, e *endpoint, err error, wasTrial bool) {
 	c := f.conn
+	e.state.End()
+
+	if wasTrial {
+		c.endpoint, c.rejectedRemotely = "", f.trial.responded
+		return
+	}
+
+	c.telemetry.flows.countDial(c, e, err)
+	c.telemetry.endpointFailed(ctx, e, err)
+}
+
+// failure records why the session can't be opened, given its last attempt.
+func (f *upstreamSide) failure(e *endpoint, err error) Reason {
+	c := f.conn
+
+	switch refusal := c.dialRefusal(err); {
+	case errors.Is(err, link.ErrOverflow) && !link.IsTimeout(err):
+		return f.overloaded(f.to.dialOverflowed(err))
+	case errors.Is(err, ca.ErrNoLeaf):
+		c.endpoint = "" // no instance is to blame
+		return ReasonNoLeaf
+	case refusal != nil:
+		c.endpoint, c.cause = "", refusal.Error()
+		return ReasonOverload
+	case errors.Is(err, causes.ErrHandshakeTimeout):
+		c.cause, c.dialErr = causeOf(err), err
+	default:
+		c.cause = certificateCause(e, err)
+	}
+
+	return ReasonConnect
+}
+
+func (f *upstreamSide) established(e *endpoint, index int) {
+	c := f.conn
+	c.telemetry.flows.countDial(c, e, nil)
+	f.endpoint = e
+	f.endOutage()
+	f.to.pool.SessionOpened(index)
 	f.credit(&c.subject)
 	c.bulk = &f.to.breaker.bulk
-	c.zone, c.subset, c.port, c.node = zone, f.to.subset, f.to.cluster.Port, f.endpoint.key.Node
+	c.zone, c.subset, c.port, c.node = f.to.zones[index], f.to.subset, f.to.cluster.Port, f.endpoint.key.Node
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.peer = dialedUnder(conn).auth
+	c.stream = f.opened
 	c.idle, c.role.holder = f.to.idle, f.endpoint
 	// Apply a maximum age only if it was set explicitly: an idle session may hold a lock or a subscription.
 	if age := f.to.cluster.Traffic.Settings.MaxConnectionAge; age != nil {
@@ -155,17 +252,17 @@ func (f *upstreamSide) opened(conn stream, zone *metrics.ZoneBytes) {
 }
 
 func (f *upstreamSide) release() {
+	f.endOutage()
+
 	if f.endpoint != nil {
 		f.endpoint.state.End()
 	}
 	if f.load != nil {
 		f.load.sessions.Add(-1)
 	}
-	switch server := f.server.(type) { // last, because it may wait for the destination
-	case *meshlink.Session:
-		f.dialer.keepLink(f.conn, f.endpoint, server)
-	case *multiplex.Channel:
-		server.Finish()
+	if f.opened != nil { // last, because it may wait for the destination
+		f.conn.hold(1, nil) // a review that still has the connection must not reset the link's next session
+		f.opened.Release()
 	}
 }
 

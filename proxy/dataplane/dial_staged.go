@@ -8,6 +8,7 @@ import (
 
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 )
 
@@ -113,8 +114,8 @@ func isRelay(c *connection, in *inboundRoute) bool {
 }
 
 // proxyHeaderSource returns the source address for the PROXY header of a session that arrived on link.
-func proxyHeaderSource(c *connection, in *inboundRoute, link net.Conn) netip.AddrPort {
-	return netip.AddrPortFrom(c.origin.trustedAddress(isRelay(c, in)), addrPort(link.RemoteAddr()).Port())
+func proxyHeaderSource(c *connection, in *inboundRoute, socket net.Conn) netip.AddrPort {
+	return netip.AddrPortFrom(c.origin.trustedAddress(isRelay(c, in)), addrPort(socket.RemoteAddr()).Port())
 }
 
 // stagedPools returns the connections for the caller of a request to a staged port.
@@ -151,8 +152,6 @@ func relayClient(head *l7.Head, address []byte) {
 	}
 }
 
-type relayedClientKey struct{}
-
 // withRelayedClient makes the session that is opened with the returned context relay the address of a gateway's client.
 func withRelayedClient(ctx context.Context, in *ingressConn) context.Context {
 	client := in.socket
@@ -160,11 +159,5 @@ func withRelayedClient(ctx context.Context, in *ingressConn) context.Context {
 		client = netip.IPv6Loopback() // the application must see the gateway, in order to trust its PROXY header
 	}
 
-	return context.WithValue(ctx, relayedClientKey{}, client)
-}
-
-// relayedClient returns the address that withRelayedClient has set, or the zero value.
-func relayedClient(ctx context.Context) netip.Addr {
-	client, _ := ctx.Value(relayedClientKey{}).(netip.Addr)
-	return client
+	return link.WithClient(ctx, client)
 }

@@ -22,6 +22,7 @@ import (
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/egress"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -152,7 +153,7 @@ func (d *egressDialer) exit(e *egressState, rule *egress.Rule, key egressKey) *a
 		}
 		return d.dialer.First(ctx, to.Host, strconv.Itoa(int(to.Port)), addresses)
 	}
-	d.appDialer.initPools(app, !to.Addr().IsValid(), d.plan.current().limits, catalog.ProtocolAuto, receiptTimeout)
+	d.appDialer.initPools(app, !to.Addr().IsValid(), d.plan.current().limits, catalog.ProtocolAuto, link.ReceiptTimeout)
 	e.apps[key] = app
 	return app
 }
@@ -204,8 +205,8 @@ func (r *request) failedOutside(result balance.Result) bool {
 }
 
 // readTarget reads the destination host of a TCP session at an egress gateway. The caller's proxy sends it after the receipt.
-func (c *connection) readTarget(client stream, alpn string, receipt byte) error {
-	if alpn == alpnReceipt {
+func (c *connection) readTarget(client sock.Duplex, alpn string, receipt byte) error {
+	if alpn == link.TCPReceipt {
 		_, _ = client.Write([]byte{receipt})
 	}
 	_ = client.SetReadDeadline(time.Now().Add(helloTimeout))
@@ -219,33 +220,33 @@ func (c *connection) readTarget(client stream, alpn string, receipt byte) error 
 }
 
 // serveEgress serves an admitted TCP session at a gateway.
-func (p *Plane) serveEgress(ctx context.Context, c *connection, client stream, alpn string) {
-	err := c.readTarget(client, alpn, receiptAccepted)
+func (p *Plane) serveEgress(ctx context.Context, c *connection, client sock.Duplex, alpn string) {
+	err := c.readTarget(client, alpn, link.ReceiptAccepted)
 	// Recheck: a plan applied while the target was unknown couldn't have closed this session.
 	if in := p.plan.current().inbounds[c.name]; err == nil && in != nil && in.Egress {
 		p.spliceOutside(ctx, c, in, client, nil)
 		return
 	}
 	p.telemetry.refuseOutside(ctx, c, ReasonProtocol, cmp.Or(err, errUnknownName))
-	reset(client)
+	sock.Reset(client)
 }
 
 // refuseEgress rejects a TCP session at an egress gateway, and records its destination host.
-func (p *Plane) refuseEgress(ctx context.Context, c *connection, client stream, alpn string, reason Reason) {
-	_ = c.readTarget(client, alpn, receiptDenied) // it is refused without a name, too
+func (p *Plane) refuseEgress(ctx context.Context, c *connection, client sock.Duplex, alpn string, reason Reason) {
+	_ = c.readTarget(client, alpn, link.ReceiptDenied) // it is refused without a name, too
 	p.telemetry.refuseTunnel(ctx, c, client, reason)
 }
 
-func (t *telemetry) refuseTunnel(ctx context.Context, c *connection, client stream, reason Reason) {
+func (t *telemetry) refuseTunnel(ctx context.Context, c *connection, client sock.Duplex, reason Reason) {
 	if reason == ReasonNotHTTP {
 		c.cause = "the intention has HTTP rules, but requests in this tunnel cannot be inspected: use an http:// URL and add tls {} to the egress rule"
 	}
 	t.refuse(ctx, c, reason)
-	reset(client)
+	sock.Reset(client)
 }
 
 // spliceOutside proxies an admitted TCP session to c.outside. hello is its ClientHello, if already read.
-func (p *Plane) spliceOutside(ctx context.Context, c *connection, in *inboundRoute, client stream, hello []byte) {
+func (p *Plane) spliceOutside(ctx context.Context, c *connection, in *inboundRoute, client sock.Duplex, hello []byte) {
 	t, rule, err := in.rule(c.outside)
 	if err == nil && rule.Protocol != catalog.ProtocolTCP {
 		_ = client.SetReadDeadline(time.Now().Add(helloTimeout))
@@ -262,10 +263,10 @@ func (p *Plane) spliceOutside(ctx context.Context, c *connection, in *inboundRou
 	}
 	if err != nil {
 		p.telemetry.refuseOutside(ctx, c, reason, err)
-		reset(client)
+		sock.Reset(client)
 		return
 	}
-	server, _ := far.(stream) // always a stream, because the session isn't HTTP
+	server, _ := far.(sock.Duplex) // always a stream, because the session isn't HTTP
 	c.hold(1, server)
 	p.splicer.splice(c, client, server)
 }

@@ -7,6 +7,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/detect"
 	"github.com/meshd/meshd/proxy/egress"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // A captured client that is silent for this long is assumed to wait for a greeting. It gets more time to send a hostname if its
@@ -28,7 +29,7 @@ func (f *forwarder) serveTransparent(meant egress.Target) {
 		f.forwardTraffic(to, t, hello)
 		return
 	}
-	reset(f.client)
+	sock.Reset(f.client)
 }
 
 // identify returns a captured connection's target, and the ClientHello if it has read one. A TCP rule for the address takes precedence,

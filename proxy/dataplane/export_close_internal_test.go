@@ -35,7 +35,7 @@ func CloseDeadlines(p *Plane) map[int64]bool {
 func AwaitLinkWrites(p *Plane) {
 	for _, c := range p.conns.live.all() {
 		if auth := c.auth(); auth != nil {
-			_, _ = auth.conn.Write(nil)
+			_, _ = auth.TLS.Write(nil)
 		}
 	}
 }

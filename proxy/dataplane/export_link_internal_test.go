@@ -2,16 +2,18 @@ package dataplane
 
 import (
 	"time"
+
+	"github.com/meshd/meshd/proxy/internal/link"
 )
 
 // MaxIdleLinks is the size of an endpoint's pool of kept links.
-const MaxIdleLinks = maxIdleLinks
+const MaxIdleLinks = link.MaxIdle
 
 // IdleLinks returns the number of kept links between sessions, in both directions.
 func IdleLinks(p *Plane) int {
 	n := p.conns.idleLinks.len()
-	for _, d := range p.conns.dialed.all() {
-		if d.idle.Load() {
+	for _, d := range p.conns.dialed.All() {
+		if d.Pooled() {
 			n++
 		}
 	}
@@ -21,7 +23,7 @@ func IdleLinks(p *Plane) int {
 // ExpireLinks does what the pools' timers would do at now.
 func ExpireLinks(p *Plane, now time.Time) {
 	for e := range p.plan.current().allEndpoints() {
-		e.links.expire(now)
+		e.links.Trim(now.Add(-link.IdleTimeout))
 	}
 }
 
@@ -32,19 +34,17 @@ const MaxIdleInboundLinks = maxIdleInboundLinks
 func AgeLinks(p *Plane, d time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for _, c := range p.conns.openSessions() {
-		c.mu.Lock()
-		c.peer.opened = c.peer.opened.Add(-d)
-		c.mu.Unlock()
-	}
-	for e := range p.plan.current().allEndpoints() {
-		e.links.mu.Lock()
-		for _, l := range e.links.idle {
-			l.conn.auth.opened = l.conn.auth.opened.Add(-d)
-		}
-		e.links.mu.Unlock()
+
+	for _, conn := range p.conns.dialed.All() {
+		// The calls around the write take locks that order it with the link's users.
+		conn.Endpoint.IdleLinks()
+		conn.Auth.Opened = conn.Auth.Opened.Add(-d)
+		conn.Auth.Proof()
 	}
 }
+
+// SetHandshakeTimeout changes the timeout of outbound handshakes. Call it before the plane has any traffic, and then apply a plan.
+func SetHandshakeTimeout(p *Plane, timeout time.Duration) { p.links.HandshakeTimeout = timeout }
 
 // CopyIdleLink adds n copies of one of a destination's idle links, as stand-ins for links from other callers.
 func CopyIdleLink(p *Plane, n int) (remove func()) {

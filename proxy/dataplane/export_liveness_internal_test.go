@@ -3,17 +3,18 @@ package dataplane
 import (
 	"syscall"
 
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/liveness"
 )
 
 // FailHostProbes makes the hosts behind silent links look unreachable. Call it before the first connection.
 func FailHostProbes(p *Plane) {
-	p.meshDialer.liveness = liveness.NewMonitor(func(string) bool { return false })
+	p.links.Liveness = liveness.NewMonitor(func(string) bool { return false })
 }
 
-func linksOf(p *Plane) (links []*peerAuth) {
-	for _, d := range p.conns.dialed.all() {
-		links = append(links, d.auth)
+func linksOf(p *Plane) (links []*link.Auth) {
+	for _, d := range p.conns.dialed.All() {
+		links = append(links, d.Auth)
 	}
 
 	for _, c := range p.conns.live.all() {
@@ -29,7 +30,7 @@ func linksOf(p *Plane) (links []*peerAuth) {
 // LinkSockets returns the sockets of the links with other proxies.
 func LinkSockets(p *Plane) (sockets []syscall.Conn) {
 	for _, auth := range linksOf(p) {
-		if socket, ok := auth.conn.NetConn().(syscall.Conn); ok {
+		if socket, ok := auth.TLS.NetConn().(syscall.Conn); ok {
 			sockets = append(sockets, socket)
 		}
 	}
@@ -40,7 +41,7 @@ func LinkSockets(p *Plane) (sockets []syscall.Conn) {
 // HasSilentLink reports whether any link with another proxy is silent.
 func HasSilentLink(p *Plane) bool {
 	for _, auth := range linksOf(p) {
-		if auth.liveness.Silent() {
+		if auth.Liveness.Silent() {
 			return true
 		}
 	}

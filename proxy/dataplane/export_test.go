@@ -76,12 +76,12 @@ func SetLateCallWindow(p *Plane, d time.Duration) {
 // Expiring returns the number of connections whose newest certificates will have expired by the given time.
 func Expiring(p *Plane, by time.Time) (n int) {
 	for _, c := range p.conns.live.all() {
-		if c.auth().proof().expired(by) {
+		if c.auth().Proof().Expired(by) {
 			n++
 		}
 	}
-	for _, d := range p.conns.dialed.all() {
-		if d.auth.proof().expired(by) {
+	for _, d := range p.conns.dialed.All() {
+		if d.Auth.Proof().Expired(by) {
 			n++
 		}
 	}

@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/ingress"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/proxyproto"
 	"github.com/meshd/meshd/proxy/sock"
@@ -56,7 +57,7 @@ func (p *Plane) serveIngress(ctx context.Context, nc *sock.Conn, listener string
 	plan := &p.plan.current().ingress
 	l := plan.listeners[listener]
 	if l == nil {
-		reset(nc)
+		sock.Reset(nc)
 		return
 	}
 	c := p.conns.newConnection(flow.Outbound)
@@ -86,7 +87,7 @@ func (p *Plane) serveIngress(ctx context.Context, nc *sock.Conn, listener string
 }
 
 // acceptClient handles everything that precedes the client's data: the PROXY header, connection checks and TLS.
-func (s *ingressShared) acceptClient(c *connection, l *ingressListener, nc *sock.Conn) (client stream, cause ingress.Cause, err error) {
+func (s *ingressShared) acceptClient(c *connection, l *ingressListener, nc *sock.Conn) (client sock.Duplex, cause ingress.Cause, err error) {
 	_ = nc.SetDeadline(c.started.Add(s.timeout))
 	defer func() { _ = nc.SetDeadline(time.Time{}) }()
 	in := c.ingress
@@ -196,7 +197,7 @@ func (s *ingressShared) refuseClient(ctx context.Context, c *connection, l *ingr
 		_ = c.sides[0].Close() // a reset could overtake the alert
 		return
 	}
-	reset(c.sides[0])
+	sock.Reset(c.sides[0])
 }
 
 func (s *ingressShared) countRefusal(l *ingressListener, site *ingress.Site, cause ingress.Cause) {
@@ -207,9 +208,9 @@ func (s *ingressShared) countRefusal(l *ingressListener, site *ingress.Site, cau
 	s.refusals.WithLabelValues(l.of.name.String(), name, string(cause)).Inc()
 }
 
-func (p *Plane) serveIngressHTTP(ctx context.Context, c *connection, nc *sock.Conn, client stream) {
+func (p *Plane) serveIngressHTTP(ctx context.Context, c *connection, nc *sock.Conn, client sock.Duplex) {
 	in, v := c.ingress, v1
-	if in.alpn == alpnHTTP2 {
+	if in.alpn == link.HTTP2 {
 		v = v2
 	} else if in.protocol == gateway.HTTP {
 		s := p.sniff(c, nc, nil, anyHTTP)
@@ -235,10 +236,10 @@ func (c *connection) throttleFlooder(s *snapshot, err error) {
 	}
 }
 
-func (p *Plane) serveIngressTCP(ctx context.Context, c *connection, client stream) {
+func (p *Plane) serveIngressTCP(ctx context.Context, c *connection, client sock.Duplex) {
 	in, l := c.ingress, c.ingressListener(p.plan.current())
 	if l == nil {
-		reset(client)
+		sock.Reset(client)
 		return
 	}
 	site, cause := l.AdmitSession(&in.peer, c.serverName)
@@ -254,7 +255,7 @@ func (p *Plane) serveIngressTCP(ctx context.Context, c *connection, client strea
 	server, done, reason := p.meshDialer.connect(withRelayedClient(ctx, in), c, route)
 	if reason != "" {
 		p.telemetry.refuse(ctx, c, reason)
-		reset(client)
+		sock.Reset(client)
 		return
 	}
 	defer done()
@@ -266,8 +267,8 @@ func (p *Plane) serveIngressTCP(ctx context.Context, c *connection, client strea
 		if err := replaySSLRequest(server, p.ingress.timeout); err != nil {
 			c.cause, c.dialErr = err.Error(), err
 			p.telemetry.refuse(ctx, c, ReasonConnect)
-			reset(server)
-			reset(client)
+			sock.Reset(server)
+			sock.Reset(client)
 			return
 		}
 	}

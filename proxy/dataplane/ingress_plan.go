@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/ingress"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
 )
@@ -210,7 +211,7 @@ func (s *ingressShared) tlsConfig(name catalog.Name, l *ingress.Listener, ticket
 		config.MinVersion = tls.VersionTLS13
 	}
 	if l.Protocol == gateway.HTTPS { // the others don't know what their applications speak
-		config.NextProtos = []string{alpnHTTP2, alpnHTTP1, "http/1.0", certstore.ALPN}
+		config.NextProtos = []string{link.HTTP2, link.HTTP1, "http/1.0", certstore.ALPN}
 	}
 	if l.Protocol == gateway.TLS {
 		offerPostgres(config)

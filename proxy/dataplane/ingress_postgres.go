@@ -83,8 +83,8 @@ func offerPostgres(config *tls.Config) {
 
 // replaySSLRequest repeats a passthrough client's SSLRequest to the database, which then expects the client's TLS handshake.
 // The gateway had to accept the request itself, because the server name that selects the database arrives only afterward.
-func replaySSLRequest(server stream, timeout time.Duration) error {
-	timer := time.AfterFunc(timeout, func() { reset(server) })
+func replaySSLRequest(server sock.Duplex, timeout time.Duration) error {
+	timer := time.AfterFunc(timeout, func() { sock.Reset(server) })
 	var response [1]byte
 	_, err := io.WriteString(server, postgresSSLRequest)
 	if err == nil {

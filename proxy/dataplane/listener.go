@@ -223,7 +223,7 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 		if !ok || !ls.admit(ctx, p, nc) { // TCP and unix sockets are streams
 			done()
 			overload.Inc()
-			reset(nc)
+			sock.Reset(nc)
 			continue
 		}
 		go func() {
@@ -297,24 +297,4 @@ func (ls *listeners) release(p *permit) {
 	p.release()
 	ls.accepted.Add(-1)
 	ls.serving.Done()
-}
-
-// reset closes a connection with RST and without a TLS close_notify, so that the remote side can't mistake it for a clean close.
-func reset(nc net.Conn) {
-	nc = under(nc)
-	if l, ok := nc.(interface{ SetLinger(sec int) error }); ok {
-		_ = l.SetLinger(0) // it fails if the connection is closed
-	}
-	_ = nc.Close()
-}
-
-// under returns the connection below every layer of TLS.
-func under(nc net.Conn) net.Conn {
-	for {
-		layer, ok := nc.(interface{ NetConn() net.Conn })
-		if !ok {
-			return nc
-		}
-		nc = layer.NetConn()
-	}
 }

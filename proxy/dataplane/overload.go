@@ -64,11 +64,14 @@ type memoryTotal struct {
 // ShedsAt returns the memory usage at which a Plane with the given limit starts shedding load.
 func ShedsAt(limit int64) int64 { return limit / 100 * shedConnectionsAt }
 
+// channelBudgetShare is the fraction of the memory limit by which the windows of channels may grow.
+const channelBudgetShare = 16
+
 // SetMemory records the process's memory usage and limit in bytes (0 means no limit), and reports whether the plane is shedding
 // load. Call it several times a second, from one goroutine.
 func (p *Plane) SetMemory(ctx context.Context, used, limit int64) (shedding bool) {
 	p.limits.HTTP2.Budget.SetLimit(limit / windowBudgetShare)
-	p.meshDialer.windows.SetLimit(limit / channelBudgetShare)
+	p.links.Windows.SetLimit(limit / channelBudgetShare)
 	p.replayBudget.SetLimit(limit / replayBudgetShare)
 	return p.pressure.update(ctx, time.Now(), used, limit)
 }

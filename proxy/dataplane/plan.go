@@ -4,7 +4,6 @@ import (
 	"crypto/tls"
 	"fmt"
 	"reflect"
-	"sync/atomic"
 	"time"
 
 	"github.com/meshd/meshd/ca"
@@ -14,18 +13,10 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/balance"
-	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/internal/delta"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
-)
-
-// ALPN protocols used between proxies. The receiving proxy does no protocol detection.
-const (
-	alpnTCP     = "mesh-tcp"
-	alpnReceipt = "mesh-tcp-receipt" // TCP that begins with a receipt, see awaitReceipt
-	alpnHTTP1   = "http/1.1"
-	alpnHTTP2   = "h2"
 )
 
 // snapshot is a compiled plan. It is immutable, but it points to mutable state, such as pools and endpoint states, that it shares with
@@ -92,20 +83,20 @@ type inboundRoute struct {
 // able to bypass the rules and headers of an HTTP port by negotiating TCP.
 func (in *inboundRoute) http(alpn string) (v httpVersion, ok bool) {
 	switch alpn {
-	case alpnHTTP1:
+	case link.HTTP1:
 		v = v1
-	case alpnHTTP2:
+	case link.HTTP2:
 		v = v2
 	}
 	switch in.Protocol.OrAuto() {
 	case catalog.ProtocolUDP:
-		return 0, alpn == alpnUDP
+		return 0, alpn == link.UDP
 	case catalog.ProtocolHTTP:
 		return v, v != 0
 	case catalog.ProtocolHTTP2, catalog.ProtocolGRPC:
 		return v, v == v2
 	default:
-		return v, v != 0 || alpn == alpnTCP || alpn == alpnReceipt
+		return v, v != 0 || alpn == link.TCP || alpn == link.TCPReceipt
 	}
 }
 
@@ -117,6 +108,7 @@ type upstreamRoute struct {
 	http         bool          // it is declared to be HTTP, of any version
 	auto         bool          // no protocol is declared
 	memory       *protocolHint // of auto
+	waiters      *waitSlots
 	needs        needs
 	namesRules   bool // its requests may need l7.FieldRule
 	router       *traffic.Router
@@ -134,49 +126,6 @@ type upstreamRoute struct {
 	// forHTTP serves the open HTTP connections of a route that has changed to TCP, until httpUntil. It is nil for other routes.
 	forHTTP   *upstreamRoute
 	httpUntil time.Time
-}
-
-// endpointKey holds everything that a connection to an endpoint depends on. Connections survive a plan change that leaves it unchanged.
-type endpointKey struct {
-	balance.Key
-	peerPath
-	address, serverName string
-	protocol            catalog.Protocol
-	upgrade             bool
-	service, source     spiffe.ID
-	limits              proxy.Limits
-	connect             time.Duration
-	serial              string  // of our certificate: a renewed one gets connections of its own
-	roots               ca.Hash // of the peer's trust domain
-
-	// lastResort is set for a stopped instance. It is expected to fail, so it is never ejected.
-	lastResort bool
-
-	noMultiplex bool
-}
-
-// endpoint is one instance of a destination, as one local service sees it.
-type endpoint struct {
-	pools
-	links  linkPool
-	key    endpointKey
-	port   string
-	leaf   *ca.Leaf // the source's certificate when the endpoint was created; may be nil
-	dialer *dial.Dialer
-	state  *balance.State
-	dials  chan struct{} // semaphore for dials in progress
-	made   time.Time
-	meters endpointMeters
-	// expires is the earliest expiry of a peer certificate in the pools, in Unix seconds, or 0 before the first connection.
-	expires atomic.Int64
-	// viaGatewayUntil is the time until which mesh gateways are used instead of the endpoint's address, in Unix nanoseconds.
-	viaGatewayUntil atomic.Int64
-
-	history dialHistory
-	distant atomic.Bool // as measured by the latest connection
-	near    atomic.Bool // the opposite, except that both are false before the first connection
-
-	sessionLinks, requestLinks linkSet
 }
 
 // newSnapshot returns a snapshot with only limits and servers. It reuses both from before, if that is non-nil and has the same limits.
@@ -293,12 +242,6 @@ func (s *snapshot) serial(id spiffe.ID) string {
 		return leaf.Chain()[0].SerialNumber.String()
 	}
 	return ""
-}
-
-// stale reports whether the pools have connections whose peer certificate expires soon.
-func (e *endpoint) stale(now time.Time) bool {
-	until := e.expires.Load()
-	return (e.http1 != nil || e.http2 != nil) && until != 0 && now.After(time.Unix(until, 0).Add(-renewMargin)) && now.Sub(e.made) > renewPause
 }
 
 // stale reports whether pools should be replaced although the plan is the same.

@@ -2,7 +2,6 @@ package dataplane
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -11,6 +10,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/balance"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/multiplex"
 )
 
@@ -18,11 +18,8 @@ import (
 // set, because only they know how many WebSockets or long polls are too many.
 const defaultLimit = 1_000_000
 
-// errOverflow means that a dial was skipped because too many connections are already pending.
-var errOverflow = errors.New("too many pending connections to the service")
-
-// errPendingLimit is the errOverflow of the circuit breaker, as opposed to an endpoint's queue.
-var errPendingLimit = fmt.Errorf("%w", errOverflow)
+// errPendingLimit is the link.ErrOverflow of the circuit breaker, as opposed to an endpoint's queue.
+var errPendingLimit = fmt.Errorf("%w", link.ErrOverflow)
 
 // The names of the limits, in metrics and errors.
 const (
@@ -38,6 +35,7 @@ type load struct {
 	sessions, pending, requests atomic.Int64
 	budget                      balance.Budget
 	bulk                        multiplex.BulkMeter
+	waiters                     waitSlots
 	// unshared is set once requests have also counted as connections.
 	unshared atomic.Bool
 	// nearLimit maps each limit that has reached 80% to the time this was logged, or to nil if it hasn't been logged yet.

@@ -7,6 +7,7 @@ import (
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/link"
 )
 
 func TestLimitOrigin(t *testing.T) {
@@ -57,7 +58,7 @@ func TestLimitOrigin(t *testing.T) {
 		}
 	}
 
-	if got := limitOf(errOverflow, nil); got.Origin != flow.LimitOfProxy {
+	if got := limitOf(link.ErrOverflow, nil); got.Origin != flow.LimitOfProxy {
 		t.Errorf("a full dial queue is attributed to %+v", got)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/balance"
+	"github.com/meshd/meshd/proxy/internal/link"
 )
 
 // compiledCluster holds everything of a cluster that grows with its endpoints. Snapshots share it while the cluster and its users don't
@@ -178,7 +179,8 @@ func (c *routeCompiler) buildBalancer(cl *proxy.Cluster, of balancerVersion) *ba
 	endpoints := make([]*endpoint, 0, len(cl.Endpoints))
 	key := endpointKey{
 		upgrade: cl.Upgrade, service: cl.Service, source: of.source, serial: of.serial, roots: s.remainingRoots.Hash(cl.Service.TrustDomain),
-		limits: s.config.Limits, connect: of.connect, lastResort: of.lastResort, noMultiplex: cl.NoMultiplex,
+		limits: s.config.Limits, connect: of.connect, lastResort: of.lastResort,
+		multiplexing: link.Multiplexing{Requests: !cl.NoMultiplex, Sessions: cl.MultiplexSessions},
 	}
 
 	for _, ep := range cl.Endpoints {

@@ -27,6 +27,8 @@ type destination struct {
 	subset  string
 	// idle is the idle timeout. 0 means unset, so the host's limits apply; negative means no limit.
 	idle time.Duration
+	// patience is an explicit connect timeout, for which a call keeps trying. 0 means unset.
+	patience time.Duration
 	// edge is created on first use, and only if the destination differs from the service that was called.
 	edge atomic.Pointer[metrics.Edge]
 	told atomic.Bool // the diversion to this destination has been logged
@@ -121,6 +123,8 @@ func (c *routeCompiler) route(source spiffe.ID, cl *proxy.Cluster) (*upstreamRou
 		http: cl.Protocol.HTTP(), auto: cl.Protocol.OrAuto() == catalog.ProtocolAuto,
 		router: router, targets: make([]*balancer, len(router.Targets)),
 	}
+	breaker := c.s.breakers[balance.Key{Generation: c.s.config.Position.Generation, Cluster: cl.Name}]
+	route.waiters = &cmp.Or(breaker.load, &load{}).waiters
 	route.observePolicy = compileObservePolicy(cl)
 	if route.auto {
 		key := portKey{cl.Service, cl.Port}
@@ -168,6 +172,12 @@ func (c *routeCompiler) destinationIn(route *upstreamRoute, choice *traffic.Choi
 	if connect := choice.Timeouts.Connect; connect != *defaults.Connect {
 		key.connect = cmp.Or(connect.Std(), kernelConnectTimeout)
 	}
+
+	d.patience = route.cluster.Traffic.Timeouts.Connect.Std() // the caller's, which only an explicit service policy limits
+	if cl.Traffic.Settings.Timeouts.Connect != nil {
+		d.patience = cmp.Or(choice.Timeouts.Connect.Std(), kernelConnectTimeout)
+	}
+
 	d.balancer = c.balancer(d.cluster, key)
 	c.splitProtocols(d, key)
 	c.addLastResort(d, key)

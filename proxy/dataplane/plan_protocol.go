@@ -9,7 +9,9 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // This file keeps calls working while a service changes its protocols or port names. A host changes its own instance before the
@@ -39,22 +41,20 @@ func (in *inboundRoute) formerVersion(alpn string) (v httpVersion, ok bool) {
 	switch {
 	case !in.Protocol.HTTP():
 		return 0, false
-	case alpn == alpnHTTP1:
+	case alpn == link.HTTP1:
 		return v1, in.former.http1
 	case in.Protocol == catalog.ProtocolHTTP:
-		return v1, in.former.sessions && isSession(alpn)
+		return v1, in.former.sessions && link.IsSession(alpn)
 	default:
-		return v2, in.former.sessions && isSession(alpn)
+		return v2, in.former.sessions && link.IsSession(alpn)
 	}
 }
-
-func isSession(alpn string) bool { return alpn == alpnTCP || alpn == alpnReceipt }
 
 // acceptTunneled accepts a TCP session to a port that has become HTTP. It returns the connection to serve and the client's HTTP version,
 // or usual if the client sends too little in time.
 func acceptTunneled(conn net.Conn, alpn string, usual httpVersion) (net.Conn, httpVersion) {
-	if alpn == alpnReceipt {
-		_, _ = conn.Write([]byte{receiptAccepted}) // the HTTP server finds out if the connection is broken
+	if alpn == link.TCPReceipt {
+		_, _ = conn.Write([]byte{link.ReceiptAccepted}) // the HTTP server finds out if the connection is broken
 	}
 	const preface = "PRI " // RFC 9113, section 3.4
 	first := make([]byte, len(preface))
@@ -82,7 +82,7 @@ type replayedConn struct {
 func (c *replayedConn) Read(b []byte) (int, error) { return c.from.Read(b) }
 
 // NetConn returns the connection underneath TLS, so that it can be reset.
-func (c *replayedConn) NetConn() net.Conn { return under(c.Conn) }
+func (c *replayedConn) NetConn() net.Conn { return sock.Bare(c.Conn) }
 
 // tunneledHandler serves the requests in a TCP session to a port that has become HTTP, and the requests of a consulCaller.
 type tunneledHandler struct{ inboundHandler }
@@ -118,5 +118,5 @@ func (c *routeCompiler) splitProtocols(d *destination, key balancerKey) {
 		return
 	}
 	key.sessions = true
-	d.sessions = &destination{Choice: d.Choice, balancer: c.balancer(d.cluster, key), cluster: d.cluster, subset: d.subset, idle: d.idle}
+	d.sessions = &destination{Choice: d.Choice, balancer: c.balancer(d.cluster, key), cluster: d.cluster, subset: d.subset, idle: d.idle, patience: d.patience}
 }

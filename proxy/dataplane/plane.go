@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/filterchain"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/internal/roles"
 	"github.com/meshd/meshd/proxy/internal/share"
@@ -47,6 +48,7 @@ type Plane struct {
 
 	plan      activePlan
 	conns     connTable
+	links     link.Manager
 	telemetry telemetry
 	pressure  memoryPressure
 	shares    shares
@@ -132,10 +134,11 @@ func New(cfg Config) *Plane {
 	p.rateLimits = newRateLimits(cfg.Registerer, t.metrics)
 	p.filters = filterchain.NewSet(cfg.Filters, p.log, cfg.Registerer)
 
-	p.meshDialer = meshDialer{
-		log: p.log, limits: &p.limits, dialer: p.dialer, http2: &p.http2, plan: &p.plan, telemetry: t, dialed: &p.conns.dialed,
-		liveness: p.liveness, roles: p.roles,
+	p.links = link.Manager{
+		Log: p.log, Plan: &p.plan, Liveness: p.liveness, Dialed: &p.conns.dialed, Proofs: t.metrics.Proofs,
+		AppTimeout: p.limits.ConnectTimeout, HandshakeTimeout: p.limits.HandshakeTimeout,
 	}
+	p.meshDialer = meshDialer{links: &p.links, dialer: p.dialer, http2: &p.http2, plan: &p.plan, telemetry: t, roles: p.roles}
 	p.appDialer = appDialer{log: p.log, limits: &p.limits, dialer: p.dialer, http2: &p.http2, external: &p.conns.external, liveness: p.liveness}
 	p.egressDialer = egressDialer{
 		plan: &p.plan, appDialer: &p.appDialer,
@@ -285,7 +288,7 @@ func (p *Plane) StopAccepting() {
 	p.listeners.close()
 	p.listeners.accepting.Wait() // from here on, serving and accepted only decrease
 	p.conns.closeIdleLinks((*inboundLink).sending)
-	p.conns.drainSharedLinks()
+	p.conns.drainMultiplexedLinks()
 }
 
 // Drained is the result of a drain.

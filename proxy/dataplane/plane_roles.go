@@ -58,7 +58,7 @@ func serveRoleProbes(ctx context.Context, p *Plane, l *inboundLink, conn net.Con
 
 	p.roles.Serve(ctx, conn, l.name, func() bool {
 		s := p.plan.current()
-		if p.shutdown.draining.Load() || s.trustEpoch != trustEpoch || l.auth.proof().expired(time.Now()) {
+		if p.shutdown.draining.Load() || s.trustEpoch != trustEpoch || l.auth.Proof().Expired(time.Now()) {
 			return false
 		}
 

@@ -22,6 +22,7 @@ type attempt struct {
 	began    time.Time // the call
 	answered time.Time // when the final head came, or the failure
 	dialed   l7.Dialing
+	timeout  error // set if connecting has timed out
 
 	status, code         int       // of HTTP and of gRPC, as the client would get them; 0 if there is none
 	reason               l7.Reason // if a proxy has ended it

@@ -1,12 +1,6 @@
 package dataplane
 
-import (
-	"net"
-	"syscall"
-	"unsafe"
-
-	"golang.org/x/sys/unix"
-)
+import "golang.org/x/sys/unix"
 
 // descriptorLimit returns how many files the process may have open.
 func descriptorLimit() int {
@@ -26,32 +20,4 @@ func hostMemory() int64 {
 	}
 
 	return int64(info.Totalram) * int64(info.Unit) //nolint:gosec // far below 2^63
-}
-
-// pollSocket returns the state of the socket under nc, or the zero value if it has none.
-func pollSocket(nc net.Conn) (state socketState) {
-	socket, ok := under(nc).(syscall.Conn)
-	if !ok {
-		return state
-	}
-
-	raw, err := socket.SyscallConn()
-	if err != nil {
-		return state
-	}
-
-	_ = raw.Control(func(fd uintptr) { // it fails only for a closed connection
-		polled := unix.PollFd{Fd: int32(fd), Events: unix.POLLOUT} //nolint:gosec // a descriptor is small
-
-		var noWait unix.Timespec
-
-		// After an ordinary system call, a scan may have to queue behind every busy connection.
-		//nolint:gosec // both values outlive the call
-		_, _, errno := unix.RawSyscall6(unix.SYS_PPOLL, uintptr(unsafe.Pointer(&polled)), 1, uintptr(unsafe.Pointer(&noWait)), 0, 0, 0)
-		if errno == 0 {
-			state = socketState{hungUp: polled.Revents&unix.POLLHUP != 0, full: polled.Revents == 0}
-		}
-	})
-
-	return state
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // These estimates only have to rank users, and to size a round of cuts. The process's real usage decides whether anything is done.
@@ -80,12 +81,12 @@ func (n *census) add(c *connection, now time.Time) (stuck bool) {
 }
 
 func socketBacklog(nc net.Conn) int64 {
-	state := pollSide(nc)
-	if state.full {
-		return state.buffered + blockedMemory
+	state := sock.Poll(nc)
+	if state.Full {
+		return int64(state.Buffered) + blockedMemory
 	}
 
-	return state.buffered
+	return int64(state.Buffered)
 }
 
 // backlogLocked returns the bytes that a request holds for slow readers, in both directions. conn.mu must be held.

@@ -9,6 +9,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/internal/share"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // refusedTimeout is how long a refused connection may stay open to be told why.
@@ -83,7 +84,7 @@ func (p *permit) awaitHandshake(nc net.Conn) {
 			p.shares.reporter.Report(share.Handshakes, share.User{}, "stalled handshakes from "+from)
 		}
 
-		reset(nc)
+		sock.Reset(nc)
 	})
 }
 
@@ -92,7 +93,7 @@ func (p *permit) refuse(nc net.Conn, lacking share.Resource) {
 	p.refusal = p.report(lacking)
 	p.listener.open.Add(-1)
 
-	closeNow := func() { reset(nc) }
+	closeNow := func() { sock.Reset(nc) }
 	if p.seat == nil {
 		p.seat = p.shares.lobby.Enter(p.listener.name, p.shares.lobbySize(), closeNow)
 	}

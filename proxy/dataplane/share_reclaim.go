@@ -2,14 +2,14 @@ package dataplane
 
 import (
 	"context"
-	"net"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/l7"
-	"github.com/meshd/meshd/proxy/multiplex"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 const (
@@ -25,25 +25,6 @@ const (
 	smallTable = 256
 	scanPause  = 20 * time.Microsecond
 )
-
-// socketState is the result of pollSocket.
-type socketState struct {
-	hungUp   bool  // it was reset, or both directions are closed; a half-close isn't enough
-	full     bool  // a write would block
-	buffered int64 // unread data in this process's memory
-}
-
-// pollSide is pollSocket for a connection that may be a channel.
-func pollSide(nc net.Conn) socketState {
-	channel, ok := nc.(*multiplex.Channel)
-	if !ok {
-		return pollSocket(nc)
-	}
-
-	state := channel.State()
-
-	return socketState{hungUp: state.HungUp, full: state.Full, buffered: int64(state.Buffered)}
-}
 
 // reclaimer frees the resources that no client is using: first idle links, and then the sessions of clients that are gone.
 type reclaimer struct {
@@ -70,16 +51,16 @@ func (r *reclaimer) makeRoom(ctx context.Context, wanted claim) {
 	}
 
 	all := r.conns.live.all()
-	r.conns.drainSharedLinks() // callers then close their idle channels
+	r.conns.drainMultiplexedLinks() // callers then close their idle channels
 
 	reclaimed, dominant := 0, wanted.dominates()
-	for _, link := range unusedLinks(all, now) {
+	for _, unused := range unusedLinks(all, now) {
 		// A heavy user must not make its neighbors pay for a handshake with every request.
-		if dominant && link.conn.permit.user != wanted.user && now.Sub(link.since) < recentUse {
+		if dominant && unused.conn.permit.user != wanted.user && now.Sub(unused.since) < recentUse {
 			continue
 		}
 
-		link.conn.yield()
+		unused.conn.yield()
 		reclaimed++
 
 		if reclaimed > len(all)/16 && wanted.fits() { // a batch, so that the next claims need no scan
@@ -112,9 +93,9 @@ func (r *reclaimer) closeAbandonedOf(ctx context.Context, l *listener) {
 func (r *reclaimer) reclaimAll(ctx context.Context, all []*connection, now time.Time) {
 	r.trimPools(recentUse)
 
-	for _, link := range unusedLinks(all, now) {
-		if now.Sub(link.since) >= recentUse && !link.conn.auth().multiplexed {
-			link.conn.yield()
+	for _, unused := range unusedLinks(all, now) {
+		if now.Sub(unused.since) >= recentUse && !unused.conn.auth().Multiplexed {
+			unused.conn.yield()
 		}
 	}
 
@@ -186,11 +167,7 @@ func (r *reclaimer) pooledSockets() int {
 	})
 
 	for e := range current.allEndpoints() {
-		e.links.mu.Lock()
-		count += len(e.links.idle)
-		e.links.mu.Unlock()
-
-		count += e.sessionLinks.group.IdleLinks() + e.requestLinks.group.IdleLinks()
+		count += e.links.IdleLinks()
 	}
 
 	return count
@@ -211,13 +188,11 @@ func (r *reclaimer) trimPools(age time.Duration) {
 	})
 
 	for e := range current.allEndpoints() {
-		e.links.expire(now.Add(linkIdleTimeout - age))
-		e.sessionLinks.group.Trim()
-		e.requestLinks.group.Trim()
+		e.links.Trim(now.Add(-age))
 	}
 
 	r.conns.closeIdleLinks(func(l *inboundLink) bool {
-		return now.Sub(l.auth.opened)-time.Duration(l.idleAtAge.Load()) < age || l.sending()
+		return now.Sub(l.auth.Opened)-time.Duration(l.idleAtAge.Load()) < age || l.sending()
 	})
 }
 
@@ -269,7 +244,7 @@ func (c *connection) yield() {
 	c.permit.setYielded(true)
 	retire(c.http)
 
-	if !c.shared && !c.peer.multiplexed { // otherwise, the caller is told to go away, and acknowledges that
+	if !c.shared && !c.authLocked().Multiplexed { // otherwise, the caller is told to go away, and acknowledges that
 		c.retirement = retirementSweeps + 1
 		c.continueRetirementLocked()
 	}
@@ -283,7 +258,7 @@ func (c *connection) continueRetirementLocked() {
 		return
 	}
 
-	if c.retirement <= retirementSweeps && hasUndeliveredData(c.sides[0]) {
+	if c.retirement <= retirementSweeps && c.stream.Undelivered() {
 		return
 	}
 
@@ -292,24 +267,21 @@ func (c *connection) continueRetirementLocked() {
 	switch {
 	case c.retirement == 0:
 		c.drainLocked()
-	case c.peer.link != nil:
-		c.peer.link.AnnounceRetirement()
+	case c.authLocked().Frames != nil:
+		c.authLocked().Frames.AnnounceRetirement()
 	}
 }
 
-// hasUndeliveredData reports whether the remote host has yet to receive something that was written to nc.
-func hasUndeliveredData(nc net.Conn) bool {
-	link := dialedUnder(nc)
-	if _, ok := nc.(*multiplex.Channel); ok && link != nil { // other channels may always have data in flight
-		return link.Unsent() || unacknowledgedFor(link, linkAckTimeout)
+// undeliveredToServer reports whether the next hop has yet to receive some of the client's data.
+func (c *connection) undeliveredToServer() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	if c.direction == flow.Outbound && c.stream != nil {
+		return c.stream.Undelivered()
 	}
 
-	socket, ok := under(nc).(interface {
-		Unsent() bool
-		Unacknowledged() bool
-	})
-
-	return ok && (socket.Unsent() || socket.Unacknowledged())
+	return sock.Undelivered(c.sides[1])
 }
 
 func closeAbandoned(ctx context.Context, all []*connection, now time.Time) {
@@ -340,14 +312,14 @@ func (c *connection) closeIfAbandoned(ctx context.Context, now time.Time, urgent
 	switch {
 	case !waiting || silence < recentUse:
 		return
-	case !urgent && (silence < abandonedAfter || hasUndeliveredData(server)):
+	case !urgent && (silence < abandonedAfter || c.undeliveredToServer()):
 		return
-	case !pollSide(client).hungUp || c.usage.serverEnded.Load(): // in this order: our own FIN also completes a hangup
+	case !sock.Poll(client).HungUp || c.usage.serverEnded.Load(): // in this order: our own FIN also completes a hangup
 		return
 	}
 
 	// An application that got the whole stream gets no reset, so it can still process it.
-	app, _ := server.(stream)
+	app, _ := server.(sock.Duplex)
 	if halfClosed && plainSocket(app) != nil {
 		c.hold(1, nil)
 		defer func() { _ = app.Close() }()

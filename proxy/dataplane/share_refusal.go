@@ -3,27 +3,17 @@ package dataplane
 import (
 	"context"
 	"errors"
-	"net"
-	"strings"
 	"syscall"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/l7"
 )
 
-// overloadPrefix precedes the resource in the cut frame that explains a refused session.
-const overloadPrefix = string(ReasonOverload) + "/"
-
 func overloadError(refusal *share.Refusal) *l7.Error {
 	return &l7.Error{Reason: l7.Overload, Detail: refusal.Error(), Err: refusal}
-}
-
-func isRefusal(err error) bool {
-	_, ok := errors.AsType[*share.Refusal](err)
-
-	return ok
 }
 
 // checkShare returns the error for a request that exceeds its user's share, or nil. ownSocket is set if the request will be forwarded over
@@ -58,36 +48,11 @@ func (route *upstreamRoute) usesHTTP1(v httpVersion) bool {
 }
 
 // refuseSession rejects an inbound TCP session or UDP link, and tells the caller's proxy which resource is lacking.
-func (c *connection) refuseSession(ctx context.Context, conn net.Conn, alpn string, refusal *share.Refusal) {
+func (c *connection) refuseSession(ctx context.Context, alpn string, refusal *share.Refusal) {
 	c.cause = refusal.Error()
 	c.telemetry.refuse(ctx, c, ReasonOverload)
-	c.peer.announceCutOn(conn, Reason(overloadPrefix+string(refusal.Resource)))
-	rejectInbound(conn, alpn, ReasonOverload)
-}
-
-// parseRefusal returns the refusal in the reason of a cut frame, or nil.
-func parseRefusal(reason string) *share.Refusal {
-	name, ok := strings.CutPrefix(reason, overloadPrefix)
-	if !ok || !share.Resource(name).Known() {
-		return nil
-	}
-
-	return &share.Refusal{Resource: share.Resource(name), AtDestination: true}
-}
-
-// remoteRefusal returns the refusal that the destination's proxy has announced on a dialed connection, or nil.
-func remoteRefusal(conn net.Conn) *share.Refusal {
-	dialed := dialedUnder(conn)
-	if dialed == nil {
-		return nil
-	}
-
-	cause := dialed.auth.causeOn(conn)
-	if cause == nil {
-		return nil
-	}
-
-	return parseRefusal(cause.Reason)
+	link.AnnounceRefusal(c.stream, refusal.Resource)
+	c.reject(alpn, ReasonOverload)
 }
 
 // dialRefusal returns the refusal behind a failed dial, or nil if neither proxy lacked a resource. It reports a shortage on this host.

@@ -13,7 +13,7 @@ const fieldSetCookie = "Set-Cookie"
 
 // affinityStage sets the cookie that brings a client back to the instance that served it.
 type affinityStage struct {
-	link
+	stageBase
 	head   l7.ResponseHead
 	cookie []byte
 }
@@ -78,7 +78,7 @@ func deletesCookie(set string, now time.Time) (expired bool) {
 
 // Close implements l7.Response.
 func (s *affinityStage) Close() {
-	s.link.Close()
+	s.stageBase.Close()
 	clear(s.head.Fields)
 	s.head = l7.ResponseHead{Fields: s.head.Fields[:0]}
 }

@@ -22,7 +22,7 @@ const (
 
 // calloutStage is embedded in stages that query another server before forwarding. The query runs in Head, on the consumer's goroutine.
 type calloutStage struct {
-	link
+	stageBase
 	changes callout.Changes // of the response
 	head    l7.ResponseHead
 }
@@ -57,7 +57,7 @@ func (s *calloutStage) headAfter(w l7.Waker, ask func() callout.Verdict) (*l7.Re
 
 // Close implements l7.Response.
 func (s *calloutStage) Close() {
-	s.link.Close()
+	s.stageBase.Close()
 	s.changes, s.head = nil, l7.ResponseHead{}
 }
 

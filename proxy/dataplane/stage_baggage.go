@@ -72,7 +72,7 @@ func (l *parentList) find(id uint64) *parent {
 // baggageStage registers an inbound request as a parent, if there is anything to inherit or report. It runs only for applications
 // that have upstreams.
 type baggageStage struct {
-	link
+	stageBase
 	parent   parent
 	answered bool
 }
@@ -118,7 +118,7 @@ func (s *baggageStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 
 // Close implements l7.Response.
 func (s *baggageStage) Close() {
-	s.link.Close()
+	s.stageBase.Close()
 	p := &s.parent
 	l := s.r.plane.requests.parents.lock(p.id)
 	defer l.mu.Unlock()

@@ -13,7 +13,7 @@ var errNoEndpoint = errors.New("no instances left to try")
 
 // balanceStage picks the instance for one attempt, and reports the outcome to the balancer.
 type balanceStage struct {
-	link
+	stageBase
 	from     *balancer
 	index    int
 	latency  time.Duration
@@ -122,7 +122,7 @@ func (s *balanceStage) Close() {
 	if !s.accounted {
 		s.checkHung()
 	}
-	s.link.Close()
+	s.stageBase.Close()
 	s.r.plane.telemetry.flows.countAttempt(s.r)
 	s.r.slots.releaseInstance()
 	s.from = nil

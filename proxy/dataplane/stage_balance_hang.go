@@ -81,7 +81,7 @@ func disconnectedFor(c *connection) time.Duration {
 	client := c.sides[0]
 	c.mu.Unlock()
 
-	socket, ok := under(client).(*sock.Conn)
+	socket, ok := sock.Bare(client).(*sock.Conn)
 	if !ok {
 		return clientCheckInterval
 	}

@@ -8,12 +8,13 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/l7"
 )
 
 // sender is the last stage of both chains. It holds the call made through a pool.
-type sender struct{ link }
+type sender struct{ stageBase }
 
 func (s *sender) send(up l7.Upstream) {
 	r := s.r
@@ -53,7 +54,7 @@ func (s *sender) Close() {
 	}
 	r.try.call = nil
 	r.waitFor(nil)
-	s.link.Close()
+	s.stageBase.Close()
 }
 
 // callStage sends one attempt to the destination's proxy, and records the response.
@@ -67,9 +68,15 @@ func (s *callStage) forward() l7.Response {
 			return http1.EqualFold(f.Name, l7.FieldTimeout) || http1.EqualFold(f.Name, l7.FieldWait)
 		})
 	}
-	if r.routing.waitsForBacklog() {
-		*fields = append(*fields, http1.Field{Name: bytesOf(l7.FieldWait), Value: bytesOf("1"), ID: http1.MeshHeader})
+	if r.routing.lastChance() {
+		*fields = append(*fields, http1.Field{Name: bytesOf(l7.FieldWait), Value: s.backlogLimit(), ID: http1.MeshHeader})
 	}
+
+	r.ex.ConnectBy = r.routing.connectBy(r.try.endpoint)
+	if passed(r.ex.Deadline, r.ex.ConnectBy) {
+		r.ex.ConnectBy = time.Time{}
+	}
+
 	switch {
 	case !r.covered && !r.parent.retries:
 	case r.attempts > 1:
@@ -84,10 +91,23 @@ func (s *callStage) forward() l7.Response {
 		s.nameRules()
 	}
 	if r.ex.AwaitReady {
-		r.ex.Replay.AllowGrowth(&r.plane.replayBudget, &r.try.endpoint.distant)
+		r.ex.Replay.AllowGrowth(&r.plane.replayBudget, &r.try.endpoint.links.Distant)
 	}
 	s.send(r.try.endpoint.upstream(r.version, r.ex.Upgrade))
 	return s
+}
+
+// backlogLimit returns the value of l7.FieldWait.
+func (s *callStage) backlogLimit() []byte {
+	r := s.r
+	if r.routing.to.patience == 0 {
+		return bytesOf("1")
+	}
+
+	from := len(r.scratch)
+	r.scratch = appendTimeout(r.scratch, r.routing.to.patience)
+
+	return r.scratch[from:]
 }
 
 // Head implements l7.Response.
@@ -105,18 +125,24 @@ func (s *callStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	failure := l7.AsError(err)
 	refusal := r.conn.dialRefusal(err)
 	switch {
-	case errors.Is(err, errOverflow) && isTimeout(err) && r.try.endpoint.history.timedOut.Load():
-		r.routing.noteDialError(r.try.endpoint, err) // it queued behind attempts that timed out
+	case failure.Reason == l7.Timeout && passed(r.ex.ConnectBy, r.try.answered) && !r.try.call.Sent():
+		failure = &l7.Error{Reason: l7.ConnectFailed, Err: r.try.endpoint.links.Attempts.LastTimeout()}
+		r.try.timeout = failure
+	case errors.Is(err, link.ErrOverflow) && link.IsTimeout(err) && (r.try.endpoint.links.Attempts.Silent() || !r.ex.ConnectBy.IsZero()):
+		r.try.timeout = err // it queued behind attempts that timed out
 	case refusal != nil:
 		failure, r.try.local = overloadError(refusal), refusal.Resource != share.Ports // another address has its own ports
 		r.ex.Record.Endpoint = ""
-	case errors.Is(err, errOverflow):
+	case errors.Is(err, link.ErrOverflow):
 		failure, r.try.local = r.routing.to.dialOverflowed(err), true
 	case errors.Is(err, ca.ErrNoLeaf):
 		failure, r.try.local = &l7.Error{Reason: l7.NoLeaf, Detail: certificateCause(r.try.endpoint, err), Err: err}, true
 		r.ex.Record.Endpoint = "" // no instance is to blame
 	case failure.Reason == l7.ConnectFailed:
-		r.routing.noteDialError(r.try.endpoint, err)
+		if link.IsTimeout(err) {
+			r.try.timeout = err
+		}
+
 		r.plane.telemetry.endpointFailed(context.Background(), r.try.endpoint, err)
 		if cause := certificateCause(r.try.endpoint, err); cause != "" && !r.try.endpoint.key.relayed {
 			failure = &l7.Error{Reason: l7.ConnectFailed, Detail: cause, Err: failure.Err}

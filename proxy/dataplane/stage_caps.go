@@ -5,11 +5,12 @@ import (
 	"sync/atomic"
 
 	"github.com/meshd/meshd/proxy/balance"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 )
 
 // breakerStage counts a request against its destination's circuit breaker limits until the request is canceled or closed.
-type breakerStage struct{ link }
+type breakerStage struct{ stageBase }
 
 func (s *breakerStage) forward() l7.Response {
 	to := s.r.routing.to
@@ -28,7 +29,7 @@ func (d *destination) overflowed(limit string) *l7.Error {
 	return &l7.Error{Reason: l7.Overload, Detail: cause.Error(), Err: cause}
 }
 
-// dialOverflowed is like overflowed, for an error that wraps errOverflow.
+// dialOverflowed is like overflowed, for an error that wraps link.ErrOverflow.
 func (d *destination) dialOverflowed(err error) *l7.Error {
 	if errors.Is(err, errPendingLimit) {
 		return d.overflowed(capPending)
@@ -37,7 +38,7 @@ func (d *destination) dialOverflowed(err error) *l7.Error {
 	// It waited too long behind other attempts, which no configurable limit would change.
 	d.overflow(capPending)
 
-	return &l7.Error{Reason: l7.Overload, Detail: errOverflow.Error()}
+	return &l7.Error{Reason: l7.Overload, Detail: link.ErrOverflow.Error()}
 }
 
 // slots holds the in-flight counters that a request has incremented. Cancel releases them, on any goroutine, because Close can come

@@ -45,7 +45,7 @@ func passed(deadline, now time.Time) bool { return !deadline.IsZero() && !now.Be
 
 // deadlineStage sets the deadlines of a request, and lifts those that end when the response begins or streams.
 type deadlineStage struct {
-	link
+	stageBase
 	counting bool
 	message  firstMessage
 }

@@ -9,7 +9,7 @@ import (
 
 // faultStage delays or fails an attempt on purpose.
 type faultStage struct {
-	link
+	stageBase
 	fault *traffic.Fault
 	pause *pause
 }
@@ -66,5 +66,5 @@ func (s *faultStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 func (s *faultStage) Close() {
 	s.pause.stop()
 	s.pause = nil
-	s.link.Close()
+	s.stageBase.Close()
 }

@@ -61,7 +61,7 @@ func (e *edit) Edit(fields http1.Fields) http1.Fields { return e.apply(nil, fiel
 
 // filterStage applies a rule's redirect, rewrite and header changes.
 type filterStage struct {
-	link
+	stageBase
 	edit *edit
 	head l7.ResponseHead
 }
@@ -138,7 +138,7 @@ func (s *filterStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 
 // Close implements l7.Response.
 func (s *filterStage) Close() {
-	s.link.Close()
+	s.stageBase.Close()
 	clear(s.head.Fields)
 	s.head = l7.ResponseHead{Fields: s.head.Fields[:0]}
 }

@@ -13,7 +13,7 @@ import (
 
 // filtersStage runs the filters that were built into the proxy, in Head, on the consumer's goroutine.
 type filtersStage struct {
-	link
+	stageBase
 	proceed l7.ResponseHead
 }
 
@@ -86,7 +86,7 @@ func (s *filtersStage) Close() {
 		s.hold(nil)
 		run.Close() // first: a filter may be reading the response
 	}
-	s.link.Close()
+	s.stageBase.Close()
 }
 
 // filterSession runs the filters on an admitted TCP session. It returns nil for a port without filters. Always call stop.
@@ -121,7 +121,7 @@ func filterReason(err error) Reason {
 
 // filteredStream is a side of a TCP session that is read through filters. Unlike a socket, it holds a buffer while it waits.
 type filteredStream struct {
-	stream
+	sock.Duplex
 	conn   *connection
 	reader io.Reader
 }
@@ -133,7 +133,7 @@ func (p *pump) through(d *filterchain.Direction) {
 	}
 }
 
-// ReadPooled implements stream.
+// ReadPooled implements sock.Duplex.
 func (s *filteredStream) ReadPooled(buffers sock.BufferSource) (int, error) {
 	n, err := s.reader.Read(buffers.GetBuffer())
 	if n == 0 {

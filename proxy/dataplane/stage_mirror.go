@@ -22,7 +22,7 @@ const (
 )
 
 // mirrorStage sends a copy of a request elsewhere. The original never waits for it.
-type mirrorStage struct{ link }
+type mirrorStage struct{ stageBase }
 
 func (s *mirrorStage) forward() l7.Response {
 	r := s.r

@@ -7,6 +7,7 @@ import (
 
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // maxPushback is the longest server pushback honored for a request without a deadline. Beyond it, the response goes to the client.
@@ -29,7 +30,7 @@ const (
 
 // retryStage retries a request that reached no application, and otherwise follows the destination's retry rule.
 type retryStage struct {
-	link
+	stageBase
 	retryState
 	body l7.Replay
 }
@@ -39,7 +40,6 @@ type retryState struct {
 	delivered int  // attempts that may have reached an application
 	continued bool // the client has received a 100 Continue
 	pause     *pause
-	outageErr error // set while the request waits for an outage to end; what it fails with otherwise
 
 	held     *l7.ResponseHead // until the start of its body shows whether it is a failure
 	hold     *hold            // set while waiting for a gRPC body
@@ -50,7 +50,7 @@ type retryState struct {
 func (s *retryStage) forward() l7.Response {
 	r := s.r
 	r.routing.to.breaker.budget.Deposit(r.routing.now)
-	r.covered = r.routing.to.Retries.Attempts > 1 && r.routing.to.Retries.Covers(&r.routing.asked)
+	r.covered = r.routing.to.Retries.Covers(&r.routing.asked)
 	if r.ex.Body != nil && r.ex.Upgrade == "" { // an upgrade request's body is not read before the response
 		s.body.Begin(r.ex.Body, r.ex.Request.Length)
 		r.ex.Body, s.replaying = &s.body, true
@@ -77,11 +77,14 @@ func (s *retryStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 			s.continued = s.continued || head.Status == 100
 			return head, nil
 		}
-		if s.r.routing.inTrial() && s.missedTrial(err == nil) {
+		if s.r.routing.inTrial() && s.r.try.retryableElsewhere() && s.retryBlocker(0) == "" {
+			s.missedTrial(err == nil)
 			continue
 		}
 		wait, again := s.decide()
 		if !again {
+			s.r.routing.endOutage()
+
 			if s.replaying {
 				s.body.Forget()
 			}
@@ -94,28 +97,69 @@ func (s *retryStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	}
 }
 
-// resume begins the next attempt after its back-off, if none runs.
+// resume waits as long as a backoff and routeState.next require, and then starts the next attempt, unless one is running.
 func (s *retryStage) resume(w l7.Waker) error {
-	if s.outageErr != nil {
-		if err := s.awaitOutage(w); err != nil {
-			return err
+	r := s.r
+
+	for s.Response == nil {
+		if s.pause != nil {
+			if err := s.pause.wait(w); err != nil {
+				return err
+			}
+
+			s.pause.stop()
+			s.pause = nil
+		}
+
+		switch next, wait := s.nextAction(missNone); next {
+		case actionWait:
+			s.pause = r.pause(wait)
+		case actionFail:
+			r.markParent()
+			return &l7.Error{Reason: l7.ConnectFailed, Err: r.routing.outage.cause}
+		default:
+			if s.replaying && r.routing.inTrial() {
+				r.ex.AwaitReady = true // keeps a large body available after a refusal
+			}
+
+			r.routing.now = time.Now()
+			r.covered = r.routing.to.Retries.Covers(&r.routing.asked)
+			s.Response = s.pass()
 		}
 	}
-	if s.pause != nil {
-		if err := s.pause.wait(w); err != nil {
-			return err
-		}
-		s.pause.stop()
-		s.pause = nil
-	}
-	if s.Response == nil {
-		if err := s.awaitTrial(w); err != nil {
-			return err
-		}
-		s.r.routing.now = time.Now()
-		s.Response = s.pass()
-	}
+
 	return nil
+}
+
+// nextAction reports the request's latest attempt, or the end of a wait, to routeState.next.
+func (s *retryStage) nextAction(how miss) (action, time.Duration) {
+	r, try, now := s.r, &s.r.try, time.Now()
+	outcome := attemptOutcome{
+		miss: how, endpoint: try.endpoint, began: try.began, timeout: try.timeout, responded: try.far,
+		plan: r.plane.plan.current(), deadline: r.times.first(), stayOnRoute: s.delivered > 0 || try.reason == l7.Overload,
+	}
+
+	if r.mirrored { // a copy never waits
+		outcome.deadline = now
+	} else if try.timeout != nil || r.routing.outage != nil {
+		outcome.clientLeft = r.isCanceled() || r.conn.clientLeft(sock.ClosedByPeer)
+	}
+
+	return r.routing.next(outcome, now)
+}
+
+// missedTrial ends an attempt that a stopped instance didn't receive. That isn't counted as a retry.
+func (s *retryStage) missedTrial(responded bool) {
+	r := s.r
+	retried := r.ex.Record.Retried
+
+	s.abandon(responded)
+	s.nextAction(r.try.miss())
+	r.ex.Record.Retried, r.ex.Record.Endpoint = retried, ""
+
+	if !r.routing.inTrial() {
+		r.attempts = 0
+	}
 }
 
 // outcome returns the attempt's head, but holds it back while the attempt may still turn out to be a failure.
@@ -180,7 +224,7 @@ func (s *retryStage) decide() (wait time.Duration, again bool) {
 	cause := retryUndelivered
 	switch {
 	case r.try.retryableElsewhere():
-		r.why = s.tryNextInstance()
+		wait, r.why = s.tryNextInstance()
 	case r.try.matches(&r.routing.to.Retries):
 		cause = retryByRule
 		wait, r.why = s.byRule()
@@ -215,23 +259,22 @@ func (s *retryStage) retryBlocker(wait time.Duration) string {
 
 // tryNextInstance decides whether to retry a request that reached no application. It created no load, so it needs neither backoff nor budget,
 // unless it was rejected for overload.
-func (s *retryStage) tryNextInstance() (why string) {
+func (s *retryStage) tryNextInstance() (wait time.Duration, why string) {
 	w, try := &s.r.routing, &s.r.try
-	switch why = s.retryBlocker(0); {
-	case why != "":
-		return why
-	case try.reason == l7.Overload && !w.to.breaker.mayRetry(w.now):
-		return whyBudget
-	case !w.tryNextInstance(try.miss(), s.delivered == 0 && try.reason != l7.Overload):
-		if try.reason != l7.ConnectFailed || try.miss() == missOther || !s.mayAwaitOutage() {
-			return whyInstances
-		}
-		s.outageErr = &l7.Error{Reason: l7.ConnectFailed, Err: w.outage.cause}
-		return ""
-	default:
-		s.r.covered = w.to.Retries.Covers(&w.asked)
-		return ""
+	if why := s.retryBlocker(0); why != "" {
+		return 0, why
 	}
+
+	if try.reason == l7.Overload && !w.to.breaker.mayRetry(w.now) {
+		return 0, whyBudget
+	}
+
+	next, wait := s.nextAction(try.miss())
+	if next == actionFail {
+		return 0, whyInstances
+	}
+
+	return wait, ""
 }
 
 // byRule decides whether to retry a failure that matches the rule.
@@ -239,6 +282,7 @@ func (s *retryStage) byRule() (wait time.Duration, why string) {
 	r := s.r
 	rule := &r.routing.to.Retries
 	s.delivered++
+	r.routing.endOutage()
 	wait = backoff(rule.Backoff, s.delivered)
 	if r.try.pushedBack {
 		wait = r.try.pushback
@@ -275,7 +319,7 @@ func (s *retryStage) abandon(answered bool) {
 		_, err := s.Response.Next(l7.MaxReplay, l7.DontWait{})
 		answered = err == nil
 	}
-	s.link.Close()
+	s.stageBase.Close()
 	s.hold.stop()
 	s.held, s.hold, s.first, s.firstErr = nil, nil, nil, nil
 	if s.continued { // some clients mistake a second 100 for the final response
@@ -302,9 +346,10 @@ func (s *retryStage) Next(limit int, w l7.Waker) ([]byte, error) {
 
 // Close implements l7.Response.
 func (s *retryStage) Close() {
+	s.r.routing.endOutage()
 	s.pause.stop()
 	s.hold.stop()
-	s.link.Close()
+	s.stageBase.Close()
 	if s.replaying {
 		s.body.End()
 	}

@@ -15,10 +15,6 @@ import (
 	"github.com/meshd/meshd/proxy/l7"
 )
 
-// maxRefusals limits how many instances may reject one request or session. Limits.Attempts limits the expensive rejections: a failed
-// connection takes time, and an application that died during a request may have been crashed by it.
-const maxRefusals = 8
-
 // routeState tracks the routing of one request or TCP session: its current destination, and the instances that were already tried.
 type routeState struct {
 	route  *upstreamRoute
@@ -34,8 +30,9 @@ type routeState struct {
 	costly  int   // see maxRefusals
 	spent   []int // targets whose instances have all refused
 
-	outage *outageWait   // nil unless a connection attempt has timed out
-	trial  *restartTrial // nil unless the call has tried stopped instances
+	firstAttempt time.Time     // zero until an attempt has missed
+	outage       *outageWait   // nil unless a connection attempt has timed out
+	trial        *restartTrial // nil unless the call has tried stopped instances
 }
 
 // reset drops every reference, but keeps the memory.
@@ -120,43 +117,6 @@ func (w *routeState) untried() bool {
 	return false
 }
 
-// A miss is the way in which a request failed to reach an instance's application.
-type miss uint8
-
-const (
-	missRefused     miss = iota // the instance's proxy said so, which is cheap
-	missUnreachable             // no connection to the instance's proxy could be made
-	missOther
-)
-
-// tryNextInstance records that the last instance didn't receive the request, and reports whether another can be picked. A destination whose
-// instances all reject it is treated as empty, so if mayLeave is set, the route is evaluated again without it.
-func (w *routeState) tryNextInstance(how miss, mayLeave bool) bool {
-	w.refused = append(w.refused, w.tried[len(w.tried)-1])
-	if how != missRefused {
-		w.costly++
-	}
-	if len(w.refused) < min(len(w.to.endpoints), maxRefusals) && w.costly < w.to.attempts {
-		return true
-	}
-	if w.inTrial() {
-		return false
-	}
-	w.spent = append(w.spent, w.to.Target)
-	// When many hosts fail at once, a request with nowhere else to go keeps looking for a survivor. Once all are ejected, it fails fast again.
-	return mayLeave && w.decide() || how == missUnreachable && len(w.refused) < maxRefusals && w.mayHaveSurvivor()
-}
-
-// mayHaveSurvivor reports whether an instance is left that isn't known to be failing.
-func (w *routeState) mayHaveSurvivor() bool {
-	for i, e := range w.to.endpoints {
-		if !slices.Contains(w.refused, i) && !e.state.Ejected() {
-			return true
-		}
-	}
-	return false
-}
-
 // credit attributes metrics and records to the service that actually receives the traffic.
 func (w *routeState) credit(s *subject) {
 	to := w.to
@@ -170,7 +130,7 @@ func (w *routeState) credit(s *subject) {
 }
 
 // routeStage matches a request against the rules of its route, and chooses the destination.
-type routeStage struct{ link }
+type routeStage struct{ stageBase }
 
 func (s *routeStage) forward() l7.Response {
 	r := s.r

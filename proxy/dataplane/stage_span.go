@@ -8,7 +8,7 @@ import (
 )
 
 // spanStage makes each attempt, or the delivery to the application, the parent of what follows.
-type spanStage struct{ link }
+type spanStage struct{ stageBase }
 
 func (s *spanStage) forward() l7.Response {
 	r, rec := s.r, s.r.trace.recorded
@@ -29,6 +29,6 @@ func (s *spanStage) forward() l7.Response {
 
 // Close implements l7.Response.
 func (s *spanStage) Close() {
-	s.link.Close()
+	s.stageBase.Close()
 	s.r.trace.recorded.ended = time.Now()
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/meter"
 	"github.com/meshd/meshd/proxy/flow/tally"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 )
 
@@ -49,17 +50,17 @@ func (f *flowCounter) callsOn(c *connection) *meter.Edge {
 }
 
 // unsent returns the counters of an outbound call for which no instance was picked. to may be nil.
-func (f *flowCounter) unsent(c *connection, to *destination, link meter.Link, o *meter.Outcome) *meter.Edge {
+func (f *flowCounter) unsent(c *connection, to *destination, edge meter.Link, o *meter.Outcome) *meter.Edge {
 	o.Side = tally.Unsent
 	if to != nil {
-		link.Destination, link.Port = to.cluster.Service, to.cluster.Port
+		edge.Destination, edge.Port = to.cluster.Service, to.cluster.Port
 	} else if route := f.plan.current().upstreams[c.listener]; route != nil {
-		link.Port = route.cluster.Port
+		edge.Port = route.cluster.Port
 		if o.Decision == flow.Denied && route.guard != nil && c.owner.admitted.Load() == nil {
 			o.Decision = flow.Refused // the caller wasn't the service, so this must not suggest an intention
 		}
 	}
-	return f.meter.Edge(link)
+	return f.meter.Edge(edge)
 }
 
 // observation returns the verdict of an observe-mode intention.
@@ -178,10 +179,10 @@ func (f *flowCounter) countAttempt(r *request) {
 
 // countDial counts an attempt to open a TCP session for its instance.
 func (f *flowCounter) countDial(c *connection, e *endpoint, err error) {
-	c.rejectedRemotely = errors.Is(err, errAppUnavailable) || isRefusal(err)
+	c.rejectedRemotely = errors.Is(err, link.ErrAppUnavailable) || link.IsRefusal(err)
 	o := meter.Outcome{Side: tally.Attempt, Decision: flow.Passed}
 	if err != nil {
-		if isLocalFailure(err) {
+		if link.IsLocalFailure(err) {
 			return
 		}
 		o.Class = 5

@@ -14,13 +14,12 @@ import (
 	"github.com/meshd/meshd/proxy/datagram"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/listen"
 	"github.com/meshd/meshd/proxy/metrics"
+	"github.com/meshd/meshd/proxy/sock"
 )
-
-// alpnUDP is a link that begins with a receipt, and then carries the frames of package datagram.
-const alpnUDP = "mesh-udp"
 
 const (
 	// flowIdle is how long an idle flow still receives replies, and how long an idle link stays open (RFC 4787, REQ-5).
@@ -90,7 +89,7 @@ func (p *Plane) receive(ctx context.Context, l *listener, socket *datagram.Socke
 type datagramLink struct {
 	udp   *udpShared
 	conn  *connection
-	peer  stream
+	peer  sock.Duplex
 	queue *datagram.Queue
 	// take is called for each datagram from the other end.
 	take func(id uint32, payload []byte)
@@ -155,7 +154,7 @@ func (l *datagramLink) Serve(ctx context.Context) error {
 		}
 	})
 	if err != nil {
-		reset(l.peer)
+		sock.Reset(l.peer)
 	} else if inbound {
 		select {
 		case <-ctx.Done():
@@ -182,7 +181,7 @@ func (l *datagramLink) write() {
 		return nil
 	})
 	if err != nil || l.peer.SetDeadline(time.Now().Add(linkEnd)) != nil || l.peer.CloseWrite() != nil {
-		reset(l.peer)
+		sock.Reset(l.peer)
 	}
 }
 
@@ -206,16 +205,18 @@ func (l *datagramLink) counter(ofCaller bool, total *int64) func(n, bytes int) {
 }
 
 // readReceipt returns why the destination's proxy rejected a link, or "".
-func readReceipt(conn net.Conn) Reason {
+func readReceipt(opened link.Stream) Reason {
+	conn := opened.Conn()
+
 	var receipt [1]byte
-	_ = conn.SetReadDeadline(time.Now().Add(receiptTimeout)) // Read fails, too
+	_ = conn.SetReadDeadline(time.Now().Add(link.ReceiptTimeout)) // Read fails, too
 	_, err := io.ReadFull(conn, receipt[:])
 	switch {
-	case remoteRefusal(conn) != nil:
+	case link.RefusalOf(opened.Cut()) != nil:
 		return ReasonOverload
-	case receipt[0] == receiptDenied:
+	case receipt[0] == link.ReceiptDenied:
 		return ReasonDenied
-	case err != nil || receipt[0] != receiptAccepted || conn.SetReadDeadline(time.Time{}) != nil:
+	case err != nil || receipt[0] != link.ReceiptAccepted || conn.SetReadDeadline(time.Time{}) != nil:
 		return ReasonConnect
 	default:
 		return ""

@@ -17,7 +17,9 @@ import (
 	"github.com/meshd/meshd/proxy/datagram"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/share"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // Each flow to an application may cost a socket. A link has at most maxLinkFlows. While the process
@@ -47,14 +49,14 @@ type appFlow struct {
 }
 
 // serveLink serves a link that the policy has admitted.
-func (u *udpShared) serveLink(ctx context.Context, c *connection, conn stream, app *application) {
+func (u *udpShared) serveLink(ctx context.Context, c *connection, conn sock.Duplex, app *application) {
 	c.protocol = string(catalog.ProtocolUDP)
 	l := &downlink{app: app, datagramLink: datagramLink{udp: u, conn: c, peer: conn, queue: datagram.NewQueue(&u.budget)}}
 	addresses, via, err := l.locate(ctx)
 	if err != nil {
 		u.log.LogAttrs(ctx, slog.LevelDebug, "cannot send datagrams to the application", slog.String("address", app.local), slog.Any("error", err))
 		u.telemetry.refuse(ctx, c, ReasonConnect)
-		rejectInbound(conn, alpnUDP, ReasonConnect)
+		c.reject(link.UDP, ReasonConnect)
 		return
 	}
 	l.to, l.via, l.take = addresses[0], via, l.deliver
@@ -69,7 +71,7 @@ func (u *udpShared) serveLink(ctx context.Context, c *connection, conn stream, a
 			c.drain()
 		}
 	})()
-	_, _ = conn.Write([]byte{receiptAccepted}) // the link finds out if the connection is broken
+	_, _ = conn.Write([]byte{link.ReceiptAccepted}) // the link finds out if the connection is broken
 	l.forwardTraffic(ctx)
 }
 

@@ -15,6 +15,8 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/datagram"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/link"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 const (
@@ -224,7 +226,7 @@ func (l *uplink) leadsTo(route string, e *endpoint) bool {
 // suspect reports whether the link must get no new flows.
 func (l *uplink) suspect() bool {
 	auth := l.conn.auth()
-	return auth != nil && auth.liveness.Suspect()
+	return auth != nil && auth.Liveness.Suspect()
 }
 
 // lastResort reports whether the link's flows should stay on it although its instance is gone, because route, which may be nil, has
@@ -344,8 +346,8 @@ func (r *relay) link(ctx context.Context, w *routeState, route string, index int
 	}
 
 	// If no instance can be reached in time, the path may just be slow.
-	if key.endpoint.history.timedOut.Load() && !w.hasConnectTimeout() && (!w.hasAlternative() || allEjected(w.to.endpoints)) {
-		key.endpoint.history.extendTimeout()
+	if key.endpoint.links.Attempts.Silent() && w.to.patience == 0 && (!w.hasAlternative() || allEjected(w.to.endpoints)) {
+		key.endpoint.links.Attempts.ExtendTimeout()
 	}
 
 	c := r.newConnection(w, route)
@@ -371,22 +373,23 @@ func (r *relay) link(ctx context.Context, w *routeState, route string, index int
 
 func (l *uplink) open(ctx context.Context, dialer *meshDialer) Reason {
 	c, e := l.conn, l.key.endpoint
-	conn, err := dialer.dialEndpoint(ctx, e, alpnUDP)
+	opened, err := dialer.dialEndpoint(ctx, e, link.UDP)
 	if c.telemetry.flows.countDial(c, e, err); errors.Is(err, ca.ErrNoLeaf) {
 		return ReasonNoLeaf
 	} else if err != nil {
 		c.telemetry.endpointFailed(ctx, e, err)
 		return ReasonConnect
 	}
+	conn := opened.Conn()
 	c.hold(1, conn)
-	if reason := readReceipt(conn); reason != "" {
-		reset(conn)
+	if reason := readReceipt(opened); reason != "" {
+		sock.Reset(conn)
 		return reason
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.peer, l.peer = dialedUnder(conn).auth, conn
-	l.stall.link = c.peer.liveness
+	c.stream, l.peer = opened, conn
+	l.stall.link = c.authLocked().Liveness
 	return ""
 }
 

@@ -13,7 +13,7 @@ func (r *relay) followRenewals(s *snapshot) {
 	for key, l := range r.links {
 		next := key
 		next.endpoint = s.renewedEndpoint(key.endpoint)
-		if next.endpoint != nil && r.links[next] == nil && moved[next] == nil && l.conn.auth().renewable() {
+		if next.endpoint != nil && r.links[next] == nil && moved[next] == nil && l.conn.auth().Renewable() {
 			delete(r.links, key)
 			l.key, moved[next] = next, l
 		}

@@ -19,7 +19,7 @@ var accounted = sync.OnceValue(func() map[string][]string {
 proxy.Config            Position! Bundle! Leaving TrustDomain Zone Listeners Inbounds Gateways! Clusters Policies Drains! StaleCallers! SwappedPorts Roles! Egress! AccessLog Peers! Exports! Tracing! RouteMetrics Limits
 proxy.Limits            Connections HeadBytes LineBytes Fields AllowUnderscore ResponseTimeout IdleTimeout UnreachableTimeout HTTP2!
 proxy.Listener          Name Kind Address SocketMode Source! Cluster Destinations! Via! Egress! Workloads! Network
-proxy.Inbound           ServerName Service! Instance Port Protocol Local Network Delivery Staged AddressRelays! Outside! Egress Role! ConsulName NoMultiplex
+proxy.Inbound           ServerName Service! Instance Port Protocol Local Network Delivery Staged AddressRelays! Outside! Egress Role! ConsulName NoMultiplex MultiplexSessions
 catalog.Delivery        AcceptUpgrades Forwarded ProxyProtocol ProxyProtocolSource PreserveCallerAddress
 proxy.Policy            Service! Intentions Observed! Facts Traffic Admission Unreadable
 intentions.Facts        Labels Issuers! ObserveUntil! Peers
@@ -34,7 +34,7 @@ traffic.Remote          Service Port Address Timeout
 traffic.RateLimitService Remote Ports Domain Descriptors
 traffic.Descriptor      Entries
 traffic.DescriptorEntry Key Value Header From
-proxy.Cluster           Name Service! Port Protocol Upgrade Denied Observed! ZoneWeight Limits! Endpoints Traffic SubsetZoneWeights Callers ZoneCallers Failover RoleHolders Roles! StandbyNodes LastResort! NoMultiplex NoAperture
+proxy.Cluster           Name Service! Port Protocol Upgrade Denied Observed! ZoneWeight Limits! Endpoints Traffic SubsetZoneWeights Callers ZoneCallers Failover RoleHolders Roles! StandbyNodes LastResort! NoMultiplex MultiplexSessions NoAperture
 proxy.Endpoint          Instance Node Address ServerName Tier Zone Weight Subsets Relayed Protocol
 traffic.Plan            Source! Node Settings Rules RouteStatus! Overlay Override Unrouted Others Timeouts! Retry!
 traffic.Overlay         Shift! Drill!

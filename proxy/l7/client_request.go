@@ -35,7 +35,7 @@ type clientRequest struct {
 	early  error  // error from the call that sent the request
 	failed *Error // the final error
 
-	channel *multiplex.Channel // nil unless conn is a channel of a shared link
+	channel *multiplex.Channel // nil unless conn is a channel of a multiplexed link
 
 	parser http1.Response
 	body   bodyReader
@@ -153,7 +153,7 @@ func (r *clientRequest) connect(reuse bool) error {
 	r.channel = nil
 	share := reuse && r.pool.cfg.Shared != nil
 	if share {
-		if sent, err := r.sendShared((*multiplex.Pool).Take); sent || err != nil {
+		if sent, err := r.sendShared((*multiplex.Group).TakePacked); sent || err != nil {
 			return err
 		}
 	}
@@ -171,7 +171,7 @@ func (r *clientRequest) connect(reuse bool) error {
 		conn.Close()
 	}
 	if share {
-		if sent, err := r.sendShared((*multiplex.Pool).TakeOverflow); sent || err != nil {
+		if sent, err := r.sendShared((*multiplex.Group).TakeIdle); sent || err != nil {
 			return err
 		}
 	}

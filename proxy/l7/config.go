@@ -53,8 +53,8 @@ type PoolConfig struct {
 	// TLS, a read must return io.EOF only after close_notify, because a response may be delimited by the end of the
 	// connection; crypto/tls also returns it when TCP closes between two records. Required.
 	Dial func(ctx context.Context) (net.Conn, error)
-	// Shared, if not nil, offers small HTTP/1 exchanges a channel of a shared link instead of a connection. The pool doesn't close it.
-	Shared *multiplex.Pool
+	// Shared, if not nil, offers small HTTP/1 exchanges a channel of a multiplexed link instead of a connection. The pool doesn't close it.
+	Shared *multiplex.Group
 	// ConnectTimeout is the time limit for Dial. The default is 1 s.
 	ConnectTimeout time.Duration
 	// IdleTimeout is how long an idle connection is kept. The default is 60 s.

@@ -18,6 +18,7 @@ const (
 	// FieldReady requests a [StatusReady] response once the destination's proxy has a connection to the application.
 	FieldReady = "mesh-ready"
 	// FieldWait marks a request that has no other instance to go to, and should wait if the application's accept queue is full.
+	// Its value is a time limit in the format of grpc-timeout, or 1 for the default.
 	FieldWait = "mesh-wait"
 	// FieldClient is the IP address on the socket of an ingress gateway's client.
 	FieldClient = "mesh-client"
@@ -36,8 +37,8 @@ const (
 
 // MeshFields holds the fields that [Exchange.Normalize] removed from a request. The handler decides whether to trust the client.
 type MeshFields struct {
-	Timeout, Route, Rule       []byte
-	Mirror, Retry, Ready, Wait bool
+	Timeout, Route, Rule, Wait []byte
+	Mirror, Retry, Ready       bool
 	// OtherRules holds the values of FieldRule before the last one, which is Rule.
 	OtherRules [][]byte
 	// Client is the value of FieldClient.
@@ -65,7 +66,7 @@ func (m *MeshFields) take(f *http1.Field) {
 	case http1.EqualFold(f.Name, FieldReady):
 		m.Ready = true
 	case http1.EqualFold(f.Name, FieldWait):
-		m.Wait = true
+		m.Wait = f.Value
 	case http1.EqualFold(f.Name, FieldClient):
 		m.Client = f.Value
 	case http1.EqualFold(f.Name, FieldSource):

@@ -8,10 +8,10 @@ import (
 
 type mayShareKey struct{}
 
-// MayShare reports whether the PoolConfig.Dial that got ctx may return a channel of the shared pool's overflow group.
+// MayShare reports whether the PoolConfig.Dial that got ctx may return a channel of PoolConfig.Shared.
 func MayShare(ctx context.Context) bool { return ctx.Value(mayShareKey{}) != nil }
 
-// shareable reports whether the exchange may use a channel of a shared link. Anything that is large, long-lived or tied to its
+// shareable reports whether the exchange may use a channel of a multiplexed link. Anything that is large, long-lived or tied to its
 // connection gets a connection of its own.
 func (r *clientRequest) shareable() bool {
 	ex := r.ex
@@ -26,7 +26,7 @@ func (r *clientRequest) shareable() bool {
 }
 
 // sendShared is sendOnIdle for a channel that take returns. It returns false and nil if the request needs a connection instead.
-func (r *clientRequest) sendShared(take func(*multiplex.Pool) *multiplex.Channel) (sent bool, err error) {
+func (r *clientRequest) sendShared(take func(*multiplex.Group) *multiplex.Channel) (sent bool, err error) {
 	if !r.shareable() {
 		return false, nil
 	}
@@ -42,7 +42,7 @@ func (r *clientRequest) sendShared(take func(*multiplex.Pool) *multiplex.Channel
 	return sent, err
 }
 
-// noteSize reports a large response on an ordinary connection to the shared pool. A channel reports its own as it arrives.
+// noteSize reports a large response on an ordinary connection to PoolConfig.Shared. A channel reports its own as it arrives.
 func (r *clientRequest) noteSize() {
 	if r.final && r.body.bytes > multiplex.MaxSmall && r.pool.cfg.Shared != nil && r.channel == nil && r.shareable() {
 		r.pool.cfg.Shared.NoteLarge(r.body.bytes)

@@ -52,6 +52,7 @@ type Metrics struct {
 
 	Ejections     *prometheus.CounterVec
 	Panics        *prometheus.CounterVec
+	Unreachable   *prometheus.CounterVec
 	Overflows     *prometheus.CounterVec
 	HTTP1Refusals *prometheus.CounterVec
 
@@ -110,6 +111,9 @@ func New(r prometheus.Registerer, planAge func() float64) *Metrics {
 		}, []string{"identity"}),
 		Ejections: vec("mesh_ejections_total", "Endpoint ejections, including those caused by failed probes.", "source", "destination", "port"),
 		Panics: vec("mesh_panic_attempts_total", "Attempts sent to an ejected endpoint because all endpoints were ejected.",
+			"source", "destination", "port"),
+		Unreachable: vec("mesh_upstream_unreachable_total",
+			"Requests and connections that failed without waiting, because no instance responded and other calls were already waiting.",
 			"source", "destination", "port"),
 		Overflows: vec("mesh_overflow_total", "Requests and connections rejected because the upstream's circuit breaker limit was reached.",
 			"source", "destination", "port", "limit"),

@@ -15,8 +15,8 @@ const (
 	maxChannels = maxAccepted / 2
 	// maxOpening limits the channels that are waiting to be accepted.
 	maxOpening = 32
-	// windowBudget is how much the windows of a link's channels may grow in total.
-	windowBudget = 8 << 20
+	// quietLimit is how long a link may owe responses without sending anything, and still get new requests.
+	quietLimit = time.Second
 	// idleInterval is how often a link closes the channels that haven't been used since the previous time.
 	idleInterval = 15 * time.Second
 )
@@ -26,61 +26,94 @@ var (
 	errSuspect = errors.New("the remote host stopped acknowledging data")
 )
 
-// linkOwner is the Pool or the member of a Group that a caller's link belongs to. Its methods must not block or use the link.
-type linkOwner interface {
-	// NoteLarge records bytes of a large HTTP response.
-	NoteLarge(bytes int64)
-	// flushed records a write that carried the given number of messages.
-	flushed(messages int)
-	channelClosed()
-	// detach is called once, when the link stops getting new channels. cause is nil for a routine close.
-	detach(cause error)
-}
-
 // callerSide is the state that a link has only at the caller. The link's lock guards it.
 type callerSide struct {
-	owner   linkOwner
+	member  *member
 	link    *Link
 	idle    []*Channel // the most recently used channel is last
 	unused  int        // how many at the start of idle haven't been used in this idleInterval
-	opening int        // channels of a Pool that are waiting to be accepted
+	opening int        // spare channels that are waiting to be accepted
 	seenID  uint32     // the link's lastID at the start of this idleInterval
-	spare   int        // what is left of windowBudget
 	timer   *time.Timer
+
+	// quietSince is the sock.Nanotime at which the link last received anything, or was last seen without a request.
+	quietSince int64
 }
 
 // becomeCaller makes a new link the caller's side.
-func (l *Link) becomeCaller(owner linkOwner) {
+func (l *Link) becomeCaller(m *member) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.caller = &callerSide{owner: owner, link: l, spare: windowBudget}
+
+	l.caller = &callerSide{member: m, link: l}
 	l.caller.timer = time.AfterFunc(idleInterval, l.caller.closeUnused)
 }
 
-// take returns an idle channel. If there is none, it opens one for a later request, and returns nil. A request therefore never waits
-// for a channel, and is never sent on one that the destination might still refuse.
-func (s *callerSide) take() *Channel {
+// admitsRequest reports whether another request can use the link without waiting for earlier ones. Call it before each request.
+func (s *callerSide) admitsRequest() bool {
+	l, now := s.link, sock.Nanotime()
+	if len(l.channels) == len(s.idle) {
+		s.quietSince = now
+	}
+
+	// A slow application looks the same as a response that was lost in an outage. In that case, the destination's kernel sends
+	// nothing else until its next retransmission.
+	quiet := now-s.quietSince >= int64(quietLimit)
+	carriesTransfer := l.windows.grown > 0 && s.member.group.cfg.Bulk.pause.running()
+
+	return !quiet && !carriesTransfer
+}
+
+// take returns an idle channel, or nil. If there is none and replenish is set, it opens one for a later request.
+func (s *callerSide) take(replenish bool) *Channel {
 	l := s.link
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
+	if !s.admitsRequest() {
+		return nil
+	}
+
 	idle := s.popIdle()
-	if idle != nil {
+	if idle != nil || !replenish || s.opening >= maxOpening || len(l.channels) >= maxChannels {
 		return idle
 	}
 
-	switch {
-	case l.leaving || s.opening >= maxOpening || len(l.channels) >= maxChannels:
-	case l.lastID == math.MaxUint32:
-		l.leave(nil)
-	default:
-		l.lastID++
+	if c := s.open(Purpose{}); c != nil {
+		c.spare = true
 		s.opening++
-		c := l.newChannel(l.lastID, Purpose{})
+		s.member.load.Add(1)
+	}
+
+	return nil
+}
+
+// open requests a channel, or returns nil if the link gets no new ones.
+func (s *callerSide) open(purpose Purpose) *Channel {
+	l := s.link
+	if l.lastID == math.MaxUint32 {
+		l.leave(nil)
+	}
+
+	if l.leaving {
+		return nil
+	}
+
+	l.lastID++
+	c := l.newChannel(l.lastID, purpose)
+
+	if !purpose.Session {
 		c.conn = sock.NewDeadlineConn(c)
 		l.send(header{kind: frameOpen, channel: c.id})
+
+		return c
 	}
-	return nil
+
+	payload := purpose.encode()
+	l.send(header{kind: frameSession, value: len(payload), channel: c.id})
+	l.out.push(&linkBuffers, payload)
+
+	return c
 }
 
 // popIdle returns the most recently used idle channel that still works, or nil. The link's lock must be held.
@@ -123,9 +156,9 @@ func (s *callerSide) put(c *Channel) {
 	}
 }
 
-// opened handles an accepted channel. On a multiplexed link, a call is waiting for it.
+// opened handles an accepted channel.
 func (s *callerSide) opened(c *Channel) {
-	if !s.link.multiplexed() {
+	if c.spare {
 		s.opening--
 		s.put(c)
 	}
@@ -134,16 +167,10 @@ func (s *callerSide) opened(c *Channel) {
 func (s *callerSide) refused(c *Channel) {
 	s.link.leave(errRefused)
 
-	if !s.link.multiplexed() {
+	if c.spare {
 		s.opening--
 		c.closeLocked()
 	}
-}
-
-// widen doubles the window of a channel with a large response, as far as the limits allow.
-func (s *callerSide) widen(c *Channel) {
-	more := min(c.window, maxWindow-c.window, s.spare)
-	c.window, c.consumed, s.spare = c.window+more, c.consumed+more, s.spare-more
 }
 
 // closeUnused closes the channels that have been idle for a whole interval, and the link if it has no others.
@@ -170,9 +197,9 @@ func (s *callerSide) closeIdle(n int) {
 	s.unused = len(s.idle)
 }
 
-// leave takes a draining link out of its pool.
+// leave takes a draining link out of its group.
 func (s *callerSide) leave(cause error) {
 	s.timer.Stop()
-	s.owner.detach(cause)
+	s.member.detach(cause)
 	s.closeIdle(len(s.idle))
 }

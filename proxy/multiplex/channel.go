@@ -38,9 +38,7 @@ type Channel struct {
 	cutReason  []byte // from the remote side
 
 	transferred  int // what large reads have returned since the window was last sized
-	recentlySent int // in this refundInterval; it stops counting at maxMultiplexedWindow
-
-	contendedIn uint64 // the number of the last batch that a large write has joined or waited for
+	recentlySent int // in this refundInterval; it stops counting at maxWindow
 
 	readDeadline, writeDeadline deadline
 
@@ -49,9 +47,11 @@ type Channel struct {
 
 	acceptTimer *time.Timer // nil unless Accept has delayed the ready frame
 
+	spare     bool // the caller has opened it in advance, so no call is waiting for it
 	ready     bool // the destination has accepted the channel
 	ended     bool // this side has sent its end
 	abort     bool // Close must not look like a normal end
+	blocked   bool // it is in Link.blocked
 	closed    bool
 	peerEnded bool
 	peerReset bool
@@ -65,6 +65,12 @@ func (l *Link) newChannel(id uint32, purpose Purpose) *Channel {
 	if purpose.Session {
 		l.sessions++
 	}
+
+	if purpose.Session && !l.hadSession {
+		l.hadSession = true
+		l.conn.LimitUnsent(sessionQueue)
+	}
+
 	return c
 }
 
@@ -192,18 +198,11 @@ func (c *Channel) consume(p []byte) int {
 // noteConsumed frees n bytes of the window, and returns credit once enough of it is free.
 func (c *Channel) noteConsumed(n int) {
 	c.consumed, c.run = c.consumed+n, min(c.run+n, MaxSmall+1)
-	large := c.run > MaxSmall && c.link.caller != nil && !c.purpose.Session
-	if large {
-		c.link.caller.owner.NoteLarge(int64(n))
+	if c.run > MaxSmall && c.link.caller != nil && !c.purpose.Session {
+		c.link.caller.member.group.NoteLarge(int64(n))
 	}
-	if c.link.multiplexed() {
-		c.link.windows.noteRead(c, n)
-	} else if c.consumed >= c.window/2 {
-		if large {
-			c.link.caller.widen(c)
-		}
-		c.sendCredit()
-	}
+
+	c.link.windows.noteRead(c, n)
 }
 
 func (c *Channel) sendCredit() {
@@ -231,9 +230,9 @@ func (c *Channel) Writev(p, q, r []byte) (written int64, err error) {
 		if c.run = 0; c.consumed >= minCredit {
 			c.sendCredit()
 		}
-		n := min(left, c.credit, maxData)
+		n := min(left, c.credit, maxData, l.queueLimit())
 		c.credit, left, written = c.credit-n, left-n, written+int64(n)
-		c.recentlySent = min(c.recentlySent+n, maxMultiplexedWindow)
+		c.recentlySent = min(c.recentlySent+n, maxWindow)
 
 		h := header{kind: frameData, value: n, channel: c.id}
 		if c.purpose.Session && left == 0 && n == len(parts[0]) && l.writeInline(h, parts[0]) {
@@ -264,9 +263,18 @@ func (c *Channel) writeError() error {
 	}
 }
 
+// queueLimit returns how much may be queued before large writes block. l.mu must be held.
+func (l *Link) queueLimit() int {
+	if l.sessions > 1 {
+		return sessionQueue
+	}
+
+	return maxQueued
+}
+
 // hasRoom reports whether a write of the given size can make progress.
 func (c *Channel) hasRoom(size int) bool {
-	limit := maxQueued
+	limit := c.link.queueLimit()
 	if size <= smallWrite {
 		limit += smallReserve
 	}
@@ -276,10 +284,6 @@ func (c *Channel) hasRoom(size int) bool {
 
 func (c *Channel) awaitRoom(size int) error {
 	for c.confirm(); ; c.changed.Wait() {
-		if size > smallWrite && c.credit > 0 {
-			c.contendedIn = c.link.backlog.batches + 1
-		}
-
 		switch err := c.writeError(); {
 		case err != nil:
 			return err
@@ -287,6 +291,9 @@ func (c *Channel) awaitRoom(size int) error {
 			return os.ErrDeadlineExceeded
 		case c.hasRoom(size):
 			return nil
+		case c.credit > 0 && !c.blocked:
+			c.blocked = true
+			c.link.blocked = append(c.link.blocked, c)
 		}
 	}
 }
@@ -354,14 +361,10 @@ func (c *Channel) closeLocked() {
 // remove frees what a closed channel held. l.mu must be held.
 func (l *Link) remove(c *Channel) {
 	delete(l.channels, c.id)
-
-	if l.multiplexed() {
-		l.windows.shrink(c, c.window-initialWindow)
-	}
+	l.windows.shrink(c, c.window-initialWindow)
 
 	if l.caller != nil {
-		l.caller.spare += c.window - initialWindow
-		l.caller.owner.channelClosed()
+		l.caller.member.load.Add(-1)
 	}
 
 	l.finishIfUnused()

@@ -73,8 +73,8 @@ func TestSlowChannelIsBoundedAndStallsNoOther(t *testing.T) {
 		if got, err := io.ReadAll(slow); err != nil || !bytes.Equal(got, download) {
 			t.Errorf("got %d bytes, %v, want the %d that were sent", len(got), err, len(download))
 		}
-		if multiplex.Sharing(p.Pool) {
-			t.Error("the pool keeps sharing after a large response")
+		if multiplex.Packing(p.Group) {
+			t.Error("the group keeps packing after a large response")
 		}
 	})
 }
@@ -143,7 +143,7 @@ func TestDeadlines(t *testing.T) {
 func TestCallerThatNeverReadsIsCutOff(t *testing.T) {
 	near, far := newWires()
 	accepted := 0
-	l := multiplex.NewLink(far, func(*multiplex.Channel) { accepted++ })
+	l := multiplex.NewLink(far, &multiplex.Budget{}, func(*multiplex.Channel) { accepted++ })
 	go func() {
 		for id := uint32(1); ; {
 			var opens []byte

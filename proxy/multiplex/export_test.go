@@ -1,7 +1,7 @@
 package multiplex
 
-// Sharing reports whether a pool currently wants to share.
-func Sharing(p *Pool) bool { return p.demand.sharing.Load() }
+// Packing reports whether a group is packing requests onto one link.
+func Packing(g *Group) bool { return g.demand.packing.Load() }
 
 // Used returns how much of a budget is in use.
 func Used(b *Budget) int64 { return b.used.Load() }

@@ -14,33 +14,26 @@ import (
 
 // The kinds of frames.
 const (
-	frameOpen   = 0x01
-	frameReady  = 0x02
-	frameData   = 0x03
-	frameCredit = 0x04
-	frameEnd    = 0x05
-	frameReset  = 0x06
-	frameCut    = 0x07
-	frameGoAway = 0x08
-
-	// These kinds are valid only on a multiplexed link.
+	frameOpen    = 0x01
+	frameReady   = 0x02
+	frameData    = 0x03
+	frameCredit  = 0x04
+	frameEnd     = 0x05
+	frameReset   = 0x06
+	frameCut     = 0x07
+	frameGoAway  = 0x08
 	frameSession = 0x09
 	frameRefund  = 0x0a
-	frameStripe  = 0x0b
-	frameJoined  = 0x0c
+	// frameRelease is how a 0.4.0 caller gives up on a subflow. This version accepts no subflows, and only echoes the frame.
 	frameRelease = 0x0d
 
 	// A receiver ignores unknown kinds from firstOptional on, and skips as many bytes as their value says.
 	firstOptional = 0x80
-	// frameBacklog asks the caller for subflows.
-	frameBacklog = 0x81
 	// framePadding is an optional frame that never has a meaning.
 	framePadding = 0xff
 
 	// flagLossy is set in the value of a go-away frame if the destination has detected packet loss.
 	flagLossy = 1
-	// flagMoreStripes is set in the value of each stripe frame of a batch but the last.
-	flagMoreStripes = 1 << 23
 
 	// These flags are in the first byte of a session frame's payload.
 	flagReceipt = 1
@@ -53,9 +46,8 @@ const headerSize = 8
 const (
 	// initialWindow is how much each side may send on a new channel before it receives credit.
 	initialWindow = 64 << 10
-	// maxWindow is the most unused credit that a sender may have on a shared link, and maxMultiplexedWindow on a multiplexed one.
-	maxWindow            = 1 << 20
-	maxMultiplexedWindow = 8 << 20
+	// maxWindow is the most unused credit that a sender may have.
+	maxWindow = 8 << 20
 	// maxSessions is how many TCP sessions a link carries at once, and thus how many its failure can end.
 	maxSessions = 64
 	// maxSessionPayload is the maximum length of a session frame's payload.
@@ -65,7 +57,7 @@ const (
 )
 
 // ErrProtocol means that the remote side violated the protocol, which ends the link.
-var ErrProtocol = errors.New("shared link protocol violation")
+var ErrProtocol = errors.New("multiplexed link protocol violation")
 
 // header is the start of a frame. Only data, cut, session and optional frames have a payload, and their value is its length.
 type header struct {

@@ -87,7 +87,7 @@ func addSeeds(f *testing.F, start ...[]byte) {
 		{frame(session, 17, 5, "\x03sixteen bytes..."), frame(data, 1, 5, "x"), frame(session, 2, 6, "\x02?"), frame(session, 0, 7, "")},
 		{frame(session, headerSize, 5, string(frame(end, 0, 1, ""))), frame(session, 1, 5, "\x00")},
 		{frame(credit, 4<<20, 1, ""), frame(refund, 0, 1, ""), frame(refund, 1, 2, "")},
-		{frame(backlog, 0, 9, ""), frame(release, 0, 1, ""), frame(joined, 0, 1, ""), frame(stripe, 9, 1, "")},
+		{frame(0x81, 0, 9, ""), frame(release, 0, 1, ""), frame(0x0c, 0, 1, ""), frame(0x0b, 9, 1, "")},
 		{frame(goAway, 1, 0, ""), frame(data, 9, 2, "cut")},
 	} {
 		for _, size := range []uint8{0, headerSize - 1, 255} {
@@ -99,14 +99,16 @@ func addSeeds(f *testing.F, start ...[]byte) {
 // FuzzDestination sends arbitrary bytes to the destination's side of a link.
 func FuzzDestination(f *testing.F) {
 	addSeeds(f, frame(open, 0, 1, ""), frame(open, 0, 2, ""))
-	fuzzDestination(f, multiplex.NewLink)
+	fuzzDestination(f, func(conn multiplex.Conn, accept func(*multiplex.Channel)) *multiplex.Link {
+		return multiplex.NewLink(conn, nil, accept)
+	})
 }
 
 // FuzzMultiplexedDestination is FuzzDestination for a link that carries sessions.
 func FuzzMultiplexedDestination(f *testing.F) {
 	addSeeds(f, frame(session, 1, 1, "\x01"), frame(open, 0, 2, ""))
 	fuzzDestination(f, func(conn multiplex.Conn, accept func(*multiplex.Channel)) *multiplex.Link {
-		return multiplex.NewMultiplexedLink(conn, &multiplex.Budget{}, accept)
+		return multiplex.NewLink(conn, &multiplex.Budget{}, accept)
 	})
 }
 
@@ -175,21 +177,26 @@ func FuzzCaller(f *testing.F) {
 		synctest.Test(t, func(t *testing.T) {
 			near, far := newWires()
 			go func() { _, _ = io.Copy(io.Discard, far) }()
-			pool := multiplex.NewPool(multiplex.PoolConfig{
-				Dial:     func(context.Context) (multiplex.Conn, error) { return near, nil },
+			group := multiplex.NewGroup(multiplex.GroupConfig{
+				Budget: &multiplex.Budget{},
+				Bulk:   &multiplex.BulkMeter{},
+				Dial: func(_ context.Context, seat *multiplex.Seat) error {
+					seat.Start(near)
+					return nil
+				},
 				InFlight: func() int64 { return 0 },
 				Paused:   func(error, time.Duration) {},
 			})
-			pool.Share()
+			group.Pack()
 			for range 4 { // one to dial, and three to open channels
-				pool.Take()
+				group.TakePacked()
 				synctest.Wait()
 			}
 			var channels [2]received
 			for i := range uint32(2) {
 				_, _ = far.Write(frame(ready, 0, i+1, ""))
 				synctest.Wait()
-				c := pool.Take()
+				c := group.TakePacked()
 				go func() {
 					channels[i].data, channels[i].err = io.ReadAll(c)
 					_ = c.Close()
@@ -200,7 +207,7 @@ func FuzzCaller(f *testing.F) {
 			for i := range uint32(2) {
 				channels[i].check(t, i+1, want[i+1])
 			}
-			if pool.Share(); pool.Take() != nil {
+			if group.Pack(); group.TakePacked() != nil {
 				t.Error("a link that has ended provided a channel")
 			}
 		})

@@ -1,6 +1,7 @@
 package multiplex
 
 import (
+	"context"
 	"errors"
 	"slices"
 	"sync"
@@ -9,7 +10,7 @@ import (
 )
 
 const (
-	// minLinks is how many links a group opens before any of them gets a second channel. Each link can use another core, and fails
+	// minLinks is how many links a group of requests opens before any of them gets a second channel. Each link can use another core, and fails
 	// separately, but costs a busy pool about 2% more CPU time.
 	minLinks = 5
 	// A group of n links gets another one when they have spread × n channels on average. Handshakes thus get rarer as a pool grows,
@@ -17,29 +18,43 @@ const (
 	spread = 4
 )
 
-// GroupConfig configures a Group. All fields are required.
+// How long a group stops multiplexing.
+const (
+	pauseAfterClose   = time.Second
+	pauseAfterFailure = 10 * time.Second
+	pauseIfUnsuitable = 5 * time.Minute
+)
+
+// GroupConfig configures a Group.
 type GroupConfig struct {
-	Budget *Budget
+	// Sessions is set if the group carries TCP sessions instead of HTTP/1.1 requests.
+	Sessions bool
+	Budget   *Budget
 	// Bulk is shared by all groups of an upstream. The group reports large HTTP responses to it, but not the data of sessions.
 	Bulk *BulkMeter
 	// Usable reports whether a link's connection may get a new channel. It must not block.
 	Usable func(Conn) bool
-	// DialSubflow is called when channels of a link are waiting for the network.
-	DialSubflow SubflowDialer
-	// Paused is as in PoolConfig.
+	// Paused is called when the group stops multiplexing for a while because of a problem. It must not block or use the group.
 	Paused func(cause error, pause time.Duration)
+
+	// InFlight returns the number of requests to the endpoint that are in progress. It must not block.
+	InFlight func() int64
+	// Dial starts the link of a seat that no request is waiting for, or returns an error. It must apply its own timeout.
+	Dial func(ctx context.Context, seat *Seat) error
 }
 
-// Group spreads channels over the multiplexed links from one source to one endpoint, in order to save handshakes (ADR 0090). Its users
-// dial those links. It has no goroutine or timer while it has no link, and is safe for concurrent use.
+// Group holds the multiplexed links from one source to one endpoint, and chooses the link for each channel. It has no goroutine or
+// timer while it has no link, and is safe for concurrent use.
 type Group struct {
 	cfg     GroupConfig
-	members atomic.Pointer[[]*member] // replaced under mu
+	members atomic.Pointer[[]*member] // oldest first; replaced under mu
 	turn    atomic.Int64
 	pause   period
+	demand  demand
 
-	mu     sync.Mutex // may be acquired while a link's lock is held, but not the other way around
-	closed bool
+	mu         sync.Mutex         // may be acquired while a link's lock is held, but not the other way around
+	cancelDial context.CancelFunc // of the latest GroupConfig.Dial, or nil
+	closed     bool
 }
 
 // member is a link that gets new channels, or that is being dialed.
@@ -92,16 +107,23 @@ func (g *Group) reserve() *Seat {
 		return nil
 	}
 
-	seat := &Seat{member: g.pick()}
-	if seat.member == nil {
-		seat.member = &member{group: g, created: time.Now(), settled: make(chan struct{})}
-		seat.dials = true
-		g.members.Store(new(append(slices.Clone(g.list()), seat.member)))
+	m := g.pick()
+	if m == nil {
+		return g.addMember()
 	}
 
-	seat.member.load.Add(1)
+	m.load.Add(1)
 
-	return seat
+	return &Seat{member: m}
+}
+
+// addMember returns the seat that dials a new link. g.mu must be held.
+func (g *Group) addMember() *Seat {
+	m := &member{group: g, created: time.Now(), settled: make(chan struct{})}
+	m.load.Store(1)
+	g.members.Store(new(append(slices.Clone(g.list()), m)))
+
+	return &Seat{member: m, dials: true}
 }
 
 // pick returns the link for the next channel, or nil if it should get a new one. g.mu must be held.
@@ -114,7 +136,7 @@ func (g *Group) pick() *member {
 
 	for _, m := range members {
 		load := m.load.Load()
-		if load == 0 {
+		if load == 0 || g.cfg.Sessions && load < maxSessions { // sessions fill one link first
 			return m
 		}
 
@@ -126,7 +148,7 @@ func (g *Group) pick() *member {
 		return nil
 	}
 
-	// Sessions that start together tend to get busy together, so they must not all go to the emptiest link.
+	// Requests that start together may all be downloads, so they must not all go to the emptiest link.
 	turn := g.turn.Add(1)
 
 	next := lessLoaded(members[turn%count], members[(turn+1)%count])
@@ -146,19 +168,13 @@ func lessLoaded(a, b *member) *member {
 	return a
 }
 
-// TakeIdle returns an HTTP channel that was released earlier, or nil. g may be nil.
+// TakeIdle returns an HTTP channel that was released earlier, or nil. It ignores the pause for bulk, because replacing each idle channel
+// would make a request wait for a handshake.
 func (g *Group) TakeIdle() *Channel {
-	if g == nil {
-		return nil
-	}
-
 	members := g.list()
 	if len(members) == 0 || g.pause.running() {
 		return nil
 	}
-
-	// Idle channels stay in use after bulk, because replacing each one would make a request wait for a handshake.
-	afterBulk := g.cfg.Bulk.pause.running()
 
 	count, turn := int64(len(members)), g.turn.Add(1)
 	for i := range count {
@@ -167,15 +183,7 @@ func (g *Group) TakeIdle() *Channel {
 			continue
 		}
 
-		var channel *Channel
-
-		link.mu.Lock()
-		if !afterBulk || link.windows.grown == 0 { // a grown window means that the link carries a transfer
-			channel = link.caller.popIdle()
-		}
-		link.mu.Unlock()
-
-		if channel != nil {
+		if channel := link.caller.take(false); channel != nil {
 			return channel
 		}
 	}
@@ -233,20 +241,27 @@ func (g *Group) Close() {
 
 	g.mu.Lock()
 	g.closed = true
+	if g.cancelDial != nil {
+		g.cancelDial()
+	}
 	g.mu.Unlock()
 
 	g.Flush()
 }
 
+// detach is called once, when the link stops getting new channels or its dial fails. cause is nil for a routine close.
 func (m *member) detach(cause error) {
 	g := m.group
+	if g.packedMember() == m {
+		g.demand.add(-maxScore)
+	}
 
 	var pause time.Duration
 
 	switch {
-	case errors.Is(cause, ErrLossy), errors.Is(cause, ErrUnsupported):
+	case errors.Is(cause, ErrLossy), errors.Is(cause, ErrUnsupported) && !g.cfg.Sessions:
 		pause = pauseIfUnsuitable
-	case errors.Is(cause, errRefused):
+	case errors.Is(cause, errRefused), cause != nil && m.link.Load() == nil: // the destination may not know of an opt-in yet
 		pause = pauseAfterFailure
 	}
 
@@ -261,10 +276,3 @@ func (m *member) detach(cause error) {
 	others := slices.DeleteFunc(slices.Clone(g.list()), func(other *member) bool { return other == m })
 	g.members.Store(&others)
 }
-
-// NoteLarge implements linkOwner.
-func (m *member) NoteLarge(bytes int64) { m.group.cfg.Bulk.Note(bytes) }
-
-func (*member) flushed(int) {}
-
-func (m *member) channelClosed() { m.load.Add(-1) }

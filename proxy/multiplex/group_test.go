@@ -2,14 +2,13 @@ package multiplex_test
 
 import (
 	"bytes"
-	"context"
 	"crypto/rand"
 	"errors"
 	"io"
 	"maps"
-	"net"
 	"net/netip"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -30,18 +29,23 @@ type group struct {
 	unusable multiplex.Conn
 }
 
+// newGroup returns a group that spreads its channels, as for requests.
 func newGroup(t *testing.T) *group {
+	t.Helper()
+
+	return newGroupOf(t, false)
+}
+
+func newGroupOf(t *testing.T, sessions bool) *group {
 	t.Helper()
 
 	g := &group{t: t, accepted: make(chan *multiplex.Channel, 1)}
 	g.Group = multiplex.NewGroup(multiplex.GroupConfig{
-		Budget: &g.budget,
-		Bulk:   &g.bulk,
-		Usable: func(conn multiplex.Conn) bool { return conn != g.unusable },
-		Paused: func(error, time.Duration) {},
-		DialSubflow: func(context.Context, multiplex.Conn) (multiplex.Flow, error) {
-			return nil, net.ErrClosed
-		},
+		Sessions: sessions,
+		Budget:   &g.budget,
+		Bulk:     &g.bulk,
+		Usable:   func(conn multiplex.Conn) bool { return conn != g.unusable },
+		Paused:   func(error, time.Duration) {},
 	})
 
 	return g
@@ -52,7 +56,7 @@ func (g *group) dial() *wire {
 	g.wires = append(g.wires, near)
 	g.t.Cleanup(func() { _ = near.Close() })
 
-	link := multiplex.NewMultiplexedLink(far, &g.budget, func(c *multiplex.Channel) { g.accepted <- c })
+	link := multiplex.NewLink(far, &g.budget, func(c *multiplex.Channel) { g.accepted <- c })
 	go func() { _ = link.Run() }()
 
 	return near
@@ -94,21 +98,21 @@ func transfer(t *testing.T, from, to *multiplex.Channel, size int) {
 	synctest.Wait()
 }
 
-func TestSessionsAreSpread(t *testing.T) {
+func TestRequestsAreSpread(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newGroup(t)
 		load := map[multiplex.Conn]int{}
 		opened := 0
 
-		for _, want := range []struct{ sessions, links, most int }{{5, 5, 1}, {13, 5, 3}, {47, 5, 10}, {144, 6, 28}, {1088, 17, 64}} {
-			for ; opened < want.sessions; opened++ {
-				c, _ := g.session()
+		for _, want := range []struct{ requests, links, most int }{{5, 5, 1}, {13, 5, 3}, {47, 5, 10}, {144, 6, 28}, {1088, 17, 64}} {
+			for ; opened < want.requests; opened++ {
+				c, _ := g.request(multiplex.Purpose{})
 				load[c.Transport()]++
 			}
 
 			most := slices.Max(slices.Collect(maps.Values(load)))
 			if len(load) != want.links || most > want.most {
-				t.Errorf("got %d links with up to %d sessions, want %+v", len(load), most, want)
+				t.Errorf("got %d links with up to %d requests, want %+v", len(load), most, want)
 			}
 		}
 	})
@@ -118,7 +122,7 @@ func TestDestinationLimitsSessions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		near, far := newWires()
 		accepted := 0
-		link := multiplex.NewMultiplexedLink(far, &multiplex.Budget{}, func(*multiplex.Channel) { accepted++ })
+		link := multiplex.NewLink(far, &multiplex.Budget{}, func(*multiplex.Channel) { accepted++ })
 		go func() { _ = link.Run() }()
 
 		var input []byte
@@ -350,7 +354,7 @@ func TestDrainingLinkWaitsOnlyForUndeliveredData(t *testing.T) {
 			far.stalled.Store(stalled)
 
 			start := time.Now()
-			link := multiplex.NewMultiplexedLink(far, &multiplex.Budget{}, nil)
+			link := multiplex.NewLink(far, &multiplex.Budget{}, nil)
 			link.Drain()
 			_ = link.Run()
 
@@ -377,6 +381,93 @@ func TestIdleChannelsAreReusedAfterBulk(t *testing.T) {
 
 		if g.Reserve() != nil {
 			t.Error("a new channel was opened during the pause for bulk")
+		}
+	})
+}
+
+func TestSessionsFillOneLinkFirst(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := newGroupOf(t, true)
+
+		for i := range 400 {
+			caller, _ := g.session()
+			if caller.Transport() != g.wires[i/64] {
+				t.Fatalf("session %d isn't on link %d", i, i/64)
+			}
+		}
+	})
+}
+
+func TestSessionsShareAShortQueue(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		near, far := newWires()
+		t.Cleanup(func() { _ = near.Close() })
+
+		accepted := make(chan *multiplex.Channel, 2)
+		link := multiplex.NewLink(far, &multiplex.Budget{}, func(c *multiplex.Channel) { accepted <- c })
+		go func() { _ = link.Run() }()
+
+		check.Must(near.Write(slices.Concat(frame(session, 1, 1, "\x00"), frame(session, 1, 2, "\x00"))))
+		bulk, small := <-accepted, <-accepted
+
+		check.NoError(t, bulk.SetWriteDeadline(time.Now().Add(time.Second)))
+		if queued, _ := bulk.Write(make([]byte, window)); queued > 32<<10 {
+			t.Errorf("a transfer put %d bytes ahead of the other session", queued)
+		}
+
+		check.Must(small.Write([]byte("ping")))
+	})
+}
+
+func TestQuietLinkGetsNoRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		respond := make(chan struct{})
+		p := newPair(t, func(c *multiplex.Channel) {
+			c.Accept()
+			<-respond
+			echo(c)
+		})
+
+		waiting, idle := p.take(), p.take()
+		idle.Release()
+
+		time.Sleep(time.Second)
+		if p.TakeIdle() != nil || p.TakePacked() != nil {
+			t.Error("a request would queue behind a response that may have been lost")
+		}
+
+		close(respond)
+		exchange(t, waiting, "request")
+		waiting.Release()
+
+		time.Sleep(5 * time.Second)
+		if p.TakeIdle() == nil || p.TakeIdle() == nil {
+			t.Error("a link that was merely idle is avoided")
+		}
+	})
+}
+
+// Callers up to 0.4.0 end a shared link on a refund or a large window, and need an echo to close a refused subflow.
+func TestFramesForOlderCallers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		near, far := newWires()
+		link := multiplex.NewLink(far, nil, func(c *multiplex.Channel) {
+			go func() { _, _ = c.Read(make([]byte, window)) }()
+		})
+		go func() { _ = link.Run() }()
+
+		body := frame(data, window, 1, strings.Repeat("x", window))
+		for _, input := range [][]byte{frame(open, 0, 1, ""), frame(credit, 4*window, 1, ""), body, frame(release, 0, 7, "")} {
+			check.Must(near.Write(input))
+			synctest.Wait()
+		}
+
+		time.AfterFunc(time.Minute, func() { _ = near.Close() })
+		got, _ := io.ReadAll(near)
+
+		want := slices.Concat(frame(ready, 0, 1, ""), frame(credit, window, 1, ""), frame(release, 0, 7, ""))
+		if !bytes.Equal(got, want) {
+			t.Errorf("the destination sent %x, want %x", got, want)
 		}
 	})
 }

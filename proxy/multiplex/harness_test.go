@@ -27,10 +27,7 @@ const (
 	goAway
 	session
 	refund
-	stripe
-	joined
-	release
-	backlog = 0x81
+	release = 0x0d
 
 	headerSize = 8
 	window     = 64 << 10
@@ -47,7 +44,6 @@ type wire struct {
 	out      net.Conn
 	writes   atomic.Int64
 	stalled  atomic.Bool
-	closed   atomic.Bool
 	stats    atomic.Pointer[sock.PathStats]
 }
 
@@ -76,24 +72,19 @@ func (*wire) TryWritev(_, _ []byte) (accepted, sent bool) { return false, false 
 func (w *wire) CloseWrite() error { return w.out.Close() }
 
 func (w *wire) Close() error {
-	w.closed.Store(true)
 	_ = w.out.Close()
 	return w.Conn.Close()
 }
 
 func (w *wire) Undelivered() bool { return w.stalled.Load() }
 
-func (*wire) Unsent() bool { return false }
-
-func (w *wire) Closed() bool { return w.closed.Load() }
-
-func (*wire) Secret() []byte { return make([]byte, multiplex.SecretSize) }
+func (*wire) LimitUnsent(int) {}
 
 func (w *wire) PathStats() (sock.PathStats, bool) { return *w.stats.Load(), true }
 
-// pair is a pool and the destination that it dials. It must be used in a synctest bubble.
+// pair is a group and the destination that it dials. It must be used in a synctest bubble.
 type pair struct {
-	*multiplex.Pool
+	*multiplex.Group
 	t         *testing.T
 	near, far *wire
 	remote    *multiplex.Link
@@ -108,17 +99,24 @@ func newPair(t *testing.T, serve func(*multiplex.Channel)) *pair {
 	t.Helper()
 	p := &pair{t: t, ended: make(chan error, 1), paused: make(chan error, 8)}
 	p.near, p.far = newWires()
-	p.remote = multiplex.NewLink(p.far, func(c *multiplex.Channel) {
+	p.remote = multiplex.NewLink(p.far, &multiplex.Budget{}, func(c *multiplex.Channel) {
 		go func() {
 			serve(c)
 			_ = c.Close()
 		}()
 	})
 	go func() { p.ended <- p.remote.Run() }()
-	p.Pool = multiplex.NewPool(multiplex.PoolConfig{
-		Dial: func(context.Context) (multiplex.Conn, error) {
-			p.dials.Add(1)
-			return p.near, nil
+	p.Group = multiplex.NewGroup(multiplex.GroupConfig{
+		Budget: &multiplex.Budget{},
+		Bulk:   &multiplex.BulkMeter{},
+		Dial: func(_ context.Context, seat *multiplex.Seat) error {
+			if p.dials.Add(1) > 1 {
+				return net.ErrClosed
+			}
+
+			seat.Start(p.near)
+
+			return nil
 		},
 		InFlight: p.inFlight.Load,
 		Paused:   func(cause error, _ time.Duration) { p.paused <- cause },
@@ -131,11 +129,11 @@ func newPair(t *testing.T, serve func(*multiplex.Channel)) *pair {
 	return p
 }
 
-// tryTake returns a channel, or nil if the pool doesn't provide one even after it has had the time to dial and open one.
+// tryTake returns a channel, or nil if the group doesn't provide one even after it has had the time to dial and open one.
 func (p *pair) tryTake() *multiplex.Channel {
 	for range 3 {
-		p.Share()
-		if c := p.Take(); c != nil {
+		p.Pack()
+		if c := p.TakePacked(); c != nil {
 			return c
 		}
 		synctest.Wait()
@@ -147,7 +145,7 @@ func (p *pair) take() *multiplex.Channel {
 	p.t.Helper()
 	c := p.tryTake()
 	if c == nil {
-		p.t.Fatal("the pool provides no channel")
+		p.t.Fatal("the group provides no channel")
 	}
 	return c
 }

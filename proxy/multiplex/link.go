@@ -5,7 +5,6 @@ import (
 	"io"
 	"net"
 	"runtime"
-	"slices"
 	"sync"
 	"time"
 
@@ -15,6 +14,11 @@ import (
 const (
 	// maxQueued is how much may be waiting for the link's writer before writes on channels block.
 	maxQueued = 256 << 10
+	// sessionQueue replaces maxQueued, maxData and maxUnsent for TCP sessions. They can't leave a link that carries a transfer, so
+	// they need a short queue more than they need throughput.
+	sessionQueue = 16 << 10
+	// maxUnsent limits how much of a transfer the other channels must wait for in the socket.
+	maxUnsent = 128 << 10
 	// Writes of up to smallWrite have smallReserve in addition, so that they don't compete with transfers for room.
 	smallWrite   = 4 << 10
 	smallReserve = 128 << 10
@@ -33,70 +37,62 @@ const (
 // The errors of channels whose remote side is gone. They never wrap io.EOF or a timeout, because neither is a normal end or worth a retry.
 var (
 	ErrReset    = errors.New("the remote proxy reset the channel")
-	ErrLinkLost = errors.New("the shared link was closed")
+	ErrLinkLost = errors.New("the multiplexed link was closed")
 )
 
 // Conn is the connection that a link runs on. It must support one concurrent reader and one concurrent writer.
 type Conn interface {
-	Flow
+	net.Conn
 	ReadPooled(b sock.BufferSource) (int, error)
 	Writev(p, q, r []byte) (int64, error)
 	// TryWritev is like tlsrecord.Conn.TryWritev, and must not block.
 	TryWritev(p, q []byte) (accepted, sent bool)
 	CloseWrite() error
 	PathStats() (sock.PathStats, bool)
-	// Closed reports whether this side has closed the connection.
-	Closed() bool
-	// Secret returns SecretSize bytes that only the two ends of a multiplexed link know.
-	Secret() []byte
+	// LimitUnsent is like sock.Conn.LimitUnsent.
+	LimitUnsent(bytes int)
+	// Undelivered reports whether the remote host has yet to acknowledge something that was written.
+	Undelivered() bool
 }
 
-// Link is one side of a shared or multiplexed link. Its methods are safe for concurrent use.
+// Link is one side of a multiplexed link. Its methods are safe for concurrent use.
 type Link struct {
 	conn   Conn
 	accept func(*Channel) // nil at the caller
 	caller *callerSide    // nil at the destination
 	loss   lossMeter      // only the writer uses it, or writeInline while the writer is parked
 
-	// These are nil unless the link is multiplexed.
-	windows  *windows
-	subflows *subflows
-
 	// mu guards the fields below, and all of the link's channels. It is never held during I/O that can block.
-	mu       sync.Mutex
-	channels map[uint32]*Channel // those that this side hasn't closed
-	lastID   uint32              // of the newest channel; IDs are never reused
-	sessions int                 // session channels that neither side has closed
-	in       decoder
-	out      queue
-	inline   inlineWriter
-	backlog  backlogMeter
-	messages int       // data frames in out
-	pending  sync.Cond // wakes the writer
-	leaving  bool      // the link gets no new channels
-	finished bool      // the link queues no more frames
-	err      error     // what its channels return once it has ended
+	mu         sync.Mutex
+	channels   map[uint32]*Channel // those that this side hasn't closed
+	lastID     uint32              // of the newest channel; IDs are never reused
+	sessions   int                 // session channels that neither side has closed
+	in         decoder
+	out        queue
+	inline     inlineWriter
+	windows    windows
+	blocked    []*Channel // waiting for room in out
+	hadSession bool
+	messages   int       // data frames in out
+	pending    sync.Cond // wakes the writer
+	leaving    bool      // the link gets no new channels
+	finished   bool      // the link queues no more frames
+	err        error     // what its channels return once it has ended
 }
 
 // NewLink returns the destination's side of a link, which takes ownership of conn. It calls accept for each channel that the caller
 // opens. accept must neither block nor use the channel itself, but pass it to a goroutine that eventually closes it. The first read
 // or write tells the caller that the channel is ready, and closing it before that refuses it.
-func NewLink(conn Conn, accept func(*Channel)) *Link {
+//
+// With a nil budget, the link neither grows windows nor refunds credit, which the shared links of older callers don't allow.
+func NewLink(conn Conn, budget *Budget, accept func(*Channel)) *Link {
 	l := &Link{conn: conn, accept: accept, loss: lossMeter{next: sock.Nanotime()}, channels: map[uint32]*Channel{}}
 	l.pending.L = &l.mu
-	return l
-}
-
-// NewMultiplexedLink is NewLink for a link that also carries TCP sessions, and whose windows grow in both directions.
-func NewMultiplexedLink(conn Conn, budget *Budget, accept func(*Channel)) *Link {
-	l := NewLink(conn, accept)
 	l.windows = newWindows(l, budget)
-	l.subflows = &subflows{link: l}
+	conn.LimitUnsent(maxUnsent)
 
 	return l
 }
-
-func (l *Link) multiplexed() bool { return l.windows != nil }
 
 // Run serves the link until it ends, and closes its connection. It returns nil after a graceful close. To end the link immediately,
 // close the connection.
@@ -145,7 +141,7 @@ func (l *Link) leave(cause error) {
 func (l *Link) finishIfUnused() {
 	if l.leaving && len(l.channels) == 0 && !l.finished {
 		l.finished = true
-		l.setDeadline(net.Conn.SetDeadline, l.timeToClose())
+		_ = l.conn.SetDeadline(time.Now().Add(l.timeToClose())) // if this fails, so do reads
 		l.pending.Signal()
 	}
 }
@@ -154,7 +150,7 @@ func (l *Link) finishIfUnused() {
 // mustn't hold up a drain. l.mu must be held.
 func (l *Link) timeToClose() time.Duration {
 	onlyGoAway := l.out.size <= headerSize
-	if l.multiplexed() && (!onlyGoAway || l.conn.Undelivered() || slices.ContainsFunc(l.subflows.conns(), Flow.Undelivered)) {
+	if !onlyGoAway || l.conn.Undelivered() {
 		return sessionCloseTimeout
 	}
 
@@ -168,7 +164,6 @@ func (l *Link) end(cause error) {
 	l.finished, l.err = true, linkError(cause)
 	l.out.discard()
 	l.leave(l.err)
-	l.subflows.closeAll()
 	// As with a socket, data that has arrived outlives the remote side, but not a close on this side, such as for a revocation.
 	untrusted := errors.Is(cause, net.ErrClosed) || errors.Is(cause, ErrProtocol)
 	for _, c := range l.channels {
@@ -197,7 +192,7 @@ func (l *Link) send(h header) {
 func (l *Link) writeLoop() {
 	for {
 		next := l.nextBatch()
-		if err := l.write(&next); err != nil {
+		if err := next.frames.flush(l.conn); err != nil {
 			l.stopWriting()
 			return
 		}
@@ -206,7 +201,7 @@ func (l *Link) writeLoop() {
 			return
 		}
 		if l.caller != nil && next.messages > 0 {
-			l.caller.owner.flushed(next.messages)
+			l.caller.member.flushed(next.messages)
 		}
 		if l.loss.lossy(l.conn) {
 			l.mu.Lock()
@@ -214,6 +209,13 @@ func (l *Link) writeLoop() {
 			l.mu.Unlock()
 		}
 	}
+}
+
+// batch is what the writer takes out of a link at once.
+type batch struct {
+	frames   queue
+	messages int  // data frames
+	last     bool // no more will follow
 }
 
 // nextBatch waits for frames, and takes them out of the link.
@@ -233,13 +235,13 @@ func (l *Link) nextBatch() batch {
 	l.out, l.messages = queue{}, 0
 	l.inline.noteWrite(next.messages)
 
-	if l.multiplexed() {
-		l.planStripes(&next)
+	for _, c := range l.blocked {
+		c.blocked = false
+		c.changed.Broadcast()
 	}
 
-	if next.frames.size >= maxQueued {
-		l.wakeChannels()
-	}
+	clear(l.blocked)
+	l.blocked = l.blocked[:0]
 
 	return next
 }
@@ -251,11 +253,8 @@ func (l *Link) stopWriting() {
 	l.finished = true
 	l.out.discard()
 	l.leave(ErrLinkLost)
-	l.wakeChannels()
-	l.setDeadline(net.Conn.SetReadDeadline, lastReadTimeout)
-}
+	_ = l.conn.SetReadDeadline(time.Now().Add(lastReadTimeout)) // if this fails, so do reads
 
-func (l *Link) wakeChannels() {
 	for _, c := range l.channels {
 		c.changed.Broadcast()
 	}

@@ -2,16 +2,12 @@ package multiplex
 
 import (
 	"errors"
-	"fmt"
 	"time"
 
 	"github.com/meshd/meshd/proxy/sock"
 )
 
 const (
-	// maxRTT is the longest round trip over which links are shared. Beyond it, windows would limit an unexpectedly large response, and
-	// each lost packet would stall the link for longer.
-	maxRTT = 3 * time.Millisecond
 	// lossInterval is the minimum time between two checks for packet loss.
 	lossInterval = 250 * time.Millisecond
 	// A path is lossy once it has lost lossBurst more segments than one in segmentsPerLoss.
@@ -19,23 +15,11 @@ const (
 	lossBurst       = 2
 )
 
-// The reasons for which a path isn't suitable for a shared link.
+// The reasons for which a path isn't suitable for multiplexing.
 var (
 	ErrLossy       = errors.New("the network path is losing packets")
-	ErrUnsupported = errors.New("shared links are not available for this endpoint")
+	ErrUnsupported = errors.New("multiplexing is not available for this endpoint")
 )
-
-// checkPath returns an error that wraps ErrUnsupported if a new link must not be used.
-func checkPath(conn Conn) error {
-	switch stats, known := conn.PathStats(); {
-	case !known:
-		return fmt.Errorf("%w: this platform doesn't report packet loss", ErrUnsupported)
-	case stats.MinRTT > maxRTT:
-		return fmt.Errorf("%w: the round trip takes %s, and the limit is %s", ErrUnsupported, stats.MinRTT, maxRTT)
-	default:
-		return nil
-	}
-}
 
 // lossMeter detects packet loss in the direction in which this side sends. It is a leaky bucket: lost segments fill it, and sent
 // segments drain it.

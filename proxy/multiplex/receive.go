@@ -17,8 +17,6 @@ type decoder struct {
 
 	opening uint32 // the channel that they request, or 0
 	session []byte // the payload of that session frame so far
-
-	stripes stripeReader
 }
 
 // readBuffer gives the reader a buffer only while there is data to read.
@@ -42,7 +40,7 @@ func (l *Link) readLoop() error {
 	for {
 		n, err := l.conn.ReadPooled(buf)
 		if n > 0 {
-			err = l.receiveAll(buf.B[:n])
+			err = l.receive(buf.B[:n])
 		}
 		if buf.PutBuffer(); err != nil {
 			return err
@@ -50,28 +48,17 @@ func (l *Link) readLoop() error {
 	}
 }
 
-// receiveAll handles the next bytes of the link's own connection, and the stripes that they announce.
-func (l *Link) receiveAll(p []byte) error {
-	for {
-		rest, err := l.receive(p)
-		if err != nil || !l.in.stripes.complete {
-			return err
-		}
-
-		if err := l.readStripes(); err != nil {
-			return err
-		}
-
-		p = rest
-	}
-}
-
-// receive handles the next bytes of the link. It stops early, and returns the rest, if stripes must be read first.
-func (l *Link) receive(p []byte) (rest []byte, err error) {
+// receive handles the next bytes of the link.
+func (l *Link) receive(p []byte) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
+	if l.caller != nil {
+		l.caller.quietSince = sock.Nanotime()
+	}
+
 	l.in.batch = readBatch{number: l.in.batch.number + 1}
-	for d := &l.in; len(p) > 0 && !d.stripes.complete; {
+	for d := &l.in; len(p) > 0; {
 		if d.left > 0 {
 			n := min(d.left, len(p))
 			if d.opening != 0 {
@@ -88,13 +75,13 @@ func (l *Link) receive(p []byte) (rest []byte, err error) {
 		}
 		d.filled = 0
 		if err := l.handle(parseHeader(&d.header)); err != nil {
-			return nil, err
+			return err
 		}
 	}
 	if l.out.size > maxBacklog {
-		return nil, fmt.Errorf("%w: the remote side keeps sending frames, but doesn't read", ErrProtocol)
+		return fmt.Errorf("%w: the remote side keeps sending frames, but doesn't read", ErrProtocol)
 	}
-	return p, nil
+	return nil
 }
 
 // deliver handles a part of the current payload. It wakes the channel only at the end, so that a message is forwarded in one write.
@@ -142,9 +129,9 @@ func (l *Link) receiveSession(part []byte) {
 	}
 }
 
-// isChannelFrame reports whether a kind of frame applies to an existing channel on this link.
-func (l *Link) isChannelFrame(kind byte) bool {
-	return kind >= frameReady && kind <= frameCut || kind == frameRefund && l.multiplexed()
+// isChannelFrame reports whether a kind of frame applies to an existing channel.
+func isChannelFrame(kind byte) bool {
+	return kind >= frameReady && kind <= frameCut || kind == frameRefund
 }
 
 // handle acts on a frame's header. l.mu must be held.
@@ -152,20 +139,11 @@ func (l *Link) handle(h header) error {
 	switch {
 	case h.kind >= firstOptional:
 		l.in.left = h.value
-		if h.kind == frameBacklog && l.caller != nil && l.multiplexed() {
-			l.subflows.grow(int(min(h.channel, maxSubflows)))
-		}
-	case h.kind == frameStripe && l.multiplexed():
-		if !l.announceStripe(h) {
-			return h.unexpected()
-		}
-	case (h.kind == frameJoined || h.kind == frameRelease) && l.multiplexed():
-		if !l.subflows.handle(h) {
-			return h.unexpected()
-		}
+	case h.kind == frameRelease && l.caller == nil:
+		l.send(h)
 	case h.kind == frameOpen && l.caller == nil && h.channel > l.lastID:
 		l.handleOpen(h.channel, Purpose{})
-	case h.kind == frameSession && l.caller == nil && h.channel > l.lastID && l.multiplexed():
+	case h.kind == frameSession && l.caller == nil && h.channel > l.lastID:
 		if h.value == 0 || h.value > maxSessionPayload {
 			return h.unexpected()
 		}
@@ -174,7 +152,7 @@ func (l *Link) handle(h header) error {
 		l.leave(ErrLossy)
 	case h.kind == frameGoAway && l.caller != nil:
 		l.leave(nil)
-	case !l.isChannelFrame(h.kind) || h.channel == 0 || h.channel > l.lastID:
+	case !isChannelFrame(h.kind) || h.channel == 0 || h.channel > l.lastID:
 		return h.unexpected()
 	default:
 		if h.kind == frameData || h.kind == frameCut {
@@ -225,11 +203,9 @@ func (c *Channel) handle(h header) bool {
 		}
 	case h.kind == frameRefund:
 		return l.windows.receiveRefund(c, h.value)
-	case h.kind == frameCredit && l.multiplexed() && c.credit+h.value <= maxMultiplexedWindow:
-		c.credit += h.value
-		l.windows.scheduleRefund(c)
 	case h.kind == frameCredit && c.credit+h.value <= maxWindow:
 		c.credit += h.value
+		l.windows.scheduleRefund(c)
 	case h.kind == frameEnd && !c.peerEnded:
 		c.peerEnded = true
 	default:

@@ -2,10 +2,7 @@ package multiplex
 
 import (
 	"context"
-	"math"
 	"time"
-
-	"github.com/meshd/meshd/proxy/sock"
 )
 
 // Seat is the right to open one channel on a link of a Group. It belongs to one goroutine, which must eventually call Leave.
@@ -22,8 +19,7 @@ func (s *Seat) Dials() bool { return s.dials }
 func (s *Seat) Start(conn Conn) {
 	m, g := s.member, s.member.group
 
-	link := NewMultiplexedLink(conn, g.cfg.Budget, nil)
-	link.subflows.dial = g.cfg.DialSubflow
+	link := NewLink(conn, g.cfg.Budget, nil)
 	link.becomeCaller(m)
 	m.link.Store(link)
 
@@ -68,34 +64,18 @@ func (s *Seat) Open(purpose Purpose) *Channel {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	if l.lastID == math.MaxUint32 {
-		l.leave(nil)
-	}
-
-	if l.leaving {
+	if !purpose.Session && !l.caller.admitsRequest() {
 		return nil
 	}
 
-	s.spent = true
-	l.lastID++
-	c := l.newChannel(l.lastID, purpose)
-
-	if !purpose.Session {
-		c.conn = sock.NewDeadlineConn(c)
-		l.send(header{kind: frameOpen, channel: c.id})
-
-		return c
-	}
-
-	payload := purpose.encode()
-	l.send(header{kind: frameSession, value: len(payload), channel: c.id})
-	l.out.push(&linkBuffers, payload)
+	c := l.caller.open(purpose)
+	s.spent = c != nil
 
 	return c
 }
 
-// Leave gives up the seat, unless it has become a channel. If the holder was to dial, a cause that wraps ErrUnsupported also pauses the
-// group. Further calls do nothing.
+// Leave gives up the seat, unless it has become a channel. If the holder was to dial, a cause also pauses the group.
+// Further calls do nothing.
 func (s *Seat) Leave(cause error) {
 	if s.spent {
 		return

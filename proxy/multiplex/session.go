@@ -5,6 +5,8 @@ import (
 	"net/netip"
 	"os"
 	"time"
+
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // acceptDelay is how long a ready frame may wait for the receipt, so that both take one write.
@@ -132,22 +134,12 @@ func (c *Channel) await(timeout time.Duration, done func() bool) {
 	limit.update(c)
 }
 
-// State describes a channel, as polling describes a socket.
-type State struct {
-	// HungUp is set if either side has closed the channel, or its link is gone. A half-close isn't enough.
-	HungUp bool
-	// Full is set if a write would block.
-	Full bool
-	// Buffered is the number of unread bytes.
-	Buffered int
-}
-
-// State returns the channel's current state.
-func (c *Channel) State() State {
+// State describes the channel, as polling describes a socket.
+func (c *Channel) State() sock.State {
 	c.link.mu.Lock()
 	defer c.link.mu.Unlock()
 
-	return State{HungUp: c.hungUp(), Full: !c.hasRoom(maxData), Buffered: c.in.size}
+	return sock.State{HungUp: c.hungUp(), Full: !c.hasRoom(maxData), Buffered: c.in.size}
 }
 
 func (c *Channel) hungUp() bool { return c.closed || c.peerReset || c.link.err != nil }

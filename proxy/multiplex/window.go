@@ -44,19 +44,19 @@ func (b *Budget) take(wanted int) int {
 // windows sizes the windows of a multiplexed link's channels. The link's lock guards it.
 type windows struct {
 	link    *Link
-	budget  *Budget
-	largest int // for this path
-	growth  int // the total beyond initialWindow
-	grown   int // the channels that have a part of growth
+	budget  *Budget // nil if windows are fixed
+	largest int     // for this path
+	growth  int     // the total beyond initialWindow
+	grown   int     // the channels that have a part of growth
 
 	refundTimer *time.Timer // nil unless a channel may have more than its initial credit
 }
 
-func newWindows(l *Link, budget *Budget) *windows {
+func newWindows(l *Link, budget *Budget) windows {
 	stats, _ := l.conn.PathStats()
-	forPath := min(stats.MinRTT.Microseconds()*windowPerMicrosecond, maxMultiplexedWindow)
+	forPath := min(stats.MinRTT.Microseconds()*windowPerMicrosecond, maxWindow)
 
-	return &windows{link: l, budget: budget, largest: max(int(forPath), nearWindow)}
+	return windows{link: l, budget: budget, largest: max(int(forPath), nearWindow)}
 }
 
 // noteRead returns credit after a read of n bytes if enough has accumulated, and resizes the window of a transfer.
@@ -71,7 +71,7 @@ func (w *windows) noteRead(c *Channel, n int) {
 	}
 
 	c.transferred = 0
-	if c.purpose.Session || c.run > MaxSmall {
+	if w.budget != nil && (c.purpose.Session || c.run > MaxSmall) {
 		w.resize(c)
 	}
 
@@ -134,7 +134,7 @@ func (w *windows) receiveRefund(c *Channel, amount int) bool {
 // scheduleRefund makes sure that c's additional credit is returned if it goes unused. Otherwise, the idle sessions of a pool would
 // keep the remote side's budget forever.
 func (w *windows) scheduleRefund(c *Channel) {
-	if c.credit > initialWindow && w.refundTimer == nil {
+	if w.budget != nil && c.credit > initialWindow && w.refundTimer == nil {
 		w.refundTimer = time.AfterFunc(refundInterval, w.refund)
 	}
 }

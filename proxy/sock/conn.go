@@ -225,9 +225,6 @@ func (c *Conn) tryWrite(fd uintptr) bool {
 	return true
 }
 
-// Closed reports whether this side has closed the socket.
-func (c *Conn) Closed() bool { return c.raw.Control(func(uintptr) {}) != nil }
-
 // SetLinger sets SO_LINGER on a TCP socket. It does nothing for other sockets, which have no reset.
 func (c *Conn) SetLinger(sec int) error {
 	if l, ok := c.Stream.(interface{ SetLinger(sec int) error }); ok {

@@ -2,6 +2,7 @@ package sock
 
 import (
 	"time"
+	"unsafe"
 
 	"golang.org/x/sys/unix"
 )
@@ -27,4 +28,19 @@ func (c *Conn) closedAfterAlert() (closed bool) {
 	})
 
 	return closed
+}
+
+func pollState(fd uintptr) State {
+	polled := unix.PollFd{Fd: int32(fd), Events: unix.POLLOUT} //nolint:gosec // a descriptor is small
+
+	var noWait unix.Timespec
+
+	// After an ordinary system call, a scan may have to queue behind every busy connection.
+	//nolint:gosec // both values outlive the call
+	_, _, errno := unix.RawSyscall6(unix.SYS_PPOLL, uintptr(unsafe.Pointer(&polled)), 1, uintptr(unsafe.Pointer(&noWait)), 0, 0, 0)
+	if errno != 0 {
+		return State{}
+	}
+
+	return State{HungUp: polled.Revents&unix.POLLHUP != 0, Full: polled.Revents == 0}
 }

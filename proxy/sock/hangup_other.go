@@ -8,3 +8,6 @@ import "time"
 func (*Conn) LastSegmentAge() (age time.Duration, known bool) { return 0, false }
 
 func (*Conn) closedAfterAlert() bool { return false }
+
+// pollState reports nothing, because Windows signals a half-close as a hangup.
+func pollState(uintptr) State { return State{} }

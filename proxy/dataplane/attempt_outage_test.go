@@ -21,13 +21,15 @@ import (
 
 const waitingRequest = "POST / HTTP/1.1\r\nHost: api\r\nContent-Length: 2\r\n\r\nhi"
 
-// newSilentMesh returns a mesh in which the caller's handshakes time out, until silenced is reset.
+// newSilentMesh returns a mesh in which the caller's handshakes time out, until silenced is reset. Its caller is patient.
 func newSilentMesh(t *testing.T, protocol catalog.Protocol, apps ...string) *linkMesh {
 	t.Helper()
 
 	m := &linkMesh{mesh: newMesh(t, options{protocol: protocol, apps: apps, intention: allow()})}
 	m.silenced.Store(math.MaxInt32)
 	dataplane.SetHandshakeTimeout(m.a.plane, 300*time.Millisecond)
+
+	m.a.plan.Clusters[0].Traffic.Timeouts.Connect = catalog.Duration(2 * time.Minute)
 
 	relay := serveTCP(t, m.relay)
 	for i := range apps {
@@ -173,16 +175,17 @@ func TestWaitingCallFollowsThePlan(t *testing.T) {
 	}
 }
 
-func TestExplicitConnectTimeoutFailsFast(t *testing.T) {
+func TestExplicitConnectTimeoutIsHonored(t *testing.T) {
 	t.Parallel()
 
 	for _, plan := range []string{`"settings": {"timeouts": {"connect": "1s"}}`, `"timeouts": {"connect": "1s"}`} {
 		m := newSilentMesh(t, catalog.ProtocolHTTP, nobody(t))
 		m.route(plan)
 
+		start := time.Now()
 		status, _ := request(t, dial(t, m.upstream), false)
 		same(t, "status", status, http.StatusServiceUnavailable)
-		same(t, "retries", m.a.metric("mesh_retries_total"), 0)
+		same(t, "waited for the whole timeout", time.Since(start) >= time.Second, true)
 	}
 }
 
@@ -209,4 +212,20 @@ func TestUnusedConnectionOutlastsFailedProbe(t *testing.T) {
 	check.NoError(t, unused.SetDeadline(time.Now().Add(check.Timeout)))
 	_, body := request(t, unused, false)
 	same(t, "response", body, "web")
+}
+
+func TestCallsBeyondTheWaitersFailAndAreCounted(t *testing.T) {
+	t.Parallel()
+
+	for _, protocol := range []catalog.Protocol{catalog.ProtocolTCP, catalog.ProtocolHTTP, catalog.ProtocolHTTP2} {
+		m := newSilentMesh(t, protocol, nobody(t))
+		m.a.plan.Clusters[0].Traffic.Timeouts.Connect = 0
+		m.a.apply()
+
+		for range 5 {
+			check.Must(io.WriteString(dial(t, m.upstream), waitingRequest))
+		}
+
+		check.Eventually(t, "all but two calls fail", func() bool { return m.a.metric("mesh_upstream_unreachable_total") == 3 })
+	}
 }

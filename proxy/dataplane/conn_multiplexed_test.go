@@ -45,6 +45,7 @@ func newSharedMesh(t *testing.T) *sharedMesh {
 	})
 	m.mesh = newMesh(t, options{protocol: catalog.ProtocolHTTP, apps: []string{app}, intention: allow(), limits: slowMachine})
 	destination.Store(m.b.plane)
+	dataplane.AssumeShortPaths(m.a.plane)
 	m.finish = sync.OnceFunc(func() { close(m.pace) })
 	t.Cleanup(m.finish)
 	return m
@@ -224,7 +225,7 @@ func TestOlderProxyGetsNoSharedLink(t *testing.T) {
 	listener := check.Must(tls.Listen("tcp", "127.0.0.1:0", &tls.Config{
 		NextProtos: []string{"http/1.1"}, ClientAuth: tls.RequireAnyClientCert,
 		GetCertificate: func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
-			if hello.SupportedProtos[0] == "mesh-link-shared-http/1.1" {
+			if hello.SupportedProtos[0] == "mesh-link-mux" {
 				offers.Add(1)
 			}
 			return m.b.keys[0].TLS(), nil

@@ -13,12 +13,12 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-func TestPoolSharesOnlyWhileRequestsQueue(t *testing.T) {
+func TestGroupPacksOnlyWhileRequestsQueue(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	synctest.Test(t, func(t *testing.T) {
 		p := newPair(t, echo)
 		request := func() {
-			if c := p.Take(); c != nil {
+			if c := p.TakePacked(); c != nil {
 				exchange(t, c, "request")
 				c.Release()
 			}
@@ -41,11 +41,11 @@ func TestPoolSharesOnlyWhileRequestsQueue(t *testing.T) {
 			burst.Wait()
 			synctest.Wait()
 		}
-		if !multiplex.Sharing(p.Pool) || p.dials.Load() != 1 {
-			t.Errorf("after requests have queued: sharing is %v, with %d dials", multiplex.Sharing(p.Pool), p.dials.Load())
+		if !multiplex.Packing(p.Group) || p.dials.Load() != 1 {
+			t.Errorf("after requests have queued: packing is %v, with %d dials", multiplex.Packing(p.Group), p.dials.Load())
 		}
-		if oneByOne(); multiplex.Sharing(p.Pool) {
-			t.Error("the pool keeps sharing although nothing is batched")
+		if oneByOne(); multiplex.Packing(p.Group) {
+			t.Error("the group keeps packing although nothing is batched")
 		}
 		<-time.After(time.Minute)
 		check.NoError(t, <-p.ended) // the idle link is closed
@@ -55,7 +55,7 @@ func TestPoolSharesOnlyWhileRequestsQueue(t *testing.T) {
 func TestDrainLetsExchangesFinish(t *testing.T) {
 	for name, drain := range map[string]func(*pair){
 		"the destination drains": func(p *pair) { p.remote.Drain() },
-		"the pool is closed":     func(p *pair) { p.Close() },
+		"the group is closed":    func(p *pair) { p.Close() },
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -64,7 +64,7 @@ func TestDrainLetsExchangesFinish(t *testing.T) {
 				idle.Release()
 				drain(p)
 				synctest.Wait()
-				if p.tryTake() != nil {
+				if p.TakeIdle() != nil || p.TakePacked() != nil {
 					t.Error("a draining link got another request")
 				}
 				exchange(t, busy, "still works")
@@ -88,17 +88,7 @@ func TestRefusedChannelGetsNoRequest(t *testing.T) {
 	})
 }
 
-func TestLongPathIsNotShared(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		p := newPair(t, echo)
-		p.near.stats.Store(&sock.PathStats{MinRTT: 20 * time.Millisecond})
-		if p.tryTake() != nil || !errors.Is(<-p.paused, multiplex.ErrUnsupported) {
-			t.Error("the link was used")
-		}
-	})
-}
-
-func TestLossEndsSharing(t *testing.T) {
+func TestLossEndsPacking(t *testing.T) {
 	for name, sender := range map[string]func(*pair) *wire{
 		"requests":  func(p *pair) *wire { return p.near },
 		"responses": func(p *pair) *wire { return p.far },
@@ -114,7 +104,7 @@ func TestLossEndsSharing(t *testing.T) {
 					synctest.Wait()
 				}
 				if after(sock.PathStats{Sent: 100_000, Lost: 10}); len(p.paused) > 0 {
-					t.Fatalf("a loss of 0.01%% ended sharing: %v", <-p.paused)
+					t.Fatalf("a loss of 0.01%% ended packing: %v", <-p.paused)
 				}
 				if after(sock.PathStats{Sent: 100_500, Lost: 15}); len(p.paused) == 0 || !errors.Is(<-p.paused, multiplex.ErrLossy) {
 					t.Fatal("a loss of 1% wasn't detected")
@@ -123,7 +113,7 @@ func TestLossEndsSharing(t *testing.T) {
 				check.NoError(t, <-p.ended)
 				<-time.After(4 * time.Minute)
 				if p.tryTake() != nil || p.dials.Load() != 1 {
-					t.Error("the pool tried again too early")
+					t.Error("the group tried again too early")
 				}
 				<-time.After(time.Minute)
 				if p.tryTake(); p.dials.Load() != 2 {

@@ -1,15 +1,12 @@
 package dataplane
 
 import (
-	"context"
-	"errors"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/balance"
-	"github.com/meshd/meshd/proxy/l7"
 )
 
 // A restarted application accepts connections before its health reaches the callers. So a call to a destination without endpoints tries
@@ -91,7 +88,7 @@ func (c *routeCompiler) addLastResort(d *destination, key balancerKey) {
 
 	b := c.balancer(&stopped, key)
 	if len(b.endpoints) > 0 {
-		to := &destination{Choice: d.Choice, balancer: b, cluster: d.cluster, subset: d.subset, idle: d.idle}
+		to := &destination{Choice: d.Choice, balancer: b, cluster: d.cluster, subset: d.subset, idle: d.idle, patience: d.patience}
 		d.lastResort = &lastResort{to: to}
 	}
 }
@@ -111,21 +108,25 @@ type restartTrial struct {
 
 func (w *routeState) inTrial() bool { return w.trial != nil && w.trial.home != nil }
 
-// startTrial points the call at its destination's stopped instances, if it may try them. A positive result means that it must wait that
-// long and call again.
-func (w *routeState) startTrial() time.Duration {
-	if w.to.lastResort == nil || w.trial != nil {
-		return 0
+// awaitTrial is next for a call that is about to pick an instance. It points the call at its destination's stopped instances, if it
+// may try them.
+func (w *routeState) awaitTrial(o attemptOutcome, now time.Time) (action, time.Duration) {
+	// A request fails just before its deadline, because the lack of instances says more than a timeout would.
+	if w.to.lastResort == nil || w.trial != nil || passed(o.deadline, now.Add(trialInterval)) {
+		return actionTry, 0
 	}
 
 	wait, admitted := w.to.lastResort.admit(w.now)
+	if wait > 0 {
+		return actionWait, wait
+	}
+
 	if admitted {
-		w.now = time.Now()
-		w.trial = &restartTrial{home: w.to, start: w.now}
+		w.trial = &restartTrial{home: w.to, start: now}
 		w.to = w.to.lastResort.to
 	}
 
-	return wait
+	return actionTry, 0
 }
 
 // continueTrial records that a stopped instance didn't receive the call. If no other is left, it points the call back at the destination
@@ -143,76 +144,4 @@ func (w *routeState) continueTrial(responded bool) {
 	trial.home.lastResort.refused(trial.start, len(w.refused), slow)
 	w.to, trial.home = trial.home, nil
 	w.tried, w.refused = w.tried[:0], w.refused[:0]
-}
-
-// awaitTrial is startTrial for a TCP session, including the wait.
-func (f *upstreamSide) awaitTrial(ctx context.Context) {
-	for wait := f.startTrial(); wait > 0; wait = f.startTrial() {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(wait):
-		}
-	}
-}
-
-// missedTrial reports whether a session's dial error came from a stopped instance, and if so, prepares the next attempt.
-func (f *upstreamSide) missedTrial(err error) bool {
-	if err == nil || !f.inTrial() || isLocalFailure(err) {
-		return false
-	}
-
-	f.continueTrial(errors.Is(err, errAppUnavailable))
-	f.conn.endpoint = ""
-	f.conn.rejectedRemotely = f.trial.responded
-
-	return true
-}
-
-// awaitTrial is startTrial for a request, including the wait. w and the errors work as in l7.Response.Head.
-func (s *retryStage) awaitTrial(w l7.Waker) error {
-	r := s.r
-
-	// The request fails just before its deadline, because the lack of instances says more than a timeout would.
-	for r.routing.to.lastResort != nil && !r.mirrored && !passed(r.times.first(), time.Now().Add(trialInterval)) {
-		wait := r.routing.startTrial()
-		if wait <= 0 {
-			break
-		}
-
-		s.pause = r.pause(wait)
-		if err := s.pause.wait(w); err != nil {
-			return err
-		}
-
-		s.pause.stop()
-		s.pause = nil
-	}
-
-	if s.replaying && r.routing.inTrial() {
-		r.ex.AwaitReady = true // keeps a large body available after a refusal
-	}
-
-	return nil
-}
-
-// missedTrial reports whether a stopped instance didn't receive the request, and if so, prepares the next attempt. That isn't counted
-// as a retry.
-func (s *retryStage) missedTrial(responded bool) bool {
-	r := s.r
-	if !r.try.retryableElsewhere() || s.retryBlocker(0) != "" {
-		return false
-	}
-
-	retried := r.ex.Record.Retried
-	s.abandon(responded)
-	r.routing.continueTrial(r.try.far)
-	r.ex.Record.Retried = retried
-	r.ex.Record.Endpoint = ""
-
-	if !r.routing.inTrial() {
-		r.attempts = 0
-	}
-
-	return true
 }

@@ -1,0 +1,224 @@
+package dataplane
+
+import (
+	"cmp"
+	"math/rand/v2"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/proxy"
+)
+
+// A client's own connect timeout ends at the local proxy, so the proxy can't tell how patient the client is. By default, it lets only a
+// few calls wait for an unreachable upstream, so that they can't use up the client's workers.
+const (
+	maxWaiters      = 2
+	defaultPatience = 10 * time.Second
+	// outagePoll is the average time between two checks of a waiting call.
+	outagePoll = 250 * time.Millisecond
+)
+
+// waitSlots are an upstream's places for waiting calls. Each is a lease that holds the end of a wait, because a request doesn't report
+// that it has connected until it has a response. It is safe for concurrent use.
+type waitSlots [maxWaiters]atomic.Pointer[time.Time]
+
+// take reports whether the lease has a slot, and claims a free one if necessary.
+func (s *waitSlots) take(lease *time.Time, now time.Time) bool {
+	for i := range s {
+		if s[i].Load() == lease {
+			return true
+		}
+	}
+
+	for i := range s {
+		holder := s[i].Load()
+		if (holder == nil || passed(*holder, now)) && s[i].CompareAndSwap(holder, lease) {
+			return true
+		}
+	}
+
+	return false
+}
+
+func (s *waitSlots) release(lease *time.Time) {
+	for i := range s {
+		s[i].CompareAndSwap(lease, nil)
+	}
+}
+
+func (s *waitSlots) inUse(now time.Time) bool {
+	for i := range s {
+		if holder := s[i].Load(); holder != nil && !passed(*holder, now) {
+			return true
+		}
+	}
+
+	return false
+}
+
+// outageWait is the state of a call whose connection attempt has timed out.
+type outageWait struct {
+	until    time.Time
+	explicit bool // until comes from timeouts.connect
+	waiting  bool // the call has run out of instances, and was allowed to wait
+	pausing  bool // it is between two rounds of attempts
+
+	// endpoint is the latest one that timed out in this round, or nil. It belongs to the destination to.
+	endpoint *endpoint
+	to       *destination
+	began    time.Time
+	cause    error
+	reviewed *snapshot // a plan that is known not to supersede to
+}
+
+// paused reports whether the call is between two rounds of attempts. o may be nil.
+func (o *outageWait) paused() bool { return o != nil && o.pausing }
+
+// noteMiss records an attempt that waiting might remedy.
+func (w *routeState) noteMiss(o attemptOutcome) {
+	w.firstAttempt = earlier(w.firstAttempt, o.began)
+
+	explicit := w.to.patience > 0
+	if o.timeout == nil && (o.miss != missBacklog || !explicit) {
+		return
+	}
+
+	if w.outage == nil {
+		w.outage = &outageWait{until: w.firstAttempt.Add(cmp.Or(w.to.patience, defaultPatience)), explicit: explicit}
+	}
+
+	outage := w.outage
+	outage.endpoint, outage.to, outage.reviewed = o.endpoint, w.to, nil
+	outage.began, outage.cause = o.began, o.timeout
+}
+
+// worthDialing reports whether a call that has instances left should try one. After a timeout, it skips the destinations whose
+// instances have all just timed out for other calls.
+func (w *routeState) worthDialing(o attemptOutcome) bool {
+	switch {
+	case w.outage != nil && w.outage.waiting:
+		return !passed(w.outage.until, w.now)
+	case o.timeout == nil || w.outage.explicit:
+		return true
+	}
+
+	responsive := func(e *endpoint) bool { return !e.links.Attempts.Silent() }
+	for len(w.to.endpoints) > 0 && !slices.ContainsFunc(w.to.endpoints, responsive) {
+		w.spent = append(w.spent, w.to.Target)
+		if o.stayOnRoute || !w.decide() {
+			return false
+		}
+	}
+
+	return true
+}
+
+// awaitOutage is next for a call that has run out of instances.
+func (w *routeState) awaitOutage(o attemptOutcome, now time.Time) (action, time.Duration) {
+	outage := w.outage
+
+	switch {
+	case outage == nil || outage.endpoint == nil || o.miss == missOther || !outage.worthwhile(o, now):
+		return actionFail, 0
+	case outage.explicit:
+	case outage.endpoint.links.Attempts.ConnectedWithin(now.Sub(outage.began)): // only this call's packets were lost
+		return w.startOver(o, now)
+	case !w.route.waiters.take(&outage.until, now):
+		outage.to.telemetry.metrics.Unreachable.WithLabelValues(outage.to.labels[:]...).Inc()
+		return actionFail, 0
+	}
+
+	outage.waiting, outage.pausing = true, true
+
+	return outage.poll(now)
+}
+
+// resumeAfterOutage is next for a call that is between two rounds of attempts.
+func (w *routeState) resumeAfterOutage(o attemptOutcome, now time.Time) (action, time.Duration) {
+	switch {
+	case !w.outage.worthwhile(o, now):
+		return actionFail, 0
+	case w.outage.endpoint.links.Attempts.MayProbe():
+		return w.startOver(o, now)
+	default:
+		return w.outage.poll(now)
+	}
+}
+
+// startOver makes all instances available to the call again.
+func (w *routeState) startOver(o attemptOutcome, now time.Time) (action, time.Duration) {
+	w.outage.endpoint, w.outage.pausing = nil, false
+	w.spent, w.now = w.spent[:0], now
+
+	w.decide()
+	if w.to.cluster.Denied != "" {
+		return actionFail, 0
+	}
+
+	return w.awaitTrial(o, now)
+}
+
+// endOutage forgets a call's timeouts once it has connected or failed.
+func (w *routeState) endOutage() {
+	if w.outage != nil {
+		w.route.waiters.release(&w.outage.until)
+		w.outage = nil
+	}
+}
+
+// connectBy returns when an attempt to connect to e must end, or the zero time if the dialer's timeouts suffice.
+func (w *routeState) connectBy(e *endpoint) time.Time {
+	switch {
+	case w.outage != nil && w.outage.waiting:
+		return w.outage.until
+	case w.to.patience == 0 && w.route.waiters.inUse(w.now) && e.links.Attempts.Silent():
+		return w.now.Add(e.key.connect) // the waiting calls give a slow path or handshake more time
+	default:
+		return time.Time{}
+	}
+}
+
+// poll returns a random wait, so that calls that timed out together don't start over together.
+func (o *outageWait) poll(now time.Time) (action, time.Duration) {
+	return actionWait, min(outagePoll/2+rand.N(outagePoll), o.until.Sub(now)) //nolint:gosec // no secrecy needed
+}
+
+// worthwhile reports whether the call should keep waiting.
+func (o *outageWait) worthwhile(call attemptOutcome, now time.Time) bool {
+	// A request fails just before its deadline, because the connection error says more than a timeout would.
+	if call.stayOnRoute || call.clientLeft || passed(o.until, now) || passed(call.deadline, now.Add(2*outagePoll)) {
+		return false
+	}
+
+	if o.reviewed != call.plan && o.supersededBy(call.plan.clusterSpecs[o.to.cluster.Name]) {
+		return false
+	}
+
+	o.reviewed = call.plan
+
+	return true
+}
+
+// supersededBy compares the call's destination with its cluster in a newer plan, which may be nil. A call keeps the route that it
+// started with, so it must fail once the plan denies it, drops its endpoint, or has a new one that the client's next call could use.
+func (o *outageWait) supersededBy(current *proxy.Cluster) bool {
+	subset, key := o.to.subset, &o.endpoint.key
+	if current == nil || current.Denied != "" || countIn(current.Endpoints, subset) > countIn(o.to.cluster.Endpoints, subset) {
+		return true
+	}
+
+	return !slices.ContainsFunc(current.Endpoints, func(e proxy.Endpoint) bool {
+		return e.In(subset) && e.Address == key.address && e.ServerName == key.serverName
+	})
+}
+
+func countIn(endpoints []proxy.Endpoint, subset string) int {
+	count := 0
+	for _, e := range endpoints {
+		if e.In(subset) {
+			count++
+		}
+	}
+	return count
+}

@@ -1,0 +1,45 @@
+package dataplane
+
+import (
+	"context"
+	"time"
+)
+
+// SimulateCall runs the attempt loop for one call to a listener, and reports whether it connects. connect stands in for the network:
+// it returns how long an attempt at an instance takes, and whether it then succeeds or times out. Use it in a synctest bubble.
+func SimulateCall(p *Plane, listener string, connect func(instance string, timeout time.Duration) (time.Duration, bool)) bool {
+	plan := p.plan.current()
+	w := &routeState{route: plan.upstreams[listener], now: time.Now()}
+	w.decide()
+	defer w.endOutage()
+
+	outcome := attemptOutcome{plan: plan}
+
+	for {
+		next, wait := w.next(outcome, time.Now())
+		outcome = attemptOutcome{plan: plan}
+
+		if next == actionFail {
+			return false
+		}
+
+		if next == actionWait {
+			<-time.After(wait)
+			continue
+		}
+
+		w.now = time.Now()
+		e, _ := w.pick(true)
+		took, connected := connect(e.key.Instance, time.Until(earlier(w.now.Add(e.key.connect), w.connectBy(e))))
+		<-time.After(took)
+		e.state.End()
+
+		if connected {
+			e.links.Attempts.Record(nil)
+			return true
+		}
+
+		e.links.Attempts.Record(context.DeadlineExceeded)
+		outcome.miss, outcome.endpoint, outcome.began, outcome.timeout = missUnreachable, e, w.now, context.DeadlineExceeded
+	}
+}

@@ -1,0 +1,152 @@
+package link
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/causes"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+const (
+	// maxAttempts limits concurrent connection attempts to one endpoint. With more handshakes than can finish in time, they would all
+	// time out together. The limit still allows 600 connections per second at a 100 ms round trip.
+	maxAttempts = 128
+	// maxProbes is the number of attempts to a silent endpoint at which waiting calls stop adding their own.
+	maxProbes = 4
+	// silenceLifetime is how long a timeout counts as evidence that an endpoint is unreachable.
+	silenceLifetime = 10 * time.Second
+	// patientConnectTimeout applies while calls are waiting, in case the path is merely slow. It leaves time for the handshake within
+	// Endpoint.SetupTimeout.
+	patientConnectTimeout = 3 * time.Second
+)
+
+// ErrOverflow means that a dial was skipped because too many connections are already pending.
+var ErrOverflow = errors.New("too many pending connections to the service")
+
+// Attempts limits the connection attempts to an endpoint, and records how they end. It is safe for concurrent use.
+type Attempts struct {
+	slots chan struct{}
+
+	silentUntil, patientUntil, connectedAt moment
+	lastTimeout                            atomic.Pointer[error]
+}
+
+// moment is an atomic point in monotonic time. The zero value is in the distant past.
+type moment struct{ nanotime atomic.Int64 }
+
+func (m *moment) set(fromNow time.Duration) { m.nanotime.Store(sock.Nanotime() + int64(fromNow)) }
+
+func (m *moment) after(fromNow time.Duration) bool {
+	at := m.nanotime.Load()
+
+	return at != 0 && at > sock.Nanotime()+int64(fromNow)
+}
+
+// start waits for a free slot, for as long as the queue is making progress. With a fixed deadline, every slot would go to a call that
+// is about to time out.
+func (a *Attempts) start(ctx context.Context, connectTimeout time.Duration) error {
+	select {
+	case a.slots <- struct{}{}:
+		return nil
+	default:
+	}
+
+	for checks := time.Tick(connectTimeout); ; {
+		select {
+		case a.slots <- struct{}{}:
+			return nil
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-checks:
+			if a.Silent() && !a.ConnectedWithin(connectTimeout) {
+				return context.DeadlineExceeded
+			}
+		}
+	}
+}
+
+func (a *Attempts) finish(err error) {
+	a.Record(err)
+	<-a.slots
+}
+
+// Record records the result of an attempt.
+func (a *Attempts) Record(err error) {
+	switch {
+	case err == nil:
+		a.connectedAt.set(0)
+		a.silentUntil.set(0)
+	case IsLocalFailure(err):
+	case IsTimeout(err):
+		a.silentUntil.set(silenceLifetime)
+		a.lastTimeout.Store(new(err))
+	default:
+		a.silentUntil.set(0)
+	}
+}
+
+// Silent reports whether the latest attempt has timed out, and was recent.
+func (a *Attempts) Silent() bool { return a.silentUntil.after(0) }
+
+// LastTimeout returns the error for a call that has stopped waiting for an attempt. The latest timeout says which step hangs.
+func (a *Attempts) LastTimeout() error {
+	return *cmp.Or(a.lastTimeout.Load(), &context.DeadlineExceeded)
+}
+
+// ConnectedWithin reports whether an attempt has succeeded within the last d.
+func (a *Attempts) ConnectedWithin(d time.Duration) bool { return a.connectedAt.after(-d) }
+
+// ExtendTimeout gives the next attempts more time.
+func (a *Attempts) ExtendTimeout() { a.patientUntil.set(patientConnectTimeout) }
+
+// MayProbe records that a call is waiting for the endpoint, and reports whether it should make another attempt now.
+func (a *Attempts) MayProbe() bool {
+	a.ExtendTimeout()
+
+	return !a.Silent() || len(a.slots) < maxProbes
+}
+
+func (a *Attempts) hasWaiters() bool { return a.patientUntil.after(0) }
+
+// IsLocalFailure reports whether connecting failed because of this host, an overloaded proxy or a caller that gave up, and not because
+// of the endpoint.
+func IsLocalFailure(err error) bool {
+	return errors.Is(err, context.Canceled) || errors.Is(err, ca.ErrNoLeaf) || errors.Is(err, ErrOverflow) || sock.Exhausted(err) ||
+		IsRefusal(err)
+}
+
+// IsTimeout reports whether connecting failed because the endpoint didn't respond.
+func IsTimeout(err error) bool {
+	if err == nil {
+		return false
+	}
+
+	failure := causes.OfConnection(err)
+
+	return failure == flow.FailureTimeout || failure == flow.FailureHandshake
+}
+
+// markHandshakeTimeout distinguishes the timeout of a TLS handshake from a port that doesn't respond, because the remedies differ.
+func markHandshakeTimeout(err error, start time.Time, timeout time.Duration) error {
+	if err = markRemoteTimeout(err, start, timeout); !IsTimeout(err) {
+		return err
+	}
+
+	return fmt.Errorf("%w: %w", causes.ErrHandshakeTimeout, err)
+}
+
+// markRemoteTimeout turns a late reset of a connection attempt into a timeout. If this process stalls, the destination's handshake
+// timeout can expire before its own.
+func markRemoteTimeout(err error, start time.Time, timeout time.Duration) error {
+	if err == nil || time.Since(start) < timeout || causes.OfConnection(err) != flow.FailureReset {
+		return err
+	}
+	return fmt.Errorf("%w: %w", context.DeadlineExceeded, err)
+}

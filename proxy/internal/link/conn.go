@@ -1,0 +1,146 @@
+package link
+
+import (
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/proxy/internal/liveness"
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+// Conn is the TCP connection underneath a dialed link, or a connection to an external host. The exported fields are read-only.
+type Conn struct {
+	*sock.Conn
+	Liveness   *liveness.Link
+	Auth       *Auth     // nil for an external host
+	Endpoint   *Endpoint // nil for an external host
+	ViaGateway bool      // the TCP connection ends at a mesh gateway
+	Datagrams  bool      // it is a UDP link
+
+	registry  *Registry
+	counted   bool          // in Endpoint.requestLinks
+	handshake time.Duration // how long the TLS handshake took, which is at least a round trip
+	idle      atomic.Bool
+}
+
+// Pooled reports whether the connection is a kept link between two sessions.
+func (d *Conn) Pooled() bool { return d.idle.Load() }
+
+// ReportsReady implements l7.ReadyReporter. It is part of the link protocol, which Envoy and older proxies don't negotiate.
+func (d *Conn) ReportsReady() bool { return d.Auth.Renewable() }
+
+// AnnounceCut is like Auth.AnnounceCut.
+func (d *Conn) AnnounceCut(reason string) { d.Auth.AnnounceCut(reason) }
+
+// Cut resets the connection, with a reason for the requests that fail as a result.
+func (d *Conn) Cut(reason string) {
+	d.AnnounceCut(reason)
+	sock.Reset(d)
+}
+
+// Close closes the connection, and removes it from its registry.
+func (d *Conn) Close() error {
+	if d.registry.remove(d) && d.counted {
+		d.Endpoint.requestLinks.Add(-1)
+	}
+
+	d.Liveness.Close()
+
+	return d.Conn.Close()
+}
+
+// reusable reports whether a link may get another stream.
+func (d *Conn) reusable() bool {
+	return !d.Suspect() && d.Auth.Reusable(time.Now(), d.Auth.manager.Plan.Trust(), MaxAge)
+}
+
+// Suspect reports whether the connection must get no new work. The pools call it through sock.Suspect.
+func (d *Conn) Suspect() bool { return d.Liveness.Suspect() }
+
+// Write implements net.Conn.
+func (d *Conn) Write(p []byte) (int, error) {
+	d.Liveness.Sending()
+	return d.Conn.Write(p)
+}
+
+// Writev is like sock.Conn.Writev.
+func (d *Conn) Writev(p, q, r []byte) (int64, error) {
+	d.Liveness.Sending()
+	return d.Conn.Writev(p, q, r)
+}
+
+// Read implements net.Conn.
+func (d *Conn) Read(p []byte) (int, error) { return d.noteRead(d.Conn.Read(p)) }
+
+// ReadPooled is like sock.Conn.ReadPooled.
+func (d *Conn) ReadPooled(b sock.BufferSource) (int, error) {
+	return d.noteRead(d.Conn.ReadPooled(b))
+}
+
+// RoundTrip is like sock.Conn.RoundTrip.
+func (d *Conn) RoundTrip(r sock.Requester) (int, error) {
+	return d.noteRead(d.Conn.RoundTrip(r))
+}
+
+func (d *Conn) noteRead(n int, err error) (int, error) {
+	if n > 0 {
+		d.Liveness.Received()
+	}
+
+	return n, err
+}
+
+// Registry is a set of open connections. It is safe for concurrent use, and the zero value is empty.
+type Registry struct {
+	mu    sync.Mutex
+	conns map[*Conn]struct{}
+}
+
+// AddExternal registers a connection to an external host, so that the liveness rule applies to it.
+func (r *Registry) AddExternal(socket *sock.Conn, monitor *liveness.Monitor) *Conn {
+	path := liveness.Path{Destination: socket.RemoteAddr().String()}
+	d := &Conn{Conn: socket, Liveness: monitor.WatchDialed(socket, path), registry: r}
+	r.add(d)
+
+	return d
+}
+
+func (r *Registry) add(d *Conn) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	if r.conns == nil {
+		r.conns = map[*Conn]struct{}{}
+	}
+
+	r.conns[d] = struct{}{}
+}
+
+func (r *Registry) remove(d *Conn) (found bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	_, found = r.conns[d]
+	delete(r.conns, d)
+
+	return found
+}
+
+// Len returns the number of open connections.
+func (r *Registry) Len() int {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	return len(r.conns)
+}
+
+// All returns the open connections.
+func (r *Registry) All() []*Conn {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	return slices.Collect(maps.Keys(r.conns))
+}

@@ -1,0 +1,227 @@
+package link
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/internal/liveness"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/meshgateway"
+	"github.com/meshd/meshd/proxy/meshlink"
+	"github.com/meshd/meshd/proxy/multiplex"
+	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/proxy/tlsrecord"
+)
+
+const (
+	// gatewayFallbackTime is how long an endpoint at a peer is reached through gateways after a direct connection has failed.
+	gatewayFallbackTime = time.Minute
+	// relayRetryInterval is the minimum duration of a connection attempt while calls wait for an outage between meshes to end.
+	relayRetryInterval = time.Second
+)
+
+type relayedClientKey struct{}
+
+// WithClient makes the session that is opened with the returned context relay the address of an ingress gateway's client.
+func WithClient(ctx context.Context, client netip.Addr) context.Context {
+	return context.WithValue(ctx, relayedClientKey{}, client)
+}
+
+func relayedClient(ctx context.Context) netip.Addr {
+	client, _ := ctx.Value(relayedClientKey{}).(netip.Addr)
+	return client
+}
+
+// Certificate returns the certificate to present to the endpoint.
+func (e *Endpoint) Certificate() (*tls.Certificate, error) {
+	return e.manager.Plan.Certificate(e.Source, e.Leaf)
+}
+
+// DialDedicated opens a stream on a new link: directly if possible, and otherwise through mesh gateways. It bypasses Attempts.
+func (e *Endpoint) DialDedicated(ctx context.Context, alpn string) (Stream, error) {
+	via := e.manager.Plan.Peer(e.Service)
+	hasGateways := via != nil && len(via.Gateways) > 0
+
+	if !e.Relayed && (!hasGateways || time.Now().UnixNano() > e.viaGatewayUntil.Load()) {
+		stream, err := e.dialDirect(ctx, alpn)
+		if err == nil || !hasGateways || IsLocalFailure(err) || errors.Is(err, ErrAppUnavailable) {
+			return stream, err
+		}
+
+		e.viaGatewayUntil.Store(time.Now().Add(gatewayFallbackTime).UnixNano())
+	}
+
+	if via == nil {
+		return nil, fmt.Errorf("%w: %s", ca.ErrUnknownTrustDomain, e.Service)
+	}
+
+	start := time.Now()
+	stream, err := e.dialRelayed(ctx, via, alpn)
+
+	// A gateway reports a known outage immediately. Keeping the slot, as a real timeout does, stops waiting calls from flooding it
+	// with handshakes.
+	if errors.Is(err, meshgateway.ErrOutage) && e.Attempts.hasWaiters() {
+		select {
+		case <-ctx.Done():
+		case <-time.After(relayRetryInterval - time.Since(start)):
+		}
+	}
+
+	return stream, markRemoteTimeout(err, start, meshgateway.StallTimeout)
+}
+
+func (e *Endpoint) dialDirect(ctx context.Context, alpn string) (Stream, error) {
+	tc, err := e.currentDialer().TCP(ctx, e.Address)
+	if err != nil {
+		return nil, err
+	}
+
+	return e.secure(ctx, e.newConn(tc, alpn, false), alpn, nil)
+}
+
+func (e *Endpoint) dialRelayed(ctx context.Context, via *proxy.Peer, alpn string) (Stream, error) {
+	_, node := catalog.CutPeer(e.Node)
+	own := ca.ClientOptions{Leaf: e.Certificate, Bundle: e.manager.bundle}
+	target := meshgateway.Target{TrustDomain: via.TrustDomain, Node: node, ServerName: e.ServerName}
+
+	tc, err := e.manager.gateways.Dial(ctx, e.currentDialer(), via, own, target)
+	if err != nil {
+		e.viaGatewayUntil.Store(0)
+		return nil, err
+	}
+
+	return e.secure(ctx, e.newConn(tc, alpn, true), alpn, nil)
+}
+
+// currentDialer returns the dialer for the next connection to the endpoint or its mesh gateway.
+func (e *Endpoint) currentDialer() *dial.Dialer {
+	if !e.Attempts.hasWaiters() {
+		return e.Dialer
+	}
+
+	return &dial.Dialer{Log: e.Dialer.Log, Timeout: max(e.Dialer.Timeout, patientConnectTimeout)}
+}
+
+// newConn wraps a new connection that will carry alpn, and records its round trip.
+func (e *Endpoint) newConn(tc *net.TCPConn, alpn string, viaGateway bool) *Conn {
+	path := liveness.Path{Destination: tc.RemoteAddr().String()}
+	if viaGateway && alpn == HTTP1 {
+		path = liveness.Path{Destination: e.Node + "/" + e.ServerName, RelayedRequests: true}
+	}
+
+	m := e.manager
+	d := &Conn{Conn: sock.New(tc), registry: m.Dialed, Endpoint: e, ViaGateway: viaGateway, Datagrams: alpn == UDP}
+	d.Liveness = m.Liveness.WatchDialed(d.Conn, path)
+
+	distant := viaGateway || m.distant(d.AckState().RTT)
+	e.Distant.Store(distant)
+	e.near.Store(!distant)
+
+	return d
+}
+
+// secure turns a new connection into a link, and returns its first stream. If seat isn't nil, the link may be multiplexed, in which
+// case only the stream's Auth may be used.
+func (e *Endpoint) secure(ctx context.Context, d *Conn, alpn string, seat *multiplex.Seat) (stream Stream, err error) {
+	defer func() {
+		if err != nil {
+			sock.Reset(d)
+			stream, err = nil, e.connectError(err)
+		}
+	}()
+
+	offered := offeredProtocols(alpn)
+	if seat != nil {
+		offered = slices.Insert(offered, 0, Multiplexed)
+	}
+
+	negotiated, err := e.handshake(ctx, d, offered)
+	if err != nil {
+		return nil, err
+	}
+
+	if !slices.Contains(offered, negotiated) {
+		return nil, fmt.Errorf("the remote proxy negotiated %q, expected %q", negotiated, alpn)
+	}
+
+	if seat != nil && !d.Auth.Multiplexed { // now, so that other calls don't wait for the receipt
+		seat.Leave(errDeclined)
+	}
+
+	stream, receipt := d.Auth.Stream(), negotiated == TCPReceipt
+	if negotiated == Kept {
+		receipt = alpn == TCPReceipt
+		stream = d.Auth.SessionStream(d.Auth.Frames.OpenFor(relayedClient(ctx), receipt))
+	}
+
+	if receipt {
+		if err := awaitReceipt(ctx, stream); err != nil {
+			return nil, err
+		}
+	}
+
+	return stream, e.register(d, alpn)
+}
+
+// handshake runs the TLS handshake, and sets d.Auth. The remote side must present the endpoint's service identity.
+func (e *Endpoint) handshake(ctx context.Context, d *Conn, offered []string) (negotiated string, _ error) {
+	m := e.manager
+	trust, start := m.Plan.Trust(), time.Now()
+	l7.BeginTLS(ctx)
+
+	ctx, cancel := context.WithTimeout(ctx, m.HandshakeTimeout)
+	defer cancel()
+
+	conn, state, err := tlsrecord.Client(ctx, d, ca.ClientConfig(ca.ClientOptions{
+		Leaf: e.Certificate, Bundle: m.bundle, Accept: ca.Expect(e.Service), ServerName: e.ServerName, ALPN: offered,
+	}))
+	if !e.Relayed { // through a mesh gateway, only the first hop is known to be connected
+		err = markHandshakeTimeout(err, start, m.HandshakeTimeout)
+	}
+
+	if err != nil {
+		return "", err
+	}
+
+	own := cmp.Or(trust.Leaves[e.Source], e.Leaf)
+	d.handshake = time.Since(start)
+	d.Auth, err = m.NewAuth(Handshake{Conn: conn, State: &state, Role: meshlink.Caller, Own: own, TrustEpoch: trust.Epoch}, d.Liveness)
+
+	return state.NegotiatedProtocol, err
+}
+
+// register makes an authenticated link subject to reviews.
+func (e *Endpoint) register(d *Conn, alpn string) error {
+	if alpn == HTTP1 && !d.Auth.Multiplexed {
+		d.counted = true
+		e.requestLinks.Add(1)
+	}
+
+	d.registry.add(d)
+
+	proof := d.Auth.Proof()
+	e.expires.Store(min(proof.Until.Unix(), cmp.Or(e.expires.Load(), proof.Until.Unix())))
+
+	// The bundle may have changed after the handshake used it, and before a review could find the link.
+	trust := e.manager.Plan.Trust()
+	if trust.Epoch != d.Auth.TrustEpoch && (proof.Revoked(trust.Bundle) || !proof.Trusted(time.Now(), trust.Bundle, Verdicts{})) {
+		return ca.ErrUntrusted
+	}
+
+	return nil
+}
+
+func (e *Endpoint) connectError(err error) error {
+	return fmt.Errorf("connect to %s (%s): %w", e.Address, e.ServerName, err)
+}

@@ -1,0 +1,191 @@
+package link
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"time"
+
+	"github.com/meshd/meshd/proxy/multiplex"
+	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/proxy/tlsrecord"
+)
+
+// A call waits this long for another call's handshake, before it makes its own.
+const (
+	unknownPathPatience = 25 * time.Millisecond
+	shortPathPatience   = 250 * time.Millisecond
+)
+
+var (
+	errDeclined = fmt.Errorf("%w: it is turned off there, or the host runs Envoy, Windows or an older mesh-proxy", multiplex.ErrUnsupported)
+	errDistant  = fmt.Errorf("%w: the round trip is too long", multiplex.ErrUnsupported)
+)
+
+// transport is the TLS connection of a multiplexed link. It implements multiplex.Conn.
+type transport struct {
+	*tlsrecord.Conn
+	socket *sock.Conn
+	dialed *Conn // nil at the destination
+}
+
+func (t transport) Undelivered() bool                 { return t.socket.AckState().Queued }
+func (t transport) PathStats() (sock.PathStats, bool) { return t.socket.PathStats() }
+func (t transport) LimitUnsent(bytes int)             { t.socket.LimitUnsent(int64(bytes)) }
+func (t transport) Suspect() bool                     { return t.dialed != nil && t.dialed.Suspect() }
+
+func (t transport) TryWritev(p, q []byte) (accepted, sent bool) {
+	if t.dialed != nil {
+		t.dialed.Liveness.Sending()
+	}
+
+	return t.Conn.TryWritev(p, q)
+}
+
+// unacknowledged reports whether the link is waiting for an acknowledgment, and has had none for a while. A busy link is always
+// waiting for one.
+func (t transport) unacknowledged() bool {
+	state := t.socket.AckState()
+
+	return state.Retransmits > 0 || state.Queued && state.SinceAck >= ackTimeout
+}
+
+// Demultiplex returns the destination's side of a multiplexed link that runs on socket. See multiplex.NewLink for accept.
+func (a *Auth) Demultiplex(socket *sock.Conn, negotiated string, accept func(*multiplex.Channel)) *multiplex.Link {
+	budget := &a.manager.Windows
+	if negotiated == shared {
+		budget = nil
+	}
+
+	return multiplex.NewLink(transport{Conn: a.TLS, socket: socket}, budget, accept)
+}
+
+func (e *Endpoint) newGroup(sessions bool) *multiplex.Group {
+	return multiplex.NewGroup(multiplex.GroupConfig{
+		Sessions: sessions,
+		Budget:   &e.manager.Windows,
+		Bulk:     e.Bulk,
+		InFlight: e.InFlight,
+		Dial:     e.dialForPacking,
+		Usable: func(conn multiplex.Conn) bool {
+			link, _ := conn.(transport)
+			return link.dialed.reusable()
+		},
+		Paused: func(cause error, pause time.Duration) {
+			e.manager.Log.LogAttrs(context.Background(), slog.LevelDebug, "using dedicated links instead of channels",
+				slog.String("address", e.Address), slog.String("name", e.ServerName), slog.Duration("pause", pause), slog.Any("error", cause))
+		},
+	})
+}
+
+// openChannel opens a channel on one of a group's links, or returns errNeedsLink. If it dials a link that turns out not to be
+// multiplexed, it returns that as a dedicated link, so no handshake is wasted.
+func (e *Endpoint) openChannel(ctx context.Context, alpn string, group *multiplex.Group) (Stream, error) {
+	seat := group.Reserve()
+	if seat == nil {
+		return nil, errNeedsLink
+	}
+	defer seat.Leave(nil)
+
+	if seat.Dials() {
+		stream, err := e.dialForSeat(ctx, alpn, seat)
+		if err != nil || !stream.Auth().Multiplexed {
+			return stream, err
+		}
+	} else if !seat.Await(ctx, unknownPathPatience) && e.near.Load() {
+		seat.Await(ctx, min(shortPathPatience, e.Dialer.Timeout/4))
+	}
+
+	data := seat.Open(multiplex.Purpose{Session: IsSession(alpn), Receipt: alpn == TCPReceipt, Client: relayedClient(ctx)})
+	if data == nil {
+		return nil, errNeedsLink
+	}
+
+	link, _ := data.Transport().(transport)
+	if err := link.awaitAccept(ctx, data); err != nil {
+		sock.Reset(data)
+
+		if ctx.Err() == nil {
+			group.Flush() // the other links would most likely fare no better
+		}
+
+		return nil, cmp.Or(ctx.Err(), errNeedsLink)
+	}
+
+	stream := link.dialed.Auth.ChannelStream(data)
+	if alpn != TCPReceipt {
+		return stream, nil
+	}
+
+	if err := awaitReceipt(ctx, stream); err != nil {
+		sock.Reset(data)
+		return nil, e.connectError(err)
+	}
+
+	return stream, nil
+}
+
+// dialForSeat dials the link for a seat, and starts it if it is multiplexed.
+func (e *Endpoint) dialForSeat(ctx context.Context, alpn string, seat *multiplex.Seat) (Stream, error) {
+	tc, err := e.currentDialer().TCP(ctx, e.Address)
+	if err != nil {
+		return nil, err
+	}
+
+	d := e.newConn(tc, alpn, false)
+	if e.Distant.Load() {
+		seat.Leave(nil)
+		return e.secure(ctx, d, alpn, nil)
+	}
+
+	stream, err := e.secure(ctx, d, alpn, seat)
+	if err == nil && d.Auth.Multiplexed {
+		seat.Start(transport{Conn: d.Auth.TLS, socket: d.Conn, dialed: d})
+	}
+
+	return stream, err
+}
+
+// dialForPacking implements multiplex.GroupConfig.Dial. No request is waiting, so the result doesn't affect the endpoint's health.
+func (e *Endpoint) dialForPacking(ctx context.Context, seat *multiplex.Seat) error {
+	tc, err := e.currentDialer().TCP(ctx, e.Address)
+	if err != nil {
+		return err
+	}
+
+	d := e.newConn(tc, HTTP1, false)
+	if _, err := e.secure(ctx, d, HTTP1, seat); err != nil {
+		return err
+	}
+
+	// Both hosts are busy, so one sample of the round trip isn't enough for a long pause.
+	stats, _ := d.PathStats()
+	if !d.Auth.Multiplexed || e.manager.distant(stats.MinRTT) {
+		_ = d.Auth.TLS.Close() // to the other side, it is a link that ends before its first request
+		return errDistant      // secure has already reported a link that was declined
+	}
+
+	seat.Start(transport{Conn: d.Auth.TLS, socket: d.Conn, dialed: d})
+
+	return nil
+}
+
+// awaitAccept waits until the destination has accepted a channel, which proves that the link works before anything is read from the
+// client. If the other host doesn't even acknowledge the request, it gives up early.
+func (t transport) awaitAccept(ctx context.Context, c *multiplex.Channel) error {
+	stop := context.AfterFunc(ctx, func() { sock.Reset(c) })
+
+	err := c.AwaitAccept(t.dialed.handshake + ackTimeout)
+	if errors.Is(err, os.ErrDeadlineExceeded) && !t.unacknowledged() {
+		err = c.AwaitAccept(t.dialed.Endpoint.reuseTimeout())
+	}
+
+	if !stop() {
+		return ctx.Err()
+	}
+
+	return err
+}

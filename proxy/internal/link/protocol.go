@@ -1,0 +1,93 @@
+package link
+
+import (
+	"runtime"
+	"slices"
+)
+
+// The ALPN protocols that say what a stream carries. The destination does no protocol detection.
+const (
+	TCP = "mesh-tcp"
+	// TCPReceipt is TCP whose data from the destination starts with a receipt.
+	TCPReceipt = "mesh-tcp-receipt"
+	HTTP1      = "http/1.1"
+	HTTP2      = "h2"
+	UDP        = "mesh-udp"
+)
+
+// These ALPN protocols add the frames of package meshlink. Callers offer them first, and older proxies and Envoy ignore them.
+const (
+	// Kept carries one TCP session after another.
+	Kept = "mesh-link-tcp"
+	// Multiplexed carries the channels of package multiplex.
+	Multiplexed = "mesh-link-mux"
+	framedHTTP1 = "mesh-link-http/1.1"
+	framedHTTP2 = "mesh-link-h2"
+	framedUDP   = "mesh-link-udp"
+)
+
+// Only proxies up to 0.4.0 dial these ALPN protocols.
+const (
+	// shared is Multiplexed with fixed windows for requests.
+	shared = "mesh-link-shared-http/1.1"
+	// Subflow asks for an additional connection for a multiplexed link. Closing it declines, without the alarm of a failed handshake.
+	Subflow = "mesh-link-subflow"
+)
+
+// canMultiplex is set on the platforms that report packet loss and acknowledgments.
+const canMultiplex = runtime.GOOS == "linux"
+
+// Multiplexing says what may use multiplexed links.
+type Multiplexing struct {
+	Requests, Sessions bool
+}
+
+// Accepted returns a destination's ALPN protocols in order of preference. A caller offers a multiplexed link along with the dedicated
+// one that it would need instead, so this order decides which it gets.
+func (m Multiplexing) Accepted() []string {
+	first, last := []string{shared, Subflow, framedHTTP2, framedUDP}, []string{HTTP2, HTTP1, TCPReceipt, TCP, UDP}
+
+	switch {
+	case !canMultiplex || !m.Requests:
+		return slices.Concat(first, []string{framedHTTP1, Kept}, last)
+	case m.Sessions:
+		return slices.Concat(first, []string{Multiplexed, framedHTTP1, Kept}, last)
+	default:
+		return slices.Concat(first, []string{Kept, Multiplexed, framedHTTP1}, last)
+	}
+}
+
+// IsSession reports whether a stream with this protocol is a TCP session.
+func IsSession(alpn string) bool { return alpn == TCP || alpn == TCPReceipt }
+
+// offeredProtocols returns what a caller offers in order to get alpn on a dedicated link, in order of preference.
+func offeredProtocols(alpn string) []string {
+	switch alpn {
+	case HTTP1:
+		return []string{framedHTTP1, alpn}
+	case HTTP2:
+		return []string{framedHTTP2, alpn}
+	case UDP:
+		return []string{framedUDP, alpn}
+	case TCPReceipt:
+		return []string{Kept, alpn, TCP} // the oldest proxies and Envoy send no receipt
+	default:
+		return []string{Kept, alpn}
+	}
+}
+
+// Carried returns the protocol of the data on a dedicated link. It differs from the negotiated one if the link has frames.
+func Carried(negotiated string) string {
+	switch negotiated {
+	case Kept:
+		return TCP
+	case framedHTTP1:
+		return HTTP1
+	case framedHTTP2:
+		return HTTP2
+	case framedUDP:
+		return UDP
+	default:
+		return negotiated
+	}
+}
