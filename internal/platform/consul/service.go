@@ -189,7 +189,7 @@ func ReadUpstreamConfig(o Object, u *catalog.Upstream) {
 	u.Limits.Requests = cmp.Or(u.Limits.Requests, limits.Int("MaxConcurrentRequests"))
 	connect := time.Duration(o.Int("ConnectTimeoutMs")) * time.Millisecond
 	if u.Timeouts.Connect = cmp.Or(u.Timeouts.Connect, catalog.Duration(connect)); connect > time.Second {
-		o.Change("ConnectTimeoutMs", "a caller can only shorten the timeouts.connect value in the destination's service_policy, which defaults to 1s")
+		o.Change("ConnectTimeoutMs", "calls keep trying for this long, in attempts of 1s, unless the destination's service_policy sets a shorter timeouts.connect")
 	}
 	if o.Has("PassiveHealthCheck") {
 		o.Drop("PassiveHealthCheck", "outlier ejection is on by default; tune it for all callers in the destination's service_policy")
