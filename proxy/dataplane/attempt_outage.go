@@ -60,9 +60,11 @@ func (s *waitSlots) inUse(now time.Time) bool {
 // outageWait is the state of a call whose connection attempt has timed out.
 type outageWait struct {
 	until    time.Time
-	explicit bool // until comes from timeouts.connect
-	waiting  bool // the call has run out of instances, and was allowed to wait
-	pausing  bool // it is between two rounds of attempts
+	lease    time.Time // the initial value of until; other calls read it
+	explicit bool      // until comes from timeouts.connect
+	waiting  bool      // the call has run out of instances, and was allowed to wait
+	shed     bool      // it got no slot, so until is only one connect timeout after its start
+	pausing  bool      // it is between two rounds of attempts
 
 	// endpoint is the latest one that timed out in this round, or nil. It belongs to the destination to.
 	endpoint *endpoint
@@ -85,7 +87,8 @@ func (w *routeState) noteMiss(o attemptOutcome) {
 	}
 
 	if w.outage == nil {
-		w.outage = &outageWait{until: w.firstAttempt.Add(cmp.Or(w.to.patience, defaultPatience)), explicit: explicit}
+		until := w.firstAttempt.Add(cmp.Or(w.to.patience, defaultPatience))
+		w.outage = &outageWait{until: until, lease: until, explicit: explicit}
 	}
 
 	outage := w.outage
@@ -119,14 +122,19 @@ func (w *routeState) awaitOutage(o attemptOutcome, now time.Time) (action, time.
 	outage := w.outage
 
 	switch {
-	case outage == nil || outage.endpoint == nil || o.miss == missOther || !outage.worthwhile(o, now):
+	case outage == nil || outage.endpoint == nil || o.miss == missOther:
 		return actionFail, 0
-	case outage.explicit:
+	case !outage.worthwhile(o, now):
+		return outage.fail()
+	case outage.explicit, outage.shed:
 	case outage.endpoint.links.Attempts.ConnectedWithin(now.Sub(outage.began)): // only this call's packets were lost
 		return w.startOver(o, now)
-	case !w.route.waiters.take(&outage.until, now):
-		outage.to.telemetry.metrics.Unreachable.WithLabelValues(outage.to.labels[:]...).Inc()
-		return actionFail, 0
+	case !w.route.waiters.take(&outage.lease, now):
+		// The call may have joined another call's attempt just before that failed, as HTTP/2 requests do.
+		outage.shed, outage.until = true, w.firstAttempt.Add(outage.endpoint.key.connect)
+		if passed(outage.until, now) {
+			return outage.fail()
+		}
 	}
 
 	outage.waiting, outage.pausing = true, true
@@ -138,7 +146,7 @@ func (w *routeState) awaitOutage(o attemptOutcome, now time.Time) (action, time.
 func (w *routeState) resumeAfterOutage(o attemptOutcome, now time.Time) (action, time.Duration) {
 	switch {
 	case !w.outage.worthwhile(o, now):
-		return actionFail, 0
+		return w.outage.fail()
 	case w.outage.endpoint.links.Attempts.MayProbe():
 		return w.startOver(o, now)
 	default:
@@ -162,7 +170,7 @@ func (w *routeState) startOver(o attemptOutcome, now time.Time) (action, time.Du
 // endOutage forgets a call's timeouts once it has connected or failed.
 func (w *routeState) endOutage() {
 	if w.outage != nil {
-		w.route.waiters.release(&w.outage.until)
+		w.route.waiters.release(&w.outage.lease)
 		w.outage = nil
 	}
 }
@@ -177,6 +185,14 @@ func (w *routeState) connectBy(e *endpoint) time.Time {
 	default:
 		return time.Time{}
 	}
+}
+
+func (o *outageWait) fail() (action, time.Duration) {
+	if o.shed {
+		o.to.telemetry.metrics.Unreachable.WithLabelValues(o.to.labels[:]...).Inc()
+	}
+
+	return actionFail, 0
 }
 
 // poll returns a random wait, so that calls that timed out together don't start over together.

@@ -97,3 +97,24 @@ func TestLostAttemptsAreRepeatedWhileOthersConnect(t *testing.T) {
 		calls.Wait()
 	})
 }
+
+// HTTP/2 requests share one attempt, which can fail right after they have joined it.
+func TestEveryCallGetsAWholeConnectTimeout(t *testing.T) {
+	t.Parallel()
+
+	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{nobody(t)}, intention: allow()})
+
+	synctest.Test(t, func(t *testing.T) {
+		start := time.Now()
+		network := func(string, time.Duration) (time.Duration, bool) { return time.Millisecond, time.Now().After(start) }
+
+		var calls sync.WaitGroup
+		for range 10 {
+			calls.Go(func() {
+				same(t, "connected", dataplane.SimulateCall(m.a.plane, m.a.plan.Listeners[0].Name, network), true)
+			})
+		}
+
+		calls.Wait()
+	})
+}

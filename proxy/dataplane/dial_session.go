@@ -163,7 +163,7 @@ func (f *upstreamSide) dialInstance(ctx context.Context, e *endpoint) (link.Stre
 
 	// A receipt costs a round trip. Without one, the destination's proxy decides how long to wait at a full backlog.
 	alpn := link.TCP
-	if f.hasAlternative() || f.inTrial() || f.to.patience > 0 && !e.links.Distant.Load() {
+	if f.hasAlternative() || f.inTrial() || f.to.patience > 0 {
 		alpn = link.TCPReceipt
 	}
 

@@ -65,11 +65,11 @@ func (s *callStage) forward() l7.Response {
 	fields := &r.ex.Request.Fields
 	if r.attempts > 1 { // this attempt may have another destination, without a time-out
 		*fields = slices.DeleteFunc(*fields, func(f http1.Field) bool {
-			return http1.EqualFold(f.Name, l7.FieldTimeout) || http1.EqualFold(f.Name, l7.FieldWait)
+			return http1.EqualFold(f.Name, l7.FieldTimeout) || http1.EqualFold(f.Name, l7.FieldWait) || http1.EqualFold(f.Name, l7.FieldWaitFor)
 		})
 	}
 	if r.routing.lastChance() {
-		*fields = append(*fields, http1.Field{Name: bytesOf(l7.FieldWait), Value: s.backlogLimit(), ID: http1.MeshHeader})
+		*fields = append(*fields, s.waitField())
 	}
 
 	r.ex.ConnectBy = r.routing.connectBy(r.try.endpoint)
@@ -97,17 +97,23 @@ func (s *callStage) forward() l7.Response {
 	return s
 }
 
-// backlogLimit returns the value of l7.FieldWait.
-func (s *callStage) backlogLimit() []byte {
+// waitField returns the field that makes the destination's proxy wait at a full accept queue.
+func (s *callStage) waitField() http1.Field {
 	r := s.r
-	if r.routing.to.patience == 0 {
-		return bytesOf("1")
+
+	limit := r.routing.to.patience
+	if limit == 0 {
+		return http1.Field{Name: bytesOf(l7.FieldWait), Value: bytesOf("1"), ID: http1.MeshHeader}
+	}
+
+	if outage := r.routing.outage; outage != nil && outage.waiting {
+		limit = max(outage.until.Sub(r.routing.now), 0)
 	}
 
 	from := len(r.scratch)
-	r.scratch = appendTimeout(r.scratch, r.routing.to.patience)
+	r.scratch = appendTimeout(r.scratch, limit)
 
-	return r.scratch[from:]
+	return http1.Field{Name: bytesOf(l7.FieldWaitFor), Value: r.scratch[from:], ID: http1.MeshHeader}
 }
 
 // Head implements l7.Response.

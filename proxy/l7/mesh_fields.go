@@ -18,8 +18,9 @@ const (
 	// FieldReady requests a [StatusReady] response once the destination's proxy has a connection to the application.
 	FieldReady = "mesh-ready"
 	// FieldWait marks a request that has no other instance to go to, and should wait if the application's accept queue is full.
-	// Its value is a time limit in the format of grpc-timeout, or 1 for the default.
 	FieldWait = "mesh-wait"
+	// FieldWaitFor is FieldWait with a limit, in the format of grpc-timeout. It has its own name because 0.4.0 would ignore the limit.
+	FieldWaitFor = "mesh-wait-for"
 	// FieldClient is the IP address on the socket of an ingress gateway's client.
 	FieldClient = "mesh-client"
 	// FieldSource tells an application which service is calling. No proxy reads it.
@@ -65,7 +66,7 @@ func (m *MeshFields) take(f *http1.Field) {
 		m.Retry = true
 	case http1.EqualFold(f.Name, FieldReady):
 		m.Ready = true
-	case http1.EqualFold(f.Name, FieldWait):
+	case http1.EqualFold(f.Name, FieldWait), http1.EqualFold(f.Name, FieldWaitFor):
 		m.Wait = f.Value
 	case http1.EqualFold(f.Name, FieldClient):
 		m.Client = f.Value

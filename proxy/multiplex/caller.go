@@ -56,13 +56,14 @@ func (s *callerSide) admitsRequest() bool {
 		s.quietSince = now
 	}
 
-	// A slow application looks the same as a response that was lost in an outage. In that case, the destination's kernel sends
-	// nothing else until its next retransmission.
-	quiet := now-s.quietSince >= int64(quietLimit)
 	carriesTransfer := l.windows.grown > 0 && s.member.group.cfg.Bulk.pause.running()
 
-	return !quiet && !carriesTransfer
+	return !s.quiet(now) && !carriesTransfer
 }
+
+// quiet reports whether a response may have been lost in an outage, in which case the destination's kernel sends nothing else until its
+// next retransmission. A slow application looks the same.
+func (s *callerSide) quiet(now int64) bool { return now-s.quietSince >= int64(quietLimit) }
 
 // take returns an idle channel, or nil. If there is none and replenish is set, it opens one for a later request.
 func (s *callerSide) take(replenish bool) *Channel {
@@ -70,13 +71,16 @@ func (s *callerSide) take(replenish bool) *Channel {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	if !s.admitsRequest() {
+	if s.admitsRequest() {
+		if idle := s.popIdle(); idle != nil {
+			return idle
+		}
+	} else if !s.quiet(sock.Nanotime()) || s.opening > 0 { // one new channel tests a quiet link, or a long poll would end packing
 		return nil
 	}
 
-	idle := s.popIdle()
-	if idle != nil || !replenish || s.opening >= maxOpening || len(l.channels) >= maxChannels {
-		return idle
+	if !replenish || s.opening >= maxOpening || len(l.channels) >= maxChannels {
+		return nil
 	}
 
 	if c := s.open(Purpose{}); c != nil {

@@ -436,6 +436,9 @@ func TestQuietLinkGetsNoRequests(t *testing.T) {
 			t.Error("a request would queue behind a response that may have been lost")
 		}
 
+		synctest.Wait()
+		p.take().Release() // the link has accepted a channel, so the application is merely slow
+
 		close(respond)
 		exchange(t, waiting, "request")
 		waiting.Release()

@@ -40,7 +40,10 @@ const peerServices = `service "web" {
   upstream "api" { local_port = 9190 }
   upstream "%[1]s:api" { local_port = 9191 }
   upstream "%[1]s:greeter" { local_port = 9192 }
-  upstream "%[1]s:echo" { local_port = 9193 }
+  upstream "%[1]s:echo" {
+    local_port = 9193
+    timeouts   = { connect = "2m" }
+  }
   upstream "%[1]s:sink" { local_port = 9194 }
 }
 service "api" {

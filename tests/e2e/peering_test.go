@@ -247,7 +247,7 @@ func TestPeeringLinkCut(t *testing.T) {
 	})
 	b.gets(peerURL, "behind a mesh gateway")
 	waiting := make(chan error, 1)
-	go func() { waiting <- b.echoes() }() // its upstream has no connect timeout
+	go func() { waiting <- b.echoes() }() // its upstream has a long connect timeout
 	b.shows("no connection to peer mesh a", "peers", "-o", "json")
 	if check.Full() {
 		if out := b.meshctl(3, "alerts").Stdout; !strings.Contains(out, "no connection to peer mesh a") {

@@ -72,11 +72,6 @@ func (a *Attempts) start(ctx context.Context, connectTimeout time.Duration) erro
 	}
 }
 
-func (a *Attempts) finish(err error) {
-	a.Record(err)
-	<-a.slots
-}
-
 // Record records the result of an attempt.
 func (a *Attempts) Record(err error) {
 	switch {

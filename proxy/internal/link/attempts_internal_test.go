@@ -12,7 +12,7 @@ func TestQueueWaitsWhileAttemptsSucceed(t *testing.T) {
 		attempts := &Attempts{slots: make(chan struct{}, 1)}
 		attempts.slots <- struct{}{}
 
-		time.AfterFunc(time.Minute, func() { attempts.finish(nil) })
+		time.AfterFunc(time.Minute, func() { <-attempts.slots })
 		if err := attempts.start(t.Context(), time.Second); err != nil {
 			t.Errorf("behind a long burst: %v", err)
 		}

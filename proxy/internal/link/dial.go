@@ -97,7 +97,10 @@ func (e *Endpoint) dialRelayed(ctx context.Context, via *proxy.Peer, alpn string
 
 	tc, err := e.manager.gateways.Dial(ctx, e.currentDialer(), via, own, target)
 	if err != nil {
-		e.viaGatewayUntil.Store(0)
+		if ctx.Err() == nil { // otherwise, the direct attempt may have used up the call's time
+			e.viaGatewayUntil.Store(0)
+		}
+
 		return nil, err
 	}
 

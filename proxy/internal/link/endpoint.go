@@ -83,6 +83,8 @@ func (e *Endpoint) Open(ctx context.Context, alpn string) (Stream, error) {
 		return nil, fmt.Errorf("%w: %d connection attempts to %s are in progress: %w", ErrOverflow, maxAttempts, e.Address, err)
 	}
 
+	callDeadline, limitedByCall := ctx.Deadline()
+
 	if alpn == HTTP1 || alpn == HTTP2 {
 		limited, cancel := context.WithTimeout(ctx, e.SetupTimeout())
 		defer cancel()
@@ -93,7 +95,14 @@ func (e *Endpoint) Open(ctx context.Context, alpn string) (Stream, error) {
 	start := time.Now()
 	stream, err := e.choose(ctx, alpn)
 	err = markRemoteTimeout(err, start, e.manager.HandshakeTimeout)
-	e.Attempts.finish(err)
+
+	// An attempt that the call's own deadline cut short can confirm a silence, but doesn't prove one.
+	cutShort := err != nil && limitedByCall && !time.Now().Before(callDeadline)
+	if !cutShort || e.Attempts.Silent() {
+		e.Attempts.Record(err)
+	}
+
+	<-e.Attempts.slots
 
 	return stream, err
 }
