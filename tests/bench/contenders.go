@@ -92,7 +92,7 @@ func meshContender(name, program string, change func(*proxy.Config)) contender {
 		case ingress:
 			return f.meshGateway(ctx, name, own)
 		default:
-			return f.meshPair(ctx, name, own, change)
+			return f.meshPair(ctx, name, own, f.topology.configure(change))
 		}
 	}}
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"slices"
 	"time"
 
 	"github.com/meshd/meshd/tests/bench/load"
@@ -55,7 +56,7 @@ func (r row) onAllCPUs(budget time.Duration, peers ...string) row {
 }
 
 // linkWarmup is how many open connections precede cold connections and bursts.
-// mesh-proxy gives the first 8 connections to each instance a link each.
+// mesh-proxy 0.4.0 gives the first 8 connections to each instance a link each.
 const linkWarmup = 8 * endpoints
 
 // rows returns the rows that take turns, in the order of the report.
@@ -174,7 +175,7 @@ func tcpRows() []row {
 			job: redisGet(50), requests: 500, warmup: 2, rounds: 8,
 		},
 	}
-	return []row{
+	defaults := []row{
 		redis, redis.onAllCPUs(20*time.Second, pairs...),
 		{
 			name: "connect", peers: all, budget: 25 * time.Second, section: tcpSection,
@@ -205,4 +206,26 @@ func tcpRows() []row {
 			workload: workload{title: "bulk transfer, one hop without TLS", scenario: egress, job: bulk, requests: 16, warmup: 3, rounds: 20},
 		},
 	}
+
+	return withMultiplexedVariants(defaults, "redis", "connect-cold", "connect-burst", "first-burst")
+}
+
+// withMultiplexedVariants follows each named row with one for a service that sets multiplex = true. Only the peers that also
+// multiplex take part.
+func withMultiplexedVariants(rows []row, names ...string) (all []row) {
+	for _, r := range rows {
+		all = append(all, r)
+		if !slices.Contains(names, r.name) {
+			continue
+		}
+
+		r.name += "-multiplexed"
+		r.title += ", multiplexed"
+		r.topology.multiplex = true
+		r.peers = []string{baseName, envoyH2Name}
+		r.budget = 12 * time.Second
+		all = append(all, r)
+	}
+
+	return all
 }

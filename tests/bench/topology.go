@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/tests/bench/load"
 )
 
@@ -19,6 +20,23 @@ type topology struct {
 	redis bool
 	// firstContact turns the spare clusters into TCP services, so that each turn can call a new one.
 	firstContact bool
+	// multiplex makes mesh-proxy multiplex TCP sessions.
+	multiplex bool
+}
+
+// configure returns change, followed by the topology's own changes to a plan.
+func (t topology) configure(change func(*proxy.Config)) func(*proxy.Config) {
+	return func(plan *proxy.Config) {
+		change(plan)
+
+		for i := range plan.Clusters {
+			plan.Clusters[i].MultiplexSessions = t.multiplex
+		}
+
+		for i := range plan.Inbounds {
+			plan.Inbounds[i].MultiplexSessions = t.multiplex
+		}
+	}
 }
 
 // servedClusters returns how many of the clusters the destination's proxy serves.

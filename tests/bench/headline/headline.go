@@ -51,16 +51,22 @@ func title(workload string) string {
 	titles := map[string]string{
 		steady: "HTTP/1.1 request at 1,000 per second",
 
-		"HTTP/1.1, 100 B":                     "HTTP/1.1 request at full load",
-		"realistic, 50 instances":             "2 KiB POST with 15 headers and a 1 KiB response, 50 instances",
-		"gRPC unary, 100 B":                   "gRPC unary call at full load",
-		"Redis, 50 connections":               "Redis GET, 50 connections",
-		"bulk transfer":                       "Bulk TCP",
-		"new connection, warm":                "New TCP connection, warm",
-		"new connection, cold":                "New TCP connection, cold",
-		"very first connection":               "Very first TCP connection to a service",
-		"new connection, in a burst of 100":   "Burst of 100 connections",
-		"burst of 100 with no link":           "Burst of 100 connections to a new service",
+		"HTTP/1.1, 100 B":                   "HTTP/1.1 request at full load",
+		"realistic, 50 instances":           "2 KiB POST with 15 headers and a 1 KiB response, 50 instances",
+		"gRPC unary, 100 B":                 "gRPC unary call at full load",
+		"Redis, 50 connections":             "Redis GET, 50 connections",
+		"bulk transfer":                     "Bulk TCP",
+		"new connection, warm":              "New TCP connection, warm",
+		"new connection, cold":              "New TCP connection, cold",
+		"very first connection":             "Very first TCP connection to a service",
+		"new connection, in a burst of 100": "Burst of 100 connections",
+		"burst of 100 with no link":         "Burst of 100 connections to a new service",
+
+		"Redis, 50 connections, multiplexed":             "Redis GET, 50 connections, with `multiplex = true`",
+		"new connection, cold, multiplexed":              "New TCP connection, cold, with `multiplex = true`",
+		"new connection, in a burst of 100, multiplexed": "Burst of 100 connections, with `multiplex = true`",
+		"burst of 100 with no link, multiplexed":         "Burst of 100 connections to a new service, with `multiplex = true`",
+
 		"next to two downloads":               "Requests next to two downloads at full speed",
 		"next to downloads at equal rates":    "Requests next to downloads at a fixed rate",
 		"1% loss and 20 ms of delay":          "Requests with 1% packet loss and 20 ms of delay",
@@ -104,7 +110,8 @@ func writeCPU(out *strings.Builder, proxy *page) {
 	}
 
 	out.WriteString("\nA warm connection follows one that just closed. " +
-		"Cold ones are measured once eight connections per instance are open, so they exclude the TLS handshakes that those eight pay for.\n\n")
+		"A cold one finds no idle link, and pays for a TLS handshake unless the service sets " +
+		"[`multiplex = true`](docs/guide/connections.md#multiplexing). The benchmarks have both modes.\n\n")
 }
 
 // describeCPU compares mesh-proxy with the peer's configuration that uses the least CPU time. Losses are bold.
