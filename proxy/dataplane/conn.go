@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/meter"
 	"github.com/meshd/meshd/proxy/internal/link"
+	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/multiplex"
@@ -66,7 +67,8 @@ type connection struct {
 	owner owner
 	calls meter.Ref
 
-	usage usage
+	usage   splice.Usage
+	history meter.Ref
 	// recent is for tracing.
 	recent recentCall
 	// Only the goroutine that serves the connection touches these fields. They are set before the first byte. For HTTP, each request has

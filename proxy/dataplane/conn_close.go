@@ -93,7 +93,7 @@ func (s *closeSchedule) wait(now time.Time, idle time.Duration, busy bool) time.
 // activityLocked returns the arguments for closeSchedule.wait. Only a TCP session can be between exchanges: the server must have sent
 // data last, and that data must have left the socket, because a reset would discard it. c.mu must be held.
 func (c *connection) activityLocked(now time.Time) (idle time.Duration, busy bool) {
-	if !c.usage.open.Load() || c.sides[0] == nil {
+	if !c.usage.Open.Load() || c.sides[0] == nil {
 		return 2 * longPause, true
 	}
 	if idle, busy = c.lastWrite(now); busy || idle < shortPause {
@@ -136,7 +136,7 @@ func (c *connection) lingerWindow(now time.Time) closeWindow {
 
 // expiryWindow returns the window before a certificate expires on a TCP session that can't switch to a renewed one. c.mu must be held.
 func (c *connection) expiryWindow(now time.Time) closeWindow {
-	if c.stream == nil || c.authLocked().Renewable() || !c.usage.open.Load() {
+	if c.stream == nil || c.authLocked().Renewable() || !c.usage.Open.Load() {
 		return closeWindow{}
 	}
 	proof := c.authLocked().Proof()

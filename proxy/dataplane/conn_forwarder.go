@@ -290,7 +290,7 @@ func (f *forwarder) toGateway(first []byte) Reason {
 	defer done()
 	f.conn.hold(1, server)
 	_, _ = server.Write(first) // the session finds out if the connection is broken
-	f.plane.splicer.splice(f.conn, f.client, server)
+	f.plane.splice(f.conn, f.client, server)
 	return ""
 }
 

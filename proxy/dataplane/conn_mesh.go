@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/roles"
+	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/proxyproto"
@@ -150,12 +151,14 @@ func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRout
 	if alpn == link.TCPReceipt {
 		_, _ = conn.Write([]byte{link.ReceiptAccepted}) // the session finds out if the connection is broken
 	}
-	s := p.splicer.newSession(c, conn)
-	if s.open(server); filtered != nil {
-		s.up.through(&filtered.FromCaller)
-		s.down.through(&filtered.FromService)
+	owner := sessionOwner{c}
+	s := splice.New(owner, &c.usage, &p.pipes, conn, server)
+	if filtered != nil {
+		owner.filter(&s.Up, conn, &filtered.FromCaller)
+		owner.filter(&s.Down, server, &filtered.FromService)
 	}
-	s.run()
+	owner.start()
+	owner.end(s.Run(&p.tasks))
 }
 
 // reject rejects an inbound stream before any data has been forwarded.

@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/detect"
+	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -92,11 +93,11 @@ type sniffedConn struct {
 	settled chan struct{} // closed with the outcome
 
 	// Upstream state. Read these fields only after ready is closed.
-	server sock.Duplex
-	done   func()
-	reason Reason        // why the far side is not open
-	ready  chan struct{} // closed once it is open, or can't be opened
-	over   chan struct{} // closed once the upstream has no more data
+	session *splice.Session
+	done    func()
+	reason  Reason        // why the far side is not open
+	ready   chan struct{} // closed once it is open, or can't be opened
+	over    chan struct{} // closed once the upstream has no more data
 }
 
 // serveAuto serves a connection to a port without a declared protocol.
@@ -173,7 +174,7 @@ func (p *Plane) sniff(c *connection, nc *sock.Conn, route *upstreamRoute, sort f
 	c.mu.Lock()
 	c.sniffed, c.spliced = s, true // the idle timeout applies from now on
 	c.mu.Unlock()
-	c.touch(time.Now())
+	c.usage.Touch(time.Since(c.started))
 	if p.shutdown.closeIdle.Load() {
 		s.settle(isLeaving)
 	}
@@ -284,10 +285,9 @@ func (s *sniffedConn) race(ctx context.Context) {
 	dialing, cancel := context.WithCancel(ctx)
 	defer cancel()
 	s.ready, s.over = make(chan struct{}), make(chan struct{})
-	session := s.plane.splicer.newSession(s.conn, s.client)
 	s.plane.tasks.Go(func() {
 		defer close(s.over)
-		s.openServer(dialing, session)
+		s.openServer(dialing)
 	})
 	is := s.wait(-1)
 	if is == speaksHTTP || is == isLeaving {
@@ -313,16 +313,18 @@ func (s *sniffedConn) race(ctx context.Context) {
 		return
 	}
 	defer s.done()
-	session.begin()
-	session.finish(&session.up)
-	session.end(s.over)
+	owner := sessionOwner{s.conn}
+	owner.start()
+	s.session.Up.Run()
+	<-s.over
+	owner.end(s.session.Close())
 }
 
 // closeServer gracefully closes the upstream connection after the client turns out to use HTTP.
 func (s *sniffedConn) closeServer() {
 	<-s.ready
-	if s.server != nil {
-		_ = s.server.Close()
+	if s.session != nil {
+		_ = s.session.Server().Close()
 	}
 	<-s.over
 	if s.done != nil {
@@ -354,7 +356,7 @@ func (s *sniffedConn) awaitRedial(ctx context.Context, failure Reason) bool {
 }
 
 // openServer dials the upstream and forwards its data, unless the client sends HTTP first.
-func (s *sniffedConn) openServer(ctx context.Context, session *session) {
+func (s *sniffedConn) openServer(ctx context.Context) {
 	server, done, reason := s.plane.meshDialer.connect(ctx, s.conn, s.route)
 	for reason != "" && s.awaitRedial(ctx, reason) {
 		route := s.conn.routeOf(s.plane.plan.current())
@@ -370,11 +372,11 @@ func (s *sniffedConn) openServer(ctx context.Context, session *session) {
 		return
 	}
 	s.conn.hold(1, server)
-	session.open(server)
-	s.server, s.done = server, done
-	session.down.first = func(n int, err error) bool {
+	s.session = splice.New(sessionOwner{s.conn}, &s.conn.usage, &s.plane.pipes, s.client, server)
+	s.done = done
+	s.session.Down.First = func(n int, err error) bool {
 		var is outcome
-		if n > 0 || ended(err) {
+		if n > 0 || splice.Ended(err) {
 			is = s.settle(serverFirst)
 		} else { // It was cut, perhaps by a policy that wants HTTP. That says nothing about what the client will speak.
 			is = s.settleLate(ctx, serverFirst)
@@ -382,5 +384,5 @@ func (s *sniffedConn) openServer(ctx context.Context, session *session) {
 		return is != speaksHTTP && is != isLeaving
 	}
 	close(s.ready)
-	session.finish(&session.down)
+	s.session.Down.Run()
 }

@@ -31,7 +31,6 @@ type connTable struct {
 // newConnection returns a connection that is not in the table yet.
 func (t *connTable) newConnection(direction flow.Direction) *connection {
 	c := &connection{telemetry: t.telemetry, direction: direction, started: time.Now()}
-	c.touch(c.started)
 	c.decision.Rule = -1
 	return c
 }
@@ -150,4 +149,10 @@ func (s *set[T]) all() []T {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Collect(maps.Keys(s.items))
+}
+
+// openSessions returns the TCP sessions that are forwarding data, in both directions. It excludes HTTP connections, UDP links, idle kept
+// links, and sessions that are still connecting.
+func (t *connTable) openSessions() []*connection {
+	return slices.DeleteFunc(t.live.all(), func(c *connection) bool { return !c.usage.Open.Load() })
 }

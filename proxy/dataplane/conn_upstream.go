@@ -63,7 +63,7 @@ func (p *Plane) serveTCP(ctx context.Context, c *connection, nc *sock.Conn, rout
 	}
 	defer done()
 	c.hold(1, server)
-	p.splicer.splice(c, nc, server)
+	p.splice(c, nc, server)
 }
 
 // route resolves the route of a connection that is in the table. It rejects a denied TCP connection, but not one that is or may be

@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/ingress"
 	"github.com/meshd/meshd/proxy/internal/link"
+	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/proxyproto"
 	"github.com/meshd/meshd/proxy/sock"
@@ -163,7 +164,7 @@ func peekUntil(nc *sock.Conn, enough func([]byte) (bool, error)) error {
 		return err
 	}
 	waited := raw.Read(func(fd uintptr) (done bool) {
-		borrowed := pumpBuffers.Get()
+		borrowed := splice.Buffers.Get()
 		defer borrowed.Release()
 		buf := borrowed.B
 		closed := sock.ClosedByPeer(fd) // first: bytes may come with the end
@@ -272,7 +273,7 @@ func (p *Plane) serveIngressTCP(ctx context.Context, c *connection, client sock.
 			return
 		}
 	}
-	p.splicer.splice(c, client, server)
+	p.splice(c, client, server)
 }
 
 // ingressListener returns nil if the listener is gone, or needs new connections.

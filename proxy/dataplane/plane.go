@@ -24,6 +24,7 @@ import (
 	"github.com/meshd/meshd/proxy/l7"
 	peerrelay "github.com/meshd/meshd/proxy/meshgateway"
 	"github.com/meshd/meshd/proxy/metrics"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 const (
@@ -73,7 +74,7 @@ type Plane struct {
 	meshDialer   meshDialer
 	appDialer    appDialer
 	egressDialer egressDialer
-	splicer      splicer
+	pipes        sock.Pipes // for zero-copy transfers
 	requests     requestShared
 	udp          udpShared
 
@@ -144,7 +145,6 @@ func New(cfg Config) *Plane {
 		plan: &p.plan, appDialer: &p.appDialer,
 		dialer: &dial.Dialer{Log: slog.New(slog.DiscardHandler), Timeout: dial.HostTimeout, Unchecked: true},
 	}
-	p.splicer = splicer{tasks: &p.tasks}
 	p.udp = udpShared{
 		Datagrams: metrics.NewDatagrams(cfg.Registerer),
 		log:       p.log, dialer: p.dialer, plan: &p.plan, telemetry: t, shutdown: &p.shutdown, tasks: &p.tasks,
@@ -242,7 +242,7 @@ func (p *Plane) Run(ctx context.Context) error {
 		r.Cancel(l7.Draining)
 	}
 	p.tasks.Wait()
-	p.splicer.pipes.Trim()
+	p.pipes.Trim()
 	p.telemetry.flows.close(ctx)
 	p.liveness.Wait()
 	p.dialer.Wait()

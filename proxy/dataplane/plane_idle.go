@@ -85,7 +85,7 @@ func (p *Plane) runSweeps(ctx context.Context) {
 			if p.sweeps.Load()%openEvery == 0 {
 				p.telemetry.flows.countOpen(&p.conns)
 			}
-			p.splicer.pipes.Trim()
+			p.pipes.Trim()
 			if active, idle := p.activity.swept(p.busy()); idle {
 				meter.Pause(time.Now())
 				ticker.Stop()

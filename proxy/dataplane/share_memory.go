@@ -56,7 +56,7 @@ func (n *census) add(c *connection, now time.Time) (stuck bool) {
 	}
 
 	held := int64(connectionMemory)
-	if c.usage.open.Load() {
+	if c.usage.Open.Load() {
 		backlog := socketBacklog(c.sides[0]) + socketBacklog(c.sides[1])
 		held += backlog
 		n.work = append(n.work, work{conn: c, started: c.started, bytes: held, backlog: backlog})

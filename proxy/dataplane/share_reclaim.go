@@ -8,6 +8,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -294,7 +295,7 @@ func closeAbandoned(ctx context.Context, all []*connection, now time.Time) {
 // proof, but the reset that a keep-alive probe gets from a closed socket is. Unless room is urgently needed, the client's data must have
 // been delivered, as it would be on a direct connection.
 func (c *connection) closeIfAbandoned(ctx context.Context, now time.Time, urgent bool) {
-	halfClosed := c.usage.clientEnded.Load()
+	halfClosed := c.usage.ClientEnded.Load()
 	if c.permit == nil || !halfClosed && !urgent {
 		return
 	}
@@ -314,15 +315,14 @@ func (c *connection) closeIfAbandoned(ctx context.Context, now time.Time, urgent
 		return
 	case !urgent && (silence < abandonedAfter || c.undeliveredToServer()):
 		return
-	case !sock.Poll(client).HungUp || c.usage.serverEnded.Load(): // in this order: our own FIN also completes a hangup
+	case !sock.Poll(client).HungUp || c.usage.ServerEnded.Load(): // in this order: our own FIN also completes a hangup
 		return
 	}
 
 	// An application that got the whole stream gets no reset, so it can still process it.
-	app, _ := server.(sock.Duplex)
-	if halfClosed && plainSocket(app) != nil {
+	if halfClosed && splice.PlainSocket(server) != nil {
 		c.hold(1, nil)
-		defer func() { _ = app.Close() }()
+		defer func() { _ = server.Close() }()
 	}
 
 	c.abort(ctx, ReasonClientGone)

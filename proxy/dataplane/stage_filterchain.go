@@ -7,6 +7,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/filter"
 	"github.com/meshd/meshd/proxy/filterchain"
+	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -126,10 +127,10 @@ type filteredStream struct {
 	reader io.Reader
 }
 
-// through routes one direction of a session through its filters.
-func (p *pump) through(d *filterchain.Direction) {
-	if d.Open(p.src) {
-		p.src = &filteredStream{p.src, p.conn, d}
+// filter routes the direction of a session that reads src through its filters.
+func (c sessionOwner) filter(pump *splice.Pump, src sock.Duplex, d *filterchain.Direction) {
+	if d.Open(src) {
+		pump.Filter(&filteredStream{src, c.connection, d})
 	}
 }
 

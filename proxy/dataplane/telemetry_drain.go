@@ -46,7 +46,7 @@ func (c *connection) inboundSessions() (key flow.Record, count uint64, since tim
 		Kind: flow.TCP, Direction: flow.Inbound, Verdict: flow.Passed, Opened: true,
 		Source: c.source, Destination: in.Service, Endpoint: in.InstanceID(), Port: in.Port,
 	}
-	if _, udp := c.http.(*datagramLink); udp || c.usage.open.Load() {
+	if _, udp := c.http.(*datagramLink); udp || c.usage.Open.Load() {
 		return key, 1, c.started
 	}
 	for r := c.requests; r != nil; r = r.after {

@@ -193,7 +193,7 @@ func (l *datagramLink) counter(ofCaller bool, total *int64) func(n, bytes int) {
 	}
 	carried := l.udp.Carried.WithLabelValues(string(c.direction), sender)
 	return func(n, bytes int) {
-		c.touch(time.Now())
+		c.usage.Touch(time.Since(c.started))
 		carried.Add(float64(n))
 		size.Add(float64(bytes))
 		if *total += int64(bytes); ofCaller {

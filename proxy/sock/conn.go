@@ -239,3 +239,6 @@ func (c *Conn) failure(op string, err error) error {
 		Op: op, Net: c.LocalAddr().Network(), Source: c.LocalAddr(), Addr: c.RemoteAddr(), Err: os.NewSyscallError(op, err),
 	}
 }
+
+// Plain returns c. A type that embeds a Conn thereby allows zero-copy transfers that bypass its own Read and Write.
+func (c *Conn) Plain() *Conn { return c }

@@ -1,14 +1,16 @@
-package dataplane
+package splice_test
 
 import (
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/proxy/internal/splice"
 )
 
 func TestUsageFollowsTheLastWrite(t *testing.T) {
 	t.Parallel()
 	const ms, none = time.Millisecond, time.Duration(-1)
-	c := &connection{started: time.Now()}
+	var usage splice.Usage
 	for _, step := range []struct {
 		what     string
 		at       time.Duration
@@ -25,16 +27,16 @@ func TestUsageFollowsTheLastWrite(t *testing.T) {
 	} {
 		response := none
 		if step.byClient {
-			c.usage.clientWrote(step.at, 1)
-		} else if took, isResponse := c.usage.serverWrote(step.at, 10); isResponse {
+			usage.ClientWrote(step.at, 1)
+		} else if took, isResponse := usage.ServerWrote(step.at, 10); isResponse {
 			response = took
 		}
-		idle, byClient := c.lastWrite(c.started.Add(step.at + time.Second))
+		idle, byClient := usage.LastWrite(step.at + time.Second)
 		if response != step.response || idle != time.Second || byClient != step.byClient {
 			t.Errorf("%s: response time %s, idle for %s, by the client: %t", step.what, response, idle, byClient)
 		}
 	}
-	if sent, received := c.usage.sent.Load(), c.usage.received.Load(); sent != 3 || received != 40 {
+	if sent, received := usage.Sent.Load(), usage.Received.Load(); sent != 3 || received != 40 {
 		t.Errorf("sent %d and received %d bytes, want 3 and 40", sent, received)
 	}
 }

@@ -1,0 +1,110 @@
+package dataplane
+
+import (
+	"time"
+
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/meter"
+	"github.com/meshd/meshd/proxy/internal/splice"
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+// lastWrite is splice.Usage.LastWrite as of now.
+func (c *connection) lastWrite(now time.Time) (idle time.Duration, byClient bool) {
+	return c.usage.LastWrite(now.Sub(c.started))
+}
+
+// splice proxies a TCP session until it ends.
+func (p *Plane) splice(c *connection, client, server sock.Duplex) {
+	owner := sessionOwner{c}
+	owner.start()
+	owner.end(splice.New(owner, &c.usage, &p.pipes, client, server).Run(&p.tasks))
+}
+
+// sessionOwner connects a TCP session to its connection's telemetry and share.
+type sessionOwner struct{ *connection }
+
+// start records that the session has started forwarding.
+func (c sessionOwner) start() {
+	c.mu.Lock()
+	c.spliced = true
+	c.mu.Unlock()
+	c.usage.Touch(time.Since(c.started))
+	c.usage.Open.Store(true)
+	c.telemetry.sessionOpened(c.connection)
+}
+
+// end records that both sides have been closed.
+func (c sessionOwner) end(broken bool) {
+	c.mu.Lock()
+	reason := c.reason
+	c.mu.Unlock()
+	if reason == "" && broken {
+		reason = ReasonReset
+	}
+	c.usage.Open.Store(false)
+	c.telemetry.sessionEnded(c.connection, c.usage.Sent.Load(), c.usage.Received.Load(), reason)
+}
+
+// Count implements splice.Owner.
+func (c sessionOwner) Count(fromClient bool, n int64) {
+	age, history := time.Since(c.started), c.telemetry.flows.trafficOf(c.connection)
+	c.bulk.Note(n)
+	if fromClient {
+		c.edge.BytesSent.Add(float64(n))
+		c.usage.ClientWrote(age, n)
+		c.zone.Add(n, 0)
+		history.Sent(n)
+		return
+	}
+	c.edge.BytesReceived.Add(float64(n))
+	c.zone.Add(0, n)
+	if took, isResponse := c.usage.ServerWrote(age, n); isResponse {
+		c.edge.ResponseTimes.Observe(took)
+		history.Response(took)
+	}
+	history.Received(n)
+}
+
+// SavesMemory implements splice.Owner.
+func (c sessionOwner) SavesMemory() bool { return c.permit.savesMemory() }
+
+// FindCause implements splice.Owner. In a half-closed session, no pump has read the frame that explains a reset.
+func (c sessionOwner) FindCause() { c.pollLink() }
+
+// Interrupt implements splice.Owner.
+func (c sessionOwner) Interrupt() {
+	if c.stopFilters != nil {
+		c.stopFilters()
+	}
+}
+
+// sessionLink identifies a TCP session's counters in the traffic history.
+func sessionLink(c *connection) meter.Link {
+	link := meter.Link{Source: c.source, Destination: c.target, Port: c.port}
+	if c.direction == flow.Outbound {
+		link.Node, link.Instance = c.node, c.endpoint
+	}
+	return link
+}
+
+// trafficOf returns the counter for the data in a TCP session. It takes a lock only on the first call, and then once an hour.
+func (f *flowCounter) trafficOf(c *connection) *meter.TCPCounter {
+	if c.direction == flow.Inbound {
+		return f.callsOn(c).TCP(flow.Inbound)
+	}
+	edge := c.history.Load()
+	if edge == nil {
+		edge = c.history.Store(f.meter.Edge(sessionLink(c)))
+	}
+	return edge.TCP(flow.Outbound)
+}
+
+// countSessions returns the number of open TCP sessions for each link, as an encoded table.
+func countSessions(conns *connTable) []byte {
+	open := meter.OpenSessions{}
+	for _, c := range conns.openSessions() {
+		open.Add(sessionLink(c), c.direction)
+	}
+	return open.Encode()
+}

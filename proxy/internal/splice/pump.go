@@ -1,0 +1,238 @@
+package splice
+
+import (
+	"cmp"
+	"errors"
+	"io"
+	"net"
+	"sync/atomic"
+	"syscall"
+
+	"github.com/meshd/meshd/proxy/multiplex"
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+const (
+	// pumpSize is the copy size for one direction of a TCP session: four TLS records. It doubles after a read of at least half that size.
+	pumpSize = 64 << 10
+	// bulkSize is the minimum read that switches to splicing through a pipe, if neither side uses TLS. Smaller reads are cheaper to copy.
+	bulkSize = 16 << 10
+)
+
+// The buffers have one byte more, as the record layer also decrypts the type of the last record into them.
+var (
+	// Buffers has the regular size. Other code may borrow from it.
+	Buffers      = sock.BufferPool{Size: pumpSize + 1}
+	smallBuffers = sock.BufferPool{Size: pumpSize/8 + 1}
+	largeBuffers = sock.BufferPool{Size: 2*pumpSize + 1}
+)
+
+// recordStream is a side that sends TLS records. It may be able to tell an orderly end from a lost connection.
+type recordStream interface{ NeedsCloseNotify() bool }
+
+// inlineReader is a side that can hand over messages without waking its reader.
+type inlineReader interface {
+	ReadOrForward(f multiplex.Forwarder) (int, error)
+}
+
+// Pump copies one direction of a session.
+type Pump struct {
+	// First, if set before Run, receives the result of the first read and reports whether to forward it.
+	First func(n int, err error) bool
+
+	session              *Session
+	back                 *Pump // the opposite direction
+	src, dst             sock.Duplex
+	srcSocket, dstSocket *sock.Conn   // see PlainSocket
+	inline               inlineReader // src, if Forward can write to dst
+	up                   bool         // from the client
+	toRecords            bool         // dst is a recordStream
+	filtered             bool
+
+	busy bool // the last read was large
+	// wasReset is set if a write to src failed with a reset. The kernel reports a reset only once, so a later read sees a plain EOF.
+	wasReset atomic.Bool
+	buf      *sock.Buffer
+	leftover leftover
+}
+
+// init selects the fast paths that src and dst support.
+func (p *Pump) init(s *Session, src, dst sock.Duplex, back *Pump) {
+	*p = Pump{session: s, back: back, up: p == &s.Up, src: src, dst: dst, srcSocket: PlainSocket(src), dstSocket: PlainSocket(dst)}
+	_, p.toRecords = dst.(recordStream)
+
+	if _, bare := dst.(*sock.Conn); bare { // Forward would bypass a wrapper's Write
+		p.inline, _ = src.(inlineReader)
+	}
+}
+
+// Filter replaces the source with a wrapper that holds a buffer while it waits. Call it before Run.
+func (p *Pump) Filter(src sock.Duplex) {
+	p.src, p.filtered = src, true
+	p.srcSocket, p.inline = nil, nil
+}
+
+var (
+	// errNotNeeded means that First reported false.
+	errNotNeeded = errors.New("this direction of the connection is no longer needed")
+	// errWriteFailed is wrapped if a pump can't write.
+	errWriteFailed = errors.New("the remote side stopped accepting data")
+)
+
+func wrapWriteError(err error) error {
+	if err == nil {
+		return nil
+	}
+	return errors.Join(errWriteFailed, err)
+}
+
+// Ended reports whether an error is the orderly end of a direction.
+func Ended(err error) bool { return errors.Is(err, io.EOF) && !errors.Is(err, io.ErrUnexpectedEOF) }
+
+// GetBuffer implements sock.BufferSource.
+func (p *Pump) GetBuffer() []byte {
+	pool := &Buffers
+	if p.busy && !p.filtered { // a filter keeps the buffer while it waits
+		pool = &largeBuffers
+	}
+	if p.session.owner.SavesMemory() {
+		pool = &smallBuffers
+	}
+	p.buf = pool.Get()
+	if p.toRecords {
+		return p.buf.B[:pool.Size-1] // one byte more would be a record and a system call of its own
+	}
+	return p.buf.B
+}
+
+// PutBuffer implements sock.BufferSource.
+func (p *Pump) PutBuffer() {
+	p.buf.Release()
+	p.buf = nil
+}
+
+// copy copies until src reaches EOF, half-closes dst, and returns nil. Otherwise it returns the error that stopped it.
+func (p *Pump) copy() error {
+	for {
+		n, err := p.read()
+		if first := p.First; first != nil {
+			p.First = nil
+			if !first(n, err) {
+				if n > 0 {
+					p.PutBuffer()
+				}
+				return errNotNeeded
+			}
+		}
+		if n > 0 {
+			p.busy = n >= pumpSize/2
+			failed := p.write(p.buf.B[:n])
+			p.PutBuffer()
+			if failed != nil {
+				return wrapWriteError(failed)
+			}
+		}
+		if n >= bulkSize && err == nil {
+			err = p.bulk()
+		}
+		switch {
+		case err == nil:
+		case Ended(err) && p.closedCleanly():
+			return wrapWriteError(p.forwardEnd())
+		default:
+			return err
+		}
+	}
+}
+
+// forwardEnd half-closes dst, and records that in the Usage.
+func (p *Pump) forwardEnd() error {
+	if p.up {
+		defer p.session.usage.ClientEnded.Store(true)
+	} else {
+		p.session.usage.ServerEnded.Store(true)
+	}
+
+	return p.dst.CloseWrite()
+}
+
+// bulk splices data without copying, if both sides are plain sockets, until reads become small.
+func (p *Pump) bulk() error {
+	if p.srcSocket == nil || p.dstSocket == nil {
+		return nil
+	}
+	readErr, writeErr := p.session.pipes.Move(p.dstSocket, p.srcSocket, func(n int) bool {
+		p.session.owner.Count(p.up, int64(n))
+		return n >= bulkSize
+	})
+	return cmp.Or(readErr, wrapWriteError(writeErr))
+}
+
+// PlainSocket returns the socket of a side, or nil if its data is transformed, for example by TLS or a filter.
+func PlainSocket(side net.Conn) *sock.Conn {
+	if plain, ok := side.(interface{ Plain() *sock.Conn }); ok {
+		return plain.Plain()
+	}
+	return nil
+}
+
+// closedCleanly reports whether the EOF read from src was a deliberate close rather than a masked reset.
+func (p *Pump) closedCleanly() bool {
+	if !p.wasReset.Load() {
+		return true
+	}
+	session, secured := p.src.(recordStream)
+	return secured && session.NeedsCloseNotify()
+}
+
+// leftover describes the part of a message that Pump.Forward couldn't write. The pump's next read starts with it.
+type leftover struct {
+	counted int   // its size; these bytes are already in the counters
+	err     error // nil if the socket was merely full
+}
+
+// read waits for data from src. Forward may handle any number of messages in the meantime.
+func (p *Pump) read() (int, error) {
+	if p.inline != nil && p.First == nil {
+		return p.inline.ReadOrForward(p)
+	}
+
+	return p.src.ReadPooled(p)
+}
+
+// Forward implements multiplex.Forwarder.
+func (p *Pump) Forward(message []byte) int {
+	p.session.owner.Count(p.up, int64(len(message))) // first, or the response could be counted before its request
+
+	n, err := p.dstSocket.TryWrite(message)
+	if err != nil {
+		p.noteWriteError(err) // the other pump may run before this one does
+	}
+
+	p.leftover = leftover{counted: len(message) - n, err: err}
+
+	return n
+}
+
+// write counts the result of a read, and writes it to dst.
+func (p *Pump) write(data []byte) error {
+	if p.leftover.err != nil {
+		return p.leftover.err
+	}
+
+	counted := min(p.leftover.counted, len(data))
+	p.leftover.counted -= counted
+
+	if len(data) > counted {
+		p.session.owner.Count(p.up, int64(len(data)-counted))
+	}
+
+	_, err := p.dst.Write(data)
+
+	return err
+}
+
+// noteWriteError keeps the opposite pump from mistaking a reset of dst for a normal end.
+func (p *Pump) noteWriteError(err error) {
+	p.back.wasReset.Store(!errors.Is(err, syscall.EPIPE)) // EPIPE follows an orderly end
+}

@@ -1,0 +1,100 @@
+// Package splice copies the data of TCP sessions between their two sides. It holds no buffer while a session is idle, and uses the
+// fastest path that both sides support.
+package splice
+
+import (
+	"errors"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+// finalWriteTimeout is how long one side may take to accept the data that the other sent before it failed.
+const finalWriteTimeout = time.Second
+
+// Owner is the connection that a session belongs to. Both directions call it concurrently.
+type Owner interface {
+	// Count records n bytes of data. It must not block.
+	Count(fromClient bool, n int64)
+	// SavesMemory reports whether the next read should use a small buffer.
+	SavesMemory() bool
+	// Interrupt unblocks any filters after both sides have been reset.
+	Interrupt()
+	// FindCause is the last chance to learn why a session broke, before its sides are closed.
+	FindCause()
+}
+
+// Session proxies a TCP connection until both directions have closed, each independently. If either fails, both sides are reset so
+// that neither mistakes truncated data for a complete stream.
+type Session struct {
+	Up, Down Pump // from and to the client
+
+	owner  Owner
+	usage  *Usage
+	pipes  *sock.Pipes
+	broken atomic.Bool
+}
+
+// New returns a session that hasn't started. Either call Run, or run both pumps and then call Close.
+func New(owner Owner, usage *Usage, pipes *sock.Pipes, client, server sock.Duplex) *Session {
+	s := &Session{owner: owner, usage: usage, pipes: pipes}
+	s.Up.init(s, client, server, &s.Down)
+	s.Down.init(s, server, client, &s.Up)
+
+	return s
+}
+
+// Server returns the side that was dialed.
+func (s *Session) Server() sock.Duplex { return s.Up.dst }
+
+// Run proxies the session until it ends, and reports whether it broke. It adds one goroutine to tasks.
+func (s *Session) Run(tasks *sync.WaitGroup) (broken bool) {
+	done := make(chan struct{})
+	tasks.Go(func() {
+		defer close(done)
+		s.Up.Run()
+	})
+	s.Down.Run()
+	<-done
+
+	return s.Close()
+}
+
+// Run copies one direction until it ends.
+func (p *Pump) Run() {
+	s := p.session
+
+	switch err := p.copy(); {
+	case err == nil, errors.Is(err, errNotNeeded):
+	case errors.Is(err, errWriteFailed):
+		// A server that closes during an upload has often sent an error first. Let the other direction deliver it.
+		p.noteWriteError(err)
+		s.broken.Store(true)
+		by := time.Now().Add(finalWriteTimeout)
+		_, _ = p.back.src.SetReadDeadline(by), p.back.dst.SetWriteDeadline(by) // they fail if it is closed
+	default:
+		s.broken.Store(true)
+		s.abort()
+	}
+}
+
+func (s *Session) abort() {
+	sock.Reset(s.Down.dst)
+	sock.Reset(s.Up.dst)
+	s.owner.Interrupt()
+}
+
+// Close closes both sides after both pumps have returned, and reports whether the session broke.
+func (s *Session) Close() (broken bool) {
+	broken = s.broken.Load()
+	if broken {
+		s.owner.FindCause()
+		s.abort()
+	}
+	_ = s.Down.dst.Close()
+	_ = s.Up.dst.Close()
+
+	return broken
+}
