@@ -278,10 +278,10 @@ func (d *appDialer) awaitExternal(ctx context.Context, c *connection, host *appl
 		closed = closedWithoutData
 	}
 
-	start := time.Now()
+	deadline := time.Now().Add(kernelConnectTimeout)
 	for {
 		conn, err := d.dial(ctx, host, 0, hello)
-		if !mayAcceptLater(err, start) || ctx.Err() != nil || c.clientLeft(closed) {
+		if !mayAcceptLater(err, deadline) || ctx.Err() != nil || c.clientLeft(closed) {
 			return conn, err
 		}
 	}
