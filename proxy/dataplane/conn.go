@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/meter"
+	"github.com/meshd/meshd/proxy/internal/appdial"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/l7"
@@ -46,7 +47,7 @@ type connection struct {
 	started   time.Time
 	app       *sock.Conn // outbound: the application's side
 	permit    *permit
-	origin    origin // inbound
+	origin    appdial.Origin // inbound
 
 	// requested is the address or name that a captured or tunneling client asked for, and nil for other clients. mu guards writes.
 	requested *target

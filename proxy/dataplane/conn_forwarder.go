@@ -155,7 +155,7 @@ func (f *forwarder) find(t egress.Target) (to forwardTarget, rule *egress.Rule, 
 	var err error
 	service, inside := t.Service()
 	if to.outside = !inside; to.outside {
-		if rule, err = s.egressState.rules.Find(t); err != nil {
+		if rule, err = s.egressHosts.Rules.Find(t); err != nil {
 			return to, nil, &l7.Error{Reason: l7.Denied, Detail: err.Error()}
 		}
 		service = rule.Destination
@@ -227,7 +227,7 @@ func (f *forwarder) check(t egress.Target) (to forwardTarget, rule *egress.Rule,
 			p.telemetry.decided(f.ctx, c, in.destination, d)
 			c.observeInbound(&c.subject, in, nil)
 			reason, c.cause = ReasonDenied, d.Detail()
-		} else if _, err := p.egressDialer.addresses(f.ctx, rule, t); err != nil {
+		} else if _, err := p.appDialer.Addresses(f.ctx, rule, t); err != nil {
 			c := f.take(to, t.String())
 			reason, c.cause, c.target, c.port = dialReason(err), err.Error(), in.Service, in.Port
 			c.dialErr = err

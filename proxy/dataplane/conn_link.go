@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/appdial"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/meshlink"
@@ -64,7 +65,7 @@ func (l *inboundLink) newConnection(t *connTable, permit *permit, accepted link.
 	c.permit = permit
 	c.consul = l.consul
 	c.source, c.sourceKey, c.name, c.stream = l.source, ratelimit.SourceKey(l.source), l.name, accepted
-	c.origin = origin{remote: addrPort(l.socket.RemoteAddr()).Addr(), local: addrPort(l.socket.LocalAddr()).Addr()}
+	c.origin = appdial.Origin{Remote: addrPort(l.socket.RemoteAddr()).Addr(), Local: addrPort(l.socket.LocalAddr()).Addr()}
 	return c
 }
 
@@ -97,7 +98,7 @@ func (p *Plane) serveKeptLink(ctx context.Context, l *inboundLink, begun *snapsh
 			alpn = link.TCPReceipt
 		}
 		c := l.newConnection(&p.conns, permit, l.auth.SessionStream(session))
-		c.origin.relayed = session.Client()
+		c.origin.Relayed = session.Client()
 		done := func() { p.listeners.release(c.permit) }
 		if p.serveInbound(ctx, c, begun, l.socket, alpn, done); c.tunneled {
 			return // an HTTP server has taken over the session, and its link

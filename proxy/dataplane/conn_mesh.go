@@ -133,7 +133,7 @@ func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRout
 			greeting = proxyproto.AddSource(greeting, c.sourceName)
 		}
 	}
-	app, err := p.appDialer.awaitSession(ctx, c, in, alpn, greeting)
+	app, err := c.awaitApp(ctx, &p.appDialer, in, alpn, greeting)
 	if err != nil {
 		refusal := c.dialRefusal(err)
 		if refusal != nil {

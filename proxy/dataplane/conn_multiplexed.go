@@ -73,7 +73,7 @@ func (p *Plane) serveChannel(ctx context.Context, l *multiplexedLink, c *multipl
 	}
 
 	entry := l.newConnection(&p.conns, permit, l.auth.ChannelStream(c))
-	entry.origin.relayed = c.Purpose().Client
+	entry.origin.Relayed = c.Purpose().Client
 	p.serveInbound(ctx, entry, s, l.socket, channelProtocol(c.Purpose()), done)
 }
 

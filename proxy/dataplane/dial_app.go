@@ -3,225 +3,236 @@ package dataplane
 import (
 	"cmp"
 	"context"
-	"log/slog"
+	"errors"
 	"net"
 	"net/netip"
-	"sync/atomic"
+	"slices"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
-	"github.com/meshd/meshd/proxy/dial"
-	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/internal/appdial"
+	"github.com/meshd/meshd/proxy/internal/httppool"
 	"github.com/meshd/meshd/proxy/internal/link"
-	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
-// appDialer connects to the targets of inbounds: local applications, containers, and external hosts.
-type appDialer struct {
-	log      *slog.Logger
-	limits   *Limits
-	dialer   *dial.Dialer
-	http2    *http2.Counters
-	external *link.Registry // see connTable
-	liveness *liveness.Monitor
-
-	networks networks
-	swap     swapWatch
-}
-
-// appKey holds everything that a connection to an application depends on. Connections survive a plan change that leaves it unchanged.
-type appKey struct {
-	local     string
-	network   string
-	protocol  catalog.Protocol
-	authority string           // of a destination outside the mesh
-	tls       proxy.OutsideTLS // zero for a plain connection
-	relay     proxy.Relay
-	limits    proxy.Limits
-	staged    stagedPort
-}
-
-// application is the target of an inbound, together with its connection pools.
-type application struct {
-	pools atomic.Pointer[pools]
-	// newPools is nil unless the application is reached by a name. renewed belongs to Plane.mu.
-	newPools func() *pools
-	renewed  time.Time
-
-	// callers replaces pools for a port with an adoption stage, and is nil for other ports.
-	callers *callerPools
-
-	local   string
-	seeds   [2]string // of its network; zero for the proxy's own
-	outside *outside  // nil for an application of this host
-	// connect, if not nil, is called instead of dialing local.
-	connect func(context.Context) (*net.TCPConn, error)
-}
-
-// namedAge is how long connections to a host name are reused. Otherwise, under steady traffic, they would never close and never
-// pick up DNS changes. The first new connection starts a lookup, and connections in the next period use its result.
-const namedAge = 30 * time.Second
-
-// initPools creates the connection pools of a new application.
-func (d *appDialer) initPools(app *application, named bool, limits Limits, protocol catalog.Protocol, timeout time.Duration) {
-	if app.outside == nil {
-		limits.HTTP2.Budget = nil // too close to need wide windows
-	}
-
-	build := func() *pools {
-		return new(newPools(d.http2, limits.application(), protocol, false, timeout, nil, func(ctx context.Context, v httpVersion) (net.Conn, error) {
-			return d.dial(ctx, app, v, nil)
-		}))
-	}
-	app.pools.Store(build())
-	if named {
-		app.newPools, app.renewed = build, time.Now()
-	}
-}
-
-// renew replaces or drops the pools that are due. Requests in progress end on the old connections.
-func (a *application) renew(now time.Time) {
-	if a.callers != nil {
-		a.callers.sweep(now)
-	}
-
-	if a.newPools != nil && now.Sub(a.renewed) >= namedAge {
-		a.renewed = now
-		a.pools.Swap(a.newPools()).retire()
-	}
-}
-
-func (a *application) retire() {
-	if a.callers != nil {
-		a.callers.retire()
-	}
-
-	if a.pools.Load().retire(); a.outside != nil && a.outside.relay != nil {
-		a.outside.relay.retire()
-	}
-}
-
-// renewNamed renews the pools of all applications and outside hosts.
-func (s *snapshot) renewNamed(now time.Time) {
-	for _, app := range s.apps {
-		app.renew(now)
-	}
-	s.egressState.mu.Lock()
-	defer s.egressState.mu.Unlock()
-	for _, app := range s.egressState.apps {
-		app.renew(now)
-	}
-}
-
-func keyOfApp(in proxy.Inbound, limits proxy.Limits) appKey {
-	key := appKey{local: in.Local, network: in.Network, protocol: in.Protocol.OrAuto(), limits: limits}
-	if in.Outside != nil {
-		key.authority = in.Outside.Authority
-		if in.Outside.Relay != nil {
-			key.relay = *in.Outside.Relay
-		}
-		if in.Outside.TLS != nil {
-			key.tls = *in.Outside.TLS
-		}
-	}
-	return key
-}
-
 // compileApp returns the connections to the local address of an inbound. seeds are those of its network.
-func (d *appDialer) compileApp(s, before *snapshot, in proxy.Inbound, seeds [2]string) *application {
-	key := keyOfApp(in, s.config.Limits)
-	key.staged = newStagedPort(in, s.swappedPorts)
+func (s *snapshot) compileApp(before *snapshot, d *appdial.Dialer, in proxy.Inbound, seeds [2]string) *appdial.App {
+	key := appdial.KeyOf(in, s.config.Limits, s.swappedPorts)
 	app := cmp.Or(s.apps[key], before.apps[key])
 	if app == nil {
-		address, timeout, o := in.Local, d.limits.ConnectTimeout, newOutside(in)
-		_, _, named := dial.SplitHost(address)
-		if named || o != nil && o.tls != nil {
-			timeout = max(timeout, dial.HostTimeout)
-		} else {
-			// The dialer applies the connect timeout, and needs room to try again if this process was stalled.
-			timeout += d.limits.HandshakeTimeout
-		}
-		app = &application{local: address, seeds: seeds, outside: o}
-		d.initPools(app, named, s.limits, in.Protocol, timeout)
-
-		if key.staged.address.IsValid() {
-			app.callers = d.newCallerPools(key.staged, s.limits, in.Protocol, timeout)
-		}
+		app = d.NewApp(in, key, seeds, s.appPools)
 	}
 	s.apps[key] = app
 	return app
 }
 
-// dial connects to an inbound's target for HTTP version v. If v is 0, the connection is plain TCP and implements sock.Duplex. greeting
-// is sent first, before TLS.
-func (d *appDialer) dial(ctx context.Context, app *application, v httpVersion, greeting []byte) (net.Conn, error) {
-	o := app.outside
-	if err := d.resolve(ctx, app); err != nil {
-		return nil, err
+// eachApp calls visit for every application and external host.
+func (s *snapshot) eachApp(visit func(*appdial.App)) {
+	for _, app := range s.apps {
+		visit(app)
 	}
-	tc, err := d.connect(ctx, app)
+	s.egressHosts.Each(visit)
+}
+
+// dialApp connects a TCP session to an inbound's target. greeting is sent first. The connection implements sock.Duplex.
+// If the caller's address can't be preserved, the reason is recorded in c.cause.
+func (c *connection) dialApp(ctx context.Context, d *appdial.Dialer, in *inboundRoute, greeting []byte) (conn net.Conn, err error) {
+	switch app := in.app; {
+	case app.Relay != nil:
+		return app.Relay.Dial(ctx, c.source, "")
+	case app.Callers != nil: // here and below, the port can't also have proxy_protocol, so there is no greeting
+		conn, err = d.DialFrom(ctx, in.stagedSource(c, c.origin, nil), app.Callers.Address)
+	case in.PreserveCallerAddress:
+		conn, err = d.DialAs(ctx, c.origin, &in.Inbound)
+	default:
+		return d.Dial(ctx, app, 0, greeting)
+	}
 	if err != nil {
-		return nil, err // not a nil *net.TCPConn
+		c.cause, c.dialErr = err.Error(), err
 	}
-	if len(greeting) > 0 { // it fits into the empty buffer of the socket
-		if _, err := tc.Write(greeting); err != nil {
-			_ = tc.Close()
-			return nil, err
+	return conn, err
+}
+
+// stagedSource chooses the source address for a request to a staged port, or for a TCP session if r is nil.
+func (in *inboundRoute) stagedSource(c *connection, from appdial.Origin, r *request) appdial.Source {
+	source := in.app.Callers.Source(from, isRelay(c, in))
+	if source.Swapped {
+		noteSwap(c, in, r)
+	}
+
+	return source
+}
+
+// upstream returns the application's pool for a request, and whether its responses block (HTTP/1).
+func (in *inboundRoute) upstream(r *request) (up l7.Upstream, blocks bool) {
+	ps := in.app.Pools()
+	if in.app.Callers != nil {
+		ps = stagedPools(r)
+	}
+
+	if in.appVersion(r.version) == v2 {
+		return ps.HTTP2, false
+	}
+	return ps.HTTP1, true
+}
+
+// appVersion returns the application's declared HTTP version, or the caller's version if none is declared.
+func (in *inboundRoute) appVersion(caller httpVersion) httpVersion {
+	switch in.Protocol.OrAuto() {
+	case catalog.ProtocolHTTP:
+		return v1
+	case catalog.ProtocolHTTP2, catalog.ProtocolGRPC:
+		return v2
+	default:
+		return caller
+	}
+}
+
+// stagedPools returns the connections for the caller of a request to a staged port.
+func stagedPools(r *request) *httppool.Pools {
+	from := r.conn.origin
+	if len(r.ex.Mesh.Client) > 0 {
+		from.Relayed = appdial.ParseRelayed(view(r.ex.Mesh.Client))
+	}
+
+	return r.in.app.Callers.Get(r.in.stagedSource(r.conn, from, r), r.routing.now)
+}
+
+// isRelay reports whether c comes from a gateway that may relay its clients' addresses to the port.
+func isRelay(c *connection, in *inboundRoute) bool {
+	return slices.Contains(in.AddressRelays, c.source)
+}
+
+// proxyHeaderSource returns the source address for the PROXY header of a session that arrived on link.
+func proxyHeaderSource(c *connection, in *inboundRoute, socket net.Conn) netip.AddrPort {
+	return netip.AddrPortFrom(c.origin.TrustedAddress(isRelay(c, in)), addrPort(socket.RemoteAddr()).Port())
+}
+
+// relayClient adds a gateway client's address to a request. The client's own mesh headers are already gone.
+func relayClient(head *l7.Head, address []byte) {
+	if len(address) > 0 {
+		head.Fields = append(head.Fields, http1.Field{Name: bytesOf(l7.FieldClient), Value: address, ID: http1.MeshHeader})
+	}
+}
+
+// withRelayedClient makes the session that is opened with the returned context relay the address of a gateway's client.
+func withRelayedClient(ctx context.Context, in *ingressConn) context.Context {
+	client := in.socket
+	if in.site.SendProxyProtocol {
+		client = netip.IPv6Loopback() // the application must see the gateway, in order to trust its PROXY header
+	}
+
+	return link.WithClient(ctx, client)
+}
+
+// An application whose accept queue is full drops connection attempts, and a direct client keeps trying until its kernel gives up. The
+// destination's proxy does the same if the caller has no other instance to try. Otherwise, it reports the first timeout.
+
+// mayAcceptLater reports whether to repeat a connection attempt that failed with err, for a call that waits until a deadline.
+func mayAcceptLater(err error, deadline time.Time) bool {
+	failure, ok := errors.AsType[*net.OpError](err)
+	timedOut := ok && failure.Op == "dial" && failure.Timeout()
+
+	return timedOut && time.Now().Before(deadline)
+}
+
+// waitsForApp reports whether a request that failed with err should be handed to the application's pool again.
+func (s *deliverStage) waitsForApp(err error) bool {
+	r := s.r
+	directEgress := r.in.Egress && r.conn.forwarder != nil // there is no other instance to try
+	if len(r.ex.Mesh.Wait) == 0 && !directEgress || l7.AsError(err).Reason != l7.ConnectFailed || r.try.call.Sent() {
+		return false
+	}
+
+	limit, ok := parseTimeout(r.ex.Mesh.Wait)
+	if !ok {
+		limit = kernelConnectTimeout
+	}
+
+	return mayAcceptLater(err, r.ex.Record.Start.Add(limit)) && !r.isCanceled() && !r.ex.Client.Gone()
+}
+
+// awaitApp is dialApp, repeated while the application's accept queue is full and the caller is still connected. A caller that
+// asked for a receipt wants to try elsewhere instead.
+func (c *connection) awaitApp(ctx context.Context, d *appdial.Dialer, in *inboundRoute, alpn string, greeting []byte) (net.Conn, error) {
+	growStack()
+
+	for {
+		app, err := c.dialApp(ctx, d, in, greeting)
+		if err == nil || alpn == link.TCPReceipt || !mayAcceptLater(err, c.started.Add(kernelConnectTimeout)) || ctx.Err() != nil || c.clientLeft(sock.ClosedByPeer) {
+			return app, err
 		}
+
+		c.cause, c.dialErr = "", nil
 	}
-	if o == nil {
-		return sock.New(tc), nil
-	}
-	nc := d.external.AddExternal(sock.New(tc), d.liveness)
-	if o.tls == nil {
-		return nc, nil
-	}
-	l7.BeginTLS(ctx)
-	conn, err := o.handshake(ctx, nc, v)
-	o.logChange(d.log, err)
-	if err != nil {
-		_ = nc.Close()
-		return nil, err
-	}
-	if v == 0 {
-		return tlsStream{conn}, nil
-	}
-	return conn, nil
 }
 
-// resolve looks up the application's host name, if it has one. The dialer would do this too, but wouldn't report the lookup time.
-func (d *appDialer) resolve(ctx context.Context, app *application) error {
-	host, _, named := dial.SplitHost(app.local)
-	if !named {
-		return nil
-	}
-	defer l7.Resolved(ctx)
-	limited, cancel := context.WithTimeout(ctx, dial.HostTimeout)
-	defer cancel()
-	_, err := d.dialer.Addresses(limited, host)
-	return err
+// swapGrace is how long calls may continue once the plan announces that the kernel's address rules are going away. The agent waits
+// longer than that, plus a sweep, before it removes them.
+const swapGrace = 500 * time.Millisecond
+
+// swapUse records that an inbound connection's calls depend on the kernel's address rules. connection.mu guards it.
+type swapUse struct {
+	app      string    // as in proxy.Config.SwappedPorts
+	unlisted time.Time // when the plan stopped listing app
 }
 
-// connect opens a TCP connection to an application, in the network that it is in.
-func (d *appDialer) connect(ctx context.Context, app *application) (*net.TCPConn, error) {
-	if app.connect != nil {
-		return app.connect(ctx)
+// noteSwap records that a request depends on the rules, or a TCP session if r is nil.
+func noteSwap(c *connection, in *inboundRoute, r *request) {
+	if in.PreserveCallerAddress { // older agents load its rules without listing them
+		return
 	}
-	if app.seeds == [2]string{} {
-		return d.dialer.TCP(ctx, app.local)
+
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	if c.swap == nil {
+		c.swap = &swapUse{}
 	}
-	d.networks.mu.Lock()
-	inside := d.networks.all[app.seeds]
-	d.networks.mu.Unlock()
-	if inside == nil {
-		return nil, errNoSeeds
+
+	c.swap.app = in.Local
+	if r != nil {
+		r.swapped = true
 	}
-	to, err := netip.ParseAddrPort(app.local)
-	if err != nil {
-		return nil, err
+}
+
+// reviewSwap is connection.review for the calls that depend on the rules. They must be reset while the rules can still deliver the
+// reset, or both ends would hang. c.mu must be held.
+func reviewSwap(c *connection, now time.Time, s *snapshot) (reason Reason, streams int) {
+	use := c.swap
+
+	switch {
+	case use == nil:
+		return "", 0
+	case slices.Contains(s.swappedPorts, use.app):
+		use.unlisted = time.Time{}
+		return "", 0
+	case use.unlisted.IsZero():
+		use.unlisted = now
+		return "", 0
+	case now.Sub(use.unlisted) < swapGrace:
+		return "", 0
+	case !c.isHTTP:
+		return ReasonRemoved, 0
 	}
-	return d.dialer.In(ctx, inside.Network, to)
+
+	for r := c.requests; r != nil; r = r.after {
+		if !r.swapped || r.cut {
+			continue
+		}
+
+		if !c.shared {
+			return ReasonRemoved, 0
+		}
+
+		r.Cancel(abortReason(ReasonRemoved))
+		r.cut = true
+		streams++
+	}
+
+	return "", streams
 }

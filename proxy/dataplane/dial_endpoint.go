@@ -15,9 +15,11 @@ import (
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/httppool"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/internal/roles"
+	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
 )
 
@@ -57,7 +59,7 @@ func (s *snapshot) peerPath(cl *proxy.Cluster, ep proxy.Endpoint) peerPath {
 
 // endpoint is one instance of a destination, as one local service sees it.
 type endpoint struct {
-	pools
+	httppool.Pools
 	links  *link.Endpoint
 	key    endpointKey
 	port   string
@@ -68,12 +70,12 @@ type endpoint struct {
 
 // stale reports whether the pools have connections whose peer certificate expires soon.
 func (e *endpoint) stale(now time.Time) bool {
-	return (e.http1 != nil || e.http2 != nil) && e.links.ExpiresBefore(now.Add(renewMargin)) && now.Sub(e.made) > renewPause
+	return (e.HTTP1 != nil || e.HTTP2 != nil) && e.links.ExpiresBefore(now.Add(renewMargin)) && now.Sub(e.made) > renewPause
 }
 
 // retire closes the endpoint's idle connections now, and the others when they become idle.
 func (e *endpoint) retire() {
-	e.pools.retire()
+	e.Retire()
 	e.links.Retire()
 }
 
@@ -145,25 +147,26 @@ func (m *meshDialer) newEndpoint(s *snapshot, key endpointKey, port string) *end
 	e := &endpoint{key: key, port: port, state: s.clusters[key.Cluster].states.State(stateKey), made: time.Now()}
 	e.links = m.links.NewEndpoint(m.linkTarget(s, e))
 
-	limits := s.limits
+	cfg := s.limits.pool(m.http2)
+	cfg.ConnectTimeout = kernelConnectTimeout + e.links.SetupTimeout()
+	cfg.HTTP1, cfg.Shared = key.upgrade, e.links.Requests
 	if key.relayed { // the nearest gateway acknowledges everything, so only a PING reveals a silent path
-		limits.PingAfter = liveness.MinAckTimeout
+		cfg.PingAfter = liveness.MinAckTimeout
 	}
 
-	e.pools = newPools(m.http2, limits, key.protocol, key.upgrade, kernelConnectTimeout+e.links.SetupTimeout(), e.links.Requests,
-		func(ctx context.Context, v httpVersion) (net.Conn, error) {
-			alpn := link.HTTP1
-			if v == v2 {
-				alpn = link.HTTP2
-			}
+	e.Pools = httppool.New(cfg, key.protocol, func(ctx context.Context, v httpVersion) (net.Conn, error) {
+		alpn := link.HTTP1
+		if v == v2 {
+			alpn = link.HTTP2
+		}
 
-			opened, err := m.dialEndpoint(ctx, e, alpn)
-			if err != nil {
-				return nil, err
-			}
+		opened, err := m.dialEndpoint(ctx, e, alpn)
+		if err != nil {
+			return nil, err
+		}
 
-			return opened.Conn(), nil
-		})
+		return opened.Conn(), nil
+	})
 
 	return e
 }
@@ -190,4 +193,14 @@ func (m *meshDialer) linkTarget(s *snapshot, e *endpoint) link.Target {
 	}
 
 	return target
+}
+
+// upstream returns the pool for a request received over version v. upgrade is the protocol upgrade it requests, if any.
+func (e *endpoint) upstream(v httpVersion, upgrade string) l7.Upstream {
+	// HTTP/2 can transport HTTP/1 requests but not all of their upgrades. With Envoy, even WebSocket needs HTTP/1.
+	needsHTTP1 := plainUpgrade(upgrade) || upgrade != "" && e.key.upgrade
+	if e.HTTP2 == nil || e.HTTP1 != nil && (needsHTTP1 || v == v1 && !e.key.upgrade) {
+		return e.HTTP1
+	}
+	return e.HTTP2
 }

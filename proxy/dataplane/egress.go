@@ -8,57 +8,34 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"net/netip"
 	"reflect"
-	"strconv"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/balance"
-	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/egress"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/appdial"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
-const (
-	// maxEgressHosts limits the number of external hosts that have connection pools.
-	maxEgressHosts = 1024
-	// helloTimeout is how long a client may take to send a tunnel request or a ClientHello.
-	helloTimeout = 10 * time.Second
-)
-
-// egressState holds the egress rules and the external hosts that were called under them. It is kept until the rules change.
-type egressState struct {
-	rules egress.Rules
-
-	mu    sync.Mutex
-	apps  map[egressKey]*application
-	roots map[string]*rootsFile // by path: the hosts of a wildcard must not each hold a copy
-}
-
-type egressKey struct {
-	egress.Target
-	tls bool
-	// proxied is set for connections that carry requests to a parent proxy, as opposed to a tunnel through it.
-	proxied bool
-}
+// helloTimeout is how long a client may take to send a tunnel request or a ClientHello.
+const helloTimeout = 10 * time.Second
 
 // directName is the key in snapshot.inbounds of a service whose calls leave from the caller's host.
 func directName(service catalog.Name) string { return "egress " + service.String() }
 
 // compileEgress creates an inbound for each direct egress service, so that calls are authorized, observed, closed and counted as at a gateway.
 func (s *snapshot) compileEgress(before *snapshot) {
-	if s.egressState = before.egressState; s.config.Limits != before.config.Limits || !reflect.DeepEqual(s.config.Egress, before.config.Egress) {
-		s.egressState = &egressState{rules: egress.Compile(s.config.Egress), apps: map[egressKey]*application{}, roots: map[string]*rootsFile{}}
+	if s.egressHosts = before.egressHosts; s.config.Limits != before.config.Limits || !reflect.DeepEqual(s.config.Egress, before.config.Egress) {
+		s.egressHosts = appdial.NewHosts(egress.Compile(s.config.Egress), s.appPools)
 	}
-	for _, rule := range s.egressState.rules {
+	for _, rule := range s.egressHosts.Rules {
 		if to := rule.Destination; rule.Direct {
 			s.inbounds[directName(to)] = &inboundRoute{destination: to, policy: s.policies[to].compiled, Inbound: proxy.Inbound{
 				Service: spiffe.Service(s.config.TrustDomain, to.Namespace, to.Name), Port: catalog.DefaultPort, Outside: &proxy.Outside{}, Egress: true,
@@ -67,16 +44,8 @@ func (s *snapshot) compileEgress(before *snapshot) {
 	}
 	for _, in := range s.inbounds {
 		if in.Egress {
-			in.egressState = s.egressState
+			in.egressHosts = s.egressHosts
 		}
-	}
-}
-
-func (e *egressState) retire() {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	for _, app := range e.apps {
-		app.retire()
 	}
 }
 
@@ -86,7 +55,7 @@ func (in *inboundRoute) rule(authority string) (egress.Target, *egress.Rule, err
 	if err != nil {
 		return t, nil, err
 	}
-	rule, err := in.egressState.rules.Find(t)
+	rule, err := in.egressHosts.Rules.Find(t)
 	if err == nil && rule.Destination != in.destination {
 		return t, nil, fmt.Errorf("host %s is not covered by %s", t.Host, in.destination.Short())
 	}
@@ -95,86 +64,11 @@ func (in *inboundRoute) rule(authority string) (egress.Target, *egress.Rule, err
 
 // lost reports whether a call's external host no longer belongs to the inbound's service.
 func (in *inboundRoute) lost(authority string) bool {
-	if in.egressState == nil || authority == "" {
+	if in.egressHosts == nil || authority == "" {
 		return false
 	}
 	_, _, err := in.rule(authority)
 	return err != nil
-}
-
-// egressDialer resolves and connects to the hosts of egress rules. Callers choose those names, so it has its own resolver cache,
-// and checks every address against the rule.
-type egressDialer struct {
-	plan      *activePlan
-	appDialer *appDialer
-
-	dialer *dial.Dialer
-	own    egress.LocalAddresses
-}
-
-// exit returns the connections to an outside host.
-func (d *egressDialer) exit(e *egressState, rule *egress.Rule, key egressKey) *application {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	if app := e.apps[key]; app != nil {
-		return app
-	}
-	for other, app := range e.apps {
-		if len(e.apps) < maxEgressHosts {
-			break
-		}
-		app.retire()
-		delete(e.apps, other)
-	}
-	key.Host = strings.Clone(key.Host) // it may be a view of a head
-	to, how, usual := key.Target, &proxy.Outside{}, ":80"
-	if key.tls {
-		how.TLS, usual = &proxy.OutsideTLS{ServerName: to.Host, CAFile: cmp.Or(rule.TLS, &catalog.EgressTLS{}).CAFile}, ":443"
-		if to.Port == egress.PortHTTP {
-			to.Port = egress.PortHTTPS
-		}
-	}
-	how.Authority = strings.TrimSuffix(to.String(), usual)
-	app := &application{outside: newOutside(proxy.Inbound{Local: to.String(), Protocol: catalog.ProtocolHTTP, Outside: how})}
-	if own := app.outside.roots; own != nil {
-		e.roots[own.path] = cmp.Or(e.roots[own.path], own)
-		app.outside.roots = e.roots[own.path]
-	}
-	if key.proxied {
-		app.outside.parent = rule.Parent
-	}
-	app.connect = func(ctx context.Context) (*net.TCPConn, error) {
-		addresses, err := d.addresses(ctx, rule, to)
-		if l7.Resolved(ctx); err != nil {
-			return nil, err
-		}
-		if rule.Parent != nil {
-			return d.dialParent(ctx, rule.Parent, addresses, to, !key.proxied)
-		}
-		return d.dialer.First(ctx, to.Host, strconv.Itoa(int(to.Port)), addresses)
-	}
-	d.appDialer.initPools(app, !to.Addr().IsValid(), d.plan.current().limits, catalog.ProtocolAuto, link.ReceiptTimeout)
-	e.apps[key] = app
-	return app
-}
-
-// addresses resolves and checks the addresses to dial. Each connection uses exactly the addresses checked for it, which prevents
-// DNS rebinding. A parent proxy resolves the host itself, so the addresses are the parent proxy's.
-func (d *egressDialer) addresses(ctx context.Context, rule *egress.Rule, t egress.Target) ([]netip.Addr, error) {
-	ctx, cancel := context.WithTimeout(ctx, dial.HostTimeout)
-	defer cancel()
-	if rule.Parent != nil {
-		return d.parentAddresses(ctx, rule, t)
-	}
-	own, err := d.own.Addresses()
-	found := []netip.Addr{t.Addr()}
-	if err == nil && !t.Addr().IsValid() {
-		found, err = d.dialer.Addresses(ctx, rule.QueryName(t.Host))
-	}
-	if err != nil {
-		return nil, err
-	}
-	return rule.Usable(found, own)
 }
 
 // toOutside forwards a request that the policy allows to the host that it names.
@@ -186,9 +80,9 @@ func (r *request) toOutside(in *inboundRoute) l7.Response {
 	}
 	r.outside = r.ex.Request.Authority
 	to := *in
-	key := egressKey{Target: t, tls: rule.TLS != nil || t.Port == egress.PortHTTPS}
-	key.proxied = rule.Parent != nil && !key.tls && !r.needsTunnel(in)
-	to.app = r.plane.egressDialer.exit(in.egressState, rule, key)
+	key := appdial.HostKey{Target: t, TLS: rule.TLS != nil || t.Port == egress.PortHTTPS}
+	key.Proxied = rule.Parent != nil && !key.TLS && !r.needsTunnel(in)
+	to.app = r.plane.appDialer.Host(in.egressHosts, rule, key)
 	return r.toApp(&to)
 }
 
@@ -257,8 +151,8 @@ func (p *Plane) spliceOutside(ctx context.Context, c *connection, in *inboundRou
 	_ = client.SetReadDeadline(time.Time{})
 	reason, far := ReasonDenied, net.Conn(nil)
 	if err == nil {
-		host := p.egressDialer.exit(in.egressState, rule, egressKey{Target: t, tls: rule.TLS != nil && hello == nil})
-		far, err = p.appDialer.awaitExternal(ctx, c, host, hello)
+		host := p.appDialer.Host(in.egressHosts, rule, appdial.HostKey{Target: t, TLS: rule.TLS != nil && hello == nil})
+		far, err = c.awaitExternal(ctx, &p.appDialer, host, hello)
 		reason = dialReason(err)
 	}
 	if err != nil {
@@ -272,7 +166,7 @@ func (p *Plane) spliceOutside(ctx context.Context, c *connection, in *inboundRou
 }
 
 // awaitExternal opens a TCP session to an external host. It keeps trying while that host is silent and the client is connected.
-func (d *appDialer) awaitExternal(ctx context.Context, c *connection, host *application, hello []byte) (net.Conn, error) {
+func (c *connection) awaitExternal(ctx context.Context, d *appdial.Dialer, host *appdial.App, hello []byte) (net.Conn, error) {
 	closed := sock.ClosedByPeer
 	if c.forwarder != nil { // unlike a proxy, an application may half-close its socket
 		closed = closedWithoutData
@@ -280,7 +174,7 @@ func (d *appDialer) awaitExternal(ctx context.Context, c *connection, host *appl
 
 	deadline := time.Now().Add(kernelConnectTimeout)
 	for {
-		conn, err := d.dial(ctx, host, 0, hello)
+		conn, err := d.Dial(ctx, host, 0, hello)
 		if !mayAcceptLater(err, deadline) || ctx.Err() != nil || c.clientLeft(closed) {
 			return conn, err
 		}
@@ -328,4 +222,25 @@ func (t *telemetry) countOutsideRequest(rec *l7.Record, r *request) {
 		}
 	}
 	t.countOutside(r.conn, &r.subject, call)
+}
+
+// needsTunnel reports whether a plaintext request can't be addressed to a parent proxy. Tunnels are the exception, because most
+// proxies allow them only to port 443. A response to TRACE would contain the credentials.
+func (r *request) needsTunnel(in *inboundRoute) bool {
+	head := &r.ex.Request
+	return in.appVersion(r.version) == v2 || r.ex.Upgrade != "" || strings.EqualFold(view(head.Method), "TRACE") || !strings.HasPrefix(view(head.Path), "/")
+}
+
+// addressToParent gives a request an absolute URL (RFC 9112, section 3.2.2) and the parent proxy's credentials.
+func (r *request) addressToParent(parent *egress.Parent) *l7.Error {
+	authorization, err := parent.Authorization()
+	if err != nil {
+		return &l7.Error{Reason: l7.ConnectFailed, Advice: err.Error(), Err: err}
+	}
+	head, from := &r.ex.Request, len(r.scratch)
+	r.scratch = append(append(append(r.scratch, "http://"...), head.Authority...), head.Path...)
+	if head.Path = r.scratch[from:]; authorization != "" {
+		head.Fields.Set(bytesOf("Proxy-Authorization"), bytesOf(authorization))
+	}
+	return nil
 }

@@ -36,7 +36,7 @@ func (f *forwarder) serveTransparent(meant egress.Target) {
 // then the hostname that the client sends, and then a TCP rule whose hostname resolves to the address. Each HTTP request has its own
 // target, so identify serves those connections itself.
 func (f *forwarder) identify(meant egress.Target) (t egress.Target, hello []byte, served bool, err error) {
-	rules := f.plane.plan.current().egressState.rules
+	rules := f.plane.plan.current().egressHosts.Rules
 	rule, _ := rules.Find(meant)
 	if rule != nil && rule.Protocol == catalog.ProtocolTCP {
 		return meant, nil, false, nil
@@ -78,7 +78,7 @@ func (f *forwarder) resolveBack(meant egress.Target, named []*egress.Rule) (egre
 	for i, rule := range named {
 		names[i] = rule.QueryName(rule.Name)
 	}
-	found := f.plane.egressDialer.dialer.NamesOf(f.ctx, meant.Addr(), names)
+	found := f.plane.appDialer.Egress.NamesOf(f.ctx, meant.Addr(), names)
 	for n, i := range found {
 		if t := (egress.Target{Host: named[i].Name, Port: meant.Port}); n == len(found)-1 || f.mayCall(t) {
 			return t, nil

@@ -8,6 +8,8 @@ import (
 
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/liveness"
+	"github.com/meshd/meshd/proxy/l7"
 )
 
 // with returns l, changed by the limits that a plan sets.
@@ -63,6 +65,14 @@ func (l Limits) upstream() http2.Limits {
 	h := l.HTTP2
 	h.Streams, h.Resets = 0, max(h.Resets, sharedResets)
 	return h
+}
+
+// pool returns the configuration of the connection pools to endpoints and applications, without a connect timeout.
+func (l Limits) pool(counters *http2.Counters) http2.PoolConfig {
+	return http2.PoolConfig{
+		PoolConfig: l7.PoolConfig{AnswerTimeout: l.ResponseTimeout, StreamIdle: l.StreamIdle, Limits: l.Head},
+		PingAfter:  l.PingAfter, PingTimeout: liveness.MinAckTimeout, HTTP2: l.upstream(), Counters: counters,
+	}
 }
 
 // http2Limits returns the rejection counter of each HTTP/2 limit, keyed by metric label.

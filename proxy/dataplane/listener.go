@@ -111,7 +111,7 @@ func (ls *listeners) update(ctx context.Context, wanted []proxy.Listener, socket
 	keep := make(map[string]bool, len(wanted))
 	for _, want := range wanted {
 		if want.Kind == proxy.ListenSeed {
-			continue // see networks
+			continue // see appdial.Networks
 		}
 		keep[want.Name] = true
 		file := sockets[want.Name]

@@ -14,6 +14,8 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/appdial"
 	"github.com/meshd/meshd/proxy/internal/delta"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
@@ -32,7 +34,7 @@ type snapshot struct {
 	tunneled       servers // see tunneledHandler
 	consul         servers // see consulCaller
 	ingress        ingressPlan
-	egressState    *egressState
+	egressHosts    *appdial.Hosts
 	leaves         map[spiffe.ID]*ca.Leaf
 	inbounds       map[string]*inboundRoute  // by server name
 	consulRoutes   map[string]*consulRoute   // by proxy.Inbound.ConsulName
@@ -41,7 +43,8 @@ type snapshot struct {
 	policies       map[catalog.Name]policy   // of local services
 	clusters       map[string]*compiledCluster
 	clusterSpecs   map[string]*proxy.Cluster
-	apps           map[appKey]*application
+	appPools       http2.PoolConfig
+	apps           map[appdial.Key]*appdial.App
 	breakers       map[balance.Key]circuitBreaker // of clusters; their keys name no instance
 	ports          map[portKey]*protocolHint      // of destinations
 
@@ -69,13 +72,13 @@ type inboundRoute struct {
 	proxy.Inbound
 	destination catalog.Name
 	policy      *intentions.Policy
-	app         *application
+	app         *appdial.App
 	calls       bool // the application has upstreams here, so baggage is useful
 	traffic     traffic.Callee
-	limits      *portLimits  // nil if there are none
-	admission   *admission   // nil if only intentions apply
-	egressState *egressState // of egress
-	leaf        *ca.Leaf     // nil if there is none
+	limits      *portLimits    // nil if there are none
+	admission   *admission     // nil if only intentions apply
+	egressHosts *appdial.Hosts // of egress
+	leaf        *ca.Leaf       // nil if there is none
 	former      formerProtocols
 }
 
@@ -133,7 +136,7 @@ func (p *Plane) newSnapshot(cfg proxy.Config, before *snapshot) *snapshot {
 	s := &snapshot{
 		config:         cfg,
 		tracer:         compileTracer(cfg),
-		egressState:    &egressState{},
+		egressHosts:    &appdial.Hosts{},
 		remainingRoots: cfg.Bundle.Without(cfg.TrustDomain, cfg.Leaving),
 		leaves:         map[spiffe.ID]*ca.Leaf{},
 		inbounds:       make(map[string]*inboundRoute, len(cfg.Inbounds)),
@@ -143,7 +146,7 @@ func (p *Plane) newSnapshot(cfg proxy.Config, before *snapshot) *snapshot {
 		clusters:       make(map[string]*compiledCluster, len(cfg.Clusters)),
 		clusterSpecs:   make(map[string]*proxy.Cluster, len(cfg.Clusters)),
 		breakers:       make(map[balance.Key]circuitBreaker, len(cfg.Clusters)),
-		apps:           map[appKey]*application{},
+		apps:           map[appdial.Key]*appdial.App{},
 		ports:          map[portKey]*protocolHint{},
 
 		directories: map[string]*directory{},
@@ -152,10 +155,11 @@ func (p *Plane) newSnapshot(cfg proxy.Config, before *snapshot) *snapshot {
 	s.priorities, s.roleHolders = map[priorityKey]*balance.Priority{}, map[string]map[string][]string{}
 	if before != nil && before.config.Limits == cfg.Limits {
 		s.limits, s.outbound, s.inbound, s.tunneled = before.limits, before.outbound, before.inbound, before.tunneled
-		s.consul = before.consul
+		s.consul, s.appPools = before.consul, before.appPools
 		return s
 	}
 	s.limits = p.limits.with(cfg.Limits)
+	s.appPools = s.limits.application().pool(&p.http2)
 	s.outbound = p.newServers(s.limits, flow.Outbound, false, func(v httpVersion) l7.Handler { return outboundHandler{p, v} })
 	s.inbound = p.newServers(s.limits, flow.Inbound, true, func(v httpVersion) l7.Handler { return inboundHandler{p, v} })
 
@@ -178,7 +182,7 @@ func (p *Plane) compile(cfg proxy.Config, leaves []*ca.Leaf, before *snapshot, m
 	}
 	s := p.newSnapshot(cfg, before)
 	s.inheritTrustEpoch(before)
-	s.swappedPorts = p.appDialer.swap.usablePorts(&s.config)
+	s.swappedPorts = p.swap.UsablePorts(&s.config)
 	for _, leaf := range leaves {
 		s.leaves[leaf.ID()] = leaf
 	}
@@ -211,7 +215,7 @@ func (p *Plane) compile(cfg proxy.Config, leaves []*ca.Leaf, before *snapshot, m
 	return s, nil
 }
 
-func (s *snapshot) compileInbound(before *snapshot, apps *appDialer, in proxy.Inbound) *inboundRoute {
+func (s *snapshot) compileInbound(before *snapshot, apps *appdial.Dialer, in proxy.Inbound) *inboundRoute {
 	if in.Protocol == catalog.ProtocolTCP {
 		// The local definition may still say TCP after the service and its callers have switched to HTTP. Then authorize each request.
 		in.Protocol = catalog.ProtocolAuto
@@ -219,7 +223,7 @@ func (s *snapshot) compileInbound(before *snapshot, apps *appDialer, in proxy.In
 	if in.Role != nil {
 		in.Instance = in.Role.Instance // for records and metrics
 	}
-	app := apps.compileApp(s, before, in, seedNames(in))
+	app := s.compileApp(before, apps, in, appdial.SeedNames(in))
 	name := flow.Service(in.Service)
 	return &inboundRoute{
 		Inbound: in, destination: name, policy: s.policies[name].compiled, app: app, leaf: s.leaves[in.Service],
@@ -256,15 +260,15 @@ func (s *snapshot) stale(now time.Time) bool {
 
 // retire closes the idle connections of the pools that the next snapshot does not have. Requests in progress end normally.
 func (s *snapshot) retire(next *snapshot) {
-	if s.egressState != next.egressState {
-		s.egressState.retire()
+	if s.egressHosts != next.egressHosts {
+		s.egressHosts.Each((*appdial.App).Retire)
 	}
 	for name, cluster := range s.clusters {
 		cluster.retire(next.clusters[name])
 	}
 	for key, app := range s.apps {
 		if next.apps[key] != app {
-			app.retire()
+			app.Retire()
 		}
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"github.com/meshd/meshd/internal/readiness"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/filterchain"
+	"github.com/meshd/meshd/proxy/internal/appdial"
 )
 
 // lateCallWindow is how long a removed port still accepts calls, because its callers learn of the removal after its own host does.
@@ -24,7 +25,7 @@ type departure struct {
 }
 
 // compileDepartures carries over the ports that this plan or an earlier one has removed. Call it after the plan's own inbounds.
-func (s *snapshot) compileDepartures(before *snapshot, apps *appDialer) {
+func (s *snapshot) compileDepartures(before *snapshot, apps *appdial.Dialer) {
 	s.departures = map[string]*departure{}
 	for name, d := range before.departures {
 		if s.inbounds[name] == nil && !d.over {
@@ -52,7 +53,7 @@ func (s *snapshot) compileDepartures(before *snapshot, apps *appDialer) {
 			continue
 		}
 		if d.accepts = d.accepts && s.canServeLate(before, &in); d.accepts {
-			in.app = apps.compileApp(s, before, in.Inbound, seedNames(in.Inbound))
+			in.app = s.compileApp(before, apps, in.Inbound, appdial.SeedNames(in.Inbound))
 			s.inbounds[name] = &in
 		}
 	}
@@ -79,7 +80,7 @@ func (s *snapshot) attachDepartures(filters *filterchain.Set) {
 	for _, d := range s.departures {
 		in := d.route
 		if in.Egress {
-			in.egressState = s.egressState
+			in.egressHosts = s.egressHosts
 		}
 		spec := s.policies[in.destination].spec.Admission.For(in.Port)
 		if spec.IsZero() {

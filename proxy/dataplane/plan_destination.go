@@ -183,3 +183,15 @@ func (c *routeCompiler) destinationIn(route *upstreamRoute, choice *traffic.Choi
 	c.addLastResort(d, key)
 	return d
 }
+
+// shares reports whether requests received over version v may be sent on multiplexed connections.
+func (d *destination) shares(v httpVersion) bool {
+	switch d.cluster.Protocol.OrAuto() {
+	case catalog.ProtocolHTTP:
+		return d.cluster.Upgrade || d.someHTTP2
+	case catalog.ProtocolAuto:
+		return v == v2 || d.someHTTP2
+	default:
+		return true
+	}
+}

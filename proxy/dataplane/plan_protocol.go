@@ -9,6 +9,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/internal/appdial"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
@@ -95,7 +96,7 @@ func (h tunneledHandler) Handle(ex *l7.Exchange) l7.Response {
 
 // renamed returns the route of the port that has taken over a removed port's socket on the same instance, or nil. Late calls to the
 // old name get all of the new name's checks.
-func (s *snapshot) renamed(before *snapshot, apps *appDialer, old *inboundRoute) *inboundRoute {
+func (s *snapshot) renamed(before *snapshot, apps *appdial.Dialer, old *inboundRoute) *inboundRoute {
 	at := slices.IndexFunc(s.config.Inbounds, func(in proxy.Inbound) bool {
 		return in.Service == old.Service && in.Instance == old.Instance && in.Local == old.Local && in.Network == old.Network &&
 			in.Protocol.SameTransport(old.Protocol)

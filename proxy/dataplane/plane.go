@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/filterchain"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/appdial"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/internal/roles"
@@ -71,12 +72,12 @@ type Plane struct {
 	rateLimits  *rateLimits
 
 	// These parts forward it.
-	meshDialer   meshDialer
-	appDialer    appDialer
-	egressDialer egressDialer
-	pipes        sock.Pipes // for zero-copy transfers
-	requests     requestShared
-	udp          udpShared
+	meshDialer meshDialer
+	appDialer  appdial.Dialer
+	swap       appdial.SwapWatch
+	pipes      sock.Pipes // for zero-copy transfers
+	requests   requestShared
+	udp        udpShared
 
 	// mu serializes plan changes with sweeps and shutdown, and guards the fields below. The data path never takes it.
 	mu      sync.Mutex
@@ -140,10 +141,10 @@ func New(cfg Config) *Plane {
 		AppTimeout: p.limits.ConnectTimeout, HandshakeTimeout: p.limits.HandshakeTimeout,
 	}
 	p.meshDialer = meshDialer{links: &p.links, dialer: p.dialer, http2: &p.http2, plan: &p.plan, telemetry: t, roles: p.roles}
-	p.appDialer = appDialer{log: p.log, limits: &p.limits, dialer: p.dialer, http2: &p.http2, external: &p.conns.external, liveness: p.liveness}
-	p.egressDialer = egressDialer{
-		plan: &p.plan, appDialer: &p.appDialer,
-		dialer: &dial.Dialer{Log: slog.New(slog.DiscardHandler), Timeout: dial.HostTimeout, Unchecked: true},
+	p.appDialer = appdial.Dialer{
+		Log: p.log, TCP: p.dialer, External: &p.conns.external, Liveness: p.liveness,
+		Egress: &dial.Dialer{Log: slog.New(slog.DiscardHandler), Timeout: dial.HostTimeout, Unchecked: true},
+		Slack:  p.limits.HandshakeTimeout, RelayPools: p.limits.application().pool(&p.http2),
 	}
 	p.udp = udpShared{
 		Datagrams: metrics.NewDatagrams(cfg.Registerer),
@@ -186,7 +187,7 @@ func applyPlan(ctx context.Context, p *Plane, plan proxy.Config, keys []*ca.Leaf
 	p.telemetry.outbox.Switch(plan.Tracing != nil)
 	p.telemetry.routes.enabled.Store(plan.RouteMetrics)
 	p.telemetry.metrics.PlanApplied(plan.TrustDomain, plan.Position.Revision, now, next.leaves)
-	p.appDialer.networks.update(plan.Inbounds, sockets)
+	p.appDialer.Networks.Update(plan.Inbounds, sockets)
 	p.meshGateway.Apply(plan, next.certificate, next.limits.Connections)
 	closed := p.replace(ctx, now, before, next)
 	p.listeners.update(ctx, plan.Listeners, sockets)
@@ -246,8 +247,8 @@ func (p *Plane) Run(ctx context.Context) error {
 	p.telemetry.flows.close(ctx)
 	p.liveness.Wait()
 	p.dialer.Wait()
-	p.egressDialer.dialer.Wait()
-	p.appDialer.networks.update(nil, nil)
+	p.appDialer.Egress.Wait()
+	p.appDialer.Networks.Update(nil, nil)
 	p.plan.current().retire(&snapshot{})
 	p.conns.closeDialed()
 	return nil
@@ -262,13 +263,13 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 	p.conns.review(ctx, now, s, false)
 	p.conns.renewLinks(now, s)
 	p.telemetry.warnOfLimits(ctx, now)
-	s.renewNamed(now)
+	s.eachApp(func(app *appdial.App) { app.Renew(now) })
 	p.conns.resetLostConns(ctx, now, &p.planned)
 	p.shares.sweep(ctx, now)
 	p.sweeps.Add(1)
 
 	aged := s.ageDepartures(now, p.lateCalls)
-	swapChanged := !slices.Equal(s.swappedPorts, p.appDialer.swap.usablePorts(&s.config))
+	swapChanged := !slices.Equal(s.swappedPorts, p.swap.UsablePorts(&s.config))
 	if !aged && !swapChanged && !s.pendingOverdue(now) && !s.stale(now) {
 		return
 	}
@@ -349,7 +350,7 @@ func (p *Plane) Listeners() (map[string]*os.File, error) {
 	p.mu.Lock() // the sockets must all belong to one plan
 	defer p.mu.Unlock()
 	out := map[string]*os.File{}
-	if err := cmp.Or(p.listeners.export(out), p.appDialer.networks.export(out)); err != nil {
+	if err := cmp.Or(p.listeners.export(out), p.appDialer.Networks.Export(out)); err != nil {
 		for _, f := range out {
 			_ = f.Close()
 		}

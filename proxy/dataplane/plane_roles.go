@@ -24,9 +24,9 @@ func newRoleTracker(cfg Config, dialer *dial.Dialer) *roles.Tracker {
 // and checks that the kernel still has the rules that staged ports use.
 func (p *Plane) SetFollowing(following bool) {
 	p.roles.SetFollowing(following)
-	p.appDialer.swap.detached.Store(!following)
+	p.swap.Detached.Store(!following)
 
-	if p.appDialer.swap.needed(&p.plan.current().config) {
+	if p.swap.Needed(&p.plan.current().config) {
 		p.activity.touch()
 	}
 }

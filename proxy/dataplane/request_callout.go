@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/proxy/callout"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/internal/appdial"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/sock"
@@ -29,7 +30,7 @@ type remote struct {
 	timeout time.Duration
 	// A local address uses app. A service uses route (nil if the plan lacks it) and caller, a stand-in for an application's connection,
 	// so that its calls are balanced, counted, traced and logged like the service's other calls.
-	app    *application
+	app    *appdial.App
 	route  *upstreamRoute
 	caller *connection
 	logged atomic.Int64 // when, in unix nanoseconds
@@ -39,7 +40,7 @@ func (c *routeCompiler) remote(in *inboundRoute, spec traffic.Remote, usual time
 	r := &remote{Remote: spec, timeout: cmp.Or(spec.Timeout.Std(), usual)}
 	name, inMesh := proxy.RemoteCluster(in.destination, spec)
 	if !inMesh {
-		r.app = c.plane.appDialer.compileApp(c.s, c.before, proxy.Inbound{Local: spec.Address, Network: in.Network, Protocol: catalog.ProtocolGRPC}, seedNames(in.Inbound))
+		r.app = c.s.compileApp(c.before, &c.plane.appDialer, proxy.Inbound{Local: spec.Address, Network: in.Network, Protocol: catalog.ProtocolGRPC}, appdial.SeedNames(in.Inbound))
 		return r, nil
 	}
 	cl := c.clusters[name]
@@ -77,7 +78,7 @@ func (s *remote) call(r *request, method string, question []byte, deadline time.
 	var response l7.Response
 	if s.app != nil {
 		ex.Deadline = deadline
-		response = s.app.pools.Load().http2.Forward(ex)
+		response = s.app.Pools().HTTP2.Forward(ex)
 	} else {
 		call := r.plane.begin(s.caller, ex, v2)
 		if r.needs&withSpans == 0 { // it begins no trace of its own

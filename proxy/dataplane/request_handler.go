@@ -7,15 +7,17 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/httppool"
 	"github.com/meshd/meshd/proxy/l7"
 )
 
 // httpVersion is the version of HTTP on a connection.
-type httpVersion uint8
+type httpVersion = httppool.Version
 
 const (
-	v1 httpVersion = 1
-	v2 httpVersion = 2
+	v1 = httppool.V1
+	v2 = httppool.V2
 )
 
 // inboundHandler forwards the requests of other proxies to the local application, if the policy allows.
@@ -115,4 +117,24 @@ func (h outboundHandler) route(c *connection, ex *l7.Exchange) l7.Response {
 	r.routing.route = route
 	r.response = r.outbound.pass()
 	return r
+}
+
+// servers serve the connections of one direction, by version of HTTP.
+type servers struct {
+	http1 *l7.Server
+	http2 *http2.Server
+}
+
+func (p *Plane) newServers(limits Limits, direction flow.Direction, fromProxy bool, handler func(httpVersion) l7.Handler) servers {
+	first := l7.ServerConfig{
+		Log: p.log, IdleTimeout: limits.IdleTimeout, HeadTimeout: meshHeadTimeout, StreamIdle: limits.stallTimeout(),
+		Limits: limits.Head,
+		Sink:   func(r *l7.Record) { p.telemetry.requestEnded(direction, r) }, Handler: handler(v1),
+	}
+	second := http2.ServerConfig{ServerConfig: first, Bounds: limits.local(), Counters: &p.http2}
+	second.Handler = handler(v2)
+	if fromProxy {
+		second.Mesh, second.Bounds = true, limits.mesh()
+	}
+	return servers{http1: l7.NewServer(first), http2: http2.NewServer(second)}
 }

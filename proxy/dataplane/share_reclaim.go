@@ -8,6 +8,8 @@ import (
 
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/appdial"
+	"github.com/meshd/meshd/proxy/internal/httppool"
 	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
@@ -131,25 +133,12 @@ func (r *reclaimer) sweep(ctx context.Context, now time.Time) {
 }
 
 // eachPool calls visit for the HTTP pools of every endpoint, application and external host.
-func (s *snapshot) eachPool(visit func(*pools)) {
+func (s *snapshot) eachPool(visit func(*httppool.Pools)) {
 	for e := range s.allEndpoints() {
-		visit(&e.pools)
+		visit(&e.Pools)
 	}
 
-	for _, app := range s.apps {
-		visit(app.pools.Load())
-
-		if app.callers != nil {
-			app.callers.each(visit)
-		}
-	}
-
-	s.egressState.mu.Lock()
-	defer s.egressState.mu.Unlock()
-
-	for _, app := range s.egressState.apps {
-		visit(app.pools.Load())
-	}
+	s.eachApp(func(app *appdial.App) { app.EachPool(visit) })
 }
 
 // pooledSockets counts the sockets that no permit covers.
@@ -157,13 +146,13 @@ func (r *reclaimer) pooledSockets() int {
 	current := r.plan.current()
 	count := r.conns.idleLinks.len()
 
-	current.eachPool(func(ps *pools) {
-		if ps.http1 != nil {
-			count += ps.http1.Idle()
+	current.eachPool(func(ps *httppool.Pools) {
+		if ps.HTTP1 != nil {
+			count += ps.HTTP1.Idle()
 		}
 
-		if ps.http2 != nil {
-			count += ps.http2.Sockets()
+		if ps.HTTP2 != nil {
+			count += ps.HTTP2.Sockets()
 		}
 	})
 
@@ -178,13 +167,13 @@ func (r *reclaimer) pooledSockets() int {
 func (r *reclaimer) trimPools(age time.Duration) {
 	current, now := r.plan.current(), time.Now()
 
-	current.eachPool(func(ps *pools) {
-		if ps.http1 != nil {
-			ps.http1.Trim(age)
+	current.eachPool(func(ps *httppool.Pools) {
+		if ps.HTTP1 != nil {
+			ps.HTTP1.Trim(age)
 		}
 
-		if ps.http2 != nil {
-			ps.http2.Trim(age)
+		if ps.HTTP2 != nil {
+			ps.HTTP2.Trim(age)
 		}
 	})
 

@@ -55,12 +55,14 @@ func (s *deliverStage) forward() l7.Response {
 		r.mirrored = true
 		r.ex.Request.Fields.Add(bytesOf(l7.FieldMirror), bytesOf("1"))
 	}
-	if o := r.in.app.outside; o != nil {
-		if o.prepare(&r.ex.Request); o.relay != nil {
-			r.in = o.relay.routeFor(&r.plane.appDialer, r.in, r.conn.source)
+	if app := r.in.app; app.External() {
+		app.Prepare(&r.ex.Request)
+		if app.Relay != nil {
+			r.in = new(*r.in)
+			r.in.app = app.Relay.AppFor(&r.plane.appDialer, &r.in.Inbound, r.conn.source)
 		}
-		if o.parent != nil {
-			if err := r.addressToParent(o.parent); err != nil {
+		if app.Parent != nil {
+			if err := r.addressToParent(app.Parent); err != nil {
 				r.ex.Undelivered = true
 				return r.fail(err)
 			}
@@ -121,7 +123,7 @@ func (s *deliverStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 		return nil, err
 	}
 	if r.in.Egress {
-		if err := r.in.app.outside.parentError(head); err != nil {
+		if err := r.in.app.ParentError(head); err != nil {
 			return nil, err
 		}
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/proxy/datagram"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/appdial"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/sock"
@@ -34,7 +35,7 @@ const (
 // downlink is the service's end of a link.
 type downlink struct {
 	datagramLink
-	app *application
+	app *appdial.App
 	to  netip.AddrPort
 	via *delivery // nil in the proxy's own network
 
@@ -49,12 +50,12 @@ type appFlow struct {
 }
 
 // serveLink serves a link that the policy has admitted.
-func (u *udpShared) serveLink(ctx context.Context, c *connection, conn sock.Duplex, app *application) {
+func (u *udpShared) serveLink(ctx context.Context, c *connection, conn sock.Duplex, app *appdial.App) {
 	c.protocol = string(catalog.ProtocolUDP)
 	l := &downlink{app: app, datagramLink: datagramLink{udp: u, conn: c, peer: conn, queue: datagram.NewQueue(&u.budget)}}
 	addresses, via, err := l.locate(ctx)
 	if err != nil {
-		u.log.LogAttrs(ctx, slog.LevelDebug, "cannot send datagrams to the application", slog.String("address", app.local), slog.Any("error", err))
+		u.log.LogAttrs(ctx, slog.LevelDebug, "cannot send datagrams to the application", slog.String("address", app.Local), slog.Any("error", err))
 		u.telemetry.refuse(ctx, c, ReasonConnect)
 		c.reject(link.UDP, ReasonConnect)
 		return
@@ -77,15 +78,15 @@ func (u *udpShared) serveLink(ctx context.Context, c *connection, conn sock.Dupl
 
 // locate returns the application's addresses, IPv4 first. With UDP, there is no way to tell which of them work.
 func (l *downlink) locate(ctx context.Context) (all []netip.AddrPort, via *delivery, err error) {
-	if name := l.app.seeds[0]; name != "" {
+	if name := l.app.Seeds[0]; name != "" {
 		found, _ := l.udp.deliveries.Load(name)
 		if via, _ = found.(*delivery); via == nil {
-			return nil, nil, errNoSeeds
+			return nil, nil, appdial.ErrNoSeeds
 		}
 	}
-	host, port, named := dial.SplitHost(l.app.local)
+	host, port, named := dial.SplitHost(l.app.Local)
 	if !named {
-		to, err := netip.ParseAddrPort(l.app.local)
+		to, err := netip.ParseAddrPort(l.app.Local)
 		return []netip.AddrPort{to}, via, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, dial.HostTimeout)

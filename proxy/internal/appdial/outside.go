@@ -1,4 +1,4 @@
-package dataplane
+package appdial
 
 import (
 	"context"
@@ -14,13 +14,12 @@ import (
 	"sync"
 	"time"
 
-	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dial"
-	"github.com/meshd/meshd/proxy/egress"
 	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/internal/httppool"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
@@ -29,12 +28,10 @@ import (
 // outside is an external destination that is the target of an inbound.
 type outside struct {
 	local     string
-	authority []byte         // of requests
-	http      bool           // it is declared to be HTTP/1
-	tls       *tls.Config    // nil: plain
-	roots     *rootsFile     // nil: the system roots
-	relay     *agentRelay    // nil: the proxy connects directly
-	parent    *egress.Parent // nil unless requests are addressed to a parent proxy
+	authority []byte      // of requests
+	http      bool        // it is declared to be HTTP/1
+	tls       *tls.Config // nil: plain
+	roots     *rootsFile  // nil: the system roots
 
 	mu      sync.Mutex
 	failing string // why the last handshake failed; "" if it did not
@@ -48,9 +45,6 @@ func newOutside(in proxy.Inbound) *outside {
 		return nil
 	}
 	o := &outside{local: in.Local, authority: []byte(in.Outside.Authority), http: in.Protocol == catalog.ProtocolHTTP}
-	if in.Outside.Relay != nil {
-		o.relay = &agentRelay{Relay: *in.Outside.Relay, callers: map[spiffe.ID]*application{}}
-	}
 	if in.Outside.TLS == nil {
 		return o
 	}
@@ -61,10 +55,13 @@ func newOutside(in proxy.Inbound) *outside {
 	return o
 }
 
-// prepare changes a request for a destination outside the mesh: it gets the authority of the destination, and doesn't name the caller.
-func (o *outside) prepare(r *l7.Head) {
-	if o.relay == nil { // a sidecar passes the caller's authority on
-		r.Authority = o.authority
+// External reports whether the destination is outside the mesh.
+func (a *App) External() bool { return a.outside != nil }
+
+// Prepare changes a request for an External destination: it gets the authority of the destination, and doesn't name the caller.
+func (a *App) Prepare(r *l7.Head) {
+	if a.Relay == nil { // a sidecar passes the caller's authority on
+		r.Authority = a.outside.authority
 	}
 	r.Fields = slices.DeleteFunc(r.Fields, func(f http1.Field) bool { return f.ID == http1.ForwardedClientCert })
 }
@@ -86,14 +83,14 @@ func (c truncationConn) Read(b []byte) (int, error) {
 }
 
 // handshake starts TLS with the server name and roots from the service definition. Mesh certificates aren't involved.
-func (o *outside) handshake(ctx context.Context, nc *link.Conn, v httpVersion) (*tls.Conn, error) {
+func (o *outside) handshake(ctx context.Context, nc *link.Conn, v httppool.Version) (*tls.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, dial.HostTimeout)
 	defer cancel()
 	config := o.tls.Clone()
 	switch {
-	case v == v2:
+	case v == httppool.V2:
 		config.NextProtos = []string{link.HTTP2}
-	case v == v1 && o.http:
+	case v == httppool.V1 && o.http:
 		config.NextProtos = []string{link.HTTP1}
 	}
 	if o.roots != nil {
@@ -109,7 +106,7 @@ func (o *outside) handshake(ctx context.Context, nc *link.Conn, v httpVersion) (
 	}
 	conn := tls.Client(under, config)
 	err := conn.HandshakeContext(ctx)
-	if err == nil && v == v2 && conn.ConnectionState().NegotiatedProtocol != link.HTTP2 {
+	if err == nil && v == httppool.V2 && conn.ConnectionState().NegotiatedProtocol != link.HTTP2 {
 		err = errNoHTTP2
 	}
 	if err != nil {

@@ -1,4 +1,4 @@
-package dataplane
+package appdial
 
 import (
 	"errors"
@@ -10,10 +10,11 @@ import (
 	"github.com/meshd/meshd/proxy/listen"
 )
 
-var errNoSeeds = errors.New("the agent has not provided sockets for the application's network namespace")
+// ErrNoSeeds means that an application's network namespace can't be entered yet.
+var ErrNoSeeds = errors.New("the agent has not provided sockets for the application's network namespace")
 
-// networks are the other network namespaces in which applications listen. The zero value has none.
-type networks struct {
+// Networks are the other network namespaces in which applications listen. The zero value has none.
+type Networks struct {
 	mu  sync.Mutex
 	all map[[2]string]*network // by the names of the seeds
 }
@@ -23,30 +24,30 @@ type network struct {
 	seeds [2]*os.File
 }
 
-// seedNames returns the zero value for an application in the proxy's own network.
-func seedNames(in proxy.Inbound) (names [2]string) {
+// SeedNames returns the names of the sockets that lead to an inbound's network, or the zero value for the proxy's own network.
+func SeedNames(in proxy.Inbound) (names [2]string) {
 	for i, l := range in.Seeds() {
 		names[i] = l.Name
 	}
 	return names
 }
 
-// update duplicates the seed sockets that inbounds need and closes the rest, because they keep their namespace alive. That also
+// Update duplicates the seed sockets that inbounds need and closes the rest, because they keep their namespace alive. That also
 // guarantees that a name can't refer to a different namespace while it is in the map.
-func (n *networks) update(inbounds []proxy.Inbound, sockets map[string]*os.File) {
+func (n *Networks) Update(inbounds []proxy.Inbound, sockets map[string]*os.File) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	before := n.all
 	n.all = map[[2]string]*network{}
 	for _, in := range inbounds {
-		names := seedNames(in)
+		names := SeedNames(in)
 		switch {
 		case names[1] == "" || n.all[names] != nil:
 		case before[names] != nil:
 			n.all[names] = before[names]
 			delete(before, names)
 		default:
-			// Missing sockets arrive with a later update. Until then, requests fail with errNoSeeds.
+			// Missing sockets arrive with a later update. Until then, requests fail with ErrNoSeeds.
 			if seeds, err := duplicates(sockets[names[0]], sockets[names[1]]); err == nil {
 				n.all[names] = &network{dial.NewNetwork(seeds[0], seeds[1]), seeds}
 			}
@@ -67,8 +68,8 @@ func duplicates(a, b *os.File) (seeds [2]*os.File, err error) {
 	return seeds, err
 }
 
-// export adds duplicates of all seeds to sockets.
-func (n *networks) export(sockets map[string]*os.File) error {
+// Export adds duplicates of all seeds to sockets.
+func (n *Networks) Export(sockets map[string]*os.File) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for names, one := range n.all {

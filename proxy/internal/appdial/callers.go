@@ -1,4 +1,4 @@
-package dataplane
+package appdial
 
 import (
 	"container/list"
@@ -8,7 +8,8 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/httppool"
 )
 
 // The limits on one staged port's pools. Behind an ingress gateway, the number of callers is unbounded.
@@ -19,20 +20,20 @@ const (
 	callerPoolIdle = time.Minute
 )
 
-// callerPools holds a staged port's HTTP connections, separately for each caller address. It is safe for concurrent use.
-type callerPools struct {
-	port  stagedPort
-	build func(appSource) pools
+// CallerPools holds a staged port's HTTP connections, separately for each caller address. It is safe for concurrent use.
+type CallerPools struct {
+	stagedPort
+	build func(Source) httppool.Pools
 
 	mu       sync.Mutex
-	bySource map[appSource]*list.Element
+	bySource map[Source]*list.Element
 	recent   list.List // of *callerPool, most recently used first
 	retired  bool
 }
 
 type callerPool struct {
-	pools
-	source appSource
+	httppool.Pools
+	source Source
 	used   time.Time
 }
 
@@ -41,33 +42,24 @@ func poolIn(element *list.Element) *callerPool {
 	return pool
 }
 
-func (d *appDialer) newCallerPools(port stagedPort, limits Limits, protocol catalog.Protocol, timeout time.Duration) *callerPools {
-	limits.HTTP2.Budget = nil // loopback connections don't need wide windows
-
-	build := func(source appSource) pools {
-		connect := func(ctx context.Context, _ httpVersion) (net.Conn, error) {
-			conn, err := d.connectFrom(ctx, source, port.address)
-			if err != nil {
-				return nil, err
-			}
-
-			return sock.New(conn), nil
-		}
-
-		return newPools(d.http2, limits.application(), protocol, false, timeout, nil, connect)
+func (d *Dialer) newCallerPools(port stagedPort, cfg http2.PoolConfig, protocol catalog.Protocol) *CallerPools {
+	build := func(source Source) httppool.Pools {
+		return httppool.New(cfg, protocol, func(ctx context.Context, _ httppool.Version) (net.Conn, error) {
+			return d.DialFrom(ctx, source, port.Address)
+		})
 	}
 
-	return &callerPools{port: port, build: build, bySource: map[appSource]*list.Element{}}
+	return &CallerPools{stagedPort: port, build: build, bySource: map[Source]*list.Element{}}
 }
 
-// get returns the pools of a source. It may evict another source's, whose requests in progress finish normally.
-func (p *callerPools) get(source appSource, now time.Time) *pools {
+// Get returns the pools of a source. It may evict another source's, whose requests in progress finish normally.
+func (p *CallerPools) Get(source Source, now time.Time) *httppool.Pools {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
 	element, ok := p.bySource[source]
 	if !ok {
-		element = p.recent.PushFront(&callerPool{pools: p.build(source), source: source})
+		element = p.recent.PushFront(&callerPool{Pools: p.build(source), source: source})
 		p.bySource[source] = element
 	}
 
@@ -79,22 +71,22 @@ func (p *callerPools) get(source appSource, now time.Time) *pools {
 		p.evictOldestLocked()
 	}
 
-	return &pool.pools
+	return &pool.Pools
 }
 
-func (p *callerPools) evictOldestLocked() {
+func (p *CallerPools) evictOldestLocked() {
 	oldest := p.recent.Back()
 	pool := poolIn(oldest)
 
 	p.recent.Remove(oldest)
 	delete(p.bySource, pool.source)
-	pool.retire()
+	pool.Retire()
 }
 
 // sweep evicts the least recently used pools while they have expired, or too many connections are idle.
-func (p *callerPools) sweep(now time.Time) {
+func (p *CallerPools) sweep(now time.Time) {
 	idle := 0
-	p.each(func(ps *pools) { idle += ps.idle() })
+	p.each(func(ps *httppool.Pools) { idle += ps.Idle() })
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -105,22 +97,22 @@ func (p *callerPools) sweep(now time.Time) {
 			return
 		}
 
-		idle -= oldest.idle()
+		idle -= oldest.Idle()
 		p.evictOldestLocked()
 	}
 }
 
-func (p *callerPools) each(visit func(*pools)) {
+func (p *CallerPools) each(visit func(*httppool.Pools)) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
 	for _, element := range p.bySource {
-		visit(&poolIn(element).pools)
+		visit(&poolIn(element).Pools)
 	}
 }
 
 // retire closes idle connections now, and the others when they become idle.
-func (p *callerPools) retire() {
+func (p *CallerPools) retire() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 

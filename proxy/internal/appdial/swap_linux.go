@@ -1,4 +1,4 @@
-package dataplane
+package appdial
 
 import (
 	"encoding/binary"

@@ -1,9 +1,11 @@
-package dataplane
+package appdial
 
 import (
 	"net/netip"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/proxy/http2"
 )
 
 func TestStagedSource(t *testing.T) {
@@ -31,16 +33,16 @@ func TestStagedSource(t *testing.T) {
 		"no rules, another family":   {remote: "fd00::1", local: "fd00::2", noRules: true, want: "127.0.0.8"},
 		"no rules, loopback gateway": {remote: localhost, local: localhost, relayed: client, noRules: true, want: "127.0.0.8"},
 	} {
-		from := origin{remote: netip.MustParseAddr(tt.remote), local: netip.MustParseAddr(tt.local)}
+		from := Origin{Remote: netip.MustParseAddr(tt.remote), Local: netip.MustParseAddr(tt.local)}
 		if tt.relayed != "" {
-			from.relayed = parseRelayed([]byte(tt.relayed))
+			from.Relayed = ParseRelayed(tt.relayed)
 		}
 
-		port := stagedPort{address: netip.MustParseAddrPort("127.0.0.1:80"), canSwap: !tt.noRules}
+		port := stagedPort{Address: netip.MustParseAddrPort("127.0.0.1:80"), canSwap: !tt.noRules}
 
-		got := port.source(from, tt.designated)
-		if got.shown.String() != tt.want || got.swapped && tt.noRules {
-			t.Errorf("%s: the application sees %s (swapped: %t), want %s", name, got.shown, got.swapped, tt.want)
+		got := port.Source(from, tt.designated)
+		if got.shown.String() != tt.want || got.Swapped && tt.noRules {
+			t.Errorf("%s: the application sees %s (swapped: %t), want %s", name, got.shown, got.Swapped, tt.want)
 		}
 	}
 }
@@ -48,21 +50,21 @@ func TestStagedSource(t *testing.T) {
 func TestStagedPoolsAreSeparateAndBounded(t *testing.T) {
 	t.Parallel()
 
-	callers := new(appDialer).newCallerPools(stagedPort{}, Limits{}, "http", time.Second)
+	callers := new(Dialer).newCallerPools(stagedPort{}, http2.PoolConfig{}, "http")
 	now := time.Now()
 
-	regular := appSource{caller: netip.MustParseAddr("2001:db8::1"), shown: placeholderIPv4}
-	kept := callers.get(regular, now)
+	regular := Source{caller: netip.MustParseAddr("2001:db8::1"), shown: placeholderIPv4}
+	kept := callers.Get(regular, now)
 
 	visitor := regular
 	for range 2 * maxCallerPools {
 		visitor.caller = visitor.caller.Next()
 
-		if callers.get(visitor, now) == kept {
+		if callers.Get(visitor, now) == kept {
 			t.Fatal("callers with different addresses share a pool")
 		}
 
-		if callers.get(regular, now.Add(time.Second)) != kept {
+		if callers.Get(regular, now.Add(time.Second)) != kept {
 			t.Fatal("a busy caller lost its pool")
 		}
 	}
@@ -77,7 +79,7 @@ func TestStagedPoolsAreSeparateAndBounded(t *testing.T) {
 	}
 
 	callers.retire()
-	callers.get(visitor, now)
+	callers.Get(visitor, now)
 	if got := len(callers.bySource); got != 0 {
 		t.Errorf("a retired port keeps %d pools", got)
 	}

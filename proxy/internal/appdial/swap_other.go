@@ -1,6 +1,6 @@
 //go:build !linux
 
-package dataplane
+package appdial
 
 // swapRoutingRemoved returns false, because only Linux has traffic capture.
 func swapRoutingRemoved() bool { return false }

@@ -12,9 +12,9 @@ import (
 func TestWebSocketIsNotUpgraded(t *testing.T) {
 	t.Parallel()
 	var e endpoint
-	e.http1, e.http2, e.key.upgrade = &l7.Pool{}, &http2.Pool{}, true
+	e.HTTP1, e.HTTP2, e.key.upgrade = &l7.Pool{}, &http2.Pool{}, true
 	for _, v := range []httpVersion{v1, v2} {
-		if e.upstream(v, catalog.UpgradeWebSocket) != e.http1 || e.upstream(v, "") != e.http2 {
+		if e.upstream(v, catalog.UpgradeWebSocket) != e.HTTP1 || e.upstream(v, "") != e.HTTP2 {
 			t.Errorf("HTTP/%d: want a WebSocket by HTTP/1, and other requests by HTTP/2", v)
 		}
 	}
