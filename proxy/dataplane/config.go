@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/internal/roles"
+	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/tracing"
 )
 
@@ -76,7 +77,7 @@ type Limits struct {
 }
 
 func (l Limits) withDefaults() Limits {
-	l.Connections = cmp.Or(l.Connections, baseConnections)
+	l.Connections = cmp.Or(l.Connections, share.BaseConnections)
 	l.Handshakes = cmp.Or(l.Handshakes, 4*runtime.GOMAXPROCS(0))
 	l.HandshakeTimeout = cmp.Or(l.HandshakeTimeout, 5*time.Second)
 	l.ConnectTimeout = cmp.Or(l.ConnectTimeout, time.Second)
@@ -84,3 +85,6 @@ func (l Limits) withDefaults() Limits {
 	l.Attempts = cmp.Or(l.Attempts, 3)
 	return l
 }
+
+// DefaultConnections returns the connection limit for a process that may use memoryLimit bytes, or has no memory limit if that is 0.
+func DefaultConnections(memoryLimit int64) int { return share.DefaultConnections(memoryLimit) }

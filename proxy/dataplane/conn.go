@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow/meter"
 	"github.com/meshd/meshd/proxy/internal/appdial"
 	"github.com/meshd/meshd/proxy/internal/link"
+	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
@@ -46,7 +47,7 @@ type connection struct {
 	stream    link.Stream // nil without a connection to another proxy; outbound: mu guards it
 	started   time.Time
 	app       *sock.Conn // outbound: the application's side
-	permit    *permit
+	permit    *share.Permit
 	origin    appdial.Origin // inbound
 
 	// requested is the address or name that a captured or tunneling client asked for, and nil for other clients. mu guards writes.

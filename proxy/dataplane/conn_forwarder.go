@@ -148,9 +148,9 @@ func (f *forwarder) find(t egress.Target) (to forwardTarget, rule *egress.Rule, 
 	if d.guard != nil && !d.guard.admits(&f.owner, f.client) {
 		return to, nil, &l7.Error{Reason: l7.Denied, Detail: f.owner.denial(f.source)}
 	}
-	if f.conn.permit.refused() != nil {
+	if f.conn.permit.Refused() != nil {
 		f.conn.retire()
-		return to, nil, overloadError(f.conn.permit.refused())
+		return to, nil, overloadError(f.conn.permit.Refused())
 	}
 	var err error
 	service, inside := t.Service()

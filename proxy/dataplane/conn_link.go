@@ -60,7 +60,7 @@ func (l *inboundLink) authenticate(links *link.Manager, conn *tlsrecord.Conn, cs
 }
 
 // newConnection returns the table entry for one of the link's streams.
-func (l *inboundLink) newConnection(t *connTable, permit *permit, accepted link.Stream) *connection {
+func (l *inboundLink) newConnection(t *connTable, permit *share.Permit, accepted link.Stream) *connection {
 	c := t.newConnection(flow.Inbound)
 	c.permit = permit
 	c.consul = l.consul
@@ -81,7 +81,7 @@ func (l *inboundLink) sending() bool { return l.socket.Unsent() }
 
 // serveKeptLink serves the TCP sessions of a link one after another. Each is admitted, counted and recorded like a new
 // connection. It takes ownership of permit, which is the first session's.
-func (p *Plane) serveKeptLink(ctx context.Context, l *inboundLink, begun *snapshot, permit *permit) {
+func (p *Plane) serveKeptLink(ctx context.Context, l *inboundLink, begun *snapshot, permit *share.Permit) {
 	p.tasks.Add(1) // between sessions, the listeners don't count this goroutine
 	defer p.tasks.Done()
 	stop := context.AfterFunc(ctx, l.auth.Frames.Close) // no table has the link yet
@@ -114,7 +114,7 @@ func (p *Plane) serveKeptLink(ctx context.Context, l *inboundLink, begun *snapsh
 
 // nextSession waits for the caller to reuse an idle link, and returns a nil session if the link must be closed instead. Closing it
 // is always safe: the caller has sent no data yet, and falls back to a new connection, which is refused with a reason if necessary.
-func (p *Plane) nextSession(ctx context.Context, l *inboundLink) (session *meshlink.Session, s *snapshot, next *permit) {
+func (p *Plane) nextSession(ctx context.Context, l *inboundLink) (session *meshlink.Session, s *snapshot, next *share.Permit) {
 	l.idleAtAge.Store(int64(time.Since(l.auth.Opened)))
 	idle := &p.conns.idleLinks
 	idle.add(l) // first, so that a concurrent plan change or drain either finds the link, or is seen below
@@ -149,7 +149,7 @@ func (t *connTable) closeIdleLinks(keep func(*inboundLink) bool) {
 
 // readmit counts a session on a kept link, or a channel, as a connection that the listener has accepted. It returns nil if the listener is
 // closed, or if the link's user has no room.
-func (ls *listeners) readmit(ctx context.Context, from *inboundLink) *permit {
+func (ls *listeners) readmit(ctx context.Context, from *inboundLink) *share.Permit {
 	ls.mu.Lock()
 	l := ls.byName[from.listener]
 	if l == nil {
@@ -160,7 +160,7 @@ func (ls *listeners) readmit(ctx context.Context, from *inboundLink) *permit {
 	p := ls.reserve(l)
 	ls.mu.Unlock()
 
-	if p.acquire(ctx, from.user) != "" {
+	if p.Acquire(ctx, from.user) != "" {
 		ls.release(p)
 		return nil
 	}

@@ -45,7 +45,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 	}
 
 	permit := permitOf(ctx)
-	lacking := permit.acquire(ctx, l.user)
+	lacking := permit.Acquire(ctx, l.user)
 	switch {
 	case lacking == "":
 	case l.auth.Multiplexed, cs.NegotiatedProtocol == roles.ALPN: // no call depends on these
@@ -53,7 +53,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 		done()
 		return
 	default:
-		permit.refuse(nc, lacking)
+		permit.Refuse(nc, lacking)
 	}
 
 	if cs.NegotiatedProtocol == roles.ALPN {
@@ -82,7 +82,7 @@ func (p *Plane) serveInbound(ctx context.Context, c *connection, begun *snapshot
 		done()
 	}
 	in, v, reason := p.admit(ctx, c, begun, alpn)
-	if reason == "" && v == 0 && c.permit.refused() == nil && !p.rateLimits.admitConnection(c, in) {
+	if reason == "" && v == 0 && c.permit.Refused() == nil && !p.rateLimits.admitConnection(c, in) {
 		reason = ReasonRateLimited
 	}
 	if reason == "" {
@@ -105,8 +105,8 @@ func (p *Plane) serveInbound(ctx context.Context, c *connection, begun *snapshot
 			Source:      c.source, ForwardedClientCert: l7.ForwardedClientCert(in.Service, c.source), Scheme: "http", Authority: in.Local, User: c,
 		}, leave)
 		return
-	case c.permit.refused() != nil:
-		c.refuseSession(ctx, alpn, c.permit.refused())
+	case c.permit.Refused() != nil:
+		c.refuseSession(ctx, alpn, c.permit.Refused())
 	case in.Egress:
 		p.serveEgress(ctx, c, conn, alpn)
 	case in.Protocol == catalog.ProtocolUDP:

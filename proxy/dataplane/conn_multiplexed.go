@@ -8,6 +8,7 @@ import (
 
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy/internal/link"
+	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/multiplex"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -34,7 +35,7 @@ func (p *Plane) serveMultiplexedLink(ctx context.Context, inbound *inboundLink, 
 	})
 
 	// Its channels are charged, so the link must not also take a session's place.
-	permitOf(ctx).setYielded(p.listeners.halfEmpty(l.listener))
+	permitOf(ctx).SetYielded(p.listeners.halfEmpty(l.listener))
 
 	p.conns.multiplexedLinks.add(l) // first, so that a concurrent drain either finds the link, or is seen below
 	defer p.conns.multiplexedLinks.remove(l)
@@ -55,7 +56,7 @@ func (p *Plane) serveMultiplexedLink(ctx context.Context, inbound *inboundLink, 
 // data on it until it is accepted.
 func (p *Plane) serveChannel(ctx context.Context, l *multiplexedLink, c *multiplex.Channel) {
 	now, s := time.Now(), p.plan.current()
-	var permit *permit
+	var permit *share.Permit
 	if l.accepts(now, s, c.Purpose()) && p.listeners.halfEmpty(l.listener) {
 		permit = p.listeners.readmit(ctx, l.inboundLink)
 	}
@@ -145,5 +146,5 @@ func (ls *listeners) halfEmpty(name string) bool {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
 	l := ls.byName[name]
-	return l != nil && 2*l.open.Load() < int64(ls.plan.current().limits.Connections)
+	return l != nil && 2*l.permits.Open.Load() < int64(ls.plan.current().limits.Connections)
 }

@@ -67,7 +67,7 @@ func (c sessionOwner) Count(fromClient bool, n int64) {
 }
 
 // SavesMemory implements splice.Owner.
-func (c sessionOwner) SavesMemory() bool { return c.permit.savesMemory() }
+func (c sessionOwner) SavesMemory() bool { return c.permit.SavesMemory() }
 
 // FindCause implements splice.Owner. In a half-closed session, no pump has read the frame that explains a reset.
 func (c sessionOwner) FindCause() { c.pollLink() }

@@ -56,7 +56,7 @@ func (f *upstreamSide) choose(context.Context) Reason {
 }
 
 func (f *upstreamSide) admit(context.Context) Reason {
-	refusal := f.conn.permit.refused()
+	refusal := f.conn.permit.Refused()
 	if refusal != nil {
 		f.conn.cause = refusal.Error()
 		return ReasonOverload

@@ -44,19 +44,14 @@ func ForApplications(l Limits) Limits { return l.application() }
 
 // SetMemoryAt is Plane.SetMemory at another time.
 func SetMemoryAt(ctx context.Context, p *Plane, now time.Time, used, limit int64) {
-	p.pressure.update(ctx, now, used, limit)
+	p.reclaimer.setMemory(ctx, now, used, limit)
 }
 
 // Problems returns the shortages that the plane would report at the given time.
-func Problems(p *Plane, now time.Time) []catalog.Problem { return p.shares.reporter.Problems(now) }
+func Problems(p *Plane, now time.Time) []catalog.Problem { return p.shares.Reporter.Problems(now) }
 
 // Granted returns the number of descriptors that are charged to users.
-func Granted(p *Plane) int {
-	p.shares.mu.Lock()
-	defer p.shares.mu.Unlock()
-
-	return p.shares.ledger.Total().Descriptors
-}
+func Granted(p *Plane) int { return p.shares.Granted().Descriptors }
 
 // CutID removes the mesh's member from a line of baggage.
 func CutID(line string) ([]byte, uint64) { return cutID(nil, line, 0) }
@@ -94,8 +89,8 @@ func SetDescriptors(p *Plane, limit int) {
 	defer p.mu.Unlock()
 
 	if limit > 0 {
-		p.shares.readFileLimit = func() int { return limit }
-		p.shares.fileLimit.Store(int64(limit))
+		p.shares.ReadFileLimit = func() int { return limit }
+		p.shares.Sweep(time.Now())
 	}
 }
 

@@ -60,13 +60,14 @@ func (p *Plane) listenerKinds() map[proxy.ListenerKind]listenerKind {
 
 // listeners owns the listening sockets and their accept loops, and counts the connections that they accepted.
 type listeners struct {
-	log      *slog.Logger
-	metrics  *metrics.Metrics
-	plan     *activePlan
-	shares   *shares
-	activity *activity
-	kinds    map[proxy.ListenerKind]listenerKind
-	receive  func(context.Context, *listener, *datagram.Socket) // serves a UDP listener until it is closed
+	log       *slog.Logger
+	metrics   *metrics.Metrics
+	plan      *activePlan
+	shares    *share.Manager
+	reclaimer *reclaimer
+	activity  *activity
+	kinds     map[proxy.ListenerKind]listenerKind
+	receive   func(context.Context, *listener, *datagram.Socket) // serves a UDP listener until it is closed
 
 	accepting sync.WaitGroup // the accept loops
 	serving   sync.WaitGroup // the accepted connections
@@ -81,12 +82,12 @@ type listeners struct {
 // listener is one socket that connections are accepted from.
 type listener struct {
 	listenerKind
-	name   string
-	kind   proxy.ListenerKind
-	cookie uint64
-	ln     net.Listener              // TCP or, for an upstream, unix
-	source atomic.Pointer[spiffe.ID] // the service that owns it; zero for the mesh port
-	open   atomic.Int64
+	name    string
+	kind    proxy.ListenerKind
+	cookie  uint64
+	ln      net.Listener              // TCP or, for an upstream, unix
+	source  atomic.Pointer[spiffe.ID] // the service that owns it; zero for the mesh port
+	permits share.Listener
 
 	nextScan time.Time // see reclaimer.closeAbandonedOf
 }
@@ -164,6 +165,10 @@ func newListener(want proxy.Listener, kind listenerKind, file *os.File, cookie u
 	}
 
 	l := &listener{listenerKind: kind, name: want.Name, kind: want.Kind, cookie: cookie, ln: ln}
+	l.permits = share.Listener{
+		Name: want.Name, Inbound: kind.direction == flow.Inbound, Mesh: want.Kind == proxy.ListenMesh,
+		Unmeasured: want.Kind == proxy.ListenRelay, // a mesh gateway's connections aren't in the table
+	}
 	l.source.Store(new(want.Source))
 
 	return l, nil
@@ -221,7 +226,7 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 		done := func() { ls.release(p) }
 
 		s, ok := nc.(sock.Stream)
-		if !ok || !ls.admit(ctx, p, nc) { // TCP and unix sockets are streams
+		if !ok || !ls.admit(ctx, l, p, nc) { // TCP and unix sockets are streams
 			done()
 			overload.Inc()
 			sock.Reset(nc)
@@ -240,62 +245,60 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 }
 
 func (ls *listeners) acceptFailed(ctx context.Context, l *listener, err error) {
-	lacking := exhaustedResource(err)
+	lacking := share.Exhausted(err)
 	if lacking == "" {
 		ls.log.LogAttrs(ctx, slog.LevelWarn, "accept failed", slog.String("listener", l.name), slog.Any("error", err))
 		return
 	}
 
-	ls.shares.reporter.Report(lacking, share.User{}, err.Error())
-	ls.shares.reclaimer.trimPools(0)
+	ls.shares.Reporter.Report(lacking, share.User{}, err.Error())
+	ls.reclaimer.TrimPools(0)
 }
 
 // admit charges a new connection to its listener's service, and returns false if it must be reset. A connection to the mesh port is
 // charged after its handshake.
-func (ls *listeners) admit(ctx context.Context, p *permit, nc net.Conn) bool {
-	l := p.listener
+func (ls *listeners) admit(ctx context.Context, l *listener, p *share.Permit, nc net.Conn) bool {
 	if l.kind == proxy.ListenMesh {
-		p.awaitHandshake(nc)
+		p.AwaitHandshake(nc, addrPort(nc.RemoteAddr()).Addr().String())
 		return true
 	}
 
 	source := *l.source.Load()
-	p.user = share.User{Service: source, Caller: source}
+	p.User = share.User{Service: source, Caller: source}
 
 	limit := int64(ls.plan.current().limits.Connections)
-	if l.open.Load() > limit {
-		ls.shares.reclaimer.closeAbandonedOf(ctx, l)
+	if l.permits.Open.Load() > limit {
+		ls.reclaimer.closeAbandonedOf(ctx, l)
 	}
 
 	lacking := share.Connections
-	if l.open.Load() <= limit {
-		lacking = p.acquire(ctx, p.user)
+	if l.permits.Open.Load() <= limit {
+		lacking = p.Acquire(ctx, p.User)
 	}
 
 	switch {
 	case lacking == "":
 	case l.kind == proxy.ListenGateway, l.kind == proxy.ListenRelay: // an explanation would cost a handshake with an unknown client
-		ls.shares.reporter.Report(lacking, p.user, "")
+		ls.shares.Reporter.Report(lacking, p.User, "")
 		return false
 	default:
-		p.refuse(nc, lacking)
+		p.Refuse(nc, lacking)
 	}
 
 	return true
 }
 
 // reserve counts a new connection on l, and returns its permit, which is still empty. Call release when the connection ends.
-func (ls *listeners) reserve(l *listener) *permit {
+func (ls *listeners) reserve(l *listener) *share.Permit {
 	ls.activity.touch()
-	l.open.Add(1)
 	ls.accepted.Add(1)
 	ls.serving.Add(1)
 
-	return &permit{shares: ls.shares, listener: l}
+	return ls.shares.NewPermit(&l.permits)
 }
 
-func (ls *listeners) release(p *permit) {
-	p.release()
+func (ls *listeners) release(p *share.Permit) {
+	p.Release()
 	ls.accepted.Add(-1)
 	ls.serving.Done()
 }
@@ -311,4 +314,13 @@ func growStack() {
 	var frame [stackReserve]byte
 
 	runtime.KeepAlive(&frame)
+}
+
+type permitKey struct{}
+
+// permitOf returns the permit of the accepted connection that ctx belongs to.
+func permitOf(ctx context.Context) *share.Permit {
+	p, _ := ctx.Value(permitKey{}).(*share.Permit)
+
+	return p
 }

@@ -52,8 +52,8 @@ type Plane struct {
 	conns     connTable
 	links     link.Manager
 	telemetry telemetry
-	pressure  memoryPressure
-	shares    shares
+	pressure  share.Pressure
+	shares    *share.Manager
 	reclaimer reclaimer
 	shutdown  shutdownPhase
 	activity  *activity
@@ -116,16 +116,11 @@ func New(cfg Config) *Plane {
 	t := &p.telemetry
 	newLimitMetrics(cfg.Registerer, &p.http2)
 	p.conns = connTable{telemetry: t}
-	p.reclaimer = reclaimer{plan: &p.plan, conns: &p.conns}
-	p.pressure = memoryPressure{log: p.log, metrics: t.metrics, conns: &p.conns, reclaimer: &p.reclaimer}
-	p.shares = shares{
-		plan: &p.plan, pressure: &p.pressure, reclaimer: &p.reclaimer, publish: cfg.Overloaded, readFileLimit: descriptorLimit,
-		reporter: share.NewReporter(p.log), lobby: share.NewLobby(), ledger: share.NewLedger(),
-	}
-	p.shares.fileLimit.Store(int64(descriptorLimit()))
+	p.reclaimer = reclaimer{plan: &p.plan, conns: &p.conns, telemetry: t, pressure: &p.pressure}
+	p.shares = share.NewManager(p.log, &p.reclaimer, &p.pressure, cfg.Overloaded)
 
 	p.listeners = listeners{
-		log: p.log, metrics: t.metrics, plan: &p.plan, shares: &p.shares, activity: p.activity,
+		log: p.log, metrics: t.metrics, plan: &p.plan, shares: p.shares, reclaimer: &p.reclaimer, activity: p.activity,
 		kinds: p.listenerKinds(), receive: p.receive, byName: map[string]*listener{},
 	}
 	p.meshPort = newMeshPort(&p.plan, p.limits)
@@ -265,7 +260,8 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 	p.telemetry.warnOfLimits(ctx, now)
 	s.eachApp(func(app *appdial.App) { app.Renew(now) })
 	p.conns.resetLostConns(ctx, now, &p.planned)
-	p.shares.sweep(ctx, now)
+	p.reclaimer.sweep(ctx, now)
+	p.shares.Sweep(now)
 	p.sweeps.Add(1)
 
 	aged := s.ageDepartures(now, p.lateCalls)

@@ -114,7 +114,7 @@ func (l *downlink) trim(limit int, before time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.flows.Trim(limit, before)
-	l.conn.permit.shrink(l.flows.Len())
+	l.conn.permit.Shrink(l.flows.Len())
 }
 
 func (l *downlink) drop(reason Reason) { l.udp.drop(flow.Inbound, reason, 1) }
@@ -144,8 +144,8 @@ func (l *downlink) flow(id uint32) (f appFlow, err error) {
 	if l.udp.flows.Load() >= maxAppFlows {
 		limit = max(l.flows.Len(), minLinkFlows)
 	}
-	if l.via == nil && l.flows.Len() < limit && !l.conn.permit.cover(l.flows.Len()+1) {
-		l.conn.permit.shares.reporter.Report(share.Descriptors, l.conn.permit.user, "new UDP flows replace the oldest ones")
+	if l.via == nil && l.flows.Len() < limit && !l.conn.permit.Cover(l.flows.Len()+1) {
+		l.conn.permit.Report(share.Descriptors, "new UDP flows replace the oldest ones")
 		limit = l.flows.Len()
 	}
 	l.flows.Trim(limit-1, time.Time{})

@@ -1,12 +1,15 @@
 // Package share divides a proxy's resources among the services that use it. It decides whose work to refuse when a resource runs low, and
-// reports those refusals. It handles no connections itself. See ADR 0068.
+// reports those refusals. It forwards no data itself. See ADR 0068.
 package share
 
 import (
+	"errors"
 	"fmt"
+	"syscall"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/dial"
 )
 
 // Resource is something that a proxy can run out of. The values appear in logs, in alert IDs and on links.
@@ -89,4 +92,18 @@ func (r *Refusal) Error() string {
 	name, _ := r.Resource.describe()
 
 	return fmt.Sprintf("the proxy on the %s's host is low on %s", side, name)
+}
+
+// Exhausted returns the resource that the kernel has run out of, or "" for any other error.
+func Exhausted(err error) Resource {
+	switch {
+	case errors.Is(err, dial.ErrNoPorts):
+		return Ports
+	case errors.Is(err, syscall.EMFILE), errors.Is(err, syscall.ENFILE):
+		return Descriptors
+	case errors.Is(err, syscall.ENOMEM), errors.Is(err, syscall.ENOBUFS):
+		return Memory
+	default:
+		return ""
+	}
 }

@@ -53,7 +53,7 @@ func TestFleetLimits(t *testing.T) {
 		{"Subscriptions per host", "agent/subscriptions.go", "maxTopics"},
 		{"Captured users and containers", "agent/capture/config.go", "maxCallers"},
 		{"Services in a label", "intentions/label.go", "maxLabeled"},
-		{"Connections to one proxy", "proxy/dataplane/share.go", "baseConnections"},
+		{"Connections to one proxy", "proxy/internal/share/manager.go", "BaseConnections"},
 		{"Idle TCP links to one proxy", "proxy/dataplane/conn_link.go", "maxIdleInboundLinks"},
 		{"TCP sessions on a multiplexed link", "proxy/multiplex/frame.go", "maxSessions"},
 		{"Calls from an ingress gateway", "agent/plan/gateway.go", "gatewayLimit"},

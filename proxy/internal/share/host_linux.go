@@ -1,4 +1,4 @@
-package dataplane
+package share
 
 import "golang.org/x/sys/unix"
 

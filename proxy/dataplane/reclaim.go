@@ -10,14 +10,13 @@ import (
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/internal/appdial"
 	"github.com/meshd/meshd/proxy/internal/httppool"
+	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
 const (
-	// recentUse is how long after its last use a connection is likely to be needed again.
-	recentUse = time.Second
 	// retirementSweeps is how many sweeps a reclaimed HTTP/1 link stays open for a request in transit.
 	retirementSweeps = 3
 	// abandonedAfter is how long a half-closed session must be silent before sweeps check on its client.
@@ -29,13 +28,25 @@ const (
 	scanPause  = 20 * time.Microsecond
 )
 
-// reclaimer frees the resources that no client is using: first idle links, and then the sessions of clients that are gone.
+// reclaimer frees the resources that no client is using: first idle links, and then the sessions of clients that are gone. Under
+// memory pressure, it also ends the heaviest users' work.
 type reclaimer struct {
-	plan  *activePlan
-	conns *connTable
+	plan      *activePlan
+	conns     *connTable
+	telemetry *telemetry
+	pressure  *share.Pressure
 
-	mu       sync.Mutex // serializes makeRoom, so that a burst of claims waits for one scan
+	nextCensus time.Time // only setMemory uses it
+
+	mu       sync.Mutex // serializes MakeRoom, so that a burst of claims waits for one scan
 	nextScan time.Time
+}
+
+// Limits implements share.Proxy.
+func (r *reclaimer) Limits() (connections int, configured bool, listeners int) {
+	s := r.plan.current()
+
+	return s.limits.Connections, s.config.Limits.Connections != 0, len(s.config.Listeners)
 }
 
 // pauseAfterScan returns how long to wait before scanning a table of the given size again.
@@ -43,35 +54,35 @@ func pauseAfterScan(connections int) time.Duration {
 	return time.Duration(max(connections-smallTable, 0)) * scanPause
 }
 
-// makeRoom reclaims until a claim fits, or nothing is left to reclaim.
-func (r *reclaimer) makeRoom(ctx context.Context, wanted claim) {
+// MakeRoom reclaims until a claim fits, or nothing is left to reclaim.
+func (r *reclaimer) MakeRoom(ctx context.Context, wanted share.Claim) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
 	now := time.Now()
-	if now.Before(r.nextScan) || wanted.fits() {
+	if now.Before(r.nextScan) || wanted.Fits() {
 		return
 	}
 
 	all := r.conns.live.all()
 	r.conns.drainMultiplexedLinks() // callers then close their idle channels
 
-	reclaimed, dominant := 0, wanted.dominates()
+	reclaimed, dominant := 0, wanted.Dominates()
 	for _, unused := range unusedLinks(all, now) {
 		// A heavy user must not make its neighbors pay for a handshake with every request.
-		if dominant && unused.conn.permit.user != wanted.user && now.Sub(unused.since) < recentUse {
+		if dominant && unused.conn.permit.User != wanted.User && now.Sub(unused.since) < share.RecentUse {
 			continue
 		}
 
 		unused.conn.yield()
 		reclaimed++
 
-		if reclaimed > len(all)/16 && wanted.fits() { // a batch, so that the next claims need no scan
+		if reclaimed > len(all)/16 && wanted.Fits() { // a batch, so that the next claims need no scan
 			return
 		}
 	}
 
-	if !wanted.fits() {
+	if !wanted.Fits() {
 		closeAbandoned(ctx, all, now)
 	}
 
@@ -88,16 +99,16 @@ func (r *reclaimer) closeAbandonedOf(ctx context.Context, l *listener) {
 	all := r.conns.live.all()
 	l.nextScan = now.Add(pauseAfterScan(len(all)))
 
-	own := slices.DeleteFunc(all, func(c *connection) bool { return c.permit == nil || c.permit.listener != l })
+	own := slices.DeleteFunc(all, func(c *connection) bool { return c.permit == nil || c.permit.Listener != &l.permits })
 	closeAbandoned(ctx, own, now)
 }
 
 // reclaimAll reclaims everything that hasn't been used recently.
 func (r *reclaimer) reclaimAll(ctx context.Context, all []*connection, now time.Time) {
-	r.trimPools(recentUse)
+	r.TrimPools(share.RecentUse)
 
 	for _, unused := range unusedLinks(all, now) {
-		if now.Sub(unused.since) >= recentUse && !unused.conn.auth().Multiplexed {
+		if now.Sub(unused.since) >= share.RecentUse && !unused.conn.auth().Multiplexed {
 			unused.conn.yield()
 		}
 	}
@@ -121,7 +132,7 @@ func (r *reclaimer) sweep(ctx context.Context, now time.Time) {
 
 		c.mu.Lock()
 		if c.shared {
-			c.permit.shrink(c.inFlight)
+			c.permit.Shrink(c.inFlight)
 		}
 
 		c.continueRetirementLocked()
@@ -141,8 +152,8 @@ func (s *snapshot) eachPool(visit func(*httppool.Pools)) {
 	s.eachApp(func(app *appdial.App) { app.EachPool(visit) })
 }
 
-// pooledSockets counts the sockets that no permit covers.
-func (r *reclaimer) pooledSockets() int {
+// PooledSockets counts the sockets that no permit covers.
+func (r *reclaimer) PooledSockets() int {
 	current := r.plan.current()
 	count := r.conns.idleLinks.len()
 
@@ -163,8 +174,8 @@ func (r *reclaimer) pooledSockets() int {
 	return count
 }
 
-// trimPools closes the pooled connections and kept links that have been idle for at least age.
-func (r *reclaimer) trimPools(age time.Duration) {
+// TrimPools closes the pooled connections and kept links that have been idle for at least age.
+func (r *reclaimer) TrimPools(age time.Duration) {
 	current, now := r.plan.current(), time.Now()
 
 	current.eachPool(func(ps *httppool.Pools) {
@@ -198,7 +209,7 @@ func unusedLinks(all []*connection, now time.Time) []unusedLink {
 
 	for _, c := range all {
 		c.mu.Lock()
-		awaitsFirstRequest := c.lastRequest.IsZero() && now.Sub(c.started) < recentUse
+		awaitsFirstRequest := c.lastRequest.IsZero() && now.Sub(c.started) < share.RecentUse
 		if c.isIdleHTTPLocked() && c.fromMeshLocked() && !awaitsFirstRequest {
 			links = append(links, unusedLink{c, c.lastRequest})
 		}
@@ -215,7 +226,7 @@ func unusedLinks(all []*connection, now time.Time) []unusedLink {
 func (c *connection) isIdleHTTPLocked() bool {
 	switch c.http.(type) {
 	case *l7.ServerConn, *http2.ServerConn:
-		return c.requests == nil && !c.tunneled && c.permit != nil && c.permit.refusal == nil && !c.permit.yielded.Load()
+		return c.requests == nil && !c.tunneled && c.permit != nil && c.permit.Refused() == nil && !c.permit.Yielded()
 	default:
 		return false
 	}
@@ -230,8 +241,8 @@ func (c *connection) yield() {
 		return
 	}
 
-	c.permit.shrink(0)
-	c.permit.setYielded(true)
+	c.permit.Shrink(0)
+	c.permit.SetYielded(true)
 	retire(c.http)
 
 	if !c.shared && !c.authLocked().Multiplexed { // otherwise, the caller is told to go away, and acknowledges that
@@ -300,7 +311,7 @@ func (c *connection) closeIfAbandoned(ctx context.Context, now time.Time, urgent
 	c.mu.Unlock()
 
 	switch {
-	case !waiting || silence < recentUse:
+	case !waiting || silence < share.RecentUse:
 		return
 	case !urgent && (silence < abandonedAfter || c.undeliveredToServer()):
 		return
@@ -315,5 +326,5 @@ func (c *connection) closeIfAbandoned(ctx context.Context, now time.Time, urgent
 	}
 
 	c.abort(ctx, ReasonClientGone)
-	c.permit.release() // a claim may be waiting
+	c.permit.Release() // a claim may be waiting
 }

@@ -1,6 +1,6 @@
 //go:build !linux
 
-package dataplane
+package share
 
 func descriptorLimit() int { return unlimitedDescriptors }
 
