@@ -41,7 +41,7 @@ func (p *Plane) serveCaptured(ctx context.Context, nc *sock.Conn, listener strin
 
 // uncaptured reports whether c was captured but capture has since been turned off for its caller. The connection would hang without
 // the kernel's rules, and a user that no longer runs the service must not keep its identity.
-func (c *connection) uncaptured(s *snapshot) bool {
+func (c *connIdentity) uncaptured(s *snapshot) bool {
 	listener, _, picked := strings.Cut(c.listener, " ")
 	if c.forwarder != nil {
 		listener, picked = c.forwarder.listener, true

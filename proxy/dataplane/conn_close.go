@@ -105,7 +105,7 @@ func (c *connection) activityLocked(now time.Time) (idle time.Duration, busy boo
 
 // drainWindow returns the window of an inbound connection to an instance that was drained with a request to close its sessions. It
 // starts with the first review that finds the drain. c.mu must be held.
-func (c *connection) drainWindow(now time.Time, s *snapshot) (w closeWindow) {
+func (c *reviewState) drainWindow(now time.Time, s *snapshot) (w closeWindow) {
 	if !c.fromMeshLocked() {
 		return w
 	}
@@ -124,10 +124,10 @@ func (c *connection) drainWindow(now time.Time, s *snapshot) (w closeWindow) {
 
 // fromMeshLocked reports whether c is an admitted connection from another proxy. A local application's call to an external host is
 // inbound too, but has no peer. c.mu must be held.
-func (c *connection) fromMeshLocked() bool { return c.admitted && c.stream != nil && c.inbound != nil }
+func (c *reviewState) fromMeshLocked() bool { return c.admitted && c.stream != nil && c.inbound != nil }
 
 // lingerWindow returns the window before a connection to a removed instance, listener or site reaches proxy.LingerTime. c.mu must be held.
-func (c *connection) lingerWindow(now time.Time) closeWindow {
+func (c *reviewState) lingerWindow(now time.Time) closeWindow {
 	if c.left.IsZero() {
 		return closeWindow{}
 	}

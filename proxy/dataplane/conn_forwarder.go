@@ -290,7 +290,7 @@ func (f *forwarder) toGateway(first []byte) Reason {
 	defer done()
 	f.conn.hold(1, server)
 	_, _ = server.Write(first) // the session finds out if the connection is broken
-	f.plane.splice(f.conn, f.client, server)
+	sessionOwner{f.conn}.splice(f.plane, f.client, server)
 	return ""
 }
 

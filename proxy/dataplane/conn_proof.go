@@ -42,14 +42,14 @@ func (s *snapshot) inheritTrustEpoch(before *snapshot) {
 }
 
 // auth returns the authentication state of the connection's link, or nil if it has none.
-func (c *connection) auth() *link.Auth {
+func (c *reviewState) auth() *link.Auth {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
 	return c.authLocked()
 }
 
-func (c *connection) authLocked() *link.Auth {
+func (c *reviewState) authLocked() *link.Auth {
 	if c.stream == nil {
 		return nil
 	}

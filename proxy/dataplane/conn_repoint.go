@@ -35,7 +35,7 @@ func (p *Plane) reroute(c *connection, ex *l7.Exchange) (*upstreamRoute, *l7.Err
 }
 
 // directoryName returns the listener of a connection whose client chose its own destination.
-func (c *connection) directoryName() string {
+func (c *connIdentity) directoryName() string {
 	listener, _, _ := strings.Cut(c.listener, " ")
 	return listener
 }

@@ -6,23 +6,36 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/meter"
 	"github.com/meshd/meshd/proxy/internal/splice"
+	"github.com/meshd/meshd/proxy/metrics"
+	"github.com/meshd/meshd/proxy/multiplex"
 	"github.com/meshd/meshd/proxy/sock"
 )
+
+// sessionState is the part of a connection that describes a TCP session or a UDP link. Except for usage and history, the goroutine that
+// serves the connection sets it before the first byte.
+type sessionState struct {
+	usage            splice.Usage
+	history          meter.Ref // outbound: the session's counters in the traffic history
+	endpoint, node   string    // the instance; node is set only if it is outbound
+	subset           string
+	zone             *metrics.ZoneBytes
+	bulk             *multiplex.BulkMeter // nil unless it is an outbound TCP session
+	rejectedRemotely bool                 // by the destination's proxy, which has already counted it
+}
 
 // lastWrite is splice.Usage.LastWrite as of now.
 func (c *connection) lastWrite(now time.Time) (idle time.Duration, byClient bool) {
 	return c.usage.LastWrite(now.Sub(c.started))
 }
 
-// splice proxies a TCP session until it ends.
-func (p *Plane) splice(c *connection, client, server sock.Duplex) {
-	owner := sessionOwner{c}
-	owner.start()
-	owner.end(splice.New(owner, &c.usage, &p.pipes, client, server).Run(&p.tasks))
-}
-
 // sessionOwner connects a TCP session to its connection's telemetry and share.
 type sessionOwner struct{ *connection }
+
+// splice proxies the session until it ends.
+func (c sessionOwner) splice(p *Plane, client, server sock.Duplex) {
+	c.start()
+	c.end(splice.New(c, &c.usage, &p.pipes, client, server).Run(&p.tasks))
+}
 
 // start records that the session has started forwarding.
 func (c sessionOwner) start() {

@@ -30,7 +30,7 @@ type connTable struct {
 
 // newConnection returns a connection that is not in the table yet.
 func (t *connTable) newConnection(direction flow.Direction) *connection {
-	c := &connection{telemetry: t.telemetry, direction: direction, started: time.Now()}
+	c := &connection{telemetry: t.telemetry, connIdentity: connIdentity{direction: direction, started: time.Now()}}
 	c.decision.Rule = -1
 	return c
 }

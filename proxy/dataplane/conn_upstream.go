@@ -2,9 +2,6 @@ package dataplane
 
 import (
 	"context"
-	"log/slog"
-	"net"
-	"time"
 
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/l7"
@@ -63,7 +60,7 @@ func (p *Plane) serveTCP(ctx context.Context, c *connection, nc *sock.Conn, rout
 	}
 	defer done()
 	c.hold(1, server)
-	p.splice(c, nc, server)
+	sessionOwner{c}.splice(p, nc, server)
 }
 
 // route resolves the route of a connection that is in the table. It rejects a denied TCP connection, but not one that is or may be
@@ -91,71 +88,5 @@ func (p *Plane) route(c *connection) (*upstreamRoute, Reason) {
 			return nil, ReasonDenied
 		}
 		return route, ""
-	}
-}
-
-// serveHTTP serves a connection's requests until it ends.
-func (p *Plane) serveHTTP(ctx context.Context, c *connection, v httpVersion, nc net.Conn, info l7.ConnInfo) {
-	p.httpEnded(ctx, c, p.newHTTPConn(c, v, nc, info).Serve(ctx))
-}
-
-// goServeHTTP runs serveHTTP on a new goroutine and then calls done. The runtime shrinks an 8 KiB stack only if fewer than
-// 1,248 bytes are in use. HTTP/1 needs nearly all of those while it waits for a request, so there can be no other frame below it.
-func (p *Plane) goServeHTTP(ctx context.Context, c *connection, v httpVersion, nc net.Conn, info l7.ConnInfo, done func()) {
-	conn := p.newHTTPConn(c, v, nc, info)
-	ended := func(err error) {
-		p.httpEnded(ctx, c, err)
-		done()
-	}
-	go serveThen(ctx, conn, ended)
-}
-
-func serveThen(ctx context.Context, conn httpConn, ended func(error)) { ended(conn.Serve(ctx)) }
-
-// newHTTPConn creates the HTTP side of a connection, and applies any abort or drain that happened earlier.
-func (p *Plane) newHTTPConn(c *connection, v httpVersion, nc net.Conn, info l7.ConnInfo) httpConn {
-	s := p.plan.current()
-	servers := &s.outbound
-	if c.direction == flow.Inbound {
-		servers = &s.inbound
-	}
-	if c.tunneled {
-		servers = &s.tunneled
-	}
-	if c.consul != nil {
-		servers = &s.consul
-	}
-	if c.ingress != nil {
-		servers = &c.ingress.servers
-	}
-	var conn httpConn
-	if v == v2 {
-		conn = servers.http2.NewConn(nc, info)
-	} else {
-		conn = servers.http1.NewConn(nc, info)
-	}
-	c.mu.Lock()
-	c.http, c.shared = conn, v == v2
-	cut, drained, retired := c.cut, c.drained || p.shutdown.closeIdle.Load(), p.shutdown.draining.Load()
-	c.mu.Unlock()
-	if cut {
-		conn.Abort(l7.PolicyChanged)
-	}
-	if retired {
-		retire(conn)
-	}
-	if drained {
-		conn.Drain()
-	}
-	return conn
-}
-
-func (p *Plane) httpEnded(ctx context.Context, c *connection, err error) {
-	if c.ingress != nil {
-		c.throttleFlooder(p.plan.current(), err)
-	}
-	if err != nil && p.log.Enabled(ctx, slog.LevelDebug) {
-		p.log.LogAttrs(ctx, slog.LevelDebug, "HTTP connection failed", slog.String("source", c.source.String()),
-			slog.Duration("age", time.Since(c.started)), slog.Any("error", err))
 	}
 }

@@ -61,7 +61,7 @@ func (c *connection) dialApp(ctx context.Context, d *appdial.Dialer, in *inbound
 func (in *inboundRoute) stagedSource(c *connection, from appdial.Origin, r *request) appdial.Source {
 	source := in.app.Callers.Source(from, isRelay(c, in))
 	if source.Swapped {
-		noteSwap(c, in, r)
+		c.noteSwap(in, r)
 	}
 
 	return source
@@ -182,7 +182,7 @@ type swapUse struct {
 }
 
 // noteSwap records that a request depends on the rules, or a TCP session if r is nil.
-func noteSwap(c *connection, in *inboundRoute, r *request) {
+func (c *reviewState) noteSwap(in *inboundRoute, r *request) {
 	if in.PreserveCallerAddress { // older agents load its rules without listing them
 		return
 	}
@@ -202,7 +202,7 @@ func noteSwap(c *connection, in *inboundRoute, r *request) {
 
 // reviewSwap is connection.review for the calls that depend on the rules. They must be reset while the rules can still deliver the
 // reset, or both ends would hang. c.mu must be held.
-func reviewSwap(c *connection, now time.Time, s *snapshot) (reason Reason, streams int) {
+func (c *connection) reviewSwap(now time.Time, s *snapshot) (reason Reason, streams int) {
 	use := c.swap
 
 	switch {

@@ -162,7 +162,7 @@ func (p *Plane) spliceOutside(ctx context.Context, c *connection, in *inboundRou
 	}
 	server, _ := far.(sock.Duplex) // always a stream, because the session isn't HTTP
 	c.hold(1, server)
-	p.splice(c, client, server)
+	sessionOwner{c}.splice(p, client, server)
 }
 
 // awaitExternal opens a TCP session to an external host. It keeps trying while that host is silent and the client is connected.

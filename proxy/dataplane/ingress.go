@@ -273,7 +273,7 @@ func (p *Plane) serveIngressTCP(ctx context.Context, c *connection, client sock.
 			return
 		}
 	}
-	p.splice(c, client, server)
+	sessionOwner{c}.splice(p, client, server)
 }
 
 // ingressListener returns nil if the listener is gone, or needs new connections.

@@ -120,12 +120,7 @@ func (p *Plane) begin(c *connection, ex *l7.Exchange, v httpVersion) *request {
 		Headers:  &r.headers,
 		Bearer:   &r.bearer,
 	}
-	if r.after = c.requests; r.after != nil {
-		r.after.before = r
-	}
-	c.requests = r
-	c.inFlight++
-	r.concurrent, c.lastRequest = c.inFlight, ex.Record.Start
+	c.addRequestLocked(r, ex.Record.Start)
 	c.mu.Unlock()
 	return r
 }
@@ -135,17 +130,8 @@ func (r *request) end() {
 	c := r.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if r.before != nil {
-		r.before.after = r.after
-	} else {
-		c.requests = r.after
-	}
-	if r.after != nil {
-		r.after.before = r.before
-	}
-	r.before, r.after = nil, nil
+	c.removeRequestLocked(r)
 	r.swapped = false
-	c.inFlight--
 	if r.memoryCut.Load() != nil {
 		r.memoryCut.Store(nil)
 	}

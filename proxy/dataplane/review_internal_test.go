@@ -24,7 +24,9 @@ func TestReviewLeavesRefusals(t *testing.T) {
 	}
 	s := &snapshot{inbounds: map[string]*inboundRoute{"api": {Inbound: proxy.Inbound{Port: "http"}, destination: api, policy: policy}}}
 	c := &connection{
-		direction: flow.Inbound, admitted: true, isHTTP: true, name: "api", source: spiffe.Service("mesh.test", catalog.DefaultNamespace, "web"),
+		connIdentity: connIdentity{direction: flow.Inbound, name: "api"},
+		reviewState:  reviewState{admitted: true, isHTTP: true},
+		source:       spiffe.Service("mesh.test", catalog.DefaultNamespace, "web"),
 	}
 	c.requests = &request{conn: c, forPolicy: intentions.HTTPRequest{Method: "GET", Path: "/denied"}}
 	if reason, _ := c.reviewInbound(time.Now(), s); reason != "" {
@@ -48,7 +50,9 @@ func TestReviewBeforeSlashesAreRemoved(t *testing.T) {
 	}
 	s := &snapshot{inbounds: map[string]*inboundRoute{"api": {Inbound: proxy.Inbound{Port: "http"}, destination: api, policy: policy}}}
 	c := &connection{
-		direction: flow.Inbound, admitted: true, isHTTP: true, name: "api", source: spiffe.Service("mesh.test", catalog.DefaultNamespace, "web"),
+		connIdentity: connIdentity{direction: flow.Inbound, name: "api"},
+		reviewState:  reviewState{admitted: true, isHTTP: true},
+		source:       spiffe.Service("mesh.test", catalog.DefaultNamespace, "web"),
 	}
 	path, readings, err := intentions.ReadPath("///ok/x")
 	if err != nil {

@@ -16,7 +16,7 @@ func TestStacks(t *testing.T) {
 		_, err := text.WriteString(a.Stacks)
 		return err
 	})
-	if err != nil || !strings.Contains(text.String(), "goroutine ") || !strings.Contains(text.String(), "dataplane.(*Plane).splice") {
+	if err != nil || !strings.Contains(text.String(), "goroutine ") || !strings.Contains(text.String(), "dataplane.sessionOwner.splice") {
 		t.Errorf("%v\n%.2000s", err, text.String())
 	}
 }
