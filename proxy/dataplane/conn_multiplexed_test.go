@@ -109,10 +109,10 @@ func TestOnlySmallExchangesAreShared(t *testing.T) {
 	same(t, "Expect is shared", m.echo(t, "x", http.Header{"Expect": {"100-continue"}}), false)
 	same(t, "a small body is shared", m.echo(t, "x", nil), true)
 	same(t, "NTLM is shared", m.echo(t, "x", http.Header{"Authorization": {"NTLM TlRMTVNTUAAB"}}), false)
-	same(t, "links", dataplane.SharedLinks(m.b.plane), 1)
+	same(t, "links", dataplane.MultiplexedLinks(m.b.plane), 1)
 }
 
-func TestEachRequestOnASharedLinkIsAuthorized(t *testing.T) {
+func TestEachRequestOnAMultiplexedLinkIsAuthorized(t *testing.T) {
 	m := newSharedMesh(t)
 	m.intend(&intentions.Intention{Source: "web", Destination: "api", Rules: []intentions.Rule{
 		{Action: intentions.Deny, PathPrefix: "/admin"}, {Action: intentions.Allow, PathPrefix: "/"},
@@ -152,7 +152,7 @@ func TestSharedResponsesReachTheirOwnClients(t *testing.T) {
 	clients.Wait()
 }
 
-func TestSharedLinksAreCut(t *testing.T) {
+func TestMultiplexedLinksAreCut(t *testing.T) {
 	revoke := func(h, of *host) {
 		h.plan.Bundle = h.plan.Bundle.Revoke(ca.KeyOf(of.keys[0].Chain()[0]))
 		h.apply()
@@ -171,7 +171,7 @@ func TestSharedLinksAreCut(t *testing.T) {
 			if _, err := io.ReadAll(body); err == nil || isClientTimeout(err) {
 				t.Errorf("the stream ended with %v, want a reset", err)
 			}
-			check.Eventually(t, "the link is closed", func() bool { return dataplane.SharedLinks(m.b.plane) == 0 })
+			check.Eventually(t, "the link is closed", func() bool { return dataplane.MultiplexedLinks(m.b.plane) == 0 })
 		})
 	}
 }
@@ -181,7 +181,7 @@ func isClientTimeout(err error) bool {
 	return ok && timeout.Timeout()
 }
 
-func TestSharedLinkFollowsRenewals(t *testing.T) {
+func TestMultiplexedLinkFollowsRenewals(t *testing.T) {
 	m := newSharedMesh(t)
 	m.issue(m.ca, firstLife)
 	body := m.stream(t)
@@ -191,7 +191,7 @@ func TestSharedLinkFollowsRenewals(t *testing.T) {
 	m.tick(t, body)
 }
 
-func TestDrainClosesSharedLinks(t *testing.T) {
+func TestDrainClosesMultiplexedLinks(t *testing.T) {
 	m := newSharedMesh(t)
 	body := m.stream(t)
 	m.b.plane.StopAccepting()
@@ -205,7 +205,7 @@ func TestDrainClosesSharedLinks(t *testing.T) {
 	m.finish()
 	check.Must(io.ReadAll(body))
 	same(t, "cut", (<-drained).Cut, 0)
-	same(t, "links", dataplane.SharedLinks(m.b.plane), 0)
+	same(t, "links", dataplane.MultiplexedLinks(m.b.plane), 0)
 }
 
 func TestChannelsLeaveRoomForConnections(t *testing.T) {
@@ -218,8 +218,8 @@ func TestChannelsLeaveRoomForConnections(t *testing.T) {
 	same(t, "refused connections", m.b.metric("mesh_connections_refused_total"), 0)
 }
 
-// TestOlderProxyGetsNoSharedLink uses crypto/tls and net/http as a stand-in for an older proxy or Envoy.
-func TestOlderProxyGetsNoSharedLink(t *testing.T) {
+// TestOlderProxyGetsNoMultiplexedLink uses crypto/tls and net/http as a stand-in for an older proxy or Envoy.
+func TestOlderProxyGetsNoMultiplexedLink(t *testing.T) {
 	m := newSharedMesh(t)
 	var offers atomic.Int32
 	listener := check.Must(tls.Listen("tcp", "127.0.0.1:0", &tls.Config{

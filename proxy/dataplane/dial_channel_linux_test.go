@@ -84,7 +84,7 @@ func TestSessionsGetDedicatedLinksByDefault(t *testing.T) {
 
 		m.fill(t, 12)
 		same(t, "links", m.links.Load(), 12)
-		same(t, "multiplexed links", dataplane.SharedLinks(m.b.plane), 0)
+		same(t, "multiplexed links", dataplane.MultiplexedLinks(m.b.plane), 0)
 	}
 }
 
@@ -180,7 +180,7 @@ func TestDeadMultiplexedLinkLosesNothing(t *testing.T) {
 			m := newLinkMesh(t, dataplane.Limits{}, serveTCP(t, echo))
 			m.multiplexSessions()
 			m.fill(t, 8)
-			same(t, "has multiplexed links", dataplane.SharedLinks(m.b.plane) > 0, true)
+			same(t, "has multiplexed links", dataplane.MultiplexedLinks(m.b.plane) > 0, true)
 			kill(m)
 
 			m.session(t, "none of this is lost")
@@ -241,7 +241,7 @@ func TestChannelsOutliveRenewalAndDrain(t *testing.T) {
 	}
 
 	same(t, "cut", m.b.plane.Drain(soon(t, check.Timeout), soon(t, 0)).Cut, 0)
-	same(t, "links", dataplane.SharedLinks(m.b.plane), 0)
+	same(t, "links", dataplane.MultiplexedLinks(m.b.plane), 0)
 }
 
 func TestOlderProxyCostsOneHandshakePerSession(t *testing.T) {
@@ -305,5 +305,5 @@ func TestConcurrentRequestsShareHandshakes(t *testing.T) {
 	// The first 8 get a link each. The others share those, unless the machine is so slow that the links look stalled.
 	channels, _ := dataplane.Channels(m.b.plane)
 	same(t, "has channels", channels >= 5, true)
-	same(t, "links", dataplane.SharedLinks(m.b.plane), 5)
+	same(t, "links", dataplane.MultiplexedLinks(m.b.plane), 5)
 }

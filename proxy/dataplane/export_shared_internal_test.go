@@ -12,8 +12,8 @@ func Share(p *Plane) {
 	}
 }
 
-// SharedLinks returns the number of inbound shared links.
-func SharedLinks(p *Plane) int { return p.conns.multiplexedLinks.len() }
+// MultiplexedLinks returns the number of inbound multiplexed links.
+func MultiplexedLinks(p *Plane) int { return p.conns.multiplexedLinks.len() }
 
 // Channels returns the number of inbound channels, and how many of them are serving a request.
 func Channels(p *Plane) (open, busy int) {
