@@ -38,6 +38,7 @@ type connection struct {
 	// Only the goroutine that serves the connection touches these fields. They are set before the first byte. For HTTP, each request has
 	// a subject of its own.
 	subject
+	leaving    bool   // its calls go to hosts of egress rules
 	sourceName string // inbound: as reported to applications
 	port       string // of the destination, unless it is outbound HTTP
 	cause      string // detail for a rejection that the reason alone doesn't explain
@@ -59,7 +60,6 @@ type connIdentity struct {
 	ingress   *ingressConn   // nil except for clients of an ingress gateway
 	consul    *consulCaller  // nil except for callers that used a Consul name, such as Traefik
 	forwarder *forwarder     // nil unless each request names its destination
-	leaving   bool           // its calls go to hosts of egress rules
 }
 
 // subject holds the target of a connection or request, and the policy decision for it.

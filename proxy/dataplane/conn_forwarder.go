@@ -105,9 +105,7 @@ func (f *forwarder) serveExplicitProxy() {
 		return
 	}
 	first := make([]byte, egress.TunnelPrefix)
-	if raw, err := f.client.SyscallConn(); err == nil {
-		_ = raw.Control(func(fd uintptr) { _, _ = sock.Look(fd, first) })
-	}
+	sock.Control(f.client, func(fd uintptr) { _, _ = sock.Look(fd, first) })
 	if !egress.IsTunnel(first) {
 		f.serveHTTP(spoken)
 		return

@@ -125,7 +125,7 @@ func (p *Plane) nextSession(ctx context.Context, l *inboundLink) (session *meshl
 		return nil, nil, nil
 	}
 	session, err := l.auth.Frames.Accept(now.Add(inboundLinkIdle))
-	if !idle.take(l) || err != nil {
+	if !idle.remove(l) || err != nil {
 		return nil, nil, nil
 	}
 	if s = p.plan.current(); !l.reusable(time.Now(), s) {
@@ -141,7 +141,7 @@ func (p *Plane) nextSession(ctx context.Context, l *inboundLink) (session *meshl
 // closeIdleLinks closes the idle inbound links for which keep returns false.
 func (t *connTable) closeIdleLinks(keep func(*inboundLink) bool) {
 	for _, l := range t.idleLinks.all() {
-		if !keep(l) && t.idleLinks.take(l) { // otherwise, a session has just started
+		if !keep(l) && t.idleLinks.remove(l) { // otherwise, a session has just started
 			l.auth.Frames.Close()
 		}
 	}

@@ -116,8 +116,10 @@ func (f *flowCounter) trafficOf(c *connection) *meter.TCPCounter {
 // countSessions returns the number of open TCP sessions for each link, as an encoded table.
 func countSessions(conns *connTable) []byte {
 	open := meter.OpenSessions{}
-	for _, c := range conns.openSessions() {
-		open.Add(sessionLink(c), c.direction)
+	for _, c := range conns.live.all() {
+		if c.usage.Open.Load() {
+			open.Add(sessionLink(c), c.direction)
+		}
 	}
 	return open.Encode()
 }

@@ -116,14 +116,8 @@ func (s *set[T]) add(item T) {
 	s.items[item] = struct{}{}
 }
 
-func (s *set[T]) remove(item T) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	delete(s.items, item)
-}
-
-// take removes item, and reports whether it was in the set. Of several concurrent calls, only one returns true.
-func (s *set[T]) take(item T) bool {
+// remove deletes item, and reports whether it was in the set. Of several concurrent calls, only one returns true.
+func (s *set[T]) remove(item T) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	_, found := s.items[item]
@@ -149,10 +143,4 @@ func (s *set[T]) all() []T {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Collect(maps.Keys(s.items))
-}
-
-// openSessions returns the TCP sessions that are forwarding data, in both directions. It excludes HTTP connections, UDP links, idle kept
-// links, and sessions that are still connecting.
-func (t *connTable) openSessions() []*connection {
-	return slices.DeleteFunc(t.live.all(), func(c *connection) bool { return !c.usage.Open.Load() })
 }

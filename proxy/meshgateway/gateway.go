@@ -286,7 +286,7 @@ func (g *Gateway) peer(own spiffe.ID, trustDomain string) *peer {
 // Serve serves a connection that has completed a handshake with TLS(own), until it ends or ctx is done, and then closes it.
 func (g *Gateway) Serve(ctx context.Context, own spiffe.ID, socket *sock.Conn, conn *tlsrecord.Conn, cs tls.ConnectionState) {
 	defer func() { _ = socket.Close() }()
-	defer context.AfterFunc(ctx, func() { reset(socket) })()
+	defer context.AfterFunc(ctx, func() { sock.Reset(socket) })()
 	id, _ := ca.PeerID(cs) // the zero ID matches nothing
 	first, err := receive(conn, linkTimeout)
 	switch p := g.peer(own, id.TrustDomain); {

@@ -56,7 +56,7 @@ type link struct {
 func (l *link) run(ctx context.Context, cs tls.ConnectionState) (err error) {
 	ctx, l.cancel = context.WithCancel(ctx)
 	defer l.cancel()
-	defer context.AfterFunc(ctx, func() { reset(l.socket) })()
+	defer context.AfterFunc(ctx, func() { sock.Reset(l.socket) })()
 	l.canceled, l.returned = ctx.Done(), make(chan struct{})
 	if err := l.enter(cs.PeerCertificates); err != nil {
 		return err
@@ -252,7 +252,7 @@ func (l *link) splice(inner *sock.Conn, target Target) {
 			left--
 		case <-canceled:
 			canceled = nil
-			reset(inner)
+			sock.Reset(inner)
 		}
 	}
 }

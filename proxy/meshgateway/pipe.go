@@ -58,8 +58,3 @@ func forward(dst, src stream, moved prometheus.Counter) {
 	until := time.Now().Add(linger)
 	_, _ = dst.SetReadDeadline(until), src.SetWriteDeadline(until)
 }
-
-func reset(conn *sock.Conn) {
-	_ = conn.SetLinger(0) // it fails if the connection is closed
-	_ = conn.Close()
-}

@@ -1,6 +1,7 @@
 package sock
 
 import (
+	"crypto/tls"
 	"net"
 	"syscall"
 )
@@ -70,4 +71,16 @@ func Poll(nc net.Conn) (state State) {
 	Control(nc, func(fd uintptr) { state = pollState(fd) })
 
 	return state
+}
+
+// TLSConn makes a crypto/tls connection a Duplex. It keeps its buffers while it waits.
+type TLSConn struct{ *tls.Conn }
+
+// ReadPooled implements Duplex.
+func (s TLSConn) ReadPooled(l BufferSource) (int, error) {
+	n, err := s.Read(l.GetBuffer())
+	if n == 0 {
+		l.PutBuffer()
+	}
+	return n, err
 }

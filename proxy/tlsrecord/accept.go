@@ -29,7 +29,7 @@ func Accept(t Transport, config *tls.Config) (Session, tls.ConnectionState, erro
 		return nil, state, err
 	}
 	if state.Version != tls.VersionTLS13 {
-		return tls12Conn{conn, t}, state, nil
+		return tls12Conn{sock.TLSConn{Conn: conn}, t}, state, nil
 	}
 	c, err := newConn(t, state, false, s.client, s.server)
 	if err != nil {
@@ -109,18 +109,9 @@ func (c *readAheadConn) Write(p []byte) (int, error) {
 
 // tls12Conn is a TLS 1.2 session. It keeps its buffers while idle.
 type tls12Conn struct {
-	*tls.Conn
+	sock.TLSConn
 	t Transport
 }
 
 // NetConn returns the connection that was given to Accept.
 func (c tls12Conn) NetConn() net.Conn { return c.t }
-
-// ReadPooled implements [Session].
-func (c tls12Conn) ReadPooled(b sock.BufferSource) (int, error) {
-	n, err := c.Read(b.GetBuffer())
-	if n == 0 {
-		b.PutBuffer()
-	}
-	return n, err
-}

@@ -188,7 +188,7 @@ func (d *Dialer) Dial(ctx context.Context, app *App, v httppool.Version, greetin
 		return nil, err
 	}
 	if v == 0 {
-		return tlsStream{conn}, nil
+		return sock.TLSConn{Conn: conn}, nil
 	}
 	return conn, nil
 }

@@ -22,7 +22,6 @@ import (
 	"github.com/meshd/meshd/proxy/internal/httppool"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
-	"github.com/meshd/meshd/proxy/sock"
 )
 
 // outside is an external destination that is the target of an inbound.
@@ -160,16 +159,4 @@ func (r *rootsFile) read() (*x509.CertPool, error) {
 	}
 	r.pool, r.at, r.size = pool, info.ModTime(), info.Size()
 	return pool, nil
-}
-
-// tlsStream is TLS with a host outside the mesh. It keeps its buffers while it waits, as crypto/tls does.
-type tlsStream struct{ *tls.Conn }
-
-// ReadPooled implements sock.Duplex.
-func (s tlsStream) ReadPooled(l sock.BufferSource) (int, error) {
-	n, err := s.Read(l.GetBuffer())
-	if n == 0 {
-		l.PutBuffer()
-	}
-	return n, err
 }
