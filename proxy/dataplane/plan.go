@@ -61,7 +61,7 @@ type snapshot struct {
 	directories map[string]*directory // by listener
 	replaced    chan struct{}         // closed when a snapshot that differs in more than its revision is in force
 
-	swappedPorts []string // use this instead of config.SwappedPorts; see swapWatch
+	swappedPorts []string // use this instead of config.SwappedPorts; see appdial.SwapWatch
 }
 
 type policy struct {

@@ -19,7 +19,7 @@ const (
 	FieldReady = "mesh-ready"
 	// FieldWait marks a request that has no other instance to go to, and should wait if the application's accept queue is full.
 	FieldWait = "mesh-wait"
-	// FieldWaitFor is FieldWait with a limit, in the format of grpc-timeout. It has its own name because 0.4.0 would ignore the limit.
+	// FieldWaitFor is FieldWait for short waits. Both can hold a limit in the format of grpc-timeout, but 0.4.0 ignores it in FieldWait.
 	FieldWaitFor = "mesh-wait-for"
 	// FieldClient is the IP address on the socket of an ingress gateway's client.
 	FieldClient = "mesh-client"

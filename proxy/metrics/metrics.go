@@ -113,7 +113,7 @@ func New(r prometheus.Registerer, planAge func() float64) *Metrics {
 		Panics: vec("mesh_panic_attempts_total", "Attempts sent to an ejected endpoint because all endpoints were ejected.",
 			"source", "destination", "port"),
 		Unreachable: vec("mesh_upstream_unreachable_total",
-			"Requests and connections that failed without waiting, because no instance responded and other calls were already waiting.",
+			"Requests and connections that failed early, because no instance responded and other calls were already waiting.",
 			"source", "destination", "port"),
 		Overflows: vec("mesh_overflow_total", "Requests and connections rejected because the upstream's circuit breaker limit was reached.",
 			"source", "destination", "port", "limit"),

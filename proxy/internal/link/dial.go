@@ -60,6 +60,9 @@ func (e *Endpoint) DialDedicated(ctx context.Context, alpn string) (Stream, erro
 		}
 
 		e.viaGatewayUntil.Store(time.Now().Add(gatewayFallbackTime).UnixNano())
+		if outOfTime(ctx) { // the next call tries the gateways
+			return nil, err
+		}
 	}
 
 	if via == nil {
@@ -81,6 +84,13 @@ func (e *Endpoint) DialDedicated(ctx context.Context, alpn string) (Stream, erro
 	return stream, markRemoteTimeout(err, start, meshgateway.StallTimeout)
 }
 
+// outOfTime reports whether the deadline of ctx has passed. A dial can notice that before ctx does.
+func outOfTime(ctx context.Context) bool {
+	deadline, limited := ctx.Deadline()
+
+	return limited && !time.Now().Before(deadline)
+}
+
 func (e *Endpoint) dialDirect(ctx context.Context, alpn string) (Stream, error) {
 	tc, err := e.currentDialer().TCP(ctx, e.Address)
 	if err != nil {
@@ -97,10 +107,7 @@ func (e *Endpoint) dialRelayed(ctx context.Context, via *proxy.Peer, alpn string
 
 	tc, err := e.manager.gateways.Dial(ctx, e.currentDialer(), via, own, target)
 	if err != nil {
-		if ctx.Err() == nil { // otherwise, the direct attempt may have used up the call's time
-			e.viaGatewayUntil.Store(0)
-		}
-
+		e.viaGatewayUntil.Store(0)
 		return nil, err
 	}
 

@@ -83,8 +83,7 @@ func (e *Endpoint) Open(ctx context.Context, alpn string) (Stream, error) {
 		return nil, fmt.Errorf("%w: %d connection attempts to %s are in progress: %w", ErrOverflow, maxAttempts, e.Address, err)
 	}
 
-	callDeadline, limitedByCall := ctx.Deadline()
-
+	call := ctx
 	if alpn == HTTP1 || alpn == HTTP2 {
 		limited, cancel := context.WithTimeout(ctx, e.SetupTimeout())
 		defer cancel()
@@ -97,8 +96,7 @@ func (e *Endpoint) Open(ctx context.Context, alpn string) (Stream, error) {
 	err = markRemoteTimeout(err, start, e.manager.HandshakeTimeout)
 
 	// An attempt that the call's own deadline cut short can confirm a silence, but doesn't prove one.
-	cutShort := err != nil && limitedByCall && !time.Now().Before(callDeadline)
-	if !cutShort || e.Attempts.Silent() {
+	if err == nil || !outOfTime(call) || e.Attempts.Silent() {
 		e.Attempts.Record(err)
 	}
 
