@@ -36,6 +36,8 @@ func TestAttemptTimings(t *testing.T) {
 		"a timeout beyond the outage": {instances: 1, traffic: callerWaits, outage: 25 * time.Second, want: "ok ok ok ok ok"},
 	} {
 		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
 			m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: slices.Repeat([]string{nobody(t)}, test.instances), intention: allow()})
 			m.route(test.traffic)
 

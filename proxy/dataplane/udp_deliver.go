@@ -145,7 +145,7 @@ func (l *downlink) flow(id uint32) (f appFlow, err error) {
 		limit = max(l.flows.Len(), minLinkFlows)
 	}
 	if l.via == nil && l.flows.Len() < limit && !l.conn.permit.Cover(l.flows.Len()+1) {
-		l.conn.permit.Report(share.Descriptors, "new UDP flows replace the oldest ones")
+		_ = l.conn.permit.Report(share.Descriptors, "new UDP flows replace the oldest ones")
 		limit = l.flows.Len()
 	}
 	l.flows.Trim(limit-1, time.Time{})

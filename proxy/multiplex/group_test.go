@@ -444,7 +444,8 @@ func TestQuietLinkGetsNoRequests(t *testing.T) {
 		waiting.Release()
 
 		time.Sleep(5 * time.Second)
-		if p.TakeIdle() == nil || p.TakeIdle() == nil {
+		first, second := p.TakeIdle(), p.TakeIdle()
+		if first == nil || second == nil {
 			t.Error("a link that was merely idle is avoided")
 		}
 	})
