@@ -55,7 +55,8 @@ var (
 	autoService     = service{"auto", 8006, wireHTTP1, `protocol = "auto"`}
 	upgradedService = service{"upgraded", 8007, wireHTTP1, "protocol = \"http\"\nupgrade = true"}
 
-	// These have so many open sessions that further ones are multiplexed. They are separate services, because bulk pauses multiplexing.
+	// These are multiplexed: tcp-mux opts in, and http1-mux has many open requests. They are separate services, because bulk pauses
+	// multiplexing.
 	tcpMuxService   = service{"tcp-mux", 8008, wireTCP, `protocol = "tcp"`}
 	http1MuxService = service{"http1-mux", 8009, wireHTTP1, `protocol = "http"`}
 

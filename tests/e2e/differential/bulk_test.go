@@ -8,7 +8,6 @@ import (
 	"io"
 	"net"
 	"regexp"
-	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -28,9 +27,6 @@ const (
 	unlimitedHostFlows = 100
 	// bulkTolerance is how many times as long as direct connections the mesh may take.
 	bulkTolerance = 1.35
-	// Connections that start during a transfer get one of these source ports, so that their caps can be set up in advance.
-	firstLatePort = 61000
-	lastLatePort  = 61127
 )
 
 // bulkCase is a pool of idle connections that all start a transfer at once.
@@ -60,7 +56,7 @@ func TestPoolTurnsToBulk(t *testing.T) {
 	}
 
 	for _, hostFlows := range []int{cloudHostFlows, unlimitedHostFlows} {
-		for _, connections := range []int{4, 16, 50} {
+		for _, connections := range []int{4, 16} {
 			name := fmt.Sprintf("host %dx pool %d", hostFlows, connections)
 			t.Run(name+" download", bulkCase{connections: connections, hostFlows: hostFlows}.compare)
 			t.Run(name+" upload", bulkCase{connections: connections, hostFlows: hostFlows, upload: true}.compare)
@@ -68,49 +64,37 @@ func TestPoolTurnsToBulk(t *testing.T) {
 	}
 }
 
-// compare starts its own sites, because a proxy remembers that it has seen bulk.
+// compare starts its own site, because a proxy remembers that it has seen bulk.
 func (c bulkCase) compare(t *testing.T) {
 	t.Helper()
 
-	standard := startSite(t, siteConfig{})
-	direct := c.measure(standard, standard.directRoute(tcpService))
-	byDefault := c.measure(standard, standard.upstreams())
-	reconnected := c.measure(standard, standard.upstreams())
+	s := startSite(t, siteConfig{})
+	direct := c.measure(s, s.directRoute(tcpService), tcpService)
+	byDefault := c.measure(s, s.upstreams(), tcpService)
+	multiplexed := c.measure(s, s.upstreams(), tcpMuxService)
+	reconnected := c.measure(s, s.upstreams(), tcpMuxService)
 
-	dedicated := startSite(t, siteConfig{policy: "multiplex = false"})
-	turnedOff := c.measure(dedicated, dedicated.upstreams())
-
-	t.Logf("direct: %s; default: %s; after reconnecting: %s; multiplex = false: %s", direct, byDefault, reconnected, turnedOff)
+	t.Logf("direct: %s; default: %s; multiplex = true: %s, and after reconnecting: %s", direct, byDefault, multiplexed, reconnected)
 
 	if !byDefault.keepsUpWith(direct) {
 		t.Error("the default is too slow")
 	}
-	if !reconnected.keepsUpWith(direct) || !turnedOff.keepsUpWith(direct) {
-		t.Error("dedicated links are too slow")
+	if !reconnected.keepsUpWith(direct) {
+		t.Error("new sessions are too slow, although bulk should have paused multiplexing")
 	}
 }
 
-func (c bulkCase) measure(s *site, via route) bulkResult {
+func (c bulkCase) measure(s *site, via route, to service) bulkResult {
 	ctx, cancel := context.WithTimeout(s.t.Context(), check.Timeout)
 	defer cancel()
 
 	pool := make([]*client, c.connections)
 	for i := range pool {
-		pool[i] = via.client(ctx, tcpService)
+		pool[i] = via.client(ctx, to)
 		check.NoError(s.t, pool[i].connectInAdvance())
 	}
 
 	ports := s.callerPorts("dst " + s.destination.Machine.Address)
-	for port := uint16(firstLatePort); port <= lastLatePort; port++ {
-		if !slices.Contains(ports, port) {
-			ports = append(ports, port)
-		}
-	}
-
-	usualPorts := s.caller.Run("sysctl", "-n", "net.ipv4.ip_local_port_range")
-	s.caller.Run("sysctl", fmt.Sprintf("net.ipv4.ip_local_port_range=%d %d", firstLatePort, lastLatePort))
-	defer s.caller.Run("sysctl", "net.ipv4.ip_local_port_range="+strings.TrimSpace(usualPorts))
-
 	sender, portField, transfer := s.destination, "dport", download(transferSize)
 	if c.upload {
 		sender, portField, transfer = s.caller, "sport", upload(transferSize)

@@ -29,9 +29,11 @@ type route struct {
 	address string
 	// user owns the sockets, which decides whether traffic capture applies to them.
 	user int
+	// connectTimeout is the client's own limit for the TCP handshake. Zero means none.
+	connectTimeout time.Duration
 }
 
-// client calls one service over one route. Like plain TCP, it has no timeouts and no keepalives, and
+// client calls one service over one route. Like plain TCP, it has no response timeout and no keepalives, and
 // it doesn't retry what it has sent. Only UDP datagrams are retransmitted.
 type client struct {
 	service service
@@ -76,7 +78,7 @@ func (r route) dial(ctx context.Context, s service) (conn net.Conn, err error) {
 		}
 		defer unix.Setfsuid(0) //nolint:errcheck // root can always switch back
 
-		dialer := net.Dialer{KeepAlive: -1}
+		dialer := net.Dialer{KeepAlive: -1, Timeout: r.connectTimeout}
 		conn, err = dialer.DialContext(ctx, network, fmt.Sprint(r.address, ":", s.port))
 	})
 	if err != nil {

@@ -30,10 +30,20 @@ func TestMain(m *testing.M) {
 	if len(os.Args) == 2 && os.Args[1] == appArgument {
 		runApp()
 	}
+	if len(os.Args) > 2 && os.Args[1] == oldKernelArgument {
+		panic(execOnOldKernel(os.Args[2:]))
+	}
 	meshtest.Main(m)
 }
 
-// TestAgainstDirect requires the mesh to succeed wherever a direct connection does.
+func skipUnlessFull(t *testing.T) {
+	t.Helper()
+	if !check.Full() {
+		t.Skip("this test is slow, or needs an idle machine; run make differential")
+	}
+}
+
+// TestAgainstDirect requires the mesh to succeed wherever a direct connection does. With FULL=1, it also compares their times.
 func TestAgainstDirect(t *testing.T) {
 	t.Parallel()
 
@@ -41,8 +51,17 @@ func TestAgainstDirect(t *testing.T) {
 	forEachFault(t, selected, 12, func(t *testing.T, f fault) {
 		t.Helper()
 
-		results := runTrial(t, f)
+		// The short form runs on overloaded machines, where a healthy proxy can be silent for longer than the default timeouts.
+		if !check.Full() {
+			f.site.patient = true
+		}
+
+		tr := runTrial(t, f)
+		results := tr.mesh.outcomes()
 		requireSuccess(t, "only the mesh failed", results, f.mustSucceed)
+		if check.Full() {
+			tr.compareTimes(f)
+		}
 
 		if exception, ok := exceptions[f.name]; ok {
 			failed := failures(results, func(c cell) bool { return exception.cells(c) && !f.breaks.has(c) })
@@ -76,7 +95,7 @@ func compareWithRelease(t *testing.T, f fault, old programs.Release) {
 		mixed.site.destination.Proxy = destination
 
 		trials.Go(func() error {
-			t.Run(old.Version+" "+name, func(t *testing.T) { *results = runTrial(t, mixed) })
+			t.Run(old.Version+" "+name, func(t *testing.T) { *results = runTrial(t, mixed).mesh.outcomes() })
 			return nil
 		})
 	}
@@ -134,11 +153,12 @@ func forEachFault(t *testing.T, selected []fault, limit int, test func(*testing.
 // trial is a site with traffic on both routes.
 type trial struct {
 	*site
-	direct, mesh *traffic
+	direct, mesh         *traffic
+	injectedAt, healedAt time.Time
 }
 
-// runTrial runs the workloads through a fault, checks the direct results, and returns the mesh's.
-func runTrial(t *testing.T, f fault) outcomes {
+// runTrial runs the workloads through a fault, and checks the direct results.
+func runTrial(t *testing.T, f fault) *trial {
 	t.Helper()
 
 	// Both also end if the test fails, so that no session is left waiting.
@@ -149,6 +169,7 @@ func runTrial(t *testing.T, f fault) outcomes {
 
 	tr := startTrial(t, f, injected.Done(), healed.Done())
 
+	tr.injectedAt = time.Now()
 	heal := f.inject(tr)
 	markInjected()
 
@@ -161,19 +182,19 @@ func runTrial(t *testing.T, f fault) outcomes {
 	}
 
 	heal()
+	tr.healedAt = time.Now()
 	markHealed()
-	healedAt := time.Now()
 	tr.startCalls(after)
 
 	// TCP backs off, so the next retransmission can take as long as the fault did.
-	deadline := healedAt.Add(f.duration + check.Timeout)
+	deadline := tr.healedAt.Add(f.duration + check.Timeout)
 	lastDirect := tr.direct.await(deadline, f.worksDirectly)
 	lastMesh := tr.mesh.await(deadline, f.mustSucceed)
 	t.Logf("after the fault, direct traffic finished in %.1f s, and mesh traffic in %.1f s, ending with %s",
-		lastDirect.finished.Sub(healedAt).Seconds(), lastMesh.finished.Sub(healedAt).Seconds(), lastMesh.cell)
+		lastDirect.finished.Sub(tr.healedAt).Seconds(), lastMesh.finished.Sub(tr.healedAt).Seconds(), lastMesh.cell)
 
 	requireSuccess(t, "direct traffic failed, which the fault's row doesn't expect", tr.direct.outcomes(), f.worksDirectly)
-	return tr.mesh.outcomes()
+	return tr
 }
 
 // startTrial returns once all sessions are established, and a round of calls has filled the pools.

@@ -23,6 +23,12 @@ type fault struct {
 	workloads []workload
 	// short includes the fault in the short form, and mixed in TestMixedReleases.
 	short, mixed bool
+	// retransmits means that recovery depends on TCP's retransmission timer, so the fault also runs on an old kernel.
+	retransmits bool
+	// stallsMesh means that the fault stops a proxy, so only the mesh's calls have to wait for its end.
+	stallsMesh bool
+	// random means that chance decides which calls are slow, so medians are compared instead of the slowest calls.
+	random bool
 }
 
 // injector starts a fault, and returns the function that ends it. One of the two must prove that the fault took effect.
@@ -65,26 +71,56 @@ func withPools(others selector) selector {
 }
 
 func faults() []fault {
-	return slices.Concat(networkFaults, hostFaults, applicationFaults, gatewayFaults)
+	all := slices.Concat(networkFaults, hostFaults, applicationFaults, gatewayFaults)
+	for _, f := range all {
+		if f.retransmits {
+			f.name += oldKernelSuffix
+			f.site.oldKernel = true
+			f.short, f.mixed = false, false
+			all = append(all, f)
+		}
+	}
+	return all
 }
 
+// patientSite is for faults that silence the destination. TestUnreachableUpstream covers the default policy in that case.
+var patientSite = siteConfig{patient: true}
+
 var networkFaults = []fault{
-	{name: "outage 3s", duration: 3 * time.Second, inject: filterBoth(dropAll), mixed: true},
-	{name: "outage 15s", duration: 15 * time.Second, inject: filterBoth(dropAll), short: true},
-	{name: "outage 45s", duration: 45 * time.Second, inject: filterBoth(dropAll), mixed: true},
+	{name: "outage 3s", site: patientSite, duration: 3 * time.Second, inject: filterBoth(dropAll), mixed: true, retransmits: true},
+	{name: "outage 15s", site: patientSite, duration: 15 * time.Second, inject: filterBoth(dropAll), short: true, retransmits: true},
+	{name: "outage 45s", site: patientSite, duration: 45 * time.Second, inject: filterBoth(dropAll), mixed: true, retransmits: true},
 	// The kernel sends its last SYN after about a minute.
-	{name: "outage 120s", duration: 120 * time.Second, inject: filterBoth(dropAll), breaks: withPools(in(onset, during))},
-	{name: "outage with full buffers", duration: 15 * time.Second, inject: filterBoth(dropAll), workloads: backlogWorkloads},
-	{name: "outage without servers", duration: 45 * time.Second, inject: together(cutOffServers, filterBoth(dropAll))},
-	{name: "outage and late caller", duration: 33 * time.Second, inject: together(reconnectLast(callerHost), filterBoth(dropAll))},
-	{name: "outage and late destination", duration: 33 * time.Second, inject: together(reconnectLast(destinationHost), filterBoth(dropAll))},
+	{
+		name: "outage 120s", site: patientSite, duration: 120 * time.Second,
+		inject: filterBoth(dropAll), breaks: withPools(in(onset, during)),
+	},
+	{
+		name: "outage with full buffers", site: patientSite, duration: 15 * time.Second,
+		inject: filterBoth(dropAll), workloads: backlogWorkloads, retransmits: true,
+	},
+	{
+		name: "outage without servers", site: patientSite, duration: 45 * time.Second,
+		inject: together(cutOffServers, filterBoth(dropAll)),
+	},
+	{
+		name: "outage and late caller", site: patientSite, duration: 33 * time.Second,
+		inject: together(reconnectLast(callerHost), filterBoth(dropAll)),
+	},
+	{
+		name: "outage and late destination", site: patientSite, duration: 33 * time.Second,
+		inject: together(reconnectLast(destinationHost), filterBoth(dropAll)),
+	},
 	// The first three packets are the SYN, the ACK, and the ClientHello or the start of a request.
-	{name: "outage in handshakes", duration: 9 * time.Second, inject: filterRequests("ct original packets > 3 counter drop"), short: true},
-	{name: "requests dropped", duration: 15 * time.Second, inject: filterRequests(dropAll)},
-	{name: "responses dropped", duration: 15 * time.Second, inject: filterResponses(dropAll)},
+	{
+		name: "outage in handshakes", site: patientSite, duration: 9 * time.Second,
+		inject: filterRequests("ct original packets > 3 counter drop"), short: true, retransmits: true,
+	},
+	{name: "requests dropped", site: patientSite, duration: 15 * time.Second, inject: filterRequests(dropAll), retransmits: true},
+	{name: "responses dropped", site: patientSite, duration: 15 * time.Second, inject: filterResponses(dropAll), retransmits: true},
 	{
 		name: "random loss", duration: 15 * time.Second,
-		inject: filterBoth("numgen random mod 100 < 10 counter drop"), site: siteConfig{reno: true},
+		inject: filterBoth("numgen random mod 100 < 10 counter drop"), site: siteConfig{reno: true}, retransmits: true, random: true,
 	},
 	{name: "firewall forgets flows", duration: 15 * time.Second, inject: forgetFlows("drop"), breaks: withPools(in(throughout))},
 	{
@@ -100,10 +136,14 @@ var networkFaults = []fault{
 	{
 		// A busy machine adds to the delay, and 0.3.0 would then fail calls after its default connect timeout.
 		name: "delay 50ms", duration: 3 * time.Second, inject: delay(50 * time.Millisecond), mixed: true,
-		site: siteConfig{policy: `timeouts = { connect = "1m" }`},
+		site: patientSite,
 	},
-	{name: "delay 1200ms", duration: 9 * time.Second, inject: delay(1200 * time.Millisecond)},
-	{name: "congestion", duration: 9 * time.Second, inject: throttle("2mbit"), site: siteConfig{reno: true}},
+	// This round trip exceeds the default connect timeout.
+	{name: "delay 1200ms", site: patientSite, duration: 9 * time.Second, inject: delay(1200 * time.Millisecond)},
+	{
+		name: "congestion", duration: 9 * time.Second,
+		inject: throttle("2mbit"), site: siteConfig{reno: true}, retransmits: true, random: true,
+	},
 }
 
 var hostFaults = []fault{
@@ -111,15 +151,15 @@ var hostFaults = []fault{
 	{name: "agents killed", duration: 3 * time.Second, inject: killAgents, short: true, mixed: true},
 	{name: "agents restarted", duration: 3 * time.Second, inject: stopAgents},
 	{name: "proxies hot restarted", duration: 3 * time.Second, inject: hotRestartProxies},
-	{name: "caller proxy crashes", duration: 3 * time.Second, inject: crashProxy(callerHost)},
-	{name: "destination proxy crashes", duration: 3 * time.Second, inject: crashProxy(destinationHost)},
+	{name: "caller proxy crashes", duration: 3 * time.Second, inject: crashProxy(callerHost), stallsMesh: true},
+	{name: "destination proxy crashes", duration: 3 * time.Second, inject: crashProxy(destinationHost), stallsMesh: true},
 	{name: "host isolated 50s", duration: 50 * time.Second, inject: isolateDestination},
 	{
-		name: "machine paused", duration: 15 * time.Second,
+		name: "machine paused", site: patientSite, duration: 15 * time.Second,
 		inject: together(isolateDestination, freezeMesh(destinationHost), pauseApp),
 	},
-	{name: "destination frozen", duration: 45 * time.Second, inject: together(freezeMesh(destinationHost), pauseApp)},
-	{name: "caller frozen", duration: 45 * time.Second, inject: freezeMesh(callerHost)},
+	{name: "destination frozen", site: patientSite, duration: 45 * time.Second, inject: together(freezeMesh(destinationHost), pauseApp)},
+	{name: "caller frozen", duration: 45 * time.Second, inject: freezeMesh(callerHost), stallsMesh: true},
 	{name: "firewall reload", duration: 3 * time.Second, inject: reloadFirewalls, site: siteConfig{captured: true}},
 	{
 		name: "few ports", duration: 6 * time.Second, inject: limitPorts, site: siteConfig{onHostAddress: true},
@@ -144,6 +184,7 @@ var applicationFaults = []fault{
 	{name: "app paused 12s", duration: 12 * time.Second, inject: pauseApp, short: true},
 	{name: "app paused 45s", duration: 45 * time.Second, inject: pauseApp},
 	{name: "app accepts slowly", duration: 9 * time.Second, inject: stopAccepting},
+	{name: "app accepts patient callers slowly", site: patientSite, duration: 9 * time.Second, inject: stopAccepting},
 	{name: "app reads slowly", duration: 45 * time.Second, inject: stopReading, workloads: backlogWorkloads, mixed: true},
 	{name: "app closes idle connections", duration: 3 * time.Second, inject: closeIdle("fin"), breaks: withPools(nil)},
 	{name: "app resets idle connections", duration: 3 * time.Second, inject: closeIdle("reset"), breaks: withPools(nil)},

@@ -12,24 +12,24 @@ import (
 )
 
 var (
-	ingressSite = siteConfig{build: buildIngress}
-	egressSite  = siteConfig{build: buildEgress}
+	ingressSite = siteConfig{build: buildIngress, patient: true}
+	egressSite  = siteConfig{build: buildEgress, patient: true}
 	// In peerSite, the mesh gateways run on the caller's and the destination's hosts, so a fault between those hits the gateways' links.
-	peerSite          = siteConfig{build: func(s *site) { buildPeers(s, false) }, peered: true}
-	dedicatedPeerSite = siteConfig{build: func(s *site) { buildPeers(s, true) }, peered: true}
+	peerSite          = siteConfig{build: func(s *site) { buildPeers(s, false) }, peered: true, patient: true}
+	dedicatedPeerSite = siteConfig{build: func(s *site) { buildPeers(s, true) }, peered: true, patient: true}
 
 	dropInHandshakes = filterRequests("ct original packets > 3 counter drop")
 )
 
 var gatewayFaults = []fault{
 	{name: "ingress outage 15s", site: ingressSite, duration: 15 * time.Second, inject: filterBoth(dropAll)},
-	{name: "ingress app paused", site: ingressSite, duration: 12 * time.Second, inject: pauseApp},
+	{name: "ingress app paused", site: siteConfig{build: buildIngress}, duration: 12 * time.Second, inject: pauseApp},
 	{name: "egress outage 6s", site: egressSite, duration: 6 * time.Second, inject: cutOffGateways(destinationHost)},
 	{name: "egress caller cut off", site: egressSite, duration: 9 * time.Second, inject: cutOffGateways(callerHost)},
 	{name: "peer outage 12s", site: peerSite, duration: 12 * time.Second, inject: filterBoth(dropAll)},
 	{name: "peer outage 45s", site: peerSite, duration: 45 * time.Second, inject: filterBoth(dropAll)},
 	{name: "peer outage in handshakes", site: peerSite, duration: 9 * time.Second, inject: dropInHandshakes},
-	{name: "peer gateway frozen", site: peerSite, duration: 9 * time.Second, inject: freezeMesh(destinationHost)},
+	{name: "peer gateway frozen", site: peerSite, duration: 9 * time.Second, inject: freezeMesh(destinationHost), stallsMesh: true},
 	{name: "peer caller cut off", site: dedicatedPeerSite, duration: 9 * time.Second, inject: cutOffGateways(callerHost)},
 	{name: "peer destination cut off", site: dedicatedPeerSite, duration: 9 * time.Second, inject: cutOffGateways(destinationHost)},
 }
@@ -57,7 +57,10 @@ func buildIngress(s *site) {
 	defineServices(s.destination, "")
 	s.Meshctl("intention", "allow", "*", "*")
 
+	// All clients share one address, and together they exceed a client's connection limit while calls wait.
 	var gateway strings.Builder
+	gateway.WriteString("per_client { exempt = [\"127.0.0.1\"] }\n")
+
 	for _, to := range services {
 		protocol, hosts := "http", `["app"]`
 		switch to {
@@ -73,7 +76,7 @@ func buildIngress(s *site) {
 
 	s.Apply("gateway \"edge\" {\n" + gateway.String() + "}")
 	s.caller.DefineService("edge", "gateway {}")
-	s.caller.DefineService("web", upstreamBlock("", udpService))
+	s.caller.DefineService("web", s.upstreamBlock("", udpService))
 }
 
 // buildEgress makes the application an external service behind an egress gateway.
@@ -104,7 +107,7 @@ func buildPeers(s *site, dedicated bool) {
 	var exports, upstreams strings.Builder
 	for _, to := range services {
 		fmt.Fprintf(&exports, "export %q { to = [\"home\"] }\n", to.name)
-		upstreams.WriteString(upstreamBlock("far:", to))
+		upstreams.WriteString(s.upstreamBlock("far:", to))
 	}
 
 	peer.Apply(exports.String())
@@ -123,10 +126,16 @@ func defineServices(host *meshtest.Host, settings string) {
 	}
 }
 
-func upstreamBlock(prefix string, to service) string {
+// upstreamBlock repeats a patient site's timeout, because service policies don't apply to a peer mesh's services.
+func (s *site) upstreamBlock(prefix string, to service) string {
 	protocol := "tcp"
 	if to.wire == wireUDP {
 		protocol = "udp"
 	}
-	return fmt.Sprintf("upstream %q {\nlocal_port = %d\nprotocol = %q\n}\n", prefix+to.name, to.port, protocol)
+
+	timeouts := ""
+	if s.config.patient && to.wire != wireUDP {
+		timeouts = patientTimeouts
+	}
+	return fmt.Sprintf("upstream %q {\nlocal_port = %d\nprotocol = %q\n%s\n}\n", prefix+to.name, to.port, protocol, timeouts)
 }

@@ -3,6 +3,7 @@
 package differential_test
 
 import (
+	"bufio"
 	"errors"
 	"fmt"
 	"hash/crc32"
@@ -46,12 +47,25 @@ func (a *app) operate(operation, peer string, input io.Reader, output io.Writer)
 		<-a.wakeups(argument)
 		<-a.wakeups(argument)
 		_, err = io.WriteString(output, greeting)
+	case "commands":
+		err = a.runCommands(peer, input, output)
 	case "reset":
 		err = errors.New("the client asked for a reset")
 	default:
 		err = a.control(name, argument)
 	}
 	return err
+}
+
+// runCommands runs one operation per line, as a database does on a pooled connection.
+func (a *app) runCommands(peer string, input io.Reader, output io.Writer) error {
+	lines := bufio.NewScanner(input)
+	for lines.Scan() {
+		if err := a.operate(lines.Text(), peer, strings.NewReader(""), output); err != nil {
+			return err
+		}
+	}
+	return lines.Err()
 }
 
 // control runs an operation that changes the application's behavior.

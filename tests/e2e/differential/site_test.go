@@ -13,10 +13,14 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/machines"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
+	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
 // capturedUser is the ID of the user whose connections are captured.
 const capturedUser = 65534
+
+// patientTimeouts is the setting of a patient site. A direct connection attempt lasts about as long.
+const patientTimeouts = `timeouts = { connect = "2m" }`
 
 // siteConfig describes how a site differs from the defaults.
 type siteConfig struct {
@@ -24,8 +28,12 @@ type siteConfig struct {
 	build func(*site)
 
 	caller, destination meshtest.HostConfig
-	// policy is the body of a service policy for each service.
-	policy string
+	// server is the release that the server starts with.
+	server programs.Release
+	// patient sets a long timeouts.connect for each service, so that new calls wait through an outage.
+	patient bool
+	// oldKernel denies the proxies the socket options of Linux 6.15.
+	oldKernel bool
 	// captured sends TCP traffic into the mesh with traffic capture, instead of upstreams.
 	captured bool
 	// peered means that build puts the destination in a peer mesh.
@@ -55,7 +63,16 @@ func startSite(t *testing.T, config siteConfig) *site {
 		config.destination.ProxyHCL = `user = "root"`
 	}
 
-	s := &site{Mesh: meshtest.Start(t, meshtest.Config{Namespaces: true}), t: t, config: config}
+	if config.oldKernel {
+		wrapper := []string{check.Must(os.Executable()), oldKernelArgument}
+		config.caller.ProxyWrapper = wrapper
+		config.destination.ProxyWrapper = wrapper
+	}
+
+	mesh := meshtest.Start(t, meshtest.Config{Namespaces: true, ServerReleases: []programs.Release{config.server}})
+	s := &site{Mesh: mesh, t: t, config: config}
+	s.applyPolicies()
+
 	s.caller = s.Join("caller", config.caller)
 	if config.build != nil {
 		config.build(s)
@@ -73,10 +90,6 @@ func startSite(t *testing.T, config siteConfig) *site {
 
 	s.Meshctl("intention", "allow", "*", "*")
 	for _, service := range services {
-		if config.policy != "" {
-			s.Apply(fmt.Sprintf("service_policy %q { %s }", service.name, config.policy))
-		}
-
 		settings := fmt.Sprintf("port = %d\n%s\n", service.port, service.settings)
 		if config.onHostAddress {
 			settings += fmt.Sprintf("address = %q", s.destination.Machine.Address)
@@ -89,7 +102,29 @@ func startSite(t *testing.T, config siteConfig) *site {
 		s.enableCapture()
 	}
 	s.awaitServices()
+
+	if config.oldKernel {
+		s.requireStandardRTO()
+	}
 	return s
+}
+
+func (s *site) applyPolicies() {
+	var manifest strings.Builder
+	for _, service := range services {
+		var settings []string
+		if service == tcpMuxService {
+			settings = append(settings, "multiplex = true")
+		}
+		if s.config.patient {
+			settings = append(settings, patientTimeouts)
+		}
+
+		if len(settings) > 0 {
+			fmt.Fprintf(&manifest, "service_policy %q {\n%s\n}\n", service.name, strings.Join(settings, "\n"))
+		}
+	}
+	s.Apply(manifest.String())
 }
 
 func (s *site) hosts() []*meshtest.Host { return []*meshtest.Host{s.caller, s.destination} }

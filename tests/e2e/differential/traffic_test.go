@@ -47,8 +47,9 @@ var errUnfinished = errors.New("still waiting for a response")
 
 // task is one call or session.
 type task struct {
-	cell cell
-	done chan struct{}
+	cell    cell
+	started time.Time
+	done    chan struct{}
 	// These are valid once done is closed.
 	err      error
 	finished time.Time
@@ -127,7 +128,7 @@ func (tr *traffic) startCalls(ctx context.Context, now phase) {
 }
 
 func (tr *traffic) start(c cell, work func() error) *task {
-	started := &task{cell: c, done: make(chan struct{})}
+	started := &task{cell: c, started: time.Now(), done: make(chan struct{})}
 	tr.tasks = append(tr.tasks, started)
 
 	go func() {

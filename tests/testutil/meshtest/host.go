@@ -48,6 +48,8 @@ type HostConfig struct {
 	ProxyFlags []string
 	// ProxyDescriptors limits the proxy's open files. Zero inherits the test's limit.
 	ProxyDescriptors int
+	// ProxyWrapper is a command that runs the proxy. See [Process.Wrapper].
+	ProxyWrapper []string
 }
 
 // Host is a machine with an agent and a proxy.
@@ -106,8 +108,9 @@ func (m *Mesh) AddHost(machine *machines.Host, config HostConfig) *Host {
 		host.Proxy.args = append(host.Proxy.args, "--metrics", metrics)
 	}
 	host.Proxy.args = append(host.Proxy.args, config.ProxyFlags...)
+	host.Proxy.Wrapper = config.ProxyWrapper
 	if config.ProxyDescriptors > 0 {
-		host.Proxy.Wrapper = []string{"prlimit", fmt.Sprint("--nofile=", config.ProxyDescriptors)}
+		host.Proxy.Wrapper = append([]string{"prlimit", fmt.Sprint("--nofile=", config.ProxyDescriptors)}, config.ProxyWrapper...)
 	}
 
 	check.NoError(m.t, os.MkdirAll(machine.Path("services.d"), 0o755))
@@ -130,6 +133,9 @@ func (h *Host) Configure(config HostConfig) {
 
 	h.Machine.Write(fmt.Sprintf(agentHCL, h.Machine.Name, h.Machine.Dir, proxy)+agent+"\n", 0o600, "agent.hcl")
 }
+
+// MeshAddress returns the address that other proxies connect to.
+func (h *Host) MeshAddress() string { return fmt.Sprint(h.Machine.Address, ":", h.meshPort) }
 
 // ConfigFile returns the path of the agent's configuration file.
 func (h *Host) ConfigFile() string { return h.Machine.Path("agent.hcl") }
