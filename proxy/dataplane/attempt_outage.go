@@ -63,7 +63,7 @@ type outageWait struct {
 	lease    time.Time // the initial value of until; other calls read it
 	explicit bool      // until comes from timeouts.connect
 	waiting  bool      // the call has run out of instances, and was allowed to wait
-	shed     bool      // it got no slot, so until is only one connect timeout after its start
+	shed     bool      // it got no slot, so it waits for only one connect timeout
 	pausing  bool      // it is between two rounds of attempts
 
 	// endpoint is the latest one that timed out in this round, or nil. It belongs to the destination to.
@@ -130,8 +130,11 @@ func (w *routeState) awaitOutage(o attemptOutcome, now time.Time) (action, time.
 	case outage.endpoint.links.Attempts.ConnectedWithin(now.Sub(outage.began)): // only this call's packets were lost
 		return w.startOver(o, now)
 	case !w.route.waiters.take(&outage.lease, now):
-		// The call may have joined another call's attempt just before that failed, as HTTP/2 requests do.
-		outage.shed, outage.until = true, w.firstAttempt.Add(outage.endpoint.key.connect)
+		// One timeout may be an accident, and HTTP/2 requests can join an attempt just before it fails. So the call gets a whole
+		// connect timeout of the silence.
+		silence := min(now.Sub(w.firstAttempt), outage.endpoint.links.Attempts.SilentFor())
+
+		outage.shed, outage.until = true, earlier(outage.lease, now.Add(outage.endpoint.setupAllowance()-silence))
 		if passed(outage.until, now) {
 			return outage.fail()
 		}
@@ -181,11 +184,14 @@ func (w *routeState) connectBy(e *endpoint) time.Time {
 	case w.outage != nil && w.outage.waiting:
 		return w.outage.until
 	case w.to.patience == 0 && w.route.waiters.inUse(w.now) && e.links.Attempts.Silent():
-		return w.now.Add(e.key.connect) // the waiting calls give a slow path or handshake more time
+		return w.now.Add(e.setupAllowance()) // the waiting calls give a slow path or handshake more time
 	default:
 		return time.Time{}
 	}
 }
+
+// setupAllowance returns one connect timeout, plus the round trips for TCP, TLS and a receipt.
+func (e *endpoint) setupAllowance() time.Duration { return e.key.connect + 3*e.links.RoundTrip() }
 
 func (o *outageWait) fail() (action, time.Duration) {
 	if o.shed {
@@ -202,6 +208,10 @@ func (o *outageWait) poll(now time.Time) (action, time.Duration) {
 
 // worthwhile reports whether the call should keep waiting.
 func (o *outageWait) worthwhile(call attemptOutcome, now time.Time) bool {
+	if o.shed && o.endpoint.links.Attempts.ConnectedWithin(now.Sub(o.began)) { // the silence is over
+		o.shed, o.until = false, o.lease
+	}
+
 	// A request fails just before its deadline, because the connection error says more than a timeout would.
 	if call.stayOnRoute || call.clientLeft || passed(o.until, now) || passed(call.deadline, now.Add(2*outagePoll)) {
 		return false

@@ -100,15 +100,15 @@ func TestLostAttemptsAreRepeatedWhileOthersConnect(t *testing.T) {
 	})
 }
 
-// HTTP/2 requests share one attempt, which can fail right after they have joined it.
-func TestEveryCallGetsAWholeConnectTimeout(t *testing.T) {
+// A stall can make all of a burst's attempts time out together, and HTTP/2 requests share one attempt.
+func TestOneTimeoutFailsNoCall(t *testing.T) {
 	t.Parallel()
 
 	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{nobody(t)}, intention: allow()})
 
 	synctest.Test(t, func(t *testing.T) {
 		start := time.Now()
-		network := func(string, time.Duration) (time.Duration, bool) { return time.Millisecond, time.Now().After(start) }
+		network := func(string, time.Duration) (time.Duration, bool) { return time.Second, time.Now().After(start) }
 
 		var calls sync.WaitGroup
 		for range 10 {

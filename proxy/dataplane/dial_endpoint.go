@@ -175,10 +175,10 @@ func (m *meshDialer) linkTarget(s *snapshot, e *endpoint) link.Target {
 	key := &e.key
 	target := link.Target{
 		Source: key.source, Service: key.service, Cluster: key.Cluster, Node: key.Node, Address: key.address, ServerName: key.serverName,
-		Leaf: s.leaves[key.source], Dialer: m.dialer, Relayed: key.relayed,
+		Leaf: s.leaves[key.source], Dialer: m.dialer, DefaultTimeout: key.connect == m.dialer.Timeout, Relayed: key.relayed,
 	}
 
-	if key.connect != m.dialer.Timeout {
+	if !target.DefaultTimeout {
 		target.Dialer = &dial.Dialer{Log: m.dialer.Log, Timeout: key.connect}
 	}
 

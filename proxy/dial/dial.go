@@ -16,8 +16,10 @@ const (
 	// firstTry is the timeout of the first connection attempt. The kernel retransmits a lost SYN after 1 s (RFC 6298, section 2.1),
 	// which is the whole connect timeout, so without a second attempt one lost packet would fail the connection.
 	firstTry = 300 * time.Millisecond
-	// maxTries bounds the attempts for one address. More than two are made only if this process got no CPU time.
-	maxTries = 4
+	// longestTry limits each later attempt. A new one resets the kernel's backoff, which would otherwise outlast an outage.
+	longestTry = 4 * time.Second
+	// starvedTries is how many attempts may follow the timeout if this process gets no CPU time.
+	starvedTries = 2
 	// HostTimeout bounds a connection to a host that is given by name, the lookup included.
 	HostTimeout = 3 * time.Second
 	// hostStagger is how long to wait for one address of a host before trying the next in parallel (RFC 8305, section 5, recommends
@@ -105,7 +107,7 @@ func (d *Dialer) try(ctx context.Context, attempt func(timeout time.Duration) (*
 	if timeout > 2*firstTry {
 		timeout, rest = firstTry, timeout-firstTry
 	}
-	for range maxTries {
+	for extra := 0; extra <= starvedTries; {
 		began := time.Now()
 		conn, err = attempt(timeout)
 		took := time.Since(began)
@@ -115,10 +117,17 @@ func (d *Dialer) try(ctx context.Context, attempt func(timeout time.Duration) (*
 		// An attempt that returns late wasn't waiting all that time, and the peer may have responded.
 		starved := took > timeout+firstTry/2
 		if rest > 0 {
-			timeout, rest = rest, 0
-		} else if !starved {
+			timeout = min(rest, longestTry)
+			rest -= timeout
+
+			continue
+		}
+
+		if !starved {
 			break
 		}
+
+		extra++
 	}
 	return conn, err
 }

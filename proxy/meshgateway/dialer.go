@@ -31,10 +31,12 @@ type dialer struct {
 	address      string
 	ours, theirs linkPool
 	dialing      int
-	down         bool // one attempt at a time
+	down         bool // one attempt at a time, or one per pingInterval while they hang
 	refused      bool // whether the latest attempt found the port closed
 	pause        time.Duration
 	notBefore    time.Time
+
+	lastAttempt, lastSuccess time.Time
 }
 
 // linkPool counts the links of one direction that are idle, or being dialed.
@@ -74,7 +76,8 @@ func (g *Gateway) refill(ctx context.Context, p *peer, d *dialer, now time.Time)
 		if now.Sub(s.short) > shrinkAfter {
 			s.wanted, s.short = max(s.wanted/2, minSpare), now
 		}
-		for ; s.spare < s.wanted && (!d.down || d.dialing == 0); s.spare++ {
+		for ; s.spare < s.wanted && (!d.down || d.dialing == 0 || now.Sub(d.lastAttempt) >= pingInterval); s.spare++ {
+			d.lastAttempt = now
 			d.dialing++
 			l := &link{gateway: g, peer: p, dialer: d, opens: s == &d.ours, counted: true}
 			g.tasks.Go(func() { l.dial(ctx) })
@@ -86,7 +89,9 @@ func (g *Gateway) refill(ctx context.Context, p *peer, d *dialer, now time.Time)
 func (l *link) dial(ctx context.Context) {
 	g, d := l.gateway, l.dialer
 	g.metrics.dials.WithLabelValues(l.peer.name).Inc()
+	start := time.Now()
 	cs, err := l.connect(ctx)
+	timedOut := isTimeout(err)
 	if l.socket != nil {
 		defer func() { _ = l.socket.Close() }()
 	}
@@ -94,20 +99,22 @@ func (l *link) dial(ctx context.Context) {
 	defer g.mu.Unlock()
 	d.refused = errors.Is(err, syscall.ECONNREFUSED)
 	if d.dialing--; err == nil {
-		d.down, l.peer.failure = false, ""
+		d.down, d.lastSuccess, l.peer.failure = false, time.Now(), ""
 		g.wake()
 		g.mu.Unlock()
 		err = l.run(ctx, cs)
 		g.mu.Lock()
 	}
-	if l.uncount(); err == nil {
+	if l.uncount(); err == nil || timedOut && d.lastSuccess.After(start) {
 		return
 	}
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		err = op.Err // omit the local port, which differs each time
 	}
 	d.down, l.peer.failure = true, fmt.Sprintf("%s: %.200s", d.address, err)
-	if now := time.Now(); now.After(d.notBefore) { // links that fail together count as one failure
+
+	// Links that fail together count as one failure. A timeout has been a pause already, and calls fail until the next success.
+	if now := time.Now(); now.After(d.notBefore) && !timedOut {
 		d.pause = retry.Double(d.pause, firstPause, maxPause)
 		d.notBefore = now.Add(retry.EqualJitter(d.pause))
 	}

@@ -34,8 +34,8 @@ var ErrOverflow = errors.New("too many pending connections to the service")
 type Attempts struct {
 	slots chan struct{}
 
-	silentUntil, patientUntil, connectedAt moment
-	lastTimeout                            atomic.Pointer[error]
+	silentSince, silentUntil, patientUntil, connectedAt moment
+	lastTimeout                                         atomic.Pointer[error]
 }
 
 // moment is an atomic point in monotonic time. The zero value is in the distant past.
@@ -80,6 +80,10 @@ func (a *Attempts) Record(err error) {
 		a.silentUntil.set(0)
 	case IsLocalFailure(err):
 	case IsTimeout(err):
+		if !a.Silent() {
+			a.silentSince.set(0)
+		}
+
 		a.silentUntil.set(silenceLifetime)
 		a.lastTimeout.Store(new(err))
 	default:
@@ -89,6 +93,11 @@ func (a *Attempts) Record(err error) {
 
 // Silent reports whether the latest attempt has timed out, and was recent.
 func (a *Attempts) Silent() bool { return a.silentUntil.after(0) }
+
+// SilentFor returns the time since the first of the latest series of timeouts.
+func (a *Attempts) SilentFor() time.Duration {
+	return time.Duration(sock.Nanotime() - a.silentSince.nanotime.Load())
+}
 
 // LastTimeout returns the error for a call that has stopped waiting for an attempt. The latest timeout says which step hangs.
 func (a *Attempts) LastTimeout() error {

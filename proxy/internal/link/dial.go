@@ -25,6 +25,8 @@ import (
 )
 
 const (
+	// slowRoundTrip is the round-trip time from which ordinary jitter can exceed the default connect timeout.
+	slowRoundTrip = 200 * time.Millisecond
 	// gatewayFallbackTime is how long an endpoint at a peer is reached through gateways after a direct connection has failed.
 	gatewayFallbackTime = time.Minute
 	// relayRetryInterval is the minimum duration of a connection attempt while calls wait for an outage between meshes to end.
@@ -116,12 +118,25 @@ func (e *Endpoint) dialRelayed(ctx context.Context, via *proxy.Peer, alpn string
 
 // currentDialer returns the dialer for the next connection to the endpoint or its mesh gateway.
 func (e *Endpoint) currentDialer() *dial.Dialer {
-	if !e.Attempts.hasWaiters() {
+	timeout := e.Dialer.Timeout
+	if e.Attempts.hasWaiters() || e.slowPath() {
+		timeout = max(timeout, patientConnectTimeout)
+	}
+
+	if timeout == e.Dialer.Timeout {
 		return e.Dialer
 	}
 
-	return &dial.Dialer{Log: e.Dialer.Log, Timeout: max(e.Dialer.Timeout, patientConnectTimeout)}
+	return &dial.Dialer{Log: e.Dialer.Log, Timeout: timeout}
 }
+
+// slowPath reports whether the default connect timeout is too tight for the latest round trip.
+func (e *Endpoint) slowPath() bool {
+	return e.DefaultTimeout && e.RoundTrip() >= slowRoundTrip
+}
+
+// RoundTrip returns the round-trip time of the latest connection, or 0.
+func (e *Endpoint) RoundTrip() time.Duration { return time.Duration(e.roundTrip.Load()) }
 
 // newConn wraps a new connection that will carry alpn, and records its round trip.
 func (e *Endpoint) newConn(tc *net.TCPConn, alpn string, viaGateway bool) *Conn {
@@ -134,9 +149,9 @@ func (e *Endpoint) newConn(tc *net.TCPConn, alpn string, viaGateway bool) *Conn 
 	d := &Conn{Conn: sock.New(tc), registry: m.Dialed, Endpoint: e, ViaGateway: viaGateway, Datagrams: alpn == UDP}
 	d.Liveness = m.Liveness.WatchDialed(d.Conn, path)
 
-	distant := viaGateway || m.distant(d.AckState().RTT)
-	e.Distant.Store(distant)
-	e.near.Store(!distant)
+	roundTrip := max(d.AckState().RTT, 1)
+	e.Distant.Store(viaGateway || m.distant(roundTrip))
+	e.roundTrip.Store(int64(roundTrip))
 
 	return d
 }

@@ -29,8 +29,9 @@ type Target struct {
 	Address, ServerName string
 	// Leaf is the source's certificate, for calls that outlive its registration. It may be nil.
 	Leaf *ca.Leaf
-	// Dialer has the connect timeout.
-	Dialer *dial.Dialer
+	// Dialer has the connect timeout. DefaultTimeout lets a slow path extend it.
+	Dialer         *dial.Dialer
+	DefaultTimeout bool
 	// Relayed is set if the instance can be reached only through mesh gateways.
 	Relayed bool
 
@@ -54,7 +55,7 @@ type Endpoint struct {
 	kept         keptPool
 	sessions     *multiplex.Group // nil unless the service has opted in
 	requestLinks atomic.Int32     // dedicated HTTP/1.1 links that are open or being dialed
-	near         atomic.Bool      // the opposite of Distant, except that both are false before the first connection
+	roundTrip    atomic.Int64
 	// expires is the earliest expiry of a certificate that the instance has presented, in Unix seconds, or 0.
 	expires atomic.Int64
 	// viaGatewayUntil is the time until which mesh gateways are used instead of the address, in Unix nanoseconds.

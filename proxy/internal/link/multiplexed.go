@@ -95,7 +95,7 @@ func (e *Endpoint) openChannel(ctx context.Context, alpn string, group *multiple
 		if err != nil || !stream.Auth().Multiplexed {
 			return stream, err
 		}
-	} else if !seat.Await(ctx, unknownPathPatience) && e.near.Load() {
+	} else if !seat.Await(ctx, unknownPathPatience) && e.RoundTrip() > 0 && !e.Distant.Load() {
 		seat.Await(ctx, min(shortPathPatience, e.Dialer.Timeout/4))
 	}
 
