@@ -180,7 +180,7 @@ func (t *connTable) scheduleClose(ctx context.Context, c *connection, now time.T
 
 // tryClose closes a connection if this is a good moment or the last one, and otherwise sets its timer again.
 func (t *connTable) tryClose(ctx context.Context, c *connection, schedule *closeSchedule) {
-	if !t.live.has(c) || !c.dueToClose(schedule, time.Now()) {
+	if !t.live.Has(c) || !c.dueToClose(schedule, time.Now()) {
 		return
 	}
 	reason := schedule.window.reason
@@ -232,7 +232,7 @@ func (p *Plane) CloseBy(ctx context.Context, deadline time.Time) (start time.Tim
 		return now
 	}
 	t.shutdownWindow = t.shutdownWindow.earlier(closeWindow{reason: ReasonDraining, from: now.Add(deadline.Sub(now) / 2), until: deadline})
-	for _, c := range t.live.all() {
+	for _, c := range t.live.All() {
 		t.scheduleClose(ctx, c, now, p.plan.current())
 	}
 	return t.shutdownWindow.from

@@ -117,15 +117,15 @@ func (p *Plane) serveKeptLink(ctx context.Context, l *inboundLink, begun *snapsh
 func (p *Plane) nextSession(ctx context.Context, l *inboundLink) (session *meshlink.Session, s *snapshot, next *share.Permit) {
 	l.idleAtAge.Store(int64(time.Since(l.auth.Opened)))
 	idle := &p.conns.idleLinks
-	idle.add(l) // first, so that a concurrent plan change or drain either finds the link, or is seen below
+	idle.Add(l) // first, so that a concurrent plan change or drain either finds the link, or is seen below
 	now := time.Now()
-	wanted := !p.shutdown.draining.Load() && idle.len() <= maxIdleInboundLinks && l.reusable(now, p.plan.current())
+	wanted := !p.shutdown.draining.Load() && idle.Len() <= maxIdleInboundLinks && l.reusable(now, p.plan.current())
 	if p.shutdown.ended.Load() || !wanted && !l.sending() {
-		idle.remove(l)
+		idle.Remove(l)
 		return nil, nil, nil
 	}
 	session, err := l.auth.Frames.Accept(now.Add(inboundLinkIdle))
-	if !idle.remove(l) || err != nil {
+	if !idle.Remove(l) || err != nil {
 		return nil, nil, nil
 	}
 	if s = p.plan.current(); !l.reusable(time.Now(), s) {
@@ -140,8 +140,8 @@ func (p *Plane) nextSession(ctx context.Context, l *inboundLink) (session *meshl
 
 // closeIdleLinks closes the idle inbound links for which keep returns false.
 func (t *connTable) closeIdleLinks(keep func(*inboundLink) bool) {
-	for _, l := range t.idleLinks.all() {
-		if !keep(l) && t.idleLinks.remove(l) { // otherwise, a session has just started
+	for _, l := range t.idleLinks.All() {
+		if !keep(l) && t.idleLinks.Remove(l) { // otherwise, a session has just started
 			l.auth.Frames.Close()
 		}
 	}

@@ -23,7 +23,7 @@ func (t *connTable) resetLostConns(ctx context.Context, now time.Time, config *p
 	})
 
 	// Sessions come first, so that each is closed with a reason before its link is.
-	for _, c := range t.live.all() {
+	for _, c := range t.live.All() {
 		if c.lost(now, &nodes) {
 			c.abort(ctx, ReasonLost)
 		}
@@ -33,7 +33,7 @@ func (t *connTable) resetLostConns(ctx context.Context, now time.Time, config *p
 		d.Cut(string(ReasonLost))
 	}
 
-	for _, l := range t.multiplexedLinks.all() {
+	for _, l := range t.multiplexedLinks.All() {
 		if nodes.acceptedLost(now, l.auth) {
 			l.auth.AnnounceCut(string(ReasonLost))
 			sock.Reset(l.socket)

@@ -37,8 +37,8 @@ func (p *Plane) serveMultiplexedLink(ctx context.Context, inbound *inboundLink, 
 	// Its channels are charged, so the link must not also take a session's place.
 	permitOf(ctx).SetYielded(p.listeners.halfEmpty(l.listener))
 
-	p.conns.multiplexedLinks.add(l) // first, so that a concurrent drain either finds the link, or is seen below
-	defer p.conns.multiplexedLinks.remove(l)
+	p.conns.multiplexedLinks.Add(l) // first, so that a concurrent drain either finds the link, or is seen below
+	defer p.conns.multiplexedLinks.Remove(l)
 	if p.shutdown.draining.Load() {
 		l.channels.Drain()
 	}
@@ -113,7 +113,7 @@ func (l *multiplexedLink) wanted(now time.Time, s *snapshot) bool {
 // reviewMultiplexedLinks resets the links whose certificates are no longer valid, and drains those that shouldn't get new channels. Call
 // it after their channels have been reviewed, so that each of those is closed with its own reason.
 func (t *connTable) reviewMultiplexedLinks(now time.Time, s *snapshot, rootsChanged bool, known link.Verdicts) {
-	for _, l := range t.multiplexedLinks.all() {
+	for _, l := range t.multiplexedLinks.All() {
 		if reason := l.review(now, s, rootsChanged, known); reason != "" {
 			l.auth.AnnounceCut(string(reason))
 			sock.Reset(l.socket)
@@ -135,7 +135,7 @@ func (l *multiplexedLink) review(now time.Time, s *snapshot, rootsChanged bool, 
 
 // drainMultiplexedLinks asks the callers to move their requests to other connections.
 func (t *connTable) drainMultiplexedLinks() {
-	for _, l := range t.multiplexedLinks.all() {
+	for _, l := range t.multiplexedLinks.All() {
 		l.channels.Drain()
 	}
 }

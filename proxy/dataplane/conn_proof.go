@@ -91,7 +91,7 @@ func (l *leavingCount) update(s *snapshot, conns *connTable) (n int) {
 			n++
 		}
 	}
-	for _, c := range conns.live.all() {
+	for _, c := range conns.live.All() {
 		if proof := c.auth().Proof(); proof.AtDestination() { // the others are among the dialed ones
 			count(proof)
 		}
@@ -112,7 +112,7 @@ const maxOffers = 250
 // runs in the sweep rather than in Apply, because by then the pools have closed their idle connections with the old certificate.
 func (t *connTable) renewLinks(now time.Time, s *snapshot) {
 	offers := 0
-	for _, c := range t.live.all() {
+	for _, c := range t.live.All() {
 		if auth := c.pollLink(); c.direction == flow.Inbound && offers < maxOffers && auth.OfferRenewal(now, s.trust()) {
 			offers++
 		}

@@ -116,7 +116,7 @@ func (f *flowCounter) trafficOf(c *connection) *meter.TCPCounter {
 // countSessions returns the number of open TCP sessions for each link, as an encoded table.
 func countSessions(conns *connTable) []byte {
 	open := meter.OpenSessions{}
-	for _, c := range conns.live.all() {
+	for _, c := range conns.live.All() {
 		if c.usage.Open.Load() {
 			open.Add(sessionLink(c), c.direction)
 		}

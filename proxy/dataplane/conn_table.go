@@ -2,13 +2,12 @@ package dataplane
 
 import (
 	"context"
-	"maps"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/internal/link"
+	"github.com/meshd/meshd/proxy/internal/syncset"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -17,12 +16,12 @@ import (
 type connTable struct {
 	telemetry *telemetry
 
-	live     set[*connection] // accepted connections, and UDP links
-	dialed   link.Registry    // to other proxies, including pooled connections
-	external link.Registry    // to hosts outside the mesh
+	live     syncset.Set[*connection] // accepted connections, and UDP links
+	dialed   link.Registry            // to other proxies, including pooled connections
+	external link.Registry            // to hosts outside the mesh
 
-	idleLinks        set[*inboundLink]     // accepted TCP links that are between sessions
-	multiplexedLinks set[*multiplexedLink] // accepted links whose channels are in live
+	idleLinks        syncset.Set[*inboundLink]     // accepted TCP links that are between sessions
+	multiplexedLinks syncset.Set[*multiplexedLink] // accepted links whose channels are in live
 
 	shutdownWindow closeWindow // set by Plane.CloseBy; Plane.mu guards it
 	shutdownCuts   cutCount
@@ -37,12 +36,12 @@ func (t *connTable) newConnection(direction flow.Direction) *connection {
 
 // enter puts a connection in the table. From then on, a change of plan finds it.
 func (t *connTable) enter(c *connection) {
-	t.live.add(c)
+	t.live.Add(c)
 	t.telemetry.metrics.Open[c.direction].Inc()
 }
 
 func (t *connTable) leave(c *connection) {
-	t.live.remove(c)
+	t.live.Remove(c)
 	t.telemetry.metrics.Open[c.direction].Dec()
 }
 
@@ -50,7 +49,7 @@ func (t *connTable) leave(c *connection) {
 func (t *connTable) review(ctx context.Context, now time.Time, s *snapshot, rootsChanged bool) int {
 	cut := 0
 	known := link.Verdicts{}
-	for _, c := range t.live.all() {
+	for _, c := range t.live.All() {
 		reason, streams := c.review(now, s)
 		cut += streams
 		if reason == "" && (rootsChanged || len(s.config.Bundle.Revoked()) > 0) {
@@ -83,7 +82,7 @@ func (t *connTable) reviewDialed(now time.Time, s *snapshot, rootsChanged bool, 
 
 // abortAll closes all connections at shutdown, and returns their number.
 func (t *connTable) abortAll(ctx context.Context) (cut int) {
-	for _, c := range t.live.all() {
+	for _, c := range t.live.All() {
 		if c.abort(ctx, ReasonDraining) {
 			cut++
 		}
@@ -98,49 +97,4 @@ func (t *connTable) closeDialed() {
 		}
 		sock.Reset(d)
 	}
-}
-
-// set is a set of live connections. It is safe for concurrent use, and takes its lock when a connection starts and ends, not per
-// request. The zero set is empty.
-type set[T comparable] struct {
-	mu    sync.Mutex
-	items map[T]struct{}
-}
-
-func (s *set[T]) add(item T) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.items == nil {
-		s.items = map[T]struct{}{}
-	}
-	s.items[item] = struct{}{}
-}
-
-// remove deletes item, and reports whether it was in the set. Of several concurrent calls, only one returns true.
-func (s *set[T]) remove(item T) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	_, found := s.items[item]
-	delete(s.items, item)
-	return found
-}
-
-func (s *set[T]) has(item T) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	_, found := s.items[item]
-	return found
-}
-
-func (s *set[T]) len() int {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return len(s.items)
-}
-
-// all returns a copy of what is in the set now.
-func (s *set[T]) all() []T {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return slices.Collect(maps.Keys(s.items))
 }

@@ -5,7 +5,7 @@ import "time"
 // DueToClose returns how many connections have a gradual close scheduled, and how many of those would be closed at the given time if
 // they stayed silent until then.
 func DueToClose(p *Plane, at time.Time) (scheduled, due int) {
-	for _, c := range p.conns.live.all() {
+	for _, c := range p.conns.live.All() {
 		c.mu.Lock()
 		if c.closing != nil {
 			scheduled++
@@ -21,7 +21,7 @@ func DueToClose(p *Plane, at time.Time) (scheduled, due int) {
 // CloseDeadlines returns the deadlines of all scheduled closes.
 func CloseDeadlines(p *Plane) map[int64]bool {
 	all := map[int64]bool{}
-	for _, c := range p.conns.live.all() {
+	for _, c := range p.conns.live.All() {
 		c.mu.Lock()
 		if c.closing != nil {
 			all[c.closing.deadline.UnixNano()] = true
@@ -33,7 +33,7 @@ func CloseDeadlines(p *Plane) map[int64]bool {
 
 // AwaitLinkWrites waits for the writes that are in progress on links, because a cut isn't announced during one.
 func AwaitLinkWrites(p *Plane) {
-	for _, c := range p.conns.live.all() {
+	for _, c := range p.conns.live.All() {
 		if auth := c.auth(); auth != nil {
 			_, _ = auth.TLS.Write(nil)
 		}
@@ -63,7 +63,7 @@ func BackdateRemovals(p *Plane, by time.Duration) {
 			*left = left.Add(-by)
 		}
 	}
-	for _, c := range p.conns.live.all() {
+	for _, c := range p.conns.live.All() {
 		c.mu.Lock()
 		backdate(&c.left)
 		for r := c.requests; r != nil; r = r.after {

@@ -11,7 +11,7 @@ const MaxIdleLinks = link.MaxIdle
 
 // IdleLinks returns the number of kept links between sessions, in both directions.
 func IdleLinks(p *Plane) int {
-	n := p.conns.idleLinks.len()
+	n := p.conns.idleLinks.Len()
 	for _, d := range p.conns.dialed.All() {
 		if d.Pooled() {
 			n++
@@ -48,15 +48,15 @@ func SetHandshakeTimeout(p *Plane, timeout time.Duration) { p.links.HandshakeTim
 
 // CopyIdleLink adds n copies of one of a destination's idle links, as stand-ins for links from other callers.
 func CopyIdleLink(p *Plane, n int) (remove func()) {
-	l := p.conns.idleLinks.all()[0]
+	l := p.conns.idleLinks.All()[0]
 	copies := make([]inboundLink, n)
 	for i := range copies {
 		copies[i] = inboundLink{socket: l.socket, auth: l.auth, source: l.source, name: l.name, listener: l.listener, user: l.user}
-		p.conns.idleLinks.add(&copies[i])
+		p.conns.idleLinks.Add(&copies[i])
 	}
 	return func() {
 		for i := range copies {
-			p.conns.idleLinks.remove(&copies[i])
+			p.conns.idleLinks.Remove(&copies[i])
 		}
 	}
 }

@@ -17,7 +17,7 @@ func linksOf(p *Plane) (links []*link.Auth) {
 		links = append(links, d.Auth)
 	}
 
-	for _, c := range p.conns.live.all() {
+	for _, c := range p.conns.live.All() {
 		auth := c.auth()
 		if auth != nil {
 			links = append(links, auth)

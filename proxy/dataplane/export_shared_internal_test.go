@@ -13,11 +13,11 @@ func Share(p *Plane) {
 }
 
 // MultiplexedLinks returns the number of inbound multiplexed links.
-func MultiplexedLinks(p *Plane) int { return p.conns.multiplexedLinks.len() }
+func MultiplexedLinks(p *Plane) int { return p.conns.multiplexedLinks.Len() }
 
 // Channels returns the number of inbound channels, and how many of them are serving a request.
 func Channels(p *Plane) (open, busy int) {
-	for _, c := range p.conns.live.all() {
+	for _, c := range p.conns.live.All() {
 		c.mu.Lock()
 		if c.stream != nil && c.authLocked().Multiplexed {
 			if open++; c.requests != nil {

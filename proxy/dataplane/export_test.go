@@ -70,7 +70,7 @@ func SetLateCallWindow(p *Plane, d time.Duration) {
 
 // Expiring returns the number of connections whose newest certificates will have expired by the given time.
 func Expiring(p *Plane, by time.Time) (n int) {
-	for _, c := range p.conns.live.all() {
+	for _, c := range p.conns.live.All() {
 		if c.auth().Proof().Expired(by) {
 			n++
 		}

@@ -49,7 +49,7 @@ func (r *reclaimer) setMemory(ctx context.Context, now time.Time, used, limit in
 
 // relieve reclaims what is unused, selects the users to refuse, and cuts the heaviest one's work if that isn't enough.
 func (r *reclaimer) relieve(ctx context.Context, now time.Time, used, limit int64) {
-	all := r.conns.live.all()
+	all := r.conns.live.All()
 	r.nextCensus = now.Add(pauseAfterScan(len(all)))
 	r.reclaimAll(ctx, all, now)
 

@@ -35,7 +35,7 @@ type Updater struct {
 // valid, and the keys and sockets must be the same as in the previous call.
 func (u Updater) Apply(ctx context.Context, plan proxy.Config, change delta.Change, keys []*ca.Leaf, sockets map[string]*os.File) (Applied, error) {
 	if change.Scope != delta.General && u.patch(plan, change.Clusters, keys) { //nolint:contextcheck // servers outlive the call
-		return Applied{Open: u.Plane.conns.live.len()}, nil
+		return Applied{Open: u.Plane.conns.live.Len()}, nil
 	}
 
 	u.BeforeSlowWork()

@@ -187,7 +187,7 @@ func applyPlan(ctx context.Context, p *Plane, plan proxy.Config, keys []*ca.Leaf
 	closed := p.replace(ctx, now, before, next)
 	p.listeners.update(ctx, plan.Listeners, sockets)
 	p.activity.touch()
-	open := p.conns.live.len()
+	open := p.conns.live.Len()
 	level := slog.LevelDebug
 	if closed > 0 {
 		level = slog.LevelInfo
@@ -234,7 +234,7 @@ func (p *Plane) Run(ctx context.Context) error {
 	p.conns.closeDialed()
 	p.listeners.accepting.Wait()
 	p.listeners.serving.Wait()
-	for _, r := range p.requests.mirrors.all() {
+	for _, r := range p.requests.mirrors.All() {
 		r.Cancel(l7.Draining)
 	}
 	p.tasks.Wait()
@@ -300,7 +300,7 @@ type Drained struct {
 // cancel Run's context. Connections in a socket's accept queue stay there as long as any process holds the socket.
 func (p *Plane) Drain(ctx, idleGrace context.Context) Drained {
 	p.StopAccepting()
-	for _, c := range p.conns.live.all() {
+	for _, c := range p.conns.live.All() {
 		c.retire()
 	}
 	out := Drained{Begun: p.Left()}
@@ -321,7 +321,7 @@ func (p *Plane) Drain(ctx, idleGrace context.Context) Drained {
 		case <-graceOver:
 			graceOver = nil
 			p.shutdown.closeIdle.Store(true)
-			for _, c := range p.conns.live.all() {
+			for _, c := range p.conns.live.All() {
 				c.drain()
 			}
 		case <-ctx.Done():

@@ -104,7 +104,7 @@ func (p *Plane) runSweeps(ctx context.Context) {
 
 // busy reports whether anything has a deadline that sweeps enforce, or whether traffic could start without a new connection being accepted.
 func (p *Plane) busy() bool {
-	if p.Left()+p.conns.live.len()+p.conns.dialed.Len()+p.conns.external.Len()+p.conns.idleLinks.len() > 0 || p.listeners.anyUDP() {
+	if p.Left()+p.conns.live.Len()+p.conns.dialed.Len()+p.conns.external.Len()+p.conns.idleLinks.Len() > 0 || p.listeners.anyUDP() {
 		return true
 	}
 	p.mu.Lock()

@@ -64,7 +64,7 @@ func (r *reclaimer) MakeRoom(ctx context.Context, wanted share.Claim) {
 		return
 	}
 
-	all := r.conns.live.all()
+	all := r.conns.live.All()
 	r.conns.drainMultiplexedLinks() // callers then close their idle channels
 
 	reclaimed, dominant := 0, wanted.Dominates()
@@ -96,7 +96,7 @@ func (r *reclaimer) closeAbandonedOf(ctx context.Context, l *listener) {
 		return
 	}
 
-	all := r.conns.live.all()
+	all := r.conns.live.All()
 	l.nextScan = now.Add(pauseAfterScan(len(all)))
 
 	own := slices.DeleteFunc(all, func(c *connection) bool { return c.permit == nil || c.permit.Listener != &l.permits })
@@ -125,7 +125,7 @@ func (r *reclaimer) sweep(ctx context.Context, now time.Time) {
 		}
 	}
 
-	for _, c := range r.conns.live.all() {
+	for _, c := range r.conns.live.All() {
 		if c.permit == nil {
 			continue
 		}
@@ -155,7 +155,7 @@ func (s *snapshot) eachPool(visit func(*httppool.Pools)) {
 // PooledSockets counts the sockets that no permit covers.
 func (r *reclaimer) PooledSockets() int {
 	current := r.plan.current()
-	count := r.conns.idleLinks.len()
+	count := r.conns.idleLinks.Len()
 
 	current.eachPool(func(ps *httppool.Pools) {
 		if ps.HTTP1 != nil {

@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/proxy/filterchain"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/internal/syncset"
 	"github.com/meshd/meshd/proxy/l7"
 )
 
@@ -19,7 +20,7 @@ type requestShared struct {
 	pool    sync.Pool // of *request
 	tokens  jwt.Cache
 	parents parents
-	mirrors set[*request] // mirrored copies in progress
+	mirrors syncset.Set[*request] // mirrored copies in progress
 }
 
 // request is an HTTP request and its response. It lives until the request has been recorded.

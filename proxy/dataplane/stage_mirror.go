@@ -65,13 +65,13 @@ func cloneFields(fields http1.Fields) http1.Fields {
 // launch sends a copy, in one attempt.
 func (r *request) launch() {
 	p := r.plane
-	if p.requests.mirrors.len() >= maxMirrors {
+	if p.requests.mirrors.Len() >= maxMirrors {
 		r.routing.count(p.telemetry.traffic.Mirrored, "dropped")
 		return
 	}
-	p.requests.mirrors.add(r)
+	p.requests.mirrors.Add(r)
 	p.tasks.Go(func() {
-		defer p.requests.mirrors.remove(r)
+		defer p.requests.mirrors.Remove(r)
 		r.routing.now = time.Now()
 		r.times.end = earlier(r.times.own, r.routing.now.Add(cmp.Or(r.routing.to.Timeouts.Request.Std(), mirrorTimeout)))
 		r.response = r.balancing.forward()

@@ -227,7 +227,7 @@ func (f *flowCounter) countEjection(e *endpoint, reason string) {
 // countOpen notes the calls to this host that have not ended. A session or a stream may last for months, and needs its intention
 // all the time.
 func (f *flowCounter) countOpen(conns *connTable) {
-	for _, c := range conns.live.all() {
+	for _, c := range conns.live.All() {
 		if c.direction != flow.Inbound {
 			continue
 		}
@@ -310,7 +310,7 @@ func (c *routeCounter) count(routing *routeState, class int, took time.Duration)
 // emitSessions responds to a flow.Sessions query.
 func (t *connTable) emitSessions(filter *flow.Filter, emit func(flow.Answer) error) error {
 	groups := map[flow.Record]flow.Record{}
-	for _, c := range t.live.all() {
+	for _, c := range t.live.All() {
 		key, count, since := c.inboundSessions()
 		if count == 0 || !filter.Between(key.Source, key.Destination) {
 			continue

@@ -7,6 +7,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"io"
+	"net/netip"
 	"slices"
 	"testing"
 	"time"
@@ -65,7 +66,7 @@ func (s *side) prove(role meshlink.Role, nonce []byte, shown, signer *ca.Leaf) [
 func TestBothSidesRenewDuringAHalfClosedSession(t *testing.T) {
 	a, b := connect(t)
 	caller, destination := a.link(meshlink.Caller), b.link(meshlink.Destination)
-	near := caller.Open(false)
+	near := caller.Open(netip.Addr{}, false)
 	far := check.Must(destination.Accept(soon()))
 	transfer(t, near, far, "request")
 	response := make(chan string, 1)

@@ -39,13 +39,37 @@ type sessionFrame struct {
 // parseSessionFrame parses a frame of at least two bytes.
 func parseSessionFrame(frame []byte) sessionFrame {
 	parsed := sessionFrame{kind: frame[0], flags: frame[1]}
-
-	fields := frame[2:]
-	if parsed.kind == frameOpen && parsed.flags&flagClient != 0 && len(fields) >= net.IPv6len {
-		parsed.client = netip.AddrFrom16([net.IPv6len]byte(fields)).Unmap()
+	if parsed.kind == frameOpen {
+		parsed.client, _ = ParseOpen(frame[1:])
 	}
 
 	return parsed
+}
+
+// AppendOpen appends the flags and fields of an open frame. Multiplexed links use the same format.
+func AppendOpen(b []byte, client netip.Addr, receipt bool) []byte {
+	var flags byte
+	if receipt {
+		flags = flagReceipt
+	}
+
+	if !client.IsValid() {
+		return append(b, flags)
+	}
+
+	address := client.As16()
+
+	return append(append(b, flags|flagClient), address[:]...)
+}
+
+// ParseOpen parses what AppendOpen appends. b must not be empty.
+func ParseOpen(b []byte) (client netip.Addr, receipt bool) {
+	flags, fields := b[0], b[1:]
+	if flags&flagClient != 0 && len(fields) >= net.IPv6len {
+		client = netip.AddrFrom16([net.IPv6len]byte(fields)).Unmap()
+	}
+
+	return client, flags&flagReceipt != 0
 }
 
 // Session is one TCP session on a link. It supports one concurrent reader and one concurrent writer.
@@ -66,26 +90,10 @@ type Session struct {
 
 // Open starts a session on the caller's side of a link that is new, or whose last session was released successfully. It doesn't
 // wait for the destination. If the link is broken, the session's first read fails.
-func (l *Link) Open(receipt bool) *Session {
-	return l.OpenFor(netip.Addr{}, receipt)
-}
-
-// OpenFor is like Open, but also relays the address of an ingress gateway's client, unless it is zero.
-func (l *Link) OpenFor(client netip.Addr, receipt bool) *Session {
+// client is the address of an ingress gateway's client, or zero.
+func (l *Link) Open(client netip.Addr, receipt bool) *Session {
 	buffer := [2 + net.IPv6len]byte{frameOpen}
-	frame := buffer[:2]
-
-	if receipt {
-		frame[1] |= flagReceipt
-	}
-
-	if client.IsValid() {
-		address := client.As16()
-		frame[1] |= flagClient
-		frame = append(frame, address[:]...)
-	}
-
-	if l.conn.WriteFrame(frame) != nil {
+	if l.conn.WriteFrame(AppendOpen(buffer[:1], client, receipt)) != nil {
 		l.Close()
 	}
 
@@ -130,7 +138,7 @@ func (oneByte) PutBuffer() {}
 // WantsReceipt reports whether the caller expects the destination's data to start with a receipt.
 func (s *Session) WantsReceipt() bool { return s.receipt }
 
-// Client returns, on the destination's side, the unverified address that the caller passed to OpenFor.
+// Client returns, on the destination's side, the unverified address that the caller passed to Open.
 func (s *Session) Client() netip.Addr { return s.client }
 
 // Read implements net.Conn. It returns io.EOF only if the remote side deliberately ended its direction.

@@ -3,6 +3,7 @@ package meshlink_test
 import (
 	"errors"
 	"io"
+	"net/netip"
 	"testing"
 	"time"
 
@@ -27,7 +28,7 @@ func TestSessionsFollowEachOther(t *testing.T) {
 	caller, destination := a.link(meshlink.Caller), b.link(meshlink.Destination)
 	var earlier []*meshlink.Session
 	for i := range 4 {
-		near := caller.Open(i < 2)
+		near := caller.Open(netip.Addr{}, i < 2)
 		far := check.Must(destination.Accept(soon()))
 		if far.WantsReceipt() != (i < 2) {
 			t.Errorf("session %d: WantsReceipt is %v", i, far.WantsReceipt())
@@ -60,11 +61,11 @@ func TestIrregularEndIsNotEOF(t *testing.T) {
 		"a reset":          func(s *side, _ *meshlink.Link, _ *meshlink.Session) { _, _ = s.socket.SetLinger(0), s.socket.Close() },
 		"a closed link":    func(_ *side, l *meshlink.Link, _ *meshlink.Session) { l.Close() },
 		"an early release": func(_ *side, _ *meshlink.Link, s *meshlink.Session) { s.Release(0) },
-		"a second open":    func(_ *side, l *meshlink.Link, _ *meshlink.Session) { l.Open(false) },
+		"a second open":    func(_ *side, l *meshlink.Link, _ *meshlink.Session) { l.Open(netip.Addr{}, false) },
 	} {
 		a, b := connect(t)
 		caller := a.link(meshlink.Caller)
-		near := caller.Open(false)
+		near := caller.Open(netip.Addr{}, false)
 		far := check.Must(b.link(meshlink.Destination).Accept(soon()))
 		cut(a, caller, near)
 		if _, err := io.ReadAll(far); err == nil {
@@ -79,7 +80,7 @@ func TestIrregularEndIsNotEOF(t *testing.T) {
 // TestBusyDestinationGetsNoNextSession: it would wait behind the data that a slow application hasn't read yet.
 func TestBusyDestinationGetsNoNextSession(t *testing.T) {
 	a, b := connect(t)
-	near := a.link(meshlink.Caller).Open(false)
+	near := a.link(meshlink.Caller).Open(netip.Addr{}, false)
 	far := check.Must(b.link(meshlink.Destination).Accept(soon()))
 	transfer(t, far, near, "bye")
 	check.Must(io.WriteString(near, "upload"))
@@ -158,7 +159,7 @@ func serveAll(l *meshlink.Link, role meshlink.Role) (sessions []received) {
 		var s *meshlink.Session
 		var err error
 		if role == meshlink.Caller {
-			s = l.Open(false)
+			s = l.Open(netip.Addr{}, false)
 		} else if s, err = l.Accept(soon()); err != nil {
 			return sessions
 		}

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -113,7 +114,7 @@ func (s *callerSide) open(purpose Purpose) *Channel {
 		return c
 	}
 
-	payload := purpose.encode()
+	payload := meshlink.AppendOpen(nil, purpose.Client, purpose.Receipt)
 	l.send(header{kind: frameSession, value: len(payload), channel: c.id})
 	l.out.push(&linkBuffers, payload)
 

@@ -34,10 +34,6 @@ const (
 
 	// flagLossy is set in the value of a go-away frame if the destination has detected packet loss.
 	flagLossy = 1
-
-	// These flags are in the first byte of a session frame's payload.
-	flagReceipt = 1
-	flagClient  = 2
 )
 
 const headerSize = 8

@@ -3,6 +3,7 @@ package multiplex
 import (
 	"fmt"
 
+	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -124,7 +125,8 @@ func (l *Link) receiveSession(part []byte) {
 
 	d.left -= len(part)
 	if d.left == 0 {
-		l.handleOpen(d.opening, parseSession(d.session))
+		client, receipt := meshlink.ParseOpen(d.session)
+		l.handleOpen(d.opening, Purpose{Session: true, Receipt: receipt, Client: client})
 		d.opening, d.session = 0, d.session[:0]
 	}
 }

@@ -1,7 +1,6 @@
 package multiplex
 
 import (
-	"net"
 	"net/netip"
 	"os"
 	"time"
@@ -20,34 +19,6 @@ type Purpose struct {
 	Receipt bool
 	// Client is the address of an ingress gateway's client, or zero. It is the caller's unverified claim.
 	Client netip.Addr
-}
-
-// encode returns the payload of a session frame.
-func (p Purpose) encode() []byte {
-	payload := make([]byte, 1, 1+net.IPv6len)
-	if p.Receipt {
-		payload[0] |= flagReceipt
-	}
-
-	if p.Client.IsValid() {
-		address := p.Client.As16()
-		payload[0] |= flagClient
-		payload = append(payload, address[:]...)
-	}
-
-	return payload
-}
-
-// parseSession parses the payload of a session frame, which must not be empty.
-func parseSession(payload []byte) Purpose {
-	flags, fields := payload[0], payload[1:]
-
-	purpose := Purpose{Session: true, Receipt: flags&flagReceipt != 0}
-	if flags&flagClient != 0 && len(fields) >= net.IPv6len {
-		purpose.Client = netip.AddrFrom16([net.IPv6len]byte(fields)).Unmap()
-	}
-
-	return purpose
 }
 
 // Purpose returns what the caller has opened the channel for.

@@ -176,7 +176,7 @@ func (d *Dialer) Dial(ctx context.Context, app *App, v httppool.Version, greetin
 	if o == nil {
 		return sock.New(tc), nil
 	}
-	nc := d.External.AddExternal(sock.New(tc), d.Liveness)
+	nc := link.NewExternal(d.External, sock.New(tc), d.Liveness)
 	if o.tls == nil {
 		return nc, nil
 	}

@@ -1,13 +1,11 @@
 package link
 
 import (
-	"maps"
-	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/meshd/meshd/proxy/internal/liveness"
+	"github.com/meshd/meshd/proxy/internal/syncset"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -43,7 +41,7 @@ func (d *Conn) Cut(reason string) {
 
 // Close closes the connection, and removes it from its registry.
 func (d *Conn) Close() error {
-	if d.registry.remove(d) && d.counted {
+	if d.registry.Remove(d) && d.counted {
 		d.Endpoint.requestLinks.Add(-1)
 	}
 
@@ -93,54 +91,14 @@ func (d *Conn) noteRead(n int, err error) (int, error) {
 	return n, err
 }
 
-// Registry is a set of open connections. It is safe for concurrent use, and the zero value is empty.
-type Registry struct {
-	mu    sync.Mutex
-	conns map[*Conn]struct{}
-}
+// Registry is a set of open connections.
+type Registry = syncset.Set[*Conn]
 
-// AddExternal registers a connection to an external host, so that the liveness rule applies to it.
-func (r *Registry) AddExternal(socket *sock.Conn, monitor *liveness.Monitor) *Conn {
+// NewExternal registers a connection to an external host, so that the liveness rule applies to it.
+func NewExternal(r *Registry, socket *sock.Conn, monitor *liveness.Monitor) *Conn {
 	path := liveness.Path{Destination: socket.RemoteAddr().String()}
 	d := &Conn{Conn: socket, Liveness: monitor.WatchDialed(socket, path), registry: r}
-	r.add(d)
+	r.Add(d)
 
 	return d
-}
-
-func (r *Registry) add(d *Conn) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-
-	if r.conns == nil {
-		r.conns = map[*Conn]struct{}{}
-	}
-
-	r.conns[d] = struct{}{}
-}
-
-func (r *Registry) remove(d *Conn) (found bool) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-
-	_, found = r.conns[d]
-	delete(r.conns, d)
-
-	return found
-}
-
-// Len returns the number of open connections.
-func (r *Registry) Len() int {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-
-	return len(r.conns)
-}
-
-// All returns the open connections.
-func (r *Registry) All() []*Conn {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-
-	return slices.Collect(maps.Keys(r.conns))
 }

@@ -187,7 +187,7 @@ func (e *Endpoint) secure(ctx context.Context, d *Conn, alpn string, seat *multi
 	stream, receipt := d.Auth.Stream(), negotiated == TCPReceipt
 	if negotiated == Kept {
 		receipt = alpn == TCPReceipt
-		stream = d.Auth.SessionStream(d.Auth.Frames.OpenFor(relayedClient(ctx), receipt))
+		stream = d.Auth.SessionStream(d.Auth.Frames.Open(relayedClient(ctx), receipt))
 	}
 
 	if receipt {
@@ -233,7 +233,7 @@ func (e *Endpoint) register(d *Conn, alpn string) error {
 		e.requestLinks.Add(1)
 	}
 
-	d.registry.add(d)
+	d.registry.Add(d)
 
 	proof := d.Auth.Proof()
 	e.expires.Store(min(proof.Until.Unix(), cmp.Or(e.expires.Load(), proof.Until.Unix())))

@@ -112,7 +112,7 @@ func (e *Endpoint) reuseKept(ctx context.Context) (Stream, error) {
 		return nil, errNeedsLink
 	}
 
-	stream := d.Auth.SessionStream(d.Auth.Frames.OpenFor(relayedClient(ctx), true))
+	stream := d.Auth.SessionStream(d.Auth.Frames.Open(relayedClient(ctx), true))
 
 	err := awaitKeptReceipt(ctx, d, stream)
 	if err == nil {
