@@ -99,6 +99,11 @@ func (l *link) dial(ctx context.Context) {
 	defer g.mu.Unlock()
 	d.refused = errors.Is(err, syscall.ECONNREFUSED)
 	if d.dialing--; err == nil {
+		if d.down && d.dialing > 0 { // the attempts that still hang count as spare links, so ask for more
+			d.ours.demand(d.ours.spare + minSpare)
+			d.theirs.demand(d.theirs.spare + minSpare)
+		}
+
 		d.down, d.lastSuccess, l.peer.failure = false, time.Now(), ""
 		g.wake()
 		g.mu.Unlock()
