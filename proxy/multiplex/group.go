@@ -168,11 +168,11 @@ func lessLoaded(a, b *member) *member {
 	return a
 }
 
-// TakeIdle returns an HTTP channel that was released earlier, or nil. It ignores the pause for bulk, because replacing each idle channel
-// would make a request wait for a handshake.
+// TakeIdle returns an HTTP channel that was released earlier, or nil. It ignores pauses, because replacing each idle channel would make a
+// request wait for a handshake. A link that is affected leaves the group by itself.
 func (g *Group) TakeIdle() *Channel {
 	members := g.list()
-	if len(members) == 0 || g.pause.running() {
+	if len(members) == 0 {
 		return nil
 	}
 

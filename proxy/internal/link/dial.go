@@ -148,6 +148,7 @@ func (e *Endpoint) newConn(tc *net.TCPConn, alpn string, viaGateway bool) *Conn 
 	m := e.manager
 	d := &Conn{Conn: sock.New(tc), registry: m.Dialed, Endpoint: e, ViaGateway: viaGateway, Datagrams: alpn == UDP}
 	d.Liveness = m.Liveness.WatchDialed(d.Conn, path)
+	d.Liveness.SharedResponses = alpn == HTTP2
 
 	roundTrip := max(d.AckState().RTT, 1)
 	e.Distant.Store(viaGateway || m.distant(roundTrip))

@@ -24,6 +24,10 @@ type Socket interface {
 // Link is the liveness state of one TCP connection. Its methods are safe for concurrent use. Times are values of Monitor.clock, and 0
 // means none.
 type Link struct {
+	// SharedResponses, if set before the link is used, keeps it suspect until data arrives. After a mere ACK, new responses could
+	// still queue behind a lost one.
+	SharedResponses bool
+
 	monitor *Monitor
 	socket  Socket
 	path    *path // nil unless this side assigns work to the link
@@ -82,7 +86,7 @@ func (l *Link) inDoubt() bool {
 
 	state := l.socket.AckState()
 	quiet := sinceHeard(state)
-	if l.path.key.RelayedRequests {
+	if l.path.key.RelayedRequests || l.SharedResponses {
 		quiet = state.SinceData
 	}
 

@@ -310,3 +310,21 @@ func TestLinkWithoutAckStateIsLeftToTheKernel(t *testing.T) {
 type opaqueSocket struct{ fakeSocket }
 
 func (*opaqueSocket) AckState() sock.AckState { return sock.AckState{} }
+
+func TestSharedLinkIsSuspectUntilDataArrives(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		link := newLink(newMonitor(), liveness.Path{})
+		link.SharedResponses = true
+
+		time.Sleep(time.Second)
+		link.loseWrite(time.Millisecond)
+		link.lostAfter(5*time.Second, liveness.Policy{})
+
+		link.socket.acknowledge()
+		link.Check(time.Now())
+		link.wantSuspect(t, "after an acknowledgment", true)
+
+		link.socket.data = time.Now()
+		link.wantSuspect(t, "after data", false)
+	})
+}
