@@ -8,6 +8,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -48,7 +49,14 @@ func TestAgainstDirect(t *testing.T) {
 	t.Parallel()
 
 	selected := slices.DeleteFunc(faults(), func(f fault) bool { return !f.short && !check.Full() })
-	forEachFault(t, selected, 12, func(t *testing.T, f fault) {
+
+	// Each site's recovery is a burst of handshakes. With more sites at once, the times would show their competition for the CPU.
+	sites := 12
+	if check.Full() {
+		sites = 2 * runtime.NumCPU()
+	}
+
+	forEachFault(t, selected, sites, func(t *testing.T, f fault) {
 		t.Helper()
 
 		// The short form runs on overloaded machines, where a healthy proxy can be silent for longer than the default timeouts.

@@ -14,6 +14,10 @@ import (
 // faultSlack covers the second in which a proxy detects a silent link, one connect timeout, and competing with other sites for the CPU.
 const faultSlack = 3 * time.Second
 
+// peerSlack is an accepted difference. The mesh gateways must reconnect first, callers ask them once a second, and every waiting call
+// then needs three handshakes.
+const peerSlack = 7 * time.Second
+
 // timeLimit returns how long the mesh may take. TCP doubles its retransmission timeout, so of two connections that wait for the same
 // outage, one can take twice as long as the other.
 func timeLimit(direct, slack time.Duration) time.Duration { return 2*direct + slack }
@@ -35,6 +39,11 @@ func (tr *trial) compareTimes(f fault) {
 		return sorted[len(sorted)-1]
 	}
 
+	slack := faultSlack
+	if tr.config.peered {
+		slack = peerSlack
+	}
+
 	var summary []string
 	for _, group := range slices.Sorted(maps.Keys(mesh)) {
 		if len(direct[group]) == 0 {
@@ -53,7 +62,7 @@ func (tr *trial) compareTimes(f fault) {
 		}
 
 		summary = append(summary, fmt.Sprintf("%s %.1f/%.1f", group, got.took.Seconds(), control.took.Seconds()))
-		if limit := timeLimit(control.took, faultSlack); got.took > limit {
+		if limit := timeLimit(control.took, slack); got.took > limit {
 			tr.t.Errorf("%s took %s through the mesh, want at most %s; the direct control took %s", got.cell, got.took, limit, control.took)
 		}
 	}
