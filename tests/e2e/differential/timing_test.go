@@ -100,6 +100,8 @@ func (tr *trial) timingGroup(task *task) (group string, start time.Time) {
 		return "idle sessions", tr.healedAt // they have nothing to retransmit
 	case c.phase == throughout:
 		return "sessions", tr.injectedAt
+	case tr.config.peered && c.service == udpService.name:
+		return "sessions", tr.injectedAt // a known limitation: new flows use the existing link, and wait for its retransmission
 	case c.pooled:
 		return "pooled calls " + string(c.phase), task.started
 	default:
