@@ -18,7 +18,7 @@ import (
 const (
 	guardCommand = "guard"
 	// guardBase is the commit that the published figures were measured on. Move it whenever docs/benchmarks.md is regenerated.
-	guardBase = "52717133404e2e2c31d6ba29e906b0bef04c856e"
+	guardBase = "0a165a46c714f518e6a460f73d1efe00a2d6f030"
 	// exitInconclusive is the guard's exit code when the machine was too noisy for a verdict.
 	exitInconclusive = 3
 )
