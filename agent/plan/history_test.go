@@ -102,7 +102,7 @@ func (h *history) declareUpstream(name, other string) {
 		spec(`"failover":[{"service":"`+other+`"}]`), spec(`"peer_failover":{"peers":["east"]}`))
 	h.declare(copies, "route", "", spec(`"rules":[{"to":[{"service":"`+other+`"}]}]`), spec(`"rules":[{"name":"all","rate_limit":{"total":"1/m"}}]`))
 	h.declare(copies, "roles", "", "", `[{"name":"primary","exclusive":true}]`)
-	h.declare(copies, "connections", "", `{"multiplex":false,"aperture":false}`)
+	h.declare(copies, "connections", "", `{"multiplex":false,"aperture":false}`, `{"multiplex":true}`)
 	h.declare(copies, "callers", "", `{"count":2}`, `{"count":8,"zones":{"a":0.25}}`)
 	h.declare(copies, "absent", "", "", "", "", "{}")
 	h.declare(copies, "shift", "", "{}")
@@ -144,7 +144,7 @@ func (h *history) declareLocal(name string) {
 	h.declare(traffic, "policy", "", spec(`"deadline":"follow"`), spec(`"rate_limit_service":{"service":"db","domain":"d"}`))
 	h.declare(traffic, "route", "", spec(`"rules":[{"name":"all","ports":["renamed"],"rate_limit":{"total":"1/m"}}]`))
 	h.declare(traffic, "roles", "", `[{"name":"primary"}]`)
-	h.declare(traffic, "connections", "", `{"multiplex":false,"aperture":false}`)
+	h.declare(traffic, "connections", "", `{"multiplex":false,"aperture":false}`, `{"multiplex":true}`)
 
 	key, _ := ca.Hash{1}.MarshalText()
 	h.declare(traffic, "stale-callers", "", `["`+string(key)+`"]`)
