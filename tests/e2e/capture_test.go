@@ -300,13 +300,17 @@ func TestCaptureRules(t *testing.T) {
 	before := r.near.Run("sh", "-c", captureState)
 	captureServe(r.near.host, ":9000", "shop")
 	r.defineShop("")
-	r.far.connect(r.near.Address + ":9000")
+	direct := r.far.connect(r.near.Address + ":9000")
 	old := r.connect(r.far.Address + ":8070")
 	captureHas(t, r.ctl("capture", "plan", "--config", r.near.agentConfig), "meta skuid 61001", "22 (sshd)", "exit 0",
 		r.far.Address+" "+r.near.Address+":9000 1 refused: shop is protected", "61001 here "+r.far.Address+":8070 1 untouched")
 	if fileExists(r.near.Path("agent")) {
 		t.Error("plan has made the agent's folder")
 	}
+
+	// Once the port is protected, a keepalive probe on this connection could count as one more call.
+	check.NoError(t, direct.Close())
+
 	r.start()
 	r.meshctl(0, "intention", "allow", "web", "*")
 	captureHas(t, r.ctl("capture", "confirm"), "capture is off", "exit 1")
