@@ -283,6 +283,8 @@ func TestConcurrentRequestsShareHandshakes(t *testing.T) {
 	defer clients.Wait()
 	defer close(proceed)
 
+	start := time.Now()
+
 	for range requests {
 		clients.Go(func() {
 			res, err := client.Get("http://" + m.upstream)
@@ -303,6 +305,10 @@ func TestConcurrentRequestsShareHandshakes(t *testing.T) {
 	}
 
 	// The first 8 get a link each. The others share those, unless the machine is so slow that the links look stalled.
+	if time.Since(start) < time.Second {
+		m.wantChannels(t, requests-3)
+	}
+
 	channels, _ := dataplane.Channels(m.b.plane)
 	same(t, "has channels", channels >= 5, true)
 	same(t, "links", dataplane.MultiplexedLinks(m.b.plane), 5)
