@@ -51,6 +51,9 @@ type Adoption struct {
 	// Gateways are the ingress gateways that may relay their clients' addresses, as NAME or NAMESPACE/NAME. A bare name is in
 	// the service's namespace.
 	Gateways []string `json:"gateways,omitempty"`
+	// PreserveDialedAddress makes proxies connect to the application at the entry of Addresses that the caller dialed, instead of the
+	// address in the service's definition. It needs feature level 7.
+	PreserveDialedAddress bool `json:"preserve_dialed_address,omitzero"`
 }
 
 // An AdoptedAddress is a real address at which existing callers reach one port of a service.
@@ -104,6 +107,8 @@ func (Adoption) Descriptions() map[string]string {
 		"addresses.port":     "The name of the service's port. Defaults to the default port.",
 		"open_ports":         "The names of the ports that accept direct connections even at the `closed` stage.",
 		"gateways":           "The ingress gateways that may pass their clients' addresses to the service.",
+		"preserve_dialed_address": "Whether the application sees the address that the caller dialed, instead of localhost. " +
+			"Requires feature level 7.",
 	}
 }
 

@@ -14,7 +14,8 @@ import "slices"
 // Level 4 has virtual addresses, capture, UDP, gateways, egress and peers.
 // Level 5 has rotation of the cluster key, and namespace quotas.
 // Level 6 has adoption stages, alert silences and acknowledgments, and the multiplex and aperture settings of service policies.
-const FeatureLevel = 6
+// Level 7 has the preserve_dialed_address setting of adoptions.
+const FeatureLevel = 7
 
 // A scope is the set of fields by which a policy rule selects the resources of a kind.
 type scope uint8
