@@ -27,6 +27,8 @@ type Destination struct {
 	// Peer is the peer mesh that has the cluster's service, if any. Instance is then set, too, so that an older proxy doesn't mistake
 	// the service for a local one of the same name.
 	Peer string `json:"peer,omitempty"`
+	// Adopted is set for an address of an adoption. Connecting to it should succeed or fail as it would without the mesh.
+	Adopted bool `json:"adopted,omitzero"`
 }
 
 // Want notifies the agent that a local service is calling another service, identified by either

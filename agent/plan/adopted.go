@@ -42,7 +42,7 @@ func withAdopted(b *builder, source catalog.Name, all []proxy.Destination) []pro
 		}
 
 		all = append(all, proxy.Destination{
-			Cluster: adoptedCluster(b, source, adopted), Instance: true,
+			Cluster: adoptedCluster(b, source, adopted), Instance: true, Adopted: true,
 			Addresses: []netip.Addr{adopted.Address.Addr()}, Ports: []uint16{adopted.Address.Port()},
 		})
 	}

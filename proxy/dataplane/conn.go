@@ -60,6 +60,7 @@ type connIdentity struct {
 	ingress   *ingressConn   // nil except for clients of an ingress gateway
 	consul    *consulCaller  // nil except for callers that used a Consul name, such as Traefik
 	forwarder *forwarder     // nil unless each request names its destination
+	adopted   *adoptedConn   // nil unless the client connected to an adopted address
 }
 
 // subject holds the target of a connection or request, and the policy decision for it.

@@ -93,14 +93,18 @@ func (p *Plane) serveKeptLink(ctx context.Context, l *inboundLink, begun *snapsh
 		p.listeners.release(permit)
 	}
 	for session != nil {
+		open := session.Opened()
 		alpn := link.TCP
-		if session.WantsReceipt() {
+		if open.Receipt {
 			alpn = link.TCPReceipt
 		}
 		c := l.newConnection(&p.conns, permit, l.auth.SessionStream(session))
-		c.origin.Relayed = session.Client()
+		c.origin.Relayed, c.origin.Dialed = open.Client, open.Dialed
 		done := func() { p.listeners.release(c.permit) }
-		if p.serveInbound(ctx, c, begun, l.socket, alpn, done); c.tunneled {
+		if open.Ticket != 0 {
+			p.serveReservation(ctx, c, begun, open.Ticket)
+			done()
+		} else if p.serveInbound(ctx, c, begun, l.socket, alpn, done); c.tunneled {
 			return // an HTTP server has taken over the session, and its link
 		}
 		c.hold(0, nil) // a review that still has c must not reset the next session

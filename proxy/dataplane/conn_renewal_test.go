@@ -6,7 +6,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"net/netip"
 	"testing"
 	"time"
 
@@ -245,7 +244,7 @@ func TestRenewedCertificateIsVerifiedLikeAHandshake(t *testing.T) {
 			conn, state, err := tlsrecord.Client(t.Context(), sock.New(dial(t, m.port)), m.callerConfig("mesh-link-tcp"))
 			check.NoError(t, err)
 			link := check.Must(meshlink.New(conn, &state, meshlink.Config{Role: meshlink.Caller, Sessions: true, Trust: credulous{}}))
-			session := link.Open(netip.Addr{}, false)
+			session := link.Open(meshlink.Open{})
 			link.Renew(renewed(m), time.Now())
 			check.Eventually(t, "the proof has a result", func() bool {
 				exchange(t, session, "x")

@@ -46,6 +46,8 @@ func (p *Plane) serveRegistered(ctx context.Context, c *connection) {
 
 // serveUpstreamHTTP serves a connection of a local application that speaks HTTP.
 func (p *Plane) serveUpstreamHTTP(ctx context.Context, c *connection, nc *sock.Conn, route *upstreamRoute, v httpVersion) {
+	c.dropSession()
+
 	authority := "localhost" // without a host in the request, default to the address the client connected to (RFC 9112, section 3.3)
 	if address := addrPort(nc.LocalAddr()); address.IsValid() {
 		authority = address.String()
@@ -111,11 +113,17 @@ func (p *Plane) serveCaptured(ctx context.Context, nc *sock.Conn, listener strin
 			return
 		}
 		var key string
-		if key, err = p.onDemand.await(ctx, listener, target{address: to}); err == nil {
+		key, err = p.onDemand.await(ctx, listener, target{address: to})
+		switch {
+		case err != nil:
+			reason = ReasonDestination
+		case p.plan.current().isAdopted(listener, to):
+			p.serveAdopted(ctx, adoptedCall{listener: listener, key: key, address: to, client: nc})
+			return
+		default:
 			p.serveRequested(ctx, nc, key, &target{address: to})
 			return
 		}
-		reason = ReasonDestination
 	}
 	p.telemetry.metrics.Refused.WithLabelValues(string(flow.Outbound), string(reason)).Inc()
 	p.log.LogAttrs(ctx, slog.LevelDebug, "connection rejected", slog.String("listener", listener), slog.String("address", to.String()),

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/proxy/internal/httppool"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -74,6 +75,10 @@ func (in *inboundRoute) upstream(r *request) (up l7.Upstream, blocks bool) {
 		ps = stagedPools(r)
 	}
 
+	if len(r.ex.Mesh.Ticket) > 0 {
+		ps = cmp.Or(r.plane.reservations.poolsFor(r), ps)
+	}
+
 	if in.appVersion(r.version) == v2 {
 		return ps.HTTP2, false
 	}
@@ -97,6 +102,10 @@ func stagedPools(r *request) *httppool.Pools {
 	from := r.conn.origin
 	if len(r.ex.Mesh.Client) > 0 {
 		from.Relayed = appdial.ParseRelayed(view(r.ex.Mesh.Client))
+	}
+
+	if len(r.ex.Mesh.Dialed) > 0 {
+		from.Dialed, _ = netip.ParseAddrPort(view(r.ex.Mesh.Dialed)) // an invalid address counts as none
 	}
 
 	return r.in.app.Callers.Get(r.in.stagedSource(r.conn, from, r), r.routing.now)
@@ -126,7 +135,7 @@ func withRelayedClient(ctx context.Context, in *ingressConn) context.Context {
 		client = netip.IPv6Loopback() // the application must see the gateway, in order to trust its PROXY header
 	}
 
-	return link.WithClient(ctx, client)
+	return link.WithOpen(ctx, meshlink.Open{Client: client})
 }
 
 // An application whose accept queue is full drops connection attempts, and a direct client keeps trying until its kernel gives up. The

@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -27,6 +28,15 @@ type upstreamSide struct {
 
 // connect opens the upstream side of a TCP session. Call done when the session is over.
 func (m *meshDialer) connect(ctx context.Context, c *connection, route *upstreamRoute) (server sock.Duplex, done func(), reason Reason) {
+	if c.adopted != nil {
+		if server, done := c.adopted.takeSession(); server != nil {
+			return server, done, ""
+		}
+
+		c.adopted.cancelReservation() // a single-threaded server would wait for its request instead of accepting the session
+		ctx = link.WithOpen(ctx, meshlink.Open{Dialed: c.requested.address})
+	}
+
 	f := &upstreamSide{dialer: m, conn: c, routeState: routeState{route: route, now: time.Now(), asked: traffic.Request{Random: random()}}}
 	if c.ingress != nil {
 		f.asked.Client = c.ingress.peer.Address.Addr()
@@ -134,7 +144,7 @@ func (f *upstreamSide) dial(ctx context.Context) Reason {
 		}
 
 		outcome = f.outcomeOf(e, err)
-		if outcome.miss == missNone || ctx.Err() != nil {
+		if outcome.miss == missNone || ctx.Err() != nil || f.conn.adopted.held() {
 			f.missed(ctx, e, err, false)
 			return f.failure(e, err)
 		}
@@ -163,7 +173,7 @@ func (f *upstreamSide) dialInstance(ctx context.Context, e *endpoint) (link.Stre
 
 	// A receipt costs a round trip. Without one, the destination's proxy decides how long to wait at a full backlog.
 	alpn := link.TCP
-	if f.hasAlternative() || f.inTrial() || f.to.patience > 0 {
+	if f.hasAlternative() || f.inTrial() || f.to.patience > 0 || f.conn.adopted != nil {
 		alpn = link.TCPReceipt
 	}
 
@@ -184,9 +194,9 @@ func (f *upstreamSide) outcomeOf(e *endpoint, err error) attemptOutcome {
 	switch {
 	case link.IsTimeout(err):
 		outcome.timeout = err
-	case errors.Is(err, link.ErrOverflow), errors.Is(err, ca.ErrNoLeaf), f.inTrial() && link.IsLocalFailure(err):
+	case errors.Is(err, link.ErrOverflow), errors.Is(err, ca.ErrNoLeaf), errors.Is(err, link.ErrDenied), f.inTrial() && link.IsLocalFailure(err):
 		return attemptOutcome{}
-	case outcome.responded && time.Since(f.now) >= f.dialer.links.AppTimeout:
+	case errors.Is(err, link.ErrAppSilent):
 		outcome.miss = missBacklog
 	case outcome.responded:
 		outcome.miss = missRefused
@@ -212,8 +222,13 @@ func (f *upstreamSide) missed(ctx context.Context, e *endpoint, err error, wasTr
 // failure records why the session can't be opened, given its last attempt.
 func (f *upstreamSide) failure(e *endpoint, err error) Reason {
 	c := f.conn
+	if c.adopted != nil {
+		c.adopted.err = err
+	}
 
 	switch refusal := c.dialRefusal(err); {
+	case errors.Is(err, link.ErrDenied):
+		c.cause = link.ErrDenied.Error()
 	case errors.Is(err, link.ErrOverflow) && !link.IsTimeout(err):
 		return f.overloaded(f.to.dialOverflowed(err))
 	case errors.Is(err, ca.ErrNoLeaf):

@@ -57,6 +57,7 @@ type directory struct {
 	guard  *guard // nil admits every process
 	// routes maps targets to keys of snapshot.upstreams. An empty key means that the service is known but has no such port.
 	routes      map[target]string
+	adopted     map[netip.AddrPort]bool  // see proxy.Destination.Adopted
 	lastTouched map[string]*atomic.Int64 // by such a key, in unix seconds
 	querySlots  chan struct{}            // semaphore for agent queries in progress
 }
@@ -95,6 +96,7 @@ func (d *directory) add(t target, ports []uint16, key string) {
 func (c *routeCompiler) directory(l proxy.Listener) error {
 	before := cmp.Or(c.before.directories[l.Name], &directory{querySlots: make(chan struct{}, maxAgentQueries)})
 	d := &directory{source: l.Source, via: l.Via, egress: l.Egress, routes: map[target]string{}, lastTouched: map[string]*atomic.Int64{}, querySlots: before.querySlots}
+	d.adopted = adoptedAddresses(l)
 	if l.Guarded() {
 		d.guard = c.plane.guards.newGuard(l.Workloads)
 	}
@@ -129,6 +131,24 @@ func (c *routeCompiler) directory(l proxy.Listener) error {
 	}
 	c.s.directories[l.Name] = d
 	return nil
+}
+
+func adoptedAddresses(l proxy.Listener) map[netip.AddrPort]bool {
+	adopted := map[netip.AddrPort]bool{}
+
+	for _, to := range l.Destinations {
+		if !to.Adopted {
+			continue
+		}
+
+		for _, address := range to.Addresses {
+			for _, port := range to.Ports {
+				adopted[netip.AddrPortFrom(address, port)] = true
+			}
+		}
+	}
+
+	return adopted
 }
 
 // onDemand asks the agent for destinations that the plan doesn't have yet, and holds their callers until it does.

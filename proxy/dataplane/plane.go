@@ -71,6 +71,8 @@ type Plane struct {
 	onDemand    onDemand
 	rateLimits  *rateLimits
 
+	reservations reservations
+
 	// These parts forward it.
 	meshDialer meshDialer
 	appDialer  appdial.Dialer
@@ -221,6 +223,7 @@ func (p *Plane) Run(ctx context.Context) error {
 	p.tasks.Go(func() { p.meshGateway.Run(ctx) })
 	p.tasks.Go(func() { p.roles.Run(ctx, func(ctx context.Context) { applyRoles(ctx, p) }) })
 	p.runSweeps(ctx)
+	defer p.reservations.hangups.Close()
 	p.mu.Lock()
 	p.stopped = true
 	p.shutdown.draining.Store(true)

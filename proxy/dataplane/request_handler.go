@@ -114,6 +114,7 @@ func (h outboundHandler) route(c *connection, ex *l7.Exchange) l7.Response {
 	if r.opaque && !route.router.RoutesOpaque(ex.Request.Readings) {
 		return r.refuse(ex.Request.RefuseOpaque("the route has path-based rules"))
 	}
+	c.adopted.addFields(&ex.Request)
 	r.routing.route = route
 	r.response = r.outbound.pass()
 	return r

@@ -183,7 +183,7 @@ func (f *flowCounter) countAttempt(r *request) {
 
 // countDial counts an attempt to open a TCP session for its instance.
 func (f *flowCounter) countDial(c *connection, e *endpoint, err error) {
-	c.rejectedRemotely = errors.Is(err, link.ErrAppUnavailable) || link.IsRefusal(err)
+	c.rejectedRemotely = errors.Is(err, link.ErrAppUnavailable) || errors.Is(err, link.ErrDenied) || link.IsRefusal(err)
 	o := meter.Outcome{Side: tally.Attempt, Decision: flow.Passed}
 	if err != nil {
 		if link.IsLocalFailure(err) {

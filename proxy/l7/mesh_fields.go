@@ -23,6 +23,10 @@ const (
 	FieldWaitFor = "mesh-wait-for"
 	// FieldClient is the IP address on the socket of an ingress gateway's client.
 	FieldClient = "mesh-client"
+	// FieldDialed is the adopted address that the client connected to.
+	FieldDialed = "mesh-dialed"
+	// FieldTicket names the reservation that holds the client's connection to the application, in hexadecimal.
+	FieldTicket = "mesh-ticket"
 	// FieldSource tells an application which service is calling. No proxy reads it.
 	FieldSource = "mesh-source"
 
@@ -42,8 +46,8 @@ type MeshFields struct {
 	Mirror, Retry, Ready       bool
 	// OtherRules holds the values of FieldRule before the last one, which is Rule.
 	OtherRules [][]byte
-	// Client is the value of FieldClient.
-	Client []byte
+	// Client, Dialed and Ticket are the values of FieldClient, FieldDialed and FieldTicket.
+	Client, Dialed, Ticket []byte
 	// Count is how many fields there were, unknown ones included.
 	Count int
 }
@@ -70,6 +74,10 @@ func (m *MeshFields) take(f *http1.Field) {
 		m.Wait = f.Value
 	case http1.EqualFold(f.Name, FieldClient):
 		m.Client = f.Value
+	case http1.EqualFold(f.Name, FieldDialed):
+		m.Dialed = f.Value
+	case http1.EqualFold(f.Name, FieldTicket):
+		m.Ticket = f.Value
 	case http1.EqualFold(f.Name, FieldSource):
 		m.Count-- // a gateway merely passes on the value that it received
 	}

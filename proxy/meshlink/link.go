@@ -35,6 +35,8 @@ const (
 	frameOpen = 0x01
 	frameEnd  = 0x02
 	frameDone = 0x03
+	// frameReserve is frameOpen with a ticket. Proxies up to 0.4.0 close the link, without dialing the application or counting a failure.
+	frameReserve = 0x04
 
 	frameOffer     = 0x10
 	frameChallenge = 0x11
@@ -113,7 +115,7 @@ type frameHandler Link
 func (h *frameHandler) HandleFrame(frame []byte) error {
 	l := (*Link)(h)
 	switch kind := frame[0]; {
-	case kind >= frameOpen && kind <= frameDone && l.sessions && len(frame) >= 2:
+	case kind >= frameOpen && kind <= frameReserve && l.sessions && len(frame) >= 2:
 		l.boundary = parseSessionFrame(frame)
 		return tlsrecord.ErrBoundary
 	case kind >= frameOffer && kind <= frameVerdict:

@@ -7,7 +7,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"io"
-	"net/netip"
 	"slices"
 	"testing"
 	"time"
@@ -66,7 +65,7 @@ func (s *side) prove(role meshlink.Role, nonce []byte, shown, signer *ca.Leaf) [
 func TestBothSidesRenewDuringAHalfClosedSession(t *testing.T) {
 	a, b := connect(t)
 	caller, destination := a.link(meshlink.Caller), b.link(meshlink.Destination)
-	near := caller.Open(netip.Addr{}, false)
+	near := caller.Open(meshlink.Open{})
 	far := check.Must(destination.Accept(soon()))
 	transfer(t, near, far, "request")
 	response := make(chan string, 1)

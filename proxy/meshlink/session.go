@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"net/netip"
 	"os"
 	"sync"
 	"sync/atomic"
@@ -15,14 +14,8 @@ import (
 	"github.com/meshd/meshd/proxy/tlsrecord"
 )
 
-const (
-	// flagReceipt, in an open frame, asks the destination to start its data with a receipt.
-	flagReceipt = 0x01
-	// flagClient, in an open frame, means that the flags are followed by the 16-byte address of an ingress gateway's client.
-	flagClient = 0x02
-	// flagDone, in the destination's end frame, takes the place of a separate done frame.
-	flagDone = 0x01
-)
+// flagDone, in the destination's end frame, takes the place of a separate done frame.
+const flagDone = 0x01
 
 // lingerTimeout is how much longer the caller's Release waits while the session's last data hasn't left the socket. If the link
 // were closed, a renewal frame from the destination would make the kernel discard that data.
@@ -33,43 +26,17 @@ var errEnded = errors.New("write after the end of the session")
 // sessionFrame is an open, end or done frame.
 type sessionFrame struct {
 	kind, flags byte
-	client      netip.Addr
+	open        Open
 }
 
 // parseSessionFrame parses a frame of at least two bytes.
 func parseSessionFrame(frame []byte) sessionFrame {
 	parsed := sessionFrame{kind: frame[0], flags: frame[1]}
-	if parsed.kind == frameOpen {
-		parsed.client, _ = ParseOpen(frame[1:])
+	if parsed.kind == frameOpen || parsed.kind == frameReserve {
+		parsed.kind, parsed.open = frameOpen, ParseOpen(frame[1:])
 	}
 
 	return parsed
-}
-
-// AppendOpen appends the flags and fields of an open frame. Multiplexed links use the same format.
-func AppendOpen(b []byte, client netip.Addr, receipt bool) []byte {
-	var flags byte
-	if receipt {
-		flags = flagReceipt
-	}
-
-	if !client.IsValid() {
-		return append(b, flags)
-	}
-
-	address := client.As16()
-
-	return append(append(b, flags|flagClient), address[:]...)
-}
-
-// ParseOpen parses what AppendOpen appends. b must not be empty.
-func ParseOpen(b []byte) (client netip.Addr, receipt bool) {
-	flags, fields := b[0], b[1:]
-	if flags&flagClient != 0 && len(fields) >= net.IPv6len {
-		client = netip.AddrFrom16([net.IPv6len]byte(fields)).Unmap()
-	}
-
-	return client, flags&flagReceipt != 0
 }
 
 // Session is one TCP session on a link. It supports one concurrent reader and one concurrent writer.
@@ -77,9 +44,8 @@ func ParseOpen(b []byte) (client netip.Addr, receipt bool) {
 // A Session can't affect the link's next session. The link is reused only after both directions have ended, and from then on the
 // Session neither reads, writes, closes nor exposes the connection.
 type Session struct {
-	link    *Link
-	receipt bool
-	client  netip.Addr
+	link *Link
+	open Open // zero on the caller's side
 
 	sentEnd, gotEnd atomic.Bool
 	done            atomic.Bool // the destination has announced that it is ready for the next session
@@ -90,40 +56,43 @@ type Session struct {
 
 // Open starts a session on the caller's side of a link that is new, or whose last session was released successfully. It doesn't
 // wait for the destination. If the link is broken, the session's first read fails.
-// client is the address of an ingress gateway's client, or zero.
-func (l *Link) Open(client netip.Addr, receipt bool) *Session {
-	buffer := [2 + net.IPv6len]byte{frameOpen}
-	if l.conn.WriteFrame(AppendOpen(buffer[:1], client, receipt)) != nil {
+func (l *Link) Open(open Open) *Session {
+	buffer := [1 + maxOpenSize]byte{frameOpen}
+	if open.Ticket != 0 {
+		buffer[0] = frameReserve
+	}
+
+	if l.conn.WriteFrame(open.Append(buffer[:1])) != nil {
 		l.Close()
 	}
 
-	return &Session{link: l, receipt: receipt}
+	return &Session{link: l}
 }
 
 // Accept is the destination's counterpart of Open. It waits for the next session until the deadline. After an error, close the link.
 func (l *Link) Accept(deadline time.Time) (*Session, error) {
-	flags, err := l.expect(frameOpen, deadline)
-	if err != nil {
+	if err := l.expect(frameOpen, deadline); err != nil {
 		return nil, err
 	}
-	return &Session{link: l, receipt: flags&flagReceipt != 0, client: l.boundary.client}, nil
+
+	return &Session{link: l, open: l.boundary.open}, nil
 }
 
 // expect reads a frame of the given kind. Any data or other session frame ahead of it is a violation.
-func (l *Link) expect(kind byte, deadline time.Time) (flags byte, err error) {
+func (l *Link) expect(kind byte, deadline time.Time) error {
 	if err := l.conn.SetReadDeadline(deadline); err != nil {
-		return 0, err
+		return err
 	}
 	switch n, err := l.conn.ReadPooled(oneByte{}); {
 	case n > 0:
-		return 0, fmt.Errorf("%w: received data outside of a session", ErrProtocol)
+		return fmt.Errorf("%w: received data outside of a session", ErrProtocol)
 	case !errors.Is(err, tlsrecord.ErrBoundary):
-		return 0, err
+		return err
 	case l.boundary.kind != kind:
-		return 0, fmt.Errorf("%w: received a frame of kind %#x, expected %#x", ErrProtocol, l.boundary.kind, kind)
+		return fmt.Errorf("%w: received a frame of kind %#x, expected %#x", ErrProtocol, l.boundary.kind, kind)
 	}
 	l.conn.Resume()
-	return l.boundary.flags, l.conn.SetReadDeadline(time.Time{})
+	return l.conn.SetReadDeadline(time.Time{})
 }
 
 // oneByte is the sock.BufferSource for a read that must not find data.
@@ -135,11 +104,8 @@ func (oneByte) GetBuffer() []byte { return make([]byte, 1) }
 // PutBuffer implements sock.BufferSource.
 func (oneByte) PutBuffer() {}
 
-// WantsReceipt reports whether the caller expects the destination's data to start with a receipt.
-func (s *Session) WantsReceipt() bool { return s.receipt }
-
-// Client returns, on the destination's side, the unverified address that the caller passed to Open.
-func (s *Session) Client() netip.Addr { return s.client }
+// Opened returns, on the destination's side, what the caller passed to Link.Open.
+func (s *Session) Opened() Open { return s.open }
 
 // Read implements net.Conn. It returns io.EOF only if the remote side deliberately ended its direction.
 func (s *Session) Read(p []byte) (int, error) {
@@ -252,9 +218,9 @@ func (s *Session) Release(timeout time.Duration) bool {
 func (l *Link) exchangeDone(timeout time.Duration) error {
 	deadline := time.Now().Add(timeout)
 	if l.role == Caller {
-		_, err := l.expect(frameDone, deadline)
+		err := l.expect(frameDone, deadline)
 		if socket, ok := l.NetConn().(interface{ Unsent() bool }); ok && errors.Is(err, os.ErrDeadlineExceeded) && socket.Unsent() {
-			_, err = l.expect(frameDone, deadline.Add(lingerTimeout))
+			err = l.expect(frameDone, deadline.Add(lingerTimeout))
 		}
 		return err
 	}

@@ -28,10 +28,10 @@ func TestSessionsFollowEachOther(t *testing.T) {
 	caller, destination := a.link(meshlink.Caller), b.link(meshlink.Destination)
 	var earlier []*meshlink.Session
 	for i := range 4 {
-		near := caller.Open(netip.Addr{}, i < 2)
+		near := caller.Open(meshlink.Open{Receipt: i < 2})
 		far := check.Must(destination.Accept(soon()))
-		if far.WantsReceipt() != (i < 2) {
-			t.Errorf("session %d: WantsReceipt is %v", i, far.WantsReceipt())
+		if far.Opened().Receipt != (i < 2) {
+			t.Errorf("session %d: Receipt is %v", i, far.Opened().Receipt)
 		}
 		for _, stale := range earlier { // none of this may affect the new session
 			stale.Poll()
@@ -61,11 +61,11 @@ func TestIrregularEndIsNotEOF(t *testing.T) {
 		"a reset":          func(s *side, _ *meshlink.Link, _ *meshlink.Session) { _, _ = s.socket.SetLinger(0), s.socket.Close() },
 		"a closed link":    func(_ *side, l *meshlink.Link, _ *meshlink.Session) { l.Close() },
 		"an early release": func(_ *side, _ *meshlink.Link, s *meshlink.Session) { s.Release(0) },
-		"a second open":    func(_ *side, l *meshlink.Link, _ *meshlink.Session) { l.Open(netip.Addr{}, false) },
+		"a second open":    func(_ *side, l *meshlink.Link, _ *meshlink.Session) { l.Open(meshlink.Open{}) },
 	} {
 		a, b := connect(t)
 		caller := a.link(meshlink.Caller)
-		near := caller.Open(netip.Addr{}, false)
+		near := caller.Open(meshlink.Open{})
 		far := check.Must(b.link(meshlink.Destination).Accept(soon()))
 		cut(a, caller, near)
 		if _, err := io.ReadAll(far); err == nil {
@@ -80,7 +80,7 @@ func TestIrregularEndIsNotEOF(t *testing.T) {
 // TestBusyDestinationGetsNoNextSession: it would wait behind the data that a slow application hasn't read yet.
 func TestBusyDestinationGetsNoNextSession(t *testing.T) {
 	a, b := connect(t)
-	near := a.link(meshlink.Caller).Open(netip.Addr{}, false)
+	near := a.link(meshlink.Caller).Open(meshlink.Open{})
 	far := check.Must(b.link(meshlink.Destination).Accept(soon()))
 	transfer(t, far, near, "bye")
 	check.Must(io.WriteString(near, "upload"))
@@ -159,7 +159,7 @@ func serveAll(l *meshlink.Link, role meshlink.Role) (sessions []received) {
 		var s *meshlink.Session
 		var err error
 		if role == meshlink.Caller {
-			s = l.Open(netip.Addr{}, false)
+			s = l.Open(meshlink.Open{})
 		} else if s, err = l.Accept(soon()); err != nil {
 			return sessions
 		}
@@ -205,6 +205,33 @@ func FuzzSessions(f *testing.F) {
 		check.NoError(t, sender.socket.CloseWrite())
 		if diff := cmp.Diff(model(role, script), serveAll(receiver.link(role), role)); diff != "" {
 			t.Errorf("sessions (-want +got):\n%s", diff)
+		}
+	})
+}
+
+func FuzzParseOpen(f *testing.F) {
+	dialed := netip.MustParseAddrPort("[2001:db8::1]:5432")
+	for _, open := range []meshlink.Open{
+		{},
+		{Receipt: true, Client: netip.MustParseAddr("192.0.2.1")},
+		{Dialed: dialed, Ticket: 7},
+		{Receipt: true, Client: dialed.Addr(), Dialed: netip.MustParseAddrPort("192.0.2.1:80"), Ticket: 1 << 63},
+	} {
+		if got := meshlink.ParseOpen(open.Append(nil)); got != open {
+			f.Errorf("got %+v, want %+v", got, open)
+		}
+
+		f.Add(open.Append(nil))
+	}
+
+	f.Fuzz(func(t *testing.T, frame []byte) {
+		if len(frame) == 0 {
+			return
+		}
+
+		open := meshlink.ParseOpen(frame)
+		if again := meshlink.ParseOpen(open.Append(nil)); again != open {
+			t.Errorf("%+v became %+v", open, again)
 		}
 	})
 }

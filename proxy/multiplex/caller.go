@@ -6,7 +6,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -114,7 +113,7 @@ func (s *callerSide) open(purpose Purpose) *Channel {
 		return c
 	}
 
-	payload := meshlink.AppendOpen(nil, purpose.Client, purpose.Receipt)
+	payload := purpose.Append(nil)
 	l.send(header{kind: frameSession, value: len(payload), channel: c.id})
 	l.out.push(&linkBuffers, payload)
 

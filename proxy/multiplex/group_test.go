@@ -13,6 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/multiplex"
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/tests/testutil/check"
@@ -143,8 +144,9 @@ func TestPurposeReachesTheDestination(t *testing.T) {
 		g := newGroup(t)
 		for _, want := range []multiplex.Purpose{
 			{},
-			{Session: true, Client: netip.MustParseAddr("192.0.2.1")},
-			{Session: true, Receipt: true, Client: netip.MustParseAddr("2001:db8::1")},
+			{Session: true, Open: meshlink.Open{Client: netip.MustParseAddr("192.0.2.1")}},
+			{Session: true, Open: meshlink.Open{Receipt: true, Client: netip.MustParseAddr("2001:db8::1")}},
+			{Session: true, Open: meshlink.Open{Dialed: netip.MustParseAddrPort("192.0.2.1:80")}},
 			{Session: true},
 		} {
 			_, destination := g.request(want)
@@ -321,7 +323,7 @@ func TestFinishWaitsForTheDestination(t *testing.T) {
 func TestAcceptanceDoesNotDependOnTheReceipt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newGroup(t)
-		purpose := multiplex.Purpose{Session: true, Receipt: true}
+		purpose := multiplex.Purpose{Session: true, Open: meshlink.Open{Receipt: true}}
 
 		caller, slow := g.request(purpose)
 		slow.Accept()

@@ -125,8 +125,7 @@ func (l *Link) receiveSession(part []byte) {
 
 	d.left -= len(part)
 	if d.left == 0 {
-		client, receipt := meshlink.ParseOpen(d.session)
-		l.handleOpen(d.opening, Purpose{Session: true, Receipt: receipt, Client: client})
+		l.handleOpen(d.opening, Purpose{Session: true, Open: meshlink.ParseOpen(d.session)})
 		d.opening, d.session = 0, d.session[:0]
 	}
 }

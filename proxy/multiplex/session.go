@@ -1,10 +1,10 @@
 package multiplex
 
 import (
-	"net/netip"
 	"os"
 	"time"
 
+	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -13,12 +13,9 @@ const acceptDelay = 50 * time.Millisecond
 
 // Purpose describes what a channel carries. The zero value is an HTTP/1.1 connection.
 type Purpose struct {
-	// Session is set for a TCP session. The other fields apply only to sessions.
+	// Session is set for a TCP session. Open applies only to sessions.
 	Session bool
-	// Receipt asks the destination to start its data with a receipt.
-	Receipt bool
-	// Client is the address of an ingress gateway's client, or zero. It is the caller's unverified claim.
-	Client netip.Addr
+	meshlink.Open
 }
 
 // Purpose returns what the caller has opened the channel for.

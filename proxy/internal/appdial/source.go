@@ -36,6 +36,8 @@ type Origin struct {
 	Remote, Local netip.Addr
 	// Relayed is the address that an ingress gateway claims for its client. It is zero for other callers.
 	Relayed netip.Addr
+	// Dialed is the adopted address that the caller claims to have connected to, or zero.
+	Dialed netip.AddrPort
 }
 
 // TrustedAddress returns the caller's address. designated is set if the caller may relay its clients' addresses.

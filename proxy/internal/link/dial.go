@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"net/netip"
 	"slices"
 	"time"
 
@@ -33,16 +32,18 @@ const (
 	relayRetryInterval = time.Second
 )
 
-type relayedClientKey struct{}
+type openKey struct{}
 
-// WithClient makes the session that is opened with the returned context relay the address of an ingress gateway's client.
-func WithClient(ctx context.Context, client netip.Addr) context.Context {
-	return context.WithValue(ctx, relayedClientKey{}, client)
+// WithOpen sets the open frame of the session that is opened with the returned context. The link decides about the receipt.
+func WithOpen(ctx context.Context, open meshlink.Open) context.Context {
+	return context.WithValue(ctx, openKey{}, open)
 }
 
-func relayedClient(ctx context.Context) netip.Addr {
-	client, _ := ctx.Value(relayedClientKey{}).(netip.Addr)
-	return client
+func openOf(ctx context.Context, receipt bool) meshlink.Open {
+	open, _ := ctx.Value(openKey{}).(meshlink.Open)
+	open.Receipt = receipt
+
+	return open
 }
 
 // Certificate returns the certificate to present to the endpoint.
@@ -185,14 +186,23 @@ func (e *Endpoint) secure(ctx context.Context, d *Conn, alpn string, seat *multi
 		seat.Leave(errDeclined)
 	}
 
+	if alpn == Reservation && negotiated != Kept {
+		return nil, e.declineReservations()
+	}
+
 	stream, receipt := d.Auth.Stream(), negotiated == TCPReceipt
 	if negotiated == Kept {
-		receipt = alpn == TCPReceipt
-		stream = d.Auth.SessionStream(d.Auth.Frames.Open(relayedClient(ctx), receipt))
+		receipt = alpn != TCP
+		stream = d.Auth.SessionStream(d.Auth.Frames.Open(openOf(ctx, receipt)))
 	}
 
 	if receipt {
-		if err := awaitReceipt(ctx, stream); err != nil {
+		err := e.awaitReceipt(ctx, stream)
+		if alpn == Reservation && errors.Is(err, errNoReceipt) && ctx.Err() == nil {
+			return nil, e.declineReservations()
+		}
+
+		if err != nil {
 			return nil, err
 		}
 	}

@@ -60,6 +60,8 @@ type Endpoint struct {
 	expires atomic.Int64
 	// viaGatewayUntil is the time until which mesh gateways are used instead of the address, in Unix nanoseconds.
 	viaGatewayUntil atomic.Int64
+	// declinesUntil is the time until which the instance is assumed not to support reservations.
+	declinesUntil moment
 }
 
 // NewEndpoint returns an Endpoint without links.
@@ -111,13 +113,17 @@ func (e *Endpoint) choose(ctx context.Context, alpn string) (Stream, error) {
 	var group *multiplex.Group
 
 	switch {
-	case IsSession(alpn):
+	case alpn == Reservation && e.declinesUntil.after(0):
+		return nil, ErrNoReservations
+	case alpn == Reservation, IsSession(alpn):
 		stream, err := e.reuseKept(ctx)
 		if !errors.Is(err, errNeedsLink) {
 			return stream, err
 		}
 
-		group = e.sessions
+		if alpn != Reservation {
+			group = e.sessions
+		}
 	case alpn != HTTP1 || !l7.MayShare(ctx):
 	case e.claimRequestLink():
 		defer e.requestLinks.Add(-1) // by then, the link counts itself

@@ -112,7 +112,7 @@ func (e *Endpoint) reuseKept(ctx context.Context) (Stream, error) {
 		return nil, errNeedsLink
 	}
 
-	stream := d.Auth.SessionStream(d.Auth.Frames.Open(relayedClient(ctx), true))
+	stream := d.Auth.SessionStream(d.Auth.Frames.Open(openOf(ctx, true)))
 
 	err := awaitKeptReceipt(ctx, d, stream)
 	if err == nil {
@@ -120,7 +120,7 @@ func (e *Endpoint) reuseKept(ctx context.Context) (Stream, error) {
 	}
 
 	sock.Reset(d)
-	if ctx.Err() != nil || errors.Is(err, ErrAppUnavailable) || IsRefusal(err) {
+	if ctx.Err() != nil || errors.Is(err, ErrAppUnavailable) || errors.Is(err, ErrDenied) || IsRefusal(err) {
 		return nil, err
 	}
 
@@ -135,10 +135,12 @@ func awaitKeptReceipt(ctx context.Context, d *Conn, stream Stream) error {
 	stop := context.AfterFunc(ctx, func() { _ = session.Close() })
 	_ = session.SetReadDeadline(time.Now().Add(d.handshake + ackTimeout)) // if this fails, so does Read
 
-	err := readReceipt(stream)
+	sent := time.Now()
+
+	err := d.Endpoint.readReceipt(ctx, stream, sent)
 	if errors.Is(err, os.ErrDeadlineExceeded) && !d.Unacknowledged() {
 		_ = session.SetReadDeadline(time.Now().Add(d.Endpoint.reuseTimeout()))
-		err = readReceipt(stream)
+		err = d.Endpoint.readReceipt(ctx, stream, sent)
 	}
 
 	_ = session.SetReadDeadline(time.Time{})

@@ -99,7 +99,7 @@ func (e *Endpoint) openChannel(ctx context.Context, alpn string, group *multiple
 		seat.Await(ctx, min(shortPathPatience, e.Dialer.Timeout/4))
 	}
 
-	data := seat.Open(multiplex.Purpose{Session: IsSession(alpn), Receipt: alpn == TCPReceipt, Client: relayedClient(ctx)})
+	data := seat.Open(multiplex.Purpose{Session: IsSession(alpn), Open: openOf(ctx, alpn == TCPReceipt)})
 	if data == nil {
 		return nil, errNeedsLink
 	}
@@ -120,7 +120,7 @@ func (e *Endpoint) openChannel(ctx context.Context, alpn string, group *multiple
 		return stream, nil
 	}
 
-	if err := awaitReceipt(ctx, stream); err != nil {
+	if err := e.awaitReceipt(ctx, stream); err != nil {
 		sock.Reset(data)
 		return nil, e.connectError(err)
 	}

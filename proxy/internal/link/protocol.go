@@ -15,6 +15,9 @@ const (
 	UDP        = "mesh-udp"
 )
 
+// Reservation stands for a session with a meshlink.Open.Ticket, where a protocol is expected. It is never negotiated.
+const Reservation = "reservation"
+
 // These ALPN protocols add the frames of package meshlink. Callers offer them first, and older proxies and Envoy ignore them.
 const (
 	// Kept carries one TCP session after another.
@@ -71,6 +74,8 @@ func offeredProtocols(alpn string) []string {
 		return []string{framedUDP, alpn}
 	case TCPReceipt:
 		return []string{Kept, alpn, TCP} // the oldest proxies and Envoy send no receipt
+	case Reservation:
+		return []string{Kept, HTTP2, HTTP1} // so that Envoy sees an unused connection, and not a failed handshake
 	default:
 		return []string{Kept, alpn}
 	}

@@ -3,7 +3,9 @@ package link
 import (
 	"context"
 	"errors"
+	"fmt"
 	"strings"
+	"time"
 
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/internal/share"
@@ -24,18 +26,31 @@ const ReceiptTimeout = 3 * dial.HostTimeout
 // overloadPrefix precedes the resource in the cut frame that explains a refused session.
 const overloadPrefix = "overload/"
 
-// ErrAppUnavailable means that an endpoint's proxy is up, but its application is down.
-var ErrAppUnavailable = errors.New("its application is not accepting connections")
+// declineTime is how long reservations aren't attempted after an endpoint has declined one.
+const declineTime = 10 * time.Second
+
+var (
+	// ErrAppUnavailable means that an endpoint's proxy is up, but its application is down.
+	ErrAppUnavailable = errors.New("its application is not accepting connections")
+	// ErrAppSilent is ErrAppUnavailable for an application that didn't respond, as when its accept queue is full.
+	ErrAppSilent = fmt.Errorf("%w", ErrAppUnavailable)
+	// ErrDenied means that the destination's proxy didn't admit a session to an adopted address. Other sessions just see a broken
+	// connection, as they would without receipts.
+	ErrDenied = errors.New("the destination's proxy rejected the connection")
+	// ErrNoReservations means that an endpoint runs Envoy or an older proxy.
+	ErrNoReservations = errors.New("the destination's proxy doesn't support reservations")
+
+	errNoReceipt = errors.New("no receipt")
+)
 
 // awaitReceipt returns an error if the session should try another instance. That is safe because nothing has been read from the client.
-// A denial isn't the instance's fault: the session just sees a broken connection, as it would without receipts.
-func awaitReceipt(ctx context.Context, stream Stream) error {
+func (e *Endpoint) awaitReceipt(ctx context.Context, stream Stream) error {
 	ctx, cancel := context.WithTimeout(ctx, ReceiptTimeout)
 	defer cancel()
 
 	stop := context.AfterFunc(ctx, func() { _ = stream.Conn().Close() })
 
-	err := readReceipt(stream)
+	err := e.readReceipt(ctx, stream, time.Now())
 	if !stop() {
 		return ctx.Err()
 	}
@@ -43,7 +58,8 @@ func awaitReceipt(ctx context.Context, stream Stream) error {
 	return err
 }
 
-func readReceipt(stream Stream) error {
+// readReceipt reads the receipt of a session that was opened at the given time.
+func (e *Endpoint) readReceipt(ctx context.Context, stream Stream, opened time.Time) error {
 	var receipt [1]byte
 
 	n, err := stream.Conn().Read(receipt[:])
@@ -51,13 +67,26 @@ func readReceipt(stream Stream) error {
 	switch refusal := RefusalOf(stream.Cut()); {
 	case refusal != nil:
 		return refusal
+	case n == 0 && openOf(ctx, true).Ticket != 0:
+		return fmt.Errorf("%w: %w", errNoReceipt, err)
 	case n == 0:
 		return err
+	case receipt[0] == ReceiptRefused && time.Since(opened) >= e.manager.AppTimeout:
+		return ErrAppSilent
 	case receipt[0] == ReceiptRefused:
 		return ErrAppUnavailable
+	case receipt[0] == ReceiptDenied && openOf(ctx, true).Dialed.IsValid():
+		return ErrDenied
 	default:
 		return nil
 	}
+}
+
+// declineReservations remembers that the endpoint didn't understand a reservation, and returns ErrNoReservations.
+func (e *Endpoint) declineReservations() error {
+	e.declinesUntil.set(declineTime)
+
+	return ErrNoReservations
 }
 
 // AnnounceRefusal tells the caller's proxy which resource the destination lacks for a stream.

@@ -1,0 +1,253 @@
+package dataplane
+
+import (
+	"context"
+	"net"
+	"net/netip"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/internal/appdial"
+	"github.com/meshd/meshd/proxy/internal/httppool"
+	"github.com/meshd/meshd/proxy/internal/link"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+// A reservation gives one HTTP client of an adopted address its own connection to the application, as it has without the mesh. Its
+// session carries no requests. They arrive on ordinary links with the reservation's ticket, and are authorized as usual.
+
+const (
+	ticketBase = 16
+	// noticeAppClosed is the only data after the receipt. It says that the application has closed the connection while it was idle.
+	noticeAppClosed = 1
+)
+
+// reservationKey includes the caller, so that a ticket is worthless to other services and hosts.
+type reservationKey struct {
+	source spiffe.ID
+	remote netip.Addr
+	ticket uint64
+}
+
+// reservations holds the destination's open reservations. The zero value is ready to use.
+type reservations struct {
+	byKey   sync.Map // of *reservation, by reservationKey
+	hangups sock.Hangups
+}
+
+// poolsFor returns the connections that are reserved for a request, or nil.
+func (all *reservations) poolsFor(r *request) *httppool.Pools {
+	ticket, _ := strconv.ParseUint(view(r.ex.Mesh.Ticket), ticketBase, 64) // an invalid one matches nothing
+	found, _ := all.byKey.Load(reservationKey{r.conn.source, r.conn.origin.Remote, ticket})
+
+	reserved, ok := found.(*reservation)
+	if !ok {
+		return nil
+	}
+
+	if reserved.app != r.in.app { // the plan has changed how the application is dialed
+		reserved.Drain()
+		return nil
+	}
+
+	return &reserved.pools
+}
+
+// reservation is the destination's side of a reservation. It implements httpConn, so drains and reviews end it like an HTTP connection.
+type reservation struct {
+	app     *appdial.App
+	pools   httppool.Pools
+	session sock.Duplex
+
+	mu        sync.Mutex
+	unused    net.Conn // the first connection, until a request takes it
+	stopWatch func()   // for the newest connection
+	appClosed bool
+	ended     bool
+}
+
+// serveReservation serves a reservation until either proxy ends it.
+func (p *Plane) serveReservation(ctx context.Context, c *connection, begun *snapshot, ticket uint64) {
+	session := c.stream.Conn()
+	c.hold(0, session)
+	p.conns.enter(c)
+	defer p.conns.leave(c)
+
+	in := p.admitReservation(ctx, c, begun)
+	if in == nil {
+		c.stream.Reject(link.ReceiptDenied)
+		return
+	}
+
+	app, err := c.dialApp(ctx, &p.appDialer, in, nil)
+	if err != nil {
+		p.telemetry.refuse(ctx, c, ReasonConnect)
+		c.reject(link.TCPReceipt, ReasonConnect)
+
+		return
+	}
+
+	reserved := p.newReservation(c, in, app)
+	key := reservationKey{c.source, c.origin.Remote, ticket}
+	p.reservations.byKey.Store(key, reserved)
+	defer p.reservations.byKey.CompareAndDelete(key, reserved)
+
+	c.mu.Lock()
+	c.http, c.maxAge = reserved, 0
+	c.mu.Unlock()
+
+	if p.shutdown.draining.Load() {
+		reserved.Drain()
+	}
+
+	_ = reserved.Serve(ctx) // the caller's requests don't depend on it
+}
+
+// admitReservation returns the port's route if the application may be dialed for the caller, and otherwise nil. A rejection isn't
+// recorded, because the caller's requests will be.
+func (p *Plane) admitReservation(ctx context.Context, c *connection, begun *snapshot) *inboundRoute {
+	alpn := link.HTTP2
+	if in := begun.inbounds[c.name]; in != nil && in.Protocol == catalog.ProtocolHTTP {
+		alpn = link.HTTP1
+	}
+
+	in, _, reason := p.admit(ctx, c, begun, alpn)
+	if reason != "" || c.permit.Refused() != nil || in.Egress || in.Outside != nil || !in.policy.MayAllow(c.source) {
+		return nil
+	}
+
+	decision := in.policy.Decide(intentions.Request{Source: c.source, Destination: in.destination, Port: in.Port, Now: time.Now()})
+	if !decision.Allowed && decision.Reason != intentions.ReasonNotHTTP {
+		return nil
+	}
+
+	return in
+}
+
+func (p *Plane) newReservation(c *connection, in *inboundRoute, first net.Conn) *reservation {
+	r := &reservation{app: in.app, session: c.stream.Conn(), unused: first, stopWatch: func() {}}
+
+	r.pools = httppool.New(p.plan.current().appPools, in.Protocol, func(ctx context.Context, _ httpVersion) (net.Conn, error) {
+		if app := r.takeUnused(); app != nil {
+			return app, nil
+		}
+
+		// Requests dial on their own goroutines, so they must not write to c.
+		scratch := &connection{connIdentity: c.connIdentity, source: c.source}
+
+		app, err := scratch.dialApp(ctx, &p.appDialer, in, nil)
+		if err == nil {
+			r.watch(&p.reservations.hangups, app)
+		}
+
+		return app, err
+	})
+	r.watch(&p.reservations.hangups, first)
+
+	return r
+}
+
+// takeUnused returns the first connection if no request has had it, and the application hasn't closed it.
+func (r *reservation) takeUnused() net.Conn {
+	r.mu.Lock()
+	app := r.unused
+	r.unused = nil
+	r.mu.Unlock()
+
+	if app == nil {
+		return nil
+	}
+
+	closed := true
+	sock.Control(app, func(fd uintptr) { closed = sock.ClosedByPeer(fd) })
+
+	if closed {
+		_ = app.Close()
+		return nil
+	}
+
+	return app
+}
+
+// watch ends the reservation if the application closes a connection that is idle. A close that ends a response doesn't count: the
+// client wasn't told to expect it, and might be sending its next request.
+func (r *reservation) watch(hangups *sock.Hangups, app net.Conn) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	r.stopWatch()
+	if r.ended {
+		return
+	}
+
+	r.stopWatch = hangups.Watch(app, func() {
+		pooled := r.pools.HTTP1 != nil && r.pools.HTTP1.Idle() > 0
+
+		r.mu.Lock()
+		defer r.mu.Unlock()
+
+		if pooled || r.unused != nil {
+			r.appClosed = true
+			r.interruptLocked()
+		}
+	})
+}
+
+// Serve implements httpConn. It sends the receipt, waits for the end of the reservation, and closes the application's connections.
+func (r *reservation) Serve(context.Context) error {
+	var nothing [1]byte
+
+	_, err := r.session.Write([]byte{link.ReceiptAccepted})
+	if err == nil {
+		_, _ = r.session.Read(nothing[:]) // any result ends the reservation
+	}
+
+	if r.end() {
+		_, _ = r.session.Write([]byte{noticeAppClosed})
+	}
+
+	// If any of this fails, the link isn't reused.
+	_ = r.session.CloseWrite()
+	_ = r.session.SetReadDeadline(time.Now().Add(link.DoneTimeout))
+	_, _ = r.session.Read(nothing[:])
+
+	return err
+}
+
+// end closes the application's connections once their requests have finished, and reports whether the application closed first.
+func (r *reservation) end() (appClosed bool) {
+	r.mu.Lock()
+	r.ended, appClosed = true, r.appClosed
+	r.stopWatch()
+	r.mu.Unlock()
+
+	if app := r.takeUnused(); app != nil {
+		_ = app.Close()
+	}
+
+	r.pools.Retire()
+
+	return appClosed
+}
+
+// Drain implements httpConn. The client's later requests use the shared pools.
+func (r *reservation) Drain() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	r.interruptLocked()
+}
+
+// Abort implements httpConn.
+func (r *reservation) Abort(l7.Reason) { r.Drain() }
+
+func (r *reservation) interruptLocked() {
+	if !r.ended { // afterward, the link may have another session
+		_ = r.session.SetReadDeadline(time.Unix(1, 0))
+	}
+}
