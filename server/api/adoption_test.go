@@ -57,7 +57,7 @@ func TestAdoptionChecks(t *testing.T) {
 		{"a team redirects it", team, db, at("routed"), http.StatusForbidden, "ask an operator"},
 		{"an operator skips stages", w.token, db, at("closed"), http.StatusOK, "skips the enforced stage"},
 		{"no access to the intentions", services, db, at("enforced"), http.StatusForbidden, "who can connect"},
-		{"a team reopens its ports", team, db, at("enforced"), http.StatusOK, ""},
+		{"a team reopens its ports", team, db, at("enforced"), http.StatusOK, "directly again: clients outside the mesh"},
 		{"a team releases callers", team, db, at("routed"), http.StatusForbidden, "node b"},
 		{"a team deletes it", team, db, "", http.StatusForbidden, "node b"},
 		{"a taken port", w.token, cache, adoptionAt("cache", "seen", "10.0.0.2:3306"), http.StatusConflict, "adoption db"},

@@ -62,6 +62,8 @@ func (t *Transaction) reviewAdoptions() error {
 				"adoption %s skips the enforced stage: its ports close in a few seconds, which resets the direct connections that are still open",
 				change.service.Short()))
 		}
+
+		t.warnOfRegainedAccess(change)
 	}
 
 	return nil
