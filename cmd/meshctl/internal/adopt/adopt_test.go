@@ -23,7 +23,7 @@ func TestThereAndBack(t *testing.T) {
 	r.wantStage("")
 
 	r.run(0, "adopt db", "Next: meshctl adopt db --to routed")
-	r.run(3, "adopt db", "observed for 1h", "192.0.2.2:3306 on b", "allow web → db", "not approved")
+	r.run(3, "adopt db", "observed for 1h", "192.0.2.2:3306 on b", "allow web → db", "firewall's per-source rules", "not approved")
 	r.run(4, "intention get web db")
 
 	r.input = "y\n"
@@ -32,7 +32,7 @@ func TestThereAndBack(t *testing.T) {
 
 	r.addCall(endpoint("cron", "a"))
 	r.addCall(client.DirectEndpoint{})
-	r.run(0, "adopt --all --to enforced --yes", "allow cron → db", "~allow web", "Next: meshctl adopt --all --to closed --keep-open db:3306")
+	r.run(0, "adopt --all --to enforced --yes", "allow cron → db", "~allow web", "~firewall", "Next: meshctl adopt --all --to closed --keep-open db:3306")
 	r.run(3, "adopt db", "outside the mesh: 192.0.2.1", "--keep-open db:3306", "~break web")
 	r.run(2, "adopt db --keep-open db:3307")
 

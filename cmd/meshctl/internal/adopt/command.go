@@ -30,6 +30,9 @@ worked before now fail, it rolls back that step and exits with code 3. It cannot
 errors inside a TCP protocol, such as a rejected database login. Ctrl-C stops the
 command and keeps the current stage.
 
+A step back names the denied callers that regain access. If there are any, it asks
+for approval on a terminal. Without one, it prints the warning and proceeds.
+
 Repeat a command with --to to pick up new instances and callers. Without arguments,
 adopt shows each service's stage and how much of the traffic is protected.`
 
@@ -75,7 +78,7 @@ func Command(app *cli.App) *cobra.Command {
 	flags.DurationVar(&o.watch, "watch", 30*time.Second, "how long to watch each step; 0s disables automatic rollback")
 	flags.DurationVar(&o.timeout, "timeout", 10*time.Minute, "maximum time to wait for direct connections to end before closing a port")
 	flags.BoolVar(&o.force, "force", false, "continue even if callers would break or observations are incomplete")
-	flags.BoolVarP(&o.yes, "yes", "y", false, "approve the names, addresses and intentions without a prompt")
+	flags.BoolVarP(&o.yes, "yes", "y", false, "approve the previewed changes without a prompt")
 	cli.Exclusive(command, "back", "keep-open")
 
 	return app.Writes(command)

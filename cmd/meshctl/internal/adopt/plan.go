@@ -33,6 +33,8 @@ type step struct {
 	// Addresses and Intentions are the additions that need approval.
 	Addresses  []catalog.AdoptedAddress `json:"addresses,omitempty"`
 	Intentions []intentions.Intention   `json:"intentions,omitempty"`
+	// Regains are the denied callers that a step back lets in.
+	Regains []regainedAccess `json:"regains,omitempty"`
 	// Breaks and Unknown block the step.
 	Breaks   []brokenCall    `json:"breaks,omitempty"`
 	Unknown  []string        `json:"unknown,omitempty"`
@@ -110,6 +112,11 @@ func (r *runner) plan(ctx context.Context, service catalog.Name, to catalog.Stag
 
 	s.reviewHosts(r.mesh)
 	s.reviewPorts(r.mesh)
+
+	startsRouting := s.From == catalog.StageSeen && len(s.after.Addresses) > 0
+	if propose && (startsRouting || len(s.Addresses) > 0) {
+		s.warnf("The host firewall's per-source rules for these ports don't apply to mesh calls: intentions decide instead")
+	}
 
 	return s, nil
 }

@@ -6,9 +6,12 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
+
+	"golang.org/x/term"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
@@ -61,6 +64,13 @@ func (p *printer) marked(color cli.Color, mark, format string, args ...any) {
 	p.line(" %s %s", p.app.Paint(color, mark), fmt.Sprintf(format, args...))
 }
 
+// interactive reports whether the input is a terminal.
+func (p *printer) interactive() bool {
+	file, ok := p.app.In.(*os.File)
+
+	return ok && term.IsTerminal(int(file.Fd()))
+}
+
 // ask returns the operator's answer in lowercase. It is empty at the end of the input.
 func (p *printer) ask(ctx context.Context, question string) (string, error) {
 	_, _ = fmt.Fprint(p.app.Err, question, " [y/N] ")
@@ -90,7 +100,7 @@ func (p *printer) preview(s *step) {
 
 	switch {
 	case s.From == "" || s.backward():
-		if p.app.DryRun {
+		if p.app.DryRun || len(s.Regains) > 0 {
 			p.line("%s: %s → %s", service, stageName(s.From), stageName(s.To))
 		}
 	case s.From == s.To:
@@ -112,6 +122,10 @@ func (p *printer) preview(s *step) {
 		}
 
 		p.line(" + intention  allow %s → %s (%s)", intention.Source, service, summarize(processes))
+	}
+
+	for _, regained := range s.Regains {
+		p.warn("Regains access: %s, denied now because %s", regained.Caller, regained.Reason)
 	}
 
 	for _, warning := range s.Warnings {

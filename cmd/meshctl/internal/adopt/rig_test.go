@@ -37,6 +37,7 @@ type rig struct {
 	dir string
 
 	input     string
+	terminal  *os.File // replaces input
 	onOutput  func(text string)
 	interrupt func()
 
@@ -227,6 +228,9 @@ func (r *rig) run(code int, line string, texts ...string) []byte {
 
 	environment := map[string]string{"MESH_ADDR": "unix://" + r.dir + "/front", "HOME": r.dir}
 	app := &cli.App{In: strings.NewReader(r.input), Env: func(key string) string { return environment[key] }}
+	if r.terminal != nil {
+		app.In = r.terminal
+	}
 	app.Attach(io.MultiWriter(record, &stdout), record)
 
 	root := &cobra.Command{Use: "meshctl", SilenceErrors: true, SilenceUsage: true}

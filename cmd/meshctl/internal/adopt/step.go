@@ -42,6 +42,10 @@ func (r *runner) take(ctx context.Context, service catalog.Name, from, to catalo
 		return err
 	}
 
+	if s.backward() {
+		r.findRegainedAccess(ctx, s)
+	}
+
 	r.report.Steps = append(r.report.Steps, s)
 	r.out.preview(s)
 
@@ -67,6 +71,9 @@ func (r *runner) take(ctx context.Context, service catalog.Name, from, to catalo
 		if err := r.approve(ctx, "Approve these changes?"); err != nil {
 			return err
 		}
+	}
+	if err := r.approveRegainedAccess(ctx, s); err != nil {
+		return err
 	}
 	if err := r.prepare(ctx, s); err != nil {
 		return err
