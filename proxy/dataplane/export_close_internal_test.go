@@ -74,3 +74,6 @@ func BackdateRemovals(p *Plane, by time.Duration) {
 		c.mu.Unlock()
 	}
 }
+
+// SetExitPoll changes how often a stopping plane checks for applications that have exited. Call it before Drain.
+func SetExitPoll(p *Plane, interval time.Duration) { p.exitPoll = interval }

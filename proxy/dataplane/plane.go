@@ -90,12 +90,14 @@ type Plane struct {
 	sweeps  atomic.Int64
 
 	lateCalls time.Duration // lateCallWindow, except in tests
+	exitPoll  time.Duration // likewise
 }
 
 // shutdownPhase is how far Drain and Run have progressed in stopping the plane. A flag is never cleared.
 type shutdownPhase struct {
 	draining  atomic.Bool // no new connections are accepted
 	closeIdle atomic.Bool // connections that wait for a request are closed
+	stopping  atomic.Bool // see AnnounceStop
 	ended     atomic.Bool // connections that were already accepted are no longer served
 }
 
@@ -109,7 +111,7 @@ type Applied struct {
 
 // New returns a Plane with no plan, so it has no listeners and accepts no traffic. Each Plane needs its own Registerer.
 func New(cfg Config) *Plane {
-	p := &Plane{log: cfg.Log, limits: cfg.Limits.withDefaults(), lateCalls: lateCallWindow, activity: newActivity()}
+	p := &Plane{log: cfg.Log, limits: cfg.Limits.withDefaults(), lateCalls: lateCallWindow, exitPoll: exitPoll, activity: newActivity()}
 	p.limits.HTTP2.Budget = new(http2.Budget)
 	p.dialer = &dial.Dialer{Log: p.log, Timeout: p.limits.ConnectTimeout}
 	p.liveness = liveness.NewMonitor(liveness.Connect)
@@ -316,11 +318,20 @@ func (p *Plane) Drain(ctx, idleGrace context.Context) Drained {
 		p.meshGateway.Drain()
 		p.listeners.serving.Wait()
 	}()
+
+	exits := exitWatcher{conns: &p.conns, interval: p.exitPoll}
+	poll := time.NewTicker(exits.interval)
+	defer poll.Stop()
+
 	graceOver := idleGrace.Done()
 	for waiting := true; waiting; {
 		select {
 		case <-gone:
 			waiting = false
+		case now := <-poll.C:
+			if p.shutdown.stopping.Load() {
+				exits.poll(ctx, now)
+			}
 		case <-graceOver:
 			graceOver = nil
 			p.shutdown.closeIdle.Store(true)
@@ -333,6 +344,11 @@ func (p *Plane) Drain(ctx, idleGrace context.Context) Drained {
 			out.Cut = p.conns.abortAll(ctx)
 		}
 	}
+
+	if p.shutdown.stopping.Load() {
+		exits.awaitDelivery(ctx, p.plan.current().config.Listeners)
+	}
+
 	out.Cut += p.conns.shutdownCuts.load()
 	p.telemetry.metrics.Drained.Add(float64(max(out.Begun-out.Cut, 0)))
 	if out.Cut > 0 {

@@ -4,6 +4,7 @@ package splice
 
 import (
 	"errors"
+	"os"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -68,6 +69,7 @@ func (p *Pump) Run() {
 
 	switch err := p.copy(); {
 	case err == nil, errors.Is(err, errNotNeeded):
+	case errors.Is(err, os.ErrDeadlineExceeded) && s.usage.Abandoned.Load():
 	case errors.Is(err, errWriteFailed):
 		// A server that closes during an upload has often sent an error first. Let the other direction deliver it.
 		p.noteWriteError(err)
@@ -113,6 +115,8 @@ type Usage struct {
 
 	// ClientEnded is set after the client's FIN has been forwarded, and ServerEnded before the server's is.
 	ClientEnded, ServerEnded atomic.Bool
+	// Abandoned makes an expired read deadline a normal end. The Owner sets it if the side that has ended no longer reads.
+	Abandoned atomic.Bool
 }
 
 // Touch records activity that isn't a client's data, at the given connection age.
