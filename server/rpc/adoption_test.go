@@ -63,4 +63,14 @@ func TestCapturedAddresses(t *testing.T) {
 	}))
 	expect("after a shutdown", adopted, "default/db", `"port":"sql"}`)
 	expect("after a shutdown", listed, db.Key().String(), "10.0.0.3:3306")
+
+	standby := catalog.Instance{Service: "db", Node: "c", ID: "db", Ports: []catalog.InstancePort{{Name: "sql", Port: 3306, Stage: catalog.StageClosed}}}
+	c.update(func(tx *state.Tx) error { return state.Instances.Put(tx, standby.Key(), standby) })
+
+	caller.reach(set(catalog.StageSeen, catalog.StageSeen))
+	expect("while a possible holder's port is still closed", adopted, "default/db", `"enforced":true`)
+
+	db.MeshAddress = "10.0.0.2:7443"
+	caller.reach(set(catalog.StageSeen, catalog.StageSeen))
+	expect("for a fixed address", adopted, "default/db", "[]")
 }

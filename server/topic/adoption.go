@@ -154,9 +154,13 @@ func (t *adoptionSets) resolve(adoption catalog.Adoption, address catalog.Adopte
 	routed := adoption.Stage.AtLeast(catalog.StageRouted)
 
 	instance, ok := state.LastRegistered(t.snapshot, catalog.InstanceKey{Service: adoption.Ref(), Node: address.Node, ID: address.Instance})
+	standbyClosed := adoption.Stage != catalog.StageClosed && t.closedOnStandby(adoption.Ref(), address, instance.Value)
+
 	if !ok || instance.Err != nil {
 		resolved.Absent = true
-		return resolved, routed
+		resolved.Enforced = resolved.Enforced || standbyClosed
+
+		return resolved, routed || standbyClosed
 	}
 
 	port, ok := acceptedPort(instance.Value, address)
@@ -165,11 +169,27 @@ func (t *adoptionSets) resolve(adoption catalog.Adoption, address catalog.Adopte
 	}
 
 	// During a rollback, callers stay in the mesh until the host has reopened the port.
-	closed := port.Stage == catalog.StageClosed
+	closed := port.Stage == catalog.StageClosed || standbyClosed
 	resolved.Port = port.Name
 	resolved.Enforced = resolved.Enforced || closed
 
 	return resolved, routed || closed
+}
+
+// closedOnStandby reports whether an address could float to an instance whose port is closed. recorded is zero if it is absent.
+func (t *adoptionSets) closedOnStandby(service catalog.Name, address catalog.AdoptedAddress, recorded catalog.Instance) bool {
+	dialed, _ := netip.ParseAddrPort(address.Address) // it was validated
+	if recorded.Advertises(dialed.Addr()) {
+		return false
+	}
+
+	for _, instance := range t.snapshot.InstancesOf(service) {
+		if port, _ := acceptedPort(instance.Value, address); port.Stage == catalog.StageClosed {
+			return true
+		}
+	}
+
+	return false
 }
 
 // acceptedPort returns the TCP port that an address leads to, if root has accepted it. The numbers must agree, or accepting one port

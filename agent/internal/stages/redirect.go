@@ -5,6 +5,7 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/agent/plan"
@@ -215,19 +216,37 @@ func (st *step) withdraw(r *Redirect) bool {
 	return st.elapsed(&r.ForgetAt, retention) && sameCallers(r.Meshed, plan.Callers{})
 }
 
-// isClosed reports whether the target's host still refuses direct connections.
+// isClosed reports whether a host that could have the address still refuses direct connections.
 func (st *step) isClosed(r *Redirect) bool {
 	closed := func(port catalog.InstancePort) bool {
 		return port.Name == r.Target.Port && port.Stage == catalog.StageClosed
 	}
 
 	return slices.ContainsFunc(r.Prepared, func(source catalog.Name) bool {
+		return slices.ContainsFunc(st.possibleHolders(source, r), func(instance catalog.Instance) bool {
+			return slices.ContainsFunc(instance.Ports, closed)
+		})
+	})
+}
+
+// possibleHolders returns the target of a fixed address, and otherwise all instances of its service.
+func (st *step) possibleHolders(source catalog.Name, r *Redirect) (all []catalog.Instance) {
+	for key, data := range st.View.Unsorted(view.Upstream(source, r.Target.Service)) {
 		var instance catalog.Instance
 
-		data, _ := st.View.Get(view.Upstream(source, r.Target.Service), "instance/"+r.Target.Node+"/"+r.Target.ID)
+		id, isInstance := strings.CutPrefix(key, "instance/")
+		if !isInstance || json.Unmarshal(data, &instance) != nil {
+			continue
+		}
 
-		return json.Unmarshal(data, &instance) == nil && slices.ContainsFunc(instance.Ports, closed)
-	})
+		if id == r.Target.Node+"/"+r.Target.ID && instance.Advertises(r.Address.Addr()) {
+			return []catalog.Instance{instance}
+		}
+
+		all = append(all, instance)
+	}
+
+	return all
 }
 
 // setCallers changes the kernel's callers to captured. The proxy's grow to wanted at once, and shrink to it after the kernel's have.

@@ -119,6 +119,21 @@ func TestProxyIsFirstAndLast(t *testing.T) {
 	h.expect("an hour later", "unknown")
 }
 
+func TestClosedStandbyHoldsOnlyAFloatingAddress(t *testing.T) {
+	t.Parallel()
+
+	for meshAddress, want := range map[string]string{"10.0.0.9:7443": "in the kernel, waiting", "10.0.0.2:7443": "released"} {
+		h, instances := newHost(t), view.Upstream(name("web"), name("db"))
+		h.receive(view.Adopted(), "default/db", enforced)
+		h.receive(instances, "instance/b/db", `{"mesh_address":"`+meshAddress+`","ports":[{"name":"sql","stage":"seen"}]}`)
+		h.receive(instances, "instance/c/db", `{"ports":[{"name":"sql","stage":"closed"}]}`)
+
+		h.receive(view.Adopted(), "default/db", "[]")
+		h.wait(2 * time.Second)
+		h.expect("with the mesh address "+meshAddress, want)
+	}
+}
+
 func TestDoubtChangesNothing(t *testing.T) {
 	t.Parallel()
 
