@@ -39,7 +39,7 @@ func (g *Graph) assignAddresses() {
 		}
 	}
 	for address, adoption := range g.adopted {
-		if h, ok := g.hosts[adoption.Node]; ok {
+		if h := g.holderOf(address, adoption); h != nil {
 			g.claim(h, address.Addr(), approved)
 		}
 	}

@@ -38,6 +38,7 @@ type mesh struct {
 	app, data *observation.Report
 	// stage was set a minute ago.
 	stage   catalog.Stage
+	adopted catalog.AdoptedAddress
 	allowed bool
 	meshed  []discovery.Pair
 }
@@ -46,6 +47,7 @@ func newMesh() *mesh {
 	usage := observation.Usage{Connections: 10, Idle: time.Hour}
 
 	return &mesh{
+		adopted: catalog.AdoptedAddress{Address: dbAddress.String(), Node: "data"},
 		app: &observation.Report{
 			Discovering: true, Addresses: []netip.Addr{appIP, dockerIP},
 			Instances: []observation.Instance{{Service: web, ID: "web", Captured: true}},
@@ -76,7 +78,7 @@ func (m *mesh) write(tx *state.Tx) error {
 	err = errors.Join(err, node("app", "web", "10.0.0.1:7402"), node("data", "db", "10.0.0.2:7402"))
 
 	if m.stage != "" {
-		addresses := []catalog.AdoptedAddress{{Address: dbAddress.String(), Node: "data"}}
+		addresses := []catalog.AdoptedAddress{m.adopted}
 		err = errors.Join(err, state.Adoptions.Put(tx, db, catalog.Adoption{Name: "db", Stage: m.stage, Addresses: addresses}))
 	}
 	if m.allowed {

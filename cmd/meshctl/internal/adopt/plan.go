@@ -141,11 +141,8 @@ func (s *step) proposeAddress(m *mesh, workload client.DiscoveredWorkload, port 
 		return
 	}
 
-	if entry, ok := impact.FindAddress(s.after, address); ok {
-		if entry.Node != workload.Node {
-			s.warnf("Node %s reports %s, but the adoption sends that address to node %s", workload.Node, address, entry.Node)
-		}
-
+	listed, isListed := impact.FindAddress(s.after, address)
+	if isListed && (listed.Node == workload.Node || !s.isOrphaned(m, listed)) {
 		return
 	}
 
@@ -156,11 +153,13 @@ func (s *step) proposeAddress(m *mesh, workload client.DiscoveredWorkload, port 
 		return
 	}
 
-	entry := catalog.AdoptedAddress{Address: address.String(), Node: workload.Node, Port: port.Name}
-	if workload.Instance != s.Service.Name {
-		entry.Instance = workload.Instance
+	entry := s.addressOf(workload, port.Name, address.String())
+	if isListed {
+		s.replaceAddress(m, listed, entry, address.Addr())
+		return
 	}
 
+	entry = s.onRecordedNode(m, entry, address.Addr())
 	s.Addresses = append(s.Addresses, entry)
 	s.after.Addresses = append(slices.Clip(s.after.Addresses), entry)
 }

@@ -1,0 +1,26 @@
+package discovery_test
+
+import (
+	"net/netip"
+	"testing"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/internal/discovery"
+)
+
+func TestFloatingAddressBelongsToItsHolder(t *testing.T) {
+	floating := netip.MustParseAddrPort("10.0.0.100:3306")
+
+	for _, recorded := range []string{"app", "gone"} {
+		m := newMesh()
+		m.stage = catalog.StageRouted
+		m.data.Addresses = append(m.data.Addresses, floating.Addr())
+		m.app.Outbound[0].Destination, m.data.Inbound[0].Destination = floating, floating
+		m.adopted = catalog.AdoptedAddress{Address: floating.String(), Node: recorded}
+
+		view := discovery.Build(m.input(t)).View(admin)
+		if got := summarize(view); got != "web@app>db direct; 0/1/0" || view.Calls[0].Destination.Node != "data" {
+			t.Errorf("recorded on %s: got %q, with the calls %+v", recorded, got, view.Calls)
+		}
+	}
+}
