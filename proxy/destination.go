@@ -22,6 +22,9 @@ type Destination struct {
 	// Instance says that the cluster is only part of its service, such as one instance at its host's address. The service's name
 	// doesn't select it.
 	Instance bool `json:"instance,omitzero"`
+	// Group is set for an adopted address that can float between hosts. Its connections go to whichever destination of the group holds
+	// it, and to Cluster only if that isn't exactly one. The group has a destination without addresses for each possible holder.
+	Group string `json:"group,omitempty"`
 	// Selector, if set, is the label that selects the cluster when it precedes the service's name. Instance is then set, too.
 	Selector string `json:"selector,omitempty"`
 	// Peer is the peer mesh that has the cluster's service, if any. Instance is then set, too, so that an older proxy doesn't mistake

@@ -9,6 +9,9 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
+// releasedSuffix marks the clusters of an address that a source no longer calls through the mesh.
+const releasedSuffix = "/released"
+
 // Callers is a set of this host's captured services.
 type Callers struct {
 	All bool `json:"all,omitzero"`
@@ -41,10 +44,11 @@ func withAdopted(b *builder, source catalog.Name, all []proxy.Destination) []pro
 			continue
 		}
 
-		all = append(all, proxy.Destination{
+		own := proxy.Destination{
 			Cluster: adoptedCluster(b, source, adopted), Instance: true, Adopted: true,
 			Addresses: []netip.Addr{adopted.Address.Addr()}, Ports: []uint16{adopted.Address.Port()},
-		})
+		}
+		all = withFloating(b, source, adopted, own, all)
 	}
 
 	return all
@@ -67,7 +71,7 @@ func adoptedCluster(b *builder, source catalog.Name, adopted AdoptedAddress) str
 	// When an address moves to another cluster, the proxy closes HTTP connections after their next response, so their clients
 	// reconnect directly. TCP sessions are unaffected.
 	if !adopted.Meshed.Has(source) {
-		cluster.Name += "/released"
+		cluster.Name += releasedSuffix
 		b.clusters[cluster.Name] = cluster
 	}
 

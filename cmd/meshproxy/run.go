@@ -69,9 +69,9 @@ func run(stop <-chan struct{}, cfg config, version string, filters []filter.Type
 		Deliver: feed.Deliver(cfg.feed),
 		Log:     p.log, Registerer: registry, StateDir: cfg.state, Certificates: certificates,
 		Want: feed.Want(cfg.feed), Filters: filters,
-		Roles:      feed.RoleConfig(nil, cfg.feed, cache),
-		Limits:     dataplane.Limits{Connections: dataplane.DefaultConnections(cfg.memory.bytes())},
-		Overloaded: func(problems []catalog.Problem) { p.client.ReportProblems(problems) },
+		Roles:    feed.RoleConfig(nil, cfg.feed, cache),
+		Limits:   dataplane.Limits{Connections: dataplane.DefaultConnections(cfg.memory.bytes())},
+		Problems: func(problems []catalog.Problem) { p.client.ReportProblems(problems) },
 		Identify: func(caller proxy.Process, patient bool) (proxy.Process, error) {
 			return feed.Identify(context.Background(), cfg.feed, caller, patient)
 		},

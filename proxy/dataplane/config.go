@@ -41,8 +41,8 @@ type Config struct {
 	Certificates *certstore.Store
 	// Filters lists the filter types that plans can refer to. They must have passed filterchain.Check.
 	Filters []filter.Type
-	// Overloaded receives the current resource shortages whenever they change. It must not block, and may be nil.
-	Overloaded func([]catalog.Problem)
+	// Problems receives the current resource shortages and warnings whenever they change. It must not block, and may be nil.
+	Problems func([]catalog.Problem)
 }
 
 // Limits caps the resources that other proxies and applications can make this proxy use. Zero fields use the defaults.

@@ -208,7 +208,7 @@ func knownCutReason(cause *meshlink.CutError) Reason {
 	switch reason := Reason(cause.Reason); reason {
 	case ReasonPolicyChanged, ReasonRemoved, ReasonRoleLost, ReasonDraining, ReasonDrained, ReasonIdle, ReasonAged, ReasonExpired,
 		ReasonUntrusted, ReasonRevoked, ReasonLost, ReasonFilterRefused, ReasonFilterFailed, ReasonFilterMissing,
-		ReasonOverload, ReasonClientGone:
+		ReasonOverload, ReasonClientGone, ReasonAddressMoved:
 		return reason
 	default:
 		return ReasonOther

@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/internal/floating"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/meshlink"
@@ -31,6 +32,7 @@ type adoptedCall struct {
 // and only before the first request.
 type adoptedConn struct {
 	isHeld bool
+	lease  *floating.Lease // nil unless the address can move
 	// reason is empty unless the application couldn't be reached. err is then the error of the last attempt, if there was one.
 	reason Reason
 	err    error
@@ -68,9 +70,18 @@ func (p *Plane) serveAdopted(ctx context.Context, call adoptedCall) {
 // openAdopted connects to the application at an adopted address. The result is in the table, even if its adoptedConn reports a failure,
 // which hasn't been recorded yet. Call closeAdopted in either case.
 func (p *Plane) openAdopted(ctx context.Context, call adoptedCall) *connection {
+	if d := p.plan.current().directories[call.listener]; d != nil && d.floating[call.address] != nil {
+		return openAtHolder(ctx, p, call, d.floating[call.address].group)
+	}
+
+	return openInstance(ctx, p, call, nil)
+}
+
+// openInstance is openAdopted for the instance that call.key leads to. It takes ownership of lease, which may be nil.
+func openInstance(ctx context.Context, p *Plane, call adoptedCall, lease *floating.Lease) *connection {
 	c := p.conns.newConnection(flow.Outbound)
 	c.listener, c.requested, c.permit = call.key, &target{address: call.address}, permitOf(ctx)
-	c.adopted = &adoptedConn{isHeld: call.client == nil}
+	c.adopted = &adoptedConn{isHeld: call.client == nil, lease: lease}
 
 	if call.client != nil {
 		c.app = call.client
@@ -86,6 +97,7 @@ func (p *Plane) openAdopted(ctx context.Context, call adoptedCall) *connection {
 func (p *Plane) closeAdopted(c *connection) {
 	c.dropSession()
 	c.adopted.cancelReservation()
+	c.adopted.lease.Release()
 	p.conns.leave(c)
 }
 

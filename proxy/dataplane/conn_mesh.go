@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/internal/readiness"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/floating"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/roles"
 	"github.com/meshd/meshd/proxy/internal/splice"
@@ -52,7 +53,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 	lacking := permit.Acquire(ctx, l.user)
 	switch {
 	case lacking == "":
-	case l.auth.Multiplexed, cs.NegotiatedProtocol == roles.ALPN: // no call depends on these
+	case l.auth.Multiplexed, cs.NegotiatedProtocol == roles.ALPN, cs.NegotiatedProtocol == floating.ALPN: // no call waits on these
 		sock.Reset(nc)
 		done()
 		return
@@ -62,6 +63,11 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 
 	if cs.NegotiatedProtocol == roles.ALPN {
 		serveRoleProbes(ctx, p, l, conn, begun)
+		done()
+		return
+	}
+	if cs.NegotiatedProtocol == floating.ALPN {
+		p.floating.serve(ctx, l, conn, begun)
 		done()
 		return
 	}
@@ -278,7 +284,7 @@ func newMeshPort(plan *activePlan, limits Limits) meshPort {
 	configs := map[link.Multiplexing]*tls.Config{}
 	for _, mode := range []link.Multiplexing{{}, {Requests: true}, {Requests: true, Sessions: true}} {
 		configs[mode] = config.Clone()
-		configs[mode].NextProtos = append(mode.Accepted(), roles.ALPN)
+		configs[mode].NextProtos = append(mode.Accepted(), floating.ALPN, roles.ALPN)
 	}
 
 	return meshPort{configs: configs, handshakes: handshake.NewLimiter(limits.Handshakes), timeout: limits.HandshakeTimeout}

@@ -2,6 +2,7 @@ package dataplane
 
 import (
 	"context"
+	"net"
 	"net/netip"
 	"time"
 
@@ -99,4 +100,11 @@ func PauseSweeps(p *Plane) (resume func()) {
 	p.mu.Lock()
 
 	return p.mu.Unlock
+}
+
+// DialAddressWatch opens a watch on the recorded instance of a listener's floating address.
+func DialAddressWatch(ctx context.Context, p *Plane, listener string, address netip.AddrPort) (net.Conn, error) {
+	f := p.plan.current().directories[listener].floating[address]
+
+	return p.floating.dial(ctx, f.group, f.recorded)
 }

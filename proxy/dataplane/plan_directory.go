@@ -60,6 +60,8 @@ type directory struct {
 	adopted     map[netip.AddrPort]bool  // see proxy.Destination.Adopted
 	lastTouched map[string]*atomic.Int64 // by such a key, in unix seconds
 	querySlots  chan struct{}            // semaphore for agent queries in progress
+
+	floating map[netip.AddrPort]*floatingAddress // the adopted addresses that can move
 }
 
 func (d *directory) find(t target) (key string, known bool) {
@@ -129,6 +131,7 @@ func (c *routeCompiler) directory(l proxy.Listener) error {
 			d.add(t, to.Ports, key)
 		}
 	}
+	d.floating = floatingAddresses(l, c.clusters)
 	c.s.directories[l.Name] = d
 	return nil
 }

@@ -98,7 +98,7 @@ func (u Updater) patchRoutes(next, before *snapshot, changed []proxy.Cluster) bo
 		endpoints += len(cluster.Endpoints)
 	}
 
-	if len(before.pending) > 0 || names.affectsAdmission(before) {
+	if len(before.pending) > 0 || names.affectsAdmission(before) || before.changesCandidates(names) {
 		return false
 	}
 

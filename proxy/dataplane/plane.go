@@ -59,6 +59,7 @@ type Plane struct {
 	activity  *activity
 	liveness  *liveness.Monitor
 	roles     *roles.Tracker
+	floating  *floatingAddressWatches
 
 	replayBudget l7.ReplayBudget
 
@@ -121,7 +122,9 @@ func New(cfg Config) *Plane {
 	newLimitMetrics(cfg.Registerer, &p.http2)
 	p.conns = connTable{telemetry: t}
 	p.reclaimer = reclaimer{plan: &p.plan, conns: &p.conns, telemetry: t, pressure: &p.pressure}
-	p.shares = share.NewManager(p.log, &p.reclaimer, &p.pressure, cfg.Overloaded)
+	problems := &problemList{publish: cfg.Problems}
+	p.shares = share.NewManager(p.log, &p.reclaimer, &p.pressure, problems.newPart())
+	p.floating = newFloatingAddressWatches(p, problems.newPart())
 
 	p.listeners = listeners{
 		log: p.log, metrics: t.metrics, plan: &p.plan, shares: p.shares, reclaimer: &p.reclaimer, activity: p.activity,
@@ -207,6 +210,7 @@ func (p *Plane) replace(ctx context.Context, now time.Time, before, next *snapsh
 	next.attachDepartures(p.filters) //nolint:contextcheck // as below
 	next.attachFilters(p.filters)    //nolint:contextcheck // a filter outlives the plan that starts it
 	p.plan.snapshot.Store(next)
+	p.floating.tracker.Update(next.floatingGroups(), next.trustEpoch) //nolint:contextcheck // watches outlive the plan
 	close(before.replaced)
 	closed := p.conns.review(ctx, now, next, !before.config.Bundle.SameRoots(next.config.Bundle))
 	before.retire(next)
@@ -237,6 +241,7 @@ func (p *Plane) Run(ctx context.Context) error {
 	p.conns.closeIdleLinks(func(*inboundLink) bool { return false })
 	p.conns.abortAll(ctx)
 	p.conns.closeDialed()
+	p.floating.tracker.Close()
 	p.listeners.accepting.Wait()
 	p.listeners.serving.Wait()
 	for _, r := range p.requests.mirrors.All() {
@@ -291,6 +296,7 @@ func (p *Plane) StopAccepting() {
 	p.listeners.accepting.Wait() // from here on, serving and accepted only decrease
 	p.conns.closeIdleLinks((*inboundLink).sending)
 	p.conns.drainMultiplexedLinks()
+	p.floating.responder.Close()
 }
 
 // Drained is the result of a drain.

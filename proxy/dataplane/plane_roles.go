@@ -57,15 +57,19 @@ func serveRoleProbes(ctx context.Context, p *Plane, l *inboundLink, conn net.Con
 	trustEpoch := begun.trustEpoch
 
 	p.roles.Serve(ctx, conn, l.name, func() bool {
-		s := p.plan.current()
-		if p.shutdown.draining.Load() || s.trustEpoch != trustEpoch || l.auth.Proof().Expired(time.Now()) {
-			return false
-		}
-
-		in := s.inbounds[l.name]
-
-		return in != nil && in.policy.MayAllow(l.source)
+		return !p.shutdown.draining.Load() && p.plan.current().inboundForProbe(l, trustEpoch) != nil
 	})
 
 	_ = l.socket.Close()
+}
+
+// inboundForProbe returns the port that a link asks about, or nil unless its caller is still trusted, and the intentions may allow it.
+// trustEpoch is from the start of the link's handshake.
+func (s *snapshot) inboundForProbe(l *inboundLink, trustEpoch uint64) *inboundRoute {
+	in := s.inbounds[l.name]
+	if in == nil || s.trustEpoch != trustEpoch || l.auth.Proof().Expired(time.Now()) || !in.policy.MayAllow(l.source) {
+		return nil
+	}
+
+	return in
 }

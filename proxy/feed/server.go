@@ -129,7 +129,7 @@ type ProxyStatus struct {
 	Open int `json:"open"`
 	// Leaving is how many connections depend on the plan's Leaving root.
 	Leaving int `json:"leaving,omitempty"`
-	// Problems are the process's current resource shortages.
+	// Problems are the process's current resource shortages and warnings.
 	Problems []catalog.Problem `json:"-"`
 	// Until is when a draining process closes its remaining connections; zero means never.
 	Until time.Time `json:"until,omitzero"`

@@ -1,0 +1,61 @@
+package dataplane
+
+import (
+	"cmp"
+	"context"
+
+	"github.com/meshd/meshd/proxy/internal/floating"
+)
+
+// ReasonAddressMoved closes a connection to an adopted address that its instance's host no longer has.
+const ReasonAddressMoved Reason = "address-moved"
+
+// openAtHolder is openAdopted for a floating address. If the address moves during an attempt, it starts over at the new holder, which
+// is safe because nothing has been read from the client. A later move closes the connection.
+func openAtHolder(ctx context.Context, p *Plane, call adoptedCall, group floating.Key) *connection {
+	for {
+		lease, err := p.floating.tracker.Acquire(ctx, group, call.address.Addr())
+		if err != nil {
+			call.key = "" // the call was given up, and must not reach the recorded instance instead
+		}
+
+		if lease == nil {
+			return openInstance(ctx, p, call, nil)
+		}
+
+		atHolder := call
+		atHolder.key = cmp.Or(p.plan.current().directories[call.listener].keyAt(call.listener, call.address, lease.Instance), call.key)
+
+		attempt, cancel := context.WithCancel(ctx)
+		if !lease.OnMove(cancel) {
+			cancel()
+		}
+
+		c := openInstance(attempt, p, atHolder, lease)
+		cancel()
+
+		if lease.OnMove(func() { c.abort(ctx, ReasonAddressMoved) }) {
+			return c
+		}
+
+		c.hold(0, nil) // a review that still has c must not reset the client
+		p.closeAdopted(c)
+	}
+}
+
+// holderKey returns the key of snapshot.upstreams that keeps a connection to a floating address with its instance, or "" for any other
+// connection. d may be nil.
+func (c *connection) holderKey(d *directory) string {
+	if c.adopted == nil || c.adopted.lease == nil {
+		return ""
+	}
+
+	return d.keyAt(c.directoryName(), c.requested.address, c.adopted.lease.Instance)
+}
+
+// currentKey returns the key of snapshot.upstreams for what the client asked for.
+func (c *connection) currentKey(d *directory) (key string, known bool) {
+	key, known = d.find(*c.requested)
+
+	return cmp.Or(c.holderKey(d), key), known
+}

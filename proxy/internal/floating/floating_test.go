@@ -1,0 +1,355 @@
+package floating_test
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/proxy/internal/floating"
+	"github.com/meshd/meshd/tests/testutil/check"
+)
+
+var (
+	vip = netip.MustParseAddr("10.0.0.100")
+	key = floating.Key{Service: spiffe.Service("mesh.test", "default", "db"), Port: 5432}
+)
+
+// host runs one instance. A dead host loses everything that it sends.
+type host struct {
+	responder floating.Responder
+	changed   changes.Signal
+
+	holds, dead, old, denies atomic.Bool
+	dials, watches           atomic.Int32
+}
+
+func (h *host) set(holds bool) {
+	h.holds.Store(holds)
+	h.changed.Announce()
+	time.Sleep(20 * time.Millisecond)
+}
+
+func (h *host) follow(ctx context.Context, report func([]netip.Addr)) {
+	_ = changes.Follow(func(context.Context) {
+		if h.holds.Load() {
+			report([]netip.Addr{vip})
+		} else {
+			report(nil)
+		}
+	}, h.changed.Next)(ctx)
+}
+
+type hostConn struct {
+	net.Conn
+	host *host
+}
+
+func (c hostConn) Write(p []byte) (int, error) {
+	if c.host.dead.Load() {
+		return len(p), nil
+	}
+
+	return c.Conn.Write(p)
+}
+
+// rig is a caller, and the hosts a, b and c. The adoption records a.
+type rig struct {
+	t       *testing.T
+	tracker *floating.Tracker
+	a, b, c *host
+	warning atomic.Pointer[[]catalog.Problem]
+}
+
+func simulate(t *testing.T, run func(*rig)) {
+	t.Helper()
+
+	synctest.Test(t, func(t *testing.T) {
+		t.Helper()
+
+		r := &rig{t: t, a: &host{}, b: &host{}, c: &host{}}
+		hosts := map[string]*host{"a": r.a, "b": r.b, "c": r.c}
+
+		for _, h := range hosts {
+			h.responder.Follow = h.follow
+		}
+
+		var serving sync.WaitGroup
+		defer serving.Wait()
+
+		dial := func(_ context.Context, _ floating.Key, instance floating.Instance) (net.Conn, error) {
+			h := hosts[instance.Node]
+			h.dials.Add(1)
+
+			switch {
+			case h.dead.Load():
+				return nil, errors.New("no route to host")
+			case h.old.Load():
+				return nil, floating.ErrUnsupported
+			}
+
+			caller, destination := net.Pipe()
+
+			serving.Go(func() {
+				h.watches.Add(1)
+				defer h.watches.Add(-1)
+
+				h.responder.Serve(t.Context(), hostConn{destination, h}, func() bool { return !h.denies.Load() })
+			})
+
+			return caller, nil
+		}
+
+		r.warning.Store(new([]catalog.Problem))
+		r.tracker = floating.Config{
+			Log: slog.New(slog.DiscardHandler), Dial: dial, Warn: func(problems []catalog.Problem) { r.warning.Store(&problems) },
+		}.NewTracker()
+
+		defer r.tracker.Close()
+
+		r.plan("a", "b", "c")
+		run(r)
+	})
+}
+
+func (r *rig) plan(nodes ...string) {
+	group := floating.Group{Recorded: map[netip.Addr]floating.Instance{vip: {}}}
+
+	for _, node := range nodes {
+		instance := floating.Instance{Node: node, ID: "db"}
+		group.Instances = append(group.Instances, instance)
+
+		if node == "a" {
+			group.Recorded[vip] = instance
+		}
+	}
+
+	r.tracker.Update(map[floating.Key]floating.Group{key: group}, 0)
+}
+
+// call expects a new connection to go to a node, after a wait of at most limit.
+func (r *rig) call(want string, limit time.Duration) *floating.Lease {
+	r.t.Helper()
+
+	start := time.Now()
+
+	lease := check.Must(r.tracker.Acquire(r.t.Context(), key, vip))
+	if waited := time.Since(start); lease.Instance.Node != want || waited > limit {
+		r.t.Fatalf("a call went to %q after %s, want %q within %s", lease.Instance.Node, waited, want, limit)
+	}
+
+	return lease
+}
+
+func (r *rig) wantOpen(lease *floating.Lease, want bool) {
+	r.t.Helper()
+	synctest.Wait()
+
+	if open := lease.OnMove(nil); open != want {
+		r.t.Fatalf("the connection to %s is open: %t, want %t", lease.Instance.Node, open, want)
+	}
+}
+
+func (r *rig) wantWarning(want catalog.ProblemKind) {
+	r.t.Helper()
+	synctest.Wait()
+
+	var got catalog.ProblemKind
+	for _, problem := range *r.warning.Load() {
+		got += problem.Kind
+	}
+
+	if got != want {
+		r.t.Fatalf("the warning is %q, want %q", got, want)
+	}
+}
+
+func TestCallsWaitForTheNextHolder(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.a.set(true)
+		session := r.call("a", 0)
+
+		moved := make(chan struct{})
+		session.OnMove(func() { close(moved) })
+
+		r.a.set(false)
+		time.AfterFunc(time.Second, func() {
+			r.b.holds.Store(true)
+			r.b.changed.Announce()
+		})
+		r.call("b", time.Second)
+		<-moved
+		r.wantWarning("")
+	})
+}
+
+func TestSessionsSurviveABriefLoss(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.b.set(true)
+		session := r.call("b", 0)
+
+		r.b.set(false)
+		r.b.set(true)
+		r.wantOpen(session, true)
+	})
+}
+
+func TestDeadHolderLosesToANewClaim(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.a.set(true)
+		session := r.call("a", 0)
+
+		r.a.dead.Store(true)
+		r.b.set(true)
+		r.call("b", 200*time.Millisecond)
+		r.wantOpen(session, false)
+		r.wantWarning("")
+
+		// It returns, and takes the address back.
+		r.a.dead.Store(false)
+		r.a.set(true)
+		r.b.set(false)
+		r.call("a", 0)
+	})
+}
+
+func TestHolderWithoutAProxyKeepsTheAddress(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.b.set(true)
+		session := r.call("b", 0)
+
+		r.b.responder.Close()
+		time.Sleep(time.Hour)
+		r.call("b", 0)
+		r.wantOpen(session, true)
+	})
+}
+
+func TestConflictUsesTheRecordedInstance(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.b.set(true)
+		onB := r.call("b", 0)
+
+		r.c.set(true)
+		onA := r.call("a", time.Second)
+		r.wantWarning("conflict")
+		r.wantOpen(onB, true)
+
+		r.c.set(false)
+		r.call("b", 0)
+		r.wantWarning("")
+		r.wantOpen(onA, false)
+		r.wantOpen(onB, true)
+	})
+}
+
+func TestAddressThatLeavesTheMeshEndsItsSessions(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.a.set(true)
+		session := r.call("a", 0)
+
+		r.a.set(false)
+		later := r.call("a", 10*time.Second)
+		r.wantOpen(session, false)
+		r.wantWarning("unclaimed")
+
+		time.Sleep(time.Hour)
+		r.wantOpen(later, true)
+	})
+}
+
+func TestTranslatedAddressCostsNothingPerCall(t *testing.T) {
+	simulate(t, func(r *rig) {
+		for range 100 {
+			r.call("a", 0).Release()
+			time.Sleep(time.Second)
+		}
+
+		r.wantWarning("unclaimed")
+
+		time.Sleep(time.Hour)
+		r.wantWarning("")
+
+		if dials, watches := r.a.dials.Load(), r.a.watches.Load(); dials != 1 || watches != 0 {
+			t.Errorf("100 calls and an idle hour took %d connections and left %d open, want 1 and 0", dials, watches)
+		}
+	})
+}
+
+func TestMoveWhileIdle(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.a.set(true)
+		r.call("a", 0).Release()
+		time.Sleep(time.Hour)
+
+		r.a.set(false)
+		r.b.set(true)
+		r.call("b", 0)
+	})
+}
+
+func TestRecordedInstanceIsRemoved(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.a.set(true)
+		session := r.call("a", 0)
+
+		r.tracker.Update(nil, 0)
+		r.plan("b", "c")
+		r.call("", 0)
+		r.wantOpen(session, true)
+		r.wantWarning("")
+
+		r.b.set(true)
+		r.call("b", 0)
+		r.wantOpen(session, false)
+	})
+}
+
+func TestOlderRecordedInstance(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.a.old.Store(true)
+		r.call("a", 0)
+		r.wantWarning("")
+
+		r.b.set(true)
+		r.call("b", 0)
+
+		r.b.set(false)
+		r.call("a", 0)
+	})
+}
+
+func TestDeniedCallerGetsNoResponse(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.b.denies.Store(true)
+		r.b.set(true)
+		r.call("a", 0)
+
+		r.c.denies.Store(true)
+		r.c.set(true)
+		r.call("a", 0)
+	})
+}
+
+func FuzzParseAddresses(f *testing.F) {
+	f.Add("10.0.0.1 fd00::1 ")
+
+	f.Fuzz(func(t *testing.T, line string) {
+		addresses, _ := floating.ParseAddresses(line)
+
+		for _, address := range addresses {
+			if !address.IsValid() {
+				t.Errorf("%q has an invalid address", line)
+			}
+		}
+	})
+}

@@ -1,0 +1,195 @@
+package floating
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+	"time"
+)
+
+const (
+	// firstRoundTimeout is how long calls wait for new watches while no instance has claimed their address. Once one has, they wait
+	// until rivalTimeout, so that the fastest response doesn't hide a conflict.
+	firstRoundTimeout = 2 * time.Second
+	rivalTimeout      = 250 * time.Millisecond
+	// conflictTimeout is how long calls wait while several instances claim their address. That is usual for a moment: the former holder
+	// is about to release it, or is down and about to miss a ping.
+	conflictTimeout = 500 * time.Millisecond
+	// vacancyTimeout is how long calls wait for the next holder of an address that was released, as direct ones would retransmit.
+	vacancyTimeout = 10 * time.Second
+)
+
+// member is what a caller knows about one instance.
+type member struct {
+	// held is its latest response. It outlasts the watch, because a proxy that restarts doesn't take the address with it.
+	held        []netip.Addr
+	live        bool // held is current
+	probed      bool // the watch has responded or failed
+	unsupported bool
+
+	cancel context.CancelFunc // nil without a watch
+	doubts chan struct{}
+}
+
+// claims reports whether the instance has an address now. m may be nil.
+func (m *member) claims(ip netip.Addr) bool { return m != nil && m.live && slices.Contains(m.held, ip) }
+
+// disclaims reports whether the instance is known not to have an address. m may be nil.
+func (m *member) disclaims(ip netip.Addr) bool {
+	return m != nil && m.live && !slices.Contains(m.held, ip)
+}
+
+type members map[Instance]*member
+
+func (ms members) all(test func(*member) bool) bool {
+	for _, m := range ms {
+		if !test(m) {
+			return false
+		}
+	}
+
+	return true
+}
+
+// A doubt is a reason why an address leads to its recorded instance. The values are problem kinds.
+type doubt string
+
+const (
+	noDoubt   doubt = ""
+	unclaimed doubt = "unclaimed"
+	conflict  doubt = "conflict"
+)
+
+// address is what a caller has concluded about one IP address.
+type address struct {
+	ip       netip.Addr
+	recorded Instance
+	leases   map[*Lease]bool
+
+	// holder gets new connections, unless they must wait until undecidedUntil.
+	holder         Instance
+	undecidedUntil time.Time
+	doubt          doubt
+
+	claimed  bool // an instance has claimed it since it was last unclaimed
+	external bool // every instance has disclaimed it, as with NAT, so calls don't wait for new watches
+
+	conflictSince, vacantSince time.Time
+}
+
+// claimants returns the instances that have the address now. A claim is about a host, so the recorded instance has no rival on its own.
+func (a *address) claimants(ms members) (all []Instance) {
+	for instance, m := range ms {
+		neighbor := instance.Node == a.recorded.Node && instance != a.recorded
+		if m.claims(a.ip) && !neighbor {
+			all = append(all, instance)
+		}
+	}
+
+	return all
+}
+
+// decide chooses the holder, and returns the leases on instances that have lost the address. started is when the watches were opened.
+func (a *address) decide(ms members, started, now time.Time) (lost []*Lease) {
+	claimants := a.claimants(ms)
+
+	a.undecidedUntil = a.firstRoundEnd(ms, claimants, started)
+	if now.Before(a.undecidedUntil) {
+		return nil
+	}
+
+	a.undecidedUntil = time.Time{}
+
+	if len(claimants) < 2 {
+		a.conflictSince = time.Time{}
+	}
+
+	if len(claimants) > 0 {
+		a.claimed, a.external, a.vacantSince = true, false, time.Time{}
+	}
+
+	switch len(claimants) {
+	case 0:
+		return a.decideVacancy(ms, now)
+	case 1:
+		a.holder, a.doubt = claimants[0], noDoubt
+
+		return a.leasesOn(func(instance Instance) bool { return instance != a.holder })
+	default:
+		if !a.waitFor(&a.conflictSince, conflictTimeout, now) {
+			a.holder, a.doubt = a.recorded, conflict
+		}
+
+		return nil
+	}
+}
+
+// firstRoundEnd returns until when calls wait for watches that have yet to respond, or the zero time.
+func (a *address) firstRoundEnd(ms members, claimants []Instance, started time.Time) time.Time {
+	onlyRecorded := len(ms) == 1 && ms[a.recorded] != nil
+
+	switch {
+	case a.external, onlyRecorded, slices.Contains(claimants, a.recorded), ms.all(func(m *member) bool { return m.probed }):
+		return time.Time{}
+	case len(claimants) > 0:
+		return started.Add(rivalTimeout)
+	default:
+		return started.Add(firstRoundTimeout)
+	}
+}
+
+// decideVacancy is decide for an address without a current claim.
+func (a *address) decideVacancy(ms members, now time.Time) (lost []*Lease) {
+	if last := ms[a.holder]; last != nil && !last.live && slices.Contains(last.held, a.ip) {
+		a.doubt = noDoubt
+		return nil // as with ARP, a silent holder keeps the address until another host announces it
+	}
+
+	recorded := ms[a.recorded]
+
+	if a.claimed {
+		// An older proxy can't claim the address. A holder that was unregistered without releasing it has stopped, and refuses calls.
+		olderRecorded := recorded != nil && recorded.unsupported
+		stopped := recorded == nil && ms[a.holder] == nil && a.vacantSince.IsZero()
+
+		if !olderRecorded && !stopped && a.waitFor(&a.vacantSince, vacancyTimeout, now) {
+			return nil
+		}
+
+		lost = a.leasesOn(func(instance Instance) bool { return ms[instance].disclaims(a.ip) })
+	}
+
+	a.holder, a.claimed, a.vacantSince = a.recorded, false, time.Time{}
+	a.external = a.external || recorded != nil && ms.all(func(m *member) bool { return m.live })
+
+	// Calls to a recorded instance that is down or gone fail, which has its own alerts.
+	a.doubt = noDoubt
+	if recorded.disclaims(a.ip) {
+		a.doubt = unclaimed
+	}
+
+	return lost
+}
+
+// waitFor makes calls wait for a condition to pass, and reports whether they still do. It sets since if the condition is new.
+func (a *address) waitFor(since *time.Time, timeout time.Duration, now time.Time) bool {
+	if since.IsZero() {
+		*since = now
+	}
+
+	if end := since.Add(timeout); now.Before(end) {
+		a.undecidedUntil = end
+	}
+
+	return !a.undecidedUntil.IsZero()
+}
+
+func (a *address) leasesOn(matches func(Instance) bool) (all []*Lease) {
+	for lease := range a.leases {
+		if matches(lease.Instance) {
+			all = append(all, lease)
+		}
+	}
+
+	return all
+}

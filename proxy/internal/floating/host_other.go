@@ -1,0 +1,7 @@
+//go:build !linux
+
+package floating
+
+import "context"
+
+func followEvents(context.Context, func() bool) {}
