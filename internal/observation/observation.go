@@ -20,12 +20,15 @@ type Report struct {
 	Observed time.Duration `json:"observed,omitzero"`
 	// Overflowed is set if a limit made the host drop observations.
 	Overflowed bool `json:"overflowed,omitzero"`
+	// OnlySummarized is set if Summaries account for all that was dropped. Servers that ignore them rely on Overflowed alone.
+	OnlySummarized bool `json:"only_summarized,omitzero"`
 	// Addresses are the host's own, without loopback.
 	Addresses []netip.Addr `json:"addresses,omitempty"`
 
 	Listeners []Listener `json:"listeners,omitempty"`
 	Outbound  []Outbound `json:"outbound,omitempty"`
 	Inbound   []Inbound  `json:"inbound,omitempty"`
+	Summaries []Summary  `json:"summaries,omitempty"`
 
 	// Proposals are the services that the host would define. Instances are the ones that it has defined.
 	Proposals []Proposal `json:"proposals,omitempty"`
@@ -54,11 +57,13 @@ type Listener struct {
 
 // Usage counts the connections between one caller and one port.
 type Usage struct {
-	// Connections is cumulative, and includes the ones that were already open when observation started.
+	// Connections is cumulative. It includes failed attempts, and the connections that were already open when observation started.
 	Connections uint64 `json:"connections"`
 	Open        int    `json:"open,omitzero"`
 	// Idle is the time since the last new connection.
 	Idle time.Duration `json:"idle,omitzero"`
+	// Outcome is empty for captured connections.
+	Outcome Outcome `json:"outcome,omitempty"`
 }
 
 // Outbound describes the connections that a local workload makes to one address.

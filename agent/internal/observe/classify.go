@@ -26,11 +26,19 @@ func (h *host) classify(a attempt) (call, bool) {
 		return call{}, false
 	case a.hook == hookOutput:
 		return h.classifyOutbound(a, local)
-	case h.isContainer(a.from.Addr()):
-		return call{Caller: workload{Container: h.containers[a.from.Addr()].Container}, Destination: a.to}, true
 	default:
-		return call{Inbound: true, Source: a.from.Addr(), Destination: a.to}, a.hook == hookInput
+		c := h.callFromNetwork(a)
+		return c, !c.Inbound || a.hook == hookInput
 	}
+}
+
+// callFromNetwork returns the call of a connection that comes from a container or from another host.
+func (h *host) callFromNetwork(a attempt) call {
+	if container, ok := h.containers[a.from.Addr()]; ok {
+		return call{Caller: workload{Container: container.Container}, Destination: a.to}
+	}
+
+	return call{Inbound: true, Source: a.from.Addr(), Destination: a.to}
 }
 
 func (h *host) classifyOutbound(a attempt, local bool) (call, bool) {
@@ -64,11 +72,31 @@ func (h *host) resemblesAgent(a attempt) bool {
 
 // isUnexpected reports whether a connection may belong to a listener or a container that is newer than the snapshot.
 func (h *host) isUnexpected(a attempt) bool {
-	if a.hook == hookForward {
+	switch a.hook {
+	case hookAccepted, hookClosing:
+		return false
+	case hookForward:
 		return !h.isContainer(a.from.Addr())
+	default:
+		return h.hasNoListener(a)
 	}
+}
 
+// hasNoListener reports whether a SYN is for a local port on which nothing listens.
+func (h *host) hasNoListener(a attempt) bool {
 	return (a.hook == hookInput || h.isLocal(a.to.Addr())) && len(h.listeners[a.to.Port()]) == 0
+}
+
+// callToUnusedPort returns the call of a SYN that classify rejects, if that is because its port has no listener.
+func (h *host) callToUnusedPort(a attempt) (call, bool) {
+	switch {
+	case !h.hasNoListener(a):
+		return call{}, false
+	case a.hook == hookOutput:
+		return call{Caller: h.workload(a.user, a.cgroup), Destination: a.to}, true
+	default:
+		return h.callFromNetwork(a), true
+	}
 }
 
 // isApplicationPort reports whether calls to a local port matter. That excludes port scans, upstreams and private loopback ports.

@@ -14,6 +14,18 @@ import (
 // flow is the source and destination of a connection.
 type flow struct{ from, to netip.AddrPort }
 
+func (f flow) reversed() flow { return flow{f.to, f.from} }
+
+// trackedFlow is a connection as conntrack knows it.
+type trackedFlow struct {
+	original, reply flow
+	// midstream is set if tracking started after the handshake, as it does when capture is turned on.
+	midstream bool
+}
+
+// knowsClient reports whether original is the client's direction. Otherwise, it belongs to the end that happened to send first.
+func (t trackedFlow) knowsClient() bool { return !t.midstream || t.original != t.reply.reversed() }
+
 // socket is a listening or connected socket.
 type socket struct {
 	local, remote netip.AddrPort
@@ -31,6 +43,7 @@ func (o *Observer) scanListeners() {
 	if o.probe != nil {
 		o.host.cgroups = o.probe.cgroups
 		o.host.addresses = hostAddresses()
+		o.recorder.history.addresses = o.host.addresses
 	}
 
 	o.host.setListeners(sockets)
@@ -43,7 +56,7 @@ func (o *Observer) pollLog(context.Context) bool {
 
 	o.countLogged()
 
-	return o.probe != nil && o.probe.queue.waiting()
+	return o.probe != nil && (o.probe.queue.waiting() || len(o.recorder.undecided) > 0)
 }
 
 // countLogged adds the connections that the kernel has logged to the history.
@@ -66,32 +79,19 @@ func (o *Observer) countLogged() {
 	}
 
 	for _, attempt := range attempts {
-		call, ok := o.host.classify(attempt)
-		if !ok {
-			continue
-		}
-
-		usage := o.history.usage(call)
-		if usage == nil {
-			lost = true
-			continue
-		}
-
-		if attempt.at.Sub(usage.Last) > checkInterval {
-			o.newCaller.Announce()
-		}
-
-		usage.Connections++
-		usage.Last = attempt.at
-
-		if o.host.refuses(call, attempt.at) {
-			usage.Refused++
-		}
+		o.recorder.add(o.host, attempt)
 	}
 
-	if lost {
+	o.recorder.decide(now.Add(-settleDelay))
+
+	if o.recorder.newCaller {
+		o.newCaller.Announce()
+	}
+	if lost || o.recorder.lost {
 		o.noteLoss()
 	}
+
+	o.recorder.newCaller, o.recorder.lost = false, false
 }
 
 // countOpen updates the numbers of open connections.
@@ -121,7 +121,7 @@ func (o *Observer) countOpen(now time.Time) {
 		scan.addContainer(container, connections)
 	}
 
-	if !o.history.setOpen(scan.open, o.since) {
+	if !o.recorder.history.setOpen(scan.open, o.since, now) {
 		o.noteLoss()
 	}
 }
@@ -129,8 +129,8 @@ func (o *Observer) countOpen(now time.Time) {
 // openScan counts open connections by call.
 type openScan struct {
 	host *host
-	// conntrack returns both directions of a tracked connection, given either one.
-	conntrack func(flow) (original, reply flow, ok bool)
+	// conntrack returns a tracked connection, given either direction.
+	conntrack func(flow) (trackedFlow, bool)
 	open      map[call]int
 }
 
@@ -156,12 +156,15 @@ func (s *openScan) addHostSocket(socket socket) {
 
 	outbound := attempt{hook: hookOutput, flow: flow{socket.local, socket.remote}, user: socket.user, cgroup: socket.cgroup}
 	if s.host.discover && len(s.host.Capture) > 0 {
-		original, reply, ok := s.conntrack(outbound.flow)
-		if ok && original != outbound.flow {
-			return // it was accepted by a listener that has closed since
-		}
+		tracked, ok := s.conntrack(outbound.flow)
 
-		outbound.redirected = reply.from
+		switch {
+		case !ok || !tracked.knowsClient():
+		case tracked.original != outbound.flow:
+			return // it was accepted by a listener that has closed since
+		default:
+			outbound.redirected = tracked.reply.from
+		}
 	}
 
 	s.add(outbound)
@@ -176,7 +179,13 @@ func (s *openScan) addContainer(container source.Group, connections []procnet.Co
 
 		// The host tracks what crosses its bridge, and knows which end connected. A captured call never leaves the container.
 		own := flow{connection.Local, connection.Remote}
-		original, _, ok := s.conntrack(own)
+		tracked, ok := s.conntrack(own)
+
+		original := tracked.original
+		if !tracked.knowsClient() && !s.host.publishes(container.Container, own.from.Port()) {
+			original = own
+		}
+
 		caller := original.from.Addr()
 
 		switch {

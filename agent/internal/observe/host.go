@@ -208,6 +208,11 @@ func (h *host) listensOn(address netip.AddrPort) bool {
 	return slices.ContainsFunc(h.listeners[address.Port()], func(l listener) bool { return covers(l.local, address) })
 }
 
+// publishes reports whether a container publishes one of its own ports.
+func (h *host) publishes(container string, port uint16) bool {
+	return slices.ContainsFunc(h.published, func(l listener) bool { return l.container == container && l.containerPort == port })
+}
+
 // isOpen reports whether a port listens on an address other than loopback.
 func (h *host) isOpen(port uint16) bool {
 	published := h.ports[port].published

@@ -24,6 +24,7 @@ import (
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/machines"
 )
@@ -242,7 +243,8 @@ func TestObservesContainers(t *testing.T) {
 	r.addNeighbor("box", 1)
 	r.serve("box", ":80")
 	r.shell(`echo 1 >/proc/sys/net/ipv4/ip_forward
-nft 'table ip t { chain c { type nat hook prerouting priority -100; tcp dport 8080 dnat to 10.9.1.2:80; }; }'`)
+nft 'table ip t { chain c { type nat hook prerouting priority -100; tcp dport 8080 dnat to 10.9.1.2:80; };
+  chain m { type nat hook postrouting priority 100; ip saddr 10.9.1.2 masquerade; }; }'`)
 
 	process := exec.CommandContext(t.Context(), "sleep", "600")
 	check.Must(netns.In(network("box"), func() (bool, error) { return true, process.Start() }))
@@ -255,10 +257,12 @@ nft 'table ip t { chain c { type nat hook prerouting priority -100; tcp dport 80
 		Published: map[string]string{"80/tcp": "0.0.0.0:8080"},
 	}}})
 
-	for where, address := range map[string]string{"far": "10.9.0.1:8080", "box": "10.9.0.2:6000"} {
-		r.dial(where, address)
-		_ = r.dial(where, address).Close()
-	}
+	r.try("far", "", "10.9.0.1:8080", sendRequest)
+	r.try("box", "", "10.9.0.2:6000", sendRequest)
+	r.expectOutcomes(map[string]observation.Outcome{"10.9.0.2": observation.Connected, "10.9.0.2:6000": observation.Connected}, func() {})
+
+	r.dial("far", "10.9.0.1:8080")
+	r.dial("box", "10.9.0.2:6000")
 
 	r.expect("10.9.0.2 > 10.9.0.1:8080: 2, 1 open, 0 refused", "cache > 10.9.0.2:6000: 2, 1 open, captured false")
 

@@ -124,7 +124,7 @@ func TestQueueIgnoresRetransmissionsAndReportsLoss(t *testing.T) {
 	}
 
 	for n := range uint32(2 * maxQueued) {
-		q.add(attempt{hook: hookInput, sequence: n})
+		q.add(attempt{hook: hookInput, segment: segment{sequence: n}})
 	}
 
 	settled, lost = q.take(time.Now())
@@ -152,12 +152,12 @@ func TestHealthChecksAreNotCalls(t *testing.T) {
 	}
 }
 
-func FuzzParseSYN(f *testing.F) {
+func FuzzParseSegment(f *testing.F) {
 	f.Add(append([]byte{0x45, 9: 6}, make([]byte, 30)...))
 	f.Add(append([]byte{0x60, 6: 60, 40: 6}, make([]byte, 27)...))
 
 	f.Fuzz(func(t *testing.T, packet []byte) {
-		addresses, _, ok := parseSYN(packet)
+		addresses, _, ok := parseSegment(packet)
 		if ok != (addresses.from.IsValid() && addresses.to.IsValid()) {
 			t.Errorf("got %v, %t", addresses, ok)
 		}

@@ -1,6 +1,6 @@
 // Package observe records the listeners on a host and the TCP connections that bypass the mesh, and warns about them.
 //
-// An nftables table logs the headers of each SYN, and sock_diag lists the open sockets. See ADR 0081.
+// An nftables table logs the headers of each SYN, FIN and reset, and sock_diag lists the open sockets. See ADR 0081.
 package observe
 
 import (
@@ -34,8 +34,6 @@ const (
 	retryInterval = 25 * time.Second
 	// saveInterval bounds the history that a crash loses.
 	saveInterval = 5 * time.Minute
-	// overflowMemory is how long reports say that observations were dropped.
-	overflowMemory = 10 * time.Minute
 
 	historyFile = "observations.json"
 )
@@ -74,13 +72,13 @@ type Observer struct {
 	saved      time.Time
 
 	host     *host
-	history  *history
+	recorder *recorder
 	warnings warnings
 }
 
 // New returns an Observer that observes nothing until Run is called.
 func New(cfg Config) *Observer {
-	return &Observer{cfg: cfg, history: newHistory()}
+	return &Observer{cfg: cfg, recorder: newRecorder()}
 }
 
 // Run observes until ctx is done, and then removes its rules. Failures appear in reports and problems.
@@ -112,6 +110,8 @@ func (o *Observer) start(ctx context.Context) {
 	o.running = true
 	o.unload(ctx) // an earlier process may have left an ordinary table
 
+	o.recorder.history.addresses = hostAddresses()
+
 	data, err := o.cfg.Dir.Read(historyFile)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -119,7 +119,7 @@ func (o *Observer) start(ctx context.Context) {
 	case !o.cfg.Discover:
 		err = o.cfg.Dir.Remove(historyFile)
 	case err == nil:
-		err = o.history.decode(data)
+		err = o.recorder.history.decode(data)
 	}
 
 	if err != nil {
@@ -138,11 +138,11 @@ func (o *Observer) stop(ctx context.Context) {
 }
 
 func (o *Observer) save(ctx context.Context) {
-	if !o.cfg.Discover || !o.history.changed {
+	if !o.cfg.Discover || !o.recorder.history.changed {
 		return
 	}
 
-	data, err := o.history.encode()
+	data, err := o.recorder.history.encode()
 	if err == nil {
 		err = o.cfg.Dir.Write(historyFile, data)
 	}
@@ -150,7 +150,7 @@ func (o *Observer) save(ctx context.Context) {
 		o.cfg.Log.WarnContext(ctx, "cannot save the history of direct connections", slog.Any("error", err))
 	}
 
-	o.saved, o.history.changed = time.Now(), err != nil
+	o.saved, o.recorder.history.changed = time.Now(), err != nil
 }
 
 // Reconcile brings the kernel's rules and the warnings up to date.
@@ -175,6 +175,8 @@ func (o *Observer) reconcile(ctx context.Context, rescan bool) {
 	o.countLogged()
 
 	now := time.Now()
+	o.recorder.markScans(now)
+
 	portsChanged := o.warnings.track(o.host, now)
 
 	interval := idleScanInterval
@@ -183,7 +185,7 @@ func (o *Observer) reconcile(ctx context.Context, rescan bool) {
 	}
 
 	if o.probe != nil && (rescan || portsChanged || now.Sub(o.scanned) >= interval) {
-		o.history.expire(now)
+		o.recorder.history.expire(now)
 		o.countOpen(now)
 	}
 
@@ -191,7 +193,7 @@ func (o *Observer) reconcile(ctx context.Context, rescan bool) {
 		o.save(ctx)
 	}
 
-	problems := o.warnings.problems(o.host, o.history, now)
+	problems := o.warnings.problems(o.host, o.recorder.history, now)
 	if o.cfg.Discover && o.err != nil {
 		problems = append(problems, warning("not-observing", "direct connections are not observed: "+o.err.Error()))
 	}
@@ -213,7 +215,7 @@ func (o *Observer) syncRules(ctx context.Context) {
 	if !o.cfg.Discover && len(o.host.protectedPorts()) == 0 {
 		if o.probe != nil {
 			o.unload(ctx)
-			o.history = newHistory()
+			o.recorder = newRecorder()
 		}
 
 		return

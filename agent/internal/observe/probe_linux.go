@@ -36,8 +36,8 @@ const (
 const (
 	// The probe uses the first free NFLOG group in this range.
 	firstLogGroup, lastLogGroup = 28000, 28007
-	// copiedBytes covers the longest IPv4 header, the ports and the sequence number.
-	copiedBytes = 68
+	// copiedBytes covers the longest IPv4 header, and the TCP header up to its flags.
+	copiedBytes = 74
 	batchBytes  = 15 << 10
 	// receiveBuffer holds tens of thousands of messages while the agent isn't scheduled.
 	receiveBuffer = 4 << 20
@@ -161,7 +161,7 @@ func parseLogMessage(message []byte, now time.Time) attempt {
 		case kind == logUser && len(value) == 4:
 			parsed.user = binary.BigEndian.Uint32(value)
 		case kind == logPayload:
-			parsed.flow, parsed.sequence, valid = parseSYN(value)
+			parsed.flow, parsed.segment, valid = parseSegment(value)
 		}
 	}
 

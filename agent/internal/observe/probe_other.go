@@ -19,7 +19,7 @@ func openProbe(func()) (*probe, error) { return nil, system.NeedsLinux("observin
 func (*probe) close()   {}
 func (*probe) readLog() {}
 
-func (*probe) conntrack(flow) (original, reply flow, ok bool) { return flow{}, flow{}, false }
+func (*probe) conntrack(flow) (trackedFlow, bool) { return trackedFlow{}, false }
 
 func listeningTCP() ([]socket, error) { return nil, system.NeedsLinux("listing sockets") }
 func listeningUDP() ([]socket, error) { return nil, system.NeedsLinux("listing sockets") }

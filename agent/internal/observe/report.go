@@ -43,19 +43,21 @@ func (o *Observer) Report(ctx context.Context) observation.Report {
 
 	report.Discovering = o.cfg.Discover
 	report.Observed = time.Since(o.since)
-	report.Overflowed = time.Since(o.overflowed) < overflowMemory
+	report.Overflowed = time.Since(o.overflowed) < observation.OverflowPeriod
 
 	owners := newOwners(o.host)
-	o.history.addCalls(&report, owners)
+	o.recorder.history.addCalls(&report, owners)
 
 	if o.cfg.Discover {
 		o.host.addListeners(&report, owners)
 	}
 
+	o.recorder.history.addSummaries(&report)
+
 	return report
 }
 
-// awaitLog waits until the SYNs that the kernel has logged so far can be counted.
+// awaitLog waits until the packets that the kernel has logged so far can be counted.
 func (o *Observer) awaitLog(ctx context.Context) {
 	o.mu.Lock()
 	probe := o.probe
@@ -72,6 +74,9 @@ func (h *history) addCalls(report *observation.Report, owners owners) {
 
 	for call, counts := range h.calls {
 		usage := observation.Usage{Connections: counts.Connections, Open: counts.open, Idle: max(now.Sub(counts.Last), 0)}
+		if !call.Captured {
+			usage.Outcome = counts.outcome()
+		}
 
 		if call.Inbound {
 			report.Inbound = append(report.Inbound, observation.Inbound{
@@ -89,6 +94,22 @@ func (h *history) addCalls(report *observation.Report, owners owners) {
 	})
 	slices.SortFunc(report.Outbound, func(a, b observation.Outbound) int {
 		return cmp.Or(a.Destination.Compare(b.Destination), compareOwners(a.Owner, b.Owner), cmp.Compare(b.Idle, a.Idle))
+	})
+}
+
+// addSummaries must run after everything else that can set Overflowed.
+func (h *history) addSummaries(report *observation.Report) {
+	for key, last := range h.summaries {
+		summary := observation.Summary{Scope: key.scope, Port: key.port, Idle: max(time.Since(last), 0)}
+		report.Summaries = append(report.Summaries, summary)
+
+		if summary.Idle < observation.OverflowPeriod && !report.Overflowed {
+			report.Overflowed, report.OnlySummarized = true, true
+		}
+	}
+
+	slices.SortFunc(report.Summaries, func(a, b observation.Summary) int {
+		return cmp.Or(cmp.Compare(a.Scope, b.Scope), cmp.Compare(a.Port, b.Port))
 	})
 }
 

@@ -17,7 +17,17 @@ const (
 	// maxCgroupDepth is the deepest level at which cgroups are distinguished.
 	maxCgroupDepth = 8
 
-	synOnly = "tcp flags & (syn | ack) == syn"
+	// followUpLimit applies to the packets that follow a SYN of any class.
+	followUpLimit = "limit rate 40000/second burst 40000 packets"
+
+	synOnly    = "tcp flags & (syn | ack) == syn"
+	synAck     = "tcp flags & (syn | ack) == syn | ack"
+	finOrReset = "tcp flags & (fin | rst) != 0"
+
+	// skipData comes first in a chain, so that the packets of an established connection pass only one rule.
+	skipData = "tcp flags & (fin | syn | rst) == 0 accept"
+	// skipResent ignores the packets that the agent sends for a held SYN, which belong to a connection that is already counted.
+	skipResent = "meta mark 0x6e000001 accept"
 )
 
 // hook identifies the rule that logged a packet. It is the log prefix.
@@ -29,6 +39,8 @@ const (
 	hookTranslated hook = 't' // the same packet after capture has redirected it
 	hookInput      hook = 'i' // to a local address, before NAT
 	hookForward    hook = 'f' // from a container
+	hookAccepted   hook = 'a' // a SYN-ACK that has passed the firewall, with the addresses that the client uses
+	hookClosing    hook = 'e' // a FIN or a reset, before NAT
 	hookOverflow   hook = 'x' // over the rate limit
 )
 
@@ -61,23 +73,92 @@ func (r ruleset) String() string {
 		chain("external", inbound, overflow),
 		chain("forwarded", rateLimit+" "+r.log(hookForward)+" accept", overflow),
 		chain("inbound", r.inbound()...),
-		// NAT runs at priority -100.
-		chain("output", "type filter hook output priority -170; policy accept;", outbound+" goto outbound"),
-		chain("prerouting", "type filter hook prerouting priority -170; policy accept;", syn+` iif != "lo" goto inbound`),
+		chain("accepted", followUpLimit+" "+r.log(hookAccepted)+" accept", overflow),
+		chain("closing", r.closing()...),
+		// Destination NAT runs at priority -100, and source NAT at 100.
+		chain("output", r.output(outbound)...),
+		chain("prerouting", r.prerouting(syn)...),
+		chain("postrouting", r.postrouting()...),
 	}
 
 	if r.host.discover {
 		// This is loaded even while capture is off, so that the first captured connection is recognized.
 		// Its limit is higher, because a missing message would make a captured connection look direct.
-		translated := " limit rate 40000/second burst 40000 packets " + r.log(hookTranslated)
+		translated := " " + followUpLimit + " " + r.log(hookTranslated)
 		chains = append(chains, chain("translated",
 			"type filter hook output priority -90; policy accept;",
+			skipData,
+			skipResent,
 			outbound+" ip daddr 127.0.0.1"+translated,
 			outbound+" ip6 daddr ::1"+translated,
 		))
+
+		chains = append(chains, chain("input", "type filter hook input priority 500; policy accept;", synAck+` iif != "lo" goto accepted`))
 	}
 
 	return strings.Join(chains, "")
+}
+
+func (r ruleset) output(syn string) []string {
+	rules := []string{"type filter hook output priority -170; policy accept;", skipData, skipResent, syn + " goto outbound"}
+	if r.host.ProxyUser != 0 {
+		rules = append(rules, fmt.Sprintf("meta skuid %d accept", r.host.ProxyUser))
+	}
+
+	return append(rules, finOrReset+" goto closing")
+}
+
+func (r ruleset) prerouting(syn string) []string {
+	rules := []string{
+		"type filter hook prerouting priority -170; policy accept;",
+		skipData,
+		`iif "lo" accept`,
+		syn + " goto inbound",
+		finOrReset + " fib daddr type local goto closing",
+	}
+	for _, match := range r.containerInterfaces("iifname") {
+		rules = append(rules, finOrReset+" "+match+"goto closing")
+	}
+
+	return rules
+}
+
+// postrouting logs the SYN-ACKs that this host sends, or forwards to a container.
+func (r ruleset) postrouting() []string {
+	const base = "type filter hook postrouting priority 500; policy accept;"
+
+	if !r.host.discover {
+		return []string{base, synAck + " tcp sport " + portSet(r.host.protectedPorts()) + " fib saddr type local goto accepted"}
+	}
+
+	rules := []string{base, "tcp flags & (syn | ack) != syn | ack accept", synAck + " fib saddr type local goto accepted"}
+	for _, match := range r.containerInterfaces("oifname") {
+		rules = append(rules, synAck+" "+match+"goto accepted")
+	}
+
+	return rules
+}
+
+// closing reports no overflow, because a connection whose end isn't seen counts as used.
+func (r ruleset) closing() []string {
+	log := followUpLimit + " " + r.log(hookClosing)
+	if r.host.discover {
+		return []string{log}
+	}
+
+	ports := portSet(r.host.protectedPorts())
+
+	return []string{"tcp dport " + ports + " " + log + " accept", "tcp sport " + ports + " " + log}
+}
+
+// containerInterfaces returns the matches for forwarded packets that may be a container's. A router's traffic is not this
+// host's. The engines' usual bridges are always observed, for the first container's first call.
+func (r ruleset) containerInterfaces(key string) []string {
+	if r.host.discover && len(r.host.containers) > 0 {
+		return []string{""}
+	}
+
+	return []string{key + ` "docker*" `, key + ` "br-*" `, key + ` "podman*" `}
 }
 
 // identify logs a local socket's SYN. A log message has no field for the cgroup, so the rule borrows the packet's mark if that
@@ -92,14 +173,8 @@ func (r ruleset) identify() (rules []string) {
 }
 
 func (r ruleset) inbound() []string {
-	// A router's traffic is not this host's. The engines' usual bridges are always observed, for the first container's first call.
-	interfaces := []string{`iifname "docker*" `, `iifname "br-*" `, `iifname "podman*" `}
-	if r.host.discover && len(r.host.containers) > 0 {
-		interfaces = []string{""}
-	}
-
 	var rules []string
-	for _, match := range interfaces {
+	for _, match := range r.containerInterfaces("iifname") {
 		rules = append(rules, match+"fib daddr type != local goto forwarded")
 	}
 

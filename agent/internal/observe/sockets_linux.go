@@ -24,6 +24,9 @@ const (
 	stateListen      = 10
 )
 
+// trackedLiberally is IP_CT_TCP_FLAG_BE_LIBERAL, which conntrack sets on a connection whose handshake it missed.
+const trackedLiberally = 0x08
+
 // maxSockets bounds the memory of one scan.
 const maxSockets = 1 << 18
 
@@ -91,8 +94,8 @@ func parseAddress(ip, port []byte) netip.AddrPort {
 	return netip.AddrPortFrom(address.Unmap(), binary.BigEndian.Uint16(port))
 }
 
-// conntrack returns both directions of a tracked connection, given either one. A lookup doesn't turn tracking on.
-func (p *probe) conntrack(f flow) (original, reply flow, ok bool) {
+// conntrack returns a tracked connection, given either direction. A lookup doesn't turn tracking on.
+func (p *probe) conntrack(f flow) (tracked trackedFlow, ok bool) {
 	family, source, destination := byte(unix.AF_INET), uint16(nl.CTA_IP_V4_SRC), uint16(nl.CTA_IP_V4_DST)
 	if f.from.Addr().Is6() {
 		family, source, destination = unix.AF_INET6, nl.CTA_IP_V6_SRC, nl.CTA_IP_V6_DST
@@ -125,9 +128,13 @@ func (p *probe) conntrack(f flow) (original, reply flow, ok bool) {
 
 	body := append([]byte{family, unix.NFNETLINK_V0, 0, 0}, tuple...)
 	err := p.tracker.request(unix.NFNL_SUBSYS_CTNETLINK<<8|nl.IPCTNL_MSG_CT_GET, unix.NLM_F_ACK, body, func(message []byte) {
-		original = parse(attribute(message, nl.SizeofNfgenmsg, nl.CTA_TUPLE_ORIG))
-		reply = parse(attribute(message, nl.SizeofNfgenmsg, nl.CTA_TUPLE_REPLY))
+		tracked.original = parse(attribute(message, nl.SizeofNfgenmsg, nl.CTA_TUPLE_ORIG))
+		tracked.reply = parse(attribute(message, nl.SizeofNfgenmsg, nl.CTA_TUPLE_REPLY))
+
+		tcp := attribute(attribute(message, nl.SizeofNfgenmsg, nl.CTA_PROTOINFO), 0, nl.CTA_PROTOINFO_TCP)
+		flags := attribute(tcp, 0, nl.CTA_PROTOINFO_TCP_FLAGS_ORIGINAL)
+		tracked.midstream = len(flags) > 0 && flags[0]&trackedLiberally != 0
 	})
 
-	return original, reply, err == nil
+	return tracked, err == nil
 }

@@ -145,7 +145,8 @@ func (w *warnings) liveCallers(h *host, calls *history, now time.Time) map[uint1
 			continue
 		}
 
-		if usage.open == 0 && (usage.Last.Before(state.since) || now.Sub(usage.Last) > liveWindow) {
+		last := usage.lastCall(state.policy.closed)
+		if usage.open == 0 && (last.Before(state.since) || now.Sub(last) > liveWindow) {
 			continue
 		}
 
@@ -160,6 +161,16 @@ func (w *warnings) liveCallers(h *host, calls *history, now time.Time) map[uint1
 	}
 
 	return live
+}
+
+// lastCall returns the time of the last connection that deserves a warning, or the zero time. A closed port accepts no
+// connections, so there only a recognized scan is disregarded.
+func (u *usage) lastCall(closed bool) time.Time {
+	if closed && !u.Scanning || u.Outcome == "" {
+		return u.Last
+	}
+
+	return u.lastUsed
 }
 
 // isLocalBypass reports whether an outbound call reaches a port of this host in a way that deserves a warning.

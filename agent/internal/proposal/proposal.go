@@ -37,7 +37,7 @@ type application struct {
 func Propose(report observation.Report, host Host) []observation.Proposal {
 	called := map[netip.AddrPort]bool{}
 	for _, inbound := range report.Inbound {
-		called[inbound.Destination] = true
+		called[inbound.Destination] = called[inbound.Destination] || inbound.Outcome.MayWork()
 	}
 
 	var proposals []observation.Proposal
