@@ -15,6 +15,8 @@ type Discovery struct {
 	Workloads []DiscoveredWorkload `json:"workloads"`
 	Calls     []DirectCall         `json:"calls"`
 	Coverage  Coverage             `json:"coverage"`
+	// Ignored are the connection attempts that don't come from working callers. They aren't in Calls or Coverage.
+	Ignored []IgnoredCall `json:"ignored,omitempty"`
 }
 
 // DiscoveryHost describes how completely one host observes its traffic.
@@ -84,7 +86,24 @@ type DirectCall struct {
 	Idle catalog.Duration `json:"idle,omitzero"`
 	// Routed is set if the caller's new connections to this address now go through the mesh.
 	Routed bool `json:"routed,omitzero"`
+	// Connected is set if a host saw one of the connections succeed. Older agents and servers never set it.
+	Connected bool `json:"connected,omitzero"`
 }
+
+// An IgnoredCall summarizes connection attempts that don't count as a caller.
+type IgnoredCall struct {
+	DirectCall
+	// Reason is IgnoredFailed or IgnoredScan.
+	Reason string `json:"reason"`
+}
+
+// The reasons to ignore a call.
+const (
+	// IgnoredFailed means that none of the connections succeeded.
+	IgnoredFailed = "failed"
+	// IgnoredScan means that the connections look like a port scan.
+	IgnoredScan = "scan"
+)
 
 // Coverage counts the pairs of a caller and a destination, by how their traffic travels.
 type Coverage struct {

@@ -24,28 +24,41 @@ type path struct {
 	to                  netip.AddrPort
 }
 
+// An observedCall is a call that may yet turn out not to be a working caller.
+type observedCall struct {
+	client.DirectCall
+	outcome observation.Outcome
+}
+
 // correlate lists each direct call once: from its caller's record if there is one, and otherwise from its destination's.
 func (g *Graph) correlate() {
 	hosts := g.sortedHosts()
+
+	var calls []*observedCall
 	for _, h := range hosts {
-		g.addOutbound(h)
+		calls = append(calls, g.outboundCalls(h)...)
 	}
 
 	// The most recent callers come first, because they are the ones that a closed port has refused.
-	slices.SortStableFunc(g.calls, func(a, b client.DirectCall) int { return cmp.Compare(a.Idle, b.Idle) })
+	slices.SortStableFunc(calls, func(a, b *observedCall) int { return cmp.Compare(a.Idle, b.Idle) })
 
-	callers := map[path][]int{}
-	for i, call := range g.calls {
+	callers := map[path][]*observedCall{}
+	for _, call := range calls {
 		key := path{call.Source.Node, call.Destination.Node, call.To}
-		callers[key] = append(callers[key], i)
+		callers[key] = append(callers[key], call)
 	}
 
 	for _, h := range hosts {
-		g.addInbound(h, callers)
+		calls = append(calls, g.inboundCalls(h, callers)...)
+	}
+
+	for _, call := range calls {
+		g.addCall(call)
 	}
 }
 
-func (g *Graph) addOutbound(h *host) {
+// outboundCalls returns the direct calls of a host's workloads, and adds their captured calls to g.captured.
+func (g *Graph) outboundCalls(h *host) (calls []*observedCall) {
 	type caller struct {
 		owner observation.Owner
 		to    netip.AddrPort
@@ -73,12 +86,14 @@ func (g *Graph) addOutbound(h *host) {
 			if isDefined(call.Source) && isDefined(call.Destination) {
 				g.captured = append(g.captured, Pair{call.Source.Service, call.Destination.Service})
 			}
-		case !isInternal(call):
+		case !isInternal(call.DirectCall):
 			idle, wasCaptured := capturedIdle[caller{record.Owner, record.Destination}]
-			call.Routed = g.isRouted(call, reached, wasCaptured && idle <= record.Idle)
-			g.calls = append(g.calls, call)
+			call.Routed = g.isRouted(call.DirectCall, reached, wasCaptured && idle <= record.Idle)
+			calls = append(calls, call)
 		}
 	}
+
+	return calls
 }
 
 // isInternal reports whether a call stays on loopback and doesn't reach another service's port.
@@ -99,21 +114,23 @@ func (g *Graph) targetAt(h *host, address netip.AddrPort) target {
 
 	adoption, ok := g.adopted[address]
 	if ok && found.endpoint.Service.IsZero() && (h == nil || h.name == adoption.Node) {
-		return target{client.DirectEndpoint{Service: adoption.service, Node: adoption.Node}, adoption.Port, adoption.stage}
+		return target{endpoint: client.DirectEndpoint{Service: adoption.service, Node: adoption.Node}, port: adoption.Port, stage: adoption.stage}
 	}
 
 	return found
 }
 
-func newCall(source client.DirectEndpoint, reached target, to netip.AddrPort, usage observation.Usage) client.DirectCall {
-	return client.DirectCall{
+func newCall(source client.DirectEndpoint, reached target, to netip.AddrPort, usage observation.Usage) *observedCall {
+	call := client.DirectCall{
 		Source: source, Destination: reached.endpoint, To: to, Port: reached.port,
 		Connections: usage.Connections, Open: usage.Open, Idle: catalog.Duration(usage.Idle),
 	}
+
+	return &observedCall{call, outcomeOf(source, usage)}
 }
 
-// addInbound matches a host's inbound records with their callers, which are indexes into g.calls, and adds what remains.
-func (g *Graph) addInbound(h *host, callers map[path][]int) {
+// inboundCalls matches a host's inbound records with their callers, and returns what remains.
+func (g *Graph) inboundCalls(h *host, callers map[path][]*observedCall) (calls []*observedCall) {
 	for _, record := range h.report.Inbound {
 		if record.Destination == h.meshAddress {
 			continue
@@ -126,33 +143,35 @@ func (g *Graph) addInbound(h *host, callers map[path][]int) {
 		}
 
 		known := callers[path{source.Node, h.name, record.Destination}]
-		remainder, unexplained := g.attribute(record, known)
+		remainder, unexplained := attribute(record, known)
+		unexplained = compareOutcomes(record, known) || unexplained
 
 		call := newCall(source, g.targetAt(h, record.Destination), record.Destination, remainder.Usage)
 		call.From = record.Source
 		call.Refused = remainder.Refused
-		if unexplained && !isInternal(call) {
-			g.calls = append(g.calls, call)
+		if unexplained && !isInternal(call.DirectCall) {
+			calls = append(calls, call)
 		}
 	}
+
+	return calls
 }
 
 // attribute adds an inbound record's details to its known callers, and returns the connections that they don't explain.
 // Counts alone prove nothing, because hosts start observing at different times and SYNs can be retransmitted.
-func (g *Graph) attribute(record observation.Inbound, callers []int) (remainder observation.Inbound, unexplained bool) {
+func attribute(record observation.Inbound, callers []*observedCall) (remainder observation.Inbound, unexplained bool) {
 	if len(callers) == 0 {
 		return record, true
 	}
 
 	remainder = record
-	for _, i := range callers {
-		call := &g.calls[i]
+	for _, call := range callers {
 		call.From = record.Source
 		remainder.Connections -= min(remainder.Connections, call.Connections)
 		remainder.Open -= min(remainder.Open, call.Open)
 	}
 
-	lead := g.calls[callers[0]].Idle.Std() - record.Idle
+	lead := callers[0].Idle.Std() - record.Idle
 	newer := lead > maxSampleSkew || lead > sampleSkew && remainder.Connections > 0
 	if newer {
 		remainder.Connections = max(remainder.Connections, 1)
@@ -160,8 +179,7 @@ func (g *Graph) attribute(record observation.Inbound, callers []int) (remainder 
 		return remainder, true
 	}
 
-	for _, i := range callers {
-		call := &g.calls[i]
+	for _, call := range callers {
 		share := min(remainder.Refused, call.Connections-call.Refused)
 		call.Refused += share
 		remainder.Refused -= share

@@ -40,6 +40,7 @@ type Graph struct {
 	// adopted maps each approved address to its adoption.
 	adopted map[netip.AddrPort]adoptedAddress
 	calls   []client.DirectCall
+	ignored []client.IgnoredCall
 	// captured lists the pairs that hosts have redirected to the mesh.
 	captured []Pair
 }
@@ -66,6 +67,7 @@ func Build(input Input) *Graph {
 
 	g.indexAdoptions()
 	g.assignAddresses()
+	g.reviewSummaries()
 	g.correlate()
 	g.addPortAddresses()
 

@@ -35,6 +35,7 @@ type target struct {
 	endpoint client.DirectEndpoint
 	port     string
 	stage    catalog.Stage
+	closed   bool
 }
 
 // newHost reports false for a node that has left or has never joined.
@@ -51,6 +52,10 @@ func newHost(input Input, name string, spec catalog.Node) (*host, bool) {
 		response.Unknown = Disabled
 	default:
 		response.Unknown = Silent
+	}
+
+	if response.Unknown == Overflow && response.Report.OnlySummarized {
+		response.Unknown = "" // until reviewSummaries finds that they may hide a caller
 	}
 
 	h := &host{
@@ -202,7 +207,7 @@ func (h *host) indexTargets() {
 
 		for _, port := range workload.Ports {
 			if !port.UDP {
-				h.targets[port.Port] = appendBounded(h, h.targets[port.Port], target{workload.DirectEndpoint, port.Name, workload.Stage})
+				h.targets[port.Port] = appendBounded(h, h.targets[port.Port], target{workload.DirectEndpoint, port.Name, workload.Stage, port.Closed})
 			}
 		}
 	}

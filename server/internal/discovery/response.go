@@ -88,7 +88,7 @@ func sanitize(r *observation.Report) {
 	r.Observed = min(max(r.Observed, 0), maxAge)
 
 	connections := len(r.Outbound) + len(r.Inbound)
-	tooLong := len(r.Addresses) > maxAddresses || max(len(r.Listeners), len(r.Proposals), len(r.Instances)) > maxEntries
+	tooLong := len(r.Addresses) > maxAddresses || max(len(r.Listeners), len(r.Proposals), len(r.Instances), len(r.Summaries)) > maxEntries
 
 	r.Addresses = cleanList(r.Addresses, maxAddresses, func(ip *netip.Addr) bool {
 		*ip = cleanIP(*ip)
@@ -109,6 +109,10 @@ func sanitize(r *observation.Report) {
 		i.Refused = min(i.Refused, i.Connections)
 		return cleanAddress(&i.Destination)
 	})
+	r.Summaries = cleanList(r.Summaries, maxEntries, func(s *observation.Summary) bool {
+		s.Idle = min(max(s.Idle, 0), maxAge)
+		return true
+	})
 	r.Proposals = cleanList(r.Proposals, maxEntries, func(p *observation.Proposal) bool {
 		cleanOwner(&p.Owner)
 		return catalog.CheckLabel(p.Name) == nil
@@ -116,7 +120,7 @@ func sanitize(r *observation.Report) {
 	r.Instances = cleanList(r.Instances, maxEntries, cleanInstance)
 
 	if tooLong || len(r.Outbound)+len(r.Inbound) < connections {
-		r.Overflowed = true
+		r.Overflowed, r.OnlySummarized = true, false
 	}
 }
 

@@ -80,6 +80,14 @@ func (g *Graph) View(reader Reader) client.Discovery {
 	}
 	slices.SortStableFunc(view.Calls, compareCalls)
 
+	for _, call := range g.ignored {
+		if reader.selects(call.Source) || reader.selects(call.Destination) {
+			call.DirectCall = reader.redactCall(call.DirectCall)
+			view.Ignored = append(view.Ignored, call)
+		}
+	}
+	slices.SortStableFunc(view.Ignored, func(a, b client.IgnoredCall) int { return compareCalls(a.DirectCall, b.DirectCall) })
+
 	var workloads []client.DiscoveredWorkload
 	for _, h := range g.sortedHosts() {
 		workloads = append(workloads, h.workloads...)
