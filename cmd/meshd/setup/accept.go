@@ -177,7 +177,7 @@ func (a acceptance) risks(ctx context.Context, added []catalog.Definition) ([]st
 
 	for _, d := range added {
 		for _, call := range h.report.Inbound {
-			if hasPort(d, call.Destination.Port()) && slices.Contains(h.status.NodeRecord.IPs(), call.Destination.Addr()) {
+			if call.Outcome.MayWork() && hasPort(d, call.Destination.Port()) && slices.Contains(h.status.NodeRecord.IPs(), call.Destination.Addr()) {
 				risks = append(risks, fmt.Sprintf("captured callers of %s on %s would need an intention at once, because the node lists the address %s",
 					d.Ref().Short(), sourceText(call), call.Destination.Addr()))
 			}

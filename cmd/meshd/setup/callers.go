@@ -43,7 +43,7 @@ func (m Machine) warnOfCallers(ctx context.Context, p *Plan, f serviceFile, s Se
 		subject = fmt.Sprintf("has live callers at %s and %d more addresses", strings.Join(callers[:maxNamedCallers], ", "), len(callers)-maxNamedCallers)
 	case len(callers) > 0:
 		subject = "has live callers at " + strings.Join(callers, ", ")
-	case (!report.Discovering || report.Overflowed) && isListening(status.NodeRecord.IPs(), s.Port):
+	case (!report.Discovering || report.Incomplete()) && isListening(status.NodeRecord.IPs(), s.Port):
 		subject = "is in use, and its short connections are not observed"
 	default:
 		return
@@ -79,7 +79,9 @@ func directCallers(report observation.Report, listed []netip.Addr, port uint16) 
 	}
 
 	for _, inbound := range report.Inbound {
-		add(inbound.Source, inbound.Destination)
+		if inbound.Outcome.MayWork() {
+			add(inbound.Source, inbound.Destination)
+		}
 	}
 
 	connections, _ := procnet.Connections() // the warning is advisory

@@ -110,6 +110,7 @@ func (r *runner) plan(ctx context.Context, service catalog.Name, to catalog.Stag
 		return nil, err
 	}
 
+	s.reviewEvidence(r.mesh)
 	s.reviewHosts(r.mesh)
 	s.reviewPorts(r.mesh)
 

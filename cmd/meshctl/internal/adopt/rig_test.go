@@ -62,7 +62,7 @@ func endpoint(service, node string) client.DirectEndpoint {
 func callFrom(source client.DirectEndpoint) client.DirectCall {
 	return client.DirectCall{
 		Source: source, Destination: endpoint("db", "b"), Port: "default", Connections: 9, Idle: catalog.Duration(time.Minute),
-		From: netip.MustParseAddr("192.0.2.1"), To: netip.MustParseAddrPort("192.0.2.2:3306"),
+		From: netip.MustParseAddr("192.0.2.1"), To: netip.MustParseAddrPort("192.0.2.2:3306"), Connected: true,
 	}
 }
 
