@@ -26,7 +26,7 @@ func markRestored(dir statedir.Dir) {
 }
 
 // awaitProxyAtBoot briefly delays a unit whose first connection would be refused because the proxy hasn't started yet. The drop-in
-// can't use After= for this: for a unit that starts early, it would create a cycle, which systemd breaks by skipping a unit.
+// can't order every unit after the proxy; see UnitDropInFor.
 func awaitProxyAtBoot(ctx context.Context, dataDir, cgroup string) {
 	info, err := os.Stat(filepath.Join(dataDir, unitKeyFile))
 	if err != nil || time.Since(info.ModTime()).Abs() > bootWindow {

@@ -7,9 +7,9 @@ import (
 	"strings"
 )
 
-// HookProperties are the unit properties that CheckHook needs from "systemctl show".
+// HookProperties are the unit properties that CheckHook and UnitDropInFor need from "systemctl show".
 const HookProperties = "RootDirectory,RootImage,RootDirectoryStartOnly,ExecSearchPath,BindPaths,BindReadOnlyPaths," +
-	"Environment,EnvironmentFiles"
+	"Environment,EnvironmentFiles,DefaultDependencies,After,Before"
 
 // hookPrograms returns the paths at which systemd looks for the hook's program.
 func hookPrograms() []string {

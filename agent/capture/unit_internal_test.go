@@ -85,6 +85,25 @@ func TestConflicts(t *testing.T) {
 	}
 }
 
+func TestUnitsAreOrderedAfterTheProxyWithoutACycle(t *testing.T) {
+	const regular = "DefaultDependencies=yes\n"
+
+	for shown, want := range map[string]bool{
+		regular + "After=basic.target\nBefore=shutdown.target multi-user.target": true,
+		regular + "After=network.target\nBefore=worker.service":                  true,
+		regular + "After=network-online.target\nBefore=worker.service":           true,
+		regular + "After=network.target\nBefore=mesh-proxy.service":              false,
+		regular + "After=basic.target\nBefore=network.target":                    false,
+		regular + "After=basic.target\nBefore=networking.service":                false,
+		"DefaultDependencies=no\nAfter=network.target":                           false,
+		"": false,
+	} {
+		if got := strings.Contains(UnitDropInFor(shown), "After=mesh-proxy.service"); got != want {
+			t.Errorf("%q: ordered after the proxy = %t, want %t", shown, got, want)
+		}
+	}
+}
+
 func TestAnsibleShipsTheUnitDropIn(t *testing.T) {
 	const path = "../../ansible/roles/agent/files/zz-meshd.conf"
 

@@ -218,7 +218,7 @@ func (a acceptance) installDropIns(ctx context.Context, all, added []catalog.Def
 		if err := a.dirs(filepath.Dir(path)); err != nil {
 			return err
 		}
-		changed := a.update(path, capture.UnitDropIn)
+		changed := a.update(path, capture.UnitDropInFor(shown))
 		a.attribute(first, d.Ref())
 
 		reload = reload || changed

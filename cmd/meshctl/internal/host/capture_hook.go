@@ -70,6 +70,8 @@ func installUnitHooks(ctx context.Context, a *cli.App, units []string) error {
 	}
 
 	var changes []cli.Change
+	dropIns := map[string]string{} // by path
+
 	for _, unit := range units {
 		definition := catalog.Definition{Name: "any", Workload: catalog.Workload{ExactUnit: unit}}
 		if err := definition.Validate(); err != nil || unit == "" {
@@ -85,7 +87,9 @@ func installUnitHooks(ctx context.Context, a *cli.App, units []string) error {
 			return err
 		}
 
-		changes = append(changes, cli.Change{Kind: "drop-in", Name: capture.UnitDropInPath(unit), Change: "installed"})
+		path := capture.UnitDropInPath(unit)
+		dropIns[path] = capture.UnitDropInFor(string(shown))
+		changes = append(changes, cli.Change{Kind: "drop-in", Name: path, Change: "installed"})
 	}
 
 	if a.DryRun {
@@ -96,7 +100,7 @@ func installUnitHooks(ctx context.Context, a *cli.App, units []string) error {
 	table := cli.Table{Columns: []string{"DROP-IN"}}
 
 	for _, change := range changes {
-		if err := writeUnitDropIn(change.Name); err != nil {
+		if err := writeUnitDropIn(change.Name, dropIns[change.Name]); err != nil {
 			return fmt.Errorf("install the drop-in, which requires root: %w", err)
 		}
 
@@ -112,12 +116,12 @@ func installUnitHooks(ctx context.Context, a *cli.App, units []string) error {
 }
 
 // writeUnitDropIn replaces the file atomically, because systemd could run a truncated command.
-func writeUnitDropIn(path string) error {
+func writeUnitDropIn(path, content string) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil { //nolint:gosec // unit files are public
 		return err
 	}
 
-	if err := os.WriteFile(path+".new", []byte(capture.UnitDropIn), 0o644); err != nil { //nolint:gosec // likewise
+	if err := os.WriteFile(path+".new", []byte(content), 0o644); err != nil { //nolint:gosec // likewise
 		return err
 	}
 
