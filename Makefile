@@ -209,7 +209,7 @@ test-conformance: setup
 
 .PHONY: test-e2e
 test-e2e: setup #: the real programs with real clients, in network namespaces (root)
-	$(SUITE) -parallel $(JOBS) ./tests/e2e
+	$(SUITE) -p 1 -parallel $(JOBS) ./tests/e2e ./tests/e2e/connect
 
 .PHONY: test-hybrid
 test-hybrid: setup-nomad #: VMs, containers and Nomad allocations in one mesh (root)

@@ -48,6 +48,7 @@ import (
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/proxy/synhold"
 	"github.com/meshd/meshd/proxy/tracing"
 	"github.com/meshd/meshd/server/meshpb"
 )
@@ -219,6 +220,7 @@ type host struct {
 	// The proxy and its traffic.
 	feed        *feed.Server
 	proxy       *proxyhost.Manager
+	leases      *proxyhost.Leases
 	capture     *capture.Manager
 	stages      *stages.Tracker
 	transparent *transparentProxy
@@ -288,7 +290,9 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, standby capture.Han
 		Log: log, Proxy: cfg.Proxy.ID, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify, Want: h.topics.want,
 		Take:  func(b *tracing.Batch) tracing.Receipt { return h.telemetry.TakeSpans(b) },
 		Roles: h.roles.respond,
+		Hold:  func(network string) (synhold.Lease, bool) { return h.leases.Grant(network) },
 	})
+	h.leases = proxyhost.NewLeases(log, h.feed, cfg.Proxy.ID, h.transparent.captureRules)
 	if err := errors.Join(h.view.Load(), h.loadServices(), h.identity.Leaves().Load()); err != nil {
 		return nil, err
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/discover"
 	"github.com/meshd/meshd/internal/retry"
+	"github.com/meshd/meshd/proxy/synhold"
 )
 
 const (
@@ -108,6 +109,11 @@ func (h *host) captureProblems() []catalog.Problem {
 		all.Add(catalog.ProblemCapture, "firewall-reload", catalog.SeverityWarning, "", "%s", gaps[0])
 	}
 
+	if gap := h.leases.Gap(status.NoHold); gap != nil {
+		all.Add(catalog.ProblemCapture, "accepts-first", catalog.SeverityWarning, "",
+			"connect() to an adopted address succeeds even if the destination is down, which defeats health checks and failover: %s", holdAdvice(gap))
+	}
+
 	for _, s := range h.services.Snapshot().Services {
 		d := s.Definition
 		if s.Transparent != nil {
@@ -131,6 +137,15 @@ func (h *host) captureProblems() []catalog.Problem {
 		}
 	}
 	return all
+}
+
+// holdAdvice describes why SYNs aren't held, with the remedy if there is a simple one.
+func holdAdvice(gap error) string {
+	if errors.Is(gap, synhold.ErrNoCapability) {
+		return gap.Error() + " → meshd service accept"
+	}
+
+	return gap.Error()
 }
 
 // unprotected returns the services that have at least one port on which protection is not enforced.

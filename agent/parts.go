@@ -32,6 +32,7 @@ func (h *host) parts(feed, local net.Listener) []part {
 		h.capture.Run,
 		h.discovery.run,
 		h.stages.Run,
+		h.leases.Run,
 		changes.Follow(h.updateCapture, h.stages.Changed, h.services.Changed, h.view.SettingsChanged, h.view.ListingChanged),
 		changes.PollWhile(captureInterval, 0, h.pollCapture, h.capture.Changed),
 		changes.Follow(h.transparent.follow, h.stages.Changed, h.services.Changed, h.view.SettingsChanged, h.view.ListingChanged),

@@ -92,6 +92,7 @@ func derive(ctx context.Context, in Inputs, f *facts) *derivation {
 		d.preserve(s)
 	}
 	d.addRouted()
+	d.addHeld(in.Instances)
 	d.separateTransparent()
 	for _, name := range slices.Sorted(maps.Keys(d.networks)) {
 		d.settle(d.networks[name])

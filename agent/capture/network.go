@@ -16,6 +16,7 @@ type network struct {
 	listing     string // nft's listing after loading; empty if unknown
 	generation  uint32
 	oneWay      bool
+	noHold      bool
 	cgroupPaths bool
 	hooks       unitHooks
 	standby     *standby  // nil in a process that only loads the rules and exits
@@ -135,7 +136,10 @@ func (n *network) load(ctx context.Context, begin string, r Rules, trial time.Du
 			r.OneWay = true
 		case err != nil && !r.CgroupPaths && lacksFeature(ctx, hashProbe):
 			r.CgroupPaths = true
+		case err != nil && r.holds() && lacksFeature(ctx, holdProbe):
+			r.NoHold = true
 		default:
+			n.noHold = r.NoHold
 			n.oneWay, n.cgroupPaths = r.OneWay, r.CgroupPaths && err == nil
 			return err
 		}

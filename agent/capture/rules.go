@@ -18,6 +18,8 @@ type Rules struct {
 	Instances []netip.AddrPort `json:"instances,omitempty"`
 	// Routed are the destinations that are captured only for one service.
 	Routed map[catalog.Name][]netip.AddrPort `json:"routed,omitempty"`
+	// Held are the adopted addresses among these, whose SYNs the proxy can hold.
+	Held []netip.AddrPort `json:"held,omitempty"`
 	// Callers are tried in order.
 	Callers []Caller `json:"callers,omitempty"`
 	// Refused are callers without an identity or a port. The calls that would be captured are
@@ -42,6 +44,8 @@ type Rules struct {
 	// OneWay omits the rules for UDP replies. Newer kernels don't let rules modify packets in a network
 	// owned by a user namespace, such as a rootless container's.
 	OneWay bool `json:"-"`
+	// NoHold omits the rules for Held, if the kernel rejects them.
+	NoHold bool `json:"-"`
 	// CgroupPaths matches cgroups by path, for kernels without the nft_hash module.
 	CgroupPaths bool `json:"-"`
 	// Units is zero unless a caller is an exact unit.

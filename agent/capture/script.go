@@ -45,6 +45,8 @@ func (r Rules) Script(trial time.Duration) string {
 	s.declareUnits()
 	s.chain("streams", "", s.streams)
 	s.routedChain()
+	s.chain("identity", "", s.identity)
+	s.holdChains()
 	s.portMapChains()
 	s.chain("datagrams", "", s.datagrams)
 	s.chain("protect", "", s.protect)
@@ -52,8 +54,8 @@ func (r Rules) Script(trial time.Duration) string {
 	// The first chain that translates a connection decides, so these come before Docker's and firewalld's.
 	s.chain("capture", "nat hook output priority -110", s.capture)
 	s.chain("vouch", "nat hook postrouting priority 90", s.vouch)
-	s.chain("answer", "filter hook output priority -310", s.answer) // before connections are tracked
-	s.chain("output", "filter hook output priority -10", s.output)  // before a firewall can silently drop the packet
+	s.chain("answer", "filter hook output priority -310", s.untracked) // before connections are tracked
+	s.chain("output", "filter hook output priority -10", s.output)     // before a firewall can silently drop the packet
 	s.chain("prerouting", "filter hook prerouting priority -160", s.prerouting)
 	s.chain("input", "filter hook input priority -10", s.input)
 	s.chain("forward", "filter hook forward priority -10", s.forward)
@@ -132,7 +134,13 @@ func (s *script) vouch() {
 	}
 }
 
+func (s *script) untracked() {
+	s.logDialed()
+	s.answer()
+}
+
 func (s *script) output() {
+	s.guardIdentity()
 	if s.host() { // don't hand connections to another user who has taken a dead proxy's port
 		// The reply's port is translated only after this hook. nft 1.0.6 can't parse its own listing of a set after "ct reply proto-src".
 		s.rule("%s tcp sport %s ct direction reply ct status dnat fib daddr type local meta skuid != %s drop", answers, s.ports, list(s.Trusted))
@@ -152,6 +160,7 @@ func (s *script) output() {
 }
 
 func (s *script) input() {
+	s.jumpToHold()
 	s.addresses(fmt.Sprintf("%%s daddr %%s meta mark %#x-%#x goto refuse", firstMark, firstMark+maxCallers-1), s.Ranges) // no proxy received it
 	if len(s.Protected) == 0 {
 		return

@@ -24,6 +24,8 @@ type Status struct {
 	Repairs int `json:"repairs"`
 	// ReloadGaps describe the harm that a firewall reload can do while the agent runs. They are also among the Problems.
 	ReloadGaps []string `json:"-"`
+	// NoHold names the networks whose kernels have rejected the rules for Rules.Held.
+	NoHold []string `json:"-"`
 	// Findings are warnings about how the agent is run, for the local check.
 	Findings []string `json:"-"`
 }
@@ -68,6 +70,9 @@ func (m *Manager) show() {
 		}
 		if n.oneWay {
 			s.Problems = append(s.Problems, Problem{Harmless: true, Text: "captured UDP traffic cannot receive replies on " + where + ": the kernel does not allow this in a user namespace"})
+		}
+		if n.noHold {
+			s.NoHold = append(s.NoHold, name)
 		}
 		if n.current {
 			s.add(n.rules)

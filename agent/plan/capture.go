@@ -3,6 +3,7 @@ package plan
 import (
 	"net/netip"
 	"slices"
+	"strings"
 
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
@@ -34,6 +35,13 @@ func (c Captured) Listeners() (all []proxy.Listener) {
 		all = append(all, l)
 	}
 	return all
+}
+
+// IsCapturedIn reports whether name is that of a captured TCP listener in a network.
+func IsCapturedIn(name, network string) bool {
+	_, in, _ := strings.Cut(name, "@")
+
+	return strings.HasPrefix(name, "captured/") && in == network
 }
 
 // captured adds the listeners of all captured callers.

@@ -128,7 +128,7 @@ func (p *process) startSuccessor() (*feed.TakeoverConn, *os.Process, error) {
 }
 
 // handOver waits until the successor is serving. Until the successor is told to serve, the handover can be aborted without side effects.
-func (p *process) handOver(conn *feed.TakeoverConn) error {
+func (p *process) handOver(conn *feed.TakeoverConn) (err error) {
 	decided := make(chan struct{})
 	go func() {
 		select {
@@ -137,11 +137,19 @@ func (p *process) handOver(conn *feed.TakeoverConn) error {
 		case <-decided:
 		}
 	}()
-	err := awaitStage(conn, feed.StageReady, startTimeout)
+	err = awaitStage(conn, feed.StageReady, startTimeout)
 	close(decided)
 	if err != nil {
 		return err
 	}
+
+	resume := dataplane.PauseHolding(p.plane)
+	defer func() {
+		if err != nil {
+			resume()
+		}
+	}()
+
 	if err := conn.WriteStage(feed.StageServe, 0); err != nil {
 		return fmt.Errorf("the new process exited before it started serving: %w", err)
 	}

@@ -68,7 +68,7 @@ func run(stop <-chan struct{}, cfg config, version string, filters []filter.Type
 	p.plane = dataplane.New(dataplane.Config{
 		Deliver: feed.Deliver(cfg.feed),
 		Log:     p.log, Registerer: registry, StateDir: cfg.state, Certificates: certificates,
-		Want: feed.Want(cfg.feed), Filters: filters,
+		Want: feed.Want(cfg.feed), Lease: feed.RequestLease(cfg.feed), Filters: filters,
 		Roles:    feed.RoleConfig(nil, cfg.feed, cache),
 		Limits:   dataplane.Limits{Connections: dataplane.DefaultConnections(cfg.memory.bytes())},
 		Problems: func(problems []catalog.Problem) { p.client.ReportProblems(problems) },

@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/internal/roles"
 	"github.com/meshd/meshd/proxy/internal/share"
+	"github.com/meshd/meshd/proxy/synhold"
 	"github.com/meshd/meshd/proxy/tracing"
 )
 
@@ -33,6 +34,8 @@ type Config struct {
 	Identify func(p proxy.Process, wait bool) (proxy.Process, error)
 	// Want requests a destination from the agent, like feed.Want. If nil, callers can reach only destinations already in the plan.
 	Want func(context.Context, proxy.Want) error
+	// Lease requests the right to hold SYNs in a network, like feed.RequestLease. If nil, listeners always accept first.
+	Lease func(ctx context.Context, network string) (synhold.Lease, error)
 	// Roles is the result of feed.RoleConfig. If it is zero, the roles of local instances count as frozen.
 	Roles roles.Config
 	// Deliver hands spans to the agent; required for plans with tracing.

@@ -20,19 +20,24 @@ import (
 // A connection to an adopted address reaches the application before anything is read from its client, so that the client's connect()
 // can end the same way. See ADR 0097.
 
+// adoptedHandler serves the connections of local applications to adopted addresses.
+type adoptedHandler struct{ p *Plane }
+
 // adoptedCall is a client's attempt to connect to an adopted address.
 type adoptedCall struct {
 	listener string
 	key      string // of snapshot.upstreams
 	address  netip.AddrPort
 	client   *sock.Conn // nil while its SYN is held
+	// retransmitted is set if the client has sent its SYN again. It is evidently patient, and the path may just be slow.
+	retransmitted bool
 }
 
 // adoptedConn is the part of a connection that belongs to an adoptedCall. Only the goroutine that serves the connection changes it,
 // and only before the first request.
 type adoptedConn struct {
-	isHeld bool
-	lease  *floating.Lease // nil unless the address can move
+	isHeld, retransmitted bool
+	lease                 *floating.Lease // nil unless the address can move
 	// reason is empty unless the application couldn't be reached. err is then the error of the last attempt, if there was one.
 	reason Reason
 	err    error
@@ -50,59 +55,74 @@ func (s *snapshot) isAdopted(listener string, address netip.AddrPort) bool {
 	return d != nil && d.adopted[address]
 }
 
-// serveAdopted serves a connection that was accepted without holding its SYN.
-func (p *Plane) serveAdopted(ctx context.Context, call adoptedCall) {
-	c := p.openAdopted(ctx, call)
-	defer p.closeAdopted(c)
+// serve serves a connection that was accepted without holding its SYN.
+func (h adoptedHandler) serve(ctx context.Context, call adoptedCall) {
+	if isDiscarded(call.client) {
+		sock.Reset(call.client)
+		return
+	}
 
-	route := c.routeOf(p.plan.current())
+	c := h.open(ctx, call)
+	defer h.close(c)
+
+	route := c.routeOf(h.p.plan.current())
 	mayBeHTTP := route != nil && (route.http || route.auto) // its requests get an error response instead
 	if reason := c.adopted.reason; reason != "" && !mayBeHTTP {
-		p.telemetry.refuse(ctx, c, reason)
+		h.p.telemetry.refuse(ctx, c, reason)
 		sock.Reset(call.client)
 
 		return
 	}
 
-	p.serveRegistered(ctx, c)
+	h.p.serveRegistered(ctx, c)
 }
 
-// openAdopted connects to the application at an adopted address. The result is in the table, even if its adoptedConn reports a failure,
-// which hasn't been recorded yet. Call closeAdopted in either case.
-func (p *Plane) openAdopted(ctx context.Context, call adoptedCall) *connection {
-	if d := p.plan.current().directories[call.listener]; d != nil && d.floating[call.address] != nil {
-		return openAtHolder(ctx, p, call, d.floating[call.address].group)
+// isDiscarded reports whether a client has reset its connection without sending anything, as health checks do. If its SYN was held, the
+// application has already seen a connection for it.
+func isDiscarded(client *sock.Conn) (discarded bool) {
+	if sock.Poll(client).HungUp {
+		sock.Control(client, func(fd uintptr) { discarded = closedWithoutData(fd) })
 	}
 
-	return openInstance(ctx, p, call, nil)
+	return discarded
 }
 
-// openInstance is openAdopted for the instance that call.key leads to. It takes ownership of lease, which may be nil.
-func openInstance(ctx context.Context, p *Plane, call adoptedCall, lease *floating.Lease) *connection {
-	c := p.conns.newConnection(flow.Outbound)
+// open connects to the application at an adopted address. The result is in the table, even if its adoptedConn reports a failure,
+// which hasn't been recorded yet. Call close in either case.
+func (h adoptedHandler) open(ctx context.Context, call adoptedCall) *connection {
+	if d := h.p.plan.current().directories[call.listener]; d != nil && d.floating[call.address] != nil {
+		return h.openAtHolder(ctx, call, d.floating[call.address].group)
+	}
+
+	return h.openInstance(ctx, call, nil)
+}
+
+// openInstance is open for the instance that call.key leads to. It takes ownership of lease, which may be nil.
+func (h adoptedHandler) openInstance(ctx context.Context, call adoptedCall, lease *floating.Lease) *connection {
+	c := h.p.conns.newConnection(flow.Outbound)
 	c.listener, c.requested, c.permit = call.key, &target{address: call.address}, permitOf(ctx)
-	c.adopted = &adoptedConn{isHeld: call.client == nil, lease: lease}
+	c.adopted = &adoptedConn{isHeld: call.client == nil, retransmitted: call.retransmitted, lease: lease}
 
 	if call.client != nil {
 		c.app = call.client
 		c.hold(0, call.client)
 	}
 
-	p.conns.enter(c)
-	c.adopted.reason = p.reachApplication(ctx, c)
+	h.p.conns.enter(c)
+	c.adopted.reason = h.reachApplication(ctx, c)
 
 	return c
 }
 
-func (p *Plane) closeAdopted(c *connection) {
-	c.dropSession()
+func (h adoptedHandler) close(c *connection) {
+	c.adopted.dropSession(c)
 	c.adopted.cancelReservation()
 	c.adopted.lease.Release()
-	p.conns.leave(c)
+	h.p.conns.leave(c)
 }
 
-func (p *Plane) reachApplication(ctx context.Context, c *connection) Reason {
-	route, reason := p.route(c)
+func (h adoptedHandler) reachApplication(ctx context.Context, c *connection) Reason {
+	route, reason := h.p.route(c)
 	if reason != "" {
 		return reason
 	}
@@ -116,10 +136,10 @@ func (p *Plane) reachApplication(ctx context.Context, c *connection) Reason {
 	case route.cluster.Denied != "": // the client may speak HTTP, and then learns why
 		return ""
 	case route.http, route.auto && route.memory.is() != portOther:
-		return p.reserve(ctx, c, route)
+		return h.reserve(ctx, c, route)
 	}
 
-	server, done, reason := p.meshDialer.connect(ctx, c, route)
+	server, done, reason := h.p.meshDialer.connect(ctx, c, route)
 	if reason == "" {
 		c.hold(1, server)
 		adopted.session, adopted.endSession = server, done
@@ -129,7 +149,7 @@ func (p *Plane) reachApplication(ctx context.Context, c *connection) Reason {
 }
 
 // reserve makes the destination connect to an HTTP application on the client's behalf.
-func (p *Plane) reserve(ctx context.Context, c *connection, route *upstreamRoute) Reason {
+func (h adoptedHandler) reserve(ctx context.Context, c *connection, route *upstreamRoute) Reason {
 	if c.permit.Refused() != nil {
 		return "" // the first request reports it
 	}
@@ -143,15 +163,17 @@ func (p *Plane) reserve(ctx context.Context, c *connection, route *upstreamRoute
 	e, ticket := routing.to.endpoints[0], max(random(), 1)
 	ctx = link.WithOpen(ctx, meshlink.Open{Dialed: c.requested.address, Ticket: ticket})
 
-	stream, err := p.meshDialer.dialEndpoint(ctx, e, link.Reservation)
+	c.adopted.extendTimeout(e)
+
+	stream, err := h.p.meshDialer.dialEndpoint(ctx, e, link.Reservation)
 	switch {
 	case err == nil:
 	case errors.Is(err, link.ErrDenied), errors.Is(err, link.ErrNoReservations), link.IsRefusal(err):
 		return "" // requests don't depend on a reservation, and get their own verdicts
 	default:
 		c.endpoint = e.key.Instance
-		p.telemetry.flows.countDial(c, e, err)
-		p.telemetry.endpointFailed(ctx, e, err)
+		h.p.telemetry.flows.countDial(c, e, err)
+		h.p.telemetry.endpointFailed(ctx, e, err)
 
 		return (&upstreamSide{conn: c, routeState: routing}).failure(e, err)
 	}
@@ -159,13 +181,20 @@ func (p *Plane) reserve(ctx context.Context, c *connection, route *upstreamRoute
 	reservation := &heldReservation{stream: stream}
 	c.adopted.reservation = reservation
 	c.adopted.addField(l7.FieldTicket, strconv.FormatUint(ticket, ticketBase))
-	p.tasks.Go(func() { reservation.watch(c) })
+	h.p.tasks.Go(func() { reservation.watch(c) })
 
 	return ""
 }
 
 // held reports whether the client is still in connect(). Its kernel then repeats failed attempts. a may be nil.
 func (a *adoptedConn) held() bool { return a != nil && a.isHeld }
+
+// extendTimeout gives the next attempt more time if the client is patient. a may be nil.
+func (a *adoptedConn) extendTimeout(e *endpoint) {
+	if a.held() && a.retransmitted {
+		e.links.Attempts.ExtendTimeout()
+	}
+}
 
 func (a *adoptedConn) addField(name, value string) {
 	a.fields = append(a.fields, http1.Field{Name: bytesOf(name), Value: bytesOf(value), ID: http1.MeshHeader})
@@ -186,13 +215,13 @@ func (a *adoptedConn) takeSession() (server sock.Duplex, done func()) {
 	return server, done
 }
 
-// dropSession closes a session that was opened in advance for a client that never connected, or that speaks HTTP after all.
-func (c *connection) dropSession() {
-	if c.adopted == nil {
+// dropSession closes a session that was opened in advance for a client that never connected, or that speaks HTTP after all. a may be nil.
+func (a *adoptedConn) dropSession(c *connection) {
+	if a == nil {
 		return
 	}
 
-	server, done := c.adopted.takeSession()
+	server, done := a.takeSession()
 	if server == nil {
 		return
 	}
@@ -215,9 +244,9 @@ func (a *adoptedConn) cancelReservation() {
 
 // resetIfRefused resets an HTTP/1 client of an adopted address if its request has found the application gone. Directly, the connection
 // would have been reset too. Clients retry that on another server, but not an error response.
-func (r *request) resetIfRefused() {
-	c := r.conn
-	if c.adopted != nil && c.adopted.reservation != nil && r.version == v1 && r.try.reason == l7.ConnectFailed {
+func (s *callStage) resetIfRefused() {
+	r, c := s.r, s.r.conn
+	if r.try.reason == l7.ConnectFailed && r.version == v1 && c != nil && c.adopted != nil && c.adopted.reservation != nil {
 		sock.Reset(c.app)
 	}
 }

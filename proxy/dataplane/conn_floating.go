@@ -10,28 +10,28 @@ import (
 // ReasonAddressMoved closes a connection to an adopted address that its instance's host no longer has.
 const ReasonAddressMoved Reason = "address-moved"
 
-// openAtHolder is openAdopted for a floating address. If the address moves during an attempt, it starts over at the new holder, which
+// openAtHolder is open for a floating address. If the address moves during an attempt, it starts over at the new holder, which
 // is safe because nothing has been read from the client. A later move closes the connection.
-func openAtHolder(ctx context.Context, p *Plane, call adoptedCall, group floating.Key) *connection {
+func (h adoptedHandler) openAtHolder(ctx context.Context, call adoptedCall, group floating.Key) *connection {
 	for {
-		lease, err := p.floating.tracker.Acquire(ctx, group, call.address.Addr())
+		lease, err := h.p.floating.tracker.Acquire(ctx, group, call.address.Addr())
 		if err != nil {
 			call.key = "" // the call was given up, and must not reach the recorded instance instead
 		}
 
 		if lease == nil {
-			return openInstance(ctx, p, call, nil)
+			return h.openInstance(ctx, call, nil)
 		}
 
 		atHolder := call
-		atHolder.key = cmp.Or(p.plan.current().directories[call.listener].keyAt(call.listener, call.address, lease.Instance), call.key)
+		atHolder.key = cmp.Or(h.p.plan.current().directories[call.listener].keyAt(call.listener, call.address, lease.Instance), call.key)
 
 		attempt, cancel := context.WithCancel(ctx)
 		if !lease.OnMove(cancel) {
 			cancel()
 		}
 
-		c := openInstance(attempt, p, atHolder, lease)
+		c := h.openInstance(attempt, atHolder, lease)
 		cancel()
 
 		if lease.OnMove(func() { c.abort(ctx, ReasonAddressMoved) }) {
@@ -39,7 +39,7 @@ func openAtHolder(ctx context.Context, p *Plane, call adoptedCall, group floatin
 		}
 
 		c.hold(0, nil) // a review that still has c must not reset the client
-		p.closeAdopted(c)
+		h.close(c)
 	}
 }
 

@@ -102,7 +102,7 @@ func (p *Plane) serveKeptLink(ctx context.Context, l *inboundLink, begun *snapsh
 		c.origin.Relayed, c.origin.Dialed = open.Client, open.Dialed
 		done := func() { p.listeners.release(c.permit) }
 		if open.Ticket != 0 {
-			p.serveReservation(ctx, c, begun, open.Ticket)
+			reservationHandler{p}.serve(ctx, c, begun, open.Ticket)
 			done()
 		} else if p.serveInbound(ctx, c, begun, l.socket, alpn, done); c.tunneled {
 			return // an HTTP server has taken over the session, and its link

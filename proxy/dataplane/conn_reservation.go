@@ -71,52 +71,55 @@ type reservation struct {
 	ended     bool
 }
 
-// serveReservation serves a reservation until either proxy ends it.
-func (p *Plane) serveReservation(ctx context.Context, c *connection, begun *snapshot, ticket uint64) {
+// reservationHandler serves the reservations of other proxies.
+type reservationHandler struct{ p *Plane }
+
+// serve serves a reservation until either proxy ends it.
+func (h reservationHandler) serve(ctx context.Context, c *connection, begun *snapshot, ticket uint64) {
 	session := c.stream.Conn()
 	c.hold(0, session)
-	p.conns.enter(c)
-	defer p.conns.leave(c)
+	h.p.conns.enter(c)
+	defer h.p.conns.leave(c)
 
-	in := p.admitReservation(ctx, c, begun)
+	in := h.admitCaller(ctx, c, begun)
 	if in == nil {
 		c.stream.Reject(link.ReceiptDenied)
 		return
 	}
 
-	app, err := c.dialApp(ctx, &p.appDialer, in, nil)
+	app, err := c.dialApp(ctx, &h.p.appDialer, in, nil)
 	if err != nil {
-		p.telemetry.refuse(ctx, c, ReasonConnect)
+		h.p.telemetry.refuse(ctx, c, ReasonConnect)
 		c.reject(link.TCPReceipt, ReasonConnect)
 
 		return
 	}
 
-	reserved := p.newReservation(c, in, app)
+	reserved := h.newReservation(c, in, app)
 	key := reservationKey{c.source, c.origin.Remote, ticket}
-	p.reservations.byKey.Store(key, reserved)
-	defer p.reservations.byKey.CompareAndDelete(key, reserved)
+	h.p.reservations.byKey.Store(key, reserved)
+	defer h.p.reservations.byKey.CompareAndDelete(key, reserved)
 
 	c.mu.Lock()
 	c.http, c.maxAge = reserved, 0
 	c.mu.Unlock()
 
-	if p.shutdown.draining.Load() {
+	if h.p.shutdown.draining.Load() {
 		reserved.Drain()
 	}
 
 	_ = reserved.Serve(ctx) // the caller's requests don't depend on it
 }
 
-// admitReservation returns the port's route if the application may be dialed for the caller, and otherwise nil. A rejection isn't
+// admitCaller returns the port's route if the application may be dialed for the caller, and otherwise nil. A rejection isn't
 // recorded, because the caller's requests will be.
-func (p *Plane) admitReservation(ctx context.Context, c *connection, begun *snapshot) *inboundRoute {
+func (h reservationHandler) admitCaller(ctx context.Context, c *connection, begun *snapshot) *inboundRoute {
 	alpn := link.HTTP2
 	if in := begun.inbounds[c.name]; in != nil && in.Protocol == catalog.ProtocolHTTP {
 		alpn = link.HTTP1
 	}
 
-	in, _, reason := p.admit(ctx, c, begun, alpn)
+	in, _, reason := h.p.admit(ctx, c, begun, alpn)
 	if reason != "" || c.permit.Refused() != nil || in.Egress || in.Outside != nil || !in.policy.MayAllow(c.source) {
 		return nil
 	}
@@ -129,10 +132,10 @@ func (p *Plane) admitReservation(ctx context.Context, c *connection, begun *snap
 	return in
 }
 
-func (p *Plane) newReservation(c *connection, in *inboundRoute, first net.Conn) *reservation {
+func (h reservationHandler) newReservation(c *connection, in *inboundRoute, first net.Conn) *reservation {
 	r := &reservation{app: in.app, session: c.stream.Conn(), unused: first, stopWatch: func() {}}
 
-	r.pools = httppool.New(p.plan.current().appPools, in.Protocol, func(ctx context.Context, _ httpVersion) (net.Conn, error) {
+	r.pools = httppool.New(h.p.plan.current().appPools, in.Protocol, func(ctx context.Context, _ httpVersion) (net.Conn, error) {
 		if app := r.takeUnused(); app != nil {
 			return app, nil
 		}
@@ -140,14 +143,14 @@ func (p *Plane) newReservation(c *connection, in *inboundRoute, first net.Conn) 
 		// Requests dial on their own goroutines, so they must not write to c.
 		scratch := &connection{connIdentity: c.connIdentity, source: c.source}
 
-		app, err := scratch.dialApp(ctx, &p.appDialer, in, nil)
+		app, err := scratch.dialApp(ctx, &h.p.appDialer, in, nil)
 		if err == nil {
-			r.watch(&p.reservations.hangups, app)
+			r.watch(&h.p.reservations.hangups, app)
 		}
 
 		return app, err
 	})
-	r.watch(&p.reservations.hangups, first)
+	r.watch(&h.p.reservations.hangups, first)
 
 	return r
 }

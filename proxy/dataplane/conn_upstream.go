@@ -46,7 +46,7 @@ func (p *Plane) serveRegistered(ctx context.Context, c *connection) {
 
 // serveUpstreamHTTP serves a connection of a local application that speaks HTTP.
 func (p *Plane) serveUpstreamHTTP(ctx context.Context, c *connection, nc *sock.Conn, route *upstreamRoute, v httpVersion) {
-	c.dropSession()
+	c.adopted.dropSession(c)
 
 	authority := "localhost" // without a host in the request, default to the address the client connected to (RFC 9112, section 3.3)
 	if address := addrPort(nc.LocalAddr()); address.IsValid() {
@@ -118,7 +118,7 @@ func (p *Plane) serveCaptured(ctx context.Context, nc *sock.Conn, listener strin
 		case err != nil:
 			reason = ReasonDestination
 		case p.plan.current().isAdopted(listener, to):
-			p.serveAdopted(ctx, adoptedCall{listener: listener, key: key, address: to, client: nc})
+			adoptedHandler{p}.serve(ctx, adoptedCall{listener: listener, key: key, address: to, client: nc})
 			return
 		default:
 			p.serveRequested(ctx, nc, key, &target{address: to})

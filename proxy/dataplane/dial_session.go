@@ -170,6 +170,7 @@ func closedWithoutData(fd uintptr) bool {
 
 func (f *upstreamSide) dialInstance(ctx context.Context, e *endpoint) (link.Stream, error) {
 	f.conn.endpoint = e.key.Instance
+	f.conn.adopted.extendTimeout(e)
 
 	// A receipt costs a round trip. Without one, the destination's proxy decides how long to wait at a full backlog.
 	alpn := link.TCP

@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/proxy/listen"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/proxy/synhold"
 )
 
 // acceptPause is how long accepting pauses after an error such as "too many open files".
@@ -88,6 +89,7 @@ type listener struct {
 	ln      net.Listener              // TCP or, for an upstream, unix
 	source  atomic.Pointer[spiffe.ID] // the service that owns it; zero for the mesh port
 	permits share.Listener
+	gate    atomic.Pointer[synhold.Gate] // the latest one that held its SYNs, or nil
 
 	nextScan time.Time // see reclaimer.closeAbandonedOf
 }
@@ -222,6 +224,10 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 			}
 		}
 
+		if l.claimed(nc) {
+			continue
+		}
+
 		p := ls.reserve(l)
 		done := func() { ls.release(p) }
 
@@ -263,20 +269,7 @@ func (ls *listeners) admit(ctx context.Context, l *listener, p *share.Permit, nc
 		return true
 	}
 
-	source := *l.source.Load()
-	p.User = share.User{Service: source, Caller: source}
-
-	limit := int64(ls.plan.current().limits.Connections)
-	if l.permits.Open.Load() > limit {
-		ls.reclaimer.closeAbandonedOf(ctx, l)
-	}
-
-	lacking := share.Connections
-	if l.permits.Open.Load() <= limit {
-		lacking = p.Acquire(ctx, p.User)
-	}
-
-	switch {
+	switch lacking := ls.charge(ctx, l, p); {
 	case lacking == "":
 	case l.kind == proxy.ListenGateway, l.kind == proxy.ListenRelay: // an explanation would cost a handshake with an unknown client
 		ls.shares.Reporter.Report(lacking, p.User, "")
@@ -286,6 +279,31 @@ func (ls *listeners) admit(ctx context.Context, l *listener, p *share.Permit, nc
 	}
 
 	return true
+}
+
+// charge charges a connection to its listener's service, or returns the resource that the service lacks.
+func (ls *listeners) charge(ctx context.Context, l *listener, p *share.Permit) share.Resource {
+	source := *l.source.Load()
+	p.User = share.User{Service: source, Caller: source}
+
+	limit := int64(ls.plan.current().limits.Connections)
+	if l.permits.Open.Load() > limit {
+		ls.reclaimer.closeAbandonedOf(ctx, l)
+	}
+
+	if l.permits.Open.Load() > limit {
+		return share.Connections
+	}
+
+	return p.Acquire(ctx, p.User)
+}
+
+// named returns an open listener, or nil.
+func (ls *listeners) named(name string) *listener {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+
+	return ls.byName[name]
 }
 
 // reserve counts a new connection on l, and returns its permit, which is still empty. Call release when the connection ends.

@@ -65,6 +65,7 @@ type Plane struct {
 
 	// These parts accept and admit traffic.
 	listeners   listeners
+	holds       holds
 	meshPort    meshPort
 	meshGateway *peerrelay.Gateway
 	ingress     ingressShared
@@ -130,6 +131,7 @@ func New(cfg Config) *Plane {
 		log: p.log, metrics: t.metrics, plan: &p.plan, shares: p.shares, reclaimer: &p.reclaimer, activity: p.activity,
 		kinds: p.listenerKinds(), receive: p.receive, byName: map[string]*listener{},
 	}
+	p.holds = holds{log: p.log, lease: cfg.Lease, serve: adoptedHandler{p}.startHeld, networks: map[string]*networkHold{}}
 	p.meshPort = newMeshPort(&p.plan, p.limits)
 	p.meshGateway = peerrelay.New(p.log, cfg.Registerer, p.dialer)
 	p.ingress = newIngressShared(cfg, p.limits, t)
@@ -193,6 +195,7 @@ func applyPlan(ctx context.Context, p *Plane, plan proxy.Config, keys []*ca.Leaf
 	p.meshGateway.Apply(plan, next.certificate, next.limits.Connections)
 	closed := p.replace(ctx, now, before, next)
 	p.listeners.update(ctx, plan.Listeners, sockets)
+	p.holds.update(next, &p.listeners)
 	p.activity.touch()
 	open := p.conns.live.Len()
 	level := slog.LevelDebug
@@ -223,6 +226,7 @@ func (p *Plane) Run(ctx context.Context) error {
 	// Canceling this context cuts HTTP connections, which must not happen before shutdown.ended is set.
 	serving, stopServing := context.WithCancel(context.WithoutCancel(ctx))
 	p.listeners.start(serving)
+	p.holds.enable(serving)
 	stopLog := p.telemetry.access.Start()
 	defer stopLog() // after the last connection
 	defer p.telemetry.startOutbox(ctx)()
@@ -230,6 +234,7 @@ func (p *Plane) Run(ctx context.Context) error {
 	p.tasks.Go(func() { p.roles.Run(ctx, func(ctx context.Context) { applyRoles(ctx, p) }) })
 	p.runSweeps(ctx)
 	defer p.reservations.hangups.Close()
+	p.holds.disable()
 	p.mu.Lock()
 	p.stopped = true
 	p.shutdown.draining.Store(true)
@@ -291,6 +296,7 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 // StopAccepting closes all listeners permanently, and returns when no more connections can be accepted. It is
 // the first step of [Plane.Drain], and may be called again.
 func (p *Plane) StopAccepting() {
+	p.holds.disable() // first, because held calls need the listeners
 	p.shutdown.draining.Store(true)
 	p.listeners.close()
 	p.listeners.accepting.Wait() // from here on, serving and accepted only decrease

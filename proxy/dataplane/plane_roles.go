@@ -24,6 +24,7 @@ func newRoleTracker(cfg Config, dialer *dial.Dialer) *roles.Tracker {
 // and checks that the kernel still has the rules that staged ports use.
 func (p *Plane) SetFollowing(following bool) {
 	p.roles.SetFollowing(following)
+	p.holds.setFollowing(following)
 	p.swap.Detached.Store(!following)
 
 	if p.swap.Needed(&p.plan.current().config) {

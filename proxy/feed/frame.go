@@ -71,6 +71,8 @@ type Frame struct {
 
 	Certificates *Certificates `json:"certificates,omitempty"` // both ways
 
+	Hold *Hold `json:"hold,omitempty"` // proxy to agent, on a one-off connection: see RequestLease
+
 	RoleQuery  *proxy.RoleQuery  `json:"role_query,omitempty"`  // proxy to agent, on a one-off connection: see RoleConfig
 	RoleStatus *proxy.RoleStatus `json:"role_status,omitempty"` // the response to the above
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/internal/delta"
 	"github.com/meshd/meshd/proxy/listen"
+	"github.com/meshd/meshd/proxy/synhold"
 	"github.com/meshd/meshd/proxy/tracing"
 )
 
@@ -51,6 +52,8 @@ type ServerConfig struct {
 	Want func(proxy.Want) error
 	// Roles reports the roles of local instances. If nil, such queries are rejected. It is called concurrently.
 	Roles func(proxy.RoleQuery) proxy.RoleStatus
+	// Hold grants a lease for a network, which the Server then owns. If nil, such queries are rejected. It is called concurrently.
+	Hold func(network string) (lease synhold.Lease, granted bool)
 }
 
 // Server is the agent's end of the feed. Its methods are safe for concurrent use. Only Run, Restart and Ask block on proxies.

@@ -122,6 +122,10 @@ func (s *Server) admit(c *conn) (*session, error) {
 		_ = c.write(Frame{RoleStatus: new(s.cfg.Roles(*f.RoleQuery))}, nil) // it fails if the proxy has given up
 		return nil, errAnswered
 	}
+	if f.Hold != nil && s.cfg.Hold != nil {
+		s.grantLease(c, *f.Hold)
+		return nil, errAnswered
+	}
 	if f.Batch != nil && s.cfg.Take != nil {
 		_ = c.write(Frame{Receipt: new(s.cfg.Take(f.Batch))}, nil) // it fails if the proxy has ended
 		return nil, errAnswered

@@ -23,7 +23,7 @@ import (
 const (
 	discoverDropIn     = unitDir + "/" + agentUnit + ".d/discover.conf"
 	discoverDropInText = "# The agent observes and captures connections. The capture rules are loaded before the network starts.\n" +
-		"[Unit]\nWants=" + captureUnit + "\n\n[Service]\nCapabilityBoundingSet=CAP_NET_ADMIN\n"
+		"[Unit]\nWants=" + captureUnit + "\n\n[Service]\nCapabilityBoundingSet=CAP_NET_ADMIN CAP_NET_RAW\n"
 	containerPrivileges = "# It also opens sockets in the networks of containers.\n" +
 		"CapabilityBoundingSet=CAP_SYS_ADMIN\nRestrictNamespaces=net\n"
 )

@@ -1,0 +1,175 @@
+package proxyhost
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/agent/capture"
+	"github.com/meshd/meshd/agent/netns"
+	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/proxy/synhold"
+)
+
+// leaseGrace is how long a running proxy may go without a lease before that is reported. It covers restarts.
+const leaseGrace = 10 * time.Second
+
+var (
+	errNoRules = errors.New("the kernel lacks nft_log or nfnetlink_log, or does not let this network's rules change packets")
+	errUnused  = errors.New("mesh-proxy is an older version")
+)
+
+// Leases lets the proxy hold the SYNs of connections to adopted addresses (ADR 0097). It is safe for concurrent use.
+type Leases struct {
+	log   *slog.Logger
+	feed  *feed.Server
+	proxy string
+	rules func() []*capture.Rules
+	probe func() error
+
+	mu       sync.Mutex
+	start    func(func(context.Context)) // nil unless Run is running
+	networks map[string]*leaseState
+}
+
+// leaseState is the history of one network's leases.
+type leaseState struct {
+	active     bool
+	err        error     // why the last lease failed or was refused
+	unusedFrom time.Time // when Gap first found no lease
+}
+
+// NewLeases returns Leases for the proxy with the given ID. rules returns the capture rules of all networks.
+func NewLeases(log *slog.Logger, server *feed.Server, proxy string, rules func() []*capture.Rules) *Leases {
+	return &Leases{log: log, feed: server, proxy: proxy, rules: rules, probe: sync.OnceValue(synhold.Probe), networks: map[string]*leaseState{}}
+}
+
+// Run serves the leases until ctx is done.
+func (l *Leases) Run(ctx context.Context) error {
+	var running sync.WaitGroup
+
+	l.mu.Lock()
+	l.start = func(serve func(context.Context)) { running.Go(func() { serve(ctx) }) }
+	l.mu.Unlock()
+
+	<-ctx.Done()
+
+	l.mu.Lock()
+	l.start = nil
+	l.mu.Unlock()
+
+	running.Wait()
+
+	return nil
+}
+
+// Grant implements feed.ServerConfig.Hold.
+func (l *Leases) Grant(network string) (lease synhold.Lease, granted bool) {
+	rules := l.rulesOf(network)
+	if rules == nil {
+		return synhold.Lease{}, false
+	}
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	state := l.stateLocked(network)
+	if l.start == nil || state.active {
+		return synhold.Lease{}, false
+	}
+
+	responder, err := netns.In(rules.Network, func() (responder *synhold.Responder, err error) {
+		responder, lease, err = synhold.Open(rules.Via())
+		return responder, err
+	})
+
+	state.active, state.err = err == nil, err
+	if err != nil {
+		return synhold.Lease{}, false
+	}
+
+	l.start(func(ctx context.Context) { l.serve(ctx, network, responder) })
+
+	return lease, true
+}
+
+func (l *Leases) serve(ctx context.Context, network string, responder *synhold.Responder) {
+	err := responder.Run(ctx)
+	if err != nil {
+		l.log.WarnContext(ctx, "stopped holding connections to adopted addresses", slog.String("network", network), slog.Any("error", err))
+	}
+
+	// A proxy that was killed couldn't do this itself, and its successor may not know how.
+	l.feed.StopHolding(l.proxy, func(listener string) bool { return plan.IsCapturedIn(listener, network) })
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	delete(l.networks, network)
+	if err != nil {
+		l.stateLocked(network).err = err
+	}
+}
+
+func (l *Leases) rulesOf(network string) *capture.Rules {
+	for _, rules := range l.rules() {
+		if rules.Network.Name() == network {
+			return rules
+		}
+	}
+
+	return nil
+}
+
+func (l *Leases) stateLocked(network string) *leaseState {
+	if l.networks[network] == nil {
+		l.networks[network] = &leaseState{}
+	}
+
+	return l.networks[network]
+}
+
+// Unavailable returns why this host couldn't hold any SYN, or nil. Unlike Gap, it doesn't need an adopted address.
+func (l *Leases) Unavailable() error { return l.probe() }
+
+// Gap returns why the proxy accepts some connections to adopted addresses before their destinations do, or nil. unsupported lists the
+// networks whose kernels have rejected the rules.
+func (l *Leases) Gap(unsupported []string) error {
+	proxyRuns := slices.ContainsFunc(l.feed.Status(), func(s feed.ProxyStatus) bool { return s.State == feed.Active })
+	all := l.rules()
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	var gap error
+
+	for _, rules := range slices.Backward(all) { // the host's reason comes last, and wins
+		name := rules.Network.Name()
+		if len(rules.Held) == 0 {
+			continue
+		}
+
+		switch state := l.stateLocked(name); {
+		case !proxyRuns:
+			state.unusedFrom = time.Time{}
+		case l.probe() != nil:
+			gap = l.probe()
+		case slices.Contains(unsupported, name):
+			gap = errNoRules
+		case state.active:
+		case state.unusedFrom.IsZero():
+			state.unusedFrom = time.Now()
+		case time.Since(state.unusedFrom) < leaseGrace:
+		case state.err != nil:
+			gap = state.err
+		default:
+			gap = errUnused
+		}
+	}
+
+	return gap
+}

@@ -1,0 +1,258 @@
+package dataplane
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/internal/retry"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/synhold"
+)
+
+const (
+	// The delay before asking for a lease again doubles between these bounds. A plan from the agent cuts it short.
+	minLeaseRetry = 100 * time.Millisecond
+	maxLeaseRetry = time.Minute
+	// blockedPause is the delay after a firewall has dropped the agent's packets, because finding out again delays some connections.
+	blockedPause = 10 * time.Minute
+)
+
+// holds keeps a synhold.Gate running in each network that has adopted addresses.
+type holds struct {
+	log   *slog.Logger
+	lease func(ctx context.Context, network string) (synhold.Lease, error) // see Config.Lease
+	serve func(context.Context, *listener, *synhold.Call)                  // starts a goroutine
+
+	following atomic.Bool
+
+	mu       sync.Mutex
+	run      func(*networkHold) // nil until the plane runs, and once it stops accepting
+	paused   bool
+	wanted   map[string]map[netip.AddrPort]*listener // the captured listeners of those networks
+	networks map[string]*networkHold
+}
+
+// networkHold is the captured listeners of one network. It implements synhold.Listeners.
+type networkHold struct {
+	holds   *holds
+	network string
+	serve   func(*listener, *synhold.Call)
+	retry   chan struct{} // capacity 1
+	stop    func()        // waits until the listeners accept first
+
+	mu        sync.Mutex
+	listeners map[netip.AddrPort]*listener
+	gate      *synhold.Gate
+	holding   bool
+}
+
+// enable starts holding SYNs.
+func (h *holds) enable(ctx context.Context) {
+	h.change(func() {
+		h.run = func(n *networkHold) {
+			n.serve = func(l *listener, call *synhold.Call) { h.serve(ctx, l, call) }
+			leasing, cancel := context.WithCancel(ctx)
+
+			var running sync.WaitGroup
+			running.Go(func() { n.keepLease(leasing) })
+
+			n.stop = func() {
+				cancel()
+				running.Wait()
+			}
+		}
+	})
+}
+
+// disable stops holding SYNs permanently. Once it returns, no more calls start.
+func (h *holds) disable() { h.change(func() { h.run = nil }) }
+
+// update follows a plan whose listeners are open.
+func (h *holds) update(s *snapshot, open *listeners) {
+	wanted := map[string]map[netip.AddrPort]*listener{}
+
+	for _, l := range s.config.Listeners {
+		if l.Kind == proxy.ListenCaptured && len(s.directories[l.Name].adopted) > 0 {
+			wanted[l.Network] = map[netip.AddrPort]*listener{}
+		}
+	}
+
+	for _, spec := range s.config.Listeners {
+		if spec.Kind != proxy.ListenCaptured || wanted[spec.Network] == nil {
+			continue
+		}
+
+		if l := open.named(spec.Name); l != nil {
+			wanted[spec.Network][addrPort(l.ln.Addr())] = l
+		}
+	}
+
+	h.change(func() { h.wanted = wanted })
+}
+
+// change runs f with the lock held, and then starts and stops the networks accordingly.
+func (h *holds) change(f func()) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	f()
+
+	wanted := h.wanted
+	if h.run == nil || h.paused || h.lease == nil {
+		wanted = nil
+	}
+
+	var stopping sync.WaitGroup
+	defer stopping.Wait()
+
+	for name, n := range h.networks {
+		if wanted[name] == nil {
+			stopping.Go(n.stop)
+			delete(h.networks, name)
+		}
+	}
+
+	for name, listeners := range wanted {
+		if n := h.networks[name]; n != nil {
+			n.setListeners(listeners)
+			continue
+		}
+
+		n := &networkHold{holds: h, network: name, retry: make(chan struct{}, 1)}
+		n.setListeners(listeners)
+		h.networks[name] = n
+		h.run(n)
+	}
+}
+
+// setFollowing records whether the plan comes from an attached agent. Only that agent is known to understand a request for a lease.
+func (h *holds) setFollowing(following bool) {
+	h.following.Store(following)
+
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	for _, n := range h.networks {
+		select {
+		case n.retry <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// keepLease asks for a lease and uses it, until ctx is done.
+func (n *networkHold) keepLease(ctx context.Context) {
+	backoff := retry.Backoff{Min: minLeaseRetry, Max: maxLeaseRetry}
+
+	for ctx.Err() == nil {
+		started := time.Now()
+
+		if n.holds.following.Load() {
+			n.useLease(ctx)
+		}
+
+		if time.Since(started) > maxLeaseRetry {
+			backoff.Reset()
+		}
+
+		select {
+		case <-n.retry:
+			backoff.Reset()
+		case <-time.After(backoff.Next()):
+		case <-ctx.Done():
+		}
+	}
+}
+
+func (n *networkHold) useLease(ctx context.Context) {
+	lease, err := n.holds.lease(ctx, n.network)
+	if err == nil {
+		gate := synhold.NewGate(lease, n)
+		n.setGate(gate)
+		err = gate.Run(ctx)
+	}
+
+	if err != nil && ctx.Err() == nil {
+		n.holds.log.LogAttrs(ctx, slog.LevelDebug, "accepting connections to adopted addresses before their destinations do",
+			slog.String("network", n.network), slog.Any("error", err))
+	}
+
+	if errors.Is(err, synhold.ErrBlocked) {
+		retry.Sleep(ctx, blockedPause)
+	}
+}
+
+func (n *networkHold) setListeners(listeners map[netip.AddrPort]*listener) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+
+	before := n.listeners
+	n.listeners = listeners
+
+	for address, l := range listeners {
+		if before[address] != l {
+			n.applyLocked(l)
+		}
+	}
+}
+
+func (n *networkHold) setGate(gate *synhold.Gate) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+
+	n.gate = gate
+}
+
+// SetHolding implements synhold.Listeners.
+func (n *networkHold) SetHolding(hold bool) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+
+	n.holding = hold
+
+	for _, l := range n.listeners {
+		n.applyLocked(l)
+	}
+}
+
+func (n *networkHold) applyLocked(l *listener) {
+	if socket, ok := l.ln.(*net.TCPListener); ok {
+		l.gate.Store(n.gate)
+		synhold.SetHolding(socket, n.holding)
+	}
+}
+
+// Start implements synhold.Listeners.
+func (n *networkHold) Start(call *synhold.Call) bool {
+	n.mu.Lock()
+	l := n.listeners[call.Listener]
+	n.mu.Unlock()
+
+	if l != nil {
+		n.serve(l, call)
+	}
+
+	return l != nil
+}
+
+// claimed reports whether an accepted connection belongs to a held call, which then owns it.
+func (l *listener) claimed(nc net.Conn) bool {
+	gate := l.gate.Load()
+	tc, isTCP := nc.(*net.TCPConn)
+
+	return gate != nil && isTCP && gate.Claim(tc)
+}
+
+// PauseHolding makes the listeners accept connections to adopted addresses at once, until resume is called. Call it before another
+// process starts accepting on them: that process may be older, and would never see a held SYN.
+func PauseHolding(p *Plane) (resume func()) {
+	p.holds.change(func() { p.holds.paused = true })
+
+	return func() { p.holds.change(func() { p.holds.paused = false }) }
+}

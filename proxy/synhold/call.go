@@ -1,0 +1,126 @@
+package synhold
+
+import (
+	"context"
+	"net"
+	"net/netip"
+	"time"
+)
+
+const (
+	// retransmitTimeout is how long a client may be silent before it is assumed to have given up. It covers the first retransmissions,
+	// after 1 and 2 s. A later one starts a new call.
+	retransmitTimeout = 2500 * time.Millisecond
+	// claimTimeout is how long an accepted call waits for its connection. It covers one retransmission, in case the agent has failed.
+	claimTimeout = 1500 * time.Millisecond
+	// blockedAfter is the time after which a retransmission proves that an accepted SYN was lost, because they can't have crossed.
+	blockedAfter = 2 * confirmTimeout
+)
+
+// Call is a client that is waiting in connect(). One goroutine serves it.
+type Call struct {
+	// Listener is the address to which the connection was redirected, and Dialed is the one that the client asked for.
+	Listener, Dialed netip.AddrPort
+
+	gate          *Gate
+	syn           segment
+	retransmitted chan struct{} // capacity 1
+	settled       chan struct{} // closed once the listener has accepted the connection, or the client has given up
+
+	// Gate.mu guards these fields.
+	client     *net.TCPConn
+	acceptedAt time.Time
+	isSettled  bool
+}
+
+func newCall(g *Gate, syn segment, dialed netip.AddrPort) *Call {
+	return &Call{Listener: syn.to, Dialed: dialed, gate: g, syn: syn, retransmitted: make(chan struct{}, 1), settled: make(chan struct{})}
+}
+
+// Accept lets the client's connect() succeed, and waits briefly until the listener has the connection. Finish then returns it.
+func (c *Call) Accept(ctx context.Context) {
+	c.respond(requestAccept)
+
+	timeout := time.NewTimer(claimTimeout)
+	defer timeout.Stop()
+
+	select {
+	case <-c.settled:
+	case <-timeout.C:
+	case <-ctx.Done():
+	}
+}
+
+// Refuse makes the client's connect() fail as it would at a closed port.
+func (c *Call) Refuse() { c.respond(requestRefuse) }
+
+func (c *Call) respond(kind byte) {
+	c.gate.mu.Lock()
+	defer c.gate.mu.Unlock()
+
+	if c.isSettled {
+		return
+	}
+
+	c.gate.requestLocked(kind, c.syn)
+
+	if kind == requestAccept {
+		c.acceptedAt = time.Now()
+	} else {
+		c.settleLocked() // the client may reuse its port at once
+	}
+}
+
+// AwaitRetransmission reports whether the client is still trying. It returns immediately if it has sent another SYN since the last call.
+func (c *Call) AwaitRetransmission(ctx context.Context) bool {
+	select {
+	case <-c.retransmitted:
+		return true
+	case <-c.settled:
+	case <-c.gate.stopping:
+	case <-time.After(retransmitTimeout):
+	case <-ctx.Done():
+	}
+
+	return false
+}
+
+// Finish ends the call, and returns its connection if the listener has accepted it. That can happen without Accept, if the listener has
+// stopped holding SYNs. The caller owns the connection.
+func (c *Call) Finish() *net.TCPConn {
+	c.gate.mu.Lock()
+	defer c.gate.mu.Unlock()
+
+	c.settleLocked()
+
+	return c.client
+}
+
+// settleLocked removes the call from its Gate.
+func (c *Call) settleLocked() {
+	if c.isSettled {
+		return
+	}
+
+	c.isSettled = true
+	close(c.settled)
+	delete(c.gate.calls, endpoints{c.syn.from, c.syn.to})
+	c.gate.signalIfIdleLocked()
+}
+
+func (c *Call) retransmittedLocked() {
+	g := c.gate
+
+	switch {
+	case c.acceptedAt.IsZero():
+		select {
+		case c.retransmitted <- struct{}{}:
+		default:
+		}
+	case time.Since(c.acceptedAt) > blockedAfter && g.unconfirmed == 0 && g.lastClaim.Before(c.acceptedAt):
+		trySend(g.lease.Agent, []byte{requestBlocked})
+		g.fail(ErrBlocked)
+	default:
+		g.requestLocked(requestAccept, c.syn)
+	}
+}

@@ -1,0 +1,276 @@
+package synhold
+
+import (
+	"context"
+	"errors"
+	"net"
+	"net/netip"
+	"sync"
+	"time"
+)
+
+const (
+	// confirmTimeout is how long the agent may take to send a packet. After that, the listeners accept first until it has caught up.
+	confirmTimeout = 250 * time.Millisecond
+	// overflowPause is how long the listeners accept first after the kernel has dropped log messages.
+	overflowPause = 5 * time.Second
+	// finishTimeout is how long a Gate that is stopping waits for the calls in progress.
+	finishTimeout = 500 * time.Millisecond
+	// recentSYNs is the number of SYNs that can wait for their second log message, which normally follows immediately.
+	recentSYNs = 1024
+)
+
+var errAgentGone = errors.New("the agent has ended the lease")
+
+// Listeners is the proxy's side of a Gate. Its methods are called with the Gate's lock held, so they must not block or call it.
+type Listeners interface {
+	// SetHolding applies SetHolding to all captured listeners of the network.
+	SetHolding(hold bool)
+	// Start starts serving a call on another goroutine, which must end with Call.Finish. If it returns false, the SYN is let through.
+	Start(*Call) bool
+}
+
+// endpoints identifies a captured connection as its listener sees it.
+type endpoints struct{ from, to netip.AddrPort }
+
+// dialedSYN is what the log says about a SYN before NAT. Only its sequence number survives the translation for certain.
+type dialedSYN struct {
+	seq     uint32
+	address netip.AddrPort
+	// paired is set by the message after NAT. A standby table logs everything again, and those copies are ignored.
+	paired bool
+}
+
+// Gate is the proxy's side of a Lease. It is safe for concurrent use.
+type Gate struct {
+	lease     Lease
+	listeners Listeners
+	stopping  chan struct{}
+
+	mu     sync.Mutex
+	dialed [recentSYNs]dialedSYN // by sequence number
+	calls  map[endpoints]*Call
+	idle   chan struct{} // if not nil, it is closed when calls is empty
+	fail   context.CancelCauseFunc
+
+	// The listeners hold SYNs unless there is a reason not to.
+	holding, stopped, overflowed, agentSlow bool
+
+	unconfirmed   int
+	confirmTimer  *time.Timer
+	overflowTimer *time.Timer
+	lastClaim     time.Time
+}
+
+// NewGate returns a Gate that owns lease.
+func NewGate(lease Lease, listeners Listeners) *Gate {
+	return &Gate{lease: lease, listeners: listeners, stopping: make(chan struct{}), calls: map[endpoints]*Call{}}
+}
+
+// Run holds SYNs until ctx is done, the agent stops or the lease fails, and returns the failure, if any. From then on, the listeners accept first and no
+// more calls start.
+func (g *Gate) Run(ctx context.Context) error {
+	failed, fail := context.WithCancelCause(context.WithoutCancel(ctx))
+	defer fail(nil)
+
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+
+	log := newLogReader(g.lease.Log, g.logged, g.overflow)
+	g.change(func() {
+		g.fail = fail
+		g.confirmTimer = stoppedTimer(func() { g.change(func() { g.agentSlow = g.unconfirmed > 0 }) })
+		g.overflowTimer = stoppedTimer(func() { g.change(func() { g.overflowed = false }) })
+	})
+
+	var readers sync.WaitGroup
+	readers.Go(func() { fail(log.follow()) })
+	readers.Go(func() { fail(g.readConfirmations(stop)) })
+
+	select {
+	case <-ctx.Done():
+	case <-failed.Done():
+	}
+
+	err := context.Cause(failed)
+
+	g.change(func() { g.stopped = true })
+	close(g.stopping)
+
+	if err == nil {
+		log.drain() // the listeners may have ignored these SYNs
+		g.awaitCalls()
+	}
+
+	g.lease.Close()
+	readers.Wait()
+	g.confirmTimer.Stop()
+	g.overflowTimer.Stop()
+
+	return err
+}
+
+func stoppedTimer(f func()) *time.Timer {
+	timer := time.AfterFunc(time.Hour, f)
+	timer.Stop()
+
+	return timer
+}
+
+// change runs f with the lock held, and then updates the listeners.
+func (g *Gate) change(f func()) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	f()
+
+	if hold := !g.stopped && !g.overflowed && !g.agentSlow; hold != g.holding {
+		g.holding = hold
+		g.listeners.SetHolding(hold)
+	}
+}
+
+func (g *Gate) overflow() {
+	g.change(func() {
+		g.overflowed = true
+		g.overflowTimer.Reset(overflowPause)
+	})
+}
+
+func (g *Gate) awaitCalls() {
+	idle := make(chan struct{})
+
+	g.mu.Lock()
+	g.idle = idle
+	g.signalIfIdleLocked()
+	g.mu.Unlock()
+
+	select {
+	case <-idle:
+	case <-time.After(finishTimeout):
+	}
+}
+
+func (g *Gate) signalIfIdleLocked() {
+	if g.idle != nil && len(g.calls) == 0 {
+		close(g.idle)
+		g.idle = nil
+	}
+}
+
+// logged handles one message of the kernel's log.
+func (g *Gate) logged(prefix string, packet []byte) {
+	s, ok := parseSegment(packet)
+	if !ok {
+		return
+	}
+
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	recent := &g.dialed[s.seq%recentSYNs]
+
+	switch {
+	case prefix == PrefixDialed:
+		*recent = dialedSYN{seq: s.seq, address: s.to}
+	case s.flags&flagRST != 0:
+		if call := g.calls[endpoints{s.from, s.to}]; call != nil && s.seq == call.syn.seq+1 {
+			call.settleLocked()
+		}
+	case recent.seq != s.seq || !recent.address.IsValid():
+		g.requestLocked(requestAccept, s)
+	case !recent.paired:
+		recent.paired = true
+		g.heldLocked(s, recent.address)
+	}
+}
+
+// heldLocked handles a SYN that is new or was retransmitted.
+func (g *Gate) heldLocked(syn segment, dialed netip.AddrPort) {
+	key := endpoints{syn.from, syn.to}
+	earlier := g.calls[key]
+
+	switch {
+	case g.stopped:
+		g.requestLocked(requestAccept, syn)
+	case !g.holding: // the listener has accepted it
+	case earlier != nil && earlier.syn.seq == syn.seq:
+		earlier.retransmittedLocked()
+	default:
+		if earlier != nil {
+			earlier.settleLocked()
+		}
+
+		call := newCall(g, syn, dialed)
+		if g.listeners.Start(call) {
+			g.calls[key] = call
+		} else {
+			g.requestLocked(requestAccept, syn)
+		}
+	}
+}
+
+// requestLocked asks the agent to accept or refuse a SYN. It doesn't block. If the request is lost, the client retransmits.
+func (g *Gate) requestLocked(kind byte, syn segment) {
+	if !trySend(g.lease.Agent, append([]byte{kind}, syn.packet()...)) {
+		return
+	}
+
+	g.unconfirmed++
+	if g.unconfirmed == 1 {
+		g.confirmTimer.Reset(confirmTimeout)
+	}
+}
+
+func (g *Gate) readConfirmations(stop func()) error {
+	var confirmation [1]byte
+
+	for {
+		if n, _ := g.lease.Agent.Read(confirmation[:]); n == 0 {
+			return errAgentGone
+		}
+
+		if confirmation[0] == noticeStopping {
+			stop()
+			continue
+		}
+
+		g.change(func() {
+			g.unconfirmed--
+			if g.unconfirmed > 0 {
+				g.confirmTimer.Reset(confirmTimeout)
+				return
+			}
+
+			g.agentSlow = false
+			g.confirmTimer.Stop()
+		})
+	}
+}
+
+// Claim passes an accepted connection to its call, and reports whether it has one. It also works after Run has returned.
+func (g *Gate) Claim(nc *net.TCPConn) bool {
+	from, _ := nc.RemoteAddr().(*net.TCPAddr)
+	to, _ := nc.LocalAddr().(*net.TCPAddr)
+	key := endpoints{unmapped(from), unmapped(to)}
+
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	call := g.calls[key]
+	if call == nil {
+		return false
+	}
+
+	g.lastClaim = time.Now()
+	call.client = nc
+	call.settleLocked()
+
+	return true
+}
+
+func unmapped(address *net.TCPAddr) netip.AddrPort {
+	parsed := address.AddrPort()
+
+	return netip.AddrPortFrom(parsed.Addr().Unmap(), parsed.Port())
+}

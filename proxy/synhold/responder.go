@@ -1,0 +1,112 @@
+package synhold
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"slices"
+	"time"
+)
+
+// The messages between a Gate and a Responder. A request is one byte and the logged SYN. Every request gets a one-byte confirmation.
+const (
+	requestAccept = 'a'
+	requestRefuse = 'r'
+	// requestBlocked has no SYN, and ends the lease with ErrBlocked.
+	requestBlocked = 'b'
+	// noticeStopping takes the place of a confirmation, and asks the Gate to finish its calls and end the lease.
+	noticeStopping = 's'
+)
+
+// ErrNoCapability means that the process may not open raw sockets.
+var ErrNoCapability = errors.New("the agent lacks CAP_NET_RAW")
+
+// ErrBlocked means that a SYN that was sent again didn't reach the listener.
+var ErrBlocked = errors.New("the firewall drops the agent's packets on the loopback interface")
+
+// Responder is the agent's side of a Lease. It trusts the proxy with nothing: it builds each packet from validated fields, and sends it
+// only between a loopback address and the source address of captured connections.
+type Responder struct {
+	via   []netip.Addr
+	proxy *os.File
+	raw   rawSockets
+}
+
+// Open returns both sides of a new lease for the calling thread's network namespace. via are the source addresses of captured
+// connections. It requires CAP_NET_ADMIN and CAP_NET_RAW, and fails while another lease exists there.
+func Open(via []netip.Addr) (*Responder, Lease, error) {
+	raw, err := openRawSockets(via)
+	if err != nil {
+		return nil, Lease{}, err
+	}
+
+	log, err := openLog()
+	if err != nil {
+		raw.close()
+		return nil, Lease{}, err
+	}
+
+	ours, theirs, err := openChannel()
+	if err != nil {
+		raw.close()
+		return nil, Lease{}, errors.Join(err, log.Close())
+	}
+
+	return &Responder{via: via, proxy: ours, raw: raw}, Lease{Log: log, Agent: theirs}, nil
+}
+
+// Run carries out the proxy's requests, and then closes the Responder. It returns nil if ctx or the proxy has ended the lease.
+func (r *Responder) Run(ctx context.Context) error {
+	defer r.raw.close()
+	defer func() { _ = r.proxy.Close() }()
+
+	stop := context.AfterFunc(ctx, func() {
+		_ = r.proxy.SetDeadline(time.Now().Add(2 * finishTimeout)) // if this fails, the lease is over
+		trySend(r.proxy, []byte{noticeStopping})
+	})
+	defer stop()
+
+	request := make([]byte, 1+maxSegmentSize)
+
+	for {
+		n, _ := r.proxy.Read(request)
+		if n == 0 {
+			return nil
+		}
+
+		response, err := r.responseTo(request[:n])
+		if err != nil {
+			return err
+		}
+
+		if err := r.raw.send(response); err != nil {
+			return err
+		}
+
+		_, _ = r.proxy.Write(request[:1]) // the next read finds out if the proxy is gone
+	}
+}
+
+func (r *Responder) responseTo(request []byte) (segment, error) {
+	if request[0] == requestBlocked {
+		return segment{}, ErrBlocked
+	}
+
+	syn, ok := parseSegment(request[1:])
+	if !ok || !isCapturedSYN(syn, r.via) {
+		return segment{}, fmt.Errorf("the proxy asked for a packet from %s to %s, which is not the SYN of a captured connection", syn.from, syn.to)
+	}
+
+	if request[0] == requestAccept {
+		syn.ack = 0
+		return syn, nil
+	}
+
+	return syn.refusal(), nil
+}
+
+func isCapturedSYN(s segment, via []netip.Addr) bool {
+	return s.flags == flagSYN && slices.Contains(via, s.from.Addr()) && s.to.Addr().IsLoopback() && !s.to.Addr().Is4In6()
+}
