@@ -78,6 +78,22 @@ func (r floatingRig) failOver(to string, change func()) {
 	captureHas(r.t, r.call(), to+" sees <web>")
 }
 
+// releaseOnStandby goes back to direct calls. The last requests of a pooled connection must not go to the recorded instance.
+func (r floatingRig) releaseOnStandby() {
+	r.t.Helper()
+
+	pooled := r.clientOf(captureWeb, r.address+":8080", true)
+	captureHas(r.t, pooled(), "200 standby sees <web>")
+
+	r.adopt("seen")
+	captureSays(r.t, "sees <>", func() string {
+		got := pooled()
+		captureHas(r.t, got, "200 standby")
+
+		return got
+	})
+}
+
 func TestFloatingAddress(t *testing.T) {
 	t.Parallel()
 
@@ -87,6 +103,9 @@ func TestFloatingAddress(t *testing.T) {
 	captureSays(t, "far sees <web>", r.call)
 
 	r.failOver("standby", func() { r.move(r.far, r.standby) })
+
+	r.releaseOnStandby()
+	r.adopt("enforced")
 
 	// With two claimants, calls go to the recorded instance.
 	r.ip(r.far, "add")

@@ -45,13 +45,18 @@ func (r stagesRig) set(stage string) {
 
 // client returns a function that sends a POST request as a user. Go doesn't retry those, so a cut connection shows.
 func (r stagesRig) client(user, port int, keepAlive bool) func() string {
+	return r.clientOf(user, r.at(port), keepAlive)
+}
+
+// clientOf is like client, for any address.
+func (r stagesRig) clientOf(user int, server string, keepAlive bool) func() string {
 	client := &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 		DisableKeepAlives: !keepAlive,
 		DialContext:       func(_ context.Context, _, address string) (net.Conn, error) { return r.dial(user, address) },
 	}}
 
 	return func() string {
-		request := check.Must(http.NewRequestWithContext(r.t.Context(), http.MethodPost, "http://"+r.at(port), nil))
+		request := check.Must(http.NewRequestWithContext(r.t.Context(), http.MethodPost, "http://"+server, nil))
 
 		response, err := client.Do(request)
 		if err != nil {
