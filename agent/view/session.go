@@ -61,6 +61,19 @@ func (s *session) subscribe(topics []Topic) *meshpb.SyncRequest {
 	return &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Subscribe{Subscribe: m}}
 }
 
+func (s *session) allLive(topics []Topic) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	for _, topic := range topics {
+		if !s.live[topic] {
+			return false
+		}
+	}
+
+	return true
+}
+
 // addOffers adds the hashes of the host's content to a Subscribe message.
 func (s *session) addOffers(request *meshpb.Subscribe) {
 	s.mu.Lock()

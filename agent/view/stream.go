@@ -45,6 +45,7 @@ func (v *View) stream(ctx context.Context, server string) (connected bool, err e
 	problems := v.problems
 	v.streams++
 	state := newSession(v.streams)
+	v.session = state
 	mayResume := !v.resyncing && !v.violated
 	v.mu.Unlock()
 	if err := awaitConnection(ctx, conn); err != nil {
@@ -124,11 +125,9 @@ func (v *View) read(s syncStream, state *session, received func()) error {
 		received()
 		switch m := m.GetMessage().(type) {
 		case *meshpb.SyncResponse_Batch:
-			next, changed, err := state.batch(v.Reported(), m.Batch)
-			if err != nil {
+			if err := v.applyBatch(state, m.Batch); err != nil {
 				return err
 			}
-			v.set(next, changed, time.Time{})
 			before := generation
 			generation = m.Batch.GetPosition().GetGeneration()
 			if before != "" && before != generation {
@@ -151,6 +150,20 @@ func (v *View) read(s syncStream, state *session, received func()) error {
 			v.noteVerdict(now)
 		}
 	}
+}
+
+func (v *View) applyBatch(state *session, batch *meshpb.Batch) error {
+	v.applying.Lock()
+	defer v.applying.Unlock()
+
+	next, changed, err := state.batch(v.Reported(), batch)
+	if err != nil {
+		return err
+	}
+
+	v.set(next, changed, time.Time{})
+
+	return nil
 }
 
 // noteVerdict wakes the stream's writer to act on a new verdict.

@@ -116,7 +116,10 @@ type View struct {
 	violated       bool       // the last stream ended with ErrProtocol; used only by Run
 	journal        journal    // used only by the keep goroutine
 
+	applying sync.Mutex // held from when a batch changes the session until its snapshot is set; taken before mu
+
 	mu         sync.Mutex
+	session    *session // of the latest stream
 	snapshot   *Snapshot
 	overlay    Overlay
 	overlaid   *Snapshot // caches the overlay's result for snapshot
@@ -193,6 +196,19 @@ func (v *View) Subscribe(topics []Topic) {
 	defer v.mu.Unlock()
 	v.topics = topics
 	v.outgoing.Announce()
+}
+
+// Live reports whether the server has sent all of the topics, and keeps them up to date. A topic that was recently removed stays
+// in the Snapshot for a while, but isn't live.
+func (v *View) Live(topics []Topic) bool {
+	v.applying.Lock()
+	defer v.applying.Unlock()
+
+	v.mu.Lock()
+	state, connected := v.session, v.connection != nil
+	v.mu.Unlock()
+
+	return connected && state.allLive(topics)
 }
 
 // ReportApplied tells the servers what a proxy runs now. The newest report of each
