@@ -114,6 +114,7 @@ func (d *discovery) report(ctx context.Context) observation.Report {
 
 	if report.Discovering {
 		observe.AttributeActivatedSockets(ctx, report.Listeners)
+		observe.MarkReplacedCronJobs(ctx, report.Outbound)
 		report.Proposals = proposeServices(d.host, report)
 	}
 

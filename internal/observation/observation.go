@@ -73,6 +73,8 @@ type Outbound struct {
 	Destination netip.AddrPort `json:"destination"`
 	// Captured is set if the connections were redirected to the proxy. Otherwise, they were direct.
 	Captured bool `json:"captured,omitzero"`
+	// ReplacedBy is the unit that has taken over these calls, if they came from a cron job that seems to have been removed.
+	ReplacedBy string `json:"replaced_by,omitempty"`
 }
 
 // Inbound describes the direct connections from one remote address to a local port.

@@ -82,6 +82,8 @@ type DirectCall struct {
 	Connections uint64 `json:"connections"`
 	Refused     uint64 `json:"refused,omitzero"`
 	Open        int    `json:"open,omitzero"`
+	// ReplacedBy is the systemd unit that has taken over the calls, if the caller is a cron job that seems to have been removed.
+	ReplacedBy string `json:"replaced_by,omitempty"`
 	// Idle is the time since the last new connection.
 	Idle catalog.Duration `json:"idle,omitzero"`
 	// Routed is set if the caller's new connections to this address now go through the mesh.

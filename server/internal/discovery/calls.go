@@ -80,6 +80,7 @@ func (g *Graph) outboundCalls(h *host) (calls []*observedCall) {
 		reached := g.targetAt(destination, record.Destination)
 		call := newCall(h.identify(record.Owner), reached, record.Destination, record.Usage)
 		call.From = cleanIP(h.meshAddress.Addr())
+		call.ReplacedBy = record.ReplacedBy
 
 		switch {
 		case record.Captured:

@@ -246,6 +246,7 @@ func TestPortAddressesOmitPrivateBridges(t *testing.T) {
 func TestHiddenCallersStillCount(t *testing.T) {
 	m := newMesh()
 	m.app.Overflowed = true
+	m.app.Outbound[0].ReplacedBy = "web-job.service"
 	graph := discovery.Build(m.input(t))
 	team := discovery.Reader{Node: func(string) bool { return false }, Service: func(name catalog.Name) bool { return name == db }}
 

@@ -100,6 +100,7 @@ func sanitize(r *observation.Report) {
 	})
 	r.Outbound = cleanList(r.Outbound, maxEntries, func(o *observation.Outbound) bool {
 		cleanOwner(&o.Owner)
+		o.ReplacedBy = cleanText(o.ReplacedBy)
 		cleanUsage(&o.Usage)
 		return cleanAddress(&o.Destination)
 	})

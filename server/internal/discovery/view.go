@@ -58,6 +58,9 @@ func (r Reader) redactCall(call client.DirectCall) client.DirectCall {
 	if redacted.Source.Node != call.Source.Node {
 		redacted.From = netip.Addr{}
 	}
+	if redacted.Source.Unit == "" {
+		redacted.ReplacedBy = ""
+	}
 	if !r.sees(call.Destination) {
 		redacted.Port = ""
 	}
