@@ -2,11 +2,12 @@ package agent
 
 import (
 	"context"
-	"net/netip"
 	"slices"
+	"time"
 
 	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/internal/retry"
 )
 
 // previewWithDenials previews capture, and marks the open connections whose callers the intentions would deny.
@@ -18,10 +19,7 @@ func previewWithDenials(ctx context.Context, h *host) (capture.Plan, error) {
 		return preview, err
 	}
 
-	listing, adopted := h.topics.listing(h.view.Snapshot()), h.stages.PreviewState()
-	destinationsAt := func(address netip.AddrPort) []view.ListedPort {
-		return slices.Concat(listing.ByAddress[address].Candidates, adopted.Candidates(address))
-	}
+	destinationsAt, adopted := destinationLookup(h), h.stages.PreviewState()
 
 	var topics []view.Topic
 
@@ -54,11 +52,7 @@ func previewWithDenials(ctx context.Context, h *host) (capture.Plan, error) {
 			continue
 		}
 
-		allowed := slices.ContainsFunc(destinations, func(destination view.ListedPort) bool {
-			_, denied := seen.Get(view.Upstream(flow.Caller, destination.Service), "denied")
-			return !denied
-		})
-		if !allowed {
+		if !mayCallAny(seen, flow.Caller, destinations) {
 			preview.Flows[i].Cut = true
 			preview.Flows[i].Effect += ", and denied: no intention allows it to call " + destinations[0].Service.Short()
 		}
@@ -67,25 +61,21 @@ func previewWithDenials(ctx context.Context, h *host) (capture.Plan, error) {
 	return preview, err
 }
 
-// awaitTopics returns a snapshot that has the topics, or the latest one if the servers don't send them in time.
+// awaitTopics returns a snapshot in which the topics are current, or the latest one if the servers don't send them in time.
+// It polls, because a topic that an earlier preview borrowed can become current again without any change.
 func awaitTopics(ctx context.Context, v *view.View, topics []view.Topic) *view.Snapshot {
+	const pollInterval = 20 * time.Millisecond
+
 	ctx, cancel := context.WithTimeout(ctx, captureWait)
 	defer cancel()
 
-	for {
-		changed, seen := v.Changed(), v.Snapshot()
-
-		missing := slices.ContainsFunc(topics, func(topic view.Topic) bool { return !seen.Has(topic) })
-		if !missing || v.Status().Server == "" {
-			return seen
-		}
-
-		select {
-		case <-changed:
-		case <-ctx.Done():
-			return seen
+	for !v.Live(topics) && v.Status().Server != "" {
+		if !retry.Sleep(ctx, pollInterval) {
+			break
 		}
 	}
+
+	return v.Snapshot()
 }
 
 // borrow subscribes to topics until release is called.

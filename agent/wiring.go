@@ -1,6 +1,8 @@
 package agent
 
 import (
+	"context"
+
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/problems"
@@ -82,7 +84,10 @@ func (h *host) apiConfig() localapi.Config {
 		Capture: observedCapture{h.capture, h.discovery.observer}, Discovery: h.discovery.report,
 		Status: h.status, TrustDomain: h.identity.TrustDomain, Registration: h.syncer.Status,
 		Settings: func() any { return h.cfg.settings() }, Topics: func() any { return h.topics.viewContent() },
-		ResolveWorkload: h.cfg.resolve, PlanCapture: h.planCapture,
+		ResolveWorkload: h.cfg.resolve, PlanCapture: h.planCapture, PostponeClosing: h.stages.PostponeClosing,
+		PreviewAdoptions: func(ctx context.Context, query localapi.AdoptionQuery) (localapi.AdoptionPreview, error) {
+			return previewAdoptions(ctx, h, query)
+		},
 		ReportCheck: h.checks.Report, CaptureOn: h.turnCaptureOn, Leave: h.leave, PreShutdown: h.departure.drain,
 	}
 }

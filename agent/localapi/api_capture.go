@@ -46,6 +46,7 @@ func (api *Server) captureRoutes(mux *http.ServeMux) {
 			return api.cfg.Capture.Count(ctx), err
 		}))
 	}
+	api.adoptionRoutes(mux)
 	mux.HandleFunc("GET /v1/agent/capture", answer(func(ctx context.Context) (any, error) { return api.cfg.Capture.Count(ctx), nil }))
 	mux.HandleFunc("GET /v1/agent/capture/plan", ownerOnly("see the connections of all users", answer(func(ctx context.Context) (any, error) {
 		return api.cfg.PlanCapture(ctx)

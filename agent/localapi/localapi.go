@@ -88,6 +88,10 @@ type Config struct {
 	// ResolveWorkload returns the processes that a workload block selects, or why it selects none.
 	ResolveWorkload func(catalog.Workload, *source.Snapshot) (proxy.Workload, string)
 	PlanCapture     func(context.Context) (capture.Plan, error)
+	// PreviewAdoptions asks the servers what would apply to services that the host is about to define.
+	PreviewAdoptions func(context.Context, AdoptionQuery) (AdoptionPreview, error)
+	// PostponeClosing keeps the ports that are about to close open for a few more seconds.
+	PostponeClosing func()
 	// Discovery returns the host's listeners and direct connections.
 	Discovery func(context.Context) observation.Report
 

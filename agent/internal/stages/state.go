@@ -35,6 +35,8 @@ type Inputs struct {
 	Routes func(catalog.Name, netip.AddrPort) bool
 	// Immediate skips the waits on the way forward.
 	Immediate bool
+	// Postponed is when root last asked to restart the closeDelay of the services that are waiting for it.
+	Postponed time.Time
 }
 
 // State is a host's progress toward the stages that the servers have sent. It is immutable.
@@ -128,6 +130,10 @@ func (st *step) local(service catalog.Name, before Local) Local {
 
 	next := Local{LocalStage: capture.LocalStage{Stage: adoption.Stage, OpenPorts: adoption.OpenPorts}}
 	skipped := !before.Stage.AtLeast(catalog.StageEnforced) || !before.CloseAt.IsZero()
+
+	if later := st.Postponed.Add(closeDelay); !before.CloseAt.IsZero() && later.After(before.CloseAt) {
+		before.CloseAt = later
+	}
 
 	if next.Stage == catalog.StageClosed && skipped && !st.Immediate && !st.elapsed(&before.CloseAt, closeDelay) {
 		next.Stage, next.CloseAt = catalog.StageEnforced, before.CloseAt

@@ -169,7 +169,17 @@ func TestJumpToClosedPassesThroughEnforced(t *testing.T) {
 	h.wait(time.Second)
 	expect(catalog.StageEnforced, true)
 
+	for range 5 {
+		h.Postponed = h.Now
+		h.wait(4 * time.Second)
+		expect(catalog.StageEnforced, true)
+	}
+
 	h.wait(time.Minute)
+	expect(catalog.StageClosed, false)
+
+	h.Postponed = h.Now
+	h.wait(0)
 	expect(catalog.StageClosed, false)
 
 	h.View = &view.Snapshot{}

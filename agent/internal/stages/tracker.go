@@ -41,6 +41,7 @@ type Config struct {
 type Tracker struct {
 	cfg              Config
 	latest           atomic.Pointer[round]
+	postponed        atomic.Pointer[time.Time]
 	changed, stepped changes.Signal
 }
 
@@ -58,6 +59,8 @@ type round struct {
 // Load returns a Tracker with the previous process's state.
 func Load(cfg Config) *Tracker {
 	t := &Tracker{cfg: cfg}
+	t.postponed.Store(&time.Time{})
+
 	first := &round{Progress: Progress{Waiting: true}}
 
 	data, err := cfg.Dir.Read(stateFile)
@@ -93,6 +96,12 @@ func (t *Tracker) Preview() capture.Stages { return t.immediate(t.State()).Kerne
 func (t *Tracker) immediate(from State) State {
 	next, _ := from.Next(Inputs{Now: time.Now(), View: t.cfg.View.Snapshot(), Definitions: t.cfg.Definitions(), Immediate: true})
 	return next
+}
+
+// PostponeClosing restarts the delay before a jump to the closed stage. It never reopens a port.
+func (t *Tracker) PostponeClosing() {
+	now := time.Now()
+	t.postponed.Store(&now)
 }
 
 // Changed returns a channel that is closed when State changes.
@@ -175,6 +184,7 @@ func (t *Tracker) step(ctx context.Context, before *round) *round {
 		next.outdated = t.cfg.View.SettingsChanged()
 		next.state, next.Progress = before.state.Next(Inputs{
 			Now: time.Now(), View: t.cfg.View.Snapshot(), Definitions: t.cfg.Definitions(), Loaded: t.loaded(before), Routes: t.cfg.Routes,
+			Postponed: *t.postponed.Load(),
 		})
 	}
 
