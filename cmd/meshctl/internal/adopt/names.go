@@ -184,6 +184,7 @@ func (r *runner) showNames(names []proposedName) {
 		if name.Conflict != "" {
 			r.out.warn("Skipped %s (%s): %s", service, process, name.Conflict)
 			r.out.line("   If it is the same service, run: %s", shell.Command("meshctl nodes allow %s %s", name.Node, r.argument(name.Service)))
+			r.out.line("   Then repeat this command.")
 
 			continue
 		}

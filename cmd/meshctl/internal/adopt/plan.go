@@ -33,6 +33,10 @@ type step struct {
 	// Addresses and Intentions are the additions that need approval.
 	Addresses  []catalog.AdoptedAddress `json:"addresses,omitempty"`
 	Intentions []intentions.Intention   `json:"intentions,omitempty"`
+	// Replaced are the calls that the step disregards, because their cron jobs have become units. That needs approval too.
+	Replaced []client.DirectCall `json:"replaced,omitempty"`
+	// Notices are about new callers and instances. Unlike warnings, they are shown even if the step changes nothing.
+	Notices []string `json:"notices,omitempty"`
 	// Regains are the denied callers that a step back lets in.
 	Regains []regainedAccess `json:"regains,omitempty"`
 	// Breaks and Unknown block the step.
@@ -107,6 +111,10 @@ func (r *runner) plan(ctx context.Context, service catalog.Name, to catalog.Stag
 		s.proposeAddresses(r.mesh)
 	}
 	if err := r.planCalls(ctx, s, propose); err != nil {
+		return nil, err
+	}
+
+	if err := r.planNewcomers(ctx, s); err != nil {
 		return nil, err
 	}
 
@@ -221,6 +229,8 @@ func (r *runner) planCalls(ctx context.Context, s *step, propose bool) error {
 		switch {
 		case breaks && unidentified: // only its own host knows whether it is captured
 			s.Unknown = append(s.Unknown, fmt.Sprintf("%s may break: it has connected directly to %s", impact.Caller(call), call.To))
+		case breaks && call.ReplacedBy != "":
+			s.Replaced = append(s.Replaced, call)
 		case breaks:
 			s.Breaks = append(s.Breaks, brokenCall{DirectCall: call, Reason: after.Reason(), path: after})
 		case after == impact.Filtered && before == impact.Direct:
@@ -298,6 +308,10 @@ func (s *step) reviewHosts(m *mesh) {
 	nodes := m.nodesOf(s.Service)
 	unidentified := false
 
+	for _, address := range s.Addresses {
+		nodes = append(nodes, address.Node)
+	}
+
 	for _, call := range s.calls {
 		if call.Source.Node == "" {
 			unidentified = true
@@ -338,6 +352,11 @@ func shortestObservation(hosts []client.DiscoveryHost) catalog.Duration {
 // reviewPorts records the instances and ports on which the step doesn't have its usual effect.
 func (s *step) reviewPorts(m *mesh) {
 	for _, workload := range m.workloadsOf(s.Service) {
+		if s.closesOnAccept(m, workload) {
+			s.warnf("The instance on %s joins the closed stage when root accepts it", workload.Node)
+			continue
+		}
+
 		if !workload.Adoptable {
 			if !s.backward() {
 				s.warnf("The instance on %s is unaffected: root has not accepted it", workload.Node)

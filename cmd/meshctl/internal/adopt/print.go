@@ -124,6 +124,13 @@ func (p *printer) preview(s *step) {
 		p.line(" + intention  allow %s → %s (%s)", intention.Source, service, summarize(processes))
 	}
 
+	for _, call := range s.Replaced {
+		p.line(" - caller     %s as %s → %s, %s: replaced by %s", impact.Caller(call), call.Source.User, call.To, impact.Activity(call), call.ReplacedBy)
+	}
+	if len(s.Replaced) > 0 {
+		p.warn("Any cron job that still makes these calls will be refused")
+	}
+
 	for _, regained := range s.Regains {
 		p.warn("Regains access: %s, denied now because %s", regained.Caller, regained.Reason)
 	}
@@ -132,6 +139,7 @@ func (p *printer) preview(s *step) {
 		p.warn("%s", warning)
 	}
 
+	p.notices(s)
 	p.blockers(s)
 	if s.From == "" || s.backward() {
 		return
@@ -153,6 +161,12 @@ func (p *printer) preview(s *step) {
 		p.line("   No direct caller was observed")
 	default:
 		p.good("No observed caller would break")
+	}
+}
+
+func (p *printer) notices(s *step) {
+	for _, notice := range s.Notices {
+		p.warn("%s", notice)
 	}
 }
 

@@ -32,7 +32,7 @@ func (r *runner) findRegainedAccess(ctx context.Context, s *step) {
 	var outside []string
 
 	for _, call := range s.calls {
-		if call.after != impact.Direct || call.before == impact.Direct || call.before == impact.Meshed {
+		if call.after != impact.Direct || call.before == impact.Direct || call.before == impact.Meshed || call.ReplacedBy != "" {
 			continue
 		}
 

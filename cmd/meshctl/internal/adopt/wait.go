@@ -107,6 +107,12 @@ func (r *runner) recheck(ctx context.Context, s *step) error {
 		return changedByOthers(s.Service)
 	}
 
+	for _, call := range fresh.Replaced {
+		if !slices.ContainsFunc(s.Replaced, func(approved client.DirectCall) bool { return sameCall(approved, call) }) {
+			return changedByOthers(s.Service)
+		}
+	}
+
 	s.calls, s.Breaks, s.Unknown = fresh.calls, fresh.Breaks, fresh.Unknown
 	if !r.force {
 		r.out.blockers(s)
