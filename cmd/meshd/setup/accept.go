@@ -54,12 +54,21 @@ func (m Machine) Accept(ctx context.Context, choices []Choice, force bool) (*Pla
 		return p, nil
 	}
 
-	risks, err := a.risks(ctx, added)
-	if err != nil {
-		return nil, err
+	var stages stageReview
+	if len(added) > 0 || !a.captureIsOn() {
+		preview, err := m.previewCapture(ctx, h.config)
+		if err != nil {
+			return nil, err
+		}
+
+		stages = a.reviewStages(ctx, added, preview)
+		if err := p.refuseRisks(slices.Concat(a.risks(added, preview), stages.risks), force); err != nil {
+			return nil, err
+		}
 	}
-	if err := p.refuseRisks(risks, force); err != nil {
-		return nil, err
+
+	for _, port := range stages.closing {
+		p.notef("Port %d belongs to a closed service, so it closes once its direct connections have ended, or after %s.", port, m.Timeout)
 	}
 
 	// The definitions come last, because the servers may route calls as soon as they are registered.
@@ -77,7 +86,14 @@ func (m Machine) Accept(ctx context.Context, choices []Choice, force bool) (*Pla
 		awaited = all
 	}
 
-	p.finish = func(ctx context.Context, r *Result) error { return a.awaitRegistration(ctx, awaited, r) }
+	p.finish = func(ctx context.Context, r *Result) error {
+		register := func() error { return a.awaitRegistration(ctx, awaited, r) }
+		if len(stages.closing) == 0 {
+			return register()
+		}
+
+		return a.closeWhenIdle(ctx, stages.closing, r, register)
+	}
 	return p, nil
 }
 
@@ -138,17 +154,9 @@ func (a acceptance) captureIsOn() bool {
 	return a.host.status.Capture != nil && a.host.status.Capture.Mode == capture.On
 }
 
-// risks describes the calls that earlier settings would redirect or refuse as soon as the definitions are added.
-func (a acceptance) risks(ctx context.Context, added []catalog.Definition) ([]string, error) {
+// risks describes the calls that the host's and the node's own settings would redirect or refuse once the definitions are added.
+func (a acceptance) risks(added []catalog.Definition, preview capture.Plan) []string {
 	h := a.host
-	if len(added) == 0 && a.captureIsOn() {
-		return nil, nil
-	}
-
-	preview, err := a.machine.previewCapture(ctx, h.config)
-	if err != nil {
-		return nil, err
-	}
 
 	var risks []string
 	if !a.captureIsOn() {
@@ -162,19 +170,6 @@ func (a acceptance) risks(ctx context.Context, added []catalog.Definition) ([]st
 		}
 	}
 
-	for _, call := range h.report.Outbound {
-		caller := call.Service
-		at := slices.IndexFunc(added, func(d catalog.Definition) bool { return d.Workload == call.Workload() })
-		if at >= 0 {
-			caller = added[at].Ref()
-		}
-
-		newlyCaptured := at >= 0 || !caller.IsZero() && !a.captureIsOn()
-		if newlyCaptured && preview.Redirects(caller, call.Destination) {
-			risks = append(risks, fmt.Sprintf("calls from %s to %s would go through the mesh at once, and need an intention", caller.Short(), call.Destination))
-		}
-	}
-
 	for _, d := range added {
 		for _, call := range h.report.Inbound {
 			if call.Outcome.MayWork() && hasPort(d, call.Destination.Port()) && slices.Contains(h.status.NodeRecord.IPs(), call.Destination.Addr()) {
@@ -184,7 +179,7 @@ func (a acceptance) risks(ctx context.Context, added []catalog.Definition) ([]st
 		}
 	}
 
-	return risks, nil
+	return risks
 }
 
 func (a acceptance) turnCaptureOn() {

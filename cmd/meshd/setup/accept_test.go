@@ -8,6 +8,7 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
 
@@ -29,7 +30,10 @@ const (
 type discoveryState struct {
 	report   observation.Report
 	preview  capture.Plan
+	stages   localapi.AdoptionPreview
 	sessions map[string]int
+	// postponed counts the requests to keep a port open.
+	postponed int
 	// pollsWithoutRules counts down to the status that lists the captured callers.
 	pollsWithoutRules int
 }
@@ -44,6 +48,11 @@ func (s *standIn) serveDiscovery(reply func(string, func() any)) {
 	reply("GET /v1/discovery", func() any { return s.discovery.report })
 	reply("GET /v1/agent/capture/plan", func() any { return s.discovery.preview })
 	reply("GET /v1/agent/capture/sessions", func() any { return s.discovery.sessions })
+	reply("POST /v1/agent/capture/adoptions", func() any { return s.discovery.stages })
+	reply("POST /v1/agent/capture/postpone", func() any {
+		s.discovery.postponed++
+		return struct{}{}
+	})
 	reply("POST /v1/agent/capture/on", func() any {
 		s.status.Capture = &capture.Status{Mode: capture.On}
 		return s.status.Capture
@@ -238,6 +247,55 @@ func TestAcceptRefusals(t *testing.T) {
 	for _, args := range [][]string{{""}, {"web="}, {"=web"}, {"web=../x"}, {"web", "web=site"}, {"web", "cache=web"}} {
 		_, err := setup.ParseChoices(args)
 		wantError(t, err, "invalid argument")
+	}
+}
+
+func TestAcceptHonorsAnIntention(t *testing.T) {
+	t.Parallel()
+	s := newApplicationHost(t)
+
+	call := localapi.Call{Caller: service("backup", 0).Name, To: netip.MustParseAddrPort("192.0.2.9:3306")}
+	s.discovery.report.Outbound = []observation.Outbound{{Owner: s.discovery.report.Proposals[0].Owner, Destination: call.To}}
+	s.discovery.preview.Addresses = []netip.AddrPort{call.To}
+	s.discovery.stages.Calls = []localapi.CallAccess{{Call: call, Destination: service("db", 0).Name}}
+	s.apply(s.discover())
+
+	_, err := s.accept("backup")
+	wantError(t, err, "meshctl intention allow backup db")
+
+	s.locked(func() { s.discovery.stages.Calls[0].Allowed = true })
+	s.apply(s.accept("backup"))
+}
+
+func TestNewInstanceOfAClosedServiceKeepsItsCallers(t *testing.T) {
+	t.Parallel()
+	s := newApplicationHost(t)
+
+	address := netip.MustParseAddrPort("192.0.2.7:11211")
+	pool := observation.Usage{Connections: 2, Open: 2, Idle: time.Hour}
+	s.discovery.report.Inbound = []observation.Inbound{{Usage: pool, Source: netip.MustParseAddr("192.0.2.9"), Destination: address}}
+	s.discovery.stages.Adoptions = []catalog.Adoption{{Name: "cache", Stage: catalog.StageClosed}}
+	s.apply(s.discover())
+
+	_, err := s.accept("cache")
+	wantError(t, err, "meshctl adopt cache --to closed")
+
+	s.locked(func() {
+		s.discovery.stages.Adoptions[0].Addresses = []catalog.AdoptedAddress{{Address: address.String()}}
+	})
+
+	// The pool reconnects only once the command has named it.
+	postponed := 0
+	s.Progress = func(line string) {
+		if strings.Contains(line, "192.0.2.9 → 192.0.2.7:11211 (2 open)") {
+			s.locked(func() { postponed, s.discovery.report.Inbound[0].Open = s.discovery.postponed, 0 })
+		}
+	}
+	s.Timeout = time.Minute
+	s.apply(s.accept("cache"))
+
+	if postponed < 2 {
+		t.Errorf("closing was postponed %d times while the pool was connected", postponed)
 	}
 }
 
