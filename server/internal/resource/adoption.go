@@ -63,7 +63,7 @@ func (t *Transaction) reviewAdoptions() error {
 				change.service.Short()))
 		}
 
-		t.warnOfRegainedAccess(change)
+		t.result.Warnings = append(t.result.Warnings, accessWarnings(t.tx.Snapshot(), change)...)
 	}
 
 	return nil

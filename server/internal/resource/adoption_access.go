@@ -13,8 +13,8 @@ import (
 // maxNamedSources is how many denied sources a warning names.
 const maxNamedSources = 8
 
-// warnOfRegainedAccess says which callers an earlier stage lets back in. The web UI, Terraform and meshctl apply all show it.
-func (t *Transaction) warnOfRegainedAccess(change adoptionChange) {
+// accessWarnings says which callers an earlier stage lets back in. The web UI, Terraform and meshctl apply all show it.
+func accessWarnings(s *state.Snapshot, change adoptionChange) []string {
 	leaves := func(stage catalog.Stage) bool {
 		return change.before.Stage.AtLeast(stage) && !change.after.Stage.AtLeast(stage)
 	}
@@ -29,21 +29,23 @@ func (t *Transaction) warnOfRegainedAccess(change adoptionChange) {
 		callers = append(callers, "callers without an intention")
 	}
 	if leaves(catalog.StageRouted) && redirected {
-		callers = append(callers, "callers that an intention denies"+t.deniedSources(change.service))
+		callers = append(callers, "callers that an intention denies"+deniedSources(s, change.service))
 	}
 
-	if len(callers) > 0 {
-		t.result.Warnings = append(t.result.Warnings, fmt.Sprintf("adoption %s leaves the %s stage, so these can connect directly again: %s",
-			change.service.Short(), change.before.Stage, strings.Join(callers, "; ")))
+	if len(callers) == 0 {
+		return nil
 	}
+
+	return []string{fmt.Sprintf("adoption %s leaves the %s stage, so these can connect directly again: %s",
+		change.service.Short(), change.before.Stage, strings.Join(callers, "; "))}
 }
 
 // deniedSources returns a parenthesized list of the sources that a service's own intentions restrict, or "". It omits
 // intentions with a wildcard destination, which the writer may not be allowed to read.
-func (t *Transaction) deniedSources(service catalog.Name) string {
+func deniedSources(s *state.Snapshot, service catalog.Name) string {
 	var sources []string
 
-	for key, intention := range state.Intentions.All(t.tx.Snapshot()) {
+	for key, intention := range state.Intentions.All(s) {
 		if key.DestinationNamespace != service.Namespace || key.Destination != service.Name {
 			continue
 		}

@@ -18,7 +18,8 @@ func TestGoingBackNamesTheCallersThatRegainAccess(t *testing.T) {
 	r.addCall(endpoint("report", "a"))
 	r.edit(func() { r.before = traffic("intruder", flow.Counts{Sessions: 3, Denied: 3}) })
 	r.put(client.KindIntention, `{"source": "exporter", "destination": "db", "action": "deny"}`)
-	r.put(client.KindIntention, `{"source": "default/*", "destination": "*", "action": "deny"}`)
+	r.put(client.KindNamespace, `{"name": "lab"}`)
+	r.put(client.KindIntention, `{"source": "lab/*", "destination": "*", "action": "deny"}`)
 
 	r.input = "{kind: adoption, name: db, stage: seen}"
 	r.run(0, "apply -f - --dry-run", "clients outside the mesh; callers without an intention; callers that an intention denies (exporter)")
@@ -26,7 +27,7 @@ func TestGoingBackNamesTheCallersThatRegainAccess(t *testing.T) {
 	// There is no terminal, so none of these steps asks.
 	r.run(0, "adopt db --back", "Regains access: cron.service on a", "outside the mesh (192.0.2.1)", "~report", "~intruder", "~web")
 	r.run(0, "adopt db --back", "Regains access: report", "intruder, denied now because no intention", "~exporter", "~cron", "~web")
-	r.run(0, "adopt db --back", "Regains access: exporter", "matches default/*", "~report", "~intruder", "~web")
+	r.run(0, "adopt db --back", "Regains access: exporter", "matches lab/*", "~report", "~intruder", "~web")
 	r.wantStage(catalog.StageSeen)
 	r.run(0, "adopt db --back", "~Regains")
 }
