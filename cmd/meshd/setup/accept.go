@@ -67,6 +67,9 @@ func (m Machine) Accept(ctx context.Context, choices []Choice, force bool) (*Pla
 		}
 	}
 
+	for _, warning := range stages.warnings {
+		p.notef("Warning: %s", warning)
+	}
 	for _, port := range stages.closing {
 		p.notef("Port %d belongs to a closed service, so it closes once its direct connections have ended, or after %s.", port, m.Timeout)
 	}

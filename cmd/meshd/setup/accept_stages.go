@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"net/netip"
 	"slices"
@@ -32,13 +33,17 @@ const (
 // stageReview is the effect that existing stages and intentions have on the services that root is about to accept.
 type stageReview struct {
 	risks []string
+	// warnings are about calls that will be denied, but have never worked anyway.
+	warnings []string
 	// closing are the ports that close because their services are already at the closed stage.
 	closing []uint16
 }
 
 // reviewStages asks the agent about the added definitions and about the calls that will be redirected.
 func (a acceptance) reviewStages(ctx context.Context, added []catalog.Definition, plan capture.Plan) stageReview {
-	query := localapi.AdoptionQuery{Calls: a.redirectedCalls(added, plan)}
+	working := a.redirectedCalls(added, plan)
+
+	query := localapi.AdoptionQuery{Calls: slices.Collect(maps.Keys(working))}
 	for _, d := range added {
 		query.Services = append(query.Services, d.Ref())
 	}
@@ -53,10 +58,18 @@ func (a acceptance) reviewStages(ctx context.Context, added []catalog.Definition
 	}
 
 	for _, call := range query.Calls {
-		if risk := callRisk(call, preview.Calls); risk != "" {
+		risk := callRisk(call, preview.Calls)
+
+		switch {
+		case risk == "":
+		case working[call]:
 			review.risks = append(review.risks, risk)
+		default:
+			review.warnings = append(review.warnings, risk)
 		}
 	}
+
+	slices.Sort(review.warnings)
 
 	for _, adoption := range preview.Adoptions {
 		at := slices.IndexFunc(added, func(d catalog.Definition) bool { return d.Ref() == adoption.Ref() })
@@ -68,8 +81,11 @@ func (a acceptance) reviewStages(ctx context.Context, added []catalog.Definition
 	return review
 }
 
-// redirectedCalls returns the observed calls that will go through the mesh as soon as the plan is applied.
-func (a acceptance) redirectedCalls(added []catalog.Definition, plan capture.Plan) (calls []localapi.Call) {
+// redirectedCalls returns the observed calls that will go through the mesh as soon as the plan is applied, and whether each
+// may have worked so far.
+func (a acceptance) redirectedCalls(added []catalog.Definition, plan capture.Plan) map[localapi.Call]bool {
+	calls := map[localapi.Call]bool{}
+
 	for _, outbound := range a.host.report.Outbound {
 		call := localapi.Call{Caller: outbound.Service, To: outbound.Destination}
 
@@ -79,8 +95,9 @@ func (a acceptance) redirectedCalls(added []catalog.Definition, plan capture.Pla
 		}
 
 		newlyCaptured := at >= 0 || !call.Caller.IsZero() && !a.captureIsOn()
-		if newlyCaptured && plan.Redirects(call.Caller, call.To) && !slices.Contains(calls, call) {
-			calls = append(calls, call)
+		if newlyCaptured && plan.Redirects(call.Caller, call.To) {
+			// A service that only probes a port still depends on it.
+			calls[call] = calls[call] || outbound.Outcome.MayWork() || outbound.Outcome == observation.Probed
 		}
 	}
 
@@ -128,10 +145,10 @@ func (r *stageReview) addClosedService(d catalog.Definition, adoption catalog.Ad
 	}
 }
 
-// callsToPorts returns the direct calls that other hosts make to the ports.
+// callsToPorts returns the working direct calls that other hosts make to the ports.
 func callsToPorts(report observation.Report, ports []uint16) []observation.Inbound {
 	return slices.DeleteFunc(slices.Clone(report.Inbound), func(call observation.Inbound) bool {
-		return !slices.Contains(ports, call.Destination.Port())
+		return !call.Outcome.MayWork() || !slices.Contains(ports, call.Destination.Port())
 	})
 }
 

@@ -263,7 +263,16 @@ func TestAcceptHonorsAnIntention(t *testing.T) {
 	_, err := s.accept("backup")
 	wantError(t, err, "meshctl intention allow backup db")
 
-	s.locked(func() { s.discovery.stages.Calls[0].Allowed = true })
+	s.locked(func() { s.discovery.report.Outbound[0].Outcome = observation.Failed })
+
+	notes := strings.Join(check.Must(s.accept("backup")).Preview().Notes, "\n")
+	if !strings.Contains(notes, "meshctl intention allow backup db") {
+		t.Errorf("a caller that has never connected gets the notes %q", notes)
+	}
+
+	s.locked(func() {
+		s.discovery.report.Outbound[0].Outcome, s.discovery.stages.Calls[0].Allowed = observation.Connected, true
+	})
 	s.apply(s.accept("backup"))
 }
 
