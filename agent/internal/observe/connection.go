@@ -8,7 +8,7 @@ const (
 	holdTime = 2 * time.Second
 	// minRetransmitDelay separates a repeated SYN-ACK from one that was logged twice.
 	minRetransmitDelay = 500 * time.Millisecond
-	// maxGreeting is the most that a server sends to a client that never reads.
+	// maxGreeting is the most that a scanner is assumed to receive.
 	maxGreeting = 4096
 	// maxFastOpen bounds the data that a SYN can carry.
 	maxFastOpen = 1 << 16
@@ -23,8 +23,8 @@ type connection struct {
 	client, server sender
 	accepted       time.Time // zero until the SYN-ACK
 	halfOpen       bool      // the server had to repeat its SYN-ACK
-	// consumed is set if the client closed cleanly after it received data. With unread data, its kernel would have sent a reset.
-	consumed bool
+	// greeted is set if the client had received data when it closed the connection.
+	greeted bool
 }
 
 // sender is one end of a connection.
@@ -84,19 +84,25 @@ func (c *connection) addClose(s segment, fromClient bool) {
 		return
 	}
 
+	first := !c.client.closed()
 	c.client.addClose(s, &c.server)
-	c.consumed = c.consumed || s.has(flagFIN) && c.server.sent > 0 && s.acknowledged != c.server.start
+
+	if first && s.has(flagACK) && s.acknowledged != c.server.start {
+		c.greeted = c.server.sent > 0
+	}
 }
 
-// carriedData reports whether the client has certainly sent or read something.
-func (c *connection) carriedData() bool {
-	return c.client.sent > 0 || c.consumed || c.server.sent > maxGreeting
+// isUsed reports whether the packets so far prove that a connection is more than a probe. Scanners read greetings too.
+func (c *connection) isUsed(scanning bool) bool {
+	readEverything := c.greeted && !c.client.reset // a kernel resets a connection that is closed with unread data
+
+	return c.client.sent > 0 || c.server.sent > maxGreeting || readEverything && !scanning
 }
 
-// wasUsed reports whether a connection is more than a probe. It is valid once holdTime has passed since the SYN-ACK.
-func (c *connection) wasUsed() bool {
+// mayBeUsed is like isUsed, but gives the client the benefit of the doubt. It is valid once holdTime has passed.
+func (c *connection) mayBeUsed(scanning bool) bool {
 	stayedOpen := !c.client.closed() && !c.server.closed() && !c.halfOpen
 	readAfterShutdown := c.server.sent > 0 && !c.client.reset
 
-	return c.carriedData() || stayedOpen || readAfterShutdown
+	return c.isUsed(scanning) || stayedOpen || !scanning && (c.greeted || readAfterShutdown)
 }

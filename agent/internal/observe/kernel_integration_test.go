@@ -84,7 +84,9 @@ func network(name string) netns.Namespace {
 	return check.Must(netns.At("/run/netns/" + name))
 }
 
-func (r *rig) serve(where, address string) {
+func (r *rig) serve(where, address string) { r.serveGreeting(where, address, "") }
+
+func (r *rig) serveGreeting(where, address, greeting string) {
 	listener := check.Must(netns.In(network(where), func() (net.Listener, error) { return net.Listen("tcp", address) }))
 	r.t.Cleanup(func() { _ = listener.Close() })
 
@@ -96,6 +98,7 @@ func (r *rig) serve(where, address string) {
 			}
 
 			go func() {
+				_, _ = io.WriteString(conn, greeting)
 				_, _ = io.Copy(io.Discard, conn)
 				_ = conn.Close()
 			}()

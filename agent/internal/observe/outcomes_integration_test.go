@@ -20,27 +20,6 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-// greet serves a protocol in which the server speaks first.
-func (r *rig) greet(address string) {
-	listener := check.Must(net.Listen("tcp", address))
-	r.t.Cleanup(func() { _ = listener.Close() })
-
-	go func() {
-		for {
-			conn, err := listener.Accept()
-			if err != nil {
-				return
-			}
-
-			go func() {
-				_, _ = io.WriteString(conn, "hello\n")
-				_, _ = io.Copy(io.Discard, conn)
-				_ = conn.Close()
-			}()
-		}
-	}()
-}
-
 // try connects, and closes the connection after passing it to use. A failure to connect is not an error.
 func (r *rig) try(where, source, address string, use func(*net.TCPConn)) {
 	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(source)}, Timeout: 250 * time.Millisecond}
@@ -91,7 +70,7 @@ func TestSeparatesCallersFromFailuresAndScans(t *testing.T) {
 	const silent, greeter = "10.9.0.1:5000", "10.9.0.1:5001"
 
 	r := newRig(t)
-	r.greet(":5001")
+	r.serveGreeting("", ":5001", "hello\n")
 	r.serve("far", ":6001")
 
 	// The client's firewall turns a connection into a SYN scan, which either resets it or never responds.
@@ -113,7 +92,7 @@ ip netns exec far nft 'table inet fw { chain c { type filter hook input priority
 		{"10.9.0.13", silent, sendRequest, observation.Probed},
 		{"10.9.0.14", silent, sendNothing, observation.Probed},
 		{"10.9.0.15", silent, abort, observation.Probed},
-		{"10.9.0.16", greeter, sendNothing, observation.Probed},
+		{"10.9.0.16", greeter, func(conn *net.TCPConn) { _, _ = conn.Read(make([]byte, 1)) }, observation.Connected},
 		{"10.9.0.17", silent, sendRequest, observation.Connected},
 		{"fd09::2", "[fd09::1]:5001", readGreeting, observation.Connected},
 		{"10.9.0.18", greeter, func(conn *net.TCPConn) { _ = conn.CloseWrite(); _, _ = io.Copy(io.Discard, conn) }, observation.Connected},
@@ -133,10 +112,11 @@ ip netns exec far nft 'table inet fw { chain c { type filter hook input priority
 	want["10.9.0.21"] = observation.Connected
 
 	r.expectOutcomes(want, func() {
-		for port := 5000; port < 5010; port++ {
+		for port := 5009; port >= 5000; port-- {
 			r.try("far", "10.9.0.20", fmt.Sprintf("10.9.0.1:%d", port), sendNothing)
 		}
 
+		r.try("far", "10.9.0.20", greeter, readGreeting)
 		r.try("far", "10.9.0.21", silent, abort)
 	})
 

@@ -130,7 +130,7 @@ func (r *recorder) addClose(packet attempt) {
 	}
 
 	conn.addClose(packet.segment, fromClient)
-	if conn.carriedData() {
+	if conn.isUsed(r.scans.isScanning(conn.call, packet.at)) {
 		r.markUsed(conn)
 	}
 }
@@ -144,7 +144,9 @@ func (r *recorder) decide(now time.Time) {
 		}
 
 		r.undecided = r.undecided[1:]
-		if conn.wasUsed() || r.scans.addProbe(conn.call, conn.accepted) {
+
+		scanning := r.scans.isScanning(conn.call, conn.accepted)
+		if conn.mayBeUsed(scanning) || r.scans.addProbe(conn.call, conn.accepted) {
 			r.markUsed(conn)
 		}
 	}
