@@ -59,7 +59,7 @@ func adoptedInstances(h *host) (all []observation.Instance) {
 
 		for _, port := range def.Ports {
 			instance.Ports = append(instance.Ports, observation.Port{
-				Name: port.Name, Port: port.Port, Closed: refusesDirect(status, s, port),
+				Name: port.Name, Port: port.Port, Closed: refusesDirect(status, s, port), Dialed: dialedSupport(h, s, port),
 				Excluded: inEffect.Port(def, port.Name).Excluded, NoCallerAddress: callerAddressGap(h, s, port),
 			})
 		}

@@ -7,24 +7,88 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/agent/capture"
+	"github.com/meshd/meshd/agent/internal/stages"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 )
 
-// stagedAddressLevel is the feature level of proxies that support proxy.Inbound.Staged.
-const stagedAddressLevel = 6
+// These are the feature levels of proxies that support proxy.Inbound.Staged and proxy.Inbound.Dialed.
+const (
+	stagedAddressLevel = 6
+	dialedAddressLevel = 7
+)
+
+// hasProxyBelow reports whether a proxy below a feature level is accepting connections.
+func hasProxyBelow(h *host, level int) bool {
+	return slices.ContainsFunc(h.feed.Status(), func(p feed.ProxyStatus) bool { return p.State == feed.Active && p.FeatureLevel < level })
+}
+
+// dialedRules returns the ports that preserve_dialed_address affects, and their rules.
+func dialedRules(h *host) capture.DialedRules {
+	return h.capture.Dialed(func() map[catalog.Name][]catalog.AdoptedAddress {
+		return stages.Dialed(h.view.Snapshot(), h.services.Definitions())
+	})
+}
+
+// dialedPort returns a port's entry in dialedRules.
+func dialedPort(h *host, s source.Service, port catalog.DefinitionPort) (capture.DialedPort, bool) {
+	def := s.Definition.WithDefaults()
+	if !def.Adoptable {
+		return capture.DialedPort{}, false
+	}
+
+	return dialedRules(h).Port(proxy.ServerName(port.Name, def.ID, def.Name, def.Namespace))
+}
+
+// dialedSupport returns what a port can't see with preserve_dialed_address, or nil if the setting doesn't affect it.
+func dialedSupport(h *host, s source.Service, port catalog.DefinitionPort) *observation.DialedSupport {
+	dialed, ok := dialedPort(h, s, port)
+	if !ok {
+		return nil
+	}
+
+	var obstacle string
+
+	switch {
+	case h.cfg.Proxy.isEnvoy():
+		obstacle = "its host runs Envoy"
+	case hasProxyBelow(h, dialedAddressLevel):
+		obstacle = "its host runs an older mesh-proxy"
+	case dialed.KeepsCaller:
+		obstacle = dialed.Obstacle
+	case dialed.Obstacle != "":
+		return &observation.DialedSupport{NoCallerAddress: dialed.Obstacle + ", so callers appear as this host"}
+	default:
+		return &observation.DialedSupport{}
+	}
+
+	support := &observation.DialedSupport{NoCallerAddress: definedAddressGap(h, s, port)}
+	if dialed.Local.Addr().IsLoopback() {
+		support.NoDialedAddress = obstacle
+	}
+
+	return support
+}
 
 // callerAddressGap explains why a port can't see its callers' addresses under a stage, or returns "".
 func callerAddressGap(h *host, s source.Service, port catalog.DefinitionPort) string {
+	if dialed, _ := dialedPort(h, s, port); dialed.Enabled {
+		if support := dialedSupport(h, s, port); support != nil {
+			return support.NoCallerAddress
+		}
+	}
+
+	return definedAddressGap(h, s, port)
+}
+
+// definedAddressGap is callerAddressGap for the calls that go to the address in the service's definition.
+func definedAddressGap(h *host, s source.Service, port catalog.DefinitionPort) string {
 	app, obstacle := capture.SwapTarget(h.services.Snapshot(), s, port)
 	meshAddress, _ := netip.ParseAddrPort(h.meshAddress()) // a hostname's IP family is unknown
-
-	olderProxy := slices.ContainsFunc(h.feed.Status(), func(p feed.ProxyStatus) bool {
-		return p.State == feed.Active && p.FeatureLevel < stagedAddressLevel
-	})
 
 	switch {
 	case port.ProxyProtocol: // the header carries the address
@@ -33,7 +97,7 @@ func callerAddressGap(h *host, s source.Service, port catalog.DefinitionPort) st
 		return obstacle
 	case h.cfg.Proxy.isEnvoy():
 		return "its host runs Envoy, so callers appear as localhost"
-	case olderProxy && !port.PreserveCallerAddress:
+	case hasProxyBelow(h, stagedAddressLevel) && !port.PreserveCallerAddress:
 		return "its host runs an older mesh-proxy, so callers appear as localhost"
 	case meshAddress.IsValid() && meshAddress.Addr().Is4() != app.Addr().Is4():
 		return "its address and the host's mesh address are in different IP families, so callers appear as a placeholder address"
@@ -78,7 +142,7 @@ func callerAddressFindings(h *host, services []source.Service) []string {
 
 	for _, s := range services {
 		def := s.Definition.WithDefaults()
-		_, hasStage := h.view.Snapshot().Adoption(def.Ref())
+		adoption, hasStage := h.view.Snapshot().Adoption(def.Ref())
 
 		if !hasStage || !def.Adoptable {
 			if hidesNetworkCallers(h.services.Snapshot(), s, listeners) {
@@ -93,6 +157,10 @@ func callerAddressFindings(h *host, services []source.Service) []string {
 			if gap != "" && !port.PreserveCallerAddress { // that setting has its own errors
 				findings = append(findings, fmt.Sprintf("port %d of %s cannot see its callers' addresses: %s", port.Port, def.Ref().Short(), gap))
 			}
+
+			if finding := dialedFinding(h, s, port, adoption); finding != "" {
+				findings = append(findings, finding)
+			}
 		}
 	}
 
@@ -104,6 +172,24 @@ func callerAddressFindings(h *host, services []source.Service) []string {
 	}
 
 	return findings
+}
+
+// dialedFinding returns a warning if a port receives its routed calls at localhost although it has real addresses, or "".
+func dialedFinding(h *host, s source.Service, port catalog.DefinitionPort, adoption catalog.Adoption) string {
+	support, service := dialedSupport(h, s, port), adoption.Ref().Short()
+
+	switch {
+	case support == nil || !adoption.Stage.AtLeast(catalog.StageRouted):
+		return ""
+	case support.NoDialedAddress != "":
+		return fmt.Sprintf("port %d of %s receives mesh calls at localhost, which can expose a localhost-only site: %s",
+			port.Port, service, support.NoDialedAddress)
+	case !adoption.PreserveDialedAddress:
+		return fmt.Sprintf("port %d of %s does not see the addresses that its mesh callers dial, which can expose a localhost-only site "+
+			"→ meshctl adopt %[2]s --to %s", port.Port, service, adoption.Stage)
+	default:
+		return ""
+	}
 }
 
 // hidesNetworkCallers reports whether the proxy connects from localhost to a port that also listens on the network. Such an

@@ -31,6 +31,7 @@ const (
 func (c Config) captureInputs(a access, services *source.Snapshot) capture.Inputs {
 	in := capture.Inputs{
 		Config: c.Capture, Services: services, Servers: discover.Static(c.Servers), Ports: []uint16{DefaultServerPort, DefaultServerPort + 1, DefaultMeshPort, c.Proxy.MeshPort},
+		Node:  c.NodeName,
 		Users: []uint32{uint32(os.Geteuid()), uint32(max(a.proxyUID, 0))}, //nolint:gosec // user IDs
 	}
 	addresses := append([]string{c.Metrics.Address, c.Proxy.Metrics, c.ReadyAddress}, in.Servers...)

@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/agent/telemetry/flowstore"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/proxy"
 )
 
 // This file connects the agent's packages: each function returns one package's Config. No package receives the host itself.
@@ -29,6 +30,7 @@ func (h *host) proxyConfig() proxyhost.Config {
 		Places:   func(services *source.Snapshot) map[string]plan.Place { return placesWithTraefik(h, services) },
 		Uses:     h.topics.inUse, Listing: h.topics.listing,
 		SwappedPorts: h.capture.SwappedPorts,
+		Dialed:       func() map[string]*proxy.DialedAddresses { return dialedRules(h).Plan() },
 		CaptureRules: h.transparent.captureRules, EgressTopics: h.topics.egressTopics, Offline: h.roles.offline, Stages: h.stages,
 		Triggers: []changes.Source{
 			h.services.Changed, h.checks.Changed, h.view.SettingsChanged, h.topics.uses.Changed, h.capture.Changed, leaves.Changed, h.identity.RootsChanged, h.identity.FilesChanged,

@@ -141,6 +141,8 @@ type Inbound struct {
 	// Staged is set if an adoption stage applies. The application then sees its callers' addresses if it is in Config.SwappedPorts,
 	// and otherwise this host's address.
 	Staged bool `json:"staged,omitzero"`
+	// Dialed is nil unless the port is staged, and calls go to the application's real addresses instead of Local.
+	Dialed *DialedAddresses `json:"dialed,omitempty"`
 	// AddressRelays lists the ingress gateways whose clients' addresses are preserved instead of their own.
 	AddressRelays []spiffe.ID `json:"address_relays,omitempty"`
 	// Outside is not nil if Local is a destination outside the mesh, rather than
@@ -156,6 +158,15 @@ type Inbound struct {
 	NoMultiplex bool `json:"no_multiplex,omitzero"`
 	// MultiplexSessions makes the proxy accept TCP sessions on multiplexed links.
 	MultiplexSessions bool `json:"multiplex_sessions,omitzero"`
+}
+
+// DialedAddresses are the real addresses of an application's port. They may belong to other hosts.
+type DialedAddresses struct {
+	// Listed are the addresses that a caller may choose.
+	Listed []netip.Addr `json:"listed,omitempty"`
+	// Selectors has the addresses at which the kernel's rules can preserve the caller's address, and the destination port that
+	// selects each one. They are usable while Inbound.Local is in Config.SwappedPorts.
+	Selectors map[netip.Addr]uint16 `json:"selectors,omitempty"`
 }
 
 // Seeds returns the two listeners needed for an inbound in another network namespace, or nil for other

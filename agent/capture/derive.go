@@ -23,6 +23,8 @@ type Inputs struct {
 	Ranges catalog.VirtualRanges
 	// Instances are the instance addresses that are listed in their nodes' records.
 	Instances []netip.AddrPort
+	// Node is this host's node name.
+	Node string
 	// Stages adds addresses, and closes ports.
 	Stages Stages
 	// Servers are the agent's server addresses, as host:port.
@@ -90,6 +92,7 @@ func derive(ctx context.Context, in Inputs, f *facts) *derivation {
 		d.protect(s)
 		d.adopt(s)
 		d.preserve(s)
+		d.preserveDialed(s)
 	}
 	d.addRouted()
 	d.addHeld(in.Instances)

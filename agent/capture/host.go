@@ -36,6 +36,7 @@ type facts struct {
 	// objections caches why the host can't use a set of ranges and exclusions. An empty value means that it can.
 	objections map[string]string
 	cgroups    cgroupSupport
+	dialed     dialedFacts
 }
 
 // unit is the user of a unit, as reported by systemd.
@@ -48,6 +49,7 @@ func (f *facts) refresh() {
 	if time.Since(f.at) >= factsLife {
 		f.at, f.ssh, f.ipv6, f.asked = time.Now(), sshPorts(), map[string]bool{}, map[string]bool{}
 		f.objections = map[string]string{}
+		f.dialed.fresh = false
 	}
 }
 

@@ -36,6 +36,10 @@ func TestKernelTakesTheRules(t *testing.T) {
 		Preserved: []netip.AddrPort{netip.MustParseAddrPort("127.0.0.1:6379"), netip.MustParseAddrPort("[::1]:6379")},
 		SSH:       []uint16{22, 2222}, Trusted: []uint32{0, 0, 99}, ExcludedUsers: []uint32{77, 78},
 	}
+	for i, text := range []string{"192.0.2.1", "2001:db8::1", "2001:db8::2"} {
+		swap := capture.Swap{Local: full.Preserved[0], Address: netip.MustParseAddr(text), Selector: uint16(61000 + i)}
+		full.Dialed.Swaps = append(full.Dialed.Swaps, swap)
+	}
 	for _, text := range []string{"10.0.0.0/8", "10.0.0.0/8", "10.1.0.0/16", "11.0.0.0/8", "::/0"} {
 		full.ExcludedAddresses = append(full.ExcludedAddresses, netip.MustParsePrefix(text))
 	}

@@ -190,6 +190,7 @@ func (m *Manager) Update(ctx context.Context, lost ...uint16) {
 		d.problem(catalog.Name{}, "capture is still using the previous virtual address ranges %s: %s", list(last.Ranges), objection)
 	}
 	m.retained.extend(d.networks[""], last, time.Now())
+	d.networks[""].settleDialed(last, m.facts.dialed.markObstacle)
 	next := &wanted{networks: d.networks, nextPort: d.assignPorts(before.networks, before.nextPort, lost), units: maps.Clone(m.facts.units)}
 	next.problems = d.problems
 	next.stages = in.Stages

@@ -101,11 +101,12 @@ func (n *network) keep(ctx context.Context, want *Rules, trial time.Duration) (r
 	}
 	if intact && n.rules == want {
 		n.generation = before
-		return false, want.repairRoutes()
+		return false, errors.Join(want.repairRoutes(), want.keepMarkSetting(want))
 	}
 	if err := n.moveRoutes(want); err != nil {
 		return false, err
 	}
+	settingErr := want.keepMarkSetting(n.rules) // the other rules must load regardless
 	begin := dropTable
 	if intact && trial == 0 {
 		begin = emptyTable
@@ -117,7 +118,7 @@ func (n *network) keep(ctx context.Context, want *Rules, trial time.Duration) (r
 	if n.generation, err = generation(); n.generation != before+1 {
 		n.listing = "" // it may include another process's changes
 	}
-	return repaired, errors.Join(err, want.addRoutes())
+	return repaired, errors.Join(err, settingErr, want.addRoutes())
 }
 
 func (n *network) load(ctx context.Context, begin string, r Rules, trial time.Duration) error {
@@ -171,9 +172,11 @@ func clean(ctx context.Context, n netns.Namespace) error {
 			return err
 		}
 		deleteSavedStandby()
-		routes := removeRoutes()
-		_, err := nft(ctx, dropTable)
-		return errors.Join(routes, err)
+		return withoutMarkedSockets(func() error {
+			routes := removeRoutes()
+			_, err := nft(ctx, dropTable)
+			return errors.Join(routes, err)
+		})
 	})
 	if errors.Is(err, netns.ErrGone) {
 		return nil

@@ -43,16 +43,15 @@ func (r Rules) preserved() []netip.AddrPort {
 // swapAddresses writes the chains that swap the source and destination of the connections made by dial.Dialer.AsCaller. Only trusted
 // users get the swap, because it lets them choose the address that the application sees.
 func (s *script) swapAddresses() {
-	apps, trusted := s.preserved(), list(s.Trusted)
-	if len(apps) == 0 {
+	apps, families, trusted := s.preserved(), s.swapFamilies(), list(s.Trusted)
+	if len(apps)+len(families) == 0 {
 		return
 	}
 	opening := func(app netip.AddrPort) string {
 		return fmt.Sprintf("%s saddr %s tcp dport %d %s", ip(app.Addr()), app.Addr(), app.Port(), opens)
 	}
 	s.chain("swap_destination", "nat hook output priority -115", func() { // before capture: the caller may be a listed instance
-		// Ordinary connections to these addresses also have a loopback source.
-		s.addresses("%s daddr %s accept", append([]netip.Prefix{parsePrefix("127.0.0.0/8"), parsePrefix("::1/128")}, s.Ranges...))
+		s.addresses("%s daddr %s accept", s.unswapped())
 		for _, c := range s.Callers {
 			if c.Cgroup != "" { // most containers run as root
 				s.rule("%saccept", s.match(c.Match))
@@ -61,10 +60,16 @@ func (s *script) swapAddresses() {
 		for _, app := range apps {
 			s.rule("%s meta skuid %s dnat %s to %s", opening(app), trusted, ip(app.Addr()), app.Addr())
 		}
+		for _, swap := range s.swaps() {
+			s.rule("%s meta skuid %s dnat %s to %s", opening(swap.entrance()), trusted, ip(swap.Address), swap.target())
+		}
 	})
 	s.chain("swap_source", "nat hook postrouting priority 85", func() {
 		for _, app := range apps {
 			s.rule("%[1]s %[2]s daddr %[3]s ct status dnat meta skuid %[4]s snat %[2]s to ct original %[2]s daddr", opening(app), ip(app.Addr()), app.Addr(), trusted)
+		}
+		for _, f := range families {
+			s.rule("%[1]s ct status dnat meta skuid %[3]s snat %[2]s to ct original %[2]s daddr", f.opening(), f.ip, trusted)
 		}
 	})
 	// The kernel can keep a translation after its connection was reset, and would apply it to any user's socket with the same ports.
@@ -72,5 +77,15 @@ func (s *script) swapAddresses() {
 		for _, app := range apps {
 			s.rule("%s %s daddr %s ct status snat meta skuid != %s drop", opening(app), ip(app.Addr()), app.Addr(), trusted)
 		}
+		for _, f := range families {
+			s.rule("%s ct status snat meta skuid != %s drop", f.opening(), trusted)
+			s.rule("%s ct status dnat fib daddr type != local goto refuse", f.opening()) // a floating address that is elsewhere
+		}
 	})
+	s.markSwapped(families)
+}
+
+// unswapped returns the destinations to which ordinary connections also have a loopback source.
+func (r Rules) unswapped() []netip.Prefix {
+	return append([]netip.Prefix{parsePrefix("127.0.0.0/8"), parsePrefix("::1/128")}, r.Ranges...)
 }

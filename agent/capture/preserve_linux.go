@@ -13,8 +13,11 @@ import (
 // swapRouting returns the routes and rules that keep both directions of a swapped connection on the loopback interface. The kernel
 // routes a packet before it is translated, when it still has a loopback source and the caller's address as its destination.
 func (r Rules) swapRouting() (routes []netlink.Route, rules []*netlink.Rule) {
+	routes, rules = r.markRouting()
+	preserved := r.preserved()
+
 	var sources []netip.Addr
-	for _, app := range r.preserved() {
+	for _, app := range r.entrances() {
 		a := app.Addr()
 		newRule := func() *netlink.Rule {
 			rule := netlink.NewRule()
@@ -26,19 +29,27 @@ func (r Rules) swapRouting() (routes []netlink.Route, rules []*netlink.Rule) {
 		if !slices.Contains(sources, a) {
 			sources = append(sources, a)
 			newRule().OifName = "lo" // the proxy's sockets
-			routes = append(routes, netlink.Route{
-				Table: swapTable, Type: unix.RTN_UNICAST, Protocol: routeProtocol, Dst: ipNet(netip.PrefixFrom(a, 0).Masked()), LinkIndex: loopbackLink, Src: loopback(a).AsSlice(),
-			})
+			routes = append(routes, loopbackRoute(a, swapTable, unix.RTN_UNICAST))
 		}
-		replies := newRule()
-		replies.IPProto, replies.Sport = unix.IPPROTO_TCP, netlink.NewRulePortRange(app.Port(), app.Port())
+		if slices.Contains(preserved, app) { // the others' replies are marked
+			replies := newRule()
+			replies.IPProto, replies.Sport = unix.IPPROTO_TCP, netlink.NewRulePortRange(app.Port(), app.Port())
+		}
 	}
 	return routes, rules
 }
 
+// loopbackRoute returns a default route to the loopback interface.
+func loopbackRoute(family netip.Addr, table, kind int) netlink.Route {
+	return netlink.Route{
+		Table: table, Type: kind, Protocol: routeProtocol,
+		Dst: ipNet(netip.PrefixFrom(family, 0).Masked()), LinkIndex: loopbackLink, Src: loopback(family).AsSlice(),
+	}
+}
+
 // pruneSwapRules removes the routing rules of ports that no longer preserve the caller's address. The route has no effect without them.
 func (r Rules) pruneSwapRules() error {
-	key := func(rule *netlink.Rule) string { return fmt.Sprint(rule.Src, rule.Sport) }
+	key := func(rule *netlink.Rule) string { return fmt.Sprint(rule.Src, rule.Sport, rule.Mark) }
 	wanted := map[string]bool{}
 	_, rules := r.swapRouting()
 	for _, rule := range rules {

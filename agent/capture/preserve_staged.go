@@ -1,8 +1,10 @@
 package capture
 
 import (
+	"cmp"
 	"context"
 	"net/netip"
+	"reflect"
 	"slices"
 	"time"
 
@@ -85,22 +87,31 @@ func (r *swapRetention) extend(next, last *Rules, now time.Time) {
 	before := r.nextCheck
 	r.nextCheck = map[netip.AddrPort]time.Time{}
 
-	for _, app := range last.Preserved {
-		if slices.Contains(next.Preserved, app) {
-			continue
-		}
-
-		due, retained := before[app]
+	retain := func(entrance netip.AddrPort) bool {
+		due, retained := before[entrance]
 		if !now.Before(due) {
-			if retained && !last.hasSwappedConnections(app) {
-				continue
+			if retained && !last.hasSwappedConnections(entrance) {
+				return false
 			}
 
 			due = now.Add(retentionInterval)
 		}
 
-		r.nextCheck[app] = due
-		next.Preserved = append(next.Preserved, app)
+		r.nextCheck[entrance] = due
+
+		return true
+	}
+
+	for _, app := range last.Preserved {
+		if !slices.Contains(next.Preserved, app) && retain(app) {
+			next.Preserved = append(next.Preserved, app)
+		}
+	}
+
+	for _, swap := range last.Dialed.Swaps {
+		if !slices.ContainsFunc(next.Dialed.Swaps, swap.sameTarget) && retain(swap.entrance()) {
+			next.Dialed.Swaps = append(next.Dialed.Swaps, swap)
+		}
 	}
 }
 
@@ -118,14 +129,14 @@ func (r Rules) hasSwappedConnections(apps ...netip.AddrPort) bool {
 
 // drainSwapped waits briefly until no connection needs the swap rules. loaded may be nil.
 func drainSwapped(ctx context.Context, loaded *Rules) {
-	if loaded == nil || len(loaded.Preserved) == 0 {
+	if loaded == nil || len(loaded.entrances()) == 0 {
 		return
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, swapDrainTimeout)
 	defer cancel()
 
-	for loaded.hasSwappedConnections(loaded.Preserved...) {
+	for loaded.hasSwappedConnections(loaded.entrances()...) {
 		if !retry.Sleep(ctx, swapDrainInterval) {
 			return
 		}
@@ -150,7 +161,12 @@ func (m *Manager) WantsSwap(app netip.AddrPort) bool {
 // setLoaded publishes the host's rules in the kernel, which may be nil.
 func (m *Manager) setLoaded(loaded *Rules) {
 	before := m.loaded.Swap(loaded)
-	if before != loaded && !slices.Equal(swappedPorts(before), swappedPorts(loaded)) {
+	if before == loaded {
+		return
+	}
+
+	sameDialed := reflect.DeepEqual(cmp.Or(before, &Rules{}).Dialed, cmp.Or(loaded, &Rules{}).Dialed)
+	if !sameDialed || !slices.Equal(swappedPorts(before), swappedPorts(loaded)) {
 		m.changed.Announce()
 	}
 }
@@ -165,7 +181,11 @@ func swappedPorts(r *Rules) []string {
 		all = append(all, app.String())
 	}
 
+	for _, swap := range r.swaps() {
+		all = append(all, swap.Local.String())
+	}
+
 	slices.Sort(all)
 
-	return all
+	return slices.Compact(all)
 }

@@ -61,6 +61,7 @@ func Preview(ctx context.Context, in Inputs, current []*Rules) (Plan, error) {
 		before[r.Network.Name()] = r
 	}
 	d.assignPorts(before, 0, nil)
+	d.networks[""].settleDialed(before[""], "")
 	plan := Plan{Status: Status{Mode: Off, Problems: d.problems}, ExcludedPorts: d.excluded}
 	plan.Addresses, plan.Routed = d.Instances, in.Stages.Routed
 	if err := d.networks[""].checkServers(ctx, in.Servers); err != nil {

@@ -106,7 +106,7 @@ func removeRoutes() error {
 	}
 	routes, err := netlink.RouteListFiltered(netlink.FAMILY_ALL, &netlink.Route{Protocol: routeProtocol}, netlink.RT_FILTER_PROTOCOL|netlink.RT_FILTER_TABLE)
 	for _, r := range routes {
-		if r.Table == routeTable || r.Table == datagramTable || r.Table == swapTable {
+		if r.Table == routeTable || r.Table == datagramTable || r.Table == swapTable || r.Table == swapLocalTable {
 			errs = append(errs, netlink.RouteDel(&netlink.Route{Table: r.Table, Type: r.Type, Protocol: routeProtocol, Dst: r.Dst, Scope: r.Scope}))
 		}
 	}

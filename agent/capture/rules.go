@@ -28,6 +28,8 @@ type Rules struct {
 	Protected []Protected `json:"protected,omitempty"`
 	// Preserved are the loopback addresses of the application ports that can see their callers' addresses.
 	Preserved []netip.AddrPort `json:"preserved,omitempty"`
+	// Dialed is zero unless an adoption has set preserve_dialed_address. Only the host's rules have it.
+	Dialed DialedRules `json:"dialed,omitzero"`
 	// Closed are the TCP ports in Protected that an adoption stage has closed.
 	Closed []uint16 `json:"closed,omitempty"`
 	// Adoptable lists the accepted ports of all networks. Only the host's rules have it.

@@ -17,6 +17,8 @@ type Stages struct {
 	// Enforced addresses are redirected for all callers, and Routed addresses for one service.
 	Enforced []netip.AddrPort
 	Routed   map[catalog.Name][]netip.AddrPort
+	// Dialed has the addresses of this host's services whose adoptions set preserve_dialed_address.
+	Dialed map[catalog.Name][]catalog.AdoptedAddress
 }
 
 // LocalStage is the stage of a service on this host.

@@ -48,9 +48,13 @@ func newReloadRig(t *testing.T) *reloadRig {
 	r.must(netlink.LinkSetUp(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: loopbackLink}}))
 
 	r.rules = &Rules{
-		Ranges:            []netip.Prefix{parsePrefix("240.0.0.0/4"), parsePrefix("fd00:1::/96")},
-		Callers:           []Caller{{Port: 15100, EgressPorts: []uint16{443, 8443}}},
-		Protected:         []Protected{{Transport: "tcp", Port: 5432, Permissive: time.Unix(1e9, 0)}},
+		Ranges:    []netip.Prefix{parsePrefix("240.0.0.0/4"), parsePrefix("fd00:1::/96")},
+		Callers:   []Caller{{Port: 15100, EgressPorts: []uint16{443, 8443}}},
+		Protected: []Protected{{Transport: "tcp", Port: 5432, Permissive: time.Unix(1e9, 0)}},
+		Dialed: DialedRules{Swaps: []Swap{
+			{Local: netip.MustParseAddrPort("127.0.0.1:6379"), Address: netip.MustParseAddr("192.0.2.9"), Selector: 61000},
+			{Local: netip.MustParseAddrPort("127.0.0.1:6379"), Address: netip.MustParseAddr("2001:db8::9"), Selector: 61001},
+		}},
 		Preserved:         []netip.AddrPort{netip.MustParseAddrPort("127.0.0.1:6379"), netip.MustParseAddrPort("[::1]:6379")},
 		Trusted:           []uint32{0, 99},
 		ExcludedAddresses: []netip.Prefix{parsePrefix("10.0.0.0/8"), parsePrefix("11.0.0.0/8")},

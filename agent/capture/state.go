@@ -90,7 +90,7 @@ func (s state) undo(ctx context.Context, dir statedir.Dir) error {
 	if s.Mode = Off; s.Networks[""] != nil {
 		_ = s.write(dir) // lets the next process finish the job if this one is killed
 	}
-	errs := []error{clean(ctx, netns.Namespace{})}
+	errs := []error{clean(ctx, netns.Namespace{}), Rules{}.keepMarkSetting(s.Networks[""])}
 	for _, r := range s.Networks {
 		if !r.host() {
 			errs = append(errs, clean(ctx, r.Network))

@@ -44,7 +44,7 @@ func (inc *Incremental) Build(in Inputs) (proxy.Config, []Problem) {
 
 	settings := local
 	settings.Definitions, settings.Places, settings.Departed = nil, nil, nil
-	settings.SwappedPorts, settings.Routed = nil, nil
+	settings.SwappedPorts, settings.Dialed, settings.Routed = nil, nil, nil
 	settings.Uses, settings.Captured, settings.Adopted = nil, nil, nil
 
 	first := inc.graph == nil || !reflect.DeepEqual(settings, inc.graph.settings)

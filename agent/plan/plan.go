@@ -63,6 +63,8 @@ type Inputs struct {
 	NoCallerAddress bool
 	// SwappedPorts is as in proxy.Config.
 	SwappedPorts []string
+	// Dialed has the values of proxy.Inbound.Dialed, by server name.
+	Dialed map[string]*proxy.DialedAddresses
 	// NoParentProxy is set if that proxy doesn't support the proxy field of egress rules.
 	NoParentProxy bool
 	// Places describe where the instances run, keyed by "namespace/service/id".

@@ -22,6 +22,7 @@ func markStaged(b *builder, d catalog.Definition, in *proxy.Inbound) {
 
 	// An unreadable adoption designates no gateway, but must not make callers look like localhost.
 	in.Staged = true
+	in.Dialed = b.in.Dialed[in.ServerName]
 
 	var adoption catalog.Adoption
 	if json.Unmarshal(data, &adoption) != nil {

@@ -96,6 +96,9 @@ func (p *planner) readInputs(services *source.Snapshot) {
 	in.Bundle = p.revoked.addTo(in.Bundle, in.View)
 	in.Places, in.Uses = m.cfg.Places(services), m.cfg.Uses(services)
 	in.Captured, in.Listing = m.captured(), m.cfg.Listing(in.View)
+	if m.cfg.Dialed != nil { // first, so that a selector's port is always among the swapped ones
+		in.Dialed = m.cfg.Dialed()
+	}
 	in.SwappedPorts = m.swappedPorts()
 	if m.cfg.Stages != nil {
 		state := m.cfg.Stages.State()

@@ -75,6 +75,8 @@ type Config struct {
 	CaptureRules func() []*capture.Rules
 	// SwappedPorts returns the value of proxy.Config.SwappedPorts. It may be nil.
 	SwappedPorts func() []string
+	// Dialed returns the value of plan.Inputs.Dialed. It may be nil.
+	Dialed func() map[string]*proxy.DialedAddresses
 	// Stages is nil on a host that ignores adoption stages.
 	Stages *stages.Tracker
 	// Offline reports whether the agent has no connection to a server. It may be nil.

@@ -122,4 +122,12 @@ type Port struct {
 	Excluded string `json:"excluded,omitempty"`
 	// NoCallerAddress explains why the application can't see its callers' addresses, if that is so.
 	NoCallerAddress string `json:"no_caller_address,omitempty"`
+	// Dialed is nil unless the adoption's preserve_dialed_address affects the port, or would if it were set.
+	Dialed *DialedSupport `json:"dialed,omitempty"`
+}
+
+// DialedSupport describes what an application can't see even with preserve_dialed_address. Each field is a reason, or empty.
+type DialedSupport struct {
+	NoDialedAddress string `json:"no_dialed_address,omitempty"`
+	NoCallerAddress string `json:"no_caller_address,omitempty"`
 }

@@ -46,7 +46,7 @@ func (c *connection) dialApp(ctx context.Context, d *appdial.Dialer, in *inbound
 	case app.Relay != nil:
 		return app.Relay.Dial(ctx, c.source, "")
 	case app.Callers != nil: // here and below, the port can't also have proxy_protocol, so there is no greeting
-		conn, err = d.DialFrom(ctx, in.stagedSource(c, c.origin, nil), app.Callers.Address)
+		conn, err = d.DialFrom(ctx, in.stagedSource(c, c.origin, nil))
 	case in.PreserveCallerAddress:
 		conn, err = d.DialAs(ctx, c.origin, &in.Inbound)
 	default:

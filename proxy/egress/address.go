@@ -76,10 +76,15 @@ type LocalAddresses struct {
 }
 
 // Addresses returns the host's addresses. The caller must not modify the slice.
-func (o *LocalAddresses) Addresses() ([]netip.Addr, error) {
+func (o *LocalAddresses) Addresses() ([]netip.Addr, error) { return o.within(time.Second) }
+
+// Recent is like Addresses, but its result is at most 20 ms old.
+func (o *LocalAddresses) Recent() ([]netip.Addr, error) { return o.within(20 * time.Millisecond) }
+
+func (o *LocalAddresses) within(maxAge time.Duration) ([]netip.Addr, error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if time.Since(o.asked) < time.Second {
+	if time.Since(o.asked) < maxAge {
 		return o.all, nil
 	}
 	found, err := net.InterfaceAddrs()

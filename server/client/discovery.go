@@ -67,6 +67,8 @@ type DiscoveredPort struct {
 	Excluded string `json:"excluded,omitempty"`
 	// NoCallerAddress explains why the application can't see its callers' addresses, if that is so.
 	NoCallerAddress string `json:"no_caller_address,omitempty"`
+	// Dialed is nil unless the adoption's preserve_dialed_address affects the port, or would if it were set.
+	Dialed *DialedSupport `json:"dialed,omitempty"`
 }
 
 // A DirectCall summarizes the TCP connections from one caller to one address that bypass the mesh.
@@ -135,4 +137,10 @@ func (c *Client) Discovery(ctx context.Context, service string, options ...Disco
 	}
 
 	return do[Discovery](ctx, c, http.MethodGet, "/v1/discovery?"+query.Encode(), nil)
+}
+
+// DialedSupport describes what an application can't see even with preserve_dialed_address. Each field is a reason, or empty.
+type DialedSupport struct {
+	NoDialedAddress string `json:"no_dialed_address,omitempty"`
+	NoCallerAddress string `json:"no_caller_address,omitempty"`
 }

@@ -31,6 +31,8 @@ type socket struct {
 	local, remote netip.AddrPort
 	user          uint32
 	cgroup        uint32 // a capture.CgroupHash, or 0
+	// swapped is set for an application's end of a mesh call, which has the addresses of a direct connection.
+	swapped bool
 }
 
 // scanListeners reads the host's addresses and its listening TCP sockets.
@@ -141,6 +143,10 @@ func (s *openScan) add(a attempt) {
 }
 
 func (s *openScan) addHostSocket(socket socket) {
+	if socket.swapped {
+		return
+	}
+
 	if s.host.listensOn(socket.local) {
 		// A local caller has a socket of its own. A loopback address has a remote peer only if the proxy preserves its address.
 		if !s.host.isLocal(socket.remote.Addr()) && !socket.local.Addr().IsLoopback() && !s.host.isContainer(socket.remote.Addr()) {

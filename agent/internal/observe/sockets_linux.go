@@ -17,6 +17,7 @@ import (
 const (
 	diagRequestSize = 56
 	diagMessageSize = 72
+	diagMark        = 15
 	diagCgroupID    = 21
 
 	stateEstablished = 1
@@ -81,6 +82,9 @@ func parseSocket(message []byte) socket {
 	if len(id) == 8 {
 		parsed.cgroup = capture.CgroupHash(binary.NativeEndian.Uint64(id))
 	}
+
+	mark := attribute(message, diagMessageSize, diagMark)
+	parsed.swapped = len(mark) == 4 && binary.NativeEndian.Uint32(mark) == capture.SwapMark
 
 	return parsed
 }

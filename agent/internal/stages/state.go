@@ -44,6 +44,8 @@ type State struct {
 	Local map[catalog.Name]Local `json:"local,omitempty"`
 	// Routed has the local services that are routed, with a zero time, or recently were, with the end of their drainTime.
 	Routed map[catalog.Name]time.Time `json:"routed,omitempty"`
+	// Dialed is as in capture.Stages.
+	Dialed map[catalog.Name][]catalog.AdoptedAddress `json:"dialed,omitempty"`
 	// Redirects are sorted by address.
 	Redirects []Redirect `json:"redirects,omitempty"`
 	// Sources are the services whose view.Matched topics the host needs.
@@ -103,6 +105,7 @@ func (s State) Next(in Inputs) (State, Progress) {
 	}
 
 	next.Routed = st.routed(s.Routed, next.Local)
+	next.Dialed = st.dialed(s, next)
 
 	// A host that has lost its view keeps what it had.
 	next.Sources, next.Redirects = s.Sources, s.Redirects
@@ -185,11 +188,12 @@ func (st *step) elapsed(deadline *time.Time, wait time.Duration) bool {
 
 // Kernel returns what the state requires of the capture rules.
 func (s State) Kernel() capture.Stages {
-	if len(s.Local)+len(s.Redirects) == 0 {
+	if len(s.Local)+len(s.Redirects)+len(s.Dialed) == 0 {
 		return capture.Stages{}
 	}
 
 	kernel := capture.Stages{Local: map[catalog.Name]capture.LocalStage{}, Routed: map[catalog.Name][]netip.AddrPort{}}
+	kernel.Dialed = s.Dialed
 
 	for service, local := range s.Local {
 		kernel.Local[service] = local.LocalStage

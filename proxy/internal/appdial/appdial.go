@@ -152,6 +152,9 @@ func (d *Dialer) NewApp(in proxy.Inbound, key Key, seeds [2]string, cfg http2.Po
 	d.initPools(app, named, cfg, in.Protocol)
 	if key.staged.Address.IsValid() {
 		app.Callers = d.newCallerPools(key.staged, cfg, in.Protocol)
+		if in.Dialed != nil {
+			app.Callers.dialed = &dialedPort{stagedPort: key.staged, DialedAddresses: *in.Dialed, host: d}
+		}
 	}
 	return app
 }

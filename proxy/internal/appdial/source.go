@@ -52,18 +52,38 @@ func (o Origin) TrustedAddress(designated bool) netip.Addr {
 	}
 }
 
-// Source is the source of a connection to an application. Only calls with equal values may share a connection.
+// Source holds the addresses of a connection to an application. Only calls with equal values may share a connection.
 type Source struct {
 	// caller is the real address, and shown is the one that the application sees.
 	caller, shown netip.Addr
+	// app is the address at which the application accepts the connection.
+	app netip.AddrPort
+	// selector is as in proxy.DialedAddresses. It is 0 unless a swapped connection goes to a real address.
+	selector uint16
 	// Swapped is set if the connection needs the kernel's rules.
 	Swapped bool
+}
+
+// entrance returns the address that the kernel's rules translate into the application's.
+func (s Source) entrance() netip.AddrPort {
+	switch {
+	case s.selector == 0:
+		return s.app
+	case s.app.Addr().Is4():
+		return netip.AddrPortFrom(netip.AddrFrom4([4]byte{127, 0, 0, 1}), s.selector)
+	default:
+		return netip.AddrPortFrom(netip.IPv6Loopback(), s.selector)
+	}
 }
 
 // stagedPort is an application's port to which an adoption stage applies. The zero value stands for any other port.
 type stagedPort struct {
 	Address netip.AddrPort
 	canSwap bool
+	// mustSwap is set by preserve_caller_address, which allows no fallback.
+	mustSwap bool
+	// dialedKey identifies the value of proxy.Inbound.Dialed.
+	dialedKey string
 }
 
 func newStagedPort(in proxy.Inbound, swappedPorts []string) stagedPort {
@@ -73,17 +93,23 @@ func newStagedPort(in proxy.Inbound, swappedPorts []string) stagedPort {
 	}
 
 	address, err := netip.ParseAddrPort(in.Local)
-	if err != nil || !address.Addr().IsLoopback() {
+	if err != nil || !address.Addr().IsLoopback() && in.Dialed == nil {
 		return stagedPort{}
 	}
 
-	return stagedPort{
-		Address: netip.AddrPortFrom(address.Addr().Unmap().WithZone(""), address.Port()),
-		canSwap: in.PreserveCallerAddress || slices.Contains(swappedPorts, in.Local), // the setting allows no fallback
+	port := stagedPort{
+		Address:  netip.AddrPortFrom(address.Addr().Unmap().WithZone(""), address.Port()),
+		canSwap:  in.PreserveCallerAddress || slices.Contains(swappedPorts, in.Local),
+		mustSwap: in.PreserveCallerAddress,
 	}
+	if in.Dialed != nil {
+		port.dialedKey = fmt.Sprint(*in.Dialed)
+	}
+
+	return port
 }
 
-// Source chooses the source address for a call.
+// Source chooses the source address for a call to the port's loopback address.
 func (p stagedPort) Source(from Origin, designated bool) Source {
 	app := p.Address.Addr()
 	caller := from.TrustedAddress(designated)
@@ -100,22 +126,27 @@ func (p stagedPort) Source(from Origin, designated bool) Source {
 		shown = p.placeholder()
 	}
 
-	return Source{caller: caller, shown: shown, Swapped: shown != from.Local && !shown.IsLoopback()}
+	return Source{caller: caller, shown: shown, app: p.Address, Swapped: shown != from.Local && !shown.IsLoopback()}
 }
 
 func (p stagedPort) placeholder() netip.Addr {
-	isIPv4 := p.Address.Addr().Is4()
-
 	switch {
-	case p.canSwap && isIPv4:
-		return placeholderIPv4
 	case p.canSwap:
-		return placeholderIPv6
-	case isIPv4:
+		return placeholderFor(p.Address.Addr())
+	case p.Address.Addr().Is4():
 		return placeholderLocal
 	default:
 		return netip.IPv6Loopback() // IPv6 has no other loopback address
 	}
+}
+
+// placeholderFor returns the placeholder in the IP family of app.
+func placeholderFor(app netip.Addr) netip.Addr {
+	if app.Is4() {
+		return placeholderIPv4
+	}
+
+	return placeholderIPv6
 }
 
 // ParseRelayed parses the value of l7.FieldClient.
@@ -143,22 +174,22 @@ func (d *Dialer) DialAs(ctx context.Context, from Origin, in *proxy.Inbound) (ne
 		return nil, fmt.Errorf("cannot preserve the caller's address %s on a connection to %s: set the service's address to a loopback address of the same IP family", caller, app)
 	}
 
-	return d.DialFrom(ctx, Source{shown: caller, Swapped: !caller.IsLoopback() && caller != from.Local}, app)
+	return d.DialFrom(ctx, Source{shown: caller, app: app, Swapped: !caller.IsLoopback() && caller != from.Local})
 }
 
-// DialFrom connects to an application on a loopback address. The connection implements sock.Duplex.
-func (d *Dialer) DialFrom(ctx context.Context, source Source, app netip.AddrPort) (net.Conn, error) {
+// DialFrom connects to an application on this host. The connection implements sock.Duplex.
+func (d *Dialer) DialFrom(ctx context.Context, source Source) (net.Conn, error) {
 	connect := (*dial.Dialer).From
 	if source.Swapped {
 		connect = (*dial.Dialer).AsCaller
 	}
 
-	tc, err := connect(d.TCP, ctx, source.shown, app)
+	tc, err := connect(d.TCP, ctx, source.shown, source.entrance())
 	switch {
 	case err == nil:
 		return sock.New(tc), nil
 	case source.Swapped:
-		return nil, fmt.Errorf("cannot connect to %s as %s (check that the application is listening and that traffic capture is on): %w", app, source.shown, err)
+		return nil, fmt.Errorf("cannot connect to %s as %s (check that the application is listening and that traffic capture is on): %w", source.app, source.shown, err)
 	default:
 		return nil, err
 	}
@@ -175,7 +206,8 @@ const (
 // CallerPools holds a staged port's HTTP connections, separately for each caller address. It is safe for concurrent use.
 type CallerPools struct {
 	stagedPort
-	build func(Source) httppool.Pools
+	dialed *dialedPort // nil unless the adoption preserves dialed addresses
+	build  func(Source) httppool.Pools
 
 	mu       sync.Mutex
 	bySource map[Source]*list.Element
@@ -197,11 +229,22 @@ func poolIn(element *list.Element) *callerPool {
 func (d *Dialer) newCallerPools(port stagedPort, cfg http2.PoolConfig, protocol catalog.Protocol) *CallerPools {
 	build := func(source Source) httppool.Pools {
 		return httppool.New(cfg, protocol, func(ctx context.Context, _ httppool.Version) (net.Conn, error) {
-			return d.DialFrom(ctx, source, port.Address)
+			return d.DialFrom(ctx, source)
 		})
 	}
 
 	return &CallerPools{stagedPort: port, build: build, bySource: map[Source]*list.Element{}}
+}
+
+// Source chooses the addresses for a call. designated is set if the caller may relay its clients' addresses.
+func (p *CallerPools) Source(from Origin, designated bool) Source {
+	if p.dialed != nil {
+		if source, ok := p.dialed.source(from, designated); ok {
+			return source
+		}
+	}
+
+	return p.stagedPort.Source(from, designated)
 }
 
 // Get returns the pools of a source. It may evict another source's, whose requests in progress finish normally.

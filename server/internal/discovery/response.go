@@ -145,6 +145,10 @@ func cleanInstance(instance *observation.Instance) bool {
 	instance.Ports = cleanList(instance.Ports, maxEntries, func(p *observation.Port) bool {
 		p.Excluded = cleanText(p.Excluded)
 		p.NoCallerAddress = cleanText(p.NoCallerAddress)
+		if p.Dialed != nil {
+			p.Dialed.NoDialedAddress = cleanText(p.Dialed.NoDialedAddress)
+			p.Dialed.NoCallerAddress = cleanText(p.Dialed.NoCallerAddress)
+		}
 		return p.Name == "" || catalog.CheckLabel(p.Name) == nil
 	})
 

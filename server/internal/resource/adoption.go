@@ -95,8 +95,9 @@ func (c adoptionChange) authorize(who acl.Identity) error {
 
 	active := c.before.Stage.AtLeast(catalog.StageRouted) || c.after.Stage.AtLeast(catalog.StageRouted)
 	changed := c.before.Stage != c.after.Stage || len(added)+len(removed) > 0 || !slices.Equal(c.before.OpenPorts, c.after.OpenPorts)
+	exposesLocalhost := c.before.PreserveDialedAddress && !c.after.PreserveDialedAddress
 
-	if active && changed {
+	if active && (changed || exposesLocalhost) {
 		request := acl.Request{Verb: acl.Write, Resource: acl.Intention, Namespace: c.service.Namespace, Name: c.service.Name}
 		if err := acl.Authorize(who, request); err != nil {
 			return fmt.Errorf("this changes who can connect to %s: %w", c.service.Short(), err)

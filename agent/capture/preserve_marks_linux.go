@@ -1,0 +1,208 @@
+package capture
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
+	"golang.org/x/sys/unix"
+)
+
+const (
+	// markSetting makes accepted TCP sockets inherit the mark of their first packet. It applies to IPv6 too.
+	markSetting     = "net.ipv4.tcp_fwmark_accept"
+	markSettingPath = "/proc/sys/net/ipv4/tcp_fwmark_accept"
+
+	// These are from include/uapi/linux/inet_diag.h.
+	diagRequestSize = 56
+	diagMessageSize = 72
+	diagMark        = 15
+)
+
+func inheritsMarks() bool {
+	value, _ := os.ReadFile(markSettingPath) // an unreadable setting counts as off
+	return strings.TrimSpace(string(value)) == "1"
+}
+
+func setInheritMarks(on bool) error {
+	if inheritsMarks() == on {
+		return nil
+	}
+
+	value := "0"
+	if on {
+		value = "1"
+	}
+
+	if err := os.WriteFile(markSettingPath, []byte(value), 0); err != nil {
+		return fmt.Errorf("set %s: %w", markSetting, err)
+	}
+
+	return nil
+}
+
+// markObstacle returns why the agent can't rely on markSetting, or "".
+func markObstacle() string {
+	file, err := os.OpenFile(markSettingPath, os.O_WRONLY, 0)
+	if err == nil {
+		_ = file.Close() // nothing was written
+	} else if !inheritsMarks() {
+		return "the agent cannot turn on the sysctl " + markSetting
+	}
+
+	if divertsMarkedPackets() {
+		return "its host has TPROXY routing rules, which the sysctl " + markSetting + " would break"
+	}
+
+	return ""
+}
+
+// divertsMarkedPackets reports whether another program delivers marked packets locally, as transparent proxies do. If its sockets
+// inherited that mark, their replies would never leave the host.
+func divertsMarkedPackets() bool {
+	rules, _ := netlink.RuleList(netlink.FAMILY_ALL) // the next check repeats an interrupted listing
+
+	return slices.ContainsFunc(rules, func(rule netlink.Rule) bool {
+		if rule.Protocol == routeProtocol || rule.Mark == 0 || rule.Invert || rule.Table == unix.RT_TABLE_MAIN || rule.Table == 0 {
+			return false
+		}
+
+		filter := &netlink.Route{Table: rule.Table, Type: unix.RTN_LOCAL}
+		routes, _ := netlink.RouteListFiltered(rule.Family, filter, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_TYPE)
+
+		return len(routes) > 0
+	})
+}
+
+// markRule returns a routing rule for the packets with SwapMark.
+func markRule(family netip.Addr, priority, table int) *netlink.Rule {
+	rule := netlink.NewRule()
+	rule.Priority, rule.Protocol, rule.Table, rule.Mark = priority, routeProtocol, table, SwapMark
+
+	rule.Family = unix.AF_INET6
+	if family.Is4() {
+		rule.Family = unix.AF_INET
+	}
+
+	return rule
+}
+
+// markRouting returns the routes and rules that keep marked packets on the loopback interface.
+func (r Rules) markRouting() (routes []netlink.Route, rules []*netlink.Rule) {
+	if !r.Dialed.Confined {
+		return nil, nil
+	}
+
+	for _, via := range r.Via() {
+		routes = append(routes, loopbackRoute(loopback(via), swapTable, unix.RTN_UNICAST))
+		rules = append(rules, markRule(via, swapPriority, swapTable))
+
+		if via.Is6() { // see the swap_route chain
+			fromProxy := markRule(via, swapPriority-1, swapLocalTable)
+			fromProxy.Src = ipNet(netip.PrefixFrom(loopback(via), via.BitLen()))
+
+			routes = append(routes, loopbackRoute(loopback(via), swapLocalTable, unix.RTN_LOCAL))
+			rules = append(rules, fromProxy)
+		}
+	}
+
+	return routes, rules
+}
+
+// withoutMarkedSockets runs remove, which removes all capture rules, and ensures that no marked socket can send a packet afterward.
+// It resets these sockets. If the kernel can't, it leaves a routing rule that discards their packets, which the next call removes.
+func withoutMarkedSockets(remove func() error) error {
+	rules, _ := netlink.RuleList(netlink.FAMILY_ALL) // remove reports the error
+
+	var discards []*netlink.Rule
+	for _, family := range []netip.Addr{netip.IPv4Unspecified(), netip.IPv6Unspecified()} {
+		discard := markRule(family, swapPriority+1, 0)
+		discard.Protocol, discard.Type = unix.RTPROT_STATIC, unix.FR_ACT_BLACKHOLE // removeRoutes must skip it
+
+		if slices.ContainsFunc(rules, func(r netlink.Rule) bool { return r.Mark == SwapMark && r.Family == discard.Family }) {
+			discards = append(discards, discard)
+		}
+	}
+
+	for _, discard := range discards {
+		if err := netlink.RuleAdd(discard); err != nil && !errors.Is(err, unix.EEXIST) {
+			return fmt.Errorf("add the ip rule that discards the replies to mesh callers: %w", err)
+		}
+	}
+
+	if err := remove(); err != nil {
+		return err
+	}
+
+	if len(discards) == 0 || !resetMarkedSockets() {
+		return nil
+	}
+
+	for _, discard := range discards {
+		if err := netlink.RuleDel(discard); err != nil && !errors.Is(err, unix.ENOENT) {
+			return fmt.Errorf("remove the ip rule that discards the replies to mesh callers: %w", err)
+		}
+	}
+
+	return nil
+}
+
+// resetMarkedSockets resets the TCP sockets that have SwapMark, and reports whether none is left. See sock_diag(7).
+func resetMarkedSockets() bool {
+	const timeWait, listen = 6, 10 // states without data
+
+	send := func(kind, flags int, body []byte) ([][]byte, error) {
+		request := nl.NewNetlinkRequest(kind, flags)
+		request.AddRawData(body)
+
+		return request.Execute(unix.NETLINK_INET_DIAG, 0)
+	}
+
+	for _, family := range []byte{unix.AF_INET, unix.AF_INET6} {
+		body := make([]byte, diagRequestSize)
+		body[0], body[1] = family, unix.IPPROTO_TCP
+		binary.NativeEndian.PutUint32(body[4:], ^uint32(1<<timeWait|1<<listen))
+
+		sockets, err := send(nl.SOCK_DIAG_BY_FAMILY, unix.NLM_F_DUMP, body)
+		if err != nil {
+			return false
+		}
+
+		for _, socket := range sockets {
+			if !hasSwapMark(socket) {
+				continue
+			}
+
+			copy(body[8:], socket[4:]) // the socket's ID
+
+			_, err := send(nl.SOCK_DESTROY, unix.NLM_F_ACK, body)
+			if err != nil && !errors.Is(err, unix.ENOENT) {
+				return false
+			}
+		}
+	}
+
+	return true
+}
+
+// hasSwapMark reports whether a struct inet_diag_msg describes a socket with SwapMark.
+func hasSwapMark(socket []byte) bool {
+	if len(socket) < diagMessageSize {
+		return false
+	}
+
+	attributes, _ := nl.ParseRouteAttr(socket[diagMessageSize:]) // the kernel wrote them
+	for _, attribute := range attributes {
+		if attribute.Attr.Type == diagMark && len(attribute.Value) == 4 {
+			return binary.NativeEndian.Uint32(attribute.Value) == SwapMark
+		}
+	}
+
+	return false
+}

@@ -1,0 +1,11 @@
+//go:build !linux
+
+package capture
+
+func inheritsMarks() bool { return false }
+
+func setInheritMarks(bool) error { return nil }
+
+func markObstacle() string { return "its host does not run Linux" }
+
+func withoutMarkedSockets(remove func() error) error { return remove() }
