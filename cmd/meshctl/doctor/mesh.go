@@ -67,6 +67,9 @@ func meshReport(ctx context.Context, api *client.Client) (report, error) {
 		return r, err
 	}
 	r.rules(rules.Items)
+	if err := r.adoptions(ctx, api); err != nil {
+		return r, err
+	}
 	r.addAlerts(activeAlerts(ctx, api))
 	return r, nil
 }

@@ -39,6 +39,8 @@ type step struct {
 	Notices []string `json:"notices,omitempty"`
 	// Regains are the denied callers that a step back lets in.
 	Regains []regainedAccess `json:"regains,omitempty"`
+	// PreserveDialedAddress is set if the step turns that setting on.
+	PreserveDialedAddress bool `json:"preserve_dialed_address,omitzero"`
 	// Breaks and Unknown block the step.
 	Breaks   []brokenCall    `json:"breaks,omitempty"`
 	Unknown  []string        `json:"unknown,omitempty"`
@@ -68,13 +70,13 @@ func (s *step) backward() bool { return !s.To.AtLeast(s.From) }
 
 // tightens reports whether the step redirects or refuses more than before. Reopening a port doesn't.
 func (s *step) tightens() bool {
-	return !s.From.AtLeast(s.To) || len(s.Addresses)+len(s.Intentions) > 0
+	return !s.From.AtLeast(s.To) || len(s.Addresses)+len(s.Intentions) > 0 || s.changesDialed()
 }
 
 func (s *step) closing() bool { return s.To == catalog.StageClosed && s.From != s.To }
 
 func (s *step) changesAdoption() bool {
-	return s.From != s.To || len(s.Addresses) > 0 || len(s.after.OpenPorts) != len(s.before.value.OpenPorts)
+	return s.From != s.To || len(s.Addresses) > 0 || s.changesDialed() || len(s.after.OpenPorts) != len(s.before.value.OpenPorts)
 }
 
 func (s *step) allows(caller catalog.Name) bool {
@@ -99,6 +101,10 @@ func (r *runner) plan(ctx context.Context, service catalog.Name, to catalog.Stag
 		if to == catalog.StageClosed && !slices.Contains(s.after.OpenPorts, port) {
 			s.after.OpenPorts = append(slices.Clip(s.after.OpenPorts), port)
 		}
+	}
+
+	if err := r.proposeDialed(ctx, s); err != nil {
+		return nil, err
 	}
 
 	if !s.backward() && !to.AtLeast(catalog.StageRouted) {
@@ -379,8 +385,9 @@ func (s *step) reviewPorts(m *mesh) {
 				s.Unknown = append(s.Unknown, "callers of UDP port "+where+" are not observed")
 			case s.To == catalog.StageClosed && slices.Contains(s.after.OpenPorts, port.Name):
 				s.warnf("Port %s stays open to direct connections", where)
-			case port.NoCallerAddress != "" && !s.closing():
-				s.warnf("Port %s will not see its callers' addresses: %s", where, port.NoCallerAddress)
+				fallthrough
+			default:
+				s.reviewDialed(m, workload.Node, port, where)
 			}
 		}
 	}

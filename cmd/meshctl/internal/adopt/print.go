@@ -135,6 +135,8 @@ func (p *printer) preview(s *step) {
 		p.warn("Regains access: %s, denied now because %s", regained.Caller, regained.Reason)
 	}
 
+	p.dialed(s)
+
 	for _, warning := range s.Warnings {
 		p.warn("%s", warning)
 	}

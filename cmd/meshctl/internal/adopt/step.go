@@ -54,7 +54,7 @@ func (r *runner) take(ctx context.Context, service catalog.Name, from, to catalo
 		return err
 	}
 
-	needsApproval := len(s.Addresses)+len(s.Intentions)+len(s.Replaced) > 0
+	needsApproval := len(s.Addresses)+len(s.Intentions)+len(s.Replaced) > 0 || s.changesDialed()
 	if needsApproval || s.closing() || r.app.DryRun {
 		if err := r.validate(ctx, writes); err != nil {
 			return err

@@ -1,0 +1,34 @@
+package doctor
+
+import (
+	"context"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/server/client"
+)
+
+// adoptions reports the adoptions whose applications receive mesh calls at localhost.
+func (r *report) adoptions(ctx context.Context, api *client.Client) error {
+	all, err := api.List(ctx, client.KindAdoption, client.Selection{})
+	if code := client.CodeOf(err); code == client.CodePermission || code == client.CodeNotFound { // older servers have no adoptions
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+
+	for _, item := range all.Items {
+		var adoption catalog.Adoption
+		if err := cli.Decode(item, &adoption, nil); err != nil {
+			return err
+		}
+
+		if adoption.Stage.AtLeast(catalog.StageRouted) && !adoption.PreserveDialedAddress {
+			r.add(client.FactWarn, "%s does not see the addresses that its mesh callers dial, which can expose a localhost-only site → meshctl adopt %[1]s --to %s",
+				adoption.Ref().Short(), adoption.Stage)
+		}
+	}
+
+	return nil
+}

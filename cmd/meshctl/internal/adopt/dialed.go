@@ -1,0 +1,96 @@
+package adopt
+
+import (
+	"context"
+	"net/netip"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+)
+
+// proposeDialed adds preserve_dialed_address to a step, if the cluster supports it. A new adoption gets it in its first step, so that
+// the destinations are ready before any caller is redirected.
+func (r *runner) proposeDialed(ctx context.Context, s *step) error {
+	if s.backward() || s.closing() || s.after.PreserveDialedAddress {
+		return nil
+	}
+
+	probe := s.before.value
+	if s.From == "" {
+		probe = s.after
+	}
+
+	probe.PreserveDialedAddress = true
+
+	spec, err := s.before.updated(probe)
+	if err != nil {
+		return err
+	}
+
+	// Older servers reject the field as invalid, and newer ones report a conflict until all nodes are upgraded.
+	err = r.validate(ctx, []write{{ref: refOf(client.KindAdoption, s.Service), spec: spec}})
+
+	switch code := client.CodeOf(err); {
+	case err == nil:
+		s.PreserveDialedAddress, s.after.PreserveDialedAddress = true, true
+	case code == client.CodePermission: // the step's other changes, if any, report it
+	case code != client.CodeInvalid && code != client.CodeConflict:
+		return err
+	case s.To != catalog.StageSeen:
+		s.warnf("Mesh calls will arrive at localhost instead of the dialed address, which can expose a localhost-only site: " +
+			"upgrade all servers and nodes, then repeat this command")
+	}
+
+	return nil
+}
+
+// changesDialed reports whether the step turns on preserve_dialed_address for an existing adoption, which needs approval.
+func (s *step) changesDialed() bool { return s.PreserveDialedAddress && s.From != "" }
+
+// reviewDialed records which addresses a port's application will not see.
+func (s *step) reviewDialed(m *mesh, node string, port client.DiscoveredPort, where string) {
+	if s.closing() {
+		return // an earlier step has reported it
+	}
+
+	noCaller := port.NoCallerAddress
+
+	if s.after.PreserveDialedAddress && port.Dialed != nil {
+		noCaller = port.Dialed.NoCallerAddress
+
+		if port.Dialed.NoDialedAddress != "" {
+			s.warnf("Port %s will receive mesh calls at localhost, which can expose a localhost-only site: %s", where, port.Dialed.NoDialedAddress)
+		} else if noCaller == "" {
+			s.reviewFamilies(m, node, port, where)
+		}
+	}
+
+	if noCaller != "" {
+		s.warnf("Port %s will not see its callers' addresses: %s", where, noCaller)
+	}
+}
+
+// reviewFamilies warns about calls to an address whose IP family differs from the mesh link's. A caller is known only by the link's
+// source address.
+func (s *step) reviewFamilies(m *mesh, node string, port client.DiscoveredPort, where string) {
+	for _, instance := range m.instances[s.Service] {
+		link, err := netip.ParseAddrPort(instance.value.MeshAddress)
+		if err != nil || instance.value.Node != node {
+			continue
+		}
+
+		for _, call := range s.calls {
+			toPort := call.Destination.Node == node && call.To.Port() == port.Port && !call.To.Addr().IsLoopback()
+			if toPort && call.Source.Node != node && call.To.Addr().Is4() != link.Addr().Is4() {
+				s.warnf("Port %s will see other addresses for remote calls to %s: the host's mesh address is in a different IP family", where, call.To)
+			}
+		}
+	}
+}
+
+func (p *printer) dialed(s *step) {
+	if s.changesDialed() {
+		p.line(" + setting    preserve_dialed_address: the application will see the dialed address instead of localhost")
+		p.line("              This needs feature level 7, which rules out a downgrade to 0.4.0")
+	}
+}
