@@ -597,6 +597,10 @@ differential: setup programs #: the same under every fault, with time limits and
 bench-pool: setup #: a connection pool that turns to bulk under a cap per flow, with and without multiplexing (root, idle machine)
 	FULL=1 $(SUITE) -v -run TestPoolTurnsToBulk ./tests/e2e/differential
 
+.PHONY: bench-connect
+bench-connect: setup programs #: what a connection to an adopted address costs (root, idle machine)
+	FULL=1 $(SUITE) -v -run TestCost ./tests/e2e/connect
+
 .PHONY: remedies
 remedies: setup-nomad programs #: follow the advice of every alert and error, including the slow scenarios (root)
 	@tests/testutil/setup/tools.sh consul windows

@@ -1,6 +1,8 @@
 package agent
 
 import (
+	"cmp"
+	"errors"
 	"net/netip"
 	"slices"
 	"time"
@@ -11,6 +13,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/observation"
+	"github.com/meshd/meshd/proxy/synhold"
 )
 
 func loadStages(h *host) *stages.Tracker {
@@ -68,6 +71,20 @@ func adoptedInstances(h *host) (all []observation.Instance) {
 	}
 
 	return all
+}
+
+// connectMode predicts what connect() to an adopted address does on this host.
+func connectMode(h *host) observation.ConnectMode {
+	gap := cmp.Or(h.leases.Unavailable(), h.leases.Gap(h.capture.Status().NoHold))
+
+	switch {
+	case gap == nil:
+		return observation.ConnectHeld
+	case errors.Is(gap, synhold.ErrNoCapability):
+		return observation.ConnectUnprivileged
+	default:
+		return observation.ConnectUnavailable
+	}
 }
 
 // refusesDirect reports whether the kernel refuses direct connections to a port, because of its stage or of protect.

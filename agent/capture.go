@@ -143,7 +143,7 @@ func (h *host) captureProblems() []catalog.Problem {
 // holdAdvice describes why SYNs aren't held, with the remedy if there is a simple one.
 func holdAdvice(gap error) string {
 	if errors.Is(gap, synhold.ErrNoCapability) {
-		return gap.Error() + " → meshd service accept"
+		return gap.Error() + " → meshd service accept, or run the Ansible role again"
 	}
 
 	return gap.Error()

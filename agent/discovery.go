@@ -111,6 +111,7 @@ func (d *discovery) inputs() observe.Inputs {
 func (d *discovery) report(ctx context.Context) observation.Report {
 	report := d.observer.Report(ctx)
 	report.Instances = adoptedInstances(d.host)
+	report.Connect = connectMode(d.host)
 
 	if report.Discovering {
 		observe.AttributeActivatedSockets(ctx, report.Listeners)

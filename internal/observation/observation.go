@@ -22,6 +22,8 @@ type Report struct {
 	Overflowed bool `json:"overflowed,omitzero"`
 	// OnlySummarized is set if Summaries account for all that was dropped. Servers that ignore them rely on Overflowed alone.
 	OnlySummarized bool `json:"only_summarized,omitzero"`
+	// Connect is empty if the agent is too old to know.
+	Connect ConnectMode `json:"connect,omitempty"`
 	// Addresses are the host's own, without loopback.
 	Addresses []netip.Addr `json:"addresses,omitempty"`
 
@@ -34,6 +36,19 @@ type Report struct {
 	Proposals []Proposal `json:"proposals,omitempty"`
 	Instances []Instance `json:"instances,omitempty"`
 }
+
+// ConnectMode says what connect() to an adopted address does on a host.
+type ConnectMode string
+
+// The modes. In all but ConnectHeld, the proxy accepts a connection before its destination has.
+const (
+	// ConnectHeld means that connect() succeeds, is refused or hangs as it would without the mesh.
+	ConnectHeld ConnectMode = "held"
+	// ConnectUnprivileged means that the agent lacks CAP_NET_RAW.
+	ConnectUnprivileged ConnectMode = "unprivileged"
+	// ConnectUnavailable stands for any other obstacle, which the host reports as a problem.
+	ConnectUnavailable ConnectMode = "unavailable"
+)
 
 // Owner identifies the workload that a socket belongs to. Unknown fields are empty.
 type Owner struct {

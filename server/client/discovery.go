@@ -27,6 +27,9 @@ type DiscoveryHost struct {
 	Observed catalog.Duration `json:"observed,omitzero"`
 	// Unknown is why the observations are incomplete, if they are: "silent", "unsupported", "disabled", "failed", "overflow" or "conflict".
 	Unknown string `json:"unknown,omitempty"`
+	// Connect is "held" if connect() to an adopted address ends there as it would without the mesh. Otherwise, it is "unprivileged",
+	// "unavailable", or empty if that isn't known.
+	Connect string `json:"connect,omitempty"`
 }
 
 // A DirectEndpoint is one end of a DirectCall. Unknown fields are empty.

@@ -83,6 +83,10 @@ func (m Machine) Accept(ctx context.Context, choices []Choice, force bool) (*Pla
 		return nil, err
 	}
 
+	if err := a.grantRawSockets(); err != nil {
+		return nil, err
+	}
+
 	// A problem with an earlier service must not fail the new ones.
 	awaited := added
 	if len(added) == 0 {

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
 )
@@ -107,6 +108,16 @@ func (g *Graph) View(reader Reader) client.Discovery {
 	return view
 }
 
+// connectMode returns the host's observation.ConnectMode, without trusting its text.
+func (h *host) connectMode() string {
+	switch mode := h.report.Connect; mode {
+	case "", observation.ConnectHeld, observation.ConnectUnprivileged:
+		return string(mode)
+	default:
+		return string(observation.ConnectUnavailable)
+	}
+}
+
 // visibleHosts merges the hidden hosts into one entry for each value of Unknown, with the shortest observation time.
 func (g *Graph) visibleHosts(reader Reader) []client.DiscoveryHost {
 	hosts := []client.DiscoveryHost{}
@@ -115,7 +126,7 @@ func (g *Graph) visibleHosts(reader Reader) []client.DiscoveryHost {
 	for _, h := range g.sortedHosts() {
 		observed := catalog.Duration(h.report.Observed)
 		if reader.Node(h.name) {
-			hosts = append(hosts, client.DiscoveryHost{Node: h.name, Observed: observed, Unknown: h.unknown})
+			hosts = append(hosts, client.DiscoveryHost{Node: h.name, Observed: observed, Unknown: h.unknown, Connect: h.connectMode()})
 			continue
 		}
 

@@ -127,6 +127,7 @@ func (r *runner) plan(ctx context.Context, service catalog.Name, to catalog.Stag
 	s.reviewEvidence(r.mesh)
 	s.reviewHosts(r.mesh)
 	s.reviewPorts(r.mesh)
+	s.reviewConnectModes(r.mesh)
 
 	startsRouting := s.From == catalog.StageSeen && len(s.after.Addresses) > 0
 	if propose && (startsRouting || len(s.Addresses) > 0) {

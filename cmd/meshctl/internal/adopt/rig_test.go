@@ -99,7 +99,7 @@ func newRig(t *testing.T) *rig {
 	call, hour := callFrom(endpoint("web", "a")), catalog.Duration(time.Hour)
 	ports := []client.DiscoveredPort{{Name: "default", Port: 3306, Addresses: []netip.AddrPort{call.To}}}
 	r.discovery = client.Discovery{
-		Hosts: []client.DiscoveryHost{{Node: "a", Observed: hour}, {Node: "b", Observed: 2 * hour}, {Node: "c", Unknown: "disabled"}},
+		Hosts: []client.DiscoveryHost{{Node: "a", Observed: hour, Connect: "held"}, {Node: "b", Observed: 2 * hour}, {Node: "c", Unknown: "disabled"}},
 		Calls: []client.DirectCall{call},
 		Workloads: []client.DiscoveredWorkload{
 			{DirectEndpoint: call.Destination, Instance: "db", Adoptable: true, Ports: ports},

@@ -1,0 +1,75 @@
+//go:build linux
+
+package synhold
+
+import (
+	"net/netip"
+	"testing"
+)
+
+func capturedSYN(from, to string) segment {
+	return segment{
+		from: netip.MustParseAddrPort(from), to: netip.MustParseAddrPort(to), seq: 1<<32 - 1, flags: flagSYN, window: 64240,
+		mss: 1460, hasScale: true, scale: 7, hasSACK: true, timestamps: true, timestamp: 12345,
+	}
+}
+
+func TestResponderSendsOnlyCapturedHandshakes(t *testing.T) {
+	r := &Responder{via: []netip.Addr{netip.MustParseAddr("250.0.0.0"), netip.MustParseAddr("fd00::")}}
+	valid, validIPv6 := capturedSYN("250.0.0.0:40000", "127.0.0.1:15001"), capturedSYN("[fd00::]:40000", "[::1]:15001")
+	withACK := valid
+	withACK.flags |= flagACK
+
+	for name, row := range map[string]struct {
+		kind   byte
+		packet []byte
+		want   segment
+	}{
+		"accept":               {requestAccept, valid.packet(), valid},
+		"accept over IPv6":     {requestAccept, validIPv6.packet(), validIPv6},
+		"refuse":               {requestRefuse, valid.packet(), segment{from: valid.to, to: valid.from, flags: flagRST | flagACK}},
+		"data is dropped":      {requestAccept, append(valid.packet(), "payload"...), valid},
+		"another host":         {requestAccept, capturedSYN("250.0.0.0:40000", "192.0.2.1:80").packet(), segment{}},
+		"another source":       {requestRefuse, capturedSYN("192.0.2.1:40000", "127.0.0.1:80").packet(), segment{}},
+		"a mapped destination": {requestAccept, capturedSYN("[fd00::]:40000", "[::ffff:127.0.0.1]:80").packet(), segment{}},
+		"not a SYN":            {requestAccept, withACK.packet(), segment{}},
+		"a truncated packet":   {requestAccept, valid.packet()[:30], segment{}},
+		"no packet at all":     {requestRefuse, nil, segment{}},
+	} {
+		got, err := r.responseTo(append([]byte{row.kind}, row.packet...))
+		if got != row.want || (err == nil) == (row.want == segment{}) {
+			t.Errorf("%s: got %+v, %v; want %+v", name, got, err, row.want)
+		}
+	}
+}
+
+func FuzzParseSegment(f *testing.F) {
+	f.Add(capturedSYN("250.0.0.0:40000", "127.0.0.1:15001").packet())
+	f.Add(capturedSYN("[fd00::]:40000", "[::1]:15001").packet())
+
+	f.Fuzz(func(t *testing.T, packet []byte) {
+		parsed, ok := parseSegment(packet)
+		if !ok {
+			return
+		}
+
+		if again, _ := parseSegment(parsed.packet()); again != parsed {
+			t.Errorf("%+v became %+v", parsed, again)
+		}
+	})
+}
+
+func FuzzParseLog(f *testing.F) {
+	message := appendAttribute(make([]byte, headersSize), attributePrefix, 'c', 0)
+	message = appendAttribute(message, attributePayload, capturedSYN("250.0.0.0:40000", "127.0.0.1:15001").packet()...)
+	message[0], message[5] = byte(len(message)), messagePacket>>8
+	f.Add(message)
+
+	f.Fuzz(func(t *testing.T, datagram []byte) {
+		parseLog(datagram, func(prefix string, packet []byte) {
+			if len(prefix)+len(packet)+headersSize > len(datagram) {
+				t.Errorf("a datagram of %d bytes has the prefix %q and a packet of %d bytes", len(datagram), prefix, len(packet))
+			}
+		})
+	})
+}
