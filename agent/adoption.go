@@ -9,6 +9,7 @@ import (
 
 	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/internal/stages"
+	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
@@ -20,6 +21,7 @@ func loadStages(h *host) *stages.Tracker {
 	return stages.Load(stages.Config{
 		Log: h.log, Dir: h.dir, View: h.view, Capture: h.capture, MaxTopics: maxTopics,
 		Definitions: h.services.Definitions, DefinitionsChanged: h.services.Changed,
+		Localhost: func() []plan.AdoptedAddress { return localhostCandidates(h) },
 		Routes: func(service catalog.Name, address netip.AddrPort) bool {
 			// An address that its node lists is captured regardless of the stage.
 			_, listed := h.topics.listing(h.view.Snapshot()).ByAddress[address]
@@ -64,6 +66,7 @@ func adoptedInstances(h *host) (all []observation.Instance) {
 			instance.Ports = append(instance.Ports, observation.Port{
 				Name: port.Name, Port: port.Port, Closed: refusesDirect(status, s, port), Dialed: dialedSupport(h, s, port),
 				Excluded: inEffect.Port(def, port.Name).Excluded, NoCallerAddress: callerAddressGap(h, s, port),
+				Localhost: workingLocalhostAddresses(h, s, port),
 			})
 		}
 

@@ -223,6 +223,7 @@ type host struct {
 	leases      *proxyhost.Leases
 	capture     *capture.Manager
 	stages      *stages.Tracker
+	policies    localPolicies
 	transparent *transparentProxy
 	telemetry   *telemetry.Service
 	problems    *problems.Reporter

@@ -145,6 +145,8 @@ type Inbound struct {
 	Dialed *DialedAddresses `json:"dialed,omitempty"`
 	// AddressRelays lists the ingress gateways whose clients' addresses are preserved instead of their own.
 	AddressRelays []spiffe.ID `json:"address_relays,omitempty"`
+	// Localhost has the routes for callers on this host that dialed a loopback address. A proxy that predates it delivers their calls at Local.
+	Localhost []LocalhostRoute `json:"localhost,omitempty"`
 	// Outside is not nil if Local is a destination outside the mesh, rather than
 	// an application of this host.
 	Outside *Outside `json:"outside,omitempty"`

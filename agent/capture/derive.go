@@ -27,6 +27,8 @@ type Inputs struct {
 	Node string
 	// Stages adds addresses, and closes ports.
 	Stages Stages
+	// Allows reports whether the intentions allow every call from a service to a named port of a local one. It may be nil.
+	Allows func(caller, service catalog.Name, port string) bool
 	// Servers are the agent's server addresses, as host:port.
 	Servers []string
 	// Ports and Users are the ports and users of the mesh's own processes.
@@ -101,6 +103,7 @@ func derive(ctx context.Context, in Inputs, f *facts) *derivation {
 		d.settle(d.networks[name])
 	}
 	d.settleUnits()
+	d.addLocalhost()
 	d.problems = append(d.problems, bypassing...)
 	return d
 }

@@ -26,7 +26,7 @@ func (r Rules) Egress(c Caller) (e proxy.CapturedEgress) {
 		return e
 	}
 	e.Ports, e.Virtual = c.EgressPorts, r.Ranges
-	for _, a := range slices.Concat(r.Instances, r.Routed[c.Service]) {
+	for _, a := range slices.Concat(r.Instances, r.Routed[c.Service], r.localhostFor(c)) {
 		if slices.Contains(e.Ports, a.Port()) {
 			e.Instances = append(e.Instances, a)
 		}

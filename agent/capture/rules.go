@@ -32,6 +32,8 @@ type Rules struct {
 	Dialed DialedRules `json:"dialed,omitzero"`
 	// Closed are the TCP ports in Protected that an adoption stage has closed.
 	Closed []uint16 `json:"closed,omitempty"`
+	// Localhost are the loopback addresses of Closed ports that are captured. Only the host's rules have them.
+	Localhost []LocalhostAddress `json:"localhost,omitempty"`
 	// Adoptable lists the accepted ports of all networks. Only the host's rules have it.
 	Adoptable []AdoptablePort `json:"adoptable,omitempty"`
 	// SSH are the ports of sshd.

@@ -47,6 +47,7 @@ func (r Rules) Script(trial time.Duration) string {
 	s.routedChain()
 	s.chain("identity", "", s.identity)
 	s.holdChains()
+	s.localhostChains()
 	s.portMapChains()
 	s.chain("datagrams", "", s.datagrams)
 	s.chain("protect", "", s.protect)
@@ -107,6 +108,7 @@ func (s *script) addresses(format string, networks []netip.Prefix) {
 
 // capture writes the chain that captures new connections. Connections that are open when capture starts are unaffected.
 func (s *script) capture() {
+	s.jumpToLocalhost()
 	s.addresses("%s daddr %s accept", s.untouched())
 	s.addresses("%s daddr %s "+opens+" goto streams", s.Ranges)
 	s.destinations("", s.Instances, "goto streams")
@@ -196,6 +198,7 @@ func (s *script) protectLocal() {
 			}
 		}
 	}
+	s.keepAllowedLocalhost()
 	s.addresses("%s daddr %s return", s.Ranges)
 	s.rule("meta skuid %s return", list(s.ExcludedUsers))
 	for _, c := range s.Callers {

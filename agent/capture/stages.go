@@ -19,6 +19,8 @@ type Stages struct {
 	Routed   map[catalog.Name][]netip.AddrPort
 	// Dialed has the addresses of this host's services whose adoptions set preserve_dialed_address.
 	Dialed map[catalog.Name][]catalog.AdoptedAddress
+	// Localhost are redirected in the host's network, if their ports are closed.
+	Localhost []LocalhostPort
 }
 
 // LocalStage is the stage of a service on this host.
@@ -154,7 +156,7 @@ func (d *derivation) openNeighbor(s source.Service, port catalog.DefinitionPort)
 func (r Rules) Redirects(c Caller, to netip.AddrPort) bool {
 	listed := slices.Contains(r.Instances, to) || slices.Contains(r.Routed[c.Service], to)
 
-	return listed && !within(r.untouched(), to.Addr())
+	return listed && !within(r.untouched(), to.Addr()) || c.Port != 0 && slices.Contains(r.localhostFor(c), to)
 }
 
 // destinations writes the rules that apply a verdict to new connections from the matching sockets to the addresses.

@@ -22,7 +22,7 @@ type Callers struct {
 // Has reports whether the set contains a service.
 func (c Callers) Has(service catalog.Name) bool { return c.All || slices.Contains(c.Services, service) }
 
-// AdoptedAddress is a real address that an adoption stage redirects, is about to redirect, or recently redirected.
+// AdoptedAddress is a real or loopback address that an adoption stage redirects, is about to redirect, or recently redirected.
 type AdoptedAddress struct {
 	Address netip.AddrPort  `json:"address"`
 	Target  view.ListedPort `json:"target"`
@@ -67,6 +67,10 @@ func adoptedCluster(b *builder, source catalog.Name, adopted AdoptedAddress) str
 	}
 
 	cluster := b.clusters[b.instance(source, adopted.Target)]
+	if adopted.Address.Addr().IsLoopback() {
+		cluster = localhostCluster(b, cluster, adopted)
+		b.clusters[cluster.Name] = cluster
+	}
 
 	// When an address moves to another cluster, the proxy closes HTTP connections after their next response, so their clients
 	// reconnect directly. TCP sessions are unaffected.

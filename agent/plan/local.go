@@ -55,6 +55,7 @@ func (b *builder) inbound(d catalog.Definition) {
 			continue
 		}
 		markStaged(b, d, &in)
+		addLocalhostRoutes(b, d, &in)
 		b.roleInbound(d, in)
 		if p.Default {
 			in.ConsulName = b.place(d).ConsulName

@@ -139,6 +139,8 @@ type Port struct {
 	NoCallerAddress string `json:"no_caller_address,omitempty"`
 	// Dialed is nil unless the adoption's preserve_dialed_address affects the port, or would if it were set.
 	Dialed *DialedSupport `json:"dialed,omitempty"`
+	// Localhost are the loopback addresses at which the host captures its own callers once the port is closed.
+	Localhost []netip.AddrPort `json:"localhost,omitempty"`
 }
 
 // DialedSupport describes what an application can't see even with preserve_dialed_address. Each field is a reason, or empty.

@@ -42,6 +42,10 @@ func (s *snapshot) eachApp(visit func(*appdial.App)) {
 // dialApp connects a TCP session to an inbound's target. greeting is sent first. The connection implements sock.Duplex.
 // If the caller's address can't be preserved, the reason is recorded in c.cause.
 func (c *connection) dialApp(ctx context.Context, d *appdial.Dialer, in *inboundRoute, greeting []byte) (conn net.Conn, err error) {
+	if local := in.localhostApp(c.origin); local != nil {
+		return d.Dial(ctx, local, 0, greeting)
+	}
+
 	switch app := in.app; {
 	case app.Relay != nil:
 		return app.Relay.Dial(ctx, c.source, "")
@@ -71,7 +75,9 @@ func (in *inboundRoute) stagedSource(c *connection, from appdial.Origin, r *requ
 // upstream returns the application's pool for a request, and whether its responses block (HTTP/1).
 func (in *inboundRoute) upstream(r *request) (up l7.Upstream, blocks bool) {
 	ps := in.app.Pools()
-	if in.app.Callers != nil {
+	if local := in.localhostApp(r.conn.origin); local != nil {
+		ps = local.Pools()
+	} else if in.app.Callers != nil {
 		ps = stagedPools(r)
 	}
 

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"crypto/tls"
 	"fmt"
+	"net/netip"
 	"reflect"
 	"sync/atomic"
 	"time"
@@ -82,6 +83,8 @@ type inboundRoute struct {
 	egressHosts *appdial.Hosts // of egress
 	leaf        *ca.Leaf       // nil if there is none
 	former      formerProtocols
+
+	localhost map[netip.Addr]*appdial.App // replaces app, by the address of the link
 }
 
 // http returns the HTTP version for an ALPN protocol (0 for TCP), and whether the port accepts that protocol. A caller must not be
@@ -230,6 +233,7 @@ func (s *snapshot) compileInbound(before *snapshot, apps *appdial.Dialer, in pro
 	return &inboundRoute{
 		Inbound: in, destination: name, policy: s.policies[name].compiled, app: app, leaf: s.leaves[in.Service],
 		traffic: s.policies[name].spec.Traffic[in.Port], former: before.inbounds[in.ServerName].remember(),
+		localhost: s.compileLocalhost(before, apps, in),
 	}
 }
 

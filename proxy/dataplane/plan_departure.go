@@ -54,6 +54,7 @@ func (s *snapshot) compileDepartures(before *snapshot, apps *appdial.Dialer) {
 		}
 		if d.accepts = d.accepts && s.canServeLate(before, &in); d.accepts {
 			in.app = s.compileApp(before, apps, in.Inbound, appdial.SeedNames(in.Inbound))
+			in.localhost = s.compileLocalhost(before, apps, in.Inbound)
 			s.inbounds[name] = &in
 		}
 	}

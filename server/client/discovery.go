@@ -72,6 +72,8 @@ type DiscoveredPort struct {
 	NoCallerAddress string `json:"no_caller_address,omitempty"`
 	// Dialed is nil unless the adoption's preserve_dialed_address affects the port, or would if it were set.
 	Dialed *DialedSupport `json:"dialed,omitempty"`
+	// Localhost are the loopback addresses at which the port's host captures its own callers once the port is closed.
+	Localhost []netip.AddrPort `json:"localhost,omitempty"`
 }
 
 // A DirectCall summarizes the TCP connections from one caller to one address that bypass the mesh.

@@ -29,6 +29,8 @@ type Inputs struct {
 	Now         time.Time
 	View        *view.Snapshot
 	Definitions []catalog.Definition
+	// Localhost are the loopback addresses of the definitions' ports that can be captured. Only Address and Target are set.
+	Localhost []plan.AdoptedAddress
 	// Loaded is set if the kernel has the rules of the previous State.
 	Loaded bool
 	// Routes reports whether the proxy can route a service's connections to an address.
@@ -48,6 +50,8 @@ type State struct {
 	Dialed map[catalog.Name][]catalog.AdoptedAddress `json:"dialed,omitempty"`
 	// Redirects are sorted by address.
 	Redirects []Redirect `json:"redirects,omitempty"`
+	// Localhost are the redirects for loopback addresses, sorted. They apply only in the host's network.
+	Localhost []Redirect `json:"localhost,omitempty"`
 	// Sources are the services whose view.Matched topics the host needs.
 	Sources []catalog.Name `json:"sources,omitempty"`
 }
@@ -113,6 +117,8 @@ func (s State) Next(in Inputs) (State, Progress) {
 		next.Sources = st.sources()
 		next.Redirects = st.redirects(s.Redirects, next.Sources)
 	}
+
+	next.Localhost = st.localhost(s.Localhost, next)
 
 	return next, st.Progress
 }
@@ -209,12 +215,18 @@ func (s State) Kernel() capture.Stages {
 		}
 	}
 
+	for _, r := range s.Localhost {
+		if r.Captured.All {
+			kernel.Localhost = append(kernel.Localhost, capture.LocalhostPort{Address: r.Address, Service: r.Target.Service, Name: r.Target.Port})
+		}
+	}
+
 	return kernel
 }
 
 // Addresses returns what the state requires of the proxy.
 func (s State) Addresses() (all []plan.AdoptedAddress) {
-	for _, r := range s.Redirects {
+	for _, r := range slices.Concat(s.Redirects, s.Localhost) {
 		all = append(all, r.AdoptedAddress)
 	}
 
@@ -228,7 +240,7 @@ func (s State) RoutedServices() []catalog.Name {
 
 // Candidates returns the destination of an adopted address, or nil.
 func (s State) Candidates(address netip.AddrPort) []view.ListedPort {
-	for _, r := range s.Redirects {
+	for _, r := range slices.Concat(s.Redirects, s.Localhost) {
 		if r.Address == address {
 			return []view.ListedPort{r.Target}
 		}

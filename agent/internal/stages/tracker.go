@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/agent/capture"
+	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
@@ -32,6 +33,8 @@ type Config struct {
 
 	Definitions        func() []catalog.Definition
 	DefinitionsChanged changes.Source
+	// Localhost is as in Inputs. It changes with the definitions.
+	Localhost func() []plan.AdoptedAddress
 	// Routes is as in Inputs, and RoutesChanged signal that its result may have changed.
 	Routes        func(catalog.Name, netip.AddrPort) bool
 	RoutesChanged []changes.Source
@@ -94,7 +97,10 @@ func (t *Tracker) Kernel() capture.Stages { return t.latest.Load().kernel }
 func (t *Tracker) Preview() capture.Stages { return t.immediate(t.State()).Kernel() }
 
 func (t *Tracker) immediate(from State) State {
-	next, _ := from.Next(Inputs{Now: time.Now(), View: t.cfg.View.Snapshot(), Definitions: t.cfg.Definitions(), Immediate: true})
+	next, _ := from.Next(Inputs{
+		Now: time.Now(), View: t.cfg.View.Snapshot(), Definitions: t.cfg.Definitions(), Localhost: t.cfg.Localhost(), Immediate: true,
+	})
+
 	return next
 }
 
@@ -185,6 +191,7 @@ func (t *Tracker) step(ctx context.Context, before *round) *round {
 		next.state, next.Progress = before.state.Next(Inputs{
 			Now: time.Now(), View: t.cfg.View.Snapshot(), Definitions: t.cfg.Definitions(), Loaded: t.loaded(before), Routes: t.cfg.Routes,
 			Postponed: *t.postponed.Load(),
+			Localhost: t.cfg.Localhost(),
 		})
 	}
 

@@ -106,7 +106,7 @@ func (h *host) addReportedInstances(s *state.Snapshot) {
 			workload.Ports = append(workload.Ports, client.DiscoveredPort{
 				Name: port.Name, Port: port.Port, UDP: declaredPort.Protocol == catalog.ProtocolUDP,
 				Closed: port.Closed, Excluded: port.Excluded, NoCallerAddress: port.NoCallerAddress,
-				Dialed: (*client.DialedSupport)(port.Dialed),
+				Dialed: (*client.DialedSupport)(port.Dialed), Localhost: port.Localhost,
 			})
 		}
 		h.workloads = append(h.workloads, workload)

@@ -149,6 +149,9 @@ func cleanInstance(instance *observation.Instance) bool {
 			p.Dialed.NoDialedAddress = cleanText(p.Dialed.NoDialedAddress)
 			p.Dialed.NoCallerAddress = cleanText(p.Dialed.NoCallerAddress)
 		}
+		p.Localhost = cleanList(p.Localhost, maxPortAddresses, func(address *netip.AddrPort) bool {
+			return address.Addr().IsLoopback() && address.Addr().Zone() == ""
+		})
 		return p.Name == "" || catalog.CheckLabel(p.Name) == nil
 	})
 
