@@ -91,7 +91,8 @@ func (h Host) applications(report observation.Report) map[catalog.Workload]*appl
 	}
 
 	for _, outbound := range report.Outbound {
-		if h.canCapture(outbound.Destination) && !slices.Contains(h.ExcludedUsers, outbound.User) {
+		capturable := h.canCapture(outbound.Destination) || h.needsIdentityAtLocalhost(outbound, report.Listeners)
+		if capturable && !slices.Contains(h.ExcludedUsers, outbound.User) {
 			find(outbound.Owner).calls = true
 		}
 	}

@@ -66,6 +66,12 @@ func TestPropose(t *testing.T) {
 			"statsd.service udp 0.0.0.0:8125",
 			"defined.service listens 0.0.0.0:7000 0.0.0.0:7001",
 		},
+		"db [5432], pooler []": {
+			"db.service listens 0.0.0.0:5432 127.0.0.1:8008",
+			"pooler.service listens 127.0.0.1:6432",
+			"pooler.service calls 127.0.0.1:5432",
+			"private.service calls 127.0.0.1:8008 127.0.0.1:6432",
+		},
 		"vhosts 10.0.0.1[80]":   {"vhosts.service listens 127.0.0.1:80 10.0.0.1:80"},
 		"postgresql [5432]":     {"postgresql@15-main.service listens 127.0.0.1:5432 10.0.0.1:5432"},
 		"mixed 10.0.0.1[80 81]": {"mixed.service listens 0.0.0.0:80 10.0.0.1:81"},

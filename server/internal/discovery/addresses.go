@@ -95,11 +95,11 @@ func (g *Graph) hostAt(from *host, ip netip.Addr) *host {
 	return g.ownerOf(ip)
 }
 
-// addPortAddresses lists the addresses at which each port is reached from other hosts.
+// addPortAddresses lists the addresses at which each port is reached from other hosts, or by other services on its own.
 func (g *Graph) addPortAddresses() {
 	called := map[netip.AddrPort]bool{}
 	for _, call := range g.calls {
-		if call.Source.Node != "" && call.Source.Node != call.Destination.Node {
+		if call.Source.Node != "" && call.Source.Node != call.Destination.Node || isBetweenLocalServices(call) {
 			called[call.To] = true
 		}
 	}

@@ -23,6 +23,10 @@ func (g *Graph) isRouted(call client.DirectCall, reached target, lastCaptured bo
 		return lastCaptured
 	}
 
+	if call.To.Addr().IsLoopback() {
+		return g.isRoutedAtLocalhost(call, reached)
+	}
+
 	destination := g.hosts[call.Destination.Node]
 	if lastCaptured && destination != nil && slices.Contains(destination.spec.IPs(), call.To.Addr()) {
 		return true

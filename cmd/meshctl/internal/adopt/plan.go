@@ -259,6 +259,7 @@ func (r *runner) proposeIntention(ctx context.Context, s *step, call client.Dire
 	source := call.Source
 	unapproved := source.Proposed && !listsByName(r.mesh.nodes[source.Node].value, source.Service)
 	_, capturable := impact.FindAddress(s.after, call.To)
+	capturable = capturable || s.closingCaptures(r.mesh, call)
 	if source.Service.IsZero() || unapproved || !capturable || s.allows(source.Service) {
 		return nil
 	}

@@ -87,6 +87,9 @@ func (r *runner) run(ctx context.Context) error {
 		if err := r.advance(ctx, service); err != nil {
 			return err
 		}
+		if err := r.awaitLocalhost(ctx, service); err != nil {
+			return err
+		}
 	}
 
 	for _, host := range r.mesh.Hosts {

@@ -123,7 +123,9 @@ func (r *runner) recheck(ctx context.Context, s *step) error {
 
 // openConnections returns the callers that closing has to wait for: they would reconnect through the mesh, but haven't yet.
 func (s *step) openConnections(m *mesh) []plannedCall {
-	return filter(s.calls, func(call plannedCall) bool { return call.after.Works() && s.cutsOpenConnections(m, call.DirectCall) })
+	return filter(s.calls, func(call plannedCall) bool {
+		return call.after.Works() && s.cutsOpenConnections(m, call.DirectCall) && !s.closingCaptures(m, call.DirectCall)
+	})
 }
 
 // awaitStage waits until a position is in effect for a service and its callers. With --force, a timeout is only a warning.

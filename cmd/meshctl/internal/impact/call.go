@@ -76,7 +76,7 @@ func PathOf(call client.DirectCall, workloads []client.DiscoveredWorkload, s Set
 		return Direct
 	}
 
-	if call.Source.Captured && s.captures(call, workload) {
+	if call.Source.Captured && (s.captures(call, workload) || CapturesLocalhost(call, workloads, s.Adoption)) {
 		switch s.Verdict {
 		case Allowed, Observed:
 			return Meshed

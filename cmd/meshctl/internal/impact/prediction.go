@@ -268,6 +268,7 @@ func (p *prediction) checkDirectCall(call client.DirectCall, workloads []client.
 		p.warnings[pair] = fmt.Sprintf("this change cuts %s (%s): %s", pair, Activity(call), after.Reason())
 	case before == Direct && after == Filtered:
 		p.warnings[pair] = fmt.Sprintf("this change may cut %s (%s): %s", pair, Activity(call), after.Reason())
+	case after == Meshed && call.To.Addr().IsLoopback(): // its direct connections survive closing
 	case call.Open > 0 && !Exempt(call) && p.after.closes(call, workloads) && !p.before.closes(call, workloads):
 		p.warnings[pair] = fmt.Sprintf("this change cuts the direct connections of %s (%s)", pair, Activity(call))
 	}

@@ -1,0 +1,84 @@
+package adopt
+
+import (
+	"context"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/server/client"
+)
+
+// Callers at localhost enter the mesh only when their port closes. Their intentions are proposed along with the others, but the wait for
+// their direct connections comes after that step instead of before it. See ADR 0100.
+
+// closingCaptures reports whether a call at localhost will need an intention once the service is closed.
+func (s *step) closingCaptures(m *mesh, call client.DirectCall) bool {
+	closed := s.after
+	closed.Stage = catalog.StageClosed
+
+	return impact.CapturesLocalhost(call, m.Workloads, closed)
+}
+
+// awaitLocalhost waits until the callers of a closed service have replaced their direct connections at localhost.
+func (r *runner) awaitLocalhost(ctx context.Context, service catalog.Name) error {
+	if r.to != catalog.StageClosed || r.mesh.stage(service) != catalog.StageClosed {
+		return nil
+	}
+
+	open, err := r.listOpenAtLocalhost(ctx, service)
+	if err != nil || len(open) == 0 {
+		return err
+	}
+
+	r.out.openConnections(open)
+	if r.app.DryRun || r.force {
+		return nil
+	}
+
+	r.out.line("   Waiting up to %s for them to end. New connections already use the mesh.", catalog.Duration(r.timeout))
+	defer r.app.Progress("Waiting for direct connections to %s to end", service.Short())()
+
+	for deadline := time.Now().Add(r.timeout); len(open) > 0; {
+		if !time.Now().Before(deadline) {
+			return r.giveUpWaiting(&step{Service: service, From: catalog.StageClosed}, open)
+		}
+		if err := pause(ctx, deadline); err != nil {
+			return err
+		}
+		if err := r.reload(ctx); err != nil {
+			return err
+		}
+
+		open, err = r.listOpenAtLocalhost(ctx, service)
+		if err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
+
+func (r *runner) listOpenAtLocalhost(ctx context.Context, service catalog.Name) ([]plannedCall, error) {
+	adoption := r.mesh.adoptions[service].value
+
+	var open []plannedCall
+
+	for _, call := range r.mesh.callsTo(service) {
+		if call.Open == 0 || !call.Source.Captured || !impact.CapturesLocalhost(call, r.mesh.Workloads, adoption) {
+			continue
+		}
+
+		verdict, err := r.verdict(ctx, call.Source.Service, service, call.Port)
+		if err != nil {
+			return nil, err
+		}
+
+		// The host has already cut the other callers' connections, although an idle one may not have noticed.
+		if verdict == impact.Allowed || verdict == impact.Observed {
+			open = append(open, plannedCall{DirectCall: call})
+		}
+	}
+
+	return open, nil
+}
