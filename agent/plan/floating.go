@@ -43,6 +43,10 @@ func withFloating(b *builder, source catalog.Name, adopted AdoptedAddress, own p
 
 // candidatesFor returns the instances that could hold an address, or nil if it is fixed.
 func candidatesFor(b *builder, source catalog.Name, adopted AdoptedAddress) []catalog.InstanceKey {
+	if adopted.Address.Addr().IsLoopback() { // every host has its own
+		return nil
+	}
+
 	target := adopted.Target
 	from := records{view: b.view, topic: view.Upstream(source, target.Service)}
 
