@@ -55,16 +55,20 @@ func localhostCandidates(h *host) (all []plan.AdoptedAddress) {
 
 // workingLocalhostAddresses returns the localhostAddresses that a preview may rely on.
 func workingLocalhostAddresses(h *host, s source.Service, port catalog.DefinitionPort) []netip.AddrPort {
-	olderProxy := slices.ContainsFunc(h.feed.Status(), func(p feed.ProxyStatus) bool {
-		return p.State == feed.Active && p.FeatureLevel < localhostRoutesLevel
-	})
-
-	// An older proxy delivers every call at the definition's address.
-	if olderProxy && s.Definition.WithDefaults().Address != catalog.DefaultAddress {
+	if !proxyServesLocalhost(h, s.Definition) {
 		return nil
 	}
 
 	return localhostAddresses(h.services.Snapshot(), s, port)
+}
+
+// proxyServesLocalhost reports whether calls at localhost stay there. An older proxy delivers them at the definition's address.
+func proxyServesLocalhost(h *host, def catalog.Definition) bool {
+	olderProxy := slices.ContainsFunc(h.feed.Status(), func(p feed.ProxyStatus) bool {
+		return p.State == feed.Active && p.FeatureLevel < localhostRoutesLevel
+	})
+
+	return !olderProxy || def.WithDefaults().Address == catalog.DefaultAddress
 }
 
 // localPolicies evaluates the intentions of the host's own services for the capture rules, which are derived every second. The zero

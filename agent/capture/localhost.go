@@ -62,6 +62,9 @@ func (d *derivation) addLocalhost() {
 		}
 
 		host.Localhost = append(host.Localhost, address)
+		if len(host.Callers) > 0 {
+			host.Held = append(host.Held, port.Address)
+		}
 	}
 }
 

@@ -111,6 +111,8 @@ type Proposal struct {
 	Ports []uint16 `json:"ports,omitempty"`
 	// Address is where the proxy reaches the ports. It is zero for catalog.DefaultAddress.
 	Address netip.Addr `json:"address,omitzero"`
+	// Localhost has the IP addresses that each port's Port.Localhost will have once root accepts the proposal.
+	Localhost []netip.Addr `json:"localhost,omitempty"`
 }
 
 // Instance is the adoption state of a defined instance.

@@ -104,7 +104,9 @@ func TestAdoptionAtLocalhost(t *testing.T) {
 
 	r := localhostRig{stagesRig{newCaptureRig(t)}}
 	serveAddresses(r.near.host, ":8080")
-	serveEcho(r.near.Listen(":8070"))
+
+	echo := r.near.Listen(":8070")
+	serveEcho(echo)
 	serveEcho(r.near.Listen("127.0.0.1:8060"))
 	r.near.define("shop.hcl", localShop)
 	r.start()
@@ -151,6 +153,13 @@ func TestAdoptionAtLocalhost(t *testing.T) {
 	r.set("closed")
 	stop()
 	stopPooled()
+
+	// As without the mesh, connect() fails while the application isn't listening.
+	check.NoError(t, echo.Close())
+	r.refused(captureWeb, "127.0.0.1:8070")
+	r.refused(captureWeb, "[::1]:8070")
+	check.NoError(t, echoOnce(session))
+	check.NoError(t, echoOnce(allowedDirect))
 
 	r.meshctl(0, "intention", "deny", "web", "shop", "--replace", "--wait")
 	r.awaitCut(session, "a session in the mesh")

@@ -149,7 +149,7 @@ func (h *host) addProposals() {
 		workload.Service = catalog.Name{Namespace: catalog.DefaultNamespace, Name: proposal.Name}
 		workload.Proposed = true
 		for _, port := range proposal.Ports {
-			workload.Ports = append(workload.Ports, client.DiscoveredPort{Port: port})
+			workload.Ports = append(workload.Ports, client.DiscoveredPort{Port: port, Localhost: localhostOf(proposal, port)})
 		}
 
 		h.workloads = append(h.workloads, workload)

@@ -1,9 +1,11 @@
 package discovery
 
 import (
+	"net/netip"
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -26,6 +28,17 @@ func (g *Graph) isRoutedAtLocalhost(call client.DirectCall, reached target) bool
 	}
 
 	return false
+}
+
+// localhostOf returns the loopback addresses of a proposed port. A report can list anything, so it keeps only a few valid ones.
+func localhostOf(proposal observation.Proposal, port uint16) (all []netip.AddrPort) {
+	for _, address := range proposal.Localhost[:min(len(proposal.Localhost), maxPortAddresses)] {
+		if address.IsLoopback() && address.Zone() == "" {
+			all = append(all, netip.AddrPortFrom(address, port))
+		}
+	}
+
+	return all
 }
 
 // isBetweenLocalServices reports whether a call comes from another service in the destination host's own network. A container's
