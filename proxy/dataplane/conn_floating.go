@@ -3,7 +3,9 @@ package dataplane
 import (
 	"cmp"
 	"context"
+	"time"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy/internal/floating"
 )
 
@@ -13,7 +15,7 @@ const ReasonAddressMoved Reason = "address-moved"
 // openAtHolder is open for a floating address. If the address moves during an attempt, it starts over at the new holder, which
 // is safe because nothing has been read from the client. A later move closes the connection.
 func (h adoptedHandler) openAtHolder(ctx context.Context, call adoptedCall, group floating.Key) *connection {
-	for {
+	for giveUpAt := time.Now().Add(defaultPatience); ; {
 		lease, err := h.p.floating.tracker.Acquire(ctx, group, call.address.Addr())
 		if err != nil {
 			call.key = "" // the call was given up, and must not reach the recorded instance instead
@@ -32,9 +34,16 @@ func (h adoptedHandler) openAtHolder(ctx context.Context, call adoptedCall, grou
 		}
 
 		c := h.openInstance(attempt, atHolder, lease)
+
+		// A silent holder may be about to be replaced. A held client waits for that by itself, but an accepted one would get a reset.
+		keepTrying := call.client != nil && c.adopted.silent() && time.Now().Before(giveUpAt) && !c.clientLeft(closedWithoutData)
+		if keepTrying {
+			retry.Sleep(attempt, outagePoll)
+		}
+
 		cancel()
 
-		if lease.OnMove(func() { c.abort(ctx, ReasonAddressMoved) }) {
+		if !keepTrying && lease.OnMove(func() { c.abort(ctx, ReasonAddressMoved) }) {
 			return c
 		}
 
@@ -45,7 +54,7 @@ func (h adoptedHandler) openAtHolder(ctx context.Context, call adoptedCall, grou
 
 // holderKey returns the key of snapshot.upstreams that keeps a connection to a floating address with its instance, or "" for any other
 // connection. d may be nil.
-func (c *connection) holderKey(d *directory) string {
+func (d *directory) holderKey(c *connection) string {
 	if c.adopted == nil || c.adopted.lease == nil {
 		return ""
 	}
@@ -53,9 +62,9 @@ func (c *connection) holderKey(d *directory) string {
 	return d.keyAt(c.directoryName(), c.requested.address, c.adopted.lease.Instance)
 }
 
-// currentKey returns the key of snapshot.upstreams for what the client asked for.
-func (c *connection) currentKey(d *directory) (key string, known bool) {
+// keyFor returns the key of snapshot.upstreams for what an open connection's client asked for.
+func (d *directory) keyFor(c *connection) (key string, known bool) {
 	key, known = d.find(*c.requested)
 
-	return cmp.Or(c.holderKey(d), key), known
+	return cmp.Or(d.holderKey(c), key), known
 }

@@ -277,7 +277,7 @@ func (p *Plane) reroute(c *connection, ex *l7.Exchange) (*upstreamRoute, *l7.Err
 	if route == nil && c.requested != nil {
 		if key, err := p.onDemand.await(context.Background(), c.directoryName(), *c.requested); err == nil {
 			s := p.plan.current()
-			route = c.routeAt(s, cmp.Or(c.holderKey(s.directories[c.directoryName()]), key))
+			route = c.routeAt(s, cmp.Or(s.directories[c.directoryName()].holderKey(c), key))
 			c.retire()
 		}
 	}
@@ -317,7 +317,7 @@ func (c *connection) reviewListener(s *snapshot, route *upstreamRoute) {
 	case c.requested != nil:
 		if d := s.directories[c.directoryName()]; d == nil {
 			c.drainLocked()
-		} else if key, known := c.currentKey(d); known && key != c.listener {
+		} else if key, known := d.keyFor(c); known && key != c.listener {
 			retire(c.http)
 		}
 	case route == nil && s.pending[c.listener] == nil:
