@@ -62,6 +62,7 @@ func (r floatingRig) move(from, to *member) {
 	r.t.Helper()
 	r.ip(from, "del")
 	r.ip(to, "add")
+	machines.IP(r.t, "-n", r.near.Namespace, "neigh", "flush", "to", r.address) // instead of a gratuitous ARP
 }
 
 func (r floatingRig) call() string { return r.get(captureWeb, "http://"+r.address+":8080")() }
