@@ -35,8 +35,8 @@ service "shop" {
 // localhostRig has an adoptable service and its callers on one host.
 type localhostRig struct{ stagesRig }
 
-// serveAddresses responds with both ends of the connection, and with the calling service if the request came through the mesh.
-func serveAddresses(h *host, address string) {
+// serveEndsAndCaller responds with both ends of the connection, and with the calling service if the request came through the mesh.
+func serveEndsAndCaller(h *host, address string) {
 	server := &http.Server{ReadHeaderTimeout: time.Minute, Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		local, _ := r.Context().Value(http.LocalAddrContextKey).(net.Addr)
 		from, _, _ := net.SplitHostPort(r.RemoteAddr)
@@ -103,7 +103,7 @@ func TestAdoptionAtLocalhost(t *testing.T) {
 	const direct, meshed = "200 127.0.0.1 to 127.0.0.1:8080 as <>", "200 127.0.0.1 to 127.0.0.1:8080 as <web>"
 
 	r := localhostRig{stagesRig{newCaptureRig(t)}}
-	serveAddresses(r.near.host, ":8080")
+	serveEndsAndCaller(r.near.host, ":8080")
 
 	echo := r.near.Listen(":8070")
 	serveEcho(echo)
@@ -151,12 +151,26 @@ func TestAdoptionAtLocalhost(t *testing.T) {
 	check.NoError(t, echoOnce(session))
 
 	r.set("closed")
+
+	// Local calls need neither the servers nor the agent.
+	r.daemon.Kill()
+	r.near.agent.Kill()
+	captureHas(t, web(), meshed)
+
+	r.near.startAgent()
+	captureSays(t, "is running configuration", func() string { return r.ctl("check", "--local", "--verbose") })
+	captureHas(t, web(), meshed)
+	r.startServer()
+
 	stop()
 	stopPooled()
 
 	// As without the mesh, connect() fails while the application isn't listening.
 	check.NoError(t, echo.Close())
-	r.refused(captureWeb, "127.0.0.1:8070")
+	captureSays(t, "connection refused", func() string {
+		_, err := r.dial(captureWeb, "127.0.0.1:8070")
+		return fmt.Sprint(err)
+	})
 	r.refused(captureWeb, "[::1]:8070")
 	check.NoError(t, echoOnce(session))
 	check.NoError(t, echoOnce(allowedDirect))
