@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/agent/capture"
+	"github.com/meshd/meshd/proxy/synhold"
 )
 
 // TableName is the name of the nftables table.
@@ -26,8 +27,6 @@ const (
 
 	// skipData comes first in a chain, so that the packets of an established connection pass only one rule.
 	skipData = "tcp flags & (fin | syn | rst) == 0 accept"
-	// skipResent ignores the packets that the agent sends for a held SYN, which belong to a connection that is already counted.
-	skipResent = "meta mark 0x6e000001 accept"
 )
 
 // hook identifies the rule that logged a packet. It is the log prefix.
@@ -88,7 +87,7 @@ func (r ruleset) String() string {
 		chains = append(chains, chain("translated",
 			"type filter hook output priority -90; policy accept;",
 			skipData,
-			skipResent,
+			skipResent(),
 			outbound+" ip daddr 127.0.0.1"+translated,
 			outbound+" ip6 daddr ::1"+translated,
 		))
@@ -100,7 +99,7 @@ func (r ruleset) String() string {
 }
 
 func (r ruleset) output(syn string) []string {
-	rules := []string{"type filter hook output priority -170; policy accept;", skipData, skipResent, syn + " goto outbound"}
+	rules := []string{"type filter hook output priority -170; policy accept;", skipData, skipResent(), syn + " goto outbound"}
 	if r.host.ProxyUser != 0 {
 		rules = append(rules, fmt.Sprintf("meta skuid %d accept", r.host.ProxyUser))
 	}
@@ -189,6 +188,9 @@ func (r ruleset) inbound() []string {
 func (r ruleset) log(prefix hook) string {
 	return fmt.Sprintf(`log prefix "%c" group %d`, prefix, r.group)
 }
+
+// skipResent ignores the packets that the agent sends for a held SYN, which belong to a connection that is already counted.
+func skipResent() string { return fmt.Sprintf("meta mark %#x accept", synhold.Mark) }
 
 func chain(name string, rules ...string) string {
 	return "chain " + name + " {\n" + strings.Join(rules, "\n") + "\n}\n"
