@@ -163,9 +163,9 @@ func isWebPort(port catalog.DefinitionPort) bool {
 // Dialed returns the dialed ports, and the swaps that are loaded for them. Changed signals a new result. If capture is off, it
 // derives the ports from the result of wanted, which stands in for Stages.Dialed.
 func (m *Manager) Dialed(wanted func() map[catalog.Name][]catalog.AdoptedAddress) DialedRules {
-	loaded := m.loaded.Load()
-	if m.Active() && loaded != nil {
-		return loaded.Dialed
+	loaded, next := m.loaded.Load(), m.wanted.Load()
+	if next != nil && loaded != nil {
+		return loaded.Dialed.withListed(next.networks[""])
 	}
 
 	services := wanted()

@@ -74,6 +74,25 @@ func TestDialedPorts(t *testing.T) {
 	}
 }
 
+func TestListedAddressesDoNotWaitForTheKernel(t *testing.T) {
+	t.Parallel()
+
+	listed := []netip.Addr{netip.MustParseAddr("192.0.2.2")}
+	loaded := DialedRules{Ports: []DialedPort{{ServerName: "new address", Enabled: true}, {ServerName: "new setting"}}}
+	next := &Rules{Dialed: DialedRules{Ports: []DialedPort{
+		{ServerName: "new address", Enabled: true, Listed: listed}, {ServerName: "new setting", Enabled: true, Listed: listed},
+	}}}
+
+	plan := loaded.withListed(next).Plan()
+	if !slices.Equal(plan["new address"].Listed, listed) || loaded.Ports[0].Listed != nil {
+		t.Errorf("the plan lists %v, and the loaded rules %v", plan["new address"].Listed, loaded.Ports[0].Listed)
+	}
+
+	if plan["new setting"] != nil {
+		t.Error("a port is used before its swaps are loaded, so its callers would appear as this host")
+	}
+}
+
 func TestSelectorsAreStableAndDistinct(t *testing.T) {
 	t.Parallel()
 

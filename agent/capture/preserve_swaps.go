@@ -52,6 +52,23 @@ func (d DialedRules) Port(serverName string) (DialedPort, bool) {
 	return d.Ports[i], true
 }
 
+// withListed returns d with the listed addresses of the next rules, which may be nil. A local address already has its swap, so the
+// proxy can learn of it before callers, which must first load their own rules, are redirected to it.
+func (d DialedRules) withListed(next *Rules) DialedRules {
+	if next == nil {
+		return d
+	}
+
+	d.Ports = slices.Clone(d.Ports)
+	for i, port := range d.Ports {
+		if newer, ok := next.Dialed.Port(port.ServerName); ok && newer.Enabled {
+			d.Ports[i].Listed = newer.Listed
+		}
+	}
+
+	return d
+}
+
 // Plan returns the values of proxy.Inbound.Dialed, by server name.
 func (d DialedRules) Plan() map[string]*proxy.DialedAddresses {
 	all := map[string]*proxy.DialedAddresses{}
@@ -238,15 +255,14 @@ func (s *script) markSwapped(families []swapFamily) {
 	})
 
 	// An IPv6 socket that is bound to the loopback interface needs a route of its own to another interface's address.
-	s.chain("swap_route", "filter hook output priority -120", func() {
-		s.addresses("%s daddr %s accept", s.unswapped())
-
-		for _, f := range families {
-			if f.loopback.Is6() {
+	for _, f := range families {
+		if f.loopback.Is6() {
+			s.chain("swap_route", "filter hook output priority -120", func() {
+				s.addresses("%s daddr %s accept", s.unswapped())
 				s.rule("ip6 saddr %s tcp dport %s meta mark set %#x", f.loopback, f.selectors, SwapMark)
-			}
+			})
 		}
-	})
+	}
 
 	// This comes after other firewalls' chains, which may overwrite marks. With SYN cookies, the ACK's mark is the one that counts.
 	s.chain("swap_mark", "filter hook input priority 200", func() {
