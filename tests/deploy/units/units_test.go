@@ -26,6 +26,7 @@ const (
 	inWorker    = "echo $$ >/sys/fs/cgroup/system.slice/worker.service/cgroup.procs && " + asWeb
 	listStandby = "nft list ruleset | sed -n '/meshd_standby/,/^}/p'"
 	signalAgent = "systemctl kill --kill-who=main meshd-agent --signal="
+	markSysctl  = "/proc/sys/net/ipv4/tcp_fwmark_accept"
 )
 
 func TestMain(m *testing.M) {
@@ -147,8 +148,10 @@ func TestExactUnits(t *testing.T) {
 	m.expectStarts("with only the standby table", "nft flush ruleset")
 
 	checkMissedHook(m)
+	checkSysctlIsWritable(m)
 
 	m.Must("meshctl capture off && systemctl start backup")
+	m.expect("cat "+markSysctl, "0")
 	m.Must("ln -sf /bin/false /usr/local/bin/meshctl")
 	m.expect(": >/var/log/calls && systemctl start backup && wc -l </var/log/calls", "2")
 	m.Must("rm /usr/local/bin/meshctl")
@@ -167,4 +170,15 @@ func checkMissedHook(m machine) {
 	m.Must(signalAgent + "CONT")
 	m.await("cat /var/log/calls", "jobs")
 	m.await("meshctl capture status", "unit jobs@1.service lacks meshd's drop-in")
+}
+
+// checkSysctlIsWritable checks that the hardened units can turn on the sysctl for preserve_dialed_address.
+func checkSysctlIsWritable(m machine) {
+	m.Must(`printf 'service "backup" {\n id = "site"\n port = 8081\n adoptable = true\n}\n' >/etc/meshd/services.d/site.hcl`)
+	m.Must("echo '{kind: adoption, name: backup, stage: seen, preserve_dialed_address: true}' | meshctl apply -f -")
+	m.await("cat "+markSysctl, "1")
+
+	m.Must("systemctl stop meshd-agent && echo 0 >" + markSysctl + " && systemctl restart meshd-capture")
+	m.expect("cat "+markSysctl, "1")
+	m.Must("systemctl start meshd-agent")
 }
