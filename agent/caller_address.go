@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/observation"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 )
@@ -185,8 +186,8 @@ func dialedFinding(h *host, s source.Service, port catalog.DefinitionPort, adopt
 		return fmt.Sprintf("port %d of %s receives mesh calls at localhost, which can expose a localhost-only site: %s",
 			port.Port, service, support.NoDialedAddress)
 	case !adoption.PreserveDialedAddress:
-		return fmt.Sprintf("port %d of %s does not see the addresses that its mesh callers dial, which can expose a localhost-only site "+
-			"→ meshctl adopt %[2]s --to %s", port.Port, service, adoption.Stage)
+		return fmt.Sprintf("port %d of %s does not see the addresses that its mesh callers dial, which can expose a localhost-only site → %s",
+			port.Port, service, shell.Command("meshctl adopt %s --to %s", service, string(adoption.Stage)))
 	default:
 		return ""
 	}

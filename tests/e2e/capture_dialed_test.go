@@ -40,7 +40,7 @@ func TestDialedAddresses(t *testing.T) {
 		t.Fatal(out.Stderr)
 	}
 
-	// db listens on all addresses, and echo only on the second one.
+	// db listens on all addresses, and multi only on the second one.
 	serveAddresses(r.far.host, ":8081")
 	serveAddresses(r.far.host, ":8082")
 	serveAddresses(r.far.host, second+":8083")
@@ -49,7 +49,7 @@ service "db" {
   adoptable = true
   ports = [{ name = "http", port = 8081, protocol = "http", default = true }, { name = "tcp", port = 8082, protocol = "tcp" }]
 }
-service "echo" {
+service "multi" {
   adoptable = true
   address   = %q
   port      = 8083
@@ -72,7 +72,7 @@ service "echo" {
 {kind: adoption, name: db, stage: enforced, preserve_dialed_address: %[1]t, addresses: [
   {address: "%[2]s:8081", node: far}, {address: "%[3]s:8081", node: far}, {address: "%[3]s:8082", node: far, port: tcp}]}
 ---
-{kind: adoption, name: echo, stage: enforced, preserve_dialed_address: %[1]t, addresses: [{address: "%[3]s:8083", node: far}]}
+{kind: adoption, name: multi, stage: enforced, preserve_dialed_address: %[1]t, addresses: [{address: "%[3]s:8083", node: far}]}
 `, preserve, first, second)
 		r.meshctl(0, "apply", "--wait", "-f", r.near.Write(manifest, 0o644, "adoption.yaml"))
 	}

@@ -5,6 +5,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -25,8 +26,9 @@ func (r *report) adoptions(ctx context.Context, api *client.Client) error {
 		}
 
 		if adoption.Stage.AtLeast(catalog.StageRouted) && !adoption.PreserveDialedAddress {
-			r.add(client.FactWarn, "%s does not see the addresses that its mesh callers dial, which can expose a localhost-only site → meshctl adopt %[1]s --to %s",
-				adoption.Ref().Short(), adoption.Stage)
+			service := adoption.Ref().Short()
+			r.add(client.FactWarn, "%s does not see the addresses that its mesh callers dial, which can expose a localhost-only site → %s",
+				service, shell.Command("meshctl adopt %s --to %s", service, string(adoption.Stage)))
 		}
 	}
 

@@ -172,13 +172,9 @@ func checkMissedHook(m machine) {
 	m.await("meshctl capture status", "unit jobs@1.service lacks meshd's drop-in")
 }
 
-// checkSysctlIsWritable checks that the hardened units can turn on the sysctl for preserve_dialed_address.
+// checkSysctlIsWritable checks that the hardened agent can turn on the sysctl for preserve_dialed_address.
 func checkSysctlIsWritable(m machine) {
 	m.Must(`printf 'service "backup" {\n id = "site"\n port = 8081\n adoptable = true\n}\n' >/etc/meshd/services.d/site.hcl`)
 	m.Must("echo '{kind: adoption, name: backup, stage: seen, preserve_dialed_address: true}' | meshctl apply -f -")
 	m.await("cat "+markSysctl, "1")
-
-	m.Must("systemctl stop meshd-agent && echo 0 >" + markSysctl + " && systemctl restart meshd-capture")
-	m.expect("cat "+markSysctl, "1")
-	m.Must("systemctl start meshd-agent")
 }
