@@ -43,8 +43,9 @@ func TestKernelTakesTheRules(t *testing.T) {
 	for _, text := range []string{"10.0.0.0/8", "10.0.0.0/8", "10.1.0.0/16", "11.0.0.0/8", "::/0"} {
 		full.ExcludedAddresses = append(full.ExcludedAddresses, netip.MustParsePrefix(text))
 	}
+	full.Held = append([]netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:5432")}, full.Instances...)
 	rootless := full
-	rootless.OneWay = true
+	rootless.OneWay, rootless.NoHold = true, true
 	cases := map[string]string{rootless.Script(24 * time.Hour): "-rn", capture.Rules{Ranges: full.Ranges[:1]}.Script(1): "-rn", full.Script(0): "-n"}
 	for script, namespaces := range cases {
 		cmd := exec.CommandContext(t.Context(), "unshare", namespaces, "sh", "-ec",

@@ -56,3 +56,26 @@ func TestStagesAffectOnlyAcceptedPorts(t *testing.T) {
 		t.Errorf("SSH is redirected:\n%s", plan.Rules)
 	}
 }
+
+func TestOnlyAdoptedAddressesAreHeld(t *testing.T) {
+	t.Parallel()
+
+	listed, adopted := netip.MustParseAddrPort("192.0.2.1:5432"), netip.MustParseAddrPort("192.0.2.2:6379")
+	in := capture.Inputs{
+		Services:  &source.Snapshot{Services: []source.Service{{Definition: ofUser("web", "1000")}}},
+		Ranges:    catalog.VirtualRanges{}.WithDefaults("mesh"),
+		Instances: []netip.AddrPort{listed},
+	}
+
+	in.Stages.Enforced = []netip.AddrPort{listed}
+	if rules := check.Must(capture.Preview(t.Context(), in, nil)).Rules; strings.Contains(rules, "ttl set") {
+		t.Errorf("an address that a node lists is held:\n%s", rules)
+	}
+
+	in.Stages.Enforced = []netip.AddrPort{listed, adopted}
+	rules := check.Must(capture.Preview(t.Context(), in, nil)).Rules
+
+	if strings.Count(rules, "goto held") != 1 || !strings.Contains(rules, "proto-dst 6379 ct original ip daddr { 192.0.2.2/32 } goto held") {
+		t.Errorf("want only %s held:\n%s", adopted, rules)
+	}
+}

@@ -50,6 +50,7 @@ func newReloadRig(t *testing.T) *reloadRig {
 	r.rules = &Rules{
 		Ranges:    []netip.Prefix{parsePrefix("240.0.0.0/4"), parsePrefix("fd00:1::/96")},
 		Callers:   []Caller{{Port: 15100, EgressPorts: []uint16{443, 8443}}},
+		Held:      []netip.AddrPort{netip.MustParseAddrPort("192.0.2.7:80"), netip.MustParseAddrPort("[2001:db8::7]:80")},
 		Protected: []Protected{{Transport: "tcp", Port: 5432, Permissive: time.Unix(1e9, 0)}},
 		Dialed: DialedRules{Swaps: []Swap{
 			{Local: netip.MustParseAddrPort("127.0.0.1:6379"), Address: netip.MustParseAddr("192.0.2.9"), Selector: 61000},
