@@ -5,7 +5,6 @@ package capture
 import (
 	"os"
 	"path/filepath"
-	"strings"
 	"testing"
 )
 
@@ -34,7 +33,7 @@ func TestAbandonedTranslationKeepsNoCgroupIdentity(t *testing.T) {
 	first := r.shell(`echo $$ >"$0/cgroup.procs"; python3 -c "$1" 0.2`, folder, connectFromFixedPort)
 	second := r.shell(`python3 -c "$0" 30`, connectFromFixedPort)
 
-	if got := strings.Fields(first + second); len(got) != 2 || got[0] != "failed" || got[1] != "connected" {
-		t.Errorf("got %q, want the first caller to fail and the second to connect", got)
+	if first != "failed" || second != "connected" {
+		t.Errorf("got %q and %q, want the first caller to fail and the second to connect", first, second)
 	}
 }

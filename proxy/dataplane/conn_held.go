@@ -79,7 +79,11 @@ func (h adoptedHandler) answerHeld(ctx context.Context, listener string, call *s
 			return nil
 		}
 
-		c := h.open(ctx, adoptedCall{listener: listener, key: key, address: call.Dialed, retransmitted: retransmitted})
+		attempt, done := call.WhileWaiting(ctx)
+		c := h.open(attempt, adoptedCall{listener: listener, key: key, address: call.Dialed, retransmitted: retransmitted})
+		silent := c.adopted.silent() || attempt.Err() != nil
+		done()
+
 		if c.adopted.reason == "" {
 			call.Accept(ctx)
 			return c
@@ -87,7 +91,7 @@ func (h adoptedHandler) answerHeld(ctx context.Context, listener string, call *s
 
 		h.close(c)
 
-		if !c.adopted.silent() {
+		if !silent {
 			call.Refuse()
 		} else if call.AwaitRetransmission(ctx) {
 			continue

@@ -29,12 +29,48 @@ type Call struct {
 
 	// Gate.mu guards these fields.
 	client     *net.TCPConn
+	giveUp     *time.Timer // cancels the context of WhileWaiting; nil if there is none
 	acceptedAt time.Time
 	isSettled  bool
 }
 
 func newCall(g *Gate, syn segment, dialed netip.AddrPort) *Call {
 	return &Call{Listener: syn.to, Dialed: dialed, gate: g, syn: syn, retransmitted: make(chan struct{}, 1), settled: make(chan struct{})}
+}
+
+// WhileWaiting returns a context for one attempt. It is canceled once the client has stopped retransmitting, because a busy proxy would
+// otherwise spend its time on handshakes for clients that have given up.
+func (c *Call) WhileWaiting(parent context.Context) (_ context.Context, done func()) {
+	ctx, cancel := context.WithCancel(parent)
+
+	giveUp := time.AfterFunc(retransmitTimeout, func() {
+		c.gate.mu.Lock()
+		defer c.gate.mu.Unlock()
+
+		if c.client != nil {
+			return
+		}
+
+		cancel()
+
+		select {
+		case <-c.retransmitted: // too old to justify another attempt
+		default:
+		}
+	})
+
+	c.gate.mu.Lock()
+	c.giveUp = giveUp
+	c.gate.mu.Unlock()
+
+	return ctx, func() {
+		c.gate.mu.Lock()
+		c.giveUp = nil
+		c.gate.mu.Unlock()
+
+		giveUp.Stop()
+		cancel()
+	}
 }
 
 // Accept lets the client's connect() succeed, and waits briefly until the listener has the connection. Finish then returns it.
@@ -110,6 +146,9 @@ func (c *Call) settleLocked() {
 
 func (c *Call) retransmittedLocked() {
 	g := c.gate
+	if c.giveUp != nil {
+		c.giveUp.Reset(retransmitTimeout)
+	}
 
 	switch {
 	case c.acceptedAt.IsZero():
