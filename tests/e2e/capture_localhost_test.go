@@ -3,9 +3,7 @@
 package e2e_test
 
 import (
-	"context"
 	"fmt"
-	"io"
 	"net"
 	"net/http"
 	"os"
@@ -60,29 +58,9 @@ func (r localhostRig) set(stage string) {
 	r.meshctl(0, "apply", "--wait", "-f", r.near.Write(manifest, 0o644, "adoption.yaml"))
 }
 
-// post returns a function that sends a POST request to shop as a user. Go doesn't retry those, so a cut connection shows.
+// post returns a client of shop's HTTP port at an IP address.
 func (r localhostRig) post(user int, ip string, keepAlive bool) func() string {
-	client := &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
-		DisableKeepAlives: !keepAlive,
-		DialContext:       func(_ context.Context, _, address string) (net.Conn, error) { return r.dial(user, address) },
-	}}
-
-	return func() string {
-		request := check.Must(http.NewRequestWithContext(r.t.Context(), http.MethodPost, "http://"+net.JoinHostPort(ip, "8080"), nil))
-
-		response, err := client.Do(request)
-		if err != nil {
-			return err.Error()
-		}
-		defer func() { _ = response.Body.Close() }()
-
-		body, err := io.ReadAll(response.Body)
-		if err != nil {
-			return err.Error()
-		}
-
-		return fmt.Sprint(response.StatusCode, " ", string(body))
-	}
+	return r.clientOf(user, net.JoinHostPort(ip, "8080"), keepAlive)
 }
 
 func (r localhostRig) awaitCut(c net.Conn, what string) {
