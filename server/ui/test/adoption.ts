@@ -126,6 +126,15 @@ async function stageForm(page: Page) {
   for (const user of ["root", "ann"]) {
     discovery.calls.push({ source: { node: "db", user }, destination: discovery.workloads[2] ?? {}, to: "127.0.0.1:3306", connections: 1 });
   }
+  for (const port of discovery.workloads[2]?.ports ?? []) port.localhost = ["127.0.0.1:3306"];
+  discovery.calls.push({
+    source: { service: "default/wiki", node: "db", captured: true },
+    destination: discovery.workloads[2] ?? {},
+    to: "127.0.0.1:3306",
+    port: "sql",
+    connections: 1,
+    open: 1,
+  });
   responses.discovery = discovery;
   await choose(page, "closed");
   assert.deepEqual(await brokenCallers(page), ["wiki", "backup", markup, "user ann"]);

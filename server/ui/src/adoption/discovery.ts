@@ -47,6 +47,8 @@ export interface Workload extends Endpoint {
     udp?: boolean;
     addresses?: string[];
     closed?: boolean;
+    /** The loopback addresses at which the host captures its own callers once the port is closed. */
+    localhost?: string[];
     excluded?: string;
     no_caller_address?: string;
   }[];

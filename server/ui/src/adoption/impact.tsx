@@ -49,6 +49,11 @@ async function assess(service: string, { stage, addresses, open_ports }: Adoptio
     const redirected = call.source.captured && addresses?.some(({ address }) => address === call.to);
     if (stage === "closed" && !open_ports?.includes(call.port ?? "")) {
       if (isExempt(call)) return undefined;
+
+      // Its open connections survive closing. A loopback-only listener has no address to adopt.
+      const adopted = addresses?.some(({ address }) => address.endsWith(`:${target?.port.port}`));
+      if (adopted && call.source.captured && target?.port.localhost?.includes(call.to)) return whenRedirected(call, stage);
+
       if (!redirected) return { verdict: "breaks", why: "It connects directly, and would be refused." };
       if (call.open) return { verdict: "breaks", why: `Closing would cut ${count(call.open, "open direct connection")}.` };
     }
