@@ -40,6 +40,7 @@ type connection struct {
 	subject
 	leaving    bool   // its calls go to hosts of egress rules
 	sourceName string // inbound: as reported to applications
+	tentative  bool   // inbound: see meshlink.Open.Tentative
 	port       string // of the destination, unless it is outbound HTTP
 	cause      string // detail for a rejection that the reason alone doesn't explain
 	dialErr    error  // the error behind cause, if it comes from a dial or a circuit breaker

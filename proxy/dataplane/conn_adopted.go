@@ -45,6 +45,7 @@ type adoptedConn struct {
 	// A TCP port gets a session, until the connection takes it over. An HTTP port gets a reservation.
 	session     sock.Duplex
 	endSession  func()
+	tentative   link.Tentative
 	reservation *heldReservation
 	fields      []http1.Field // for every request
 }
@@ -226,7 +227,13 @@ func (a *adoptedConn) dropSession(c *connection) {
 		return
 	}
 
-	_ = server.Close()
+	if a.tentative.Unconfirmed {
+		a.tentative.Unconfirmed = false
+		endAndAwaitEnd(server) // which keeps the link
+	} else {
+		_ = server.Close()
+	}
+
 	done()
 
 	c.mu.Lock()
@@ -234,6 +241,16 @@ func (a *adoptedConn) dropSession(c *connection) {
 	c.mu.Unlock()
 
 	c.endpoint = ""
+}
+
+// endAndAwaitEnd ends a session without data. If any step fails, its link isn't reused.
+func endAndAwaitEnd(session sock.Duplex) {
+	var nothing [1]byte
+
+	_ = session.CloseWrite()
+	_ = session.SetReadDeadline(time.Now().Add(link.DoneTimeout))
+	_, _ = session.Read(nothing[:])
+	_ = session.Close()
 }
 
 func (a *adoptedConn) cancelReservation() {

@@ -116,4 +116,5 @@ func (a *adoptedConn) attach(c *connection, client *sock.Conn) {
 
 	a.isHeld = false
 	c.hold(0, client)
+	a.tentative.Confirm(a.session)
 }

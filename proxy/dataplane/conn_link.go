@@ -100,6 +100,7 @@ func (p *Plane) serveKeptLink(ctx context.Context, l *inboundLink, begun *snapsh
 		}
 		c := l.newConnection(&p.conns, permit, l.auth.SessionStream(session))
 		c.origin.Relayed, c.origin.Dialed = open.Client, open.Dialed
+		c.tentative = open.Tentative && open.Receipt
 		done := func() { p.listeners.release(c.permit) }
 		if open.Ticket != 0 {
 			reservationHandler{p}.serve(ctx, c, begun, open.Ticket)

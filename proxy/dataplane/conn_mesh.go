@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/internal/readiness"
+	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/internal/floating"
 	"github.com/meshd/meshd/proxy/internal/link"
@@ -143,7 +144,11 @@ func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRout
 			greeting = proxyproto.AddSource(greeting, c.sourceName)
 		}
 	}
-	app, err := c.awaitApp(ctx, &p.appDialer, in, alpn, greeting)
+	dialing := ctx
+	if c.tentative {
+		dialing = dial.Tentatively(ctx)
+	}
+	app, err := c.awaitApp(dialing, &p.appDialer, in, alpn, greeting)
 	if err != nil {
 		refusal := c.dialRefusal(err)
 		if refusal != nil {
@@ -158,7 +163,10 @@ func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRout
 	}
 	server, _ := app.(sock.Duplex) // always a stream, because the port isn't HTTP
 	c.hold(1, server)
-	if alpn == link.TCPReceipt {
+	switch {
+	case c.tentative && !completeHandshake(conn, server):
+		return
+	case !c.tentative && alpn == link.TCPReceipt:
 		_, _ = conn.Write([]byte{link.ReceiptAccepted}) // the session finds out if the connection is broken
 	}
 	owner := sessionOwner{c}
@@ -169,6 +177,23 @@ func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRout
 	}
 	owner.start()
 	owner.end(s.Run(&p.tasks))
+}
+
+// completeHandshake lets the application accept a tentative session once its client has connected. If the client never does, as in a
+// health check, it ends the session and returns false. The application then sees nothing, as it would without the mesh.
+func completeHandshake(session, app sock.Duplex) bool {
+	if !link.AwaitConfirmation(session) {
+		sock.Reset(app)
+		endAndAwaitEnd(session)
+
+		return false
+	}
+
+	if socket, ok := sock.Bare(app).(interface{ QuickAck() }); ok {
+		socket.QuickAck()
+	}
+
+	return true
 }
 
 // reject rejects an inbound stream before any data has been forwarded.

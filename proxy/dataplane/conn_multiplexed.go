@@ -75,6 +75,7 @@ func (p *Plane) serveChannel(ctx context.Context, l *multiplexedLink, c *multipl
 
 	entry := l.newConnection(&p.conns, permit, l.auth.ChannelStream(c))
 	entry.origin.Relayed, entry.origin.Dialed = c.Purpose().Client, c.Purpose().Dialed
+	entry.tentative = c.Purpose().Tentative && c.Purpose().Receipt
 	p.serveInbound(ctx, entry, s, l.socket, channelProtocol(c.Purpose()), done)
 }
 

@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/internal/appdial"
 	"github.com/meshd/meshd/proxy/internal/httppool"
 	"github.com/meshd/meshd/proxy/internal/link"
@@ -63,6 +64,7 @@ type reservation struct {
 	app     *appdial.App
 	pools   httppool.Pools
 	session sock.Duplex
+	dialed  time.Time
 
 	mu        sync.Mutex
 	unused    net.Conn // the first connection, until a request takes it
@@ -87,7 +89,7 @@ func (h reservationHandler) serve(ctx context.Context, c *connection, begun *sna
 		return
 	}
 
-	app, err := c.dialApp(ctx, &h.p.appDialer, in, nil)
+	app, err := c.dialApp(dial.Tentatively(ctx), &h.p.appDialer, in, nil) // the first request completes the handshake
 	if err != nil {
 		h.p.telemetry.refuse(ctx, c, ReasonConnect)
 		c.reject(link.TCPReceipt, ReasonConnect)
@@ -133,7 +135,7 @@ func (h reservationHandler) admitCaller(ctx context.Context, c *connection, begu
 }
 
 func (h reservationHandler) newReservation(c *connection, in *inboundRoute, first net.Conn) *reservation {
-	r := &reservation{app: in.app, session: c.stream.Conn(), unused: first, stopWatch: func() {}}
+	r := &reservation{app: in.app, session: c.stream.Conn(), dialed: time.Now(), unused: first, stopWatch: func() {}}
 
 	r.pools = httppool.New(h.p.plan.current().appPools, in.Protocol, func(ctx context.Context, _ httpVersion) (net.Conn, error) {
 		if app := r.takeUnused(); app != nil {
@@ -214,10 +216,7 @@ func (r *reservation) Serve(context.Context) error {
 		_, _ = r.session.Write([]byte{noticeAppClosed})
 	}
 
-	// If any of this fails, the link isn't reused.
-	_ = r.session.CloseWrite()
-	_ = r.session.SetReadDeadline(time.Now().Add(link.DoneTimeout))
-	_, _ = r.session.Read(nothing[:])
+	endAndAwaitEnd(r.session)
 
 	return err
 }
@@ -229,7 +228,11 @@ func (r *reservation) end() (appClosed bool) {
 	r.stopWatch()
 	r.mu.Unlock()
 
-	if app := r.takeUnused(); app != nil {
+	switch app := r.takeUnused(); {
+	case app == nil:
+	case time.Since(r.dialed) < dial.TentativeFor:
+		sock.Reset(app) // the application hasn't seen it
+	default:
 		_ = app.Close()
 	}
 

@@ -34,7 +34,7 @@ func (m *meshDialer) connect(ctx context.Context, c *connection, route *upstream
 		}
 
 		c.adopted.cancelReservation() // a single-threaded server would wait for its request instead of accepting the session
-		ctx = link.WithOpen(ctx, meshlink.Open{Dialed: c.requested.address})
+		ctx = link.WithOpen(c.adopted.tentative.With(ctx), meshlink.Open{Dialed: c.requested.address, Tentative: c.adopted.isHeld})
 	}
 
 	f := &upstreamSide{dialer: m, conn: c, routeState: routeState{route: route, now: time.Now(), asked: traffic.Request{Random: random()}}}

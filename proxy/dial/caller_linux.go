@@ -21,6 +21,11 @@ func bindToLoopback(network, address string, raw syscall.RawConn) error {
 	return setOption(raw, func(fd int) error { return unix.BindToDevice(fd, "lo") })
 }
 
+// delayACK keeps connect() from sending the last packet of the handshake at once. If it fails, the application just accepts sooner.
+func delayACK(fd uintptr) {
+	_ = syscall.SetsockoptInt(int(fd), syscall.IPPROTO_TCP, syscall.TCP_QUICKACK, 0) //nolint:gosec // a descriptor is small
+}
+
 func setOption(raw syscall.RawConn, set func(fd int) error) error {
 	var failed error
 	err := raw.Control(func(fd uintptr) { failed = os.NewSyscallError("setsockopt", set(int(fd))) })

@@ -15,3 +15,5 @@ func deferPort(_, _ string, _ syscall.RawConn) error {
 func bindToLoopback(network, address string, raw syscall.RawConn) error {
 	return deferPort(network, address, raw)
 }
+
+func delayACK(uintptr) {}

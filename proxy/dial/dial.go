@@ -76,6 +76,10 @@ func (d *Dialer) dialIP(ctx context.Context, address string) (*net.TCPConn, erro
 // dialWith connects to an IP address and port. It sets the dialer's timeout and keep-alive probes.
 func (d *Dialer) dialWith(ctx context.Context, dialer net.Dialer, address string) (*net.TCPConn, error) {
 	dialer.KeepAliveConfig = KeepAlive()
+	if isTentative(ctx) {
+		makeTentative(&dialer)
+	}
+
 	return d.try(ctx, func(timeout time.Duration) (*net.TCPConn, error) {
 		dialer.Timeout = timeout
 		nc, err := d.ports.dial(ctx, dialer, address)

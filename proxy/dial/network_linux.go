@@ -63,6 +63,9 @@ func (n *Network) dial(ctx context.Context, to netip.AddrPort) (*net.TCPConn, er
 		// Not %w: it must not look like the application's refusal.
 		return nil, errors.New("create a socket in the application's network namespace: " + err.Error())
 	}
+	if isTentative(ctx) {
+		delayACK(uintptr(fd)) //nolint:gosec // a descriptor isn't negative
+	}
 	err = unix.Connect(fd, sockaddr(to))
 	file := os.NewFile(uintptr(fd), "socket")
 	defer file.Close() //nolint:errcheck // the connection has a duplicate

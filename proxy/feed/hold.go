@@ -17,7 +17,7 @@ const (
 	leaseAgent = "agent"
 )
 
-var errNoLease = errors.New("the agent cannot hold SYNs; meshctl check has the reason")
+var errNoLease = errors.New("the agent refused the lease")
 
 // Hold asks for a synhold.Lease. The response is a "sockets" frame, which is empty if the agent refuses.
 type Hold struct {

@@ -8,10 +8,11 @@ import (
 
 // The flags of an open frame. The fields that they announce follow in this order.
 const (
-	flagReceipt = 0x01
-	flagClient  = 0x02
-	flagDialed  = 0x04
-	flagTicket  = 0x08
+	flagReceipt   = 0x01
+	flagClient    = 0x02
+	flagDialed    = 0x04
+	flagTicket    = 0x08
+	flagTentative = 0x10
 )
 
 const (
@@ -25,6 +26,8 @@ const (
 type Open struct {
 	// Receipt asks the destination to start its data with a receipt.
 	Receipt bool
+	// Tentative says that the client hasn't connected yet, and offers to confirm the session once it has.
+	Tentative bool
 	// Client is the address of an ingress gateway's client, or zero.
 	Client netip.Addr
 	// Dialed is the adopted address that the client connected to, or zero.
@@ -41,6 +44,10 @@ func (o Open) Append(b []byte) []byte {
 
 	if o.Receipt {
 		b[flags] |= flagReceipt
+	}
+
+	if o.Tentative {
+		b[flags] |= flagTentative
 	}
 
 	if o.Client.IsValid() {
@@ -75,7 +82,7 @@ func parseAddress(b []byte) netip.Addr {
 // ParseOpen parses what Open.Append appends, up to the first truncated field. b must not be empty.
 func ParseOpen(b []byte) Open {
 	flags, fields := b[0], b[1:]
-	open := Open{Receipt: flags&flagReceipt != 0}
+	open := Open{Receipt: flags&flagReceipt != 0, Tentative: flags&flagTentative != 0}
 
 	take := func(flag byte, size int) (field []byte) {
 		switch {

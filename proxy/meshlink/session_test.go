@@ -214,7 +214,7 @@ func FuzzParseOpen(f *testing.F) {
 	for _, open := range []meshlink.Open{
 		{},
 		{Receipt: true, Client: netip.MustParseAddr("192.0.2.1")},
-		{Dialed: dialed, Ticket: 7},
+		{Dialed: dialed, Ticket: 7, Tentative: true},
 		{Receipt: true, Client: dialed.Addr(), Dialed: netip.MustParseAddrPort("192.0.2.1:80"), Ticket: 1 << 63},
 	} {
 		if got := meshlink.ParseOpen(open.Append(nil)); got != open {

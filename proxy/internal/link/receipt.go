@@ -18,6 +18,8 @@ const (
 	ReceiptRefused  = 0
 	ReceiptAccepted = 1
 	ReceiptDenied   = 2 // as every other instance would do
+	// ReceiptTentative is ReceiptAccepted for a session that the caller must confirm. Only callers that offer that get it.
+	ReceiptTentative = 3
 )
 
 // ReceiptTimeout exceeds the time that the destination's proxy may need to connect, even to an external host over TLS.
@@ -78,6 +80,10 @@ func (e *Endpoint) readReceipt(ctx context.Context, stream Stream, opened time.T
 	case receipt[0] == ReceiptDenied && openOf(ctx, true).Dialed.IsValid():
 		return ErrDenied
 	default:
+		if tentative, ok := ctx.Value(tentativeKey{}).(*Tentative); ok {
+			tentative.Unconfirmed = receipt[0] == ReceiptTentative
+		}
+
 		return nil
 	}
 }

@@ -64,6 +64,7 @@ func TestOutcomes(t *testing.T) {
 	r.fullBacklog()
 	r.denials()
 	r.oneConnectionPerClient()
+	r.invisibleHealthChecks()
 	r.singleThreadedServer()
 	r.reusedSourcePort()
 }
@@ -169,6 +170,31 @@ func (r *rig) oneConnectionPerClient() {
 		_ = conn.Close()
 		r.app.start()
 		r.awaitOpen(0)
+	}
+}
+
+// invisibleHealthChecks checks that the application doesn't see a client that never completes its handshake. MySQL blocks a host after
+// 100 empty connections in a row.
+func (r *rig) invisibleHealthChecks() {
+	const checks = 20
+
+	for _, user := range []int{outsider, allowedUser} {
+		for _, port := range allPorts() {
+			before := r.app.accepted.Load()
+
+			for range checks {
+				probe := check.Must(client{host: r.caller, user: user, delaysACK: true}.dial(r.at(port)))
+				_ = probe.(*net.TCPConn).SetLinger(0)
+				_ = probe.Close()
+			}
+
+			r.expect(r.as(user), r.at(port), served)
+
+			// The kernel completes a handshake by itself after 200 ms, so a stall can reveal a check, with or without the mesh.
+			if seen := r.app.accepted.Load() - before - 1; seen > checks/2 {
+				r.t.Errorf("user %d, port %d: the application saw %d of %d health checks", user, port, seen, checks)
+			}
+		}
 	}
 }
 
