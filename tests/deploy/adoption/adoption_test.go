@@ -6,9 +6,11 @@ import (
 	"cmp"
 	"fmt"
 	"net"
+	"net/http"
 	"os"
 	"path/filepath"
 	"regexp"
+	"strings"
 	"testing"
 	"time"
 
@@ -22,29 +24,35 @@ const maxCommands = 12
 // application describes one of the directories in testdata.
 type application struct {
 	name string
-	// programs are copied to /mnt on the machine app.
-	programs []string
-	// page is the port and path of a page that needs every private port, and content is a part of it.
-	page, content string
-	// public is the service whose port stays open.
-	public string
+	// machines are in the order of installation. Each runs the script with its name, without a trailing number. ops gets the server.
+	machines []string
+	// programs has the files to copy to /mnt, by machine.
+	programs map[string][]string
+	// pages together need every private port.
+	pages []page
+	// public has the services whose ports stay open.
+	public []string
 	// privatePorts has the ports that must end up closed, by machine.
-	privatePorts map[string]string
+	privatePorts map[string][]string
 	// failureLogs has the scripts that print the failures that clients don't see, by machine.
 	failureLogs map[string]string
-	// reload makes the application replace its pooled connections. It is empty if they end by themselves.
-	reload string
+	// reloads has the commands that make the application replace its pooled connections, by machine.
+	reloads map[string]string
+	// reloadDropsRequests is set if the reloads fail the requests in progress, even without the mesh.
+	reloadDropsRequests bool
 	// awaitJobs returns once every background job has run again.
 	awaitJobs func(*testing.T, *site)
 }
 
-func TestMediaWiki(t *testing.T) {
-	adoptAndRevert(t, application{
+func TestMediaWiki(t *testing.T) { adoptAndRevert(t, mediaWiki()) }
+
+func mediaWiki() application {
+	return application{
 		name:         "mediawiki",
-		page:         ":80/index.php?title=Main_Page",
-		content:      "MediaWiki has been installed",
-		public:       "nginx",
-		privatePorts: map[string]string{"db": "3306", "ops": "11211"},
+		machines:     []string{"db", "ops", "app"},
+		pages:        []page{{http.MethodGet, "app", ":80/index.php?title=Main_Page", "MediaWiki has been installed"}},
+		public:       []string{"nginx"},
+		privatePorts: map[string][]string{"db": {"3306"}, "ops": {"11211"}},
 		failureLogs: map[string]string{
 			"app": "cat /var/log/mediawiki/failures",
 			"ops": "sed /success/d /var/log/backups",
@@ -63,7 +71,7 @@ func TestMediaWiki(t *testing.T) {
 				return err
 			})
 		},
-	})
+	}
 }
 
 func TestGitea(t *testing.T) {
@@ -71,16 +79,17 @@ func TestGitea(t *testing.T) {
 
 	adoptAndRevert(t, application{
 		name:         "gitea",
-		programs:     []string{cmp.Or(os.Getenv("GITEA"), installed)},
-		page:         ":3000/explore/users",
-		content:      "first-user",
-		public:       "gitea",
-		privatePorts: map[string]string{"db": "5432", "ops": "6379"},
+		machines:     []string{"db", "ops", "app"},
+		programs:     map[string][]string{"app": {cmp.Or(os.Getenv("GITEA"), installed)}},
+		pages:        []page{{http.MethodGet, "app", ":3000/explore/users", "first-user"}},
+		public:       []string{"gitea"},
+		privatePorts: map[string][]string{"db": {"5432"}, "ops": {"6379"}},
 		failureLogs: map[string]string{
 			"app": "journalctl --unit gitea --output cat | sed -nE '/connection (reset|refused)|broken pipe|bad connection/p'",
 		},
-		reload:    "systemctl restart gitea.service",
-		awaitJobs: func(*testing.T, *site) {}, // its jobs share the pools
+		reloads:             map[string]string{"app": "systemctl restart gitea.service"},
+		reloadDropsRequests: true,
+		awaitJobs:           func(*testing.T, *site) {}, // its jobs share the pools
 	})
 }
 
@@ -89,11 +98,11 @@ func adoptAndRevert(t *testing.T, app application) {
 
 	meshd := buildPackage(t)
 	s := startSite(t, app)
-	check.Retry(t, "the application starts", func() error { return s.fetch(app) })
+	check.Retry(t, "the application starts", func() error { return s.fetchAll(app.pages) })
 
 	s.underLoad(t, app, "without the mesh", func() {
 		s.reload(t, app)
-		s.installPackage(t, meshd)
+		s.installPackage(t, meshd, app.machines...)
 		app.awaitJobs(t, s)
 	})
 	s.checkPrivatePorts(t, app, true)
@@ -106,9 +115,9 @@ func adoptAndRevert(t *testing.T, app application) {
 		t.Errorf("want at most %d commands", maxCommands)
 	}
 
-	for _, name := range machineNames {
+	for _, name := range app.machines {
 		s.machines[name].Reboot()
-		check.Retry(t, "the application works after a reboot of "+name, func() error { return s.fetch(app) })
+		check.Retry(t, "the application works after a reboot of "+name, func() error { return s.fetchAll(app.pages) })
 		app.awaitJobs(t, s)
 		s.checkPrivatePorts(t, app, false)
 	}
@@ -124,21 +133,21 @@ func (s *site) adopt(t *testing.T, app application) {
 	t.Helper()
 
 	s.commands = 0
-	printed := s.run(t, "ops", "meshd init --host app= --host db= --host ops=")
+	printed := s.run(t, "ops", "meshd init --host "+strings.Join(app.machines, "= --host ")+"=")
 	for _, line := range joinLine.FindAllStringSubmatch(printed, -1) {
 		s.run(t, line[1], line[0]+" --discover")
 	}
 	app.awaitJobs(t, s)
 
 	s.run(t, "ops", "meshctl adopt --all --to seen --yes")
-	for _, name := range machineNames {
+	for _, name := range app.machines {
 		s.run(t, name, "meshd service accept --yes")
 	}
 
 	s.run(t, "ops", "meshctl adopt --all --to routed --yes --watch 5s")
 	s.reload(t, app)
 	s.run(t, "ops", "meshctl adopt --all --to enforced --yes --watch 5s")
-	s.run(t, "ops", "meshctl adopt --all --to closed --yes --watch 5s --keep-open "+app.public)
+	s.run(t, "ops", "meshctl adopt --all --to closed --yes --watch 5s --keep-open "+strings.Join(app.public, " --keep-open "))
 	app.awaitJobs(t, s)
 }
 
@@ -158,19 +167,22 @@ func (s *site) revert(t *testing.T, app application) {
 	app.awaitJobs(t, s)
 }
 
-// reload makes the clients wait, because Gitea fails the requests that are in progress when it stops, even without the mesh.
+// reload makes the application replace its pooled connections. The clients wait if that would fail their requests.
 func (s *site) reload(t *testing.T, app application) {
 	t.Helper()
 
-	if app.reload == "" {
-		return
+	if app.reloadDropsRequests {
+		s.reloading.Lock()
+		defer s.reloading.Unlock()
 	}
 
-	s.reloading.Lock()
-	defer s.reloading.Unlock()
+	for _, name := range app.machines {
+		if command := app.reloads[name]; command != "" {
+			s.run(t, name, command)
+		}
+	}
 
-	s.run(t, "app", app.reload)
-	check.NoError(t, s.fetch(app))
+	check.NoError(t, s.fetchAll(app.pages))
 }
 
 // run runs one of the operator's commands, which must succeed the first time.
@@ -188,14 +200,16 @@ func (s *site) run(t *testing.T, machine, command string) string {
 func (s *site) checkPrivatePorts(t *testing.T, app application, wantOpen bool) {
 	t.Helper()
 
-	for name, port := range app.privatePorts {
-		conn, err := s.outsider.Dial(net.JoinHostPort(s.machines[name].Address, port))
-		if err == nil {
-			_ = conn.Close()
-		}
+	for name, ports := range app.privatePorts {
+		for _, port := range ports {
+			conn, err := s.outsider.Dial(net.JoinHostPort(s.machines[name].Address, port))
+			if err == nil {
+				_ = conn.Close()
+			}
 
-		if (err == nil) != wantOpen {
-			t.Errorf("a direct connection to port %s of %s: error %v, want open = %t", port, name, err, wantOpen)
+			if (err == nil) != wantOpen {
+				t.Errorf("a direct connection to port %s of %s: error %v, want open = %t", port, name, err, wantOpen)
+			}
 		}
 	}
 }

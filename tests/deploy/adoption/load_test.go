@@ -4,6 +4,7 @@ package adoption_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -17,32 +18,145 @@ import (
 )
 
 const (
-	loadClients  = 2
-	loadInterval = 250 * time.Millisecond
+	clientsPerPage = 2
+	loadInterval   = 250 * time.Millisecond
 )
 
-// fetch requests a page of the application as a client outside the mesh. It uses a new connection, so that nothing is retried.
-func (s *site) fetch(app application) error {
+// page is something that clients outside the mesh request.
+type page struct {
+	method, machine string
+	// portAndPath follows the machine's address in the URL.
+	portAndPath string
+	// content is a part of every correct response.
+	content string
+}
+
+// result is the outcome of one request.
+type result struct {
+	page       page
+	start, end time.Time
+	status     int // 0 without a response
+	body       string
+	err        error
+}
+
+// String describes a failed request.
+func (r result) String() string {
+	took := r.end.Sub(r.start).Round(time.Millisecond)
+
+	return fmt.Sprintf("%s %s after %s: %v", r.start.Format(time.StampMilli), r.page.portAndPath, took, r.err)
+}
+
+// fetch requests a page on a new connection, so that nothing is retried.
+func (s *site) fetch(p page) result {
+	r := result{page: p, start: time.Now()}
+	r.status, r.body, r.err = s.roundTrip(p.method, "http://"+s.machines[p.machine].Address+p.portAndPath)
+	r.end = time.Now()
+
+	if r.err == nil && (r.status != http.StatusOK || !strings.Contains(r.body, p.content)) {
+		r.err = fmt.Errorf("status %d: %.300q", r.status, r.body)
+	}
+
+	return r
+}
+
+func (s *site) roundTrip(method, url string) (status int, body string, err error) {
 	client := &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 		DisableKeepAlives: true,
 		DialContext:       func(_ context.Context, _, address string) (net.Conn, error) { return s.outsider.Dial(address) },
 	}}
 
-	response, err := client.Get("http://" + s.machines["app"].Address + app.page)
+	response, err := client.Do(check.Must(http.NewRequest(method, url, nil)))
 	if err != nil {
-		return err
+		return 0, "", err
 	}
 	defer func() { _ = response.Body.Close() }()
 
-	body, err := io.ReadAll(response.Body)
-	if err != nil {
-		return err
-	}
-	if response.StatusCode != http.StatusOK || !strings.Contains(string(body), app.content) {
-		return fmt.Errorf("%s: %.300s", response.Status, body)
+	read, err := io.ReadAll(response.Body)
+
+	return response.StatusCode, string(read), err
+}
+
+func (s *site) fetchAll(pages []page) error {
+	var all error
+	for _, p := range pages {
+		all = errors.Join(all, s.fetch(p).err)
 	}
 
-	return nil
+	return all
+}
+
+// load is a group of clients that request pages until they are stopped.
+type load struct {
+	cancel  context.CancelFunc
+	clients sync.WaitGroup
+
+	mu       sync.Mutex
+	requests int
+	failures []result
+}
+
+func (s *site) startLoad(t *testing.T, pages []page) *load {
+	t.Helper()
+
+	ctx, cancel := context.WithCancel(t.Context())
+	l := &load{cancel: cancel}
+	t.Cleanup(l.stop)
+
+	for _, p := range pages {
+		for range clientsPerPage {
+			l.clients.Go(func() {
+				for tick := time.Tick(loadInterval); ctx.Err() == nil; <-tick {
+					s.reloading.RLock()
+					l.record(s.fetch(p))
+					s.reloading.RUnlock()
+				}
+			})
+		}
+	}
+
+	return l
+}
+
+func (l *load) record(r result) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	l.requests++
+	if r.err != nil {
+		l.failures = append(l.failures, r)
+	}
+}
+
+func (l *load) completed() int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	return l.requests
+}
+
+// await returns once n more requests have ended.
+func (l *load) await(t *testing.T, n int) {
+	t.Helper()
+
+	target := l.completed() + n
+	check.Eventually(t, "the clients make more requests", func() bool { return l.completed() >= target })
+}
+
+// stop waits for the requests in progress. Afterward, the fields no longer change.
+func (l *load) stop() {
+	l.cancel()
+	l.clients.Wait()
+}
+
+// describe lists the first few failures.
+func describe(failures []result) string {
+	var text strings.Builder
+	for _, failure := range failures[:min(len(failures), 8)] {
+		text.WriteString("\n" + failure.String())
+	}
+
+	return text.String()
 }
 
 // underLoad runs steps while clients use the application. It fails the test if a request or a background job fails.
@@ -50,37 +164,14 @@ func (s *site) underLoad(t *testing.T, app application, phase string, steps func
 	t.Helper()
 
 	failuresBefore := s.loggedFailures(app)
-	ctx, stop := context.WithCancel(t.Context())
-
-	var mu sync.Mutex
-	var requests int
-	var failures []string
-
-	var clients sync.WaitGroup
-	for range loadClients {
-		clients.Go(func() {
-			for tick := time.Tick(loadInterval); ctx.Err() == nil; <-tick {
-				s.reloading.RLock()
-				err := s.fetch(app)
-				s.reloading.RUnlock()
-
-				mu.Lock()
-				requests++
-				if err != nil {
-					failures = append(failures, fmt.Sprintf("%s: %v", time.Now().Format(time.TimeOnly), err))
-				}
-				mu.Unlock()
-			}
-		})
-	}
+	l := s.startLoad(t, app.pages)
 
 	defer func() {
-		stop()
-		clients.Wait()
+		l.stop()
 
-		t.Logf("%s: %d of %d requests failed", phase, len(failures), requests)
-		if len(failures) > 0 || requests == 0 {
-			t.Errorf("%s: the first failures:\n%s", phase, strings.Join(failures[:min(len(failures), 5)], "\n"))
+		t.Logf("%s: %d of %d requests failed", phase, len(l.failures), l.requests)
+		if len(l.failures) > 0 || l.requests == 0 {
+			t.Errorf("%s: the first failures:%s", phase, describe(l.failures))
 		}
 
 		for name, log := range s.loggedFailures(app) {

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/machines"
@@ -26,10 +27,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run()) //nolint:forbidigo // likewise
 }
 
-// machineNames are in the order in which an application is installed.
-var machineNames = []string{"db", "ops", "app"}
-
-// site is an application on three machines, and a client outside the mesh.
+// site is an application on its machines, and a client outside the mesh.
 type site struct {
 	machines map[string]*machines.Debian
 	outsider *machines.Host
@@ -41,7 +39,7 @@ type site struct {
 
 // prepareMachine makes a machine start only the units that the test enables, and gives it a stand-in for sudo.
 const prepareMachine = `set -e
-rm -rf /etc/systemd/system/multi-user.target.wants /etc/systemd/system/timers.target.wants
+cd /etc/systemd/system && rm -rf multi-user.target.wants timers.target.wants sockets.target.wants
 ln -s /dev/null /etc/systemd/system/getty.target
 mkdir -p /etc/systemd/system/vm.target.wants
 ln -s /lib/systemd/system/multi-user.target /etc/systemd/system/vm.target.wants/
@@ -56,45 +54,74 @@ func startSite(t *testing.T, app application) *site {
 	s := &site{machines: map[string]*machines.Debian{}}
 
 	var addresses []string
-	for _, name := range machineNames {
+	for _, name := range app.machines {
 		machine := machines.BootPersistent(network.Host(t, name))
 		machine.Must(prepareMachine)
-		machine.Share(t, filepath.Join("testdata", app.name, name+".sh"))
+		machine.Share(t, check.Must(filepath.Glob(filepath.Join("testdata", app.name, "*")))...)
+		machine.Share(t, app.programs[name]...)
 
 		s.machines[name] = machine
 		addresses = append(addresses, strings.ToUpper(name)+"="+machine.Address)
 	}
 
-	s.machines["app"].Share(t, app.programs...)
-
-	for _, name := range machineNames {
-		s.machines[name].Must(strings.Join(addresses, " ") + " sh /mnt/" + name + ".sh")
+	for _, name := range app.machines {
+		script := strings.TrimRight(name, "0123456789") + ".sh"
+		s.machines[name].Must(strings.Join(addresses, " ") + " sh /mnt/" + script)
 	}
 
 	s.outsider = network.Host(t, "outsider")
 	return s
 }
 
-// buildPackage builds meshd's Debian package, and returns its path.
+// checkoutVersion is the version of the package that is built from this checkout.
+const checkoutVersion = "v0.5.0"
+
+// buildPackage returns the path of meshd's Debian package. It builds the package, unless MESHD_DEB names one.
 func buildPackage(t *testing.T) string {
 	t.Helper()
 
+	if path := os.Getenv("MESHD_DEB"); path != "" {
+		return path
+	}
+
+	return buildPackageFrom(t, check.Must(programs.Root()), checkoutVersion)
+}
+
+// buildReleasePackage is like buildPackage for a release, with the variable MESHD_RELEASE_DEB.
+func buildReleasePackage(t *testing.T, release programs.Release) string {
+	t.Helper()
+
+	if path := os.Getenv("MESHD_RELEASE_DEB"); path != "" {
+		return path
+	}
+
+	source := t.TempDir()
+	check.NoError(t, release.Extract(source))
+
+	return buildPackageFrom(t, source, release.Version)
+}
+
+func buildPackageFrom(t *testing.T, source, version string) string {
+	t.Helper()
+
 	dir := t.TempDir()
-	build := exec.CommandContext(t.Context(), "cmd/packaging/build.sh", "v1.0.0", dir)
-	build.Dir = check.Must(programs.Root())
-	build.Env = append(os.Environ(), "ARCHS="+runtime.GOARCH, "ONLY=deb")
+	build := exec.CommandContext(t.Context(), "cmd/packaging/build.sh", version, dir)
+	build.Dir = source
+	build.Env = append(os.Environ(), "ARCHS="+runtime.GOARCH, "ONLY=deb", "COMPRESSION=gzip:1",
+		fmt.Sprint("SOURCE_DATE_EPOCH=", time.Now().Unix())) // the source of a release has no commit to take it from
 	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("build the package: %v\n%s", err, out)
+		t.Fatalf("build the package of %s: %v\n%s", version, err, out)
 	}
 
 	return check.Must(filepath.Glob(filepath.Join(dir, "*.deb")))[0]
 }
 
-func (s *site) installPackage(t *testing.T, path string) {
+// installPackage installs, upgrades or downgrades meshd on the named machines, in that order.
+func (s *site) installPackage(t *testing.T, path string, names ...string) {
 	t.Helper()
 
-	for _, machine := range s.machines {
-		machine.Share(t, path)
-		machine.Must("dpkg --install /mnt/*.deb")
+	for _, name := range names {
+		s.machines[name].Share(t, path)
+		s.machines[name].Must("dpkg --install /mnt/" + filepath.Base(path))
 	}
 }

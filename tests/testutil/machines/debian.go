@@ -114,6 +114,14 @@ done`
 func (d *Debian) Reboot() {
 	d.T.Helper()
 
+	d.PowerOff()
+	d.PowerOn()
+}
+
+// PowerOff is the first half of Reboot. It returns once systemd has exited.
+func (d *Debian) PowerOff() {
+	d.T.Helper()
+
 	_, _ = d.Try("systemctl --no-block poweroff") // the shutdown can kill the command
 	check.Within(d.T, 3*time.Minute, "the machine powers off", func() string {
 		if d.manager.Running() {
@@ -121,6 +129,11 @@ func (d *Debian) Reboot() {
 		}
 		return ""
 	})
+}
+
+// PowerOn is the second half of Reboot.
+func (d *Debian) PowerOn() {
+	d.T.Helper()
 
 	d.removeCgroups()
 	run(d.T, "ip", "netns", "exec", d.Namespace, "sh", "-c", resetNetwork)

@@ -40,6 +40,23 @@ func MustRelease(version string) Release {
 	panic("programs: unknown release " + version)
 }
 
+// Extract writes the source of this release into dir, which must exist.
+func (r Release) Extract(dir string) error {
+	root, err := Root()
+	if err != nil {
+		return err
+	}
+
+	archive := filepath.Join(dir, "source.tar")
+	if _, err := run(root, "git", "archive", "--output", archive, r.Commit); err != nil {
+		return fmt.Errorf("read the source of %s (in a shallow clone, run git fetch --unshallow): %w", r.Version, err)
+	}
+
+	_, err = run(dir, "tar", "-xf", archive)
+
+	return err
+}
+
 // Install is like the function [Install], for the programs of this release. The first call
 // needs the commit, which a shallow clone lacks, and may download modules.
 func (r Release) Install(dir string, packages ...string) error {
@@ -57,11 +74,7 @@ func (r Release) Install(dir string, packages ...string) error {
 			return fmt.Errorf("create a directory for the source of %s: %w", r.Version, err)
 		}
 		defer os.RemoveAll(source) //nolint:errcheck // only leaves temporary files
-		archive := filepath.Join(source, "source.tar")
-		if _, err := run(root, "git", "archive", "--output", archive, r.Commit); err != nil {
-			return fmt.Errorf("read the source of %s (in a shallow clone, run git fetch --unshallow): %w", r.Version, err)
-		}
-		if _, err := run(source, "tar", "-xf", archive); err != nil {
+		if err := r.Extract(source); err != nil {
 			return err
 		}
 		// Rename at the end, so that an interrupted build isn't taken for a finished one.

@@ -87,6 +87,14 @@ adoption conntrack         conntrack
 adoption /usr/sbin/php-fpm*             php-fpm
 adoption /usr/lib/php/*/mysqli.so       php-mysql
 adoption /usr/share/mediawiki/index.php mediawiki
+adoption gunicorn          gunicorn
+adoption celery            celery
+adoption python3:django    python3-django
+adoption python3:psycopg2  python3-psycopg2
+adoption python3:redis     python3-redis
+adoption pgbouncer         pgbouncer
+adoption keepalived        keepalived
+adoption prometheus-node-exporter       prometheus-node-exporter
 package zip    zip
 package pydoc3 python3
 bench nghttpx  nghttp2-proxy
@@ -502,7 +510,7 @@ main() {
 		postgresql) services+=(postgresql) ;;
 		patroni) services+=(patroni) ;;
 		mariadb-server) services+=(mariadb) ;;
-		memcached) services+=(memcached) ;;
+		memcached | pgbouncer | keepalived | prometheus-node-exporter) services+=("$package") ;;
 		mediawiki) services+=(mediawiki-jobrunner) ;;
 		redis-server) services+=(redis-server) ;;
 		docker.io) services+=(docker docker.socket containerd) ;;
