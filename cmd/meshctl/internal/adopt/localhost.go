@@ -2,15 +2,14 @@ package adopt
 
 import (
 	"context"
-	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
 	"github.com/meshd/meshd/server/client"
 )
 
-// Callers at localhost enter the mesh only when their port closes. Their intentions are proposed along with the others, but the wait for
-// their direct connections comes after that step instead of before it. See ADR 0100.
+// Callers at localhost enter the mesh only when their port closes. Their intentions are proposed along with the others, but closing
+// doesn't wait for their direct connections, because it doesn't cut them. See ADR 0100.
 
 // closingCaptures reports whether a call at localhost will need an intention once the service is closed.
 func (s *step) closingCaptures(m *mesh, call client.DirectCall) bool {
@@ -20,8 +19,8 @@ func (s *step) closingCaptures(m *mesh, call client.DirectCall) bool {
 	return impact.CapturesLocalhost(call, m.Workloads, closed)
 }
 
-// awaitLocalhost waits until the callers of a closed service have replaced their direct connections at localhost.
-func (r *runner) awaitLocalhost(ctx context.Context, service catalog.Name) error {
+// reportLocalhost names the callers of a closed service that still have direct connections at localhost.
+func (r *runner) reportLocalhost(ctx context.Context, service catalog.Name) error {
 	if r.to != catalog.StageClosed || r.mesh.stage(service) != catalog.StageClosed {
 		return nil
 	}
@@ -32,29 +31,7 @@ func (r *runner) awaitLocalhost(ctx context.Context, service catalog.Name) error
 	}
 
 	r.out.openConnections(open)
-	if r.app.DryRun || r.force {
-		return nil
-	}
-
-	r.out.line("   Waiting up to %s for them to end. New connections already use the mesh.", catalog.Duration(r.timeout))
-	defer r.app.Progress("Waiting for direct connections to %s to end", service.Short())()
-
-	for deadline := time.Now().Add(r.timeout); len(open) > 0; {
-		if !time.Now().Before(deadline) {
-			return r.giveUpWaiting(&step{Service: service, From: catalog.StageClosed}, open)
-		}
-		if err := pause(ctx, deadline); err != nil {
-			return err
-		}
-		if err := r.reload(ctx); err != nil {
-			return err
-		}
-
-		open, err = r.listOpenAtLocalhost(ctx, service)
-		if err != nil {
-			return err
-		}
-	}
+	r.out.line("   They keep working while an intention allows them. New connections already use the mesh.")
 
 	return nil
 }

@@ -22,7 +22,7 @@ func (r *rig) addLocalCall(source client.DirectEndpoint, open int) (index int) {
 	return index
 }
 
-func TestCallersAtLocalhostGetIntentionsAndTime(t *testing.T) {
+func TestCallersAtLocalhostGetIntentionsAndKeepTheirConnections(t *testing.T) {
 	t.Parallel()
 	r := newRig(t)
 
@@ -33,11 +33,11 @@ func TestCallersAtLocalhostGetIntentionsAndTime(t *testing.T) {
 	r.run(0, "adopt db --dry-run", "pooler has 2 direct connections open to 127.0.0.1:3306", "~Would break")
 
 	// Before the port is closed, a reload would only open new direct connections.
-	r.run(3, "adopt db --timeout 0s", "db stays at closed: direct connections", "reload or restart pooler.service on b,")
+	r.run(0, "adopt db --yes", "reload or restart pooler.service on b", "They keep working", "~Waiting up to")
 	r.wantStage(catalog.StageClosed)
 
-	r.when("Waiting up to", func() { r.edit(func() { r.discovery.Calls[pooler].Open = 0 }) })
-	r.run(0, "adopt db --to closed", "Waiting up to")
+	r.edit(func() { r.discovery.Calls[pooler].Open = 0 })
+	r.run(0, "adopt db --to closed", "~direct connections open")
 
 	r.run(0, "adopt db --back", "~pooler")
 }

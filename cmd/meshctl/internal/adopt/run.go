@@ -87,7 +87,7 @@ func (r *runner) run(ctx context.Context) error {
 		if err := r.advance(ctx, service); err != nil {
 			return err
 		}
-		if err := r.awaitLocalhost(ctx, service); err != nil {
+		if err := r.reportLocalhost(ctx, service); err != nil {
 			return err
 		}
 	}
