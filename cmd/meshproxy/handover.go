@@ -219,7 +219,7 @@ func (p *process) drain(ctx context.Context, conn *feed.TakeoverConn, finish fun
 			p.log.LogAttrs(ctx, slog.LevelInfo, "drained", slog.Int("open", result.Begun), slog.Int("cut", result.Cut))
 			return
 		case d := <-hurry:
-			p.plane.AnnounceStop()
+			dataplane.AnnounceStop(p.plane)
 			within(d)
 			time.AfterFunc(stopGrace, closeIdle)
 		case <-announce.C:

@@ -228,7 +228,7 @@ func (p *process) drainAndStop(ctx context.Context) {
 	if p.predecessor != nil {
 		_ = p.predecessor.conn.WriteStage(feed.StageEnd, p.cfg.drain) // it fails if the predecessor is gone
 	}
-	p.plane.AnnounceStop()
+	dataplane.AnnounceStop(p.plane)
 	d := p.plane.Drain(until, patient)
 	if p.predecessor != nil {
 		p.predecessor.wait(until)

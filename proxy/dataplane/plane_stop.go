@@ -22,7 +22,7 @@ const (
 
 // AnnounceStop tells a current or later Drain that no other process takes over, as when the machine shuts down. The drain then doesn't
 // wait for remote clients and servers of applications that have exited, but does wait until they have received those applications' data.
-func (p *Plane) AnnounceStop() { p.shutdown.stopping.Store(true) }
+func AnnounceStop(p *Plane) { p.shutdown.stopping.Store(true) }
 
 // exitWatcher closes the connections that a stopping proxy no longer needs. It acts only on what two consecutive polls agree on,
 // because data that is moving from one buffer to the next can look delivered.
@@ -105,7 +105,7 @@ func (c *connection) localSideLocked() (local, remote net.Conn, ended bool) {
 	case isClient && c.usage.Open.Load():
 		return c.app, c.sides[1], c.usage.ClientEnded.Load()
 	case isClient && c.requests != nil && c.requests.ex.Upgrade != "":
-		return c.app, c.requests.upstreamSocket(), atEOF(c.app)
+		return c.app, dedicatedSocket(c.requests), atEOF(c.app)
 	case c.fromMeshLocked() && !c.inbound.Egress && c.usage.Open.Load():
 		return c.sides[1], c.sides[0], c.usage.ServerEnded.Load()
 	default:
@@ -123,8 +123,8 @@ func atEOF(socket net.Conn) (eof bool) {
 	return eof
 }
 
-// upstreamSocket returns the connection that a request has to itself, or nil.
-func (r *request) upstreamSocket() (socket net.Conn) {
+// dedicatedSocket returns the connection that a request has to itself, or nil.
+func dedicatedSocket(r *request) (socket net.Conn) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 

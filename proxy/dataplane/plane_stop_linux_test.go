@@ -42,7 +42,7 @@ func (h *host) startDrain(t *testing.T) <-chan struct{} {
 func (h *host) startStop(t *testing.T) <-chan struct{} {
 	t.Helper()
 
-	h.plane.AnnounceStop()
+	dataplane.AnnounceStop(h.plane)
 
 	return h.startDrain(t)
 }
@@ -186,7 +186,7 @@ func TestHotRestartKeepsHalfClosedSessionsUntilAStop(t *testing.T) {
 		stopped := r.host.startDrain(t)
 		wantDraining(t, stopped)
 
-		r.host.plane.AnnounceStop()
+		dataplane.AnnounceStop(r.host.plane)
 		wantStopped(t, stopped)
 	})
 }
