@@ -252,6 +252,30 @@ func TestConflictUsesTheRecordedInstance(t *testing.T) {
 	})
 }
 
+func TestRestartDoesNotMoveASharedAddress(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.a.set(true)
+		r.b.set(true)
+		session := r.call("a", time.Second)
+		time.Sleep(time.Minute)
+
+		// Its proxy ends the watch, and can't be reached for a second.
+		r.a.denies.Store(true)
+		r.a.set(false)
+		r.a.set(true)
+		time.AfterFunc(time.Second, func() { r.a.denies.Store(false) })
+
+		r.call("a", 10*time.Second)
+		r.wantOpen(session, true)
+
+		// If it stays away, the only claimant gets the address.
+		r.a.responder.Close()
+		time.Sleep(time.Second)
+		r.call("b", 10*time.Second)
+		r.wantOpen(session, false)
+	})
+}
+
 func TestAddressThatLeavesTheMeshEndsItsSessions(t *testing.T) {
 	simulate(t, func(r *rig) {
 		r.a.set(true)

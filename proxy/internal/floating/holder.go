@@ -15,6 +15,8 @@ const (
 	// conflictTimeout is how long calls wait while several instances claim their address. That is usual for a moment: the former holder
 	// is about to release it, or is down and about to miss a ping.
 	conflictTimeout = 500 * time.Millisecond
+	// lastingConflict is the duration from which a conflict is no takeover, but an address that several hosts share.
+	lastingConflict = 2 * time.Second
 	// vacancyTimeout is how long calls wait for the next holder of an address that was released, as direct ones would retransmit.
 	vacancyTimeout = 10 * time.Second
 )
@@ -74,7 +76,7 @@ type address struct {
 	claimed  bool // an instance has claimed it since it was last unclaimed
 	external bool // every instance has disclaimed it, as with NAT, so calls don't wait for new watches
 
-	conflictSince, vacantSince time.Time
+	conflictSince, vacantSince, lapsedSince time.Time
 }
 
 // claimants returns the instances that have the address now. A claim is about a host, so the recorded instance has no rival on its own.
@@ -100,6 +102,12 @@ func (a *address) decide(ms members, started, now time.Time) (lost []*Lease) {
 
 	a.undecidedUntil = time.Time{}
 
+	if !a.recordedHasLapsed(ms, now) {
+		a.lapsedSince = time.Time{}
+	} else if a.waitFor(&a.lapsedSince, vacancyTimeout, now) {
+		return nil
+	}
+
 	if len(claimants) < 2 {
 		a.conflictSince = time.Time{}
 	}
@@ -122,6 +130,15 @@ func (a *address) decide(ms members, started, now time.Time) (lost []*Lease) {
 
 		return nil
 	}
+}
+
+// recordedHasLapsed reports whether the recorded instance has lost its watch during a lasting conflict. Its rival's claim isn't new then,
+// so a restart of its proxy must not move the address.
+func (a *address) recordedHasLapsed(ms members, now time.Time) bool {
+	recorded := ms[a.recorded]
+	lasting := a.doubt == conflict && !a.conflictSince.IsZero() && now.Sub(a.conflictSince) >= lastingConflict
+
+	return lasting && recorded != nil && !recorded.live && slices.Contains(recorded.held, a.ip) && len(a.claimants(ms)) == 1
 }
 
 // firstRoundEnd returns until when calls wait for watches that have yet to respond, or the zero time.
