@@ -277,4 +277,10 @@ func TestMarkSettingIsRestored(t *testing.T) {
 	if markObstacle() == "" {
 		t.Error("a transparent proxy is no obstacle")
 	}
+
+	h.run("ip route flush table 100; ip route add default dev lo table 100")
+
+	if markObstacle() == "" {
+		t.Error("a second uplink for marked packets is no obstacle")
+	}
 }

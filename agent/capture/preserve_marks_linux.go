@@ -57,14 +57,14 @@ func markObstacle() string {
 	}
 
 	if divertsMarkedPackets() {
-		return "its host has TPROXY routing rules, which the sysctl " + markSetting + " would break"
+		return "its host routes packets by their firewall marks, which the sysctl " + markSetting + " could break"
 	}
 
 	return ""
 }
 
-// divertsMarkedPackets reports whether another program delivers marked packets locally, as transparent proxies do. If its sockets
-// inherited that mark, their replies would never leave the host.
+// divertsMarkedPackets reports whether another program has its own routes for marked packets, as transparent proxies, VPNs and
+// multihomed hosts do. If a socket inherited such a mark, its replies would take those routes.
 func divertsMarkedPackets() bool {
 	rules, _ := netlink.RuleList(netlink.FAMILY_ALL) // the next check repeats an interrupted listing
 
@@ -73,8 +73,8 @@ func divertsMarkedPackets() bool {
 			return false
 		}
 
-		filter := &netlink.Route{Table: rule.Table, Type: unix.RTN_LOCAL}
-		routes, _ := netlink.RouteListFiltered(rule.Family, filter, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_TYPE)
+		filter := &netlink.Route{Table: rule.Table}
+		routes, _ := netlink.RouteListFiltered(rule.Family, filter, netlink.RT_FILTER_TABLE)
 
 		return len(routes) > 0
 	})
