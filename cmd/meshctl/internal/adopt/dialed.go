@@ -33,6 +33,10 @@ func (r *runner) proposeDialed(ctx context.Context, s *step) error {
 	switch code := client.CodeOf(err); {
 	case err == nil:
 		s.PreserveDialedAddress, s.after.PreserveDialedAddress = true, true
+
+		if s.From == "" && !r.mesh.preservesDialed() {
+			s.warnf("Adoptions use feature level 7, which rules out a downgrade to 0.4.0. Their hosts turn on the sysctl net.ipv4.tcp_fwmark_accept")
+		}
 	case code == client.CodePermission: // the step's other changes, if any, report it
 	case code != client.CodeInvalid && code != client.CodeConflict:
 		return err
@@ -42,6 +46,17 @@ func (r *runner) proposeDialed(ctx context.Context, s *step) error {
 	}
 
 	return nil
+}
+
+// preservesDialed reports whether any adoption has preserve_dialed_address.
+func (m *mesh) preservesDialed() bool {
+	for _, adoption := range m.adoptions {
+		if adoption.value.PreserveDialedAddress {
+			return true
+		}
+	}
+
+	return false
 }
 
 // changesDialed reports whether the step turns on preserve_dialed_address for an existing adoption, which needs approval.
@@ -91,6 +106,6 @@ func (s *step) reviewFamilies(m *mesh, node string, port client.DiscoveredPort, 
 func (p *printer) dialed(s *step) {
 	if s.changesDialed() {
 		p.line(" + setting    preserve_dialed_address: the application will see the dialed address instead of localhost")
-		p.line("              This needs feature level 7, which rules out a downgrade to 0.4.0")
+		p.line("              This needs feature level 7, which rules out a downgrade to 0.4.0, and the sysctl net.ipv4.tcp_fwmark_accept")
 	}
 }

@@ -30,7 +30,7 @@ func TestNewAdoptionPreservesDialedAddresses(t *testing.T) {
 	t.Parallel()
 	r := newRig(t)
 
-	r.run(0, "adopt db --to seen")
+	r.run(0, "adopt db --to seen", "feature level 7", "tcp_fwmark_accept")
 	r.wantDialed(true)
 
 	r.supportDialed(client.DialedSupport{NoCallerAddress: "no sysctl"})
