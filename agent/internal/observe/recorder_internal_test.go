@@ -38,6 +38,30 @@ func TestOnlyRegularProbesAreHealthChecks(t *testing.T) {
 	}
 }
 
+func TestHealthCheckNextToStoppedBackends(t *testing.T) {
+	for deadPorts, wantCaller := range map[uint16]bool{8: true, 1000: false} {
+		h, r, start := databaseHost(true, catalog.Adoption{}), newRecorder(), time.Now()
+		live := inboundCall(10, 1)
+
+		for n := range 15 {
+			at := start.Add(time.Duration(n) * 2 * time.Second)
+
+			for port := range deadPorts {
+				dead := live
+				dead.Destination = netip.AddrPortFrom(live.Destination.Addr(), 20000+port)
+				r.scans.addMiss(dead, at)
+			}
+
+			addProbe(r, h, live, at)
+		}
+
+		counts := r.history.calls[live]
+		if isCaller := counts != nil && counts.outcome() == observation.Connected; isCaller != wantCaller {
+			t.Errorf("next to %d dead ports, the client is a caller: %t", deadPorts, isCaller)
+		}
+	}
+}
+
 func TestManyScannersAreNotAHealthCheck(t *testing.T) {
 	h, r, now := databaseHost(true, catalog.Adoption{}), newRecorder(), time.Now()
 

@@ -16,6 +16,8 @@ const (
 	// liveWindow apart.
 	healthCheckProbes = 3
 	minProbeInterval  = 900 * time.Millisecond
+	// A load balancer with several stopped backends on one host looks like a small scan, so its checks of a live one need a longer series.
+	suspectHealthCheckProbes = 10
 )
 
 // scanDetector distinguishes port scans from TCP health checks, whose individual connections look the same. A scan tries many
@@ -79,9 +81,15 @@ func (d *scanDetector) isScanning(c call, now time.Time) bool {
 
 // addProbe records a connection that was accepted but not used, and reports whether it belongs to a health check.
 func (d *scanDetector) addProbe(c call, at time.Time) bool {
+	needed := healthCheckProbes
+
 	if d.isScanning(c, at) {
-		d.probes.remove(c)
-		return false
+		needed = suspectHealthCheckProbes
+
+		if missed, _ := d.misses.get(c.withoutPort()); len(missed.ports) >= maxScanPorts-1 { // removeMiss has removed this port
+			d.probes.remove(c)
+			return false
+		}
 	}
 
 	series, _ := d.probes.get(c)
@@ -98,5 +106,5 @@ func (d *scanDetector) addProbe(c call, at time.Time) bool {
 	series.last = at
 	d.probes.put(c, series)
 
-	return series.count >= healthCheckProbes
+	return series.count >= needed
 }
