@@ -79,11 +79,10 @@ func (m Machine) Accept(ctx context.Context, choices []Choice, force bool) (*Pla
 	if err := a.installDropIns(ctx, all, added); err != nil {
 		return nil, err
 	}
-	if err := a.writeDefinitions(added); err != nil {
+	if err := a.grantRawSockets(); err != nil {
 		return nil, err
 	}
-
-	if err := a.grantRawSockets(); err != nil {
+	if err := a.writeDefinitions(added); err != nil {
 		return nil, err
 	}
 
