@@ -92,7 +92,7 @@ func (c *connection) finishedByExit(now time.Time, minSilence time.Duration, rea
 		silence = c.requests.ex.SilentFor()
 	}
 
-	return silence >= minSilence && closedByApp(local, readingPorts) && !c.deliveringLocked(remote)
+	return silence >= minSilence && closedByApp(local, c.inbound, readingPorts) && !c.deliveringLocked(remote)
 }
 
 // localSideLocked returns the sides of a TCP session or an upgraded HTTP connection that lead to the local application and away from it.
@@ -136,13 +136,18 @@ func dedicatedSocket(r *request) (socket net.Conn) {
 }
 
 // closedByApp reports whether an application that has stopped sending has also stopped reading. Only its port is compared, because
-// capture changes the addresses.
-func closedByApp(local net.Conn, readingPorts map[uint16]bool) bool {
-	if address, isTCP := local.RemoteAddr().(*net.TCPAddr); isTCP {
+// capture changes the addresses. in is nil if the application is the client.
+func closedByApp(local net.Conn, in *inboundRoute, readingPorts map[uint16]bool) bool {
+	address, isTCP := local.RemoteAddr().(*net.TCPAddr)
+
+	switch {
+	case !isTCP:
+		return sock.Poll(local).HungUp
+	case in != nil && in.app.Callers != nil: // the proxy may have dialed a selector instead of the port
+		return !readingPorts[in.app.Callers.Address.Port()]
+	default:
 		return !readingPorts[address.AddrPort().Port()]
 	}
-
-	return sock.Poll(local).HungUp
 }
 
 // deliveringLocked reports whether data is still on its way to the remote side. c.mu must be held.

@@ -225,7 +225,7 @@ func unusedLinks(all []*connection, now time.Time) []unusedLink {
 // it doesn't count. c.mu must be held.
 func (c *connection) isIdleHTTPLocked() bool {
 	switch c.http.(type) {
-	case *l7.ServerConn, *http2.ServerConn:
+	case *l7.ServerConn, *http2.ServerConn, *reservation:
 		return c.requests == nil && !c.tunneled && c.permit != nil && c.permit.Refused() == nil && !c.permit.Yielded()
 	default:
 		return false
@@ -245,7 +245,8 @@ func (c *connection) yield() {
 	c.permit.SetYielded(true)
 	retire(c.http)
 
-	if !c.shared && !c.authLocked().Multiplexed { // otherwise, the caller is told to go away, and acknowledges that
+	_, isReservation := c.http.(*reservation)
+	if !isReservation && !c.shared && !c.authLocked().Multiplexed { // otherwise, the caller is told to go away, and acknowledges that
 		c.retirement = retirementSweeps + 1
 		c.continueRetirementLocked()
 	}

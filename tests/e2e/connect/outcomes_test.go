@@ -3,6 +3,7 @@
 package connect_test
 
 import (
+	"fmt"
 	"io"
 	"net"
 	"strings"
@@ -249,6 +250,32 @@ func (r *rig) reusedSourcePort() {
 		filter = r.Filter(r.caller, r.destination, "iif != lo tcp dport "+port+" reject with tcp reset")
 		r.expect(client{host: r.caller, user: next.user, port: quitter.port}, r.at(httpPort), next.want)
 		filter.Remove()
+	}
+}
+
+// Idle HTTP clients cost a destination nothing without reservations, so theirs must not crowd out other calls.
+func TestIdleClientsDoNotFillTheDestination(t *testing.T) {
+	const limit = 40
+
+	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{ProxyHCL: fmt.Sprintf("limits { connections = %d }", limit)})
+	r.awaitHolding()
+
+	var idle []net.Conn
+
+	for range 2 * limit {
+		conn := check.Must(r.as(allowedUser).dial(r.at(httpPort)))
+		t.Cleanup(func() { _ = conn.Close() })
+
+		idle = append(idle, conn)
+	}
+
+	// Only links that haven't just been opened are reclaimed.
+	r.await(r.as(allowedUser), r.at(httpPort), served)
+
+	for _, conn := range idle {
+		if got := request(conn); got != served {
+			t.Fatalf("an idle client's request: %s", got)
+		}
 	}
 }
 
