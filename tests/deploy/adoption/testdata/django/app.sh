@@ -29,7 +29,8 @@ WantedBy=multi-user.target
 UNIT
 }
 
-unit gunicorn notify 'gunicorn --preload --workers 6 --bind 0.0.0.0:8000 shop:application'
+# gunicorn 20 logs warnings in its SIGCHLD handler, which can crash it during a reload.
+unit gunicorn notify 'gunicorn --log-level error --preload --workers 6 --bind 0.0.0.0:8000 shop:application'
 unit celery simple 'celery --app shop:queue worker --concurrency 1 --without-mingle --without-gossip'
 
 start_units true gunicorn.service celery.service
