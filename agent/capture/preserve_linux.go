@@ -49,7 +49,7 @@ func loopbackRoute(family netip.Addr, table, kind int) netlink.Route {
 
 // pruneSwapRules removes the routing rules of ports that no longer preserve the caller's address. The route has no effect without them.
 func (r Rules) pruneSwapRules() error {
-	key := func(rule *netlink.Rule) string { return fmt.Sprint(rule.Src, rule.Sport, rule.Mark) }
+	key := func(rule *netlink.Rule) string { return fmt.Sprint(rule.Table, rule.Src, rule.Sport, rule.Mark) }
 	wanted := map[string]bool{}
 	_, rules := r.swapRouting()
 	for _, rule := range rules {

@@ -103,13 +103,19 @@ func (r Rules) markRouting() (routes []netlink.Route, rules []*netlink.Rule) {
 		routes = append(routes, loopbackRoute(loopback(via), swapTable, unix.RTN_UNICAST))
 		rules = append(rules, markRule(via, swapPriority, swapTable))
 
-		if via.Is6() { // see the swap_route chain
-			fromProxy := markRule(via, swapPriority-1, swapLocalTable)
-			fromProxy.Src = ipNet(netip.PrefixFrom(loopback(via), via.BitLen()))
+		// The proxy's packets need a local route. For IPv6, see the swap_route chain. IPv4 would deliver them without one, but the
+		// kernel wouldn't send a reset if the application is down.
+		fromProxy := markRule(via, swapPriority-1, swapLocalTable)
+		fromProxy.Src = ipNet(netip.PrefixFrom(loopback(via), via.BitLen()))
+		local := loopbackRoute(loopback(via), swapLocalTable, unix.RTN_LOCAL)
 
-			routes = append(routes, loopbackRoute(loopback(via), swapLocalTable, unix.RTN_LOCAL))
-			rules = append(rules, fromProxy)
+		if via.Is4() {
+			fromProxy.Mark, fromProxy.OifName = 0, "lo"
+			local.Scope = netlink.SCOPE_HOST
 		}
+
+		routes = append(routes, local)
+		rules = append(rules, fromProxy)
 	}
 
 	return routes, rules

@@ -19,7 +19,7 @@ const (
 	// swapTable and swapPriority route the connections to ports that have preserve_caller_address.
 	swapTable    = 7445
 	swapPriority = 746
-	// swapLocalTable delivers the proxy's IPv6 packets to an application's real address.
+	// swapLocalTable delivers the proxy's packets to an application's real address.
 	swapLocalTable = 7446
 	// routeProtocol distinguishes our routes and rules from all others.
 	routeProtocol = 109

@@ -47,7 +47,11 @@ func TestDialedAddresses(t *testing.T) {
 	r.far.define("dialed.hcl", fmt.Sprintf(`
 service "db" {
   adoptable = true
-  ports = [{ name = "http", port = 8081, protocol = "http", default = true }, { name = "tcp", port = 8082, protocol = "tcp" }]
+  ports = [
+    { name = "http", port = 8081, protocol = "http", default = true },
+    { name = "tcp", port = 8082, protocol = "tcp" },
+    { name = "stopped", port = 8084, protocol = "tcp" },
+  ]
 }
 service "multi" {
   adoptable = true
@@ -70,7 +74,8 @@ service "multi" {
 	adopt := func(preserve bool) {
 		manifest := fmt.Sprintf(`
 {kind: adoption, name: db, stage: enforced, preserve_dialed_address: %[1]t, addresses: [
-  {address: "%[2]s:8081", node: far}, {address: "%[3]s:8081", node: far}, {address: "%[3]s:8082", node: far, port: tcp}]}
+  {address: "%[2]s:8081", node: far}, {address: "%[3]s:8081", node: far}, {address: "%[3]s:8082", node: far, port: tcp},
+  {address: "%[2]s:8084", node: far, port: stopped}]}
 ---
 {kind: adoption, name: multi, stage: enforced, preserve_dialed_address: %[1]t, addresses: [{address: "%[3]s:8083", node: far}]}
 `, preserve, first, second)
@@ -90,6 +95,11 @@ service "multi" {
 	sees(second+":8081", r.near.Address, second)
 	sees(second+":8082", r.near.Address, second)
 	sees(second+":8083", r.near.Address, second)
+
+	// A port without a listener refuses every connection, instead of letting it time out.
+	for range 3 {
+		captureHas(t, r.get(captureWeb, first+":8084")(), "curl: (7)")
+	}
 
 	// A call to the virtual address has no dialed address, like a call from an older proxy.
 	sees("db.virtual.mesh", r.near.Address, first)
