@@ -19,7 +19,10 @@ const (
 	requestsPerState = 24
 	// maxPowerOffDelay is how much later than without the mesh a machine may power off, counting from the exit of its applications.
 	maxPowerOffDelay = 10 * time.Second
-	floatingAddress  = "10.77.0.100"
+	// maxStall is how much longer than without the mesh those requests may take while a backend is down. A connection that hangs
+	// instead of being refused fails no request, but costs each one a connect timeout.
+	maxStall        = 15 * time.Second
+	floatingAddress = "10.77.0.100"
 	// postgresUnit is shell code for the name of the cluster's unit.
 	postgresUnit = "postgresql@$(ls /etc/postgresql)-main"
 )
@@ -65,6 +68,8 @@ type trial struct {
 	*site
 	load *load
 	gaps []gap
+	// whileDown is how long the requests took in awaitRequestsWhileDown.
+	whileDown time.Duration
 	rebootTimes
 }
 
@@ -80,8 +85,9 @@ type rebootTimes struct {
 type outcome struct {
 	requests int
 	// inGaps counts the failures that a gap explains, and failures has the others.
-	inGaps   int
-	failures []result
+	inGaps    int
+	failures  []result
+	whileDown time.Duration
 	rebootTimes
 }
 
@@ -105,7 +111,7 @@ func (s *site) disrupt(t *testing.T, d disruption) outcome {
 	r.load.await(t, requestsPerState)
 	r.load.stop()
 
-	o := outcome{requests: r.load.requests, rebootTimes: r.rebootTimes}
+	o := outcome{requests: r.load.requests, whileDown: r.whileDown, rebootTimes: r.rebootTimes}
 	for _, failure := range r.load.failures {
 		explains := func(g gap) bool {
 			return failure.end.After(g.from) && failure.start.Before(g.until) && g.covers(failure)
@@ -135,6 +141,10 @@ func compare(t *testing.T, direct, mesh outcome) {
 		t.Errorf("%d requests failed with the mesh, and %d without it", len(mesh.failures), len(direct.failures))
 	}
 
+	if mesh.whileDown > direct.whileDown+maxStall {
+		t.Errorf("while a backend was down, the requests took %s with the mesh, and %s without it", mesh.whileDown, direct.whileDown)
+	}
+
 	if mesh.powerOff > direct.powerOff+maxPowerOffDelay {
 		t.Errorf("the mesh delayed the power-off by %s", mesh.powerOff-direct.powerOff)
 	}
@@ -147,13 +157,21 @@ func (r *trial) duringGap(covers func(result) bool, step func()) {
 	r.gaps = append(r.gaps, gap{from, time.Now(), covers})
 }
 
+func (r *trial) awaitRequestsWhileDown(t *testing.T) {
+	t.Helper()
+
+	start := time.Now()
+	r.load.await(t, requestsPerState)
+	r.whileDown += time.Since(start)
+}
+
 // restartBackends restarts gunicorn on one host after the other, without telling the balancer.
 func (r *trial) restartBackends(t *testing.T, balanced page) {
 	t.Helper()
 
 	for _, name := range []string{"app1", "app2"} {
 		r.duringGap(isBadGateway, func() { r.machines[name].Must("systemctl stop gunicorn") })
-		r.load.await(t, requestsPerState)
+		r.awaitRequestsWhileDown(t)
 
 		r.machines[name].Must("systemctl start gunicorn")
 		r.awaitBackends(t, balanced)
@@ -165,7 +183,7 @@ func stopPrimary(t *testing.T, r *trial) {
 	t.Helper()
 
 	r.duringGap(anyFailure, func() { r.machines["db1"].Must("systemctl stop " + postgresUnit) })
-	r.load.await(t, requestsPerState)
+	r.awaitRequestsWhileDown(t)
 	r.awaitContent(t, haproxyPage, "from the replica")
 
 	r.machines["db1"].Must("systemctl start " + postgresUnit)

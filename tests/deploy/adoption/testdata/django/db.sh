@@ -7,6 +7,8 @@ set -eu
 
 version=$(ls /etc/postgresql)
 cluster=postgresql@$version-main.service
+rm -rf /etc/systemd/system/postgresql@*.wants # the first boot enabled a WAL archiver, which would restart a stopped cluster
+systemctl daemon-reload
 cd "/etc/postgresql/$version/main"
 
 printf "listen_addresses = '*'\nssl = off\n" >conf.d/network.conf
