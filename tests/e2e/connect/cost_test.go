@@ -31,7 +31,7 @@ func TestCost(t *testing.T) {
 	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{})
 	r.awaitHolding()
 
-	older := r.addCaller("c", meshtest.HostConfig{Agent: withoutHolding(), Proxy: withoutHolding()})
+	older := r.addCaller("c", meshtest.HostConfig{Proxy: withoutHolding()})
 	r.awaitMesh(older)
 
 	for _, port := range []int{tcpPort, httpPort} {

@@ -82,7 +82,10 @@ func newRig(t *testing.T, caller, destination meshtest.HostConfig) *rig {
 	r.caller.Run("ip", "address", "add", "fd77::1/64", "dev", "eth0", "nodad")
 	r.Meshctl("intention", "allow", "web", "api")
 
-	manifest := "kind: adoption\nname: api\nstage: enforced\naddresses:\n"
+	// meshctl adopt preserves dialed addresses if every host supports that.
+	preserves := destination.Agent == meshtest.Checkout() && caller.Agent == meshtest.Checkout()
+
+	manifest := fmt.Sprintf("kind: adoption\nname: api\nstage: enforced\npreserve_dialed_address: %t\naddresses:\n", preserves)
 	for name, port := range map[string]int{"tcp": tcpPort, "http": httpPort, "auto": autoPort} {
 		for _, address := range []string{r.at(port), atIPv6(port)} {
 			manifest += fmt.Sprintf("- {address: %q, node: b, port: %s}\n", address, name)
