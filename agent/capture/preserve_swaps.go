@@ -192,7 +192,7 @@ func (r *Rules) assignSelectors(before []Swap) {
 
 // freeSelector returns a selector that isn't taken, or 0 if there is none.
 func freeSelector(target netip.AddrPort, taken map[uint16]bool) uint16 {
-	start := uint16(crc32.ChecksumIEEE([]byte(target.String())) % selectorCount) //nolint:gosec // below selectorCount
+	start := uint16(crc32.ChecksumIEEE([]byte(target.String())) % selectorCount)
 
 	for i := range uint16(selectorCount) {
 		selector := firstSelector + (start+i)%selectorCount

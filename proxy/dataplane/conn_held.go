@@ -26,7 +26,7 @@ func (h adoptedHandler) startHeld(ctx context.Context, l *listener, call *synhol
 			return
 		}
 
-		permit.Report(lacking, "")
+		h.p.shares.Reporter.Report(lacking, permit.User, "")
 		h.p.telemetry.metrics.Refused.WithLabelValues(string(flow.Outbound), string(ReasonOverload)).Inc()
 		call.Refuse()
 

@@ -23,7 +23,7 @@ func bindToLoopback(network, address string, raw syscall.RawConn) error {
 
 // delayACK keeps connect() from sending the last packet of the handshake at once. If it fails, the application just accepts sooner.
 func delayACK(fd uintptr) {
-	_ = syscall.SetsockoptInt(int(fd), syscall.IPPROTO_TCP, syscall.TCP_QUICKACK, 0) //nolint:gosec // a descriptor is small
+	_ = syscall.SetsockoptInt(int(fd), syscall.IPPROTO_TCP, syscall.TCP_QUICKACK, 0)
 }
 
 func setOption(raw syscall.RawConn, set func(fd int) error) error {

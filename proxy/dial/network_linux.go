@@ -64,7 +64,7 @@ func (n *Network) dial(ctx context.Context, to netip.AddrPort) (*net.TCPConn, er
 		return nil, errors.New("create a socket in the application's network namespace: " + err.Error())
 	}
 	if isTentative(ctx) {
-		delayACK(uintptr(fd)) //nolint:gosec // a descriptor isn't negative
+		delayACK(uintptr(fd))
 	}
 	err = unix.Connect(fd, sockaddr(to))
 	file := os.NewFile(uintptr(fd), "socket")

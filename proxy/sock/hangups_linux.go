@@ -37,7 +37,7 @@ func (h *Hangups) Watch(nc net.Conn, notify func()) (stop func()) {
 	// The kernel removes the entry when the socket is closed.
 	Control(nc, func(fd uintptr) {
 		event := unix.EpollEvent{Events: unix.EPOLLRDHUP | unix.EPOLLONESHOT, Fd: id}
-		_ = unix.EpollCtl(h.fd, unix.EPOLL_CTL_ADD, int(fd), &event) //nolint:gosec // a descriptor is small
+		_ = unix.EpollCtl(h.fd, unix.EPOLL_CTL_ADD, int(fd), &event)
 	})
 
 	return func() { h.take(id) }
@@ -60,7 +60,7 @@ func (h *Hangups) startLocked() bool {
 	}
 
 	_ = unix.SetNonblock(fd, true)              // makes the runtime poll it; this can't fail for a new descriptor
-	epoll := os.NewFile(uintptr(fd), "hangups") //nolint:gosec // a descriptor isn't negative
+	epoll := os.NewFile(uintptr(fd), "hangups")
 
 	h.epoll, h.fd, h.watchers = epoll, fd, map[int32]func(){}
 	h.running.Go(func() { h.run(epoll) })
@@ -79,7 +79,7 @@ func (h *Hangups) run(epoll *os.File) {
 	// Read returns when the file is closed.
 	_ = raw.Read(func(fd uintptr) bool {
 		for {
-			count, _ := unix.EpollWait(int(fd), events, 0) //nolint:gosec // a descriptor is small
+			count, _ := unix.EpollWait(int(fd), events, 0)
 			if count <= 0 {
 				return false
 			}

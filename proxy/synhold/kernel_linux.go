@@ -131,6 +131,6 @@ func trySend(socket *os.File, message []byte) (sent bool) {
 	return sent
 }
 
-func descriptor(fd uintptr) int { return int(fd) } //nolint:gosec // a descriptor is small
+func descriptor(fd uintptr) int { return int(fd) }
 
-func fileOf(fd int) *os.File { return os.NewFile(uintptr(fd), "synhold") } //nolint:gosec // a descriptor isn't negative
+func fileOf(fd int) *os.File { return os.NewFile(uintptr(fd), "synhold") }

@@ -171,5 +171,5 @@ func checksum(addresses, header []byte) uint16 {
 		sum = sum&0xffff + sum>>16
 	}
 
-	return ^uint16(sum) //nolint:gosec // folded above
+	return ^uint16(sum)
 }

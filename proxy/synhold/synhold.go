@@ -11,8 +11,10 @@ import "os"
 const (
 	// LogGroup is the NFLOG group of the rules. The kernel lets only one socket in each network namespace read it.
 	LogGroup = 28100
-	// PrefixDialed marks a SYN that was logged before NAT, and PrefixCaptured a SYN or a reset on its way into a listener.
-	PrefixDialed, PrefixCaptured = "d", "c"
+	// PrefixDialed marks a SYN that was logged before NAT.
+	PrefixDialed = "d"
+	// PrefixCaptured marks a SYN or a reset on its way into a listener.
+	PrefixCaptured = "c"
 	// HeldTTL is the TTL that a holding listener ignores.
 	HeldTTL = 1
 	// Mark is the packet mark of everything that a Responder sends.

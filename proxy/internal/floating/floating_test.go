@@ -99,7 +99,7 @@ func simulate(t *testing.T, run func(*rig)) {
 
 			caller, destination := net.Pipe()
 
-			serving.Go(func() {
+			serving.Go(func() { //nolint:contextcheck // the watch outlives its dial
 				h.watches.Add(1)
 				defer h.watches.Add(-1)
 

@@ -17,7 +17,7 @@ func followEvents(ctx context.Context, read func() bool) {
 
 	err = unix.Bind(fd, &unix.SockaddrNetlink{Family: unix.AF_NETLINK, Groups: unix.RTMGRP_IPV4_IFADDR | unix.RTMGRP_IPV6_IFADDR})
 
-	events := os.NewFile(uintptr(fd), "address events") //nolint:gosec // a descriptor isn't negative
+	events := os.NewFile(uintptr(fd), "address events")
 	closeEvents := func() { _ = events.Close() }
 
 	defer closeEvents()

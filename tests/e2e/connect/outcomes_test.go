@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
 )
@@ -91,7 +92,8 @@ func (r *rig) fullBacklog() {
 		_, service, _ := net.SplitHostPort(r.at(port))
 		listener := r.destination.Machine.Listen(":" + service)
 
-		raw := check.Must(listener.(*net.TCPListener).SyscallConn())
+		socket, _ := listener.(*net.TCPListener)
+		raw := check.Must(socket.SyscallConn())
 		check.NoError(r.t, raw.Control(func(fd uintptr) { check.NoError(r.t, unix.Listen(int(fd), 0)) }))
 
 		queued := check.Must(r.as(outsider).dial(r.at(port)))
@@ -185,8 +187,7 @@ func (r *rig) invisibleHealthChecks() {
 
 			for range checks {
 				probe := check.Must(client{host: r.caller, user: user, delaysACK: true}.dial(r.at(port)))
-				_ = probe.(*net.TCPConn).SetLinger(0)
-				_ = probe.Close()
+				sock.Reset(probe)
 			}
 
 			r.expect(r.as(user), r.at(port), served)
@@ -215,10 +216,10 @@ func (r *rig) singleThreadedServer() {
 			for _, host := range []*meshtest.Host{r.caller, second} {
 				probe := check.Must(client{host: host, user: allowedUser, delaysACK: round%3 == 0}.dial(r.at(port)))
 				if round%3 < 2 {
-					_ = probe.(*net.TCPConn).SetLinger(0)
+					sock.Reset(probe)
+				} else {
+					_ = probe.Close()
 				}
-
-				_ = probe.Close()
 			}
 
 			r.expect(r.as(allowedUser), r.at(port), served)

@@ -261,7 +261,8 @@ func (a *application) start() {
 func (a *application) stop() {
 	for _, all := range []*sync.Map{&a.listeners, &a.clients} {
 		for key := range all.Range {
-			_ = key.(io.Closer).Close()
+			socket, _ := key.(io.Closer)
+			_ = socket.Close()
 		}
 
 		all.Clear()
