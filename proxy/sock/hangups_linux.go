@@ -59,7 +59,7 @@ func (h *Hangups) startLocked() bool {
 		return false
 	}
 
-	_ = unix.SetNonblock(fd, true)              // makes the runtime poll it; this can't fail for a new descriptor
+	_ = unix.SetNonblock(fd, true) // makes the runtime poll it; this can't fail for a new descriptor
 	epoll := os.NewFile(uintptr(fd), "hangups")
 
 	h.epoll, h.fd, h.watchers = epoll, fd, map[int32]func(){}
