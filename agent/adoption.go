@@ -78,7 +78,7 @@ func adoptedInstances(h *host) (all []observation.Instance) {
 
 // connectMode predicts what connect() to an adopted address does on this host.
 func connectMode(h *host) observation.ConnectMode {
-	gap := cmp.Or(h.leases.Unavailable(), h.leases.Gap(h.capture.Status().NoHold))
+	gap := cmp.Or(h.leases.Unavailable(), h.leases.Gap(h.proxy.State().Config, h.capture.Status().NoHold))
 
 	switch {
 	case gap == nil:

@@ -111,7 +111,7 @@ func (h *host) captureProblems() []catalog.Problem {
 		all.Add(catalog.ProblemCapture, "firewall-reload", catalog.SeverityWarning, "", "%s", gaps[0])
 	}
 
-	if gap := h.leases.Gap(status.NoHold); gap != nil {
+	if gap := h.leases.Gap(h.proxy.State().Config, status.NoHold); gap != nil {
 		all.Add(catalog.ProblemCapture, "accepts-first", catalog.SeverityWarning, "",
 			"connect() to an adopted address succeeds even if the destination is down, which defeats health checks and failover: %s", holdAdvice(gap))
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/synhold"
 )
@@ -25,11 +26,11 @@ var (
 
 // Leases lets the proxy hold the SYNs of connections to adopted addresses (ADR 0097). It is safe for concurrent use.
 type Leases struct {
-	log   *slog.Logger
-	feed  *feed.Server
-	proxy string
-	rules func() []*capture.Rules
-	probe func() error
+	log     *slog.Logger
+	feed    *feed.Server
+	proxyID string
+	rules   func() []*capture.Rules
+	probe   func() error
 
 	mu       sync.Mutex
 	start    func(func(context.Context)) // nil unless Run is running
@@ -44,8 +45,10 @@ type leaseState struct {
 }
 
 // NewLeases returns Leases for the proxy with the given ID. rules returns the capture rules of all networks.
-func NewLeases(log *slog.Logger, server *feed.Server, proxy string, rules func() []*capture.Rules) *Leases {
-	return &Leases{log: log, feed: server, proxy: proxy, rules: rules, probe: sync.OnceValue(synhold.Probe), networks: map[string]*leaseState{}}
+func NewLeases(log *slog.Logger, server *feed.Server, proxyID string, rules func() []*capture.Rules) *Leases {
+	return &Leases{
+		log: log, feed: server, proxyID: proxyID, rules: rules, probe: sync.OnceValue(synhold.Probe), networks: map[string]*leaseState{},
+	}
 }
 
 // Run serves the leases until ctx is done.
@@ -104,7 +107,7 @@ func (l *Leases) serve(ctx context.Context, network string, responder *synhold.R
 	}
 
 	// A proxy that was killed couldn't do this itself, and its successor may not know how.
-	l.feed.StopHolding(l.proxy, func(listener string) bool { return plan.IsCapturedIn(listener, network) })
+	l.feed.StopHolding(l.proxyID, func(listener string) bool { return plan.IsCapturedIn(listener, network) })
 
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -137,8 +140,8 @@ func (l *Leases) stateLocked(network string) *leaseState {
 func (l *Leases) Unavailable() error { return l.probe() }
 
 // Gap returns why the proxy accepts some connections to adopted addresses before their destinations do, or nil. unsupported lists the
-// networks whose kernels have rejected the rules.
-func (l *Leases) Gap(unsupported []string) error {
+// networks whose kernels have rejected the rules. A network needs no lease unless the plan has an adopted address for it.
+func (l *Leases) Gap(planned proxy.Config, unsupported []string) error {
 	proxyRuns := slices.ContainsFunc(l.feed.Status(), func(s feed.ProxyStatus) bool { return s.State == feed.Active })
 	all := l.rules()
 
@@ -149,7 +152,11 @@ func (l *Leases) Gap(unsupported []string) error {
 
 	for _, rules := range slices.Backward(all) { // the host's reason comes last, and wins
 		name := rules.Network.Name()
-		if len(rules.Held) == 0 {
+		if len(rules.Held) == 0 || !callsAdopted(planned, name) {
+			if state := l.networks[name]; state != nil {
+				state.unusedFrom = time.Time{}
+			}
+
 			continue
 		}
 
@@ -172,4 +179,10 @@ func (l *Leases) Gap(unsupported []string) error {
 	}
 
 	return gap
+}
+
+func callsAdopted(planned proxy.Config, network string) bool {
+	return slices.ContainsFunc(planned.Listeners, func(l proxy.Listener) bool {
+		return l.Network == network && slices.ContainsFunc(l.Destinations, func(d proxy.Destination) bool { return d.Adopted })
+	})
 }

@@ -55,6 +55,9 @@ func TestOutcomes(t *testing.T) {
 	r.awaitHolding()
 	r.caller.Run("nft", statefulFirewall)
 
+	// This host captures the adopted addresses too, but nothing on it may call them.
+	r.destination.DefineService("idle", `workload { user = "61004" }`)
+
 	for range 3 {
 		r.compare(served)
 		r.app.stop()
@@ -69,6 +72,10 @@ func TestOutcomes(t *testing.T) {
 	r.invisibleHealthChecks()
 	r.singleThreadedServer()
 	r.reusedSourcePort()
+
+	if output := r.Servers[0].Meshctl("check", "--all").Stdout; strings.Contains(output, "connect() to an adopted address") {
+		t.Errorf("meshctl check warns about a host that holds every call:\n%s", output)
+	}
 }
 
 func (r *rig) outage() {
