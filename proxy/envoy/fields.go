@@ -19,7 +19,7 @@ var accounted = sync.OnceValue(func() map[string][]string {
 proxy.Config            Position! Bundle! Leaving TrustDomain Zone Listeners Inbounds Gateways! Clusters Policies Drains! StaleCallers! SwappedPorts Roles! Egress! AccessLog Peers! Exports! Tracing! RouteMetrics Limits
 proxy.Limits            Connections HeadBytes LineBytes Fields AllowUnderscore ResponseTimeout IdleTimeout UnreachableTimeout HTTP2!
 proxy.Listener          Name Kind Address SocketMode Source! Cluster Destinations! Via! Egress! Workloads! Network
-proxy.Inbound           ServerName Service! Instance Port Protocol Local Network Delivery Staged Dialed! AddressRelays! Outside! Egress Role! ConsulName NoMultiplex MultiplexSessions
+proxy.Inbound           ServerName Service! Instance Port Protocol Local Network Delivery Staged Dialed! Localhost! AddressRelays! Outside! Egress Role! ConsulName NoMultiplex MultiplexSessions
 catalog.Delivery        AcceptUpgrades Forwarded ProxyProtocol ProxyProtocolSource PreserveCallerAddress
 proxy.Policy            Service! Intentions Observed! Facts Traffic Admission Unreadable
 intentions.Facts        Labels Issuers! ObserveUntil! Peers
