@@ -51,7 +51,7 @@ func (h *host) captureInputs() capture.Inputs {
 	in, seen := h.cfg.captureInputs(h.access, h.services.Snapshot()), h.view.Snapshot()
 	in.Servers = append(seen.AnnouncedServers(), h.identity.Servers()...)
 	in.Stages = h.stages.Kernel()
-	in.Allows = h.policies.allows(seen, h.identity.TrustDomain())
+	in.Allows = h.policies.allows(seen, h.identity.SavedTrustDomain())
 	if seen.Has(view.Listed()) { // a host that has lost its view keeps its current addresses
 		in.Ranges, _ = seen.Directory().Ranges()
 		in.Instances = h.topics.listing(seen).Addresses

@@ -74,9 +74,10 @@ func proxyServesLocalhost(h *host, def catalog.Definition) bool {
 // localPolicies evaluates the intentions of the host's own services for the capture rules, which are derived every second. The zero
 // value is ready to use. It is safe for concurrent use.
 type localPolicies struct {
-	mu       sync.Mutex
-	seen     *view.Snapshot
-	compiled map[catalog.Name]*intentions.Policy
+	mu          sync.Mutex
+	seen        *view.Snapshot
+	trustDomain string
+	compiled    map[catalog.Name]*intentions.Policy
 }
 
 // allows returns capture.Inputs.Allows.
@@ -92,6 +93,11 @@ func (p *localPolicies) allows(seen *view.Snapshot, trustDomain string) func(cal
 func (p *localPolicies) get(seen *view.Snapshot, trustDomain string, service catalog.Name) *intentions.Policy {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
+	if trustDomain != p.trustDomain {
+		clear(p.compiled)
+		p.trustDomain = trustDomain
+	}
 
 	if seen != p.seen {
 		maps.DeleteFunc(p.compiled, func(cached catalog.Name, _ *intentions.Policy) bool {

@@ -86,6 +86,21 @@ func (m *Manager) TrustDomain() string {
 	return ""
 }
 
+// SavedTrustDomain is like TrustDomain, but also knows the result of an earlier process's join. It is for the parts of the agent that
+// start before the identity is loaded.
+func (m *Manager) SavedTrustDomain() string {
+	if current := m.TrustDomain(); current != "" {
+		return current
+	}
+
+	saved, err := join.Load(m.cfg.Dir)
+	if err != nil {
+		return "" // loadIdentity reports it
+	}
+
+	return saved.TrustDomain
+}
+
 func (m *Manager) nodeID() spiffe.ID { return spiffe.Node(m.TrustDomain(), m.cfg.Join.Node) }
 
 // NodeCertificate returns the certificate that identifies this node to servers and other hosts.
