@@ -11,11 +11,11 @@ from celery import Celery
 from django.conf import settings
 from django.core.wsgi import get_wsgi_application
 from django.db import connections
-from django.http import HttpResponse
+from django.http import HttpRequest, HttpResponse
 from django.urls import path
 
 
-def database(host, port):
+def database(host: str, port: int) -> dict[str, object]:
     return {
         "ENGINE": "django.db.backends.postgresql",
         "NAME": "shop",
@@ -39,16 +39,16 @@ settings.configure(
 )
 django.setup()
 
-queue = Celery("shop", broker="redis://:shop@%s:6379/0" % os.environ["DB2"])
+queue = Celery("shop", broker=f"redis://:shop@{os.environ['DB2']}:6379/0")
 
 
-@queue.task
-def ship(order):
+@queue.task  # type: ignore[untyped-decorator]  # Celery has no type annotations
+def ship(order: int) -> None:
     with closing(connections["default"]) as connection, connection.cursor() as cursor:
         cursor.execute("UPDATE orders SET shipped_by = %s WHERE id = %s", [socket.gethostname(), order])
 
 
-def order(request):
+def order(request: HttpRequest) -> HttpResponse:
     with connections["default"].cursor() as cursor:
         cursor.execute("INSERT INTO orders DEFAULT VALUES RETURNING id")
         ship.delay(cursor.fetchone()[0])
@@ -56,18 +56,18 @@ def order(request):
     return HttpResponse("served by " + socket.gethostname())
 
 
-def report(request, alias):
+def report(request: HttpRequest, alias: str) -> HttpResponse:
     time.sleep(float(request.GET.get("delay", 0)))
 
     with connections[alias].cursor() as cursor:
         cursor.execute("SELECT pg_is_in_recovery()")
         role = "replica" if cursor.fetchone()[0] else "primary"
 
-    return HttpResponse("served by %s from the %s" % (socket.gethostname(), role))
+    return HttpResponse(f"served by {socket.gethostname()} from the {role}")
 
 
-def server_error(request):
-    return HttpResponse("%s: %r" % (socket.gethostname(), sys.exc_info()[1]), status=500)
+def server_error(request: HttpRequest) -> HttpResponse:
+    return HttpResponse(f"{socket.gethostname()}: {sys.exc_info()[1]!r}", status=500)
 
 
 handler500 = server_error
