@@ -3,7 +3,6 @@ package agent
 import (
 	"maps"
 	"net/netip"
-	"slices"
 	"sync"
 	"time"
 
@@ -14,7 +13,6 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
-	"github.com/meshd/meshd/proxy/feed"
 )
 
 // localhostRoutesLevel is the feature level of proxies that support proxy.Inbound.Localhost.
@@ -64,11 +62,7 @@ func workingLocalhostAddresses(h *host, s source.Service, port catalog.Definitio
 
 // proxyServesLocalhost reports whether calls at localhost stay there. An older proxy delivers them at the definition's address.
 func proxyServesLocalhost(h *host, def catalog.Definition) bool {
-	olderProxy := slices.ContainsFunc(h.feed.Status(), func(p feed.ProxyStatus) bool {
-		return p.State == feed.Active && p.FeatureLevel < localhostRoutesLevel
-	})
-
-	return !olderProxy || def.WithDefaults().Address == catalog.DefaultAddress
+	return !hasProxyBelow(h, localhostRoutesLevel) || def.WithDefaults().Address == catalog.DefaultAddress
 }
 
 // localPolicies evaluates the intentions of the host's own services for the capture rules, which are derived every second. The zero
