@@ -94,7 +94,7 @@ func logStatement(prefix string) string {
 }
 
 // guardIdentity writes the rules that keep a socket from inheriting another caller's identity. If a SYN gets no response, its translation
-// outlives the socket, and would apply to whoever uses the same source port next.
+// outlives the socket, and would apply to the next socket with the same source port.
 //
 // Such a SYN is rejected, which ends the translation, but the reset is dropped. The retransmission then starts afresh.
 func (s *script) guardIdentity() {

@@ -37,7 +37,7 @@ func (c Captured) Listeners() (all []proxy.Listener) {
 	return all
 }
 
-// IsCapturedIn reports whether name is that of a captured TCP listener in a network.
+// IsCapturedIn reports whether name identifies a captured TCP listener in a network.
 func IsCapturedIn(name, network string) bool {
 	_, in, _ := strings.Cut(name, "@")
 

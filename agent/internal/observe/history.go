@@ -97,7 +97,7 @@ func (c call) quotas(scope observation.Scope) []quota {
 	}
 }
 
-// outboundQuotas keep a workload with thousands of destinations from crowding out its other calls, or those of other workloads.
+// outboundQuotas keep a workload with thousands of destinations from crowding out its own other calls or other workloads' calls.
 func (c call) outboundQuotas(scope observation.Scope) []quota {
 	quotas := []quota{
 		{class: "outbound", limit: maxOutbound},
