@@ -32,6 +32,9 @@ import (
 )
 
 // site is the files of one server, and a certificate that is good for it and its store.
+//
+// Tests with a site must not be parallel. They restart the server in this process, and a store that another test is launching holds
+// copies of the old server's sockets and file locks between fork and exec.
 type site struct {
 	dir, host string
 	tls       *tls.Config
@@ -125,7 +128,6 @@ func works(t *testing.T, admin *client.Client) {
 
 // TestSecuredEtcd runs a server with TLS, and with no more rights than the documentation names.
 func TestSecuredEtcd(t *testing.T) {
-	t.Parallel()
 	s, ctx := newSite(t), t.Context()
 	url := "https://" + s.host + ":2379"
 	launch(t, append(stores.Command(stores.Etcd, s.path("etcd"), s.host, []string{s.host}), "--listen-client-urls", url, "--advertise-client-urls", url,
@@ -158,7 +160,6 @@ func TestSecuredEtcd(t *testing.T) {
 
 // TestSecuredConsul does the same on Consul, or on the stand-in, which only compares the token.
 func TestSecuredConsul(t *testing.T) {
-	t.Parallel()
 	s := newSite(t)
 	url, token := s.securedConsul(t)
 	block := s.block(stores.Consul, url, fmt.Sprintf("token_file = %q", s.path("token")))
@@ -203,7 +204,6 @@ func (s site) securedConsul(t *testing.T) (url, token string) {
 
 // TestLoneServerMigrates moves the state of one server through all stores, and then forgets a block.
 func TestLoneServerMigrates(t *testing.T) {
-	t.Parallel()
 	s, blocks := newSite(t), ""
 	for _, kind := range []string{stores.Etcd, stores.Consul} {
 		blocks += fmt.Sprintf("store %q { endpoints = [%q] }\n", kind, start(t, kind).urls[0])
@@ -227,7 +227,6 @@ func TestLoneServerMigrates(t *testing.T) {
 
 // TestStoreLosesTheState follows docs/operations/stores.md after the keys were deleted. Nothing is lost.
 func TestStoreLosesTheState(t *testing.T) {
-	t.Parallel()
 	s, etcd := newSite(t), start(t, stores.Etcd)
 	block := fmt.Sprintf("store \"etcd\" { endpoints = [%q] }\nsnapshots { enabled = false }", etcd.urls[0])
 	ref, saved := client.Ref{Kind: client.KindNamespace, Parts: []string{"last"}}, []string{}
@@ -256,7 +255,6 @@ func TestStoreLosesTheState(t *testing.T) {
 }
 
 func TestBadBlocks(t *testing.T) {
-	t.Parallel()
 	s := newSite(t)
 	at := fmt.Sprintf("endpoints = [\"https://%s:1\"]\n", s.host)
 	for _, row := range [][3]string{
