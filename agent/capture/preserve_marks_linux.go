@@ -1,7 +1,6 @@
 package capture
 
 import (
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -10,19 +9,15 @@ import (
 	"strings"
 
 	"github.com/vishvananda/netlink"
-	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/internal/sockdiag"
 )
 
 const (
 	// markSetting makes accepted TCP sockets inherit the mark of their first packet. It applies to IPv6 too.
 	markSetting     = "net.ipv4.tcp_fwmark_accept"
 	markSettingPath = "/proc/sys/net/ipv4/tcp_fwmark_accept"
-
-	// These are from include/uapi/linux/inet_diag.h.
-	diagRequestSize = 56
-	diagMessageSize = 72
-	diagMark        = 15
 )
 
 func inheritsMarks() bool {
@@ -159,56 +154,24 @@ func withoutMarkedSockets(remove func() error) error {
 	return nil
 }
 
-// resetMarkedSockets resets the TCP sockets that have SwapMark, and reports whether none is left. See sock_diag(7).
+// resetMarkedSockets resets the TCP sockets that have SwapMark, and reports whether none is left.
 func resetMarkedSockets() bool {
-	const timeWait, listen = 6, 10 // states without data
+	const withData = ^(sockdiag.TimeWait | sockdiag.Listening)
 
-	send := func(kind, flags int, body []byte) ([][]byte, error) {
-		request := nl.NewNetlinkRequest(kind, flags)
-		request.AddRawData(body)
+	// Resetting a socket during the dump could make the kernel skip another one.
+	var marked []sockdiag.Socket
 
-		return request.Execute(unix.NETLINK_INET_DIAG, 0)
-	}
+	err := sockdiag.Dump(unix.IPPROTO_TCP, withData, func(s sockdiag.Socket) {
+		if s.Mark == SwapMark {
+			marked = append(marked, s)
+		}
+	})
 
-	for _, family := range []byte{unix.AF_INET, unix.AF_INET6} {
-		body := make([]byte, diagRequestSize)
-		body[0], body[1] = family, unix.IPPROTO_TCP
-		binary.NativeEndian.PutUint32(body[4:], ^uint32(1<<timeWait|1<<listen))
-
-		sockets, err := send(nl.SOCK_DIAG_BY_FAMILY, unix.NLM_F_DUMP, body)
-		if err != nil {
+	for _, socket := range marked {
+		if sockdiag.Reset(socket) != nil {
 			return false
 		}
-
-		for _, socket := range sockets {
-			if !hasSwapMark(socket) {
-				continue
-			}
-
-			copy(body[8:], socket[4:]) // the socket's ID
-
-			_, err := send(nl.SOCK_DESTROY, unix.NLM_F_ACK, body)
-			if err != nil && !errors.Is(err, unix.ENOENT) {
-				return false
-			}
-		}
 	}
 
-	return true
-}
-
-// hasSwapMark reports whether a struct inet_diag_msg describes a socket with SwapMark.
-func hasSwapMark(socket []byte) bool {
-	if len(socket) < diagMessageSize {
-		return false
-	}
-
-	attributes, _ := nl.ParseRouteAttr(socket[diagMessageSize:]) // the kernel wrote them
-	for _, attribute := range attributes {
-		if attribute.Attr.Type == diagMark && len(attribute.Value) == 4 {
-			return binary.NativeEndian.Uint32(attribute.Value) == SwapMark
-		}
-	}
-
-	return false
+	return err == nil
 }

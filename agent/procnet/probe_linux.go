@@ -1,12 +1,12 @@
 package procnet
 
 import (
-	"encoding/binary"
-	"math"
 	"net/netip"
 	"slices"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/internal/sockdiag"
 )
 
 // probeBatch is how many responses are sure to fit in a socket's receive buffer.
@@ -20,14 +20,14 @@ type Probe struct {
 	fd       int
 	open     bool
 	requests []byte
-	answer   [512]byte
+	answer   [sockdiag.ResponseSize]byte
 }
 
 // AllListen reports whether a TCP socket is listening on each address. A false result must be confirmed with
 // Scan, because the kernel may reject the query, and omits sockets that are bound to a device.
 func (p *Probe) AllListen(addresses []netip.AddrPort) bool {
 	if !p.open {
-		fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, unix.NETLINK_INET_DIAG)
+		fd, err := sockdiag.Open()
 		if err != nil {
 			return false
 		}
@@ -46,15 +46,20 @@ func (p *Probe) AllListen(addresses []netip.AddrPort) bool {
 func (p *Probe) ask(addresses []netip.AddrPort) bool {
 	p.requests = p.requests[:0]
 	for _, a := range addresses {
-		p.requests = appendLookup(p.requests, a)
+		p.requests = sockdiag.AppendLookup(p.requests, a, netip.AddrPort{})
 	}
 	if _, err := unix.Write(p.fd, p.requests); err != nil {
 		return false
 	}
 	for range addresses {
 		n, err := unix.Read(p.fd, p.answer[:])
-		if err != nil || n < unix.SizeofNlMsghdr+diagMessage ||
-			binary.NativeEndian.Uint16(p.answer[4:]) != sockDiagByFamily || 1<<p.answer[unix.SizeofNlMsghdr+1] != stateListen {
+		if err != nil {
+			return false
+		}
+
+		listening := false
+		_, err = sockdiag.Parse(p.answer[:n], func(s sockdiag.Socket) { listening = s.State == sockdiag.Listening })
+		if err != nil || !listening {
 			return false
 		}
 	}
@@ -66,18 +71,4 @@ func (p *Probe) Close() {
 	if p.open {
 		_, p.open = unix.Close(p.fd), false
 	}
-}
-
-// appendLookup appends the request for the socket that a connection to the address would reach.
-func appendLookup(b []byte, address netip.AddrPort) []byte {
-	ip, family := address.Addr().Unmap(), byte(unix.AF_INET6)
-	if ip.Is4() {
-		family = unix.AF_INET
-	}
-	b = appendRequest(b, family, unix.NLM_F_REQUEST)
-	id := b[len(b)-diagID:]
-	binary.BigEndian.PutUint16(id, address.Port())
-	copy(id[4:], ip.AsSlice())
-	binary.NativeEndian.PutUint64(id[40:], math.MaxUint64) // INET_DIAG_NOCOOKIE
-	return b
 }

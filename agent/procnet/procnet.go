@@ -24,6 +24,8 @@ const tcpListen = "0A"
 type Socket struct {
 	Address netip.AddrPort
 	Inode   string
+	// Mark is its firewall mark. Only Scan reports it, and only with CAP_NET_ADMIN.
+	Mark uint32
 }
 
 // readTables returns the IPv4 and IPv6 sockets that are in the given state.

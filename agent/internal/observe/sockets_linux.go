@@ -11,18 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/agent/capture"
-)
-
-// Constants from include/uapi/linux/inet_diag.h and include/net/tcp_states.h.
-const (
-	diagRequestSize = 56
-	diagMessageSize = 72
-	diagMark        = 15
-	diagCgroupID    = 21
-
-	stateEstablished = 1
-	stateClose       = 7
-	stateListen      = 10
+	"github.com/meshd/meshd/internal/sockdiag"
 )
 
 // trackedLiberally is IP_CT_TCP_FLAG_BE_LIBERAL, which conntrack sets on a connection whose handshake it missed.
@@ -31,31 +20,19 @@ const trackedLiberally = 0x08
 // maxSockets bounds the memory of one scan.
 const maxSockets = 1 << 18
 
-func listeningTCP() ([]socket, error) { return listSockets(unix.IPPROTO_TCP, stateListen) }
-func listeningUDP() ([]socket, error) { return listSockets(unix.IPPROTO_UDP, stateClose) }
-func connectedTCP() ([]socket, error) { return listSockets(unix.IPPROTO_TCP, stateEstablished) }
+func listeningTCP() ([]socket, error) { return listSockets(unix.IPPROTO_TCP, sockdiag.Listening) }
+func listeningUDP() ([]socket, error) { return listSockets(unix.IPPROTO_UDP, sockdiag.Closed) }
+func connectedTCP() ([]socket, error) { return listSockets(unix.IPPROTO_TCP, sockdiag.Established) }
 
-// listSockets returns the sockets in one state; see sock_diag(7).
-func listSockets(protocol, state byte) (all []socket, err error) {
-	diag, err := openNetlink(unix.NETLINK_INET_DIAG)
-	if err != nil {
-		return nil, err
-	}
-	defer diag.close()
-
-	for _, family := range []byte{unix.AF_INET, unix.AF_INET6} {
-		body := make([]byte, diagRequestSize)
-		body[0], body[1] = family, protocol
-		binary.NativeEndian.PutUint32(body[4:], 1<<state)
-
-		err := diag.request(nl.SOCK_DIAG_BY_FAMILY, unix.NLM_F_DUMP, body, func(message []byte) {
-			if len(message) >= diagMessageSize && len(all) < maxSockets {
-				all = append(all, parseSocket(message))
-			}
-		})
-		if err != nil {
-			return nil, fmt.Errorf("list sockets: %w", err)
+// listSockets returns the sockets in one state.
+func listSockets(protocol byte, state sockdiag.States) (all []socket, err error) {
+	err = sockdiag.Dump(protocol, state, func(s sockdiag.Socket) {
+		if len(all) < maxSockets {
+			all = append(all, socketOf(s))
 		}
+	})
+	if err != nil {
+		return nil, fmt.Errorf("list sockets: %w", err)
 	}
 
 	if len(all) == maxSockets {
@@ -65,28 +42,19 @@ func listSockets(protocol, state byte) (all []socket, err error) {
 	return all, nil
 }
 
-// parseSocket parses a struct inet_diag_msg and its attributes.
-func parseSocket(message []byte) socket {
-	size := 4
-	if message[0] == unix.AF_INET6 {
-		size = 16
+func socketOf(s sockdiag.Socket) socket {
+	converted := socket{
+		local:   netip.AddrPortFrom(s.Local.Addr().Unmap(), s.Local.Port()),
+		remote:  netip.AddrPortFrom(s.Remote.Addr().Unmap(), s.Remote.Port()),
+		user:    s.User,
+		swapped: s.Mark == capture.SwapMark,
 	}
 
-	parsed := socket{
-		local:  parseAddress(message[8:8+size], message[4:6]),
-		remote: parseAddress(message[24:24+size], message[6:8]),
-		user:   binary.NativeEndian.Uint32(message[64:]),
+	if s.Cgroup != 0 {
+		converted.cgroup = capture.CgroupHash(s.Cgroup)
 	}
 
-	id := attribute(message, diagMessageSize, diagCgroupID)
-	if len(id) == 8 {
-		parsed.cgroup = capture.CgroupHash(binary.NativeEndian.Uint64(id))
-	}
-
-	mark := attribute(message, diagMessageSize, diagMark)
-	parsed.swapped = len(mark) == 4 && binary.NativeEndian.Uint32(mark) == capture.SwapMark
-
-	return parsed
+	return converted
 }
 
 func parseAddress(ip, port []byte) netip.AddrPort {
