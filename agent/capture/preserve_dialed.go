@@ -49,9 +49,16 @@ func dialedTarget(services *source.Snapshot, s source.Service, port catalog.Defi
 type dialedFacts struct {
 	fresh     bool
 	addresses []netip.Addr
-	// loopbackOnly keeps a port's last value while its application is down.
-	loopbackOnly map[uint16]bool
+	// listeners keeps a port's last value while its application is down.
+	listeners    map[uint16]listenerFacts
 	markObstacle string
+}
+
+// listenerFacts describes the sockets that listen on one port.
+type listenerFacts struct {
+	loopbackOnly bool
+	// marked is set if one has SO_MARK, so that its connections can't inherit SwapMark.
+	marked bool
 }
 
 func (f *dialedFacts) refresh() {
@@ -63,20 +70,22 @@ func (f *dialedFacts) refresh() {
 	f.addresses = globalAddresses()
 	f.markObstacle = markObstacle()
 
-	if f.loopbackOnly == nil {
-		f.loopbackOnly = map[uint16]bool{}
+	sockets, _ := procnet.Scan() // if the scan fails, the last values stay
+	f.updateListeners(sockets)
+}
+
+func (f *dialedFacts) updateListeners(sockets []procnet.Socket) {
+	if f.listeners == nil {
+		f.listeners = map[uint16]listenerFacts{}
 	}
 
-	listeners, _ := procnet.Scan() // if the scan fails, the last values stay
-	for _, l := range listeners {
-		if l.Address.Addr().Unmap().IsLoopback() {
-			f.loopbackOnly[l.Address.Port()] = true
-		}
+	for _, socket := range sockets {
+		f.listeners[socket.Address.Port()] = listenerFacts{loopbackOnly: true}
 	}
 
-	for _, l := range listeners {
-		if !l.Address.Addr().Unmap().IsLoopback() {
-			delete(f.loopbackOnly, l.Address.Port())
+	for _, socket := range sockets {
+		if port := socket.Address.Port(); !socket.Address.Addr().Unmap().IsLoopback() {
+			f.listeners[port] = listenerFacts{marked: f.listeners[port].marked || socket.Mark != 0}
 		}
 	}
 }
@@ -121,7 +130,7 @@ func dialedPort(in Inputs, f *dialedFacts, s source.Service, port catalog.Defini
 	}
 
 	if local.Addr().IsLoopback() {
-		return dialed, !f.loopbackOnly[port.Port]
+		return dialed, !f.listeners[port.Port].loopbackOnly
 	}
 
 	return dialed, slices.Contains(f.addresses, local.Addr()) || slices.Contains(dialed.Listed, local.Addr())
@@ -137,9 +146,13 @@ func (d *derivation) preserveDialed(s source.Service) {
 			continue
 		}
 
-		dialed.Obstacle = d.facts.dialed.markObstacle
-		if d.excluded[port.Port] != "" {
+		switch {
+		case d.excluded[port.Port] != "":
 			dialed.Obstacle = "it is excluded from traffic capture"
+		case d.facts.dialed.listeners[port.Port].marked:
+			dialed.Obstacle = "the application sets a firewall mark on its listening socket"
+		default:
+			dialed.Obstacle = d.facts.dialed.markObstacle
 		}
 
 		switch {

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 )
@@ -30,6 +31,7 @@ func TestDialedPorts(t *testing.T) {
 		"web server, no sysctl": {port: 80, obstacle: "no sysctl", want: onlyDialed},
 		"database, no sysctl":   {port: 5432, obstacle: "no sysctl", want: unaffected},
 		"without the setting":   {port: 5432, disabled: true, want: unaffected},
+		"listener with a mark":  {port: 443, want: onlyDialed},
 		"loopback-only":         {port: 6379, want: unaffected},
 		"remote address":        {port: 5432, change: func(d *catalog.Definition) { d.Address = "203.0.113.1" }, want: unaffected},
 		"published":             {port: 5432, change: func(d *catalog.Definition) { d.Workload.Container = "db" }, want: unaffected},
@@ -55,10 +57,15 @@ func TestDialedPorts(t *testing.T) {
 
 		host := &Rules{Ranges: []netip.Prefix{in.Ranges.IPv4}}
 		d := &derivation{Inputs: in, networks: map[string]*Rules{"": host}, facts: &facts{dialed: dialedFacts{
-			fresh: true, markObstacle: tt.obstacle, loopbackOnly: map[uint16]bool{6379: true},
+			fresh: true, markObstacle: tt.obstacle,
 			addresses: []netip.Addr{netip.MustParseAddr("192.0.2.2"), netip.MustParseAddr("198.51.100.2")},
 		}}}
 
+		d.facts.dialed.updateListeners([]procnet.Socket{
+			{Address: netip.MustParseAddrPort("127.0.0.1:6379")},
+			{Address: netip.MustParseAddrPort("0.0.0.0:443"), Mark: 7},
+			{Address: netip.MustParseAddrPort("[::1]:443")},
+		})
 		d.preserve(source.Service{Definition: def})
 		d.preserveDialed(source.Service{Definition: def})
 		host.assignSelectors(nil)
