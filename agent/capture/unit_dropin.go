@@ -31,7 +31,7 @@ After=mesh-proxy.service
 
 // UnitDropInFor returns UnitDropIn, and orders the unit after the proxy if that is safe. shown has the unit's HookProperties.
 func UnitDropInFor(shown string) string {
-	if mayPrecedeProxy(parseUnitProperties(shown)) {
+	if mayPrecedeProxy(ParseUnitProperties(shown)) {
 		return UnitDropIn
 	}
 

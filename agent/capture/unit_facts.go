@@ -126,8 +126,8 @@ func (f *unitFacts) query(ctx context.Context, names []string) {
 	}
 }
 
-// parseUnitProperties parses the output of "systemctl show" for one unit. Of its ExecStartPre= commands, it keeps only the hook.
-func parseUnitProperties(shown string) map[string]string {
+// ParseUnitProperties parses the output of "systemctl show" for one unit. Of its ExecStartPre= commands, it keeps only the hook.
+func ParseUnitProperties(shown string) map[string]string {
 	values := map[string]string{}
 	for line := range strings.Lines(shown) {
 		key, value, _ := strings.Cut(strings.TrimSpace(line), "=")
@@ -140,7 +140,7 @@ func parseUnitProperties(shown string) map[string]string {
 }
 
 func parseUnitSettings(name, shown string) unitSettings {
-	values := parseUnitProperties(shown)
+	values := ParseUnitProperties(shown)
 	settings := unitSettings{
 		cgroup: cmp.Or(values["ControlGroup"], unitCgroup(values["Slice"], name)),
 		user:   values["User"],

@@ -18,7 +18,7 @@ func hookPrograms() []string {
 
 // CheckHook returns an error if UnitDropIn could run the application's own files as root. shown has the unit's HookProperties.
 func CheckHook(unit, shown string) error {
-	risk := hookRisk(parseUnitProperties(shown), hookPrograms())
+	risk := hookRisk(ParseUnitProperties(shown), hookPrograms())
 	if risk != "" {
 		return fmt.Errorf("cannot install the drop-in: unit %s %s", unit, risk)
 	}

@@ -51,7 +51,7 @@ func TestDynamicHookNeedsAFixedEnvironment(t *testing.T) {
 		"Environment=A=b LD_LIBRARY_PATH=/srv/lib":      true,
 		"Environment=BUILD_ID=1":                        false,
 	} {
-		risk := hookRisk(parseUnitProperties(shown), []string{"/usr/bin/env"}) // a dynamic ELF program on Linux
+		risk := hookRisk(ParseUnitProperties(shown), []string{"/usr/bin/env"}) // a dynamic ELF program on Linux
 		if (risk != "") != (risky && runtime.GOOS == "linux") {
 			t.Errorf("%s: the risk is %q", shown, risk)
 		}

@@ -10,17 +10,23 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/internal/observation"
 )
 
 // anacronUnit runs cron jobs too, but is inactive between them.
 const anacronUnit = "anacron.service"
 
+// maxOverlap is how long a cron job may keep running after the unit that replaces it was written.
+const maxOverlap = 24 * time.Hour
+
 // unitFacts are the properties of a systemd unit that show whether it has replaced a cron job, or still runs one.
 type unitFacts struct {
 	inactive bool
 	// job is set if a timer starts the unit, or it runs to completion.
 	job bool
+	// written is when its unit file last changed, or zero if that is unknown.
+	written time.Time
 }
 
 // MarkReplacedCronJobs sets ReplacedBy on the calls of cron jobs that seem to have been converted to systemd units.
@@ -41,17 +47,18 @@ func MarkReplacedCronJobs(ctx context.Context, calls []observation.Outbound) {
 	defer cancel()
 
 	slices.Sort(units)
-	arguments := append([]string{"show", "--property=Id,ActiveState,Type,TriggeredBy", "--"}, slices.Compact(units)...)
+	arguments := append([]string{"show", "--property=Id,ActiveState,Type,TriggeredBy,FragmentPath", "--"}, slices.Compact(units)...)
 
 	shown, err := exec.CommandContext(ctx, "systemctl", arguments...).Output() //nolint:gosec // the unit names follow "--"
 	if err != nil {
 		return // the cron jobs still count as callers
 	}
 
-	markReplaced(calls, parseUnitFacts(string(shown)), time.Since(lastCrontabChange(os.DirFS("/"))))
+	root := os.DirFS("/")
+	markReplaced(calls, parseUnitFacts(string(shown), root), time.Since(lastCrontabChange(root)))
 }
 
-// markReplaced requires two things to have happened since a cron job last connected: a job unit has called the same address,
+// markReplaced requires two things to have happened since a cron job last connected: a new job unit has called the same address,
 // and cron has stopped or a crontab has changed. Neither suffices, because a nightly job is idle most of the time.
 func markReplaced(calls []observation.Outbound, units map[string]unitFacts, crontabAge time.Duration) {
 	for i, cronCall := range calls {
@@ -61,7 +68,8 @@ func markReplaced(calls []observation.Outbound, units map[string]unitFacts, cron
 		}
 
 		for _, unit := range laterCallers(cronCall, calls) {
-			if units[unit].job {
+			// A unit that has long run next to the cron job is a different job.
+			if units[unit].job && time.Since(units[unit].written) < cronCall.Idle+maxOverlap {
 				calls[i].ReplacedBy = unit
 				break
 			}
@@ -91,20 +99,22 @@ func isCron(unit string) bool {
 }
 
 // parseUnitFacts parses the output of systemctl show, in which a blank line separates the units.
-func parseUnitFacts(shown string) map[string]unitFacts {
+func parseUnitFacts(shown string, root fs.FS) map[string]unitFacts {
 	units := map[string]unitFacts{}
 
 	for block := range strings.SplitSeq(shown, "\n\n") {
-		properties := map[string]string{}
-		for line := range strings.Lines(block) {
-			key, value, _ := strings.Cut(strings.TrimSpace(line), "=")
-			properties[key] = value
-		}
+		properties := capture.ParseUnitProperties(block)
 
-		units[properties["Id"]] = unitFacts{
+		facts := unitFacts{
 			inactive: properties["ActiveState"] == "inactive",
 			job:      properties["Type"] == "oneshot" || strings.Contains(properties["TriggeredBy"], ".timer"),
 		}
+
+		if file, err := fs.Stat(root, strings.TrimPrefix(properties["FragmentPath"], "/")); err == nil {
+			facts.written = file.ModTime()
+		}
+
+		units[properties["Id"]] = facts
 	}
 
 	return units
