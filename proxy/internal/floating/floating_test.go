@@ -321,6 +321,28 @@ func TestMoveWhileIdle(t *testing.T) {
 	})
 }
 
+func TestFirstCallWaitsForARestartingHolder(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.b.set(true)
+		r.b.dead.Store(true)
+		time.AfterFunc(500*time.Millisecond, func() { r.b.dead.Store(false) })
+
+		r.call("b", time.Second)
+	})
+}
+
+func TestMoveAfterALongVacancy(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.a.set(true)
+		r.call("a", 0).Release()
+		r.a.set(false)
+		time.Sleep(time.Hour)
+
+		r.b.set(true)
+		r.call("b", 0)
+	})
+}
+
 func TestRecordedInstanceIsRemoved(t *testing.T) {
 	simulate(t, func(r *rig) {
 		r.a.set(true)
@@ -356,7 +378,7 @@ func TestDeniedCallerGetsNoResponse(t *testing.T) {
 	simulate(t, func(r *rig) {
 		r.b.denies.Store(true)
 		r.b.set(true)
-		r.call("a", 0)
+		r.call("a", 2*time.Second) // it looks like a proxy that is restarting
 
 		r.c.denies.Store(true)
 		r.c.set(true)

@@ -73,8 +73,9 @@ type address struct {
 	undecidedUntil time.Time
 	doubt          doubt
 
-	claimed  bool // an instance has claimed it since it was last unclaimed
-	external bool // every instance has disclaimed it, as with NAT, so calls don't wait for new watches
+	claimed     bool // an instance has claimed it since it was last unclaimed
+	everClaimed bool
+	external    bool // every instance has always disclaimed it, as with NAT, so calls don't wait for new watches
 
 	conflictSince, vacantSince, lapsedSince time.Time
 }
@@ -113,7 +114,8 @@ func (a *address) decide(ms members, started, now time.Time) (lost []*Lease) {
 	}
 
 	if len(claimants) > 0 {
-		a.claimed, a.external, a.vacantSince = true, false, time.Time{}
+		a.claimed, a.everClaimed = true, true
+		a.external, a.vacantSince = false, time.Time{}
 	}
 
 	switch len(claimants) {
@@ -145,7 +147,12 @@ func (a *address) recordedHasLapsed(ms members, now time.Time) bool {
 func (a *address) firstRoundEnd(ms members, claimants []Instance, started time.Time) time.Time {
 	onlyRecorded := len(ms) == 1 && ms[a.recorded] != nil
 
+	// A proxy that has just started has no earlier claim to rely on, and the holder's proxy may be restarting too.
+	unknownHolder := a.holder == Instance{} && len(claimants) == 0 && ms[a.recorded].disclaims(a.ip)
+
 	switch {
+	case unknownHolder && !ms.all(func(m *member) bool { return m.live || m.unsupported }):
+		return started.Add(firstRoundTimeout)
 	case a.external, onlyRecorded, slices.Contains(claimants, a.recorded), ms.all(func(m *member) bool { return m.probed }):
 		return time.Time{}
 	case len(claimants) > 0:
@@ -177,7 +184,7 @@ func (a *address) decideVacancy(ms members, now time.Time) (lost []*Lease) {
 	}
 
 	a.holder, a.claimed, a.vacantSince = a.recorded, false, time.Time{}
-	a.external = a.external || recorded != nil && ms.all(func(m *member) bool { return m.live })
+	a.external = a.external || !a.everClaimed && recorded != nil && ms.all(func(m *member) bool { return m.live })
 
 	// Calls to a recorded instance that is down or gone fail, which has its own alerts.
 	a.doubt = noDoubt
