@@ -22,7 +22,10 @@ import (
 
 // compileApp returns the connections to the local address of an inbound. seeds are those of its network.
 func (s *snapshot) compileApp(before *snapshot, d *appdial.Dialer, in proxy.Inbound, seeds [2]string) *appdial.App {
-	key := appdial.KeyOf(in, s.config.Limits, s.swappedPorts)
+	return s.appWithKey(before, d, in, appdial.KeyOf(in, s.config.Limits, s.swappedPorts), seeds)
+}
+
+func (s *snapshot) appWithKey(before *snapshot, d *appdial.Dialer, in proxy.Inbound, key appdial.Key, seeds [2]string) *appdial.App {
 	app := cmp.Or(s.apps[key], before.apps[key])
 	if app == nil {
 		app = d.NewApp(in, key, seeds, s.appPools)

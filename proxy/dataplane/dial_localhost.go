@@ -2,6 +2,7 @@ package dataplane
 
 import (
 	"net/netip"
+	"slices"
 
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/internal/appdial"
@@ -18,10 +19,24 @@ func (s *snapshot) compileLocalhost(before *snapshot, d *appdial.Dialer, in prox
 	for _, route := range in.Localhost {
 		// An ordinary connection to a loopback address already has the source that the caller's own would have.
 		plain := proxy.Inbound{Local: route.Local.String(), Protocol: in.Protocol, Outside: in.Outside}
-		apps[route.Link] = s.compileApp(before, d, plain, [2]string{})
+		key := appdial.KeyOf(plain, s.config.Limits, s.swappedPorts).WithFallback(ipv4Fallback(in, route))
+		apps[route.Link] = s.appWithKey(before, d, plain, key, [2]string{})
 	}
 
 	return apps
+}
+
+// ipv4Fallback returns where a call to ::1 goes if nothing listens there, or "" for other routes. A client of "localhost" would try
+// 127.0.0.1 by itself, but not once its proxy has accepted the connection. Its first attempt must not count as a failure either.
+func ipv4Fallback(in proxy.Inbound, route proxy.LocalhostRoute) string {
+	fallback := netip.AddrPortFrom(netip.AddrFrom4([4]byte{127, 0, 0, 1}), route.Local.Port())
+	isOwn := slices.ContainsFunc(in.Localhost, func(other proxy.LocalhostRoute) bool { return other.Local == fallback })
+
+	if !route.Local.Addr().Is6() || !isOwn {
+		return ""
+	}
+
+	return fallback.String()
 }
 
 // localhostApp returns the target for a caller that dialed a loopback address on this host, or nil for any other caller. It relies only

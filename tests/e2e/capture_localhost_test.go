@@ -83,7 +83,8 @@ func TestAdoptionAtLocalhost(t *testing.T) {
 	r := localhostRig{stagesRig{newCaptureRig(t)}}
 	serveEndsAndCaller(r.near.host, ":8080")
 
-	echo := r.near.Listen(":8070")
+	var echo net.Listener
+	r.near.Inside(func() { echo = check.Must(net.Listen("tcp4", ":8070")) })
 	serveEcho(echo)
 	serveEcho(r.near.Listen("127.0.0.1:8060"))
 	r.near.define("shop.hcl", localShop)
@@ -134,6 +135,9 @@ func TestAdoptionAtLocalhost(t *testing.T) {
 	r.daemon.Kill()
 	r.near.agent.Kill()
 	captureHas(t, web(), meshed)
+
+	// The proxy now accepts first, so a client of "localhost" stays with ::1, where the application doesn't listen.
+	check.NoError(t, echoOnce(r.connect("[::1]:8070")))
 
 	r.near.startAgent()
 	captureSays(t, "is running configuration", func() string { return r.ctl("check", "--local", "--verbose") })

@@ -4,10 +4,12 @@ package appdial
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"net"
 	"net/netip"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
@@ -49,6 +51,13 @@ type Key struct {
 	relay     proxy.Relay
 	limits    proxy.Limits
 	staged    stagedPort
+	fallback  string
+}
+
+// WithFallback returns the key of an application in the proxy's network that is dialed at a second address if its own refuses.
+func (k Key) WithFallback(address string) Key {
+	k.fallback = address
+	return k
 }
 
 // App is an application or an external host, together with its connection pools. The exported fields are read-only.
@@ -143,6 +152,10 @@ func (d *Dialer) NewApp(in proxy.Inbound, key Key, seeds [2]string, cfg http2.Po
 		app.Relay = &Relay{spec: *in.Outside.Relay, callers: map[spiffe.ID]*App{}}
 	}
 
+	if key.fallback != "" {
+		app.connect = func(ctx context.Context) (*net.TCPConn, error) { return d.dialEither(ctx, in.Local, key.fallback) }
+	}
+
 	_, _, named := dial.SplitHost(in.Local)
 	cfg.ConnectTimeout = d.TCP.Timeout + d.Slack
 	if named || in.Outside != nil && in.Outside.TLS != nil {
@@ -228,4 +241,13 @@ func (d *Dialer) connect(ctx context.Context, app *App) (*net.TCPConn, error) {
 		return nil, err
 	}
 	return d.TCP.In(ctx, inside.Network, to)
+}
+
+func (d *Dialer) dialEither(ctx context.Context, address, fallback string) (*net.TCPConn, error) {
+	conn, err := d.TCP.TCP(ctx, address)
+	if errors.Is(err, syscall.ECONNREFUSED) {
+		return d.TCP.TCP(ctx, fallback)
+	}
+
+	return conn, err
 }
