@@ -13,6 +13,7 @@ type chain struct {
 	outbound, inbound stageBase // each precedes the first stage of its list
 
 	route      routeStage
+	adopted    adoptedStage
 	filter     filterStage
 	affinity   affinityStage
 	mirror     mirrorStage
@@ -36,6 +37,7 @@ func newRequest(p *Plane) *request {
 	r := &request{plane: p}
 	r.outbound = r.compose(
 		step{&r.route, always},          // first: rules match the request as received, and all later stages get their settings from the rule
+		step{&r.adopted, withAdopted},   // above retry: only the last attempt may disconnect the client
 		step{&r.filter, withRules},      // above retry: a header is added once
 		step{&r.affinity, withAffinity}, // above retry: the cookie names the instance that finally responded
 		step{&r.mirror, withRules},      // below filter: the copy looks like the original; above retry: it is sent once
@@ -68,7 +70,7 @@ type stage interface {
 
 // needs is the set of features that a request uses. A request skips the stages it doesn't need: their code goes cold between
 // system calls, so even a no-op stage would add about 0.1% to the cost of a request.
-type needs uint8
+type needs uint16
 
 const (
 	always       needs = 0
@@ -81,6 +83,7 @@ const (
 	withFilters      needs = 32
 	withBaggage      needs = 64
 	withAffinity     needs = 128
+	withAdopted      needs = 256
 )
 
 // step pairs a stage with the condition under which it runs.

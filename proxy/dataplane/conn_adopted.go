@@ -201,13 +201,6 @@ func (a *adoptedConn) addField(name, value string) {
 	a.fields = append(a.fields, http1.Field{Name: bytesOf(name), Value: bytesOf(value), ID: http1.MeshHeader})
 }
 
-// addFields adds the connection's mesh headers to a request. The client's own are already gone. a may be nil.
-func (a *adoptedConn) addFields(head *l7.Head) {
-	if a != nil {
-		head.Fields = append(head.Fields, a.fields...)
-	}
-}
-
 // takeSession hands over the session that was opened in advance, if there is one.
 func (a *adoptedConn) takeSession() (server sock.Duplex, done func()) {
 	server, done = a.session, a.endSession
@@ -256,15 +249,6 @@ func endAndAwaitEnd(session sock.Duplex) {
 func (a *adoptedConn) cancelReservation() {
 	if a.reservation != nil {
 		a.reservation.end()
-	}
-}
-
-// resetIfRefused resets an HTTP/1 client of an adopted address if its request has found the application gone. Directly, the connection
-// would have been reset too. Clients retry that on another server, but not an error response.
-func (s *callStage) resetIfRefused() {
-	r, c := s.r, s.r.conn
-	if r.try.reason == l7.ConnectFailed && r.version == v1 && c != nil && c.adopted != nil && c.adopted.reservation != nil {
-		sock.Reset(c.app)
 	}
 }
 

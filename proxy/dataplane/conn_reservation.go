@@ -179,8 +179,8 @@ func (r *reservation) takeUnused() net.Conn {
 	return app
 }
 
-// watch ends the reservation if the application closes a connection that is idle. A close that ends a response doesn't count: the
-// client wasn't told to expect it, and might be sending its next request.
+// watch ends the reservation if the application closes a connection that is idle. A close that ends a response doesn't count,
+// because that response announces it.
 func (r *reservation) watch(hangups *sock.Hangups, app net.Conn) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

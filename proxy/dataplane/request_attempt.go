@@ -51,6 +51,7 @@ func (a *attempt) noteError(e *l7.Error, grpc bool) {
 func (a *attempt) noteHead(head *l7.ResponseHead, grpc bool) {
 	a.status, a.headed = head.Status, true
 	if _, marked := head.Fields.Known(http1.MeshHeader); marked {
+		head.KeepAlive, _ = head.Fields.Value(l7.FieldKeepAlive, 0)
 		head.Fields = slices.DeleteFunc(head.Fields, a.noteMark)
 	}
 	if grpc {
@@ -76,6 +77,8 @@ func (a *attempt) noteMark(f http1.Field) (remove bool) {
 		return true
 	case http1.EqualFold(f.Name, l7.FieldRetried):
 		a.retried = true
+		return true
+	case http1.EqualFold(f.Name, l7.FieldKeepAlive):
 		return true
 	}
 	return false

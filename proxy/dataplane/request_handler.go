@@ -114,7 +114,10 @@ func (h outboundHandler) route(c *connection, ex *l7.Exchange) l7.Response {
 	if r.opaque && !route.router.RoutesOpaque(ex.Request.Readings) {
 		return r.refuse(ex.Request.RefuseOpaque("the route has path-based rules"))
 	}
-	c.adopted.addFields(&ex.Request)
+	if c.adopted != nil {
+		ex.Request.Fields = append(ex.Request.Fields, c.adopted.fields...) // the client's own mesh headers are already gone
+		r.needs |= withAdopted
+	}
 	r.routing.route = route
 	r.response = r.outbound.pass()
 	return r

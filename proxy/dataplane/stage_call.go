@@ -131,7 +131,6 @@ func (s *callStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	r.try.answered = r.routing.now.Add(time.Since(r.routing.now)) // one clock, where time.Now reads two
 	if err == nil {
 		r.try.noteHead(head, r.grpc)
-		s.resetIfRefused()
 		return head, nil
 	}
 	failure := l7.AsError(err)

@@ -132,6 +132,9 @@ func (s *deliverStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 		head.Fields = slices.DeleteFunc(head.Fields, func(f http1.Field) bool { return f.ID == http1.MeshHeader })
 		r.plane.telemetry.traffic.Stripped.WithLabelValues("response").Add(float64(all - len(head.Fields)))
 	}
+	if head.KeepAlive != nil {
+		head.Fields.Add(bytesOf(l7.FieldKeepAlive), head.KeepAlive)
+	}
 	if final(head) {
 		r.extend(r.times.end) // only the caller's proxy knows which of its timeouts still apply
 	}

@@ -400,9 +400,11 @@ func (r *clientRequest) interpret() error {
 	p := &r.parser
 	r.noteKeepAlive()
 	framing := p.BodyFor(r.ex.Request.Method)
-	r.head = ResponseHead{
-		Status: p.Status, Reason: p.Reason, Length: p.Length, NoBody: framing == http1.NoBody && p.Status != 101, Fields: p.EndToEnd(),
+	r.head = ResponseHead{Status: p.Status, Reason: p.Reason, Length: p.Length, NoBody: framing == http1.NoBody && p.Status != 101}
+	if len(r.ex.Mesh.Ticket) > 0 && p.Status >= 200 {
+		r.head.KeepAlive = r.announcedKeepAlive(framing)
 	}
+	r.head.Fields = p.EndToEnd()
 	switch {
 	case p.Status == 101:
 		if r.ex.Upgrade == "" || !strings.EqualFold(view(p.Upgrade), r.ex.Upgrade) {

@@ -44,6 +44,8 @@ type ResponseHead struct {
 	Length int64
 	// NoBody is set if no body or trailers follow, regardless of Length.
 	NoBody bool
+	// KeepAlive is an HTTP/1 server's Keep-Alive header, or [KeepAliveClose]. It is nil unless the request had a [FieldTicket].
+	KeepAlive []byte
 }
 
 // ErrPending means that no data is available yet. The Waker passed to that call will be woken once, unless the source is Blocking.

@@ -46,3 +46,17 @@ func (r *clientRequest) noteKeepAlive() {
 		r.pool.serverExpires.Store(true)
 	}
 }
+
+// KeepAliveClose is the [ResponseHead.KeepAlive] of a response that ends its connection.
+const KeepAliveClose = "close"
+
+// announcedKeepAlive returns the [ResponseHead.KeepAlive] of a final head that still has its hop-by-hop fields.
+func (r *clientRequest) announcedKeepAlive(framing http1.Framing) []byte {
+	if !r.parser.KeepAlive || framing == http1.UntilClose {
+		return []byte(KeepAliveClose)
+	}
+
+	value, _ := r.parser.Fields.Known(http1.KeepAlive)
+
+	return value
+}

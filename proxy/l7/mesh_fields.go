@@ -38,6 +38,8 @@ const (
 	FieldDelivered = "mesh-delivered"
 	// FieldRetried marks a failed response that has already been retried further along the call chain.
 	FieldRetried = "mesh-retried"
+	// FieldKeepAlive carries the application's [ResponseHead.KeepAlive] to the caller's proxy.
+	FieldKeepAlive = "mesh-keep-alive"
 )
 
 // MeshFields holds the fields that [Exchange.Normalize] removed from a request. The handler decides whether to trust the client.
