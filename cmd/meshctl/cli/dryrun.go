@@ -69,6 +69,8 @@ type Change struct {
 	Change string `json:"change"`
 	// Detail optionally describes the consequences.
 	Detail string `json:"detail,omitempty"`
+	// Content is what a file would contain. Only JSON and YAML output include it.
+	Content string `json:"content,omitempty"`
 }
 
 // ShowDryRun prints the result of a dry run in the format of -o. The text matches the API's own dry runs: "node vm-a: drained (dry run)".

@@ -35,6 +35,7 @@ func TestExportedProposals(t *testing.T) {
 	f.write("host_vars/one.yml", one.Must("meshd service accept --export files=web"))
 	f.play(agentRole)
 	one.Must("meshctl capture status | grep 'web.*files.service.*captured' && systemctl cat files | grep 'capture hook'")
+	one.Must("systemctl show --property After files | grep mesh-proxy.service")
 
 	recaps, out := f.play(agentRole + " --check")
 	if changed(recaps) != "" {

@@ -128,17 +128,32 @@
 
     - name: Check that exact units can run the capture hook safely
       ansible.builtin.command:
-        argv: [meshctl, capture, hook, --install, "{{ item }}", --dry-run]
+        argv: [meshctl, capture, hook, --install, "{{ item }}", --dry-run, --output, json]
       loop: "{{ mesh__services | map(attribute='workload.exact_unit', default='') | select | unique | list }}"
+      register: mesh__hook_plans
       changed_when: false
+      check_mode: false
+      # In check mode, the host may still have an older meshctl, or none.
+      failed_when: mesh__hook_plans.rc != 0 and not ansible_check_mode
 
+    - name: Create the drop-in directories of exact units
+      ansible.builtin.file:
+        path: /etc/systemd/system/{{ item }}.d
+        state: directory
+        mode: u+rwx
+      loop: "{{ mesh__hook_plans.results | map(attribute='item') | list }}"
+
+    # The drop-in depends on the unit's ordering. meshctl 0.4.0 doesn't print it, and always installs the role's file.
     - name: Install the capture hook for exact units
       ansible.builtin.copy:
-        dest: /etc/systemd/system/{{ item }}.d/
-        src: zz-meshd.conf
+        dest: /etc/systemd/system/{{ item.item }}.d/zz-meshd.conf
+        content: "{{ mesh__hook_plan.content | default(lookup('ansible.builtin.file', 'zz-meshd.conf', rstrip=false)) }}"
         mode: "0644"
-        directory_mode: "0755"
-      loop: "{{ mesh__services | map(attribute='workload.exact_unit', default='') | select | unique | list }}"
+      vars:
+        mesh__hook_plan: "{{ (item.stdout | from_json).changes[0] if item.rc == 0 else {} }}"
+      loop: "{{ mesh__hook_plans.results }}"
+      loop_control:
+        label: "{{ item.item }}"
       register: mesh__hooks
 
     - name: Prepare the Nomad client

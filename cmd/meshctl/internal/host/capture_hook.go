@@ -70,7 +70,6 @@ func installUnitHooks(ctx context.Context, a *cli.App, units []string) error {
 	}
 
 	var changes []cli.Change
-	dropIns := map[string]string{} // by path
 
 	for _, unit := range units {
 		definition := catalog.Definition{Name: "any", Workload: catalog.Workload{ExactUnit: unit}}
@@ -87,9 +86,9 @@ func installUnitHooks(ctx context.Context, a *cli.App, units []string) error {
 			return err
 		}
 
-		path := capture.UnitDropInPath(unit)
-		dropIns[path] = capture.UnitDropInFor(string(shown))
-		changes = append(changes, cli.Change{Kind: "drop-in", Name: path, Change: "installed"})
+		changes = append(changes, cli.Change{
+			Kind: "drop-in", Name: capture.UnitDropInPath(unit), Change: "installed", Content: capture.UnitDropInFor(string(shown)),
+		})
 	}
 
 	if a.DryRun {
@@ -100,7 +99,7 @@ func installUnitHooks(ctx context.Context, a *cli.App, units []string) error {
 	table := cli.Table{Columns: []string{"DROP-IN"}}
 
 	for _, change := range changes {
-		if err := writeUnitDropIn(change.Name, dropIns[change.Name]); err != nil {
+		if err := writeUnitDropIn(change.Name, change.Content); err != nil {
 			return fmt.Errorf("install the drop-in, which requires root: %w", err)
 		}
 
