@@ -30,8 +30,7 @@ worked before now fail, it rolls back that step and exits with code 3. It cannot
 errors inside a TCP protocol, such as a rejected database login. Ctrl-C stops the
 command and keeps the current stage.
 
-A step back names the denied callers that regain access. If there are any, it asks
-for approval on a terminal. Without one, it prints the warning and proceeds.
+A step back names the denied callers that regain access. Use --dry-run to see them first.
 
 Repeat a command with --to to pick up new instances and callers. Without arguments,
 adopt shows each service's stage and how much of the traffic is protected.`

@@ -6,12 +6,9 @@ import (
 	"fmt"
 	"io"
 	"maps"
-	"os"
 	"slices"
 	"strconv"
 	"strings"
-
-	"golang.org/x/term"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
@@ -62,13 +59,6 @@ func (p *printer) bad(format string, args ...any) { p.marked(cli.Bad, "✗", for
 
 func (p *printer) marked(color cli.Color, mark, format string, args ...any) {
 	p.line(" %s %s", p.app.Paint(color, mark), fmt.Sprintf(format, args...))
-}
-
-// interactive reports whether the input is a terminal.
-func (p *printer) interactive() bool {
-	file, ok := p.app.In.(*os.File)
-
-	return ok && term.IsTerminal(int(file.Fd()))
 }
 
 // ask returns the operator's answer in lowercase. It is empty at the end of the input.

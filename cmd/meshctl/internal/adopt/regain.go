@@ -172,13 +172,3 @@ func (r *runner) liftedDenial(ctx context.Context, s *step, caller catalog.Name)
 
 	return "", nil
 }
-
-// approveRegainedAccess asks before a step back lets denied callers in. Without a terminal it proceeds, so that a script
-// can always go back.
-func (r *runner) approveRegainedAccess(ctx context.Context, s *step) error {
-	if len(s.Regains) == 0 || !r.out.interactive() {
-		return nil
-	}
-
-	return r.approve(ctx, "Let these callers connect?")
-}

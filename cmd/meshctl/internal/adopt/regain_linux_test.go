@@ -11,7 +11,8 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-func TestLiftingADenyNeedsApprovalOnATerminal(t *testing.T) {
+// Scripts that run through ssh -t or Ansible have a terminal too, and going back has never needed --yes.
+func TestGoingBackDoesNotPromptOnATerminal(t *testing.T) {
 	t.Parallel()
 	r := newRig(t)
 	r.run(0, "adopt db --to enforced --yes")
@@ -25,12 +26,8 @@ func TestLiftingADenyNeedsApprovalOnATerminal(t *testing.T) {
 	r.terminal = check.Must(os.OpenFile(fmt.Sprintf("/dev/pts/%d", number), os.O_RDWR|unix.O_NOCTTY, 0))
 	t.Cleanup(func() { _ = r.terminal.Close() })
 
-	check.Must(keyboard.WriteString("n\ny\n"))
+	check.Must(keyboard.WriteString("n\n")) // a prompt then fails instead of hanging
 
-	r.run(0, "adopt db --back", "~[y/N]") // the deny still applies at routed
-	r.run(3, "adopt db --back", "Regains access: web (web.service on a)", "not approved")
-	r.wantStage(catalog.StageRouted)
-
-	r.run(0, "adopt db --back", "[y/N]")
+	r.run(0, "adopt db --back --to seen", "Regains access: web (web.service on a)", "~[y/N]")
 	r.wantStage(catalog.StageSeen)
 }

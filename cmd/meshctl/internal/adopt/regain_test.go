@@ -24,7 +24,6 @@ func TestGoingBackNamesTheCallersThatRegainAccess(t *testing.T) {
 	r.input = "{kind: adoption, name: db, stage: seen}"
 	r.run(0, "apply -f - --dry-run", "clients outside the mesh; callers without an intention; callers that an intention denies (exporter)")
 
-	// There is no terminal, so none of these steps asks.
 	r.run(0, "adopt db --back", "Regains access: cron.service on a", "outside the mesh (192.0.2.1)", "~report", "~intruder", "~web")
 	r.run(0, "adopt db --back", "Regains access: report", "intruder, denied now because no intention", "~exporter", "~cron", "~web")
 	r.run(0, "adopt db --back", "Regains access: exporter", "matches lab/*", "~report", "~intruder", "~web")

@@ -73,9 +73,6 @@ func (r *runner) take(ctx context.Context, service catalog.Name, from, to catalo
 			return err
 		}
 	}
-	if err := r.approveRegainedAccess(ctx, s); err != nil {
-		return err
-	}
 	if err := r.prepare(ctx, s); err != nil {
 		return err
 	}
