@@ -13,6 +13,9 @@ const ListenCaptured ListenerKind = "captured"
 // AnyPort in Destination.Ports matches every port that no other destination claims.
 const AnyPort uint16 = 0
 
+// MaxGroupInstances is the most instances that a Destination.Group may have, because its callers watch each of them.
+const MaxGroupInstances = 32
+
 // Destination is a cluster that the callers of a listener pick by its service's name or by an
 // address, and by the number of a port.
 type Destination struct {

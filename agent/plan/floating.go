@@ -9,9 +9,6 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
-// maxCandidates is the most instances that a service with a floating address may have, because its callers watch each of them.
-const maxCandidates = 32
-
 // candidateQuery selects the instances that have accepted one port of a service.
 type candidateQuery struct {
 	records records
@@ -72,7 +69,7 @@ func readCandidates(b *builder, query candidateQuery) (all []catalog.InstanceKey
 		}
 	}
 
-	if len(all) > maxCandidates {
+	if len(all) > proxy.MaxGroupInstances {
 		return nil
 	}
 

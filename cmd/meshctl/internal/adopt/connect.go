@@ -32,3 +32,16 @@ func (s *step) reviewConnectModes(m *mesh) {
 		}
 	}
 }
+
+// reviewOlderDestinations warns about the service's hosts whose proxies accept an HTTP connection before the application has.
+func (s *step) reviewOlderDestinations(m *mesh) {
+	older := filter(m.nodesOf(s.Service), func(node string) bool {
+		host := m.host(node)
+		return host.Connect == "" && host.Unknown == ""
+	})
+
+	if len(older) > 0 && !s.backward() {
+		s.warnf("connect() to any HTTP port on %s succeeds even if %s is down: the agent or the servers run an older version",
+			summarize(sortedSet(older)), s.Service.Short())
+	}
+}

@@ -15,6 +15,9 @@ func TestPreviewNamesHostsThatAcceptFirst(t *testing.T) {
 	}
 
 	r.edit(func() { r.discovery.Hosts[0].Connect = "held" })
+	r.run(0, "adopt db --to routed --dry-run", "connect() to any HTTP port on b succeeds even if db is down")
+
+	r.edit(func() { r.discovery.Hosts[1].Connect = "held" })
 
 	if output := r.run(0, "adopt db --to routed --dry-run -o json"); strings.Contains(string(output), "connect()") {
 		t.Errorf("the preview warns about a host that holds connections:\n%s", output)

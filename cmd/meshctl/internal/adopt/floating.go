@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -72,4 +73,28 @@ func (s *step) addressOf(workload client.DiscoveredWorkload, port, address strin
 	}
 
 	return entry
+}
+
+// reviewFloating warns about the addresses that could move, if the service is too large for its callers to follow them.
+func (s *step) reviewFloating(m *mesh) {
+	accepted := filter(m.workloadsOf(s.Service), func(workload client.DiscoveredWorkload) bool { return workload.Adoptable })
+	if s.backward() || len(accepted) <= proxy.MaxGroupInstances {
+		return
+	}
+
+	var movable []string
+
+	for _, entry := range s.after.Addresses {
+		address, _ := netip.ParseAddrPort(entry.Address) // it was validated
+		advertises := func(instance stored[catalog.Instance]) bool { return instance.value.Advertises(address.Addr()) }
+
+		if !slices.ContainsFunc(m.instances[s.Service], advertises) {
+			movable = append(movable, entry.Address)
+		}
+	}
+
+	if len(movable) > 0 {
+		s.warnf("%s has more than %d instances, so calls won't follow these addresses if they move to another host: %s",
+			s.Service.Short(), proxy.MaxGroupInstances, summarize(movable))
+	}
 }

@@ -1,8 +1,10 @@
 package adopt_test
 
 import (
+	"fmt"
 	"testing"
 
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -28,4 +30,19 @@ func TestMovedAddress(t *testing.T) {
 	r.run(3, "adopt db --to routed", "192.0.2.2:3306 on d", "not approved")
 	r.run(0, "adopt db --to routed --yes", "192.0.2.2:3306 on d")
 	r.run(0, "adopt db --to routed", "already routed")
+}
+
+func TestPreviewNamesAddressesThatCannotFloat(t *testing.T) {
+	t.Parallel()
+	r := newRig(t)
+	r.run(0, "adopt db --to routed --dry-run", "~won't follow")
+
+	r.edit(func() {
+		for i := range proxy.MaxGroupInstances {
+			standby := r.discovery.Workloads[0]
+			standby.Instance, standby.Ports = fmt.Sprint("standby-", i), nil
+			r.discovery.Workloads = append(r.discovery.Workloads, standby)
+		}
+	})
+	r.run(0, "adopt db --to routed --dry-run", "db has more than 32 instances", "another host: 192.0.2.2:3306")
 }

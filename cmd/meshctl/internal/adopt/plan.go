@@ -128,6 +128,8 @@ func (r *runner) plan(ctx context.Context, service catalog.Name, to catalog.Stag
 	s.reviewHosts(r.mesh)
 	s.reviewPorts(r.mesh)
 	s.reviewConnectModes(r.mesh)
+	s.reviewOlderDestinations(r.mesh)
+	s.reviewFloating(r.mesh)
 
 	startsRouting := s.From == catalog.StageSeen && len(s.after.Addresses) > 0
 	if propose && (startsRouting || len(s.Addresses) > 0) {
