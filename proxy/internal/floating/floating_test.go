@@ -378,7 +378,7 @@ func TestDeniedCallerGetsNoResponse(t *testing.T) {
 	simulate(t, func(r *rig) {
 		r.b.denies.Store(true)
 		r.b.set(true)
-		r.call("a", 2*time.Second) // it looks like a proxy that is restarting
+		r.call("a", 800*time.Millisecond) // it looks like a proxy that is restarting
 
 		r.c.denies.Store(true)
 		r.c.set(true)

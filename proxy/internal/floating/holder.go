@@ -12,6 +12,8 @@ const (
 	// until rivalTimeout, so that the fastest response doesn't hide a conflict.
 	firstRoundTimeout = 2 * time.Second
 	rivalTimeout      = 250 * time.Millisecond
+	// restartTimeout is how long a new proxy's first calls wait for a failed watch to recover. It is shorter than usual connect timeouts.
+	restartTimeout = 800 * time.Millisecond
 	// conflictTimeout is how long calls wait while several instances claim their address. That is usual for a moment: the former holder
 	// is about to release it, or is down and about to miss a ping.
 	conflictTimeout = 500 * time.Millisecond
@@ -146,14 +148,15 @@ func (a *address) recordedHasLapsed(ms members, now time.Time) bool {
 // firstRoundEnd returns until when calls wait for watches that have yet to respond, or the zero time.
 func (a *address) firstRoundEnd(ms members, claimants []Instance, started time.Time) time.Time {
 	onlyRecorded := len(ms) == 1 && ms[a.recorded] != nil
+	probed := ms.all(func(m *member) bool { return m.probed })
 
 	// A proxy that has just started has no earlier claim to rely on, and the holder's proxy may be restarting too.
 	unknownHolder := a.holder == Instance{} && len(claimants) == 0 && ms[a.recorded].disclaims(a.ip)
 
 	switch {
-	case unknownHolder && !ms.all(func(m *member) bool { return m.live || m.unsupported }):
-		return started.Add(firstRoundTimeout)
-	case a.external, onlyRecorded, slices.Contains(claimants, a.recorded), ms.all(func(m *member) bool { return m.probed }):
+	case unknownHolder && probed && !ms.all(func(m *member) bool { return m.live || m.unsupported }):
+		return started.Add(restartTimeout)
+	case a.external, onlyRecorded, slices.Contains(claimants, a.recorded), probed:
 		return time.Time{}
 	case len(claimants) > 0:
 		return started.Add(rivalTimeout)
