@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/internal/appdial"
 	"github.com/meshd/meshd/proxy/internal/httppool"
 	"github.com/meshd/meshd/proxy/internal/link"
@@ -26,6 +27,8 @@ const (
 	ticketBase = 16
 	// noticeAppClosed is the only data after the receipt. It says that the application has closed the connection while it was idle.
 	noticeAppClosed = 1
+	// reservedIdleTimeout leaves it to the client or the application to close an idle connection, so that the other one learns of it.
+	reservedIdleTimeout = 24 * time.Hour
 )
 
 // reservationKey includes the caller, so that a ticket is worthless to other services and hosts.
@@ -91,7 +94,8 @@ func (h reservationHandler) serve(ctx context.Context, c *connection, begun *sna
 
 	app, err := c.dialApp(dial.Tentatively(ctx), &h.p.appDialer, in, nil) // the first request completes the handshake
 	if err != nil {
-		h.p.telemetry.refuse(ctx, c, ReasonConnect)
+		// Only the caller counts this. A rejected session here would make reports prefer this side's counts, which lack lost requests.
+		h.p.telemetry.recordSession(c, flow.Failed, ReasonConnect, 0, 0, false)
 		c.reject(link.TCPReceipt, ReasonConnect)
 
 		return
@@ -137,7 +141,10 @@ func (h reservationHandler) admitCaller(ctx context.Context, c *connection, begu
 func (h reservationHandler) newReservation(c *connection, in *inboundRoute, first net.Conn) *reservation {
 	r := &reservation{app: in.app, session: c.stream.Conn(), dialed: time.Now(), unused: first, stopWatch: func() {}}
 
-	r.pools = httppool.New(h.p.plan.current().appPools, in.Protocol, func(ctx context.Context, _ httpVersion) (net.Conn, error) {
+	cfg := h.p.plan.current().appPools
+	cfg.IdleTimeout = reservedIdleTimeout
+
+	r.pools = httppool.New(cfg, in.Protocol, func(ctx context.Context, _ httpVersion) (net.Conn, error) {
 		if app := r.takeUnused(); app != nil {
 			return app, nil
 		}

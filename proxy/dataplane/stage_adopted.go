@@ -2,12 +2,14 @@ package dataplane
 
 import (
 	"errors"
+	"time"
 
-	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/l7"
-	"github.com/meshd/meshd/proxy/sock"
 )
+
+// minReconnectInterval is gRPC's first backoff after a refused connection.
+const minReconnectInterval = time.Second
 
 // adoptedStage ends the connection of a client of an adopted address when a direct one would have ended. Clients balance and fail over by
 // the state of their connections, and one to the proxy would otherwise outlive the application's.
@@ -18,7 +20,7 @@ func (s *adoptedStage) forward() l7.Response {
 	return s
 }
 
-// Head implements l7.Response.
+// Head implements l7.Response. Clients retry a reset or a refused stream on another server, but not an error response.
 func (s *adoptedStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	head, err := s.Response.Head(w)
 	if pending(err) {
@@ -29,41 +31,23 @@ func (s *adoptedStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	unreachable := r.try.reason == l7.ConnectFailed || r.try.reason == l7.NoHealthyInstance
 	lost := r.try.reason == l7.UpstreamReset && r.version == v1 // in HTTP/2, it may concern only one stream
 
+	if !unreachable && !lost {
+		return head, err
+	}
+
 	switch {
-	case unreachable, lost:
-		if refusal := s.disconnectClient(err); refusal != nil {
-			return nil, refusal
+	case r.conn.adopted.reservation == nil:
+		// The client's next connect() may succeed regardless, so it needs the explanation, and must not reconnect in a loop.
+		if time.Since(r.conn.started) >= minReconnectInterval {
+			r.conn.retire()
 		}
-	case err == nil && head.KeepAlive != nil && r.version == v1:
-		s.relayKeepAlive(head)
-	}
 
-	return head, err
-}
-
-// disconnectClient ends the connection of a request that has found the application gone. Clients retry a reset or a refused stream on
-// another server, but not an error response. It returns the error that replaces the response, or nil. cause may be nil.
-func (s *adoptedStage) disconnectClient(cause error) *l7.Error {
-	r := s.r
-	r.conn.retire()
-
-	switch {
-	case r.conn.adopted.reservation == nil: // its next connect() may succeed regardless, so it needs the explanation
-		return nil
+		return head, err
 	case r.version == v1:
-		sock.Reset(r.conn.app)
-		return nil
+		return nil, &l7.Error{Reason: r.try.reason, Err: err, Reset: true}
 	default:
-		return &l7.Error{Reason: r.try.reason, Err: errors.Join(&http2.ResetError{Code: http2.RefusedStream}, cause)}
-	}
-}
+		r.conn.retire()
 
-// relayKeepAlive tells an HTTP/1 client how long the application keeps its connection open.
-func (s *adoptedStage) relayKeepAlive(head *l7.ResponseHead) {
-	if http1.EqualFold(head.KeepAlive, l7.KeepAliveClose) {
-		s.r.conn.retire()
-		return
+		return nil, &l7.Error{Reason: r.try.reason, Err: errors.Join(&http2.ResetError{Code: http2.RefusedStream}, err), Reset: true}
 	}
-
-	head.Fields.Add(bytesOf("Keep-Alive"), head.KeepAlive)
 }

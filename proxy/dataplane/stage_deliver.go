@@ -134,6 +134,7 @@ func (s *deliverStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	}
 	if head.KeepAlive != nil {
 		head.Fields.Add(bytesOf(l7.FieldKeepAlive), head.KeepAlive)
+		head.KeepAlive = nil // it doesn't apply to the link
 	}
 	if final(head) {
 		r.extend(r.times.end) // only the caller's proxy knows which of its timeouts still apply

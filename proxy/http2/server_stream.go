@@ -111,7 +111,7 @@ func (x *serverStream) writeHead() (bool, error) {
 // replace closes a failed response and substitutes an error response. A request that the upstream
 // did not process gets REFUSED_STREAM instead, so that the client retries.
 func (x *serverStream) replace(err *l7.Error) *l7.Error {
-	if err.StatusCode() == 0 || x.replaced || unprocessed(err) {
+	if err.StatusCode() == 0 || err.Reset || x.replaced || unprocessed(err) {
 		return err
 	}
 	reply := x.ex.Fail(err)

@@ -44,7 +44,8 @@ type ResponseHead struct {
 	Length int64
 	// NoBody is set if no body or trailers follow, regardless of Length.
 	NoBody bool
-	// KeepAlive is an HTTP/1 server's Keep-Alive header, or [KeepAliveClose]. It is nil unless the request had a [FieldTicket].
+	// KeepAlive is an HTTP/1 server's Keep-Alive header, or "close". A [Pool] sets it only if the request had a [FieldTicket], and
+	// a [ServerConn] passes it on to its client.
 	KeepAlive []byte
 }
 

@@ -47,13 +47,13 @@ func (r *clientRequest) noteKeepAlive() {
 	}
 }
 
-// KeepAliveClose is the [ResponseHead.KeepAlive] of a response that ends its connection.
-const KeepAliveClose = "close"
+// keepAliveClose is the [ResponseHead.KeepAlive] of a response that ends its connection.
+const keepAliveClose = "close"
 
 // announcedKeepAlive returns the [ResponseHead.KeepAlive] of a final head that still has its hop-by-hop fields.
 func (r *clientRequest) announcedKeepAlive(framing http1.Framing) []byte {
 	if !r.parser.KeepAlive || framing == http1.UntilClose {
-		return []byte(KeepAliveClose)
+		return []byte(keepAliveClose)
 	}
 
 	value, _ := r.parser.Fields.Known(http1.KeepAlive)

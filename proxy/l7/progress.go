@@ -110,6 +110,9 @@ func (ex *Exchange) Finish(cfg *ServerConfig, o *Outcome) {
 	r.Status, r.RequestBytes, r.ResponseBytes = o.Status, o.RequestBytes, o.ResponseBytes
 	if o.Failed != nil {
 		r.Reason, r.Err = o.Failed.Reason, o.Failed
+		if o.Failed.Reset {
+			r.Status = o.Failed.StatusCode()
+		}
 	}
 	if r.Reason == Internal && cfg.Log != nil {
 		cfg.Log.Error("request failed because of an internal proxy error",

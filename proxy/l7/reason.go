@@ -129,6 +129,8 @@ type Error struct {
 	Fields http1.Fields
 	// Body is the response body if the reason is Verbatim. It replaces the advice and the detail.
 	Body []byte
+	// Reset replaces the response with a reset of the HTTP/1 connection or the HTTP/2 stream. The record still has the status.
+	Reset bool
 	// Err is the cause, for logs. It is never sent.
 	Err error
 }

@@ -239,7 +239,7 @@ func (r *serverRequest) respond(resp *Response) *Error {
 
 // replace closes a failed response and substitutes an error response.
 func (r *serverRequest) replace(resp *Response, err *Error) *Error {
-	if err.StatusCode() == 0 {
+	if err.StatusCode() == 0 || err.Reset {
 		return err
 	}
 	failed := *resp
@@ -290,7 +290,7 @@ func (r *serverRequest) sendResponse(head *ResponseHead, resp Response) *Error {
 
 // appendFraming appends the fields that delimit the body and indicate whether the connection will close.
 func (r *serverRequest) appendFraming(out []byte, head *ResponseHead, resp Response) []byte {
-	r.close = r.close || r.abandonsBody(head) || !r.parser.KeepAlive || r.conn.closing()
+	r.close = r.close || r.abandonsBody(head) || !r.parser.KeepAlive || r.conn.closing() || string(head.KeepAlive) == keepAliveClose
 	if head.Status == 400 && r.ex.Request.PolicyPath == intentions.OpaquePath {
 		r.close = true // as for any rejected path, even though a handler or another proxy rejected this one
 	}
@@ -313,6 +313,9 @@ func (r *serverRequest) appendFraming(out []byte, head *ResponseHead, resp Respo
 		out = append(out, http1.LineClose...)
 	case r.parser.Minor == 0:
 		out = append(out, http1.LineKeepAlive...)
+	}
+	if head.KeepAlive != nil && !r.close {
+		out = http1.AppendFields(out, http1.Fields{{Name: []byte("Keep-Alive"), Value: head.KeepAlive}})
 	}
 	return out
 }

@@ -36,6 +36,10 @@ func TestPoolingClients(t *testing.T) {
 
 	r.app.start()
 	r.crashedHost()
+
+	// The refused stream and the reset are failures of the destination, although the clients got no error responses.
+	r.AwaitOutput("Health/Check", "flows", "--status", "5xx")
+	r.AwaitOutput("POST / ", "flows", "--status", "5xx")
 }
 
 // keepAliveHeaders checks that a client learns when the application will close its connection.
