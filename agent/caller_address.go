@@ -187,7 +187,7 @@ func dialedFinding(h *host, s source.Service, port catalog.DefinitionPort, adopt
 			port.Port, service, support.NoDialedAddress)
 	case !adoption.PreserveDialedAddress:
 		return fmt.Sprintf("port %d of %s does not see the addresses that its mesh callers dial, which can expose a localhost-only site → %s",
-			port.Port, service, shell.Command("meshctl adopt %s --to %s", service, string(adoption.Stage)))
+			port.Port, service, shell.Command("meshctl adopt %s --to %s --preserve-dialed-address", service, string(adoption.Stage)))
 	default:
 		return ""
 	}

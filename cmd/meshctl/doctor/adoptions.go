@@ -28,7 +28,7 @@ func (r *report) adoptions(ctx context.Context, api *client.Client) error {
 		if adoption.Stage.AtLeast(catalog.StageRouted) && !adoption.PreserveDialedAddress {
 			service := adoption.Ref().Short()
 			r.add(client.FactWarn, "%s does not see the addresses that its mesh callers dial, which can expose a localhost-only site → %s",
-				service, shell.Command("meshctl adopt %s --to %s", service, string(adoption.Stage)))
+				service, shell.Command("meshctl adopt %s --to %s --preserve-dialed-address", service, string(adoption.Stage)))
 		}
 	}
 

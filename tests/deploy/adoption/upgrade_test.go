@@ -35,6 +35,9 @@ func TestUpgradeAndDowngrade(t *testing.T) {
 		for _, name := range app.machines {
 			s.run(t, name, "meshd service accept --yes")
 		}
+
+		// A script that repeats its last command must not rule out the downgrade.
+		s.run(t, "ops", "meshctl adopt --all --to closed --yes --keep-open nginx")
 		s.awaitVersion(t, app, checkoutVersion)
 	})
 

@@ -43,7 +43,7 @@ type options struct {
 	watch    time.Duration
 	timeout  time.Duration
 
-	all, back, force, yes bool
+	all, back, force, yes, preserveDialed bool
 }
 
 // Command returns the adopt command.
@@ -78,7 +78,9 @@ func Command(app *cli.App) *cobra.Command {
 	flags.DurationVar(&o.timeout, "timeout", 10*time.Minute, "maximum time to wait for direct connections to end before closing a port")
 	flags.BoolVar(&o.force, "force", false, "continue even if callers would break or observations are incomplete")
 	flags.BoolVarP(&o.yes, "yes", "y", false, "approve the previewed changes without a prompt")
+	flags.BoolVar(&o.preserveDialed, "preserve-dialed-address", false, "show a service that is already routed the addresses that its callers dial")
 	cli.Exclusive(command, "back", "keep-open")
+	cli.Exclusive(command, "back", "preserve-dialed-address")
 
 	return app.Writes(command)
 }
@@ -93,6 +95,8 @@ func (o *options) parse(app *cli.App, command *cobra.Command, args []string) err
 		return cli.Usage("unknown stage %q: must be seen, routed, enforced or closed", o.to)
 	case o.watch < 0 || o.timeout < 0:
 		return cli.Usage("--watch and --timeout must not be negative")
+	case o.preserveDialed && o.to == "":
+		return cli.Usage("--preserve-dialed-address requires --to: name the current stage to stay there")
 	case o.all:
 		return cli.Exactly(0, "no service with --all")(command, args)
 	case len(args) == 0 && o.to == "" && !o.back && len(o.keepOpen) == 0 && !o.yes && !o.force:

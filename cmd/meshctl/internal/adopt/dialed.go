@@ -15,6 +15,11 @@ func (r *runner) proposeDialed(ctx context.Context, s *step) error {
 		return nil
 	}
 
+	// The setting changes what a routed application sees and rules out a downgrade, so a repeated command must not add it.
+	if s.From.AtLeast(catalog.StageRouted) && !r.preserveDialed {
+		return nil
+	}
+
 	probe := s.before.value
 	if s.From == "" {
 		probe = s.after
@@ -42,7 +47,7 @@ func (r *runner) proposeDialed(ctx context.Context, s *step) error {
 		return err
 	case s.To != catalog.StageSeen:
 		s.warnf("Mesh calls will arrive at localhost instead of the dialed address, which can expose a localhost-only site: " +
-			"upgrade all servers and nodes, then repeat this command")
+			"upgrade all servers and nodes, then repeat this command with --preserve-dialed-address")
 	}
 
 	return nil

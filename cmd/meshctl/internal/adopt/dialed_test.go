@@ -52,11 +52,12 @@ func TestExistingAdoptionChangesOnlyAfterApproval(t *testing.T) {
 	r.supportDialed(client.DialedSupport{})
 
 	r.run(0, "adopt db --back", "~+ setting")
-	r.run(0, "adopt db --to routed --dry-run", "+ setting", "feature level 7", "~real address")
-	r.run(3, "adopt db --to routed", "not approved")
+	r.run(0, "adopt db --to routed --yes", "already routed")
+	r.run(0, "adopt db --to routed --preserve-dialed-address --dry-run", "+ setting", "feature level 7", "~real address")
+	r.run(3, "adopt db --to routed --preserve-dialed-address", "not approved", "--preserve-dialed-address --yes")
 	r.wantDialed(false)
 
-	r.run(0, "adopt db --to routed --yes", "update at routed")
+	r.run(0, "adopt db --to routed --preserve-dialed-address --yes", "update at routed")
 	r.wantDialed(true)
 	r.run(0, "adopt db --to routed", "already routed")
 }

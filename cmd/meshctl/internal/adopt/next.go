@@ -33,6 +33,9 @@ func (r *runner) command(o options) string {
 	}
 
 	add("--to", string(o.to))
+	if o.preserveDialed {
+		arguments += " --preserve-dialed-address"
+	}
 	for _, port := range sortedSet(o.keepOpen) {
 		add("--keep-open", port)
 	}
