@@ -47,7 +47,7 @@ func (r *runner) proposeDialed(ctx context.Context, s *step) error {
 		return err
 	case s.To != catalog.StageSeen:
 		s.warnf("Mesh calls will arrive at localhost instead of the dialed address, which can expose a localhost-only site: " +
-			"upgrade all servers and nodes, then repeat this command with --preserve-dialed-address")
+			"upgrade all servers and nodes first")
 	}
 
 	return nil
