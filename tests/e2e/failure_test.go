@@ -234,6 +234,7 @@ func lost(t *testing.T, what string, replies []reply) {
 	t.Logf("%s: %d requests, %d lost; %v", what, len(replies), len(bad), counts(replies))
 	if len(bad) > 0 {
 		t.Errorf("%s: lost %d of %d: %v", what, len(bad), len(replies), counts(bad))
+		t.Logf("%s: the first was sent at %s, and failed after %s", what, bad[0].sent.Format(time.StampMilli), bad[0].took)
 	}
 }
 
