@@ -6,6 +6,7 @@ import (
 	"bufio"
 	"context"
 	"fmt"
+	"maps"
 	"net"
 	"net/http"
 	"testing"
@@ -45,9 +46,7 @@ func TestPoolingClients(t *testing.T) {
 // keepAliveHeaders checks that a client learns when the application will close its connection.
 func (r *rig) keepAliveHeaders(c client) {
 	server := &http.Server{ReadHeaderTimeout: time.Minute, Handler: http.HandlerFunc(func(w http.ResponseWriter, request *http.Request) {
-		for name, values := range request.URL.Query() {
-			w.Header()[name] = values
-		}
+		maps.Copy(w.Header(), request.URL.Query())
 	})}
 	defer func() { _ = server.Close() }()
 
