@@ -282,6 +282,9 @@ const (
 type Fact struct {
 	Mark string `json:"mark"`
 	Text string `json:"text"`
+	// Verdict is VerdictNoEvidence if nothing was observed that confirms or refutes the fact. Mark is then only a fallback for older
+	// clients. If Verdict is empty, Mark decides.
+	Verdict string `json:"verdict,omitempty"`
 }
 
 // Explanation describes how the mesh would handle a request, and why.
@@ -300,6 +303,8 @@ type Explanation struct {
 	Routing *Routing `json:"routing,omitempty"`
 	// Records lists the records for the requested error ID, newest first, from both sides if both have one.
 	Records []flow.Record `json:"records,omitempty"`
+	// Now is set only by Client.ExplainNow. It doesn't affect the other fields, which follow from configuration and health checks.
+	Now *Activity `json:"now,omitempty"`
 }
 
 // JoinToken is a newly created join token. The secret is returned only once.

@@ -42,13 +42,13 @@ func (a *App) PaintState(state string) string {
 func stateColor(word string) Color {
 	switch word {
 	case "ok", "passing", "healthy", "up", "alive", "ready", "active", "running", "connected", "current", "valid", "equal", "leader",
-		"allow", "allowed", "yes", "done", "complete", "completed", "promoted", "created", "undrained":
+		"allow", "allowed", "yes", "done", "complete", "completed", "promoted", "created", "undrained", "good":
 		return Good
 	case "warn", "warning", "unknown", "degraded", "pending", "waiting", "starting", "behind", "draining", "drained", "held", "paused",
-		"observe", "observed", "updated", "different":
+		"observe", "observed", "updated", "different", "no-evidence":
 		return Caution
 	case "fail", "failed", "failing", "critical", "error", "down", "stale", "lost", "unreachable", "expired", "revoked", "refused",
-		"deny", "denied", "no", "returned", "deleted":
+		"deny", "denied", "no", "returned", "deleted", "bad":
 		return Bad
 	default:
 		return ""
@@ -73,7 +73,7 @@ func (a *App) width(text string) int {
 }
 
 var (
-	factSymbol = regexp.MustCompile(`(?m)^ [✓!✗] `)
+	factSymbol = regexp.MustCompile(`(?m)^ [✓?!✗] `)
 	diffLine   = regexp.MustCompile(`(?m)^ *[-+~] .*$`)
 )
 
@@ -81,7 +81,7 @@ var (
 func (a *App) paintFacts(text string) string {
 	return factSymbol.ReplaceAllStringFunc(text, func(match string) string {
 		symbol := strings.TrimSpace(match)
-		return " " + a.Paint(map[string]Color{"✓": Good, "!": Caution, "✗": Bad}[symbol], symbol) + " "
+		return " " + a.Paint(map[string]Color{"✓": Good, "?": Caution, "!": Caution, "✗": Bad}[symbol], symbol) + " "
 	})
 }
 

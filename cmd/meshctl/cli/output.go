@@ -230,6 +230,10 @@ func Since(t time.Time) string {
 // FactLine formats a fact as a line with a status symbol.
 func FactLine(f client.Fact) string {
 	mark := map[string]string{client.FactOK: "✓", client.FactWarn: "!", client.FactFail: "✗"}[f.Mark]
+	if f.Verdict == client.VerdictNoEvidence {
+		mark = "?"
+	}
+
 	return " " + mark + " " + terminal.Line(f.Text) + "\n"
 }
 
