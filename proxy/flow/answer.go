@@ -26,6 +26,8 @@ type Answer struct {
 	Table  []byte          `json:"table,omitempty"`
 	// TCPTable holds the TCP counts, which older versions ignore. In the response to a Batches query, it holds the open sessions.
 	TCPTable []byte `json:"tcp_table,omitempty"`
+	// Waiting holds the waiting requests in the response to a Batches query.
+	Waiting []WaitingGroup `json:"waiting,omitempty"`
 	// Dropped is the number of records dropped since the last chunk because the reader is too slow.
 	Dropped uint64 `json:"dropped,omitempty"`
 	// Caught reports that all historical records have been sent. Kept describes how far back they go.

@@ -49,6 +49,8 @@ type Edge struct {
 	ResponseTimes []uint64 `json:"tcp_response_times,omitempty"`
 	// Ejected lists the instances that the caller's proxy has currently ejected.
 	Ejected []Endpoint `json:"ejected,omitempty"`
+	// Waiting describes the requests that have no response yet.
+	Waiting Waiting `json:"waiting,omitzero"`
 	// Outcomes is nil for older proxies.
 	Outcomes *EdgeOutcomes `json:"outcomes,omitempty"`
 }
@@ -59,6 +61,8 @@ type EdgeOutcomes struct {
 	Errors  uint64 `json:"errors,omitempty"`
 	Denied  uint64 `json:"denied,omitempty"`
 	Limited uint64 `json:"limited,omitempty"`
+	// FailedSessions counts the TCP sessions that couldn't be established. They aren't included in Edge.Sessions.
+	FailedSessions uint64 `json:"failed_sessions,omitempty"`
 	// Latency and ResponseTimes hold a count for each Bin, without trailing zeros. Latency excludes rejected requests.
 	Latency       []uint64 `json:"latency,omitempty"`
 	ResponseTimes []uint64 `json:"tcp_response_times,omitempty"`

@@ -46,6 +46,10 @@ type Row struct {
 	Sent     float64 `json:"bytes_sent_per_second"`
 	Received float64 `json:"bytes_received_per_second"`
 	ResponseQuantiles
+	// FailedSessions is the rate of TCP sessions that couldn't be established.
+	FailedSessions float64 `json:"tcp_failed_per_second,omitempty"`
+	// Waiting describes the requests that have no response yet. Success doesn't cover them.
+	Waiting Waiting `json:"waiting,omitzero"`
 }
 
 // Add adds a sample that arrived now.
@@ -89,7 +93,9 @@ type rates struct {
 	denied, limited           float64 // by this side
 	endedDenied, endedLimited float64 // by either side
 	sessions, sent, received  float64
+	failedSessions            float64
 	open                      int64
+	waiting                   Waiting
 	durations, responseTimes  histogram
 }
 
@@ -116,7 +122,7 @@ func newRates(now, before *Edge, seconds float64) rates {
 	r := rates{
 		seen: true, failed: refused, unsent: refused + rate(now.Unsent, before.Unsent), denied: rate(now.Denied, before.Denied),
 		sessions: rate(now.Sessions, before.Sessions), sent: rate(now.Sent, before.Sent), received: rate(now.Received, before.Received),
-		open: now.Open, limited: limited,
+		open: now.Open, limited: limited, waiting: now.Waiting,
 	}
 	for class := range now.Requests {
 		n := rate(now.Requests[class], before.Requests[class])
@@ -143,6 +149,7 @@ func newRates(now, before *Edge, seconds float64) rates {
 	is, was := now.Outcomes, cmp.Or(before.Outcomes, &EdgeOutcomes{})
 	r.durations.bins, r.responseTimes.bins = buckets(is.Latency, was.Latency), buckets(is.ResponseTimes, was.ResponseTimes)
 	r.endedDenied, r.endedLimited = rate(is.Denied, was.Denied), rate(is.Limited, was.Limited)
+	r.failedSessions = rate(is.FailedSessions, was.FailedSessions)
 	r.failed = rate(is.Errors, was.Errors) + r.endedDenied + r.endedLimited
 	return r
 }
@@ -159,7 +166,9 @@ func (r *rates) add(o rates) {
 	r.sessions += o.sessions
 	r.sent += o.sent
 	r.received += o.received
+	r.failedSessions += o.failedSessions
 	r.open += o.open
+	r.waiting.Add(o.waiting)
 	r.durations.add(o.durations)
 	r.responseTimes.add(o.responseTimes)
 }
@@ -194,6 +203,13 @@ func (s *sides) once() rates {
 	if sum.responseTimes.buckets == nil { // an older proxy doesn't measure them
 		sum.responseTimes = s.caller.responseTimes
 	}
+
+	// Only the callers see calls that never arrive.
+	sum.failedSessions = max(s.caller.failedSessions, s.callee.failedSessions)
+	if s.caller.waiting.Count > sum.waiting.Count {
+		sum.waiting = s.caller.waiting
+	}
+
 	return sum
 }
 
@@ -221,7 +237,7 @@ func (t *RateTable) current() (all []*process) {
 	return all
 }
 
-// Rows returns the rows, busiest first, grouped by source and destination if byPair is set, and by destination otherwise.
+// Rows returns the rows, stuck and then busiest first, grouped by source and destination if byPair is set, and by destination otherwise.
 func (t *RateTable) Rows(byPair bool) []Row {
 	var bounds, responseBounds []float64
 	pairs := map[pair]*sides{}
@@ -247,7 +263,7 @@ func (t *RateTable) Rows(byPair bool) []Row {
 		out = append(out, sum.row(key, bounds, responseBounds))
 	}
 	slices.SortFunc(out, func(a, b Row) int {
-		return cmp.Or(cmp.Compare(b.Requests+b.Denied, a.Requests+a.Denied), cmp.Compare(b.Open, a.Open),
+		return cmp.Or(cmp.Compare(b.Waiting.Stuck, a.Waiting.Stuck), cmp.Compare(b.Requests+b.Denied, a.Requests+a.Denied), cmp.Compare(b.Open, a.Open),
 			cmp.Compare(a.Destination.String(), b.Destination.String()), cmp.Compare(a.Source.String(), b.Source.String()))
 	})
 	return out
@@ -282,7 +298,7 @@ func (p *process) add(pairs map[pair]*sides) {
 func (r *rates) row(key pair, bounds, responseBounds []float64) Row {
 	row := Row{
 		Source: key.source, Destination: key.destination, Requests: r.requests, Denied: r.denied, Sessions: r.sessions,
-		Open: r.open, Sent: r.sent, Received: r.received, Limited: r.limited,
+		Open: r.open, Sent: r.sent, Received: r.received, Limited: r.limited, FailedSessions: r.failedSessions, Waiting: r.waiting,
 	}
 	if r.requests > 0 {
 		row.Success = new(max(0, 1-r.failed/r.requests))

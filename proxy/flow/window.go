@@ -234,6 +234,11 @@ type Flow struct {
 	// TCPCounts and ResponseQuantiles describe the traffic inside TCP sessions.
 	TCPCounts
 	ResponseQuantiles
+	// Waiting is set only if the window ends now, and not for ByTime, ByStatus or ByCut.
+	Waiting Waiting `json:"waiting,omitzero"`
+	// Verdict and Evidence are the results of Assess. They are empty for ByCut, and from servers up to 0.4.0.
+	Verdict  Assessment `json:"verdict,omitempty"`
+	Evidence string     `json:"evidence,omitempty"`
 	// First and Last are the first and last use in the window. For an edge or a call, they are the first and last use known to the servers.
 	First time.Time `json:"first,omitzero"`
 	Last  time.Time `json:"last,omitzero"`
