@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/availability"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -103,7 +104,8 @@ func (q *Question) instancesOf(t traffic.Target) []string {
 	subsetsOf := specs.Subsets(t.Port)
 	var members []catalog.Endpoint
 	for _, e := range specs.Policy.Roles.Resolve(endpointsOf(q.State, t.Service)) {
-		serves := InstanceStatus(q.State, e.Instance.Key()).Down == "" && slices.ContainsFunc(e.Instance.Ports, func(p catalog.InstancePort) bool { return p.Name == t.Port })
+		routable := availability.StateOf(InstanceStatus(q.State, e.Instance.Key())).Routable()
+		serves := routable && slices.ContainsFunc(e.Instance.Ports, func(p catalog.InstancePort) bool { return p.Name == t.Port })
 		if serves && (t.Subset == "" || slices.Contains(subsetsOf(e.Instance.Meta), t.Subset)) {
 			members = append(members, e)
 		}

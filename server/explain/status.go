@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/availability"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/shape"
 	"github.com/meshd/meshd/server/state"
@@ -71,14 +72,15 @@ func ServiceStatus(s *state.Snapshot, service catalog.Name) client.ServiceStatus
 		if one.Drain && onlyCalls(s, key) {
 			continue
 		}
-		switch st.Instances++; {
-		case !one.Health.Usable() || one.Drain:
-		case one.Stale:
-			st.Stale++
-		case one.Down != "":
-			st.Down++
-		default:
+		st.Instances++
+
+		switch serving := availability.StateOf(one); {
+		case serving == availability.Serving:
 			st.Healthy++
+		case serving == availability.Fallback:
+			st.Stale++
+		case serving == availability.Down && one.Health.Usable(): // the field counts only instances that pass their checks
+			st.Down++
 		}
 	}
 	st.Egress = st.Instances == 0 && s.DirectEgress(service) != nil

@@ -6,6 +6,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/availability"
 	"github.com/meshd/meshd/server/explain"
 	"github.com/meshd/meshd/server/state"
 )
@@ -37,7 +38,7 @@ func Instances(s *state.Snapshot, service catalog.Name) []Instance {
 func instances(s *state.Snapshot, service catalog.Name, ejected func(catalog.InstanceKey) bool) (all []Instance) {
 	for key, rec := range s.InstancesOf(service) {
 		if st := explain.InstanceStatus(s, key); len(rec.Value.Ports) > 0 {
-			healthy := st.Health.Usable() && !st.Drain && st.Down == "" && !s.Defunct(key.Node, time.Now())
+			healthy := availability.StateOf(st).Routable() && !s.Defunct(key.Node, time.Now())
 			all = append(all, Instance{Meta: rec.Value.Meta, Healthy: healthy, Stale: st.Stale, Ejected: ejected(key)})
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/availability"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -110,16 +111,16 @@ func serviceRow(a *cli.App, i client.Item, spec catalog.Service, st client.Servi
 
 func instanceRow(a *cli.App, i client.Item, spec catalog.Instance, st client.InstanceStatus) []string {
 	health := string(st.Health)
-	switch {
+	switch state := availability.StateOf(st); {
 	case spec.Tenancy.Excluded:
 		health += ", excluded (name conflict)"
-	case st.Drain:
+	case state == availability.Draining:
 		health += ", draining"
-	case st.Stale:
+	case state == availability.Fallback, state == availability.Unreachable:
 		health += ", stale"
-	case st.Down != "" && a.Human():
+	case state == availability.Down && a.Human():
 		health += ", not serving"
-	case st.Down != "":
+	case state == availability.Down:
 		health += ", serves nobody" // scripts parse this value in CSV
 	}
 	health += ejectedText(st.Ejected)

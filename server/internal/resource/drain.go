@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/availability"
 	"github.com/meshd/meshd/server/explain"
 	"github.com/meshd/meshd/server/state"
 )
@@ -48,8 +49,7 @@ func servedWithout(s *state.Snapshot, service catalog.Name, ends func(catalog.In
 		return true
 	}
 	for key := range s.InstancesOf(service) {
-		st := explain.InstanceStatus(s, key)
-		if !st.Stale && !st.Drain && st.Health.Usable() && !ends(key) {
+		if availability.StateOf(explain.InstanceStatus(s, key)) == availability.Serving && !ends(key) {
 			return true
 		}
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/availability"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 )
@@ -86,7 +87,7 @@ func instanceLosses(instances []client.Item, narrowed map[string]catalog.Node) m
 	for _, item := range instances {
 		key := decode[catalog.Instance](item.Spec).Key()
 		status := decode[client.InstanceStatus](item.Status)
-		healthy := status.Health.Usable() && !status.Drain && !status.Stale && status.Down == ""
+		healthy := availability.StateOf(status) == availability.Serving
 
 		loss := losses[key.Service]
 
