@@ -41,6 +41,10 @@ type RolloutStatus struct {
 	OldFigures Figures   `json:"old"`
 	NewFigures Figures   `json:"new"`
 	Guards     []Verdict `json:"guards,omitempty"`
+	// Verdict is "good", "bad" or "no-evidence", and GuardLimit describes any failures that the guards can't see. Servers derive both
+	// when the status is read. Servers up to 0.4.0 omit them.
+	Verdict    string `json:"verdict,omitempty"`
+	GuardLimit string `json:"guard_limit,omitempty"`
 	// Log lists the most recent transitions, oldest first.
 	Log []Transition `json:"log,omitempty"`
 }
@@ -56,6 +60,8 @@ type Figures struct {
 	P99       float64 `json:"p99_ms"`
 	// ClientErrors counts 4xx responses, which aren't included in Errors.
 	ClientErrors uint64 `json:"client_errors,omitzero"`
+	// Connections counts the Requests that were TCP connections, which fail only if they can't be established.
+	Connections uint64 `json:"connections,omitzero"`
 }
 
 // A Verdict is the outcome of evaluating one guard.
@@ -64,6 +70,8 @@ type Verdict struct {
 	Result Result `json:"result"`
 	// Text describes the metrics of both versions.
 	Text string `json:"text"`
+	// Verdict is "good", "bad" or "no-evidence". A guard that passes is good only if it saw requests succeed. Servers up to 0.4.0 omit it.
+	Verdict string `json:"verdict,omitempty"`
 }
 
 // A Result indicates whether a guard passed, failed or was inconclusive.

@@ -55,6 +55,8 @@ type Tally struct {
 	Errors uint64 `json:"errors"`
 	// ClientErrors counts 4xx responses.
 	ClientErrors uint64 `json:"client_errors,omitzero"`
+	// Connections counts the calls that were TCP connections instead of requests.
+	Connections uint64 `json:"connections,omitzero"`
 	// Abandoned counts the calls that clients canceled before a response arrived.
 	Abandoned uint64      `json:"abandoned,omitzero"`
 	Latency   flow.Sketch `json:"latency"`
