@@ -303,8 +303,8 @@ type Explanation struct {
 	Routing *Routing `json:"routing,omitempty"`
 	// Records lists the records for the requested error ID, newest first, from both sides if both have one.
 	Records []flow.Record `json:"records,omitempty"`
-	// Now is set only by Client.ExplainNow. It doesn't affect the other fields, which follow from configuration and health checks.
-	Now *Activity `json:"now,omitempty"`
+	// Activity is set only by Client.ExplainNow. It doesn't affect the other fields, which follow from configuration and health checks.
+	Activity *Activity `json:"now,omitempty"`
 }
 
 // JoinToken is a newly created join token. The secret is returned only once.

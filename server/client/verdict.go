@@ -32,8 +32,8 @@ type Activity struct {
 	Alerts []Alert `json:"alerts,omitempty"`
 }
 
-// ExplainNow is like Explain, but also sets Explanation.Now. It queries the hosts, so it can take a few seconds. Servers up to 0.4.0
-// leave Now nil.
+// ExplainNow is like Explain, but also sets Explanation.Activity. It queries the hosts, so it can take a few seconds. Servers up to 0.4.0
+// leave it nil.
 func (c *Client) ExplainNow(ctx context.Context, req AccessRequest) (Explanation, error) {
 	return do[Explanation](ctx, c, http.MethodPost, "/v1/explain?now=true", req)
 }
