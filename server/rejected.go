@@ -3,11 +3,14 @@ package server
 import (
 	"context"
 	"fmt"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
+	"github.com/meshd/meshd/server/internal/enroll"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
 )
@@ -23,11 +26,54 @@ const (
 func (a *alerts) ofRejected(ctx context.Context, now time.Time) []client.Alert {
 	var findings diagnosis.Findings
 
-	for _, host := range a.m.agents.Load().AskFleet(ctx, rpc.FleetRequest{Rejected: true}).RejectedHosts() {
+	replies := a.m.agents.Load().AskFleet(ctx, rpc.FleetRequest{Rejected: true})
+	for _, host := range replies.RejectedHosts() {
 		findings.Add(rejectionAlert(host, now), host.Address)
 	}
 
+	refused := replies.RefusedJoins()
+	for _, token := range slices.Sorted(maps.Keys(refused)) {
+		findings = append(findings, refusedJoinAlert(refused[token]))
+	}
+
 	return findings
+}
+
+// refusedJoinAlert returns one alert for all hosts that share a token, because an autoscaling group keeps replacing them. It names only
+// the first host, whose readers may not be allowed to see the others.
+func refusedJoinAlert(hosts []enroll.Refusal) client.Alert {
+	first := hosts[0]
+
+	who := fmt.Sprintf("host %s at %s", first.Name, first.Address)
+	if len(hosts) > 1 {
+		who += fmt.Sprintf(" and at least %d more", len(hosts)-1)
+	}
+
+	alert := client.Alert{
+		ID:       diagnosis.CodeJoinRejected + "/" + first.Token,
+		Code:     diagnosis.CodeJoinRejected,
+		Severity: client.FactWarn,
+		Node:     first.Node,
+		Since:    first.Since,
+		Summary:  fmt.Sprintf("%s could not join with token %s", who, first.Token),
+		Remedy:   "if the host is yours, give it a new join token and start its agent again; the agent's log has the details",
+	}
+
+	switch first.Reason {
+	case meshpb.ReasonTokenUsed:
+		alert.Cause = "the token has no uses left"
+	case meshpb.ReasonTokenExpired:
+		alert.Cause = "the token has expired"
+	case meshpb.ReasonTokenUnknown:
+		alert.Cause = "the token was revoked"
+	case meshpb.ReasonTokenNode:
+		alert.Cause = "the token is for a different node name"
+	default:
+		alert.Cause = "the servers rejected it with " + string(first.Reason)
+		alert.Remedy = "if the host is yours, follow the instructions in its agent's log"
+	}
+
+	return alert
 }
 
 func rejectionAlert(host rpc.RejectedHost, now time.Time) client.Alert {

@@ -19,6 +19,7 @@ import (
 const (
 	CodeNodeStale         = "node_stale"
 	CodeHostRejected      = "host_rejected"
+	CodeJoinRejected      = "join_rejected"
 	CodeIntention         = "intention"
 	CodeIntentionExpiring = "intention_expiring"
 )
@@ -177,6 +178,9 @@ func Service(spec catalog.Service, s client.ServiceStatus) (f Findings) {
 		fallthrough
 	default:
 		a.Summary = fmt.Sprintf(": %d of %d healthy", s.Healthy, s.Instances)
+		if a.Severity == client.FactOK {
+			a.Summary += ", according to its hosts"
+		}
 	}
 	a.Summary = "service " + name + a.Summary + note
 	f.Add(a)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/ratelimit"
+	"github.com/meshd/meshd/server/internal/enroll"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/topic"
@@ -82,6 +83,8 @@ type FleetReply struct {
 	// Location identifies the machine of an agent that is alive; see locationOf.
 	Location string         `json:"location,omitempty"`
 	Rejected []RejectedHost `json:"rejected,omitempty"`
+	// RefusedJoins accompanies Rejected, except in a reply about propagation.
+	RefusedJoins []enroll.Refusal `json:"refused_joins,omitempty"`
 	// Starting means that Rejected may be incomplete, because the server has just started.
 	Starting bool `json:"starting,omitempty"`
 	// Sighted lists, by service, the shut-down nodes that the server's agents use. Recovering means that it may be incomplete, because the
@@ -134,6 +137,7 @@ func (s *Server) localFleet(req FleetRequest) FleetReply {
 		out.Recovering = s.auth.isolated.Load() || time.Since(s.sightings.servingSince(s.started)) < s.config.Lease
 	} else if req.Rejected {
 		out.Rejected = s.rejected.retrying()
+		out.RefusedJoins = s.joiner.Refusals.Recent()
 	}
 	for _, destination := range req.Callers {
 		out.Callers = append(out.Callers, s.Callers(destination)...)
@@ -246,6 +250,24 @@ func (f Fleet) Callers() []catalog.Name {
 // Held returns the sorted nodes that any server has quarantined.
 func (f Fleet) Held() []string {
 	return merge(f, func(r FleetReply) []string { return r.Held }, cmp.Compare)
+}
+
+// RefusedJoins returns the hosts that any server has refused to admit, by the accessor of their token. The earliest host is first.
+func (f Fleet) RefusedJoins() map[string][]enroll.Refusal {
+	all := merge(f, func(r FleetReply) []enroll.Refusal { return r.RefusedJoins }, func(a, b enroll.Refusal) int {
+		return cmp.Or(a.Since.Compare(b.Since), cmp.Compare(a.Name, b.Name))
+	})
+
+	byToken := map[string][]enroll.Refusal{}
+
+	for _, host := range all {
+		listed := slices.ContainsFunc(byToken[host.Token], func(other enroll.Refusal) bool { return other.Name == host.Name })
+		if !listed {
+			byToken[host.Token] = append(byToken[host.Token], host)
+		}
+	}
+
+	return byToken
 }
 
 // merge returns the sorted, deduplicated union of the servers' lists.

@@ -221,6 +221,7 @@ func (s *Server) Run(ctx context.Context) error {
 	})
 	group.Go(func() error { return s.reports.followProblems(ctx) })
 	group.Go(func() error { return s.retirer.Run(ctx) })
+	group.Go(func() error { return s.joiner.Refusals.Run(ctx) })
 	return group.Wait()
 }
 

@@ -11,7 +11,7 @@ import (
 
 // Join implements meshpb.MeshServer.
 func (s *Server) Join(ctx context.Context, req *meshpb.JoinRequest) (*meshpb.JoinResponse, error) {
-	return s.joiner.Join(ctx, req)
+	return s.joiner.Join(ctx, req, remoteIP(ctx))
 }
 
 // Sign implements meshpb.MeshServer.

@@ -41,6 +41,9 @@ type joinRequest struct {
 
 // A Joiner admits new nodes, by join token or by node attestation. It is safe for concurrent use.
 type Joiner struct {
+	// Refusals tracks the hosts that Join turns away. The Joiner's owner must run it.
+	Refusals *Refusals
+
 	config Config
 	state  *state.State
 	log    *slog.Logger
@@ -50,12 +53,12 @@ type Joiner struct {
 
 // NewJoiner returns a Joiner that relies on gate for rate limits, authentication and certificates.
 func NewJoiner(config Config, st *state.State, gate Gate, log *slog.Logger) *Joiner {
-	return &Joiner{config: config, state: st, log: log, gate: gate, proofs: attest.New()}
+	return &Joiner{Refusals: newRefusals(st), config: config, state: st, log: log, gate: gate, proofs: attest.New()}
 }
 
 // Join handles the RPC of that name. The transaction that creates the node consumes the token, and the certificate is signed afterward. If
-// the response is lost, the same key can get another certificate until the token expires.
-func (s *Joiner) Join(ctx context.Context, req *meshpb.JoinRequest) (*meshpb.JoinResponse, error) {
+// the response is lost, the same key can get another certificate until the token expires. address is the host's IP address.
+func (s *Joiner) Join(ctx context.Context, req *meshpb.JoinRequest, address string) (*meshpb.JoinResponse, error) {
 	if err := acl.Authorize(acl.Identity{}, acl.Request{Verb: acl.Write, Resource: acl.Join, Name: req.GetNode()}); err != nil {
 		return nil, rpcerr.Refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted, "%v", err)
 	}
@@ -87,6 +90,7 @@ func (s *Joiner) Join(ctx context.Context, req *meshpb.JoinRequest) (*meshpb.Joi
 		return err
 	})
 	if err != nil {
+		s.Refusals.record(n, address, err)
 		return nil, rpcerr.FromStore(s.log, err, "join node "+n.node)
 	}
 	s.finish(ctx, n.node, result, at.Revision)
