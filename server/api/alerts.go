@@ -29,18 +29,8 @@ const maxAlerts = 2000
 
 // alerts responds from this server's local state, because alerts matter most when there is no leader.
 func (a *API) alerts(c *call) (any, error) {
-	out := client.Alerts{Alerts: []client.Alert{}}
-	grouped := false
-	active, visible := a.cfg.Alerts.Alerts(c.Context()), map[string]client.Alert{}
-	for _, one := range a.cfg.Incidents.Annotate(active, incidentReader{a}.marks()) {
-		if grouped = grouped || one.CausedBy != ""; c.seesAlert(one) {
-			visible[one.ID] = one // a cause precedes its symptoms
-			out.Alerts = append(out.Alerts, incident.ConcealCause(c.visibleParts(one), visible[one.CausedBy]))
-		}
-	}
-	if grouped { // neither a reference nor the order may reveal a hidden alert
-		out.Alerts = diagnosis.Ranked(out.Alerts)
-	}
+	visible, grouped := visibleAlerts(a, c, a.cfg.Alerts.Alerts(c.Context()))
+	out := client.Alerts{Alerts: visible}
 	listed, rest := fair.Keep(out.Alerts, maxAlerts, func(one client.Alert) [2]string {
 		return [2]string{fair.Namespace(cmp.Or(one.Source, one.Service)), one.Severity}
 	})
@@ -55,6 +45,27 @@ func (a *API) alerts(c *call) (any, error) {
 		})
 	}
 	return out, nil
+}
+
+// visibleAlerts returns the alerts that the caller may see, and whether any active alert is a symptom of another.
+func visibleAlerts(a *API, c *call, active []client.Alert) (visible []client.Alert, grouped bool) {
+	visible = []client.Alert{}
+	byID := map[string]client.Alert{}
+
+	for _, one := range a.cfg.Incidents.Annotate(active, incidentReader{a}.marks()) {
+		grouped = grouped || one.CausedBy != ""
+
+		if c.seesAlert(one) {
+			byID[one.ID] = one // a cause precedes its symptoms
+			visible = append(visible, incident.ConcealCause(c.visibleParts(one), byID[one.CausedBy]))
+		}
+	}
+
+	if grouped { // neither a reference nor the order may reveal a hidden alert
+		visible = diagnosis.Ranked(visible)
+	}
+
+	return visible, grouped
 }
 
 // visibleParts filters the fields of a visible alert that need further permissions. It applies to active and recorded alerts.

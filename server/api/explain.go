@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"strings"
+	"sync"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
@@ -106,6 +107,11 @@ func (a *API) explain(c *call) (any, error) {
 	if err := known(c, q); err != nil {
 		return nil, err
 	}
+	withActivity, err := boolParameter(c.URL.Query(), "now")
+	if err != nil {
+		return nil, err
+	}
+	port := q.Port // Explain fills in the default port
 	rollout, _ := a.cfg.Fleet.Propagation(q.State.Position(), q.Services())
 	e := q.Explain(rollout)
 	if e.Routing != nil {
@@ -115,7 +121,17 @@ func (a *API) explain(c *call) (any, error) {
 			}
 		}
 	}
+
+	// Both steps wait for the same hosts, so they run concurrently.
+	var pending sync.WaitGroup
+	if withActivity {
+		scope := q.Scope(port, e.Routing)
+		pending.Go(func() { e.Activity = new(scope.Activity(observeActivity(a, c, q.Source, scope))) })
+	}
+
 	discoverer{a}.addToExplanation(c, q, &e)
+	pending.Wait()
+
 	return e, nil
 }
 

@@ -121,7 +121,8 @@ func (a *API) routes() []route {
 			summary: "Atomically enforce intentions that are in observe mode", body: client.EnforceRequest{}, answer: client.Result{}, errors: conflicts,
 		}},
 		{http.MethodPost, "/v1/explain", acl.Read, acl.Intention, some, a.explain, operation{
-			summary: "Explain how the mesh would handle a request", body: client.AccessRequest{}, answer: client.Explanation{}, query: staleness,
+			summary: "Explain how the mesh would handle a request", body: client.AccessRequest{}, answer: client.Explanation{},
+			query: append([]parameter{{"now", "Also report recent calls and active alerts, which can take a few seconds", boolean}}, staleness...),
 		}},
 		{http.MethodPost, "/v1/join-tokens", acl.Write, acl.JoinTokens, some, a.createJoinToken, operation{
 			summary: "Create a one-time join token for a node, or a reusable one for a group of nodes", body: client.JoinTokenRequest{}, answer: client.JoinToken{},

@@ -98,15 +98,19 @@ func ExplainCommand(a *cli.App) *cobra.Command {
 		Long: `Explain whether a request would reach its destination, where it would be routed,
 and what would block it. The first line is the result, most often one of these:
 
-  ALLOWED                  The request would arrive, unless the line adds that it
-                           cannot be served, for example with no healthy instance.
+  ALLOWED                  Intentions allow the request. The line adds if it cannot
+                           be served, or if recent calls failed.
   DENIED by policy         No intention allows the request.
   REDIRECTED               A route responds with a redirect.
   DEPENDS on the request   HTTP rules apply. Specify METHOD and PATH.
 
+"Now" shows the last minute of calls from SRC to DST, their main failure, requests
+that are waiting, and active alerts. It covers all paths, and all ports unless you
+use --port. It does not affect the exit code.
+
 The output also shows who last changed the intention. For a denied request, the
 command after "next:" allows exactly that request. The exit code is 3 if the request
-would not arrive. Refer to a service in a peer mesh as PEER:SERVICE.
+is denied or cannot be served. Refer to a service in a peer mesh as PEER:SERVICE.
 
 Use id:ID to explain a request that already failed. ID is the mesh-error-id header
 of a response, an ID from "meshctl denials" or "meshctl tap", or a trace ID. Each
@@ -137,9 +141,13 @@ responds, root and members of the mesh group can query this host's agent instead
 			if err != nil {
 				return err
 			}
-			e, err := api.Explain(cmd.Context(), req)
+			e, err := api.ExplainNow(cmd.Context(), req)
 			if err != nil {
 				return err
+			}
+			if e.Activity == nil {
+				const summary = "the server is too old to report recent calls and alerts"
+				e.Activity = &client.Activity{Verdict: client.VerdictNoEvidence, Summary: summary, Facts: []client.Fact{client.NoEvidence(summary)}}
 			}
 			return showExplanation(a, e)
 		},
@@ -157,18 +165,47 @@ func errorID(args []string) (id string, ok bool) {
 	return strings.CutPrefix(args[0], "id:")
 }
 
+// headline returns an explanation's first line. It is green only if calls were observed to succeed.
+func headline(e client.Explanation) (cli.Color, string) {
+	failed := slices.ContainsFunc([]string{"DENIED", "REFUSED", "FAILED"}, func(word string) bool { return strings.HasPrefix(e.Verdict, word) })
+
+	switch {
+	case failed:
+		return cli.Bad, e.Verdict
+	case !e.Access.Allowed || !e.Works || e.Activity == nil:
+		return cli.Caution, e.Verdict
+	case e.Activity.Verdict == client.VerdictBad:
+		return cli.Bad, e.Verdict + ", but " + e.Activity.Summary
+	case e.Activity.Verdict == client.VerdictGood:
+		return cli.Good, e.Verdict
+	default:
+		return cli.Caution, e.Verdict
+	}
+}
+
 func showExplanation(a *cli.App, e client.Explanation) error {
 	var b strings.Builder
-	color := cli.Caution
-	if e.Access.Allowed && e.Works {
-		color = cli.Good
-	} else if slices.ContainsFunc([]string{"DENIED", "REFUSED", "FAILED"}, func(word string) bool { return strings.HasPrefix(e.Verdict, word) }) {
-		color = cli.Bad
+
+	color, first := headline(e)
+	b.WriteString(a.Paint(color, terminal.Line(first)) + "\n")
+
+	if e.Activity != nil {
+		b.WriteString("Now:\n")
+		for _, fact := range e.Activity.Facts {
+			b.WriteString(cli.FactLine(fact))
+		}
+
+		b.WriteString("Configuration and status (not proof that calls succeed):\n")
 	}
-	b.WriteString(a.Paint(color, terminal.Line(e.Verdict)) + "\n")
-	for _, f := range e.Facts {
-		b.WriteString(cli.FactLine(f))
+
+	for _, fact := range e.Facts {
+		if fact.Mark == client.FactOK { // only observed calls get a check mark
+			terminal.Fprintf(&b, " · %s\n", fact.Text)
+		} else {
+			b.WriteString(cli.FactLine(fact))
+		}
 	}
+
 	for _, n := range e.Next {
 		terminal.Fprintf(&b, "   next: %s\n", a.Suggestion(n))
 	}

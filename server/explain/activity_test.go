@@ -1,0 +1,60 @@
+package explain_test
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/explain"
+)
+
+func TestActivity(t *testing.T) {
+	t.Parallel()
+
+	const good, bad, unknown = client.VerdictGood, client.VerdictBad, client.VerdictNoEvidence
+
+	web, api := spiffe.Service("t.mesh", "default", "web"), spiffe.Service("t.mesh", "default", "api")
+	question := explain.Question{TrustDomain: "t.mesh", Request: intentions.Request{Source: web, Destination: flow.Service(api)}}
+
+	calls := func(port string, row flow.Flow) flow.Report {
+		row.Call = flow.Call{Source: web, Destination: api, Port: port}
+		return flow.Report{Flows: []flow.Flow{row}}
+	}
+
+	succeeding := calls("http", flow.Flow{Class: 2, Counts: flow.Counts{Requests: 4}})
+	failing := calls("http", flow.Flow{Class: 5, Counts: flow.Counts{Requests: 4, Errors: 4}})
+	stalled := calls("http", flow.Flow{Waiting: flow.Waiting{Count: 3, Overdue: 3, Stuck: 3, OldestMS: 70_000}})
+	partial := flow.Report{Flows: succeeding.Flows, Coverage: flow.Coverage{Silent: []string{"vm-b: no response"}}}
+
+	reset := flow.Record{Source: web, Destination: api, Status: 502, Reason: "upstream-reset"}
+	timeout := flow.Record{Source: web, Destination: api, Status: 504, Reason: "timeout"}
+	silenced := client.Alert{Service: "default/api", Severity: client.FactFail, Summary: "api is slow", Silenced: &client.Silence{}}
+	otherCaller := client.Alert{Service: "default/api", Source: "default/cron", Severity: client.FactFail}
+
+	for name, row := range map[string]struct {
+		seen          explain.Observations
+		verdict, says string
+	}{
+		"idle":           {explain.Observations{}, unknown, "in the last minute"},
+		"succeeding":     {explain.Observations{Calls: succeeding}, good, "web → api, port http, in the last minute"},
+		"another port":   {explain.Observations{Calls: calls("admin", succeeding.Flows[0])}, unknown, "port http"},
+		"proxy errors":   {explain.Observations{Calls: failing, Failures: []flow.Record{timeout, reset, reset}}, bad, "main failure: 502 upstream-reset"},
+		"own errors":     {explain.Observations{Calls: failing, Failures: []flow.Record{timeout}}, bad, "main failure: 5xx responses"},
+		"stalled":        {explain.Observations{Calls: stalled}, bad, "3, the oldest for 1m10s"},
+		"silent host":    {explain.Observations{Calls: partial}, unknown, "vm-b"},
+		"late alerts":    {explain.Observations{Calls: succeeding, AlertsErr: context.DeadlineExceeded}, unknown, "alerts are unknown"},
+		"bad and late":   {explain.Observations{Calls: failing, AlertsErr: context.DeadlineExceeded}, bad, "alerts are unknown"},
+		"silenced alert": {explain.Observations{Calls: succeeding, Alerts: []client.Alert{silenced}}, bad, "active alert: api is slow"},
+		"another caller": {explain.Observations{Calls: succeeding, Alerts: []client.Alert{otherCaller}}, good, "web → api"},
+	} {
+		got := question.Scope("http", nil).Activity(row.seen)
+		if got.Verdict != row.verdict || !strings.Contains(fmt.Sprint(got.Facts), row.says) {
+			t.Errorf("%s: got %+v, want %s with %q", name, got, row.verdict, row.says)
+		}
+	}
+}
