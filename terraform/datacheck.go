@@ -44,7 +44,7 @@ func (d *intentionCheck) Schema(_ context.Context, _ datasource.SchemaRequest, r
 			"method":      schema.StringAttribute{Optional: true, MarkdownDescription: "The HTTP method. Omit both `method` and `path` to check a TCP connection."},
 			"path":        schema.StringAttribute{Optional: true, MarkdownDescription: "The request path."},
 			"headers":     schema.MapAttribute{ElementType: types.StringType, Optional: true, MarkdownDescription: "The request headers."},
-			"allowed":     schema.BoolAttribute{Computed: true, MarkdownDescription: "Whether the call is allowed."},
+			"allowed":     schema.BoolAttribute{Computed: true, MarkdownDescription: "Whether intentions allow the call. No call is made, so it may still fail."},
 			"reason":      schema.StringAttribute{Computed: true, MarkdownDescription: "The reason code, such as `no-intention`."},
 			"text":        schema.StringAttribute{Computed: true, MarkdownDescription: "A human-readable explanation of the decision."},
 		},

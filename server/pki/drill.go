@@ -61,9 +61,18 @@ func (p PKI) Drill(ctx context.Context, req client.CADrillRequest) (client.CADri
 			f.add(client.FactFail, "a rotation would wait for %s %s: %s", kindOf(m), m.Name, lacks)
 		}
 	}
-	f.add(client.FactOK, "servers that can sign with it: %d", ready[true])
-	f.add(client.FactOK, "hosts that acknowledged a test step: %d, within %s", ready[false], time.Since(began).Round(time.Millisecond))
+	f.addCount(ready[true], "servers that can sign with it: %d", ready[true])
+	f.addCount(ready[false], "hosts that acknowledged a test step: %d, within %s", ready[false], time.Since(began).Round(time.Millisecond))
 	return client.CADrill(f), nil
+}
+
+// addCount adds a fact about the members that passed a test. If none did, it is no evidence.
+func (f *findings) addCount(passed int, format string, args ...any) {
+	f.add(client.FactOK, format, args...)
+
+	if passed == 0 {
+		f.Facts[len(f.Facts)-1].Verdict = client.VerdictNoEvidence
+	}
 }
 
 func (p PKI) describeNext(f *findings, s *state.Snapshot, t rotation.Trust, next rotation.Authority) {

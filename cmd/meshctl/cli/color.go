@@ -36,6 +36,10 @@ func (a *App) Paint(color Color, text string) string {
 // PaintState paints a state such as "passing" or "critical: timeout" in the color of its first word. It leaves unknown states alone.
 func (a *App) PaintState(state string) string {
 	word, _, _ := strings.Cut(state, " ")
+	if word == "passing," { // as in "passing, stale": the checks passed, but the instance may not be serving
+		return a.Paint(Caution, state)
+	}
+
 	return a.Paint(stateColor(strings.ToLower(strings.TrimRight(word, ":,;"))), state)
 }
 

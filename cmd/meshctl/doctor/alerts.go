@@ -64,7 +64,7 @@ const maxSymptoms = 10
 // alertsText formats each root cause with its remedy and its symptoms.
 func alertsText(alerts []client.Alert, age func(time.Time) string) string {
 	if len(alerts) == 0 {
-		return cli.FactLine(client.Fact{Mark: client.FactOK, Text: "no active alerts"})
+		return cli.FactLine(client.Fact{Mark: client.FactOK, Text: "no active alerts for the resources that you can read"})
 	}
 	var text strings.Builder
 	for _, incident := range diagnosis.Incidents(alerts) {

@@ -21,7 +21,7 @@ import (
 
 // hostReport checks this host, using the local agent's status.
 func hostReport(ctx context.Context, host cli.Agent) (report, error) {
-	var r report
+	r := report{Covered: "this host's status, not its traffic"}
 	st, err := host.Status(ctx)
 	if err != nil {
 		return r, err
@@ -35,6 +35,7 @@ func hostReport(ctx context.Context, host cli.Agent) (report, error) {
 		return r, nil
 	}
 	r.add(client.FactOK, "node %s in %s, mesh address %s", st.Node, st.TrustDomain, cmp.Or(st.Address, "-"))
+	r.Caveat = new(client.NoEvidence("a local check does not include alerts → meshctl alerts"))
 	r.servers(st)
 	r.proxies(st)
 	r.leaves(st)
@@ -201,12 +202,13 @@ func (r *report) services(st localapi.Status) {
 		}
 		text := fmt.Sprintf("instance %s/%s is %s", i.Service, i.ID, i.Health)
 		if i.Drain {
-			mark, text, failing = client.FactOK, fmt.Sprintf("instance %s/%s is draining", i.Service, i.ID), nil
+			r.add(client.FactOK, "instance %s/%s is draining", i.Service, i.ID)
+			continue
 		}
 		if len(failing) > 0 {
 			text += ": " + strings.Join(failing, "; ")
 		}
-		r.add(mark, "%s", text)
+		r.addInstance(mark, text, len(i.Checks))
 	}
 	for _, s := range st.Sources {
 		if s.Error != "" {

@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/availability"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -19,16 +20,16 @@ import (
 
 // meshReport checks the whole mesh, using the servers' data. A token with limited access checks only what it can read.
 func meshReport(ctx context.Context, api *client.Client) (report, error) {
-	r := report{}
+	r := report{Covered: "reported status and alerts, not individual calls"}
 	st, err := api.Status(ctx)
 	partial := client.CodeOf(err) == client.CodePermission
 	switch {
 	case partial:
-		r.add(client.FactWarn, "skipped servers, proxies, and other teams' resources: your token does not have permission to read them")
+		r.addUnobserved(client.FactWarn, "skipped servers, proxies, and other teams' resources: your token does not have permission to read them")
 	case err != nil:
 		if servers, failed := api.Members(ctx); failed == nil { // this works without a leader
 			r.found(diagnosis.Servers("", servers.Members))
-			r.addAlerts(activeAlerts(ctx, api)) // and so does this
+			r.addAlerts(r.readAlerts(ctx, api)) // and so does this
 		}
 		return r, err
 	default:
@@ -70,18 +71,20 @@ func meshReport(ctx context.Context, api *client.Client) (report, error) {
 	if err := r.adoptions(ctx, api); err != nil {
 		return r, err
 	}
-	r.addAlerts(activeAlerts(ctx, api))
+	r.addAlerts(r.readAlerts(ctx, api))
 	return r, nil
 }
 
-// activeAlerts returns the servers' alerts, or a warning that they are unknown.
-func activeAlerts(ctx context.Context, api *client.Client) []client.Alert {
+// readAlerts returns the active alerts, including acknowledged and silenced ones. If it can't read them, it says so in the report.
+func (r *report) readAlerts(ctx context.Context, api *client.Client) []client.Alert {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second) // alerts wait for unresponsive hosts
 	defer cancel()
+
 	all, err := api.Alerts(ctx)
-	if err != nil && client.CodeOf(err) != client.CodeNotFound { // older servers don't support alerts
-		return []client.Alert{{Severity: client.FactWarn, Summary: "cannot read the active alerts: " + err.Error()}}
+	if err != nil {
+		r.addUnobserved(client.FactWarn, "cannot read the active alerts: %v", err)
 	}
+
 	return all.Alerts
 }
 
@@ -116,9 +119,14 @@ func alertLine(alert client.Alert) string {
 	return line + " → meshctl alerts"
 }
 
-// incidentsOn returns the alerts of every incident that involves a node. The root cause may be on another one.
-func incidentsOn(node string, alerts []client.Alert) (involved []client.Alert) {
-	onNode := func(alert client.Alert) bool { return alert.Node == node }
+// addNodeAlerts adds every incident that involves a node or a whole service that it runs, even if the root cause is elsewhere. It only
+// counts the other alerts.
+func (r *report) addNodeAlerts(node string, services map[string]bool, alerts []client.Alert) {
+	onNode := func(alert client.Alert) bool {
+		return alert.Node == node || alert.Node == "" && (services[alert.Service] || services[alert.Source])
+	}
+
+	var involved []client.Alert
 
 	for _, incident := range diagnosis.Incidents(alerts) {
 		if members := append([]client.Alert{incident.Cause}, incident.Symptoms...); slices.ContainsFunc(members, onNode) {
@@ -126,7 +134,12 @@ func incidentsOn(node string, alerts []client.Alert) (involved []client.Alert) {
 		}
 	}
 
-	return involved
+	r.addAlerts(involved)
+
+	if others := len(alerts) - len(involved); others > 0 {
+		elsewhere := client.Alert{Summary: fmt.Sprintf("active alerts elsewhere in the mesh: %d", others)}
+		r.Caveat = &client.Fact{Mark: client.FactWarn, Text: alertLine(elsewhere)}
+	}
 }
 
 // rules reports probable mistakes in intentions.
@@ -142,10 +155,11 @@ func (r *report) rules(items []client.Item) {
 
 // nodeReport checks one node, using the servers' data.
 func nodeReport(ctx context.Context, api *client.Client, name string) (report, error) {
-	r := report{}
+	r := report{Covered: "this node's reported status and alerts, not individual calls"}
 	item, err := api.Get(ctx, client.Ref{Kind: client.KindNode, Parts: []string{name}})
 	if err != nil {
-		return r, withRejectedHost(ctx, api, name, err)
+		err = r.withRejectedHost(ctx, api, name, err)
+		return r, err
 	}
 	st, err := api.Status(ctx)
 	if err != nil {
@@ -186,6 +200,8 @@ func nodeReport(ctx context.Context, api *client.Client, name string) (report, e
 		case p.Refused != "" || p.Mismatch != "": // diagnosis.Proxies reports it
 		case p.Behind:
 			r.add(client.FactWarn, "proxy %s is behind: still running configuration %d", p.Proxy, p.Position.Revision)
+		case !p.Connected:
+			r.addUnobserved(client.FactOK, "proxy %s was running configuration %d when its node was last reachable", p.Proxy, p.Position.Revision)
 		default:
 			r.add(client.FactOK, "proxy %s is running configuration %d", p.Proxy, p.Position.Revision)
 		}
@@ -195,21 +211,22 @@ func nodeReport(ctx context.Context, api *client.Client, name string) (report, e
 	if len(proxies) == 0 && node.State == "connected" && !told {
 		r.add(client.FactFail, "no proxy has reported its status → on that host, run meshctl check or systemctl status mesh-proxy")
 	}
-	if err := r.instancesOn(ctx, api, name); err != nil {
+	services, err := r.instancesOn(ctx, api, name)
+	if err != nil {
 		return r, err
 	}
-	r.addAlerts(incidentsOn(name, activeAlerts(ctx, api)))
+	r.addNodeAlerts(name, services, r.readAlerts(ctx, api))
 	return r, nil
 }
 
-// withRejectedHost adds to the error for a missing node that its host is still running, if it is.
-func withRejectedHost(ctx context.Context, api *client.Client, node string, err error) error {
+// withRejectedHost adds to the error for a missing node that the servers reject its host, if they do.
+func (r *report) withRejectedHost(ctx context.Context, api *client.Client, node string, err error) error {
 	if client.CodeOf(err) != client.CodeNotFound {
 		return err
 	}
 
-	for _, alert := range activeAlerts(ctx, api) {
-		if alert.Node == node && alert.Code == diagnosis.CodeHostRejected {
+	for _, alert := range r.readAlerts(ctx, api) {
+		if alert.Node == node && (alert.Code == diagnosis.CodeHostRejected || alert.Code == diagnosis.CodeJoinRejected) {
 			return &client.Error{Code: client.CodeNotFound, Message: alert.Summary + ": " + alert.Cause, Next: alert.Remedy}
 		}
 	}
@@ -247,20 +264,22 @@ func (r *report) node(i client.Item) error {
 	return nil
 }
 
-// instancesOn reports the health of the instances on a node.
-func (r *report) instancesOn(ctx context.Context, api *client.Client, node string) error {
+// instancesOn reports the health of the instances on a node, and returns their services as "namespace/name".
+func (r *report) instancesOn(ctx context.Context, api *client.Client, node string) (map[string]bool, error) {
 	list, err := api.List(ctx, client.KindInstance, client.Selection{})
 	if err != nil {
-		return err
+		return nil, err
 	}
+	services := map[string]bool{}
 	for _, i := range list.Items {
 		if i.Ref.Parts[2] != node {
 			continue
 		}
+		services[i.Ref.Parts[0]+"/"+i.Ref.Parts[1]] = true
 		var spec catalog.Instance
 		var st client.InstanceStatus
 		if err := cli.Decode(i, &spec, &st); err != nil {
-			return err
+			return nil, err
 		}
 		mark, text := client.FactOK, fmt.Sprintf("instance %s is %s", i.Name, st.Health)
 		if st.Down != "" {
@@ -283,7 +302,11 @@ func (r *report) instancesOn(ctx context.Context, api *client.Client, node strin
 				text += fmt.Sprintf("; check %s: %s", c.Name, strings.TrimSpace(c.Output))
 			}
 		}
-		r.add(mark, "%s", text)
+		if mark == client.FactOK && availability.StateOf(st) == availability.Fallback {
+			r.addUnobserved(mark, "instance %s was passing when its node was last reachable", i.Name)
+			continue
+		}
+		r.addInstance(mark, text, len(st.Checks))
 	}
-	return nil
+	return services, nil
 }

@@ -94,7 +94,7 @@ func TestNodeCheckNamesACauseElsewhere(t *testing.T) {
 	unrelated := client.Alert{ID: "disk/c", Code: "disk", Node: "c", Severity: client.FactFail, Summary: "the disk is full"}
 
 	var r report
-	r.addAlerts(incidentsOn("b", []client.Alert{blocked, ejected, unrelated}))
+	r.addNodeAlerts("b", nil, []client.Alert{blocked, ejected, unrelated})
 
 	if !begins(r, []string{"warn a is cut off: a firewall"}) || r.Failed {
 		t.Errorf("check says\n%s", &r)

@@ -15,6 +15,11 @@ import (
 type report struct {
 	Facts  []client.Fact `json:"facts"`
 	Failed bool          `json:"failed"`
+	// Verdict is set by show. Unlike Failed, it reflects warnings and alerts. Covered says what it applies to.
+	Verdict string `json:"verdict"`
+	Covered string `json:"covered"`
+	// Caveat is set if there may be active alerts that Facts doesn't list, because they are outside the report's scope.
+	Caveat *client.Fact `json:"caveat,omitempty"`
 
 	transient []string       // messages of failures that may be transient
 	byID      map[string]int // the indexes of the facts that are also alerts
@@ -26,6 +31,23 @@ func (r *report) add(mark, format string, args ...any) {
 	if mark == client.FactFail {
 		r.Failed = true
 		r.transient = append(r.transient, text)
+	}
+}
+
+// addUnobserved adds a fact for which there is no evidence. It keeps the mark that scripts know it by.
+func (r *report) addUnobserved(mark, format string, args ...any) {
+	r.Facts = append(r.Facts, client.Fact{Mark: mark, Verdict: client.VerdictNoEvidence, Text: fmt.Sprintf(format, args...)})
+}
+
+// addInstance adds an instance's health. An instance without health checks is passing by default, which is not evidence.
+func (r *report) addInstance(mark, text string, checks int) {
+	switch {
+	case mark != client.FactOK:
+		r.add(mark, "%s", text)
+	case checks == 0:
+		r.addUnobserved(mark, "%s, but has no health checks", text)
+	default:
+		r.add(mark, "%s (health checks: %d)", text, checks)
 	}
 }
 
@@ -70,15 +92,57 @@ func (r *report) text(all bool) string {
 		}
 	}
 	if b.Len() == 0 {
-		passed := fmt.Sprintf("%d checks passed (use --verbose to list them)", len(facts))
-		if len(facts) == 1 {
-			passed = "1 check passed (use --verbose to show it)"
-		}
-		return cli.FactLine(client.Fact{Mark: client.FactOK, Text: "no problems found: " + passed})
+		b.WriteString(cli.FactLine(r.summary()))
 	}
+
+	if r.Caveat != nil {
+		b.WriteString(cli.FactLine(*r.Caveat))
+	}
+
 	return b.String()
 }
 
+// summary describes a report without warnings or failures.
+func (r *report) summary() client.Fact {
+	passed := 0
+
+	for _, fact := range r.Facts {
+		if fact.Verdict != client.VerdictNoEvidence {
+			passed++
+		}
+	}
+
+	text := fmt.Sprintf("%d checks passed (use --verbose to list them)", passed)
+	if passed == 1 {
+		text = "1 check passed (use --verbose to show it)"
+	}
+
+	if r.Caveat == nil {
+		text = "no problems found: " + text
+	}
+
+	return client.Fact{Mark: client.FactOK, Text: text + "; this covers " + r.Covered}
+}
+
+// verdict is bad if the report has a problem, and no evidence if a part of it had to be skipped.
+func (r *report) verdict() string {
+	verdict := client.VerdictGood
+
+	for _, fact := range r.Facts {
+		switch {
+		case fact.Mark == client.FactOK:
+		case fact.Verdict == client.VerdictNoEvidence:
+			verdict = client.VerdictNoEvidence
+		default:
+			return client.VerdictBad
+		}
+	}
+
+	return verdict
+}
+
 func (r *report) show(a *cli.App, all bool) error {
+	r.Verdict = r.verdict()
+
 	return cli.Verdict(!r.Failed, a.ShowText(r.text(all), cli.FactTable(r.Facts), r))
 }

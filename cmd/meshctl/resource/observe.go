@@ -159,6 +159,9 @@ Requires the service:tap permission.`,
 			if list.Outdated > 0 {
 				a.Note("%d calls are omitted because their intentions have since changed", list.Outdated)
 			}
+			if len(list.Calls) == 0 && a.Human() {
+				a.Note("this covers only recorded calls: it is no evidence about callers that were idle")
+			}
 			t := cli.Table{Columns: []string{"WOULD", "SOURCE", "DESTINATION", "REQUEST", "CALLS", "LAST", "BY", "REASON", "PORT"}, Wide: 8}
 			for _, c := range list.Calls {
 				calls := strconv.FormatUint(c.Calls, 10)

@@ -63,7 +63,7 @@ argument_specs:
       mesh_check_timeout:
         type: str
         default: 1m
-        description: How long to wait for the host to become healthy.
+        description: How long to wait for the host's local checks to pass.
       mesh_package:
         type: str
         default: ""

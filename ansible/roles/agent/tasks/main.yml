@@ -205,7 +205,7 @@
       ansible.builtin.include_tasks: capture.yml
       when: mesh__adopts | bool and mesh__config.installed
 
-    - name: Wait for the host to become healthy
+    - name: Wait for the host's local checks to pass
       ansible.builtin.command:
         argv: [meshctl, check, --local, --wait, --timeout, "{{ mesh_check_timeout }}"]
       changed_when: false
