@@ -1,4 +1,4 @@
-import type { Call, Flow, Import, Instance, Intention, Rule, Service, Silence, Tone } from "./model";
+import type { Call, Explanation, Fact, Flow, Import, Instance, Intention, Rule, Service, Silence, Tone, Verdict, Waiting } from "./model";
 
 export const none = "–";
 export const short = (name = "") => name.replace(/^([a-z0-9-]+:)?default\/(?!\*)/, "$1") || "(no identity)";
@@ -54,17 +54,60 @@ export const isTCP = (f?: Flow) => !!f && !f.requests && !!(f.sessions || f.tcp_
 export const p99 = (f?: Flow) => f?.p99_ms ?? f?.tcp_response_p99_ms;
 /** The call rate. For a connection pool, which is busy without opening sessions, it is the number of open sessions instead. */
 export const throughput = (f: Flow) => (isTCP(f) && f.tcp_open && f.rate < 1 ? `${number(f.tcp_open)} open` : perSecond(f.rate));
+export const hasTraffic = (f: Flow) => calls(f) > 0 || isTCP(f) || !!f.waiting;
+export const isStalled = (f?: Flow) => f?.verdict === "bad" && !!f.waiting?.stuck;
+export const waitingText = (w: Waiting) => `${number(w.count)} waiting, ${duration(w.oldest_ms)}`;
 
-const severities: Tone[] = ["fail", "warn", "ok", "idle"];
+/** The error rate. The mesh can't see requests inside TCP, so that has only a count of failed connections. */
+export function errorText(f?: Flow): string {
+  if (!f) return none;
+  if (isTCP(f)) return f.errors ? `${number(f.errors)} failed` : none;
+  return percent(f.errors, calls(f));
+}
+
+const severities: Tone[] = ["fail", "warn", "ok", "unknown", "idle"];
 export const bySeverity = (a: Tone, b: Tone) => severities.indexOf(a) - severities.indexOf(b);
 export const worstTone = (...tones: Tone[]) => severities.find((tone) => tones.includes(tone)) ?? "idle";
 export const isUnhealthy = (tone: Tone) => tone === "fail" || tone === "warn";
 
+export const verdictTone = (verdict?: Verdict): Tone => (verdict === "good" ? "ok" : verdict === "bad" ? "fail" : "unknown");
+
+/** Only the server's verdict makes traffic green. The counts grade how bad it is. */
 export function flowTone(f?: Flow): Tone {
-  if (!f || !calls(f)) return isTCP(f) ? "ok" : "idle";
-  if (f.errors / calls(f) >= 0.05) return "fail";
-  return f.errors / calls(f) >= 0.001 || f.denied || f.limited ? "warn" : "ok";
+  if (!f) return "unknown";
+
+  const errorRate = f.errors / (calls(f) || 1);
+  if (isStalled(f) || errorRate >= 0.05) return "fail";
+  if (f.verdict === "bad" || errorRate >= 0.001 || f.denied || f.limited) return "warn";
+  return verdictTone(f.verdict);
 }
+
+/** A service that denies a call is working as intended, so denials count neither against it nor as evidence for it. */
+export function withoutDenials(f: Flow): Flow {
+  if (!f.denied || isStalled(f)) return f;
+
+  const succeeded = isTCP(f) ? !!f.bytes_received : f.requests > f.denied + f.errors + (f.client_errors ?? 0);
+  const good = f.verdict && succeeded && !f.waiting?.overdue;
+  return { ...f, denied: 0, verdict: good ? "good" : "no-evidence", evidence: undefined };
+}
+
+/** Combines health checks with inbound calls. Passing checks alone are no evidence that calls succeed. */
+export function servingTone(health: Tone, inbound?: Flow): Tone {
+  const traffic = flowTone(inbound && withoutDenials(inbound));
+  return isUnhealthy(health) ? worstTone(health, traffic) : traffic;
+}
+
+/** Says how many of a list without failures were observed to work. */
+export function evidenceSummary(tones: Tone[]): string {
+  const working = tones.filter((tone) => tone === "ok").length;
+  const unknown = tones.length - working;
+  return `${whole.format(working)} working${unknown ? `, ${whole.format(unknown)} with no evidence` : ""}`;
+}
+
+export const factTone = (fact: Fact): Tone => (fact.verdict ? verdictTone(fact.verdict) : fact.mark);
+
+/** A correct configuration is green only while calls are observed to succeed. */
+export const configurationTone = (tone: Tone, { now }: Explanation): Tone => (tone === "ok" && now?.verdict !== "good" ? "unknown" : tone);
 
 /** Older hosts record only the class of a status, such as 5xx. */
 export const statusName = (f: Flow) => (f.status ? String(f.status) : f.class ? `${f.class}xx` : "No response");
@@ -73,18 +116,21 @@ export const statusTone = (status: number): Tone => (status >= 500 ? "fail" : st
 /** Sorts the worst first, and then the busiest. */
 export function worstFirst(a?: Flow, b?: Flow): number {
   const trouble = (f?: Flow) => (f && calls(f) ? (f.errors + f.denied + f.limited) / calls(f) : 0);
-  return trouble(b) - trouble(a) || (b?.rate ?? 0) - (a?.rate ?? 0);
+  return Number(isStalled(b)) - Number(isStalled(a)) || trouble(b) - trouble(a) || (b?.rate ?? 0) - (a?.rate ?? 0);
 }
 
 export const healthText = ({ status: s }: Service) => (s.egress ? "external" : `${s.healthy} of ${s.instances}`);
 
+/** What health checks say about a service. Pass it to servingTone before you show it. */
 export const serviceTone = ({ status: s }: Service): Tone =>
   !s.instances ? "idle" : !s.healthy ? "fail" : s.healthy < s.instances || s.problems?.length ? "warn" : "ok";
 
-/** The peer's word on health says nothing about the way there, so the calls count, too. */
 export function importTone(i: Import, f?: Flow): Tone {
-  if (i.healthy + i.stale === 0 || flowTone(f) === "fail") return "fail";
-  return i.state === "connected" && i.healthy === i.instances && flowTone(f) !== "warn" ? "ok" : "warn";
+  if (i.healthy + i.stale === 0) return "fail";
+
+  // The peer's denials are failures for this mesh's callers.
+  const healthy = i.state === "connected" && i.healthy === i.instances;
+  return healthy ? flowTone(f) : worstTone("warn", flowTone(f));
 }
 
 export function instanceState({ status: s }: Instance): [Tone, string] {

@@ -11,7 +11,11 @@ export interface Whoami {
   rules: { kinds: string[]; namespace?: string; name?: string; verbs: string[] }[];
 }
 
-export type Tone = "ok" | "warn" | "fail" | "idle";
+/** "unknown" means that there is no evidence either way, and "idle" that nothing is expected, as of a drained instance. */
+export type Tone = "ok" | "warn" | "fail" | "unknown" | "idle";
+
+/** Servers up to 0.4.0 send no verdicts, which counts as no evidence. */
+export type Verdict = "good" | "bad" | "no-evidence";
 
 export interface Alert {
   id: string;
@@ -175,11 +179,19 @@ export interface Access {
   rule: number;
 }
 
+export interface Fact {
+  mark: Tone;
+  text: string;
+  verdict?: Verdict;
+}
+
 export interface Explanation {
+  /** What recent calls show. The other fields describe only the configuration. */
+  now?: { verdict: Verdict; summary: string; facts: Fact[] | null; alerts?: Alert[] };
   verdict: string;
   works: boolean;
   access: Access;
-  facts: { mark: Tone; text: string }[];
+  facts: Fact[];
   next?: string[];
   routing?: { rule: number; redirect?: string; ways?: { service: string; subset?: string; percent: number; instances: string[] | null }[] };
   records?: Denial[];
@@ -242,7 +254,19 @@ export interface Transaction {
   changes: Change[];
 }
 
+/** Requests that have no response headers yet. The count includes long polls, so only overdue and stuck ones suggest a problem. */
+export interface Waiting {
+  count: number;
+  oldest_ms: number;
+  overdue?: number;
+  stuck?: number;
+}
+
 export interface Flow extends Call {
+  verdict?: Verdict;
+  /** What the verdict is based on. */
+  evidence?: string;
+  waiting?: Waiting;
   time?: string;
   node?: string;
   instance?: string;
@@ -296,6 +320,8 @@ export interface Impact
 
 export interface Figures {
   instances?: number;
+  /** How many of the requests were TCP connections. */
+  connections?: number;
   client_errors?: number;
   requests: number;
   errors: number;
@@ -317,7 +343,9 @@ export type Rollout = Item<
     requests: number;
     old: Figures;
     new: Figures;
-    guards?: { guard: string; result: "pass" | "unclear" | "fail"; text: string }[];
+    guards?: { guard: string; result: "pass" | "unclear" | "fail"; verdict?: Verdict; text: string }[];
+    verdict?: Verdict;
+    guard_limit?: string;
     log?: { number: number; at: string; state: string; percent: number; reason: string; by?: string }[];
   }
 >;

@@ -1,6 +1,6 @@
 // Grouping and adding up what the API returns.
 import { worstTone } from "./format";
-import type { Alert, Flow } from "./model";
+import type { Alert, Flow, Verdict, Waiting } from "./model";
 
 export function groupBy<T, K>(items: T[], keyOf: (item: T) => K): Map<K, [T, ...T[]]> {
   const groups = new Map<K, [T, ...T[]]>();
@@ -21,7 +21,27 @@ export function sumFlows(flows: Flow[]): Flow {
   const sum: Flow = { requests: 0, sessions: 0, errors: 0, denied: 0, limited: 0, rate: 0 };
   for (const field of additive) sum[field] = flows.reduce((n, f) => n + (f[field] ?? 0), 0);
   if (flows.some((f) => f.direct)) sum.direct = flows.flatMap((f) => f.direct ?? []);
+  sum.waiting = sumWaiting(flows.flatMap((f) => f.waiting ?? []));
+  sum.verdict = combinedVerdict(flows);
   return sum;
+}
+
+function sumWaiting(all: Waiting[]): Waiting | undefined {
+  if (!all.length) return undefined;
+
+  return all.reduce((a, b) => ({
+    count: a.count + b.count,
+    oldest_ms: Math.max(a.oldest_ms, b.oldest_ms),
+    overdue: (a.overdue ?? 0) + (b.overdue ?? 0),
+    stuck: (a.stuck ?? 0) + (b.stuck ?? 0),
+  }));
+}
+
+/** Busy, healthy flows must not hide one that fails or hangs. */
+function combinedVerdict(flows: Flow[]): Verdict {
+  if (flows.some((f) => f.verdict === "bad")) return "bad";
+  if (flows.some((f) => f.waiting?.overdue)) return "no-evidence";
+  return flows.some((f) => f.verdict === "good") ? "good" : "no-evidence";
 }
 
 export interface RootCause extends Alert {

@@ -48,8 +48,13 @@ test("nodes never overlap, whatever the shape of the graph", () => {
   }
 });
 
-test("a service that denies calls is healthy", () => {
-  assert.equal(shown([call("a", "b", 1, { denied: 300 })]).nodes.find((n) => n.label === "b")?.tone, "ok");
+test("denials count neither for nor against a service", () => {
+  const tone = (...flows: Flow[]) => shown(flows).nodes.find((n) => n.label === "b")?.tone;
+  const denied = call("a", "b", 1, { denied: 300 });
+
+  assert.equal(tone(denied), "unknown");
+  assert.equal(tone(denied, call("c", "b")), "ok");
+  assert.equal(tone(call("a", "b", 1, { denied: 100 })), "ok");
 });
 
 test("a symptom whose cause is hidden is still listed", () => {

@@ -13,9 +13,12 @@ export function call(source: string, destination: string, rate = 10, rest: Parti
     errors: 0,
     denied: 0,
     limited: 0,
+    verdict: rest.errors || rest.denied ? "bad" : "good",
     ...rest,
   };
 }
+
+export const stalled: Partial<Flow> = { verdict: "bad", waiting: { count: 5, oldest_ms: 70_000, overdue: 5, stuck: 4 } };
 
 export const pool = { tcp_open: 8, bytes_sent: 20_000, bytes_received: 1_480_000, tcp_response_p50_ms: 2, tcp_response_p99_ms: 12 };
 

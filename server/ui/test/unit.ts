@@ -2,6 +2,7 @@ import assert from "node:assert/strict";
 import { execSync } from "node:child_process";
 import { test } from "node:test";
 import "./graph";
+import "./verdicts";
 import { meshctl } from "../src/commands";
 import { diff, gapsOf, shifts } from "../src/compare";
 import { eventParser } from "../src/events";
@@ -143,8 +144,10 @@ test("a peer's service has one spelling, and proxies are asked for its SPIFFE ID
 
 test("passing checks don't make a service healthy whose calls fail, or whose host has a problem with it", () => {
   const imported = { state: "connected", instances: 1, healthy: 1, stale: 0 } as Import;
-  const tones = [0, 1, 50].map((errors) => importTone(imported, { requests: 100, sessions: 0, errors } as Flow));
-  assert.deepEqual([importTone(imported), ...tones], ["ok", "ok", "warn", "fail"]);
+  const tones = [0, 1, 50].map((errors) =>
+    importTone(imported, { requests: 100, sessions: 0, errors, verdict: errors ? "bad" : "good" } as Flow),
+  );
+  assert.deepEqual([importTone(imported), ...tones], ["unknown", "ok", "warn", "fail"]);
   assert.equal(serviceTone({ status: { instances: 1, healthy: 1, problems: [{ on: "gw", text: "no link" }] } } as Service), "warn");
 });
 

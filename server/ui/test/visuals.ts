@@ -1,17 +1,25 @@
 // The service map, charts and nested alerts, with canned responses so that every number and position is known.
 import assert from "node:assert/strict";
 import type { Page } from "playwright-core";
-import type { Alert } from "../src/model";
+import type { Alert, Explanation } from "../src/model";
 import { sumFlows } from "../src/sums";
 import { browse, button, clippedNames, env, panel, sees } from "./browser";
 import { item, reader, serve, show } from "./canned";
-import { call, shop, tiers } from "./topologies";
+import { call, shop, stalled, tiers } from "./topologies";
 
 let edges = shop;
 let alerts: Alert[] = [];
 const at = (step: number) => new Date(Date.UTC(2030, 0, 1, 12, 0, 10 * step)).toISOString();
 const service = (name: string) =>
   item("service", name, { ports: [{ name: "main" }] }, { instances: 2, healthy: 2, egress: name === "default/bank" });
+
+const explanation: Explanation = {
+  verdict: "ALLOWED",
+  works: true,
+  access: { allowed: true, reason: "action", text: "allowed", rule: -1 },
+  facts: [{ mark: "ok", text: "an intention allows the call" }],
+  now: { verdict: "bad", summary: "calls have stalled", facts: [{ mark: "fail", text: "5 requests are waiting" }] },
+};
 
 function flows(query: URLSearchParams) {
   const selected = edges.filter(
@@ -26,6 +34,7 @@ function respond(path: string, query: URLSearchParams) {
   const names = new Set(edges.flatMap((f) => [f.source ?? "", f.destination ?? ""]).filter((name) => !name.includes(":")));
   return {
     whoami: reader,
+    explain: explanation,
     alerts: { alerts },
     flows: { since: at(0), until: at(31), flows: flows(query), total: 0 },
     events: { events: [{ id: "1", time: at(16), kind: "apply", summary: "route web changed" }] },
@@ -163,6 +172,22 @@ async function nestedAlerts(page: Page) {
   await page.getByRole("link", { name: "Alerts 1" }).waitFor();
 }
 
+async function hungService(page: Page) {
+  edges = [call("web", "db", 10, stalled)];
+  const pages = {
+    edge: "5 waiting, 70 s",
+    service: "5 waiting, 70 s",
+    "service?name=db": "5 waiting, 70 s",
+    "edge?src=web&dst=db": "ALLOWED, but calls have stalled",
+  };
+
+  for (const [address, text] of Object.entries(pages)) {
+    await show(page, address);
+    await sees(page, text);
+    assert.equal(await page.locator("main .mark.ok").count(), 0, `${address} has a green mark`);
+  }
+}
+
 async function mediumMap(page: Page) {
   edges = tiers([2, 6, 12, 16, 14, 10]);
   await show(page, "edge");
@@ -188,5 +213,5 @@ async function longNames(page: Page) {
 await browse(async (page) => {
   await page.clock.install();
   await serve(page, respond);
-  for (const part of [smallMap, stableMap, focus, charts, nestedAlerts, mediumMap, longNames]) await part(page);
+  for (const part of [smallMap, stableMap, focus, charts, nestedAlerts, hungService, mediumMap, longNames]) await part(page);
 });

@@ -25,8 +25,9 @@ export function Protection({ of }: { of: Discovery }) {
   const { figure, detail, complete } = protection(of);
   return (
     <p class="protection">
-      <Mark tone={complete ? "ok" : "warn"} />
-      <strong>Protected dependencies: {figure}</strong> <span class="quiet">{detail}</span>
+      {!complete && <Mark tone={of.coverage.direct ? "warn" : "unknown"} />}
+      <strong>Protected dependencies: {figure}</strong>{" "}
+      <span class="quiet">{detail}. This shows which calls use the mesh, not whether they succeed.</span>
     </p>
   );
 }

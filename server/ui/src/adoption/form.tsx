@@ -72,7 +72,8 @@ function Fields({ service, stored, ...outcome }: { service: string; stored: Item
         </Checkbox>
       ))}
       <p class="quiet small">
-        Unlike <code>meshctl adopt</code>, this form doesn't create intentions, wait for open connections, or roll back if calls fail.
+        Unlike <code>meshctl adopt</code>, this form doesn't create intentions, test network paths, wait for open connections, or roll back
+        if calls fail.
       </p>
     </ResourceForm>
   );

@@ -105,7 +105,16 @@ export function StageImpact({ service, spec }: { service: string; spec: Adoption
             ? `Based on ${duration(Math.min(...periods))} of observation. Jobs that run less often may be missing.`
             : "No host has observed any traffic."}
         </p>
-        <Table heads={["Effect", "Caller"]} rows={affected} empty="No observed caller would break." size={8}>
+        <Table
+          heads={["Effect", "Caller"]}
+          rows={affected}
+          empty={
+            periods.length
+              ? "No observed caller would be denied or refused. Network paths were not tested."
+              : "No evidence: no callers were observed."
+          }
+          size={8}
+        >
           {({ call, verdict, why }) => (
             <tr>
               <td class={verdict === "breaks" ? "fail" : "warn"}>{verdict}</td>

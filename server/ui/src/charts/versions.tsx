@@ -1,5 +1,5 @@
 // Charts that compare the old and new versions of a rollout.
-import { latency, percentage, perSecond } from "../format";
+import { isTCP, latency, number, percentage, perSecond } from "../format";
 import type { Flow, Rollout } from "../model";
 import { Gaps, Loaded, Panel } from "../parts/basics";
 import { useChanges, useWindow } from "../parts/traffic";
@@ -7,6 +7,7 @@ import { useQuery } from "../query";
 import { flows, instancesOf, serviceOf } from "../read";
 import { link } from "../route";
 import { may } from "../session";
+import { sumFlows } from "../sums";
 import { Chart, type Series } from "./chart";
 import { endOf, shareOf, stepsOf, versionSteps } from "./steps";
 import { TrafficCharts } from "./traffic";
@@ -46,7 +47,11 @@ export function VersionCharts({ rollout }: { rollout: Rollout }) {
             return (
               <>
                 <Chart {...axis} title="Call rate" unit={perSecond} series={both((f) => f.rate)} />
-                <Chart {...axis} title="Error rate" unit={percentage} series={both((f) => shareOf(f, "errors"))} />
+                {isTCP(sumFlows(total.flows)) ? (
+                  <Chart {...axis} key="tcp" title="Failed connections" unit={number} series={both((f) => f.errors)} />
+                ) : (
+                  <Chart {...axis} title="Error rate" unit={percentage} series={both((f) => shareOf(f, "errors"))} />
+                )}
                 <Chart {...axis} title="p99 of the slowest instance" unit={latency} series={both((f) => f.p99_ms)} />
               </>
             );

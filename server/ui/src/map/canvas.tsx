@@ -1,7 +1,7 @@
 // Draws the service map. Edges are SVG paths, and nodes and labels are buttons on top of them.
 import { Maximize, Minus, Plus } from "lucide-preact";
 import { useMemo, useState } from "preact/hooks";
-import { calls, count, flowTone, isUnhealthy, percent, short, throughput } from "../format";
+import { calls, count, errorText, flowTone, isStalled, isTCP, isUnhealthy, percent, short, throughput, waitingText } from "../format";
 import type { Flow } from "../model";
 import { Button, Mark } from "../parts/basics";
 import { setParams, useParams } from "../route";
@@ -23,9 +23,12 @@ function subtitle({ members, namespace, flow, service }: MapNode, direct: boolea
 }
 
 function problem(f: Flow): string | undefined {
-  if (!isUnhealthy(flowTone(f))) return undefined;
+  const unhealthy = isUnhealthy(flowTone(f));
+  if (f.waiting?.overdue && (isStalled(f) || !unhealthy)) return waitingText(f.waiting);
+  if (!unhealthy) return undefined;
   if (f.denied > f.errors) return f.denied === calls(f) ? "denied" : `${percent(f.denied, calls(f))} denied`;
-  return f.limited > f.errors ? `${percent(f.limited, calls(f))} limited` : `${percent(f.errors, calls(f))} errors`;
+  if (f.limited > f.errors) return `${percent(f.limited, calls(f))} limited`;
+  return isTCP(f) ? errorText(f) : `${errorText(f)} errors`;
 }
 
 /** Returns the IDs to highlight: an edge with its ends, or a node with its call chain. */

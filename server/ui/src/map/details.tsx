@@ -2,7 +2,7 @@
 import { X } from "lucide-preact";
 import { type DirectCall, endpointName, processAt } from "../adoption/discovery";
 import { Sparkline } from "../charts/sparkline";
-import { calls, count, flowTone, healthText, latency, number, p99, percent, short, throughput, worstFirst } from "../format";
+import { count, errorText, flowTone, healthText, latency, number, p99, short, throughput, waitingText, worstFirst } from "../format";
 import type { Flow } from "../model";
 import { Allow } from "../parts/allow";
 import { Button, EdgeLink, edgeLink, Mark, Metrics, usePage } from "../parts/basics";
@@ -39,7 +39,11 @@ export function Details({ of, graph, side, close }: { of: MapNode | MapEdge; gra
 }
 
 const FlowMetrics = ({ of }: { of: Flow }) => (
-  <Metrics of={{ Rate: throughput(of), Errors: percent(of.errors, calls(of)), p99: latency(p99(of)), Denied: number(of.denied) }} />
+  <>
+    <Metrics of={{ Rate: throughput(of), Errors: errorText(of), p99: latency(p99(of)), Denied: number(of.denied) }} />
+    {of.evidence && <p class="quiet">{of.evidence}</p>}
+    {of.waiting && <p class="quiet">{waitingText(of.waiting)}</p>}
+  </>
 );
 
 const AllowDenied = ({ of: { source, destination, denied } }: { of: Flow }) =>

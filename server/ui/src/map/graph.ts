@@ -1,6 +1,6 @@
 // The service map's data: building the call graph, narrowing it to a focus, and folding it by namespace.
 import type { Workload } from "../adoption/discovery";
-import { bySeverity, flowTone, isTCP, serviceTone, short, worstFirst, worstTone } from "../format";
+import { bySeverity, hasTraffic, isTCP, serviceTone, servingTone, short, withoutDenials, worstFirst } from "../format";
 import type { Flow, Service, Tone } from "../model";
 import { isService, peerOf } from "../names";
 import { groupBy, sumFlows } from "../sums";
@@ -48,7 +48,7 @@ const maxGroups = 30;
 const maxKept = 16;
 
 export const isOutside = ({ kind }: MapNode) => kind === "proposed" || kind === "outside";
-export const onlyDirect = (flow: Flow) => !!flow.direct && flowTone(flow) === "idle";
+export const onlyDirect = (flow: Flow) => !!flow.direct && !hasTraffic(flow);
 
 export const edgeID = (from: string, to: string) => `${from} ${to}`;
 const worstNodeFirst = (a: MapNode, b: MapNode) => bySeverity(a.tone, b.tone) || worstFirst(a.flow, b.flow) || a.id.localeCompare(b.id);
@@ -73,9 +73,8 @@ export function buildGraph(flows: Flow[], services: Service[], borders?: Map<str
     const flow = own && sumFlows(own.map((e) => e.flow));
     const kind = borders?.get(id) ?? kindOf(id, flow);
     const [namespace = "", label = id] = kind === "unknown" ? [] : id.split("/");
-    // A service that denies a call is working as intended, so denials color only the edge.
-    const served = flow && inbound.has(id) ? flowTone({ ...flow, denied: 0 }) : "idle";
-    return { id, label, namespace, kind, service, flow, tone: worstTone(served, service ? serviceTone(service) : "idle") };
+    const served = sumFlows(inbound.get(id)?.map((e) => withoutDenials(e.flow)) ?? []);
+    return { id, label, namespace, kind, service, flow, tone: servingTone(service ? serviceTone(service) : "idle", served) };
   });
   return { nodes, edges };
 }

@@ -66,5 +66,9 @@ export const Legend = ({ kinds, direct }: { kinds: Set<string>; direct: boolean 
           {name}
         </li>
       ))}
+    <li>
+      <Mark tone="unknown" />
+      No evidence
+    </li>
   </ul>
 );

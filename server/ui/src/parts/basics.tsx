@@ -13,12 +13,19 @@ export interface Children {
   children?: ComponentChildren;
 }
 
-const shapes = { ok: "M6 2a4 4 0 1 0 .01 0", warn: "M6 1l5.5 10H.5z", fail: "M6 0l6 6-6 6-6-6z", idle: "M2 5h8v2H2z" };
-const words = { ok: "healthy", warn: "warning", fail: "failing", idle: "idle" };
+const shapes = {
+  ok: "M6 2a4 4 0 1 0 .01 0",
+  warn: "M6 1l5.5 10H.5z",
+  fail: "M6 0l6 6-6 6-6-6z",
+  unknown: "M6 1.5a4.5 4.5 0 1 0 .01 0zM6 3a3 3 0 1 1-.01 0z",
+  idle: "M2 5h8v2H2z",
+};
+const words = { ok: "healthy", warn: "warning", fail: "failing", unknown: "no evidence", idle: "idle" };
 
-/** A status indicator that uses both shape and color. */
-export const Mark = ({ tone }: { tone: Tone }) => (
+/** A status indicator that uses both shape and color. The evidence is shown on hover. */
+export const Mark = ({ tone, evidence }: { tone: Tone; evidence?: string }) => (
   <svg class={`mark ${tone}`} viewBox="0 0 12 12" role="img" aria-label={words[tone]}>
+    {evidence && <title>{evidence}</title>}
     <path d={shapes[tone]} />
   </svg>
 );

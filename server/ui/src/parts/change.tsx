@@ -71,7 +71,9 @@ const AffectedCalls = ({ of }: { of: PlanRequest }) => (
         <Table
           heads={["Effect", "Call", "#Count (24 h)", "#Last seen"]}
           rows={(["breaks", "unsure", "opens"] as const).flatMap((effect) => (impact[effect] ?? []).map((c) => ({ ...named(c), effect })))}
-          empty="No recorded calls would be affected."
+          empty={
+            impact.calls ? "No recorded calls would be affected." : "No evidence: there are no recorded calls to test this change against."
+          }
           size={8}
         >
           {(c) => (

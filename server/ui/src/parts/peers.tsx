@@ -1,7 +1,7 @@
 // Other meshes, and the services that they export to this one. A mesh without peers shows nothing of it.
 
 import { anyAge, request, withQuery } from "../api";
-import { count, importTone } from "../format";
+import { count, importTone, isUnhealthy } from "../format";
 import type { Flow, Import, Peer } from "../model";
 import { useQuery } from "../query";
 import { list } from "../read";
@@ -18,7 +18,7 @@ export function PeerServices({ part, unhealthy, traffic }: { part: string; unhea
   const all = useQuery(10, imports);
   const flowOf = (i: Import) => traffic.get(fullName(nameOf(i)));
   const tone = (i: Import) => importTone(i, flowOf(i));
-  const rows = (all.data ?? []).filter((i) => nameOf(i).includes(part) && (!unhealthy || tone(i) !== "ok"));
+  const rows = (all.data ?? []).filter((i) => nameOf(i).includes(part) && (!unhealthy || isUnhealthy(tone(i))));
   return (
     <Panel title={`${all.data ? count(rows.length, "service") : "Services"} from peer meshes`}>
       <Loaded query={all}>

@@ -1,7 +1,7 @@
 // Metrics and charts based on the traffic history.
 import type { Parameters } from "../api";
 import { TrafficCharts } from "../charts/traffic";
-import { calls, latency, none, number, p99, percent, throughput } from "../format";
+import { calls, errorText, flowTone, hasTraffic, isStalled, isTCP, latency, none, number, p99, throughput, waitingText } from "../format";
 import type { Flow, Timeline } from "../model";
 import { isService } from "../names";
 import { useQuery } from "../query";
@@ -9,7 +9,7 @@ import { events, flows } from "../read";
 import { link, setParams, useParams } from "../route";
 import { may } from "../session";
 import type { SortKeys } from "../sort";
-import { Ago, Choice, Empty, Gaps, Loaded, Panel } from "./basics";
+import { Ago, Choice, Empty, Gaps, Loaded, Panel, Stat } from "./basics";
 
 const minutes = new Map([
   ["5m", 5],
@@ -45,11 +45,36 @@ export function figureKeys<T>(flowOf: (row: T) => Flow | undefined): SortKeys<T>
   };
 }
 
+/** The p99 covers only completed calls, so the number and age of waiting requests go with it. */
+export const LatencyCell = ({ of }: { of?: Flow }) => (
+  <td class="n">
+    {latency(p99(of))}
+    {of?.waiting && <p class={`small ${isStalled(of) ? "fail" : "quiet"}`}>{waitingText(of.waiting)}</p>}
+  </td>
+);
+
+/** A tile with the error rate or, for TCP, the number of failed connections. */
+export function ErrorStat({ of, tcp = isTCP(of), href }: { of?: Flow; tcp?: boolean; href?: string }) {
+  const label = tcp ? "Failed connections" : "Error rate";
+  if (!of) return <Stat label={label} href={href} />;
+
+  let note = `${number(of.errors)} failed, ${number(of.denied)} denied`;
+  if (!hasTraffic(of)) note = "No evidence: no calls";
+  else if (tcp) note = `${number(of.denied)} denied; errors inside TCP aren't visible`;
+  else if (isStalled(of)) note += `, ${number(of.waiting?.stuck ?? 0)} stalled`;
+
+  return (
+    <Stat label={label} value={tcp ? number(of.errors) : errorText(of)} tone={flowTone(of)} href={href}>
+      {note}
+    </Stat>
+  );
+}
+
 export const Figures = ({ of }: { of?: Flow }) => (
   <>
     <td class="n">{of ? throughput(of) : none}</td>
-    <td class={`n ${of?.errors ? "fail" : "quiet"}`}>{of ? percent(of.errors, calls(of)) : none}</td>
-    <td class="n">{latency(p99(of))}</td>
+    <td class={`n ${of?.errors ? "fail" : "quiet"}`}>{errorText(of)}</td>
+    <LatencyCell of={of} />
     <td class={`n ${of?.denied || of?.limited ? "warn" : "quiet"}`}>
       {of ? number(of.denied) : none}
       {!!of?.limited && ` + ${number(of.limited)} rate-limited`}

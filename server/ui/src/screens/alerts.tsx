@@ -34,17 +34,20 @@ export function useAlerts() {
   const data = rootCauses(all.filter((a) => a !== omitted));
   const failing = data.filter((a) => a.severity === "fail").length;
   const summary = `${count(failing, "failure")}, ${count(data.length - failing, "warning")}`;
-  return { data, error, omitted, summary, tone: worstTone(error ? "idle" : "ok", ...data.map((a) => a.severity)) };
+  return { data, error, omitted, summary, tone: worstTone(error ? "unknown" : "idle", ...data.map((a) => a.severity)) };
 }
 
+/** This is never green, because a mesh without any traffic has no alerts either. */
 const NoAlerts = ({ stale }: { stale: boolean }) => (
   <div class="calm">
     <h3>
-      <Mark tone={stale ? "idle" : "ok"} />
+      <Mark tone={stale ? "unknown" : "idle"} />
       {stale ? "Status unknown" : "No active alerts"}
     </h3>
     <p class="quiet">
-      {stale ? "There were no alerts when the server last responded." : "No problems were detected in the resources you have access to."}
+      {stale
+        ? "There were no alerts when the server last responded."
+        : "This covers the resources that you can read. A new problem can take a minute or two to raise an alert."}
     </p>
   </div>
 );

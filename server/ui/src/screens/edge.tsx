@@ -1,8 +1,21 @@
 // The page for one dependency: its request path, recent denials and intention history.
 import { anyAge, orNull, request, withQuery } from "../api";
-import { callName, clock, count, edgeName, gist, instanceState, none, number, short } from "../format";
+import {
+  callName,
+  clock,
+  configurationTone,
+  count,
+  edgeName,
+  factTone,
+  gist,
+  instanceState,
+  none,
+  number,
+  short,
+  verdictTone,
+} from "../format";
 import { EditIntention } from "../forms/intention";
-import type { Call, Explanation, Instance, Service, Tone, Transaction } from "../model";
+import type { Call, Explanation, Fact, Instance, Service, Tone, Transaction } from "../model";
 import { peerOf } from "../names";
 import { Allow } from "../parts/allow";
 import { Ago, type Children, Empty, Filter, Heading, Loaded, Mark, Opener, Panel, ServiceLink, Table } from "../parts/basics";
@@ -19,7 +32,7 @@ interface Ends {
   dst: string;
 }
 
-const explain = (body: Call) => request<Explanation>(withQuery("explain", anyAge), { body });
+const explain = (body: Call) => request<Explanation>(withQuery("explain", { now: true, ...anyAge }), { body });
 export const explainLink = (c: Call) => link("edge", { src: c.source, dst: c.destination, port: c.port, method: c.method, path: c.path });
 
 interface Destination {
@@ -69,9 +82,13 @@ export function Edge({ src, dst }: Ends) {
         <Loaded query={query}>
           {(e) => (
             <div class="pad stack">
-              <Verdict of={e} />
+              <Now of={e} />
+              <h3>
+                Configuration <span class="quiet">(not proof that calls succeed)</span>
+              </h3>
               <Stages of={e} dst={dst} {...destination.data} />
-              <Facts of={e} />
+              <Facts of={e.facts.map((fact) => ({ ...fact, mark: configurationTone(fact.mark, e) }))} />
+              <Advice of={e} />
             </div>
           )}
         </Loaded>
@@ -92,28 +109,49 @@ export function Edge({ src, dst }: Ends) {
 
 const depends = (e: Explanation) => e.access.reason === "depends-on-request";
 
-const Verdict = ({ of }: { of: Explanation }) => (
+const accessTone = (e: Explanation): Tone => (depends(e) ? "warn" : e.works ? "ok" : "fail");
+
+const Verdict = ({ tone, children }: { tone: Tone } & Children) => (
   <p class="verdict">
-    <Mark tone={depends(of) ? "warn" : of.works ? "ok" : "fail"} />
-    {of.verdict}
+    <Mark tone={tone} />
+    {children}
   </p>
 );
+
+/** The headline and the recent calls. They come first, because a correct configuration doesn't mean that calls succeed. */
+function Now({ of }: { of: Explanation }) {
+  const { now } = of;
+  const allowed = accessTone(of) === "ok";
+
+  return (
+    <>
+      <Verdict tone={allowed ? verdictTone(now?.verdict) : accessTone(of)}>
+        {of.verdict}
+        {allowed && now?.verdict === "bad" && `, but ${now.summary}`}
+      </Verdict>
+      <h3>Now</h3>
+      <Facts of={now?.facts ?? [{ mark: "unknown", text: "No evidence: the server didn't report recent calls." }]} />
+      {!!now?.alerts?.length && <a href={link("alerts")}>View alerts</a>}
+    </>
+  );
+}
 
 /** Advice quotes a path, which a caller or the author of a link has chosen. No shell may find a command in it. */
 const harmless = (advice: string) => !advice.startsWith("meshctl ") || !/[$`!;&|<>\n]/.test(advice);
 
-const Facts = ({ of }: { of: Explanation }) => (
-  <>
-    <ul class="facts">
-      {of.facts.map((fact) => (
-        <li>
-          <Mark tone={fact.mark} />
-          {fact.text}
-        </li>
-      ))}
-    </ul>
-    {of.next?.filter(harmless).map((next) => (next.startsWith("meshctl ") ? <Code text={next} /> : <p class="notice">{next}</p>))}
-  </>
+const Facts = ({ of }: { of: Fact[] }) => (
+  <ul class="facts">
+    {of.map((fact) => (
+      <li>
+        <Mark tone={factTone(fact)} />
+        {fact.text}
+      </li>
+    ))}
+  </ul>
+);
+
+const Advice = ({ of }: { of: Explanation }) => (
+  <>{of.next?.filter(harmless).map((next) => (next.startsWith("meshctl ") ? <Code text={next} /> : <p class="notice">{next}</p>))}</>
 );
 
 const Stage = ({ name, tone, children }: { name: string; tone: Tone } & Children) => (
@@ -135,9 +173,10 @@ function Stages({ of, dst, instances, elsewhere }: { of: Explanation; dst: strin
   const serving = routing ? [...new Set(ways.flatMap((w) => w.instances ?? []))] : usable;
   const unwell = instances?.filter((i) => instanceState(i)[0] !== "ok").length;
   const reached = access.allowed || depends(of);
+  const passed = configurationTone("ok", of);
   return (
     <ol class="stages">
-      <Stage name="Discovery" tone={elsewhere || instances?.length || serving?.length ? "ok" : instances ? "fail" : "idle"}>
+      <Stage name="Discovery" tone={elsewhere || instances?.length || serving?.length ? passed : instances ? "fail" : "idle"}>
         <p>
           {elsewhere
             ? `The service is ${elsewhere}.`
@@ -146,7 +185,7 @@ function Stages({ of, dst, instances, elsewhere }: { of: Explanation; dst: strin
               : "Unknown."}
         </p>
       </Stage>
-      <Stage name="Policy" tone={depends(of) ? "warn" : access.allowed ? "ok" : "fail"}>
+      <Stage name="Policy" tone={depends(of) ? "warn" : access.allowed ? passed : "fail"}>
         {access.intention ? (
           <>
             <p>
@@ -160,7 +199,7 @@ function Stages({ of, dst, instances, elsewhere }: { of: Explanation; dst: strin
           <p>{access.text}</p>
         )}
       </Stage>
-      <Stage name="Route" tone={!reached ? "idle" : ways.some((w) => !w.instances?.length) ? "fail" : "ok"}>
+      <Stage name="Route" tone={!reached ? "idle" : ways.some((w) => !w.instances?.length) ? "fail" : passed}>
         {!routing && <p>{elsewhere ? "No route." : "No route. Requests go to any healthy instance."}</p>}
         {routing?.redirect && <p>Redirect to {routing.redirect}</p>}
         {ways.map((w) => (
@@ -169,7 +208,10 @@ function Stages({ of, dst, instances, elsewhere }: { of: Explanation; dst: strin
           </p>
         ))}
       </Stage>
-      <Stage name="Instance" tone={!reached || !serving || routing?.redirect ? "idle" : !serving.length ? "fail" : unwell ? "warn" : "ok"}>
+      <Stage
+        name="Instance"
+        tone={!reached || !serving || routing?.redirect ? "idle" : !serving.length ? "fail" : unwell ? "warn" : passed}
+      >
         <p>
           {serving
             ? serving.slice(0, maxNamed).join(", ") || "No instances are available."
@@ -285,8 +327,9 @@ export function Request({ id }: { id: string }) {
         <Loaded query={query}>
           {(e) => (
             <div class="pad stack">
-              <Verdict of={e} />
-              <Facts of={e} />
+              <Verdict tone={accessTone(e)}>{e.verdict}</Verdict>
+              <Facts of={e.facts} />
+              <Advice of={e} />
             </div>
           )}
         </Loaded>

@@ -54,6 +54,7 @@ function HostList() {
     pairs(h.spec.labels),
   ];
   const troubled = hosts.filter((h) => severity(h) < 2).length;
+  const connected = hosts.filter((h) => h.state[1] === "connected").length;
   const versions = [...new Set(hosts.flatMap((h) => h.status.version || []))];
   const tools = (
     <>
@@ -66,11 +67,11 @@ function HostList() {
       {() => (
         <>
           <div class="stats">
-            <Stat label="Connected" value={hosts.filter((h) => h.state[1] === "connected").length}>
+            <Stat label="Connected" value={connected}>
               of {count(hosts.length, "host")}
             </Stat>
-            <Stat label="Need attention" value={troubled} tone={troubled ? "warn" : "ok"}>
-              {troubled ? "Unreachable or reporting problems" : "No problems"}
+            <Stat label="Need attention" value={troubled} tone={troubled ? "warn" : connected ? "ok" : "unknown"}>
+              {troubled ? "Unreachable or reporting problems" : connected ? "Connected agents report no problems" : "No host is connected"}
             </Stat>
             <Stat label="Drained" value={hosts.filter((h) => h.status.drain).length}>
               Receiving no new traffic

@@ -2,7 +2,7 @@
 import { useMemo, useRef, useState } from "preact/hooks";
 import { DirectCalls, Protection, useDiscovery } from "../adoption/calls";
 import type { Discovery } from "../adoption/discovery";
-import { count, dependencies, edgeName, flowTone, isUnhealthy, short, worstFirst } from "../format";
+import { count, dependencies, edgeName, evidenceSummary, flowTone, isUnhealthy, short, worstFirst } from "../format";
 import { Canvas } from "../map/canvas";
 import { applyScope, buildGraph, chooseScope, type Graph, isOutside, matches, type NodeKind, type Scope } from "../map/graph";
 import { Layout } from "../map/layout";
@@ -216,12 +216,16 @@ function Dependencies({ graph, focus, healthy }: { graph: Graph; focus: string; 
         rows={rows}
         sorting={sorting}
         parameter="page"
-        empty={all.length ? `No problems found in ${dependencies(all.length)}.` : `No calls in the last ${since}.`}
+        empty={
+          all.length
+            ? `${dependencies(all.length)} in the last ${since}: ${evidenceSummary(all.map(flowTone))}.`
+            : `No calls in the last ${since}.`
+        }
       >
         {({ key, row, gone }) => (
           <tr key={key}>
             <td class="wide">
-              <Mark tone={gone ? "idle" : flowTone(row)} />
+              <Mark tone={gone ? "idle" : flowTone(row)} evidence={row.evidence} />
               <EdgeLink of={row} />
             </td>
             <Figures of={gone ? undefined : row} />

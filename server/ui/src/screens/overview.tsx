@@ -6,22 +6,21 @@ import {
   bySeverity,
   calls,
   count,
-  flowTone,
+  errorText,
+  evidenceSummary,
   isUnhealthy,
-  latency,
-  number,
   p99,
   pairs,
-  percent,
   perSecond,
   rolloutState,
   serviceTone,
+  servingTone,
   throughput,
   worstTone,
 } from "../format";
 import type { Flow, Item, Rollout, Service, Tone } from "../model";
 import { Heading, Loaded, Mark, Panel, ServiceLink, Stat, Table } from "../parts/basics";
-import { Changes, Traffic, useWindow } from "../parts/traffic";
+import { Changes, ErrorStat, LatencyCell, Traffic, useWindow } from "../parts/traffic";
 import { type Query, useQuery } from "../query";
 import { events, flows, list, serviceOf } from "../read";
 import { link } from "../route";
@@ -42,7 +41,7 @@ async function load(since: string) {
   const health = new Map(services.map((s) => [serviceOf(s), serviceTone(s)]));
   const rows = [...new Set([...health.keys(), ...traffic.keys()])].filter(Boolean).map((name): Row => {
     const flow = traffic.get(name) ?? sumFlows([]);
-    return { name, flow, tone: worstTone(health.get(name) ?? "idle", flowTone({ ...flow, denied: 0 })) };
+    return { name, flow, tone: servingTone(health.get(name) ?? "idle", flow) };
   });
   return {
     rows: rows.filter((r) => traffic.has(r.name) || isUnhealthy(r.tone)),
@@ -74,11 +73,9 @@ export function Overview() {
         <Stat label="Average call rate" value={total && perSecond(total.rate)} href={link("edge")}>
           {total && count(calls(total), "call")}
         </Stat>
-        <Stat label="Error rate" value={total && percent(total.errors, calls(total))} tone={total && flowTone(total)} href={link("edge")}>
-          {total && `${number(total.errors)} failed, ${number(total.denied)} denied`}
-        </Stat>
+        <ErrorStat of={total} href={link("edge")} />
         <Stat label="Services" value={tones?.length.toLocaleString("en")} tone={tones && worstTone(...tones)} href={link("service")}>
-          {tones && `${unhealthy || "none"} unhealthy`}
+          {tones && (unhealthy ? `${unhealthy} unhealthy` : evidenceSummary(tones))}
         </Stat>
         {may("read", "node") && <HostsStat />}
         {may("read", "operator") && <ServersStat />}
@@ -156,15 +153,15 @@ function TopServices({ title, query, order, trend, metric }: TopProps) {
               {({ name, flow, tone }) => (
                 <tr key={name}>
                   <td class="wide">
-                    <Mark tone={tone} />
+                    <Mark tone={tone} evidence={flow.evidence} />
                     <ServiceLink name={name} />
                   </td>
                   <td class="trend">
                     <Sparkline of={{ dst: name }} metric={metric?.(flow)} />
                   </td>
                   <td class="n">{throughput(flow)}</td>
-                  <td class={`n ${flow.errors ? "fail" : "quiet"}`}>{percent(flow.errors, calls(flow))}</td>
-                  <td class="n">{latency(p99(flow))}</td>
+                  <td class={`n ${flow.errors ? "fail" : "quiet"}`}>{errorText(flow)}</td>
+                  <LatencyCell of={flow} />
                 </tr>
               )}
             </Table>

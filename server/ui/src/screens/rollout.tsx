@@ -2,9 +2,9 @@
 import { useState } from "preact/hooks";
 import { request } from "../api";
 import { VersionCharts } from "../charts/versions";
-import { clock, count, latency, number, pairs, percent, rolloutState, short } from "../format";
+import { clock, count, latency, number, pairs, percent, rolloutState, short, verdictTone } from "../format";
 import { StartRollout } from "../forms/rollout";
-import type { Figures, Rollout, Tone } from "../model";
+import type { Figures, Rollout, Tone, Verdict } from "../model";
 import { Ago, Button, Form, Heading, Loaded, Mark, Metrics, Opener, Panel, Problem, ServiceLink, Table } from "../parts/basics";
 import { Code, CopyAs } from "../parts/copy";
 import { useAction, useQuery, useSteady } from "../query";
@@ -14,18 +14,16 @@ import { may } from "../session";
 
 export const isActive = (r: Rollout) => !["done", "returned"].includes(r.status.state);
 
-const tones: Record<string, Tone> = {
-  running: "ok",
-  done: "ok",
-  pass: "ok",
-  held: "warn",
-  unclear: "warn",
-  returned: "fail",
-  fail: "fail",
-};
-const State = ({ of }: { of: string }) => (
+/** Takes a rollout's state or a guard's result. Neither is green without the server's verdict. */
+function stateTone(state: string, verdict?: Verdict): Tone {
+  if (verdict === "bad" || state === "returned" || state === "fail") return "fail";
+  if (state === "held") return "warn";
+  return ["waiting", "paused", "deleted"].includes(state) ? "idle" : verdictTone(verdict);
+}
+
+const State = ({ of, verdict }: { of: string; verdict?: Verdict }) => (
   <>
-    <Mark tone={tones[of] ?? "idle"} />
+    <Mark tone={stateTone(of, verdict)} />
     {rolloutState(of)}
   </>
 );
@@ -58,7 +56,7 @@ export function Rollouts() {
                   </td>
                   <td class="cut">{pairs(r.spec.to)}</td>
                   <td>
-                    <State of={gone ? "deleted" : r.status.state} />
+                    <State of={gone ? "deleted" : r.status.state} verdict={r.status.verdict} />
                   </td>
                   <td class="n">{r.status.percent ?? 0}%</td>
                   <td class="wide">{r.status.reason}</td>
@@ -172,6 +170,21 @@ function Confirm(props: { route: string; at?: number; text: string; effect: stri
   );
 }
 
+const requestMetrics = (of: Figures) => ({
+  Success: percent(of.requests - of.errors, of.requests),
+  "4xx": percent(of.client_errors ?? 0, of.requests),
+  p50: latency(of.p50_ms),
+  p99: latency(of.p99_ms),
+  Requests: number(of.requests),
+});
+
+/** An established connection isn't a successful request, so there is no success rate. */
+const connectionMetrics = ({ requests, connections = 0, errors, p99_ms }: Figures) => ({
+  Connections: number(connections),
+  ...(requests > connections && { Requests: number(requests - connections), p99: latency(p99_ms) }),
+  Failed: number(errors),
+});
+
 const Version = ({ age, name, weight, of }: { age: "Old" | "New"; name?: string; weight: number; of: Figures }) => (
   <section class={`version stack ${age === "New" ? "blue" : "gray"}`} aria-label={`${age} version`}>
     <div class="spread">
@@ -182,11 +195,7 @@ const Version = ({ age, name, weight, of }: { age: "Old" | "New"; name?: string;
     </div>
     <Metrics
       of={{
-        Success: percent(of.requests - of.errors, of.requests),
-        "4xx": percent(of.client_errors ?? 0, of.requests),
-        p50: latency(of.p50_ms),
-        p99: latency(of.p99_ms),
-        Requests: number(of.requests),
+        ...(of.connections ? connectionMetrics(of) : requestMetrics(of)),
         "Healthy instances": of.instances ?? 0,
       }}
     />
@@ -201,7 +210,7 @@ function Progress({ rollout }: { rollout: Rollout }) {
       <Panel title="Weights">
         <div class="pad stack">
           <p class="verdict">
-            <State of={s.state} /> at {share}%
+            <State of={s.state} verdict={s.verdict} /> at {share}%
           </p>
           <div class="weights blue" role="img" aria-label={`${share}% of traffic goes to the new version`}>
             <div class="gray" style={{ width: `${100 - share}%` }} />
@@ -209,8 +218,9 @@ function Progress({ rollout }: { rollout: Rollout }) {
           <p class="quiet">
             {s.reason && `${s.reason} · `}since {clock(s.since)}
             {s.step > 0 &&
-              ` · step ${s.step} of ${s.steps}, monitored for ${s.watched.replace(/\.\d+/, "")}${spec.every ? ` of ${spec.every}` : ""} with ${count(s.requests, "request")}`}
+              ` · step ${s.step} of ${s.steps}, monitored for ${s.watched.replace(/\.\d+/, "")}${spec.every ? ` of ${spec.every}` : ""} with ${count(s.requests, "call")}`}
           </p>
+          {s.guard_limit && <p class="notice warn">Limited evidence: {s.guard_limit}.</p>}
           <div class="halves">
             <Version age="Old" name={s.from?.map(pairs).join("; ")} weight={100 - share} of={s.old} />
             <Version age="New" name={pairs(spec.to)} weight={share} of={s.new} />
@@ -227,7 +237,7 @@ function Progress({ rollout }: { rollout: Rollout }) {
                   <code>{g.guard}</code>
                 </td>
                 <td>
-                  <State of={g.result} />
+                  <State of={g.result} verdict={g.verdict} />
                 </td>
                 <td class="wide">{g.text}</td>
               </tr>

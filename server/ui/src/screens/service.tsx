@@ -5,6 +5,7 @@ import {
   bytes,
   calls,
   count,
+  errorText,
   flowTone,
   gist,
   healthText,
@@ -15,12 +16,13 @@ import {
   number,
   p99,
   pairs,
-  percent,
   perSecond,
   serviceTone,
+  servingTone,
   short,
   throughput,
   transferred,
+  waitingText,
   worstFirst,
 } from "../format";
 import { EditIntention, NewIntention } from "../forms/intention";
@@ -31,7 +33,7 @@ import { Ago, Empty, edgeLink, Heading, Loaded, Mark, Opener, Panel, Rank, Stat,
 import { Code, CopyAs, Exported } from "../parts/copy";
 import { Requests } from "../parts/endpoints";
 import type { Route } from "../parts/split";
-import { Changes, Figures, figureHeads, figureKeys, TapLink, Traffic, useWindow } from "../parts/traffic";
+import { Changes, ErrorStat, Figures, figureHeads, figureKeys, LatencyCell, TapLink, Traffic, useWindow } from "../parts/traffic";
 import { useQuery, useSteady } from "../query";
 import { belongingTo, events, flows, instancesOf, isMeshGateway, item, list } from "../read";
 import { link } from "../route";
@@ -66,7 +68,9 @@ function describe({ spec, status }: Service, gateway?: Gateway, toPeers?: boolea
 }
 
 export function OneService({ name }: { name: string }) {
-  const { since, picker } = useWindow();
+  const { since, every, picker } = useWindow();
+  const report = useQuery(every, flows, { by: "service", dst: name, since }).data;
+  const inbound = report && sumFlows(report.flows);
   const query = useQuery(5, item<Service>, "services", name);
   const changes = useQuery(10, events, { service: name, since: "1h", limit: 4 });
   const { gateway, toPeers, all = [] } = useQuery(10, borders, name).data ?? {};
@@ -83,7 +87,7 @@ export function OneService({ name }: { name: string }) {
       <Loaded query={query}>
         {(service) => (
           <>
-            {!!service.spec.ports?.length && <Headline name={name} service={service} />}
+            {!!service.spec.ports?.length && <Headline inbound={inbound} service={service} />}
             {service.spec.ports?.length ? (
               <Traffic title="Inbound calls" of={{ dst: name }} />
             ) : (
@@ -94,8 +98,8 @@ export function OneService({ name }: { name: string }) {
               <div class="hub">
                 <strong>{short(name)}</strong>
                 <span>
-                  <Mark tone={serviceTone(service)} />
-                  {healthText(service)} {service.status.egress ? "service" : "healthy"}
+                  <Mark tone={servingTone(serviceTone(service), inbound)} evidence={inbound?.evidence} />
+                  {healthText(service)} {service.status.egress ? "service" : "up"}
                 </span>
               </div>
               <Neighbours name={name} side="destination" />
@@ -129,10 +133,8 @@ export function OneService({ name }: { name: string }) {
 }
 
 /** The service's inbound traffic in a few numbers. A database or other TCP service has sessions and bytes instead of requests. */
-function Headline({ name, service }: { name: string; service: Service }) {
-  const { since, every } = useWindow();
-  const report = useQuery(every, flows, { by: "service", dst: name, since }).data;
-  const f = report && sumFlows(report.flows);
+function Headline({ service, inbound: f }: { service: Service; inbound?: Flow }) {
+  const { since } = useWindow();
   const tcp = isTCP(f) || service.spec.ports?.every((p) => p.protocol === "tcp");
   return (
     <div class="stats">
@@ -150,11 +152,10 @@ function Headline({ name, service }: { name: string; service: Service }) {
           {f && `${count(calls(f), "call")} in the last ${since}`}
         </Stat>
       )}
-      <Stat label="Error rate" value={f && percent(f.errors, calls(f))} tone={f && flowTone(f)}>
-        {f && `${number(f.errors)} failed, ${number(f.denied)} denied`}
-      </Stat>
+      <ErrorStat of={f} tcp={tcp} />
       <Stat label={tcp ? "p99 response time" : "p99 latency"} value={latency(p99(f))}>
         p50 {latency(f?.p50_ms ?? f?.tcp_response_p50_ms)}
+        {f?.waiting && ` · ${waitingText(f.waiting)}`}
       </Stat>
     </div>
   );
@@ -184,7 +185,7 @@ function Neighbours({ name, side, empty }: { name: string; side: "source" | "des
             {({ key, row, gone }) => (
               <tr key={key}>
                 <td class="wide">
-                  <Mark tone={gone ? "idle" : flowTone(row)} />
+                  <Mark tone={gone ? "idle" : flowTone(row)} evidence={row.evidence} />
                   <a href={edgeLink(row)}>{side === "source" ? `${short(key)} →` : `→ ${short(key)}`}</a>
                 </td>
                 <Figures of={gone ? undefined : row} />
@@ -237,16 +238,16 @@ function Instances({ name, called }: { name: string; called: boolean }) {
                   </Opener>
                 </td>
                 <td>
-                  <Mark tone={tone} />
+                  <Mark tone={tone === "idle" ? tone : servingTone(tone, flow)} evidence={flow?.evidence} />
                   {state}
                 </td>
                 {roles && <td>{spec.meta?.role ? <span class="badge">{spec.meta.role}</span> : none}</td>}
                 <td class="cut">{spec.meta?.version ?? none}</td>
                 <td>{spec.zone ?? none}</td>
                 <td class="n">{flow ? throughput(flow) : none}</td>
-                <td class={`n ${flow?.errors ? "fail" : "quiet"}`}>{flow ? percent(flow.errors, calls(flow)) : none}</td>
+                <td class={`n ${flow?.errors ? "fail" : "quiet"}`}>{errorText(flow)}</td>
                 <td class="n">{latency(flow?.p50_ms ?? flow?.tcp_response_p50_ms)}</td>
-                <td class="n">{latency(p99(flow))}</td>
+                <LatencyCell of={flow} />
                 <td class="n">
                   {status.ejected ? `${Object.keys(status.ejected.by).length} of ${count(status.ejected.callers, "caller")}` : none}
                 </td>

@@ -1,5 +1,5 @@
 // All services, the worst first.
-import { bySeverity, count, flowTone, healthText, isUnhealthy, serviceTone, short, worstFirst, worstTone } from "../format";
+import { bySeverity, count, healthText, isUnhealthy, serviceTone, servingTone, short, worstFirst } from "../format";
 import type { Flow, Service } from "../model";
 import { Filter, Gaps, Heading, Loaded, Mark, Panel, Problem, Rank, ServiceLink, Switch, Table } from "../parts/basics";
 import { CopyAs } from "../parts/copy";
@@ -35,7 +35,7 @@ function Ranking({ part, unhealthy }: { part: string; unhealthy: boolean }) {
   const ranked = (ready.data ?? [])
     .map((service) => {
       const flow = byName.get(serviceOf(service));
-      return { service, flow, tone: worstTone(serviceTone(service), flowTone(flow)) };
+      return { service, flow, tone: servingTone(serviceTone(service), flow) };
     })
     .filter((r) => r.service.name.includes(part) && (!unhealthy || isUnhealthy(r.tone)))
     .sort((a, b) => bySeverity(a.tone, b.tone) || worstFirst(a.flow, b.flow));
@@ -63,7 +63,7 @@ function Ranking({ part, unhealthy }: { part: string; unhealthy: boolean }) {
               {({ key, gone, row: { service, flow, tone } }) => (
                 <tr key={key} class={gone ? "over" : undefined}>
                   <td class="wide">
-                    <Mark tone={gone ? "idle" : tone} />
+                    <Mark tone={gone ? "idle" : tone} evidence={flow?.evidence} />
                     <ServiceLink name={serviceOf(service)} />
                   </td>
                   <td class="n">{!gone && healthText(service)}</td>

@@ -110,7 +110,7 @@ function outcome(r: TapRecord): [Tone, string] {
 
   if (r.verdict === "failed") return ["fail", `${status} ${r.reason ?? r.verdict}`];
   if (r.verdict !== "passed") return ["warn", `${status} ${r.verdict}`];
-  if (r.kind === "tcp") return ["ok", r.opened ? "opened" : "closed"];
+  if (r.kind === "tcp") return [r.bytes_sent && r.bytes_received ? "ok" : "unknown", r.opened ? "opened" : "closed"];
   if (!r.status) return ["warn", r.reason ?? "no response"];
   if (r.grpc_status && r.grpc_status !== "OK") return ["warn", status];
   return [statusTone(r.status), status];

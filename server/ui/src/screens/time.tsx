@@ -186,7 +186,11 @@ const Comparison = (windows: Windows) => (
             heads={["Change", "Dependency", `#Before ${clock(border)}`, "#After"]}
             rows={rows}
             parameter="page"
-            empty={`No dependencies are new, lost, slower or failing more often (${dependencies(edges)} checked).`}
+            empty={
+              edges
+                ? `No dependencies are new, lost, slower or failing more often (${dependencies(edges)} checked).`
+                : "No evidence: no calls were recorded in either window."
+            }
           >
             {(s) => (
               <tr>

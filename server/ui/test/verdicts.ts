@@ -1,0 +1,51 @@
+// Unit tests of what may be green. unit.ts imports them.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { errorText, evidenceSummary, factTone, flowTone, servingTone, worstFirst } from "../src/format";
+import type { Flow, Tone } from "../src/model";
+import { sumFlows } from "../src/sums";
+import { call, stalled } from "./topologies";
+
+const flow = (rest?: Partial<Flow>) => call("web", "api", 10, rest);
+const overdue = flow({ verdict: "no-evidence", waiting: { count: 2, oldest_ms: 9000, overdue: 2 } });
+
+test("a service with passing checks is green only if its calls succeed", () => {
+  const cases: [string, Flow | undefined, Tone][] = [
+    ["successful calls", flow(), "ok"],
+    ["long polls", flow({ waiting: { count: 50, oldest_ms: 300_000 } }), "ok"],
+    ["no data", undefined, "unknown"],
+    ["no calls", sumFlows([]), "unknown"],
+    ["overdue requests", overdue, "unknown"],
+    ["silent connections", flow({ requests: 0, tcp_open: 4, verdict: "no-evidence" }), "unknown"],
+    ["an older server", flow({ verdict: undefined }), "unknown"],
+    ["errors from an older server", flow({ errors: 3000, verdict: undefined }), "fail"],
+    ["a bad verdict without errors", flow({ verdict: "bad" }), "warn"],
+    ["a stall after successful calls", flow(stalled), "fail"],
+    ["a stall and denials", flow({ ...stalled, denied: 5 }), "fail"],
+  ];
+  for (const [name, inbound, want] of cases) assert.equal(servingTone("ok", inbound), want, name);
+
+  assert.equal(servingTone("warn", flow()), "warn");
+});
+
+test("healthy traffic doesn't hide waiting requests", () => {
+  const hung = call("cron", "api", 0, stalled);
+  const sum = sumFlows([flow(), overdue, hung]);
+
+  assert.deepEqual(sum.waiting, { count: 7, oldest_ms: 70_000, overdue: 7, stuck: 4 });
+  assert.equal(flowTone(sum), "fail");
+  assert.equal(flowTone(sumFlows([flow(), overdue])), "unknown");
+  assert.equal([flow(), hung].sort(worstFirst)[0], hung);
+});
+
+test("only requests have an error rate", () => {
+  const tcp = { requests: 0, sessions: 10 };
+  const flows = [flow(), sumFlows([]), flow(tcp), flow({ ...tcp, errors: 3 })];
+
+  assert.deepEqual(flows.map(errorText), ["0%", "–", "–", "3 failed"]);
+});
+
+test("no evidence overrides a fact's mark, and is counted separately", () => {
+  assert.equal(factTone({ mark: "ok", verdict: "no-evidence", text: "" }), "unknown");
+  assert.equal(evidenceSummary(["ok", "unknown", "unknown"]), "1 working, 2 with no evidence");
+});
