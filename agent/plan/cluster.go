@@ -91,7 +91,7 @@ func (b *builder) port(r records, source, destination catalog.Name, port string)
 	case absent && specs.Route.Name == "" && len(specs.Policy.Others())+len(specs.Policy.Peers()) == 0: // otherwise, its calls may go elsewhere
 		b.problems = append(b.problems, missingUpstream(name, destination, "service %s has no instances: it was removed after its last one stopped"))
 	case !ok:
-		b.problem(name, "service %s has no port %q; available ports: %s", destination, port, portNames(specs.Service))
+		b.problem(name, "service %s has no port %q; available ports: %s%s", destination, port, portNames(specs.Service), b.suggestPort(r, port))
 	default:
 		b.members[name] = memberSource{records: r, portSubset: portSubset{port: port}}
 		if len(specs.Policy.Roles) > 0 {

@@ -95,7 +95,7 @@ func (b *builder) peerCluster(name string, r records, peer string, service catal
 	case !paired || !exported:
 		b.waiting(name, "waiting for the servers to send %s", catalog.WithPeer(peer, service.Short()))
 	case !hasPort:
-		b.problem(name, "service %s has no port %q", catalog.WithPeer(peer, service.Short()), port)
+		b.problem(name, "service %s has no port %q%s", catalog.WithPeer(peer, service.Short()), port, didYouMean(nearestPort(b.specs(r).Service, port)))
 	default:
 		for _, i := range shared.Instances {
 			at := slices.IndexFunc(i.Ports, func(p peers.Port) bool { return p.Name == port })

@@ -73,7 +73,10 @@ func (b *builder) fillSelection(c *proxy.Cluster, r records, u catalog.Upstream)
 	if u.Subset != "" {
 		subsets := specs.Policy.For(c.Port).Subsets
 		if _, defined := subsets[u.Subset]; !defined {
-			return fmt.Sprintf("service %s has no subset or role %q%s: define it in the service's service_policy", service, u.Subset, available(slices.Collect(maps.Keys(subsets))))
+			names := slices.Sorted(maps.Keys(subsets))
+			hint := didYouMean(catalog.Closest(u.Subset, names))
+
+			return fmt.Sprintf("service %s has no subset or role %q%s: define it in the service's service_policy%s", service, u.Subset, available(names), hint)
 		}
 		return ""
 	}
