@@ -113,6 +113,11 @@ func (f fleet) Callers(services []catalog.Name) []catalog.Name {
 	return f.ask(rpc.FleetRequest{Callers: services}).Callers()
 }
 
+// UnknownUpstreams implements api.Fleet.
+func (f fleet) UnknownUpstreams() map[catalog.Name][]catalog.Name {
+	return f.ask(rpc.FleetRequest{UnknownUpstreams: true}).UnknownUpstreams()
+}
+
 // Held implements api.Fleet.
 func (f fleet) Held() []string { return f.ask(rpc.FleetRequest{Held: true}).Held() }
 

@@ -42,6 +42,8 @@ type Fleet interface {
 	Propagation(pos catalog.Position, services []catalog.Name) (client.Propagation, <-chan struct{})
 	// Callers returns the services that call any of the given services, sorted and without duplicates.
 	Callers(services []catalog.Name) []catalog.Name
+	// UnknownUpstreams returns, by caller, the sorted upstreams that are not in the catalog.
+	UnknownUpstreams() map[catalog.Name][]catalog.Name
 	// Proxies returns what each proxy last reported.
 	Proxies() []client.ProxyStatus
 	// Held returns the quarantined nodes, which have not been declared lost because too many nodes went silent. Release ends the quarantine.

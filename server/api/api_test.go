@@ -39,6 +39,7 @@ type standInFleet struct {
 	changed chan struct{}
 	proxies []client.ProxyStatus
 	callers []catalog.Name
+	unknown map[catalog.Name][]catalog.Name
 	held    []string
 	ask     atomic.Pointer[func(context.Context, flow.Query, func(flow.Answer) error) error]
 }
@@ -61,6 +62,8 @@ func (f *standInFleet) Propagation(pos catalog.Position, services []catalog.Name
 }
 
 func (f *standInFleet) Callers([]catalog.Name) []catalog.Name { return slices.Clone(f.callers) }
+
+func (f *standInFleet) UnknownUpstreams() map[catalog.Name][]catalog.Name { return f.unknown }
 
 func (f *standInFleet) Held() []string { return slices.Clone(f.held) }
 

@@ -91,6 +91,7 @@ var routeRows = map[string]string{
 	"POST /v1/delete":             self, // likewise
 	"POST /v1/intentions/undo":    self, // likewise
 	"GET /v1/status":              readers,
+	"GET /v1/references/dangling": self, // see TestDanglingReferencesRevealNothing
 	"GET /v1/alerts":              self, // see TestAlertsAreScoped
 	"POST /v1/alerts/test":        nobody,
 	"GET /v1/metrics":             readers,

@@ -60,7 +60,7 @@ func (a *API) question(c *call) (*explain.Question, error) {
 	if q.State, err = a.fresh(c); err != nil {
 		return nil, err
 	}
-	if err := resource.CheckNamespace(q.State, q.Destination.Namespace); err != nil && q.Peer == "" {
+	if err := resource.CheckNamespace(q.State, c.who, q.Destination.Namespace); err != nil && q.Peer == "" {
 		return nil, err
 	}
 	if err := cmp.Or(q.CheckOpaque(), q.CheckRewrite()); err != nil {
@@ -69,7 +69,7 @@ func (a *API) question(c *call) (*explain.Question, error) {
 	if q.Source.TrustDomain != q.TrustDomain {
 		return q, nil
 	}
-	return q, resource.CheckNamespace(q.State, q.Source.Namespace)
+	return q, resource.CheckNamespace(q.State, c.who, q.Source.Namespace)
 }
 
 // mayAsk requires that the caller can read the intentions of either side.

@@ -30,7 +30,7 @@ func (a *API) enforce(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := resource.CheckNamespace(s, asked.DestinationNamespace); err != nil {
+	if err := resource.CheckNamespace(s, c.who, asked.DestinationNamespace); err != nil {
 		return nil, err
 	}
 	return a.transact(c, "enforce", req.DryRun, func(t *resource.Transaction) error {

@@ -8,11 +8,13 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/apierr"
+	"github.com/meshd/meshd/server/internal/dangling"
 	"github.com/meshd/meshd/server/internal/resource"
 	"github.com/meshd/meshd/server/pki"
 	"github.com/meshd/meshd/server/state"
@@ -66,6 +68,9 @@ func (a *API) createJoinToken(c *call) (any, error) {
 	}
 	s := a.cfg.State.Snapshot()
 	warnings, codes := joinWarnings(s, req)
+	for _, finding := range dangling.New(s, a.cfg.Info.TrustDomain, c.who).Check(catalog.Node{Services: req.Services}) {
+		warnings = append(warnings, finding.String())
+	}
 
 	return client.JoinToken{
 		Token: text, Expires: rec.Expires, Accessor: rec.Accessor, NodeRevoked: state.NodeRevoked(s, req.Node),
@@ -90,7 +95,7 @@ func newJoinToken(req client.JoinTokenRequest, now time.Time) (acl.JoinToken, []
 // joinWarnings returns warnings about what the token will not do, and their codes.
 func joinWarnings(s *state.Snapshot, req client.JoinTokenRequest) (warnings []string, codes map[string]string) {
 	if req.Reusable() {
-		return resource.UnknownNamespaceWarnings(s, req.Services), nil
+		return nil, nil
 	}
 	switch _, joined := state.NodeStatuses.Get(s, req.Node); {
 	case state.NodeRevoked(s, req.Node) && req.Replace:
@@ -111,7 +116,7 @@ func joinWarnings(s *state.Snapshot, req client.JoinTokenRequest) (warnings []st
 		warnings = append(warnings, fmt.Sprintf("node %s already exists and is allowed to run %s: the token's services are ignored; apply the node resource to change them",
 			req.Node, cmp.Or(strings.Join(node.Value.Services, ", "), "nothing")))
 	}
-	return append(warnings, resource.UnknownNamespaceWarnings(s, req.Services)...), codes
+	return warnings, codes
 }
 
 // joinTokens lists the join tokens that the caller may see.

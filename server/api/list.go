@@ -111,7 +111,7 @@ func (a *API) list(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := resource.CheckNamespace(s, q.Namespace); err != nil {
+	if err := resource.CheckNamespace(s, c.who, q.Namespace); err != nil {
 		return nil, err
 	}
 	q.May = c.reads(c.kind)

@@ -40,7 +40,7 @@ func (a *API) observed(c *call) (any, error) {
 	if _, known := state.Services.Get(s, to); !known && !to.IsZero() && to.Name != "*" {
 		return nil, apierr.NotFound(client.KindService, to.Short(), nil)
 	}
-	return currentCalls(s, a.cfg.Info.TrustDomain, report), resource.CheckNamespace(s, to.Namespace)
+	return currentCalls(s, a.cfg.Info.TrustDomain, report), resource.CheckNamespace(s, c.who, to.Namespace)
 }
 
 // currentCalls aggregates the flows that were observed under the current intentions.

@@ -80,6 +80,10 @@ func (a *API) routes() []route {
 		{http.MethodGet, "/v1/status", acl.Read, acl.Operator, nil, a.status, operation{
 			summary: "Get the status of this server", answer: client.Status{}, query: staleness,
 		}},
+		// Each reference is visible to callers who may read both of its ends.
+		{http.MethodGet, "/v1/references/dangling", acl.Read, acl.Self, nil, a.danglingReferences, operation{
+			summary: "List the names that refer to nothing", answer: client.DanglingReferences{},
+		}},
 		// Each alert is visible to callers who may read its subject.
 		{http.MethodGet, "/v1/alerts", acl.Read, acl.Self, nil, a.alerts, operation{
 			summary: "List active alerts, most severe first", answer: client.Alerts{},

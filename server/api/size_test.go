@@ -57,26 +57,14 @@ func TestWarningsOfALargeApplyAreBounded(t *testing.T) {
 	var applied, routed client.Result
 	callers := numbered(30, `{"kind":"intention","spec":{"source":"caller%d","destination":"api","action":"allow"}}`)
 	w.do(t, "POST", "/v1/apply", `{"resources":`+callers+`}`, http.StatusOK, &applied)
-	if hints := strings.Count(fmt.Sprint(applied.Warnings), "did you mean"); len(applied.Warnings) != 30 || hints != 20 {
-		t.Errorf("%d warnings, of which %d have searched all services", len(applied.Warnings), hints)
+	if len(applied.Warnings) != 30 {
+		t.Errorf("got %d warnings, want one for each unknown source", len(applied.Warnings))
 	}
 	w.do(t, "POST", "/v1/apply", `{"resources":[{"kind":"label","spec":{"name":"pci","services":["caller0"]}},
 		{"kind":"intention","spec":{"source":"label:pci","destination":"default/*","action":"allow"}}]}`, http.StatusOK, nil)
 	w.do(t, "PUT", apiRoute, `{"name":"api","rules":[{"to":[{"service":"pay"}]}]}`, http.StatusOK, &routed)
 	if got := fmt.Sprint(routed.Warnings); !strings.Contains(got, "and 19 more to call pay") || strings.Contains(got, "caller0") {
 		t.Error(got)
-	}
-}
-
-func TestExportsOfUnknownServicesAreBounded(t *testing.T) {
-	t.Parallel()
-	w := newWorld(t).found(t)
-	w.do(t, "PUT", "/v1/services/default/billing", `{"name":"billing"}`, http.StatusOK, nil)
-	var applied client.Result
-	exports := numbered(30, `{"kind":"export","spec":{"name":"billing%d","to":["b"]}}`)
-	w.do(t, "POST", "/v1/apply", `{"dry_run":true,"resources":`+exports+`}`, http.StatusOK, &applied)
-	if hints := strings.Count(fmt.Sprint(applied.Warnings), "did you mean"); hints != 20 {
-		t.Errorf("%d warnings have searched all services", hints)
 	}
 }
 

@@ -194,7 +194,7 @@ func (e *explanation) addSource() {
 	case ServiceStatus(e.State, n).Instances > 0:
 		e.fact(client.FactOK, "service %s is running, identity %s", n.Short(), e.Source)
 	default:
-		e.fact(client.FactWarn, "service %s is not registered on any node%s", n.Short(), didYouMean(e.State, n))
+		e.fact(client.FactWarn, "service %s is not registered on any node", n.Short())
 		e.Next = append(e.Next, "define service "+n.Short()+" in services.d on its host")
 	}
 }
@@ -203,7 +203,7 @@ func (e *explanation) addDestination(routed bool) {
 	name := e.Destination.Short()
 	svc, ok := called(e.State, e.Destination)
 	if !ok {
-		e.fact(client.FactFail, "service %s does not exist%s", name, didYouMean(e.State, e.Destination))
+		e.fact(client.FactFail, "service %s does not exist", name)
 		return
 	}
 	if len(svc.Ports) == 0 {

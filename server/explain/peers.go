@@ -12,39 +12,13 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// unknownPeers warns about names that match no peer mesh.
-func unknownPeers(tx *state.Tx, names ...string) (warnings []string) {
-	for _, name := range names {
-		if _, ok := state.Peers.Get(tx.Peek(), name); ok {
-			continue
-		}
-		text := "peer " + name + " does not exist yet"
-		if near := catalog.Closest(name, state.Peers.Keys(tx)); near != "" {
-			text += "; did you mean " + near + "?"
-		}
-		warnings = append(warnings, text)
-	}
-	return warnings
-}
-
-// ExportWarnings returns the reasons why a service export would have no effect.
-func ExportWarnings(tx *state.Tx, e peers.Export) []string {
-	warnings := unknownPeers(tx, e.To...)
-	if _, ok := state.Services.Get(tx.Peek(), e.Ref()); !ok {
-		warnings = append(warnings, fmt.Sprintf("service %s is not registered yet%s", e.Ref().Short(), hint(tx, e.Ref())))
-	}
-	return warnings
-}
-
 func peerWarnings(tx *state.Tx, k intentions.Key) []string {
-	if k.Peer() == "" {
+	to := catalog.Name{Namespace: k.DestinationNamespace, Name: k.Destination}
+	if k.Peer() == "" || to.Name == "*" || state.Exported(tx.Peek(), to, k.Peer()) {
 		return nil
 	}
-	warnings, to := unknownPeers(tx, k.Peer()), catalog.Name{Namespace: k.DestinationNamespace, Name: k.Destination}
-	if to.Name != "*" && !state.Exported(tx.Peek(), to, k.Peer()) {
-		warnings = append(warnings, notExported(to, k.Peer()))
-	}
-	return warnings
+
+	return []string{notExported(to, k.Peer())}
 }
 
 func notExported(service catalog.Name, peer string) string {

@@ -2,7 +2,6 @@ package explain
 
 import (
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -57,22 +56,6 @@ func PolicyAlerts(s *state.Snapshot, now time.Time) (alerts []client.Alert) {
 		}
 	}
 	return alerts
-}
-
-// LabelWarnings names the services of a label that are not registered.
-func LabelWarnings(tx *state.Tx, l intentions.Label) []string {
-	var unknown []string
-	for _, service := range l.Services {
-		if name, err := catalog.ParseName(service); err == nil {
-			if _, ok := state.Services.Get(tx.Peek(), name); !ok {
-				unknown = append(unknown, service)
-			}
-		}
-	}
-	if len(unknown) == 0 {
-		return nil
-	}
-	return []string{fmt.Sprintf("label %s has services that are not registered yet: %s", l.Name, strings.Join(unknown, ", "))}
 }
 
 // observedText describes how a request would be handled if observe mode ended.

@@ -96,7 +96,7 @@ func (e *explanation) addDifferences(st client.ServiceStatus, port string, route
 func ServiceWarnings(s *state.Snapshot, service catalog.Service) (warnings []string) {
 	const most = 5
 	for key, rec := range s.IntentionsFor(service.Ref()) {
-		if _, err := portWarnings(service, rec.Value); err != nil && len(warnings) < most {
+		if err := checkProtocols(service, rec.Value); err != nil && len(warnings) < most {
 			warnings = append(warnings, fmt.Sprintf("intention %s will deny connections that are not HTTP: %v", key, err))
 		}
 	}

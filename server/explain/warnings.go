@@ -16,29 +16,16 @@ import (
 func IntentionWarnings(tx *state.Tx, k intentions.Key, i intentions.Intention) (warnings []string, err error) {
 	s := tx.Snapshot()
 	warnings = slices.Concat(i.Warnings(), tokenWarnings(s, k, i), peerWarnings(tx, k))
-	unregistered := func(side, namespace, name string) {
-		n := catalog.Name{Namespace: namespace, Name: name}
-		if _, ok := state.Services.Get(tx.Peek(), n); !ok && name != "*" {
-			warnings = append(warnings, fmt.Sprintf("%s %s is not registered yet%s", side, n.Short(), hint(tx, n)))
-		}
-	}
-	if k.SourceTrustDomain == "" && k.Label() == "" {
-		unregistered("source", k.SourceNamespace, k.Source)
-	}
-	unregistered("destination", k.DestinationNamespace, k.Destination)
 	if rec, ok := state.Services.Get(s, catalog.Name{Namespace: k.DestinationNamespace, Name: k.Destination}); ok && rec.Err == nil {
-		more, err := portWarnings(rec.Value, i)
-		if err != nil {
+		if err := checkProtocols(rec.Value, i); err != nil {
 			return nil, err
 		}
-		warnings = append(warnings, more...)
 		if trial, _ := i.Observed(); i.Observe != nil {
-			if more, err = portWarnings(rec.Value, trial); err != nil {
+			if err := checkProtocols(rec.Value, trial); err != nil {
 				var p catalog.Problems
 				p.Under("observe", err)
 				return nil, p.Err()
 			}
-			warnings = append(warnings, more...)
 		}
 	}
 	if i.Expires != nil && i.Expires.Before(time.Now()) {
@@ -47,30 +34,24 @@ func IntentionWarnings(tx *state.Tx, k intentions.Key, i intentions.Intention) (
 	return warnings, nil
 }
 
-// portWarnings compares an intention with the ports of its destination.
-func portWarnings(service catalog.Service, i intentions.Intention) ([]string, error) {
-	var warnings []string
-	for _, name := range i.Ports {
-		if _, ok := service.Port(name); !ok {
-			warnings = append(warnings, fmt.Sprintf("service %s has no port %q; it has %s", service.Ref().Short(), name, portNames(service)))
-		}
-	}
+// checkProtocols rejects HTTP conditions on ports that don't carry requests.
+func checkProtocols(service catalog.Service, i intentions.Intention) error {
 	for _, p := range service.WithDefaults().Ports {
 		switch {
 		case carriesRequests(p.Protocol) || len(i.Ports) > 0 && !slices.Contains(i.Ports, p.Name):
 		case i.JWT != nil:
-			return nil, &catalog.FieldError{
+			return &catalog.FieldError{
 				Field:   "jwt",
 				Problem: fmt.Sprintf("port %s of %s is declared as %s, so JWTs can't be verified on it; list only the HTTP ports in ports", p.Name, service.Ref().Short(), p.Protocol),
 			}
 		case len(i.Rules) > 0:
-			return nil, &catalog.FieldError{
+			return &catalog.FieldError{
 				Field:   "rules",
 				Problem: fmt.Sprintf("port %s of %s is declared as %s, so HTTP rules can't be applied to it; use an action, or list only the HTTP ports in ports", p.Name, service.Ref().Short(), p.Protocol),
 			}
 		}
 	}
-	return warnings, nil
+	return nil
 }
 
 func portNames(s catalog.Service) string {
@@ -84,35 +65,10 @@ func portNames(s catalog.Service) string {
 	return strings.Join(names, ", ")
 }
 
-// hint is didYouMean, limited to the first few unknown names in a transaction.
-func hint(tx *state.Tx, n catalog.Name) string {
-	if !tx.MaySearch() {
-		return ""
-	}
-	return didYouMean(tx.Snapshot(), n)
-}
-
-func didYouMean(s *state.Snapshot, n catalog.Name) string {
-	var have []string
-	for name := range state.Services.All(s) {
-		have = append(have, name.Short())
-	}
-	if near := catalog.Closest(n.Short(), have); near != "" {
-		return "; did you mean " + near + "?"
-	}
-	return ""
-}
-
-// TrafficWarnings returns the problems with a route or policy that sends a service's traffic to other services: the service is unknown, or
-// its callers have no intention for those services.
+// TrafficWarnings returns the problems with a route or policy that sends a service's traffic to other services: its callers
+// have no intention for those services.
 func TrafficWarnings(tx *state.Tx, service catalog.Name, others []catalog.Name) []*catalog.FieldError {
 	var p catalog.Problems
-	if _, ok := state.Services.Get(tx, service); !ok {
-		p.Add("name", "service %s is not registered%s", service.Short(), hint(tx, service))
-	}
-	for _, text := range unknownPeers(tx, state.Specs(tx.Peek())(service).Policy.Peers()...) {
-		p.Add("peer_failover", "%s", text)
-	}
 	warnOfRemotes(&p, tx, service)
 	for _, other := range others {
 		var lacking []string

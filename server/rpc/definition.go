@@ -14,7 +14,7 @@ import (
 // definition if needed. Namespaces are never created implicitly, so a mistyped one is an error.
 func admitDefinitions(tx *state.Tx, chunk []registration) []error {
 	name := chunk[0].key.Service
-	if err := namespaceExists(tx, name.Namespace); err != nil {
+	if err := namespaceExists(tx, chunk[0].key); err != nil {
 		return slices.Repeat([]error{err}, len(chunk))
 	}
 	_, exists := state.Services.Get(tx, name)

@@ -49,6 +49,8 @@ type FleetRequest struct {
 	Probes bool `json:"probes,omitempty"`
 	// Release allows the quarantined nodes to be declared lost. The reply to Held reflects the state before the release.
 	Release bool `json:"release,omitempty"`
+	// UnknownUpstreams asks for the upstreams that are not in the catalog.
+	UnknownUpstreams bool `json:"unknown_upstreams,omitempty"`
 	// Census asks for the number of callers of all services.
 	Census bool `json:"census,omitempty"`
 	// Shares reports a node's rate limit usage, and asks for its next shares.
@@ -91,6 +93,8 @@ type FleetReply struct {
 	// server has just started or regained a quorum.
 	Sighted    map[catalog.Name][]string `json:"sighted,omitempty"`
 	Recovering bool                      `json:"recovering,omitempty"`
+	// UnknownUpstreams is keyed by caller. Servers up to 0.4.0 don't send it.
+	UnknownUpstreams map[catalog.Name][]catalog.Name `json:"unknown_upstreams,omitempty"`
 	// DownServers lists the servers that have stopped responding to the leader. Only the leader sends it, along with Silent.
 	DownServers []string `json:"down_servers,omitempty"`
 }
@@ -144,6 +148,9 @@ func (s *Server) localFleet(req FleetRequest) FleetReply {
 	}
 	if req.Shares != nil {
 		out.Shares = s.shares.grantShares(req.Shares)
+	}
+	if req.UnknownUpstreams {
+		out.UnknownUpstreams = s.topics.UnknownUpstreams()
 	}
 	if req.Census {
 		out.Census = s.topics.LocalCensus()
@@ -245,6 +252,18 @@ func leaseholders(snapshot *state.Snapshot) map[string]bool {
 // Callers returns the sorted callers of the requested services.
 func (f Fleet) Callers() []catalog.Name {
 	return merge(f, func(r FleetReply) []catalog.Name { return r.Callers }, catalog.Name.Compare)
+}
+
+// UnknownUpstreams returns, by caller, the sorted upstreams that are not in the catalog.
+func (f Fleet) UnknownUpstreams() map[catalog.Name][]catalog.Name {
+	all := map[catalog.Name][]catalog.Name{}
+	for _, reply := range f.Replies {
+		for caller := range reply.UnknownUpstreams {
+			all[caller] = merge(f, func(r FleetReply) []catalog.Name { return r.UnknownUpstreams[caller] }, catalog.Name.Compare)
+		}
+	}
+
+	return all
 }
 
 // Held returns the sorted nodes that any server has quarantined.

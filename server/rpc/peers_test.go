@@ -79,6 +79,25 @@ func TestMergedProxiesCallersAndHeld(t *testing.T) {
 	}
 }
 
+func TestUnknownUpstreamsOfAnotherServer(t *testing.T) {
+	t.Parallel()
+	cluster3(t, func(t *testing.T, c *several) { //nolint:thelper // the body of the test
+		leaf := c.nodes(1)[0]
+		register(t, direct{c.servers["s1"], leaf}, definition(t, leaf.ID().Name, api(""), catalog.HealthPassing))
+
+		agent := c.servers["s2"].dialPipe(leaf, "a")
+		agent.up <- &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Subscribe{Subscribe: &meshpb.Subscribe{
+			Topics: []*meshpb.Topic{topicUpstream("api", "api"), topicUpstream("api", "typo"), topicUpstream("elsewhere", "typo")},
+		}}}
+		wait(0)
+
+		got := c.servers["s3"].rpc.AskFleet(t.Context(), rpc.FleetRequest{UnknownUpstreams: true}).UnknownUpstreams()
+		if diff := cmp.Diff(map[catalog.Name][]catalog.Name{name("api"): {name("typo")}}, got); diff != "" {
+			t.Error(diff)
+		}
+	})
+}
+
 // A rollout counts the proxies at all servers. One that can't be asked is named as long
 // as some node holds its lease there.
 func TestPropagationOverSeveralServers(t *testing.T) {

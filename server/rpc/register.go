@@ -292,12 +292,20 @@ func (s *registrar) registerChunk(ctx context.Context, c caller, session string,
 	return out, nil
 }
 
-func namespaceExists(tx *state.Tx, namespace string) error {
+// namespaceExists rejects an instance in an unknown namespace. It suggests only namespaces in which the node may run the service.
+func namespaceExists(tx *state.Tx, instance catalog.InstanceKey) error {
+	namespace := instance.Service.Namespace
 	if _, ok := state.Namespaces.Get(tx, namespace); ok {
 		return nil
 	}
+
+	node, _ := state.Nodes.Get(tx.Peek(), instance.Node)
+	allowed := slices.DeleteFunc(state.Namespaces.Keys(tx), func(other string) bool {
+		return !node.Value.MayRun(catalog.Name{Namespace: other, Name: instance.Service.Name})
+	})
+
 	hint := ""
-	if c := catalog.Closest(namespace, state.Namespaces.Keys(tx)); c != "" {
+	if c := catalog.Closest(namespace, allowed); c != "" {
 		hint = fmt.Sprintf(" (did you mean %q?)", c)
 	}
 	return fmt.Errorf("namespace %s does not exist%s: create it first", namespace, hint)

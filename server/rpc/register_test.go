@@ -93,7 +93,7 @@ func TestRegisterRefused(t *testing.T) {
 	t.Parallel()
 	c := start(t, rpc.Config{})
 	c.listen()
-	client := c.dial(c.join("vm-a", "web", "stagging/*"))
+	client := c.dial(c.join("vm-a", "web", "stagging/*", "staging/web"))
 	c.update(func(tx *state.Tx) error {
 		return state.Namespaces.Put(tx, "staging", catalog.Namespace{Name: "staging"})
 	})
@@ -114,6 +114,7 @@ func TestRegisterRefused(t *testing.T) {
 		{"on another node", definition(t, "vm-b", web("b"), catalog.HealthPassing), "this is node vm-a"},
 		{"two protocols", tcp, "differs from the definition"},
 		{"no namespace", definition(t, "vm-a", catalog.Definition{Name: "web", Namespace: "stagging", Port: 1}, catalog.HealthPassing), `did you mean "staging"`},
+		{"another team's namespace", definition(t, "vm-a", catalog.Definition{Name: "api", Namespace: "stagging", Port: 1}, catalog.HealthPassing), "does not exist: create"},
 		{"of another service", mixed, "was sent with the definition of service"},
 		{"garbage", &meshpb.Registration{Instance: []byte("{"), Service: []byte("{}"), Status: []byte("{}")}, "instance"},
 		{"twice", good, "duplicate instance"},

@@ -25,8 +25,6 @@ type Tx struct {
 	by   Author // see Sign
 	at   time.Time
 	note string
-
-	searches int // see MaySearch
 }
 
 // tableWrites indexes the writes to one table, so that each of thousands of writes needn't scan all the others.
@@ -59,14 +57,6 @@ func (p peek) lookup(key string) any {
 		return w.entry
 	}
 	return p.base.lookup(key)
-}
-
-// MaySearch reports whether another full table scan is allowed for an optional hint, such as a similar name. A scan for each of thousands of
-// writes would take minutes.
-func (tx *Tx) MaySearch() bool {
-	const most = 20
-	tx.searches++
-	return tx.searches <= most
 }
 
 // Size returns how many keys the transaction reads or writes so far; at most

@@ -48,3 +48,30 @@ func (t *Hub) Calls(source, destination catalog.Name, nodes map[string]bool) map
 func Covers(pattern, name catalog.Name) bool {
 	return pattern.IsZero() || pattern.Namespace == name.Namespace && (pattern.Name == "*" || pattern.Name == name.Name)
 }
+
+// UnknownUpstreams returns, by caller, the upstreams of this server's agents that are not in the catalog.
+func (t *Hub) UnknownUpstreams() map[catalog.Name][]catalog.Name {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+
+	unknown := map[catalog.Name][]catalog.Name{}
+	for destination, set := range t.services.endpoints {
+		if set.get(itemService) != nil {
+			continue
+		}
+
+		callers := map[catalog.Name]bool{}
+		for sub := range set.subs {
+			// An agent can subscribe in any service's name, and routes add subscriptions that no service file lists.
+			if sub.calls() && sub.parent == nil && t.snapshot.Runs(sub.stream.node, sub.source) {
+				callers[sub.source] = true
+			}
+		}
+
+		for caller := range callers {
+			unknown[caller] = append(unknown[caller], destination)
+		}
+	}
+
+	return unknown
+}

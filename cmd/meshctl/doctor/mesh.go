@@ -71,6 +71,7 @@ func meshReport(ctx context.Context, api *client.Client) (report, error) {
 	if err := r.adoptions(ctx, api); err != nil {
 		return r, err
 	}
+	r.danglingReferences(ctx, api)
 	r.addAlerts(r.readAlerts(ctx, api))
 	return r, nil
 }

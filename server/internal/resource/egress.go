@@ -2,6 +2,7 @@ package resource
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/shell"
@@ -22,7 +23,7 @@ func egresses() Collection {
 	t := byName(client.KindEgress, state.Egresses, func(e catalog.Egress) string { return e.Name })
 	t.key = func(parts []string) (string, error) { return parts[0], catalog.CheckEgressName(parts[0]) }
 	t.scope = func(string) acl.Request { return acl.Request{} } // one rule can take hosts from another
-	t.beforeWrite = func(tx *state.Tx, _ acl.Identity, k string, e catalog.Egress) (warnings []string, err error) {
+	t.beforeWrite = func(tx *state.Tx, who acl.Identity, k string, e catalog.Egress) (warnings []string, err error) {
 		old, had := state.Egresses.Get(tx, k)
 		if !had && state.Egresses.Pending(tx) >= maxEgresses {
 			return nil, &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("a mesh can have at most %d egress rules", maxEgresses), Next: "combine several rules with a wildcard"}
@@ -32,8 +33,8 @@ func egresses() Collection {
 				return nil, err
 			}
 		}
-		for _, name := range e.Gateways {
-			if node, _ := state.Nodes.Get(tx.Peek(), name); !node.Value.MayRun(e.Ref()) {
+		for _, name := range readableNames(who, client.KindNode, slices.Clone(e.Gateways)) {
+			if node, ok := state.Nodes.Get(tx.Peek(), name); ok && !node.Value.MayRun(e.Ref()) {
 				warnings = append(warnings, fmt.Sprintf("node %s cannot act as an egress gateway until it is allowed to run the service: %s",
 					name, shell.Command("meshctl node allow %s %s", name, e.Ref().Short())))
 			}
@@ -43,7 +44,7 @@ func egresses() Collection {
 				return nil, err
 			}
 		}
-		return warnings, claimEgressService(tx, e)
+		return warnings, claimEgressService(tx, who, e)
 	}
 	t.beforeRemove = func(tx *state.Tx, k string) error {
 		if old, had := state.Egresses.Get(tx, k); had {
@@ -72,9 +73,9 @@ func lostGateways(tx *state.Tx, name string) []string {
 
 // claimEgressService creates a rule's service. It must not be an application's service, or every allowed caller would also gain external
 // access.
-func claimEgressService(tx *state.Tx, e catalog.Egress) error {
+func claimEgressService(tx *state.Tx, who acl.Identity, e catalog.Egress) error {
 	ref := e.Ref()
-	if err := exists(tx, "service", ref.Namespace); err != nil {
+	if err := exists(tx, who, "service", ref.Namespace); err != nil {
 		return err
 	}
 	if _, exported := state.Exports.Get(tx, ref); exported {

@@ -1,6 +1,7 @@
 package resource
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -85,7 +86,10 @@ func (t *Transaction) reviewGateway(g gateway.Gateway, policyOf func(catalog.Nam
 	}
 	for _, name := range g.Providers() {
 		if _, ok := state.JWTProviders.Get(t.tx, name); !ok && !hadReference(t.tx, state.Gateways.Path(own), state.TargetProvider, name) {
-			return apierr.BadField("jwt.provider", "gateway %s refers to jwt_provider %s, which does not exist: create it first, or in the same apply", own.Short(), name)
+			known := readableNames(t.caller.Who, client.KindJWTProvider, state.JWTProviders.Keys(t.tx))
+			next := cmp.Or(apierr.NotFound(client.KindJWTProvider, name, known).Next, "create it first, or in the same apply")
+
+			return apierr.BadField("jwt.provider", "gateway %s refers to jwt_provider %s, which does not exist: %s", own.Short(), name, next)
 		}
 	}
 	if len(gatewayNodes(t.tx.Snapshot(), own)) == 0 {
@@ -93,7 +97,11 @@ func (t *Transaction) reviewGateway(g gateway.Gateway, policyOf func(catalog.Nam
 	}
 	// The remaining warnings reveal information about services and their intentions.
 	for _, u := range g.Imports() {
-		why := peering.Denial(t.tx.Snapshot(), own, state.ImportKey{Peer: u.Peer(), Service: u.Ref()})
+		key := state.ImportKey{Peer: u.Peer(), Service: u.Ref()}
+		why := peering.Denial(t.tx.Snapshot(), own, key)
+		if _, imported := t.tx.Snapshot().Import(key); !imported && !t.caller.may(acl.Read, acl.Peer, NamedScope(key.Peer)) {
+			why = "this mesh does not import that service" // the exact reason reveals whether the peer mesh exists
+		}
 		if why != "" && t.caller.may(acl.Read, acl.Service, ServiceScope(u.Ref())) {
 			warn("requests for %s will be denied: %s", u.Service, why)
 		}
@@ -104,8 +112,15 @@ func (t *Transaction) reviewGateway(g gateway.Gateway, policyOf func(catalog.Nam
 	}) {
 		return nil
 	}
+
+	reported := map[string]bool{} // by warnOfDangling
+	for _, f := range t.names.Check(g) {
+		reported[f.Field] = true
+	}
 	for _, f := range g.Review(shape.Specs(t.tx.Peek())) {
-		warn("%v", f)
+		if !reported[f.Field] {
+			warn("%v", f)
+		}
 	}
 
 	unstaged := newUnstagedBackends(t.tx, g)

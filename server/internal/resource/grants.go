@@ -84,7 +84,7 @@ func MayHold(tx *state.Tx, who acl.Identity, t acl.Token) error {
 		field := fmt.Sprintf("roles[%d]", i)
 		role, ok := state.Roles.Get(tx, name)
 		if !ok || role.Err != nil {
-			return missingReference(client.KindRole, field, name, state.Roles.Keys(tx))
+			return missingReference(who, client.KindRole, field, name, state.Roles.Keys(tx))
 		}
 		for _, policy := range role.Value.Policies {
 			if err := mayName(tx, who, field, policy); err != nil {
@@ -107,14 +107,14 @@ func mayAllow(who acl.Identity, p catalog.Policy) error {
 
 // mayName is like mayAllow, for the policy that a field refers to. The policy must exist, and the transaction then depends on it.
 func mayName(tx *state.Tx, who acl.Identity, field, name string) error {
-	p, err := policyOf(tx, field, name)
+	p, err := policyOf(tx, who, field, name)
 	if err != nil {
 		return err
 	}
 	return mayAllow(who, p)
 }
 
-func policyOf(r state.Reader, field, name string) (catalog.Policy, error) {
+func policyOf(r state.Reader, who acl.Identity, field, name string) (catalog.Policy, error) {
 	known := []string{}
 	for _, p := range catalog.BuiltinPolicies() {
 		if p.Name == name {
@@ -131,12 +131,12 @@ func policyOf(r state.Reader, field, name string) (catalog.Policy, error) {
 			Code: client.CodeConflict, Message: fmt.Sprintf("policy %s can't be read, so it grants no permissions: %v", name, rec.Err), Next: "apply the policy again",
 		}
 	}
-	return catalog.Policy{}, missingReference(client.KindPolicy, field, name, append(known, state.Policies.Keys(r)...))
+	return catalog.Policy{}, missingReference(who, client.KindPolicy, field, name, append(known, state.Policies.Keys(r)...))
 }
 
 // missingReference returns the error for a field that refers to a nonexistent resource.
-func missingReference(kind client.Kind, field, name string, known []string) error {
-	e := apierr.NotFound(kind, name, known)
+func missingReference(who acl.Identity, kind client.Kind, field, name string, known []string) error {
+	e := apierr.NotFound(kind, name, readableNames(who, kind, known))
 	e.Fields = []client.Field{{Field: field, Problem: fmt.Sprintf("refers to a %s that does not exist", kind)}}
 	return e
 }

@@ -114,7 +114,7 @@ func (r *Registry) History(s *state.Snapshot, c Caller, kind client.Kind, q Hist
 		})
 	}
 	if len(out.Transactions) == 0 { // a deleted namespace may still have a history
-		return out, CheckNamespace(s, q.Namespace)
+		return out, CheckNamespace(s, c.Who, q.Namespace)
 	}
 	return out, nil
 }

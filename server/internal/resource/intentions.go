@@ -28,17 +28,17 @@ const (
 
 func sourceLabels() Collection {
 	t := byName(client.KindLabel, state.Labels, func(l intentions.Label) string { return l.Name })
-	t.beforeWrite = func(tx *state.Tx, _ acl.Identity, k string, l intentions.Label) ([]string, error) {
+	t.beforeWrite = func(tx *state.Tx, who acl.Identity, k string, l intentions.Label) ([]string, error) {
 		old, _ := state.ReferrerAt(tx.Snapshot(), state.Labels.Path(k))
 		for n, service := range l.Services {
 			// Use Peek, because a transaction can depend on only a few records, and a label may refer to many namespaces.
 			if namespace, _, ok := strings.Cut(service, "/"); ok && !slices.Contains(old.Targets, state.Target{Kind: state.TargetNamespace, Name: namespace}) {
-				if err := exists(tx.Peek(), fmt.Sprintf("services[%d]", n), namespace); err != nil {
+				if err := exists(tx.Peek(), who, fmt.Sprintf("services[%d]", n), namespace); err != nil {
 					return nil, err
 				}
 			}
 		}
-		return explain.LabelWarnings(tx, l), nil
+		return nil, nil
 	}
 	return t
 }
@@ -138,7 +138,7 @@ func (t *Transaction) intentionsAfter() map[intentions.Key]intentions.Intention 
 // checkReferences rejects references to nonexistent resources, because a deny with a mistyped label would have no effect.
 func (t *Transaction) checkReferences(key intentions.Key, i intentions.Intention) error {
 	missing := func(kind client.Kind, field, name string, have []string) error {
-		e := apierr.NotFound(kind, name, slices.DeleteFunc(have, func(other string) bool { return !t.caller.may(acl.Read, ACLResource(kind), NamedScope(other)) }))
+		e := apierr.NotFound(kind, name, readableNames(t.caller.Who, kind, have))
 		e.Fields = []client.Field{{Field: field, Problem: fmt.Sprintf("intention %s refers to a %s that does not exist", key, kind)}}
 		if e.Next == "" {
 			e.Next = "create it first, or in the same apply"

@@ -57,7 +57,7 @@ func nodes() Collection {
 		return nil
 	}
 	t.beforeWrite = func(tx *state.Tx, who acl.Identity, k string, n catalog.Node) ([]string, error) {
-		return slices.Concat(foreignHost(tx, n), UnknownNamespaceWarnings(tx, n.Services), withdrawn(tx, k, n.MayRun)), MayGive(who, n.Services)
+		return slices.Concat(foreignHost(tx, n), withdrawn(tx, k, n.MayRun)), MayGive(who, n.Services)
 	}
 	t.lost = func(tx *state.Tx, k string) []string {
 		return append(withdrawn(tx, k, func(catalog.Name) bool { return false }), survivingTokenWarning(tx.Snapshot(), k)...)
@@ -173,12 +173,12 @@ func intentionsOf(trustDomain string) *table[intentions.Key, intentions.Intentio
 		},
 		show:  intentions.Key.String,
 		scope: scopeOfIntention,
-		beforeWrite: func(tx *state.Tx, _ acl.Identity, k intentions.Key, i intentions.Intention) ([]string, error) {
-			if err := exists(tx, "destination", k.DestinationNamespace); err != nil {
+		beforeWrite: func(tx *state.Tx, who acl.Identity, k intentions.Key, i intentions.Intention) ([]string, error) {
+			if err := exists(tx, who, "destination", k.DestinationNamespace); err != nil {
 				return nil, err
 			}
 			if k.SourceTrustDomain == "" && k.Label() == "" && !hadReference(tx, state.Intentions.Path(k), state.TargetNamespace, k.SourceNamespace) {
-				if err := exists(tx, "source", k.SourceNamespace); err != nil {
+				if err := exists(tx, who, "source", k.SourceNamespace); err != nil {
 					return nil, err
 				}
 			}
@@ -240,7 +240,7 @@ func joinRules() Collection {
 			state.JoinRuleSponsors.Delete(tx, r.Name)
 			return nil, mayAllowLogins(who, r)
 		}
-		return UnknownNamespaceWarnings(tx, r.Patterns()), sponsorRule(tx, who, r)
+		return nil, sponsorRule(tx, who, r)
 	}
 	t.beforeRemove = func(tx *state.Tx, k string) error {
 		state.JoinRuleSponsors.Delete(tx, k)

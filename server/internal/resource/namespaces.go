@@ -3,9 +3,9 @@ package resource
 import (
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/apierr"
 	"github.com/meshd/meshd/server/state"
@@ -42,14 +42,14 @@ func namespaces(others []Collection) Collection {
 }
 
 // CheckNamespace rejects a nonexistent namespace, so that a mistyped one doesn't look empty. "" means all namespaces.
-func CheckNamespace(s *state.Snapshot, namespace string) error {
+func CheckNamespace(s *state.Snapshot, who acl.Identity, namespace string) error {
 	if namespace == "" || namespace == catalog.DefaultNamespace || namespace == "*" {
 		return nil
 	}
 	if _, ok := state.Namespaces.Get(s, namespace); ok {
 		return nil
 	}
-	e := apierr.NotFound(client.KindNamespace, namespace, namespaceNames(s))
+	e := apierr.NotFound(client.KindNamespace, namespace, readableNames(who, client.KindNamespace, namespaceNames(s)))
 	if e.Next == "" {
 		e.Next = "meshctl get namespaces"
 	}
@@ -61,37 +61,17 @@ func namespaceNames(r state.Reader) []string {
 }
 
 // exists makes a transaction depend on a namespace that a field names, which must exist.
-func exists(tx state.Reader, field, namespace string) error {
+func exists(tx state.Reader, who acl.Identity, field, namespace string) error {
 	if namespace == catalog.DefaultNamespace || namespace == "*" {
 		return nil
 	}
 	if _, ok := state.Namespaces.Get(tx, namespace); ok {
 		return nil
 	}
-	e := apierr.NotFound(client.KindNamespace, namespace, namespaceNames(tx))
+	e := apierr.NotFound(client.KindNamespace, namespace, readableNames(who, client.KindNamespace, namespaceNames(tx)))
 	e.Fields = []client.Field{{Field: field, Problem: "refers to a namespace that does not exist"}}
 	if e.Next == "" {
 		e.Next = fmt.Sprintf("create it by running meshctl apply -f FILE on a file that contains: namespace %q {}", namespace)
 	}
 	return e
-}
-
-// UnknownNamespaceWarnings warns about a node's service patterns that refer to nonexistent namespaces.
-func UnknownNamespaceWarnings(r state.Reader, patterns []string) []string {
-	var warnings []string
-	for _, p := range patterns {
-		ns, _, has := strings.Cut(p, "/")
-		if !has || ns == catalog.DefaultNamespace {
-			continue
-		}
-		if _, ok := state.Namespaces.Get(r, ns); ok {
-			continue
-		}
-		text := fmt.Sprintf("the node is allowed to run %s, but namespace %s does not exist", p, ns)
-		if near := catalog.Closest(ns, namespaceNames(r)); near != "" {
-			text += "; did you mean " + near + "?"
-		}
-		warnings = append(warnings, text)
-	}
-	return warnings
 }

@@ -9,7 +9,6 @@ import (
 	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/explain"
 	"github.com/meshd/meshd/server/internal/apierr"
 	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/state"
@@ -40,7 +39,7 @@ func serviceExports() Collection {
 		if tx.HasEgress(k, "") {
 			return nil, apierr.BadField("name", "%s belongs to an egress rule and can't be exported: to export a single fixed host, define it as an external service", k.Short())
 		}
-		return explain.ExportWarnings(tx, e), nil
+		return nil, nil
 	}
 	return t
 }

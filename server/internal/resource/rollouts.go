@@ -118,12 +118,14 @@ func (t *Transaction) applyRollout(c client.Change, service catalog.Name) error 
 	if had && !m.State.Over() && !m.To.Equal(spec.Value.To) {
 		t.warn(c, fmt.Sprintf("to: this abandons the rollout to %s, which was at %v%%", m.To, m.Percent))
 	}
+	state.Services.Get(t.tx, service) // a concurrent change to its ports must repeat the review
 	observed := t.observation(service)
 	if err := m.Apply(spec.Value, state.Specs(t.tx.Snapshot())(service), observed); err != nil {
 		return asConflict(err, client.KindRollout, service, "instances")
 	}
 	found := m.Review(state.Specs(t.tx.Peek())(service), observed.Instances)
 	if len(found.Errors) > 0 {
+		t.names.Suggest(spec.Value, found.Errors)
 		refusal := &client.Error{Code: client.CodeInvalid, Message: "invalid rollout; nothing was changed"}
 		for _, f := range found.Errors {
 			refusal.Fields = append(refusal.Fields, client.Field{Field: "rollout " + c.Name + ": " + f.Field, Problem: f.Problem})

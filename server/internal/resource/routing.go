@@ -125,6 +125,8 @@ func review[V trafficSpec](t *Transaction, refusal *client.Error, kind client.Ki
 		if len(found.Errors) > 0 {
 			refusal.Code, refusal.Message, refusal.Next = client.CodeInvalid, "invalid "+string(kind)+"; nothing was changed", ""
 		}
+		state.Services.Get(t.tx, name) // a concurrent change to its ports must repeat this review
+		t.names.Suggest(rec.Value, found.Errors)
 		found.Warnings = append(found.Warnings, explain.TrafficWarnings(t.tx, name, rec.Value.Others())...)
 	} else {
 		old = rec.Value.Review(shape.SpecsFor(t.tx.Snapshot(), t.tx.Snapshot(), name))

@@ -12,8 +12,8 @@ import (
 )
 
 // reviewService checks a write to a service. Its instances may differ from it, unless an older server would reject them.
-func reviewService(tx *state.Tx, _ acl.Identity, k catalog.Name, s catalog.Service) ([]string, error) {
-	if err := exists(tx, "namespace", k.Namespace); err != nil {
+func reviewService(tx *state.Tx, who acl.Identity, k catalog.Name, s catalog.Service) ([]string, error) {
+	if err := exists(tx, who, "namespace", k.Namespace); err != nil {
 		return nil, err
 	}
 	old, ok := state.Services.Get(tx, k)

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"hash/crc32"
+	"iter"
 	"slices"
 	"strings"
 
@@ -34,6 +35,8 @@ type Collection interface {
 	Get(*state.Snapshot, client.Ref) (*client.Item, error)
 	// stored returns the bytes of a spec, nil if there is none.
 	stored(state.Reader, client.Ref) []byte
+	// specs yields the name and decoded spec of each resource that the caller may read.
+	specs(*state.Snapshot, Caller) iter.Seq2[string, any]
 	// Measure returns the regular expressions of a spec that is not validated yet.
 	Measure(raw []byte) Expressions
 	// Decode reads and validates a spec.
@@ -43,7 +46,7 @@ type Collection interface {
 	// leftIn returns a conflict if a namespace still has a resource of the kind.
 	leftIn(tx *state.Tx, namespace string) error
 	// remove deletes the resource if it has the given revision, and returns warnings about what is lost with it.
-	remove(tx *state.Tx, ref client.Ref, revision uint64) (client.Change, []string, error)
+	remove(tx *state.Tx, c Caller, ref client.Ref, revision uint64) (client.Change, []string, error)
 }
 
 // A Resource is one decoded spec that is about to be written.
@@ -52,6 +55,8 @@ type Resource interface {
 	Ref() client.Ref
 	// path is its key in the store.
 	path() string
+	// decoded returns its spec.
+	decoded() any
 	// Scope returns its authorization scope.
 	Scope() acl.Request
 	// same returns the result of a no-op write if s already holds an identical spec.
@@ -335,7 +340,7 @@ func (t *table[K, V]) leftIn(tx *state.Tx, namespace string) error {
 	return nil
 }
 
-func (t *table[K, V]) remove(tx *state.Tx, ref client.Ref, revision uint64) (client.Change, []string, error) {
+func (t *table[K, V]) remove(tx *state.Tx, c Caller, ref client.Ref, revision uint64) (client.Change, []string, error) {
 	change := client.Change{Kind: t.name, Change: client.ChangeDeleted}
 	k, err := t.parseRef(ref)
 	if err != nil {
@@ -366,8 +371,8 @@ func (t *table[K, V]) remove(tx *state.Tx, ref client.Ref, revision uint64) (cli
 	}
 	if !ok {
 		var names []string
-		for other := range t.table.All(tx) {
-			names = append(names, t.show(other))
+		for other := range t.specs(tx.Snapshot(), c) {
+			names = append(names, other)
 		}
 		return change, nil, apierr.NotFound(t.name, change.Name, names)
 	}
@@ -461,7 +466,7 @@ func (s *spec[K, V]) write(tx *state.Tx, who acl.Identity, revision uint64) (cha
 		}
 	}
 	if s.table.namespace != nil {
-		if err := exists(tx, "namespace", s.table.namespace(s.key)); err != nil {
+		if err := exists(tx, who, "namespace", s.table.namespace(s.key)); err != nil {
 			return change, nil, err
 		}
 	}

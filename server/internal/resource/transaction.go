@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/apierr"
+	"github.com/meshd/meshd/server/internal/dangling"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -18,6 +19,8 @@ type Transaction struct {
 	registry *Registry
 	caller   Caller
 	tx       *state.Tx
+	// names checks references against the final state. It is nil until all resources are written.
+	names *dangling.Checker
 
 	result client.Result
 	// written holds the resource for each change in result, or nil if it was not written.
@@ -43,6 +46,8 @@ func (r *Registry) Transact(ctx context.Context, c Caller, note string, dry bool
 		if err := fn(t); err != nil {
 			return err
 		}
+		t.names = dangling.After(tx, t.result.Changes, r.cfg.TrustDomain, c.Who)
+		t.warnOfDangling()
 		if err := t.reviewReferences(); err != nil {
 			return err
 		}
@@ -133,7 +138,7 @@ func (t *Transaction) Put(r Resource, demand Precondition) error {
 
 // remove deletes a resource if it has the given revision.
 func (t *Transaction) remove(k Collection, ref client.Ref, revision uint64) error {
-	change, warnings, err := k.remove(t.tx, ref, revision)
+	change, warnings, err := k.remove(t.tx, t.caller, ref, revision)
 	if err == nil {
 		if t.removed == nil {
 			t.removed = map[int]acl.Request{}
