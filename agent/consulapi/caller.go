@@ -8,7 +8,6 @@ import (
 	"net/http"
 	"net/netip"
 	"net/url"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -17,6 +16,7 @@ import (
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/grant"
 	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/server/client"
 )
@@ -243,13 +243,7 @@ func (c *caller) confirmOrCached(ctx context.Context) error {
 // may reports whether a rule of the token allows a verb on a service or its instances.
 func (c *caller) may(verb string, kind client.Kind, service catalog.Name) bool {
 	r := c.rights.Load()
-	return r != nil && slices.ContainsFunc(r.Rules, func(rule catalog.PolicyRule) bool {
-		prefix, wide := strings.CutSuffix(rule.Name, "*")
-		return (rule.Name == service.Name || wide && strings.HasPrefix(service.Name, prefix)) &&
-			(rule.Namespace == "*" || rule.Namespace == service.Namespace) &&
-			(slices.Contains(rule.Kinds, "*") || slices.Contains(rule.Kinds, string(kind))) &&
-			(slices.Contains(rule.Verbs, verb) || slices.Contains(rule.Verbs, catalog.VerbWrite)) && rule.Validate() == nil
-	})
+	return r != nil && grant.Any(r.Rules, string(kind), func(g grant.Grant) bool { return g.Allows(verb, service.Namespace, service.Name) })
 }
 
 // mayWrite checks the equivalent of Consul's service:write. It requires write access to both the service

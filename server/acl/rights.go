@@ -2,9 +2,9 @@ package acl
 
 import (
 	"slices"
-	"strings"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/grant"
 )
 
 // anything is the pattern that covers every name.
@@ -89,93 +89,44 @@ func (r *Rights) SameBook(o *Rights) bool {
 	return r.book == o.book
 }
 
-// verbs is a set of Verbs.
-type verbs uint8
+// A ruleGrant is a grant and the index of its rule in the policy.
+type ruleGrant struct {
+	grant.Grant
 
-const (
-	verbRead verbs = 1 << iota
-	verbWrite
-	verbTap
-)
-
-// verbOf returns the set containing only v, or the empty set if v is unknown.
-func verbOf(v Verb) verbs {
-	switch v {
-	case Read:
-		return verbRead
-	case Write:
-		return verbWrite
-	case Tap:
-		return verbTap
-	default:
-		return 0
-	}
-}
-
-// allowing returns the rule verbs that allow v. Write implies read.
-func allowing(v verbs) verbs {
-	if v == verbRead {
-		return verbRead | verbWrite
-	}
-	return v
-}
-
-// grant is what one rule allows for one resource kind.
-type grant struct {
-	verbs           verbs
-	namespace, name string // patterns
-	rule            int    // index in the policy
+	rule int
 }
 
 // compiled is a policy with its grants indexed by kind. The key "*" applies to every kind.
 type compiled struct {
 	catalog.Policy
 
-	grants map[Resource][]grant
+	grants map[Resource][]ruleGrant
 }
 
 func compile(p catalog.Policy) *compiled {
-	c := &compiled{Policy: p, grants: make(map[Resource][]grant)}
+	c := &compiled{Policy: p, grants: make(map[Resource][]ruleGrant)}
 	for i, rule := range p.Rules {
 		if rule.Validate() != nil {
 			continue // an invalid or unrecognized rule allows nothing
 		}
 		for _, kind := range rule.Kinds {
-			g := grantOf(rule, kind)
-			g.rule = i
+			g := ruleGrant{Grant: grant.Of(rule, kind), rule: i}
 			c.grants[Resource(kind)] = append(c.grants[Resource(kind)], g)
 		}
 	}
 	return c
 }
 
-// grantOf returns what a rule allows for one of its kinds. Fields that don't apply to the kind match everything.
-func grantOf(rule catalog.PolicyRule, kind string) grant {
-	g := grant{namespace: rule.Namespace, name: rule.Name}
-	namespaced, named := catalog.ScopeOfKind(kind)
-	if !namespaced {
-		g.namespace = anything
-	}
-	if !named {
-		g.name = anything
-	}
-	for _, v := range rule.Verbs {
-		g.verbs |= verbOf(Verb(v))
-	}
-	return g
-}
-
 // find returns the first policy that allows a request, and its grant; nil if there
 // is none.
-func (r *Rights) find(what Request) (*compiled, *grant) {
-	verb := allowing(verbOf(what.Verb))
-	if r == nil || verb == 0 {
+func (r *Rights) find(what Request) (*compiled, *ruleGrant) {
+	if r == nil {
 		return nil, nil
 	}
 	for _, p := range r.parts {
 		for _, kind := range [...]Resource{what.Resource, anything} {
 			for i := range p.grants[kind] {
-				if g := &p.grants[kind][i]; g.allows(what, verb) {
+				if g := &p.grants[kind][i]; g.allows(what) {
 					return p, g
 				}
 			}
@@ -199,33 +150,15 @@ func (r *Rights) rules() []catalog.PolicyRule {
 	return all
 }
 
-func (g *grant) allows(r Request, verb verbs) bool {
-	if g.verbs&verb == 0 {
-		return false
-	}
-	if r.Some { // an intention's source may be in another namespace
-		return r.Namespace == "" || match(g.namespace, r.Namespace) || r.Resource == Intention && r.Verb == Read
-	}
-	if match(g.namespace, r.Namespace) && match(g.name, r.Name) {
-		return true
-	}
-	return r.Resource == Intention && r.Verb == Read && r.Source != "" && match(g.namespace, r.SourceNamespace) && match(g.name, r.Source)
-}
+func (g *ruleGrant) allows(r Request) bool {
+	verb := string(r.Verb)
+	readsIntention := r.Resource == Intention && r.Verb == Read // its source counts too, and may be in another namespace
 
-// match reports whether a rule's pattern covers a name or another pattern: "*" covers everything, "api-*" anything that starts with "api-",
-// and "" only "".
-func match(pattern, name string) bool {
-	prefix, starred := strings.CutSuffix(pattern, "*")
-	switch {
-	case pattern == anything:
-		return true
-	case pattern == "" || name == "":
-		return pattern == name
-	case starred:
-		return strings.HasPrefix(name, prefix)
-	default:
-		return pattern == name
+	if r.Some {
+		return g.HasVerb(verb) && (r.Namespace == "" || grant.Match(g.Namespace, r.Namespace) || readsIntention)
 	}
+
+	return g.Allows(verb, r.Namespace, r.Name) || readsIntention && r.Source != "" && g.Allows(verb, r.SourceNamespace, r.Source)
 }
 
 // covers reports whether, for each kind and verb in rule, one of r's rules covers everything that it names.
@@ -234,25 +167,12 @@ func (r *Rights) covers(rule catalog.PolicyRule) bool {
 		return false
 	}
 	for _, kind := range rule.Kinds {
-		want := grantOf(rule, kind)
-		for _, verb := range [...]verbs{verbRead, verbWrite, verbTap} {
-			if want.verbs&verb != 0 && !r.coversOne(Resource(kind), allowing(verb), want) {
+		want := grant.Of(rule, kind)
+		for _, verb := range want.Verbs {
+			if policy, _ := r.find(Request{Verb: Verb(verb), Resource: Resource(kind), Namespace: want.Namespace, Name: want.Name}); policy == nil {
 				return false
 			}
 		}
 	}
 	return true
-}
-
-func (r *Rights) coversOne(kind Resource, verb verbs, want grant) bool {
-	for _, p := range r.parts {
-		for _, k := range [...]Resource{kind, anything} {
-			if slices.ContainsFunc(p.grants[k], func(have grant) bool {
-				return have.verbs&verb != 0 && match(have.namespace, want.namespace) && match(have.name, want.name)
-			}) {
-				return true
-			}
-		}
-	}
-	return false
 }

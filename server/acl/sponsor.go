@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/grant"
 )
 
 // A Sponsor is the creator of a join token or join rule, with the permissions that it had at the time. A node record may be
@@ -37,7 +38,7 @@ func (s *Sponsor) Lacks(patterns []string) string {
 		what := WriteServices(p)
 		if s != nil && !slices.ContainsFunc(s.Services, func(had string) bool {
 			namespace, name, _ := strings.Cut(had, "/")
-			return match(namespace, what.Namespace) && match(name, what.Name)
+			return grant.Match(namespace, what.Namespace) && grant.Match(name, what.Name)
 		}) {
 			return p
 		}

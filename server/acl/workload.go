@@ -33,8 +33,8 @@ func (w *Workload) Rights(book *Book, owned []string) *Rights {
 
 	for _, grants := range policy.grants {
 		for i := range grants {
-			if !slices.Contains(owned, grants[i].namespace) {
-				grants[i].verbs = verbRead
+			if !slices.Contains(owned, grants[i].Namespace) {
+				grants[i].Verbs = []string{catalog.VerbRead}
 			}
 		}
 	}

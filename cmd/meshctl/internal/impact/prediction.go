@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/grant"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 )
@@ -86,12 +87,7 @@ func (p *prediction) may(verb string, kind client.Kind) bool {
 		kind = client.KindService
 	}
 
-	return slices.ContainsFunc(p.rules, func(rule catalog.PolicyRule) bool {
-		hasKind := slices.Contains(rule.Kinds, "*") || slices.Contains(rule.Kinds, string(kind))
-		hasVerb := slices.Contains(rule.Verbs, verb) || verb == catalog.VerbRead && slices.Contains(rule.Verbs, catalog.VerbWrite)
-
-		return hasKind && hasVerb
-	})
+	return grant.Any(p.rules, string(kind), func(g grant.Grant) bool { return g.HasVerb(verb) })
 }
 
 // load reads the kinds that are still missing. A kind is empty if the token can't read it, or the servers are too old for it.
