@@ -67,6 +67,9 @@ type CheckState struct {
 	// Output is the check's output at the status change, truncated to 4 KiB.
 	Output string    `json:"output,omitempty"`
 	Since  time.Time `json:"since"`
+	// Code optionally identifies why the check is failing. The implicit listening check reports "stopped" once the application has
+	// stopped listening, and "never" before it has started. Agents up to 0.4.0 send no code.
+	Code string `json:"code,omitempty"`
 }
 
 // An Endpoint is an instance together with its current status.

@@ -82,7 +82,7 @@ func (p *ports) describe(phase causes.ListenPhase) {
 	case phase == causes.Unlisted:
 		output = "accepting connections on " + addresses
 	case phase == causes.StoppedListening:
-		health, output = catalog.HealthCritical, "no longer listening on "+addresses // see causes.ReportsStoppedListening
+		health, output = catalog.HealthCritical, "no longer listening on "+addresses // agents up to 0.4.0 match this text
 	default:
 		health, output = catalog.HealthCritical, "not listening on "+addresses+" yet"
 	}

@@ -34,7 +34,12 @@ type State struct {
 
 // CheckState returns the state that is sent to the servers: the status and its reason.
 func (s State) CheckState() catalog.CheckState {
-	return catalog.CheckState{Name: s.Name, Health: s.Health, Output: s.Reason, Since: s.Since}
+	published := catalog.CheckState{Name: s.Name, Health: s.Health, Output: s.Reason, Since: s.Since}
+	if !s.Health.Usable() {
+		published.Code = string(s.Phase)
+	}
+
+	return published
 }
 
 // continues reports whether s can be the starting state of a check. A result for one role says nothing about another.

@@ -153,15 +153,18 @@ func SavedListenPhase(output, addresses string) ListenPhase {
 	}
 }
 
-// ReportsStoppedListening reports whether a published check is a ListenCheck in the phase StoppedListening. An instance's status has no
-// field for the phase, and an operator's check can have the same name.
-func ReportsStoppedListening(name, output string) bool {
-	if name != ListenCheck {
+// ReportsStoppedListening reports whether a published check is a ListenCheck in the phase StoppedListening. Agents up to 0.4.0 send no
+// code, and an operator's check can have the same name.
+func ReportsStoppedListening(check catalog.CheckState) bool {
+	switch {
+	case check.Name != ListenCheck:
 		return false
+	case check.Code != "":
+		return ListenPhase(check.Code) == StoppedListening
 	}
 
-	return strings.HasPrefix(output, "no longer listening on ") ||
-		strings.HasPrefix(output, "nobody listens at ") && strings.HasSuffix(output, " any more")
+	return strings.HasPrefix(check.Output, "no longer listening on ") ||
+		strings.HasPrefix(check.Output, "nobody listens at ") && strings.HasSuffix(check.Output, " any more")
 }
 
 // IsOldProxyTrailer reports whether a grpc-message trailer was written by a proxy that didn't mark its trailers.
