@@ -175,3 +175,10 @@ func resetMarkedSockets() bool {
 
 	return err == nil
 }
+
+// hasSwapMark reports whether a connection is an application's end of a mesh call, although it has the addresses of a direct one.
+func hasSwapMark(local, remote netip.AddrPort) bool {
+	socket, err := sockdiag.Lookup(local, remote)
+
+	return err == nil && socket.Mark == SwapMark
+}

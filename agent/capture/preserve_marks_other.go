@@ -2,6 +2,8 @@
 
 package capture
 
+import "net/netip"
+
 func inheritsMarks() bool { return false }
 
 func setInheritMarks(bool) error { return nil }
@@ -9,3 +11,5 @@ func setInheritMarks(bool) error { return nil }
 func markObstacle() string { return "its host does not run Linux" }
 
 func withoutMarkedSockets(remove func() error) error { return remove() }
+
+func hasSwapMark(_, _ netip.AddrPort) bool { return false }

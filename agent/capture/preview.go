@@ -111,6 +111,8 @@ func (r Rules) flows(holders map[string]procnet.Holder) ([]Flow, error) {
 			f.Effect, f.Cut = r.outbound(c, holders[c.Inode].PID, ends[c.Remote])
 		case ends[c.Remote] || slices.Contains(r.Via(), c.Remote.Addr()):
 			continue // the connection is already listed from the local client's side
+		case c.Local.Addr().IsLoopback() || hasSwapMark(c.Local, c.Remote):
+			continue // the proxy delivered it with the caller's address, so it is listed from the proxy's side
 		default:
 			if f.From, f.To = c.Remote.Addr(), c.Local; !within(r.ExcludedAddresses, f.From) {
 				f.Effect, f.Cut = r.protection(c.Local.Port(), Caller{})

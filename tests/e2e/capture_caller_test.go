@@ -3,8 +3,10 @@
 package e2e_test
 
 import (
+	"bufio"
 	"io"
 	"net"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/tests/testutil/check"
@@ -21,6 +23,7 @@ func (r *captureRig) callerAddress() {
 			}
 			host, _, _ := net.SplitHostPort(c.RemoteAddr().String())
 			_, _ = io.WriteString(c, "<"+host+">")
+			_, _ = io.Copy(io.Discard, c)
 			_ = c.Close()
 		}
 	}()
@@ -34,7 +37,14 @@ func (r *captureRig) callerAddress() {
 		}
 		defer func() { _ = c.Close() }()
 		_ = c.SetDeadline(time.Now().Add(check.Timeout))
-		seen, _ := io.ReadAll(c)
-		return string(seen)
+		seen, _ := bufio.NewReader(c).ReadString('>')
+
+		// The open session came through the mesh, so the plan must not list it as a direct connection.
+		plan := strings.Join(strings.Fields(r.ctl("capture", "plan")), " ")
+		if strings.Contains(plan, r.far.Address+" 127.0.0.1:6379") {
+			return plan
+		}
+
+		return seen
 	})
 }
