@@ -404,6 +404,9 @@ func (c *Client) send(ctx context.Context, method, path, contentType string, bod
 		return resp, nil
 	}
 	defer resp.Body.Close() //nolint:errcheck // the body is only read
+	if intercept.LacksDryRun(req, resp) {
+		return nil, intercept.ErrNoDryRun
+	}
 	data, err := io.ReadAll(io.LimitReader(resp.Body, maxResponse))
 	if err != nil {
 		return nil, c.transportError(method, err)

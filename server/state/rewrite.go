@@ -21,7 +21,7 @@ const maxRewrites = 8
 // (ErrContention after several attempts). fn may run several times.
 func (s *State) UpdateAtAnySize(ctx context.Context, fn func(*Tx) error) (catalog.Position, error) {
 	position, err := s.Update(ctx, fn)
-	if !errors.Is(err, store.ErrTooLarge) {
+	if !errors.Is(err, store.ErrTooLarge) || IsDryRun(ctx) {
 		return position, err
 	}
 	backoff := firstBackoff

@@ -173,6 +173,9 @@ func (s *State) Update(ctx context.Context, fn func(*Tx) error) (catalog.Positio
 	case <-ctx.Done():
 		return catalog.Position{}, fmt.Errorf("wait for the first snapshot: %w", ctx.Err())
 	}
+	if run, ok := ctx.Value(dryRunKey{}).(*dryRun); ok {
+		return run.update(ctx, s, fn)
+	}
 	backoff, queued, fresh := retry.Backoff{Min: firstBackoff, Max: maxBackoff, Jitter: retry.FullJitter}, false, false
 	for range maxAttempts {
 		tx := newTx(s.Snapshot())
