@@ -33,7 +33,7 @@ func (m *member) migrate(ctx context.Context, to string) (client.Migrated, error
 		return out, fmt.Errorf("prepare the migration: %w", err)
 	}
 	done, err := m.engine.Move(ctx, migrate.Plan{
-		To: to, Cluster: m.state.Snapshot().ClusterID(), Carry: state.Carry,
+		To: to, Cluster: m.state.Snapshot().ClusterID(), Carry: state.Carry, DryRun: state.IsDryRun(ctx),
 		Leave:   store.Pair{Key: state.Clusters.Path(state.Singleton{}), Value: gone},
 		Confirm: func(ctx context.Context, generation string) error { return m.confirm(ctx, to, generation) },
 		Save: func(ctx context.Context) (err error) {
@@ -47,7 +47,7 @@ func (m *member) migrate(ctx context.Context, to string) (client.Migrated, error
 	}
 	out.From, out.Before, out.Position = done.From, catalog.Position(done.Before), catalog.Position(done.After)
 	out.Keys, out.SourceHash, out.TargetHash, out.Held = done.Keys, done.Hash, done.Copy, catalog.Duration(done.Held.Round(time.Millisecond))
-	if out.From != to {
+	if out.From != to && !state.IsDryRun(ctx) {
 		m.log.InfoContext(ctx, "state migration complete", slog.String("from", out.From), slog.String("to", to), slog.Int("keys", out.Keys), slog.String("hash", done.Hash))
 	}
 	return out, nil
@@ -98,7 +98,7 @@ func (m *member) confirm(ctx context.Context, to, generation string) error {
 			return notReady(other.Name, to, err)
 		}
 	}
-	if roster, ok := m.servers().(*cluster.Roster); ok {
+	if roster, ok := m.servers().(*cluster.Roster); ok && !state.IsDryRun(ctx) {
 		return roster.ForgetAbsent(ctx)
 	}
 	return nil

@@ -65,6 +65,16 @@ func TestOperators(t *testing.T) {
 		next, third := (leader+1)%3, (leader+2)%3
 
 		name := func(i int) string { return fmt.Sprintf("server-%d", i+1) }
+
+		// A follower decides a dry run by itself, and changes nothing.
+		const raft = "http://x/v1/dry-run/operator/raft"
+		for _, request := range [][2]string{{http.MethodPost, "/transfer"}, {http.MethodDelete, "/servers/" + name(next)}} {
+			code := call(t, adminHTTP(servers[third]), request[0], raft+request[1], "", "", new(any))
+			if code != http.StatusOK || agreedLeader(t, servers) != leader || len(membersByName(t, servers[leader])) != 3 {
+				t.Fatalf("the dry run of %s returned %d, or changed the cluster", request, code)
+			}
+		}
+
 		transfer := func(through int, to string) (int, string) {
 			var done client.Transferred
 			code := call(t, adminHTTP(servers[through]), http.MethodPost, "http://x/v1/operator/raft/transfer", "", fmt.Sprintf(`{"to":%q}`, to), &done)

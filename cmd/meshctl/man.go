@@ -18,6 +18,9 @@ func manCommand(a *cli.App) *cobra.Command {
 		Use: "man DIR", Short: "Write a man page for each command to a directory", Args: cli.Exactly(1, "a directory"),
 		Example: "  meshctl man /usr/local/share/man/man1",
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if info, err := os.Stat(args[0]); err == nil && !info.IsDir() {
+				return cli.Fail(cli.ExitError, "%s is not a directory", args[0])
+			}
 			if a.DryRun {
 				return a.ShowDryRun(cli.Change{Kind: "directory", Name: args[0], Change: "updated", Detail: "a man page would be written for each command"})
 			}

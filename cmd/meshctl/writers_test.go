@@ -26,7 +26,9 @@ func TestWriters(t *testing.T) {
 	meshctl(t)
 	testscript.Run(t, testscript.Params{
 		Dir: "testdata/writers", RequireExplicitExec: true, RequireUniqueNames: true, Setup: startServer,
-		Cmds: map[string]func(*testscript.TestScript, bool, []string){"exits": exits, "dry": dryCommand, "latest": latestRevision, "overlay": overlay},
+		Cmds: map[string]func(*testscript.TestScript, bool, []string){
+			"exits": exits, "dry": dryCommand, "both": both, "capture": captureMatch, "latest": latestRevision, "overlay": overlay,
+		},
 	})
 }
 
@@ -75,7 +77,8 @@ func dumpResources(ts *testscript.TestScript) (lines []string) {
 }
 
 // overlay stands in for state that only a running agent creates: overlay SOCKET DIRECTORY. It responds to GET /v1/PATH
-// with DIRECTORY/PATH.json if that exists, and forwards all other requests to the real server.
+// with DIRECTORY/PATH.json if that exists, and records a write to the agent as a file. Like a server up to 0.4.0, it has no dry-run
+// routes. It forwards all other requests to the real server.
 func overlay(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 2 {
 		ts.Fatalf("usage: overlay SOCKET DIRECTORY")
@@ -86,6 +89,15 @@ func overlay(ts *testscript.TestScript, neg bool, args []string) {
 		return (&net.Dialer{}).DialContext(ctx, "unix", server)
 	}}
 	srv := &http.Server{ReadHeaderTimeout: time.Minute, Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if strings.HasPrefix(r.URL.Path, "/v1/dry-run/") {
+			http.NotFound(w, r)
+			return
+		}
+		if r.Method == http.MethodPost && strings.HasPrefix(r.URL.Path, "/v1/agent/") {
+			_ = os.WriteFile(filepath.Join(dir, filepath.Base(r.URL.Path)+".posted"), nil, 0o600) // a missing file fails the script
+			_, _ = fmt.Fprint(w, "{}")
+			return
+		}
 		data, err := os.ReadFile(filepath.Join(dir, strings.TrimPrefix(r.URL.Path, "/v1")+".json"))
 		if err != nil || r.Method != http.MethodGet {
 			forward.ServeHTTP(w, r)

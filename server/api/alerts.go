@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/server/explain"
 	"github.com/meshd/meshd/server/internal/incident"
 	"github.com/meshd/meshd/server/internal/resource"
+	"github.com/meshd/meshd/server/state"
 )
 
 // Alerts provides the active alerts of the mesh.
@@ -106,14 +107,16 @@ func (c *call) seesAlert(a client.Alert) bool {
 }
 
 func (a *API) testAlerts(c *call) (any, error) {
-	out := client.Deliveries{Deliveries: a.cfg.Alerts.Test(c.Context(), c.who.String())}
-	if len(out.Deliveries) == 0 {
+	if a.cfg.AlertReceivers == 0 {
 		return nil, &client.Error{
 			Code: client.CodeNotFound, Message: "server " + a.cfg.Info.Server + " has no alert receivers configured",
 			Next: "add webhooks or alertmanagers to the alerts block in server.hcl, and restart the server",
 		}
 	}
-	return out, nil
+	if state.IsDryRun(c.Context()) {
+		return client.Deliveries{Deliveries: []client.Delivery{}}, nil
+	}
+	return client.Deliveries{Deliveries: a.cfg.Alerts.Test(c.Context(), c.who.String())}, nil
 }
 
 // seesReference reports whether the caller may read the resource that an alert of explain.ReferenceAlerts is about.

@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/internal/intercept"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/attest"
@@ -77,6 +78,8 @@ type Config struct {
 	Keys         Keys
 	Cluster      Cluster
 	Alerts       Alerts
+	// AlertReceivers is the number of receivers that Alerts.Test sends to.
+	AlertReceivers int
 	// Migrate moves the state to one of client.Stores.
 	Migrate func(ctx context.Context, to string) (client.Migrated, error)
 	// Ask sends a query to the relevant hosts and passes their responses to emit. A non-streaming query yields one response.
@@ -210,6 +213,9 @@ func (a *API) Handler(local bool) http.Handler {
 	methods := map[string][]string{}
 	for _, r := range a.routes() {
 		mux.Handle(r.method+" "+r.pattern, a.serve(r, local))
+		if r.hasDryRun() {
+			mux.Handle(r.method+" "+intercept.DryRunPath(r.pattern), a.serveDryRun(r, local))
+		}
 		methods[r.pattern] = append(methods[r.pattern], r.method)
 	}
 	for pattern, allowed := range methods {
@@ -272,7 +278,7 @@ func (a *API) serve(r route, local bool) http.Handler {
 			writeError(w, c.id, e)
 			return
 		}
-		if r.verb == acl.Write {
+		if r.verb == acl.Write && !state.IsDryRun(req.Context()) {
 			a.cfg.Log.InfoContext(req.Context(), "changed", slog.String("request_id", c.id), slog.String("who", c.who.String()),
 				slog.String("method", req.Method), slog.String("path", req.URL.Path))
 		}

@@ -39,6 +39,9 @@ func (a *API) audit(c *call, r route, out any, err error, status int) {
 		Verb: string(what.Verb), Resource: string(what.Resource), Detail: cmp.Or(c.detail, rollbackDetail(c.Request)),
 		Method: r.method, Route: r.pattern, Outcome: client.AuditAllowed, Status: status, Revision: c.revision,
 	}
+	if state.IsDryRun(c.Context()) {
+		rec.Detail, rec.Revision = "dry run", 0
+	}
 	if err != nil {
 		rec.Outcome, rec.Code = client.AuditFailed, apierr.From(err).Code
 	}

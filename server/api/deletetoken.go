@@ -64,7 +64,7 @@ func (a *API) deleteToken(c *call) (any, error) {
 		c.detail = fmt.Sprintf("also revoked: %d API tokens, %d join tokens, %d peering tokens", len(d.revoked.Tokens), d.revoked.JoinTokens, d.revoked.PeeringTokens)
 	}
 
-	after := a.cfg.State.Snapshot()
+	after := a.cfg.State.Updated(c.Context())
 	out.Warnings = append(d.survivors(after), d.survivingJoinTokens(after)...)
 	return out, nil
 }

@@ -92,7 +92,7 @@ func (a *API) changeDrain(c *call, change func(*resource.Transaction, catalog.In
 // if there is no better one.
 func (a *API) leave(c *call) (any, error) {
 	node := c.PathValue("name")
-	out := client.Result{Changes: []client.Change{}}
+	out := client.Result{Changes: []client.Change{}, DryRun: state.IsDryRun(c.Context())}
 	for {
 		var offline []catalog.InstanceKey
 		removed, err := a.transact(c, "", false, func(t *resource.Transaction) error {
@@ -104,6 +104,9 @@ func (a *API) leave(c *call) (any, error) {
 					Code: client.CodeConflict, Message: fmt.Sprintf("node %s is still connected, so its agent would register its instances again", node),
 					Next: "stop the agent first, drain the node, or delete the node to keep it out of the mesh",
 				}
+			}
+			if len(out.Changes) == 0 {
+				t.WarnOfDrain(catalog.InstanceKey{Node: node})
 			}
 			offline = state.OfflineOn(t.Tx().Snapshot(), node)
 			for _, key := range offline[:min(len(offline), leaveChunk)] {
@@ -125,6 +128,7 @@ func (a *API) leave(c *call) (any, error) {
 			return nil, err
 		}
 		out.Position, out.Changes = removed.Position, append(out.Changes, removed.Changes...)
+		out.Warnings = append(out.Warnings, removed.Warnings...)
 		if len(removed.Changes) < leaveChunk && len(offline) <= leaveChunk {
 			return out, nil
 		}

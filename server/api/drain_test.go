@@ -30,7 +30,7 @@ func (w *world) instances(t *testing.T, names ...string) {
 			if err := state.Leases.Put(tx, node, catalog.Lease{Server: "s1"}); err != nil {
 				return err
 			}
-			if err := state.Instances.Put(tx, key, catalog.Instance{Service: "api", ID: id, Node: node}); err != nil {
+			if err := state.Instances.Put(tx, key, catalog.Instance{Service: "api", ID: id, Node: node, Ports: []catalog.InstancePort{{Name: "http", Port: 80}}}); err != nil {
 				return err
 			}
 			if err := state.InstanceStatuses.Put(tx, key, catalog.InstanceStatus{Health: catalog.HealthPassing}); err != nil {

@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/intercept"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 )
@@ -88,6 +89,9 @@ func (s *schemas) describe(r route, failure object) object {
 		responses[strconv.Itoa(statusOf(code))] = object{"description": string(code), "content": object{"application/json": object{"schema": failure}}}
 	}
 	out := object{"summary": r.summary, "operationId": operationID(r), "responses": responses, "description": "Requires " + permission(r) + "."}
+	if r.hasDryRun() {
+		out["x-dry-run-path"] = intercept.DryRunPath(r.pattern)
+	}
 	if len(parameters) > 0 {
 		out["parameters"] = parameters
 	}

@@ -59,12 +59,12 @@ func (a *API) status(c *call) (any, error) {
 }
 
 // releaseNodes ends the quarantine that began when too many nodes went silent at once, so that they can be declared lost.
-func (a *API) releaseNodes(*call) (any, error) {
+func (a *API) releaseNodes(c *call) (any, error) {
 	out := client.Released{Nodes: a.cfg.Fleet.Held()}
 	if out.Nodes == nil {
 		out.Nodes = []string{}
 	}
-	if len(out.Nodes) > 0 {
+	if len(out.Nodes) > 0 && !state.IsDryRun(c.Context()) {
 		a.cfg.Fleet.Release()
 	}
 	return out, nil

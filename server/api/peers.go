@@ -48,7 +48,7 @@ func (a *API) joinPeer(c *call) (any, error) {
 	if err := a.cfg.Peering.Join(c.Context(), c.PathValue("name"), req.Token); err != nil {
 		return nil, err
 	}
-	status := peering.Status(a.cfg.State.Snapshot(), c.PathValue("name"), a.cfg.Now())
+	status := peering.Status(a.cfg.State.Updated(c.Context()), c.PathValue("name"), a.cfg.Now())
 	c.detail = "peered with trust domain " + status.TrustDomain
 	return status, nil
 }

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"encoding/json"
 	"net/http"
 	"strings"
 	"unicode"
@@ -47,9 +48,9 @@ func (c *call) serviceIn(s *state.Snapshot) (catalog.Name, error) {
 }
 
 // changeService runs a transaction on the service named in the URL. No commit validates a rejection or a no-op, so the state must be fresh.
-func (a *API) changeService(c *call, note string, change func(*resource.Transaction, catalog.Name) error) (any, error) {
+func (a *API) changeService(c *call, note string, change func(*resource.Transaction, catalog.Name) error) (client.Result, error) {
 	if _, err := a.cfg.State.Fresh(c.Context()); err != nil {
-		return nil, err
+		return client.Result{}, err
 	}
 	return a.transact(c, note, false, func(t *resource.Transaction) error {
 		service, err := c.serviceIn(t.Tx().Snapshot())
@@ -69,8 +70,17 @@ func (a *API) steer(action client.RolloutAction) func(*call) (any, error) {
 		if len(req.Reason) > maxReason || strings.ContainsFunc(req.Reason, unicode.IsControl) {
 			return nil, apierr.BadField("reason", "must be a single line of at most %d bytes", maxReason)
 		}
-		return a.changeService(c, strings.TrimSuffix(string(action)+": "+req.Reason, ": "), func(t *resource.Transaction, service catalog.Name) error {
+
+		var steered catalog.Name
+		result, err := a.changeService(c, strings.TrimSuffix(string(action)+": "+req.Reason, ": "), func(t *resource.Transaction, service catalog.Name) error {
+			steered = service
 			return t.SteerRollout(service, action, req)
 		})
+		if err == nil && result.DryRun { // the caller can't read the outcome afterward
+			shift, _ := state.Shifts.Get(a.cfg.State.Updated(c.Context()), steered)
+			result.Changes[0].After, err = json.Marshal(shift.Value.Shift)
+		}
+
+		return result, err
 	}
 }

@@ -239,7 +239,7 @@ func (a *API) updateToken(c *call) (any, error) {
 		return nil, err
 	}
 	c.revision = pos.Revision
-	if shown, _, ok := a.show(a.cfg.State.Snapshot(), out.Accessor); ok {
+	if shown, _, ok := a.show(a.cfg.State.Updated(c.Context()), out.Accessor); ok {
 		out = shown
 	}
 	return out, nil
@@ -359,7 +359,7 @@ func (a *API) rotateToken(c *call) (any, error) {
 		return nil, err
 	}
 	c.revision = pos.Revision
-	if shown, _, ok := a.show(a.cfg.State.Snapshot(), out.Accessor); ok {
+	if shown, _, ok := a.show(a.cfg.State.Updated(c.Context()), out.Accessor); ok {
 		out = shown
 	}
 	return client.NewToken{Token: out, Secret: secret}, nil

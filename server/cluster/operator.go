@@ -124,7 +124,7 @@ func (c *Cluster) Transfer(ctx context.Context, name string) (string, error) {
 		}
 		to = server.ID
 	}
-	if err := c.change(ctx, memberChange{Transfer: to}); err != nil {
+	if err := c.change(ctx, memberChange{Transfer: to}); err != nil || state.IsDryRun(ctx) {
 		return "", err
 	}
 	waiting, stop := context.WithTimeout(ctx, newLeaderTimeout)
@@ -172,6 +172,10 @@ func (c *Cluster) confirmRemoval(ctx context.Context, id string) bool {
 
 // change has the leader apply a change. Its errors come from explain.
 func (c *Cluster) change(ctx context.Context, change memberChange) error {
+	if state.IsDryRun(ctx) { // never forwarded, because an older leader would make the change
+		_, err := c.checkChange(ctx, change)
+		return c.explain(err)
+	}
 	if c.Engine.Leading() {
 		return c.explain(c.apply(ctx, change))
 	}
@@ -205,29 +209,52 @@ func (c *Cluster) apply(ctx context.Context, change memberChange) error {
 	if change.Transfer == anyServer {
 		return c.Engine.Transfer(ctx, "")
 	}
-	name := change.Remove + change.Transfer
-	server, ok := c.named(name)
-	if !ok {
-		return fmt.Errorf("%w: %s", raftstore.ErrUnknownServer, name)
-	}
-	answers, err := c.answering(ctx)
-	if err != nil {
+
+	server, err := c.checkChange(ctx, change)
+
+	switch {
+	case err != nil:
 		return err
-	}
-	if change.Remove != "" {
-		if err := checkRemove(server, c.Engine.Servers(), answers); err != nil {
-			return err
-		}
+	case change.Remove != "":
 		return c.removeServer(ctx, server.ID, true)
-	}
-	switch name := raftstore.Name(server.ID); {
-	case !server.Voter:
-		return conflict("it is promoted automatically once it has caught up, unless it is configured as non_voter", "%s is not a voter and cannot become the leader", name)
-	case !answers(server):
-		return conflict("see meshctl members", "%s is not responding to the leader and cannot take over", name)
 	default:
 		return c.Engine.Transfer(ctx, server.ID)
 	}
+}
+
+// checkChange returns the server that a change names, and an error if the change isn't possible now.
+func (c *Cluster) checkChange(ctx context.Context, change memberChange) (raftstore.Server, error) {
+	name := change.Remove + change.Transfer
+
+	server, ok := c.named(name)
+	if !ok && change.Transfer != anyServer {
+		return server, fmt.Errorf("%w: %s", raftstore.ErrUnknownServer, name)
+	}
+
+	answers, err := c.answering(ctx)
+	if err != nil {
+		return server, err
+	}
+
+	leader, _ := c.Engine.Leader()
+	canTakeOver := func(s raftstore.Server) bool { return s.ID != leader && s.Voter && answers(s) }
+
+	switch name := raftstore.Name(server.ID); {
+	case leader == "":
+		err = store.ErrNoLeader
+	case change.Remove != "":
+		err = checkRemove(server, c.Engine.Servers(), answers)
+	case change.Transfer == anyServer:
+		if !slices.ContainsFunc(c.Engine.Servers(), canTakeOver) {
+			err = fmt.Errorf("transfer leadership: %w", raftstore.ErrAlone)
+		}
+	case !server.Voter:
+		err = conflict("it is promoted automatically once it has caught up, unless it is configured as non_voter", "%s is not a voter and cannot become the leader", name)
+	case !answers(server):
+		err = conflict("see meshctl members", "%s is not responding to the leader and cannot take over", name)
+	}
+
+	return server, err
 }
 
 // answering returns a function that reports whether a server is responding. It queries the servers directly, because heartbeats lag.
@@ -242,7 +269,8 @@ func (c *Cluster) answering(ctx context.Context) (func(raftstore.Server) bool, e
 			answered[a.Server.ID] = a.Err == nil
 		}
 	}
-	return func(s raftstore.Server) bool { return answered[s.ID] && alive(s) }, nil
+	follower := !c.Engine.Leading() // only the leader tracks heartbeats
+	return func(s raftstore.Server) bool { return answered[s.ID] && (follower || alive(s)) }, nil
 }
 
 // checkRemove rejects a removal that would leave the cluster without a quorum.

@@ -59,7 +59,7 @@ func (o Rotator) Rotate(ctx context.Context, req client.RotateKeyRequest) (clien
 		return client.ClusterKeys{}, err
 	}
 	failpoint.Point(failpoint.KeyActivateAfter)
-	return o.Status(ctx, o.State.Snapshot()), nil
+	return o.Status(ctx, o.State.Updated(ctx)), nil
 }
 
 // checkRotation returns why the servers can't rotate to a key.

@@ -151,7 +151,7 @@ func (m *Manager) Join(ctx context.Context, name, text string) error {
 		}
 		return state.Pairings.Put(tx, name, p)
 	})
-	if err != nil || p.Paired() {
+	if err != nil || p.Paired() || state.IsDryRun(ctx) {
 		return err
 	}
 	confirmed, err := m.introduce(ctx, name, p, token)

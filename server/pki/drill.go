@@ -44,6 +44,9 @@ func (p PKI) Drill(ctx context.Context, req client.CADrillRequest) (client.CADri
 		return client.CADrill{}, err
 	}
 	p.describeNext(&f, s, t, next)
+	if state.IsDryRun(ctx) {
+		return client.CADrill(f), nil
+	}
 	began := time.Now()
 	step, all, err := p.rehearse(ctx, next)
 	if err != nil {

@@ -67,7 +67,7 @@ func (p PKI) Revoke(ctx context.Context, by string, req client.RevokeRequest) (c
 	if err != nil {
 		return client.Revoked{}, err
 	}
-	s := p.State.Snapshot()
+	s := p.State.Updated(ctx)
 	out := client.Revoked{Position: at, Certificates: []client.Certificate{}, JoinTokens: tokens}
 	if req.Node != "" && len(r.Joined) == 0 {
 		out.Warnings = []string{"no host has joined as node " + req.Node + ", so only its join tokens were revoked; a host can still join with a join rule or a new token"}

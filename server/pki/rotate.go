@@ -2,6 +2,7 @@ package pki
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/x509"
 	"encoding/json"
@@ -164,6 +165,14 @@ func (p PKI) create(ctx context.Context, s *state.Snapshot, t rotation.Trust, re
 	case req.Provider == "" && configured == provider.Builtin && t.Signer.Provider != configured:
 		// Don't move away from the organization's CA just because a line was never added to server.hcl.
 		return made, refusal(client.CodeInvalid, "choose one with --provider", "the current provider is %s, but server.hcl on %s specifies %s", t.Signer.Provider, p.Server, configured)
+	case state.IsDryRun(ctx) && cmp.Or(req.Provider, configured) != provider.Files:
+		// Testing a remote CA would make it issue certificates, so a built-in one stands in.
+		config := p.Factory.Config
+		config.Provider = cmp.Or(req.Provider, configured)
+
+		if err = config.Validate(); err == nil {
+			made, err = p.Factory.Create(ctx, provider.Builtin, time.Now())
+		}
 	default:
 		made, err = p.Factory.Create(ctx, req.Provider, time.Now())
 	}
@@ -241,7 +250,7 @@ func (p PKI) update(ctx context.Context, next transition) error {
 func (p PKI) change(ctx context.Context, next transition) (client.CAStatus, error) {
 	err := p.update(ctx, next)
 	if err == nil {
-		return p.Status(p.State.Snapshot())
+		return p.Status(p.State.Updated(ctx))
 	}
 	for is, todo := range map[error]string{
 		rotation.ErrRunning:  "wait for it to finish; meshctl ca status shows what it is waiting for",

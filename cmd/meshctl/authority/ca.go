@@ -58,10 +58,10 @@ stays on the servers. Sign the request with your offline root, and pass the resu
 to "meshctl ca rotate --certificate". Until then, the command prints the same request.`,
 		Example: "  meshctl ca csr > intermediate.csr",
 		RunE: a.Query(func(ctx context.Context, api *client.Client, _ []string) error {
-			if a.DryRun {
-				return dryRun(ctx, a, api, cli.Change{Kind: "csr", Change: "created", Detail: "the servers would create a key for the intermediate CA, or reuse the pending key"})
-			}
 			request, err := api.CARequest(ctx)
+			if a.DryRun {
+				return finishDryRun(ctx, a, api, err, cli.Change{Kind: "csr", Change: "created", Detail: "the servers would create a key for the intermediate CA, or reuse the pending key"})
+			}
 			if err == nil {
 				_, err = io.WriteString(a.Out, request.CSR)
 			}

@@ -1,88 +1,37 @@
 package authority
 
 import (
-	"cmp"
 	"context"
-	"slices"
-	"strings"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/server/client"
 )
 
-// requireAdmin checks for full permissions, which every change to the CA requires.
-func requireAdmin(ctx context.Context, api *client.Client) error {
-	return cli.Require(ctx, api, client.CanRequest{Verb: catalog.VerbWrite, Kind: "*"})
+// finishDryRun is App.FinishDryRun for changes to the CA, which require full permissions.
+func finishDryRun(ctx context.Context, a *cli.App, api *client.Client, err error, changes ...cli.Change) error {
+	return a.FinishDryRun(ctx, api, err, cli.WriteTo("*", ""), changes...)
 }
 
-// dryRun prints a change that has no precondition other than the permission.
-func dryRun(ctx context.Context, a *cli.App, api *client.Client, change cli.Change) error {
-	if err := requireAdmin(ctx, api); err != nil {
-		return err
+// rotationChange describes the dry run of a rotation.
+func rotationChange(ctx context.Context, api *client.Client) cli.Change {
+	if now, err := api.CAStatus(ctx); err == nil && now.Rotation != nil && now.Rotation.Phase != done {
+		return cli.Change{Kind: "rotation", Change: client.ChangeUpdated, Detail: "a rotation is already in progress: " + phase(now.Rotation)}
 	}
-	return a.ShowDryRun(change)
+
+	return cli.Change{Kind: "rotation", Change: "started", Detail: "run meshctl ca drill to check that the rotation can complete"}
 }
 
-func checkProvider(name string) error {
-	// The names are spelled out because importing ca/provider would link every CA backend into meshctl.
-	known := []string{"builtin", "files", "step_ca", "vault"}
-	if name != "" && !slices.Contains(known, name) {
-		return cli.Usage("invalid --provider %q: must be one of %s", name, strings.Join(known, ", "))
-	}
-	return nil
-}
-
-// runningRotation checks the permission, and returns the rotation in progress or nil.
-func runningRotation(ctx context.Context, api *client.Client) (running *client.Rotation, err error) {
-	st, err := api.CAStatus(ctx)
-	if st.Rotation != nil && st.Rotation.Phase != done {
-		running = st.Rotation
-	}
-	return running, cmp.Or(requireAdmin(ctx, api), err)
-}
-
-func dryRunRotate(ctx context.Context, a *cli.App, api *client.Client, req client.CARotateRequest) error {
-	running, err := runningRotation(ctx, api)
-	if err := cmp.Or(checkProvider(req.Provider), err); err != nil {
-		return err
-	}
-	change := cli.Change{Kind: "rotation", Change: "started", Detail: "run meshctl ca drill to check that the rotation can complete"}
-	if running != nil {
-		change.Change, change.Detail = client.ChangeUpdated, "a rotation is already in progress: "+phase(running)
-	}
-	return a.ShowDryRun(change)
-}
-
-func dryRunAbort(ctx context.Context, a *cli.App, api *client.Client) error {
-	running, err := runningRotation(ctx, api)
-	if err != nil {
-		return err
-	}
-	if running == nil {
-		return cli.Fail(cli.ExitConflict, "no root rotation is in progress\n  → see meshctl ca status")
-	}
-	return a.ShowDryRun(cli.Change{Kind: "rotation", Change: "aborted", Detail: "its current phase is " + phase(running)})
-}
-
-func dryRunRevoke(ctx context.Context, a *cli.App, api *client.Client, req client.RevokeRequest) error {
-	found, err := api.Certificates(ctx, req.Node)
-	if err := cmp.Or(requireAdmin(ctx, api), err); err != nil {
-		return err
-	}
-	// The servers also accept a serial number as OpenSSL prints it.
-	serial := strings.TrimLeft(strings.NewReplacer("serial=", "", "0x", "", ":", "").Replace(strings.ToLower(strings.TrimSpace(req.Serial))), "0")
-	var changes []cli.Change
+// revocationChanges describes the dry run of a revocation.
+func revocationChanges(req client.RevokeRequest, revoked client.Revoked) (changes []cli.Change) {
 	if req.Node != "" {
 		changes = append(changes, cli.Change{Kind: "node", Name: req.Node, Change: "revoked", Detail: "its instances would be removed, and its unused join tokens revoked"})
 	}
-	for _, c := range found.Certificates {
-		if req.Node != "" || c.Serial == serial {
-			changes = append(changes, cli.Change{Kind: "leaf", Name: c.Serial, Change: "revoked", Detail: c.ID + " on node " + c.Node})
-		}
+	for _, c := range revoked.Certificates {
+		changes = append(changes, cli.Change{Kind: "leaf", Name: c.Serial, Change: "revoked", Detail: c.ID + " on node " + c.Node})
 	}
-	if len(changes) == 0 {
-		return cli.Fail(cli.ExitNotFound, "no unexpired certificate has the serial number %q\n  → see meshctl ca leaves", req.Serial)
+	if len(changes) == 0 { // an older server lists nothing
+		changes = append(changes, cli.Change{Kind: "leaf", Name: req.Serial, Change: "revoked"})
 	}
-	return a.ShowDryRun(changes...)
+
+	return changes
 }

@@ -52,14 +52,14 @@ func revokeCommand(a *cli.App) *cobra.Command {
 		c.Flags().StringVar(&req.Reason, "reason", "", "reason for the revocation, shown by meshctl ca status")
 		c.RunE = a.Query(func(ctx context.Context, api *client.Client, args []string) error {
 			*name = strings.TrimPrefix(args[0], c.Name()+"/")
-			if a.DryRun {
-				return dryRunRevoke(ctx, a, api, req)
-			}
 			revoked, err := api.Revoke(ctx, req)
+			a.Warn(revoked.Warnings)
+			if a.DryRun {
+				return finishDryRun(ctx, a, api, err, revocationChanges(req, revoked)...)
+			}
 			if err != nil {
 				return err
 			}
-			a.Warn(revoked.Warnings)
 			if revoked.JoinTokens > 0 {
 				a.Note("unused join tokens revoked: %d", revoked.JoinTokens)
 			}

@@ -76,10 +76,10 @@ back with "meshctl ca abort". A dry run does not contact the new provider.`,
 		if req.Provider = to.provider; c.Flags().Changed("hold") {
 			req.Hold = &hold
 		}
-		if a.DryRun {
-			return dryRunRotate(ctx, a, api, req)
-		}
 		st, err := api.RotateCA(ctx, req)
+		if a.DryRun {
+			return finishDryRun(ctx, a, api, err, rotationChange(ctx, api))
+		}
 		if err != nil {
 			return err
 		}
@@ -101,10 +101,10 @@ func abortCommand(a *cli.App) *cobra.Command {
 		Use: "abort", Short: "Abort a root rotation and roll back to the old root", Args: cli.NoArgs,
 		Example: "  meshctl ca abort --wait",
 		RunE: a.Query(func(ctx context.Context, api *client.Client, _ []string) error {
-			if a.DryRun {
-				return dryRunAbort(ctx, a, api)
-			}
 			st, err := api.AbortRotation(ctx)
+			if a.DryRun {
+				return finishDryRun(ctx, a, api, err, cli.Change{Kind: "rotation", Change: "aborted"})
+			}
 			if err != nil {
 				return err
 			}
@@ -129,14 +129,11 @@ real rotation would get stuck.`,
 			if err != nil {
 				return err
 			}
-			if a.DryRun {
-				if err := checkProvider(to.provider); err != nil {
-					return err
-				}
-				return dryRun(ctx, a, api, cli.Change{Kind: "rotation", Change: "rehearsed"})
-			}
 			defer a.Progress("Rehearsing the rotation")()
 			drill, err := api.DrillCA(ctx, client.CADrillRequest{Provider: to.provider, Certificate: certificate})
+			if a.DryRun && (err != nil || drill.Passed) {
+				return finishDryRun(ctx, a, api, err, cli.Change{Kind: "rotation", Change: "rehearsed"})
+			}
 			if err != nil {
 				return err
 			}

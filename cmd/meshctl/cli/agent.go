@@ -117,3 +117,8 @@ func (a *Agent) raw(ctx context.Context, method, path string, body []byte) ([]by
 	}
 	return nil, Fail(code, "the agent rejected the request: %s", terminal.Lines(refusal.Error))
 }
+
+// Get is Call for a GET request.
+func (a *Agent) Get(ctx context.Context, path string, into any) error {
+	return a.Call(ctx, http.MethodGet, path, into)
+}

@@ -3,8 +3,11 @@ package cli
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/http"
+	"os"
+	"path/filepath"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -45,17 +48,15 @@ func Reads(c *cobra.Command) *cobra.Command { return declare(c, EffectRead) }
 // Writes declares that c changes the mesh, a host or meshctl's own configuration, and returns c. It adds --dry-run, which sets
 // App.DryRun, so c must not define that flag itself.
 //
-// A dry run validates its input, reads what it needs, and fails where the real run clearly would. If the API has a dry run for the
-// request (apply, delete, undo, enforce), set the request's DryRun to App.DryRun. Otherwise, stop just before the write:
+// The servers decide a dry run with the code of the real write. If the request has a DryRun field (apply, delete, undo, enforce), set it
+// to App.DryRun. Send any other write as usual, because Intercept redirects it to its dry-run route:
 //
+//	result, err := api.Drain(ctx, ref, req)
 //	if a.DryRun {
-//		if err := cli.Require(ctx, api, client.CanRequest{Verb: "write", Kind: "node", Name: name}); err != nil {
-//			return err
-//		}
-//		return a.ShowDryRun(cli.Change{Kind: "node", Name: name, Change: "drained"})
+//		return a.FinishDryRun(ctx, api, err, cli.WriteTo("node", name), cli.Change{Kind: "node", Name: name, Change: "drained"})
 //	}
 //
-// As a safety net, any real write to a server or an agent fails during a dry run, before it is sent. Local files aren't covered.
+// A write to an agent fails during a dry run, before it is sent. Local files aren't covered.
 func (a *App) Writes(c *cobra.Command) *cobra.Command {
 	c.Flags().BoolVar(&a.DryRun, "dry-run", false, "show what would happen without changing anything")
 	return declare(c, EffectWrite)
@@ -74,7 +75,9 @@ type Change struct {
 }
 
 // ShowDryRun prints the result of a dry run in the format of -o. The text matches the API's own dry runs: "node vm-a: drained (dry run)".
-func (a *App) ShowDryRun(changes ...Change) error {
+func (a *App) ShowDryRun(changes ...Change) error { return a.showDryRun("", changes) }
+
+func (a *App) showDryRun(verdict string, changes []Change) error {
 	if err := a.CheckFormat(); err != nil {
 		return err
 	}
@@ -93,7 +96,8 @@ func (a *App) ShowDryRun(changes ...Change) error {
 	return a.ShowText(text.String(), t, struct {
 		Changes []Change `json:"changes"`
 		DryRun  bool     `json:"dry_run"`
-	}{append([]Change{}, changes...), true})
+		Verdict string   `json:"verdict,omitempty"`
+	}{append([]Change{}, changes...), true, verdict})
 }
 
 // Require returns an error with ExitPermission unless the caller's token has a permission. It takes the arguments of meshctl can-i.
@@ -105,9 +109,38 @@ func Require(ctx context.Context, api *client.Client, permission client.CanReque
 	return Fail(ExitPermission, "permission denied: %s", can.Text)
 }
 
-// RequireWrite is like Require, for the permission to change one resource.
-func RequireWrite(ctx context.Context, api *client.Client, kind acl.Resource, name string) error {
-	return Require(ctx, api, client.CanRequest{Verb: catalog.VerbWrite, Kind: string(kind), Name: name})
+// WriteTo returns the permission to change a resource that has no namespace.
+func WriteTo(kind acl.Resource, name string) client.CanRequest {
+	return client.CanRequest{Verb: catalog.VerbWrite, Kind: string(kind), Name: name}
+}
+
+// WriteIn returns the permission to change a resource in a namespace.
+func WriteIn(kind acl.Resource, name catalog.Name) client.CanRequest {
+	return client.CanRequest{Verb: catalog.VerbWrite, Kind: string(kind), Namespace: name.Namespace, Name: name.Name}
+}
+
+// Unchecked reports whether the error from a write means that the server is too old to perform its dry run.
+func Unchecked(err error) bool { return errors.Is(err, intercept.ErrNoDryRun) }
+
+// FinishDryRun returns the error from a write's dry run, or prints the changes. If the server is too old for the dry run, it checks only
+// the permission, unless that is zero, and says so.
+func (a *App) FinishDryRun(ctx context.Context, api *client.Client, err error, permission client.CanRequest, changes ...Change) error {
+	switch {
+	case err == nil:
+		return a.ShowDryRun(changes...)
+	case hasCode(err, client.CodeUnknown):
+		return Fail(ExitUnreachable, "the server did not complete the dry run; nothing was changed")
+	case !Unchecked(err):
+		return err
+	case permission.Verb != "":
+		if err := Require(ctx, api, permission); err != nil {
+			return err
+		}
+	}
+
+	a.Note("? the server is too old to check this dry run, so the real command may fail or have other effects")
+
+	return a.showDryRun("no-evidence", changes)
 }
 
 // UnlessDenied drops a permission error from a read that only the dry run needs.
@@ -122,7 +155,11 @@ func UnlessDenied(err error) error {
 func (a *App) Intercept(ctx context.Context) context.Context {
 	return intercept.With(ctx, func(req *http.Request) (func(), error) {
 		if a.DryRun && !readOnly(req) {
-			return nil, fmt.Errorf("blocked %s %s during a dry run; nothing was changed, but this is a bug in meshctl", req.Method, req.URL.Path)
+			if req.URL.Host == agentHost {
+				return nil, fmt.Errorf("blocked %s %s during a dry run; nothing was changed, but this is a bug in meshctl", req.Method, req.URL.Path)
+			}
+
+			req.URL.Path, req.URL.RawPath = intercept.DryRunPath(req.URL.Path), intercept.DryRunPath(req.URL.EscapedPath())
 		}
 		if req.URL.Host == agentHost {
 			return a.console.begin(&step{label: "Waiting for the agent"}), nil
@@ -150,4 +187,13 @@ func readOnly(req *http.Request) bool {
 	default:
 		return req.Method == http.MethodGet
 	}
+}
+
+// CheckDirectory fails with an exit code unless the directory that would contain a file exists.
+func CheckDirectory(file string, code int) error {
+	if info, err := os.Stat(filepath.Dir(file)); err != nil || !info.IsDir() {
+		return Fail(code, "cannot write %s: directory %s does not exist", file, filepath.Dir(file))
+	}
+
+	return nil
 }

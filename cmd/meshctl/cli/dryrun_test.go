@@ -23,7 +23,7 @@ func TestDryRunBlocksWrites(t *testing.T) {
 	check.NoError(t, err)
 	var received []string
 	server := &httptest.Server{Listener: listener, Config: &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		received = append(received, r.Method+" "+r.URL.Path)
+		received = append(received, r.Method+" "+r.URL.EscapedPath())
 		_, _ = io.WriteString(w, "{}")
 	})}}
 	server.Start()
@@ -35,19 +35,21 @@ func TestDryRunBlocksWrites(t *testing.T) {
 	check.NoError(t, failure(api.Can(ctx, client.CanRequest{})))
 	check.NoError(t, failure(api.Apply(ctx, client.ApplyRequest{DryRun: true})))
 	check.NoError(t, failure(agent.Status(ctx)))
-	for name, err := range map[string]error{
-		"apply":   failure(api.Apply(ctx, client.ApplyRequest{})),
-		"token":   failure(api.CreateToken(ctx, client.TokenRequest{})),
-		"remove":  failure(api.RemoveServer(ctx, "s1")),
-		"restore": failure(api.RestoreSnapshot(ctx, strings.NewReader(`{"dry_run":true}`))),
-		"agent":   failure(agent.Raw(ctx, http.MethodPost, "/v1/agent/leave")),
-	} {
-		if err == nil || !strings.Contains(err.Error(), "during a dry run") {
-			t.Errorf("%s: got %v, want it blocked", name, err)
-		}
+
+	// A write to a server goes to its dry-run route, and a write to an agent isn't sent.
+	check.NoError(t, failure(api.Apply(ctx, client.ApplyRequest{})))
+	check.NoError(t, failure(api.RemoveServer(ctx, "../../../../tokens/1")))
+	check.NoError(t, failure(api.RestoreSnapshot(ctx, strings.NewReader(`{"dry_run":true}`))))
+	if failure(agent.Raw(ctx, http.MethodPost, "/v1/agent/leave")) == nil {
+		t.Error("a write to the agent succeeded")
 	}
+
 	server.Close()
-	if diff := cmp.Diff([]string{"GET /v1/status", "POST /v1/can-i", "POST /v1/apply", "GET /v1/agent/status"}, received); diff != "" {
+	want := []string{
+		"GET /v1/status", "POST /v1/can-i", "POST /v1/apply", "GET /v1/agent/status",
+		"POST /v1/dry-run/apply", "DELETE /v1/dry-run/operator/raft/servers/..%2F..%2F..%2F..%2Ftokens%2F1", "PUT /v1/dry-run/snapshot",
+	}
+	if diff := cmp.Diff(want, received); diff != "" {
 		t.Error(diff)
 	}
 }

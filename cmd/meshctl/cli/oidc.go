@@ -213,7 +213,10 @@ func LogoutCommand(a *App) *cobra.Command {
 			}
 			api, err := client.New(client.Config{Address: one.Address, Roots: roots, Token: ca.NewSecret([]byte(one.Token))})
 			if err == nil && one.Token != "" {
-				err = logOut(cmd.Context(), a, api)
+				_, err = api.Logout(cmd.Context())
+			}
+			if Unchecked(err) {
+				return a.FinishDryRun(cmd.Context(), api, err, client.CanRequest{}, Change{Kind: "context", Name: a.ContextName, Change: "logged out"})
 			}
 			if err != nil && !hasCode(err, client.CodeUnauthorized) { // unauthorized means that the session already ended
 				return err
@@ -222,17 +225,4 @@ func LogoutCommand(a *App) *cobra.Command {
 			return changeContexts(a, a.ContextName, func(c *contexts) { c.Contexts[a.ContextName] = one }, "logged out", "logged out of context %s")
 		},
 	})
-}
-
-// logOut revokes the caller's login. A dry run only checks that the caller has one.
-func logOut(ctx context.Context, a *App, api *client.Client) error {
-	if !a.DryRun {
-		_, err := api.Logout(ctx)
-		return err
-	}
-	who, err := api.Whoami(ctx)
-	if err == nil && (who.Token == nil || who.Token.User == "") {
-		return Fail(ExitConflict, "context %s does not use an OIDC login\n  → remove it with meshctl context delete NAME, or revoke its token with meshctl token delete ACCESSOR", a.ContextName)
-	}
-	return err
 }

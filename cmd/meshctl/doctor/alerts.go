@@ -8,7 +8,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -87,14 +86,12 @@ func testAlerts(ctx context.Context, a *cli.App) error {
 	if err != nil {
 		return err
 	}
-	if a.DryRun {
-		if err := cli.Require(ctx, api, client.CanRequest{Verb: catalog.VerbWrite, Kind: "operator"}); err != nil {
-			return err
-		}
-		return a.ShowDryRun(cli.Change{Kind: "alert", Name: "test", Change: "sent", Detail: "Every receiver in server.hcl would receive a test alert."})
-	}
 	defer a.Progress("Sending test alerts")()
 	all, err := api.TestAlerts(ctx)
+	if a.DryRun {
+		would := cli.Change{Kind: "alert", Name: "test", Change: "sent", Detail: "Every receiver in server.hcl would receive a test alert."}
+		return a.FinishDryRun(ctx, api, err, cli.WriteTo("operator", ""), would)
+	}
 	if err != nil {
 		return err
 	}

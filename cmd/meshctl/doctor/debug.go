@@ -84,6 +84,9 @@ func debug(ctx context.Context, a *cli.App, out string, host cli.Agent) error {
 	if out == "" {
 		out = name + ".tar.gz"
 	}
+	if err := cli.CheckDirectory(out, cli.ExitError); err != nil {
+		return err
+	}
 	if a.DryRun {
 		detail := fmt.Sprintf("The bundle would contain %d files and skip %d.", b.count, len(b.skipped))
 		return a.ShowDryRun(cli.Change{Kind: "file", Name: out, Change: "written", Detail: detail})

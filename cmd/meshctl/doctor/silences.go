@@ -72,24 +72,17 @@ func changeAcknowledgment(ctx context.Context, a *cli.App, api *client.Client, i
 		return err
 	case alert.Incident == "":
 		return cli.Fail(cli.ExitConflict, "alert %s is not on record yet: the leader records alerts every 10 seconds, so try again shortly", alert.ID)
-	case a.DryRun && !alert.Writable:
-		return notWritable("alert " + alert.ID)
-	case a.DryRun && !alert.End.IsZero():
-		return cli.Fail(cli.ExitConflict, "alert %s is already resolved", alert.ID)
-	case a.DryRun:
-		return a.ShowDryRun(cli.Change{Kind: "alert", Name: alert.ID, Change: change})
 	}
 
 	changed, err := write(alert.Incident)
+	if a.DryRun {
+		return a.FinishDryRun(ctx, api, err, client.CanRequest{}, cli.Change{Kind: "alert", Name: alert.ID, Change: change})
+	}
 	if err != nil {
 		return err
 	}
 
 	return a.ShowText(terminal.Sprintf("alert %s: %s\n", alert.ID, change), incidentTable(a, changed), changed)
-}
-
-func notWritable(target string) error {
-	return cli.Fail(cli.ExitPermission, "permission denied: %s requires write permission on everything that it is about", target)
 }
 
 // findAlert returns the latest occurrence of an alert, given its ID or an incident ID. Its Incident is empty if it is not on record yet.
@@ -102,7 +95,7 @@ func findAlert(ctx context.Context, api *client.Client, id string) (client.Incid
 	}
 
 	if i := slices.IndexFunc(active.Alerts, func(a client.Alert) bool { return a.ID == id }); i >= 0 {
-		return withPermission(ctx, incidents, active.Alerts[i])
+		return client.IncidentAlert{Alert: active.Alerts[i]}, nil
 	}
 
 	if !strings.Contains(id, "/") {
@@ -127,21 +120,6 @@ func findAlert(ctx context.Context, api *client.Client, id string) (client.Incid
 	}
 
 	return client.IncidentAlert{}, cli.Fail(cli.ExitNotFound, "no alert or incident that you can read has the ID %q", id)
-}
-
-// withPermission looks up whether the caller may acknowledge and silence an active alert. Unless its incident lists it, that is assumed.
-func withPermission(ctx context.Context, incidents client.IncidentClient, active client.Alert) (client.IncidentAlert, error) {
-	alert := client.IncidentAlert{Alert: active, Writable: true}
-	if active.Incident == "" {
-		return alert, nil
-	}
-
-	found, err := incidents.Get(ctx, active.Incident)
-	if listed := alertIn(found, active.ID); listed.ID == active.ID {
-		alert.Writable = listed.Writable
-	}
-
-	return alert, err
 }
 
 // alertIn returns the symptom with an alert ID or incident ID, or else the cause.
@@ -197,20 +175,18 @@ func silence(ctx context.Context, a *cli.App, api *client.Client, req client.Sil
 		alert, err := findAlert(ctx, api, req.Alert)
 
 		switch {
-		case err == nil && a.DryRun && !alert.Writable:
-			return notWritable("alert " + alert.ID)
 		case err == nil:
 			req.Alert = alert.ID
-		case a.DryRun || cli.ExitCode(err) != cli.ExitNotFound: // otherwise, the server searches all of its records
+		case cli.ExitCode(err) != cli.ExitNotFound: // otherwise, the server searches all of its records
 			return err
 		}
 	}
 
-	if a.DryRun {
-		return previewSilence(ctx, a, api, req)
-	}
-
 	created, err := client.NewIncidentClient(api).Silence(ctx, req)
+	if a.DryRun {
+		permission, would := silenceChange(req)
+		return a.FinishDryRun(ctx, api, err, permission, would)
+	}
 	if err != nil {
 		return err
 	}
@@ -220,30 +196,16 @@ func silence(ctx context.Context, a *cli.App, api *client.Client, req client.Sil
 	return a.ShowText(text, silenceTable(a, created), created)
 }
 
-func previewSilence(ctx context.Context, a *cli.App, api *client.Client, req client.SilenceRequest) error {
-	change := cli.Change{Kind: "alert", Name: req.Alert, Change: "silenced"}
-	permission := client.CanRequest{Verb: catalog.VerbWrite, Kind: "node", Name: req.Node}
-
-	switch {
-	case req.Alert != "":
-		return a.ShowDryRun(change)
-	case req.Node != "":
-		change.Kind, change.Name = "node", req.Node
-	default:
-		name, err := a.Name(req.Service)
-		if err != nil {
-			return err
-		}
-
-		change.Kind, change.Name = "service", name.String()
-		permission.Kind, permission.Namespace, permission.Name = "service", name.Namespace, name.Name
+// silenceChange describes the dry run of a valid request. Only the servers know the permission for an alert.
+func silenceChange(req client.SilenceRequest) (client.CanRequest, cli.Change) {
+	if service, err := catalog.ParseName(req.Service); err == nil {
+		return cli.WriteIn("service", service), cli.Change{Kind: "service", Name: service.String(), Change: "silenced"}
+	}
+	if req.Node != "" {
+		return cli.WriteTo("node", req.Node), cli.Change{Kind: "node", Name: req.Node, Change: "silenced"}
 	}
 
-	if err := cli.Require(ctx, api, permission); err != nil {
-		return err
-	}
-
-	return a.ShowDryRun(change)
+	return client.CanRequest{}, cli.Change{Kind: "alert", Name: req.Alert, Change: "silenced"}
 }
 
 func silencesCommand(a *cli.App) *cobra.Command {
@@ -268,11 +230,11 @@ func unsilenceCommand(a *cli.App) *cobra.Command {
 		Long:    `Delete a silence. Alerts that it suppressed are sent if they are still active.`,
 		Example: `  meshctl alerts unsilence 9f2c41d07ab3e568`,
 		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
-			if a.DryRun {
-				return previewUnsilence(ctx, a, client.NewIncidentClient(api), args[0])
-			}
 
 			deleted, err := client.NewIncidentClient(api).Unsilence(ctx, args[0])
+			if a.DryRun {
+				return a.FinishDryRun(ctx, api, err, client.CanRequest{}, cli.Change{Kind: "silence", Name: args[0], Change: "deleted"})
+			}
 			if err != nil {
 				return err
 			}
@@ -280,24 +242,6 @@ func unsilenceCommand(a *cli.App) *cobra.Command {
 			return a.ShowText(terminal.Sprintf("silence %s: deleted\n", deleted.ID), silenceTable(a, deleted), deleted)
 		}),
 	})
-}
-
-func previewUnsilence(ctx context.Context, a *cli.App, api client.IncidentClient, id string) error {
-	list, err := api.Silences(ctx)
-	if err != nil {
-		return err
-	}
-
-	i := slices.IndexFunc(list.Silences, func(s client.Silence) bool { return s.ID == id })
-
-	switch {
-	case i < 0:
-		return cli.Fail(cli.ExitNotFound, "no silence that you can read has the ID %q", id)
-	case !list.Silences[i].Writable:
-		return notWritable("silence " + id)
-	default:
-		return a.ShowDryRun(cli.Change{Kind: "silence", Name: id, Change: "deleted"})
-	}
 }
 
 func silenceTable(a *cli.App, silences ...client.Silence) cli.Table {

@@ -65,10 +65,11 @@ for the backoff after a failure. Each order counts against the issuer's rate lim
 			if err != nil {
 				return err
 			}
-			if a.DryRun {
-				return previewRenewal(ctx, a, api, gateway, args[1])
-			}
 			result, err := api.RenewGatewayCertificate(ctx, gateway, args[1])
+			if a.DryRun {
+				would := cli.Change{Kind: "certificate", Name: gateway.Short() + "/" + args[1], Change: "ordered"}
+				return a.FinishDryRun(ctx, api, err, cli.WriteIn("gateway", gateway), would)
+			}
 			if err != nil {
 				return err
 			}
@@ -82,30 +83,6 @@ for the backoff after a failure. Each order counts against the issuer's rate lim
 	}
 	cli.DurationVar(c, &wait, "wait", "wait up to this long for all hosts to serve the new certificate; exit with code 3 on timeout")
 	return a.Writes(c)
-}
-
-// previewRenewal implements the dry run of renew, which the API doesn't support.
-func previewRenewal(ctx context.Context, a *cli.App, api *client.Client, gateway catalog.Name, name string) error {
-	permission := client.CanRequest{Verb: catalog.VerbWrite, Kind: string(client.KindGateway), Namespace: gateway.Namespace, Name: gateway.Name}
-	if err := cli.Require(ctx, api, permission); err != nil {
-		return err
-	}
-	all, err := api.GatewayCertificates(ctx)
-	if err != nil {
-		return err
-	}
-	at := slices.IndexFunc(all.Certificates, func(c client.GatewayCertificate) bool { return c.Gateway == gateway.String() && c.Name == name })
-	if at < 0 {
-		return cli.Fail(cli.ExitNotFound, "certificate %q not found on gateway %s\n  → meshctl ingress certificates", name, gateway.Short())
-	}
-	c := all.Certificates[at]
-	if c.Issuer == "" {
-		return cli.Usage("cannot renew certificate %s, because it is loaded from files: replace them on each of the gateway's hosts", name)
-	}
-	return a.ShowDryRun(cli.Change{
-		Kind: "certificate", Name: gateway.Short() + "/" + name, Change: "ordered",
-		Detail: fmt.Sprintf("Issuer %s would receive an order for %s.", c.Issuer, strings.Join(c.Hosts, ", ")),
-	})
 }
 
 const pollInterval = 250 * time.Millisecond

@@ -45,10 +45,10 @@ drill, compared with the minute before it and with the previous drill.`,
 		Use: "stop SERVICE", Short: "Stop a fault drill early", Args: cli.Exactly(1, "a service"),
 		Example: `  meshctl drill stop api`,
 		RunE: onService(a, func(ctx context.Context, api *client.Client, service catalog.Name) error {
-			if a.DryRun {
-				return previewDrill(ctx, a, api, service, nil)
-			}
 			result, err := api.StopDrill(ctx, service)
+			if a.DryRun {
+				return finishDryRun(ctx, a, api, refIn(client.KindService, service), result, err, cli.Change{Kind: "drill", Change: "stopped"})
+			}
 			if err != nil {
 				return err
 			}
@@ -90,10 +90,11 @@ is an HTTP or gRPC status and defaults to 503.`,
 		for i, source := range drill.From {
 			drill.From[i] = a.Qualify(strings.TrimSpace(source))
 		}
-		if a.DryRun {
-			return previewDrill(ctx, a, api, service, &drill)
-		}
 		result, err := api.StartDrill(ctx, service, drill)
+		if a.DryRun {
+			detail := fmt.Sprintf("Requests from %s would be subjected to the fault %q.", cmp.Or(strings.Join(drill.From, ", "), "all callers"), drill.Fault)
+			return finishDryRun(ctx, a, api, refIn(client.KindService, service), result, err, cli.Change{Kind: "drill", Change: "started", Detail: detail})
+		}
 		if err != nil {
 			return err
 		}

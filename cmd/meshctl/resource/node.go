@@ -12,6 +12,7 @@ import (
 
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/cmd/internal/departure"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
 	"github.com/meshd/meshd/server/client"
@@ -173,20 +174,8 @@ off. To take a host out permanently, use "meshctl nodes remove".`,
 		Example: `  meshctl nodes leave vm-017
   sudo meshctl nodes leave`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if len(args) == 0 && a.DryRun {
-				return previewLocalLeave(cmd.Context(), a, host)
-			}
 			if len(args) == 0 {
-				before, _ := host.Status(cmd.Context()) // the next call fails in the same way
-				var left localapi.Left
-				if err := host.Call(cmd.Context(), http.MethodPost, "/v1/agent/leave", &left); err != nil {
-					return err
-				}
-				if before.Capture != nil {
-					a.Note("warning: leaving turns capture off: protected ports are open and egress rules no longer apply; if the host rejoins, run meshctl capture on")
-				}
-				_, err := fmt.Fprintf(a.Out, "node %s has left and its agent is stopping; instances deregistered: %d\n", left.Node, left.Instances)
-				return err
+				return leaveLocally(cmd.Context(), a, host)
 			}
 			if err := cli.Exactly(1, "a node")(cmd, args); err != nil {
 				return err
@@ -195,10 +184,11 @@ off. To take a host out permanently, use "meshctl nodes remove".`,
 			if err != nil {
 				return err
 			}
-			if a.DryRun {
-				return previewLeave(cmd.Context(), a, api, args[0])
-			}
 			result, err := api.Leave(cmd.Context(), args[0])
+			if a.DryRun && err != nil {
+				ref := client.Ref{Kind: client.KindNode, Parts: args}
+				return finishDryRun(cmd.Context(), a, api, ref, result, err, cli.Change{Kind: string(ref.Kind), Change: "left"})
+			}
 			if err != nil {
 				return err
 			}
@@ -210,6 +200,37 @@ off. To take a host out permanently, use "meshctl nodes remove".`,
 	}
 	host.Flag(c)
 	return a.Writes(c)
+}
+
+// leaveLocally makes the agent on this host leave the mesh.
+func leaveLocally(ctx context.Context, a *cli.App, host cli.Agent) error {
+	before, err := host.Status(ctx)
+	if err != nil {
+		return err
+	}
+
+	a.Warn(departure.Warnings(ctx, departure.Leave, host.Get))
+
+	var would []cli.Change
+	for _, instance := range before.Instances {
+		would = append(would, cli.Change{Kind: string(client.KindInstance), Name: instance.Service + "/" + instance.ID, Change: client.ChangeDeleted})
+	}
+	if before.Capture != nil {
+		would = append(would, cli.Change{Kind: "capture", Name: before.Node, Change: "turned off"})
+		a.Note("warning: leaving turns capture off: protected ports are open and egress rules no longer apply; if the host rejoins, run meshctl capture on")
+	}
+	if a.DryRun {
+		return a.ShowDryRun(append(would, cli.Change{Kind: "agent", Name: before.Node, Change: "stopped"})...)
+	}
+
+	var left localapi.Left
+	if err := host.Call(ctx, http.MethodPost, "/v1/agent/leave", &left); err != nil {
+		return err
+	}
+
+	_, err = fmt.Fprintf(a.Out, "node %s has left and its agent is stopping; instances deregistered: %d\n", left.Node, left.Instances)
+
+	return err
 }
 
 func releaseCommand(a *cli.App) *cobra.Command {
@@ -230,10 +251,10 @@ are down, run this command to mark them as unreachable.`,
 			if err != nil {
 				return err
 			}
-			if a.DryRun {
-				return previewRelease(cmd.Context(), a, api)
-			}
 			released, err := api.ReleaseNodes(cmd.Context())
+			if a.DryRun {
+				return previewRelease(cmd.Context(), a, api, released.Nodes, err)
+			}
 			if err != nil {
 				return err
 			}

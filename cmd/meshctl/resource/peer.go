@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/internal/terminal"
+	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -37,10 +38,10 @@ Run this command in the mesh whose servers are reachable from the other mesh, th
 run "meshctl peers join" in the other mesh.`,
 		Example: `  meshctl peers token site-b --advertise mesh.a.example.com:7400 > site-b.token`,
 		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
-			if a.DryRun {
-				return previewPeerToken(ctx, a, api, args[0], req)
-			}
 			token, err := api.PeerToken(ctx, args[0], req)
+			if a.DryRun {
+				return a.FinishDryRun(ctx, api, err, cli.WriteTo(acl.Peer, args[0]), peerTokenChange(ctx, api, args[0]))
+			}
 			if err != nil {
 				return err
 			}
@@ -76,11 +77,15 @@ A dry run checks the token's format, but does not contact the other mesh.`,
 			if err != nil {
 				return cli.Usage("cannot read --token-file: %v", cmp.Or(errors.Unwrap(err), err))
 			}
-			if a.DryRun {
-				return previewPeerJoin(ctx, a, api, args[0], token)
-			}
 			defer a.Progress("Connecting to peer %s", args[0])()
 			status, err := api.JoinPeer(ctx, args[0], client.PeerJoinRequest{Token: token})
+			if a.DryRun {
+				would := cli.Change{Kind: string(client.KindPeer), Name: args[0], Change: "paired", Detail: "The other mesh was not contacted."}
+				if status.TrustDomain != "" {
+					would.Change, would.Detail = client.ChangeUnchanged, "The peer is already paired with "+status.TrustDomain+"."
+				}
+				return a.FinishDryRun(ctx, api, err, cli.WriteTo(acl.Peer, args[0]), would)
+			}
 			if err != nil {
 				return err
 			}

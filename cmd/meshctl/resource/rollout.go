@@ -220,6 +220,9 @@ func (f *rolloutFlags) start(ctx context.Context, a *cli.App, api *client.Client
 	if a.DryRun {
 		if again {
 			a.Note("the rollout was rolled back, so this command would restart it")
+			for i := range result.Changes {
+				result.Changes[i].Change = client.ChangeUpdated
+			}
 		}
 		return showResult(a, result)
 	}
@@ -238,7 +241,7 @@ func steerCommand(a *cli.App, action client.RolloutAction, c *cobra.Command) *co
 	c.Args = cli.Exactly(1, "a service")
 	c.RunE = onService(a, func(ctx context.Context, api *client.Client, service catalog.Name) error {
 		if a.DryRun {
-			return previewSteer(ctx, a, api, service, action, req.Full)
+			return previewSteer(ctx, a, api, service, action, req)
 		}
 		if action == client.RolloutPromote && !req.Full {
 			r, err := getRollout(ctx, api, service)
@@ -252,6 +255,7 @@ func steerCommand(a *cli.App, action client.RolloutAction, c *cobra.Command) *co
 		if err != nil {
 			return err
 		}
+		a.Warn(result.Warnings)
 		r, err := getRollout(ctx, api, service)
 		if err != nil {
 			return err

@@ -14,6 +14,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/agent/localapi"
+	"github.com/meshd/meshd/cmd/internal/departure"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/client"
@@ -263,6 +264,13 @@ func (u *undo) leaveMesh(ctx context.Context) (step, error) {
 	}
 	u.notef("The servers keep the node's record. To free its name, run this on a server: %s", remove)
 	if h.connected() { // leaving also turns off traffic capture
+		get := func(ctx context.Context, path string, into any) error {
+			return m.callAgent(ctx, h.config, http.MethodGet, path, into)
+		}
+		for _, warning := range departure.Warnings(ctx, departure.Leave, get) {
+			u.warnings = append(u.warnings, "Warning: "+warning)
+		}
+
 		return step{text: "leave the mesh " + h.identity.TrustDomain, do: func(ctx context.Context) error {
 			return u.unlessForced(m.callAgent(ctx, h.config, http.MethodPost, "/v1/agent/leave", new(localapi.Left)), remove)
 		}}, nil

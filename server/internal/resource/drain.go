@@ -13,24 +13,16 @@ import (
 // WarnOfDrain warns about services and roles that would have no healthy instance without the node or instance that key names.
 func (t *Transaction) WarnOfDrain(key catalog.InstanceKey) {
 	s := t.tx.Snapshot()
-	t.result.Warnings = slices.Concat(t.result.Warnings, lastInstanceWarnings(s, key), lastHolderWarnings(s, key))
-}
 
-// lastInstanceWarnings warns about services that would have no healthy instance without the node or instance that key names.
-func lastInstanceWarnings(s *state.Snapshot, key catalog.InstanceKey) []string {
-	if key.ID != "" {
-		if servedWithout(s, key.Service, func(other catalog.InstanceKey) bool { return other == key }) {
-			return nil
-		}
-		return []string{fmt.Sprintf("service %s has no other healthy instance", key.Service.Short())}
-	}
-	var warnings []string
 	for _, service := range ServicesOn(s, key.Node) {
-		if !servedWithout(s, service, func(other catalog.InstanceKey) bool { return other.Node == key.Node }) {
-			warnings = append(warnings, fmt.Sprintf("service %s has no healthy instance on another node", service.Short()))
+		var instances []availability.Instance
+		for other, rec := range s.InstancesOf(service) {
+			instances = append(instances, availability.Instance{Instance: rec.Value, State: availability.StateOf(explain.InstanceStatus(s, other))})
 		}
+
+		policy, _ := state.ServicePolicies.Get(s, service)
+		t.result.Warnings = append(t.result.Warnings, availability.DrainWarnings(service, policy.Value.Roles, instances, key)...)
 	}
-	return warnings
 }
 
 // ServicesOn returns the services with an instance on a node, sorted and without duplicates.
@@ -76,37 +68,5 @@ func withdrawn(tx *state.Tx, node string, may func(catalog.Name) bool) []string 
 		}
 		warnings = append(warnings, text)
 	}
-	return warnings
-}
-
-// lastHolderWarnings warns about roles that would have no healthy holder without the node or instance that target names.
-func lastHolderWarnings(s *state.Snapshot, target catalog.InstanceKey) (warnings []string) {
-	drained := func(key catalog.InstanceKey) bool { return key == target || target.ID == "" && key.Node == target.Node }
-	roleOf := func(key catalog.InstanceKey) string {
-		instance, _ := state.Instances.Get(s, key)
-		return instance.Value.Meta[catalog.MetaRole]
-	}
-
-	for _, service := range ServicesOn(s, target.Node) {
-		affected := map[string]bool{}
-
-		for key := range s.InstancesOf(service) {
-			if drained(key) {
-				affected[roleOf(key)] = true
-			}
-		}
-
-		policy, _ := state.ServicePolicies.Get(s, service)
-		for _, role := range policy.Value.Roles {
-			excluded := func(key catalog.InstanceKey) bool { return drained(key) || roleOf(key) != role.Name }
-
-			if affected[role.Name] && !servedWithout(s, service, excluded) {
-				warnings = append(warnings, fmt.Sprintf(
-					"service %s has no other healthy instance with the role %s: a drain doesn't move the role, so new calls for it will fail",
-					service.Short(), role.Name))
-			}
-		}
-	}
-
 	return warnings
 }

@@ -42,7 +42,7 @@ func (r *Registry) Transact(ctx context.Context, c Caller, note string, dry bool
 	var t *Transaction
 	pos, err := r.cfg.State.UpdateAtAnySize(ctx, func(tx *state.Tx) error {
 		tx.Sign(author, now, note)
-		t = &Transaction{registry: r, caller: c, tx: tx, result: client.Result{DryRun: dry, Changes: []client.Change{}, Position: tx.Snapshot().Position()}}
+		t = &Transaction{registry: r, caller: c, tx: tx, result: client.Result{DryRun: dry || state.IsDryRun(ctx), Changes: []client.Change{}, Position: tx.Snapshot().Position()}}
 		if err := fn(t); err != nil {
 			return err
 		}
@@ -72,7 +72,7 @@ func (r *Registry) Transact(ctx context.Context, c Caller, note string, dry bool
 		}
 		return errDryRun
 	})
-	if errors.Is(err, errDryRun) {
+	if errors.Is(err, errDryRun) || err == nil && t.result.DryRun {
 		return t.result, nil
 	}
 	if err != nil {

@@ -30,6 +30,8 @@ var (
 
 // Plan describes a migration. All fields are required.
 type Plan struct {
+	// DryRun stops the move before its first write.
+	DryRun bool
 	// To names the target.
 	To string
 	// Cluster is the identity of the cluster.
@@ -86,6 +88,9 @@ func (s *Switch) Move(ctx context.Context, plan Plan) (Result, error) {
 		Plan: plan, source: r.Engine, target: target.Engine, result: Result{From: r.Name},
 		marker: marker{ID: store.NewGeneration(), Cluster: plan.Cluster, From: r.Name, To: plan.To, at: store.Position{Generation: r.generation}},
 	}
+	if plan.DryRun {
+		return m.result, m.copy(ctx)
+	}
 	if err := m.copy(ctx); err != nil {
 		return Result{}, m.undo(ctx, err, false)
 	}
@@ -111,7 +116,7 @@ func (m *move) copy(ctx context.Context) error {
 	if blank := found.revision == 0 && len(pairs) == 0; !blank && (found.live() || found.Cluster != m.Cluster) {
 		return fmt.Errorf("%s: %w", m.To, ErrOccupied)
 	}
-	if err := m.Confirm(ctx, found.at.Generation); err != nil {
+	if err := m.Confirm(ctx, found.at.Generation); err != nil || m.DryRun {
 		return err
 	}
 	if err := m.mark(ctx, copying); err != nil {

@@ -23,6 +23,7 @@ import (
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/cmd/internal/departure"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/internal/terminal"
 )
@@ -173,6 +174,8 @@ func (c *capturer) change(cmd *cobra.Command, path string, body []byte) error {
 }
 
 func (c *capturer) off(cmd *cobra.Command) error {
+	c.app.Warn(departure.Warnings(cmd.Context(), departure.CaptureOff, c.host.Get))
+
 	switch err := c.change(cmd, "/off", nil); {
 	case err == nil && !c.app.DryRun:
 		// An agent without CAP_NET_ADMIN can't see leftover rules. But if the socket is another agent's, the rules here may be in use.

@@ -115,7 +115,10 @@ func rotateKey(ctx context.Context, a *cli.App, api *client.Client, req client.R
 		return err
 	}
 	if a.DryRun {
-		return dryRunRotateKey(ctx, a, api, req, before)
+		status, err := api.RotateClusterKey(ctx, req)
+		warnOfSkipped(a, status)
+		return finishDryRun(ctx, a, api, err, before.Active == req.Key,
+			cli.Change{Kind: "key", Name: req.Key, Change: "activated"}, cli.Change{Kind: "key", Name: before.Active, Change: "retired"})
 	}
 	done := a.Progress("Waiting for the servers to activate key %s", req.Key)
 	status, err := awaitRotation(ctx, api, req)
@@ -130,12 +133,16 @@ func rotateKey(ctx context.Context, a *cli.App, api *client.Client, req client.R
 			"back up the new key, and keep the old one for older snapshots and audit records\n"+
 			"if the old key leaked, also rotate the root certificate now: meshctl ca rotate --emergency", req.Key)
 	}
+	warnOfSkipped(a, status)
+	return showKeys(a, status)
+}
+
+func warnOfSkipped(a *cli.App, status client.ClusterKeys) {
 	for _, s := range status.Servers {
 		if !s.Responded {
 			a.Warn([]string{fmt.Sprintf("server %s didn't confirm the rotation (%s): it can rejoin once its cluster_key_file has the new key", s.Name, s.Problem)})
 		}
 	}
-	return showKeys(a, status)
 }
 
 // nextKey returns the key of the rotation in progress, or else the only new key.

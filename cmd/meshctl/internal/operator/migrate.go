@@ -30,11 +30,12 @@ is interrupted, run it again.`,
 			if err != nil {
 				return err
 			}
-			if a.DryRun {
-				return dryRunMigrate(cmd.Context(), a, api, to)
-			}
 			defer a.Progress("Moving the state to %s", to)()
 			done, err := api.Migrate(cmd.Context(), to)
+			if a.DryRun {
+				would := cli.Change{Kind: "store", Name: done.From, Change: "migrated", Detail: "the state would move to " + to}
+				return finishDryRun(cmd.Context(), a, api, err, done.From == to, would)
+			}
 			if err != nil {
 				return err
 			}

@@ -2,6 +2,7 @@
 package operator
 
 import (
+	"cmp"
 	"context"
 	"strconv"
 	"strings"
@@ -102,10 +103,13 @@ possible. A leader that shuts down transfers leadership automatically.`,
 			if err != nil {
 				return err
 			}
-			if a.DryRun {
-				return dryRunTransfer(cmd.Context(), a, api, strings.Join(args, ""))
-			}
 			done, err := api.Transfer(cmd.Context(), strings.Join(args, ""))
+			if a.DryRun {
+				failure := raftError(cmd.Context(), a, api, err)
+				unchanged := done.Leader != "" || err != nil && failure == nil // it already leads, or the servers don't use Raft
+				would := cli.Change{Kind: "leadership", Change: "transferred", Detail: "to " + cmp.Or(strings.Join(args, ""), "the most up-to-date server")}
+				return finishDryRun(cmd.Context(), a, api, failure, unchanged, would)
+			}
 			switch {
 			case err != nil:
 				return raftError(cmd.Context(), a, api, err)
@@ -134,10 +138,12 @@ when they recover.`,
 			if err != nil {
 				return err
 			}
-			if a.DryRun {
-				return dryRunRemoveServer(cmd.Context(), a, api, args[0])
-			}
 			gone, err := api.RemoveServer(cmd.Context(), args[0])
+			if a.DryRun {
+				failure := raftError(cmd.Context(), a, api, err)
+				would := cli.Change{Kind: "member", Name: cmp.Or(gone.Name, args[0]), Change: "removed", Detail: "it could not rejoin with its existing data"}
+				return finishDryRun(cmd.Context(), a, api, failure, err != nil && failure == nil, would)
+			}
 			if err != nil {
 				return raftError(cmd.Context(), a, api, err)
 			}

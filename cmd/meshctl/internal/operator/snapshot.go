@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"path/filepath"
 	"strconv"
 	"strings"
 
@@ -54,16 +53,8 @@ Store the key separately from your snapshots.`,
 	}
 }
 
-// checkDirectory returns an error unless the directory that would contain a file exists.
-func checkDirectory(path string) error {
-	if info, err := os.Stat(filepath.Dir(path)); err != nil || !info.IsDir() {
-		return cli.Usage("cannot write %s: directory %s does not exist", path, filepath.Dir(path))
-	}
-	return nil
-}
-
 func saveSnapshot(ctx context.Context, a *cli.App, api *client.Client, path string) error {
-	if err := checkDirectory(path); err != nil {
+	if err := cli.CheckDirectory(path, cli.ExitUsage); err != nil {
 		return err
 	}
 	file, err := system.NewPendingFile(path, 0o600)

@@ -1,6 +1,7 @@
 package token
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -12,6 +13,7 @@ import (
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/internal/terminal"
+	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -45,10 +47,11 @@ or has been unreachable for that long. A host that is still running rejoins by i
 			if err != nil {
 				return err
 			}
-			if a.DryRun {
-				return dryRunJoinToken(cmd.Context(), a, api, req)
-			}
 			token, err := api.JoinToken(cmd.Context(), req)
+			if a.DryRun {
+				a.Warn(token.Warnings)
+				return a.FinishDryRun(cmd.Context(), api, err, cli.WriteTo(acl.JoinTokens, req.Names()), joinTokenChange(req))
+			}
 			if err != nil {
 				return err
 			}
@@ -205,9 +208,6 @@ stay in the mesh.`,
 					return err
 				}
 			}
-			if a.DryRun {
-				return dryRunRevokeJoinTokens(ctx, a, api, accessors)
-			}
 			return revokeJoinTokens(ctx, a, api, accessors)
 		}),
 	}
@@ -242,10 +242,18 @@ func unusedJoinTokens(ctx context.Context, a *cli.App, api *client.Client, node 
 func revokeJoinTokens(ctx context.Context, a *cli.App, api *client.Client, accessors []string) error {
 	var text strings.Builder
 	var revoked []client.JoinTokenInfo
-	var failed error
+	var would []cli.Change
+	var failed, unchecked error
 	for _, accessor := range accessors {
-		t, err := api.RevokeJoinToken(ctx, strings.TrimPrefix(accessor, "join-token/"))
+		accessor = strings.TrimPrefix(accessor, "join-token/")
+		t, err := api.RevokeJoinToken(ctx, accessor)
+		if cli.Unchecked(err) {
+			unchecked = err
+			t, err = findJoinToken(ctx, api, accessor)
+		}
 		switch {
+		case err == nil && a.DryRun:
+			would = append(would, cli.Change{Kind: "join-token", Name: t.Accessor, Change: "revoked", Detail: "for node " + joinTokenNames(t)})
 		case err == nil:
 			revoked = append(revoked, t)
 			terminal.Fprintf(&text, "join token %s for node %s: revoked\n", t.Accessor, joinTokenNames(t))
@@ -257,6 +265,9 @@ func revokeJoinTokens(ctx context.Context, a *cli.App, api *client.Client, acces
 		default:
 			a.Warn([]string{err.Error()})
 		}
+	}
+	if len(would) > 0 {
+		return cmp.Or(a.FinishDryRun(ctx, api, unchecked, client.CanRequest{}, would...), failed)
 	}
 	if len(revoked) > 0 {
 		if err := a.ShowText(text.String(), joinTokenTable(a, revoked), revoked); err != nil {

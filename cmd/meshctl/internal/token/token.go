@@ -85,8 +85,8 @@ permissions or a later expiry than the token that creates it.`,
 			if req.TTL < 0 || req.TTL == 0 && cmd.Flags().Changed("ttl") {
 				return cli.Usage("invalid --ttl %s: must be a positive duration such as 24h; omit the flag for a token that does not expire", req.TTL.Std())
 			}
-			return newToken(a, secretFile, &req.Secret,
-				func(api *client.Client) error { return dryRunCreateToken(cmd.Context(), a, api, req) },
+			would := cli.Change{Kind: "token", Name: req.Description, Change: client.ChangeCreated, Detail: grantsText(req.Policies, req.Roles, req.TTL)}
+			return newToken(cmd.Context(), a, "", secretFile, &req.Secret, would,
 				func(api *client.Client) (client.NewToken, error) { return api.CreateToken(cmd.Context(), req) })
 		},
 	}
@@ -136,10 +136,11 @@ and any fields that you don't specify are unchanged.`,
 			if !given("description") {
 				to.Description = was.Description
 			}
-			if a.DryRun {
-				return dryRunUpdateToken(cmd.Context(), a, api, was, to)
-			}
 			is, err := api.UpdateToken(cmd.Context(), args[0], to, force)
+			if a.DryRun {
+				would := cli.Change{Kind: "token", Name: args[0], Change: client.ChangeUpdated, Detail: grantsText(to.Policies, to.Roles, to.TTL)}
+				return a.FinishDryRun(cmd.Context(), api, err, cli.WriteTo(acl.Tokens, args[0]), would)
+			}
 			if err != nil {
 				return err
 			}
@@ -165,10 +166,11 @@ thing on standard output. The old secret stops working immediately, or after the
 --grace period.`,
 		Example: "  meshctl token rotate 1f0c6a41d5b92e83 --grace 1h > ci.token",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return newToken(a, secretFile, &req.Secret,
-				func(api *client.Client) error {
-					return dryRunRotateToken(cmd.Context(), a, api, args[0], req.Grace.Std())
-				},
+			would := cli.Change{Kind: "token", Name: args[0], Change: "rotated", Detail: "the old secret would stop working immediately"}
+			if req.Grace > 0 {
+				would.Detail = "the old secret would remain valid for " + req.Grace.Std().String()
+			}
+			return newToken(cmd.Context(), a, args[0], secretFile, &req.Secret, would,
 				func(api *client.Client) (client.NewToken, error) { return api.RotateToken(cmd.Context(), args[0], req) })
 		},
 	}
@@ -177,8 +179,11 @@ thing on standard output. The old secret stops working immediately, or after the
 	return c
 }
 
-// newToken prints the token that call returns, or runs dryRun instead. It first reads secretFile, if any, into the request's secret.
-func newToken(a *cli.App, secretFile string, secret *string, dryRun func(*client.Client) error, call func(*client.Client) (client.NewToken, error)) error {
+// newToken prints the token that call returns or, in a dry run, the change. It first reads secretFile, if any, into the request's secret.
+// accessor is empty if the token doesn't exist yet.
+func newToken(
+	ctx context.Context, a *cli.App, accessor, secretFile string, secret *string, would cli.Change, call func(*client.Client) (client.NewToken, error),
+) error {
 	api, err := a.QueryClient()
 	if err != nil {
 		return err
@@ -186,13 +191,10 @@ func newToken(a *cli.App, secretFile string, secret *string, dryRun func(*client
 	if *secret, err = ownSecret(a, secretFile); err != nil {
 		return err
 	}
-	if a.DryRun {
-		if err := acl.CheckSecret(*secret); err != nil && *secret != "" {
-			return cli.Usage("--secret-file: %v", err)
-		}
-		return dryRun(api)
-	}
 	made, err := call(api)
+	if a.DryRun {
+		return a.FinishDryRun(ctx, api, err, cli.WriteTo(acl.Tokens, accessor), would)
+	}
 	if err != nil {
 		return err
 	}
@@ -268,14 +270,14 @@ also works after the token was deleted. Deleting the last token with full permis
 requires --force, and leaves a server's admin socket as the only administrative access.`,
 		Example: "  meshctl token delete 1f0c6a41d5b92e83\n  meshctl token delete 1f0c6a41d5b92e83 --cascade --dry-run",
 		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
-			if a.DryRun {
-				return dryRunDeleteToken(ctx, a, api, args[0], options)
-			}
 			gone, err := api.DeleteTokenWith(ctx, args[0], options)
+			a.Warn(gone.Warnings)
+			if a.DryRun {
+				return a.FinishDryRun(ctx, api, err, cli.WriteTo(acl.Tokens, args[0]), deletionChanges(args[0], gone)...)
+			}
 			if err != nil {
 				return err
 			}
-			a.Warn(gone.Warnings)
 			return a.ShowText(deletionText(gone), tokenTable(a, gone.Token), gone)
 		}),
 	}
