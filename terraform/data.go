@@ -86,9 +86,11 @@ func statuses() map[client.Kind]reflect.Type {
 		client.KindNode: reflect.TypeFor[client.NodeStatus](), client.KindService: reflect.TypeFor[client.ServiceStatus](),
 		client.KindInstance: reflect.TypeFor[client.InstanceStatus](), client.KindSet: reflect.TypeFor[client.SetStatus](),
 		client.KindRollout: reflect.TypeFor[struct {
-			State   string  `json:"state"`
-			Reason  string  `json:"reason"`
-			Percent float64 `json:"percent"`
+			State      string  `json:"state"`
+			Reason     string  `json:"reason"`
+			Percent    float64 `json:"percent"`
+			Verdict    string  `json:"verdict"`
+			GuardLimit string  `json:"guard_limit"`
 		}](),
 	}
 }

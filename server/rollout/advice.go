@@ -96,6 +96,9 @@ func (m *Machine) Review(specs traffic.Specs, instances []Instance) traffic.Find
 	for _, i := range specs.Unpinned() {
 		odd.Add("except", "rule %d of the route (%s) will also shift to %s; to exclude the rule, name it and list the name here", i+1, &specs.Route.Rules[i], m.To)
 	}
+	if limit := GuardLimit(specs.Service); limit != "" {
+		odd.Add("guards", "%s", limit)
+	}
 	if m.State == traffic.Returned {
 		odd.Add("to", "%s", m.StaysReturned())
 	}

@@ -182,6 +182,9 @@ func drillEvent(service catalog.Name, d traffic.DrillReport) client.TimelineEven
 			requests, failed = requests+c.Requests, failed+c.Errors
 		}
 		e.Time, e.Summary = d.End, fmt.Sprintf("drill %d of %s ended: callers saw %d of %d requests fail", d.Number, service.Short(), failed, requests)
+		if requests == 0 {
+			e.Summary = fmt.Sprintf("drill %d of %s ended with no evidence: no requests were recorded", d.Number, service.Short())
+		}
 	}
 	return e
 }

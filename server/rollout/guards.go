@@ -8,6 +8,7 @@ import (
 
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -28,7 +29,11 @@ const (
 )
 
 // A Window holds the request statistics of the old and new versions over the same period.
-type Window struct{ Old, New state.Tally }
+type Window struct {
+	Old, New state.Tally
+	// OldWaiting and NewWaiting are the requests that still had no response at the end of the period.
+	OldWaiting, NewWaiting flow.Waiting
+}
 
 func (m *Machine) least() uint64 { return uint64(max(m.Spec.MinRequests, 1)) }
 
@@ -65,6 +70,10 @@ func (m *Machine) judge(windows []Window) {
 		}
 		failed := slices.ContainsFunc(verdicts, func(v traffic.Verdict) bool { return v.Result == traffic.Fail })
 		if failed || i == passing {
+			for n := range verdicts {
+				verdicts[n] = w.withWaiting(verdicts[n])
+			}
+
 			m.Guards, m.OldFigures, m.NewFigures = verdicts, figures(w.Old), figures(w.New)
 		}
 		if failed {
@@ -87,7 +96,7 @@ func (m *Machine) checkBuiltin(w Window) (v traffic.Verdict, failed bool) {
 }
 
 func (w Window) verdict(text string, enough bool) traffic.Verdict {
-	v := traffic.Verdict{Guard: text, Result: traffic.Unclear}
+	v := traffic.Verdict{Guard: text, Result: traffic.Unclear, Verdict: client.VerdictNoEvidence}
 	g, err := traffic.ParseGuard(text)
 	if err != nil {
 		v.Text = "this server cannot parse the guard"
@@ -99,19 +108,26 @@ func (w Window) verdict(text string, enough bool) traffic.Verdict {
 	}
 	switch v.Text = t.text; {
 	case w.New.Calls == 0:
-		v.Text = "no requests yet"
+		v.Text = "no call to the new version has completed"
 	case t.new.of == 0:
 		v.Text = "latency is not measured for TCP connections: remove this guard"
 	case g.Factor > 0 && g.Quantile > 0 && t.old.of == 0:
 		v.Text += "; no baseline to compare with"
 	case t.new.rate() >= t.allowed && t.new.against(t.allowed) > certainty && t.worse && (enough || t.new.bad >= earlyFailAttempts):
 		v.Result = traffic.Fail
+		v.Verdict = client.VerdictBad
 	case !enough:
 		v.Text += "; too few requests to evaluate"
 	case t.within:
 		v.Result = traffic.Pass
+		if requestsSucceeded(w.New) {
+			v.Verdict = client.VerdictGood
+		} else {
+			v.Text += "; no evidence that requests succeed"
+		}
 	case t.old.rate() >= t.allowed:
 		v.Text += "; the old version also violates this guard"
+		v.Verdict = client.VerdictBad
 	default:
 		v.Text += "; the result is inconclusive"
 	}
@@ -139,8 +155,22 @@ func (w Window) errors(g traffic.Guard) trial {
 	t.allowed = g.Factor*t.old.rate() + g.Offset
 	t.within = t.new.rate() < t.allowed
 	t.worse = t.new.exceeds(t.old) && (t.old.rate() < t.allowed || t.new.rate() > worseFactor*t.old.rate())
-	t.text = fmt.Sprintf("new version %.3g%% of %d calls, old version %.3g%% of %d calls", 100*t.new.rate(), w.New.Calls, 100*t.old.rate(), w.Old.Calls) + t.text
+	t.text = fmt.Sprintf("new version %s, old version %s", describeFailures(t.new, w.New), describeFailures(t.old, w.Old)) + t.text
 	return t
+}
+
+// describeFailures gives no rate for connections, because it would be mistaken for the error rate of the requests inside them.
+func describeFailures(failures sample, t state.Tally) string {
+	switch {
+	case t.Calls == 0:
+		return "had no calls"
+	case t.Connections == t.Calls:
+		return fmt.Sprintf("failed %.0f of %d TCP connections", failures.bad, t.Calls)
+	case t.Connections > 0:
+		return fmt.Sprintf("failed %.0f of %d calls (%d were TCP connections)", failures.bad, t.Calls, t.Connections)
+	default:
+		return fmt.Sprintf("%.3g%% of %d calls", 100*failures.rate(), t.Calls)
+	}
 }
 
 func (w Window) latency(g traffic.Guard) trial {
@@ -194,7 +224,7 @@ func (s sample) exceeds(o sample) bool {
 
 func figures(t state.Tally) traffic.Figures {
 	return traffic.Figures{
-		Requests: t.Calls, Errors: t.Errors, ClientErrors: t.ClientErrors,
+		Requests: t.Calls, Errors: t.Errors, ClientErrors: t.ClientErrors, Connections: t.Connections,
 		P50: milliseconds(t.Latency.Quantile(0.5)), P99: milliseconds(t.Latency.Quantile(0.99)),
 	}
 }
@@ -207,6 +237,7 @@ func plus(t state.Tally, c flow.Counts) state.Tally {
 	t.Calls, t.Errors, t.Latency.Counts = t.Calls+calls, t.Errors+min(c.Errors, calls), slices.Clone(t.Latency.Counts)
 	t.Abandoned = min(t.Abandoned+c.Abandoned, t.Calls-t.Errors)
 	t.ClientErrors += min(c.ClientErrors, calls)
+	t.Connections += min(c.Sessions, calls)
 	t.Latency.Add(c.Latency)
 	return t
 }

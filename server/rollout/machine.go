@@ -254,12 +254,25 @@ func (m *Machine) proceed(s Observation, elapsed catalog.Duration, fresh census)
 		}
 		return
 	}
-	m.Blind, m.Watched = 0, min(m.Watched+elapsed, m.Spec.Every)
+	m.Blind = 0
+
+	var latest Window
+	if len(s.Windows) > 0 {
+		latest = s.Windows[0]
+	}
+	if latest.canaryStalled() {
+		m.hold(s, "the new version has stalled: "+describeWaiting(latest.NewWaiting))
+		return
+	}
+
+	m.Watched = min(m.Watched+elapsed, m.Spec.Every)
 	switch unclear := m.verdict(traffic.Unclear); {
 	case m.Watched < m.Spec.Every:
 		if m.State == traffic.Held {
 			m.enter(s, traffic.Running, "the hold has cleared")
 		}
+	case latest.canaryMayStall():
+		m.hold(s, "the new version may have stalled: "+describeWaiting(latest.NewWaiting))
 	case m.Requests < m.least():
 		m.hold(s, fmt.Sprintf("too few requests: the new version has received %d of %d", m.Requests, m.least()))
 	case unclear != "":
@@ -267,8 +280,18 @@ func (m *Machine) proceed(s Observation, elapsed catalog.Duration, fresh census)
 	case fresh.ejected > 0:
 		m.hold(s, fmt.Sprintf("callers have ejected %d of the %d new instances", fresh.ejected, fresh.healthy))
 	default:
-		m.advance(s, fmt.Sprintf("the guards passed at %v%%", m.Percent))
+		m.advance(s, m.passedReason())
 	}
+}
+
+// passedReason explains a completed step. It mentions TCP, because the history and webhooks show nothing else about the guards.
+func (m *Machine) passedReason() string {
+	reason := fmt.Sprintf("the guards passed at %v%%", m.Percent)
+	if m.NewFigures.Connections > 0 {
+		reason += ", but on TCP they see only failed connections"
+	}
+
+	return reason
 }
 
 // verdict describes the first guard with the given result, or returns "" if there is none.

@@ -291,8 +291,10 @@ func (d *driver) sum(flows []flow.Flow, metas map[catalog.InstanceKey]map[string
 		metas[key], failing[key] = meta, failing[key] || f.Errors > 0
 		if d.machine.To.Has(meta) {
 			w.New = plus(w.New, f.Counts)
+			w.NewWaiting.Add(f.Waiting)
 		} else if d.machine.IsOld(meta) {
 			w.Old = plus(w.Old, f.Counts)
+			w.OldWaiting.Add(f.Waiting)
 		}
 	}
 	return w

@@ -90,6 +90,7 @@ func (l *leader) change(fn func(*rollout.Machine, rollout.Observation) error) {
 
 func TestRunner(t *testing.T) {
 	t.Parallel()
+	stalled := flow.Waiting{Count: 5, Overdue: 5, Stuck: 5}
 	for name, c := range map[string]struct {
 		answer func(*leader, *flow.Report)
 		want   traffic.Phase
@@ -118,6 +119,13 @@ func TestRunner(t *testing.T) {
 		"later versions": {func(l *leader, _ *flow.Report) { l.deploy("api", "v3", "v4") }, traffic.Done, 5, []string{"rollout_outdated"}},
 		"long polls": {func(_ *leader, r *flow.Report) {
 			r.Flows[0].Abandoned, r.Flows[1].Abandoned = r.Flows[0].Requests/2, r.Flows[1].Requests/2
+		}, traffic.Done, 5, nil},
+		"a canary that stalls at one endpoint": {func(_ *leader, r *flow.Report) {
+			r.Flows[1].Waiting = stalled
+		}, traffic.Held, 2, []string{"rollout_held"}},
+		"both versions stall": {func(_ *leader, r *flow.Report) {
+			r.Flows[0].Waiting = stalled
+			r.Flows[1].Waiting = stalled
 		}, traffic.Done, 5, nil},
 		"an ejection": {func(l *leader, r *flow.Report) {
 			r.Flows[1].Errors = 1

@@ -15,8 +15,10 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/rogpeppe/go-internal/txtar"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/rollout"
 	"github.com/meshd/meshd/server/state"
@@ -32,6 +34,21 @@ type conduct struct {
 	clientErrors float64
 }
 
+// pending is a group of requests that were sent at the same time.
+type pending struct {
+	count    int
+	since    time.Time
+	longPoll bool
+}
+
+func (p pending) at(now time.Time) (sum flow.Waiting) {
+	for range p.count {
+		sum.Add(flow.WaitingRequest(now.Sub(p.since), now.Sub(p.since), !p.longPoll))
+	}
+
+	return sum
+}
+
 // A world is a service with simulated callers. testdata/scenarios.txtar lists its commands.
 type world struct {
 	rollout.Machine
@@ -41,10 +58,13 @@ type world struct {
 	rate     int
 	conducts map[string]conduct
 	seconds  []rollout.Window
+	// pending holds each version's requests that get no response.
+	pending map[string]pending
 }
 
 func newWorld(seed uint64) *world {
 	w := &world{observed: rollout.Observation{Now: time.Unix(0, 0)}, dice: rand.New(rand.NewPCG(seed, 1)), rate: 200, conducts: map[string]conduct{}}
+	w.pending = map[string]pending{}
 	for _, line := range []string{"instances v1 v2", "old 0% 20ms", "new 0% 20ms"} {
 		w.do(line)
 	}
@@ -74,6 +94,15 @@ func (w *world) do(line string) (out []string) {
 		percent := func(text string) float64 { return check.Must(strconv.ParseFloat(strings.TrimSuffix(text, "%"), 64)) }
 		args = append(args, "0%")
 		w.conducts[command] = conduct{percent(args[0]), check.Must(time.ParseDuration(args[1])), percent(args[2])}
+	case "hang", "poll":
+		w.pending[args[0]] = pending{count: check.Must(strconv.Atoi(args[1])), since: w.observed.Now, longPoll: command == "poll"}
+	case "ports":
+		w.specs.Service.Ports = nil
+		for i, protocol := range args {
+			w.specs.Service.Ports = append(w.specs.Service.Ports, catalog.ServicePort{Name: fmt.Sprint("p", i), Protocol: catalog.Protocol(protocol)})
+		}
+	case "verdict":
+		out = w.verdicts()
 	case "rate":
 		w.rate = check.Must(strconv.Atoi(rest))
 	case "silent":
@@ -117,10 +146,25 @@ func (w *world) do(line string) (out []string) {
 	return out
 }
 
+func (w *world) verdicts() []string {
+	status := rollout.Status(w.Progress, w.specs.Service)
+
+	lines := []string{fmt.Sprintf("%s, %s (%s)", status.Verdict, status.State, status.Reason)}
+	for _, guard := range status.Guards {
+		lines = append(lines, fmt.Sprintf("%s: %s, %s: %s", guard.Guard, guard.Verdict, guard.Result, guard.Text))
+	}
+	if status.GuardLimit != "" {
+		lines = append(lines, status.GuardLimit)
+	}
+
+	return lines
+}
+
 // tick sends the requests of one second, and lets the machine look.
 func (w *world) tick(elapsed time.Duration) {
 	var second rollout.Window
-	for range w.rate {
+	ports := w.specs.Service.Ports
+	for i := range w.rate {
 		to, c := &second.Old, w.conducts["old"]
 		if 100*w.dice.Float64() < w.Percent {
 			to, c = &second.New, w.conducts["new"]
@@ -130,7 +174,9 @@ func (w *world) tick(elapsed time.Duration) {
 		} else if c.clientErrors > 0 && 100*w.dice.Float64() < c.clientErrors {
 			to.ClientErrors++
 		}
-		if c.latency > 0 {
+		if len(ports) > 0 && !ports[i%len(ports)].Protocol.HTTP() {
+			to.Connections++
+		} else if c.latency > 0 {
 			to.Latency.Observe(time.Duration(float64(c.latency)*(1-w.dice.Float64()/4)), 1)
 		}
 	}
@@ -146,12 +192,15 @@ func (w *world) tick(elapsed time.Duration) {
 func (w *world) last(seconds int) (sum rollout.Window) {
 	add := func(to *state.Tally, t state.Tally) {
 		to.Calls, to.Errors, to.ClientErrors = to.Calls+t.Calls, to.Errors+t.Errors, to.ClientErrors+t.ClientErrors
+		to.Connections += t.Connections
 		to.Latency.Add(t.Latency)
 	}
 	for _, s := range w.seconds[len(w.seconds)-seconds:] {
 		add(&sum.Old, s.Old)
 		add(&sum.New, s.New)
 	}
+	sum.OldWaiting = w.pending["old"].at(w.observed.Now)
+	sum.NewWaiting = w.pending["new"].at(w.observed.Now)
 	return sum
 }
 

@@ -59,24 +59,17 @@ func rolloutTable(a *cli.App, items ...client.Item) (cli.Table, error) {
 
 func (r rolloutItem) show(a *cli.App) error {
 	var text strings.Builder
-	terminal.Fprintf(&text, "rollout %s to %s: %s, %v%% (%s)\n", r.item.Name, r.To, a.PaintState(string(r.State)), r.Percent, r.Reason)
+	terminal.Fprintf(&text, "rollout %s to %s: %s, %v%% (%s)\n", r.item.Name, r.To, r.paintState(a), r.Percent, r.Reason)
 	if r.Step > 0 && !r.State.Over() {
 		terminal.Fprintf(&text, "step %d of %d: evaluated for %s of %s\n", r.Step, r.Steps, catalog.Duration(r.Watched.Std().Truncate(time.Second)), r.spec.Every)
 	}
 	if len(r.Guards) > 0 {
-		versions := cli.Table{Columns: []string{"VERSION", "SHARE", "INSTANCES", "REQUESTS", "ERRORS", "P50", "P99"}}
-		add := func(name string, percent float64, f traffic.Figures) {
-			versions.Add(name, append([]string{name, fmt.Sprintf("%.4g%%", percent), strconv.Itoa(f.Instances)}, figureCells(f)...)...)
-		}
-		add(r.Old(), 100-r.Percent, r.OldFigures)
-		add(r.To.String(), r.Percent, r.NewFigures)
-		if err := a.WriteTable(&text, versions); err != nil {
+		if err := a.WriteTable(&text, r.versionTable()); err != nil {
 			return err
 		}
 	}
-	for _, v := range r.Guards {
-		mark := cmp.Or(map[traffic.Result]string{traffic.Pass: client.FactOK, traffic.Fail: client.FactFail}[v.Result], client.FactWarn)
-		text.WriteString(cli.FactLine(client.Fact{Mark: mark, Text: v.Guard + ": " + v.Text}))
+	for _, fact := range r.facts() {
+		text.WriteString(cli.FactLine(fact))
 	}
 	t, err := rolloutTable(a, r.item)
 	if err != nil {
@@ -85,16 +78,85 @@ func (r rolloutItem) show(a *cli.App) error {
 	return a.ShowText(text.String(), t, r.item)
 }
 
+// paintState colors the state, except that progress isn't green without evidence.
+func (r rolloutItem) paintState(a *cli.App) string {
+	advancing := r.State == traffic.Running || r.State == traffic.Done
+	if advancing && r.Verdict != client.VerdictGood {
+		return string(r.State)
+	}
+
+	return a.PaintState(string(r.State))
+}
+
+// versionTable compares the two versions. If they received TCP connections, it shows counts instead of a request error rate.
+func (r rolloutItem) versionTable() cli.Table {
+	columns := []string{"REQUESTS", "ERRORS", "P50", "P99"}
+	cells := figureCells
+
+	if r.OldFigures.Connections+r.NewFigures.Connections > 0 {
+		columns = []string{"REQUESTS", "CONNECTIONS", "FAILED", "P50", "P99"}
+		cells = connectionCells
+	}
+
+	table := cli.Table{Columns: append([]string{"VERSION", "SHARE", "INSTANCES"}, columns...)}
+	add := func(name string, percent float64, f traffic.Figures) {
+		table.Add(name, append([]string{name, fmt.Sprintf("%.4g%%", percent), strconv.Itoa(f.Instances)}, cells(f)...)...)
+	}
+	add(r.Old(), 100-r.Percent, r.OldFigures)
+	add(r.To.String(), r.Percent, r.NewFigures)
+
+	return table
+}
+
+// facts returns a line for each guard, and one for what the guards can't see.
+func (r rolloutItem) facts() []client.Fact {
+	var facts []client.Fact
+
+	for _, guard := range r.Guards {
+		text := guard.Guard + ": " + guard.Text
+
+		switch {
+		case guard.Result == traffic.Fail, guard.Verdict == client.VerdictBad:
+			facts = append(facts, client.Fact{Mark: client.FactFail, Text: text})
+		case guard.Verdict == client.VerdictGood:
+			facts = append(facts, client.Fact{Mark: client.FactOK, Text: text})
+		default:
+			facts = append(facts, client.NoEvidence(text))
+		}
+	}
+
+	if len(r.Guards) == 0 && r.State == traffic.Done {
+		facts = append(facts, client.NoEvidence("no evidence: the guards were never evaluated"))
+	}
+	if r.GuardLimit != "" {
+		facts = append(facts, client.NoEvidence(r.GuardLimit))
+	}
+
+	return facts
+}
+
+// connectionCells returns the cells for the REQUESTS, CONNECTIONS, FAILED, P50 and P99 columns.
+func connectionCells(f traffic.Figures) []string {
+	counts := []string{strconv.FormatUint(f.Requests-f.Connections, 10), strconv.FormatUint(f.Connections, 10), strconv.FormatUint(f.Errors, 10)}
+
+	return append(counts, latencyCells(f)...)
+}
+
+func latencyCells(f traffic.Figures) []string {
+	if f.P99 == 0 {
+		return []string{"", ""}
+	}
+
+	return []string{fmt.Sprintf("%vms", f.P50), fmt.Sprintf("%vms", f.P99)}
+}
+
 // figureCells returns the cells for the REQUESTS, ERRORS, P50 and P99 columns.
 func figureCells(f traffic.Figures) []string {
-	cells := []string{strconv.FormatUint(f.Requests, 10), "", "", ""}
+	cells := []string{strconv.FormatUint(f.Requests, 10), ""}
 	if f.Requests > 0 {
 		cells[1] = fmt.Sprintf("%.3g%%", 100*float64(f.Errors)/float64(f.Requests))
 	}
-	if f.P99 > 0 {
-		cells[2], cells[3] = fmt.Sprintf("%vms", f.P50), fmt.Sprintf("%vms", f.P99)
-	}
-	return cells
+	return append(cells, latencyCells(f)...)
 }
 
 // A follower implements --wait for a rollout.

@@ -20,7 +20,8 @@ func rollouts() Collection {
 	t := inNamespace(client.KindRollout, state.Rollouts)
 	t.status = func(s *state.Snapshot, k catalog.Name) any {
 		rec, _ := state.Progresses.Get(s, k)
-		return rec.Value.RolloutStatus
+		service, _ := state.Services.Get(s, k)
+		return rollout.Status(rec.Value, service.Value)
 	}
 	t.touched = func(_ *state.Snapshot, c state.Change) []catalog.Name {
 		if k, ok := state.Progresses.Key(c); ok {
@@ -91,6 +92,12 @@ func (t *Transaction) followRollouts() error {
 			}
 		case c.After != nil && m.State == traffic.Returned:
 			t.warnRolledBack(c, "to: "+m.StaysReturned())
+
+			// meshctl restarts such a rollout next.
+			declared, _ := state.Services.Get(t.tx.Peek(), service)
+			if limit := rollout.GuardLimit(declared.Value); limit != "" {
+				t.warn(c, "guards: "+limit)
+			}
 		}
 	}
 	return nil

@@ -1,0 +1,66 @@
+package rollout
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+// Status returns a rollout's status as the API reports it, with its verdict and what its guards can't see.
+func Status(p state.Progress, service catalog.Service) traffic.RolloutStatus {
+	status := p.RolloutStatus
+	status.Verdict = overallVerdict(status)
+	status.GuardLimit = GuardLimit(service)
+
+	// An auto port forwards anything but plaintext HTTP as a connection, and a port's protocol may have changed since the rollout.
+	if status.GuardLimit == "" && status.NewFigures.Connections > 0 {
+		status.GuardLimit = "some calls were forwarded as TCP, where guards see only failed connections, not failed requests"
+	}
+
+	return status
+}
+
+// GuardLimit describes what guards can't see on a service's tcp and udp ports. It returns "" if there are none.
+func GuardLimit(service catalog.Service) string {
+	var ports []string
+	var remedy string
+
+	for _, port := range service.Ports {
+		if port.Protocol.Opaque() {
+			ports = append(ports, fmt.Sprintf("%s port %q", port.Protocol, port.Name))
+		}
+		if port.Protocol == catalog.ProtocolTCP {
+			remedy = `; if a port serves HTTP, set protocol = "http" in the service definition`
+		}
+	}
+	if len(ports) == 0 {
+		return ""
+	}
+
+	return fmt.Sprintf("on %s, guards see only failed connections, not failed requests%s", strings.Join(ports, " and "), remedy)
+}
+
+func overallVerdict(status traffic.RolloutStatus) string {
+	guards := map[string]int{}
+	for _, guard := range status.Guards {
+		guards[guard.Verdict]++
+	}
+
+	switch {
+	case status.State == traffic.Returned, guards[client.VerdictBad] > 0:
+		return client.VerdictBad
+	case status.State == traffic.Held, len(status.Guards) == 0, guards[client.VerdictGood] < len(status.Guards):
+		return client.VerdictNoEvidence
+	default:
+		return client.VerdictGood
+	}
+}
+
+// requestsSucceeded reports whether a tally certainly includes a request with a successful response.
+func requestsSucceeded(t state.Tally) bool {
+	return t.Calls > t.Connections+t.Errors+t.ClientErrors+t.Abandoned
+}
