@@ -194,8 +194,13 @@ type storedField struct {
 }
 
 func (t *table[K, V]) fields() []storedField {
+	probe := `{"unknown_field": true}`
+	if reflect.TypeFor[V]().Kind() == reflect.Slice {
+		probe = "[" + probe + "]"
+	}
+
 	var key K
-	_, err := t.read(key, []byte(`{"unknown_field": true}`))
+	_, err := t.read(key, []byte(probe))
 
 	fields := []storedField{{path: string(t.kind), level: t.minLevel}}
 	for _, field := range jsonFields(reflect.TypeFor[V](), string(t.kind), nil) {
