@@ -293,7 +293,12 @@ func (c *Client) Check(ctx context.Context, req AccessRequest) (Access, error) {
 
 // Explain evaluates a request and reports anything else that would prevent it from succeeding.
 func (c *Client) Explain(ctx context.Context, req AccessRequest) (Explanation, error) {
-	return do[Explanation](ctx, c, http.MethodPost, "/v1/explain", req)
+	path := "/v1/explain"
+	if req.WithActivity {
+		path += "?now=true"
+	}
+
+	return do[Explanation](ctx, c, http.MethodPost, path, req)
 }
 
 // JoinToken creates a one-time join token for a node, or a reusable one for a group of nodes.

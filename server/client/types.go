@@ -252,6 +252,9 @@ type AccessRequest struct {
 	Method  string              `json:"method,omitempty"`
 	Path    string              `json:"path,omitempty"`
 	Headers map[string][]string `json:"headers,omitempty"`
+	// WithActivity makes Client.Explain set Explanation.Activity, which can take a few seconds. It is sent in the URL, where servers up
+	// to 0.4.0 ignore it.
+	WithActivity bool `json:"-"`
 }
 
 // ReasonDepends is the Reason of an Access when HTTP rules decide per request and the AccessRequest didn't specify a request.
@@ -303,7 +306,7 @@ type Explanation struct {
 	Routing *Routing `json:"routing,omitempty"`
 	// Records lists the records for the requested error ID, newest first, from both sides if both have one.
 	Records []flow.Record `json:"records,omitempty"`
-	// Activity is set only by Client.ExplainNow. It doesn't affect the other fields, which follow from configuration and health checks.
+	// Activity is set only with AccessRequest.WithActivity. It doesn't affect the other fields, which follow from configuration and health checks.
 	Activity *Activity `json:"now,omitempty"`
 }
 

@@ -1,10 +1,5 @@
 package client
 
-import (
-	"context"
-	"net/http"
-)
-
 // The values of a verdict field.
 const (
 	// VerdictGood means that something was observed to work.
@@ -30,10 +25,4 @@ type Activity struct {
 	Facts []Fact `json:"facts"`
 	// Alerts lists the active alerts that Facts mentions.
 	Alerts []Alert `json:"alerts,omitempty"`
-}
-
-// ExplainNow is like Explain, but also sets Explanation.Activity. It queries the hosts, so it can take a few seconds. Servers up to 0.4.0
-// leave it nil.
-func (c *Client) ExplainNow(ctx context.Context, req AccessRequest) (Explanation, error) {
-	return do[Explanation](ctx, c, http.MethodPost, "/v1/explain?now=true", req)
 }

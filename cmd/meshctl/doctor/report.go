@@ -92,7 +92,7 @@ func (r *report) text(all bool) string {
 		}
 	}
 	if b.Len() == 0 {
-		b.WriteString(cli.FactLine(r.summary()))
+		b.WriteString(cli.FactLine(r.allPassed()))
 	}
 
 	if r.Caveat != nil {
@@ -102,8 +102,8 @@ func (r *report) text(all bool) string {
 	return b.String()
 }
 
-// summary describes a report without warnings or failures.
-func (r *report) summary() client.Fact {
+// allPassed describes a report without warnings or failures.
+func (r *report) allPassed() client.Fact {
 	passed := 0
 
 	for _, fact := range r.Facts {

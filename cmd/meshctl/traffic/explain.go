@@ -141,7 +141,8 @@ responds, root and members of the mesh group can query this host's agent instead
 			if err != nil {
 				return err
 			}
-			e, err := api.ExplainNow(cmd.Context(), req)
+			req.WithActivity = true
+			e, err := api.Explain(cmd.Context(), req)
 			if err != nil {
 				return err
 			}
