@@ -11,7 +11,7 @@ func TestAny(t *testing.T) {
 	rules := []catalog.PolicyRule{
 		{Kinds: []string{"service"}, Namespace: "shop", Name: "api-*", Verbs: []string{"write"}},
 		{Kinds: []string{"node"}, Name: "vm-a", Verbs: []string{"read"}},
-		{Kinds: []string{"*"}, Namespace: "team", Name: "*", Verbs: []string{"read"}},
+		{Kinds: []string{"service", "instance"}, Namespace: "team", Name: "*", Verbs: []string{"read"}},
 		{Kinds: []string{"*"}, Namespace: "*", Name: "*", Verbs: []string{"write", "unknown"}},
 	}
 

@@ -214,7 +214,7 @@ func (a *API) Handler(local bool) http.Handler {
 	for _, r := range a.routes() {
 		mux.Handle(r.method+" "+r.pattern, a.serve(r, local))
 		if r.hasDryRun() {
-			mux.Handle(r.method+" "+intercept.DryRunPath(r.pattern), a.serveDryRun(r, local))
+			mux.Handle(r.method+" "+intercept.DryRunPath(r.pattern), r.dryRunHandler(a, local))
 		}
 		methods[r.pattern] = append(methods[r.pattern], r.method)
 	}

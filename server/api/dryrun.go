@@ -27,8 +27,8 @@ func (r route) hasDryRun() bool {
 	}
 }
 
-// serveDryRun returns the handler for a route's dry run: the route's own handler, with updates that don't reach the store.
-func (a *API) serveDryRun(r route, local bool) http.Handler {
+// dryRunHandler returns the handler for a route's dry run: the route's own handler, with updates that don't reach the store.
+func (r route) dryRunHandler(a *API, local bool) http.Handler {
 	handle := r.handle
 
 	r.pattern = intercept.DryRunPath(r.pattern)

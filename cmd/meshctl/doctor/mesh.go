@@ -283,11 +283,16 @@ func (r *report) instancesOn(ctx context.Context, api *client.Client, node strin
 			return nil, err
 		}
 		mark, text := client.FactOK, fmt.Sprintf("instance %s is %s", i.Name, st.Health)
-		if st.Down != "" {
+
+		undrained := st
+		undrained.Drain = false // a drain must not hide a failure
+		state := availability.StateOf(undrained)
+
+		if state == availability.Down {
 			text += ", but cannot serve traffic"
 		}
 		switch {
-		case !st.Health.Usable(), st.Down != "":
+		case !state.Routable():
 			mark = client.FactFail
 		case st.Health != catalog.HealthPassing, st.Drain, spec.Tenancy.Excluded:
 			mark = client.FactWarn
@@ -303,7 +308,7 @@ func (r *report) instancesOn(ctx context.Context, api *client.Client, node strin
 				text += fmt.Sprintf("; check %s: %s", c.Name, strings.TrimSpace(c.Output))
 			}
 		}
-		if mark == client.FactOK && availability.StateOf(st) == availability.Fallback {
+		if mark == client.FactOK && state == availability.Fallback {
 			r.addUnobserved(mark, "instance %s was passing when its node was last reachable", i.Name)
 			continue
 		}
