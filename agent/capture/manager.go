@@ -60,6 +60,8 @@ type Manager struct {
 	// The locks are acquired in this order. They are separate so that a slow response from systemd doesn't delay repairs.
 	switching sync.Mutex
 
+	probing sync.Mutex // guards the table of TryLastHops
+
 	deriving sync.Mutex
 	facts    facts
 	retained swapRetention

@@ -146,18 +146,14 @@ func (d *derivation) preserveDialed(s source.Service) {
 			continue
 		}
 
-		switch {
-		case d.excluded[port.Port] != "":
+		dialed.Obstacle = d.facts.dialed.obstacle(port.Port)
+		if d.excluded[port.Port] != "" {
 			dialed.Obstacle = "it is excluded from traffic capture"
-		case d.facts.dialed.listeners[port.Port].marked:
-			dialed.Obstacle = "the application sets a firewall mark on its listening socket"
-		default:
-			dialed.Obstacle = d.facts.dialed.markObstacle
 		}
 
 		switch {
 		case dialed.Obstacle != "":
-			dialed.KeepsCaller = slices.Contains(host.Preserved, dialed.Local) && (port.PreserveCallerAddress || !isWebPort(port))
+			dialed.KeepsCaller = host.keepsCaller(dialed.Local, port)
 		case dialed.Enabled:
 			// With rules for the host's other addresses too, a newly listed one is ready before its first caller is redirected.
 			host.addSwaps(dialed.Local, slices.Concat(dialed.Listed, d.facts.dialed.addresses))
@@ -165,6 +161,20 @@ func (d *derivation) preserveDialed(s source.Service) {
 
 		host.Dialed.Ports = append(host.Dialed.Ports, dialed)
 	}
+}
+
+// obstacle returns why the connections to a port can't inherit SwapMark, or "".
+func (f *dialedFacts) obstacle(port uint16) string {
+	if f.listeners[port].marked {
+		return "the application sets a firewall mark on its listening socket"
+	}
+
+	return f.markObstacle
+}
+
+// keepsCaller reports whether a port with an obstacle sees its caller's address, rather than the dialed one.
+func (r Rules) keepsCaller(local netip.AddrPort, port catalog.DefinitionPort) bool {
+	return slices.Contains(r.Preserved, local) && (port.PreserveCallerAddress || !isWebPort(port))
 }
 
 // isWebPort reports whether a port probably belongs to a web server. Those choose a site by the dialed address, whereas databases

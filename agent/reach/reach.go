@@ -1,20 +1,18 @@
 // Package reach finds out which quarantined nodes are still up, by connecting to their mesh ports.
 //
 // The servers can't tell a host that lost power from one that only lost its connection to them, but the host's callers can. Nothing is
-// probed unless a node is quarantined.
+// probed unless a node is quarantined, or an operator tests the paths of an adoption step.
 package reach
 
 import (
 	"context"
 	"maps"
-	"net"
 	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/meshd/meshd/agent/view"
-	"github.com/meshd/meshd/internal/netguard"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/internal/system"
 )
@@ -37,18 +35,11 @@ func Probe(ctx context.Context, addresses map[string]string, report func(node st
 }
 
 func probe(ctx context.Context, dialer system.Dialer, addresses map[string]string, report func(node string, reachable bool)) {
-	if dialer == nil {
-		dialer = &net.Dialer{Control: netguard.Control}
-	}
-
 	var group errgroup.Group
 	group.SetLimit(maxDials)
 	for node, address := range addresses {
 		group.Go(func() error {
-			dialCtx, cancel := context.WithTimeout(ctx, dialTimeout)
-			defer cancel()
-
-			conn, err := dialer.DialContext(dialCtx, "tcp", address)
+			conn, err := connect(ctx, dialer, address)
 			if err == nil {
 				_ = conn.Close() // nothing was sent
 			}

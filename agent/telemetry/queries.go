@@ -221,6 +221,9 @@ func (s *queryStream) run(ctx context.Context, id uint64, query []byte) (err err
 	if q.Want == flow.Memory {
 		return s.owner.answerMemory(ctx, q, emit)
 	}
+	if q.Want == flow.Direct && q.Detail != nil {
+		return s.owner.answerPathTest(ctx, *q.Detail, emit)
+	}
 	if q.Want == flow.Direct {
 		return s.owner.answerDirect(ctx, emit)
 	}

@@ -64,6 +64,8 @@ type Config struct {
 	Services func() *source.Snapshot
 	// Discovery returns the response to a flow.Direct query.
 	Discovery func(context.Context) observation.Report
+	// TestPaths runs this host's probes of a path test.
+	TestPaths func(context.Context, observation.PathTest) observation.PathResults
 }
 
 // Service is the telemetry of one host. It is safe for concurrent use.

@@ -35,6 +35,9 @@ type Report struct {
 	// Proposals are the services that the host would define. Instances are the ones that it has defined.
 	Proposals []Proposal `json:"proposals,omitempty"`
 	Instances []Instance `json:"instances,omitempty"`
+
+	// Paths is the only field in the response to a PathTest.
+	Paths PathResults `json:"paths,omitempty"`
 }
 
 // ConnectMode says what connect() to an adopted address does on a host.

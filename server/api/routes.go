@@ -247,6 +247,9 @@ func (a *API) routes() []route {
 		{http.MethodGet, "/v1/discovery", acl.Read, acl.Service, some, discoverer{a}.serve, operation{
 			summary: "List the workloads and calls outside the mesh", answer: client.Discovery{}, query: discoveryParameters(),
 		}},
+		{http.MethodPost, "/v1/adoptions/test", acl.Write, acl.Intention, some, discoverer{a}.testPaths, operation{
+			summary: "Test the network paths that an adoption step would use", body: client.PathTestRequest{}, answer: client.PathTest{},
+		}},
 		{http.MethodGet, "/v1/intentions/suggest", acl.Tap, acl.Service, tapped, a.suggest, operation{
 			summary: "Suggest least-privilege intentions for the recorded calls", answer: client.Suggestion{}, query: suggestParameters(),
 		}},

@@ -93,7 +93,7 @@ func (s *querier) discover(ctx context.Context, q discovery.Query) (map[string]d
 		}
 	}
 
-	relayed, cancel := context.WithTimeout(ctx, peerTimeout+overtimeFor(len(nodes)))
+	relayed, cancel := context.WithTimeout(ctx, peerTimeout+probeTime(q)+overtimeFor(len(nodes)))
 	defer cancel()
 
 	all := &directReports{byNode: map[string]discovery.Response{}}
@@ -169,7 +169,13 @@ func (s *querier) discoverLocal(ctx context.Context, q discovery.Query) (map[str
 		nodes[node] = true
 	}
 
-	pending, err := newPendingQuery(ctx, flow.Query{Want: flow.Direct})
+	query := flow.Query{Want: flow.Direct}
+	if q.Test != nil {
+		detail, _ := json.Marshal(q.Test) // marshaling strings and addresses can't fail
+		query.Detail = new(json.RawMessage(detail))
+	}
+
+	pending, err := newPendingQuery(ctx, query)
 	if err != nil {
 		return nil, err
 	}
@@ -187,11 +193,20 @@ func (s *querier) discoverLocal(ctx context.Context, q discovery.Query) (map[str
 	select {
 	case <-pending.done:
 	case <-ctx.Done():
-	case <-time.After(answerTimeout):
+	case <-time.After(answerTimeout + probeTime(q)):
 		s.watchers.awaitBacklog(ctx, pending, overtimeFor(len(nodes)))
 	}
 
 	return pending.direct.result(), preemption(ctx)
+}
+
+// probeTime returns how much longer hosts may take because a query has a path test.
+func probeTime(q discovery.Query) time.Duration {
+	if q.Test == nil {
+		return 0
+	}
+
+	return observation.PathTestTimeout
 }
 
 // selectFor returns the connected nodes that a query selects, each as silent until it responds.

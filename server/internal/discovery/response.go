@@ -46,6 +46,8 @@ type Query struct {
 	Nodes []string `json:"nodes,omitempty"`
 	// OptedIn skips the hosts that haven't turned discovery on.
 	OptedIn bool `json:"opted_in,omitzero"`
+	// Test, if set, asks the hosts for its results instead of their observations.
+	Test *observation.PathTest `json:"test,omitempty"`
 }
 
 // A Response is one host's sanitized report, or the reason that there is none.
