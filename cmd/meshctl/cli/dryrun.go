@@ -171,7 +171,7 @@ func (a *App) Intercept(ctx context.Context) context.Context {
 // readOnly reports whether a request is known to change nothing.
 func readOnly(req *http.Request) bool {
 	switch req.Method + " " + req.URL.Path {
-	case "POST /v1/can-i", "POST /v1/explain", "POST /v1/intentions/check", "POST /v1/intentions/plan":
+	case "POST /v1/can-i", "POST /v1/explain", "POST /v1/intentions/check", "POST /v1/intentions/plan", "POST /v1/adoptions/test":
 		return true
 	case "POST /v1/apply", "POST /v1/delete", "POST /v1/intentions/undo", "POST /v1/routes/undo", "POST /v1/intentions/enforce":
 		if req.GetBody == nil {

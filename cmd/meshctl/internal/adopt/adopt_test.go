@@ -27,7 +27,7 @@ func TestThereAndBack(t *testing.T) {
 	r.run(4, "intention get web db")
 
 	r.input = "y\n"
-	r.run(0, "adopt db", "db is routed", "untested")
+	r.run(0, "adopt db", "db is routed", "? Watched for 1ms: no evidence", "? No evidence for web on a → 192.0.2.2:3306: the servers run an older version")
 	r.run(0, "adopt db --to routed", "already routed")
 
 	r.addCall(endpoint("cron", "a"))
@@ -142,6 +142,8 @@ func TestRollback(t *testing.T) {
 		code       int
 	}{
 		{"connections fail", "seen", "seen", failing, nil, 3},
+		{"connections hang", "seen", "seen", nil, func(r *rig) { r.attempts = failing }, 3},
+		{"retries succeed", "seen", "routed", silent, func(r *rig) { r.attempts = failing }, 0},
 		{"one stray failure", "seen", "routed", traffic("web", flow.Counts{Sessions: 9, Errors: 1}), nil, 0},
 		{"unknown caller", "seen", "routed", traffic("other", flow.Counts{Sessions: 9, Errors: 9}), nil, 0},
 		{"down before", "seen", "routed", failing, func(r *rig) { r.health = "critical" }, 0},

@@ -25,6 +25,10 @@ Each step starts with a preview, based on what the hosts have observed since
 existing deny is never overridden. If a live caller would break, or a relevant host
 has incomplete observations, the step is refused with exit code 3.
 
+The hosts then test each path, without connecting to the application: from the caller's
+host to the instance's mesh port, and from the proxy to the application's port. A blocked
+path that callers use also refuses the step. A question mark means no evidence either way.
+
 After a step takes effect, the command watches the traffic. If approved callers that
 worked before now fail, it rolls back that step and exits with code 3. It cannot see
 errors inside a TCP protocol, such as a rejected database login. Ctrl-C stops the
@@ -76,7 +80,7 @@ func Command(app *cli.App) *cobra.Command {
 	flags.StringSliceVar(&o.keepOpen, "keep-open", nil, "keep `SERVICE[:PORT]` open to clients outside the mesh (repeatable)")
 	flags.DurationVar(&o.watch, "watch", 30*time.Second, "how long to watch each step; 0s disables automatic rollback")
 	flags.DurationVar(&o.timeout, "timeout", 10*time.Minute, "maximum time to wait for direct connections to end before closing a port")
-	flags.BoolVar(&o.force, "force", false, "continue even if callers would break or observations are incomplete")
+	flags.BoolVar(&o.force, "force", false, "continue even if callers would break, a path is blocked or observations are incomplete")
 	flags.BoolVarP(&o.yes, "yes", "y", false, "approve the previewed changes without a prompt")
 	flags.BoolVar(&o.preserveDialed, "preserve-dialed-address", false, "show a service that is already routed the addresses that its callers dial")
 	cli.Exclusive(command, "back", "keep-open")

@@ -9,7 +9,6 @@ import (
 	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/diagnosis"
 )
 
 const acceptCommand = "sudo meshd service accept"
@@ -114,7 +113,7 @@ func (r *runner) showNext() string {
 		return ""
 	case lowest == catalog.StageClosed:
 		if r.to != "" {
-			r.out.heading("Done: %s", diagnosis.CoverageLine(r.mesh.Discovery))
+			r.out.heading("Done: %s", coverage(r.mesh))
 		}
 
 		return ""

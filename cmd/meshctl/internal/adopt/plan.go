@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -46,6 +47,11 @@ type step struct {
 	Unknown  []string        `json:"unknown,omitempty"`
 	Warnings []string        `json:"warnings,omitempty"`
 	Watched  []callerTraffic `json:"watched,omitempty"`
+	// Paths are the results of the test that precedes the step. PathsTruncated is set if there were too many to test them all.
+	Paths          []testedPath `json:"paths,omitempty"`
+	PathsTruncated bool         `json:"paths_truncated,omitzero"`
+	// Verdict is bad if a path in use or a watched caller failed, and good only if the watch saw every caller's calls succeed.
+	Verdict flow.Assessment `json:"verdict"`
 
 	before stored[catalog.Adoption]
 	after  catalog.Adoption
@@ -90,7 +96,7 @@ func (s *step) warnf(format string, args ...any) {
 // plan works out the step that takes a service to a stage. It changes nothing.
 func (r *runner) plan(ctx context.Context, service catalog.Name, to catalog.Stage) (*step, error) {
 	before := r.mesh.adoptions[service]
-	s := &step{Service: service, From: before.value.Stage, To: to, Outcome: outcomePlanned, before: before, after: before.value}
+	s := &step{Service: service, From: before.value.Stage, To: to, Outcome: outcomePlanned, Verdict: flow.NoEvidence, before: before, after: before.value}
 
 	s.after.Name, s.after.Stage = service.Name, to
 	if service.Namespace != catalog.DefaultNamespace {

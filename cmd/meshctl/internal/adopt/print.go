@@ -55,6 +55,8 @@ func (p *printer) good(format string, args ...any) { p.marked(cli.Good, "✓", f
 
 func (p *printer) warn(format string, args ...any) { p.marked(cli.Caution, "!", format, args...) }
 
+func (p *printer) noEvidence(format string, args ...any) { p.marked(cli.Caution, "?", format, args...) }
+
 func (p *printer) bad(format string, args ...any) { p.marked(cli.Bad, "✗", format, args...) }
 
 func (p *printer) marked(color cli.Color, mark, format string, args ...any) {
@@ -150,9 +152,9 @@ func (p *printer) preview(s *step) {
 	switch {
 	case len(s.Breaks)+len(s.Unknown) > 0:
 	case len(s.calls) == 0:
-		p.line("   No direct caller was observed")
+		p.noEvidence("No direct caller was observed, so there is no path to test")
 	default:
-		p.good("No observed caller would break")
+		p.line("   The new rules cut off no observed caller")
 	}
 }
 

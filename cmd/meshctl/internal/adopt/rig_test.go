@@ -49,6 +49,10 @@ type rig struct {
 	// before and after are one caller's traffic in the mesh, before and after the current command's first write.
 	before, after []flow.Flow
 	written       bool
+	// attempts are the connection attempts after that write.
+	attempts []flow.Flow
+	// pathResults holds the result of the paths to each node. If it is nil, the servers are too old to test paths.
+	pathResults map[string]client.TestedPath
 	// otherInstances are listed after db's instance on node b.
 	otherInstances []client.Item
 }
@@ -139,7 +143,16 @@ func (r *rig) ServeHTTP(w http.ResponseWriter, request *http.Request) {
 			}
 			report.Flows = []flow.Flow{total}
 		}
+		if request.URL.Query().Get("by") == string(flow.ByInstance) {
+			report.Flows = nil
+			if r.written {
+				report.Flows = r.attempts
+			}
+		}
 		response = report
+	case "/v1/adoptions/test":
+		r.servePathTest(w, request)
+		return
 	case "/v1/denials":
 		response = flow.Answer{Records: r.failures}
 	case "/v1/intentions/plan":
@@ -151,17 +164,21 @@ func (r *rig) ServeHTTP(w http.ResponseWriter, request *http.Request) {
 			Status: check.Must(json.Marshal(catalog.InstanceStatus{Health: r.health})),
 		}}, r.otherInstances...)}
 	default:
-		forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: "server"})
-		forward.Transport = &http.Transport{DisableKeepAlives: true, DialContext: func(context.Context, string, string) (net.Conn, error) {
-			return net.Dial("unix", r.dir+"/server")
-		}}
-		forward.ServeHTTP(w, request)
-
+		r.forward(w, request)
 		return
 	}
 
 	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(response)
+}
+
+// forward passes a request to the real server.
+func (r *rig) forward(w http.ResponseWriter, request *http.Request) {
+	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: "server"})
+	forward.Transport = &http.Transport{DisableKeepAlives: true, DialContext: func(context.Context, string, string) (net.Conn, error) {
+		return net.Dial("unix", r.dir+"/server")
+	}}
+	forward.ServeHTTP(w, request)
 }
 
 // edit changes what the hosts report.

@@ -47,7 +47,7 @@ func (r *runner) showStatus() error {
 		}
 	}
 
-	r.out.line("\nCoverage: %s", diagnosis.CoverageLine(r.mesh.Discovery))
+	r.out.line("\nCoverage: %s", coverage(r.mesh))
 
 	var gaps []string
 	for _, host := range r.mesh.Hosts {
@@ -62,6 +62,16 @@ func (r *runner) showStatus() error {
 	r.showNext()
 
 	return nil
+}
+
+// coverage describes how much of the traffic is protected, and what that figure covers.
+func coverage(m *mesh) string {
+	line := diagnosis.CoverageLine(m.Discovery)
+	if m.Coverage.Protected == 0 {
+		return line
+	}
+
+	return line + ". This counts where calls go, not whether they succeed."
 }
 
 func statusRow(m *mesh, service catalog.Name) []string {

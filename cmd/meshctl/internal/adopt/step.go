@@ -61,6 +61,10 @@ func (r *runner) take(ctx context.Context, service catalog.Name, from, to catalo
 		}
 	}
 
+	if err := r.testPaths(ctx, s); err != nil {
+		return err
+	}
+
 	if r.app.DryRun {
 		r.out.openConnections(s.openConnections(r.mesh))
 		r.mesh.adoptions[service] = stored[catalog.Adoption]{Item: s.before.Item, value: s.after}
@@ -238,6 +242,9 @@ func (r *runner) apply(ctx context.Context, s *step, writes []write) error {
 	if confirmed {
 		s.Outcome = outcomeApplied
 		r.out.good("%s is %s", s.Service.Short(), stageName(s.To))
+	}
+	if watch == nil && s.watchable() {
+		r.out.noEvidence("No evidence that calls work: this step was not watched")
 	}
 	if watch == nil || ctx.Err() != nil {
 		return cmp.Or(waitErr, ctx.Err())

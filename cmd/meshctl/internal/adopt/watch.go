@@ -22,6 +22,8 @@ const (
 	// A caller in the mesh worked before a step if at most workingPercent of its calls failed during recentWindow.
 	workingPercent = 5
 	recentWindow   = 30 * time.Second
+	// minMisses is how many connection attempts must fail to show that a call is stuck. One may be a lost packet.
+	minMisses = 2
 	// pooledAge is how long a connection must have stayed open to show that the application accepted it.
 	pooledAge = 2 * time.Second
 )
@@ -34,9 +36,14 @@ type callerTraffic struct {
 	Failed uint64 `json:"failed"`
 	Denied uint64 `json:"denied,omitzero"`
 	Cause  string `json:"cause,omitempty"`
+	// Evidence is what Verdict rests on.
+	Verdict  flow.Assessment `json:"verdict"`
+	Evidence string          `json:"evidence"`
 
 	flow    flow.Flow
 	refused uint64
+	// stuck is set if Calls and Failed count the connection attempts of calls that never got through.
+	stuck bool
 }
 
 // oneSided reports whether all of the caller's connections ended without data in both directions. That is how an application
@@ -67,11 +74,16 @@ type watcher struct {
 	// The history can't be split at an exact time, so window starts earlier, and earlier holds what it had before the step.
 	window  flow.Window
 	earlier map[catalog.Name]callerTraffic
+	// earlierMisses is the number of failed connection attempts that window had before the step.
+	earlierMisses uint64
 }
+
+// watchable reports whether a step can break callers.
+func (s *step) watchable() bool { return s.tightens() && s.To != catalog.StageSeen }
 
 // startWatch records which callers work before a step. It returns nil if the step isn't watched.
 func (r *runner) startWatch(ctx context.Context, s *step) (*watcher, error) {
-	if r.watch == 0 || !s.tightens() || s.To == catalog.StageSeen {
+	if r.watch == 0 || !s.watchable() {
 		return nil, nil
 	}
 
@@ -99,7 +111,12 @@ func (r *runner) startWatch(ctx context.Context, s *step) (*watcher, error) {
 		return nil, err
 	}
 
-	w.earlier = trafficByCaller(start, nil)
+	attempts, err := w.attempts(ctx, w.window)
+	if err != nil {
+		return nil, err
+	}
+
+	w.earlier, w.earlierMisses = trafficByCaller(start, nil), attempts.Errors
 
 	recentTraffic := trafficByCaller(recent, nil)
 	earlierTraffic := trafficByCaller(lastHour, nil)
@@ -141,6 +158,7 @@ func subtract(f *flow.Flow, earlier flow.Flow) {
 	f.Sessions -= min(f.Sessions, earlier.Sessions)
 	f.Errors -= min(f.Errors, earlier.Errors)
 	f.ClientErrors -= min(f.ClientErrors, earlier.ClientErrors)
+	f.Abandoned -= min(f.Abandoned, earlier.Abandoned)
 	f.Denied -= min(f.Denied, earlier.Denied)
 	f.Limited -= min(f.Limited, earlier.Limited)
 	f.Sent -= min(f.Sent, earlier.Sent)
@@ -204,6 +222,12 @@ func (w *watcher) poll(ctx context.Context, final bool) (failing []catalog.Name,
 		}
 	}
 
+	if final {
+		if err := w.addStuckCalls(ctx, callers); err != nil {
+			return nil, err
+		}
+	}
+
 	w.silent, w.step.Watched = report.Silent, nil
 
 	for _, caller := range slices.SortedFunc(maps.Keys(callers), catalog.Name.Compare) {
@@ -214,14 +238,56 @@ func (w *watcher) poll(ctx context.Context, final bool) (failing []catalog.Name,
 			return failing, err
 		}
 
+		traffic.Verdict, traffic.Evidence = traffic.assess()
 		w.step.Watched = append(w.step.Watched, traffic)
+
 		if broken {
+			w.step.Verdict = flow.Bad
 			failing = append(failing, caller)
 			w.runner.out.bad("%s: %d of %s failed: %s", caller.Short(), traffic.Failed, count(traffic.Calls, "call"), traffic.Cause)
 		}
 	}
 
 	return failing, nil
+}
+
+// attempts returns the sum of the attempts that the callers' proxies made to reach an instance.
+func (w *watcher) attempts(ctx context.Context, window flow.Window) (flow.Flow, error) {
+	window.By = flow.ByInstance
+	report, err := w.runner.api.Flows(ctx, window)
+
+	return flow.Total(report.Flows), err
+}
+
+// addStuckCalls counts the failed attempts of callers that completed no call. A call isn't recorded while its proxy is still trying
+// to connect, so it could outlast the watch.
+func (w *watcher) addStuckCalls(ctx context.Context, callers map[catalog.Name]callerTraffic) error {
+	all, err := w.attempts(ctx, w.window)
+	if err != nil || all.Errors <= w.earlierMisses {
+		return err
+	}
+
+	for caller := range w.worked {
+		traffic := callers[caller]
+		if traffic.Calls > traffic.flow.Abandoned || traffic.Denied > 0 {
+			continue
+		}
+
+		own, err := w.attempts(ctx, flow.Window{Source: caller.String(), Destination: w.window.Destination, Since: w.since})
+		if err != nil {
+			return err
+		}
+		if own.Errors < minMisses || own.Errors+own.Abandoned < own.Calls() {
+			continue
+		}
+
+		traffic.Caller, traffic.stuck = caller, true
+		traffic.Failed = min(own.Errors, all.Errors-w.earlierMisses)
+		traffic.Calls = traffic.Failed
+		callers[caller] = traffic
+	}
+
+	return nil
 }
 
 // addRefusals counts the refused direct connections of callers that were expected to use the mesh. No proxy sees those.
@@ -294,6 +360,8 @@ func (w *watcher) broke(ctx context.Context, traffic *callerTraffic, final bool)
 	case turnedAway:
 		traffic.Failed = traffic.Calls
 		traffic.Cause = "its connections used to stay open, and now end without an exchange of data"
+	case traffic.stuck:
+		traffic.Cause = "its connections can't be established"
 	case traffic.refused > 0:
 		traffic.Cause = "it still connects directly"
 	case traffic.flow.Requests == 0:
@@ -325,38 +393,46 @@ func (w *watcher) proxyFailure(ctx context.Context, caller catalog.Name) string 
 	return ""
 }
 
-// conclude prints what the watch saw and what it didn't. Failures that don't justify a rollback still stop the command.
-func (w *watcher) conclude(duration time.Duration) error {
-	out, service := w.runner.out, w.step.Service
+// assess returns the verdict on a caller's traffic, and what it rests on.
+func (t callerTraffic) assess() (flow.Assessment, string) {
+	switch {
+	case t.Failed > 0:
+		return flow.Bad, fmt.Sprintf("%d of %s failed", t.Failed, count(t.Calls, "call"))
+	case t.Denied > 0:
+		return flow.Bad, count(t.Denied, "call") + " denied"
+	case t.oneSided():
+		return flow.NoEvidence, count(t.Calls, "connection") + " ended without data in both directions; check the application's log"
+	case t.Calls == 0 && t.flow.Received > 0:
+		return flow.NoEvidence, "it used only connections from before this step"
+	default:
+		return t.flow.Assess()
+	}
+}
+
+func (t callerTraffic) idle() bool {
+	return t.Calls+t.flow.Calls()+t.flow.Sent+t.flow.Received+t.flow.Waiting.Count == 0
+}
+
+// report prints what the watch saw and what it didn't, and sets the step's verdict.
+func (w *watcher) report(duration time.Duration) {
+	out := w.runner.out
+	active := filter(w.step.Watched, func(t callerTraffic) bool { return !t.idle() })
 	unseen := maps.Clone(w.worked)
+	verdicts := map[flow.Assessment]int{}
 
-	var working, suspect []string
+	for _, traffic := range active {
+		show := out.noEvidence
 
-	for _, traffic := range w.step.Watched {
-		caller := traffic.Caller.Short()
-		if traffic.Denied > 0 {
-			out.warn("%s: %s denied", caller, count(traffic.Denied, "call"))
-		}
-
-		switch {
-		case traffic.Failed > 0:
-			out.warn("%s: %d of %s failed", caller, traffic.Failed, count(traffic.Calls, "call"))
-		case traffic.oneSided():
-			out.warn("%s: %s ended without data in both directions; check the application's log", caller, count(traffic.Calls, "connection"))
-		case traffic.flow.ClientErrors > 0 && traffic.flow.ClientErrors == traffic.Calls:
-			out.warn("%s: every response was a 4xx error (%s); check the application's log", caller, count(traffic.Calls, "request"))
-		case traffic.Calls > 0 && traffic.flow.Requests > 0:
-			working = append(working, fmt.Sprintf("%s (%s)", caller, count(traffic.Calls, "request")))
-		case traffic.Calls > 0 || traffic.flow.Received > 0:
-			working = append(working, fmt.Sprintf("%s (%s)", caller, count(max(traffic.Calls, traffic.flow.Open, 1), "connection")))
+		switch traffic.Verdict {
+		case flow.Good:
+			show = out.good
+		case flow.Bad:
+			show = out.warn
 		default:
-			continue
 		}
 
-		if _, ok := unseen[traffic.Caller]; ok && traffic.exceedsThreshold(true) {
-			suspect = append(suspect, caller)
-		}
-
+		show("Watched %s for %s: %s", traffic.Caller.Short(), duration, traffic.Evidence)
+		verdicts[traffic.Verdict]++
 		delete(unseen, traffic.Caller)
 	}
 
@@ -365,19 +441,36 @@ func (w *watcher) conclude(duration time.Duration) error {
 		idle = append(idle, caller.Short())
 	}
 
-	if len(working) > 0 {
-		out.good("Watched for %s: no failures from %s", duration, summarize(working))
-	}
-
 	switch {
-	case len(working) == 0 && !slices.ContainsFunc(w.step.Watched, func(t callerTraffic) bool { return t.Calls > 0 }):
-		out.warn("Watched for %s: no call went through the mesh, so this step is untested", duration)
+	case len(active) == 0:
+		out.noEvidence("Watched for %s: no evidence, because no call went through the mesh", duration)
 	case len(idle) > 0:
-		out.warn("Untested: no call from %s went through the mesh", summarize(idle))
+		out.noEvidence("No evidence for %s: no call went through the mesh", summarize(idle))
 	}
 
 	if len(w.silent) > 0 {
-		out.warn("Traffic may be missing from %s", summarize(w.silent))
+		out.noEvidence("Traffic may be missing from %s", summarize(w.silent))
+	}
+
+	switch {
+	case verdicts[flow.Bad] > 0 || w.step.Verdict == flow.Bad:
+		w.step.Verdict = flow.Bad
+	case len(active) > 0 && verdicts[flow.NoEvidence]+len(idle)+len(w.silent) == 0:
+		w.step.Verdict = flow.Good
+	}
+}
+
+// conclude ends a watch without a rollback. Failures that don't justify one still stop the command.
+func (w *watcher) conclude(duration time.Duration) error {
+	w.report(duration)
+
+	service := w.step.Service
+
+	var suspect []string
+	for _, traffic := range w.step.Watched {
+		if _, worked := w.worked[traffic.Caller]; worked && traffic.exceedsThreshold(true) {
+			suspect = append(suspect, traffic.Caller.Short())
+		}
 	}
 
 	if len(suspect) == 0 || w.runner.force {

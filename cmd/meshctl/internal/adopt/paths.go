@@ -1,0 +1,186 @@
+package adopt
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+
+	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/client"
+)
+
+// maxPaths limits how many paths one step tests, because their number grows with callers times instances.
+const maxPaths = 8 * client.MaxTestedPaths
+
+// testedPath is a path of a step with its result.
+type testedPath struct {
+	client.TestedPath
+	// Used is set if the caller was seen to call this address. Other paths may be blocked on purpose, so they don't stop a step.
+	Used bool `json:"used"`
+}
+
+func (p testedPath) blocks() bool { return p.Used && p.Verdict == client.VerdictBad }
+
+// testPaths tests the paths that a step sends calls over, and refuses the step if one that is in use fails. See ADR 0102.
+func (r *runner) testPaths(ctx context.Context, s *step) error {
+	if s.backward() || !s.tightens() {
+		return nil
+	}
+
+	s.listPaths(r.mesh)
+
+	for batch := range slices.Chunk(s.Paths, client.MaxTestedPaths) {
+		r.testBatch(ctx, s, batch)
+	}
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+
+	r.out.paths(s)
+
+	if !slices.ContainsFunc(s.Paths, testedPath.blocks) {
+		return nil
+	}
+
+	s.Verdict = flow.Bad
+	if r.force {
+		return nil
+	}
+
+	s.Outcome = outcomeRefused
+
+	return cli.Fail(cli.ExitDenied, "%s stays at %s: its callers could not reach it through the mesh\n  → unblock those paths, then retry: %s",
+		s.Service.Short(), s.From, r.sameCommand(nil))
+}
+
+// listPaths sets the paths from each approved caller's host to each instance. The ones that are in use come first.
+func (s *step) listPaths(m *mesh) {
+	calls := filter(s.calls, func(call plannedCall) bool { return call.after == impact.Meshed || call.after == impact.Filtered })
+	listed := map[client.CallPath]bool{}
+
+	add := func(call plannedCall, to client.DiscoveredWorkload, address netip.AddrPort, used bool) {
+		path := client.CallPath{Caller: call.Source.Service, From: call.Source.Node, To: to.Node, Instance: to.Instance, Address: address}
+
+		switch {
+		case listed[path]:
+		case len(s.Paths) == maxPaths:
+			s.PathsTruncated = true
+		default:
+			listed[path] = true
+			s.Paths = append(s.Paths, testedPath{TestedPath: client.TestedPath{CallPath: path}, Used: used})
+		}
+	}
+
+	for _, call := range calls {
+		workload, _ := impact.DestinationOf(call.DirectCall, m.Workloads)
+		add(call, workload, call.To, true)
+	}
+
+	for _, workload := range m.workloadsOf(s.Service) {
+		for _, port := range workload.Ports {
+			adopted := slices.IndexFunc(port.Addresses, func(address netip.AddrPort) bool {
+				_, ok := impact.FindAddress(s.after, address)
+				return ok
+			})
+			if !workload.Adoptable || adopted < 0 {
+				continue
+			}
+
+			for _, call := range calls {
+				if call.Port == port.Name && call.Destination.Node != workload.Node && !call.To.Addr().IsLoopback() {
+					add(call, workload, port.Addresses[adopted], false)
+				}
+			}
+		}
+	}
+}
+
+// testBatch fills in the results of some paths. A test that can't run is no evidence, and doesn't stop the step.
+func (r *runner) testBatch(ctx context.Context, s *step, paths []testedPath) {
+	defer r.app.Progress("Testing the paths to %s", s.Service.Short())()
+
+	request := client.PathTestRequest{Service: s.Service, PreserveDialedAddress: s.after.PreserveDialedAddress}
+	for _, path := range paths {
+		request.Paths = append(request.Paths, path.CallPath)
+	}
+
+	response, err := r.api.TestPaths(ctx, request)
+
+	reason := "the servers run an older version"
+	if err != nil && client.CodeOf(err) != client.CodeNotFound {
+		reason = err.Error()
+	}
+
+	for i := range paths {
+		if i < len(response.Paths) {
+			paths[i].TestedPath = response.Paths[i]
+		} else {
+			paths[i].Verdict, paths[i].Reason = client.VerdictNoEvidence, reason
+		}
+	}
+}
+
+// pathFinding is a result that several paths can share.
+type pathFinding struct {
+	verdict, hop, reason string
+	// node is the destination of a failed path.
+	node   string
+	blocks bool
+}
+
+func (p *printer) paths(s *step) {
+	routes := map[pathFinding][]string{}
+
+	for _, path := range s.Paths {
+		finding := pathFinding{verdict: path.Verdict, hop: path.Hop, reason: path.Reason, blocks: path.blocks()}
+		if path.Verdict == client.VerdictBad {
+			finding.node = path.To
+		}
+
+		routes[finding] = append(routes[finding], fmt.Sprintf("%s on %s → %s", path.Caller.Short(), path.From, path.Address))
+	}
+
+	findings := slices.SortedFunc(maps.Keys(routes), func(a, b pathFinding) int {
+		return cmp.Or(cmp.Compare(a.verdict, b.verdict), cmp.Compare(routes[a][0], routes[b][0]))
+	})
+	for _, finding := range findings {
+		p.pathFinding(finding, summarize(routes[finding]))
+	}
+
+	if s.PathsTruncated {
+		p.noEvidence("Only the first %d paths were tested", maxPaths)
+	}
+}
+
+func (p *printer) pathFinding(f pathFinding, routes string) {
+	switch {
+	case f.verdict == client.VerdictGood:
+		p.good("Tested the mesh port and the last hop, but not the application: %s", routes)
+	case f.verdict == client.VerdictBad:
+		p.blockedPath(f, routes)
+	case f.hop == client.HopApplication:
+		p.noEvidence("The mesh port responds, but there is no evidence for the last hop of %s: %s", routes, f.reason)
+	default:
+		p.noEvidence("No evidence for %s: %s", routes, f.reason)
+	}
+}
+
+func (p *printer) blockedPath(f pathFinding, routes string) {
+	hop, remedy := "mesh port", "Open that port to the callers' hosts, in the firewall of "+f.node+" and in any firewall between them."
+	if f.hop == client.HopApplication {
+		hop, remedy = "last hop", "The proxy connects to the application this way. Make the firewall of "+f.node+" accept it on lo."
+	}
+
+	if f.blocks {
+		p.bad("Blocked at the %s on %s: %s: %s", hop, f.node, routes, f.reason)
+	} else {
+		p.warn("Blocked at the %s on %s, but not in use so far: %s: %s", hop, f.node, routes, f.reason)
+	}
+
+	p.line("   %s", remedy)
+}
