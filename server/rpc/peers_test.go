@@ -86,6 +86,7 @@ func TestUnknownUpstreamsOfAnotherServer(t *testing.T) {
 		register(t, direct{c.servers["s1"], leaf}, definition(t, leaf.ID().Name, api(""), catalog.HealthPassing))
 
 		agent := c.servers["s2"].dialPipe(leaf, "a")
+		agent.beat(t.Context())
 		agent.up <- &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Subscribe{Subscribe: &meshpb.Subscribe{
 			Topics: []*meshpb.Topic{topicUpstream("api", "api"), topicUpstream("api", "typo"), topicUpstream("elsewhere", "typo")},
 		}}}
