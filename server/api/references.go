@@ -1,8 +1,10 @@
 package api
 
-// danglingReferences responds from this server's local state, because its findings are only advice.
-func (a *API) danglingReferences(c *call) (any, error) {
-	upstreams := a.cfg.Fleet.UnknownUpstreams()
+// A referenceReader responds from this server's local state, because its findings are only advice.
+type referenceReader struct{ api *API }
 
-	return a.resources.Dangling(a.cfg.State.Snapshot(), c.caller(), upstreams), nil
+func (r referenceReader) dangling(c *call) (any, error) {
+	upstreams := r.api.cfg.Fleet.UnknownUpstreams()
+
+	return r.api.resources.Dangling(r.api.cfg.State.Snapshot(), c.caller(), upstreams), nil
 }

@@ -81,7 +81,7 @@ func (a *API) routes() []route {
 			summary: "Get the status of this server", answer: client.Status{}, query: staleness,
 		}},
 		// Each reference is visible to callers who may read both of its ends.
-		{http.MethodGet, "/v1/references/dangling", acl.Read, acl.Self, nil, a.danglingReferences, operation{
+		{http.MethodGet, "/v1/references/dangling", acl.Read, acl.Self, nil, referenceReader{a}.dangling, operation{
 			summary: "List the names that refer to nothing", answer: client.DanglingReferences{},
 		}},
 		// Each alert is visible to callers who may read its subject.

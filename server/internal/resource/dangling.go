@@ -27,7 +27,7 @@ func (t *table[K, V]) specs(s *state.Snapshot, c Caller) iter.Seq2[string, any] 
 }
 
 // warnOfDangling warns about the names in the request that refer to nothing. Reapplying a resource repeats only the probable mistakes.
-func (t *Transaction) warnOfDangling() {
+func warnOfDangling(t *Transaction) {
 	for i, written := range t.written {
 		if written == nil {
 			continue

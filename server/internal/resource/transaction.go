@@ -47,7 +47,7 @@ func (r *Registry) Transact(ctx context.Context, c Caller, note string, dry bool
 			return err
 		}
 		t.names = dangling.After(tx, t.result.Changes, r.cfg.TrustDomain, c.Who)
-		t.warnOfDangling()
+		warnOfDangling(t)
 		if err := t.reviewReferences(); err != nil {
 			return err
 		}
