@@ -188,13 +188,13 @@ func (api *Server) serveFlows(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	q := tally.Ask(window, now)
-	q.TCP = true
+	q.TCP, q.Waiting = true, true
 	table, remark, err := api.cfg.Telemetry.Recall(r.Context(), q)
 	if err != nil {
 		refuse(w, err)
 		return
 	}
-	report := q.Report(table)
+	report := q.Report(table, remark.Waiting...)
 	remark.AddTo(&report.Coverage, api.cfg.Node)
 	q.Rank(&report)
 	reply(w, http.StatusOK, report)

@@ -80,13 +80,19 @@ func (svc *Service) saveCounts(ctx context.Context) error {
 	return nil
 }
 
+// inProgress holds the traffic that isn't in the history yet.
+type inProgress struct {
+	sessions [][]byte // an encoded table from each proxy
+	waiting  []flow.WaitingGroup
+}
+
 // pullCounts brings the traffic history up to date. If it may be incomplete, pullCounts returns the reason. want holds the optional parts
-// of the request, and sessions has each proxy's open sessions if they were requested.
-func (svc *Service) pullCounts(ctx context.Context, want tally.Pull) (sessions [][]byte, missing error) {
+// of the request, and live holds the responses to them.
+func (svc *Service) pullCounts(ctx context.Context, want tally.Pull) (live inProgress, missing error) {
 	ctx, cancel := context.WithTimeout(ctx, pullTimeout)
 	defer cancel()
 	pull := svc.cfg.Flows.Pull()
-	pull.Open, pull.Sessions = want.Open, want.Sessions
+	pull.Open, pull.Sessions, pull.Waiting = want.Open, want.Sessions, want.Waiting
 	answers, err := svc.Ask(ctx, flow.Query{Want: flow.Batches, Detail: new(tally.Detail(pull))})
 	switch {
 	case err != nil:
@@ -106,25 +112,27 @@ func (svc *Service) pullCounts(ctx context.Context, want tally.Pull) (sessions [
 		case a.Detail != nil && json.Unmarshal(a.Detail, &batch) == nil:
 			svc.cfg.Flows.Add(batch)
 		case a.TCPTable != nil:
-			sessions = append(sessions, a.TCPTable)
+			live.sessions = append(live.sessions, a.TCPTable)
+		case a.Waiting != nil:
+			live.waiting = append(live.waiting, a.Waiting...)
 		}
 	}
 	if missing == nil {
 		svc.pulled.Store(true)
 	}
-	return sessions, missing
+	return live, missing
 }
 
 // Recall answers a query from this host's traffic history.
 func (svc *Service) Recall(ctx context.Context, q tally.Question) (table tally.Table, remark tally.Remark, err error) {
 	now := time.Now()
-	var sessions [][]byte
+	var live inProgress
 	// Just after startup, the proxies may still hold counts from while the agent was down.
 	if q.Until.After(q.Now.Add(-pullTimeout)) || !svc.pulled.Load() && now.Sub(svc.cfg.Started) < attachTimeout {
-		want := tally.Pull{Open: q.By == tally.ByUse || q.By == flow.ByCall || q.Observed, Sessions: q.WantsOpenSessions()}
+		want := tally.Pull{Open: q.By == tally.ByUse || q.By == flow.ByCall || q.Observed, Sessions: q.WantsOpenSessions(), Waiting: q.WantsWaiting()}
 
 		var missing error
-		sessions, missing = svc.pullCounts(ctx, want)
+		live, missing = svc.pullCounts(ctx, want)
 		if missing != nil {
 			remark.Missing, remark.MissingCode = missing.Error(), causes.OfQuery(missing)
 		}
@@ -132,7 +140,8 @@ func (svc *Service) Recall(ctx context.Context, q tally.Question) (table tally.T
 	if table, remark.Inexact, err = svc.cfg.Flows.Read(q, now); err != nil {
 		return table, remark, err
 	}
-	for _, open := range sessions {
+	remark.Waiting = q.SelectWaiting(svc.cfg.Node, live.waiting)
+	for _, open := range live.sessions {
 		if err := q.AddOpenSessions(table, open); err != nil {
 			remark.Missing, remark.MissingCode = err.Error(), flow.ErrorOther
 		}

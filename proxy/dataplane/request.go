@@ -35,9 +35,10 @@ type request struct {
 	passed    atomic.Bool            // policy allowed it: until then there is nothing to cut
 	refused   bool                   // this proxy answered it: there is nothing to cut
 	cut       bool
-	swapped   bool     // its connection to the application needs the kernel's address rules
-	slashes   int      // leading slashes that will be removed before it is forwarded
-	before    *request // in the connection's list
+	swapped   bool         // its connection to the application needs the kernel's address rules
+	slashes   int          // leading slashes that will be removed before it is forwarded
+	waiting   *waitingCall // nil unless a scan has found it waiting
+	before    *request     // in the connection's list
 	after     *request
 
 	concurrent int // the connection's requests when this one started, including itself
@@ -133,7 +134,7 @@ func (r *request) end() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.removeRequestLocked(r)
-	r.swapped = false
+	r.swapped, r.waiting = false, nil
 	if r.memoryCut.Load() != nil {
 		r.memoryCut.Store(nil)
 	}

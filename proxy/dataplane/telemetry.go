@@ -49,7 +49,9 @@ func newTelemetry(cfg Config, plan *activePlan) telemetry {
 		access:   accesslog.New(cfg.Log, cfg.Registerer),
 		recorder: flow.NewRecorder(),
 		outbox:   newOutbox(cfg),
-		flows:    flowCounter{log: cfg.Log, plan: plan, meter: meter.New(session, cfg.StateDir, time.Now())},
+		flows: flowCounter{
+			log: cfg.Log, plan: plan, meter: meter.New(session, cfg.StateDir, time.Now()), paces: &meter.Paces{}, started: time.Now(),
+		},
 	}
 }
 

@@ -26,6 +26,9 @@ type flowCounter struct {
 	log   *slog.Logger
 	plan  *activePlan
 	meter *meter.Meter
+
+	paces   *meter.Paces
+	started time.Time // the origin of the times in paces
 }
 
 // endpointMeters are where the traffic to an endpoint is counted.
@@ -83,6 +86,9 @@ func (f *flowCounter) countRequest(direction flow.Direction, rec *l7.Record, r *
 	o.Class = uint8(r.class(rec.Status)) //nolint:gosec // below flow.Classes
 	if rec.Reason != l7.None || r.try.far {
 		r.classifyOutcome(direction, rec.Reason, &o)
+		if r.grpc && f.gaveUpWaiting(rec, r) {
+			o.Class = 0 // no response, as for HTTP, instead of the 4xx of CANCELLED
+		}
 	}
 	var edge *meter.Edge
 	switch {
@@ -113,6 +119,7 @@ func (f *flowCounter) countRequest(direction flow.Direction, rec *l7.Record, r *
 	counter = counter.WithStatus(r.statusCode(rec, o.Class))
 	counter.Detours(r.attempts-1, r.injected)
 	counter.Request(rec.Duration)
+	f.observePace(rec, r, counter, o.Class)
 	r.edge.Outcomes.Count(o.Decision, o.Class, rec.Duration)
 }
 
@@ -269,6 +276,11 @@ func (f *flowCounter) emitBatches(q flow.Query, conns *connTable, emit func(flow
 	}
 	for _, b := range f.meter.Pull(pull, time.Now()) {
 		if err := emit(flow.Answer{Detail: tally.Detail(b)}); err != nil {
+			return err
+		}
+	}
+	if pull.Waiting {
+		if err := emit(flow.Answer{Waiting: flow.LimitWaiting(f.waiting(conns))}); err != nil {
 			return err
 		}
 	}

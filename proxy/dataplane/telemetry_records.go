@@ -36,7 +36,7 @@ func (p *Plane) Watch(ctx context.Context, q flow.Query, emit func(flow.Answer) 
 	}
 	switch q.Want {
 	case flow.Edges:
-		return p.telemetry.watchEdges(ctx, q, filter, emit)
+		return p.telemetry.watchEdges(ctx, q, filter, &p.conns, emit)
 	case flow.Batches:
 		return p.telemetry.flows.emitBatches(q, &p.conns, emit)
 	case flow.Activity:
@@ -57,11 +57,14 @@ func (p *Plane) Watch(ctx context.Context, q flow.Query, emit func(flow.Answer) 
 }
 
 // watchEdges emits samples of the counters until ctx ends.
-func (t *telemetry) watchEdges(ctx context.Context, q flow.Query, filter *flow.Filter, emit func(flow.Answer) error) error {
+func (t *telemetry) watchEdges(ctx context.Context, q flow.Query, filter *flow.Filter, conns *connTable, emit func(flow.Answer) error) error {
 	tick := time.NewTicker(cmp.Or(time.Duration(q.Interval), sampleInterval))
 	defer tick.Stop()
 	for {
-		if err := emit(flow.Answer{Sample: t.sample(filter), Caught: true}); err != nil {
+		sample := t.sample(filter)
+		addWaiting(sample, t.flows.waiting(conns))
+
+		if err := emit(flow.Answer{Sample: sample, Caught: true}); err != nil {
 			return err
 		}
 		select {
@@ -293,6 +296,9 @@ func (t *telemetry) connectionRefused(c *connection, reason Reason) {
 		if !c.target.IsZero() {
 			t.edge(c.direction, c.source, c.target).Denied.Inc()
 		}
+	}
+	if verdict == flow.Failed && !c.target.IsZero() {
+		t.edge(c.direction, c.source, c.target).Outcomes.CountFailedSession()
 	}
 	t.flows.countSession(c, verdict)
 	t.countOutside(c, &c.subject, flow.Record{Kind: flow.TCP, Authority: c.outside, Verdict: verdict, Reason: string(reason), Cause: c.cause})

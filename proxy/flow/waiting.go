@@ -1,6 +1,12 @@
 package flow
 
-import "time"
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+)
 
 const (
 	// MinWait is how long a request must have waited to be reported. Any busy service has younger ones.
@@ -8,9 +14,9 @@ const (
 	// OverdueAfter and StuckAfter are the waits for Waiting.Overdue and Waiting.Stuck.
 	OverdueAfter = 5 * time.Second
 	StuckAfter   = time.Minute
-	// MaxWaitingGroups limits the groups that a host reports.
-	MaxWaitingGroups = 256
 
+	// maxWaitingGroups limits the groups that a host reports.
+	maxWaitingGroups = 256
 	// minStuck is the number of stuck requests that makes a stall.
 	minStuck = 3
 )
@@ -70,6 +76,18 @@ type WaitingGroup struct {
 	Waiting
 	// Known counts the requests for endpoints that the proxy has seen enough of to tell whether they are fast.
 	Known uint64 `json:"known,omitempty"`
+}
+
+// Own returns the source or the destination, whichever one's proxy reported the group.
+func (g *WaitingGroup) Own() spiffe.ID { return own(g.Direction, g.Source, g.Destination) }
+
+// LimitWaiting sorts groups in place, and returns at most maxWaitingGroups of them. Long polls are dropped first.
+func LimitWaiting(groups []WaitingGroup) []WaitingGroup {
+	slices.SortFunc(groups, func(a, b WaitingGroup) int {
+		return cmp.Or(cmp.Compare(b.Stuck, a.Stuck), cmp.Compare(b.Overdue, a.Overdue), cmp.Compare(b.Count, a.Count))
+	})
+
+	return groups[:min(len(groups), maxWaitingGroups)]
 }
 
 // MergeWaiting takes the groups of both callers' and destinations' proxies, and returns groups that count each request once.

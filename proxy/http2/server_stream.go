@@ -302,6 +302,15 @@ func (x *serverStream) recycle() {
 	x.srv.streams.Put(x)
 }
 
+// BodyConsumed implements [l7.Exchange.BodyConsumed].
+func (x *serverStream) BodyConsumed() bool {
+	c := x.stream.conn.Load()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	return x.ended && x.queued == 0
+}
+
 // Gone reports whether the client has reset the stream or disconnected.
 func (x *serverStream) Gone() bool {
 	c := x.stream.conn.Load()

@@ -159,6 +159,7 @@ type Exchange struct {
 	errorResponse *errorResponse // nil until the first error
 	progress      atomic.Int64   // when bytes last moved in either direction
 	responded     atomic.Bool    // the final head was sent
+	bodyEOF       *atomic.Bool   // HTTP/1: the request body has been read
 	grpc          bool
 	webType       []byte // the content type, for gRPC-Web requests
 }
@@ -203,6 +204,7 @@ type Record struct {
 	Method    []byte
 	Authority []byte
 	Path      []byte
+	RawQuery  []byte // may hold secrets, so it must not be logged or stored
 
 	Status        int    // sent to the client; 0 if none was
 	Reason        Reason // None on success

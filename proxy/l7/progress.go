@@ -57,6 +57,15 @@ func (ex *Exchange) MarkResponded() { ex.responded.Store(true) }
 // Responded reports whether MarkResponded was called. Any goroutine may call it.
 func (ex *Exchange) Responded() bool { return ex.responded.Load() }
 
+// BodyConsumed reports whether the whole request body has been read from the client, or there is none. Any goroutine may call it.
+func (ex *Exchange) BodyConsumed() bool {
+	if stream, ok := ex.Client.(interface{ BodyConsumed() bool }); ok {
+		return stream.BodyConsumed()
+	}
+
+	return ex.bodyEOF != nil && ex.bodyEOF.Load()
+}
+
 // IsGRPC reports whether the request is gRPC or gRPC-Web, which uses the same fields for the status and message.
 func (ex *Exchange) IsGRPC() bool { return ex.grpc }
 
@@ -105,7 +114,7 @@ type Outcome struct {
 // the response's Close.
 func (ex *Exchange) Finish(cfg *ServerConfig, o *Outcome) {
 	r := &ex.Record
-	r.Authority, r.Path = ex.Request.Authority, ex.Request.Path
+	r.Authority, r.Path, r.RawQuery = ex.Request.Authority, ex.Request.Path, ex.Request.RawQuery
 	r.Duration = time.Since(r.Start)
 	r.Status, r.RequestBytes, r.ResponseBytes = o.Status, o.RequestBytes, o.ResponseBytes
 	if o.Failed != nil {

@@ -137,6 +137,7 @@ func (r *serverRequest) prepare() *Error {
 	r.writer = bodyWriter{conn: c.conn, idle: cfg.StreamIdle, ex: ex}
 	r.clearCancel()
 
+	ex.bodyEOF = &b.eof
 	ex.ExpectContinue = p.ExpectContinue
 	ex.HTTPS = p.Absolute && p.Target[len("http")] != ':'
 	if !b.eof.Load() || len(p.Upgrade) > 0 {

@@ -151,7 +151,7 @@ func (e *Edge) Read(out *flow.Edge) {
 	out.ResponseTimes = e.ResponseTimes.counts()
 	out.Outcomes = &flow.EdgeOutcomes{
 		Errors: e.Outcomes.errors.Load(), Denied: e.Outcomes.denied.Load(), Limited: e.Outcomes.limited.Load(),
-		Latency: e.Outcomes.latency.counts(), ResponseTimes: e.ResponseTimes.sketch.counts(),
+		Latency: e.Outcomes.latency.counts(), ResponseTimes: e.ResponseTimes.sketch.counts(), FailedSessions: e.Outcomes.failedSessions.Load(),
 	}
 	var m dto.Metric
 	if histogram, ok := e.Duration.(prometheus.Metric); ok {

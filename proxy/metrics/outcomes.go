@@ -11,6 +11,7 @@ import (
 // Outcomes holds the request counters of flow.EdgeOutcomes. They aren't exported to Prometheus, where each bin would be a time series.
 type Outcomes struct {
 	errors, denied, limited atomic.Uint64
+	failedSessions          atomic.Uint64
 	latency                 sketch
 }
 
@@ -28,6 +29,9 @@ func (o *Outcomes) Count(decision flow.Verdict, class uint8, took time.Duration)
 		}
 	}
 }
+
+// CountFailedSession counts a TCP session that couldn't be established.
+func (o *Outcomes) CountFailedSession() { o.failedSessions.Add(1) }
 
 // sketch is a flow.Sketch that is safe for concurrent use.
 type sketch [flow.Bins]atomic.Uint64

@@ -77,12 +77,13 @@ func (m *Memory) ReportTo(ctx context.Context, reader Reader, w flow.Window) (fl
 		return flow.Report{}, err
 	}
 	q := tally.Ask(w, time.Now())
-	q.Services, q.TCP = reader.Services, reader.TCP
-	table, coverage, err := m.recall(ctx, reader, q)
+	q.Services, q.TCP, q.Waiting = reader.Services, reader.TCP, true
+	got, coverage, err := m.recall(ctx, reader, q)
 	if err != nil {
 		return flow.Report{}, err
 	}
-	report := q.Report(table)
+	waiting := slices.DeleteFunc(got.Waiting(), func(g flow.WaitingGroup) bool { return !reader.sees(pair{g.Source, g.Destination}) })
+	report := q.Report(got.Table, waiting...)
 	coverage.Inexact = append(report.Inexact, coverage.Inexact...) // clients may list only the first few
 	report.Coverage = coverage
 	if hasUses(q) {
@@ -106,13 +107,13 @@ func hasUses(q tally.Question) bool {
 	return q.By == flow.ByEdge || q.By == flow.ByCall
 }
 
-// recall queries the hosts, and returns what the reader may see.
-func (m *Memory) recall(ctx context.Context, reader Reader, q tally.Question) (tally.Table, flow.Coverage, error) {
+// recall queries the hosts, and removes the rows that the reader may not see from the table.
+func (m *Memory) recall(ctx context.Context, reader Reader, q tally.Question) (rpc.Recalled, flow.Coverage, error) {
 	detailed := q.By == flow.ByCall || q.By == tally.ByUse
 	if detailed && q.Until.Sub(q.Since) > 2*learnOverlap {
 		leave, err := m.detailed.Enter(ctx, fair.OwnerOf(ctx).Group)
 		if err != nil {
-			return nil, flow.Coverage{}, err
+			return rpc.Recalled{}, flow.Coverage{}, err
 		}
 		defer leave()
 		now := time.Now()
@@ -123,7 +124,7 @@ func (m *Memory) recall(ctx context.Context, reader Reader, q tally.Question) (t
 	}
 	got, err := m.cfg.Recall(ctx, q)
 	if err != nil {
-		return nil, flow.Coverage{}, err
+		return rpc.Recalled{}, flow.Coverage{}, err
 	}
 	coverage := m.coverage(reader, q, got)
 	for k, v := range got.Table {
@@ -138,7 +139,7 @@ func (m *Memory) recall(ctx context.Context, reader Reader, q tally.Question) (t
 			delete(got.Table, k)
 		}
 	}
-	return got.Table, coverage, nil
+	return got, coverage, nil
 }
 
 // coverage lists the hosts whose data is missing.
@@ -251,7 +252,9 @@ func (m *Memory) addUses(report *flow.Report, reader Reader, q tally.Question, w
 	}
 	for n, use := range uses {
 		if use.Last >= w.Since.Unix() && (w.Until.IsZero() || use.First < w.Until.Unix()) {
-			report.Flows = append(report.Flows, flow.Flow{Call: n.Call, Decision: n.decision, First: tally.Time(use.First), Last: tally.Time(use.Last)})
+			f := flow.Flow{Call: n.Call, Decision: n.decision, First: tally.Time(use.First), Last: tally.Time(use.Last)}
+			f.Verdict, f.Evidence = f.Assess()
+			report.Flows = append(report.Flows, f)
 		}
 	}
 }

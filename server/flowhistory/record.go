@@ -31,12 +31,12 @@ func (m *Memory) record(ctx context.Context, reader Reader, w flow.Window) (pair
 	}
 	now := time.Now()
 	day := flow.Window{By: tally.ByUse, Source: w.Source, Destination: w.Destination, Since: now.Add(-flow.CountsKept)}
-	table, coverage, err := m.recall(ctx, reader, tally.Ask(day, now))
+	got, coverage, err := m.recall(ctx, reader, tally.Ask(day, now))
 	if err != nil {
 		return nil, e, err
 	}
 	counts := map[flow.Call]uint64{}
-	for k, v := range table {
+	for k, v := range got.Table {
 		counts[k.Call] += v.Calls()
 	}
 	var span tally.Use

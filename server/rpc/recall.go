@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -26,6 +27,8 @@ const (
 	relayTimeout = 700 * time.Millisecond
 	// settleTime is how long an agent that has just started may take to find its services and subscribe to their upstreams.
 	settleTime = 10 * time.Second
+	// maxWaitingText limits the total length of the strings in a flow.WaitingGroup.
+	maxWaitingText = 1024
 )
 
 // Recalled is the merged traffic history of the queried hosts.
@@ -40,6 +43,16 @@ type Recalled struct {
 	Late map[string]bool `json:"late"`
 	// Spared lists the connected hosts that the query doesn't apply to.
 	Spared []string `json:"spared"`
+}
+
+// Waiting returns the waiting requests that the hosts reported. Both proxies report a request; see flow.MergeWaiting.
+func (r Recalled) Waiting() []flow.WaitingGroup {
+	var groups []flow.WaitingGroup
+	for _, remark := range r.Answered {
+		groups = append(groups, remark.Waiting...)
+	}
+
+	return groups
 }
 
 func isRecent(q tally.Question) bool { return q.Now.Sub(q.Since) <= recent }
@@ -141,8 +154,8 @@ func (s *querier) serveRecall(ctx context.Context, query flow.Query, emit func([
 
 // recollection accumulates the hosts' responses as they arrive.
 type recollection struct {
-	by   flow.View
-	each func(*tally.Key, *tally.Value) // called with mu held
+	question tally.Question
+	each     func(*tally.Key, *tally.Value) // called with mu held
 
 	mu     sync.Mutex
 	sum    Recalled
@@ -154,7 +167,7 @@ func (s *querier) recallLocal(ctx context.Context, q tally.Question, each func(*
 	if err != nil {
 		return Recalled{}, err
 	}
-	r := &recollection{by: q.By, each: each, sum: Recalled{
+	r := &recollection{question: q, each: each, sum: Recalled{
 		Answered: map[string]tally.Remark{}, Failed: map[string]string{}, Late: map[string]bool{},
 	}}
 	a.recollection = r
@@ -230,7 +243,7 @@ func (s *querier) recollect(snapshot *state.Snapshot, node string, a *pendingQue
 		case !allowed:
 			remark.Inexact = "counts for services that it is not allowed to run are omitted"
 			return
-		case r.by == flow.ByTime:
+		case r.question.By == flow.ByTime:
 			k.Call = flow.Call{}
 		case !a.filter.Between(k.Source, k.Destination):
 			return
@@ -242,7 +255,16 @@ func (s *querier) recollect(snapshot *state.Snapshot, node string, a *pendingQue
 	if err != nil {
 		remark.Missing, remark.MissingCode = err.Error(), flow.ErrorOther
 	}
+
+	waiting := slices.DeleteFunc(remark.Waiting, func(g flow.WaitingGroup) bool {
+		authorized := mine(g.Own(), g.Source) && valid(g.Source) && valid(g.Destination) && g.Destination.Kind == spiffe.KindService
+		oversized := len(g.Direction)+len(g.Port)+len(g.Method)+len(g.Path)+len(g.Node)+len(g.Instance) > maxWaitingText
+
+		return !authorized || oversized || !r.question.WantsWaiting()
+	})
+
 	r.sum.Answered[node] = tally.Remark{
+		Waiting: r.question.SelectWaiting(node, waiting),
 		Missing: short(remark.Missing), MissingCode: causes.QueryCode(remark.MissingCode, remark.Missing), Inexact: short(remark.Inexact),
 	}
 }

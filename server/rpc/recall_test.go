@@ -77,6 +77,31 @@ func TestRecallTakesOnlyWhatIsAHostsOwn(t *testing.T) {
 	})
 }
 
+func TestRecallTakesOnlyAHostsOwnWaitingRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, a, b := pair(t)
+		call := flow.Call{Source: named("web"), Destination: named("api")}
+		remark := tally.Remark{Waiting: []flow.WaitingGroup{
+			{Direction: flow.Outbound, Call: call, Waiting: flow.Waiting{Count: 1}},
+			{Direction: flow.Inbound, Call: call, Waiting: flow.Waiting{Count: 100}},
+		}}
+
+		go a.remember(func(tally.Question) flow.Answer { return flow.Answer{Detail: tally.Detail(remark), Done: true} })
+		go b.remember(func(tally.Question) flow.Answer { return answerOf(nil) })
+
+		report := c.report(t, flow.Window{}, func(r flow.Report) bool { return r.Hosts == 2 })
+		if len(report.Flows) != 1 || report.Flows[0].Waiting.Count != 1 {
+			t.Errorf("got %+v, want only the caller's request", report)
+		}
+
+		memory := flowhistory.New(flowhistory.Config{State: c.state, TrustDomain: trustDomain, Recall: c.rpc.Recall})
+		hidden, err := memory.ReportTo(t.Context(), flowhistory.Reader{Call: func(*flow.Call) bool { return false }}, flow.Window{})
+		if err != nil || len(hidden.Flows) != 0 {
+			t.Errorf("a reader without permissions got %+v, %v", hidden, err)
+		}
+	})
+}
+
 // TestRecallAsksAHostThatJustConnected covers an agent that has restarted and hasn't subscribed to its upstreams yet.
 func TestRecallAsksAHostThatJustConnected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

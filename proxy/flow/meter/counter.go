@@ -15,6 +15,7 @@ type Counter struct {
 
 	edge     *Edge
 	template string
+	endpoint Endpoint
 
 	// See WithStatus.
 	status   atomic.Uint32

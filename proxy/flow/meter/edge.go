@@ -303,7 +303,7 @@ func (e *Edge) counter(n *node, o *Outcome) *Counter {
 	defer g.mu.Unlock()
 	c := n.counter(o)
 	if c == nil {
-		c = &Counter{outcome: *o, edge: e, template: n.template}
+		c = &Counter{outcome: *o, edge: e, template: n.template, endpoint: newEndpoint(&e.link, o.Method, n.template)}
 		c.outcome.Method, c.outcome.Upgrade = strings.Clone(o.Method), strings.Clone(o.Upgrade)
 		g.counters = append(g.counters, c)
 		g.full.Store(len(g.counters)-g.variants >= maxCounters)

@@ -55,7 +55,7 @@ func (c *Counter) addVariant(status uint16) *Counter {
 		return c
 	}
 
-	variant := &Counter{outcome: c.outcome, edge: c.edge, template: c.template}
+	variant := &Counter{outcome: c.outcome, edge: c.edge, template: c.template, endpoint: c.endpoint}
 	variant.status.Store(uint32(status))
 
 	c.edge.variants++

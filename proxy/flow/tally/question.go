@@ -31,6 +31,8 @@ type Question struct {
 	Services []catalog.Name `json:"services"`
 	// TCP also requests the TCP counts. It adds rows without calls for sessions that were opened before the window.
 	TCP bool `json:"tcp,omitempty"`
+	// Waiting also requests the waiting requests; see WantsWaiting. Hosts and servers up to 0.4.0 ignore it.
+	Waiting bool `json:"waiting,omitempty"`
 	// Cuts adds the rows of flow.ByCut to those of another view.
 	Cuts bool `json:"cuts,omitempty"`
 	// ClientErrors keeps the rows of class 4 separate in every view, because the encoding has no field for their count. Older servers
@@ -43,7 +45,7 @@ type Question struct {
 	Group flow.View `json:"group,omitempty"`
 }
 
-// Remark holds a host's caveats about its response.
+// Remark holds a host's caveats about its response, and the requests that its counts don't include yet.
 type Remark struct {
 	// Missing is why the newest counts may be missing.
 	Missing string `json:"missing,omitempty"`
@@ -51,6 +53,8 @@ type Remark struct {
 	MissingCode flow.ErrorCode `json:"missing_code,omitempty"`
 	// Inexact describes how the counted window differs from the requested one.
 	Inexact string `json:"inexact,omitempty"`
+	// Waiting is set if the question asked for it.
+	Waiting []flow.WaitingGroup `json:"waiting,omitempty"`
 }
 
 // AddTo records a host's response in c.

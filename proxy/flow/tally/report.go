@@ -14,6 +14,8 @@ type pairCounts struct {
 	sent     uint64 // calls counted by the callers
 	served   uint64 // calls counted by the destination that gave no reason to retry
 	observed bool
+	// The destination's totals. failed includes rate-limited calls, which a TCP caller sees as errors.
+	requests, sessions, failed uint64
 	// sessionsRejected is set if the destination rejected TCP sessions, which callers may not notice.
 	sessionsRejected     bool
 	callers, destination tcpVolume
@@ -52,16 +54,40 @@ func (w pairCounts) share(by flow.View, side Side, v Value) *Value {
 	if side != w.tcpSide() {
 		v.TCP = flow.TCPCounts{}
 	}
+
+	var unseen flow.Counts
+	if side == Sent {
+		unseen = w.unseenErrors(by, &v.Counts)
+	}
+
 	switch {
 	case side == w.side(by):
 	case by != flow.ByCall || v.Calls() == 0: // keep the counts that only this side has
 		v.Counts = flow.Counts{Observed: v.Observed, Injected: v.Injected, Retries: v.Retries}
-	case v.TCP.Empty():
+		v.Add(unseen)
+	case v.TCP.Empty() && unseen.Errors == 0:
 		return nil
 	default:
-		v.Counts = flow.Counts{}
+		v.Counts = unseen
 	}
 	return &v
+}
+
+// unseenErrors returns the errors in a row of the callers that the destination's counts can't account for.
+func (w pairCounts) unseenErrors(by flow.View, row *flow.Counts) flow.Counts {
+	excess := func(callers, destination uint64) uint64 { return callers - min(callers, destination) }
+
+	// In a total, the calls that did arrive are already counted.
+	requests, sessions := row.Requests, row.Sessions
+	if by != flow.ByCall {
+		requests, sessions = excess(requests, w.requests), excess(sessions, w.sessions)
+	}
+
+	unseen := flow.Counts{Errors: excess(row.Errors, w.failed)}
+	unseen.Requests = min(requests, unseen.Errors)
+	unseen.Sessions = min(sessions, unseen.Errors-unseen.Requests)
+
+	return unseen
 }
 
 // once returns the rows of the view, with each call counted once.
@@ -69,16 +95,21 @@ func (t Table) once(by flow.View) Table {
 	type pair struct {
 		source, destination spiffe.ID
 		time                int64
+		tcp                 bool
 	}
-	pairOf := func(k *Key) pair {
+	pairOf := func(k *Key, v *Value) pair {
 		if by == flow.ByTime {
 			return pair{time: k.Time}
 		}
-		return pair{source: k.Source, destination: k.Destination}
+
+		// Only this view has separate rows for sessions, so that rejected ones needn't affect how requests are counted.
+		tcp := by == flow.ByCall && (v.Sessions > 0 || !v.TCP.Empty())
+
+		return pair{source: k.Source, destination: k.Destination, tcp: tcp}
 	}
 	pairs := map[pair]pairCounts{}
 	for k, v := range t {
-		w := pairs[pairOf(&k)]
+		w := pairs[pairOf(&k, v)]
 		switch k.Side {
 		case Sent:
 			w.sent += v.Calls()
@@ -86,11 +117,14 @@ func (t Table) once(by flow.View) Table {
 		case Received:
 			w.served += v.Calls() - min(v.Errors+v.Limited, v.Calls())
 			w.sessionsRejected = w.sessionsRejected || v.Sessions > 0 && v.Errors+v.Denied+v.Limited > v.Requests
+			w.requests += v.Requests
+			w.sessions += v.Sessions
+			w.failed += v.Errors + v.Limited
 			w.destination.add(&v.TCP)
 			w.observed = w.observed || k.Observation.Would != ""
 		default:
 		}
-		pairs[pairOf(&k)] = w
+		pairs[pairOf(&k, v)] = w
 	}
 	out := Table{}
 	for k, v := range t {
@@ -102,7 +136,7 @@ func (t Table) once(by flow.View) Table {
 			k.Class = 0
 		}
 		if k.Side == Sent || k.Side == Received {
-			if v = pairs[pairOf(&k)].share(by, k.Side, *v); v == nil {
+			if v = pairs[pairOf(&k, v)].share(by, k.Side, *v); v == nil {
 				continue
 			}
 		}
@@ -118,8 +152,8 @@ func (t Table) once(by flow.View) Table {
 	return out
 }
 
-// Report converts the responses to a question into unsorted flows.
-func (q Question) Report(t Table) flow.Report {
+// Report converts the responses to a question into unsorted flows. waiting holds the groups in the hosts' remarks.
+func (q Question) Report(t Table, waiting ...flow.WaitingGroup) flow.Report {
 	r := flow.Report{Since: q.Since, Until: q.Until, Step: q.Step, Flows: []flow.Flow{}}
 	if r.Until.After(q.Now) {
 		r.Until = q.Now
@@ -135,6 +169,12 @@ func (q Question) Report(t Table) flow.Report {
 	for at := q.Since; q.Step > 0 && q.By != flow.ByInstance && at.Before(r.Until); at = at.Add(q.Step.Std()) {
 		t.Add(&Key{Time: at.Unix()}, &Value{})
 	}
+
+	waitingRows := q.groupWaiting(waiting)
+	for k := range waitingRows {
+		t.Add(&k, &Value{First: q.Now.Unix(), Last: q.Now.Unix()})
+	}
+
 	ended := map[Key]bool{}
 	for k, v := range t {
 		if q.By == flow.ByCall && v.Calls() > 0 {
@@ -142,7 +182,7 @@ func (q Question) Report(t Table) flow.Report {
 		}
 	}
 	for k, v := range t {
-		if v.Calls() == 0 && v.TCP.Empty() && ended[Key{Call: k.Call, Observation: k.Observation}] {
+		if v.Calls() == 0 && v.TCP.Empty() && waitingRows[k].Count == 0 && ended[Key{Call: k.Call, Observation: k.Observation}] {
 			continue // the same call, also seen while it was open
 		}
 		f := flow.Flow{
@@ -158,6 +198,10 @@ func (q Question) Report(t Table) flow.Report {
 		f.Rate = float64(f.Calls()) / max(length.Seconds(), 1)
 		f.P50, f.P95, f.P99 = percentiles(&f.Latency)
 		f.ResponseP50, f.ResponseP95, f.ResponseP99 = percentiles(&f.ResponseTimes)
+		f.Waiting = waitingRows[k]
+		if q.By != flow.ByCut {
+			f.Verdict, f.Evidence = f.Assess()
+		}
 		r.Flows = append(r.Flows, f)
 	}
 	return r
@@ -185,7 +229,7 @@ func (q Question) Rank(r *flow.Report) {
 	weight := func(f *flow.Flow) float64 {
 		switch {
 		case q.Sort == "errors":
-			return float64(f.Errors + f.Denied + f.Limited)
+			return float64(f.Errors + f.Denied + f.Limited + f.Waiting.Stuck)
 		case q.Sort == "latency" && f.P99 != nil:
 			return *f.P99
 		case q.Sort == "latency" && f.ResponseP99 != nil:

@@ -141,4 +141,6 @@ type Pull struct {
 	Open bool `json:"open,omitempty"`
 	// Sessions also requests the number of open TCP sessions, in a chunk with a TCPTable and no Detail.
 	Sessions bool `json:"sessions,omitempty"`
+	// Waiting also requests the waiting requests, in a chunk of their own.
+	Waiting bool `json:"waiting,omitempty"`
 }

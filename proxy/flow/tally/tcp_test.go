@@ -62,3 +62,28 @@ func TestOpenSessionsBelongToThePresent(t *testing.T) {
 		t.Errorf("the last of %d steps is %+v", len(report.Flows), last)
 	}
 }
+
+func TestARejectedSessionHidesNoFailure(t *testing.T) {
+	request := flow.Call{Method: "GET", Path: "/"}
+
+	for _, by := range []flow.View{flow.ByEdge, flow.ByCall} {
+		q := tally.Ask(flow.Window{By: by}, time.Now())
+		selected, _ := q.Selector()
+
+		table := tally.Table{}
+		for k, v := range (tally.Table{
+			{Side: tally.Sent}: {Counts: flow.Counts{Sessions: 1}},
+			{Side: tally.Received, Decision: flow.Denied}: {Counts: flow.Counts{Sessions: 1, Denied: 1}},
+			{Side: tally.Sent, Call: request, Class: 5}:   {Counts: flow.Counts{Requests: 10, Errors: 10}},
+		}) {
+			if selected(&k, v) {
+				table.Add(&k, v)
+			}
+		}
+
+		want := flow.Counts{Requests: 10, Errors: 10, Sessions: 1, Denied: 1}
+		if diff := cmp.Diff(want, flow.Total(q.Report(table).Flows).Counts); diff != "" {
+			t.Errorf("by %s (-want +got):\n%s", by, diff)
+		}
+	}
+}
