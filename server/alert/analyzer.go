@@ -143,7 +143,6 @@ func (a *analyzer) query(ctx context.Context, now time.Time) (v *survey, restart
 func (a *analyzer) survey(ctx context.Context, now time.Time) {
 	v, restarted := a.query(ctx, now)
 	a.graph = newCallGraph(v, a.mesh.TrustDomain)
-	a.graph.markOpen(openRequests(ctx, a.mesh.Hosts(), a.graph.suspects()))
 	events := a.mesh.Events(func(e *client.TimelineEvent) bool {
 		age := now.Sub(e.Time)
 		return e.Kind == client.TimelineApply && age < 4*maxNotice || deploys(*e) && age < time.Hour || crashes(e) && age < flapMemory

@@ -30,6 +30,7 @@ const (
 	serviceFails                          // calls to the service fail
 	serviceRejects                        // the service responds with far more 4xx than usual
 	serviceSlow                           // calls to the service are slow
+	serviceStalls                         // requests to the service get no response
 	versionSlow                           // some instances of the service are slower than the rest
 	slowVersionFails                      // those instances also have most of the service's errors
 	instanceFails                         // callers have ejected the service's instance on the node

@@ -43,8 +43,9 @@ type edge struct {
 	attempts map[string]*flow.Counts
 	// reasons holds the proxies' own errors, by their mesh-error code.
 	reasons map[string][]*flow.Record
-	// open is set if the destination has requests that are over a second old. It is known only for suspects.
-	open bool
+	// open is set if the destination itself reports waiting requests, which shows that they have arrived.
+	open    bool
+	waiting flow.Waiting
 
 	// triedStopped is set if calls without a healthy instance reached the proxy of a stopped one.
 	triedStopped bool
@@ -60,6 +61,15 @@ func newCallGraph(v *survey, trustDomain string) *callGraph {
 	}
 	for p, rows := range v.pairs {
 		at(edges, p).tcp = rows.tcp
+	}
+	waiting := v.edges.Waiting()
+	for _, group := range waiting {
+		if group.Direction == flow.Inbound {
+			at(edges, pair{group.Source, group.Destination}).open = true
+		}
+	}
+	for _, group := range flow.MergeWaiting(waiting) {
+		at(edges, pair{group.Source, group.Destination}).waiting.Add(group.Waiting)
 	}
 	maps.DeleteFunc(edges, func(p pair, _ *edge) bool { return p.to.IsZero() })
 	for _, p := range slices.SortedFunc(maps.Keys(edges), func(a, b pair) int {
@@ -144,31 +154,4 @@ func (e *edge) omitLastResort() {
 	outbound := slices.DeleteFunc(refused, func(r *flow.Record) bool { return r.Direction == flow.Inbound })
 	e.reasons["connect-failed"] = outbound
 	e.triedStopped = len(outbound) < len(refused)
-}
-
-// suspects returns the services whose calls may be hanging in a dependency, where they aren't counted until they end.
-func (g *callGraph) suspects() (all []catalog.Name) {
-	for _, s := range g.services {
-		troubled := slices.ContainsFunc(s.callers, func(e *edge) bool { r, _ := e.slowness(); return len(r) > 1 || len(e.seen.failing()) > 1 })
-		if !troubled {
-			continue
-		}
-		for queue := []*service{s}; len(queue) > 0 && len(all) < maxSuspects; queue = queue[1:] {
-			for _, e := range slices.Concat(queue[0].dependencies, queue[0].callers) {
-				if e.stalled() && !slices.Contains(all, e.to.name) {
-					all, queue = append(all, e.to.name), append(queue, e.to)
-				}
-			}
-		}
-	}
-	return all
-}
-
-// markOpen records the result of openRequests.
-func (g *callGraph) markOpen(open map[pair]bool) {
-	for _, s := range g.services {
-		for _, e := range s.callers {
-			e.open = open[e.pair]
-		}
-	}
 }

@@ -26,7 +26,7 @@ const (
 	manyLate = 10
 	// maxFailures limits the records of failed calls, which only supply the reasons for the counted errors.
 	maxFailures = 1000
-	// maxSuspects limits the services whose open requests are queried. Every host receives the list.
+	// maxSuspects limits the services whose time series are examined at once. Every host receives the list.
 	maxSuspects = 50
 	// historyBudget is the number of instances times the number of steps in a query for a baseline.
 	historyBudget = 6000
@@ -123,6 +123,7 @@ func edgesOverTime(since, until, now time.Time, step time.Duration) tally.Questi
 func (v *surveyor) survey(ctx context.Context, hosts Hosts, s *state.Snapshot, now time.Time) *survey {
 	q := tally.Ask(flow.Window{By: flow.ByEdge}, now)
 	q.Since, q.Step, q.TCP = q.Until.Add(-TrafficWindow), catalog.Duration(stepLength), true // the last step ends now
+	q.Waiting = true
 	out := &survey{start: q.Since, pairs: map[pair]*pairSteps{}}
 	attempts := func(window time.Duration) (tally.Table, error) {
 		got, err := hosts.Recall(ctx, tally.Ask(flow.Window{By: flow.ByInstance, Since: now.Add(-window)}, now))
@@ -211,23 +212,6 @@ func (v *surveyor) refreshBaselines(ctx context.Context, hosts Hosts, s *state.S
 	if group.Wait(); changed {
 		v.usual = mergeBaselines(v.periods[0].baselines, v.periods[1].baselines, v.periods[2].baselines)
 	}
-}
-
-// openRequests returns the pairs with requests from or to the services that have been in progress for over a second.
-func openRequests(ctx context.Context, hosts Hosts, services []catalog.Name) map[pair]bool {
-	if len(services) == 0 {
-		return nil
-	}
-	now, open := time.Now(), map[pair]bool{}
-	q := tally.Ask(flow.Window{By: flow.ByCall, Since: now.Add(-RecentWindow)}, now)
-	q.Services = services[:min(len(services), maxSuspects)]
-	got, _ := hosts.Recall(ctx, q) // on error, it still has the hosts that responded
-	for k, v := range got.Table {
-		if k.Side == tally.Received && k.Method != "" && k.Upgrade == "" && v.Calls() == 0 {
-			open[pair{k.Source, k.Destination}] = true
-		}
-	}
-	return open
 }
 
 // silent reports whether a node or its proxy failed to respond, which is the first sign of its failure.

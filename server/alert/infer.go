@@ -37,6 +37,7 @@ func (in *inference) run() []finding {
 		if _, known := state.Services.Get(in.state, s.name); s.local && (known || s.usual.known()) {
 			in.errors(s)
 			in.latency(s)
+			in.stalledCalls(s)
 			in.slowVersion(s)
 			in.rateLimit(s)
 		}

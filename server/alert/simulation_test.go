@@ -46,6 +46,8 @@ type simulation struct {
 	rows    map[int64]tally.Table // by second
 	records []flow.Record
 	calls   map[string]int
+	// waiting holds the requests without a response, by caller and destination.
+	waiting map[[2]string]flow.Waiting
 	// reworded, if not empty, replaces the text of everything that hosts report.
 	reworded string
 	// untyped makes hosts send only text, like those of 0.3.0.
@@ -89,6 +91,7 @@ func newSimulation(t *testing.T) *simulation {
 	s := &simulation{
 		t: t, state: state.New(store.NewMemory(), slog.New(slog.DiscardHandler)), rate: 4,
 		faults: map[string]fault{}, silent: map[string]bool{}, rows: map[int64]tally.Table{}, calls: map[string]int{},
+		waiting: map[[2]string]flow.Waiting{},
 	}
 	s.hosts = s
 	go s.state.Run(t.Context()) //nolint:errcheck // it ends with the test
@@ -196,12 +199,13 @@ func (s *simulation) tick() {
 
 func (s *simulation) call(from, to string) (took time.Duration, failed bool) {
 	f := s.faults[to]
+	delete(s.waiting, [2]string{from, to})
 	switch {
 	case f.hangs && to == "cache":
 		s.count(from, to, 0, tally.Value{TCP: flow.TCPCounts{Sent: 9}}, tally.Sent, tally.Received)
 		return 2 * time.Second, true
 	case f.hangs:
-		s.count(from, to, 0, tally.Value{}, tally.Received)
+		s.waiting[[2]string{from, to}] = flow.Waiting{Count: 8, Overdue: 4}
 		return 2 * time.Second, true
 	case f.reason != "":
 		s.reject(from, to, f)
@@ -306,6 +310,13 @@ func (s *simulation) Recall(_ context.Context, q tally.Question) (rpc.Recalled, 
 	for name := range dependencies {
 		if !s.silent[name] {
 			out.Answered["vm-"+name] = tally.Remark{}
+		}
+	}
+	for services, waiting := range s.waiting {
+		node, call := "vm-"+services[1], flow.Call{Source: id(services[0]), Destination: id(services[1])}
+		if remark, ok := out.Answered[node]; ok && q.WantsWaiting() {
+			remark.Waiting = append(remark.Waiting, flow.WaitingGroup{Direction: flow.Inbound, Call: call, Waiting: waiting})
+			out.Answered[node] = remark
 		}
 	}
 	selected, since, until := check.Must(q.Selector()), q.Since.Unix(), q.Until.Unix()
