@@ -100,6 +100,9 @@ func (r *flowsResult) show(a *cli.App, flows cli.Table, limit int) error {
 		return err
 	}
 
+	if a.Human() {
+		noteBlindSpots(a, r.Flows)
+	}
 	if len(r.Direct) > 0 && (a.Format == "csv" || a.Format == "name") {
 		a.Note("this format omits the calls outside the mesh (%d)", len(r.Direct))
 	}
@@ -111,7 +114,12 @@ func (r *flowsResult) show(a *cli.App, flows cli.Table, limit int) error {
 		return err
 	}
 
-	a.Note("%s", diagnosis.CoverageLine(r.discovery))
+	coverage := diagnosis.CoverageLine(r.discovery)
+	if r.discovery.Coverage.Protected > 0 {
+		coverage += coverageCaveat(a.Peers, r.Flows)
+	}
+
+	a.Note("%s", coverage)
 	noteUnknownHosts(a, r.discovery.Hosts)
 
 	return nil

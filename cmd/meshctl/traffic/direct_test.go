@@ -52,7 +52,7 @@ func TestDirectFlows(t *testing.T) {
 		{"source":{"unit":"yesterday.service"},"to":"10.0.0.2:3306","idle":"24h"}]}`
 
 	for format, wanted := range map[string][]string{
-		"table": {"Calls outside the mesh", "pool.service", "66% protected", "b (silent)"},
+		"table": {"Calls outside the mesh", "pool.service", "66% protected", "but no call through the mesh completed", "b (silent)"},
 		"json":  {`"flows": []`, `"state": "direct"`, "pool.service"},
 		"yaml":  {"flows: []", "state: direct"},
 		"csv":   {"omits the calls outside the mesh (1)"},

@@ -58,6 +58,10 @@ If there is TCP traffic, the table also shows the sessions that are open now, th
 bytes transferred, and the response time (RESP): the time from a client's last write
 to the first byte of the response. Sessions count even while they are still open.
 
+WAITING is the number of fully sent HTTP and gRPC requests that have been waiting
+for their response headers for a second or more, and OLDEST is the longest wait.
+They aren't counted as calls or errors until they end.
+
 If hosts have discovery turned on, a second table lists the calls outside the mesh.
 
 The default view (--by call), --by endpoint, --method, and --path require the
@@ -114,6 +118,9 @@ func windowCommand(a *cli.App, w *flow.Window, since string, c *cobra.Command) *
 		// Machine-readable output keeps a fixed column order, and the dependencies table is too wide for more default columns.
 		if a.Human() && cmd.Name() != "dependencies" {
 			showIf(&t, slices.ContainsFunc(report.Flows, func(f flow.Flow) bool { return !f.TCPCounts.Empty() }), tcpColumns...)
+		}
+		if a.Human() {
+			showIf(&t, slices.ContainsFunc(report.Flows, func(f flow.Flow) bool { return f.Waiting.Count > 0 }), waitingColumns...)
 		}
 		return result.show(a, t, w.Limit)
 	}
@@ -265,9 +272,9 @@ func flowTable(names cli.Peers, report flow.Report, by flow.View, exact bool) cl
 			name += " " + cells["STATUS"]
 		default:
 		}
-		t.Add(name, append(row, tcpCells(&f, exact)...)...)
+		t.Add(name, slices.Concat(row, tcpCells(&f, exact), waitingCells(f.Waiting))...)
 	}
-	t.Columns = append(t.Columns, tcpColumns...)
+	t.Columns = slices.Concat(t.Columns, tcpColumns, waitingColumns)
 	return t
 }
 
@@ -277,6 +284,10 @@ func flowResult(f *flow.Flow) string {
 	case f.Decision == flow.Failed && f.Class == 3:
 		text = "redirected"
 	case f.Decision != flow.Passed:
+	case f.Calls() == 0 && f.Waiting.Stalled():
+		text = "stalled"
+	case f.Calls() == 0 && f.Waiting.Count > 0:
+		text = "waiting"
 	case f.Sessions > 0 && f.Errors > 0:
 		text = string(flow.Failed)
 	case f.Class > 0 || f.Requests > 0:
@@ -296,7 +307,7 @@ func pastRows(report flow.Report) []boardRow {
 	rows := []boardRow{}
 	seconds := max(report.Until.Sub(report.Since).Seconds(), 1)
 	for _, f := range report.Flows {
-		if f.Calls() == 0 && f.TCPCounts.Empty() {
+		if f.Calls() == 0 && f.TCPCounts.Empty() && f.Waiting.Count == 0 {
 			continue
 		}
 		share := func(n uint64) float64 { return float64(n) / float64(max(f.Calls(), 1)) }
@@ -305,6 +316,10 @@ func pastRows(report flow.Report) []boardRow {
 			Requests: f.Rate * share(f.Requests), Sessions: f.Rate * share(f.Sessions), Denied: f.Rate * share(f.Denied), Limited: f.Rate * share(f.Limited),
 			Open: int64(f.Open), //nolint:gosec // a number of connections
 			Sent: float64(f.Sent) / seconds, Received: float64(f.Received) / seconds, ResponseQuantiles: f.ResponseQuantiles,
+			Waiting: f.Waiting,
+		}
+		if f.Requests == 0 {
+			row.FailedSessions = f.Rate * share(f.Errors)
 		}
 		if f.Calls() > 0 {
 			row.Success = new(1 - share(f.Errors+f.Denied+f.Limited))

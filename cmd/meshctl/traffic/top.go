@@ -54,6 +54,12 @@ While there is TCP traffic, the table also shows byte rates and the response tim
 (RESP): the time from a client's last write to the first byte of the response. It
 rises if a database is slow, but not if its callers are.
 
+On tcp ports, the mesh sees only connections. TCP FAILED/S appears while some can't
+be established. WAITING and OLDEST appear while HTTP or gRPC requests have been
+waiting for their response headers for a second or more. SUCCESS shows ? if there
+is no evidence that calls work, and "stalled" if a fast endpoint has stopped
+responding for a minute.
+
 With --since, top prints one table of averages for a period in the last 24 hours.
 
 Requires the service:read permission.
@@ -100,6 +106,9 @@ func (f *observerFlags) pastTop(ctx context.Context, a *cli.App, opt topOptions)
 		return err
 	}
 	rows := pastRows(report.Report)
+	if a.Human() {
+		noteBlindSpots(a, report.Flows)
+	}
 	return a.Show(boardTable(a.Peers, rows, opt), rows)
 }
 
@@ -233,7 +242,7 @@ func ejectionLines(names cli.Peers, rows []boardRow) (lines []string) {
 func boardTable(names cli.Peers, rows []boardRow, opt topOptions) cli.Table {
 	t := cli.Table{Wide: 8, Columns: []string{
 		"DESTINATION", "RPS", "SUCCESS", "P50", "P95", "P99", "DENIED/S", "TCP OPEN",
-		"TCP/S", "BYTES/S OUT", "BYTES/S IN", "LIMITED/S", "RESP P50", "RESP P99",
+		"TCP/S", "BYTES/S OUT", "BYTES/S IN", "LIMITED/S", "RESP P50", "RESP P99", "TCP FAILED/S", "WAITING", "OLDEST",
 	}}
 	if opt.edges {
 		t.Columns, t.Wide = append([]string{"SOURCE"}, t.Columns...), t.Wide+1
@@ -241,16 +250,14 @@ func boardTable(names cli.Peers, rows []boardRow, opt topOptions) cli.Table {
 		t.Columns[0] = "SERVICE"
 	}
 	for _, r := range rows {
-		success := ""
-		if r.Success != nil {
-			success = fmt.Sprintf("%.1f%%", *r.Success*100)
-		}
+		success := successCell(&r.Row, opt.human)
 		name := other(names.Short(r.Destination, ""))
 		cells := []string{
 			name, rate(r.Requests), success, millis(r.P50), millis(r.P95), millis(r.P99), rate(r.Denied),
 			strconv.FormatInt(r.Open, 10), rate(r.Sessions), byteSize(r.Sent), byteSize(r.Received), rate(r.Limited),
-			responseTime(r.ResponseP50), responseTime(r.ResponseP99),
+			responseTime(r.ResponseP50), responseTime(r.ResponseP99), rate(r.FailedSessions),
 		}
+		cells = append(cells, waitingCells(r.Waiting)...)
 		if opt.past.until != "" { // traffic history doesn't record how many sessions were open
 			cells[7] = ""
 		}
@@ -268,6 +275,8 @@ func boardTable(names cli.Peers, rows []boardRow, opt topOptions) cli.Table {
 		showIf(&t, true, "BYTES/S OUT", "BYTES/S IN")
 	}
 	showIf(&t, slices.ContainsFunc(rows, func(r boardRow) bool { return r.ResponseP50 != nil }), "RESP P50", "RESP P99")
+	showIf(&t, slices.ContainsFunc(rows, func(r boardRow) bool { return r.FailedSessions > 0 }), "TCP FAILED/S")
+	showIf(&t, slices.ContainsFunc(rows, func(r boardRow) bool { return r.Waiting.Count > 0 }), waitingColumns...)
 	return t
 }
 
