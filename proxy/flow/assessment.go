@@ -23,7 +23,6 @@ func (f *Flow) Assess() (Assessment, string) {
 	calls, rejected := f.Calls(), f.Denied+f.Limited
 	unsuccessful := min(f.Errors+f.Abandoned+rejected, calls)
 	succeeded := calls - min(unsuccessful+f.ClientErrors, calls)
-	responses := f.ResponseTimes.Count()
 	failing := unsuccessful > 0 && 100*unsuccessful >= badPercent*calls
 
 	outOfAll := func(n uint64, outcome string) string {
@@ -45,8 +44,8 @@ func (f *Flow) Assess() (Assessment, string) {
 		return Good, outOfAll(succeeded, "succeeded")
 	case f.Requests > 0:
 		return NoEvidence, "no request succeeded, and " + outOfAll(f.ClientErrors, "got a 4xx status")
-	case responses > 0 && 10*(responses+f.Open) < 9*succeeded:
-		return NoEvidence, "at least " + outOfAll(succeeded-responses-f.Open, "closed without a response")
+	case f.Responses > 0 && 10*(f.Responses+f.Open) < 9*succeeded:
+		return NoEvidence, "at least " + outOfAll(succeeded-f.Responses-f.Open, "closed without a response")
 	case f.Received > 0:
 		return Good, "TCP connections returned data; the mesh can't see errors inside them"
 	case calls > 0 || !f.Empty():
@@ -82,6 +81,7 @@ func Total(flows []Flow) Flow {
 	for i := range flows {
 		total.Add(flows[i].Counts)
 		total.Merge(flows[i].TCPCounts)
+		total.Responses += flows[i].Responses
 		total.Waiting.Add(flows[i].Waiting)
 	}
 

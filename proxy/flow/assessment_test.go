@@ -33,7 +33,7 @@ func TestAssess(t *testing.T) {
 		"TCP hangs":          {counts: counts{Sessions: 1}, tcp: flow.TCPCounts{Open: 1, Sent: 9}, want: flow.NoEvidence},
 		"TCP refused":        {counts: counts{Sessions: 1, Errors: 1}, want: flow.Bad},
 	} {
-		total := flow.Total([]flow.Flow{{Counts: row.counts}, {TCPCounts: row.tcp, Waiting: row.waiting}})
+		total := flow.Total([]flow.Flow{{Counts: row.counts}, {TCPCounts: row.tcp, Responses: row.tcp.ResponseTimes.Count(), Waiting: row.waiting}})
 		if total.Verdict != row.want {
 			t.Errorf("%s: got %s (%s), want %s", name, total.Verdict, total.Evidence, row.want)
 		}

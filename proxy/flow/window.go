@@ -234,6 +234,8 @@ type Flow struct {
 	// TCPCounts and ResponseQuantiles describe the traffic inside TCP sessions.
 	TCPCounts
 	ResponseQuantiles
+	// Responses is the number of responses behind ResponseQuantiles.
+	Responses uint64 `json:"tcp_responses,omitempty"`
 	// Waiting is set only if the window ends now, and not for ByTime, ByStatus or ByCut.
 	Waiting Waiting `json:"waiting,omitzero"`
 	// Verdict and Evidence are the results of Assess. They are empty for ByCut, and from servers up to 0.4.0.

@@ -198,7 +198,7 @@ func (q Question) Report(t Table, waiting ...flow.WaitingGroup) flow.Report {
 		f.Rate = float64(f.Calls()) / max(length.Seconds(), 1)
 		f.P50, f.P95, f.P99 = percentiles(&f.Latency)
 		f.ResponseP50, f.ResponseP95, f.ResponseP99 = percentiles(&f.ResponseTimes)
-		f.Waiting = waitingRows[k]
+		f.Responses, f.Waiting = f.ResponseTimes.Count(), waitingRows[k]
 		if q.By != flow.ByCut {
 			f.Verdict, f.Evidence = f.Assess()
 		}
