@@ -337,6 +337,11 @@ func alertText(alert, root client.Alert) string {
 
 // concerns reports whether an alert is about a destination, but not another of its callers, or about a failure of a host on either side.
 func (s Scope) concerns(alert client.Alert) bool {
+	// The explanation's own facts already report these, from a state that is newer than the last scan.
+	if alert.Code == "drill" || alert.Code == "service_empty" {
+		return false
+	}
+
 	q := s.question
 	caller, local := q.caller()
 
