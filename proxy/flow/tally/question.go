@@ -38,6 +38,8 @@ type Question struct {
 	// ClientErrors keeps the rows of class 4 separate in every view, because the encoding has no field for their count. Older servers
 	// don't set it, and wouldn't merge the rows.
 	ClientErrors bool `json:"client_errors,omitempty"`
+	// ResponseTimes omits the durations that aren't response times; see the function of that name. Hosts up to 0.4.0 ignore it.
+	ResponseTimes bool `json:"response_times,omitempty"`
 	// Statuses keeps the status codes of flow.ByCall separate. Hosts and servers up to 0.3.0 ignore it, and report only classes.
 	Statuses bool `json:"statuses,omitempty"`
 	// Group, if set, is the view of a report that filters or groups requests. By is then flow.ByCall, which hosts of every version can
@@ -162,6 +164,9 @@ func (q Question) Selector() (func(*Key, *Value) bool, error) {
 			return false
 		case q.Services != nil && !named[flow.Service(k.Destination)] && (!named[flow.Service(k.Source)] || k.Source.TrustDomain != k.Destination.TrustDomain):
 			return false
+		}
+		if q.ResponseTimes {
+			v.Latency = ResponseTimes(k, v)
 		}
 		class := k.Class
 		if project(q.By, k, v); q.ClientErrors && class == 4 {
