@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"log/slog"
@@ -10,9 +11,10 @@ import (
 	"sync"
 	"time"
 
-	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/incident"
+	"github.com/meshd/meshd/server/internal/lifecycle"
+	"github.com/meshd/meshd/server/internal/notify"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -75,15 +77,17 @@ func (a *alerts) run(ctx context.Context) error {
 	// With receivers, the notifier's scans are recorded. The timer isn't tied to a term, so frequent elections can't starve it.
 	if !a.notifier.HasReceivers() {
 		group.Go(func() {
-			repeat(ctx, alert.MaxScanInterval, func() {
-				if a.recorder.Load() != nil {
-					a.poll(ctx)
+			repeat(ctx, notify.MaxScanInterval, func() {
+				if a.term.Load() != nil {
+					a.monitor.Poll(ctx)
 				}
 			})
 		})
 	}
 
-	return alert.NewNotifier(a.m.config.Alerts, a.m.config.TrustDomain, a.m.log).Run(ctx, a.isolation.Alerts, nil)
+	notify.NewNotifier(a.m.config.Alerts, a.m.config.TrustDomain, a.m.log).Run(ctx, a.isolation.Poll, nil)
+
+	return nil
 }
 
 // repeat calls step after each interval, until ctx is done.
@@ -110,14 +114,14 @@ func (a *alerts) serveDuty(ctx context.Context, leader bool) {
 		return
 	}
 
-	a.recorder.Store(incident.NewRecorder(a.incidents, leader, a.m.config.Alerts.HoldTime()))
-	defer a.recorder.Store(nil)
+	a.term.Store(&lifecycle.Term{Started: time.Now(), Leader: leader})
+	defer a.term.Store(nil)
 
 	memory := alertMemory{alerts: a, leader: leader}
 	if leader {
-		_ = a.notifier.Run(ctx, a.notifiableAsLeader, memory) // it never fails
+		a.notifier.Run(ctx, a.notifiableAsLeader, memory)
 	} else {
-		a.notifier.RunWithoutLeader(ctx, a.notifiableWithoutLeader, memory)
+		a.notifier.Run(ctx, a.notifiableWithoutLeader, memory)
 	}
 
 	<-ctx.Done()
@@ -173,32 +177,33 @@ func (a *alerts) firstInLine(ctx context.Context) bool {
 	return true
 }
 
-// poll scans in the background, and records the result.
-func (a *alerts) poll(ctx context.Context) []client.Alert { return a.record(a.monitor.Poll(ctx)) }
+// Term implements alert.Ledger.
+func (a *alerts) Term() lifecycle.Term { return *cmp.Or(a.term.Load(), &lifecycle.Term{}) }
 
-// record passes a scan to the recorder if this server is on duty, and returns its alerts.
-func (a *alerts) record(scan alert.Scan) []client.Alert {
-	if recorder := a.recorder.Load(); recorder != nil {
-		recorder.Observe(scan.Alerts, scan.Started, a.marks())
-	}
+// States implements alert.Ledger.
+func (a *alerts) States(now time.Time) lifecycle.Table { return a.incidents.States(now) }
 
-	return scan.Alerts
+// Record implements alert.Ledger.
+func (a *alerts) Record(scan lifecycle.Scan, leader bool) {
+	a.incidents.Record(scan, leader, a.marks())
 }
 
 func (a *alerts) marks() *incident.Marks { return incident.MarksOf(a.m.state.Snapshot(), time.Now()) }
 
-// notifiable returns the active alerts with their links, acknowledgments and silences.
-func (a *alerts) notifiable(ctx context.Context) []client.Alert {
-	all := a.incidents.Annotate(a.poll(ctx), a.marks())
-	for i := range all {
-		all[i].URL = a.linkTo(all[i].Incident)
+// notifiable returns a scan whose alerts have their links, acknowledgments and silences.
+func (a *alerts) notifiable(ctx context.Context) lifecycle.Scan {
+	scan := a.monitor.Poll(ctx)
+
+	scan.Alerts = a.incidents.Annotate(scan.Alerts, a.marks())
+	for i, one := range scan.Alerts {
+		scan.Alerts[i].URL = a.linkTo(one.Incident)
 	}
 
-	return all
+	return scan
 }
 
 // notifiableAsLeader first contacts the other servers, so that a leader that was paused and replaced finds out before it sends anything.
-func (a *alerts) notifiableAsLeader(ctx context.Context) []client.Alert {
+func (a *alerts) notifiableAsLeader(ctx context.Context) lifecycle.Scan {
 	a.catchUp(ctx)
 
 	return a.notifiable(ctx)
@@ -222,12 +227,15 @@ func (a *alerts) catchUp(ctx context.Context) {
 }
 
 // notifiableWithoutLeader leaves out the alerts about the missing leader, which each server sends itself.
-func (a *alerts) notifiableWithoutLeader(ctx context.Context) []client.Alert {
+func (a *alerts) notifiableWithoutLeader(ctx context.Context) lifecycle.Scan {
 	own := a.isolation.Alerts(ctx)
+	scan := a.notifiable(ctx)
 
-	return slices.DeleteFunc(a.notifiable(ctx), func(one client.Alert) bool {
+	scan.Alerts = slices.DeleteFunc(scan.Alerts, func(one client.Alert) bool {
 		return one.Code == codeNoLeader || slices.ContainsFunc(own, func(other client.Alert) bool { return other.ID == one.ID })
 	})
+
+	return scan
 }
 
 // linkTo returns the address of an incident in the web UI, or "" if there is none.

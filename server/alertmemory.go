@@ -10,14 +10,13 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/internal/incident"
 	"github.com/meshd/meshd/server/state"
 )
 
 // alertsPerRecord is how many alerts fit in one store transaction.
 const alertsPerRecord = 101
 
-// alertMemory implements alert.Memory. A leader notes what it has sent in the store. What can't be stored goes in a handover, which the
+// alertMemory implements notify.Memory. A leader notes what it has sent in the store. What can't be stored goes in a handover, which the
 // next leader takes.
 type alertMemory struct {
 	alerts *alerts
@@ -32,12 +31,12 @@ func sentKey(receiver string, part int) string {
 	return receiver + "/" + strconv.Itoa(part)
 }
 
-// Told implements alert.Memory.
+// Told implements notify.Memory.
 func (m alertMemory) Told(receiver string) []client.Alert {
 	return m.withLinks(append(m.stored(receiver), m.alerts.handovers.Peek(receiver)...))
 }
 
-// HandedOver implements alert.Memory.
+// HandedOver implements notify.Memory.
 func (m alertMemory) HandedOver(receiver string) []client.Alert {
 	if !m.leader {
 		return nil
@@ -48,7 +47,8 @@ func (m alertMemory) HandedOver(receiver string) []client.Alert {
 
 func (m alertMemory) withLinks(all []client.Alert) []client.Alert {
 	for i := range all {
-		all[i].Incident = m.Span(all[i].ID).ID
+		recorded, _ := m.alerts.incidents.LastAlert(all[i].ID)
+		all[i].Incident = recorded.Incident
 		all[i].URL = m.alerts.linkTo(all[i].Incident)
 	}
 
@@ -67,7 +67,7 @@ func (m alertMemory) stored(receiver string) (all []client.Alert) {
 	}
 }
 
-// Remember implements alert.Memory.
+// Remember implements notify.Memory.
 func (m alertMemory) Remember(ctx context.Context, receiver string, open []client.Alert) (err error) {
 	if m.leader {
 		if err = m.store(ctx, receiver, open); err == nil {
@@ -102,12 +102,7 @@ func (m alertMemory) store(ctx context.Context, receiver string, open []client.A
 	}
 }
 
-// Span implements alert.Memory.
-func (m alertMemory) Span(alertID string) incident.Span {
-	return m.alerts.incidents.Span(alertID)
-}
-
-// TeamOf implements alert.Memory.
+// TeamOf implements notify.Memory.
 func (m alertMemory) TeamOf(node string) string { return m.alerts.teamOfNode(node) }
 
 // teamOfNode names a node's team by the namespaces whose services it may run.

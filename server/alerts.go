@@ -22,6 +22,8 @@ import (
 	"github.com/meshd/meshd/server/federation"
 	"github.com/meshd/meshd/server/internal/capacity"
 	"github.com/meshd/meshd/server/internal/incident"
+	"github.com/meshd/meshd/server/internal/lifecycle"
+	"github.com/meshd/meshd/server/internal/notify"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/pki"
@@ -29,36 +31,49 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
+// AlertsConfig is the alerts block of server.hcl.
+type AlertsConfig = notify.Config
+
+// An AlertReceiver is a webhook or an Alertmanager in an AlertsConfig.
+type AlertReceiver = notify.Receiver
+
 // alerts evaluates alerts on every server, so that they are available even without a leader. The server on duty also records and sends
 // them.
 type alerts struct {
 	m         *member
 	monitor   *alert.Monitor
 	isolation *alert.Monitor // this server's alerts about a missing leader
-	notifier  *alert.Notifier
+	notifier  *notify.Notifier
 	incidents *incident.Log
 	handovers *incident.Handovers
 
-	duty     chan struct{}                     // held while this server is on duty
-	recorder atomic.Pointer[incident.Recorder] // nil unless it is
+	duty chan struct{}                  // held while this server is on duty
+	term atomic.Pointer[lifecycle.Term] // nil unless it is
 }
 
-const codeNoLeader = "no_leader"
+const (
+	codeNoLeader = "no_leader"
+	// maxStartupTime limits alert.Mesh.StartupTime. Operators who shorten the hold time want to hear sooner, so that shortens it too.
+	maxStartupTime = 5 * time.Minute
+)
 
 func newAlerts(m *member) *alerts {
-	a := &alerts{m: m, notifier: alert.NewNotifier(m.config.Alerts, m.config.TrustDomain, m.log), duty: make(chan struct{}, 1)}
+	a := &alerts{m: m, notifier: notify.NewNotifier(m.config.Alerts, m.config.TrustDomain, m.log), duty: make(chan struct{}, 1)}
 	a.incidents = incident.NewLog(filepath.Join(m.config.DataDir, "incidents.jsonl"), a.teamOfNode, m.log)
 	a.handovers = incident.NewHandovers(filepath.Join(m.config.DataDir, "alert-handovers.jsonl"), m.name, m.log)
-	a.isolation = alert.NewMonitor(a.isolated)
+
+	hold := m.config.Alerts.HoldTime()
+	a.isolation = alert.NewMonitor(alert.Facts(a.isolated), hold, nil)
 	a.monitor = alert.NewMonitor(alert.Analyze(alert.Mesh{
 		TrustDomain: m.config.TrustDomain,
+		StartupTime: min(10*hold, maxStartupTime),
 		State:       func() *state.Snapshot { return m.state.Snapshot() },
 		Hosts:       func() alert.Hosts { return m.agents.Load() },
 		Events: func(matches func(*client.TimelineEvent) bool) []client.TimelineEvent {
 			return m.timeline.List(math.MaxInt, matches).Events
 		},
 		Used: func(since time.Time) iter.Seq2[spiffe.ID, spiffe.ID] { return m.flows.Served(since) },
-	}, a.inState, a.ofCapacity, a.ofServers, a.ofFleet, a.ofRejected, a.own, a.ofPeers))
+	}, a.inState, a.ofCapacity, a.ofServers, a.ofFleet, a.ofRejected, a.own, a.ofPeers), hold, a)
 	return a
 }
 
@@ -179,7 +194,7 @@ func (a *alerts) leaderless(ctx context.Context) diagnosis.Findings {
 }
 
 // Alerts implements api.Alerts.
-func (a *alerts) Alerts(ctx context.Context) []client.Alert { return a.record(a.monitor.Scan(ctx)) }
+func (a *alerts) Alerts(ctx context.Context) []client.Alert { return a.monitor.Alerts(ctx) }
 
 // Test implements api.Alerts.
 func (a *alerts) Test(ctx context.Context, who string) []client.Delivery {

@@ -17,7 +17,6 @@ import (
 	"github.com/meshd/meshd/internal/redact"
 	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/acme"
-	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/attest"
 	"github.com/meshd/meshd/server/cluster"
 	"github.com/meshd/meshd/server/cluster/transport"
@@ -93,7 +92,7 @@ type Config struct {
 	// ACMEIssuers are the issuers of ingress gateway certificates.
 	ACMEIssuers acme.Issuers `json:"acme_issuers,omitempty"`
 	// Alerts configures where alerts are sent.
-	Alerts alert.Config `json:"alerts,omitzero"`
+	Alerts AlertsConfig `json:"alerts,omitzero"`
 	// Nomad lists the clusters that join rules can name.
 	Nomad attest.Nomads `json:"nomad,omitempty"`
 	// Kubernetes lists the clusters, and ECS the regions, whose pods and tasks join rules can admit.

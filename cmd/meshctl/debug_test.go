@@ -27,7 +27,6 @@ import (
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/server"
-	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/ports"
@@ -61,7 +60,7 @@ func newSite(t *testing.T) *site {
 	srv, err := server.New(server.Config{
 		TrustDomain: "mesh.example.com", Name: "s1", DataDir: filepath.Join(dir, "server"), AdminSocket: s.adminSocket,
 		BootstrapTokenFile: filepath.Join(dir, "admin.token"), Listener: listener,
-		Alerts: alert.Config{Webhooks: []alert.Receiver{{URL: "http://" + listener.Addr().String() + "/" + canaryToken}}},
+		Alerts: server.AlertsConfig{Webhooks: []server.AlertReceiver{{URL: "http://" + listener.Addr().String() + "/" + canaryToken}}},
 	}, log)
 	if err != nil {
 		t.Fatal(err)

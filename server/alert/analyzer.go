@@ -1,9 +1,9 @@
 package alert
 
 import (
+	"cmp"
 	"context"
 	"iter"
-	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -11,6 +11,8 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
+	"github.com/meshd/meshd/server/internal/lifecycle"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -20,6 +22,8 @@ const recoveryTime = 15 * time.Second
 // Mesh is an analyzer's access to the mesh. Every field is required.
 type Mesh struct {
 	TrustDomain string
+	// StartupTime is how long a new host or instance may take to start working before that is an incident.
+	StartupTime time.Duration
 	State       func() *state.Snapshot
 	Hosts       func() Hosts
 	// Events returns the matching events, newest first.
@@ -28,92 +32,105 @@ type Mesh struct {
 	Used func(since time.Time) iter.Seq2[spiffe.ID, spiffe.ID]
 }
 
-// Analyze returns a Source that finds problems in the mesh's state and traffic, adds the alerts of other sources, and groups them all under
+// Analyze returns a Detector that finds problems in the mesh's state and traffic, adds the alerts of other sources, and groups them all under
 // their root causes. Use the result in only one Monitor.
-func Analyze(mesh Mesh, others ...Source) Source {
-	return (&analyzer{
-		mesh: mesh, others: others, surveyor: newSurveyor(), trends: newTrendWatcher(mesh.TrustDomain), past: newAlertLog(),
-		outages: outageLog{lastDown: map[string]time.Time{}}, flapping: flapDamper{}, recoveries: recoveryWatcher{},
-	}).scan
+func Analyze(mesh Mesh, others ...Source) Detector {
+	return (&analyzer{mesh: mesh, others: others, surveyor: newSurveyor(), trends: newTrendWatcher(mesh.TrustDomain)}).scan
 }
 
+// An analyzer only caches what the hosts have reported. What it must remember about an alert is in that alert's memo.
 type analyzer struct {
 	mesh     Mesh
 	others   []Source
 	surveyor *surveyor
 	trends   *trendWatcher
 
-	// The results of the last survey.
-	surveyed time.Time
-	graph    *callGraph
-	changes  changeLog
-	// inferred holds the findings of the evaluation over seconds, and lasting those of the one over minutes.
-	inferred, lasting []finding
-	// unresolved holds the earlier findings whose recovery hasn't shown yet.
-	unresolved []finding
-
-	outages    outageLog
-	flapping   flapDamper
-	recoveries recoveryWatcher
-	past       *alertLog
+	// latest is the evaluation over seconds of the last survey, and lasting holds the findings of the one over minutes.
+	latest  inference
+	lasting []finding
 }
 
-func (a *analyzer) scan(ctx context.Context, now time.Time) []client.Alert {
+func (a *analyzer) scan(ctx context.Context, states lifecycle.Table, now time.Time) map[string]lifecycle.Observation {
+	past := recollect(states, a.mesh.State(), now)
+
 	var group sync.WaitGroup
-	if now.Sub(a.surveyed) >= cacheTime(state.Leases.Len(a.mesh.State())) {
-		group.Go(func() { a.survey(ctx, now) })
+	if now.Sub(a.latest.now) >= cacheTime(state.Leases.Len(a.mesh.State())) {
+		group.Go(func() { a.survey(ctx, past, now) })
 	}
 	others := collect(ctx, a.others, now)
 	group.Wait()
+
 	s := a.mesh.State() // after the survey, so that causes are at least as recent as their symptoms
-	findings := slices.Concat(inState(s, a.graph, a.changes, time.Now()), facts(s, others), a.inferred)
-	findings = mergeFindings(findings, slices.Concat(a.lasting, a.unresolved, a.past.recurring(s, now)))
+	changes := newChangeLog(a.events(now))
+	findings := slices.Concat(inState(s, a.latest.graph, changes, time.Now()), facts(s, others), a.latest.found)
+	findings = mergeFindings(findings, past.withoutEchoes(a.lasting, findings))
 
-	byID := make(map[string]*finding, len(findings))
-	for i := range findings {
-		byID[findings[i].ID] = &findings[i]
-	}
+	seen, alerts := a.judge(findings, past, now)
 
-	alerts := a.correlate(findings, byID, now)
-	a.past.record(byID, alerts, now)
-	a.recoveries.watch(byID, alerts, now)
+	deployment := startup{state: s, graph: a.latest.graph, changes: changes, cutoff: now.Add(-a.mesh.StartupTime)}
+	for _, incident := range diagnosis.Incidents(alerts) {
+		before := states[incident.Cause.ID]
+		starting := (!before.Active || before.Starting && before.Steady.After(deployment.cutoff)) && deployment.explains(incident)
 
-	return a.flapping.hold(groupByNode(alerts, byID, a.graph), byID, now)
-}
-
-// correlate groups the findings, and keeps former symptoms from becoming root causes on evidence that may have outlasted their cause.
-func (a *analyzer) correlate(findings []finding, byID map[string]*finding, now time.Time) []client.Alert {
-	maps.DeleteFunc(a.past.symptoms, func(id string, last time.Time) bool {
-		f := byID[id]
-		return now.Sub(last) > maxEjection || f != nil && f.lastSeen.After(last.Add(recoveryTime))
-	})
-
-	alerts, symptoms := correlate(findings, func(f *finding) bool {
-		last, was := a.past.symptoms[f.ID]
-		return was && (f.residual || now.Sub(last) <= recoveryTime)
-	})
-	for _, id := range symptoms {
-		a.past.symptoms[id] = now
-	}
-	a.past.keepNames(alerts, now)
-
-	// These causes end because callers eject or avoid the instance, but it is still broken.
-	for _, one := range alerts {
-		f := byID[one.ID]
-		ejected := f.culprit && one.CausedBy == failing.alert(one.Service).ID
-		avoided := f.lasting && f.node != "" && one.CausedBy == slowVersionID(one.Service)
-
-		if ejected || avoided {
-			delete(a.past.symptoms, one.ID)
+		for _, one := range append(incident.Symptoms, incident.Cause) {
+			o := seen[one.ID]
+			o.Alert, o.Starting = complete(one), starting
+			seen[one.ID] = o
 		}
 	}
 
-	return alerts
+	return seen
+}
+
+// judge returns the verdict on each current or past alert, and the active alerts, grouped by their root causes.
+func (a *analyzer) judge(findings []finding, past *recollection, now time.Time) (map[string]lifecycle.Observation, []client.Alert) {
+	leftover := func(f *finding) bool { return past.isLeftover(f, now) }
+
+	// The alerts that the lifecycle holds can still be causes or symptoms, so they take part in a second correlation.
+	alerts, symptoms := correlate(findings, leftover)
+	verdicts, held := a.held(alerts, past, now)
+	if len(held) > 0 {
+		findings = mergeFindings(findings, held)
+		alerts, symptoms = correlate(findings, leftover)
+	}
+	past.keepNames(alerts)
+
+	byID, roots := map[string]*finding{}, map[string]bool{}
+	for i := range findings {
+		byID[findings[i].ID] = &findings[i]
+	}
+	for _, one := range alerts {
+		roots[one.ID] = one.CausedBy == ""
+	}
+	alerts = groupByNode(alerts, byID, a.latest.graph)
+
+	seen := map[string]lifecycle.Observation{}
+	for id, before := range past.alerts {
+		before.Signal = nil
+		seen[id] = lifecycle.Observation{Memo: before.encode()}
+	}
+
+	for _, one := range alerts {
+		before := past.alerts[one.ID]
+		next := before.renewed(cmp.Or(byID[one.ID], &finding{}), roots[one.ID], symptoms[one.ID], now)
+
+		o, isHeld := verdicts[one.ID]
+		if isHeld {
+			next.Explains, next.DueTo = before.Explains, before.DueTo
+		} else {
+			o.Evidence = lifecycle.Bad
+		}
+
+		o.Memo = next.encode()
+		seen[one.ID] = o
+	}
+
+	return seen, alerts
 }
 
 // query runs the survey, and the queries of the evaluation over minutes if they are due. It reports whether that evaluation has started
 // over, and still has to examine its suspects.
-func (a *analyzer) query(ctx context.Context, now time.Time) (v *survey, restarted bool) {
+func (a *analyzer) query(ctx context.Context, past *recollection, now time.Time) (v *survey, restarted bool) {
 	hosts, s := a.mesh.Hosts(), a.mesh.State()
 	size, age := state.Leases.Len(s), now.Sub(a.trends.screened)
 	if age < trendInterval(size) {
@@ -128,7 +145,7 @@ func (a *analyzer) query(ctx context.Context, now time.Time) (v *survey, restart
 	var group sync.WaitGroup
 	group.Go(func() { a.trends.screen(ctx, hosts, now) })
 	if restarted = age > 2*trendInterval(size)+trendStep; !restarted {
-		group.Go(func() { a.trends.examine(ctx, hosts, now) })
+		group.Go(func() { a.trends.examine(ctx, hosts, past, now) })
 	}
 	if v == nil {
 		v = a.surveyor.survey(ctx, hosts, s, now)
@@ -140,52 +157,39 @@ func (a *analyzer) query(ctx context.Context, now time.Time) (v *survey, restart
 	return v, restarted
 }
 
-func (a *analyzer) survey(ctx context.Context, now time.Time) {
-	v, restarted := a.query(ctx, now)
-	a.graph = newCallGraph(v, a.mesh.TrustDomain)
-	events := a.mesh.Events(func(e *client.TimelineEvent) bool {
+// events returns the timeline's recent changes, deploys and crashes, newest first.
+func (a *analyzer) events(now time.Time) []client.TimelineEvent {
+	return a.mesh.Events(func(e *client.TimelineEvent) bool {
 		age := now.Sub(e.Time)
 		return e.Kind == client.TimelineApply && age < 4*maxNotice || deploys(*e) && age < time.Hour || crashes(e) && age < flapMemory
 	})
-	a.changes = newChangeLog(events)
-	s := a.mesh.State()
-	a.outages.update(s, now)
-	in := inference{trustDomain: a.mesh.TrustDomain, state: s, survey: v, graph: a.graph, changes: a.changes, outages: &a.outages, now: now, earlier: map[string]time.Time{}}
-	if now.Sub(a.surveyed) < forgetAfter {
-		for _, f := range a.inferred {
-			in.earlier[f.ID] = f.Since
-		}
-	}
-	denials := slices.DeleteFunc(v.denials, func(r flow.Record) bool { return r.Destination.TrustDomain != a.mesh.TrustDomain })
-	a.surveyed, a.inferred = now, append(in.run(), facts(s, slices.Concat(
-		InDenials(s, a.mesh.TrustDomain, denials, now), v.gaps(), expiringIntentions(s, a.mesh.TrustDomain, a.changes, a.used, now),
-	))...)
-
-	if a.trends.screened.Equal(now) {
-		a.trends.chooseSuspects(s, a.graph, confirmedErrors(a.inferred))
-	}
-	if restarted {
-		a.trends.examine(ctx, a.mesh.Hosts(), now)
-	}
-	a.lasting = append(in.trendFindings(a.trends.trends, a.past), flappingInstances(s, events, now)...)
-	a.unresolved = a.recoveries.unresolved(&in)
 }
 
-// confirmedErrors returns the services that have a confirmed errors finding.
-func confirmedErrors(findings []finding) map[string]bool {
-	services := map[string]bool{}
-	for i := range findings {
-		if f := &findings[i]; f.Code == "errors" && f.certainty == confirmed {
-			services[f.Service] = true
-		}
-	}
+func (a *analyzer) survey(ctx context.Context, past *recollection, now time.Time) {
+	v, restarted := a.query(ctx, past, now)
+	graph := newCallGraph(v, a.mesh.TrustDomain)
 
-	return services
+	s, events, in := a.mesh.State(), a.events(now), &a.latest
+	*in = inference{trustDomain: a.mesh.TrustDomain, state: s, survey: v, graph: graph, changes: newChangeLog(events), past: past, now: now}
+
+	denials := slices.DeleteFunc(v.denials, func(r flow.Record) bool { return r.Destination.TrustDomain != a.mesh.TrustDomain })
+	in.found = append(in.run(), facts(s, slices.Concat(
+		InDenials(s, a.mesh.TrustDomain, denials, now), v.gaps(), expiringIntentions(s, a.mesh.TrustDomain, in.changes, a.used, now),
+	))...)
+	excuseWaiting(ctx, a.mesh.Hosts(), in.found, past, now)
+
+	if a.trends.screened.Equal(now) {
+		a.trends.chooseSuspects(in)
+	}
+	if restarted {
+		a.trends.examine(ctx, a.mesh.Hosts(), past, now)
+	}
+	a.lasting = append(in.trendFindings(a.trends.trends), flappingInstances(s, events, now)...)
 }
 
 // used yields the pairs with calls in the last day. The servers' own record lags by a minute.
 func (a *analyzer) used(yield func(source, destination spiffe.ID) bool) {
-	for _, s := range a.graph.services {
+	for _, s := range a.latest.graph.services {
 		for _, e := range s.callers {
 			if seen := e.seen.sum(wholeWindow()); (seen.calls > seen.denied || seen.received > 0) && !yield(e.pair.from, e.pair.to) {
 				return

@@ -61,8 +61,8 @@ func (in *inference) blameChange(s *service, since time.Time, r streak, effect, 
 	if since.IsZero() {
 		from, to = in.now.Add(-changeAge), in.survey.start.Add(stepLength)
 	}
-	if blamed, ok := in.earlier["change/"+s.key]; ok { // it stays the cause, even if the errors have paused
-		from, to = blamed, blamed
+	if blamed := in.past.since("change/" + s.key); !blamed.IsZero() { // it stays the cause, even if the errors have paused
+		from, to = blamed.Add(-changeLead), blamed
 	}
 	e, ok := in.changes.find(s.key, from, to, reroutes)
 	if !ok {

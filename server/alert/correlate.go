@@ -12,11 +12,13 @@ import (
 
 // A condition is something that can be wrong in the mesh. Findings refer to each other only through conditions.
 type condition struct {
-	kind conditionKind
-	// of names a node or a service. other is the second node, service or instance, if the kind has one.
-	of, other string
+	Kind conditionKind `json:"kind"`
+	// Of names a node or a service. Other is the second node, service or instance, if the kind has one.
+	Of    string `json:"of"`
+	Other string `json:"other,omitempty"`
 }
 
+// A conditionKind is replicated as a number, so add new ones at the end.
 type conditionKind uint8
 
 const (
@@ -47,7 +49,7 @@ const (
 	undiagnosed                           // the finding with this ID is waiting for evidence
 )
 
-func is(kind conditionKind, of string) condition { return condition{kind: kind, of: of} }
+func is(kind conditionKind, of string) condition { return condition{Kind: kind, Of: of} }
 
 // certainty is how much evidence a finding has.
 type certainty uint8
@@ -71,24 +73,20 @@ type finding struct {
 	dueTo []condition
 	// overdue findings have lasted too long to wait for a pending cause.
 	overdue bool
-	// lingers is set if the evidence can outlast the problem.
-	lingers bool
-	// residual findings can outlast their cause by minutes: a trend, or an ejection whose service no longer fails. lastSeen is when their
-	// problem is known to have still existed.
-	residual bool
+	// lingers is how long the evidence can outlast the problem. lastSeen, if set, is when the problem is known to have still existed.
+	lingers  time.Duration
 	lastSeen time.Time
-	// culprit is set for an ejection that has ended its service's errors.
-	culprit bool
+	// outlives is the ID of a cause that ends when callers eject or avoid the instance, although that is still broken.
+	outlives string
 	// lasting findings come from the evaluation over minutes.
 	lasting bool
 	// blamed is the part of dueTo that minutes of evidence about a dependency support.
 	blamed []condition
-	// held findings are between two occurrences of a recurring problem.
-	held bool
-	// signal is set if the finding must stay active until the traffic shows a recovery.
+	// signal or trend is set if the finding must stay active until the traffic shows a recovery.
 	signal *signal
-	// subsided findings are below the thresholds again, but their recovery hasn't shown yet.
-	subsided bool
+	trend  *checkpoint
+	// slowFrom is the duration from which a confirmed finding about latency counts a call as slow.
+	slowFrom time.Duration
 	// node is set if the problem is confined to a service's instances on that node.
 	node string
 	// implied findings hold only if nothing else explains them. They are never listed as symptoms.
@@ -98,27 +96,29 @@ type finding struct {
 // maxPath limits the services in a symptom's path.
 const maxPath = 16
 
-// correlate groups findings under their root causes, and returns those that are alerts. It also returns the IDs of all symptoms,
+// correlate groups findings under their root causes, and returns those that are alerts. It also returns the symptoms of each root,
 // including those that aren't alerts. wasSymptom reports the findings that were symptoms a moment ago. They can't be root causes yet,
 // because their evidence may have outlasted their cause.
-func correlate(findings []finding, wasSymptom func(*finding) bool) (alerts []client.Alert, symptoms []string) {
+func correlate(findings []finding, wasSymptom func(*finding) bool) (alerts []client.Alert, symptoms map[string][]*finding) {
+	symptoms = map[string][]*finding{}
 	g := newCauseGraph(findings)
-	shown := make([]bool, len(findings))
+	shown, listed := make([]bool, len(findings)), map[string]bool{}
 	for i, f := range findings {
 		root := &findings[g.root[i]]
-		if f.Code != "" && f.certainty == confirmed && root.Code != "" && (root.certainty != pending || f.overdue) && (!root.lingers || !wasSymptom(root)) {
+		if f.Code != "" && f.certainty == confirmed && root.Code != "" && (root.certainty != pending || f.overdue) && !wasSymptom(root) {
 			shown[g.root[i]] = true
 		}
 	}
 	for i, f := range findings {
 		switch r := g.root[i]; {
-		case !shown[r] || f.Code == "":
+		case !shown[r] || f.Code == "" || listed[f.ID]:
 		case r == i:
-			alerts = append(alerts, f.Alert)
+			alerts, listed[f.ID] = append(alerts, f.Alert), true
 		default:
-			if symptoms = append(symptoms, f.ID); f.certainty == confirmed && !f.implied {
+			symptoms[findings[r].ID] = append(symptoms[findings[r].ID], &findings[i])
+			if f.certainty == confirmed && !f.implied {
 				f.CausedBy, f.Path = findings[r].ID, g.path(i)
-				alerts = append(alerts, f.Alert)
+				alerts, listed[f.ID] = append(alerts, f.Alert), true
 			}
 		}
 	}

@@ -10,7 +10,7 @@ import (
 func TestCorrelate(t *testing.T) {
 	fails := func(service string, c certainty, dueTo string) finding {
 		return finding{
-			Alert: client.Alert{ID: service, Code: "errors", Service: service}, certainty: c, overdue: service == "overdue", lingers: true,
+			Alert: client.Alert{ID: service, Code: "errors", Service: service}, certainty: c, overdue: service == "overdue",
 			explains: []condition{is(serviceFails, service)}, dueTo: []condition{is(serviceFails, dueTo)},
 		}
 	}

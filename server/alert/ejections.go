@@ -6,7 +6,9 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/availability"
 	"github.com/meshd/meshd/internal/shell"
+	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
 	"github.com/meshd/meshd/server/explain"
@@ -31,7 +33,8 @@ func (in *inference) ejections() {
 			continue
 		}
 		for _, p := range status.Value.Problems {
-			if fitsOutage(connectFailure(p)) && in.outages.explains(link{node, p.Node}, in.now) {
+			// The ejections that an outage leaves behind must not look like a firewall. A dying proxy also resets its connections.
+			if failure := connectFailure(p); in.past.shunned[p.Node] && (networkError(failure) != "" || failure == flow.FailureReset) {
 				continue
 			}
 			if name, err := catalog.ParseName(p.Service); err == nil && aboutAnother(p) {
@@ -59,7 +62,7 @@ func (in *inference) ejection(key catalog.InstanceKey, by []client.HostProblem) 
 		who += fmt.Sprintf(" and %d more", len(by)-1)
 	}
 	cause, remedy := diagnosis.SplitRemedy(by[0].Text)
-	f := finding{lingers: true, explains: []condition{{instanceFails, name, key.Node}}, Alert: identified(client.Alert{
+	f := finding{lingers: recoveryTime, explains: []condition{{instanceFails, name, key.Node}}, Alert: identified(client.Alert{
 		Code: string(by[0].Code), Severity: diagnosis.Mark(by[0].Problem), Service: name, Node: key.Node,
 		Summary: fmt.Sprintf("service %s: callers on %s have ejected instance %s on %s", key.Service.Short(), who, key.ID, key.Node),
 		Cause:   cause, Remedy: remedy, Command: instanceDetails(key.Service),
@@ -70,7 +73,7 @@ func (in *inference) ejection(key catalog.InstanceKey, by []client.HostProblem) 
 	}
 	f.dueTo = []condition{is(nodeDown, key.Node)}
 	// The catalog has its own alert for an unhealthy instance. The finding is kept so that it counts as a symptom after the recovery.
-	unhealthy := status.Stale || status.Down != "" || !status.Health.Usable()
+	unhealthy := availability.StateOf(status) != availability.Serving
 	if unhealthy {
 		f.certainty, f.explains = minor, nil
 	}
@@ -103,7 +106,13 @@ func instanceDetails(service catalog.Name) string {
 // diagnoseEjection looks for what else may have made an instance fail its requests.
 func (in *inference) diagnoseEjection(f *finding, s *service, key catalog.InstanceKey, reporter string) {
 	f.dueTo = append(f.dueTo, condition{linkBlocked, reporter, key.Node}, condition{instanceErrs, s.key, key.Node})
-	f.residual, f.node = len(s.inbound.failing()) < confirmSteps, key.Node
+	f.node = key.Node
+
+	stillFails := len(s.inbound.failing()) >= confirmSteps
+	if !stillFails {
+		f.lingers = maxEjection
+	}
+
 	own := s.attempts[key]
 	if own == nil || own.Errors == 0 { // it gets no traffic that could show more
 		f.dueTo = append(f.dueTo, is(nodeCutOff, key.Node))
@@ -113,30 +122,19 @@ func (in *inference) diagnoseEjection(f *finding, s *service, key catalog.Instan
 	f.lastSeen = in.survey.start // at least a probe has failed since then
 	if e := s.failingDependency(wholeWindow(), own.Errors); e != nil {
 		f.dueTo = append(f.dueTo, is(nodeCutOff, key.Node), e.is(callsFail))
-	} else {
-		f.culprit = s.failsAlone(key)
-	}
-
-	// If the ejection has ended the errors, neither they nor its failed probes must keep it waiting.
-	stillFails := len(s.inbound.failing()) >= confirmSteps
-	if f.culprit {
+	} else if s.failsAlone(key) { // if the ejection has ended the errors, neither they nor its failed probes must keep it waiting
+		f.outlives = failing.alert(s.key).ID
 		stillFails = stillFails && s.failsOften(wholeWindow().lately())
 	}
-	if stillFails || !f.culprit && s.inbound.sum(wholeWindow()[confirmSteps:]).errors == 0 {
+
+	if stillFails || f.outlives == "" && s.inbound.sum(wholeWindow()[confirmSteps:]).errors == 0 {
 		f.dueTo = append(f.dueTo, is(serviceFails, s.key))
 	}
 }
 
 // failsAlone reports whether an instance fails far more often than the other instances that serve calls.
 func (s *service) failsAlone(key catalog.InstanceKey) bool {
-	var errors, calls uint64
-	for other, c := range s.attempts {
-		if other != key {
-			errors, calls = errors+c.Errors, calls+c.Calls()
-		}
-	}
+	own, others := split(s.attempts, failedAttempts, key)
 
-	own := s.attempts[key]
-
-	return calls >= leastCalls && 5*ratio(errors, calls) < ratio(own.Errors, own.Calls())
+	return others.calls >= leastCalls && 5*others.rate() < own.rate()
 }

@@ -163,6 +163,14 @@ func (e *edge) slowness() (r streak, far bool) {
 	return r, false
 }
 
+// streams reports whether the edge's long calls got their response headers promptly. Attempts are timed only up to those.
+func (e *edge) streams(r streak) bool {
+	attempts, limit := e.allAttempts(), e.usual.shiftedMedian()
+	headers := slowShare(attempts.Latency, limit)
+
+	return headers.calls > 0 && 4*headers.bad < float64(e.served.sum(r).slowerThan(limit))
+}
+
 // delay returns the time that the edge's calls took beyond the usual, in total.
 func (e *edge) delay(during streak) float64 {
 	s := e.seen.sum(during)
@@ -186,16 +194,22 @@ func (e *edge) slowBy(r streak) mechanism {
 	}
 }
 
-// failingDependency returns the dependency whose failures best account for so many of the service's errors, or nil if none does.
-func (s *service) failingDependency(during streak, errors uint64) (cause *edge) {
-	var most, total float64
+// worstDependency returns the dependency that does the most harm, or nil, and the harm that all of them do.
+func (s *service) worstDependency(harm func(*edge) float64) (worst *edge, total float64) {
+	var most float64
 	for _, e := range s.dependencies {
-		if n := e.harmfulFailures(during, errors); n > 0 && e.to != s {
+		if n := harm(e); n > 0 && e.to != s {
 			if total += n; n > most {
-				cause, most = e, n
+				worst, most = e, n
 			}
 		}
 	}
+	return worst, total
+}
+
+// failingDependency returns the dependency whose failures best account for so many of the service's errors, or nil if none does.
+func (s *service) failingDependency(during streak, errors uint64) *edge {
+	cause, total := s.worstDependency(func(e *edge) float64 { return e.harmfulFailures(during, errors) })
 	if 2*total < float64(errors) {
 		return nil
 	}
@@ -227,15 +241,8 @@ func (e *edge) harmfulFailures(during streak, callerErrors uint64) float64 {
 }
 
 // slowDependency returns the dependency that best accounts for so many seconds of delay in the service, or nil if none does.
-func (s *service) slowDependency(during streak, delay float64) (cause *edge) {
-	var most, total float64
-	for _, e := range s.dependencies {
-		if d := e.delay(during); e.to != s && d > 0 {
-			if total += d; d > most {
-				cause, most = e, d
-			}
-		}
-	}
+func (s *service) slowDependency(during streak, delay float64) *edge {
+	cause, total := s.worstDependency(func(e *edge) float64 { return e.delay(during) })
 	if delay > 0 && 3*total >= delay {
 		return cause
 	}

@@ -1,15 +1,12 @@
 package alert
 
 import (
-	"cmp"
 	"maps"
 	"slices"
-	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/server/client"
 )
 
 const (
@@ -36,11 +33,36 @@ type trend struct {
 	byProxies bool
 	// blames is the chain of dependencies that accounts for the trend, nearest first.
 	blames []blame
+}
 
-	// announced is when the trend became an alert. It is zero until then.
-	announced time.Time
-	// continues is the alert of the evaluation over seconds that was about the same problem, if any.
-	continues client.Alert
+// A checkpoint is the part of a trend that the hosts' history may no longer show. Any server can follow the trend from it.
+type checkpoint struct {
+	Measure counter `json:"measure"`
+	Onset   int64   `json:"onset"`
+	LastBad int64   `json:"last_bad"`
+	// Usual and Current are the bad calls and all calls.
+	Usual   [2]float64 `json:"usual"`
+	Current [2]float64 `json:"current"`
+	// Caller and Target are the scope: a method, a path, a node and an instance.
+	Caller spiffe.ID `json:"caller,omitzero"`
+	Target [4]string `json:"target"`
+
+	recurring bool
+}
+
+func (t *trend) checkpoint() *checkpoint {
+	return &checkpoint{
+		Measure: t.bad, Onset: t.onset, LastBad: t.lastBad.end, recurring: t.recurring(),
+		Caller: t.scope.caller, Target: [4]string{t.scope.method, t.scope.path, t.scope.node, t.scope.instance},
+		Usual: [2]float64{t.usual.bad, t.usual.calls}, Current: [2]float64{t.current.bad, t.current.calls},
+	}
+}
+
+func (c *checkpoint) resume(m *measure) *trend {
+	usual, current := fraction{c.Usual[0], c.Usual[1]}, fraction{c.Current[0], c.Current[1]}
+	scope := part{caller: c.Caller, method: c.Target[0], path: c.Target[1], node: c.Target[2], instance: c.Target[3]}
+
+	return &trend{shift: shift{measure: m, onset: c.Onset, usual: usual, current: current}, scope: scope}
 }
 
 // A blame is a dependency whose bad calls account for its caller's.
@@ -57,34 +79,43 @@ type examination struct {
 	trustDomain string
 	// lately is the start of the finest steps, and now their end.
 	lately, now int64
-	// repairs holds the end of each recent trend. The examination adds to it.
-	repairs map[ailment]int64
-}
-
-// An ailment is a service's symptom.
-type ailment struct {
-	service catalog.Name
-	kind    symptomKind
+	past        *recollection
 }
 
 // update returns those of a service's trends that haven't ended, followed by any new ones.
 func (e *examination) update(service catalog.Name, trends []*trend) []*trend {
 	h := e.histories[service]
+	repaired := map[symptomKind]int64{}
+	follows := func(m *measure) bool {
+		return slices.ContainsFunc(trends, func(t *trend) bool { return t.kind == m.kind })
+	}
+
+	for _, a := range e.past.trends[service] {
+		for _, m := range e.measures {
+			switch {
+			case m.bad != a.Trend.Measure:
+			case !a.Active:
+				repaired[m.kind] = max(repaired[m.kind], a.Trend.LastBad)
+			case !follows(m): // another server found it
+				trends = append(trends, a.Trend.resume(m))
+			}
+		}
+	}
 
 	trends = slices.DeleteFunc(trends, func(t *trend) bool {
 		t.follow(h.curve(t.measure, t.scope))
 		if t.ended(e.now) {
-			e.repairs[ailment{service, t.kind}] = t.lastBad.end
+			repaired[t.kind] = t.lastBad.end
 		}
 
 		return t.ended(e.now) || t.accepted(e.now)
 	})
 
 	for _, m := range e.measures {
-		if slices.ContainsFunc(trends, func(t *trend) bool { return t.kind == m.kind }) {
+		if follows(m) {
 			continue
 		}
-		if t := e.detect(h, m, e.repairs[ailment{service, m.kind}]); t != nil && !t.accepted(e.now) {
+		if t := e.detect(h, m, repaired[m.kind]); t != nil && !t.accepted(e.now) {
 			trends = append(trends, t)
 		}
 	}
@@ -137,7 +168,7 @@ func (e *examination) detect(h history, m *measure, repaired int64) *trend {
 		s.repaired = repaired
 
 		found, evidence := s.run()
-		if evidence == 0 {
+		if evidence == 0 || m.kind == slowing && h.streams(m, found.from) {
 			continue
 		}
 
@@ -393,10 +424,4 @@ func coinciding(effect, cause curve, usualEffect, usualCause float64) (matched f
 	}
 
 	return matched
-}
-
-// byAge orders trends by when they became alerts. Those that haven't yet come last.
-func byAge(a, b *trend) int {
-	never := time.Unix(1<<40, 0)
-	return cmp.Or(cmp.Or(a.announced, never).Compare(cmp.Or(b.announced, never)), cmp.Compare(a.kind, b.kind))
 }

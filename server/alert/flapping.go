@@ -1,44 +1,69 @@
 package alert
 
 import (
+	"fmt"
+	"maps"
+	"slices"
 	"time"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/internal/lifecycle"
+	"github.com/meshd/meshd/server/state"
 )
 
-// A flapDamper keeps an intermittent errors alert active. With few calls, a steady error rate crosses the threshold again and again.
-type flapDamper map[string]sighting
+const (
+	codeFlapping = "flapping"
+	// flapMemory is how far back an instance's failures are counted.
+	flapMemory = 30 * time.Minute
+	// maxFlapPause is the longest time between two failures of a flapping instance. Routine deploys are further apart.
+	maxFlapPause = 3 * time.Minute
+)
 
-type sighting struct {
-	alert          client.Alert
-	last           time.Time
-	gone, returned bool
+// crashes reports whether an event is an instance becoming critical while it was meant to serve.
+func crashes(e *client.TimelineEvent) bool {
+	return e.Kind == client.TimelineHealth && e.Health == catalog.HealthCritical && !e.Drained
 }
 
-// hold adds the alerts that have returned once before, and were active within TrafficWindow.
-func (d flapDamper) hold(alerts []client.Alert, findings map[string]*finding, now time.Time) []client.Alert {
-	for _, a := range alerts {
-		before := d[a.ID]
-
-		switch {
-		case a.Code != "errors" || a.CausedBy != "":
-			delete(d, a.ID)
-		case findings[a.ID].subsided:
-			d[a.ID] = sighting{alert: a, last: now, gone: true, returned: before.returned}
-		default:
-			d[a.ID] = sighting{alert: a, last: now, returned: (before.gone || before.returned) && now.Sub(before.last) <= forgetAfter}
+// flappingInstances reports the services with an instance that keeps failing its health checks and recovering. events are sorted newest
+// first.
+func flappingInstances(s *state.Snapshot, events []client.TimelineEvent, now time.Time) (all []finding) {
+	rhythms := map[catalog.InstanceKey]*lifecycle.Rhythm{}
+	for _, e := range slices.Backward(events) {
+		if name, err := catalog.ParseName(e.Service); err == nil && crashes(&e) {
+			at(rhythms, catalog.InstanceKey{Service: name, Node: e.Node, ID: e.Instance}).Add(e.Time, maxFlapPause)
 		}
 	}
 
-	for id, s := range d {
-		if age := now.Sub(s.last); age > forgetAfter {
-			delete(d, id)
-		} else if age > 0 {
-			s.gone = true
-			if d[id] = s; s.returned && age < TrafficWindow {
-				alerts = append(alerts, s.alert)
-			}
+	flapping := map[catalog.Name][]catalog.InstanceKey{}
+	for _, key := range slices.SortedFunc(maps.Keys(rhythms), catalog.InstanceKey.Compare) {
+		if rhythms[key].Active(now) && !outOfService(s, key) {
+			flapping[key.Service] = append(flapping[key.Service], key)
 		}
 	}
-	return alerts
+
+	for _, name := range slices.SortedFunc(maps.Keys(flapping), catalog.Name.Compare) {
+		keys := flapping[name]
+		first, r := keys[0], rhythms[keys[0]]
+
+		f := finding{lasting: true, explains: []condition{is(serviceFlaps, name.String()), is(serviceDown, name.String())}}
+		f.Alert = identified(client.Alert{
+			Code: codeFlapping, Severity: client.FactWarn, Service: name.String(), Since: r.First, Command: instanceDetails(name),
+			Summary: fmt.Sprintf("service %s: instance %s on %s keeps crashing or failing its health checks", name.Short(), first.ID, first.Node),
+			Cause:   fmt.Sprintf("it became unhealthy %d times in %s", r.Count, r.Last.Sub(r.First).Round(time.Second)),
+			Remedy:  "check the instance's logs and memory limit",
+		})
+		f.dueTo = []condition{is(nodeDown, first.Node)}
+
+		if len(keys) > 1 {
+			f.Cause += fmt.Sprintf("; %d instances are affected", len(keys))
+		} else if explain.ServiceStatus(s, name).Instances > 1 {
+			f.node = first.Node
+		}
+
+		all = append(all, f)
+	}
+
+	return all
 }

@@ -1,6 +1,7 @@
 package alert
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 	"time"
@@ -29,6 +30,8 @@ type service struct {
 	usual   baseline
 	// attempts and recent are the calls to each instance during TrafficWindow and RecentWindow.
 	attempts, recent map[catalog.InstanceKey]*flow.Counts
+	nodes            []string                // cached by nodesOf
+	byNode           map[string]*flow.Counts // the attempts at each node
 }
 
 // An edge is the traffic from one service to another.
@@ -108,9 +111,15 @@ func (g *callGraph) service(id spiffe.ID, trustDomain string) *service {
 	name, key, local := flow.Service(id), serviceKey(id, trustDomain), isLocal(id, trustDomain)
 	if g.byName[key] == nil {
 		s := &service{name: name, key: key, local: local, attempts: map[catalog.InstanceKey]*flow.Counts{}, recent: map[catalog.InstanceKey]*flow.Counts{}}
+		s.byNode = map[string]*flow.Counts{}
 		g.byName[key], g.services = s, append(g.services, s)
 	}
 	return g.byName[key]
+}
+
+// find returns a local service, even if it has had no calls lately.
+func (g *callGraph) find(name catalog.Name) *service {
+	return cmp.Or(g.byName[name.String()], &service{name: name, key: name.String(), local: true})
 }
 
 // addDetails adds the attempts and the reasons for failures to the edges.
@@ -118,6 +127,7 @@ func addDetails(edges map[pair]*edge, v *survey) {
 	for k, row := range v.attempts {
 		if e := edges[pair{k.Source, k.Destination}]; e != nil {
 			at(e.attempts, k.Node).Add(row.Counts)
+			at(e.to.byNode, k.Node).Add(row.Counts)
 			at(e.to.attempts, catalog.InstanceKey{Service: e.to.name, Node: k.Node, ID: k.Instance}).Add(row.Counts)
 		}
 	}

@@ -11,7 +11,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow/tally"
 )
 
-// A counter is an index into outcomes.
+// A counter is an index into outcomes. Checkpoints replicate it as a number.
 type counter int
 
 // The latency ladder starts at lowestRung, and each rung is twice the previous one.
@@ -48,30 +48,21 @@ func (o *outcomes) addRow(k *tally.Key, v *tally.Value) {
 	o[allCalls] += v.Calls()
 	o[failedCalls] += v.Errors
 	o[limitedCalls] += v.Limited
-	o[clientErrorCalls] += v.Denied
+	o[clientErrorCalls] += v.Denied + tally.ClientErrors(k, v)
 
 	// Rows of attempts have no decision, and no class.
 	if k.Side != tally.Attempt && (k.Side == tally.Unsent || k.Decision == flow.Failed || k.Class == 0 || v.Sessions > 0) {
 		o[proxyFailures] += v.Errors
 	}
 
-	unsuccessful := v.Errors + v.Denied + v.Limited
-	if k.Class == 4 {
-		o[clientErrorCalls] += v.Requests - min(unsuccessful, v.Requests)
+	o[openedSessions] += v.Sessions - min(v.Errors+v.Denied+v.Limited, v.Sessions)
+
+	all := sample{latency: v.TCP.ResponseTimes}
+	if v.Requests > 0 && 2*v.Errors <= v.Requests { // rows of attempts mix successes and errors
+		all.latency = tally.ResponseTimes(k, v)
 	}
-	o[openedSessions] += v.Sessions - min(unsuccessful, v.Sessions)
 
-	// The duration of an upgraded connection isn't a response time. Rows of attempts mix successes and errors.
-	if k.Side != tally.Unsent && k.Upgrade == "" && 2*v.Errors <= v.Requests {
-		o.addLatency(&v.Latency)
-	}
-	o.addLatency(&v.TCP.ResponseTimes)
-}
-
-func (o *outcomes) addLatency(s *flow.Sketch) {
-	o[timedResponses] += s.Count()
-
-	all := sample{latency: *s}
+	o[timedResponses] += all.latency.Count()
 	for rung := range counter(rungs) {
 		n := all.slowerThan(lowestRung << rung)
 		if n == 0 {
@@ -174,24 +165,26 @@ func (h history) markRejections() {
 }
 
 // excuseSlowParts keeps a response from counting as slow unless its part's median has been under half of that rung. Otherwise, more calls
-// to an expensive endpoint would look like a slowdown.
+// to an expensive endpoint would look like a slowdown. A TCP response never counts, because it may end a blocking read.
 func (h history) excuseSlowParts() {
 	for p, steps := range h {
 		if !p.dependency.IsZero() {
 			continue
 		}
 
+		isHTTP := p.method != "" || p.node != ""
+
 		var sum outcomes
 		medianRung := counter(rungs - 1)
 		for i := range steps {
 			sum.add(&steps[i].outcomes)
-			for medianRung > 0 && sum[timedResponses] >= leastForMedian && 2*sum[slowResponses+medianRung-1] < sum[timedResponses] {
+			for isHTTP && medianRung > 0 && sum[timedResponses] >= leastForMedian && 2*sum[slowResponses+medianRung-1] < sum[timedResponses] {
 				medianRung--
 			}
 		}
 
 		for i := range steps {
-			clear(steps[i].outcomes[slowResponses : slowResponses+medianRung+1])
+			clear(steps[i].outcomes[slowResponses+1 : slowResponses+medianRung+1])
 		}
 	}
 }
@@ -220,6 +213,15 @@ func (h history) curve(m *measure, scope part) curve {
 	}
 
 	return c
+}
+
+// streams reports whether the long calls since a time got their response headers promptly; see edge.streams.
+func (h history) streams(m *measure, since int64) bool {
+	delayed := &measure{bad: slowResponses, all: timedResponses} // the lowest rung is never excused
+	attempts, calls := h.curve(delayed, part{node: anyNode}), h.curve(m, part{})
+	headers := attempts[attempts.index(since):].total()
+
+	return headers.calls > 0 && 4*headers.bad < calls[calls.index(since):].total().bad
 }
 
 // A contrast is a measure before and since some time.

@@ -21,6 +21,8 @@ const (
 	cachePerHost = 10 * time.Millisecond
 	// maxCacheTime caps the caching time, so that no traffic is missed.
 	maxCacheTime = TrafficWindow / 2
+	// baselineLag keeps the start of a problem out of its baseline until it is confirmed.
+	baselineLag = TrafficWindow * 2 / 3
 	// manyLate is the number of late host responses that indicates an overloaded server. If only a few are late, those hosts will get their
 	// own alerts.
 	manyLate = 10
@@ -109,21 +111,21 @@ func newSurveyor() *surveyor {
 	return &surveyor{periods: []period{
 		{since: flow.CountsKept, until: 30 * time.Minute, refresh: 30 * time.Minute, maxSteps: 24},
 		{since: time.Hour, until: 3 * time.Minute, refresh: 2 * time.Minute, maxSteps: 60},
-		{since: 5 * time.Minute, until: TrafficWindow * 2 / 3, refresh: stepLength, maxSteps: 30},
+		{since: 5 * time.Minute, until: baselineLag, refresh: stepLength, maxSteps: 30},
 	}}
 }
 
 // edgesOverTime returns the question for a time series of all edges.
 func edgesOverTime(since, until, now time.Time, step time.Duration) tally.Question {
 	q := tally.Ask(flow.Window{By: flow.ByTime, Since: since, Until: until, Step: catalog.Duration(step)}, now) // aligns the steps
-	q.By, q.TCP = flow.ByEdge, true
+	q.By, q.TCP, q.ResponseTimes = flow.ByEdge, true, true
 	return q
 }
 
 func (v *surveyor) survey(ctx context.Context, hosts Hosts, s *state.Snapshot, now time.Time) *survey {
 	q := tally.Ask(flow.Window{By: flow.ByEdge}, now)
 	q.Since, q.Step, q.TCP = q.Until.Add(-TrafficWindow), catalog.Duration(stepLength), true // the last step ends now
-	q.Waiting = true
+	q.Waiting, q.ResponseTimes = true, true
 	out := &survey{start: q.Since, pairs: map[pair]*pairSteps{}}
 	attempts := func(window time.Duration) (tally.Table, error) {
 		got, err := hosts.Recall(ctx, tally.Ask(flow.Window{By: flow.ByInstance, Since: now.Add(-window)}, now))

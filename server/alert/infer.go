@@ -20,17 +20,15 @@ type inference struct {
 	survey      *survey
 	graph       *callGraph
 	changes     changeLog
-	outages     *outageLog
+	past        *recollection
 	now         time.Time
-	// earlier holds the start of each finding of the previous inference, which may be before the window.
-	earlier map[string]time.Time
 
 	network network
 	found   []finding
 }
 
 func (in *inference) run() []finding {
-	in.network = newNetwork()
+	in.network = network{blocked: map[link]blockage{}, blockedFrom: map[string][]string{}}
 	in.ejections()
 	for _, s := range in.graph.services {
 		// A service that has a baseline but no record was deregistered while it still had callers.
@@ -40,12 +38,16 @@ func (in *inference) run() []finding {
 			in.stalledCalls(s)
 			in.slowVersion(s)
 			in.rateLimit(s)
+		} else { // it may not have been deployed yet
+			for _, e := range s.callers {
+				in.connect(e, callsFail, e.is(callsDenied), is(serviceGone, s.key))
+			}
 		}
 	}
 	in.blockedPorts()
 	in.slowLinks()
-	for node, lease := range state.Leases.All(in.state) {
-		if !lease.Value.Lost && in.survey.silent(node) {
+	for node := range state.Leases.All(in.state) {
+		if in.unheard(node) {
 			in.found = append(in.found, finding{certainty: pending, explains: []condition{is(nodeDown, node)}})
 		}
 	}
@@ -55,10 +57,10 @@ func (in *inference) run() []finding {
 // newFinding returns a finding about a problem that showed in the steps r.
 func (in *inference) newFinding(a client.Alert, r streak, aboveThreshold bool, explains ...condition) finding {
 	a = identified(a)
-	if a.Since = in.earlier[a.ID]; len(r.span()) < steps && len(r) > 0 && (a.Since.IsZero() || len(r) <= confirmSteps) {
+	if a.Since = in.past.since(a.ID); len(r.span()) < steps && len(r) > 0 && (a.Since.IsZero() || len(r) <= confirmSteps) {
 		a.Since = in.survey.start.Add(time.Duration(r[len(r)-1]) * stepLength)
 	}
-	return finding{Alert: a, certainty: r.certainty(aboveThreshold), overdue: len(r) >= overdueSteps, lingers: true, explains: explains}
+	return finding{Alert: a, certainty: r.certainty(aboveThreshold), overdue: len(r) >= overdueSteps, lingers: recoveryTime, explains: explains}
 }
 
 func identified(a client.Alert, which ...string) client.Alert {
@@ -127,9 +129,9 @@ func (in *inference) errors(s *service) {
 		f.Severity = client.FactFail
 	}
 	if f.certainty == confirmed {
-		main.cause += in.onlyCaller(s, r.span(), func(seen *sample) uint64 { return seen.errors })
+		main.cause += in.onlyCaller(s, r.span(), 0)
 		f.node = s.outlierNode(failedAttempts)
-		f.signal = newSignal(s, s.inbound.sum(r), 0)
+		f.signal = newSignal(s, s.inbound.sum(r).share(0), 0)
 	}
 	in.addWithVerdict(f, main)
 }
@@ -140,7 +142,7 @@ func (s *service) failsOften(during streak) bool {
 
 	var all, worst, previous fraction
 	for _, i := range during {
-		one := fraction{float64(s.inbound[i].errors), float64(s.inbound[i].calls)}
+		one := s.inbound[i].share(0)
 		if spike := previous.plus(one); spike.bad > worst.bad {
 			worst = spike
 		}
@@ -154,15 +156,10 @@ func (s *service) failsOften(during streak) bool {
 }
 
 // onlyCaller returns a clause that names the caller with nearly all of the bad calls, or "" if the others are affected too.
-func (in *inference) onlyCaller(s *service, during streak, bad func(*sample) uint64) string {
-	if len(s.callers) < 2 {
-		return ""
-	}
-
+func (in *inference) onlyCaller(s *service, during streak, slowFrom time.Duration) string {
 	callers := map[part]contrast{}
 	for _, e := range s.callers {
-		seen := e.seen.sum(during)
-		callers[part{caller: e.pair.from}] = contrast{since: fraction{float64(bad(seen)), float64(max(seen.calls, seen.latency.Count()))}}
+		callers[part{caller: e.pair.from}] = contrast{since: e.seen.sum(during).share(slowFrom)}
 	}
 
 	caller := standout(callers, func(p part) part { return p }).caller
@@ -212,9 +209,6 @@ func (in *inference) applicationErrors(s *service, r streak, since time.Time) ve
 		}
 	}
 	v := verdict{cause: worst(groupsOf(in.state, s.attempts)), command: callsTo(s), dueTo: []condition{is(cannotCall, s.key), is(slowVersionFails, s.key)}}
-	if v.cause == "" {
-		v.cause = "its instances respond with errors"
-	}
 	v.cause += in.changes.mention(s, since)
 	if slices.ContainsFunc(s.dependencies, func(e *edge) bool { return e.tcp }) {
 		v.cause += "; the mesh can't see errors inside its TCP sessions, so check those dependencies too"
@@ -350,14 +344,14 @@ func (in *inference) latency(s *service) {
 	var main finding
 	var mainVerdict verdict
 	var most float64
-	var slowest *edge
+	var laggard *edge
 	var during streak
 	for _, e := range s.callers {
 		r, far := e.slowness()
 		if len(r) == 0 {
 			continue
 		}
-		f := in.newFinding(client.Alert{Code: "latency", Severity: client.FactWarn, Service: s.key}, r, far, is(serviceSlow, s.key))
+		f := in.newFinding(client.Alert{Code: "latency", Severity: client.FactWarn, Service: s.key}, r, far && !e.streams(r), is(serviceSlow, s.key))
 		v := in.diagnoseLatency(e, r, far, f.Since)
 		in.connect(e, callsSlow, append(slices.Clip(v.dueTo), is(serviceSlow, s.key))...)
 		delay := e.delay(r.lately())
@@ -366,17 +360,18 @@ func (in *inference) latency(s *service) {
 		}
 		if main.Code == "" || f.certainty == confirmed && main.certainty != confirmed || (f.certainty == confirmed) == (main.certainty == confirmed) && delay > most {
 			f.Summary = latencySummary(e, r)
-			slowest, during = e, r
+			laggard, during = e, r
 			main, mainVerdict, most = f, v, delay
 		}
 	}
 	if main.Code == "" {
 		return
 	}
-	if limit := slowest.usual.slowMedian(); main.certainty == confirmed {
-		mainVerdict.cause += in.onlyCaller(s, during.span(), func(seen *sample) uint64 { return seen.slowerThan(limit) })
+	if limit := laggard.usual.slowMedian(); main.certainty == confirmed {
+		mainVerdict.cause += in.onlyCaller(s, during.span(), limit)
 		main.node = s.outlierNode(slowAttempts(limit))
-		main.signal = newSignal(s, s.inbound.sum(during), limit)
+		main.signal = newSignal(s, s.inbound.sum(during).share(limit), limit)
+		main.slowFrom = min(limit, laggard.usual.slowTail())
 	}
 	in.addWithVerdict(main, mainVerdict)
 }

@@ -1,13 +1,11 @@
-// Package alert detects problems in the mesh and notifies operators.
+// Package alert detects problems in the mesh.
 //
-// Analyze finds problems in the state and the traffic, and groups symptoms under their root cause. A Monitor ranks the alerts and
-// tracks when each was first seen. A Notifier sends changes to webhooks and Alertmanager. See DESIGN.md.
+// Analyze finds problems in the state and the traffic, and groups symptoms under their root cause. A Monitor feeds its verdicts to each
+// alert's lifecycle. See DESIGN.md.
 package alert
 
 import (
-	"cmp"
 	"context"
-	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -16,7 +14,7 @@ import (
 
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/diagnosis"
+	"github.com/meshd/meshd/server/internal/lifecycle"
 )
 
 const (
@@ -26,8 +24,6 @@ const (
 	cheapScan = 500 * time.Millisecond
 	// lookTimeout limits a scan. Each source has its own shorter timeout.
 	lookTimeout = 8 * time.Second
-	// forgetAfter is how long an alert may be inactive and still keep its start time.
-	forgetAfter = time.Minute
 	// maxText limits the length of each text field in an alert.
 	maxText = 400
 )
@@ -35,74 +31,112 @@ const (
 // A Source returns the problems that it currently detects. Findings without a code are dropped.
 type Source func(ctx context.Context, now time.Time) []client.Alert
 
-// A Monitor collects alerts from its sources on demand. It is safe for concurrent use.
-type Monitor struct {
-	sources []Source
-	turn    chan struct{} // held during a scan; guards the remaining fields
+// A Detector returns its observations by alert ID, given the states after the previous scan. An alert that it omits is good.
+type Detector func(ctx context.Context, states lifecycle.Table, now time.Time) map[string]lifecycle.Observation
 
-	latest   Scan
-	finished time.Time
-	polled   bool // whether Poll ran the latest scan
-	seen     map[string]span
-}
+// Facts returns a Detector for a source whose alerts need no analysis.
+func Facts(source Source) Detector {
+	return func(ctx context.Context, _ lifecycle.Table, now time.Time) map[string]lifecycle.Observation {
+		seen := map[string]lifecycle.Observation{}
+		for _, a := range source(ctx, now) {
+			if a.Code != "" {
+				seen[a.ID] = lifecycle.Observation{Evidence: lifecycle.Bad, Alert: complete(a)}
+			}
+		}
 
-// A Scan is the result of querying all sources.
-type Scan struct {
-	// Alerts is sorted most severe first, and must not be modified.
-	Alerts  []client.Alert
-	Started time.Time
-}
-
-type span struct{ first, last time.Time }
-
-// NewMonitor returns a monitor of the sources.
-func NewMonitor(sources ...Source) *Monitor {
-	return &Monitor{sources: sources, turn: make(chan struct{}, 1), seen: map[string]span{}}
-}
-
-// Alerts returns the active alerts, most severe first. The caller must not modify the result.
-func (m *Monitor) Alerts(ctx context.Context) []client.Alert { return m.Scan(ctx).Alerts }
-
-// Scan returns a recent scan for a user's request. It ignores the cancellation of ctx, because other callers share the result.
-func (m *Monitor) Scan(ctx context.Context) Scan {
-	m.turn <- struct{}{}
-	defer func() { <-m.turn }()
-
-	// A background scan must not hide a change that the user has just made, unless repeating it would be slow.
-	if time.Since(m.finished) >= freshFor || m.polled && m.finished.Sub(m.latest.Started) < cheapScan {
-		m.refresh(context.WithoutCancel(ctx), false)
+		return seen
 	}
-
-	return m.latest
 }
 
-// Poll returns a recent scan for background work. If ctx ends, it returns early with an older scan, or the zero Scan.
-func (m *Monitor) Poll(ctx context.Context) Scan {
+// A Ledger shares the states of alerts among the servers. Only a server that is on duty records its scans.
+type Ledger interface {
+	Term() lifecycle.Term
+	// States returns a table that the caller may modify.
+	States(now time.Time) lifecycle.Table
+	Record(scan lifecycle.Scan, leader bool)
+}
+
+// A Monitor runs a detector on demand, and steps the lifecycle of each alert. It is safe for concurrent use.
+type Monitor struct {
+	detect Detector
+	hold   time.Duration
+	ledger Ledger
+	turn   chan struct{} // held during a scan; guards the remaining fields
+
+	latest   lifecycle.Scan
+	term     lifecycle.Term
+	finished time.Time
+	// repeatable is set if the latest scan was a cheap one in the background. It must not hide a change that a user has just made.
+	repeatable bool
+}
+
+// NewMonitor returns a Monitor whose alerts fire and resolve after a hold time. ledger is nil if no other server shares them.
+func NewMonitor(detect Detector, hold time.Duration, ledger Ledger) *Monitor {
+	return &Monitor{detect: detect, hold: hold, ledger: ledger, turn: make(chan struct{}, 1)}
+}
+
+// Alerts returns the active alerts for a user's request, most severe first. It ignores the cancellation of ctx, because other callers
+// share the result, which must not be modified.
+func (m *Monitor) Alerts(ctx context.Context) []client.Alert {
+	return m.scan(context.WithoutCancel(ctx), false).Alerts
+}
+
+// Poll returns a recent scan for background work, or the zero Scan if ctx ends.
+func (m *Monitor) Poll(ctx context.Context) lifecycle.Scan { return m.scan(ctx, true) }
+
+func (m *Monitor) scan(ctx context.Context, background bool) lifecycle.Scan {
 	select {
 	case m.turn <- struct{}{}:
 		defer func() { <-m.turn }()
 	case <-ctx.Done():
-		return Scan{}
+		return lifecycle.Scan{}
 	}
 
-	if time.Since(m.finished) >= freshFor {
-		m.refresh(ctx, true)
+	now, term := time.Now(), m.term
+	if m.ledger != nil {
+		term = m.ledger.Term()
+	}
+	if term == m.term && now.Sub(m.finished) < freshFor && (background || !m.repeatable) {
+		return m.latest
+	}
+
+	limited, cancel := context.WithTimeout(ctx, lookTimeout)
+	defer cancel()
+
+	states := m.states(term, now)
+	seen := m.detect(limited, states, now)
+	if ctx.Err() != nil {
+		return lifecycle.Scan{}
+	}
+
+	m.latest, m.term = states.Step(seen, term.Blind(now), m.hold, now), term
+	m.finished, m.repeatable = time.Now(), background && time.Since(now) < cheapScan
+
+	if !term.Started.IsZero() && term == m.ledger.Term() {
+		m.ledger.Record(m.latest, term.Leader)
 	}
 
 	return m.latest
 }
 
-// refresh runs a scan, and keeps the result unless ctx ended. The caller holds the turn.
-func (m *Monitor) refresh(ctx context.Context, polled bool) {
-	limited, cancel := context.WithTimeout(ctx, lookTimeout)
-	defer cancel()
-
-	started := time.Now()
-	alerts := m.look(limited, started)
-
-	if ctx.Err() == nil {
-		m.latest, m.finished, m.polled = Scan{Alerts: alerts, Started: started}, time.Now(), polled
+// states returns the newest version of each alert's state. After an election or a pause, only the replicated ones count.
+func (m *Monitor) states(term lifecycle.Term, now time.Time) lifecycle.Table {
+	if m.ledger == nil {
+		return m.latest.States
 	}
+
+	states := m.ledger.States(now)
+	if term != m.term || now.Sub(m.finished) > lifecycle.ReturnWindow {
+		return states
+	}
+
+	for id, own := range m.latest.States {
+		if !states[id].Updated.After(own.Updated) {
+			states[id] = own
+		}
+	}
+
+	return states
 }
 
 // collect runs the sources concurrently.
@@ -114,21 +148,6 @@ func collect(ctx context.Context, sources []Source, now time.Time) []client.Aler
 	}
 	group.Wait()
 	return slices.Concat(found...)
-}
-
-func (m *Monitor) look(ctx context.Context, now time.Time) (all []client.Alert) {
-	before, seen := m.seen, map[string]span{}
-	for _, a := range collect(ctx, m.sources, now) {
-		if _, twice := seen[a.ID]; twice || a.Code == "" {
-			continue
-		}
-		a.Since = cmp.Or(before[a.ID].first, a.Since, now).UTC()
-		seen[a.ID] = span{a.Since, now}
-		all = append(all, complete(a))
-	}
-	maps.DeleteFunc(before, func(_ string, s span) bool { return now.Sub(s.last) > forgetAfter })
-	maps.Copy(before, seen)
-	return diagnosis.Ranked(all) // not truncated, because each reader and receiver filters first
 }
 
 // complete reduces each text field, which may include host-supplied text, to one line, and ensures that the alert has a next step.

@@ -15,7 +15,7 @@ func TestMonitorDropsNoAlert(t *testing.T) {
 	for i := range all {
 		all[i] = client.Alert{ID: strconv.Itoa(i), Code: "service_empty"}
 	}
-	if got := alert.NewMonitor(func(context.Context, time.Time) []client.Alert { return all }).Alerts(t.Context()); len(got) != len(all) {
+	if got := alert.NewMonitor(alert.Facts(func(context.Context, time.Time) []client.Alert { return all }), 0, nil).Alerts(t.Context()); len(got) != len(all) {
 		t.Errorf("%d of %d alerts are left", len(got), len(all))
 	}
 }

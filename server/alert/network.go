@@ -28,7 +28,6 @@ type network struct {
 	delayed []delayedEdge
 	// blockedFrom lists the nodes that report that they can't connect to each node.
 	blockedFrom map[string][]string
-	nodes       map[*service][]string // the results of nodesOf
 }
 
 type blockage struct {
@@ -41,10 +40,6 @@ type delayedEdge struct {
 	*edge
 	streak streak
 	far    bool
-}
-
-func newNetwork() network {
-	return network{blocked: map[link]blockage{}, blockedFrom: map[string][]string{}, nodes: map[*service][]string{}}
 }
 
 func (n *network) block(l link, b blockage) {
@@ -73,16 +68,14 @@ func networkError(failure flow.Failure) string {
 
 // nodesOf returns the sorted nodes that run a service.
 func (in *inference) nodesOf(s *service) []string {
-	nodes, known := in.network.nodes[s]
-	if !known && s.local {
+	if s.nodes == nil && s.local {
 		for key := range in.state.InstancesOf(s.name) {
-			nodes = append(nodes, key.Node)
+			s.nodes = append(s.nodes, key.Node)
 		}
-		slices.Sort(nodes)
-		nodes = slices.Compact(nodes)
-		in.network.nodes[s] = nodes
+		slices.Sort(s.nodes)
+		s.nodes = slices.Compact(s.nodes)
 	}
-	return nodes
+	return s.nodes
 }
 
 // failingNodes returns the nodes on which an edge's attempts fail, worst first. If none stands out, it returns all nodes of the destination.
@@ -166,9 +159,13 @@ func (in *inference) blockedPorts() {
 }
 
 func (in *inference) blockedPort(node string, links []link) {
-	f := finding{certainty: pending, lingers: true, implied: true}
+	f := finding{certainty: pending, lingers: recoveryTime, implied: true}
 	var from, to []string
+	var failure flow.Failure
 	for _, l := range links {
+		if failure == "" || failure == flow.FailureHandshake { // a closed port takes precedence, because closing it can interrupt a handshake
+			failure = cmp.Or(in.network.blocked[l].failure, failure)
+		}
 		f.certainty = min(f.certainty, in.network.blocked[l].certainty)
 		f.explains = append(f.explains, condition{linkBlocked, l.from, l.to}, is(nodeCutOff, l.from))
 		f.dueTo = append(f.dueTo, is(nodeDown, l.to))
@@ -196,7 +193,7 @@ func (in *inference) blockedPort(node string, links []link) {
 
 	const blockedCause = "the hosts are up, so a firewall or the network is probably blocking the traffic (%s)"
 
-	switch failure := in.network.failureOf(links); failure {
+	switch failure {
 	case flow.FailureHandshake:
 		alert.Code, alert.Remedy = "handshake_timeout", causes.HandshakeAdvice
 		alert.Summary = fmt.Sprintf("TLS handshakes time out between node %s and %s", node, cmp.Or(someOf(slices.Concat(from, to)), "some of its callers"))
@@ -210,22 +207,6 @@ func (in *inference) blockedPort(node string, links []link) {
 
 	f.Alert = identified(alert)
 	in.found = append(in.found, f)
-}
-
-// failureOf returns the failure that best describes the blocked links, or "" if no connection attempt is known to have failed. A closed
-// port takes precedence, because a new firewall rule can also interrupt a handshake.
-func (n *network) failureOf(links []link) (failure flow.Failure) {
-	for _, l := range links {
-		switch own := n.blocked[l].failure; own {
-		case "":
-		case flow.FailureHandshake:
-			failure = own
-		default:
-			return own
-		}
-	}
-
-	return failure
 }
 
 // someOf lists the first few of the names. It modifies them.

@@ -11,26 +11,33 @@ import (
 	"github.com/meshd/meshd/server/client"
 )
 
-func failedAttempts(c *flow.Counts) uint64 { return c.Errors }
+// A gauge counts the bad calls among some attempts.
+type gauge func(*flow.Counts) fraction
 
-func slowAttempts(limit time.Duration) func(*flow.Counts) uint64 {
-	return func(c *flow.Counts) uint64 { return (&sample{latency: c.Latency}).slowerThan(limit) }
+func failedAttempts(c *flow.Counts) fraction { return fraction{float64(c.Errors), float64(c.Calls())} }
+
+func slowAttempts(limit time.Duration) gauge {
+	return func(c *flow.Counts) fraction { return slowShare(c.Latency, limit) }
+}
+
+// split adds up the attempts at the selected instances or groups, and those at the others.
+func split[K comparable](attempts map[K]*flow.Counts, count gauge, selected ...K) (own, others fraction) {
+	for key, c := range attempts {
+		if slices.Contains(selected, key) {
+			own = own.plus(count(c))
+		} else {
+			others = others.plus(count(c))
+		}
+	}
+
+	return own, others
 }
 
 // outlierNode returns the node that has nearly all of a service's bad attempts while its other nodes are fine, or "".
-func (s *service) outlierNode(bad func(*flow.Counts) uint64) string {
-	var all uint64
-	for _, c := range s.attempts {
-		all += bad(c)
-	}
-	if all == 0 {
-		return ""
-	}
-
+func (s *service) outlierNode(count gauge) string {
 	nodes := map[part]contrast{}
-	for key, c := range s.attempts {
-		node := part{node: key.Node}
-		nodes[node] = nodes[node].plus(contrast{since: fraction{float64(bad(c)), float64(c.Calls())}})
+	for node, c := range s.byNode {
+		nodes[part{node: node}] = contrast{since: count(c)}
 	}
 
 	return standout(nodes, func(p part) part { return p }).node
@@ -39,16 +46,7 @@ func (s *service) outlierNode(bad func(*flow.Counts) uint64) string {
 // comparableOn returns the number of services that are in use both on a node and elsewhere. Only those can point to the node.
 func (g *callGraph) comparableOn(node string) (count int) {
 	for _, s := range g.services {
-		var here, elsewhere uint64
-		for key, c := range s.attempts {
-			if key.Node == node {
-				here += c.Calls()
-			} else {
-				elsewhere += c.Calls()
-			}
-		}
-
-		if here >= leastCalls && elsewhere >= leastCalls {
+		if here, elsewhere := split(s.byNode, failedAttempts, node); min(here.calls, elsewhere.calls) >= leastCalls {
 			count++
 		}
 	}
@@ -59,17 +57,14 @@ func (g *callGraph) comparableOn(node string) (count int) {
 // groupByNode puts the root causes of different services under one alert if each is confined to the same node. If most of the node's
 // services are fine, that is a coincidence. It modifies the alerts.
 func groupByNode(alerts []client.Alert, findings map[string]*finding, graph *callGraph) []client.Alert {
-	services := map[string]map[string]bool{}
+	services := map[string][]string{}
 	for _, a := range alerts {
-		if node := findings[a.ID].node; a.CausedBy == "" && node != "" {
-			if services[node] == nil {
-				services[node] = map[string]bool{}
-			}
-			services[node][a.Service] = true
+		if node := findings[a.ID].node; a.CausedBy == "" && node != "" && !slices.Contains(services[node], a.Service) {
+			services[node] = append(services[node], a.Service)
 		}
 	}
 
-	maps.DeleteFunc(services, func(node string, affected map[string]bool) bool {
+	maps.DeleteFunc(services, func(node string, affected []string) bool {
 		return len(affected) < 2 || 2*len(affected) < graph.comparableOn(node)
 	})
 

@@ -49,7 +49,7 @@ func hostFindings(s *state.Snapshot, node string, problems []catalog.Problem, mi
 		case problem.Kind == causes.UpstreamMissing:
 			if upstream, err := catalog.ParseName(problem.Subject); err == nil {
 				f.dueTo = append(f.dueTo, is(serviceGone, upstream.String()))
-				f.lingers = true
+				f.lingers = recoveryTime
 				missing[upstream] = true
 			}
 		}

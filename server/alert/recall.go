@@ -45,16 +45,17 @@ type historyReader struct {
 }
 
 // A pairHistory is the traffic between two services, as each proxy counted it.
-type pairHistory struct {
-	caller, destination outcomes
-	steps               map[stepKey]*step
+type pairHistory struct{ caller, destination sideHistory }
+
+type sideHistory struct {
+	total outcomes
+	steps map[stepKey]*step
 }
 
 type stepKey struct {
 	// target is a method and a path, or a node and an instance.
-	target   [2]string
-	start    int64
-	received bool
+	target [2]string
+	start  int64
 }
 
 // recallHistories returns the histories of the services in a trust domain. If the question names services, it includes their calls to
@@ -88,13 +89,13 @@ func (r *historyReader) addRow(k *tally.Key, v *tally.Value) {
 		between = at(r.pairs, pair{k.Source, k.Destination})
 	}
 
+	side := &between.caller
 	if k.Side == tally.Received {
-		between.destination.add(&row)
-	} else {
-		between.caller.add(&row)
+		side = &between.destination
 	}
+	side.total.add(&row)
 
-	s := r.stepOf(between, k)
+	s := r.stepOf(side, k)
 	s.add(&row)
 	s.first = min(cmp.Or(s.first, v.First), v.First)
 
@@ -106,8 +107,8 @@ func (r *historyReader) addRow(k *tally.Key, v *tally.Value) {
 	}
 }
 
-func (r *historyReader) stepOf(between *pairHistory, k *tally.Key) *step {
-	key := stepKey{[2]string{k.Method, k.Path}, r.question.Since.Unix(), k.Side == tally.Received}
+func (r *historyReader) stepOf(side *sideHistory, k *tally.Key) *step {
+	key := stepKey{[2]string{k.Method, k.Path}, r.question.Since.Unix()}
 	end := r.question.Until.Unix()
 	if length := int64(r.question.Step.Std().Seconds()); length > 0 {
 		key.start, end = k.Time, min(k.Time+length, end)
@@ -116,44 +117,39 @@ func (r *historyReader) stepOf(between *pairHistory, k *tally.Key) *step {
 	switch {
 	case r.question.By == flow.ByInstance:
 		key.target = [2]string{k.Node, k.Instance}
-	case r.steps >= maxHistorySteps && between.steps[key] == nil:
+	case r.steps >= maxHistorySteps && side.steps[key] == nil:
 		key.target = [2]string{}
 	}
 
-	s := between.steps[key]
+	s := side.steps[key]
 	if s == nil {
-		if between.steps == nil {
-			between.steps = map[stepKey]*step{}
+		if side.steps == nil {
+			side.steps = map[stepKey]*step{}
 		}
 		s = &step{start: key.start, end: end}
-		between.steps[key] = s
+		side.steps[key] = s
 		r.steps++
 	}
 
 	return s
 }
 
-// prefersDestination reports whether the destination's counts describe the traffic better than the caller's; see sides.experienced.
-func (p *pairHistory) prefersDestination() bool {
-	c, d := &p.caller, &p.destination
-	if c[allCalls]+c[timedResponses] == 0 {
-		return true
+// experienced returns the steps of the side that describes the traffic better; see sides.experienced.
+func (p *pairHistory) experienced() map[stepKey]*step {
+	c, d := &p.caller.total, &p.destination.total
+	rejected := c[openedSessions] > 0 && d.unsuccessful() > c.unsuccessful() && d[openedSessions] < c[allCalls]
+	if rejected || c[allCalls]+c[timedResponses] == 0 {
+		return p.destination.steps
 	}
 
-	return c[openedSessions] > 0 && d.unsuccessful() > c.unsuccessful() && d[openedSessions] < c[allCalls]
+	return p.caller.steps
 }
 
 func (r *historyReader) histories(trustDomain string) histories {
 	all, attempts := histories{}, r.question.By == flow.ByInstance
 
 	for p, between := range r.pairs {
-		received := between.prefersDestination()
-
-		for key, s := range between.steps {
-			if key.received != received {
-				continue
-			}
-
+		for key, s := range between.experienced() {
 			in := part{caller: p.from, method: key.target[0], path: key.target[1]}
 			if attempts {
 				in = part{node: key.target[0], instance: key.target[1]}
@@ -163,38 +159,27 @@ func (r *historyReader) histories(trustDomain string) histories {
 
 			if p.to.TrustDomain == trustDomain && (!attempts || in.node != "") {
 				h := all.of(flow.Service(p.to))
-				h[in] = append(h[in], *s)
+				h[in] = withStep(h[in], s)
 			}
 			if p.from.TrustDomain == trustDomain && !attempts && r.question.Services != nil && p.from != p.to {
 				h, out := all.of(flow.Service(p.from)), part{dependency: p.to}
-				h[out] = append(h[out], *s)
+				h[out] = withStep(h[out], s)
 			}
-		}
-	}
-
-	for _, h := range all {
-		for p, steps := range h {
-			h[p] = mergeSteps(steps)
 		}
 	}
 
 	return all
 }
 
-// mergeSteps sorts steps, and adds up those of the same interval. A merged step loses some of its status codes, which are only read for
-// the parts that need no merging.
-func mergeSteps(steps []step) []step {
-	slices.SortFunc(steps, func(a, b step) int { return cmp.Compare(a.start, b.start) })
-
-	merged := steps[:1]
-	for _, s := range steps[1:] {
-		if last := &merged[len(merged)-1]; last.start == s.start {
-			last.add(&s.outcomes)
-			last.first = min(last.first, s.first)
-		} else {
-			merged = append(merged, s)
-		}
+// withStep adds a step to sorted steps. A merged step loses some status codes, which are only read for the parts that need no merging.
+func withStep(steps []step, s *step) []step {
+	i, found := slices.BinarySearchFunc(steps, s.start, func(other step, start int64) int { return cmp.Compare(other.start, start) })
+	if !found {
+		return slices.Insert(steps, i, *s)
 	}
 
-	return merged
+	steps[i].add(&s.outcomes)
+	steps[i].first = min(steps[i].first, s.first)
+
+	return steps
 }

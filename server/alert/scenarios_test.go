@@ -207,7 +207,7 @@ func rootCauses(alerts []client.Alert) (ids []string) {
 }
 
 // No second may show a wrong root cause. The right ones must show from second 30 until the repair at 50, if there is one, even on a server
-// that has just started.
+// that has just started, and with an election before every scan.
 func TestScenarios(t *testing.T) {
 	secondsPerScan := check.Quick(5, 1)
 
@@ -215,7 +215,7 @@ func TestScenarios(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s, want := newSimulation(t), strings.Fields(scenario.causes)
-				running, repaired := s.monitor(), scenario.script[50] != nil
+				running, repaired := s.cluster(), scenario.script[50] != nil
 				for second := -60; second <= 75; second++ {
 					if event := scenario.script[second]; event != nil {
 						event(s)
@@ -226,7 +226,7 @@ func TestScenarios(t *testing.T) {
 					if second < 0 || second%secondsPerScan != 0 && !newServer {
 						continue
 					}
-					alerts := running.Alerts(t.Context())
+					alerts := running.scan().Alerts
 					if newServer {
 						alerts = s.monitor().Alerts(t.Context())
 					}

@@ -29,13 +29,8 @@ type sample struct {
 }
 
 func (s *sample) addRow(k *tally.Key, v *tally.Value) {
-	s.add(&sample{v.Calls(), v.Errors, v.Denied, v.Limited, v.Injected, 0, v.TCP.ResponseTimes, v.TCP.Sent, v.TCP.Received})
-	if k.Class == 4 {
-		s.clientErrors += v.Requests - min(v.Denied+v.Limited, v.Requests)
-	}
-	if k.Side != tally.Unsent { // it says nothing about the destination's speed
-		s.latency.Add(v.Latency)
-	}
+	s.add(&sample{v.Calls(), v.Errors, v.Denied, v.Limited, v.Injected, tally.ClientErrors(k, v), v.TCP.ResponseTimes, v.TCP.Sent, v.TCP.Received})
+	s.latency.Add(tally.ResponseTimes(k, v))
 }
 
 func (s *sample) add(o *sample) {
@@ -59,6 +54,18 @@ func (s *sample) slowerThan(d time.Duration) (n uint64) {
 		n += count
 	}
 	return n
+}
+
+// share returns the responses that took at least slowFrom, or the failed calls if that is zero.
+func (s *sample) share(slowFrom time.Duration) fraction {
+	if slowFrom == 0 {
+		return fraction{float64(s.errors), float64(s.calls)}
+	}
+	return slowShare(s.latency, slowFrom)
+}
+
+func slowShare(latency flow.Sketch, limit time.Duration) fraction {
+	return fraction{float64((&sample{latency: latency}).slowerThan(limit)), float64(latency.Count())}
 }
 
 // mean returns the mean latency.

@@ -192,7 +192,7 @@ func newMeasures() []*measure {
 		{kind: limiting, bad: limitedCalls, all: allCalls, least: 0.05, factor: 3},
 	}
 
-	// The longer the delay, the fewer calls it has to affect. The lowest rung only serves to place the median.
+	// The longer the delay, the fewer calls it has to affect. The lowest rung raises no alert.
 	for rung, least := range slices.Backward([]float64{0.5, 0.25, 0.03, 0.02, 0.01, 0.01, 0.01, 0.01}) {
 		all = append(all, &measure{kind: slowing, bad: slowResponses + 1 + counter(rung), all: timedResponses, least: least, factor: 8})
 	}

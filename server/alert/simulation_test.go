@@ -325,9 +325,10 @@ func (s *simulation) Recall(_ context.Context, q tally.Question) (rpc.Recalled, 
 			continue
 		}
 		eachRow(rows, func(k *tally.Key, v *tally.Value) {
-			if !s.silent[k.Own().Name] && selected(k, v) {
+			row := *v // the selector modifies it
+			if !s.silent[k.Own().Name] && selected(k, &row) {
 				k.Time -= (k.Time - since) % cmp.Or(int64(q.Step.Std().Seconds()), until)
-				out.Table.Add(k, v)
+				out.Table.Add(k, &row)
 			}
 		})
 	}
@@ -352,12 +353,14 @@ func (s *simulation) Ask(_ context.Context, q flow.Query, emit func(flow.Answer)
 }
 
 // monitor returns the monitor of a server that has just started.
-func (s *simulation) monitor() *alert.Monitor {
+func (s *simulation) monitor() *alert.Monitor { return s.monitorWith(nil) }
+
+func (s *simulation) monitorWith(ledger alert.Ledger) *alert.Monitor {
 	return alert.NewMonitor(alert.Analyze(alert.Mesh{
-		TrustDomain: trustDomain, State: s.state.Snapshot, Hosts: func() alert.Hosts { return s.hosts },
+		TrustDomain: trustDomain, StartupTime: startupTime, State: s.state.Snapshot, Hosts: func() alert.Hosts { return s.hosts },
 		Events: func(func(*client.TimelineEvent) bool) []client.TimelineEvent { return s.events },
 		Used: func(time.Time) iter.Seq2[spiffe.ID, spiffe.ID] {
 			return maps.All(map[spiffe.ID]spiffe.ID{id("cron"): id("db")})
 		},
-	}))
+	}), holdTime*time.Second, ledger)
 }

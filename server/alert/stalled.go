@@ -24,7 +24,7 @@ func (in *inference) stalledCalls(s *service) {
 		return
 	}
 
-	f := finding{explains: []condition{is(serviceStalls, s.key)}, Alert: identified(client.Alert{
+	f := finding{lingers: recoveryTime, explains: []condition{is(serviceStalls, s.key)}, Alert: identified(client.Alert{
 		Code: "requests_stalled", Severity: client.FactFail, Service: s.key, Command: instancesOf(s),
 		Summary: fmt.Sprintf("service %s has stalled: requests get no response (%d waiting)", s.name.Short(), waiting.Overdue),
 		Cause:   "an endpoint that used to be fast has stopped responding; it may be deadlocked, or blocked on a database or another TCP dependency",

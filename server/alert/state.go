@@ -1,13 +1,13 @@
 package alert
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/availability"
 	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/proxy/ratelimit"
@@ -119,11 +119,11 @@ func healthCauses(s *state.Snapshot, name catalog.Name, traffic *service) (all [
 		}
 	}
 	for key := range s.InstancesOf(name) {
-		switch status := explain.InstanceStatus(s, key); {
-		case status.Drain:
-		case status.Stale || status.Down != "":
+		status := explain.InstanceStatus(s, key)
+		switch current := availability.StateOf(status); {
+		case current == availability.Draining || current == availability.Serving:
+		case current != availability.Unhealthy:
 			all = append(all, is(nodeDown, key.Node), condition{noCertificate, name.String(), key.Node})
-		case status.Health.Usable():
 		case len(dependencies) == 0 || slices.ContainsFunc(status.Checks, hasExited):
 			return nil
 		default: // its health check may test a dependency
@@ -145,11 +145,12 @@ func deploying(s *state.Snapshot, name catalog.Name, changes changeLog, now time
 		registered[e.Node] = registered[e.Node] || deploys(e) && now.Sub(e.Time) < startTime
 	}
 	for key := range s.InstancesOf(name) {
-		switch status := explain.InstanceStatus(s, key); {
-		case status.Drain:
-		case status.Stale || status.Down != "":
+		status := explain.InstanceStatus(s, key)
+		switch current := availability.StateOf(status); {
+		case current == availability.Draining || current == availability.Serving:
+		case current != availability.Unhealthy:
 			return false
-		case status.Health.Usable() || registered[key.Node]:
+		case registered[key.Node]:
 		case len(status.Checks) == 0 || slices.ContainsFunc(status.Checks, func(c catalog.CheckState) bool {
 			return !c.Health.Usable() && now.Sub(c.Since).Abs() >= restartTime
 		}):
@@ -169,24 +170,16 @@ func explainHealth(s *state.Snapshot, service catalog.Name, a *client.Alert) (dr
 		return 0
 	}
 	for key := range s.InstancesOf(service) {
-		status, fault := explain.InstanceStatus(s, key), ""
-		switch {
-		case status.Drain:
+		status := explain.InstanceStatus(s, key)
+		switch current, reason := availability.Of(status); {
+		case current == availability.Draining:
 			drained++
-		case a.Cause != "":
-		case status.Stale:
-			fault = "the node is unreachable"
-		case status.Down != "":
-			fault = status.Down
-		case !status.Health.Usable():
-			fault = "it is " + string(status.Health)
-			if i := slices.IndexFunc(status.Checks, func(c catalog.CheckState) bool { return !c.Health.Usable() }); i >= 0 {
-				check := status.Checks[i]
-				fault, a.Since = fmt.Sprintf("health check %s reports: %s", check.Name, cmp.Or(check.Output, string(check.Health))), check.Since
+		case current != availability.Serving && a.Cause == "":
+			a.Cause = fmt.Sprintf("%s on %s: %s", key.ID, key.Node, reason)
+			i := slices.IndexFunc(status.Checks, func(c catalog.CheckState) bool { return !c.Health.Usable() })
+			if i >= 0 && current == availability.Unhealthy {
+				a.Since = status.Checks[i].Since
 			}
-		}
-		if fault != "" {
-			a.Cause = fmt.Sprintf("%s on %s: %s", key.ID, key.Node, fault)
 		}
 	}
 	if a.Cause == "" && drained > 0 {

@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/internal/lifecycle"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -34,105 +35,66 @@ func (k symptomKind) alert(service string) client.Alert {
 	return a
 }
 
-// trendFindings converts the trends to findings. It marks those that become alerts as announced.
-func (in *inference) trendFindings(trends map[catalog.Name][]*trend, past *alertLog) (all []finding) {
+// trendFindings converts the trends to findings.
+func (in *inference) trendFindings(trends map[catalog.Name][]*trend) (all []finding) {
 	for _, name := range slices.SortedFunc(maps.Keys(trends), catalog.Name.Compare) {
-		s := in.graph.byName[name.String()]
-		if s == nil { // it has had no calls lately
-			s = &service{name: name, key: name.String(), local: true}
-		}
-
-		own := slices.SortedFunc(slices.Values(trends[name]), byAge)
-		for i, t := range own {
-			isNew := t.announced.IsZero()
-			if in.outOfService(name, t.scope) || !t.announce(s, past, in.now) {
-				continue
+		for _, t := range trends[name] {
+			if t.scope.node == "" || !outOfService(in.state, catalog.InstanceKey{Service: name, Node: t.scope.node, ID: t.scope.instance}) {
+				all = append(all, in.trendFinding(in.graph.find(name), t))
+				all = append(all, in.blamedFindings(t)...)
 			}
-
-			t.adoptName(s.key, isNew, past, in.now)
-			f := in.trendFinding(s, t, own[i+1:])
-
-			// The service's other alert may be the cause, and may resolve in this very scan.
-			if isNew && !t.recurring() && past.hasOnlyOthers(f.Alert) {
-				past.symptoms[f.ID] = in.now
-			}
-
-			all = append(all, f)
-			all = append(all, in.blamedFindings(t)...)
 		}
 	}
 
 	return all
 }
 
-// outOfService reports whether a scope is an instance that has been removed or drained.
-func (in *inference) outOfService(service catalog.Name, scope part) bool {
-	if scope.node == "" {
-		return false
-	}
+// outOfService reports whether an instance has been removed or drained.
+func outOfService(s *state.Snapshot, key catalog.InstanceKey) bool {
+	_, registered := state.Instances.Get(s, key)
 
-	key := catalog.InstanceKey{Service: service, Node: scope.node, ID: scope.instance}
-	_, registered := state.Instances.Get(in.state, key)
-
-	return !registered || explain.InstanceStatus(in.state, key).Drain
+	return !registered || explain.InstanceStatus(s, key).Drain
 }
 
-// announce reports whether a trend is an alert. A new one must have outlasted the service's last alert, or it is only the memory of it.
-func (t *trend) announce(s *service, past *alertLog, now time.Time) bool {
-	if !t.announced.IsZero() {
-		return true
-	}
-	if !t.recurring() && !t.lastSeen().After(past.resolved[s.key].Add(recoveryTime)) {
-		return false
-	}
-
-	t.announced = now
-
-	return true
-}
-
-// adoptName makes a trend continue a root cause that is about the same problem. Otherwise, that alert would resolve when the evaluation over
-// seconds loses sight of the problem, and the trend would fire as a new one. A trend that is already a root cause keeps its own name.
-func (t *trend) adoptName(service string, isNew bool, past *alertLog, now time.Time) {
-	if t.continues.ID != "" || !isNew && past.wasRoot(t.kind.alert(service).ID, now) {
-		return
-	}
-
-	for _, same := range t.otherNames(service) {
-		if past.wasRoot(same.ID, now) {
-			t.continues = same
-			return
+// identity returns the alert under which a trend is reported. It continues a root cause about the same problem, which would otherwise resolve
+// when the evaluation over seconds loses sight of it. A trend that is already a root cause keeps its name.
+func (in *inference) identity(s *service, t *trend) client.Alert {
+	own, where := t.kind.alert(s.key), t.instance()
+	for _, a := range in.past.trends[s.name] {
+		if a.Active && a.Trend.Measure == t.bad && (a.Root || a.Alert.ID != own.ID) {
+			return client.Alert{ID: a.Alert.ID, Code: a.Alert.Code, Service: s.key, Node: a.Alert.Node}
 		}
 	}
-}
 
-// otherNames returns the alerts that the evaluation over seconds may have raised for the same problem, most specific first.
-func (t *trend) otherNames(service string) (all []client.Alert) {
-	where := t.instance()
-
-	if where.instance != "" && t.kind == failing {
-		all = append(all, identified(client.Alert{Code: string(catalog.ProblemEjected), Service: service, Node: where.node}, where.instance))
-	}
-	if where.node != "" && (t.kind == slowing || t.kind == failing) {
-		all = append(all, identified(client.Alert{Code: "slow", Service: service}))
-	}
-	if t.kind == failing && t.byProxies { // calls that time out are slow before they fail
-		all = append(all, slowing.alert(service))
+	ejected := identified(client.Alert{Code: string(catalog.ProblemEjected), Service: s.key, Node: where.node}, where.instance)
+	slowVersion := identified(client.Alert{Code: "slow", Service: s.key})
+	wasRoot := func(a client.Alert) bool {
+		return in.past.alerts[a.ID].Root && in.now.Sub(in.past.alerts[a.ID].Last) <= lifecycle.ReturnWindow
 	}
 
-	return all
+	switch {
+	case t.kind == failing && wasRoot(ejected):
+		return ejected
+	case (t.kind == slowing || t.kind == failing) && where.node != "" && wasRoot(slowVersion):
+		return slowVersion
+	case t.kind == failing && t.byProxies && wasRoot(slowing.alert(s.key)): // calls that time out are slow before they fail
+		return slowing.alert(s.key)
+	default:
+		return own
+	}
 }
 
 // instance returns the node, and possibly the instance, that the trend is about. It is zero if the trend is about all of them.
 func (t *trend) instance() part {
-	return cmp.Or(part{node: t.place.node, instance: t.place.instance}, part{node: t.scope.node, instance: t.scope.instance})
+	return cmp.Or(part{node: t.scope.node, instance: t.scope.instance}, part{node: t.place.node, instance: t.place.instance})
 }
 
 func (t *trend) lastSeen() time.Time { return time.Unix(t.lastBad.start, 0) }
 
-// trendFinding describes a trend. later holds the service's trends that became alerts after it.
-func (in *inference) trendFinding(s *service, t *trend, later []*trend) finding {
-	a := t.kind.alert(s.key)
+// trendFinding describes a trend.
+func (in *inference) trendFinding(s *service, t *trend) finding {
+	a := in.identity(s, t)
+	a.Severity = client.FactWarn
 	a.Since, a.Command = time.Unix(t.onset, 0), callsTo(s)
 	a.Summary = fmt.Sprintf("service %s: %.0f%% of %s %s", s.name.Short(), max(1, 100*t.placed.since.rate()), t.subject(in.trustDomain), t.effect(t.status))
 	a.Cause = t.explanation() + in.changes.mention(s, a.Since.Add(stepLength))
@@ -146,33 +108,34 @@ func (in *inference) trendFinding(s *service, t *trend, later []*trend) finding 
 		a.Command = endpointsOf(s)
 	}
 
-	if t.continues.ID != "" {
-		a.ID, a.Code, a.Node = t.continues.ID, t.continues.Code, t.continues.Node
-	}
 	if t.scope.node == "" && (t.kind == failing && t.placed.since.rate() >= failShare || t.kind == rejecting && t.overall.rate() >= 0.9) {
 		a.Severity = client.FactFail
 	}
 
 	f := finding{
-		Alert: a, overdue: true, lingers: true, lasting: true, residual: true, lastSeen: t.lastSeen(), node: t.place.node,
+		Alert: a, overdue: true, lingers: maxEjection, lasting: true, trend: t.checkpoint(), lastSeen: t.lastSeen(), node: t.place.node,
 		explains: []condition{t.kind.condition(s.key)}, dueTo: in.trendCauses(s, t),
+	}
+	if f.node != "" {
+		f.outlives = slowVersionID(s.key)
 	}
 	if len(t.blames) > 0 {
 		f.blamed = in.blameCauses(s.key, t.blames[0])
 	}
-	if t.kind == failing && t.continues.Code == "latency" {
+	if t.kind == failing && a.Code == "latency" {
 		f.explains = append(f.explains, is(serviceSlow, s.key))
 	}
-	if t.kind == failing && t.continues.Code == "slow" {
+	if t.kind == failing && a.Code == "slow" {
 		f.explains = append(f.explains, is(slowVersionFails, s.key))
 	}
-	if node := t.instance().node; t.kind == failing && node != "" && t.continues.ID == "" {
+	if node := t.instance().node; t.kind == failing && node != "" && a.Code == "errors" {
 		f.explains = append(f.explains, condition{instanceErrs, s.key, node})
 	}
 
 	// A service that is both slow and failing has one problem, which keeps the name that it got first.
 	for _, other := range []symptomKind{failing, slowing} {
-		newer := slices.ContainsFunc(later, func(o *trend) bool { return o.kind == other && o.announced.After(t.announced) })
+		own, rival := in.past.alerts[a.ID], in.past.alerts[other.alert(s.key).ID]
+		newer := own.Active && own.Root && (!rival.Active || rival.Steady.After(own.Steady) || !rival.Root)
 
 		if other != t.kind && (t.kind != failing || t.byProxies) && (!newer || t.kind == rejecting) {
 			f.dueTo = append(f.dueTo, other.condition(s.key))
@@ -243,7 +206,7 @@ func (in *inference) blamedFindings(t *trend) (all []finding) {
 
 		f.Summary = fmt.Sprintf("service %s: %.0f%% of one caller's calls %s", s.name.Short(), max(1, 100*b.since.rate()), b.effect(0))
 		f.Cause, f.Since, f.Command = b.comparison(), time.Unix(t.onset, 0), endpointsOf(s)
-		f.lingers, f.residual, f.lastSeen = true, true, t.lastSeen()
+		f.lingers, f.lastSeen = maxEjection, t.lastSeen()
 
 		if i+1 < len(t.blames) {
 			f.dueTo = in.blameCauses(s.key, t.blames[i+1])
@@ -367,18 +330,13 @@ func mergeFindings(quick, lasting []finding) []finding {
 			continue
 		}
 
-		if f.held { // the problem is back
-			quick[i].certainty = confirmed
-			continue
-		}
-
 		winner, loser := quick[i], f
 		if f.certainty < winner.certainty || f.certainty == minor && winner.certainty == minor && !winner.lasting {
 			winner, loser = f, quick[i]
 		}
 
 		winner.explains = slices.Concat(winner.explains, loser.explains)
-		winner.node = cmp.Or(winner.node, loser.node)
+		winner.node, winner.trend = cmp.Or(winner.node, loser.node), cmp.Or(winner.trend, loser.trend)
 		winner.overdue = winner.overdue || loser.overdue && loser.certainty == confirmed // an active alert must not disappear to wait for a cause
 		if winner.lasting || winner.certainty != confirmed {
 			winner.dueTo = slices.Concat(winner.dueTo, loser.dueTo)

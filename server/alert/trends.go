@@ -49,8 +49,8 @@ type trendWatcher struct {
 	oversized bool
 	examined  map[catalog.Name]time.Time
 	tiers     []tier
-	trends    map[catalog.Name][]*trend
-	repairs   map[ailment]int64
+	// trends caches the result of each lead's last successful examination.
+	trends map[catalog.Name][]*trend
 }
 
 // A lead is a reason to examine a service.
@@ -73,7 +73,7 @@ type cachedHistory struct {
 func newTrendWatcher(trustDomain string) *trendWatcher {
 	w := &trendWatcher{
 		trustDomain: trustDomain, measures: newMeasures(),
-		examined: map[catalog.Name]time.Time{}, trends: map[catalog.Name][]*trend{}, repairs: map[ailment]int64{},
+		examined: map[catalog.Name]time.Time{}, trends: map[catalog.Name][]*trend{},
 		tiers: []tier{{length: flow.CountsKept, step: 30 * time.Minute}, {length: time.Hour, step: time.Minute}, {length: trendWindow, step: trendStep}},
 	}
 
@@ -88,26 +88,18 @@ func newTrendWatcher(trustDomain string) *trendWatcher {
 func (w *trendWatcher) screen(ctx context.Context, hosts Hosts, now time.Time) {
 	since := now.Add(-trendWindow).Truncate(trendStep)
 
-	var recent histories
-	var responded int
-	var group errgroup.Group
-	group.Go(func() (err error) {
-		q := historyQuestion(flow.ByCall, since, now.Add(-collectionLag).Truncate(time.Second), now, 0)
-		recent, responded, err = recallHistories(ctx, hosts, w.trustDomain, q)
-		return err
-	})
-
-	if now.Sub(w.usualFetched) >= usualRefresh {
-		w.fetchUsual(ctx, hosts, since, now)
-	}
-
-	if group.Wait() != nil {
+	q := historyQuestion(flow.ByCall, since, now.Add(-collectionLag).Truncate(time.Second), now, 0)
+	recent, responded, err := recallHistories(ctx, hosts, w.trustDomain, q)
+	if err != nil {
 		return
 	}
 
 	// If the agents were still reconnecting, most services have no baseline, and each of those would be a suspect.
-	if w.usualHosts < responded-responded/10 {
-		w.fetchUsual(ctx, hosts, since, now)
+	if now.Sub(w.usualFetched) >= usualRefresh || w.usualHosts < responded-responded/10 {
+		q = historyQuestion(flow.ByCall, now.Add(-flow.CountsKept).Truncate(time.Hour), since.Truncate(time.Minute), now, 0)
+		if usual, responded, err := recallHistories(ctx, hosts, w.trustDomain, q); err == nil {
+			w.usual, w.usualHosts, w.usualFetched = usual, responded, now
+		}
 	}
 
 	w.leads = map[catalog.Name]lead{}
@@ -123,15 +115,6 @@ func (w *trendWatcher) screen(ctx context.Context, hosts Hosts, now time.Time) {
 				w.leads[name] = lead{max(w.leads[name].evidence, found[0].evidence), len(h)}
 			}
 		}
-	}
-}
-
-// fetchUsual fetches the screen's baseline, which ends at a time. After an error, the previous one remains.
-func (w *trendWatcher) fetchUsual(ctx context.Context, hosts Hosts, until, now time.Time) {
-	q := historyQuestion(flow.ByCall, now.Add(-flow.CountsKept).Truncate(time.Hour), until.Truncate(time.Minute), now, 0)
-
-	if usual, responded, err := recallHistories(ctx, hosts, w.trustDomain, q); err == nil {
-		w.usual, w.usualHosts, w.usualFetched = usual, responded, now
 	}
 }
 
@@ -193,26 +176,36 @@ func (h history) hasBad(m *measure, since int64) bool {
 	return false
 }
 
-// chooseSuspects selects the services for the next examination. Those that don't fit take turns. reported holds the services whose
-// errors the evaluation over seconds has confirmed.
-func (w *trendWatcher) chooseSuspects(s *state.Snapshot, g *callGraph, reported map[string]bool) {
+// chooseSuspects selects the services for the next examination. Those that don't fit take turns.
+func (w *trendWatcher) chooseSuspects(in *inference) {
 	leads := map[catalog.Name]lead{}
 	maps.Copy(leads, w.leads)
 
 	prioritize := func(name catalog.Name) { leads[name] = lead{screenEvidence, max(leads[name].parts, 1)} }
-	for _, one := range g.services {
+	for _, one := range in.graph.services {
 		if one.local && one.hasOddInstance() {
 			prioritize(one.name)
 		}
 	}
 
-	maps.DeleteFunc(leads, func(name catalog.Name, _ lead) bool { return reported[name.String()] })
-	for name := range w.trends {
-		prioritize(name)
+	for _, f := range in.found {
+		if f.Code == "errors" && f.certainty == confirmed { // it needs no trend to be reported
+			delete(leads, in.graph.byName[f.Service].name)
+		}
+	}
+	for name, trends := range w.trends {
+		if len(trends) > 0 {
+			prioritize(name)
+		}
+	}
+	for name, alerts := range in.past.trends {
+		if slices.ContainsFunc(alerts, func(a pastAlert) bool { return a.Active }) {
+			prioritize(name)
+		}
 	}
 
 	maps.DeleteFunc(leads, func(name catalog.Name, _ lead) bool {
-		_, exists := state.Services.Get(s, name)
+		_, exists := state.Services.Get(in.state, name)
 		return !exists
 	})
 	maps.DeleteFunc(w.trends, func(name catalog.Name, _ []*trend) bool { return leads[name] == lead{} })
@@ -250,7 +243,7 @@ func (s *service) hasOddInstance() bool {
 
 	usual := s.usual.errorRate()
 	for _, c := range s.attempts {
-		if c.Errors > 0 && (fraction{float64(c.Errors), float64(c.Calls())}).evidenceAgainst(usual) >= screenEvidence {
+		if c.Errors > 0 && failedAttempts(c).evidenceAgainst(usual) >= screenEvidence {
 			return true
 		}
 	}
@@ -259,7 +252,7 @@ func (s *service) hasOddInstance() bool {
 }
 
 // examine fetches the time series of the suspects, and updates their trends. After an error, the previous trends remain.
-func (w *trendWatcher) examine(ctx context.Context, hosts Hosts, now time.Time) {
+func (w *trendWatcher) examine(ctx context.Context, hosts Hosts, past *recollection, now time.Time) {
 	for _, name := range w.suspects {
 		w.examined[name] = now
 	}
@@ -274,16 +267,12 @@ func (w *trendWatcher) examine(ctx context.Context, hosts Hosts, now time.Time) 
 		h.excuseSlowParts()
 	}
 
-	maps.DeleteFunc(w.repairs, func(_ ailment, end int64) bool { return end < now.Add(-time.Hour).Unix() })
-
 	e := examination{
-		measures: w.measures, histories: all, trustDomain: w.trustDomain, repairs: w.repairs,
+		measures: w.measures, histories: all, trustDomain: w.trustDomain, past: past,
 		lately: lately.Unix(), now: now.Add(-collectionLag).Unix(),
 	}
 	for _, name := range w.suspects {
-		if w.trends[name] = e.update(name, w.trends[name]); len(w.trends[name]) == 0 {
-			delete(w.trends, name)
-		}
+		w.trends[name] = e.update(name, w.trends[name])
 	}
 }
 

@@ -262,7 +262,8 @@ func (c trendCase) run(t *testing.T, m *randomMesh) {
 		c.prepare(m)
 	}
 
-	monitor, detected := m.monitor(), 0
+	servers, detected := m.cluster(), 0
+	servers.stable = servers.stable || m.crowd > 0 // fetching that much history for every scan would take too long
 	activeFor, absentFor := 0, 0
 	end := repairAt + cmp.Or(c.recovery, 90)
 
@@ -278,7 +279,7 @@ func (c trendCase) run(t *testing.T, m *randomMesh) {
 			continue
 		}
 
-		alerts := monitor.Alerts(t.Context())
+		alerts := servers.scan().Alerts
 		if activeFor <= holdTime && slices.Equal(rootCauses(alerts), []string{c.otherName}) {
 			c.cause, c.otherName, activeFor = c.otherName, c.cause, 0
 		}

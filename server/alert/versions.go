@@ -1,32 +1,29 @@
 package alert
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/diagnosis"
 	"github.com/meshd/meshd/server/state"
 )
 
 // groupsOf aggregates instances by version. If there is only one version, each instance is its own group.
-func groupsOf(s *state.Snapshot, instances map[catalog.InstanceKey]*flow.Counts) map[string]flow.Counts {
-	versions, each := map[string]flow.Counts{}, map[string]flow.Counts{}
+func groupsOf(s *state.Snapshot, instances map[catalog.InstanceKey]*flow.Counts) map[string]*flow.Counts {
+	versions, each := map[string]*flow.Counts{}, map[string]*flow.Counts{}
 	for key, counts := range instances {
 		instance, registered := state.Instances.Get(s, key)
 		if !registered {
 			continue
 		}
-		each["instance "+key.ID+" on "+key.Node] = *counts
+		each["instance "+key.ID+" on "+key.Node] = counts
 		if version := instance.Value.Meta["version"]; version != "" {
-			sum := versions["version "+version]
-			sum.Add(*counts)
-			versions["version "+version] = sum
+			at(versions, "version "+version).Add(*counts)
 		}
 	}
 	if len(versions) > 1 {
@@ -35,105 +32,86 @@ func groupsOf(s *state.Snapshot, instances map[catalog.InstanceKey]*flow.Counts)
 	return each
 }
 
-// worst describes where the errors occur, or returns "" if no instance has any.
-func worst(groups map[string]flow.Counts) string {
-	var name string
-	var all uint64
-	for other, g := range groups {
-		if all += g.Errors; g.Errors > groups[name].Errors {
-			name = other
+// worst describes where the errors occur.
+func worst(groups map[string]*flow.Counts) string {
+	_, all := split(groups, failedAttempts)
+	if all.bad == 0 {
+		return "its instances respond with errors"
+	}
+
+	for name, g := range groups {
+		if float64(g.Errors) >= 0.75*all.bad {
+			return fmt.Sprintf("%s failed %d of %d attempts", name, g.Errors, g.Calls())
 		}
 	}
-	switch g := groups[name]; {
-	case all == 0:
-		return ""
-	case g.Errors*4 >= all*3:
-		return fmt.Sprintf("%s failed %d of %d attempts", name, g.Errors, g.Calls())
-	default:
-		return "several instances are failing"
-	}
+
+	return "several instances are failing"
 }
 
-// slow compares the slowest group with all others, by median and then by tail latency. A few seconds of data is too little for the tail.
-// It also returns the latency of the slow group.
-func slow(service catalog.Name, groups, recent map[string]flow.Counts) (time.Duration, diagnosis.Findings) {
+// slowest returns the group with the highest latency by some measure, and the latencies of the others.
+func slowest(groups map[string]*flow.Counts, latencyOf func(name string, all flow.Sketch) time.Duration) (group string, own time.Duration, others flow.Sketch) {
+	for name, g := range groups {
+		if d := latencyOf(name, g.Latency); d > own {
+			group, own = name, d
+		}
+	}
+	for name, g := range groups {
+		if name != group && g.Errors*2 < g.Calls() { // failed calls are misleadingly fast
+			others.Add(g.Latency)
+		}
+	}
+
+	return group, own, others
+}
+
+// slow returns the group that is far slower than all others, if any, by median and then by tail latency. A few seconds of data is too
+// little for the tail.
+func slow(groups, recent map[string]*flow.Counts) (group string, latency time.Duration, cause string) {
 	for _, by := range []struct {
 		name     string
 		quantile float64
 		least    uint64
-		groups   map[string]flow.Counts
+		groups   map[string]*flow.Counts
 	}{{"median", 0.5, leastForMedian, groups}, {"95th percentile", 0.95, leastForTail, groups}, {"recent median", 0.5, leastForMedian, recent}} {
-		var slowest string
-		var own time.Duration
-		var others flow.Sketch
-		for name, g := range by.groups {
-			if d := g.Latency.Quantile(by.quantile); g.Latency.Count() >= by.least && d > own {
-				slowest, own = name, d
+		name, own, others := slowest(by.groups, func(_ string, all flow.Sketch) time.Duration {
+			if all.Count() < by.least {
+				return 0
 			}
-		}
-		for name, g := range by.groups {
-			if name != slowest && g.Errors*2 < g.Calls() { // failed calls are misleadingly fast
-				others.Add(g.Latency)
-			}
-		}
+			return all.Quantile(by.quantile)
+		})
+
 		usual := others.Quantile(by.quantile)
-		if others.Count() >= by.least && own >= max(slowFactor*usual, usual+slowMargin, others.Quantile(0.9)) && standsOut(groups, slowest, own) {
-			return own, slowAlert(service, slowest, fmt.Sprintf("its %s latency is %s, compared with %s for the others", by.name, own.Round(time.Millisecond), usual.Round(100*time.Microsecond)))
+		if others.Count() >= by.least && own >= others.Quantile(0.9) && standsOut(groups, name, own, usual) {
+			return name, own, fmt.Sprintf("its %s latency is %s, compared with %s for the others", by.name, own.Round(time.Millisecond), usual.Round(100*time.Microsecond))
 		}
 	}
-	return avoided(service, groups, recent)
-}
 
-// avoided finds a slow group that load balancers now avoid. Such a group has too few calls for a recent median, had some calls that were far
-// slower than the other groups', and hasn't been fast recently.
-func avoided(service catalog.Name, groups, recent map[string]flow.Counts) (time.Duration, diagnosis.Findings) {
-	var slowest string
-	var own time.Duration
-	var others flow.Sketch
-	for name, g := range groups {
-		lately, n := recent[name].Latency, float64(g.Latency.Count())
+	// A group that load balancers now avoid has too few calls for a recent median, had a few very slow ones, and hasn't been fast since.
+	name, own, others := slowest(groups, func(name string, all flow.Sketch) time.Duration {
+		lately, n := cmp.Or(recent[name], &flow.Counts{}).Latency, float64(all.Count())
 		if lately.Count() > 0 && lately.Quantile(0.5) < slowMargin || lately.Count() >= leastForMedian || n < leastForMedian {
-			continue
+			return 0
 		}
-		if d := g.Latency.Quantile(1 - (leastForMedian-0.5)/n); d > own {
-			slowest, own = name, d
-		}
-	}
-	for name, g := range groups {
-		if name != slowest && g.Errors*2 < g.Calls() {
-			others.Add(g.Latency)
-		}
-	}
-	tail := others.Quantile(0.999)
-	if others.Count() < leastForTail || own < max(slowFactor*tail, tail+slowMargin) || !standsOut(groups, slowest, own) {
-		return 0, nil
-	}
-	return own, slowAlert(service, slowest, fmt.Sprintf("some of its calls took %s, compared with up to %s for the others, and it now receives almost no traffic",
-		own.Round(time.Millisecond), tail.Round(100*time.Microsecond)))
-}
-
-func slowVersionID(service string) string {
-	return identified(client.Alert{Code: "slow", Service: service}).ID
-}
-
-func slowAlert(service catalog.Name, group, cause string) (f diagnosis.Findings) {
-	f.Add(client.Alert{
-		Code: "slow", Severity: client.FactWarn, Service: service.String(), Summary: fmt.Sprintf("service %s: %s is slow", service.Short(), group), Cause: cause,
-		Remedy: "compare the instances, and drain the slow ones", Command: shell.Command("meshctl flows --by instance --since 5m --dst %s", service.Short()),
+		return all.Quantile(1 - (leastForMedian-0.5)/n)
 	})
-	return f
+
+	tail := others.Quantile(0.999)
+	if others.Count() < leastForTail || !standsOut(groups, name, own, tail) {
+		return "", 0, ""
+	}
+
+	return name, own, fmt.Sprintf("some of its calls took %s, compared with up to %s for the others, and it now receives almost no traffic",
+		own.Round(time.Millisecond), tail.Round(100*time.Microsecond))
 }
 
-// standsOut reports whether calls of about the given latency are far more common in one group than in the others. When a whole service
-// slows down or recovers, one group always crosses a threshold first.
-func standsOut(groups map[string]flow.Counts, name string, latency time.Duration) bool {
-	own, others := sample{latency: groups[name].Latency}, sample{}
-	for other, g := range groups {
-		if other != name {
-			others.latency.Add(g.Latency)
-		}
-	}
-	return ratio(own.slowerThan(latency/2), own.latency.Count()) > 10*ratio(others.slowerThan(latency/2), others.latency.Count())
+func slowVersionID(service string) string { return "slow/" + service }
+
+// standsOut reports whether a group's latency is far above the usual, and such calls are far more common in it than in the others. When a
+// whole service slows down or recovers, one group always crosses a threshold first.
+func standsOut(groups map[string]*flow.Counts, name string, latency, usual time.Duration) bool {
+	own, others := split(groups, slowAttempts(latency/2), name)
+
+	return latency >= max(slowFactor*usual, usual+slowMargin) && own.rate() > 10*others.rate()
 }
 
 // slowVersion reports a version or an instance that is slower than the rest of its service.
@@ -141,9 +119,9 @@ func (in *inference) slowVersion(s *service) {
 	if len(s.attempts) < 2 {
 		return
 	}
-	latency, alerts := slow(s.name, groupsOf(in.state, s.attempts), groupsOf(in.state, s.recent))
+	group, latency, cause := slow(groupsOf(in.state, s.attempts), groupsOf(in.state, s.recent))
 	// The instances that kept serving during an outage would look slow next to one that has only seen the recovery.
-	if len(alerts) == 0 || slices.ContainsFunc(in.nodesOf(s), func(node string) bool { return in.outages.justReturned(node, in.now) }) {
+	if group == "" || slices.ContainsFunc(in.nodesOf(s), in.justReturned) {
 		return
 	}
 	var r streak
@@ -154,13 +132,17 @@ func (in *inference) slowVersion(s *service) {
 			r = append(r, i)
 		}
 	}
-	f := finding{Alert: alerts[0], lingers: true, explains: []condition{is(versionSlow, s.key)}, node: s.outlierNode(slowAttempts(latency / 2))}
+	alert := identified(client.Alert{
+		Code: "slow", Severity: client.FactWarn, Service: s.key, Summary: fmt.Sprintf("service %s: %s is slow", s.name.Short(), group),
+		Cause: cause, Remedy: "compare the instances, and drain the slow ones", Command: instancesOf(s),
+	})
+	f := finding{Alert: alert, lingers: recoveryTime, explains: []condition{is(versionSlow, s.key)}, node: s.outlierNode(slowAttempts(latency / 2))}
 	if len(r) == 0 || r[0]-r[len(r)-1] < confirmSteps-1 { // load balancers avoid the instance, so it doesn't show in every step
 		f.certainty = pending
 	} else {
-		f.signal = slowInstanceSignal(s, latency/2)
+		f.signal, f.slowFrom = slowInstanceSignal(s, latency/2), latency/2
 	}
-	if f.signal != nil && s.failsMostlyAt(f.signal.instances) {
+	if f.signal != nil && s.failsMostlyAt(f.signal.Instances) {
 		f.explains = append(f.explains, is(slowVersionFails, s.key))
 	}
 	var delay float64
@@ -174,21 +156,21 @@ func (in *inference) slowVersion(s *service) {
 		}
 		f.dueTo = append(f.dueTo, e.is(linkSlow))
 	}
-	if e := s.slowDependency(r, delay); e != nil {
+	// A few failed connections, as when one of a dependency's instances stops, don't explain why a version stays slow.
+	if e := s.slowDependency(r, delay); e != nil && (e.hung() || 20*e.delay(r) >= delay || len(e.seen.failing()) >= min(len(r), confirmSteps)) {
 		f.dueTo = append(f.dueTo, e.is(callsSlow), e.is(callsFail))
 	}
 	in.found = append(in.found, f)
 }
 
+// justReturned reports whether a node is up again, but was down during TrafficWindow.
+func (in *inference) justReturned(node string) bool {
+	return in.now.Sub(in.past.lastDown[node]) < TrafficWindow && in.survey.complete(node)
+}
+
 // failsMostlyAt reports whether some instances have at least half of the service's failed attempts.
 func (s *service) failsMostlyAt(instances []catalog.InstanceKey) bool {
-	var there, all uint64
-	for key, attempts := range s.attempts {
-		all += attempts.Errors
-		if slices.Contains(instances, key) {
-			there += attempts.Errors
-		}
-	}
+	there, elsewhere := split(s.attempts, failedAttempts, instances...)
 
-	return there > 0 && 2*there >= all
+	return there.bad > 0 && there.bad >= elsewhere.bad
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/incident"
+	"github.com/meshd/meshd/server/internal/lifecycle"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
@@ -18,8 +19,7 @@ import (
 // An incidentWorld has a failure of shop/db, which affects shop/web and, through other/cache, default/api-1.
 type incidentWorld struct {
 	*world
-	tokens   map[string]string
-	recorder *incident.Recorder
+	tokens map[string]string
 	// id is the incident's ID.
 	id string
 }
@@ -28,7 +28,7 @@ func newIncidentWorld(t *testing.T) *incidentWorld {
 	t.Helper()
 
 	w := &incidentWorld{world: newWorld(t)}
-	w.tokens, w.recorder = w.team(t), incident.NewRecorder(w.incidents, true, 0)
+	w.tokens = w.team(t)
 
 	w.update(t, func(tx *state.Tx) error {
 		return state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: trustDomain, FeatureLevel: 1})
@@ -42,15 +42,26 @@ func newIncidentWorld(t *testing.T) *incidentWorld {
 		{ID: "web", Code: "errors", Severity: client.FactWarn, Service: "shop/web", CausedBy: "db", Path: "shop/db → shop/web"},
 		{ID: "api", Code: "errors", Severity: client.FactFail, Service: "default/api-1", CausedBy: "db", Path: "shop/db → other/cache → default/api-1"},
 	}
-	w.recorder.Observe(w.alerts.worse, time.Now(), &incident.Marks{})
-	w.id = w.incidents.Span("db").ID
+	w.observe(w.alerts.worse, time.Now(), &incident.Marks{})
+	recorded, _ := w.incidents.LastAlert("db")
+	w.id = recorded.Incident
 
 	return w
 }
 
+// observe records a scan that finds the alerts.
+func (w *incidentWorld) observe(alerts []client.Alert, at time.Time, marks *incident.Marks) {
+	seen := map[string]lifecycle.Observation{}
+	for _, a := range alerts {
+		seen[a.ID] = lifecycle.Observation{Evidence: lifecycle.Bad, Alert: a}
+	}
+
+	w.incidents.Record(w.incidents.States(time.Now()).Step(seen, false, 0, at), true, marks)
+}
+
 // resolve ends all alerts.
 func (w *incidentWorld) resolve() {
-	w.recorder.Observe(nil, time.Now().Add(incident.Warmup), incident.MarksOf(w.state.Snapshot(), time.Now()))
+	w.observe(nil, time.Now().Add(lifecycle.Warmup), incident.MarksOf(w.state.Snapshot(), time.Now()))
 }
 
 // request checks the status of a request, and returns the response.
@@ -128,9 +139,9 @@ func TestIncidentQueries(t *testing.T) {
 	w := newIncidentWorld(t)
 
 	w.resolve()
-	w.recorder.Observe([]client.Alert{{ID: "node", Node: "x1"}}, time.Now().Add(2*incident.Warmup), &incident.Marks{})
+	w.observe([]client.Alert{{ID: "node", Node: "x1"}}, time.Now().Add(2*lifecycle.Warmup), &incident.Marks{})
 
-	later := time.Now().Add(incident.Warmup).UTC().Format(time.RFC3339)
+	later := time.Now().Add(lifecycle.Warmup).UTC().Format(time.RFC3339)
 	for query, want := range map[string]string{
 		"": "2 node db", "limit=1": "2 node", "state=open": "1 node", "state=resolved": "1 db", "service=api-1": "1 db", "service=other/*": "0",
 		"since=" + later: "1 node", "until=" + later: "1 db", "until=1h": "0",
@@ -179,7 +190,7 @@ func TestAcknowledgments(t *testing.T) {
 	w.request(t, "shop", http.MethodPut, path, "", http.StatusConflict)
 
 	// The next occurrence needs its own acknowledgment.
-	w.recorder.Observe(w.alerts.worse, time.Now().Add(time.Hour), &incident.Marks{})
+	w.observe(w.alerts.worse, time.Now().Add(time.Hour), &incident.Marks{})
 	w.expectMarked(t)
 }
 

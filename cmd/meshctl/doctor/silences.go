@@ -71,7 +71,7 @@ func changeAcknowledgment(ctx context.Context, a *cli.App, api *client.Client, i
 	case err != nil:
 		return err
 	case alert.Incident == "":
-		return cli.Fail(cli.ExitConflict, "alert %s is not on record yet: the leader records alerts every 10 seconds, so try again shortly", alert.ID)
+		return cli.Fail(cli.ExitConflict, "alert %s is not on record yet: the leader records alerts every 10 seconds, but waits up to 5 minutes for a new host or instance, so try again later", alert.ID)
 	}
 
 	changed, err := write(alert.Incident)

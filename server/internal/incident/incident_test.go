@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/incident"
 	"github.com/meshd/meshd/server/internal/journal"
+	"github.com/meshd/meshd/server/internal/lifecycle"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -26,11 +27,13 @@ const (
 	holdTime     = 30 * time.Second
 )
 
-// A server has a log, and a recorder for its current term.
+// A server has a log, and the states of its current term.
 type server struct {
 	*incident.Log
-	path     string
-	recorder *incident.Recorder
+	path   string
+	term   lifecycle.Term
+	hold   time.Duration
+	states lifecycle.Table
 }
 
 func newServer(t *testing.T) *server {
@@ -45,13 +48,28 @@ func start(t *testing.T, path string) *server {
 	log := incident.NewLog(path, nil, slog.New(slog.DiscardHandler))
 	log.Journal.Load(t.Context())
 
-	return &server{Log: log, path: path, recorder: incident.NewRecorder(log, true, holdTime)}
+	s := &server{Log: log, path: path, hold: holdTime}
+	s.takeOver(true)
+
+	return s
+}
+
+func (s *server) takeOver(leader bool) {
+	s.term, s.states = lifecycle.Term{Started: time.Now(), Leader: leader}, s.States(time.Now())
 }
 
 // observe reports the same alerts in every scan for a while.
 func (s *server) observe(duration time.Duration, alerts ...client.Alert) {
+	seen := map[string]lifecycle.Observation{}
+	for _, a := range alerts {
+		seen[a.ID] = lifecycle.Observation{Evidence: lifecycle.Bad, Alert: a}
+	}
+
 	for range duration / scanInterval {
-		s.recorder.Observe(alerts, time.Now(), &incident.Marks{})
+		scan := s.states.Step(seen, s.term.Blind(time.Now()), s.hold, time.Now())
+		s.Record(scan, s.term.Leader, &incident.Marks{})
+		s.states = scan.States
+
 		time.Sleep(scanInterval)
 	}
 }
@@ -168,14 +186,14 @@ func TestHoldTimeIsIndependentOfReopening(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			s, db, started := newServer(t), failing("a/db"), time.Now()
-			s.recorder = incident.NewRecorder(s.Log, true, test.holdTime)
+			s.hold = test.holdTime
 
 			s.observe(scanInterval, db)
 			s.observe(test.absent)
 			s.observe(scanInterval, db)
 
-			if span := s.Span(db.ID); span.First.After(started) != test.restarts || !span.Last.IsZero() {
-				t.Errorf("%+v: got %+v", test, span)
+			if got := s.States(time.Now())[db.ID]; got.Steady.After(started) != test.restarts || !got.Active {
+				t.Errorf("%+v: got %+v", test, got)
 			}
 		})
 	}
@@ -288,16 +306,40 @@ func TestRestart(t *testing.T) {
 	})
 }
 
+// A server that runs 0.4.0 drops the state from a record, and then forwards it.
+func TestRecordWithoutState(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		leader, successor, db := newServer(t), newServer(t), failing("a/db")
+		leader.observe(30*time.Second, db)
+
+		complete := string(leader.Journal.Export())
+		stripped := []byte(strings.ReplaceAll(complete, `"state":`, `"unknown":`))
+
+		check.Must(leader.Journal.Receive(stripped))
+		if got := string(leader.Journal.Export()); got != complete {
+			t.Errorf("the forwarded copy replaced the record: %s", got)
+		}
+
+		check.Must(successor.Journal.Receive(stripped))
+		successor.takeOver(true)
+		successor.observe(scanInterval, db)
+
+		if got := successor.states[db.ID]; got.Phase != lifecycle.Firing {
+			t.Errorf("the hold time started over: %+v", got)
+		}
+	})
+}
+
 func TestDeputyEndsNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newServer(t)
 		s.observe(10*time.Second, failing("a/db"))
 
-		s.recorder = incident.NewRecorder(s.Log, false, holdTime)
+		s.takeOver(false)
 		s.observe(20*time.Minute, client.Alert{ID: "no_leader", Severity: client.FactFail})
 		s.expect(t, "no_leader 10-", "a/db 0-")
 
-		s.recorder = incident.NewRecorder(s.Log, true, holdTime)
+		s.takeOver(true)
 		s.observe(20*time.Second, failing("a/db"))
 		s.expect(t, "a/db 0-", "no_leader 10-1210")
 	})
@@ -396,8 +438,8 @@ func TestUnchangedAlertIsRarelyRewritten(t *testing.T) {
 		s.observe(time.Hour, failing("a/db"))
 		synctest.Wait()
 
-		if got := strings.Count(string(check.Must(os.ReadFile(s.path))), "\n"); got != 12 {
-			t.Errorf("the record was written %d times in an hour, want 12", got)
+		if got := strings.Count(string(check.Must(os.ReadFile(s.path))), "\n"); got != 13 {
+			t.Errorf("the record was written %d times in an hour, want 13: when it starts, when it fires, and every five minutes", got)
 		}
 	})
 }

@@ -226,27 +226,3 @@ func (l *Log) prune(now time.Time) {
 
 	l.pruned = l.seq
 }
-
-// A Span is the time during which servers have been seeing an alert, ignoring interruptions up to the hold time.
-type Span struct {
-	// ID identifies the alert's newest record.
-	ID    string
-	First time.Time
-	// Last is zero unless a leader has found that the alert is gone.
-	Last time.Time
-}
-
-// Span returns an alert's latest span, or the zero Span if the alert is not on record.
-func (l *Log) Span(alertID string) Span {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-
-	switch e := l.records.latest(alertID); {
-	case e == nil:
-		return Span{}
-	case e.Ended:
-		return Span{ID: e.recordID, First: e.Steady, Last: e.Last}
-	default:
-		return Span{ID: e.recordID, First: e.Steady}
-	}
-}

@@ -16,11 +16,12 @@ import (
 
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/internal/lifecycle"
 )
 
 const (
 	// reopenWithin is how soon an alert must return to continue its record, so that a flapping alert is one incident.
-	reopenWithin = time.Minute
+	reopenWithin = lifecycle.ReturnWindow
 	// refreshEvery is how often an open record is rewritten if nothing important has changed.
 	refreshEvery = 5 * time.Minute
 	// maxFormerCauses limits the earlier causes that a record remembers.
@@ -37,9 +38,9 @@ type record struct {
 	First time.Time `json:"first"`
 	Last  time.Time `json:"last"`
 	Ended bool      `json:"ended,omitempty"`
-	// Steady is the start of the alert's hold time. It restarts after an interruption that is longer than the hold time, which can be
-	// shorter or longer than reopenWithin.
-	Steady time.Time `json:"steady"`
+	// Steady repeats the start of the hold time for 0.4.0, which drops State.
+	Steady time.Time       `json:"steady"`
+	State  lifecycle.State `json:"state,omitzero"`
 	// Cause is the ID of the root cause's record.
 	Cause string `json:"cause,omitempty"`
 	// Former lists the earlier causes, oldest first. An incident keeps a symptom that outlasts it.
@@ -100,7 +101,7 @@ func merged(a, b record) record {
 	return out
 }
 
-// compareVersions orders versions by time. At the same time, an end wins, and then the content decides.
+// compareVersions orders versions by time. At the same time, an end wins, then the newer state, and then the content decides.
 func compareVersions(a, b record) int {
 	if order := a.Last.Compare(b.Last); order != 0 {
 		return order
@@ -115,7 +116,7 @@ func compareVersions(a, b record) int {
 
 	switch {
 	case a.Ended == b.Ended:
-		return bytes.Compare(content(a), content(b))
+		return cmp.Or(a.State.Updated.Compare(b.State.Updated), bytes.Compare(content(a), content(b)))
 	case a.Ended:
 		return 1
 	default:

@@ -1,92 +1,112 @@
 package incident
 
 import (
+	"reflect"
 	"slices"
 	"time"
 
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/internal/lifecycle"
 )
 
 const (
-	// Warmup is how long a new leader waits before it concludes that an alert is gone. Its first scan can miss the hosts that were
-	// connected to the previous leader.
-	Warmup = 10 * time.Second
+	// maxMemo limits the detector's part of a state, which must leave room for the rest of the record.
+	maxMemo = maxRecordBytes / 2
 	// maxUnobserved is how long an open record can go without a sighting, as when all servers are down, and still be continued.
 	maxUnobserved = 24 * time.Hour
 	// maxCommand limits the command in a record. A longer one is dropped, because a part of it would be unsafe to run.
 	maxCommand = 2000
 )
 
-// A Recorder writes one server's scans to a Log, for as long as that server is responsible for them. It is safe for concurrent use.
-type Recorder struct {
-	log      *Log
-	started  time.Time
-	leader   bool
-	holdTime time.Duration
+// States returns the replicated state of each recent alert.
+func (l *Log) States(now time.Time) lifecycle.Table {
+	states := lifecycle.Table{}
 
-	// The Log's lock guards the remaining fields.
-	scanned time.Time
-	seen    map[string]time.Time // when this Recorder last saw each alert that has an open record
-}
-
-// NewRecorder returns a Recorder that starts now. Without a leader, the state is frozen and the hosts disconnect, so a server can't tell
-// whether a problem is over. Its Recorder therefore ends no records. holdTime is the notifier's.
-func NewRecorder(log *Log, leader bool, holdTime time.Duration) *Recorder {
-	return &Recorder{log: log, started: time.Now(), leader: leader, holdTime: holdTime, seen: map[string]time.Time{}}
-}
-
-// Observe records the result of a scan that started at the given time. Causes must precede their symptoms, as in diagnosis.Ranked. A scan
-// that is no newer than the previous one is ignored.
-func (r *Recorder) Observe(alerts []client.Alert, at time.Time, marks *Marks) {
-	r.log.mu.Lock()
-	defer r.log.mu.Unlock()
-
-	// Compare monotonic times, so that setting the clock back can't pause the recording.
-	if !at.After(r.scanned) {
-		return
-	}
-	warm := at.Sub(r.started) >= Warmup
-	r.scanned, at = at, at.UTC()
-
-	quota := r.newQuota()
-	current := map[string]bool{}
-
-	for _, alert := range alerts {
-		previous := r.log.records.latest(alert.ID)
-		if previous != nil && !previous.Ended && at.Sub(previous.Last) > maxUnobserved && r.leader {
-			r.end(previous, marks)
-			previous = r.log.records.latest(alert.ID)
-		}
-
-		if (previous == nil || previous.Ended) && !quota.admit(alert) {
+	for _, entries := range l.snapshot() {
+		e := entries[len(entries)-1]
+		if e.Ended && now.Sub(e.Last) > lifecycle.Retention {
 			continue
 		}
 
-		r.sight(alert, previous, at)
+		s := e.State
+		if s.Updated.IsZero() { // 0.4.0 wrote the record; the next step derives the phase from these times
+			s.Updated = e.Last
+			s.Progress = lifecycle.Progress{Phase: lifecycle.Pending, Active: !e.Ended, Steady: e.Steady, Last: e.Last}
+			s.Failure = s.Progress
+		}
 
-		if e := r.log.records.latest(alert.ID); e != nil && !e.Ended {
-			current[e.recordID], r.seen[alert.ID] = true, at
+		s.Alert = e.Alert
+		states[e.Alert.ID] = s.Until(earlier(now.UTC(), e.Last.Add(refreshEvery)))
+	}
+
+	return states
+}
+
+// Record writes the result of a scan by the server on duty. A record is open for as long as its alert is active.
+func (l *Log) Record(scan lifecycle.Scan, leader bool, marks *Marks) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	quota := NewQuota(MaxOpen, MaxOpen, l.teamOfNode)
+	for _, e := range l.records.matching(func(e *entry) bool { return !e.Ended }) {
+		quota.Count(e.Alert)
+	}
+
+	for _, alert := range scan.Alerts { // causes precede their symptoms
+		s, previous := scan.States[alert.ID], l.records.latest(alert.ID)
+		open := previous != nil && !previous.Ended
+
+		switch {
+		case open && !leader && (alert.Service != "" || alert.Node != ""): // frozen state is no evidence that the problem continues
+		case open && leader && s.Last.Sub(previous.Last) > maxUnobserved:
+			l.abandon(previous, marks)
+			l.sight(s, l.records.latest(alert.ID))
+		case open || !s.Starting && quota.Admit(alert):
+			l.sight(s, previous)
 		}
 	}
 
-	if r.leader && warm {
-		for _, e := range r.log.records.matching(func(e *entry) bool { return !e.Ended && !current[e.recordID] }) {
-			r.end(e, marks)
+	if scan.Blind {
+		return
+	}
+
+	for id, s := range scan.States {
+		if e := l.records.latest(id); e != nil && !s.Active && (!e.Ended || !s.Starting && e.differsFrom(s)) {
+			l.end(e, s, marks)
 		}
+	}
+	for _, e := range l.records.matching(func(e *entry) bool { return !e.Ended && e != l.records.latest(e.Alert.ID) }) {
+		l.abandon(e, marks)
 	}
 }
 
-// sight opens, continues or reopens an alert's record. previous is its newest record, or nil.
-func (r *Recorder) sight(alert client.Alert, previous *entry, at time.Time) {
-	next := record{Alert: alert, First: at, Last: at, Steady: at}
-	if previous != nil && (!previous.Ended || at.Sub(previous.Last) <= r.holdTime) {
-		next.Steady = previous.Steady
+// replicable returns the part of a state that goes in a record.
+func replicable(s lifecycle.State) lifecycle.State {
+	s.Alert, s.Starting = client.Alert{}, false
+	if len(s.Memo) > maxMemo {
+		s.Memo = nil
 	}
+
+	return s
+}
+
+// differsFrom reports whether a state has changed by more than the passage of time since the record was written.
+func (r *record) differsFrom(s lifecycle.State) bool {
+	s.Updated = r.State.Updated
+
+	return !reflect.DeepEqual(r.State.Until(s.Last), replicable(s))
+}
+
+// sight opens, continues or reopens the record of an active alert. previous is its newest record, or nil.
+func (l *Log) sight(s lifecycle.State, previous *entry) {
+	alert, at := s.Alert, s.Last
+
+	next := record{Alert: alert, First: at, Last: at, Steady: s.Steady, State: replicable(s)}
 	if len(alert.Command) > maxCommand {
 		next.Alert.Command = ""
 	}
-	if cause := r.log.records.latest(alert.CausedBy); cause != nil && !cause.Ended {
+	if cause := l.records.latest(alert.CausedBy); cause != nil && !cause.Ended {
 		next.Cause = cause.recordID
 	}
 
@@ -96,19 +116,14 @@ func (r *Recorder) sight(alert client.Alert, previous *entry, at time.Time) {
 			next.Alert.Since = at
 		}
 
-		r.log.add(next)
+		l.add(next)
 
-		return
-	}
-
-	// Frozen state is no evidence that a problem with a service or a node continues.
-	if !r.leader && !previous.Ended && (alert.Service != "" || alert.Node != "") {
 		return
 	}
 
 	escalated := worse(alert.Severity, previous.Alert.Severity) != previous.Alert.Severity
-	if previous.Ended || escalated || next.Cause != previous.Cause || at.Sub(previous.Last) >= refreshEvery {
-		r.log.add(continued(previous.record, next))
+	if previous.Ended || escalated || next.Cause != previous.Cause || at.Sub(previous.Last) >= refreshEvery || previous.differsFrom(s) {
+		l.add(continued(previous.record, next))
 	}
 }
 
@@ -131,56 +146,58 @@ func continued(previous, next record) record {
 	return next
 }
 
-// end closes a record, with the acknowledgment and silence that apply to it.
-func (r *Recorder) end(e *entry, marks *Marks) {
-	last, seen := r.seen[e.Alert.ID]
-	if !seen || e != r.log.records.latest(e.Alert.ID) {
-		last = earlier(r.started.UTC(), e.Last.Add(refreshEvery)) // it ended while another server was responsible, or none
-	} else {
-		delete(r.seen, e.Alert.ID)
+// end closes a record with the acknowledgment and silence that apply to it, or updates the state in a closed one.
+func (l *Log) end(e *entry, s lifecycle.State, marks *Marks) {
+	ended := e.record
+	ended.State = replicable(s)
+	if !e.Ended {
+		ended.Ended, ended.Last = true, later(e.Last, s.Last)
 	}
 
-	ended := e.record
-	ended.Ended, ended.Last = true, later(e.Last, last)
-
-	ended.Alert = r.log.records.marked(e, marks)
+	ended.Alert = l.records.marked(e, marks)
 	ended.Alert.Incident = ""
 
-	r.log.add(ended)
+	l.add(ended)
 }
 
-// A quota limits the open records. An open record is never evicted, because its incident would look resolved.
-type quota struct {
-	teamOfNode func(string) string
-	held       map[share]int
-	used       int
+// abandon closes a record whose end no server observed.
+func (l *Log) abandon(e *entry, marks *Marks) {
+	l.end(e, lifecycle.State{Progress: lifecycle.Progress{Last: e.Last.Add(refreshEvery)}}, marks)
+}
+
+// A Quota shares the room for open alerts among teams. An open alert is never evicted, because it would look resolved.
+type Quota struct {
+	perShare, total int
+	teamOfNode      func(string) string
+	held            map[share]int
+	used            int
 }
 
 // A share includes the severity, so that a team's warnings can't crowd out its failures.
 type share struct{ team, severity string }
 
-func (r *Recorder) newQuota() *quota {
-	q := &quota{teamOfNode: r.log.teamOfNode, held: map[share]int{}}
-
-	for _, e := range r.log.records.matching(func(e *entry) bool { return !e.Ended }) {
-		q.held[q.shareOf(e.Alert)]++
-		q.used++
-	}
-
-	return q
+// NewQuota returns an unused Quota. The total has the headroom of fair.Admits. teamOfNode may be nil.
+func NewQuota(perShare, total int, teamOfNode func(string) string) *Quota {
+	return &Quota{perShare: perShare, total: total, teamOfNode: teamOfNode, held: map[share]int{}}
 }
 
-func (q *quota) shareOf(a client.Alert) share { return share{TeamOf(a, q.teamOfNode), a.Severity} }
+func (q *Quota) shareOf(a client.Alert) share { return share{TeamOf(a, q.teamOfNode), a.Severity} }
 
-// admit counts an alert if there is room for it. There is always room for the first alert of a share.
-func (q *quota) admit(a client.Alert) bool {
+// Count adds an alert that is already open.
+func (q *Quota) Count(a client.Alert) {
+	q.held[q.shareOf(a)]++
+	q.used++
+}
+
+// Admit counts an alert if there is room for it. The total limits neither the first alert of a share nor the alerts about the servers.
+func (q *Quota) Admit(a client.Alert) bool {
 	s := q.shareOf(a)
-	if q.held[s] > 0 && !fair.Admits(q.held[s], q.used, MaxOpen) {
+	held := q.held[s]
+	if held >= q.perShare || held > 0 && s.team != "" && !fair.Admits(held, q.used, q.total) {
 		return false
 	}
 
-	q.held[s]++
-	q.used++
+	q.Count(a)
 
 	return true
 }

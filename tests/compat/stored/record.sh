@@ -29,7 +29,7 @@ await() {
 }
 
 server() { # server NAME TRUST_DOMAIN ADDRESS
-	printf 'name = "s1"\ntrust_domain = "%s"\ndata_dir = "%s"\nbind = "%s"\n' "$2" "$work/$1" "$3" >"$1.hcl"
+	printf 'name = "s1"\ntrust_domain = "%s"\ndata_dir = "%s"\nbind = "%s"\nalerts { for = "0s" }\n' "$2" "$work/$1" "$3" >"$1.hcl"
 	meshd server --config "$work/$1.hcl" --log-level error &
 	await meshctl --addr "unix://$work/$1/admin.sock" get namespaces
 }

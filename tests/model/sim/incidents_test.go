@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/server/alert"
+	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/model/sim"
 	"github.com/meshd/meshd/tests/testutil/check"
@@ -81,7 +81,7 @@ func newAlertCluster(t *testing.T, mesh *sim.Mesh, withReceiver bool) *alertClus
 		go func() { _ = webhook.Serve(listener) }() // it ends with Close
 
 		for _, s := range mesh.Servers {
-			s.Config.Alerts = alert.Config{Webhooks: []alert.Receiver{{URL: "http://10.0.9.1:9000/"}}, Dialer: s.Net}
+			s.Config.Alerts = server.AlertsConfig{Webhooks: []server.AlertReceiver{{URL: "http://10.0.9.1:9000/"}}, Dialer: s.Net}
 		}
 	}
 

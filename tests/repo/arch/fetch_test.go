@@ -14,7 +14,7 @@ import (
 func TestServersFetchThroughTheGuard(t *testing.T) {
 	t.Parallel()
 	fixed := []string{
-		"server/alert/",             // webhooks
+		"server/internal/notify/",   // webhooks
 		"server/client/",            // the SDK, whose caller names the servers
 		"server/attest/ecs.go",      // sts_address
 		"server/attest/nomad.go",    // the Nomad API

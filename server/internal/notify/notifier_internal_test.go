@@ -1,4 +1,4 @@
-package alert
+package notify
 
 import (
 	"context"
@@ -16,40 +16,17 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/client"
 )
 
-// TestDamper has a character for each look, 10 s apart: whether an alert warns or fails, and what a webhook gets.
-func TestDamper(t *testing.T) {
-	for seen, want := range map[string]string{
-		"ww........":      "..........",
-		"wwwwww......":    "...+.....-..",
-		"w.w.w.w.w.w....": "....+.........-",
-		"wwwwffwfw....":   "...++.......-",
-	} {
-		now, got := time.Now(), ""
-		d := newDamper(30*time.Second, now, noMemory{})
-		var told []client.Alert
-		for _, c := range seen {
-			now = now.Add(10 * time.Second)
-			open := d.step(map[rune][]client.Alert{'w': {{ID: "a", Severity: client.FactWarn}}, 'f': {{ID: "a", Severity: client.FactFail}}}[c], now)
-			n := new(outbox).changes(told, open)
-			got, told = got+string(".+-?"[len(n.Firing)+2*len(n.Resolved)]), open
-		}
-		if got != want {
-			t.Errorf("%s: got %s, want %s", seen, got, want)
-		}
-	}
-}
-
 func TestStormResolvesNothing(t *testing.T) {
-	now := time.Now()
-	d, all := newDamper(0, now, noMemory{}), []client.Alert{{ID: "mild", Severity: client.FactWarn}}
-	told := d.step(all, now)
+	d, all := newFakeReceiver(target{}, 0), []client.Alert{{ID: "mild", Severity: client.FactWarn}}
+	d.notice(all...)
 	for i := range 500 {
 		all = append(all, client.Alert{ID: fmt.Sprint(i), Severity: client.FactFail})
 	}
-	n := new(outbox).changes(told, d.step(all, now.Add(time.Second)))
+	n := d.notice(all...)
 	if len(n.Resolved) > 0 || len(n.Firing) != maxPerShare+1 || !strings.HasPrefix(n.Firing[maxPerShare].Summary, "400 more") {
 		t.Errorf("%d resolved, %d firing", len(n.Resolved), len(n.Firing))
 	}
@@ -57,8 +34,7 @@ func TestStormResolvesNothing(t *testing.T) {
 
 // TestStormsLeaveRoom fills a receiver with the alerts of many teams. Each other party must still get its own.
 func TestStormsLeaveRoom(t *testing.T) {
-	now := time.Now()
-	d := newDamper(0, now, fakeMemory{})
+	d := newFakeReceiver(target{}, 0)
 	var all []client.Alert
 	for i := range 150 {
 		all = append(all, client.Alert{ID: fmt.Sprint("node", i), Node: fmt.Sprint("a-", i), Severity: client.FactFail})
@@ -67,14 +43,14 @@ func TestStormsLeaveRoom(t *testing.T) {
 			all = append(all, client.Alert{ID: service, Service: service, Severity: client.FactWarn})
 		}
 	}
-	told := d.step(all, now)
+	d.notice(all...)
 	all = append(all,
 		client.Alert{ID: "another team", Service: "b/api", Severity: client.FactFail},
 		client.Alert{ID: "a failure after warnings", Service: "team-0/api", Severity: client.FactFail},
 		client.Alert{ID: "another team's node", Node: "b-1", Severity: client.FactFail},
 		client.Alert{ID: "a server", Severity: client.FactFail}, client.Alert{ID: "another server", Severity: client.FactFail})
-	if n := new(outbox).changes(told, d.step(all, now)); len(n.Firing) != 5 || len(n.Resolved) > 0 || len(told) > 1300 {
-		t.Errorf("after %d alerts: firing %v, resolved %v", len(told), n.Firing, n.Resolved)
+	if n := d.notice(all...); len(n.Firing) != 5 || len(n.Resolved) > 0 || len(d.told) > 1300 {
+		t.Errorf("after %d alerts: firing %v, resolved %v", len(d.told), n.Firing, n.Resolved)
 	}
 }
 
@@ -110,11 +86,11 @@ func TestWebhookThatFailsAtFirst(t *testing.T) {
 	}
 	hook := Receiver{URLFile: file(server.URL + "/secret"), TokenFile: file("token"), Ignore: []string{"dull"}}
 	n := NewNotifier(Config{For: new(catalog.Duration), Webhooks: []Receiver{hook}}, "mesh.test", slog.New(slog.DiscardHandler))
-	m := NewMonitor(func(context.Context, time.Time) []client.Alert {
+	m := alert.NewMonitor(alert.Facts(func(context.Context, time.Time) []client.Alert {
 		return []client.Alert{{ID: "a", Code: "disk", Severity: client.FactFail, Summary: "full", Cause: "\x1b<!channel>\n", Node: "vm"}, {ID: "b", Code: "dull"}}
-	})
+	}), 0, nil)
 	n.Event(client.TimelineEvent{Summary: "returned"})
-	go func() { _ = n.Run(t.Context(), m.Alerts, nil) }()
+	go n.Run(t.Context(), m.Poll, nil)
 	<-notices
 	statuses <- http.StatusFound
 	if got, want := (<-notices).Text, "mesh.test\nFAIL full: &lt;!channel&gt; → meshctl check --node vm\nreturned"; got != want {
@@ -161,10 +137,9 @@ func TestSymptomsAreSentInsideTheirCause(t *testing.T) {
 			t.Errorf("%+v: got %q, want %q", to, got, want)
 		}
 	}
-	o, now := new(outbox), time.Now()
-	d := newDamper(0, now, noMemory{})
-	told := d.step(o.selected(all[1:]), now)
-	n := o.changes(told, d.step(o.selected(all), now.Add(time.Minute)))
+	d := newFakeReceiver(target{}, 0)
+	d.notice(all[1:]...)
+	n := d.notice(all...)
 	if body, _ := json.Marshal(n); len(n.Resolved) > 0 || !strings.Contains(string(body), `"symptoms":[{"id":"s"`) {
 		t.Errorf("when the cause is found later, the webhook gets %s", body)
 	}

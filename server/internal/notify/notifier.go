@@ -1,4 +1,5 @@
-package alert
+// Package notify sends alerts to webhooks and Alertmanager. It compares the lifecycle's output with what each receiver has been sent.
+package notify
 
 import (
 	"context"
@@ -12,7 +13,7 @@ import (
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
-	"github.com/meshd/meshd/server/internal/incident"
+	"github.com/meshd/meshd/server/internal/lifecycle"
 )
 
 // maxEvents limits the events queued for a webhook. The oldest events of the namespace with the most are dropped first.
@@ -21,15 +22,13 @@ const maxEvents = 200
 // MaxScanInterval is the time between scans, unless a short hold time needs more frequent ones.
 const MaxScanInterval = 10 * time.Second
 
-// Memory is what a Notifier shares with the other servers, so that they can take over without resending alerts or restarting hold times.
+// Memory is what a Notifier shares with the other servers, so that they can take over without resending alerts.
 type Memory interface {
 	// Told returns the alerts that are open at a receiver, possibly with duplicates. Remember replaces them.
 	Told(receiver string) []client.Alert
 	Remember(ctx context.Context, receiver string, open []client.Alert) error
 	// HandedOver returns further open alerts, which were sent while the store couldn't be written. The caller must Remember them.
 	HandedOver(receiver string) []client.Alert
-	// Span returns when the servers have seen an alert, ignoring interruptions up to the hold time.
-	Span(alertID string) incident.Span
 	// TeamOf returns the same name for all nodes of a team.
 	TeamOf(node string) string
 }
@@ -40,11 +39,10 @@ type noMemory struct{}
 func (noMemory) Told(string) []client.Alert                             { return nil }
 func (noMemory) Remember(context.Context, string, []client.Alert) error { return nil }
 func (noMemory) HandedOver(string) []client.Alert                       { return nil }
-func (noMemory) Span(string) incident.Span                              { return incident.Span{} }
 func (noMemory) TeamOf(string) string                                   { return "" }
 
-// A Feed returns the active alerts, ranked. Its result is ignored if ctx is done.
-type Feed func(ctx context.Context) []client.Alert
+// A Feed returns a recent scan. Its result is ignored if ctx is done.
+type Feed func(ctx context.Context) lifecycle.Scan
 
 // A Notifier notifies receivers when an alert fires and when it resolves, with at-least-once delivery. It is safe for
 // concurrent use.
@@ -98,7 +96,7 @@ func trimEvents(events []client.TimelineEvent) []client.TimelineEvent {
 	return events
 }
 
-// Failures is a Source that reports unreachable receivers.
+// Failures reports unreachable receivers.
 func (n *Notifier) Failures(context.Context, time.Time) (all []client.Alert) {
 	for _, o := range n.outboxes {
 		o.mu.Lock()
@@ -137,49 +135,35 @@ func (n *Notifier) HasReceivers() bool { return len(n.outboxes) > 0 }
 
 // Run sends a feed's alerts until ctx is done. memory may be nil. Run returns immediately if there are no receivers, and may be called
 // again after it returns.
-func (n *Notifier) Run(ctx context.Context, feed Feed, memory Memory) error {
+func (n *Notifier) Run(ctx context.Context, feed Feed, memory Memory) {
 	if memory == nil {
 		memory = noMemory{}
 	}
 
-	n.serveAll(ctx, feed, memory, false)
-
-	return nil
-}
-
-// RunWithoutLeader is like Run, but resolves nothing. Without a leader, hosts disconnect, so a missing alert may still be a problem.
-func (n *Notifier) RunWithoutLeader(ctx context.Context, feed Feed, memory Memory) {
-	n.serveAll(ctx, feed, memory, true)
-}
-
-func (n *Notifier) serveAll(ctx context.Context, feed Feed, memory Memory, keepOpen bool) {
 	var group sync.WaitGroup
 	for _, o := range n.outboxes {
-		steady := newDamper(n.holdTime, time.Now(), memory)
-		steady.keepOpen = keepOpen
-
-		group.Go(func() { n.serve(ctx, o, feed, steady) })
+		group.Go(func() { n.serve(ctx, o, feed, memory) })
 	}
 	group.Wait()
 }
 
-func (n *Notifier) serve(ctx context.Context, o *outbox, feed Feed, steady *damper) {
-	tick := time.NewTicker(min(max(n.holdTime/3, freshFor), MaxScanInterval))
+func (n *Notifier) serve(ctx context.Context, o *outbox, feed Feed, memory Memory) {
+	tick := time.NewTicker(min(max(n.holdTime/3, time.Second), MaxScanInterval))
 	defer tick.Stop()
 
-	told := adopt(nil, steady.memory.Told(o.key()), steady)
+	told := memory.Told(o.key())
 
 	var repeated time.Time
 	for {
-		active := feed(ctx)
+		scan := feed(ctx)
 		if ctx.Err() != nil {
 			return
 		}
 
-		handedOver := steady.memory.HandedOver(o.key())
-		told = adopt(told, handedOver, steady)
+		handedOver := memory.HandedOver(o.key())
+		told = distinct(slices.Concat(told, handedOver))
 
-		open := steady.step(o.selected(active), time.Now())
+		open := o.openAlerts(told, scan, memory.TeamOf)
 		notice := o.changes(told, open)
 		changed := len(notice.Firing)+len(notice.Resolved) > 0
 		if o.alertmanager && (changed || time.Since(repeated) >= repeatAfter) {
@@ -192,7 +176,7 @@ func (n *Notifier) serve(ctx context.Context, o *outbox, feed Feed, steady *damp
 		}
 
 		if delivered && changed || len(handedOver) > 0 {
-			if err := steady.memory.Remember(ctx, o.key(), storable(told)); err != nil && delivered && changed {
+			if err := memory.Remember(ctx, o.key(), storable(told)); err != nil && delivered && changed {
 				n.log.WarnContext(ctx, "cannot record the delivered alerts; the next leader may send them again", slog.Any("error", err))
 			}
 		}
@@ -206,24 +190,14 @@ func (n *Notifier) serve(ctx context.Context, o *outbox, feed Feed, steady *damp
 	}
 }
 
-// adopt adds the alerts that another server has sent to told and to the damper. Of two versions of an alert, a failure wins.
-func adopt(told, sent []client.Alert, steady *damper) []client.Alert {
-	if len(sent) == 0 {
-		return told
-	}
-
-	byID := make(map[string]client.Alert, len(told))
-	for _, a := range told {
-		byID[a.ID] = a
-	}
-
-	var added []client.Alert
+// distinct keeps one version of each alert that several servers have sent. A failure wins.
+func distinct(sent []client.Alert) []client.Alert {
+	byID := make(map[string]client.Alert, len(sent))
 	for _, a := range sent {
-		if known, ok := byID[a.ID]; !ok || known.Severity != client.FactFail && a.Severity == client.FactFail {
-			byID[a.ID], added = a, append(added, a)
+		if byID[a.ID].Severity != client.FactFail {
+			byID[a.ID] = a
 		}
 	}
-	steady.inherit(added, time.Now())
 
 	return slices.SortedFunc(maps.Values(byID), diagnosis.Compare)
 }
@@ -234,11 +208,10 @@ const maxSymptoms = 100
 // selected returns the alerts that the receiver wants. A webhook gets one alert per incident, with the symptoms inside. An Alertmanager
 // gets every alert, because it routes them to teams by their labels.
 //
-// Silenced alerts are included, so that the ones that were already sent don't look resolved. They are never part of an incident, so the
+// Silenced alerts are included, so that the ones that were already sent show their silence. They are never part of an incident, so the
 // other symptoms of a silenced cause are sent on their own.
 func (o *outbox) selected(all []client.Alert) (out []client.Alert) {
 	var audible []client.Alert
-	silencedFailures := map[string]*client.Silence{} // by their cause
 
 	for _, a := range all {
 		switch {
@@ -247,9 +220,6 @@ func (o *outbox) selected(all []client.Alert) (out []client.Alert) {
 			audible = append(audible, a)
 		default:
 			out = append(out, a)
-			if a.Severity == client.FactFail {
-				silencedFailures[a.CausedBy] = a.Silenced
-			}
 		}
 	}
 
@@ -261,14 +231,10 @@ func (o *outbox) selected(all []client.Alert) (out []client.Alert) {
 			cause.Symptoms = new(group.Symptoms[:n])
 		}
 
-		if !o.wants(cause.Code, cause.Severity) { // it may have been sent because of a symptom that is now silenced
-			cause.Silenced = silencedFailures[cause.ID]
-		}
-
 		out = append(out, cause)
 	}
 
-	return slices.DeleteFunc(out, func(a client.Alert) bool { return a.Silenced == nil && !o.wants(a.Code, a.Severity) })
+	return slices.DeleteFunc(out, func(a client.Alert) bool { return !o.wants(a.Code, a.Severity) })
 }
 
 func symptomsOf(a client.Alert) []client.Alert {

@@ -1,6 +1,7 @@
-package alert
+package notify
 
 import (
+	"log/slog"
 	"slices"
 	"strings"
 	"testing"
@@ -8,34 +9,45 @@ import (
 
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/incident"
+	"github.com/meshd/meshd/server/internal/lifecycle"
 )
 
-// fakeMemory has the same span for every alert, and names a node's team by its first letter.
-type fakeMemory struct {
-	noMemory
-	span incident.Span
-}
-
-func (m fakeMemory) Span(string) incident.Span { return m.span }
-func (fakeMemory) TeamOf(node string) string   { return node[:1] }
-
-// A fakeReceiver follows what a Notifier would send.
+// A fakeReceiver follows what a Notifier would send if every scan had a new leader.
 type fakeReceiver struct {
 	outbox *outbox
-	damper *damper
+	hold   time.Duration
+	log    *incident.Log
 	told   []client.Alert
 	now    time.Time
+
+	blind, starting bool
 }
 
-func newFakeReceiver(to target, holdTime time.Duration, now time.Time, memory Memory) *fakeReceiver {
-	return &fakeReceiver{outbox: &outbox{target: to}, damper: newDamper(holdTime, now, memory), now: now}
+func newFakeReceiver(to target, hold time.Duration) *fakeReceiver {
+	return &fakeReceiver{outbox: &outbox{target: to}, hold: hold, log: incident.NewLog("", nil, slog.New(slog.DiscardHandler)), now: time.Now()}
 }
 
-// scan returns "+ID" for each alert that fires and "-ID" for each that resolves, and then lets 10 seconds pass.
+// notice returns what is sent after a scan, 10 seconds after the last one. A node's team is its first letter.
+func (r *fakeReceiver) notice(active ...client.Alert) client.Notice {
+	seen := map[string]lifecycle.Observation{}
+	for _, a := range active {
+		seen[a.ID] = lifecycle.Observation{Evidence: lifecycle.Bad, Alert: a, Starting: r.starting}
+	}
+
+	states := r.log.States(r.now)
+	r.now = r.now.Add(10 * time.Second)
+	scan := states.Step(seen, r.blind, r.hold, r.now)
+	r.log.Record(scan, true, &incident.Marks{})
+
+	told := r.told
+	r.told = r.outbox.openAlerts(told, scan, func(node string) string { return node[:1] })
+
+	return r.outbox.changes(told, r.told)
+}
+
+// scan returns "+ID" for each alert that fires and "-ID" for each that resolves.
 func (r *fakeReceiver) scan(active ...client.Alert) string {
-	open := r.damper.step(r.outbox.selected(active), r.now)
-	notice := r.outbox.changes(r.told, open)
-	r.told, r.now = open, r.now.Add(10*time.Second)
+	notice := r.notice(active...)
 
 	var changes []string
 	for _, a := range notice.Firing {
@@ -49,38 +61,39 @@ func (r *fakeReceiver) scan(active ...client.Alert) string {
 	return strings.Join(changes, " ")
 }
 
-func TestTakeover(t *testing.T) {
-	now := time.Now()
-	ago := func(seconds int) time.Time { return now.Add(-time.Duration(seconds) * time.Second) }
-	alert := client.Alert{ID: "a", Code: "a", Severity: client.FactFail}
+// Each character is a scan that finds a warning (w), a failure (f), a symptom (c), a starting service (s) or nothing, or that is blind (?).
+func TestNotificationsFollowTheLifecycle(t *testing.T) {
+	warning := client.Alert{ID: "a", Severity: client.FactWarn}
+	scans := map[rune][]client.Alert{
+		'w': {warning},
+		's': {warning},
+		'f': {{ID: "a", Severity: client.FactFail}},
+		'c': {{ID: "cause", Severity: client.FactWarn}, {ID: "a", Severity: client.FactWarn, CausedBy: "cause"}},
+	}
 
-	for name, test := range map[string]struct {
-		holdTime       time.Duration
-		span           incident.Span
-		sent, keepOpen bool
-		// Each character is a scan: whether the alert is active, and what is sent.
-		active, want string
-	}{
-		"the hold time continues":                {holdTime: 30 * time.Second, span: incident.Span{First: ago(20)}, active: "xxx", want: ".+."},
-		"an earlier occurrence doesn't count":    {holdTime: 30 * time.Second, span: incident.Span{First: ago(90), Last: ago(40)}, active: "xxxx", want: "...+"},
-		"an open alert isn't sent again":         {holdTime: 30 * time.Second, span: incident.Span{First: ago(90)}, sent: true, active: "..xxxxx", want: "......."},
-		"an incomplete first scan resolves none": {span: incident.Span{First: ago(90)}, sent: true, active: "..x.", want: "...-"},
-		"the time to resolve continues":          {holdTime: 30 * time.Second, span: incident.Span{First: ago(90), Last: ago(25)}, sent: true, active: "...", want: ".-."},
-		"a deputy resolves nothing":              {sent: true, keepOpen: true, active: "......", want: "......"},
+	for _, test := range []struct{ severity, seen, want string }{
+		{"", "ww........", ".........."},
+		{"", "wwwwww......", "...+.....-.."},
+		{"", "w.w.w.w.w.w....", "....+.........-"},
+		{"", "wwwwffwfw....", "...++.......-"},
+		{"", "ww....wwww", ".........+"},
+		{"", "wwww??????w", "...+......."},
+		{"", "w?????", "......"},
+		{"", "sssssswwww", ".........+"},
+		{"", "ccccw....", "...+...-."},
+		{client.FactFail, "wwwwfwwww", "........."},
+		{client.FactFail, "wwffffwwww", ".....+...-"},
 	} {
-		r := newFakeReceiver(target{}, test.holdTime, now, fakeMemory{span: test.span})
-		r.damper.keepOpen = test.keepOpen
-		if test.sent {
-			r.told = adopt(nil, []client.Alert{alert, alert}, r.damper)
+		r := newFakeReceiver(target{Receiver: Receiver{Severity: test.severity}}, 30*time.Second)
+
+		var got []byte
+		for _, c := range test.seen {
+			r.blind, r.starting = c == '?', c == 's'
+			got = append(got, (r.scan(scans[c]...) + ".")[0])
 		}
 
-		got := ""
-		for _, c := range test.active {
-			got += (r.scan(map[rune][]client.Alert{'x': {alert}}[c]...) + ".")[:1]
-		}
-
-		if got != test.want {
-			t.Errorf("%s: got %s, want %s", name, got, test.want)
+		if string(got) != test.want {
+			t.Errorf("%+v: got %s", test, got)
 		}
 	}
 }
@@ -124,7 +137,7 @@ func TestSilences(t *testing.T) {
 			{nil, "-db"},
 		}},
 	} {
-		r := newFakeReceiver(test.to, 0, time.Now(), noMemory{})
+		r := newFakeReceiver(test.to, 0)
 		for i, step := range test.steps {
 			if got := r.scan(step.active...); got != step.want {
 				t.Errorf("%s: scan %d sent %q, want %q", name, i, got, step.want)

@@ -1,0 +1,60 @@
+package alert_test
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+func register(service string) func(*simulation) {
+	return func(s *simulation) {
+		s.events = append(s.events, client.TimelineEvent{Time: time.Now(), Kind: client.TimelineRegistration, Service: "default/" + service, Node: "vm-" + service})
+	}
+}
+
+func joinWithoutProxy(s *simulation) {
+	detached := catalog.Problem{Code: catalog.ProblemProxyDown, Kind: "detached", Severity: catalog.SeverityDown, Text: "no proxy"}
+	put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{Joined: time.Now(), Problems: []catalog.Problem{detached}})
+	s.faults["db"] = fault{reason: "no-healthy-instance"}
+}
+
+func TestFirstDeployment(t *testing.T) {
+	notListening := both(register("db"), crash("db"))
+	listen := both(set("db", fault{}), func(s *simulation) { s.setHealth("db", catalog.HealthPassing, "") })
+	exit := func(s *simulation) {
+		s.events = append(s.events, client.TimelineEvent{
+			Time: time.Now(), Kind: client.TimelineHealth, Service: "default/db", Node: "vm-db", Health: catalog.HealthCritical,
+		})
+	}
+
+	for name, test := range map[string]struct {
+		// Traffic starts at from. early and late are the incidents before and after the end of startupTime.
+		from        int
+		events      script
+		early, late string
+	}{
+		"the application starts late":  {events: script{0: notListening, 32: listen}},
+		"the application never starts": {events: script{0: notListening}, late: "service_down/db"},
+		"the proxy never starts":       {events: script{0: joinWithoutProxy}, late: "proxy_down/vm-db/detached"},
+		"the upstream never exists":    {events: script{0: both(register("orders"), (*simulation).deregister)}, late: "service_empty/db"},
+		"the caller is never allowed":  {events: script{0: both(register("orders"), set("db", denied))}, late: "denied/orders/db"},
+		"a new instance crashes":       {0, script{0: register("db"), 5: both(crash("db"), exit)}, "service_down/db", "service_down/db"},
+		"a redeploy breaks a service":  {-60, script{0: notListening}, "service_down/db", "service_down/db"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				servers := newSimulation(t).cluster()
+
+				early := servers.recorded(test.events, test.from, 50)
+				late := servers.recorded(test.events, 51, 70)
+				if early != test.early || late != test.late {
+					t.Errorf("got the incidents %q and then %q, want %q and %q", early, late, test.early, test.late)
+				}
+			})
+		})
+	}
+}
