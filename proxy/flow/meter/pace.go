@@ -11,9 +11,11 @@ import (
 )
 
 const (
-	// An endpoint gains a point for each request that succeeds within fastRequest, loses one for a slower request, and loses all of
-	// them for one that takes slowRequest. It is fast from fastScore points on.
-	fastRequest = 2 * time.Second
+	// An endpoint gains a point for each request that succeeds within fastRequest, loses slowPenalty for a slower request, and loses all
+	// of them for one that takes slowRequest. It is fast from fastScore points on. With a smaller penalty, a busy long poll would often
+	// get there by chance.
+	fastRequest = time.Second
+	slowPenalty = 4
 	slowRequest = 20 * time.Second
 	fastScore   = 5
 	maxScore    = 32
@@ -201,7 +203,7 @@ func (e *paceEntry) observe(c *Completion) {
 			e.score.Add(1)
 		}
 	case c.Took < slowRequest:
-		e.score.Store(max(score-1, 0))
+		e.score.Store(max(score-slowPenalty, 0))
 	default:
 		e.observeSlow(seconds(c.Ended-c.Took), ended)
 	}

@@ -44,11 +44,16 @@ func TestPaces(t *testing.T) {
 	c.get("/recovered", 1, time.Minute)
 	c.get("/recovered", 5, time.Millisecond)
 	c.get("/report", 9, 5*time.Second)
+	for range 20 {
+		c.get("/messages", 1, 3*time.Second)
+		c.get("/messages", 3, time.Millisecond)
+	}
 	c.get("/rare", 1, time.Millisecond)
 	c.get("/kv/1?a=1&b=2", 5, time.Millisecond)
 
 	for target, fast := range map[string]bool{
 		"/kv/2?b=3&a=4": true, "/recovered": true, "/kv/1?a=1&b=2&after=7": false, "/jobs": false, "/report": false, "/rare": false,
+		"/messages": false,
 	} {
 		if got := c.pace(target, "a"); got.Fast != fast {
 			t.Errorf("%s: got %+v", target, got)
