@@ -40,10 +40,10 @@ func (f *Flow) Assess() (Assessment, string) {
 		return Bad, outOfAll(unsuccessful, "failed or rejected")
 	case f.Waiting.Overdue > 0, f.Waiting.Count > 0 && succeeded == 0:
 		return NoEvidence, fmt.Sprintf("%s waiting for a response, for up to %s", quantity(f.Waiting.Count, "request"), f.Waiting.Oldest())
-	case f.Requests > 0 && succeeded > f.Sessions:
+	case f.Requests > 0 && succeeded > f.Sessions && 2*f.ClientErrors <= f.Requests:
 		return Good, outOfAll(succeeded, "succeeded")
 	case f.Requests > 0:
-		return NoEvidence, "no request succeeded, and " + outOfAll(f.ClientErrors, "got a 4xx status")
+		return NoEvidence, outOfAll(f.ClientErrors, "got a 4xx status")
 	case f.Responses > 0 && 10*(f.Responses+f.Open) < 9*succeeded:
 		return NoEvidence, "at least " + outOfAll(succeeded-f.Responses-f.Open, "closed without a response")
 	case f.Received > 0:

@@ -25,6 +25,7 @@ func TestAssess(t *testing.T) {
 		"denied":             {counts: counts{Requests: 2, Denied: 2}, want: flow.Bad},
 		"abandoned":          {counts: counts{Requests: 2, Abandoned: 2}, want: flow.Bad},
 		"only 4xx":           {counts: counts{Requests: 2, ClientErrors: 2}, want: flow.NoEvidence},
+		"mostly 4xx":         {counts: counts{Requests: 9, ClientErrors: 5}, want: flow.NoEvidence},
 		"long polls":         {counts: counts{Requests: 2}, waiting: flow.Waiting{Count: 9}, want: flow.Good},
 		"two stuck":          {counts: counts{Requests: 2}, waiting: flow.Waiting{Count: 2, Overdue: 2, Stuck: 2}, want: flow.NoEvidence},
 		"three stuck":        {counts: counts{Requests: 2}, waiting: flow.Waiting{Count: 3, Overdue: 3, Stuck: 3}, want: flow.Bad},

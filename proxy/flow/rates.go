@@ -46,6 +46,8 @@ type Row struct {
 	Sent     float64 `json:"bytes_sent_per_second"`
 	Received float64 `json:"bytes_received_per_second"`
 	ResponseQuantiles
+	// ClientErrors is the rate of the applications' 4xx responses, which count toward Success.
+	ClientErrors float64 `json:"client_errors_per_second,omitempty"`
 	// FailedSessions is the rate of TCP sessions that couldn't be established.
 	FailedSessions float64 `json:"tcp_failed_per_second,omitempty"`
 	// Waiting describes the requests that have no response yet. Success doesn't cover them.
@@ -94,6 +96,7 @@ type rates struct {
 	endedDenied, endedLimited float64 // by either side
 	sessions, sent, received  float64
 	failedSessions            float64
+	clientErrors              float64
 	open                      int64
 	waiting                   Waiting
 	durations, responseTimes  histogram
@@ -149,6 +152,7 @@ func newRates(now, before *Edge, seconds float64) rates {
 	is, was := now.Outcomes, cmp.Or(before.Outcomes, &EdgeOutcomes{})
 	r.durations.bins, r.responseTimes.bins = buckets(is.Latency, was.Latency), buckets(is.ResponseTimes, was.ResponseTimes)
 	r.endedDenied, r.endedLimited = rate(is.Denied, was.Denied), rate(is.Limited, was.Limited)
+	r.clientErrors = max(0, rate(now.Requests[4], before.Requests[4])-r.endedDenied-r.endedLimited)
 	r.failedSessions = rate(is.FailedSessions, was.FailedSessions)
 	r.failed = rate(is.Errors, was.Errors) + r.endedDenied + r.endedLimited
 	return r
@@ -167,6 +171,7 @@ func (r *rates) add(o rates) {
 	r.sent += o.sent
 	r.received += o.received
 	r.failedSessions += o.failedSessions
+	r.clientErrors += o.clientErrors
 	r.open += o.open
 	r.waiting.Add(o.waiting)
 	r.durations.add(o.durations)
@@ -198,6 +203,7 @@ func (s *sides) once() rates {
 	}
 	if s.callersComplete() {
 		sum.requests, sum.failed, sum.durations = s.caller.requests, s.caller.failed, s.caller.durations
+		sum.clientErrors = s.caller.clientErrors
 		sum.denied, sum.limited = max(sum.denied, s.caller.endedDenied), s.caller.endedLimited
 	}
 	if sum.responseTimes.buckets == nil { // an older proxy doesn't measure them
@@ -299,6 +305,7 @@ func (r *rates) row(key pair, bounds, responseBounds []float64) Row {
 	row := Row{
 		Source: key.source, Destination: key.destination, Requests: r.requests, Denied: r.denied, Sessions: r.sessions,
 		Open: r.open, Sent: r.sent, Received: r.received, Limited: r.limited, FailedSessions: r.failedSessions, Waiting: r.waiting,
+		ClientErrors: r.clientErrors,
 	}
 	if r.requests > 0 {
 		row.Success = new(max(0, 1-r.failed/r.requests))

@@ -57,7 +57,7 @@ func (a *API) report(c *call, w flow.Window) (flow.Report, error) {
 			return flow.Report{}, err
 		}
 	}
-	report, err := a.cfg.Flows.ReportTo(c.Context(), a.flowReader(c, w), w)
+	report, err := a.cfg.Flows.CurrentReport(c.Context(), a.flowReader(c, w), w)
 	return report, memoryError(err)
 }
 

@@ -160,6 +160,13 @@ func (a *activity) addCalls(seen Observations) {
 
 	total := flow.Total(rows)
 	verdict, evidence := total.Assess()
+
+	// The total covers all paths, and the question may be about the one that is broken.
+	if broken, found := brokenEndpoint(rows); found && verdict == flow.Good {
+		verdict = flow.Bad
+		evidence += fmt.Sprintf(", but %d of the %d to one endpoint failed", broken.Errors, broken.Calls())
+	}
+
 	text := fmt.Sprintf("%s in the last minute: %s", a.scope, evidence)
 	failureMark := client.FactWarn
 
@@ -184,6 +191,24 @@ func (a *activity) addCalls(seen Observations) {
 	if silent := seen.Calls.Silent; len(silent) > 0 {
 		a.addUnknown("some calls may be missing", firstFew(silent))
 	}
+}
+
+// brokenEndpoint returns the counts of an endpoint whose calls mostly fail.
+func brokenEndpoint(rows []flow.Flow) (flow.Counts, bool) {
+	endpoints := map[flow.Call]flow.Counts{}
+	for i := range rows {
+		counts := endpoints[rows[i].Call]
+		counts.Add(rows[i].Counts)
+		endpoints[rows[i].Call] = counts
+	}
+
+	for i := range rows {
+		if counts := endpoints[rows[i].Call]; 2*counts.Errors > counts.Calls() {
+			return counts, true
+		}
+	}
+
+	return flow.Counts{}, false
 }
 
 func (a *activity) addWaiting(waiting flow.Waiting) {
@@ -270,9 +295,12 @@ func countedFailure(rows []flow.Flow) string {
 		denied += row.Denied
 		limited += row.Limited
 
-		if row.Class == 5 {
+		switch {
+		case row.Class == 5:
 			serverErrors += row.Errors
-		} else {
+		case row.Class == 0 && row.Requests > 0:
+			abandoned += row.Errors
+		default:
 			broken += row.Errors
 		}
 	}
@@ -285,7 +313,7 @@ func countedFailure(rows []flow.Flow) string {
 	case broken:
 		return "connections that failed or closed early"
 	case abandoned:
-		return "the caller gave up before a response arrived"
+		return "no complete response arrived before the caller gave up or the connection closed"
 	case denied:
 		return "denied by policy"
 	default:
@@ -350,8 +378,11 @@ func (s Scope) concerns(alert client.Alert) bool {
 		return false
 	}
 
+	// A blocked port affects only some of a host's paths, and the services on those have their own symptoms.
+	wholeHost := alert.Service == "" && alert.Code != "port_blocked"
+
 	hostFails := func(service catalog.Name) bool {
-		return alert.Service == "" && alert.Severity == client.FactFail && alert.Node != "" && q.State.Runs(alert.Node, service)
+		return wholeHost && alert.Severity == client.FactFail && alert.Node != "" && q.State.Runs(alert.Node, service)
 	}
 
 	for _, destination := range s.Destinations {

@@ -31,6 +31,10 @@ func TestActivity(t *testing.T) {
 	stalled := calls("http", flow.Flow{Waiting: flow.Waiting{Count: 3, Overdue: 3, Stuck: 3, OldestMS: 70_000}})
 	partial := flow.Report{Flows: succeeding.Flows, Coverage: flow.Coverage{Silent: []string{"vm-b: no response"}}}
 
+	oneBroken := calls("http", flow.Flow{Class: 2, Counts: flow.Counts{Requests: 1000}})
+	oneBroken.Flows[0].Path = "/products"
+	oneBroken.Flows = append(oneBroken.Flows, failing.Flows...)
+
 	reset := flow.Record{Source: web, Destination: api, Status: 502, Reason: "upstream-reset"}
 	timeout := flow.Record{Source: web, Destination: api, Status: 504, Reason: "timeout"}
 	silenced := client.Alert{Service: "default/api", Severity: client.FactFail, Summary: "api is slow", Silenced: &client.Silence{}}
@@ -45,6 +49,7 @@ func TestActivity(t *testing.T) {
 		"another port":   {explain.Observations{Calls: calls("admin", succeeding.Flows[0])}, unknown, "port http"},
 		"proxy errors":   {explain.Observations{Calls: failing, Failures: []flow.Record{timeout, reset, reset}}, bad, "main failure: 502 upstream-reset"},
 		"own errors":     {explain.Observations{Calls: failing, Failures: []flow.Record{timeout}}, bad, "main failure: 5xx responses"},
+		"one endpoint":   {explain.Observations{Calls: oneBroken}, bad, "4 of the 4 to one endpoint failed"},
 		"stalled":        {explain.Observations{Calls: stalled}, bad, "3, the oldest for 1m10s"},
 		"silent host":    {explain.Observations{Calls: partial}, unknown, "vm-b"},
 		"late alerts":    {explain.Observations{Calls: succeeding, AlertsErr: context.DeadlineExceeded}, unknown, "alerts are unknown"},

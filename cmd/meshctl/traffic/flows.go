@@ -316,7 +316,7 @@ func pastRows(report flow.Report) []boardRow {
 			Requests: f.Rate * share(f.Requests), Sessions: f.Rate * share(f.Sessions), Denied: f.Rate * share(f.Denied), Limited: f.Rate * share(f.Limited),
 			Open: int64(f.Open), //nolint:gosec // a number of connections
 			Sent: float64(f.Sent) / seconds, Received: float64(f.Received) / seconds, ResponseQuantiles: f.ResponseQuantiles,
-			Waiting: f.Waiting,
+			Waiting: f.Waiting, ClientErrors: f.Rate * share(f.ClientErrors),
 		}
 		if f.Requests == 0 {
 			row.FailedSessions = f.Rate * share(f.Errors)

@@ -57,8 +57,8 @@ rises if a database is slow, but not if its callers are.
 On tcp ports, the mesh sees only connections. TCP FAILED/S appears while some can't
 be established. WAITING and OLDEST appear while HTTP or gRPC requests have been
 waiting for their response headers for a second or more. SUCCESS shows ? if there
-is no evidence that calls work, and "stalled" if a fast endpoint has stopped
-responding for a minute.
+is no evidence that calls work, "4xx" if that is the status of most responses, and
+"stalled" if a fast endpoint has stopped responding for a minute.
 
 With --since, top prints one table of averages for a period in the last 24 hours.
 

@@ -38,6 +38,8 @@ func successCell(r *flow.Row, human bool) string {
 		return ""
 	case human && r.Requests == 0 && *r.Success == 1: // an established connection may still have failed
 		return "?"
+	case human && 2*r.ClientErrors > r.Requests && *r.Success > 0.99:
+		return "4xx"
 	case human && *r.Success < 1:
 		return fmt.Sprintf("%.1f%%", min(*r.Success*100, 99.9))
 	default:
