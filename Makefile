@@ -95,7 +95,7 @@ FAULT_PKGS := ./tests/fault $(addprefix ./tests/fault/,cluster disk faultfs hist
 # keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
 # e2e and fault each start dozens of processes, so they share a lane. The shorter suites,
 # longest first, go to whichever lane is free, including the linters' once they are done.
-SHORT := $(addprefix test-,race terraform tagged motion nomad databases packages conformance ui day churn reach hybrid differential images traffic consultest)
+SHORT := $(addprefix test-,race terraform tagged motion nomad databases packages conformance ui verdicts day churn reach hybrid differential images traffic consultest)
 LANES = \
 	'0 test-e2e test-fault $(SHORT)' \
 	'0 test test-docs test-ansible $(SHORT)' \
@@ -219,6 +219,10 @@ test-hybrid: setup-nomad #: VMs, containers and Nomad allocations in one mesh (r
 .PHONY: test-fault
 test-fault: setup programs #: servers, networks and disks fail while clients use them (root)
 	$(SUITE) -p 1 -parallel 3 $(filter-out %/history,$(FAULT_PKGS))
+
+.PHONY: test-verdicts
+test-verdicts: setup #: break calls in many ways; no command may report them as working (root)
+	$(SUITE) ./tests/fault/verdicts
 
 .PHONY: test-churn
 test-churn: setup-nomad #: containers and allocations come and go under load (root)
@@ -579,6 +583,7 @@ motion: setup-fleet #: test-motion on three servers for SOAKTIME (root)
 incidents: setup #: break the demo shop; the top alert must name the cause in 30 s; INCIDENT=NAME runs one (root)
 	FULL=1 $(SUITE) -v -parallel 7 -run '^TestIncidents$$/$(INCIDENT)' ./tests/fault/incidents
 soak-alerts: setup #: bursty traffic, routine errors and rolling deploys in the demo shop for SOAKTIME; any alert fails it (root)
+	@tests/testutil/setup/tools.sh celery
 	SOAKTIME='$(SOAKTIME)' $(SUITE) -v -timeout 0 -run '^TestHealthy$$' ./tests/fault/incidents
 
 .PHONY: test-databases databases

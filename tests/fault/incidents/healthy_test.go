@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/internal/shop"
+	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -28,8 +29,9 @@ const (
 	restartTime = 3 * time.Second
 )
 
-// TestHealthy deploys one service after another for SOAKTIME, under bursty traffic with routine errors, 401s and 404s. It fails on any
-// alert, and on any failed request that an application didn't fail on purpose.
+// TestHealthy deploys one service after another for SOAKTIME, under bursty traffic with routine errors, 401s and 404s. WebSockets, long polls,
+// Celery and PostgreSQL replication run alongside. It fails on any alert, on any incident since the mesh was installed, and on any
+// failed request that an application didn't fail on purpose.
 func TestHealthy(t *testing.T) {
 	t.Parallel()
 	length, err := time.ParseDuration(cmp.Or(os.Getenv("SOAKTIME"), "3m"))
@@ -50,6 +52,7 @@ func TestHealthy(t *testing.T) {
 	}
 	m := newMesh(t, routineFaults)
 	rejections := m.runStrayClients()
+	verifiers := []func(){m.runCelery(), m.runReplication(), m.runChat()}
 	w := m.watch()
 	count := 0
 	for start := time.Now(); time.Since(start) < length; count++ {
@@ -68,6 +71,14 @@ func TestHealthy(t *testing.T) {
 	}
 	if rejections[0].Load() == 0 || rejections[1].Load() == 0 {
 		t.Error("the traffic lacked 401s or 404s")
+	}
+
+	for _, verify := range verifiers {
+		verify()
+	}
+
+	for _, recorded := range check.Must(client.NewIncidentClient(m.api).List(t.Context(), client.IncidentQuery{})).Incidents {
+		t.Errorf("an incident was recorded at %s: %s", recorded.Start.Format(time.TimeOnly), recorded.Cause.Summary)
 	}
 }
 
