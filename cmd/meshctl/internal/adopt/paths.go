@@ -109,7 +109,7 @@ func (r *runner) testBatch(ctx context.Context, s *step, paths []testedPath) {
 		request.Paths = append(request.Paths, path.CallPath)
 	}
 
-	response, err := r.api.TestPaths(ctx, request)
+	response, err := client.NewPathClient(r.api).Test(ctx, request)
 
 	reason := "the servers run an older version"
 	if err != nil && client.CodeOf(err) != client.CodeNotFound {
