@@ -371,7 +371,10 @@ func (in *inference) latency(s *service) {
 		mainVerdict.cause += in.onlyCaller(s, during.span(), limit)
 		main.node = s.outlierNode(slowAttempts(limit))
 		main.signal = newSignal(s, s.inbound.sum(during).share(limit), limit)
-		main.slowFrom = min(limit, laggard.usual.slowTail())
+
+		if !congested(s.inbound.sum(during.lately()), confirmSteps*stepLength, limit) {
+			main.slowFrom = min(limit, laggard.usual.slowTail()) // an HTTP endpoint must bear it out; see excuseWaiting
+		}
 	}
 	in.addWithVerdict(main, mainVerdict)
 }
