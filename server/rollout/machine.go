@@ -130,6 +130,7 @@ func (m *Machine) start(s Observation, reason string) {
 // move begins a step, or ends the rollout.
 func (m *Machine) move(s Observation, to traffic.Phase, percent float64, reason string) {
 	m.Percent, m.StepBegun, m.Watched, m.Requests, m.Empty = percent, s.Now.UTC(), 0, 0, 0
+	m.Extended = 0
 	m.number()
 	m.enter(s, to, reason)
 }
@@ -189,6 +190,12 @@ func (m *Machine) hold(s Observation, reason string) {
 		m.enter(s, traffic.Held, reason)
 	}
 	m.Reason = reason
+}
+
+func (m *Machine) clearHold(s Observation) {
+	if m.State == traffic.Held {
+		m.enter(s, traffic.Running, "the hold has cleared")
+	}
 }
 
 // Tick evaluates the traffic that callers observed. It advances by at most one step.
@@ -261,24 +268,24 @@ func (m *Machine) proceed(s Observation, elapsed catalog.Duration, fresh census)
 		latest = s.Windows[0]
 	}
 	if latest.canaryStalled() {
-		m.hold(s, "the new version has stalled: "+describeWaiting(latest.NewWaiting))
+		m.Extended = 0 // a stall that recurs needs time to be confirmed again
+		m.hold(s, m.stalledReason(latest.NewWaiting))
 		return
 	}
 
 	m.Watched = min(m.Watched+elapsed, m.Spec.Every)
 	switch unclear := m.verdict(traffic.Unclear); {
 	case m.Watched < m.Spec.Every:
-		if m.State == traffic.Held {
-			m.enter(s, traffic.Running, "the hold has cleared")
-		}
-	case latest.canaryMayStall():
-		m.hold(s, "the new version may have stalled: "+describeWaiting(latest.NewWaiting))
+		m.clearHold(s)
 	case m.Requests < m.least():
 		m.hold(s, fmt.Sprintf("too few requests: the new version has received %d of %d", m.Requests, m.least()))
 	case unclear != "":
 		m.hold(s, unclear)
 	case fresh.ejected > 0:
 		m.hold(s, fmt.Sprintf("callers have ejected %d of the %d new instances", fresh.ejected, fresh.healthy))
+	case latest.canaryMayStall() && m.Extended.Std() < maxExtension:
+		m.Extended += elapsed
+		m.clearHold(s)
 	default:
 		m.advance(s, m.passedReason())
 	}

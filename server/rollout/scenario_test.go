@@ -39,9 +39,15 @@ type pending struct {
 	count    int
 	since    time.Time
 	longPoll bool
+	// overlapping requests replace each other, so they are always overdue and never stuck.
+	overlapping bool
 }
 
 func (p pending) at(now time.Time) (sum flow.Waiting) {
+	if p.overlapping {
+		p.since = now.Add(-flow.OverdueAfter)
+	}
+
 	for range p.count {
 		sum.Add(flow.WaitingRequest(now.Sub(p.since), now.Sub(p.since), !p.longPoll))
 	}
@@ -96,6 +102,8 @@ func (w *world) do(line string) (out []string) {
 		w.conducts[command] = conduct{percent(args[0]), check.Must(time.ParseDuration(args[1])), percent(args[2])}
 	case "hang", "poll":
 		w.pending[args[0]] = pending{count: check.Must(strconv.Atoi(args[1])), since: w.observed.Now, longPoll: command == "poll"}
+	case "overlap":
+		w.pending[args[0]] = pending{count: check.Must(strconv.Atoi(args[1])), overlapping: true}
 	case "ports":
 		w.specs.Service.Ports = nil
 		for i, protocol := range args {

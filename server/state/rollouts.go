@@ -31,6 +31,8 @@ type Progress struct {
 	// Empty is how long the new version has had no instances in this step. Blind is how long hosts have been unreachable.
 	Empty catalog.Duration `json:"empty,omitzero"`
 	Blind catalog.Duration `json:"blind,omitzero"`
+	// Extended is how long this step has been extended for overdue requests.
+	Extended catalog.Duration `json:"extended,omitzero"`
 	// Told is the number of the last transition that was announced.
 	Told uint64 `json:"told,omitzero"`
 }

@@ -34,6 +34,7 @@ var advisoryFields = map[string]string{
 	"rollout-progress.new.connections":      "only displayed",
 	"rollout-progress.old.connections":      "only displayed",
 	"rollout-progress.guards.verdict":       "only displayed",
+	"rollout-progress.extended":             "a released server never extends a step, and dropping it only restarts the one-minute limit",
 	"rollout-progress.guard_limit":          "derived on every read",
 	"rollout-progress.verdict":              "derived on every read",
 }
