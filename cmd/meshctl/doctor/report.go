@@ -124,9 +124,12 @@ func (r *report) allPassed() client.Fact {
 	return client.Fact{Mark: client.FactOK, Text: text + "; this covers " + r.Covered}
 }
 
-// verdict is bad if the report has a problem, and no evidence if a part of it had to be skipped.
+// verdict is bad if the report has a problem, and no evidence if a part of it had to be skipped or alerts weren't read.
 func (r *report) verdict() string {
 	verdict := client.VerdictGood
+	if r.Caveat != nil && r.Caveat.Verdict == client.VerdictNoEvidence {
+		verdict = client.VerdictNoEvidence
+	}
 
 	for _, fact := range r.Facts {
 		switch {
