@@ -7,6 +7,7 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
+	"time"
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
@@ -17,10 +18,14 @@ import (
 // maxPaths limits how many paths one step tests, because their number grows with callers times instances.
 const maxPaths = 8 * client.MaxTestedPaths
 
+// activeWindow is how long a caller counts as active after its last call.
+const activeWindow = 5 * time.Minute
+
 // testedPath is a path of a step with its result.
 type testedPath struct {
 	client.TestedPath
-	// Used is set if the caller was seen to call this address. Other paths may be blocked on purpose, so they don't stop a step.
+	// Used is set if the caller was seen to call this address, and the step redirects those calls or the caller is still active.
+	// Other paths may be blocked on purpose, so they don't stop a step.
 	Used bool `json:"used"`
 }
 
@@ -32,7 +37,7 @@ func (r *runner) testPaths(ctx context.Context, s *step) error {
 		return nil
 	}
 
-	s.listPaths(r.mesh)
+	s.listPaths(r.mesh, r.activeCallers(ctx, s))
 
 	for batch := range slices.Chunk(s.Paths, client.MaxTestedPaths) {
 		r.testBatch(ctx, s, batch)
@@ -54,13 +59,37 @@ func (r *runner) testPaths(ctx context.Context, s *step) error {
 
 	s.Outcome = outcomeRefused
 
-	return cli.Fail(cli.ExitDenied, "%s stays at %s: its callers could not reach it through the mesh\n  → unblock those paths, then retry: %s",
-		s.Service.Short(), s.From, r.sameCommand(nil))
+	return cli.Fail(cli.ExitDenied, "%s stays at %s: its callers could not reach it through the mesh\n  → unblock those paths, then retry: %s\n%s",
+		s.Service.Short(), s.From, r.sameCommand(nil), "  → the test runs as root: use --force if a firewall admits only the proxy's user")
 }
 
+// activeCallers returns a function that reports whether a call's source has recently called the step's service. Discovery describes only
+// direct connections, so calls through the mesh come from the traffic history.
+func (r *runner) activeCallers(ctx context.Context, s *step) func(plannedCall) bool {
+	report, err := r.api.Flows(ctx, flow.Window{Destination: s.Service.String(), Since: time.Now().Add(-activeWindow)})
+	meshed := trafficByCaller(report, nil)
+
+	return func(call plannedCall) bool {
+		if err != nil {
+			return true // missing data doesn't show that the caller has stopped
+		}
+
+		traffic := meshed[call.Source.Service]
+
+		return call.Open > 0 || call.Idle.Std() < activeWindow || traffic.flow.Open > 0 || !traffic.idle()
+	}
+}
+
+// redirects reports whether the step changes the route of a call that will go through the mesh.
+func (s *step) redirects(call plannedCall) bool {
+	return !throughMesh(call.before) || s.changesDialed()
+}
+
+func throughMesh(path impact.Path) bool { return path == impact.Meshed || path == impact.Filtered }
+
 // listPaths sets the paths from each approved caller's host to each instance. The ones that are in use come first.
-func (s *step) listPaths(m *mesh) {
-	calls := filter(s.calls, func(call plannedCall) bool { return call.after == impact.Meshed || call.after == impact.Filtered })
+func (s *step) listPaths(m *mesh, active func(plannedCall) bool) {
+	calls := filter(s.calls, func(call plannedCall) bool { return throughMesh(call.after) })
 	listed := map[client.CallPath]bool{}
 
 	add := func(call plannedCall, to client.DiscoveredWorkload, address netip.AddrPort, used bool) {
@@ -76,9 +105,11 @@ func (s *step) listPaths(m *mesh) {
 		}
 	}
 
-	for _, call := range calls {
+	inUse := filter(calls, func(call plannedCall) bool { return s.redirects(call) || active(call) })
+
+	for i, call := range slices.Concat(inUse, calls) {
 		workload, _ := impact.DestinationOf(call.DirectCall, m.Workloads)
-		add(call, workload, call.To, true)
+		add(call, workload, call.To, i < len(inUse))
 	}
 
 	for _, workload := range m.workloadsOf(s.Service) {
@@ -179,7 +210,7 @@ func (p *printer) blockedPath(f pathFinding, routes string) {
 	if f.blocks {
 		p.bad("Blocked at the %s on %s: %s: %s", hop, f.node, routes, f.reason)
 	} else {
-		p.warn("Blocked at the %s on %s, but not in use so far: %s: %s", hop, f.node, routes, f.reason)
+		p.warn("Blocked at the %s on %s, but not in use: %s: %s", hop, f.node, routes, f.reason)
 	}
 
 	p.line("   %s", remedy)

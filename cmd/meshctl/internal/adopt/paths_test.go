@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"net/netip"
 	"testing"
+	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
@@ -46,7 +47,7 @@ func TestABlockedPathStopsOnlyStepsForward(t *testing.T) {
 		r.edit(func() { r.pathResults = map[string]client.TestedPath{"b": blockedAt(hop)} })
 
 		for _, flag := range []string{"--dry-run", "--yes"} {
-			r.run(3, "adopt --all --to closed "+flag, text, "web on a → 192.0.2.2:3306: timed out", "db stays at seen", "~enforced")
+			r.run(3, "adopt --all --to closed "+flag, text, "web on a → 192.0.2.2:3306: timed out", "db stays at seen", "use --force", "~enforced")
 		}
 	}
 
@@ -105,4 +106,38 @@ func TestAWatchIsGoodOnlyIfItSawAResponse(t *testing.T) {
 
 		r.run(0, "adopt db --back")
 	}
+}
+
+func TestABlockedPathOfARoutedCallerStopsAStepOnlyWhileItCalls(t *testing.T) {
+	t.Parallel()
+	r := newRig(t)
+
+	r.edit(func() {
+		r.discovery.Calls[0].Idle = catalog.Duration(24 * time.Hour)
+		r.pathResults = map[string]client.TestedPath{"b": blockedAt(client.HopMeshPort)}
+	})
+	r.run(3, "adopt db --to routed --yes", "✗ Blocked")
+	r.run(0, "adopt db --to routed --yes --force")
+	r.run(0, "adopt db --to enforced --dry-run", "! Blocked")
+
+	r.edit(func() { r.before = traffic("web", flow.Counts{Sessions: 1}) })
+	r.run(3, "adopt db --to enforced --dry-run", "✗ Blocked")
+
+	r.edit(func() { r.before, r.discovery.Calls[0].Open = nil, 1 })
+	r.run(3, "adopt db --to enforced --dry-run", "✗ Blocked")
+}
+
+func TestABusyPoolIsNoEvidenceForANewConnection(t *testing.T) {
+	t.Parallel()
+	r := newRig(t)
+	r.run(0, "adopt db --to routed --yes")
+
+	r.edit(func() {
+		r.before = traffic("web", flow.Counts{Sessions: 5})
+		r.before[0].TCPCounts = flow.TCPCounts{Open: 5, Sent: 50, Received: 50}
+		r.after = traffic("web", flow.Counts{Sessions: 1})
+		r.after[0].TCPCounts = flow.TCPCounts{Open: 6, Sent: 900, Received: 900}
+	})
+
+	r.run(0, "adopt db --to enforced --yes", "? Watched web", "it opened 1 connection, but")
 }

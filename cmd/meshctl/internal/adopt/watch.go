@@ -44,6 +44,8 @@ type callerTraffic struct {
 	refused uint64
 	// stuck is set if Calls and Failed count the connection attempts of calls that never got through.
 	stuck bool
+	// earlierOpen is the number of mesh connections that were open before the step. The byte counts include them.
+	earlierOpen uint64
 }
 
 // oneSided reports whether all of the caller's connections ended without data in both directions. That is how an application
@@ -142,7 +144,7 @@ func (r *runner) startWatch(ctx context.Context, s *step) (*watcher, error) {
 
 		// Hosts count connection attempts, which prove nothing unless the application was up.
 		connected := call.Open > 0 || call.before.Works() && r.mesh.healthy(s.Service, call.Destination.Node)
-		if (known || connected) && (call.after == impact.Meshed || call.after == impact.Filtered) {
+		if (known || connected) && throughMesh(call.after) {
 			evidence.port = call.Port
 			evidence.pooled = evidence.pooled || call.before == impact.Direct && call.Open > 0 && call.Idle.Std() >= pooledAge
 			w.worked[caller] = evidence
@@ -163,6 +165,7 @@ func subtract(f *flow.Flow, earlier flow.Flow) {
 	f.Limited -= min(f.Limited, earlier.Limited)
 	f.Sent -= min(f.Sent, earlier.Sent)
 	f.Received -= min(f.Received, earlier.Received)
+	f.Responses -= min(f.Responses, earlier.Responses)
 }
 
 // trafficByCaller returns each caller's traffic in a report, less its earlier traffic.
@@ -178,7 +181,7 @@ func trafficByCaller(report flow.Report, earlier map[catalog.Name]callerTraffic)
 		subtract(&f, earlier[caller].flow)
 
 		calls := f.Calls() - min(f.Calls(), f.Denied+f.Limited)
-		callers[caller] = callerTraffic{Caller: caller, Calls: calls, Failed: f.Errors, Denied: f.Denied, flow: f}
+		callers[caller] = callerTraffic{Caller: caller, Calls: calls, Failed: f.Errors, Denied: f.Denied, flow: f, earlierOpen: earlier[caller].flow.Open}
 	}
 
 	return callers
@@ -395,6 +398,8 @@ func (w *watcher) proxyFailure(ctx context.Context, caller catalog.Name) string 
 
 // assess returns the verdict on a caller's traffic, and what it rests on.
 func (t callerTraffic) assess() (flow.Assessment, string) {
+	verdict, evidence := t.flow.Assess()
+
 	switch {
 	case t.Failed > 0:
 		return flow.Bad, fmt.Sprintf("%d of %s failed", t.Failed, count(t.Calls, "call"))
@@ -404,8 +409,10 @@ func (t callerTraffic) assess() (flow.Assessment, string) {
 		return flow.NoEvidence, count(t.Calls, "connection") + " ended without data in both directions; check the application's log"
 	case t.Calls == 0 && t.flow.Received > 0:
 		return flow.NoEvidence, "it used only connections from before this step"
+	case verdict == flow.Good && t.flow.Requests == 0 && t.earlierOpen > 0:
+		return flow.NoEvidence, "it opened " + count(t.Calls, "connection") + ", but the responses may all be on connections from before this step"
 	default:
-		return t.flow.Assess()
+		return verdict, evidence
 	}
 }
 
