@@ -326,3 +326,31 @@ func TestDanglingReferencesAreBounded(t *testing.T) {
 		t.Errorf("got %d references and %d omitted, want 200 and 100", len(found.References), found.Omitted)
 	}
 }
+
+func TestDanglingRelatedNamesAreNotTypos(t *testing.T) {
+	t.Parallel()
+	m := newTenants(t)
+	m.apply("admin", `service {"name":"orders"}`, `service {"name":"billing-db"}`,
+		`namespace {"name":"shop"}`, `service {"namespace":"shop","name":"orders-ui"}`)
+
+	want := map[string]string{
+		"orders-db":  "orders, pending true",
+		"billing-ui": "billing-db, pending true",
+		"billing-bd": "billing-db, pending false",
+		"ordars":     "orders, pending false",
+		"orderss":    "orders, pending false",
+		"orders-ui":  "shop/orders-ui, pending false",
+	}
+	for name := range want {
+		m.apply("admin", fmt.Sprintf(`label {"name":%q,"services":[%[1]q]}`, name))
+	}
+
+	got := map[string]string{}
+	for _, reference := range m.dangling("admin").References {
+		got[reference.Name] = fmt.Sprint(reference.Nearest, ", pending ", reference.Pending)
+	}
+
+	if diff := cmp.Diff(want, got); diff != "" {
+		t.Error(diff)
+	}
+}

@@ -23,9 +23,9 @@ type Finding struct {
 	// Field is the path of the field. It is empty if Problem already says which field it is about.
 	Field   string
 	Problem string
-	// Nearest is the existing name that was probably meant, or "".
+	// Nearest is a similar existing name, or "".
 	Nearest string
-	// Pending means that nothing suggests a mistake, because configuration often precedes what it names.
+	// Pending means that the name is not a probable typo, even if Nearest is set. Configuration often precedes what it names.
 	Pending bool
 }
 
@@ -193,10 +193,13 @@ func (c *Checker) suggest(missing target) string {
 	known := c.indexOf(missing.kind)
 	meant := missing
 
-	if near := c.nearest(missing.name.Name, known.byNamespace[missing.name.Namespace]); near != "" {
-		meant.name.Name = near
-	} else if namespace, ok := known.namespaceOf[missing.name.Name]; ok && missing.name.Namespace == catalog.DefaultNamespace {
+	near := c.nearest(missing.name.Name, known.byNamespace[missing.name.Namespace])
+	namespace, elsewhere := known.namespaceOf[missing.name.Name]
+
+	if elsewhere && missing.name.Namespace == catalog.DefaultNamespace && !probableTypo(missing.name.Name, near) {
 		meant.name.Namespace = namespace // the author left it out
+	} else if near != "" {
+		meant.name.Name = near
 	}
 
 	if meant != missing {
@@ -207,7 +210,7 @@ func (c *Checker) suggest(missing target) string {
 	return suggestion
 }
 
-// nearest returns the candidate that name is probably a misspelling of, or "". The next member of a series isn't one.
+// nearest returns the candidate that is most similar to name, or "". The next member of a series gets no suggestion.
 func (c *Checker) nearest(name string, candidates []string) string {
 	if c.comparisons+len(candidates) > maxComparisons {
 		return ""
@@ -230,4 +233,27 @@ func seriesOf(name string) string {
 	}
 
 	return strings.TrimRight(name, "0123456789")
+}
+
+// probableTypo reports whether name is nearest without its namespace, or differs from it by one insertion, deletion, substitution or
+// transposition. Names that differ by more, such as billing-ui and billing-db, are often related services.
+func probableTypo(name, nearest string) bool {
+	if nearest == "" {
+		return false
+	}
+	if strings.HasSuffix(nearest, "/"+name) {
+		return true
+	}
+
+	// Only the edit remains after removing the common prefix and suffix.
+	for name != "" && nearest != "" && name[0] == nearest[0] {
+		name, nearest = name[1:], nearest[1:]
+	}
+	for name != "" && nearest != "" && name[len(name)-1] == nearest[len(nearest)-1] {
+		name, nearest = name[:len(name)-1], nearest[:len(nearest)-1]
+	}
+
+	transposed := len(name) == 2 && len(nearest) == 2 && name[0] == nearest[1] && name[1] == nearest[0]
+
+	return transposed || max(len(name), len(nearest)) == 1
 }

@@ -93,7 +93,7 @@ func (r *review) grants(patterns []string) {
 		namespace := named(client.KindNamespace, service.name.Namespace)
 
 		if r.missing(namespace) {
-			r.addPending("", r.suggest(namespace), "the node is allowed to run %s, but namespace %s does not exist", pattern, namespace)
+			r.addPending("", namespace.String(), r.suggest(namespace), "the node is allowed to run %s, but namespace %s does not exist", pattern, namespace)
 		} else if r.missing(service) && !slices.Contains(patterns, r.suggest(service)) { // listing both shows that they differ on purpose
 			r.onlyTypos(func(r *review) { r.service(element("services", i), service.name) })
 		}

@@ -23,9 +23,9 @@ func (r *review) add(field, nearest, format string, args ...any) {
 	r.found = append(r.found, Finding{Field: field, Problem: fmt.Sprintf(format, args...), Nearest: nearest})
 }
 
-// addPending reports something that may be created later, unless a similar name suggests a typo.
-func (r *review) addPending(field, nearest, format string, args ...any) {
-	r.found = append(r.found, Finding{Field: field, Problem: fmt.Sprintf(format, args...), Nearest: nearest, Pending: nearest == ""})
+// addPending reports something that may be created later, unless its name is a probable typo of nearest.
+func (r *review) addPending(field, name, nearest, format string, args ...any) {
+	r.found = append(r.found, Finding{Field: field, Problem: fmt.Sprintf(format, args...), Nearest: nearest, Pending: !probableTypo(name, nearest)})
 }
 
 // onlyTypos runs check and drops its pending findings. It is for fields that must precede their targets, such as permissions, and for
@@ -53,7 +53,7 @@ func (r *review) resource(field string, t target) bool {
 	if !r.missing(t) {
 		return false
 	}
-	r.addPending(field, r.suggest(t), "%s %s does not exist yet", t.kind, t)
+	r.addPending(field, t.String(), r.suggest(t), "%s %s does not exist yet", t.kind, t)
 
 	return true
 }
@@ -75,7 +75,7 @@ func (r *review) serviceAs(field, noun string, name catalog.Name) {
 	}
 
 	if t := (target{client.KindService, name}); r.missing(t) {
-		r.addPending(field, r.suggest(t), "%s %s is not registered yet", noun, t)
+		r.addPending(field, t.String(), r.suggest(t), "%s %s is not registered yet", noun, t)
 	}
 }
 
@@ -110,7 +110,7 @@ func (r *review) imported(field, peer string, service catalog.Name, port string)
 			exported = append(exported, key.Service.Name)
 		}
 	}
-	r.addPending(field, r.nearest(service.Name, exported), "peer %s does not export %s", peer, service.Short())
+	r.addPending(field, service.Name, r.nearest(service.Name, exported), "peer %s does not export %s", peer, service.Short())
 }
 
 // knows reports whether a service exists and the reader may see its ports, subsets and rules.
@@ -182,7 +182,7 @@ func (r *review) instance(field string, key catalog.InstanceKey) {
 	}
 
 	if len(ids) > 0 {
-		r.addPending(field, r.nearest(key.ID, ids), "node %s has no instance %q of %s; it has %s", key.Node, key.ID, key.Service.Short(), list(ids))
+		r.addPending(field, key.ID, r.nearest(key.ID, ids), "node %s has no instance %q of %s; it has %s", key.Node, key.ID, key.Service.Short(), list(ids))
 	}
 }
 
