@@ -23,6 +23,8 @@ type CAStatus struct {
 	Revocations []Revocation `json:"revocations,omitempty"`
 	// Notes are notices for operators, such as limitations of the CA.
 	Notes []string `json:"notes,omitempty"`
+	// Unverified is set only in the dry run of a rotation to an external CA. It says what the dry run has no evidence for.
+	Unverified string `json:"unverified,omitempty"`
 }
 
 // CARoot is a root certificate that the mesh trusts.

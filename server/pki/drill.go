@@ -38,10 +38,14 @@ func (p PKI) Drill(ctx context.Context, req client.CADrillRequest) (client.CADri
 		f.add(client.FactFail, "%s is too old for a rotation: upgrade it", old)
 	}
 	next := t.Signer
+	rotate := client.CARotateRequest{Provider: req.Provider, Certificate: req.Certificate}
 	if t.Signer.Provider == provider.Offline && req == (client.CADrillRequest{}) {
 		f.add(client.FactWarn, "without --certificate, the drill uses the current intermediate instead of a new one")
-	} else if next, err = p.prepare(ctx, s, t, client.CARotateRequest{Provider: req.Provider, Certificate: req.Certificate}); err != nil {
+	} else if next, err = p.prepare(ctx, s, t, rotate); err != nil {
 		return client.CADrill{}, err
+	} else if unverified := p.unverified(ctx, rotate); unverified != "" {
+		f.Facts = append(f.Facts, client.Fact{Mark: client.FactWarn, Text: unverified, Verdict: client.VerdictNoEvidence})
+		return client.CADrill(f), nil
 	}
 	p.describeNext(&f, s, t, next)
 	if state.IsDryRun(ctx) {

@@ -51,7 +51,7 @@ func (p PKI) Rotate(ctx context.Context, by string, req client.CARotateRequest) 
 	if err != nil {
 		return client.CAStatus{}, err
 	}
-	return p.change(ctx, func(tx *state.Tx, stored rotation.Trust, now time.Time) (rotation.Trust, error) {
+	status, err := p.change(ctx, func(tx *state.Tx, stored rotation.Trust, now time.Time) (rotation.Trust, error) {
 		if stored.Signer.Key != t.Signer.Key {
 			return stored, rotation.ErrRunning
 		}
@@ -64,6 +64,28 @@ func (p PKI) Rotate(ctx context.Context, by string, req client.CARotateRequest) 
 		}
 		return stored.Start(next, by, o, now)
 	})
+
+	if unverified := p.unverified(ctx, req); err == nil && unverified != "" {
+		status, err = p.Status(s) // the new status would describe the stand-in
+		status.Unverified = unverified
+	}
+
+	return status, err
+}
+
+// unverified says what a dry run can't check because the next CA is external, or returns "". Testing such a CA would make it issue certificates.
+func (p PKI) unverified(ctx context.Context, req client.CARotateRequest) string {
+	name := cmp.Or(req.Provider, p.Factory.Config.Provider)
+	if !state.IsDryRun(ctx) || req.Certificate != "" || name != provider.Vault && name != provider.StepCA {
+		return ""
+	}
+
+	text := "the external CA (" + name + ") was not contacted: the real command needs it to be reachable, accept the servers' credentials and issue valid certificates"
+	if req.Emergency {
+		text += "; an emergency rotation also fails unless its root has a different key than the current root"
+	}
+
+	return text
 }
 
 // continues reports whether a request refers to the rotation in progress rather than a new one.
@@ -165,8 +187,8 @@ func (p PKI) create(ctx context.Context, s *state.Snapshot, t rotation.Trust, re
 	case req.Provider == "" && configured == provider.Builtin && t.Signer.Provider != configured:
 		// Don't move away from the organization's CA just because a line was never added to server.hcl.
 		return made, refusal(client.CodeInvalid, "choose one with --provider", "the current provider is %s, but server.hcl on %s specifies %s", t.Signer.Provider, p.Server, configured)
-	case state.IsDryRun(ctx) && cmp.Or(req.Provider, configured) != provider.Files:
-		// Testing a remote CA would make it issue certificates, so a built-in one stands in.
+	case p.unverified(ctx, req) != "":
+		// A built-in CA stands in, so that the checks that don't depend on the CA still run. Callers must not report on it.
 		config := p.Factory.Config
 		config.Provider = cmp.Or(req.Provider, configured)
 
