@@ -82,6 +82,10 @@ func runScripts(t *testing.T, scripts testscript.Params) {
 }
 
 func startServer(env *testscript.Env) error {
+	return startServerWith(env, func(*server.Config) {})
+}
+
+func startServerWith(env *testscript.Env, configure func(*server.Config)) error {
 	// The socket's path must be short.
 	dir, err := os.MkdirTemp("", "msh")
 	if err != nil {
@@ -100,11 +104,13 @@ func startServer(env *testscript.Env) error {
 	if err != nil {
 		return err
 	}
-	s, err := server.New(server.Config{
+	config := server.Config{
 		TrustDomain: "mesh.example.com", Name: "s1", DataDir: filepath.Join(dir, "data"), AdminSocket: socket,
 		BootstrapTokenFile: tokenFile, Listener: listener, Version: "test",
 		LogSegmentBytes: 2 << 20, // a server reads a whole segment when it starts
-	}, slog.New(slog.NewTextHandler(log, nil)))
+	}
+	configure(&config)
+	s, err := server.New(config, slog.New(slog.NewTextHandler(log, nil)))
 	if err != nil {
 		return err
 	}

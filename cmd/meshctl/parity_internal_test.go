@@ -16,14 +16,12 @@ func TestEveryDryRunIsCompared(t *testing.T) {
 
 	// These can't succeed in a script, so only their refusals are compared.
 	needs := map[string]string{
-		"alerts test":          "an alert receiver",
 		"rollout promote":      "a healthy instance",
 		"ca revoke leaf":       "a host that has joined",
 		"capture hook":         "root and systemd",
 		"capture restore":      "root",
 		"operator raft remove": "a second server",
 		"operator restart":     "systemd",
-		"peers join":           "a second mesh",
 	}
 
 	succeeds, refuses := map[string]bool{}, map[string]bool{}

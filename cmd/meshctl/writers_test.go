@@ -25,7 +25,7 @@ func TestWriters(t *testing.T) {
 	t.Parallel()
 	meshctl(t)
 	testscript.Run(t, testscript.Params{
-		Dir: "testdata/writers", RequireExplicitExec: true, RequireUniqueNames: true, Setup: startServer,
+		Dir: "testdata/writers", RequireExplicitExec: true, RequireUniqueNames: true, Setup: setUpWriters,
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
 			"exits": exits, "dry": dryCommand, "both": both, "capture": captureMatch, "latest": latestRevision, "overlay": overlay,
 		},

@@ -60,7 +60,11 @@ to "meshctl ca rotate --certificate". Until then, the command prints the same re
 		RunE: a.Query(func(ctx context.Context, api *client.Client, _ []string) error {
 			request, err := api.CARequest(ctx)
 			if a.DryRun {
-				return finishDryRun(ctx, a, api, err, cli.Change{Kind: "csr", Change: "created", Detail: "the servers would create a key for the intermediate CA, or reuse the pending key"})
+				would := cli.Change{Kind: "csr", Change: "created", Detail: "the servers would create a key for the intermediate CA, or reuse the pending key"}
+				if cli.Unchecked(err) {
+					return legacyChange(ctx, a, api, would)
+				}
+				return a.FinishDryRun(err, would)
 			}
 			if err == nil {
 				_, err = io.WriteString(a.Out, request.CSR)

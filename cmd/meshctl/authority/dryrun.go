@@ -7,11 +7,6 @@ import (
 	"github.com/meshd/meshd/server/client"
 )
 
-// finishDryRun is App.FinishDryRun for changes to the CA, which require full permissions.
-func finishDryRun(ctx context.Context, a *cli.App, api *client.Client, err error, changes ...cli.Change) error {
-	return a.FinishDryRun(ctx, api, err, cli.WriteTo("*", ""), changes...)
-}
-
 // rotationChange describes the dry run of a rotation.
 func rotationChange(ctx context.Context, api *client.Client) cli.Change {
 	if now, err := api.CAStatus(ctx); err == nil && now.Rotation != nil && now.Rotation.Phase != done {
@@ -29,9 +24,31 @@ func revocationChanges(req client.RevokeRequest, revoked client.Revoked) (change
 	for _, c := range revoked.Certificates {
 		changes = append(changes, cli.Change{Kind: "leaf", Name: c.Serial, Change: "revoked", Detail: c.ID + " on node " + c.Node})
 	}
-	if len(changes) == 0 { // an older server lists nothing
+	if len(changes) == 0 {
 		changes = append(changes, cli.Change{Kind: "leaf", Name: req.Serial, Change: "revoked"})
 	}
 
 	return changes
+}
+
+// abortChange describes the dry run of aborting a rotation.
+func abortChange(ctx context.Context, api *client.Client) cli.Change {
+	change := cli.Change{Kind: "rotation", Change: "aborted"}
+	if now, err := api.CAStatus(ctx); err == nil && now.Rotation != nil {
+		change.Detail = "its current phase is " + phase(now.Rotation)
+	}
+
+	return change
+}
+
+// finishDrillDryRun prints the dry run of a drill that found no obstacle, or returns its error.
+func finishDrillDryRun(a *cli.App, drill client.CADrill, err error) error {
+	change := cli.Change{Kind: "rotation", Change: "rehearsed"}
+	for _, fact := range drill.Facts {
+		if fact.Verdict == client.VerdictNoEvidence {
+			return cli.ShowUnverifiedDryRun(a, fact.Text, change)
+		}
+	}
+
+	return a.FinishDryRun(err, change)
 }

@@ -53,9 +53,12 @@ func revokeCommand(a *cli.App) *cobra.Command {
 		c.RunE = a.Query(func(ctx context.Context, api *client.Client, args []string) error {
 			*name = strings.TrimPrefix(args[0], c.Name()+"/")
 			revoked, err := api.Revoke(ctx, req)
+			if cli.Unchecked(err) {
+				return legacyRevoke(ctx, a, api, req)
+			}
 			a.Warn(revoked.Warnings)
 			if a.DryRun {
-				return finishDryRun(ctx, a, api, err, revocationChanges(req, revoked)...)
+				return a.FinishDryRun(err, revocationChanges(req, revoked)...)
 			}
 			if err != nil {
 				return err

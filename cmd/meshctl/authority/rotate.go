@@ -77,8 +77,14 @@ back with "meshctl ca abort". A dry run does not contact the new provider.`,
 			req.Hold = &hold
 		}
 		st, err := api.RotateCA(ctx, req)
+		if cli.Unchecked(err) {
+			return legacyRotate(ctx, a, api, req)
+		}
+		if st.Unverified != "" {
+			return cli.ShowUnverifiedDryRun(a, st.Unverified, rotationChange(ctx, api))
+		}
 		if a.DryRun {
-			return finishDryRun(ctx, a, api, err, rotationChange(ctx, api))
+			return a.FinishDryRun(err, rotationChange(ctx, api))
 		}
 		if err != nil {
 			return err
@@ -102,8 +108,11 @@ func abortCommand(a *cli.App) *cobra.Command {
 		Example: "  meshctl ca abort --wait",
 		RunE: a.Query(func(ctx context.Context, api *client.Client, _ []string) error {
 			st, err := api.AbortRotation(ctx)
+			if cli.Unchecked(err) {
+				return legacyAbort(ctx, a, api)
+			}
 			if a.DryRun {
-				return finishDryRun(ctx, a, api, err, cli.Change{Kind: "rotation", Change: "aborted"})
+				return a.FinishDryRun(err, abortChange(ctx, api))
 			}
 			if err != nil {
 				return err
@@ -131,8 +140,11 @@ real rotation would get stuck.`,
 			}
 			defer a.Progress("Rehearsing the rotation")()
 			drill, err := api.DrillCA(ctx, client.CADrillRequest{Provider: to.provider, Certificate: certificate})
+			if cli.Unchecked(err) {
+				return legacyDrill(ctx, a, api, to.provider)
+			}
 			if a.DryRun && (err != nil || drill.Passed) {
-				return finishDryRun(ctx, a, api, err, cli.Change{Kind: "rotation", Change: "rehearsed"})
+				return finishDrillDryRun(a, drill, err)
 			}
 			if err != nil {
 				return err

@@ -53,7 +53,7 @@ func Reads(c *cobra.Command) *cobra.Command { return declare(c, EffectRead) }
 //
 //	result, err := api.Drain(ctx, ref, req)
 //	if a.DryRun {
-//		return a.FinishDryRun(ctx, api, err, cli.WriteTo("node", name), cli.Change{Kind: "node", Name: name, Change: "drained"})
+//		return a.FinishDryRun(err, cli.Change{Kind: "node", Name: name, Change: "drained"})
 //	}
 //
 // A write to an agent fails during a dry run, before it is sent. Local files aren't covered.
@@ -114,33 +114,27 @@ func WriteTo(kind acl.Resource, name string) client.CanRequest {
 	return client.CanRequest{Verb: catalog.VerbWrite, Kind: string(kind), Name: name}
 }
 
-// WriteIn returns the permission to change a resource in a namespace.
-func WriteIn(kind acl.Resource, name catalog.Name) client.CanRequest {
-	return client.CanRequest{Verb: catalog.VerbWrite, Kind: string(kind), Namespace: name.Namespace, Name: name.Name}
-}
-
-// Unchecked reports whether the error from a write means that the server is too old to perform its dry run.
+// Unchecked reports whether the error from a write means that the server is too old to perform its dry run. Commands that existed
+// in 0.4.0 then fall back to their dryrun_legacy.go.
 func Unchecked(err error) bool { return errors.Is(err, intercept.ErrNoDryRun) }
 
-// FinishDryRun returns the error from a write's dry run, or prints the changes. If the server is too old for the dry run, it checks only
-// the permission, unless that is zero, and says so.
-func (a *App) FinishDryRun(ctx context.Context, api *client.Client, err error, permission client.CanRequest, changes ...Change) error {
+// FinishDryRun returns the error from a write's dry run, or prints the changes.
+func (a *App) FinishDryRun(err error, changes ...Change) error {
 	switch {
 	case err == nil:
 		return a.ShowDryRun(changes...)
 	case hasCode(err, client.CodeUnknown):
 		return Fail(ExitUnreachable, "the server did not complete the dry run; nothing was changed")
-	case !Unchecked(err):
+	default:
 		return err
-	case permission.Verb != "":
-		if err := Require(ctx, api, permission); err != nil {
-			return err
-		}
 	}
+}
 
-	a.Note("? the server is too old to check this dry run, so the real command may fail or have other effects")
+// ShowUnverifiedDryRun is ShowDryRun for changes that depend on something that the dry run couldn't check, which reason describes.
+func ShowUnverifiedDryRun(a *App, reason string, changes ...Change) error {
+	a.Note("? %s", reason)
 
-	return a.showDryRun("no-evidence", changes)
+	return a.showDryRun(client.VerdictNoEvidence, changes)
 }
 
 // UnlessDenied drops a permission error from a read that only the dry run needs.

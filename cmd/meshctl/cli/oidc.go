@@ -216,7 +216,7 @@ func LogoutCommand(a *App) *cobra.Command {
 				_, err = api.Logout(cmd.Context())
 			}
 			if Unchecked(err) {
-				return a.FinishDryRun(cmd.Context(), api, err, client.CanRequest{}, Change{Kind: "context", Name: a.ContextName, Change: "logged out"})
+				err = legacyLogout(cmd.Context(), a, api)
 			}
 			if err != nil && !hasCode(err, client.CodeUnauthorized) { // unauthorized means that the session already ended
 				return err

@@ -75,8 +75,11 @@ func changeAcknowledgment(ctx context.Context, a *cli.App, api *client.Client, i
 	}
 
 	changed, err := write(alert.Incident)
+	if cli.Unchecked(err) {
+		return legacyAcknowledgment(ctx, a, api, id, change)
+	}
 	if a.DryRun {
-		return a.FinishDryRun(ctx, api, err, client.CanRequest{}, cli.Change{Kind: "alert", Name: alert.ID, Change: change})
+		return a.FinishDryRun(err, cli.Change{Kind: "alert", Name: alert.ID, Change: change})
 	}
 	if err != nil {
 		return err
@@ -171,6 +174,7 @@ other teams are still notified about their own services.`,
 }
 
 func silence(ctx context.Context, a *cli.App, api *client.Client, req client.SilenceRequest) error {
+	id := req.Alert
 	if req.Alert != "" {
 		alert, err := findAlert(ctx, api, req.Alert)
 
@@ -183,9 +187,11 @@ func silence(ctx context.Context, a *cli.App, api *client.Client, req client.Sil
 	}
 
 	created, err := client.NewIncidentClient(api).Silence(ctx, req)
+	if cli.Unchecked(err) {
+		return legacySilence(ctx, a, api, id, req)
+	}
 	if a.DryRun {
-		permission, would := silenceChange(req)
-		return a.FinishDryRun(ctx, api, err, permission, would)
+		return a.FinishDryRun(err, silenceChange(req))
 	}
 	if err != nil {
 		return err
@@ -196,16 +202,16 @@ func silence(ctx context.Context, a *cli.App, api *client.Client, req client.Sil
 	return a.ShowText(text, silenceTable(a, created), created)
 }
 
-// silenceChange describes the dry run of a valid request. Only the servers know the permission for an alert.
-func silenceChange(req client.SilenceRequest) (client.CanRequest, cli.Change) {
+// silenceChange describes the dry run of a valid request.
+func silenceChange(req client.SilenceRequest) cli.Change {
 	if service, err := catalog.ParseName(req.Service); err == nil {
-		return cli.WriteIn("service", service), cli.Change{Kind: "service", Name: service.String(), Change: "silenced"}
+		return cli.Change{Kind: "service", Name: service.String(), Change: "silenced"}
 	}
 	if req.Node != "" {
-		return cli.WriteTo("node", req.Node), cli.Change{Kind: "node", Name: req.Node, Change: "silenced"}
+		return cli.Change{Kind: "node", Name: req.Node, Change: "silenced"}
 	}
 
-	return client.CanRequest{}, cli.Change{Kind: "alert", Name: req.Alert, Change: "silenced"}
+	return cli.Change{Kind: "alert", Name: req.Alert, Change: "silenced"}
 }
 
 func silencesCommand(a *cli.App) *cobra.Command {
@@ -232,8 +238,11 @@ func unsilenceCommand(a *cli.App) *cobra.Command {
 		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
 
 			deleted, err := client.NewIncidentClient(api).Unsilence(ctx, args[0])
+			if cli.Unchecked(err) {
+				return legacyUnsilence(ctx, a, client.NewIncidentClient(api), args[0])
+			}
 			if a.DryRun {
-				return a.FinishDryRun(ctx, api, err, client.CanRequest{}, cli.Change{Kind: "silence", Name: args[0], Change: "deleted"})
+				return a.FinishDryRun(err, cli.Change{Kind: "silence", Name: args[0], Change: "deleted"})
 			}
 			if err != nil {
 				return err

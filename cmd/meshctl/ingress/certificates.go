@@ -66,9 +66,13 @@ for the backoff after a failure. Each order counts against the issuer's rate lim
 				return err
 			}
 			result, err := api.RenewGatewayCertificate(ctx, gateway, args[1])
+			if cli.Unchecked(err) {
+				return legacyRenewal(ctx, a, api, gateway, args[1])
+			}
 			if a.DryRun {
-				would := cli.Change{Kind: "certificate", Name: gateway.Short() + "/" + args[1], Change: "ordered"}
-				return a.FinishDryRun(ctx, api, err, cli.WriteIn("gateway", gateway), would)
+				all, _ := api.GatewayCertificates(ctx) // only for the detail
+				would := renewalChange(gateway, args[1], all.Certificates)
+				return a.FinishDryRun(err, would)
 			}
 			if err != nil {
 				return err
@@ -83,6 +87,18 @@ for the backoff after a failure. Each order counts against the issuer's rate lim
 	}
 	cli.DurationVar(c, &wait, "wait", "wait up to this long for all hosts to serve the new certificate; exit with code 3 on timeout")
 	return a.Writes(c)
+}
+
+// renewalChange describes the dry run of a renewal.
+func renewalChange(gateway catalog.Name, name string, all []client.GatewayCertificate) cli.Change {
+	change := cli.Change{Kind: "certificate", Name: gateway.Short() + "/" + name, Change: "ordered"}
+	for _, c := range all {
+		if c.Gateway == gateway.String() && c.Name == name {
+			change.Detail = fmt.Sprintf("Issuer %s would receive an order for %s.", c.Issuer, strings.Join(c.Hosts, ", "))
+		}
+	}
+
+	return change
 }
 
 const pollInterval = 250 * time.Millisecond

@@ -46,12 +46,7 @@ To take a host out of the mesh permanently, use "meshctl nodes remove".`,
 			return err
 		}
 		if a.DryRun {
-			result, err := api.Drain(ctx, ref, req)
-			if cli.Unchecked(err) {
-				result.Warnings = drainWarnings(ctx, api, ref)
-			}
-
-			err = finishDryRun(ctx, a, api, ref, result, err, cli.Change{Kind: string(ref.Kind), Change: client.ChangeDrained})
+			err := previewDrain(ctx, a, api, ref, req)
 			if err == nil && showSessions(ctx, a, api, ref, false) && sessions.close {
 				a.Note("these sessions would be closed within %s", w.limit)
 			}
@@ -78,7 +73,10 @@ drained as long as its node is drained.`,
 	return drainOrUndrain(a, c, &w, func(ctx context.Context, api *client.Client, ref client.Ref) error {
 		if a.DryRun {
 			result, err := api.Undrain(ctx, ref)
-			return finishDryRun(ctx, a, api, ref, result, err, cli.Change{Kind: string(ref.Kind), Change: client.ChangeUndrained})
+			if cli.Unchecked(err) {
+				return legacyDrain(ctx, a, api, ref, client.ChangeUndrained)
+			}
+			return finishDryRun(a, result, err, cli.Change{Kind: string(ref.Kind), Change: client.ChangeUndrained})
 		}
 		_, err := changeDrain(ctx, a, api, ref, &w, func() (client.Result, error) { return api.Undrain(ctx, ref) })
 		return err

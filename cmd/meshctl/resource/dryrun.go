@@ -4,13 +4,13 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"strings"
 
+	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
-	"github.com/meshd/meshd/internal/availability"
-	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -31,21 +31,7 @@ func deleteOne(ctx context.Context, a *cli.App, api *client.Client, ref client.R
 }
 
 // finishDryRun prints the dry run of a write to one resource. would describes the change, unless the servers found nothing to change.
-func finishDryRun(ctx context.Context, a *cli.App, api *client.Client, ref client.Ref, result client.Result, err error, would cli.Change) error {
-	permission := cli.WriteTo(acl.Resource(ref.Kind), ref.Parts[0])
-	if len(ref.Parts) > 1 {
-		permission = cli.WriteIn(acl.Resource(ref.Kind), serviceOf(ref))
-	}
-
-	if cli.Unchecked(err) {
-		item, err := api.Get(ctx, ref)
-		if err != nil {
-			return err
-		}
-
-		would.Name = item.Name
-	}
-
+func finishDryRun(a *cli.App, result client.Result, err error, would cli.Change) error {
 	for _, change := range result.Changes {
 		would.Name = change.Name
 		if change.Change == client.ChangeUnchanged {
@@ -55,44 +41,16 @@ func finishDryRun(ctx context.Context, a *cli.App, api *client.Client, ref clien
 
 	a.Warn(result.Warnings)
 
-	return a.FinishDryRun(ctx, api, err, permission, would)
-}
-
-// drainWarnings returns a drain's warnings for a server that has no dry run, as far as the caller can read instances and service policies.
-func drainWarnings(ctx context.Context, api *client.Client, ref client.Ref) (warnings []string) {
-	target := catalog.InstanceKey{Node: ref.Parts[0]}
-	if ref.Kind == client.KindInstance {
-		target = catalog.InstanceKey{Service: serviceOf(ref), Node: ref.Parts[2], ID: ref.Parts[3]}
-	}
-
-	services, _ := servicesAt(ctx, api, ref)
-	for _, service := range services {
-		list, _ := api.List(ctx, client.KindInstance, client.Selection{Namespace: service.Namespace, Prefix: service.Name})
-
-		var instances []availability.Instance
-		for _, item := range list.Items {
-			var spec catalog.Instance
-			var status client.InstanceStatus
-			if serviceOf(item.Ref) == service && cli.Decode(item, &spec, &status) == nil {
-				instances = append(instances, availability.Instance{Instance: spec, State: availability.StateOf(status)})
-			}
-		}
-
-		var policy traffic.ServicePolicy
-		if item, err := api.Get(ctx, refIn(client.KindServicePolicy, service)); err == nil {
-			_ = cli.Decode(item, &policy, nil) // an unreadable policy declares no roles
-		}
-
-		warnings = append(warnings, availability.DrainWarnings(service, policy.Roles, instances, target)...)
-	}
-
-	return warnings
+	return a.FinishDryRun(err, would)
 }
 
 // previewSteer performs the dry run of an action on a rollout.
 func previewSteer(ctx context.Context, a *cli.App, api *client.Client, service catalog.Name, action client.RolloutAction, req client.SteerRequest) error {
 	result, steerErr := api.Steer(ctx, service, action, req)
-	if steerErr != nil && !cli.Unchecked(steerErr) {
+	if cli.Unchecked(steerErr) {
+		return legacySteer(ctx, a, api, service, action, req.Full)
+	}
+	if steerErr != nil {
 		return steerErr
 	}
 
@@ -111,11 +69,13 @@ func previewSteer(ctx context.Context, a *cli.App, api *client.Client, service c
 	}
 
 	var after traffic.Shift
-	if len(result.Changes) > 0 && json.Unmarshal(result.Changes[0].After, &after) == nil && after.Percent != before.Percent {
+	if action == client.RolloutPause {
+		would.Detail = fmt.Sprintf("%s would stay at %v%% of the traffic.", before.To, before.Percent)
+	} else if action != client.RolloutResume && len(result.Changes) > 0 && json.Unmarshal(result.Changes[0].After, &after) == nil {
 		would.Detail = fmt.Sprintf("%s would go from %v%% to %v%% of the traffic.", before.To, before.Percent, after.Percent)
 	}
 
-	return finishDryRun(ctx, a, api, refIn(client.KindService, service), result, steerErr, would)
+	return finishDryRun(a, result, steerErr, would)
 }
 
 // peerTokenChange describes the dry run of a peering token's creation.
@@ -135,12 +95,7 @@ func peerTokenChange(ctx context.Context, api *client.Client, name string) cli.C
 // previewRelease prints the dry run of releasing quarantined nodes.
 func previewRelease(ctx context.Context, a *cli.App, api *client.Client, nodes []string, err error) error {
 	if cli.Unchecked(err) {
-		status, err := api.Status(ctx)
-		if err != nil {
-			return err
-		}
-
-		nodes = status.Held
+		return legacyRelease(ctx, a, api)
 	}
 
 	var changes []cli.Change
@@ -148,5 +103,46 @@ func previewRelease(ctx context.Context, a *cli.App, api *client.Client, nodes [
 		changes = append(changes, cli.Change{Kind: string(client.KindNode), Name: node, Change: "released"})
 	}
 
-	return a.FinishDryRun(ctx, api, err, cli.WriteTo(acl.Operator, ""), changes...)
+	return a.FinishDryRun(err, changes...)
+}
+
+// previewDrain performs the dry run of a drain.
+func previewDrain(ctx context.Context, a *cli.App, api *client.Client, ref client.Ref, req client.DrainRequest) error {
+	result, err := api.Drain(ctx, ref, req)
+	if cli.Unchecked(err) {
+		return legacyDrain(ctx, a, api, ref, client.ChangeDrained)
+	}
+
+	changes := changesOf(result)
+	for i, change := range changes {
+		if change.Change == client.ChangeUnchanged {
+			changes[i].Detail = "The " + change.Kind + " is already draining."
+		}
+	}
+
+	a.Warn(result.Warnings)
+
+	return a.FinishDryRun(err, changes...)
+}
+
+func changesOf(result client.Result) (changes []cli.Change) {
+	for _, change := range result.Changes {
+		changes = append(changes, cli.Change{Kind: string(change.Kind), Name: change.Name, Change: change.Change})
+	}
+
+	return changes
+}
+
+// peerJoinChange describes the dry run of pairing with a peer mesh. pairedWith is the trust domain that the peer already has, if any.
+func peerJoinChange(name, text, pairedWith string) cli.Change {
+	would := cli.Change{Kind: string(client.KindPeer), Name: name, Change: "paired"}
+
+	if pairedWith != "" {
+		would.Change = client.ChangeUnchanged
+		would.Detail = "The peer is already paired with " + pairedWith + ". A token from any other mesh would be rejected."
+	} else if token, err := ca.ParseJoinToken(strings.TrimPrefix(text, "peer.")); err == nil {
+		would.Detail = "The servers would connect to " + strings.Join(token.Servers, ", ") + "."
+	}
+
+	return would
 }

@@ -185,9 +185,12 @@ off. To take a host out permanently, use "meshctl nodes remove".`,
 				return err
 			}
 			result, err := api.Leave(cmd.Context(), args[0])
-			if a.DryRun && err != nil {
-				ref := client.Ref{Kind: client.KindNode, Parts: args}
-				return finishDryRun(cmd.Context(), a, api, ref, result, err, cli.Change{Kind: string(ref.Kind), Change: "left"})
+			if cli.Unchecked(err) {
+				return legacyLeave(cmd.Context(), a, api, args[0])
+			}
+			if a.DryRun {
+				a.Warn(result.Warnings)
+				return a.FinishDryRun(err, changesOf(result)...)
 			}
 			if err != nil {
 				return err
@@ -216,7 +219,9 @@ func leaveLocally(ctx context.Context, a *cli.App, host cli.Agent) error {
 		would = append(would, cli.Change{Kind: string(client.KindInstance), Name: instance.Service + "/" + instance.ID, Change: client.ChangeDeleted})
 	}
 	if before.Capture != nil {
-		would = append(would, cli.Change{Kind: "capture", Name: before.Node, Change: "turned off"})
+		would = append(would, cli.Change{
+			Kind: "capture", Name: before.Node, Change: "turned off", Detail: "Protected ports would be open, and egress rules would no longer apply.",
+		})
 		a.Note("warning: leaving turns capture off: protected ports are open and egress rules no longer apply; if the host rejoins, run meshctl capture on")
 	}
 	if a.DryRun {

@@ -17,7 +17,6 @@ import (
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/internal/terminal"
-	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -39,8 +38,11 @@ run "meshctl peers join" in the other mesh.`,
 		Example: `  meshctl peers token site-b --advertise mesh.a.example.com:7400 > site-b.token`,
 		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
 			token, err := api.PeerToken(ctx, args[0], req)
+			if cli.Unchecked(err) {
+				return legacyPeerToken(ctx, a, api, args[0], req)
+			}
 			if a.DryRun {
-				return a.FinishDryRun(ctx, api, err, cli.WriteTo(acl.Peer, args[0]), peerTokenChange(ctx, api, args[0]))
+				return a.FinishDryRun(err, peerTokenChange(ctx, api, args[0]))
 			}
 			if err != nil {
 				return err
@@ -79,12 +81,15 @@ A dry run checks the token's format, but does not contact the other mesh.`,
 			}
 			defer a.Progress("Connecting to peer %s", args[0])()
 			status, err := api.JoinPeer(ctx, args[0], client.PeerJoinRequest{Token: token})
+			if cli.Unchecked(err) {
+				return legacyPeerJoin(ctx, a, api, args[0], token)
+			}
 			if a.DryRun {
-				would := cli.Change{Kind: string(client.KindPeer), Name: args[0], Change: "paired", Detail: "The other mesh was not contacted."}
-				if status.TrustDomain != "" {
-					would.Change, would.Detail = client.ChangeUnchanged, "The peer is already paired with "+status.TrustDomain+"."
+				would := peerJoinChange(args[0], token, status.TrustDomain)
+				if err == nil && status.TrustDomain == "" {
+					return cli.ShowUnverifiedDryRun(a, "the other mesh was not contacted", would)
 				}
-				return a.FinishDryRun(ctx, api, err, cli.WriteTo(acl.Peer, args[0]), would)
+				return a.FinishDryRun(err, would)
 			}
 			if err != nil {
 				return err

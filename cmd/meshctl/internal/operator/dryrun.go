@@ -15,12 +15,12 @@ import (
 )
 
 // finishDryRun is App.FinishDryRun for changes to the cluster. It drops the changes if the cluster is already in the requested state.
-func finishDryRun(ctx context.Context, a *cli.App, api *client.Client, err error, unchanged bool, changes ...cli.Change) error {
+func finishDryRun(a *cli.App, err error, unchanged bool, changes ...cli.Change) error {
 	if unchanged {
 		changes = nil
 	}
 
-	return a.FinishDryRun(ctx, api, err, cli.WriteTo(acl.Operator, ""), changes...)
+	return a.FinishDryRun(err, changes...)
 }
 
 func dryRunSave(ctx context.Context, a *cli.App, api *client.Client, path string) error {

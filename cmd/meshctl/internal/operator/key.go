@@ -116,8 +116,11 @@ func rotateKey(ctx context.Context, a *cli.App, api *client.Client, req client.R
 	}
 	if a.DryRun {
 		status, err := api.RotateClusterKey(ctx, req)
+		if cli.Unchecked(err) {
+			return legacyRotateKey(ctx, a, api, req, before)
+		}
 		warnOfSkipped(a, status)
-		return finishDryRun(ctx, a, api, err, before.Active == req.Key,
+		return finishDryRun(a, err, before.Active == req.Key,
 			cli.Change{Kind: "key", Name: req.Key, Change: "activated"}, cli.Change{Kind: "key", Name: before.Active, Change: "retired"})
 	}
 	done := a.Progress("Waiting for the servers to activate key %s", req.Key)

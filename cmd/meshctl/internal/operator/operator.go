@@ -104,11 +104,14 @@ possible. A leader that shuts down transfers leadership automatically.`,
 				return err
 			}
 			done, err := api.Transfer(cmd.Context(), strings.Join(args, ""))
+			if cli.Unchecked(err) {
+				return legacyTransfer(cmd.Context(), a, api, strings.Join(args, ""))
+			}
 			if a.DryRun {
 				failure := raftError(cmd.Context(), a, api, err)
 				unchanged := done.Leader != "" || err != nil && failure == nil // it already leads, or the servers don't use Raft
 				would := cli.Change{Kind: "leadership", Change: "transferred", Detail: "to " + cmp.Or(strings.Join(args, ""), "the most up-to-date server")}
-				return finishDryRun(cmd.Context(), a, api, failure, unchanged, would)
+				return finishDryRun(a, failure, unchanged, would)
 			}
 			switch {
 			case err != nil:
@@ -139,10 +142,13 @@ when they recover.`,
 				return err
 			}
 			gone, err := api.RemoveServer(cmd.Context(), args[0])
+			if cli.Unchecked(err) {
+				return legacyRemoveServer(cmd.Context(), a, api, args[0])
+			}
 			if a.DryRun {
 				failure := raftError(cmd.Context(), a, api, err)
 				would := cli.Change{Kind: "member", Name: cmp.Or(gone.Name, args[0]), Change: "removed", Detail: "it could not rejoin with its existing data"}
-				return finishDryRun(cmd.Context(), a, api, failure, err != nil && failure == nil, would)
+				return finishDryRun(a, failure, err != nil && failure == nil, would)
 			}
 			if err != nil {
 				return raftError(cmd.Context(), a, api, err)

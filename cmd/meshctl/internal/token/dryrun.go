@@ -2,7 +2,6 @@ package token
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"strings"
 
@@ -28,17 +27,25 @@ func grantsText(policies, roles []string, ttl catalog.Duration) string {
 }
 
 // deletionChanges describes the dry run of a token's deletion.
-func deletionChanges(accessor string, gone client.DeletedToken) []cli.Change {
-	changes := []cli.Change{{Kind: "token", Name: accessor, Change: client.ChangeDeleted}}
+func deletionChanges(accessor string, gone client.DeletedToken, options client.DeleteTokenOptions) []cli.Change {
+	changes := []cli.Change{{Kind: "token", Name: accessor, Change: client.ChangeDeleted, Detail: deletionDetail(gone.Token, options)}}
 
 	if also := gone.Revoked; also != nil {
-		changes[0].Detail = fmt.Sprintf("%d unused join tokens and %d peering tokens would also be revoked", also.JoinTokens, also.PeeringTokens)
 		for _, descendant := range also.Tokens {
 			changes = append(changes, cli.Change{Kind: "token", Name: descendant, Change: client.ChangeDeleted})
 		}
 	}
 
 	return changes
+}
+
+func deletionDetail(token client.Token, options client.DeleteTokenOptions) string {
+	detail := "its unused join and peering tokens would also be revoked"
+	if options.Cascade && token.User != "" {
+		detail += ", along with the join tokens from this user's other logins"
+	}
+
+	return detail
 }
 
 // joinTokenChange describes the dry run of a join token's creation.
@@ -52,16 +59,4 @@ func joinTokenChange(req client.JoinTokenRequest) cli.Change {
 	}
 
 	return cli.Change{Kind: "join-token", Name: req.Names(), Change: client.ChangeCreated, Detail: detail}
-}
-
-// findJoinToken looks up a join token. Its error doesn't repeat the accessor, which may be the token itself by mistake.
-func findJoinToken(ctx context.Context, api *client.Client, accessor string) (client.JoinTokenInfo, error) {
-	all, err := api.JoinTokens(ctx, "")
-	for _, token := range all.Tokens {
-		if token.Accessor == accessor {
-			return token, nil
-		}
-	}
-
-	return client.JoinTokenInfo{}, cmp.Or(err, cli.Fail(cli.ExitNotFound, "no join token has this accessor"))
 }

@@ -13,7 +13,6 @@ import (
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/internal/terminal"
-	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -48,9 +47,12 @@ or has been unreachable for that long. A host that is still running rejoins by i
 				return err
 			}
 			token, err := api.JoinToken(cmd.Context(), req)
+			if cli.Unchecked(err) {
+				return legacyJoinToken(cmd.Context(), a, api, req)
+			}
 			if a.DryRun {
 				a.Warn(token.Warnings)
-				return a.FinishDryRun(cmd.Context(), api, err, cli.WriteTo(acl.JoinTokens, req.Names()), joinTokenChange(req))
+				return a.FinishDryRun(err, joinTokenChange(req))
 			}
 			if err != nil {
 				return err
@@ -243,13 +245,12 @@ func revokeJoinTokens(ctx context.Context, a *cli.App, api *client.Client, acces
 	var text strings.Builder
 	var revoked []client.JoinTokenInfo
 	var would []cli.Change
-	var failed, unchecked error
+	var failed error
 	for _, accessor := range accessors {
 		accessor = strings.TrimPrefix(accessor, "join-token/")
 		t, err := api.RevokeJoinToken(ctx, accessor)
 		if cli.Unchecked(err) {
-			unchecked = err
-			t, err = findJoinToken(ctx, api, accessor)
+			return legacyRevokeJoinTokens(ctx, a, api, accessors)
 		}
 		switch {
 		case err == nil && a.DryRun:
@@ -267,7 +268,7 @@ func revokeJoinTokens(ctx context.Context, a *cli.App, api *client.Client, acces
 		}
 	}
 	if len(would) > 0 {
-		return cmp.Or(a.FinishDryRun(ctx, api, unchecked, client.CanRequest{}, would...), failed)
+		return cmp.Or(a.ShowDryRun(would...), failed)
 	}
 	if len(revoked) > 0 {
 		if err := a.ShowText(text.String(), joinTokenTable(a, revoked), revoked); err != nil {

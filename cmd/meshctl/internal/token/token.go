@@ -86,7 +86,8 @@ permissions or a later expiry than the token that creates it.`,
 				return cli.Usage("invalid --ttl %s: must be a positive duration such as 24h; omit the flag for a token that does not expire", req.TTL.Std())
 			}
 			would := cli.Change{Kind: "token", Name: req.Description, Change: client.ChangeCreated, Detail: grantsText(req.Policies, req.Roles, req.TTL)}
-			return newToken(cmd.Context(), a, "", secretFile, &req.Secret, would,
+			return newToken(a, secretFile, &req.Secret, would,
+				func(api *client.Client) error { return legacyCreateToken(cmd.Context(), a, api, req) },
 				func(api *client.Client) (client.NewToken, error) { return api.CreateToken(cmd.Context(), req) })
 		},
 	}
@@ -137,9 +138,12 @@ and any fields that you don't specify are unchanged.`,
 				to.Description = was.Description
 			}
 			is, err := api.UpdateToken(cmd.Context(), args[0], to, force)
+			if cli.Unchecked(err) {
+				return legacyUpdateToken(cmd.Context(), a, api, was, to)
+			}
 			if a.DryRun {
 				would := cli.Change{Kind: "token", Name: args[0], Change: client.ChangeUpdated, Detail: grantsText(to.Policies, to.Roles, to.TTL)}
-				return a.FinishDryRun(cmd.Context(), api, err, cli.WriteTo(acl.Tokens, args[0]), would)
+				return a.FinishDryRun(err, would)
 			}
 			if err != nil {
 				return err
@@ -170,7 +174,10 @@ thing on standard output. The old secret stops working immediately, or after the
 			if req.Grace > 0 {
 				would.Detail = "the old secret would remain valid for " + req.Grace.Std().String()
 			}
-			return newToken(cmd.Context(), a, args[0], secretFile, &req.Secret, would,
+			return newToken(a, secretFile, &req.Secret, would,
+				func(api *client.Client) error {
+					return legacyRotateToken(cmd.Context(), a, api, args[0], req.Grace.Std())
+				},
 				func(api *client.Client) (client.NewToken, error) { return api.RotateToken(cmd.Context(), args[0], req) })
 		},
 	}
@@ -180,9 +187,9 @@ thing on standard output. The old secret stops working immediately, or after the
 }
 
 // newToken prints the token that call returns or, in a dry run, the change. It first reads secretFile, if any, into the request's secret.
-// accessor is empty if the token doesn't exist yet.
+// legacy is the dry run for a server that has none.
 func newToken(
-	ctx context.Context, a *cli.App, accessor, secretFile string, secret *string, would cli.Change, call func(*client.Client) (client.NewToken, error),
+	a *cli.App, secretFile string, secret *string, would cli.Change, legacy func(*client.Client) error, call func(*client.Client) (client.NewToken, error),
 ) error {
 	api, err := a.QueryClient()
 	if err != nil {
@@ -192,8 +199,14 @@ func newToken(
 		return err
 	}
 	made, err := call(api)
+	if cli.Unchecked(err) {
+		if err := acl.CheckSecret(*secret); err != nil && *secret != "" {
+			return cli.Usage("--secret-file: %v", err)
+		}
+		return legacy(api)
+	}
 	if a.DryRun {
-		return a.FinishDryRun(ctx, api, err, cli.WriteTo(acl.Tokens, accessor), would)
+		return a.FinishDryRun(err, would)
 	}
 	if err != nil {
 		return err
@@ -271,9 +284,12 @@ requires --force, and leaves a server's admin socket as the only administrative 
 		Example: "  meshctl token delete 1f0c6a41d5b92e83\n  meshctl token delete 1f0c6a41d5b92e83 --cascade --dry-run",
 		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
 			gone, err := api.DeleteTokenWith(ctx, args[0], options)
+			if cli.Unchecked(err) {
+				return legacyDeleteToken(ctx, a, api, args[0], options)
+			}
 			a.Warn(gone.Warnings)
 			if a.DryRun {
-				return a.FinishDryRun(ctx, api, err, cli.WriteTo(acl.Tokens, args[0]), deletionChanges(args[0], gone)...)
+				return a.FinishDryRun(err, deletionChanges(args[0], gone, options)...)
 			}
 			if err != nil {
 				return err
