@@ -26,22 +26,28 @@ type waitingCall struct {
 	mayBlock bool
 }
 
-// forwardedTo returns the direction and the instance of a request's latest attempt. The direction is empty if there was none. A proxy
-// doesn't know the name of its own node.
-func (r *request) forwardedTo() (direction flow.Direction, node, instance string) {
+// A nextHop is where a request's latest attempt went: to a local application, or to another proxy.
+type nextHop struct {
+	// direction is empty if there was no attempt.
+	direction flow.Direction
+	// node is empty for a local application, because a proxy doesn't know the name of its own node.
+	node, instance string
+}
+
+func nextHopOf(r *request) nextHop {
 	switch {
 	case r.in != nil:
-		return flow.Inbound, "", r.in.InstanceID()
+		return nextHop{direction: flow.Inbound, instance: r.in.InstanceID()}
 	case r.try.endpoint != nil:
-		return flow.Outbound, r.try.endpoint.key.Node, r.try.endpoint.key.Instance
+		return nextHop{direction: flow.Outbound, node: r.try.endpoint.key.Node, instance: r.try.endpoint.key.Instance}
 	default:
-		return "", "", ""
+		return nextHop{}
 	}
 }
 
-// meterLink returns the services and the port of a request that was forwarded.
-func (r *request) meterLink() meter.Link {
-	if r.in != nil {
+// link returns the services and the port of the request that took this hop.
+func (h nextHop) link(r *request) meter.Link {
+	if h.direction == flow.Inbound {
 		return meter.Link{Source: r.conn.source, Destination: r.in.Service, Port: r.in.Port}
 	}
 
@@ -53,21 +59,21 @@ func (r *request) meterLink() meter.Link {
 // observePace records how long an application took to complete a request.
 func (f *flowCounter) observePace(rec *l7.Record, r *request, counter *meter.Counter, class uint8) {
 	fromApplication := rec.Status != 0 && !r.try.far && (rec.Reason == l7.None || rec.Reason == l7.ClientGone)
-	direction, node, instance := r.forwardedTo()
-	if !fromApplication || direction == "" || r.injected || rec.Upgrade != "" {
+	hop := nextHopOf(r)
+	if !fromApplication || hop.direction == "" || r.injected || rec.Upgrade != "" {
 		return
 	}
 
 	f.paces.Observe(counter.Endpoint(view(rec.RawQuery)), &meter.Completion{
-		Node: node, Instance: instance, Ended: rec.Start.Sub(f.started) + rec.Duration, Took: rec.Duration, Succeeded: class < 4,
+		Node: hop.node, Instance: hop.instance, Ended: rec.Start.Sub(f.started) + rec.Duration, Took: rec.Duration, Succeeded: class < 4,
 	})
 }
 
 // gaveUpWaiting reports whether a gRPC client canceled a call because the response didn't come. Clients also cancel streams and hedged
 // calls, so it takes an expired deadline, or a long wait for a method that is usually fast.
 func (f *flowCounter) gaveUpWaiting(rec *l7.Record, r *request) bool {
-	direction, node, instance := r.forwardedTo()
-	if rec.Reason != l7.ClientGone || rec.Status != 0 || direction == "" || meter.MayBlock(view(rec.Path), "") {
+	hop := nextHopOf(r)
+	if rec.Reason != l7.ClientGone || rec.Status != 0 || hop.direction == "" || meter.MayBlock(view(rec.Path), "") {
 		return false
 	}
 
@@ -78,9 +84,9 @@ func (f *flowCounter) gaveUpWaiting(rec *l7.Record, r *request) bool {
 		return false
 	}
 
-	_, endpoint := f.meter.Edge(r.meterLink()).Endpoint(view(rec.Method), view(rec.Path), "", true)
+	_, endpoint := f.meter.Edge(hop.link(r)).Endpoint(view(rec.Method), view(rec.Path), "", true)
 
-	return f.paces.Of(endpoint, node, instance, time.Since(f.started)).Fast
+	return f.paces.Of(endpoint, hop.node, hop.instance, time.Since(f.started)).Fast
 }
 
 // waiting returns the fully sent requests that have no response headers yet.
@@ -128,18 +134,18 @@ func (f *flowCounter) waitingLocked(r *request) (group flow.WaitingGroup, ok boo
 		return group, false
 	}
 
-	group.Direction, group.Node, group.Instance = r.forwardedTo()
-	if group.Direction == "" {
+	hop := nextHopOf(r)
+	if hop.direction == "" {
 		return group, false
 	}
 
-	link := r.meterLink()
+	link := hop.link(r)
 	if r.waiting == nil || r.waiting.call.Destination != link.Destination { // a retry can fail over to another service
 		r.waiting = f.describeWaiting(r, link, waited)
 	}
 
-	pace := f.paces.Of(r.waiting.endpoint, group.Node, group.Instance, time.Since(f.started))
-	group.Call = r.waiting.call
+	pace := f.paces.Of(r.waiting.endpoint, hop.node, hop.instance, time.Since(f.started))
+	group = flow.WaitingGroup{Direction: hop.direction, Call: r.waiting.call, Node: hop.node, Instance: hop.instance}
 	group.Waiting = flow.WaitingRequest(waited, pace.Silence, pace.Fast && !r.waiting.mayBlock)
 	if pace.Fast || pace.Polling || r.waiting.mayBlock {
 		group.Known = 1
