@@ -30,6 +30,7 @@ var advisoryFields = map[string]string{
 	"drills.callers.before.connections":     "only displayed",
 	"drills.callers.connections":            "only displayed",
 	"drills.tallies.connections":            "only displayed",
+	"instance-status.checks.code":           "without it, readers derive the code from the check's output, as for older agents",
 	"rollout-progress.baseline.connections": "only displayed",
 	"rollout-progress.new.connections":      "only displayed",
 	"rollout-progress.old.connections":      "only displayed",
