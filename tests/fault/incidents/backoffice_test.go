@@ -74,7 +74,7 @@ func (m *mesh) runReplication() (verify func()) {
 	serve(replica, dir+"/replica")
 
 	script := writer.Machine.Write(writeScript, 0o600, "write.sql")
-	writes := writer.Machine.Start("pgbench", "pgbench", "-n", "-h", "127.0.0.1", "-p", "7003", "-U", "postgres", "-T", "86400", "-f", script)
+	writes := writer.Machine.Start("pgbench", "pgbench", "-n", "-h", "127.0.0.1", "-p", "7003", "-U", "postgres", "-T", "86400", "-f", script, "postgres")
 
 	rows := func(h *host) int {
 		count := h.Run("psql", query("5432", "SELECT count(*) FROM entries")...)
