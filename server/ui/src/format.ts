@@ -62,6 +62,9 @@ export const waitingText = (w: Waiting) => `${number(w.count)} waiting, ${durati
 export function errorText(f?: Flow): string {
   if (!f) return none;
   if (isTCP(f)) return f.errors ? `${number(f.errors)} failed` : none;
+
+  // A hung service completes no calls, so it has no errors either.
+  if (!f.errors && f.waiting?.overdue) return isStalled(f) ? "stalled" : none;
   return percent(f.errors, calls(f));
 }
 

@@ -34,6 +34,7 @@ test("healthy traffic doesn't hide waiting requests", () => {
 
   assert.deepEqual(sum.waiting, { count: 7, oldest_ms: 70_000, overdue: 7, stuck: 4 });
   assert.equal(flowTone(sum), "fail");
+  assert.deepEqual([sum, overdue].map(errorText), ["stalled", "–"]);
   assert.equal(flowTone(sumFlows([flow(), overdue])), "unknown");
   assert.equal([flow(), hung].sort(worstFirst)[0], hung);
 });

@@ -173,7 +173,7 @@ async function nestedAlerts(page: Page) {
 }
 
 async function hungService(page: Page) {
-  edges = [call("web", "db", 10, stalled)];
+  edges = [call("web", "db", 10, { ...stalled, class: 2 })];
   const pages = {
     edge: "5 waiting, 70 s",
     service: "5 waiting, 70 s",

@@ -1,6 +1,6 @@
 // A service's inbound requests by endpoint and by status code.
 import { callName, count, none, number, percent, short, statusName, statusTone, worstFirst } from "../format";
-import type { Flow } from "../model";
+import type { Flow, Tone } from "../model";
 import { useQuery, useSteady } from "../query";
 import { flows } from "../read";
 import { link, setParams, useParams } from "../route";
@@ -101,6 +101,12 @@ function Endpoints({ service, filter }: { service: string; filter: Record<"metho
   );
 }
 
+/** Only failures are colored, because a service that has hung keeps its earlier 200s in the time range. */
+function classTone(f: Flow): Tone {
+  const tone = f.class ? statusTone(100 * f.class) : "fail";
+  return tone === "ok" ? "idle" : tone;
+}
+
 /** If `selectable` is set, choosing a status code filters the endpoints. */
 function StatusCodes({ service, selectable }: { service: string; selectable: boolean }) {
   const { since, every } = useWindow();
@@ -122,7 +128,7 @@ function StatusCodes({ service, selectable }: { service: string; selectable: boo
             {({ key, row, gone }) => (
               <tr key={key}>
                 <td>
-                  <Mark tone={gone ? "idle" : row.class ? statusTone(100 * row.class) : "fail"} />
+                  <Mark tone={gone ? "idle" : classTone(row)} />
                   {selectable && row.class ? (
                     <button
                       type="button"
