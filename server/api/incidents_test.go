@@ -176,8 +176,9 @@ func TestAcknowledgments(t *testing.T) {
 	w.request(t, "shop", http.MethodPut, path, "", http.StatusOK)
 	w.expectMarked(t, "db acknowledged", "web acknowledged")
 
+	symptom, _ := w.incidents.LastAlert("web")
 	w.request(t, "both", http.MethodDelete, path, "", http.StatusForbidden)
-	w.request(t, "shop", http.MethodDelete, "/v1/incidents/"+w.incidents.Span("web").ID+"/acknowledgment", "", http.StatusConflict)
+	w.request(t, "shop", http.MethodDelete, "/v1/incidents/"+symptom.Incident+"/acknowledgment", "", http.StatusConflict)
 	w.request(t, "shop", http.MethodDelete, path, "", http.StatusOK)
 	w.expectMarked(t)
 
