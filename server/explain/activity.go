@@ -20,6 +20,8 @@ const (
 	activityWindow = time.Minute
 	// maxFailureRecords is the size of the sample from which the main failure is chosen.
 	maxFailureRecords = 200
+	// leastEndpointFailures tells a broken endpoint from a stray error on a rare one.
+	leastEndpointFailures = 3
 	// maxActivityAlerts limits the incidents that an explanation lists.
 	maxActivityAlerts = 3
 )
@@ -203,7 +205,7 @@ func brokenEndpoint(rows []flow.Flow) (flow.Counts, bool) {
 	}
 
 	for i := range rows {
-		if counts := endpoints[rows[i].Call]; 2*counts.Errors > counts.Calls() {
+		if counts := endpoints[rows[i].Call]; counts.Errors >= leastEndpointFailures && 2*counts.Errors > counts.Calls() {
 			return counts, true
 		}
 	}

@@ -75,9 +75,16 @@ func downgrade(rows, current []flow.Flow, currentErr error) {
 		case currentErr != nil:
 			row.Verdict = flow.NoEvidence
 			row.Evidence += ", but the last minute is unknown"
-		case recent != nil && recent.Verdict != flow.Good:
+		case recent != nil && recent.Verdict != flow.Good && !strayFailures(recent):
 			row.Verdict = recent.Verdict
 			row.Evidence = "in the last minute, " + recent.Evidence
 		}
 	}
+}
+
+// strayFailures reports whether only one or two calls failed, and most didn't. A minute has too few calls for that to show a change.
+func strayFailures(row *flow.Flow) bool {
+	failures := row.Errors + row.Abandoned + row.Denied + row.Limited
+
+	return (failures == 1 || failures == 2) && 2*(failures+row.ClientErrors) < row.Calls()
 }

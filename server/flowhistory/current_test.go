@@ -25,6 +25,7 @@ func TestHealthyPastDoesNotHideThePresent(t *testing.T) {
 		want       flow.Assessment
 	}{
 		"still working": {lastMinute: []string{"GET /"}, want: flow.Good},
+		"a stray error": {lastMinute: []string{"GET /", "GET /", "GET / denied"}, want: flow.Good},
 		"idle":          {want: flow.Good},
 		"denied now":    {lastMinute: []string{"GET / denied"}, want: flow.Bad},
 		"only 4xx now":  {lastMinute: []string{"GET / 404"}, want: flow.NoEvidence},
