@@ -207,7 +207,7 @@ func rootCauses(alerts []client.Alert) (ids []string) {
 }
 
 // No second may show a wrong root cause. The right ones must show from second 30 until the repair at 50, if there is one, even on a server
-// that has just started, and with an election before every scan.
+// that has just started, and with an election before every step of five seconds (every scan with FULL=1).
 func TestScenarios(t *testing.T) {
 	secondsPerScan := check.Quick(5, 1)
 
@@ -226,6 +226,7 @@ func TestScenarios(t *testing.T) {
 					if second < 0 || second%secondsPerScan != 0 && !newServer {
 						continue
 					}
+					running.stable = *stable || second%5 != 0 && !check.Full()
 					alerts := running.scan().Alerts
 					if newServer {
 						alerts = s.monitor().Alerts(t.Context())
