@@ -115,13 +115,6 @@ func newSurveyor() *surveyor {
 	}}
 }
 
-// edgesOverTime returns the question for a time series of all edges.
-func edgesOverTime(since, until, now time.Time, step time.Duration) tally.Question {
-	q := tally.Ask(flow.Window{By: flow.ByTime, Since: since, Until: until, Step: catalog.Duration(step)}, now) // aligns the steps
-	q.By, q.TCP, q.ResponseTimes = flow.ByEdge, true, true
-	return q
-}
-
 func (v *surveyor) survey(ctx context.Context, hosts Hosts, s *state.Snapshot, now time.Time) *survey {
 	q := tally.Ask(flow.Window{By: flow.ByEdge}, now)
 	q.Since, q.Step, q.TCP = q.Until.Add(-TrafficWindow), catalog.Duration(stepLength), true // the last step ends now
@@ -199,7 +192,9 @@ func (v *surveyor) refreshBaselines(ctx context.Context, hosts Hosts, s *state.S
 			continue
 		}
 		p.fetched, changed = now, true
-		q := edgesOverTime(now.Add(-p.since), now.Add(-p.until), now, p.since/time.Duration(p.maxSteps))
+		step := catalog.Duration(p.since / time.Duration(p.maxSteps))
+		q := tally.Ask(flow.Window{By: flow.ByTime, Since: now.Add(-p.since), Until: now.Add(-p.until), Step: step}, now) // aligns the steps
+		q.By, q.TCP, q.ResponseTimes = flow.ByEdge, true, true
 		if n := historyBudget / max(state.Instances.Len(s), 1); n < 2 {
 			q.Step = 0
 		} else {
