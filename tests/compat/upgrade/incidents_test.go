@@ -21,7 +21,7 @@ func TestIncidentsWithAnOlderServer(t *testing.T) {
 	m := meshtest.Start(t, meshtest.Config{Servers: 3, ServerReleases: []programs.Release{programs.MustRelease("v0.3.0")}})
 	older := m.Servers[0]
 
-	m.Apply(`node "vm-z" {}`)
+	m.Apply(`service "db" { ports = [{ name = "main" }] }`)
 
 	// A server that stops can't remain the leader.
 	older.Stop()
@@ -42,7 +42,7 @@ func TestIncidentsWithAnOlderServer(t *testing.T) {
 	}
 }
 
-// awaitIncident returns the ID of the open incident about a node that never joined.
+// awaitIncident returns the ID of the open incident about a service without instances.
 func awaitIncident(t *testing.T, server *meshtest.Server) (id string) {
 	t.Helper()
 
@@ -52,7 +52,7 @@ func awaitIncident(t *testing.T, server *meshtest.Server) (id string) {
 			return err
 		}
 
-		i := slices.IndexFunc(list.Incidents, func(one client.Incident) bool { return one.Cause.Code == "node_never_joined" })
+		i := slices.IndexFunc(list.Incidents, func(one client.Incident) bool { return one.Cause.Code == "service_empty" })
 		if i < 0 {
 			return fmt.Errorf("it has %+v", list.Incidents)
 		}
