@@ -91,13 +91,15 @@ func (u startup) allNew(service string, best availability.State) (found bool) {
 
 // isNew reports whether a service has only just appeared on a node, and hasn't gone from healthy to critical there.
 func (u startup) isNew(service, node string) bool {
-	registered := u.justJoined(node)
+	added := false
 	for _, e := range u.changes[service] {
 		if e.Node == node && (crashes(&e) || !e.Time.After(u.cutoff)) {
 			return false
 		}
-		registered = registered || e.Node == node
+		if e.Node == node {
+			added = e.Added // the oldest event decides: a redeploy starts with a change or a removal
+		}
 	}
 
-	return registered
+	return added || u.justJoined(node)
 }

@@ -1,6 +1,7 @@
 package alert_test
 
 import (
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -10,9 +11,13 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-func register(service string) func(*simulation) {
+func register(service string) func(*simulation) { return registration(service, true) }
+
+func registration(service string, added bool) func(*simulation) {
 	return func(s *simulation) {
-		s.events = append(s.events, client.TimelineEvent{Time: time.Now(), Kind: client.TimelineRegistration, Service: "default/" + service, Node: "vm-" + service})
+		s.events = slices.Insert(s.events, 0, client.TimelineEvent{
+			Time: time.Now(), Kind: client.TimelineRegistration, Service: "default/" + service, Node: "vm-" + service, Added: added,
+		})
 	}
 }
 
@@ -24,6 +29,7 @@ func joinWithoutProxy(s *simulation) {
 
 func TestFirstDeployment(t *testing.T) {
 	notListening := both(register("db"), crash("db"))
+	change := registration("db", false)
 	listen := both(set("db", fault{}), func(s *simulation) { s.setHealth("db", catalog.HealthPassing, "") })
 	exit := func(s *simulation) {
 		s.events = append(s.events, client.TimelineEvent{
@@ -43,6 +49,9 @@ func TestFirstDeployment(t *testing.T) {
 		"the upstream never exists":    {events: script{0: both(register("orders"), (*simulation).deregister)}, late: "service_empty/db"},
 		"the caller is never allowed":  {events: script{0: both(register("orders"), set("db", denied))}, late: "denied/orders/db"},
 		"a new instance crashes":       {0, script{0: register("db"), 5: both(crash("db"), exit)}, "service_down/db", "service_down/db"},
+		"an old instance is changed":   {0, script{0: both(change, crash("db"))}, "service_down/db", "service_down/db"},
+		"an old instance is replaced":  {0, script{0: both(change, notListening)}, "service_down/db", "service_down/db"},
+		"a new instance is changed":    {events: script{0: notListening, 5: change, 32: listen}},
 		"a redeploy breaks a service":  {-60, script{0: notListening}, "service_down/db", "service_down/db"},
 	} {
 		t.Run(name, func(t *testing.T) {

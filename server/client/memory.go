@@ -52,6 +52,8 @@ type TimelineEvent struct {
 	Instance string         `json:"instance,omitempty"`
 	Health   catalog.Health `json:"health,omitempty"`
 	Drained  bool           `json:"drained,omitempty"`
+	// Added is set if a registration created an instance, rather than changing or removing one.
+	Added bool `json:"added,omitempty"`
 	// Resource and Name identify the written resource, By its author, and Revision the commit.
 	Resource Kind   `json:"resource,omitempty"`
 	Name     string `json:"name,omitempty"`

@@ -96,7 +96,11 @@ func registration(key catalog.InstanceKey, was, is *catalog.Instance) client.Tim
 	if version := is.Meta["version"]; version != "" {
 		what += ", with version " + version
 	}
-	return About(client.TimelineRegistration, key, what)
+
+	e := About(client.TimelineRegistration, key, what)
+	e.Added = was == nil
+
+	return e
 }
 
 func (s step) health(key catalog.InstanceKey, was, is *catalog.InstanceStatus) client.TimelineEvent {
