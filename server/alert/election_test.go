@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/incident"
@@ -100,4 +101,31 @@ func TestMissingHostsResolveNothing(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestDowntimeIsNoRecovery(t *testing.T) {
+	for _, downtime := range []time.Duration{6 * time.Minute, 2 * lifecycle.Retention} {
+		synctest.Test(t, func(t *testing.T) {
+			const alertID = "service_down/default/db"
+
+			servers := newSimulation(t).cluster()
+			servers.stable, servers.mesh.rate = true, 0
+			servers.recorded(script{0: crash("db")}, 0, 60)
+
+			<-time.After(downtime)
+			servers.mesh.setHealth("db", catalog.HealthPassing, "")
+			servers.elect()
+
+			for _, want := range []lifecycle.Phase{lifecycle.Recovering, lifecycle.Recovering, lifecycle.Resolved} {
+				if got := servers.scan().States[alertID]; got.Phase != want || got.Failure.Phase != want {
+					t.Errorf("down for %s, and up for %s: got %+v, want the phase %q", downtime, time.Since(servers.term.Started), got, want)
+				}
+				<-time.After(holdTime * time.Second / 2)
+			}
+
+			if servers.States(time.Now())[alertID].Active {
+				t.Errorf("down for %s: the record is still open", downtime)
+			}
+		})
+	}
 }

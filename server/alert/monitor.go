@@ -126,6 +126,7 @@ func (m *Monitor) states(term lifecycle.Term, now time.Time) lifecycle.Table {
 	}
 
 	states := m.ledger.States(now)
+	states.Resume(term)
 	if term != m.term || now.Sub(m.finished) > lifecycle.ReturnWindow {
 		return states
 	}

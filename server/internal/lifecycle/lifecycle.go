@@ -76,6 +76,8 @@ type Progress struct {
 	Active bool      `json:"active,omitempty"`
 	Steady time.Time `json:"steady,omitzero"`
 	Last   time.Time `json:"last,omitzero"`
+	// Resumed is when a server took over, if none had been watching since Last. That gap doesn't count toward the hold time.
+	Resumed time.Time `json:"resumed,omitzero"`
 }
 
 func (p Progress) step(active bool, hold time.Duration, now time.Time) Progress {
@@ -85,7 +87,7 @@ func (p Progress) step(active bool, hold time.Duration, now time.Time) Progress 
 		p.Phase, p.Steady = Pending, now
 	case active && now.Sub(p.Steady).Abs() >= hold:
 		p.Phase = Firing
-	case !active && now.Sub(p.Last).Abs() > hold:
+	case !active && now.Sub(p.Last).Abs() > hold && now.Sub(p.Resumed).Abs() > hold:
 		p.Phase = Resolved
 	case !active && p.Phase == Firing:
 		p.Phase = Recovering
@@ -93,7 +95,7 @@ func (p Progress) step(active bool, hold time.Duration, now time.Time) Progress 
 
 	p.Active = active
 	if active {
-		p.Last = now
+		p.Last, p.Resumed = now, time.Time{}
 	}
 
 	return p
@@ -186,6 +188,17 @@ func (s State) Until(at time.Time) State {
 // A Table holds the state of each alert by its ID.
 type Table map[string]State
 
+// Resume makes the alerts that were active before a term wait for the hold time from its start. Recovering alerts keep their progress,
+// so that frequent elections can't keep them from resolving.
+func (t Table) Resume(term Term) {
+	for id, s := range t {
+		if s.Active && s.Last.Before(term.Started) {
+			s.Resumed, s.Failure.Resumed = term.Started.UTC(), term.Started.UTC()
+			t[id] = s
+		}
+	}
+}
+
 // A Term is a server's time on duty, as the leader or as its deputy. The zero value means that the server is off duty.
 type Term struct {
 	Started time.Time
@@ -224,7 +237,7 @@ func (t Table) Step(seen map[string]Observation, blind bool, hold time.Duration,
 			next[id] = after
 			active = append(active, after.Alert)
 		case blind:
-		case now.Sub(after.Last) > Retention:
+		case !before.Active && after.Phase == Resolved && now.Sub(after.Last) > Retention:
 			delete(next, id)
 		default:
 			next[id] = after
