@@ -35,7 +35,10 @@ type Mesh struct {
 // Analyze returns a Detector that finds problems in the mesh's state and traffic, adds the alerts of other sources, and groups them all under
 // their root causes. Use the result in only one Monitor.
 func Analyze(mesh Mesh, others ...Source) Detector {
-	return (&analyzer{mesh: mesh, others: others, surveyor: newSurveyor(), trends: newTrendWatcher(mesh.TrustDomain)}).scan
+	a := &analyzer{mesh: mesh, others: others, surveyor: newSurveyor(), trends: newTrendWatcher(mesh.TrustDomain)}
+	a.usualCalls, a.recentCalls = endpointCache{}, endpointCache{}
+
+	return a.scan
 }
 
 // An analyzer only caches what the hosts have reported. What it must remember about an alert is in that alert's memo.
@@ -44,6 +47,8 @@ type analyzer struct {
 	others   []Source
 	surveyor *surveyor
 	trends   *trendWatcher
+
+	usualCalls, recentCalls endpointCache
 
 	// latest is the evaluation over seconds of the last survey, and lasting holds the findings of the one over minutes.
 	latest  inference
@@ -168,6 +173,7 @@ func (a *analyzer) events(now time.Time) []client.TimelineEvent {
 func (a *analyzer) survey(ctx context.Context, past *recollection, now time.Time) {
 	v, restarted := a.query(ctx, past, now)
 	graph := newCallGraph(v, a.mesh.TrustDomain)
+	confirmLosses(ctx, a.mesh.Hosts(), graph, time.Now())
 
 	s, events, in := a.mesh.State(), a.events(now), &a.latest
 	*in = inference{trustDomain: a.mesh.TrustDomain, state: s, survey: v, graph: graph, changes: newChangeLog(events), past: past, now: now}
@@ -176,7 +182,7 @@ func (a *analyzer) survey(ctx context.Context, past *recollection, now time.Time
 	in.found = append(in.run(), facts(s, slices.Concat(
 		InDenials(s, a.mesh.TrustDomain, denials, now), v.gaps(), expiringIntentions(s, a.mesh.TrustDomain, in.changes, a.used, now),
 	))...)
-	excuseWaiting(ctx, a.mesh.Hosts(), in.found, past, now)
+	a.excuseWaiting(ctx, in)
 
 	if a.trends.screened.Equal(now) {
 		a.trends.chooseSuspects(in)

@@ -2,6 +2,8 @@ package alert
 
 import (
 	"context"
+	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -10,41 +12,67 @@ import (
 	"github.com/meshd/meshd/proxy/flow/tally"
 )
 
-// excuseWaiting demotes the latency findings that no HTTP endpoint bears out. An edge's totals can't tell a slowdown from long polls,
-// streams or blocking reads that happen to end. A demoted finding can still be the cause of a caller's alert. It modifies the findings.
-func excuseWaiting(ctx context.Context, hosts Hosts, findings []finding, past *recollection, now time.Time) {
-	var services []catalog.Name
-	var suspects []*finding
+// endpointRefresh is how long the last hour of a service's endpoints is cached.
+const endpointRefresh = time.Minute
 
-	for i := range findings {
-		f := &findings[i]
-		if name, err := catalog.ParseName(f.Service); err == nil && f.slowFrom > 0 {
-			services, suspects = append(services, name), append(suspects, f)
-		}
-	}
-	if len(suspects) == 0 {
+// An endpointCache holds the last complete response about each service's endpoints.
+type endpointCache map[catalog.Name]endpointCalls
+
+type endpointCalls struct {
+	calls   tally.Table
+	fetched time.Time
+}
+
+// refresh queries the services whose entries have reached maxAge. An entry outlasts failed queries by TrafficWindow, so that one late
+// response raises no alert.
+func (c endpointCache) refresh(ctx context.Context, hosts Hosts, nodes map[catalog.Name][]string, q tally.Question, maxAge time.Duration) {
+	maps.DeleteFunc(c, func(_ catalog.Name, e endpointCalls) bool { return q.Now.Sub(e.fetched).Abs() > maxAge+TrafficWindow })
+
+	q.TCP = false
+	q.Services = slices.DeleteFunc(slices.Collect(maps.Keys(nodes)), func(name catalog.Name) bool { return q.Now.Sub(c[name].fetched) < maxAge })
+	if len(q.Services) == 0 {
 		return
 	}
 
-	var before, since tally.Table
-	recall := func(from, until time.Time) tally.Table {
-		q := historyQuestion(flow.ByCall, from.Truncate(time.Second), until.Truncate(time.Second), now, 0)
-		q.Services, q.TCP = services, false
-		got, _ := hosts.Recall(ctx, q) // on error, it still has the hosts that responded
+	got, _ := hosts.Recall(ctx, q) // on error, it still has the hosts that responded
+	for _, name := range q.Services {
+		if len(got.Answered) > 0 && !slices.ContainsFunc(nodes[name], func(node string) bool { return !countedAll(got, node) }) {
+			c[name] = endpointCalls{got.Table, q.Now}
+		}
+	}
+}
 
-		return got.Table
+// excuseWaiting demotes the latency findings that no HTTP endpoint bears out. An edge's totals can't tell a slowdown from long polls,
+// streams or blocking reads that happen to end. A demoted finding can still be the cause of a caller's alert.
+func (a *analyzer) excuseWaiting(ctx context.Context, in *inference) {
+	suspects, nodes := map[*finding]catalog.Name{}, map[catalog.Name][]string{}
+	absent := func(node string) bool { return !in.survey.complete(node) && !in.survey.edges.Late[node] }
+
+	for i := range in.found {
+		switch f, s := &in.found[i], in.graph.byName[in.found[i].Service]; {
+		case f.slowFrom == 0:
+		case s.http:
+			suspects[f], nodes[s.name] = s.name, slices.DeleteFunc(slices.Clone(in.nodesOf(s)), absent)
+		default:
+			f.certainty, f.signal = minor, nil
+		}
 	}
 
+	hosts, now := a.mesh.Hosts(), in.now.Truncate(time.Second)
+	lastHour := historyQuestion(flow.ByCall, now.Add(-time.Hour).Truncate(time.Minute), now.Add(-baselineLag), in.now, 0)
+
 	var group sync.WaitGroup
-	group.Go(func() { before = recall(now.Add(-time.Hour).Truncate(time.Minute), now.Add(-baselineLag)) })
-	since = recall(now.Add(-baselineLag), now.Add(-collectionLag))
+	group.Go(func() { a.usualCalls.refresh(ctx, hosts, nodes, lastHour, endpointRefresh) })
+	a.recentCalls.refresh(ctx, hosts, nodes, historyQuestion(flow.ByCall, lastHour.Until, now.Add(-collectionLag), in.now, 0), 0)
 	group.Wait()
 
-	for i, f := range suspects {
-		usual, recent := slowShares(before, services[i], f.slowFrom), slowShares(since, services[i], f.slowFrom)
+	for f, name := range suspects {
+		before, hasBefore := a.usualCalls[name]
+		since, hasSince := a.recentCalls[name]
+		usual, recent := slowShares(before.calls, name, f.slowFrom), slowShares(since.calls, name, f.slowFrom)
 
 		// A slow version is compared with the others, and a long incident fills the hour, so neither shows as a change.
-		if !slowedDown(usual, recent, f.Code == "slow" || past.alerts[f.ID].Active) {
+		if hasBefore && hasSince && !slowedDown(usual, recent, f.Code == "slow" || in.past.alerts[f.ID].Active) {
 			f.certainty, f.signal = minor, nil
 		}
 	}
@@ -65,7 +93,8 @@ func slowShares(calls tally.Table, service catalog.Name, limit time.Duration) ma
 // slowedDown reports whether a fair part of the recent slow responses came from endpoints that used to be fast. If lenient is set, an
 // endpoint only needs some fast responses.
 func slowedDown(before, since map[flow.Call]fraction, lenient bool) bool {
-	var slow, unexpected float64
+	var all fraction
+	var habitual, unexpected float64
 
 	for call, recent := range since {
 		usual := before[call]
@@ -73,11 +102,18 @@ func slowedDown(before, since map[flow.Call]fraction, lenient bool) bool {
 			usual = usual.plus(recent)
 		}
 
-		slow += recent.bad
+		all = all.plus(recent)
 		if usual.calls-usual.bad >= leastCalls && (lenient || recent.rate() >= 2*usual.rate()) {
 			unexpected += recent.bad
+		} else {
+			habitual += min(usual.rate()*recent.calls, recent.bad)
 		}
 	}
 
-	return unexpected > 0 && 4*unexpected >= slow
+	// The usual long polls must not hide a slowdown that would raise an alert without them. A few stray calls wouldn't.
+	if unexpected >= max(leastCalls, tailShare*(all.calls-habitual)) {
+		all.bad -= habitual
+	}
+
+	return unexpected > 0 && 4*unexpected >= all.bad
 }

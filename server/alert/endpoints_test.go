@@ -1,12 +1,14 @@
 package alert_test
 
 import (
+	"context"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
+	"github.com/meshd/meshd/server/rpc"
 )
 
 // Long calls start to end, in addition to the usual fast ones.
@@ -51,6 +53,66 @@ func TestWaitingIsNotSlow(t *testing.T) {
 
 				if got := newSimulation(t).cluster().recorded(events, -60, 120); got != test.want {
 					t.Errorf("got the incidents %q, want %q", got, test.want)
+				}
+			})
+		})
+	}
+}
+
+// lateHosts is a simulation in which one node misses the queries about endpoints.
+type lateHosts struct {
+	*simulation
+	late        string
+	hourQueries int
+}
+
+func (h *lateHosts) Recall(ctx context.Context, q tally.Question) (rpc.Recalled, error) {
+	got, err := h.simulation.Recall(ctx, q)
+	if q.By == flow.ByCall {
+		delete(got.Answered, h.late)
+		if q.Now.Sub(q.Since) >= time.Hour {
+			h.hourQueries++
+		}
+	}
+
+	return got, err
+}
+
+func TestExcuseNeedsCompleteResponses(t *testing.T) {
+	for name, test := range map[string]struct {
+		to, late             string
+		lateFrom, maxQueries int
+		want                 string
+	}{
+		"its host is late":         {"db", "vm-db", 0, 60, "latency/db"},
+		"its host is briefly late": {"db", "vm-db", 40, 1, ""},
+		"another host is late":     {"db", "vm-ads", 0, 1, ""},
+		"TCP":                      {"cache", "vm-cache", 0, 0, ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				hosts := &lateHosts{simulation: newSimulation(t)}
+				hosts.hosts = hosts
+
+				fast := func(s *simulation) { s.call("worker", test.to) }
+				poll := func(s *simulation) {
+					call, now := flow.Call{Source: id("worker"), Destination: id(test.to), Method: "GET", Path: "/poll"}, time.Now().Unix()
+					for _, side := range []tally.Side{tally.Sent, tally.Received} {
+						s.rows[now].Add(&tally.Key{Call: call, Side: side, Time: now}, new(outcome(test.to, 2*time.Second, false)))
+					}
+					s.count("worker", test.to, 0, outcome(test.to, 2*time.Second, false), tally.Attempt)
+				}
+
+				events := script{}
+				for second := range 60 {
+					events[-second], events[second+1] = fast, both(fast, poll)
+				}
+				events[test.lateFrom] = both(events[test.lateFrom], func(*simulation) { hosts.late = test.late })
+
+				servers := hosts.cluster()
+				servers.stable = true
+				if got := servers.recorded(events, -60, 60); got != test.want || hosts.hourQueries > test.maxQueries {
+					t.Errorf("got the incidents %q after %d queries, want %q after at most %d", got, hosts.hourQueries, test.want, test.maxQueries)
 				}
 			})
 		})

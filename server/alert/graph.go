@@ -16,6 +16,7 @@ import (
 type callGraph struct {
 	services []*service
 	byName   map[string]*service
+	edges    map[pair]*edge
 }
 
 // A service is a vertex of the call graph.
@@ -23,7 +24,7 @@ type service struct {
 	name catalog.Name
 	// key is "namespace/name", or the SPIFFE ID of a service in another mesh.
 	key                   string
-	local                 bool
+	local, http           bool
 	callers, dependencies []*edge
 	// inbound and usual are the sums over callers.
 	inbound series
@@ -57,8 +58,8 @@ type edge struct {
 func (e *edge) is(kind conditionKind) condition { return condition{kind, e.from.key, e.to.key} }
 
 func newCallGraph(v *survey, trustDomain string) *callGraph {
-	g := &callGraph{byName: map[string]*service{}}
 	edges := make(map[pair]*edge, len(v.pairs))
+	g := &callGraph{byName: map[string]*service{}, edges: edges}
 	for p := range v.usual { // an edge whose calls all hang has no rows
 		at(edges, p)
 	}
@@ -86,6 +87,7 @@ func newCallGraph(v *survey, trustDomain string) *callGraph {
 			e.usual = &baseline{}
 		}
 		e.to.usual.add(&e.usual.sample)
+		e.to.http = e.to.http || at(v.pairs, p).http
 		for i, both := range &at(v.pairs, p).steps {
 			e.seen[i], e.served[i] = both.experienced(e.tcp), both.destination
 			e.to.inbound[i].add(&e.seen[i])

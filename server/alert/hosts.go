@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -64,8 +65,8 @@ type survey struct {
 
 // pairSteps is the traffic between two services during TrafficWindow.
 type pairSteps struct {
-	steps [steps]sides
-	tcp   bool
+	steps     [steps]sides
+	tcp, http bool
 }
 
 func (v *survey) addRow(k *tally.Key, row *tally.Value) {
@@ -85,6 +86,7 @@ func (v *survey) addRow(k *tally.Key, row *tally.Value) {
 
 	rows.steps[i].addRow(k, row)
 	rows.tcp = rows.tcp || row.Sessions > 0 || !row.TCP.Empty()
+	rows.http = rows.http || row.Requests > 0
 }
 
 // A period is a part of the hosts' traffic history, with its cached baselines.
@@ -211,6 +213,27 @@ func (v *surveyor) refreshBaselines(ctx context.Context, hosts Hosts, s *state.S
 	}
 }
 
+// confirmLosses checks whether requests that seem lost are in progress at their destination. Hosts up to 0.4.0 report no waiting
+// requests, but do list an empty row for each endpoint that has some.
+func confirmLosses(ctx context.Context, hosts Hosts, g *callGraph, now time.Time) {
+	q := tally.Ask(flow.Window{By: flow.ByCall, Since: now.Add(-RecentWindow)}, now)
+	for _, s := range g.services {
+		if s.http && len(q.Services) < maxSuspects && slices.ContainsFunc(s.callers, func(e *edge) bool { return e.stalled() && e.lost() }) {
+			q.Services = append(q.Services, s.name)
+		}
+	}
+	if len(q.Services) == 0 {
+		return
+	}
+
+	got, _ := hosts.Recall(ctx, q) // on error, it still has the hosts that responded
+	for k, v := range got.Table {
+		if e := g.edges[pair{k.Source, k.Destination}]; e != nil && k.Side == tally.Received && k.Method != "" && k.Upgrade == "" && v.Calls() == 0 {
+			e.open = true
+		}
+	}
+}
+
 // silent reports whether a node or its proxy failed to respond, which is the first sign of its failure.
 func (v *survey) silent(node string) bool {
 	remark, answered := v.edges.Answered[node]
@@ -220,9 +243,11 @@ func (v *survey) silent(node string) bool {
 }
 
 // complete reports whether all of a node's traffic was counted.
-func (v *survey) complete(node string) bool {
-	remark, answered := v.edges.Answered[node]
-	return answered && remark.Missing == "" && !v.truncated
+func (v *survey) complete(node string) bool { return countedAll(v.edges, node) && !v.truncated }
+
+func countedAll(got rpc.Recalled, node string) bool {
+	remark, answered := got.Answered[node]
+	return answered && remark.Missing == "" && !got.Truncated
 }
 
 // gaps reports failed queries, so that they aren't mistaken for a healthy mesh.

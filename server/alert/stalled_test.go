@@ -3,11 +3,13 @@ package alert_test
 import (
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
 	"github.com/google/go-cmp/cmp/cmpopts"
 
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
 )
 
 // There is no traffic history here, as after a deadlock that has outlasted it.
@@ -44,4 +46,18 @@ func TestStalledRequests(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Hosts up to 0.4.0 report requests in progress only as empty rows.
+func TestHangOnAnOlderHost(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		events := script{0: set("db", fault{unseen: true, cancelAfter: 2 * time.Second})}
+		for second := range 40 {
+			events[second+1] = func(s *simulation) { s.count("orders", "db", 0, tally.Value{}, tally.Received) }
+		}
+
+		if got, want := newSimulation(t).cluster().recorded(events, -60, 40), "latency/db"; got != want {
+			t.Errorf("got the incidents %q, want %q", got, want)
+		}
+	})
 }
