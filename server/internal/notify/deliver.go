@@ -75,15 +75,8 @@ func (t target) open() (e endpoint, err error) {
 	if err := checkURL(e.url); err != nil {
 		return e, fmt.Errorf("the content of %s %w", t.URLFile, err)
 	}
-	if t.CAFile != "" {
-		roots, err := pemfile.Certificates(t.CAFile)
-		if err != nil {
-			return e, fmt.Errorf("ca_file: %w", err)
-		}
-		e.roots = x509.NewCertPool()
-		for _, root := range roots {
-			e.roots.AddCert(root)
-		}
+	if e.roots, err = pemfile.Pool(t.CAFile); err != nil {
+		return e, fmt.Errorf("ca_file: %w", err)
 	}
 	if path := "/api/v2/alerts"; t.alertmanager {
 		e.url = strings.TrimSuffix(strings.TrimSuffix(e.url, "/"), path) + path
