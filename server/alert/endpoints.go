@@ -12,6 +12,9 @@ import (
 	"github.com/meshd/meshd/proxy/flow/tally"
 )
 
+// An endpoint polls if pollShare of its usual responses reach pollRung (1 s). Its successful responses from waitRung (16 s) on are waits.
+const pollShare, pollRung, waitRung = 0.2, 4, 8
+
 // endpointRefresh is how long the last hour of a service's endpoints is cached.
 const endpointRefresh = time.Minute
 
@@ -69,7 +72,8 @@ func (a *analyzer) excuseWaiting(ctx context.Context, in *inference) {
 	for f, name := range suspects {
 		before, hasBefore := a.usualCalls[name]
 		since, hasSince := a.recentCalls[name]
-		usual, recent := slowShares(before.calls, name, f.slowFrom), slowShares(since.calls, name, f.slowFrom)
+		paces := slowShares(before.calls, name, lowestRung<<pollRung, nil)
+		usual, recent := slowShares(before.calls, name, f.slowFrom, paces), slowShares(since.calls, name, f.slowFrom, paces)
 
 		// A slow version is compared with the others, and a long incident fills the hour, so neither shows as a change.
 		if hasBefore && hasSince && !slowedDown(usual, recent, f.Code == "slow" || in.past.alerts[f.ID].Active) {
@@ -78,13 +82,23 @@ func (a *analyzer) excuseWaiting(ctx context.Context, in *inference) {
 	}
 }
 
-// slowShares returns the share of responses that took at least limit, for each caller and endpoint of a service.
-func slowShares(calls tally.Table, service catalog.Name, limit time.Duration) map[flow.Call]fraction {
+// slowShares returns the share of responses that took at least limit, for each caller and endpoint of a service. paces holds the usual
+// shares for pollRung. The waits of the endpoints that poll go under the zero Call, like an endpoint that is never fast.
+func slowShares(calls tally.Table, service catalog.Name, limit time.Duration, paces map[flow.Call]fraction) map[flow.Call]fraction {
 	shares := map[flow.Call]fraction{}
 	for k, v := range calls {
-		if flow.Service(k.Destination) == service {
-			shares[k.Call] = shares[k.Call].plus(slowShare(tally.ResponseTimes(&k, v), limit))
+		if flow.Service(k.Destination) != service {
+			continue
 		}
+
+		times := tally.ResponseTimes(&k, v)
+		share := slowShare(times, limit)
+		if v.Errors == 0 && paces[k.Call].rate() >= pollShare {
+			count := min(slowShare(times, lowestRung<<waitRung).bad, share.bad)
+			waits := fraction{count, count}
+			share, shares[flow.Call{}] = share.minus(waits), shares[flow.Call{}].plus(waits)
+		}
+		shares[k.Call] = shares[k.Call].plus(share)
 	}
 
 	return shares

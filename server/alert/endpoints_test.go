@@ -118,3 +118,36 @@ func TestExcuseNeedsCompleteResponses(t *testing.T) {
 		})
 	}
 }
+
+// An endpoint starts to respond only after 90 seconds. That lasts long enough for both evaluations.
+func TestPollTimeouts(t *testing.T) {
+	for name, test := range map[string]struct {
+		usualMax time.Duration
+		want     string
+	}{
+		"a long poll":     {4 * time.Second, ""},
+		"a fast endpoint": {400 * time.Millisecond, "latency/db"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				respond := func(took time.Duration) func(*simulation) {
+					return func(s *simulation) {
+						for range 4 {
+							s.count("worker", "db", 0, outcome("db", took, false), tally.Sent, tally.Attempt, tally.Received)
+						}
+					}
+				}
+
+				events := script{}
+				for second := range 120 {
+					events[-second] = respond(test.usualMax * time.Duration(second%8+1) / 8)
+					events[second+1] = respond(90 * time.Second)
+				}
+
+				if got := newSimulation(t).cluster().recorded(events, -119, 120); got != test.want {
+					t.Errorf("got the incidents %q, want %q", got, test.want)
+				}
+			})
+		})
+	}
+}

@@ -165,7 +165,8 @@ func (h history) markRejections() {
 }
 
 // excuseSlowParts keeps a response from counting as slow unless its part's median has been under half of that rung. Otherwise, more calls
-// to an expensive endpoint would look like a slowdown. A TCP response never counts, because it may end a blocking read.
+// to an expensive endpoint would look like a slowdown. A TCP response never counts, because it may end a blocking read. Neither do the
+// waits of a part that has always polled; see pollShare.
 func (h history) excuseSlowParts() {
 	for p, steps := range h {
 		if !p.dependency.IsZero() {
@@ -175,16 +176,23 @@ func (h history) excuseSlowParts() {
 		isHTTP := p.method != "" || p.node != ""
 
 		var sum outcomes
-		medianRung := counter(rungs - 1)
+		medianRung, polls := counter(rungs-1), true
 		for i := range steps {
 			sum.add(&steps[i].outcomes)
+			if sum[timedResponses] >= leastForBaseline && ratio(sum[slowResponses+pollRung], sum[timedResponses]) < pollShare {
+				polls = false
+			}
 			for isHTTP && medianRung > 0 && sum[timedResponses] >= leastForMedian && 2*sum[slowResponses+medianRung-1] < sum[timedResponses] {
 				medianRung--
 			}
 		}
 
 		for i := range steps {
-			clear(steps[i].outcomes[slowResponses+1 : slowResponses+medianRung+1])
+			ladder := steps[i].outcomes[slowResponses:]
+			for rung := 1; polls && rung <= waitRung; rung++ {
+				ladder[rung] -= ladder[waitRung]
+			}
+			clear(ladder[1 : medianRung+1])
 		}
 	}
 }
