@@ -95,7 +95,7 @@ FAULT_PKGS := ./tests/fault $(addprefix ./tests/fault/,cluster disk faultfs hist
 # keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
 # e2e and fault each start dozens of processes, so they share a lane. The shorter suites,
 # longest first, go to whichever lane is free, including the linters' once they are done.
-SHORT := $(addprefix test-,race terraform tagged motion nomad databases packages conformance ui verdicts day churn reach hybrid differential images traffic consultest)
+SHORT := $(addprefix test-,race terraform tagged motion nomad databases packages conformance ui day churn reach hybrid differential images traffic consultest)
 LANES = \
 	'0 test-e2e test-fault $(SHORT)' \
 	'0 test test-docs test-ansible $(SHORT)' \
@@ -220,8 +220,8 @@ test-hybrid: setup-nomad #: VMs, containers and Nomad allocations in one mesh (r
 test-fault: setup programs #: servers, networks and disks fail while clients use them (root)
 	$(SUITE) -p 1 -parallel 3 $(filter-out %/history,$(FAULT_PKGS))
 
-.PHONY: test-verdicts
-test-verdicts: setup #: break calls in many ways; no command may report them as working (root)
+.PHONY: verdicts
+verdicts: setup #: break calls in many ways; no command may report them as working (root, idle machine)
 	$(SUITE) ./tests/fault/verdicts
 
 .PHONY: test-churn

@@ -107,6 +107,7 @@ jobs:
           - soak
           - soak-alerts
           - incidents
+          - verdicts
           - remedies
           - databases
           - adoption
