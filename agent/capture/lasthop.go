@@ -18,7 +18,7 @@ import (
 
 // This file tests the proxy's connections to an application without reaching the application. See ADR 0102.
 
-const probeTableName = "meshd_probe"
+const probeTableName = "meshd_pathtest"
 
 var errCaptureOff = errors.New("traffic capture is off")
 

@@ -57,7 +57,7 @@ func TestAdoptTestsPathsWithoutCallingTheApplication(t *testing.T) {
 	if got := r.app.accepted.Load(); got != 5 {
 		t.Errorf("the application accepted %d connections, want only the caller's 5", got)
 	}
-	if tables := r.destination.Run("nft", "list tables"); strings.Contains(tables, "meshd_probe") {
+	if tables := r.destination.Run("nft", "list tables"); strings.Contains(tables, "meshd_pathtest") {
 		t.Errorf("the test left its table behind:\n%s", tables)
 	}
 
