@@ -68,6 +68,10 @@ func (a *analyzer) held(detected []client.Alert, past *recollection, now time.Ti
 		}
 
 		o := lifecycle.Observation{Evidence: a.verdict(before), Damping: dampingOf(before.Alert.Code)}
+		if before.Trend != nil { // a trend ends only on evidence of a recovery, not by dipping below a threshold
+			o.Damping = lifecycle.Undamped
+		}
+
 		if before.StaysActive(o, now) {
 			verdicts[id], all = o, append(all, before.finding(o))
 		}
