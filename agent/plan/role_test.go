@@ -119,7 +119,7 @@ func TestUpstreamSelects(t *testing.T) {
 		{Instance: "c/db"}:  {reached: "c"},
 		{Subset: "primry"}:  {problem: `no subset or role "primry" (available: primary, replica): define it in the service's service_policy; did you mean primary?`},
 		{Port: "5432"}:      {problem: "did you mean default?"},
-		{Port: "defualt"}:   {problem: "did you mean default?"},
+		{Port: "defauxt"}:   {problem: "did you mean default?"},
 		{Instance: "d"}:     {problem: `no instance with the node or ID "d"`},
 		{Instance: "db"}:    {problem: "matches several instances of db (available: a/db, b/db, c/db)"},
 	} {

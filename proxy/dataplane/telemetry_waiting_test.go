@@ -93,7 +93,7 @@ func TestGivingUpOnAFastGRPCMethodIsAnError(t *testing.T) {
 		req := check.Must(http.NewRequestWithContext(ctx, http.MethodPost, "http://"+m.upstream+"/shop.Cart/"+method, nil))
 		req.Header = http.Header{"Content-Type": {"application/grpc"}, "Hang": {"headers"}}
 
-		go m.client.Do(req) //nolint:bodyclose,errcheck // it gets no response
+		go m.client.Do(req) //nolint:errcheck // it gets no response
 	}
 
 	m.awaitWaiting(map[string]waitingCounts{"/shop.Cart/Add": {Count: 1, Known: 1}, "/shop.Cart/Updates": {Count: 1}})

@@ -11,9 +11,10 @@ import (
 const (
 	// MinWait is how long a request must have waited to be reported. Any busy service has younger ones.
 	MinWait = time.Second
-	// OverdueAfter and StuckAfter are the waits for Waiting.Overdue and Waiting.Stuck.
+	// OverdueAfter is the wait for Waiting.Overdue.
 	OverdueAfter = 5 * time.Second
-	StuckAfter   = time.Minute
+	// StuckAfter is the wait for Waiting.Stuck.
+	StuckAfter = time.Minute
 
 	// maxWaitingGroups limits the groups that a host reports.
 	maxWaitingGroups = 256

@@ -257,7 +257,7 @@ func (a *API) serve(r route, local bool) http.Handler {
 		}
 		req.Body = http.MaxBytesReader(w, req.Body, cmp.Or(r.limit, maxBody))
 		audited := false
-		defer func() {
+		defer func() { //nolint:contextcheck // c carries the request's context
 			if !audited { // the handler panicked, for example because a snapshot download was cut short
 				a.audit(c, r, nil, errAborted, status)
 			}
@@ -267,7 +267,7 @@ func (a *API) serve(r route, local bool) http.Handler {
 		if err != nil {
 			status = statusOf(apierr.From(err).Code)
 		}
-		a.audit(c, r, out, err, status)
+		a.audit(c, r, out, err, status) //nolint:contextcheck // c carries the request's context
 		audited = true
 		if err != nil {
 			e := apierr.From(err)

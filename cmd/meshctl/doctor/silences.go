@@ -236,7 +236,6 @@ func unsilenceCommand(a *cli.App) *cobra.Command {
 		Long:    `Delete a silence. Alerts that it suppressed are sent if they are still active.`,
 		Example: `  meshctl alerts unsilence 9f2c41d07ab3e568`,
 		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
-
 			deleted, err := client.NewIncidentClient(api).Unsilence(ctx, args[0])
 			if cli.Unchecked(err) {
 				return legacyUnsilence(ctx, a, client.NewIncidentClient(api), args[0])

@@ -49,7 +49,7 @@ const writeScript = `INSERT INTO entries SELECT generate_series(1, 500);
 func (m *mesh) runReplication() (verify func()) {
 	primary, replica, writer := m.hosts["data-1"], m.hosts["app-2"], m.hosts["app-1"]
 
-	dir := check.Must(os.MkdirTemp("", "postgres")) //nolint:usetesting // only root can enter the parent of t.TempDir
+	dir := check.Must(os.MkdirTemp("", "postgres")) // only root can enter the parent of t.TempDir
 	m.t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	primary.Run("chown", "postgres", dir)
 

@@ -127,7 +127,7 @@ func fetch(ctx context.Context, browser *http.Client, url string) error {
 	if err != nil {
 		return err
 	}
-	defer response.Body.Close()
+	defer response.Body.Close() //nolint:errcheck // only read
 
 	if response.StatusCode != http.StatusOK {
 		return fmt.Errorf("GET %s: %s", url, response.Status)
@@ -145,7 +145,7 @@ func holdWebSocket(ctx context.Context, from *host, url string) error {
 	if err != nil {
 		return err
 	}
-	defer conn.Close()
+	defer conn.Close() //nolint:errcheck // the other side may have closed it
 
 	socket, err := websocket.NewClient(check.Must(websocket.NewConfig("ws://"+address+"/live", url)), conn)
 	if err != nil {

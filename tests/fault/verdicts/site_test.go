@@ -114,7 +114,7 @@ func (s *service) serve(listener net.Listener) {
 		}
 
 		go func() {
-			defer conn.Close()
+			defer conn.Close() //nolint:errcheck // the other side may have closed it
 
 			if _, err := http.ReadRequest(bufio.NewReader(conn)); err != nil {
 				return
@@ -124,7 +124,7 @@ func (s *service) serve(listener net.Listener) {
 			if s.broken.Load() && s.fault.respond != nil {
 				respond = s.fault.respond
 			}
-			respond(conn.(*net.TCPConn))
+			respond(conn.(*net.TCPConn)) //nolint:errcheck // the listener is TCP
 		}()
 	}
 }
@@ -177,7 +177,7 @@ func (s *service) call(ctx context.Context, web *http.Client) bool {
 	if err != nil {
 		return false
 	}
-	defer response.Body.Close()
+	defer response.Body.Close() //nolint:errcheck // only read
 
 	body, err := io.ReadAll(response.Body)
 
