@@ -139,15 +139,11 @@ func (x *clientStream) detachIfDone(uc *clientConn) {
 	}
 }
 
-// put returns x to the pool.
+// put returns x to the pool. A token left in woken only makes the next consumer check once more.
 func (x *clientStream) put() {
 	x.body.release()
 	x.head.clear()
 	x.trailerHead.clear()
 	x.interim = nil
-	select {
-	case <-x.woken:
-	default:
-	}
 	x.pool.streams.Put(x)
 }

@@ -151,7 +151,7 @@ func (uc *clientConn) newID(x *clientStream) (uint32, error) {
 func (uc *clientConn) atStreamLimit() bool {
 	uc.mu.Lock()
 	defer uc.mu.Unlock()
-	return int64(len(uc.streams)) >= int64(uc.peer.maxStreams)
+	return int64(uc.streams.len()) >= int64(uc.peer.maxStreams)
 }
 
 // closedError returns the error for a request that was not sent because the connection closed.
@@ -169,7 +169,7 @@ func (uc *clientConn) onHeaders(id uint32, _ *stream, block []byte, end bool) er
 	uc.heard(uc.readAt)
 	uc.mu.Lock()
 	var x *clientStream
-	s := uc.cache.find(uc.streams, id)
+	s := uc.streams.get(id)
 	if s != nil {
 		x, _ = s.owner.(*clientStream) // always true on a client
 	}
@@ -264,7 +264,7 @@ func (x *clientStream) readHead(uc *clientConn, id uint32, block []byte, end boo
 func (c *conn) expectBody(id uint32, s *stream, length int64) *l7.Error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.cache.find(c.streams, id) == s {
+	if c.streams.get(id) == s {
 		if s.ended {
 			return errResponseOrder
 		}
@@ -309,7 +309,7 @@ func (uc *clientConn) onGoAway(last uint32) {
 	uc.pool.retire(uc)
 	uc.mu.Lock()
 	uc.lastAccepted = last // the writer may be about to open a stream
-	streams := maps.Clone(uc.streams)
+	streams := maps.Collect(uc.streams.all())
 	uc.mu.Unlock()
 	for id, s := range streams {
 		if id > last {
@@ -332,7 +332,7 @@ func (uc *clientConn) onTick(now int64) (int64, error) {
 	}
 	received := int64(0)
 	uc.mu.Lock()
-	for id, s := range uc.streams {
+	for id, s := range uc.streams.all() {
 		x, _ := s.owner.(*clientStream) // always true on a client
 		uc.openStreams = append(uc.openStreams, openStream{x, id, s.received})
 		received += s.received

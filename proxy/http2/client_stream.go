@@ -352,7 +352,7 @@ func (e *endWithoutHead) Wake() {
 		return
 	}
 	uc.mu.Lock()
-	invalid = uc.streams[id] == &x.stream && x.ended
+	invalid = uc.streams.get(id) == &x.stream && x.ended
 	if invalid {
 		x.ended = false // so that the reset takes effect
 	}

@@ -92,8 +92,7 @@ type conn struct {
 	writeFunc func() // c.write, allocated once
 
 	mu          sync.Mutex
-	streams     map[uint32]*stream
-	cache       streamCache
+	streams     streamTable
 	leftovers   map[uint32]leftover // server only
 	highestID   uint32              // ID of the newest stream
 	openedIDs   uint64              // bit i: highestID-2i was opened
@@ -254,7 +253,7 @@ func (c *conn) read() error {
 func (c *conn) readError(err error) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if errors.Is(err, io.EOF) && len(c.streams) > 0 {
+	if errors.Is(err, io.EOF) && c.streams.len() > 0 {
 		return io.ErrUnexpectedEOF
 	}
 	return err
@@ -264,7 +263,7 @@ func (c *conn) readError(err error) error {
 func (c *conn) readUntil() int64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.ticking = len(c.streams) > 0 || len(c.leftovers) > 0 || !c.gotSettings || c.headers.id != 0 || c.writerRuns
+	c.ticking = c.streams.len() > 0 || len(c.leftovers) > 0 || !c.gotSettings || c.headers.id != 0 || c.writerRuns
 	if c.ticking {
 		return c.lastTick + tickInterval
 	}
@@ -282,8 +281,8 @@ func (c *conn) tick(now int64) error {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if len(c.streams) == 0 && c.writerRuns && c.writerWaits { // idle: release the memory for streams
-		c.streams, c.control = nil, nil
+	if c.streams.len() == 0 && c.writerRuns && c.writerWaits { // idle: release the memory for streams
+		c.streams, c.control = streamTable{}, nil
 		c.writerMayEnd = true
 		c.wakeWriter()
 	}
@@ -335,7 +334,7 @@ func (c *conn) endStreams(failure *ConnError, err error) {
 	if c.abortReason != l7.None {
 		reason = c.abortReason
 	}
-	all := maps.Clone(c.streams)
+	all := maps.Collect(c.streams.all())
 	c.wakeWriter()
 	c.mu.Unlock()
 	for id, s := range all {
@@ -382,10 +381,7 @@ func (c *conn) open(s *stream, id uint32) bool {
 	}
 	s.id, s.sendWindow = id, c.peer.window
 	s.window = window{}
-	if c.streams == nil {
-		c.streams = map[uint32]*stream{}
-	}
-	c.streams[id] = s
+	c.streams.add(id, s)
 	c.noteOpened(id)
 	c.allowControl(controlPerStream)
 	if !c.ticking {

@@ -126,7 +126,7 @@ func (c *conn) resetMalformed(s *stream, id uint32, code ErrCode) error {
 	c.count.Malformed.Add(1)
 	if !c.resetStream(s, id, &l7.Error{Reason: c.malformedReason, Err: &ConnError{code, errMalformed}}, &code) {
 		c.mu.Lock()
-		ended := c.streams[id] == nil && id > c.resetUpTo // it ended in the meantime, without a reset
+		ended := c.streams.get(id) == nil && id > c.resetUpTo // it ended in the meantime, without a reset
 		c.mu.Unlock()
 		if ended {
 			return c.refuse(id, code)

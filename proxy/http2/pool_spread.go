@@ -42,7 +42,7 @@ func (s *saturation) count(c *conn, n int) {
 	}
 
 	now := sock.Nanotime()
-	if len(c.streams) > 1 && time.Duration(now-s.since) < saturatedRTTs*rtt {
+	if c.streams.len() > 1 && time.Duration(now-s.since) < saturatedRTTs*rtt {
 		s.detected.Store(true)
 	}
 

@@ -149,7 +149,7 @@ func (c *conn) handleData(h frameHeader, p []byte) (bool, error) {
 // acceptData counts a DATA frame with size bytes of data against the windows. It returns the stream ID, or 0 if the data must be dropped.
 func (c *conn) acceptData(h frameHeader, size int, end bool) (uint32, error) {
 	c.mu.Lock()
-	s := c.cache.find(c.streams, h.stream)
+	s := c.streams.get(h.stream)
 	switch {
 	case s == nil && !c.wasOpened(h.stream):
 		defer c.mu.Unlock()
@@ -293,7 +293,7 @@ func (c *conn) handleContinuation(h frameHeader, p []byte) error {
 // handleBlock handles a complete header block.
 func (c *conn) handleBlock(id uint32, block []byte, end bool) error {
 	c.mu.Lock()
-	s := c.cache.find(c.streams, id)
+	s := c.streams.get(id)
 	if c.leftovers != nil && end { // trailers
 		c.endLeftover(id)
 	}
@@ -325,7 +325,7 @@ func (c *conn) handlePriority(h frameHeader, p []byte) error {
 // streamError resets a stream in any state.
 func (c *conn) streamError(id uint32, code ErrCode) error {
 	c.mu.Lock()
-	s, idle := c.streams[id], id > c.highestID
+	s, idle := c.streams.get(id), id > c.highestID
 	c.mu.Unlock()
 	switch {
 	case s != nil:
@@ -344,7 +344,7 @@ func (c *conn) handleReset(h frameHeader, p []byte) error {
 		return errFrameSize
 	}
 	c.mu.Lock()
-	s, idle := c.streams[h.stream], h.stream > c.highestID
+	s, idle := c.streams.get(h.stream), h.stream > c.highestID
 	answered := false
 	if s != nil {
 		s.resetByPeer = true
@@ -396,7 +396,7 @@ func (c *conn) handleWindowUpdate(h frameHeader, p []byte) error {
 	}
 	n := int64(binary.BigEndian.Uint32(p) & maxWindow)
 	c.mu.Lock()
-	s := c.streams[h.stream]
+	s := c.streams.get(h.stream)
 	code := NoError
 	switch {
 	case h.stream == 0:
@@ -437,7 +437,7 @@ func (c *conn) growSendWindow(n int64) {
 	if c.sendWindow += n; !wasClosed || c.sendWindow <= 0 {
 		return
 	}
-	for _, s := range c.streams {
+	for _, s := range c.streams.all() {
 		if s.needsWindow && s.sendWindow > 0 {
 			c.enqueue(s)
 		}

@@ -141,8 +141,8 @@ func (c *ServerConn) Abort(r l7.Reason) {
 // retain ex, but may read what the handler stored in its Record. Review may be called from any goroutine.
 func (c *ServerConn) Review(f func(ex *l7.Exchange) l7.Reason) {
 	c.mu.Lock()
-	all := make(map[uint32]*serverStream, len(c.streams))
-	for id, s := range c.streams {
+	all := make(map[uint32]*serverStream, c.streams.len())
+	for id, s := range c.streams.all() {
 		all[id], _ = s.owner.(*serverStream) // always true on a server
 	}
 	c.mu.Unlock()
@@ -184,7 +184,7 @@ func (c *ServerConn) onTick(now int64) (int64, error) {
 		c.finishDrain()
 	}
 	c.resetLeftovers(now)
-	busy, refuseNew, drainedAt := len(c.streams) > 0, c.refuseNew, c.drainedAt
+	busy, refuseNew, drainedAt := c.streams.len() > 0, c.refuseNew, c.drainedAt
 	uploading := len(c.leftovers) > 0
 	if busy {
 		c.idleSince = now
@@ -226,7 +226,7 @@ type lateExchange struct {
 func (c *ServerConn) findLate(now int64) (late []lateExchange) {
 	cfg := &c.srv.cfg
 	crowded := cfg.Crowded != nil && cfg.Crowded()
-	for id, s := range c.streams {
+	for id, s := range c.streams.all() {
 		x, _ := s.owner.(*serverStream) // always true on a server
 		if s.abandonedAt != 0 && !s.reset && now-s.abandonedAt >= abandonedTime {
 			late = append(late, lateExchange{x, id, l7.ClientGone})
@@ -263,7 +263,7 @@ func (l *lateExchange) end(c *ServerConn) {
 	c.count.Idle.Add(1)
 	c.mu.Lock()
 	var w l7.Waker
-	if s := c.streams[l.id]; s != nil && s.readErr == nil && !s.ended {
+	if s := c.streams.get(l.id); s != nil && s.readErr == nil && !s.ended {
 		s.readErr = &l7.Error{Reason: l.reason}
 		w = s.discard(&c.conn)
 	}

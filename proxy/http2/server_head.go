@@ -275,7 +275,7 @@ func (c *ServerConn) onHeaders(id uint32, s *stream, block []byte, end bool) err
 	}
 	c.mu.Lock()
 	isNew, wasOpened, mayBeReset := id > c.highestID, c.wasOpened(id), id <= c.resetUpTo
-	crowded, refuseNew := len(c.streams) >= c.limits.Streams || c.earlyResets >= maxEarlyResets, c.refuseNew
+	crowded, refuseNew := c.streams.len() >= c.limits.Streams || c.earlyResets >= maxEarlyResets, c.refuseNew
 	c.mu.Unlock()
 	switch {
 	case !isNew && !wasOpened:
@@ -377,7 +377,7 @@ func (c *ServerConn) serveStream(x *serverStream, id uint32, h *l7.Head, host []
 // handleTrailers handles a request's trailers.
 func (c *ServerConn) handleTrailers(id uint32, s *stream, block []byte, end bool) error {
 	c.mu.Lock()
-	ended, reset := s.ended, c.streams[id] == s && s.resetByPeer
+	ended, reset := s.ended, c.streams.get(id) == s && s.resetByPeer
 	c.mu.Unlock()
 	var fields http1.Fields
 	ok := end && !ended

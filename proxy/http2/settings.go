@@ -67,7 +67,7 @@ func (c *conn) set(id uint16, v uint32) error {
 func (c *conn) setStreamWindows(v int64) error {
 	grown := v - c.peer.window
 	c.peer.window = v
-	for _, s := range c.streams {
+	for _, s := range c.streams.all() {
 		if s.sendWindow += grown; s.sendWindow > maxWindow {
 			return errWindow
 		}

@@ -228,23 +228,10 @@ func (s *stream) wakeConsumer() l7.Waker {
 	return w
 }
 
-// streamCache remembers the result of the last lookup, because consecutive frames usually belong to the same stream. Reset it whenever
-// a stream is removed.
-type streamCache struct{ last *stream }
-
-// find returns streams[id].
-func (c *streamCache) find(streams map[uint32]*stream, id uint32) *stream {
-	if c.last == nil || c.last.id != id {
-		c.last = streams[id]
-	}
-
-	return c.last
-}
-
 // receive queues data for the stream's consumer.
 func (c *conn) receive(id uint32, data []byte) {
 	c.mu.Lock()
-	s := c.cache.find(c.streams, id)
+	s := c.streams.get(id)
 	if s == nil || s.readErr != nil || s.reset {
 		c.grant(nil, len(data))
 		c.mu.Unlock()
@@ -279,7 +266,7 @@ func (c *conn) receive(id uint32, data []byte) {
 func (c *conn) receiveEnd(id uint32, trailers http1.Fields) bool {
 	c.mu.Lock()
 	c.endLeftover(id) // the response may have ended in the middle of the last frame
-	s := c.cache.find(c.streams, id)
+	s := c.streams.get(id)
 	if s == nil || s.expected >= 0 && s.received != s.expected {
 		c.mu.Unlock()
 		return s == nil
@@ -307,7 +294,7 @@ func (c *conn) resetStream(s *stream, id uint32, err *l7.Error, code *ErrCode) b
 func (c *conn) beginReset(s *stream, id uint32, err *l7.Error, code *ErrCode) (w l7.Waker, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if id != 0 && c.streams[id] != s || s.reset || s.detached {
+	if id != 0 && c.streams.get(id) != s || s.reset || s.detached {
 		return nil, false
 	}
 	s.reset, s.pinned, s.resetErr = true, true, err
@@ -348,8 +335,7 @@ func (c *conn) finishReset(s *stream, err *l7.Error, w l7.Waker) {
 func (c *conn) detach(s *stream) {
 	c.mu.Lock()
 	if s.id != 0 {
-		delete(c.streams, s.id)
-		c.cache = streamCache{}
+		c.streams.remove(s.id)
 		if !s.ended && !s.resetByPeer {
 			c.resetUpTo = max(c.resetUpTo, s.id)
 		}
@@ -363,7 +349,7 @@ func (c *conn) detach(s *stream) {
 	}
 	s.detached = true
 	unused := !s.ready && !s.pinned // otherwise the writer, or finishReset, recycles it
-	if len(c.streams) == 0 {
+	if c.streams.len() == 0 {
 		if c.closing {
 			c.wakeWriter()
 		} else if c.wakeWhenIdle {

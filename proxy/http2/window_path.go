@@ -166,7 +166,7 @@ func (p *pathWindow) announce(c *conn, size int) {
 	}
 
 	// Credit that wasn't worth an update before may be all that a stream has now.
-	for _, s := range c.streams {
+	for _, s := range c.streams.all() {
 		if s.receiving() {
 			s.renewWindow(c)
 		}

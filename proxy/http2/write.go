@@ -32,7 +32,7 @@ func (c *conn) write() {
 	c.mu.Lock()
 	for {
 		for c.firstReady == nil && len(c.control) == 0 && c.settingAcks == 0 {
-			if c.closing && len(c.streams) == 0 {
+			if c.closing && c.streams.len() == 0 {
 				c.mu.Unlock()
 				close(c.writerEnded)
 				return
