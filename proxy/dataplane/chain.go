@@ -96,20 +96,30 @@ type step struct {
 // request implements those for the whole chain, so only the consumer's goroutine touches a stage.
 type stageBase struct {
 	l7.Response
-	r    *request
+	r *request
+
+	// following is the next stage for a request whose needs are followingFor, or nil.
+	following    stage
+	followingFor needs
+
 	step step
 	next *stageBase
 }
 
 func (l *stageBase) base() *stageBase { return l }
 
-// pass forwards to the next stage that the request needs.
+// pass forwards to the next stage that the request needs. It remembers that stage, because each one that it skips costs a cache miss.
 func (l *stageBase) pass() l7.Response {
-	next := l.next
-	for next.step.when&^l.r.needs != 0 {
-		next = next.next
+	if l.following == nil || l.followingFor != l.r.needs {
+		next := l.next
+		for next.step.when&^l.r.needs != 0 {
+			next = next.next
+		}
+
+		l.following, l.followingFor = next.step.stage, l.r.needs
 	}
-	return next.step.stage.forward()
+
+	return l.following.forward()
 }
 
 // Close implements l7.Response.
