@@ -173,6 +173,8 @@ func (e *Endpoint) secure(ctx context.Context, d *Conn, alpn string, seat *multi
 		offered = slices.Insert(offered, 0, Multiplexed)
 	}
 
+	opened := time.Now() // without frames, the handshake opens the session
+
 	negotiated, err := e.handshake(ctx, d, offered)
 	if err != nil {
 		return nil, err
@@ -192,12 +194,12 @@ func (e *Endpoint) secure(ctx context.Context, d *Conn, alpn string, seat *multi
 
 	stream, receipt := d.Auth.Stream(), negotiated == TCPReceipt
 	if negotiated == Kept {
-		receipt = alpn != TCP
+		receipt, opened = alpn != TCP, time.Now()
 		stream = d.Auth.SessionStream(d.Auth.Frames.Open(openOf(ctx, receipt)))
 	}
 
 	if receipt {
-		err := e.awaitReceipt(ctx, stream)
+		err := e.awaitReceipt(ctx, stream, opened)
 		if alpn == Reservation && errors.Is(err, errNoReceipt) && ctx.Err() == nil {
 			return nil, e.declineReservations()
 		}

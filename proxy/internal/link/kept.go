@@ -112,9 +112,10 @@ func (e *Endpoint) reuseKept(ctx context.Context) (Stream, error) {
 		return nil, errNeedsLink
 	}
 
+	opened := time.Now()
 	stream := d.Auth.SessionStream(d.Auth.Frames.Open(openOf(ctx, true)))
 
-	err := awaitKeptReceipt(ctx, d, stream)
+	err := awaitKeptReceipt(ctx, d, stream, opened)
 	if err == nil {
 		return stream, nil
 	}
@@ -130,17 +131,15 @@ func (e *Endpoint) reuseKept(ctx context.Context) (Stream, error) {
 }
 
 // awaitKeptReceipt is awaitReceipt for a reused link. If the other host doesn't even acknowledge the open frame, it gives up early.
-func awaitKeptReceipt(ctx context.Context, d *Conn, stream Stream) error {
+func awaitKeptReceipt(ctx context.Context, d *Conn, stream Stream, opened time.Time) error {
 	session := stream.Conn()
 	stop := context.AfterFunc(ctx, func() { _ = session.Close() })
 	_ = session.SetReadDeadline(time.Now().Add(d.handshake + ackTimeout)) // if this fails, so does Read
 
-	sent := time.Now()
-
-	err := d.Endpoint.readReceipt(ctx, stream, sent)
+	err := d.Endpoint.readReceipt(ctx, stream, opened)
 	if errors.Is(err, os.ErrDeadlineExceeded) && !d.Unacknowledged() {
 		_ = session.SetReadDeadline(time.Now().Add(d.Endpoint.reuseTimeout()))
-		err = d.Endpoint.readReceipt(ctx, stream, sent)
+		err = d.Endpoint.readReceipt(ctx, stream, opened)
 	}
 
 	_ = session.SetReadDeadline(time.Time{})

@@ -99,6 +99,8 @@ func (e *Endpoint) openChannel(ctx context.Context, alpn string, group *multiple
 		seat.Await(ctx, min(shortPathPatience, e.Dialer.Timeout/4))
 	}
 
+	opened := time.Now()
+
 	data := seat.Open(multiplex.Purpose{Session: IsSession(alpn), Open: openOf(ctx, alpn == TCPReceipt)})
 	if data == nil {
 		return nil, errNeedsLink
@@ -120,7 +122,7 @@ func (e *Endpoint) openChannel(ctx context.Context, alpn string, group *multiple
 		return stream, nil
 	}
 
-	if err := e.awaitReceipt(ctx, stream); err != nil {
+	if err := e.awaitReceipt(ctx, stream, opened); err != nil {
 		sock.Reset(data)
 		return nil, e.connectError(err)
 	}

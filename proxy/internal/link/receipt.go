@@ -46,13 +46,13 @@ var (
 )
 
 // awaitReceipt returns an error if the session should try another instance. That is safe because nothing has been read from the client.
-func (e *Endpoint) awaitReceipt(ctx context.Context, stream Stream) error {
+func (e *Endpoint) awaitReceipt(ctx context.Context, stream Stream, opened time.Time) error {
 	ctx, cancel := context.WithTimeout(ctx, ReceiptTimeout)
 	defer cancel()
 
 	stop := context.AfterFunc(ctx, func() { _ = stream.Conn().Close() })
 
-	err := e.readReceipt(ctx, stream, time.Now())
+	err := e.readReceipt(ctx, stream, opened)
 	if !stop() {
 		return ctx.Err()
 	}
@@ -60,7 +60,8 @@ func (e *Endpoint) awaitReceipt(ctx context.Context, stream Stream) error {
 	return err
 }
 
-// readReceipt reads the receipt of a session that was opened at the given time.
+// readReceipt reads the receipt of a session that was opened at the given time. That time must be taken before the
+// destination can start its own timer, or a busy caller would mistake a full accept queue for a refusal.
 func (e *Endpoint) readReceipt(ctx context.Context, stream Stream, opened time.Time) error {
 	var receipt [1]byte
 
