@@ -33,7 +33,7 @@ func newDiscovery(h *host) *discovery {
 	triggers := []changes.Source{h.services.Changed, h.checks.Changed, h.capture.Changed}
 
 	if h.cfg.Discover && h.cfg.Containers == nil {
-		d.engine = containers.New(containers.Config{})[0]
+		d.engine = containers.New(containers.Config{}, nil)[0]
 		triggers = append(triggers, d.engine.Changed)
 	}
 

@@ -19,7 +19,8 @@ func (h *host) sources() []source.Source {
 		all = append(all, h.cfg.Sidecar)
 	}
 	if h.cfg.Containers != nil {
-		all = append(all, containers.New(*h.cfg.Containers)...)
+		earlier := func(name string) source.State { return h.services.Earlier(name) }
+		all = append(all, containers.New(*h.cfg.Containers, earlier)...)
 	}
 	if h.cfg.Nomad != nil {
 		h.nomad = nomad.New(*h.cfg.Nomad, func() nomad.Host { return h.services }, h.connectConfig())

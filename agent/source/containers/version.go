@@ -2,6 +2,7 @@ package containers
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/meshd/meshd/agent/source"
@@ -24,7 +25,12 @@ func negotiate(ctx context.Context, api source.API) (prefix string, err error) {
 	if minor > testedMinor {
 		// A socket proxy may deny this request. The engine's own version is then the only one that is known to work.
 		var supported struct{ MinAPIVersion string }
-		if _, err := get(ctx, api, "/version", &supported); err == nil {
+
+		_, err := get(ctx, api, "/version", &supported)
+		if errors.Is(err, context.DeadlineExceeded) {
+			return "", err
+		}
+		if err == nil {
 			oldest, _ := minorOf(supported.MinAPIVersion)
 			minor = max(testedMinor, oldest)
 		}

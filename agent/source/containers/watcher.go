@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -38,9 +39,10 @@ const (
 // Watcher watches one engine's containers. It implements source.Source.
 type Watcher struct {
 	source.Latest
-	cfg    Config
-	engine Engine
-	wake   changes.Signal // a container has changed or was inspected
+	cfg     Config
+	engine  Engine
+	earlier func(name string) source.State
+	wake    changes.Signal // a container has changed or was inspected
 
 	mu      sync.Mutex
 	running map[string]*container // by ID
@@ -55,13 +57,16 @@ type signal struct {
 	at     time.Time
 }
 
-// New returns a source for each engine of a valid configuration.
-func New(cfg Config) (all []source.Source) {
+// New returns a source for each engine of a valid configuration. earlier is source.Set.Earlier, or nil.
+func New(cfg Config, earlier func(name string) source.State) (all []source.Source) {
 	if len(cfg.Engines) == 0 {
 		cfg.Engines = []Engine{{}}
 	}
 	for _, e := range cfg.Engines {
-		all = append(all, &Watcher{cfg: cfg, engine: e, running: map[string]*container{}, signals: map[string][]signal{}, unread: map[string]bool{}})
+		all = append(all, &Watcher{
+			cfg: cfg, engine: e, earlier: earlier,
+			running: map[string]*container{}, signals: map[string][]signal{}, unread: map[string]bool{},
+		})
 	}
 	return all
 }
@@ -219,6 +224,9 @@ func (w *Watcher) inspect(ctx context.Context, api source.API, id string, busy m
 		}
 	}
 	runs := known && c.locate()
+	if errno, ok := errors.AsType[syscall.Errno](c.lost); ok && (errno.Temporary() || errno == syscall.ENOMEM) {
+		runs, known, failed = false, false, c.lost
+	}
 	if runs {
 		c.define(w.cfg, w.engine)
 	}
@@ -230,11 +238,37 @@ func (w *Watcher) inspect(ctx context.Context, api source.API, id string, busy m
 	case known:
 		delete(w.running, id)
 	case w.running[id] == nil:
-		w.running[id] = &container{lost: failed, problems: []string{fmt.Sprintf("container %.12s: cannot inspect the container: %v", id, failed)}}
+		w.running[id] = w.uninspected(id, failed)
 	}
 	delete(busy, id)
 	w.wake.Announce()
 	return nil
+}
+
+// uninspected returns a container that this process has never been able to inspect. It keeps what the previous process knew, so
+// that the container stays captured and protected.
+func (w *Watcher) uninspected(id string, cause error) *container {
+	c := &container{lost: cause, problems: []string{fmt.Sprintf("container %.12s: cannot inspect the container: %v", id, cause)}}
+	if w.earlier == nil {
+		return c
+	}
+
+	earlier := w.earlier(w.Name())
+	hasID := func(cgroup string) bool { return strings.Contains(cgroup, id) }
+
+	for _, service := range earlier.Services {
+		if slices.ContainsFunc(service.Cgroups, hasID) {
+			c.services = append(c.services, service)
+		}
+	}
+
+	for _, group := range earlier.Groups {
+		if slices.ContainsFunc(group.Cgroups, hasID) {
+			c.group, c.lost = group, nil
+		}
+	}
+
+	return c
 }
 
 // publish publishes the running containers, once all of them are known. w.mu must be held.
