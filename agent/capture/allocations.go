@@ -93,6 +93,9 @@ func (a *Allocations) derive(ctx context.Context) {
 	d := &derivation{}
 	if in.Services = (&source.Snapshot{Services: services}); len(services) > 0 && in.Ranges.IPv4.IsValid() {
 		d = derive(ctx, in, &a.facts)
+		if a.facts.failure != nil {
+			d.problems = []Problem{{Text: staleRules(a.facts.failure)}}
+		}
 	}
 	a.all, a.notes = map[string]*allocation{}, d.problems
 	changed := false
@@ -105,7 +108,8 @@ func (a *Allocations) derive(ctx context.Context) {
 			one.guardStandby.invalidate()
 			one.Waiting, changed = "the rules for transparent_proxy are not loaded yet", true
 		}
-		if want := d.transparent[name]; want != nil && !reflect.DeepEqual(want, one.want) {
+		postponed := a.facts.failure != nil && one.want != nil
+		if want := d.transparent[name]; want != nil && !postponed && !reflect.DeepEqual(want, one.want) {
 			one.want, one.kernel.next, changed = want, time.Time{}, true
 		}
 		a.all[name] = one
@@ -183,7 +187,7 @@ func (a *allocation) keep(ctx context.Context) {
 	switch {
 	case err == nil:
 		a.Admission, a.kernel.next = source.Admission{}, time.Now().Add(a.kernel.checkInterval())
-	case refusal != nil && !errors.Is(refusal, errGuardUnknown):
+	case refusal != nil && !errors.Is(refusal, errGuardUnknown) && !IsTransient(refusal):
 		a.Admission = source.Admission{Refused: "proxy.transparent_proxy: " + refusal.Error()}
 	default:
 		a.Admission = source.Admission{Waiting: "cannot load the rules for transparent_proxy: " + err.Error()}

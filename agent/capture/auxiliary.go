@@ -29,23 +29,45 @@ func (t *AuxiliaryTable) ownedName() string { return t.name + " " }
 
 // Load replaces the table's chains, which are in nft syntax. Packets may briefly pass through two copies of them.
 func (t *AuxiliaryTable) Load(ctx context.Context, chains string) error {
-	canOwn := t.socket != nil || probeOwnerFlag(ctx) == nil
+	var cannotOwn error
+	if t.socket == nil {
+		cannotOwn = probeOwnerFlag(ctx)
+	}
+
+	if IsTransient(cannotOwn) {
+		return cannotOwn
+	}
 
 	t.loading.Lock()
 	defer t.loading.Unlock()
 
-	header := "table inet " + t.name
-	if _, err := nft(ctx, "add "+header+"\ndelete "+header+"\n"+header+" {\n"+chains+"}\n"); err != nil {
+	if err := t.replace(ctx, chains); err != nil {
 		return err
 	}
 
-	if canOwn && t.own(ctx) == nil {
+	if cannotOwn == nil {
+		cannotOwn = t.own(ctx)
+	}
+
+	if cannotOwn == nil {
 		return deleteTable(t.socket, t.name)
 	}
 
 	t.disown()
 
+	if IsTransient(cannotOwn) {
+		return cannotOwn
+	}
+
 	return nil
+}
+
+// replace loads the ordinary table. loading must be held.
+func (t *AuxiliaryTable) replace(ctx context.Context, chains string) error {
+	header := "table inet " + t.name
+	_, err := nft(ctx, "add "+header+"\ndelete "+header+"\n"+header+" {\n"+chains+"}\n")
+
+	return err
 }
 
 // own copies the ordinary table to an owned one.

@@ -71,7 +71,7 @@ func derive(ctx context.Context, in Inputs, f *facts) *derivation {
 	host := d.network(netns.Namespace{})
 	host.SSH, host.Trusted = f.ssh, append([]uint32{0}, in.Users...)
 	for _, name := range in.Config.ExcludeUsers {
-		if uid, err := lookUpUser(name); err != nil {
+		if uid, err := f.userID(name); err != nil {
 			d.problem(catalog.Name{}, "capture.exclude_users: %v", err)
 		} else {
 			host.ExcludedUsers = append(host.ExcludedUsers, uid)
@@ -153,7 +153,7 @@ func (d *derivation) capture(ctx context.Context, s source.Service) error {
 	case w.Path != "":
 		return errors.New("nftables cannot match a process by its executable path: remove path from the workload block, or use upstream blocks")
 	case w.ExactUnit != "":
-		return d.captureUnit(s, caller)
+		return d.captureUnit(ctx, s, caller)
 	case w != catalog.Workload{}:
 		return d.captureWorkload(ctx, s, caller)
 	case s.Workload != nil:
@@ -177,7 +177,7 @@ func (d *derivation) captureWorkload(ctx context.Context, s source.Service, call
 	}
 	for _, name := range users {
 		if name != "" {
-			if caller.User, err = lookUpUser(name); err != nil {
+			if caller.User, err = d.facts.userID(name); err != nil {
 				return err
 			}
 			if slices.Contains(host.Trusted, caller.User) {
@@ -220,11 +220,16 @@ func (d *derivation) addCgroups(ctx context.Context, n netns.Namespace, c Caller
 			continue
 		}
 
-		if !d.facts.cgroups.available(ctx) {
+		if d.facts.lacks(ctx, &d.facts.cgroups, probeCgroups) != nil {
 			d.addUnmatched(n, c, c.User)
 
 			return fmt.Errorf("identifying %s by its cgroup requires Linux 5.13 with nft_socket, and nftables 1.0.2: "+
 				"upgrade, run it in its own network namespace, or use upstream blocks", c.Who)
+		}
+
+		if err := d.facts.checkCgroupLevels(ctx); err != nil {
+			d.addUnmatched(n, c, c.User)
+			return err
 		}
 
 		d.add(n, c)
@@ -278,7 +283,7 @@ func (d *derivation) protect(s source.Service) {
 		return
 	}
 	def, r := s.Definition.WithDefaults(), d.network(s.Network)
-	if r.host() && !source.IsLocal(def.Address) {
+	if r.host() && !d.facts.isLocal(def.Address) {
 		d.problem(def.Ref(), "%s is not protected: %s is not a local address", def.Ref().Short(), def.Address)
 		return
 	}

@@ -17,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/procnet"
+	"github.com/meshd/meshd/agent/source"
 )
 
 const (
@@ -35,8 +36,41 @@ type facts struct {
 	asked map[string]bool // the units that are up to date
 	// objections caches why the host can't use a set of ranges and exclusions. An empty value means that it can.
 	objections map[string]string
-	cgroups    cgroupSupport
+	cgroups    support
 	dialed     dialedFacts
+
+	levels     support
+	levelTable *AuxiliaryTable // nil in a preview, which must not change the kernel
+
+	// failure is the first transient failure since refresh. Rules that were derived despite it must not replace working ones.
+	failure error
+}
+
+// failed reports whether err is transient, and if so, records it.
+func (f *facts) failed(err error) bool {
+	if !IsTransient(err) {
+		return false
+	}
+
+	if f.failure == nil {
+		f.failure = err
+	}
+
+	return true
+}
+
+// isLocal reports whether an address or name belongs to the host.
+func (f *facts) isLocal(host string) bool {
+	local, err := source.CheckLocal(host)
+	return f.failed(err) || local
+}
+
+// userID is lookUpUser, but records a transient failure.
+func (f *facts) userID(name string) (uint32, error) {
+	uid, err := lookUpUser(name)
+	f.failed(err)
+
+	return uid, err
 }
 
 // unit is the user of a unit, as reported by systemd.
@@ -46,6 +80,8 @@ type unit struct {
 }
 
 func (f *facts) refresh() {
+	f.failure = nil
+
 	if time.Since(f.at) >= factsLife {
 		f.at, f.ssh, f.ipv6, f.asked = time.Now(), sshPorts(), map[string]bool{}, map[string]bool{}
 		f.objections = map[string]string{}
@@ -68,7 +104,11 @@ func (f *facts) objection(ctx context.Context, host *Rules, servers []string) st
 func (f *facts) hasIPv6(n netns.Namespace) bool {
 	has, known := f.ipv6[n.Name()]
 	if !known {
-		off, _ := netns.In(n, func() ([]byte, error) { return os.ReadFile("/proc/sys/net/ipv6/conf/lo/disable_ipv6") })
+		off, err := netns.In(n, func() ([]byte, error) { return os.ReadFile("/proc/sys/net/ipv6/conf/lo/disable_ipv6") })
+		if f.failed(err) {
+			return true
+		}
+
 		has = string(off) == "0\n"
 		f.ipv6[n.Name()] = has
 	}
@@ -123,6 +163,8 @@ func lookUpUser(name string) (uint32, error) {
 	number := name
 	if found, err := user.Lookup(name); err == nil {
 		number = found.Uid
+	} else if IsTransient(err) {
+		return 0, fmt.Errorf("look up user %s: %w", name, err)
 	}
 	uid, err := strconv.ParseUint(number, 10, 32)
 	if err != nil || uid == math.MaxUint32 {

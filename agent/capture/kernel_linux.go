@@ -62,6 +62,8 @@ func generation() (uint32, error) {
 		return 0, fmt.Errorf("%w: capture requires CAP_NET_ADMIN; to grant it, run: "+
 			"install -D -m 644 -t /etc/systemd/system/meshd-agent.service.d /etc/meshd/examples/capture.conf && "+
 			"systemctl daemon-reload && systemctl restart meshd-agent", err)
+	case IsTransient(err):
+		return 0, fmt.Errorf("query nftables: %w", err)
 	case err != nil:
 		return 0, fmt.Errorf("this kernel does not support nftables: %w", err)
 	case len(answer) == 0 || len(answer[0]) < at+4:

@@ -83,6 +83,8 @@ type wanted struct {
 	stages   Stages
 	// objection is why there are no networks although the ranges are known.
 	objection string
+	// stale is why the networks could not be updated, or "".
+	stale string
 }
 
 // Open returns a Manager with the previous process's state. If that state is corrupt, the kernel's
@@ -94,7 +96,10 @@ func Open(agent Agent) *Manager {
 		m.err = fmt.Errorf("%w → meshctl capture on, or meshctl capture off", m.err)
 	}
 	maps.Copy(m.facts.units, m.state.Units)
+	m.facts.levelTable = m.AuxiliaryTable(levelProbeTable)
 	if m.state.Mode != Off {
+		host := m.state.Networks[""]
+		m.facts.exact.saved = slices.Concat(host.Callers, host.Refused)
 		m.wanted.Store(&wanted{networks: m.state.Networks, nextPort: m.state.NextPort, units: m.state.Units})
 		for name, r := range m.state.Networks {
 			m.networks[name] = m.newNetwork(name, r)
@@ -191,6 +196,10 @@ func (m *Manager) Update(ctx context.Context, lost ...uint16) {
 		d = derive(ctx, in.routedLike(last), &m.facts)
 		d.problem(catalog.Name{}, "capture is still using the previous virtual address ranges %s: %s", list(last.Ranges), objection)
 	}
+	if m.facts.failure != nil {
+		m.postpone(ctx, before, m.facts.failure)
+		return
+	}
 	m.retained.extend(d.networks[""], last, time.Now())
 	d.networks[""].settleDialed(last, m.facts.dialed.markObstacle)
 	next := &wanted{networks: d.networks, nextPort: d.assignPorts(before.networks, before.nextPort, lost), units: maps.Clone(m.facts.units)}
@@ -204,6 +213,24 @@ func (m *Manager) Update(ctx context.Context, lost ...uint16) {
 	if ctx.Err() == nil && !reflect.DeepEqual(next, before) && m.wanted.CompareAndSwap(before, next) {
 		m.changed.Announce()
 	}
+}
+
+// postpone keeps the wanted rules after a transient failure, and reports it. The next Update tries again.
+func (m *Manager) postpone(ctx context.Context, before *wanted, cause error) {
+	next := *before
+	next.stale = staleRules(cause)
+
+	if before.networks == nil {
+		next.objection = fmt.Sprintf("cannot inspect this host, which may be overloaded (%v): try again", cause)
+	}
+
+	if ctx.Err() == nil && m.wanted.CompareAndSwap(before, &next) && before.stale == "" {
+		m.agent.Log.WarnContext(ctx, "cannot inspect the host; keeping the capture rules and retrying", slog.Any("error", cause))
+	}
+}
+
+func staleRules(cause error) string {
+	return fmt.Sprintf("cannot inspect this host, so its last capture rules stay in effect while the agent retries: %v", cause)
 }
 
 // routedLike returns the inputs with the ranges and excluded addresses of r.
@@ -445,7 +472,7 @@ func (m *Manager) off(ctx context.Context) error {
 	defer m.mu.Unlock()
 	defer m.changed.Announce()
 	defer m.show()
-	if m.state.Networks == nil && m.err == nil && listing(ctx) == "" {
+	if m.state.Networks == nil && m.err == nil && !hasTable(tableName) {
 		return nil // even if the agent is unprivileged
 	}
 	if m.undo(ctx); m.err == nil {

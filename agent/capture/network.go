@@ -26,6 +26,12 @@ type network struct {
 
 // keepWithStandby is keep for the agent, which also maintains the standby table.
 func (n *network) keepWithStandby(ctx context.Context, want *Rules, trial time.Duration) (repaired bool, err error) {
+	if IsTransient(n.err) {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, retryTimeout)
+		defer cancel()
+	}
+
 	changed := !n.current || n.rules != want
 
 	repaired, err = n.keep(ctx, want, trial)
@@ -96,15 +102,19 @@ func (n *network) keep(ctx context.Context, want *Rules, trial time.Duration) (r
 	}
 	intact := n.current && n.listing != ""
 	if intact && before != n.generation {
-		intact = listing(ctx) == n.listing
-		repaired = !intact
+		listed, err := listing(ctx)
+		intact = listed == n.listing
+		repaired = !intact && !IsTransient(err) // if in doubt, reload without blaming another process
 	}
 	if intact && n.rules == want {
 		n.generation = before
 		return false, errors.Join(want.repairRoutes(), want.keepMarkSetting(want))
 	}
-	if err := n.moveRoutes(want); err != nil {
-		return false, err
+	moved := !want.routesLike(n.rules)
+	if moved {
+		if err := want.checkRanges(); err != nil {
+			return false, err
+		}
 	}
 	settingErr := want.keepMarkSetting(n.rules) // the other rules must load regardless
 	begin := dropTable
@@ -112,13 +122,23 @@ func (n *network) keep(ctx context.Context, want *Rules, trial time.Duration) (r
 		begin = emptyTable
 	}
 	if err := n.load(ctx, begin, want.withLiveCgroups(), trial); err != nil {
+		if n.current { // the last rules are still in effect, and need their routes
+			err = errors.Join(err, n.rules.repairRoutes())
+		}
 		return false, err
 	}
-	n.rules, n.current, n.listing = want, true, listing(ctx)
+	if moved {
+		if err := removeRoutes(); err != nil {
+			return false, err
+		}
+	}
+	routesErr := want.addRoutes() // before the listing, which can be slow
+	n.rules, n.current = want, true
+	n.listing, _ = listing(ctx) // without one, the next check reloads the rules
 	if n.generation, err = generation(); n.generation != before+1 {
 		n.listing = "" // it may include another process's changes
 	}
-	return repaired, errors.Join(err, settingErr, want.addRoutes())
+	return repaired, errors.Join(err, settingErr, routesErr)
 }
 
 func (n *network) load(ctx context.Context, begin string, r Rules, trial time.Duration) error {
@@ -133,6 +153,8 @@ func (n *network) load(ctx context.Context, begin string, r Rules, trial time.Du
 		switch {
 		case err != nil && begin == emptyTable && !hasTable(tableName):
 			begin = dropTable
+		case IsTransient(err):
+			return err
 		case err != nil && !r.OneWay && lacksFeature(ctx, portRewriteProbe):
 			r.OneWay = true
 		case err != nil && !r.CgroupPaths && lacksFeature(ctx, hashProbe):
@@ -145,17 +167,6 @@ func (n *network) load(ctx context.Context, begin string, r Rules, trial time.Du
 			return err
 		}
 	}
-}
-
-// moveRoutes removes the old routes if the ranges or exclusions have changed.
-func (n *network) moveRoutes(want *Rules) error {
-	if want.routesLike(n.rules) {
-		return nil
-	}
-	if err := want.checkRanges(); err != nil {
-		return err
-	}
-	return removeRoutes()
 }
 
 // withLiveCgroups returns the rules without cgroups that no longer exist. A single missing path would make nft reject all rules.

@@ -2,7 +2,6 @@ package capture
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,8 +12,12 @@ import (
 	"time"
 )
 
-// nftTimeout bounds one run of nft.
-const nftTimeout = 10 * time.Second
+const (
+	// nftTimeout bounds one run of nft, unless its context has a deadline.
+	nftTimeout = 10 * time.Second
+	// retryTimeout bounds all runs in the attempt after a transient failure, so that a host that is always slow gets its rules too.
+	retryTimeout = 2 * time.Minute
+)
 
 // Everything in this file works on the network of the calling thread.
 
@@ -32,8 +35,11 @@ func nft(ctx context.Context, script string, flags ...string) (string, error) {
 
 // runNft is nft with the program at path.
 func runNft(ctx context.Context, path, script string, flags ...string) (string, error) {
-	ctx, cancel := context.WithTimeout(ctx, nftTimeout)
-	defer cancel()
+	if _, bounded := ctx.Deadline(); !bounded {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, nftTimeout)
+		defer cancel()
+	}
 
 	// With a pipe, nft can't distinguish EOF from a killed writer, and a partial script could delete the table.
 	input, err := memoryFile(script)
@@ -44,24 +50,25 @@ func runNft(ctx context.Context, path, script string, flags ...string) (string, 
 	var complaint bytes.Buffer
 	cmd := exec.CommandContext(ctx, path, append(flags, "--file", "/proc/self/fd/0")...) //nolint:gosec // fixed arguments
 	cmd.Env, cmd.Stdin, cmd.Stderr = []string{"TZ=UTC", "LC_ALL=C"}, input, &complaint
+	cmd.WaitDelay = time.Second // the children of a killed wrapper script may keep its output open
 	out, err := cmd.Output()
 	if err != nil {
-		return "", fmt.Errorf("nft: %.400s", cmp.Or(strings.Join(strings.Fields(strings.ReplaceAll(complaint.String(), "^", "")), " "), err.Error()))
+		stderr := strings.Join(strings.Fields(strings.ReplaceAll(complaint.String(), "^", "")), " ")
+		return "", fmt.Errorf("nft: %w", runError(ctx, err, stderr))
 	}
 	return string(out), nil
 }
 
-// listing returns the table without volatile state such as counters, or "" if there is no table.
-func listing(ctx context.Context) string {
-	text, _ := nft(ctx, "list table "+table+"\n", "--stateless", "--terse", "--numeric")
-	return text
+// listing returns the table without volatile state such as counters. It fails if there is no table.
+func listing(ctx context.Context) (string, error) {
+	return nft(ctx, "list table "+table+"\n", "--stateless", "--terse", "--numeric")
 }
 
 var counterPattern = regexp.MustCompile(`counter (\w+) \{\s*packets (\d+)`)
 
-// counters returns the packet count of each counter.
-func counters(ctx context.Context) (map[string]uint64, error) {
-	text, err := nft(ctx, "list counters table "+table+"\n")
+// counters returns the packet count of each counter in a table of the inet family.
+func counters(ctx context.Context, name string) (map[string]uint64, error) {
+	text, err := nft(ctx, "list counters table inet "+name+"\n")
 	all := map[string]uint64{}
 	for _, m := range counterPattern.FindAllStringSubmatch(text, -1) {
 		all[m[1]], _ = strconv.ParseUint(m[2], 10, 64) // kernel counters are 64 bits

@@ -86,7 +86,7 @@ func (d *derivation) adopt(s source.Service) {
 
 	for _, port := range def.Ports {
 		adoptable := AdoptablePort{Instance: source.Key(def), Name: port.Name, Excluded: d.excluded[port.Port]}
-		if s.Network.Name() == "" && !source.IsLocal(def.Address) {
+		if s.Network.Name() == "" && !d.facts.isLocal(def.Address) {
 			adoptable.Excluded = def.Address + " is not a local address"
 		}
 

@@ -109,17 +109,21 @@ func (s *standby) sync(ctx context.Context, verified uint32) {
 		// The next agent takes over the table as it is.
 	case errors.Is(err, errRulesetChanged):
 		s.copyUnverified()
+	case IsTransient(err) && s.nftAllowsTable() && time.Since(s.outdatedSince) < standbyPatience:
+		s.err = err // keep the previous copy for now, and try again at the next check
 	default:
 		s.fallBack(err)
 	}
 
 	if s.host && !s.nameChecked && hasTable(s.name()) {
-		if s.listsQuotedName(ctx) {
+		// An nft that quotes the name preserves the space in standbySuffix. If the listing fails, keep the protection.
+		tables, err := nft(ctx, "list tables inet\n")
+		if strings.Contains(tables, s.name()+`"`) {
 			s.err, s.natOnly = errors.Join(errQuotedName, s.deleteTable()), false
 			return
 		}
 
-		s.nameChecked = true
+		s.nameChecked = err == nil
 	}
 
 	s.store()
@@ -134,11 +138,15 @@ func (s *standby) store() {
 
 func (s *standby) update(ctx context.Context, verified uint32) (err error) {
 	if !s.nftAllowsTable() {
-		if err := probeOwnerFlag(ctx); err != nil {
+		err := probeOwnerFlag(ctx)
+
+		// The previous process's table shows that the probe has passed before.
+		passedBefore := IsTransient(err) && s.socket != nil && hasTable(s.name())
+		if err != nil && !passedBefore {
 			return err
 		}
 
-		s.nftHasOwner = true
+		s.nftHasOwner = err == nil
 	}
 
 	if s.socket == nil {
@@ -148,12 +156,6 @@ func (s *standby) update(ctx context.Context, verified uint32) (err error) {
 	}
 
 	return copyToStandby(s.socket, s.source, verified)
-}
-
-// listsQuotedName reports whether nft lists the table in a way that preserves the space in standbySuffix.
-func (s *standby) listsQuotedName(ctx context.Context) bool {
-	tables, _ := nft(ctx, "list tables inet\n") // on failure, keep the protection
-	return strings.Contains(tables, s.name()+`"`)
 }
 
 // copyUnverified keeps constant changes by other processes from leaving old rules in force. The copy still counts as outdated.

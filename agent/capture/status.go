@@ -53,6 +53,9 @@ func (m *Manager) show() {
 	}
 	if w := m.wanted.Load(); w != nil {
 		s.Problems = slices.Clone(w.problems)
+		if w.stale != "" {
+			s.Problems = append(s.Problems, Problem{Text: w.stale})
+		}
 	}
 	if m.err != nil {
 		s.Problems = append(s.Problems, Problem{Text: m.err.Error()})
@@ -102,13 +105,13 @@ func (m *Manager) Count(ctx context.Context) Status {
 	}
 
 	s, read := m.Status(), map[netns.Namespace]map[string]uint64{}
-	if s.Mode == Off && listing(ctx) != "" { // from a saved firewall, or the state was deleted
+	if s.Mode == Off && hasTable(tableName) { // from a saved firewall, or the state was deleted
 		s.Problems = append(slices.Clone(s.Problems), Problem{Text: "the kernel has capture rules that this agent does not manage → meshctl capture on, or meshctl capture off"})
 	}
 	s.Protected = slices.Clone(s.Protected)
 	for i, p := range s.Protected {
 		if read[p.Network] == nil { // without a table, nothing was counted
-			read[p.Network], _ = netns.In(p.Network, func() (map[string]uint64, error) { return counters(ctx) })
+			read[p.Network], _ = netns.In(p.Network, func() (map[string]uint64, error) { return counters(ctx, tableName) })
 		}
 		s.Protected[i].Bypasses = read[p.Network][p.counter()]
 	}

@@ -36,12 +36,17 @@ func (d *derivation) refreshUnits(ctx context.Context) {
 }
 
 // captureUnit adds the caller of an exact unit, running or not, so that its port and listener are ready when it starts.
-func (d *derivation) captureUnit(s source.Service, caller Caller) error {
+func (d *derivation) captureUnit(ctx context.Context, s source.Service, caller Caller) error {
 	name := s.Definition.Workload.ExactUnit
 	u := d.facts.exact.byName[name]
 
-	if err := d.facts.exact.unsupported; err != nil {
-		if d.checkUnit(name, u) == nil {
+	err := d.facts.lacks(ctx, &d.facts.exact.support, probeUnits)
+	if err == nil {
+		err = d.facts.checkCgroupLevels(ctx)
+	}
+
+	if err != nil {
+		if !d.facts.failed(u.userErr) && d.checkUnit(name, u) == nil {
 			d.addUnmatched(s.Network, caller, u.uid)
 		}
 

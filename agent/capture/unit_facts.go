@@ -21,8 +21,6 @@ const (
 	// unitSettingsLife limits how long a missed daemon-reload can go unnoticed.
 	unitSettingsLife = 30 * time.Minute
 	systemctlTimeout = 5 * time.Second
-	// unitProbeInterval is the wait before checking again whether an unsupported host can match units.
-	unitProbeInterval = time.Minute
 
 	unitProperties = "Id,LoadState,Slice,ControlGroup,User,ExecStartPre,PrivateNetwork,NetworkNamespacePath," + HookProperties
 )
@@ -44,6 +42,9 @@ type exactUnit struct {
 	uidKnown bool // false for dynamic users and others that aren't in /etc/passwd
 	expires  time.Time
 
+	reported bool  // whether the settings came from systemd
+	userErr  error // why uid may be missing or outdated
+
 	seenUsers []uint32
 	scanned   time.Time
 }
@@ -53,10 +54,12 @@ type unitFacts struct {
 	byName   map[string]*exactUnit
 	reloaded time.Time
 
-	unsupported error
-	probed      time.Time
-	boot        string
-	ownCgroup   string
+	// saved are the previous process's callers. They locate the units until systemd responds.
+	saved []Caller
+
+	support   support
+	boot      string
+	ownCgroup string
 }
 
 // refresh updates the named units, and forgets all others.
@@ -66,8 +69,7 @@ func (f *unitFacts) refresh(ctx context.Context, names []string) {
 		return
 	}
 
-	if f.probed.IsZero() || f.unsupported != nil && time.Since(f.probed) > unitProbeInterval {
-		f.unsupported, f.probed = probeUnits(ctx), time.Now()
+	if f.boot == "" {
 		f.boot, f.ownCgroup = bootID(), ownUnitCgroup()
 	}
 
@@ -101,10 +103,13 @@ func (f *unitFacts) query(ctx context.Context, names []string) {
 
 	args := append([]string{"show", "--property=" + unitProperties, "--"}, names...)
 	out, err := exec.CommandContext(ctx, "systemctl", args...).Output() //nolint:gosec // valid unit names
+	if err != nil {
+		err = fmt.Errorf("systemctl: %w", runError(ctx, err, ""))
+	}
 
 	blocks := strings.Split(string(out), "\n\n")
 	if err == nil && len(blocks) != len(names) {
-		err = fmt.Errorf("got %d units instead of %d", len(blocks), len(names))
+		err = fmt.Errorf("systemctl: got %d units instead of %d", len(blocks), len(names))
 	}
 
 	for i, name := range names {
@@ -113,17 +118,44 @@ func (f *unitFacts) query(ctx context.Context, names []string) {
 
 		switch {
 		case err == nil:
-			u.unitSettings = parseUnitSettings(name, blocks[i])
+			u.unitSettings, u.reported = parseUnitSettings(name, blocks[i]), true
 			u.expires = time.Now().Add(unitSettingsLife)
-		case u.cgroup == "":
-			u.cgroup = cmp.Or(findUnitCgroup("/", name), unitCgroup("", name))
-			u.hookProblem = fmt.Sprintf("cannot be queried (systemctl: %v)", err)
+		case !u.reported:
+			u.cgroup = cmp.Or(findUnitCgroup("/", name), u.cgroup, f.savedCgroup(name), unitCgroup("", name))
+			u.hookProblem = fmt.Sprintf("cannot be queried (%v)", err)
+			u.userErr = err
 		}
 
-		uid, unknown := lookUpUser(cmp.Or(u.user, "0"))
-		u.uid, u.uidKnown = uid, unknown == nil
+		if u.reported {
+			u.resolveUser()
+		}
+
 		u.cgroupID = cgroupID(u.cgroup)
 	}
+}
+
+// resolveUser updates uid. After a transient failure, it keeps the previous value until the next query.
+func (u *exactUnit) resolveUser() {
+	uid, err := lookUpUser(cmp.Or(u.user, "0"))
+	u.userErr = err
+
+	if IsTransient(err) {
+		u.expires = time.Now().Add(factsLife)
+		return
+	}
+
+	u.uid, u.uidKnown = uid, err == nil
+}
+
+// savedCgroup returns the cgroup that a unit had in the previous process's rules, or "".
+func (f *unitFacts) savedCgroup(name string) string {
+	for _, c := range f.saved {
+		if c.Unit && path.Base(c.Cgroup) == escapeCgroup(name) {
+			return c.Cgroup
+		}
+	}
+
+	return ""
 }
 
 // ParseUnitProperties parses the output of "systemctl show" for one unit. Of its ExecStartPre= commands, it keeps only the hook.

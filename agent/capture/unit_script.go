@@ -164,19 +164,17 @@ func (r Rules) unitContents(key []byte) string {
 
 // probeUnits returns why this host can't match units, or nil. Unsupported rules would keep the whole table from loading.
 func probeUnits(ctx context.Context) error {
-	if _, err := os.Stat(cgroupFolder("/cgroup.controllers")); err != nil {
+	_, err := os.Stat(cgroupFolder("/cgroup.controllers"))
+	if IsTransient(err) {
+		return err
+	}
+	if err != nil {
 		return errors.New("exact_unit requires cgroup v2, which is not mounted: boot with systemd.unified_cgroup_hierarchy=1, or use workload.user")
 	}
 
-	probe := fmt.Sprintf("table inet meshd_probe {\nset ids %s\nchain probe {\n%s\n}\n}\n", cgroupSetType, addCgroupToSet(1, "ids"))
-
-	_, rejected := nft(ctx, probe, "--check")
-	if rejected == nil {
-		return nil
-	}
-
-	if _, err := nft(ctx, "add table inet meshd_probe\n", "--check"); err != nil {
-		return nil //nolint:nilerr // an unprivileged preview can't check any rule
+	rejected := probeRule(ctx, "set ids "+cgroupSetType, addCgroupToSet(1, "ids"))
+	if rejected == nil || IsTransient(rejected) {
+		return rejected
 	}
 
 	return fmt.Errorf("exact_unit requires Linux 5.13 with nft_socket and nft_hash, and nftables 1.0.2: upgrade, or use workload.user (%w)", rejected)

@@ -73,15 +73,21 @@ func (s Service) protectionConflict(others ...[]Service) string {
 
 // IsLocal reports whether an address or name belongs to the calling thread's network. It does no DNS lookups.
 func IsLocal(host string) bool {
+	local, _ := CheckLocal(host) // on failure, no address matches
+	return local
+}
+
+// CheckLocal is IsLocal, but returns an error if it can't list the network's addresses.
+func CheckLocal(host string) (bool, error) {
 	a, err := netip.ParseAddr(host)
 	if err != nil {
 		own, _ := os.Hostname() // on failure, only localhost matches
 		host = strings.ToLower(strings.TrimSuffix(host, "."))
-		return strings.HasSuffix("."+host, ".localhost") || strings.EqualFold(host, own)
+		return strings.HasSuffix("."+host, ".localhost") || strings.EqualFold(host, own), nil
 	}
 	if a = a.Unmap(); a.IsLoopback() || a.IsUnspecified() {
-		return true
+		return true, nil
 	}
-	all, _ := net.InterfaceAddrs() // on failure, no address matches
-	return slices.ContainsFunc(all, func(own net.Addr) bool { return strings.HasPrefix(own.String(), a.String()+"/") })
+	all, err := net.InterfaceAddrs()
+	return slices.ContainsFunc(all, func(own net.Addr) bool { return strings.HasPrefix(own.String(), a.String()+"/") }), err
 }

@@ -232,7 +232,7 @@ func (c *capturer) status(cmd *cobra.Command) error {
 	if err := c.host.Call(cmd.Context(), http.MethodGet, capturePath, &s); err != nil {
 		return err
 	}
-	s.AddLeftover(cmd.Context())
+	s.AddLeftover()
 	return cli.Verdict(!slices.ContainsFunc(s.Problems, func(p capture.Problem) bool { return !p.Harmless }), c.show(s))
 }
 
