@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 
+	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/internal/system"
 )
@@ -26,11 +27,15 @@ func newAccess(cfg Config) (access, error) {
 		if a.gid, err = strconv.Atoi(g.Gid); err != nil {
 			return access{}, fmt.Errorf("group %s: %w", cfg.Group, err)
 		}
+	} else if capture.IsTransient(err) {
+		return access{}, fmt.Errorf("look up group %s: %w", cfg.Group, err)
 	}
 	if u, err := user.Lookup(cfg.Proxy.User); err == nil {
 		if a.proxyUID, err = strconv.Atoi(u.Uid); err != nil {
 			return access{}, fmt.Errorf("user %s: %w", cfg.Proxy.User, err)
 		}
+	} else if capture.IsTransient(err) {
+		return access{}, fmt.Errorf("look up user %s: %w", cfg.Proxy.User, err)
 	}
 	return a, nil
 }

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/meshd/meshd/agent/capture"
@@ -30,7 +31,7 @@ type Leases struct {
 	feed    *feed.Server
 	proxyID string
 	rules   func() []*capture.Rules
-	probe   func() error
+	probed  atomic.Pointer[error] // nil until a probe has a result
 
 	mu       sync.Mutex
 	start    func(func(context.Context)) // nil unless Run is running
@@ -47,7 +48,7 @@ type leaseState struct {
 // NewLeases returns Leases for the proxy with the given ID. rules returns the capture rules of all networks.
 func NewLeases(log *slog.Logger, server *feed.Server, proxyID string, rules func() []*capture.Rules) *Leases {
 	return &Leases{
-		log: log, feed: server, proxyID: proxyID, rules: rules, probe: sync.OnceValue(synhold.Probe), networks: map[string]*leaseState{},
+		log: log, feed: server, proxyID: proxyID, rules: rules, networks: map[string]*leaseState{},
 	}
 }
 
@@ -137,7 +138,18 @@ func (l *Leases) stateLocked(network string) *leaseState {
 }
 
 // Unavailable returns why this host couldn't hold any SYN, or nil. Unlike Gap, it doesn't need an adopted address.
-func (l *Leases) Unavailable() error { return l.probe() }
+func (l *Leases) Unavailable() error {
+	if result := l.probed.Load(); result != nil {
+		return *result
+	}
+
+	err := synhold.Probe()
+	if !capture.IsTransient(err) {
+		l.probed.Store(&err)
+	}
+
+	return err
+}
 
 // Gap returns why the proxy accepts some connections to adopted addresses before their destinations do, or nil. unsupported lists the
 // networks whose kernels have rejected the rules. A network needs no lease unless the plan has an adopted address for it.
@@ -163,8 +175,8 @@ func (l *Leases) Gap(planned proxy.Config, unsupported []string) error {
 		switch state := l.stateLocked(name); {
 		case !proxyRuns:
 			state.unusedFrom = time.Time{}
-		case l.probe() != nil:
-			gap = l.probe()
+		case l.Unavailable() != nil:
+			gap = l.Unavailable()
 		case slices.Contains(unsupported, name):
 			gap = errNoRules
 		case state.active:

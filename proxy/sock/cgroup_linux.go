@@ -1,6 +1,7 @@
 package sock
 
 import (
+	"errors"
 	"io/fs"
 	"path/filepath"
 	"strings"
@@ -23,24 +24,37 @@ func (c *Cgroups) Path(id uint64) string {
 	defer c.mu.Unlock()
 	if _, known := c.paths[id]; !known && id != 0 {
 		c.paths = map[uint64]string{id: ""}
-		c.read()
+
+		complete := c.read()
+		if !complete && c.paths[id] == "" {
+			delete(c.paths, id) // the next call searches again
+		}
 	}
 	return c.paths[id]
 }
 
-func (c *Cgroups) read() {
+// read adds all groups to paths. It reports false if it may have missed some for lack of resources.
+func (c *Cgroups) read() (complete bool) {
+	complete = true
+
 	for _, root := range []string{"/sys/fs/cgroup", "/sys/fs/cgroup/unified"} {
 		var mount unix.Statfs_t
 		if unix.Statfs(root, &mount) != nil || mount.Type != unix.CGROUP2_SUPER_MAGIC {
 			continue
 		}
 		_ = filepath.WalkDir(root, func(path string, entry fs.DirEntry, err error) error {
+			if errors.Is(err, unix.EMFILE) || errors.Is(err, unix.ENFILE) || errors.Is(err, unix.ENOMEM) {
+				complete = false
+			}
+
 			var folder unix.Stat_t
 			if err == nil && entry.IsDir() && unix.Stat(path, &folder) == nil { // groups may come and go during the walk
 				c.paths[folder.Ino] = filepath.Join("/", strings.TrimPrefix(path, root))
 			}
 			return nil
 		})
-		return
+		break
 	}
+
+	return complete
 }

@@ -255,6 +255,10 @@ func (o *Observer) load(ctx context.Context) (err error) {
 	}
 
 	if err := o.cfg.Table.Load(ctx, text); err != nil {
+		if capture.IsTransient(err) {
+			return fmt.Errorf("load the nftables rules: %w", err)
+		}
+
 		rules.cgroups = false
 
 		if err := o.cfg.Table.Load(ctx, rules.String()); err != nil {
