@@ -197,7 +197,7 @@ func (a *analyzer) survey(ctx context.Context, past *recollection, now time.Time
 func (a *analyzer) used(yield func(source, destination spiffe.ID) bool) {
 	for _, s := range a.latest.graph.services {
 		for _, e := range s.callers {
-			if seen := e.seen.sum(wholeWindow()); (seen.calls > seen.denied || seen.received > 0) && !yield(e.pair.from, e.pair.to) {
+			if seen := e.seen.sum(wholeWindow()); (seen.Calls() > seen.Denied || seen.received > 0) && !yield(e.pair.from, e.pair.to) {
 				return
 			}
 		}

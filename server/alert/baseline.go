@@ -43,49 +43,48 @@ func (c *pairCache[V]) lookUp(all map[pair]*V, k *tally.Key) *V {
 // A baseline is the usual traffic of a pair.
 type baseline struct {
 	sample
-	// tolerated is the traffic of the periods in which calls failed, while the caller still served all of its own.
-	tolerated sample
+	// tolerated holds the failed calls of the periods in which the caller still served all of its own.
+	tolerated fraction
 }
 
-func (b *baseline) known() bool { return b.latency.Count() >= leastForBaseline }
+func (b *baseline) known() bool { return b.Latency.Count() >= leastForBaseline }
 
 // errorRate estimates the usual share of errors. Until there are many calls, it assumes one error in 300.
-func (b *baseline) errorRate() float64 { return ratio(b.errors+1, b.calls+300) }
+func (b *baseline) errorRate() float64 { return ratio(b.Errors+1, b.Calls()+300) }
 
 // slowMedian is the latency above which a median is far above the usual. The 90th percentile allows for a shift between cheap and
 // expensive calls.
 func (b *baseline) slowMedian() time.Duration {
-	return max(b.shiftedMedian(), 2*b.latency.Quantile(0.9))
+	return max(b.shiftedMedian(), 2*b.Latency.Quantile(0.9))
 }
 
 // shiftedMedian is slowMedian without regard to the tail.
 func (b *baseline) shiftedMedian() time.Duration {
-	median := b.latency.Quantile(0.5)
+	median := b.Latency.Quantile(0.5)
 	return max(latencyFactor*median, median+latencyMargin)
 }
 
 func (b *baseline) slowTail() time.Duration {
-	tail := b.latency.Quantile(0.99)
+	tail := b.Latency.Quantile(0.99)
 	return max(latencyFactor*tail, tail+tailMargin)
 }
 
 // farSlower reports whether a sample's latency is far above the baseline.
 func (b *baseline) farSlower(s *sample) bool {
-	n := s.latency.Count()
-	return b.known() && (ratio(s.slowerThan(b.slowMedian()), n) >= 0.5 || ratio(s.slowerThan(b.slowTail()), n) >= tailShare)
+	return b.known() && (s.share(b.slowMedian()).rate() >= 0.5 || s.share(b.slowTail()).rate() >= tailShare)
 }
 
 // farMore reports whether bad of all calls is far more than the usual number in the baseline.
 func (b *baseline) farMore(bad, all, usual uint64) bool {
-	return b.calls >= leastForBaseline && ratio(bad, all) >= max(unusualShare, errorFactor*ratio(usual+1, b.calls))
+	return b.Calls() >= leastForBaseline && ratio(bad, all) >= max(unusualShare, errorFactor*ratio(usual+1, b.Calls()))
 }
 
 // learn adds a later period, unless it was an incident, which must not become the norm while it lasts.
 func (b *baseline) learn(s *sample) {
-	unusual := func(bad, usual uint64) bool { return bad >= leastForMedian && b.farMore(bad, s.calls, usual) }
+	unusual := func(bad, usual uint64) bool { return bad >= leastForMedian && b.farMore(bad, s.Calls(), usual) }
 	// A long tail hides a slowdown from farSlower. If nearly all calls are slow, it is more than a different mix of calls.
-	shifted := b.known() && ratio(s.slowerThan(b.shiftedMedian()), s.latency.Count()) >= 0.9
-	if !b.farSlower(s) && !shifted && !unusual(s.failed(), b.failed()) && !unusual(s.clientErrors, b.clientErrors) {
+	shifted := b.known() && s.share(b.shiftedMedian()).rate() >= 0.9
+	if !b.farSlower(s) && !shifted && !unusual(s.failed(), b.failed()) && !unusual(s.ClientErrors, b.ClientErrors) {
 		b.add(s)
 	}
 }
@@ -113,24 +112,27 @@ func learnBaselines(table tally.Table) baselines {
 	}
 	all := baselines{}
 	for _, start := range slices.Sorted(maps.Keys(periods)) {
-		inbound := map[spiffe.ID]*sample{}
+		inbound := map[spiffe.ID]fraction{}
 		for p, both := range periods[start] {
 			s := both.experienced(tcp[p])
-			at(inbound, p.to).add(&sample{calls: s.calls, errors: s.errors})
+			inbound[p.to] = inbound[p.to].plus(s.share(errorsOnly))
 		}
 		for p, both := range periods[start] {
 			s, b := both.experienced(tcp[p]), at(all, p)
-			if b.learn(&s); tolerates(at(inbound, p.from), &s) {
-				b.tolerated.add(&sample{calls: s.calls, errors: s.failed()})
-			}
+			b.learn(&s)
+			b.tolerated = b.tolerated.plus(toleratedFailures(inbound[p.from], &s))
 		}
 	}
 	return all
 }
 
-// tolerates reports whether a service served its inbound calls although its outbound calls failed.
-func tolerates(inbound, outbound *sample) bool {
-	return inbound.calls >= leastForMedian && outbound.failed() >= leastForMedian && 10*inbound.errors < min(outbound.failed(), inbound.calls)
+// toleratedFailures returns a service's failed outbound calls if it still served its inbound calls, and nothing otherwise.
+func toleratedFailures(inbound fraction, outbound *sample) fraction {
+	failed := fractionOf(outbound.failed(), outbound.Calls())
+	if exposed := min(failed.bad, inbound.calls); exposed < leastForMedian || 10*inbound.bad >= exposed {
+		return fraction{}
+	}
+	return failed
 }
 
 // mergeBaselines combines the baselines of several periods, oldest first. Only the newest says what callers tolerate.

@@ -13,19 +13,19 @@ const leastConcurrentWaits = 2.5
 //
 // A blocking read ends either with a write, which is itself fast, or at its timeout, which is a round number.
 func congested(s *sample, period, limit time.Duration) bool {
-	responses, slow := s.latency.Count(), s.slowerThan(limit)
+	responses, slow := s.Latency.Count(), s.slowerThan(limit)
 	if s.received == 0 || ratio(slow, responses) < 0.9 {
 		return false
 	}
 
 	// Consumers keep their connections open.
-	if 2*s.calls >= responses {
+	if 2*s.Calls() >= responses {
 		return true
 	}
 
 	concurrentWaits := s.mean().Seconds() * float64(responses) / period.Seconds()
 
-	return concurrentWaits >= leastConcurrentWaits && ratio(atRoundTimeouts(s.latency), slow) < 0.8
+	return concurrentWaits >= leastConcurrentWaits && ratio(atRoundTimeouts(s.Latency), slow) < 0.8
 }
 
 // atRoundTimeouts counts the responses that took just as long as a common timeout.
@@ -34,12 +34,7 @@ func atRoundTimeouts(latency flow.Sketch) (count uint64) {
 
 	for _, seconds := range []float64{0.5, 1, 2, 3, 5, 10, 15, 20, 30, 60} {
 		timeout := time.Duration(seconds * float64(time.Second))
-
-		for i, n := range latency.Counts {
-			if bin := latency.First + i; bin >= flow.Bin(timeout) && bin <= flow.Bin(timeout+lateness) {
-				count += n
-			}
-		}
+		count += countFrom(latency, flow.Bin(timeout)) - countFrom(latency, flow.Bin(timeout+lateness)+1)
 	}
 
 	return count

@@ -3,6 +3,8 @@ package alert
 import (
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/proxy/flow"
 )
 
 func TestCongestionIsNotABlockingRead(t *testing.T) {
@@ -22,9 +24,9 @@ func TestCongestionIsNotABlockingRead(t *testing.T) {
 		"a queue with a producer":       {responses: responses{800: 100, 1: 100}},
 		"two streaming replicas":        {responses: responses{300: 50, 750: 20}},
 	} {
-		traffic := sample{calls: row.sessions, received: 1}
+		traffic := sample{Counts: flow.Counts{Sessions: row.sessions}, received: 1}
 		for took, count := range row.responses {
-			traffic.latency.Observe(time.Duration(took)*time.Millisecond, count)
+			traffic.Latency.Observe(time.Duration(took)*time.Millisecond, count)
 		}
 
 		if got := congested(&traffic, 15*time.Second, 100*time.Millisecond); got != row.want {

@@ -127,14 +127,14 @@ func (in *inference) diagnoseEjection(f *finding, s *service, key catalog.Instan
 		stillFails = stillFails && s.failsOften(wholeWindow().lately())
 	}
 
-	if stillFails || f.outlives == "" && s.inbound.sum(wholeWindow()[confirmSteps:]).errors == 0 {
+	if stillFails || f.outlives == "" && s.inbound.sum(wholeWindow()[confirmSteps:]).Errors == 0 {
 		f.dueTo = append(f.dueTo, is(serviceFails, s.key))
 	}
 }
 
 // failsAlone reports whether an instance fails far more often than the other instances that serve calls.
 func (s *service) failsAlone(key catalog.InstanceKey) bool {
-	own, others := split(s.attempts, failedAttempts, key)
+	own, others := split(s.attempts, errorsOnly, key)
 
 	return others.calls >= leastCalls && 5*others.rate() < own.rate()
 }

@@ -37,7 +37,7 @@ func (e *edge) reason() *flow.Record {
 			most = e.reasons[reason]
 		}
 	}
-	if all == 0 || all < min(e.seen.sum(e.seen.failing().lately()).errors/2, leastReasons) {
+	if all == 0 || all < min(e.seen.sum(e.seen.failing().lately()).Errors/2, leastReasons) {
 		return nil
 	}
 	return most[0]
@@ -67,15 +67,15 @@ func (e *edge) failsBy() mechanism {
 	default:
 		return byConnection
 	}
-	all := e.seen.sum(r).errors
+	all := e.seen.sum(r).Errors
 	switch {
-	case 2*seen.injected > seen.errors:
+	case 2*seen.Injected > seen.Errors:
 		return byPolicy
-	case reason == "" && 2*(attempts.Errors+attempts.Abandoned) < all && 2*e.served.sum(r).errors < all:
+	case reason == "" && 2*(attempts.Errors+attempts.Abandoned) < all && 2*e.served.sum(r).Errors < all:
 		return byConnection
 	case reason == "" && (2*attempts.Abandoned < all || attempts.Errors > attempts.Abandoned):
 		return byApplication
-	case 2*seen.slowerThan(min(max(2*e.usual.latency.Quantile(0.9), slowMargin), patientTime)) < seen.errors:
+	case 2*seen.slowerThan(min(max(2*e.usual.Latency.Quantile(0.9), slowMargin), patientTime)) < seen.Errors:
 		return byImpatience
 	case e.lost():
 		return byLoss
@@ -88,17 +88,17 @@ func (e *edge) failsBy() mechanism {
 func (e *edge) lost() bool {
 	last := wholeWindow()[:confirmSteps-1]
 	seen, served := e.seen.sum(last), e.served.sum(last)
-	if e.tcp && seen.errors == 0 {
-		return seen.sent > 0 && served.sent+served.calls+seen.received == 0
+	if e.tcp && seen.Errors == 0 {
+		return seen.sent > 0 && served.sent+served.Calls()+seen.received == 0
 	}
 	missing := func(failed, arrived uint64) bool {
-		return !e.open && failed > 0 && 4*arrived < failed && served.calls+failed/2 < seen.calls
+		return !e.open && failed > 0 && 4*arrived < failed && served.Calls()+failed/2 < seen.Calls()
 	}
-	if missing(seen.errors, served.errors) {
+	if missing(seen.Errors, served.Errors) {
 		return true
 	}
 	// gRPC calls that the caller cancels count as 4xx.
-	return seen.clientErrors > 0 && missing(seen.errors+min(seen.clientErrors, e.allAttempts().Abandoned), served.errors+served.clientErrors)
+	return seen.ClientErrors > 0 && missing(seen.Errors+min(seen.ClientErrors, e.allAttempts().Abandoned), served.Errors+served.ClientErrors)
 }
 
 // unsent reports whether the caller's proxy has nowhere to send the calls. Their latency then says nothing about the destination or the network.
@@ -109,7 +109,7 @@ func (e *edge) unsent() bool {
 
 // stalled reports whether the destination has stopped completing the caller's calls. The caller may also have stopped making them.
 func (e *edge) stalled() bool {
-	return e.usual.known() && e.served.sum(wholeWindow()[:confirmSteps-1]).latency.Count() == 0
+	return e.usual.known() && e.served.sum(wholeWindow()[:confirmSteps-1]).Latency.Count() == 0
 }
 
 // unanswered returns the steps in which a client that usually gets TCP responses sent data and received none.
@@ -137,12 +137,10 @@ func (e *edge) slowness() (r streak, far bool) {
 		share float64
 		least uint64
 	}{{e.usual.slowMedian(), 0.5, leastForBaseline}, {e.usual.slowTail(), tailShare, leastForTail}} {
-		r = e.seen.slowerThan(by.limit, by.share)
-		if len(r) >= confirmSteps {
-			sum := e.seen.sum(r.span())
-			if n := sum.slowerThan(by.limit); n >= leastCalls && ratio(n, sum.latency.Count()) >= by.share && e.usual.latency.Count() >= by.least {
-				return r, true
-			}
+		r = e.seen.badSteps(by.limit, by.share)
+		slow := e.seen.sum(r.span()).share(by.limit)
+		if len(r) >= confirmSteps && slow.bad >= leastCalls && slow.rate() >= by.share && e.usual.Latency.Count() >= by.least {
+			return r, true
 		}
 		if len(r) > len(young) {
 			young = r
@@ -154,9 +152,9 @@ func (e *edge) slowness() (r streak, far bool) {
 	case len(young) > 0:
 		return young, false
 	}
-	if r = e.seen.slowerThan(2*e.usual.latency.Quantile(0.9), tailShare); len(r) < confirmSteps {
+	if r = e.seen.badSteps(2*e.usual.Latency.Quantile(0.9), tailShare); len(r) < confirmSteps {
 		// A baseline with a long tail hides a shift of the median, which can still explain a slow caller.
-		if shifted := e.seen.slowerThan(e.usual.shiftedMedian(), 0.5); len(shifted) > len(r) {
+		if shifted := e.seen.badSteps(e.usual.shiftedMedian(), 0.5); len(shifted) > len(r) {
 			r = shifted
 		}
 	}
@@ -174,18 +172,18 @@ func (e *edge) streams(r streak) bool {
 // delay returns the time that the edge's calls took beyond the usual, in total.
 func (e *edge) delay(during streak) float64 {
 	s := e.seen.sum(during)
-	return (s.mean() - e.usual.mean()).Seconds() * float64(s.latency.Count())
+	return (s.mean() - e.usual.mean()).Seconds() * float64(s.Latency.Count())
 }
 
 // slowBy returns the mechanism of the edge's slowness.
 func (e *edge) slowBy(r streak) mechanism {
 	seen, served := e.seen.sum(r.lately()), e.served.sum(r.lately())
 	switch {
-	case ratio(seen.injected, seen.calls) >= tailShare:
+	case ratio(seen.Injected, seen.Calls()) >= tailShare:
 		return byPolicy
 	case e.lost():
 		return byLoss
-	case e.hung() || served.latency.Count() == 0 || served.errors > seen.errors: // the last means that retries take the time
+	case e.hung() || served.Latency.Count() == 0 || served.Errors > seen.Errors: // the last means that retries take the time
 		return byApplication
 	case seen.mean()-served.mean() > max((seen.mean()-e.usual.mean())*2/3, slowMargin):
 		return byNetwork
@@ -220,22 +218,20 @@ func (s *service) failingDependency(during streak, errors uint64) *edge {
 func (e *edge) harmfulFailures(during streak, callerErrors uint64) float64 {
 	seen := e.seen.sum(during)
 	failed := float64(seen.failed())
-	if failed == 0 || 2*seen.errors > seen.failed() && e.failsBy() == byImpatience && e.reason() == nil {
+	if failed == 0 || 2*seen.Errors > seen.failed() && e.failsBy() == byImpatience && e.reason() == nil {
 		return 0 // the caller canceled them because its own client had left
 	}
-	tolerated := sample{calls: e.usual.tolerated.calls, errors: e.usual.tolerated.errors}
+	tolerated := e.usual.tolerated
 	// The step before the caller's first error doesn't count, because errors take time to spread.
 	for i := range max(steps-len(e.from.inbound.failing().span())-1, 0) {
-		if tolerates(&e.from.inbound[i], &e.seen[i]) {
-			tolerated.add(&sample{calls: e.seen[i].calls, errors: e.seen[i].failed()})
-		}
+		tolerated = tolerated.plus(toleratedFailures(e.from.inbound[i].share(errorsOnly), &e.seen[i]))
 	}
 	// Calls that have always failed are suspect only if they match the caller's errors one to one.
-	if usual := ratio(e.usual.failed(), e.usual.calls); usual > 0.9 && (failed > 1.2*float64(callerErrors) || failed < 0.8*float64(callerErrors)) {
+	if usual := ratio(e.usual.failed(), e.usual.Calls()); usual > 0.9 && (failed > 1.2*float64(callerErrors) || failed < 0.8*float64(callerErrors)) {
 		return 0
 	}
-	if tolerated.errors >= leastCalls {
-		failed -= ratio(tolerated.errors, tolerated.calls) * float64(seen.calls)
+	if tolerated.bad >= leastCalls {
+		failed -= tolerated.rate() * float64(seen.Calls())
 	}
 	return failed
 }
@@ -248,7 +244,7 @@ func (s *service) slowDependency(during streak, delay float64) *edge {
 	}
 	// Calls that hang or can't connect have no latency.
 	if i := slices.IndexFunc(s.dependencies, func(e *edge) bool {
-		return e.to != s && (e.hung() || len(e.seen.failing()) > 0 && e.failsBy() == byConnection && e.usual.tolerated.errors == 0)
+		return e.to != s && (e.hung() || len(e.seen.failing()) > 0 && e.failsBy() == byConnection && e.usual.tolerated.bad == 0)
 	}); i >= 0 {
 		return s.dependencies[i]
 	}
@@ -263,6 +259,6 @@ func (s *service) slowDependency(during streak, delay float64) *edge {
 func (s *service) mayBeWaiting() bool {
 	inbound := s.inbound.sum(wholeWindow()[:confirmSteps-1])
 	return slices.ContainsFunc(s.dependencies, func(e *edge) bool {
-		return e.stalled() && ratio(e.usual.latency.Count(), s.usual.calls)*float64(inbound.calls) >= leastForMedian
+		return e.stalled() && ratio(e.usual.Latency.Count(), s.usual.Calls())*float64(inbound.Calls()) >= leastForMedian
 	})
 }

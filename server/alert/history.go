@@ -57,14 +57,14 @@ func (o *outcomes) addRow(k *tally.Key, v *tally.Value) {
 
 	o[openedSessions] += v.Sessions - min(v.Errors+v.Denied+v.Limited, v.Sessions)
 
-	all := sample{latency: v.TCP.ResponseTimes}
+	times := v.TCP.ResponseTimes
 	if v.Requests > 0 && 2*v.Errors <= v.Requests { // rows of attempts mix successes and errors
-		all.latency = tally.ResponseTimes(k, v)
+		times = tally.ResponseTimes(k, v)
 	}
 
-	o[timedResponses] += all.latency.Count()
+	o[timedResponses] += times.Count()
 	for rung := range counter(rungs) {
-		n := all.slowerThan(lowestRung << rung)
+		n := countFrom(times, flow.Bin(lowestRung<<rung))
 		if n == 0 {
 			return
 		}

@@ -172,7 +172,7 @@ func (v *surveyor) survey(ctx context.Context, hosts Hosts, s *state.Snapshot, n
 func (v *survey) mayHaveDenials() bool {
 	for _, rows := range v.pairs {
 		for i := range rows.steps {
-			if rows.steps[i].caller.denied+rows.steps[i].destination.denied > 0 {
+			if rows.steps[i].caller.Denied+rows.steps[i].destination.Denied > 0 {
 				return true
 			}
 		}

@@ -97,7 +97,7 @@ func (in *inference) addWithVerdict(f finding, v verdict) {
 func (in *inference) errors(s *service) {
 	r := s.inbound.failing()
 	sum := s.inbound.sum(r.span())
-	unusual := sum.errors >= leastUnusual && s.usual.farMore(sum.errors, sum.calls, s.usual.errors)
+	unusual := sum.Errors >= leastUnusual && s.usual.farMore(sum.Errors, sum.Calls(), s.usual.Errors)
 	f := in.newFinding(failing.alert(s.key), r, unusual || s.failsOften(r.span()), is(serviceFails, s.key))
 	var own, main verdict
 	if len(r) > 0 {
@@ -106,14 +106,14 @@ func (in *inference) errors(s *service) {
 	var most uint64
 	for _, e := range s.callers {
 		switch seen := e.seen.sum(wholeWindow().lately()); {
-		case seen.denied > max(seen.errors, seen.limited):
+		case seen.Denied > max(seen.Errors, seen.Limited):
 			in.connect(e, callsFail, e.is(callsDenied))
-		case seen.limited > seen.errors:
+		case seen.Limited > seen.Errors:
 			in.connect(e, callsFail, is(rateLimited, s.key))
 		case len(e.seen.failing()) > 0:
 			v := in.diagnoseErrors(e, own, f.Since)
 			in.connect(e, callsFail, append(slices.Clip(v.dueTo), is(serviceFails, s.key))...)
-			if n := e.seen.sum(r.lately()).errors; n > most {
+			if n := e.seen.sum(r.lately()).Errors; n > most {
 				main, most = v, n
 			}
 		}
@@ -121,17 +121,17 @@ func (in *inference) errors(s *service) {
 	if most == 0 {
 		return
 	}
-	f.Summary = fmt.Sprintf("service %s: %.0f%% of its calls fail", s.name.Short(), max(1, 100*ratio(sum.errors, sum.calls)))
-	if unusual && !frequent(sum.errors, sum.calls) {
-		f.Summary += fmt.Sprintf(", up from %.2f%%", 100*ratio(s.usual.errors, s.usual.calls))
+	f.Summary = fmt.Sprintf("service %s: %.0f%% of its calls fail", s.name.Short(), max(1, 100*ratio(sum.Errors, sum.Calls())))
+	if unusual && !frequent(sum.Errors, sum.Calls()) {
+		f.Summary += fmt.Sprintf(", up from %.2f%%", 100*ratio(s.usual.Errors, s.usual.Calls()))
 	}
-	if ratio(sum.errors, sum.calls) >= failShare {
+	if ratio(sum.Errors, sum.Calls()) >= failShare {
 		f.Severity = client.FactFail
 	}
 	if f.certainty == confirmed {
-		main.cause += in.onlyCaller(s, r.span(), 0)
-		f.node = s.outlierNode(failedAttempts)
-		f.signal = newSignal(s, s.inbound.sum(r).share(0), 0)
+		main.cause += in.onlyCaller(s, r.span(), errorsOnly)
+		f.node = s.outlierNode(errorsOnly)
+		f.signal = newSignal(s, s.inbound.sum(r).share(errorsOnly), errorsOnly)
 	}
 	in.addWithVerdict(f, main)
 }
@@ -142,7 +142,7 @@ func (s *service) failsOften(during streak) bool {
 
 	var all, worst, previous fraction
 	for _, i := range during {
-		one := s.inbound[i].share(0)
+		one := s.inbound[i].share(errorsOnly)
 		if spike := previous.plus(one); spike.bad > worst.bad {
 			worst = spike
 		}
@@ -189,12 +189,12 @@ func callsFrom(s *service) string {
 // applicationErrors diagnoses the errors that a service's own instances return.
 func (in *inference) applicationErrors(s *service, r streak, since time.Time) verdict {
 	sum := s.inbound.sum(r.lately())
-	if e := s.failingDependency(r.lately(), sum.errors); e != nil {
+	if e := s.failingDependency(r.lately(), sum.Errors); e != nil {
 		return verdict{"its calls to a dependency fail", callsFrom(s), []condition{e.is(callsFail)}, true}
 	}
 	for _, e := range s.dependencies {
-		if seen := e.seen.sum(r.lately()); 2*seen.clientErrors >= sum.errors && e.usual.farMore(seen.clientErrors, seen.calls, e.usual.clientErrors) {
-			if e.usual.known() && 2*seen.slowerThan(e.usual.slowMedian()) >= seen.clientErrors {
+		if seen := e.seen.sum(r.lately()); 2*seen.ClientErrors >= sum.Errors && e.usual.farMore(seen.ClientErrors, seen.Calls(), e.usual.ClientErrors) {
+			if e.usual.known() && 2*seen.slowerThan(e.usual.slowMedian()) >= seen.ClientErrors {
 				return waitsFor(e) // gRPC calls that the caller gives up on count as 4xx
 			}
 			in.clientErrors(e, r, since)
@@ -202,9 +202,9 @@ func (in *inference) applicationErrors(s *service, r streak, since time.Time) ve
 		}
 	}
 	// An application that gives up on a call without canceling it leaves no failed call behind.
-	if s.usual.known() && 2*sum.slowerThan(s.usual.slowMedian()) >= sum.errors {
-		e := s.slowDependency(r.lately(), s.usual.slowMedian().Seconds()*float64(sum.errors))
-		if e != nil && (e.tcp || e.hung() || e.seen.sum(r.lately()).latency.Quantile(0.9) > sum.latency.Quantile(1)) {
+	if s.usual.known() && 2*sum.slowerThan(s.usual.slowMedian()) >= sum.Errors {
+		e := s.slowDependency(r.lately(), s.usual.slowMedian().Seconds()*float64(sum.Errors))
+		if e != nil && (e.tcp || e.hung() || e.seen.sum(r.lately()).Latency.Quantile(0.9) > sum.Latency.Quantile(1)) {
 			return waitsFor(e)
 		}
 	}
@@ -232,7 +232,7 @@ func (in *inference) clientErrors(e *edge, r streak, since time.Time) {
 	seen := e.seen.sum(r.lately())
 	f := in.newFinding(client.Alert{
 		Code: "errors", Severity: client.FactWarn, Service: e.to.key, Command: callsTo(e.to),
-		Summary: fmt.Sprintf("service %s responds with 4xx to %.0f%% of a caller's requests", e.to.name.Short(), 100*ratio(seen.clientErrors, seen.calls)),
+		Summary: fmt.Sprintf("service %s responds with 4xx to %.0f%% of a caller's requests", e.to.name.Short(), 100*ratio(seen.ClientErrors, seen.Calls())),
 		Cause:   "either the service or the caller's requests have changed" + in.changes.mention(e.to, since),
 	}, r, false, is(serviceRejects, e.to.key))
 	f.ID += "/4xx"
@@ -276,7 +276,7 @@ func (in *inference) diagnoseErrors(e *edge, own verdict, since time.Time) verdi
 		r := e.seen.failing().lately()
 		if slow := s.slowDependency(r, e.delay(r)); slow != nil {
 			v = waitsFor(slow)
-		} else if _, far := e.slowness(); !far && reason == "timeout" && e.usual.latency.Quantile(0.9) >= e.seen.sum(r).latency.Quantile(0.9) {
+		} else if _, far := e.slowness(); !far && reason == "timeout" && e.usual.Latency.Quantile(0.9) >= e.seen.sum(r).Latency.Quantile(0.9) {
 			in.blameChange(s, since, e.seen.failing(), "time out", "the service is no slower than usual")
 			v.dueTo = append(v.dueTo, is(misrouted, s.key))
 		}
@@ -304,17 +304,17 @@ func (in *inference) limit(e *edge) {
 	sum := e.seen.sum(r.span())
 	a := client.Alert{
 		Code: "limit_reached", Severity: client.FactWarn, Service: e.to.key, Source: e.from.key,
-		Summary: fmt.Sprintf("%.0f%% of the calls from %s to %s exceed a circuit breaker limit", 100*ratio(sum.errors, sum.calls), e.from.name.Short(), e.to.name.Short()),
+		Summary: fmt.Sprintf("%.0f%% of the calls from %s to %s exceed a circuit breaker limit", 100*ratio(sum.Errors, sum.Calls()), e.from.name.Short(), e.to.name.Short()),
 		Cause:   record.Cause, Remedy: causes.LimitAdvice(record.Limit),
 		Command: shell.Command("meshctl denials --failed --dst %s", e.to.name.Short()),
 	}
 	if record.Limit.Origin == flow.LimitOfProxy {
-		a.Summary = fmt.Sprintf("%.0f%% of the calls from %s to %s are rejected for overload", 100*ratio(sum.errors, sum.calls), e.from.name.Short(), e.to.name.Short())
+		a.Summary = fmt.Sprintf("%.0f%% of the calls from %s to %s are rejected for overload", 100*ratio(sum.Errors, sum.Calls()), e.from.name.Short(), e.to.name.Short())
 	}
-	if ratio(sum.errors, sum.calls) >= failShare {
+	if ratio(sum.Errors, sum.Calls()) >= failShare {
 		a.Severity = client.FactFail
 	}
-	f := in.newFinding(a, r, frequent(sum.errors, sum.calls), e.is(callsOverflow))
+	f := in.newFinding(a, r, frequent(sum.Errors, sum.Calls()), e.is(callsOverflow))
 	if e.stalled() {
 		f.dueTo = in.unreachable(e, in.failingNodes(e))
 	}
@@ -325,17 +325,17 @@ func (in *inference) limit(e *edge) {
 }
 
 func (in *inference) rateLimit(s *service) {
-	r := s.inbound.streak(0, func(s *sample) (uint64, uint64) { return s.limited, s.calls })
+	r := s.inbound.streak(0, func(s *sample) fraction { return fractionOf(s.Limited, s.Calls()) })
 	if len(r) == 0 {
 		return
 	}
 	sum := s.inbound.sum(r.span())
 	f := in.newFinding(client.Alert{
 		Code: "rate_limited", Severity: client.FactWarn, Service: s.key,
-		Summary: fmt.Sprintf("service %s: %.0f%% of its calls exceed its rate limit", s.name.Short(), 100*ratio(sum.limited, sum.calls)),
+		Summary: fmt.Sprintf("service %s: %.0f%% of its calls exceed its rate limit", s.name.Short(), 100*ratio(sum.Limited, sum.Calls())),
 		Remedy:  "reduce the caller's request rate, or raise the limit", Command: shell.Command("meshctl denials --dst %s", s.name.Short()),
-	}, r, frequent(sum.limited, sum.calls), is(rateLimited, s.key))
-	f.Cause = fmt.Sprintf("%d of %d calls were rejected", sum.limited, sum.calls) + in.changes.mention(s, f.Since)
+	}, r, frequent(sum.Limited, sum.Calls()), is(rateLimited, s.key))
+	f.Cause = fmt.Sprintf("%d of %d calls were rejected", sum.Limited, sum.Calls()) + in.changes.mention(s, f.Since)
 	in.found = append(in.found, f)
 }
 
@@ -369,7 +369,7 @@ func (in *inference) latency(s *service) {
 	}
 	if limit := laggard.usual.slowMedian(); main.certainty == confirmed {
 		mainVerdict.cause += in.onlyCaller(s, during.span(), limit)
-		main.node = s.outlierNode(slowAttempts(limit))
+		main.node = s.outlierNode(limit)
 		main.signal = newSignal(s, s.inbound.sum(during).share(limit), limit)
 
 		if !congested(s.inbound.sum(during.lately()), confirmSteps*stepLength, limit) {
@@ -384,11 +384,11 @@ func latencySummary(e *edge, r streak) string {
 		return "service " + e.to.name.Short() + " has stopped responding"
 	}
 	seen, name, q := e.seen.sum(r.lately()), "median", 0.5
-	if seen.latency.Quantile(q) < latencyFactor*e.usual.latency.Quantile(q) {
+	if seen.Latency.Quantile(q) < latencyFactor*e.usual.Latency.Quantile(q) {
 		name, q = "95th percentile", 0.95
 	}
 	return fmt.Sprintf("service %s is slow: its %s latency is %s, up from %s", e.to.name.Short(), name,
-		seen.latency.Quantile(q).Round(time.Millisecond), e.usual.latency.Quantile(q).Round(100*time.Microsecond))
+		seen.Latency.Quantile(q).Round(time.Millisecond), e.usual.Latency.Quantile(q).Round(100*time.Microsecond))
 }
 
 func (in *inference) diagnoseLatency(e *edge, r streak, far bool, since time.Time) verdict {
@@ -403,7 +403,7 @@ func (in *inference) diagnoseLatency(e *edge, r streak, far bool, since time.Tim
 	case byNetwork:
 		v.cause, v.dueTo = "the time is spent between the proxies", append(in.unreachable(e, in.failingNodes(e)), e.is(linkSlow))
 		// Attempts that never arrive also take time, but they point to a blocked port or a dead host.
-		if all := e.allAttempts(); all.Errors+all.Abandoned < e.served.sum(wholeWindow()).errors+leastForMedian {
+		if all := e.allAttempts(); all.Errors+all.Abandoned < e.served.sum(wholeWindow()).Errors+leastForMedian {
 			in.network.delayed = append(in.network.delayed, delayedEdge{e, r, far})
 		}
 	default:
@@ -419,7 +419,7 @@ func (in *inference) diagnoseLatency(e *edge, r streak, far bool, since time.Tim
 				}
 			}
 		}
-		if seen := e.seen.sum(r.lately()); e.hung() || 2*seen.errors > seen.calls {
+		if seen := e.seen.sum(r.lately()); e.hung() || 2*seen.Errors > seen.Calls() {
 			v.dueTo = append(v.dueTo, is(serviceDown, s.key))
 		}
 		v.cause += in.changes.mention(s, since)

@@ -11,22 +11,13 @@ import (
 	"github.com/meshd/meshd/server/client"
 )
 
-// A gauge counts the bad calls among some attempts.
-type gauge func(*flow.Counts) fraction
-
-func failedAttempts(c *flow.Counts) fraction { return fraction{float64(c.Errors), float64(c.Calls())} }
-
-func slowAttempts(limit time.Duration) gauge {
-	return func(c *flow.Counts) fraction { return slowShare(c.Latency, limit) }
-}
-
-// split adds up the attempts at the selected instances or groups, and those at the others.
-func split[K comparable](attempts map[K]*flow.Counts, count gauge, selected ...K) (own, others fraction) {
+// split adds up the bad attempts at the selected instances or groups, and those at the others.
+func split[K comparable](attempts map[K]*flow.Counts, slowFrom time.Duration, selected ...K) (own, others fraction) {
 	for key, c := range attempts {
 		if slices.Contains(selected, key) {
-			own = own.plus(count(c))
+			own = own.plus(badShare(c, slowFrom))
 		} else {
-			others = others.plus(count(c))
+			others = others.plus(badShare(c, slowFrom))
 		}
 	}
 
@@ -34,10 +25,10 @@ func split[K comparable](attempts map[K]*flow.Counts, count gauge, selected ...K
 }
 
 // outlierNode returns the node that has nearly all of a service's bad attempts while its other nodes are fine, or "".
-func (s *service) outlierNode(count gauge) string {
+func (s *service) outlierNode(slowFrom time.Duration) string {
 	nodes := map[part]contrast{}
 	for node, c := range s.byNode {
-		nodes[part{node: node}] = contrast{since: count(c)}
+		nodes[part{node: node}] = contrast{since: badShare(c, slowFrom)}
 	}
 
 	return standout(nodes, func(p part) part { return p }).node
@@ -46,7 +37,7 @@ func (s *service) outlierNode(count gauge) string {
 // comparableOn returns the number of services that are in use both on a node and elsewhere. Only those can point to the node.
 func (g *callGraph) comparableOn(node string) (count int) {
 	for _, s := range g.services {
-		if here, elsewhere := split(s.byNode, failedAttempts, node); min(here.calls, elsewhere.calls) >= leastCalls {
+		if here, elsewhere := split(s.byNode, errorsOnly, node); min(here.calls, elsewhere.calls) >= leastCalls {
 			count++
 		}
 	}

@@ -160,8 +160,8 @@ func (g *signal) recovered(in *inference, s *service) bool {
 
 	if len(g.Instances) > 0 { // they need less evidence, because load balancers return to an instance only when it is fast again
 		g.Instances = slices.DeleteFunc(g.Instances, func(key catalog.InstanceKey) bool { return outOfService(in.state, key) })
-		window, _ := split(s.attempts, slowAttempts(g.SlowerThan), g.Instances...)
-		recent, _ := split(s.recent, slowAttempts(g.SlowerThan), g.Instances...)
+		window, _ := split(s.attempts, g.SlowerThan, g.Instances...)
+		recent, _ := split(s.recent, g.SlowerThan, g.Instances...)
 
 		return len(g.Instances) == 0 || max(g.recovery(window), g.recovery(recent)) >= pauseEvidence
 	}
@@ -179,11 +179,11 @@ func (g *signal) recovered(in *inference, s *service) bool {
 
 // slowInstanceSignal returns the signal of the instances that have far more than their share of the calls that took at least limit.
 func slowInstanceSignal(s *service, limit time.Duration) *signal {
-	_, all := split(s.attempts, slowAttempts(limit))
+	_, all := split(s.attempts, limit)
 	instances := slices.DeleteFunc(slices.Collect(maps.Keys(s.attempts)), func(key catalog.InstanceKey) bool {
 		return slowShare(s.attempts[key].Latency, limit).rate() <= all.rate()
 	})
-	affected, _ := split(s.attempts, slowAttempts(limit), instances...)
+	affected, _ := split(s.attempts, limit, instances...)
 
 	return newSignal(s, affected, limit, instances...)
 }

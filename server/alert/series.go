@@ -16,66 +16,63 @@ const (
 	confirmSteps, overdueSteps = 3, 5
 )
 
-// A sample is the traffic of one period.
+// A sample is the traffic of one period. Its Latency holds the response times of requests, and those inside TCP sessions.
 type sample struct {
-	// calls counts requests and sessions. The other counts are subsets of it.
-	calls, errors, denied, limited, injected uint64
-	// clientErrors counts the 4xx responses of the application.
-	clientErrors uint64
-	// latency holds the durations of requests, and the response times inside TCP sessions.
-	latency flow.Sketch
+	flow.Counts
 	// sent and received are the bytes inside TCP sessions.
 	sent, received uint64
 }
 
 func (s *sample) addRow(k *tally.Key, v *tally.Value) {
-	s.add(&sample{v.Calls(), v.Errors, v.Denied, v.Limited, v.Injected, tally.ClientErrors(k, v), v.TCP.ResponseTimes, v.TCP.Sent, v.TCP.Received})
-	s.latency.Add(tally.ResponseTimes(k, v))
+	row := sample{v.Counts, v.TCP.Sent, v.TCP.Received}
+	row.ClientErrors, row.Latency = tally.ClientErrors(k, v), tally.ResponseTimes(k, v)
+	s.add(&row)
+	s.Latency.Add(v.TCP.ResponseTimes)
 }
 
 func (s *sample) add(o *sample) {
-	s.calls += o.calls
-	s.errors += o.errors
-	s.denied += o.denied
-	s.limited += o.limited
-	s.injected += o.injected
-	s.clientErrors += o.clientErrors
+	s.Add(o.Counts)
 	s.sent += o.sent
 	s.received += o.received
-	s.latency.Add(o.latency)
 }
 
 // failed counts the calls that were of no use to the caller.
-func (s *sample) failed() uint64 { return s.errors + s.denied + s.limited }
+func (s *sample) failed() uint64 { return s.Errors + s.Denied + s.Limited }
 
 // slowerThan counts the responses that took at least d.
-func (s *sample) slowerThan(d time.Duration) (n uint64) {
-	for _, count := range s.latency.Counts[min(max(flow.Bin(d)-s.latency.First, 0), len(s.latency.Counts)):] {
-		n += count
-	}
-	return n
+func (s *sample) slowerThan(d time.Duration) uint64 { return countFrom(s.Latency, flow.Bin(d)) }
+
+// countFrom counts the durations in a bin and in all later ones.
+func countFrom(latency flow.Sketch, bin int) uint64 {
+	latency.Counts = latency.Counts[min(max(bin-latency.First, 0), len(latency.Counts)):]
+	return latency.Count()
 }
 
-// share returns the responses that took at least slowFrom, or the failed calls if that is zero.
-func (s *sample) share(slowFrom time.Duration) fraction {
-	if slowFrom == 0 {
-		return fraction{float64(s.errors), float64(s.calls)}
+// errorsOnly, as a latency limit, selects the failed calls instead of the slow ones.
+const errorsOnly time.Duration = 0
+
+// badShare returns the responses that took at least slowFrom, or the failed calls if that is errorsOnly.
+func badShare(c *flow.Counts, slowFrom time.Duration) fraction {
+	if slowFrom == errorsOnly {
+		return fractionOf(c.Errors, c.Calls())
 	}
-	return slowShare(s.latency, slowFrom)
+	return slowShare(c.Latency, slowFrom)
 }
+
+func (s *sample) share(slowFrom time.Duration) fraction { return badShare(&s.Counts, slowFrom) }
 
 func slowShare(latency flow.Sketch, limit time.Duration) fraction {
-	return fraction{float64((&sample{latency: latency}).slowerThan(limit)), float64(latency.Count())}
+	return fractionOf(countFrom(latency, flow.Bin(limit)), latency.Count())
 }
 
 // mean returns the mean latency.
 func (s *sample) mean() time.Duration {
 	var sum float64
-	for i, count := range s.latency.Counts {
-		bin := flow.Sketch{First: s.latency.First + i, Counts: s.latency.Counts[i : i+1]}
+	for i, count := range s.Latency.Counts {
+		bin := flow.Sketch{First: s.Latency.First + i, Counts: s.Latency.Counts[i : i+1]}
 		sum += float64(count) * float64(bin.Quantile(0.5))
 	}
-	return time.Duration(sum / float64(max(s.latency.Count(), 1)))
+	return time.Duration(sum / float64(max(s.Latency.Count(), 1)))
 }
 
 func ratio(some, all uint64) float64 { return float64(some) / float64(max(all, 1)) }
@@ -95,11 +92,12 @@ func (s *sides) addRow(k *tally.Key, v *tally.Value) {
 func (s *sides) experienced(tcp bool) sample {
 	c, d := s.caller, s.destination
 	switch {
-	case c.calls+c.sent+c.received == 0: // the caller is in another mesh, or uses Envoy
+	case c.Calls()+c.sent+c.received == 0: // the caller is in another mesh, or uses Envoy
 		return d
 	case tcp && d.failed() > c.failed(): // a caller's proxy may not notice that a session is rejected
-		if served := d.calls - min(d.failed(), d.calls); served < c.calls { // otherwise, retries found another instance
-			c.calls, c.errors, c.denied, c.limited = d.calls, d.errors, d.denied, d.limited
+		if served := d.Calls() - min(d.failed(), d.Calls()); served < c.Calls() { // otherwise, retries found another instance
+			c.Requests, c.Sessions = d.Requests, d.Sessions
+			c.Errors, c.Denied, c.Limited = d.Errors, d.Denied, d.Limited
 		}
 	}
 	return c
@@ -145,29 +143,28 @@ func (s *series) sum(of streak) *sample {
 
 // streak finds the steps in which at least the share least of the calls was bad, back to the last step that was clearly good. A step must
 // also come close to the worst one, so that background noise can't turn a spike into a lasting problem.
-func (s *series) streak(least float64, count func(*sample) (bad, all uint64)) (r streak) {
+func (s *series) streak(least float64, count func(*sample) fraction) (r streak) {
 	var peak float64
 	for i := range s {
-		if bad, all := count(&s[i]); bad >= leastForMedian {
-			peak = max(peak, ratio(bad, all))
+		if step := count(&s[i]); step.bad >= leastForMedian {
+			peak = max(peak, step.rate())
 		}
 	}
 	least = max(least, peak/5)
 	missing := 0.0 // the bad calls that the problem would have caused in the good steps
 	for i := steps - 1; i >= 0 && missing < leastCalls; i-- {
-		if bad, all := count(&s[i]); bad > 0 && ratio(bad, all) >= least {
+		if step := count(&s[i]); step.bad > 0 && step.rate() >= least {
 			r, missing = append(r, i), 0
 		} else {
-			missing += max(peak, least) * float64(all)
+			missing += max(peak, least) * step.calls
 		}
 	}
 	return r
 }
 
-func (s *series) failing() streak {
-	return s.streak(0, func(s *sample) (uint64, uint64) { return s.errors, s.calls })
+// badSteps returns the streak in which at least a share of the calls was bad; see badShare.
+func (s *series) badSteps(slowFrom time.Duration, share float64) streak {
+	return s.streak(share, func(step *sample) fraction { return step.share(slowFrom) })
 }
 
-func (s *series) slowerThan(d time.Duration, share float64) streak {
-	return s.streak(share, func(s *sample) (uint64, uint64) { return s.slowerThan(d), s.latency.Count() })
-}
+func (s *series) failing() streak { return s.badSteps(errorsOnly, 0) }

@@ -37,6 +37,8 @@ const (
 // A fraction is the number of bad calls among some calls.
 type fraction struct{ bad, calls float64 }
 
+func fractionOf(bad, calls uint64) fraction { return fraction{float64(bad), float64(calls)} }
+
 func (s fraction) plus(o fraction) fraction  { return fraction{s.bad + o.bad, s.calls + o.calls} }
 func (s fraction) minus(o fraction) fraction { return fraction{s.bad - o.bad, s.calls - o.calls} }
 func (s fraction) rate() float64             { return s.bad / max(s.calls, 1) }
@@ -200,9 +202,7 @@ func newMeasures() []*measure {
 	return all
 }
 
-func (m *measure) of(o *outcomes) fraction {
-	return fraction{float64(min(o[m.bad], o[m.all])), float64(o[m.all])}
-}
+func (m *measure) of(o *outcomes) fraction { return fractionOf(min(o[m.bad], o[m.all]), o[m.all]) }
 
 // delay returns the latency from which a measure of the kind slowing counts a response.
 func (m *measure) delay() time.Duration { return lowestRung << (m.bad - slowResponses) }

@@ -57,7 +57,7 @@ func (u startup) hasServed(service, caller string) bool {
 	s := u.graph.byName[service]
 
 	return s != nil && slices.ContainsFunc(s.callers, func(e *edge) bool {
-		return (caller == "" || e.from.key == caller) && (2*e.usual.failed() < e.usual.calls || e.usual.received > 0)
+		return (caller == "" || e.from.key == caller) && (2*e.usual.failed() < e.usual.Calls() || e.usual.received > 0)
 	})
 }
 

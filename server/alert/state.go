@@ -113,7 +113,7 @@ func healthCauses(s *state.Snapshot, name catalog.Name, traffic *service) (all [
 	var dependencies []condition
 	if traffic != nil {
 		for _, e := range traffic.dependencies {
-			if seen := e.seen.sum(wholeWindow().lately()); 2*seen.failed() > seen.calls && 2*e.usual.failed() < e.usual.calls && e.usual.tolerated.errors == 0 {
+			if seen := e.seen.sum(wholeWindow().lately()); 2*seen.failed() > seen.Calls() && 2*e.usual.failed() < e.usual.Calls() && e.usual.tolerated.bad == 0 {
 				dependencies = append(dependencies, e.is(callsFail))
 			}
 		}

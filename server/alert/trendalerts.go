@@ -161,7 +161,7 @@ func (in *inference) trendCauses(s *service, t *trend) (all []condition) {
 		switch {
 		case t.status == statusCanceled: // a timeout that is too short makes a service cancel its own calls
 			all = append(all, is(misrouted, e.from.key))
-		case t.kind == rejecting && e.seen.sum(wholeWindow()).denied > 0:
+		case t.kind == rejecting && e.seen.sum(wholeWindow()).Denied > 0:
 			all = append(all, e.is(callsDenied))
 		case t.kind == slowing:
 			all = append(all, e.is(linkSlow))

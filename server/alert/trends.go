@@ -243,12 +243,12 @@ func (s *service) hasOddInstance() bool {
 
 	usual := s.usual.errorRate()
 	for _, c := range s.attempts {
-		if c.Errors > 0 && failedAttempts(c).evidenceAgainst(usual) >= screenEvidence {
+		if c.Errors > 0 && badShare(c, errorsOnly).evidenceAgainst(usual) >= screenEvidence {
 			return true
 		}
 	}
 
-	return s.outlierNode(slowAttempts(max(4*lowestRung, s.usual.slowMedian()))) != ""
+	return s.outlierNode(max(4*lowestRung, s.usual.slowMedian())) != ""
 }
 
 // examine fetches the time series of the suspects, and updates their trends. After an error, the previous trends remain.

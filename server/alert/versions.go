@@ -34,7 +34,7 @@ func groupsOf(s *state.Snapshot, instances map[catalog.InstanceKey]*flow.Counts)
 
 // worst describes where the errors occur.
 func worst(groups map[string]*flow.Counts) string {
-	_, all := split(groups, failedAttempts)
+	_, all := split(groups, errorsOnly)
 	if all.bad == 0 {
 		return "its instances respond with errors"
 	}
@@ -109,7 +109,7 @@ func slowVersionID(service string) string { return "slow/" + service }
 // standsOut reports whether a group's latency is far above the usual, and such calls are far more common in it than in the others. When a
 // whole service slows down or recovers, one group always crosses a threshold first.
 func standsOut(groups map[string]*flow.Counts, name string, latency, usual time.Duration) bool {
-	own, others := split(groups, slowAttempts(latency/2), name)
+	own, others := split(groups, latency/2, name)
 
 	return latency >= max(slowFactor*usual, usual+slowMargin) && own.rate() > 10*others.rate()
 }
@@ -125,10 +125,10 @@ func (in *inference) slowVersion(s *service) {
 		return
 	}
 	var r streak
-	usual := ratio(s.usual.slowerThan(latency/2), s.usual.latency.Count())
+	usual := s.usual.share(latency / 2).rate()
 	for _, i := range wholeWindow() {
 		// The service's usual slow calls must not make a spike look lasting. A large share of them comes from the slow instance itself.
-		if ratio(s.inbound[i].slowerThan(latency/2), s.inbound[i].latency.Count()) > min(10*usual, 2*unusualShare) {
+		if s.inbound[i].share(latency/2).rate() > min(10*usual, 2*unusualShare) {
 			r = append(r, i)
 		}
 	}
@@ -136,7 +136,7 @@ func (in *inference) slowVersion(s *service) {
 		Code: "slow", Severity: client.FactWarn, Service: s.key, Summary: fmt.Sprintf("service %s: %s is slow", s.name.Short(), group),
 		Cause: cause, Remedy: "compare the instances, and drain the slow ones", Command: instancesOf(s),
 	})
-	f := finding{Alert: alert, lingers: recoveryTime, explains: []condition{is(versionSlow, s.key)}, node: s.outlierNode(slowAttempts(latency / 2))}
+	f := finding{Alert: alert, lingers: recoveryTime, explains: []condition{is(versionSlow, s.key)}, node: s.outlierNode(latency / 2)}
 	if len(r) == 0 || r[0]-r[len(r)-1] < confirmSteps-1 { // load balancers avoid the instance, so it doesn't show in every step
 		f.certainty = pending
 	} else {
@@ -149,7 +149,7 @@ func (in *inference) slowVersion(s *service) {
 	for _, e := range s.callers {
 		for _, node := range slices.Sorted(maps.Keys(e.attempts)) {
 			c := e.attempts[node]
-			n := (&sample{latency: c.Latency}).slowerThan(latency / 2)
+			n := countFrom(c.Latency, flow.Bin(latency/2))
 			if delay += latency.Seconds() * float64(n); n > 0 && 2*(c.Errors+c.Abandoned) >= n {
 				f.dueTo = append(append(f.dueTo, in.unreachable(e, []string{node})...), condition{instanceFails, s.key, node})
 			}
@@ -170,7 +170,7 @@ func (in *inference) justReturned(node string) bool {
 
 // failsMostlyAt reports whether some instances have at least half of the service's failed attempts.
 func (s *service) failsMostlyAt(instances []catalog.InstanceKey) bool {
-	there, elsewhere := split(s.attempts, failedAttempts, instances...)
+	there, elsewhere := split(s.attempts, errorsOnly, instances...)
 
 	return there.bad > 0 && there.bad >= elsewhere.bad
 }
