@@ -30,11 +30,11 @@ type pairCache[V any] struct {
 	value *V
 }
 
-// lookUp returns the value of a row's pair, or nil.
-func (c *pairCache[V]) lookUp(all map[pair]*V, k *tally.Key) *V {
+// at returns the value of a row's pair, and creates it if necessary.
+func (c *pairCache[V]) at(all map[pair]*V, k *tally.Key) *V {
 	if c.value == nil || c.pair.from != k.Source || c.pair.to != k.Destination {
 		c.pair = pair{k.Source, k.Destination}
-		c.value = all[c.pair]
+		c.value = at(all, c.pair)
 	}
 
 	return c.value
@@ -101,24 +101,27 @@ func at[K comparable, V any](m map[K]*V, key K) *V {
 
 // learnBaselines summarizes a time series of edges.
 func learnBaselines(table tally.Table) baselines {
+	type sides struct{ caller, destination sample }
+
 	periods, tcp := map[int64]map[pair]*sides{}, map[pair]bool{}
 	for k, v := range table {
 		if periods[k.Time] == nil {
 			periods[k.Time] = map[pair]*sides{}
 		}
 		p := pair{k.Source, k.Destination}
-		at(periods[k.Time], p).addRow(&k, v)
+		both := at(periods[k.Time], p)
+		sideOf(&k, &both.caller, &both.destination).addRow(&k, v)
 		tcp[p] = tcp[p] || v.Sessions > 0
 	}
 	all := baselines{}
 	for _, start := range slices.Sorted(maps.Keys(periods)) {
 		inbound := map[spiffe.ID]fraction{}
 		for p, both := range periods[start] {
-			s := both.experienced(tcp[p])
+			s := experienced(both.caller, both.destination, tcp[p])
 			inbound[p.to] = inbound[p.to].plus(s.share(errorsOnly))
 		}
 		for p, both := range periods[start] {
-			s, b := both.experienced(tcp[p]), at(all, p)
+			s, b := experienced(both.caller, both.destination, tcp[p]), at(all, p)
 			b.learn(&s)
 			b.tolerated = b.tolerated.plus(toleratedFailures(inbound[p.from], &s))
 		}

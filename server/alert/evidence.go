@@ -1,7 +1,7 @@
 package alert
 
 import (
-	"maps"
+	"cmp"
 	"slices"
 	"time"
 
@@ -28,36 +28,39 @@ const leastReasons = 50
 // patientTime is how long a caller must have waited for its timeout to count against the destination, however slow that usually is.
 const patientTime = time.Second
 
-// reason returns a typical record of the proxies' own errors, or nil if they account for few of the edge's errors.
-func (e *edge) reason() *flow.Record {
-	var most []*flow.Record
-	var all uint64
-	for _, reason := range slices.Sorted(maps.Keys(e.reasons)) {
-		if all += uint64(len(e.reasons[reason])); len(e.reasons[reason]) > len(most) {
-			most = e.reasons[reason]
-		}
-	}
-	if all == 0 || all < min(e.seen.sum(e.seen.failing().lately()).Errors/2, leastReasons) {
-		return nil
-	}
-	return most[0]
-}
+// chooseFailure sets the edge's failure to the newest record with the most common reason. end is the end of the survey.
+func (e *edge) chooseFailure(records []*flow.Record, end time.Time) {
+	// Failures from before the current errors belong to another incident.
+	lately := e.seen.failing().lately()
+	since := end.Add(-time.Duration(len(lately.span())) * stepLength)
+	records = slices.DeleteFunc(records, func(r *flow.Record) bool {
+		return r.Time.Add(time.Duration(r.DurationMS * float64(time.Millisecond))).Before(since)
+	})
 
-func (e *edge) allAttempts() (sum flow.Counts) {
-	for _, c := range e.attempts {
-		sum.Add(*c)
+	// Calls without a healthy instance try a stopped one. Its proxy's records would outnumber the caller's, which have the real reason.
+	if slices.ContainsFunc(records, func(r *flow.Record) bool { return r.Reason == "no-healthy-instance" }) {
+		lastResort := func(r *flow.Record) bool { return r.Reason == "connect-failed" && r.Direction == flow.Inbound }
+		e.triedStopped = slices.ContainsFunc(records, lastResort)
+		records = slices.DeleteFunc(records, lastResort)
 	}
-	return sum
+	if len(records) == 0 || uint64(len(records)) < min(e.seen.sum(lately).Errors/2, leastReasons) {
+		return
+	}
+
+	count := map[string]int{}
+	for _, r := range records {
+		count[r.Reason]++
+	}
+	e.failure = *slices.MinFunc(records, func(a, b *flow.Record) int {
+		return cmp.Or(cmp.Compare(count[b.Reason], count[a.Reason]), cmp.Compare(a.Reason, b.Reason))
+	})
 }
 
 // failsBy returns the mechanism of the edge's errors.
 func (e *edge) failsBy() mechanism {
 	r := e.seen.failing()
-	seen, reason := e.seen.sum(r.lately()), ""
-	if record := e.reason(); record != nil {
-		reason = record.Reason
-	}
-	attempts := e.allAttempts()
+	seen, reason := e.seen.sum(r.lately()), e.failure.Reason
+	attempts := e.allAttempts
 	switch reason {
 	case "overload":
 		return byLimit
@@ -98,13 +101,12 @@ func (e *edge) lost() bool {
 		return true
 	}
 	// gRPC calls that the caller cancels count as 4xx.
-	return seen.ClientErrors > 0 && missing(seen.Errors+min(seen.ClientErrors, e.allAttempts().Abandoned), served.Errors+served.ClientErrors)
+	return seen.ClientErrors > 0 && missing(seen.Errors+min(seen.ClientErrors, e.allAttempts.Abandoned), served.Errors+served.ClientErrors)
 }
 
 // unsent reports whether the caller's proxy has nowhere to send the calls. Their latency then says nothing about the destination or the network.
 func (e *edge) unsent() bool {
-	record := e.reason()
-	return record != nil && (record.Reason == "no-healthy-instance" || record.Reason == "no-route") && (e.triedStopped || e.lost())
+	return (e.failure.Reason == "no-healthy-instance" || e.failure.Reason == "no-route") && (e.triedStopped || e.lost())
 }
 
 // stalled reports whether the destination has stopped completing the caller's calls. The caller may also have stopped making them.
@@ -163,7 +165,7 @@ func (e *edge) slowness() (r streak, far bool) {
 
 // streams reports whether the edge's long calls got their response headers promptly. Attempts are timed only up to those.
 func (e *edge) streams(r streak) bool {
-	attempts, limit := e.allAttempts(), e.usual.shiftedMedian()
+	attempts, limit := e.allAttempts, e.usual.shiftedMedian()
 	headers := slowShare(attempts.Latency, limit)
 
 	return headers.calls > 0 && 4*headers.bad < float64(e.served.sum(r).slowerThan(limit))
@@ -218,7 +220,7 @@ func (s *service) failingDependency(during streak, errors uint64) *edge {
 func (e *edge) harmfulFailures(during streak, callerErrors uint64) float64 {
 	seen := e.seen.sum(during)
 	failed := float64(seen.failed())
-	if failed == 0 || 2*seen.Errors > seen.failed() && e.failsBy() == byImpatience && e.reason() == nil {
+	if failed == 0 || 2*seen.Errors > seen.failed() && e.failsBy() == byImpatience && e.failure.Verdict != flow.Failed {
 		return 0 // the caller canceled them because its own client had left
 	}
 	tolerated := e.usual.tolerated

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"maps"
 	"slices"
-	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
@@ -37,16 +36,17 @@ type service struct {
 
 // An edge is the traffic from one service to another.
 type edge struct {
-	pair     pair
-	from, to *service
-	tcp      bool
+	pair      pair
+	from, to  *service
+	tcp, http bool
 	// seen is the caller's view, and served the destination's.
 	seen, served series
 	usual        *baseline
-	// attempts holds the calls to each of the destination's nodes.
-	attempts map[string]*flow.Counts
-	// reasons holds the proxies' own errors, by their mesh-error code.
-	reasons map[string][]*flow.Record
+	// attempts holds the calls to each of the destination's nodes, and allAttempts their sum.
+	attempts    map[string]*flow.Counts
+	allAttempts flow.Counts
+	// failure is a typical record of the proxies' own errors. It is zero if they account for few of the edge's errors.
+	failure flow.Record
 	// open is set if the destination itself reports waiting requests, which shows that they have arrived.
 	open    bool
 	waiting flow.Waiting
@@ -57,14 +57,12 @@ type edge struct {
 
 func (e *edge) is(kind conditionKind) condition { return condition{kind, e.from.key, e.to.key} }
 
+// newCallGraph completes the survey's edges in place, and connects them.
 func newCallGraph(v *survey, trustDomain string) *callGraph {
-	edges := make(map[pair]*edge, len(v.pairs))
+	edges := v.pairs
 	g := &callGraph{byName: map[string]*service{}, edges: edges}
 	for p := range v.usual { // an edge whose calls all hang has no rows
 		at(edges, p)
-	}
-	for p, rows := range v.pairs {
-		at(edges, p).tcp = rows.tcp
 	}
 	waiting := v.edges.Waiting()
 	for _, group := range waiting {
@@ -82,14 +80,12 @@ func newCallGraph(v *survey, trustDomain string) *callGraph {
 		e := edges[p]
 		e.pair, e.from, e.to = p, g.service(p.from, trustDomain), g.service(p.to, trustDomain)
 		e.from.dependencies, e.to.callers = append(e.from.dependencies, e), append(e.to.callers, e)
-		e.attempts, e.reasons = map[string]*flow.Counts{}, map[string][]*flow.Record{}
-		if e.usual = v.usual[p]; e.usual == nil {
-			e.usual = &baseline{}
-		}
+		e.attempts = map[string]*flow.Counts{}
+		e.usual = cmp.Or(v.usual[p], &baseline{})
 		e.to.usual.add(&e.usual.sample)
-		e.to.http = e.to.http || at(v.pairs, p).http
-		for i, both := range &at(v.pairs, p).steps {
-			e.seen[i], e.served[i] = both.experienced(e.tcp), both.destination
+		e.to.http = e.to.http || e.http
+		for i := range steps {
+			e.seen[i] = experienced(e.seen[i], e.served[i], e.tcp)
 			e.to.inbound[i].add(&e.seen[i])
 		}
 	}
@@ -128,6 +124,7 @@ func (g *callGraph) find(name catalog.Name) *service {
 func addDetails(edges map[pair]*edge, v *survey) {
 	for k, row := range v.attempts {
 		if e := edges[pair{k.Source, k.Destination}]; e != nil {
+			e.allAttempts.Add(row.Counts)
 			at(e.attempts, k.Node).Add(row.Counts)
 			at(e.to.byNode, k.Node).Add(row.Counts)
 			at(e.to.attempts, catalog.InstanceKey{Service: e.to.name, Node: k.Node, ID: k.Instance}).Add(row.Counts)
@@ -138,32 +135,13 @@ func addDetails(edges map[pair]*edge, v *survey) {
 			at(e.to.recent, catalog.InstanceKey{Service: e.to.name, Node: k.Node, ID: k.Instance}).Add(row.Counts)
 		}
 	}
-	for i := range v.failures {
-		r := &v.failures[i]
-		e := edges[pair{r.Source, r.Destination}]
-		if e == nil || r.Verdict != flow.Failed {
-			continue
-		}
-		// Failures from before the current errors belong to another incident.
-		since := v.start.Add(TrafficWindow - time.Duration(len(e.seen.failing().lately().span()))*stepLength)
-		if !r.Time.Add(time.Duration(r.DurationMS * float64(time.Millisecond))).Before(since) {
-			e.reasons[r.Reason] = append(e.reasons[r.Reason], r)
+	failures := map[*edge][]*flow.Record{}
+	for i, r := range v.failures {
+		if e := edges[pair{r.Source, r.Destination}]; e != nil && r.Verdict == flow.Failed {
+			failures[e] = append(failures[e], &v.failures[i])
 		}
 	}
-	for _, e := range edges {
-		e.omitLastResort()
+	for e, records := range failures {
+		e.chooseFailure(records, v.start.Add(TrafficWindow))
 	}
-}
-
-// omitLastResort drops the destination's records of calls that had no healthy instance, and tried a stopped one. They would outnumber
-// the caller's records, which have the real reason.
-func (e *edge) omitLastResort() {
-	refused := e.reasons["connect-failed"]
-	if len(refused) == 0 || len(e.reasons["no-healthy-instance"]) == 0 {
-		return
-	}
-
-	outbound := slices.DeleteFunc(refused, func(r *flow.Record) bool { return r.Direction == flow.Inbound })
-	e.reasons["connect-failed"] = outbound
-	e.triedStopped = len(outbound) < len(refused)
 }

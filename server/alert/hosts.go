@@ -51,10 +51,11 @@ func cacheTime(hosts int) time.Duration { return min(time.Duration(hosts)*cacheP
 type survey struct {
 	// pairs holds the traffic since start, and edges the hosts that reported it. truncated is set if there was no room for all of it.
 	start     time.Time
-	pairs     map[pair]*pairSteps
-	lastPair  pairCache[pairSteps]
+	pairs     map[pair]*edge
+	lastPair  pairCache[edge]
 	edges     rpc.Recalled
 	truncated bool
+	denied    uint64 // calls, as counted by both proxies
 	// attempts and recent hold the calls to each instance during TrafficWindow and RecentWindow.
 	attempts, recent tally.Table
 	// denials and failures are sorted newest first.
@@ -63,30 +64,22 @@ type survey struct {
 	err               error
 }
 
-// pairSteps is the traffic between two services during TrafficWindow.
-type pairSteps struct {
-	steps     [steps]sides
-	tcp, http bool
-}
-
 func (v *survey) addRow(k *tally.Key, row *tally.Value) {
 	i := (k.Time - v.start.Unix()) / int64(stepLength/time.Second)
 	if i < 0 || i >= steps {
 		return
 	}
 
-	rows := v.lastPair.lookUp(v.pairs, k)
-	if rows == nil {
-		if len(v.pairs) >= maxPairs {
-			v.truncated = true
-			return
-		}
-		rows = at(v.pairs, pair{k.Source, k.Destination})
+	if len(v.pairs) >= maxPairs && v.pairs[pair{k.Source, k.Destination}] == nil {
+		v.truncated = true
+		return
 	}
 
-	rows.steps[i].addRow(k, row)
-	rows.tcp = rows.tcp || row.Sessions > 0 || !row.TCP.Empty()
-	rows.http = rows.http || row.Requests > 0
+	e := v.lastPair.at(v.pairs, k)
+	sideOf(k, &e.seen[i], &e.served[i]).addRow(k, row)
+	e.tcp = e.tcp || row.Sessions > 0 || !row.TCP.Empty()
+	e.http = e.http || row.Requests > 0
+	v.denied += row.Denied
 }
 
 // A period is a part of the hosts' traffic history, with its cached baselines.
@@ -121,7 +114,7 @@ func (v *surveyor) survey(ctx context.Context, hosts Hosts, s *state.Snapshot, n
 	q := tally.Ask(flow.Window{By: flow.ByEdge}, now)
 	q.Since, q.Step, q.TCP = q.Until.Add(-TrafficWindow), catalog.Duration(stepLength), true // the last step ends now
 	q.Waiting, q.ResponseTimes = true, true
-	out := &survey{start: q.Since, pairs: map[pair]*pairSteps{}}
+	out := &survey{start: q.Since, pairs: map[pair]*edge{}}
 	attempts := func(window time.Duration) (tally.Table, error) {
 		got, err := hosts.Recall(ctx, tally.Ask(flow.Window{By: flow.ByInstance, Since: now.Add(-window)}, now))
 		return got.Table, err
@@ -143,7 +136,7 @@ func (v *surveyor) survey(ctx context.Context, hosts Hosts, s *state.Snapshot, n
 		// Asking thousands of hosts is costly, even if they have nothing to report. The counts show whether they do.
 		if large && now.Sub(v.noDenialsAt) < TrafficWindow {
 			counts.Wait()
-			if errs[0] == nil && !out.mayHaveDenials() {
+			if errs[0] == nil && out.denied == 0 && !out.truncated && !out.edges.Truncated {
 				return
 			}
 		}
@@ -166,19 +159,6 @@ func (v *surveyor) survey(ctx context.Context, hosts Hosts, s *state.Snapshot, n
 		v.noDenialsAt = now
 	}
 	return out
-}
-
-// mayHaveDenials reports whether the counts include denied calls, or are incomplete.
-func (v *survey) mayHaveDenials() bool {
-	for _, rows := range v.pairs {
-		for i := range rows.steps {
-			if rows.steps[i].caller.Denied+rows.steps[i].destination.Denied > 0 {
-				return true
-			}
-		}
-	}
-
-	return v.truncated || v.edges.Truncated
 }
 
 func (v *surveyor) refreshBaselines(ctx context.Context, hosts Hosts, s *state.Snapshot, now time.Time) {

@@ -247,9 +247,9 @@ func waitsFor(e *edge) verdict {
 func (in *inference) diagnoseErrors(e *edge, own verdict, since time.Time) verdict {
 	s := e.to
 	v := verdict{cause: "the calls do not reach any instance", command: shell.Command("meshctl denials --failed --dst %s", s.name.Short()), unclear: true}
-	reason := ""
-	if record := e.reason(); record != nil {
-		reason, v.cause = record.Reason, "the proxies report "+record.Reason
+	reason := e.failure.Reason
+	if e.failure.Verdict == flow.Failed {
+		v.cause = "the proxies report " + reason
 	}
 	switch e.failsBy() {
 	case byLimit:
@@ -289,7 +289,7 @@ func (in *inference) diagnoseErrors(e *edge, own verdict, since time.Time) verdi
 		case reason == "no-healthy-instance":
 			in.blameChange(s, since, e.seen.failing(), "fail", "no healthy instance matches them", is(serviceDown, s.key))
 			v.dueTo = append(v.dueTo, is(misrouted, s.key))
-		case reason == "connect-failed" && e.lost() && networkError(causes.Failure(e.reason().Failure, e.reason().Cause)) != "":
+		case reason == "connect-failed" && e.lost() && networkError(causes.Failure(e.failure.Failure, e.failure.Cause)) != "":
 			v.dueTo = append(in.lostCalls(e, e.seen.failing()), v.dueTo...)
 		}
 	default:
@@ -300,7 +300,7 @@ func (in *inference) diagnoseErrors(e *edge, own verdict, since time.Time) verdi
 
 // limit reports a circuit breaker that rejects an edge's calls. It is a symptom if the calls pile up because they are slow.
 func (in *inference) limit(e *edge) {
-	r, record := e.seen.failing(), e.reason()
+	r, record := e.seen.failing(), e.failure
 	sum := e.seen.sum(r.span())
 	a := client.Alert{
 		Code: "limit_reached", Severity: client.FactWarn, Service: e.to.key, Source: e.from.key,
@@ -403,7 +403,7 @@ func (in *inference) diagnoseLatency(e *edge, r streak, far bool, since time.Tim
 	case byNetwork:
 		v.cause, v.dueTo = "the time is spent between the proxies", append(in.unreachable(e, in.failingNodes(e)), e.is(linkSlow))
 		// Attempts that never arrive also take time, but they point to a blocked port or a dead host.
-		if all := e.allAttempts(); all.Errors+all.Abandoned < e.served.sum(wholeWindow()).Errors+leastForMedian {
+		if all := e.allAttempts; all.Errors+all.Abandoned < e.served.sum(wholeWindow()).Errors+leastForMedian {
 			in.network.delayed = append(in.network.delayed, delayedEdge{e, r, far})
 		}
 	default:

@@ -111,12 +111,10 @@ func (in *inference) unreachable(e *edge, nodes []string) (all []condition) {
 // lostCalls returns what may keep an edge's calls from arriving. If the destination's proxies are all up, it is the network. Callers
 // report that only after a new connection fails, which can take 20 seconds if they have open ones.
 func (in *inference) lostCalls(e *edge, r streak) []condition {
-	nodes, from := in.failingNodes(e), ""
+	nodes, from := in.failingNodes(e), e.failure.Node
 	all := in.unreachable(e, nodes)
 	if callers := in.nodesOf(e.from); len(callers) == 1 {
 		from = callers[0]
-	} else if record := e.reason(); record != nil {
-		from = record.Node
 	}
 	unsure := func(node string) bool { return !in.survey.complete(node) || in.justConnected(node) }
 	// If any call arrives, the others may just be late.
@@ -124,8 +122,8 @@ func (in *inference) lostCalls(e *edge, r streak) []condition {
 		return append(all, is(serviceDown, e.to.key))
 	}
 	evidence := blockage{certainty: r.certainty(false)}
-	if record := e.reason(); record != nil && networkError(record.Failure) != "" {
-		evidence.failure = record.Failure
+	if networkError(e.failure.Failure) != "" {
+		evidence.failure = e.failure.Failure
 	}
 	in.network.block(link{from, nodes[0]}, evidence)
 	return append(all, condition{linkBlocked, from, nodes[0]})

@@ -84,15 +84,8 @@ func (r *historyReader) addRow(k *tally.Key, v *tally.Value) {
 	var row outcomes
 	row.addRow(k, v)
 
-	between := r.lastPair.lookUp(r.pairs, k)
-	if between == nil {
-		between = at(r.pairs, pair{k.Source, k.Destination})
-	}
-
-	side := &between.caller
-	if k.Side == tally.Received {
-		side = &between.destination
-	}
+	between := r.lastPair.at(r.pairs, k)
+	side := sideOf(k, &between.caller, &between.destination)
 	side.total.add(&row)
 
 	s := r.stepOf(side, k)
@@ -134,7 +127,7 @@ func (r *historyReader) stepOf(side *sideHistory, k *tally.Key) *step {
 	return s
 }
 
-// experienced returns the steps of the side that describes the traffic better; see sides.experienced.
+// experienced returns the steps of the side that describes the traffic better; see the function of that name.
 func (p *pairHistory) experienced() map[stepKey]*step {
 	c, d := &p.caller.total, &p.destination.total
 	rejected := c[openedSessions] > 0 && d.unsuccessful() > c.unsuccessful() && d[openedSessions] < c[allCalls]

@@ -77,20 +77,17 @@ func (s *sample) mean() time.Duration {
 
 func ratio(some, all uint64) float64 { return float64(some) / float64(max(all, 1)) }
 
-// sides is a sample as each of the two proxies counted it.
-type sides struct{ caller, destination sample }
-
-func (s *sides) addRow(k *tally.Key, v *tally.Value) {
+// sideOf selects the counts of the proxy that reported a row.
+func sideOf[T any](k *tally.Key, caller, destination *T) *T {
 	if k.Side == tally.Received {
-		s.destination.addRow(k, v)
-	} else {
-		s.caller.addRow(k, v)
+		return destination
 	}
+	return caller
 }
 
-// experienced returns the traffic as the calling application saw it. The result shares memory with s.
-func (s *sides) experienced(tcp bool) sample {
-	c, d := s.caller, s.destination
+// experienced returns the traffic as the calling application saw it, given the counts of its own proxy, c, and the destination's, d.
+// The result shares memory with them.
+func experienced(c, d sample, tcp bool) sample {
 	switch {
 	case c.Calls()+c.sent+c.received == 0: // the caller is in another mesh, or uses Envoy
 		return d
