@@ -62,12 +62,15 @@ func (a *analyzer) scan(ctx context.Context, states lifecycle.Table, now time.Ti
 	if now.Sub(a.latest.now) >= cacheTime(state.Leases.Len(a.mesh.State())) {
 		group.Go(func() { a.survey(ctx, past, now) })
 	}
-	others := collect(ctx, a.others, now)
+	others := make([][]client.Alert, len(a.others))
+	for i, source := range a.others {
+		group.Go(func() { others[i] = source(ctx, now) })
+	}
 	group.Wait()
 
 	s := a.mesh.State() // after the survey, so that causes are at least as recent as their symptoms
 	changes := newChangeLog(a.events(now))
-	findings := slices.Concat(inState(s, a.latest.graph, changes, time.Now()), facts(s, others), a.latest.found)
+	findings := slices.Concat(inState(s, a.latest.graph, changes, time.Now()), facts(s, slices.Concat(others...)), a.latest.found)
 	findings = mergeFindings(findings, past.withoutEchoes(a.lasting, findings))
 
 	seen, alerts := a.judge(findings, past, now)

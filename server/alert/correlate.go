@@ -91,6 +91,10 @@ type finding struct {
 	node string
 	// implied findings hold only if nothing else explains them. They are never listed as symptoms.
 	implied bool
+
+	// correlate sets these fields. parent is the direct cause, or nil if the finding is its own root.
+	parent, root *finding
+	visited      bool
 }
 
 // maxPath limits the services in a symptom's path.
@@ -100,24 +104,35 @@ const maxPath = 16
 // including those that aren't alerts. wasSymptom reports the findings that were symptoms a moment ago. They can't be root causes yet,
 // because their evidence may have outlasted their cause.
 func correlate(findings []finding, wasSymptom func(*finding) bool) (alerts []client.Alert, symptoms map[string][]*finding) {
-	symptoms = map[string][]*finding{}
-	g := newCauseGraph(findings)
-	shown, listed := make([]bool, len(findings)), map[string]bool{}
-	for i, f := range findings {
-		root := &findings[g.root[i]]
-		if f.Code != "" && f.certainty == confirmed && root.Code != "" && (root.certainty != pending || f.overdue) && !wasSymptom(root) {
-			shown[g.root[i]] = true
+	explainedBy := map[condition]*finding{}
+	for i := range findings {
+		f := &findings[i]
+		f.parent, f.root, f.visited = nil, nil, false
+		for _, c := range f.explains {
+			if other := explainedBy[c]; other == nil || cmp.Or(cmp.Compare(f.certainty, other.certainty), cmp.Compare(f.ID, other.ID)) < 0 {
+				explainedBy[c] = f
+			}
 		}
 	}
+
+	shown, listed := map[*finding]bool{}, map[string]bool{}
 	for i, f := range findings {
-		switch r := g.root[i]; {
-		case !shown[r] || f.Code == "" || listed[f.ID]:
-		case r == i:
+		root := findings[i].resolve(explainedBy)
+		if f.Code != "" && f.certainty == confirmed && root.Code != "" && (root.certainty != pending || f.overdue) && !wasSymptom(root) {
+			shown[root] = true
+		}
+	}
+
+	symptoms = map[string][]*finding{}
+	for i, f := range findings {
+		switch {
+		case !shown[f.root] || f.Code == "" || listed[f.ID]:
+		case f.parent == nil:
 			alerts, listed[f.ID] = append(alerts, f.Alert), true
 		default:
-			symptoms[findings[r].ID] = append(symptoms[findings[r].ID], &findings[i])
+			symptoms[f.root.ID] = append(symptoms[f.root.ID], &findings[i])
 			if f.certainty == confirmed && !f.implied {
-				f.CausedBy, f.Path = findings[r].ID, g.path(i)
+				f.CausedBy, f.Path = f.root.ID, f.path()
 				alerts, listed[f.ID] = append(alerts, f.Alert), true
 			}
 		}
@@ -125,49 +140,21 @@ func correlate(findings []finding, wasSymptom func(*finding) bool) (alerts []cli
 	return alerts, symptoms
 }
 
-// A causeGraph is a forest in which each finding points to its direct cause. Findings are identified by their index.
-type causeGraph struct {
-	findings    []finding
-	explainedBy map[condition]int
-	// A root is its own parent.
-	parent, root []int
-}
-
-// The values of causeGraph.root before it is known.
-const unvisited, visiting = -1, -2
-
-func newCauseGraph(findings []finding) *causeGraph {
-	g := &causeGraph{findings, map[condition]int{}, make([]int, len(findings)), slices.Repeat([]int{unvisited}, len(findings))}
-	for i, f := range findings {
-		for _, c := range f.explains {
-			if j, ok := g.explainedBy[c]; !ok || cmp.Or(cmp.Compare(f.certainty, findings[j].certainty), cmp.Compare(f.ID, findings[j].ID)) < 0 {
-				g.explainedBy[c] = i
-			}
+// resolve links a finding to its cause, and returns its root. It skips a cause that would close a cycle, and one that leads to no alert
+// unless it is worth waiting for.
+func (f *finding) resolve(explainedBy map[condition]*finding) *finding {
+	if f.visited {
+		return f.root // still nil in a cycle
+	}
+	f.visited = true
+	for _, c := range f.dueTo {
+		if cause := explainedBy[c]; cause != nil && cause.resolve(explainedBy) != nil && f.accepts(cause.root) {
+			f.parent, f.root = cause, cause.root
+			return f.root
 		}
 	}
-	for i := range findings {
-		g.resolve(i)
-	}
-	return g
-}
-
-// resolve finds the parent and the root of a finding. It skips a cause that would close a cycle, and one that leads to no alert unless
-// it is worth waiting for.
-func (g *causeGraph) resolve(i int) {
-	if g.root[i] != unvisited {
-		return
-	}
-	g.root[i] = visiting
-	for _, c := range g.findings[i].dueTo {
-		if j, ok := g.explainedBy[c]; ok && g.root[j] != visiting {
-			g.resolve(j)
-			if g.findings[i].accepts(&g.findings[g.root[j]]) {
-				g.parent[i], g.root[i] = j, g.root[j]
-				return
-			}
-		}
-	}
-	g.parent[i], g.root[i] = i, i
+	f.root = f
+	return f
 }
 
 // accepts reports whether a finding can be a symptom of a root.
@@ -181,14 +168,11 @@ func (f *finding) accepts(root *finding) bool {
 }
 
 // path lists the services from a finding's root cause to the finding.
-func (g *causeGraph) path(i int) string {
+func (f *finding) path() string {
 	var services []string
-	for ; len(services) < maxPath; i = g.parent[i] {
-		if s := g.findings[i].Service; s != "" && !slices.Contains(services, s) {
-			services = append(services, s)
-		}
-		if g.parent[i] == i {
-			break
+	for hop := f; hop != nil && len(services) < maxPath; hop = hop.parent {
+		if hop.Service != "" && !slices.Contains(services, hop.Service) {
+			services = append(services, hop.Service)
 		}
 	}
 	if len(services) == maxPath {

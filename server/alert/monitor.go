@@ -6,9 +6,7 @@ package alert
 
 import (
 	"context"
-	"slices"
 	"strings"
-	"sync"
 	"time"
 	"unicode"
 
@@ -138,17 +136,6 @@ func (m *Monitor) states(term lifecycle.Term, now time.Time) lifecycle.Table {
 	}
 
 	return states
-}
-
-// collect runs the sources concurrently.
-func collect(ctx context.Context, sources []Source, now time.Time) []client.Alert {
-	found := make([][]client.Alert, len(sources))
-	var group sync.WaitGroup
-	for i, source := range sources {
-		group.Go(func() { found[i] = source(ctx, now) })
-	}
-	group.Wait()
-	return slices.Concat(found...)
 }
 
 // complete reduces each text field, which may include host-supplied text, to one line, and ensures that the alert has a next step.

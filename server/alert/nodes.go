@@ -48,36 +48,32 @@ func (g *callGraph) comparableOn(node string) (count int) {
 // groupByNode puts the root causes of different services under one alert if each is confined to the same node. If most of the node's
 // services are fine, that is a coincidence. It modifies the alerts.
 func groupByNode(alerts []client.Alert, findings map[string]*finding, graph *callGraph) []client.Alert {
-	services := map[string][]string{}
-	for _, a := range alerts {
-		if node := findings[a.ID].node; a.CausedBy == "" && node != "" && !slices.Contains(services[node], a.Service) {
+	services, members := map[string][]string{}, map[string][]int{}
+	for i, a := range alerts {
+		node := findings[cmp.Or(a.CausedBy, a.ID)].node
+		members[node] = append(members[node], i)
+		if a.CausedBy == "" && node != "" && !slices.Contains(services[node], a.Service) {
 			services[node] = append(services[node], a.Service)
 		}
 	}
 
-	maps.DeleteFunc(services, func(node string, affected []string) bool {
-		return len(affected) < 2 || 2*len(affected) < graph.comparableOn(node)
-	})
-
-	for i := range alerts {
-		a := &alerts[i]
-		if node := findings[cmp.Or(a.CausedBy, a.ID)].node; services[node] != nil {
-			a.CausedBy, a.Path = degradedNode(node, 0).ID, cmp.Or(a.Path, a.Service)
-		}
-	}
-
 	for _, node := range slices.Sorted(maps.Keys(services)) {
-		alerts = append(alerts, degradedNode(node, len(services[node])))
+		affected := len(services[node])
+		if affected < 2 || 2*affected < graph.comparableOn(node) {
+			continue
+		}
+
+		degraded := identified(client.Alert{
+			Code: "node_degraded", Severity: client.FactWarn, Node: node,
+			Summary: fmt.Sprintf("%d services are failing or slow on node %s", affected, node),
+			Cause:   "their instances on other nodes are fine, so the host is the likely cause",
+			Remedy:  "check the host's CPU, memory, disk and network",
+		})
+		for _, i := range members[node] {
+			alerts[i].CausedBy, alerts[i].Path = degraded.ID, cmp.Or(alerts[i].Path, alerts[i].Service)
+		}
+		alerts = append(alerts, degraded)
 	}
 
 	return alerts
-}
-
-func degradedNode(node string, services int) client.Alert {
-	return identified(client.Alert{
-		Code: "node_degraded", Severity: client.FactWarn, Node: node,
-		Summary: fmt.Sprintf("%d services are failing or slow on node %s", services, node),
-		Cause:   "their instances on other nodes are fine, so the host is the likely cause",
-		Remedy:  "check the host's CPU, memory, disk and network",
-	})
 }

@@ -165,7 +165,10 @@ func textOf(n client.Notice) string {
 		if a.URL != "" && spare > 0 {
 			lines, spare = append(lines, a.URL), spare-1
 		}
-		symptoms := symptomsOf(a)
+		if a.Symptoms == nil {
+			continue
+		}
+		symptoms := *a.Symptoms
 		n := min(len(symptoms), maxSymptomLines, max(spare-1, 0))
 		for _, symptom := range symptoms[:n] {
 			lines = append(lines, "↳ "+diagnosis.SymptomLine(symptom))

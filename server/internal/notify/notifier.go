@@ -237,13 +237,6 @@ func (o *outbox) selected(all []client.Alert) (out []client.Alert) {
 	return slices.DeleteFunc(out, func(a client.Alert) bool { return !o.wants(a.Code, a.Severity) })
 }
 
-func symptomsOf(a client.Alert) []client.Alert {
-	if a.Symptoms == nil {
-		return nil
-	}
-	return *a.Symptoms
-}
-
 // storable returns a copy of the alerts that is small enough to store, and has only the fields that every release knows.
 func storable(all []client.Alert) []client.Alert {
 	all = slices.Clone(all)
