@@ -183,7 +183,7 @@ func (a *analyzer) survey(ctx context.Context, past *recollection, now time.Time
 
 	denials := slices.DeleteFunc(v.denials, func(r flow.Record) bool { return r.Destination.TrustDomain != a.mesh.TrustDomain })
 	in.found = append(in.run(), facts(s, slices.Concat(
-		InDenials(s, a.mesh.TrustDomain, denials, now), v.gaps(), expiringIntentions(s, a.mesh.TrustDomain, in.changes, a.used, now),
+		inDenials(s, a.mesh.TrustDomain, denials, now), v.gaps(), expiringIntentions(s, a.mesh.TrustDomain, in.changes, a.used, now),
 	))...)
 	a.excuseWaiting(ctx, in)
 

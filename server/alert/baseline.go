@@ -139,10 +139,10 @@ func toleratedFailures(inbound fraction, outbound *sample) fraction {
 }
 
 // mergeBaselines combines the baselines of several periods, oldest first. Only the newest says what callers tolerate.
-func mergeBaselines(periods ...baselines) baselines {
+func mergeBaselines(periods []period) baselines {
 	all := baselines{}
 	for _, period := range periods {
-		for p, b := range period {
+		for p, b := range period.baselines {
 			sum := at(all, p)
 			sum.learn(&b.sample)
 			sum.tolerated = b.tolerated

@@ -165,8 +165,8 @@ func (e *edge) slowness() (r streak, far bool) {
 
 // streams reports whether the edge's long calls got their response headers promptly. Attempts are timed only up to those.
 func (e *edge) streams(r streak) bool {
-	attempts, limit := e.allAttempts, e.usual.shiftedMedian()
-	headers := slowShare(attempts.Latency, limit)
+	limit := e.usual.shiftedMedian()
+	headers := slowShare(e.allAttempts.Latency, limit)
 
 	return headers.calls > 0 && 4*headers.bad < float64(e.served.sum(r).slowerThan(limit))
 }

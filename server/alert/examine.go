@@ -140,8 +140,7 @@ func (e *examination) refocus(h history, t *trend) {
 		return
 	}
 
-	s, _ := e.newSearch(h, t.measure, scope)
-	if found, evidence := s.run(); evidence > 0 && found.onset <= t.onset+leastDuration {
+	if found, evidence := e.newSearch(h, t.measure, scope).run(); evidence > 0 && found.onset <= t.onset+leastDuration {
 		t.shift, t.scope = found, scope
 		t.locate(h)
 	}
@@ -160,11 +159,11 @@ func (e *examination) detect(h history, m *measure, repaired int64) *trend {
 	var most float64
 
 	for _, c := range h.candidates(m, e.lately) {
-		s, searchable := e.newSearch(h, m, c.scope)
-		if !searchable {
+		if c.scope.node != "" && m.bad != failedCalls && m.kind != slowing {
 			continue
 		}
 
+		s := e.newSearch(h, m, c.scope)
 		s.repaired = repaired
 
 		found, evidence := s.run()
@@ -189,12 +188,8 @@ func (e *examination) detect(h history, m *measure, repaired int64) *trend {
 	return best
 }
 
-func (e *examination) newSearch(h history, m *measure, scope part) (s search, ok bool) {
-	if scope.node != "" && m.bad != failedCalls && m.kind != slowing {
-		return s, false
-	}
-
-	s = search{measure: m, curve: h.curve(m, scope), scopes: 1, lately: e.lately, now: e.now}
+func (e *examination) newSearch(h history, m *measure, scope part) search {
+	s := search{measure: m, curve: h.curve(m, scope), scopes: 1, lately: e.lately, now: e.now}
 	s.reference = s.curve
 
 	if scope != (part{}) {
@@ -214,7 +209,7 @@ func (e *examination) newSearch(h history, m *measure, scope part) (s search, ok
 		s.reference = h.curve(m, part{})
 	}
 
-	return s, true
+	return s
 }
 
 // locate finds where the extra bad calls are.
@@ -249,7 +244,7 @@ func (t *trend) locate(h history) {
 
 	if t.bad == failedCalls {
 		byProxies := h.curve(&measure{bad: proxyFailures, all: failedCalls}, t.scope)
-		t.byProxies = byProxies[byProxies.index(t.from):].total().rate() > 0.5
+		t.byProxies = byProxies.after(t.from).total().rate() > 0.5
 	}
 }
 
@@ -357,7 +352,7 @@ func (e *examination) blames(h history, t *trend) (chain []blame) {
 	usual := t.usual.rate()
 
 	for len(chain) < maxBlames {
-		b, cause := e.blame(h, t, m, effect[effect.index(t.from):], usual)
+		b, cause := e.blame(h, t, m, effect.after(t.from), usual)
 		if b.measure == nil || slices.ContainsFunc(chain, func(o blame) bool { return o.dependency == b.dependency }) {
 			break
 		}

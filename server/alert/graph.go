@@ -25,9 +25,10 @@ type service struct {
 	key                   string
 	local, http           bool
 	callers, dependencies []*edge
-	// inbound and usual are the sums over callers.
+	// inbound, usual and waiting are the sums over callers.
 	inbound series
 	usual   baseline
+	waiting flow.Waiting
 	// attempts and recent are the calls to each instance during TrafficWindow and RecentWindow.
 	attempts, recent map[catalog.InstanceKey]*flow.Counts
 	nodes            []string                // cached by nodesOf
@@ -82,6 +83,7 @@ func newCallGraph(v *survey, trustDomain string) *callGraph {
 		e.from.dependencies, e.to.callers = append(e.from.dependencies, e), append(e.to.callers, e)
 		e.attempts = map[string]*flow.Counts{}
 		e.usual = cmp.Or(v.usual[p], &baseline{})
+		e.to.waiting.Add(e.waiting)
 		e.to.usual.add(&e.usual.sample)
 		e.to.http = e.to.http || e.http
 		for i := range steps {

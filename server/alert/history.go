@@ -226,10 +226,9 @@ func (h history) curve(m *measure, scope part) curve {
 // streams reports whether the long calls since a time got their response headers promptly; see edge.streams.
 func (h history) streams(m *measure, since int64) bool {
 	delayed := &measure{bad: slowResponses, all: timedResponses} // the lowest rung is never excused
-	attempts, calls := h.curve(delayed, part{node: anyNode}), h.curve(m, part{})
-	headers := attempts[attempts.index(since):].total()
+	headers := h.curve(delayed, part{node: anyNode}).after(since).total()
 
-	return headers.calls > 0 && 4*headers.bad < calls[calls.index(since):].total().bad
+	return headers.calls > 0 && 4*headers.bad < h.curve(m, part{}).after(since).total().bad
 }
 
 // A contrast is a measure before and since some time.

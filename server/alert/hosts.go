@@ -189,7 +189,7 @@ func (v *surveyor) refreshBaselines(ctx context.Context, hosts Hosts, s *state.S
 		})
 	}
 	if group.Wait(); changed {
-		v.usual = mergeBaselines(v.periods[0].baselines, v.periods[1].baselines, v.periods[2].baselines)
+		v.usual = mergeBaselines(v.periods)
 	}
 }
 

@@ -167,7 +167,7 @@ func (in *inference) onlyCaller(s *service, during streak, slowFrom time.Duratio
 		return ""
 	}
 
-	return "; only the calls from " + shortName(caller, in.trustDomain) + " are affected"
+	return "; only the calls from " + flow.Short(caller, in.trustDomain) + " are affected"
 }
 
 func instancesOf(s *service) string {
@@ -351,7 +351,7 @@ func (in *inference) latency(s *service) {
 		if len(r) == 0 {
 			continue
 		}
-		f := in.newFinding(client.Alert{Code: "latency", Severity: client.FactWarn, Service: s.key}, r, far && !e.streams(r), is(serviceSlow, s.key))
+		f := in.newFinding(slowing.alert(s.key), r, far && !e.streams(r), is(serviceSlow, s.key))
 		v := in.diagnoseLatency(e, r, far, f.Since)
 		in.connect(e, callsSlow, append(slices.Clip(v.dueTo), is(serviceSlow, s.key))...)
 		delay := e.delay(r.lately())

@@ -107,6 +107,9 @@ func (c curve) index(at int64) int {
 	return i
 }
 
+// after returns the points that ended after a time.
+func (c curve) after(at int64) curve { return c[c.index(at):] }
+
 func (c curve) recent() curve { return c[max(len(c)-recentPoints, 0):] }
 
 // withoutWorstMoment returns a copy without the moment that has the most bad calls in excess of a rate.
@@ -259,7 +262,7 @@ func (s *shift) usualRate() float64 {
 
 // follow updates the course from the points since the onset. It runs a CUSUM test of the usual rate against the current one.
 func (s *shift) follow(c curve) {
-	recent := c[c.index(s.onset):].recent()
+	recent := c.after(s.onset).recent()
 	if len(recent) > 1 && recent[0].start < s.onset { // the hosts have merged the onset into a longer step
 		recent = recent[1:]
 	}
@@ -398,7 +401,7 @@ func (s search) test(onset int) (shift, float64) {
 	}
 
 	// A scope with few calls needs longer to prove a recovery than the one in which the incident was followed.
-	if s.repaired > found.onset && since[since.index(s.repaired):].total().evidenceAgainst(found.usualRate()) < burstEvidence {
+	if s.repaired > found.onset && since.after(s.repaired).total().evidenceAgainst(found.usualRate()) < burstEvidence {
 		return found, 0
 	}
 

@@ -4,32 +4,22 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 )
-
-func (s *service) waiting() (total flow.Waiting) {
-	for _, e := range s.callers {
-		total.Add(e.waiting)
-	}
-
-	return total
-}
 
 // stalledCalls reports a service whose requests get no response. The proxies remember which endpoints were fast, so the finding outlasts
 // the baselines. A service with too few stuck requests can still be the cause of another one's stall.
 func (in *inference) stalledCalls(s *service) {
-	waiting := s.waiting()
-	if waiting.Overdue == 0 {
+	if s.waiting.Overdue == 0 {
 		return
 	}
 
 	f := finding{lingers: recoveryTime, explains: []condition{is(serviceStalls, s.key)}, Alert: identified(client.Alert{
 		Code: "requests_stalled", Severity: client.FactFail, Service: s.key, Command: instancesOf(s),
-		Summary: fmt.Sprintf("service %s has stalled: requests get no response (%d waiting)", s.name.Short(), waiting.Overdue),
+		Summary: fmt.Sprintf("service %s has stalled: requests get no response (%d waiting)", s.name.Short(), s.waiting.Overdue),
 		Cause:   "an endpoint that used to be fast has stopped responding; it may be deadlocked, or blocked on a database or another TCP dependency",
 	})}
-	if !waiting.Stalled() {
+	if !s.waiting.Stalled() {
 		f.certainty = minor
 	}
 

@@ -50,7 +50,7 @@ func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) 
 		}
 		// Drained instances are intentional, so they alone don't raise an alert.
 		if drained := explainHealth(s, name, &a); a.Code != "" && (status.Healthy == 0 || status.Healthy+drained < status.Instances) {
-			one := finding{Alert: a, explains: []condition{is(serviceDown, a.Service)}, dueTo: healthCauses(s, name, g.byName[a.Service])}
+			one := finding{Alert: a, explains: []condition{is(serviceDown, a.Service)}, dueTo: healthCauses(s, name, g.find(name))}
 			one.dueTo = append(one.dueTo, is(serviceFlaps, a.Service))
 			if status.Healthy == 0 {
 				one.explains = append(one.explains, is(serviceGone, a.Service))
@@ -108,14 +108,12 @@ func fact(s *state.Snapshot, a client.Alert) finding {
 	return f
 }
 
-// healthCauses returns what may have made a service's instances unhealthy, or nil if one of them failed by itself. traffic may be nil.
+// healthCauses returns what may have made a service's instances unhealthy, or nil if one of them failed by itself.
 func healthCauses(s *state.Snapshot, name catalog.Name, traffic *service) (all []condition) {
 	var dependencies []condition
-	if traffic != nil {
-		for _, e := range traffic.dependencies {
-			if seen := e.seen.sum(wholeWindow().lately()); 2*seen.failed() > seen.Calls() && 2*e.usual.failed() < e.usual.Calls() && e.usual.tolerated.bad == 0 {
-				dependencies = append(dependencies, e.is(callsFail))
-			}
+	for _, e := range traffic.dependencies {
+		if seen := e.seen.sum(wholeWindow().lately()); 2*seen.failed() > seen.Calls() && 2*e.usual.failed() < e.usual.Calls() && e.usual.tolerated.bad == 0 {
+			dependencies = append(dependencies, e.is(callsFail))
 		}
 	}
 	for key := range s.InstancesOf(name) {

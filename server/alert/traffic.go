@@ -34,17 +34,17 @@ const (
 	leastForMedian, leastForTail = 3, 100
 )
 
-// InDenials returns an alert for each caller that was denied and would still be. records must be sorted newest first. The alerts omit paths,
+// inDenials returns an alert for each caller that was denied and would still be. records must be sorted newest first. The alerts omit paths,
 // which require the tap permission.
-func InDenials(s *state.Snapshot, trustDomain string, records []flow.Record, now time.Time) []client.Alert {
+func inDenials(s *state.Snapshot, trustDomain string, records []flow.Record, now time.Time) []client.Alert {
 	var f diagnosis.Findings
-	listed, policies := map[[2]spiffe.ID]int{}, map[catalog.Name]*intentions.Policy{}
+	listed, policies := map[pair]int{}, map[catalog.Name]*intentions.Policy{}
 	for _, r := range records {
 		// An invalid token is an end user's problem, not the mesh's.
 		if r.Verdict != flow.Denied || r.Source.Kind != spiffe.KindService || r.Destination.IsZero() || strings.HasPrefix(r.Decision, "jwt") {
 			continue
 		}
-		edge, to := [2]spiffe.ID{r.Source, r.Destination}, flow.Service(r.Destination)
+		edge, to := pair{r.Source, r.Destination}, flow.Service(r.Destination)
 		if i, ok := listed[edge]; ok {
 			f[i].Since = r.Time
 			continue

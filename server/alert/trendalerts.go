@@ -8,7 +8,6 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
@@ -114,13 +113,10 @@ func (in *inference) trendFinding(s *service, t *trend) finding {
 
 	f := finding{
 		Alert: a, overdue: true, lingers: maxEjection, lasting: true, trend: t.checkpoint(), lastSeen: t.lastSeen(), node: t.place.node,
-		explains: []condition{t.kind.condition(s.key)}, dueTo: in.trendCauses(s, t),
+		explains: []condition{t.kind.condition(s.key)}, dueTo: in.trendCauses(s, t), blamed: in.blameCauses(s.key, t.blames),
 	}
 	if f.node != "" {
 		f.outlives = slowVersionID(s.key)
-	}
-	if len(t.blames) > 0 {
-		f.blamed = in.blameCauses(s.key, t.blames[0])
 	}
 	if t.kind == failing && a.Code == "latency" {
 		f.explains = append(f.explains, is(serviceSlow, s.key))
@@ -147,10 +143,7 @@ func (in *inference) trendFinding(s *service, t *trend) finding {
 
 // trendCauses returns what a trend may be due to, most likely first.
 func (in *inference) trendCauses(s *service, t *trend) (all []condition) {
-	if len(t.blames) > 0 {
-		all = in.blameCauses(s.key, t.blames[0])
-	}
-
+	all = in.blameCauses(s.key, t.blames)
 	node, undelivered := t.instance().node, t.byProxies || t.scope.node != ""
 
 	for _, e := range s.callers {
@@ -188,10 +181,13 @@ func (in *inference) trendCauses(s *service, t *trend) (all []condition) {
 	return append(all, is(serviceFlaps, s.key), is(misrouted, s.key), is(cannotCall, s.key))
 }
 
-func (in *inference) blameCauses(caller string, b blame) []condition {
-	dependency := serviceKey(b.dependency, in.trustDomain)
+func (in *inference) blameCauses(caller string, chain []blame) []condition {
+	if len(chain) == 0 {
+		return nil
+	}
+	dependency := serviceKey(chain[0].dependency, in.trustDomain)
 
-	return []condition{{callsDenied, caller, dependency}, b.kind.condition(dependency)}
+	return []condition{{callsDenied, caller, dependency}, chain[0].kind.condition(dependency)}
 }
 
 // blamedFindings describes the dependencies behind a trend, whose own share of bad calls may be too small for an alert.
@@ -208,10 +204,7 @@ func (in *inference) blamedFindings(t *trend) (all []finding) {
 		f.Cause, f.Since, f.Command = b.comparison(), time.Unix(t.onset, 0), endpointsOf(s)
 		f.lingers, f.lastSeen = maxEjection, t.lastSeen()
 
-		if i+1 < len(t.blames) {
-			f.dueTo = in.blameCauses(s.key, t.blames[i+1])
-		}
-		f.dueTo = append(f.dueTo, is(serviceFlaps, s.key), is(serviceGone, s.key), is(misrouted, s.key))
+		f.dueTo = append(in.blameCauses(s.key, t.blames[i+1:]), is(serviceFlaps, s.key), is(serviceGone, s.key), is(misrouted, s.key))
 
 		all = append(all, f)
 	}
@@ -227,7 +220,7 @@ func (t *trend) subject(trustDomain string) string {
 
 	var which string
 	if !t.place.caller.IsZero() {
-		which = " from " + shortName(t.place.caller, trustDomain)
+		which = " from " + flow.Short(t.place.caller, trustDomain)
 	}
 
 	switch {
@@ -247,14 +240,6 @@ func (t *trend) subject(trustDomain string) string {
 	}
 
 	return "the " + noun + which
-}
-
-func shortName(id spiffe.ID, trustDomain string) string {
-	if !isLocal(id, trustDomain) {
-		return id.String()
-	}
-
-	return flow.Service(id).Short()
 }
 
 // effect describes what happens to the bad calls. status may be 0.

@@ -71,17 +71,15 @@ type cachedHistory struct {
 }
 
 func newTrendWatcher(trustDomain string) *trendWatcher {
-	w := &trendWatcher{
+	return &trendWatcher{
 		trustDomain: trustDomain, measures: newMeasures(),
 		examined: map[catalog.Name]time.Time{}, trends: map[catalog.Name][]*trend{},
-		tiers: []tier{{length: flow.CountsKept, step: 30 * time.Minute}, {length: time.Hour, step: time.Minute}, {length: trendWindow, step: trendStep}},
+		tiers: []tier{
+			{flow.CountsKept, 30 * time.Minute, map[catalog.Name]cachedHistory{}},
+			{time.Hour, time.Minute, map[catalog.Name]cachedHistory{}},
+			{trendWindow, trendStep, map[catalog.Name]cachedHistory{}},
+		},
 	}
-
-	for i := range w.tiers {
-		w.tiers[i].cache = map[catalog.Name]cachedHistory{}
-	}
-
-	return w
 }
 
 // screen finds the services whose last five minutes look worse than their last day. After an error, the previous leads remain.
