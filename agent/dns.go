@@ -98,7 +98,7 @@ func newDNS(h *host) *dns.Server {
 	}
 	parts := dns.Host{
 		View: h.view, Use: h.topics.use, Captured: h.capture.Active, Reachable: h.prober.Reachable, ResolvedRole: h.roles.lookup,
-		Plan: func() proxy.Config { return h.proxy.State().Config }, Root: "/",
+		Plan: func() proxy.Config { return h.proxy.State().Config }, Root: "/", Started: h.started,
 	}
 	if h.consulNames != nil {
 		parts.Consul, parts.Datacenter = h.consulNames, h.cfg.ConsulAPI.WithDefaults().Datacenter

@@ -34,6 +34,7 @@ type host struct {
 	used     chan catalog.Name
 	address  string
 	server   *dns.Server
+	stop     context.CancelFunc
 }
 
 func (h *host) Snapshot() *view.Snapshot                        { return h.snapshot.Load() }
@@ -122,6 +123,7 @@ func startWith(tb testing.TB, cfg dns.Config, parts dns.Host, place dns.Place) *
 	sockets := listen(tb)
 	h.address = sockets.TCP.Addr().String()
 	ctx, stop := context.WithCancel(context.WithoutCancel(tb.Context()))
+	h.stop = stop
 	var serving sync.WaitGroup
 	serving.Go(func() { h.server.Serve(ctx, sockets, place) })
 	tb.Cleanup(serving.Wait)

@@ -22,6 +22,8 @@ const (
 	maxExchanges = 1024
 	// preferFor is how long a recursor that responded in place of a failed one is asked first.
 	preferFor = 30 * time.Second
+	// retestTimeout is how long the one query that then retests a failed recursor waits for it.
+	retestTimeout = 500 * time.Millisecond
 )
 
 // A Dial opens a connection from the network of a Place.
@@ -51,8 +53,6 @@ func (d *boundServer) forward(ctx context.Context, query *wire.Msg) answer {
 	q := query.Question[0]
 	q.Name = strings.ToLower(q.Name)
 	switch {
-	case !d.place.Container && d.loops.arrived(q.Name):
-		return refused(wire.ExtendedErrorCodeOther, "this query came from this agent")
 	case d.isSearchExpansion(q.Name):
 		return answer{code: wire.RcodeNameError}.because(wire.ExtendedErrorCodeOther, "a mesh name followed by a search domain is not forwarded")
 	case !d.egressAllows(d.place.Restricted(), q.Name):
@@ -93,26 +93,49 @@ func (d *boundServer) recurse(ctx context.Context, query *wire.Msg) answer {
 	if len(recursors) == 0 {
 		return refused(wire.ExtendedErrorCodeNoReachableAuthority, "no recursor is usable from this network: set dns.recursors in agent.hcl")
 	}
-	if p := d.preferred.Load(); p != nil && time.Now().Before(p.until) {
-		if at := slices.Index(recursors, p.recursor); at > 0 {
-			recursors = slices.Concat(recursors[at:], recursors[:at])
-		}
-	}
+	recursors, retests := d.order(recursors)
 	deadline, _ := ctx.Deadline()
 	silent := false
 	for i, recursor := range recursors {
-		m, err := exchange(ctx, d.place.Dial, recursor, query, time.Until(deadline)/time.Duration(len(recursors)-i))
+		limit := time.Until(deadline) / time.Duration(len(recursors)-i)
+		if i < retests {
+			limit = retestTimeout
+		}
+
+		m, err := exchange(ctx, d.place.Dial, recursor, query, limit)
 		if err != nil {
 			silent = true
 			d.loops.doubt(recursor)
 		} else if m.Rcode == wire.RcodeSuccess || m.Rcode == wire.RcodeNameError {
-			if silent {
+			if silent || i < retests {
 				d.preferred.Store(&preference{recursor, time.Now().Add(preferFor)})
 			}
 			return relayed(m)
 		}
 	}
 	return failed(wire.ExtendedErrorCodeNoReachableAuthority, "no recursor could resolve the name")
+}
+
+// order returns the recursors for one query, starting with the preferred one. When the preference expires, a single query
+// first retests the recursors that it skips. They are then the first retests entries.
+func (d *boundServer) order(recursors []netip.AddrPort) (ordered []netip.AddrPort, retests int) {
+	current := d.preferred.Load()
+	if current == nil {
+		return recursors, 0
+	}
+
+	at := slices.Index(recursors, current.recursor)
+	if at <= 0 {
+		return recursors, 0
+	}
+
+	skipped := recursors[:at]
+	now := time.Now()
+	if now.After(current.until) && d.preferred.CompareAndSwap(current, &preference{current.recursor, now.Add(preferFor)}) {
+		return slices.Concat(recursors, skipped), len(skipped)
+	}
+
+	return slices.Concat(recursors[at:], skipped), 0
 }
 
 // relayed converts a recursor's response, without the records that belong to that one message.

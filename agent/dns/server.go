@@ -9,6 +9,7 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -30,6 +31,13 @@ const (
 	// maxWaiting limits such queries, and maxStreams limits TCP connections, per address.
 	maxWaiting = 256
 	maxStreams = 128
+	// maxQueued limits the UDP queries, on all addresses, that wait because maxWaiting or maxForwarding is reached. It covers a
+	// full receiveBuffer, which a restarted agent reads all at once.
+	maxQueued = 4096
+	// queueTimeout is how long they wait. It is longer than it takes to detect a dead recursor.
+	queueTimeout = 3 * time.Second
+	// stopGrace is how long queries in progress may take once a listener stops. New queries aren't served during that time.
+	stopGrace = 500 * time.Millisecond
 	// streamIdle is how long a TCP client has to send its next query, and to read a response.
 	streamIdle = 10 * time.Second
 	// errorPause is the delay after an error such as "too many open files".
@@ -63,6 +71,8 @@ type Host struct {
 	Datacenter string
 	// Root is the directory that holds etc/resolv.conf. If it is empty, only Config.Recursors are used.
 	Root string
+	// Started is when the agent started. Queries that arrive right afterward wait for its first connection to a server.
+	Started time.Time
 }
 
 // Server answers DNS queries on any number of sockets. It is safe for concurrent use.
@@ -72,6 +82,7 @@ type Server struct {
 	consulDomains []string // fully qualified and lowercase
 	decoded       decoded
 	answers       *prometheus.CounterVec
+	queued        chan struct{}
 
 	// Forwarding.
 	configured []netip.AddrPort
@@ -87,6 +98,7 @@ func New(cfg Config, host Host) *Server {
 	s := &Server{
 		cfg: cfg.WithDefaults(), host: host, decoded: decoded{topics: map[view.Topic]*plan.Found{}},
 		system: systemResolver{root: host.Root}, loops: loops{checks: map[netip.AddrPort]*loopCheck{}}, exchanges: make(chan struct{}, maxExchanges),
+		queued: make(chan struct{}, maxQueued),
 		answers: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "mesh_agent_dns_answers_total", Help: "Number of DNS responses, by response code.",
 		}, []string{"code"}),
@@ -148,9 +160,18 @@ type Place struct {
 // Serve answers queries until ctx is done, and then closes the sockets.
 func (s *Server) Serve(ctx context.Context, at Sockets, place Place) {
 	d := &boundServer{Server: s, place: place, address: addressOf(at.UDP.LocalAddr())}
-	d.tasks.Go(func() { d.serveDatagrams(ctx, at.UDP) })
+
+	// Datagrams that were already read outlive ctx, because the next process won't see them.
+	resolving, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancel()
+
+	d.tasks.Go(func() { d.serveDatagrams(ctx, resolving, at.UDP) })
 	d.tasks.Go(func() { d.accept(ctx, at.TCP) })
 	<-ctx.Done()
+
+	grace := time.AfterFunc(stopGrace, cancel)
+	defer grace.Stop()
+
 	_, _ = at.UDP.SetReadDeadline(time.Now()), at.TCP.Close()
 	_ = at.UDP.SetWriteDeadline(time.Now().Add(timeout))
 	d.tasks.Wait() // finish answering the queries already read
@@ -186,6 +207,12 @@ func (d *boundServer) answer(query *wire.Msg, rejected int, from client) answer 
 	}
 	a := d.resolve(question{Question: query.Question[0], view: d.host.View.Snapshot(), callers: d.place.Callers(), uncaptured: d.place.Uncaptured})
 	a.foreign = a.foreign && from.forwarded && query.RecursionDesired
+
+	// A loop check must not queue behind the queries that wait for its result.
+	if a.foreign && !d.place.Container && d.loops.arrived(strings.ToLower(query.Question[0].Name)) {
+		return refused(wire.ExtendedErrorCodeOther, "this query came from this agent")
+	}
+
 	return a
 }
 
@@ -202,7 +229,8 @@ func (d *boundServer) complete(ctx context.Context, query *wire.Msg, a answer, f
 	return a
 }
 
-// await forwards a foreign query, or waits for the answer to a pending one. It doesn't wait if no server is connected.
+// await forwards a foreign query, or waits for the answer to a pending one. It doesn't wait if no server is connected,
+// unless the agent has just started.
 func (d *boundServer) await(ctx context.Context, query *wire.Msg, a answer, from client) answer {
 	if a.foreign {
 		return d.forward(ctx, query)
@@ -218,10 +246,22 @@ func (d *boundServer) await(ctx context.Context, query *wire.Msg, a answer, from
 		}
 		changed := d.host.View.Changed()
 		connection, lost := d.host.View.Connection()
-		if a := d.answer(query, 0, from); !a.pending || connection == nil || ctx.Err() != nil {
+		a = d.answer(query, 0, from)
+		if !a.pending || ctx.Err() != nil {
 			return a
 		}
+
+		var startupOver <-chan time.Time
+		if connection == nil {
+			remaining := timeout - time.Since(d.host.Started)
+			if remaining <= 0 {
+				return a
+			}
+			startupOver = time.After(remaining)
+		}
+
 		select {
+		case <-startupOver:
 		case <-changed:
 		case <-loaded:
 		case <-lost:
@@ -249,7 +289,8 @@ func (d *boundServer) respond(query *wire.Msg, a answer, to client) []byte {
 	return packet
 }
 
-func (d *boundServer) serveDatagrams(ctx context.Context, conn *net.UDPConn) {
+// serveDatagrams reads queries until ctx is done, and works on them until resolving is done.
+func (d *boundServer) serveDatagrams(ctx, resolving context.Context, conn *net.UDPConn) {
 	// With separate limits, slow recursors don't affect mesh names.
 	buffer, waiting, forwarding := make([]byte, maxDatagram+1), make(chan struct{}, maxWaiting), make(chan struct{}, maxForwarding)
 	for ctx.Err() == nil {
@@ -263,15 +304,47 @@ func (d *boundServer) serveDatagrams(ctx context.Context, conn *net.UDPConn) {
 			continue
 		}
 		from := d.clientAt(source.Addr().Unmap(), false)
-		send := func(a answer) { _, _ = conn.WriteToUDPAddrPort(d.respond(query, a, from), source) } // on failure, the client retries
+		send := func(a answer) {
+			if !interrupted(ctx, a) {
+				_, _ = conn.WriteToUDPAddrPort(d.respond(query, a, from), source) // on failure, the client retries
+			}
+		}
 		switch a := d.answer(query, rejected, from); {
 		case a.foreign:
-			if !d.start(forwarding, func() { send(d.forward(ctx, query)) }) {
-				send(busy())
-			}
-		case !a.pending && a.alias == "", !d.start(waiting, func() { send(d.complete(ctx, query, a, from)) }):
+			d.startOrQueue(resolving, forwarding, func() { send(d.forward(resolving, query)) }, func() { send(busy()) })
+		case a.pending || a.alias != "":
+			d.startOrQueue(resolving, waiting, func() { send(d.complete(resolving, query, a, from)) }, func() { send(a) })
+		default:
 			send(a)
 		}
+	}
+}
+
+// interrupted reports whether a query failed while its listener was stopping. It gets no response, so that the client retries
+// and reaches the next process.
+func interrupted(ctx context.Context, a answer) bool {
+	return a.code == wire.RcodeServerFailure && ctx.Err() != nil
+}
+
+// startOrQueue calls run in a new goroutine once one of the slots is free. It calls reject instead if the queue is full or the
+// wait is too long. It doesn't block.
+func (d *boundServer) startOrQueue(ctx context.Context, slots chan struct{}, run, reject func()) {
+	if d.start(slots, run) {
+		return
+	}
+
+	queued := d.start(d.queued, func() {
+		select {
+		case slots <- struct{}{}:
+			defer func() { <-slots }()
+			run()
+		case <-time.After(queueTimeout):
+			reject()
+		case <-ctx.Done():
+		}
+	})
+	if !queued {
+		reject()
 	}
 }
 
@@ -310,7 +383,11 @@ func (d *boundServer) serveStream(ctx context.Context, conn net.Conn) {
 		if query == nil {
 			return
 		}
-		packet := d.respond(query, d.complete(ctx, query, d.answer(query, rejected, from), from), from)
+		a := d.complete(ctx, query, d.answer(query, rejected, from), from)
+		if interrupted(ctx, a) {
+			return
+		}
+		packet := d.respond(query, a, from)
 		_ = conn.SetWriteDeadline(time.Now().Add(streamIdle))
 		if _, err := conn.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(packet))), packet...)); err != nil { //nolint:gosec // pack limits the length
 			return
