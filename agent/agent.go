@@ -309,6 +309,11 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, standby capture.Han
 	if h.telemetry, err = telemetry.New(h.telemetryConfig(flows)); err != nil {
 		return nil, err
 	}
+	if cfg.LogMetrics != nil {
+		if err := h.telemetry.Register(cfg.LogMetrics); err != nil {
+			return nil, fmt.Errorf("register log metrics: %w", err)
+		}
+	}
 	h.deployments = newDeployments(h)
 	h.problems = problems.New(h.problemsConfig())
 	return h, nil

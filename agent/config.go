@@ -11,6 +11,8 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/consulapi"
 	"github.com/meshd/meshd/agent/dns"
@@ -109,6 +111,8 @@ type Config struct {
 	Machine Machine `json:"-"`
 	// Version is the binary's version, reported to the servers and in the status.
 	Version string `json:"-"`
+	// LogMetrics, if set, adds the metrics of the process's log to the metrics endpoint.
+	LogMetrics prometheus.Collector `json:"-"`
 }
 
 // metricsOff is the value of Metrics.Address that disables the endpoint.

@@ -10,6 +10,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
@@ -104,6 +106,8 @@ type Config struct {
 
 	// Version is the binary's version, reported in the status.
 	Version string `json:"-"`
+	// LogMetrics, if set, adds the metrics of the process's log to the metrics endpoint.
+	LogMetrics prometheus.Collector `json:"-"`
 	// Listener, if set, is used instead of Bind and Port, and closed by Run.
 	Listener net.Listener `json:"-"`
 	// PeerListener, if set, is used instead of Bind and PeerPort, and closed by Run. A server

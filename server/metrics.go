@@ -27,6 +27,9 @@ func (m *member) metricsHandler(own memberCollector, requests *requestMetrics) (
 	if m.cluster != nil {
 		all = append(all, m.cluster)
 	}
+	if m.config.LogMetrics != nil {
+		all = append(all, m.config.LogMetrics)
+	}
 	for _, c := range all {
 		if err := registry.Register(c); err != nil {
 			return nil, fmt.Errorf("register metrics: %w", err)

@@ -14,9 +14,10 @@ import (
 	"time"
 )
 
-// idle is all that the idle image does. It ignores SIGHUP, which asks for a reload.
+// idle is all that the idle image does. It ignores SIGHUP, which asks for a reload, and SIGPIPE from a closed log.
+// It has no child processes to inherit that.
 func idle() {
-	signal.Ignore(syscall.SIGHUP)
+	signal.Ignore(syscall.SIGHUP, syscall.SIGPIPE)
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGQUIT)
 	defer stop()
 	if address, ok := adminAddress(os.Environ()); ok {

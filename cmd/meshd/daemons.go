@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/identity/join"
 	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/cmd/internal/logs"
 	"github.com/meshd/meshd/cmd/internal/notify"
 	"github.com/meshd/meshd/cmd/internal/release"
 	"github.com/meshd/meshd/internal/system"
@@ -19,10 +20,12 @@ import (
 
 const agentFile = system.ConfigDir + "agent.hcl"
 
-func agentCommand() *cobra.Command {
+func agentCommand(output *logs.Output) *cobra.Command {
 	c := daemonCommand("agent", "Run the agent on this host", agentFile, daemon[agent.Config]{
+		output: output,
 		start: func(config agent.Config, log *slog.Logger) (service[agent.Config], error) {
 			config.Version = release.Version(version)
+			config.LogMetrics = output.DroppedCounter(agentDroppedLines)
 			// In a service or container, no user would see the error, so wait for the token instead.
 			config.AwaitToken = notify.Managed(os.Getenv) || os.Getpid() == 1
 			a, err := agent.New(config, log)
@@ -62,6 +65,10 @@ func daemonCommand[C any](use, short, file string, d daemon[C]) *cobra.Command {
 	c := &cobra.Command{
 		Use: use, Short: short, Args: noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if !check {
+				startLogging(d.output)
+			}
+
 			if d.flag != "" {
 				if _, err := parseLevel(d.flag); err != nil {
 					return err

@@ -38,11 +38,12 @@ type dev struct {
 	demo                  bool
 	out                   io.Writer
 	log                   *slog.Logger
+	logOutput             *logs.Output
 	socket                string // where meshctl finds the server
 }
 
-func devCommand() *cobra.Command {
-	var d dev
+func devCommand(output *logs.Output) *cobra.Command {
+	d := dev{logOutput: output}
 	c := &cobra.Command{
 		Use: "dev", Short: "Run a server, agent and proxy locally for development", Args: noArgs,
 		Long: `Run a single-host mesh with a server, an agent and mesh-proxy, all on the loopback
@@ -59,7 +60,8 @@ the services directory, then create intentions to allow traffic between the serv
 			if err != nil {
 				return err
 			}
-			d.log = logs.New(os.Stderr, os.Getenv, level)
+			startLogging(output)
+			d.log = output.Logger(level)
 			return d.run(cmd.Context())
 		},
 	}
@@ -84,6 +86,7 @@ func (d *dev) run(ctx context.Context) (err error) {
 	s, err := server.New(server.Config{
 		TrustDomain: devTrustDomain, Name: devNode, DataDir: filepath.Join(d.data, "server"), AdminSocket: d.socket,
 		Advertise: api.Addr().String(), Listener: api, Version: release.Version(version),
+		LogMetrics: d.logOutput.DroppedCounter(serverDroppedLines),
 	}, d.log)
 	if err != nil {
 		return errors.Join(err, api.Close())
@@ -198,7 +201,8 @@ func (d *dev) join(ctx context.Context, address string) error {
 			Socket: filepath.Join(d.data, "proxy.sock"), ID: devNode, MeshAddress: "127.0.0.1", MeshPort: mesh.Port(), Supervise: true,
 			StateDir: filepath.Join(d.data, "proxy"), Metrics: proxyMetrics.String(),
 		},
-		Metrics: agent.Metrics{Address: metrics.String()},
+		Metrics:    agent.Metrics{Address: metrics.String()},
+		LogMetrics: d.logOutput.DroppedCounter(agentDroppedLines),
 	}
 	sample := &demo{out: d.out, api: api, services: d.services}
 	if d.demo {

@@ -52,6 +52,9 @@ func main() {
 }
 
 func run(ctx context.Context, args []string) int {
+	output := logs.NewOutput(os.Stderr, os.Getenv, "meshd")
+	defer output.Flush(logs.FlushTimeout)
+
 	root := &cobra.Command{
 		Use: "meshd", Short: "Run a service mesh for VMs, Nomad jobs and containers",
 		Example: `  # Try a single-host mesh with sample applications
@@ -81,7 +84,7 @@ func run(ctx context.Context, args []string) int {
 	root.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
 		return usageError{fmt.Errorf("%w; see %s --help", err, c.CommandPath())}
 	})
-	root.AddCommand(append(linuxCommands(), agentCommand(), healthCommand(), preShutdownCommand(), versionCommand())...) //nolint:contextcheck // each command gets ctx from ExecuteContext below
+	root.AddCommand(append(linuxCommands(output), agentCommand(output), healthCommand(), preShutdownCommand(), versionCommand())...) //nolint:contextcheck // each command gets ctx from ExecuteContext below
 	root.SetOut(terminal.NewWriter(os.Stdout))
 	root.SetArgs(args)
 	err := root.ExecuteContext(ctx)
@@ -91,7 +94,7 @@ func run(ctx context.Context, args []string) int {
 	if os.Getpid() == 1 {
 		err = withMountHint(err)
 	}
-	logs.Failure(os.Stderr, os.Getenv, "meshd", err)
+	output.Failure(err)
 	if _, ok := errors.AsType[usageError](err); ok || errors.Is(err, manifest.ErrInvalid) {
 		return notify.BadConfig(os.Getenv, exitUsage)
 	}

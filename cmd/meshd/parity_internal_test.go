@@ -15,7 +15,7 @@ func TestEveryDryRunIsCompared(t *testing.T) {
 
 	cases := string(check.Must(os.ReadFile(table)))
 
-	for queue := append(linuxCommands(), agentCommand(), preShutdownCommand()); len(queue) > 0; queue = queue[1:] {
+	for queue := append(linuxCommands(nil), agentCommand(nil), preShutdownCommand()); len(queue) > 0; queue = queue[1:] {
 		command := queue[0]
 		queue = append(queue, command.Commands()...)
 

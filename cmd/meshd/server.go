@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/cmd/internal/logs"
 	"github.com/meshd/meshd/cmd/internal/release"
 	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy/xds"
@@ -22,19 +23,21 @@ import (
 const serverFile = system.ConfigDir + "server.hcl"
 
 // linuxCommands returns the commands that are available only on Linux.
-func linuxCommands() []*cobra.Command {
+func linuxCommands(output *logs.Output) []*cobra.Command {
 	return []*cobra.Command{
-		initCommand(), joinCommand(), serviceCommand(), serverCommand(), devCommand(), sidecarCommand(),
+		initCommand(), joinCommand(), serviceCommand(), serverCommand(output), devCommand(output), sidecarCommand(output),
 		programCommand("meshctl", "Run meshctl, the command-line client"), programCommand("mesh-proxy", "Run mesh-proxy, the data plane"),
 	}
 }
 
 func useXDS(a *agent.Agent) { a.UseXDS(agent.XDS{Envoy: xds.Serve, Proxyless: xds.Proxyless}) }
 
-func serverCommand() *cobra.Command {
+func serverCommand(output *logs.Output) *cobra.Command {
 	c := daemonCommand("server", "Run a server, which stores the catalog and intentions and runs the CA", serverFile, daemon[server.Config]{
+		output: output,
 		start: func(config server.Config, log *slog.Logger) (service[server.Config], error) {
 			config.Version = release.Version(version)
+			config.LogMetrics = output.DroppedCounter(serverDroppedLines)
 			s, err := server.New(config, log)
 			return newServerService(s), err
 		},

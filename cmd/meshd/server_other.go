@@ -6,11 +6,12 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/cmd/internal/logs"
 	"github.com/meshd/meshd/internal/system"
 )
 
 // linuxCommands returns placeholders that explain that these commands require Linux.
-func linuxCommands() (all []*cobra.Command) {
+func linuxCommands(*logs.Output) (all []*cobra.Command) {
 	for _, name := range []string{"init", "join", "service", "server", "dev", "sidecar"} {
 		all = append(all, &cobra.Command{
 			Use: name, Hidden: true, DisableFlagParsing: true,

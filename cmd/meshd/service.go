@@ -76,6 +76,7 @@ type daemon[C any] struct {
 	live, atStart []string
 	// optional is the path of a configuration file that may be missing, in which case the defaults apply.
 	optional string
+	output   *logs.Output
 
 	path, flag string // values of --config and --log-level
 }
@@ -94,7 +95,7 @@ func (d daemon[C]) run(ctx context.Context, config C) error {
 	if err := d.setLevel(&level, config); err != nil {
 		return err
 	}
-	log := logs.New(os.Stderr, os.Getenv, &level)
+	log := d.output.Logger(&level)
 	s, err := d.start(config, log)
 	if err != nil {
 		return err

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/source/sidecar"
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/cmd/internal/logs"
 	"github.com/meshd/meshd/cmd/internal/release"
 )
 
@@ -32,14 +33,14 @@ const (
   meshd sidecar ecs --servers mesh.example.com:7400 --roots SHA256 --rule tasks --containers app`
 )
 
-func sidecarCommand() *cobra.Command {
+func sidecarCommand(output *logs.Output) *cobra.Command {
 	c := &cobra.Command{
 		Use: "sidecar", Short: "Run the agent and mesh-proxy in a Kubernetes pod or an ECS task", Args: noArgs,
 		Example: podExample + "\n\n" + taskExample,
 		RunE:    func(c *cobra.Command, _ []string) error { return c.Help() },
 	}
 	var dir string
-	pod := platformCommand("kubernetes", "Run as the sidecar of a Kubernetes pod", "pod-", func(_ context.Context, config *agent.Config) (string, error) {
+	pod := platformCommand(output, "kubernetes", "Run as the sidecar of a Kubernetes pod", "pod-", func(_ context.Context, config *agent.Config) (string, error) {
 		if !filepath.IsAbs(dir) {
 			return "", usageError{fmt.Errorf("--volume %q must be an absolute path", dir)}
 		}
@@ -53,7 +54,7 @@ func sidecarCommand() *cobra.Command {
 	pod.Flags().StringVar(&dir, "volume", "/var/run/secrets/meshd", "projected volume that contains the token and annotations files")
 
 	var watched []string
-	task := platformCommand("ecs", "Run as the sidecar of an ECS task", "task-", func(ctx context.Context, config *agent.Config) (string, error) {
+	task := platformCommand(output, "ecs", "Run as the sidecar of an ECS task", "task-", func(ctx context.Context, config *agent.Config) (string, error) {
 		t, err := sidecar.OpenTask(ctx, os.Getenv, watched)
 		if err != nil {
 			return "", err
@@ -69,12 +70,14 @@ func sidecarCommand() *cobra.Command {
 
 // platformCommand returns a command that runs an agent without a configuration file. open fills in the configuration from the
 // platform, and returns the pod or task ID.
-func platformCommand(use, short, prefix string, open func(context.Context, *agent.Config) (string, error)) *cobra.Command {
+func platformCommand(output *logs.Output, use, short, prefix string, open func(context.Context, *agent.Config) (string, error)) *cobra.Command {
 	var servers []string
 	var roots, rule string
-	d := daemon[agent.Config]{level: func(c agent.Config) string { return c.LogLevel }, live: []string{"log_level"}, optional: agentFile}
+	d := daemon[agent.Config]{level: func(c agent.Config) string { return c.LogLevel }, live: []string{"log_level"}, optional: agentFile, output: output}
 	c := &cobra.Command{Use: use, Short: short, Args: noArgs}
 	c.RunE = func(c *cobra.Command, _ []string) error {
+		startLogging(output)
+
 		if _, err := ca.ParseHash(roots); err != nil {
 			return usageError{fmt.Errorf("--roots: %w: use the output of meshd server fingerprint on a server", err)}
 		}
@@ -97,6 +100,7 @@ func platformCommand(use, short, prefix string, open func(context.Context, *agen
 			return err
 		}
 		config.NodeName = prefix + id
+		config.LogMetrics = output.DroppedCounter(agentDroppedLines)
 		d.start = func(_ agent.Config, log *slog.Logger) (service[agent.Config], error) {
 			a, err := agent.New(config, log)
 			switch {

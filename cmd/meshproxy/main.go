@@ -29,6 +29,9 @@ func Main(version string, filters ...filter.Type) {
 }
 
 func exitCode(stop <-chan struct{}, version string, filters []filter.Type) int {
+	output := logs.NewOutput(os.Stderr, os.Getenv, "mesh-proxy")
+	defer output.Flush(logs.FlushTimeout / 2) // the access log gets the other half
+
 	cfg, err := parse(os.Args[1:], os.Stderr)
 	if err == nil {
 		err = filterchain.Check(filters)
@@ -37,7 +40,7 @@ func exitCode(stop <-chan struct{}, version string, filters []filter.Type) int {
 	case errors.Is(err, flag.ErrHelp):
 		return 0
 	case err != nil:
-		logs.Failure(os.Stderr, os.Getenv, "mesh-proxy", err)
+		output.Failure(err)
 		return notify.BadConfig(os.Getenv, exitUsage)
 	case cfg.version:
 		fmt.Println("mesh-proxy", version)
@@ -49,12 +52,12 @@ func exitCode(stop <-chan struct{}, version string, filters []filter.Type) int {
 		err = askRestart(cfg.state, os.Stdout)
 	default:
 		var code int
-		if code, err = run(stop, cfg, version, filters); err == nil {
+		if code, err = run(stop, cfg, output, version, filters); err == nil {
 			return code
 		}
 	}
 	if err != nil {
-		logs.Failure(os.Stderr, os.Getenv, "mesh-proxy", err)
+		output.Failure(err)
 		return exitError
 	}
 	return 0

@@ -51,13 +51,16 @@ type process struct {
 
 // run serves until the process is told to stop or a successor takes over, then drains and returns the exit code. stop is closed
 // when the Windows service manager requests a stop.
-func run(stop <-chan struct{}, cfg config, version string, filters []filter.Type) (code int, err error) {
+func run(stop <-chan struct{}, cfg config, output *logs.Output, version string, filters []filter.Type) (code int, err error) {
+	output.Start()
+
 	p := &process{
-		cfg: cfg, log: logs.New(os.Stderr, os.Getenv, cfg.level), manager: notify.New(os.Getenv),
+		cfg: cfg, log: output.Logger(cfg.level), manager: notify.New(os.Getenv),
 		applied: make(chan struct{}), stop: make(chan struct{}), replaced: make(chan *feed.TakeoverConn, 1),
 	}
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	registry.MustRegister(output.DroppedCounter("mesh_log_dropped_total"))
 	p.counters = &counters{own: registry}
 	p.scrapes = &scrapes{address: cfg.metrics, from: p.counters, log: p.log, threads: &p.threads}
 	if p.respawner, err = newRespawner(cfg.successor, os.Args, os.Getenv); err != nil {

@@ -24,8 +24,11 @@ const (
 	// checkInterval is how often the log checks whether the path still leads to the open file, and how often it tries to open a file
 	// that it can't open.
 	checkInterval = time.Second
-	// stopTimeout is how long the function that Start returns waits for the last lines.
-	stopTimeout = 2 * time.Second
+	// stopTimeout is how long the function that Start returns waits for the last lines. It is half of the second that an
+	// exiting process may wait for its logs.
+	stopTimeout = 500 * time.Millisecond
+	// reportInterval is how often a lasting failure is logged. Logging also reconnects standard output to a restarted journald.
+	reportInterval = time.Minute
 )
 
 // Log is an access log. It is disabled until SetTarget enables it, and writes only while it is started. Its methods are safe for
@@ -140,12 +143,13 @@ func (l *Log) Start() (stop func()) {
 // writer is the state of the goroutine that writes.
 type writer struct {
 	*Log
-	spare   []byte
-	file    *os.File
-	path    string    // of file
-	checked time.Time // when the path was last compared with file
-	refused time.Time // time of the last failure to open the file
-	failing bool
+	spare    []byte
+	file     *os.File
+	path     string    // of file
+	checked  time.Time // when the path was last compared with file
+	refused  time.Time // time of the last failure to open the file
+	reported time.Time // when a failure was last logged
+	failing  bool
 }
 
 // flush writes the buffered lines.
@@ -183,7 +187,8 @@ func (w *writer) flush() {
 		return
 	}
 	w.unwritten.Add(float64(count))
-	if !w.failing {
+	if !w.failing || now.Sub(w.reported) >= reportInterval {
+		w.reported = now
 		w.log.Error("cannot write the access log; dropping lines until it is writable again", slog.String("target", target), slog.Any("error", err))
 	}
 	w.failing = true

@@ -1,54 +1,112 @@
 // Package logs writes a process's log as text lines, with level prefixes when the output goes to the
-// systemd journal.
+// systemd journal. A daemon keeps running whatever happens to the reader of its log (ADR 0105).
 package logs
 
 import (
 	"context"
 	"fmt"
 	"io"
+	"log" //nolint:depguard // only to redirect what libraries log
 	"log/slog"
 	"os"
+	"os/signal"
 	"strings"
 	"sync"
+	"syscall"
+	"time"
 
-	"github.com/meshd/meshd/internal/system"
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/meshd/meshd/internal/terminal"
 )
 
-// New returns a logger that writes to file, usually os.Stderr. If file is connected to the journal, each line starts with an
-// sd-daemon(3) priority prefix, which the journal records and strips.
-func New(file *os.File, env func(string) string, level slog.Leveler) *slog.Logger {
-	options := &slog.HandlerOptions{Level: level}
-	if !journal(file, env) {
-		return slog.New(slog.NewTextHandler(terminal.NewWriter(file), options))
+// FlushTimeout is the total time that an exiting process may wait for the readers of its logs.
+const FlushTimeout = time.Second
+
+// Output is the destination of a process's log. Until Start is called, it writes directly, like any command in a pipeline.
+type Output struct {
+	program  string
+	journal  bool
+	writer   io.Writer // the file, or the queue after Start
+	queue    *queue
+	retryNow chan struct{} // cuts short the delay before reconnecting to journald
+}
+
+// NewOutput returns an Output for file, usually os.Stderr. If file is connected to the journal, each record starts with an
+// sd-daemon(3) priority prefix, which the journal strips.
+func NewOutput(file *os.File, env func(string) string, program string) *Output {
+	o := &Output{program: program, writer: file, queue: &queue{out: file}, retryNow: make(chan struct{}, 1)}
+
+	// The variable alone isn't enough, because the stream may have been redirected.
+	if stream := env(streamVariable); stream != "" && stream == streamID(file) {
+		o.journal = true
+		o.queue.out = journalWriter{file: file, program: program, retryNow: o.retryNow}
+		o.queue.warningPrefix = priority(slog.LevelWarn)
 	}
-	out := &marked{out: terminal.NewWriter(file)}
+
+	return o
+}
+
+// Start makes the process independent of the log's reader: lines are queued, including those of the standard library's
+// logger, and a broken standard output or standard error is no longer fatal. The first call must precede any concurrent use
+// of o, and later calls do nothing. Call Flush before exiting.
+func (o *Output) Start() {
+	if o.writer == o.queue {
+		return
+	}
+
+	// Child processes would inherit the effect of signal.Ignore.
+	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
+
+	o.writer = o.queue
+	log.SetOutput(o)
+}
+
+// Write logs a complete, formatted line.
+func (o *Output) Write(line []byte) (int, error) {
+	o.wake()
+	return o.writer.Write(line)
+}
+
+// Flush waits for the queued lines to be written, for at most timeout.
+func (o *Output) Flush(timeout time.Duration) {
+	o.wake()
+	o.queue.flush(timeout)
+}
+
+func (o *Output) wake() {
+	select {
+	case o.retryNow <- struct{}{}:
+	default:
+	}
+}
+
+// Logger returns a logger that writes to o.
+func (o *Output) Logger(level slog.Leveler) *slog.Logger {
+	options := &slog.HandlerOptions{Level: level}
+	if !o.journal {
+		return slog.New(slog.NewTextHandler(terminal.NewWriter(o), options))
+	}
+	out := &marked{out: terminal.NewWriter(o)}
 	return slog.New(handler{Handler: slog.NewTextHandler(out, options), out: out})
 }
 
-// Failure writes the error that a process exits with, at the same priority as an error from New's logger.
-func Failure(file *os.File, env func(string) string, program string, err error) {
+// Failure writes the error that a process exits with, at the same priority as a logged error.
+func (o *Output) Failure(err error) {
 	mark := ""
-	if journal(file, env) {
+	if o.journal {
+		o.Start() // systemd needs the exit code, even if the daemon failed before it started
 		mark = priority(slog.LevelError)
 	}
 	lines := strings.ReplaceAll(strings.TrimRight(terminal.Text(err.Error()), "\n"), "\n", "\n"+mark)
-	_, _ = fmt.Fprintf(file, "%s%s: %s\n", mark, program, lines) // there is nowhere else to report it
+	_, _ = fmt.Fprintf(o, "%s%s: %s\n", mark, o.program, lines) // there is nowhere else to report it
 }
 
-// journal reports whether file is connected to the journal. It compares with JOURNAL_STREAM (systemd.exec(5)), since the stream
-// may have been redirected.
-func journal(file *os.File, env func(string) string) bool {
-	stream := env("JOURNAL_STREAM")
-	if stream == "" {
-		return false
-	}
-	info, err := file.Stat()
-	if err != nil {
-		return false
-	}
-	device, inode := system.Inode(info)
-	return stream == fmt.Sprintf("%d:%d", device, inode)
+// DroppedCounter returns a metric with the given name that counts dropped lines.
+func (o *Output) DroppedCounter(name string) prometheus.Collector {
+	options := prometheus.CounterOpts{Name: name, Help: "Log lines dropped because the log output was unavailable or too slow."}
+
+	return prometheus.NewCounterFunc(options, func() float64 { return float64(o.queue.dropped.Load()) })
 }
 
 // priority returns the prefix for a level: its syslog(3) priority in angle brackets.

@@ -13,6 +13,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/meshd/meshd/cmd/internal/logs"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // TestJournal: the journal gets a level before each line; a file that somebody put in
@@ -53,12 +54,14 @@ func TestJournal(t *testing.T) {
 				}
 				return ""
 			}
-			log := logs.New(file, env, slog.LevelDebug)
+			output := logs.NewOutput(file, env, "meshd")
+			log := output.Logger(slog.LevelDebug)
 			log.Debug("one")
 			log.With(slog.String("a", "b")).Info("two")
 			log.WithGroup("g").Warn("three", slog.String("a", "b"))
 			log.Error("four")
-			logs.Failure(file, env, "meshd", errors.New("a\nb"))
+			output.Failure(errors.New("a\nb"))
+			output.Flush(check.Timeout)
 			text, err := os.ReadFile(file.Name())
 			if err != nil {
 				t.Fatal(err)
