@@ -10,7 +10,7 @@ import (
 
 // A ledger records the resources that this run has written. When a configuration block is renamed,
 // Terraform creates the new resource and deletes the old one, concurrently and in any order. Both
-// are the same resource in the mesh, so the delete must be skipped.
+// are the same resource in the mesh, so the delete must be skipped. The same applies to a replacement with create_before_destroy.
 type ledger struct {
 	mu      sync.Mutex
 	entries map[string]*entry
@@ -45,6 +45,14 @@ func (l *ledger) hold(refs ...client.Ref) *held {
 		h.entries[path] = e
 	}
 	return h
+}
+
+// written reports whether this run wrote a resource. It waits for a write in progress.
+func (l *ledger) written(ref client.Ref) bool {
+	h := l.hold(ref)
+	defer h.drop()
+
+	return h.written(ref)
 }
 
 type held struct{ entries map[string]*entry }
@@ -96,6 +104,14 @@ func (l *tokenLedger) create(write func(handover string) (client.NewToken, error
 		l.made[made.Token.Accessor] = true
 	}
 	return made, err
+}
+
+// written reports whether this run created or found a token.
+func (l *tokenLedger) written(accessor string) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	return l.made[accessor]
 }
 
 // delete calls remove, unless another configuration block now manages the token.

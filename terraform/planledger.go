@@ -41,6 +41,8 @@ type planLedger struct {
 	// createdTokens and removedTokens hold tokenModel.purpose, and removedTokens is keyed by accessor.
 	createdTokens map[string]bool
 	removedTokens map[string]string
+	// keptTokens holds the accessors of the existing tokens that a block manages.
+	keptTokens []string
 }
 
 // A planEntry is what the plan does to one resource.
@@ -167,6 +169,25 @@ func (l *planLedger) removeToken(accessor, purpose string) bool {
 	}
 	l.removedTokens[accessor] = purpose
 	return l.createdTokens[purpose]
+}
+
+// keepToken records that a block manages an existing API token, and reports whether the plan deletes it.
+func (l *planLedger) keepToken(accessor string) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	l.keptTokens = append(l.keptTokens, accessor)
+	_, removed := l.removedTokens[accessor]
+
+	return removed && !l.applying
+}
+
+// keepsToken reports whether keepToken was called for a token. During an apply, that doesn't count, because the block may have replaced it.
+func (l *planLedger) keepsToken(accessor string) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	return slices.Contains(l.keptTokens, accessor) && !l.applying
 }
 
 // tokenRemovals returns the accessors of the API tokens that the plan deletes so far.

@@ -413,6 +413,9 @@ func (r *kindResource) remove(ctx context.Context, o object, wasInUse bool) diag
 	if isDefaultNamespace(o.ref) {
 		return nil
 	}
+	if r.holdsCredentials() && r.mesh.ledger.written(o.ref) {
+		return diag.Diagnostics{keptCredentials(o.String(), "To revoke its key, delete it from the mesh, and apply again.")}
+	}
 	// Resources that still use it may be deleted in the same run.
 	_, err := retryWrite(ctx, r.mesh, client.CodeConflict, dependencyTimeout, func() (client.Result, error) {
 		held := r.mesh.ledger.hold(o.ref)

@@ -94,6 +94,9 @@ func (r *review) recordRemoved(ctx context.Context) {
 		if _, stays := after[o.ref.Path()]; stays || isDefaultNamespace(o.ref) {
 			continue
 		}
+		if r.mesh.ledger.written(o.ref) {
+			continue // with create_before_destroy, the apply plans the old object's deletion, which the ledger then skips
+		}
 		if r.mesh.plan.remove(o).kept {
 			r.reportMove(ctx, o)
 			continue
@@ -110,7 +113,19 @@ const moveAdvice = `If you renamed the block, moved it into a module, or changed
     to   = NEW_ADDRESS
   }
 
-Otherwise, run "terraform state rm OLD_ADDRESS" or add a removed block with destroy = false. The remaining block then adopts the resource.`
+Otherwise, run "terraform state rm OLD_ADDRESS" or add a removed block with destroy = false. The remaining block then adopts the resource.
+
+` + deposedAdvice
+
+// deposedAdvice covers a state with two objects for one resource. To the provider, a deposed object looks like another block.
+const deposedAdvice = `If a replacement with create_before_destroy was interrupted, "terraform show" lists a deposed object. ` +
+	`Run "terraform state rm ADDRESS" for that block, and apply again. Nothing is deleted from the mesh.`
+
+// keptCredentials is the warning for a replacement that revoked nothing, although that may have been its purpose.
+func keptCredentials(what, remedy string) diag.Diagnostic {
+	return diag.NewWarningDiagnostic("The credentials of "+what+" were not revoked",
+		"Terraform created its replacement first, as it does with create_before_destroy, and both are the same resource in the mesh. "+remedy)
+}
 
 // reportMove reports a resource that one block deletes and another one manages. Terraform orders the two arbitrarily, and the apply runs in a
 // process that can't see the plan, so the only safe place to prevent the deletion is here.

@@ -255,6 +255,9 @@ func (r *tokenResource) Delete(ctx context.Context, req resource.DeleteRequest, 
 	if resp.Diagnostics.HasError() {
 		return
 	}
+	if accessor := state.Accessor.ValueString(); r.mesh.tokens.written(accessor) {
+		resp.Diagnostics.Append(keptCredentials("token "+accessor, "It keeps its secret and expiry time. To get a new token, replace it with a different secret_wo."))
+	}
 	err := r.mesh.tokens.delete(state.Accessor.ValueString(), func(handover string) error {
 		_, err := ask(ctx, r.mesh, func(api *client.Client) (client.DeletedToken, error) {
 			return api.DeleteTokenWith(ctx, state.Accessor.ValueString(), client.DeleteTokenOptions{Handover: handover})

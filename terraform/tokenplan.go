@@ -56,6 +56,12 @@ func warnOfTokenMove(all *diag.Diagnostics) {
 		"If you only renamed or moved the block, add a moved block to keep the token.")
 }
 
+// tokenStillManaged is the error for a plan that both keeps and deletes a token.
+func tokenStillManaged(accessor string) diag.Diagnostic {
+	return diag.NewErrorDiagnostic(fmt.Sprintf("This plan deletes token %s, which another block still manages", accessor),
+		"Deleting a token revokes its secret permanently.\n\n"+moveAdvice)
+}
+
 // review checks a planned change to a token.
 func (r *tokenResource) review(ctx context.Context, req resource.ModifyPlanRequest) (all diag.Diagnostics) {
 	var config, state tokenModel
@@ -70,6 +76,9 @@ func (r *tokenResource) review(ctx context.Context, req resource.ModifyPlanReque
 	// The secret is sent only for these changes, so it may be a placeholder at other times.
 	if creates || !config.SecretVersion.IsNull() && !config.SecretVersion.Equal(state.SecretVersion) {
 		all.Append(checkSecret(config.Secret)...)
+	}
+	if !creates && r.mesh.plan.keepToken(state.Accessor.ValueString()) {
+		all.Append(tokenStillManaged(state.Accessor.ValueString()))
 	}
 	if creates && r.mesh.plan.createToken(config.purpose(ctx)) {
 		warnOfTokenMove(&all)
@@ -86,9 +95,15 @@ func (r *tokenResource) review(ctx context.Context, req resource.ModifyPlanReque
 // reviewRemoval checks the planned deletion of a token.
 func (r *tokenResource) reviewRemoval(ctx context.Context, state tokenModel) (all diag.Diagnostics) {
 	accessor := state.Accessor.ValueString()
+	if r.mesh.tokens.written(accessor) {
+		return nil // replaced by itself with create_before_destroy, so the deletion is skipped
+	}
 	r.mesh.advance()
 	if r.mesh.plan.removeToken(accessor, state.purpose(ctx)) {
 		warnOfTokenMove(&all)
+	}
+	if r.mesh.plan.keepsToken(accessor) {
+		all.Append(tokenStillManaged(accessor))
 	}
 	if who, err := r.mesh.whoami(ctx); err == nil && who.Token != nil && who.Token.Accessor == accessor && !isReadOnly(who) {
 		all.AddError("This plan deletes the provider's own token", fmt.Sprintf("The provider authenticates with token %s, so the rest of the run would fail "+

@@ -74,6 +74,7 @@ func TestMistakes(t *testing.T) {
 	c := cluster.New(t, cluster.Plan{Servers: 1})
 	mesh := c.Mesh(cluster.Programs())
 	t.Run("live resources", func(t *testing.T) { testLiveResources(t, c, mesh) })
+	t.Run("create before destroy", func(t *testing.T) { testCreateBeforeDestroy(t, c) })
 	t.Run("typos", func(t *testing.T) { testTypos(t, c) })
 	t.Run("blocked destroy", func(t *testing.T) { testBlockedDestroy(t, c, mesh) })
 	t.Run("join tokens", func(t *testing.T) { testJoinTokens(t, c) })
@@ -148,6 +149,66 @@ func testLiveResources(t *testing.T, c *cluster.Cluster, mesh *cluster.Mesh) {
 	if _, ok := exists(t, c, client.KindNode, "vm-b"); ok {
 		t.Error("node vm-b still exists after its block got another name")
 	}
+	w.says(0, destroy)
+}
+
+// inheritedLifecycle has a VM that passes create_before_destroy on to its dependencies. COMMAND provisions the VM.
+const inheritedLifecycle = `
+resource "mesh_node" "x" { name = "replaced" }
+resource "mesh_namespace" "x" { name = "replaced" }
+resource "mesh_intentions" "x" {
+  destination = "replaced"
+  intentions  = { cron = { action = "deny" } }
+}
+resource "mesh_token" "x" {
+  policies  = ["read-only"]
+  secret_wo = "replaced-0123456789-0123456789-0123456789"
+}
+resource "terraform_data" "vm" {
+  depends_on = [mesh_node.x, mesh_namespace.x, mesh_intentions.x, mesh_token.x]
+  lifecycle { create_before_destroy = true }
+  provisioner "local-exec" { command = "COMMAND" }
+}
+`
+
+func testCreateBeforeDestroy(t *testing.T, c *cluster.Cluster) {
+	t.Helper()
+
+	const blocks = " mesh_node.x mesh_namespace.x mesh_intentions.x mesh_token.x"
+
+	replace := apply + strings.ReplaceAll(blocks, " ", " -replace=")
+	working := strings.Replace(inheritedLifecycle, "COMMAND", "true", 1)
+
+	w := newWorkspace(t, c)
+	w.write("main.tf", working)
+	w.says(0, apply)
+
+	token := w.ids()["mesh_token.x"]
+
+	w.says(0, replace, "node replaced were not revoked", "token "+token+" were not revoked")
+	w.unchanged("after the replacement")
+
+	// The VM fails, so the old objects stay in the state.
+	w.write("main.tf", strings.Replace(inheritedLifecycle, "COMMAND", "false", 1))
+	w.says(1, replace+" -replace=terraform_data.vm", "provisioner error")
+
+	w.write("main.tf", working)
+	w.says(1, apply, "deletes token "+token, "deletes intention cron → replaced", "lists a deposed object")
+	w.says(0, "state rm"+blocks)
+	w.says(0, apply)
+
+	if got := w.ids()["mesh_token.x"]; got != token {
+		t.Errorf("the token's accessor is %s, want %s", got, token)
+	}
+
+	// With a new secret, the old token really is deleted.
+	w.write("main.tf", strings.Replace(working, "replaced-0", "rotated-0", 1))
+	w.says(0, apply+" -replace=mesh_token.x")
+
+	if _, err := c.Servers[0].API().Token(t.Context(), token); client.CodeOf(err) != client.CodeNotFound {
+		t.Errorf("reading the old token: got %v, want not found", err)
+	}
+
 	w.says(0, destroy)
 }
 

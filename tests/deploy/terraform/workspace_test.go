@@ -81,7 +81,7 @@ func (w *workspace) try(args ...string) (string, int) {
 	w.t.Helper()
 	ctx, cancel := context.WithTimeout(w.t.Context(), 5*time.Minute)
 	defer cancel()
-	if !slices.Contains([]string{"show", "providers", "version"}, args[0]) {
+	if !slices.Contains([]string{"show", "providers", "state", "version"}, args[0]) {
 		args = append([]string{args[0], "-no-color"}, args[1:]...)
 	}
 	cmd := exec.CommandContext(ctx, cmp.Or(os.Getenv("TERRAFORM"), "terraform"), args...)
