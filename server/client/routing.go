@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"encoding/json"
 	"net/http"
 
 	"github.com/meshd/meshd/catalog"
@@ -30,6 +31,21 @@ type Way struct {
 	// Retry has a single attempt if this request isn't retried.
 	Retry   traffic.Retry     `json:"retry"`
 	Balance traffic.Algorithm `json:"balance,omitempty"`
+}
+
+// MarshalJSON always includes timeouts.idle, which scripts rely on, even if that timeout is off.
+func (w Way) MarshalJSON() ([]byte, error) {
+	type fields Way // without this method
+
+	type timeouts struct {
+		catalog.Timeouts
+		Idle catalog.Duration `json:"idle"`
+	}
+
+	return json.Marshal(struct {
+		fields
+		Timeouts timeouts `json:"timeouts"`
+	}{fields(w), timeouts{w.Timeouts, w.Timeouts.Idle}})
 }
 
 // Ejected reports how many callers have ejected an instance.
