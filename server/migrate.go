@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -28,7 +27,7 @@ func (m *member) migrate(ctx context.Context, to string) (client.Migrated, error
 		return out, notReady(m.name, to, err)
 	}
 	// This record makes versions without migration support fail to start instead of bootstrapping a new cluster.
-	gone, err := json.Marshal(state.Cluster{TrustDomain: m.config.TrustDomain, FeatureLevel: math.MaxInt32})
+	gone, err := json.Marshal(state.Cluster{TrustDomain: m.config.TrustDomain, FeatureLevel: migratedLevel})
 	if err != nil {
 		return out, fmt.Errorf("prepare the migration: %w", err)
 	}

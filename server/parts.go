@@ -36,6 +36,7 @@ func (m *member) parts(address string, front *splitter, admin net.Listener, hand
 			return vip.Announce(ctx, m.state, m.config.VirtualAddresses, m.config.TrustDomain, agents.AddressesAsked(), m.log)
 		},
 		m.noteHome,
+		func(ctx context.Context) error { return followLevel(ctx, m.config, m.engine, m.state, m.log) },
 		m.rescue,
 		m.remember,
 		agents.Run,

@@ -31,7 +31,8 @@ func Check(ctx context.Context, config Config) error {
 		problems = append(problems, privateDir(config.DataDir))
 	}
 	_, _, err = findName(config.Name, config.DataDir)
-	return errors.Join(append(problems, err, checkAddress(ctx, config), checkTrustDomain(config), checkClusterKey(config), checkFirstToken(config), checkSnapshots(config), checkStores(config))...)
+	return errors.Join(append(problems, err, checkAddress(ctx, config), checkTrustDomain(config), checkLevel(config),
+		checkClusterKey(config), checkFirstToken(config), checkSnapshots(config), checkStores(config))...)
 }
 
 // checkAddress checks the address that the server would advertise.
