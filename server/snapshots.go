@@ -199,6 +199,12 @@ func (s snapshots) attemptRestore(ctx context.Context, contents backup.Contents,
 			state.WritePauses.Delete(tx, state.RestorePause) // the snapshot may have been saved during another restore
 
 			report, err = restore.Hosts(tx, request)
+
+			change := state.LevelChange{From: request.Live.FeatureLevel(), To: tx.FeatureLevel()}
+			if change.Raised() {
+				report.Warnings = append(report.Warnings, change.Warning())
+			}
+
 			return err
 		})
 	}

@@ -109,6 +109,8 @@ type Status struct {
 	PeerGateways int `json:"peer_gateways"`
 	// NoWay explains why there is no route to the peer mesh, as far as the servers know.
 	NoWay string `json:"no_way,omitempty"`
+	// Warning is set only in the response to a join that raises the cluster's feature level.
+	Warning string `json:"warning,omitempty"`
 }
 
 // An Export is a service export, which makes a service visible to peer meshes. Calls from those meshes still

@@ -243,6 +243,7 @@ func (a *API) refuse(w http.ResponseWriter, e *client.Error) {
 }
 
 func (a *API) serve(r route, local bool) http.Handler {
+	r.handle = r.warnOfLevel()
 	r.handle = a.accounted(r)
 	r.handle = a.limitWrites(r)
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/incident"
 	"github.com/meshd/meshd/server/internal/lifecycle"
@@ -316,6 +317,23 @@ func TestMarksNeedAllServersUpgraded(t *testing.T) {
 		if !strings.Contains(got, "feature level 6") || !strings.Contains(got, "server older") {
 			t.Errorf("got %s", got)
 		}
+	}
+}
+
+func TestMarksLeaveTheFeatureLevelAlone(t *testing.T) {
+	t.Parallel()
+	w := newIncidentWorld(t)
+
+	w.update(t, func(tx *state.Tx) error {
+		check.NoError(t, state.Leases.Put(tx, "older", catalog.Lease{}))
+		return state.NodeStatuses.Put(tx, "older", catalog.NodeStatus{FeatureLevel: 5})
+	})
+
+	w.request(t, "admin", http.MethodPost, "/v1/silences", `{"alert": "db", "duration": "1h"}`, http.StatusOK)
+	w.request(t, "admin", http.MethodPut, "/v1/incidents/"+w.id+"/acknowledgment", "", http.StatusOK)
+
+	if got := w.state.Snapshot().FeatureLevel(); got != 1 {
+		t.Errorf("the feature level is %d, want 1", got)
 	}
 }
 

@@ -25,6 +25,8 @@ type CAStatus struct {
 	Notes []string `json:"notes,omitempty"`
 	// Unverified is set only in the dry run of a rotation to an external CA. It says what the dry run has no evidence for.
 	Unverified string `json:"unverified,omitempty"`
+	// Warnings contains a notice if the request starts a rotation that raises the cluster's feature level.
+	Warnings []string `json:"warnings,omitempty"`
 }
 
 // CARoot is a root certificate that the mesh trusts.

@@ -85,3 +85,6 @@ func (c *Client) Transfer(ctx context.Context, name string) (Transferred, error)
 func (c *Client) RemoveServer(ctx context.Context, name string) (Member, error) {
 	return do[Member](ctx, c, http.MethodDelete, "/v1/operator/raft/servers/"+url.PathEscape(name), nil)
 }
+
+// WarningFeatureLevel is the code of the warning that a write raises the cluster's feature level, which limits downgrades.
+const WarningFeatureLevel = "feature_level"

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"context"
 	"fmt"
 	"strings"
 
@@ -37,27 +38,100 @@ func (tx *Tx) needLevel(need int, what string) error {
 	if !ok || cluster.Err != nil || need > catalog.FeatureLevel {
 		behind = []string{"the servers"}
 	}
-	if most := 5; len(behind) > most {
-		behind = append(behind[:most], fmt.Sprintf("%d more", len(behind)-most))
-	}
-	if len(behind) > 0 {
-		return fmt.Errorf("%w: %s needs feature level %d: first upgrade or remove %s", ErrFeatureLevel, what, need, strings.Join(behind, ", "))
+	if err := requireUpgraded(behind, need, what); err != nil {
+		return err
 	}
 	cluster.Value.FeatureLevel = need
 	return Clusters.Put(tx, Singleton{}, cluster.Value)
 }
 
-// membersBelow returns the servers and nodes that don't support a feature level, except those that have left.
-func (s *Snapshot) membersBelow(level int) (names []string) {
+// needServers requires every server to support a feature level, without raising the cluster's level.
+func (tx *Tx) needServers(need int, what string) error {
+	if need <= tx.base.FeatureLevel() {
+		return nil
+	}
+
+	return requireUpgraded(tx.base.serversBelow(need), need, what)
+}
+
+// requireUpgraded returns an error that names the members that are behind, if there are any.
+func requireUpgraded(behind []string, need int, what string) error {
+	if len(behind) == 0 {
+		return nil
+	}
+
+	if most := 5; len(behind) > most {
+		behind = append(behind[:most], fmt.Sprintf("%d more", len(behind)-most))
+	}
+
+	return fmt.Errorf("%w: %s needs feature level %d: first upgrade or remove %s", ErrFeatureLevel, what, need, strings.Join(behind, ", "))
+}
+
+// serversBelow returns the servers that don't support a feature level, except those that were removed.
+func (s *Snapshot) serversBelow(level int) (names []string) {
 	for name, server := range Servers.All(s) {
 		if server.Err != nil || server.Value.ID != "" && server.Value.FeatureLevel < level {
 			names = append(names, "server "+name)
 		}
 	}
+	return names
+}
+
+// membersBelow returns the servers and nodes that don't support a feature level, except those that have left.
+func (s *Snapshot) membersBelow(level int) []string {
+	names := s.serversBelow(level)
 	for name, node := range NodeStatuses.All(s) {
 		if _, member := Leases.Get(s, name); member && node.Value.FeatureLevel < level {
 			names = append(names, "node "+name)
 		}
 	}
 	return names
+}
+
+// FeatureLevel returns the cluster's feature level after the transaction's writes so far.
+func (tx *Tx) FeatureLevel() int {
+	cluster, _ := Clusters.Get(tx.Peek(), Singleton{})
+
+	return max(1, cluster.Value.FeatureLevel)
+}
+
+// A LevelChange is the cluster's feature level before and after a write.
+type LevelChange struct{ From, To int }
+
+// Raised reports whether the write raises the level.
+func (c LevelChange) Raised() bool { return c.To > c.From }
+
+// Warning explains a raised level to the user, in words that also fit a dry run.
+func (c LevelChange) Warning() string {
+	return fmt.Sprintf("this change raises the cluster's feature level from %d to %d, which rules out a downgrade to versions without feature level %[2]d",
+		c.From, c.To)
+}
+
+type levelChangeKey struct{}
+
+// TrackLevel returns a context whose updates fill in the returned change if they raise the feature level, whether or not they are then
+// committed. Such updates must not be concurrent.
+func TrackLevel(ctx context.Context) (context.Context, *LevelChange) {
+	change := &LevelChange{}
+
+	return context.WithValue(ctx, levelChangeKey{}, change), change
+}
+
+// withLevelTracking wraps an update's function if ctx derives from TrackLevel.
+func withLevelTracking(ctx context.Context, fn func(*Tx) error) func(*Tx) error {
+	tracked, ok := ctx.Value(levelChangeKey{}).(*LevelChange)
+	if !ok {
+		return fn
+	}
+
+	return func(tx *Tx) error {
+		err := fn(tx)
+
+		change := LevelChange{From: tx.base.FeatureLevel(), To: tx.FeatureLevel()}
+		if change.Raised() {
+			*tracked = change
+		}
+
+		return err
+	}
 }

@@ -207,7 +207,7 @@ func (t *table[K, V]) fields() []storedField {
 	fields := []storedField{{path: string(t.kind), level: t.minLevel}}
 	for _, field := range jsonFields(reflect.TypeFor[V](), string(t.kind), nil) {
 		level := func() int {
-			if t.level == nil {
+			if t.level == nil || t.serversOnly {
 				return 1
 			}
 			var record V

@@ -6,7 +6,8 @@ import (
 	"github.com/meshd/meshd/catalog"
 )
 
-// alertMarkLevel is the feature level of silences and acknowledgments. An older leader would ignore a silence, and never clean up.
+// alertMarkLevel is the feature level that all servers must support before a silence or acknowledgment is written, because an older leader
+// would ignore it. After a downgrade, that only causes extra notifications, so the cluster's level stays as it is.
 const alertMarkLevel = 6
 
 // An AlertMark holds what silences and acknowledgments have in common.
@@ -47,5 +48,8 @@ var (
 )
 
 func alertMarks[V any](kind Kind) Table[string, V] {
-	return atLevel(byName[V](kind), alertMarkLevel)
+	marks := atLevel(byName[V](kind), alertMarkLevel)
+	tableImpl(marks).serversOnly = true
+
+	return marks
 }

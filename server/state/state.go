@@ -173,6 +173,7 @@ func (s *State) Update(ctx context.Context, fn func(*Tx) error) (catalog.Positio
 	case <-ctx.Done():
 		return catalog.Position{}, fmt.Errorf("wait for the first snapshot: %w", ctx.Err())
 	}
+	fn = withLevelTracking(ctx, fn)
 	if run, ok := ctx.Value(dryRunKey{}).(*dryRun); ok {
 		return run.update(ctx, s, fn)
 	}

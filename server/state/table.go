@@ -113,6 +113,9 @@ type table[K comparable, V any] struct {
 	// level is the feature level that a cluster must have before a record of
 	// this value may be written; nil is level 1.
 	level func(V) int
+	// serversOnly means that a write needs servers that support the level, but doesn't raise the cluster's level. It is for records that
+	// agents never see, and that a downgraded server can safely ignore.
+	serversOnly bool
 	// also returns additional index keys that point to the record. It may be nil.
 	also func(K, V) []string
 	// hasQuota gives the table the default quota, unless tableQuotas lists its own.
@@ -228,7 +231,13 @@ func (t *table[K, V]) allowLevel(tx *Tx, key K, value V) error {
 	if t.level == nil {
 		return nil
 	}
-	return tx.needLevel(t.level(value), string(t.kind)+" "+t.name(key))
+
+	what := string(t.kind) + " " + t.name(key)
+	if t.serversOnly {
+		return tx.needServers(t.level(value), what)
+	}
+
+	return tx.needLevel(t.level(value), what)
 }
 
 func (t *table[K, V]) minLevel() int {

@@ -80,6 +80,7 @@ back with "meshctl ca abort". A dry run does not contact the new provider.`,
 		if cli.Unchecked(err) {
 			return legacyRotate(ctx, a, api, req)
 		}
+		a.Warn(st.Warnings)
 		if st.Unverified != "" {
 			return cli.ShowUnverifiedDryRun(a, st.Unverified, rotationChange(ctx, api))
 		}

@@ -41,6 +41,7 @@ run "meshctl peers join" in the other mesh.`,
 			if cli.Unchecked(err) {
 				return legacyPeerToken(ctx, a, api, args[0], req)
 			}
+			a.Warn(token.Warnings)
 			if a.DryRun {
 				return a.FinishDryRun(err, peerTokenChange(ctx, api, args[0]))
 			}
@@ -83,6 +84,9 @@ A dry run checks the token's format, but does not contact the other mesh.`,
 			status, err := api.JoinPeer(ctx, args[0], client.PeerJoinRequest{Token: token})
 			if cli.Unchecked(err) {
 				return legacyPeerJoin(ctx, a, api, args[0], token)
+			}
+			if status.Warning != "" {
+				a.Warn([]string{status.Warning})
 			}
 			if a.DryRun {
 				would := peerJoinChange(args[0], token, status.TrustDomain)

@@ -40,6 +40,16 @@ func TestIncidentsWithAnOlderServer(t *testing.T) {
 	if got := awaitIncident(t, older); got != id {
 		t.Errorf("the upgraded server has incident %s, want %s", got, id)
 	}
+
+	// The older release must replay and preserve a silence that it doesn't understand.
+	m.Meshctl("alerts", "silence", "--service", "db", "--for", "1h", "--comment", "planned")
+	older.Upgrade(programs.MustRelease("v0.3.0"))
+	m.AwaitCluster()
+	checkLevel(t, m, "after a silence and a downgrade", 1)
+
+	older.Upgrade(meshtest.Checkout())
+	m.AwaitCluster()
+	m.AwaitOutput("planned", "alerts", "silences")
 }
 
 // awaitIncident returns the ID of the open incident about a service without instances.

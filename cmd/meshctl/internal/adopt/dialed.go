@@ -33,14 +33,14 @@ func (r *runner) proposeDialed(ctx context.Context, s *step) error {
 	}
 
 	// Older servers reject the field as invalid, and newer ones report a conflict until all nodes are upgraded.
-	err = r.validate(ctx, []write{{ref: refOf(client.KindAdoption, s.Service), spec: spec}})
+	_, err = r.validate(ctx, []write{{ref: refOf(client.KindAdoption, s.Service), spec: spec}})
 
 	switch code := client.CodeOf(err); {
 	case err == nil:
 		s.PreserveDialedAddress, s.after.PreserveDialedAddress = true, true
 
 		if s.From == "" && !r.mesh.preservesDialed() {
-			s.warnf("Adoptions use feature level 7, which rules out a downgrade to 0.4.0. Their hosts turn on the sysctl net.ipv4.tcp_fwmark_accept")
+			s.warnf("Hosts of adopted services turn on the sysctl net.ipv4.tcp_fwmark_accept")
 		}
 	case code == client.CodePermission: // the step's other changes, if any, report it
 	case code != client.CodeInvalid && code != client.CodeConflict:

@@ -56,7 +56,7 @@ func (r *runner) allowNames(ctx context.Context) error {
 		r.mesh.nodes[name] = node
 	}
 
-	if err := r.validate(ctx, writes); err != nil || r.app.DryRun {
+	if _, err := r.validate(ctx, writes); err != nil || r.app.DryRun {
 		return err
 	}
 	if err := r.approve(ctx, "Allow these names on their nodes?"); err != nil {

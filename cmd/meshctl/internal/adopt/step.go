@@ -46,6 +46,9 @@ func (r *runner) take(ctx context.Context, service catalog.Name, from, to catalo
 	if s.backward() {
 		r.findRegainedAccess(ctx, s)
 	}
+	if s.From == "" {
+		r.warnOfLevel(ctx, s, writes)
+	}
 
 	r.report.Steps = append(r.report.Steps, s)
 	r.out.preview(s)
@@ -56,7 +59,7 @@ func (r *runner) take(ctx context.Context, service catalog.Name, from, to catalo
 
 	needsApproval := len(s.Addresses)+len(s.Intentions)+len(s.Replaced) > 0 || s.changesDialed()
 	if needsApproval || s.closing() || r.app.DryRun {
-		if err := r.validate(ctx, writes); err != nil {
+		if _, err := r.validate(ctx, writes); err != nil {
 			return err
 		}
 	}
@@ -152,21 +155,29 @@ func (r *runner) refuseIfUnsafe(s *step) error {
 }
 
 // validate checks all writes and their permissions up front, so that a step doesn't fail halfway.
-func (r *runner) validate(ctx context.Context, writes []write) error {
+func (r *runner) validate(ctx context.Context, writes []write) (client.Result, error) {
 	request := client.ApplyRequest{DryRun: true}
 
 	for _, w := range writes {
 		if w.spec == nil {
-			_, err := r.api.DeleteAll(ctx, client.DeleteRequest{Resources: []client.Ref{w.ref}, DryRun: true})
-			return err
+			return r.api.DeleteAll(ctx, client.DeleteRequest{Resources: []client.Ref{w.ref}, DryRun: true})
 		}
 
 		request.Resources = append(request.Resources, client.Resource{Kind: w.ref.Kind, Spec: w.spec})
 	}
 
-	_, err := r.api.Apply(ctx, request)
+	return r.api.Apply(ctx, request)
+}
 
-	return err
+// warnOfLevel adds a warning to the preview if the step would raise the cluster's feature level.
+func (r *runner) warnOfLevel(ctx context.Context, s *step, writes []write) {
+	result, _ := r.validate(ctx, writes) // the step reports errors after its preview
+
+	for warning, code := range result.WarningCodes {
+		if code == client.WarningFeatureLevel {
+			s.warnf("%s", warning)
+		}
+	}
 }
 
 func (r *runner) approve(ctx context.Context, question string) error {

@@ -1,0 +1,106 @@
+package server_test
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/tests/testutil/check"
+)
+
+func TestFeatureLevelChanges(t *testing.T) {
+	t.Parallel()
+
+	s := mustRun(t, server.Config{DataDir: privateDir(t)})
+	initial := s.snapshot(t)
+
+	// An empty change means that the response must not warn.
+	post := func(path, body, change string) {
+		t.Helper()
+
+		var response map[string]any
+		code := call(t, s.local(), http.MethodPost, "http://x/v1/"+path, "", body, &response)
+
+		warnings := fmt.Sprint(response["warnings"], response["warning"])
+		if code != http.StatusOK || strings.Contains(warnings, "feature level from "+change) != (change != "") {
+			t.Fatalf("%s: got %d %v, want the level change %q", path, code, response, change)
+		}
+	}
+	recorded := func(want string) {
+		t.Helper()
+
+		check.Retry(t, "the level is recorded", func() error {
+			got, _ := os.ReadFile(filepath.Join(s.dir, "store", "feature-level"))
+			if string(got) != want+"\n" {
+				return fmt.Errorf("got %q, want %s", got, want)
+			}
+
+			return nil
+		})
+	}
+
+	const quota = `"resources": [{"kind": "namespace", "spec": {"name": "shop", "quota": {"services": 5}}}]`
+	const reusable = `{"name_prefix": "web-", "services": ["web"], "max_uses": 2, "ttl": "1h"}`
+
+	check.Must(s.join(t, "vm-a", s.joinToken(t, "vm-a", `"web"`)))
+
+	post("dry-run/ca/rotate", "{}", "1 to 3")
+	post("dry-run/ca/revoke", `{"node": "vm-a"}`, "1 to 3")
+	post("dry-run/peers/b/token", `{"advertise": ["127.0.0.1:1"]}`, "1 to 4")
+	post("dry-run/join-tokens", reusable, "1 to 5")
+	post("apply", `{"dry_run": true, `+quota+"}", "1 to 5")
+	recorded("1")
+
+	post("apply", "{"+quota+"}", "1 to 5")
+	post("join-tokens", reusable, "")
+	recorded("5")
+
+	raised := s.snapshot(t)
+
+	post("snapshot/restore", initial, "")
+	recorded("1")
+
+	post("snapshot/restore?dry_run=true", raised, "1 to 5")
+	post("snapshot/restore", raised, "1 to 5")
+	recorded("5")
+}
+
+func TestCheckOfFeatureLevel(t *testing.T) {
+	t.Parallel()
+
+	newer := strconv.Itoa(catalog.FeatureLevel + 1)
+	etcd := server.Stores{Etcd: &server.Store{Endpoints: []string{"https://127.0.0.1:1"}}}
+
+	for name, test := range map[string]struct {
+		stores server.Stores
+		files  map[string]string
+		tooOld bool
+	}{
+		"missing":        {},
+		"corrupt":        {files: map[string]string{"store/feature-level": "\x00"}},
+		"supported":      {files: map[string]string{"store/feature-level": strconv.Itoa(catalog.FeatureLevel)}},
+		"newer":          {files: map[string]string{"store/feature-level": newer}, tooOld: true},
+		"external":       {stores: etcd, files: map[string]string{"external-store": "etcd", "external-feature-level": newer}, tooOld: true},
+		"external, gone": {stores: etcd, files: map[string]string{"external-feature-level": newer}},
+		"migrated":       {stores: etcd, files: map[string]string{"external-store": "etcd", "store/feature-level": newer}},
+	} {
+		dir := privateDir(t)
+		for file, text := range test.files {
+			path := filepath.Join(dir, file)
+			check.NoError(t, os.MkdirAll(filepath.Dir(path), 0o700))
+			check.NoError(t, os.WriteFile(path, []byte(text+"\n"), 0o600))
+		}
+
+		config := server.Config{TrustDomain: trustDomain, DataDir: dir, Bind: "127.0.0.11", Store: test.stores, ClusterKeyFile: filepath.Join(dir, "key")}
+		if err := server.Check(t.Context(), config); errors.Is(err, server.ErrTooOld) != test.tooOld {
+			t.Errorf("%s: got %v, want too old: %t", name, err, test.tooOld)
+		}
+	}
+}
