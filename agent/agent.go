@@ -15,7 +15,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"os"
 	"sync"
 	"time"
 
@@ -46,7 +45,6 @@ import (
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
-	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/synhold"
 	"github.com/meshd/meshd/proxy/tracing"
@@ -91,7 +89,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	stopping := ctx
 	ctx, stop := context.WithCancelCause(context.WithoutCancel(ctx)) // the parts keep running during the goodbye
 	defer stop(nil)
-	dir, unlock, err := openDir(a.cfg.DataDir)
+	dir, unlock, err := openDir(stopping, a.cfg.DataDir)
 	if err != nil {
 		return err
 	}
@@ -155,26 +153,6 @@ func (a *Agent) Run(ctx context.Context) error {
 	}
 	h.departure.finish(context.WithoutCancel(ctx))
 	return err
-}
-
-// openDir opens the data directory and locks it against other agents until unlock is called or the process exits.
-func openDir(path string) (dir statedir.Dir, unlock func(), err error) {
-	if dir, err = statedir.Open(path); err != nil {
-		return dir, nil, err
-	}
-	path = dir.Path("agent.lock")
-	f, err := os.OpenFile(path, os.O_CREATE|os.O_RDWR, 0o600) //nolint:gosec // the agent's own state
-	if err != nil {
-		return dir, nil, fmt.Errorf("lock the data directory: %w", err)
-	}
-	if err := system.Lock(f); err != nil {
-		_ = f.Close()
-		if errors.Is(err, system.ErrLocked) {
-			err = ErrRunning
-		}
-		return dir, nil, fmt.Errorf("lock %s: %w", path, err)
-	}
-	return dir, func() { _ = f.Close() }, nil
 }
 
 // host holds the parts of a running agent and connects them. Each part owns its state and

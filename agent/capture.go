@@ -111,6 +111,10 @@ func (h *host) captureProblems() []catalog.Problem {
 		all.Add(catalog.ProblemCapture, "firewall-reload", catalog.SeverityWarning, "", "%s", gaps[0])
 	}
 
+	if status.OpenAtBoot != "" {
+		all.Add(catalog.ProblemCapture, "open-at-boot", catalog.SeverityWarning, "", "%s", status.OpenAtBoot)
+	}
+
 	if gap := h.leases.Gap(h.proxy.State().Config, status.NoHold); gap != nil {
 		all.Add(catalog.ProblemCapture, "accepts-first", catalog.SeverityWarning, "",
 			"connect() to an adopted address succeeds even if the destination is down, which defeats health checks and failover: %s", holdAdvice(gap))

@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/proxy/feed"
 )
@@ -107,7 +108,7 @@ func PlanCapture(ctx context.Context, cfg Config) (capture.Plan, error) {
 
 // UndoCapture turns capture off without an agent. If an agent is running, the error wraps ErrRunning.
 func UndoCapture(ctx context.Context, cfg Config) error {
-	dir, unlock, err := openDir(cfg.WithDefaults().DataDir)
+	dir, unlock, err := openDir(ctx, cfg.WithDefaults().DataDir)
 	if err != nil {
 		return err
 	}
@@ -115,12 +116,15 @@ func UndoCapture(ctx context.Context, cfg Config) error {
 	return capture.Undo(ctx, dir)
 }
 
-// RestoreCapture loads the confirmed rules before the agent starts. If an agent is running, the error wraps ErrRunning.
+// RestoreCapture loads the confirmed rules before the agent starts. If an agent is running, or another process takes over
+// meanwhile, the error wraps ErrRunning.
 func RestoreCapture(ctx context.Context, cfg Config) (capture.Mode, error) {
-	dir, unlock, err := openDir(cfg.WithDefaults().DataDir)
-	if err != nil {
-		return capture.Off, err
-	}
-	defer unlock()
-	return capture.Restore(ctx, dir)
+	mode := capture.Off
+
+	err := withYieldingLock(ctx, cfg.WithDefaults().DataDir, func(ctx context.Context, dir statedir.Dir) (err error) {
+		mode, err = capture.Restore(ctx, dir)
+		return err
+	})
+
+	return mode, err
 }

@@ -175,7 +175,14 @@ func lookUpUser(name string) (uint32, error) {
 
 // sshPorts returns the ports on which sshd listens now, or will listen after a restart or through socket activation.
 func sshPorts() []uint16 {
-	ports := append(procnet.RootPorts("sshd", "dropbear"), 22)
+	ports := append(procnet.RootPorts("sshd", "dropbear"), configuredSSHPorts()...)
+	slices.Sort(ports)
+	return slices.Compact(ports)
+}
+
+// configuredSSHPorts is the part of sshPorts that only reads files.
+func configuredSSHPorts() []uint16 {
+	ports := []uint16{22}
 	for _, pattern := range []string{
 		"/etc/ssh/sshd_config", "/etc/ssh/sshd_config.d/*.conf", "/etc/systemd/system/ssh*.socket", "/etc/systemd/system/ssh*.socket.d/*.conf",
 	} {
@@ -185,8 +192,7 @@ func sshPorts() []uint16 {
 			ports = append(ports, configuredPorts(string(text))...)
 		}
 	}
-	slices.Sort(ports)
-	return slices.Compact(ports)
+	return ports
 }
 
 func configuredPorts(text string) (ports []uint16) {

@@ -1,8 +1,6 @@
 package capture
 
 import (
-	"context"
-
 	"github.com/meshd/meshd/agent/netns"
 )
 
@@ -17,9 +15,9 @@ func (s *Status) AddLeftover() {
 }
 
 // RemoveLeftover removes the table that AddLeftover reports, if there is one. Call it only while capture is off.
-func RemoveLeftover(ctx context.Context) error {
+func RemoveLeftover() error {
 	if !hasTable(tableName) {
 		return nil
 	}
-	return clean(ctx, netns.Namespace{})
+	return clean(netns.Namespace{})
 }

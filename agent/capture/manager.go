@@ -247,6 +247,8 @@ func (m *Manager) Run(ctx context.Context) error {
 	markChecked := sync.OnceFunc(func() { close(m.checked) })
 	defer markChecked()
 
+	m.finishBoot(ctx)
+
 	for ctx.Err() == nil {
 		m.endTrial(ctx)
 		changed := m.Changed()
@@ -293,7 +295,7 @@ func (m *Manager) step(ctx context.Context) (wait time.Duration, busy bool) {
 		}
 		return hostInterval, true
 	case m.state.Networks != nil:
-		m.undo(ctx)
+		m.undo()
 	}
 	return containerInterval, m.state.Networks != nil
 }
@@ -305,7 +307,7 @@ func (m *Manager) keep(ctx context.Context, deadline time.Time) bool {
 		return true // it is being turned off
 	}
 	for name, n := range m.networks {
-		if w.networks[name] == nil && n.standby.release() == nil && (n.rules == nil || clean(ctx, n.rules.Network) == nil) {
+		if w.networks[name] == nil && n.standby.release() == nil && (n.rules == nil || clean(n.rules.Network) == nil) {
 			delete(m.networks, name)
 		}
 	}
@@ -355,7 +357,7 @@ func (m *Manager) keepNetwork(ctx context.Context, r *Rules) bool {
 }
 
 // undo removes all rules. On failure it sets m.err, and Run retries. mu must be held.
-func (m *Manager) undo(ctx context.Context) {
+func (m *Manager) undo() {
 	m.state.Mode = Off
 
 	for name, n := range m.networks {
@@ -365,7 +367,7 @@ func (m *Manager) undo(ctx context.Context) {
 	}
 	clear(m.networks)
 
-	m.err = errors.Join(m.hostStandby.release(), m.state.undo(ctx, m.agent.Dir))
+	m.err = errors.Join(m.hostStandby.release(), m.state.undo(m.agent.Dir))
 	if m.err == nil {
 		m.state.Networks = nil
 	}
@@ -437,7 +439,7 @@ func (m *Manager) load(ctx context.Context, trial time.Duration) error {
 		m.agent.Log.InfoContext(ctx, "capture is on", slog.Duration("trial", trial))
 	case before.Mode == Off:
 		m.want(nil)
-		m.undo(ctx)
+		m.undo()
 	default:
 		m.state, m.err = before, before.write(m.agent.Dir)
 		m.forceReload()
@@ -475,7 +477,7 @@ func (m *Manager) off(ctx context.Context) error {
 	if m.state.Networks == nil && m.err == nil && !hasTable(tableName) {
 		return nil // even if the agent is unprivileged
 	}
-	if m.undo(ctx); m.err == nil {
+	if m.undo(); m.err == nil {
 		m.agent.Log.InfoContext(ctx, "capture is off")
 	}
 	return m.err

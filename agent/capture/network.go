@@ -177,7 +177,7 @@ func (r Rules) withLiveCgroups() Rules {
 }
 
 // clean removes everything that capture added to a network.
-func clean(ctx context.Context, n netns.Namespace) error {
+func clean(n netns.Namespace) error {
 	err := enter(n, func() error {
 		if _, err := generation(); err != nil {
 			return err
@@ -185,8 +185,7 @@ func clean(ctx context.Context, n netns.Namespace) error {
 		deleteSavedStandby()
 		return withoutMarkedSockets(func() error {
 			routes := removeRoutes()
-			_, err := nft(ctx, dropTable)
-			return errors.Join(routes, err)
+			return errors.Join(routes, removeTable())
 		})
 	})
 	if errors.Is(err, netns.ErrGone) {

@@ -219,7 +219,7 @@ func TestNoReplyLeavesInPlaintext(t *testing.T) {
 		"after a flush":             func(h *dialedHost) { h.run("nft flush ruleset") },
 		"without the routing rules": func(h *dialedHost) { check.NoError(h.t, removeRoutes()) },
 		"without the sysctl":        func(h *dialedHost) { check.NoError(h.t, setInheritMarks(false)) },
-		"after capture off":         func(h *dialedHost) { check.NoError(h.t, clean(h.t.Context(), netns.Namespace{})) },
+		"after capture off":         func(h *dialedHost) { check.NoError(h.t, clean(netns.Namespace{})) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -224,7 +224,7 @@ func TestFirewallReloads(t *testing.T) {
 
 	r.shell("grep -v 'flags owner' saved >edited; nft -f edited")
 	r.must(r.network.standby.release())
-	r.must(clean(t.Context(), r.rules.Network))
+	r.must(clean(r.rules.Network))
 
 	left := r.shell("nft list tables")
 	if left != "" {

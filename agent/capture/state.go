@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"slices"
 	"time"
 
 	"github.com/meshd/meshd/agent/netns"
@@ -36,7 +35,11 @@ type state struct {
 	Networks map[string]*Rules `json:"networks,omitempty"`
 	NextPort uint16            `json:"next_port"`
 	Units    map[string]unit   `json:"units,omitempty"`
+	Exposure bootExposure      `json:"exposure,omitzero"`
 }
+
+// fromEarlierBoot reports whether the state was read from a file that was last written before this boot.
+func (s state) fromEarlierBoot() bool { return s.Boot != bootID() }
 
 // readState reads stateFile. On error, the returned state's mode is Off.
 func readState(dir statedir.Dir) (state, error) {
@@ -54,7 +57,8 @@ func readState(dir statedir.Dir) (state, error) {
 	if err != nil {
 		return state{Mode: Off}, fmt.Errorf("read the capture state: %w", err)
 	}
-	if s.Boot != bootID() {
+	if s.fromEarlierBoot() {
+		s.Exposure = bootExposure{}
 		s.Until, s.Networks = 0, map[string]*Rules{"": s.Networks[""]}
 	}
 	if s.expired() {
@@ -86,14 +90,14 @@ func (s state) trial() time.Duration {
 }
 
 // undo removes all rules and then the state file. It works even if the disk is full.
-func (s state) undo(ctx context.Context, dir statedir.Dir) error {
+func (s state) undo(dir statedir.Dir) error {
 	if s.Mode = Off; s.Networks[""] != nil {
 		_ = s.write(dir) // lets the next process finish the job if this one is killed
 	}
-	errs := []error{clean(ctx, netns.Namespace{}), Rules{}.keepMarkSetting(s.Networks[""])}
+	errs := []error{clean(netns.Namespace{}), Rules{}.keepMarkSetting(s.Networks[""])}
 	for _, r := range s.Networks {
 		if !r.host() {
-			errs = append(errs, clean(ctx, r.Network))
+			errs = append(errs, clean(r.Network))
 		}
 	}
 	if err := errors.Join(errs...); err != nil {
@@ -109,31 +113,9 @@ func (s state) undo(ctx context.Context, dir statedir.Dir) error {
 // Undo turns capture off while no agent runs.
 func Undo(ctx context.Context, dir statedir.Dir) error {
 	s, _ := readState(dir) // the host's own network can be cleaned without the state
-	if err := s.undo(ctx, dir); err != nil {
+	if err := s.undo(dir); err != nil {
 		return err
 	}
 
 	return awaitStandbyRelease(ctx)
-}
-
-// Restore loads the host's last rules, if they were confirmed, while no agent is running. It needs only the loopback interface.
-func Restore(ctx context.Context, dir statedir.Dir) (Mode, error) {
-	s, err := readState(dir)
-	if err != nil {
-		return Off, err
-	}
-	if s.Mode != On { // a firewall may have saved our table with its own
-		return Off, s.undo(ctx, dir)
-	}
-	rules := s.Networks[""]
-	markRestored(dir)
-	var f facts
-	if f.refresh(); !f.hasIPv6(rules.Network) {
-		rules.Ranges = rules.Ranges[:1]
-	}
-	rules.Closed = slices.DeleteFunc(rules.Closed, func(port uint16) bool { return slices.Contains(f.ssh, port) })
-	rules.Protected = slices.DeleteFunc(rules.Protected, func(p Protected) bool { return slices.Contains(f.ssh, p.Port) })
-	rules.dropUnsupportedCgroups(ctx)
-	_, err = (&network{rules: rules, hooks: unitHooks{keyPath: dir.Path(unitKeyFile)}}).keep(ctx, rules, 0)
-	return On, err
 }

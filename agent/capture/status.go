@@ -26,6 +26,8 @@ type Status struct {
 	ReloadGaps []string `json:"-"`
 	// NoHold names the networks whose kernels have rejected the rules for Rules.Held.
 	NoHold []string `json:"-"`
+	// OpenAtBoot is a warning if protected ports were open during a recent boot. It is also among the Findings.
+	OpenAtBoot string `json:"-"`
 	// Findings are warnings about how the agent is run, for the local check.
 	Findings []string `json:"-"`
 }
@@ -87,6 +89,10 @@ func (m *Manager) show() {
 	}
 	if m.hostStandby.socket != nil && !m.hostStandby.stored {
 		s.Findings = append(s.Findings, stoppedAgentGap+"; this includes restarts, because the agent is not running as a systemd service")
+	}
+	if warning := m.state.Exposure.warning(); warning != "" && s.Mode == On {
+		s.OpenAtBoot = warning
+		s.Findings = append(s.Findings, warning)
 	}
 	m.shown.Store(s)
 	m.setLoaded(cmp.Or(m.networks[""], &network{}).rules)

@@ -18,7 +18,51 @@ const (
 	// bootProxyWait is the longest that one hook waits for it.
 	bootProxyWait     = 4 * time.Second
 	bootProxyInterval = 50 * time.Millisecond
+
+	// bootRulesWait is the longest that one hook waits for the boot rules. It is below systemd's default TimeoutStartSec.
+	bootRulesWait     = time.Minute
+	bootRulesInterval = 250 * time.Millisecond
 )
+
+// awaitBootRules delays a unit that would open a protected port before any rules are loaded. It doesn't wait if nothing is
+// loading them, as on a host whose agent is disabled.
+func awaitBootRules(ctx context.Context, dataDir, cgroup string) {
+	if !unitHasProcesses("meshd-capture.service") && !unitHasProcesses("meshd-agent.service") {
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, bootRulesWait)
+	defer cancel()
+
+	for needsBootRules(dataDir, cgroup) {
+		if !retry.Sleep(ctx, bootRulesInterval) {
+			return
+		}
+	}
+}
+
+func unitHasProcesses(name string) bool {
+	cgroup := findUnitCgroup("/", name)
+	if cgroup == "" {
+		return false
+	}
+
+	pids, _ := os.ReadFile(cgroupFolder(cgroup) + "/cgroup.procs") // the unit may have just stopped
+
+	return len(pids) > 0
+}
+
+// needsBootRules reports whether a unit has a protected port that no rules have closed since the host booted.
+func needsBootRules(dataDir, cgroup string) bool {
+	saved, caller := savedUnit(dataDir, cgroup)
+	if !caller.Unit || !saved.fromEarlierBoot() {
+		return false
+	}
+
+	ownsPort := slices.ContainsFunc(saved.Networks[""].bootPorts(), func(p Protected) bool { return p.Service == caller.Service })
+
+	return ownsPort && !hasTable(tableName)
+}
 
 // markRestored starts the bootWindow.
 func markRestored(dir statedir.Dir) {
@@ -33,8 +77,8 @@ func awaitProxyAtBoot(ctx context.Context, dataDir, cgroup string) {
 		return
 	}
 
-	port := savedUnitPort(dataDir, cgroup)
-	if port == 0 {
+	_, caller := savedUnit(dataDir, cgroup)
+	if caller.Port == 0 {
 		return
 	}
 
@@ -43,7 +87,7 @@ func awaitProxyAtBoot(ctx context.Context, dataDir, cgroup string) {
 
 	for {
 		sockets, err := procnet.Scan()
-		listening := slices.ContainsFunc(sockets, func(s procnet.Socket) bool { return s.Address.Port() == port })
+		listening := slices.ContainsFunc(sockets, func(s procnet.Socket) bool { return s.Address.Port() == caller.Port })
 
 		if err != nil || listening || !retry.Sleep(ctx, bootProxyInterval) {
 			return
@@ -51,23 +95,24 @@ func awaitProxyAtBoot(ctx context.Context, dataDir, cgroup string) {
 	}
 }
 
-// savedUnitPort returns the port to which the saved rules redirect a unit, or 0.
-func savedUnitPort(dataDir, cgroup string) uint16 {
+// savedUnit returns the saved state and a unit's entry in it. Both are zero unless the unit is a caller.
+func savedUnit(dataDir, cgroup string) (state, Caller) {
 	dir, err := statedir.Open(dataDir)
 	if err != nil {
-		return 0
+		return state{}, Caller{}
 	}
 
 	saved, _ := readState(dir) // on error, the mode is Off
 	if saved.Mode == Off {
-		return 0
+		return state{}, Caller{}
 	}
 
-	for _, c := range saved.Networks[""].Callers {
+	host := saved.Networks[""]
+	for _, c := range slices.Concat(host.Callers, host.Refused) {
 		if c.Unit && c.Cgroup == cgroup {
-			return c.Port
+			return saved, c
 		}
 	}
 
-	return 0
+	return state{}, Caller{}
 }

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/agent/procnet"
+	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/internal/retry"
 )
 
@@ -69,6 +70,7 @@ func AnnounceUnit(ctx context.Context, dataDir string) error {
 		return errors.New("this process is not in the v2 cgroup of a systemd unit")
 	}
 
+	awaitBootRules(ctx, dataDir, cgroup)
 	awaitProxyAtBoot(ctx, dataDir, cgroup)
 
 	defer lockUnitKey(ctx, file, false)()
@@ -159,6 +161,9 @@ func readOrCreateUnitKey(file *os.File) ([]byte, error) {
 	if _, err := file.WriteAt(key, 0); err != nil {
 		return nil, err
 	}
+
+	// After a power cut, hooks don't wait for the boot rules unless the file exists.
+	_ = statedir.Sync(filepath.Dir(file.Name()))
 
 	return key, nil
 }

@@ -78,6 +78,8 @@ func alreadyReported(st localapi.Status, p catalog.Problem) bool {
 	switch p.Code {
 	case catalog.ProblemProxyDown, catalog.ProblemMeshPort, catalog.ProblemUpstreamPort, catalog.ProblemRegistration, catalog.ProblemCertificate:
 		return true
+	case catalog.ProblemCapture:
+		return p.Kind == "open-at-boot" // it is among the findings
 	case catalog.ProblemBypass:
 		return p.Kind == "port-open" && len(st.Findings) > 0 // the findings have the address and the fix
 	case catalog.ProblemDefinition:

@@ -180,7 +180,7 @@ func (c *capturer) off(cmd *cobra.Command) error {
 	case err == nil && !c.app.DryRun:
 		// An agent without CAP_NET_ADMIN can't see leftover rules. But if the socket is another agent's, the rules here may be in use.
 		if c.isConfiguredAgent() {
-			return capture.RemoveLeftover(cmd.Context())
+			return capture.RemoveLeftover()
 		}
 		return nil
 	case cli.ExitCode(err) != cli.ExitUnreachable:
