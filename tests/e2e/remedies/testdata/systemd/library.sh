@@ -92,3 +92,25 @@ pool() {
 	systemd-run --unit pool --service-type notify --property NotifyAccess=all \
 		bash -c "exec </dev/tcp/$1/5000 && read -n 5 && systemd-notify --ready && exec cat"
 }
+
+# slow_boot UNIT PORT replays a boot in which the capture rules are late: they load once the unit listens or waits in its hook.
+slow_boot() (
+	set -e
+	systemctl stop meshd-agent meshd-capture "$1"
+	nft flush ruleset
+
+	# These machines share the kernel's boot ID, so change the saved one.
+	file=/var/lib/meshd/agent/capture.json
+	state=$(sed '1d; s/"boot":"/&earlier-/' $file)
+	printf 'meshd-sha256:%s\n%s' "$(printf %s "$state" | sha256sum | cut -d' ' -f1)" "$state" >$file
+
+	rm -rf /run/load-rules /etc/systemd/system/meshd-capture.service.d
+	override meshd-capture Unit JobRunningTimeoutSec=100ms
+	override meshd-capture Service 'ExecStartPre=sh -c "until [ -e /run/load-rules ]; do sleep 0.1; done"'
+	systemctl start --no-block meshd-capture "$1"
+
+	timeout 60 sh -c "until ss -Hltn sport = :$2 | grep -q . || ps -C meshctl -o etimes= | grep -q '[2-9]'; do sleep 0.1; done"
+	touch /run/load-rules
+	timeout 60 sh -c 'until systemctl is-active --quiet meshd-capture; do sleep 0.1; done'
+	systemctl start meshd-agent "$1"
+)
