@@ -79,6 +79,19 @@ func missingUpstreams(s *state.Snapshot, missing map[catalog.Name]bool) (all []f
 	return all
 }
 
+// withExclusions replaces or adds service_empty for each service that has only excluded instances.
+func withExclusions(s *state.Snapshot, all []finding) []finding {
+	for name := range state.ServiceOwners.All(s) {
+		if alert, excluded := explain.OnlyExcluded(s, name); excluded {
+			alert = identified(alert)
+			all = slices.DeleteFunc(all, func(f finding) bool { return f.ID == alert.ID })
+			all = append(all, finding{Alert: alert, explains: []condition{is(serviceGone, alert.Service), is(serviceDown, alert.Service)}})
+		}
+	}
+
+	return all
+}
+
 // connectFailure returns why a host can't connect to an instance, or "" for any other problem.
 func connectFailure(p catalog.Problem) flow.Failure {
 	if p.Code != catalog.ProblemUnreachable {

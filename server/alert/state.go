@@ -66,7 +66,7 @@ func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) 
 			f = append(f, a)
 		}
 	}
-	return slices.Concat(all, facts(s, f), ofHosts, missingUpstreams(s, missing))
+	return withExclusions(s, slices.Concat(all, facts(s, f), ofHosts, missingUpstreams(s, missing)))
 }
 
 // facts converts alerts that need no further evidence to findings.

@@ -147,6 +147,7 @@ func (q *Question) Explain(rollout client.Rollout) client.Explanation {
 	routed := q.routing()
 	if e.addFailover() {
 		routed = nil
+		e.addExclusion(client.FactWarn, e.Destination)
 	} else {
 		e.addDestination(routed != nil)
 		e.addRoles()
@@ -193,6 +194,7 @@ func (e *explanation) addSource() {
 		e.fact(client.FactOK, "identity %s", e.Source)
 	case ServiceStatus(e.State, n).Instances > 0:
 		e.fact(client.FactOK, "service %s is running, identity %s", n.Short(), e.Source)
+	case e.addExclusion(client.FactWarn, n):
 	default:
 		e.fact(client.FactWarn, "service %s is not registered on any node", n.Short())
 		e.Next = append(e.Next, "define service "+n.Short()+" in services.d on its host")
@@ -200,6 +202,12 @@ func (e *explanation) addSource() {
 }
 
 func (e *explanation) addDestination(routed bool) {
+	if routed {
+		e.addExclusion(client.FactWarn, e.Destination) // other targets may serve the request
+	} else if e.addExclusion(client.FactFail, e.Destination) {
+		return
+	}
+
 	name := e.Destination.Short()
 	svc, ok := called(e.State, e.Destination)
 	if !ok {

@@ -192,6 +192,7 @@ func (e *explanation) addWays(r *routing) {
 		}
 		if len(w.Instances) == 0 {
 			e.fact(client.FactFail, "%s: %s", head, e.whyEmpty(w.Target))
+			e.addExclusion(client.FactWarn, w.Service)
 		} else {
 			e.fact(client.FactOK, "%s: %s", head, firstFew(w.Instances))
 		}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/explain"
 	"github.com/meshd/meshd/server/internal/ownership"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
@@ -173,4 +174,30 @@ func describeMembers(t *testing.T, s *state.Snapshot) string {
 	}
 
 	return strings.Join(nodes, " ")
+}
+
+func TestOnlyExcludedInstancesAreExplained(t *testing.T) {
+	t.Parallel()
+
+	for steps, want := range map[string]string{
+		"b=ta a=default":            "",
+		"b=ta b=stop":               "",
+		"b=ta a=default a=stop":     "Nomad namespace ta, but the name belongs to namespace default",
+		"a=ta b=tb>x c=tc>x a=stop": "over, run meshctl delete service api",
+		"a=ta b=tb c=tc a=stop":     "stop the jobs that shouldn't get it",
+		"a=ta b=? a=stop":           "can reach Nomad",
+	} {
+		t.Run(steps, func(t *testing.T) {
+			t.Parallel()
+
+			bubble(t, func(t *testing.T, c *cluster) { //nolint:thelper // the body of the test
+				runOwnershipSteps(t, c, steps)
+
+				alert, found := explain.OnlyExcluded(c.state.Snapshot(), api("").Ref())
+				if found != (want != "") || !strings.Contains(alert.Cause+alert.Remedy, want) {
+					t.Errorf("got %+v, want %q", alert, want)
+				}
+			})
+		})
+	}
 }

@@ -211,8 +211,13 @@ func referenced(s *state.Snapshot, name catalog.Name) bool {
 	}
 	_, routed := state.Routes.Get(s, name)
 	_, governed := state.ServicePolicies.Get(s, name)
+	return routed || governed || IsBackend(s, name)
+}
+
+// IsBackend reports whether another service's route or failover list names the service, which prevents its deletion.
+func IsBackend(s *state.Snapshot, name catalog.Name) bool {
 	// Any tenant can name a service as its authorizer, so only destinations count.
-	return routed || governed || slices.ContainsFunc(s.SendersTo(name), func(sender catalog.Name) bool {
+	return slices.ContainsFunc(s.SendersTo(name), func(sender catalog.Name) bool {
 		specs := state.Specs(s)(sender)
 		return slices.Contains(specs.Route.Others(), name) || slices.Contains(specs.Policy.Others(), name)
 	})
