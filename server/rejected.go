@@ -10,9 +10,11 @@ import (
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
+	"github.com/meshd/meshd/server/explain"
 	"github.com/meshd/meshd/server/internal/enroll"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/state"
 )
 
 const (
@@ -28,7 +30,7 @@ func (a *alerts) ofRejected(ctx context.Context, now time.Time) []client.Alert {
 
 	replies := a.m.agents.Load().AskFleet(ctx, rpc.FleetRequest{Rejected: true})
 	for _, host := range replies.RejectedHosts() {
-		findings.Add(rejectionAlert(host, now), host.Address)
+		findings.Add(rejectionAlert(a.m.state.Snapshot(), host, now), host.Address)
 	}
 
 	refused := replies.RefusedJoins()
@@ -76,7 +78,7 @@ func refusedJoinAlert(hosts []enroll.Refusal) client.Alert {
 	return alert
 }
 
-func rejectionAlert(host rpc.RejectedHost, now time.Time) client.Alert {
+func rejectionAlert(snapshot *state.Snapshot, host rpc.RejectedHost, now time.Time) client.Alert {
 	alert := client.Alert{
 		Code:     diagnosis.CodeHostRejected,
 		Severity: client.FactWarn,
@@ -91,7 +93,9 @@ func rejectionAlert(host rpc.RejectedHost, now time.Time) client.Alert {
 		alert.Cause = "it was revoked, but is still running"
 		return alert
 	case meshpb.ReasonNodeCloned:
-		alert.Cause = "it is a clone of the node's host"
+		alert.Cause = fmt.Sprintf("the node belongs to the host at %s, which is offline, and one of the two is a clone",
+			state.HolderOf(snapshot, host.Node).Address())
+		alert.Remedy = explain.CloneRemedy(host.Node)
 		return alert
 	case meshpb.ReasonNodeReplaced:
 		alert.Cause = "another host has joined under that name"

@@ -8,6 +8,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/availability"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/shape"
 	"github.com/meshd/meshd/server/state"
@@ -27,7 +28,7 @@ func NodeStatus(s *state.Snapshot, node string) client.NodeStatus {
 		if lease.Value.Lost {
 			st.State = "stale"
 		}
-		st.Problems = slices.Concat(st.Problems, clones(node, lease.Value, time.Now()))
+		st.Problems = slices.Concat(st.Problems, clones(s, node, lease.Value, time.Now()))
 	} else {
 		st.Problems = nil // outdated
 	}
@@ -51,17 +52,23 @@ func NodeStatus(s *state.Snapshot, node string) client.NodeStatus {
 const cloneShown = 3 * time.Minute
 
 // clones returns a problem for each other host that uses the node's identity.
-func clones(node string, lease catalog.Lease, now time.Time) (all []catalog.Problem) {
+func clones(s *state.Snapshot, node string, lease catalog.Lease, now time.Time) (all []catalog.Problem) {
 	for _, r := range lease.Rivals {
 		if now.Sub(r.Seen) < cloneShown {
 			all = append(all, catalog.Problem{
 				Code: catalog.ProblemClone, Kind: "rejected", Subject: r.Address, Severity: catalog.SeverityError,
-				Text: fmt.Sprintf("another host at %s was rejected for using the identity of %s, possibly from a cloned disk → give that host its own node_name and join token",
-					cmp.Or(r.Address, "an unknown address"), node),
+				Text: fmt.Sprintf("another host at %s was rejected for using the identity of %s, possibly from a cloned disk: the node belongs to the host at %s → %s",
+					cmp.Or(r.Address, "an unknown address"), node, state.HolderOf(s, node).Address(), CloneRemedy(node)),
 			})
 		}
 	}
 	return all
+}
+
+// CloneRemedy returns the advice for a host that is rejected as a clone. Only the operator knows which machine is the original.
+func CloneRemedy(node string) string {
+	return "if the rejected host is the copy, stop it or join it under its own name; if it is the original, stop the copy and give the original " +
+		"a join token from " + shell.Command("meshctl token join --node %s --replace", node)
 }
 
 // ServiceStatus counts a service's instances and lists the problems that hosts report for it.

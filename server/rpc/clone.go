@@ -64,6 +64,8 @@ type claimant struct {
 	always       bool
 	// rival, if its session is set, holds the lease but isn't the node's legitimate agent.
 	rival catalog.Rival
+	// readmitted is set for a host that was rejected as a clone, and now gets its node back.
+	readmitted bool
 }
 
 // claimLease decides whether an agent may have the lease of its node.
@@ -72,7 +74,11 @@ func (s *leaseGuard) claimLease(ctx context.Context, c caller, hello *meshpb.Hel
 	rec, held := state.Leases.Get(s.state.Snapshot(), c.node)
 	lease := rec.Value
 	if lease.Session != hello.GetSession() && isKnownClone(s.state.Snapshot(), who) {
-		return who, s.refuseClone(ctx, who, lease)
+		// After an outage of the servers, the holder needs time to reconnect.
+		who.readmitted = s.leases.uptime() >= readmitDelay && mayReadmit(s.state.Snapshot(), who)
+		if !who.readmitted {
+			return who, s.refuseClone(ctx, who, lease)
+		}
 	}
 	if !held || rec.Err != nil {
 		return who, nil //nolint:nilerr // an unreadable lease counts as free
@@ -161,16 +167,16 @@ func (s *leaseGuard) awaitLiveness(ctx context.Context, q LivenessRequest) (live
 	if newest, err := s.state.Fresh(ctx); err != nil || st.admitted(newest) != nil {
 		return livenessAway, ""
 	}
-	return livenessAlive, locationOf(st.source, st.hello)
+	return livenessAlive, locationOf(st.source, st.hello.GetAddress())
 }
 
 // refuseClone rejects an agent whose node is running on another host, and records the attempt.
 func (s *leaseGuard) refuseClone(ctx context.Context, who claimant, lease catalog.Lease) error {
 	node := who.caller.node
-	status, _ := state.NodeStatuses.Get(s.state.Snapshot(), node)
+	holder := state.HolderOf(s.state.Snapshot(), node)
 	refusal := rpcerr.Refuse(codes.AlreadyExists, meshpb.ReasonNodeCloned,
 		"node %s belongs to the host at %s, but this host, at %s, has the same identity, probably from a cloned disk: set a unique node_name, remove the data directory and join with a new token; to replace the other host, join with a token from %s",
-		node, cmp.Or(status.Value.Address, unknownAddress), cmp.Or(who.address, unknownAddress), shell.Command("meshctl token join --node %s --replace", node))
+		node, holder.Address(), cmp.Or(who.address, unknownAddress), shell.Command("meshctl token join --node %s --replace", node))
 	now := time.Now()
 	known := slices.IndexFunc(lease.Rivals, func(r catalog.Rival) bool { return r.Session == who.hello.GetSession() })
 	// With more clones than the list holds, each attempt would otherwise displace another, and cause a write.
@@ -180,7 +186,7 @@ func (s *leaseGuard) refuseClone(ctx context.Context, who claimant, lease catalo
 	}
 	if known < 0 {
 		s.log.WarnContext(ctx, "rejected a host that uses another node's identity", slog.String("node", node),
-			slog.String("node_address", status.Value.Address), slog.String("other_address", who.address))
+			slog.String("node_address", holder.Advertised), slog.String("other_address", who.address))
 	}
 	_, err := s.state.Update(ctx, func(tx *state.Tx) error {
 		rec, ok := state.Leases.Get(tx, node)

@@ -8,12 +8,11 @@ import (
 	"slices"
 	"time"
 
-	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
 )
 
 // A lease ends when its host shuts down, so proven clones are also recorded with the node's identity. That keeps them out while the original
-// is away, until a host joins under the name again. See ADR 0076.
+// is away, until a host joins under the name again. See ADR 0076, and readmit.go for the one exception.
 const (
 	// maxClones limits the clones that are recorded for one node.
 	maxClones = 16
@@ -23,8 +22,8 @@ const (
 
 // locationOf identifies a machine by both of its addresses: NAT can give two machines one source address, and a copied configuration can
 // give them one advertised address.
-func locationOf(source string, hello *meshpb.Hello) string {
-	sum := sha256.Sum256([]byte(source + " " + hello.GetAddress()))
+func locationOf(source, advertised string) string {
+	sum := sha256.Sum256([]byte(source + " " + advertised))
 	return hex.EncodeToString(sum[:8])
 }
 
@@ -34,7 +33,7 @@ func (who claimant) asClone() state.Clone {
 
 	return state.Clone{
 		Session:  session[:min(len(session), maxCloneSession)],
-		Location: locationOf(who.address, who.hello),
+		Location: locationOf(who.address, who.hello.GetAddress()),
 		Key:      who.caller.key,
 		Expires:  who.caller.until,
 	}

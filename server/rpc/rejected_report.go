@@ -105,8 +105,9 @@ func (r *rejections) describe(snapshot *state.Snapshot, contact rejection) Rejec
 
 	switch {
 	case contact.clone:
-		// While the node has a lease, its status reports the clone.
-		if reason == "" && !snapshot.Has(state.Leases.Path(contact.node)) {
+		// While the node is connected, its status reports the clone.
+		lease, held := state.Leases.Get(snapshot, contact.node)
+		if reason == "" && (!held || lease.Value.Lost) {
 			host.Reason = meshpb.ReasonNodeCloned
 		}
 	case reason == "" || hasRejoined(snapshot, contact):

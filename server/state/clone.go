@@ -1,6 +1,10 @@
 package state
 
-import "time"
+import (
+	"cmp"
+	"net"
+	"time"
+)
 
 // Clone is a machine that presented a node's identity while the node's own agent was alive.
 type Clone struct {
@@ -11,4 +15,38 @@ type Clone struct {
 	// Key is the hash of the copied node key. The record is obsolete once that key's certificate Expires.
 	Key     string    `json:"key"`
 	Expires time.Time `json:"expires"`
+}
+
+// Holder is the machine that holds a node's lease, or held it last.
+type Holder struct {
+	// Source is the IP address that the servers saw, and Advertised is the mesh address that the agent reported.
+	Source     string `json:"source,omitempty"`
+	Advertised string `json:"advertised,omitempty"`
+	// Previous is the location, as in Clone, that held the node immediately before, until PreviousUntil. It is empty if that location
+	// has no claim to the node.
+	Previous      string    `json:"previous,omitempty"`
+	PreviousUntil time.Time `json:"previous_until,omitzero"`
+}
+
+// HolderOf returns a node's holder. Only Advertised is set if an older server, which doesn't record holders, admitted that machine.
+func HolderOf(r Reader, node string) Holder {
+	identity, _ := NodeIdentities.Get(r, node)
+	status, _ := NodeStatuses.Get(r, node)
+
+	if status.Value.Address != "" && status.Value.Address != identity.Value.Holder.Advertised {
+		return Holder{Advertised: status.Value.Address}
+	}
+
+	return identity.Value.Holder
+}
+
+// Address describes the holder's address for a message. It includes the source if that differs, because a clone may advertise the
+// original's address.
+func (h Holder) Address() string {
+	host, _, err := net.SplitHostPort(h.Advertised)
+	if err == nil && h.Source != "" && h.Source != host {
+		return h.Advertised + " (source address " + h.Source + ")"
+	}
+
+	return cmp.Or(h.Advertised, h.Source, "an unknown address")
 }

@@ -44,9 +44,9 @@ var advisoryFields = map[string]string{
 // level, because a server that ignores or drops them keeps the host out.
 var undoRecords = []string{"pruned-node", "node-identity.grant", "forgotten-node.identity.grant"}
 
-// cloneRecords lists the fields that keep a clone out while the original is off. Servers write them on their own, so they can't raise the
+// cloneRecords lists the fields that distinguish a clone from the original. Servers write them on their own, so they can't raise the
 // level. They hold no operator's decision, and a server that ignores them treats clones as its release always has.
-var cloneRecords = []string{"node-identity.clones", "forgotten-node.identity.clones"}
+var cloneRecords = []string{"node-identity.clones", "forgotten-node.identity.clones", "node-identity.holder", "forgotten-node.identity.holder"}
 
 func needsNoLevel(path string) bool {
 	return slices.ContainsFunc(slices.Concat(undoRecords, cloneRecords), func(root string) bool { return path == root || strings.HasPrefix(path, root+".") })

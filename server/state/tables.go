@@ -60,6 +60,8 @@ type NodeIdentity struct {
 	Expires time.Time `json:"expires,omitzero"`
 	// Clones are the copies of this host that the servers have rejected.
 	Clones []Clone `json:"clones,omitempty"`
+	// Holder is where the node's agent last connected from. Read it with HolderOf.
+	Holder Holder `json:"holder,omitzero"`
 }
 
 // Allocation identifies a Nomad allocation, a Kubernetes pod or an ECS task. See OfKubernetes.
