@@ -67,7 +67,7 @@ func TestIngressExport(t *testing.T) {
 		"8442": {"/usr/sbin/haproxy", "-dW", "-n", "100", "-f", haproxy}, // a warning ends it
 	}
 	if traefik := os.Getenv("TRAEFIK"); traefik != "" {
-		page, _ := os.ReadFile("../../docs/guide/ingress-proxies.md")
+		page, _ := os.ReadFile("../../docs/guide/traefik.md")
 		_, file, _ := strings.Cut(string(page), "```text\n")
 		file, _, _ = strings.Cut(strings.ReplaceAll(file, "/etc/ssl/shop.pem", cert), "```")
 		m.define("more.hcl", "service \"front\" {\n  id = \"more\"\n  upstream \"rpc\" { local_port = 9102 }\n}\n")
