@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -95,16 +96,22 @@ func (p *ports) describe(phase causes.ListenPhase) {
 // checks new ports before it returns, taking at most a quarter of a second, so that a running application
 // is never reported as critical. udp lists the instances whose ports are UDP.
 func (g *Group) Watch(ctx context.Context, instances map[string][]netip.AddrPort, udp ...string) {
-	if !g.setPorts(instances, udp) {
+	added, changed := g.setPorts(instances, udp)
+	if !changed {
 		return
 	}
-	_ = g.scan(ctx, true, nil) // watchPorts logs the error
+
+	_ = g.scan(true, nil) // watchPorts logs the error
+
+	// Leave the other ports to watchPorts, or one address that drops packets would delay every change on the host.
+	g.connectUnseen(ctx, added)
+
 	g.changed.Announce()
 	g.portsChange.Announce()
 }
 
-// setPorts replaces the watched ports, and reports whether any were added or any critical ones were removed.
-func (g *Group) setPorts(instances map[string][]netip.AddrPort, udp []string) (changed bool) {
+// setPorts replaces the watched ports. It returns the new ones, and reports whether any were added or any critical ones were removed.
+func (g *Group) setPorts(instances map[string][]netip.AddrPort, udp []string) (added []*ports, changed bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	keep := make(map[string]*ports, len(instances))
@@ -117,6 +124,7 @@ func (g *Group) setPorts(instances map[string][]netip.AddrPort, udp []string) (c
 			continue
 		}
 		keep[instance] = g.newPorts(instance, addresses, slices.Contains(udp, instance))
+		added = append(added, keep[instance])
 		changed = true
 	}
 	for instance, old := range g.ports {
@@ -125,7 +133,14 @@ func (g *Group) setPorts(instances map[string][]netip.AddrPort, udp []string) (c
 		}
 	}
 	g.ports = keep
-	return changed
+	return added, changed
+}
+
+func (g *Group) watchedPorts() []*ports {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	return slices.Collect(maps.Values(g.ports))
 }
 
 func (g *Group) newPorts(instance string, addresses []netip.AddrPort, udp bool) *ports {
@@ -185,7 +200,10 @@ func (g *Group) watchPorts(ctx context.Context) {
 		if connect {
 			connected = time.Now()
 		}
-		err := g.scan(ctx, connect, &probe)
+		err := g.scan(connect, &probe)
+		if connect {
+			g.connectUnseen(ctx, g.watchedPorts())
+		}
 		if err != nil && !failed {
 			g.log.ErrorContext(ctx, "cannot list listening sockets; only health checks will detect stopped applications", slog.Any("error", err))
 		}
@@ -218,11 +236,10 @@ func (g *Group) allListening() bool {
 	return true
 }
 
-// scan updates the state of ports from the kernel's lists of listening sockets. If thorough is set, it also
-// connects to applications that were never seen, because the kernel doesn't list translated ports, and rechecks
+// scan updates the state of ports from the kernel's lists of listening sockets. If thorough is set, it also rechecks
 // containers that are already listening. Those are otherwise skipped: their platform reports their exit, and a
 // host may have hundreds. With a probe, scan may avoid listing the host's sockets.
-func (g *Group) scan(ctx context.Context, thorough bool, probe *procnet.Probe) (failed error) {
+func (g *Group) scan(thorough bool, probe *procnet.Probe) (failed error) {
 	tables := map[table][]*ports{}
 	g.mu.Lock()
 	for _, p := range g.ports {
@@ -253,9 +270,6 @@ func (g *Group) scan(ctx context.Context, thorough bool, probe *procnet.Probe) (
 				break
 			}
 		}
-	}
-	if thorough {
-		g.connectUnseen(ctx)
 	}
 	return failed
 }
@@ -340,16 +354,16 @@ func (g *Group) Loopback(instance string) []uint16 {
 	return nil
 }
 
-// connectUnseen connects to applications that were never seen listening, as a proxy would. An
+// connectUnseen connects to applications that were never seen listening, because the kernel doesn't list translated ports. An
 // application that accepts is healthy, and only its checks can detect its exit.
-func (g *Group) connectUnseen(ctx context.Context) {
+func (g *Group) connectUnseen(ctx context.Context, watched []*ports) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	var tries sync.WaitGroup
 	defer tries.Wait()
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	for _, p := range g.ports {
+	for _, p := range watched {
 		if p.seen() || p.network.Name() != "" {
 			continue
 		}

@@ -354,3 +354,20 @@ func TestWatchWhileIdle(t *testing.T) {
 		expect("after an exit without an event", changes.IdleInterval, gone)
 	})
 }
+
+func TestWatchConnectsOnlyToNewPorts(t *testing.T) {
+	t.Parallel()
+
+	k := new(kernel)
+	g := check.New(check.Config{Log: slog.New(slog.DiscardHandler), Sockets: k.sockets, Dial: k.dial})
+
+	ports := at("127.0.0.1:8080")
+	g.Watch(t.Context(), ports)
+
+	ports["other"] = []netip.AddrPort{netip.MustParseAddrPort("127.0.0.1:8081")}
+	g.Watch(t.Context(), ports)
+
+	if k.connects != 2 {
+		t.Errorf("got %d connection attempts, want one for each port", k.connects)
+	}
+}
