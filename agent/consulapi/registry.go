@@ -148,41 +148,6 @@ func (s *Server) publish() {
 	s.Publish(state)
 }
 
-// edit changes one registration, and returns once the change is on disk and in effect on this host. change receives the zero
-// value if there is no registration, and sets the zero value to remove one. On error, nothing has changed.
-func (s *Server) edit(ctx context.Context, key string, change func(*registration) error) error {
-	s.writing.Lock()
-	defer s.writing.Unlock()
-	before := s.registered()
-	old, r := before[key], before[key]
-	if err := change(&r); err != nil || reflect.DeepEqual(old, r) && s.inForce(r) {
-		return err
-	}
-	after := maps.Collect(maps.All(before))
-	if delete(after, key); r.ID != "" {
-		if err := s.admit(r, after); err != nil {
-			return err
-		}
-		after[key] = r
-	}
-	if err := s.store(after); err != nil {
-		return err
-	}
-	if err := s.await(ctx, old, r); err != nil {
-		undone := s.store(before)
-		if undone == nil {
-			_ = s.await(ctx, r, old) // the caller may read it next; an error means that it wasn't in effect before either
-		}
-		return errors.Join(err, undone)
-	}
-	for _, c := range r.Checks {
-		if !old.hasCheck(c.ID) {
-			s.host.Checks.Assume(source.Key(r.Definition), c.Check.Name, c.Status)
-		}
-	}
-	return nil
-}
-
 func (s *Server) store(all map[string]registration) error {
 	data, err := json.Marshal(all)
 	if err == nil {
@@ -205,11 +170,9 @@ func (s *Server) admit(r registration, others map[string]registration) error {
 	if !fair.Admits(held, len(others), maxRegistrations) {
 		return fail(http.StatusTooManyRequests, "too many services are registered on this agent (%d)", len(others))
 	}
-	for _, c := range r.Checks {
-		for _, other := range others {
-			if other.hasCheck(c.ID) && other.Definition.Namespace == r.Definition.Namespace {
-				return fail(http.StatusBadRequest, "Invalid check %q: another service has a check with this ID", c.ID)
-			}
+	for _, other := range others {
+		if err := r.checkIDConflict(&other); err != nil {
+			return err
 		}
 	}
 	if err := r.validate(); err != nil {
@@ -220,14 +183,33 @@ func (s *Server) admit(r registration, others map[string]registration) error {
 		if other.Origin == r.origin() || other.Network.Name() != "" {
 			continue
 		}
-		for _, theirs := range other.Definition.Claims() {
-			for _, c := range own {
-				if c.At() == theirs.At() && c.Clash(theirs, other.Origin) != nil {
-					return fail(http.StatusBadRequest, "Invalid service: %s", c.Clash(theirs, other.Origin).Problem)
-				}
+		if err := claimConflict(own, other.Definition.Claims(), other.Origin); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (r *registration) checkIDConflict(other *registration) error {
+	for _, c := range r.Checks {
+		if other.hasCheck(c.ID) && other.Definition.Namespace == r.Definition.Namespace {
+			return fail(http.StatusBadRequest, "Invalid check %q: another service has a check with this ID", c.ID)
+		}
+	}
+
+	return nil
+}
+
+// claimConflict returns an error if a wanted name or port clashes with one that origin has taken.
+func claimConflict(wanted, taken []catalog.Claim, origin string) error {
+	for _, theirs := range taken {
+		for _, c := range wanted {
+			if c.At() == theirs.At() && c.Clash(theirs, origin) != nil {
+				return fail(http.StatusBadRequest, "Invalid service: %s", c.Clash(theirs, origin).Problem)
 			}
 		}
 	}
+
 	return nil
 }
 

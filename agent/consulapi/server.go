@@ -86,6 +86,7 @@ type Server struct {
 	dormant       map[[32]byte]*mirror    // the previous process's mirrors, until their tokens are used
 	lenders       map[string]*caller      // by namespace; see readCatalog
 	registrations map[string]registration // by Consul ID; replaced, never modified
+	queued        []*pendingEdit          // waiting for the next batch
 	certificates  map[string]version      // of the roots and of each leaf
 }
 
