@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"slices"
 	"strings"
@@ -16,6 +17,9 @@ import (
 	"github.com/meshd/meshd/internal/platform/nomad"
 	"github.com/meshd/meshd/internal/terminal"
 )
+
+// maxListedSkips is how many files or jobs can be skipped for one reason before the default output only counts them.
+const maxListedSkips = 3
 
 // jobSources are the flags of meshctl import consul that select Nomad jobs.
 type jobSources struct {
@@ -103,14 +107,38 @@ func (i *consulImport) describeJobs(verdicts []nomadjob.Verdict) (string, cli.Ta
 		}
 	}
 
-	if len(i.skipped) > 0 {
-		text.WriteString("\nSkipped\n")
-	}
-	for _, skipped := range i.skipped {
-		text.WriteString(terminal.Sprintf("  %s: %s\n", skipped.Where, skipped.Reason))
-	}
+	text.WriteString(i.describeSkipped())
 
 	fmt.Fprintf(&text, "\n%d of %d jobs run unchanged (%d with extra setup), %d unsupported, %d unknown\n",
 		count[nomadjob.Unchanged]+count[nomadjob.NeedsSetup], len(verdicts), count[nomadjob.NeedsSetup], count[nomadjob.Unsupported], count[nomadjob.Unknown])
 	return text.String(), table, err
+}
+
+// describeSkipped summarizes the skipped files and jobs. A repository can have hundreds, which would push the verdicts off the screen.
+func (i *consulImport) describeSkipped() string {
+	if len(i.skipped) == 0 {
+		return ""
+	}
+
+	byReason := map[string][]string{}
+	for _, skipped := range i.skipped {
+		byReason[skipped.Reason] = append(byReason[skipped.Reason], skipped.Where)
+	}
+
+	var text strings.Builder
+	text.WriteString("\nSkipped\n")
+
+	for _, reason := range slices.Sorted(maps.Keys(byReason)) {
+		sources := byReason[reason]
+		if len(sources) > maxListedSkips && i.Format != "wide" {
+			text.WriteString(terminal.Sprintf("  %s and %d more: %s (-o wide lists them)\n", sources[0], len(sources)-1, reason))
+			continue
+		}
+
+		for _, source := range sources {
+			text.WriteString(terminal.Sprintf("  %s: %s\n", source, reason))
+		}
+	}
+
+	return text.String()
 }

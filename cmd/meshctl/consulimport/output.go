@@ -142,10 +142,10 @@ func (r *Result) reportText(v Verdict) []byte {
 	}
 	table("Nomad jobs", []string{"job", "verdict", "reason", "source"}, rows["jobs"])
 	table("Findings in Nomad jobs", []string{"job", "finding", "in", "setting", "details"}, rows["findings"])
-	table("Skipped files and jobs", []string{"source", "reason"}, rows["skipped"])
 	table("Different decisions", []string{"source", "destination", "request", "Consul", "mesh"}, rows[""])
 	table("Move order", []string{"step", "services that move together", "why"}, r.orderRows())
 	table("Dropped", []string{"where", "field", "why"}, rows[Dropped])
 	table("Changed", []string{"where", "field", "how"}, rows[Changed])
+	table("Skipped files and jobs", []string{"source", "reason"}, rows["skipped"])
 	return append(out, "\nFor the defaults that differ in every import, see docs/guide/consul.md.\n"...)
 }

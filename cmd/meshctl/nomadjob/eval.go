@@ -58,7 +58,7 @@ type evaluator struct {
 	scope *hcl.EvalContext
 	// unknown says why a variable or a local has no value. Its keys have the form var.NAME or local.NAME.
 	unknown map[string]error
-	gaps    []string
+	gaps    []gap
 	meter   *meter
 	// path has the types of the blocks from the job down to the one being evaluated.
 	path []string
@@ -73,15 +73,19 @@ const maxGaps = 100
 func (e *evaluator) skip(at hcl.Range, err error) {
 	e.skipped++
 
-	gap := err.Error()
+	found := gap{reasonExpression, err.Error()}
+	if errors.Is(err, errUnset) {
+		found.reason = reasonUnset
+	}
+
 	if at.Start.Line > 0 && !errors.Is(err, errTooExpensive) {
-		gap = fmt.Sprintf("line %d: %v", at.Start.Line, err)
+		found.text = fmt.Sprintf("line %d: %v", at.Start.Line, err)
 	}
 	if len(e.gaps) >= maxGaps {
-		gap = "more expressions could not be evaluated"
+		found.text = "more expressions could not be evaluated"
 	}
-	if !slices.Contains(e.gaps, gap) {
-		e.gaps = append(e.gaps, gap)
+	if !slices.Contains(e.gaps, found) {
+		e.gaps = append(e.gaps, found)
 	}
 }
 

@@ -59,7 +59,9 @@ type scan struct {
 
 func (s *scan) skip(path, reason string) { s.skipped = append(s.skipped, Skipped{path, reason}) }
 
-func (s *scan) fail(path string, err error) { s.jobs = append(s.jobs, unreadable(path, err)) }
+func (s *scan) fail(path string, err error) {
+	s.jobs = append(s.jobs, unknownJob(path, reasonUnreadable, err))
+}
 
 func (s *scan) directory(dir string) {
 	resolved, err := filepath.Abs(dir)

@@ -32,7 +32,7 @@ type Job struct {
 
 	extra extra
 	// gaps describe the parts of the job that could not be evaluated.
-	gaps []string
+	gaps []gap
 	// templateServices are the names of the services in a file that has yet to be rendered.
 	templateServices []string
 }
@@ -119,8 +119,8 @@ func readFile(path string) ([]byte, error) {
 	return credential.Decode(data), err
 }
 
-func unreadable(where string, err error) Job {
-	return Job{Where: where, gaps: []string{err.Error()}}
+func unknownJob(where, reason string, err error) Job {
+	return Job{Where: where, gaps: []gap{{reason, err.Error()}}}
 }
 
 // Parse returns the jobs in an HCL or JSON file. Other valid files, such as variable files and volume specifications, have none.
@@ -137,7 +137,7 @@ func Parse(path string, data []byte, variables Variables) []Job {
 	}
 
 	// Findings about placeholders would be guesses.
-	job := unreadable(path, fmt.Errorf("the file is %s: render it first, or check the submitted job with --nomad instead", kind))
+	job := unknownJob(path, reasonUnrendered, fmt.Errorf("the file is %s: render it first, or check the submitted job with --nomad instead", kind))
 	job.ID, job.Namespace = jobs[0].ID, jobs[0].Namespace
 	job.templateServices = jobs[0].ServiceNames()
 	return []Job{job}
@@ -149,7 +149,7 @@ func parseFile(path string, data []byte, variables Variables) []Job {
 	}
 	file, err := parseHCL(path, data)
 	if err != nil {
-		return []Job{unreadable(path, fmt.Errorf("%w: if the file is a template or HCL1, check the submitted job with --nomad instead", err))}
+		return []Job{unknownJob(path, reasonSyntax, fmt.Errorf("%w: if the file is a template or HCL1, check the submitted job with --nomad instead", err))}
 	}
 
 	e := newEvaluator(file, filepath.Dir(path), variables)
@@ -165,11 +165,11 @@ func parseFile(path string, data []byte, variables Variables) []Job {
 
 		job := Job{Where: path, gaps: schema.gaps}
 		if err := cmp.Or(decode("job", o, reflect.ValueOf(&job.Job).Elem()), decode("job", o, reflect.ValueOf(&job.extra).Elem())); err != nil {
-			job = unreadable(path, fmt.Errorf("%w: if the file is a template, check the submitted job with --nomad instead", err))
+			job = unknownJob(path, reasonInvalid, fmt.Errorf("%w: if the file is a template, check the submitted job with --nomad instead", err))
 		} else if job.ID == "" {
-			job = unreadable(path, errors.New("the job has no name"))
+			job = unknownJob(path, reasonInvalid, errors.New("the job has no name"))
 		} else if len(job.TaskGroups) == 0 && len(job.gaps) == 0 {
-			job.gaps = []string{"the job has no groups"}
+			job.gaps = []gap{{reasonInvalid, "the job has no groups"}}
 		}
 
 		job.embedArtifacts(e.meter)
@@ -184,7 +184,7 @@ func parseJSONFile(path string, data []byte) (jobs []Job) {
 	var documents []json.RawMessage
 	if json.Unmarshal(data, &documents) != nil {
 		if !json.Valid(data) {
-			return []Job{unreadable(path, errors.New("invalid JSON"))}
+			return []Job{unknownJob(path, reasonSyntax, errors.New("invalid JSON"))}
 		}
 		documents = []json.RawMessage{data}
 	}
@@ -200,7 +200,7 @@ func parseJSONFile(path string, data []byte) (jobs []Job) {
 	}
 
 	if len(jobs) > 0 && len(jobs) < len(documents) {
-		jobs = append(jobs, unreadable(path, errors.New("some entries in the list are not jobs")))
+		jobs = append(jobs, unknownJob(path, reasonInvalid, errors.New("some entries in the list are not jobs")))
 	}
 	return jobs
 }
@@ -209,10 +209,10 @@ func parseJSON(where string, data []byte) Job {
 	job := Job{Where: where}
 	var fields object
 	if err := cmp.Or(json.Unmarshal(data, &job.Job), json.Unmarshal(data, &job.extra), json.Unmarshal(data, &fields)); err != nil {
-		return unreadable(where, fmt.Errorf("invalid job: %w", err))
+		return unknownJob(where, reasonInvalid, fmt.Errorf("invalid job: %w", err))
 	}
 	if job.ID = cmp.Or(job.ID, job.Name); job.ID == "" || len(job.TaskGroups) == 0 {
-		return unreadable(where, errors.New("the job has no ID or no TaskGroups: "+useJSON))
+		return unknownJob(where, reasonInvalid, errors.New("the job has no ID or no TaskGroups: "+useJSON))
 	}
 
 	schema := schemaCheck{ignoreZero: true}

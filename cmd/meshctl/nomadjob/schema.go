@@ -74,7 +74,7 @@ func normalize(key string) string { return strings.ToLower(strings.ReplaceAll(ke
 type schemaCheck struct {
 	// ignoreZero is set for JSON, in which Nomad also lists the fields that a job doesn't set.
 	ignoreZero bool
-	gaps       []string
+	gaps       []gap
 }
 
 // container checks the services of a job, a group or a task.
@@ -101,7 +101,7 @@ func (c *schemaCheck) block(path, parent, block string, value any) {
 		text, _ := element.(string)
 		verbatim := block == "args" || block == "body" || strings.HasSuffix(block, "tags") && !strings.HasPrefix(text, "{{")
 		if strings.Contains(text, "{{") && !verbatim {
-			c.gaps = append(c.gaps, path+" has a placeholder, so the file appears to be a Jinja template")
+			c.gaps = append(c.gaps, gap{reasonUnrendered, path + " has a placeholder, so the file appears to be a Jinja template"})
 		}
 
 		fields, ok := element.(object)
@@ -121,6 +121,6 @@ func (c *schemaCheck) block(path, parent, block string, value any) {
 func (c *schemaCheck) unknown(path string, value any) {
 	isZero := len(list(value)) == 0 || slices.Contains([]any{"", false, 0.0}, value)
 	if !c.ignoreZero || !isZero {
-		c.gaps = append(c.gaps, fmt.Sprintf("unknown setting %s: meshd would ignore it", path))
+		c.gaps = append(c.gaps, gap{reasonSetting, fmt.Sprintf("unknown setting %s: meshd would ignore it", path)})
 	}
 }

@@ -43,7 +43,7 @@ type templateScan struct {
 
 func (j *judge) template(in string, t nomad.Template, env map[string]string) {
 	unknown := func(why string) {
-		j.add(Unevaluated, in, "", fmt.Sprintf("the template for %s %s: check whether it reads Consul's KV store", t.DestPath, why))
+		j.addGap(in, gap{reasonTemplate, fmt.Sprintf("the template for %s %s: check whether it reads Consul's KV store", t.DestPath, why)})
 	}
 	if t.EmbeddedTmpl == "" && t.SourcePath != "" || onlyVariable.MatchString(t.EmbeddedTmpl) {
 		unknown("is not in the job")

@@ -30,6 +30,21 @@ const (
 	Unevaluated nomad.Severity = "not-evaluated"
 )
 
+// The reasons for an Unknown outcome that no single setting explains.
+const (
+	reasonUnreadable = "unreadable file"
+	reasonSyntax     = "parse error"
+	reasonInvalid    = "invalid job"
+	reasonUnrendered = "unrendered job template"
+	reasonUnset      = "unset variable"
+	reasonExpression = "unevaluated expression"
+	reasonSetting    = "unknown setting"
+	reasonTemplate   = "unreadable task template"
+)
+
+// A gap is a part of a job that could not be evaluated.
+type gap struct{ reason, text string }
+
 // A Verdict is the result of judging one job. It contains no values from the job's environment or templates, which could be secrets.
 type Verdict struct {
 	// Job and Namespace are empty for a file that could not be parsed.
@@ -37,7 +52,7 @@ type Verdict struct {
 	Namespace string  `json:"namespace"`
 	Where     string  `json:"where"`
 	Outcome   Outcome `json:"verdict"`
-	// Reasons are the settings of the findings that determine the outcome.
+	// Reasons are the settings of the findings that determine the outcome. A short phrase stands for a finding without a setting.
 	Reasons  []string  `json:"reasons"`
 	Findings []Finding `json:"findings"`
 }
@@ -82,6 +97,8 @@ type judge struct {
 	survey   survey
 	findings []Finding
 	seen     map[Finding]bool
+	// gapReasons has the reasons for the findings that have no setting.
+	gapReasons map[Finding]string
 }
 
 func (j *judge) add(severity nomad.Severity, in, setting, text string) {
@@ -92,32 +109,44 @@ func (j *judge) add(severity nomad.Severity, in, setting, text string) {
 	}
 }
 
+func (j *judge) addGap(in string, g gap) {
+	j.add(Unevaluated, in, "", g.text)
+	j.gapReasons[Finding{Severity: Unevaluated, In: in, Text: g.text}] = g.reason
+}
+
+// reasons returns the distinct reasons for the findings of one severity.
+func (j *judge) reasons(severity nomad.Severity) (all []string) {
+	listed := map[string]bool{}
+
+	for _, f := range j.findings {
+		reason := cmp.Or(f.Setting, j.gapReasons[f])
+		if f.Severity == severity && !listed[reason] {
+			listed[reason] = true
+			all = append(all, reason)
+		}
+	}
+
+	return all
+}
+
 func (job Job) judge(target nomad.Target, cluster survey) Verdict {
-	j := &judge{target: target, survey: cluster, findings: []Finding{}, seen: map[Finding]bool{}}
+	j := &judge{target: target, survey: cluster, findings: []Finding{}, seen: map[Finding]bool{}, gapReasons: map[Finding]string{}}
 	j.search("job", job.Meta)
 	for i := range job.TaskGroups {
 		j.group(job, i)
 	}
 	for _, gap := range job.gaps {
-		j.add(Unevaluated, "", "", gap)
+		j.addGap("", gap)
 	}
 
 	v := Verdict{Job: job.ID, Namespace: job.Namespace, Where: job.Where, Outcome: Unchanged, Reasons: []string{}, Findings: j.findings}
-	settings := func(severity nomad.Severity) (all []string) {
-		listed := map[string]bool{}
-		for _, f := range j.findings {
-			if f.Severity == severity && !listed[f.Setting] {
-				listed[f.Setting] = true
-				all = append(all, f.Setting)
-			}
-		}
-		return all
-	}
-	switch unsupported, needed := settings(nomad.Unsupported), settings(Needs); {
+	unsupported, unevaluated, needed := j.reasons(nomad.Unsupported), j.reasons(Unevaluated), j.reasons(Needs)
+
+	switch {
 	case len(unsupported) > 0:
 		v.Outcome, v.Reasons = Unsupported, unsupported
-	case len(settings(Unevaluated)) > 0:
-		v.Outcome = Unknown
+	case len(unevaluated) > 0:
+		v.Outcome, v.Reasons = Unknown, unevaluated
 	case len(needed) > 0:
 		v.Outcome, v.Reasons = NeedsSetup, needed
 	}
