@@ -55,6 +55,9 @@ type TestedPath struct {
 	// Hop is the hop that failed or couldn't be tested, and Reason says why.
 	Hop    string `json:"hop,omitempty"`
 	Reason string `json:"reason,omitempty"`
+	// Source is the address from which the caller's host connected to the mesh port. It is set only if that port is at another IP
+	// address than Address, so that direct calls may take a different route.
+	Source netip.Addr `json:"source,omitzero"`
 }
 
 // A PathClient tests the network paths between callers and instances.

@@ -49,6 +49,11 @@ func (t PathTester) Test(request client.PathTestRequest) (client.PathTest, error
 
 	for i := range links.byPath {
 		judgePath(&results[i], links.result(i), lastHops.result(i), lastHops.responded(results[i].To))
+
+		link := links.result(i).Link
+		if link.To != results[i].Address.Addr() {
+			results[i].Source = link.From
+		}
 	}
 
 	return client.PathTest{Paths: results}, nil

@@ -58,3 +58,26 @@ func TestPathVerdicts(t *testing.T) {
 		}
 	}
 }
+
+func TestPathOverAnotherNetworkHasASource(t *testing.T) {
+	t.Parallel()
+
+	link := observation.Link{From: netip.MustParseAddr("192.0.2.1"), To: netip.MustParseAddr("192.0.2.2")}
+	tester := discovery.PathTester{
+		Resolve: func(client.CallPath) (catalog.Instance, string) {
+			return catalog.Instance{Ports: []catalog.InstancePort{{Port: 80}}}, ""
+		},
+		Discover: func(discovery.Query) (map[string]discovery.Response, error) {
+			return map[string]discovery.Response{"a": {Report: observation.Report{Paths: observation.PathResults{0: {Link: link}}}}}, nil
+		},
+	}
+
+	for dialed, want := range map[string]netip.Addr{"192.0.2.2:80": {}, "198.51.100.2:80": link.From} {
+		path := client.CallPath{From: "a", To: "b", Address: netip.MustParseAddrPort(dialed)}
+
+		got := check.Must(tester.Test(client.PathTestRequest{Paths: []client.CallPath{path}})).Paths[0].Source
+		if got != want {
+			t.Errorf("the path to %s has the source %v, want %v", dialed, got, want)
+		}
+	}
+}

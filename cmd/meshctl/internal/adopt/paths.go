@@ -48,6 +48,11 @@ func (r *runner) testPaths(ctx context.Context, s *step) error {
 
 	r.out.paths(s)
 
+	for _, warning := range s.sourceChanges() {
+		s.warnf("%s", warning)
+		r.out.warn("%s", warning) // the step's other warnings are already printed
+	}
+
 	if !slices.ContainsFunc(s.Paths, testedPath.blocks) {
 		return nil
 	}
@@ -154,6 +159,35 @@ func (r *runner) testBatch(ctx context.Context, s *step, paths []testedPath) {
 			paths[i].Verdict, paths[i].Reason = client.VerdictNoEvidence, reason
 		}
 	}
+}
+
+// sourceChanges returns a warning for each host whose calls the step moves to another source address. A host with several networks
+// chooses that address by route, and the application sees the one that leads to the mesh port.
+func (s *step) sourceChanges() []string {
+	type route struct {
+		node string
+		to   netip.AddrPort
+	}
+
+	sources := map[route]netip.Addr{}
+	for _, path := range s.Paths {
+		if path.Source.IsValid() && path.From != path.To {
+			sources[route{path.From, path.Address}] = path.Source
+		}
+	}
+
+	var warnings []string
+	for _, call := range s.calls {
+		source, known := sources[route{call.Source.Node, call.To}]
+		if !known || !call.From.IsValid() || call.From == source || !throughMesh(call.after) || !s.redirects(call) {
+			continue
+		}
+
+		warnings = append(warnings, fmt.Sprintf("Calls from %s will come from %s instead of %s, because the mesh uses another network: "+
+			"if %s grants access by address, allow the new one first", call.Source.Node, source, call.From, s.Service.Short()))
+	}
+
+	return sortedSet(warnings)
 }
 
 // pathFinding is a result that several paths can share.

@@ -141,3 +141,21 @@ func TestABusyPoolIsNoEvidenceForANewConnection(t *testing.T) {
 
 	r.run(0, "adopt db --to enforced --yes", "? Watched web", "it opened 1 connection, but")
 }
+
+func TestPreviewWarnsOfANewSourceAddress(t *testing.T) {
+	t.Parallel()
+	r := newRig(t)
+
+	connectFrom := func(source string) {
+		r.edit(func() {
+			r.pathResults = map[string]client.TestedPath{"b": {Verdict: client.VerdictGood, Source: netip.MustParseAddr(source)}}
+		})
+	}
+
+	connectFrom("192.0.2.1")
+	r.run(0, "adopt db --to routed --dry-run", "~will come from")
+
+	connectFrom("198.51.100.1")
+	r.run(0, "adopt db --to routed --yes", "! Calls from a will come from 198.51.100.1 instead of 192.0.2.1")
+	r.run(0, "adopt db --to enforced --dry-run", "~will come from")
+}
