@@ -107,7 +107,8 @@ func TestAHungChildDoesNotBlock(t *testing.T) {
 
 // TestCloudTagsRecipe runs the manual's script with a stand-in for the AWS CLI.
 func TestCloudTagsRecipe(t *testing.T) {
-	_, rest, _ := strings.Cut(string(check.Must(os.ReadFile("../../docs/operations/discovery.md"))), "```sh\n")
+	_, section, _ := strings.Cut(string(check.Must(os.ReadFile("../../docs/operations/cluster.md"))), "## Server discovery\n")
+	_, rest, _ := strings.Cut(section, "```sh\n")
 	recipe, _, _ := strings.Cut(rest, "```")
 	dir := t.TempDir()
 	const standIn = `#!/bin/sh

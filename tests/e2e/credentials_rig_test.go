@@ -17,7 +17,7 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-const credentialsPage = "../../docs/operations/credentials.md"
+const credentialsPage = "../../docs/reference/access.md"
 
 // A credentialCell is one cell of the table of credentials. Its test runs the commands that the cell shows, and no copy of them.
 type credentialCell struct {

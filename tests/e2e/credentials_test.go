@@ -14,7 +14,7 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-// TestCredentials runs every cell of the table in docs/operations/credentials.md, from the top, on one mesh.
+// TestCredentials runs every cell of the table in docs/reference/access.md, from the top, on one mesh.
 // It fails for a cell without a test, a test without a cell, and a command that its test doesn't run.
 func TestCredentials(t *testing.T) {
 	t.Parallel()
