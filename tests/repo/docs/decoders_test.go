@@ -42,6 +42,11 @@ func TestDecoders(t *testing.T) {
 			bad:     "- hosts: all\n   roles: [meshd.mesh.agent]\n",
 			problem: "yaml: line 2",
 		},
+		docs.Nomad: {
+			good:    `job "web" {}`,
+			bad:     `job "web" {`,
+			problem: "snippet.hcl:1",
+		},
 	}
 	for schema, decode := range decoders() {
 		t.Run(string(schema), func(t *testing.T) {

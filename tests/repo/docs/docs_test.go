@@ -52,6 +52,10 @@ func decoders() map[docs.Schema]func(file string, src []byte) error {
 			var v any
 			return yaml.Unmarshal(src, &v)
 		},
+		docs.Nomad: func(file string, src []byte) error {
+			_, problems := hclsyntax.ParseConfig(src, file, hcl.InitialPos)
+			return errors.Join(problems.Errs()...)
+		},
 	}
 }
 

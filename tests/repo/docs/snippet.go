@@ -6,8 +6,8 @@
 //
 //	hcl, yaml, json  a file: the first comment line may name it ("# server.hcl"),
 //	                 for JSON the info string does ("json server.json"); a file
-//	                 without a name is a manifest, "json api" any JSON, and
-//	                 .yml the ending of what Ansible reads
+//	                 without a name is a manifest, "json api" any JSON,
+//	                 .yml the ending of what Ansible reads, and .nomad.hcl a Nomad job
 //	console          a transcript: "$ command" lines and what they print
 //	sh               commands to type: syntax, and the flags of our programs
 //	go               a Go file or declarations
@@ -159,6 +159,7 @@ const (
 	Agent    Schema = "agent"
 	API      Schema = "api"     // JSON of the HTTP API: any well-formed value
 	Ansible  Schema = "ansible" // a playbook or an inventory, which end in .yml; tests/deploy/ansible runs them
+	Nomad    Schema = "nomad"   // all or part of a Nomad job, which ends in .nomad.hcl; only its syntax is checked
 )
 
 // Schema is what a snippet in hcl, yaml or json holds, told by its name.
@@ -173,6 +174,8 @@ func (s Snippet) Schema() Schema {
 	switch {
 	case path.Ext(base) == ".yml":
 		return Ansible
+	case strings.HasSuffix(base, ".nomad.hcl"):
+		return Nomad
 	case path.Base(path.Dir(s.Name)) == "services.d":
 		return Services
 	case s.Lang == "json" && s.Name == "api":
