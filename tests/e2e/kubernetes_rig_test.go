@@ -85,10 +85,16 @@ func readDeployment(t *testing.T, file string) (d deployment) {
 	return d
 }
 
-// applyGuide applies the join rules of a page.
-func (c *cluster) applyGuide(page string) {
+// applyGuide applies the join rules in one platform's section of the guide.
+func (c *cluster) applyGuide(heading string) {
 	c.t.Helper()
-	blocks := regexp.MustCompile(`(?ms)^(namespace "\w+" \{\}\n|join_rule .*?\n}\n)`).FindAllString(readFile(c.t, page), -1)
+	_, section, found := strings.Cut(readFile(c.t, kubernetesGuide+".md"), "\n## "+heading+"\n")
+	if !found {
+		c.t.Fatalf("the guide has no section %q", heading)
+	}
+	section, _, _ = strings.Cut(section, "\n## ")
+
+	blocks := regexp.MustCompile(`(?ms)^(namespace "\w+" \{\}\n|join_rule .*?\n}\n)`).FindAllString(section, -1)
 	c.meshctl(0, "apply", "-f", c.server.Write(strings.Join(blocks, ""), 0o644, "rules.hcl"))
 }
 

@@ -51,7 +51,7 @@ func TestKubernetes(t *testing.T) {
 	k := start(c)
 	to := k.reach(c.server, "servers")
 	c.configure(fmt.Sprintf(`kubernetes = [{ name = "prod", address = %q, token_file = %q, ca_file = %q }]`, to.Address, to.TokenFile, to.CAFile))
-	c.applyGuide(kubernetesGuide + ".md")
+	c.applyGuide("Kubernetes")
 	vm := c.apiVM("shop/web", "shop/stock")
 	const api, web, stock = "http://127.0.0.1:9191/", "http://127.0.0.1:9100/", "http://127.0.0.1:9101/"
 
@@ -131,7 +131,7 @@ func TestECS(t *testing.T) {
 	c := newCluster(t)
 	c.server.serveInside("127.0.0.1:8443", http.HandlerFunc(attesttest.STS))
 	c.configure(`ecs = [{ region = "eu-west-1", sts_address = "http://127.0.0.1:8443", forget_after = "1s" }]`)
-	c.applyGuide("../../docs/guide/ecs.md")
+	c.applyGuide("Amazon ECS")
 	vm := c.apiVM("web")
 	const api, web = "http://127.0.0.1:9191/", "http://127.0.0.1:9100/"
 	var definition struct {

@@ -202,7 +202,7 @@ func (l *moveLoad) report(step string, routes ...string) {
 // guideSnippet returns the code block of the guide whose first line is a comment with a file's name.
 func guideSnippet(t *testing.T, file string) string {
 	t.Helper()
-	guide := check.Must(os.ReadFile(check.Must(programs.Root()) + "/docs/guide/from-nomad-and-consul.md"))
+	guide := check.Must(os.ReadFile(check.Must(programs.Root()) + "/docs/guide/consul.md"))
 	_, rest, found := strings.Cut(string(guide), "\n# "+file+"\n")
 	if !found {
 		t.Fatalf("the guide has no snippet for %s", file)
@@ -211,7 +211,7 @@ func guideSnippet(t *testing.T, file string) string {
 	return snippet
 }
 
-// TestFullMove follows docs/guide/from-nomad-and-consul.md under load, and then rolls back. Nomad, Consul and Envoy are real, and
+// TestFullMove follows docs/guide/consul.md under load, and then rolls back. Nomad, Consul and Envoy are real, and
 // Consul's xDS server is a stand-in.
 func TestFullMove(t *testing.T) {
 	c := nomadrig.New(t, "")
