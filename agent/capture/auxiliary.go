@@ -29,6 +29,9 @@ func (t *AuxiliaryTable) ownedName() string { return t.name + " " }
 
 // Load replaces the table's chains, which are in nft syntax. Packets may briefly pass through two copies of them.
 func (t *AuxiliaryTable) Load(ctx context.Context, chains string) error {
+	ctx, cancel := context.WithTimeout(ctx, retryTimeout)
+	defer cancel()
+
 	var cannotOwn error
 	if t.socket == nil {
 		cannotOwn = probeOwnerFlag(ctx)

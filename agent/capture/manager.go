@@ -376,6 +376,9 @@ func (m *Manager) undo() {
 // On turns capture on. If trial is nonzero, the kernel stops capturing after that time unless Confirm is
 // called first. During a trial, On restarts the timer; after Confirm it does nothing.
 func (m *Manager) On(ctx context.Context, trial time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, retryTimeout)
+	defer cancel()
+
 	m.switching.Lock()
 	defer m.switching.Unlock()
 	if _, err := generation(); err != nil {
@@ -406,6 +409,9 @@ func (m *Manager) On(ctx context.Context, trial time.Duration) error {
 
 // Confirm makes a trial permanent, including across reboots.
 func (m *Manager) Confirm(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, retryTimeout)
+	defer cancel()
+
 	m.switching.Lock()
 	defer m.switching.Unlock()
 	return m.load(ctx, 0)

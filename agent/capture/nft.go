@@ -16,6 +16,7 @@ const (
 	// nftTimeout bounds one run of nft, unless its context has a deadline.
 	nftTimeout = 10 * time.Second
 	// retryTimeout bounds all runs in the attempt after a transient failure, so that a host that is always slow gets its rules too.
+	// Operations that are not retried right away get it from the start.
 	retryTimeout = 2 * time.Minute
 )
 
