@@ -13,11 +13,13 @@ import (
 
 const promisesFile = "testdata/outage-promises.txt"
 
-// TestOutagePromises checks that every statement in the outage guide names the tests that prove it, and that those tests exist.
+// TestOutagePromises checks that every statement in the outage guide and its reference names the tests that prove it, and that those tests exist.
 func TestOutagePromises(t *testing.T) {
 	t.Parallel()
 
-	unproven := statementsIn(string(check.Must(os.ReadFile("../../../docs/guide/outage.md"))))
+	guide := string(check.Must(os.ReadFile("../../../docs/guide/outage.md")))
+	rules := string(check.Must(os.ReadFile("../../../docs/reference/outages.md")))
+	unproven := slices.Concat(statementsIn(guide), statementsIn(rules))
 	sources := map[string]string{}
 
 	for line := range strings.Lines(string(check.Must(os.ReadFile(promisesFile)))) {
@@ -28,7 +30,7 @@ func TestOutagePromises(t *testing.T) {
 
 		index := slices.IndexFunc(unproven, func(statement string) bool { return strings.HasPrefix(statement, start) })
 		if index < 0 {
-			t.Errorf("no statement in the guide starts with %q: update %s", start, promisesFile)
+			t.Errorf("no statement starts with %q: update %s", start, promisesFile)
 			continue
 		}
 
@@ -53,7 +55,7 @@ func TestOutagePromises(t *testing.T) {
 
 // statementsIn returns a page's paragraphs, list items and table rows, except for its known limitations and the lines that introduce a list.
 func statementsIn(page string) (statements []string) {
-	page = regexp.MustCompile(`(?s)## Known limitations.*?\n## `).ReplaceAllString(page, "## ")
+	page = regexp.MustCompile(`(?s)## Known limitations.*?(\n## |$)`).ReplaceAllString(page, "## ")
 	page = regexp.MustCompile(`(?m)^#.*|^\|.*\n\|---.*`).ReplaceAllString(page, "")
 
 	for _, block := range regexp.MustCompile(`(?m)^(\n|\| |- |\d\. )`).Split(page, -1) {
