@@ -96,7 +96,7 @@ func TestGitea(t *testing.T) {
 func adoptAndRevert(t *testing.T, app application) {
 	t.Helper()
 
-	meshd := buildPackage(t)
+	meshd := programs.Deb(t)
 	s := startSite(t, app)
 	check.Retry(t, "the application starts", func() error { return s.fetchAll(app.pages) })
 

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
 // maxDjangoCommands allows for five commands on the server, a join and an accept on each of five machines, and four reloads.
@@ -54,7 +55,7 @@ func djangoStack() application {
 // TestDjangoStack adopts a stack with redundant hosts, and disrupts it in the same ways before and afterward.
 // To run one disruption, use -run TestDjangoStack//NAME.
 func TestDjangoStack(t *testing.T) {
-	meshd := buildPackage(t)
+	meshd := programs.Deb(t)
 	app := djangoStack()
 	s := startSite(t, app)
 	s.awaitDjangoStack(t)

@@ -6,17 +6,13 @@ package adoption_test
 import (
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"runtime"
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/machines"
-	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
 func TestMain(m *testing.M) {
@@ -71,49 +67,6 @@ func startSite(t *testing.T, app application) *site {
 
 	s.outsider = network.Host(t, "outsider")
 	return s
-}
-
-// checkoutVersion is the version of the package that is built from this checkout.
-const checkoutVersion = "v0.5.0"
-
-// buildPackage returns the path of meshd's Debian package. It builds the package, unless MESHD_DEB names one.
-func buildPackage(t *testing.T) string {
-	t.Helper()
-
-	if path := os.Getenv("MESHD_DEB"); path != "" {
-		return path
-	}
-
-	return buildPackageFrom(t, check.Must(programs.Root()), checkoutVersion)
-}
-
-// buildReleasePackage is like buildPackage for a release, with the variable MESHD_RELEASE_DEB.
-func buildReleasePackage(t *testing.T, release programs.Release) string {
-	t.Helper()
-
-	if path := os.Getenv("MESHD_RELEASE_DEB"); path != "" {
-		return path
-	}
-
-	source := t.TempDir()
-	check.NoError(t, release.Extract(source))
-
-	return buildPackageFrom(t, source, release.Version)
-}
-
-func buildPackageFrom(t *testing.T, source, version string) string {
-	t.Helper()
-
-	dir := t.TempDir()
-	build := exec.CommandContext(t.Context(), "cmd/packaging/build.sh", version, dir)
-	build.Dir = source
-	build.Env = append(os.Environ(), "ARCHS="+runtime.GOARCH, "ONLY=deb", "COMPRESSION=gzip:1",
-		fmt.Sprint("SOURCE_DATE_EPOCH=", time.Now().Unix())) // the source of a release has no commit to take it from
-	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("build the package of %s: %v\n%s", version, err, out)
-	}
-
-	return check.Must(filepath.Glob(filepath.Join(dir, "*.deb")))[0]
 }
 
 // installPackage installs, upgrades or downgrades meshd on the named machines, in that order.

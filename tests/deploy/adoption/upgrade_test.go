@@ -14,7 +14,7 @@ import (
 // every request, and its job runner keeps one open.
 func TestUpgradeAndDowngrade(t *testing.T) {
 	release := programs.MustRelease("v0.4.0")
-	released, current := buildReleasePackage(t, release), buildPackage(t)
+	released, current := release.Deb(t), programs.Deb(t)
 
 	app := mediaWiki()
 	s := startSite(t, app)
@@ -27,7 +27,7 @@ func TestUpgradeAndDowngrade(t *testing.T) {
 		s.installPackage(t, current, "ops")
 		s.run(t, "ops", "systemctl restart meshd-server")
 		s.installPackage(t, current, "db", "app")
-		s.awaitVersion(t, app, checkoutVersion)
+		s.awaitVersion(t, app, programs.DebVersion)
 	})
 
 	// This grants what the upgrade alone doesn't, so the downgrade starts with every new mechanism in use.
@@ -38,7 +38,7 @@ func TestUpgradeAndDowngrade(t *testing.T) {
 
 		// A script that repeats its last command must not rule out the downgrade.
 		s.run(t, "ops", "meshctl adopt --all --to closed --yes --keep-open nginx")
-		s.awaitVersion(t, app, checkoutVersion)
+		s.awaitVersion(t, app, programs.DebVersion)
 	})
 
 	s.underLoad(t, app, "downgrade", func() {
