@@ -87,7 +87,7 @@ SUITE := go test -tags integration -count=1 -timeout 60m
 # The table of `make suite`.
 SUITES := tests/suites.txt
 # The directories in tests/ that are integration suites with targets of their own, as a pattern for grep -P.
-SUITE_DIRS := tests/(repo/docs|e2e(?!/loopback)|fault(?!/stores)|compat/skew|interop|deploy/(adoption|ansible|terraform|packages|images))
+SUITE_DIRS := tests/(repo/docs|e2e(?!/loopback)|fault(?!/stores)|compat/skew|interop|deploy/(adoption|ansible|terraform|packages|images|vm))
 # The packages of the fault suite.
 FAULT_PKGS := ./tests/fault $(addprefix ./tests/fault/,cluster disk faultfs history planted) ./tests/compat/skew
 
@@ -475,7 +475,7 @@ gen-check: $(PLUGINS) #: fail if the generated code is out of date
 	find "$$out" -type f -printf '%P\n' | xargs -I {} diff -u {} "$$out/{}"
 
 PACKAGERS := $(TOOLS)/nfpm-$(NFPM) $(TOOLS)/cyclonedx-gomod-$(CYCLONEDX_GOMOD)
-package test-packages adoption: export NFPM := $(abspath $(TOOLS)/nfpm-$(NFPM))
+package test-packages adoption vm: export NFPM := $(abspath $(TOOLS)/nfpm-$(NFPM))
 package test-packages: export SBOM := $(abspath $(TOOLS)/cyclonedx-gomod-$(CYCLONEDX_GOMOD))
 
 .PHONY: package
@@ -526,6 +526,14 @@ test-packages: setup-fleet $(PACKAGERS) #: install, upgrade and remove the packa
 adoption: $(PACKAGERS) #: move real applications into the mesh and back, under load (root)
 	@tests/testutil/setup/tools.sh test adoption
 	$(SUITE) -v ./tests/deploy/adoption
+
+# The suite has no network, so the images and modules are downloaded first.
+.PHONY: vm
+vm: $(TOOLS)/nfpm-$(NFPM) programs #: the package in Debian 12 and 13 VMs, and arm64 under emulation; VM=PATTERN selects tests (root, amd64)
+	@tests/testutil/setup/tools.sh vm
+	for release in bookworm trixie; do tests/deploy/vm/image.sh $$release bin/vm/$$release; done
+	go mod download
+	$(SUITE) -v -timeout 150m -artifacts -outputdir "$$PWD/bin/vm" -run '$(VM)' ./tests/deploy/vm
 
 # It makes packages, and runs the distribution's Ansible and a current one.
 test-ansible: $(PACKAGERS) $(ANSIBLE)

@@ -111,6 +111,7 @@ jobs:
           - remedies
           - databases
           - adoption
+          - vm
           - ui-forms
           - interop-nomad
           - interop-consul-health

@@ -3,7 +3,7 @@
 # machine lacks. As root on Debian or Ubuntu it installs them; otherwise it
 # says what is missing and how to get it.
 #
-#   tools.sh [--check] SET...      a set: test, fleet, nomad, reboot, consul, prometheus, patroni, databases, adoption, celery, versions, package, bench, windows, gen, lint (see the table)
+#   tools.sh [--check] SET...      a set: test, fleet, nomad, reboot, consul, prometheus, patroni, databases, adoption, vm, celery, versions, package, bench, windows, gen, lint (see the table)
 #
 # INSTALLED_SETS lists the sets that the caller has already installed, which aren't checked again.
 #
@@ -95,6 +95,19 @@ adoption python3:redis     python3-redis
 adoption pgbouncer         pgbouncer
 adoption keepalived        keepalived
 adoption prometheus-node-exporter       prometheus-node-exporter
+vm    qemu-system-x86_64  qemu-system-x86
+vm    qemu-img            qemu-utils
+vm    qemu-aarch64-static qemu-user-static
+vm    mmdebstrap          mmdebstrap
+vm    gpg                 gpg
+vm    mke2fs              e2fsprogs
+vm    systemd-id128       systemd
+vm    dbus-daemon         dbus
+vm    ip                  iproute2
+vm    nft                 nftables
+vm    redis-server        redis-server
+vm    socat               socat
+vm    /usr/share/keyrings/debian-archive-keyring.gpg debian-archive-keyring
 celery python3:celery      python3-celery
 celery python3:redis       python3-redis
 package zip    zip
@@ -469,11 +482,11 @@ main() {
 	for set in "$@"; do
 		case $set in
 		--check) check=yes ;;
-		test | fleet | nomad | reboot | consul | prometheus | patroni | databases | adoption | celery | versions | package | bench | windows | gen | lint)
+		test | fleet | nomad | reboot | consul | prometheus | patroni | databases | adoption | vm | celery | versions | package | bench | windows | gen | lint)
 			[[ " ${INSTALLED_SETS:-} " == *" $set "* ]] || sets+=("$set")
 			;;
 		*)
-			echo "usage: ${0##*/} [--check] test|fleet|nomad|reboot|consul|prometheus|patroni|databases|adoption|celery|versions|package|bench|windows|gen|lint..." >&2
+			echo "usage: ${0##*/} [--check] test|fleet|nomad|reboot|consul|prometheus|patroni|databases|adoption|vm|celery|versions|package|bench|windows|gen|lint..." >&2
 			return 2
 			;;
 		esac
