@@ -124,6 +124,20 @@ func TestClosingWaitsForOpenConnections(t *testing.T) {
 	r.run(0, "adopt db", "db is closed")
 }
 
+func TestSlowHostIsAskedAgain(t *testing.T) {
+	t.Parallel()
+	r := newRig(t)
+	r.edit(func() { r.missedQueries = 7 })
+
+	r.run(0, "adopt db --to closed --yes", "db is closed", "~not responding")
+
+	r.edit(func() {
+		if r.missedQueries > 0 {
+			t.Error("the step was confirmed before its host responded")
+		}
+	})
+}
+
 func TestRollback(t *testing.T) {
 	t.Parallel()
 

@@ -27,8 +27,24 @@ type mesh struct {
 	instances map[catalog.Name][]stored[catalog.Instance]
 }
 
+// discoveryAttempts limits how often the hosts are asked for one report.
+const discoveryAttempts = 5
+
+// discover returns the hosts' observations, and asks again while a host is silent. The servers wait only briefly, and a slow host is
+// busiest right after a step. They don't wait at all for a host that is down.
+func discover(ctx context.Context, api *client.Client, service string) (client.Discovery, error) {
+	for attempt := 1; ; attempt++ {
+		discovery, err := api.Discovery(ctx, service)
+		if err != nil || attempt == discoveryAttempts || !slices.ContainsFunc(discovery.Hosts, isSilent) {
+			return discovery, err
+		}
+	}
+}
+
+func isSilent(host client.DiscoveryHost) bool { return host.Unknown == "silent" }
+
 func loadMesh(ctx context.Context, api *client.Client) (*mesh, error) {
-	discovery, err := api.Discovery(ctx, "")
+	discovery, err := discover(ctx, api, "")
 	if client.CodeOf(err) == client.CodeNotFound {
 		return nil, cli.Fail(cli.ExitError, "the servers do not support adoption: upgrade them first")
 	}

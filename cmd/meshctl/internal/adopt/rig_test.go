@@ -55,6 +55,8 @@ type rig struct {
 	pathResults map[string]client.TestedPath
 	// otherInstances are listed after db's instance on node b.
 	otherInstances []client.Item
+	// missedQueries is how many discovery queries node b will miss after the first write.
+	missedQueries int
 }
 
 func name(text string) catalog.Name { return check.Must(catalog.ParseName(text)) }
@@ -134,6 +136,11 @@ func (r *rig) ServeHTTP(w http.ResponseWriter, request *http.Request) {
 	case "/v1/discovery":
 		r.discovery.Workloads[0].Stage = r.stage(request.Context())
 		response = r.discovery
+
+		if r.written && r.missedQueries > 0 {
+			r.missedQueries--
+			response = client.Discovery{Hosts: []client.DiscoveryHost{{Node: "b", Unknown: "silent"}}}
+		}
 	case "/v1/flows":
 		report := flow.Report{Until: time.Now(), Flows: r.before}
 		if r.written && r.after != nil {

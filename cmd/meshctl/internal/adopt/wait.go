@@ -195,7 +195,7 @@ func (r *runner) pendingHosts(ctx context.Context, service catalog.Name, stage c
 		return describePending(progress), nil
 	}
 
-	discovery, err := r.api.Discovery(ctx, service.String())
+	discovery, err := discover(ctx, r.api, service.String())
 
 	var pending []string
 	for _, workload := range discovery.Workloads {
@@ -205,6 +205,16 @@ func (r *runner) pendingHosts(ctx context.Context, service catalog.Name, stage c
 
 		if workload.Service == service && workload.Adoptable && len(workload.Ports) > 0 && (behind || ahead) {
 			pending = append(pending, fmt.Sprintf("the instance on %s is %s", workload.Node, stageName(workload.Stage)))
+		}
+	}
+
+	// A silent host reports no stage, which doesn't mean that it has applied this one.
+	for _, host := range filter(discovery.Hosts, isSilent) {
+		hasInstance := slices.ContainsFunc(r.mesh.workloadsOf(service), func(workload client.DiscoveredWorkload) bool {
+			return workload.Node == host.Node && workload.Adoptable
+		})
+		if hasInstance {
+			pending = append(pending, impact.Gap(host))
 		}
 	}
 
