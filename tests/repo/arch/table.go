@@ -8,7 +8,7 @@ import (
 )
 
 // TablePath is the page that says what each package is for.
-const TablePath = "docs/ARCHITECTURE.md"
+const TablePath = "docs/reference/packages.md"
 
 // ImportsPath is the list of what each package imports of this module:
 //
@@ -24,7 +24,7 @@ type Row struct {
 	Line    int // in TablePath
 }
 
-// Table reads the one table of docs/ARCHITECTURE.md whose columns are package and
+// Table reads the one table of docs/reference/packages.md whose columns are package and
 // purpose:
 //
 //	| `intentions` | rules and who may call whom |

@@ -1,4 +1,4 @@
-// Package arch checks the code base as a whole: that docs/ARCHITECTURE.md names
+// Package arch checks the code base as a whole: that docs/reference/packages.md names
 // every package, that the imports between packages are those of imports.txt, and the
 // rules of shape that no single package's tests can see.
 //
