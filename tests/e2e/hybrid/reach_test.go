@@ -21,7 +21,7 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-const reachPage = "../../../docs/security.md"
+const reachPage = "../../../docs/reference/threat-model.md"
 
 // TestReach holds the tables of "Who can connect to what" against a mesh that has everything on.
 func TestReach(t *testing.T) {
