@@ -229,7 +229,7 @@ test-churn: setup-nomad #: containers and allocations come and go under load (ro
 	$(SUITE) -v -run '^TestFleet' ./tests/e2e/hybrid
 
 .PHONY: test-reach
-test-reach: setup-nomad #: try every socket and route of docs/security.md without authorization (root)
+test-reach: setup-nomad #: try every socket and route of docs/reference/threat-model.md without authorization (root)
 	$(SUITE) -v -run '^TestReach$$' ./tests/e2e/hybrid
 
 .PHONY: test-day

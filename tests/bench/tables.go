@@ -21,7 +21,7 @@ func (r *report) tables() []harness.Table {
 		r.cpuTable(tcpSection, "TCP",
 			"CPU time for two hops with mutual TLS. Each Redis connection keeps one `GET` of 100 B in flight to a single real server. "+
 				"A new connection fetches 100 B from one of five instances. "+
-				"In *multiplexed* rows, the service sets [`multiplex = true`](guide/connections.md#multiplexing), which was the default in 0.4.0. "+
+				"In *multiplexed* rows, the service sets [`multiplex = true`](reference/connections.md#multiplexing), which was the default in 0.4.0. "+
 				"Every proxy gets the same warm-up:\n\n"+
 				"- *Warm* connections follow others that have just closed.\n"+
 				"- *Cold* connections and *bursts* are measured once a link exists. "+

@@ -10,7 +10,7 @@ import (
 	"github.com/meshd/meshd/tests/testutil/machines"
 )
 
-// certFilesSetup follows docs/guide/certificate-files.md, with the shipped units.
+// certFilesSetup follows docs/guide/workload-api.md, with the shipped units.
 const certFilesSetup = `set -e
 install /mnt/meshd /mnt/meshctl /mnt/mesh-proxy /usr/local/bin
 cp /mnt/systemd/*.service /etc/systemd/system

@@ -111,7 +111,7 @@ func writeCPU(out *strings.Builder, proxy *page) {
 
 	out.WriteString("\nA warm connection follows one that just closed. " +
 		"A cold one finds no idle link, and pays for a TLS handshake unless the service sets " +
-		"[`multiplex = true`](docs/guide/connections.md#multiplexing). The benchmarks have both modes.\n\n")
+		"[`multiplex = true`](docs/reference/connections.md#multiplexing). The benchmarks have both modes.\n\n")
 }
 
 // describeCPU compares mesh-proxy with the peer's configuration that uses the least CPU time. Losses are bold.

@@ -112,7 +112,7 @@ func (r *report) sizingMethod() string {
 		"- **Agent and proxy** figures come from the real host in the latency benchmark, whose mesh has three hosts. "+
 		"They assume that a host's cost depends on what it runs and calls, not on the size of the mesh.\n"+
 		"- **Network** is the TCP payload between agents and servers, in both directions. It excludes Raft replication and application traffic.\n\n"+
-		"Leave headroom for certificate renewals, [alert scans](operations/alerts.md), API clients and reconnections, which these figures don't include.",
+		"Leave headroom for certificate renewals, [alert scans](../server/alert/DESIGN.md#cost), API clients and reconnections, which these figures don't include.",
 		host.Instances, host.Services, host.Intentions, host.Topics(), changesPerSecond,
 		r.options.servers, sizingSeconds, strings.Join(sizes, ", "))
 }

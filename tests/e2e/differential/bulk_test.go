@@ -49,7 +49,7 @@ func (r bulkResult) keepsUpWith(direct bulkResult) bool {
 	return r.elapsed.Seconds() <= direct.elapsed.Seconds()*bulkTolerance
 }
 
-// TestPoolTurnsToBulk measures the worst case for multiplexing. docs/guide/connections.md has the results.
+// TestPoolTurnsToBulk measures the worst case for multiplexing.
 func TestPoolTurnsToBulk(t *testing.T) {
 	if !check.Full() {
 		t.Skip("this measurement needs an idle machine; run make bench-pool")
