@@ -57,6 +57,8 @@ type Manager struct {
 	inEffect        atomic.Pointer[InEffect]
 	inEffectChanged changes.Signal
 
+	cancelStep atomic.Pointer[context.CancelFunc] // interrupts the step that holds mu
+
 	// The locks are acquired in this order. They are separate so that a slow response from systemd doesn't delay repairs.
 	switching sync.Mutex
 
@@ -283,6 +285,10 @@ func (m *Manager) endTrial(ctx context.Context) {
 }
 
 func (m *Manager) step(ctx context.Context) (wait time.Duration, busy bool) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	m.cancelStep.Store(&cancel)
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	defer m.show()
@@ -476,6 +482,12 @@ func (m *Manager) off(ctx context.Context) error {
 		cancel()
 		drainSwapped(ctx, m.loaded.Load())
 	}
+
+	// A hung nft must not keep capture on either. Later steps find no wanted rules, so they don't run it.
+	if cancel := m.cancelStep.Load(); cancel != nil {
+		(*cancel)()
+	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	defer m.changed.Announce()

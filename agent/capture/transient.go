@@ -10,6 +10,14 @@ import (
 	"syscall"
 )
 
+// These exit statuses don't change on a retry.
+const (
+	exitRejected      = 1
+	exitNoNetlink     = 3   // from nft
+	exitNotExecutable = 126 // from a wrapper script
+	exitNotFound      = 127 // from a wrapper script, or because a shared library is missing
+)
+
 // errUnfinished marks a program or a probe that gave no result.
 var errUnfinished = errors.New("did not finish")
 
@@ -44,7 +52,7 @@ func runError(ctx context.Context, err error, stderr string) error {
 	// Older versions of nft crash on some syntax that they don't support.
 	status, ok := exit.Sys().(syscall.WaitStatus)
 	crashed := ok && (status.Signal() == syscall.SIGSEGV || status.Signal() == syscall.SIGABRT)
-	rejected := crashed || exit.ExitCode() == 1
+	rejected := crashed || slices.Contains([]int{exitRejected, exitNoNetlink, exitNotExecutable, exitNotFound}, exit.ExitCode())
 
 	// nft has one exit status for all errors from the kernel, and reports the errno only as text.
 	printed := func(errno syscall.Errno) bool { return strings.Contains(strings.ToLower(stderr), errno.Error()) }

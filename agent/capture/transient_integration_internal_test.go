@@ -8,9 +8,13 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"runtime"
 	"strings"
+	"sync"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/statedir"
@@ -68,6 +72,54 @@ func TestTimeoutIsTransient(t *testing.T) {
 
 	if err := probeUnits(ctx); !IsTransient(err) {
 		t.Errorf("error = %v, want a transient one", err)
+	}
+}
+
+func TestBrokenSecondNftIsNotTransient(t *testing.T) {
+	r := newReloadRig(t)
+	r.shell(`printf '#!/bin/sh\nexec /uninstalled/nft\n' >nft; chmod +x nft`)
+	t.Setenv("PATH", os.Getenv("PATH")+":/usr/sbin:"+r.dir)
+
+	r.must(new(Manager).AuxiliaryTable("meshd_observe").Load(t.Context(), ""))
+
+	if !hasTable("meshd_observe") {
+		t.Error("the ordinary table was not loaded")
+	}
+}
+
+func TestOffInterruptsHungNft(t *testing.T) {
+	r := newBootRig(t)
+	r.must(r.rules.loadBootRules(r.rules.bootPorts()))
+	r.shell("mkfifo nft.started")
+	r.wrapNft(`echo >"$0.started"; exec sleep 600`)
+
+	rigNetwork, err := os.Open("/proc/thread-self/ns/net")
+	r.must(err)
+	t.Cleanup(func() { _ = rigNetwork.Close() })
+
+	m := Open(Agent{Log: slog.New(slog.DiscardHandler), Dir: r.saveBeforeBoot(On), Await: func(context.Context) error { return nil }})
+
+	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+	defer cancel()
+
+	var stepping sync.WaitGroup
+	stepping.Go(func() {
+		runtime.LockOSThread() // the thread exits with the goroutine
+
+		if err := unix.Setns(int(rigNetwork.Fd()), unix.CLONE_NEWNET); err != nil {
+			t.Error(err)
+			return
+		}
+
+		m.step(ctx)
+	})
+	defer stepping.Wait()
+
+	r.shell("timeout 30 cat nft.started")
+	r.must(m.Off(t.Context()))
+
+	if ctx.Err() != nil || hasTable(tableName) {
+		t.Errorf("waited for nft to time out: %t, table still loaded: %t", ctx.Err() != nil, hasTable(tableName))
 	}
 }
 
