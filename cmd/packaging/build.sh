@@ -61,7 +61,7 @@ done
 gzip -n9 "$stage"/common/man/*
 cp -r cmd/packaging/examples "$stage/common/"
 cp -r cmd/packaging/scripts "$stage/"
-cp LICENSE cmd/*/systemd/*.sysusers cmd/*/systemd/*.tmpfiles cmd/packaging/*.logrotate cmd/packaging/networkd.conf "$stage/files/"
+cp LICENSE cmd/*/systemd/*.sysusers cmd/*/systemd/*.tmpfiles cmd/packaging/*.logrotate "$stage/files/"
 chmod -R u=rwX,go=rX "$stage"
 find "$stage" -exec touch --date="@$epoch" {} +
 

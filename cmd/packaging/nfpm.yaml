@@ -37,7 +37,6 @@ contents:
   - { src: "${STAGE}/files/meshd.sysusers", dst: /usr/lib/sysusers.d/meshd.conf }
   - { src: "${STAGE}/files/mesh-proxy.sysusers", dst: /usr/lib/sysusers.d/mesh-proxy.conf }
   - { src: "${STAGE}/files/meshd.tmpfiles", dst: /usr/lib/tmpfiles.d/meshd.conf }
-  - { src: "${STAGE}/files/networkd.conf", dst: /usr/lib/systemd/networkd.conf.d/10-meshd.conf }
   - { dst: /etc/meshd, type: dir, file_info: { mode: 0755 } }
   - { dst: /etc/meshd/services.d, type: dir, file_info: { mode: 0755 } }
   - { src: "${STAGE}/common/examples/*", dst: /etc/meshd/examples/, type: config|noreplace }

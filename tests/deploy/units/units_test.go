@@ -27,6 +27,8 @@ const (
 	listStandby = "nft list ruleset | sed -n '/meshd_standby/,/^}/p'"
 	signalAgent = "systemctl kill --kill-who=main meshd-agent --signal="
 	markSysctl  = "/proc/sys/net/ipv4/tcp_fwmark_accept"
+
+	networkdConfig = "/run/systemd/networkd.conf.d/10-meshd.conf"
 )
 
 func TestMain(m *testing.M) {
@@ -140,6 +142,9 @@ func TestExactUnits(t *testing.T) {
 	m.Must("nft flush ruleset && nft -f /root/saved.nft")
 	m.Must("nft flush ruleset && systemctl restart meshd-capture")
 	m.expectStarts("with the rules that are restored at boot", "true")
+
+	m.expect(asWeb+"--clear-groups --regid www-data cat "+networkdConfig, "[Network]\nManageForeignRoutingPolicyRules=no")
+	m.Must("systemctl stop meshd-capture && test ! -e " + networkdConfig)
 
 	// The lock keeps the agent from freezing in the middle of a reload, which would slow down every hook.
 	m.Must("systemctl start meshd-agent")
