@@ -43,9 +43,9 @@ func (s *Server) edit(ctx context.Context, key string, change func(*registration
 			return own.err
 		}
 
-		b := editBatch{server: s, registrations: maps.Collect(maps.All(s.registered()))}
+		b := newEditBatch(s)
 		for _, e := range edits {
-			b.add(e)
+			b.add(ctx, e)
 		}
 
 		b.commit(ctx)
@@ -88,8 +88,12 @@ type editBatch struct {
 	accepted      []*pendingEdit
 }
 
-// add accepts an edit, or sets its result if it is invalid or changes nothing.
-func (b *editBatch) add(e *pendingEdit) {
+func newEditBatch(s *Server) editBatch {
+	return editBatch{server: s, registrations: maps.Collect(maps.All(s.registered()))}
+}
+
+// add accepts an edit, or sets its result if it is invalid or changes nothing. It may commit the earlier edits first.
+func (b *editBatch) add(ctx context.Context, e *pendingEdit) {
 	e.old = b.registrations[e.key]
 	e.updated = e.old
 
@@ -103,12 +107,16 @@ func (b *editBatch) add(e *pendingEdit) {
 		return
 	}
 
-	delete(b.registrations, e.key) // it can't conflict with itself
+	err := b.admit(e)
+	if err != nil && len(b.accepted) > 0 {
+		// An earlier edit may be about to free the port, name or check ID.
+		b.commit(ctx)
+		*b = newEditBatch(b.server)
 
-	if err := b.admit(e.updated); err != nil {
+		err = b.admit(e)
+	}
+	if err != nil {
 		e.err = err
-		b.put(e.key, e.old)
-
 		return
 	}
 
@@ -125,10 +133,14 @@ func (b *editBatch) put(key string, r registration) {
 }
 
 // admit extends Server.admit to the accepted edits, which aren't active yet and may still be rolled back.
-func (b *editBatch) admit(r registration) error {
+func (b *editBatch) admit(edit *pendingEdit) error {
+	r := edit.updated
 	if r.ID == "" {
 		return nil
 	}
+
+	delete(b.registrations, edit.key) // it can't conflict with itself
+	defer b.put(edit.key, edit.old)
 
 	if err := b.server.admit(r, b.registrations); err != nil {
 		return err

@@ -112,3 +112,17 @@ func TestBatchRollsBackOnlyFailedEdits(t *testing.T) {
 		}
 	})
 }
+
+func TestRegistrationTakesAPortThatItsBatchFrees(t *testing.T) {
+	t.Parallel()
+
+	synctest.Test(t, func(t *testing.T) {
+		s := startSlowAgent(t, nil)
+		registerTogether(t.Context(), s, callerOf("old", 5001))
+
+		accepted := registerTogether(t.Context(), s, callerOf("old", 5002), callerOf("new", 5001), callerOf("clash", 5001))
+		if !slices.Equal(accepted, []bool{true, true, false}) || len(s.registered()) != 2 {
+			t.Errorf("accepted %v and stored %d, want the first two", accepted, len(s.registered()))
+		}
+	})
+}
