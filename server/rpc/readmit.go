@@ -70,6 +70,7 @@ func recordHolder(tx *state.Tx, who claimant) error {
 	switch {
 	case old.Source == "", who.always: // the last holder is unknown, or comes from a restored snapshot
 	case lease.Value.Session == who.hello.GetSession(): // the same machine has a new address
+	case who.rival.Session != "": // the last holder has just been proven to be a clone
 	case old.Previous == to: // the original is back, and the copy must not take over at its next reboot
 	default:
 		holder.Previous, holder.PreviousUntil = from, heldUntil(tx, node)

@@ -31,6 +31,7 @@ func TestReadmission(t *testing.T) {
 		"the copy was partitioned":    copyFirst + "crash 45s +o2@5 -c1@9 crash 1m -c1@9",
 		"the copy ran only alone":     "+o1@5 shutdown +c1@9 shutdown +o2@5 -c2@9 shutdown 1m -c2@9",
 		"the copy never held it":      "+o1@5 -c1@9 shutdown 1m -c1@9 alert +o2@5",
+		"the copy was displaced":      "+o1@5 crash +c1@9 +o1@5/6 -c1@9 shutdown 1m -c1@9",
 		"two holders ago":             copyFirst + "shutdown +d1@8 shutdown 1m -o2@5",
 		"off for less than a day":     "+o1@5 shutdown backdate=23h +c1@9 -o2@5 shutdown 35s +o2@5",
 		"off for more than a day":     "+o1@5 shutdown backdate=24h +c1@9 -o2@5 shutdown 35s -o2@5 alert",
