@@ -2,7 +2,8 @@ package capture
 
 // ExcludedPorts returns the ports that are never captured or protected, each with the reason. It scans the host's processes.
 func ExcludedPorts(in Inputs) map[uint16]string {
-	return excludedPorts(in, sshPorts())
+	ssh, _ := sshPorts() // deriving the rules checks again
+	return excludedPorts(in, ssh)
 }
 
 func excludedPorts(in Inputs, ssh []uint16) map[uint16]string {

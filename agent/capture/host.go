@@ -83,7 +83,12 @@ func (f *facts) refresh() {
 	f.failure = nil
 
 	if time.Since(f.at) >= factsLife {
-		f.at, f.ssh, f.ipv6, f.asked = time.Now(), sshPorts(), map[string]bool{}, map[string]bool{}
+		ssh, err := sshPorts()
+		if !f.failed(err) { // rules that miss one of sshd's ports could lock operators out
+			f.at = time.Now()
+		}
+
+		f.ssh, f.ipv6, f.asked = ssh, map[string]bool{}, map[string]bool{}
 		f.objections = map[string]string{}
 		f.dialed.fresh = false
 	}
@@ -174,10 +179,12 @@ func lookUpUser(name string) (uint32, error) {
 }
 
 // sshPorts returns the ports on which sshd listens now, or will listen after a restart or through socket activation.
-func sshPorts() []uint16 {
-	ports := append(procnet.RootPorts("sshd", "dropbear"), configuredSSHPorts()...)
+// On error, it still returns the ports that it found.
+func sshPorts() ([]uint16, error) {
+	ports, err := procnet.RootPorts("sshd", "dropbear")
+	ports = append(ports, configuredSSHPorts()...)
 	slices.Sort(ports)
-	return slices.Compact(ports)
+	return slices.Compact(ports), err
 }
 
 // configuredSSHPorts is the part of sshPorts that only reads files.

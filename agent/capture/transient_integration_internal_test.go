@@ -16,6 +16,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/catalog"
@@ -72,6 +73,29 @@ func TestTimeoutIsTransient(t *testing.T) {
 
 	if err := probeUnits(ctx); !IsTransient(err) {
 		t.Errorf("error = %v, want a transient one", err)
+	}
+}
+
+func TestProbesWithoutDescriptors(t *testing.T) {
+	r := newReloadRig(t)
+
+	var limit unix.Rlimit
+	r.must(unix.Getrlimit(unix.RLIMIT_NOFILE, &limit))
+	r.must(unix.Setrlimit(unix.RLIMIT_NOFILE, &unix.Rlimit{Max: limit.Max}))
+
+	var f facts
+	f.refresh()
+	_, lookupErr := netns.At("/proc/self/ns/net")
+	_, unmountedErr := netns.At(r.dir)
+
+	r.must(unix.Setrlimit(unix.RLIMIT_NOFILE, &limit))
+
+	if f.failure == nil || !f.at.IsZero() {
+		t.Errorf("the failed scan for sshd was accepted: failure %v, cached at %v", f.failure, f.at)
+	}
+
+	if lookupErr != nil || !errors.Is(unmountedErr, netns.ErrGone) {
+		t.Errorf("got %v for a namespace and %v for an ordinary path", lookupErr, unmountedErr)
 	}
 }
 

@@ -14,16 +14,27 @@ const own = "/proc/thread-self/ns/net"
 
 // At returns the namespace that path currently refers to.
 func At(path string) (Namespace, error) {
-	fd, inode, err := open(path)
-	if err != nil {
+	// Unlike open, stat works in a process that has run out of descriptors.
+	var file, ours unix.Stat_t
+	if err := unix.Stat(own, &ours); err != nil {
 		return Namespace{}, err
 	}
-	_ = unix.Close(fd)
-	var ours unix.Stat_t
-	if err := unix.Stat(own, &ours); err != nil || ours.Ino == inode {
-		return Namespace{}, err
+
+	err := unix.Stat(path, &file)
+	unmounted := err == nil && file.Dev != ours.Dev // all namespaces are on one file system
+
+	if unmounted || errors.Is(err, fs.ErrNotExist) || errors.Is(err, unix.ESRCH) {
+		err = ErrGone
 	}
-	return Namespace{Path: path, Inode: inode}, nil
+
+	switch {
+	case err != nil:
+		return Namespace{}, fmt.Errorf("open %s: %w", path, err)
+	case file.Ino == ours.Ino:
+		return Namespace{}, nil
+	default:
+		return Namespace{Path: path, Inode: file.Ino}, nil
+	}
 }
 
 func open(path string) (fd int, inode uint64, err error) {

@@ -98,15 +98,15 @@ func holders(pids []int) map[string]Holder {
 }
 
 // RootPorts returns the listening ports of processes that run as root and have one of the given names.
-func RootPorts(names ...string) (ports []uint16) {
+func RootPorts(names ...string) (ports []uint16, err error) {
 	held := holders(slices.DeleteFunc(processes(), func(pid int) bool {
 		return !runsAs(pid, 0) || !slices.Contains(names, read(pid, "comm"))
 	}))
-	sockets, _ := Scan() // if the scan fails, return no ports
+	sockets, err := Scan()
 	for _, s := range sockets {
 		if _, ok := held[s.Inode]; ok {
 			ports = append(ports, s.Address.Port())
 		}
 	}
-	return ports
+	return ports, err
 }
