@@ -11,6 +11,7 @@ import (
 
 	"github.com/meshd/meshd/agent/agenttest"
 	"github.com/meshd/meshd/agent/identity/join"
+	"github.com/meshd/meshd/agent/identity/leaf"
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/ca"
@@ -54,6 +55,24 @@ func TestExpiredHostNamesTheCauseAndTheCommand(t *testing.T) {
 	b.status("the host has rejoined", func(s localapi.Status) bool {
 		return s.Server.Server != "" && s.NodeExpired.IsZero() && s.JoinError == ""
 	})
+}
+
+// A test can't set the clock back, so it makes the saved certificate valid instead. tests/deploy/vm uses a real clock.
+func TestExpiredHostRecoversOnceItsCertificateIsValid(t *testing.T) {
+	t.Parallel()
+
+	b := newBench(t)
+	check.NoError(t, os.Remove(b.cfg.Join.TokenFile))
+	b.saveIdentity(time.Now().Add(-time.Minute))
+	b.cfg.AwaitToken = true
+	b.start()
+	b.status("the agent suspects the clock", func(s localapi.Status) bool { return strings.Contains(s.JoinError, "clock") })
+
+	valid := check.Must(b.server.Authority.Leaf(spiffe.Node(agenttest.TrustDomain, "vm-a"), time.Hour))
+	dir := check.Must(statedir.Open(b.cfg.DataDir + "/leaves"))
+	check.NoError(t, leaf.New(leaf.Config{Dir: dir}).Replace(valid))
+
+	b.status("the host connects without a token", func(s localapi.Status) bool { return s.Server.Server != "" && s.JoinError == "" })
 }
 
 func TestJoinWaitsForTakeoverAndQuorum(t *testing.T) {

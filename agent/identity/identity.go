@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -118,15 +119,49 @@ func (m *Manager) Establish(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	take := m.leaves.Adopt
-	if identity == nil {
-		take = m.leaves.Replace
-		if identity, err = m.join(ctx); err != nil {
-			return err
-		}
+	if identity != nil {
+		return m.adopt(ctx, identity, m.leaves.Adopt)
 	}
-	return m.adopt(ctx, identity, take)
+
+	identity, err = m.joinWhileExpired(ctx)
+	if err == nil {
+		return m.adopt(ctx, identity, m.leaves.Replace)
+	}
+	if !m.validAgain() {
+		return err
+	}
+
+	m.cfg.Log.InfoContext(ctx, "the clock was set back, so the node certificate is valid again")
+	m.setJoinError(nil)
+
+	// The first load skipped the certificates that seemed to have expired.
+	if err := m.leaves.Load(); err != nil {
+		return err
+	}
+
+	return m.adopt(ctx, m.lapsed.Load(), m.leaves.Adopt)
 }
+
+// joinWhileExpired is like join, but gives up once the saved certificate is valid again.
+func (m *Manager) joinWhileExpired(ctx context.Context) (*join.Identity, error) {
+	var watcher sync.WaitGroup
+	defer watcher.Wait()
+
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	watchClock := changes.Every(rejoinInterval, func(context.Context) {
+		if m.validAgain() {
+			cancel()
+		}
+	})
+	watcher.Go(func() { _ = watchClock(ctx) }) // it always returns nil
+
+	return m.join(ctx)
+}
+
+// validAgain reports whether the certificate that had expired at startup is valid now, as when NTP corrects the clock after a boot.
+func (m *Manager) validAgain() bool { return m.lapsed.Load() != nil && m.Expired().IsZero() }
 
 // Run keeps certificates and roots current until ctx ends. Call it after Establish.
 func (m *Manager) Run(ctx context.Context) error {

@@ -33,7 +33,8 @@ func (c Config) addPrevious(req *meshpb.JoinRequest) error {
 // Expired explains that a host's node certificate has expired, and how the host gets a new one. lastError is why the latest attempt to join
 // failed, or "".
 func (c Config) Expired(at time.Time, lastError string) string {
-	text := fmt.Sprintf("the node certificate expired at %s, because this host was off or could not reach the servers for too long", at.UTC().Format(time.RFC3339))
+	text := fmt.Sprintf("the node certificate expired at %s, because this host was off or could not reach the servers for too long, or its clock is wrong",
+		at.UTC().Format(time.RFC3339))
 	if lastError != "" {
 		text += " (" + lastError + ")"
 	}

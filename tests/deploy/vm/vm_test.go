@@ -31,7 +31,7 @@ var debianReleases = []string{"bookworm", "trixie"}
 
 // TestHost adopts an application on a new host, and then boots it five times.
 func TestHost(t *testing.T) {
-	const month = 30 * 24 * time.Hour
+	const month = 31 * 24 * time.Hour // longer than a node certificate lasts
 
 	current := programs.Deb(t)
 
@@ -133,7 +133,7 @@ func (s *site) enableUFW(t *testing.T) {
 func (s *site) adopt(t *testing.T) {
 	t.Helper()
 
-	stop := repeat(5*time.Second, s.callAll)
+	stop := repeat(15*time.Second, s.callAll)
 	defer stop()
 
 	run(t, s.ops, "meshctl adopt --all --to closed --yes --watch 5s --keep-open front,backup")
