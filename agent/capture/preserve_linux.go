@@ -60,6 +60,8 @@ func (r Rules) pruneSwapRules() error {
 		if rule.Table != swapTable || wanted[key(&rule)] {
 			continue
 		}
+
+		rule.IPProto = 0 // see addIPRule; the address and port identify the rule
 		if err := netlink.RuleDel(&rule); err != nil && !errors.Is(err, unix.ENOENT) {
 			return fmt.Errorf("remove the ip rule for %s: %w", rule.Src, err)
 		}

@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 )
 
@@ -73,11 +74,48 @@ func (r Rules) addRoutes() error {
 		return err
 	}
 	for _, rule := range rules {
-		if err := netlink.RuleAdd(rule); err != nil && !errors.Is(err, unix.EEXIST) {
+		if err := addIPRule(rule); err != nil && !errors.Is(err, unix.EEXIST) {
 			return fmt.Errorf("add the ip rule for %s: %w", cmp.Or(rule.Dst, rule.Src), err)
 		}
 	}
 	return r.pruneSwapRules()
+}
+
+// addIPRule is like netlink.RuleAdd, which sends a rule's IP protocol as four bytes instead of one, and so makes the kernel log a warning.
+// Next to an IP protocol, a rule can match only a source or a destination, and source ports.
+func addIPRule(rule *netlink.Rule) error {
+	if rule.IPProto == 0 {
+		return netlink.RuleAdd(rule)
+	}
+
+	prefix := parsePrefix(cmp.Or(rule.Src, rule.Dst).String())
+	address := prefix.Addr().AsSlice()
+	family, bits := uint8(nl.GetIPFamily(address)), uint8(prefix.Bits())                         //nolint:gosec // at most 128
+	priority, table, transport := uint32(rule.Priority), uint32(rule.Table), uint8(rule.IPProto) //nolint:gosec // small constants
+
+	header := &nl.RtMsg{RtMsg: unix.RtMsg{Family: family, Type: unix.FR_ACT_TO_TBL}}
+	request := nl.NewNetlinkRequest(unix.RTM_NEWRULE, unix.NLM_F_CREATE|unix.NLM_F_EXCL|unix.NLM_F_ACK)
+	request.AddData(header)
+	request.AddData(nl.NewRtAttr(unix.FRA_PRIORITY, nl.Uint32Attr(priority)))
+	request.AddData(nl.NewRtAttr(unix.FRA_TABLE, nl.Uint32Attr(table)))
+	request.AddData(nl.NewRtAttr(unix.FRA_PROTOCOL, nl.Uint8Attr(rule.Protocol)))
+	request.AddData(nl.NewRtAttr(unix.FRA_IP_PROTO, nl.Uint8Attr(transport)))
+
+	if rule.Src != nil {
+		header.Src_len = bits
+		request.AddData(nl.NewRtAttr(unix.FRA_SRC, address))
+	} else {
+		header.Dst_len = bits
+		request.AddData(nl.NewRtAttr(unix.FRA_DST, address))
+	}
+
+	if ports := rule.Sport; ports != nil {
+		request.AddData(nl.NewRtAttr(unix.FRA_SPORT_RANGE, slices.Concat(nl.Uint16Attr(ports.Start), nl.Uint16Attr(ports.End))))
+	}
+
+	_, err := request.Execute(unix.NETLINK_ROUTE, 0)
+
+	return err
 }
 
 // repairRoutes restores the routes and rules that another program, such as systemd-networkd, has removed. It tries to add each route
