@@ -146,6 +146,15 @@ func boundTo(f *os.File) (path string, at netip.AddrPort) {
 func Cookie(f *os.File) (cookie uint64, err error) {
 	err = Control(f, func(fd int) (err error) {
 		cookie, err = unix.GetsockoptUint64(fd, unix.SOL_SOCKET, unix.SO_COOKIE)
+		if !errors.Is(err, unix.EINVAL) {
+			return err
+		}
+
+		// QEMU's user-mode emulation can't read a 64-bit option. An inode number is reused only after four billion others.
+		var stat unix.Stat_t
+		err = unix.Fstat(fd, &stat)
+		cookie = stat.Ino
+
 		return err
 	})
 	if err != nil {
