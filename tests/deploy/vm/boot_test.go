@@ -45,6 +45,10 @@ func (s *site) checkBoot(t *testing.T) {
 	await(t, "the closed port refuses connections instead of dropping them", s.privatePort.expectRefusal)
 	run(t, s.vm, "journalctl --boot --output short-monotonic --unit 'mesh*' --unit redis-server --unit network.target | grep -v level=INFO")
 
+	if warnings := run(t, s.vm, "dmesg | sed -n /netlink:.*mesh/p"); warnings != "" {
+		t.Error("the kernel warns about meshd's netlink messages")
+	}
+
 	// A slow boot may leave warnings, so the exit status doesn't matter.
 	if report := run(t, s.vm, "meshctl check --local || true"); strings.Contains(report, "during the last boot") {
 		t.Error("the host reports that a protected port was open")

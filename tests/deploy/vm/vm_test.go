@@ -47,7 +47,7 @@ func TestHost(t *testing.T) {
 			s.step(t, "DNS", s.guarded(s.enableDNS))
 			s.step(t, "ufw reload", s.guarded(s.reloadFirewall("ufw reload")))
 			s.step(t, "busy reboot with ufw", s.guarded(s.busyReboot))
-			s.step(t, "ufw off", s.guarded(s.reloadFirewall("ufw status | grep -x 'Status: active'; ufw disable")))
+			s.step(t, "ufw off", s.guarded(s.reloadFirewall("ufw status | grep -x 'Status: active'; ufw disable; sync")))
 			s.step(t, "busy power cut after a deny", s.guarded(s.powerCutAfterDeny))
 			s.step(t, "clock behind", s.guarded(s.bootWithWrongClock(-24*time.Hour)))
 			s.step(t, "clock ahead", s.guarded(s.bootWithWrongClock(month)))
