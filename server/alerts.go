@@ -53,9 +53,19 @@ type alerts struct {
 
 const (
 	codeNoLeader = "no_leader"
-	// maxStartupTime limits alert.Mesh.StartupTime. Operators who shorten the hold time want to hear sooner, so that shortens it too.
-	maxStartupTime = 5 * time.Minute
+	// defaultStartupTime is how long a first deployment may take before its alerts are sent.
+	defaultStartupTime = 5 * time.Minute
 )
+
+// startupTime returns alert.Mesh.StartupTime. Operators who shorten the hold time accept more noise in order to hear sooner.
+func startupTime(hold time.Duration) time.Duration {
+	var defaults notify.Config
+	if hold < defaults.HoldTime() {
+		return 4 * hold
+	}
+
+	return defaultStartupTime
+}
 
 func newAlerts(m *member) *alerts {
 	a := &alerts{m: m, notifier: notify.NewNotifier(m.config.Alerts, m.config.TrustDomain, m.log), duty: make(chan struct{}, 1)}
@@ -66,7 +76,7 @@ func newAlerts(m *member) *alerts {
 	a.isolation = alert.NewMonitor(alert.Facts(a.isolated), hold, nil)
 	a.monitor = alert.NewMonitor(alert.Analyze(alert.Mesh{
 		TrustDomain: m.config.TrustDomain,
-		StartupTime: min(10*hold, maxStartupTime),
+		StartupTime: startupTime(hold),
 		State:       func() *state.Snapshot { return m.state.Snapshot() },
 		Hosts:       func() alert.Hosts { return m.agents.Load() },
 		Events: func(matches func(*client.TimelineEvent) bool) []client.TimelineEvent {
