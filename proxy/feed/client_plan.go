@@ -63,11 +63,12 @@ func (c *Client) plan(ctx context.Context, h Handler, p *Plan) {
 		return
 	}
 
-	c.answer(ctx, Applied{Seq: p.Seq, Closed: res.Closed, Open: res.Open})
-
+	// Save first: once --wait has confirmed a deny, a power cut must not undo it.
 	if c.now() != Draining { // during a drain, the successor owns the directory
 		c.saver.applied(ctx, plan, change)
 	}
+
+	c.answer(ctx, Applied{Seq: p.Seq, Closed: res.Closed, Open: res.Open})
 }
 
 // accept applies a plan, or returns an error and changes nothing.

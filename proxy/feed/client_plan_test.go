@@ -108,14 +108,14 @@ func TestUrgentChangesAreSavedPromptly(t *testing.T) {
 
 		want := config.Position.Revision + 1
 
-		// Each response follows the previous plan's save. The new revisions must not be saved.
+		// The change is on disk before it is confirmed. The new revisions must not be saved.
 		for range 3 {
 			config.Position.Revision++
 			a.deliver(t, config)
-		}
 
-		if got := cachedRevision(dir); got != want {
-			t.Errorf("change %d: the cache has revision %d, want %d", i, got, want)
+			if got := cachedRevision(dir); got != want {
+				t.Errorf("change %d: the cache has revision %d, want %d", i, got, want)
+			}
 		}
 	}
 }
