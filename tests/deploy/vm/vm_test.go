@@ -29,6 +29,9 @@ func TestMain(m *testing.M) {
 // debianReleases are Debian 12 and 13. The Makefile builds their images.
 var debianReleases = []string{"bookworm", "trixie"}
 
+// reloadFirewalld is the call that firewall-cmd --reload makes. That command gives up after 25 seconds, which emulation can exceed.
+const reloadFirewalld = "busctl --timeout 600 call org.fedoraproject.FirewallD1 /org/fedoraproject/FirewallD1 org.fedoraproject.FirewallD1 reload"
+
 // TestHost adopts an application on a new host, and then boots it five times.
 func TestHost(t *testing.T) {
 	const month = 31 * 24 * time.Hour // longer than a node certificate lasts
@@ -52,7 +55,7 @@ func TestHost(t *testing.T) {
 			s.step(t, "clock behind", s.guarded(s.bootWithWrongClock(-24*time.Hour)))
 			s.step(t, "clock ahead", s.guarded(s.bootWithWrongClock(month)))
 			s.step(t, "reboot with firewalld", s.guarded(s.bootWithFirewalld))
-			s.step(t, "firewalld reload", s.guarded(s.reloadFirewall("firewall-cmd --reload")))
+			s.step(t, "firewalld reload", s.guarded(s.reloadFirewall(reloadFirewalld)))
 			s.step(t, "capture off", s.captureOff)
 		})
 	}
