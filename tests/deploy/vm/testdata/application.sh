@@ -21,6 +21,10 @@ unit() {
 
 case $1 in
 vm)
+	# Under emulation, firewalld can need more than the default of 90 seconds.
+	mkdir -p "/etc/systemd/system/firewalld.service.d"
+	printf '[Service]\nTimeoutStartSec=10min\n' >"/etc/systemd/system/firewalld.service.d/timeout.conf"
+
 	printf 'bind 0.0.0.0\nprotected-mode no\nhz 1\n' >>/etc/redis/redis.conf
 	unit front www-data "socat TCP4-LISTEN:8000,fork,reuseaddr TCP4:$3:6380"
 	unit backup backup "socat TCP4-LISTEN:8002,fork,reuseaddr TCP4:$2:6379"
