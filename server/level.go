@@ -84,7 +84,7 @@ func followLevel(ctx context.Context, config Config, engine *migrate.Switch, st 
 		}
 
 		if stopping {
-			return nil
+			return nil //nolint:nilerr // cancellation is a normal stop
 		}
 
 		select {

@@ -49,10 +49,10 @@ func TestFeatureLevelChanges(t *testing.T) {
 	const quota = `"resources": [{"kind": "namespace", "spec": {"name": "shop", "quota": {"services": 5}}}]`
 	const reusable = `{"name_prefix": "web-", "services": ["web"], "max_uses": 2, "ttl": "1h"}`
 
-	check.Must(s.join(t, "vm-a", s.joinToken(t, "vm-a", `"web"`)))
+	check.Must(s.join(t, "vm-b", s.joinToken(t, "vm-b", `"web"`)))
 
 	post("dry-run/ca/rotate", "{}", "1 to 3")
-	post("dry-run/ca/revoke", `{"node": "vm-a"}`, "1 to 3")
+	post("dry-run/ca/revoke", `{"node": "vm-b"}`, "1 to 3")
 	post("dry-run/peers/b/token", `{"advertise": ["127.0.0.1:1"]}`, "1 to 4")
 	post("dry-run/join-tokens", reusable, "1 to 5")
 	post("apply", `{"dry_run": true, `+quota+"}", "1 to 5")
