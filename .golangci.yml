@@ -148,6 +148,7 @@ linters:
       - { path: '(_test\.go$|^tests/)', linters: [forbidigo], text: 'time\.Sleep' }
       - { path: '(_test\.go|^tests/.*\.go)$', linters: [gosec, noctx] }
       - { source: 'sim\.Run\(|simulate\(t, func', linters: [thelper] } # its callback is the test's body
+      - { path: '^agent/capture/standby\.go$', linters: [staticcheck], text: SA4023 } # outside Linux, its stubs always fail
 issues:
   max-issues-per-linter: 0
   max-same-issues: 0
