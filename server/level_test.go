@@ -49,7 +49,7 @@ func TestFeatureLevelChanges(t *testing.T) {
 	const quota = `"resources": [{"kind": "namespace", "spec": {"name": "shop", "quota": {"services": 5}}}]`
 	const reusable = `{"name_prefix": "web-", "services": ["web"], "max_uses": 2, "ttl": "1h"}`
 
-	check.Must(s.join(t, "vm-b", s.joinToken(t, "vm-b", `"web"`)))
+	check.Must(s.join(t, "vm-b", s.joinToken(t, "vm-b", `"api"`)))
 
 	post("dry-run/ca/rotate", "{}", "1 to 3")
 	post("dry-run/ca/revoke", `{"node": "vm-b"}`, "1 to 3")
