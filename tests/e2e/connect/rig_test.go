@@ -259,6 +259,14 @@ func (a *application) start() {
 
 // stop closes the listeners, and then the connections.
 func (a *application) stop() {
+	// A process that another test is just starting holds copies of the descriptors, so a listener could outlive its Close.
+	for key := range a.listeners.Range {
+		listener, _ := key.(syscall.Conn)
+		if raw, err := listener.SyscallConn(); err == nil {
+			_ = raw.Control(func(fd uintptr) { _ = syscall.Shutdown(int(fd), syscall.SHUT_RD) })
+		}
+	}
+
 	for _, all := range []*sync.Map{&a.listeners, &a.clients} {
 		for key := range all.Range {
 			socket, _ := key.(io.Closer)
