@@ -308,7 +308,12 @@ func TestFull(t *testing.T) {
 	if s := fs.Stats(); s.Full == 0 || s.Used > 1<<20 {
 		t.Errorf("%+v", s)
 	}
+
+	// The kernel tells a FUSE server asynchronously that a removed file is no longer in use, and only then are its pages free.
+	before := fs.Stats().Used
 	check.NoError(t, os.Remove(first))
+	check.Eventually(t, "the removed file's pages are free", func() bool { return fs.Stats().Used <= before-600<<10 })
+
 	check.NoError(t, os.WriteFile(second, make([]byte, 900<<10), 0o600))
 }
 
