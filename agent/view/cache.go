@@ -155,6 +155,10 @@ func (v *View) save(stopping bool) bool {
 	if v.cfg.Dir == (statedir.Dir{}) {
 		return true
 	}
+
+	v.saving.Lock()
+	defer v.saving.Unlock()
+
 	v.mu.Lock()
 	s, alive := v.snapshot, v.alive
 	lag := alive.Sub(v.savedAlive)

@@ -181,3 +181,19 @@ func TestFirstStaleCallerChangesSettings(t *testing.T) {
 		t.Error("a later change to the stale callers changed the settings")
 	}
 }
+
+func TestChangeIsSavedBeforeItIsConfirmed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		v := newSavingView(t)
+
+		// Stopping the background saver stands in for a saver that is late.
+		v.stop()
+		synctest.Wait()
+
+		v.change(accessTopic, "rule", "deny")
+		v.expectAfterCrash(accessTopic, "rule", "")
+
+		v.ReportApplied(Applied{Proxy: "host"})
+		v.expectAfterCrash(accessTopic, "rule", "deny")
+	})
+}

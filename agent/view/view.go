@@ -112,9 +112,11 @@ type View struct {
 	signals      contentSignals
 	retryNow     chan struct{} // see RetryNow
 
-	savedDirectory *Directory // used only by Load, and then by the keep goroutine
-	violated       bool       // the last stream ended with ErrProtocol; used only by Run
-	journal        journal    // used only by the keep goroutine
+	violated bool // the last stream ended with ErrProtocol; used only by Run
+
+	saving         sync.Mutex // guards the next two fields and the files; taken before mu
+	savedDirectory *Directory
+	journal        journal
 
 	applying sync.Mutex // held from when a batch changes the session until its snapshot is set; taken before mu
 
@@ -213,7 +215,14 @@ func (v *View) Live(topics []Topic) bool {
 
 // ReportApplied tells the servers what a proxy runs now. The newest report of each
 // proxy is sent, and sent again on every new stream.
+//
+// It first waits until the view is on disk. Otherwise, an agent that restarts after a power cut could undo a confirmed change.
+// A disk that rejects writes doesn't block reports: the change is still enforced, and Status has the error.
 func (v *View) ReportApplied(a Applied) {
+	if v.Status().SaveError == "" {
+		v.save(false)
+	}
+
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.applied[a.Proxy] = a
