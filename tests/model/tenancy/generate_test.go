@@ -54,7 +54,7 @@ func intention(source, destination, terms string) resource {
 	return resource{Ref: client.IntentionRef(check.Must(intentions.ParseKey(source, destination))), spec: object(fmt.Sprintf(`"source":%q,"destination":%q`, source, destination), terms)}
 }
 
-// onboarding is what the operator writes for a team. The policy is the one in docs/reference/access.md.
+// onboarding is what the operator writes for a team. The policy is the one in docs/operations/access.md.
 func (t team) onboarding() []resource {
 	return []resource{
 		named(client.KindNamespace, t.namespace(), ""),
