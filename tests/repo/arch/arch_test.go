@@ -20,8 +20,7 @@ var loadCheckout = sync.OnceValues(func() (*arch.Tree, error) {
 	return arch.Load(os.DirFS("../../.."))
 })
 
-// TestImports holds the code to docs/reference/packages.md, to the list of imports, and to
-// the rules of shape.
+// TestImports holds the code to the list of imports, and to the rules of shape.
 func TestImports(t *testing.T) {
 	t.Parallel()
 	tree, err := loadCheckout()
@@ -45,15 +44,8 @@ func TestImports(t *testing.T) {
 // sound is a module that breaks no rule.
 func sound() map[string]string {
 	return map[string]string{
-		"go.mod":     "module example.com/m\n\ngo 1.26\n",
-		".gitignore": "/bin/\n*.test\n",
-		"docs/reference/packages.md": "# Design\n\n| process | where |\n|---|---|\n| `serve` | here |\n\n" +
-			"| package | purpose |\n|---|---|\n" +
-			"| `ca/spiffe` | names |\n" +
-			"| `catalog` | nouns |\n" +
-			"| `server/store` | keys |\n" +
-			"| `server` | composes |\n" +
-			"| `agent` | composes |\n",
+		"go.mod":                      "module example.com/m\n\ngo 1.26\n",
+		".gitignore":                  "/bin/\n*.test\n",
 		"tests/repo/arch/imports.txt": "agent: catalog\nca/spiffe:\ncatalog: ca/spiffe\nserver/store:\nserver: catalog server/store\n",
 		"ca/spiffe/id.go":             "// Package spiffe names.\npackage spiffe\n",
 		"catalog/catalog.go":          "// Package catalog has nouns.\npackage catalog\n\nimport (\n\t\"fmt\"\n\n\t\"example.com/m/ca/spiffe\"\n)\n",
@@ -82,11 +74,6 @@ func plant(files map[string]string) fstest.MapFS {
 		}
 	}
 	return fsys
-}
-
-// withRow returns the page with one row added at its end.
-func withRow(row string) string {
-	return sound()["docs/reference/packages.md"] + row + "\n"
 }
 
 // listWith returns the list of imports with lines added, or changed.
@@ -120,28 +107,12 @@ func TestCheck(t *testing.T) {
 			files: map[string]string{"agent/agent.go": "// Package agent composes.\npackage agent\n"},
 			want:  []string{"tests/repo/arch/imports.txt lists more than the code imports, or not in order: go test ./tests/repo/arch -update"},
 		},
-		"package without a row": {
-			files: map[string]string{"agent/leaf/leaf.go": "// Package leaf renews.\npackage leaf\n", "tests/repo/arch/imports.txt": listWith("agent/leaf:")},
-			want:  []string{"agent/leaf has no row in docs/reference/packages.md: add | `agent/leaf` | what for |"},
+		"package for one platform without a comment": {
+			files: map[string]string{"agent/leaf/leaf.go": "//go:build !linux && go1.26\n\npackage leaf\n", "tests/repo/arch/imports.txt": listWith("agent/leaf:")},
+			want:  []string{"agent/leaf has no package comment"},
 		},
-		"package for one platform without a row": {
-			files: map[string]string{"agent/leaf/leaf.go": "//go:build !linux && go1.26\n\n// Package leaf renews.\npackage leaf\n", "tests/repo/arch/imports.txt": listWith("agent/leaf:")},
-			want:  []string{"agent/leaf has no row in docs/reference/packages.md: add | `agent/leaf` | what for |"},
-		},
-		"row without a package": {
-			files: map[string]string{"docs/reference/packages.md": withRow("| `agent/dns` | names |")},
-			want:  []string{"docs/reference/packages.md:14: agent/dns is listed but there is no such package: delete the row"},
-		},
-		"row of a package that only tests have": {
-			files: map[string]string{
-				"docs/reference/packages.md": withRow("| `agent/dns` | names |"),
-				"agent/dns/server_test.go":   "package dns_test\n",
-			},
-			want: []string{"docs/reference/packages.md:14: agent/dns is listed but there is no such package: delete the row"},
-		},
-		"row twice": {
-			files: map[string]string{"docs/reference/packages.md": withRow("| `agent` | composes |")},
-			want:  []string{"docs/reference/packages.md:14: agent has a row already, on line 13"},
+		"folder with only tests": {
+			files: map[string]string{"agent/dns/server_test.go": "package dns_test\n"},
 		},
 		"no package comment": {
 			files: map[string]string{"agent/agent.go": "package agent\n\nimport \"example.com/m/catalog\"\n"},
@@ -159,7 +130,6 @@ func TestCheck(t *testing.T) {
 			files: map[string]string{
 				"catalog/manifest/manifest.go": "// Package manifest reads.\npackage manifest\n",
 				"catalog/node.go":              "package catalog\n\nimport (\n\t\"example.com/m/ca/spiffe\"\n\t\"example.com/m/catalog/manifest\"\n)\n",
-				"docs/reference/packages.md":   withRow("| `catalog/manifest` | files |"),
 				"tests/repo/arch/imports.txt":  listWith("catalog/manifest:", "catalog: ca/spiffe catalog/manifest"),
 			},
 			want: []string{"catalog imports catalog/manifest: a root of nouns and contracts knows no child that implements them"},
@@ -167,7 +137,6 @@ func TestCheck(t *testing.T) {
 		"part that knows its machine": {
 			files: map[string]string{
 				"server/api/api.go":           "// Package api serves.\npackage api\n\nimport \"example.com/m/server\"\n",
-				"docs/reference/packages.md":  withRow("| `server/api` | serves |"),
 				"tests/repo/arch/imports.txt": listWith("server/api: server"),
 			},
 			want: []string{"server/api imports server: a part does not know the machine that it is built into"},
@@ -175,7 +144,6 @@ func TestCheck(t *testing.T) {
 		"agent that knows the server": {
 			files: map[string]string{
 				"agent/view/view.go":          "// Package view watches.\npackage view\n\nimport \"example.com/m/server/store\"\n",
-				"docs/reference/packages.md":  withRow("| `agent/view` | watches |"),
 				"tests/repo/arch/imports.txt": listWith("agent/view: server/store"),
 			},
 			want: []string{"agent/view imports server/store: agent and server meet only through server/meshpb and server/client"},
@@ -183,7 +151,6 @@ func TestCheck(t *testing.T) {
 		"server that knows the agent": {
 			files: map[string]string{
 				"server/rpc/rpc.go":           "// Package rpc serves.\npackage rpc\n\nimport \"example.com/m/agent\"\n",
-				"docs/reference/packages.md":  withRow("| `server/rpc` | serves |"),
 				"tests/repo/arch/imports.txt": listWith("server/rpc: agent"),
 			},
 			want: []string{"server/rpc imports agent: agent and server meet only through server/meshpb and server/client"},
@@ -191,7 +158,6 @@ func TestCheck(t *testing.T) {
 		"code that imports tests": {
 			files: map[string]string{
 				"cmd/x/main.go":               "// Command x runs.\npackage main\n\nimport \"example.com/m/tests/e2e\"\n",
-				"docs/reference/packages.md":  withRow("| `cmd/x` | runs |"),
 				"tests/repo/arch/imports.txt": listWith("cmd/x: tests/e2e"),
 			},
 			want: []string{"cmd/x imports tests/e2e: nobody imports tests"},
@@ -199,7 +165,6 @@ func TestCheck(t *testing.T) {
 		"shared code that imports the product": {
 			files: map[string]string{
 				"internal/text/text.go":       "// Package text quotes.\npackage text\n\nimport \"example.com/m/catalog\"\n",
-				"docs/reference/packages.md":  withRow("| `internal/text` | quotes |"),
 				"tests/repo/arch/imports.txt": listWith("internal/text: catalog"),
 			},
 			want: []string{"internal/text imports catalog: shared code imports only other shared code"},
@@ -207,7 +172,6 @@ func TestCheck(t *testing.T) {
 		"platform client that imports more than the vocabulary": {
 			files: map[string]string{
 				"internal/platform/x/x.go":    "// Package x calls.\npackage x\n\nimport (\n\t\"example.com/m/ca/spiffe\"\n\t\"example.com/m/catalog\"\n\t\"example.com/m/server/store\"\n)\n",
-				"docs/reference/packages.md":  withRow("| `internal/platform/x` | calls |"),
 				"tests/repo/arch/imports.txt": listWith("internal/platform/x: ca/spiffe catalog server/store"),
 			},
 			want: []string{"internal/platform/x imports server/store: clients of other systems import only shared code, catalog and ca"},
@@ -215,7 +179,6 @@ func TestCheck(t *testing.T) {
 		"vague folder": {
 			files: map[string]string{
 				"server/util/util.go":         "// Package util has all.\npackage util\n",
-				"docs/reference/packages.md":  withRow("| `server/util` | all |"),
 				"tests/repo/arch/imports.txt": listWith("server/util:"),
 			},
 			want: []string{"server/util: a folder is named for what it provides, not util"},
@@ -268,39 +231,14 @@ func TestCheck(t *testing.T) {
 	}
 }
 
-// TestCheckUnreadable is about modules of which nothing can be said: a page
+// TestCheckUnreadable is about modules of which nothing can be said: a file
 // that the parser does not understand must not pass as an empty one.
 func TestCheckUnreadable(t *testing.T) {
 	t.Parallel()
-	page := sound()["docs/reference/packages.md"]
 	tests := map[string]struct {
 		files map[string]string
 		want  string
 	}{
-		"no page": {
-			map[string]string{"docs/reference/packages.md": ""},
-			"read the table of packages: open docs/reference/packages.md: file does not exist",
-		},
-		"no table": {
-			map[string]string{"docs/reference/packages.md": "# Design\n"},
-			"docs/reference/packages.md has 0 tables headed | package | purpose |, want 1",
-		},
-		"two tables": {
-			map[string]string{"docs/reference/packages.md": page + "\n| package | purpose |\n|---|---|\n"},
-			"docs/reference/packages.md has 2 tables headed | package | purpose |, want 1",
-		},
-		"two packages in a row": {
-			map[string]string{"docs/reference/packages.md": withRow("| `ca/builtin`, `ca/vault` | authorities |")},
-			"docs/reference/packages.md:14: \"`ca/builtin`, `ca/vault`\" is not one package in backquotes",
-		},
-		"no purpose": {
-			map[string]string{"docs/reference/packages.md": withRow("| `agent/dns` | |")},
-			"docs/reference/packages.md:14: row of agent/dns says no purpose",
-		},
-		"three cells": {
-			map[string]string{"docs/reference/packages.md": page + "| `agent/dns` | a | b |\n"},
-			"docs/reference/packages.md:14: row has 3 cells, want 2",
-		},
 		"no list": {
 			map[string]string{"tests/repo/arch/imports.txt": ""},
 			"read the list of imports: open tests/repo/arch/imports.txt: file does not exist",
@@ -343,7 +281,7 @@ func TestLoad(t *testing.T) {
 	if diff := cmp.Diff(want, slices.Sorted(maps.Keys(tree.Packages))); diff != "" {
 		t.Errorf("packages (-want +got):\n%s", diff)
 	}
-	folders := []string{"agent", "ca", "ca/spiffe", "catalog", "docs", "docs/reference", "pins", "server", "server/store", "tests", "tests/e2e", "tests/repo", "tests/repo/arch"}
+	folders := []string{"agent", "ca", "ca/spiffe", "catalog", "pins", "server", "server/store", "tests", "tests/e2e", "tests/repo", "tests/repo/arch"}
 	if diff := cmp.Diff(folders, tree.Folders); diff != "" {
 		t.Errorf("folders (-want +got):\n%s", diff)
 	}

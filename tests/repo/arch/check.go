@@ -24,16 +24,11 @@ func Check(fsys fs.FS) ([]string, error) {
 
 // CheckTree is like Check, for a module that is already loaded.
 func CheckTree(fsys fs.FS, tree *Tree) ([]string, error) {
-	rows, err := Table(fsys)
-	if err != nil {
-		return nil, err
-	}
 	list, err := fs.ReadFile(fsys, ImportsPath)
 	if err != nil {
 		return nil, fmt.Errorf("read the list of imports: %w", err)
 	}
 	problems := slices.Concat(
-		tree.againstTable(rows),
 		tree.againstImports(string(list)),
 		tree.layers(),
 		tree.comments(),
@@ -42,32 +37,6 @@ func CheckTree(fsys fs.FS, tree *Tree) ([]string, error) {
 	)
 	slices.Sort(problems)
 	return problems, nil
-}
-
-// againstTable holds the code to the table and the table to the code. tests/
-// has no rows: it may import anything, and layers lets nobody import it.
-func (t *Tree) againstTable(rows []Row) []string {
-	var problems []string
-	report := func(format string, args ...any) {
-		problems = append(problems, fmt.Sprintf(format, args...))
-	}
-	listed := map[string]int{}
-	for _, row := range rows {
-		if first, twice := listed[row.Package]; twice {
-			report("%s:%d: %s has a row already, on line %d", TablePath, row.Line, row.Package, first)
-			continue
-		}
-		listed[row.Package] = row.Line
-		if t.Packages[row.Package] == nil {
-			report("%s:%d: %s is listed but there is no such package: delete the row", TablePath, row.Line, row.Package)
-		}
-	}
-	for name := range t.Packages {
-		if listed[name] == 0 && !within(name, "tests") {
-			report("%s has no row in %s: add | `%s` | what for |", name, TablePath, name)
-		}
-	}
-	return problems
 }
 
 // againstImports holds the imports to the list that was agreed on.

@@ -15,7 +15,7 @@ import (
 	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
-var update = flag.Bool("update", false, "write imports.txt and testdata/mesh-proxy.deps from the code")
+var update = flag.Bool("update", false, "write imports.txt, the table of packages and testdata/mesh-proxy.deps from the code")
 
 // TestMeshProxyModules asserts what is linked into mesh-proxy: every host and
 // every sidecar runs it, in front of every byte, so a new module is a
