@@ -546,6 +546,12 @@ test-terraform docs-terraform test-motion motion remedies: export TERRAFORM ?= $
 test-terraform docs-terraform: $(TOOLS)/tfplugindocs-$(TFPLUGINDOCS)
 test-terraform docs-terraform: export TFPLUGINDOCS := $(abspath $(TOOLS)/tfplugindocs-$(TFPLUGINDOCS))
 
+.PHONY: docs
+docs: export TEST_GOFLAGS := $(QUICK_COMPILE)
+docs: ## regenerate the generated parts of the documentation
+	go test ./tests/repo/docs ./tests/repo/arch ./cmd/meshctl ./tests/bench/headline -run '^Test(Generated.*|Reference|README)$$' -update
+	@if [ "$$(id -u)" = 0 ]; then $(MAKE) docs-terraform; else echo "Skipped the Terraform provider's reference, which requires root."; fi
+
 .PHONY: docs-terraform
 docs-terraform: #: regenerate the Terraform provider's reference (root)
 	$(SUITE) -run TestReference ./tests/deploy/terraform -update

@@ -4,11 +4,8 @@ import (
 	"encoding"
 	"io/fs"
 	"os"
-	"os/exec"
-	"path/filepath"
 	"reflect"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 
@@ -18,7 +15,6 @@ import (
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server"
-	"github.com/meshd/meshd/tests/repo/docs"
 )
 
 // TestReferenceHasEveryField looks for each field of each kind of file on its page.
@@ -81,44 +77,24 @@ func fields(of reflect.Type, prefix string) []string {
 	return out
 }
 
-// TestReferenceHasEveryFlag looks for each flag of meshd and mesh-proxy. The reference of meshctl is generated.
-func TestReferenceHasEveryFlag(t *testing.T) {
+// TestReferenceHasEveryCode looks for the alert codes and the agents' rejection reasons, whose tables group several codes in a row.
+func TestReferenceHasEveryCode(t *testing.T) {
 	t.Parallel()
-	root := os.DirFS("../../..")
-	programs := build(t, root)
-	text := reference(t, root, "configuration.md")
-	for _, command := range [][]string{
-		{"meshd", "server"},
-		{"meshd", "server", "fingerprint"},
-		{"meshd", "server", "recover"},
-		{"meshd", "server", "admit"},
-		{"meshd", "agent"},
-		{"meshd", "dev"},
-		{"mesh-proxy"},
-		{"meshd", "pre-shutdown"},
-	} {
-		checkHelp(t, text, strings.Join(command, " "), run(t, programs, command[0], append(command[1:], "--help")...))
-	}
-}
 
-// checkHelp looks for each flag in the help of a command.
-func checkHelp(t *testing.T, page, command, help string) {
-	t.Helper()
-	for _, m := range regexp.MustCompile(`(?m)^ +(?:-\w, )?(--?[a-z][a-z-]+)`).FindAllStringSubmatch(help, -1) {
-		flag := "--" + strings.TrimLeft(m[1], "-")
-		if !slices.Contains([]string{"--help", "--version"}, flag) && !names(page, flag) {
-			t.Errorf("the reference does not have %s of %s", flag, command)
+	for _, row := range []struct{ page, dir, pattern string }{
+		{"alerts.md", "server", `Code(?::|(?:, [\w.]+)* =) +"([a-z_]+)",`},
+		{"alerts.md", "server/diagnosis", `Code\w+ += "([a-z_]+)"`},
+		{"alerts.md", "catalog", `ProblemCode = "(.+?)"`},
+		{"alerts.md", "proxy", `ProblemCode = "(.+?)"`},
+		{"errors.md", "server/meshpb", ` Reason = "(.+?)"`},
+	} {
+		text := reference(t, os.DirFS("../../.."), row.page)
+		for _, code := range findInSource(t, row.pattern, row.dir) {
+			if !strings.Contains(text, codeList(code)) {
+				t.Errorf("%s does not have the code %s from %s", row.page, code, row.dir)
+			}
 		}
 	}
-}
-
-func run(t *testing.T, programs docs.Programs, name string, args ...string) string {
-	t.Helper()
-	out, err := exec.CommandContext(t.Context(), filepath.Join(programs.Dir, name), args...).CombinedOutput()
-	if err != nil {
-		t.Fatalf("%s %s: %v\n%s", name, strings.Join(args, " "), err, out)
-	}
-	return string(out)
 }
 
 func reference(t *testing.T, root fs.FS, page string) string {

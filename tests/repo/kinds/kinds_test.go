@@ -152,7 +152,7 @@ func missingMentions(kind client.Kind) (todo []string) {
 	name, plural, constant := string(kind), kind.Collection(), "client.kind"+strings.ReplaceAll(string(kind), "_", "")
 	mentions := []mention{
 		{ansibleModuleFile, `"` + plural + `"`, "run go test ./tests/repo/kinds -update"},
-		{"docs/reference/api.md", "/v1/" + plural, "list its routes"},
+		{"docs/reference/api.md", "/v1/" + plural, "run make docs"},
 		{"terraform/examples/data-sources/mesh_" + plural + "/data-source.tf", "mesh_" + plural, "write an example"},
 		{"terraform/docs/data-sources/" + plural + ".md", "mesh_" + plural, "run make docs-terraform"},
 		{"server/api/authorization_test.go", "/v1/" + plural, "say in routeRows who may use its routes"},
