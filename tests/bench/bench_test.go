@@ -73,8 +73,7 @@ type results struct {
 			Results map[string]struct{ CPU, P50 float64 }
 		}
 	}
-	Memory    []struct{ Name string }
-	IdleHosts []struct{ Name string } `json:"idle_hosts"`
+	Memory []struct{ Name string }
 }
 
 // measure runs the benchmark, which must succeed. It returns the results, and the contenders of each row.
@@ -89,6 +88,9 @@ func measure(t *testing.T, dir string, cmd *exec.Cmd) (got results, contenders m
 	for _, row := range got.Rows {
 		sample := row.Samples[0].Results
 		contenders[row.Name] = strings.Join(slices.Sorted(maps.Keys(sample)), " ")
+		if row.Name == "idle-host" {
+			continue // it may use no CPU time in so short a window
+		}
 		for name, m := range sample {
 			if (m.CPU > 0) == (name == "direct") || row.Name == "loss" && m.P50 < 39 { // a round trip takes 40 ms
 				t.Errorf("%s, %s: %+v", row.Name, name, m)
@@ -111,22 +113,30 @@ func TestEveryRow(t *testing.T) {
 		"connect": tcp, "connect-cold": tcp, "connect-burst": tcp, "bulk": tcp, "egress": tcp,
 		"realistic": http1, "realistic-50-unpinned": http1, "downloads-equal": direct, "redis": tcp, "first": tcp, "first-burst": tcp,
 		"gateway": gateway, "gateway-h2": gateway, "gateway-connect": gateway, "features": "control limited mesh-proxy routed traced",
+		"downloads-equal-warmup": direct, "idle-host": "control mesh-proxy",
 	}
 	page := filepath.Join(dir, "page.md")
 	got, contenders := measure(t, dir, command(dir, bench, mesh, "-write", page,
-		"-only", strings.Join(slices.Collect(maps.Keys(want)), ",")+",memory,idle-host", "-peers", "HAProxy,HAProxy-h2,nghttpx,nginx,routed,traced,limited"))
+		"-only", strings.Join(slices.Collect(maps.Keys(want)), ",")+",memory", "-peers", "HAProxy,HAProxy-h2,nghttpx,nginx,routed,traced,limited"))
 	if diff := cmp.Diff(want, contenders); diff != "" {
 		t.Errorf("contenders (-want +got):\n%s", diff)
 	}
-	if len(got.Memory) != 3 || len(got.IdleHosts) != 2 {
-		t.Errorf("memory of %v and idle hosts of %v, want three and two", got.Memory, got.IdleHosts)
+	if len(got.Memory) != 3 {
+		t.Errorf("memory of %v, want three", got.Memory)
 	}
 	text := check.Must(os.ReadFile(page))
-	for _, heading := range []string{"HTTP and gRPC", "Load distribution", "TCP", "Latency", "Ingress gateway", "Optional features", "Memory", "Idle host", "Method"} {
+	for _, heading := range []string{"HTTP and gRPC", "Warm-up", "Handshakes", "Load distribution", "TCP", "Latency", "Ingress gateway", "Optional features", "Memory", "Idle host", "Method"} {
 		if !bytes.Contains(text, []byte("\n## "+heading+"\n")) {
 			t.Errorf("the page has no section %q", heading)
 		}
 	}
+	check.NoError(t, os.Remove(page))
+	check.NoError(t, exec.Command(bench, "-render", filepath.Join(dir, "bench.json"), "-write", page).Run())
+	if diff := cmp.Diff(text, check.Must(os.ReadFile(page))); diff != "" {
+		t.Errorf("the saved samples give another page (-want +got):\n%s", diff)
+	}
+
+	text = append(text, check.Must(os.ReadFile(filepath.Join(dir, "benchmarks.svg")))...)
 	for _, never := range []string{dir + "/t", "NaN", "Inf"} {
 		if bytes.Contains(text, []byte(never)) {
 			t.Errorf("the page has %q", never)
@@ -137,9 +147,9 @@ func TestEveryRow(t *testing.T) {
 // Envoy starts slowly, so it runs in fewer rows. The benchmark itself fails if Envoy doesn't resume TLS sessions.
 func TestEnvoyAndRelease(t *testing.T) {
 	dir, bench, mesh := install(t, "haproxy")
-	_, contenders := measure(t, dir, command(dir, bench, mesh, "-only", "http1,connect,gateway", "-peers", "base,Envoy,Envoy-h2", "-base", programs.Latest().Commit))
-	const all, gateway = "Envoy Envoy-h2 base control mesh-proxy", "Envoy base control mesh-proxy"
-	if diff := cmp.Diff(map[string]string{"http1": all, "connect": all, "gateway": gateway}, contenders); diff != "" {
+	_, contenders := measure(t, dir, command(dir, bench, mesh, "-only", "http1,connect,connect-multiplexed,gateway", "-peers", "base,Envoy,Envoy-h2", "-base", programs.Latest().Commit))
+	const all, dedicated, tunneled = "Envoy Envoy-h2 base control mesh-proxy", "Envoy base control mesh-proxy", "Envoy-h2 base control mesh-proxy"
+	if diff := cmp.Diff(map[string]string{"http1": all, "connect": dedicated, "connect-multiplexed": tunneled, "gateway": dedicated}, contenders); diff != "" {
 		t.Errorf("contenders (-want +got):\n%s", diff)
 	}
 }
@@ -188,14 +198,12 @@ func TestContenderFails(t *testing.T) {
 func TestFlags(t *testing.T) {
 	dir, bench, mesh := install(t)
 	for want, args := range map[string][]string{
-		`"three" is none of http1, `:    {"-only", "three"},
-		`unexpected argument "now"`:     {"now"},
-		"/nowhere is neither a file ":   {"-only", "http1", "-base", "/nowhere"},
-		"must be positive; see -help":   {"-limit", "-1s"},
-		"-update replaces whole tables": {"-update", "page.md", "-only", "http1"},
-		"needs an existing page":        {"-update", "page.md"},
-		"-total can't be combined":      {"-total", "1m"},
-		`invalid -cpus "some"`:          {"-cpus", "some"},
+		`"three" is none of http1, `:   {"-only", "three"},
+		`unexpected argument "now"`:    {"now"},
+		"/nowhere is neither a file ":  {"-only", "http1", "-base", "/nowhere"},
+		"must be positive; see -help":  {"-limit", "-1s"},
+		"read the samples in /nowhere": {"-render", "/nowhere"},
+		`invalid -cpus "some"`:         {"-cpus", "some"},
 	} {
 		if out, err := command(dir, bench, mesh, args...).CombinedOutput(); err == nil || !bytes.Contains(out, []byte(want)) {
 			t.Errorf("%q: error %v, no %q in\n%s", args, err, want, out)

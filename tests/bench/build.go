@@ -46,10 +46,21 @@ func (o *options) install(ctx context.Context, dir string) error {
 			return err
 		}
 	}
-	if err := o.mesh.install(ctx, filepath.Join(dir, "mesh"), packages); err != nil || !o.takes(baseName) {
-		return err
+
+	for name, b := range o.builds() {
+		if name != meshName && !o.takes(name) {
+			continue
+		}
+		if err := b.install(ctx, filepath.Join(dir, name), packages); err != nil {
+			return err
+		}
 	}
-	return o.base.install(ctx, filepath.Join(dir, baseName), packages)
+	return nil
+}
+
+// builds returns the builds by contender. The control runs mesh-proxy's.
+func (o *options) builds() map[string]*build {
+	return map[string]*build{meshName: &o.mesh, baseName: &o.base, referenceName: &o.reference}
 }
 
 // findRelease resolves a revision. Builds are cached by commit, so a name that can move, such as HEAD, must not be used for them.

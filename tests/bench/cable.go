@@ -34,8 +34,10 @@ type cable struct{ unplug func() }
 
 // newCable creates the link. The benchmark must be isolated, and the caller must close the cable.
 func newCable(ctx context.Context, s setting) (_ *cable, err error) {
-	if err := ip(ctx, "netns add "+farNamespace); err != nil {
-		return nil, err
+	if _, missing := os.Stat("/run/netns/" + farNamespace); missing != nil {
+		if err := ip(ctx, "netns add "+farNamespace); err != nil {
+			return nil, err
+		}
 	}
 	c := &cable{unplug: func() {}}
 	defer func() {

@@ -16,6 +16,9 @@ const (
 	controlName = "control"
 	// baseName is the build to compare with, which is the latest release by default.
 	baseName = "base"
+	// referenceName is an older release, which set the bar for cold connections and idle hosts.
+	referenceName    = "reference"
+	referenceVersion = "v0.3.0"
 	// haproxyName carries HTTP/1.1 between the hops as it is, and haproxyH2Name converts it to HTTP/2.
 	haproxyName   = "HAProxy"
 	haproxyH2Name = "HAProxy-h2"
@@ -30,14 +33,14 @@ const (
 // columns returns the names of all contenders, in the order of the report.
 func columns() []string {
 	return []string{
-		directName, meshName, controlName, baseName, routedName, tracedName, limitedName,
+		directName, meshName, controlName, baseName, referenceName, routedName, tracedName, limitedName,
 		haproxyName, haproxyH2Name, envoyName, envoyH2Name, nghttpxName, nginxName, ztunnelName,
 	}
 }
 
 // isMesh reports whether a contender is a build of mesh-proxy.
 func isMesh(name string) bool {
-	return slices.Contains([]string{meshName, controlName, baseName, routedName, tracedName, limitedName}, name)
+	return slices.Contains([]string{meshName, controlName, baseName, referenceName, routedName, tracedName, limitedName}, name)
 }
 
 // contender is a proxy in one configuration.
@@ -54,6 +57,7 @@ func (o options) contenders(others ...string) []contender {
 		meshContender(meshName, o.mesh.proxy, unchanged),
 		meshContender(controlName, o.mesh.proxy, unchanged),
 		meshContender(baseName, o.base.proxy, unchanged),
+		meshContender(referenceName, o.reference.proxy, unchanged),
 		meshContender(routedName, o.mesh.proxy, addRoutes),
 		meshContender(tracedName, o.mesh.proxy, addTracing),
 		meshContender(limitedName, o.mesh.proxy, addLimits),
@@ -78,12 +82,8 @@ func meshContender(name, program string, change func(*proxy.Config)) contender {
 	return contender{name: name, start: func(ctx context.Context, f *field, s scenario) error {
 		// Each pair runs a new copy of its program. With one file, two contenders would warm the CPU's
 		// caches for each other, and a lucky place in the page cache would last the whole run.
-		data, err := os.ReadFile(program)
-		if err != nil {
-			return err
-		}
 		own := f.path(name + "-program")
-		if err := os.WriteFile(own, data, 0o700); err != nil {
+		if err := copyProgram(program, own); err != nil {
 			return err
 		}
 		switch s {
@@ -95,6 +95,14 @@ func meshContender(name, program string, change func(*proxy.Config)) contender {
 			return f.meshPair(ctx, name, own, f.topology.configure(change))
 		}
 	}}
+}
+
+func copyProgram(from, to string) error {
+	data, err := os.ReadFile(from)
+	if err != nil {
+		return err
+	}
+	return os.WriteFile(to, data, 0o700)
 }
 
 func startDirect(_ context.Context, f *field, s scenario) error {

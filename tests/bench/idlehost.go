@@ -1,70 +1,120 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
+	"math/rand/v2"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strconv"
+	"sync"
 	"syscall"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 )
 
-const idleServices = 20
+const (
+	idleServices = 20
+	// idleBatch is how many samples run at once. One after the other, they would take half of the run.
+	idleBatch = 8
+)
 
-// idleHostResult is the CPU usage of a host without traffic, as shares of one core.
-type idleHostResult struct {
-	Name  string  `json:"name"`
-	Agent float64 `json:"agent"`
-	Proxy float64 `json:"proxy"`
+// sampleIdleHosts adds a batch of samples to a result. Each has a new host of every build.
+func (b *bench) sampleIdleHosts(ctx context.Context, contenders []contender, result *rowResult) error {
+	dir, err := os.MkdirTemp(b.dir, "")
+	if err != nil {
+		return err
+	}
+	for _, c := range contenders {
+		if err := b.copyBuild(c.name, filepath.Join(dir, c.name)); err != nil {
+			return blame(c.name, err)
+		}
+	}
+
+	batch := idleBatch
+	if b.options.smoke {
+		batch = 1
+	}
+
+	samples, errs := make([]sample, batch), make([]error, batch)
+	var running sync.WaitGroup
+	for i := range batch {
+		running.Go(func() { samples[i], errs[i] = b.sampleIdle(ctx, contenders, dir, i) })
+
+		// Spread out the starts, but finish them before the first measurement.
+		select {
+		case <-ctx.Done():
+		case <-time.After(b.options.IdleFor / (2 * idleBatch)):
+		}
+	}
+	running.Wait()
+
+	for i, s := range samples {
+		if errs[i] == nil {
+			result.Samples = append(result.Samples, s)
+		}
+	}
+	return errors.Join(errs...)
 }
 
-// idleHost measures an idle host of each build. The hosts run at the same time, so the machine's drift affects them alike.
-func (b *bench) idleHost(ctx context.Context) error {
-	contenders := b.options.contenders(baseName)
-	results := make([]idleHostResult, len(contenders))
-	var hosts errgroup.Group
-	for i, c := range contenders {
+// copyBuild gives a contender its own programs, so that mesh-proxy and its control don't warm the CPU's caches for each other.
+func (b *bench) copyBuild(name, dir string) error {
+	from := cmp.Or(b.options.builds()[name], &b.options.mesh)
+	to := build{proxy: filepath.Join(dir, meshName)}
+	return errors.Join(os.Mkdir(dir, 0o700), copyProgram(from.proxy, to.proxy), copyProgram(from.meshd(), to.meshd()))
+}
+
+// sampleIdle measures one host of each build. They run at the same time, so the machine's drift affects them alike.
+func (b *bench) sampleIdle(ctx context.Context, contenders []contender, dir string, number int) (sample, error) {
+	measured := make([]measurement, len(contenders))
+	hosts, ctx := errgroup.WithContext(ctx)
+	for _, i := range rand.Perm(len(contenders)) {
 		hosts.Go(func() (err error) {
-			results[i], err = b.watchIdleHost(ctx, c.name)
-			return err
+			name := contenders[i].name
+			measured[i], err = b.watchIdleHost(ctx, filepath.Join(dir, name), number)
+			return blame(name, err)
 		})
 	}
 	if err := hosts.Wait(); err != nil {
-		return err
+		return sample{}, err
 	}
-	b.report.IdleHosts = results
-	return nil
+
+	s := sample{Results: map[string]measurement{}}
+	for i, c := range contenders {
+		s.Results[c.name] = measured[i]
+	}
+	return s, nil
 }
 
-// watchIdleHost runs the server benchmark's idle host, which is a server, an agent and a proxy in a network namespace of their own.
-func (b *bench) watchIdleHost(ctx context.Context, name string) (idleHostResult, error) {
-	meshd := b.options.mesh.meshd()
-	if name == baseName {
-		meshd = b.options.base.meshd()
-	}
-	file, wait := filepath.Join(b.dir, "idle-"+name+".json"), b.options.idleFor.String()
+// watchIdleHost runs the server benchmark's idle host with the programs in dir: a server, an agent and a proxy in their own network namespace.
+func (b *bench) watchIdleHost(ctx context.Context, dir string, number int) (measurement, error) {
+	file := filepath.Join(dir, strconv.Itoa(number)+".json")
 	cmd := exec.CommandContext(ctx, b.options.benchServer, "-only", "idle", "-idle-services", strconv.Itoa(idleServices),
-		"-idle-after", wait, "-idle-for", wait, "-meshd", meshd, "-dir", b.dir, "-json", file)
+		"-idle-after", b.options.IdleFor.String(), "-idle-for", b.options.IdleWindow.String(),
+		"-meshd", filepath.Join(dir, "meshd"), "-dir", b.dir, "-json", file)
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) } // lets it stop its own processes
 	if out, err := cmd.CombinedOutput(); err != nil {
-		return idleHostResult{}, fmt.Errorf("%s: %w\n%s", name, err, out)
+		return measurement{}, fmt.Errorf("%w\n%s", err, out)
 	}
 	data, err := os.ReadFile(file)
 	if err != nil {
-		return idleHostResult{}, err
+		return measurement{}, err
 	}
 	var measured struct {
 		Idle []struct{ Agent, Proxy struct{ Share float64 } }
 	}
 	if err := json.Unmarshal(data, &measured); err != nil {
-		return idleHostResult{}, fmt.Errorf("%s: read the server benchmark's results: %w", name, err)
+		return measurement{}, fmt.Errorf("read the server benchmark's results: %w", err)
 	}
 	if len(measured.Idle) != 1 {
-		return idleHostResult{}, fmt.Errorf("%s: the server benchmark measured %d idle hosts instead of one", name, len(measured.Idle))
+		return measurement{}, fmt.Errorf("the server benchmark measured %d idle hosts instead of one", len(measured.Idle))
 	}
-	return idleHostResult{Name: name, Agent: measured.Idle[0].Agent.Share, Proxy: measured.Idle[0].Proxy.Share}, nil
+
+	host := measured.Idle[0]
+	return measurement{CPU: 100 * (host.Agent.Share + host.Proxy.Share), AgentCPU: 100 * host.Agent.Share}, nil
 }

@@ -1,7 +1,7 @@
 // Command bench compares mesh-proxy with its latest release, with HAProxy and Envoy, and with a
 // copy of itself, in one run on one machine. All of them do the same work in short turns.
 //
-// It prints figures and doesn't judge them. Its subcommand guard does: it fails if the
+// It reports wins and losses, and fails for neither. Its subcommand guard fails if the
 // checkout's mesh-proxy is slower than a pinned commit's. See docs/benchmarks.md.
 package main
 
@@ -46,6 +46,9 @@ func realMain() int {
 			o, err := parse(args, os.Stderr)
 			if err != nil {
 				return err
+			}
+			if o.render != "" {
+				return render(o)
 			}
 			return run(ctx, o)
 		})

@@ -48,7 +48,7 @@ func (b *bench) memory(ctx context.Context) error {
 			}
 		}()
 		for _, l := range lanes {
-			for range b.options.idleConns {
+			for range b.options.IdleConns {
 				conn, err := askOnce(ctx, d, l.parts[1].mesh)
 				if err != nil {
 					return fmt.Errorf("open idle connections to %s: %w", l.name, err)
@@ -61,7 +61,7 @@ func (b *bench) memory(ctx context.Context) error {
 			return err
 		}
 		for i := range results {
-			results[i].PerConnection = (float64(crowded[i].Far) - float64(results[i].Far)) / float64(b.options.idleConns)
+			results[i].PerConnection = (float64(crowded[i].Far) - float64(results[i].Far)) / float64(b.options.IdleConns)
 		}
 		b.report.Memory = results
 		return nil
@@ -80,7 +80,7 @@ func (b *bench) atRest(ctx context.Context, lanes []lane) (out []memoryResult, e
 	select {
 	case <-ctx.Done():
 		return nil, ctx.Err()
-	case <-time.After(b.options.idleFor):
+	case <-time.After(b.options.IdleFor):
 	}
 	for _, l := range lanes {
 		near, errNear := load.MemoryOf(l.parts[0].pids)

@@ -211,8 +211,8 @@ func (f *field) call(ctx context.Context, url string, troubled *atomic.Bool) []a
 	const inFlight = 500 // below the proxies' limits, which the backlog of a stalled machine would reach
 	client := &http.Client{Transport: &http.Transport{MaxConnsPerHost: inFlight, MaxIdleConnsPerHost: inFlight}, Timeout: startTimeout}
 	defer client.CloseIdleConnections()
-	gap, began := time.Second/time.Duration(f.options.rate), time.Now()
-	answers := make([]answer, (healthyFor+reaction+f.options.troubledFor)/gap)
+	gap, began := time.Second/time.Duration(f.options.Rate), time.Now()
+	answers := make([]answer, (healthyFor+reaction+f.options.TroubledFor)/gap)
 	var calls sync.WaitGroup
 	for i := 0; i < len(answers) && ctx.Err() == nil; i++ {
 		due := began.Add(time.Duration(i) * gap)
@@ -261,7 +261,7 @@ func (r *report) outlierTable() harness.Table {
 			"Like mesh-proxy, it first ejects an instance for one second, and then probes it with a few requests. "+
 			"%s keeps Envoy's default of 30 seconds, which outlasts the measurement. "+
 			"Latency covers successful requests, and ejections include failed probes.",
-			r.options.rate, serviceTime, r.options.troubledFor, roundRobinName, envoy30sName),
+			r.Parameters.Rate, serviceTime, r.Parameters.TroubledFor, roundRobinName, envoy30sName),
 		Columns: []string{"failure", "proxy", "success rate", "traffic to the bad instance", "p99, ms", "÷ p99 of healthy instances", "ejections"},
 	}
 	for _, o := range r.Outliers {

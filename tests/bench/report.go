@@ -2,10 +2,10 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
-	"math"
 	"os"
 	"runtime"
 	"slices"
@@ -13,31 +13,30 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/tests/bench/harness"
-	"github.com/meshd/meshd/tests/bench/turns"
 )
 
 // report is everything that was measured, as it is written as JSON.
 type report struct {
-	options options
-
-	Date      string           `json:"date"`
-	Took      time.Duration    `json:"took"`
-	Machine   string           `json:"machine"`
-	Versions  []string         `json:"versions"`
-	Notes     []string         `json:"notes,omitempty"`
-	Failed    []string         `json:"failed,omitempty"`
-	Rows      []*rowResult     `json:"rows,omitempty"`
-	Memory    []memoryResult   `json:"memory,omitempty"`
-	IdleHosts []idleHostResult `json:"idle_hosts,omitempty"`
-	Outliers  []outlierResult  `json:"outliers,omitempty"`
+	Parameters parameters      `json:"parameters"`
+	Date       string          `json:"date"`
+	Took       time.Duration   `json:"took"`
+	Machine    string          `json:"machine"`
+	Versions   []string        `json:"versions"`
+	Notes      []string        `json:"notes,omitempty"`
+	Failed     []string        `json:"failed,omitempty"`
+	Rows       []*rowResult    `json:"rows,omitempty"`
+	Memory     []memoryResult  `json:"memory,omitempty"`
+	Outliers   []outlierResult `json:"outliers,omitempty"`
 }
 
 func newReport(ctx context.Context, o options) *report {
-	r := &report{options: o, Date: time.Now().UTC().Format(time.DateOnly), Notes: o.absent}
+	r := &report{Parameters: o.parameters, Date: time.Now().UTC().Format(time.DateOnly), Notes: o.absent}
 	r.Machine = fmt.Sprintf("%s, %s, %s", harness.CPUs(), harness.FirstLine(ctx, "uname", "-sr"), o.setting)
 	r.Versions = []string{harness.FirstLine(ctx, o.mesh.proxy, "--version") + ", " + runtime.Version()}
-	if o.takes(baseName) {
-		r.Versions = append(r.Versions, baseName+": "+harness.FirstLine(ctx, o.base.proxy, "--version"))
+	for _, name := range []string{baseName, referenceName} {
+		if o.takes(name) {
+			r.Versions = append(r.Versions, name+": "+harness.FirstLine(ctx, o.builds()[name].proxy, "--version"))
+		}
 	}
 	for _, p := range []struct {
 		takes         bool
@@ -67,18 +66,18 @@ func (r *report) fail(what string) {
 
 // facts describe the machine, the programs, and how far the run can be trusted.
 func (r *report) facts() []string {
-	out := slices.Concat([]string{r.Machine}, r.Versions, r.Notes, r.noise(), r.fewSamples(), []string{"duration: " + r.Took.String()})
+	out := slices.Concat([]string{r.Machine}, r.Versions, r.Notes, r.noise(), r.inconclusiveRows(), []string{"duration: " + r.Took.String()})
 	for _, what := range r.Failed {
 		out = append(out, "failed: "+strings.ReplaceAll(what, "\n", " "))
 	}
 	return out
 }
 
-// noise says what disturbed the samples, and in which rows the control shows it.
+// noise says what disturbed the samples.
 func (r *report) noise() (out []string) {
 	var taken, used int
 	var others float64
-	var stolen, inexact []string
+	var stolen []string
 	for _, result := range r.Rows {
 		samples := result.used()
 		taken, used = taken+len(result.Samples), used+len(samples)
@@ -90,10 +89,6 @@ func (r *report) noise() (out []string) {
 		if slices.ContainsFunc(samples, sample.disturbed) {
 			stolen = append(stolen, result.Name)
 		}
-		control := result.ratio(meshName, controlName, cpuTime)
-		if result.row.section != noSection && control.N > 0 && math.Abs(control.Median-1) > turns.MaxControlError {
-			inexact = append(inexact, result.Name)
-		}
 	}
 	if used == 0 {
 		return nil
@@ -101,36 +96,77 @@ func (r *report) noise() (out []string) {
 	out = append(out, fmt.Sprintf("%d samples, not counting %d that were discarded for steal time; other processes used %.0f%% of the CPU time",
 		used, taken-used, 100*others/float64(used)))
 	if len(stolen) > 0 {
-		out = append(out, fmt.Sprintf("warning: steal time was above %.0f%% in most samples of: %s", 100*maxStolen, strings.Join(stolen, ", ")))
-	}
-	if len(inexact) > 0 {
-		out = append(out, fmt.Sprintf("warning: the control's CPU time is off by more than %.0f%% in: %s", 100*turns.MaxControlError, strings.Join(inexact, ", ")))
+		out = append(out, fmt.Sprintf("warning: steal time was above %.0f%% in samples that were kept for: %s", 100*maxStolen, strings.Join(stolen, ", ")))
 	}
 	return out
 }
 
-// fewSamples names the rows whose intervals have less than 95% confidence.
-func (r *report) fewSamples() []string {
-	var few []string
+// inconclusiveRows names the figures that have no ratios, and says why.
+func (r *report) inconclusiveRows() (out []string) {
+	var few, disagreeing []string
 	for _, result := range r.Rows {
-		n := len(result.used())
-		if n < confidentSamples {
-			few = append(few, fmt.Sprintf("%s (%d)", result.Name, n))
+		if result.lacksSamples() {
+			few = append(few, fmt.Sprintf("%s (%d)", result.Name, len(result.Samples)))
+			continue
+		}
+
+		for _, m := range result.row.metrics() {
+			if !result.controlAgrees(m) {
+				disagreeing = append(disagreeing, fmt.Sprintf("%s (%s)", result.Name, m.name))
+			}
 		}
 	}
 
-	if len(few) == 0 {
-		return nil
+	if len(few) > 0 {
+		out = append(out, "inconclusive, with too few samples: "+strings.Join(few, ", "))
 	}
-	return []string{"warning: too few samples for 95% confidence, so the intervals are the full range in: " + strings.Join(few, ", ")}
+	if len(disagreeing) > 0 {
+		out = append(out, "inconclusive, because the control disagrees: "+strings.Join(disagreeing, ", "))
+	}
+	return out
 }
 
-// write prints the report, and writes the files that were asked for.
-func (r *report) write(w io.Writer) error {
+// readReport reads the samples that a run has saved.
+func readReport(path string) (*report, error) {
+	data, err := os.ReadFile(path)
+	if err != nil {
+		return nil, err
+	}
+
+	var r report
+	if err := json.Unmarshal(data, &r); err != nil {
+		return nil, err
+	}
+	if r.Parameters == (parameters{}) {
+		return nil, errors.New("it has no parameters; pass a file that this benchmark wrote with -json")
+	}
+
+	known := rows()
+	for _, result := range r.Rows {
+		i := slices.IndexFunc(known, func(w row) bool { return w.name == result.Name })
+		if i < 0 {
+			return nil, fmt.Errorf("unknown row %q; use the commit that measured it", result.Name)
+		}
+		result.row = known[i]
+	}
+	return &r, nil
+}
+
+// render reports an earlier run.
+func render(o options) error {
+	r, err := readReport(o.render)
+	if err != nil {
+		return fmt.Errorf("read the samples in %s: %w", o.render, err)
+	}
+	return r.write(os.Stdout, o)
+}
+
+// write prints the report, and writes the page if that was asked for.
+func (r *report) write(w io.Writer, o options) error {
 	lines := r.facts()
 	for _, result := range r.Rows {
 		for _, c := range result.Configs {
-			if r.options.verbose {
+			if o.verbose {
 				lines = append(lines, fmt.Sprintf("\n# %s: %s\n%s", result.Name, c.Name, c.Text))
 			}
 		}
@@ -138,8 +174,7 @@ func (r *report) write(w io.Writer) error {
 
 	// The files come first, so that a closed terminal doesn't lose the results.
 	return errors.Join(
-		r.options.files.Write(r, r.page()),
-		r.updatePage(),
-		harness.WriteText(w, lines, append([]harness.Table{r.detailTable()}, r.tables()...)),
+		o.files.WritePage(r.page()),
+		harness.WriteText(w, lines, append(r.tables(), r.detailTable(), r.ratioTable())),
 	)
 }

@@ -1,6 +1,8 @@
 package main
 
 import (
+	"encoding/xml"
+	"net"
 	"os"
 	"slices"
 	"strings"
@@ -13,23 +15,23 @@ import (
 
 // inventedReport has every row of a full run. In each, mesh-proxy costs 30 µs and adds 0.2 ms, and the machine's speed drifts.
 func inventedReport() *report {
-	r := &report{options: options{peers: columns()}, Memory: []memoryResult{{Name: meshName, Near: 5 << 20}}}
+	r := &report{Memory: []memoryResult{{Name: meshName, Near: 5 << 20}}}
 	costs := map[string]float64{directName: 0, baseName: 36, haproxyName: 60, haproxyH2Name: 40, envoyName: 20}
 	for _, w := range rows() {
 		result := &rowResult{row: w, Name: w.name, Counts: map[string]counts{meshName: {Syscalls: new(11.5), Busiest: new(1.2)}}}
-		for _, drift := range []float64{0.5, 1, 2} {
+		for _, drift := range []float64{0.5, 0.5, 1, 1, 1, 2, 2} {
 			s := sample{Results: map[string]measurement{}}
-			for _, c := range r.options.contenders(w.peers...) {
+			for _, c := range (options{peers: columns()}).contenders(w.peers...) {
 				cost, ok := costs[c.name]
 				if !ok {
 					cost = 30
 				}
 				latency := 100*time.Microsecond + time.Duration(cost)*200*time.Microsecond/30
-				s.Results[c.name] = measurement{CPU: cost * drift, P50: latency.Seconds() * 1000, latencies: []time.Duration{latency}}
+				s.Results[c.name] = measurement{CPU: cost * drift, P50: latency.Seconds() * 1000, P90: cost, P99: cost, BytesPerSecond: cost}
 			}
 			result.Samples = append(result.Samples, s)
 		}
-		if w.budget > 0 {
+		if !w.extra {
 			r.Rows = append(r.Rows, result)
 		}
 	}
@@ -49,11 +51,15 @@ func wantLines(t *testing.T, text string, lines ...string) {
 func TestPage(t *testing.T) {
 	page := string(inventedReport().page().Markdown())
 	wantLines(t, page,
-		"| traffic | mesh-proxy | system calls | ÷ control | ÷ base | ÷ HAProxy | ÷ HAProxy-h2 | ÷ Envoy | ÷ Envoy-h2 | ÷ nghttpx |\n",
-		"| HTTP/1.1, 100 B | 30.0 µs | 11.5 | 1.000 (1.000 to 1.000) | 0.833 (0.833 to 0.833) | 0.500 (0.500 to 0.500) | 0.750 (0.750 to 0.750) | **1.500 (1.500 to 1.500)** | 1.000 (1.000 to 1.000) | – |\n",
+		"| traffic | samples | mesh-proxy | system calls | ÷ control | ÷ base | ÷ HAProxy | ÷ HAProxy-h2 | ÷ Envoy | ÷ Envoy-h2 | ÷ nghttpx |\n",
+		"| HTTP/1.1, 100 B | 7 | 30.0 µs | 11.5 | 1.000 (1.000 to 1.000) | 0.833 (0.833 to 0.833) | 0.500 (0.500 to 0.500) | 0.750 (0.750 to 0.750) | **1.500 (1.500 to 1.500)** | 1.000 (1.000 to 1.000) | – |\n",
 		"| 2.4% (1.20×) | ",
-		"too few samples for 95% confidence, so the intervals are the full range in: http1 (3), ",
-		"| bulk transfer | 0.03 s/GB | ",
+		"| next to downloads at equal rates | ratio of p99 | ",
+		"| next to two downloads | ratio of p99 | ",
+		"| next to two downloads | ratio of download GB/s | – | – | 1.000 (1.000 to 1.000) | **0.833 (0.833 to 0.833)** | ",
+		"| burst of 100 with no link | ratio of p90 | ",
+		"| reference | 7 | 0.000% | 30.000% | 30.000% | 1.000 (1.000 to 1.000) |\n",
+		"| bulk transfer | 7 | 0.03 s/GB | ",
 		"| HTTP/1.1 at 1,000 requests/s | added median | 0.00 | 0.20 | 0.20 | 0.24 | 0.40 | ",
 		"| HTTP/1.1 at 1,000 requests/s | ratio of added medians | – | – | 1.000 (1.000 to 1.000) | 0.833 (0.833 to 0.833) | 0.500 (0.500 to 0.500) | ",
 	)
@@ -71,55 +77,121 @@ func TestPage(t *testing.T) {
 	)
 }
 
-// An update replaces the traffic tables, and the others keep their figures and their date.
-func TestUpdateKeepsOtherTables(t *testing.T) {
-	old := inventedReport()
-	old.Date, old.Machine = "2020-01-01", "old machine"
-
+// Rows that failed or ran out of time leave the rest publishable.
+func TestPageWithoutEnoughSamples(t *testing.T) {
 	r := inventedReport()
-	r.Date, r.Memory = "2021-01-01", nil
-	r.Rows = slices.DeleteFunc(r.Rows, func(result *rowResult) bool { return !slices.Contains(trafficRows(), result.Name) })
-
-	page := r.pageKeeping(string(old.page().Markdown()))
-	wantLines(t, page, "Measured on 2021-01-01:", "| mesh-proxy | 5.0 MiB | ")
-	dated := strings.Count(page, separateRun+"2020-01-01: old machine; ")
-	if dated != 3 {
-		t.Errorf("%d tables have the old date, want the gateway, features and memory:\n%s", dated, page)
-	}
-	if r.pageKeeping(page) != page {
-		t.Error("a second update changed the kept tables")
-	}
-
-	published := check.Must(os.ReadFile("../../docs/benchmarks.md"))
-	server := check.Must(os.ReadFile("../../docs/benchmarks-server.md"))
-	_, err := headline.Section(r.pageKeeping(string(published)), string(server))
-	check.NoError(t, err)
-}
-
-func TestTotalAbsorbsOverruns(t *testing.T) {
-	const overrun = time.Second
-	o := options{only: trafficRows(), total: 10 * time.Minute}
-
-	var elapsed time.Duration
-	for _, r := range rows() {
-		if o.has(r.name) {
-			elapsed += o.timeFor(r, elapsed) + overrun
+	r.Rows[0].Samples = r.Rows[0].Samples[:minSamples-1]
+	for _, result := range r.Rows {
+		if result.Name == "rate" {
+			result.Samples = nil
 		}
 	}
-	if elapsed != o.total+overrun {
-		t.Errorf("the run takes %s, want %s and only the last row's overrun", elapsed, o.total)
+
+	page := string(r.page().Markdown())
+	wantLines(t, page, "inconclusive, with too few samples: http1 (5), rate (0)\n", "inconclusive: 1. ")
+
+	server := string(check.Must(os.ReadFile("../../docs/benchmarks-server.md")))
+	readme, err := headline.Section(page, server)
+	check.NoError(t, err)
+	wantLines(t, readme, "| HTTP/1.1 request at full load | 30.0 µs | inconclusive | inconclusive |\n")
+}
+
+func TestChartShowsBestPeer(t *testing.T) {
+	r := inventedReport()
+	r.Rows = r.Rows[:2] // only the first has Envoy
+
+	svg := r.chart().svg()
+	check.NoError(t, xml.Unmarshal(svg, new(struct{})))
+	wantLines(t, string(svg), "Wins: 1, losses: 1, ties: 0", `class="loss">1.50 ×<`, ">Envoy<", `class="win">0.75 ×<`, ">HAProxy-h2<")
+}
+
+// withControls returns a row in which HAProxy always costs twice as much, and the control's CPU time varies.
+func withControls(name string, controls ...float64) *rowResult {
+	r := newRowResult(row{name: name, section: httpSection, latency: true, peers: []string{haproxyName}})
+	r.Took, r.lastTook = time.Minute, time.Second
+	for _, cpu := range controls {
+		results := map[string]measurement{meshName: {CPU: 100, P50: 1}, controlName: {CPU: cpu, P50: 1}, haproxyName: {CPU: 200, P50: 2}}
+		r.Samples = append(r.Samples, sample{Results: results})
+	}
+
+	return r
+}
+
+func TestControlDecidesEachMetric(t *testing.T) {
+	for _, test := range []struct {
+		result      *rowResult
+		cpu, median outcome
+	}{
+		{withControls("agrees", 97, 99, 100, 101, 102, 104), win, win},
+		{withControls("negligible bias", 100.2, 100.3, 100.4, 100.5, 100.6, 100.7), win, win},
+		{withControls("too few", 100, 100, 100, 100, 100), inconclusive, inconclusive},
+		{withControls("biased", 102, 102, 103, 103, 104, 104), inconclusive, win},
+		{withControls("noisy", 90, 100, 110, 115, 120, 130), inconclusive, win},
+	} {
+		for i, want := range []outcome{test.cpu, test.median} {
+			m := test.result.row.metrics()[i]
+			if got := test.result.compare(haproxyName, m).outcome; got != want {
+				t.Errorf("%s, %s: got %s, want %s", test.result.Name, m.name, got, want)
+			}
+		}
+	}
+}
+
+func TestNextRow(t *testing.T) {
+	key, failed, slow := withControls("key", 100), withControls("failed"), withControls("slow", 100)
+	key.row.key = true
+	failed.failures[meshName] = maxFailures
+	slow.lastTook = time.Hour
+
+	hopeless := withControls("hopeless", slices.Repeat([]float64{110}, maxUrgentSamples)...)
+	hopeless.Took = time.Hour
+
+	results := []*rowResult{
+		failed, slow, hopeless,
+		withControls("narrow", 100, 100, 100, 100, 100, 100.1),
+		withControls("wide", 90, 95, 100, 100, 105, 110),
+		withControls("biased", 103, 103, 103, 103, 103, 103),
+		withControls("new"), key,
+	}
+
+	var order []string
+	for range len(results) {
+		if next := (options{}).nextRow(results, time.Minute); next != nil {
+			order = append(order, next.Name)
+			results = slices.DeleteFunc(results, func(r *rowResult) bool { return r == next })
+		}
+	}
+
+	if want := []string{"key", "new", "biased", "wide", "hopeless", "narrow"}; !slices.Equal(order, want) {
+		t.Errorf("got %q, want %q", order, want)
+	}
+}
+
+func TestLinksOpened(t *testing.T) {
+	listen := func() error {
+		socket, err := net.Listen("tcp", "127.0.0.1:0")
+		if err == nil {
+			t.Cleanup(func() { check.NoError(t, socket.Close()) })
+		}
+		return err
+	}
+	check.NoError(t, listen())
+
+	lanes := []lane{{name: directName}, {parts: []part{{pids: []int{os.Getpid()}}}}}
+	if got := check.Must(linksOpened(lanes, listen)); !slices.Equal(got, []int{0, 1}) {
+		t.Errorf("got %v, want only the new socket, in the second lane", got)
 	}
 }
 
 func TestNoise(t *testing.T) {
 	for name, test := range map[string]struct {
-		disturbed int // of three samples
+		disturbed int // of seven samples
 		want      []string
 		warns     bool
 	}{
-		"a quiet run":               {0, []string{"3 samples, not counting 0 "}, false},
-		"one sample is discarded":   {1, []string{"2 samples, not counting 1 "}, false},
-		"too few samples are quiet": {2, []string{"3 samples, not counting 0 ", "steal time was above 1% in most samples of: http1", "off by more than 2% in: http1"}, true},
+		"a quiet run":               {0, []string{"7 samples, not counting 0 "}, false},
+		"one sample is discarded":   {1, []string{"6 samples, not counting 1 "}, false},
+		"too few samples are quiet": {2, []string{"7 samples, not counting 0 ", "steal time was above 1% in samples that were kept for: http1"}, true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := inventedReport()
@@ -133,16 +205,5 @@ func TestNoise(t *testing.T) {
 				t.Errorf("want a warning: %t, got:\n%s", test.warns, text)
 			}
 		})
-	}
-}
-
-// The rows that don't take turns need about four more minutes.
-func TestFullRunFitsItsTime(t *testing.T) {
-	var sum time.Duration
-	for _, r := range rows() {
-		sum += r.budget
-	}
-	if sum > 13*time.Minute {
-		t.Errorf("the rows' budgets add up to %s, but the page promises about 16 minutes in all", sum)
 	}
 }

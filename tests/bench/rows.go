@@ -1,9 +1,6 @@
 package main
 
 import (
-	"slices"
-	"time"
-
 	"github.com/meshd/meshd/tests/bench/load"
 )
 
@@ -20,9 +17,11 @@ type section int
 const (
 	noSection section = iota
 	httpSection
+	warmupSection
 	tcpSection
 	gatewaySection
 	featureSection
+	idleSection
 )
 
 // row is a workload, and how the benchmark measures and shows it.
@@ -32,11 +31,15 @@ type row struct {
 	workload
 	// peers take part in addition to mesh-proxy and its control.
 	peers []string
-	// budget is how long a full run measures the row. Without one, the row runs only if -only names it.
-	budget  time.Duration
+	// extra rows run only if -only names them.
+	extra bool
+	// key rows have a performance target, so they are sampled first and more often.
+	key     bool
 	section section
 	// latency shows the row in the table of latencies.
 	latency bool
+	// added also shows how much the proxies add to the latency of a direct call.
+	added bool
 	// bulk rows show their CPU time per GB.
 	bulk bool
 	// lossy rows have a cable between the hops.
@@ -46,12 +49,32 @@ type row struct {
 }
 
 // onAllCPUs returns the unpinned variant of a row.
-func (r row) onAllCPUs(budget time.Duration, peers ...string) row {
+func (r row) onAllCPUs(peers ...string) row {
 	r.name += "-unpinned"
 	r.title += ", unpinned"
 	r.unpinned = true
-	r.budget = budget
+	r.key = false
 	r.peers = peers
+	return r
+}
+
+// duringWarmup returns the variant of a row that measures the first rounds through new proxies.
+func (r row) duringWarmup(rounds int) row {
+	r.name += "-warmup"
+	r.title += ", warm-up"
+	r.section = warmupSection
+	r.key = false
+	r.prime, r.warmup, r.rounds = 0, 0, rounds
+	return r
+}
+
+func (r row) asKey() row {
+	r.key = true
+	return r
+}
+
+func (r row) asExtra() row {
+	r.extra = true
 	return r
 }
 
@@ -59,7 +82,7 @@ func (r row) onAllCPUs(budget time.Duration, peers ...string) row {
 // mesh-proxy 0.4.0 gives the first 8 connections to each instance a link each.
 const linkWarmup = 8 * endpoints
 
-// rows returns the rows that take turns, in the order of the report.
+// rows returns the rows that take samples, in the order of the report.
 //
 // A turn takes 10 to 50 ms where the traffic allows it, because the machine's speed drifts within
 // a second. A sample has just enough rounds to outweigh the time that a restart takes.
@@ -71,21 +94,22 @@ func rows() []row {
 	gateways := []string{baseName, haproxyName, envoyName, nginxName}
 	return append(all,
 		row{
-			name: "gateway", peers: gateways, budget: 30 * time.Second, section: gatewaySection,
+			name: "gateway", peers: gateways, section: gatewaySection,
 			workload: workload{title: "HTTP/1.1, 100 B", scenario: ingress, job: small, requests: 128, warmup: 3, rounds: 24, prime: 96},
 		},
 		row{
-			name: "gateway-h2", peers: gateways, section: gatewaySection,
+			name: "gateway-h2", extra: true, peers: gateways, section: gatewaySection,
 			workload: workload{title: "HTTP/2, 100 B", scenario: ingress, job: multiplexed, requests: 256, warmup: 6, rounds: 16, prime: 160},
 		},
 		row{
-			name: "gateway-connect", peers: gateways, section: gatewaySection,
+			name: "gateway-connect", extra: true, peers: gateways, section: gatewaySection,
 			workload: workload{title: "new connection", scenario: ingress, job: fresh, requests: 16, warmup: 3, rounds: 24, prime: 32},
 		},
 		row{
-			name: "features", peers: []string{routedName, tracedName, limitedName}, budget: 35 * time.Second, section: featureSection,
+			name: "features", peers: []string{routedName, tracedName, limitedName}, section: featureSection,
 			workload: workload{title: "HTTP/1.1, 100 B", scenario: mutual, job: small, requests: 192, warmup: 3, rounds: 24, prime: 96},
-		})
+		},
+		row{name: idleHostRow, peers: []string{baseName, referenceName}, key: true, section: idleSection})
 }
 
 func get1(path string, length, connections int) load.Job {
@@ -109,53 +133,55 @@ func httpRows() []row {
 
 	haproxies := []string{baseName, haproxyName, haproxyH2Name}
 	multiplexers := []string{baseName, haproxyName, envoyName, nghttpxName}
-	http1 := func(name, title string, seconds int, job load.Job, requests, rounds, prime int, peers ...string) row {
+	http1 := func(name, title string, job load.Job, requests, rounds, prime int, peers ...string) row {
 		return row{
-			name: name, peers: append(peers, haproxies...), budget: time.Duration(seconds) * time.Second, section: httpSection, latency: job.Rate > 0,
+			name: name, peers: append(peers, haproxies...), section: httpSection, latency: job.Rate > 0,
 			workload: workload{title: title, scenario: mutual, job: job, requests: requests, warmup: 2, rounds: rounds, prime: prime},
 		}
 	}
-	http2 := func(name, title string, seconds int, job load.Job, requests int) row {
+	http2 := func(name, title string, job load.Job, requests int) row {
 		return row{
-			name: name, peers: multiplexers, budget: time.Duration(seconds) * time.Second, section: httpSection, latency: job.Rate > 0,
+			name: name, peers: multiplexers, section: httpSection, latency: job.Rate > 0,
 			workload: workload{title: title, scenario: mutual2, job: job, requests: requests, warmup: 4, rounds: 12},
 		}
 	}
-	large := http1("large", "HTTP/1.1, 8 MiB", 18, get1(load.HugePath, load.HugeLength, 2), 2, 10, 16)
-	downloads := http1("downloads", "next to two downloads", 25, crowded, 100, 2, 64, directName)
-	loss := http1("loss", "1% loss and 20 ms of delay", 70, distant, 1000, 1, 160)
-	downloads.warmup, loss.warmup = 1, 1
-	stalled := http2("h2-slow", "HTTP/2 next to unread streams", 0, slow, 50)
-	large.bulk, loss.lossy, downloads.section, loss.section = true, true, noSection, noSection
+	large := http1("large", "HTTP/1.1, 8 MiB", get1(load.HugePath, load.HugeLength, 2), 2, 10, 16)
+	downloads := http1("downloads", "next to two downloads", crowded, 210, 5, 64, directName)
+	lossy := http1("loss", "1% loss and 20 ms of delay", distant, 1000, 1, 160)
+	downloads.warmup, lossy.warmup = 1, 1
+	stalled := http2("h2-slow", "HTTP/2 next to unread streams", slow, 50)
+	large.bulk, lossy.lossy, downloads.section, lossy.section = true, true, noSection, noSection
 	stalled.peers = []string{baseName, envoyName, nghttpxName} // HAProxy blocks the other streams
 
 	paced := downloads
 	paced.name, paced.title = "downloads-equal", "next to downloads at equal rates"
 	paced.job.Lead, paced.job.DownloadEvery = 3, 80 // 0.1 GB/s, which the slowest contender can sustain
-	paced.requests, paced.rounds = paced.job.DownloadEvery, 4
+	paced.requests, paced.rounds = paced.job.DownloadEvery, 13
 
 	order := load.Job{Request: load.RealisticRequest(), Length: load.OrderLength, Connections: 64}
-	five := http1("realistic", "realistic, 5 instances", 45, order, fullTurn, 4, 96, envoyName, envoyH2Name)
+	five := http1("realistic", "realistic, 5 instances", order, fullTurn, 4, 96, envoyName, envoyH2Name)
 	five.topology.instances = 5
-	fifty := http1("realistic-50", "realistic, 50 instances", 80, order, fullTurn, 6, 200, envoyH2Name)
+	fifty := http1("realistic-50", "realistic, 50 instances", order, fullTurn, 6, 200, envoyH2Name)
 	fifty.topology.instances = 50
 
+	rate := http1("rate", "HTTP/1.1 at 1,000 requests/s", steady, 53, 20, 24, directName, envoyName)
+	rate.added = true
+
 	return []row{
-		http1("http1", "HTTP/1.1, 100 B", 45, small, fullTurn, 6, 96, envoyName, envoyH2Name),
-		http1("http1-10k", "HTTP/1.1, 10 KiB", 25, get1(load.LargePath, load.LargeLength, 64), fullTurn, 6, 96),
-		five, fifty, fifty.onAllCPUs(40*time.Second, haproxies...),
-		http1("rate", "HTTP/1.1 at 1,000 requests/s", 45, steady, 50, 12, 24, directName, envoyName),
-		large, downloads, paced, loss,
-		http2("h2", "HTTP/2, 100 B", 20, call2(load.CallGet, load.SmallPath, load.SmallLength), 384),
-		http2("h2-10k", "HTTP/2, 10 KiB", 0, call2(load.CallGet, load.LargePath, load.LargeLength), 256),
-		stalled,
-		http2("grpc", "gRPC unary, 100 B", 20, call2(load.CallUnary, load.UnaryPath+load.SmallPath, load.MessageLength(load.SmallLength)), 384),
-		http2("grpc-stream", "gRPC streaming, 100 B", 0, call2(load.CallStreaming, load.StreamingPath+load.SmallPath, load.MessageLength(load.SmallLength)), 1024),
+		http1("http1", "HTTP/1.1, 100 B", small, fullTurn, 4, 96, envoyName, envoyH2Name).asKey(),
+		http1("http1-10k", "HTTP/1.1, 10 KiB", get1(load.LargePath, load.LargeLength, 64), fullTurn, 4, 96),
+		five, fifty.asKey(), fifty.duringWarmup(1), fifty.onAllCPUs(haproxies...),
+		rate, large, downloads.asKey(), paced.asKey(), paced.duringWarmup(2), lossy,
+		http2("h2", "HTTP/2, 100 B", call2(load.CallGet, load.SmallPath, load.SmallLength), 384),
+		http2("h2-10k", "HTTP/2, 10 KiB", call2(load.CallGet, load.LargePath, load.LargeLength), 256).asExtra(),
+		stalled.asExtra(),
+		http2("grpc", "gRPC unary, 100 B", call2(load.CallUnary, load.UnaryPath+load.SmallPath, load.MessageLength(load.SmallLength)), 384),
+		http2("grpc-stream", "gRPC streaming, 100 B", call2(load.CallStreaming, load.StreamingPath+load.SmallPath, load.MessageLength(load.SmallLength)), 1024).asExtra(),
 	}
 }
 
 func tcpRows() []row {
-	peers := []string{baseName, haproxyName, envoyName, ztunnelName}
+	peers := []string{baseName, haproxyName, envoyName}
 	bulk := get1(load.BulkPath, load.BulkLength, 8)
 	warm := get1(load.SmallPath, load.SmallLength, 16)
 	warm.Reconnect = true
@@ -164,68 +190,67 @@ func tcpRows() []row {
 	cold.Hold, cold.Connections = true, 1
 	burst.Hold, burst.Connections = true, 100
 
-	// ztunnel is configured for the backend's one address, so it can't join the rows with other services.
-	pairs := []string{baseName, haproxyName, envoyName, envoyH2Name}
-	all := append([]string{ztunnelName}, pairs...)
 	unused := topology{firstContact: true}
 	redis := row{
-		name: "redis", peers: pairs, budget: 25 * time.Second, section: tcpSection,
+		name: "redis", peers: peers, section: tcpSection,
 		workload: workload{
 			title: "Redis, 50 connections", scenario: stream, topology: topology{redis: true},
 			job: redisGet(50), requests: 500, warmup: 2, rounds: 8,
 		},
 	}
 	defaults := []row{
-		redis, redis.onAllCPUs(20*time.Second, pairs...),
+		redis, redis.onAllCPUs(peers...),
 		{
-			name: "connect", peers: all, budget: 25 * time.Second, section: tcpSection,
+			name: "connect", peers: peers, section: tcpSection,
 			workload: workload{title: "new connection, warm", scenario: stream, job: warm, requests: 16, warmup: 16, rounds: 12},
 		},
 		{
-			name: "connect-cold", peers: all, budget: 25 * time.Second, section: tcpSection,
+			name: "connect-cold", key: true, peers: append([]string{referenceName}, peers...), section: tcpSection,
 			workload: workload{title: "new connection, cold", scenario: stream, job: cold, requests: 4, held: linkWarmup, rounds: 32},
 		},
 		{
-			name: "connect-burst", peers: all, budget: 30 * time.Second, section: tcpSection, latency: true,
+			name: "connect-burst", peers: peers, section: tcpSection, latency: true,
 			workload: workload{title: "new connection, in a burst of 100", scenario: stream, job: burst, requests: 100, held: linkWarmup, rounds: 3},
 		},
 		{
-			name: "first", peers: pairs, budget: 15 * time.Second, section: tcpSection, latency: true,
+			name: "first", peers: peers, section: tcpSection, latency: true,
 			workload: workload{title: "very first connection", scenario: stream, topology: unused, job: cold, requests: 1, warmup: 1, rounds: 10},
 		},
 		{
-			name: "first-burst", peers: pairs, budget: 25 * time.Second, section: tcpSection, latency: true,
+			name: "first-burst", peers: peers, section: tcpSection, latency: true,
 			workload: workload{title: "burst of 100 with no link", scenario: stream, topology: unused, job: burst, requests: 100, rounds: 2},
 		},
 		{
-			name: "bulk", peers: peers, budget: 18 * time.Second, section: tcpSection, bulk: true,
+			name: "bulk", peers: peers, section: tcpSection, bulk: true,
 			workload: workload{title: "bulk transfer", scenario: stream, job: bulk, requests: 8, warmup: 3, rounds: 20},
 		},
 		{
-			name: "egress", peers: []string{baseName, haproxyName, envoyName}, section: tcpSection, bulk: true,
+			name: "egress", extra: true, peers: peers, section: tcpSection, bulk: true,
 			workload: workload{title: "bulk transfer, one hop without TLS", scenario: egress, job: bulk, requests: 16, warmup: 3, rounds: 20},
 		},
 	}
 
-	return withMultiplexedVariants(defaults, "redis", "connect-cold", "connect-burst", "first-burst")
-}
-
-// withMultiplexedVariants follows each named row with one for a service that sets multiplex = true. Only the peers that also
-// multiplex take part.
-func withMultiplexedVariants(rows []row, names ...string) (all []row) {
-	for _, r := range rows {
+	var all []row
+	for _, r := range defaults {
 		all = append(all, r)
-		if !slices.Contains(names, r.name) {
-			continue
+		if r.scenario == stream && !r.unpinned {
+			all = append(all, r.multiplexed())
 		}
-
-		r.name += "-multiplexed"
-		r.title += ", multiplexed"
-		r.topology.multiplex = true
-		r.peers = []string{baseName, envoyH2Name}
-		r.budget = 12 * time.Second
-		all = append(all, r)
 	}
 
 	return all
+}
+
+// multiplexed returns the variant of a TCP row for a service that sets multiplex = true. Only the peers that also multiplex take part.
+func (r row) multiplexed() row {
+	r.peers = []string{baseName, envoyH2Name}
+	if r.topology == (topology{}) {
+		r.peers = append(r.peers, ztunnelName) // it is configured only for the backend's one address
+	}
+
+	r.key = r.name == "first-burst"
+	r.name += "-multiplexed"
+	r.title += ", multiplexed"
+	r.topology.multiplex = true
+	return r
 }

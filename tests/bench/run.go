@@ -12,8 +12,12 @@ import (
 	"github.com/meshd/meshd/tests/testutil/machines"
 )
 
-// maxFailures is how often a contender may fail before the row goes on without it.
-const maxFailures = 2
+const (
+	// maxFailures is how often a contender may fail before the row goes on without it.
+	maxFailures = 3
+	// startVariable passes the start time to the isolated process, so that -total includes the builds.
+	startVariable = "MESH_BENCH_START"
+)
 
 // bench is one run of the benchmark.
 type bench struct {
@@ -26,6 +30,10 @@ type bench struct {
 
 // run measures what the options say and writes the report.
 func run(ctx context.Context, o options) (err error) {
+	start, err := startTime()
+	if err != nil {
+		return err
+	}
 	if o.isolated, err = isolate(ctx, o); err != nil {
 		return err
 	}
@@ -38,19 +46,34 @@ func run(ctx context.Context, o options) (err error) {
 		return err
 	}
 	o.findPeers(ctx)
-	b := &bench{options: o, dir: dir, report: newReport(ctx, o)}
+	b := &bench{options: o, dir: dir, report: newReport(ctx, o), start: start}
 	if b.counter, err = newCounter(o.isolated); err != nil {
 		b.report.Notes = append(b.report.Notes, "system calls are missing: "+err.Error())
 	}
-	b.start = time.Now()
-	b.measure(ctx)
-	b.report.Took = time.Since(b.start).Round(time.Second)
+
+	limited, cancel := context.WithDeadline(ctx, start.Add(o.total))
+	defer cancel()
+	b.measure(limited)
+	if ctx.Err() != nil {
+		b.report.fail("the run was interrupted, so samples or rows are missing")
+	}
+
 	// What was measured is worth reporting, even if something failed.
-	err = b.report.write(os.Stdout)
+	err = errors.Join(b.save(), b.report.write(os.Stdout, o))
 	if n := len(b.report.Failed); n > 0 {
 		err = errors.Join(err, fmt.Errorf("%d measurements failed, see above", n))
 	}
 	return err
+}
+
+// startTime returns when the user started the run.
+func startTime() (time.Time, error) {
+	if inherited := os.Getenv(startVariable); inherited != "" {
+		return time.Parse(time.RFC3339Nano, inherited)
+	}
+
+	now := time.Now()
+	return now, os.Setenv(startVariable, now.Format(time.RFC3339Nano))
 }
 
 // isolate restarts this program in its own network and mount namespaces, if it is allowed to. There, no
@@ -70,88 +93,99 @@ func isolate(ctx context.Context, o options) (bool, error) {
 	return true, machines.Isolate()
 }
 
-// measure goes through the chosen rows. A row that fails doesn't stop the others.
+// save writes everything that has been measured so far.
+func (b *bench) save() error {
+	b.report.Took = time.Since(b.start).Round(time.Second)
+	return b.options.files.WriteJSON(b.report)
+}
+
+func (b *bench) timeLeft() time.Duration { return b.options.total - time.Since(b.start) }
+
+// measure runs the chosen rows until the time is up. A row that fails doesn't stop the others.
 func (b *bench) measure(ctx context.Context) {
-	type step struct {
-		name       string
-		namespaces bool
-		run        func(context.Context) error
-	}
-	var steps []step
 	for _, r := range rows() {
-		steps = append(steps, step{r.name, r.lossy, func(ctx context.Context) error { return b.row(ctx, r) }})
+		switch {
+		case !b.options.has(r.name):
+		case (r.lossy || r.section == idleSection) && !b.options.isolated:
+			b.report.Notes = append(b.report.Notes, r.name+" is missing: it needs network namespaces, which need root")
+		default:
+			b.report.Rows = append(b.report.Rows, newRowResult(r))
+		}
 	}
-	for _, s := range append(steps, step{memoryRow, false, b.memory}, step{idleHostRow, true, b.idleHost}, step{outliersRow, false, b.outliers}) {
-		if !b.options.has(s.name) {
-			continue
-		}
-		if s.namespaces && !b.options.isolated {
-			b.report.Notes = append(b.report.Notes, s.name+" is missing: it needs network namespaces, which need root")
-			continue
-		}
-		fmt.Fprintln(os.Stderr, "bench: measuring", s.name)
-		err := s.run(ctx)
-		if ctx.Err() != nil {
-			b.report.fail("the run was interrupted, so samples or rows are missing")
+
+	b.measureOnce(ctx, memoryRow, b.memory)
+	b.measureOnce(ctx, outliersRow, b.outliers)
+
+	for ctx.Err() == nil {
+		result := b.options.nextRow(b.report.Rows, b.timeLeft())
+		if result == nil {
 			return
 		}
-		if err != nil {
-			b.report.fail(s.name + ": " + err.Error())
+
+		b.extend(ctx, result)
+		if err := b.save(); err != nil {
+			fmt.Fprintln(os.Stderr, "bench: save the samples:", err)
 		}
 	}
 }
 
-// row takes samples of a row until its time is up. Each sample has new processes.
-func (b *bench) row(ctx context.Context, r row) (err error) {
+// measureOnce runs a row that has a fixed duration, if it was chosen.
+func (b *bench) measureOnce(ctx context.Context, name string, measure func(context.Context) error) {
+	if !b.options.has(name) {
+		return
+	}
+
+	fmt.Fprintln(os.Stderr, "bench: measuring", name)
+	if err := measure(ctx); err != nil {
+		b.report.fail(name + ": " + err.Error())
+	}
+}
+
+// extend samples a row once more with new processes, and records the time and any failure.
+func (b *bench) extend(ctx context.Context, result *rowResult) {
+	contenders := slices.DeleteFunc(b.options.contenders(result.row.peers...), func(c contender) bool { return result.failures[c.name] >= maxFailures })
+	measure := b.sampleTraffic
+	if result.row.section == idleSection {
+		measure = b.sampleIdleHosts
+	}
+
+	start := time.Now()
+	err := measure(ctx, contenders, result)
+	result.lastTook = time.Since(start)
+	result.Took += result.lastTook
+
+	culprit, blamed := errors.AsType[*contenderError](err)
+	switch {
+	case ctx.Err() != nil: // the end of the run isn't the row's failure
+	case blamed:
+		result.failures[culprit.name]++
+		b.report.fail(fmt.Sprintf("%s, %s: %v", result.Name, culprit.name, err))
+	case err != nil:
+		result.failures[meshName]++ // the row ends without mesh-proxy
+		b.report.fail(fmt.Sprintf("%s: %v", result.Name, err))
+	default:
+		fmt.Fprintf(os.Stderr, "bench: %s: sample %d, took %.1fs, %s into the run\n",
+			result.Name, len(result.Samples), result.lastTook.Seconds(), time.Since(b.start).Round(time.Second))
+	}
+}
+
+// sampleTraffic starts the contenders, and adds one sample to a result.
+func (b *bench) sampleTraffic(ctx context.Context, contenders []contender, result *rowResult) (err error) {
+	r := result.row
 	s := b.options.stage(b.dir)
-	s.topology = r.topology
+	s.topology, s.bulk = r.topology, r.bulk
 	if r.unpinned {
 		s.options.setting = unpinned
 	}
-	if s.bulk = r.bulk; r.lossy {
+
+	if r.lossy {
 		if s.cable, err = newCable(ctx, b.options.setting); err != nil {
 			return err
 		}
 		defer s.cable.close()
 	}
-	if b.options.smoke {
-		r.workload = r.shrunk()
-	}
-	result := &rowResult{row: r, Name: r.name, Counts: map[string]counts{}}
-	b.report.Rows = append(b.report.Rows, result)
-	contenders, failures := b.options.contenders(r.peers...), map[string]int{}
-	limit := b.options.timeFor(r, time.Since(b.start))
-	deadline, spare := time.Now().Add(limit), limit/4
-	if b.options.total > 0 {
-		spare = 0 // repeats would starve the last rows
-	}
-	for {
-		start := time.Now()
-		err := s.withProxies(ctx, contenders, []scenario{r.scenario}, func(f *field) error { return b.sample(ctx, f, contenders, result) })
-		took := time.Since(start)
-		if ctx.Err() != nil {
-			return ctx.Err()
-		}
-		if err != nil {
-			culprit, ok := errors.AsType[*contenderError](err)
-			if !ok || culprit.name == meshName && failures[meshName]+1 == maxFailures {
-				return err
-			}
-			b.report.fail(fmt.Sprintf("%s, %s: %v", r.name, culprit.name, err))
-			failures[culprit.name]++
-			contenders = slices.DeleteFunc(contenders, func(c contender) bool { return failures[c.name] == maxFailures })
-			continue
-		}
-		n := len(result.Samples)
-		fmt.Fprintf(os.Stderr, "bench: %s: sample %d, took %.1fs, %s left\n",
-			r.name, n, took.Seconds(), max(0, time.Until(deadline)).Round(time.Second))
-		if result.Samples[n-1].disturbed() && spare >= took { // repeat it
-			deadline, spare = deadline.Add(took), spare-took
-		}
-		if time.Until(deadline) < took/2 {
-			return nil
-		}
-	}
+
+	return s.withProxies(ctx, contenders, []scenario{r.scenario}, func(f *field) error { return b.sample(ctx, f, contenders, result) })
 }
 
 // count runs more turns on a lane to count system calls, allocations and each instance's requests.
@@ -172,6 +206,10 @@ func (b *bench) count(ctx context.Context, f *field, w workload, l lane, c clien
 // sample adds one sample to a result. With the first, it also counts system calls and allocations.
 func (b *bench) sample(ctx context.Context, f *field, contenders []contender, result *rowResult) error {
 	w := result.row.workload
+	if b.options.smoke {
+		w = w.shrunk()
+	}
+
 	lanes, err := f.lanesOf(contenders, w.scenario)
 	if err != nil {
 		return err
@@ -181,7 +219,7 @@ func (b *bench) sample(ctx context.Context, f *field, contenders []contender, re
 		return err
 	}
 	var count func(lane, client) error
-	if len(result.Samples) == 0 && result.row.section != noSection {
+	if len(result.Samples) == 0 && result.row.section != noSection && result.row.section != warmupSection {
 		count = func(l lane, c client) (err error) {
 			if len(l.parts) > 0 {
 				result.Counts[l.name], err = b.count(ctx, f, w, l, c)
@@ -198,6 +236,9 @@ func (b *bench) sample(ctx context.Context, f *field, contenders []contender, re
 		return err
 	}
 	s.Others, s.Stolen = after.since(before)
-	result.Samples, result.Configs = append(result.Samples, s), f.configs
+	result.Samples = append(result.Samples, s)
+	if b.options.verbose {
+		result.Configs = f.configs
+	}
 	return nil
 }

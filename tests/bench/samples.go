@@ -1,20 +1,15 @@
 package main
 
 import (
+	"fmt"
 	"slices"
 	"time"
 
 	"github.com/meshd/meshd/tests/bench/figure"
 )
 
-const (
-	// maxStolen is the share of CPU time that the hypervisor may take during a sample.
-	maxStolen = 0.01
-	// enoughSamples is how many undisturbed samples can stand on their own.
-	enoughSamples = 8
-	// confidentSamples is the fewest samples that give a 95% confidence interval.
-	confidentSamples = 6
-)
+// maxStolen is the share of CPU time that the hypervisor may take during a sample.
+const maxStolen = 0.01
 
 // sample is what the contenders did between two restarts.
 type sample struct {
@@ -32,13 +27,22 @@ type rowResult struct {
 	Name    string            `json:"name"`
 	Samples []sample          `json:"samples"`
 	Counts  map[string]counts `json:"counts"`
-	Configs []config          `json:"configs"`
+	Configs []config          `json:"configs,omitempty"`
+	// Took is the time spent on the row, and lastTook is the time of its latest sample.
+	Took     time.Duration `json:"took"`
+	lastTook time.Duration
+	// failures counts the failed samples by contender.
+	failures map[string]int
+}
+
+func newRowResult(r row) *rowResult {
+	return &rowResult{row: r, Name: r.name, Counts: map[string]counts{}, failures: map[string]int{}}
 }
 
 // used returns the samples that the report is based on: the undisturbed ones, unless too few of them remain.
 func (r *rowResult) used() []sample {
 	clean := slices.DeleteFunc(slices.Clone(r.Samples), sample.disturbed)
-	if len(clean) < enoughSamples && 2*len(clean) < len(r.Samples) {
+	if len(clean) < minSamples {
 		return r.Samples
 	}
 	return clean
@@ -54,7 +58,12 @@ func cpuTime(s sample, name string) float64       { return s.Results[name].CPU }
 func requestRate(s sample, name string) float64   { return s.Results[name].RequestsPerSecond }
 func gigabyteRate(s sample, name string) float64  { return s.Results[name].BytesPerSecond / 1e9 }
 func medianLatency(s sample, name string) float64 { return s.Results[name].P50 }
-func tailLatency(s sample, name string) float64   { return s.Results[name].P99 }
+func agentCPU(s sample, name string) float64      { return s.Results[name].AgentCPU }
+func proxyCPU(s sample, name string) float64      { return cpuTime(s, name) - agentCPU(s, name) }
+func newLinks(s sample, name string) float64      { return float64(s.Results[name].NewLinks) }
+func clientDelay(s sample, name string) float64   { return s.Results[name].ClientDelay }
+func p90Latency(s sample, name string) float64    { return s.Results[name].P90 }
+func p99Latency(s sample, name string) float64    { return s.Results[name].P99 }
 func mebibytesInUse(s sample, name string) float64 {
 	return float64(s.Results[name].Memory) / (1 << 20)
 }
@@ -75,24 +84,10 @@ func (r *rowResult) estimate(name string, q quantity) figure.Estimate {
 	return figure.Of(values)
 }
 
-// ratio compares two contenders within each sample in which both have a positive value.
-func (r *rowResult) ratio(a, b string, q quantity) figure.Estimate {
-	var ratios []float64
-	for _, s := range r.used() {
-		if x, y := q(s, a), q(s, b); x > 0 && y > 0 {
-			ratios = append(ratios, x/y)
-		}
+// medianText formats the median of a contender's samples.
+func (r *rowResult) medianText(name string, q quantity, format string) string {
+	if !r.has(name) {
+		return figure.Missing
 	}
-	return figure.OfRatios(ratios)
-}
-
-// pooled returns a contender's latencies and the client's lateness from all samples, sorted.
-// A percentile of them rests on many more requests than a percentile of one sample.
-func (r *rowResult) pooled(name string) (latencies, lateness []time.Duration) {
-	for _, s := range r.used() {
-		latencies, lateness = append(latencies, s.Results[name].latencies...), append(lateness, s.Results[name].lateness...)
-	}
-	slices.Sort(latencies)
-	slices.Sort(lateness)
-	return latencies, lateness
+	return fmt.Sprintf(format, r.estimate(name, q).Median)
 }

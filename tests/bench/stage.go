@@ -11,6 +11,7 @@ import (
 	"sync"
 
 	"github.com/meshd/meshd/tests/bench/harness"
+	"github.com/meshd/meshd/tests/e2e/conformance/rig"
 )
 
 // stage has what it takes to start a new backend and new proxies for each sample.
@@ -53,12 +54,17 @@ func (s stage) withProxies(ctx context.Context, contenders []contender, scenario
 	}
 	proxies, ends := f.setting.cpus()
 	order := rand.Perm(len(contenders))
-	for _, i := range order {
+	for position, i := range order {
 		if own[i], err = f.annex(); err != nil {
 			return err
 		}
-		c := contenders[i]
-		if err := harness.OnCPUs(proxies, func() error { return c.start(ctx, own[i], scenarios[0]) }); err != nil {
+
+		// The client's CPUs are still idle, so every other contender starts there. It sees the same number of CPUs.
+		c, cpus := contenders[i], proxies
+		if position%2 == 1 {
+			cpus = ends
+		}
+		if err := harness.OnCPUs(cpus, func() error { return c.start(ctx, own[i], scenarios[0]) }); err != nil {
 			return blame(c.name, fmt.Errorf("start %s: %w", c.name, err))
 		}
 	}
@@ -71,6 +77,9 @@ func (s stage) withProxies(ctx context.Context, contenders []contender, scenario
 			}
 			f.lanes = append(f.lanes, l)
 		}
+		if err := own[i].pin(proxies); err != nil {
+			return blame(name, err)
+		}
 		f.processes = append(f.processes, own[i].processes...)
 		for _, c := range own[i].configs {
 			f.configs = append(f.configs, config{name + ", " + c.Name, c.Text})
@@ -81,6 +90,22 @@ func (s stage) withProxies(ctx context.Context, contenders []contender, scenario
 	defer debug.SetGCPercent(debug.SetGCPercent(-1))
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(1 << 30))
 	return harness.Confined(ends, func() error { return use(f) })
+}
+
+// pin moves the field's processes and their children to some CPUs.
+func (f *field) pin(cpus []int) error {
+	for _, p := range f.processes {
+		pids, err := rig.Family(p.PID())
+		if err != nil {
+			return err
+		}
+		for _, pid := range pids {
+			if err := harness.Pin(pid, cpus); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // closeAll stops the contenders in parallel, because a proxy takes 100 ms to drain.

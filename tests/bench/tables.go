@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/meshd/meshd/tests/bench/figure"
 	"github.com/meshd/meshd/tests/bench/harness"
@@ -13,15 +14,20 @@ import (
 func (r *report) tables() []harness.Table {
 	return []harness.Table{
 		r.cpuTable(httpSection, "HTTP and gRPC",
-			"CPU time per request, for two hops with mutual TLS. Rows without a rate run at full load. "+
+			"CPU time per request in the steady state, for two hops with mutual TLS. Rows without a rate run at full load. "+
 				"Each ratio is mesh-proxy's CPU time divided by the other's, with a 95% confidence interval. Below 1, mesh-proxy wins. Losses are bold.\n\n"+
 				"A *realistic* request is an HTTP/1.1 POST of 2 KiB with 15 headers, including a 1 KiB token, and gets a 1 KiB response. "+
 				"In *unpinned* rows, the proxies, the client and the backend share all CPUs."),
+		r.cpuTable(warmupSection, "Warm-up",
+			"CPU time per request for the first requests through new proxies, including the TLS handshakes that fill their connection pools."),
+		r.handshakeTable(),
 		r.balanceTable(),
 		r.cpuTable(tcpSection, "TCP",
 			"CPU time for two hops with mutual TLS. Each Redis connection keeps one `GET` of 100 B in flight to a single real server. "+
 				"A new connection fetches 100 B from one of five instances. "+
-				"In *multiplexed* rows, the service sets [`multiplex = true`](reference/connections.md#multiplexing), which was the default in 0.4.0. "+
+				"By default, each session has a dedicated connection between the hops, as with HAProxy and Envoy. "+
+				"In *multiplexed* rows, the service sets [`multiplex = true`](reference/connections.md#multiplexing), which compares with Envoy-h2's HTTP/2 tunnels. "+
+				"Release 0.4.0 multiplexed by default, so as the base, it multiplexes in both kinds of row. "+
 				"Every proxy gets the same warm-up:\n\n"+
 				"- *Warm* connections follow others that have just closed.\n"+
 				"- *Cold* connections and *bursts* are measured once a link exists. "+
@@ -36,9 +42,9 @@ func (r *report) tables() []harness.Table {
 	}
 }
 
-// choose returns the rows that match and have samples, and their contenders.
+// choose returns the rows that match, and their contenders.
 func (r *report) choose(match func(row) bool) (results []*rowResult, names []string) {
-	results = slices.DeleteFunc(slices.Clone(r.Rows), func(result *rowResult) bool { return !match(result.row) || len(result.Samples) == 0 })
+	results = slices.DeleteFunc(slices.Clone(r.Rows), func(result *rowResult) bool { return !match(result.row) })
 	return results, slices.DeleteFunc(columns(), func(name string) bool {
 		return !slices.ContainsFunc(results, func(result *rowResult) bool { return result.has(name) })
 	})
@@ -46,6 +52,13 @@ func (r *report) choose(match func(row) bool) (results []*rowResult, names []str
 
 // cpuText returns a contender's CPU time with its unit.
 func (r *rowResult) cpuText(name string) string {
+	if !r.has(name) {
+		return figure.Missing
+	}
+	if r.row.section == idleSection {
+		return r.medianText(name, cpuTime, "%.3f%%")
+	}
+
 	micros := r.estimate(name, cpuTime).Median
 	if r.row.bulk {
 		return fmt.Sprintf("%.2f s/GB", micros*1e3/float64(r.row.job.Length))
@@ -53,15 +66,7 @@ func (r *rowResult) cpuText(name string) string {
 	return fmt.Sprintf("%.1f µs", micros)
 }
 
-// ratioText returns the ratio of mesh-proxy's value to another contender's, in bold if it is a loss.
-func (r *rowResult) ratioText(name string, q quantity) string {
-	ratio := r.ratio(meshName, name, q)
-	text := ratio.Text("%.3f")
-	if ratio.Low > 1 && name != controlName {
-		return "**" + text + "**"
-	}
-	return text
-}
+func (r *rowResult) samplesText() string { return strconv.Itoa(len(r.used())) }
 
 func countText(n *float64, format string) string {
 	if n == nil {
@@ -73,14 +78,32 @@ func countText(n *float64, format string) string {
 func (r *report) cpuTable(s section, title, intro string) harness.Table {
 	results, names := r.choose(func(w row) bool { return w.section == s })
 	names = slices.DeleteFunc(names, func(name string) bool { return name == meshName || name == directName })
-	out := harness.Table{Title: title, Intro: intro, Columns: []string{"traffic", meshName, "system calls"}}
+	out := harness.Table{Title: title, Intro: intro, Columns: []string{"traffic", "samples", meshName, "system calls"}}
 	for _, name := range names {
 		out.Columns = append(out.Columns, "÷ "+name)
 	}
 	for _, result := range results {
-		line := []string{result.row.title, result.cpuText(meshName), countText(result.Counts[meshName].Syscalls, "%.1f")}
+		line := []string{result.row.title, result.samplesText(), result.cpuText(meshName), countText(result.Counts[meshName].Syscalls, "%.1f")}
 		for _, name := range names {
-			line = append(line, result.ratioText(name, cpuTime))
+			line = append(line, result.compare(name, cpuMetric()).cell())
+		}
+		out.Rows = append(out.Rows, line)
+	}
+	return out
+}
+
+func (r *report) handshakeTable() harness.Table {
+	results, names := r.choose(func(w row) bool { return w.scenario == mutual && w.section != featureSection })
+	names = slices.DeleteFunc(names, func(name string) bool { return name == directName })
+	out := harness.Table{
+		Title: "Handshakes", Columns: append([]string{"traffic", "samples", "requests"}, names...),
+		Intro: "New connections between the hops during the measured requests of a median sample. This shows how well the HTTP/1.1 rows separate the steady state from the warm-up.",
+	}
+
+	for _, result := range results {
+		line := []string{result.row.title, result.samplesText(), strconv.Itoa(result.row.rounds * result.row.requests)}
+		for _, name := range names {
+			line = append(line, result.medianText(name, newLinks, "%.0f"))
 		}
 		out.Rows = append(out.Rows, line)
 	}
@@ -88,7 +111,7 @@ func (r *report) cpuTable(s section, title, intro string) harness.Table {
 }
 
 func (r *report) balanceTable() harness.Table {
-	results, names := r.choose(func(w row) bool { return w.topology.instances > 0 })
+	results, names := r.choose(func(w row) bool { return w.topology.instances > 0 && w.steady() })
 	out := harness.Table{
 		Title: "Load distribution", Columns: append([]string{"traffic", "requests"}, names...),
 		Intro: "A proxy could save CPU time by favoring a few instances. This is the busiest instance's share of the requests in a separate pass, and its multiple of an even share.",
@@ -113,72 +136,34 @@ func (r *report) latencyTable() harness.Table {
 	results, names := r.choose(func(w row) bool { return w.latency })
 	out := harness.Table{
 		Title: "Latency", Columns: append([]string{"traffic", "figure"}, names...),
-		Intro: "Latency of a request for 100 B through two hops, in ms. A ratio is mesh-proxy's latency divided by the other's. " +
+		Intro: "Latency of a request for 100 B through two hops, in ms. A ratio is mesh-proxy's figure divided by the other's. " +
 			"*Added* latency is the difference from a direct call. Downloads are 8 MiB each, and *two downloads* repeat as fast as they can, so a faster proxy carries more. " +
 			"At *equal rates*, one download starts with every 80th request, which is about 0.1 GB/s for every proxy. " +
 			"Loss and delay apply to each direction between the hops, at 2,000 requests/s.",
 	}
 	for _, result := range results {
-		for _, f := range result.latencyFigures() {
-			line := []string{result.row.title, f.title}
+		addLine := func(title string, cell func(name string) string) {
+			line := []string{result.row.title, title}
 			for _, name := range names {
-				cell := figure.Missing
-				if result.has(name) {
-					cell = f.cell(name)
-				}
-				line = append(line, cell)
+				line = append(line, cell(name))
 			}
 			out.Rows = append(out.Rows, line)
 		}
+
+		for _, m := range result.row.latencyMetrics() {
+			addLine(m.name, func(name string) string { return result.medianText(name, m.value, "%.2f") })
+			addLine("ratio of "+strings.Replace(m.name, "median", "medians", 1), func(name string) string {
+				if name == meshName || name == directName {
+					return figure.Missing
+				}
+				return result.compare(name, m).cell()
+			})
+		}
+		if result.row.added {
+			addLine("client's own delay, p99", func(name string) string { return result.medianText(name, clientDelay, "%.2f") })
+		}
 	}
 	return out
-}
-
-// latencyFigure is a line of the latency table.
-type latencyFigure struct {
-	title string
-	cell  func(name string) string
-}
-
-func (r *rowResult) latencyFigures() []latencyFigure {
-	pooled := func(name string, percent float64) float64 {
-		latencies, _ := r.pooled(name)
-		return percentile(latencies, percent)
-	}
-	absolute := func(percent float64) func(string) string {
-		return func(name string) string { return fmt.Sprintf("%.2f", pooled(name, percent)) }
-	}
-	added := func(percent float64) func(string) string {
-		return func(name string) string {
-			return fmt.Sprintf("%.2f", pooled(name, percent)-pooled(directName, percent))
-		}
-	}
-	ratio := func(q quantity) func(string) string {
-		return func(name string) string {
-			if name == meshName || name == directName {
-				return figure.Missing
-			}
-			return r.ratioText(name, q)
-		}
-	}
-	out := []latencyFigure{{"median", absolute(50)}, {"p99", absolute(99)}}
-	switch {
-	case r.row.job.Downloads > 0:
-		throughput := func(name string) string { return fmt.Sprintf("%.2f", r.estimate(name, gigabyteRate).Median) }
-		return append(out, latencyFigure{"ratio of medians", ratio(medianLatency)}, latencyFigure{"ratio of p99", ratio(tailLatency)},
-			latencyFigure{"downloads, GB/s", throughput})
-	case r.has(directName):
-		late := func(name string) string {
-			_, lateness := r.pooled(name)
-			return fmt.Sprintf("%.2f", percentile(lateness, 99))
-		}
-		return append(out, latencyFigure{"added median", added(50)}, latencyFigure{"added p99", added(99)},
-			latencyFigure{"ratio of added medians", ratio(addedLatency)}, latencyFigure{"client's own delay, p99", late})
-	case r.row.lossy:
-		// A request that loses a packet waits for the retransmission on any link. A shared link also stalls its neighbors, which shows at p90.
-		out = slices.Insert(out, 1, latencyFigure{"p90", absolute(90)})
-	}
-	return append(out, latencyFigure{"ratio of p99", ratio(tailLatency)})
 }
 
 func (r *report) featureTable() harness.Table {
@@ -188,10 +173,20 @@ func (r *report) featureTable() harness.Table {
 		Title: "Optional features", Columns: append([]string{"traffic"}, names...),
 		Intro: "CPU time with a feature, divided by the CPU time without it.\n\n- " + routedNote + "\n- " + tracedNote + "\n- " + limitedNote,
 	}
+
+	// These ratios have mesh-proxy as the divisor.
+	inverse := cpuMetric()
+	inverse.value = func(s sample, name string) float64 {
+		if cpu := cpuTime(s, name); cpu > 0 {
+			return 1 / cpu
+		}
+		return 0
+	}
+
 	for _, result := range results {
 		line := []string{result.row.title}
 		for _, name := range names {
-			line = append(line, result.ratio(name, meshName, cpuTime).Text("%.3f"))
+			line = append(line, result.compare(name, inverse).cell())
 		}
 		out.Rows = append(out.Rows, line)
 	}
@@ -202,7 +197,7 @@ func (r *report) memoryTable() harness.Table {
 	out := harness.Table{
 		Title: "Memory", Columns: []string{"proxy", "caller's proxy", "destination's proxy", "per idle connection"},
 		Intro: fmt.Sprintf("Private memory (`Pss_Anon` plus `Pss_Shmem`) of configured proxies after %s without traffic. "+
-			"The last column is the average over %d mutual TLS connections that served one request and then sat idle.", r.options.idleFor, r.options.idleConns),
+			"The last column is the average over %d mutual TLS connections that served one request and then sat idle.", r.Parameters.IdleFor, r.Parameters.IdleConns),
 	}
 	mebibytes := func(n uint64) string { return fmt.Sprintf("%.1f MiB", float64(n)/(1<<20)) }
 	for _, m := range r.Memory {
@@ -212,13 +207,46 @@ func (r *report) memoryTable() harness.Table {
 }
 
 func (r *report) idleHostTable() harness.Table {
+	results, names := r.choose(func(w row) bool { return w.section == idleSection })
 	out := harness.Table{
-		Title: "Idle host", Columns: []string{"build", "agent", "proxy", "total"},
-		Intro: fmt.Sprintf("CPU usage of a host with %d services and no traffic, as a percentage of one core over %s.", idleServices, r.options.idleFor),
+		Title: "Idle host", Columns: []string{"build", "samples", "agent", "proxy", "total", "mesh-proxy ÷ this build"},
+		Intro: fmt.Sprintf("CPU usage of a host with %d services and no traffic, as a percentage of one core. "+
+			"Each sample is a new host that settles for %s, and is then measured for %s. "+
+			"Two minutes cover whole cycles of the frequent timers and of Go's periodic garbage collection, but not rarer work such as certificate renewal. "+
+			"%d hosts of each build run at the same time.", idleServices, r.Parameters.IdleFor, r.Parameters.IdleWindow, idleBatch),
 	}
-	percent := func(share float64) string { return fmt.Sprintf("%.3f%%", 100*share) }
-	for _, h := range r.IdleHosts {
-		out.Rows = append(out.Rows, []string{h.Name, percent(h.Agent), percent(h.Proxy), percent(h.Agent + h.Proxy)})
+
+	for _, result := range results {
+		for _, name := range names {
+			ratio := figure.Missing
+			if name != meshName {
+				ratio = result.compare(name, cpuMetric()).cell()
+			}
+
+			agent, proxy := result.medianText(name, agentCPU, "%.3f%%"), result.medianText(name, proxyCPU, "%.3f%%")
+			out.Rows = append(out.Rows, []string{name, result.samplesText(), agent, proxy, result.cpuText(name), ratio})
+		}
+	}
+	return out
+}
+
+// ratioTable has every ratio, including the inconclusive ones. It is printed, but not published.
+func (r *report) ratioTable() harness.Table {
+	out := harness.Table{Title: "All ratios", Columns: []string{"row", "figure", "mesh-proxy ÷", "samples", "ratio", "outcome"}}
+	for _, result := range r.Rows {
+		for _, m := range result.row.metrics() {
+			for _, name := range append([]string{controlName}, result.row.peers...) {
+				if name == directName || !result.has(name) {
+					continue
+				}
+
+				c := result.compare(name, m)
+				if !result.controlAgrees(m) {
+					c.outcome = inconclusive
+				}
+				out.Rows = append(out.Rows, []string{result.Name, m.name, name, strconv.Itoa(c.ratio.N), c.ratio.Text("%.3f"), string(c.outcome)})
+			}
+		}
 	}
 	return out
 }
@@ -227,20 +255,19 @@ func (r *report) idleHostTable() harness.Table {
 func (r *report) detailTable() harness.Table {
 	out := harness.Table{
 		Title:   "Details",
-		Columns: []string{"row", "proxy", "samples", "latencies", "CPU time", "requests/s", "GB/s", "system calls", "allocations", "memory, MiB", "mesh-proxy's memory ÷ this"},
+		Columns: []string{"row", "proxy", "samples", "new sockets", "CPU time", "requests/s", "GB/s", "system calls", "allocations", "memory, MiB", "mesh-proxy's memory ÷ this"},
 	}
 	for _, result := range r.Rows {
 		for _, name := range columns() {
 			if !result.has(name) {
 				continue
 			}
-			median := func(q quantity, format string) string { return fmt.Sprintf(format, result.estimate(name, q).Median) }
-			latencies, _ := result.pooled(name)
+			median := func(q quantity, format string) string { return result.medianText(name, q, format) }
 			out.Rows = append(out.Rows, []string{
-				result.Name, name, strconv.Itoa(result.estimate(name, cpuTime).N), strconv.Itoa(len(latencies)), result.cpuText(name),
+				result.Name, name, strconv.Itoa(result.estimate(name, cpuTime).N), median(newLinks, "%.0f"), result.cpuText(name),
 				median(requestRate, "%.0f"), median(gigabyteRate, "%.2f"),
 				countText(result.Counts[name].Syscalls, "%.1f"), countText(result.Counts[name].Allocations, "%.2f"),
-				median(mebibytesInUse, "%.1f"), result.ratio(meshName, name, mebibytesInUse).Text("%.2f"),
+				median(mebibytesInUse, "%.1f"), result.ratio(name, mebibytesInUse).Text("%.2f"),
 			})
 		}
 	}

@@ -47,19 +47,23 @@ type client interface {
 
 // measurement is one contender's result in one sample.
 type measurement struct {
-	// CPU is the CPU time of the proxies per request, in µs.
-	CPU float64 `json:"cpu"`
+	// CPU is the CPU time of the proxies per request, in µs. For an idle host, it is
+	// a percentage of one core, and includes AgentCPU.
+	CPU      float64 `json:"cpu"`
+	AgentCPU float64 `json:"agent_cpu,omitempty"`
 	// The throughput is measured during the contender's turns.
 	RequestsPerSecond float64 `json:"requests_per_second"`
 	BytesPerSecond    float64 `json:"bytes_per_second"`
 	// The percentiles of the latency are in ms.
 	P50 float64 `json:"p50"`
+	P90 float64 `json:"p90"`
 	P99 float64 `json:"p99"`
+	// ClientDelay is the p99 of how late the client sent its requests, in ms.
+	ClientDelay float64 `json:"client_delay"`
+	// NewLinks is the result of [linksOpened] for the measured turns.
+	NewLinks int `json:"new_links"`
 	// Memory is the private memory of the proxies at the end, in bytes.
 	Memory uint64 `json:"memory"`
-
-	// latencies and lateness are kept so that percentiles can be pooled over all samples.
-	latencies, lateness []time.Duration
 }
 
 func (w workload) open(ctx context.Context, l lane) (client, error) {
@@ -75,19 +79,6 @@ func (w workload) open(ctx context.Context, l lane) (client, error) {
 		return &firstContactClient{job: job, unused: l.spares}, nil
 	}
 	return job.Open()
-}
-
-// fillPools sends a few bursts to a lane. See workload.prime.
-func (w workload) fillPools(ctx context.Context, l lane) error {
-	if w.prime == 0 {
-		return nil
-	}
-	w.job = load.Job{Path: load.SmallPath, Length: load.SmallLength, Connections: w.prime}
-	c, err := w.open(ctx, l)
-	if err != nil {
-		return err
-	}
-	return errors.Join(c.Run(4*w.prime), c.Close())
 }
 
 // holdConnections opens the connections of workload.held. The caller must close the client.
@@ -109,9 +100,6 @@ func (w workload) holdConnections(ctx context.Context, l lane) (client, error) {
 func (w workload) measure(ctx context.Context, lanes []lane, then func(lane, client) error) (results map[string]measurement, err error) {
 	order := rand.Perm(len(lanes))
 	for _, i := range order {
-		if err := w.fillPools(ctx, lanes[i]); err != nil {
-			return nil, blame(lanes[i].name, fmt.Errorf("%s: %w", lanes[i].name, err))
-		}
 		if w.held == 0 {
 			continue
 		}
@@ -131,6 +119,10 @@ func (w workload) measure(ctx context.Context, lanes []lane, then func(lane, cli
 		}
 		defer func() { err = errors.Join(err, c.Close()) }()
 		clients[i], running[i] = c, w.player(lanes[i], c)
+
+		if err := w.fillPools(ctx, lanes[i], c); err != nil {
+			return nil, blame(lanes[i].name, fmt.Errorf("%s: %w", lanes[i].name, err))
+		}
 	}
 	if _, err := turns.Measure(ctx, running, w.warmup); err != nil {
 		return nil, err
@@ -138,7 +130,12 @@ func (w workload) measure(ctx context.Context, lanes []lane, then func(lane, cli
 	for _, c := range clients {
 		c.Take()
 	}
-	used, err := turns.Measure(ctx, running, w.rounds)
+
+	var used []time.Duration
+	opened, err := linksOpened(lanes, func() (err error) {
+		used, err = turns.Measure(ctx, running, w.rounds)
+		return err
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -151,7 +148,7 @@ func (w workload) measure(ctx context.Context, lanes []lane, then func(lane, cli
 		if err != nil {
 			return nil, blame(l.name, fmt.Errorf("%s: %w", l.name, err))
 		}
-		results[l.name] = newMeasurement(clients[i].Take(), used[i], memory.Private)
+		results[l.name] = newMeasurement(clients[i].Take(), used[i], memory.Private, opened[i])
 	}
 	for i := 0; then != nil && i < len(lanes); i++ {
 		if err := then(lanes[i], clients[i]); err != nil {
@@ -179,13 +176,14 @@ func (w workload) player(l lane, c client) turns.Contender {
 	return out
 }
 
-func newMeasurement(r load.Result, cpu time.Duration, memory uint64) measurement {
+func newMeasurement(r load.Result, cpu time.Duration, memory uint64, links int) measurement {
+	slices.Sort(r.Lateness)
 	slices.Sort(r.Latencies)
 	return measurement{
 		CPU:               cpu.Seconds() * 1e6 / float64(r.Requests),
 		RequestsPerSecond: float64(r.Requests) / r.Busy.Seconds(), BytesPerSecond: float64(r.Bytes) / r.Busy.Seconds(),
-		P50: percentile(r.Latencies, 50), P99: percentile(r.Latencies, 99),
-		Memory: memory, latencies: r.Latencies, lateness: r.Lateness,
+		P50: percentile(r.Latencies, 50), P90: percentile(r.Latencies, 90), P99: percentile(r.Latencies, 99),
+		Memory: memory, NewLinks: links, ClientDelay: percentile(r.Lateness, 99),
 	}
 }
 

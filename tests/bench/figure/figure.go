@@ -80,6 +80,9 @@ func OfRatios(ratios []float64) Estimate {
 // Missing stands in a table for a figure that was not measured.
 const Missing = "–"
 
+// Inconclusive replaces a ratio that has too few samples, or whose control disagrees.
+const Inconclusive = "inconclusive"
+
 // Text returns the median and the interval, each in a format of package fmt.
 func (e Estimate) Text(format string) string {
 	if e.N == 0 {

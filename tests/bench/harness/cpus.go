@@ -43,11 +43,14 @@ func Confined(cpus []int, work func() error) (err error) {
 	// The client blocks one of GOMAXPROCS. An explicit value keeps the runtime from adapting it to the affinity.
 	runtime.GOMAXPROCS(max(2, runtime.NumCPU()))
 	defer func() { err = errors.Join(err, setAffinity(os.Getpid(), &before)) }()
-	if err := setAffinity(os.Getpid(), cpuSet(cpus)); err != nil {
+	if err := Pin(os.Getpid(), cpus); err != nil {
 		return err
 	}
 	return work()
 }
+
+// Pin moves all threads of a process to some CPUs.
+func Pin(pid int, cpus []int) error { return setAffinity(pid, cpuSet(cpus)) }
 
 func setAffinity(pid int, set *unix.CPUSet) error {
 	tids, err := Threads(pid)

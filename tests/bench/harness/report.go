@@ -84,6 +84,8 @@ type Page struct {
 	Method []string
 	// Usage says how to run the benchmark.
 	Usage string
+	// Images are written next to the page, by file name.
+	Images map[string][]byte
 }
 
 // Markdown returns the text of the page.
@@ -120,13 +122,31 @@ func (f *Files) AddFlags(fs *flag.FlagSet, json, page string) {
 
 // Write writes the measurements as JSON, and the page.
 func (f Files) Write(measurements any, page Page) error {
-	var errs []error
-	if f.json != "" {
-		data, err := json.MarshalIndent(measurements, "", " ")
-		errs = append(errs, err, os.MkdirAll(filepath.Dir(f.json), 0o755), os.WriteFile(f.json, append(data, '\n'), 0o644))
+	return errors.Join(f.WriteJSON(measurements), f.WritePage(page))
+}
+
+// WriteJSON writes only the measurements.
+func (f Files) WriteJSON(measurements any) error {
+	if f.json == "" {
+		return nil
 	}
-	if f.page != "" {
-		errs = append(errs, os.WriteFile(f.page, page.Markdown(), 0o644))
+
+	data, err := json.MarshalIndent(measurements, "", " ")
+	if err != nil {
+		return err
 	}
-	return errors.Join(errs...)
+	return errors.Join(os.MkdirAll(filepath.Dir(f.json), 0o755), os.WriteFile(f.json, append(data, '\n'), 0o644))
+}
+
+// WritePage writes only the page and its images.
+func (f Files) WritePage(page Page) error {
+	if f.page == "" {
+		return nil
+	}
+
+	err := os.WriteFile(f.page, page.Markdown(), 0o644)
+	for name, data := range page.Images {
+		err = errors.Join(err, os.WriteFile(filepath.Join(filepath.Dir(f.page), name), data, 0o644))
+	}
+	return err
 }

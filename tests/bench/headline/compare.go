@@ -1,6 +1,10 @@
 package headline
 
-import "math"
+import (
+	"math"
+
+	"github.com/meshd/meshd/tests/bench/figure"
+)
 
 // verdict is the result of comparing meshd with a peer.
 type verdict int
@@ -9,6 +13,7 @@ const (
 	tied verdict = iota
 	won
 	lost
+	undecided
 )
 
 // direction is the sign that turns a metric into a cost.
@@ -19,21 +24,15 @@ const (
 	higherIsBetter direction = -1
 )
 
-// compareRatio judges the ratio of mesh-proxy's cost to a peer's, given its ratio to the control's cost.
-// The control is the same binary, so a difference counts only if the interval excludes 1 for both copies.
-// Dividing by the second ratio gives the interval for the control.
-func (p *page) compareRatio(toPeer, toControl string) verdict {
-	low, high := p.interval(toPeer)
-	bias := p.number(toControl)
-
-	switch {
-	case high < 1 && high/bias < 1:
-		return won
-	case low > 1 && low/bias > 1:
-		return lost
-	default:
-		return tied
+// compareRatio judges the ratio of mesh-proxy's result to a peer's. The page has already checked the samples and the control.
+func (p *page) compareRatio(cell string, d direction) verdict {
+	if cell == figure.Missing || cell == figure.Inconclusive {
+		return undecided
 	}
+
+	const parity = "1 (1 to 1)"
+
+	return p.compareIntervals(cell, parity, d)
 }
 
 // beatsBoth reports whether a peer's cost is lower than mesh-proxy's and the control's, by more than
@@ -44,7 +43,7 @@ func beatsBoth(peer, ours, control float64) bool {
 	return min(ours, control)-peer > math.Abs(ours-control)+floatError
 }
 
-// compareIntervals judges two results of the server benchmarks, which have no control. An overlap is a tie.
+// compareIntervals judges two results with intervals. An overlap is a tie.
 func (p *page) compareIntervals(ours, theirs string, d direction) verdict {
 	if d == higherIsBetter {
 		ours, theirs = theirs, ours

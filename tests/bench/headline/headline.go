@@ -34,7 +34,9 @@ func Section(proxyPage, serverPage string) (string, error) {
 	var out strings.Builder
 	out.WriteString("<!-- Generated from the benchmark pages by: go test ./tests/bench/headline -update -->\n\n")
 	writeCPU(&out, proxy)
-	writeLosses(&out, proxy.losses())
+	losses := proxy.losses()
+	writeLosses(&out, losses)
+	writeInconclusive(&out, losses)
 	writeLatency(&out, proxy)
 	writeMemory(&out, server)
 	writeServers(&out, server)
@@ -48,6 +50,12 @@ func Section(proxyPage, serverPage string) (string, error) {
 
 // title returns the README's name for a workload, which defaults to its name on the proxy page.
 func title(workload string) string {
+	for suffix, variant := range map[string]string{", multiplexed": ", with `multiplex = true`", ", warm-up": ", during warm-up"} {
+		if plain, ok := strings.CutSuffix(workload, suffix); ok {
+			return title(plain) + variant
+		}
+	}
+
 	titles := map[string]string{
 		steady: "HTTP/1.1 request at 1,000 per second",
 
@@ -62,11 +70,6 @@ func title(workload string) string {
 		"new connection, in a burst of 100": "Burst of 100 connections",
 		"burst of 100 with no link":         "Burst of 100 connections to a new service",
 
-		"Redis, 50 connections, multiplexed":             "Redis GET, 50 connections, with `multiplex = true`",
-		"new connection, cold, multiplexed":              "New TCP connection, cold, with `multiplex = true`",
-		"new connection, in a burst of 100, multiplexed": "Burst of 100 connections, with `multiplex = true`",
-		"burst of 100 with no link, multiplexed":         "Burst of 100 connections to a new service, with `multiplex = true`",
-
 		"next to two downloads":               "Requests next to two downloads at full speed",
 		"next to downloads at equal rates":    "Requests next to downloads at a fixed rate",
 		"1% loss and 20 ms of delay":          "Requests with 1% packet loss and 20 ms of delay",
@@ -80,9 +83,8 @@ func title(workload string) string {
 // writeCPU writes the CPU time of a selection of common workloads.
 func writeCPU(out *strings.Builder, proxy *page) {
 	out.WriteString("This is the CPU time of two hops with mutual TLS, from the [proxy benchmarks](docs/benchmarks.md) on two cores. " +
-		"Each peer is in its best measured configuration, and responses are 100 bytes unless noted.\n" +
-		"Ranges span all samples, or the 95% confidence interval if there are enough. " +
-		"A difference in CPU time or latency is a tie unless it also holds for a second copy of mesh-proxy.\n\n" +
+		"Each peer is in its best comparable configuration, and responses are 100 bytes unless noted.\n" +
+		"Ranges are 95% confidence intervals, and the [method](docs/benchmarks.md#method) checks each against a second copy of mesh-proxy.\n\n" +
 		"| Traffic | mesh-proxy | vs. HAProxy | vs. Envoy |\n|---|---|---|---|\n")
 
 	for _, w := range []struct {
@@ -95,9 +97,11 @@ func writeCPU(out *strings.Builder, proxy *page) {
 		{httpTable, "realistic, 50 instances", true},
 		{httpTable, "gRPC unary, 100 B", false},
 		{tcpTable, "Redis, 50 connections", true},
+		{tcpTable, "Redis, 50 connections, multiplexed", true},
 		{tcpTable, "bulk transfer", false},
 		{tcpTable, "new connection, warm", false},
 		{tcpTable, "new connection, cold", false},
+		{tcpTable, "new connection, cold, multiplexed", true},
 		{tcpTable, "very first connection", true},
 	} {
 		if _, ok := proxy.lookup(w.table, w.workload); !ok && w.optional {
@@ -111,12 +115,15 @@ func writeCPU(out *strings.Builder, proxy *page) {
 
 	out.WriteString("\nA warm connection follows one that just closed. " +
 		"A cold one finds no idle link, and pays for a TLS handshake unless the service sets " +
-		"[`multiplex = true`](docs/reference/connections.md#multiplexing). The benchmarks have both modes.\n\n")
+		"[`multiplex = true`](docs/reference/connections.md#multiplexing). That mode is compared with HTTP/2 tunnels, and the default with dedicated connections.\n\n")
 }
 
 // describeCPU compares mesh-proxy with the peer's configuration that uses the least CPU time. Losses are bold.
 func (p *page) describeCPU(r row, peer string) string {
 	ratio, overHTTP2 := p.cell(r, ratioPrefix+peer), r.get(ratioPrefix+peer+"-h2")
+	if ratio == figure.Inconclusive || overHTTP2 == figure.Inconclusive {
+		return figure.Inconclusive
+	}
 	if ratio == figure.Missing || (overHTTP2 != figure.Missing && p.number(overHTTP2) > p.number(ratio)) {
 		ratio = overHTTP2
 	}
@@ -126,7 +133,7 @@ func (p *page) describeCPU(r row, peer string) string {
 
 	low, high := p.interval(ratio)
 
-	switch p.compareRatio(ratio, p.cell(r, ratioPrefix+control)) {
+	switch p.compareRatio(ratio, lowerIsBetter) {
 	case won:
 		return fmt.Sprintf("%.0f–%.0f%% less", 100*(1-high), 100*(1-low))
 	case lost:
@@ -136,14 +143,18 @@ func (p *page) describeCPU(r row, peer string) string {
 	}
 }
 
-// writeLatency writes the added median of the slower copy of mesh-proxy, and HAProxy's unless it is a tie.
+// writeLatency writes the added median of the slower copy of mesh-proxy, and HAProxy's if it differs.
 func writeLatency(out *strings.Builder, proxy *page) {
 	added := proxy.row(latencyTable, steady, "added median")
+	if added.get(mesh) == figure.Missing {
+		return
+	}
+
 	slower := max(proxy.number(added.get(mesh)), proxy.number(added.get(control)))
 	fmt.Fprintf(out, "At 1,000 requests per second, the two hops add %.2f ms to the median latency", slower)
 
 	ratios := proxy.row(latencyTable, steady, "ratio of added medians")
-	if proxy.compareRatio(ratios.get("HAProxy"), ratios.get(control)) != tied {
+	if v := proxy.compareRatio(ratios.get("HAProxy"), lowerIsBetter); v == won || v == lost {
 		fmt.Fprintf(out, " (HAProxy: %s ms)", added.get("HAProxy"))
 	}
 

@@ -113,9 +113,12 @@ func TestLosses(t *testing.T) {
 		{"best peer", "## TCP" + lostCPU + " | 3.0 (2.9 to 3.1)", "| novel | Other | CPU 3.0× |"},
 		{"small loss", "## TCP" + cpu + even + " | – | 1.03 (1.02 to 1.04)", "| novel | Rival | CPU 1.03× |"},
 		{"earlier release", "## TCP" + cpu + even + " | " + double, ""},
-		{"CPU contradicted", "## TCP" + cpu + double + " | – | " + double, ""},
+		{"CPU contradicted", "## TCP" + cpu + double + " | – | inconclusive | inconclusive", "These comparisons are inconclusive: novel (CPU)."},
 		{"latency ratio", latency + "ratio of p99 | – | – | " + even + " | " + double, "| novel | Rival | p99 2.0× |"},
-		{"latency ratio contradicted", latency + "ratio of p99 | – | – | " + double + " | " + double, ""},
+		{"latency ratio contradicted", latency + "ratio of p99 | – | – | " + double + " | inconclusive", "These comparisons are inconclusive: novel (p99)."},
+		{"lower throughput ratio", latency + "ratio of GB/s | – | – | " + even + " | 0.5 (0.4 to 0.6)", "| novel | Rival | GB/s 0.50× |"},
+		{"higher throughput ratio", latency + "ratio of GB/s | – | – | " + even + " | " + double, ""},
+		{"warm-up", "## Warm-up" + lostCPU, "| novel | Rival | CPU 2.0× |"},
 		{"latency", latency + "p90 | 1 | 9 | 8 | 3", "| novel | Rival | p90 3.0× |"},
 		{"latency contradicted", latency + "p99 | 0 | 2.35 | 0.62 | 1.81", ""},
 		{"latency within the control's error", latency + "p99 | 0 | 9 | 4 | 3", ""},
@@ -139,19 +142,18 @@ func TestLosses(t *testing.T) {
 
 func TestControl(t *testing.T) {
 	const (
-		cpu = "## TCP\n| traffic | mesh-proxy | ÷ HAProxy | ÷ Envoy | ÷ control |\n" +
-			"| bulk transfer | 2 s/GB | 0.85 (0.80 to 0.90) | 1.15 (1.10 to 1.20) | "
+		cpu = "## TCP\n| traffic | mesh-proxy | ÷ HAProxy | ÷ Envoy |\n" +
+			"| bulk transfer | 2 s/GB | "
 		latency = "## Latency\n| traffic | figure | mesh-proxy | HAProxy | control |\n" +
 			"| HTTP/1.1 at 1,000 requests/s | added median | 0.20 | 0.40 | 0.22 |\n" +
-			"| HTTP/1.1 at 1,000 requests/s | ratio of added medians | – | 0.5 (0.4 to 0.6) | "
+			"| HTTP/1.1 at 1,000 requests/s | ratio of added medians | – | "
 	)
 
 	for _, test := range []struct{ name, table, want string }{
-		{"agrees", cpu + "1.00 (0.98 to 1.02)", "| 2 s/GB | 10–20% less | **10–20% more** |"},
-		{"contradicts a win", cpu + "0.89 (0.87 to 0.91)", "| 2 s/GB | tie | **10–20% more** |"},
-		{"contradicts a loss", cpu + "1.11 (1.09 to 1.13)", "| 2 s/GB | 10–20% less | tie |"},
-		{"agrees on latency", latency + "0.9 (0.8 to 1.0)", "add 0.22 ms to the median latency (HAProxy: 0.40 ms).\n"},
-		{"contradicts latency", latency + "0.5 (0.4 to 0.6)", "add 0.22 ms to the median latency.\n"},
+		{"agrees", cpu + "0.85 (0.80 to 0.90) | 1.15 (1.10 to 1.20)", "| 2 s/GB | 10–20% less | **10–20% more** |"},
+		{"disagrees", cpu + "inconclusive | inconclusive", "| 2 s/GB | inconclusive | inconclusive |"},
+		{"agrees on latency", latency + "0.5 (0.4 to 0.6)", "add 0.22 ms to the median latency (HAProxy: 0.40 ms).\n"},
+		{"contradicts latency", latency + "inconclusive", "add 0.22 ms to the median latency.\n"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			if got := sectionWith(t, test.table+" |"); !strings.Contains(got, test.want) {

@@ -15,17 +15,20 @@ type loss struct {
 	// ratio is how many times better the peer is, and amount is how the README states that.
 	ratio  float64
 	amount string
+	// inconclusive marks a comparison that could be a loss, but has no ratio.
+	inconclusive bool
 }
 
 // isPeer reports whether a column or contender is another proxy. Unknown names are, so that new peers count.
 func isPeer(name string) bool {
-	return !slices.Contains([]string{"traffic", "figure", "direct", mesh, control, "base", "round-robin"}, name)
+	return !slices.Contains([]string{"traffic", "figure", "direct", mesh, control, "base", "reference", "round-robin"}, name)
 }
 
 // losses returns every loss on the proxy page. A table that it can't interpret is an error, because it could hide one.
 func (p *page) losses() []loss {
 	withoutRanking := []string{
 		"Load distribution", // only checks that the CPU comparison is fair
+		"Handshakes",        // likewise
 		"Optional features", // has no peers
 		"Idle host",         // has no peers
 		"Regression guard",  // has no results
@@ -37,7 +40,7 @@ func (p *page) losses() []loss {
 		workload := r.cells[0]
 
 		switch {
-		case r.table == httpTable || r.table == tcpTable:
+		case r.table == httpTable || r.table == tcpTable || r.table == "Warm-up":
 			all = append(all, p.ratioLosses(r, ratioPrefix, workload, "CPU")...)
 		case r.table == "Ingress gateway":
 			all = append(all, p.ratioLosses(r, ratioPrefix, r.table+", "+workload, "CPU")...)
@@ -64,19 +67,34 @@ func (p *page) ratioLosses(r row, prefix, workload, metric string) (found []loss
 			continue
 		}
 
-		if p.compareRatio(cell, p.cell(r, prefix+control)) == lost {
+		candidate := loss{workload: workload, metric: metric, peer: peer, inconclusive: cell == figure.Inconclusive}
+		d := directionOf(metric)
+
+		switch {
+		case candidate.inconclusive:
+			found = append(found, candidate)
+		case p.compareRatio(cell, d) == lost:
 			ratio := p.number(cell)
-			found = append(found, loss{workload: workload, metric: metric, peer: peer, ratio: ratio, amount: times(ratio)})
+			candidate.ratio, candidate.amount = max(ratio, 1/ratio), times(ratio)
+			found = append(found, candidate)
 		}
 	}
 
 	return found
 }
 
+func directionOf(metric string) direction {
+	if strings.HasSuffix(metric, "/s") {
+		return higherIsBetter
+	}
+
+	return lowerIsBetter
+}
+
 func (p *page) latencyLosses(r row) (found []loss) {
 	workload, metric := r.cells[0], p.cell(r, "figure")
 	if name, ok := strings.CutPrefix(metric, "ratio of "); ok {
-		return p.ratioLosses(r, "", workload, strings.TrimSuffix(name, "s"))
+		return p.ratioLosses(r, "", workload, strings.Replace(name, "medians", "median", 1))
 	}
 
 	// Added latencies repeat the absolute ones, and the client's delay isn't a proxy's result.
@@ -91,14 +109,9 @@ func (p *page) latencyLosses(r row) (found []loss) {
 		}
 	}
 
-	d := lowerIsBetter
-	if strings.HasSuffix(metric, "/s") {
-		d = higherIsBetter
-	}
-
 	for _, peer := range r.columns {
 		candidate := loss{workload: workload, metric: metric, peer: peer}
-		found = append(found, p.valueLoss(candidate, d, r.get(peer), r.get(mesh), r.get(control))...)
+		found = append(found, p.valueLoss(candidate, directionOf(metric), r.get(peer), r.get(mesh), r.get(control))...)
 	}
 
 	return found
@@ -151,7 +164,7 @@ func (p *page) valueLoss(candidate loss, d direction, peerCell, ourCell, control
 	return []loss{candidate}
 }
 
-// times formats a ratio above 1, with an extra digit if it is close to 1.
+// times formats a ratio, with an extra digit if it is small.
 func times(ratio float64) string {
 	if ratio < 1.1 {
 		return fmt.Sprintf("%.2f×", ratio)
@@ -160,13 +173,28 @@ func times(ratio float64) string {
 	return fmt.Sprintf("%.1f×", ratio)
 }
 
+// writeInconclusive names the comparisons that could hide a loss.
+func writeInconclusive(out *strings.Builder, losses []loss) {
+	var names []string
+	for _, l := range losses {
+		if l.inconclusive {
+			names = append(names, fmt.Sprintf("%s (%s)", title(l.workload), l.metric))
+		}
+	}
+
+	if len(names) > 0 {
+		fmt.Fprintf(out, "These comparisons are inconclusive: %s.\n\n", strings.Join(slices.Compact(names), "; "))
+	}
+}
+
 // writeLosses writes a row for each workload that mesh-proxy loses.
 func writeLosses(out *strings.Builder, losses []loss) {
+	losses = slices.DeleteFunc(slices.Clone(losses), func(l loss) bool { return l.inconclusive })
 	if len(losses) == 0 {
 		return
 	}
 
-	out.WriteString("Another proxy wins these workloads. Median and p99 are latencies. " +
+	out.WriteString("Another proxy wins these workloads. Median, p90 and p99 are latencies. " +
 		"The *-h2* peers use HTTP/2 between the hops, and Envoy-30s ejects failing instances for 30 seconds.\n\n" +
 		"| Workload | Winner | mesh-proxy, compared with the winner |\n|---|---|---|\n")
 
