@@ -102,6 +102,7 @@ type file struct {
 // version is a file's content at one point in time. The zero value represents a file that doesn't exist.
 type version struct {
 	exists      bool
+	stamp       stamp
 	data        []byte
 	definitions []catalog.Definition
 	warnings    []string
@@ -111,7 +112,13 @@ type version struct {
 func (v version) equal(o version) bool { return v.exists == o.exists && bytes.Equal(v.data, o.data) }
 
 // same is like equal, but also compares errors that depend on more than the content, such as the file's owner.
-func (v version) same(o version) bool { return v.equal(o) && fmt.Sprint(v.err) == fmt.Sprint(o.err) }
+func (v version) same(o version) bool {
+	if v.err == nil && o.err == nil {
+		return v.equal(o)
+	}
+
+	return v.equal(o) && fmt.Sprint(v.err) == fmt.Sprint(o.err)
+}
 
 // New returns a Registry that has read nothing.
 func New(cfg Config) *Registry {
@@ -248,7 +255,7 @@ func (r *Registry) startWatcher(ctx context.Context) *folderWatcher {
 // scan reads the directory and applies the versions that are new and have settled. It returns the time
 // until the next scan. r.mu must be held.
 func (r *Registry) scan(now time.Time, settle time.Duration) time.Duration {
-	found, err := r.readFolder()
+	found, err := r.readFolder(now)
 	if err != nil {
 		if r.readErr != err.Error() {
 			r.cfg.Log.Error("cannot read the services directory; keeping the current services", slog.Any("error", err))
@@ -258,6 +265,7 @@ func (r *Registry) scan(now time.Time, settle time.Duration) time.Duration {
 		return r.cfg.Poll
 	}
 	if r.stable && r.readErr == "" && maps.EqualFunc(found, r.found, version.same) {
+		r.found = found // the stamps may be newer
 		return r.cfg.Poll
 	}
 	r.found, r.stable = maps.Clone(found), true
@@ -331,25 +339,24 @@ func parts(v version) map[string]bool {
 }
 
 // readFolder returns the current version of every definition file in the directory.
-func (r *Registry) readFolder() (map[string]version, error) {
+func (r *Registry) readFolder(now time.Time) (map[string]version, error) {
 	entries, err := os.ReadDir(r.cfg.Folder)
 	if err != nil {
 		return nil, fmt.Errorf("read service definitions: %w", err)
 	}
-	found := map[string]version{}
+	found := make(map[string]version, len(entries))
 	for _, e := range entries {
 		name := e.Name()
 		if !manifest.ShouldRead(name) || strings.HasPrefix(name, ".") || e.IsDir() {
 			continue
 		}
-		found[name] = read(filepath.Join(r.cfg.Folder, name), name, r.found[name])
+		found[name] = read(filepath.Join(r.cfg.Folder, name), name, r.found[name], now)
 	}
 	return found, nil
 }
 
-// read parses a file unless its content is the same as last's. It doesn't rely on timestamps or sizes,
-// because NFS caches them until a file is opened.
-func read(path, name string, last version) version {
+// read parses a file unless its content is the same as last's.
+func read(path, name string, last version, now time.Time) version {
 	if right := manifest.Mistyped(name); right != "" {
 		return version{exists: true, warnings: []string{name + " is ignored: rename it to " + right}}
 	}
@@ -363,8 +370,12 @@ func read(path, name string, last version) version {
 	if err == nil && info.Size() > maxFile {
 		err = fmt.Errorf("file is too large (%d bytes, limit %d)", info.Size(), maxFile)
 	}
-	var data []byte
+	var current stamp
 	if err == nil {
+		current = stampOf(info, now)
+	}
+	data := last.data
+	if err == nil && !current.matches(last.stamp) {
 		data, err = os.ReadFile(path) //nolint:gosec // the operator's own directory
 	}
 	if err != nil {
@@ -374,6 +385,7 @@ func read(path, name string, last version) version {
 	if !last.exists || last.err != nil || !bytes.Equal(last.data, data) {
 		v = parse(name, data)
 	}
+	v.stamp = current
 	if err := checkPrivileged(path, v); err != nil {
 		v.definitions, v.err = nil, fmt.Errorf("%s: %w", name, err)
 	}
