@@ -37,6 +37,15 @@ type session struct {
 	compared, differs bool
 
 	resumption resumption
+	// settled is the last heartbeat response that was processed in full, with the resulting snapshot.
+	settled aliveInputs
+}
+
+// aliveInputs identifies a heartbeat response and the snapshot that it applies to.
+type aliveInputs struct {
+	snapshot             *Snapshot
+	at                   catalog.Position
+	digest, subscription uint64
 }
 
 func newSession(number uint64) *session {
@@ -184,6 +193,13 @@ func (s *session) alive(now *Snapshot, a *meshpb.Alive) (next *Snapshot, changed
 	defer s.mu.Unlock()
 	s.alives++
 	at := positionOf(a.GetPosition())
+
+	// Snapshots are immutable, so the same inputs would give the same result.
+	inputs := aliveInputs{snapshot: now, at: at, digest: a.GetContent().GetDigest(), subscription: a.GetContent().GetSubscription()}
+	if inputs == s.settled && inputs.subscription == s.subscriptions {
+		return now, false, nil
+	}
+
 	next = now.copyAt(at)
 	s.advanceLive(next, at)
 	if err := s.compare(next, at, a.GetContent()); err != nil || s.alives <= s.unconfirmed {
@@ -195,6 +211,8 @@ func (s *session) alive(now *Snapshot, a *meshpb.Alive) (next *Snapshot, changed
 	if !s.subscribed[Addresses()] {
 		next.directory = nil
 	}
+	s.settled = inputs
+	s.settled.snapshot = next
 	return next, len(next.topics) < before || next.directory != now.directory, nil
 }
 
