@@ -279,8 +279,12 @@ func (f *flowCounter) emitBatches(q flow.Query, conns *connTable, emit func(flow
 			return err
 		}
 	}
+	var waiting []flow.WaitingGroup
 	if pull.Waiting {
-		if err := emit(flow.Answer{Waiting: flow.LimitWaiting(f.waiting(conns))}); err != nil {
+		waiting = flow.LimitWaiting(f.waiting(conns))
+	}
+	if len(waiting) > 0 {
+		if err := emit(flow.Answer{Waiting: waiting}); err != nil {
 			return err
 		}
 	}

@@ -1,6 +1,7 @@
 package feed
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -159,12 +160,43 @@ func (c *Client) query(ctx context.Context, q *Query) {
 				return context.Cause(ctx)
 			}
 		}
-		last := flow.Answer{Done: true}
-		if err := c.cfg.Watcher.Watch(ctx, q.Query, emit); err != nil {
-			last.Error, last.ErrorCode = err.Error(), causes.OfQuery(err)
-		}
-		_ = emit(last) // it fails if the query was canceled
+		_ = respond(ctx, c.cfg.Watcher, q.Query, emit) // it fails if the query was canceled
 	})
+}
+
+// respond emits the chunks of a query's response. A one-shot query's last chunk carries Done, so most responses take a single frame.
+func respond(ctx context.Context, watcher Watcher, q flow.Query, emit func(flow.Answer) error) error {
+	var held *flow.Answer
+
+	failure := watcher.Watch(ctx, q, func(chunk flow.Answer) error {
+		if q.Lasting() {
+			return emit(chunk)
+		}
+
+		previous := held
+		held = &chunk
+		if previous == nil {
+			return nil
+		}
+
+		return emit(*previous)
+	})
+
+	if failure == nil {
+		last := cmp.Or(held, &flow.Answer{})
+		last.Done = true
+
+		return emit(*last)
+	}
+
+	// Agents ignore the content of a chunk that has an error.
+	if held != nil {
+		if err := emit(*held); err != nil {
+			return err
+		}
+	}
+
+	return emit(flow.Answer{Done: true, Error: failure.Error(), ErrorCode: causes.OfQuery(failure)})
 }
 
 // piece sends a piece of an answer, unless the query was canceled.

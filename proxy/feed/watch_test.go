@@ -69,7 +69,7 @@ func TestAskOnce(t *testing.T) {
 	a.waitStatus(t, "it is attached", attached(1))
 	var h heard
 	check.NoError(t, a.Ask(t.Context(), flow.Query{Want: flow.Find, ID: "7f3a91"}, h.take))
-	if diff := cmp.Diff([]flow.Answer{{Records: records, Caught: true}, {Done: true}}, h.all()); diff != "" {
+	if diff := cmp.Diff([]flow.Answer{{Records: records, Caught: true, Done: true}}, h.all()); diff != "" {
 		t.Error(diff)
 	}
 
@@ -80,6 +80,22 @@ func TestAskOnce(t *testing.T) {
 	}
 	if err := a.Ask(t.Context(), flow.Query{Want: "nonsense"}, h.take); !errors.Is(err, flow.ErrQuery) {
 		t.Errorf("got %v, want ErrQuery", err)
+	}
+}
+
+func TestChunksPrecedeAnError(t *testing.T) {
+	a := startAgent(t, socketPath(t))
+	startWatched(t, a.path, &eye{answer: func(_ context.Context, _ flow.Query, emit func(flow.Answer) error) error {
+		return errors.Join(emit(flow.Answer{Stacks: "a"}), emit(flow.Answer{Stacks: "b"}), errors.New("failed"))
+	}})
+	a.waitStatus(t, "it is attached", attached(1))
+
+	var h heard
+	check.NoError(t, a.Ask(t.Context(), flow.Query{Want: flow.Stacks}, h.take))
+
+	want := []flow.Answer{{Stacks: "a"}, {Stacks: "b"}, {Done: true, Error: "failed", ErrorCode: flow.ErrorOther}}
+	if diff := cmp.Diff(want, h.all()); diff != "" {
+		t.Error(diff)
 	}
 }
 
