@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"os"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -227,7 +228,7 @@ func (r *Reporter) testDisk(ctx context.Context) {
 	})
 	err := r.cfg.Dir.Write(diskFile, content)
 	if err == nil {
-		err = r.cfg.Dir.Remove(diskFile)
+		err = os.Remove(r.cfg.Dir.Path(diskFile)) // unlike Dir.Remove, this doesn't flush the disk again
 	}
 	done()
 	text := ""

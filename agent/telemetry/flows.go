@@ -36,33 +36,34 @@ func (svc *Service) collectCounts(ctx context.Context) error {
 		}
 		changed := svc.cfg.Proxies.Changed()
 		_, _ = svc.pullCounts(ctx, tally.Pull{}) // the next pull gets what this one misses
-		if left--; left > 0 {
-			continue
-		}
-		// An idle proxy is still polled occasionally, which tells it that its last counts have been saved.
-		if left = 1; svc.awaitActivity(ctx, changed) {
+		if left--; left == 0 {
+			svc.awaitActivity(ctx, changed)
 			left = activePulls
 		}
 	}
 }
 
-// awaitActivity waits until a proxy is active or changed is closed, and reports false if saveInterval passed first. A proxy that
-// rejects the query counts as active.
-func (svc *Service) awaitActivity(ctx context.Context, changed <-chan struct{}) bool {
+// awaitActivity waits until a proxy is active or changed is closed. A proxy that rejects the query counts as active.
+func (svc *Service) awaitActivity(ctx context.Context, changed <-chan struct{}) {
 	var asking sync.WaitGroup
 	defer asking.Wait()
-	ctx, cancel := context.WithTimeout(ctx, saveInterval)
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	asking.Go(func() {
 		if err := svc.cfg.Proxies.Ask(ctx, flow.Query{Want: flow.Activity}, func(flow.Answer) { cancel() }); err != nil {
 			cancel()
 		}
 	})
-	select {
-	case <-changed:
-	case <-ctx.Done():
+	for {
+		select {
+		case <-changed:
+			return
+		case <-ctx.Done():
+			return
+		case <-changes.Beat(saveInterval):
+			_, _ = svc.pullCounts(ctx, tally.Pull{}) // this tells an idle proxy that its last counts have been saved
+		}
 	}
-	return !errors.Is(ctx.Err(), context.DeadlineExceeded)
 }
 
 // saveCounts periodically writes the counts to disk.

@@ -191,11 +191,19 @@ func (s *queryStream) receive(ctx context.Context, m *meshpb.WatchQuery) {
 	s.running[id] = cancel
 	s.tasks.Go(func() {
 		defer cancel()
+		done := false
+		emit := func(a flow.Answer) error {
+			err := s.answer(id, a)
+			done = a.Done && err == nil
+			return err
+		}
 		last := flow.Answer{Done: true}
-		if err := s.run(ctx, id, m.GetQuery()); err != nil {
+		if err := s.run(ctx, m.GetQuery(), emit); err != nil {
 			last.Error, last.ErrorCode = err.Error(), causes.OfQuery(err)
 		}
-		_ = s.answer(id, last) // fails only if the stream has ended
+		if !done {
+			_ = emit(last) // fails only if the stream has ended
+		}
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		delete(s.running, id)
@@ -203,7 +211,7 @@ func (s *queryStream) receive(ctx context.Context, m *meshpb.WatchQuery) {
 }
 
 // run answers one query.
-func (s *queryStream) run(ctx context.Context, id uint64, query []byte) (err error) {
+func (s *queryStream) run(ctx context.Context, query []byte, emit func(flow.Answer) error) (err error) {
 	var q flow.Query
 	if err := json.Unmarshal(query, &q); err != nil {
 		return fmt.Errorf("cannot parse the query: %w", err)
@@ -217,7 +225,6 @@ func (s *queryStream) run(ctx context.Context, id uint64, query []byte) (err err
 			err = fmt.Errorf("%w: %w", errTooManyQueries, fair.ErrPreempted)
 		}
 	}()
-	emit := func(a flow.Answer) error { return s.answer(id, a) }
 	if q.Want == flow.Memory {
 		return s.owner.answerMemory(ctx, q, emit)
 	}
