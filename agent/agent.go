@@ -65,6 +65,8 @@ type Agent struct {
 	xds             XDS
 	// machineStopping is nil unless DetectShutdown was called.
 	machineStopping func(context.Context) bool
+	// governThreads is nil unless GovernThreads was called.
+	governThreads func(context.Context, ...changes.Source)
 }
 
 // New returns an agent that is not running yet. It applies defaults to cfg, and returns an error that
@@ -81,6 +83,14 @@ func (a *Agent) Bound() <-chan struct{} { return a.bound }
 
 // Socket returns the path of the local API.
 func (a *Agent) Socket() string { return a.cfg.Socket }
+
+// GovernThreads makes Run call govern with the signals that announce work. Call it before Run, and only if the agent has the process to
+// itself. It has no effect on an agent that serves DNS or the Consul API, whose requests must not queue behind background work.
+func (a *Agent) GovernThreads(govern func(ctx context.Context, work ...changes.Source)) {
+	if a.cfg.DNS == nil && a.cfg.ConsulAPI == nil {
+		a.governThreads = govern
+	}
+}
 
 // Run runs the agent until ctx is done or the node leaves the mesh, and then returns nil. Services stay
 // in use after ctx is done, unless the machine is shutting down; see DetectShutdown. Run returns an error if the host can't run an agent or can't join. It handles
@@ -128,6 +138,12 @@ func (a *Agent) Run(ctx context.Context) error {
 		}
 	}
 	start(h.parts(feedListener, apiListener))
+	if a.governThreads != nil {
+		g.Go(func() error {
+			a.governThreads(ctx, h.view.ContentChanged, h.services.Changed, h.checks.Changed, h.topics.uses.Changed)
+			return nil
+		})
+	}
 	g.Go(func() error {
 		select {
 		case <-ctx.Done():

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/cmd/internal/notify"
 	"github.com/meshd/meshd/cmd/internal/release"
 	"github.com/meshd/meshd/internal/system"
+	"github.com/meshd/meshd/proxy/threads"
 )
 
 const agentFile = system.ConfigDir + "agent.hcl"
@@ -33,6 +34,7 @@ func agentCommand(output *logs.Output) *cobra.Command {
 				return nil, err
 			}
 			useXDS(a)
+			a.GovernThreads(threads.NarrowWhileIdle)
 			if notify.Managed(os.Getenv) {
 				a.DetectShutdown(notify.MachineStopping)
 			}
