@@ -146,9 +146,9 @@ func httpRows() []row {
 		}
 	}
 	large := http1("large", "HTTP/1.1, 8 MiB", get1(load.HugePath, load.HugeLength, 2), 2, 10, 16)
-	downloads := http1("downloads", "next to two downloads", crowded, 210, 5, 64, directName)
+	downloads := http1("downloads", "next to two downloads", crowded, 210, 5, 96, directName)
 	lossy := http1("loss", "1% loss and 20 ms of delay", distant, 1000, 1, 160)
-	downloads.warmup, lossy.warmup = 1, 1
+	downloads.warmup, lossy.warmup = 1, 0 // their turns are long, and filling the pools already ends with one
 	stalled := http2("h2-slow", "HTTP/2 next to unread streams", slow, 50)
 	large.bulk, lossy.lossy, downloads.section, lossy.section = true, true, noSection, noSection
 	stalled.peers = []string{baseName, envoyName, nghttpxName} // HAProxy blocks the other streams

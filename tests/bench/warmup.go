@@ -16,7 +16,7 @@ import (
 const maxSettleTurns = 12
 
 // steady reports whether the workload is meant to run on links that already exist.
-func (w workload) steady() bool { return w.warmup > 0 && !w.job.Reconnect }
+func (w workload) steady() bool { return w.prime+w.warmup > 0 && !w.job.Reconnect }
 
 // fillPools grows a lane's connection pools until a turn needs no new link. See workload.prime.
 func (w workload) fillPools(ctx context.Context, l lane, c client) error {
