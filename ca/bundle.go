@@ -79,6 +79,7 @@ type domain struct {
 	roots []*x509.Certificate // sorted by DER, no two equal
 	pool  *x509.CertPool
 	hash  Hash
+	paths *pathCache
 }
 
 // NewBundle returns a bundle that trusts only roots, for trustDomain. Each root must be a CA certificate; order and duplicates
@@ -103,6 +104,7 @@ func newDomain(trustDomain string, roots []*x509.Certificate) domain {
 	slices.SortFunc(roots, func(a, b *x509.Certificate) int { return bytes.Compare(a.Raw, b.Raw) })
 	roots = slices.CompactFunc(roots, (*x509.Certificate).Equal)
 	d := domain{roots: roots, pool: x509.NewCertPool()}
+	d.paths = &pathCache{roots: roots, paths: map[pathKey][]int{}}
 	sum := sha256.New()
 	sum.Write([]byte("meshd bundle v1\n" + trustDomain + "\n"))
 	for _, root := range roots {

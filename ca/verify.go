@@ -33,7 +33,7 @@ const maxChainBytes = 64 << 10
 // The leaf must have exactly one URI SAN, which package spiffe must accept. It must not be able to sign certificates or CRLs, and
 // must explicitly allow both digital signatures and usage. Only b's roots for the identity's own trust domain are used. accept is
 // called last, with the verified identity, and may reject it; nil rejects all. Proving possession of the private key is left to
-// the TLS handshake. VerifyPeer is pure and safe for concurrent use.
+// the TLS handshake. The result depends only on the arguments, and VerifyPeer is safe for concurrent use.
 func VerifyPeer(b Bundle, rawCerts [][]byte, now time.Time, usage x509.ExtKeyUsage, accept func(spiffe.ID) error) (spiffe.ID, Chain, error) {
 	if len(rawCerts) == 0 {
 		return spiffe.ID{}, nil, ErrNoCertificate
@@ -64,8 +64,7 @@ func verifyChain(b Bundle, presented Chain, now time.Time, usage x509.ExtKeyUsag
 	if err != nil {
 		return spiffe.ID{}, nil, err
 	}
-	roots, ok := b.domains[id.TrustDomain]
-	if !ok {
+	if _, ok := b.domains[id.TrustDomain]; !ok {
 		return spiffe.ID{}, nil, fmt.Errorf("%w: %s", ErrUnknownTrustDomain, id)
 	}
 	if err := checkTimes(leaf, id, now); err != nil {
@@ -75,27 +74,9 @@ func verifyChain(b Bundle, presented Chain, now time.Time, usage x509.ExtKeyUsag
 	if leaf.KeyUsage&x509.KeyUsageDigitalSignature == 0 || !slices.Contains(leaf.ExtKeyUsage, usage) {
 		return spiffe.ID{}, nil, fmt.Errorf("%w: %s", ErrUsage, id)
 	}
-	intermediates := x509.NewCertPool()
-	for _, cert := range presented[1:] {
-		intermediates.AddCert(cert)
-	}
-	chains, err := leaf.Verify(x509.VerifyOptions{
-		Roots:         roots.pool,
-		Intermediates: intermediates,
-		CurrentTime:   now,
-		KeyUsages:     []x509.ExtKeyUsage{usage},
-	})
+	verified, err := b.findPath(id, presented, now, usage)
 	if err != nil {
-		if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok && invalid.Reason == x509.Expired {
-			if err := checkTimes(invalid.Cert, id, now); err != nil {
-				return spiffe.ID{}, nil, err
-			}
-		}
-		return spiffe.ID{}, nil, fmt.Errorf("%w: %s: %w", ErrUntrusted, id, err)
-	}
-	verified := b.unrevoked(id.TrustDomain, chains)
-	if verified == nil {
-		return spiffe.ID{}, nil, fmt.Errorf("%w: %s", ErrRevoked, id)
+		return spiffe.ID{}, nil, err
 	}
 	if accept == nil {
 		return spiffe.ID{}, nil, fmt.Errorf("%w: got %s, but no identities are accepted", ErrUnexpectedPeer, id)
@@ -104,6 +85,45 @@ func verifyChain(b Bundle, presented Chain, now time.Time, usage x509.ExtKeyUsag
 		return spiffe.ID{}, nil, err
 	}
 	return id, verified, nil
+}
+
+// findPath returns a valid, unrevoked path from the leaf to a root of id's trust domain, which b must have.
+func (b Bundle) findPath(id spiffe.ID, presented Chain, now time.Time, usage x509.ExtKeyUsage) (Chain, error) {
+	roots := b.domains[id.TrustDomain]
+
+	cached := roots.paths.get(presented, usage, now)
+	if cached != nil && b.unrevoked(id.TrustDomain, [][]*x509.Certificate{cached}) != nil {
+		return cached, nil
+	}
+
+	intermediates := x509.NewCertPool()
+	for _, cert := range presented[1:] {
+		intermediates.AddCert(cert)
+	}
+
+	paths, err := presented[0].Verify(x509.VerifyOptions{
+		Roots:         roots.pool,
+		Intermediates: intermediates,
+		CurrentTime:   now,
+		KeyUsages:     []x509.ExtKeyUsage{usage},
+	})
+	if err != nil {
+		if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok && invalid.Reason == x509.Expired {
+			if err := checkTimes(invalid.Cert, id, now); err != nil {
+				return nil, err
+			}
+		}
+		return nil, fmt.Errorf("%w: %s: %w", ErrUntrusted, id, err)
+	}
+
+	path := b.unrevoked(id.TrustDomain, paths)
+	if path == nil {
+		return nil, fmt.Errorf("%w: %s", ErrRevoked, id)
+	}
+
+	roots.paths.add(presented, usage, path)
+
+	return path, nil
 }
 
 // checkTimes rejects a certificate outside its validity period. The error includes the time difference, because clock skew
