@@ -31,7 +31,10 @@ func (p *Plane) serveMultiplexedLink(ctx context.Context, inbound *inboundLink, 
 	}
 
 	l.channels = l.auth.Demultiplex(l.socket, alpn, func(c *multiplex.Channel) {
-		p.tasks.Go(func() { p.serveChannel(ctx, l, c) })
+		p.tasks.Go(func() {
+			growStack()
+			p.serveChannel(ctx, l, c)
+		})
 	})
 
 	// Its channels are charged, so the link must not also take a session's place.

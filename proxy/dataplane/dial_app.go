@@ -177,8 +177,6 @@ func (s *deliverStage) waitsForApp(err error) bool {
 // awaitApp is dialApp, repeated while the application's accept queue is full and the caller is still connected. A caller that
 // asked for a receipt wants to try elsewhere instead.
 func (c *connection) awaitApp(ctx context.Context, d *appdial.Dialer, in *inboundRoute, alpn string, greeting []byte) (net.Conn, error) {
-	growStack()
-
 	for {
 		app, err := c.dialApp(ctx, d, in, greeting)
 		if err == nil || alpn == link.TCPReceipt || !mayAcceptLater(err, c.started.Add(kernelConnectTimeout)) || ctx.Err() != nil || c.clientLeft(sock.ClosedByPeer) {

@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"net"
+	"runtime"
 
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -54,9 +55,22 @@ func handshake(
 	conn := side(&recordConn{Transport: t}, config)
 	// The handshake grows the stack to several times what a connection needs later. A separate goroutine's stack is freed when it exits.
 	done := make(chan error, 1)
-	go func() { done <- conn.HandshakeContext(ctx) }()
+	go func() {
+		growStack()
+		done <- conn.HandshakeContext(ctx)
+	}()
 	err := <-done
 	return conn.ConnectionState(), s, err
+}
+
+// growStack gives a new goroutine the 32 KiB stack that ML-KEM needs. Otherwise, the stack doubles four times deep inside the handshake,
+// and the runtime adjusts every frame each time.
+//
+//go:noinline
+func growStack() {
+	var frame [16 << 10]byte
+
+	runtime.KeepAlive(&frame)
 }
 
 // recordConn never reads past the record that the handshake is reading. After the handshake,
