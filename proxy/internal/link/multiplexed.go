@@ -95,8 +95,8 @@ func (e *Endpoint) openChannel(ctx context.Context, alpn string, group *multiple
 		if err != nil || !stream.Auth().Multiplexed {
 			return stream, err
 		}
-	} else if !seat.Await(ctx, unknownPathPatience) && e.RoundTrip() > 0 && !e.Distant.Load() {
-		seat.Await(ctx, min(shortPathPatience, e.Dialer.Timeout/4))
+	} else {
+		e.awaitLink(ctx, alpn, seat)
 	}
 
 	opened := time.Now()
@@ -128,6 +128,20 @@ func (e *Endpoint) openChannel(ctx context.Context, alpn string, group *multiple
 	}
 
 	return stream, nil
+}
+
+// awaitLink waits for another call to dial a seat's link. Requests give up early unless the path is known to be short. Sessions don't,
+// because a burst can keep the dialer from running for that long, and each of them would then pay for the handshake that its service
+// has opted to avoid. The dialer ends the wait if it finds a long path.
+func (e *Endpoint) awaitLink(ctx context.Context, alpn string, seat *multiplex.Seat) {
+	if !IsSession(alpn) {
+		settled := seat.Await(ctx, unknownPathPatience)
+		if settled || e.RoundTrip() == 0 || e.Distant.Load() {
+			return
+		}
+	}
+
+	seat.Await(ctx, min(shortPathPatience, e.Dialer.Timeout/4))
 }
 
 // dialForSeat dials the link for a seat, and starts it if it is multiplexed.
