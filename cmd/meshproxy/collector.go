@@ -1,6 +1,7 @@
 package meshproxy
 
 import (
+	"os"
 	"runtime/debug"
 	"runtime/metrics"
 	"sync/atomic"
@@ -12,17 +13,26 @@ import (
 // leastHeadroom is the least room for garbage between two collections.
 const leastHeadroom = 4 << 20
 
-// collector steers the garbage collector near the memory limit. Only one goroutine may use it.
+// With the default GOGC, a small proxy collects after every few dozen new connections, which takes up to a fifth of a burst's CPU time.
+const (
+	defaultGCPercent = 100
+	relaxedGCPercent = 250
+	// relaxedBelow is the memory use up to which relaxedGCPercent applies, which bounds what it costs.
+	relaxedBelow = 32 << 20
+)
+
+// collector steers the garbage collector in a small process, and near the memory limit. Only one goroutine may use it.
 type collector struct {
 	free    func() // debug.FreeOSMemory, except in tests
 	running atomic.Bool
 	setting atomic.Bool
+	percent int // the current GOGC
 	started time.Time
 	samples []metrics.Sample
 }
 
 func newCollector() *collector {
-	return &collector{free: debug.FreeOSMemory, samples: []metrics.Sample{
+	return &collector{free: debug.FreeOSMemory, percent: defaultGCPercent, samples: []metrics.Sample{
 		{Name: "/memory/classes/total:bytes"},
 		{Name: "/memory/classes/heap/released:bytes"},
 		{Name: "/memory/classes/heap/free:bytes"},
@@ -54,9 +64,40 @@ func (c *collector) collect() {
 	}
 }
 
-// setGoal sets the runtime's soft memory limit in the background, because that waits for any collection in progress. It returns false if
-// the previous change is still pending.
+// setGoal sets the runtime's soft memory limit. It returns false if the previous change is still pending.
 func (c *collector) setGoal(goal int64) bool {
+	return c.apply(func() { debug.SetMemoryLimit(goal) })
+}
+
+// setPercent sets GOGC, unless the operator has set it or the previous change is still pending.
+func (c *collector) setPercent(percent int) {
+	if percent == c.percent || os.Getenv("GOGC") != "" {
+		return
+	}
+
+	if c.apply(func() { debug.SetGCPercent(percent) }) {
+		c.percent = percent
+	}
+}
+
+// gcPercent returns the GOGC for the current memory use. limit is 0 if there is none, and active is the result of dataplane.Plane.Active.
+func gcPercent(used, limit int64, active <-chan struct{}) int {
+	tightLimit := limit > 0 && limit < 4*relaxedBelow
+	if tightLimit || used >= relaxedBelow {
+		return defaultGCPercent
+	}
+
+	select {
+	case <-active:
+		return relaxedGCPercent
+	default:
+		return defaultGCPercent
+	}
+}
+
+// apply changes a runtime setting in the background, because that waits for any collection in progress. It returns false if the previous
+// change is still pending.
+func (c *collector) apply(change func()) bool {
 	if c.setting.Swap(true) {
 		return false
 	}
@@ -64,7 +105,7 @@ func (c *collector) setGoal(goal int64) bool {
 	go func() {
 		defer c.setting.Store(false)
 
-		debug.SetMemoryLimit(goal)
+		change()
 	}()
 
 	return true

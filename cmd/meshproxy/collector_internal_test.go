@@ -35,3 +35,25 @@ func TestCollectorGoalExceedsLiveMemory(t *testing.T) {
 
 	runtime.KeepAlive(live)
 }
+
+func TestOnlySmallActiveProxyCollectsLessOften(t *testing.T) {
+	active, idle := make(chan struct{}), make(chan struct{})
+	close(active)
+
+	for _, row := range []struct {
+		name        string
+		used, limit int64
+		activity    chan struct{}
+		want        int
+	}{
+		{"no limit", 8 << 20, 0, active, relaxedGCPercent},
+		{"generous limit", 8 << 20, 128 << 20, active, relaxedGCPercent},
+		{"tight limit", 8 << 20, 64 << 20, active, defaultGCPercent},
+		{"large", 32 << 20, 0, active, defaultGCPercent},
+		{"idle", 8 << 20, 0, idle, defaultGCPercent},
+	} {
+		if got := gcPercent(row.used, row.limit, row.activity); got != row.want {
+			t.Errorf("%s: GOGC is %d, want %d", row.name, got, row.want)
+		}
+	}
+}

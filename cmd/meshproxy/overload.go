@@ -130,6 +130,7 @@ func (p *process) watchMemory(ctx context.Context) {
 		if max(wanted-goal, goal-wanted) > wanted/32 && gc.setGoal(wanted) { // skip small changes, because each one stops the world
 			goal = wanted
 		}
+		gc.setPercent(gcPercent(used, limit, p.plane.Active()))
 		var wait time.Duration
 		wait, woken = nextMemoryCheck(used, limit, shedding, p.plane.Active())
 		timer.Reset(wait)
