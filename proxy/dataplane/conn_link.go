@@ -155,15 +155,15 @@ func (t *connTable) closeIdleLinks(keep func(*inboundLink) bool) {
 // readmit counts a session on a kept link, or a channel, as a connection that the listener has accepted. It returns nil if the listener is
 // closed, or if the link's user has no room.
 func (ls *listeners) readmit(ctx context.Context, from *inboundLink) *share.Permit {
-	ls.mu.Lock()
+	ls.mu.RLock()
 	l := ls.byName[from.listener]
 	if l == nil {
-		ls.mu.Unlock()
+		ls.mu.RUnlock()
 		return nil
 	}
 
 	p := ls.reserve(l)
-	ls.mu.Unlock()
+	ls.mu.RUnlock()
 
 	if p.Acquire(ctx, from.user) != "" {
 		ls.release(p)

@@ -147,8 +147,8 @@ func (t *connTable) drainMultiplexedLinks() {
 // halfEmpty reports whether a listener is below half of its connection limit. Callers keep their idle connections while they use
 // channels, so channels must leave room for the connections that requests depend on.
 func (ls *listeners) halfEmpty(name string) bool {
-	ls.mu.Lock()
-	defer ls.mu.Unlock()
+	ls.mu.RLock()
+	defer ls.mu.RUnlock()
 	l := ls.byName[name]
 	return l != nil && 2*l.permits.Open.Load() < int64(ls.plan.current().limits.Connections)
 }

@@ -74,7 +74,7 @@ type listeners struct {
 	serving   sync.WaitGroup // the accepted connections
 	accepted  atomic.Int64   // how many of them are still open
 
-	mu     sync.Mutex // accept loops never take it
+	mu     sync.RWMutex // accept loops never take it, and channels and kept links only read
 	byName map[string]*listener
 	spawn  func(*listener) // starts an accept loop; nil before start
 	closed bool
@@ -300,8 +300,8 @@ func (ls *listeners) charge(ctx context.Context, l *listener, p *share.Permit) s
 
 // named returns an open listener, or nil.
 func (ls *listeners) named(name string) *listener {
-	ls.mu.Lock()
-	defer ls.mu.Unlock()
+	ls.mu.RLock()
+	defer ls.mu.RUnlock()
 
 	return ls.byName[name]
 }
