@@ -6,23 +6,29 @@ import (
 )
 
 const (
-	// readQuantum is how many bytes a connection may read without waiting before it checks that the poller still runs.
-	readQuantum = 512 << 10
-	// threadedQuanta is the number of quanta between checks if the process has several threads. Another thread can usually poll
-	// then, and each check wakes it up.
-	threadedQuanta = 2
+	// readQuantum is the unit of a budget. It is just under a full read, which takes about 70 µs to forward.
+	readQuantum = 60 << 10
+	// bulkQuanta is how many quanta a connection must read without waiting to count as a bulk transfer.
+	bulkQuanta = 4
+	// pollQuanta is the number of quanta between probes if there are no small calls.
+	pollQuanta = 8
+	// threadedQuanta is the number of quanta between probes if the process has several threads. Another thread can usually poll
+	// then, and each probe wakes it up.
+	threadedQuanta = 16
 )
 
 // readBudget keeps a bulk transfer from starving other connections. The Go scheduler polls the network only when no goroutine is
 // runnable, or else about every 10 ms. A copy loop whose sockets are always ready never stops being runnable, even if it calls
 // runtime.Gosched, so no other connection would learn that its data has arrived.
 //
-// After each quantum, the reader therefore starts a [pollProbe], and waits if the previous one hasn't finished. It never waits as
+// The reader therefore regularly starts a [pollProbe], and waits if the previous one hasn't finished. It never waits as
 // long as some thread polls. Reset the budget to its zero value whenever a read waits for the poller anyway.
 type readBudget struct {
-	used   int    // bytes in the current quantum
-	quanta int    // quanta used up
-	probe  uint64 // the probe that must finish before the next check; 0 for none
+	used     int    // bytes in the current quantum
+	quanta   int    // quanta used up
+	unpolled int    // quanta since the last probe
+	probe    uint64 // the probe that must finish before the next check; 0 for none
+	threaded bool   // cached until the next probe, because runtime.GOMAXPROCS takes the scheduler's lock
 }
 
 // beforeRead lets the poller run if the budget is used up.
@@ -33,10 +39,36 @@ func (b *readBudget) beforeRead() {
 }
 
 func (b *readBudget) renew() {
+	quanta := b.used / readQuantum
 	b.used = 0
-	if b.quanta++; b.quanta%threadedQuanta == 0 || runtime.GOMAXPROCS(0) == 1 {
+	b.quanta += quanta
+	b.unpolled += quanta
+
+	shared := b.quanta >= bulkQuanta && smallCalls.recent(quanta)
+
+	if b.pollIsDue(shared) {
+		b.unpolled, b.threaded = 0, false
 		b.probe = poller.next(b.probe)
 	}
+
+	if shared {
+		allowPreemption()
+	}
+}
+
+// pollIsDue reports whether to start a probe. Next to small calls, a single thread does so after every quantum.
+func (b *readBudget) pollIsDue(shared bool) bool {
+	if b.unpolled >= threadedQuanta {
+		return true
+	}
+
+	if b.threaded || !shared && b.unpolled < pollQuanta {
+		return false
+	}
+
+	b.threaded = runtime.GOMAXPROCS(0) > 1
+
+	return !b.threaded
 }
 
 // poller probes the runtime's network poller, of which there is one per process.

@@ -33,6 +33,7 @@ type Conn struct {
 	received    int
 	readErr     error
 	emptyReads  uint32
+	sizes       messageSizes
 	budget      readBudget
 
 	// The same for tryWrite.
@@ -133,6 +134,7 @@ func (c *Conn) read() (int, error) {
 		return 0, io.EOF
 	}
 	c.budget.used += c.received
+	c.sizes.noteRead(c.received)
 	return c.received, nil
 }
 
@@ -195,6 +197,7 @@ func (c *Conn) write(parts [3][]byte, waitForRoom bool) (int64, error) {
 	c.parts, c.sent, c.writeErr = parts, 0, nil
 	err := c.whenWritable(c.tryWriteFunc)
 	c.parts, c.message = [3][]byte{}, message{}
+	c.sizes.noteWrite(c.sent)
 	if err == nil && c.writeErr != nil {
 		err = c.failure("write", c.writeErr)
 	}

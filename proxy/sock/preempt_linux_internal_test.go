@@ -1,0 +1,69 @@
+package sock
+
+import (
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/tests/testutil/check"
+)
+
+func TestOnlySmallCallsAreRecorded(t *testing.T) {
+	smallCalls.quantaLeft.Store(0)
+
+	// A transfer's own requests and acknowledgments alternate with large messages.
+	var transfer, call messageSizes
+	transfer.noteWrite(largeMessage)
+	transfer.noteRead(100)
+	transfer.noteRead(largeMessage)
+	transfer.noteRead(100)
+
+	if smallCalls.recent(1) {
+		t.Error("a transfer counts as a small call")
+	}
+
+	call.noteWrite(100)
+	call.noteRead(100)
+
+	if !smallCalls.recent(smallCallQuanta) {
+		t.Error("the small call wasn't recorded")
+	}
+
+	if smallCalls.recent(1) {
+		t.Error("the small call doesn't expire")
+	}
+}
+
+func TestTimeSlicesAreShortOnlyNextToSmallCalls(t *testing.T) {
+	attributes := func() unix.SchedAttr { return *check.Must(unix.SchedGetAttr(unix.Getpid(), 0)) }
+	awaitDefault := func() {
+		check.Eventually(t, "the short slices expire", func() bool { return !timeSlices.short.Load() })
+	}
+	transfer := func() {
+		budget := readBudget{used: bulkQuanta * readQuantum}
+		budget.beforeRead()
+	}
+	expect := func(when string, want unix.SchedAttr) {
+		if got := attributes(); got != want {
+			t.Errorf("%s: got %+v, want %+v", when, got, want)
+		}
+	}
+
+	awaitDefault()
+	smallCalls.quantaLeft.Store(0)
+
+	usual, short := attributes(), attributes()
+	if usual.Runtime != 0 && usual.Policy == unix.SCHED_NORMAL { // otherwise, nothing may change
+		short.Runtime = uint64(shortSlice)
+	}
+
+	transfer()
+	expect("a transfer alone", usual)
+
+	smallCalls.record()
+	transfer()
+	expect("next to a small call", short)
+
+	awaitDefault()
+	expect("afterward", usual)
+}

@@ -1,0 +1,52 @@
+package sock
+
+import "sync/atomic"
+
+const (
+	// largeMessage is the size from which a read or write isn't part of a small call.
+	largeMessage = 16 << 10
+	// smallCallQuanta is for how many quanta of bulk data a small call counts as recent.
+	smallCallQuanta = 128
+)
+
+// smallCalls tells the process's bulk transfers whether they have anything to make room for.
+var smallCalls callTracker
+
+// callTracker remembers small calls. Without a bulk transfer, it is only read, so threads don't contend for it.
+type callTracker struct {
+	quantaLeft atomic.Int64
+}
+
+func (t *callTracker) record() {
+	if t.quantaLeft.Load() != smallCallQuanta {
+		t.quantaLeft.Store(smallCallQuanta)
+	}
+}
+
+// recent counts quanta of bulk data, and reports whether there was a small call shortly before them.
+func (t *callTracker) recent(quanta int) bool {
+	return t.quantaLeft.Load() > 0 && t.quantaLeft.Add(-int64(quanta)) >= 0
+}
+
+// messageSizes distinguishes a connection's small calls from the requests and acknowledgments of its own transfers. The
+// connection's reader and writer share it.
+type messageSizes struct {
+	large atomic.Bool // there was a large read or write since the last small read
+}
+
+func (m *messageSizes) noteWrite(size int) {
+	if size >= largeMessage {
+		m.large.Store(true)
+	}
+}
+
+func (m *messageSizes) noteRead(size int) {
+	switch {
+	case size >= largeMessage:
+		m.large.Store(true)
+	case m.large.Load():
+		m.large.Store(false)
+	default:
+		smallCalls.record()
+	}
+}
