@@ -82,9 +82,6 @@ func (v *survey) addRow(k *tally.Key, row *tally.Value) {
 	v.denied += row.Denied
 }
 
-// quiet reports whether the hosts saw no calls, finished or waiting.
-func (v *survey) quiet() bool { return len(v.pairs) == 0 && len(v.edges.Waiting()) == 0 }
-
 // A period is a part of the hosts' traffic history, with its cached baselines.
 type period struct {
 	since, until, refresh time.Duration
@@ -102,8 +99,6 @@ type surveyor struct {
 	hosts   int // that responded to the last survey
 	// noDenialsAt is the time of the last complete survey that found no denials.
 	noDenialsAt time.Time
-	// quiet is set if the last survey found no traffic.
-	quiet bool
 }
 
 func newSurveyor() *surveyor {
@@ -133,22 +128,9 @@ func (v *surveyor) survey(ctx context.Context, hosts Hosts, s *state.Snapshot, n
 	}
 	var errs [5]error
 	var counts, group sync.WaitGroup
-	fetchDetails := func() {
-		counts.Go(func() { out.attempts, errs[1] = attempts(TrafficWindow) })
-		counts.Go(func() { out.recent, errs[2] = attempts(RecentWindow) })
-		group.Go(func() {
-			out.failures, errs[4] = records(flow.Query{Want: flow.Denials, Failed: true, Since: q.Since, Limit: maxFailures})
-		})
-	}
-	counts.Go(func() {
-		out.edges, errs[0] = hosts.Scan(ctx, q, out.addRow)
-		if v.quiet && !out.quiet() {
-			fetchDetails()
-		}
-	})
-	if !v.quiet { // there will be calls to explain, so don't wait twice for a slow host
-		fetchDetails()
-	}
+	counts.Go(func() { out.edges, errs[0] = hosts.Scan(ctx, q, out.addRow) })
+	counts.Go(func() { out.attempts, errs[1] = attempts(TrafficWindow) })
+	counts.Go(func() { out.recent, errs[2] = attempts(RecentWindow) })
 	large := cacheTime(state.Leases.Len(s)) > freshFor
 	group.Go(func() {
 		// Asking thousands of hosts is costly, even if they have nothing to report. The counts show whether they do.
@@ -160,6 +142,9 @@ func (v *surveyor) survey(ctx context.Context, hosts Hosts, s *state.Snapshot, n
 		}
 		out.denials, errs[3] = records(flow.Query{Want: flow.Denials, Since: now.Add(-DenialWindow), Limit: flow.MaxLimit})
 	})
+	group.Go(func() {
+		out.failures, errs[4] = records(flow.Query{Want: flow.Denials, Failed: true, Since: q.Since, Limit: maxFailures})
+	})
 	if large {
 		counts.Wait() // with many hosts, the baselines would make the recent counts miss their deadline
 	}
@@ -168,7 +153,6 @@ func (v *surveyor) survey(ctx context.Context, hosts Hosts, s *state.Snapshot, n
 	group.Wait()
 	out.truncated = out.truncated || out.edges.Truncated
 	v.hosts, out.usual, out.err = len(out.edges.Answered), v.usual, cmp.Or(errs[:]...)
-	v.quiet = out.err == nil && out.quiet() && len(v.usual) == 0 && len(out.edges.Failed) == 0
 	if len(out.denials) > 0 {
 		v.noDenialsAt = time.Time{}
 	} else if out.err == nil && len(out.edges.Failed) == 0 {
