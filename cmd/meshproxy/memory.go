@@ -15,8 +15,9 @@ import (
 const (
 	// checkInterval is how often the process checks whether it is idle.
 	checkInterval = 5 * time.Second
-	// idleTime is the most CPU time that a process can use in a checkInterval and still count as idle.
-	idleTime = checkInterval / 20
+	// idleTime is the most CPU time that a process can use in a checkInterval and still count as idle. It must not exceed
+	// worthTime, or steady traffic between the two would force a collection at every check.
+	idleTime = checkInterval / 100
 	// worthTime is how much CPU time must be used after a collection before another one is worth it.
 	worthTime = 50 * time.Millisecond
 	// passes is the number of collections to run, because each one at most halves a stack.

@@ -22,6 +22,7 @@ func TestCollectOnlyWhenIdle(t *testing.T) {
 			want: []bool{false, false, true, true, true, false, false, false},
 		},
 		"busy all the time: never":         {used: []int{4000, 300, 4000, 251}, want: []bool{false, false, false, false}},
+		"light, steady traffic: never":     {used: []int{60, 200, 100, 60}, want: []bool{false, false, false, false}},
 		"a trickle: when it adds up":       {used: []int{20, 20, 20, 20}, want: []bool{false, false, true, true}},
 		"traffic again before it was done": {used: []int{4000, 3, 4000, 3, 3, 3, 3}, want: []bool{false, true, false, true, true, true, false}},
 		"nothing ever":                     {used: []int{0, 0, 0}, want: []bool{false, false, false}},
