@@ -16,7 +16,9 @@ func TestOnlySmallCallsAreRecorded(t *testing.T) {
 	transfer.noteWrite(largeMessage)
 	transfer.noteRead(100)
 	transfer.noteRead(largeMessage)
+	transfer.noteWrite(100)
 	transfer.noteRead(100)
+	transfer.noteRead(1400) // a slow network delivers it packet by packet
 
 	if smallCalls.recent(1) {
 		t.Error("a transfer counts as a small call")
@@ -53,7 +55,9 @@ func TestTimeSlicesAreShortOnlyNextToSmallCalls(t *testing.T) {
 	smallCalls.quantaLeft.Store(0)
 
 	usual, short := attributes(), attributes()
-	if usual.Runtime != 0 && usual.Policy == unix.SCHED_NORMAL { // otherwise, nothing may change
+	permitted := unix.SchedSetAttr(unix.Getpid(), &short, 0) == nil
+
+	if permitted && usual.Runtime != 0 && usual.Policy == unix.SCHED_NORMAL { // otherwise, nothing may change
 		short.Runtime = uint64(shortSlice)
 	}
 

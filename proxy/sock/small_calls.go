@@ -31,22 +31,31 @@ func (t *callTracker) recent(quanta int) bool {
 // messageSizes distinguishes a connection's small calls from the requests and acknowledgments of its own transfers. The
 // connection's reader and writer share it.
 type messageSizes struct {
-	large atomic.Bool // there was a large read or write since the last small read
+	// These describe what has happened since the last small read.
+	smallWrite atomic.Bool
+	large      atomic.Bool // a read or a write
 }
 
 func (m *messageSizes) noteWrite(size int) {
 	if size >= largeMessage {
 		m.large.Store(true)
+	} else {
+		m.smallWrite.Store(true)
 	}
 }
 
+// noteRead records a call if a small read follows a small write. Small reads alone may be a download over a slow network.
 func (m *messageSizes) noteRead(size int) {
-	switch {
-	case size >= largeMessage:
+	if size >= largeMessage {
 		m.large.Store(true)
-	case m.large.Load():
+		return
+	}
+
+	followsWrite := m.smallWrite.Swap(false)
+
+	if m.large.Load() {
 		m.large.Store(false)
-	default:
+	} else if followsWrite {
 		smallCalls.record()
 	}
 }
