@@ -183,7 +183,7 @@ func writeInconclusive(out *strings.Builder, losses []loss) {
 	}
 
 	if len(names) > 0 {
-		fmt.Fprintf(out, "These comparisons are inconclusive: %s.\n\n", strings.Join(slices.Compact(names), "; "))
+		fmt.Fprintf(out, "These comparisons are inconclusive:\n\n- %s\n\n", strings.Join(slices.Compact(names), "\n- "))
 	}
 }
 
