@@ -119,7 +119,7 @@ func (c chart) svg() []byte {
 // canvas collects SVG elements. Every y is the baseline of a line of text.
 type canvas struct{ bytes.Buffer }
 
-func (c *canvas) element(format string, args ...any) { fmt.Fprintf(c, format+"\n", args...) }
+func (c *canvas) element(format string, args ...any) { fmt.Fprintf(&c.Buffer, format+"\n", args...) }
 
 func (c *canvas) text(x, y int, attributes, text string) {
 	c.element(`<text x="%d" y="%d" %s>%s</text>`, x, y, attributes, html.EscapeString(text))

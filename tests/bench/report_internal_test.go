@@ -155,7 +155,7 @@ func TestNextRow(t *testing.T) {
 	}
 
 	var order []string
-	for range len(results) {
+	for range results {
 		if next := (options{}).nextRow(results, time.Minute); next != nil {
 			order = append(order, next.Name)
 			results = slices.DeleteFunc(results, func(r *rowResult) bool { return r == next })
