@@ -35,6 +35,9 @@ type Link struct {
 	waitingSince atomic.Int64 // when the oldest write without a response started
 	silentSince  atomic.Int64 // set once the silence has reached the ACK timeout
 	cleared      atomic.Int64 // the newest value of path.doubted after which the link has responded
+	// backingOff is set while the remote side is heard again, but this side still waits for its own next retransmission. After an
+	// outage, each direction recovers on its own timer, and new writes would queue behind the lost ones.
+	backingOff atomic.Bool
 
 	mu       sync.Mutex
 	nextPoll int64
@@ -69,10 +72,10 @@ func (l *Link) Stalled() bool {
 	return l.waitingSince.Load() != 0 && l.socket.AckState().Retransmits > 0
 }
 
-// Suspect reports whether the link must get no new work: it is silent, or another link on its path has gone silent, and this one hasn't
-// responded since. Otherwise, each idle link in a pool would have to lose a request of its own. On a healthy path, it takes no lock
-// and makes no system call.
-func (l *Link) Suspect() bool { return l.Silent() || l.inDoubt() }
+// Suspect reports whether the link must get no new work: it hasn't recovered from a silence, or another link on its path has gone
+// silent, and this one hasn't responded since. Otherwise, each idle link in a pool would have to lose a request of its own. On a
+// healthy path, it takes no lock and makes no system call.
+func (l *Link) Suspect() bool { return l.Silent() || l.backingOff.Load() || l.inDoubt() }
 
 func (l *Link) inDoubt() bool {
 	if l.path == nil {
@@ -100,9 +103,9 @@ func (l *Link) inDoubt() bool {
 }
 
 // doubtPath makes the other links on the path suspect, unless they have responded in the second half of this link's silence. A link that
-// is already in doubt says nothing new, and mustn't discredit the links that have replaced it.
+// is already in doubt or backing off says nothing new, and mustn't discredit the links that have replaced it.
 func (l *Link) doubtPath(silence time.Duration) {
-	if l.path != nil && !l.inDoubt() {
+	if l.path != nil && !l.backingOff.Load() && !l.inDoubt() {
 		l.path.doubted.Store(l.monitor.now() - int64(silence/2))
 	}
 }
@@ -113,7 +116,7 @@ func (l *Link) Check(now time.Time) (silent bool) {
 	defer l.mu.Unlock()
 
 	clock := l.monitor.clock(now)
-	if l.Silent() || l.waitingSince.Load() != 0 || clock >= l.nextPoll {
+	if l.Silent() || l.backingOff.Load() || l.waitingSince.Load() != 0 || clock >= l.nextPoll {
 		l.nextPoll = l.monitor.now() + int64(pollInterval)
 		l.observe()
 	}
@@ -145,7 +148,12 @@ func (l *Link) observe() {
 			return
 		}
 
+		l.backingOff.Store(true)
 		l.endSilence()
+	}
+
+	if state.Retransmits == 0 {
+		l.backingOff.Store(false)
 	}
 
 	switch {

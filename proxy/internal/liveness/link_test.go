@@ -328,3 +328,28 @@ func TestSharedLinkIsSuspectUntilDataArrives(t *testing.T) {
 		link.wantSuspect(t, "after data", false)
 	})
 }
+
+func TestLinkIsSuspectUntilItsOwnWritesGetThrough(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		monitor := newMonitor()
+		link := newLink(monitor, liveness.Path{})
+
+		time.Sleep(time.Second)
+		link.loseWrite(time.Millisecond)
+		link.lostAfter(15*time.Second, liveness.Policy{})
+
+		// The outage is over, and the remote side's retransmission timer fires first.
+		replacement := newLink(monitor, liveness.Path{})
+		link.socket.data = time.Now()
+		link.Received()
+		link.Check(time.Now())
+		link.wantSuspect(t, "after data, but no acknowledgment", true)
+
+		link.lostAfter(5*time.Second, liveness.Policy{})
+		replacement.wantSuspect(t, "an idle link from after the outage", false)
+
+		link.socket.acknowledge()
+		link.Check(time.Now())
+		link.wantSuspect(t, "after an acknowledgment", false)
+	})
+}

@@ -1,7 +1,7 @@
 // Package liveness decides what happens to a connection whose remote side stops responding. Every kind of link follows the same
 // rule (ADR 0067):
 //
-//   - A link that goes unacknowledged for max(1 s, 4 × RTT) is suspect, and gets no new work until it responds.
+//   - A link that goes unacknowledged for max(1 s, 4 × RTT) is suspect, and gets no new work until its writes are acknowledged.
 //   - Its existing work ends after 30 s of silence if the remote node is stale or removed, and otherwise when plain TCP would give up.
 //
 // Only the remote kernel has to respond, so a slow reader or a paused process is never silent.
