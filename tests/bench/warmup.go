@@ -15,7 +15,7 @@ import (
 // maxSettleTurns limits the warm-up of a contender that never stops opening links.
 const maxSettleTurns = 12
 
-// steady reports whether the workload is meant to run on links that already exist.
+// steady reports whether the workload should run on links that already exist.
 func (w workload) steady() bool { return w.prime+w.warmup > 0 && !w.job.Reconnect }
 
 // fillPools grows a lane's connection pools until a turn needs no new link. See workload.prime.
