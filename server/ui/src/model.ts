@@ -1,5 +1,4 @@
 // The bodies of the HTTP API, as far as the page reads them. server/client has the originals.
-import type { DirectCall } from "./adoption/discovery";
 import type { Token } from "./users";
 
 export interface Whoami {
@@ -291,6 +290,30 @@ export interface Flow extends Call {
   last?: string;
   /** Added by the service map: the calls between the same two ends that bypass the mesh. */
   direct?: DirectCall[];
+}
+
+export interface Endpoint {
+  /** The defined or proposed service, as "namespace/name". */
+  service?: string;
+  proposed?: boolean;
+  node?: string;
+  unit?: string;
+  user?: string;
+  container?: string;
+  captured?: boolean;
+}
+
+export interface DirectCall {
+  source: Endpoint;
+  destination: Endpoint;
+  from?: string;
+  to: string;
+  port?: string;
+  connections: number;
+  refused?: number;
+  open?: number;
+  idle?: string;
+  routed?: boolean;
 }
 
 export interface Coverage {

@@ -1,7 +1,8 @@
 // Direct calls on the map, and changing an adoption stage, with canned responses.
 import assert from "node:assert/strict";
 import type { Page } from "playwright-core";
-import type { Discovery, Endpoint, Stage } from "../src/adoption/discovery";
+import type { Discovery, Stage } from "../src/adoption/discovery";
+import type { Endpoint } from "../src/model";
 import { browse, button, env, inspect, panel, sees } from "./browser";
 import { item, reader, serve, show } from "./canned";
 import { call } from "./topologies";

@@ -1,9 +1,10 @@
 // Loading and listing the calls that bypass the mesh.
 import { orNull, type Parameters, request, withQuery } from "../api";
 import { duration, number } from "../format";
+import type { DirectCall } from "../model";
 import { Mark, Table } from "../parts/basics";
 import { useQuery } from "../query";
-import { type DirectCall, type Discovery, endpointName, milliseconds, protection } from "./discovery";
+import { type Discovery, endpointName, milliseconds, protection } from "./discovery";
 
 /** Every request queries the agents, so it is repeated rarely. */
 const pollSeconds = 30;

@@ -1,5 +1,6 @@
 // The traffic that hosts observe outside the mesh. server/client/discovery.go has the original types.
 import { count, percent, short } from "../format";
+import type { DirectCall, Endpoint } from "../model";
 
 export const stages = ["seen", "routed", "enforced", "closed"] as const;
 export type Stage = (typeof stages)[number];
@@ -26,17 +27,6 @@ export interface Adoption {
   open_ports?: string[];
 }
 
-export interface Endpoint {
-  /** The defined or proposed service, as "namespace/name". */
-  service?: string;
-  proposed?: boolean;
-  node?: string;
-  unit?: string;
-  user?: string;
-  container?: string;
-  captured?: boolean;
-}
-
 export interface Workload extends Endpoint {
   instance?: string;
   adoptable?: boolean;
@@ -52,19 +42,6 @@ export interface Workload extends Endpoint {
     excluded?: string;
     no_caller_address?: string;
   }[];
-}
-
-export interface DirectCall {
-  source: Endpoint;
-  destination: Endpoint;
-  from?: string;
-  to: string;
-  port?: string;
-  connections: number;
-  refused?: number;
-  open?: number;
-  idle?: string;
-  routed?: boolean;
 }
 
 export interface Discovery {

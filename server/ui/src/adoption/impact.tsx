@@ -2,11 +2,11 @@
 import { asError, request } from "../api";
 import { count, duration } from "../format";
 import { Acknowledge } from "../forms/fields";
-import type { Access } from "../model";
+import type { Access, DirectCall } from "../model";
 import { Gaps, Table } from "../parts/basics";
 import { useQuery } from "../query";
 import { discover, unknownHosts } from "./calls";
-import { type Adoption, bypassing, type DirectCall, type Discovery, endpointName, milliseconds, type Stage, targets } from "./discovery";
+import { type Adoption, bypassing, type Discovery, endpointName, milliseconds, type Stage, targets } from "./discovery";
 
 interface Effect {
   verdict: "breaks" | "unknown";

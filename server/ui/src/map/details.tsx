@@ -1,9 +1,9 @@
 // The card that describes the selected node or edge of the service map.
 import { X } from "lucide-preact";
-import { type DirectCall, endpointName, processAt } from "../adoption/discovery";
+import { endpointName, processAt } from "../adoption/discovery";
 import { Sparkline } from "../charts/sparkline";
 import { count, errorText, flowTone, healthText, latency, number, p99, short, throughput, waitingText, worstFirst } from "../format";
-import type { Flow } from "../model";
+import type { DirectCall, Flow } from "../model";
 import { Allow } from "../parts/allow";
 import { Button, EdgeLink, edgeLink, Mark, Metrics, usePage } from "../parts/basics";
 import { TapLink, useWindow } from "../parts/traffic";

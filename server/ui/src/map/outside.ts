@@ -1,5 +1,6 @@
 // Adds the workloads and calls outside the mesh to the service map.
-import { bypassing, type Discovery, type Endpoint, endpointName, processAt } from "../adoption/discovery";
+import { bypassing, type Discovery, endpointName, processAt } from "../adoption/discovery";
+import type { Endpoint } from "../model";
 import { sumFlows } from "../sums";
 import { edgeID, type Graph, type MapNode } from "./graph";
 
