@@ -17,7 +17,7 @@ import (
 	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
-	localpki "github.com/meshd/meshd/server/internal/pki"
+	"github.com/meshd/meshd/server/internal/signer"
 	"github.com/meshd/meshd/server/pki"
 	"github.com/meshd/meshd/server/pki/rotation"
 	"github.com/meshd/meshd/server/state"
@@ -26,7 +26,7 @@ import (
 
 var (
 	// ErrTrustDomain indicates that the stored cluster's trust domain differs from the configured one.
-	ErrTrustDomain = localpki.ErrTrustDomain
+	ErrTrustDomain = signer.ErrTrustDomain
 	// ErrTooOld indicates that the cluster uses features that this binary does not support.
 	ErrTooOld = errors.New("this version is too old for the cluster")
 )

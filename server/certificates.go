@@ -9,7 +9,7 @@ import (
 
 	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/ca/spiffe"
-	localpki "github.com/meshd/meshd/server/internal/pki"
+	"github.com/meshd/meshd/server/internal/signer"
 	"github.com/meshd/meshd/server/pki"
 )
 
@@ -17,8 +17,8 @@ func (m *member) caFactory() provider.Factory {
 	return provider.Factory{Config: m.config.CA, TrustDomain: m.config.TrustDomain, Key: m.keys}
 }
 
-func (m *member) newLeaf(advertised string) *localpki.Leaf {
-	return localpki.NewLeaf(localpki.LeafConfig{
+func (m *member) newLeaf(advertised string) *signer.Leaf {
+	return signer.NewLeaf(signer.LeafConfig{
 		ID:        spiffe.Server(m.config.TrustDomain, m.name),
 		Hosts:     certificateHosts(m.config, m.name, advertised),
 		Names:     m.config.Names,
@@ -37,7 +37,7 @@ func certificateHosts(config Config, name, advertised string) [][]string {
 	return slices.CompactFunc([][]string{all, append([]string{advertised}, config.Names...), config.Names, nil}, slices.Equal)
 }
 
-func (m *member) newPKI(own *localpki.Leaf) pki.PKI {
+func (m *member) newPKI(own *signer.Leaf) pki.PKI {
 	return pki.PKI{
 		Server: m.name, State: m.state, Factory: m.caFactory(), Log: m.log,
 		Away: func(server string) bool { return server != m.name && m.leading() && !m.alive(server) },

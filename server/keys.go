@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca/provider"
-	localpki "github.com/meshd/meshd/server/internal/pki"
+	"github.com/meshd/meshd/server/internal/signer"
 	"github.com/meshd/meshd/server/jwtsvid"
 	"github.com/meshd/meshd/server/keyring"
 	"github.com/meshd/meshd/server/meshpb"
@@ -34,7 +34,7 @@ func keyUses(trustDomain string) []keyring.Use {
 		keyring.ByPath(state.ACMEAccounts),
 		keyring.ByPath(state.ACMECertificates),
 		keyring.InTable(state.Pairings, peering.KeyPurpose),
-		keyring.Outside(localpki.LeafPurpose), // rewrapping the CA makes each server renew its certificate
+		keyring.Outside(signer.LeafPurpose), // rewrapping the CA makes each server renew its certificate
 	}
 }
 

@@ -16,7 +16,7 @@ import (
 	"github.com/meshd/meshd/ca/handshake"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/internal/system"
-	localpki "github.com/meshd/meshd/server/internal/pki"
+	"github.com/meshd/meshd/server/internal/signer"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/tlsmux"
@@ -45,7 +45,7 @@ type splitter struct {
 	nodeOf     func(tls.ConnectionState) (string, bool)
 }
 
-func newSplitter(inner net.Listener, l *localpki.Leaf, m *member) *splitter {
+func newSplitter(inner net.Listener, l *signer.Leaf, m *member) *splitter {
 	return &splitter{
 		inner: inner,
 		config: ca.ServerConfig(ca.ServerOptions{

@@ -24,7 +24,7 @@ import (
 	"github.com/meshd/meshd/server/cluster"
 	"github.com/meshd/meshd/server/federation"
 	"github.com/meshd/meshd/server/flowhistory"
-	localpki "github.com/meshd/meshd/server/internal/pki"
+	"github.com/meshd/meshd/server/internal/signer"
 	"github.com/meshd/meshd/server/jwks"
 	"github.com/meshd/meshd/server/jwtsvid"
 	"github.com/meshd/meshd/server/keyring"
@@ -143,7 +143,7 @@ func (s *Server) run(ctx context.Context) error {
 	if err := m.openStores(ctx, inner.Addr()); err != nil {
 		return err
 	}
-	m.authority = localpki.NewAuthority(m.caFactory(), m.state, s.log)
+	m.authority = signer.NewAuthority(m.caFactory(), m.state, s.log)
 	m.connections = newConnectionSlots(maxConnections)
 	m.alerts = newAlerts(m)
 	m.alerts.load(ctx)
@@ -217,7 +217,7 @@ type member struct {
 	begun     time.Time
 	engine    *migrate.Switch
 	state     *state.State
-	authority *localpki.Authority
+	authority *signer.Authority
 	alerts    *alerts
 	headroom  headroom
 	pki       pki.PKI
@@ -229,7 +229,7 @@ type member struct {
 	agents    atomic.Pointer[rpc.Server] // nil until the server serves
 	flows     *flowhistory.Memory        // set before agents
 	timeline  *timeline.Timeline
-	own       atomic.Pointer[localpki.Leaf] // nil until the server serves
+	own       atomic.Pointer[signer.Leaf] // nil until the server serves
 
 	keys        *keyring.Ring
 	keyFollower *keyring.Follower

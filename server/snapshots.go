@@ -18,8 +18,8 @@ import (
 	"github.com/meshd/meshd/server/api"
 	"github.com/meshd/meshd/server/backup"
 	"github.com/meshd/meshd/server/client"
-	localpki "github.com/meshd/meshd/server/internal/pki"
 	"github.com/meshd/meshd/server/internal/restore"
+	"github.com/meshd/meshd/server/internal/signer"
 	"github.com/meshd/meshd/server/keyring"
 	"github.com/meshd/meshd/server/pki"
 	"github.com/meshd/meshd/server/pki/rotation"
@@ -119,7 +119,7 @@ type snapshots struct {
 	cluster     func() backup.Cluster
 	keys        *keyring.Ring
 	state       *state.State
-	authority   *localpki.Authority
+	authority   *signer.Authority
 	trustDomain string
 }
 
@@ -235,7 +235,7 @@ func (s snapshots) attemptRestore(ctx context.Context, contents backup.Contents,
 
 // restoreCheck rejects snapshots that this cluster could not run from.
 type restoreCheck struct {
-	authority    *localpki.Authority
+	authority    *signer.Authority
 	trustDomain  string
 	known, signs bool
 

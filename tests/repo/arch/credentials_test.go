@@ -82,7 +82,7 @@ func TestOneCredentialReader(t *testing.T) {
 		"cmd/meshctl/internal/operator/snapshot.go":    "snapshots",
 		"server/backup/keeper.go":                      "snapshots",
 		"server/keyring/ring.go readCopy":              "the server's own record of key IDs",
-		"server/internal/pki/leaf.go kept":             "the server's own encrypted state",
+		"server/internal/signer/leaf.go kept":          "the server's own encrypted state",
 	}
 	eachDeclaration(t, func(file string, decl ast.Decl, _ *token.FileSet) {
 		name := file

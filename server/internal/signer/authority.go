@@ -1,6 +1,6 @@
-// Package pki holds what one running server needs from the CA: an Authority that signs with the CA in the newest state, and the server's
+// Package signer holds what one running server needs from the CA: an Authority that signs with the CA in the newest state, and the server's
 // own certificate. Storing and rotating the CA is the job of server/pki.
-package pki
+package signer
 
 import (
 	"context"
