@@ -6,6 +6,7 @@ import (
 
 	"github.com/meshd/meshd/server/api"
 	"github.com/meshd/meshd/server/cluster"
+	"github.com/meshd/meshd/server/internal/catalogwatch"
 	"github.com/meshd/meshd/server/vip"
 )
 
@@ -14,7 +15,7 @@ import (
 type part = func(ctx context.Context) error
 
 // parts returns the parts that every server runs once it has a state. The tasks that only the leader runs are in lead.
-func (m *member) parts(address string, front *splitter, admin net.Listener, handlers *api.API, discovery *api.CatalogService) []part {
+func (m *member) parts(address string, front *splitter, admin net.Listener, handlers *api.API, discovery *catalogwatch.Service) []part {
 	agents := m.agents.Load()
 
 	serveAPI := func(listener net.Listener, adminSocket bool) part {

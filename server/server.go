@@ -24,6 +24,7 @@ import (
 	"github.com/meshd/meshd/server/cluster"
 	"github.com/meshd/meshd/server/federation"
 	"github.com/meshd/meshd/server/flowhistory"
+	"github.com/meshd/meshd/server/internal/catalogwatch"
 	"github.com/meshd/meshd/server/internal/signer"
 	"github.com/meshd/meshd/server/jwks"
 	"github.com/meshd/meshd/server/jwtsvid"
@@ -278,7 +279,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 		return err
 	}
 	var handlers *api.API
-	var discovery *api.CatalogService
+	var discovery *catalogwatch.Service
 	requests := newRequestMetrics()
 	metrics, err := m.metricsHandler(memberCollector{m, agents, func() int { return handlers.Watches() + discovery.Watches() }}, requests)
 	if err != nil {
@@ -304,7 +305,10 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 		Addresses: func() []string { return m.addresses(address) },
 		Age:       m.age, RaftRole: m.raftRole,
 	})
-	discovery = api.NewCatalogService(handlers, rpc.NodeAuthenticator(agents))
+	discovery = catalogwatch.New(catalogwatch.Config{
+		State: m.state, AuthenticateNode: rpc.NodeAuthenticator(agents), CountCallers: agents.CountCallers,
+		TokenUsed: m.headroom.tokens.Note, Audit: m.audit.Note, NewRequestID: api.NewRequestID, Now: time.Now,
+	})
 	front := newSplitter(inner, own, m)
 	m.web.reload(ctx)
 	front.config.GetConfigForClient = m.configFor
@@ -376,7 +380,7 @@ func (m *member) addresses(own string) []string {
 	return all
 }
 
-func (m *member) serveGRPC(ctx context.Context, listener net.Listener, agents *rpc.Server, discovery *api.CatalogService) error {
+func (m *member) serveGRPC(ctx context.Context, listener net.Listener, agents *rpc.Server, discovery *catalogwatch.Service) error {
 	server := grpc.NewServer(
 		grpc.Creds(tlsmux.Credentials{}),
 		grpc.MaxRecvMsgSize(meshpb.MaxMessage),

@@ -238,7 +238,7 @@ func (a *API) Handler(local bool) http.Handler {
 // refuse responds to a request that matches no route.
 func (a *API) refuse(w http.ResponseWriter, e *client.Error) {
 	began := time.Now()
-	writeError(w, newRequestID(), e)
+	writeError(w, NewRequestID(), e)
 	a.cfg.Observe("other", "other", statusOf(e.Code), time.Since(began))
 }
 
@@ -249,7 +249,7 @@ func (a *API) serve(r route, local bool) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		began, status := time.Now(), http.StatusInternalServerError // if the handler panics
 		defer func() { a.cfg.Observe(r.method, r.pattern, status, time.Since(began)) }()
-		c := &call{Request: req, id: newRequestID(), kind: r.kind, out: w}
+		c := &call{Request: req, id: NewRequestID(), kind: r.kind, out: w}
 		w.Header().Set("Mesh-Request-Id", c.id)
 		if a.cfg.RaftRole != nil && (r.verb == acl.Write || r.pattern == "/v1/readyz") {
 			if role := a.cfg.RaftRole(); role != "" {
@@ -295,7 +295,8 @@ var errAborted = errors.New("the response was aborted")
 // EndWatches ends all current and future watches, so that a stopping server doesn't wait for them. It may be called more than once.
 func (a *API) EndWatches() { a.end.Do(func() { close(a.ending) }) }
 
-func newRequestID() string {
+// NewRequestID returns a random ID that identifies a request in errors and audit records.
+func NewRequestID() string {
 	var b [8]byte
 	_, _ = rand.Read(b[:]) // never fails: crypto/rand.Read crashes the process instead
 	return hex.EncodeToString(b[:])

@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/api"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/internal/catalogwatch"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
@@ -107,26 +108,32 @@ func decodeCatalogItem(t *testing.T, encoded []byte) (item client.Item) {
 	return item
 }
 
-// startCatalog runs the service, and returns a function that opens a watch.
-func startCatalog(t *testing.T, w *world) func(node, token string, digests ...[]byte) *catalogStream {
+// startCatalog runs the service until ctx is done, and returns a function that opens a watch.
+func startCatalog(ctx context.Context, t *testing.T, w *world) func(node, token string, digests ...[]byte) *catalogStream {
 	t.Helper()
 
-	service := api.NewCatalogService(w.api, func(ctx context.Context) (string, error) {
+	authenticate := func(ctx context.Context) (string, error) {
 		node, _ := ctx.Value(callingNodeKey{}).(string)
 		if node == "" {
 			return "", grpcstatus.Error(codes.Unauthenticated, "no certificate")
 		}
 
 		return node, nil
+	}
+
+	service := catalogwatch.New(catalogwatch.Config{
+		State: w.state, AuthenticateNode: authenticate, Audit: w.account, NewRequestID: api.NewRequestID, Now: w.now,
 	})
 
 	var running sync.WaitGroup
 
 	t.Cleanup(running.Wait)
-	running.Go(func() { _ = service.Run(t.Context()) })
+	running.Go(func() { _ = service.Run(ctx) })
 
 	return func(node, token string, digests ...[]byte) *catalogStream {
-		ctx, cancel := context.WithCancel(context.WithValue(t.Context(), callingNodeKey{}, node))
+		ctx, cancel := context.WithCancel(context.WithValue(context.WithoutCancel(ctx), callingNodeKey{}, node))
+		t.Cleanup(cancel)
+
 		stream := &catalogStream{
 			context: func() context.Context { return ctx },
 			cancel:  cancel,
@@ -145,7 +152,7 @@ func TestCatalogFleetSharesOneEncoding(t *testing.T) {
 	t.Parallel()
 
 	w := newWorld(t)
-	watch := startCatalog(t, w)
+	watch := startCatalog(t.Context(), t, w)
 	tokens := []string{w.token, w.grant(t, "reader", "read-only")}
 
 	watch("never-reads", w.token)
@@ -177,7 +184,7 @@ func TestCatalogQuotas(t *testing.T) {
 	t.Parallel()
 
 	w := newWorld(t)
-	watch := startCatalog(t, w)
+	watch := startCatalog(t.Context(), t, w)
 
 	var last *catalogStream
 
@@ -204,7 +211,7 @@ func TestCatalogFollowsTheToken(t *testing.T) {
 	t.Parallel()
 
 	w := newWorld(t)
-	watch := startCatalog(t, w)
+	watch := startCatalog(t.Context(), t, w)
 	w.instances(t, "a1/one", "b1/two")
 
 	watch("", w.token).wantEnd(t, codes.Unauthenticated)
@@ -251,18 +258,32 @@ func TestCatalogEndsWhenTheTokenExpires(t *testing.T) {
 	record.Expires = new(time.Now().Add(time.Hour))
 	w.update(t, func(tx *state.Tx) error { return state.Tokens.Put(tx, acl.Hash([]byte(secret)), record) })
 
-	stream := startCatalog(t, w)("a1", secret)
+	stream := startCatalog(t.Context(), t, w)("a1", secret)
 	stream.want(t)
 
 	w.clock.Store(new(time.Now().Add(2 * time.Hour)))
 	stream.want(t, "rejected")
 }
 
+func TestCatalogEndsWhenTheServerStops(t *testing.T) {
+	t.Parallel()
+
+	w := newWorld(t)
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+
+	stream := startCatalog(ctx, t, w)("a1", w.token)
+	stream.want(t)
+
+	stop()
+	stream.wantEnd(t, codes.Unavailable)
+}
+
 func TestCatalogResumesByContent(t *testing.T) {
 	t.Parallel()
 
 	w := newWorld(t)
-	watch := startCatalog(t, w)
+	watch := startCatalog(t.Context(), t, w)
 	w.nodes(t, "a1", "b1") // in different buckets
 
 	stream := watch("a1", w.token)

@@ -1,4 +1,4 @@
-package api
+package catalogwatch
 
 import (
 	"bytes"
@@ -140,7 +140,7 @@ func trimForDiscovery(item client.Item) client.Item {
 	return item
 }
 
-// encodeCompact encodes a value as writeJSON does, because agents compare watched and listed items byte for byte.
+// encodeCompact encodes a value as the HTTP API does, because agents compare watched and listed items byte for byte.
 func encodeCompact(value any) []byte {
 	var buffer bytes.Buffer
 

@@ -1,4 +1,6 @@
-package api
+// Package catalogwatch streams the catalog to agents for their Consul API and DNS clients. The client's token
+// authorizes a watch, and the agent's node is charged for it.
+package catalogwatch
 
 import (
 	"context"
@@ -12,10 +14,12 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/catalogpb"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/apierr"
+	"github.com/meshd/meshd/server/state"
 )
 
 const (
@@ -31,37 +35,50 @@ const (
 
 var errTokenRejected = errors.New("the token is unknown, expired or revoked")
 
-// CatalogService streams the catalog to agents for their Consul API and DNS clients. The client's token
-// authorizes a watch, and the agent's node is charged for it. It is safe for concurrent use.
-type CatalogService struct {
+// Config holds a Service's dependencies. Only CountCallers and TokenUsed are optional.
+type Config struct {
+	State *state.State
+	// AuthenticateNode returns the name of the calling node, or a gRPC error.
+	AuthenticateNode func(context.Context) (string, error)
+	CountCallers     func(catalog.Name) int
+	TokenUsed        func(hash string, token acl.Token, now time.Time)
+	Audit            func(client.AuditRecord)
+	NewRequestID     func() string
+	Now              func() time.Time
+}
+
+// Service implements catalogpb.CatalogServer. It is safe for concurrent use.
+type Service struct {
 	catalogpb.UnimplementedCatalogServer
 
-	api              *API
-	authenticateNode func(context.Context) (string, error)
-	hub              catalogHub
+	cfg     *Config
+	hub     hub
+	stopped chan struct{} // closed when Run returns
 
 	mu     sync.Mutex
 	tokens map[string][]string // the token hash of each open watch, by node
 }
 
-// NewCatalogService returns the service. authenticateNode returns the name of the calling node, or a gRPC error.
-func NewCatalogService(a *API, authenticateNode func(context.Context) (string, error)) *CatalogService {
-	return &CatalogService{
-		api:              a,
-		authenticateNode: authenticateNode,
-		hub:              catalogHub{cfg: &a.cfg, views: map[string]*tokenView{}},
-		tokens:           map[string][]string{},
+// New returns a Service, which delivers changes once Run is called.
+func New(cfg Config) *Service {
+	return &Service{
+		cfg:     &cfg,
+		hub:     hub{cfg: &cfg, views: map[string]*tokenView{}},
+		stopped: make(chan struct{}),
+		tokens:  map[string][]string{},
 	}
 }
 
-// Run delivers changes to the watches until ctx is done.
-func (s *CatalogService) Run(ctx context.Context) error {
+// Run delivers changes to the watches until ctx is done, and then closes them. Call it only once.
+func (s *Service) Run(ctx context.Context) error {
 	s.hub.run(ctx)
+	close(s.stopped)
+
 	return nil
 }
 
 // Watches returns how many watches are open.
-func (s *CatalogService) Watches() (count int) {
+func (s *Service) Watches() (count int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -73,10 +90,10 @@ func (s *CatalogService) Watches() (count int) {
 }
 
 // Watch implements catalogpb.CatalogServer.
-func (s *CatalogService) Watch(req *catalogpb.WatchRequest, out catalogpb.Catalog_WatchServer) error {
+func (s *Service) Watch(req *catalogpb.WatchRequest, out catalogpb.Catalog_WatchServer) error {
 	ctx := out.Context()
 
-	node, err := s.authenticateNode(ctx)
+	node, err := s.cfg.AuthenticateNode(ctx)
 	if err != nil {
 		return err
 	}
@@ -88,7 +105,7 @@ func (s *CatalogService) Watch(req *catalogpb.WatchRequest, out catalogpb.Catalo
 	defer s.release(node, hash)
 
 	// The token may have just been created or revoked through another server.
-	if _, err := s.api.cfg.State.Fresh(ctx); err != nil {
+	if _, err := s.cfg.State.Fresh(ctx); err != nil {
 		return status.Error(codes.Unavailable, apierr.From(err).Message)
 	}
 
@@ -107,7 +124,7 @@ func (s *CatalogService) Watch(req *catalogpb.WatchRequest, out catalogpb.Catalo
 	return err
 }
 
-func (s *CatalogService) stream(out catalogpb.Catalog_WatchServer, watch *catalogWatch, req *catalogpb.WatchRequest) error {
+func (s *Service) stream(out catalogpb.Catalog_WatchServer, watch *catalogWatch, req *catalogpb.WatchRequest) error {
 	ctx := out.Context()
 
 	nodeCheck := time.NewTicker(nodeCheckInterval)
@@ -122,12 +139,12 @@ func (s *CatalogService) stream(out catalogpb.Catalog_WatchServer, watch *catalo
 
 			req.Reset() // the digests apply only to the first batch
 		case <-nodeCheck.C:
-			if _, err := s.authenticateNode(ctx); err != nil {
+			if _, err := s.cfg.AuthenticateNode(ctx); err != nil {
 				return err
 			}
 		case <-watch.view.rejected:
 			return errTokenRejected
-		case <-s.api.ending:
+		case <-s.stopped:
 			return status.Error(codes.Unavailable, "the server is shutting down")
 		case <-ctx.Done():
 			return status.FromContextError(ctx.Err()).Err()
@@ -136,7 +153,7 @@ func (s *CatalogService) stream(out catalogpb.Catalog_WatchServer, watch *catalo
 }
 
 // sendPending sends one batch. digests describes what the agent has, if that is known.
-func (s *CatalogService) sendPending(out catalogpb.Catalog_WatchServer, watch *catalogWatch, digests [][]byte) error {
+func (s *Service) sendPending(out catalogpb.Catalog_WatchServer, watch *catalogWatch, digests [][]byte) error {
 	batch, ok := s.hub.take(watch)
 	if !ok {
 		return errTokenRejected
@@ -175,7 +192,7 @@ func (s *CatalogService) sendPending(out catalogpb.Catalog_WatchServer, watch *c
 
 // sendBuckets sends the buckets that the agent lacks, and records them in commit. It reads one at a time, so that
 // the server never holds a copy of the catalog per watch or token.
-func (s *CatalogService) sendBuckets(writer *catalogWriter, digests [][]byte, commit *catalogpb.Commit) error {
+func (s *Service) sendBuckets(writer *catalogWriter, digests [][]byte, commit *catalogpb.Commit) error {
 	if len(digests) != catalogpb.Buckets {
 		digests = make([][]byte, catalogpb.Buckets)
 		commit.Full = true
@@ -232,9 +249,9 @@ func (w *catalogWriter) flush(commit *catalogpb.Commit) error {
 }
 
 // rejectToken records the denial in the audit log, and notifies the agent.
-func (s *CatalogService) rejectToken(out catalogpb.Catalog_WatchServer, node string, who acl.Identity) error {
+func (s *Service) rejectToken(out catalogpb.Catalog_WatchServer, node string, who acl.Identity) error {
 	record := client.AuditRecord{
-		Time: s.api.cfg.Now().UTC(), RequestID: newRequestID(), Who: who.String(), Title: who.Title,
+		Time: s.cfg.Now().UTC(), RequestID: s.cfg.NewRequestID(), Who: who.String(), Title: who.Title,
 		Verb: string(acl.Read), Resource: string(acl.Instance), Detail: "through node " + node,
 		Method: "gRPC", Route: catalogpb.Catalog_Watch_FullMethodName,
 		Outcome: client.AuditDenied, Code: client.CodeUnauthorized,
@@ -244,13 +261,13 @@ func (s *CatalogService) rejectToken(out catalogpb.Catalog_WatchServer, node str
 		record.Remote, _, _ = net.SplitHostPort(from.Addr.String())
 	}
 
-	s.api.cfg.Audit(record)
+	s.cfg.Audit(record)
 
 	return out.Send(&catalogpb.Update{TokenRejected: true})
 }
 
 // acquire charges a watch to a node's quota.
-func (s *CatalogService) acquire(node, hash string) error {
+func (s *Service) acquire(node, hash string) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -274,7 +291,7 @@ func (s *CatalogService) acquire(node, hash string) error {
 	return nil
 }
 
-func (s *CatalogService) release(node, hash string) {
+func (s *Service) release(node, hash string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 

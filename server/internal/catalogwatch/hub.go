@@ -1,4 +1,4 @@
-package api
+package catalogwatch
 
 import (
 	"bytes"
@@ -25,9 +25,9 @@ const (
 	maxQueuedSteps = 4096
 )
 
-// A catalogHub evaluates and encodes each change once, filters it once per token, and queues the result for
+// A hub evaluates and encodes each change once, filters it once per token, and queues the result for
 // that token's watches. It does no work while there are no watches. It is safe for concurrent use.
-type catalogHub struct {
+type hub struct {
 	cfg       *Config
 	activated changes.Signal
 
@@ -37,7 +37,7 @@ type catalogHub struct {
 	views    map[string]*tokenView // by the hash of the token's secret
 }
 
-// A tokenView is the state that the watches of one token share. It is guarded by catalogHub.mu.
+// A tokenView is the state that the watches of one token share. It is guarded by hub.mu.
 type tokenView struct {
 	hash string
 	// who was computed from record and book.
@@ -57,7 +57,7 @@ type tokenView struct {
 type catalogWatch struct {
 	view    *tokenView
 	ready   chan struct{} // has a value if pending should be sent
-	pending catalogBatch  // guarded by catalogHub.mu
+	pending catalogBatch  // guarded by hub.mu
 }
 
 // A catalogBatch holds the updates that a watch hasn't sent yet.
@@ -68,7 +68,7 @@ type catalogBatch struct {
 }
 
 // run follows the state until ctx is done.
-func (h *catalogHub) run(ctx context.Context) {
+func (h *hub) run(ctx context.Context) {
 	var pause <-chan time.Time
 
 	for ctx.Err() == nil {
@@ -103,7 +103,7 @@ func (h *catalogHub) run(ctx context.Context) {
 }
 
 // wakeWatches wakes the watches that have updates, and returns the pause that follows, or nil. It requires h.mu.
-func (h *catalogHub) wakeWatches() <-chan time.Time {
+func (h *hub) wakeWatches() <-chan time.Time {
 	var pause time.Duration
 
 	for _, view := range h.views {
@@ -128,7 +128,7 @@ func (h *catalogHub) wakeWatches() <-chan time.Time {
 
 // advance moves to the newest snapshot, and queues the changes. Tokens are checked against
 // the snapshot that the records come from, so nothing written after a revocation is sent. It requires h.mu.
-func (h *catalogHub) advance() {
+func (h *hub) advance() {
 	changed, rescanned := h.updateTables()
 	now := h.cfg.Now()
 
@@ -173,7 +173,7 @@ func (h *catalogHub) advance() {
 }
 
 // updateTables returns the records that changed, and whether it had to scan the whole state to find them.
-func (h *catalogHub) updateTables() (changed []catalogRecord, rescanned bool) {
+func (h *hub) updateTables() (changed []catalogRecord, rescanned bool) {
 	var writes []state.Change
 	var incremental bool
 
@@ -196,7 +196,7 @@ func (h *catalogHub) updateTables() (changed []catalogRecord, rescanned bool) {
 }
 
 // subscribe starts a watch that is at least as new as the server's state. It returns nil if the token is invalid.
-func (h *catalogHub) subscribe(hash string) *catalogWatch {
+func (h *hub) subscribe(hash string) *catalogWatch {
 	candidate := &tokenView{
 		hash:     hash,
 		rejected: make(chan struct{}),
@@ -239,7 +239,7 @@ func (h *catalogHub) subscribe(hash string) *catalogWatch {
 }
 
 // unsubscribe ends a watch, and returns the last valid identity of its token.
-func (h *catalogHub) unsubscribe(watch *catalogWatch) acl.Identity {
+func (h *hub) unsubscribe(watch *catalogWatch) acl.Identity {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
@@ -254,7 +254,7 @@ func (h *catalogHub) unsubscribe(watch *catalogWatch) acl.Identity {
 }
 
 // take removes and returns a watch's pending updates. It reports false if the token was rejected.
-func (h *catalogHub) take(watch *catalogWatch) (catalogBatch, bool) {
+func (h *hub) take(watch *catalogWatch) (catalogBatch, bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
@@ -276,7 +276,7 @@ func (h *catalogHub) take(watch *catalogWatch) (catalogBatch, bool) {
 }
 
 // readBucket returns the records in a bucket that a token can see, and whether they differ from the agent's digest.
-func (h *catalogHub) readBucket(view *tokenView, number uint32, digest []byte) (visible [][]byte, differs bool) {
+func (h *hub) readBucket(view *tokenView, number uint32, digest []byte) (visible [][]byte, differs bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
