@@ -8,7 +8,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
-	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/internal/query"
 )
 
 // Long calls start to end, in addition to the usual fast ones.
@@ -66,7 +66,7 @@ type lateHosts struct {
 	hourQueries int
 }
 
-func (h *lateHosts) Recall(ctx context.Context, q tally.Question) (rpc.Recalled, error) {
+func (h *lateHosts) Recall(ctx context.Context, q tally.Question) (query.Recalled, error) {
 	got, err := h.simulation.Recall(ctx, q)
 	if q.By == flow.ByCall {
 		delete(got.Answered, h.late)

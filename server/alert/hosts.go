@@ -13,7 +13,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
-	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/internal/query"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -37,10 +37,10 @@ const (
 	maxPairs = tally.MaxRows / (2 * steps)
 )
 
-// Hosts queries the agents of all servers; see rpc.Server.
+// Hosts queries the agents of all servers; see query.Querier.
 type Hosts interface {
-	Recall(context.Context, tally.Question) (rpc.Recalled, error)
-	Scan(context.Context, tally.Question, func(*tally.Key, *tally.Value)) (rpc.Recalled, error)
+	Recall(context.Context, tally.Question) (query.Recalled, error)
+	Scan(context.Context, tally.Question, func(*tally.Key, *tally.Value)) (query.Recalled, error)
 	Ask(context.Context, flow.Query, func(flow.Answer) error) error
 }
 
@@ -53,7 +53,7 @@ type survey struct {
 	start     time.Time
 	pairs     map[pair]*edge
 	lastPair  pairCache[edge]
-	edges     rpc.Recalled
+	edges     query.Recalled
 	truncated bool
 	denied    uint64 // calls, as counted by both proxies
 	// attempts and recent hold the calls to each instance during TrafficWindow and RecentWindow.
@@ -225,7 +225,7 @@ func (v *survey) silent(node string) bool {
 // complete reports whether all of a node's traffic was counted.
 func (v *survey) complete(node string) bool { return countedAll(v.edges, node) && !v.truncated }
 
-func countedAll(got rpc.Recalled, node string) bool {
+func countedAll(got query.Recalled, node string) bool {
 	remark, answered := got.Answered[node]
 	return answered && remark.Missing == "" && !got.Truncated
 }

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/internal/query"
 )
 
 func TestManyHostsAreAskedLessOften(t *testing.T) {
@@ -24,7 +24,7 @@ func TestSilenceIsNoHealth(t *testing.T) {
 		err   error
 		want  int
 	}{{1, true, nil, 0}, {10, false, nil, 0}, {10, true, nil, 1}, {0, false, context.DeadlineExceeded, 1}} {
-		v := survey{edges: rpc.Recalled{Failed: map[string]string{}, Late: map[string]bool{}}, err: c.err}
+		v := survey{edges: query.Recalled{Failed: map[string]string{}, Late: map[string]bool{}}, err: c.err}
 		for i := range c.hosts {
 			v.edges.Failed[strconv.Itoa(i)] = "failed"
 			if c.late {

@@ -18,7 +18,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/internal/query"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
@@ -281,7 +281,7 @@ func (m *randomMesh) crash(service string, drained bool) {
 	})
 }
 
-func (m *randomMesh) Scan(ctx context.Context, q tally.Question, each func(*tally.Key, *tally.Value)) (rpc.Recalled, error) {
+func (m *randomMesh) Scan(ctx context.Context, q tally.Question, each func(*tally.Key, *tally.Value)) (query.Recalled, error) {
 	got, err := m.Recall(ctx, q)
 	eachRow(got.Table, each)
 	got.Table = nil
@@ -289,13 +289,13 @@ func (m *randomMesh) Scan(ctx context.Context, q tally.Question, each func(*tall
 	return got, err
 }
 
-func (m *randomMesh) Recall(_ context.Context, q tally.Question) (rpc.Recalled, error) {
+func (m *randomMesh) Recall(_ context.Context, q tally.Question) (query.Recalled, error) {
 	table, inexact, err := m.store.Read(q, time.Now())
 	if inexact != "" && (q.By == flow.ByCall || q.Services != nil) {
 		m.t.Errorf("the question %+v doesn't fit the hosts' buckets: %s", q, inexact)
 	}
 
-	got := rpc.Recalled{Table: table, Answered: map[string]tally.Remark{}}
+	got := query.Recalled{Table: table, Answered: map[string]tally.Remark{}}
 	for node := range state.Leases.All(m.state.Snapshot()) {
 		got.Answered[node] = tally.Remark{}
 	}

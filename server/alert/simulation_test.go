@@ -18,7 +18,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/internal/query"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/tests/testutil/check"
@@ -305,8 +305,8 @@ func eachRow(table tally.Table, each func(*tally.Key, *tally.Value)) {
 	}
 }
 
-func (s *simulation) Recall(_ context.Context, q tally.Question) (rpc.Recalled, error) {
-	out := rpc.Recalled{Table: tally.Table{}, Answered: map[string]tally.Remark{}}
+func (s *simulation) Recall(_ context.Context, q tally.Question) (query.Recalled, error) {
+	out := query.Recalled{Table: tally.Table{}, Answered: map[string]tally.Remark{}}
 	for name := range dependencies {
 		if !s.silent[name] {
 			out.Answered["vm-"+name] = tally.Remark{}
@@ -335,7 +335,7 @@ func (s *simulation) Recall(_ context.Context, q tally.Question) (rpc.Recalled, 
 	return out, nil
 }
 
-func (s *simulation) Scan(ctx context.Context, q tally.Question, each func(*tally.Key, *tally.Value)) (rpc.Recalled, error) {
+func (s *simulation) Scan(ctx context.Context, q tally.Question, each func(*tally.Key, *tally.Value)) (query.Recalled, error) {
 	got, err := s.Recall(ctx, q)
 	eachRow(got.Table, each)
 

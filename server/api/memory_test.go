@@ -11,7 +11,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/flowhistory"
-	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/internal/query"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -21,8 +21,8 @@ func remembered(st *state.State) *flowhistory.Memory {
 	cart, web, bank := spiffe.Service(trustDomain, "shop", "cart"), spiffe.Service(trustDomain, "default", "web"), spiffe.Service(trustDomain, "default", "bank")
 	return flowhistory.New(flowhistory.Config{
 		State: st, TrustDomain: trustDomain, Record: func(client.TimelineEvent) {},
-		Recall: func(_ context.Context, q tally.Question) (rpc.Recalled, error) {
-			got := rpc.Recalled{Table: tally.Table{}, Answered: map[string]tally.Remark{"vm-a": {}}, Failed: map[string]string{"vm-b": "no answer"}}
+		Recall: func(_ context.Context, q tally.Question) (query.Recalled, error) {
+			got := query.Recalled{Table: tally.Table{}, Answered: map[string]tally.Remark{"vm-a": {}}, Failed: map[string]string{"vm-b": "no answer"}}
 			selected, err := q.Selector()
 			for n, sides := range map[uint64][2]spiffe.ID{1: {web, cart}, 10: {cart, bank}, 100: {web, bank}} {
 				for _, side := range []tally.Side{tally.Received, tally.Attempt} {

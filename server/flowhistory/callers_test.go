@@ -11,7 +11,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/flowhistory"
-	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/internal/query"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
@@ -36,7 +36,7 @@ func TestCallersNeedAHostOfTheService(t *testing.T) {
 	for responding, want := range map[string]map[catalog.Name]bool{"vm-1": {flow.Service(web): true}, "vm-2": nil} {
 		cfg := seen(st, "GET /")
 		recall := cfg.Recall
-		cfg.Recall = func(ctx context.Context, q tally.Question) (rpc.Recalled, error) {
+		cfg.Recall = func(ctx context.Context, q tally.Question) (query.Recalled, error) {
 			got, err := recall(ctx, q)
 			got.Answered = map[string]tally.Remark{responding: {}}
 			return got, err

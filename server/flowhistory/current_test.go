@@ -9,7 +9,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/flowhistory"
-	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/internal/query"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -32,7 +32,7 @@ func TestHealthyPastDoesNotHideThePresent(t *testing.T) {
 		"a past range":  {lastMinute: []string{"GET / denied"}, until: time.Now().Add(-time.Hour), want: flow.Good},
 	} {
 		config := past
-		config.Recall = func(ctx context.Context, q tally.Question) (rpc.Recalled, error) {
+		config.Recall = func(ctx context.Context, q tally.Question) (query.Recalled, error) {
 			if q.Now.Sub(q.Since) < 10*time.Minute {
 				return seen(st, row.lastMinute...).Recall(ctx, q)
 			}

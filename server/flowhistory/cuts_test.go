@@ -13,7 +13,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/flowhistory"
-	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/internal/query"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -34,10 +34,10 @@ func withCuts(t *testing.T) (*flowhistory.Memory, *[]string) {
 	cfg.Record = func(e client.TimelineEvent) {
 		events = append(events, e.Kind+" "+e.Source+">"+e.Service+": "+e.Summary)
 	}
-	cfg.Recall = func(_ context.Context, q tally.Question) (rpc.Recalled, error) {
+	cfg.Recall = func(_ context.Context, q tally.Question) (query.Recalled, error) {
 		selected, err := q.Selector()
 		check.NoError(t, err)
-		got := rpc.Recalled{Table: tally.Table{}}
+		got := query.Recalled{Table: tally.Table{}}
 		return got, tally.Scan(table.Encode(), func(k *tally.Key, v *tally.Value) {
 			if selected(k, v) {
 				got.Table.Add(k, v)

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/internal/query"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
 )
@@ -28,7 +29,7 @@ type Config struct {
 	State       *state.State
 	TrustDomain string
 	// Recall queries the hosts of all servers.
-	Recall func(context.Context, tally.Question) (rpc.Recalled, error)
+	Recall func(context.Context, tally.Question) (query.Recalled, error)
 	// Record receives ejection and cut events, possibly more than once each.
 	Record func(client.TimelineEvent)
 	// Path is the file that stores the first-seen and last-seen times of calls.
@@ -66,7 +67,7 @@ func (r Reader) sees(p pair) bool {
 	return r.Call == nil || r.Call(&flow.Call{Source: p.source, Destination: p.destination})
 }
 
-// Report returns all traffic in a window, up to the present. Errors wrap flow.ErrQuery, rpc.ErrTooManyQueries or ctx's error.
+// Report returns all traffic in a window, up to the present. Errors wrap flow.ErrQuery, query.ErrTooManyQueries or ctx's error.
 func (m *Memory) Report(ctx context.Context, w flow.Window) (flow.Report, error) {
 	return m.ReportTo(ctx, Reader{}, w)
 }
@@ -108,12 +109,12 @@ func hasUses(q tally.Question) bool {
 }
 
 // recall queries the hosts, and removes the rows that the reader may not see from the table.
-func (m *Memory) recall(ctx context.Context, reader Reader, q tally.Question) (rpc.Recalled, flow.Coverage, error) {
+func (m *Memory) recall(ctx context.Context, reader Reader, q tally.Question) (query.Recalled, flow.Coverage, error) {
 	detailed := q.By == flow.ByCall || q.By == tally.ByUse
 	if detailed && q.Until.Sub(q.Since) > 2*learnOverlap {
 		leave, err := m.detailed.Enter(ctx, fair.OwnerOf(ctx).Group)
 		if err != nil {
-			return rpc.Recalled{}, flow.Coverage{}, err
+			return query.Recalled{}, flow.Coverage{}, err
 		}
 		defer leave()
 		now := time.Now()
@@ -124,7 +125,7 @@ func (m *Memory) recall(ctx context.Context, reader Reader, q tally.Question) (r
 	}
 	got, err := m.cfg.Recall(ctx, q)
 	if err != nil {
-		return rpc.Recalled{}, flow.Coverage{}, err
+		return query.Recalled{}, flow.Coverage{}, err
 	}
 	coverage := m.coverage(reader, q, got)
 	for k, v := range got.Table {
@@ -143,7 +144,7 @@ func (m *Memory) recall(ctx context.Context, reader Reader, q tally.Question) (r
 }
 
 // coverage lists the hosts whose data is missing.
-func (m *Memory) coverage(reader Reader, q tally.Question, got rpc.Recalled) (c flow.Coverage) {
+func (m *Memory) coverage(reader Reader, q tally.Question, got query.Recalled) (c flow.Coverage) {
 	name := func(node string) string {
 		if reader.Node != nil && !reader.Node(node) {
 			return "a host"

@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/flowhistory"
+	"github.com/meshd/meshd/server/internal/query"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
@@ -79,7 +80,7 @@ func seenFrom(st *state.State, source spiffe.ID, calls ...string) flowhistory.Co
 	batches := m.Pull(tally.Pull{}, time.Now())
 	return flowhistory.Config{
 		State: st, TrustDomain: trustDomain, Log: slog.New(slog.DiscardHandler), Peers: func() []rpc.Peer { return nil },
-		Recall: func(context.Context, tally.Question) (got rpc.Recalled, err error) {
+		Recall: func(context.Context, tally.Question) (got query.Recalled, err error) {
 			got.Table = tally.Table{}
 			for _, b := range batches {
 				err = tally.Scan(b.Table, got.Table.Add)

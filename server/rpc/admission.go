@@ -62,7 +62,7 @@ func (s *Server) watchQuorum(ctx context.Context) error {
 			s.auth.isolated.Store(true)
 			s.log.WarnContext(ctx, "lost contact with a quorum of servers; redirecting agents to other servers", slog.Duration("for", away))
 			s.fleet.closeAll(s.auth.noQuorum())
-			s.queries.watchers.closeAll(s.auth.noQuorum())
+			s.CloseQueryStreams(s.auth.noQuorum())
 			told = true
 		default:
 			s.leases.restart()

@@ -11,6 +11,9 @@ import (
 	"github.com/meshd/meshd/server/topic"
 )
 
+// settleTime is how long an agent that has just started may take to find its services and subscribe to their upstreams.
+const settleTime = 10 * time.Second
+
 // maxProxies limits the number of proxies that one node may report.
 const maxProxies = 1024
 
@@ -240,7 +243,7 @@ func (s *Server) localPropagation(req PropagationRequest) map[string]NodePropaga
 	defer s.fleet.mu.Unlock()
 	out := map[string]NodePropagation{}
 	for _, service := range req.Services {
-		for node := range nodesOf(snapshot, service) {
+		for node := range state.NodesOf(snapshot, service) {
 			if m, known := s.fleet.nodes[node]; known {
 				n := m.count(req.Position, through)
 				if waiting[node] {
@@ -302,12 +305,4 @@ func (m *member) current(enforced, at, through catalog.Position) bool {
 // Callers returns the sorted services for which a connected agent subscribes to destination as an upstream.
 func (s *Server) Callers(destination catalog.Name) []catalog.Name {
 	return s.topics.Callers(destination)
-}
-
-func nodesOf(snapshot *state.Snapshot, service catalog.Name) map[string]bool {
-	nodes := make(map[string]bool)
-	for key := range snapshot.InstancesOf(service) {
-		nodes[key.Node] = true
-	}
-	return nodes
 }

@@ -226,7 +226,7 @@ func (s *Server) askPeers(ctx context.Context, peers []Peer, req FleetRequest) F
 	}
 	group.Wait()
 	var out Fleet
-	busy := leaseholders(s.state.Snapshot())
+	busy := state.Leaseholders(s.state.Snapshot())
 	for i, p := range peers {
 		if replies[i] != nil {
 			out.Replies = append(out.Replies, *replies[i])
@@ -235,17 +235,6 @@ func (s *Server) askPeers(ctx context.Context, peers []Peer, req FleetRequest) F
 		}
 	}
 	slices.Sort(out.Unasked)
-	return out
-}
-
-// leaseholders returns the servers that hold at least one node's lease.
-func leaseholders(snapshot *state.Snapshot) map[string]bool {
-	out := map[string]bool{}
-	for _, rec := range state.Leases.All(snapshot) {
-		if rec.Err == nil && !rec.Value.Lost {
-			out[rec.Value.Server] = true
-		}
-	}
 	return out
 }
 
@@ -367,7 +356,7 @@ func (s *Server) Propagation(ctx context.Context, at catalog.Position, services 
 func (s *Server) askPropagation(ctx context.Context, req PropagationRequest) (all []Propagation, unasked []string) {
 	f := s.AskFleet(ctx, FleetRequest{Propagation: &req, Rejected: !req.Inbound})
 	snapshot := s.state.Snapshot()
-	all = f.Propagation(req.Services, func(service catalog.Name) []string { return slices.Sorted(maps.Keys(nodesOf(snapshot, service))) })
+	all = f.Propagation(req.Services, func(service catalog.Name) []string { return slices.Sorted(maps.Keys(state.NodesOf(snapshot, service))) })
 	s.countRejected(all, f)
 	countSighted(all, f, snapshot, s.sightings.servingSince(s.started))
 	return all, f.Unasked

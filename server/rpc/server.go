@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/attest"
 	"github.com/meshd/meshd/server/internal/enroll"
+	"github.com/meshd/meshd/server/internal/query"
 	"github.com/meshd/meshd/server/internal/rpcerr"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
@@ -122,10 +123,20 @@ func (c Config) peers() []Peer {
 	return c.Peers()
 }
 
+func (c Config) queryPeers() []query.Peer {
+	var peers []query.Peer
+	for _, peer := range c.peers() {
+		peers = append(peers, query.Peer{Name: peer.Name, Ask: peer.Ask})
+	}
+
+	return peers
+}
+
 // Server implements meshpb.MeshServer. It handles Sync streams and fleet queries itself and delegates everything else to its
 // components, none of which refers back to the Server. Its methods are safe for concurrent use.
 type Server struct {
 	meshpb.UnimplementedMeshServer
+	*query.Querier
 
 	config    Config
 	state     *state.State
@@ -149,7 +160,6 @@ type Server struct {
 	gateways  *gatewayCerts
 	registrar *registrar
 	retirer   *enroll.Retirer
-	queries   *querier
 	shares    *shares
 
 	stop     chan struct{} // closed when Run ends
@@ -184,10 +194,10 @@ func New(config Config, st *state.State, authority Authority, log *slog.Logger) 
 	s.gateways = &gatewayCerts{clusterKey: config.ClusterKey, state: st, log: log, auth: auth, limits: s.limits, stop: s.stop}
 	s.registrar = &registrar{state: st, log: log, auth: auth, cpu: s.cpu, streamOf: s.fleet.stream, left: s.nodeLeft}
 	s.retirer = enroll.NewRetirer(enrollment, st, log)
-	s.queries = &querier{
-		config: config, state: st, log: log, auth: auth, watchers: newWatchers(), stop: s.stop,
-		connected: s.fleet.connected, settling: s.fleet.settling, calls: s.topics.Calls,
-	}
+	s.Querier = query.New(query.Config{
+		Server: config.Server, TrustDomain: config.TrustDomain, State: st, Log: log, Peers: config.queryPeers, Stop: s.stop,
+		CheckQuorum: auth.quorate, Connected: s.fleet.connected, Settling: s.fleet.settling, Calls: s.topics.Calls,
+	})
 	s.shares = &shares{state: st, log: log, auth: auth, peers: config.peers}
 	return s
 }

@@ -2,11 +2,12 @@ package rpc
 
 import (
 	"context"
+	"time"
 
-	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/proxy/ratelimit"
+	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/state"
 )
 
 // Join implements meshpb.MeshServer.
@@ -54,30 +55,20 @@ func (s *Server) Share(ctx context.Context, req *meshpb.ShareRequest) (*meshpb.S
 	return s.shares.Share(ctx, req)
 }
 
-// Watch implements meshpb.MeshServer.
-func (s *Server) Watch(wire watchStream) error { return s.queries.Watch(wire) }
+// Watch implements meshpb.MeshServer. It involves no lease or heartbeat, so it has no effect on whether a node counts as alive.
+func (s *Server) Watch(wire meshpb.Mesh_WatchServer) error {
+	c, err := s.auth.authenticate(wire.Context(), acl.Watch)
+	if err != nil {
+		return err
+	}
 
-// Ask sends a query to the affected nodes of all servers, and passes their responses to emit. A streaming query lasts until ctx is done or
-// emit fails. The response lists unreachable nodes and servers. Errors wrap flow.ErrQuery, ErrTooManyQueries or emit's error.
-func (s *Server) Ask(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error {
-	return s.queries.Ask(ctx, q, emit)
-}
+	ctx, end := context.WithCancelCause(wire.Context())
+	defer end(nil)
 
-// ServeAsk handles another server's Ask or Recall for the nodes that are connected to this server.
-func (s *Server) ServeAsk(ctx context.Context, query []byte, emit func(answer []byte) error) error {
-	return s.queries.ServeAsk(ctx, query, emit)
-}
+	expiry := time.AfterFunc(time.Until(c.until), func() { end(expired(c)) })
+	defer expiry.Stop()
 
-// Recall queries the traffic history of the nodes of all servers. The result doesn't name nodes that are disconnected, or whose
-// server doesn't respond.
-func (s *Server) Recall(ctx context.Context, q tally.Question) (Recalled, error) {
-	return s.queries.Recall(ctx, q)
-}
-
-// Scan is like Recall, but passes the rows to each instead of merging them into a table, which costs much less. Keys may repeat. each is
-// called by one goroutine at a time, and must not retain its arguments.
-func (s *Server) Scan(ctx context.Context, q tally.Question, each func(*tally.Key, *tally.Value)) (Recalled, error) {
-	return s.queries.Scan(ctx, q, each)
+	return s.ServeAgent(ctx, wire, c.node, func(r state.Reader) error { return s.auth.admit(r, c) })
 }
 
 // LeadShares assigns rate limit shares until ctx is done. Only one server at a time runs it.

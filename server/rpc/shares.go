@@ -85,7 +85,7 @@ func (s *shares) grantShares(req *ShareRequest) *ratelimit.Grant {
 		if !slices.ContainsFunc(all, func(l traffic.ScopedLimit) bool { return l.Scope() == id.Scope }) {
 			return nil
 		}
-		return nodesOf(snapshot, id.Service)
+		return state.NodesOf(snapshot, id.Service)
 	}, time.Now()))
 }
 

@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/internal/query"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
@@ -66,7 +67,7 @@ func TestQueriesAreSharedFairly(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if err := tap("a"); !errors.Is(err, rpc.ErrTooManyQueries) {
+	if err := tap("a"); !errors.Is(err, query.ErrTooManyQueries) {
 		t.Fatalf("one more of the same team: %v", err)
 	}
 	for _, ctx := range []context.Context{t.Context(), fair.WithOwner(t.Context(), fair.Owner{Group: "b"})} {

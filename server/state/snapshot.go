@@ -240,3 +240,23 @@ func (s *Snapshot) stored(key string) (raw []byte, revision uint64, exists bool)
 }
 
 func (e *entry[K, V]) pair() (raw []byte, revision uint64) { return e.Raw, e.Revision }
+
+// NodesOf returns the nodes that run a service.
+func NodesOf(snapshot *Snapshot, service catalog.Name) map[string]bool {
+	nodes := make(map[string]bool)
+	for key := range snapshot.InstancesOf(service) {
+		nodes[key.Node] = true
+	}
+	return nodes
+}
+
+// Leaseholders returns the servers that hold at least one node's lease.
+func Leaseholders(snapshot *Snapshot) map[string]bool {
+	out := map[string]bool{}
+	for _, rec := range Leases.All(snapshot) {
+		if rec.Err == nil && !rec.Value.Lost {
+			out[rec.Value.Server] = true
+		}
+	}
+	return out
+}

@@ -1,4 +1,4 @@
-package rpc
+package query
 
 import (
 	"context"
@@ -25,8 +25,6 @@ const (
 	recentTimeout = 1500 * time.Millisecond
 	// relayTimeout is the extra time allowed for going through another server.
 	relayTimeout = 700 * time.Millisecond
-	// settleTime is how long an agent that has just started may take to find its services and subscribe to their upstreams.
-	settleTime = 10 * time.Second
 	// maxWaitingText limits the total length of the strings in a flow.WaitingGroup.
 	maxWaitingText = 1024
 )
@@ -66,7 +64,7 @@ func timeoutFor(q tally.Question) time.Duration {
 
 // Recall queries the traffic history of the hosts of all servers. The result omits hosts that are disconnected or whose server doesn't
 // respond.
-func (s *querier) Recall(ctx context.Context, q tally.Question) (Recalled, error) {
+func (s *Querier) Recall(ctx context.Context, q tally.Question) (Recalled, error) {
 	table := tally.Table{}
 	all, err := s.Scan(ctx, q, table.Add)
 	all.Table = table
@@ -74,18 +72,19 @@ func (s *querier) Recall(ctx context.Context, q tally.Question) (Recalled, error
 	return all, err
 }
 
-// Scan implements Server.Scan.
-func (s *querier) Scan(ctx context.Context, q tally.Question, each func(*tally.Key, *tally.Value)) (Recalled, error) {
+// Scan is like Recall, but passes the rows to each instead of merging them into a table, which costs much less. Keys may repeat. each is
+// called by one goroutine at a time, and must not retain its arguments.
+func (s *Querier) Scan(ctx context.Context, q tally.Question, each func(*tally.Key, *tally.Value)) (Recalled, error) {
 	owned := q.Query()
 	owned.Owner = fair.OwnerOf(ctx)
 	query, err := json.Marshal(owned)
 	if err != nil {
 		return Recalled{}, fmt.Errorf("query the hosts: %w", err)
 	}
-	overtime := overtimeFor(state.Leases.Len(s.state.Snapshot()))
+	overtime := overtimeFor(state.Leases.Len(s.config.State.Snapshot()))
 	away, cancel := context.WithTimeout(ctx, timeoutFor(q)+overtime+relayTimeout)
 	defer cancel()
-	peers, busy := s.config.peers(), leaseholders(s.state.Snapshot())
+	peers, busy := s.config.Peers(), state.Leaseholders(s.config.State.Snapshot())
 	answers := make([]flow.Answer, len(peers))
 	var group sync.WaitGroup
 	for i, p := range peers {
@@ -134,7 +133,7 @@ func scanTables(a *flow.Answer, each func(*tally.Key, *tally.Value)) error {
 }
 
 // serveRecall handles another server's Recall.
-func (s *querier) serveRecall(ctx context.Context, query flow.Query, emit func([]byte) error) error {
+func (s *Querier) serveRecall(ctx context.Context, query flow.Query, emit func([]byte) error) error {
 	q, err := tally.DetailOf[tally.Question](query)
 	if err != nil {
 		return err
@@ -162,7 +161,7 @@ type recollection struct {
 	closed bool
 }
 
-func (s *querier) recallLocal(ctx context.Context, q tally.Question, each func(*tally.Key, *tally.Value)) (Recalled, error) {
+func (s *Querier) recallLocal(ctx context.Context, q tally.Question, each func(*tally.Key, *tally.Value)) (Recalled, error) {
 	a, err := newPendingQuery(ctx, q.Query())
 	if err != nil {
 		return Recalled{}, err
@@ -175,8 +174,8 @@ func (s *querier) recallLocal(ctx context.Context, q tally.Question, each func(*
 	if isRecent(q) {
 		whom = a.query
 	}
-	connected := s.connected() // read first: a host that connects later isn't queried, and must not be listed as spared
-	settling := s.settling()
+	connected := s.config.Connected() // read first: a host that connects later isn't queried, and must not be listed as spared
+	settling := s.config.Settling()
 	nodes := s.concerned(whom)
 	for _, node := range settling {
 		nodes[node] = true
@@ -208,7 +207,7 @@ func (s *querier) recallLocal(ctx context.Context, q tally.Question, each func(*
 }
 
 // recollect accumulates the parts of a node's response that the node is allowed to report, like filterAnswer.
-func (s *querier) recollect(snapshot *state.Snapshot, node string, a *pendingQuery, piece *flow.Answer) {
+func (s *Querier) recollect(snapshot *state.Snapshot, node string, a *pendingQuery, piece *flow.Answer) {
 	r := a.recollection
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -270,7 +269,7 @@ func (s *querier) recollect(snapshot *state.Snapshot, node string, a *pendingQue
 }
 
 // speaksFor returns a function that reports whether a node may report on behalf of a service's proxy.
-func (s *querier) speaksFor(snapshot *state.Snapshot, name string) func(spiffe.ID) bool {
+func (s *Querier) speaksFor(snapshot *state.Snapshot, name string) func(spiffe.ID) bool {
 	node, ok := state.Nodes.Get(snapshot, name)
 	return memoize(func(id spiffe.ID) bool {
 		service := flow.Service(id)
@@ -294,7 +293,7 @@ func memoize(test func(spiffe.ID) bool) func(spiffe.ID) bool {
 func short(text string) string { return text[:min(len(text), flow.MaxCause)] }
 
 // witnesses returns a function that reports whether a node may report calls from source as seen by own's proxy.
-func (s *querier) witnesses(snapshot *state.Snapshot, node string) func(own, source spiffe.ID) bool {
+func (s *Querier) witnesses(snapshot *state.Snapshot, node string) func(own, source spiffe.ID) bool {
 	speaksFor := s.speaksFor(snapshot, node)
 	direct := memoize(func(id spiffe.ID) bool {
 		return id.TrustDomain == s.config.TrustDomain && snapshot.DirectEgress(flow.Service(id)) != nil

@@ -1,4 +1,5 @@
-package rpc
+// Package query sends traffic queries to the agents of all servers, and filters and merges their responses.
+package query
 
 import (
 	"cmp"
@@ -12,7 +13,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -21,7 +21,6 @@ import (
 	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/internal/rpcerr"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
@@ -49,8 +48,6 @@ var errStuck = status.Error(codes.ResourceExhausted, "the agent is not reading i
 // ErrTooManyQueries is wrapped by the error returned when too many queries are in progress.
 var ErrTooManyQueries = errors.New("too many queries are in progress")
 
-type watchStream = grpc.BidiStreamingServer[meshpb.WatchAnswer, meshpb.WatchQuery]
-
 // watchers tracks the nodes that can be queried, and the queries in progress.
 type watchers struct {
 	slots *fair.Pool
@@ -63,7 +60,7 @@ type watchers struct {
 
 // watcher is one agent's Watch. watchers.mu guards queue.
 type watcher struct {
-	caller caller
+	node   string
 	queue  []*meshpb.WatchQuery
 	work   chan struct{}
 	end    context.CancelCauseFunc
@@ -90,19 +87,34 @@ type pendingQuery struct {
 	reported                 bool
 }
 
-// querier sends traffic queries to the agents of all servers, and filters and merges their answers.
-type querier struct {
-	config   Config
-	state    *state.State
-	log      *slog.Logger
-	auth     *authenticator
-	watchers *watchers
-	stop     <-chan struct{}
-	// connected returns the nodes whose agents are connected to this server. settling is fleet.settling, and calls is topic.Hub.Calls.
-	connected func() []string
-	settling  func() []string
-	calls     func(source, destination catalog.Name, nodes map[string]bool) map[catalog.Name]bool
+// Peer is a client for another server's ServeAsk.
+type Peer struct {
+	Name string
+	Ask  func(ctx context.Context, query []byte, emit func(answer []byte) error) error
 }
+
+// Config holds a Querier's dependencies, all of which are required.
+type Config struct {
+	Server, TrustDomain string
+	State               *state.State
+	Log                 *slog.Logger
+	Peers               func() []Peer
+	Stop                <-chan struct{} // closed when the server stops
+	CheckQuorum         func() error    // returns a gRPC error if the server has no quorum
+	// Connected returns this server's nodes, and Settling the ones that may not have subscribed to their upstreams yet.
+	Connected, Settling func() []string
+	// Calls is topic.Hub.Calls.
+	Calls func(source, destination catalog.Name, nodes map[string]bool) map[catalog.Name]bool
+}
+
+// Querier runs one server's queries. It is safe for concurrent use.
+type Querier struct {
+	config   Config
+	watchers *watchers
+}
+
+// New returns a Querier without any agents.
+func New(config Config) *Querier { return &Querier{config: config, watchers: newWatchers()} }
 
 func newWatchers() *watchers {
 	return &watchers{slots: fair.NewPool(maxQueries, queryReserve), nodes: map[string]*watcher{}, queries: map[uint64]*pendingQuery{}}
@@ -151,10 +163,10 @@ func (w *watcher) send(q *meshpb.WatchQuery) {
 	}
 }
 
-// AskLocal sends a query to the relevant nodes connected to this server: those that run or call the named services. It passes their
+// askLocal sends a query to the relevant nodes connected to this server: those that run or call the named services. It passes their
 // responses to emit, filtered to what each node may report. A streaming query lasts until ctx is done or emit fails; the first piece with
 // Caught set signals that the hosts have started. Errors wrap flow.ErrQuery, ErrTooManyQueries or emit's error.
-func (s *querier) AskLocal(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error {
+func (s *Querier) askLocal(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error {
 	a, err := newPendingQuery(ctx, q)
 	if err != nil {
 		return err
@@ -229,7 +241,7 @@ func (w *watchers) finish(id uint64, a *pendingQuery) {
 
 // awaitAnswers waits for the hosts to start or finish responding, and sends a streaming query to hosts that become relevant later. It
 // returns when no more responses will arrive.
-func (s *querier) awaitAnswers(ctx context.Context, id uint64, a *pendingQuery) {
+func (s *Querier) awaitAnswers(ctx context.Context, id uint64, a *pendingQuery) {
 	timeout := time.NewTimer(answerTimeout)
 	defer timeout.Stop()
 	wait := a.begun
@@ -281,7 +293,7 @@ func (w *watchers) report(a *pendingQuery) {
 		if a.isHere {
 			break // one host found the record, so the others don't matter
 		}
-		a.problems[to.caller.node] = timedOut
+		a.problems[to.node] = timedOut
 	}
 	a.hasBegun, a.reported = true, true
 	a.putHosts()
@@ -297,24 +309,24 @@ func (a *pendingQuery) putHosts() {
 }
 
 // concerned returns the nodes that may have seen what a query asks for.
-func (s *querier) concerned(q flow.Query) map[string]bool {
+func (s *Querier) concerned(q flow.Query) map[string]bool {
 	if q.Node != "" {
 		return map[string]bool{q.Node: true}
 	}
 	source, destination := s.ownServices(q.Source), s.ownServices(q.Destination)
 	nodes := map[string]bool{}
 	if source.IsZero() && destination.IsZero() {
-		for _, node := range s.connected() {
+		for _, node := range s.config.Connected() {
 			nodes[node] = true
 		}
 		return nodes
 	}
-	snapshot := s.state.Snapshot()
-	called := s.calls(source, destination, nodes)
+	snapshot := s.config.State.Snapshot()
+	called := s.config.Calls(source, destination, nodes)
 	for name := range state.Services.All(snapshot) {
 		serves := !destination.IsZero() && topic.Covers(destination, name) || called[name]
 		if serves || destination.IsZero() && topic.Covers(source, name) {
-			maps.Copy(nodes, nodesOf(snapshot, name))
+			maps.Copy(nodes, state.NodesOf(snapshot, name))
 		}
 	}
 	return nodes
@@ -322,7 +334,7 @@ func (s *querier) concerned(q flow.Query) map[string]bool {
 
 // ownServices returns the services in this mesh that a query's valid source or destination names. It returns zero for a service in another
 // mesh, which any host may have seen, and which is unrelated to this mesh's service of the same name.
-func (s *querier) ownServices(side string) catalog.Name {
+func (s *Querier) ownServices(side string) catalog.Name {
 	if id, err := spiffe.Parse(side); err == nil && id.TrustDomain != s.config.TrustDomain {
 		return catalog.Name{}
 	}
@@ -330,25 +342,20 @@ func (s *querier) ownServices(side string) catalog.Name {
 	return name
 }
 
-// Watch handles the RPC of that name. It involves no lease or heartbeat, so it has no effect on whether a node counts as alive.
-func (s *querier) Watch(wire watchStream) error {
-	c, err := s.auth.authenticate(wire.Context(), acl.Watch)
-	if err != nil {
-		return err
-	}
-	ctx, end := context.WithCancelCause(wire.Context())
+// ServeAgent sends queries to an authenticated node until its stream closes or ctx is done. It calls admit for each response, and closes the
+// stream if that fails.
+func (s *Querier) ServeAgent(ctx context.Context, wire meshpb.Mesh_WatchServer, node string, admit func(state.Reader) error) error {
+	ctx, end := context.WithCancelCause(ctx)
 	defer end(nil)
-	w := &watcher{caller: c, work: make(chan struct{}, 1), end: end, optedIn: hasOptedIn(ctx)}
+	w := &watcher{node: node, work: make(chan struct{}, 1), end: end, optedIn: hasOptedIn(ctx)}
 	if older := s.watchers.connect(w); older != nil {
-		older.end(rpcerr.Refuse(codes.Aborted, meshpb.ReasonSuperseded, "node %s has opened a newer stream", c.node))
+		older.end(rpcerr.Refuse(codes.Aborted, meshpb.ReasonSuperseded, "node %s has opened a newer stream", node))
 	}
 	defer s.watchers.disconnect(w)
-	if err := s.auth.quorate(); err != nil { // quorum may have been lost since authentication
+	if err := s.config.CheckQuorum(); err != nil { // quorum may have been lost since authentication
 		return err
 	}
-	expiry := time.AfterFunc(time.Until(c.until), func() { end(expired(c)) })
-	defer expiry.Stop()
-	go func() { end(s.receiveAnswers(w, wire)) }() // exits when the stream closes, after this function returns
+	go func() { end(s.receiveAnswers(w, wire, admit)) }() // exits when the stream closes, after this function returns
 	for {
 		select {
 		case <-w.work:
@@ -357,7 +364,7 @@ func (s *querier) Watch(wire watchStream) error {
 				return cause
 			}
 			return status.FromContextError(wire.Context().Err()).Err()
-		case <-s.stop:
+		case <-s.config.Stop:
 			return rpcerr.Refuse(codes.Unavailable, meshpb.ReasonStopping, "the server is stopping: use another one")
 		}
 		for _, q := range s.watchers.queued(w) {
@@ -371,16 +378,23 @@ func (s *querier) Watch(wire watchStream) error {
 func (w *watchers) connect(one *watcher) (older *watcher) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	older = w.nodes[one.caller.node]
-	w.nodes[one.caller.node] = one
+	older = w.nodes[one.node]
+	w.nodes[one.node] = one
 	return older
 }
 
-// closeAll ends all streams.
-func (w *watchers) closeAll(reason error) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	for _, one := range w.nodes {
+// Watchable returns how many nodes have a query stream.
+func (s *Querier) Watchable() int {
+	s.watchers.mu.Lock()
+	defer s.watchers.mu.Unlock()
+	return len(s.watchers.nodes)
+}
+
+// CloseQueryStreams closes every agent's stream with a gRPC error.
+func (s *Querier) CloseQueryStreams(reason error) {
+	s.watchers.mu.Lock()
+	defer s.watchers.mu.Unlock()
+	for _, one := range s.watchers.nodes {
 		one.end(reason)
 	}
 }
@@ -388,8 +402,8 @@ func (w *watchers) closeAll(reason error) {
 func (w *watchers) disconnect(one *watcher) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.nodes[one.caller.node] == one {
-		delete(w.nodes, one.caller.node)
+	if w.nodes[one.node] == one {
+		delete(w.nodes, one.node)
 	}
 	for _, a := range w.queries {
 		delete(a.asked, one)
@@ -408,14 +422,14 @@ func (w *watchers) queued(one *watcher) []*meshpb.WatchQuery {
 }
 
 // receiveAnswers forwards the node's responses. It never blocks on the requester.
-func (s *querier) receiveAnswers(w *watcher, wire watchStream) error {
+func (s *Querier) receiveAnswers(w *watcher, wire meshpb.Mesh_WatchServer, admit func(state.Reader) error) error {
 	for {
 		m, err := wire.Recv()
 		if err != nil {
 			return err
 		}
-		snapshot := s.state.Snapshot()
-		if err := s.auth.admit(snapshot, w.caller); err != nil {
+		snapshot := s.config.State.Snapshot()
+		if err := admit(snapshot); err != nil {
 			return err
 		}
 		a := s.watchers.find(w, m.GetId())
@@ -430,11 +444,11 @@ func (s *querier) receiveAnswers(w *watcher, wire watchStream) error {
 			a.direct.receive(w, &piece)
 		}
 		if a.recollection != nil {
-			s.recollect(snapshot, w.caller.node, a, &piece)
+			s.recollect(snapshot, w.node, a, &piece)
 		}
 		if refused := s.filterAnswer(snapshot, w, a, &piece); refused > 0 && !w.warned {
 			w.warned = true
-			s.log.Warn("ignoring records that a node is not allowed to report", slog.String("node", w.caller.node), slog.Int("records", refused))
+			s.config.Log.Warn("ignoring records that a node is not allowed to report", slog.String("node", w.node), slog.Int("records", refused))
 		}
 		s.watchers.answered(w, a, piece)
 	}
@@ -457,7 +471,7 @@ func (w *watchers) answered(one *watcher, a *pendingQuery, piece flow.Answer) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if piece.Error != "" {
-		a.problems[one.caller.node] = describeFailure(a.query, &piece)
+		a.problems[one.node] = describeFailure(a.query, &piece)
 		if a.reported && a.query.Lasting() { // as when the host preempts a tap, which must not look like no traffic
 			a.putHosts()
 		}
@@ -478,8 +492,8 @@ func (w *watchers) answered(one *watcher, a *pendingQuery, piece flow.Answer) {
 
 // filterAnswer reduces a response to what was requested and what the node may report: traffic that its own proxies saw for services that it
 // may run. It returns the number of entries that it dropped as unauthorized.
-func (s *querier) filterAnswer(snapshot *state.Snapshot, w *watcher, a *pendingQuery, piece *flow.Answer) (refused int) {
-	witnesses := s.witnesses(snapshot, w.caller.node)
+func (s *Querier) filterAnswer(snapshot *state.Snapshot, w *watcher, a *pendingQuery, piece *flow.Answer) (refused int) {
+	witnesses := s.witnesses(snapshot, w.node)
 	mine := func(own, source spiffe.ID) bool {
 		may := witnesses(own, source)
 		if !may {
@@ -501,10 +515,10 @@ func (s *querier) filterAnswer(snapshot *state.Snapshot, w *watcher, a *pendingQ
 	})
 	for i := range piece.Records {
 		piece.Records[i].Bound()
-		piece.Records[i].Node = w.caller.node
+		piece.Records[i].Node = w.node
 	}
 	if piece.Sample != nil {
-		piece.Sample.Node = w.caller.node
+		piece.Sample.Node = w.node
 		piece.Sample.Edges = slices.DeleteFunc(piece.Sample.Edges, func(e flow.Edge) bool {
 			// The overflow counter, which aggregates pairs without counters of their own, names no service.
 			own := e.Own()

@@ -1,4 +1,4 @@
-package rpc
+package query
 
 import (
 	"context"
@@ -45,7 +45,7 @@ func (r *directReports) add(response discovery.Response) {
 }
 
 func (r *directReports) receive(from *watcher, piece *flow.Answer) {
-	response := discovery.Response{Node: from.caller.node, OptedIn: from.optedIn}
+	response := discovery.Response{Node: from.node, OptedIn: from.optedIn}
 
 	switch {
 	case len(piece.Detail) > 0:
@@ -69,18 +69,14 @@ func (r *directReports) result() map[string]discovery.Response {
 }
 
 // Discover fetches the observations of the nodes of all servers, by node. It omits disconnected nodes.
-func (s *Server) Discover(ctx context.Context, q discovery.Query) (map[string]discovery.Response, error) {
-	return s.queries.discover(ctx, q)
-}
-
-func (s *querier) discover(ctx context.Context, q discovery.Query) (map[string]discovery.Response, error) {
+func (s *Querier) Discover(ctx context.Context, q discovery.Query) (map[string]discovery.Response, error) {
 	detail, _ := json.Marshal(q) // marshaling strings can't fail
 	query, err := json.Marshal(flow.Query{Want: flow.Direct, Detail: new(json.RawMessage(detail)), Owner: fair.OwnerOf(ctx)})
 	if err != nil {
 		return nil, fmt.Errorf("query the hosts: %w", err)
 	}
 
-	snapshot := s.state.Snapshot()
+	snapshot := s.config.State.Snapshot()
 	nodes := q.Nodes
 	if len(nodes) == 0 {
 		nodes = state.Leases.Keys(snapshot)
@@ -98,7 +94,7 @@ func (s *querier) discover(ctx context.Context, q discovery.Query) (map[string]d
 
 	all := &directReports{byNode: map[string]discovery.Response{}}
 	var group sync.WaitGroup
-	for _, peer := range s.config.peers() {
+	for _, peer := range s.config.Peers() {
 		if len(byServer[peer.Name]) > 0 {
 			group.Go(func() { all.askPeer(relayed, peer, query, byServer[peer.Name]) })
 		}
@@ -134,7 +130,7 @@ func (r *directReports) askPeer(ctx context.Context, peer Peer, query []byte, no
 }
 
 // serveDiscover handles another server's Discover, with one message for each node.
-func (s *querier) serveDiscover(ctx context.Context, query flow.Query, emit func([]byte) error) error {
+func (s *Querier) serveDiscover(ctx context.Context, query flow.Query, emit func([]byte) error) error {
 	var q discovery.Query
 	if query.Detail == nil || json.Unmarshal(*query.Detail, &q) != nil {
 		return fmt.Errorf("%w: cannot decode the selection of hosts", flow.ErrQuery)
@@ -158,7 +154,7 @@ func (s *querier) serveDiscover(ctx context.Context, query flow.Query, emit func
 	return nil
 }
 
-func (s *querier) discoverLocal(ctx context.Context, q discovery.Query) (map[string]discovery.Response, error) {
+func (s *Querier) discoverLocal(ctx context.Context, q discovery.Query) (map[string]discovery.Response, error) {
 	selected := s.watchers.selectFor(q)
 	if len(selected) == 0 {
 		return selected, nil

@@ -1,4 +1,4 @@
-package rpc
+package query
 
 import (
 	"context"
@@ -27,21 +27,22 @@ type Asker struct {
 	Ask    func(ctx context.Context, emit func(flow.Answer) error) error
 }
 
-// Ask is like AskLocal, but for the hosts of all servers. An unreachable server is listed as silent, and receives a streaming query once it
-// is reachable again.
-func (s *querier) Ask(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error {
-	if len(s.config.peers()) == 0 {
-		return s.AskLocal(ctx, q, emit)
+// Ask sends a query to the affected nodes of all servers, and passes their responses to emit. A streaming query lasts until ctx is done or
+// emit fails. The response lists unreachable nodes and servers. Errors wrap flow.ErrQuery, ErrTooManyQueries or emit's error.
+// An unreachable server receives a streaming query once it is reachable again.
+func (s *Querier) Ask(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error {
+	if len(s.config.Peers()) == 0 {
+		return s.askLocal(ctx, q, emit)
 	}
 	q.Owner = fair.OwnerOf(ctx)
 	query, err := json.Marshal(q)
 	if err != nil {
 		return fmt.Errorf("query the hosts: %w", err)
 	}
-	own := Asker{s.config.Server, func(ctx context.Context, emit func(flow.Answer) error) error { return s.AskLocal(ctx, q, emit) }}
+	own := Asker{s.config.Server, func(ctx context.Context, emit func(flow.Answer) error) error { return s.askLocal(ctx, q, emit) }}
 	return MergeAnswers(ctx, q, own, func() []Asker {
 		var out []Asker
-		for _, p := range s.config.peers() {
+		for _, p := range s.config.Peers() {
 			out = append(out, Asker{p.Name, func(ctx context.Context, emit func(flow.Answer) error) error {
 				return p.Ask(ctx, query, func(answer []byte) error {
 					var piece flow.Answer
@@ -57,7 +58,7 @@ func (s *querier) Ask(ctx context.Context, q flow.Query, emit func(flow.Answer) 
 }
 
 // ServeAsk handles another server's Ask by querying this server's hosts.
-func (s *querier) ServeAsk(ctx context.Context, query []byte, emit func(answer []byte) error) error {
+func (s *Querier) ServeAsk(ctx context.Context, query []byte, emit func(answer []byte) error) error {
 	var q flow.Query
 	if err := json.Unmarshal(query, &q); err != nil {
 		return fmt.Errorf("%w: cannot decode the query from another server: %w", flow.ErrQuery, err)
@@ -69,7 +70,7 @@ func (s *querier) ServeAsk(ctx context.Context, query []byte, emit func(answer [
 	if q.Want == flow.Memory {
 		return s.serveRecall(ctx, q, emit)
 	}
-	return s.AskLocal(ctx, q, func(a flow.Answer) error {
+	return s.askLocal(ctx, q, func(a flow.Answer) error {
 		for _, piece := range a.Pieces() {
 			raw, err := json.Marshal(piece)
 			if err != nil {
@@ -104,7 +105,7 @@ type part struct {
 	problem string
 }
 
-// MergeAnswers queries own and others, and passes the merged response to emit, as AskLocal does for hosts. It returns own's error, and
+// MergeAnswers queries own and others, and passes the merged response to emit, as askLocal does for hosts. It returns own's error, and
 // reports other servers' failures in the response. During a streaming query, others is called repeatedly for the current servers.
 func MergeAnswers(ctx context.Context, q flow.Query, own Asker, others func() []Asker, emit func(flow.Answer) error) error {
 	if _, err := q.Filter(); err != nil {
