@@ -26,7 +26,7 @@ line. No token is needed if /etc/meshd/agent.hcl names a join rule.`,
   ssh srv sudo meshctl token join --node vm-a --services web | sudo meshd join
 
   # Join a Nomad client that has an API token in /etc/meshd/consul-api.token
-  ssh srv sudo meshctl token join --node client-1 --services '*' | sudo meshd join --nomad
+  ssh srv sudo meshctl token join --node client-1 --services "'*'" | sudo meshd join --nomad
 
   # Discover the applications on a host that has already joined
   sudo meshd join --discover
