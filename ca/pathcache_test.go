@@ -10,8 +10,6 @@ import (
 )
 
 func TestCachedPathDoesNotChangeVerdict(t *testing.T) {
-	const asClient, asServer = x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth
-
 	now := time.Now()
 	ours := newAuthority(t, home)
 
@@ -35,14 +33,7 @@ func TestCachedPathDoesNotChangeVerdict(t *testing.T) {
 	forged := newAuthority(t, home).chain(t, leafTemplate(web), leaf.PublicKey)
 	valid := now.Add(time.Hour)
 
-	for _, row := range []struct {
-		name   string
-		bundle ca.Bundle
-		chain  ca.Chain
-		at     time.Time
-		usage  x509.ExtKeyUsage
-		want   error
-	}{
+	for _, row := range []verifyCase{
 		{"unchanged", bundle, chain, valid, asClient, nil},
 		{"issuer not yet valid", bundle, chain, now, asClient, ca.ErrNotYetValid},
 		{"root expired", bundle, chain, root.NotAfter.Add(time.Second), asClient, ca.ErrExpired},

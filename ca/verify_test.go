@@ -12,6 +12,17 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 )
 
+const asClient, asServer = x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth
+
+type verifyCase struct {
+	name   string
+	bundle ca.Bundle
+	chain  ca.Chain
+	at     time.Time
+	usage  x509.ExtKeyUsage
+	want   error
+}
+
 func TestVerifyPeer(t *testing.T) {
 	ours, theirs := newAuthority(t, home), newAuthority(t, foreign)
 	both := ours.bundle.Merge(theirs.bundle)
@@ -19,15 +30,7 @@ func TestVerifyPeer(t *testing.T) {
 	clientOnly := leafTemplate(web)
 	clientOnly.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	client := ours.chain(t, clientOnly, newKey(t).Public())
-	const asClient, asServer = x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth
-	for _, row := range []struct {
-		name   string
-		bundle ca.Bundle
-		chain  ca.Chain
-		at     time.Time
-		usage  x509.ExtKeyUsage
-		want   error
-	}{
+	for _, row := range []verifyCase{
 		{"as a client", both, chain, time.Now(), asClient, nil},
 		{"as a server", both, chain, time.Now(), asServer, nil},
 		{"root in the chain", both, append(chain[:2:2], ours.root), time.Now(), asClient, nil},
