@@ -61,7 +61,7 @@ type Plane struct {
 	roles     *roles.Tracker
 	floating  *floatingAddressWatches
 
-	replayBudget l7.ReplayBudget
+	replayBudget sock.MemoryBudget
 
 	// These parts accept and admit traffic.
 	listeners   listeners
@@ -114,7 +114,7 @@ type Applied struct {
 // New returns a Plane with no plan, so it has no listeners and accepts no traffic. Each Plane needs its own Registerer.
 func New(cfg Config) *Plane {
 	p := &Plane{log: cfg.Log, limits: cfg.Limits.withDefaults(), lateCalls: lateCallWindow, exitPoll: exitPoll, activity: newActivity()}
-	p.limits.HTTP2.Budget = new(http2.Budget)
+	p.limits.HTTP2.Budget = &sock.MemoryBudget{Default: http2.DefaultBudget}
 	p.dialer = &dial.Dialer{Log: p.log, Timeout: p.limits.ConnectTimeout}
 	p.liveness = liveness.NewMonitor(liveness.Connect)
 	p.roles = newRoleTracker(cfg, p.dialer)

@@ -7,6 +7,3 @@ func (c *ServerConn) Writing() bool {
 	defer c.mu.Unlock()
 	return c.writerRuns
 }
-
-// Used returns the unread bytes that connections have counted.
-func (b *Budget) Used() int64 { return b.used.Load() }

@@ -3,7 +3,12 @@ package http2
 import (
 	"sync/atomic"
 	"time"
+
+	"github.com/meshd/meshd/proxy/sock"
 )
+
+// DefaultBudget is the unread data that a process without a memory limit may hold before its windows narrow.
+const DefaultBudget = 512 << 20
 
 // Limits caps the memory and work that the remote side can cause. Zero fields use the defaults.
 type Limits struct {
@@ -17,7 +22,8 @@ type Limits struct {
 	// plus a shared 16 MiB, or twice that with a Budget. With less, stalled streams can block the others.
 	Window int
 	// Budget, if not nil, lets streams start with a window that fits the round-trip time. It is ignored if Window is below 16 MiB.
-	Budget *Budget
+	// It counts unread data, and never blocks or ends a stream.
+	Budget *sock.MemoryBudget
 	// Resets limits how many streams may be reset within 30 s, either prematurely by the remote side or by us for invalid input. The default
 	// is 100. A request with an oversized head counts as a reset. The remote side may always reset as many as Streams.
 	Resets int

@@ -14,7 +14,7 @@ const (
 	pathRate = 512 << 20
 	// probeInterval is the minimum time between measurements of the round-trip time.
 	probeInterval = int64(time.Second)
-	// heldUnit is the granularity with which unread data is counted, so that small messages never touch the shared [Budget].
+	// heldUnit is the granularity with which unread data is counted, so that small messages never touch the shared budget.
 	heldUnit = 256 << 10
 )
 
@@ -91,7 +91,7 @@ func (p *pathWindow) countHeld(c *conn) {
 
 	held := (c.limits.Window - p.reserve - int(c.recvWindow) - c.consumed) / heldUnit * heldUnit
 	if held != p.held {
-		c.limits.Budget.used.Add(int64(held - p.held))
+		c.limits.Budget.Add(int64(held - p.held))
 		p.held = held
 		p.tune(c)
 	}
@@ -131,7 +131,7 @@ func (p *pathWindow) affordable(c *conn) int {
 		return streamWindow
 	}
 
-	room := min(p.free(c), c.limits.Budget.free()) / 2
+	room := int(min(int64(p.free(c)), c.limits.Budget.Free())) / 2
 	if room > p.size { // widening needs a margin, or the size would flap
 		room = max(p.size, room-room/4)
 	}

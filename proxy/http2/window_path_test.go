@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/l7test"
 )
@@ -53,7 +54,7 @@ type distantProxies struct {
 	dials atomic.Int32
 }
 
-func newDistantProxies(t *testing.T, rtt time.Duration, caller, destination *http2.Budget) *distantProxies {
+func newDistantProxies(t *testing.T, rtt time.Duration, caller, destination *sock.MemoryBudget) *distantProxies {
 	t.Helper()
 
 	cfg := http2.ServerConfig{Mesh: true, Bounds: http2.Limits{Streams: 128, Budget: destination}}
@@ -139,7 +140,7 @@ func TestWindowsFollowThePath(t *testing.T) {
 			"upload": (*distantProxies).upload, "download": (*distantProxies).download,
 		} {
 			synctest.Test(t, func(t *testing.T) {
-				p := newDistantProxies(t, rtt, new(http2.Budget), new(http2.Budget))
+				p := newDistantProxies(t, rtt, new(sock.MemoryBudget), new(sock.MemoryBudget))
 
 				// TCP's slow start would take longer than the first transfer does here.
 				first, second := transfer(p), transfer(p)
@@ -156,8 +157,8 @@ func TestStalledWideStreamsBlockNoOthers(t *testing.T) {
 
 	synctest.Test(t, func(t *testing.T) {
 		const rtt = 8 * time.Millisecond
-		budget := new(http2.Budget)
-		p := newDistantProxies(t, rtt, new(http2.Budget), budget)
+		budget := new(sock.MemoryBudget)
+		p := newDistantProxies(t, rtt, new(sock.MemoryBudget), budget)
 		p.upload()
 		before := p.upload()
 
@@ -185,17 +186,17 @@ func TestWindowsStayNarrow(t *testing.T) {
 	const far = 50 * time.Millisecond
 	for name, row := range map[string]struct {
 		rtt            time.Duration
-		caller         *http2.Budget
+		caller         *sock.MemoryBudget
 		limit          int64
 		hasAlternative bool
 	}{
-		"on a LAN":                       {rtt: time.Millisecond, caller: new(http2.Budget)},
-		"without memory":                 {rtt: far, caller: new(http2.Budget), limit: 1},
+		"on a LAN":                       {rtt: time.Millisecond, caller: new(sock.MemoryBudget)},
+		"without memory":                 {rtt: far, caller: new(sock.MemoryBudget), limit: 1},
 		"for an older proxy":             {rtt: far},
-		"for a body that may be retried": {rtt: far, caller: new(http2.Budget), hasAlternative: true},
+		"for a body that may be retried": {rtt: far, caller: new(sock.MemoryBudget), hasAlternative: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			budget := new(http2.Budget)
+			budget := new(sock.MemoryBudget)
 			budget.SetLimit(row.limit)
 			p := newDistantProxies(t, row.rtt, row.caller, budget)
 
@@ -220,7 +221,7 @@ func TestBulkStreamsSpreadOverConnections(t *testing.T) {
 
 	for rtt, want := range map[time.Duration]int32{time.Millisecond: 1, 50 * time.Millisecond: 3} {
 		synctest.Test(t, func(t *testing.T) {
-			p := newDistantProxies(t, rtt, new(http2.Budget), new(http2.Budget))
+			p := newDistantProxies(t, rtt, new(sock.MemoryBudget), new(sock.MemoryBudget))
 			for range 3 {
 				var uploads sync.WaitGroup
 				for range 3 {

@@ -25,7 +25,7 @@ type Replay struct {
 	lost     atomic.Bool // the start of the body is no longer needed or available
 	complete atomic.Bool
 
-	budget   *ReplayBudget // nil unless AllowGrowth was called
+	budget   *sock.MemoryBudget // nil unless AllowGrowth was called
 	distant  *atomic.Bool
 	reserved atomic.Int64 // bytes of the budget
 

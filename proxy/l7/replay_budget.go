@@ -1,38 +1,18 @@
 package l7
 
 import (
-	"cmp"
 	"sync/atomic"
+
+	"github.com/meshd/meshd/proxy/sock"
 )
 
-const (
-	// maxDistantReplay is twice what Linux has in flight by default, so the destination's signal arrives before an upload has to pause.
-	maxDistantReplay    = 8 << 20
-	defaultReplayBudget = 128 << 20
-)
-
-// ReplayBudget limits the memory that all request bodies together may use beyond [MaxReplay] each. The zero value allows 128 MiB. It is
-// safe for concurrent use.
-type ReplayBudget struct {
-	limit, used atomic.Int64
-}
-
-// SetLimit sets the budget in bytes. 0 restores the default.
-func (b *ReplayBudget) SetLimit(bytes int64) { b.limit.Store(bytes) }
-
-func (b *ReplayBudget) reserve(bytes int64) bool {
-	if b.used.Add(bytes) <= cmp.Or(b.limit.Load(), defaultReplayBudget) {
-		return true
-	}
-
-	b.used.Add(-bytes)
-
-	return false
-}
+// maxDistantReplay is twice what Linux has in flight by default, so the destination's signal arrives before an upload has to pause.
+const maxDistantReplay = 8 << 20
 
 // AllowGrowth lets b keep more of the body while distant is set, so that an upload doesn't pause for a long round trip. distant may
-// change once the upstream has been dialed. Call it while b has no reader, and always with the same budget.
-func (b *Replay) AllowGrowth(budget *ReplayBudget, distant *atomic.Bool) {
+// change once the upstream has been dialed. Call it while b has no reader, and always with the same budget, which limits
+// the memory that all request bodies together may use beyond [MaxReplay] each.
+func (b *Replay) AllowGrowth(budget *sock.MemoryBudget, distant *atomic.Bool) {
 	b.budget, b.distant = budget, distant
 }
 
@@ -55,7 +35,7 @@ func (b *Replay) growLimit() {
 	read := int64(b.copiedBytes() + len(b.last))
 
 	for limit := b.Limit(); read >= limit && limit < maxDistantReplay; limit *= 2 {
-		if !b.budget.reserve(limit) {
+		if !b.budget.Reserve(limit) {
 			return
 		}
 
@@ -69,6 +49,6 @@ func (b *Replay) releaseCopy() {
 	b.copied, b.at = nil, 0
 
 	if b.reserved.Load() > 0 {
-		b.budget.used.Add(-b.reserved.Swap(0))
+		b.budget.Add(-b.reserved.Swap(0))
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // counting is an endless body in which no two adjacent parts are equal.
@@ -19,7 +20,7 @@ func (c *counting) Next(limit int, _ l7.Waker) ([]byte, error) {
 	return bytes.Repeat([]byte{c.parts}, min(limit, 10_000)), nil
 }
 
-func startUpload(budget *l7.ReplayBudget, isDistant bool) *l7.Replay {
+func startUpload(budget *sock.MemoryBudget, isDistant bool) *l7.Replay {
 	var distant atomic.Bool
 	distant.Store(isDistant)
 
@@ -57,7 +58,7 @@ func TestDistantUploadStaysReplayable(t *testing.T) {
 		"distant":      {distant: true, limit: 8 << 20},
 		"small budget": {distant: true, budget: 1 << 20, limit: 1 << 20},
 	} {
-		var budget l7.ReplayBudget
+		var budget sock.MemoryBudget
 		budget.SetLimit(row.budget)
 
 		body := startUpload(&budget, row.distant)
@@ -78,7 +79,7 @@ func TestDistantUploadStaysReplayable(t *testing.T) {
 func TestUploadsShareTheReplayBudget(t *testing.T) {
 	t.Parallel()
 
-	var budget l7.ReplayBudget
+	var budget sock.MemoryBudget
 	budget.SetLimit(1<<20 - l7.MaxReplay)
 
 	upload := func(want int64) *l7.Replay {

@@ -17,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/multiplex"
+	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -143,7 +144,7 @@ func TestDeadlines(t *testing.T) {
 func TestCallerThatNeverReadsIsCutOff(t *testing.T) {
 	near, far := newWires()
 	accepted := 0
-	l := multiplex.NewLink(far, &multiplex.Budget{}, func(*multiplex.Channel) { accepted++ })
+	l := multiplex.NewLink(far, &sock.MemoryBudget{}, func(*multiplex.Channel) { accepted++ })
 	go func() {
 		for id := uint32(1); ; {
 			var opens []byte

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/proxy/multiplex"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // addressed is what a stream of frames sends to one channel, whether or not the frames are valid.
@@ -108,7 +109,7 @@ func FuzzDestination(f *testing.F) {
 func FuzzMultiplexedDestination(f *testing.F) {
 	addSeeds(f, frame(session, 1, 1, "\x01"), frame(open, 0, 2, ""))
 	fuzzDestination(f, func(conn multiplex.Conn, accept func(*multiplex.Channel)) *multiplex.Link {
-		return multiplex.NewLink(conn, &multiplex.Budget{}, accept)
+		return multiplex.NewLink(conn, &sock.MemoryBudget{}, accept)
 	})
 }
 
@@ -178,7 +179,7 @@ func FuzzCaller(f *testing.F) {
 			near, far := newWires()
 			go func() { _, _ = io.Copy(io.Discard, far) }()
 			group := multiplex.NewGroup(multiplex.GroupConfig{
-				Budget: &multiplex.Budget{},
+				Budget: &sock.MemoryBudget{},
 				Bulk:   &multiplex.BulkMeter{},
 				Dial: func(_ context.Context, seat *multiplex.Seat) error {
 					seat.Start(near)

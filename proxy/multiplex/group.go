@@ -7,6 +7,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 const (
@@ -29,7 +31,7 @@ const (
 type GroupConfig struct {
 	// Sessions is set if the group carries TCP sessions instead of HTTP/1.1 requests.
 	Sessions bool
-	Budget   *Budget
+	Budget   *sock.MemoryBudget
 	// Bulk is shared by all groups of an upstream. The group reports large HTTP responses to it, but not the data of sessions.
 	Bulk *BulkMeter
 	// Usable reports whether a link's connection may get a new channel. It must not block.

@@ -23,7 +23,7 @@ import (
 type group struct {
 	*multiplex.Group
 	t        *testing.T
-	budget   multiplex.Budget // of both sides
+	budget   sock.MemoryBudget // of both sides
 	bulk     multiplex.BulkMeter
 	accepted chan *multiplex.Channel
 	wires    []*wire // the caller's
@@ -123,7 +123,7 @@ func TestDestinationLimitsSessions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		near, far := newWires()
 		accepted := 0
-		link := multiplex.NewLink(far, &multiplex.Budget{}, func(*multiplex.Channel) { accepted++ })
+		link := multiplex.NewLink(far, &sock.MemoryBudget{}, func(*multiplex.Channel) { accepted++ })
 		go func() { _ = link.Run() }()
 
 		var input []byte
@@ -247,13 +247,13 @@ func TestWindowsGrowAndAreRefunded(t *testing.T) {
 			transfer(t, from, to, 2<<20)
 
 			time.Sleep(1500 * time.Millisecond) // the first refund must spare a window that was just used
-			if multiplex.Used(&g.budget) < 1<<20 {
-				t.Errorf("the window grew by only %d bytes", multiplex.Used(&g.budget))
+			if g.budget.Used() < 1<<20 {
+				t.Errorf("the window grew by only %d bytes", g.budget.Used())
 			}
 
 			time.Sleep(3 * time.Second)
-			if multiplex.Used(&g.budget) != 0 {
-				t.Errorf("an idle session holds %d bytes of the budget", multiplex.Used(&g.budget))
+			if g.budget.Used() != 0 {
+				t.Errorf("an idle session holds %d bytes of the budget", g.budget.Used())
 			}
 
 			from, to = to, from
@@ -291,8 +291,8 @@ func TestStalledSessionsAreBoundedAndBlockNoOther(t *testing.T) {
 			check.NoError(t, c.Close())
 		}
 
-		if multiplex.Used(&g.budget) != 0 {
-			t.Errorf("closed sessions hold %d bytes of the budget", multiplex.Used(&g.budget))
+		if g.budget.Used() != 0 {
+			t.Errorf("closed sessions hold %d bytes of the budget", g.budget.Used())
 		}
 	})
 }
@@ -356,7 +356,7 @@ func TestDrainingLinkWaitsOnlyForUndeliveredData(t *testing.T) {
 			far.stalled.Store(stalled)
 
 			start := time.Now()
-			link := multiplex.NewLink(far, &multiplex.Budget{}, nil)
+			link := multiplex.NewLink(far, &sock.MemoryBudget{}, nil)
 			link.Drain()
 			_ = link.Run()
 
@@ -406,7 +406,7 @@ func TestSessionsShareAShortQueue(t *testing.T) {
 		t.Cleanup(func() { _ = near.Close() })
 
 		accepted := make(chan *multiplex.Channel, 2)
-		link := multiplex.NewLink(far, &multiplex.Budget{}, func(c *multiplex.Channel) { accepted <- c })
+		link := multiplex.NewLink(far, &sock.MemoryBudget{}, func(c *multiplex.Channel) { accepted <- c })
 		go func() { _ = link.Run() }()
 
 		check.Must(near.Write(slices.Concat(frame(session, 1, 1, "\x00"), frame(session, 1, 2, "\x00"))))

@@ -99,7 +99,7 @@ func newPair(t *testing.T, serve func(*multiplex.Channel)) *pair {
 	t.Helper()
 	p := &pair{t: t, ended: make(chan error, 1), paused: make(chan error, 8)}
 	p.near, p.far = newWires()
-	p.remote = multiplex.NewLink(p.far, &multiplex.Budget{}, func(c *multiplex.Channel) {
+	p.remote = multiplex.NewLink(p.far, &sock.MemoryBudget{}, func(c *multiplex.Channel) {
 		go func() {
 			serve(c)
 			_ = c.Close()
@@ -107,7 +107,7 @@ func newPair(t *testing.T, serve func(*multiplex.Channel)) *pair {
 	})
 	go func() { p.ended <- p.remote.Run() }()
 	p.Group = multiplex.NewGroup(multiplex.GroupConfig{
-		Budget: &multiplex.Budget{},
+		Budget: &sock.MemoryBudget{},
 		Bulk:   &multiplex.BulkMeter{},
 		Dial: func(_ context.Context, seat *multiplex.Seat) error {
 			if p.dials.Add(1) > 1 {

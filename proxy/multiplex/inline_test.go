@@ -54,7 +54,7 @@ func newRawSession(t *testing.T) *rawSession {
 	t.Cleanup(func() { _ = near.Close() })
 
 	s := &rawSession{t: t, near: near, far: &fullWire{wire: far}}
-	link := multiplex.NewLink(s.far, &multiplex.Budget{}, func(c *multiplex.Channel) { s.Channel = c })
+	link := multiplex.NewLink(s.far, &sock.MemoryBudget{}, func(c *multiplex.Channel) { s.Channel = c })
 	go func() { _ = link.Run() }()
 
 	s.inject(frame(session, 1, 1, "\x00"))

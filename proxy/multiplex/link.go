@@ -85,7 +85,7 @@ type Link struct {
 // or write tells the caller that the channel is ready, and closing it before that refuses it.
 //
 // With a nil budget, the link neither grows windows nor refunds credit, which the shared links of older callers don't allow.
-func NewLink(conn Conn, budget *Budget, accept func(*Channel)) *Link {
+func NewLink(conn Conn, budget *sock.MemoryBudget, accept func(*Channel)) *Link {
 	l := &Link{conn: conn, accept: accept, loss: lossMeter{next: sock.Nanotime()}, channels: map[uint32]*Channel{}}
 	l.pending.L = &l.mu
 	l.windows = newWindows(l, budget)

@@ -1,9 +1,9 @@
 package multiplex
 
 import (
-	"cmp"
-	"sync/atomic"
 	"time"
+
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 const (
@@ -12,47 +12,24 @@ const (
 	// A window may grow to windowPerMicrosecond of the round trip, which is 32 Gbit/s, and to nearWindow on any path.
 	windowPerMicrosecond = 4000
 	nearWindow           = 2 << 20
-	// linkGrowth and defaultBudget limit how much the windows of one link, and of all links, may grow in total.
-	linkGrowth    = 16 << 20
-	defaultBudget = 128 << 20
+	// linkGrowth limits how much the windows of one link may grow in total. The budget does the same for all links.
+	linkGrowth = 16 << 20
 	// refundInterval is how often a sender returns the credit that it isn't using.
 	refundInterval = time.Second
 )
 
-// Budget limits how much the windows of a process's multiplexed links may grow. It is safe for concurrent use, and the zero value has
-// a default limit.
-type Budget struct {
-	limit, used atomic.Int64
-}
-
-// SetLimit sets the limit in bytes, or restores the default if limit is 0.
-func (b *Budget) SetLimit(limit int64) { b.limit.Store(limit) }
-
-// take reserves up to wanted bytes, and returns how many.
-func (b *Budget) take(wanted int) int {
-	for {
-		used := b.used.Load()
-		free := max(cmp.Or(b.limit.Load(), defaultBudget)-used, 0)
-
-		granted := min(int64(wanted), free/4) // the first few transfers must leave some for later ones
-		if b.used.CompareAndSwap(used, used+granted) {
-			return int(granted)
-		}
-	}
-}
-
 // windows sizes the windows of a multiplexed link's channels. The link's lock guards it.
 type windows struct {
 	link    *Link
-	budget  *Budget // nil if windows are fixed
-	largest int     // for this path
-	growth  int     // the total beyond initialWindow
-	grown   int     // the channels that have a part of growth
+	budget  *sock.MemoryBudget // nil if windows are fixed
+	largest int                // for this path
+	growth  int                // the total beyond initialWindow
+	grown   int                // the channels that have a part of growth
 
 	refundTimer *time.Timer // nil unless a channel may have more than its initial credit
 }
 
-func newWindows(l *Link, budget *Budget) windows {
+func newWindows(l *Link, budget *sock.MemoryBudget) windows {
 	stats, _ := l.conn.PathStats()
 	forPath := min(stats.MinRTT.Microseconds()*windowPerMicrosecond, maxWindow)
 
@@ -86,7 +63,7 @@ func (w *windows) resize(c *Channel) {
 	case c.window > share:
 		w.withhold(c, c.window-share)
 	case c.in.size < c.window/2:
-		more := w.budget.take(min(c.window*(growthFactor-1), share-c.window, linkGrowth-w.growth))
+		more := w.budget.Take(min(c.window*(growthFactor-1), share-c.window, linkGrowth-w.growth))
 		if more > 0 && c.window == initialWindow {
 			w.grown++
 		}
@@ -109,7 +86,7 @@ func (w *windows) shrink(c *Channel, less int) {
 		return
 	}
 
-	w.budget.used.Add(int64(-less))
+	w.budget.Add(int64(-less))
 	w.growth -= less
 
 	c.window -= less

@@ -18,7 +18,6 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/meshgateway"
-	"github.com/meshd/meshd/proxy/multiplex"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -54,7 +53,7 @@ type Manager struct {
 	// DistantRTT, unless it is 0, replaces sock.DistantRTT. It may change at any time.
 	DistantRTT atomic.Int64
 	// Windows limits the memory of multiplexed links.
-	Windows multiplex.Budget
+	Windows sock.MemoryBudget
 
 	gateways meshgateway.Caller
 }
