@@ -32,6 +32,7 @@ const (
 // settings is the provider's configuration, with unset values filled in from the environment.
 type settings struct {
 	address, token, tokenFile, roots string
+	rootsFile                        string        // where roots came from, if from a file
 	timeout                          time.Duration // 0: the defaults
 	// pending is true if some values will not be known until apply.
 	pending bool
@@ -121,6 +122,10 @@ func (m *mesh) client(refused *client.Client) (*client.Client, error) {
 			return nil, fmt.Errorf("CA roots: %w", err)
 		}
 	} else if !strings.HasPrefix(s.address, "unix://") {
+		if s.rootsFile != "" {
+			return nil, fmt.Errorf("the CA file %s is empty: it must contain the mesh's root certificates", s.rootsFile)
+		}
+
 		return nil, errors.New("no CA roots to verify the servers with: set ca_pem or ca_file in the provider configuration, or set MESH_CACERT; to print the roots, run meshctl ca roots")
 	}
 	api, err := client.New(client.Config{Address: s.address, Token: ca.NewSecret([]byte(token)), Roots: roots, UserAgent: "terraform-provider-mesh"})

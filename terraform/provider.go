@@ -90,7 +90,7 @@ func (p *meshProvider) Configure(ctx context.Context, req provider.ConfigureRequ
 			resp.Diagnostics.AddAttributeError(path.Root("ca_file"), "Could not read the CA roots", err.Error())
 			return
 		}
-		s.roots = string(data)
+		s.roots, s.rootsFile = string(data), file
 	}
 	if text := c.RetryFor.ValueString(); text != "" {
 		timeout, err := catalog.ParseDuration(text)

@@ -67,7 +67,7 @@ func (a *App) localClient() (*client.Client, error) {
 			return nil, Fail(ExitPermission, "no server was specified, and only root and the server's user can access the local server (%s)\n  → run this with sudo, or %s", path, elsewhere)
 		}
 		if _, err := os.Stat(filepath.Join(filepath.Dir(path), "store")); err == nil && filepath.Base(path) == "admin.sock" {
-			return nil, Fail(ExitUnreachable, "no server was specified, and the local server is not running: %s contains server state but no admin.sock\n  → check systemctl status meshd-server, or %s", filepath.Dir(path), elsewhere)
+			return nil, Fail(ExitUnreachable, "no server was specified, and the local server is not running, or is still starting: %s contains server state but no admin.sock\n  → check systemctl status meshd-server, or %s", filepath.Dir(path), elsewhere)
 		}
 	}
 	text, todo := "no server was specified, and none is running on this machine", elsewhere
