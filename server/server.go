@@ -394,7 +394,7 @@ func (m *member) serveGRPC(ctx context.Context, listener net.Listener, agents *r
 	)
 	agents.Attach(server)
 	catalogpb.RegisterCatalogServer(server, discovery)
-	if err := tlsmux.ServeGRPC(ctx, server, listener, drainTime); err != nil { // agents.Run ends the streams
+	if err := tlsmux.ServeGRPC(ctx, server, listener, drainTime); err != nil { // agents.Run and discovery.Run end the streams
 		return fmt.Errorf("serve gRPC: %w", err)
 	}
 	return nil
