@@ -209,7 +209,7 @@ func rootCauses(alerts []client.Alert) (ids []string) {
 // No second may show a wrong root cause. The right ones must show from second 30 until the repair at 50, if there is one, even on a server
 // that has just started, and with an election before every step of five seconds (every scan with FULL=1).
 func TestScenarios(t *testing.T) {
-	secondsPerScan := check.Quick(5, 1)
+	secondsPerScan := check.Sweep(5, 1)
 
 	for name, scenario := range scenarios {
 		t.Run(name, func(t *testing.T) {

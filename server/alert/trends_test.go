@@ -240,7 +240,7 @@ var shortTrends = []string{"403 for one caller", "one slow endpoint", "one host"
 func TestTrends(t *testing.T) {
 	t.Parallel()
 
-	for _, name := range check.Quick(shortTrends, slices.Sorted(maps.Keys(trendCases))) {
+	for _, name := range check.Sweep(shortTrends, slices.Sorted(maps.Keys(trendCases))) {
 		c, ok := trendCases[name]
 		if !ok {
 			t.Fatalf("unknown case %q", name)
@@ -334,7 +334,7 @@ func TestNewServerFindsOldTrend(t *testing.T) {
 
 	names := []string{"one endpoint", "401 for everyone", "rarely called"}
 
-	for _, name := range check.Quick(names[:1], names) {
+	for _, name := range check.Sweep(names[:1], names) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
@@ -394,7 +394,7 @@ func routine(m *randomMesh) {
 func TestHealthyHours(t *testing.T) {
 	t.Parallel()
 
-	seconds := check.Quick(900, 3600) // the short run has three deploys and the scanner
+	seconds := check.Sweep(900, 3600) // the short run has three deploys and the scanner
 
 	for seed := range *seeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

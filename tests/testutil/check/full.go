@@ -32,6 +32,16 @@ func Quick[T any](short, long T) T {
 	return long
 }
 
+// Sweep is like [Quick], but also returns short under the race detector. Use it for simulations whose long
+// form varies the numbers, but runs the same goroutines.
+func Sweep[T any](short, long T) T {
+	if raceEnabled {
+		return short
+	}
+
+	return Quick(short, long)
+}
+
 // Long skips a test if [Sampling] is true. shortVariant names the test that stands in for it.
 func Long(tb testing.TB, shortVariant string) {
 	tb.Helper()
