@@ -130,6 +130,8 @@ func startCatalog(ctx context.Context, t *testing.T, w *world) func(node, token 
 	t.Cleanup(running.Wait)
 	running.Go(func() { _ = service.Run(ctx) })
 
+	var server catalogpb.CatalogServer = service // as in gRPC, a watch takes its context from its stream
+
 	return func(node, token string, digests ...[]byte) *catalogStream {
 		ctx, cancel := context.WithCancel(context.WithValue(context.WithoutCancel(ctx), callingNodeKey{}, node))
 		t.Cleanup(cancel)
@@ -142,7 +144,7 @@ func startCatalog(ctx context.Context, t *testing.T, w *world) func(node, token 
 		}
 
 		request := &catalogpb.WatchRequest{Token: []byte(token), Digests: digests}
-		running.Go(func() { stream.ended <- service.Watch(request, stream) })
+		running.Go(func() { stream.ended <- server.Watch(request, stream) })
 
 		return stream
 	}
