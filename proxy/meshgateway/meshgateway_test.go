@@ -171,12 +171,17 @@ func TestOnlyMembersReachOnlyExports(t *testing.T) {
 }
 
 // TestBurstAndRemoval needs many more links than are spare, from the side that can't dial them, and they are slow to come.
+// It runs alone, because its handshakes would delay other tests' links past their timeouts.
 func TestBurstAndRemoval(t *testing.T) {
-	t.Parallel()
 	var b *site
 	conns := make([]net.Conn, burstSize)
 	// The delay uses up most of a link's timeout, and a busy machine can use up the rest. Every attempt starts without links.
 	check.Retry(t, "the whole burst is served", func() error {
+		if b != nil { // otherwise, the previous attempt keeps dialing
+			b.plan.Peers = nil
+			b.apply()
+		}
+
 		var a *site
 		a, b = newSites(t, 450*time.Millisecond)
 		web := check.Must(a.leaf(a.id("web")))
