@@ -11,8 +11,9 @@ import (
 	"golang.org/x/oauth2/clientcredentials"
 )
 
-// probeTimeout is short because a firewall may let only browsers reach the authorization endpoint.
-const probeTimeout = 2 * time.Second
+// separateHostTimeout limits a request to an authorization endpoint on its own host. It is short because a firewall may let only browsers
+// reach that host.
+const separateHostTimeout = 2 * time.Second
 
 type flow int
 
@@ -70,8 +71,14 @@ func (c *oauthClient) authorizationURL(ctx context.Context, state, challenge str
 
 // rejectsScopes reports whether an authorization request would send the browser back with invalid_scope.
 func (c *oauthClient) rejectsScopes(ctx context.Context, address string) bool {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	timeout := separateHostTimeout
+	if sameHost(address, c.provider.Token) || sameHost(address, c.provider.Issuer) {
+		timeout = callTimeout
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, address, nil)
 	if err != nil {
 		return false
@@ -83,6 +90,13 @@ func (c *oauthClient) rejectsScopes(ctx context.Context, address string) bool {
 	defer resp.Body.Close() //nolint:errcheck // only the header is needed
 	back, err := resp.Location()
 	return err == nil && back.Query().Get("error") == "invalid_scope"
+}
+
+func sameHost(a, b string) bool {
+	first, firstErr := url.Parse(a)
+	second, secondErr := url.Parse(b)
+
+	return firstErr == nil && secondErr == nil && first.Host == second.Host
 }
 
 // authorizeDevice starts a device login. It prefers to send the secret in the form, because Dex ignores the header here, and then

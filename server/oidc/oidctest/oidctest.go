@@ -93,7 +93,7 @@ func (s *StandIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	base, code := "https://"+r.Host, rand.Text()
 	if strings.Contains(r.Form.Get("scope"), "groups") { // like Keycloak, it advertises a scope that its clients don't have
 		if back := r.Form.Get("redirect_uri"); back != "" {
-			w.Header().Set("Location", back+"?error=invalid_scope")
+			w.Header().Set("Location", back+"?"+url.Values{"error": {"invalid_scope"}, "state": r.Form["state"]}.Encode())
 			w.WriteHeader(http.StatusFound)
 		} else {
 			http.Error(w, `{"error": "invalid_scope"}`, http.StatusBadRequest)
