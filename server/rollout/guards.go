@@ -26,8 +26,6 @@ const (
 	minLatencyDelta = time.Millisecond
 	// builtinGuard catches a version that rejects most of the requests that the old one accepts, such as a build without its routes.
 	builtinGuard = "4xx<old+50%"
-	// fallbackErrorGuard limits the verdicts of a rollout that has no errors guard. It never rolls back or holds the rollout.
-	fallbackErrorGuard = "errors<1%"
 )
 
 // A Window holds the request statistics of the old and new versions over the same period.
@@ -73,7 +71,6 @@ func (m *Machine) judge(windows []Window) {
 		failed := slices.ContainsFunc(verdicts, func(v traffic.Verdict) bool { return v.Result == traffic.Fail })
 		if failed || i == passing {
 			for n := range verdicts {
-				verdicts[n] = m.withUnguardedErrors(w, verdicts[n])
 				verdicts[n] = w.withWaiting(verdicts[n])
 			}
 
@@ -96,30 +93,6 @@ func (m *Machine) checkBuiltin(w Window) (v traffic.Verdict, failed bool) {
 	v = w.verdict(builtinGuard, m.Requests >= m.least())
 	v.Text += "; this guard applies unless the rollout has its own 4xx guard"
 	return v, v.Result == traffic.Fail
-}
-
-// withUnguardedErrors lowers a good verdict if calls to the new version fail and no guard checks for errors. A version that fails fast
-// passes any latency guard.
-func (m *Machine) withUnguardedErrors(w Window, v traffic.Verdict) traffic.Verdict {
-	if v.Verdict != client.VerdictGood || slices.ContainsFunc(m.Spec.Guards, checksErrors) {
-		return v
-	}
-
-	fallback := w.verdict(fallbackErrorGuard, m.Requests >= m.least())
-	if fallback.Verdict == client.VerdictGood {
-		return v
-	}
-
-	v.Verdict = fallback.Verdict
-	v.Text += fmt.Sprintf("; calls are failing (%s), but the rollout has no errors guard", w.errors(traffic.Guard{}).text)
-
-	return v
-}
-
-func checksErrors(text string) bool {
-	guard, err := traffic.ParseGuard(text)
-
-	return err == nil && guard.Quantile == 0 && !guard.ClientErrors
 }
 
 func (w Window) verdict(text string, enough bool) traffic.Verdict {

@@ -2,6 +2,7 @@ package rollout
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
@@ -21,7 +22,36 @@ func Status(p state.Progress, service catalog.Service) traffic.RolloutStatus {
 		status.GuardLimit = "some calls were forwarded as TCP, where guards see only failed connections, not failed requests"
 	}
 
+	// A version that fails fast passes any latency guard.
+	unguarded := len(status.Guards) > 0 && !slices.ContainsFunc(status.Guards, checksErrors)
+	if unguarded && failing(status.NewFigures) {
+		status.Verdict = client.VerdictBad
+
+		if status.GuardLimit != "" {
+			status.GuardLimit += "; "
+		}
+		status.GuardLimit += describeUnguardedErrors(status.OldFigures, status.NewFigures)
+	}
+
 	return status
+}
+
+// failing reports whether at least 1% of the calls failed, ignoring one or two stray failures.
+func failing(figures traffic.Figures) bool {
+	const strayFailures = 2
+
+	return figures.Errors > strayFailures && 100*figures.Errors >= figures.Requests
+}
+
+func checksErrors(evaluated traffic.Verdict) bool {
+	guard, err := traffic.ParseGuard(evaluated.Guard)
+
+	return err == nil && guard.Quantile == 0 && !guard.ClientErrors
+}
+
+func describeUnguardedErrors(old, canary traffic.Figures) string {
+	return fmt.Sprintf(`%d of %d calls to the new version failed (old version: %d of %d), but the rollout has no errors guard, such as "errors<old+1%%"`,
+		canary.Errors, canary.Requests, old.Errors, old.Requests)
 }
 
 // GuardLimit describes what guards can't see on a service's tcp and udp ports. It returns "" if there are none.
