@@ -28,6 +28,8 @@ const (
 type rivals struct {
 	mu   sync.Mutex
 	byID map[string]rival
+	// voteRequested is when a rival last asked for a real vote.
+	voteRequested time.Time
 }
 
 type rival struct {
@@ -45,12 +47,21 @@ func (r *rivals) record(request *raft.RequestPreVoteRequest) {
 	r.byID[string(request.ID)] = rival{request: request, heard: time.Now()}
 }
 
+// recordVoteRequest starts the turn of a rival that has passed its pre-vote. It can win without this member's vote, even with an older
+// log, and a campaign for the next term would then depose it.
+func (r *rivals) recordVoteRequest() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	r.voteRequested = time.Now()
+}
+
 // delay returns how long a candidate must wait for its turn. Newer logs go first, and IDs break ties.
 func (r *rivals) delay(own *raft.RequestPreVoteRequest) time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	var delay time.Duration
+	delay := max(0, rivalTurn-time.Since(r.voteRequested))
 	for id, other := range r.byID {
 		order := cmp.Or(
 			cmp.Compare(other.request.LastLogTerm, own.LastLogTerm),

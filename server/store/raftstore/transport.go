@@ -70,6 +70,8 @@ func (t *transport) relay(log *compactedLog) {
 			case *raft.RequestPreVoteRequest:
 				t.servePreVote(rpc, request)
 				continue
+			case *raft.RequestVoteRequest:
+				t.rivals.recordVoteRequest()
 			}
 
 			rpc = clampCommitIndex(rpc)
