@@ -57,11 +57,11 @@ func (r *rivals) recordVoteRequest() {
 }
 
 // delay returns how long a candidate must wait for its turn. Newer logs go first, and IDs break ties.
-func (r *rivals) delay(own *raft.RequestPreVoteRequest) time.Duration {
+func (r *rivals) delay(own *raft.RequestPreVoteRequest, electionTimeout time.Duration) time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	delay := max(0, rivalTurn-time.Since(r.voteRequested))
+	var delay time.Duration
 	for id, other := range r.byID {
 		order := cmp.Or(
 			cmp.Compare(other.request.LastLogTerm, own.LastLogTerm),
@@ -75,7 +75,12 @@ func (r *rivals) delay(own *raft.RequestPreVoteRequest) time.Duration {
 			delay += rivalTurn
 		}
 	}
-	return delay
+
+	runningElection := max(0, rivalTurn-time.Since(r.voteRequested))
+
+	// The turn must come before the campaign times out, or rivals that can't win would block the election. Separate limits keep the
+	// candidates in order while they all wait for a running election.
+	return min(runningElection, electionTimeout/5) + min(delay, electionTimeout*3/4)
 }
 
 // RequestPreVote implements raft.WithPreVote. It repeats the request until it is granted, or the campaign is over.
@@ -129,9 +134,8 @@ func (t *transport) awaitTurn(request *raft.RequestPreVoteRequest) bool {
 		return false
 	}
 
-	// The turn must come before the campaign times out, or rivals that can't win would block the election.
-	limit := t.raft.Load().ReloadableConfig().ElectionTimeout * 3 / 4
-	return t.pauseCampaign(request, min(t.rivals.delay(request), limit))
+	timeout := t.raft.Load().ReloadableConfig().ElectionTimeout
+	return t.pauseCampaign(request, t.rivals.delay(request, timeout))
 }
 
 // pauseCampaign waits, and then reports whether Raft still needs responses to the request.

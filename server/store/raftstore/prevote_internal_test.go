@@ -29,21 +29,40 @@ func TestRunningElectionGetsItsTurn(t *testing.T) {
 		go outer.relay(&compactedLog{})
 
 		own := &raft.RequestPreVoteRequest{Term: 6, LastLogTerm: 4, LastLogIndex: 493}
-		if delay := outer.rivals.delay(own); delay != 0 {
+		if delay := outer.rivals.delay(own, DefaultTimeout); delay != 0 {
 			t.Errorf("without rivals: delay %v, want none", delay)
 		}
 
 		inner.requests <- raft.RPC{Command: &raft.RequestVoteRequest{Term: 5, LastLogTerm: 4, LastLogIndex: 492}}
 		<-outer.Consumer()
 
-		if delay := outer.rivals.delay(own); delay != rivalTurn {
-			t.Errorf("during the rival's election: delay %v, want %v", delay, rivalTurn)
+		if delay := outer.rivals.delay(own, DefaultTimeout); delay != DefaultTimeout/5 {
+			t.Errorf("during the rival's election: delay %v, want %v", delay, DefaultTimeout/5)
 		}
 
 		time.Sleep(rivalTurn)
 
-		if delay := outer.rivals.delay(own); delay != 0 {
+		if delay := outer.rivals.delay(own, DefaultTimeout); delay != 0 {
 			t.Errorf("after the rival's turn: delay %v, want none", delay)
+		}
+	})
+}
+
+func TestTurnsStayApartWithShortTimeout(t *testing.T) {
+	t.Parallel()
+
+	synctest.Test(t, func(t *testing.T) {
+		const timeout = 500 * time.Millisecond
+
+		var others rivals
+		others.recordVoteRequest()
+		others.record(&raft.RequestPreVoteRequest{LastLogIndex: 2})
+
+		first := others.delay(&raft.RequestPreVoteRequest{LastLogIndex: 3}, timeout)
+		second := others.delay(&raft.RequestPreVoteRequest{LastLogIndex: 1}, timeout)
+
+		if second-first < timeout/2 || rivalWait+second >= timeout {
+			t.Errorf("turns after %v and %v, want them well apart and within %v", first, second, timeout)
 		}
 	})
 }
