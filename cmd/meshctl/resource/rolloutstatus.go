@@ -129,10 +129,20 @@ func (r rolloutItem) facts() []client.Fact {
 		facts = append(facts, client.NoEvidence("no evidence: the guards were never evaluated"))
 	}
 	if r.GuardLimit != "" {
-		facts = append(facts, client.NoEvidence(r.GuardLimit))
+		facts = append(facts, r.guardLimitFact())
 	}
 
 	return facts
+}
+
+// guardLimitFact is a failure if the rollout is bad only because of errors that no guard checks.
+func (r rolloutItem) guardLimitFact() client.Fact {
+	badGuard := slices.ContainsFunc(r.Guards, func(guard traffic.Verdict) bool { return guard.Verdict == client.VerdictBad })
+	if r.Verdict == client.VerdictBad && r.State != traffic.Returned && !badGuard {
+		return client.Fact{Mark: client.FactFail, Text: r.GuardLimit}
+	}
+
+	return client.NoEvidence(r.GuardLimit)
 }
 
 // connectionCells returns the cells for the REQUESTS, CONNECTIONS, FAILED, P50 and P99 columns.
