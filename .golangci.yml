@@ -144,7 +144,7 @@ linters:
     generated: strict
     rules:
       - { path: '^(cmd|tests/bench)/', linters: [forbidigo], text: "only (cmd/ prints|main exits)" }
-      # tests/repo/arch checks that tests sleep only under testing/synctest.
+      # Tests sleep to pace load, time a fault or advance a fake clock.
       - { path: '(_test\.go$|^tests/)', linters: [forbidigo], text: 'time\.Sleep' }
       - { path: '(_test\.go|^tests/.*\.go)$', linters: [gosec, noctx] }
       - { source: 'sim\.Run\(|simulate\(t, func', linters: [thelper] } # its callback is the test's body

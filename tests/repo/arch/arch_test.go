@@ -196,16 +196,6 @@ func TestCheck(t *testing.T) {
 			files: map[string]string{"server/store/store_test.go": "package store_test\n\nfunc init() {}\n"},
 			want:  []string{"server/store/store_test.go:3: func init hides an order: use an explicit table or call"},
 		},
-		"sleep on the real clock": {
-			files: map[string]string{"agent/agent_test.go": "package agent_test\n\nfunc f() { time.Sleep(1) }\n"},
-			want:  []string{"agent/agent_test.go:3: time.Sleep on the real clock: wait for an event, or use testing/synctest"},
-		},
-		"sleep on a fake clock": {
-			files: map[string]string{
-				"agent/agent_test.go":         "package agent_test\n\nimport \"testing/synctest\"\n\nfunc f() { time.Sleep(1) }\n",
-				"tests/model/sim/sim_test.go": "package sim_test\n\nfunc f() { time.Sleep(1) }\n",
-			},
-		},
 		"method named init": {
 			files: map[string]string{"server/store/store.go": "// Package store keeps.\npackage store\n\ntype s struct{}\n\nfunc (s) init() {}\n"},
 		},

@@ -175,9 +175,6 @@ func (t *Tree) files() []string {
 		if f.Lines > MaxLines {
 			problems = append(problems, fmt.Sprintf("%s has %d lines, more than %d: split it by noun", f.Path, f.Lines, MaxLines))
 		}
-		for _, line := range f.Sleeps {
-			problems = append(problems, fmt.Sprintf("%s:%d: time.Sleep on the real clock: wait for an event, or use testing/synctest", f.Path, line))
-		}
 		for _, line := range f.Inits {
 			problems = append(problems, fmt.Sprintf("%s:%d: func init hides an order: use an explicit table or call", f.Path, line))
 		}

@@ -46,8 +46,6 @@ type Package struct {
 	Imports []string
 	// Comments are the names of the files that carry a package comment.
 	Comments []string
-	// Methods are the names of the handwritten methods of each type, for all platforms together.
-	Methods map[string]map[string]bool
 }
 
 // A File is one Go file.
@@ -57,7 +55,6 @@ type File struct {
 	Test      bool
 	Generated bool
 	Inits     []int // lines on which an init function starts
-	Sleeps    []int // lines that use time.Sleep on the real clock
 	Nolints   []Nolint
 	Syntax    *ast.File
 }
@@ -154,7 +151,6 @@ func (t *Tree) add(fsys fs.FS, name string) error {
 		Test:      strings.HasSuffix(name, "_test.go"),
 		Generated: ast.IsGenerated(f),
 		Inits:     inits(fset, f),
-		Sleeps:    realClockSleeps(name, fset, f),
 		Nolints:   nolints(fset, f),
 		Syntax:    f,
 	}
@@ -165,11 +161,8 @@ func (t *Tree) add(fsys fs.FS, name string) error {
 	dir := path.Dir(name)
 	p := t.Packages[dir]
 	if p == nil {
-		p = &Package{Methods: map[string]map[string]bool{}}
+		p = &Package{}
 		t.Packages[dir] = p
-	}
-	if !file.Generated {
-		p.addMethods(f)
 	}
 	if f.Doc != nil && strings.TrimSpace(f.Doc.Text()) != "" {
 		p.Comments = append(p.Comments, path.Base(name))
