@@ -75,7 +75,7 @@ func dumpEverything(ts *testscript.TestScript) []string {
 
 	parts := []any{
 		check.Must(api.Tokens(ctx)).Tokens, check.Must(api.JoinTokens(ctx, "")).Tokens, check.Must(api.ClusterKeys(ctx)).Active,
-		check.Must(client.NewIncidentClient(api).Silences(ctx)).Silences,
+		check.Must(api.Silences(ctx)).Silences,
 	}
 	if rotation := check.Must(api.CAStatus(ctx)).Rotation; rotation != nil {
 		parts = append(parts, rotation.Aborted)

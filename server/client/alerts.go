@@ -33,7 +33,7 @@ type Alert struct {
 	Path     string `json:"path,omitempty"`
 	// Symptoms is set only in a Notice. The pointer keeps an Alert comparable.
 	Symptoms *[]Alert `json:"symptoms,omitempty"`
-	// Incident identifies this occurrence of the alert. Pass it to IncidentClient.Get or IncidentClient.Acknowledge. For a root cause, it
+	// Incident identifies this occurrence of the alert. Pass it to Client.Incident or Client.Acknowledge. For a root cause, it
 	// equals Incident.ID. It is empty if the alert is not on record.
 	Incident string `json:"incident,omitempty"`
 	// URL is the address of the incident in the web UI. It is set only in a Notice.

@@ -186,17 +186,11 @@ type Silences struct {
 	Silences []Silence `json:"silences"`
 }
 
-// An IncidentClient reads incidents, and manages acknowledgments and silences. Reads work without a quorum. Writes need one, and need
-// write permission on the subject of the alert.
-type IncidentClient struct{ client *Client }
-
-// NewIncidentClient returns an IncidentClient that sends its requests through c.
-func NewIncidentClient(c *Client) IncidentClient { return IncidentClient{client: c} }
-
-// List returns the incidents that match a query.
+// Incidents returns the incidents that match a query. Reading incidents and silences works without a quorum.
+// Changing them needs one, and needs write permission on the subject of the alert.
 //
 //	GET /v1/incidents?since=RFC3339&until=RFC3339&service=NAME&state=open|resolved&limit=N
-func (c IncidentClient) List(ctx context.Context, q IncidentQuery) (Incidents, error) {
+func (c *Client) Incidents(ctx context.Context, q IncidentQuery) (Incidents, error) {
 	values := flow.Window{Since: q.Since, Until: q.Until, Limit: q.Limit}.Values()
 	if q.Service != "" {
 		values.Set("service", q.Service)
@@ -205,15 +199,15 @@ func (c IncidentClient) List(ctx context.Context, q IncidentQuery) (Incidents, e
 		values.Set("state", q.State)
 	}
 
-	return do[Incidents](ctx, c.client, http.MethodGet, "/v1/incidents?"+values.Encode(), nil)
+	return do[Incidents](ctx, c, http.MethodGet, "/v1/incidents?"+values.Encode(), nil)
 }
 
-// Get returns an incident by its ID, or by the Incident field of any of its alerts. It fails with CodeNotFound if there is no such
+// Incident returns an incident by its ID, or by the Incident field of any of its alerts. It fails with CodeNotFound if there is no such
 // incident, or if the caller may not read it.
 //
 //	GET /v1/incidents/{id}
-func (c IncidentClient) Get(ctx context.Context, id string) (Incident, error) {
-	return do[Incident](ctx, c.client, http.MethodGet, incidentPath(id), nil)
+func (c *Client) Incident(ctx context.Context, id string) (Incident, error) {
+	return do[Incident](ctx, c, http.MethodGet, incidentPath(id), nil)
 }
 
 // Acknowledge acknowledges the alert whose Incident field is id, and returns its incident. Pass Incident.ID to acknowledge the cause.
@@ -221,36 +215,36 @@ func (c IncidentClient) Get(ctx context.Context, id string) (Incident, error) {
 // CodeConflict if the incident is resolved.
 //
 //	PUT /v1/incidents/{id}/acknowledgment
-func (c IncidentClient) Acknowledge(ctx context.Context, id string, req AcknowledgeRequest) (Incident, error) {
-	return do[Incident](ctx, c.client, http.MethodPut, incidentPath(id)+"/acknowledgment", req)
+func (c *Client) Acknowledge(ctx context.Context, id string, req AcknowledgeRequest) (Incident, error) {
+	return do[Incident](ctx, c, http.MethodPut, incidentPath(id)+"/acknowledgment", req)
 }
 
 // Unacknowledge removes an acknowledgment, and returns the incident.
 //
 //	DELETE /v1/incidents/{id}/acknowledgment
-func (c IncidentClient) Unacknowledge(ctx context.Context, id string) (Incident, error) {
-	return do[Incident](ctx, c.client, http.MethodDelete, incidentPath(id)+"/acknowledgment", nil)
+func (c *Client) Unacknowledge(ctx context.Context, id string) (Incident, error) {
+	return do[Incident](ctx, c, http.MethodDelete, incidentPath(id)+"/acknowledgment", nil)
 }
 
 // Silences returns the active silences whose subject the caller may read.
 //
 //	GET /v1/silences
-func (c IncidentClient) Silences(ctx context.Context) (Silences, error) {
-	return do[Silences](ctx, c.client, http.MethodGet, "/v1/silences", nil)
+func (c *Client) Silences(ctx context.Context) (Silences, error) {
+	return do[Silences](ctx, c, http.MethodGet, "/v1/silences", nil)
 }
 
 // Silence creates a silence. It replaces the caller's earlier silence of the same target.
 //
 //	POST /v1/silences
-func (c IncidentClient) Silence(ctx context.Context, req SilenceRequest) (Silence, error) {
-	return do[Silence](ctx, c.client, http.MethodPost, "/v1/silences", req)
+func (c *Client) Silence(ctx context.Context, req SilenceRequest) (Silence, error) {
+	return do[Silence](ctx, c, http.MethodPost, "/v1/silences", req)
 }
 
 // Unsilence deletes a silence before it expires, and returns it.
 //
 //	DELETE /v1/silences/{id}
-func (c IncidentClient) Unsilence(ctx context.Context, id string) (Silence, error) {
-	return do[Silence](ctx, c.client, http.MethodDelete, "/v1/silences/"+url.PathEscape(id), nil)
+func (c *Client) Unsilence(ctx context.Context, id string) (Silence, error) {
+	return do[Silence](ctx, c, http.MethodDelete, "/v1/silences/"+url.PathEscape(id), nil)
 }
 
 func incidentPath(id string) string { return "/v1/incidents/" + url.PathEscape(id) }

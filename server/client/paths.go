@@ -60,13 +60,8 @@ type TestedPath struct {
 	Source netip.Addr `json:"source,omitzero"`
 }
 
-// A PathClient tests the network paths between callers and instances.
-type PathClient struct{ client *Client }
-
-// NewPathClient returns a PathClient that sends its requests through c.
-func NewPathClient(c *Client) PathClient { return PathClient{client: c} }
-
-// Test asks the hosts whether mesh calls could travel the given paths. It changes nothing. Servers up to 0.4.0 return an error.
-func (c PathClient) Test(ctx context.Context, req PathTestRequest) (PathTest, error) {
-	return doWithin[PathTest](ctx, c.client, max(c.client.timeout, pathTestTimeout), http.MethodPost, "/v1/adoptions/test", req)
+// TestPaths asks the hosts whether mesh calls could travel the given paths. It changes nothing.
+// Servers up to 0.4.0 return an error.
+func (c *Client) TestPaths(ctx context.Context, req PathTestRequest) (PathTest, error) {
+	return doWithin[PathTest](ctx, c, max(c.timeout, pathTestTimeout), http.MethodPost, "/v1/adoptions/test", req)
 }

@@ -26,8 +26,8 @@ type DanglingReferences struct {
 	Omitted int `json:"omitted,omitzero"`
 }
 
-// ListDanglingReferences returns the names that refer to nothing. It covers only resources and targets that the caller may read.
+// DanglingReferences returns the names that refer to nothing. It covers only resources and targets that the caller may read.
 // Servers up to 0.4.0 respond with CodeNotFound.
-func ListDanglingReferences(ctx context.Context, c *Client) (DanglingReferences, error) {
+func (c *Client) DanglingReferences(ctx context.Context) (DanglingReferences, error) {
 	return do[DanglingReferences](ctx, c, http.MethodGet, "/v1/references/dangling", nil)
 }

@@ -16,13 +16,13 @@ func notWritable(target string) error {
 }
 
 // withPermission looks up whether the caller may acknowledge and silence an active alert. Unless its incident lists it, that is assumed.
-func withPermission(ctx context.Context, incidents client.IncidentClient, active client.Alert) (client.IncidentAlert, error) {
+func withPermission(ctx context.Context, api *client.Client, active client.Alert) (client.IncidentAlert, error) {
 	alert := client.IncidentAlert{Alert: active, Writable: true}
 	if active.Incident == "" {
 		return alert, nil
 	}
 
-	found, err := incidents.Get(ctx, active.Incident)
+	found, err := api.Incident(ctx, active.Incident)
 	if listed := alertIn(found, active.ID); listed.ID == active.ID {
 		alert.Writable = listed.Writable
 	}
@@ -30,7 +30,7 @@ func withPermission(ctx context.Context, incidents client.IncidentClient, active
 	return alert, err
 }
 
-func legacyUnsilence(ctx context.Context, a *cli.App, api client.IncidentClient, id string) error {
+func legacyUnsilence(ctx context.Context, a *cli.App, api *client.Client, id string) error {
 	list, err := api.Silences(ctx)
 	if err != nil {
 		return err
@@ -82,7 +82,7 @@ func legacySilence(ctx context.Context, a *cli.App, api *client.Client, id strin
 func writableAlert(ctx context.Context, api *client.Client, id string) (client.IncidentAlert, error) {
 	alert, err := findAlert(ctx, api, id)
 	if err == nil && !alert.Writable && alert.End.IsZero() { // the list of active alerts has no permissions
-		alert, err = withPermission(ctx, client.NewIncidentClient(api), alert.Alert)
+		alert, err = withPermission(ctx, api, alert.Alert)
 	}
 	if err == nil && !alert.Writable {
 		err = notWritable("alert " + alert.ID)

@@ -38,13 +38,13 @@ only alerts for resources that your token can read.`,
 
 	c.RunE = a.Query(func(ctx context.Context, api *client.Client, args []string) error {
 		if len(args) == 0 {
-			return listIncidents(ctx, a, client.NewIncidentClient(api), flags)
+			return listIncidents(ctx, a, api, flags)
 		}
 		if flags != (historyFlags{}) {
 			return cli.Usage("an incident ID can't be combined with filters")
 		}
 
-		found, err := client.NewIncidentClient(api).Get(ctx, args[0])
+		found, err := api.Incident(ctx, args[0])
 		if err != nil {
 			return err
 		}
@@ -72,7 +72,7 @@ func optionalArgument(name string) cobra.PositionalArgs {
 	}
 }
 
-func listIncidents(ctx context.Context, a *cli.App, api client.IncidentClient, flags historyFlags) (err error) {
+func listIncidents(ctx context.Context, a *cli.App, api *client.Client, flags historyFlags) (err error) {
 	query, now := flags.query, time.Now()
 	query.Service = a.Qualify(query.Service)
 
@@ -83,7 +83,7 @@ func listIncidents(ctx context.Context, a *cli.App, api client.IncidentClient, f
 		return cli.Usage("--until %v", err)
 	}
 
-	list, err := api.List(ctx, query)
+	list, err := api.Incidents(ctx, query)
 	if err != nil {
 		return err
 	}

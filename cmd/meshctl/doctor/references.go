@@ -8,7 +8,7 @@ import (
 
 // danglingReferences warns about probable typos. A name that may just not be deployed yet is no problem, so only --verbose lists it.
 func (r *report) danglingReferences(ctx context.Context, api *client.Client) {
-	found, err := client.ListDanglingReferences(ctx, api)
+	found, err := api.DanglingReferences(ctx)
 	if client.CodeOf(err) == client.CodeNotFound {
 		r.addUnobserved(client.FactOK, "the server is too old to check for dangling references")
 		return

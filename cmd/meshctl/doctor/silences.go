@@ -39,7 +39,7 @@ You need write permission on the alert's service or node.`,
 		}
 
 		return changeAcknowledgment(ctx, a, api, args[0], "acknowledged", func(id string) (client.Incident, error) {
-			return client.NewIncidentClient(api).Acknowledge(ctx, id, req)
+			return api.Acknowledge(ctx, id, req)
 		})
 	})
 
@@ -57,7 +57,7 @@ func unackCommand(a *cli.App) *cobra.Command {
 		Args:    cli.Exactly(1, "one alert or incident ID"),
 		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
 			return changeAcknowledgment(ctx, a, api, args[0], "unacknowledged", func(id string) (client.Incident, error) {
-				return client.NewIncidentClient(api).Unacknowledge(ctx, id)
+				return api.Unacknowledge(ctx, id)
 			})
 		}),
 	})
@@ -90,8 +90,6 @@ func changeAcknowledgment(ctx context.Context, a *cli.App, api *client.Client, i
 
 // findAlert returns the latest occurrence of an alert, given its ID or an incident ID. Its Incident is empty if it is not on record yet.
 func findAlert(ctx context.Context, api *client.Client, id string) (client.IncidentAlert, error) {
-	incidents := client.NewIncidentClient(api)
-
 	active, err := api.Alerts(ctx)
 	if err != nil {
 		return client.IncidentAlert{}, err
@@ -102,7 +100,7 @@ func findAlert(ctx context.Context, api *client.Client, id string) (client.Incid
 	}
 
 	if !strings.Contains(id, "/") {
-		found, err := incidents.Get(ctx, id)
+		found, err := api.Incident(ctx, id)
 		if err == nil {
 			return alertIn(found, id), nil
 		}
@@ -111,7 +109,7 @@ func findAlert(ctx context.Context, api *client.Client, id string) (client.Incid
 		}
 	}
 
-	past, err := incidents.List(ctx, client.IncidentQuery{Limit: maxSearched})
+	past, err := api.Incidents(ctx, client.IncidentQuery{Limit: maxSearched})
 	if err != nil {
 		return client.IncidentAlert{}, err
 	}
@@ -186,7 +184,7 @@ func silence(ctx context.Context, a *cli.App, api *client.Client, req client.Sil
 		}
 	}
 
-	created, err := client.NewIncidentClient(api).Silence(ctx, req)
+	created, err := api.Silence(ctx, req)
 	if cli.Unchecked(err) {
 		return legacySilence(ctx, a, api, id, req)
 	}
@@ -220,7 +218,7 @@ func silencesCommand(a *cli.App) *cobra.Command {
 		Long:    `List the silences that have not expired, newest first. You see only silences for resources that your token can read.`,
 		Example: `  meshctl alerts silences`,
 		RunE: a.Query(func(ctx context.Context, api *client.Client, _ []string) error {
-			list, err := client.NewIncidentClient(api).Silences(ctx)
+			list, err := api.Silences(ctx)
 			if err != nil {
 				return err
 			}
@@ -236,9 +234,9 @@ func unsilenceCommand(a *cli.App) *cobra.Command {
 		Long:    `Delete a silence. Alerts that it suppressed are sent if they are still active.`,
 		Example: `  meshctl alerts unsilence 9f2c41d07ab3e568`,
 		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
-			deleted, err := client.NewIncidentClient(api).Unsilence(ctx, args[0])
+			deleted, err := api.Unsilence(ctx, args[0])
 			if cli.Unchecked(err) {
-				return legacyUnsilence(ctx, a, client.NewIncidentClient(api), args[0])
+				return legacyUnsilence(ctx, a, api, args[0])
 			}
 			if a.DryRun {
 				return a.FinishDryRun(err, cli.Change{Kind: "silence", Name: args[0], Change: "deleted"})

@@ -94,7 +94,7 @@ func checkIncident(t *testing.T, api testServer, dir string) {
 
 	want := expectedIncident(t, dir)
 
-	got, err := client.NewIncidentClient(api.Client).List(t.Context(), client.IncidentQuery{Since: want.Start})
+	got, err := api.Incidents(t.Context(), client.IncidentQuery{Since: want.Start})
 	check.NoError(t, err)
 
 	matches := func(i client.Incident) bool { return i.Cause.ID == want.Cause.ID && i.Start.Equal(want.Start) }

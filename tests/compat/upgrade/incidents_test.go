@@ -57,7 +57,7 @@ func awaitIncident(t *testing.T, server *meshtest.Server) (id string) {
 	t.Helper()
 
 	check.Retry(t, "the server has the incident", func() error {
-		list, err := client.NewIncidentClient(server.API).List(t.Context(), client.IncidentQuery{State: client.IncidentOpen})
+		list, err := server.API.Incidents(t.Context(), client.IncidentQuery{State: client.IncidentOpen})
 		if err != nil {
 			return err
 		}

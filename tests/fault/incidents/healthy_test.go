@@ -77,7 +77,7 @@ func TestHealthy(t *testing.T) {
 		verify()
 	}
 
-	for _, recorded := range check.Must(client.NewIncidentClient(m.api).List(t.Context(), client.IncidentQuery{})).Incidents {
+	for _, recorded := range check.Must(m.api.Incidents(t.Context(), client.IncidentQuery{})).Incidents {
 		t.Errorf("an incident was recorded at %s: %s", recorded.Start.Format(time.TimeOnly), recorded.Cause.Summary)
 	}
 }

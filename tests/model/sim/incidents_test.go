@@ -151,7 +151,7 @@ func (c *alertCluster) incident(alertID string) (agreed client.Incident) {
 			continue
 		}
 
-		list := check.Must(client.NewIncidentClient(s.API).List(c.Context(), client.IncidentQuery{}))
+		list := check.Must(s.API.Incidents(c.Context(), client.IncidentQuery{}))
 		found := slices.DeleteFunc(slices.Clone(list.Incidents), func(one client.Incident) bool { return one.Cause.ID != alertID })
 
 		if len(found) != 1 || agreed.ID != "" && (found[0].ID != agreed.ID || !found[0].End.Equal(agreed.End)) {
@@ -307,7 +307,7 @@ func TestSilenceSurvivesElectionsAndExpires(t *testing.T) {
 
 	simulate(t, func(t *testing.T, mesh *sim.Mesh) {
 		c := newAlertCluster(t, mesh, true)
-		api := client.NewIncidentClient(c.Servers[0].API)
+		api := c.Servers[0].API
 
 		request := client.SilenceRequest{Service: "db", Duration: catalog.Duration(2 * time.Minute), Comment: "migration"}
 		silence := check.Must(api.Silence(c.Context(), request))

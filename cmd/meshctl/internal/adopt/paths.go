@@ -145,7 +145,7 @@ func (r *runner) testBatch(ctx context.Context, s *step, paths []testedPath) {
 		request.Paths = append(request.Paths, path.CallPath)
 	}
 
-	response, err := client.NewPathClient(r.api).Test(ctx, request)
+	response, err := r.api.TestPaths(ctx, request)
 
 	reason := "the servers run an older version"
 	if err != nil && client.CodeOf(err) != client.CodeNotFound {
