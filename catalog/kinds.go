@@ -15,7 +15,8 @@ import "slices"
 // Level 5 has rotation of the cluster key, and namespace quotas.
 // Level 6 has adoption stages, alert silences and acknowledgments, and the multiplex and aperture settings of service policies.
 // Level 7 has the preserve_dialed_address setting of adoptions.
-const FeatureLevel = 7
+// Level 8 has the floating addresses of adoptions.
+const FeatureLevel = 8
 
 // A scope is the set of fields by which a policy rule selects the resources of a kind.
 type scope uint8

@@ -20,6 +20,7 @@ func Releases() []Release {
 		{Version: "v0.2.0", Commit: "67555692d7475e1f46c5700f75f81e6c4feb5fa0"},
 		{Version: "v0.3.0", Commit: "a6db0d5e7d420963a436d1c3197d93cde513059f"},
 		{Version: "v0.4.0", Commit: "d1824e2bd78ac317b817eaa1dca94a3094020902"},
+		{Version: "v0.5.0", Commit: "4e90f349016b2eade8436b146e56ba3028313726"},
 	}
 }
 
