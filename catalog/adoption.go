@@ -54,6 +54,9 @@ type Adoption struct {
 	// PreserveDialedAddress makes proxies connect to the application at the entry of Addresses that the caller dialed, instead of the
 	// address in the service's definition. It needs feature level 7.
 	PreserveDialedAddress bool `json:"preserve_dialed_address,omitzero"`
+	// FloatingIPs are the IP addresses in Addresses that move between hosts. Calls to one fail while no instance has it.
+	// It needs feature level 8.
+	FloatingIPs []string `json:"floating_ips,omitempty"`
 }
 
 // An AdoptedAddress is a real address at which existing callers reach one port of a service.
@@ -71,6 +74,22 @@ type AdoptedAddress struct {
 // Ref returns the name of the adopted service with its namespace resolved.
 func (a Adoption) Ref() Name {
 	return Name{Namespace: cmp.Or(a.Namespace, DefaultNamespace), Name: a.Name}
+}
+
+// HasIP reports whether an entry of Addresses has the IP address.
+func (a Adoption) HasIP(ip netip.Addr) bool {
+	return slices.ContainsFunc(a.Addresses, func(entry AdoptedAddress) bool {
+		address, err := netip.ParseAddrPort(entry.Address)
+		return err == nil && address.Addr() == ip
+	})
+}
+
+// Floats reports whether FloatingIPs lists the IP address.
+func (a Adoption) Floats(ip netip.Addr) bool {
+	return slices.ContainsFunc(a.FloatingIPs, func(text string) bool {
+		listed, err := netip.ParseAddr(text)
+		return err == nil && listed == ip
+	})
 }
 
 // GatewayNames returns the valid entries of Gateways, with their namespaces resolved.
@@ -109,6 +128,8 @@ func (Adoption) Descriptions() map[string]string {
 		"gateways":           "The ingress gateways that may pass their clients' addresses to the service.",
 		"preserve_dialed_address": "Whether the application sees the address that the caller dialed, instead of localhost. " +
 			"Requires feature level 7.",
+		"floating_ips": "The IP addresses in `addresses` that move between hosts. " +
+			"Calls to one fail while no instance has it. Requires feature level 8.",
 	}
 }
 
@@ -128,6 +149,8 @@ func (a Adoption) Validate() error {
 		address.validate(&p, fmt.Sprintf("addresses[%d]", i), listed)
 	}
 
+	a.validateFloatingIPs(&p, listed)
+
 	p.atMost(maxAdoptionNames, "open_ports", len(a.OpenPorts), "ports")
 	for i, port := range a.OpenPorts {
 		p.label(fmt.Sprintf("open_ports[%d]", i), port)
@@ -140,6 +163,28 @@ func (a Adoption) Validate() error {
 	}
 
 	return p.Err()
+}
+
+func (a Adoption) validateFloatingIPs(p *Problems, addresses map[netip.AddrPort]bool) {
+	adopted, seen := map[netip.Addr]bool{}, map[netip.Addr]bool{}
+	for address := range addresses {
+		adopted[address.Addr()] = true
+	}
+
+	for i, text := range a.FloatingIPs {
+		path := fmt.Sprintf("floating_ips[%d]", i)
+		ip, err := netip.ParseAddr(text)
+
+		switch {
+		case err != nil:
+			p.Add(path, "invalid IP address %q: must have no port or prefix length, such as \"10.0.1.100\"", text)
+		case !adopted[ip]:
+			p.Add(path, "%q is not among the adoption's addresses: add it there, or remove it here", text)
+		case seen[ip]:
+			p.Add(path, "%q is listed twice: remove one", text)
+		}
+		seen[ip] = true
+	}
 }
 
 func (a AdoptedAddress) validate(p *Problems, path string, listed map[netip.AddrPort]bool) {
@@ -167,3 +212,9 @@ func (a AdoptedAddress) validate(p *Problems, path string, listed map[netip.Addr
 
 // ProblemBypass means that a service's port is used, or can be used, outside the mesh.
 const ProblemBypass ProblemCode = "bypass"
+
+// ProblemAdoptedAddress means that no instance has an adopted address, or that several do. Its subject is the IP address.
+const ProblemAdoptedAddress ProblemCode = "adopted_address"
+
+// ProblemKindVacant is the ProblemAdoptedAddress of a floating address that no instance has, so that calls fail.
+const ProblemKindVacant ProblemKind = "vacant"

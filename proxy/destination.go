@@ -28,6 +28,8 @@ type Destination struct {
 	// Group is set for an adopted address that can float between hosts. Its connections go to whichever destination of the group holds
 	// it, and to Cluster only if that isn't exactly one. The group has a destination without addresses for each possible holder.
 	Group string `json:"group,omitempty"`
+	// Floating is set with Group if the adoption records that the address floats. Without a holder, its connections fail.
+	Floating bool `json:"floating,omitzero"`
 	// Selector, if set, is the label that selects the cluster when it precedes the service's name. Instance is then set, too.
 	Selector string `json:"selector,omitempty"`
 	// Peer is the peer mesh that has the cluster's service, if any. Instance is then set, too, so that an older proxy doesn't mistake

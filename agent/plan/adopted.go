@@ -28,6 +28,8 @@ type AdoptedAddress struct {
 	Target  view.ListedPort `json:"target"`
 	// Disputed is set if several adoptions list the address, which denies all calls.
 	Disputed bool `json:"disputed,omitzero"`
+	// Floating is set if the adoption records that the address floats.
+	Floating bool `json:"floating,omitzero"`
 	// Meshed are the callers that may open new connections through the mesh. The others only finish the ones that they have.
 	Meshed Callers `json:"meshed"`
 }

@@ -23,6 +23,7 @@ func withFloating(b *builder, source catalog.Name, adopted AdoptedAddress, own p
 		return append(all, own)
 	}
 
+	own.Floating = adopted.Floating
 	own.Group = fmt.Sprintf("%s:%s:%d", adopted.Target.Service, adopted.Target.Port, adopted.Address.Port())
 	if !adopted.Meshed.Has(source) {
 		own.Group += releasedSuffix

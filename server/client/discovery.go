@@ -64,6 +64,8 @@ type DiscoveredPort struct {
 	UDP bool `json:"udp,omitzero"`
 	// Addresses are the addresses at which other hosts reach the port directly.
 	Addresses []netip.AddrPort `json:"addresses,omitempty"`
+	// Shared are the port's addresses in use that other hosts have on their interfaces too.
+	Shared []netip.AddrPort `json:"shared,omitempty"`
 	// Closed is set if direct connections are refused.
 	Closed bool `json:"closed,omitzero"`
 	// Excluded explains why no stage can affect the port, if that is so.

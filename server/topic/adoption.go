@@ -26,6 +26,8 @@ type adoptedAddress struct {
 	Enforced bool `json:"enforced,omitzero"`
 	// Absent is set if the servers have no record of the instance, and so of root's consent.
 	Absent bool `json:"absent,omitzero"`
+	// Floating is set if the adoption records that the address floats.
+	Floating bool `json:"floating,omitzero"`
 }
 
 // adoptionSets holds the topics from which callers learn what to redirect. Hub.mu guards it.
@@ -140,6 +142,8 @@ func (t *adoptionSets) adoptedItem(service catalog.Name) (key string, raw []byte
 
 	for _, address := range adoption.Value.Addresses {
 		if resolved, ok := t.resolve(adoption.Value, address); ok {
+			dialed, _ := netip.ParseAddrPort(address.Address) // it was validated
+			resolved.Floating = adoption.Value.Floats(dialed.Addr())
 			addresses = append(addresses, resolved)
 		}
 	}

@@ -45,6 +45,8 @@ type announced struct {
 	Enforced bool `json:"enforced"`
 	// Absent is set if the servers can't confirm that root has accepted the port.
 	Absent bool `json:"absent"`
+	// Floating is set if the adoption records that the address floats.
+	Floating bool `json:"floating"`
 
 	service  catalog.Name
 	disputed bool
@@ -120,7 +122,7 @@ func (st *step) redirects(before []Redirect, sources []catalog.Name) (all []Redi
 
 	for address, one := range current {
 		r := known[address]
-		r.Address, r.Disputed = address, one.disputed
+		r.Address, r.Disputed, r.Floating = address, one.disputed, one.Floating
 		r.Target.InstanceKey = catalog.InstanceKey{Service: one.service, Node: one.Node, ID: one.Instance}
 
 		if !one.Absent {
