@@ -54,6 +54,17 @@ type DiscoveredWorkload struct {
 	// Stage is the stage that is in effect on the host.
 	Stage catalog.Stage    `json:"stage,omitempty"`
 	Ports []DiscoveredPort `json:"ports,omitempty"`
+	// Users run the unit of an accepted instance that has ports. It is empty if they aren't known.
+	Users []UnitUser `json:"users,omitempty"`
+}
+
+// A UnitUser is a user that runs a unit's processes. The fields describe its processes outside the unit, such as tools.
+type UnitUser struct {
+	Name string `json:"name"`
+	// Service is the identity that they have, if any.
+	Service catalog.Name `json:"service,omitzero"`
+	// Exempt is set if closing the instance's ports doesn't affect them.
+	Exempt bool `json:"exempt,omitzero"`
 }
 
 // A DiscoveredPort is a port of a DiscoveredWorkload.

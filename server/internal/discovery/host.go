@@ -99,6 +99,12 @@ func (h *host) addReportedInstances(s *state.Snapshot) {
 		}
 		workload.Service = instance.Service
 		workload.Captured = instance.Captured
+		for _, user := range instance.Users {
+			// A host must not get an operator to allow a service that it isn't allowed to run.
+			if user.Service.IsZero() || h.spec.MayRun(user.Service) {
+				workload.Users = append(workload.Users, client.UnitUser(user))
+			}
+		}
 
 		declared, _ := state.Services.Get(s, instance.Service)
 		for _, port := range instance.Ports {

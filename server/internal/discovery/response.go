@@ -33,6 +33,7 @@ const (
 
 	maxEntries   = 4096
 	maxAddresses = 256
+	maxUnitUsers = 8
 	maxText      = 256
 	// These limits keep sums from overflowing.
 	maxConnections = 1 << 40
@@ -144,6 +145,9 @@ func cleanInstance(instance *observation.Instance) bool {
 		instance.Stage = ""
 	}
 
+	instance.Users = cleanList(instance.Users, maxUnitUsers, func(user *observation.UnitUser) bool {
+		return user.Name != "" && user.Name == cleanText(user.Name) // an altered name would be another user's
+	})
 	instance.Ports = cleanList(instance.Ports, maxEntries, func(p *observation.Port) bool {
 		p.Excluded = cleanText(p.Excluded)
 		p.NoCallerAddress = cleanText(p.NoCallerAddress)

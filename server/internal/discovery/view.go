@@ -51,6 +51,16 @@ func (r Reader) redact(endpoint client.DirectEndpoint) client.DirectEndpoint {
 	return redacted
 }
 
+func (r Reader) visibleUsers(workload client.DiscoveredWorkload) (users []client.UnitUser) {
+	for _, user := range workload.Users {
+		if r.Node(workload.Node) && (user.Service.IsZero() || r.Service(user.Service)) {
+			users = append(users, user)
+		}
+	}
+
+	return users
+}
+
 func (r Reader) redactCall(call client.DirectCall) client.DirectCall {
 	redacted := call
 	redacted.Source = r.redact(call.Source)
@@ -98,6 +108,7 @@ func (g *Graph) View(reader Reader) client.Discovery {
 	}
 	for _, workload := range workloads {
 		if reader.selects(workload.DirectEndpoint) || related[workload.Service] && reader.sees(workload.DirectEndpoint) {
+			workload.Users = reader.visibleUsers(workload)
 			workload.DirectEndpoint = reader.redact(workload.DirectEndpoint)
 			view.Workloads = append(view.Workloads, workload)
 		}
