@@ -93,6 +93,18 @@ type Outbound struct {
 	Captured bool `json:"captured,omitzero"`
 	// ReplacedBy is the unit that has taken over these calls, if they came from a cron job that seems to have been removed.
 	ReplacedBy string `json:"replaced_by,omitempty"`
+	// Lost is zero unless Captured is set.
+	Lost Lost `json:"lost,omitzero"`
+}
+
+// Lost counts the captured connections that a filter on the caller's host kept from reaching its proxy. See ADR 0111.
+type Lost struct {
+	// Connections is cumulative since the agent started.
+	Connections uint64 `json:"connections"`
+	// Idle is the time since the latest one.
+	Idle time.Duration `json:"idle,omitzero"`
+	// Blocked is set if no similar connection has reached the proxy since.
+	Blocked bool `json:"blocked,omitzero"`
 }
 
 // Inbound describes the direct connections from one remote address to a local port.

@@ -17,6 +17,16 @@ type Discovery struct {
 	Coverage  Coverage             `json:"coverage"`
 	// Ignored are the connection attempts that don't come from working callers. They aren't in Calls or Coverage.
 	Ignored []IgnoredCall `json:"ignored,omitempty"`
+	// Lost are the captured calls that never reached a proxy. Agents and servers up to 0.5.0 don't report them.
+	Lost []LostCall `json:"lost,omitempty"`
+}
+
+// A LostCall summarizes the connections from one caller to one address that were redirected to the caller's proxy,
+// but that a filter on its host dropped or rejected. Connections restarts from zero with the agent.
+type LostCall struct {
+	DirectCall
+	// Blocked is set if no similar connection has reached the proxy since.
+	Blocked bool `json:"blocked,omitzero"`
 }
 
 // DiscoveryHost describes how completely one host observes its traffic.
