@@ -40,9 +40,33 @@ type Leases struct {
 
 // leaseState is the history of one network's leases.
 type leaseState struct {
-	active     bool
-	err        error     // why the last lease failed or was refused
-	unusedFrom time.Time // when Gap first found no lease
+	active     *synhold.Responder // nil between leases
+	err        error              // why the last lease failed or was refused
+	unusedFrom time.Time          // when Gap first found no lease
+	// firstLoss and lastLoss span the consecutive leases that ended with a lost SYN.
+	firstLoss, lastLoss time.Time
+}
+
+// end records the end of the active lease.
+func (s *leaseState) end(err error) {
+	next := leaseState{err: err}
+
+	if errors.Is(err, synhold.ErrBlocked) {
+		next.firstLoss, next.lastLoss = s.firstLoss, time.Now()
+		if s.firstLoss.IsZero() || s.active.Working() {
+			next.firstLoss = next.lastLoss
+		}
+	}
+
+	*s = next
+}
+
+// keepsLosing reports whether SYNs have been lost for longer than a firewall reload takes. The proxy retries regardless
+// of the firewall, so a new lease alone doesn't clear this.
+func (s *leaseState) keepsLosing() bool {
+	recovered := s.active != nil && s.active.Working()
+
+	return !recovered && s.lastLoss.Sub(s.firstLoss) >= leaseGrace
 }
 
 // NewLeases returns Leases for the proxy with the given ID. rules returns the capture rules of all networks.
@@ -82,7 +106,7 @@ func (l *Leases) Grant(network string) (lease synhold.Lease, granted bool) {
 	defer l.mu.Unlock()
 
 	state := l.stateLocked(network)
-	if l.start == nil || state.active {
+	if l.start == nil || state.active != nil {
 		return synhold.Lease{}, false
 	}
 
@@ -91,11 +115,12 @@ func (l *Leases) Grant(network string) (lease synhold.Lease, granted bool) {
 		return responder, err
 	})
 
-	state.active, state.err = err == nil, err
+	state.err = err
 	if err != nil {
 		return synhold.Lease{}, false
 	}
 
+	state.active = responder
 	l.start(func(ctx context.Context) { l.serve(ctx, network, responder) })
 
 	return lease, true
@@ -113,9 +138,10 @@ func (l *Leases) serve(ctx context.Context, network string, responder *synhold.R
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	delete(l.networks, network)
-	if err != nil {
-		l.stateLocked(network).err = err
+	if err == nil {
+		delete(l.networks, network)
+	} else {
+		l.stateLocked(network).end(err)
 	}
 }
 
@@ -179,7 +205,9 @@ func (l *Leases) Gap(planned proxy.Config, unsupported []string) error {
 			gap = l.Unavailable()
 		case slices.Contains(unsupported, name):
 			gap = errNoRules
-		case state.active:
+		case state.keepsLosing():
+			gap = synhold.ErrBlocked
+		case state.active != nil:
 		case state.unusedFrom.IsZero():
 			state.unusedFrom = time.Now()
 		case time.Since(state.unusedFrom) < leaseGrace:

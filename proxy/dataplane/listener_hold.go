@@ -19,8 +19,10 @@ const (
 	// The delay before asking for a lease again doubles between these bounds. A plan from the agent cuts it short.
 	minLeaseRetry = 100 * time.Millisecond
 	maxLeaseRetry = time.Minute
-	// blockedPause is the delay after a firewall has dropped the agent's packets, because finding out again delays some connections.
-	blockedPause = 10 * time.Minute
+	// The pause after the agent's SYN was lost doubles between these bounds. A firewall reload loses packets only
+	// briefly, but if a rule drops them all, every new attempt delays some connections.
+	minBlockedPause = time.Second
+	maxBlockedPause = 10 * time.Minute
 )
 
 // holds keeps a synhold.Gate running in each network that has adopted addresses.
@@ -149,12 +151,21 @@ func (h *holds) setFollowing(following bool) {
 // keepLease asks for a lease and uses it, until ctx is done.
 func (n *networkHold) keepLease(ctx context.Context) {
 	backoff := retry.Backoff{Min: minLeaseRetry, Max: maxLeaseRetry}
+	blocked := retry.Backoff{Min: minBlockedPause, Max: maxBlockedPause}
 
 	for ctx.Err() == nil {
 		started := time.Now()
 
 		if n.holds.following.Load() {
-			n.useLease(ctx)
+			delivered, err := n.useLease(ctx)
+			if delivered { // neither a new plan nor an idle lease shows that packets get through
+				blocked.Reset()
+			}
+
+			if errors.Is(err, synhold.ErrBlocked) {
+				blocked.Wait(ctx)
+				continue
+			}
 		}
 
 		if time.Since(started) > maxLeaseRetry {
@@ -170,12 +181,14 @@ func (n *networkHold) keepLease(ctx context.Context) {
 	}
 }
 
-func (n *networkHold) useLease(ctx context.Context) {
+// useLease holds SYNs for the duration of one lease, and reports whether any of the agent's SYNs reached a listener.
+func (n *networkHold) useLease(ctx context.Context) (delivered bool, err error) {
 	lease, err := n.holds.lease(ctx, n.network)
 	if err == nil {
 		gate := synhold.NewGate(lease, n)
 		n.setGate(gate)
 		err = gate.Run(ctx)
+		delivered = gate.Delivered()
 	}
 
 	if err != nil && ctx.Err() == nil {
@@ -183,9 +196,7 @@ func (n *networkHold) useLease(ctx context.Context) {
 			slog.String("network", n.network), slog.Any("error", err))
 	}
 
-	if errors.Is(err, synhold.ErrBlocked) {
-		retry.Sleep(ctx, blockedPause)
-	}
+	return delivered, err
 }
 
 func (n *networkHold) setListeners(listeners map[netip.AddrPort]*listener) {

@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/netip"
 	"sync"
+	"syscall"
 	"time"
 )
 
@@ -60,6 +61,8 @@ type Gate struct {
 	confirmTimer  *time.Timer
 	overflowTimer *time.Timer
 	lastClaim     time.Time
+	lastSwitch    time.Time // when holding last changed
+	delivered     bool
 }
 
 // NewGate returns a Gate that owns lease.
@@ -110,6 +113,14 @@ func (g *Gate) Run(ctx context.Context) error {
 	return err
 }
 
+// Delivered reports whether a SYN that the agent sent has reached a listener.
+func (g *Gate) Delivered() bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	return g.delivered
+}
+
 func stoppedTimer(f func()) *time.Timer {
 	timer := time.AfterFunc(time.Hour, f)
 	timer.Stop()
@@ -126,6 +137,7 @@ func (g *Gate) change(f func()) {
 
 	if hold := !g.stopped && !g.overflowed && !g.agentSlow; hold != g.holding {
 		g.holding = hold
+		g.lastSwitch = time.Now()
 		g.listeners.SetHolding(hold)
 	}
 }
@@ -226,11 +238,16 @@ func (g *Gate) readConfirmations(stop func()) error {
 	var confirmation [1]byte
 
 	for {
-		if n, _ := g.lease.Agent.Read(confirmation[:]); n == 0 {
-			return errAgentGone
-		}
+		n, err := g.lease.Agent.Read(confirmation[:])
 
-		if confirmation[0] == noticeStopping {
+		switch {
+		case errors.Is(err, syscall.ECONNRESET):
+			continue // the agent left requests unread; the kernel reports that once, ahead of its last messages
+		case n == 0:
+			return errAgentGone
+		case confirmation[0] == noticeBlocked:
+			return ErrBlocked
+		case confirmation[0] == noticeStopping:
 			stop()
 			continue
 		}
@@ -260,6 +277,11 @@ func (g *Gate) Claim(nc *net.TCPConn) bool {
 	call := g.calls[key]
 	if call == nil {
 		return false
+	}
+
+	// If the listener stopped holding in the meantime, it may have accepted the client's own retransmission.
+	if g.holding && call.acceptedAt.After(g.lastSwitch) {
+		g.delivered = true
 	}
 
 	g.lastClaim = time.Now()

@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"os"
 	"slices"
+	"sync/atomic"
 	"time"
 )
 
@@ -18,7 +19,12 @@ const (
 	requestBlocked = 'b'
 	// noticeStopping takes the place of a confirmation, and asks the Gate to finish its calls and end the lease.
 	noticeStopping = 's'
+	// noticeBlocked replaces the last confirmation if the firewall rejected the SYN. An older Gate reads it as one.
+	noticeBlocked = 'x'
 )
+
+// lossReportTimeout is how long a Gate may take to report a lost SYN. It covers the client's first two retransmissions.
+const lossReportTimeout = 3500 * time.Millisecond
 
 // ErrNoCapability means that the process may not open raw sockets.
 var ErrNoCapability = errors.New("the agent lacks CAP_NET_RAW")
@@ -32,6 +38,8 @@ type Responder struct {
 	via   []netip.Addr
 	proxy *os.File
 	raw   rawSockets
+
+	firstSYN atomic.Pointer[time.Time]
 }
 
 // Open returns both sides of a new lease for the calling thread's network namespace. via are the source addresses of captured
@@ -82,11 +90,24 @@ func (r *Responder) Run(ctx context.Context) error {
 		}
 
 		if err := r.raw.send(response); err != nil {
+			trySend(r.proxy, []byte{noticeBlocked})
 			return err
+		}
+
+		if request[0] == requestAccept && r.firstSYN.Load() == nil {
+			r.firstSYN.Store(new(time.Now()))
 		}
 
 		_, _ = r.proxy.Write(request[:1]) // the next read finds out if the proxy is gone
 	}
+}
+
+// Working reports whether the Responder sent a SYN long enough ago that its loss would have ended the lease. It is
+// safe for concurrent use, and meaningful until Run returns.
+func (r *Responder) Working() bool {
+	sent := r.firstSYN.Load()
+
+	return sent != nil && time.Since(*sent) > lossReportTimeout
 }
 
 func (r *Responder) responseTo(request []byte) (segment, error) {

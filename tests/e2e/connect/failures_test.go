@@ -157,8 +157,30 @@ func TestUnavailable(t *testing.T) {
 	r.caller.Agent.Restart()
 	r.awaitHolding()
 
-	r.caller.Run("nft", "add table inet strict; add chain inet strict input { type filter hook input priority 0; };"+
-		"add rule inet strict input ct state untracked meta l4proto tcp drop")
+	r.dropAgentPackets("input")
 	r.compare(served)
+
+	stop := r.keepCalling(r.as(allowedUser), r.at(tcpPort), isServed)
 	r.awaitWarning("the firewall drops")
+	stop()
+}
+
+func TestHoldingResumesAfterAFirewallReload(t *testing.T) {
+	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{})
+	r.awaitHolding()
+
+	// The proxy detects a loss in the input hook, and the agent detects one in the output hook.
+	for _, hook := range []string{"input", "output"} {
+		r.dropAgentPackets(hook)
+		r.expect(r.as(allowedUser), r.at(tcpPort), served)
+
+		r.caller.Run("nft", "delete table inet strict")
+		r.awaitHolding()
+		r.compare(served)
+	}
+}
+
+func (r *rig) dropAgentPackets(hook string) {
+	r.caller.Run("nft", "add table inet strict; add chain inet strict all { type filter hook "+hook+" priority 0; };"+
+		"add rule inet strict all ct state untracked meta l4proto tcp drop")
 }
