@@ -31,6 +31,8 @@ type adoptedCall struct {
 	client   *sock.Conn // nil while its SYN is held
 	// retransmitted is set if the client has sent its SYN again. It is evidently patient, and the path may just be slow.
 	retransmitted bool
+	// vacant is set if the address floats and has no holder. key then only attributes the failure to the service.
+	vacant bool
 }
 
 // adoptedConn is the part of a connection that belongs to an adoptedCall. Only the goroutine that serves the connection changes it,
@@ -68,7 +70,9 @@ func (h adoptedHandler) serve(ctx context.Context, call adoptedCall) {
 
 	route := c.routeOf(h.p.plan.current())
 	mayBeHTTP := route != nil && (route.http || route.auto) // its requests get an error response instead
-	if reason := c.adopted.reason; reason != "" && !mayBeHTTP {
+
+	// Requests to a vacant address would follow the route to the recorded instance.
+	if reason := c.adopted.reason; reason == ReasonAddressVacant || reason != "" && !mayBeHTTP {
 		h.p.telemetry.refuse(ctx, c, reason)
 		sock.Reset(call.client)
 
@@ -110,7 +114,13 @@ func (h adoptedHandler) openInstance(ctx context.Context, call adoptedCall, leas
 	}
 
 	h.p.conns.enter(c)
-	c.adopted.reason = h.reachApplication(ctx, c)
+
+	if call.vacant {
+		h.p.route(c)
+		c.adopted.reason = ReasonAddressVacant
+	} else {
+		c.adopted.reason = h.reachApplication(ctx, c)
+	}
 
 	return c
 }

@@ -3,6 +3,7 @@ package dataplane
 import (
 	"cmp"
 	"context"
+	"errors"
 	"time"
 
 	"github.com/meshd/meshd/internal/retry"
@@ -12,12 +13,17 @@ import (
 // ReasonAddressMoved closes a connection to an adopted address that its instance's host no longer has.
 const ReasonAddressMoved Reason = "address-moved"
 
+// ReasonAddressVacant rejects a connection to a floating address that no instance has.
+const ReasonAddressVacant Reason = "address-vacant"
+
 // openAtHolder is open for a floating address. If the address moves during an attempt, it starts over at the new holder, which
 // is safe because nothing has been read from the client. A later move closes the connection.
 func (h adoptedHandler) openAtHolder(ctx context.Context, call adoptedCall, group floating.Key) *connection {
 	for giveUpAt := time.Now().Add(defaultPatience); ; {
 		lease, err := h.p.floating.tracker.Acquire(ctx, group, call.address.Addr())
-		if err != nil {
+		if errors.Is(err, floating.ErrVacant) {
+			call.vacant = true
+		} else if err != nil {
 			call.key = "" // the call was given up, and must not reach the recorded instance instead
 		}
 

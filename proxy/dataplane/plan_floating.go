@@ -11,6 +11,7 @@ import (
 type floatingAddress struct {
 	group    floating.Key
 	recorded floating.Instance // zero if it isn't registered
+	declared bool              // the adoption records that it floats
 	// clusters has the name of the cluster for each instance that could hold the address.
 	clusters map[floating.Instance]string
 }
@@ -40,7 +41,9 @@ func floatingAddresses(l proxy.Listener, clusters map[string]*proxy.Cluster) map
 		for _, ip := range to.Addresses {
 			for _, port := range to.Ports {
 				key := floating.Key{Source: l.Source, Service: cluster.Service, PortName: cluster.Port, Port: port}
-				addresses[netip.AddrPortFrom(ip, port)] = &floatingAddress{group: key, recorded: instance, clusters: groups[to.Group]}
+				addresses[netip.AddrPortFrom(ip, port)] = &floatingAddress{
+					group: key, recorded: instance, declared: to.Floating, clusters: groups[to.Group],
+				}
 			}
 		}
 	}
@@ -57,12 +60,14 @@ func (s *snapshot) floatingGroups() map[floating.Key]floating.Group {
 			group, ok := groups[f.group]
 			if !ok {
 				group.Recorded = map[netip.Addr]floating.Instance{}
+				group.Floating = map[netip.Addr]bool{}
 				for instance := range f.clusters {
 					group.Instances = append(group.Instances, instance)
 				}
 			}
 
 			group.Recorded[address.Addr()] = f.recorded
+			group.Floating[address.Addr()] = f.declared
 			groups[f.group] = group
 		}
 	}

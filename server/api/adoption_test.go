@@ -84,3 +84,32 @@ func TestAdoptionChecks(t *testing.T) {
 		t.Errorf("the feature level is %d, want 6", level)
 	}
 }
+
+func TestFloatingIPs(t *testing.T) {
+	t.Parallel()
+
+	w := newWorld(t)
+	w.update(t, func(tx *state.Tx) error {
+		return state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: trustDomain, FeatureLevel: 6})
+	})
+
+	for _, row := range []struct {
+		ips, want     string
+		status, level int
+	}{
+		{``, "", http.StatusOK, 6},
+		{`"10.0.0.2:3306"`, "invalid IP address", http.StatusBadRequest, 6},
+		{`"10.0.0.3"`, "is not among", http.StatusBadRequest, 6},
+		{`"10.0.0.2","10.0.0.2"`, "listed twice", http.StatusBadRequest, 6},
+		{`"10.0.0.2"`, "", http.StatusOK, 8},
+		{``, "no longer lists 10.0.0.2", http.StatusOK, 8},
+	} {
+		spec := strings.TrimSuffix(adoptionAt("db", "routed", "10.0.0.2:3306"), "}") + `,"floating_ips":[` + row.ips + "]}"
+
+		status, text := call(t, http.MethodPut, w.url+"/v1/adoptions/default/db", w.token, spec)
+		level := w.state.Snapshot().FeatureLevel()
+		if status != row.status || !strings.Contains(text, row.want) || level != row.level {
+			t.Errorf("got %d %s at level %d, want %+v", status, text, level, row)
+		}
+	}
+}

@@ -214,6 +214,7 @@ func (st *step) withdraw(r *Redirect) bool {
 	}
 
 	st.setCallers(r, plan.Callers{}, plan.Callers{})
+	r.Floating = false // the servers no longer update it, so it could outlast the record
 
 	return st.elapsed(&r.ForgetAt, retention) && sameCallers(r.Meshed, plan.Callers{})
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/meshd/meshd/server/client"
 )
 
-// adoptions reports the adoptions whose applications receive mesh calls at localhost.
-func (r *report) adoptions(ctx context.Context, api *client.Client) error {
+// adoptions reports the adoptions that lack preserve_dialed_address, or the record of a floating address.
+func (r *report) adoptions(ctx context.Context, api *client.Client, nodes []client.Item) error {
 	all, err := api.List(ctx, client.KindAdoption, client.Selection{})
 	if code := client.CodeOf(err); code == client.CodePermission || code == client.CodeNotFound { // older servers have no adoptions
 		return nil
@@ -19,18 +19,26 @@ func (r *report) adoptions(ctx context.Context, api *client.Client) error {
 		return err
 	}
 
+	var routed []catalog.Adoption
+
 	for _, item := range all.Items {
 		var adoption catalog.Adoption
 		if err := cli.Decode(item, &adoption, nil); err != nil {
 			return err
 		}
 
-		if adoption.Stage.AtLeast(catalog.StageRouted) && !adoption.PreserveDialedAddress {
+		if !adoption.Stage.AtLeast(catalog.StageRouted) {
+			continue
+		}
+
+		routed = append(routed, adoption)
+
+		if !adoption.PreserveDialedAddress {
 			service := adoption.Ref().Short()
 			r.add(client.FactWarn, "%s does not see the addresses that its mesh callers dial, which can expose a localhost-only site → %s",
 				service, shell.Command("meshctl adopt %s --to %s --preserve-dialed-address", service, string(adoption.Stage)))
 		}
 	}
 
-	return nil
+	return r.floatingAddresses(ctx, api, routed, nodes)
 }

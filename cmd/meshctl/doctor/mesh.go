@@ -68,7 +68,7 @@ func meshReport(ctx context.Context, api *client.Client) (report, error) {
 		return r, err
 	}
 	r.rules(rules.Items)
-	if err := r.adoptions(ctx, api); err != nil {
+	if err := r.adoptions(ctx, api, nodes.Items); err != nil {
 		return r, err
 	}
 	r.danglingReferences(ctx, api)

@@ -68,6 +68,8 @@ type rig struct {
 	tracker *floating.Tracker
 	a, b, c *host
 	warning atomic.Pointer[[]catalog.Problem]
+	// declared is whether the next plan records that the address floats.
+	declared bool
 }
 
 func simulate(t *testing.T, run func(*rig)) {
@@ -123,6 +125,7 @@ func simulate(t *testing.T, run func(*rig)) {
 
 func (r *rig) plan(nodes ...string) {
 	group := floating.Group{Recorded: map[netip.Addr]floating.Instance{vip: {}}}
+	group.Floating = map[netip.Addr]bool{vip: r.declared}
 
 	for _, node := range nodes {
 		instance := floating.Instance{Node: node, ID: "db"}
@@ -148,6 +151,25 @@ func (r *rig) call(want string, limit time.Duration) *floating.Lease {
 	}
 
 	return lease
+}
+
+// wantVacant expects a new connection to fail, after a wait of at most limit.
+func (r *rig) wantVacant(limit time.Duration) {
+	r.t.Helper()
+
+	start := time.Now()
+
+	_, err := r.tracker.Acquire(r.t.Context(), key, vip)
+	if waited := time.Since(start); !errors.Is(err, floating.ErrVacant) || waited > limit {
+		r.t.Fatalf("a call returned %v after %s, want ErrVacant within %s", err, waited, limit)
+	}
+
+	r.wantWarning("vacant")
+}
+
+func (r *rig) declare(floats bool) {
+	r.declared = floats
+	r.plan("a", "b", "c")
 }
 
 func (r *rig) wantOpen(lease *floating.Lease, want bool) {
@@ -276,18 +298,98 @@ func TestRestartDoesNotMoveASharedAddress(t *testing.T) {
 	})
 }
 
-func TestAddressThatLeavesTheMeshEndsItsSessions(t *testing.T) {
+func TestVacantAddressLeadsNowhere(t *testing.T) {
 	simulate(t, func(r *rig) {
 		r.a.set(true)
 		session := r.call("a", 0)
 
 		r.a.set(false)
-		later := r.call("a", 10*time.Second)
+		r.wantVacant(10 * time.Second)
 		r.wantOpen(session, false)
-		r.wantWarning("unclaimed")
 
 		time.Sleep(time.Hour)
-		r.wantOpen(later, true)
+		r.wantVacant(0)
+
+		r.b.set(true)
+		r.call("b", 0)
+		r.wantWarning("")
+	})
+}
+
+func TestClaimsOutlastThePlan(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.b.set(true)
+		r.call("b", 0).Release()
+
+		r.tracker.Update(nil, 0)
+		r.b.set(false)
+		r.plan("a", "b", "c")
+		r.wantVacant(10 * time.Second)
+	})
+}
+
+func TestOnlyInstanceReleasesTheAddressWhileIdle(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.plan("a")
+		r.a.set(true)
+		r.call("a", 0).Release()
+		time.Sleep(time.Hour)
+
+		r.a.set(false)
+		r.wantVacant(10 * time.Second)
+	})
+}
+
+func TestRecordNeedsNoEarlierClaim(t *testing.T) {
+	for _, recordedIsDown := range []bool{false, true} {
+		simulate(t, func(r *rig) {
+			r.a.dead.Store(recordedIsDown)
+			r.declare(true)
+			r.wantVacant(10 * time.Second)
+		})
+	}
+}
+
+func TestRecordEndsSessionsAtOnce(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.declare(true)
+		r.b.set(true)
+		session := r.call("b", 0)
+
+		r.b.set(false)
+		r.wantOpen(session, false)
+	})
+}
+
+func TestRecordChangesDuringAVacancy(t *testing.T) {
+	simulate(t, func(r *rig) {
+		session := r.call("a", 0)
+
+		r.declare(true)
+		r.wantOpen(session, false)
+		r.b.set(true)
+		r.b.set(false)
+		r.wantVacant(10 * time.Second)
+
+		r.declare(false)
+		r.call("a", 0)
+		r.wantWarning("unclaimed")
+	})
+}
+
+func TestRecordKeepsOlderAndSilentHolders(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.declare(true)
+		r.a.old.Store(true)
+		r.call("a", 0)
+
+		r.b.set(true)
+		session := r.call("b", 0)
+
+		r.b.responder.Close()
+		time.Sleep(time.Hour)
+		r.call("b", 0)
+		r.wantOpen(session, true)
 	})
 }
 
@@ -350,9 +452,8 @@ func TestRecordedInstanceIsRemoved(t *testing.T) {
 
 		r.tracker.Update(nil, 0)
 		r.plan("b", "c")
-		r.call("", 0)
+		r.wantVacant(0)
 		r.wantOpen(session, true)
-		r.wantWarning("")
 
 		r.b.set(true)
 		r.call("b", 0)

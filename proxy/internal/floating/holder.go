@@ -5,6 +5,8 @@ import (
 	"net/netip"
 	"slices"
 	"time"
+
+	"github.com/meshd/meshd/catalog"
 )
 
 const (
@@ -55,29 +57,47 @@ func (ms members) all(test func(*member) bool) bool {
 	return true
 }
 
-// A doubt is a reason why an address leads to its recorded instance. The values are problem kinds.
+// A doubt is a reason why an address has no single holder. The values are problem kinds.
 type doubt string
 
 const (
 	noDoubt   doubt = ""
-	unclaimed doubt = "unclaimed"
-	conflict  doubt = "conflict"
+	unclaimed doubt = "unclaimed" // calls go to the recorded instance
+	conflict  doubt = "conflict"  // likewise
+
+	vacant = doubt(catalog.ProblemKindVacant) // calls fail
 )
+
+// evidence is what shows that an address belongs on an instance's interface, unlike a NAT address.
+type evidence struct {
+	declared bool // the adoption records that it floats
+	claimed  bool // an instance has claimed it
+}
+
+func (e *evidence) floats() bool { return e.declared || e.claimed }
+
+// declare applies the adoption's record. Clearing the record also forgets the claims, so that it takes effect at once.
+func (e *evidence) declare(floats bool) {
+	if e.declared && !floats {
+		e.claimed = false
+	}
+
+	e.declared = floats
+}
 
 // address is what a caller has concluded about one IP address.
 type address struct {
 	ip       netip.Addr
 	recorded Instance
+	evidence *evidence
 	leases   map[*Lease]bool
 
-	// holder gets new connections, unless they must wait until undecidedUntil.
+	// holder gets new connections, unless they must wait until undecidedUntil, or the address is vacant.
 	holder         Instance
 	undecidedUntil time.Time
 	doubt          doubt
 
-	claimed     bool // an instance has claimed it since it was last unclaimed
-	everClaimed bool
-	external    bool // every instance has always disclaimed it, as with NAT, so calls don't wait for new watches
+	external bool // every instance has always disclaimed it, as with NAT, so calls don't wait for new watches
 
 	conflictSince, vacantSince, lapsedSince time.Time
 }
@@ -116,7 +136,7 @@ func (a *address) decide(ms members, started, now time.Time) (lost []*Lease) {
 	}
 
 	if len(claimants) > 0 {
-		a.claimed, a.everClaimed = true, true
+		a.evidence.claimed = true
 		a.external, a.vacantSince = false, time.Time{}
 	}
 
@@ -156,7 +176,7 @@ func (a *address) firstRoundEnd(ms members, claimants []Instance, started time.T
 	switch {
 	case unknownHolder && probed && !ms.all(func(m *member) bool { return m.live || m.unsupported }):
 		return started.Add(restartTimeout)
-	case a.external, onlyRecorded, slices.Contains(claimants, a.recorded), probed:
+	case !a.evidence.floats() && (a.external || onlyRecorded), slices.Contains(claimants, a.recorded), probed:
 		return time.Time{}
 	case len(claimants) > 0:
 		return started.Add(rivalTimeout)
@@ -174,20 +194,17 @@ func (a *address) decideVacancy(ms members, now time.Time) (lost []*Lease) {
 
 	recorded := ms[a.recorded]
 
-	if a.claimed {
-		// An older proxy can't claim the address. A holder that was unregistered without releasing it has stopped, and refuses calls.
-		olderRecorded := recorded != nil && recorded.unsupported
-		stopped := recorded == nil && ms[a.holder] == nil && a.vacantSince.IsZero()
-
-		if !olderRecorded && !stopped && a.waitFor(&a.vacantSince, vacancyTimeout, now) {
-			return nil
-		}
-
+	if a.evidence.floats() {
 		lost = a.leasesOn(func(instance Instance) bool { return ms[instance].disclaims(a.ip) })
+
+		// An older proxy can't claim the address, so it may well have it.
+		if recorded == nil || !recorded.unsupported {
+			return a.vacate(ms, lost, now)
+		}
 	}
 
-	a.holder, a.claimed, a.vacantSince = a.recorded, false, time.Time{}
-	a.external = a.external || !a.everClaimed && recorded != nil && ms.all(func(m *member) bool { return m.live })
+	a.holder, a.vacantSince = a.recorded, time.Time{}
+	a.external = a.external || recorded != nil && ms.all(func(m *member) bool { return m.live })
 
 	// Calls to a recorded instance that is down or gone fail, which has its own alerts.
 	a.doubt = noDoubt
@@ -196,6 +213,25 @@ func (a *address) decideVacancy(ms members, now time.Time) (lost []*Lease) {
 	}
 
 	return lost
+}
+
+// vacate makes calls wait for the next holder of a floating address, and then fail. It returns the stranded leases
+// once they must end.
+func (a *address) vacate(ms members, stranded []*Lease, now time.Time) (lost []*Lease) {
+	// A holder that was unregistered without releasing the address has stopped, and would refuse calls at once.
+	stopped := a.holder != Instance{} && ms[a.holder] == nil && ms[a.recorded] == nil && a.vacantSince.IsZero()
+
+	if stopped || !a.waitFor(&a.vacantSince, vacancyTimeout, now) {
+		a.doubt = vacant
+		return stranded
+	}
+
+	// Cluster managers remove a floating address to stop writes. Any other address may only be getting reconfigured.
+	if a.evidence.declared {
+		return stranded
+	}
+
+	return nil
 }
 
 // waitFor makes calls wait for a condition to pass, and reports whether they still do. It sets since if the condition is new.

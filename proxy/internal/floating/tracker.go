@@ -19,6 +19,9 @@ import (
 // idleTimeout is how long watches outlast the last connection to their addresses, at least.
 const idleTimeout = time.Minute
 
+// ErrVacant means that an address floats, and no instance has it.
+var ErrVacant = errors.New("no instance has the floating address")
+
 // Instance identifies an instance within its service.
 type Instance struct{ Node, ID string }
 
@@ -34,6 +37,14 @@ type Group struct {
 	Instances []Instance
 	// Recorded has the instance that the adoption names for each address. It is zero if that instance isn't registered.
 	Recorded map[netip.Addr]Instance
+	// Floating is true for the addresses that the adoption records as floating.
+	Floating map[netip.Addr]bool
+}
+
+// serviceAddress is an adopted IP address of a service, for all of its ports and callers.
+type serviceAddress struct {
+	service spiffe.ID
+	ip      netip.Addr
 }
 
 // Config configures a Tracker. All fields are required.
@@ -54,6 +65,7 @@ type Tracker struct {
 
 	mu         sync.Mutex
 	groups     map[Key]*group
+	evidence   map[serviceAddress]*evidence // outlasts the groups, which come and go with the plan
 	trustEpoch uint64
 	warnings   []catalog.Problem
 	closed     bool
@@ -73,7 +85,9 @@ type group struct {
 }
 
 // NewTracker returns a Tracker without groups.
-func (cfg Config) NewTracker() *Tracker { return &Tracker{cfg: cfg} }
+func (cfg Config) NewTracker() *Tracker {
+	return &Tracker{cfg: cfg, evidence: map[serviceAddress]*evidence{}}
+}
 
 // Update replaces the groups. A new trustEpoch reopens the watches, so that their certificates are verified again.
 func (t *Tracker) Update(planned map[Key]Group, trustEpoch uint64) {
@@ -82,6 +96,8 @@ func (t *Tracker) Update(planned map[Key]Group, trustEpoch uint64) {
 
 	before, trustChanged := t.groups, trustEpoch != t.trustEpoch
 	t.groups, t.trustEpoch = make(map[Key]*group, len(planned)), trustEpoch
+
+	t.updateEvidence(planned)
 
 	for key, plan := range planned {
 		g := before[key]
@@ -92,7 +108,7 @@ func (t *Tracker) Update(planned map[Key]Group, trustEpoch uint64) {
 		t.groups[key] = g
 		g.setInstances(plan.Instances)
 
-		if addressesChanged := g.setAddresses(plan.Recorded); g.timer != nil {
+		if addressesChanged := g.setAddresses(plan.Recorded, t.evidence); g.timer != nil {
 			if addressesChanged || trustChanged {
 				g.closeWatches()
 				g.started = time.Now()
@@ -116,6 +132,26 @@ func (t *Tracker) Update(planned map[Key]Group, trustEpoch uint64) {
 	t.publishWarnings()
 }
 
+// updateEvidence applies the adoptions' records. One port is enough, because withdrawn ports have no record.
+func (t *Tracker) updateEvidence(planned map[Key]Group) {
+	declared := map[serviceAddress]bool{}
+
+	for key, plan := range planned {
+		for ip := range plan.Recorded {
+			adopted := serviceAddress{key.Service, ip}
+			declared[adopted] = declared[adopted] || plan.Floating[ip]
+		}
+	}
+
+	for adopted, floats := range declared {
+		if t.evidence[adopted] == nil {
+			t.evidence[adopted] = &evidence{}
+		}
+
+		t.evidence[adopted].declare(floats)
+	}
+}
+
 func (g *group) setInstances(instances []Instance) {
 	maps.DeleteFunc(g.members, func(instance Instance, m *member) bool {
 		removed := !slices.Contains(instances, instance)
@@ -134,7 +170,7 @@ func (g *group) setInstances(instances []Instance) {
 }
 
 // setAddresses reports whether an address is new, so that the watches don't cover it.
-func (g *group) setAddresses(recorded map[netip.Addr]Instance) (added bool) {
+func (g *group) setAddresses(recorded map[netip.Addr]Instance, known map[serviceAddress]*evidence) (added bool) {
 	before := g.addresses
 	g.addresses = make(map[netip.Addr]*address, len(recorded))
 
@@ -144,7 +180,7 @@ func (g *group) setAddresses(recorded map[netip.Addr]Instance) (added bool) {
 			a, added = &address{ip: ip, leases: map[*Lease]bool{}}, true
 		}
 
-		a.recorded = instance
+		a.recorded, a.evidence = instance, known[serviceAddress{g.key.Service, ip}]
 		g.addresses[ip] = a
 	}
 
@@ -152,7 +188,7 @@ func (g *group) setAddresses(recorded map[netip.Addr]Instance) (added bool) {
 }
 
 // Acquire returns a lease on the instance that gets a new connection to an address. It blocks for a few seconds at most while that is
-// undecided, and fails only if ctx is done. The lease is nil if the address isn't in the group.
+// undecided, and fails with ErrVacant or ctx's error. The lease is nil if the address isn't in the group.
 func (t *Tracker) Acquire(ctx context.Context, key Key, ip netip.Addr) (*Lease, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -171,6 +207,11 @@ func (t *Tracker) Acquire(ctx context.Context, key Key, ip netip.Addr) (*Lease, 
 		}
 
 		if a := g.addresses[ip]; a.undecidedUntil.IsZero() {
+			if a.doubt == vacant {
+				g.users--
+				return nil, ErrVacant
+			}
+
 			lease := &Lease{Instance: a.holder, tracker: t, group: g, address: a}
 			a.leases[lease] = true
 

@@ -7,9 +7,8 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/shell"
 )
-
-const problemCode catalog.ProblemCode = "adopted_address"
 
 // publishWarnings reports the addresses that don't have exactly one claimant. Tracker.mu must be held.
 func (t *Tracker) publishWarnings() {
@@ -17,7 +16,7 @@ func (t *Tracker) publishWarnings() {
 
 	for key, g := range t.groups {
 		for _, a := range g.addresses {
-			if a.doubt != noDoubt {
+			if a.doubt != noDoubt && len(g.members) > 0 { // a service without instances has its own alert
 				warnings = append(warnings, a.warning(serviceName(key)))
 			}
 		}
@@ -41,12 +40,40 @@ func (t *Tracker) publishWarnings() {
 }
 
 func (a *address) warning(service catalog.Name) catalog.Problem {
+	problem := catalog.Problem{
+		Code: catalog.ProblemAdoptedAddress, Kind: catalog.ProblemKind(a.doubt),
+		Subject: a.ip.String(), Service: service.String(),
+	}
+
+	if a.doubt == vacant {
+		problem.Severity, problem.Text = catalog.SeverityError, a.vacancyText(service)
+	} else {
+		problem.Severity, problem.Text = catalog.SeverityWarning, a.fallbackText(service)
+	}
+
+	return problem
+}
+
+func (a *address) vacancyText(service catalog.Name) string {
+	otherwise := "restart the proxy on this node"
+	if a.evidence.declared {
+		otherwise = "run " + shell.Command("meshctl adopt %s --not-floating %s", service.Short(), a.ip.String())
+	}
+
+	return fmt.Sprintf("calls to %s at the floating address %s fail: no reachable instance has it → "+
+		"bring it up on a host with an accepted instance and a running proxy; only if it is now a NAT address, %s",
+		service.Short(), a.ip, otherwise)
+}
+
+// fallbackText describes an address that leads to its recorded instance.
+func (a *address) fallbackText(service catalog.Name) string {
 	summary := "no instance of %s has the adopted address %s: %s"
 	remedy := "this is expected behind NAT; otherwise, its current host needs a running, up-to-date proxy and an accepted instance"
 
 	if a.doubt == conflict {
 		summary = "several instances of %s have the adopted address %s: %s"
-		remedy = "check the software that moves the address for a split brain"
+		remedy = "check the software that moves the address for a split brain; " +
+			"meshd can't follow an address that every host has"
 	}
 
 	effect := "calls go to the recorded instance on node " + a.recorded.Node
@@ -54,10 +81,7 @@ func (a *address) warning(service catalog.Name) catalog.Problem {
 		effect = "calls fail, because the recorded instance is gone"
 	}
 
-	return catalog.Problem{
-		Code: problemCode, Kind: catalog.ProblemKind(a.doubt), Subject: a.ip.String(), Severity: catalog.SeverityWarning,
-		Service: service.String(), Text: fmt.Sprintf(summary, service.Short(), a.ip, effect) + " → " + remedy,
-	}
+	return fmt.Sprintf(summary, service.Short(), a.ip, effect) + " → " + remedy
 }
 
 func serviceName(key Key) catalog.Name {

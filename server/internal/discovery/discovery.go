@@ -70,6 +70,7 @@ func Build(input Input) *Graph {
 	g.reviewSummaries()
 	g.correlate()
 	g.addPortAddresses()
+	g.addSharedAddresses()
 
 	return g
 }

@@ -64,9 +64,24 @@ func (t *Transaction) reviewAdoptions() error {
 		}
 
 		t.result.Warnings = append(t.result.Warnings, accessWarnings(t.tx.Snapshot(), change)...)
+		t.result.Warnings = append(t.result.Warnings, change.floatingWarnings()...)
 	}
 
 	return nil
+}
+
+// floatingWarnings names the addresses that stay adopted but no longer float, as when an outdated manifest is applied.
+func (c adoptionChange) floatingWarnings() (warnings []string) {
+	for _, text := range c.before.FloatingIPs {
+		ip, _ := netip.ParseAddr(text) // it was validated
+		if c.after.HasIP(ip) && !c.after.Floats(ip) {
+			warnings = append(warnings, fmt.Sprintf(
+				"adoption %s no longer lists %s in floating_ips: while no host has it, calls can reach its former holder",
+				c.service.Short(), ip))
+		}
+	}
+
+	return warnings
 }
 
 // authorize requires the permissions of the manual changes that this one replaces.
@@ -96,8 +111,9 @@ func (c adoptionChange) authorize(who acl.Identity) error {
 	active := c.before.Stage.AtLeast(catalog.StageRouted) || c.after.Stage.AtLeast(catalog.StageRouted)
 	changed := c.before.Stage != c.after.Stage || len(added)+len(removed) > 0 || !slices.Equal(c.before.OpenPorts, c.after.OpenPorts)
 	exposesLocalhost := c.before.PreserveDialedAddress && !c.after.PreserveDialedAddress
+	changesFloating := !slices.Equal(c.before.FloatingIPs, c.after.FloatingIPs)
 
-	if active && (changed || exposesLocalhost) {
+	if active && (changed || exposesLocalhost || changesFloating) {
 		request := acl.Request{Verb: acl.Write, Resource: acl.Intention, Namespace: c.service.Namespace, Name: c.service.Name}
 		if err := acl.Authorize(who, request); err != nil {
 			return fmt.Errorf("this changes who can connect to %s: %w", c.service.Short(), err)

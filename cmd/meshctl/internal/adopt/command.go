@@ -36,6 +36,10 @@ command and keeps the current stage.
 
 A step back names the denied callers that regain access. Use --dry-run to see them first.
 
+Calls to a floating address fail while no host has it. The step to routed proposes the
+addresses that could float. Without --to, --floating and --not-floating change only
+that record, and keep the stage.
+
 Repeat a command with --to to pick up new instances and callers. Without arguments,
 adopt shows each service's stage and how much of the traffic is protected.`
 
@@ -46,6 +50,8 @@ type options struct {
 	keepOpen []string
 	watch    time.Duration
 	timeout  time.Duration
+
+	floating, notFloating ipList
 
 	all, back, force, yes, preserveDialed bool
 }
@@ -83,6 +89,8 @@ func Command(app *cli.App) *cobra.Command {
 	flags.BoolVar(&o.force, "force", false, "continue even if callers would break, a path is blocked or observations are incomplete")
 	flags.BoolVarP(&o.yes, "yes", "y", false, "approve the previewed changes without a prompt")
 	flags.BoolVar(&o.preserveDialed, "preserve-dialed-address", false, "show a service that is already routed the addresses that its callers dial")
+	flags.Var(&o.floating, "floating", "record that the adopted address `IP` moves between hosts (repeatable)")
+	flags.Var(&o.notFloating, "not-floating", "clear or decline the record that `IP` floats (repeatable)")
 	cli.Exclusive(command, "back", "keep-open")
 	cli.Exclusive(command, "back", "preserve-dialed-address")
 
@@ -91,6 +99,9 @@ func Command(app *cli.App) *cobra.Command {
 
 func (o *options) parse(app *cli.App, command *cobra.Command, args []string) error {
 	if err := cli.NotEmpty(command, "to", "keep-open"); err != nil {
+		return err
+	}
+	if err := o.checkFloating(args); err != nil {
 		return err
 	}
 

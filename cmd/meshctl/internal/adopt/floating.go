@@ -98,3 +98,30 @@ func (s *step) reviewFloating(m *mesh) {
 			s.Service.Short(), proxy.MaxGroupInstances, summarize(movable))
 	}
 }
+
+// reviewShared reports the addresses that are on several hosts at once, as when a provider routes a failover address.
+func (s *step) reviewShared(m *mesh) {
+	if s.backward() {
+		return
+	}
+
+	shared := map[netip.Addr]bool{}
+
+	for _, workload := range m.workloadsOf(s.Service) {
+		for _, port := range workload.Ports {
+			for _, address := range port.Shared {
+				shared[address.Addr()] = true
+			}
+		}
+	}
+
+	for ip := range shared {
+		effect := "It is not adopted, so its calls stay direct, and fail once the port is closed"
+		if s.after.HasIP(ip) {
+			effect = "Its calls stay on the recorded instance, even after a failover"
+		}
+
+		s.noticef("meshd can't follow %s: several hosts have it at once, and only the network knows which is active. %s",
+			ip, effect)
+	}
+}

@@ -107,17 +107,24 @@ func list[T any](ctx context.Context, api *client.Client, kind client.Kind) ([]s
 }
 
 // updated returns the spec with the non-empty fields of value. It keeps the fields that only a newer version knows.
-func (s stored[T]) updated(value T) (json.RawMessage, error) {
+// The clearable fields are removed if they are empty in value.
+func (s stored[T]) updated(value T, clearable ...string) (json.RawMessage, error) {
 	changes, err := json.Marshal(value)
 	if err != nil || s.Spec == nil {
 		return changes, err
 	}
 
 	var fields map[string]json.RawMessage
-	for _, spec := range [][]byte{s.Spec, changes} {
-		if err := json.Unmarshal(spec, &fields); err != nil {
-			return nil, err
-		}
+	if err := json.Unmarshal(s.Spec, &fields); err != nil {
+		return nil, err
+	}
+
+	for _, name := range clearable {
+		delete(fields, name)
+	}
+
+	if err := json.Unmarshal(changes, &fields); err != nil {
+		return nil, err
 	}
 
 	return json.Marshal(fields)

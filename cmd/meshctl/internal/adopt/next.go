@@ -35,6 +35,12 @@ func (r *runner) command(o options) string {
 	if o.preserveDialed {
 		arguments += " --preserve-dialed-address"
 	}
+	for _, ip := range o.floating {
+		add("--floating", ip.String())
+	}
+	for _, ip := range o.notFloating {
+		add("--not-floating", ip.String())
+	}
 	for _, port := range sortedSet(o.keepOpen) {
 		add("--keep-open", port)
 	}
@@ -77,6 +83,8 @@ func (r *runner) showNext() string {
 		r.out.line("Next: %s", r.sameCommand(nil))
 
 		return r.sameCommand(nil)
+	case r.onlyFloating():
+		return ""
 	case r.back && r.to == "":
 		r.out.heading("Names, intentions and the hosts' service files are unchanged.")
 		return ""

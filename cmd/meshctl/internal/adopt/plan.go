@@ -36,12 +36,15 @@ type step struct {
 	Intentions []intentions.Intention   `json:"intentions,omitempty"`
 	// Replaced are the calls that the step disregards, because their cron jobs have become units. That needs approval too.
 	Replaced []client.DirectCall `json:"replaced,omitempty"`
-	// Notices are about new callers and instances. Unlike warnings, they are shown even if the step changes nothing.
+	// Notices are like warnings, but are shown even if the step changes nothing.
 	Notices []string `json:"notices,omitempty"`
 	// Regains are the denied callers that a step back lets in.
 	Regains []regainedAccess `json:"regains,omitempty"`
 	// PreserveDialedAddress is set if the step turns that setting on.
 	PreserveDialedAddress bool `json:"preserve_dialed_address,omitzero"`
+	// Floating and NotFloating are the IP addresses that the step adds to floating_ips, and removes from it.
+	Floating    []netip.Addr `json:"floating,omitempty"`
+	NotFloating []netip.Addr `json:"not_floating,omitempty"`
 	// Breaks and Unknown block the step.
 	Breaks   []brokenCall    `json:"breaks,omitempty"`
 	Unknown  []string        `json:"unknown,omitempty"`
@@ -82,7 +85,8 @@ func (s *step) tightens() bool {
 func (s *step) closing() bool { return s.To == catalog.StageClosed && s.From != s.To }
 
 func (s *step) changesAdoption() bool {
-	return s.From != s.To || len(s.Addresses) > 0 || s.changesDialed() || len(s.after.OpenPorts) != len(s.before.value.OpenPorts)
+	return s.From != s.To || len(s.Addresses) > 0 || s.changesDialed() || s.changesFloating() ||
+		len(s.after.OpenPorts) != len(s.before.value.OpenPorts)
 }
 
 func (s *step) allows(caller catalog.Name) bool {
@@ -103,6 +107,13 @@ func (r *runner) plan(ctx context.Context, service catalog.Name, to catalog.Stag
 		s.after.Namespace = service.Namespace
 	}
 
+	if r.onlyFloating() {
+		s.reviewHosts(r.mesh)
+		s.reviewShared(r.mesh)
+
+		return s, r.planFloating(ctx, s)
+	}
+
 	for _, port := range r.openPorts[service] {
 		if to == catalog.StageClosed && !slices.Contains(s.after.OpenPorts, port) {
 			s.after.OpenPorts = append(slices.Clip(s.after.OpenPorts), port)
@@ -121,6 +132,10 @@ func (r *runner) plan(ctx context.Context, service catalog.Name, to catalog.Stag
 	propose := !s.backward() && !s.closing()
 	if propose {
 		s.proposeAddresses(r.mesh)
+
+		if err := r.planFloating(ctx, s); err != nil {
+			return nil, err
+		}
 	}
 	if err := r.planCalls(ctx, s, propose); err != nil {
 		return nil, err
@@ -136,6 +151,7 @@ func (r *runner) plan(ctx context.Context, service catalog.Name, to catalog.Stag
 	s.reviewConnectModes(r.mesh)
 	s.reviewOlderDestinations(r.mesh)
 	s.reviewFloating(r.mesh)
+	s.reviewShared(r.mesh)
 
 	startsRouting := s.From == catalog.StageSeen && len(s.after.Addresses) > 0
 	if propose && (startsRouting || len(s.Addresses) > 0) {

@@ -128,6 +128,7 @@ func (p *printer) preview(s *step) {
 	}
 
 	p.dialed(s)
+	p.floating(s)
 
 	for _, warning := range s.Warnings {
 		p.warn("%s", warning)
@@ -135,7 +136,7 @@ func (p *printer) preview(s *step) {
 
 	p.notices(s)
 	p.blockers(s)
-	if s.From == "" || s.backward() {
+	if s.From == "" || s.backward() || s.From == s.To && s.changesFloating() && !s.tightens() {
 		return
 	}
 

@@ -70,6 +70,9 @@ func (r *runner) run(ctx context.Context) error {
 	if r.back {
 		return r.goBack(ctx)
 	}
+	if r.onlyFloating() {
+		return r.updateFloating(ctx)
+	}
 
 	if err := r.resolveOpenPorts(); err != nil {
 		return err

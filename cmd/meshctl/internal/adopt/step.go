@@ -57,7 +57,7 @@ func (r *runner) take(ctx context.Context, service catalog.Name, from, to catalo
 		return err
 	}
 
-	needsApproval := len(s.Addresses)+len(s.Intentions)+len(s.Replaced) > 0 || s.changesDialed()
+	needsApproval := len(s.Addresses)+len(s.Intentions)+len(s.Replaced) > 0 || s.changesDialed() || s.changesFloating()
 	if needsApproval || s.closing() || r.app.DryRun {
 		if _, err := r.validate(ctx, writes); err != nil {
 			return err
@@ -121,7 +121,7 @@ func (s *step) writes() ([]write, error) {
 
 	adoption := write{ref: refOf(client.KindAdoption, s.Service), revision: s.before.Revision}
 	if s.To != "" {
-		adoption.spec, err = s.before.updated(s.after)
+		adoption.spec, err = s.adoptionSpec()
 	}
 
 	return append(writes, adoption), err
