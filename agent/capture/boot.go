@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/netip"
 	"slices"
 	"strings"
 	"time"
@@ -87,7 +88,9 @@ func restoreFullRules(ctx context.Context, dir statedir.Dir, rules *Rules) error
 	}
 
 	rules.Closed = slices.DeleteFunc(rules.Closed, func(port uint16) bool { return slices.Contains(f.ssh, port) })
-	rules.Protected = slices.DeleteFunc(rules.Protected, func(p Protected) bool { return slices.Contains(f.ssh, p.Port) })
+	isSSH := func(p Protected) bool { return slices.Contains(f.ssh, p.Port) }
+	rules.Protected = slices.DeleteFunc(rules.Protected, isSSH)
+	rules.Guarded = slices.DeleteFunc(rules.Guarded, isSSH)
 
 	host := &network{rules: rules, hooks: unitHooks{keyPath: dir.Path(unitKeyFile)}}
 
@@ -147,7 +150,7 @@ func (s *state) closePorts() error {
 func (r Rules) bootPorts() []Protected {
 	ssh := configuredSSHPorts()
 
-	return slices.DeleteFunc(slices.Clone(r.Protected), func(p Protected) bool {
+	return slices.DeleteFunc(r.blocked(), func(p Protected) bool {
 		return slices.Contains(ssh, p.Port) || p.Permissive.After(time.Now())
 	})
 }
@@ -169,6 +172,10 @@ func listeningPorts(ports []Protected) []Protected {
 
 	return slices.DeleteFunc(slices.Clone(ports), func(p Protected) bool {
 		return !slices.ContainsFunc(sockets[p.Transport], func(s procnet.Socket) bool {
+			if p.Address.IsValid() {
+				return s.Address == netip.AddrPortFrom(p.Address, p.Port)
+			}
+
 			return s.Address.Port() == p.Port && !s.Address.Addr().IsLoopback()
 		})
 	})

@@ -117,6 +117,10 @@ func matchNewConnection(p Protected) []byte {
 	const portOffset, flagsOffset, syn, ack = 2, 13, 0x02, 0x10
 
 	port := matchHeader(unix.NFT_PAYLOAD_TRANSPORT_HEADER, portOffset, []byte{0xff, 0xff}, nl.BEUint16Attr(p.Port))
+	if p.Address.IsValid() {
+		port = append(port, matchDestinationIP(p.Address)...)
+	}
+
 	if p.Transport == "udp" {
 		return slices.Concat(matchMeta(unix.NFT_META_L4PROTO, []byte{unix.IPPROTO_UDP}), port)
 	}
@@ -126,10 +130,17 @@ func matchNewConnection(p Protected) []byte {
 	return slices.Concat(matchMeta(unix.NFT_META_L4PROTO, []byte{unix.IPPROTO_TCP}), port, flags)
 }
 
-func matchSource(p netip.Prefix) []byte {
-	family, offset := byte(unix.NFPROTO_IPV4), uint32(12)
+func matchSource(p netip.Prefix) []byte { return matchAddress(p, 12, 8) }
+
+func matchDestinationIP(a netip.Addr) []byte {
+	return matchAddress(netip.PrefixFrom(a, a.BitLen()), 16, 24)
+}
+
+// matchAddress matches the address at an offset in the IPv4 or IPv6 header.
+func matchAddress(p netip.Prefix, offset4, offset6 uint32) []byte {
+	family, offset := byte(unix.NFPROTO_IPV4), offset4
 	if p.Addr().Is6() {
-		family, offset = unix.NFPROTO_IPV6, 8
+		family, offset = unix.NFPROTO_IPV6, offset6
 	}
 
 	address := matchHeader(unix.NFT_PAYLOAD_NETWORK_HEADER, offset, net.CIDRMask(p.Bits(), p.Addr().BitLen()), p.Addr().AsSlice())

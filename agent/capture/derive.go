@@ -91,8 +91,11 @@ func derive(ctx context.Context, in Inputs, f *facts) *derivation {
 			harmless := errors.Is(err, errNoWorkload) && len(s.Definition.EgressPorts) == 0
 			d.report(Problem{Service: name, Text: fmt.Sprintf("%s is not captured: %v", name.Short(), err), Harmless: harmless})
 		}
-		d.protect(s)
-		d.adopt(s)
+		if s.Definition.Protect || s.Definition.Adoptable {
+			at := d.locate(s)
+			d.protect(s, at)
+			d.adopt(s, at)
+		}
 		d.preserve(s)
 		d.preserveDialed(s)
 	}
@@ -278,31 +281,39 @@ func unprotectedByPort(services []source.Service) map[uint16][]int {
 	return all
 }
 
-func (d *derivation) protect(s source.Service) {
+func (d *derivation) protect(s source.Service, at location) {
 	if !s.Definition.Protect {
 		return
 	}
 	def, r := s.Definition.WithDefaults(), d.network(s.Network)
-	if r.host() && !d.facts.isLocal(def.Address) {
-		d.problem(def.Ref(), "%s is not protected: %s is not a local address", def.Ref().Short(), def.Address)
+	if at.presence != present {
+		text := fmt.Sprintf("%s is not protected: %s", def.Ref().Short(), at.absence(s))
+		d.report(Problem{Service: def.Ref(), Text: text, Harmless: at.presence == departed})
+	}
+	if at.presence == remote {
 		return
 	}
 	for _, port := range def.Ports {
 		for _, i := range d.unprotected[port.Port] {
 			o := d.Services.Services[i]
-			if open := o.LeadsTo(s); open != 0 {
+			if open := o.LeadsTo(s); open != 0 && at.presence != unseen {
 				d.problem(def.Ref(), "port %d of %s is reachable by callers of %s (%s), which uses the same port: choose another port, or protect both services if this is intended",
 					open, def.Ref().Short(), o.Definition.Ref().Short(), o.Origin)
 			}
 		}
-		p := Protected{Service: def.Ref(), Transport: "tcp", Port: port.Port, Permissive: def.Permissive.UTC()}
-		if port.Protocol == catalog.ProtocolUDP {
-			p.Transport = "udp"
-		}
+		p := Protected{Service: def.Ref(), Transport: transportOf(port), Port: port.Port, Permissive: def.Permissive.UTC()}
 		if why := d.excluded[p.Port]; why != "" {
 			d.problem(p.Service, "port %d of %s is not protected: it is excluded (%s)", p.Port, p.Service.Short(), why)
-		} else if !slices.Contains(r.Protected, p) {
-			r.Protected = append(r.Protected, p)
+		} else {
+			r.block(p, at)
 		}
 	}
+}
+
+func transportOf(port catalog.DefinitionPort) string {
+	if port.Protocol == catalog.ProtocolUDP {
+		return "udp"
+	}
+
+	return "tcp"
 }

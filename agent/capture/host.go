@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"net"
+	"net/netip"
 	"os"
 	"os/exec"
 	"os/user"
@@ -38,6 +39,11 @@ type facts struct {
 	objections map[string]string
 	cgroups    support
 	dialed     dialedFacts
+
+	// bound has the listening sockets by transport. It is nil until an instance's address is absent.
+	bound map[string][]procnet.Socket
+	// ownAddresses are the OwnAddresses of the previous rules.
+	ownAddresses []netip.Addr
 
 	levels     support
 	levelTable *AuxiliaryTable // nil in a preview, which must not change the kernel
@@ -91,6 +97,7 @@ func (f *facts) refresh() {
 		f.ssh, f.ipv6, f.asked = ssh, map[string]bool{}, map[string]bool{}
 		f.objections = map[string]string{}
 		f.dialed.fresh = false
+		f.bound = nil
 	}
 }
 

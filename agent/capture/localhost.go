@@ -80,8 +80,8 @@ func (r Rules) localhostFor(c Caller) (all []netip.AddrPort) {
 }
 
 func (r Rules) owns(c Caller, port uint16) bool {
-	return slices.ContainsFunc(r.Protected, func(p Protected) bool {
-		return p.Service == c.Service && p.Transport == "tcp" && p.Port == port
+	return slices.ContainsFunc(r.blocked(), func(p Protected) bool {
+		return p.Service == c.Service && p.Transport == "tcp" && p.Port == port && !p.Address.IsValid()
 	})
 }
 

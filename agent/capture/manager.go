@@ -1,6 +1,7 @@
 package capture
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -186,6 +187,7 @@ func (m *Manager) Update(ctx context.Context, lost ...uint16) {
 	if !in.Ranges.IPv4.IsValid() {
 		return
 	}
+	m.facts.ownAddresses = cmp.Or(last, &Rules{}).OwnAddresses
 	d, objection := derive(ctx, in, &m.facts), ""
 	if host := d.networks[""]; !host.routesLike(last) {
 		objection = m.facts.objection(ctx, host, in.Servers)

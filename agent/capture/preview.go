@@ -56,10 +56,11 @@ type Flow struct {
 
 // Preview returns what capture would do, without changing anything. current are the rules in effect, if any.
 func Preview(ctx context.Context, in Inputs, current []*Rules) (Plan, error) {
-	d, before := derive(ctx, in, &facts{units: map[string]unit{}}), map[string]*Rules{}
+	before := map[string]*Rules{}
 	for _, r := range current {
 		before[r.Network.Name()] = r
 	}
+	d := derive(ctx, in, &facts{units: map[string]unit{}, ownAddresses: cmp.Or(before[""], &Rules{}).OwnAddresses})
 	d.assignPorts(before, 0, nil)
 	d.networks[""].settleDialed(before[""], "")
 	plan := Plan{Status: Status{Mode: Off, Problems: d.problems}, ExcludedPorts: d.excluded}
@@ -171,9 +172,9 @@ func (m Match) takes(user uint32, pid int) bool {
 }
 
 func (r Rules) protection(port uint16, caller Caller) (effect string, cut bool) {
-	for _, p := range r.Protected {
+	for _, p := range r.blocked() {
 		switch {
-		case p.Transport != "tcp" || p.Port != port || p.Service == caller.Service:
+		case p.Transport != "tcp" || p.Port != port || p.Service == caller.Service || p.Address.IsValid():
 		case p.Permissive.After(time.Now()):
 			return fmt.Sprintf("refused after %s: %s is protected", p.Permissive.Format(time.RFC3339), p.Service.Short()), false
 		default:

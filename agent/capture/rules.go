@@ -26,11 +26,16 @@ type Rules struct {
 	// reset, because they would otherwise bypass intentions and egress rules.
 	Refused   []Caller    `json:"refused,omitempty"`
 	Protected []Protected `json:"protected,omitempty"`
+	// Guarded are the protected or closed ports of instances whose address is absent. They get rules in advance, but aren't
+	// reported as protected, because the application may run on another machine.
+	Guarded []Protected `json:"guarded,omitempty"`
+	// OwnAddresses are the addresses at which protected or adoptable instances are, or once were, present on this host.
+	OwnAddresses []netip.Addr `json:"own_addresses,omitempty"`
 	// Preserved are the loopback addresses of the application ports that can see their callers' addresses.
 	Preserved []netip.AddrPort `json:"preserved,omitempty"`
 	// Dialed is zero unless an adoption has set preserve_dialed_address. Only the host's rules have it.
 	Dialed DialedRules `json:"dialed,omitzero"`
-	// Closed are the TCP ports in Protected that an adoption stage has closed.
+	// Closed are the TCP ports that an adoption stage has closed at all addresses.
 	Closed []uint16 `json:"closed,omitempty"`
 	// Localhost are the loopback addresses of Closed ports that are captured. Only the host's rules have them.
 	Localhost []LocalhostAddress `json:"localhost,omitempty"`
@@ -90,6 +95,8 @@ type Protected struct {
 	// Transport is "tcp" or "udp".
 	Transport string `json:"transport"`
 	Port      uint16 `json:"port"`
+	// Address limits the rules to one destination. It is set only in Rules.Guarded.
+	Address netip.Addr `json:"address,omitzero"`
 	// Permissive is the time until which connections that bypass the mesh are counted but not rejected.
 	Permissive time.Time `json:"permissive,omitzero"`
 }

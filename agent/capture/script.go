@@ -72,7 +72,7 @@ func (s *script) declare() {
 			int64(left.Seconds()), left.Milliseconds()%1000)
 	}
 	s.declarePortMaps()
-	for _, p := range s.Protected {
+	for _, p := range s.blocked() {
 		fmt.Fprintf(&s.text, "\tcounter %s { }\n", p.counter())
 	}
 }
@@ -150,7 +150,7 @@ func (s *script) output() {
 	for _, via := range s.Via() {
 		s.rule("%s daddr %s meta l4proto { tcp, udp } th dport %s ct direction original ct status & dnat == 0 goto refuse", ip(via), loopback(via), s.ports)
 	}
-	if s.host() && len(s.Protected) > 0 {
+	if s.host() && len(s.blocked()) > 0 {
 		s.rule("jump protect_local")
 	}
 	s.addresses("%s daddr %s accept", s.untouched())
@@ -164,7 +164,7 @@ func (s *script) output() {
 func (s *script) input() {
 	s.jumpToHold()
 	s.addresses(fmt.Sprintf("%%s daddr %%s meta mark %#x-%#x goto refuse", firstMark, firstMark+maxCallers-1), s.Ranges) // no proxy received it
-	if len(s.Protected) == 0 {
+	if len(s.blocked()) == 0 {
 		return
 	}
 	s.rule(`iif "lo" accept`)
@@ -178,7 +178,7 @@ func (s *script) input() {
 func (s *script) forward() {
 	s.rule("ct direction reply accept")
 	s.addresses("%s saddr %s accept", s.ExcludedAddresses)
-	if len(s.Protected) > 0 {
+	if len(s.blocked()) > 0 {
 		s.rule("ct status dnat jump protect")
 	}
 	s.addresses("%s daddr %s accept", s.untouched())
@@ -187,14 +187,14 @@ func (s *script) forward() {
 
 // protectLocal allows traffic from the mesh and from the application itself. A packet without a user belongs to a closed connection.
 func (s *script) protectLocal() {
-	if !s.host() || len(s.Protected) == 0 {
+	if !s.host() || len(s.blocked()) == 0 {
 		return
 	}
 	s.rule("ct direction reply return")
-	for _, p := range s.Protected {
+	for _, p := range s.blocked() {
 		for _, c := range s.Callers {
 			if c.Service == p.Service {
-				s.rule("%s dport %d %sreturn", p.Transport, p.Port, s.match(c.Match))
+				s.rule("%s%s dport %d %sreturn", p.addressMatch(""), p.Transport, p.Port, s.match(c.Match))
 			}
 		}
 	}
@@ -210,10 +210,11 @@ func (s *script) protectLocal() {
 }
 
 func (s *script) protect() {
-	for _, p := range s.Protected {
+	for _, p := range s.blocked() {
 		for _, port := range []string{
-			fmt.Sprintf("%s dport %d fib daddr type local", p.Transport, p.Port),
-			fmt.Sprintf("meta l4proto %s ct status dnat ct original proto-dst %d fib daddr type != local", p.Transport, p.Port),
+			fmt.Sprintf("%s%s dport %d fib daddr type local", p.addressMatch(""), p.Transport, p.Port),
+			fmt.Sprintf("meta l4proto %s ct status dnat ct original proto-dst %d %sfib daddr type != local",
+				p.Transport, p.Port, p.addressMatch("ct original ")),
 		} {
 			s.rule("%s ct state new counter name %q", port, p.counter())
 			if p.Permissive.Unix() > 0 { // the kernel's nanosecond clock overflows in 2262

@@ -1,6 +1,7 @@
 package capture
 
 import (
+	"cmp"
 	"fmt"
 	"net/netip"
 	"reflect"
@@ -36,7 +37,9 @@ type AdoptablePort struct {
 	Name     string `json:"name"`
 	// Stage is StageClosed only if direct connections are refused. It is empty without an adoption.
 	Stage catalog.Stage `json:"stage,omitempty"`
-	// Excluded explains why no stage can affect the port.
+	// Guarded is set if Stage would be StageClosed, but the instance's address is absent. See Rules.Guarded.
+	Guarded bool `json:"guarded,omitzero"`
+	// Excluded explains why this host can't close the port.
 	Excluded string `json:"excluded,omitempty"`
 }
 
@@ -77,7 +80,7 @@ func (d *derivation) addRouted() {
 }
 
 // adopt applies a service's stage to the ports of an instance that root has accepted. Call it after protect.
-func (d *derivation) adopt(s source.Service) {
+func (d *derivation) adopt(s source.Service, at location) {
 	if !s.Definition.Adoptable {
 		return
 	}
@@ -86,16 +89,22 @@ func (d *derivation) adopt(s source.Service) {
 
 	for _, port := range def.Ports {
 		adoptable := AdoptablePort{Instance: source.Key(def), Name: port.Name, Excluded: d.excluded[port.Port]}
-		if s.Network.Name() == "" && !d.facts.isLocal(def.Address) {
-			adoptable.Excluded = def.Address + " is not a local address"
-		}
 
-		if adoptable.Excluded == "" {
+		// Callers are redirected only while the port has a stage, so it must have one wherever the address is.
+		if adoptable.Excluded == "" && at.presence != remote {
 			adoptable.Stage = d.Stages.Local[def.Ref()].Stage
 		}
 
-		if adoptable.Stage == catalog.StageClosed && !d.closePort(s, port) {
+		if adoptable.Stage == catalog.StageClosed && !d.closePort(s, port, at) {
 			adoptable.Stage = catalog.StageEnforced
+		}
+
+		if adoptable.Stage == catalog.StageClosed && at.presence != present {
+			adoptable.Stage, adoptable.Guarded = catalog.StageEnforced, true
+		}
+
+		if at.presence == unseen || at.presence == remote {
+			adoptable.Excluded = cmp.Or(adoptable.Excluded, at.absence(s))
 		}
 
 		host.Adoptable = append(host.Adoptable, adoptable)
@@ -103,30 +112,31 @@ func (d *derivation) adopt(s source.Service) {
 }
 
 // closePort protects a port of a closed service, unless it must stay open. It reports whether it did.
-func (d *derivation) closePort(s source.Service, port catalog.DefinitionPort) bool {
+func (d *derivation) closePort(s source.Service, port catalog.DefinitionPort, at location) bool {
 	name := s.Definition.Ref()
 	if !d.Stages.closes(s.Definition, port) {
 		return false
 	}
 
-	if other, ok := d.openNeighbor(s, port); ok {
+	if other, ok := d.openNeighbor(s, port); ok && at.presence != unseen {
 		d.problem(name, "port %d of %s is not closed: %s (%s) uses the same port number, and is not closed",
 			port.Port, name.Short(), other.Definition.Ref().Short(), other.Origin)
 
 		return false
 	}
 
-	closed := Protected{Service: name, Transport: "tcp", Port: port.Port}
-	if port.Protocol == catalog.ProtocolUDP {
-		closed.Transport = "udp"
+	closed := Protected{Service: name, Transport: transportOf(port), Port: port.Port}
+
+	r := d.network(s.Network)
+	if at.presence == present { // closing ends a permissive period
+		r.Protected = slices.DeleteFunc(r.Protected, func(p Protected) bool {
+			return p.Service == name && p.counter() == closed.counter()
+		})
 	}
 
-	// This also ends a permissive period.
-	r := d.network(s.Network)
-	r.Protected = slices.DeleteFunc(r.Protected, func(p Protected) bool { return p.Service == name && p.counter() == closed.counter() })
-	r.Protected = append(r.Protected, closed)
+	r.block(closed, at)
 
-	if closed.Transport == "tcp" {
+	if closed.Transport == "tcp" && at.presence != unseen {
 		r.Closed = append(r.Closed, port.Port)
 	}
 

@@ -24,9 +24,11 @@ func TestCapturedAddresses(t *testing.T) {
 	c.allowLevel5()
 
 	db := catalog.Instance{Service: "db", Node: "b", ID: "db", Ports: []catalog.InstancePort{{Name: "sql", Port: 3306}}}
+	var floatingIPs []string
 	set := func(wanted, inEffect catalog.Stage) catalog.Position {
 		db.Ports[0].Stage = inEffect
 		adoption := catalog.Adoption{Name: "db", Stage: wanted, Addresses: []catalog.AdoptedAddress{{Address: "10.0.0.2:3306", Node: "b"}}}
+		adoption.FloatingIPs = floatingIPs
 
 		return c.update(func(tx *state.Tx) error {
 			return errors.Join(
@@ -73,4 +75,12 @@ func TestCapturedAddresses(t *testing.T) {
 	db.MeshAddress = "10.0.0.2:7443"
 	caller.reach(set(catalog.StageSeen, catalog.StageSeen))
 	expect("for a fixed address", adopted, "default/db", "[]")
+
+	db.MeshAddress = ""
+	caller.reach(set(catalog.StageClosed, ""))
+	expect("after the recorded host turned capture off", adopted, "default/db", "[]")
+
+	floatingIPs = []string{"10.0.0.2"}
+	caller.reach(set(catalog.StageClosed, ""))
+	expect("while another host can hold the floating address", adopted, "default/db", `"enforced":true`)
 }

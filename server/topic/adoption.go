@@ -169,6 +169,10 @@ func (t *adoptionSets) resolve(adoption catalog.Adoption, address catalog.Adopte
 
 	port, ok := acceptedPort(instance.Value, address)
 	if !ok {
+		port, ok = t.acceptedOnStandby(adoption, address)
+	}
+
+	if !ok {
 		return resolved, false
 	}
 
@@ -178,6 +182,25 @@ func (t *adoptionSets) resolve(adoption catalog.Adoption, address catalog.Adopte
 	resolved.Enforced = resolved.Enforced || closed
 
 	return resolved, routed || closed
+}
+
+// acceptedOnStandby returns the port of any instance that has accepted an address that is known to float. The recorded host may be
+// a mere standby by now, so turning off its capture must not release the holder's callers.
+func (t *adoptionSets) acceptedOnStandby(
+	adoption catalog.Adoption, address catalog.AdoptedAddress,
+) (catalog.InstancePort, bool) {
+	dialed, _ := netip.ParseAddrPort(address.Address) // it was validated
+	if !adoption.Floats(dialed.Addr()) {
+		return catalog.InstancePort{}, false
+	}
+
+	for _, instance := range t.snapshot.InstancesOf(adoption.Ref()) {
+		if port, ok := acceptedPort(instance.Value, address); ok {
+			return port, true
+		}
+	}
+
+	return catalog.InstancePort{}, false
 }
 
 // closedOnStandby reports whether an address could float to an instance whose port is closed. recorded is zero if it is absent.

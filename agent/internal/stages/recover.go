@@ -13,7 +13,13 @@ func Recover(rules capture.InEffect, definitions []catalog.Definition) State {
 		local := all[def.Ref()]
 
 		for _, port := range def.WithDefaults().Ports {
-			stage := rules.Port(def, port.Name).Stage
+			saved := rules.Port(def, port.Name)
+
+			stage := saved.Stage
+			if saved.Guarded {
+				stage = catalog.StageClosed
+			}
+
 			if stage.AtLeast(local.Stage) {
 				local.Stage = stage
 			}
