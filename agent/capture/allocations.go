@@ -284,7 +284,9 @@ func (a *Allocations) Problems() []Problem {
 	shown := a.shown.Load()
 	all := slices.Clone(shown.notes)
 	for _, name := range slices.Sorted(maps.Keys(shown.all)) {
-		if one := shown.all[name]; one.kernel.err != nil && !errors.Is(one.kernel.err, netns.ErrGone) {
+		one := shown.all[name]
+		all = append(all, one.kernel.conflicts.problems("the network of "+one.origin)...)
+		if one.kernel.err != nil && !errors.Is(one.kernel.err, netns.ErrGone) {
 			all = append(all, Problem{Service: one.service, Text: one.origin + ": " + one.Refused + one.Waiting})
 		}
 	}

@@ -3,6 +3,7 @@
 package capture
 
 import (
+	"context"
 	"os"
 	"time"
 
@@ -15,7 +16,6 @@ func generation() (uint32, error) { return 0, system.NeedsLinux("capture") }
 func memoryFile(string) (*os.File, error) { return nil, system.NeedsLinux("capture") }
 func (Rules) checkRanges() error          { return system.NeedsLinux("capture") }
 func (Rules) addRoutes() error            { return system.NeedsLinux("capture") }
-func (Rules) repairRoutes() error         { return system.NeedsLinux("capture") }
 func removeRoutes() error                 { return nil }
 func cgroupFolder(string) string          { return "" }
 func cgroupID(string) uint64              { return 0 }
@@ -31,6 +31,13 @@ func deleteSavedStandby()                          {}
 func isNetfilterSocket(*os.File) bool              { return false }
 func hasTable(string) bool                         { return false }
 func hasRoutingRules() bool                        { return false }
+
+func (Rules) conflictingIPRules() ([]string, error) { return nil, nil }
+
+type ipRuleWatch struct{ changed chan struct{} }
+
+func (*ipRuleWatch) start(context.Context) {}
+func (*ipRuleWatch) stop()                 {}
 
 func sendUnitToken(unitToken) error { return system.NeedsLinux("capture") }
 func tryLock(*os.File, bool) bool   { return true }

@@ -253,18 +253,24 @@ func (m *Manager) Run(ctx context.Context) error {
 
 	m.finishBoot(ctx)
 
+	// Polling alone would miss the moment in a VPN's restart when our IP rules can move back.
+	var ipRules ipRuleWatch
+	defer ipRules.stop()
+
 	for ctx.Err() == nil {
 		m.endTrial(ctx)
 		changed := m.Changed()
 		var again <-chan time.Time
 		if wait, busy := m.step(ctx); busy {
 			again = time.After(wait)
+			ipRules.start(ctx)
 		}
 		markChecked()
 
 		select {
 		case <-ctx.Done():
 		case <-changed:
+		case <-ipRules.changed:
 		case <-again:
 		}
 	}

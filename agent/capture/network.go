@@ -19,6 +19,7 @@ type network struct {
 	noHold      bool
 	cgroupPaths bool
 	hooks       unitHooks
+	conflicts   ruleConflicts
 	standby     *standby  // nil in a process that only loads the rules and exits
 	next        time.Time // time of the next check
 	err         error
@@ -38,6 +39,8 @@ func (n *network) keepWithStandby(ctx context.Context, want *Rules, trial time.D
 	if !n.current {
 		return repaired, err
 	}
+
+	n.conflicts.refresh(n.rules)
 
 	if changed && n.rules == want {
 		n.standby.invalidate()
@@ -108,7 +111,7 @@ func (n *network) keep(ctx context.Context, want *Rules, trial time.Duration) (r
 	}
 	if intact && n.rules == want {
 		n.generation = before
-		return false, errors.Join(want.repairRoutes(), want.keepMarkSetting(want))
+		return false, errors.Join(want.addRoutes(), want.keepMarkSetting(want))
 	}
 	moved := !want.routesLike(n.rules)
 	if moved {
@@ -123,7 +126,7 @@ func (n *network) keep(ctx context.Context, want *Rules, trial time.Duration) (r
 	}
 	if err := n.load(ctx, begin, want.withLiveCgroups(), trial); err != nil {
 		if n.current { // the last rules are still in effect, and need their routes
-			err = errors.Join(err, n.rules.repairRoutes())
+			err = errors.Join(err, n.rules.addRoutes())
 		}
 		return false, err
 	}

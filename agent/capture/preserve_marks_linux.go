@@ -1,8 +1,8 @@
 package capture
 
 import (
-	"errors"
 	"fmt"
+	"math"
 	"net/netip"
 	"os"
 	"slices"
@@ -76,41 +76,64 @@ func divertsMarkedPackets() bool {
 }
 
 // markRule returns a routing rule for the packets with SwapMark.
-func markRule(family netip.Addr, priority, table int) *netlink.Rule {
-	rule := netlink.NewRule()
-	rule.Priority, rule.Protocol, rule.Table, rule.Mark = priority, routeProtocol, table, SwapMark
-
-	rule.Family = unix.AF_INET6
-	if family.Is4() {
-		rule.Family = unix.AF_INET
-	}
+func markRule(family netip.Addr, priority, table uint32) wantedRule {
+	rule := lookupRule(family, priority, table)
+	rule.mark, rule.mask = SwapMark, math.MaxUint32
 
 	return rule
 }
 
+// markedReplies describes what applications send on the swapped connections of one IP family.
+func (r Rules) markedReplies(family netip.Addr) (all []packetClass) {
+	for _, swap := range r.swaps() {
+		if swap.Address.Is4() != family.Is4() {
+			continue
+		}
+
+		inUse := slices.ContainsFunc(r.Dialed.Ports, func(port DialedPort) bool {
+			return port.Local == swap.Local && (port.Local.Addr() == swap.Address || slices.Contains(port.Listed, swap.Address))
+		})
+
+		all = append(all, packetClass{
+			from: singleAddress(swap.Address), mark: SwapMark, transport: unix.IPPROTO_TCP, port: swap.Local.Port(),
+			spare: !inUse,
+		})
+	}
+
+	return all
+}
+
 // markRouting returns the routes and rules that keep marked packets on the loopback interface.
-func (r Rules) markRouting() (routes []netlink.Route, rules []*netlink.Rule) {
+func (r Rules) markRouting() (routes []netlink.Route, rules []wantedRule) {
 	if !r.Dialed.Confined {
 		return nil, nil
 	}
 
 	for _, via := range r.Via() {
-		routes = append(routes, loopbackRoute(loopback(via), swapTable, unix.RTN_UNICAST))
-		rules = append(rules, markRule(via, swapPriority, swapTable))
+		replies := markRule(via, swapPriority, swapTable)
+		replies.carries = r.markedReplies(via)
 
 		// The proxy's packets need a local route. For IPv6, see the swap_route chain. IPv4 would deliver them without one, but the
 		// kernel wouldn't send a reset if the application is down.
 		fromProxy := markRule(via, swapPriority-1, swapLocalTable)
-		fromProxy.Src = ipNet(netip.PrefixFrom(loopback(via), via.BitLen()))
+		fromProxy.from = singleAddress(loopback(via))
 		local := loopbackRoute(loopback(via), swapLocalTable, unix.RTN_LOCAL)
 
 		if via.Is4() {
-			fromProxy.Mark, fromProxy.OifName = 0, "lo"
+			fromProxy.mark, fromProxy.mask, fromProxy.oif = 0, 0, "lo"
 			local.Scope = netlink.SCOPE_HOST
+		} else {
+			replies.rank = 1 // the proxy's packets have the mark too
 		}
 
+		fromProxy.carries = []packetClass{{
+			from: fromProxy.from, mark: fromProxy.mark, oif: "lo", transport: unix.IPPROTO_TCP,
+			spare: len(replies.carries) == 0,
+		}}
+
+		routes = append(routes, swapRoutes(via)...)
 		routes = append(routes, local)
-		rules = append(rules, fromProxy)
+		rules = append(rules, replies, fromProxy)
 	}
 
 	return routes, rules
@@ -119,21 +142,16 @@ func (r Rules) markRouting() (routes []netlink.Route, rules []*netlink.Rule) {
 // withoutMarkedSockets runs remove, which removes all capture rules, and ensures that no marked socket can send a packet afterward.
 // It resets these sockets. If the kernel can't, it leaves a routing rule that discards their packets, which the next call removes.
 func withoutMarkedSockets(remove func() error) error {
-	rules, _ := netlink.RuleList(netlink.FAMILY_ALL) // remove reports the error
-
-	var discards []*netlink.Rule
-	for _, family := range []netip.Addr{netip.IPv4Unspecified(), netip.IPv6Unspecified()} {
-		discard := markRule(family, swapPriority+1, 0)
-		discard.Protocol, discard.Type = unix.RTPROT_STATIC, unix.FR_ACT_BLACKHOLE // removeRoutes must skip it
-
-		if slices.ContainsFunc(rules, func(r netlink.Rule) bool { return r.Mark == SwapMark && r.Family == discard.Family }) {
-			discards = append(discards, discard)
-		}
-	}
+	existing, _ := listIPRules() // remove reports the error
+	discards := discardRules(existing)
 
 	for _, discard := range discards {
-		if err := netlink.RuleAdd(discard); err != nil && !errors.Is(err, unix.EEXIST) {
-			return fmt.Errorf("add the ip rule that discards the replies to mesh callers: %w", err)
+		if err := discard.add(); err != nil {
+			return fmt.Errorf("discard the replies to mesh callers: %w", err)
+		}
+
+		if slices.ContainsFunc(existing, func(other ipRule) bool { return !other.isDiscard() && other.shadows(discard) }) {
+			resetMarkedSockets() // only the nftables table confines them
 		}
 	}
 
@@ -145,9 +163,44 @@ func withoutMarkedSockets(remove func() error) error {
 		return nil
 	}
 
-	for _, discard := range discards {
-		if err := netlink.RuleDel(discard); err != nil && !errors.Is(err, unix.ENOENT) {
-			return fmt.Errorf("remove the ip rule that discards the replies to mesh callers: %w", err)
+	return removeDiscardRules()
+}
+
+// discardRules returns a rule that discards marked packets for each IP family that may have marked sockets.
+func discardRules(existing []ipRule) []wantedRule {
+	var discards []wantedRule
+
+	for _, family := range []netip.Addr{netip.IPv4Unspecified(), netip.IPv6Unspecified()} {
+		discard := markRule(family, discardPriority, unix.RT_TABLE_UNSPEC)
+		discard.owner, discard.action = unix.RTPROT_STATIC, unix.FR_ACT_BLACKHOLE // removeRoutes must skip it
+		discard.rank = ruleRanks - 1
+		discard.carries = []packetClass{{mark: SwapMark, transport: unix.IPPROTO_TCP}}
+
+		if slices.ContainsFunc(existing, func(r ipRule) bool { return r.mark == SwapMark && r.family == discard.family }) {
+			discards = append(discards, discard)
+		}
+	}
+
+	return placeRules(discards, slices.DeleteFunc(slices.Clone(existing), ipRule.isDiscard))
+}
+
+func (r ipRule) isDiscard() bool {
+	return r.mark == SwapMark && r.owner == unix.RTPROT_STATIC && r.action == unix.FR_ACT_BLACKHOLE
+}
+
+func removeDiscardRules() error {
+	rules, err := listIPRules()
+	if err != nil {
+		return err
+	}
+
+	for _, rule := range rules {
+		if !rule.isDiscard() {
+			continue
+		}
+
+		if err := rule.remove(); err != nil {
+			return err
 		}
 	}
 

@@ -14,8 +14,12 @@ const (
 	// routeTable routes virtual addresses to the loopback interface. datagramTable does the same for UDP over IPv6.
 	routeTable    = 7443
 	datagramTable = 7444
-	// firstPriority is the priority of our first routing rule. It puts our rules ahead of most VPNs' rules.
+	// firstPriority is the default priority of our first IP rule. It puts our rules ahead of most VPNs' rules.
 	firstPriority = 740
+	// discardPriority is the default priority of our last IP rule. See withoutMarkedSockets.
+	discardPriority = 747
+	// minPriority is the lowest priority that our rules move to. Operators can override them with a lower one.
+	minPriority = 100
 	// swapTable and swapPriority route the connections to ports that have preserve_caller_address.
 	swapTable    = 7445
 	swapPriority = 746

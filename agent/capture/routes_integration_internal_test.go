@@ -35,7 +35,7 @@ func TestEveryLostRouteIsRepaired(t *testing.T) {
 	}
 	for _, lost := range all {
 		check.NoError(t, netlink.RouteDel(&netlink.Route{Table: lost.Table, Type: lost.Type, Dst: lost.Dst, Scope: lost.Scope}))
-		check.NoError(t, r.repairRoutes())
+		check.NoError(t, r.addRoutes())
 		if got := list(); len(got) != len(all) {
 			t.Fatalf("after losing %v: %d routes, want %d", lost, len(got), len(all))
 		}

@@ -60,6 +60,7 @@ func (r Rules) Script(trial time.Duration) string {
 	s.chain("prerouting", "filter hook prerouting priority -160", s.prerouting)
 	s.chain("input", "filter hook input priority -10", s.input)
 	s.chain("forward", "filter hook forward priority -10", s.forward)
+	s.confine()
 	s.swapAddresses()
 	s.text.WriteString("}\n")
 	return s.text.String()

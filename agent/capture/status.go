@@ -73,6 +73,7 @@ func (m *Manager) show() {
 		if n.hooks.err != nil {
 			s.Problems = append(s.Problems, Problem{Text: fmt.Sprintf("exact units are not captured for about a second after each start: %v", n.hooks.err)})
 		}
+		s.Problems = append(s.Problems, n.conflicts.problems(where)...)
 		if n.oneWay {
 			s.Problems = append(s.Problems, Problem{Harmless: true, Text: "captured UDP traffic cannot receive replies on " + where + ": the kernel does not allow this in a user namespace"})
 		}
