@@ -93,7 +93,8 @@ func rejectionAlert(snapshot *state.Snapshot, host rpc.RejectedHost, now time.Ti
 		alert.Cause = "it was revoked, but is still running"
 		return alert
 	case meshpb.ReasonNodeCloned:
-		alert.Cause = fmt.Sprintf("the node belongs to the host at %s, which is offline, and one of the two is a clone",
+		alert.Cause = fmt.Sprintf(
+			"the node belongs to the host at %s, which is disconnected but may still be serving, and one of the two is a clone",
 			state.HolderOf(snapshot, host.Node).Address())
 		alert.Remedy = explain.CloneRemedy(host.Node)
 		return alert

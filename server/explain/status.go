@@ -67,8 +67,8 @@ func clones(s *state.Snapshot, node string, lease catalog.Lease, now time.Time) 
 
 // CloneRemedy returns the advice for a host that is rejected as a clone. Only the operator knows which machine is the original.
 func CloneRemedy(node string) string {
-	return "if the rejected host is the copy, stop it or join it under its own name; if it is the original, stop the copy and give the original " +
-		"a join token from " + shell.Command("meshctl token join --node %s --replace", node)
+	return "stop the machine that you don't want; then, if you kept the rejected one, " +
+		"give it a join token from " + shell.Command("meshctl token join --node %s --replace", node)
 }
 
 // ServiceStatus counts a service's instances and lists the problems that hosts report for it.

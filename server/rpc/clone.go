@@ -64,8 +64,6 @@ type claimant struct {
 	always       bool
 	// rival, if its session is set, holds the lease but isn't the node's legitimate agent.
 	rival catalog.Rival
-	// readmitted is set for a host that was rejected as a clone, and now gets its node back.
-	readmitted bool
 }
 
 // claimLease decides whether an agent may have the lease of its node.
@@ -74,11 +72,7 @@ func (s *leaseGuard) claimLease(ctx context.Context, c caller, hello *meshpb.Hel
 	rec, held := state.Leases.Get(s.state.Snapshot(), c.node)
 	lease := rec.Value
 	if lease.Session != hello.GetSession() && isKnownClone(s.state.Snapshot(), who) {
-		// After an outage of the servers, the holder needs time to reconnect.
-		who.readmitted = s.leases.uptime() >= readmitDelay && mayReadmit(s.state.Snapshot(), who)
-		if !who.readmitted {
-			return who, s.refuseClone(ctx, who, lease)
-		}
+		return who, s.refuseClone(ctx, who, lease)
 	}
 	if !held || rec.Err != nil {
 		return who, nil //nolint:nilerr // an unreadable lease counts as free
@@ -175,7 +169,7 @@ func (s *leaseGuard) refuseClone(ctx context.Context, who claimant, lease catalo
 	node := who.caller.node
 	holder := state.HolderOf(s.state.Snapshot(), node)
 	refusal := rpcerr.Refuse(codes.AlreadyExists, meshpb.ReasonNodeCloned,
-		"node %s belongs to the host at %s, but this host, at %s, has the same identity, probably from a cloned disk: set a unique node_name, remove the data directory and join with a new token; to replace the other host, join with a token from %s",
+		"node %s belongs to the host at %s, but this host, at %s, has the same identity, probably from a cloned disk: set a unique node_name, remove the data directory and join with a new token; to replace the other host, stop it and then join with a token from %s",
 		node, holder.Address(), cmp.Or(who.address, unknownAddress), shell.Command("meshctl token join --node %s --replace", node))
 	now := time.Now()
 	known := slices.IndexFunc(lease.Rivals, func(r catalog.Rival) bool { return r.Session == who.hello.GetSession() })

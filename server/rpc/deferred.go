@@ -17,7 +17,7 @@ import (
 // agent on a linearizable read and defers the write: without a stream, the agent's certificates would expire.
 func (l *leases) connect(ctx context.Context, admit func(state.Reader) error, who claimant) (grant, error) {
 	granted, err := l.record(ctx, admit, who)
-	if !errors.Is(err, store.ErrDiskFull) || who.readmitted { // a full store can't show that the other host is still gone
+	if !errors.Is(err, store.ErrDiskFull) {
 		return granted, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)

@@ -98,10 +98,6 @@ func (l *leases) record(ctx context.Context, admit func(state.Reader) error, who
 		return state.NodeStatuses.Put(tx, node, status.Value)
 	})
 	l.beat(node)
-	if err == nil && who.readmitted {
-		l.log.WarnContext(ctx, "readmitted a host that was rejected as a clone, because it held the node before and the other host is gone",
-			slog.String("node", node), slog.String("address", who.address))
-	}
 	return grant{epoch: lease.Epoch, at: at}, err
 }
 
@@ -147,18 +143,6 @@ func (l *leases) restart() {
 	l.start = time.Now()
 	clear(l.heard)
 	clear(l.orphans)
-}
-
-// uptime returns how long this server has been accepting agents without interruption.
-func (l *leases) uptime() time.Duration {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-
-	if l.start.IsZero() {
-		return 0
-	}
-
-	return time.Since(l.start)
 }
 
 // run resets all lease timers, and then watches them until ctx is done.

@@ -22,8 +22,7 @@ type Holder struct {
 	// Source is the IP address that the servers saw, and Advertised is the mesh address that the agent reported.
 	Source     string `json:"source,omitempty"`
 	Advertised string `json:"advertised,omitempty"`
-	// Previous is the location, as in Clone, that held the node immediately before, until PreviousUntil. It is empty if that location
-	// has no claim to the node.
+	// Previous and PreviousUntil identify the host that a 0.5.0 server would readmit. Later servers only clear them.
 	Previous      string    `json:"previous,omitempty"`
 	PreviousUntil time.Time `json:"previous_until,omitzero"`
 }

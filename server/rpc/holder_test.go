@@ -15,33 +15,26 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-func TestReadmission(t *testing.T) {
+func TestRejectedHostIsNeverReadmitted(t *testing.T) {
 	t.Parallel()
 
 	// The original's sessions are o1, o2 and so on, and the copy's are c1, c2 and so on. See cloneScenario.step.
 	const copyFirst = "+o1@5 shutdown +c1@9 -o2@5 "
 
 	for name, steps := range map[string]string{
-		"the copy shuts down":         copyFirst + "shutdown 20s -o2@5 alert 15s +o2@5 shutdown +o3@5",
-		"the copy loses power":        copyFirst + "crash 30s -o2@5 alert 15s +o2@5",
-		"the original lost power":     "+o1@5 crash 20s +c1@9 -o2@5 shutdown 35s +o2@5",
+		"the copy shuts down":         copyFirst + "shutdown 1m -o2@5 alert -o3@5 +c2@9",
+		"the copy is partitioned":     copyFirst + "crash 1m -o2@5 alert +c1@9",
 		"the copy keeps running":      copyFirst + "1m -o2@5",
-		"the copy reboots":            copyFirst + "shutdown 20s +c2@9 20s -o2@5 shutdown 35s +o2@5",
-		"the copy returns":            copyFirst + "shutdown 35s +o2@5 -c2@9 shutdown 1m -c2@9 +o3@5",
-		"the copy was partitioned":    copyFirst + "crash 45s +o2@5 -c1@9 crash 1m -c1@9",
+		"the original lost power":     "+o1@5 crash 20s +c1@9 -o2@5 shutdown 1m -o2@5",
 		"the copy ran only alone":     "+o1@5 shutdown +c1@9 shutdown +o2@5 -c2@9 shutdown 1m -c2@9",
 		"the copy never held it":      "+o1@5 -c1@9 shutdown 1m -c1@9 alert +o2@5",
 		"the copy was displaced":      "+o1@5 crash +c1@9 +o1@5/6 -c1@9 shutdown 1m -c1@9",
-		"two holders ago":             copyFirst + "shutdown +d1@8 shutdown 1m -o2@5",
-		"off for less than a day":     "+o1@5 shutdown backdate=23h +c1@9 -o2@5 shutdown 35s +o2@5",
-		"off for more than a day":     "+o1@5 shutdown backdate=24h +c1@9 -o2@5 shutdown 35s -o2@5 alert",
 		"the original's new address":  copyFirst + "shutdown 1m -o2@6",
-		"a clone gets its address":    copyFirst + "-d1@8 shutdown 1m -d1@5",
-		"renumbered while running":    "+o1@5 crash +o1@6 -c1@5 shutdown 1m -c1@5",
-		"behind one NAT":              "+o1@5/1 shutdown +c1@9/1 -o2@5/1 -d1@8/1 shutdown 35s -d1@8/1 +o2@5/1",
-		"a copied advertised address": "+o1@5 shutdown +c1@5/9 -o2@5 -d1@5/8 shutdown 35s -d1@5/8 +o2@5",
+		"behind one NAT":              "+o1@5/1 shutdown +c1@9/1 -o2@5/1 shutdown 1m -o3@5/1 +c2@9/1",
+		"a copied advertised address": "+o1@5 shutdown +c1@5/9 -o2@5 shutdown 1m -o3@5 +c2@5/9",
 		"identical addresses":         "+o1@5 shutdown +c1@5 -o2@5 shutdown 1m -o2@5",
-		"the servers lose quorum":     copyFirst + "shutdown outage -o2@5 35s +o2@5",
+		"the servers lose quorum":     copyFirst + "shutdown outage -o2@5 1m -o2@5",
+		"0.5.0 recorded a claim":      copyFirst + "claim crash 1m -o2@5 +c1@9 unclaimed",
 		"revoked":                     copyFirst + "shutdown revoke 1m -o2@5",
 		"replaced":                    copyFirst + "shutdown replace 1m -o2@5",
 	} {
@@ -50,7 +43,6 @@ func TestReadmission(t *testing.T) {
 
 			cluster3(t, func(t *testing.T, c *several) { //nolint:thelper // the body of the test
 				scenario := cloneScenario{several: c, leaf: c.servers["s1"].join("vm-a", "web"), refusal: meshpb.ReasonNodeCloned}
-				wait(time.Minute) // a server that has just started readmits no host
 
 				for step := range strings.FieldsSeq(steps) {
 					t.Log(step)
@@ -91,13 +83,18 @@ func (s *cloneScenario) step(step string) {
 		wait(time.Minute)
 		s.partition(false, "s1", "s2", "s3")
 		s.lead("s2")
-	case "backdate":
+	case "claim":
 		server.update(func(tx *state.Tx) error {
-			status, _ := state.NodeStatuses.Get(tx, "vm-a")
-			status.Value.ShutDown = time.Now().Add(-check.Must(time.ParseDuration(argument)))
+			identity, _ := state.NodeIdentities.Get(tx, "vm-a")
+			identity.Value.Holder.Previous = identity.Value.Clones[0].Location
+			identity.Value.Holder.PreviousUntil = time.Now()
 
-			return state.NodeStatuses.Put(tx, "vm-a", status.Value)
+			return state.NodeIdentities.Put(tx, "vm-a", identity.Value)
 		})
+	case "unclaimed":
+		if holder := state.HolderOf(server.state.Snapshot(), "vm-a"); holder.Previous != "" {
+			s.t.Errorf("got holder %+v, want no previous holder", holder)
+		}
 	case "revoke":
 		server.update(func(tx *state.Tx) error {
 			return state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: trustDomain, FeatureLevel: catalog.FeatureLevel})
