@@ -90,6 +90,8 @@ SUITES := tests/suites.txt
 SUITE_DIRS := tests/(repo/docs|e2e(?!/loopback)|fault(?!/stores)|compat/skew|interop|deploy/(adoption|ansible|terraform|packages|images|vm))
 # The packages of the fault suite.
 FAULT_PKGS := ./tests/fault $(addprefix ./tests/fault/,cluster disk faultfs history planted) ./tests/compat/skew
+# CI upgrades a mesh from the first and the latest release. `make fault` also runs those in between.
+NIGHTLY_UPGRADES := ^TestUpgrade$$/^v0\.[2-4]\.
 
 # The lanes of `make ci`: a niceness, then targets that run in order. Two lanes of tests
 # keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
@@ -218,7 +220,7 @@ test-hybrid: setup-nomad #: VMs, containers and Nomad allocations in one mesh (r
 # make test runs the history package.
 .PHONY: test-fault
 test-fault: setup programs #: servers, networks and disks fail while clients use them (root)
-	$(SUITE) -p 1 -parallel 3 $(filter-out %/history,$(FAULT_PKGS))
+	$(SUITE) -p 1 -parallel 3 -skip '$(NIGHTLY_UPGRADES)' $(filter-out %/history,$(FAULT_PKGS))
 
 .PHONY: verdicts
 verdicts: setup #: break calls in many ways; no command may report them as working (root, idle machine)

@@ -26,19 +26,7 @@ var recordRelease = flag.Bool("record-release", false, "rewrite "+schemaFile+"; 
 
 // advisoryFields lists the new fields that need no feature level, each with the reason that a released
 // server can safely ignore or drop it. A field that affects access or routing never belongs here.
-var advisoryFields = map[string]string{
-	"drills.callers.before.connections":     "only displayed",
-	"drills.callers.connections":            "only displayed",
-	"drills.tallies.connections":            "only displayed",
-	"instance-status.checks.code":           "without it, readers derive the code from the check's output, as for older agents",
-	"rollout-progress.baseline.connections": "only displayed",
-	"rollout-progress.new.connections":      "only displayed",
-	"rollout-progress.old.connections":      "only displayed",
-	"rollout-progress.guards.verdict":       "only displayed",
-	"rollout-progress.extended":             "a released server never extends a step, and dropping it only restarts the one-minute limit",
-	"rollout-progress.guard_limit":          "derived on every read",
-	"rollout-progress.verdict":              "derived on every read",
-}
+var advisoryFields = map[string]string{}
 
 // undoRecords lists the new tables and fields that, with everything in them, only let an operator readmit a host. They need no feature
 // level, because a server that ignores or drops them keeps the host out.

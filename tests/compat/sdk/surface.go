@@ -3,9 +3,9 @@
 // This program generates a test that pins the Go SDK of a release: every exported function,
 // type, field and constant, with its type. It covers the SDK's packages and, transitively,
 // every package of this module whose types they expose. Run it in a checkout of the release,
-// and commit its output:
+// once the previous snapshot passes there, and replace that snapshot with the output:
 //
-//	go run .../tests/compat/sdk/surface.go RELEASE >.../tests/compat/sdk/RELEASE_test.go
+//	go run .../tests/compat/sdk/surface.go RELEASE >.../tests/compat/sdk/released_test.go
 package main
 
 import (

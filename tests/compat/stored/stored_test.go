@@ -46,6 +46,7 @@ var recordings = map[string]recording{
 	"v0.2.0": {kinds: kindsSinceLevel4, level: 4},
 	"v0.3.0": {kinds: kindsSinceLevel4, level: 5},
 	"v0.4.0": {kinds: kindsSinceLevel6, level: 6},
+	"v0.5.0": {kinds: kindsSinceLevel6, level: 7},
 }
 
 var kindsSinceLevel4 = []client.Kind{

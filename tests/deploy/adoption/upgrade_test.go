@@ -10,10 +10,10 @@ import (
 	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
-// TestUpgradeAndDowngrade follows docs/operations/upgrade.md with an application that 0.4.0 adopted. MediaWiki opens new connections for
-// every request, and its job runner keeps one open.
+// TestUpgradeAndDowngrade follows docs/operations/upgrade.md with an application that the latest release adopted.
+// MediaWiki opens new connections for every request, and its job runner keeps one open.
 func TestUpgradeAndDowngrade(t *testing.T) {
-	release := programs.MustRelease("v0.4.0")
+	release := programs.Latest()
 	released, current := release.Deb(t), programs.Deb(t)
 
 	app := mediaWiki()

@@ -61,9 +61,9 @@ func TestHost(t *testing.T) {
 	}
 }
 
-// TestUpgrade upgrades a host that 0.4.0 set up, and boots it with the files that 0.4.0 left.
+// TestUpgrade upgrades a host that the latest release set up, and boots it with that release's files.
 func TestUpgrade(t *testing.T) {
-	released, current := programs.MustRelease("v0.4.0").Deb(t), programs.Deb(t)
+	released, current := programs.Latest().Deb(t), programs.Deb(t)
 
 	for _, debian := range debianReleases {
 		t.Run(debian, func(t *testing.T) {
@@ -72,7 +72,7 @@ func TestUpgrade(t *testing.T) {
 
 			s.step(t, "join", s.join)
 			s.step(t, "discovery", s.discover)
-			s.step(t, "adoption", s.adoptWithRelease)
+			s.step(t, "adoption", s.adopt)
 			s.step(t, "upgrade", s.guarded(s.upgrade(current)))
 			s.step(t, "reboot", s.guarded(s.reboot))
 			s.step(t, "capture off", s.captureOff)
@@ -144,15 +144,6 @@ func (s *site) adopt(t *testing.T) {
 	if failures := stop().failures; len(failures) > 0 {
 		t.Errorf("calls failed during the adoption: %v", failures)
 	}
-}
-
-// adoptWithRelease repeats the command, because 0.4.0 gives up whenever a slow host responds late.
-func (s *site) adoptWithRelease(t *testing.T) {
-	t.Helper()
-
-	awaitOutput(t, s.ops, "meshctl adopt --all --to closed --yes --watch 0s --keep-open front,backup", "✓ redis-server is (already )?closed")
-	await(t, "the port is closed", s.privatePort.expectRefusal)
-	s.awaitCalls(t)
 }
 
 // enableDNS makes front call a mesh name, so all later steps depend on DNS.

@@ -108,6 +108,7 @@ name: cart
 stage: closed
 addresses: [{address: "192.0.2.8:8080", node: vm-b, instance: cart-1, port: http}]
 open_ports: [admin]
+preserve_dialed_address: true
 gateways: [default/edge]
 ---
 kind: adoption
