@@ -624,7 +624,7 @@ bench-connect: setup programs #: what a connection to an adopted address costs (
 
 .PHONY: remedies
 remedies: setup-nomad programs #: follow the advice of every alert and error, including the slow scenarios (root)
-	@tests/testutil/setup/tools.sh consul windows
+	@tests/testutil/setup/tools.sh consul windows firewall
 	$(SUITE) -parallel 12 ./tests/e2e/remedies
 
 .PHONY: clean

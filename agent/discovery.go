@@ -77,6 +77,7 @@ func (d *discovery) watchEngine(ctx context.Context) error {
 func (d *discovery) inputs() observe.Inputs {
 	h := d.host
 	services, seen := h.services.Snapshot(), h.view.Snapshot()
+	captureInputs := h.cfg.captureInputs(h.access, services)
 
 	inputs := observe.Inputs{
 		Services:  services.Services,
@@ -84,7 +85,9 @@ func (d *discovery) inputs() observe.Inputs {
 		Capture:   h.capture.Rules(),
 		Adoption:  seen.Adoption,
 		ProxyUser: uint32(max(h.access.proxyUID, 0)), //nolint:gosec // a user ID
-		MeshPorts: h.cfg.captureInputs(h.access, services).Ports,
+		MeshPorts: captureInputs.Ports,
+
+		CapturePorts: captureInputs.Config.CallerPorts(),
 	}
 
 	if d.engine != nil {

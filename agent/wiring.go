@@ -75,7 +75,9 @@ func (h *host) problemsConfig() problems.Config {
 			func() []catalog.Problem { return traefikProblems(h) },
 			h.discovery.observer.Problems, // last, because servers keep only the first few
 		},
-		Triggers: []changes.Source{h.proxy.Planned, h.syncer.Changed, h.registry.Changed},
+		Triggers: []changes.Source{
+			h.proxy.Planned, h.syncer.Changed, h.registry.Changed, h.discovery.observer.ProblemsChanged,
+		},
 	}
 }
 

@@ -10,6 +10,17 @@ import (
 	"github.com/meshd/meshd/agent/procnet"
 )
 
+// PortRange is an inclusive range of ports.
+type PortRange struct{ First, Last uint16 }
+
+// Contains reports whether port is in the range.
+func (r PortRange) Contains(port uint16) bool { return r.First <= port && port <= r.Last }
+
+// CallerPorts returns the loopback ports to which captured connections can be redirected.
+func (c Config) CallerPorts() PortRange {
+	return PortRange{First: c.firstPort(), Last: c.firstPort() + (maxCallers - 1)}
+}
+
 // assignPorts gives each caller its port from before, or else the next port in round-robin order, and
 // returns the new round-robin position, as an offset from the first port. The kernel and the proxy see a change at
 // different times, so reusing a port immediately could give one service's connections another service's identity.

@@ -58,7 +58,9 @@ func (o *Observer) pollLog(context.Context) bool {
 
 	o.countLogged()
 
-	return o.probe != nil && (o.probe.queue.waiting() || len(o.recorder.undecided) > 0)
+	undecided := len(o.recorder.undecided) + len(o.recorder.firstHops.pending)
+
+	return o.probe != nil && (o.probe.queue.waiting() || undecided > 0)
 }
 
 // countLogged adds the connections that the kernel has logged to the history.
@@ -86,7 +88,12 @@ func (o *Observer) countLogged() {
 
 	o.recorder.decide(now.Add(-settleDelay))
 
-	if o.recorder.newCaller {
+	if lost {
+		o.recorder.firstHops.noteGap(time.Now())
+	}
+
+	hopsChanged := o.recorder.firstHops.decide(&o.probe.queue, now)
+	if o.recorder.newCaller || hopsChanged {
 		o.newCaller.Announce()
 	}
 	if lost || o.recorder.lost {

@@ -54,6 +54,7 @@ type usage struct {
 	Scanning bool                `json:"scanning,omitzero"`
 
 	open int
+	lost losses
 	// lastUsed is like Last, but disregards failures and scans.
 	lastUsed time.Time
 	// scope is the one whose quotas an outbound call counts against, even if the host's addresses change.

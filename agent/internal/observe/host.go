@@ -20,6 +20,8 @@ type Inputs struct {
 	// Capture has the host's rules first. It is empty while capture is off.
 	Capture  []*capture.Rules
 	Adoption func(catalog.Name) (catalog.Adoption, bool)
+	// CapturePorts are where the proxy accepts captured connections. They are known even while capture is off.
+	CapturePorts capture.PortRange
 	// ProxyUser is 0 if the proxy has no user of its own.
 	ProxyUser uint32
 	// MeshPorts belong to meshd on every host. MeshAddresses are the servers and the local proxy's listeners.

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -57,6 +58,7 @@ type Observer struct {
 	cfg       Config
 	logged    changes.Signal // the kernel has logged a packet
 	newCaller changes.Signal
+	changed   changes.Signal // the problems have changed
 	problems  atomic.Pointer[[]catalog.Problem]
 
 	mu      sync.Mutex
@@ -193,13 +195,22 @@ func (o *Observer) reconcile(ctx context.Context, rescan bool) {
 		o.save(ctx)
 	}
 
-	problems := o.warnings.problems(o.host, o.recorder.history, now)
+	o.recorder.firstHops.expire(o.host, now)
+
+	problems := o.recorder.firstHops.problems(o.host)
+	problems = append(problems, o.warnings.problems(o.host, o.recorder.history, now)...)
 	if o.cfg.Discover && o.err != nil {
 		problems = append(problems, warning("not-observing", "direct connections are not observed: "+o.err.Error()))
 	}
 
-	o.problems.Store(&problems)
+	if !slices.Equal(problems, o.Problems()) {
+		o.problems.Store(&problems)
+		o.changed.Announce()
+	}
 }
+
+// ProblemsChanged returns a channel that is closed when Problems changes.
+func (o *Observer) ProblemsChanged() <-chan struct{} { return o.changed.Next() }
 
 // Problems returns the current warnings. It doesn't block.
 func (o *Observer) Problems() []catalog.Problem {
@@ -287,6 +298,7 @@ func (o *Observer) unload(ctx context.Context) {
 	}
 
 	o.probe, o.rules = nil, ""
+	o.recorder.firstHops.pending = nil // only that probe knew their progress
 }
 
 // noteLoss records that some connections weren't counted.

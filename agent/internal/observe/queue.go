@@ -40,7 +40,9 @@ type queue struct {
 	taken   int // how many attempts have left pending
 	// positions maps a SYN to its position, counted from the first packet ever queued.
 	positions cache[synID, int]
-	lost      bool
+	// undelivered maps a redirected SYN's sequence number, which NAT preserves, to the last hook that it passed.
+	undelivered cache[uint32, hook]
+	lost        bool
 }
 
 func (q *queue) add(a attempt) {
@@ -54,10 +56,13 @@ func (q *queue) add(a attempt) {
 			q.pending = append(q.pending, a)
 		}
 	case a.hook == hookTranslated:
-		position, seen := q.positions.get(a.id())
-		if seen && position >= q.taken {
-			q.pending[position-q.taken].redirected = a.to
+		q.addTranslated(a)
+	case a.hook == hookSent || a.hook == hookLooped:
+		if _, traced := q.undelivered.get(a.sequence); traced {
+			q.undelivered.put(a.sequence, a.hook)
 		}
+	case a.hook == hookDelivered:
+		q.undelivered.remove(a.sequence)
 	case a.hook == hookOverflow || len(q.pending) >= maxQueued:
 		q.lost = true
 	case a.hook == hookAccepted:
@@ -68,6 +73,30 @@ func (q *queue) add(a attempt) {
 			q.pending = append(q.pending, a)
 		}
 	}
+}
+
+// addTranslated records a queued SYN's destination after NAT. mu must be held.
+func (q *queue) addTranslated(a attempt) {
+	position, seen := q.positions.get(a.id())
+	if !seen || position < q.taken {
+		return
+	}
+
+	// A held SYN is retransmitted although it was delivered.
+	syn := &q.pending[position-q.taken]
+	if !syn.redirected.IsValid() && syn.to != a.to {
+		q.undelivered.put(a.sequence, hookTranslated)
+	}
+
+	syn.redirected = a.to
+}
+
+// progressOf returns the last hook that a redirected SYN passed, unless it has reached the proxy's port.
+func (q *queue) progressOf(sequence uint32) (lastSeen hook, undelivered bool) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+
+	return q.undelivered.get(sequence)
 }
 
 func (a attempt) id() synID {

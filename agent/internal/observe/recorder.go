@@ -16,13 +16,16 @@ type recorder struct {
 	connections cache[flow, *connection]
 	undecided   []*connection // in the order of their SYN-ACKs
 	scans       scanDetector
+	firstHops   firstHops
 
 	// lost and newCaller describe what has happened since the Observer last cleared them.
 	lost      bool
 	newCaller bool
 }
 
-func newRecorder() *recorder { return &recorder{history: newHistory()} }
+func newRecorder() *recorder {
+	return &recorder{history: newHistory(), firstHops: firstHops{blocked: map[firstHop]blockage{}}}
+}
 
 // add records one packet. Packets must be added in the order in which they were logged.
 func (r *recorder) add(h *host, packet attempt) {
@@ -66,6 +69,7 @@ func (r *recorder) addSYN(h *host, syn attempt) {
 	}
 
 	if c.Captured {
+		r.firstHops.add(h, c, syn, counts)
 		return
 	}
 

@@ -46,7 +46,7 @@ func (o *Observer) Report(ctx context.Context) observation.Report {
 	report.Overflowed = time.Since(o.overflowed) < observation.OverflowPeriod
 
 	owners := newOwners(o.host)
-	o.recorder.history.addCalls(&report, owners)
+	o.recorder.addCalls(&report, owners)
 
 	if o.cfg.Discover {
 		o.host.addListeners(&report, owners)
@@ -69,10 +69,10 @@ func (o *Observer) awaitLog(ctx context.Context) {
 	}
 }
 
-func (h *history) addCalls(report *observation.Report, owners owners) {
+func (r *recorder) addCalls(report *observation.Report, owners owners) {
 	now := time.Now()
 
-	for call, counts := range h.calls {
+	for call, counts := range r.history.calls {
 		usage := observation.Usage{Connections: counts.Connections, Open: counts.open, Idle: max(now.Sub(counts.Last), 0)}
 		if !call.Captured {
 			usage.Outcome = counts.outcome()
@@ -85,6 +85,7 @@ func (h *history) addCalls(report *observation.Report, owners owners) {
 		} else {
 			report.Outbound = append(report.Outbound, observation.Outbound{
 				Usage: usage, Owner: owners.of(call.Caller), Destination: call.Destination, Captured: call.Captured,
+				Lost: r.firstHops.report(counts.lost, now),
 			})
 		}
 	}
@@ -95,6 +96,14 @@ func (h *history) addCalls(report *observation.Report, owners owners) {
 	slices.SortFunc(report.Outbound, func(a, b observation.Outbound) int {
 		return cmp.Or(a.Destination.Compare(b.Destination), compareOwners(a.Owner, b.Owner), cmp.Compare(b.Idle, a.Idle))
 	})
+}
+
+func (f *firstHops) report(lost losses, now time.Time) observation.Lost {
+	if lost.connections == 0 {
+		return observation.Lost{}
+	}
+
+	return observation.Lost{Connections: lost.connections, Idle: now.Sub(lost.last), Blocked: f.isBlocked(lost.hop)}
 }
 
 // addSummaries must run after everything else that can set Overflowed.

@@ -23,6 +23,7 @@ const (
 
 	synOnly    = "tcp flags & (syn | ack) == syn"
 	synAck     = "tcp flags & (syn | ack) == syn | ack"
+	anySYN     = "tcp flags & syn == syn"
 	finOrReset = "tcp flags & (fin | rst) != 0"
 
 	// skipData comes first in a chain, so that the packets of an established connection pass only one rule.
@@ -36,6 +37,9 @@ const (
 	hookOutput     hook = 'o' // from a local socket, before NAT
 	hookCgroup     hook = 'c' // like hookOutput, with the hash of the socket's cgroup as the mark
 	hookTranslated hook = 't' // the same packet after capture has redirected it
+	hookSent       hook = 's' // a captured SYN that has passed the output firewall
+	hookLooped     hook = 'l' // the same packet on lo, after its cgroup's filter
+	hookDelivered  hook = 'd' // the same packet after the input firewall
 	hookInput      hook = 'i' // to a local address, before NAT
 	hookForward    hook = 'f' // from a container
 	hookAccepted   hook = 'a' // a SYN-ACK that has passed the firewall, with the addresses that the client uses
@@ -62,7 +66,7 @@ func (r ruleset) String() string {
 		outbound += fmt.Sprintf(" meta skuid != %d", r.host.ProxyUser)
 	}
 
-	overflow := "limit rate 1/second " + r.log(hookOverflow)
+	overflow := r.logOverflow()
 	inbound := rateLimit + " " + r.log(hookInput) + " accept"
 
 	chains := []string{
@@ -74,10 +78,12 @@ func (r ruleset) String() string {
 		chain("inbound", r.inbound()...),
 		chain("accepted", followUpLimit+" "+r.log(hookAccepted)+" accept", overflow),
 		chain("closing", r.closing()...),
+		chain("looped", r.traceCaptured(hookLooped)...),
+		chain("leaving", r.leaving()...),
 		// Destination NAT runs at priority -100, and source NAT at 100.
 		chain("output", r.output(outbound)...),
 		chain("prerouting", r.prerouting(syn)...),
-		chain("postrouting", r.postrouting()...),
+		chain("postrouting", "type filter hook postrouting priority 500; policy accept;", anySYN+" goto leaving"),
 	}
 
 	if r.host.discover {
@@ -92,7 +98,11 @@ func (r ruleset) String() string {
 			outbound+" ip6 daddr ::1"+translated,
 		))
 
-		chains = append(chains, chain("input", "type filter hook input priority 500; policy accept;", synAck+` iif != "lo" goto accepted`))
+		arriving := append(r.traceCaptured(hookDelivered), synAck+` iif != "lo" goto accepted`)
+		chains = append(chains,
+			chain("arriving", arriving...),
+			chain("input", "type filter hook input priority 500; policy accept;", anySYN+" goto arriving"),
+		)
 	}
 
 	return strings.Join(chains, "")
@@ -111,7 +121,7 @@ func (r ruleset) prerouting(syn string) []string {
 	rules := []string{
 		"type filter hook prerouting priority -170; policy accept;",
 		skipData,
-		`iif "lo" accept`,
+		`iif "lo" goto looped`,
 		syn + " goto inbound",
 		finOrReset + " fib daddr type local goto closing",
 	}
@@ -122,15 +132,34 @@ func (r ruleset) prerouting(syn string) []string {
 	return rules
 }
 
-// postrouting logs the SYN-ACKs that this host sends, or forwards to a container.
-func (r ruleset) postrouting() []string {
-	const base = "type filter hook postrouting priority 500; policy accept;"
-
-	if !r.host.discover {
-		return []string{base, synAck + " tcp sport " + portSet(r.host.protectedPorts()) + " fib saddr type local goto accepted"}
+// traceCaptured logs the SYNs that are on their way to the proxy. A missing message would make one look dropped,
+// so the rules report their overflows.
+func (r ruleset) traceCaptured(prefix hook) (rules []string) {
+	ports := r.host.CapturePorts
+	if !r.host.discover || ports.First == 0 {
+		return nil
 	}
 
-	rules := []string{base, "tcp flags & (syn | ack) != syn | ack accept", synAck + " fib saddr type local goto accepted"}
+	rules = append(rules, "meta l4proto != tcp accept")
+
+	for _, loopback := range []string{"ip daddr 127.0.0.1", "ip6 daddr ::1"} {
+		match := fmt.Sprintf("%s %s tcp dport %d-%d meta mark != %#x ",
+			synOnly, loopback, ports.First, ports.Last, synhold.Mark)
+		rules = append(rules, match+followUpLimit+" "+r.log(prefix)+" accept", match+r.logOverflow())
+	}
+
+	return rules
+}
+
+func (r ruleset) logOverflow() string { return "limit rate 1/second " + r.log(hookOverflow) }
+
+// leaving logs captured SYNs, and the SYN-ACKs that this host sends or forwards to a container.
+func (r ruleset) leaving() []string {
+	if !r.host.discover {
+		return []string{synAck + " tcp sport " + portSet(r.host.protectedPorts()) + " fib saddr type local goto accepted"}
+	}
+
+	rules := append(r.traceCaptured(hookSent), synAck+" fib saddr type local goto accepted")
 	for _, match := range r.containerInterfaces("oifname") {
 		rules = append(rules, synAck+" "+match+"goto accepted")
 	}

@@ -86,6 +86,7 @@ func (g *Graph) outboundCalls(h *host) (calls []*observedCall) {
 		case record.Captured:
 			if isDefined(call.Source) && isDefined(call.Destination) {
 				g.captured = append(g.captured, Pair{call.Source.Service, call.Destination.Service})
+				g.addLost(call.DirectCall, record.Lost)
 			}
 		case !isInternal(call.DirectCall):
 			idle, wasCaptured := capturedIdle[caller{record.Owner, record.Destination}]
@@ -95,6 +96,16 @@ func (g *Graph) outboundCalls(h *host) (calls []*observedCall) {
 	}
 
 	return calls
+}
+
+// addLost lists a captured call's connections that never reached the proxy, if there are any.
+func (g *Graph) addLost(call client.DirectCall, lost observation.Lost) {
+	if lost.Connections == 0 {
+		return
+	}
+
+	call.Connections, call.Open, call.Idle = lost.Connections, 0, catalog.Duration(lost.Idle)
+	g.lost = append(g.lost, client.LostCall{DirectCall: call, Blocked: lost.Blocked})
 }
 
 // isInternal reports whether a call stays on loopback and doesn't reach another service's port.

@@ -41,6 +41,7 @@ type Graph struct {
 	adopted map[netip.AddrPort]adoptedAddress
 	calls   []client.DirectCall
 	ignored []client.IgnoredCall
+	lost    []client.LostCall
 	// captured lists the pairs that hosts have redirected to the mesh.
 	captured []Pair
 }

@@ -105,6 +105,8 @@ func sanitize(r *observation.Report) {
 		cleanOwner(&o.Owner)
 		o.ReplacedBy = cleanText(o.ReplacedBy)
 		cleanUsage(&o.Usage)
+		o.Lost.Connections = min(o.Lost.Connections, o.Connections)
+		o.Lost.Idle = min(max(o.Lost.Idle, 0), maxAge)
 		return cleanAddress(&o.Destination)
 	})
 	r.Inbound = cleanList(r.Inbound, maxEntries, func(i *observation.Inbound) bool {

@@ -102,6 +102,13 @@ func (g *Graph) View(reader Reader) client.Discovery {
 	}
 	slices.SortStableFunc(view.Ignored, func(a, b client.IgnoredCall) int { return compareCalls(a.DirectCall, b.DirectCall) })
 
+	for _, call := range g.lost {
+		if reader.selects(call.Source) || reader.selects(call.Destination) {
+			call.DirectCall = reader.redactCall(call.DirectCall)
+			view.Lost = mergeLost(view.Lost, call)
+		}
+	}
+
 	var workloads []client.DiscoveredWorkload
 	for _, h := range g.sortedHosts() {
 		workloads = append(workloads, h.workloads...)
@@ -117,6 +124,22 @@ func (g *Graph) View(reader Reader) client.Discovery {
 	view.Coverage = g.coverage(reader, workloads)
 
 	return view
+}
+
+// mergeLost adds a call to a sorted list. Redaction can make callers look alike, and readers need one count for each.
+func mergeLost(all []client.LostCall, call client.LostCall) []client.LostCall {
+	i, found := slices.BinarySearchFunc(all, call, func(a, b client.LostCall) int {
+		return cmp.Or(compareCalls(a.DirectCall, b.DirectCall), cmp.Compare(a.Source.Container, b.Source.Container))
+	})
+	if !found {
+		return slices.Insert(all, i, call)
+	}
+
+	all[i].Connections += call.Connections
+	all[i].Idle = min(all[i].Idle, call.Idle)
+	all[i].Blocked = all[i].Blocked || call.Blocked
+
+	return all
 }
 
 // connectMode returns the host's observation.ConnectMode, without trusting its text.

@@ -3,7 +3,7 @@
 # machine lacks. As root on Debian or Ubuntu it installs them; otherwise it
 # says what is missing and how to get it.
 #
-#   tools.sh [--check] SET...      a set: test, fleet, nomad, reboot, consul, prometheus, patroni, databases, adoption, vm, celery, versions, package, bench, windows, gen, lint (see the table)
+#   tools.sh [--check] SET...      a set: test, fleet, firewall, nomad, reboot, consul, prometheus, patroni, databases, adoption, vm, celery, versions, package, bench, windows, gen, lint (see the table)
 #
 # INSTALLED_SETS lists the sets that the caller has already installed, which aren't checked again.
 #
@@ -73,6 +73,7 @@ fleet chromium chromium
 fleet npm      npm
 nomad cni      containernetworking-plugins
 nomad iptables iptables
+firewall ufw ufw
 nomad busybox  busybox-static
 reboot conntrack conntrack
 consul python3:consul      python3-consul

@@ -26,6 +26,8 @@ const (
 	minMisses = 2
 	// pooledAge is how long a connection must have stayed open to show that the application accepted it.
 	pooledAge = 2 * time.Second
+	// hostsInterval is how often the hosts are asked for lost calls. Each query makes them list their sockets.
+	hostsInterval = 3 * time.Second
 )
 
 // callerTraffic is what one caller did while a step was watched.
@@ -42,6 +44,8 @@ type callerTraffic struct {
 
 	flow    flow.Flow
 	refused uint64
+	// lostOn names the nodes on which calls failed to reach the proxy.
+	lostOn []string
 	// stuck is set if Calls and Failed count the connection attempts of calls that never got through.
 	stuck bool
 	// earlierOpen is the number of mesh connections that were open before the step. The byte counts include them.
@@ -78,6 +82,9 @@ type watcher struct {
 	earlier map[catalog.Name]callerTraffic
 	// earlierMisses is the number of failed connection attempts that window had before the step.
 	earlierMisses uint64
+
+	lost       lostCalls
+	hostsAsked time.Time
 }
 
 // watchable reports whether a step can break callers.
@@ -151,6 +158,10 @@ func (r *runner) startWatch(ctx context.Context, s *step) (*watcher, error) {
 		}
 	}
 
+	if err := w.recordEarlierLosses(ctx, recentTraffic); err != nil {
+		return nil, err
+	}
+
 	return w, nil
 }
 
@@ -219,11 +230,9 @@ func (w *watcher) poll(ctx context.Context, final bool) (failing []catalog.Name,
 	}
 
 	callers := trafficByCaller(report, w.earlier)
-	if w.step.closing() {
-		if err := w.addRefusals(ctx, callers); err != nil {
-			return nil, err
-		}
-	}
+
+	// The proxies' records can justify a rollback even if the hosts can't be asked.
+	hostsErr := w.askHosts(ctx, callers, final)
 
 	if final {
 		if err := w.addStuckCalls(ctx, callers); err != nil {
@@ -231,6 +240,7 @@ func (w *watcher) poll(ctx context.Context, final bool) (failing []catalog.Name,
 		}
 	}
 
+	w.lost.addTo(callers)
 	w.silent, w.step.Watched = report.Silent, nil
 
 	for _, caller := range slices.SortedFunc(maps.Keys(callers), catalog.Name.Compare) {
@@ -248,10 +258,42 @@ func (w *watcher) poll(ctx context.Context, final bool) (failing []catalog.Name,
 			w.step.Verdict = flow.Bad
 			failing = append(failing, caller)
 			w.runner.out.bad("%s: %d of %s failed: %s", caller.Short(), traffic.Failed, count(traffic.Calls, "call"), traffic.Cause)
+			w.runner.out.blockedHosts(traffic)
 		}
 	}
 
-	return failing, nil
+	if !final {
+		return failing, nil // the hosts' counts are cumulative, so a later poll catches up
+	}
+
+	return failing, hostsErr
+}
+
+// askHosts counts the failures that no proxy sees.
+func (w *watcher) askHosts(ctx context.Context, callers map[catalog.Name]callerTraffic, final bool) error {
+	if !final && !w.step.closing() && time.Since(w.hostsAsked) < hostsInterval {
+		return nil
+	}
+
+	w.hostsAsked = time.Now()
+
+	discovery, err := w.runner.api.Discovery(ctx, w.step.Service.String())
+	if err != nil {
+		return err
+	}
+
+	if w.step.closing() {
+		w.addRefusals(discovery, callers)
+	}
+
+	return w.countLosses(ctx, discovery)
+}
+
+// allows reports whether the current intentions let a caller use a port of the step's service.
+func (w *watcher) allows(ctx context.Context, caller catalog.Name, port string) (bool, error) {
+	verdict, err := w.runner.verdict(ctx, caller, w.step.Service, port)
+
+	return verdict == impact.Allowed || verdict == impact.PerRequest, err
 }
 
 // attempts returns the sum of the attempts that the callers' proxies made to reach an instance.
@@ -294,12 +336,7 @@ func (w *watcher) addStuckCalls(ctx context.Context, callers map[catalog.Name]ca
 }
 
 // addRefusals counts the refused direct connections of callers that were expected to use the mesh. No proxy sees those.
-func (w *watcher) addRefusals(ctx context.Context, callers map[catalog.Name]callerTraffic) error {
-	discovery, err := w.runner.api.Discovery(ctx, w.step.Service.String())
-	if err != nil {
-		return err
-	}
-
+func (w *watcher) addRefusals(discovery client.Discovery, callers map[catalog.Name]callerTraffic) {
 	for _, call := range discovery.Calls {
 		index := slices.IndexFunc(w.step.calls, func(planned plannedCall) bool { return sameCall(planned.DirectCall, call) })
 		if index < 0 {
@@ -322,8 +359,6 @@ func (w *watcher) addRefusals(ctx context.Context, callers map[catalog.Name]call
 		traffic.refused += refused
 		callers[traffic.Caller] = traffic
 	}
-
-	return nil
 }
 
 func sameCall(a, b client.DirectCall) bool {
@@ -350,11 +385,11 @@ func (w *watcher) broke(ctx context.Context, traffic *callerTraffic, final bool)
 	}
 
 	// An operator may have denied the caller during the watch, and a rollback would let it back in.
-	verdict, err := w.runner.verdict(ctx, traffic.Caller, w.step.Service, before.port)
+	allowed, err := w.allows(ctx, traffic.Caller, before.port)
 	if err != nil {
 		return false, err
 	}
-	if verdict != impact.Allowed && verdict != impact.PerRequest {
+	if !allowed {
 		delete(w.worked, traffic.Caller)
 		return false, nil
 	}
@@ -363,6 +398,8 @@ func (w *watcher) broke(ctx context.Context, traffic *callerTraffic, final bool)
 	case turnedAway:
 		traffic.Failed = traffic.Calls
 		traffic.Cause = "its connections used to stay open, and now end without an exchange of data"
+	case len(traffic.lostOn) > 0:
+		traffic.Cause = "its host blocks the connections to its own proxy"
 	case traffic.stuck:
 		traffic.Cause = "its connections can't be established"
 	case traffic.refused > 0:
@@ -439,6 +476,7 @@ func (w *watcher) report(duration time.Duration) {
 		}
 
 		show("Watched %s for %s: %s", traffic.Caller.Short(), duration, traffic.Evidence)
+		out.blockedHosts(traffic)
 		verdicts[traffic.Verdict]++
 		delete(unseen, traffic.Caller)
 	}
