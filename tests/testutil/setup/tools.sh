@@ -483,11 +483,11 @@ main() {
 	for set in "$@"; do
 		case $set in
 		--check) check=yes ;;
-		test | fleet | nomad | reboot | consul | prometheus | patroni | databases | adoption | vm | celery | versions | package | bench | windows | gen | lint)
+		test | fleet | firewall | nomad | reboot | consul | prometheus | patroni | databases | adoption | vm | celery | versions | package | bench | windows | gen | lint)
 			[[ " ${INSTALLED_SETS:-} " == *" $set "* ]] || sets+=("$set")
 			;;
 		*)
-			echo "usage: ${0##*/} [--check] test|fleet|nomad|reboot|consul|prometheus|patroni|databases|adoption|vm|celery|versions|package|bench|windows|gen|lint..." >&2
+			echo "usage: ${0##*/} [--check] test|fleet|firewall|nomad|reboot|consul|prometheus|patroni|databases|adoption|vm|celery|versions|package|bench|windows|gen|lint..." >&2
 			return 2
 			;;
 		esac
