@@ -181,6 +181,6 @@ func TestHoldingResumesAfterAFirewallReload(t *testing.T) {
 }
 
 func (r *rig) dropAgentPackets(hook string) {
-	r.caller.Run("nft", "add table inet strict; add chain inet strict all { type filter hook "+hook+" priority 0; };"+
-		"add rule inet strict all ct state untracked meta l4proto tcp drop")
+	r.caller.Run("nft", "add table inet strict; add chain inet strict lossy { type filter hook "+hook+" priority 0; };"+
+		"add rule inet strict lossy ct state untracked meta l4proto tcp drop")
 }
