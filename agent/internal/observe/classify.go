@@ -137,6 +137,18 @@ func within(networks []netip.Prefix, address netip.Addr) bool {
 	return slices.ContainsFunc(networks, func(network netip.Prefix) bool { return network.Contains(address) })
 }
 
+// awaitsIdentity reports whether a SYN to a closed port can't have been refused, although it wasn't redirected. Capture
+// drops a shared user's SYNs from a new cgroup until the agent has seen it, and then redirects the retransmission.
+func (h *host) awaitsIdentity(syn attempt) bool {
+	if syn.hook != hookOutput || len(h.Capture) == 0 || !slices.Contains(h.Capture[0].Units.SharedUsers, syn.user) {
+		return false
+	}
+
+	closed := h.isLocal(syn.to.Addr()) && h.ports[syn.to.Port()].closed(syn.at)
+
+	return closed && slices.Contains(h.Capture[0].Held, syn.to)
+}
+
 // refuses reports whether port protection rejected an inbound call at the given time.
 func (h *host) refuses(c call, at time.Time) bool {
 	return c.Inbound && h.ports[c.Destination.Port()].closed(at) && !h.isExcluded(c.Source)

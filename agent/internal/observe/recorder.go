@@ -53,6 +53,10 @@ func (r *recorder) addSYN(h *host, syn attempt) {
 		return
 	}
 
+	if !c.Captured && h.awaitsIdentity(syn) {
+		return
+	}
+
 	// A scan's thousands of failures must not use up a quota.
 	scanning := r.scans.isScanning(c, syn.at)
 
