@@ -48,6 +48,7 @@ func portStages(inEffect capture.InEffect, def catalog.Definition) map[string]ca
 // adoptedInstances returns the adoption state of every defined instance, adoptable or not.
 func adoptedInstances(h *host) (all []observation.Instance) {
 	status, inEffect := h.capture.Status(), h.capture.InEffect()
+	rules := h.capture.Rules()
 
 	for _, s := range h.services.Snapshot().Services {
 		def := s.Definition.WithDefaults()
@@ -57,6 +58,10 @@ func adoptedInstances(h *host) (all []observation.Instance) {
 
 		instance := observation.Instance{Service: def.Ref(), ID: def.InstanceID(), Adoptable: def.Adoptable}
 		instance.Captured = slices.ContainsFunc(status.Callers, func(c capture.Caller) bool { return c.Service == def.Ref() })
+
+		if def.Adoptable && len(def.Ports) > 0 && len(rules) > 0 {
+			instance.Users = rules[0].UnitUsers(def)
+		}
 
 		if def.Adoptable && callerAddressReady(h, s) {
 			instance.Stage = inEffect.Stages.Local[def.Ref()].Stage

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
 )
 
 // unitSetLife is the longest time between reloads. They clear the IDs of jobs that ran too briefly for the agent to notice.
@@ -108,6 +109,10 @@ func (d *derivation) settleUnits() {
 		}
 
 		host.Units.SharedUsers = append(host.Units.SharedUsers, c.User)
+		if !d.hasDaemon(c.Service) {
+			continue // an administrator's commands have no unit to name, and login sessions are in a known slice
+		}
+
 		d.report(Problem{Service: c.Service, Harmless: true, Text: fmt.Sprintf(
 			"%s may share %s with an exact unit, so its first connections after a start wait for the agent: identify it with exact_unit too",
 			c.Service.Short(), c.Who)})
@@ -121,6 +126,13 @@ func (d *derivation) settleUnits() {
 
 	summary := fmt.Append(nil, ids, d.facts.exact.boot, int64(uptime()/unitSetLife))
 	host.Units.Digest = crc64.Checksum(summary, crc64.MakeTable(crc64.ECMA))
+}
+
+// hasDaemon reports whether a service has a port or names a unit, instead of only giving a user an identity.
+func (d *derivation) hasDaemon(service catalog.Name) bool {
+	return slices.ContainsFunc(d.Services.Definitions, func(def catalog.Definition) bool {
+		return def.Ref() == service && (def.Workload.Unit != "" || len(def.WithDefaults().Ports) > 0)
+	})
 }
 
 func (d *derivation) sharesUserWithUnit(uid uint32) bool {

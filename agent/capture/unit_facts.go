@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/internal/shell"
-	"github.com/meshd/meshd/internal/system"
 )
 
 const (
@@ -266,18 +265,9 @@ func (u *exactUnit) mayRunAs(uid uint32) bool {
 func (u *exactUnit) scanUsers() {
 	u.scanned = time.Now()
 
-	pids, _ := os.ReadFile(cgroupFolder(u.cgroup) + "/cgroup.procs") // the unit may not be running
-	for pid := range strings.FieldsSeq(string(pids)) {
-		info, err := os.Stat("/proc/" + pid)
-		if err != nil {
-			continue
-		}
-
-		owner, _, ok := system.Owner(info)
-		uid := uint32(owner) //nolint:gosec // a user ID
-
-		if ok && !slices.Contains(u.seenUsers, uid) {
-			u.seenUsers = append(u.seenUsers, uid)
+	for _, process := range Processes(u.cgroup) {
+		if !slices.Contains(u.seenUsers, process.User) {
+			u.seenUsers = append(u.seenUsers, process.User)
 		}
 	}
 }

@@ -247,6 +247,7 @@ func TestHiddenCallersStillCount(t *testing.T) {
 	m := newMesh()
 	m.app.Overflowed = true
 	m.app.Outbound[0].ReplacedBy = "web-job.service"
+	m.data.Instances[0].Users = []observation.UnitUser{{Name: "maria"}}
 	graph := discovery.Build(m.input(t))
 	team := discovery.Reader{Node: func(string) bool { return false }, Service: func(name catalog.Name) bool { return name == db }}
 

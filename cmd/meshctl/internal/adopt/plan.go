@@ -38,6 +38,8 @@ type step struct {
 	Replaced []client.DirectCall `json:"replaced,omitempty"`
 	// Notices are like warnings, but are shown even if the step changes nothing.
 	Notices []string `json:"notices,omitempty"`
+	// RefusedUsers are the service's own users whose tools the step locks out.
+	RefusedUsers []refusedUser `json:"refused_users,omitempty"`
 	// Regains are the denied callers that a step back lets in.
 	Regains []regainedAccess `json:"regains,omitempty"`
 	// PreserveDialedAddress is set if the step turns that setting on.
@@ -142,6 +144,10 @@ func (r *runner) plan(ctx context.Context, service catalog.Name, to catalog.Stag
 	}
 
 	if err := r.planNewcomers(ctx, s); err != nil {
+		return nil, err
+	}
+
+	if err := r.reviewTools(ctx, s); err != nil {
 		return nil, err
 	}
 

@@ -134,6 +134,7 @@ func (p *printer) preview(s *step) {
 		p.warn("%s", warning)
 	}
 
+	p.refusedUsers(s)
 	p.notices(s)
 	p.blockers(s)
 	if s.From == "" || s.backward() || s.From == s.To && s.changesFloating() && !s.tightens() {
