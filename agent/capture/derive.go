@@ -200,7 +200,12 @@ func (d *derivation) captureWorkload(ctx context.Context, s source.Service, call
 			if g.NomadTask != "" {
 				caller.Who = "task " + g.NomadTask
 			}
-			if err := d.addCgroups(ctx, g.Network, caller, (&source.Snapshot{Groups: []source.Group{g}}).Cgroups(w)); err != nil {
+			cgroups := (&source.Snapshot{Groups: []source.Group{g}}).Cgroups(w)
+			if len(cgroups) > 0 && g.Sandbox != "" { // the rules still apply if it is set to use the host's stack
+				d.report(Problem{Service: caller.Service, Harmless: true, Text: fmt.Sprintf(
+					"%s uses the runtime %s, whose own network stack bypasses traffic capture", caller.Who, g.Sandbox)})
+			}
+			if err := d.addCgroups(ctx, g.Network, caller, cgroups); err != nil {
 				return err
 			}
 		}

@@ -144,6 +144,8 @@ type Group struct {
 	Published map[string]string `json:"published,omitempty"`
 	// Cgroups are as in proxy.Workload.
 	Cgroups []string `json:"cgroups"`
+	// Sandbox is the container's runtime, if that normally has its own network stack.
+	Sandbox string `json:"sandbox,omitempty"`
 }
 
 // Latest stores a source's current state and implements the part of Source that all sources share. The

@@ -48,6 +48,17 @@ type inspection struct {
 		Ports    map[string][]struct{ HostIP, HostPort string }
 		Networks map[string]struct{ IPAddress string }
 	}
+	HostConfig struct{ Runtime string }
+}
+
+// sandbox returns the container's runtime if its name is one of gVisor's or Kata's, or "".
+func (i *inspection) sandbox() string {
+	for _, name := range []string{"runsc", "gvisor", "kata"} {
+		if strings.Contains(i.HostConfig.Runtime, name) {
+			return i.HostConfig.Runtime
+		}
+	}
+	return ""
 }
 
 // published returns one host address for each published port. It prefers an address that other hosts can reach.
@@ -88,6 +99,7 @@ func (c *container) locate() (runs bool) {
 		return false
 	}
 	c.group = source.Group{Container: strings.TrimPrefix(c.Name, "/"), Labels: c.Config.Labels, Address: c.address(), Published: c.published()}
+	c.group.Sandbox = c.sandbox()
 	c.group.Network, c.lost = netns.At(procnet.Path(pid, "ns/net"))
 	for _, group := range procnet.Cgroups(pid) {
 		if before, after, ok := strings.Cut(group, c.ID); ok {

@@ -16,7 +16,6 @@ import (
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
-	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/internal/shell"
 )
 
@@ -264,59 +263,4 @@ func (a acceptance) attribute(first int, service catalog.Name) {
 	for _, s := range a.steps[first:] {
 		s.creates.Service = service
 	}
-}
-
-// awaitRegistration waits until the services are captured and registered, and have certificates.
-func (a acceptance) awaitRegistration(ctx context.Context, all []catalog.Definition, r *Result) error {
-	var names []string
-	for _, d := range all {
-		if d.InstanceID() != d.Name {
-			continue // written by hand
-		}
-
-		// A container has rules only while it runs. A unit always has them.
-		listening := slices.ContainsFunc(a.host.report.Listeners, func(l observation.Listener) bool { return l.Workload() == d.Workload })
-		needsRules := d.Workload.ExactUnit != "" || d.Workload.Container != "" && listening
-
-		path := servicePath(a.host.config, d.Ref())
-		err := a.machine.awaitStatus(ctx, a.host.config, d.Ref(), func(status localapi.Status) error {
-			return acceptedProblem(status, path, d.Ref(), needsRules)
-		})
-		if err != nil {
-			return fmt.Errorf("%w; the service files were kept, so fix the problem and run the command again, or remove the service", err)
-		}
-
-		names = append(names, d.Ref().Short())
-	}
-
-	r.notef("Registered %s. Traffic capture is on, and no application needs a restart.", ServiceList(names))
-	return nil
-}
-
-// acceptedProblem returns why an accepted service is not in effect, or nil.
-func acceptedProblem(status localapi.Status, path string, name catalog.Name, needsRules bool) error {
-	if err := fileProblem(status, path); err != nil {
-		return err
-	}
-
-	instance := findInstance(status, name)
-	if instance == nil {
-		return errors.New("the agent has not loaded the file yet")
-	}
-	if status.Capture == nil {
-		return errors.New("traffic capture is off")
-	}
-
-	for _, problem := range status.Capture.Problems {
-		if problem.Service == name && !problem.Harmless {
-			return errors.New(problem.Text)
-		}
-	}
-
-	captured := slices.ContainsFunc(status.Capture.Callers, func(c capture.Caller) bool { return c.Service == name })
-	if needsRules && !captured {
-		return errors.New("its capture rules are not loaded yet")
-	}
-
-	return registrationProblem(status, name, *instance)
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/localapi"
+	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshd/setup"
@@ -36,6 +37,8 @@ type discoveryState struct {
 	postponed int
 	// pollsWithoutRules counts down to the status that lists the captured callers.
 	pollsWithoutRules int
+	// editStatus, if set, changes each status that lists them.
+	editStatus func(*localapi.Status)
 }
 
 // serveDiscovery adds the routes for discovery and capture to the stand-in's agent.
@@ -69,16 +72,27 @@ func (s *standIn) currentStatus() any {
 	var callers []capture.Caller
 	for _, d := range check.Must(registry.Read(s.Root + servicesDir)) {
 		status.Instances = append(status.Instances, localapi.Instance{Service: d.Ref().String(), ID: d.Name})
-		callers = append(callers, capture.Caller{Service: d.Ref()})
+		callers = append(callers, callerOf(d))
 	}
+	status.Listeners = []proxyhost.ListenerStatus{{Address: "127.0.0.1:15001", Open: true}}
 	status.Registration.Current = true
 
 	if s.discovery.pollsWithoutRules > 0 {
 		s.discovery.pollsWithoutRules--
 	} else if status.Capture != nil {
 		status.Capture = &capture.Status{Mode: capture.On, Callers: callers}
+		if s.discovery.editStatus != nil {
+			s.discovery.editStatus(&status)
+		}
 	}
 	return status
+}
+
+func callerOf(d catalog.Definition) capture.Caller {
+	unit := d.Workload.ExactUnit
+	match := capture.Match{Unit: unit != "", Cgroup: "/stand-in.slice/" + unit + d.Workload.Container}
+
+	return capture.Caller{Service: d.Ref(), Match: match, Port: 15001}
 }
 
 func (s *standIn) locked(f func()) {
@@ -321,6 +335,64 @@ func TestAcceptWaitsForCaptureRules(t *testing.T) {
 			t.Error("the command finished before the unit was captured")
 		}
 	})
+}
+
+func TestAcceptWaitsForAContainerWithoutListeners(t *testing.T) {
+	t.Parallel()
+	s := newApplicationHost(t)
+	s.discovery.preview.Callers = []capture.Caller{callerOf(s.discovery.report.Proposals[1].Definition())}
+	s.apply(s.discover())
+
+	s.locked(func() { s.discovery.pollsWithoutRules = 5 })
+
+	notes := strings.Join(s.apply(s.accept("cache")).Notes, "\n")
+	if !strings.Contains(notes, "capture is on for cache") {
+		t.Errorf("the command finished before the container was captured: %s", notes)
+	}
+}
+
+func TestAcceptClaimsOnlyWhatIsCaptured(t *testing.T) {
+	t.Parallel()
+
+	problem := func(p capture.Problem) func(*localapi.Status) {
+		return func(s *localapi.Status) { s.Capture.Problems = []capture.Problem{p} }
+	}
+	cache := service("cache", 0).Name
+
+	for want, row := range map[string]struct {
+		service string
+		fails   bool
+		edit    func(*localapi.Status)
+	}{
+		"cache_1 is stopped": {"cache", false, func(s *localapi.Status) { s.Capture.Callers = nil }},
+		"own network stack":  {"cache", false, problem(capture.Problem{Service: cache, Harmless: true, Text: "own network stack"})},
+		"no cgroup v2":       {"cache", true, problem(capture.Problem{Service: cache, Text: "no cgroup v2"})},
+		"cannot load":        {"web", false, problem(capture.Problem{Text: "cannot load"})},
+		"will roll back":     {"web", true, func(s *localapi.Status) { s.Capture.Mode = capture.Unconfirmed }},
+		"capture is off":     {"web", true, func(s *localapi.Status) { s.Capture = nil }},
+		"not loaded":         {"web", true, func(s *localapi.Status) { s.Capture.Callers[0].Cgroup = "/other.service" }},
+		"not running":        {"web", true, func(s *localapi.Status) { s.Proxies = nil }},
+		"not listening":      {"web", true, func(s *localapi.Status) { s.Listeners[0].Open = false }},
+	} {
+		t.Run(want, func(t *testing.T) {
+			t.Parallel()
+			s := newApplicationHost(t)
+			s.discovery.editStatus = row.edit
+			s.apply(s.discover())
+
+			if row.fails {
+				s.Timeout = 2 * time.Second
+				_, err := check.Must(s.accept(row.service)).Apply(t.Context())
+				wantError(t, err, want)
+				return
+			}
+
+			notes := strings.Join(s.apply(s.accept(row.service)).Notes, "\n")
+			if !strings.Contains(notes, want) || strings.Contains(notes, "capture is on") {
+				t.Errorf("got the notes %q, want only a warning", notes)
+			}
+		})
+	}
 }
 
 func TestRemovalProtectsCalls(t *testing.T) {

@@ -77,7 +77,7 @@ func newStandIn(t *testing.T) *standIn {
 	for _, program := range []string{"meshd", "mesh-proxy", "meshctl"} {
 		s.write("/opt/"+program, program)
 	}
-	s.status = localapi.Status{Node: "vm", TrustDomain: agenttest.TrustDomain, NodeRecord: &catalog.Node{Services: []string{"web"}}, Proxies: []feed.ProxyStatus{{Applied: catalog.Position{Generation: "g", Revision: 1}}}}
+	s.status = localapi.Status{Node: "vm", TrustDomain: agenttest.TrustDomain, NodeRecord: &catalog.Node{Services: []string{"web"}}, Proxies: []feed.ProxyStatus{{State: feed.Active, Applied: catalog.Position{Generation: "g", Revision: 1}}}}
 	s.status.Server.Server = "192.0.2.1:7400"
 	t.Cleanup(func() {
 		for _, daemon := range s.daemons {
