@@ -29,8 +29,14 @@ func (a *alerts) ofRejected(ctx context.Context, now time.Time) []client.Alert {
 	var findings diagnosis.Findings
 
 	replies := a.m.agents.Load().AskFleet(ctx, rpc.FleetRequest{Rejected: true})
-	for _, host := range replies.RejectedHosts() {
-		findings.Add(rejectionAlert(a.m.state.Snapshot(), host, now), host.Address)
+	hosts := replies.RejectedHosts()
+	for i, host := range hosts {
+		subject := host.Address
+		if i > 0 && hosts[i-1].Node == host.Node && hosts[i-1].Address == host.Address {
+			subject += "/clone" // the two machines need different alert IDs
+		}
+
+		findings.Add(rejectionAlert(a.m.state.Snapshot(), host, now), subject)
 	}
 
 	refused := replies.RefusedJoins()

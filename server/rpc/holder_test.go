@@ -3,6 +3,7 @@ package rpc_test
 import (
 	"cmp"
 	"context"
+	"reflect"
 	"strings"
 	"testing"
 	"time"
@@ -53,6 +54,19 @@ func TestRejectedHostIsNeverReadmitted(t *testing.T) {
 				scenario.disconnect()
 			})
 		})
+	}
+}
+
+func TestReplacedHostDoesNotHideCloneBehindNAT(t *testing.T) {
+	t.Parallel()
+
+	replaced := rpc.RejectedHost{Node: "vm-a", Address: "10.0.0.1", Reason: meshpb.ReasonNodeReplaced}
+	clone := rpc.RejectedHost{Node: "vm-a", Address: "10.0.0.1", Reason: meshpb.ReasonNodeCloned}
+	reply := rpc.FleetReply{Rejected: []rpc.RejectedHost{clone, replaced}}
+
+	got := rpc.Fleet{Replies: []rpc.FleetReply{reply, reply}}.RejectedHosts()
+	if want := []rpc.RejectedHost{replaced, clone}; !reflect.DeepEqual(got, want) {
+		t.Errorf("got %+v, want %+v", got, want)
 	}
 }
 

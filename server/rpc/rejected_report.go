@@ -28,7 +28,21 @@ type RejectedHost struct {
 	Services []catalog.Name `json:"services,omitempty"`
 }
 
-// RejectedHosts returns the hosts in all servers' replies, sorted by node and address.
+// compareHosts orders hosts by node and address. Behind NAT, a clone can share both with a replaced host,
+// but it is a different machine, and sorts last.
+func compareHosts(a, b RejectedHost) int {
+	rank := func(host RejectedHost) int {
+		if host.Reason == meshpb.ReasonNodeCloned {
+			return 1
+		}
+
+		return 0
+	}
+
+	return cmp.Or(cmp.Compare(a.Node, b.Node), cmp.Compare(a.Address, b.Address), cmp.Compare(rank(a), rank(b)))
+}
+
+// RejectedHosts returns the hosts in all servers' replies, sorted by node and address, with clones last at each.
 func (f Fleet) RejectedHosts() []RejectedHost {
 	var all []RejectedHost
 	for _, reply := range f.Replies {
@@ -36,14 +50,14 @@ func (f Fleet) RejectedHosts() []RejectedHost {
 	}
 
 	slices.SortFunc(all, func(a, b RejectedHost) int {
-		return cmp.Or(cmp.Compare(a.Node, b.Node), cmp.Compare(a.Address, b.Address), a.Since.Compare(b.Since))
+		return cmp.Or(compareHosts(a, b), a.Since.Compare(b.Since))
 	})
 
 	var merged []RejectedHost
 
 	for _, host := range all {
 		last := len(merged) - 1
-		if last >= 0 && merged[last].Node == host.Node && merged[last].Address == host.Address {
+		if last >= 0 && compareHosts(merged[last], host) == 0 {
 			merged[last].Services = slices.Concat(merged[last].Services, host.Services)
 		} else {
 			merged = append(merged, host)
