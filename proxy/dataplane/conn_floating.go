@@ -40,6 +40,11 @@ func (h adoptedHandler) openAtHolder(ctx context.Context, call adoptedCall, grou
 		}
 
 		c := h.openInstance(attempt, atHolder, lease)
+		if c.adopted.reason == "" {
+			lease.Confirm(attempt)
+		} else if c.adopted.err != nil {
+			lease.Suspect()
+		}
 
 		// A silent holder may be about to be replaced. A held client waits for that by itself, but an accepted one would get a reset.
 		keepTrying := call.client != nil && c.adopted.silent() && time.Now().Before(giveUpAt) && !c.clientLeft(closedWithoutData)

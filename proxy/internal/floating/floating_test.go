@@ -256,6 +256,46 @@ func TestHolderWithoutAProxyKeepsTheAddress(t *testing.T) {
 	})
 }
 
+func TestRebootedHolderMustClaimAgain(t *testing.T) {
+	for _, declared := range []bool{false, true} {
+		for _, stillHolds := range []bool{false, true} {
+			simulate(t, func(r *rig) {
+				r.declare(declared)
+				r.b.set(true)
+				failed := r.call("b", 0)
+
+				r.b.dead.Store(true)
+				r.b.set(stillHolds)
+				failed.Suspect()
+				time.Sleep(30 * time.Second)
+
+				r.b.dead.Store(false)
+				session := r.call("b", 0)
+				session.Confirm(r.t.Context())
+				r.wantOpen(session, stillHolds)
+			})
+		}
+	}
+}
+
+func TestConfirmKeepsAHolderThatRefusesWatches(t *testing.T) {
+	simulate(t, func(r *rig) {
+		r.b.set(true)
+		r.call("b", 0).Confirm(r.t.Context())
+
+		if dials := r.b.dials.Load(); dials != 1 {
+			r.t.Errorf("a healthy watch was opened %d times, want 1", dials)
+		}
+
+		r.b.responder.Close()
+		time.Sleep(time.Second)
+
+		session := r.call("b", 0)
+		session.Confirm(r.t.Context())
+		r.wantOpen(session, true)
+	})
+}
+
 func TestConflictUsesTheRecordedInstance(t *testing.T) {
 	simulate(t, func(r *rig) {
 		r.b.set(true)

@@ -32,6 +32,8 @@ type member struct {
 	live        bool // held is current
 	probed      bool // the watch has responded or failed
 	unsupported bool
+	// confirmBy is when calls stop waiting for the watch. It is zero unless Lease.Confirm has reopened it.
+	confirmBy time.Time
 
 	cancel context.CancelFunc // nil without a watch
 	doubts chan struct{}

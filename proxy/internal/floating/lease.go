@@ -1,6 +1,13 @@
 package floating
 
-import "time"
+import (
+	"context"
+	"slices"
+	"time"
+)
+
+// confirmTimeout is how long calls that have reached a silent holder wait for its claim.
+const confirmTimeout = time.Second
 
 // A Lease ties one connection to the instance that held its address when it was opened, and keeps the watches open. It is safe for
 // concurrent use.
@@ -26,6 +33,62 @@ func (l *Lease) OnMove(react func()) bool {
 	l.onMove = react
 
 	return !l.moved
+}
+
+// Suspect pings the holder after a call to it has failed. The watch on a host that has lost power would
+// otherwise look healthy until after its reboot.
+func (l *Lease) Suspect() {
+	l.tracker.mu.Lock()
+	defer l.tracker.mu.Unlock()
+
+	if m := l.group.members[l.Instance]; m.claims(l.address.ip) && l.address.doubt == noDoubt {
+		m.ping()
+	}
+}
+
+// Confirm revokes the lease if the instance has returned without the address, as after a reboot. Call it after
+// reaching the instance, and before sending any data. It blocks only while the holder's watch is down.
+func (l *Lease) Confirm(ctx context.Context) {
+	l.tracker.mu.Lock()
+	defer l.tracker.mu.Unlock()
+
+	m, a := l.group.members[l.Instance], l.address
+	if m == nil || l.group.timer == nil {
+		return
+	}
+
+	if !m.live && !m.unsupported && slices.Contains(m.held, a.ip) {
+		l.awaitClaim(ctx, m)
+	}
+
+	if !l.moved && m.disclaims(a.ip) && !a.vacantSince.IsZero() {
+		l.revoke()
+	}
+}
+
+// awaitClaim reopens a watch, which may be backing off, and waits for the result. Concurrent calls share one attempt.
+// Tracker.mu must be held, and is released during the wait.
+func (l *Lease) awaitClaim(ctx context.Context, m *member) {
+	if m.probed || m.confirmBy.IsZero() {
+		m.closeWatch()
+		m.confirmBy = time.Now().Add(confirmTimeout)
+		l.tracker.openWatches(l.group) //nolint:contextcheck // watches outlive the call
+	}
+
+	ctx, cancel := context.WithDeadline(ctx, m.confirmBy)
+	defer cancel()
+
+	for !m.probed && ctx.Err() == nil {
+		decided := l.group.decided.Next()
+		l.tracker.mu.Unlock()
+
+		select {
+		case <-decided:
+		case <-ctx.Done():
+		}
+
+		l.tracker.mu.Lock()
+	}
 }
 
 // Release ends the lease. Call it once, when the connection has closed. l may be nil.

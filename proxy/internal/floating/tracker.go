@@ -342,14 +342,16 @@ func (t *Tracker) observe(ctx context.Context, g *group, m *member, held []netip
 
 func (g *group) doubtOthers(except *member) {
 	for _, m := range g.members {
-		if m == except {
-			continue
+		if m != except {
+			m.ping()
 		}
+	}
+}
 
-		select {
-		case m.doubts <- struct{}{}:
-		default:
-		}
+func (m *member) ping() {
+	select {
+	case m.doubts <- struct{}{}:
+	default:
 	}
 }
 
