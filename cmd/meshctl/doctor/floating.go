@@ -43,6 +43,8 @@ func readAddressEvidence(nodes []client.Item) (addressEvidence, error) {
 	return evidence, nil
 }
 
+func (e addressEvidence) isFixed(ip netip.Addr) bool { return e.fixed[ip] }
+
 // vacant reports whether a caller has seen an address leave its last holder.
 func (e addressEvidence) vacant(ip netip.Addr) bool {
 	return slices.ContainsFunc(e.problems, func(p catalog.Problem) bool {
@@ -80,11 +82,13 @@ func (r *report) floatingAddresses(
 				continue
 			}
 
-			if evidence.vacant(ip) || readable && impact.HasStandby(workloads(), adoption.Ref(), address) {
+			if evidence.vacant(ip) ||
+				readable && impact.MobilityOf(workloads(), adoption.Ref(), entry, evidence.isFixed) == impact.LikelyFloats {
 				reported[ip] = true
 				service := adoption.Ref().Short()
 				r.add(client.FactWarn, "address %s of %s is not recorded as floating, "+
-					"so a restarted proxy would send its calls to node %s even if no host has it → %s",
+					"so a restarted proxy would send its calls to node %s even if no host has it "+
+					"(if it never moves, add it to that node's addresses instead) → %s",
 					ip, service, entry.Node, shell.Command("meshctl adopt %s --floating %s", service, ip.String()))
 			}
 		}

@@ -140,14 +140,29 @@ func (r *runner) planFloating(ctx context.Context, s *step) error {
 }
 
 func (s *step) proposeFloating(m *mesh, declined []netip.Addr) {
+	fixed := func(ip netip.Addr) bool { return len(addressOwners(m, ip)) > 0 }
+
+	var unsure []string
+
 	for _, entry := range s.Addresses {
 		address, _ := netip.ParseAddrPort(entry.Address) // the step formatted it
 		ip := address.Addr()
-		fixed := len(addressOwners(m, ip)) > 0
-
-		if !fixed && !slices.Contains(declined, ip) && impact.HasStandby(m.Workloads, s.Service, address) {
-			s.recordFloating(ip)
+		if fixed(ip) || slices.Contains(declined, ip) || s.after.Floats(ip) {
+			continue
 		}
+
+		switch impact.MobilityOf(m.Workloads, s.Service, entry, fixed) {
+		case impact.LikelyFloats:
+			s.recordFloating(ip)
+		case impact.MayFloat:
+			unsure = append(unsure, ip.String())
+		case impact.Immobile:
+		}
+	}
+
+	if len(unsure) > 0 {
+		s.warnf("meshd can't tell whether these addresses move between hosts: %s. For each one that does, add --floating IP",
+			summarize(sortedSet(unsure)))
 	}
 }
 
@@ -212,6 +227,7 @@ func (p *printer) floating(s *step) {
 	}
 	if len(s.Floating) > 0 {
 		p.line("              This needs feature level 8, which rules out a downgrade to 0.5.0")
+		p.line("              For an address that never moves, use --not-floating IP")
 	}
 
 	for _, ip := range s.NotFloating {

@@ -76,6 +76,28 @@ func TestNewAdoptionProposesFloatingAddresses(t *testing.T) {
 	r.run(0, "adopt db --to routed --dry-run", "~+ floating", "meshd can't follow 192.0.2.2")
 }
 
+func TestSecondNetworkIsNotRecordedAsFloating(t *testing.T) {
+	t.Parallel()
+	r := newRig(t)
+	r.addStandby()
+
+	r.edit(func() {
+		standby := r.discovery.Workloads[len(r.discovery.Workloads)-1]
+		standby.Ports[0].Addresses = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.4:3306")}
+	})
+	r.run(0, "adopt db --to routed --dry-run", "~+ floating", "~feature level 8", "can't tell", "add --floating IP")
+	r.run(0, "adopt db --to routed --floating 192.0.2.4 --dry-run", "+ floating   192.0.2.4", "~+ floating   192.0.2.2")
+}
+
+func TestFloatingAppliesWithAStepToClosed(t *testing.T) {
+	t.Parallel()
+	r := newRig(t)
+	r.run(0, "adopt db --to enforced --yes")
+	r.run(0, "adopt db --to closed --floating 192.0.2.2 --yes", "+ floating   192.0.2.2")
+	r.wantStage("closed")
+	r.run(0, "adopt db --floating 192.0.2.2", "unchanged")
+}
+
 func TestFloatingRecordChangesOnlyOnRequest(t *testing.T) {
 	t.Parallel()
 	r := newRig(t)

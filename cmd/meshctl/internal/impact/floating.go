@@ -9,11 +9,30 @@ import (
 	"github.com/meshd/meshd/server/client"
 )
 
-// HasStandby reports whether exactly one host of a service has an address, and callers could follow it to another.
-// Discovery also lists the addresses that nodes list or advertise, which never float, so rule those out first.
-func HasStandby(workloads []client.DiscoveredWorkload, service catalog.Name, address netip.AddrPort) bool {
-	nodes := map[string]bool{}
-	held := false
+// Mobility is what discovery shows about whether an adopted address moves between hosts.
+type Mobility int
+
+const (
+	// Immobile means that callers couldn't follow the address to another host.
+	Immobile Mobility = iota
+	// MayFloat means that other instances have secondary addresses too, as they do on a second network.
+	MayFloat
+	// LikelyFloats means that the address has moved, or that its holder is the only instance with a secondary address.
+	LikelyFloats
+)
+
+// MobilityOf classifies an adopted address. fixed reports whether a node lists or advertises an IP address.
+func MobilityOf(
+	workloads []client.DiscoveredWorkload, service catalog.Name, entry catalog.AdoptedAddress, fixed func(netip.Addr) bool,
+) Mobility {
+	address, _ := netip.ParseAddrPort(entry.Address) // it was validated
+	secondary := func(other netip.AddrPort) bool {
+		ip := other.Addr()
+		return ip.IsGlobalUnicast() && ip.Is4() == address.Addr().Is4() && !fixed(ip)
+	}
+
+	nodes, withSecondary := map[string]bool{}, map[string]bool{}
+	holder := ""
 
 	for _, workload := range workloads {
 		if workload.Service != service || !workload.Adoptable {
@@ -22,15 +41,26 @@ func HasStandby(workloads []client.DiscoveredWorkload, service catalog.Name, add
 
 		for _, port := range workload.Ports {
 			if slices.Contains(port.Shared, address) {
-				return false
+				return Immobile
 			}
-
 			if port.Port == address.Port() && !port.UDP {
 				nodes[workload.Node] = true
-				held = held || slices.Contains(port.Addresses, address)
+			}
+			if slices.Contains(port.Addresses, address) {
+				holder = workload.Node
+			}
+			if slices.ContainsFunc(port.Addresses, secondary) {
+				withSecondary[workload.Node] = true
 			}
 		}
 	}
 
-	return held && len(nodes) > 1 && len(nodes) <= proxy.MaxGroupInstances
+	switch {
+	case !secondary(address), holder == "", len(nodes) < 2, len(nodes) > proxy.MaxGroupInstances:
+		return Immobile
+	case holder != entry.Node, len(withSecondary) == 1:
+		return LikelyFloats
+	default:
+		return MayFloat
+	}
 }
