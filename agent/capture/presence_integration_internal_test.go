@@ -102,5 +102,9 @@ func TestOnlyAnExactBindShowsThatAnApplicationIsLocal(t *testing.T) {
 		r.serveEcho("192.0.2.100:8080")
 		r.serveEcho("[2001:db8::100]:8080")
 		r.rederive(t, catalog.StageClosed, 2)
+
+		if len(r.rules.Dialed.Ports) != 1 {
+			t.Error("the standby's port can't preserve addresses")
+		}
 	})
 }

@@ -49,6 +49,8 @@ func dialedTarget(services *source.Snapshot, s source.Service, port catalog.Defi
 type dialedFacts struct {
 	fresh     bool
 	addresses []netip.Addr
+	// own is Rules.OwnAddresses, which includes a standby's floating addresses.
+	own []netip.Addr
 	// listeners keeps a port's last value while its application is down.
 	listeners    map[uint16]listenerFacts
 	markObstacle string
@@ -133,12 +135,13 @@ func dialedPort(in Inputs, f *dialedFacts, s source.Service, port catalog.Defini
 		return dialed, !f.listeners[port.Port].loopbackOnly
 	}
 
-	return dialed, slices.Contains(f.addresses, local.Addr()) || slices.Contains(dialed.Listed, local.Addr())
+	return dialed, slices.Contains(slices.Concat(f.addresses, f.own, dialed.Listed), local.Addr())
 }
 
 // preserveDialed adds the dialed ports of an instance. Their swaps have no selectors yet. Call it after preserve.
 func (d *derivation) preserveDialed(s source.Service) {
 	host := d.networks[""]
+	d.facts.dialed.own = host.OwnAddresses
 
 	for _, port := range s.Definition.WithDefaults().Ports {
 		dialed, ok := dialedPort(d.Inputs, &d.facts.dialed, s, port)
