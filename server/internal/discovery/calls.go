@@ -20,8 +20,8 @@ const (
 
 // A path identifies the connections from one node to one address of another, which both nodes observe.
 type path struct {
-	source, destination string
-	to                  netip.AddrPort
+	source string
+	to     netip.AddrPort
 }
 
 // An observedCall is a call that may yet turn out not to be a working caller.
@@ -44,7 +44,7 @@ func (g *Graph) correlate() {
 
 	callers := map[path][]*observedCall{}
 	for _, call := range calls {
-		key := path{call.Source.Node, call.Destination.Node, call.To}
+		key := path{call.Source.Node, call.To}
 		callers[key] = append(callers[key], call)
 	}
 
@@ -154,11 +154,12 @@ func (g *Graph) inboundCalls(h *host, callers map[path][]*observedCall) (calls [
 			source.Node = sourceHost.name
 		}
 
-		known := callers[path{source.Node, h.name, record.Destination}]
+		reached := g.targetAt(h, record.Destination)
+		known := h.ownCallers(reached, callers[path{source.Node, record.Destination}])
 		remainder, unexplained := attribute(record, known)
 		unexplained = compareOutcomes(record, known) || unexplained
 
-		call := newCall(source, g.targetAt(h, record.Destination), record.Destination, remainder.Usage)
+		call := newCall(source, reached, record.Destination, remainder.Usage)
 		call.From = record.Source
 		call.Refused = remainder.Refused
 		if unexplained && !isInternal(call.DirectCall) {
@@ -167,6 +168,21 @@ func (g *Graph) inboundCalls(h *host, callers map[path][]*observedCall) (calls [
 	}
 
 	return calls
+}
+
+// ownCallers returns the callers of a path if they may have reached this host. They all have the same destination, which is the
+// address's current holder. Before a failover, that was another instance of the same service.
+func (h *host) ownCallers(reached target, callers []*observedCall) []*observedCall {
+	if len(callers) == 0 {
+		return nil
+	}
+
+	holder := callers[0].Destination
+	if holder.Node == h.name || isDefined(reached.endpoint) && reached.endpoint.Service == holder.Service {
+		return callers
+	}
+
+	return nil
 }
 
 // attribute adds an inbound record's details to its known callers, and returns the connections that they don't explain.

@@ -35,6 +35,9 @@ var (
 
 // A mesh has web on node app, which last connected directly to db on node data an hour ago. A nil report is a silent host.
 type mesh struct {
+	// standby is the report of a second node that may run db, or nil.
+	standby *observation.Report
+
 	app, data *observation.Report
 	// stage was set a minute ago.
 	stage   catalog.Stage
@@ -77,6 +80,9 @@ func (m *mesh) write(tx *state.Tx) error {
 	err := state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: "t.mesh", FeatureLevel: catalog.FeatureLevel})
 	err = errors.Join(err, node("app", "web", "10.0.0.1:7402"), node("data", "db", "10.0.0.2:7402"))
 
+	if m.standby != nil {
+		err = errors.Join(err, node("standby", "db", "10.0.0.3:7402"))
+	}
 	if m.stage != "" {
 		addresses := []catalog.AdoptedAddress{m.adopted}
 		err = errors.Join(err, state.Adoptions.Put(tx, db, catalog.Adoption{Name: "db", Stage: m.stage, Addresses: addresses}))
@@ -108,7 +114,7 @@ func (m *mesh) input(t *testing.T) discovery.Input {
 	}
 
 	responses := map[string]discovery.Response{}
-	for node, report := range map[string]*observation.Report{"app": m.app, "data": m.data} {
+	for node, report := range map[string]*observation.Report{"app": m.app, "data": m.data, "standby": m.standby} {
 		if report != nil {
 			decoded, unknown := discovery.Decode(encode(t, report), 2)
 			responses[node] = discovery.Response{Node: node, Report: decoded, Unknown: unknown, OptedIn: report.Discovering}

@@ -26,6 +26,23 @@ func TestFloatingAddressBelongsToItsHolder(t *testing.T) {
 	}
 }
 
+func TestFormerHolderAddsNoUnknownCaller(t *testing.T) {
+	floating := netip.MustParseAddrPort("10.0.0.100:3306")
+
+	m := newMesh()
+	m.stage, m.adopted.Address = catalog.StageRouted, floating.String()
+	m.app.Outbound[0].Destination, m.data.Inbound[0].Destination = floating, floating
+
+	m.standby = newMesh().data
+	m.standby.Addresses, m.standby.Inbound = []netip.Addr{floating.Addr()}, nil
+	m.standby.Instances[0].Adoptable, m.standby.Instances[0].Stage = true, m.stage
+
+	view := discovery.Build(m.input(t)).View(admin)
+	if got := summarize(view); got != "web@app>db direct; 0/1/0" || view.Calls[0].Destination.Node != "standby" {
+		t.Errorf("got %q, with the calls %+v", got, view.Calls)
+	}
+}
+
 func TestSharedAddressesExcludePrivateBridges(t *testing.T) {
 	shared := netip.MustParseAddrPort("10.0.0.100:3306")
 
