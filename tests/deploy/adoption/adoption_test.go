@@ -26,6 +26,8 @@ type application struct {
 	name string
 	// machines are in the order of installation. Each runs the script with its name, without a trailing number. ops gets the server.
 	machines []string
+	// secondNetwork gives each machine an eth1 in 10.78.0.0/24.
+	secondNetwork bool
 	// programs has the files to copy to /mnt, by machine.
 	programs map[string][]string
 	// pages together need every private port.

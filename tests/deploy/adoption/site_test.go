@@ -60,6 +60,10 @@ func startSite(t *testing.T, app application) *site {
 		addresses = append(addresses, strings.ToUpper(name)+"="+machine.Address)
 	}
 
+	if app.secondNetwork {
+		s.addSecondNetwork(t, network)
+	}
+
 	for _, name := range app.machines {
 		script := strings.TrimRight(name, "0123456789") + ".sh"
 		s.machines[name].Must(strings.Join(addresses, " ") + " sh /mnt/" + script)
@@ -67,6 +71,21 @@ func startSite(t *testing.T, app application) *site {
 
 	s.outsider = network.Host(t, "outsider")
 	return s
+}
+
+// addSecondNetwork connects the machines to another bridge.
+func (s *site) addSecondNetwork(t *testing.T, first *machines.Network) {
+	t.Helper()
+
+	machines.IP(t, "-n", first.Bridge, "link", "add", "br1", "up", "type", "bridge")
+
+	for name, machine := range s.machines {
+		machines.IP(t, "-n", first.Bridge, "link", "add", "to-"+name, "up", "master", "br1",
+			"type", "veth", "peer", "name", "eth1", "netns", machine.Namespace)
+
+		address := strings.Replace(machine.Address, "10.77.", "10.78.", 1)
+		machine.Must("ip address add " + address + "/24 dev eth1 && ip link set eth1 up")
+	}
 }
 
 // installPackage installs, upgrades or downgrades meshd on the named machines, in that order.

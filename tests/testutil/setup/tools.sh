@@ -95,6 +95,7 @@ adoption python3:psycopg2  python3-psycopg2
 adoption python3:redis     python3-redis
 adoption pgbouncer         pgbouncer
 adoption keepalived        keepalived
+adoption ufw               ufw
 adoption prometheus-node-exporter       prometheus-node-exporter
 vm    qemu-system-x86_64  qemu-system-x86
 vm    qemu-img            qemu-utils

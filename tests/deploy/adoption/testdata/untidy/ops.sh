@@ -1,0 +1,2 @@
+#!/bin/sh
+# This machine runs only the meshd server.
