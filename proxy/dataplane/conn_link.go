@@ -23,7 +23,7 @@ import (
 // The destination's limits on kept links. Its timeouts are longer than the caller's, so the caller normally closes a link first.
 const (
 	maxIdleInboundLinks = 2048
-	inboundLinkIdle     = 2 * link.IdleTimeout
+	inboundLinkIdle     = link.IdleTimeout + 30*time.Second
 	inboundLinkAge      = 2 * link.MaxAge
 )
 
@@ -124,11 +124,16 @@ func (p *Plane) nextSession(ctx context.Context, l *inboundLink) (session *meshl
 	idle := &p.conns.idleLinks
 	idle.Add(l) // first, so that a concurrent plan change or drain either finds the link, or is seen below
 	now := time.Now()
-	wanted := !p.shutdown.draining.Load() && idle.Len() <= maxIdleInboundLinks && l.reusable(now, p.plan.current())
+	wanted := !p.shutdown.draining.Load() && l.reusable(now, p.plan.current())
 	if p.shutdown.ended.Load() || !wanted && !l.sending() {
 		idle.Remove(l)
 		return nil, nil, nil
 	}
+
+	for _, oldest := range idle.Evict(min(p.shares.IdleLinkBudget(), maxIdleInboundLinks), (*inboundLink).sending) {
+		oldest.auth.Frames.Close()
+	}
+
 	session, err := l.auth.Frames.Accept(now.Add(inboundLinkIdle))
 	if !idle.Remove(l) || err != nil {
 		return nil, nil, nil

@@ -72,7 +72,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 		done()
 		return
 	}
-	if cs.NegotiatedProtocol == link.Kept {
+	if link.BaseProtocol(cs.NegotiatedProtocol) == link.Kept {
 		p.serveKeptLink(ctx, l, begun, permit)
 		return
 	}
@@ -158,7 +158,7 @@ func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRout
 
 		p.log.LogAttrs(ctx, slog.LevelDebug, "cannot connect to the application", slog.String("address", in.Local), slog.Any("error", err))
 		p.telemetry.refuse(ctx, c, ReasonConnect)
-		c.reject(alpn, ReasonConnect)
+		c.rejectAfterDial(alpn, err)
 		return
 	}
 	server, _ := app.(sock.Duplex) // always a stream, because the port isn't HTTP
@@ -194,6 +194,13 @@ func completeHandshake(session, app sock.Duplex) bool {
 	}
 
 	return true
+}
+
+// rejectAfterDial rejects an inbound stream because connecting to the application failed. A refusal keeps the link.
+func (c *connection) rejectAfterDial(alpn string, err error) {
+	if link.IsTimeout(err) || sock.Exhausted(err) || !link.RefuseAndKeep(c.stream, alpn == link.TCPReceipt) {
+		c.reject(alpn, ReasonConnect)
+	}
 }
 
 // reject rejects an inbound stream before any data has been forwarded.

@@ -96,7 +96,7 @@ func (h reservationHandler) serve(ctx context.Context, c *connection, begun *sna
 	if err != nil {
 		// Only the caller counts this. A rejected session here would make reports prefer this side's counts, which lack lost requests.
 		h.p.telemetry.recordSession(c, flow.Failed, ReasonConnect, 0, 0, false)
-		c.reject(link.TCPReceipt, ReasonConnect)
+		c.rejectAfterDial(link.TCPReceipt, err)
 
 		return
 	}

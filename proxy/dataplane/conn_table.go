@@ -20,7 +20,7 @@ type connTable struct {
 	dialed   link.Registry            // to other proxies, including pooled connections
 	external link.Registry            // to hosts outside the mesh
 
-	idleLinks        syncset.Set[*inboundLink]     // accepted TCP links that are between sessions
+	idleLinks        syncset.Ordered[*inboundLink] // accepted TCP links that are between sessions
 	multiplexedLinks syncset.Set[*multiplexedLink] // accepted links whose channels are in live
 
 	shutdownWindow closeWindow // set by Plane.CloseBy; Plane.mu guards it

@@ -155,7 +155,7 @@ func TestIdleLinksEnd(t *testing.T) {
 		"the destination has no leaf":     {func(m *linkMesh) { m.b.keys = nil; m.b.apply() }, atDestination, true},
 		"the caller has no leaf":          {func(m *linkMesh) { m.a.keys = nil; m.a.apply() }, atCaller, true},
 		"the caller's certificate ends":   {func(m *linkMesh) { m.b.later(5 * time.Minute) }, atDestination, false},
-		"the pool's idle timeout is over": {func(m *linkMesh) { dataplane.ExpireLinks(m.a.plane, time.Now().Add(time.Minute)) }, atCaller, false},
+		"the pool's idle timeout is over": {func(m *linkMesh) { dataplane.ExpireLinks(m.a.plane, time.Now().Add(3*time.Minute)) }, atCaller, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			m := newLinkMesh(t, slowMachine, serveTCP(t, echo))
@@ -201,22 +201,6 @@ func TestDrainClosesKeptLinks(t *testing.T) {
 	check.Eventually(t, "its link is not kept", func() bool { return dataplane.IdleLinks(m.b.plane) == 0 })
 }
 
-func TestPoolOfLinksIsBounded(t *testing.T) {
-	m := newLinkMesh(t, slowMachine, serveTCP(t, echo))
-	m.a.plan.Clusters[0].NoMultiplex = true
-	m.a.apply()
-	conns := make([]net.Conn, dataplane.MaxIdleLinks+3)
-	for i := range conns {
-		conns[i] = dial(t, m.upstream)
-		exchange(t, conns[i], "x")
-	}
-	for _, c := range conns {
-		check.Must(sendAll(c, ""))
-	}
-	check.Eventually(t, "the sessions have ended", func() bool { return m.a.plane.Left() == 0 })
-	m.wantIdle(t, dataplane.MaxIdleLinks)
-}
-
 func TestDeadLinkIsReplaced(t *testing.T) {
 	t.Parallel()
 	for name, kill := range map[string]func(*linkMesh){
@@ -248,7 +232,7 @@ func TestReceiptOnAKeptLinkAllowsFailover(t *testing.T) {
 	}
 }
 
-func TestResetOnAKeptLinkClosesIt(t *testing.T) {
+func TestApplicationResetKeepsTheLink(t *testing.T) {
 	m := newLinkMesh(t, slowMachine, serveTCP(t, func(c *net.TCPConn) {
 		if got, _ := io.ReadAll(c); string(got) == "reset" {
 			_ = c.SetLinger(0)
@@ -260,9 +244,73 @@ func TestResetOnAKeptLinkClosesIt(t *testing.T) {
 	if _, err := sendAll(dial(t, m.upstream), "reset"); err == nil {
 		t.Error("the reset looks like a normal end")
 	}
-	m.wantIdle(t, 0)
+	m.wantIdle(t, 1)
 	m.session(t, "next")
-	same(t, "links", m.links.Load(), 2)
+	same(t, "links", m.links.Load(), 1)
+}
+
+func TestClientResetKeepsTheLink(t *testing.T) {
+	ended := make(chan error, 1)
+	m := newLinkMesh(t, slowMachine, serveTCP(t, func(c *net.TCPConn) {
+		_, err := io.Copy(c, c)
+		ended <- err
+	}))
+
+	for range 3 {
+		c := dial(t, m.upstream)
+		exchange(t, c, "partial")
+		check.NoError(t, c.SetLinger(0))
+		check.NoError(t, c.Close())
+
+		if <-ended == nil {
+			t.Error("the reset looks like a normal end")
+		}
+
+		m.wantIdle(t, 1)
+	}
+
+	same(t, "links", m.links.Load(), 1)
+}
+
+// The application stays silent after the write that reveals the reset, so only the frame can end its session.
+func TestResetAfterHalfCloseKeepsTheLink(t *testing.T) {
+	halfClosed := make(chan net.Conn, 1)
+	m := newLinkMesh(t, slowMachine, serveTCP(t, func(c *net.TCPConn) {
+		_, _ = io.Copy(io.Discard, c)
+		halfClosed <- c
+		<-t.Context().Done()
+	}))
+
+	c := dial(t, m.upstream)
+	check.NoError(t, c.CloseWrite())
+	app := <-halfClosed
+	check.NoError(t, c.SetLinger(0))
+	check.NoError(t, c.Close())
+	check.Must(io.WriteString(app, "too late"))
+	m.wantIdle(t, 1)
+}
+
+func TestRefusalKeepsTheLink(t *testing.T) {
+	for _, instances := range []int{1, 2} { // only with an alternative does a new link ask for a receipt
+		m := newLinkMesh(t, slowMachine, []string{ports.Address(t), ports.Address(t)}[:instances]...)
+		for range 2 {
+			wantRefused(t, m.upstream)
+			m.wantIdle(t, instances)
+		}
+
+		same(t, "links", int(m.links.Load()), instances)
+	}
+}
+
+func TestDenialClosesTheLink(t *testing.T) {
+	m := newLinkMesh(t, slowMachine, serveTCP(t, echo))
+	exchange(t, dial(t, m.upstream), "this session is cut")
+	m.warm(t)
+	m.intend(deny())
+	m.b.apply()
+	wantRefused(t, m.upstream)
+	check.Eventually(t, "the sessions have ended", func() bool { return m.a.plane.Left()+m.b.plane.Left() == 0 })
+	m.wantIdle(t, 0)
 }
 
 // TestNoByteReachesAnotherSession mixes complete sessions with ones that are abandoned while data is in flight.

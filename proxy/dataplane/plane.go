@@ -143,6 +143,7 @@ func New(cfg Config) *Plane {
 	p.links = link.Manager{
 		Log: p.log, Plan: &p.plan, Liveness: p.liveness, Dialed: &p.conns.dialed, Proofs: t.metrics.Proofs,
 		AppTimeout: p.limits.ConnectTimeout, HandshakeTimeout: p.limits.HandshakeTimeout,
+		IdleBudget: p.shares.IdleLinkBudget,
 	}
 	p.meshDialer = meshDialer{links: &p.links, dialer: p.dialer, http2: &p.http2, plan: &p.plan, telemetry: t, roles: p.roles}
 	p.appDialer = appdial.Dialer{

@@ -37,6 +37,7 @@ const (
 	frameDone = 0x03
 	// frameReserve is frameOpen with a ticket. Proxies up to 0.4.0 close the link, without dialing the application or counting a failure.
 	frameReserve = 0x04
+	frameReset   = 0x05 // requires Config.Resets
 
 	frameOffer     = 0x10
 	frameChallenge = 0x11
@@ -70,6 +71,8 @@ type Config struct {
 	Role Role
 	// Sessions is set if the link carries TCP sessions. Otherwise, its owner uses the tlsrecord.Conn directly.
 	Sessions bool
+	// Resets is set if both sides have negotiated reset frames. It requires Sessions.
+	Resets bool
 	// Trust is required.
 	Trust Trust
 }
@@ -81,7 +84,12 @@ type Link struct {
 	exporter [exporterSize]byte // unique to this TLS connection
 	role     Role
 	sessions bool
-	boundary sessionFrame // the frame that reads have stopped at; only the reading goroutine uses it
+	resets   bool
+
+	// Only the reading goroutine uses these fields.
+	boundary       sessionFrame // the frame that reads have stopped at
+	resetMayFollow bool         // the last session frame was an end frame, after which its sender can still reset
+	strayData      error        // set once data has arrived outside of a session
 
 	mu      sync.Mutex
 	renewal *renewal // nil until the first renewal
@@ -93,7 +101,10 @@ func New(conn *tlsrecord.Conn, state *tls.ConnectionState, cfg Config) (*Link, e
 	if err != nil {
 		return nil, fmt.Errorf("export the link's keying material: %w", err)
 	}
-	l := &Link{conn: conn, trust: cfg.Trust, exporter: [exporterSize]byte(exporter), role: cfg.Role, sessions: cfg.Sessions}
+	l := &Link{
+		conn: conn, trust: cfg.Trust, exporter: [exporterSize]byte(exporter),
+		role: cfg.Role, sessions: cfg.Sessions, resets: cfg.Resets,
+	}
 	conn.EnableFrames((*frameHandler)(l))
 	return l, nil
 }
@@ -115,7 +126,8 @@ type frameHandler Link
 func (h *frameHandler) HandleFrame(frame []byte) error {
 	l := (*Link)(h)
 	switch kind := frame[0]; {
-	case kind >= frameOpen && kind <= frameReserve && l.sessions && len(frame) >= 2:
+	case kind >= frameOpen && kind <= frameReserve && l.sessions && len(frame) >= 2,
+		kind == frameReset && l.resets && len(frame) >= 2:
 		l.boundary = parseSessionFrame(frame)
 		return tlsrecord.ErrBoundary
 	case kind >= frameOffer && kind <= frameVerdict:

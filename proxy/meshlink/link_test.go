@@ -26,6 +26,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // The kinds of frames, as DESIGN.md specifies them.
 const (
 	open, end, done                  = 0x01, 0x02, 0x03
+	reset                            = 0x05
 	offer, challenge, proof, verdict = 0x10, 0x11, 0x12, 0x13
 )
 
@@ -45,6 +46,8 @@ type side struct {
 	socket *sock.Conn
 	conn   *tlsrecord.Conn
 	state  tls.ConnectionState
+
+	withoutResets bool
 
 	refuses  error // returned by PeerRenewed
 	peer     chan ca.Chain
@@ -96,7 +99,9 @@ func connect(tb testing.TB) (caller, destination *side) {
 
 // link makes s a well-behaved side of a link for TCP sessions.
 func (s *side) link(role meshlink.Role) *meshlink.Link {
-	return check.Must(meshlink.New(s.conn, &s.state, meshlink.Config{Role: role, Sessions: true, Trust: s}))
+	config := meshlink.Config{Role: role, Sessions: true, Resets: !s.withoutResets, Trust: s}
+
+	return check.Must(meshlink.New(s.conn, &s.state, config))
 }
 
 // raw lets the test send and receive frames on s itself.

@@ -14,7 +14,7 @@ import (
 	"github.com/meshd/meshd/proxy/tlsrecord"
 )
 
-// flagDone, in the destination's end frame, takes the place of a separate done frame.
+// flagDone, in the destination's end or reset frame, takes the place of a separate done frame.
 const flagDone = 0x01
 
 // lingerTimeout is how much longer the caller's Release waits while the session's last data hasn't left the socket. If the link
@@ -23,7 +23,7 @@ const lingerTimeout = 30 * time.Second
 
 var errEnded = errors.New("write after the end of the session")
 
-// sessionFrame is an open, end or done frame.
+// sessionFrame is an open, end, reset or done frame.
 type sessionFrame struct {
 	kind, flags byte
 	open        Open
@@ -47,10 +47,13 @@ type Session struct {
 	link *Link
 	open Open // zero on the caller's side
 
-	sentEnd, gotEnd atomic.Bool
-	done            atomic.Bool // the destination has announced that it is ready for the next session
+	sentEnd, gotEnd     atomic.Bool // the direction has ended, normally or with a reset
+	sentReset, gotReset atomic.Bool
+	aborted             atomic.Bool
+	failed              atomic.Bool // the remote side has violated the protocol
+	done                atomic.Bool // the destination has announced that it is ready for the next session
 
-	mu       sync.Mutex // serializes Poll and Release, which both read
+	mu       sync.Mutex // serializes Poll, AwaitReset and Release, which all read
 	released atomic.Bool
 }
 
@@ -78,19 +81,25 @@ func (l *Link) Accept(deadline time.Time) (*Session, error) {
 	return &Session{link: l, open: l.boundary.open}, nil
 }
 
-// expect reads a frame of the given kind. Any data or other session frame ahead of it is a violation.
+// expect reads a frame of the given kind. Data or any other session frame ahead of it is a violation, except for a
+// reset that crossed the end of the last session.
 func (l *Link) expect(kind byte, deadline time.Time) error {
 	if err := l.conn.SetReadDeadline(deadline); err != nil {
 		return err
 	}
-	switch n, err := l.conn.ReadPooled(oneByte{}); {
-	case n > 0:
-		return fmt.Errorf("%w: received data outside of a session", ErrProtocol)
-	case !errors.Is(err, tlsrecord.ErrBoundary):
+
+	err := l.awaitBoundary()
+	if err == nil && l.skipLateReset() {
+		err = l.awaitBoundary()
+	}
+
+	switch {
+	case err != nil:
 		return err
 	case l.boundary.kind != kind:
 		return fmt.Errorf("%w: received a frame of kind %#x, expected %#x", ErrProtocol, l.boundary.kind, kind)
 	}
+	l.resetMayFollow = false
 	l.conn.Resume()
 	return l.conn.SetReadDeadline(time.Time{})
 }
@@ -110,7 +119,7 @@ func (s *Session) Opened() Open { return s.open }
 // Read implements net.Conn. It returns io.EOF only if the remote side deliberately ended its direction.
 func (s *Session) Read(p []byte) (int, error) {
 	if s.gotEnd.Load() {
-		return 0, io.EOF
+		return 0, s.endError()
 	}
 	n, err := s.link.conn.Read(p)
 	if err != nil {
@@ -122,7 +131,7 @@ func (s *Session) Read(p []byte) (int, error) {
 // ReadPooled is like Read, but gets its buffer from b once data is available.
 func (s *Session) ReadPooled(b sock.BufferSource) (int, error) {
 	if s.gotEnd.Load() {
-		return 0, io.EOF
+		return 0, s.endError()
 	}
 	n, err := s.link.conn.ReadPooled(b)
 	if err != nil {
@@ -131,22 +140,42 @@ func (s *Session) ReadPooled(b sock.BufferSource) (int, error) {
 	return n, err
 }
 
-// readError converts an end frame to io.EOF. A close_notify also ends the direction, and the link with it.
+// endError returns the result of reading after the remote side's direction has ended.
+func (s *Session) endError() error {
+	if s.gotReset.Load() {
+		return ErrReset
+	}
+
+	return io.EOF
+}
+
+// readError converts an end frame to io.EOF, and a reset frame to ErrReset. A close_notify also ends the direction,
+// and the link with it.
 func (s *Session) readError(err error) error {
-	l := s.link
-	if errors.Is(err, tlsrecord.ErrBoundary) {
-		done := l.boundary.flags&flagDone != 0
-		if l.boundary.kind != frameEnd || done && (l.role == Destination || !s.sentEnd.Load()) {
-			return fmt.Errorf("%w: unexpected frame of kind %#x during a session", ErrProtocol, l.boundary.kind)
-		}
-		l.conn.Resume()
-		s.done.Store(done)
-		err = io.EOF
-	}
 	if errors.Is(err, io.EOF) {
-		s.gotEnd.Store(true) // last, because Poll may read from now on
+		s.gotEnd.Store(true)
 	}
-	return err
+
+	if !errors.Is(err, tlsrecord.ErrBoundary) {
+		return err
+	}
+
+	l := s.link
+	kind, done := l.boundary.kind, l.boundary.flags&flagDone != 0
+	doneOutOfTurn := done && (l.role == Destination || !s.sentEnd.Load())
+
+	if kind != frameEnd && kind != frameReset || doneOutOfTurn || s.failed.Load() {
+		s.failed.Store(true)
+		return fmt.Errorf("%w: unexpected frame of kind %#x during a session", ErrProtocol, kind)
+	}
+
+	l.conn.Resume()
+	l.resetMayFollow = l.resets && kind == frameEnd && !done
+	s.done.Store(done)
+	s.gotReset.Store(kind == frameReset)
+	s.gotEnd.Store(true) // last, because Poll may read from now on
+
+	return s.endError()
 }
 
 // NeedsCloseNotify returns true: as with tlsrecord.Conn, a reset never causes io.EOF.
@@ -157,15 +186,24 @@ func (s *Session) Write(p []byte) (int, error) {
 	if s.sentEnd.Load() {
 		return 0, errEnded
 	}
+	if s.gotReset.Load() {
+		return 0, ErrReset
+	}
 	return s.link.conn.Write(p)
 }
 
 // CloseWrite ends this side's direction, and leaves the other one open.
 func (s *Session) CloseWrite() error {
-	if s.sentEnd.Swap(true) {
+	if s.aborted.Load() || s.sentEnd.Swap(true) {
 		return errEnded
 	}
-	frame := [...]byte{frameEnd, 0}
+
+	return s.writeLastFrame(frameEnd)
+}
+
+// writeLastFrame sends an end or reset frame, combined with the done frame if that is due.
+func (s *Session) writeLastFrame(kind byte) error {
+	frame := [...]byte{kind, 0}
 	if s.link.role == Destination && s.gotEnd.Load() {
 		frame[1] = flagDone
 		s.done.Store(true)
@@ -179,10 +217,14 @@ func (s *Session) CloseWrite() error {
 
 func (s *Session) complete() bool { return s.sentEnd.Load() && s.gotEnd.Load() }
 
-// Close closes the link as tlsrecord.Conn.Close does, unless both directions have ended. Call Release afterward in either case.
+// Close closes the link as tlsrecord.Conn.Close does, unless both directions have ended. After Abort, it sends the
+// reset frame instead. Call Release afterward in any case.
 func (s *Session) Close() error {
 	if s.complete() {
 		return nil
+	}
+	if s.aborted.Load() {
+		return s.sendReset()
 	}
 	return s.link.conn.Close()
 }
@@ -206,6 +248,16 @@ func (s *Session) Release(timeout time.Duration) bool {
 	defer s.mu.Unlock()
 	s.released.Store(true)
 	l := s.link
+
+	if s.aborted.Load() {
+		ready := s.finishReset(timeout) && l.conn.Cause() == nil
+		if !ready {
+			sock.Reset(l.conn)
+		}
+
+		return ready
+	}
+
 	// Clearing the deadlines fails if the link was reset.
 	ready := s.complete() && l.conn.SetDeadline(time.Time{}) == nil && (s.done.Load() || l.exchangeDone(timeout) == nil)
 	if !ready {

@@ -108,7 +108,7 @@ type received struct {
 	Clean bool
 }
 
-// The steps of a script for FuzzSessions, in the low three bits of each byte.
+// The steps of a script for FuzzSessions, as the remainder of each byte. The quotient is an argument.
 const (
 	sendOpen = iota
 	sendEnd
@@ -116,15 +116,27 @@ const (
 	sendDone
 	sendOptional
 	sendUnknown
+	sendReset
+	sendResetAndDone
 	sendData
 	sendLookalike
+	stepCount
 )
 
 // record returns what a step sends, and whether it is data. Ordinary data includes its position in the script.
 func record(position int, step byte) (content []byte, data bool) {
 	return [][]byte{
-		{open, 0}, {end, 0}, {end, 1}, {done, 0}, {0x80 | step}, {0x20 + step>>3, 0}, {'<', byte(position), '>'}, {step >> 3, 0},
-	}[step&7], step&7 >= sendData
+		{open, 0},
+		{end, 0},
+		{end, 1},
+		{done, 0},
+		{0x80 | step},
+		{0x20 + step/stepCount, 0},
+		{reset, 0},
+		{reset, 1},
+		{'<', byte(position), '>'},
+		{step / stepCount, 0},
+	}[step%stepCount], step%stepCount >= sendData
 }
 
 // model returns the sessions that the side with role must see for a script.
@@ -133,16 +145,25 @@ func model(role meshlink.Role, script []byte) (sessions []received) {
 	if inSession {
 		between, sessions = sendDone, []received{{}}
 	}
+	resetMayFollow := false
 	for i, b := range script {
 		content, data := record(i, b)
-		switch step, last := b&7, len(sessions)-1; {
+		switch step, last := b%stepCount, len(sessions)-1; {
 		case step == sendOptional:
+		case resetMayFollow && step == sendReset:
+			resetMayFollow = false
 		case !inSession && step == between:
+			resetMayFollow = false
 			sessions, inSession = append(sessions, received{}), true
 		case inSession && data:
 			sessions[last].Data += string(content)
 		case inSession && step == sendEnd:
 			sessions[last].Clean, inSession = true, false
+			resetMayFollow = true
+		case inSession && step == sendReset:
+			inSession = false
+		case inSession && step == sendResetAndDone && role == meshlink.Caller:
+			sessions = append(sessions, received{})
 		case inSession && step == sendEndAndDone && role == meshlink.Caller:
 			sessions[last].Clean = true
 			sessions = append(sessions, received{})
@@ -153,8 +174,8 @@ func model(role meshlink.Role, script []byte) (sessions []received) {
 	return sessions
 }
 
-// serveAll reads sessions until the link ends.
-func serveAll(l *meshlink.Link, role meshlink.Role) (sessions []received) {
+// serveAll reads sessions until the link ends. It resets a session without reading it if its bit in unread is set.
+func serveAll(l *meshlink.Link, role meshlink.Role, unread byte) (sessions []received) {
 	for {
 		var s *meshlink.Session
 		var err error
@@ -163,9 +184,20 @@ func serveAll(l *meshlink.Link, role meshlink.Role) (sessions []received) {
 		} else if s, err = l.Accept(soon()); err != nil {
 			return sessions
 		}
-		_ = s.CloseWrite()
-		data, err := io.ReadAll(s)
-		if sessions = append(sessions, received{string(data), err == nil}); !s.Release(check.Timeout) {
+
+		var got received
+		if unread>>len(sessions)&1 == 0 {
+			_ = s.CloseWrite()
+			data, err := io.ReadAll(s)
+			got = received{string(data), err == nil}
+		}
+
+		if !got.Clean {
+			abort(s)
+		}
+
+		sessions = append(sessions, got)
+		if !s.Release(check.Timeout) {
 			return sessions
 		}
 	}
@@ -175,7 +207,7 @@ func serveAll(l *meshlink.Link, role meshlink.Role) (sessions []received) {
 // boundaries, and nothing may be delivered after a violation.
 func FuzzSessions(f *testing.F) {
 	for _, script := range [][]byte{
-		{sendOpen, sendData, sendEnd, sendOpen, sendLookalike | end<<3, sendOptional, sendData, sendEnd},
+		{sendOpen, sendData, sendEnd, sendOpen, sendLookalike + end*stepCount, sendOptional, sendData, sendEnd},
 		{sendOpen, sendData, sendEnd, sendData, sendOpen, sendData, sendEnd},
 		{sendOpen, sendData, sendOpen, sendData, sendEnd},
 		{sendOpen, sendEndAndDone, sendOpen},
@@ -184,11 +216,18 @@ func FuzzSessions(f *testing.F) {
 		{sendData, sendEnd, sendDone, sendData, sendEndAndDone, sendData},
 		{sendData, sendEnd, sendData, sendDone, sendData, sendEnd},
 		{sendData, sendDone, sendEnd},
+		{sendOpen, sendData, sendReset, sendOpen, sendData, sendEnd, sendReset, sendOpen, sendData, sendEnd},
+		{sendOpen, sendReset, sendData, sendOpen, sendEnd},
+		{sendOpen, sendEnd, sendReset, sendReset, sendOpen},
+		{sendOpen, sendReset, sendEnd, sendOpen},
+		{sendData, sendResetAndDone, sendData, sendEnd, sendReset, sendDone, sendData, sendReset, sendDone},
 	} {
-		f.Add(true, script)
-		f.Add(false, script)
+		for unread := range byte(3) {
+			f.Add(true, unread, script)
+			f.Add(false, unread, script)
+		}
 	}
-	f.Fuzz(func(t *testing.T, toCaller bool, script []byte) {
+	f.Fuzz(func(t *testing.T, toCaller bool, unread byte, script []byte) {
 		script = script[:min(len(script), 128)] // it must fit in the socket
 		sender, receiver := connect(t)
 		role := meshlink.Destination
@@ -203,7 +242,15 @@ func FuzzSessions(f *testing.F) {
 			}
 		}
 		check.NoError(t, sender.socket.CloseWrite())
-		if diff := cmp.Diff(model(role, script), serveAll(receiver.link(role), role)); diff != "" {
+
+		want := model(role, script)
+		for i := range want {
+			if unread>>i&1 != 0 {
+				want[i] = received{}
+			}
+		}
+
+		if diff := cmp.Diff(want, serveAll(receiver.link(role), role, unread)); diff != "" {
 			t.Errorf("sessions (-want +got):\n%s", diff)
 		}
 	})

@@ -64,7 +64,9 @@ func (m *Manager) NewAuth(h Handshake, watched *liveness.Link) (*Auth, error) {
 
 	var err error
 
-	a.Frames, err = meshlink.New(h.Conn, h.State, meshlink.Config{Role: h.Role, Sessions: negotiated == Kept, Trust: a})
+	a.Frames, err = meshlink.New(h.Conn, h.State, meshlink.Config{
+		Role: h.Role, Sessions: BaseProtocol(negotiated) == Kept, Resets: negotiated == keptWithResets, Trust: a,
+	})
 	if err == nil {
 		a.Frames.PromiseQuickAcks()
 	}

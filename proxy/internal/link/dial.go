@@ -162,10 +162,17 @@ func (e *Endpoint) newConn(tc *net.TCPConn, alpn string, viaGateway bool) *Conn 
 // case only the stream's Auth may be used.
 func (e *Endpoint) secure(ctx context.Context, d *Conn, alpn string, seat *multiplex.Seat) (stream Stream, err error) {
 	defer func() {
-		if err != nil {
-			sock.Reset(d)
-			stream, err = nil, e.connectError(err)
+		if err == nil {
+			return
 		}
+
+		if survivesRefusal(stream, err) && e.register(d, alpn) == nil {
+			go releaseRefused(stream)
+		} else {
+			sock.Reset(d)
+		}
+
+		stream, err = nil, e.connectError(err)
 	}()
 
 	offered := offeredProtocols(alpn)
@@ -205,7 +212,7 @@ func (e *Endpoint) secure(ctx context.Context, d *Conn, alpn string, seat *multi
 		}
 
 		if err != nil {
-			return nil, err
+			return stream, err // the deferred function disposes of it
 		}
 	}
 
@@ -236,7 +243,7 @@ func (e *Endpoint) handshake(ctx context.Context, d *Conn, offered []string) (ne
 	d.handshake = time.Since(start)
 	d.Auth, err = m.NewAuth(Handshake{Conn: conn, State: &state, Role: meshlink.Caller, Own: own, TrustEpoch: trust.Epoch}, d.Liveness)
 
-	return state.NegotiatedProtocol, err
+	return BaseProtocol(state.NegotiatedProtocol), err
 }
 
 // register makes an authenticated link subject to reviews.

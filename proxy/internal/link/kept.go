@@ -6,6 +6,7 @@ import (
 	"os"
 	"slices"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/meshd/meshd/proxy/sock"
@@ -14,9 +15,14 @@ import (
 // The caller's limits on kept links (ADR 0045).
 const (
 	// MaxIdle is the size of one endpoint's pool.
-	MaxIdle = 64
-	// IdleTimeout is how long a caller keeps an idle link.
-	IdleTimeout = 30 * time.Second
+	MaxIdle = 1024
+	// maxIdleToOlderProxy replaces MaxIdle for destinations up to 0.5.0. When they are full, they close their newest
+	// links, so a few large pools would make all other callers pay for handshakes.
+	maxIdleToOlderProxy = 64
+	// maxIdleTotal limits the memory of all pools together, however many descriptors the process has.
+	maxIdleTotal = 4096
+	// IdleTimeout is how long a caller keeps an idle link. It covers a job that runs every two minutes.
+	IdleTimeout = 150 * time.Second
 	// MaxAge is the age from which a caller opens no more streams on a link, so that traffic keys are replaced regularly.
 	MaxAge = 5 * time.Minute
 	// DoneTimeout is how long a link may take to become ready after a session, before it is closed instead.
@@ -50,6 +56,7 @@ func (p *keptPool) take() *Conn {
 	d := p.idle[last].conn
 	p.idle = slices.Delete(p.idle, last, last+1)
 	d.idle.Store(false)
+	d.Endpoint.manager.idle.Remove(d)
 	return d
 }
 
@@ -57,14 +64,36 @@ func (p *keptPool) take() *Conn {
 func (p *keptPool) put(d *Conn) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.retired || len(p.idle) >= MaxIdle {
+
+	limit := MaxIdle
+	if !d.Auth.Frames.Resets() {
+		limit = maxIdleToOlderProxy
+	}
+
+	if p.retired || len(p.idle) >= limit {
 		return false
 	}
 	d.idle.Store(true)
+	d.Endpoint.manager.idle.Add(d)
 	if p.idle = append(p.idle, idleLink{d, time.Now().Add(IdleTimeout)}); p.timer == nil {
 		p.timer = time.AfterFunc(IdleTimeout, func() { p.expire(time.Now()) })
 	}
 	return true
+}
+
+// evict closes an idle link, unless a session has just taken it.
+func (p *keptPool) evict(d *Conn) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	index := slices.IndexFunc(p.idle, func(l idleLink) bool { return l.conn == d })
+	if index < 0 {
+		return
+	}
+
+	p.idle = slices.Delete(p.idle, index, index+1)
+	d.Endpoint.manager.idle.Remove(d)
+	_ = d.Close()
 }
 
 // expire closes the links whose idle timeout has passed at now, and schedules the next check.
@@ -75,6 +104,7 @@ func (p *keptPool) expire(now time.Time) {
 		if l.until.After(now) {
 			return false
 		}
+		l.conn.Endpoint.manager.idle.Remove(l.conn)
 		_ = l.conn.Close()
 		return true
 	})
@@ -103,7 +133,7 @@ func (p *keptPool) retire() {
 // before anything is read from the client. In that case, or if there is no idle link, it returns errNeedsLink.
 func (e *Endpoint) reuseKept(ctx context.Context) (Stream, error) {
 	d := e.kept.take()
-	for d != nil && !d.reusable() {
+	for d != nil && (!d.reusable() || closedWhileIdle(d)) {
 		_ = d.Close()
 		d = e.kept.take()
 	}
@@ -120,6 +150,11 @@ func (e *Endpoint) reuseKept(ctx context.Context) (Stream, error) {
 		return stream, nil
 	}
 
+	if survivesRefusal(stream, err) {
+		go releaseRefused(stream)
+		return nil, err
+	}
+
 	sock.Reset(d)
 	if ctx.Err() != nil || errors.Is(err, ErrAppUnavailable) || errors.Is(err, ErrDenied) || IsRefusal(err) {
 		return nil, err
@@ -128,6 +163,21 @@ func (e *Endpoint) reuseKept(ctx context.Context) (Stream, error) {
 	e.kept.flush() // the other links have been idle for longer, and have most likely died, too
 
 	return nil, errNeedsLink
+}
+
+// closedWhileIdle reports whether the destination has closed an idle link, for example to make room. Unlike a link
+// that fails silently, that says nothing about the rest of the pool.
+func closedWhileIdle(d *Conn) bool {
+	closed := true
+
+	sock.Control(d, func(fd uintptr) {
+		var first [1]byte
+
+		n, err := sock.Look(fd, first[:])
+		closed = n <= 0 && !errors.Is(err, syscall.EAGAIN)
+	})
+
+	return closed
 }
 
 // awaitKeptReceipt is awaitReceipt for a reused link. If the other host doesn't even acknowledge the open frame, it gives up early.
@@ -157,5 +207,10 @@ func (e *Endpoint) keep(d *Conn) {
 	// Mesh gateways authorize, count and balance connections, so each session to a peer mesh gets its own.
 	if plan.Peer(e.Service) != nil || !d.Auth.Reusable(time.Now(), plan.Trust(), MaxAge) || !e.kept.put(d) {
 		_ = d.Close()
+		return
+	}
+
+	for _, oldest := range e.manager.idle.Evict(min(e.manager.IdleBudget(), maxIdleTotal), nil) {
+		oldest.Endpoint.kept.evict(oldest)
 	}
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/internal/liveness"
+	"github.com/meshd/meshd/proxy/internal/syncset"
 	"github.com/meshd/meshd/proxy/meshgateway"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -54,7 +55,10 @@ type Manager struct {
 	DistantRTT atomic.Int64
 	// Windows limits the memory of multiplexed links.
 	Windows sock.MemoryBudget
+	// IdleBudget returns how many descriptors the kept links of all endpoints may hold while they are idle.
+	IdleBudget func() int
 
+	idle     syncset.Ordered[*Conn] // the links in all keptPools
 	gateways meshgateway.Caller
 }
 

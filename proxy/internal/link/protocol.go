@@ -22,6 +22,8 @@ const Reservation = "reservation"
 const (
 	// Kept carries one TCP session after another.
 	Kept = "mesh-link-tcp"
+	// keptWithResets is Kept with reset frames, which proxies up to 0.5.0 lack.
+	keptWithResets = "mesh-link-tcp/2"
 	// Multiplexed carries the channels of package multiplex.
 	Multiplexed = "mesh-link-mux"
 	framedHTTP1 = "mesh-link-http/1.1"
@@ -52,12 +54,21 @@ func (m Multiplexing) Accepted() []string {
 
 	switch {
 	case !canMultiplex || !m.Requests:
-		return slices.Concat(first, []string{framedHTTP1, Kept}, last)
+		return slices.Concat(first, []string{framedHTTP1, keptWithResets, Kept}, last)
 	case m.Sessions:
-		return slices.Concat(first, []string{Multiplexed, framedHTTP1, Kept}, last)
+		return slices.Concat(first, []string{Multiplexed, framedHTTP1, keptWithResets, Kept}, last)
 	default:
-		return slices.Concat(first, []string{Kept, Multiplexed, framedHTTP1}, last)
+		return slices.Concat(first, []string{keptWithResets, Kept, Multiplexed, framedHTTP1}, last)
 	}
+}
+
+// BaseProtocol returns Kept for any version of it, and other protocols unchanged.
+func BaseProtocol(negotiated string) string {
+	if negotiated == keptWithResets {
+		return Kept
+	}
+
+	return negotiated
 }
 
 // IsSession reports whether a stream with this protocol is a TCP session.
@@ -73,18 +84,18 @@ func offeredProtocols(alpn string) []string {
 	case UDP:
 		return []string{framedUDP, alpn}
 	case TCPReceipt:
-		return []string{Kept, alpn, TCP} // the oldest proxies and Envoy send no receipt
+		return []string{keptWithResets, Kept, alpn, TCP} // the oldest proxies and Envoy send no receipt
 	case Reservation:
-		return []string{Kept, HTTP2, HTTP1} // so that Envoy sees an unused connection, and not a failed handshake
+		return []string{keptWithResets, Kept, HTTP2, HTTP1} // so that Envoy sees an unused connection, and not a failed handshake
 	default:
-		return []string{Kept, alpn}
+		return []string{keptWithResets, Kept, alpn}
 	}
 }
 
 // Carried returns the protocol of the data on a dedicated link. It differs from the negotiated one if the link has frames.
 func Carried(negotiated string) string {
 	switch negotiated {
-	case Kept:
+	case Kept, keptWithResets:
 		return TCP
 	case framedHTTP1:
 		return HTTP1

@@ -95,6 +95,9 @@ func (m *Manager) Granted() Amount {
 
 func (m *Manager) descriptors() int { return int(m.fileLimit.Load()) }
 
+// IdleLinkBudget returns how many descriptors idle TCP links may hold in each direction. They still give way to users.
+func (m *Manager) IdleLinkBudget() int { return m.descriptors() / 4 }
+
 func (m *Manager) lobbySize() int {
 	size := min(m.descriptors()/lobbyDivisor, maxLobby)
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"net"
+	"sync"
 	"sync/atomic"
 	"syscall"
 
@@ -52,6 +53,7 @@ type Pump struct {
 	busy bool // the last read was large
 	// wasReset is set if a write to src failed with a reset. The kernel reports a reset only once, so a later read sees a plain EOF.
 	wasReset atomic.Bool
+	writing  sync.Mutex // held from the start of a write to dst until its error has been noted
 	buf      *sock.Buffer
 	leftover leftover
 }
@@ -178,11 +180,21 @@ func PlainSocket(side net.Conn) *sock.Conn {
 
 // closedCleanly reports whether the EOF read from src was a deliberate close rather than a masked reset.
 func (p *Pump) closedCleanly() bool {
-	if !p.wasReset.Load() {
+	if session, secured := p.src.(recordStream); secured && session.NeedsCloseNotify() {
 		return true
 	}
-	session, secured := p.src.(recordStream)
-	return secured && session.NeedsCloseNotify()
+
+	// A write in progress may have consumed the reset. On a socket that has hung up, that write is about to return.
+	if !p.back.writing.TryLock() {
+		if !sock.Poll(p.back.dst).HungUp {
+			return !p.wasReset.Load()
+		}
+
+		p.back.writing.Lock()
+	}
+	defer p.back.writing.Unlock()
+
+	return !p.wasReset.Load()
 }
 
 // leftover describes the part of a message that Pump.Forward couldn't write. The pump's next read starts with it.
@@ -203,6 +215,9 @@ func (p *Pump) read() (int, error) {
 // Forward implements multiplex.Forwarder.
 func (p *Pump) Forward(message []byte) int {
 	p.session.owner.Count(p.up, int64(len(message))) // first, or the response could be counted before its request
+
+	p.writing.Lock()
+	defer p.writing.Unlock()
 
 	n, err := p.dstSocket.TryWrite(message)
 	if err != nil {
@@ -227,7 +242,13 @@ func (p *Pump) write(data []byte) error {
 		p.session.owner.Count(p.up, int64(len(data)-counted))
 	}
 
+	p.writing.Lock()
+	defer p.writing.Unlock()
+
 	_, err := p.dst.Write(data)
+	if err != nil {
+		p.noteWriteError(err)
+	}
 
 	return err
 }

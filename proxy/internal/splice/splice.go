@@ -27,15 +27,22 @@ type Owner interface {
 	FindCause()
 }
 
+// linkSide is a side that can be reset without closing the link underneath it. See meshlink.Session.
+type linkSide interface {
+	Abort()
+	AwaitReset() bool
+}
+
 // Session proxies a TCP connection until both directions have closed, each independently. If either fails, both sides are reset so
 // that neither mistakes truncated data for a complete stream.
 type Session struct {
 	Up, Down Pump // from and to the client
 
-	owner  Owner
-	usage  *Usage
-	pipes  *sock.Pipes
-	broken atomic.Bool
+	owner    Owner
+	usage    *Usage
+	pipes    *sock.Pipes
+	broken   atomic.Bool
+	halfDone atomic.Bool // one pump has stopped copying
 }
 
 // New returns a session that hasn't started. Either call Run, or run both pumps and then call Close.
@@ -63,11 +70,56 @@ func (s *Session) Run(tasks *sync.WaitGroup) (broken bool) {
 	return s.Close()
 }
 
-// Run copies one direction until it ends.
+// Run copies one direction until it ends. After a half-close from a link, it returns when the other direction ends.
 func (p *Pump) Run() {
 	s := p.session
 
-	switch err := p.copy(); {
+	err := p.copy()
+	p.handleResult(err)
+
+	switch last := s.halfDone.Swap(true); {
+	case last && s.asLink(p.dst) != nil:
+		_ = p.dst.SetReadDeadline(time.Unix(1, 0)) // ends the other pump's forwardLateReset
+	case !last && err == nil:
+		p.forwardLateReset()
+	}
+}
+
+// forwardLateReset waits for a reset that follows a half-close.
+func (p *Pump) forwardLateReset() {
+	s := p.session
+
+	link := s.asLink(p.src)
+	if link == nil || !link.AwaitReset() {
+		return
+	}
+
+	// A reset would discard the end of a complete stream. The application then gets it with its next write instead.
+	if socket, ok := sock.Bare(p.dst).(interface{ Unsent() bool }); ok && socket.Unsent() {
+		return
+	}
+
+	s.broken.Store(true)
+	s.abort()
+}
+
+// asLink returns a side as a linkSide, or nil. It returns nil if the session has filters, because a filter could still
+// be reading when the link's next session starts.
+func (s *Session) asLink(side sock.Duplex) linkSide {
+	if s.Up.filtered || s.Down.filtered {
+		return nil
+	}
+
+	link, _ := side.(linkSide)
+
+	return link
+}
+
+// handleResult breaks the session if the result of copy is a failure.
+func (p *Pump) handleResult(err error) {
+	s := p.session
+
+	switch {
 	case err == nil, errors.Is(err, errNotNeeded):
 	case errors.Is(err, os.ErrDeadlineExceeded) && s.usage.Abandoned.Load():
 	case errors.Is(err, errWriteFailed):
@@ -83,8 +135,14 @@ func (p *Pump) Run() {
 }
 
 func (s *Session) abort() {
-	sock.Reset(s.Down.dst)
-	sock.Reset(s.Up.dst)
+	for _, side := range [...]sock.Duplex{s.Down.dst, s.Up.dst} {
+		if link := s.asLink(side); link != nil {
+			link.Abort()
+		} else {
+			sock.Reset(side)
+		}
+	}
+
 	s.owner.Interrupt()
 }
 

@@ -55,6 +55,7 @@ func TestFleetLimits(t *testing.T) {
 		{"Services in a label", "intentions/label.go", "maxLabeled"},
 		{"Connections to one proxy", "proxy/internal/share/manager.go", "BaseConnections"},
 		{"Idle TCP links to one proxy", "proxy/dataplane/conn_link.go", "maxIdleInboundLinks"},
+		{"Idle TCP links from one proxy", "proxy/internal/link/kept.go", "maxIdleTotal"},
 		{"TCP sessions on a multiplexed link", "proxy/multiplex/frame.go", "maxSessions"},
 		{"Calls from an ingress gateway", "agent/plan/gateway.go", "gatewayLimit"},
 		{"Connections through a Consul Connect relay", "agent/source/consul/connect.go", "maxRelayed"},
