@@ -79,6 +79,14 @@ func (p *Plane) serveChannel(ctx context.Context, l *multiplexedLink, c *multipl
 	entry := l.newConnection(&p.conns, permit, l.auth.ChannelStream(c))
 	entry.origin.Relayed, entry.origin.Dialed = c.Purpose().Client, c.Purpose().Dialed
 	entry.tentative = c.Purpose().Tentative && c.Purpose().Receipt
+
+	if ticket := c.Purpose().Ticket; ticket != 0 {
+		reservationHandler{p}.serve(ctx, entry, s, ticket)
+		done()
+
+		return
+	}
+
 	p.serveInbound(ctx, entry, s, l.socket, channelProtocol(c.Purpose()), done)
 }
 
@@ -100,7 +108,7 @@ func (l *multiplexedLink) accepts(now time.Time, s *snapshot, purpose multiplex.
 		return false
 	}
 
-	if purpose.Session && !s.inbounds[l.name].multiplexing().Sessions {
+	if purpose.Session && purpose.Ticket == 0 && !s.inbounds[l.name].multiplexing().Sessions {
 		return false
 	}
 

@@ -76,6 +76,16 @@ type reservation struct {
 	ended     bool
 }
 
+// isReservation reports whether c is a reservation, which holds a socket to the application even if it is a channel.
+func (c *connection) isReservation() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	_, ok := c.http.(*reservation)
+
+	return ok
+}
+
 // reservationHandler serves the reservations of other proxies.
 type reservationHandler struct{ p *Plane }
 

@@ -186,6 +186,7 @@ func (m *meshDialer) linkTarget(s *snapshot, e *endpoint) link.Target {
 	upstream := s.breakers[balance.Key{Generation: key.Generation, Cluster: key.Cluster}].load
 	if upstream != nil && !key.relayed && s.config.Peer(key.service.TrustDomain) == nil {
 		target.Bulk, target.InFlight = &upstream.bulk, e.state.Outstanding
+		target.MultiplexReservations = key.multiplexing.Requests && !key.protocol.Opaque()
 		target.Multiplexing = link.Multiplexing{
 			Requests: key.multiplexing.Requests && (key.protocol == catalog.ProtocolHTTP || key.protocol == catalog.ProtocolAuto),
 			Sessions: key.multiplexing.Sessions && !key.protocol.HTTP(),

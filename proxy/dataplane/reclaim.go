@@ -108,7 +108,7 @@ func (r *reclaimer) reclaimAll(ctx context.Context, all []*connection, now time.
 	r.TrimPools(share.RecentUse)
 
 	for _, unused := range unusedLinks(all, now) {
-		if now.Sub(unused.since) >= share.RecentUse && !unused.conn.auth().Multiplexed {
+		if now.Sub(unused.since) >= share.RecentUse && (!unused.conn.auth().Multiplexed || unused.conn.isReservation()) {
 			unused.conn.yield()
 		}
 	}

@@ -67,6 +67,14 @@ func (c *Channel) AwaitAccept(timeout time.Duration) error {
 	}
 }
 
+// LinkQuietFor returns how long ago the link of a caller's session last received anything.
+func (c *Channel) LinkQuietFor() time.Duration {
+	c.link.mu.Lock()
+	defer c.link.mu.Unlock()
+
+	return time.Duration(sock.Nanotime() - c.link.caller.quietSince)
+}
+
 // Finish closes a caller's session channel, and must be called for each one that was used. If the session ended normally, it first
 // waits until the destination has read everything, so that a proxy that exits after its last session loses no data.
 func (c *Channel) Finish() {

@@ -54,7 +54,7 @@ func (m *Manager) NewAuth(h Handshake, watched *liveness.Link) (*Auth, error) {
 	negotiated := h.State.NegotiatedProtocol
 	a := &Auth{
 		TLS: h.Conn, Liveness: watched, Opened: time.Now(), TrustEpoch: h.TrustEpoch,
-		Multiplexed: negotiated == Multiplexed || negotiated == shared,
+		Multiplexed: negotiated == Multiplexed || negotiated == reserving || negotiated == shared,
 		manager:     m, newest: newProof(h.State.PeerCertificates, h.Own, usage),
 	}
 

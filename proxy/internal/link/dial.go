@@ -177,7 +177,7 @@ func (e *Endpoint) secure(ctx context.Context, d *Conn, alpn string, seat *multi
 
 	offered := offeredProtocols(alpn)
 	if seat != nil {
-		offered = slices.Insert(offered, 0, Multiplexed)
+		offered = slices.Insert(offered, 0, multiplexedProtocol(alpn))
 	}
 
 	opened := time.Now() // without frames, the handshake opens the session
@@ -195,7 +195,7 @@ func (e *Endpoint) secure(ctx context.Context, d *Conn, alpn string, seat *multi
 		seat.Leave(errDeclined)
 	}
 
-	if alpn == Reservation && negotiated != Kept {
+	if alpn == Reservation && negotiated != Kept && !d.Auth.Multiplexed {
 		return nil, e.declineReservations()
 	}
 

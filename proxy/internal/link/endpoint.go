@@ -39,6 +39,8 @@ type Target struct {
 	Multiplexing Multiplexing
 	Bulk         *multiplex.BulkMeter
 	InFlight     func() int64
+	// MultiplexReservations is independent of Multiplexing, because it also applies to HTTP/2 ports.
+	MultiplexReservations bool
 }
 
 // Endpoint owns the links to a Target, except for those in HTTP pools. It is safe for concurrent use, and its exported fields are
@@ -54,6 +56,7 @@ type Endpoint struct {
 	manager      *Manager
 	kept         keptPool
 	sessions     *multiplex.Group // nil unless the service has opted in
+	reservations *multiplex.Group // nil unless MultiplexReservations is set
 	requestLinks atomic.Int32     // dedicated HTTP/1.1 links that are open or being dialed
 	roundTrip    atomic.Int64
 	// expires is the earliest expiry of a certificate that the instance has presented, in Unix seconds, or 0.
@@ -75,6 +78,10 @@ func (m *Manager) NewEndpoint(target Target) *Endpoint {
 
 	if canMultiplex && target.Multiplexing.Sessions {
 		e.sessions = e.newGroup(true)
+	}
+
+	if canMultiplex && target.MultiplexReservations {
+		e.reservations = e.newReservationGroup()
 	}
 
 	return e
@@ -121,8 +128,9 @@ func (e *Endpoint) choose(ctx context.Context, alpn string) (Stream, error) {
 			return stream, err
 		}
 
-		if alpn != Reservation {
-			group = e.sessions
+		group = e.sessions
+		if alpn == Reservation {
+			group = e.reservations
 		}
 	case alpn != HTTP1 || !l7.MayShare(ctx):
 	case e.claimRequestLink():
@@ -131,7 +139,7 @@ func (e *Endpoint) choose(ctx context.Context, alpn string) (Stream, error) {
 		group = e.Requests
 	}
 
-	if group != nil && !e.Distant.Load() && !e.Attempts.Silent() {
+	if group != nil && !e.tooDistant(alpn) && !e.Attempts.Silent() {
 		stream, err := e.openChannel(ctx, alpn, group)
 		if !errors.Is(err, errNeedsLink) {
 			return stream, err
@@ -183,13 +191,14 @@ func (e *Endpoint) IdleLinks() int {
 	kept := len(e.kept.idle)
 	e.kept.mu.Unlock()
 
-	return kept + e.sessions.IdleLinks() + e.Requests.IdleLinks()
+	return kept + e.sessions.IdleLinks() + e.reservations.IdleLinks() + e.Requests.IdleLinks()
 }
 
 // Trim closes the idle multiplexed links, and the kept links that haven't been used after the given time.
 func (e *Endpoint) Trim(lastUse time.Time) {
 	e.kept.expire(lastUse.Add(IdleTimeout))
 	e.sessions.Trim()
+	e.reservations.Trim()
 	e.Requests.Trim()
 }
 
@@ -197,5 +206,6 @@ func (e *Endpoint) Trim(lastUse time.Time) {
 func (e *Endpoint) Retire() {
 	e.kept.retire()
 	e.sessions.Close()
+	e.reservations.Close()
 	e.Requests.Close()
 }

@@ -53,6 +53,12 @@ func (t transport) unacknowledged() bool {
 	return state.Retransmits > 0 || state.Queued && state.SinceAck >= ackTimeout
 }
 
+// stalled reports whether to stop waiting for a channel that is overdue. After an outage, the destination's kernel
+// acknowledges frames, but may send none until its next retransmission. A client in connect() must not wait for that.
+func (t transport) stalled(c *multiplex.Channel) bool {
+	return t.unacknowledged() || c.Purpose().Ticket != 0 && c.LinkQuietFor() >= ackTimeout
+}
+
 // Demultiplex returns the destination's side of a multiplexed link that runs on socket. See multiplex.NewLink for accept.
 func (a *Auth) Demultiplex(socket *sock.Conn, negotiated string, accept func(*multiplex.Channel)) *multiplex.Link {
 	budget := &a.manager.Windows
@@ -74,11 +80,14 @@ func (e *Endpoint) newGroup(sessions bool) *multiplex.Group {
 			link, _ := conn.(transport)
 			return link.dialed.reusable()
 		},
-		Paused: func(cause error, pause time.Duration) {
-			e.manager.Log.LogAttrs(context.Background(), slog.LevelDebug, "using dedicated links instead of channels",
-				slog.String("address", e.Address), slog.String("name", e.ServerName), slog.Duration("pause", pause), slog.Any("error", cause))
-		},
+		Paused: e.logPause,
 	})
+}
+
+func (e *Endpoint) logPause(cause error, pause time.Duration) {
+	e.manager.Log.LogAttrs(context.Background(), slog.LevelDebug, "using dedicated links instead of channels",
+		slog.String("address", e.Address), slog.String("name", e.ServerName),
+		slog.Duration("pause", pause), slog.Any("error", cause))
 }
 
 // openChannel opens a channel on one of a group's links, or returns errNeedsLink. If it dials a link that turns out not to be
@@ -100,8 +109,9 @@ func (e *Endpoint) openChannel(ctx context.Context, alpn string, group *multiple
 	}
 
 	opened := time.Now()
+	receipt := alpn == TCPReceipt || alpn == Reservation
 
-	data := seat.Open(multiplex.Purpose{Session: IsSession(alpn), Open: openOf(ctx, alpn == TCPReceipt)})
+	data := seat.Open(multiplex.Purpose{Session: alpn != HTTP1, Open: openOf(ctx, receipt)})
 	if data == nil {
 		return nil, errNeedsLink
 	}
@@ -118,7 +128,11 @@ func (e *Endpoint) openChannel(ctx context.Context, alpn string, group *multiple
 	}
 
 	stream := link.dialed.Auth.ChannelStream(data)
-	if alpn != TCPReceipt {
+	if alpn == Reservation {
+		return e.awaitReservation(ctx, stream, opened)
+	}
+
+	if !receipt {
 		return stream, nil
 	}
 
@@ -134,7 +148,7 @@ func (e *Endpoint) openChannel(ctx context.Context, alpn string, group *multiple
 // because a burst can keep the dialer from running for that long, and each of them would then pay for the handshake that its service
 // has opted to avoid. The dialer ends the wait if it finds a long path.
 func (e *Endpoint) awaitLink(ctx context.Context, alpn string, seat *multiplex.Seat) {
-	if !IsSession(alpn) {
+	if alpn == HTTP1 {
 		settled := seat.Await(ctx, unknownPathPatience)
 		if settled || e.RoundTrip() == 0 || e.Distant.Load() {
 			return
@@ -152,7 +166,7 @@ func (e *Endpoint) dialForSeat(ctx context.Context, alpn string, seat *multiplex
 	}
 
 	d := e.newConn(tc, alpn, false)
-	if e.Distant.Load() {
+	if e.tooDistant(alpn) {
 		seat.Leave(nil)
 		return e.secure(ctx, d, alpn, nil)
 	}
@@ -195,7 +209,7 @@ func (t transport) awaitAccept(ctx context.Context, c *multiplex.Channel) error 
 	stop := context.AfterFunc(ctx, func() { sock.Reset(c) })
 
 	err := c.AwaitAccept(t.dialed.handshake + ackTimeout)
-	if errors.Is(err, os.ErrDeadlineExceeded) && !t.unacknowledged() {
+	if errors.Is(err, os.ErrDeadlineExceeded) && !t.stalled(c) {
 		err = c.AwaitAccept(t.dialed.Endpoint.reuseTimeout())
 	}
 

@@ -29,6 +29,9 @@ const (
 	framedHTTP1 = "mesh-link-http/1.1"
 	framedHTTP2 = "mesh-link-h2"
 	framedUDP   = "mesh-link-udp"
+	// reserving is Multiplexed at a destination that serves reservations as channels. Proxies up to 0.5.0 would ignore
+	// the ticket, and could send a receipt without connecting to the application.
+	reserving = "mesh-link-mux-reserve"
 )
 
 // Only proxies up to 0.4.0 dial these ALPN protocols.
@@ -56,9 +59,9 @@ func (m Multiplexing) Accepted() []string {
 	case !canMultiplex || !m.Requests:
 		return slices.Concat(first, []string{framedHTTP1, keptWithResets, Kept}, last)
 	case m.Sessions:
-		return slices.Concat(first, []string{Multiplexed, framedHTTP1, keptWithResets, Kept}, last)
+		return slices.Concat(first, []string{reserving, Multiplexed, framedHTTP1, keptWithResets, Kept}, last)
 	default:
-		return slices.Concat(first, []string{keptWithResets, Kept, Multiplexed, framedHTTP1}, last)
+		return slices.Concat(first, []string{reserving, keptWithResets, Kept, Multiplexed, framedHTTP1}, last)
 	}
 }
 
@@ -73,6 +76,15 @@ func BaseProtocol(negotiated string) string {
 
 // IsSession reports whether a stream with this protocol is a TCP session.
 func IsSession(alpn string) bool { return alpn == TCP || alpn == TCPReceipt }
+
+// multiplexedProtocol returns what a caller offers in order to get alpn as a channel.
+func multiplexedProtocol(alpn string) string {
+	if alpn == Reservation {
+		return reserving
+	}
+
+	return Multiplexed
+}
 
 // offeredProtocols returns what a caller offers in order to get alpn on a dedicated link, in order of preference.
 func offeredProtocols(alpn string) []string {
