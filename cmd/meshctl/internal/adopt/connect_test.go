@@ -23,3 +23,9 @@ func TestPreviewNamesHostsThatAcceptFirst(t *testing.T) {
 		t.Errorf("the preview warns about a host that holds connections:\n%s", output)
 	}
 }
+
+func TestPreviewStatesTheRoundTripsOfConnecting(t *testing.T) {
+	r := newRig(t)
+	r.run(0, "adopt db --to seen --yes")
+	r.run(0, "adopt db --to routed --dry-run", "one round trip if the proxies have an idle link, and three otherwise")
+}

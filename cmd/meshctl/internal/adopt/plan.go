@@ -162,6 +162,8 @@ func (r *runner) plan(ctx context.Context, service catalog.Name, to catalog.Stag
 	startsRouting := s.From == catalog.StageSeen && len(s.after.Addresses) > 0
 	if propose && (startsRouting || len(s.Addresses) > 0) {
 		s.warnf("The host firewall's per-source rules for these ports don't apply to mesh calls: intentions decide instead")
+		s.warnf("Connecting takes one round trip if the proxies have an idle link, and three otherwise: " +
+			"check short connect timeouts")
 	}
 
 	return s, nil
