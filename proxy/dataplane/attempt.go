@@ -30,6 +30,7 @@ type attemptOutcome struct {
 	responded bool  // the instance's proxy has refused the call, and counted it
 
 	// These limit what may follow.
+	call        movableCall
 	plan        *snapshot
 	deadline    time.Time // zero means none
 	stayOnRoute bool      // the call may neither fail over nor start over
@@ -63,6 +64,13 @@ func (w *routeState) next(o attemptOutcome, now time.Time) (_ action, wait time.
 
 	w.now = now
 	w.noteMiss(o)
+
+	switch moved, ready := w.followPlan(o, now); {
+	case ready:
+		return actionTry, 0
+	case moved:
+		return w.awaitOutage(o, now)
+	}
 
 	if w.tryNextInstance(o.miss, !o.stayOnRoute) && w.worthDialing(o) {
 		return w.awaitTrial(o, now)

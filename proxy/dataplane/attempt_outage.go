@@ -6,8 +6,6 @@ import (
 	"slices"
 	"sync/atomic"
 	"time"
-
-	"github.com/meshd/meshd/proxy"
 )
 
 // A client's own connect timeout ends at the local proxy, so the proxy can't tell how patient the client is. By default, it lets only a
@@ -71,8 +69,14 @@ type outageWait struct {
 	to       *destination
 	began    time.Time
 	cause    error
-	reviewed *snapshot // a plan that is known not to supersede to
+
+	reviewed *snapshot // the latest plan that followPlan has seen
+	stranded bool      // the call can't follow that plan
+	moved    bool      // it has left the route that it started with
 }
+
+// bounded reports whether the call's attempts must end by until. o may be nil.
+func (o *outageWait) bounded() bool { return o != nil && (o.waiting || o.moved) }
 
 // paused reports whether the call is between two rounds of attempts. o may be nil.
 func (o *outageWait) paused() bool { return o != nil && o.pausing }
@@ -92,7 +96,7 @@ func (w *routeState) noteMiss(o attemptOutcome) {
 	}
 
 	outage := w.outage
-	outage.endpoint, outage.to, outage.reviewed = o.endpoint, w.to, nil
+	outage.endpoint, outage.to = o.endpoint, w.to
 	outage.began, outage.cause = o.began, o.timeout
 }
 
@@ -100,14 +104,13 @@ func (w *routeState) noteMiss(o attemptOutcome) {
 // instances have all just timed out for other calls.
 func (w *routeState) worthDialing(o attemptOutcome) bool {
 	switch {
-	case w.outage != nil && w.outage.waiting:
-		return !passed(w.outage.until, w.now)
-	case o.timeout == nil || w.outage.explicit:
+	case w.outage.bounded() && passed(w.outage.until, w.now):
+		return false
+	case o.timeout == nil || w.outage.explicit || w.outage.waiting:
 		return true
 	}
 
-	responsive := func(e *endpoint) bool { return !e.links.Attempts.Silent() }
-	for len(w.to.endpoints) > 0 && !slices.ContainsFunc(w.to.endpoints, responsive) {
+	for len(w.to.endpoints) > 0 && !slices.ContainsFunc(w.to.endpoints, (*endpoint).responsive) {
 		w.spent = append(w.spent, w.to.Target)
 		if o.stayOnRoute || !w.decide() {
 			return false
@@ -116,6 +119,8 @@ func (w *routeState) worthDialing(o attemptOutcome) bool {
 
 	return true
 }
+
+func (e *endpoint) responsive() bool { return !e.links.Attempts.Silent() }
 
 // awaitOutage is next for a call that has run out of instances.
 func (w *routeState) awaitOutage(o attemptOutcome, now time.Time) (action, time.Duration) {
@@ -147,7 +152,9 @@ func (w *routeState) awaitOutage(o attemptOutcome, now time.Time) (action, time.
 
 // resumeAfterOutage is next for a call that is between two rounds of attempts.
 func (w *routeState) resumeAfterOutage(o attemptOutcome, now time.Time) (action, time.Duration) {
-	switch {
+	switch _, ready := w.followPlan(o, now); {
+	case ready:
+		return actionTry, 0
 	case !w.outage.worthwhile(o, now):
 		return w.outage.fail()
 	case w.outage.endpoint.links.Attempts.MayProbe():
@@ -181,7 +188,7 @@ func (w *routeState) endOutage() {
 // connectBy returns when an attempt to connect to e must end, or the zero time if the dialer's timeouts suffice.
 func (w *routeState) connectBy(e *endpoint) time.Time {
 	switch {
-	case w.outage != nil && w.outage.waiting:
+	case w.outage.bounded():
 		return w.outage.until
 	case w.to.patience == 0 && w.route.waiters.inUse(w.now) && e.links.Attempts.Silent():
 		return w.now.Add(e.setupAllowance()) // the waiting calls give a slow path or handshake more time
@@ -212,39 +219,13 @@ func (o *outageWait) worthwhile(call attemptOutcome, now time.Time) bool {
 		o.shed, o.until = false, o.lease
 	}
 
+	return !o.stranded && o.mayContinue(call, now)
+}
+
+// mayContinue reports whether the call is undelivered, and still has a client and time left.
+func (o *outageWait) mayContinue(call attemptOutcome, now time.Time) bool {
 	// A request fails just before its deadline, because the connection error says more than a timeout would.
-	if call.stayOnRoute || call.clientLeft || passed(o.until, now) || passed(call.deadline, now.Add(2*outagePoll)) {
-		return false
-	}
+	outOfTime := passed(o.until, now) || passed(call.deadline, now.Add(2*outagePoll))
 
-	if o.reviewed != call.plan && o.supersededBy(call.plan.clusterSpecs[o.to.cluster.Name]) {
-		return false
-	}
-
-	o.reviewed = call.plan
-
-	return true
-}
-
-// supersededBy compares the call's destination with its cluster in a newer plan, which may be nil. A call keeps the route that it
-// started with, so it must fail once the plan denies it, drops its endpoint, or has a new one that the client's next call could use.
-func (o *outageWait) supersededBy(current *proxy.Cluster) bool {
-	subset, key := o.to.subset, &o.endpoint.key
-	if current == nil || current.Denied != "" || countIn(current.Endpoints, subset) > countIn(o.to.cluster.Endpoints, subset) {
-		return true
-	}
-
-	return !slices.ContainsFunc(current.Endpoints, func(e proxy.Endpoint) bool {
-		return e.In(subset) && e.Address == key.address && e.ServerName == key.serverName
-	})
-}
-
-func countIn(endpoints []proxy.Endpoint, subset string) int {
-	count := 0
-	for _, e := range endpoints {
-		if e.In(subset) {
-			count++
-		}
-	}
-	return count
+	return !call.stayOnRoute && !call.clientLeft && !outOfTime
 }

@@ -146,17 +146,12 @@ func TestWaitingCallEndsWithItsClient(t *testing.T) {
 	}
 }
 
-func TestWaitingCallFollowsThePlan(t *testing.T) {
+func TestWaitingCallFailsWithoutADestination(t *testing.T) {
 	t.Parallel()
 
 	for name, change := range map[string]func(*proxy.Cluster){
 		"denied":           func(c *proxy.Cluster) { c.Denied, c.Endpoints = "no intention allows it", nil },
 		"instance removed": func(c *proxy.Cluster) { c.Endpoints = nil },
-		"instance added": func(c *proxy.Cluster) {
-			added := c.Endpoints[0]
-			added.Instance = "added"
-			c.Endpoints = append(c.Endpoints, added)
-		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -105,7 +105,7 @@ func (m *meshDialer) dialEndpoint(ctx context.Context, e *endpoint, alpn string)
 	}
 
 	began := time.Now()
-	opened, err := e.links.Open(ctx, alpn)
+	opened, err := m.openUnlessChanged(ctx, e, alpn)
 
 	switch {
 	case err == nil:

@@ -153,7 +153,7 @@ func (f *upstreamSide) dial(ctx context.Context) Reason {
 
 // limit adds what restricts the session's next step to an outcome.
 func (f *upstreamSide) limit(outcome *attemptOutcome) {
-	outcome.plan = f.dialer.plan.current()
+	outcome.call, outcome.plan = f, f.dialer.plan.current()
 	if outcome.miss != missNone || f.outage != nil {
 		outcome.clientLeft = f.conn.clientLeft(closedWithoutData)
 	}

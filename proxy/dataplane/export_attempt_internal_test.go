@@ -13,11 +13,12 @@ func SimulateCall(p *Plane, listener string, connect func(instance string, timeo
 	w.decide()
 	defer w.endOutage()
 
-	outcome := attemptOutcome{plan: plan}
+	call := &upstreamSide{conn: &connection{connIdentity: connIdentity{listener: listener}}}
+	outcome := attemptOutcome{call: call, plan: plan}
 
 	for {
 		next, wait := w.next(outcome, time.Now())
-		outcome = attemptOutcome{plan: plan}
+		outcome = attemptOutcome{call: call, plan: plan}
 
 		if next == actionFail {
 			return false

@@ -108,6 +108,7 @@ func (in *ingressRequest) forward() *ingress.Refusal {
 		}
 	}
 	head.Fields = site.edits[action.ID].request.apply(head.Fields[:0], head.Fields)
+	r.siteChoice = choice
 	r.response = in.call(site.choices[choice.ID])
 	return nil
 }

@@ -99,6 +99,48 @@ func (s *ingressSite) Usable(target int) bool {
 	})
 }
 
+// sessionRoute returns the route for a TCP session that a site of an earlier plan has admitted, or nil. l may be nil.
+func (l *ingressListener) sessionRoute(serverName string, admitted *ingress.Site) *upstreamRoute {
+	if l == nil {
+		return nil
+	}
+
+	site := l.Site(serverName)
+	if site == nil || site.Name != admitted.Name {
+		return nil
+	}
+
+	return l.of.sites[site.ID].choices[0].upstreamRoute
+}
+
+// requestRoute returns the route for a request that an earlier plan has routed to chosen, or nil. The site's rule has
+// already edited the request, so it is looked up instead of matched again. l may be nil.
+func (l *ingressListener) requestRoute(edge *ingress.Request, chosen *traffic.Choice) *upstreamRoute {
+	if l == nil {
+		return nil
+	}
+
+	site := l.Site(edge.Host)
+	if site == nil || site.Name != edge.Site.Name {
+		return nil
+	}
+
+	rule, target := chosen.Action.Rule, edge.Site.Router.Targets[chosen.Target]
+
+	for _, choice := range site.Router.Choices {
+		action, backend := choice.Action, l.of.sites[site.ID].choices[choice.ID]
+		if backend == nil || !reflect.DeepEqual(action.Match, rule.Match) || !sameEdits(action.Rule, rule) {
+			continue
+		}
+
+		if len(action.Split) == 1 || site.Router.Targets[choice.Target] == target {
+			return backend.upstreamRoute
+		}
+	}
+
+	return nil
+}
+
 // ingress compiles the ingress gateways. One that fails to compile serves no traffic, but doesn't block the rest of the plan.
 func (c *routeCompiler) ingress() {
 	if len(c.s.config.Gateways) == 0 {

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/intentions/jwt"
 	"github.com/meshd/meshd/proxy/filterchain"
@@ -81,6 +82,9 @@ type progress struct {
 	injected bool   // a fault was injected into an attempt
 	mirrored bool   // it is a copy
 	outside  []byte // the original authority of an egress call
+
+	siteChoice *traffic.Choice // of an ingress gateway's site
+	skipPerTry bool            // it has moved from a route without timeouts, so no stage would lift per_try
 
 	filtered l7.Body // of the response, if a filter has replaced it
 	authz    struct {

@@ -34,7 +34,10 @@ func (s *balanceStage) forward() l7.Response {
 	}
 	r.attempts++
 	r.ex.Record.Endpoint = r.try.endpoint.key.Instance
-	r.ex.Deadline = earlier(r.times.first(), after(r.routing.now, r.routing.to.Timeouts.PerTry))
+	r.ex.Deadline = r.times.first()
+	if !r.skipPerTry {
+		r.ex.Deadline = earlier(r.ex.Deadline, after(r.routing.now, r.routing.to.Timeouts.PerTry))
+	}
 	s.Response = s.pass()
 	return s
 }

@@ -106,7 +106,7 @@ func (s *callStage) waitField() http1.Field {
 		return http1.Field{Name: bytesOf(l7.FieldWait), Value: bytesOf("1"), ID: http1.MeshHeader}
 	}
 
-	if outage := r.routing.outage; outage != nil && outage.waiting {
+	if outage := r.routing.outage; outage.bounded() {
 		limit = max(outage.until.Sub(r.routing.now), 0)
 	}
 

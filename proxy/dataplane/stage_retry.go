@@ -118,6 +118,10 @@ func (s *retryStage) resume(w l7.Waker) error {
 			r.markParent()
 			return &l7.Error{Reason: l7.ConnectFailed, Err: r.routing.outage.cause}
 		default:
+			if outage := r.routing.outage; outage != nil && outage.moved {
+				r.refreshAfterMove()
+			}
+
 			if s.replaying && r.routing.inTrial() {
 				r.ex.AwaitReady = true // keeps a large body available after a refusal
 			}
@@ -135,7 +139,7 @@ func (s *retryStage) resume(w l7.Waker) error {
 func (s *retryStage) nextAction(how miss) (action, time.Duration) {
 	r, try, now := s.r, &s.r.try, time.Now()
 	outcome := attemptOutcome{
-		miss: how, endpoint: try.endpoint, began: try.began, timeout: try.timeout, responded: try.far,
+		call: r, miss: how, endpoint: try.endpoint, began: try.began, timeout: try.timeout, responded: try.far,
 		plan: r.plane.plan.current(), deadline: r.times.first(), stayOnRoute: s.delivered > 0 || try.reason == l7.Overload,
 	}
 
