@@ -5,6 +5,7 @@ package connect_test
 import (
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
@@ -38,21 +39,25 @@ func TestReservationsShareLinks(t *testing.T) {
 	r.awaitHolding()
 	r.fillPool(size)
 
+	var ports []string
+
+	links := r.destination.Run("ss", "-Htn", "state", "established", "src", r.destination.MeshAddress())
+	for line := range strings.Lines(links) {
+		ports = append(ports, strings.TrimSpace(line[strings.LastIndexByte(line, ':')+1:]))
+	}
+
 	// A stall pauses multiplexing, so a busy machine needs some dedicated links.
-	links := strings.Count(r.destination.Run("ss", "-Htn", "state", "established", "sport", "7443"), "\n")
-	if links == 0 || links >= size {
-		t.Errorf("%d clients use %d links", size, links)
+	if len(ports) == 0 || len(ports) >= size {
+		t.Fatalf("%d clients use %d links", size, len(ports))
 	}
 
-	// The link's responses don't arrive, as when the destination's kernel has backed off. New links work.
-	var stuck []string
-	for line := range strings.Lines(r.destination.Run("ss", "-Htn", "state", "established", "sport", "7443")) {
-		stuck = append(stuck, strings.TrimSpace(line[strings.LastIndexByte(line, ':')+1:]))
-	}
+	// These links acknowledge frames but send none, as when the destination's kernel has backed off. New links work.
+	filter := r.Filter(r.destination, r.caller, "tcp dport { "+strings.Join(ports, ", ")+" } tcp flags & psh != 0 drop")
+	defer filter.Remove()
 
-	filter := r.Filter(r.destination, r.caller, "tcp dport { "+strings.Join(stuck, ", ")+" } tcp flags & psh != 0 drop")
+	start := time.Now()
 	check.NoError(t, check.Must(r.as(allowedUser).dial(r.at(httpPort))).Close())
-	filter.Remove()
+	t.Logf("connect() took %s with %d stalled links", time.Since(start), len(ports))
 }
 
 // With multiplex = true, 0.5.0 accepts any session as a channel, and would send a receipt without dialing.
