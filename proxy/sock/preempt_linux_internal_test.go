@@ -8,8 +8,45 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-func TestOnlySmallCallsAreRecorded(t *testing.T) {
+func forgetSmallCalls() {
+	smallCalls.retract()
 	smallCalls.quantaLeft.Store(0)
+}
+
+func TestStartOfATransferIsNoSmallCall(t *testing.T) {
+	forgetSmallCalls()
+
+	var transfer, call messageSizes
+
+	start := func(m *messageSizes) {
+		m.noteWrite(100) // the request
+		m.noteRead(200)  // the response's header
+		m.noteRead(largeMessage)
+	}
+
+	start(&transfer)
+
+	if smallCalls.recent(1) {
+		t.Error("a transfer makes room for its own request")
+	}
+
+	call.noteWrite(100)
+	call.noteRead(100)
+	transfer.noteRead(largeMessage)
+
+	if !smallCalls.recent(1) {
+		t.Error("a running transfer hides a small call")
+	}
+
+	start(new(messageSizes))
+
+	if !smallCalls.recent(1) {
+		t.Error("a second transfer hides a small call")
+	}
+}
+
+func TestOnlySmallCallsAreRecorded(t *testing.T) {
+	forgetSmallCalls()
 
 	// A transfer's own requests and acknowledgments alternate with large messages.
 	var transfer, call messageSizes
@@ -52,7 +89,7 @@ func TestTimeSlicesAreShortOnlyNextToSmallCalls(t *testing.T) {
 	}
 
 	awaitDefault()
-	smallCalls.quantaLeft.Store(0)
+	forgetSmallCalls()
 
 	usual, short := attributes(), attributes()
 	permitted := unix.SchedSetAttr(unix.Getpid(), &short, 0) == nil

@@ -13,18 +13,30 @@ const (
 var smallCalls callTracker
 
 // callTracker remembers small calls. Without a bulk transfer, it is only read, so threads don't contend for it.
+//
+// The exchanges that start a transfer, such as a request and the response's header, look like calls until the data
+// follows. A call is therefore pending until a transfer is under way.
 type callTracker struct {
+	pending    atomic.Bool
 	quantaLeft atomic.Int64
 }
 
 func (t *callTracker) record() {
-	if t.quantaLeft.Load() != smallCallQuanta {
-		t.quantaLeft.Store(smallCallQuanta)
+	if !t.pending.Load() {
+		t.pending.Store(true)
 	}
 }
 
+// retract forgets the pending calls. Calls that a transfer has already noticed stay recent.
+func (t *callTracker) retract() { t.pending.Store(false) }
+
 // recent counts quanta of bulk data, and reports whether there was a small call shortly before them.
 func (t *callTracker) recent(quanta int) bool {
+	if t.pending.Load() {
+		t.pending.Store(false)
+		t.quantaLeft.Store(smallCallQuanta)
+	}
+
 	return t.quantaLeft.Load() > 0 && t.quantaLeft.Add(-int64(quanta)) >= 0
 }
 
@@ -34,11 +46,22 @@ type messageSizes struct {
 	// These describe what has happened since the last small read.
 	smallWrite atomic.Bool
 	large      atomic.Bool // a read or a write
+
+	recorded atomic.Bool // a call, since the last large message
+}
+
+func (m *messageSizes) noteLarge() {
+	m.large.Store(true)
+
+	if m.recorded.Load() {
+		m.recorded.Store(false)
+		smallCalls.retract()
+	}
 }
 
 func (m *messageSizes) noteWrite(size int) {
 	if size >= largeMessage {
-		m.large.Store(true)
+		m.noteLarge()
 	} else {
 		m.smallWrite.Store(true)
 	}
@@ -47,7 +70,7 @@ func (m *messageSizes) noteWrite(size int) {
 // noteRead records a call if a small read follows a small write. Small reads alone may be a download over a slow network.
 func (m *messageSizes) noteRead(size int) {
 	if size >= largeMessage {
-		m.large.Store(true)
+		m.noteLarge()
 		return
 	}
 
@@ -57,5 +80,9 @@ func (m *messageSizes) noteRead(size int) {
 		m.large.Store(false)
 	} else if followsWrite {
 		smallCalls.record()
+
+		if !m.recorded.Load() {
+			m.recorded.Store(true)
+		}
 	}
 }
