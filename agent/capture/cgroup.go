@@ -25,6 +25,15 @@ func (m Match) cgroupExpression(byPath bool) string {
 	}
 }
 
+// cgroupAmong returns the nft expression for the sockets of several cgroups at one level.
+func cgroupAmong(level int, ids []uint64) string {
+	lookup := func(seed uint32) string {
+		return cgroupHash(level, seed) + " " + set(ids, func(id uint64) any { return scaledHash(id, seed) })
+	}
+
+	return lookup(1) + " " + lookup(2)
+}
+
 const hashModulus uint64 = math.MaxUint32
 
 func cgroupLevel(path string) int { return strings.Count(path, "/") }

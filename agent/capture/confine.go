@@ -1,10 +1,17 @@
 package capture
 
+import (
+	"net/netip"
+	"slices"
+)
+
 // confine writes the chain that drops plaintext on its way to or from the proxy, if another program's IP rule has
 // routed it off the host. Only the postrouting hook sees the final interface of a translated packet.
 func (s *script) confine() {
 	s.chain("confine", "filter hook postrouting priority 80", func() { // before sources are translated
 		s.rule(`oif "lo" accept`)
+		s.rule("ip saddr != 127.0.0.0/8 ip daddr != 127.0.0.0/8 meta mark != %#x accept", SwapMark)
+		s.rule("ip6 saddr != ::1 ip6 daddr != ::1 meta mark != %#x accept", SwapMark)
 		s.rule(`meta oifkind "vrf" accept`) // a VRF's loopback; packets that leave it pass this hook again
 
 		// These errors quote the packet that caused them.
@@ -20,12 +27,10 @@ func (s *script) confine() {
 			s.rule("meta mark %#x drop", SwapMark)
 		}
 
-		for _, app := range s.preserved() {
-			s.rule("%s saddr %s tcp sport %d drop", ip(app.Addr()), app.Addr(), app.Port())
+		s.endpoints("", "saddr . tcp sport", s.preserved(), "drop")
 
-			if app.Addr().Is6() { // binding the proxy's socket to the loopback interface confines only IPv4
-				s.rule("ip6 saddr %s tcp dport %d drop", app.Addr(), app.Port())
-			}
-		}
+		// Binding the proxy's socket to the loopback interface confines only IPv4.
+		ipv6 := slices.DeleteFunc(s.preserved(), func(app netip.AddrPort) bool { return app.Addr().Is4() })
+		s.endpoints("", "saddr . tcp dport", ipv6, "drop")
 	})
 }

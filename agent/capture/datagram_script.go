@@ -69,6 +69,20 @@ func (s *script) portMapChain(action string, virtual netip.Prefix, ipv6Suffix, s
 	})
 }
 
+// datagramChains writes the chains that mark a caller's datagrams, and that hand them to the caller's port.
+func (s *script) datagramChains() {
+	s.callerChains("mark", func(c Caller) {
+		s.rule("meta mark set %#x accept comment %q", c.mark(), c.Service.Short())
+	})
+	s.callerChains("divert", func(c Caller) {
+		for _, p := range s.Ranges {
+			s.rule("%s daddr %s meta l4proto udp tproxy %[1]s to %[3]s meta mark set 0 goto record_%[1]s",
+				ip(p.Addr()), p, netip.AddrPortFrom(loopback(p.Addr()), c.Port))
+		}
+	})
+	s.chain("datagrams", "", s.datagrams)
+}
+
 // datagrams marks each datagram with its caller.
 func (s *script) datagrams() {
 	s.rule("meta skuid %s goto refuse", list(s.ExcludedUsers))
@@ -79,29 +93,32 @@ func (s *script) datagrams() {
 		s.rule("%s daddr %s ct status & confirmed == 0 jump forget_%[1]s", ip(p.Addr()), p)
 	}
 
-	for _, c := range s.Callers {
-		s.rule("%smeta mark set %#x accept comment %q", s.match(c.Match), c.mark(), c.Service.Short())
-	}
-
+	s.gotoCaller("mark")
 	s.rule("goto refuse")
 }
 
 // prerouting hands marked datagrams to the proxy, and records their original destination port.
 func (s *script) prerouting() {
-	s.rule(`iif != "lo" accept`)
 	s.rule("meta l4proto != udp accept")
+	s.rule(`iif != "lo" accept`)
 
+	// The standby table sees the datagram after the original has cleared its mark.
 	for _, p := range s.Ranges {
-		family := ip(p.Addr())
+		s.rule("meta mark 0 %s daddr %s goto record_%[1]s", ip(p.Addr()), p)
+	}
 
-		// The standby table sees the datagram after the original has cleared its mark.
-		s.rule("meta mark 0 %s daddr %s goto record_%[1]s", family, p)
+	var branches []branch
 
-		for _, c := range s.Callers {
-			s.rule("meta mark %#x %s daddr %s meta l4proto udp tproxy %[2]s to %[4]s meta mark set 0 goto record_%[2]s",
-				c.mark(), family, p, netip.AddrPortFrom(loopback(p.Addr()), c.Port))
+	seen := map[int]bool{} // a service's callers can share a port
+
+	for i, c := range s.Callers {
+		if !seen[c.mark()] {
+			seen[c.mark()] = true
+			branches = append(branches, branch{fmt.Sprintf("%#x", c.mark()), "goto " + numbered("divert", i)})
 		}
 	}
+
+	s.rule("meta mark vmap %s", list(branches))
 }
 
 // answer restores the original port in replies, and refreshes the entry for clients that only receive.

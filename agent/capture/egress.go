@@ -42,9 +42,15 @@ func (r Rules) leaves(c Caller, to netip.AddrPort) bool {
 // egress writes the end of the capture chain. As in streams, the first matching caller wins, so that a
 // container doesn't inherit the ports of a service that runs as the same user.
 func (s *script) egress() {
-	if !slices.ContainsFunc(slices.Concat(s.Callers, s.Refused), func(c Caller) bool { return len(c.EgressPorts) > 0 }) {
+	var ports []uint16
+	for _, c := range slices.Concat(s.Callers, s.Refused) {
+		ports = append(ports, c.EgressPorts...)
+	}
+	if len(ports) == 0 {
 		return
 	}
+	s.rule("meta l4proto != tcp accept")
+	s.rule("tcp dport != %s accept", list(ports))
 	s.rule("fib daddr type local accept")
 	for _, c := range s.Callers {
 		s.rule("%stcp dport %s %s goto streams", s.match(c.Match), list(c.EgressPorts), opens)

@@ -1,7 +1,6 @@
 package capture
 
 import (
-	"fmt"
 	"net/netip"
 	"slices"
 
@@ -91,7 +90,7 @@ func (s *script) localhostChains() {
 		return
 	}
 
-	// It mirrors protectLocal: the processes that pass there stay direct, and the ones without an identity are refused there.
+	// It mirrors protect_local: the processes that pass there stay direct, and the ones without an identity are refused there.
 	s.chain("localhost", "", func() {
 		for _, c := range s.Callers {
 			ports := slices.DeleteFunc(slices.Clone(s.Closed), func(port uint16) bool { return !s.owns(c, port) })
@@ -103,37 +102,34 @@ func (s *script) localhostChains() {
 		}
 	})
 
-	// As in streams, the first matching caller decides.
-	s.chain("localhost_direct", "", func() {
-		for _, c := range s.Callers {
-			for _, local := range s.Localhost {
-				if slices.Contains(local.Allowed, c.Service) {
-					s.rule("%s%saccept", matchDestination(local.Address), s.match(c.Match))
-				}
-			}
+	s.callerChains("localhost_direct", func(c Caller) {
+		var allowed []netip.AddrPort
 
-			s.rule("%sreturn", s.match(c.Match))
+		for _, local := range s.Localhost {
+			if slices.Contains(local.Allowed, c.Service) {
+				allowed = append(allowed, local.Address)
+			}
 		}
+
+		s.endpoints("", "daddr . tcp dport", allowed, "accept")
 	})
+	s.chain("localhost_direct", "", func() { s.gotoCaller("localhost_direct") })
 }
 
-func (s *script) jumpToLocalhost() {
-	var all []netip.AddrPort
-	for _, local := range s.Localhost {
+func (r Rules) localhostAddresses() (all []netip.AddrPort) {
+	for _, local := range r.Localhost {
 		all = append(all, local.Address)
 	}
 
-	s.destinations("", all, "jump localhost")
+	return all
+}
+
+func (s *script) jumpToLocalhost() {
+	s.destinations("", s.localhostAddresses(), "jump localhost")
 }
 
 // keepAllowedLocalhost lets allowed callers finish the direct connections that they opened before the port closed. They couldn't move
 // to the mesh any earlier.
 func (s *script) keepAllowedLocalhost() {
-	for _, local := range s.Localhost {
-		s.rule("%sjump localhost_direct", matchDestination(local.Address))
-	}
-}
-
-func matchDestination(to netip.AddrPort) string {
-	return fmt.Sprintf("%s daddr %s tcp dport %d ", ip(to.Addr()), to.Addr(), to.Port())
+	s.endpoints("", "daddr . tcp dport", s.localhostAddresses(), "jump localhost_direct")
 }

@@ -2,6 +2,7 @@ package capture
 
 import (
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 
@@ -40,17 +41,40 @@ func (r Rules) preserved() []netip.AddrPort {
 	return slices.DeleteFunc(slices.Clone(r.Preserved), func(app netip.AddrPort) bool { return !r.hasFamily(app.Addr()) })
 }
 
+// portsAt is a loopback address with the ports that are swapped there.
+type portsAt struct {
+	address netip.Addr
+	ports   []uint16
+}
+
+// opening matches the first packet of a connection from the address to one of the ports.
+func (p portsAt) opening() string {
+	return fmt.Sprintf("%s saddr %s tcp dport %s %s", ip(p.address), p.address, list(p.ports), opens)
+}
+
+func (r Rules) preservedByAddress() (all []portsAt) {
+	ports := map[netip.Addr][]uint16{}
+	for _, app := range r.preserved() {
+		ports[app.Addr()] = append(ports[app.Addr()], app.Port())
+	}
+
+	for _, address := range slices.SortedFunc(maps.Keys(ports), netip.Addr.Compare) {
+		all = append(all, portsAt{address, ports[address]})
+	}
+
+	return all
+}
+
 // swapAddresses writes the chains that swap the source and destination of the connections made by dial.Dialer.AsCaller. Only trusted
 // users get the swap, because it lets them choose the address that the application sees.
 func (s *script) swapAddresses() {
-	apps, families, trusted := s.preserved(), s.swapFamilies(), list(s.Trusted)
+	apps, families, trusted := s.preservedByAddress(), s.swapFamilies(), list(s.Trusted)
 	if len(apps)+len(families) == 0 {
 		return
 	}
-	opening := func(app netip.AddrPort) string {
-		return fmt.Sprintf("%s saddr %s tcp dport %d %s", ip(app.Addr()), app.Addr(), app.Port(), opens)
-	}
 	s.chain("swap_destination", "nat hook output priority -115", func() { // before capture: the caller may be a listed instance
+		s.rule("ip saddr != 127.0.0.0/8 accept")
+		s.rule("ip6 saddr != ::1 accept")
 		s.addresses("%s daddr %s accept", s.unswapped())
 		for _, c := range s.Callers {
 			if c.Cgroup != "" { // most containers run as root
@@ -58,31 +82,38 @@ func (s *script) swapAddresses() {
 			}
 		}
 		for _, app := range apps {
-			s.rule("%s meta skuid %s dnat %s to %s", opening(app), trusted, ip(app.Addr()), app.Addr())
+			s.rule("%s meta skuid %s dnat %s to %s", app.opening(), trusted, ip(app.address), app.address)
 		}
 		for _, swap := range s.swaps() {
-			s.rule("%s meta skuid %s dnat %s to %s", opening(swap.entrance()), trusted, ip(swap.Address), swap.target())
+			entrance := portsAt{loopback(swap.Address), []uint16{swap.Selector}}
+			s.rule("%s meta skuid %s dnat %s to %s", entrance.opening(), trusted, ip(swap.Address), swap.target())
 		}
 	})
 	s.chain("swap_source", "nat hook postrouting priority 85", func() {
 		for _, app := range apps {
-			s.rule("%[1]s %[2]s daddr %[3]s ct status dnat meta skuid %[4]s snat %[2]s to ct original %[2]s daddr", opening(app), ip(app.Addr()), app.Addr(), trusted)
+			s.rule("%[1]s %[2]s daddr %[3]s ct status dnat meta skuid %[4]s snat %[2]s to ct original %[2]s daddr",
+				app.opening(), ip(app.address), app.address, trusted)
 		}
 		for _, f := range families {
 			s.rule("%[1]s ct status dnat meta skuid %[3]s snat %[2]s to ct original %[2]s daddr", f.opening(), f.ip, trusted)
 		}
 	})
-	// The kernel can keep a translation after its connection was reset, and would apply it to any user's socket with the same ports.
-	s.chain("swap_guard", "filter hook output priority -15", func() {
-		for _, app := range apps {
-			s.rule("%s %s daddr %s ct status snat meta skuid != %s drop", opening(app), ip(app.Addr()), app.Addr(), trusted)
-		}
-		for _, f := range families {
-			s.rule("%s ct status snat meta skuid != %s drop", f.opening(), trusted)
-			s.rule("%s ct status dnat fib daddr type != local goto refuse", f.opening()) // a floating address that is elsewhere
-		}
-	})
 	s.markSwapped(families)
+}
+
+// guardSwaps keeps other users from inheriting a swap. The kernel can keep a translation after its connection was
+// reset, and would apply it to any user's socket with the same ports.
+func (s *script) guardSwaps() {
+	trusted := list(s.Trusted)
+
+	for _, app := range s.preservedByAddress() {
+		s.rule("%s %s daddr %s ct status snat meta skuid != %s drop", app.opening(), ip(app.address), app.address, trusted)
+	}
+
+	for _, f := range s.swapFamilies() {
+		s.rule("%s ct status snat meta skuid != %s drop", f.opening(), trusted)
+		s.rule("%s ct status dnat fib daddr type != local goto refuse", f.opening()) // a floating address that is elsewhere
+	}
 }
 
 // unswapped returns the destinations to which ordinary connections also have a loopback source.

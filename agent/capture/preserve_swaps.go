@@ -247,6 +247,8 @@ func (s *script) markSwapped(families []swapFamily) {
 
 	// After a flush, only the mark on the application's socket and the routing rule for it are left. A handshake proves both.
 	s.chain("swap_verify", "filter hook output priority -190", func() {
+		s.rule("tcp flags & syn == 0 accept")
+
 		for _, f := range families {
 			reply := fmt.Sprintf("%s %s saddr . tcp sport %s %s", answers, f.ip, f.targets, f.swapped())
 			s.rule("%s meta mark != %#x drop", reply, SwapMark)
@@ -258,6 +260,7 @@ func (s *script) markSwapped(families []swapFamily) {
 	for _, f := range families {
 		if f.loopback.Is6() {
 			s.chain("swap_route", "filter hook output priority -120", func() {
+				s.rule("meta nfproto ipv4 accept")
 				s.addresses("%s daddr %s accept", s.unswapped())
 				s.rule("ip6 saddr %s tcp dport %s meta mark set %#x", f.loopback, f.selectors, SwapMark)
 			})
@@ -266,6 +269,8 @@ func (s *script) markSwapped(families []swapFamily) {
 
 	// This comes after other firewalls' chains, which may overwrite marks. With SYN cookies, the ACK's mark is the one that counts.
 	s.chain("swap_mark", "filter hook input priority 200", func() {
+		s.rule("ct status & snat == 0 accept")
+
 		for _, f := range families {
 			s.rule(`iif "lo" %s daddr . tcp dport %s %s meta mark set %#x`, f.ip, f.targets, f.swapped(), SwapMark)
 		}

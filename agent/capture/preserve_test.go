@@ -17,7 +17,7 @@ func TestOnlyOptedInPortsAreSwapped(t *testing.T) {
 	}
 	db.Ports[0].PreserveCallerAddress = true
 	rules := preview(t, nil, db).Rules
-	const want = "ip saddr 127.0.0.1 tcp dport 5432 tcp flags & (syn | ack) == syn meta skuid { 0, 99 } dnat ip to 127.0.0.1\n"
+	const want = "ip saddr 127.0.0.1 tcp dport { 5432 } tcp flags & (syn | ack) == syn meta skuid { 0, 99 } dnat ip to 127.0.0.1\n"
 	if !strings.Contains(rules, want) || strings.Contains(rules, "8008") {
 		t.Errorf("want a swap for port 5432 only:\n%s", rules)
 	}

@@ -23,6 +23,8 @@ const (
 
 	opens   = "tcp flags & (syn | ack) == syn"
 	answers = "tcp flags & (syn | ack) == syn | ack"
+
+	synOrReset = "tcp flags & (syn | rst) != 0"
 )
 
 // script writes Rules in the language of nft(8).
@@ -49,9 +51,11 @@ func (r Rules) Script(trial time.Duration) string {
 	s.holdChains()
 	s.localhostChains()
 	s.portMapChains()
-	s.chain("datagrams", "", s.datagrams)
-	s.chain("protect", "", s.protect)
-	s.chain("protect_local", "", s.protectLocal)
+	s.datagramChains()
+	s.protectChains()
+	s.chain("handshake", "", s.handshake)
+	s.chain("uncaptured", "", s.uncaptured)
+	s.chain("virtual", "", s.toVirtual)
 	// The first chain that translates a connection decides, so these come before Docker's and firewalld's.
 	s.chain("capture", "nat hook output priority -110", s.capture)
 	s.chain("vouch", "nat hook postrouting priority 90", s.vouch)
@@ -138,41 +142,65 @@ func (s *script) vouch() {
 }
 
 func (s *script) untracked() {
+	s.rule("tcp flags & syn == 0 accept")
 	s.logDialed()
 	s.answer()
 }
 
+// output sees every packet that the network sends, so it only selects the chains that apply.
 func (s *script) output() {
+	blocked := emptySet
+	if s.host() {
+		blocked = list(s.blockedNumbers())
+	}
+
+	s.rule("%s jump handshake", synOrReset)
+	s.rule("ct direction reply meta l4proto tcp accept")
+	s.rule("th dport %s ct status & dnat == 0 jump uncaptured", s.ports)
+	s.rule("th dport %s jump protect_local", blocked)
+	s.rule("ip daddr 127.0.0.1 accept")
+	s.rule("ip6 daddr ::1 accept")
+	s.rule("ct status dnat th dport != %s jump protect_local", blocked) // the original port may be a published one
+	s.addresses("%s daddr %s goto virtual", s.Ranges)
+}
+
+// handshake writes the rules for outgoing SYNs and resets.
+func (s *script) handshake() {
+	s.guardSwaps()
 	s.guardIdentity()
 	if s.host() { // don't hand connections to another user who has taken a dead proxy's port
 		// The reply's port is translated only after this hook. nft 1.0.6 can't parse its own listing of a set after "ct reply proto-src".
 		s.rule("%s tcp sport %s ct direction reply ct status dnat fib daddr type local meta skuid != %s drop", answers, s.ports, list(s.Trusted))
 	}
+}
+
+// uncaptured refuses direct traffic to the callers' ports.
+func (s *script) uncaptured() {
 	for _, via := range s.Via() {
 		s.rule("%s daddr %s meta l4proto { tcp, udp } th dport %s ct direction original ct status & dnat == 0 goto refuse", ip(via), loopback(via), s.ports)
 	}
-	if s.host() && len(s.blocked()) > 0 {
-		s.rule("jump protect_local")
-	}
+}
+
+// toVirtual writes the rules for packets that still have a virtual destination after NAT.
+func (s *script) toVirtual() {
 	s.addresses("%s daddr %s accept", s.untouched())
-	s.addresses(`%s daddr %s oif "lo" meta l4proto udp goto datagrams`, s.Ranges)
+	s.rule(`oif "lo" meta l4proto udp goto datagrams`)
 	s.rule("ct direction reply accept")
 	s.rule("tcp sport %s accept", list(s.SSH))
-	s.addresses("%s daddr %s ct state invalid drop", s.Ranges) // a stray packet of a captured connection must not end it
-	s.addresses("%s daddr %s goto refuse", s.Ranges)
+	s.rule("ct state invalid drop") // a stray packet of a captured connection must not end it
+	s.rule("goto refuse")
 }
 
 func (s *script) input() {
+	s.rule(`iif "lo" tcp flags & (syn | rst) == 0 accept`)
 	s.jumpToHold()
 	s.addresses(fmt.Sprintf("%%s daddr %%s meta mark %#x-%#x goto refuse", firstMark, firstMark+maxCallers-1), s.Ranges) // no proxy received it
 	if len(s.blocked()) == 0 {
 		return
 	}
 	s.rule(`iif "lo" accept`)
-	s.closeReversed()
-	s.rule("ct direction reply accept")
-	s.addresses("%s saddr %s accept", s.ExcludedAddresses)
-	s.rule("goto protect")
+	s.rule("th dport %s goto protect_remote", list(slices.Concat(s.blockedNumbers(), s.Closed)))
+	s.rule("ct status dnat goto protect_remote")
 }
 
 // forward writes the rules for containers outside the mesh and for ports published by a container engine.
@@ -185,48 +213,6 @@ func (s *script) forward() {
 	s.addresses("%s daddr %s accept", s.untouched())
 	s.addresses("%s daddr %s goto refuse", s.Ranges)
 }
-
-// protectLocal allows traffic from the mesh and from the application itself. A packet without a user belongs to a closed connection.
-func (s *script) protectLocal() {
-	if !s.host() || len(s.blocked()) == 0 {
-		return
-	}
-	s.rule("ct direction reply return")
-	for _, p := range s.blocked() {
-		for _, c := range s.Callers {
-			if c.Service == p.Service {
-				s.rule("%s%s dport %d %sreturn", p.addressMatch(""), p.Transport, p.Port, s.match(c.Match))
-			}
-		}
-	}
-	s.keepAllowedLocalhost()
-	s.addresses("%s daddr %s return", s.Ranges)
-	s.rule("meta skuid %s return", list(s.ExcludedUsers))
-	for _, c := range s.Callers {
-		if c.Cgroup != "" { // most containers run as root
-			s.rule("%sgoto protect", s.match(c.Match))
-		}
-	}
-	s.rule("meta skuid != %s jump protect", list(s.Trusted))
-}
-
-func (s *script) protect() {
-	for _, p := range s.blocked() {
-		for _, port := range []string{
-			fmt.Sprintf("%s%s dport %d fib daddr type local", p.addressMatch(""), p.Transport, p.Port),
-			fmt.Sprintf("meta l4proto %s ct status dnat ct original proto-dst %d %sfib daddr type != local",
-				p.Transport, p.Port, p.addressMatch("ct original ")),
-		} {
-			s.rule("%s ct state new counter name %q", port, p.counter())
-			if p.Permissive.Unix() > 0 { // the kernel's nanosecond clock overflows in 2262
-				port += fmt.Sprintf(" meta time >= %q", time.Unix(min(p.Permissive.Unix(), 1<<33), 0).UTC().Format(time.DateTime))
-			}
-			s.rule("%s goto refuse comment %q", port, p.Service.Short())
-		}
-	}
-}
-
-func (p Protected) counter() string { return fmt.Sprintf("bypass_%s_%d", p.Transport, p.Port) }
 
 func (c Caller) mark() int { return firstMark + int(c.Port)%maxCallers }
 

@@ -171,11 +171,16 @@ func (r Rules) Redirects(c Caller, to netip.AddrPort) bool {
 
 // destinations writes the rules that apply a verdict to new connections from the matching sockets to the addresses.
 func (s *script) destinations(match string, addresses []netip.AddrPort, verdict string) {
+	s.endpoints(match, "daddr . tcp dport", addresses, opens+" "+verdict)
+}
+
+// endpoints writes a rule for each address family, which looks up key, an address and a port, among addresses.
+func (s *script) endpoints(match, key string, addresses []netip.AddrPort, verdict string) {
 	element := func(a netip.AddrPort) any { return fmt.Sprint(a.Addr(), " . ", a.Port()) }
 
 	for _, via := range s.Via() {
 		own := slices.DeleteFunc(slices.Clone(addresses), func(a netip.AddrPort) bool { return a.Addr().Is4() != via.Is4() })
-		s.rule("%s%s daddr . tcp dport %s %s %s", match, ip(via), set(own, element), opens, verdict)
+		s.rule("%s%s %s %s %s", match, ip(via), key, set(own, element), verdict)
 	}
 }
 
@@ -209,10 +214,7 @@ func (s *script) jumpToRouted() {
 // closeReversed refuses the direct connections to closed ports that are older than connection tracking. If the server sent the
 // first tracked packet, the client's packets count as replies.
 func (s *script) closeReversed() {
-	if len(s.Closed) > 0 {
-		s.addresses("%s saddr %s accept", s.ExcludedAddresses)
-		s.rule("tcp dport %s ct direction reply goto refuse", list(s.Closed))
-	}
+	s.rule("tcp dport %s ct direction reply goto refuse", list(s.Closed))
 }
 
 // InEffect is the part of the kernel's rules that concerns adoption stages. It is immutable.

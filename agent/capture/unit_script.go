@@ -16,6 +16,8 @@ const (
 	cgroupSetPrefix = "cgroups_"
 	// otherCgroupsSet has the cgroups that are known not to contain an exact unit.
 	otherCgroupsSet = cgroupSetPrefix + "other"
+	// callerCgroupsSet is the union of the sets of the callers that are whole units.
+	callerCgroupsSet = cgroupSetPrefix + "callers"
 	// cgroupSetType holds two hashes of each ID. nft has no name for a plain 32-bit integer, so this borrows numgen's type.
 	// No element expires, but the kernel rejects the standby copy of a rule that adds to a set without the timeout flag.
 	cgroupSetType = "{ typeof numgen inc mod 2; flags dynamic, timeout; size 131072; }"
@@ -37,6 +39,9 @@ func cgroupInSet(level int, name string) string {
 func addCgroupToSet(level int, name string) string {
 	return fmt.Sprintf("add @%[3]s { %[1]s } add @%[3]s { %[2]s }", cgroupHash(level, 1), cgroupHash(level, 2), name)
 }
+
+// isWholeUnit reports whether m matches all sockets of an exact unit.
+func (m Match) isWholeUnit() bool { return m.Unit && m.User == 0 }
 
 // unitCgroups returns the cgroup paths of the exact units.
 func (r Rules) unitCgroups() (cgroups []string) {
@@ -86,9 +91,14 @@ func (s *script) declareUnits() {
 		fmt.Fprintf(&s.text, "\tset %s %s\n", unitSet(cgroup), cgroupSetType)
 	}
 
+	fmt.Fprintf(&s.text, "\tset %s %s\n", callerCgroupsSet, cgroupSetType)
+
 	s.chain("announce", "filter hook output priority -450", func() { // before any firewall
 		// The agent compares listings without set elements. The digest reveals a saved ruleset with outdated ones.
 		s.rule(`meta mark 0 accept comment "cgroups %x"`, s.Units.Digest)
+		s.rule("meta l4proto != udp accept")
+		s.rule("meta nfproto ipv6 accept")
+		s.rule("ip daddr != 127.0.0.0/8 accept")
 	})
 
 	if len(s.Units.SharedUsers) > 0 {
@@ -145,17 +155,32 @@ func (r Rules) unitContents(key []byte) string {
 	}
 
 	cgroups := r.unitCgroups()
+	if len(cgroups) == 0 {
+		return ""
+	}
+
+	var callerIDs []uint64
+
 	for _, cgroup := range cgroups {
-		fill(unitSet(cgroup), cgroupID(cgroup))
+		id, level := cgroupID(cgroup), cgroupLevel(cgroup)
+		fill(unitSet(cgroup), id)
+
+		add := addCgroupToSet(level, unitSet(cgroup))
+		if slices.ContainsFunc(r.Callers, func(c Caller) bool { return c.isWholeUnit() && c.Cgroup == cgroup }) {
+			callerIDs = append(callerIDs, id)
+			add = addCgroupToSet(level, callerCgroupsSet) + " " + add
+		}
 
 		if key != nil {
 			token := newUnitToken(key, cgroup)
 			fmt.Fprintf(&text, "add rule %s announce meta mark %#x meta priority %#x meta skuid 0 %s\n",
-				table, token.mark, token.priority, addCgroupToSet(cgroupLevel(cgroup), unitSet(cgroup)))
+				table, token.mark, token.priority, add)
 		}
 	}
 
-	if len(cgroups) > 0 && len(r.Units.SharedUsers) > 0 {
+	fill(callerCgroupsSet, callerIDs...)
+
+	if len(r.Units.SharedUsers) > 0 {
 		fill(otherCgroupsSet, r.otherCgroupIDs()...)
 	}
 
