@@ -74,6 +74,7 @@ func run(stop <-chan struct{}, cfg config, output *logs.Output, version string, 
 		Want: feed.Want(cfg.feed), Lease: feed.RequestLease(cfg.feed), Filters: filters,
 		Roles:    feed.RoleConfig(nil, cfg.feed, cache),
 		Limits:   dataplane.Limits{Connections: dataplane.DefaultConnections(cfg.memory.bytes())},
+		WatchCPU: true,
 		Problems: func(problems []catalog.Problem) { p.client.ReportProblems(problems) },
 		Identify: func(caller proxy.Process, patient bool) (proxy.Process, error) {
 			return feed.Identify(context.Background(), cfg.feed, caller, patient)

@@ -46,13 +46,15 @@ type Config struct {
 	Filters []filter.Type
 	// Problems receives the current resource shortages and warnings whenever they change. It must not block, and may be nil.
 	Problems func([]catalog.Problem)
+	// WatchCPU adds a warning while the process is short of CPU time. Set it if the plane has the process to itself.
+	WatchCPU bool
 }
 
 // Limits caps the resources that other proxies and applications can make this proxy use. Zero fields use the defaults.
 type Limits struct {
 	// Connections limits open connections per listener (default 12,500). See DefaultConnections.
 	Connections int
-	// Handshakes limits concurrent TLS handshake computations (default 4 per CPU). See handshake.Limiter.
+	// Handshakes limits concurrent TLS handshake computations in each direction (default 4 per CPU).
 	Handshakes int
 	// HandshakeTimeout limits client and server TLS handshakes (default 5 s).
 	HandshakeTimeout time.Duration

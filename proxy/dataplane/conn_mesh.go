@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"io"
 	"log/slog"
 	"net"
 	"time"
@@ -389,6 +390,11 @@ func (c *handshakeConn) Read(b []byte) (int, error) {
 	if err == nil {
 		c.Take()
 	}
+
+	if err == nil && c.awaitsHello && sock.Poll(c.Conn).HungUp { // the caller gave up while its hello was queued
+		return 0, io.EOF
+	}
+
 	return n, err
 }
 

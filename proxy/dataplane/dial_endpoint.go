@@ -110,6 +110,7 @@ func (m *meshDialer) dialEndpoint(ctx context.Context, e *endpoint, alpn string)
 	switch {
 	case err == nil:
 		m.telemetry.endpointChanged(ctx, e, e.state.Connected(time.Now(), link.IsSession(alpn) || alpn == link.UDP))
+	case link.IsTimeout(err) && e.links.Attempts.Congested():
 	case !link.IsLocalFailure(err) && !e.key.lastResort:
 		m.roles.Suspect(e.key.source, e.key.service)
 		m.telemetry.endpointChanged(ctx, e, e.state.ConnectFailed(time.Now(), time.Since(began), err, b.ejection))

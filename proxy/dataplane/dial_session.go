@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/internal/link"
+	"github.com/meshd/meshd/proxy/internal/waitq"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/sock"
@@ -185,7 +186,16 @@ func (f *upstreamSide) dialInstance(ctx context.Context, e *endpoint) (link.Stre
 		ctx = limited
 	}
 
-	return f.dialer.dialEndpoint(ctx, e, alpn)
+	return f.dialer.dialEndpoint(waitq.WithCall(ctx, waitq.Call{Left: f.clientReset}), e, alpn)
+}
+
+// clientReset reports whether the client can receive nothing more, and has left nothing to deliver. A FIN may be a half-close.
+func (f *upstreamSide) clientReset() bool {
+	f.conn.mu.Lock()
+	client := f.conn.sides[0]
+	f.conn.mu.Unlock()
+
+	return client != nil && sock.Poll(client).HungUp && f.conn.clientLeft(closedWithoutData)
 }
 
 // outcomeOf classifies a failed attempt. It returns the zero value if the cause is on this host, so that no other attempt would help.
@@ -193,6 +203,8 @@ func (f *upstreamSide) outcomeOf(e *endpoint, err error) attemptOutcome {
 	outcome := attemptOutcome{miss: missUnreachable, endpoint: e, began: f.now, responded: errors.Is(err, link.ErrAppUnavailable)}
 
 	switch {
+	case errors.Is(err, waitq.ErrClientLeft), link.IsStarved(err):
+		return attemptOutcome{}
 	case link.IsTimeout(err):
 		outcome.timeout = err
 	case errors.Is(err, link.ErrOverflow), errors.Is(err, ca.ErrNoLeaf), errors.Is(err, link.ErrDenied), f.inTrial() && link.IsLocalFailure(err):
@@ -228,6 +240,9 @@ func (f *upstreamSide) failure(e *endpoint, err error) Reason {
 	}
 
 	switch refusal := c.dialRefusal(err); {
+	case errors.Is(err, waitq.ErrClientLeft):
+		c.endpoint = ""
+		return ReasonClientGone
 	case errors.Is(err, link.ErrDenied):
 		c.cause = link.ErrDenied.Error()
 	case errors.Is(err, link.ErrOverflow) && !link.IsTimeout(err):

@@ -299,6 +299,10 @@ func (c *connection) refuseSession(ctx context.Context, alpn string, refusal *sh
 
 // dialRefusal returns the refusal behind a failed dial, or nil if neither proxy lacked a resource. It reports a shortage on this host.
 func (c *connection) dialRefusal(err error) *share.Refusal {
+	if link.IsStarved(err) && c.permit != nil {
+		return c.permit.Report(share.CPU, "")
+	}
+
 	if refusal, ok := errors.AsType[*share.Refusal](err); ok {
 		return refusal
 	}

@@ -125,6 +125,9 @@ func New(cfg Config) *Plane {
 	p.reclaimer = reclaimer{plan: &p.plan, conns: &p.conns, telemetry: t, pressure: &p.pressure}
 	problems := &problemList{publish: cfg.Problems}
 	p.shares = share.NewManager(p.log, &p.reclaimer, &p.pressure, problems.newPart())
+	if cfg.WatchCPU {
+		p.shares.CPU = share.CPUWatch{Log: p.log, Delays: share.SchedulerDelays}
+	}
 	p.floating = newFloatingAddressWatches(p, problems.newPart())
 
 	p.listeners = listeners{
@@ -144,6 +147,7 @@ func New(cfg Config) *Plane {
 		Log: p.log, Plan: &p.plan, Liveness: p.liveness, Dialed: &p.conns.dialed, Proofs: t.metrics.Proofs,
 		AppTimeout: p.limits.ConnectTimeout, HandshakeTimeout: p.limits.HandshakeTimeout,
 		IdleBudget: p.shares.IdleLinkBudget,
+		Compute:    link.NewComputeSlots(p.limits.Handshakes),
 	}
 	p.meshDialer = meshDialer{links: &p.links, dialer: p.dialer, http2: &p.http2, plan: &p.plan, telemetry: t, roles: p.roles}
 	p.appDialer = appdial.Dialer{

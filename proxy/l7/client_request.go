@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/internal/waitq"
 	"github.com/meshd/meshd/proxy/multiplex"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -36,6 +37,7 @@ type clientRequest struct {
 	failed *Error // the final error
 
 	channel *multiplex.Channel // nil unless conn is a channel of a multiplexed link
+	freed   *sock.DeadlineConn // see waitingCall
 
 	parser http1.Response
 	body   bodyReader
@@ -175,8 +177,13 @@ func (r *clientRequest) connect(reuse bool) error {
 			return err
 		}
 	}
-	conn, err := r.dial(share && r.shareable())
-	if err != nil {
+	conn, err := r.dial(reuse, share && r.shareable())
+	switch {
+	case errors.Is(err, waitq.ErrReused):
+		return r.sendOnFreed()
+	case errors.Is(err, waitq.ErrClientLeft):
+		return &Error{Reason: ClientGone, Err: err}
+	case err != nil:
 		return &Error{Reason: ConnectFailed, Err: NoEOF(err)}
 	}
 	r.channel, _ = conn.Socket().(*multiplex.Channel)
@@ -188,6 +195,25 @@ func (r *clientRequest) connect(reuse bool) error {
 	}
 	r.send()
 	return nil
+}
+
+// sendOnFreed sends the request on the connection that became idle while its dial was queued, or starts over if that is stale.
+func (r *clientRequest) sendOnFreed() error {
+	conn := r.freed
+	r.freed = nil
+	r.channel, _ = conn.Socket().(*multiplex.Channel)
+
+	if r.ex.Sender != nil {
+		r.ex.Sender.Connected()
+	}
+
+	if sent, err := r.sendOnIdle(conn); sent || err != nil {
+		return err
+	}
+
+	conn.Close()
+
+	return r.connect(true)
 }
 
 // sendOnIdle sends the request on a previously idle connection. It returns false if the connection is stale and nothing was sent.
@@ -226,7 +252,7 @@ func (r *clientRequest) sendOnIdle(conn *sock.DeadlineConn) (sent bool, err erro
 
 func (r *clientRequest) connectBy() time.Time { return cmp.Or(r.ex.ConnectBy, r.ex.Deadline) }
 
-func (r *clientRequest) dial(mayShare bool) (*sock.DeadlineConn, error) {
+func (r *clientRequest) dial(reuse, mayShare bool) (*sock.DeadlineConn, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	if by := r.connectBy(); !by.IsZero() {
@@ -244,6 +270,7 @@ func (r *clientRequest) dial(mayShare bool) (*sock.DeadlineConn, error) {
 	if mayShare {
 		ctx = context.WithValue(ctx, mayShareKey{}, true)
 	}
+	ctx = waitq.WithCall(ctx, r.waitingCall(reuse, mayShare))
 	var trace DialTrace
 	began := sock.Nanotime()
 	conn, err := r.pool.dial(trace.Context(ctx))
@@ -573,6 +600,7 @@ func (r *clientRequest) Close() {
 	case r.conn == nil:
 	case reusable && r.channel != nil:
 		r.channel.Release()
+		r.pool.awaitingAny.Serve()
 	case reusable && !r.login:
 		r.pool.push(r.conn, nil, r.ex.progress.Load())
 	case reusable && r.ex.owner() != nil:

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/meshd/meshd/proxy/internal/waitq"
 	"github.com/meshd/meshd/proxy/multiplex"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -18,6 +19,8 @@ type Pool struct {
 	requests sync.Pool // of *clientRequest
 	// serverExpires is set once the endpoint has announced a keep-alive timeout, or closed a connection that was in the pool.
 	serverExpires atomic.Bool
+	// These hold the exchanges whose dials are queued. Those in awaitingAny can also use a channel.
+	awaitingConn, awaitingAny waitq.Queue
 
 	mu     sync.Mutex
 	idle   []idleConn  // most recently used last
@@ -116,6 +119,10 @@ func (p *Pool) push(c *sock.DeadlineConn, owner *ServerConn, since int64) {
 	p.mu.Unlock()
 	if surplus != nil {
 		surplus.Close()
+	}
+
+	if owner == nil && surplus != c && !p.awaitingConn.Serve() {
+		p.awaitingAny.Serve()
 	}
 }
 

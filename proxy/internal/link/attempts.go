@@ -5,19 +5,22 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/waitq"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
 const (
-	// maxAttempts limits concurrent connection attempts to one endpoint. With more handshakes than can finish in time, they would all
-	// time out together. The limit still allows 600 connections per second at a 100 ms round trip.
-	maxAttempts = 128
+	// queueChecks is how many times per connect timeout a queue checks whether its endpoint has gone silent.
+	queueChecks = 10
+	// recentSuccess is how long a successful attempt counts as evidence that a slow endpoint is alive.
+	recentSuccess = time.Second
 	// maxProbes is the number of attempts to a silent endpoint at which waiting calls stop adding their own.
 	maxProbes = 4
 	// silenceLifetime is how long a timeout counts as evidence that an endpoint is unreachable.
@@ -32,7 +35,11 @@ var ErrOverflow = errors.New("too many pending connections to the service")
 
 // Attempts limits the connection attempts to an endpoint, and records how they end. It is safe for concurrent use.
 type Attempts struct {
-	slots chan struct{}
+	mu       sync.Mutex
+	active   int
+	window   window
+	queue    waitq.Queue
+	watchdog *time.Timer // nil unless calls have queued since its last check
 
 	silentSince, silentUntil, patientUntil, connectedAt moment
 	lastTimeout                                         atomic.Pointer[error]
@@ -50,26 +57,117 @@ func (m *moment) after(fromNow time.Duration) bool {
 }
 
 // start waits for a free slot, for as long as the queue is making progress. With a fixed deadline, every slot would go to a call that
-// is about to time out.
+// is about to time out. Unless it fails, call finish.
 func (a *Attempts) start(ctx context.Context, connectTimeout time.Duration) error {
-	select {
-	case a.slots <- struct{}{}:
+	ticket := a.join(connectTimeout)
+	if ticket == nil {
 		return nil
-	default:
 	}
 
-	for checks := time.Tick(connectTimeout); ; {
-		select {
-		case a.slots <- struct{}{}:
-			return nil
-		case <-ctx.Done():
-			return ctx.Err()
-		case <-checks:
-			if a.Silent() && !a.ConnectedWithin(connectTimeout) {
-				return context.DeadlineExceeded
-			}
-		}
+	err := ticket.Await(ctx, waitq.CallOf(ctx))
+	if err != nil && ticket.Leave() {
+		a.finish()
 	}
+
+	return err
+}
+
+// join takes a free slot and returns nil, or returns a ticket for one.
+func (a *Attempts) join(connectTimeout time.Duration) *waitq.Ticket {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	if a.queue.Len() == 0 && a.active < a.limitLocked() {
+		a.active++
+		return nil
+	}
+
+	if a.watchdog == nil {
+		a.watchdog = time.AfterFunc(connectTimeout/queueChecks, func() { a.checkQueue(connectTimeout) })
+	}
+
+	return a.queue.Join(time.Now())
+}
+
+func (a *Attempts) limitLocked() int {
+	now := time.Now()
+	if a.window.overdue(now) && (a.window.recentlyCongested(now) || a.ConnectedWithin(recentSuccess)) {
+		return a.window.floor()
+	}
+
+	return a.window.limit(now)
+}
+
+func (a *Attempts) finish() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	a.active--
+	a.admitLocked()
+}
+
+func (a *Attempts) admitLocked() {
+	for a.queue.Len() > 0 && a.active < a.limitLocked() && a.queue.Serve() {
+		a.active++
+	}
+}
+
+// checkQueue fails the calls that have waited a connect timeout for a silent endpoint. It also notices when a reduced limit expires.
+func (a *Attempts) checkQueue(connectTimeout time.Duration) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	if a.Silent() && !a.ConnectedWithin(connectTimeout) {
+		a.queue.Expire(connectTimeout)
+	}
+
+	a.admitLocked()
+
+	if a.queue.Len() == 0 {
+		a.watchdog = nil
+		return
+	}
+
+	a.watchdog.Reset(connectTimeout / queueChecks)
+}
+
+// trackHandshake counts a handshake on d until done is called.
+func (a *Attempts) trackHandshake(d *Conn) (done func()) {
+	if d.ViaGateway { // as in observeSetup
+		return func() {}
+	}
+
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	a.window.startHandshake(time.Now(), d.Endpoint.RoundTrip())
+
+	return func() {
+		a.mu.Lock()
+		defer a.mu.Unlock()
+
+		a.window.endHandshake()
+	}
+}
+
+// observeSetup adapts the limit to a handshake or a channel on d that has just succeeded.
+func (a *Attempts) observeSetup(d *Conn, start time.Time) {
+	if d.ViaGateway { // the round trip beyond the gateway is unknown
+		return
+	}
+
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	a.window.observe(start, time.Now(), d.Endpoint.RoundTrip())
+}
+
+// Congested reports whether the endpoint is accepting streams, but slowly. A timeout then means overload, and not a dead host.
+func (a *Attempts) Congested() bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	return a.limitLocked() < maxAttempts && a.ConnectedWithin(recentSuccess)
 }
 
 // Record records the result of an attempt.
@@ -114,7 +212,10 @@ func (a *Attempts) ExtendTimeout() { a.patientUntil.set(patientConnectTimeout) }
 func (a *Attempts) MayProbe() bool {
 	a.ExtendTimeout()
 
-	return !a.Silent() || len(a.slots) < maxProbes
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	return !a.Silent() || a.active < maxProbes
 }
 
 func (a *Attempts) hasWaiters() bool { return a.patientUntil.after(0) }

@@ -19,6 +19,7 @@ type Conn struct {
 	Datagrams  bool      // it is a UDP link
 
 	registry  *Registry
+	turn      *computeTurn  // nil except during the handshake
 	counted   bool          // in Endpoint.requestLinks
 	handshake time.Duration // how long the TLS handshake took, which is at least a round trip
 	idle      atomic.Bool
@@ -60,6 +61,7 @@ func (d *Conn) Suspect() bool { return d.Liveness.Suspect() }
 
 // Write implements net.Conn.
 func (d *Conn) Write(p []byte) (int, error) {
+	d.turn.release()
 	d.Liveness.Sending()
 	return d.Conn.Write(p)
 }
@@ -71,7 +73,13 @@ func (d *Conn) Writev(p, q, r []byte) (int64, error) {
 }
 
 // Read implements net.Conn.
-func (d *Conn) Read(p []byte) (int, error) { return d.noteRead(d.Conn.Read(p)) }
+func (d *Conn) Read(p []byte) (int, error) {
+	if d.turn != nil {
+		return d.noteRead(d.turn.read(d.Conn, p))
+	}
+
+	return d.noteRead(d.Conn.Read(p))
+}
 
 // ReadPooled is like sock.Conn.ReadPooled.
 func (d *Conn) ReadPooled(b sock.BufferSource) (int, error) {

@@ -53,6 +53,10 @@ func (e *Endpoint) Certificate() (*tls.Certificate, error) {
 
 // DialDedicated opens a stream on a new link: directly if possible, and otherwise through mesh gateways. It bypasses Attempts.
 func (e *Endpoint) DialDedicated(ctx context.Context, alpn string) (Stream, error) {
+	if err := e.awaitCompute(ctx); err != nil {
+		return nil, err
+	}
+
 	via := e.manager.Plan.Peer(e.Service)
 	hasGateways := via != nil && len(via.Gateways) > 0
 
@@ -85,6 +89,20 @@ func (e *Endpoint) DialDedicated(ctx context.Context, alpn string) (Stream, erro
 	}
 
 	return stream, markRemoteTimeout(err, start, meshgateway.StallTimeout)
+}
+
+// awaitCompute delays a dial while the source's earlier ones are waiting for CPU time, so that no timeout runs at the destination.
+func (e *Endpoint) awaitCompute(ctx context.Context) error {
+	switch err := e.manager.Compute.acquire(ctx, e.Source, stepConnect); {
+	case errors.Is(err, context.DeadlineExceeded):
+		return errStarved
+	case err != nil:
+		return err
+	}
+
+	e.manager.Compute.release()
+
+	return nil
 }
 
 // outOfTime reports whether the deadline of ctx has passed. A dial can notice that before ctx does.
@@ -228,7 +246,7 @@ func (e *Endpoint) handshake(ctx context.Context, d *Conn, offered []string) (ne
 	ctx, cancel := context.WithTimeout(ctx, m.HandshakeTimeout)
 	defer cancel()
 
-	conn, state, err := tlsrecord.Client(ctx, d, ca.ClientConfig(ca.ClientOptions{
+	conn, state, err := e.runTLS(ctx, d, ca.ClientConfig(ca.ClientOptions{
 		Leaf: e.Certificate, Bundle: m.bundle, Accept: ca.Expect(e.Service), ServerName: e.ServerName, ALPN: offered,
 	}))
 	if !e.Relayed { // through a mesh gateway, only the first hop is known to be connected
@@ -239,11 +257,46 @@ func (e *Endpoint) handshake(ctx context.Context, d *Conn, offered []string) (ne
 		return "", err
 	}
 
+	e.Attempts.observeSetup(d, start)
+
 	own := cmp.Or(trust.Leaves[e.Source], e.Leaf)
 	d.handshake = time.Since(start)
 	d.Auth, err = m.NewAuth(Handshake{Conn: conn, State: &state, Role: meshlink.Caller, Own: own, TrustEpoch: trust.Epoch}, d.Liveness)
 
 	return BaseProtocol(state.NegotiatedProtocol), err
+}
+
+// runTLS is tlsrecord.Client within the process's ComputeSlots.
+func (e *Endpoint) runTLS(ctx context.Context, d *Conn, config *tls.Config) (*tlsrecord.Conn, tls.ConnectionState, error) {
+	var conn *tlsrecord.Conn
+	var state tls.ConnectionState
+
+	start, turn := time.Now(), e.manager.Compute.newTurn(ctx, e.Source)
+	defer turn.release()
+	defer e.Attempts.trackHandshake(d)()
+
+	// On a timeout, crypto/tls would close the socket, which shows whether the destination has responded.
+	stop := context.AfterFunc(ctx, func() { _ = d.SetDeadline(start) })
+
+	err := turn.take(stepHello)
+	if err == nil {
+		d.turn = turn
+		conn, state, err = tlsrecord.Client(context.WithoutCancel(ctx), d, config)
+		d.turn = nil
+	}
+
+	completed := err == nil
+	if !stop() {
+		err = ctx.Err()
+	}
+
+	// A call's own deadline may be too short for a healthy proxy.
+	took := time.Since(start)
+	if errors.Is(err, context.DeadlineExceeded) && took >= slowSetup && (completed || turn.starved(d.Conn, took)) {
+		err = errStarved
+	}
+
+	return conn, state, err
 }
 
 // register makes an authenticated link subject to reviews.

@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/internal/waitq"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/meshgateway"
 	"github.com/meshd/meshd/proxy/multiplex"
@@ -55,6 +56,7 @@ type Endpoint struct {
 
 	manager      *Manager
 	kept         keptPool
+	awaitingKept waitq.Queue
 	sessions     *multiplex.Group // nil unless the service has opted in
 	reservations *multiplex.Group // nil unless MultiplexReservations is set
 	requestLinks atomic.Int32     // dedicated HTTP/1.1 links that are open or being dialed
@@ -70,7 +72,6 @@ type Endpoint struct {
 // NewEndpoint returns an Endpoint without links.
 func (m *Manager) NewEndpoint(target Target) *Endpoint {
 	e := &Endpoint{Target: target, manager: m}
-	e.Attempts.slots = make(chan struct{}, maxAttempts)
 
 	if canMultiplex && target.Multiplexing.Requests {
 		e.Requests = e.newGroup(false)
@@ -87,11 +88,56 @@ func (m *Manager) NewEndpoint(target Target) *Endpoint {
 	return e
 }
 
-// Open makes one attempt to open a stream with the protocol alpn.
+// Open makes one attempt to open a stream with the protocol alpn. If it has to queue, the waitq.Call of ctx can end it early.
 func (e *Endpoint) Open(ctx context.Context, alpn string) (Stream, error) {
-	if err := e.Attempts.start(ctx, e.Dialer.Timeout); err != nil {
-		return nil, fmt.Errorf("%w: %d connection attempts to %s are in progress: %w", ErrOverflow, maxAttempts, e.Address, err)
+	open := e.openNew
+	if IsSession(alpn) {
+		open = e.openSession
 	}
+
+	stream, err := open(ctx, alpn)
+	if IsStarved(err) && ctx.Err() == nil { // the process may only have been paused
+		return open(ctx, alpn)
+	}
+
+	return stream, err
+}
+
+// openSession takes a kept link or a slot for a new stream, whichever is free first.
+func (e *Endpoint) openSession(ctx context.Context, alpn string) (Stream, error) {
+	for {
+		stream, err := e.reuseKept(ctx)
+		if !errors.Is(err, errNeedsLink) {
+			e.record(ctx, err)
+			return stream, err
+		}
+
+		call := waitq.CallOf(ctx)
+		call.Freed, call.Reuse = &e.awaitingKept, e.hasKept
+
+		stream, err = e.openNew(waitq.WithCall(ctx, call), alpn)
+		if !errors.Is(err, waitq.ErrReused) {
+			return stream, err
+		}
+	}
+}
+
+func (e *Endpoint) hasKept() bool {
+	e.kept.mu.Lock()
+	defer e.kept.mu.Unlock()
+
+	return len(e.kept.idle) > 0
+}
+
+// openNew opens a stream within the limit on attempts.
+func (e *Endpoint) openNew(ctx context.Context, alpn string) (Stream, error) {
+	switch err := e.Attempts.start(ctx, e.Dialer.Timeout); {
+	case errors.Is(err, context.Canceled):
+		return nil, err
+	case err != nil:
+		return nil, fmt.Errorf("%w: other connection attempts to %s are in progress: %w", ErrOverflow, e.Address, err)
+	}
+	defer e.Attempts.finish()
 
 	call := ctx
 	if alpn == HTTP1 || alpn == HTTP2 {
@@ -104,15 +150,16 @@ func (e *Endpoint) Open(ctx context.Context, alpn string) (Stream, error) {
 	start := time.Now()
 	stream, err := e.choose(ctx, alpn)
 	err = markRemoteTimeout(err, start, e.manager.HandshakeTimeout)
+	e.record(call, err)
 
-	// An attempt that the call's own deadline cut short can confirm a silence, but doesn't prove one.
+	return stream, err
+}
+
+// record records the result of an attempt. One that the call's own deadline cut short can confirm a silence, but doesn't prove one.
+func (e *Endpoint) record(call context.Context, err error) {
 	if err == nil || !outOfTime(call) || e.Attempts.Silent() {
 		e.Attempts.Record(err)
 	}
-
-	<-e.Attempts.slots
-
-	return stream, err
 }
 
 // choose implements the table in DESIGN.md, for a call that has found nothing idle in an HTTP pool.

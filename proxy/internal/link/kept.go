@@ -213,4 +213,6 @@ func (e *Endpoint) keep(d *Conn) {
 	for _, oldest := range e.manager.idle.Evict(min(e.manager.IdleBudget(), maxIdleTotal), nil) {
 		oldest.Endpoint.kept.evict(oldest)
 	}
+
+	e.awaitingKept.Serve()
 }

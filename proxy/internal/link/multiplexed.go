@@ -127,6 +127,8 @@ func (e *Endpoint) openChannel(ctx context.Context, alpn string, group *multiple
 		return nil, cmp.Or(ctx.Err(), errNeedsLink)
 	}
 
+	e.Attempts.observeSetup(link.dialed, opened)
+
 	stream := link.dialed.Auth.ChannelStream(data)
 	if alpn == Reservation {
 		return e.awaitReservation(ctx, stream, opened)

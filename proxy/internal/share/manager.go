@@ -58,6 +58,8 @@ type Manager struct {
 	Reporter *Reporter
 	// ReadFileLimit returns the limit on open files. Tests may replace it between sweeps.
 	ReadFileLimit func() int
+	// CPU is off unless it is set before the first sweep.
+	CPU CPUWatch
 
 	proxy     Proxy
 	pressure  *Pressure
@@ -188,6 +190,7 @@ func (m *Manager) Sweep(now time.Time) {
 	}
 
 	warnings := m.headroom.Problems(used, m.capacity(), now)
+	warnings = append(warnings, m.CPU.Problems(now)...)
 
 	problems := m.Reporter.Problems(now)
 	if len(problems) == 0 { // refusals make an early warning redundant

@@ -22,6 +22,7 @@ const (
 	Memory      Resource = "memory"
 	Handshakes  Resource = "handshakes"
 	Ports       Resource = "ports"
+	CPU         Resource = "cpu"
 )
 
 // Known reports whether r is one of the constants.
@@ -44,6 +45,8 @@ func (r Resource) describe() (name, remedy string) {
 		return "room for TLS handshakes", "find the client's address in the proxy's log, and fix or block that client"
 	case Ports:
 		return "ephemeral ports", "reuse connections, or widen the host's ephemeral port range"
+	case CPU:
+		return "CPU time", "reduce the load on the host, or give the proxy more CPU time"
 	default:
 		return "", ""
 	}

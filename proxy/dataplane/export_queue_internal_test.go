@@ -1,0 +1,30 @@
+package dataplane
+
+import "github.com/meshd/meshd/proxy/internal/link"
+
+// StarveHandshakes leaves no slot for outgoing handshakes, as a stand-in for a lack of CPU time. Call it while no dial is in progress,
+// and then apply a plan.
+func StarveHandshakes(p *Plane) {
+	PendingDials(p) // orders the write after earlier dials
+	p.links.Compute = link.NewComputeSlots(0)
+}
+
+// PendingDials returns the number of calls that are opening a stream, or waiting to.
+func PendingDials(p *Plane) (count int64) {
+	for _, b := range p.plan.current().breakers {
+		count += b.pending.Load()
+	}
+
+	return count
+}
+
+// AnyEjected reports whether any endpoint is ejected.
+func AnyEjected(p *Plane) bool {
+	for e := range p.plan.current().allEndpoints() {
+		if e.state.Ejected() {
+			return true
+		}
+	}
+
+	return false
+}

@@ -1,0 +1,91 @@
+package link
+
+import "time"
+
+const (
+	// maxAttempts limits concurrent connection attempts to one endpoint. It allows 600 connections per second at a 100 ms round trip.
+	maxAttempts = 128
+	// Under congestion, the limit can fall to minAttempts, plus one for each attemptSpacing of the round trip. The additional attempts
+	// are only waiting for the network.
+	minAttempts    = 2
+	attemptSpacing = time.Millisecond
+	// slowSetup is how much longer than two round trips a handshake or a channel may take, before it suggests a queue for CPU time.
+	slowSetup = 150 * time.Millisecond
+	// slowStreak is how many setups in a row must be slow.
+	slowStreak = 3
+	// congestionLifetime is how long a reduced limit lasts without new setups. A lull must not release a whole queue at once.
+	congestionLifetime = 15 * time.Second
+)
+
+// window is the adaptive limit on connection attempts to an endpoint. More links don't help a proxy that is short of CPU time, and
+// each costs as much as several calls. The zero value allows maxAttempts. It is not safe for concurrent use.
+type window struct {
+	reduced      int
+	reducedUntil time.Time
+	lastPrompt   time.Time // when a setup last finished in time
+	streak       int
+
+	handshakes int       // in progress
+	overdueAt  time.Time // when slowStreak of them will be slow, with no prompt setup in between
+	roundTrip  time.Duration
+}
+
+func (w *window) recentlyCongested(now time.Time) bool { return now.Before(w.reducedUntil) }
+
+func (w *window) limit(now time.Time) int {
+	if w.recentlyCongested(now) {
+		return w.reduced
+	}
+
+	return maxAttempts
+}
+
+func (w *window) floor() int { return min(minAttempts+int(w.roundTrip/attemptSpacing), maxAttempts) }
+
+func (w *window) slowAfter() time.Duration { return slowSetup + 2*w.roundTrip }
+
+// startHandshake counts a handshake, until endHandshake.
+func (w *window) startHandshake(now time.Time, roundTrip time.Duration) {
+	w.roundTrip = roundTrip
+
+	w.handshakes++
+	if w.handshakes == slowStreak {
+		w.overdueAt = now.Add(w.slowAfter())
+	}
+}
+
+func (w *window) endHandshake() { w.handshakes-- }
+
+// overdue reports whether handshakes are piling up. By the time that they finish, many more would have started.
+func (w *window) overdue(now time.Time) bool {
+	return w.handshakes >= slowStreak && now.After(w.overdueAt)
+}
+
+// observe records a setup that has succeeded.
+func (w *window) observe(start, now time.Time, roundTrip time.Duration) {
+	w.roundTrip = roundTrip
+
+	took := now.Sub(start)
+	if took < w.slowAfter() {
+		if w.limit(now) < maxAttempts { // keep growing gradually
+			w.reducedUntil = now.Add(congestionLifetime)
+		}
+
+		w.overdueAt = now.Add(w.slowAfter())
+		w.lastPrompt, w.streak = now, 0
+		w.reduced = min(w.reduced+1, maxAttempts)
+
+		return
+	}
+
+	// A queue delays every setup, whereas a lost packet lets the others pass.
+	if w.lastPrompt.After(start) {
+		return
+	}
+
+	w.streak++
+	if w.streak >= slowStreak {
+		w.reduced = w.floor()
+		w.reducedUntil = now.Add(congestionLifetime)
+	}
+}

@@ -1,0 +1,45 @@
+package l7
+
+import (
+	"github.com/meshd/meshd/proxy/internal/waitq"
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+// waitingCall lets a dial that has to queue end early. If it returns waitq.ErrReused, r.freed is the connection to use.
+func (r *clientRequest) waitingCall(reuse, mayShare bool) waitq.Call {
+	call := waitq.Call{Left: r.clientReset}
+	if !reuse {
+		return call
+	}
+
+	call.Freed = &r.pool.awaitingConn
+	if mayShare {
+		call.Freed = &r.pool.awaitingAny
+	}
+
+	call.Reuse = func() bool {
+		r.freed = r.popIdle()
+		if r.freed == nil && mayShare {
+			if channel := r.pool.cfg.Shared.TakeIdle(); channel != nil {
+				r.freed = channel.Conn()
+			}
+		}
+
+		return r.freed != nil
+	}
+
+	return call
+}
+
+// clientReset reports whether an HTTP/1 client has reset its connection. One that has closed it still expects its request to be
+// delivered, and a Unix socket doesn't distinguish the two. HTTP/2 clients cancel their exchanges instead.
+func (r *clientRequest) clientReset() bool {
+	client, ok := r.ex.Client.(*ServerConn)
+	if !ok {
+		return false
+	}
+
+	socket := client.conn.Socket()
+
+	return sock.Poll(socket).HungUp && socket.LocalAddr().Network() == "tcp"
+}
