@@ -47,6 +47,7 @@ const (
 	callsFail                             // the service's calls to the other fail, for any reason
 	callsSlow                             // the service's calls to the other are slow, for any reason
 	undiagnosed                           // the finding with this ID is waiting for evidence
+	proxyStarved                          // the node's proxy is short of CPU time
 )
 
 func is(kind conditionKind, of string) condition { return condition{Kind: kind, Of: of} }

@@ -402,6 +402,7 @@ func (in *inference) diagnoseLatency(e *edge, r streak, far bool, since time.Tim
 		v.cause, v.dueTo = "the calls do not reach any instance", in.lostCalls(e, r)
 	case byNetwork:
 		v.cause, v.dueTo = "the time is spent between the proxies", append(in.unreachable(e, in.failingNodes(e)), e.is(linkSlow))
+		v.dueTo = append(v.dueTo, in.starvedProxies(e.from, s)...)
 		// Attempts that never arrive also take time, but they point to a blocked port or a dead host.
 		if all := e.allAttempts; all.Errors+all.Abandoned < e.served.sum(wholeWindow()).Errors+leastForMedian {
 			in.network.delayed = append(in.network.delayed, delayedEdge{e, r, far})
@@ -411,6 +412,7 @@ func (in *inference) diagnoseLatency(e *edge, r streak, far bool, since time.Tim
 			return waitsFor(slow)
 		}
 		v.cause, v.dueTo = "the time is spent in the service, or in something that it calls outside the mesh", []condition{is(versionSlow, s.key)}
+		v.dueTo = append(v.dueTo, in.starvedProxies(s)...)
 		if v.unclear = s.mayBeWaiting(); v.unclear {
 			v.cause, v.command = "either it hangs, or its calls to a dependency do", callsFrom(s)
 			for _, quiet := range s.dependencies {

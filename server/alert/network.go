@@ -196,6 +196,10 @@ func (in *inference) blockedPort(node string, links []link) {
 		alert.Code, alert.Remedy = "handshake_timeout", causes.HandshakeAdvice
 		alert.Summary = fmt.Sprintf("TLS handshakes time out between node %s and %s", node, cmp.Or(someOf(slices.Concat(from, to)), "some of its callers"))
 		alert.Cause = port + " accepts TCP connections, so the network is probably dropping large packets"
+
+		for _, end := range slices.Concat([]string{node}, from, to) {
+			f.dueTo = append(f.dueTo, is(proxyStarved, end))
+		}
 	case "":
 		alert.Cause = fmt.Sprintf(blockedCause, "calls are sent, but never arrive")
 		alert.Remedy += "; if the port is open, check whether the path's MTU drops large packets"
@@ -249,6 +253,7 @@ func (in *inference) slowLinks() {
 			Remedy: "check for packet loss and delay, and whether the hosts are short of CPU",
 		}, e.streak, e.far, e.is(linkSlow))
 		f.dueTo, f.implied = in.unreachable(e.edge, in.failingNodes(e.edge)), true
+		f.dueTo = append(f.dueTo, in.starvedProxies(e.from, e.to)...)
 		index[node], in.found = len(in.found), append(in.found, f)
 	}
 }

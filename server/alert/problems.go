@@ -30,6 +30,20 @@ func hasOverloadedProxy(s *state.Snapshot, e *edge) bool {
 	return false
 }
 
+// starvedProxies returns the conditions under which the services' own proxies delay their calls. It skips a service on many nodes, one
+// of which may be busy by coincidence.
+func (in *inference) starvedProxies(services ...*service) (all []condition) {
+	for _, s := range services {
+		if nodes := in.nodesOf(s); len(nodes) <= maxNodes {
+			for _, node := range nodes {
+				all = append(all, is(proxyStarved, node))
+			}
+		}
+	}
+
+	return all
+}
+
 // isOpenPort reports whether a problem says only that ports could be reached outside the mesh. That is common in a healthy mesh, so
 // check and explain show it, but it raises no alert until a caller is seen.
 func isOpenPort(p catalog.Problem) bool {
@@ -43,6 +57,8 @@ func hostFindings(s *state.Snapshot, node string, problems []catalog.Problem, mi
 		problem := causes.Problem(problems[i])
 
 		switch {
+		case problem.Code == "proxy_capacity" && problem.Kind == "cpu":
+			f.explains = []condition{is(proxyStarved, node)}
 		case problem.Code != catalog.ProblemPlan:
 		case problem.Kind == causes.ProxyHung:
 			f.explains, f.dueTo = []condition{is(nodeDown, node)}, nil

@@ -105,6 +105,12 @@ var scenarios = map[string]struct {
 		},
 		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
 	}, "proxy_down/vm-db/detached", chain},
+	"proxy that is short of CPU": {script{
+		0: set("db", fault{transit: time.Second}),
+		4: func(s *simulation) {
+			s.report("vm-db", catalog.Problem{Code: "proxy_capacity", Kind: "cpu", Severity: catalog.SeverityWarning, Text: "no"})
+		},
+	}, "proxy_capacity/vm-db/cpu", chain},
 	"overloaded proxy": {script{
 		0: set("db", fault{reason: "overload"}),
 		4: func(s *simulation) {

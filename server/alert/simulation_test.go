@@ -116,7 +116,7 @@ func put[K comparable, V any](s *simulation, table state.Table[K, V], key K, val
 // report replaces a node's problems with one problem.
 func (s *simulation) report(node string, p catalog.Problem) {
 	p.Text = cmp.Or(s.reworded, p.Text)
-	if s.untyped && p.Code != catalog.ProblemProxyDown && p.Code != "proxy_overloaded" { // whose ID would be a fingerprint
+	if s.untyped && p.Code != catalog.ProblemProxyDown && p.Code != "proxy_overloaded" && p.Code != "proxy_capacity" { // whose ID would be a fingerprint
 		p.Kind, p.Subject = "", ""
 	}
 
