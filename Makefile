@@ -51,6 +51,9 @@ NODE_MODULES := server/ui/node_modules/.package-lock.json
 # Flags of `make bench`, such as '-only http1 -peers base -base HEAD~1'; see bin/bench -help.
 BENCH ?= -write docs/benchmarks.md
 
+# Flags of `make bench-load`; see bin/bench load -help.
+BENCH_LOAD ?= -write docs/benchmarks-load.md
+
 # Flags of `make bench-server`, such as -quick or '-only writes'; see
 # bin/bench-server -help.
 BENCH_SERVER ?= -write docs/benchmarks-server.md
@@ -368,6 +371,10 @@ bench: build ## compare mesh-proxy with its latest release, HAProxy and Envoy (B
 	@tests/testutil/setup/tools.sh bench || [[ $$? == 3 ]] # the report lists what is missing
 	go build $(BUILD) -o bin/bench ./tests/bench
 	exec bin/bench $(BENCH)
+
+.PHONY: bench-load
+bench-load: #: overload, bursts, idle sessions, capture and the gateway, in 12 minutes (root, idle machine)
+	$(MAKE) bench BENCH="load $(BENCH_LOAD)"
 
 .PHONY: bench-nomad
 bench-nomad: setup-nomad #: memory and start time of 20 Connect allocations, next to 20 with Envoy (root)

@@ -154,6 +154,42 @@ func TestEnvoyAndRelease(t *testing.T) {
 	}
 }
 
+// One row of each kind in the load suite, and then a rerun that keeps the others.
+func TestLoadSuite(t *testing.T) {
+	check.NoError(t, machines.NeedRoot())
+	dir, bench, mesh := install(t, "haproxy", "nft")
+	check.NoError(t, programs.Install(dir, programs.Meshd, programs.Meshctl))
+	page := filepath.Join(dir, "page.md")
+
+	for _, args := range [][]string{
+		{"-only", "overload-destination,idle-sessions,bursts,resets,adopted-pool,gateway-rsa"},
+		{"-only", "resets", "-keep", filepath.Join(dir, "bench.json")},
+	} {
+		cmd := command(dir, bench, mesh, append(args, "-peers", "HAProxy", "-write", page)...)
+		cmd.Args = slices.Insert(cmd.Args, 1, "load")
+		if out, err := cmd.CombinedOutput(); err != nil {
+			t.Fatalf("%v\n%s", err, out)
+		}
+		left(t, dir)
+	}
+
+	text := string(check.Must(os.ReadFile(page)))
+	for _, want := range []string{
+		"): overload-destination, idle-sessions, bursts, adopted-pool, gateway-rsa\n",
+		"| destination's proxy | mesh-proxy | ",
+		"| destination's proxy | HAProxy | ",
+		"\n## Idle sessions\n",
+		"| recurring burst of 200 | 1 | ",
+		"| session that ends with a reset | 1 | ",
+		"| filling a pool of 200 | whole path | 1 | ",
+		"| new connection, RSA 2048 | 1 | ",
+	} {
+		if strings.Count(text, want) != 1 {
+			t.Errorf("want %q once in:\n%s", want, text)
+		}
+	}
+}
+
 func TestInterrupt(t *testing.T) {
 	dir, bench, mesh := install(t, "haproxy")
 	cmd := command(dir, bench, mesh, "-limit", "1h", "-only", "http1", "-peers", "haproxy")

@@ -39,6 +39,9 @@ func (b *build) install(ctx context.Context, dir string, packages []string) (err
 // install provides the programs that the chosen rows need.
 func (o *options) install(ctx context.Context, dir string) error {
 	packages := []string{programs.MeshProxy}
+	if o.measures(func(r row) bool { return r.section == captureSection }) {
+		packages = append(packages, programs.Meshd, programs.Meshctl)
+	}
 	if o.has(idleHostRow) {
 		packages = append(packages, programs.Meshd)
 		o.benchServer = filepath.Join(dir, "server")

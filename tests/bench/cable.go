@@ -87,7 +87,10 @@ func (*cable) listen() (address string, file *os.File, err error) {
 }
 
 // atFarEnd calls open on a thread that is in the far namespace.
-func atFarEnd(open func() error) (err error) {
+func atFarEnd(open func() error) error { return inNetwork("/run/netns/"+farNamespace, open) }
+
+// inNetwork calls open on a thread that is in the network namespace with this path.
+func inNetwork(path string, open func() error) (err error) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	home, err := os.Open("/proc/thread-self/ns/net")
@@ -95,13 +98,13 @@ func atFarEnd(open func() error) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, home.Close()) }()
-	far, err := os.Open("/run/netns/" + farNamespace)
+	far, err := os.Open(path)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, far.Close()) }()
 	if err := unix.Setns(int(far.Fd()), unix.CLONE_NEWNET); err != nil {
-		return fmt.Errorf("enter the network namespace %s: %w", farNamespace, err)
+		return fmt.Errorf("enter the network namespace %s: %w", path, err)
 	}
 	return errors.Join(open(), unix.Setns(int(home.Fd()), unix.CLONE_NEWNET))
 }

@@ -32,7 +32,13 @@ func cpuMetric() metric { return metric{name: "CPU", value: cpuTime, tolerance: 
 
 // metrics returns everything that the page compares in a row.
 func (r row) metrics() []metric {
-	if r.section == noSection {
+	if r.section == captureSection {
+		return []metric{
+			{name: "proxies", value: cpuTime, tolerance: meanTolerance},
+			{name: "whole path", value: pathCPU, tolerance: meanTolerance},
+		}
+	}
+	if r.section == noSection || r.single() {
 		return r.latencyMetrics()
 	}
 

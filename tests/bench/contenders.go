@@ -16,6 +16,8 @@ const (
 	controlName = "control"
 	// baseName is the build to compare with, which is the latest release by default.
 	baseName = "base"
+	// uncapturedName is the build under test with capture off, in the capture rows.
+	uncapturedName = "uncaptured"
 	// referenceName is an older release, which set the bar for cold connections and idle hosts.
 	referenceName    = "reference"
 	referenceVersion = "v0.3.0"
@@ -33,14 +35,16 @@ const (
 // columns returns the names of all contenders, in the order of the report.
 func columns() []string {
 	return []string{
-		directName, meshName, controlName, baseName, referenceName, routedName, tracedName, limitedName,
+		directName, meshName, controlName, baseName, referenceName, routedName, tracedName, limitedName, uncapturedName,
 		haproxyName, haproxyH2Name, envoyName, envoyH2Name, nghttpxName, nginxName, ztunnelName,
 	}
 }
 
 // isMesh reports whether a contender is a build of mesh-proxy.
 func isMesh(name string) bool {
-	return slices.Contains([]string{meshName, controlName, baseName, referenceName, routedName, tracedName, limitedName}, name)
+	return slices.Contains([]string{
+		meshName, controlName, baseName, referenceName, routedName, tracedName, limitedName, uncapturedName,
+	}, name)
 }
 
 // contender is a proxy in one configuration.
@@ -61,6 +65,7 @@ func (o options) contenders(others ...string) []contender {
 		meshContender(routedName, o.mesh.proxy, addRoutes),
 		meshContender(tracedName, o.mesh.proxy, addTracing),
 		meshContender(limitedName, o.mesh.proxy, addLimits),
+		meshContender(uncapturedName, o.mesh.proxy, unchanged),
 		{name: haproxyName, start: startHAProxy},
 		{name: haproxyH2Name, start: func(_ context.Context, f *field, _ scenario) error { return f.haproxyPair(haproxyH2Name, http2ALPN) }},
 		{name: envoyName, start: startEnvoy},

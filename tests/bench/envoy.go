@@ -30,6 +30,14 @@ func (f *field) envoy(role string, listeners, clusters []node) (part, error) {
 	if err != nil {
 		return part{}, err
 	}
+	for _, cluster := range clusters {
+		switch {
+		case f.topology.shedLoad && role == callerID:
+			cluster["circuit_breakers"] = envoyBreaker(shedAbove * endpoints)
+		case f.topology.sessions > 0:
+			cluster["circuit_breakers"] = envoyBreaker(f.topology.sessions + 500)
+		}
+	}
 	text, err := json.MarshalIndent(node{
 		"admin":            node{"address": envoyAddress(admin)},
 		"static_resources": node{"listeners": listeners, "clusters": clusters},
@@ -47,6 +55,10 @@ func (f *field) envoy(role string, listeners, clusters []node) (part, error) {
 		"-c", file, "--concurrency", strconv.Itoa(len(cpus)), "--disable-hot-restart", "-l", "error",
 	}, rig.Options{}))
 	return part{role: role, pids: []int{pid}, metrics: "http://" + admin + "/stats/prometheus"}, err
+}
+
+func envoyBreaker(limit int) node {
+	return node{"thresholds": []node{{"max_connections": limit, "max_pending_requests": limit}}}
 }
 
 func envoyAddress(address string) node {

@@ -95,6 +95,8 @@ type lane struct {
 	spares []string
 	// parts is empty if there is no proxy.
 	parts []part
+	// deployment, if set, has the host from which the client must connect.
+	deployment *deployment
 	// bare is set if the contender has no access rules.
 	bare bool
 	// greet negotiates a tunnel on each new connection, if the contender needs one.
@@ -167,7 +169,7 @@ func newBackendField(self string, s setting, t topology, dir string) (f *field, 
 		return f, err
 	}
 	_, ends := s.cpus()
-	return f, errors.Join(f.certificates(), harness.OnCPUs(ends, f.startBackend))
+	return f, errors.Join(f.certificates(), f.writeSiteCertificate(), harness.OnCPUs(ends, f.startBackend))
 }
 
 // annex returns an empty field in a new directory, with the same backend and authority.
@@ -178,7 +180,7 @@ func (f *field) annex() (*field, error) {
 	}
 	own := *f
 	own.dir, own.lanes, own.configs, own.processes, own.closers = dir, nil, nil, nil, nil
-	return &own, own.certificates()
+	return &own, errors.Join(own.certificates(), os.Symlink(f.path(siteFile), own.path(siteFile)))
 }
 
 // find returns a contender's lane in a scenario.

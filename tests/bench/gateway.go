@@ -2,11 +2,15 @@ package main
 
 import (
 	"context"
+	"crypto/rand"
+	"crypto/rsa"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/pem"
 	"errors"
 	"fmt"
 	"net/netip"
+	"os"
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
@@ -18,8 +22,33 @@ import (
 	"github.com/meshd/meshd/tests/e2e/conformance/rig"
 )
 
-// Every gateway terminates TLS for peerName with the certificate in far.pem, and forwards
+// Every gateway terminates TLS for peerName with the certificate in site.pem, and forwards
 // with mutual TLS. Only the gateway's own processes count, not the second hop.
+
+const siteFile = "site.pem"
+
+// writeSiteCertificate provides the gateways' certificate. The client doesn't verify it, so it may be self-signed.
+func (f *field) writeSiteCertificate() error {
+	if !f.topology.rsa {
+		return os.Symlink("far.pem", f.path(siteFile))
+	}
+
+	key, err := rsa.GenerateKey(rand.Reader, 2048)
+	if err != nil {
+		return err
+	}
+	template := rig.Template(api())
+	template.DNSNames = []string{peerName}
+	template.Subject.CommonName = peerName
+	cert, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
+	if err != nil {
+		return err
+	}
+
+	certPEM := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert})
+	keyPEM := pem.EncodeToMemory(&pem.Block{Type: "RSA PRIVATE KEY", Bytes: x509.MarshalPKCS1PrivateKey(key)})
+	return os.WriteFile(f.path(siteFile), append(certPEM, keyPEM...), 0o600)
+}
 
 func (f *field) meshGateway(ctx context.Context, name, program string) error {
 	if err := f.meshPair(ctx, name, program, addGateway); err != nil {
@@ -66,14 +95,14 @@ func addGateway(plan *proxy.Config) {
 		Listeners:    []gateway.Listener{{Name: "https", Port: port, Protocol: gateway.HTTPS}},
 		Sites:        []gateway.Site{{Name: "api", Hosts: []string{peerName}, Service: api().Name}},
 		PerClient:    gateway.PerClient{Exempt: gateway.Networks{"127.0.0.0/8"}},
-		Certificates: []tlscert.Spec{{Name: "api", CertFile: "far.pem"}},
+		Certificates: []tlscert.Spec{{Name: "api", CertFile: siteFile}},
 	}
 	plan.Gateways = []proxy.Gateway{{Spec: spec, Source: web(), Clusters: []string{l.Cluster}}}
 	*l = proxy.Listener{Name: proxy.GatewayListener(spec.Ref(), port), Kind: proxy.ListenGateway, Address: l.Address, Source: web()}
 }
 
 func (f *field) feedGatewayCertificate(server *feed.Server) error {
-	cert, err := tls.LoadX509KeyPair(f.path("far.pem"), f.path("far.pem"))
+	cert, err := tls.LoadX509KeyPair(f.path(siteFile), f.path(siteFile))
 	if err != nil {
 		return err
 	}
@@ -93,7 +122,7 @@ func (f *field) haproxyGateway() error {
 	if err != nil {
 		return err
 	}
-	bind := fmt.Sprintf("  bind fd@4 ssl crt %s ciphersuites %s no-tls-tickets alpn h2,http/1.1\n", f.path("far.pem"), cipherSuite)
+	bind := fmt.Sprintf("  bind fd@4 ssl crt %s ciphersuites %s no-tls-tickets alpn h2,http/1.1\n", f.path(siteFile), cipherSuite)
 	p, err := f.haproxy(callerID, haproxyFrontend("api", bind,
 		"http-request return status 404 unless { req.hdr(host) -i "+peerName+" }",
 		"http-request set-header x-forwarded-for %[src]", "http-request set-header x-forwarded-proto https",
@@ -111,7 +140,7 @@ func (f *field) envoyGateway() error {
 	if err != nil {
 		return err
 	}
-	file := node{"filename": f.path("far.pem")}
+	file := node{"filename": f.path(siteFile)}
 	socket := envoyFilter("envoy.transport_sockets.tls", envoyTLS+"DownstreamTlsContext", node{
 		"disable_stateless_session_resumption": true,
 		"common_tls_context": node{
@@ -141,8 +170,8 @@ const nginxGatewayConfig = `  access_log off;
     ssl_protocols TLSv1.3;
     ssl_session_tickets off;
     ssl_conf_command Ciphersuites %[6]s;
-    ssl_certificate %[5]s/far.pem;
-    ssl_certificate_key %[5]s/far.pem;
+    ssl_certificate %[5]s/site.pem;
+    ssl_certificate_key %[5]s/site.pem;
     location / {
       proxy_pass https://api;
       proxy_http_version 1.1;

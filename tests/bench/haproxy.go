@@ -17,10 +17,11 @@ const (
 	http2ALPN = "h2"
 )
 
-// haproxyDefaults choose endpoints as the mesh does, and take the buffer size. The connect timeout
-// leaves time for a burst of handshakes. Threads are HAProxy's default: one per CPU that it may use.
+// haproxyDefaults choose endpoints as the mesh does, and take the connection limit, the buffer size
+// and more defaults. The connect timeout leaves time for a burst of handshakes.
+// Threads are HAProxy's default: one per CPU that it may use.
 const haproxyDefaults = `global
-  maxconn 8000
+  maxconn %d
   maxpipes 100
   tune.pipesize 262144
   tune.bufsize %d
@@ -34,7 +35,7 @@ defaults
   http-reuse always
   balance random(2)
   default-server pool-purge-delay 2m
-frontend metrics
+%sfrontend metrics
   bind fd@3
   http-request use-service prometheus-exporter if { path /metrics }
 `
@@ -50,7 +51,11 @@ func (f *field) haproxy(role, text string, sockets []*os.File) (part, error) {
 	if f.bulk {
 		bufsize = 64 << 10
 	}
-	text = fmt.Sprintf(haproxyDefaults, bufsize) + text
+	var shedding string
+	if f.topology.shedLoad && role == callerID {
+		shedding = fmt.Sprintf("  option abortonclose\n  timeout queue 1s\n  default-server maxconn %d\n", shedAbove)
+	}
+	text = fmt.Sprintf(haproxyDefaults, max(8000, f.topology.sessions+500), bufsize, shedding) + text
 	f.note(role, text)
 	file := f.path("haproxy-" + role + ".cfg")
 	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {

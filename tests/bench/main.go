@@ -3,6 +3,7 @@
 //
 // It reports wins and losses, and fails for neither. Its subcommand guard fails if the
 // checkout's mesh-proxy is slower than a pinned commit's. See docs/benchmarks.md.
+// Its subcommand load measures the rows of docs/benchmarks-load.md.
 package main
 
 import (
@@ -39,6 +40,8 @@ func realMain() int {
 	switch args := os.Args[1:]; {
 	case len(args) == 2 && args[0] == backendCommand:
 		err = serveBackend(args[1])
+	case len(args) == 1 && args[0] == spikeCommand:
+		err = harness.ServeJob(context.Background(), os.Stdin, os.Stdout, load.Spike.Run)
 	case len(args) > 0 && args[0] == guardCommand:
 		return runGuard(args[1:])
 	default:

@@ -18,9 +18,6 @@ import (
 	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
-// defaultTotal is how long a full run takes.
-const defaultTotal = 45 * time.Minute
-
 // parameters are the options that the page quotes. They are saved with the samples.
 type parameters struct {
 	Rate        int           `json:"rate"`
@@ -37,6 +34,7 @@ type options struct {
 	// The paths of the other programs. They are empty if a program is missing or not needed.
 	haproxy, envoy, nghttpx, ztunnel, benchServer string
 
+	suite       suite
 	only, peers []string
 	setting     setting
 	// limit is the time for each row that takes samples, unless it is 0.
@@ -50,6 +48,8 @@ type options struct {
 	verbose bool
 	// render is a file with the samples of an earlier run.
 	render string
+	// keep is such a file too. Its rows are reported again, unless this run measures them.
+	keep string
 
 	// isolated is set if the benchmark runs in its own network and mount namespaces.
 	isolated bool
@@ -58,18 +58,27 @@ type options struct {
 }
 
 // rowNames returns the names of all rows, and of the rows of a full run.
-func rowNames() (all, full []string) {
-	for _, r := range rows() {
+func (s suite) rowNames() (all, full []string) {
+	for _, r := range s.rows() {
 		if all = append(all, r.name); !r.extra {
 			full = append(full, r.name)
 		}
 	}
+	if s == loadSuite {
+		return all, full
+	}
+
 	others := []string{memoryRow, outliersRow}
 	return append(all, others...), append(full, others...)
 }
 
 // parse reads the flags.
 func parse(args []string, out io.Writer) (o options, err error) {
+	if len(args) > 0 && args[0] == string(loadSuite) {
+		o.suite, args = loadSuite, args[1:]
+	}
+	defaults := o.suite.defaults()
+
 	fs := flag.NewFlagSet("bench", flag.ContinueOnError)
 	fs.SetOutput(out)
 	fs.StringVar(&o.mesh.source, "mesh-proxy", "bin/mesh-proxy", "the mesh-proxy to measure: a `path or commit`")
@@ -78,21 +87,24 @@ func parse(args []string, out io.Writer) (o options, err error) {
 	fs.StringVar(&o.haproxy, "haproxy", "", "`path` of HAProxy (default the one in bin/tools, or else in PATH)")
 	fs.StringVar(&o.envoy, "envoy", "", "`path` of Envoy (default the one in bin/tools, or else in PATH)")
 	fs.StringVar(&o.ztunnel, "ztunnel", "", "`path` of a ztunnel that supports FAKE_CA, to include it in the TCP rows (needs root)")
-	all, full := rowNames()
+	all, full := o.suite.rowNames()
 	harness.Choice(fs, &o.only, "only", "the `rows` to measure", all...)
 	only := fs.Lookup("only")
-	o.only, only.Usage = nil, strings.Replace(only.Usage, "default all", "default the rows of docs/benchmarks.md", 1)
+	o.only, only.Usage = nil, strings.Replace(only.Usage, "default all", "default the rows of "+defaults.page, 1)
 	harness.Choice(fs, &o.peers, "peers", "the `contenders` in addition to mesh-proxy, its control and the direct call", append(columns(), roundRobinName)...)
 	cpus := fs.String("cpus", string(pinned), "`mode`: pinned gives the proxies one CPU, and the client and backend another; unpinned shares all")
 	fs.DurationVar(&o.limit, "limit", 0, "how long to measure each row at most (default 1m with -only and without -total)")
-	fs.DurationVar(&o.total, "total", 0, "how long the whole run takes at most (default "+defaultTotal.String()+")")
+	fs.DurationVar(&o.total, "total", 0, "how long the whole run takes at most (default "+defaults.total.String()+")")
 	fs.BoolVar(&o.smoke, "smoke", false, "only check that the rows work, with so little traffic that the figures mean nothing; other flags win")
-	fs.IntVar(&o.IdleConns, "idle-connections", 1000, "connections whose memory is measured")
+	fs.IntVar(&o.IdleConns, "idle-connections", defaults.idleConns, "idle connections whose cost is measured")
 	fs.DurationVar(&o.IdleFor, "idle-for", 25*time.Second, "how long processes are idle before their memory or CPU usage is measured")
-	fs.DurationVar(&o.IdleWindow, "idle-window", 2*time.Minute, "how long an idle host's CPU usage is measured")
+	fs.DurationVar(&o.IdleWindow, "idle-window", defaults.idleWindow, "how long idle CPU usage is measured")
 	fs.IntVar(&o.Rate, "rps", 1000, "requests per second to slow or failing instances")
 	fs.DurationVar(&o.TroubledFor, "outlier-window", 3*time.Second, "length of one measurement with slow or failing instances")
-	o.files.AddFlags(fs, "bin/bench.json", "docs/benchmarks.md")
+	o.files.AddFlags(fs, defaults.json, defaults.page)
+	if o.suite == loadSuite {
+		fs.StringVar(&o.keep, "keep", "", "also report the rows in this JSON `file` that -only doesn't name")
+	}
 	fs.StringVar(&o.render, "render", "", "measure nothing, and report the samples in this JSON `file`")
 	fs.BoolVar(&o.verbose, "v", false, "print and save the configurations too")
 	smoke := map[string]string{"limit": "1ns", "idle-for": "10ms", "idle-window": "10ms", "idle-connections": "5", "outlier-window": "100ms", "rps": "100", "cpus": string(unpinned)}
@@ -115,11 +127,15 @@ func parse(args []string, out io.Writer) (o options, err error) {
 		o.limit = time.Minute
 	}
 	if o.total == 0 {
-		o.total = defaultTotal
+		o.total = defaults.total
 	}
 
-	if !slices.ContainsFunc(rows(), func(r row) bool { return o.has(r.name) && slices.Contains(r.peers, referenceName) }) {
+	if !o.measures(func(r row) bool { return slices.Contains(r.peers, referenceName) }) {
 		o.leave("", referenceName) // saves its build
+	}
+
+	if o.suite == loadSuite {
+		o.leave("", nghttpxName) // it has no row there
 	}
 
 	o.self, err = os.Executable()
@@ -170,6 +186,11 @@ func (o *options) leave(reason string, names ...string) {
 
 // has reports whether a row is measured.
 func (o options) has(row string) bool { return slices.Contains(o.only, row) }
+
+// measures reports whether any of the chosen rows matches.
+func (o options) measures(match func(row) bool) bool {
+	return slices.ContainsFunc(o.suite.rows(), func(r row) bool { return o.has(r.name) && match(r) })
+}
 
 // takes reports whether a peer takes part.
 func (o options) takes(peer string) bool { return slices.Contains(o.peers, peer) }

@@ -48,6 +48,10 @@ func (r *report) method() []string {
 
 // page is the report as documentation.
 func (r *report) page() harness.Page {
+	if r.Suite == loadSuite {
+		return r.loadPage()
+	}
+
 	overview := r.chart()
 
 	return harness.Page{

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -17,6 +18,7 @@ import (
 
 // report is everything that was measured, as it is written as JSON.
 type report struct {
+	Suite      suite           `json:"suite,omitempty"`
 	Parameters parameters      `json:"parameters"`
 	Date       string          `json:"date"`
 	Took       time.Duration   `json:"took"`
@@ -31,6 +33,7 @@ type report struct {
 
 func newReport(ctx context.Context, o options) *report {
 	r := &report{Parameters: o.parameters, Date: time.Now().UTC().Format(time.DateOnly), Notes: o.absent}
+	r.Suite = o.suite
 	r.Machine = fmt.Sprintf("%s, %s, %s", harness.CPUs(), harness.FirstLine(ctx, "uname", "-sr"), o.setting)
 	r.Versions = []string{harness.FirstLine(ctx, o.mesh.proxy, "--version") + ", " + runtime.Version()}
 	for _, name := range []string{baseName, referenceName} {
@@ -64,10 +67,66 @@ func (r *report) fail(what string) {
 	r.Failed = append(r.Failed, what)
 }
 
+// failures returns the failures of the run and of all rows.
+func (r *report) failures() []string {
+	all := slices.Clone(r.Failed)
+	for _, result := range r.Rows {
+		all = append(all, result.Failed...)
+	}
+	return all
+}
+
+// addRows adds results, and keeps all in the suite's order.
+func (r *report) addRows(results []*rowResult) {
+	order, _ := r.Suite.rowNames()
+	r.Rows = append(r.Rows, results...)
+	slices.SortFunc(r.Rows, func(a, b *rowResult) int {
+		return slices.Index(order, a.Name) - slices.Index(order, b.Name)
+	})
+}
+
+// keepRows adds the rows of an earlier run that this run doesn't measure.
+func (r *report) keepRows(o options) error {
+	earlier, err := readReport(o.keep)
+	if err != nil {
+		return err
+	}
+	if earlier.Suite != r.Suite || earlier.Parameters != r.Parameters || earlier.Machine != r.Machine {
+		return errors.New("they were measured on another machine or with other flags; use the same, or omit -keep")
+	}
+
+	differing := slices.DeleteFunc(earlier.Versions, func(v string) bool { return slices.Contains(r.Versions, v) })
+	origin := strings.Join(slices.Concat([]string{earlier.Date}, differing, earlier.Failed), "; ")
+
+	kept := slices.DeleteFunc(earlier.Rows, func(result *rowResult) bool { return o.has(result.Name) })
+	for _, result := range kept {
+		result.KeptFrom = cmp.Or(result.KeptFrom, origin)
+	}
+	r.addRows(kept)
+	return nil
+}
+
+// keptRows names the rows that come from earlier runs.
+func (r *report) keptRows() (out []string) {
+	byOrigin := map[string][]string{}
+	for _, result := range r.Rows {
+		if result.KeptFrom != "" {
+			byOrigin[result.KeptFrom] = append(byOrigin[result.KeptFrom], result.Name)
+		}
+	}
+
+	for origin, names := range byOrigin {
+		out = append(out, fmt.Sprintf("from an earlier run (%s): %s", origin, strings.Join(names, ", ")))
+	}
+	slices.Sort(out)
+	return out
+}
+
 // facts describe the machine, the programs, and how far the run can be trusted.
 func (r *report) facts() []string {
 	out := slices.Concat([]string{r.Machine}, r.Versions, r.Notes, r.noise(), r.inconclusiveRows(), []string{"duration: " + r.Took.String()})
-	for _, what := range r.Failed {
+	out = append(out, r.keptRows()...)
+	for _, what := range r.failures() {
 		out = append(out, "failed: "+strings.ReplaceAll(what, "\n", " "))
 	}
 	return out
@@ -141,7 +200,7 @@ func readReport(path string) (*report, error) {
 		return nil, errors.New("it has no parameters; pass a file that this benchmark wrote with -json")
 	}
 
-	known := rows()
+	known := r.Suite.rows()
 	for _, result := range r.Rows {
 		i := slices.IndexFunc(known, func(w row) bool { return w.name == result.Name })
 		if i < 0 {
@@ -172,9 +231,11 @@ func (r *report) write(w io.Writer, o options) error {
 		}
 	}
 
+	page := r.page()
+
 	// The files come first, so that a closed terminal doesn't lose the results.
 	return errors.Join(
-		o.files.WritePage(r.page()),
-		harness.WriteText(w, lines, append(r.tables(), r.detailTable(), r.ratioTable())),
+		o.files.WritePage(page),
+		harness.WriteText(w, lines, append(page.Tables, r.detailTable(), r.ratioTable())),
 	)
 }

@@ -22,6 +22,9 @@ const (
 	gatewaySection
 	featureSection
 	idleSection
+	overloadSection
+	idleSessionSection
+	captureSection
 )
 
 // row is a workload, and how the benchmark measures and shows it.
@@ -46,6 +49,22 @@ type row struct {
 	lossy bool
 	// unpinned rows let every process use every CPU, whatever -cpus says.
 	unpinned bool
+	// bottleneck is the role of the proxy whose CPU time an overload row limits.
+	bottleneck string
+	// adopted is how many services the destination host of a capture row has.
+	adopted int
+}
+
+// single reports whether the row takes so long that it is measured only once.
+func (r row) single() bool { return r.section == overloadSection || r.section == idleSessionSection }
+
+func (r row) needsRoot() bool {
+	return r.lossy || r.section == idleSection || r.section == overloadSection || r.section == captureSection
+}
+
+// countsSyscalls reports whether the row gets a separate pass for system calls. Pauses would make that too slow.
+func (r row) countsSyscalls() bool {
+	return r.section != noSection && r.section != warmupSection && r.section != captureSection && r.pause == 0
 }
 
 // onAllCPUs returns the unpinned variant of a row.
@@ -103,7 +122,14 @@ func rows() []row {
 		},
 		row{
 			name: "gateway-connect", extra: true, peers: gateways, section: gatewaySection,
-			workload: workload{title: "new connection", scenario: ingress, job: fresh, requests: 16, warmup: 3, rounds: 24, prime: 32},
+			workload: workload{title: "new connection, P-256", scenario: ingress, job: fresh, requests: 16, warmup: 3, rounds: 24, prime: 32},
+		},
+		row{
+			name: "gateway-rsa", extra: true, peers: gateways, section: gatewaySection,
+			workload: workload{
+				title: "new connection, RSA 2048", scenario: ingress, topology: topology{rsa: true},
+				job: fresh, requests: 16, warmup: 2, rounds: 16, prime: 32,
+			},
 		},
 		row{
 			name: "features", peers: []string{routedName, tracedName, limitedName}, section: featureSection,

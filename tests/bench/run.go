@@ -47,6 +47,11 @@ func run(ctx context.Context, o options) (err error) {
 	}
 	o.findPeers(ctx)
 	b := &bench{options: o, dir: dir, report: newReport(ctx, o), start: start}
+	if o.keep != "" {
+		if err := b.report.keepRows(o); err != nil {
+			return fmt.Errorf("keep the rows in %s: %w", o.keep, err)
+		}
+	}
 	if b.counter, err = newCounter(o.isolated); err != nil {
 		b.report.Notes = append(b.report.Notes, "system calls are missing: "+err.Error())
 	}
@@ -60,7 +65,7 @@ func run(ctx context.Context, o options) (err error) {
 
 	// What was measured is worth reporting, even if something failed.
 	err = errors.Join(b.save(), b.report.write(os.Stdout, o))
-	if n := len(b.report.Failed); n > 0 {
+	if n := len(b.report.failures()); n > 0 {
 		err = errors.Join(err, fmt.Errorf("%d measurements failed, see above", n))
 	}
 	return err
@@ -103,21 +108,23 @@ func (b *bench) timeLeft() time.Duration { return b.options.total - time.Since(b
 
 // measure runs the chosen rows until the time is up. A row that fails doesn't stop the others.
 func (b *bench) measure(ctx context.Context) {
-	for _, r := range rows() {
+	var chosen []*rowResult
+	for _, r := range b.options.suite.rows() {
 		switch {
 		case !b.options.has(r.name):
-		case (r.lossy || r.section == idleSection) && !b.options.isolated:
-			b.report.Notes = append(b.report.Notes, r.name+" is missing: it needs network namespaces, which need root")
+		case r.needsRoot() && !b.options.isolated:
+			b.report.Notes = append(b.report.Notes, r.name+" is missing: it needs root")
 		default:
-			b.report.Rows = append(b.report.Rows, newRowResult(r))
+			chosen = append(chosen, newRowResult(r))
 		}
 	}
+	b.report.addRows(chosen)
 
 	b.measureOnce(ctx, memoryRow, b.memory)
 	b.measureOnce(ctx, outliersRow, b.outliers)
 
 	for ctx.Err() == nil {
-		result := b.options.nextRow(b.report.Rows, b.timeLeft())
+		result := b.options.nextRow(chosen, b.timeLeft())
 		if result == nil {
 			return
 		}
@@ -144,13 +151,9 @@ func (b *bench) measureOnce(ctx context.Context, name string, measure func(conte
 // extend samples a row once more with new processes, and records the time and any failure.
 func (b *bench) extend(ctx context.Context, result *rowResult) {
 	contenders := slices.DeleteFunc(b.options.contenders(result.row.peers...), func(c contender) bool { return result.failures[c.name] >= maxFailures })
-	measure := b.sampleTraffic
-	if result.row.section == idleSection {
-		measure = b.sampleIdleHosts
-	}
 
 	start := time.Now()
-	err := measure(ctx, contenders, result)
+	err := b.addSamples(ctx, contenders, result)
 	result.lastTook = time.Since(start)
 	result.Took += result.lastTook
 
@@ -158,14 +161,28 @@ func (b *bench) extend(ctx context.Context, result *rowResult) {
 	switch {
 	case ctx.Err() != nil: // the end of the run isn't the row's failure
 	case blamed:
-		result.failures[culprit.name]++
-		b.report.fail(fmt.Sprintf("%s, %s: %v", result.Name, culprit.name, err))
+		result.fail(culprit.name, err)
 	case err != nil:
-		result.failures[meshName]++ // the row ends without mesh-proxy
-		b.report.fail(fmt.Sprintf("%s: %v", result.Name, err))
+		result.fail("", err)
 	default:
 		fmt.Fprintf(os.Stderr, "bench: %s: sample %d, took %.1fs, %s into the run\n",
 			result.Name, len(result.Samples), result.lastTook.Seconds(), time.Since(b.start).Round(time.Second))
+	}
+}
+
+// addSamples adds one or more samples to a result.
+func (b *bench) addSamples(ctx context.Context, contenders []contender, result *rowResult) error {
+	switch result.row.section {
+	case idleSection:
+		return b.sampleIdleHosts(ctx, contenders, result)
+	case overloadSection:
+		return b.sampleOverload(ctx, contenders, result)
+	case idleSessionSection:
+		return b.sampleIdleSessions(ctx, contenders, result)
+	case captureSection:
+		return b.sampleCaptured(ctx, contenders, result)
+	default:
+		return b.sampleTraffic(ctx, contenders, result)
 	}
 }
 
@@ -219,7 +236,7 @@ func (b *bench) sample(ctx context.Context, f *field, contenders []contender, re
 		return err
 	}
 	var count func(lane, client) error
-	if len(result.Samples) == 0 && result.row.section != noSection && result.row.section != warmupSection {
+	if len(result.Samples) == 0 && result.row.countsSyscalls() {
 		count = func(l lane, c client) (err error) {
 			if len(l.parts) > 0 {
 				result.Counts[l.name], err = b.count(ctx, f, w, l, c)

@@ -1,7 +1,9 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
+	"os"
 	"slices"
 	"time"
 
@@ -31,12 +33,29 @@ type rowResult struct {
 	// Took is the time spent on the row, and lastTook is the time of its latest sample.
 	Took     time.Duration `json:"took"`
 	lastTook time.Duration
+	// Failed describes the failed samples.
+	Failed []string `json:"failed,omitempty"`
+	// KeptFrom describes the earlier run that measured the row, if any.
+	KeptFrom string `json:"kept_from,omitempty"`
 	// failures counts the failed samples by contender.
 	failures map[string]int
 }
 
 func newRowResult(r row) *rowResult {
 	return &rowResult{row: r, Name: r.name, Counts: map[string]counts{}, failures: map[string]int{}}
+}
+
+// fail records a failed sample. Without a culprit, it counts against mesh-proxy, without which the row ends.
+func (r *rowResult) fail(culprit string, err error) {
+	r.failures[cmp.Or(culprit, meshName)]++
+
+	what := r.Name
+	if culprit != "" {
+		what += ", " + culprit
+	}
+	what += ": " + err.Error()
+	fmt.Fprintln(os.Stderr, "bench: failed:", what)
+	r.Failed = append(r.Failed, what)
 }
 
 // used returns the samples that the report is based on: the undisturbed ones, unless too few of them remain.
@@ -55,6 +74,7 @@ func (r *rowResult) has(name string) bool { return r.estimate(name, cpuTime).N >
 type quantity func(s sample, name string) float64
 
 func cpuTime(s sample, name string) float64       { return s.Results[name].CPU }
+func pathCPU(s sample, name string) float64       { return cpuTime(s, name) + s.Results[name].OtherCPU }
 func requestRate(s sample, name string) float64   { return s.Results[name].RequestsPerSecond }
 func gigabyteRate(s sample, name string) float64  { return s.Results[name].BytesPerSecond / 1e9 }
 func medianLatency(s sample, name string) float64 { return s.Results[name].P50 }

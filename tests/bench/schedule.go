@@ -14,6 +14,8 @@ const (
 	maxWidth = 4
 	// keyWeight is how much more the width of a key row's intervals counts.
 	keyWeight = 3
+	// A row that only fails isn't retried once it has used 1/failingShare of the run.
+	failingShare = 12
 )
 
 // nextRow returns the row to sample next, or nil if the run is over. The choice never depends on who wins.
@@ -51,10 +53,22 @@ func (o options) canSample(r *rowResult, left time.Duration) bool {
 		return false
 	}
 
+	if r.row.single() && len(r.Samples) > 0 {
+		return false
+	}
+	if len(r.Samples) == 0 && r.Took > o.total/failingShare {
+		return false
+	}
+
 	return o.limit == 0 || len(r.Samples) == 0 || r.Took+r.lastTook/2 < o.limit
 }
 
-func (r *rowResult) lacksSamples() bool { return len(r.Samples) < minSamples }
+func (r *rowResult) lacksSamples() bool {
+	if r.row.single() {
+		return len(r.Samples) == 0
+	}
+	return len(r.Samples) < minSamples
+}
 
 func (r *rowResult) lacksAgreement() bool {
 	return len(r.Samples) < maxUrgentSamples && slices.ContainsFunc(r.row.metrics(), func(m metric) bool { return !r.controlAgrees(m) })

@@ -85,11 +85,16 @@ func (s stage) withProxies(ctx context.Context, contenders []contender, scenario
 			f.configs = append(f.configs, config{name + ", " + c.Name, c.Text})
 		}
 	}
+	return asClient(ends, func() error { return use(f) })
+}
+
+// asClient runs work on the client's CPUs.
+func asClient(cpus []int, work func() error) error {
 	// A garbage collection in the client would show up as latency of whichever contender has the turn.
 	runtime.GC()
 	defer debug.SetGCPercent(debug.SetGCPercent(-1))
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(1 << 30))
-	return harness.Confined(ends, func() error { return use(f) })
+	return harness.Confined(cpus, work)
 }
 
 // pin moves the field's processes and their children to some CPUs.

@@ -27,7 +27,6 @@ func (r *report) tables() []harness.Table {
 				"A new connection fetches 100 B from one of five instances. "+
 				"By default, each session has a dedicated connection between the hops, as with HAProxy and Envoy. "+
 				"In *multiplexed* rows, the service sets [`multiplex = true`](reference/connections.md#multiplexing), which compares with Envoy-h2's HTTP/2 tunnels. "+
-				"Release 0.4.0 multiplexed by default, so as the base, it multiplexes in both kinds of row. "+
 				"Every proxy gets the same warm-up:\n\n"+
 				"- *Warm* connections follow others that have just closed.\n"+
 				"- *Cold* connections and *bursts* are measured once a link exists. "+
@@ -36,10 +35,15 @@ func (r *report) tables() []harness.Table {
 				"- The *very first connection* and the burst with *no link* go to a service that the running proxy has never called, "+
 				"so they start without a link or a TLS session."),
 		r.latencyTable(),
-		r.cpuTable(gatewaySection, "Ingress gateway",
-			"CPU time of a gateway that terminates TLS 1.3, sets `X-Forwarded-For`, and forwards over mutual TLS. It excludes the second hop. Per-client limits are off."),
+		r.gatewayTable(),
 		r.featureTable(), r.memoryTable(), r.idleHostTable(), r.outlierTable(),
 	}
+}
+
+func (r *report) gatewayTable() harness.Table {
+	return r.cpuTable(gatewaySection, "Ingress gateway",
+		"CPU time of a gateway that terminates TLS 1.3, sets `X-Forwarded-For`, and forwards over mutual TLS. "+
+			"It excludes the second hop. Per-client limits, compression and session tickets for clients are unused.")
 }
 
 // choose returns the rows that match, and their contenders.

@@ -22,6 +22,12 @@ type topology struct {
 	firstContact bool
 	// multiplex makes mesh-proxy multiplex TCP sessions.
 	multiplex bool
+	// rsa gives gateways an RSA certificate instead of P-256.
+	rsa bool
+	// shedLoad tunes HAProxy and Envoy for overload.
+	shedLoad bool
+	// sessions raises their connection limits to allow this many idle sessions.
+	sessions int
 }
 
 // configure returns change, followed by the topology's own changes to a plan.

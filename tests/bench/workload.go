@@ -28,6 +28,8 @@ type workload struct {
 	prime int
 	// held is how many connections are first opened one by one. Each sends one request, and stays open until the end.
 	held int
+	// pause, if set, closes the connections after each turn, and is the least time until the contender's next one.
+	pause time.Duration
 }
 
 // shrunk returns the smallest workload that still uses every part of this one.
@@ -47,10 +49,12 @@ type client interface {
 
 // measurement is one contender's result in one sample.
 type measurement struct {
-	// CPU is the CPU time of the proxies per request, in µs. For an idle host, it is
+	// CPU is the CPU time of the proxies per request, in µs. For idle hosts and sessions, it is
 	// a percentage of one core, and includes AgentCPU.
 	CPU      float64 `json:"cpu"`
 	AgentCPU float64 `json:"agent_cpu,omitempty"`
+	// OtherCPU is the CPU time per request of the client, the backend and the agents in a capture row, in µs.
+	OtherCPU float64 `json:"other_cpu,omitempty"`
 	// The throughput is measured during the contender's turns.
 	RequestsPerSecond float64 `json:"requests_per_second"`
 	BytesPerSecond    float64 `json:"bytes_per_second"`
@@ -58,12 +62,16 @@ type measurement struct {
 	P50 float64 `json:"p50"`
 	P90 float64 `json:"p90"`
 	P99 float64 `json:"p99"`
+	// P99Alone is the p99 before the idle sessions were opened.
+	P99Alone float64 `json:"p99_alone,omitempty"`
 	// ClientDelay is the p99 of how late the client sent its requests, in ms.
 	ClientDelay float64 `json:"client_delay"`
 	// NewLinks is the result of [linksOpened] for the measured turns.
 	NewLinks int `json:"new_links"`
 	// Memory is the private memory of the proxies at the end, in bytes.
 	Memory uint64 `json:"memory"`
+	// Spike is the only result of an overload row.
+	Spike load.SpikeResult `json:"spike,omitzero"`
 }
 
 func (w workload) open(ctx context.Context, l lane) (client, error) {
@@ -77,6 +85,12 @@ func (w workload) open(ctx context.Context, l lane) (client, error) {
 	}
 	if w.topology.firstContact {
 		return &firstContactClient{job: job, unused: l.spares}, nil
+	}
+	if w.pause > 0 {
+		return &burstClient{job: job, pause: w.pause}, nil
+	}
+	if l.deployment != nil {
+		return newHostClient(l.deployment, job)
 	}
 	return job.Open()
 }
@@ -181,6 +195,7 @@ func newMeasurement(r load.Result, cpu time.Duration, memory uint64, links int) 
 	slices.Sort(r.Latencies)
 	return measurement{
 		CPU:               cpu.Seconds() * 1e6 / float64(r.Requests),
+		OtherCPU:          r.OtherCPU.Seconds() * 1e6 / float64(r.Requests),
 		RequestsPerSecond: float64(r.Requests) / r.Busy.Seconds(), BytesPerSecond: float64(r.Bytes) / r.Busy.Seconds(),
 		P50: percentile(r.Latencies, 50), P90: percentile(r.Latencies, 90), P99: percentile(r.Latencies, 99),
 		Memory: memory, NewLinks: links, ClientDelay: percentile(r.Lateness, 99),

@@ -137,6 +137,11 @@ func (c *client) redial(i int) (err error) {
 		return err
 	}
 	co.fd = fd
+	if c.job.Reset {
+		if err := unix.SetsockoptLinger(fd, unix.SOL_SOCKET, unix.SO_LINGER, &unix.Linger{Onoff: 1}); err != nil {
+			return err
+		}
+	}
 	return c.poll.add(fd, i)
 }
 

@@ -31,6 +31,8 @@ type Job struct {
 	// Reconnect gives each HTTP/1.1 request a new connection, which replaces an old one.
 	// With Hold, the old one stays open until the session closes.
 	Reconnect, Hold bool
+	// Reset closes HTTP/1.1 connections with a TCP reset.
+	Reset bool
 	// Streams is how many requests each HTTP/2 connection carries at once. Slow is how
 	// many additional streams it has whose endless responses are never read.
 	Streams, Slow int
@@ -56,6 +58,8 @@ type Result struct {
 	Bytes    int64
 	// Busy is how long the batches took in total.
 	Busy time.Duration
+	// OtherCPU is for callers that measure the CPU time of other processes during the batches.
+	OtherCPU time.Duration
 	// Latencies run from when a request was due to the last byte of its response. They aren't sorted.
 	Latencies []time.Duration
 	// Lateness is how long after it was due each request was sent. It is recorded only at a rate.

@@ -120,6 +120,7 @@ bench haproxy  haproxy
 bench redis-server redis-server
 bench pip3     python3-pip
 bench ip       iproute2
+bench nft      nftables
 bench unshare  util-linux
 bench wirefilter vde-wirefilter
 windows curl   curl

@@ -1,0 +1,156 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/tests/bench/harness"
+	"github.com/meshd/meshd/tests/bench/load"
+)
+
+const (
+	// spikeCommand makes this program the client of one contender, which needs its own descriptor limit.
+	spikeCommand = "end-spike"
+
+	// bottleneckPercent is the overloaded proxy's share of a core. It leaves enough for the other processes.
+	bottleneckPercent = 5
+	// stableFor is how long calls must keep succeeding for a recovery to count.
+	stableFor = 5 * time.Second
+	// shedAbove is how many connections per instance HAProxy and Envoy allow in the overload rows.
+	shedAbove = 16
+)
+
+func fullSpike() load.Spike {
+	return load.Spike{
+		Timeout: 5 * time.Second, Calibration: 6 * time.Second,
+		Before: 5 * time.Second, During: 15 * time.Second, After: 35 * time.Second,
+	}
+}
+
+// sampleOverload overloads all contenders at the same time, each relative to its own capacity.
+func (b *bench) sampleOverload(ctx context.Context, contenders []contender, result *rowResult) (err error) {
+	spike, percent, warmup := fullSpike(), bottleneckPercent, 600
+	if b.options.smoke {
+		const phase = 100 * time.Millisecond
+		spike = load.Spike{Timeout: startTimeout, Calibration: phase, Before: phase, During: phase, After: phase}
+		percent, warmup = 25, 1
+	}
+
+	limits := make([]cpuLimit, len(contenders))
+	for i := range limits {
+		if limits[i], err = newCPULimit(percent); err != nil {
+			return fmt.Errorf("create a cgroup, which needs root and the CPU controller: %w", err)
+		}
+		defer func() { err = errors.Join(err, limits[i].remove()) }()
+	}
+
+	s := b.options.stage(b.dir)
+	s.topology = result.row.topology
+	return s.withProxies(ctx, contenders, []scenario{mutual, stream}, func(f *field) error {
+		addresses, bottlenecks := map[string][]string{}, map[string][]int{}
+		for _, l := range f.lanes {
+			job := get1(load.SmallPath, load.SmallLength, 2*load.CapacityCallers)
+			job.Address, job.Reconnect = l.address, true
+			if err := sendOnce(job, warmup); err != nil {
+				return blame(l.name, fmt.Errorf("warm up: %w", err))
+			}
+
+			limited := slices.IndexFunc(l.parts, func(p part) bool { return p.role == result.row.bottleneck })
+			bottlenecks[l.name] = l.parts[limited].pids
+			addresses[l.name] = append(addresses[l.name], l.address)
+		}
+
+		before, err := f.usage()
+		if err != nil {
+			return err
+		}
+
+		measured, errs := make([]load.SpikeResult, len(contenders)), make([]error, len(contenders))
+		var running sync.WaitGroup
+		for i, c := range contenders {
+			own := spike
+			own.Addresses = addresses[c.name]
+			running.Go(func() { measured[i], errs[i] = b.runSpike(ctx, own, limits[i], bottlenecks[c.name]) })
+		}
+		running.Wait()
+
+		after, err := f.usage()
+		if err := errors.Join(err, ctx.Err()); err != nil {
+			return err
+		}
+
+		taken := sample{Results: map[string]measurement{}}
+		taken.Others, taken.Stolen = after.since(before)
+		for i, c := range contenders {
+			if errs[i] != nil {
+				result.fail(c.name, errs[i])
+				continue
+			}
+			taken.Results[c.name] = measurement{Spike: measured[i]}
+		}
+		result.Samples = append(result.Samples, taken)
+		return nil
+	})
+}
+
+// runSpike runs a spike while some processes are under a CPU limit.
+func (b *bench) runSpike(ctx context.Context, spike load.Spike, limit cpuLimit, pids []int) (load.SpikeResult, error) {
+	for _, pid := range pids {
+		if err := limit.add(pid); err != nil {
+			return load.SpikeResult{}, err
+		}
+	}
+
+	result, err := harness.RunJob[load.SpikeResult](exec.CommandContext(ctx, b.options.self, spikeCommand), spike)
+
+	// A throttled proxy would take long to exit.
+	return result, errors.Join(err, limit.set(100))
+}
+
+// cpuLimit is a cgroup with a CPU quota.
+type cpuLimit struct{ dir, quotaFile string }
+
+func newCPULimit(percent int) (cpuLimit, error) {
+	root, quotaFile := "/sys/fs/cgroup/cpu", "cpu.cfs_quota_us"
+	if _, err := os.Stat(filepath.Join(root, quotaFile)); err != nil {
+		root, quotaFile = "/sys/fs/cgroup", "cpu.max" // cgroup v2
+	}
+
+	dir, err := os.MkdirTemp(root, "mesh-bench-")
+	if err != nil {
+		return cpuLimit{}, err
+	}
+
+	limit := cpuLimit{dir: dir, quotaFile: quotaFile}
+	if err := limit.set(percent); err != nil {
+		return cpuLimit{}, errors.Join(err, limit.remove())
+	}
+	return limit, nil
+}
+
+// set allows a percentage of one core. The quota is in µs per 100 ms, the default period.
+func (l cpuLimit) set(percent int) error { return l.write(l.quotaFile, 1000*percent) }
+
+func (l cpuLimit) add(pid int) error { return l.write("cgroup.procs", pid) }
+
+// remove deletes the cgroup, whose processes must have exited.
+func (l cpuLimit) remove() error { return os.Remove(l.dir) }
+
+// write never creates the file, so that an ordinary directory can't pass for a cgroup.
+func (l cpuLimit) write(name string, value int) error {
+	file, err := os.OpenFile(filepath.Join(l.dir, name), os.O_WRONLY, 0)
+	if err != nil {
+		return err
+	}
+
+	_, err = file.WriteString(strconv.Itoa(value))
+	return errors.Join(err, file.Close())
+}
