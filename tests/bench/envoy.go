@@ -32,10 +32,12 @@ func (f *field) envoy(role string, listeners, clusters []node) (part, error) {
 	}
 	for _, cluster := range clusters {
 		switch {
+		case f.topology.shedLoad && role == callerID && cluster["name"] == clusterName(streamCluster):
+			cluster["circuit_breakers"] = envoyBreaker(envoyCalls, envoyCalls)
 		case f.topology.shedLoad && role == callerID:
-			cluster["circuit_breakers"] = envoyBreaker(shedAbove * endpoints)
+			cluster["circuit_breakers"] = envoyBreaker(shedAbove*endpoints, envoyCalls)
 		case f.topology.sessions > 0:
-			cluster["circuit_breakers"] = envoyBreaker(f.topology.sessions + 500)
+			cluster["circuit_breakers"] = envoyBreaker(f.topology.sessions+500, 1024)
 		}
 	}
 	text, err := json.MarshalIndent(node{
@@ -57,8 +59,8 @@ func (f *field) envoy(role string, listeners, clusters []node) (part, error) {
 	return part{role: role, pids: []int{pid}, metrics: "http://" + admin + "/stats/prometheus"}, err
 }
 
-func envoyBreaker(limit int) node {
-	return node{"thresholds": []node{{"max_connections": limit, "max_pending_requests": limit}}}
+func envoyBreaker(connections, pending int) node {
+	return node{"thresholds": []node{{"max_connections": connections, "max_pending_requests": pending}}}
 }
 
 func envoyAddress(address string) node {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/meshd/meshd/tests/bench/harness"
 	"github.com/meshd/meshd/tests/bench/load"
 )
 
@@ -76,7 +77,11 @@ func (b *bench) measureIdleSessions(ctx context.Context, calls, sessions lane) (
 		return measurement{}, err
 	}
 	defer func() { err = errors.Join(err, holder.Close()) }()
-	if err := holder.Run(b.options.IdleConns); err != nil {
+
+	// The handshakes aren't measured, and take half the time on two CPUs.
+	proxies, ends := b.options.setting.cpus()
+	far := sessions.parts[1].pids[0]
+	if err := errors.Join(harness.Pin(far, ends), holder.Run(b.options.IdleConns), harness.Pin(far, proxies)); err != nil {
 		return measurement{}, fmt.Errorf("open the idle sessions: %w", err)
 	}
 

@@ -50,12 +50,15 @@ func (r *report) loadMethod() []string {
 			"HTTP service, and half to a TCP service. A faster proxy gets a larger spike.",
 			bottleneckPercent, load.CapacityCallers, spike.Calibration, spike.Timeout),
 		fmt.Sprintf("**Overload:** Calls start on schedule, whether or not earlier ones have finished. Goodput counts "+
-			"only the calls that succeed before the spike ends. A proxy has recovered once %.0f%% of the calls that "+
+			"only the calls that succeed before the spike ends. It can exceed the capacity if a proxy sheds "+
+			"its more expensive calls. A proxy has recovered once %.0f%% of the calls that "+
 			"start in each remaining second succeed, for at least %s. The contenders run at the same time. "+
-			"*Client delay* is the p99 of how late calls started.", 100*load.HealthyShare, stableFor),
+			"*Client delay* is the p99 of how late calls started. Above %s, the result is inconclusive.",
+			100*load.HealthyShare, stableFor, maxClientDelay),
 		fmt.Sprintf("**Load shedding:** mesh-proxy has its default settings. In the overload rows, HAProxy and Envoy "+
-			"are limited to %d connections per instance. HAProxy queues calls for one second with `abortonclose`, "+
-			"and Envoy's circuit breaker allows %d pending requests.", shedAbove, shedAbove*endpoints),
+			"are tuned for this traffic, and queue calls beyond %d connections per instance. HAProxy queues them for "+
+			"one second, with `abortonclose`. Envoy's circuit breakers allow %d queued requests, and as many TCP "+
+			"sessions.", shedAbove, envoyCalls),
 		fmt.Sprintf("**Bursts** open all their connections, fetch 100 B on each, close them, and recur after at least "+
 			"%s. The first two aren't measured: see [TCP](benchmarks.md#tcp) for a first burst. "+
 			"**Resets** come from a client that sets `SO_LINGER` to 0.", burstPause),
@@ -102,12 +105,17 @@ func (r *report) overloadTable() harness.Table {
 				recovery = fmt.Sprintf("over %.0f s", longest.Seconds())
 			}
 
+			share := quotientText(m.Spike.Goodput, m.Spike.Capacity)
+			if m.Spike.Lateness > maxClientDelay {
+				share, recovery = figure.Inconclusive, figure.Inconclusive
+			}
+
 			return []string{
 				result.row.title, name,
 				fmt.Sprintf("%.0f/s", m.Spike.Capacity),
 				fmt.Sprintf("%.1f%%", 100*m.Spike.Before),
 				fmt.Sprintf("%.0f/s", m.Spike.Goodput),
-				quotientText(m.Spike.Goodput, m.Spike.Capacity),
+				share,
 				recovery,
 				fmt.Sprintf("%d ms", m.Spike.Lateness.Milliseconds()),
 			}

@@ -24,24 +24,29 @@ const (
 	bottleneckPercent = 5
 	// stableFor is how long calls must keep succeeding for a recovery to count.
 	stableFor = 5 * time.Second
-	// shedAbove is how many connections per instance HAProxy and Envoy allow in the overload rows.
-	shedAbove = 16
+	// shedAbove is how many connections per instance HAProxy and Envoy open before they queue calls.
+	shedAbove = 2
+	// envoyCalls is how many calls Envoy accepts per service. It can't queue TCP sessions, so this must
+	// cover the capacity measurement's callers and their closing connections.
+	envoyCalls = 40
+	// maxClientDelay is how late the client may be before it no longer offers the stated load.
+	maxClientDelay = 500 * time.Millisecond
 )
 
 func fullSpike() load.Spike {
 	return load.Spike{
 		Timeout: 5 * time.Second, Calibration: 6 * time.Second,
-		Before: 5 * time.Second, During: 15 * time.Second, After: 35 * time.Second,
+		Before: 5 * time.Second, During: 15 * time.Second, After: 25 * time.Second,
 	}
 }
 
 // sampleOverload overloads all contenders at the same time, each relative to its own capacity.
 func (b *bench) sampleOverload(ctx context.Context, contenders []contender, result *rowResult) (err error) {
-	spike, percent, warmup := fullSpike(), bottleneckPercent, 600
+	spike, percent := fullSpike(), bottleneckPercent
 	if b.options.smoke {
 		const phase = 100 * time.Millisecond
 		spike = load.Spike{Timeout: startTimeout, Calibration: phase, Before: phase, During: phase, After: phase}
-		percent, warmup = 25, 1
+		percent = 25
 	}
 
 	limits := make([]cpuLimit, len(contenders))
@@ -57,12 +62,6 @@ func (b *bench) sampleOverload(ctx context.Context, contenders []contender, resu
 	return s.withProxies(ctx, contenders, []scenario{mutual, stream}, func(f *field) error {
 		addresses, bottlenecks := map[string][]string{}, map[string][]int{}
 		for _, l := range f.lanes {
-			job := get1(load.SmallPath, load.SmallLength, 2*load.CapacityCallers)
-			job.Address, job.Reconnect = l.address, true
-			if err := sendOnce(job, warmup); err != nil {
-				return blame(l.name, fmt.Errorf("warm up: %w", err))
-			}
-
 			limited := slices.IndexFunc(l.parts, func(p part) bool { return p.role == result.row.bottleneck })
 			bottlenecks[l.name] = l.parts[limited].pids
 			addresses[l.name] = append(addresses[l.name], l.address)
@@ -103,13 +102,18 @@ func (b *bench) sampleOverload(ctx context.Context, contenders []contender, resu
 
 // runSpike runs a spike while some processes are under a CPU limit.
 func (b *bench) runSpike(ctx context.Context, spike load.Spike, limit cpuLimit, pids []int) (load.SpikeResult, error) {
+	// Without full pools, handshakes would make the capacity seem lower than it is.
+	spike.Saturate(ctx, 2*load.CapacityCallers, spike.Calibration/2)
+
 	for _, pid := range pids {
 		if err := limit.add(pid); err != nil {
 			return load.SpikeResult{}, err
 		}
 	}
 
-	result, err := harness.RunJob[load.SpikeResult](exec.CommandContext(ctx, b.options.self, spikeCommand), spike)
+	cmd := exec.CommandContext(ctx, b.options.self, spikeCommand)
+	cmd.Env = append(os.Environ(), quiet()...)
+	result, err := harness.RunJob[load.SpikeResult](cmd, spike)
 
 	// A throttled proxy would take long to exit.
 	return result, errors.Join(err, limit.set(100))

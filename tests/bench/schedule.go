@@ -56,7 +56,7 @@ func (o options) canSample(r *rowResult, left time.Duration) bool {
 	if r.row.single() && len(r.Samples) > 0 {
 		return false
 	}
-	if len(r.Samples) == 0 && r.Took > o.total/failingShare {
+	if len(r.Samples) == 0 && len(r.Failed) > 0 && r.Took > o.total/failingShare {
 		return false
 	}
 

@@ -74,7 +74,7 @@ func stressRows() []row {
 			name: "bursts", peers: peers, section: tcpSection,
 			workload: workload{
 				title: fmt.Sprintf("recurring burst of %d", burstSize), scenario: stream,
-				job: burst, requests: burstSize, pause: burstPause, warmup: 2, rounds: 3,
+				job: burst, requests: burstSize, pause: burstPause, warmup: 2, rounds: 2,
 			},
 		},
 		{
@@ -122,5 +122,7 @@ func shortGatewayRows() []row {
 		gateways[i].extra = false
 		gateways[i].rounds /= 2
 	}
+
+	slices.Reverse(gateways) // the proxy suite publishes the first one too, so a short run can best spare it
 	return gateways
 }

@@ -43,7 +43,8 @@ func (r *report) tables() []harness.Table {
 func (r *report) gatewayTable() harness.Table {
 	return r.cpuTable(gatewaySection, "Ingress gateway",
 		"CPU time of a gateway that terminates TLS 1.3, sets `X-Forwarded-For`, and forwards over mutual TLS. "+
-			"It excludes the second hop. Per-client limits, compression and session tickets for clients are unused.")
+			"It excludes the second hop. "+
+			"Per-client limits and compression are off, and clients don't resume TLS sessions.")
 }
 
 // choose returns the rows that match, and their contenders.
@@ -263,7 +264,7 @@ func (r *report) detailTable() harness.Table {
 	}
 	for _, result := range r.Rows {
 		for _, name := range columns() {
-			if !result.has(name) {
+			if !result.has(name) || result.row.single() {
 				continue
 			}
 			median := func(q quantity, format string) string { return result.medianText(name, q, format) }

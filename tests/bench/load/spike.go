@@ -51,7 +51,7 @@ type spikeCall struct {
 
 // Run goes through all phases.
 func (s Spike) Run(ctx context.Context) (SpikeResult, error) {
-	capacity := s.measureCapacity(ctx)
+	capacity := s.Saturate(ctx, CapacityCallers, s.Calibration)
 	if capacity == 0 {
 		return SpikeResult{}, errors.New("measure the capacity: no call succeeded")
 	}
@@ -75,13 +75,14 @@ func (s Spike) Run(ctx context.Context) (SpikeResult, error) {
 	return result, ctx.Err()
 }
 
-func (s Spike) measureCapacity(ctx context.Context) float64 {
+// Saturate lets callers call back to back, at least once each, and returns the successful calls per second.
+func (s Spike) Saturate(ctx context.Context, concurrency int, duration time.Duration) float64 {
 	var sent, succeeded atomic.Int64
 	var callers sync.WaitGroup
 	start := time.Now()
-	for range CapacityCallers {
+	for range concurrency {
 		callers.Go(func() {
-			for more := true; more; more = ctx.Err() == nil && time.Since(start) < s.Calibration {
+			for more := true; more; more = ctx.Err() == nil && time.Since(start) < duration {
 				if s.call(ctx, int(sent.Add(1))) == nil {
 					succeeded.Add(1)
 				}
