@@ -3,6 +3,7 @@
 package capture
 
 import (
+	"errors"
 	"fmt"
 	"net/netip"
 	"os"
@@ -12,6 +13,7 @@ import (
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
+	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/catalog"
 )
@@ -160,5 +162,32 @@ func TestRootIsUntrustedInACallersCgroup(t *testing.T) {
 		if want := "open open refused refused refused"; got != want {
 			t.Errorf("after %q: got %q, want %q", reload, got, want)
 		}
+	}
+}
+
+func TestPublishedPortsAreFoundByTheirOriginalNumber(t *testing.T) {
+	t.Parallel()
+
+	r := newReloadRig(t)
+	r.addServices(2)
+	r.reconcile(0)
+
+	// The table is a stand-in for a container engine. Port 5001 is blocked too, but isn't the one that was dialed.
+	r.shell(`ip link add out type veth peer name sink; ip link set out up; ip link set sink up
+		ip address add 192.0.2.1/24 dev out
+		nft 'table ip engine { chain c { type nat hook output priority -100;
+			tcp dport 5432 dnat to 192.0.2.2:80; tcp dport 5000 dnat to 192.0.2.2:5001; }; }'`)
+
+	for _, port := range []string{"5432", "5000"} {
+		if _, err := r.dial("192.0.2.1:" + port); !errors.Is(err, unix.ECONNREFUSED) {
+			t.Errorf("port %s: got %v, want a refusal", port, err)
+		}
+	}
+
+	counted, err := counters(t.Context(), tableName)
+	r.must(err)
+
+	if counted["bypass_tcp_5432"] == 0 || counted["bypass_tcp_5000"] == 0 || counted["bypass_tcp_5001"] != 0 {
+		t.Errorf("want bypasses of only the dialed ports, got %v", counted)
 	}
 }
