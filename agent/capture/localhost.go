@@ -79,9 +79,12 @@ func (r Rules) localhostFor(c Caller) (all []netip.AddrPort) {
 }
 
 func (r Rules) owns(c Caller, port uint16) bool {
-	return slices.ContainsFunc(r.blocked(), func(p Protected) bool {
-		return p.Service == c.Service && p.Transport == "tcp" && p.Port == port && !p.Address.IsValid()
-	})
+	isOwn := func(p Protected) bool {
+		return p.Port == port && p.Service == c.Service && p.Transport == "tcp" && !p.Address.IsValid()
+	}
+
+	// This runs for every caller and port, so it avoids the copy that blocked makes.
+	return slices.ContainsFunc(r.Protected, isOwn) || slices.ContainsFunc(r.Guarded, isOwn)
 }
 
 // localhostChains writes the chains for the loopback addresses of closed ports.
