@@ -20,6 +20,10 @@ const (
 	idleTime = checkInterval / 100
 	// worthTime is how much CPU time must be used after a collection before another one is worth it.
 	worthTime = 50 * time.Millisecond
+	// A collection scans every connection's stacks, so it can cost far more than worthTime. Another one then takes burstFactor times
+	// its cost in one checkInterval, which the runtime's periodic collection doesn't reach, or trickleFactor times its cost in total.
+	burstFactor   = 2
+	trickleFactor = 50
 	// passes is the number of collections to run, because each one at most halves a stack.
 	passes = 3
 )
@@ -27,6 +31,7 @@ const (
 // idleness decides when to collect.
 type idleness struct {
 	before, last time.Duration // CPU time at the last check, and after the last collection
+	cost         time.Duration // of the last collection
 	passes       int           // remaining collections
 }
 
@@ -37,7 +42,8 @@ func newIdleness() idleness { return idleness{passes: passes} }
 func (i *idleness) due(cpu time.Duration) bool {
 	used := cpu - i.before
 	i.before = cpu
-	if cpu-i.last >= worthTime {
+	worthCost := used >= burstFactor*i.cost || cpu-i.last >= trickleFactor*i.cost
+	if cpu-i.last >= worthTime && worthCost {
 		i.passes = passes
 	}
 	if used > idleTime || i.passes == 0 {
@@ -48,7 +54,10 @@ func (i *idleness) due(cpu time.Duration) bool {
 }
 
 // done records the CPU time after a collection.
-func (i *idleness) done(cpu time.Duration) { i.before, i.last = cpu, cpu }
+func (i *idleness) done(cpu time.Duration) {
+	i.cost = cpu - i.before
+	i.before, i.last = cpu, cpu
+}
 
 // freeMemory returns memory to the operating system whenever the process is idle, until ctx is done.
 func freeMemory(ctx context.Context) {

@@ -21,6 +21,10 @@ func TestCollectOnlyWhenIdle(t *testing.T) {
 			used: []int{4000, 4000, 3, 3, 3, 3, 3, 3},
 			want: []bool{false, false, true, true, true, false, false, false},
 		},
+		"the upkeep of idle connections: not again": {
+			used: []int{4000, 30, 30, 30, 30, 30, 230, 30},
+			want: []bool{false, true, true, true, false, false, false, false},
+		},
 		"busy all the time: never":         {used: []int{4000, 300, 4000, 251}, want: []bool{false, false, false, false}},
 		"light, steady traffic: never":     {used: []int{60, 200, 100, 60}, want: []bool{false, false, false, false}},
 		"a trickle: when it adds up":       {used: []int{20, 20, 20, 20}, want: []bool{false, false, true, true}},

@@ -139,11 +139,7 @@ func (c *connection) expiryWindow(now time.Time) closeWindow {
 	if c.stream == nil || c.authLocked().Renewable() || !c.usage.Open.Load() {
 		return closeWindow{}
 	}
-	proof := c.authLocked().Proof()
-	until := proof.Until
-	if proof.Own != nil && proof.Own.NotAfter().Before(until) {
-		until = proof.Own.NotAfter()
-	}
+	until := c.authLocked().Proof().FirstExpiry()
 	return upcoming(now, closeWindow{reason: ReasonExpired, until: until, optional: true}, min(closeLead, until.Sub(c.started)/10))
 }
 

@@ -27,7 +27,8 @@ type httpState struct {
 	retirement  int       // the steps left in closing a reclaimed HTTP/1 link
 }
 
-func (c *httpState) addRequestLocked(r *request, start time.Time) {
+func (c *connection) addRequestLocked(r *request, start time.Time) {
+	c.dormancy.wake()
 	if r.after = c.requests; r.after != nil {
 		r.after.before = r
 	}
@@ -36,7 +37,8 @@ func (c *httpState) addRequestLocked(r *request, start time.Time) {
 	r.concurrent, c.lastRequest = c.inFlight, start
 }
 
-func (c *httpState) removeRequestLocked(r *request) {
+func (c *connection) removeRequestLocked(r *request) {
+	c.dormancy.wake()
 	if r.before != nil {
 		r.before.after = r.after
 	} else {

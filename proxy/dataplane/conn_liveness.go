@@ -1,7 +1,6 @@
 package dataplane
 
 import (
-	"context"
 	"slices"
 	"time"
 
@@ -12,36 +11,8 @@ import (
 	"github.com/meshd/meshd/proxy/sock"
 )
 
-// resetLostConns applies the rule of package liveness to the connections with other proxies and external hosts. Connections with
-// applications and the clients of ingress gateways are left to the kernel.
-func (t *connTable) resetLostConns(ctx context.Context, now time.Time, config *proxy.Config) {
-	nodes := nodeStates{config: config}
-
-	// A host probe can finish at any moment. Judging the links first ensures that the sessions of a lost link are lost too.
-	lostLinks := slices.DeleteFunc(slices.Concat(t.dialed.All(), t.external.All()), func(d *link.Conn) bool {
-		return !nodes.dialedLost(now, d)
-	})
-
-	// Sessions come first, so that each is closed with a reason before its link is.
-	for _, c := range t.live.All() {
-		if c.lost(now, &nodes) {
-			c.abort(ctx, ReasonLost)
-		}
-	}
-
-	for _, d := range lostLinks {
-		d.Cut(string(ReasonLost))
-	}
-
-	for _, l := range t.multiplexedLinks.All() {
-		if nodes.acceptedLost(now, l.auth) {
-			l.auth.AnnounceCut(string(ReasonLost))
-			sock.Reset(l.socket)
-		}
-	}
-}
-
-// lost reports whether a link that the connection depends on is lost.
+// lost reports whether a link that the connection depends on is lost, by the rule of package liveness. Connections with applications
+// and the clients of ingress gateways are left to the kernel.
 func (c *connection) lost(now time.Time, nodes *nodeStates) bool {
 	c.mu.Lock()
 	peer, server := c.authLocked(), c.sides[1]

@@ -108,21 +108,22 @@ func (l *leavingCount) update(s *snapshot, conns *connTable) (n int) {
 // proving it on all of them at once would delay requests.
 const maxOffers = 250
 
-// renewLinks proves renewed certificates on the links that are in use, and picks up the frames of those that aren't being read. It
-// runs in the sweep rather than in Apply, because by then the pools have closed their idle connections with the old certificate.
-func (t *connTable) renewLinks(now time.Time, s *snapshot) {
-	offers := 0
-	for _, c := range t.live.All() {
-		if auth := c.pollLink(); c.direction == flow.Inbound && offers < maxOffers && auth.OfferRenewal(now, s.trust()) {
-			offers++
-		}
+// renewalRound proves renewed certificates on the links of one direction. It runs in the sweep rather than in Apply, because by then
+// the pools have closed their idle connections with the old certificate.
+type renewalRound struct {
+	now    time.Time
+	trust  link.Trust
+	offers int
+}
+
+// offer reports whether a link needs a renewal, and starts it if the round has room. auth may be nil.
+func (r *renewalRound) offer(auth *link.Auth) (pending bool) {
+	leaf := auth.PendingRenewal(r.now, r.trust)
+	if leaf != nil && r.offers < maxOffers && auth.Frames.Renew(leaf, r.now) {
+		r.offers++
 	}
-	offers = 0
-	for _, d := range t.dialed.All() {
-		if offers < maxOffers && !d.Pooled() && d.Auth.OfferRenewal(now, s.trust()) {
-			offers++
-		}
-	}
+
+	return leaf != nil
 }
 
 // pollLink handles waiting frames in the two states in which no goroutine reads a link: a half-closed TCP session, and an HTTP/1

@@ -5,6 +5,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/meter"
+	"github.com/meshd/meshd/proxy/internal/pacing"
 	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/multiplex"
@@ -116,7 +117,7 @@ func (f *flowCounter) trafficOf(c *connection) *meter.TCPCounter {
 // countSessions returns the number of open TCP sessions for each link, as an encoded table.
 func countSessions(conns *connTable) []byte {
 	open := meter.OpenSessions{}
-	for _, c := range conns.live.All() {
+	for c := range pacing.Each(conns.live.All(), nil) {
 		if c.usage.Open.Load() {
 			open.Add(sessionLink(c), c.direction)
 		}

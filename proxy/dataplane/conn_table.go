@@ -23,7 +23,8 @@ type connTable struct {
 	idleLinks        syncset.Ordered[*inboundLink] // accepted TCP links that are between sessions
 	multiplexedLinks syncset.Set[*multiplexedLink] // accepted links whose channels are in live
 
-	shutdownWindow closeWindow // set by Plane.CloseBy; Plane.mu guards it
+	schedule       sweepSchedule // Plane.mu guards it
+	shutdownWindow closeWindow   // set by Plane.CloseBy; Plane.mu guards it
 	shutdownCuts   cutCount
 }
 
@@ -50,33 +51,57 @@ func (t *connTable) review(ctx context.Context, now time.Time, s *snapshot, root
 	cut := 0
 	known := link.Verdicts{}
 	for _, c := range t.live.All() {
-		reason, streams := c.review(now, s)
-		cut += streams
-		if reason == "" && (rootsChanged || len(s.config.Bundle.Revoked()) > 0) {
-			reason = s.reviewProof(c.auth().Proof(), now, rootsChanged, known)
-		}
-		if reason == "" {
-			t.scheduleClose(ctx, c, now, s)
-		} else if c.abort(ctx, reason) {
-			cut++
-		}
+		cut += t.reviewConnection(ctx, c, now, s, rootsChanged, known)
 	}
-	t.reviewDialed(now, s, rootsChanged, known)
+	for _, d := range t.dialed.All() {
+		s.reviewDialed(d, now, rootsChanged, known)
+	}
 	t.reviewMultiplexedLinks(now, s, rootsChanged, known)
-	t.closeIdleLinks(func(l *inboundLink) bool { return l.reusable(now, s) || l.sending() })
+	t.reviewIdleLinks(now, s)
+	t.schedule = sweepSchedule{} // the snapshot may have new deadlines and certificates
 	return cut
 }
 
-// reviewDialed resets connections to other proxies that are no longer trusted. Idle TCP sessions are closed earlier; see
-// connection.review. Certificates are renewed or pools replaced before expiry, so a connection still open long afterward is stuck.
-func (t *connTable) reviewDialed(now time.Time, s *snapshot, rootsChanged bool, known link.Verdicts) {
-	for _, d := range t.dialed.All() {
-		proof := d.Auth.Proof()
-		if proof.Expired(now.Add(-expiryGrace)) {
-			d.Cut(string(ReasonExpired))
-		} else if reason := s.reviewProof(proof, now, rootsChanged, known); reason != "" {
-			d.Cut(string(reason))
+// reviewConnection is review for one connection. known may be nil unless rootsChanged is set.
+func (t *connTable) reviewConnection(
+	ctx context.Context, c *connection, now time.Time, s *snapshot, rootsChanged bool, known link.Verdicts,
+) int {
+	reason, cut := c.review(now, s)
+	if reason == "" && (rootsChanged || len(s.config.Bundle.Revoked()) > 0) {
+		reason = s.reviewProof(c.auth().Proof(), now, rootsChanged, known)
+	}
+	if reason == "" {
+		t.scheduleClose(ctx, c, now, s)
+	} else if c.abort(ctx, reason) {
+		cut++
+	}
+	return cut
+}
+
+// reviewIdleLinks closes the idle inbound links that can't be reused, and reports whether any must first finish sending.
+func (t *connTable) reviewIdleLinks(now time.Time, s *snapshot) (unfinished bool) {
+	t.closeIdleLinks(func(l *inboundLink) bool {
+		if l.reusable(now, s) {
+			return true
 		}
+
+		sending := l.sending()
+		unfinished = unfinished || sending
+
+		return sending
+	})
+
+	return unfinished
+}
+
+// reviewDialed resets a connection to another proxy that is no longer trusted. Idle TCP sessions are closed earlier; see
+// connection.review. Certificates are renewed or pools replaced before expiry, so a connection still open long afterward is stuck.
+func (s *snapshot) reviewDialed(d *link.Conn, now time.Time, rootsChanged bool, known link.Verdicts) {
+	proof := d.Auth.Proof()
+	if proof.Expired(now.Add(-expiryGrace)) {
+		d.Cut(string(ReasonExpired))
+	} else if reason := s.reviewProof(proof, now, rootsChanged, known); reason != "" {
+		d.Cut(string(reason))
 	}
 }
 

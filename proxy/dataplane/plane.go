@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/proxy/internal/appdial"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/liveness"
+	"github.com/meshd/meshd/proxy/internal/pacing"
 	"github.com/meshd/meshd/proxy/internal/roles"
 	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/l7"
@@ -84,7 +85,8 @@ type Plane struct {
 	udp        udpShared
 
 	// mu serializes plan changes with sweeps and shutdown, and guards the fields below. The data path never takes it.
-	mu      sync.Mutex
+	mu      pacing.Mutex
+	series  *metrics.Releaser
 	filters *filterchain.Set
 	planned proxy.Config // the agent's plan, without the results of role probes
 	leaving leavingCount
@@ -142,6 +144,7 @@ func New(cfg Config) *Plane {
 	p.onDemand = onDemand{plan: &p.plan, want: cfg.Want, tasks: &p.tasks}
 	p.rateLimits = newRateLimits(cfg.Registerer, t.metrics)
 	p.filters = filterchain.NewSet(cfg.Filters, p.log, cfg.Registerer)
+	p.series = newMetricReleaser(p)
 
 	p.links = link.Manager{
 		Log: p.log, Plan: &p.plan, Liveness: p.liveness, Dialed: &p.conns.dialed, Proofs: t.metrics.Proofs,
@@ -199,6 +202,9 @@ func applyPlan(ctx context.Context, p *Plane, plan proxy.Config, keys []*ca.Leaf
 	p.appDialer.Networks.Update(plan.Inbounds, sockets)
 	p.meshGateway.Apply(plan, next.certificate, next.limits.Connections)
 	closed := p.replace(ctx, now, before, next)
+	if p.series.Crowded() {
+		p.series.Release(now, next.plannedServices())
+	}
 	p.listeners.update(ctx, plan.Listeners, sockets)
 	p.holds.update(next, &p.listeners)
 	p.activity.touch()
@@ -275,12 +281,13 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	s := p.plan.current()
-	p.conns.review(ctx, now, s, false)
-	p.conns.renewLinks(now, s)
+	pass := connSweep{conns: &p.conns, held: &p.mu, now: now, plan: s, nodes: nodeStates{config: &p.planned}}
+	pass.run(ctx)
 	p.telemetry.warnOfLimits(ctx, now)
 	s.eachApp(func(app *appdial.App) { app.Renew(now) })
-	p.conns.resetLostConns(ctx, now, &p.planned)
-	p.reclaimer.sweep(ctx, now)
+	if p.series.Due(now) {
+		p.series.Release(now, s.plannedServices())
+	}
 	p.shares.Sweep(now)
 	p.sweeps.Add(1)
 

@@ -116,31 +116,34 @@ func (r *reclaimer) reclaimAll(ctx context.Context, all []*connection, now time.
 	closeAbandoned(ctx, all, now)
 }
 
-// sweep finishes closing reclaimed links, refunds descriptors, and ends abandoned sessions.
-func (r *reclaimer) sweep(ctx context.Context, now time.Time) {
+// clustersNearLimit returns the clusters whose circuit breakers are about to reject calls.
+func (s *snapshot) clustersNearLimit() map[string]bool {
 	nearLimit := map[string]bool{}
-	for key, breaker := range r.plan.current().breakers {
+	for key, breaker := range s.breakers {
 		if 5*breaker.sessions.Load() >= 4*int64(breaker.limits.Connections) || 5*breaker.requests.Load() >= 4*int64(breaker.perInstance) {
 			nearLimit[key.Cluster] = true
 		}
 	}
 
-	for _, c := range r.conns.live.All() {
-		if c.permit == nil {
-			continue
-		}
+	return nearLimit
+}
 
-		c.mu.Lock()
-		if c.shared {
-			c.permit.Shrink(c.inFlight)
-		}
-
-		c.continueRetirementLocked()
-		urgent := nearLimit[c.cluster]
-		c.mu.Unlock()
-
-		c.closeIfAbandoned(ctx, now, urgent)
+// reclaim finishes closing a reclaimed link, refunds descriptors, and ends an abandoned session.
+func (c *connection) reclaim(ctx context.Context, now time.Time, nearLimit map[string]bool) {
+	if c.permit == nil {
+		return
 	}
+
+	c.mu.Lock()
+	if c.shared {
+		c.permit.Shrink(c.inFlight)
+	}
+
+	c.continueRetirementLocked()
+	urgent := nearLimit[c.cluster]
+	c.mu.Unlock()
+
+	c.closeIfAbandoned(ctx, now, urgent)
 }
 
 // eachPool calls visit for the HTTP pools of every endpoint, application and external host.
@@ -241,6 +244,7 @@ func (c *connection) yield() {
 		return
 	}
 
+	c.dormancy.wake()
 	c.permit.Shrink(0)
 	c.permit.SetYielded(true)
 	retire(c.http)

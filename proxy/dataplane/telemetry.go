@@ -110,6 +110,9 @@ func (t *telemetry) endpointFailed(ctx context.Context, e *endpoint, err error) 
 // requestEnded counts and records a request that is over.
 func (t *telemetry) requestEnded(direction flow.Direction, rec *l7.Record) {
 	r, ok := rec.User.(*request)
+	if ok && r.edge != nil {
+		r.edge = t.metrics.Use(r.edge)
+	}
 	if ok && r.conn.leaving {
 		direction = r.conn.direction // the caller's proxy may have acted as the destination's proxy
 		t.countOutsideRequest(rec, r)

@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow/meter"
 	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/proxy/internal/link"
+	"github.com/meshd/meshd/proxy/internal/pacing"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
 )
@@ -234,7 +235,7 @@ func (f *flowCounter) countEjection(e *endpoint, reason string) {
 // countOpen notes the calls to this host that have not ended. A session or a stream may last for months, and needs its intention
 // all the time.
 func (f *flowCounter) countOpen(conns *connTable) {
-	for _, c := range conns.live.All() {
+	for c := range pacing.Each(conns.live.All(), nil) {
 		if c.direction != flow.Inbound {
 			continue
 		}
@@ -308,7 +309,7 @@ func (c *routeCounter) count(routing *routeState, class int, took time.Duration)
 	}
 
 	series := to.ruleSeries.Load()
-	if series == nil {
+	if series == nil || series.Released() {
 		source := routing.route.source
 
 		// The destination is the service that owns the rule, even if the rule sends its requests elsewhere.

@@ -307,8 +307,10 @@ func (t *telemetry) connectionRefused(c *connection, reason Reason) {
 
 // sessionOpened records a TCP session that begins to carry bytes.
 func (t *telemetry) sessionOpened(c *connection) {
+	if edge := t.metrics.OpenSession(c.edge); edge != c.edge {
+		c.edge = edge
+	}
 	c.edge.Sessions.Inc()
-	c.edge.Open.Add(1)
 	t.flows.countSession(c, flow.Passed)
 	if c.leaving {
 		t.countOutside(c, &c.subject, flow.Record{Kind: flow.TCP, Authority: c.outside, Verdict: flow.Passed})

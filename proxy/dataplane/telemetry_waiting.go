@@ -8,6 +8,7 @@ import (
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/meter"
+	"github.com/meshd/meshd/proxy/internal/pacing"
 	"github.com/meshd/meshd/proxy/l7"
 )
 
@@ -94,7 +95,7 @@ func (f *flowCounter) waiting(conns *connTable) []flow.WaitingGroup {
 	var groups []flow.WaitingGroup
 	positions := map[flow.WaitingGroup]int{}
 
-	for _, c := range conns.live.All() {
+	for c := range pacing.Each(conns.live.All(), nil) {
 		c.mu.Lock()
 		for r := c.requests; r != nil; r = r.after {
 			one, ok := f.waitingLocked(r)

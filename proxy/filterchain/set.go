@@ -96,6 +96,9 @@ func (s *Set) Chain(service catalog.Name, specs []traffic.Filter) (c Chain) {
 	return c
 }
 
+// Failures returns the counter of filter failures, so that the series of removed services can be deleted.
+func (s *Set) Failures() *prometheus.CounterVec { return s.failures }
+
 // Commit activates the next plan, and stops the filters that none of its chains use.
 func (s *Set) Commit() {
 	for key, f := range s.inForce {

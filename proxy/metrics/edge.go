@@ -3,6 +3,7 @@ package metrics
 import (
 	"maps"
 	"sync/atomic"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	dto "github.com/prometheus/client_model/go"
@@ -23,8 +24,19 @@ type EdgeKey struct {
 	TrustDomain string
 }
 
-// Edge holds the time series for one EdgeKey.
+func (k EdgeKey) localNamespace() string {
+	if k.Direction == flow.Outbound {
+		return k.Source.Namespace
+	}
+
+	return k.Destination.Namespace
+}
+
+// Edge holds the time series for one EdgeKey. A Releaser can delete them, so pass a cached Edge through Metrics.Use.
 type Edge struct {
+	used     atomic.Bool // since the last Releaser.Release
+	released atomic.Bool
+
 	Requests                 [flow.Classes]prometheus.Counter // by status / 100; 0 is a request that got no response
 	Duration                 prometheus.Observer
 	Sessions                 prometheus.Counter // TCP only, as are the byte counters
@@ -41,6 +53,11 @@ type Edge struct {
 
 	exemplars exemplars
 	limited   atomic.Uint64 // rate-limited requests
+	key       EdgeKey
+
+	// Metrics.mu guards the retention state.
+	retainedSince          time.Time
+	wasPlanned, wasRemoved bool
 }
 
 // Edge returns the series of a pair. It takes a lock, so call it once per connection.
@@ -49,7 +66,7 @@ func (m *Metrics) Edge(key EdgeKey) *Edge {
 	e := m.edges[key]
 	m.mu.RUnlock()
 	if e != nil {
-		return e
+		return e.markUsed()
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -60,10 +77,7 @@ func (m *Metrics) Edge(key EdgeKey) *Edge {
 	if key.TrustDomain != "" {
 		destination = spiffe.Service(key.TrustDomain, key.Destination.Namespace, key.Destination.Name).String()
 	}
-	namespace := key.Destination.Namespace // the local service's namespace
-	if key.Direction == flow.Outbound {
-		namespace = key.Source.Namespace
-	}
+	namespace := key.localNamespace()
 	if fair.Admits(m.edgesOf[namespace], len(m.edges), maxEdges) {
 		m.edgesOf[namespace]++
 	} else {
@@ -71,9 +85,10 @@ func (m *Metrics) Edge(key EdgeKey) *Edge {
 		if e := m.edges[key]; e != nil {
 			return e
 		}
-		source, destination = "other", "other"
+		source, destination = overflowLabel, overflowLabel
 	}
 	e = &Edge{
+		key:           key,
 		labels:        [3]string{source, destination, direction},
 		Duration:      m.duration.WithLabelValues(source, destination, direction),
 		Sessions:      m.tcpConns.WithLabelValues(source, destination, direction),
@@ -85,7 +100,7 @@ func (m *Metrics) Edge(key EdgeKey) *Edge {
 		e.Requests[i] = m.requests.WithLabelValues(source, destination, direction, class)
 	}
 	m.edges[key] = e
-	return e
+	return e.markUsed()
 }
 
 // Edges returns the series of all pairs that have been looked up.

@@ -19,6 +19,9 @@ import (
 // namespaces (fair.Admits). Additional pairs are counted together as "other".
 const maxEdges = 2000
 
+// overflowLabel replaces the label values of the series that exceed a limit.
+const overflowLabel = "other"
+
 // DurationBuckets returns the histogram bounds in seconds. They are finer around the typical latency of a mesh hop.
 func DurationBuckets() []float64 {
 	return []float64{0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10}

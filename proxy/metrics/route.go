@@ -2,6 +2,7 @@ package metrics
 
 import (
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -32,7 +33,11 @@ type Routes struct {
 type Route struct {
 	requests [flow.Classes]prometheus.Counter
 	duration prometheus.Observer
+	released atomic.Bool
 }
+
+// Released reports whether the series have been deleted, so that a cached Route must be looked up again.
+func (r *Route) Released() bool { return r.released.Load() }
 
 // NewRoutes registers the metrics. They have no series until Route is called.
 func NewRoutes(r prometheus.Registerer) *Routes {
@@ -63,7 +68,7 @@ func (r *Routes) Route(key RouteKey) *Route {
 	if fair.Admits(r.byNamespace[namespace], len(r.series), maxRoutes) {
 		r.byNamespace[namespace]++
 	} else {
-		key = RouteKey{Source: "other", Destination: "other", Rule: "other"}
+		key = RouteKey{Source: overflowLabel, Destination: overflowLabel, Rule: overflowLabel}
 		if route := r.series[key]; route != nil {
 			return route
 		}
@@ -83,4 +88,28 @@ func (r *Routes) Route(key RouteKey) *Route {
 func (r *Route) Count(class int, took time.Duration) {
 	r.requests[class].Inc()
 	r.duration.Observe(took.Seconds())
+}
+
+// release deletes the series of upstreams that have left the plan. While there is room, they stay as long as their pair is retained.
+func (r *Routes) release(plan Planned, retained map[Pair]bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	crowded := nearlyFull(len(r.series), maxRoutes)
+
+	for key, route := range r.series {
+		pair := Pair{key.Source, key.Destination}
+		if key.Source == overflowLabel || plan.Upstreams[pair] || retained[pair] && !crowded {
+			continue
+		}
+
+		route.released.Store(true)
+		delete(r.series, key)
+		refund(r.byNamespace, fair.Namespace(key.Source))
+		r.duration.DeleteLabelValues(key.Source, key.Destination, key.Rule)
+
+		for _, class := range classes {
+			r.requests.DeleteLabelValues(key.Source, key.Destination, key.Rule, class)
+		}
+	}
 }

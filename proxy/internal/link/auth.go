@@ -125,17 +125,20 @@ func (a *Auth) ProofRejected(err error) {
 		slog.String("identity", a.Proof().ID.String()), slog.Any("error", err))
 }
 
-// OfferRenewal starts proving this side's certificate if there is a valid one that the other proxy hasn't accepted yet. It reports
-// whether it did.
-func (a *Auth) OfferRenewal(now time.Time, trust Trust) bool {
+// PendingRenewal returns this side's certificate if it is valid, the other proxy hasn't accepted it yet, and the link can prove it.
+// Otherwise, it returns nil.
+func (a *Auth) PendingRenewal(now time.Time, trust Trust) *ca.Leaf {
 	if !a.Renewable() || a.Liveness.Silent() { // TCP gives up much sooner on a link with unacknowledged data
-		return false
+		return nil
 	}
 
 	proof := a.Proof()
 	leaf := trust.Leaves[proof.OwnID()]
+	if leaf == nil || sameChain(leaf, proof.Own) || now.After(leaf.NotAfter()) {
+		return nil
+	}
 
-	return leaf != nil && !sameChain(leaf, proof.Own) && !now.After(leaf.NotAfter()) && a.Frames.Renew(leaf, now)
+	return leaf
 }
 
 // Reusable reports whether the link may carry another stream: it is younger than maxAge, and a new handshake would present the same

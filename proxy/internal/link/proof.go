@@ -79,6 +79,15 @@ func (p Proof) Expired(now time.Time) bool {
 	return !p.Until.IsZero() && now.After(p.Until)
 }
 
+// FirstExpiry returns when the first certificate of either side expires.
+func (p Proof) FirstExpiry() time.Time {
+	if p.Own != nil && p.Own.NotAfter().Before(p.Until) {
+		return p.Own.NotAfter()
+	}
+
+	return p.Until
+}
+
 // Revoked reports whether a bundle revokes the remote side's key.
 func (p Proof) Revoked(bundle *ca.Bundle) bool {
 	return len(p.raw) > 0 && bundle.IsRevokedIn(p.ID.TrustDomain, p.Key)

@@ -33,6 +33,7 @@ type Link struct {
 	path    *path // nil unless this side assigns work to the link
 
 	waitingSince atomic.Int64 // when the oldest write without a response started
+	idleUntil    atomic.Int64 // see SkippableFor
 	silentSince  atomic.Int64 // set once the silence has reached the ACK timeout
 	cleared      atomic.Int64 // the newest value of path.doubted after which the link has responded
 	// backingOff is set while the remote side is heard again, but this side still waits for its own next retransmission. After an
@@ -53,6 +54,7 @@ type Link struct {
 func (l *Link) Sending() {
 	if l.waitingSince.Load() == 0 {
 		l.waitingSince.Store(l.monitor.now())
+		l.Wake()
 	}
 }
 
@@ -136,6 +138,7 @@ func (l *Link) observe() {
 	waited := time.Duration(now - cmp.Or(waitingSince, now))
 	silence := silenceOf(state, waited)
 	timeout := ackTimeout(state.RTT)
+	l.noteIdle(now, state)
 
 	if l.Silent() {
 		respondedSince := now-int64(sinceHeard(state)) > l.silentSince.Load()+int64(MinAckTimeout/2)
