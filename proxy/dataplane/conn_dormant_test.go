@@ -44,7 +44,7 @@ func TestDormantSessionIsClosedOnTime(t *testing.T) {
 			case "certificate expiry":
 				m.a.keys = []*ca.Leaf{m.ca.leaf(t, service("web"), lifetime)}
 			case "maximum age":
-				m.route(`"settings": {"max_connection_age": "20m"}`)
+				m.route(`"settings": {"max_connection_age": "16m"}`) // with jitter, still within the lifetime
 				enforcer = m.a
 			}
 
