@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/proxy/datagram"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/intake"
 	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/listen"
 	"github.com/meshd/meshd/proxy/metrics"
@@ -89,6 +90,7 @@ type listener struct {
 	ln      net.Listener              // TCP or, for an upstream, unix
 	source  atomic.Pointer[spiffe.ID] // the service that owns it; zero for the mesh port
 	permits share.Listener
+	intake  intake.Pacer
 	gate    atomic.Pointer[synhold.Gate] // the latest one that held its SYNs, or nil
 
 	nextScan time.Time // see reclaimer.closeAbandonedOf
@@ -238,7 +240,8 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 			sock.Reset(nc)
 			continue
 		}
-		go func() {
+
+		serve := func() {
 			growStack()
 
 			// Clients of gateways keep the slower keep-alive probes of package net: a phone may be unreachable for a while.
@@ -246,7 +249,19 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 				_ = tc.SetKeepAliveConfig(dial.KeepAlive()) // it fails if the connection is gone already
 			}
 			l.serve(context.WithValue(ctx, permitKey{}, p), sock.New(s), l.name, done)
-		}()
+		}
+
+		if l.direction == flow.Inbound { // callers' proxies pace their links
+			go serve()
+			continue
+		}
+
+		l.intake.Start(serve, func() {
+			ls.shares.Reporter.Report(share.CPU, p.User, "")
+			overload.Inc()
+			sock.Reset(nc)
+			done()
+		})
 	}
 }
 
