@@ -21,6 +21,10 @@ const (
 	queueChecks = 10
 	// recentSuccess is how long a successful attempt counts as evidence that a slow endpoint is alive.
 	recentSuccess = time.Second
+	// A new call displaces the oldest if that has waited for shedAge, and shedLength are waiting. A longer queue would use up the
+	// descriptors that links need.
+	shedAge    = 2 * time.Second
+	shedLength = 2048
 	// maxProbes is the number of attempts to a silent endpoint at which waiting calls stop adding their own.
 	maxProbes = 4
 	// silenceLifetime is how long a timeout counts as evidence that an endpoint is unreachable.
@@ -39,6 +43,7 @@ type Attempts struct {
 	active   int
 	window   window
 	queue    waitq.Queue
+	reusedAt moment      // when a queued call last got an idle link
 	watchdog *time.Timer // nil unless calls have queued since its last check
 
 	silentSince, silentUntil, patientUntil, connectedAt moment
@@ -69,6 +74,10 @@ func (a *Attempts) start(ctx context.Context, connectTimeout time.Duration) erro
 		a.finish()
 	}
 
+	if errors.Is(err, waitq.ErrReused) {
+		a.reusedAt.set(0)
+	}
+
 	return err
 }
 
@@ -80,6 +89,11 @@ func (a *Attempts) join(connectTimeout time.Duration) *waitq.Ticket {
 	if a.queue.Len() == 0 && a.active < a.limitLocked() {
 		a.active++
 		return nil
+	}
+
+	// Without turnover, the calls are filling a pool, which ends by itself.
+	if a.queue.Len() >= shedLength && a.reusedAt.after(-recentSuccess) {
+		a.queue.ShedOldest(shedAge)
 	}
 
 	if a.watchdog == nil {

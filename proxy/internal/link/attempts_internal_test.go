@@ -2,9 +2,12 @@ package link
 
 import (
 	"context"
+	"errors"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/meshd/meshd/proxy/internal/waitq"
 )
 
 func TestQueueWaitsWhileAttemptsSucceed(t *testing.T) {
@@ -69,6 +72,32 @@ func TestOverdueHandshakesReduceTheLimitOnlyForALiveEndpoint(t *testing.T) {
 		attempts.Record(nil)
 		if !attempts.Congested() || attempts.limitLocked() != minAttempts {
 			t.Error("a slow endpoint doesn't count as congested")
+		}
+	})
+}
+
+func TestLongQueueShedsOnlyWithTurnover(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		attempts := &Attempts{active: maxAttempts}
+
+		oldest := attempts.join(time.Second)
+		for range shedLength {
+			attempts.join(time.Second)
+		}
+
+		time.Sleep(shedAge)
+		attempts.join(time.Second)
+
+		if waiting := attempts.queue.Len(); waiting != shedLength+2 {
+			t.Errorf("while a pool fills, only %d calls are waiting", waiting)
+		}
+
+		attempts.reusedAt.set(0)
+		attempts.join(time.Second)
+		attempts.queue.Expire(0)
+
+		if err := oldest.Await(t.Context(), waitq.Call{}); !errors.Is(err, waitq.ErrShed) {
+			t.Errorf("the oldest call got %v", err)
 		}
 	})
 }

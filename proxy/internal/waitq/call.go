@@ -2,6 +2,7 @@ package waitq
 
 import (
 	"context"
+	"errors"
 	"fmt"
 )
 
@@ -10,6 +11,9 @@ var (
 	ErrReused     = fmt.Errorf("an existing link became free: %w", context.Canceled)
 	ErrClientLeft = fmt.Errorf("the client disconnected: %w", context.Canceled)
 )
+
+// ErrShed means that a newer call took the place of this one.
+var ErrShed = errors.New("the queue is full")
 
 // Call describes what else can end a call's wait for a new link. With the zero value, nothing can.
 type Call struct {
@@ -51,6 +55,8 @@ func (t *Ticket) Await(ctx context.Context, call Call) error {
 	}
 
 	switch {
+	case t.shed:
+		return ErrShed
 	case !t.served:
 		return context.DeadlineExceeded
 	case call.left():

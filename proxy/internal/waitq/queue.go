@@ -33,6 +33,7 @@ type Ticket struct {
 
 	element *list.Element
 	served  bool
+	shed    bool
 }
 
 // Len returns the number of waiting tickets.
@@ -91,6 +92,21 @@ func (q *Queue) Expire(age time.Duration) {
 			return
 		}
 
+		q.remove(oldest)
+	}
+}
+
+// ShedOldest makes the oldest ticket fail with ErrShed, if it has waited for at least age.
+func (q *Queue) ShedOldest(age time.Duration) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+
+	if q.Len() == 0 {
+		return
+	}
+
+	if oldest := ticketOf(q.tickets.Front()); oldest.olderThan(age) {
+		oldest.shed = true
 		q.remove(oldest)
 	}
 }
