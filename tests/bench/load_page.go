@@ -47,7 +47,7 @@ func (r *report) loadMethod() []string {
 		fmt.Sprintf("**Capacity:** A cgroup limits the bottleneck to %d%% of a core, in periods of 100 ms. Capacity "+
 			"is the rate of successful calls that %d callers reach under that limit, calling back to back for %s "+
 			"through warm proxies. Each call opens a connection, fetches 100 B, and times out after %s. Half go to an "+
-			"HTTP service, and half to a TCP service. A faster proxy gets a larger spike.",
+			"HTTP service, and half to a TCP service, of five instances each. A faster proxy gets a larger spike.",
 			bottleneckPercent, load.CapacityCallers, spike.Calibration, spike.Timeout),
 		fmt.Sprintf("**Overload:** Calls start on schedule, whether or not earlier ones have finished. Goodput counts "+
 			"only the calls that succeed before the spike ends. It can exceed the capacity if a proxy sheds "+
@@ -60,8 +60,8 @@ func (r *report) loadMethod() []string {
 			"one second, with `abortonclose`. Envoy's circuit breakers allow %d queued requests, and as many TCP "+
 			"sessions.", shedAbove, envoyCalls),
 		fmt.Sprintf("**Bursts** open all their connections, fetch 100 B on each, close them, and recur after at least "+
-			"%s. The first two aren't measured: see [TCP](benchmarks.md#tcp) for a first burst. "+
-			"**Resets** come from a client that sets `SO_LINGER` to 0.", burstPause),
+			"%s. The first isn't measured: see [TCP](benchmarks.md#tcp) for a first burst. "+
+			"**Resets** come from a client that sets `SO_LINGER` to 0. Both call one instance.", burstPause),
 		fmt.Sprintf("**Idle sessions** have each carried one request. CPU usage is measured for %s, after a wait of "+
 			"%s for mesh-proxy's garbage collection, or %s for HAProxy and Envoy. It excludes the kernel's keepalive "+
 			"timers. The other calls are %d HTTP requests at %d per second. The contenders run one at a time.",

@@ -9,13 +9,11 @@ import (
 )
 
 // A suite is a set of rows that are measured together, and have their own page in the manual.
+// The zero value is the proxy suite of docs/benchmarks.md.
 type suite string
 
-const (
-	proxySuite suite = ""
-	// loadSuite covers overload, bursts, idle sessions, capture and the gateway. Its name is its subcommand.
-	loadSuite suite = "load"
-)
+// loadSuite covers overload, bursts, idle sessions, capture and the gateway. Its name is its subcommand.
+const loadSuite suite = "load"
 
 const (
 	burstSize  = 200
@@ -55,6 +53,9 @@ func (s suite) rows() []row {
 func stressRows() []row {
 	peers := []string{baseName, haproxyName, envoyName}
 
+	// Pools are limited per instance, so more instances would hide the limit.
+	single := topology{oneInstance: true}
+
 	burst := get1(load.SmallPath, load.SmallLength, burstSize)
 	burst.Reconnect = true
 	reset := get1(load.SmallPath, load.SmallLength, 16)
@@ -73,15 +74,15 @@ func stressRows() []row {
 		{
 			name: "bursts", peers: peers, section: tcpSection,
 			workload: workload{
-				title: fmt.Sprintf("recurring burst of %d", burstSize), scenario: stream,
-				job: burst, requests: burstSize, pause: burstPause, warmup: 2, rounds: 2,
+				title: fmt.Sprintf("recurring burst of %d", burstSize), scenario: stream, topology: single,
+				job: burst, requests: burstSize, pause: burstPause, warmup: 1, rounds: 2,
 			},
 		},
 		{
 			name: "resets", peers: peers, section: tcpSection,
 			workload: workload{
-				title: "session that ends with a reset", scenario: stream,
-				job: reset, requests: 16, warmup: 10, rounds: 16,
+				title: "session that ends with a reset", scenario: stream, topology: single,
+				job: reset, requests: 16, warmup: 3, rounds: 10,
 			},
 		},
 	}
@@ -120,7 +121,7 @@ func shortGatewayRows() []row {
 	gateways := slices.DeleteFunc(rows(), func(r row) bool { return r.section != gatewaySection })
 	for i := range gateways {
 		gateways[i].extra = false
-		gateways[i].rounds /= 2
+		gateways[i].rounds /= 3
 	}
 
 	slices.Reverse(gateways) // the proxy suite publishes the first one too, so a short run can best spare it

@@ -22,6 +22,8 @@ type topology struct {
 	firstContact bool
 	// multiplex makes mesh-proxy multiplex TCP sessions.
 	multiplex bool
+	// oneInstance gives the TCP service a single instance.
+	oneInstance bool
 	// rsa gives gateways an RSA certificate instead of P-256.
 	rsa bool
 	// shedLoad tunes HAProxy and Envoy for overload.
@@ -83,6 +85,8 @@ func (f *field) applications(cluster int) []string {
 		return f.instances
 	case cluster == streamCluster && f.topology.redis:
 		return []string{f.redis}
+	case cluster == streamCluster && f.topology.oneInstance:
+		return []string{f.backend}
 	case cluster == http2Cluster:
 		return slices.Repeat([]string{f.backend2}, endpoints)
 	default:
