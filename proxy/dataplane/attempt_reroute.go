@@ -3,6 +3,7 @@ package dataplane
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"reflect"
 	"slices"
@@ -12,6 +13,7 @@ import (
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/internal/link"
+	"github.com/meshd/meshd/proxy/internal/waitq"
 	"github.com/meshd/meshd/proxy/l7"
 )
 
@@ -243,8 +245,10 @@ func sameEdits(a, b *traffic.Rule) bool {
 }
 
 // openUnlessChanged opens a stream to e. A service policy can give one attempt a call's whole connect timeout, so a
-// long attempt times out early if its cluster changes.
-func (m *meshDialer) openUnlessChanged(ctx context.Context, e *endpoint, alpn string) (link.Stream, error) {
+// long attempt times out early once its cluster differs from the one in s.
+func (m *meshDialer) openUnlessChanged(
+	ctx context.Context, s *snapshot, e *endpoint, alpn string,
+) (link.Stream, error) {
 	if e.links.DefaultTimeout || e.key.connect <= longAttempt {
 		return e.links.Open(ctx, alpn)
 	}
@@ -252,7 +256,7 @@ func (m *meshDialer) openUnlessChanged(ctx context.Context, e *endpoint, alpn st
 	attempt, interrupt := context.WithCancel(ctx)
 	defer interrupt()
 
-	cluster := m.plan.current().clusterSpecs[e.key.Cluster]
+	cluster := s.clusterSpecs[e.key.Cluster]
 	watch := time.AfterFunc(longAttempt, func() {
 		for attempt.Err() == nil && reflect.DeepEqual(cluster, m.plan.current().clusterSpecs[e.key.Cluster]) {
 			retry.Sleep(attempt, outagePoll)
@@ -263,7 +267,14 @@ func (m *meshDialer) openUnlessChanged(ctx context.Context, e *endpoint, alpn st
 	defer watch.Stop()
 
 	stream, err := e.links.Open(attempt, alpn)
-	if err != nil && attempt.Err() != nil && ctx.Err() == nil {
+
+	switch {
+	case err == nil || attempt.Err() == nil || ctx.Err() != nil:
+	case errors.Is(err, waitq.ErrReused), errors.Is(err, waitq.ErrClientLeft), errors.Is(err, link.ErrDenied):
+		// The attempt had its result before the interruption.
+	case errors.Is(err, waitq.ErrCanceled): // the instance wasn't dialed, so this must not count against it
+		err = fmt.Errorf("%w: %w", link.ErrOverflow, errClusterChanged)
+	default:
 		err = errClusterChanged
 		e.links.Attempts.Record(err)
 	}

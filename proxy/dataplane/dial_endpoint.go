@@ -96,7 +96,8 @@ func (m *meshDialer) dialEndpoint(ctx context.Context, e *endpoint, alpn string)
 	}
 
 	// A cluster that was removed from the plan has no limit while its last requests finish.
-	b := m.plan.current().breakers[balance.Key{Generation: e.key.Generation, Cluster: e.key.Cluster}]
+	plan := m.plan.current()
+	b := plan.breakers[balance.Key{Generation: e.key.Generation, Cluster: e.key.Cluster}]
 	if b.load != nil {
 		if !b.take(&b.pending, b.limits.Pending, capPending) {
 			return nil, errPendingLimit
@@ -105,7 +106,7 @@ func (m *meshDialer) dialEndpoint(ctx context.Context, e *endpoint, alpn string)
 	}
 
 	began := time.Now()
-	opened, err := m.openUnlessChanged(ctx, e, alpn)
+	opened, err := m.openUnlessChanged(ctx, plan, e, alpn)
 
 	switch {
 	case err == nil:

@@ -132,3 +132,24 @@ func TestStarvedProxyBlamesItself(t *testing.T) {
 
 	same(t, "ejected", dataplane.AnyEjected(m.a.plane), false)
 }
+
+func TestScalingOutDoesNotBlameAnInstanceForQueuedCalls(t *testing.T) {
+	t.Parallel()
+
+	for _, protocol := range []catalog.Protocol{catalog.ProtocolTCP, catalog.ProtocolHTTP} {
+		t.Run(string(protocol), func(t *testing.T) {
+			t.Parallel()
+
+			m := newMesh(t, options{protocol: protocol, apps: []string{serveTCP(t, echo)}, intention: allow()})
+			dataplane.StarveHandshakes(m.a.plane)
+			m.route(`"settings": {"timeouts": {"connect": "10m"}}`)
+
+			queueCall(t, m, waitingRequest)
+			m.addReplacement(true)
+			check.Eventually(t, "the call moves", func() bool { return m.a.metric("mesh_retries_total") > 0 })
+
+			same(t, "silent", dataplane.AnySilent(m.a.plane), false)
+			same(t, "ejected", dataplane.AnyEjected(m.a.plane), false)
+		})
+	}
+}

@@ -28,3 +28,14 @@ func AnyEjected(p *Plane) bool {
 
 	return false
 }
+
+// AnySilent reports whether any endpoint counts as unreachable.
+func AnySilent(p *Plane) bool {
+	for e := range p.plan.current().allEndpoints() {
+		if !e.responsive() {
+			return true
+		}
+	}
+
+	return false
+}

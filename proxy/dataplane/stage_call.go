@@ -141,6 +141,8 @@ func (s *callStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 		r.try.timeout = failure
 	case errors.Is(err, link.ErrOverflow) && link.IsTimeout(err) && (r.try.endpoint.links.Attempts.Silent() || !r.ex.ConnectBy.IsZero()):
 		r.try.timeout = err // it queued behind attempts that timed out
+	case errors.Is(err, link.ErrOverflow) && errors.Is(err, errClusterChanged):
+		r.try.timeout = err // it left the queue to follow the new route
 	case refusal != nil:
 		failure, r.try.local = overloadError(refusal), refusal.Resource != share.Ports // another address has its own ports
 		r.ex.Record.Endpoint = ""

@@ -10,6 +10,7 @@ import (
 var (
 	ErrReused     = fmt.Errorf("an existing link became free: %w", context.Canceled)
 	ErrClientLeft = fmt.Errorf("the client disconnected: %w", context.Canceled)
+	ErrCanceled   = fmt.Errorf("the call was still queued: %w", context.Canceled)
 )
 
 // ErrShed means that a newer call took the place of this one.
@@ -50,6 +51,10 @@ func (t *Ticket) Await(ctx context.Context, call Call) error {
 
 	select {
 	case <-ctx.Done():
+		if errors.Is(ctx.Err(), context.Canceled) {
+			return ErrCanceled
+		}
+
 		return ctx.Err()
 	case <-t.done:
 	}
