@@ -34,7 +34,7 @@ type Updater struct {
 // Apply is like Plane.Apply, but the caller must never modify the plan. Unless the change's scope is delta.General, the plan must be
 // valid, and the keys and sockets must be the same as in the previous call.
 func (u Updater) Apply(ctx context.Context, plan proxy.Config, change delta.Change, keys []*ca.Leaf, sockets map[string]*os.File) (Applied, error) {
-	if change.Scope != delta.General && u.patch(plan, change.Clusters, keys) { //nolint:contextcheck // servers outlive the call
+	if change.Scope != delta.General && u.patch(plan, change.Clusters, keys) { //nolint:contextcheck,nolintlint // servers outlive the call
 		return Applied{Open: u.Plane.conns.live.Len()}, nil
 	}
 

@@ -41,6 +41,8 @@ func TestResetsAcrossReleases(t *testing.T) {
 		m.MeshctlWait("intention", "allow", web, api)
 
 		t.Run(pair, func(t *testing.T) {
+			t.Parallel()
+
 			path := &tcpPath{upstream: upstream, accepted: make(chan net.Conn, 1)}
 			go path.serve(app)
 			defer func() { _ = app.Close() }()
