@@ -7,6 +7,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"runtime"
 	"time"
 
 	"github.com/meshd/meshd/ca"
@@ -391,11 +392,18 @@ func (c *handshakeConn) Read(b []byte) (int, error) {
 		c.Take()
 	}
 
-	if err == nil && c.awaitsHello && sock.Poll(c.Conn).HungUp { // the caller gave up while its hello was queued
+	if err != nil || !c.awaitsHello {
+		return n, err
+	}
+
+	// Computing a response never blocks. Without yielding, a burst would run ahead of all established traffic.
+	runtime.Gosched()
+
+	if sock.Poll(c.Conn).HungUp { // the caller gave up while its hello was queued
 		return 0, io.EOF
 	}
 
-	return n, err
+	return n, nil
 }
 
 // Write implements net.Conn.

@@ -21,7 +21,10 @@ const (
 	queueChecks = 10
 	// recentSuccess is how long a successful attempt counts as evidence that a slow endpoint is alive.
 	recentSuccess = time.Second
-	// A new call displaces the oldest if that has waited for shedAge, and shedLength are waiting. A longer queue would use up the
+	// With a high turnover, a new call displaces those that have waited for staleAge. Most of their clients have given
+	// up, and delivering them all would prolong the overload.
+	staleAge = 5 * time.Second
+	// Once shedLength are waiting, it also displaces the oldest after shedAge. A longer queue would use up the
 	// descriptors that links need.
 	shedAge    = 2 * time.Second
 	shedLength = 2048
@@ -43,7 +46,7 @@ type Attempts struct {
 	active   int
 	window   window
 	queue    waitq.Queue
-	reusedAt moment      // when a queued call last got an idle link
+	turnover turnover
 	watchdog *time.Timer // nil unless calls have queued since its last check
 
 	silentSince, silentUntil, patientUntil, connectedAt moment
@@ -75,7 +78,9 @@ func (a *Attempts) start(ctx context.Context, connectTimeout time.Duration) erro
 	}
 
 	if errors.Is(err, waitq.ErrReused) {
-		a.reusedAt.set(0)
+		a.mu.Lock()
+		a.turnover.reused(time.Now())
+		a.mu.Unlock()
 	}
 
 	return err
@@ -91,9 +96,10 @@ func (a *Attempts) join(connectTimeout time.Duration) *waitq.Ticket {
 		return nil
 	}
 
-	// Without turnover, the calls are filling a pool, which ends by itself.
-	if a.queue.Len() >= shedLength && a.reusedAt.after(-recentSuccess) {
-		a.queue.ShedOldest(shedAge)
+	// Otherwise, the calls are filling a pool, which ends by itself.
+	if a.turnover.high(time.Now()) {
+		a.queue.Shed(staleAge, 0)
+		a.queue.Shed(shedAge, shedLength-1)
 	}
 
 	if a.watchdog == nil {
@@ -105,7 +111,11 @@ func (a *Attempts) join(connectTimeout time.Duration) *waitq.Ticket {
 
 func (a *Attempts) limitLocked() int {
 	now := time.Now()
-	if a.window.overdue(now) && (a.window.recentlyCongested(now) || a.ConnectedWithin(recentSuccess)) {
+	if a.window.coolingDown(now) && a.turnover.high(now) {
+		return 0
+	}
+
+	if a.window.overdue(now) && (a.window.recentlyCongested(now) || a.ConnectedWithin(congestionLifetime)) {
 		return a.window.floor()
 	}
 
@@ -123,6 +133,7 @@ func (a *Attempts) finish() {
 func (a *Attempts) admitLocked() {
 	for a.queue.Len() > 0 && a.active < a.limitLocked() && a.queue.Serve() {
 		a.active++
+		a.turnover.opened()
 	}
 }
 

@@ -44,7 +44,7 @@ func TestWindow(t *testing.T) {
 		"distant":               {setups: []time.Duration{200 * ms, 200 * ms, 200 * ms}, roundTrip: 80 * ms, want: maxAttempts},
 		"distant and congested": {setups: []time.Duration{400 * ms, 400 * ms, 400 * ms}, roundTrip: 80 * ms, want: minAttempts + 80},
 	} {
-		var w window
+		w := window{fastest: ms}
 
 		now := time.Now()
 		for _, took := range tc.setups {
@@ -92,7 +92,7 @@ func TestLongQueueShedsOnlyWithTurnover(t *testing.T) {
 			t.Errorf("while a pool fills, only %d calls are waiting", waiting)
 		}
 
-		attempts.reusedAt.set(0)
+		turnOver(attempts)
 		attempts.join(time.Second)
 		attempts.queue.Expire(0)
 
@@ -100,4 +100,86 @@ func TestLongQueueShedsOnlyWithTurnover(t *testing.T) {
 			t.Errorf("the oldest call got %v", err)
 		}
 	})
+}
+
+func turnOver(attempts *Attempts) {
+	attempts.mu.Lock()
+	defer attempts.mu.Unlock()
+
+	for range highTurnover {
+		attempts.turnover.reused(time.Now())
+	}
+}
+
+func TestStaleCallsAreShedOnlyWithTurnover(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		attempts := &Attempts{active: maxAttempts}
+		defer attempts.queue.Expire(0)
+
+		for range 10 {
+			attempts.join(time.Second)
+		}
+
+		time.Sleep(staleAge)
+		attempts.join(time.Second)
+
+		if waiting := attempts.queue.Len(); waiting != 11 {
+			t.Errorf("while a pool fills, %d calls are waiting, want all 11", waiting)
+		}
+
+		turnOver(attempts)
+		attempts.join(time.Second)
+
+		if waiting := attempts.queue.Len(); waiting != 2 {
+			t.Errorf("under overload, %d calls are waiting, want the 2 new ones", waiting)
+		}
+	})
+}
+
+func TestOccasionalReuseIsNotHighTurnover(t *testing.T) {
+	var links turnover
+
+	now := time.Now()
+	for range 100 {
+		links.opened()
+		links.reused(now)
+	}
+
+	if links.high(now) {
+		t.Error("a pool that fills next to short calls counts as a high turnover")
+	}
+}
+
+func TestCooldownLastsOnlyWhileLinksTurnOver(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		attempts := &Attempts{active: minAttempts}
+		for range slowStreak {
+			attempts.window.observe(time.Now().Add(-time.Second), time.Now(), 0)
+		}
+
+		ticket := attempts.join(time.Second)
+		turnOver(attempts)
+		attempts.finish()
+
+		start := time.Now()
+		err := ticket.Await(t.Context(), waitq.Call{})
+
+		if took := time.Since(start); err != nil || took != recentSuccess {
+			t.Errorf("got %v after %s, want a slot after %s", err, took, recentSuccess)
+		}
+	})
+}
+
+func TestSteadyDelayBehindAForwarderIsNotCongestion(t *testing.T) {
+	var w window
+
+	now := time.Now()
+	for range 2 * slowStreak {
+		now = now.Add(time.Second)
+		w.observe(now.Add(-300*time.Millisecond), now, 0)
+	}
+
+	if got := w.limit(now); got != maxAttempts {
+		t.Errorf("the limit is %d, want %d", got, maxAttempts)
+	}
 }

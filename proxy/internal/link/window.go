@@ -15,6 +15,11 @@ const (
 	slowStreak = 3
 	// congestionLifetime is how long a reduced limit lasts without new setups. A lull must not release a whole queue at once.
 	congestionLifetime = 15 * time.Second
+	// maxHiddenDelay is how much of the fastest setup may be distance that a TCP forwarder hides from the kernel.
+	maxHiddenDelay = 400 * time.Millisecond
+	// Under congestion, each slow setup starts a cooldown that is cooldownFactor times as long, up to maxCooldown.
+	cooldownFactor = 10
+	maxCooldown    = 4 * time.Second
 )
 
 // window is the adaptive limit on connection attempts to an endpoint. More links don't help a proxy that is short of CPU time, and
@@ -24,6 +29,8 @@ type window struct {
 	reducedUntil time.Time
 	lastPrompt   time.Time // when a setup last finished in time
 	streak       int
+	fastest      time.Duration // of all setups
+	cooldownEnd  time.Time
 
 	handshakes int       // in progress
 	overdueAt  time.Time // when slowStreak of them will be slow, with no prompt setup in between
@@ -42,7 +49,12 @@ func (w *window) limit(now time.Time) int {
 
 func (w *window) floor() int { return min(minAttempts+int(w.roundTrip/attemptSpacing), maxAttempts) }
 
-func (w *window) slowAfter() time.Duration { return slowSetup + 2*w.roundTrip }
+func (w *window) slowAfter() time.Duration {
+	return slowSetup + max(2*w.roundTrip, min(w.fastest, maxHiddenDelay))
+}
+
+// coolingDown reports whether calls should rather wait for existing links than open more.
+func (w *window) coolingDown(now time.Time) bool { return now.Before(w.cooldownEnd) }
 
 // startHandshake counts a handshake, until endHandshake.
 func (w *window) startHandshake(now time.Time, roundTrip time.Duration) {
@@ -66,6 +78,10 @@ func (w *window) observe(start, now time.Time, roundTrip time.Duration) {
 	w.roundTrip = roundTrip
 
 	took := now.Sub(start)
+	if w.fastest == 0 || took < w.fastest {
+		w.fastest = took
+	}
+
 	if took < w.slowAfter() {
 		if w.limit(now) < maxAttempts { // keep growing gradually
 			w.reducedUntil = now.Add(congestionLifetime)
@@ -73,6 +89,7 @@ func (w *window) observe(start, now time.Time, roundTrip time.Duration) {
 
 		w.overdueAt = now.Add(w.slowAfter())
 		w.lastPrompt, w.streak = now, 0
+		w.cooldownEnd = time.Time{}
 		w.reduced = min(w.reduced+1, maxAttempts)
 
 		return
@@ -85,6 +102,7 @@ func (w *window) observe(start, now time.Time, roundTrip time.Duration) {
 
 	w.streak++
 	if w.streak >= slowStreak {
+		w.cooldownEnd = now.Add(min(cooldownFactor*took, maxCooldown))
 		w.reduced = w.floor()
 		w.reducedUntil = now.Add(congestionLifetime)
 	}

@@ -96,16 +96,17 @@ func (q *Queue) Expire(age time.Duration) {
 	}
 }
 
-// ShedOldest makes the oldest ticket fail with ErrShed, if it has waited for at least age.
-func (q *Queue) ShedOldest(age time.Duration) {
+// Shed makes the tickets that have waited for at least age fail with ErrShed, oldest first, until only keep are left.
+func (q *Queue) Shed(age time.Duration, keep int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 
-	if q.Len() == 0 {
-		return
-	}
+	for q.Len() > keep {
+		oldest := ticketOf(q.tickets.Front())
+		if !oldest.olderThan(age) {
+			return
+		}
 
-	if oldest := ticketOf(q.tickets.Front()); oldest.olderThan(age) {
 		oldest.shed = true
 		q.remove(oldest)
 	}
