@@ -21,7 +21,10 @@ func TestDataPathLimits(t *testing.T) {
 	page := string(check.Must(os.ReadFile("../../../docs/reference/limits.md")))
 	for _, limit := range []struct{ row, file, name string }{
 		{"Circuit breakers", "dataplane/plan_breaker.go", "defaultLimit"},
-		{"Connection attempts per instance", "internal/link/attempts.go", "maxAttempts"},
+		{"Connection attempts per instance", "internal/link/window.go", "maxAttempts"},
+		{"Calls waiting under CPU overload", "internal/link/attempts.go", "staleAge"},
+		{"Calls waiting under CPU overload", "internal/link/attempts.go", "shedLength"},
+		{"Calls waiting under CPU overload", "internal/intake/intake.go", "shedLength"},
 		{"TLS handshake computations", "dataplane/config.go", "Handshakes"},
 		{"Mirrored requests", "dataplane/stage_mirror.go", "maxMirrors"},
 		{"Mirrored requests", "dataplane/stage_mirror.go", "mirrorTimeout"},
