@@ -197,25 +197,6 @@ func (r *clientRequest) connect(reuse bool) error {
 	return nil
 }
 
-// sendOnFreed sends the request on the connection that became idle while its dial was queued, or starts over if that is stale.
-func (r *clientRequest) sendOnFreed() error {
-	conn := r.freed
-	r.freed = nil
-	r.channel, _ = conn.Socket().(*multiplex.Channel)
-
-	if r.ex.Sender != nil {
-		r.ex.Sender.Connected()
-	}
-
-	if sent, err := r.sendOnIdle(conn); sent || err != nil {
-		return err
-	}
-
-	conn.Close()
-
-	return r.connect(true)
-}
-
 // sendOnIdle sends the request on a previously idle connection. It returns false if the connection is stale and nothing was sent.
 func (r *clientRequest) sendOnIdle(conn *sock.DeadlineConn) (sent bool, err error) {
 	simple := r.fitsOneWrite()

@@ -2,6 +2,7 @@ package l7
 
 import (
 	"github.com/meshd/meshd/proxy/internal/waitq"
+	"github.com/meshd/meshd/proxy/multiplex"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -29,6 +30,25 @@ func (r *clientRequest) waitingCall(reuse, mayShare bool) waitq.Call {
 	}
 
 	return call
+}
+
+// sendOnFreed sends the request on the connection that became idle while its dial was queued, or starts over if that is stale.
+func (r *clientRequest) sendOnFreed() error {
+	conn := r.freed
+	r.freed = nil
+	r.channel, _ = conn.Socket().(*multiplex.Channel)
+
+	if r.ex.Sender != nil {
+		r.ex.Sender.Connected()
+	}
+
+	if sent, err := r.sendOnIdle(conn); sent || err != nil {
+		return err
+	}
+
+	conn.Close()
+
+	return r.connect(true)
 }
 
 // clientReset reports whether an HTTP/1 client has reset its connection. One that has closed it still expects its request to be
