@@ -23,7 +23,7 @@ const (
 	vacantWrites = 4
 )
 
-// write is a log entry of testdata/untidy/writer.py. Its hosts are empty if the call failed.
+// write is a log entry of testdata/untidy/redis_writer.py. Its hosts are empty if the call failed.
 type write struct {
 	// ID is the start time, in Unix nanoseconds.
 	ID int64 `json:"id"`

@@ -13,7 +13,7 @@ After=network.target
 
 [Service]
 User=$name
-ExecStart=/usr/bin/python3 /mnt/writer.py $name $FLOATING
+ExecStart=/usr/bin/python3 /mnt/redis_writer.py $name $FLOATING
 StandardOutput=append:/mnt/$name.log
 StandardError=journal
 
