@@ -1,6 +1,8 @@
 package dataplane_test
 
 import (
+	"os"
+	"os/exec"
 	"runtime"
 	"testing"
 
@@ -9,6 +11,19 @@ import (
 
 // TestIdleConnectionsKeepNoRequest looks for memory of requests that are over: one view of a head would keep its whole buffer.
 func TestIdleConnectionsKeepNoRequest(t *testing.T) {
+	// The test measures the whole heap, in which the timers of earlier tests can release their planes at any time.
+	const isolated = "MESHTEST_ISOLATED_HEAP"
+	if os.Getenv(isolated) == "" {
+		child := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$", "-test.cpu=1")
+		child.Env = append(os.Environ(), isolated+"=1")
+
+		if output, err := child.CombinedOutput(); err != nil {
+			t.Fatalf("%v\n%s", err, output)
+		}
+
+		return
+	}
+
 	m := newMesh(t, options{protocol: catalog.ProtocolHTTP, apps: []string{benchApp(t)}, intention: allow()})
 	heap := func() uint64 {
 		for range 3 { // pools forget in two
