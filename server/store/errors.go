@@ -40,12 +40,8 @@ var (
 	ErrCorrupt = errors.New("corrupt data")
 )
 
-// Limits of a transaction. They fit etcd and Consul, with room for the keys that an
-// engine adds: both allow 128 operations in a transaction, and Consul half a megabyte of
-// base64 in a request. Both check a key and write it in one operation (etcd counts
-// comparisons separately, Consul has cas and delete-cas), so such a key counts once.
+// Size limits of a transaction, in addition to MaxKeys. Consul allows half a megabyte of base64 in a request.
 const (
-	MaxKeys  = 64        // keys that a Txn checks, writes, or both
 	MaxBytes = 256 << 10 // keys and values of a Txn together
 	MaxKey   = 512       // bytes of a key
 )

@@ -16,7 +16,7 @@ import (
 
 const (
 	// maxOps is Consul's limit on operations in a transaction. ownOps is the most that this package adds.
-	maxOps = 128
+	maxOps = store.MaxExternalOps
 	ownOps = 4
 	// deletedKey is put by every write that deletes a key.
 	deletedKey = "deleted"

@@ -95,6 +95,8 @@ func (s suite) conflicts(t *testing.T) {
 }
 
 func (s suite) limits(t *testing.T) {
+	const limit, half = store.MaxKeys, store.MaxKeys / 2
+
 	e := s.Open(t)
 	ops := make([]store.Op, store.MaxKeys+1)
 	checks := make([]store.Check, store.MaxKeys+1)
@@ -108,12 +110,12 @@ func (s suite) limits(t *testing.T) {
 		txn  store.Txn
 		want error
 	}{
-		{"64 operations", store.Txn{Ops: ops[:64]}, nil},
-		{"65 operations", store.Txn{Ops: ops}, store.ErrTooLarge},
-		{"65 checks", store.Txn{Checks: checks}, store.ErrTooLarge},
-		{"64 keys, checked and written", store.Txn{Checks: checks[:64], Ops: ops[:64]}, store.ErrConflict}, // the keys already exist
-		{"32 and 33 others", store.Txn{Checks: checks[:32], Ops: ops[32:]}, store.ErrTooLarge},
-		{"33 and 33, one of them both", store.Txn{Checks: checks[:33], Ops: ops[32:64]}, store.ErrConflict},
+		{"the most operations", store.Txn{Ops: ops[:limit]}, nil},
+		{"too many operations", store.Txn{Ops: ops}, store.ErrTooLarge},
+		{"too many checks", store.Txn{Checks: checks}, store.ErrTooLarge},
+		{"all checked and written", store.Txn{Checks: checks[:limit], Ops: ops[:limit]}, store.ErrConflict}, // they exist
+		{"too many keys in total", store.Txn{Checks: checks[:half], Ops: ops[half:]}, store.ErrTooLarge},
+		{"one checked and written", store.Txn{Checks: checks[:half+1], Ops: ops[half:limit]}, store.ErrConflict},
 		{"256 KiB", store.Txn{Ops: []store.Op{{Key: "big", Value: value[3:]}}}, nil},
 		{"256 KiB and a byte", store.Txn{Ops: []store.Op{{Key: "big", Value: value[2:]}}}, store.ErrTooLarge},
 		{"a deletion's value does not count", store.Txn{Ops: []store.Op{{Key: "big", Value: value, Delete: true}}}, nil},
