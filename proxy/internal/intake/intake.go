@@ -9,6 +9,8 @@ import (
 	"runtime"
 	"sync"
 	"time"
+
+	"github.com/meshd/meshd/proxy/internal/waitq"
 )
 
 const (
@@ -16,13 +18,6 @@ const (
 	batchSize = 8
 	// burstWindow is the time within which more than a batch must arrive for pacing to start.
 	burstWindow = time.Millisecond
-	// backlogAge is the wait from which the newest connections start first, except for every oldestEvery-th.
-	backlogAge  = time.Second
-	oldestEvery = 16
-	// An arrival displaces the oldest connection if that has waited for shedAge, and shedLength are waiting. A burst that has stopped
-	// arriving thus loses nothing, however long it takes.
-	shedAge    = 2 * time.Second
-	shedLength = 2048
 )
 
 // Pacer holds one listener's connections that have yet to start. They have no goroutine, so they are cheap. It is safe for concurrent
@@ -57,7 +52,7 @@ func (p *Pacer) Start(serve, refuse func()) {
 		return
 	}
 
-	if len(p.waiting) >= shedLength && now.Sub(p.waiting[0].at) >= shedAge {
+	if len(p.waiting) >= waitq.ShedLength && now.Sub(p.waiting[0].at) >= waitq.ShedAge {
 		p.takeOldest().refuse()
 	}
 
@@ -83,7 +78,7 @@ func (p *Pacer) startBatch(count int) bool {
 
 	for range min(count, len(p.waiting)) {
 		p.started++
-		if time.Since(p.waiting[0].at) < backlogAge || p.started%oldestEvery == 0 {
+		if time.Since(p.waiting[0].at) < waitq.BacklogAge || p.started%waitq.OldestEvery == 0 {
 			go p.takeOldest().serve()
 		} else {
 			go p.takeNewest().serve()

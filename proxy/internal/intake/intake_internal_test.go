@@ -5,13 +5,15 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/meshd/meshd/proxy/internal/waitq"
 )
 
 func TestBurstLosesNothing(t *testing.T) {
 	var pacer Pacer
 	var pending sync.WaitGroup
 
-	for range shedLength {
+	for range waitq.ShedLength {
 		pending.Add(1)
 		pacer.Start(pending.Done, func() {
 			t.Error("a connection was refused")
@@ -24,7 +26,7 @@ func TestBurstLosesNothing(t *testing.T) {
 
 func TestLastingBacklogStartsTheNewestAndShedsTheOldest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const count = 2 * shedLength
+		const count = 2 * waitq.ShedLength
 
 		pacer := Pacer{pacing: true} // the test starts the batches
 		served, refused := make(chan int, count), make(chan int, count)
@@ -39,7 +41,7 @@ func TestLastingBacklogStartsTheNewestAndShedsTheOldest(t *testing.T) {
 			t.Errorf("in a burst: started %d, and refused %d connections", id, len(refused))
 		}
 
-		time.Sleep(shedAge)
+		time.Sleep(waitq.ShedAge)
 		arrive(count)
 		pacer.startBatch(1)
 

@@ -21,13 +21,6 @@ const (
 	queueChecks = 10
 	// recentSuccess is how long a successful attempt counts as evidence that a slow endpoint is alive.
 	recentSuccess = time.Second
-	// With a high turnover, a new call displaces those that have waited for staleAge. Most of their clients have given
-	// up, and delivering them all would prolong the overload.
-	staleAge = 5 * time.Second
-	// Once shedLength are waiting, it also displaces the oldest after shedAge. A longer queue would use up the
-	// descriptors that links need.
-	shedAge    = 2 * time.Second
-	shedLength = 2048
 	// maxProbes is the number of attempts to a silent endpoint at which waiting calls stop adding their own.
 	maxProbes = 4
 	// silenceLifetime is how long a timeout counts as evidence that an endpoint is unreachable.
@@ -98,8 +91,7 @@ func (a *Attempts) join(connectTimeout time.Duration) *waitq.Ticket {
 
 	// Otherwise, the calls are filling a pool, which ends by itself.
 	if a.turnover.high(time.Now()) {
-		a.queue.Shed(staleAge, 0)
-		a.queue.Shed(shedAge, shedLength-1)
+		a.queue.Shed(waitq.ShedAge, waitq.ShedLength-1)
 	}
 
 	if a.watchdog == nil {

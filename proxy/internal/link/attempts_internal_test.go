@@ -81,14 +81,14 @@ func TestLongQueueShedsOnlyWithTurnover(t *testing.T) {
 		attempts := &Attempts{active: maxAttempts}
 
 		oldest := attempts.join(time.Second)
-		for range shedLength {
+		for range waitq.ShedLength {
 			attempts.join(time.Second)
 		}
 
-		time.Sleep(shedAge)
+		time.Sleep(waitq.ShedAge)
 		attempts.join(time.Second)
 
-		if waiting := attempts.queue.Len(); waiting != shedLength+2 {
+		if waiting := attempts.queue.Len(); waiting != waitq.ShedLength+2 {
 			t.Errorf("while a pool fills, only %d calls are waiting", waiting)
 		}
 
@@ -111,7 +111,8 @@ func turnOver(attempts *Attempts) {
 	}
 }
 
-func TestStaleCallsAreShedOnlyWithTurnover(t *testing.T) {
+// Clients may be patient, or may have sent their data and closed.
+func TestShortQueueShedsNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		attempts := &Attempts{active: maxAttempts}
 		defer attempts.queue.Expire(0)
@@ -120,18 +121,12 @@ func TestStaleCallsAreShedOnlyWithTurnover(t *testing.T) {
 			attempts.join(time.Second)
 		}
 
-		time.Sleep(staleAge)
-		attempts.join(time.Second)
-
-		if waiting := attempts.queue.Len(); waiting != 11 {
-			t.Errorf("while a pool fills, %d calls are waiting, want all 11", waiting)
-		}
-
+		time.Sleep(time.Minute)
 		turnOver(attempts)
 		attempts.join(time.Second)
 
-		if waiting := attempts.queue.Len(); waiting != 2 {
-			t.Errorf("under overload, %d calls are waiting, want the 2 new ones", waiting)
+		if waiting := attempts.queue.Len(); waiting != 11 {
+			t.Errorf("%d calls are waiting, want all 11", waiting)
 		}
 	})
 }

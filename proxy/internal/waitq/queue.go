@@ -9,11 +9,16 @@ import (
 )
 
 const (
-	// backlogAge is the wait from which a queue serves its newest tickets first. In arrival order, every call under overload would wait
+	// BacklogAge is the wait from which a queue serves its newest tickets first. In arrival order, every call under overload would wait
 	// until its client had given up, and would keep doing so for as long as the backlog lasted.
-	backlogAge = time.Second
-	// oldestEvery is how often a backlogged queue still serves its oldest ticket, so that none starves.
-	oldestEvery = 16
+	BacklogAge = time.Second
+	// OldestEvery is how often a backlogged queue still serves its oldest ticket, so that none starves.
+	OldestEvery = 16
+	// ShedLength is the length from which an arrival displaces the oldest call, if that has waited for ShedAge. A longer
+	// queue would use up the descriptors that links need. A burst that has stopped arriving loses nothing.
+	ShedLength = 2048
+	// ShedAge is how long a call can wait in a queue of any length.
+	ShedAge = 2 * time.Second
 )
 
 // Queue is first in, first out until it has a backlog. It is safe for concurrent use, and the zero value is empty.
@@ -71,7 +76,7 @@ func (q *Queue) serve() bool {
 	q.served++
 
 	next := ticketOf(q.tickets.Front())
-	if next.olderThan(backlogAge) && q.served%oldestEvery != 0 {
+	if next.olderThan(BacklogAge) && q.served%OldestEvery != 0 {
 		next = ticketOf(q.tickets.Back())
 	}
 
