@@ -56,6 +56,8 @@ type Fleet struct {
 	handshakes *handshake.Limiter
 
 	resumptionOff atomic.Bool
+
+	surveys, rows, historyRows, late atomic.Int64 // see QueryCounts
 }
 
 // member is one agent of a fleet.

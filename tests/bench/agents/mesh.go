@@ -42,7 +42,7 @@ func (s Size) Topics() int { return 3 + s.Instances/s.Agents + s.Upstreams }
 const Common = "common"
 
 const (
-	registerAtOnce = 8
+	registerAtOnce = 64
 	applyBatch     = 50
 	appPort        = 8080
 	shift          = 7
@@ -106,11 +106,15 @@ func (m *Mesh) Fleet() *Fleet {
 func (m *Mesh) local(host int) []catalog.Name {
 	var out []catalog.Name
 	for i := host; i < m.size.Instances; i += m.size.Agents {
-		// Each time around, services move on to other hosts.
-		out = append(out, m.service(i+i/m.size.Services*shift))
+		out = append(out, m.service(m.serviceOf(i)))
 	}
 	return out
 }
+
+// serviceOf returns the number of an instance's service. Each time around, services move on to other hosts.
+func (m *Mesh) serviceOf(instance int) int { return instance + instance/m.size.Services*shift }
+
+func instanceID(service string, host int) string { return fmt.Sprintf("%s-%d", service, host) }
 
 func (m *Mesh) service(i int) catalog.Name {
 	return catalog.Name{Namespace: catalog.DefaultNamespace, Name: fmt.Sprintf("svc-%05d", i%m.size.Services)}
@@ -177,7 +181,7 @@ func (m *Mesh) Register(ctx context.Context, f *Fleet) error {
 			if ctx.Err() != nil {
 				return ctx.Err()
 			}
-			if err := m.register(ctx, f, host); err != nil {
+			if err := m.register(ctx, f, host, 0); err != nil {
 				return fmt.Errorf("register the services of node %s: %w", node(host), err)
 			}
 			return nil
@@ -186,14 +190,20 @@ func (m *Mesh) Register(ctx context.Context, f *Fleet) error {
 	return group.Wait()
 }
 
-func (m *Mesh) register(ctx context.Context, f *Fleet, host int) error {
+// register registers a host's instances. A positive serial number becomes part of the last one's ID.
+func (m *Mesh) register(ctx context.Context, f *Fleet, host, serial int) error {
 	req := &meshpb.RegisterRequest{}
 	names := m.local(host)
 	if host == 0 {
-		names = append(names, catalog.Name{Namespace: catalog.DefaultNamespace, Name: Common})
+		names = slices.Insert(names, 0, catalog.Name{Namespace: catalog.DefaultNamespace, Name: Common})
 	}
-	for _, name := range names {
-		one, err := registration(host, name)
+	for i, name := range names {
+		id := instanceID(name.Name, host)
+		if serial > 0 && i == len(names)-1 {
+			id = fmt.Sprintf("%s-%d", id, serial)
+		}
+
+		one, err := registration(host, name, id)
 		if err != nil {
 			return err
 		}
@@ -214,9 +224,9 @@ func (m *Mesh) register(ctx context.Context, f *Fleet, host int) error {
 }
 
 // registration is what an agent sends of one instance.
-func registration(host int, name catalog.Name) (*meshpb.Registration, error) {
+func registration(host int, name catalog.Name, id string) (*meshpb.Registration, error) {
 	d := catalog.Definition{
-		Name: name.Name, Namespace: name.Namespace, ID: fmt.Sprintf("%s-%d", name.Name, host), Port: appPort, Protocol: catalog.ProtocolHTTP,
+		Name: name.Name, Namespace: name.Namespace, ID: id, Port: appPort, Protocol: catalog.ProtocolHTTP,
 		Tags: []string{"v1", "zone-a"}, Meta: map[string]string{"version": "1.2.3", "commit": "0f1e2d3c4b5a69788796a5b4c3d2e1f0"},
 	}
 	service, err1 := json.Marshal(d.Service())

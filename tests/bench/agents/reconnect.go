@@ -144,7 +144,7 @@ func (m *member) awaitSnapshot(ctx context.Context, done func(*view.Snapshot) bo
 // RegisterCommon replaces a host's services with one instance of Common. It uses its own connection, so the host's agent may be
 // disconnected.
 func (m *Mesh) RegisterCommon(ctx context.Context, f *Fleet, host int, health catalog.Health) error {
-	instance, err := registration(host, catalog.Name{Namespace: catalog.DefaultNamespace, Name: Common})
+	instance, err := registration(host, catalog.Name{Namespace: catalog.DefaultNamespace, Name: Common}, instanceID(Common, host))
 	if err != nil {
 		return err
 	}

@@ -2,17 +2,14 @@ package agents
 
 import (
 	"cmp"
-	"context"
-	"encoding/json"
+	"math/rand/v2"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
-	"github.com/meshd/meshd/server/meshpb"
 )
 
 // An Incident describes what is wrong with the synthetic traffic. Without one, up to 0.5% of the calls fail.
@@ -23,118 +20,175 @@ type Incident struct {
 	EndpointSince time.Time
 }
 
-const partlyBrokenEvery = 20
+const (
+	partlyBrokenEvery = 20
+	// BalancedOver is the number of a service's instances that receive its calls.
+	BalancedOver = 4
+)
 
-// ServeTraffic makes the connected agents respond to the servers' queries with synthetic traffic, until ctx is done. Like a real
-// agent, each reopens a stream that has failed, after passing the error to failed.
-// Every instance calls Common and one other service. Each service has five endpoints.
-func (m *Mesh) ServeTraffic(ctx context.Context, f *Fleet, incident func() Incident, failed func(error)) {
-	var group sync.WaitGroup
-	defer group.Wait()
-
-	for host := range f.members {
-		group.Go(func() {
-			for ctx.Err() == nil {
-				if err := m.serveTraffic(ctx, f, host, incident); ctx.Err() == nil {
-					failed(err)
-				}
-
-				select {
-				case <-time.After(time.Second):
-				case <-ctx.Done():
-				}
-			}
-		})
-	}
+// edge is the traffic between two services, as one proxy counts it.
+type edge struct {
+	source, destination spiffe.ID
+	side                tally.Side
+	// breakable is set if Incident.EndpointSince applies to the destination.
+	breakable bool
+	// targets are the instances that the calls are sent to. It is empty for received calls.
+	targets []target
 }
 
-func (m *Mesh) serveTraffic(ctx context.Context, f *Fleet, host int, incident func() Incident) error {
-	c, _ := f.members[host].view.Connection()
-	if c == nil {
-		return errUnconnected
-	}
-	stream, err := c.Client.Watch(ctx)
-	if err != nil {
-		return err
-	}
-	for {
-		asked, err := stream.Recv()
-		if err != nil {
-			return err
-		}
-		var query flow.Query
-		if json.Unmarshal(asked.GetQuery(), &query) != nil {
-			continue // a cancellation
-		}
-		answer := flow.Answer{Done: true}
-		if q, err := tally.DetailOf[tally.Question](query); err == nil {
-			answer.Table, answer.Detail = m.traffic(host, q, incident()), tally.Detail(tally.Remark{})
-		}
-		raw, err := json.Marshal(answer)
-		if err != nil {
-			return err
-		}
-		if err := stream.Send(&meshpb.WatchAnswer{Id: asked.GetId(), Answer: raw}); err != nil {
-			return err
+type target struct{ node, instance string }
+
+// edges returns the traffic of each host. Every instance calls Common and the next service.
+func (m *Mesh) edges() [][]edge {
+	targets := map[string][]target{Common: {{node(0), instanceID(Common, 0)}}}
+	for i := range m.size.Instances {
+		host, name := i%m.size.Agents, m.service(m.serviceOf(i)).Name
+		if len(targets[name]) < BalancedOver {
+			targets[name] = append(targets[name], target{node(host), instanceID(name, host)})
 		}
 	}
+
+	common := spiffe.Service(m.leaves[0].ID().TrustDomain, catalog.DefaultNamespace, Common)
+	identity := func(service int) spiffe.ID {
+		return spiffe.Service(common.TrustDomain, common.Namespace, m.service(service).Name)
+	}
+	breakable := func(service int) bool { return service%m.size.Services%partlyBrokenEvery == 0 }
+
+	edges := make([][]edge, m.size.Agents)
+	for i := range m.size.Instances {
+		host, service := i%m.size.Agents, m.serviceOf(i)
+		previous, own, next := identity(service+m.size.Services-1), identity(service), identity(service+1)
+		edges[host] = append(edges[host],
+			edge{source: own, destination: common, side: tally.Sent, targets: targets[Common]},
+			edge{source: own, destination: next, side: tally.Sent, targets: targets[next.Name], breakable: breakable(service + 1)},
+			edge{source: previous, destination: own, side: tally.Received, breakable: breakable(service)},
+		)
+	}
+
+	return edges
 }
 
-// traffic returns a host's encoded table for a question.
-func (m *Mesh) traffic(host int, q tally.Question, incident Incident) []byte {
-	id := func(name string) spiffe.ID {
-		return spiffe.Service(m.leaves[host].ID().TrustDomain, catalog.DefaultNamespace, name)
+// A pattern holds the rows of one edge for a question. All hosts share it, and only fill in the names.
+type pattern struct {
+	question tally.Question
+	rows     map[edgeKind][]row
+}
+
+type edgeKind struct {
+	breakable bool
+	// shares is the number of instances that the calls are divided among.
+	shares int
+}
+
+type row struct {
+	key   tally.Key
+	value tally.Value
+}
+
+func newPattern(q tally.Question, incident Incident) *pattern {
+	p := &pattern{question: q, rows: map[edgeKind][]row{}}
+	if q.By == tally.ByEjection || q.By == flow.ByCut {
+		return p
 	}
+
+	for shares := 1; shares <= BalancedOver; shares++ {
+		for _, kind := range []edgeKind{{false, shares}, {true, shares}} {
+			p.rows[kind] = kind.rows(q, incident)
+		}
+	}
+
+	return p
+}
+
+// placedRow is a pattern's row for a specific edge, and for one of its targets if the question is about instances.
+type placedRow struct {
+	*row
+
+	edge   *edge
+	target *target
+}
+
+// encode returns a host's table, and the number of its rows.
+func (p *pattern) encode(edges []edge) (encoded []byte, count int) {
+	rows := p.place(edges)
+
+	// An agent encodes a map. Rows that were grouped by service would be cheaper for a server to read.
+	rand.Shuffle(len(rows), func(i, j int) { rows[i], rows[j] = rows[j], rows[i] })
 
 	var table tally.Encoder
-	add := func(k tally.Key, destination int) {
-		if q.Services == nil || slices.Contains(q.Services, flow.Service(k.Source)) || slices.Contains(q.Services, flow.Service(k.Destination)) {
-			addRows(&table, q, k, incident, destination%m.size.Services%partlyBrokenEvery == 0)
+	var key tally.Key
+	for _, r := range rows {
+		key = r.key
+		key.Source, key.Destination, key.Side = r.edge.source, r.edge.destination, r.edge.side
+		if r.target != nil {
+			key.Side, key.Node, key.Instance = tally.Attempt, r.target.node, r.target.instance
 		}
+		table.Add(&key, &r.value)
 	}
 
-	for i := host; i < m.size.Instances; i += m.size.Agents {
-		n := i + i/m.size.Services*shift
-		own, previous := id(m.service(n).Name), id(m.service(n+m.size.Services-1).Name)
-
-		for _, to := range []spiffe.ID{id(Common), id(m.callee(n, 0).Name)} {
-			k := tally.Key{Call: flow.Call{Source: own, Destination: to}, Side: tally.Sent}
-			if q.By == flow.ByInstance {
-				k.Side, k.Node, k.Instance = tally.Attempt, node((host+1)%m.size.Agents), to.Name
-			}
-
-			if to.Name == Common {
-				add(k, 1)
-			} else {
-				add(k, n+1)
-			}
-		}
-
-		if q.By != flow.ByInstance {
-			add(tally.Key{Call: flow.Call{Source: previous, Destination: own}, Side: tally.Received}, n)
-		}
-	}
-
-	return table.Take()
+	return table.Take(), len(rows)
 }
 
-// addRows adds the rows of one pair of services. Of 40 calls per second, the last endpoint gets one.
-func addRows(table *tally.Encoder, q tally.Question, k tally.Key, incident Incident, breakable bool) {
+func (p *pattern) place(edges []edge) []placedRow {
+	placed := make([]placedRow, 0, len(edges)*len(p.rows[edgeKind{shares: 1}]))
+	add := func(e *edge, to *target, shares int) {
+		rows := p.rows[edgeKind{e.breakable, shares}]
+		for i := range rows {
+			placed = append(placed, placedRow{&rows[i], e, to})
+		}
+	}
+
+	for i := range edges {
+		switch e := &edges[i]; {
+		case !p.selects(e.source) && !p.selects(e.destination):
+		case p.question.By == flow.ByInstance:
+			for j := range e.targets {
+				add(e, &e.targets[j], len(e.targets))
+			}
+		default:
+			add(e, nil, 1)
+		}
+	}
+
+	return placed
+}
+
+func (p *pattern) selects(service spiffe.ID) bool {
+	return p.question.Services == nil || slices.Contains(p.question.Services, flow.Service(service))
+}
+
+// rows returns the rows of one edge. Of 40 calls per second, the last of five endpoints gets one.
+func (kind edgeKind) rows(q tally.Question, incident Incident) (rows []row) {
 	paths, rates := []string{"/items", "/items/{n}", "/search", "/cart", "/checkout"}, []uint64{16, 12, 7, 4, 1}
 	step := cmp.Or(q.Step.Std(), q.Until.Sub(q.Since))
 
 	for at := q.Since; at.Before(q.Until); at = at.Add(step) {
-		k.Time = at.Unix()
-		end := min(at.Add(step).Unix(), q.Until.Unix())
+		start, end := at.Unix(), min(at.Add(step).Unix(), q.Until.Unix())
+
+		add := func(call flow.Call, class uint8, calls, errors uint64) {
+			if calls == 0 {
+				return
+			}
+
+			r := row{key: tally.Key{Call: call, Class: class}, value: tally.Value{First: start, Last: end - 1}}
+			r.value.Requests, r.value.Errors = calls, errors
+			if q.Step > 0 {
+				r.key.Time = start
+			}
+			if q.By != tally.ByUse {
+				r.value.Latency = latencies(calls)
+			}
+			rows = append(rows, r)
+		}
 
 		var broken int64
-		if breakable && !incident.EndpointSince.IsZero() {
-			broken = max(end-max(k.Time, incident.EndpointSince.Unix()), 0)
+		if kind.breakable && !incident.EndpointSince.IsZero() {
+			broken = max(end-max(start, incident.EndpointSince.Unix()), 0)
 		}
 
 		var allCalls, allErrors uint64
 		for i, rate := range rates {
-			calls := rate * uint64(end-k.Time)
+			calls := rate * uint64(end-start)
 			errors := calls / 200
 
 			switch {
@@ -145,30 +199,30 @@ func addRows(table *tally.Encoder, q tally.Question, k tally.Key, incident Incid
 			}
 			allCalls, allErrors = allCalls+calls, allErrors+errors
 
+			call := flow.Call{Method: "GET", Path: paths[i]}
 			if q.By == flow.ByCall {
-				k.Method, k.Path = "GET", paths[i]
-				addRow(table, k, 2, calls-errors, 0)
-				addRow(table, k, 5, errors, errors)
+				add(call, 2, calls-errors, 0)
+				add(call, 5, errors, errors)
+			}
+			if q.By == tally.ByUse {
+				add(call, 0, calls, errors)
 			}
 		}
 
-		if q.By != flow.ByCall {
-			addRow(table, k, 0, allCalls, allErrors)
+		if q.By != flow.ByCall && q.By != tally.ByUse {
+			add(flow.Call{}, 0, allCalls/uint64(kind.shares), allErrors/uint64(kind.shares))
 		}
 	}
+
+	return rows
 }
 
-func addRow(table *tally.Encoder, k tally.Key, class uint8, calls, errors uint64) {
-	if calls == 0 {
-		return
-	}
-
-	v := tally.Value{Counts: flow.Counts{Requests: calls, Errors: errors}, First: k.Time, Last: k.Time}
-	v.Latency.Observe(time.Millisecond, calls%10)
+// latencies spreads calls evenly from 1 to 10 ms.
+func latencies(calls uint64) (sketch flow.Sketch) {
+	sketch.Observe(time.Millisecond, calls%10)
 	for i := range min(calls/10, 1) * 10 {
-		v.Latency.Observe(time.Duration(1+i)*time.Millisecond, calls/10)
+		sketch.Observe(time.Duration(1+i)*time.Millisecond, calls/10)
 	}
 
-	k.Class = class
-	table.Add(&k, &v)
+	return sketch
 }

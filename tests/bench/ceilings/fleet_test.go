@@ -2,7 +2,6 @@
 package ceilings_test
 
 import (
-	"context"
 	"flag"
 	"fmt"
 	"sync"
@@ -65,30 +64,13 @@ func startFleet(t *testing.T) *fleet {
 	var running sync.WaitGroup
 	t.Cleanup(running.Wait)
 	running.Go(func() { _ = f.agents.RunInTurns(ctx, concurrentHosts) })
-	for _, host := range f.views {
-		running.Go(func() { simulateProxy(ctx, host) })
-	}
+	running.Go(func() { f.agents.SimulateProxies(ctx) })
 
 	check.NoError(t, f.agents.AwaitConnected(ctx))
 	check.NoError(t, f.mesh.Register(ctx, f.agents))
 	check.NoError(t, f.mesh.Allow(ctx))
 	t.Logf("registered after %s", time.Since(started))
 	return f
-}
-
-// simulateProxy reports every snapshot as applied.
-func simulateProxy(ctx context.Context, host *view.View) {
-	for {
-		changed := host.Changed()
-		snapshot := host.Snapshot()
-		host.ReportApplied(view.Applied{Proxy: "proxy", Position: snapshot.Position(), Confirmation: snapshot.Confirmation()})
-
-		select {
-		case <-changed:
-		case <-ctx.Done():
-			return
-		}
-	}
 }
 
 // onEveryHost makes a call over each host's connection, and returns the first error.

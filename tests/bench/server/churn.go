@@ -56,7 +56,7 @@ type churnOptions struct {
 }
 
 func (o *churnOptions) addFlags(fs *flag.FlagSet) {
-	fs.StringVar(&o.base, "base", "", "`directory` with the meshd and mesh-proxy that change-cost and latency compare with, or none (default: the latest release)")
+	fs.StringVar(&o.base, "base", "", "`directory` with the meshd and mesh-proxy that change-cost, latency and fleet compare with, or none (default: the latest release)")
 	fs.IntVar(&o.callers, "change-services", 20, "services on the measured host in change-cost and latency")
 	fs.IntVar(&o.rounds, "change-rounds", 4, "rounds of change-cost and latency")
 	fs.IntVar(&o.seconds, "latency-seconds", 2, "length of one latency measurement")
@@ -106,19 +106,32 @@ func (f *field) newChurnMeshes(ctx context.Context) ([]*churnMesh, error) {
 
 	flags := f.options.churn
 	current := &churnMesh{build: currentBuild, meshd: f.options.meshd, dir: filepath.Join(dir, "new"), callers: flags.callers}
-	switch flags.base {
-	case noBase:
+	if flags.base == noBase {
 		return []*churnMesh{current}, nil
-	case "":
-		flags.base = filepath.Join(dir, "release")
-		if err := programs.Latest().Install(flags.base, programs.Meshd, programs.MeshProxy); err != nil {
-			return nil, err
-		}
 	}
 
-	meshd, err := filepath.Abs(filepath.Join(flags.base, "meshd"))
+	meshd, err := f.baseProgram(ctx)
 	if err != nil {
 		return nil, err
+	}
+
+	base := &churnMesh{build: baseBuild, index: 1, meshd: meshd, dir: filepath.Join(dir, "old"), callers: flags.callers}
+	return []*churnMesh{current, base}, nil
+}
+
+// baseProgram finds or builds the base build's programs, adds its version to the report, and returns the path of meshd.
+func (f *field) baseProgram(ctx context.Context) (string, error) {
+	if f.options.churn.base == "" {
+		dir := filepath.Join(f.dir, "release")
+		if err := programs.Latest().Install(dir, programs.Meshd, programs.MeshProxy); err != nil {
+			return "", err
+		}
+		f.options.churn.base = dir
+	}
+
+	meshd, err := filepath.Abs(filepath.Join(f.options.churn.base, "meshd"))
+	if err != nil {
+		return "", err
 	}
 
 	version := baseBuild + ": " + harness.FirstLine(ctx, meshd, "--version")
@@ -126,8 +139,7 @@ func (f *field) newChurnMeshes(ctx context.Context) ([]*churnMesh, error) {
 		f.report.Versions = append(f.report.Versions, version)
 	}
 
-	base := &churnMesh{build: baseBuild, index: 1, meshd: meshd, dir: filepath.Join(dir, "old"), callers: flags.callers}
-	return []*churnMesh{current, base}, nil
+	return meshd, nil
 }
 
 // runChurnMeshes moves the calling thread to a new network namespace, and runs the meshes there until measure returns.
@@ -181,12 +193,16 @@ type changeWriter struct {
 }
 
 func (w *changeWriter) allow(ctx context.Context, source, destination string) error {
-	spec, err := json.Marshal(intentions.Intention{Source: source, Destination: destination, Action: intentions.Allow})
+	return applyIntention(ctx, w.api, intentions.Intention{Source: source, Destination: destination, Action: intentions.Allow})
+}
+
+func applyIntention(ctx context.Context, api *client.Client, intention intentions.Intention) error {
+	spec, err := json.Marshal(intention)
 	if err != nil {
 		return err
 	}
 
-	_, err = w.api.Apply(ctx, client.ApplyRequest{Resources: []client.Resource{{Kind: client.KindIntention, Spec: spec}}})
+	_, err = api.Apply(ctx, client.ApplyRequest{Resources: []client.Resource{{Kind: client.KindIntention, Spec: spec}}})
 	return err
 }
 

@@ -162,6 +162,13 @@ func (c *cluster) close() error {
 	return errors.Join(errs...)
 }
 
+// kill ends all servers and their store at once.
+func (c *cluster) kill() {
+	for _, p := range slices.Concat(c.servers, c.below()) {
+		_ = p.kill() // it may be gone
+	}
+}
+
 // folder makes a directory of a server.
 func folder(dir, name string, number int) (string, error) {
 	path := filepath.Join(dir, fmt.Sprintf("%s-%d", name, number+1))

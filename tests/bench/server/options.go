@@ -50,6 +50,8 @@ type options struct {
 	churn  churnOptions
 	sizing sizingOptions
 
+	busyFleet fleetOptions
+
 	// update is a page in which to replace only the sections that were measured.
 	update string
 
@@ -67,7 +69,7 @@ func parse(args []string, out io.Writer) (options, error) {
 	fs.StringVar(&o.etcd, "etcd", "bin/tools/etcd", "`path` of etcd, 3.5 or newer")
 	fs.StringVar(&o.dir, "dir", "bin", "`directory` on the disk to measure on; what is made in it is removed, unless -keep says otherwise")
 	harness.Choice(fs, &o.only, "only", "what to measure", partWrites, partFailover, partStop, partBusy, partLoad, partCrowd, partIdle,
-		partChangeCost, partLatency, partSizing, partResume)
+		partChangeCost, partLatency, partSizing, partResume, partFleet, partOutage)
 	harness.Choice(fs, &o.stores, "stores", "which stores take part", etcdName, meshName, versusName, bareName)
 	fs.StringVar(&o.on, "on", "", "keep meshd's state in a `store`, etcd or consul (from PATH), and measure only writes and load")
 	fs.IntVar(&o.servers, "servers", 3, "how many servers each store has")
@@ -92,20 +94,21 @@ func parse(args []string, out io.Writer) (options, error) {
 	o.idle.addFlags(fs)
 	o.churn.addFlags(fs)
 	o.sizing.addFlags(fs)
+	o.busyFleet.addFlags(fs)
 	fs.StringVar(&o.update, "update", "", "replace only the measured sections of this `file`, each with its own date and version")
 	o.files.AddFlags(fs, "bin/bench-server.json", "docs/benchmarks-server.md")
 	fs.BoolVar(&o.keep, "keep", false, "keep what is made in -dir: the stores with their logs")
 	fs.BoolVar(&o.quick, "quick", false, "fewer and shorter rounds; other flags win")
 	err := harness.Parse(fs, args, &o.quick, map[string]string{
 		"rounds": "3", "window": "2s", "kills": "4", "stops": "2", "changes": "30", "busy-for": "10s", "idle-services": "20,200",
-		"change-rounds": "2", "sizing-hosts": "20,200",
+		"change-rounds": "2", "sizing-hosts": "20,200", "fleet-hosts": "100", "fleet-window": "30s", "outage-pause": "5s",
 	})
 	if err != nil {
 		return o, err
 	}
 	if fs.NArg() > 0 || min(o.servers, o.rounds, o.clients, o.keys, o.killRuns, o.stopRuns, o.busyLoops, o.changes, o.crowdAgents, o.fleet.Agents, o.fleet.Services, o.fleet.Upstreams) < 1 ||
-		o.fleet.Instances < o.fleet.Agents || o.bytes < minBytes || o.bytes > maxBytes ||
-		min(o.window, o.lightWindow, o.warmup, o.busyFor, o.idle.window) <= 0 {
+		o.fleet.Instances < o.fleet.Agents || o.bytes < minBytes || o.bytes > maxBytes || o.busyFleet.servers < 1 ||
+		min(o.window, o.lightWindow, o.warmup, o.busyFor, o.idle.window, o.busyFleet.window, o.busyFleet.pause) <= 0 {
 		return o, fmt.Errorf("there are no arguments, counts and lengths are positive, and values have %d to %d bytes; see -help", minBytes, maxBytes)
 	}
 	if err := errors.Join(o.churn.validate(), o.validateUpdate()); err != nil {
@@ -148,12 +151,16 @@ func (o *options) find() error {
 			return fmt.Errorf("find what is to be measured: %w; run: make build", err)
 		}
 	}
-	if o.has(partWrites) && slices.Contains(o.stores, etcdName) {
+	if o.needsEtcd() {
 		if _, err := os.Stat(o.etcd); err != nil {
 			return fmt.Errorf("find etcd: %w; run: make bin/tools/etcd, name it with -etcd, or leave it out with -stores", err)
 		}
 	}
 	return nil
+}
+
+func (o options) needsEtcd() bool {
+	return (o.has(partWrites) || o.has(partOutage)) && slices.Contains(o.stores, etcdName)
 }
 
 // has tells whether a part is measured.

@@ -26,6 +26,8 @@ type report struct {
 	ChangeCosts []changeCost   `json:"change_costs,omitempty"`
 	Latency     []latencyRound `json:"latency,omitempty"`
 	Sizing      []fleetUsage   `json:"sizing,omitempty"`
+	Fleets      []fleetCost    `json:"fleets,omitempty"`
+	Outages     []denyDelay    `json:"outages,omitempty"`
 
 	Date     string        `json:"date"`
 	Took     time.Duration `json:"took"`
@@ -65,7 +67,7 @@ func newReport(ctx context.Context, o options) *report {
 	if slices.Contains(o.stores, versusName) {
 		r.Versions = append(r.Versions, "versus: "+harness.FirstLine(ctx, o.versus, "--version")+", "+o.versus)
 	}
-	if o.has(partWrites) && slices.Contains(o.stores, etcdName) {
+	if o.needsEtcd() {
 		r.Versions = append(r.Versions, harness.FirstLine(ctx, o.etcd, "--version"))
 	}
 	return r

@@ -75,6 +75,8 @@ func (f *field) measure(ctx context.Context) error {
 		{partSizing, nil, f.measureSizing},
 		{partIdle, nil, func(ctx context.Context, r *report, _ []*cluster) error { return o.idleHosts(ctx, r, f.dir) }},
 		{partResume, []string{meshName}, o.resume},
+		{partFleet, nil, f.measureBusyFleets},
+		{partOutage, nil, f.measureOutages},
 	} {
 		if !o.has(part.name) {
 			continue

@@ -29,6 +29,8 @@ func (r *report) pageSections() []pageSection {
 		{r.latencyTable(), []string{partLatency}},
 		{r.resumeTable(), []string{partResume}},
 		{r.sizingTable(), []string{partSizing}},
+		{r.fleetTable(), []string{partFleet}},
+		{r.outageTable(), []string{partOutage}},
 	}
 }
 

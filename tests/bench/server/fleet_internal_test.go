@@ -1,0 +1,49 @@
+package main
+
+import (
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/meshd/meshd/tests/bench/agents"
+)
+
+// costOf returns ten seconds with one scan of two seconds, in which other work takes a tenth of a core.
+func costOf(build string, hosts int, scanCPU time.Duration, counts agents.QueryCounts) fleetCost {
+	scan := activity{QueryCounts: counts, Length: 2 * time.Second, CPU: scanCPU + 200*time.Millisecond}
+
+	return fleetCost{
+		Build: build, Hosts: hosts, PeakMemory: 400 << 20, Scans: []alertScan{{activity: scan}},
+		Total: activity{Length: 10 * time.Second, CPU: scanCPU + time.Second},
+	}
+}
+
+func TestBusyFleetReport(t *testing.T) {
+	r := &report{Fleets: []fleetCost{
+		costOf(baseBuild, 1000, 3*time.Second, agents.QueryCounts{Surveys: 1000, Rows: 500}),
+		costOf(currentBuild, 1000, time.Second, agents.QueryCounts{Surveys: 1000, Rows: 400}),
+		costOf(currentBuild, 2500, 4*time.Second, agents.QueryCounts{Surveys: 2500, Rows: 1000, Late: 1}),
+	}}
+
+	requireText(t, r.Page(),
+		"| 2500 simulated hosts, this build | 5000 hosts, extrapolated in proportion |",
+		"| CPU time per alert scan, ms | 3000 | 1000 | 4000 | 8000 |",
+		"| per host: server CPU time, µs/s | 400 | 200 | 200 | – |",
+	)
+
+	var got []string
+	for _, target := range r.fleetBars() {
+		if target.verdict() != met {
+			got = append(got, target.what)
+		}
+	}
+	want := []string{
+		"busy fleet: incomplete scans, 2500 hosts, this build",
+		"busy fleet: rows per scan ÷ base's",
+		"busy fleet: CPU time of a scan per host, 2500 ÷ 1000 hosts",
+	}
+	if diff := cmp.Diff(want, got); diff != "" {
+		t.Errorf("missed targets (-want +got):\n%s", diff)
+	}
+}

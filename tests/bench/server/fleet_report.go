@@ -1,0 +1,184 @@
+package main
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/meshd/meshd/tests/bench/agents"
+	"github.com/meshd/meshd/tests/bench/figure"
+	"github.com/meshd/meshd/tests/bench/harness"
+)
+
+// targetFleet is the size that the table extrapolates to if the machine can't carry it.
+const targetFleet = 5000
+
+// perScan returns the mean of a value over all scans.
+func (c fleetCost) perScan(value func(alertScan) float64) float64 {
+	var sum float64
+	for _, scan := range c.Scans {
+		sum += value(scan)
+	}
+	return sum / float64(len(c.Scans))
+}
+
+func (a activity) cpuPercent() float64 { return 100 * a.CPU.Seconds() / a.Length.Seconds() }
+
+func (c fleetCost) cpuPercent() float64 { return c.Total.cpuPercent() }
+func (c fleetCost) memoryMiB() float64  { return mebibytes(c.PeakMemory) }
+
+// backgroundPercent returns the CPU usage between scans.
+func (c fleetCost) backgroundPercent() float64 {
+	between := c.Total
+	for _, scan := range c.Scans {
+		between = between.since(scan.activity)
+	}
+	return between.cpuPercent()
+}
+
+// scanMillis returns the CPU time of a scan, without the other work that continues during it.
+func (c fleetCost) scanMillis() float64 {
+	background := c.backgroundPercent() / 100
+	return c.perScan(func(s alertScan) float64 { return millis(s.CPU) - background*millis(s.Length) })
+}
+
+func (c fleetCost) scannedHosts() float64 {
+	return c.perScan(func(s alertScan) float64 { return float64(s.Surveys) })
+}
+
+func (c fleetCost) scannedRows() float64 {
+	return c.perScan(func(s alertScan) float64 { return float64(s.Rows) })
+}
+
+// incompleteScans counts the scans that missed a host or a response. They cost less than they should.
+func (c fleetCost) incompleteScans() (count float64) {
+	for _, scan := range c.Scans {
+		if scan.Surveys < c.Hosts || scan.Late > 0 || scan.Alerts["traffic_unseen"] > 0 {
+			count++
+		}
+	}
+	return count
+}
+
+// fleetRow is one figure of a busy fleet.
+type fleetRow struct {
+	name, format string
+	value        func(fleetCost) float64
+	// scales is set if the figure can be extrapolated in proportion to the hosts.
+	scales bool
+}
+
+func fleetRows() []fleetRow {
+	perHost := func(value func(fleetCost) float64, unit float64) func(fleetCost) float64 {
+		return func(c fleetCost) float64 { return unit * value(c) / float64(c.Hosts) }
+	}
+	network := func(c fleetCost) float64 { return float64(c.Total.Bytes) / 1e6 / c.Total.Length.Seconds() }
+	redeploys := func(c fleetCost) float64 { return float64(c.Total.Redeploys) / c.Total.Length.Seconds() }
+
+	return []fleetRow{
+		{"server CPU, % of one core", "%.0f", fleetCost.cpuPercent, true},
+		{"server CPU between scans, % of one core", "%.0f", fleetCost.backgroundPercent, true},
+		{"CPU time per alert scan, ms", "%.0f", fleetCost.scanMillis, true},
+		{"peak resident memory of the leader, MiB", "%.0f", fleetCost.memoryMiB, true},
+		{"network, all agents, MB/s", "%.1f", network, true},
+		{"per host: server CPU time, µs/s", "%.0f", perHost(fleetCost.cpuPercent, 1e4), false},
+		{"per host: CPU time per alert scan, µs", "%.0f", perHost(fleetCost.scanMillis, 1e3), false},
+		{"per host: server memory, KiB", "%.0f", perHost(fleetCost.memoryMiB, 1024), false},
+		{"scans", "%.0f", func(c fleetCost) float64 { return float64(len(c.Scans)) }, false},
+		{"hosts per scan", "%.0f", fleetCost.scannedHosts, false},
+		{"rows per scan", "%.0f", fleetCost.scannedRows, false},
+		{"incomplete scans", "%.0f", fleetCost.incompleteScans, false},
+		{"instances replaced per second", "%.1f", redeploys, false},
+		{"agent reconnections", "%.0f", func(c fleetCost) float64 { return float64(c.Total.Reconnects) }, false},
+	}
+}
+
+func (r *report) fleetTable() harness.Table {
+	table := harness.Table{Title: "Sizing a busy fleet", Intro: r.fleetMethod(), Columns: []string{"measurement"}}
+	if len(r.Fleets) == 0 {
+		return table
+	}
+
+	for _, cost := range r.Fleets {
+		table.Columns = append(table.Columns, fmt.Sprintf("%d simulated hosts, %s", cost.Hosts, cost.Build))
+	}
+	largest := r.Fleets[len(r.Fleets)-1]
+	extrapolate := largest.Hosts < targetFleet && largest.Build == currentBuild
+	if extrapolate {
+		table.Columns = append(table.Columns, fmt.Sprintf("%d hosts, extrapolated in proportion", targetFleet))
+	}
+
+	for _, row := range fleetRows() {
+		cells := []string{row.name}
+		for _, cost := range r.Fleets {
+			cells = append(cells, fmt.Sprintf(row.format, row.value(cost)))
+		}
+
+		if extrapolate && row.scales {
+			cells = append(cells, fmt.Sprintf(row.format, row.value(largest)*targetFleet/float64(largest.Hosts)))
+		} else if extrapolate {
+			cells = append(cells, figure.Missing)
+		}
+		table.Rows = append(table.Rows, cells)
+	}
+
+	return table
+}
+
+func (r *report) fleetMethod() string {
+	servers := "One real server with Raft serves all hosts, so the figures exclude replication and relayed queries."
+	if count := r.options.busyFleet.servers; count > 1 {
+		servers = fmt.Sprintf("%d real servers with Raft share the hosts, and CPU figures are their sum.", count)
+	}
+
+	host := busyMesh(1)
+	return fmt.Sprintf("%s Each host adds %d instances, one service and %d intentions to the mesh, "+
+		"subscribes to %d topics, and replaces one instance every %.0f minutes.\n\n"+
+		"- **Hosts are simulated** on the same machine. Each has its own TLS connection and runs the agent's sync code, "+
+		"but has no proxy and requests no service certificates.\n"+
+		"- **Traffic is synthetic** and healthy. Each instance calls two services, on five endpoints and up to %d instances each.\n"+
+		"- **Alert scans** run as often as with an open web UI: every %s with 1000 hosts, and every %s with %d. "+
+		"A scan's CPU time is the mean usage during a scan, minus the usage between scans for the same duration.\n"+
+		"- **Hosts and rows** are counted by the hosts. A scan is incomplete if it missed a host, "+
+		"stopped waiting for a response or raised `traffic_unseen`, and its cost is then understated.",
+		servers, host.Instances, host.Intentions, host.Topics(), redeployInterval.Minutes(), agents.BalancedOver,
+		scanInterval(1000), scanInterval(targetFleet), targetFleet)
+}
+
+// fleetBars compare this build with the base, and its largest fleet with its smallest.
+func (r *report) fleetBars() []bar {
+	current := slices.DeleteFunc(slices.Clone(r.Fleets), func(c fleetCost) bool { return c.Build != currentBuild })
+	if len(current) == 0 {
+		return nil
+	}
+
+	var bars []bar
+	for _, cost := range r.Fleets {
+		what := fmt.Sprintf("busy fleet: incomplete scans, %d hosts, %s", cost.Hosts, cost.Build)
+		bars = append(bars, bar{what: what, format: "%.0f", value: cost.incompleteScans(), known: true})
+	}
+
+	addRatio := func(what string, value, limit float64, least bool) {
+		bars = append(bars, bar{what: "busy fleet: " + what, format: "%.2f ×", value: value, known: true, limit: limit, least: least})
+	}
+
+	smallest, largest := current[0], current[len(current)-1]
+	if base := r.Fleets[0]; base.Build == baseBuild {
+		addRatio("CPU time per scan ÷ base's", smallest.scanMillis()/base.scanMillis(), 0.5, false)
+		addRatio("hosts per scan ÷ base's", smallest.scannedHosts()/base.scannedHosts(), 1, true)
+		addRatio("rows per scan ÷ base's", smallest.scannedRows()/base.scannedRows(), 1, true)
+	}
+
+	addGrowth := func(what string, value func(fleetCost) float64) {
+		growth := value(largest) / value(smallest) * float64(smallest.Hosts) / float64(largest.Hosts)
+		addRatio(fmt.Sprintf("%s per host, %d ÷ %d hosts", what, largest.Hosts, smallest.Hosts), growth, 1.2, false)
+	}
+	if len(current) > 1 {
+		// Larger fleets are scanned less often, so the total alone could hide growth.
+		addGrowth("CPU time", fleetCost.cpuPercent)
+		addGrowth("CPU time of a scan", fleetCost.scanMillis)
+		addGrowth("CPU time between scans", fleetCost.backgroundPercent)
+		addGrowth("memory", fleetCost.memoryMiB)
+	}
+
+	return bars
+}
