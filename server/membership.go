@@ -15,6 +15,8 @@ type membership interface {
 	// Peers returns the other servers. Alive reports, on the leader, whether one of them is alive.
 	Peers() []rpc.Peer
 	Alive(name string) bool
+	// Known returns all servers that agents may connect to, including this one.
+	Known() []rpc.Member
 	// Leading reports whether this server is the leader. Lead maintains the membership while it is.
 	Leading() bool
 	Lead(ctx context.Context) error

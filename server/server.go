@@ -269,6 +269,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	agentConfig.Nomad, agentConfig.Retired = m.config.Nomad, agentCalls{m.audit}.retired
 	agentConfig.Kubernetes, agentConfig.ECS = m.config.Kubernetes, m.config.ECS
 	agentConfig.Alive, agentConfig.Quorum = m.alive, m.contact
+	agentConfig.Members = func() []rpc.Member { return m.servers().Known() }
 	agentConfig.QuorumGrace = max(m.config.ElectionTimeout.Std()-cluster.DefaultElectionTimeout, 0)
 	agentConfig.SignJWT, agentConfig.ClusterKey = m.jwts.Sign, m.keys
 	agents := rpc.New(agentConfig, m.state, m.authority, m.log)

@@ -157,6 +157,15 @@ func (s *Server) SetRefusals(r ...*meshpb.Refusal) {
 	s.refusals = r
 }
 
+// Pause announces the start or end of a store pause on all streams.
+func (s *Server) Pause(active bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for st := range s.streams {
+		st.push(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Pause{Pause: &meshpb.Pause{Active: active}}})
+	}
+}
+
 // Cut closes all streams.
 func (s *Server) Cut() {
 	s.mu.Lock()

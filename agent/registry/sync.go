@@ -212,20 +212,28 @@ func (s *Syncer) Run(ctx context.Context) error {
 		s.sending = send
 		s.mu.Unlock()
 		var again <-chan time.Time
+		var acceptedBy meshpb.MeshClient
 		if send {
 			if s.send(ctx, client, set) {
+				acceptedBy = client
 				backoff.Reset()
 				again = time.After(retry.Spread(repeat))
 			} else {
 				again = time.After(backoff.Next())
 			}
 		}
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-wake:
-		case <-reconnected:
-		case <-again:
+		for waiting := true; waiting; {
+			waiting = false
+			select {
+			case <-ctx.Done():
+				return nil
+			case <-wake:
+			case <-again:
+			case <-reconnected:
+				// The same client returns after a pause of the store, which needs no burst of unchanged registrations.
+				client, reconnected = s.cfg.Client()
+				waiting = acceptedBy != nil && (client == nil || client == acceptedBy)
+			}
 		}
 	}
 }

@@ -123,6 +123,10 @@ func TestSync(t *testing.T) {
 		s.Set(set("a"))
 		step("a change", 0, "a")
 		c.set(nil)
+		step("the store pauses", time.Second)
+		c.set(r)
+		step("the same connection resumes", time.Second)
+		r = &recorder{}
 		c.set(r)
 		step("a new connection", 0, "a")
 		// Every 5 min, give or take half of it: once at least, three times at most.

@@ -14,6 +14,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/meshd/meshd/server/meshpb"
 )
@@ -32,7 +33,8 @@ var (
 type syncStream = grpc.BidiStreamingClient[meshpb.SyncRequest, meshpb.SyncResponse]
 
 // stream runs one stream to one server until it breaks or ctx is done. connected reports whether the server admitted this node.
-func (v *View) stream(ctx context.Context, server string) (connected bool, err error) {
+// A server without a quorum may delay its response by up to wait.
+func (v *View) stream(ctx context.Context, server string, wait time.Duration) (connected bool, err error) {
 	conn, err := v.cfg.Dial(server)
 	if err != nil {
 		return false, fmt.Errorf("dial: %w", err)
@@ -51,8 +53,12 @@ func (v *View) stream(ctx context.Context, server string) (connected bool, err e
 	if err := awaitConnection(ctx, conn); err != nil {
 		return false, cause(ctx, err)
 	}
-	watchdog := time.AfterFunc(welcomeTimeout, func() { cancel(errSilent) })
+	watchdog := time.AfterFunc(wait+welcomeTimeout, func() { cancel(errSilent) })
 	defer watchdog.Stop()
+
+	if wait > 0 {
+		ctx = metadata.AppendToOutgoingContext(ctx, meshpb.WaitHeader, fmt.Sprintf("%dms", wait.Milliseconds()))
+	}
 
 	client := meshpb.NewMeshClient(conn)
 	s, err := client.Sync(v.withServices(ctx))
@@ -61,6 +67,7 @@ func (v *View) stream(ctx context.Context, server string) (connected bool, err e
 	}
 	hello := v.cfg.Hello()
 	hello.Problems, hello.Compares = problems, true
+	hello.Pauses = true
 	if err := s.Send(&meshpb.SyncRequest{Message: &meshpb.SyncRequest_Hello{Hello: hello}}); err != nil && !errors.Is(err, io.EOF) { // io.EOF: Recv has the reason
 		return false, cause(ctx, err)
 	}
@@ -84,7 +91,8 @@ func (v *View) stream(ctx context.Context, server string) (connected bool, err e
 	watchdog.Reset(timeout)
 
 	v.cfg.Log.InfoContext(ctx, "connected to a server", slog.String("server", server), slog.String("server_id", welcome.GetServer()))
-	v.setConnection(&Connection{Client: client, Conn: conn, Server: server, ID: welcome.GetServer(), Since: time.Now()})
+	connection := Connection{Client: client, Conn: conn, Server: server, ID: welcome.GetServer(), Since: time.Now()}
+	v.setConnection(&connection)
 	defer v.setConnection(nil)
 	var writer sync.WaitGroup
 	writer.Go(func() {
@@ -95,7 +103,7 @@ func (v *View) stream(ctx context.Context, server string) (connected bool, err e
 	defer writer.Wait()
 	defer cancel(nil)
 
-	err = v.read(s, state, func() { watchdog.Reset(timeout) })
+	err = v.read(s, state, connection, func() { watchdog.Reset(timeout) })
 	v.violated = errors.Is(err, ErrProtocol)
 
 	return true, cause(ctx, err)
@@ -115,8 +123,9 @@ func awaitConnection(ctx context.Context, conn *grpc.ClientConn) error {
 }
 
 // read applies the server's messages until the stream ends, and calls received for each one.
-func (v *View) read(s syncStream, state *session, received func()) error {
+func (v *View) read(s syncStream, state *session, connection Connection, received func()) error {
 	generation, known := "", (*verdict)(nil)
+	paused := false
 	for {
 		m, err := s.Recv()
 		if err != nil {
@@ -139,10 +148,13 @@ func (v *View) read(s syncStream, state *session, received func()) error {
 				return err
 			}
 			confirmed := time.Now()
-			if state.verdict().needsResync() {
-				confirmed = time.Time{} // the policy ages until it is repaired
+			if paused || state.verdict().needsResync() {
+				confirmed = time.Time{} // the policy ages until it is repaired, or the store is back
 			}
 			v.set(next, changed, confirmed)
+		case *meshpb.SyncResponse_Pause:
+			paused = m.Pause.GetActive()
+			v.setPaused(connection, paused)
 		default: // a message type from a newer version
 		}
 		if now := state.verdict(); known == nil || now != *known {

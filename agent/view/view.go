@@ -183,6 +183,7 @@ func (v *View) Snapshot() *Snapshot {
 func (v *View) Changed() <-chan struct{} { return v.changed.Next() }
 
 // Connection returns the current connection, or nil if there is none, and a channel that is closed when it changes.
+// It also returns nil while the servers lack their store. If the stream survives that, so does its Client.
 func (v *View) Connection() (*Connection, <-chan struct{}) {
 	changed := v.reconnection.Next()
 	v.mu.Lock()
@@ -282,20 +283,21 @@ func (v *View) Run(ctx context.Context) error {
 	saver.Go(func() { v.keep(ctx) })
 	defer saver.Wait()
 	var servers serverPicker
+	var leaderless string // the last server in this round that had no quorum
 	backoff, first := retry.Backoff{Min: minBackoff, Max: maxBackoff, Jitter: retry.EqualJitter}, true
 	for ctx.Err() == nil {
 		server, again := servers.Pick(v.Snapshot().AnnouncedServers(), v.cfg.Servers(), time.Now())
 		if server == "" {
 			v.recordFailure("", errors.New("no known servers"))
 		}
+		var wait time.Duration
 		switch {
+		case again && leaderless != "":
+			// Spend the backoff at a server that will admit this host as soon as it has a quorum.
+			server, leaderless = leaderless, ""
+			wait = backoff.Next()
 		case server == "" || again && !first:
-			select {
-			case <-time.After(backoff.Next()):
-			case <-v.retryNow:
-				backoff.Reset()
-			case <-ctx.Done():
-			}
+			v.backOff(ctx, &backoff, backoff.Next())
 		case !first:
 			retry.Sleep(ctx, retry.FullJitter(maxPause))
 		}
@@ -303,12 +305,14 @@ func (v *View) Run(ctx context.Context) error {
 			continue
 		}
 		first = false
-		connected, err := v.stream(ctx, server)
+		started := time.Now()
+		connected, err := v.stream(ctx, server, wait)
 		if ctx.Err() != nil {
 			break
 		}
 		if connected {
 			backoff.Reset()
+			leaderless, wait = "", 0
 		}
 		if connected && (errors.Is(err, errRenewed) || errors.Is(err, errRestored) || errors.Is(err, errCaughtUp)) {
 			servers.Restart() // this server is healthy, and a new round rebalances the agents
@@ -316,8 +320,24 @@ func (v *View) Run(ctx context.Context) error {
 		}
 		v.recordFailure(server, err)
 		servers.Fail(server, connected, time.Now())
+		if reason, _ := meshpb.ReasonOf(err); reason == meshpb.ReasonNoQuorum {
+			leaderless = server
+		}
+		if remaining := wait - time.Since(started); remaining > 0 { // the server is down, or too old to wait
+			v.backOff(ctx, &backoff, remaining)
+		}
 	}
 	return nil
+}
+
+// backOff waits for delay, unless RetryNow is called or ctx is done.
+func (v *View) backOff(ctx context.Context, backoff *retry.Backoff, delay time.Duration) {
+	select {
+	case <-time.After(delay):
+	case <-v.retryNow:
+		backoff.Reset()
+	case <-ctx.Done():
+	}
 }
 
 // recordFailure records why there is no stream, and logs the first failure of each server

@@ -233,6 +233,25 @@ func (c *Cluster) Peers() []rpc.Peer {
 	return out
 }
 
+// Known returns all servers, including this one.
+func (c *Cluster) Known() []rpc.Member {
+	var members []rpc.Member
+	for _, server := range c.Engine.Servers() {
+		members = append(members, knownMember(c.peer, server))
+	}
+
+	return members
+}
+
+func knownMember(by *transport.Peer, server transport.Server) rpc.Member {
+	member := rpc.Member{Peer: rpc.Peer{Name: raftstore.Name(server.ID)}, NonVoter: !server.Voter}
+	if by != nil && server.Address != "" {
+		member.Peer = reach(by, server)
+	}
+
+	return member
+}
+
 func reach(by *transport.Peer, other transport.Server) rpc.Peer {
 	return rpc.Peer{
 		Name: raftstore.Name(other.ID),

@@ -77,6 +77,30 @@ func (r *Roster) Peers() []rpc.Peer {
 	return out
 }
 
+// Known returns the registered servers, this one, and the absent ones that are still announced to agents. Without the
+// store, this server can't see whether an absent one has returned.
+func (r *Roster) Known() []rpc.Member {
+	addresses := map[string]string{}
+
+	for name, record := range state.Servers.All(r.state.Snapshot()) {
+		if record.Value.ID != "" {
+			addresses[name] = record.Value.PeerAddress
+		}
+	}
+
+	registered, _ := r.servers()
+	for _, server := range registered {
+		addresses[server.Name] = server.Address
+	}
+
+	members := make([]rpc.Member, 0, len(addresses))
+	for name, address := range addresses {
+		members = append(members, knownMember(r.peer, transport.Server{ID: name, Address: address, Voter: true}))
+	}
+
+	return members
+}
+
 // Members returns the servers sorted by name; see Cluster.Members. While the store is down, it returns the last known list.
 func (r *Roster) Members(ctx context.Context, ask bool) []client.Member {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)

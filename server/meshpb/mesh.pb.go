@@ -1483,6 +1483,7 @@ type Hello struct {
 	Problems      []byte                 `protobuf:"bytes,5,opt,name=problems,proto3" json:"problems,omitempty"`  // as Problems.list
 	Proxy         string                 `protobuf:"bytes,6,opt,name=proxy,proto3" json:"proxy,omitempty"`        // as catalog.NodeStatus.Proxy
 	Compares      bool                   `protobuf:"varint,7,opt,name=compares,proto3" json:"compares,omitempty"` // the agent compares Content, sets Applied.confirmed, and sends Resync
+	Pauses        bool                   `protobuf:"varint,8,opt,name=pauses,proto3" json:"pauses,omitempty"`     // the agent understands Pause
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1562,6 +1563,13 @@ func (x *Hello) GetProxy() string {
 func (x *Hello) GetCompares() bool {
 	if x != nil {
 		return x.Compares
+	}
+	return false
+}
+
+func (x *Hello) GetPauses() bool {
+	if x != nil {
+		return x.Pauses
 	}
 	return false
 }
@@ -2133,6 +2141,7 @@ type SyncResponse struct {
 	//	*SyncResponse_Welcome
 	//	*SyncResponse_Batch
 	//	*SyncResponse_Alive
+	//	*SyncResponse_Pause
 	Message       isSyncResponse_Message `protobuf_oneof:"message"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2202,6 +2211,15 @@ func (x *SyncResponse) GetAlive() *Alive {
 	return nil
 }
 
+func (x *SyncResponse) GetPause() *Pause {
+	if x != nil {
+		if x, ok := x.Message.(*SyncResponse_Pause); ok {
+			return x.Pause
+		}
+	}
+	return nil
+}
+
 type isSyncResponse_Message interface {
 	isSyncResponse_Message()
 }
@@ -2218,11 +2236,63 @@ type SyncResponse_Alive struct {
 	Alive *Alive `protobuf:"bytes,3,opt,name=alive,proto3,oneof"`
 }
 
+type SyncResponse_Pause struct {
+	Pause *Pause `protobuf:"bytes,4,opt,name=pause,proto3,oneof"`
+}
+
 func (*SyncResponse_Welcome) isSyncResponse_Message() {}
 
 func (*SyncResponse_Batch) isSyncResponse_Message() {}
 
 func (*SyncResponse_Alive) isSyncResponse_Message() {}
+
+func (*SyncResponse_Pause) isSyncResponse_Message() {}
+
+// Pause starts or ends a period in which the servers lack their store. The stream stays
+// open, but other calls fail, and Alive doesn't prove that the agent's content is current.
+type Pause struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Active        bool                   `protobuf:"varint,1,opt,name=active,proto3" json:"active,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Pause) Reset() {
+	*x = Pause{}
+	mi := &file_server_meshpb_mesh_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Pause) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Pause) ProtoMessage() {}
+
+func (x *Pause) ProtoReflect() protoreflect.Message {
+	mi := &file_server_meshpb_mesh_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Pause.ProtoReflect.Descriptor instead.
+func (*Pause) Descriptor() ([]byte, []int) {
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *Pause) GetActive() bool {
+	if x != nil {
+		return x.Active
+	}
+	return false
+}
 
 type Welcome struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2236,7 +2306,7 @@ type Welcome struct {
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[36]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2248,7 +2318,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[36]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2261,7 +2331,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{36}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Welcome) GetServer() string {
@@ -2306,7 +2376,7 @@ type Batch struct {
 
 func (x *Batch) Reset() {
 	*x = Batch{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[37]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2318,7 +2388,7 @@ func (x *Batch) String() string {
 func (*Batch) ProtoMessage() {}
 
 func (x *Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[37]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2331,7 +2401,7 @@ func (x *Batch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batch.ProtoReflect.Descriptor instead.
 func (*Batch) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{37}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Batch) GetPosition() *Position {
@@ -2381,7 +2451,7 @@ type Item struct {
 
 func (x *Item) Reset() {
 	*x = Item{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[38]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2393,7 +2463,7 @@ func (x *Item) String() string {
 func (*Item) ProtoMessage() {}
 
 func (x *Item) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[38]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2406,7 +2476,7 @@ func (x *Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Item.ProtoReflect.Descriptor instead.
 func (*Item) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{38}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Item) GetTopic() *Topic {
@@ -2449,7 +2519,7 @@ type Alive struct {
 
 func (x *Alive) Reset() {
 	*x = Alive{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[39]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2461,7 +2531,7 @@ func (x *Alive) String() string {
 func (*Alive) ProtoMessage() {}
 
 func (x *Alive) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[39]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2474,7 +2544,7 @@ func (x *Alive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Alive.ProtoReflect.Descriptor instead.
 func (*Alive) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{39}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Alive) GetPosition() *Position {
@@ -2502,7 +2572,7 @@ type WatchQuery struct {
 
 func (x *WatchQuery) Reset() {
 	*x = WatchQuery{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[40]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2514,7 +2584,7 @@ func (x *WatchQuery) String() string {
 func (*WatchQuery) ProtoMessage() {}
 
 func (x *WatchQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[40]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2527,7 +2597,7 @@ func (x *WatchQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchQuery.ProtoReflect.Descriptor instead.
 func (*WatchQuery) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{40}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *WatchQuery) GetId() uint64 {
@@ -2555,7 +2625,7 @@ type WatchAnswer struct {
 
 func (x *WatchAnswer) Reset() {
 	*x = WatchAnswer{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[41]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2567,7 +2637,7 @@ func (x *WatchAnswer) String() string {
 func (*WatchAnswer) ProtoMessage() {}
 
 func (x *WatchAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[41]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2580,7 +2650,7 @@ func (x *WatchAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchAnswer.ProtoReflect.Descriptor instead.
 func (*WatchAnswer) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{41}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *WatchAnswer) GetId() uint64 {
@@ -2693,7 +2763,7 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\bproblems\x18\x05 \x01(\v2\x12.meshd.v1.ProblemsH\x00R\bproblems\x12*\n" +
 	"\x06resync\x18\x06 \x01(\v2\x10.meshd.v1.ResyncH\x00R\x06resync\x12*\n" +
 	"\x06probes\x18\a \x01(\v2\x10.meshd.v1.ProbesH\x00R\x06probesB\t\n" +
-	"\amessage\"\xc8\x01\n" +
+	"\amessage\"\xe0\x01\n" +
 	"\x05Hello\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\tR\aversion\x12#\n" +
@@ -2701,7 +2771,8 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\aaddress\x18\x04 \x01(\tR\aaddress\x12\x1a\n" +
 	"\bproblems\x18\x05 \x01(\fR\bproblems\x12\x14\n" +
 	"\x05proxy\x18\x06 \x01(\tR\x05proxy\x12\x1a\n" +
-	"\bcompares\x18\a \x01(\bR\bcompares\"0\n" +
+	"\bcompares\x18\a \x01(\bR\bcompares\x12\x16\n" +
+	"\x06pauses\x18\b \x01(\bR\x06pauses\"0\n" +
 	"\x06Resync\x12&\n" +
 	"\x04held\x18\x01 \x01(\v2\x12.meshd.v1.PositionR\x04held\"E\n" +
 	"\aContent\x12\"\n" +
@@ -2735,12 +2806,15 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\tconfirmed\x18\x06 \x01(\v2\x12.meshd.v1.PositionR\tconfirmed\x12\x1a\n" +
 	"\bmismatch\x18\a \x01(\tR\bmismatch\"\x1e\n" +
 	"\bProblems\x12\x12\n" +
-	"\x04list\x18\x01 \x01(\fR\x04list\"\x9a\x01\n" +
+	"\x04list\x18\x01 \x01(\fR\x04list\"\xc3\x01\n" +
 	"\fSyncResponse\x12-\n" +
 	"\awelcome\x18\x01 \x01(\v2\x11.meshd.v1.WelcomeH\x00R\awelcome\x12'\n" +
 	"\x05batch\x18\x02 \x01(\v2\x0f.meshd.v1.BatchH\x00R\x05batch\x12'\n" +
-	"\x05alive\x18\x03 \x01(\v2\x0f.meshd.v1.AliveH\x00R\x05aliveB\t\n" +
-	"\amessage\"y\n" +
+	"\x05alive\x18\x03 \x01(\v2\x0f.meshd.v1.AliveH\x00R\x05alive\x12'\n" +
+	"\x05pause\x18\x04 \x01(\v2\x0f.meshd.v1.PauseH\x00R\x05pauseB\t\n" +
+	"\amessage\"\x1f\n" +
+	"\x05Pause\x12\x16\n" +
+	"\x06active\x18\x01 \x01(\bR\x06active\"y\n" +
 	"\aWelcome\x12\x16\n" +
 	"\x06server\x18\x01 \x01(\tR\x06server\x12!\n" +
 	"\fheartbeat_ms\x18\x02 \x01(\x03R\vheartbeatMs\x12\x19\n" +
@@ -2792,7 +2866,7 @@ func file_server_meshpb_mesh_proto_rawDescGZIP() []byte {
 	return file_server_meshpb_mesh_proto_rawDescData
 }
 
-var file_server_meshpb_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
+var file_server_meshpb_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
 var file_server_meshpb_mesh_proto_goTypes = []any{
 	(*Position)(nil),                    // 0: meshd.v1.Position
 	(*JoinRequest)(nil),                 // 1: meshd.v1.JoinRequest
@@ -2830,12 +2904,13 @@ var file_server_meshpb_mesh_proto_goTypes = []any{
 	(*Applied)(nil),                     // 33: meshd.v1.Applied
 	(*Problems)(nil),                    // 34: meshd.v1.Problems
 	(*SyncResponse)(nil),                // 35: meshd.v1.SyncResponse
-	(*Welcome)(nil),                     // 36: meshd.v1.Welcome
-	(*Batch)(nil),                       // 37: meshd.v1.Batch
-	(*Item)(nil),                        // 38: meshd.v1.Item
-	(*Alive)(nil),                       // 39: meshd.v1.Alive
-	(*WatchQuery)(nil),                  // 40: meshd.v1.WatchQuery
-	(*WatchAnswer)(nil),                 // 41: meshd.v1.WatchAnswer
+	(*Pause)(nil),                       // 36: meshd.v1.Pause
+	(*Welcome)(nil),                     // 37: meshd.v1.Welcome
+	(*Batch)(nil),                       // 38: meshd.v1.Batch
+	(*Item)(nil),                        // 39: meshd.v1.Item
+	(*Alive)(nil),                       // 40: meshd.v1.Alive
+	(*WatchQuery)(nil),                  // 41: meshd.v1.WatchQuery
+	(*WatchAnswer)(nil),                 // 42: meshd.v1.WatchAnswer
 }
 var file_server_meshpb_mesh_proto_depIdxs = []int32{
 	3,  // 0: meshd.v1.JoinRequest.certificate:type_name -> meshd.v1.HostCertificate
@@ -2858,44 +2933,45 @@ var file_server_meshpb_mesh_proto_depIdxs = []int32{
 	0,  // 17: meshd.v1.Applied.position:type_name -> meshd.v1.Position
 	0,  // 18: meshd.v1.Applied.refused_position:type_name -> meshd.v1.Position
 	0,  // 19: meshd.v1.Applied.confirmed:type_name -> meshd.v1.Position
-	36, // 20: meshd.v1.SyncResponse.welcome:type_name -> meshd.v1.Welcome
-	37, // 21: meshd.v1.SyncResponse.batch:type_name -> meshd.v1.Batch
-	39, // 22: meshd.v1.SyncResponse.alive:type_name -> meshd.v1.Alive
-	0,  // 23: meshd.v1.Batch.position:type_name -> meshd.v1.Position
-	32, // 24: meshd.v1.Batch.reset:type_name -> meshd.v1.Topic
-	38, // 25: meshd.v1.Batch.items:type_name -> meshd.v1.Item
-	27, // 26: meshd.v1.Batch.content:type_name -> meshd.v1.Content
-	31, // 27: meshd.v1.Batch.matches:type_name -> meshd.v1.Match
-	32, // 28: meshd.v1.Item.topic:type_name -> meshd.v1.Topic
-	0,  // 29: meshd.v1.Alive.position:type_name -> meshd.v1.Position
-	27, // 30: meshd.v1.Alive.content:type_name -> meshd.v1.Content
-	1,  // 31: meshd.v1.Mesh.Join:input_type -> meshd.v1.JoinRequest
-	24, // 32: meshd.v1.Mesh.Sync:input_type -> meshd.v1.SyncRequest
-	5,  // 33: meshd.v1.Mesh.Sign:input_type -> meshd.v1.SignRequest
-	7,  // 34: meshd.v1.Mesh.SignJWT:input_type -> meshd.v1.SignJWTRequest
-	9,  // 35: meshd.v1.Mesh.GatewayCertificates:input_type -> meshd.v1.GatewayCertificatesRequest
-	17, // 36: meshd.v1.Mesh.Acknowledge:input_type -> meshd.v1.AcknowledgeRequest
-	12, // 37: meshd.v1.Mesh.Register:input_type -> meshd.v1.RegisterRequest
-	15, // 38: meshd.v1.Mesh.Share:input_type -> meshd.v1.ShareRequest
-	19, // 39: meshd.v1.Mesh.Leave:input_type -> meshd.v1.LeaveRequest
-	21, // 40: meshd.v1.Mesh.Goodbye:input_type -> meshd.v1.GoodbyeRequest
-	41, // 41: meshd.v1.Mesh.Watch:input_type -> meshd.v1.WatchAnswer
-	4,  // 42: meshd.v1.Mesh.Join:output_type -> meshd.v1.JoinResponse
-	35, // 43: meshd.v1.Mesh.Sync:output_type -> meshd.v1.SyncResponse
-	6,  // 44: meshd.v1.Mesh.Sign:output_type -> meshd.v1.SignResponse
-	8,  // 45: meshd.v1.Mesh.SignJWT:output_type -> meshd.v1.SignJWTResponse
-	10, // 46: meshd.v1.Mesh.GatewayCertificates:output_type -> meshd.v1.GatewayCertificatesResponse
-	18, // 47: meshd.v1.Mesh.Acknowledge:output_type -> meshd.v1.AcknowledgeResponse
-	13, // 48: meshd.v1.Mesh.Register:output_type -> meshd.v1.RegisterResponse
-	16, // 49: meshd.v1.Mesh.Share:output_type -> meshd.v1.ShareResponse
-	20, // 50: meshd.v1.Mesh.Leave:output_type -> meshd.v1.LeaveResponse
-	22, // 51: meshd.v1.Mesh.Goodbye:output_type -> meshd.v1.GoodbyeResponse
-	40, // 52: meshd.v1.Mesh.Watch:output_type -> meshd.v1.WatchQuery
-	42, // [42:53] is the sub-list for method output_type
-	31, // [31:42] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	37, // 20: meshd.v1.SyncResponse.welcome:type_name -> meshd.v1.Welcome
+	38, // 21: meshd.v1.SyncResponse.batch:type_name -> meshd.v1.Batch
+	40, // 22: meshd.v1.SyncResponse.alive:type_name -> meshd.v1.Alive
+	36, // 23: meshd.v1.SyncResponse.pause:type_name -> meshd.v1.Pause
+	0,  // 24: meshd.v1.Batch.position:type_name -> meshd.v1.Position
+	32, // 25: meshd.v1.Batch.reset:type_name -> meshd.v1.Topic
+	39, // 26: meshd.v1.Batch.items:type_name -> meshd.v1.Item
+	27, // 27: meshd.v1.Batch.content:type_name -> meshd.v1.Content
+	31, // 28: meshd.v1.Batch.matches:type_name -> meshd.v1.Match
+	32, // 29: meshd.v1.Item.topic:type_name -> meshd.v1.Topic
+	0,  // 30: meshd.v1.Alive.position:type_name -> meshd.v1.Position
+	27, // 31: meshd.v1.Alive.content:type_name -> meshd.v1.Content
+	1,  // 32: meshd.v1.Mesh.Join:input_type -> meshd.v1.JoinRequest
+	24, // 33: meshd.v1.Mesh.Sync:input_type -> meshd.v1.SyncRequest
+	5,  // 34: meshd.v1.Mesh.Sign:input_type -> meshd.v1.SignRequest
+	7,  // 35: meshd.v1.Mesh.SignJWT:input_type -> meshd.v1.SignJWTRequest
+	9,  // 36: meshd.v1.Mesh.GatewayCertificates:input_type -> meshd.v1.GatewayCertificatesRequest
+	17, // 37: meshd.v1.Mesh.Acknowledge:input_type -> meshd.v1.AcknowledgeRequest
+	12, // 38: meshd.v1.Mesh.Register:input_type -> meshd.v1.RegisterRequest
+	15, // 39: meshd.v1.Mesh.Share:input_type -> meshd.v1.ShareRequest
+	19, // 40: meshd.v1.Mesh.Leave:input_type -> meshd.v1.LeaveRequest
+	21, // 41: meshd.v1.Mesh.Goodbye:input_type -> meshd.v1.GoodbyeRequest
+	42, // 42: meshd.v1.Mesh.Watch:input_type -> meshd.v1.WatchAnswer
+	4,  // 43: meshd.v1.Mesh.Join:output_type -> meshd.v1.JoinResponse
+	35, // 44: meshd.v1.Mesh.Sync:output_type -> meshd.v1.SyncResponse
+	6,  // 45: meshd.v1.Mesh.Sign:output_type -> meshd.v1.SignResponse
+	8,  // 46: meshd.v1.Mesh.SignJWT:output_type -> meshd.v1.SignJWTResponse
+	10, // 47: meshd.v1.Mesh.GatewayCertificates:output_type -> meshd.v1.GatewayCertificatesResponse
+	18, // 48: meshd.v1.Mesh.Acknowledge:output_type -> meshd.v1.AcknowledgeResponse
+	13, // 49: meshd.v1.Mesh.Register:output_type -> meshd.v1.RegisterResponse
+	16, // 50: meshd.v1.Mesh.Share:output_type -> meshd.v1.ShareResponse
+	20, // 51: meshd.v1.Mesh.Leave:output_type -> meshd.v1.LeaveResponse
+	22, // 52: meshd.v1.Mesh.Goodbye:output_type -> meshd.v1.GoodbyeResponse
+	41, // 53: meshd.v1.Mesh.Watch:output_type -> meshd.v1.WatchQuery
+	43, // [43:54] is the sub-list for method output_type
+	32, // [32:43] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_server_meshpb_mesh_proto_init() }
@@ -2916,6 +2992,7 @@ func file_server_meshpb_mesh_proto_init() {
 		(*SyncResponse_Welcome)(nil),
 		(*SyncResponse_Batch)(nil),
 		(*SyncResponse_Alive)(nil),
+		(*SyncResponse_Pause)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -2923,7 +3000,7 @@ func file_server_meshpb_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_server_meshpb_mesh_proto_rawDesc), len(file_server_meshpb_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   42,
+			NumMessages:   43,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

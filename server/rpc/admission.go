@@ -2,16 +2,12 @@ package rpc
 
 import (
 	"context"
-	"log/slog"
 	"sync"
 	"sync/atomic"
 	"time"
 )
 
 const (
-	// quorumTimeout is how long a server keeps its agents after losing quorum.
-	quorumTimeout  = 2 * time.Second
-	quorumInterval = 100 * time.Millisecond
 	// admissionWait is how long an agent waits for a slot before it should try another server.
 	admissionWait = 5 * time.Second
 	// admissionHold is the longest that a stream holds its slot, however slowly its agent reads.
@@ -44,40 +40,6 @@ func (a *admission) enter(ctx context.Context) (leave func(), ok bool) {
 	done := sync.OnceFunc(func() { <-a.turns })
 	late := time.AfterFunc(admissionHold, done)
 	return func() { late.Stop(); done() }, true
-}
-
-// watchQuorum rejects agents while this server has no quorum: its state may be stale, and another server may have a quorum.
-func (s *Server) watchQuorum(ctx context.Context) error {
-	if s.config.Quorum == nil {
-		return nil
-	}
-	tick := time.NewTicker(quorumInterval)
-	defer tick.Stop()
-	told := false // a server that is starting hasn't redirected any agents
-	for {
-		away := s.config.Quorum()
-		switch isolated := away > quorumTimeout+s.config.QuorumGrace; {
-		case isolated == s.auth.isolated.Load():
-		case isolated:
-			s.auth.isolated.Store(true)
-			s.log.WarnContext(ctx, "lost contact with a quorum of servers; redirecting agents to other servers", slog.Duration("for", away))
-			s.fleet.closeAll(s.auth.noQuorum())
-			s.CloseQueryStreams(s.auth.noQuorum())
-			told = true
-		default:
-			s.leases.restart()
-			s.sightings.resume()
-			s.auth.isolated.Store(false)
-			if told {
-				s.log.InfoContext(ctx, "quorum restored; serving agents again")
-			}
-		}
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-tick.C:
-		}
-	}
 }
 
 // cpuTurns limits how many goroutines do CPU-heavy work at a time. The others wait outside the scheduler's run queue, so urgent

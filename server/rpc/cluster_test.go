@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -21,6 +22,7 @@ import (
 type several struct {
 	t       *testing.T
 	servers map[string]*cluster
+	members atomic.Pointer[[]rpc.Member] // as s1 sees them
 
 	mu     sync.Mutex
 	leader string
@@ -78,6 +80,12 @@ func (c *several) config(name string) rpc.Config {
 				return time.Since(since)
 			}
 			return 0
+		},
+		Members: func() []rpc.Member {
+			if members := c.members.Load(); members != nil && name == "s1" {
+				return *members
+			}
+			return nil
 		},
 		Peers: func() []rpc.Peer {
 			var out []rpc.Peer

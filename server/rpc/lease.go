@@ -33,7 +33,7 @@ type leases struct {
 	lost func(node string)
 	// survey asks all servers, including this one, for their silent nodes and their agents' probe results.
 	survey func(ctx context.Context) Fleet
-	// away reports whether this server has turned its agents away, and so receives no heartbeats.
+	// away reports whether this server has no quorum, and so rejects agents that try to connect.
 	away func() bool
 
 	mu    sync.Mutex

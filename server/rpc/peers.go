@@ -57,6 +57,8 @@ type FleetRequest struct {
 	Shares *ShareRequest `json:"shares,omitempty"`
 	// Rejected asks for the rejected hosts. With Propagation, it asks for those that run the services.
 	Rejected bool `json:"rejected,omitempty"`
+	// StoreContact asks whether the server lacks a quorum or its external store.
+	StoreContact bool `json:"store_contact,omitempty"`
 	// Liveness asks whether one agent is alive.
 	Liveness *LivenessRequest `json:"sign,omitempty"`
 }
@@ -95,6 +97,8 @@ type FleetReply struct {
 	Recovering bool                      `json:"recovering,omitempty"`
 	// UnknownUpstreams is keyed by caller. Servers up to 0.4.0 don't send it.
 	UnknownUpstreams map[catalog.Name][]catalog.Name `json:"unknown_upstreams,omitempty"`
+	// LacksStore is the response to StoreContact. Servers up to 0.5.0 don't send it.
+	LacksStore bool `json:"lacks_store,omitempty"`
 	// DownServers lists the servers that have stopped responding to the leader. Only the leader sends it, along with Silent.
 	DownServers []string `json:"down_servers,omitempty"`
 }
@@ -167,6 +171,9 @@ func (s *Server) localFleet(req FleetRequest) FleetReply {
 	if req.Silent {
 		out.Silent = s.leases.silent()
 		out.DownServers = s.leases.downServers()
+	}
+	if req.StoreContact && s.config.Quorum != nil {
+		out.LacksStore = s.config.Quorum() > s.config.suspectLimit()
 	}
 	if req.Probes {
 		out.Probes = s.localProbes()

@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/svid"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/server/attest"
 	"github.com/meshd/meshd/server/internal/enroll"
 	"github.com/meshd/meshd/server/internal/query"
@@ -66,10 +67,12 @@ type Config struct {
 	Leads func() bool
 	Alive func(server string) bool
 	// Quorum returns how long this server has been without a leader that has a quorum, or 0 if it has one. After 2 s, agents are redirected
-	// to other servers. Nil means that it always has one.
+	// to other servers, unless Members confirm that they have none either. Nil means that it always has one.
 	Quorum func() time.Duration
 	// QuorumGrace extends those 2 s, for a cluster whose failovers take longer.
 	QuorumGrace time.Duration
+	// Members returns all servers that agents may connect to, including this one. Nil means that they are unknown.
+	Members func() []Member
 	// Peers returns the other servers in the cluster, including unreachable ones. Nil means none.
 	Peers func() []Peer
 	// Syncs is how many agents can receive their initial sync concurrently. Others wait.
@@ -145,6 +148,7 @@ type Server struct {
 	admission *admission
 	cpu       cpuTurns
 	started   time.Time
+	resumed   changes.Signal // announced when this server regains a quorum
 
 	auth      *authenticator
 	fleet     *fleet
@@ -172,7 +176,7 @@ var _ meshpb.MeshServer = (*Server)(nil)
 func New(config Config, st *state.State, authority Authority, log *slog.Logger) *Server {
 	config = config.withDefaults()
 	auth := &authenticator{config: config, state: st, authority: authority, log: log}
-	auth.isolated.Store(config.Quorum != nil && config.Quorum() > quorumTimeout+config.QuorumGrace)
+	auth.isolated.Store(config.Quorum != nil && config.Quorum() > config.quorumLimit())
 	s := &Server{
 		config: config, state: st, log: log, auth: auth, fleet: newFleet(), reports: newProblemReports(st, log),
 		limits: newLimits(config), admission: newAdmission(config.Syncs), cpu: make(cpuTurns, runtime.GOMAXPROCS(0)),

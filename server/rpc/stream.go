@@ -32,6 +32,8 @@ type stream struct {
 	lease atomic.Pointer[grant]
 	// subscribed is set once the agent has named its topics. The next batch has their initial content.
 	subscribed atomic.Bool
+	// paused is whether the agent was last notified of a pause. Only the sending goroutine uses it.
+	paused bool
 
 	mu     sync.Mutex
 	reason error

@@ -22,6 +22,7 @@ type syncStream = grpc.BidiStreamingServer[meshpb.SyncRequest, meshpb.SyncRespon
 // isn't reading. Closing the stream, cleanly or not, has no other effect: the node's lease continues.
 func (s *Server) Sync(wire syncStream) error {
 	ctx := wire.Context()
+	s.awaitQuorum(ctx)
 	c, err := s.auth.authenticateSync(ctx)
 	if err != nil {
 		s.rejected.refused(ctx, err)
@@ -189,6 +190,9 @@ func (s *Server) send(st *stream, wire syncStream, synced func()) error {
 			return status.FromContextError(wire.Context().Err()).Err()
 		case <-s.stop:
 			return rpcerr.Refuse(codes.Unavailable, meshpb.ReasonStopping, "the server is stopping: use another one")
+		}
+		if err := s.announcePause(st, wire); err != nil {
+			return err
 		}
 		subscribed := st.subscribed.Load()
 		var next topic.Update
