@@ -272,6 +272,10 @@ fault: setup #: break servers, networks and disks; FAULTRUNS=20, FAULTTIME=10m, 
 bench-fault: setup #: the fault tests at full size, with their timing targets; for a quiet machine (root)
 	FULL=1 FAULTRUNS='$(FAULTRUNS)' FAULTTIME='$(FAULTTIME)' $(SUITE) -parallel 1 -timeout 0 -v -run '$(FAULT)' ./tests/fault
 
+.PHONY: bench-restore
+bench-restore: #: how long one and three servers need to recover from an etcd restore; for a quiet machine
+	FULL=1 $(SUITE) -v -run TestRestoreTime ./tests/fault/stores
+
 .PHONY: interop
 interop: #: clients and servers of other languages, built from their registries (cargo, mvn, python3)
 	$(SUITE) -v ./tests/interop

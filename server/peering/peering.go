@@ -130,6 +130,8 @@ func (m *Manager) Lead(ctx context.Context) error {
 		}
 		if err := m.sweep(ctx, s); err != nil && ctx.Err() == nil {
 			m.cfg.Log.WarnContext(ctx, "failed to delete a former peer's catalog; retrying", slog.Any("error", err))
+			retry.Sleep(ctx, time.Second)
+			continue // the state may not change when the store recovers
 		}
 		retry.Sleep(ctx, firstPause)
 		select {

@@ -1,6 +1,7 @@
 package store
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -95,6 +96,24 @@ func write(ctx context.Context, stage Stage, ops []Op) error {
 	default:
 		return fmt.Errorf("stage %d keys under generation %s: %w", len(ops), stage.Generation(), err)
 	}
+}
+
+// Difference returns the operations that turn have into want. Both must be in key order.
+func Difference(have, want []Pair) (ops []Op) {
+	for len(have)+len(want) > 0 {
+		if len(want) == 0 || len(have) > 0 && have[0].Key < want[0].Key {
+			ops, have = append(ops, Op{Key: have[0].Key, Delete: true}), have[1:]
+			continue
+		}
+		both := len(have) > 0 && have[0].Key == want[0].Key
+		if !both || !bytes.Equal(have[0].Value, want[0].Value) {
+			ops = append(ops, Op{Key: want[0].Key, Value: want[0].Value})
+		}
+		if want = want[1:]; both {
+			have = have[1:]
+		}
+	}
+	return ops
 }
 
 // WriteDump writes a snapshot of all keys. Only ReadDump reads the format. A dump

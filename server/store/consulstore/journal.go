@@ -15,6 +15,7 @@ import (
 
 	"github.com/hashicorp/consul/api"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/external"
 )
@@ -38,6 +39,9 @@ const (
 	inlineBytes = 8 << 10
 	// blockFor is the length of a blocking query.
 	blockFor = time.Minute
+	// minIdlePause and maxIdlePause bound the time between blocking queries that return without a new commit.
+	minIdlePause = 10 * time.Millisecond
+	maxIdlePause = time.Second
 )
 
 func openKey(segment uint64) string       { return fmt.Sprintf("%s%016x", openPrefix, segment) }
@@ -167,6 +171,8 @@ func (e *Endpoint) readTail(ctx context.Context, revision, near uint64) (tail, e
 // journal.
 func (e *Endpoint) Watch(ctx context.Context, after uint64, apply func([]store.Commit) error) error {
 	near := max(e.segment.Load(), 1) - 1
+	idle := retry.Backoff{Min: minIdlePause, Max: maxIdlePause}
+	var queried time.Time
 	for overtaken := 0; overtaken < maxAttempts; {
 		t, err := e.readTail(ctx, after, near)
 		if err != nil {
@@ -188,6 +194,12 @@ func (e *Endpoint) Watch(ctx context.Context, after uint64, apply func([]store.C
 		}
 		last := t.entries[len(t.entries)-1]
 		after, near, overtaken = last.ModRevision, segmentOf(last.Key), 0
+		if len(commits) > 0 {
+			idle.Reset()
+		} else { // a query may not block, for example behind a caching proxy
+			retry.Sleep(ctx, time.Until(queried.Add(idle.Next())))
+		}
+		queried = time.Now()
 		wait := &api.QueryOptions{WaitIndex: after, WaitTime: blockFor}
 		head, _, err := e.client.KV().Get(e.config.Prefix+external.HeadKey, wait.WithContext(ctx))
 		if err != nil {

@@ -78,6 +78,13 @@ func (e *Endpoint) Read(ctx context.Context, prefixes ...string) ([]external.Pai
 	return e.txn(ctx, ops...)
 }
 
+// Count implements external.Endpoint.
+func (e *Endpoint) Count(ctx context.Context, prefix string) (int, error) {
+	options := &api.QueryOptions{RequireConsistent: true}
+	keys, _, err := e.client.KV().Keys(e.config.Prefix+prefix, "", options.WithContext(ctx))
+	return len(keys), plain(err)
+}
+
 // Write implements external.Endpoint.
 func (e *Endpoint) Write(ctx context.Context, w external.Write) (uint64, error) {
 	commits := slices.ContainsFunc(w.Ops, func(op store.Op) bool { return op.Key == external.HeadKey })

@@ -73,7 +73,7 @@ func (c Config) dial() (*clientv3.Client, error) {
 		Endpoints: []string{c.URL}, TLS: c.TLS, DialKeepAliveTime: keepAlive, DialKeepAliveTimeout: keepAlive, Logger: zap.NewNop(),
 		MaxUnaryRetries: 1, // counts attempts; with more, the client resends a write that etcd reports as canceled
 		DialOptions: []grpc.DialOption{
-			grpc.WithChainUnaryInterceptor(failFast), grpc.WithNoProxy(),
+			grpc.WithChainUnaryInterceptor(failFast), grpc.WithChainStreamInterceptor(failStreams), grpc.WithNoProxy(),
 			grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: connectTimeout}),
 		},
 	})
@@ -208,6 +208,18 @@ func (e *Endpoint) CheckQuota(ctx context.Context) error {
 		_, err := client.Txn(ctx).If(clientv3.Compare(clientv3.Version(key), "<", 0)).Then(clientv3.OpPut(key, "")).Commit()
 		return err
 	})
+}
+
+// Count implements external.Endpoint.
+func (e *Endpoint) Count(ctx context.Context, prefix string) (keys int, err error) {
+	err = e.do(ctx, func(ctx context.Context, client *clientv3.Client) error {
+		response, err := client.Get(ctx, e.config.Prefix+prefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
+		if err == nil {
+			keys = int(response.Count)
+		}
+		return err
+	})
+	return keys, err
 }
 
 func (e *Endpoint) relative(key []byte) string {

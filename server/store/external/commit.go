@@ -24,6 +24,7 @@ func (e *Engine) Commit(ctx context.Context, txn store.Txn) (store.Position, err
 		return store.Position{}, store.ErrNotLeader
 	}
 	m := e.view.Load().meta
+	backoff := conflictBackoff()
 	for range maxAttempts {
 		at, err := e.send(ctx, txn, m, claim)
 		if !errors.Is(err, store.ErrConflict) {
@@ -39,6 +40,7 @@ func (e *Engine) Commit(ctx context.Context, txn store.Txn) (store.Position, err
 		if err != nil || len(txn.Ops) == 0 {
 			return at, err
 		}
+		backoff.Wait(ctx)
 	}
 	return store.Position{}, unavailable("%s rejected a write whose preconditions should hold: if another client has modified the cluster's keys, save a snapshot and restore it", e.config.Kind)
 }
@@ -101,6 +103,7 @@ func under(generation string, ops []store.Op) []store.Op {
 
 // change sends the write that plan derives from the meta keys, and retries if they change in the meantime.
 func (e *Engine) change(ctx context.Context, plan func(*meta) (Write, error)) (uint64, error) {
+	backoff := conflictBackoff()
 	for range maxAttempts {
 		m, err := e.readMeta(ctx)
 		if err != nil {
@@ -113,17 +116,19 @@ func (e *Engine) change(ctx context.Context, plan func(*meta) (Write, error)) (u
 		if revision, err := e.write(ctx, w); !errors.Is(err, store.ErrConflict) {
 			return revision, err
 		}
+		backoff.Wait(ctx)
 	}
 	return 0, unavailable("other servers are concurrently replacing the state in %s", e.config.Kind)
 }
 
 // Stage implements store.Engine.
 func (e *Engine) Stage(ctx context.Context) (store.Stage, error) {
-	s, err := detached{e}.Stage(ctx)
+	generation := store.NewGeneration()
+	revision, err := e.change(ctx, func(m *meta) (Write, error) { return openStage(m, generation), nil })
 	if err != nil {
 		return nil, err
 	}
-	return followedStage{s, e}, nil
+	return followedStage{&stage{engine: e, generation: generation, revision: revision}, e}, nil
 }
 
 // followedStage is a stage whose activation returns once the replica has it.
@@ -145,29 +150,33 @@ func (s followedStage) Activate(ctx context.Context, from store.Position) (store
 	return at, nil
 }
 
-// detached is an Engine whose stages work without the replica.
-type detached struct{ *Engine }
-
-// Stage implements store.Engine.
-func (d detached) Stage(ctx context.Context) (store.Stage, error) {
-	generation := store.NewGeneration()
-	revision, err := d.change(ctx, func(m *meta) (Write, error) {
-		w := Write{Checks: []store.Check{m.unchanged(stageKey)}, Ops: []store.Op{put(stageKey, generation)}}
-		if left := m.text(stageKey); left != "" {
-			w.Drop = pairsPrefix(left)
-		}
-		return w, nil
-	})
-	if err != nil {
-		return nil, err
+// openStage returns the write that gives the stage to a generation, and deletes any other generation's staged keys.
+func openStage(m *meta, generation string) Write {
+	w := Write{
+		Checks: []store.Check{m.unchanged(stageKey)},
+		Ops:    []store.Op{put(stageKey, generation), put(fenceKey(generation), "")},
 	}
-	return &stage{engine: d.Engine, generation: generation, open: store.Check{Key: stageKey, ModRevision: revision}}, nil
+	if left := m.text(stageKey); left != "" && left != generation {
+		w.Drop = pairsPrefix(left)
+	}
+	return w
 }
 
+// stage is a store.Stage that works without the replica.
 type stage struct {
 	engine     *Engine
 	generation string
-	open       store.Check
+	revision   uint64 // of the write that opened it
+}
+
+// stillOpen returns the checks that fail once the stage is lost.
+func (s *stage) stillOpen() []store.Check {
+	return []store.Check{{Key: stageKey, ModRevision: s.revision}, {Key: fenceKey(s.generation), ModRevision: s.revision}}
+}
+
+// removal returns the write that discards the stage.
+func (s *stage) removal() Write {
+	return Write{Checks: s.stillOpen(), Ops: []store.Op{{Key: stageKey, Delete: true}}, Drop: pairsPrefix(s.generation)}
 }
 
 // Generation implements store.Stage.
@@ -178,7 +187,7 @@ func (s *stage) Write(ctx context.Context, ops []store.Op) error {
 	if err := (store.Txn{Ops: ops}).Validate(); err != nil {
 		return err
 	}
-	_, err := s.engine.write(ctx, Write{Checks: []store.Check{s.open}, Ops: under(s.generation, ops)})
+	_, err := s.engine.write(ctx, Write{Checks: s.stillOpen(), Ops: under(s.generation, ops)})
 	if errors.Is(err, store.ErrConflict) {
 		return store.ErrStageLost
 	}
@@ -196,10 +205,12 @@ func (s *stage) Activate(ctx context.Context, from store.Position) (store.Positi
 			return Write{}, &store.ConflictError{Want: from.Revision, Have: at.Revision, Position: at}
 		}
 		w := Write{
-			Checks: []store.Check{s.open, m.unchanged(currentKey(at.Generation))},
+			Checks: append(s.stillOpen(), m.unchanged(currentKey(at.Generation))),
 			Drop:   pairsPrefix(at.Generation),
 			Ops: []store.Op{
 				{Key: stageKey, Delete: true},
+				{Key: fenceKey(s.generation), Delete: true},
+				{Key: restoredKey, Delete: true},
 				{Key: currentKey(at.Generation), Delete: true},
 				put(currentKey(s.generation), ""),
 				put(HeadKey, s.generation),
@@ -218,7 +229,7 @@ func (s *stage) Activate(ctx context.Context, from store.Position) (store.Positi
 
 // Discard implements store.Stage.
 func (s *stage) Discard(ctx context.Context) error {
-	_, err := s.engine.write(ctx, Write{Checks: []store.Check{s.open}, Ops: []store.Op{{Key: stageKey, Delete: true}}, Drop: pairsPrefix(s.generation)})
+	_, err := s.engine.write(ctx, s.removal())
 	if errors.Is(err, store.ErrConflict) {
 		return nil
 	}

@@ -27,6 +27,8 @@ type Endpoint interface {
 	Address() string
 	// Read returns the pairs under the prefixes, all at one revision that a quorum has confirmed to be the latest.
 	Read(ctx context.Context, prefixes ...string) ([]Pair, error)
+	// Count returns the number of keys under a prefix, confirmed by a quorum, without fetching their values.
+	Count(ctx context.Context, prefix string) (int, error)
 	// Write applies all of w or nothing, and returns the ModRevision of the keys that it has
 	// put. Nothing was applied after store.ErrConflict, store.ErrTooLarge, store.ErrUnusable and
 	// store.ErrNoLeader. After every other error the outcome is unknown.
@@ -78,6 +80,7 @@ const (
 	HeadKey       = metaPrefix + "head"
 	identityKey   = metaPrefix + "identity" // random, written once
 	stageKey      = metaPrefix + "stage"
+	restoredKey   = metaPrefix + "restored" // names a generation that was restored and must be replaced
 	leaderKey     = metaPrefix + "leader"
 	serversPrefix = metaPrefix + "servers/"
 )
@@ -86,6 +89,10 @@ const (
 func currentKey(generation string) string { return metaPrefix + "current/" + generation }
 
 func pairsPrefix(generation string) string { return "g/" + generation + "/" }
+
+// fenceKey exists while a generation is staged. A restored store can reuse stageKey's revision for another stage, but
+// not this name. It is the generation's empty key, so that servers of any version delete it along with the stage.
+func fenceKey(generation string) string { return pairsPrefix(generation) }
 
 func put(key, value string) store.Op { return store.Op{Key: key, Value: []byte(value)} }
 

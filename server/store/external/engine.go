@@ -18,7 +18,7 @@ const (
 	callTimeout = 10 * time.Second
 	// outageWait is how long calls wait out an outage before they fail. Most elections are shorter.
 	outageWait = 3 * time.Second
-	// retryPause is the delay between retries of the engine's background work.
+	// retryPause is the first delay between retries of the engine's background work.
 	retryPause = 100 * time.Millisecond
 	// maxCalls limits concurrent requests from callers. Consul accepts 200 connections per client.
 	maxCalls = 48
@@ -49,9 +49,11 @@ type Engine struct {
 	reload  atomic.Bool            // the replica can't be trusted to continue
 	undone  atomic.Pointer[string] // a generation in which the store was rolled back
 
+	reads, writes throttle // separate, because a store that rejects writes may still serve reads
+
 	life    context.Context //nolint:containedctx // ends with Close
 	end     context.CancelFunc
-	running sync.Mutex // held by Run
+	running chan struct{} // holds a token during Run; unlike a mutex, it lets a fake clock advance
 
 	campaigning atomic.Bool
 	claim       atomic.Uint64 // the revision of leaderKey while Lead's function runs
@@ -69,6 +71,7 @@ type view struct {
 	problem  error     // why the store can't be used; nil while it responds
 	answered time.Time // when the store was last usable
 	fresh    time.Time // the replica has every write acknowledged before this time
+	gaps     int       // how often contact has resumed after an interruption
 	next     chan struct{}
 
 	unregistered error // why lease is nil
@@ -82,6 +85,7 @@ func New(config Config, log *slog.Logger) *Engine {
 	e := &Engine{
 		config: config, log: log.With(slog.String("store", config.Kind)), replica: store.NewKeyspace(),
 		calls: make(chan struct{}, maxCalls), suspect: make(chan struct{}, 1), rewatch: make(chan struct{}, 1),
+		running: make(chan struct{}, 1),
 	}
 	e.life, e.end = context.WithCancel(context.Background())
 	now := time.Now()
@@ -91,8 +95,8 @@ func New(config Config, log *slog.Logger) *Engine {
 
 // Run serves until ctx is done or Close is called. It survives all store failures, which individual calls report.
 func (e *Engine) Run(ctx context.Context) error {
-	e.running.Lock()
-	defer e.running.Unlock()
+	e.running <- struct{}{}
+	defer func() { <-e.running }()
 	defer context.AfterFunc(ctx, e.end)()
 	var parts sync.WaitGroup
 	if e.open(e.life) { //nolint:contextcheck // canceled along with ctx
@@ -110,8 +114,8 @@ func (e *Engine) Run(ctx context.Context) error {
 // Close implements store.Engine. It stops Run and waits for it to return.
 func (e *Engine) Close() error {
 	e.end()
-	e.running.Lock()
-	defer e.running.Unlock()
+	e.running <- struct{}{}
+	<-e.running
 	return nil
 }
 
@@ -153,6 +157,17 @@ func (e *Engine) await(ctx context.Context, enough func(*view) bool) (*view, err
 		case <-e.life.Done():
 		}
 	}
+}
+
+// waitFor blocks until a view satisfies enough, however long an outage lasts. It reports whether ctx is still alive.
+func (e *Engine) waitFor(ctx context.Context, enough func(*view) bool) bool {
+	for v := e.view.Load(); ctx.Err() == nil && !enough(v); v = e.view.Load() {
+		select {
+		case <-v.next:
+		case <-ctx.Done():
+		}
+	}
+	return ctx.Err() == nil
 }
 
 func (v *view) loaded() bool { return v.identity != "" }

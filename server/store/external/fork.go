@@ -13,6 +13,9 @@ import (
 	"github.com/meshd/meshd/server/store"
 )
 
+// maxComparePause caps the backoff between comparisons. Changes don't wait for them.
+const maxComparePause = 15 * time.Second
+
 // forked reports whether two states of one generation have diverged: later has a pair that was written at or before earlier's revision, but
 // is missing or different in earlier. This is how a restore looks once new commits have overtaken the lost ones.
 func forked(earlier, later store.Snapshot) bool {
@@ -37,26 +40,20 @@ func (e *Engine) held() store.Snapshot {
 // watchForks compares the replica with the store after each loss of contact, until ctx is done. A watch resumes by revision, so it doesn't
 // notice that the store was restored during the gap. The replica keeps serving meanwhile, because most gaps are only elections.
 func (e *Engine) watchForks(ctx context.Context) {
-	var answered time.Time
-	for due := false; ; {
+	// Even a successful comparison is followed by a pause, because reading the whole state can cause the next gap.
+	backoff := retry.Backoff{Min: time.Second, Max: maxComparePause, Jitter: retry.EqualJitter}
+	var finished time.Time
+	checked := 0
+	for e.waitFor(ctx, func(v *view) bool { return v.usable() && v.gaps != checked }) {
+		if time.Since(finished) > 2*maxComparePause {
+			backoff.Reset()
+		}
 		v := e.view.Load()
-		if v.loaded() {
-			due = due || v.problem != nil || !answered.IsZero() && v.answered.Sub(answered) > probeTimeout
-			answered = v.answered
+		if e.awaitsCopy() || e.compare(ctx, v.link) == nil {
+			checked = v.gaps
 		}
-		if due && v.usable() {
-			if due = e.compare(ctx, v.link) != nil; due {
-				retry.Sleep(ctx, probeTimeout)
-			}
-			if now := e.view.Load(); now.usable() {
-				answered = now.answered // time spent comparing doesn't count as a gap
-			}
-		}
-		select {
-		case <-ctx.Done():
-			return
-		case <-v.next:
-		}
+		finished = time.Now()
+		backoff.Wait(ctx)
 	}
 }
 

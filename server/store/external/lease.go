@@ -75,12 +75,10 @@ func (e *Engine) Unregistered() error { return e.view.Load().unregistered }
 // register keeps this server registered, acquiring a new lease whenever one is lost.
 func (e *Engine) register(ctx context.Context) {
 	var blocked time.Time // start of the current run of conflicts
-	for ok := true; ok; ok = retry.Sleep(ctx, probeInterval) {
-		v, err := e.await(ctx, (*view).usable)
-		if err != nil {
-			continue
-		}
-		if err = e.hold(ctx, v); ctx.Err() != nil {
+	backoff := newLoopBackoff(probeInterval, maxCostlyPause)
+	for ; e.waitFor(ctx, (*view).usable); backoff.wait(ctx) {
+		err := e.hold(ctx, e.view.Load())
+		if ctx.Err() != nil {
 			continue
 		}
 		if errors.Is(err, store.ErrConflict) {
@@ -154,7 +152,9 @@ func (e *Engine) leave(ctx context.Context, id string, revision uint64) {
 			return
 		}
 	}
-	e.release(ctx, e.ownKey(), revision)
+	if revision != 0 {
+		e.release(ctx, e.ownKey(), revision)
+	}
 	_ = e.view.Load().link.Revoke(ctx, id) // on failure, the lease expires
 }
 
@@ -179,17 +179,20 @@ func (e *Engine) Lead(ctx context.Context, fn func(context.Context) error) error
 		return store.ErrLeading
 	}
 	defer e.campaigning.Store(false)
+	backoff := newLoopBackoff(retryPause, maxRetryPause)
 	for e.ended(ctx) == nil {
 		v, err := e.await(ctx, func(v *view) bool {
 			h, taken := v.meta.holder(leaderKey)
 			return v.usable() && v.lease != nil && (!taken || h.Lease == v.lease.id)
 		})
-		if err == nil {
-			if kept, err := e.campaign(ctx, v.lease, fn); kept {
-				return err
-			}
+		if err != nil {
+			retry.Sleep(ctx, retryPause) // nothing was sent
+			continue
 		}
-		retry.Sleep(ctx, retryPause)
+		if kept, err := e.campaign(ctx, v.lease, fn); kept {
+			return err
+		}
+		backoff.wait(ctx)
 	}
 	if ctx.Err() != nil {
 		return nil // canceled by the caller

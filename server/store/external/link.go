@@ -1,6 +1,7 @@
 package external
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -21,8 +22,8 @@ const (
 	probeTimeout = 3 * time.Second
 	// writeGrace is how long a write may continue after its endpoint is abandoned. The endpoint may only be slow.
 	writeGrace = 2 * time.Second
-	// reloadAfter is the outage duration beyond which the store may have been restored from a backup.
-	reloadAfter = 10 * time.Second
+	// maxStalledProbes caps the number of probes between two restarts of a watch that delivers nothing.
+	maxStalledProbes = 20
 )
 
 // ErrGone is wrapped by Problem if the store has lost the state. List still returns the state.
@@ -152,11 +153,12 @@ func (e *Engine) report(ctx context.Context, problem error) {
 		e.log.ErrorContext(ctx, "cannot use the store; retrying", slog.Any("error", problem))
 	case problem == nil && before.problem != nil:
 		e.log.InfoContext(ctx, "the store is available again")
-		if before.loaded() && time.Since(before.answered) > reloadAfter {
-			e.forceReload()
-		}
 	}
 	e.update(func(v *view) {
+		interrupted := v.problem != nil || time.Since(v.answered) > probeTimeout
+		if problem == nil && interrupted && v.loaded() {
+			v.gaps++
+		}
 		if v.problem = problem; problem == nil {
 			v.answered = time.Now()
 		}
@@ -166,6 +168,8 @@ func (e *Engine) report(ctx context.Context, problem error) {
 // probe keeps the link pointed at a responsive endpoint, and keeps the watch alive.
 func (e *Engine) probe(ctx context.Context) {
 	behind, maxBehind := 0, 2
+	backoff := retry.Backoff{Min: retryPause, Max: probeInterval}
+	early := newLoopBackoff(minSpacing, 2*probeInterval)
 	var awaited *meta // the oldest response that the replica has not caught up with
 	for ctx.Err() == nil {
 		before := e.replica.Position()
@@ -175,6 +179,9 @@ func (e *Engine) probe(ctx context.Context) {
 		}
 		m, err := e.connect(ctx)
 		round, stop := context.WithTimeout(ctx, probeInterval)
+		if err == nil {
+			e.detectRestore(before, m) // before the report admits callers
+		}
 		e.report(ctx, err)
 		switch {
 		case err != nil:
@@ -188,14 +195,22 @@ func (e *Engine) probe(ctx context.Context) {
 		default:
 			// A watch can stall without an error, but it may also just have a large backlog.
 			if behind++; behind >= maxBehind {
-				maxBehind *= 3
+				maxBehind += min(2*maxBehind, maxStalledProbes)
 				signal(e.rewatch)
 			}
 		}
-		if retry.Sleep(ctx, retryPause) && err == nil {
+		switch {
+		case errors.Is(err, store.ErrUnusable):
+			retry.Sleep(ctx, maxRetryPause) // each rejected login costs etcd a password hash
+		case err != nil:
+			backoff.Wait(ctx)
+		default:
+			backoff.Reset()
+			retry.Sleep(ctx, retryPause)
 			select {
 			case <-round.Done():
 			case <-e.suspect:
+				early.wait(round) // continual failures don't raise the rate of probes
 			}
 		}
 		stop()
@@ -216,42 +231,77 @@ func (e *Engine) call(ctx context.Context, request func(*link) error) error {
 	return request(v.link)
 }
 
-// persist retries a request while the store is unavailable, for as long as an election may take.
-func (e *Engine) persist(ctx context.Context, request func(*link) error) error {
-	for began := time.Now(); ; {
-		asked := false
+// persist retries a request while the store is unavailable, for as long as an election may take. It waits just as long
+// for the throttle to admit it.
+func (e *Engine) persist(ctx context.Context, limit *throttle, request func(*link) error) error {
+	backoff := retry.Backoff{Min: 2 * minSpacing, Max: maxSpacing / 2, Jitter: retry.EqualJitter}
+	started := time.Now()
+	var firstThrottled time.Time
+	for {
+		var sent, throttled bool
 		err := e.call(ctx, func(l *link) error {
-			asked = true
-			return request(l)
+			admission, err := limit.admit()
+			if err != nil {
+				throttled = true
+				return unavailable("backing off because an earlier request failed (%w)", err)
+			}
+			sent = true
+			err = request(l)
+			admission.record(ctx, err)
+			return err
 		})
-		if !asked || !errors.Is(err, store.ErrNoLeader) {
+
+		since := started
+		switch {
+		case throttled:
+			firstThrottled = cmp.Or(firstThrottled, time.Now())
+			since = firstThrottled
+		case sent && errors.Is(err, store.ErrNoLeader):
+			signal(e.suspect)
+		default:
 			return err
 		}
-		signal(e.suspect)
-		if time.Since(began) > outageWait && e.ended(ctx) == nil {
+		if time.Since(since) > outageWait && e.ended(ctx) == nil {
 			return err
 		}
-		retry.Sleep(ctx, retryPause)
+		backoff.Wait(ctx)
 	}
 }
 
-// readMeta reads the meta keys for a caller.
-func (e *Engine) readMeta(ctx context.Context) (m *meta, err error) {
-	err = e.persist(ctx, func(l *link) error {
-		ctx, stop := within(ctx, l.reads, probeTimeout+hedgeAfter+probeInterval)
+// query sends a read for a caller. timeout applies to each attempt.
+func (e *Engine) query(ctx context.Context, timeout time.Duration, read func(context.Context, *link) error) error {
+	return e.persist(ctx, &e.reads, func(l *link) error {
+		ctx, stop := within(ctx, l.reads, timeout)
 		defer stop()
-		if m, _, err = e.read(ctx, l); err != nil {
+		if err := read(ctx, l); err != nil {
 			return unavailable("read from %s: %w", e.config.Kind, err)
 		}
 		return nil
 	})
+}
+
+// readMeta reads the meta keys for a caller.
+func (e *Engine) readMeta(ctx context.Context) (m *meta, err error) {
+	err = e.query(ctx, probeTimeout+hedgeAfter+probeInterval, func(ctx context.Context, l *link) error {
+		m, _, err = e.read(ctx, l)
+		return err
+	})
 	return m, err
+}
+
+// count returns the number of keys under a prefix.
+func (e *Engine) count(ctx context.Context, prefix string) (keys int, err error) {
+	err = e.query(ctx, loadTimeout, func(ctx context.Context, l *link) error {
+		keys, err = l.Count(ctx, prefix)
+		return err
+	})
+	return keys, err
 }
 
 // write sends a transaction for a caller. It returns the same errors as store.Engine.Commit, except that a conflict is a plain
 // store.ErrConflict.
 func (e *Engine) write(ctx context.Context, w Write) (revision uint64, err error) {
-	err = e.persist(ctx, func(l *link) error {
+	err = e.persist(ctx, &e.writes, func(l *link) error {
 		bounded, stop := within(ctx, l.writes, callTimeout)
 		defer stop()
 		revision, err = l.Write(bounded, w)

@@ -22,15 +22,17 @@ var errReplaced = errors.New("the generation was replaced")
 
 // open waits until the store is usable and has a generation. It returns false if ctx is done first.
 func (e *Engine) open(ctx context.Context) bool {
+	backoff := retry.Backoff{Min: probeInterval, Max: maxCostlyPause}
 	for {
+		wait := probeInterval
 		m, err := e.connect(ctx)
 		if err == nil {
+			wait = backoff.Next() // prepare sends the largest possible write
 			err = prepare(ctx, e.view.Load().link, m)
 		}
 		if e.report(ctx, err); err == nil {
 			return true
 		}
-		wait := probeInterval
 		if errors.Is(err, store.ErrUnusable) {
 			wait = callTimeout
 		}
@@ -80,6 +82,8 @@ func (e *Engine) forceReload() {
 // follow keeps the replica up to date.
 func (e *Engine) follow(ctx context.Context) {
 	e.reload.Store(true)
+	watches := newLoopBackoff(retryPause, maxRetryPause)
+	loads := newLoopBackoff(2*retryPause, maxCostlyPause)
 	for logged := ""; ctx.Err() == nil; {
 		v := e.view.Load()
 		var err error
@@ -96,14 +100,19 @@ func (e *Engine) follow(ctx context.Context) {
 		case errors.Is(err, ErrCompacted):
 			e.log.WarnContext(ctx, "the store has compacted changes that this server missed; reloading the full state")
 			e.reload.Store(true)
-			retry.Sleep(ctx, retryPause)
+			loads.wait(ctx)
 		default:
 			if v.problem == nil && ctx.Err() == nil && logged != err.Error() {
 				logged = err.Error()
 				e.log.WarnContext(ctx, "failed to watch the store; retrying", slog.Any("error", err))
 			}
 			signal(e.suspect)
-			retry.Sleep(ctx, retryPause)
+			if e.reload.Load() {
+				loads.wait(ctx)
+			} else {
+				watches.wait(ctx)
+			}
+			e.waitFor(ctx, func(v *view) bool { return v.problem == nil })
 		}
 	}
 }
@@ -118,17 +127,18 @@ func (e *Engine) load(ctx context.Context, l *link) error {
 	if forked(held, all) {
 		e.undone.Store(&all.Position.Generation)
 	}
-	if from := cmp.Or(held.Position, e.config.Seen); e.rolledBack(from, all.Position) {
-		ctx, stop := within(ctx, l.reads, loadTimeout)
-		defer stop()
+	if from := cmp.Or(held.Position, e.config.Seen); e.detectRestore(from, m) {
+		e.log.WarnContext(ctx, "the store's revision went backward, probably after a restore; starting a new generation",
+			slog.Uint64("from", from.Revision), slog.Uint64("to", all.Position.Revision))
 		e.update(func(v *view) { v.identity = m.text(identityKey) }) // writes wait for it
 		// A server that starts on a full store must still serve. Its hosts are then rewound one by one.
-		if err := e.regenerate(ctx, from, all, m.text(stageKey)); !held.Position.IsZero() || !errors.Is(err, store.ErrDiskFull) {
+		if err := e.regenerate(ctx, all); !errors.Is(err, store.ErrDiskFull) {
 			return err
 		}
 		e.undone.Store(nil)
 	}
 	e.replica.Reset(all)
+	e.reload.Store(false) // if a reason to reload remains, the next probe finds it
 	e.update(func(v *view) { v.identity, v.fresh = m.text(identityKey), m.asked })
 	return nil
 }
@@ -168,25 +178,20 @@ func (e *Engine) rolledBack(from, to store.Position) bool {
 	return undone != nil && *undone == to.Generation
 }
 
-// regenerate copies a state that was restored from the store's own backup into a new generation. The old generation would reuse revisions that
-// agents and API clients have already seen, for different changes.
-func (e *Engine) regenerate(ctx context.Context, from store.Position, all store.Snapshot, staged string) error {
-	if staged != "" { // probably by another server, which a second stage would displace
-		retry.Sleep(ctx, retry.FullJitter(callTimeout))
-		if e.view.Load().meta.position() != all.Position {
-			return errReplaced
-		}
+// detectRestore is like rolledBack, but also accepts the finding of another server. It ignores that finding while the
+// store is full, because no copy could finish.
+func (e *Engine) detectRestore(from store.Position, m *meta) bool {
+	to := m.position()
+	if m.text(restoredKey) == to.Generation && e.Full() == nil {
+		e.undone.Store(&to.Generation)
 	}
-	e.log.WarnContext(ctx, "the store's revision went backward, probably after a restore; starting a new generation",
-		slog.Uint64("from", from.Revision), slog.Uint64("to", all.Position.Revision))
-	pairs := all.All()
-	if e.config.Carry != nil {
-		pairs = e.config.Carry(pairs)
-	}
-	if _, err := store.Replace(ctx, detached{e}, all.Position, pairs); err != nil {
-		return err
-	}
-	return errReplaced
+	return e.rolledBack(from, to)
+}
+
+// awaitsCopy reports whether the store's generation, as last read, was restored and hasn't been replaced yet.
+func (e *Engine) awaitsCopy() bool {
+	at := e.view.Load().meta.position()
+	return e.rolledBack(at, at)
 }
 
 // watch applies commits to the replica. It returns nil when the watch must restart.
@@ -285,6 +290,9 @@ func (e *Engine) confirm(m *meta) {
 // sync reads the meta keys, and waits until the replica has caught up with them.
 func (e *Engine) sync(ctx context.Context) (*meta, error) {
 	for {
+		if e.awaitsCopy() && e.Problem() == nil && e.ended(ctx) == nil { // a read would only slow down the copy
+			return nil, unavailable("%s: %w", e.config.Kind, errRolledBack)
+		}
 		before := e.replica.Position()
 		m, err := e.readMeta(ctx)
 		if err != nil {

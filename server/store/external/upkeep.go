@@ -23,9 +23,7 @@ func (e *Engine) removeOrphans(ctx context.Context) {
 			continue
 		}
 		for _, orphan := range v.meta.orphans {
-			deleting, stop := within(ctx, v.link.writes, callTimeout)
-			_, err := v.link.Write(deleting, Write{Checks: []store.Check{orphan}, Ops: []store.Op{{Key: orphan.Key, Delete: true}}})
-			stop()
+			_, err := e.write(ctx, Write{Checks: []store.Check{orphan}, Ops: []store.Op{{Key: orphan.Key, Delete: true}}})
 			if err == nil { // otherwise another server was first, or the next round tries again
 				e.log.WarnContext(ctx, "deleted a key that had no lease, probably because the store was copied", slog.String("key", orphan.Key))
 			}

@@ -1,7 +1,6 @@
 package migrate
 
 import (
-	"bytes"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
@@ -192,7 +191,7 @@ func (m *move) catchUp(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	for ops := difference(have, want); len(ops) > 0; {
+	for ops := store.Difference(have, want); len(ops) > 0; {
 		n := min(len(ops), store.MaxKeys-1)
 		for n > 1 && found.guard(ops[:n]...).Validate() != nil {
 			n /= 2
@@ -250,24 +249,6 @@ func (m *move) undo(ctx context.Context, cause error, flipSent bool) error {
 	default:
 		return cause
 	}
-}
-
-// difference returns the operations that turn have into want. Both must be in key order.
-func difference(have, want []store.Pair) (ops []store.Op) {
-	for len(have)+len(want) > 0 {
-		if len(want) == 0 || len(have) > 0 && have[0].Key < want[0].Key {
-			ops, have = append(ops, store.Op{Key: have[0].Key, Delete: true}), have[1:]
-			continue
-		}
-		both := len(have) > 0 && have[0].Key == want[0].Key
-		if !both || !bytes.Equal(have[0].Value, want[0].Value) {
-			ops = append(ops, store.Op{Key: want[0].Key, Value: want[0].Value})
-		}
-		if want = want[1:]; both {
-			have = have[1:]
-		}
-	}
-	return ops
 }
 
 // hash hashes keys and values. It omits revisions, which differ between stores.

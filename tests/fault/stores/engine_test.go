@@ -7,6 +7,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"log/slog"
 	"os"
 	"strconv"
 	"strings"
@@ -58,6 +59,7 @@ func (r running) accidents(t *testing.T) {
 	t.Run("the leader's lease is revoked", r.revoked)
 	t.Run("two servers have one name", r.namesakes)
 	t.Run("the keys are deleted", r.wiped)
+	t.Run("a restored state is copied", r.restoredCopy)
 }
 
 // deaf is an endpoint whose watch tells nothing, and doesn't fail, once it was muted.
@@ -225,6 +227,29 @@ func (r running) namesakes(t *testing.T) {
 	expectProblem(t, second, "s is registered at first:7401")
 	check.NoError(t, first.Close())
 	fresh(t, second)
+}
+
+// restoredCopy starts a server that has seen a later revision than the store has.
+func (r running) restoredCopy(t *testing.T) {
+	prefix := newPrefix()
+	unaware := serve(t, r.endpoints(t, prefix)...)
+
+	var seen store.Position
+	for key := range store.MaxKeys + 1 {
+		seen = commit(t, unaware, store.Op{Key: fmt.Sprint("key/", key)})
+	}
+	seen.Revision++
+
+	config := external.Config{Endpoints: r.endpoints(t, prefix), Self: external.Server{Name: "aware"}, Seen: seen}
+	aware := external.New(config, slog.New(slog.DiscardHandler))
+	go func() { _ = aware.Run(t.Context()) }()
+	t.Cleanup(func() { _ = aware.Close() })
+
+	same(t, aware, unaware)
+	keys := check.Must(config.Endpoints[0].Count(t.Context(), "g/"))
+	if at := fresh(t, aware).Position; at.Generation == seen.Generation || keys != store.MaxKeys+1 {
+		t.Errorf("the store has %d keys at %v, after a restore of %v", keys, at, seen)
+	}
 }
 
 // wiped: an engine keeps its state, also when another cluster begins under the prefix.

@@ -38,6 +38,13 @@ func launchEtcd(t *testing.T, dir, host string) (kill func()) {
 	return launch(t, command...)
 }
 
+func etcdctl(t *testing.T, args ...string) {
+	t.Helper()
+	if out, err := exec.CommandContext(t.Context(), "etcdctl", args...).CombinedOutput(); err != nil {
+		t.Fatalf("etcdctl %v: %v; run make setup\n%s", args, err, out)
+	}
+}
+
 func backUp(t *testing.T) backedUp {
 	t.Helper()
 	dir := t.TempDir()
@@ -46,14 +53,8 @@ func backUp(t *testing.T) backedUp {
 	b.engine = serve(t, b.endpoints(t, b.host)...)
 	commit(t, b.engine, store.Op{Key: "early"})
 	snapshot := filepath.Join(dir, "snapshot")
-	for _, args := range [][]string{
-		{"--endpoints", stores.URL(stores.Etcd, b.host), "snapshot", "save", snapshot},
-		{"snapshot", "restore", snapshot, "--data-dir", b.restored},
-	} {
-		if out, err := exec.CommandContext(t.Context(), "etcdctl", args...).CombinedOutput(); err != nil {
-			t.Fatalf("etcdctl %v: %v; run make setup\n%s", args, err, out)
-		}
-	}
+	etcdctl(t, "--endpoints", stores.URL(stores.Etcd, b.host), "snapshot", "save", snapshot)
+	etcdctl(t, "snapshot", "restore", snapshot, "--data-dir", b.restored)
 	for range 10 {
 		b.last = commit(t, b.engine, store.Op{Key: "lost"})
 	}

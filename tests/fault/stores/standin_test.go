@@ -154,6 +154,10 @@ func (s *standIn) apply(op *api.KVTxnOp, store func(string, api.KVPair)) ([]api.
 }
 
 func (s *standIn) get(r *http.Request) (int, any) {
+	if r.URL.Query().Has("keys") {
+		outside := func(key string) bool { return !strings.HasPrefix(key, r.PathValue("key")) }
+		return http.StatusOK, slices.DeleteFunc(slices.Clone(s.sorted), outside)
+	}
 	after, _ := strconv.ParseUint(r.URL.Query().Get("index"), 10, 64)
 	for {
 		p, exists := s.keys[r.PathValue("key")]
