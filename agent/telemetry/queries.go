@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -192,17 +193,17 @@ func (s *queryStream) receive(ctx context.Context, m *meshpb.WatchQuery) {
 	s.tasks.Go(func() {
 		defer cancel()
 		done := false
-		emit := func(a flow.Answer) error {
-			err := s.answer(id, a)
+		send := func(a flow.Answer, inBinary bool) error {
+			err := s.answer(id, a, inBinary)
 			done = a.Done && err == nil
 			return err
 		}
 		last := flow.Answer{Done: true}
-		if err := s.run(ctx, m.GetQuery(), emit); err != nil {
+		if err := s.run(ctx, m.GetQuery(), send); err != nil {
 			last.Error, last.ErrorCode = err.Error(), causes.OfQuery(err)
 		}
 		if !done {
-			_ = emit(last) // fails only if the stream has ended
+			_ = send(last, false) // fails only if the stream has ended
 		}
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -210,8 +211,11 @@ func (s *queryStream) receive(ctx context.Context, m *meshpb.WatchQuery) {
 	})
 }
 
+// A sendFunc sends part of a response to a server; see tally.EncodeAnswer.
+type sendFunc func(a flow.Answer, inBinary bool) error
+
 // run answers one query.
-func (s *queryStream) run(ctx context.Context, query []byte, emit func(flow.Answer) error) (err error) {
+func (s *queryStream) run(ctx context.Context, query []byte, send sendFunc) (err error) {
 	var q flow.Query
 	if err := json.Unmarshal(query, &q); err != nil {
 		return fmt.Errorf("cannot parse the query: %w", err)
@@ -226,8 +230,10 @@ func (s *queryStream) run(ctx context.Context, query []byte, emit func(flow.Answ
 		}
 	}()
 	if q.Want == flow.Memory {
-		return s.owner.answerMemory(ctx, q, emit)
+		return s.owner.answerMemory(ctx, q, send)
 	}
+
+	emit := func(a flow.Answer) error { return send(a, false) }
 	if q.Want == flow.Direct && q.Detail != nil {
 		return s.owner.answerPathTest(ctx, *q.Detail, emit)
 	}
@@ -238,8 +244,8 @@ func (s *queryStream) run(ctx context.Context, query []byte, emit func(flow.Answ
 }
 
 // answer sends part of a result. It blocks while the server isn't reading, which delays only other answers.
-func (s *queryStream) answer(id uint64, a flow.Answer) error {
-	data, err := json.Marshal(a)
+func (s *queryStream) answer(id uint64, a flow.Answer, inBinary bool) error {
+	data, err := tally.EncodeAnswer(a, inBinary)
 	if err != nil {
 		return err
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
 	"github.com/meshd/meshd/server/internal/lifecycle"
+	"github.com/meshd/meshd/server/internal/query"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -149,6 +150,9 @@ func (a *analyzer) query(ctx context.Context, past *recollection, now time.Time)
 		v = a.surveyor.survey(ctx, hosts, s, now)
 	}
 
+	a.trends.maxRows = query.RowLimit(s)
+	a.trends.truncated.Store(false)
+
 	// Examining the suspects of the last screen saves waiting twice for a host that doesn't respond.
 	var group sync.WaitGroup
 	group.Go(func() { a.trends.screen(ctx, hosts, now) })
@@ -175,6 +179,7 @@ func (a *analyzer) events(now time.Time) []client.TimelineEvent {
 
 func (a *analyzer) survey(ctx context.Context, past *recollection, now time.Time) {
 	v, restarted := a.query(ctx, past, now)
+	v.missed.truncated = v.missed.truncated || a.trends.truncated.Load()
 	graph := newCallGraph(v, a.mesh.TrustDomain)
 	confirmLosses(ctx, a.mesh.Hosts(), graph, time.Now())
 

@@ -24,22 +24,6 @@ const (
 // A pair is a caller and its dependency.
 type pair struct{ from, to spiffe.ID }
 
-// A pairCache remembers the last lookup in a map of pairs. Consecutive rows usually have the same pair, which is slow to hash.
-type pairCache[V any] struct {
-	pair  pair
-	value *V
-}
-
-// at returns the value of a row's pair, and creates it if necessary.
-func (c *pairCache[V]) at(all map[pair]*V, k *tally.Key) *V {
-	if c.value == nil || c.pair.from != k.Source || c.pair.to != k.Destination {
-		c.pair = pair{k.Source, k.Destination}
-		c.value = at(all, c.pair)
-	}
-
-	return c.value
-}
-
 // A baseline is the usual traffic of a pair.
 type baseline struct {
 	sample
@@ -93,26 +77,55 @@ type baselines map[pair]*baseline
 
 // at returns the value of a key, and creates it if necessary.
 func at[K comparable, V any](m map[K]*V, key K) *V {
-	if m[key] == nil {
-		m[key] = new(V)
+	value := m[key]
+	if value == nil {
+		value = new(V)
+		m[key] = value
 	}
-	return m[key]
+	return value
 }
 
-// learnBaselines summarizes a time series of edges.
-func learnBaselines(table tally.Table) baselines {
-	type sides struct{ caller, destination sample }
+// A baselineReader collects a time series of edges.
+type baselineReader struct {
+	periods map[int64]map[pair]*bothSides
+	tcp     map[pair]bool
+	budget  rowBudget
+}
 
-	periods, tcp := map[int64]map[pair]*sides{}, map[pair]bool{}
-	for k, v := range table {
-		if periods[k.Time] == nil {
-			periods[k.Time] = map[pair]*sides{}
-		}
-		p := pair{k.Source, k.Destination}
-		both := at(periods[k.Time], p)
-		sideOf(&k, &both.caller, &both.destination).addRow(&k, v)
-		tcp[p] = tcp[p] || v.Sessions > 0
+type bothSides struct{ caller, destination sample }
+
+func newBaselineReader(maxRows int) *baselineReader {
+	return &baselineReader{
+		periods: map[int64]map[pair]*bothSides{}, tcp: map[pair]bool{}, budget: rowBudget{left: maxRows},
 	}
+}
+
+// sink is a tally.Sink.
+func (r *baselineReader) sink(from, to spiffe.ID) tally.RowFunc {
+	var both *bothSides // of the period at start, which is the only one in a large mesh
+	var start int64
+
+	return func(k *tally.Key, v *tally.Value) {
+		if both == nil || k.Time != start {
+			if r.periods[k.Time] == nil && r.budget.left > 0 {
+				r.periods[k.Time] = map[pair]*bothSides{}
+			}
+			both, start = atWithin(&r.budget, r.periods[k.Time], pair{from, to}), k.Time
+		}
+		if both == nil {
+			return
+		}
+
+		sideOf(k, &both.caller, &both.destination).addRow(k, v)
+		if v.Sessions > 0 {
+			r.tcp[pair{from, to}] = true
+		}
+	}
+}
+
+// baselines summarizes the time series.
+func (r *baselineReader) baselines() baselines {
+	periods, tcp := r.periods, r.tcp
 	all := baselines{}
 	for _, start := range slices.Sorted(maps.Keys(periods)) {
 		inbound := map[spiffe.ID]fraction{}

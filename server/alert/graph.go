@@ -43,8 +43,8 @@ type edge struct {
 	// seen is the caller's view, and served the destination's.
 	seen, served series
 	usual        *baseline
-	// attempts holds the calls to each of the destination's nodes, and allAttempts their sum.
-	attempts    map[string]*flow.Counts
+	// attempts holds the calls to each of the destination's instances, and allAttempts their sum.
+	attempts    map[target]*flow.Counts
 	allAttempts flow.Counts
 	// failure is a typical record of the proxies' own errors. It is zero if they account for few of the edge's errors.
 	failure flow.Record
@@ -81,7 +81,6 @@ func newCallGraph(v *survey, trustDomain string) *callGraph {
 		e := edges[p]
 		e.pair, e.from, e.to = p, g.service(p.from, trustDomain), g.service(p.to, trustDomain)
 		e.from.dependencies, e.to.callers = append(e.from.dependencies, e), append(e.to.callers, e)
-		e.attempts = map[string]*flow.Counts{}
 		e.usual = cmp.Or(v.usual[p], &baseline{})
 		e.to.waiting.Add(e.waiting)
 		e.to.usual.add(&e.usual.sample)
@@ -124,17 +123,15 @@ func (g *callGraph) find(name catalog.Name) *service {
 
 // addDetails adds the attempts and the reasons for failures to the edges.
 func addDetails(edges map[pair]*edge, v *survey) {
-	for k, row := range v.attempts {
-		if e := edges[pair{k.Source, k.Destination}]; e != nil {
-			e.allAttempts.Add(row.Counts)
-			at(e.attempts, k.Node).Add(row.Counts)
-			at(e.to.byNode, k.Node).Add(row.Counts)
-			at(e.to.attempts, catalog.InstanceKey{Service: e.to.name, Node: k.Node, ID: k.Instance}).Add(row.Counts)
+	for p, e := range edges {
+		e.attempts = v.attempts[p]
+		for to, counts := range e.attempts {
+			e.allAttempts.Add(*counts)
+			at(e.to.byNode, to.node).Add(*counts)
+			at(e.to.attempts, catalog.InstanceKey{Service: e.to.name, Node: to.node, ID: to.instance}).Add(*counts)
 		}
-	}
-	for k, row := range v.recent {
-		if e := edges[pair{k.Source, k.Destination}]; e != nil {
-			at(e.to.recent, catalog.InstanceKey{Service: e.to.name, Node: k.Node, ID: k.Instance}).Add(row.Counts)
+		for to, counts := range v.recent[p] {
+			at(e.to.recent, catalog.InstanceKey{Service: e.to.name, Node: to.node, ID: to.instance}).Add(*counts)
 		}
 	}
 	failures := map[*edge][]*flow.Record{}

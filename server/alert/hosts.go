@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
@@ -33,14 +34,14 @@ const (
 	maxSuspects = 50
 	// historyBudget is the number of instances times the number of steps in a query for a baseline.
 	historyBudget = 6000
-	// maxPairs limits the pairs of services in a survey.
-	maxPairs = tally.MaxRows / (2 * steps)
+	// rowsPerPair is the number of rows for a pair of services in a survey.
+	rowsPerPair = 2 * steps
 )
 
 // Hosts queries the agents of all servers; see query.Querier.
 type Hosts interface {
 	Recall(context.Context, tally.Question) (query.Recalled, error)
-	Scan(context.Context, tally.Question, func(*tally.Key, *tally.Value)) (query.Recalled, error)
+	Scan(context.Context, tally.Question, tally.Sink) (query.Recalled, error)
 	Ask(context.Context, flow.Query, func(flow.Answer) error) error
 }
 
@@ -52,30 +53,37 @@ type survey struct {
 	// pairs holds the traffic since start, and edges the hosts that reported it. truncated is set if there was no room for all of it.
 	start     time.Time
 	pairs     map[pair]*edge
-	lastPair  pairCache[edge]
+	budget    rowBudget // for pairs
 	edges     query.Recalled
 	truncated bool
 	denied    uint64 // calls, as counted by both proxies
 	// attempts and recent hold the calls to each instance during TrafficWindow and RecentWindow.
-	attempts, recent tally.Table
+	attempts, recent attemptCounts
+	// missed is what the queries other than edges lack.
+	missed shortfall
 	// denials and failures are sorted newest first.
 	denials, failures []flow.Record
 	usual             baselines
 	err               error
 }
 
-func (v *survey) addRow(k *tally.Key, row *tally.Value) {
+// sink is the tally.Sink for the survey's edges.
+func (v *survey) sink(from, to spiffe.ID) tally.RowFunc {
+	e := atWithin(&v.budget, v.pairs, pair{from, to})
+	if e == nil {
+		v.truncated = true
+		return nil
+	}
+
+	return func(k *tally.Key, row *tally.Value) { v.addRow(e, k, row) }
+}
+
+func (v *survey) addRow(e *edge, k *tally.Key, row *tally.Value) {
 	i := (k.Time - v.start.Unix()) / int64(stepLength/time.Second)
 	if i < 0 || i >= steps {
 		return
 	}
 
-	if len(v.pairs) >= maxPairs && v.pairs[pair{k.Source, k.Destination}] == nil {
-		v.truncated = true
-		return
-	}
-
-	e := v.lastPair.at(v.pairs, k)
 	sideOf(k, &e.seen[i], &e.served[i]).addRow(k, row)
 	e.tcp = e.tcp || row.Sessions > 0 || !row.TCP.Empty()
 	e.http = e.http || row.Requests > 0
@@ -90,6 +98,7 @@ type period struct {
 	fetched   time.Time
 	hosts     int // that responded
 	baselines baselines
+	truncated bool
 }
 
 // A surveyor queries the hosts. Baselines come from the hosts' history as well, so a server has nothing to lose in a restart.
@@ -114,11 +123,8 @@ func (v *surveyor) survey(ctx context.Context, hosts Hosts, s *state.Snapshot, n
 	q := tally.Ask(flow.Window{By: flow.ByEdge}, now)
 	q.Since, q.Step, q.TCP = q.Until.Add(-TrafficWindow), catalog.Duration(stepLength), true // the last step ends now
 	q.Waiting, q.ResponseTimes = true, true
-	out := &survey{start: q.Since, pairs: map[pair]*edge{}}
-	attempts := func(window time.Duration) (tally.Table, error) {
-		got, err := hosts.Recall(ctx, tally.Ask(flow.Window{By: flow.ByInstance, Since: now.Add(-window)}, now))
-		return got.Table, err
-	}
+	maxRows := query.RowLimit(s)
+	out := &survey{start: q.Since, pairs: map[pair]*edge{}, budget: rowBudget{left: maxRows / rowsPerPair}}
 	records := func(q flow.Query) (all []flow.Record, err error) {
 		err = hosts.Ask(ctx, q, func(a flow.Answer) error {
 			all = append(all, a.Records...)
@@ -127,10 +133,11 @@ func (v *surveyor) survey(ctx context.Context, hosts Hosts, s *state.Snapshot, n
 		return all, err
 	}
 	var errs [5]error
+	var missed [2]shortfall
 	var counts, group sync.WaitGroup
-	counts.Go(func() { out.edges, errs[0] = hosts.Scan(ctx, q, out.addRow) })
-	counts.Go(func() { out.attempts, errs[1] = attempts(TrafficWindow) })
-	counts.Go(func() { out.recent, errs[2] = attempts(RecentWindow) })
+	counts.Go(func() { out.edges, errs[0] = hosts.Scan(ctx, q, out.sink) })
+	counts.Go(func() { out.attempts, missed[0], errs[1] = recallAttempts(ctx, hosts, TrafficWindow, now, maxRows) })
+	counts.Go(func() { out.recent, missed[1], errs[2] = recallAttempts(ctx, hosts, RecentWindow, now, maxRows) })
 	large := cacheTime(state.Leases.Len(s)) > freshFor
 	group.Go(func() {
 		// Asking thousands of hosts is costly, even if they have nothing to report. The counts show whether they do.
@@ -152,10 +159,14 @@ func (v *surveyor) survey(ctx context.Context, hosts Hosts, s *state.Snapshot, n
 	counts.Wait()
 	group.Wait()
 	out.truncated = out.truncated || out.edges.Truncated
+	out.missed = missed[0].worse(missed[1])
+	for _, p := range v.periods {
+		out.missed.truncated = out.missed.truncated || p.truncated
+	}
 	v.hosts, out.usual, out.err = len(out.edges.Answered), v.usual, cmp.Or(errs[:]...)
 	if len(out.denials) > 0 {
 		v.noDenialsAt = time.Time{}
-	} else if out.err == nil && len(out.edges.Failed) == 0 {
+	} else if out.err == nil && len(out.edges.Failed)+out.edges.Unrelayed == 0 {
 		v.noDenialsAt = now
 	}
 	return out
@@ -183,8 +194,10 @@ func (v *surveyor) refreshBaselines(ctx context.Context, hosts Hosts, s *state.S
 			q.Step *= catalog.Duration((p.maxSteps + n - 1) / n)
 		}
 		group.Go(func() {
-			if got, err := hosts.Recall(ctx, q); err == nil { // otherwise, the last baselines remain
-				p.hosts, p.baselines = len(got.Answered), learnBaselines(got.Table)
+			reader := newBaselineReader(query.RowLimit(s))
+			if got, err := hosts.Scan(ctx, q, reader.sink); err == nil { // otherwise, the last baselines remain
+				p.hosts, p.baselines = len(got.Answered), reader.baselines()
+				p.truncated = got.Truncated || reader.budget.exceeded
 			}
 		})
 	}
@@ -233,13 +246,13 @@ func countedAll(got query.Recalled, node string) bool {
 // gaps reports failed queries, so that they aren't mistaken for a healthy mesh.
 func (v *survey) gaps() (f diagnosis.Findings) {
 	a := client.Alert{Code: "traffic_unseen", Severity: client.FactWarn, Summary: "traffic alerts may be missing", Command: "meshctl flows --by service --since 30s"}
-	late := len(v.edges.Late)
+	missed := shortfallOf(v.edges, v.truncated).worse(v.missed)
 	switch {
 	case v.err != nil:
 		a.Cause = v.err.Error()
-	case late >= manyLate:
-		a.Cause, a.Remedy = fmt.Sprintf("%d connected hosts did not respond in time", late), "check the server load and the network"
-	case v.truncated:
+	case missed.late >= manyLate:
+		a.Cause, a.Remedy = fmt.Sprintf("%d connected hosts did not respond in time", missed.late), "check the server load and the network"
+	case missed.truncated:
 		a.Cause = "too many pairs of services are active to evaluate them all"
 	default:
 		return nil

@@ -281,9 +281,9 @@ func (m *randomMesh) crash(service string, drained bool) {
 	})
 }
 
-func (m *randomMesh) Scan(ctx context.Context, q tally.Question, each func(*tally.Key, *tally.Value)) (query.Recalled, error) {
+func (m *randomMesh) Scan(ctx context.Context, q tally.Question, sink tally.Sink) (query.Recalled, error) {
 	got, err := m.Recall(ctx, q)
-	eachRow(got.Table, each)
+	drain(got.Table, sink)
 	got.Table = nil
 
 	return got, err

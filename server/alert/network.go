@@ -80,8 +80,9 @@ func (in *inference) nodesOf(s *service) []string {
 
 // failingNodes returns the nodes on which an edge's attempts fail, worst first. If none stands out, it returns all nodes of the destination.
 func (in *inference) failingNodes(e *edge) []string {
-	failures := func(node string) uint64 { return e.attempts[node].Errors + e.attempts[node].Abandoned }
-	nodes := slices.SortedFunc(maps.Keys(e.attempts), func(a, b string) int { return cmp.Or(cmp.Compare(failures(b), failures(a)), cmp.Compare(a, b)) })
+	attempts := e.attemptsByNode()
+	failures := func(node string) uint64 { return attempts[node].Errors + attempts[node].Abandoned }
+	nodes := slices.SortedFunc(maps.Keys(attempts), func(a, b string) int { return cmp.Or(cmp.Compare(failures(b), failures(a)), cmp.Compare(a, b)) })
 	if len(nodes) == 0 || failures(nodes[0]) == 0 {
 		return in.nodesOf(e.to)
 	}
@@ -225,8 +226,9 @@ func someOf(names []string) string {
 func (in *inference) slowLinks() {
 	ends, count := make([][]string, len(in.network.delayed)), map[string]int{}
 	for i, e := range in.network.delayed {
+		attempts := e.attemptsByNode()
 		ends[i] = slices.DeleteFunc(slices.Clone(in.nodesOf(e.to)), func(node string) bool {
-			return !e.tcp && (e.attempts[node] == nil || e.attempts[node].Latency.Quantile(0.99) < slowMargin)
+			return !e.tcp && (attempts[node] == nil || attempts[node].Latency.Quantile(0.99) < slowMargin)
 		})
 		if callers := in.nodesOf(e.from); len(callers) <= maxNodes {
 			ends[i] = append(ends[i], callers...)

@@ -24,8 +24,19 @@ func split[K comparable](attempts map[K]*flow.Counts, slowFrom time.Duration, se
 	return own, others
 }
 
+// anyBad reports whether any attempt was bad; see badShare. It costs far less than comparing the instances.
+func anyBad[K comparable](attempts map[K]*flow.Counts, slowFrom time.Duration) bool {
+	_, all := split(attempts, slowFrom)
+
+	return all.bad > 0
+}
+
 // outlierNode returns the node that has nearly all of a service's bad attempts while its other nodes are fine, or "".
 func (s *service) outlierNode(slowFrom time.Duration) string {
+	if !anyBad(s.byNode, slowFrom) {
+		return ""
+	}
+
 	nodes := map[part]contrast{}
 	for node, c := range s.byNode {
 		nodes[part{node: node}] = contrast{since: badShare(c, slowFrom)}

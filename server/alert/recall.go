@@ -7,13 +7,11 @@ import (
 	"slices"
 	"time"
 
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
 )
-
-// maxHistorySteps limits the memory of one query. Beyond it, further endpoints are counted together, and at twice as many, the query fails.
-const maxHistorySteps = 100_000
 
 var errTooMuchHistory = errors.New("the traffic history is too large to evaluate")
 
@@ -40,16 +38,21 @@ func historyQuestion(by flow.View, since, until, now time.Time, step time.Durati
 type historyReader struct {
 	question tally.Question
 	pairs    map[pair]*pairHistory
-	steps    int
-	lastPair pairCache[pairHistory]
+	// Beyond half of maxSteps, further endpoints are counted together. At maxSteps, rows are dropped.
+	steps, maxSteps int
 }
 
 // A pairHistory is the traffic between two services, as each proxy counted it.
 type pairHistory struct{ caller, destination sideHistory }
 
-type sideHistory struct {
-	total outcomes
-	steps map[stepKey]*step
+type sideHistory map[stepKey]*step
+
+func (h sideHistory) total() (sum outcomes) {
+	for _, s := range h {
+		sum.add(&s.outcomes)
+	}
+
+	return sum
 }
 
 type stepKey struct {
@@ -58,38 +61,46 @@ type stepKey struct {
 	start  int64
 }
 
-// recallHistories returns the histories of the services in a trust domain. If the question names services, it includes their calls to
+// recallHistories returns the histories of the services in the trust domain. If the question names services, it includes their calls to
 // dependencies. It also returns the number of hosts that responded.
-func recallHistories(ctx context.Context, hosts Hosts, trustDomain string, q tally.Question) (histories, int, error) {
-	r := historyReader{question: q, pairs: map[pair]*pairHistory{}}
+func (w *trendWatcher) recallHistories(ctx context.Context, hosts Hosts, q tally.Question) (histories, int, error) {
+	r := historyReader{question: q, pairs: map[pair]*pairHistory{}, maxSteps: w.maxRows}
 
-	got, err := hosts.Scan(ctx, q, r.addRow)
+	got, err := hosts.Scan(ctx, q, r.sink)
 	if err != nil {
 		return nil, 0, err
 	}
 
-	// Missing rows can only mislead a question about all services, whose suspects are checked again.
-	if q.Services != nil && (got.Truncated || r.steps >= 2*maxHistorySteps) {
-		return nil, 0, errTooMuchHistory
+	if got.Truncated || r.steps >= r.maxSteps {
+		w.truncated.Store(true)
+
+		// Missing rows can only mislead a question about all services, whose suspects are checked again.
+		if q.Services != nil {
+			return nil, 0, errTooMuchHistory
+		}
 	}
 
-	return r.histories(trustDomain), len(got.Answered), nil
+	return r.histories(w.trustDomain), len(got.Answered), nil
 }
 
-func (r *historyReader) addRow(k *tally.Key, v *tally.Value) {
-	if k.Destination.IsZero() || r.steps >= 2*maxHistorySteps {
+// sink is a tally.Sink.
+func (r *historyReader) sink(from, to spiffe.ID) tally.RowFunc {
+	if to.IsZero() || r.steps >= r.maxSteps {
+		return nil
+	}
+
+	between := at(r.pairs, pair{from, to})
+
+	return func(k *tally.Key, v *tally.Value) { r.addRow(sideOf(k, &between.caller, &between.destination), k, v) }
+}
+
+func (r *historyReader) addRow(side *sideHistory, k *tally.Key, v *tally.Value) {
+	if r.steps >= r.maxSteps {
 		return
 	}
 
-	var row outcomes
-	row.addRow(k, v)
-
-	between := r.lastPair.at(r.pairs, k)
-	side := sideOf(k, &between.caller, &between.destination)
-	side.total.add(&row)
-
 	s := r.stepOf(side, k)
-	s.add(&row)
+	s.addRow(k, v)
 	s.first = min(cmp.Or(s.first, v.First), v.First)
 
 	if k.Status >= 400 {
@@ -103,24 +114,24 @@ func (r *historyReader) addRow(k *tally.Key, v *tally.Value) {
 func (r *historyReader) stepOf(side *sideHistory, k *tally.Key) *step {
 	key := stepKey{[2]string{k.Method, k.Path}, r.question.Since.Unix()}
 	end := r.question.Until.Unix()
-	if length := int64(r.question.Step.Std().Seconds()); length > 0 {
+	if length := int64(r.question.Step.Std() / time.Second); length > 0 {
 		key.start, end = k.Time, min(k.Time+length, end)
 	}
 
 	switch {
 	case r.question.By == flow.ByInstance:
 		key.target = [2]string{k.Node, k.Instance}
-	case r.steps >= maxHistorySteps && side.steps[key] == nil:
+	case r.steps >= r.maxSteps/2 && (*side)[key] == nil:
 		key.target = [2]string{}
 	}
 
-	s := side.steps[key]
+	s := (*side)[key]
 	if s == nil {
-		if side.steps == nil {
-			side.steps = map[stepKey]*step{}
+		if *side == nil {
+			*side = sideHistory{}
 		}
 		s = &step{start: key.start, end: end}
-		side.steps[key] = s
+		(*side)[key] = s
 		r.steps++
 	}
 
@@ -128,14 +139,14 @@ func (r *historyReader) stepOf(side *sideHistory, k *tally.Key) *step {
 }
 
 // experienced returns the steps of the side that describes the traffic better; see the function of that name.
-func (p *pairHistory) experienced() map[stepKey]*step {
-	c, d := &p.caller.total, &p.destination.total
+func (p *pairHistory) experienced() sideHistory {
+	c, d := p.caller.total(), p.destination.total()
 	rejected := c[openedSessions] > 0 && d.unsuccessful() > c.unsuccessful() && d[openedSessions] < c[allCalls]
 	if rejected || c[allCalls]+c[timedResponses] == 0 {
-		return p.destination.steps
+		return p.destination
 	}
 
-	return p.caller.steps
+	return p.caller
 }
 
 func (r *historyReader) histories(trustDomain string) histories {

@@ -24,10 +24,12 @@ type sample struct {
 }
 
 func (s *sample) addRow(k *tally.Key, v *tally.Value) {
-	row := sample{v.Counts, v.TCP.Sent, v.TCP.Received}
-	row.ClientErrors, row.Latency = tally.ClientErrors(k, v), tally.ResponseTimes(k, v)
-	s.add(&row)
+	counts := v.Counts
+	counts.ClientErrors, counts.Latency = tally.ClientErrors(k, v), tally.ResponseTimes(k, v)
+	s.Add(counts)
 	s.Latency.Add(v.TCP.ResponseTimes)
+	s.sent += v.TCP.Sent
+	s.received += v.TCP.Received
 }
 
 func (s *sample) add(o *sample) {

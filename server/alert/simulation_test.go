@@ -305,6 +305,14 @@ func eachRow(table tally.Table, each func(*tally.Key, *tally.Value)) {
 	}
 }
 
+func drain(table tally.Table, sink tally.Sink) {
+	eachRow(table, func(k *tally.Key, v *tally.Value) {
+		if each := sink.Route(k); each != nil {
+			each(k, v)
+		}
+	})
+}
+
 func (s *simulation) Recall(_ context.Context, q tally.Question) (query.Recalled, error) {
 	out := query.Recalled{Table: tally.Table{}, Answered: map[string]tally.Remark{}}
 	for name := range dependencies {
@@ -335,9 +343,9 @@ func (s *simulation) Recall(_ context.Context, q tally.Question) (query.Recalled
 	return out, nil
 }
 
-func (s *simulation) Scan(ctx context.Context, q tally.Question, each func(*tally.Key, *tally.Value)) (query.Recalled, error) {
+func (s *simulation) Scan(ctx context.Context, q tally.Question, sink tally.Sink) (query.Recalled, error) {
 	got, err := s.Recall(ctx, q)
-	eachRow(got.Table, each)
+	drain(got.Table, sink)
 
 	return got, err
 }

@@ -36,11 +36,12 @@ func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) 
 		node.Problems = nil
 		f = append(f, diagnosis.Node(name, node, now)...)
 	}
+	statuses := explain.NewStatusReader(s)
 	for name, service := range state.Services.All(s) {
 		if service.Err != nil {
 			continue
 		}
-		status := explain.ServiceStatus(s, name)
+		status := statuses.Service(name)
 		found := diagnosis.Service(service.Value.WithDefaults(), status)
 		// Differences between instances are normal during a deploy, unless they break calls.
 		f = append(f, slices.DeleteFunc(found[1:], func(a client.Alert) bool { return a.Severity != client.FactFail })...)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"maps"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -37,6 +38,9 @@ func trendInterval(hosts int) time.Duration { return max(trendStep, 3*cacheTime(
 type trendWatcher struct {
 	trustDomain string
 	measures    []*measure
+	// maxRows limits each query, and truncated is set if a query of the latest evaluation had more.
+	maxRows   int
+	truncated atomic.Bool
 
 	// The screen.
 	screened, usualFetched time.Time
@@ -87,7 +91,7 @@ func (w *trendWatcher) screen(ctx context.Context, hosts Hosts, now time.Time) {
 	since := now.Add(-trendWindow).Truncate(trendStep)
 
 	q := historyQuestion(flow.ByCall, since, now.Add(-collectionLag).Truncate(time.Second), now, 0)
-	recent, responded, err := recallHistories(ctx, hosts, w.trustDomain, q)
+	recent, responded, err := w.recallHistories(ctx, hosts, q)
 	if err != nil {
 		return
 	}
@@ -95,7 +99,7 @@ func (w *trendWatcher) screen(ctx context.Context, hosts Hosts, now time.Time) {
 	// If the agents were still reconnecting, most services have no baseline, and each of those would be a suspect.
 	if now.Sub(w.usualFetched) >= usualRefresh || w.usualHosts < responded-responded/10 {
 		q = historyQuestion(flow.ByCall, now.Add(-flow.CountsKept).Truncate(time.Hour), since.Truncate(time.Minute), now, 0)
-		if usual, responded, err := recallHistories(ctx, hosts, w.trustDomain, q); err == nil {
+		if usual, responded, err := w.recallHistories(ctx, hosts, q); err == nil {
 			w.usual, w.usualHosts, w.usualFetched = usual, responded, now
 		}
 	}
@@ -138,8 +142,7 @@ func (h history) candidates(m *measure, since int64) (all []candidate) {
 	}
 
 	for scope, c := range totals {
-		// A shift that is a minute old makes up a fifth of the window.
-		if c.since.bad == 0 || c.since.rate() < m.least/5 {
+		if !m.notable(c.since) {
 			continue
 		}
 
@@ -162,17 +165,19 @@ func (h history) candidates(m *measure, since int64) (all []candidate) {
 	return all[:min(len(all), maxScopes)]
 }
 
+// hasBad reports whether any part has enough bad calls since a time to be a candidate. Otherwise, no sum of parts has.
 func (h history) hasBad(m *measure, since int64) bool {
 	for _, steps := range h {
-		for i := len(steps) - 1; i >= 0 && steps[i].end > since; i-- {
-			if steps[i].outcomes[m.bad] > 0 {
-				return true
-			}
+		if m.notable(contrastOf(steps, m, since, since).since) {
+			return true
 		}
 	}
 
 	return false
 }
+
+// notable reports whether the totals of trendWindow may hide a shift. One that is a minute old makes up a fifth of them.
+func (m *measure) notable(total fraction) bool { return total.bad > 0 && total.rate() >= m.least/5 }
 
 // chooseSuspects selects the services for the next examination. Those that don't fit take turns.
 func (w *trendWatcher) chooseSuspects(in *inference) {
@@ -333,7 +338,7 @@ func (w *trendWatcher) refresh(ctx context.Context, hosts Hosts, t *tier, since,
 		q.Services, q.Statuses = missing, true
 
 		group.Go(func() (err error) {
-			found[i], _, err = recallHistories(ctx, hosts, w.trustDomain, q)
+			found[i], _, err = w.recallHistories(ctx, hosts, q)
 			return err
 		})
 	}

@@ -116,7 +116,7 @@ func standsOut(groups map[string]*flow.Counts, name string, latency, usual time.
 
 // slowVersion reports a version or an instance that is slower than the rest of its service.
 func (in *inference) slowVersion(s *service) {
-	if len(s.attempts) < 2 {
+	if len(s.attempts) < 2 || !anyBad(s.attempts, slowMargin) && !anyBad(s.recent, slowMargin) {
 		return
 	}
 	group, latency, cause := slow(groupsOf(in.state, s.attempts), groupsOf(in.state, s.recent))
@@ -147,8 +147,9 @@ func (in *inference) slowVersion(s *service) {
 	}
 	var delay float64
 	for _, e := range s.callers {
-		for _, node := range slices.Sorted(maps.Keys(e.attempts)) {
-			c := e.attempts[node]
+		attempts := e.attemptsByNode()
+		for _, node := range slices.Sorted(maps.Keys(attempts)) {
+			c := attempts[node]
 			n := countFrom(c.Latency, flow.Bin(latency/2))
 			if delay += latency.Seconds() * float64(n); n > 0 && 2*(c.Errors+c.Abandoned) >= n {
 				f.dueTo = append(append(f.dueTo, in.unreachable(e, []string{node})...), condition{instanceFails, s.key, node})

@@ -3,6 +3,7 @@ package explain
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -73,9 +74,60 @@ func CloneRemedy(node string) string {
 
 // ServiceStatus counts a service's instances and lists the problems that hosts report for it.
 func ServiceStatus(s *state.Snapshot, service catalog.Name) client.ServiceStatus {
+	return NewStatusReader(s).Service(service)
+}
+
+// A StatusReader reads the status of many services, and looks up each node only once. It is not safe for concurrent use.
+type StatusReader struct {
+	snapshot *state.Snapshot
+	hosts    map[string]*hostState
+}
+
+// NewStatusReader returns a StatusReader for a snapshot.
+func NewStatusReader(s *state.Snapshot) *StatusReader {
+	return &StatusReader{snapshot: s, hosts: map[string]*hostState{}}
+}
+
+// hostState is the part of an instance's status that depends on its node.
+type hostState struct {
+	stale, quarantined bool
+	reported           catalog.NodeStatus
+}
+
+func readHost(s *state.Snapshot, node string) hostState {
+	if !connected(s, node) {
+		return hostState{stale: true}
+	}
+
+	lease, _ := state.Leases.Get(s, node)
+	status, _ := state.NodeStatuses.Get(s, node)
+
+	return hostState{quarantined: !lease.Value.Quarantined.IsZero(), reported: status.Value}
+}
+
+func (r *StatusReader) host(node string) *hostState {
+	host := r.hosts[node]
+	if host == nil {
+		host = new(readHost(r.snapshot, node))
+		r.hosts[node] = host
+	}
+
+	return host
+}
+
+// Service is like ServiceStatus.
+func (r *StatusReader) Service(service catalog.Name) client.ServiceStatus {
+	s := r.snapshot
+
 	var st client.ServiceStatus
+	var troubled []string
 	for key := range s.InstancesOf(service) {
-		one := InstanceStatus(s, key)
+		host := r.host(key.Node)
+		if len(host.reported.Problems) > 0 {
+			troubled = append(troubled, key.Node)
+		}
+
+		one := host.instanceStatus(s, key)
 		if one.Drain && onlyCalls(s, key) {
 			continue
 		}
@@ -91,7 +143,7 @@ func ServiceStatus(s *state.Snapshot, service catalog.Name) client.ServiceStatus
 		}
 	}
 	st.Egress = st.Instances == 0 && s.DirectEgress(service) != nil
-	st.Problems = problemsOf(s, service)
+	st.Problems = problemsOn(s, service, troubled)
 	sh := shape.Of(s, service)
 	st.Implicit, st.Differences = sh.Implicit, differences(sh)
 	return st
@@ -106,6 +158,12 @@ func onlyCalls(s *state.Snapshot, key catalog.InstanceKey) bool {
 
 // InstanceStatus returns an instance's status.
 func InstanceStatus(s *state.Snapshot, k catalog.InstanceKey) client.InstanceStatus {
+	host := readHost(s, k.Node)
+
+	return host.instanceStatus(s, k)
+}
+
+func (h *hostState) instanceStatus(s *state.Snapshot, k catalog.InstanceKey) client.InstanceStatus {
 	st := client.InstanceStatus{InstanceStatus: catalog.InstanceStatus{Health: catalog.HealthUnknown}}
 	if rec, ok := state.InstanceStatuses.Get(s, k); ok && rec.Err == nil {
 		st.InstanceStatus = rec.Value
@@ -113,12 +171,8 @@ func InstanceStatus(s *state.Snapshot, k catalog.InstanceKey) client.InstanceSta
 	if _, _, drained := s.Drained(k); drained {
 		st.Drain = true
 	}
-	if st.Stale = !connected(s, k.Node); !st.Stale {
-		p, _ := reported(s, k.Node).Down(k.Service)
-		st.Down = p.Text
-		lease, _ := state.Leases.Get(s, k.Node)
-		st.Quarantined = !lease.Value.Quarantined.IsZero()
-	}
+	down, _ := h.reported.Down(k.Service)
+	st.Stale, st.Quarantined, st.Down = h.stale, h.quarantined, down.Text
 	return st
 }
 
@@ -155,7 +209,12 @@ func reported(s *state.Snapshot, node string) catalog.NodeStatus {
 }
 
 // problemsOf lists a service's problems, most severe first, as reported by the hosts that run it, should run it, or call it.
-func problemsOf(s *state.Snapshot, service catalog.Name) (all []client.HostProblem) {
+func problemsOf(s *state.Snapshot, service catalog.Name) []client.HostProblem {
+	return problemsOn(s, service, slices.Collect(maps.Keys(state.NodesOf(s, service))))
+}
+
+// problemsOn is like problemsOf, given the service's hosts. Those without problems may be omitted.
+func problemsOn(s *state.Snapshot, service catalog.Name, hosts []string) (all []client.HostProblem) {
 	visited := map[string]bool{}
 	add := func(node string) {
 		if visited[node] {
@@ -168,8 +227,8 @@ func problemsOf(s *state.Snapshot, service catalog.Name) (all []client.HostProbl
 			}
 		}
 	}
-	for key := range s.InstancesOf(service) {
-		add(key.Node)
+	for _, node := range hosts {
+		add(node)
 	}
 	for node := range s.TroubledBy(service) {
 		add(node)

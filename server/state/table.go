@@ -300,20 +300,24 @@ func (t *table[K, V]) indexes(value any) []string {
 // joinPath builds a store key. Segments are percent-encoded, so that each key has one spelling and "/" is always a separator. An empty segment
 // becomes "_", which nothing else encodes to.
 func joinPath(first string, rest ...string) string {
-	var b strings.Builder
-	b.WriteString(first)
+	path := append(make([]byte, 0, 128), first...) // on the stack
 	for _, s := range rest {
-		b.WriteByte('/')
-		b.WriteString(encodeSegment(s))
+		path = append(path, '/')
+		path = append(path, encodeSegment(s)...)
 	}
-	return b.String()
+	return string(path)
 }
 
 func encodeSegment(s string) string {
 	if s == "" {
 		return "_"
 	}
-	return strings.ReplaceAll(url.PathEscape(s), "_", "%5F")
+	for i := range len(s) {
+		if c := s[i]; (c < 'a' || c > 'z') && (c < '0' || c > '9') && c != '-' {
+			return strings.ReplaceAll(url.PathEscape(s), "_", "%5F")
+		}
+	}
+	return s // nearly all segments are DNS labels
 }
 
 var errKey = errors.New("malformed key")

@@ -28,7 +28,10 @@ const (
 // ErrDamaged is returned for data that is not a valid table.
 var ErrDamaged = errors.New("the traffic counts are corrupt or were written by a newer version")
 
-func (k *Key) texts() [18]*string {
+// A Key has keyTexts strings, of which the first pairTexts name its source and its destination.
+const keyTexts, pairTexts = 18, 6
+
+func (k *Key) texts() [keyTexts]*string {
 	return [...]*string{
 		&k.Source.TrustDomain, &k.Source.Namespace, &k.Source.Name,
 		&k.Destination.TrustDomain, &k.Destination.Namespace, &k.Destination.Name,
@@ -60,11 +63,13 @@ func (n *numbers) into(k *Key, v *Value, bins []uint64) bool {
 	}
 	k.Side, k.Class, k.Time = Side(n[0]), uint8(n[1]), int64(n[14])
 	k.Source.Kind, k.Destination.Kind = spiffe.Kind(n[15])^spiffe.KindService, spiffe.Kind(n[16])^spiffe.KindService
-	*v = Value{First: int64(n[2]), Last: int64(n[2] + n[3]), Counts: flow.Counts{
-		Latency:  flow.Sketch{First: int(n[4]), Counts: bins[:n[5]]},
-		Requests: n[6], Sessions: n[7], Errors: n[8], Denied: n[9], Limited: n[10], Observed: n[11], Injected: n[12], Retries: n[13],
-		Abandoned: n[17],
-	}}
+
+	*v = Value{} // a full literal would be built elsewhere, and then copied
+	v.First, v.Last = int64(n[2]), int64(n[2]+n[3])
+	v.Latency = flow.Sketch{First: int(n[4]), Counts: bins[:n[5]]}
+	v.Requests, v.Sessions, v.Errors, v.Denied, v.Limited = n[6], n[7], n[8], n[9], n[10]
+	v.Observed, v.Injected, v.Retries, v.Abandoned = n[11], n[12], n[13], n[17]
+
 	return true
 }
 
@@ -72,6 +77,11 @@ func (n *numbers) into(k *Key, v *Value, bins []uint64) bool {
 type Encoder struct {
 	data  []byte
 	texts map[string]uint64
+	// latest holds each field's last string, which the next row often repeats.
+	latest [keyTexts]struct {
+		text  string
+		index uint64
+	}
 }
 
 // Add writes a row without its TCP counts.
@@ -99,9 +109,13 @@ func (e *Encoder) add(format byte, k *Key, all numbers, bins []uint64) {
 		mask |= min(uint64(len(*text)), 1) << i
 	}
 	e.number(mask)
-	for _, text := range texts {
-		if *text != "" {
-			e.text((*text)[:min(len(*text), maxText)])
+	for i, text := range texts {
+		switch latest := &e.latest[i]; *text {
+		case "":
+		case latest.text:
+			e.number(latest.index)
+		default:
+			latest.text, latest.index = *text, e.text((*text)[:min(len(*text), maxText)])
 		}
 	}
 	mask = 0
@@ -117,23 +131,28 @@ func (e *Encoder) add(format byte, k *Key, all numbers, bins []uint64) {
 			e.number(n)
 		}
 	}
+
+	data := e.data
 	for _, n := range bins {
-		e.number(n)
+		data = binary.AppendUvarint(data, n)
 	}
+	e.data = data
 }
 
 func (e *Encoder) number(n uint64) { e.data = binary.AppendUvarint(e.data, n) }
 
-func (e *Encoder) text(s string) {
+// text writes a string, and returns its index.
+func (e *Encoder) text(s string) uint64 {
 	if i, known := e.texts[s]; known {
 		e.number(i)
-		return
+		return i
 	}
 	next := uint64(len(e.texts))
 	e.texts[s] = next
 	e.number(next)
 	e.number(uint64(len(s)))
 	e.data = append(e.data, s...)
+	return next
 }
 
 // Len returns how many bytes were written.
@@ -167,52 +186,6 @@ func (t Table) EncodeTCP() []byte {
 // IsTCP reports whether an encoded table holds TCP counts.
 func IsTCP(data []byte) bool { return len(data) > 0 && data[0] == tcpVersion }
 
-// Scan calls each for every row of an encoded table, stopping at the first corrupt row.
-// each may modify its arguments, which are reused for the next row.
-func Scan(data []byte, each func(*Key, *Value)) error {
-	if len(data) == 0 {
-		return nil
-	}
-	isTCP := IsTCP(data)
-	d := decoder{data: data[1:], damaged: data[0] != version && !isTCP}
-	var k Key
-	var v Value
-	texts, bins := k.texts(), make([]uint64, flow.Bins)
-	for len(d.data) > 0 && !d.damaged {
-		mask := d.number()
-		for i, text := range texts {
-			if *text = ""; mask&(1<<i) != 0 {
-				*text = d.text()
-			}
-		}
-		var all numbers
-		mask = d.number()
-		for i := range all {
-			if mask&(1<<i) != 0 {
-				all[i] = d.number()
-			}
-		}
-		if !all.into(&k, &v, bins) {
-			return ErrDamaged
-		}
-		k.Status = statusIn(mask, k.Class)
-		for i := range v.Latency.Counts {
-			bins[i] = d.number()
-		}
-		if isTCP {
-			v.TCP = flow.TCPCounts{Sent: all[firstCount], Received: all[firstCount+1], Open: all[firstCount+2], ResponseTimes: v.Latency}
-			v.Counts = flow.Counts{}
-		}
-		if !d.damaged {
-			each(&k, &v)
-		}
-	}
-	if d.damaged {
-		return ErrDamaged
-	}
-	return nil
-}
-
 // statusIn returns the status code in a row's mask of numbers, or 0 if it has none.
 func statusIn(mask uint64, class uint8) uint16 {
 	stored := mask >> statusShift
@@ -221,40 +194,4 @@ func statusIn(mask uint64, class uint8) uint16 {
 	}
 
 	return uint16(class)*100 + uint16(stored) - 1
-}
-
-type decoder struct {
-	data    []byte
-	texts   []string
-	damaged bool
-}
-
-func (d *decoder) number() uint64 {
-	if len(d.data) > 0 && d.data[0] < 0x80 { // most numbers take one byte
-		n := d.data[0]
-		d.data = d.data[1:]
-		return uint64(n)
-	}
-
-	n, size := binary.Uvarint(d.data)
-	if size <= 0 {
-		d.damaged = true
-		return 0
-	}
-	d.data = d.data[size:]
-	return n
-}
-
-func (d *decoder) text() string {
-	i := d.number()
-	if i < uint64(len(d.texts)) {
-		return d.texts[i]
-	}
-	size := d.number()
-	if i > uint64(len(d.texts)) || size > min(uint64(len(d.data)), maxText) {
-		d.damaged = true
-		return ""
-	}
-	d.texts, d.data = append(d.texts, string(d.data[:size])), d.data[size:]
-	return d.texts[i]
 }

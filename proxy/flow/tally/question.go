@@ -45,6 +45,12 @@ type Question struct {
 	// Group, if set, is the view of a report that filters or groups requests. By is then flow.ByCall, which hosts of every version can
 	// provide, and Report applies the filters. Newer hosts leave out the details that the report doesn't need.
 	Group flow.View `json:"group,omitempty"`
+	// MaxRows, if set, is how many rows another server may return, in any number of messages. Hosts ignore it, and so do
+	// servers up to 0.5.0, which send and read only one message.
+	MaxRows int `json:"max_rows,omitempty"`
+	// Binary allows a response whose tables aren't in base64; see EncodeAnswer. Hosts and servers up to 0.5.0 ignore it,
+	// and those servers don't pass it on.
+	Binary bool `json:"binary,omitempty"`
 }
 
 // Remark holds a host's caveats about its response, and the requests that its counts don't include yet.

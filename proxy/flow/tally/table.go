@@ -60,10 +60,14 @@ type Key struct {
 
 // Own returns the service whose proxy counted the row.
 func (k *Key) Own() spiffe.ID {
-	if k.Side == Received || k.IsCut() && strings.HasPrefix(k.Reason[len(cutPrefix):], string(flow.Destination)) {
+	if k.countedByDestination() {
 		return k.Destination
 	}
 	return k.Source
+}
+
+func (k *Key) countedByDestination() bool {
+	return k.Side == Received || k.IsCut() && strings.HasPrefix(k.Reason[len(cutPrefix):], string(flow.Destination))
 }
 
 // Use is when something was first and last seen, in unix seconds.

@@ -1,10 +1,10 @@
 package query
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
-	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -27,13 +27,20 @@ const (
 	relayTimeout = 700 * time.Millisecond
 	// maxWaitingText limits the total length of the strings in a flow.WaitingGroup.
 	maxWaitingText = 1024
+	// rowsPerHost is each host's share of RowLimit. Hosts that run the same services share most of their rows.
+	rowsPerHost = 400
 )
+
+// RowLimit returns how many distinct rows a server keeps for one Scan. It grows with the fleet.
+func RowLimit(s *state.Snapshot) int { return max(tally.MaxRows, rowsPerHost*state.Leases.Len(s)) }
 
 // Recalled is the merged traffic history of the queried hosts.
 type Recalled struct {
 	Table tally.Table `json:"-"`
-	// Truncated is set if another server had no room for all of its hosts' rows.
-	Truncated bool `json:"-"`
+	// Truncated is set if a server had no room for all rows.
+	Truncated bool `json:"truncated,omitempty"`
+	// Unrelayed counts the hosts that are omitted because their server timed out.
+	Unrelayed int `json:"-"`
 	// Answered holds the hosts that responded, and Failed the reason for each queried host that didn't.
 	Answered map[string]tally.Remark `json:"answered"`
 	Failed   map[string]string       `json:"failed"`
@@ -65,16 +72,21 @@ func timeoutFor(q tally.Question) time.Duration {
 // Recall queries the traffic history of the hosts of all servers. The result omits hosts that are disconnected or whose server doesn't
 // respond.
 func (s *Querier) Recall(ctx context.Context, q tally.Question) (Recalled, error) {
-	table := tally.Table{}
-	all, err := s.Scan(ctx, q, table.Add)
-	all.Table = table
+	merger := tally.NewMerger(tally.MaxRows)
+	q.MaxRows = tally.MaxRows
+
+	all, err := s.Scan(ctx, q, merger.Sink)
+	all.Table = merger.Table()
+	all.Truncated = all.Truncated || merger.Truncated()
 
 	return all, err
 }
 
-// Scan is like Recall, but passes the rows to each instead of merging them into a table, which costs much less. Keys may repeat. each is
-// called by one goroutine at a time, and must not retain its arguments.
-func (s *Querier) Scan(ctx context.Context, q tally.Question, each func(*tally.Key, *tally.Value)) (Recalled, error) {
+// Scan is like Recall, but passes the rows to sink instead of merging them into a table, which costs much less. Keys may
+// repeat. sink and its functions are called by one goroutine at a time. q.MaxRows defaults to RowLimit.
+func (s *Querier) Scan(ctx context.Context, q tally.Question, sink tally.Sink) (Recalled, error) {
+	q.MaxRows = cmp.Or(q.MaxRows, RowLimit(s.config.State.Snapshot()))
+	q.Binary = true
 	owned := q.Query()
 	owned.Owner = fair.OwnerOf(ctx)
 	query, err := json.Marshal(owned)
@@ -85,36 +97,22 @@ func (s *Querier) Scan(ctx context.Context, q tally.Question, each func(*tally.K
 	away, cancel := context.WithTimeout(ctx, timeoutFor(q)+overtime+relayTimeout)
 	defer cancel()
 	peers, busy := s.config.Peers(), state.Leaseholders(s.config.State.Snapshot())
-	answers := make([]flow.Answer, len(peers))
+	answers := make([]relayed, len(peers))
 	var group sync.WaitGroup
 	for i, p := range peers {
 		if busy[p.Name] { // a dead server causes no delay once its agents have moved
-			group.Go(func() {
-				_ = p.Ask(away, query, func(raw []byte) error { return json.Unmarshal(raw, &answers[i]) }) // on failure, its hosts are omitted
-			})
+			group.Go(func() { answers[i] = askPeer(away, p, query) })
 		}
 	}
-	all, err := s.recallLocal(ctx, q, each)
+	all, err := s.recallLocal(ctx, q, sink)
 	group.Wait()
 	if err != nil {
 		return all, err
 	}
-	for _, a := range answers {
-		var one Recalled
-		rows := 0
-		counted := func(k *tally.Key, v *tally.Value) {
-			rows++
-			each(k, v)
-		}
-		if json.Unmarshal(a.Detail, &one) == nil && scanTables(&a, counted) == nil {
-			all.Truncated = all.Truncated || rows >= tally.MaxRows
-			for node, remark := range one.Answered {
-				remark.MissingCode = causes.QueryCode(remark.MissingCode, remark.Missing)
-				all.Answered[node] = remark
-			}
-			maps.Copy(all.Late, causes.LateHosts(one.Late, one.Failed))
-			maps.Copy(all.Failed, one.Failed)
-			all.Spared = append(all.Spared, one.Spared...)
+	for i, answer := range answers {
+		answer.addTo(&all, sink)
+		if answer.timedOut {
+			all.Unrelayed += countHosts(s.config.State.Snapshot(), peers[i].Name)
 		}
 	}
 	for node := range all.Answered {
@@ -124,49 +122,89 @@ func (s *Querier) Scan(ctx context.Context, q tally.Question, each func(*tally.K
 	return all, ctx.Err()
 }
 
-// scanTables is tally.Scan for both tables of a response.
-func scanTables(a *flow.Answer, each func(*tally.Key, *tally.Value)) error {
-	if err := tally.Scan(a.Table, each); err != nil {
-		return err
+// countHosts returns the number of hosts that are connected to a server.
+func countHosts(snapshot *state.Snapshot, server string) (count int) {
+	for _, lease := range state.Leases.All(snapshot) {
+		if lease.Value.Server == server && !lease.Value.Lost {
+			count++
+		}
 	}
-	return tally.Scan(a.TCPTable, each)
+
+	return count
 }
 
-// serveRecall handles another server's Recall.
-func (s *Querier) serveRecall(ctx context.Context, query flow.Query, emit func([]byte) error) error {
-	q, err := tally.DetailOf[tally.Question](query)
-	if err != nil {
+// scanTables scans both tables of a response.
+func scanTables(scanner *tally.Scanner, a *flow.Answer, route func(*tally.Key) tally.RowFunc) error {
+	if err := scanner.Scan(a.Table, route); err != nil {
 		return err
 	}
-	table := tally.Table{}
-	all, err := s.recallLocal(ctx, q, table.Add)
-	if err != nil {
-		return err
-	}
-	detail, _ := json.Marshal(all) // marshaling strings can't fail
-	raw, err := json.Marshal(flow.Answer{Table: table.Encode(), TCPTable: table.EncodeTCP(), Detail: detail})
-	if err != nil {
-		return fmt.Errorf("encode a response: %w", err)
-	}
-	return emit(raw)
+	return scanner.Scan(a.TCPTable, route)
 }
 
 // recollection accumulates the hosts' responses as they arrive.
 type recollection struct {
 	question tally.Question
-	each     func(*tally.Key, *tally.Value) // called with mu held
+	filter   *flow.Filter
+	sink     tally.Sink // used with mu held
 
-	mu     sync.Mutex
-	sum    Recalled
-	closed bool
+	mu      sync.Mutex
+	scanner tally.Scanner
+	node    string                         // whose response is being scanned
+	routes  map[[2]spiffe.ID]tally.RowFunc // of valid pairs
+	sum     Recalled
+	closed  bool
 }
 
-func (s *Querier) recallLocal(ctx context.Context, q tally.Question, each func(*tally.Key, *tally.Value)) (Recalled, error) {
+// route returns the function for the rows of a pair, which is nil if the question isn't about them.
+func (r *recollection) route(source, destination spiffe.ID) (each tally.RowFunc, valid bool) {
+	pair := [2]spiffe.ID{source, destination}
+	if each, known := r.routes[pair]; known {
+		return each, true
+	}
+
+	switch {
+	case pair != [2]spiffe.ID{} && !validPair(source, destination):
+		return nil, false
+	case r.question.By == flow.ByTime:
+		each = r.normalized(r.sink(spiffe.ID{}, spiffe.ID{}))
+	case r.filter.Between(source, destination):
+		each = r.normalized(r.sink(source, destination))
+	}
+
+	if len(r.routes) < tally.MaxRows {
+		r.routes[pair] = each
+	}
+
+	return each, true
+}
+
+// normalized returns a function that sets the fields that aren't the host's to choose, and then calls each.
+func (r *recollection) normalized(each tally.RowFunc) tally.RowFunc {
+	if each == nil {
+		return nil
+	}
+
+	return func(k *tally.Key, v *tally.Value) {
+		if r.question.By == flow.ByTime {
+			k.Call = flow.Call{}
+		} else if k.IsCut() {
+			k.Node = r.node
+		}
+
+		each(k, v)
+	}
+}
+
+func validPair(source, destination spiffe.ID) bool {
+	return source.Valid() == nil && destination.Valid() == nil && destination.Kind == spiffe.KindService
+}
+
+func (s *Querier) recallLocal(ctx context.Context, q tally.Question, sink tally.Sink) (Recalled, error) {
 	a, err := newPendingQuery(ctx, q.Query())
 	if err != nil {
 		return Recalled{}, err
 	}
-	r := &recollection{question: q, each: each, sum: Recalled{
+	r := &recollection{question: q, filter: a.filter, sink: sink, routes: map[[2]spiffe.ID]tally.RowFunc{}, sum: Recalled{
 		Answered: map[string]tally.Remark{}, Failed: map[string]string{}, Late: map[string]bool{},
 	}}
 	a.recollection = r
@@ -225,38 +263,26 @@ func (s *Querier) recollect(snapshot *state.Snapshot, node string, a *pendingQue
 		}
 		return
 	}
-	mine, valid := s.witnesses(snapshot, node), memoize(func(id spiffe.ID) bool { return id.Valid() == nil })
+	mine := s.witnesses(snapshot, node)
 
-	// Consecutive rows are usually about the same services, and comparing identities is cheaper than hashing them. Rows without any are allowed.
-	var checked [3]spiffe.ID
-	allowed := true
-
-	err := scanTables(piece, func(k *tally.Key, v *tally.Value) {
-		if ids := [3]spiffe.ID{k.Own(), k.Source, k.Destination}; ids != checked {
-			nameless := k.Source.IsZero() && k.Destination.IsZero()
-			checked = ids
-			allowed = nameless || mine(k.Own(), k.Source) && valid(k.Source) && valid(k.Destination) && k.Destination.Kind == spiffe.KindService
+	r.node = node
+	err := scanTables(&r.scanner, piece, func(k *tally.Key) tally.RowFunc {
+		if nameless := k.Source.IsZero() && k.Destination.IsZero(); nameless || mine(k.Own(), k.Source) {
+			if each, valid := r.route(k.Source, k.Destination); valid {
+				return each
+			}
 		}
 
-		switch {
-		case !allowed:
-			remark.Inexact = "counts for services that it is not allowed to run are omitted"
-			return
-		case r.question.By == flow.ByTime:
-			k.Call = flow.Call{}
-		case !a.filter.Between(k.Source, k.Destination):
-			return
-		case k.IsCut():
-			k.Node = node
-		}
-		r.each(k, v)
+		remark.Inexact = "counts for services that it is not allowed to run are omitted"
+
+		return nil
 	})
 	if err != nil {
 		remark.Missing, remark.MissingCode = err.Error(), flow.ErrorOther
 	}
 
 	waiting := slices.DeleteFunc(remark.Waiting, func(g flow.WaitingGroup) bool {
-		authorized := mine(g.Own(), g.Source) && valid(g.Source) && valid(g.Destination) && g.Destination.Kind == spiffe.KindService
+		authorized := mine(g.Own(), g.Source) && validPair(g.Source, g.Destination)
 		oversized := len(g.Direction)+len(g.Port)+len(g.Method)+len(g.Path)+len(g.Node)+len(g.Instance) > maxWaitingText
 
 		return !authorized || oversized || !r.question.WantsWaiting()

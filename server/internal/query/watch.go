@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/internal/rpcerr"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
@@ -436,7 +437,7 @@ func (s *Querier) receiveAnswers(w *watcher, wire meshpb.Mesh_WatchServer, admit
 		if a == nil {
 			continue // the query was canceled
 		}
-		piece, err := flow.DecodeAnswer(m.GetAnswer())
+		piece, err := tally.DecodeAnswer(m.GetAnswer())
 		if err != nil {
 			return rpcerr.Refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "cannot decode a response: %v", err)
 		}
@@ -493,6 +494,10 @@ func (w *watchers) answered(one *watcher, a *pendingQuery, piece flow.Answer) {
 // filterAnswer reduces a response to what was requested and what the node may report: traffic that its own proxies saw for services that it
 // may run. It returns the number of entries that it dropped as unauthorized.
 func (s *Querier) filterAnswer(snapshot *state.Snapshot, w *watcher, a *pendingQuery, piece *flow.Answer) (refused int) {
+	if len(piece.Records) == 0 && piece.Sample == nil {
+		return 0
+	}
+
 	witnesses := s.witnesses(snapshot, w.node)
 	mine := func(own, source spiffe.ID) bool {
 		may := witnesses(own, source)

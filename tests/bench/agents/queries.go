@@ -94,7 +94,7 @@ func (r *responder) serve(ctx context.Context, host *member, edges []edge) error
 			continue
 		}
 
-		raw, err := json.Marshal(r.respond(query.GetQuery(), edges))
+		raw, err := tally.EncodeAnswer(r.respond(query.GetQuery(), edges))
 		if err != nil {
 			return err
 		}
@@ -104,10 +104,10 @@ func (r *responder) serve(ctx context.Context, host *member, edges []edge) error
 	}
 }
 
-func (r *responder) respond(query []byte, edges []edge) flow.Answer {
+func (r *responder) respond(query []byte, edges []edge) (answer flow.Answer, inBinary bool) {
 	p := r.patternFor(query)
 	if p == nil {
-		return flow.Answer{Done: true}
+		return flow.Answer{Done: true}, false
 	}
 
 	table, rows := p.encode(edges)
@@ -120,7 +120,7 @@ func (r *responder) respond(query []byte, edges []edge) flow.Answer {
 		r.fleet.surveys.Add(1)
 	}
 
-	return flow.Answer{Table: table, Detail: tally.Detail(tally.Remark{}), Done: true}
+	return flow.Answer{Table: table, Detail: tally.Detail(tally.Remark{}), Done: true}, p.question.Binary
 }
 
 // patternFor returns nil for a query that isn't about traffic counts.

@@ -66,6 +66,7 @@ func TestFleetLimits(t *testing.T) {
 		{"Time for hosts to respond", "server/internal/query/overtime.go", "maxOvertime"},
 		{"Time for another server to report on its agents", "server/rpc/peers.go", "fleetTimeout"},
 		{"Rows of traffic history", "proxy/flow/tally/table.go", "MaxRows"},
+		{"Rows of traffic for alerts", "server/internal/query/recall.go", "rowsPerHost"},
 		{"Rows of traffic history", "proxy/flow/meter/edge.go", "maxEdges"},
 		{"Backlog of a live query", "proxy/flow/mailbox.go", "mailboxRecords"},
 		{"Backlog of a live query", "proxy/flow/mailbox.go", "mailboxSamples"},
