@@ -42,9 +42,7 @@ func (w *connSweep) run(ctx context.Context) {
 	}
 
 	// A host probe can finish at any moment. Judging the links first ensures that the sessions of a lost link are lost too.
-	dialed := pacing.Select(w.conns.dialed.All(), w.held, func(d *link.Conn) bool {
-		return w.full || d.Liveness.SkippableFor(w.now) == 0
-	})
+	dialed := w.conns.dialed.Select(func(d *link.Conn) bool { return w.full || d.Liveness.SkippableFor(w.now) == 0 })
 	lostDialed := w.lostAmong(slices.Concat(dialed, w.conns.external.All()))
 	lostAccepted := slices.DeleteFunc(w.conns.multiplexedLinks.All(), func(l *multiplexedLink) bool {
 		return !w.nodes.acceptedLost(w.now, l.auth)
@@ -73,15 +71,21 @@ func (w *connSweep) run(ctx context.Context) {
 	}
 }
 
-func (w *connSweep) lostAmong(links []*link.Conn) []*link.Conn {
-	return pacing.Select(links, w.held, func(d *link.Conn) bool { return w.nodes.dialedLost(w.now, d) })
+func (w *connSweep) lostAmong(links []*link.Conn) (lost []*link.Conn) {
+	for d := range pacing.Each(links, w.held) {
+		if w.nodes.dialedLost(w.now, d) {
+			lost = append(lost, d)
+		}
+	}
+
+	return lost
 }
 
 func (w *connSweep) visitConnections(ctx context.Context) {
 	nearLimit := w.plan.clustersNearLimit()
 	renewals := renewalRound{now: w.now, trust: w.plan.trust()}
 
-	due := pacing.Select(w.conns.live.All(), w.held, func(c *connection) bool {
+	due := w.conns.live.Select(func(c *connection) bool {
 		return w.full || !c.dormant(w.now) || len(nearLimit) > 0 && c.dormancy.awaitsServer
 	})
 

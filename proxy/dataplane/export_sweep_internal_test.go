@@ -1,12 +1,8 @@
 package dataplane
 
-import (
-	"time"
-
-	"github.com/meshd/meshd/proxy/internal/pacing"
-)
+import "time"
 
 // Dormant returns the number of connections that a sweep at the given time would skip.
 func Dormant(p *Plane, at time.Time) int {
-	return len(pacing.Select(p.conns.live.All(), nil, func(c *connection) bool { return c.dormant(at) }))
+	return len(p.conns.live.Select(func(c *connection) bool { return c.dormant(at) }))
 }

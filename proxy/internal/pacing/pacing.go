@@ -60,15 +60,3 @@ func Each[T any](items []T, held *Mutex) iter.Seq[T] {
 		}
 	}
 }
-
-// Select returns the items that match, and pauses like Each.
-func Select[T any](items []T, held *Mutex, match func(T) bool) []T {
-	var selected []T
-	for item := range Each(items, held) {
-		if match(item) {
-			selected = append(selected, item)
-		}
-	}
-
-	return selected
-}
