@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"net"
 	"time"
 
 	"github.com/meshd/meshd/ca"
@@ -186,14 +187,21 @@ func (f *upstreamSide) dialInstance(ctx context.Context, e *endpoint) (link.Stre
 		ctx = limited
 	}
 
-	return f.dialer.dialEndpoint(waitq.WithCall(ctx, waitq.Call{Left: f.clientReset}), e, alpn)
+	call := waitq.Call{Left: f.clientReset, Client: f.clientConn()}
+
+	return f.dialer.dialEndpoint(waitq.WithCall(ctx, call), e, alpn)
+}
+
+func (f *upstreamSide) clientConn() net.Conn {
+	f.conn.mu.Lock()
+	defer f.conn.mu.Unlock()
+
+	return f.conn.sides[0]
 }
 
 // clientReset reports whether the client can receive nothing more, and has left nothing to deliver. A FIN may be a half-close.
 func (f *upstreamSide) clientReset() bool {
-	f.conn.mu.Lock()
-	client := f.conn.sides[0]
-	f.conn.mu.Unlock()
+	client := f.clientConn()
 
 	return client != nil && sock.Poll(client).HungUp && f.conn.clientLeft(closedWithoutData)
 }

@@ -9,6 +9,8 @@ import (
 type AckState struct {
 	// Queued is set while written data is unsent or unacknowledged.
 	Queued bool
+	// Ended is set once the remote side has closed or half-closed, while this side is still open.
+	Ended bool
 	// Retransmits counts consecutive retransmission timeouts.
 	Retransmits int
 	// Probes counts consecutive keepalive or zero-window probes without a response.

@@ -18,6 +18,7 @@ func (c *Conn) AckState() AckState {
 
 	return AckState{
 		Queued:      info.Unacked > 0 || info.Notsent_bytes > 0,
+		Ended:       info.State == unix.BPF_TCP_CLOSE_WAIT,
 		Retransmits: int(info.Retransmits),
 		Probes:      int(info.Probes),
 		SinceAck:    time.Duration(info.Last_ack_recv) * time.Millisecond,

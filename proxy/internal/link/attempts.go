@@ -65,18 +65,56 @@ func (a *Attempts) start(ctx context.Context, connectTimeout time.Duration) erro
 		return nil
 	}
 
-	err := ticket.Await(ctx, waitq.CallOf(ctx))
+	err := a.await(ctx, ticket)
 	if err != nil && ticket.Leave() {
 		a.finish()
 	}
 
-	if errors.Is(err, waitq.ErrReused) {
-		a.mu.Lock()
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	if err == nil {
+		a.turnover.opened()
+	} else if errors.Is(err, waitq.ErrReused) {
 		a.turnover.reused(time.Now())
-		a.mu.Unlock()
 	}
 
 	return err
+}
+
+// await waits for a ticket. Under overload, it drops a call whose client has timed out, because delivering all of those
+// would keep the destination saturated long after the spike.
+func (a *Attempts) await(ctx context.Context, ticket *waitq.Ticket) error {
+	call := waitq.CallOf(ctx)
+
+	client := watchAbandonment(call)
+	defer client.stop()
+
+	shed := false
+	wasReset := call.Left
+	call.Left = func() bool {
+		if wasReset != nil && wasReset() {
+			return true
+		}
+
+		shed = client.timedOut() && a.overloaded()
+
+		return shed
+	}
+
+	err := ticket.Await(ctx, call)
+	if shed { // the client's departure isn't proven, so report the overload
+		return waitq.ErrShed
+	}
+
+	return err
+}
+
+func (a *Attempts) overloaded() bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	return a.turnover.high(time.Now())
 }
 
 // join takes a free slot and returns nil, or returns a ticket for one.
@@ -125,7 +163,6 @@ func (a *Attempts) finish() {
 func (a *Attempts) admitLocked() {
 	for a.queue.Len() > 0 && a.active < a.limitLocked() && a.queue.Serve() {
 		a.active++
-		a.turnover.opened()
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 )
 
 // These errors end a wait early. They wrap context.Canceled, because they say nothing about the destination.
@@ -14,7 +15,7 @@ var (
 )
 
 // ErrShed means that a newer call took the place of this one.
-var ErrShed = errors.New("the queue is full")
+var ErrShed = errors.New("too many calls are waiting")
 
 // Call describes what else can end a call's wait for a new link. With the zero value, nothing can.
 type Call struct {
@@ -23,6 +24,10 @@ type Call struct {
 	Reuse func() bool
 	// Left reports whether the client is known to be gone. It may be nil.
 	Left func() bool
+	// Client is the connection that carries only this call, or nil.
+	Client net.Conn
+	// HTTP is set for a request, as opposed to a TCP session.
+	HTTP bool
 }
 
 type callKey struct{}
