@@ -191,7 +191,7 @@ func (e *Engine) notifyCommitted(index uint64) {
 		}
 		go func() {
 			var reply raft.AppendEntriesResponse
-			_ = t.AppendEntries(s.ID, s.Address, &request, &reply) // Raft sends the same update a little later
+			_ = t.sendEntries(s.ID, s.Address, &request, &reply) // Raft sends the same update a little later
 			e.mu.Lock()
 			defer e.mu.Unlock()
 			delete(e.notifying, s.ID)

@@ -22,6 +22,7 @@ var errOtherMember = errors.New("a different member responded at this address")
 //   - remembers when each member responded last, and how long its log was;
 //   - corrects what a leader says about committed entries (clampCommitIndex, splitCommitted);
 //   - keeps snapshots from replacing entries that this member already has (installSnapshot, compactedLog.skipCompacted);
+//   - resumes replication as soon as a member is back (awaitResponse);
 //   - keeps elections short (RequestPreVote, servePreVote);
 //   - can pass this member a request of its own (startElection).
 type transport struct {
@@ -203,6 +204,16 @@ func (t *transport) lastResponse(id raft.ServerID) response {
 
 // AppendEntries implements raft.Transport.
 func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+	err := t.sendEntries(id, target, args, resp)
+	if err != nil && !isHeartbeat(args) {
+		t.awaitResponse(id, args.Term)
+	}
+	return err
+}
+
+func (t *transport) sendEntries(
+	id raft.ServerID, target raft.ServerAddress, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
+) error {
 	if err := t.stalled(); err != nil {
 		return err
 	}
@@ -233,10 +244,14 @@ func (t *transport) RequestVote(id raft.ServerID, target raft.ServerAddress, arg
 
 // InstallSnapshot implements raft.Transport.
 func (t *transport) InstallSnapshot(id raft.ServerID, target raft.ServerAddress, args *raft.InstallSnapshotRequest, resp *raft.InstallSnapshotResponse, data io.Reader) error {
-	if err := t.stalled(); err != nil {
-		return err
+	err := t.stalled()
+	if err == nil {
+		err = t.Transport.InstallSnapshot(id, target, args, resp, data)
 	}
-	return t.Transport.InstallSnapshot(id, target, args, resp, data)
+	if err != nil {
+		t.awaitResponse(id, args.Term)
+	}
+	return err
 }
 
 // AppendEntriesPipeline implements raft.Transport.
