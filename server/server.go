@@ -68,6 +68,7 @@ type Server struct {
 	bound   chan struct{}
 	started chan struct{}
 	address atomic.Pointer[string]
+	member  atomic.Pointer[member] // nil before Bound
 	live    live
 }
 
@@ -89,6 +90,26 @@ func (s *Server) Bound() <-chan struct{} { return s.bound }
 
 // Started returns a channel that is closed when the server starts serving.
 func (s *Server) Started() <-chan struct{} { return s.started }
+
+// CatchingUp reports whether the server is still loading its state from a Raft cluster that has a leader. Such a server
+// will start without any other server being started.
+func (s *Server) CatchingUp() bool {
+	m := s.member.Load()
+	if m == nil || m.cluster == nil {
+		return false
+	}
+
+	select {
+	case <-m.state.Ready():
+		return false
+	default:
+	}
+
+	current, _ := m.engine.Current()
+	leader, _ := m.cluster.Engine.Leader()
+
+	return current == client.StoreRaft && leader != ""
+}
 
 // Address returns the host:port at which agents reach the server, or "" before Started.
 func (s *Server) Address() string {
@@ -247,6 +268,7 @@ type member struct {
 
 // serve starts the components that need the state, and runs them until ctx is done.
 func (m *member) serve(ctx context.Context, inner net.Listener) error {
+	m.member.Store(m)
 	close(m.bound)
 	if err := m.await(ctx, inner); err != nil || ctx.Err() != nil {
 		return err

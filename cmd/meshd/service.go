@@ -28,19 +28,52 @@ type service[C any] interface {
 	// Bound is closed once the service has opened its sockets, and Started once it is fully operational.
 	Bound() <-chan struct{}
 	Started() <-chan struct{}
+	// CatchingUp reports whether a service that hasn't started yet is receiving its state.
+	CatchingUp() bool
 	// Apply applies the settings that can change at run time.
 	Apply(C)
 	// Alive returns an error if the service isn't responding.
 	Alive(context.Context) error
 }
 
-// readyDelay is how long a server waits for the other servers before reporting readiness anyway, since they might not be started until it does.
-const readyDelay = 3 * time.Second
+const (
+	// readyDelay is how long a server waits for the other servers before reporting readiness anyway, since they might
+	// not be started until it does. While it is catching up, it waits for up to maxReadyDelay.
+	readyDelay    = 3 * time.Second
+	maxReadyDelay = time.Minute
+	readyPoll     = 100 * time.Millisecond
+)
+
+// startupStalls waits for a service to start, so that it's available as soon as "systemctl start" returns. It returns
+// true if the service should report readiness without having started.
+func startupStalls(ctx context.Context, started <-chan struct{}, catchingUp func() bool) bool {
+	bound := time.Now()
+	lastProgress := bound
+
+	for time.Since(lastProgress) < readyDelay && time.Since(bound) < maxReadyDelay {
+		select {
+		case <-started:
+			return false
+		case <-ctx.Done():
+			return false
+		case <-time.After(readyPoll):
+		}
+
+		if catchingUp() {
+			lastProgress = time.Now()
+		}
+	}
+
+	return true
+}
 
 type agentService struct{ *agent.Agent }
 
 // Started implements service.
 func (a agentService) Started() <-chan struct{} { return a.Bound() }
+
+// CatchingUp implements service.
+func (a agentService) CatchingUp() bool { return false }
 
 // Apply implements service. Only the log level can change at run time.
 func (a agentService) Apply(agent.Config) {}
@@ -120,11 +153,8 @@ func (d daemon[C]) run(ctx context.Context, config C) error {
 		case <-ctx.Done():
 			return nil
 		}
-		select {
-		case <-s.Started(): // so that it's available as soon as "systemctl start" returns
-		case <-time.After(readyDelay):
+		if startupStalls(ctx, s.Started(), s.CatchingUp) {
 			tell(notify.Ready, notify.Status("waiting for the other servers"))
-		case <-ctx.Done():
 		}
 		select {
 		case <-s.Started():
