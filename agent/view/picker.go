@@ -1,7 +1,9 @@
 package view
 
 import (
+	"cmp"
 	"encoding/json"
+	"hash/maphash"
 	"maps"
 	"math/rand/v2"
 	"net"
@@ -12,11 +14,12 @@ import (
 // failureCooldown is how long a failed server is tried only after the others.
 const failureCooldown = 30 * time.Second
 
-// serverPicker picks a random server for each connection attempt, and repeats none until all have been tried. The zero value is
+// serverPicker picks a server for each connection attempt, and repeats none until all have been tried. The zero value is
 // ready to use. It is not safe for concurrent use.
 type serverPicker struct {
 	tried  map[string]bool // in this round
 	failed map[string]time.Time
+	seed   maphash.Seed // see byPreference
 }
 
 // Pick returns the next server to try, or "" if there is none. again is true if every server has failed and a new round is starting.
@@ -45,8 +48,37 @@ func (p *serverPicker) Pick(announced, configured []string, now time.Time) (serv
 		}
 		ranks[rank] = append(ranks[rank], s)
 	}
+	if len(ranks[0]) > 0 {
+		return p.byPreference(ranks[0])[0], again
+	}
 	best := slices.IndexFunc(ranks[:], func(servers []string) bool { return len(servers) > 0 }) // at least one was not tried
 	return ranks[best][rand.IntN(len(ranks[best]))], again                                      //nolint:gosec // load spreading, not security
+}
+
+// Preferred returns the announced servers that this agent would rather use than the current one, best first.
+func (p *serverPicker) Preferred(announced []string, current string) []string {
+	if len(announced) < 2 {
+		return nil // there is nothing to balance, even if current is an alias
+	}
+
+	ordered := p.byPreference(announced)
+	if i := slices.Index(ordered, current); i >= 0 {
+		return ordered[:i]
+	}
+
+	return ordered
+}
+
+// byPreference returns servers in an order that is random for each picker, but doesn't change as servers come and go
+// (rendezvous hashing).
+func (p *serverPicker) byPreference(servers []string) []string {
+	if p.seed == (maphash.Seed{}) {
+		p.seed = maphash.MakeSeed()
+	}
+
+	return slices.SortedFunc(slices.Values(servers), func(a, b string) int {
+		return cmp.Compare(maphash.String(p.seed, a), maphash.String(p.seed, b))
+	})
 }
 
 // Restart starts a new round.

@@ -62,10 +62,12 @@ func TestPickerLeavesTheServerThatFailed(t *testing.T) {
 			t.Fatalf("after a and b: %q, %v", server, again)
 		}
 	}
-	p.Fail("c", true, now.Add(time.Second)) // and that one welcomes, and is lost
 	counts := map[string]int{}
 	for range 300 {
-		server, _ := p.Pick(all, nil, now.Add(time.Minute))
+		var agent view.ServerPicker
+		agent.Fail("a", true, now)
+		agent.Fail("c", true, now.Add(time.Second))
+		server, _ := agent.Pick(all, nil, now.Add(time.Minute))
 		counts[server]++
 	}
 	if counts["c"] != 0 || counts["a"] < 75 || counts["b"] < 75 {

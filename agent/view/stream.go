@@ -14,8 +14,8 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
-	"google.golang.org/grpc/metadata"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -24,6 +24,8 @@ var (
 	errSilent = errors.New("the server stopped responding")
 	// errRenewed is the cause with which Reconnect closes a stream.
 	errRenewed = errors.New("the node certificate was renewed; reconnecting")
+	// errMoved closes a stream once a preferred server has accepted the node.
+	errMoved = errors.New("moved to another server")
 	// errRestored closes a stream when the server's generation changes. The restored state contains only what this host reported
 	// before the snapshot, so the next stream reports everything again.
 	errRestored = errors.New("the servers' state was restored; reconnecting")
@@ -32,55 +34,56 @@ var (
 // syncStream is the client's side of Mesh.Sync.
 type syncStream = grpc.BidiStreamingClient[meshpb.SyncRequest, meshpb.SyncResponse]
 
-// stream runs one stream to one server until it breaks or ctx is done. connected reports whether the server admitted this node.
+// stream connects to a server, and stays connected to it or to a preferred one until the stream breaks or ctx is done.
+// It returns the last server's address, and whether that server had admitted this node.
 // A server without a quorum may delay its response by up to wait.
-func (v *View) stream(ctx context.Context, server string, wait time.Duration) (connected bool, err error) {
-	conn, err := v.cfg.Dial(server)
-	if err != nil {
-		return false, fmt.Errorf("dial: %w", err)
-	}
-	defer func() { _ = conn.Close() }()
+func (v *View) stream(ctx context.Context, server string, wait time.Duration) (last string, connected bool, err error) {
+	var draining sync.WaitGroup
+	defer draining.Wait()
+
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+
 	v.mu.Lock()
 	v.endStream = cancel
-	problems := v.problems
+	v.mu.Unlock()
+
+	link, err := v.open(ctx, server, wait)
+	v.reportVerdict(err)
+	if err != nil {
+		return server, false, err
+	}
+
+	for {
+		next, err := v.serveUntilMoved(ctx, link)
+		if err != nil {
+			v.setConnection(nil)
+			link.close()
+
+			return link.address, true, err
+		}
+
+		previous := link
+		link = next
+
+		v.cfg.Log.InfoContext(ctx, "moving to another server to rebalance", slog.String("from", previous.address))
+		draining.Go(func() {
+			retry.Sleep(ctx, drainTimeout)
+			previous.close()
+		})
+	}
+}
+
+// serve makes a link the current connection, and runs its Sync stream. It always returns an error.
+func (v *View) serve(ctx context.Context, link *serverLink) error {
+	v.mu.Lock()
 	v.streams++
 	state := newSession(v.streams)
 	v.session = state
 	mayResume := !v.resyncing && !v.violated
 	v.mu.Unlock()
-	if err := awaitConnection(ctx, conn); err != nil {
-		return false, cause(ctx, err)
-	}
-	watchdog := time.AfterFunc(wait+welcomeTimeout, func() { cancel(errSilent) })
-	defer watchdog.Stop()
 
-	if wait > 0 {
-		ctx = metadata.AppendToOutgoingContext(ctx, meshpb.WaitHeader, fmt.Sprintf("%dms", wait.Milliseconds()))
-	}
-
-	client := meshpb.NewMeshClient(conn)
-	s, err := client.Sync(v.withServices(ctx))
-	if err != nil {
-		return false, cause(ctx, err)
-	}
-	hello := v.cfg.Hello()
-	hello.Problems, hello.Compares = problems, true
-	hello.Pauses = true
-	if err := s.Send(&meshpb.SyncRequest{Message: &meshpb.SyncRequest_Hello{Hello: hello}}); err != nil && !errors.Is(err, io.EOF) { // io.EOF: Recv has the reason
-		return false, cause(ctx, err)
-	}
-	first, err := s.Recv()
-	v.reportVerdict(err)
-	if err != nil {
-		return false, cause(ctx, err)
-	}
-	welcome := first.GetWelcome()
-	if welcome == nil {
-		return false, fmt.Errorf("%w: the first message is not a welcome message", ErrProtocol)
-	}
-
+	welcome := link.welcome
 	if mayResume && welcome.GetResumes() {
 		state.resumption = newResumption(v.Reported())
 	}
@@ -88,25 +91,30 @@ func (v *View) stream(ctx context.Context, server string, wait time.Duration) (c
 	heartbeat := millis(welcome.GetHeartbeatMs(), defaultHeartbeat)
 	// Leave time to find another server before the lease expires.
 	timeout := max(millis(welcome.GetLeaseMs(), defaultLease)*3/5, 2*heartbeat)
-	watchdog.Reset(timeout)
+	watchdog := time.AfterFunc(timeout, func() { link.cancel(errSilent) })
+	defer watchdog.Stop()
 
-	v.cfg.Log.InfoContext(ctx, "connected to a server", slog.String("server", server), slog.String("server_id", welcome.GetServer()))
-	connection := Connection{Client: client, Conn: conn, Server: server, ID: welcome.GetServer(), Since: time.Now()}
+	v.cfg.Log.InfoContext(ctx, "connected to a server",
+		slog.String("server", link.address), slog.String("server_id", welcome.GetServer()))
+	connection := Connection{
+		Client: meshpb.NewMeshClient(link), Conn: link, Server: link.address, ID: welcome.GetServer(), Since: time.Now(),
+	}
 	v.setConnection(&connection)
-	defer v.setConnection(nil)
+
 	var writer sync.WaitGroup
 	writer.Go(func() {
-		if err := v.write(ctx, s, state, heartbeat, problems); err != nil && !errors.Is(err, io.EOF) { // io.EOF: Recv has the reason
-			cancel(err)
+		err := v.write(ctx, link.sync, state, heartbeat, link.problems)
+		if err != nil && !errors.Is(err, io.EOF) { // io.EOF: Recv has the reason
+			link.cancel(err)
 		}
 	})
 	defer writer.Wait()
-	defer cancel(nil)
+	defer link.cancel(nil)
 
-	err = v.read(s, state, connection, func() { watchdog.Reset(timeout) })
+	err := v.read(link.sync, state, connection, func() { watchdog.Reset(timeout) })
 	v.violated = errors.Is(err, ErrProtocol)
 
-	return true, cause(ctx, err)
+	return cause(ctx, err)
 }
 
 // awaitConnection waits until conn is ready or has failed. After a failure, the first RPC reports the reason.

@@ -112,7 +112,10 @@ type View struct {
 	signals      contentSignals
 	retryNow     chan struct{} // see RetryNow
 
-	violated bool // the last stream ended with ErrProtocol; used only by Run
+	// Only Run uses these fields.
+	violated bool // the last stream ended with ErrProtocol
+	servers  serverPicker
+	moves    movePacer
 
 	saving         sync.Mutex // guards the next two fields and the files; taken before mu
 	savedDirectory *Directory
@@ -151,7 +154,7 @@ type View struct {
 func New(cfg Config) *View {
 	return &View{
 		cfg: cfg, snapshot: &Snapshot{}, applied: map[string]Applied{}, failures: map[string]string{}, since: time.Now(),
-		retryNow: make(chan struct{}, 1),
+		retryNow: make(chan struct{}, 1), moves: movePacer{interval: moveInterval},
 	}
 }
 
@@ -277,16 +280,16 @@ func (v *View) Age() (time.Duration, bool) {
 }
 
 // Run maintains a stream to a randomly chosen server until ctx is done. If the stream is lost or rejected, Run tries another
-// server after a short random delay, and backs off once it has tried them all. It always returns nil. Call it only once.
+// server after a short random delay, and backs off once it has tried them all. It later returns to the server that it
+// prefers (ADR 0115). It always returns nil. Call it only once.
 func (v *View) Run(ctx context.Context) error {
 	var saver sync.WaitGroup
 	saver.Go(func() { v.keep(ctx) })
 	defer saver.Wait()
-	var servers serverPicker
 	var leaderless string // the last server in this round that had no quorum
 	backoff, first := retry.Backoff{Min: minBackoff, Max: maxBackoff, Jitter: retry.EqualJitter}, true
 	for ctx.Err() == nil {
-		server, again := servers.Pick(v.Snapshot().AnnouncedServers(), v.cfg.Servers(), time.Now())
+		server, again := v.servers.Pick(v.Snapshot().AnnouncedServers(), v.cfg.Servers(), time.Now())
 		if server == "" {
 			v.recordFailure("", errors.New("no known servers"))
 		}
@@ -306,7 +309,7 @@ func (v *View) Run(ctx context.Context) error {
 		}
 		first = false
 		started := time.Now()
-		connected, err := v.stream(ctx, server, wait)
+		server, connected, err := v.stream(ctx, server, wait)
 		if ctx.Err() != nil {
 			break
 		}
@@ -315,11 +318,12 @@ func (v *View) Run(ctx context.Context) error {
 			leaderless, wait = "", 0
 		}
 		if connected && (errors.Is(err, errRenewed) || errors.Is(err, errRestored) || errors.Is(err, errCaughtUp)) {
-			servers.Restart() // this server is healthy, and a new round rebalances the agents
+			v.servers.Restart() // this server is healthy
 			continue
 		}
 		v.recordFailure(server, err)
-		servers.Fail(server, connected, time.Now())
+		v.servers.Fail(server, connected, time.Now())
+		v.moves.Fail(time.Now())
 		if reason, _ := meshpb.ReasonOf(err); reason == meshpb.ReasonNoQuorum {
 			leaderless = server
 		}

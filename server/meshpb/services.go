@@ -6,4 +6,7 @@ const (
 	ServicesHeader = "mesh-services"
 	// MaxServicesHeader is the maximum length of that list, in bytes. A host with a longer list omits the header.
 	MaxServicesHeader = 2048
+	// MoveHeader is the gRPC metadata of a Sync call from an agent that is rebalancing. The agent still has a stream to
+	// another server, and keeps it if this call is refused.
+	MoveHeader = "mesh-move"
 )

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 
 	"github.com/meshd/meshd/catalog"
@@ -64,11 +65,14 @@ type claimant struct {
 	always       bool
 	// rival, if its session is set, holds the lease but isn't the node's legitimate agent.
 	rival catalog.Rival
+	// moving is set if the agent sent meshpb.MoveHeader.
+	moving bool
 }
 
 // claimLease decides whether an agent may have the lease of its node.
 func (s *leaseGuard) claimLease(ctx context.Context, c caller, hello *meshpb.Hello) (claimant, error) {
 	who := claimant{caller: c, hello: hello, address: remoteIP(ctx), problems: hello.GetProblems()}
+	who.moving = len(metadata.ValueFromIncomingContext(ctx, meshpb.MoveHeader)) > 0
 	rec, held := state.Leases.Get(s.state.Snapshot(), c.node)
 	lease := rec.Value
 	if lease.Session != hello.GetSession() && isKnownClone(s.state.Snapshot(), who) {
@@ -212,6 +216,9 @@ func withRival(all []catalog.Rival, one catalog.Rival, now time.Time) []catalog.
 func (who claimant) lease(server string, old catalog.Lease, now time.Time) (catalog.Lease, bool) {
 	if old.Session != "" && !who.always && old.Session != who.from {
 		return catalog.Lease{}, false
+	}
+	if who.moving && (old.Session != who.hello.GetSession() || old.Goodbye) {
+		return catalog.Lease{}, false // a move must not undo a goodbye or a Leave that overtook it
 	}
 	rivals := slices.DeleteFunc(slices.Clone(old.Rivals), func(r catalog.Rival) bool {
 		return r.Session == who.hello.GetSession() || now.Sub(r.Seen) > rivalKept

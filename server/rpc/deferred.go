@@ -15,9 +15,10 @@ import (
 
 // connect records that the node's agent is connected here. If the store is full, it admits a known
 // agent on a linearizable read and defers the write: without a stream, the agent's certificates would expire.
+// An agent that is only rebalancing stays with the server that its lease names.
 func (l *leases) connect(ctx context.Context, admit func(state.Reader) error, who claimant) (grant, error) {
 	granted, err := l.record(ctx, admit, who)
-	if !errors.Is(err, store.ErrDiskFull) {
+	if who.moving || !errors.Is(err, store.ErrDiskFull) {
 		return granted, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
