@@ -64,7 +64,7 @@ func (m *Mesh) ServeTraffic(ctx context.Context, f *Fleet, incident func() Incid
 	}
 }
 
-// responder responds to the queries for all hosts. They share their CPUs with the servers, so it decodes each query once.
+// responder responds to the queries for all hosts. It decodes each query once, to leave CPU time for the servers.
 type responder struct {
 	fleet    *Fleet
 	incident func() Incident

@@ -60,7 +60,10 @@ func (m *Mesh) edges() [][]edge {
 		previous, own, next := identity(service+m.size.Services-1), identity(service), identity(service+1)
 		edges[host] = append(edges[host],
 			edge{source: own, destination: common, side: tally.Sent, targets: targets[Common]},
-			edge{source: own, destination: next, side: tally.Sent, targets: targets[next.Name], breakable: breakable(service + 1)},
+			edge{
+				source: own, destination: next, side: tally.Sent,
+				targets: targets[next.Name], breakable: breakable(service + 1),
+			},
 			edge{source: previous, destination: own, side: tally.Received, breakable: breakable(service)},
 		)
 	}

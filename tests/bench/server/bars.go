@@ -97,5 +97,6 @@ func (r *report) bars() []bar {
 			busy.known, busy.value = true, float64(b.Elections)
 		}
 	}
-	return slices.Concat(out, []bar{busy}, r.loadBars(), r.crowdBars(), r.idleBars(), r.churnBars(), r.fleetBars(), r.outageBars())
+	return slices.Concat(out, []bar{busy}, r.loadBars(), r.crowdBars(), r.idleBars(), r.churnBars(),
+		r.fleetBars(), r.outageBars())
 }

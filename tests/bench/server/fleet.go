@@ -42,7 +42,7 @@ func (o *fleetOptions) addFlags(fs *flag.FlagSet) {
 	})
 	fs.IntVar(&o.servers, "fleet-servers", 1, "number of servers in fleet")
 	fs.DurationVar(&o.window, "fleet-window", 45*time.Second, "minimum length of a measurement in fleet")
-	fs.StringVar(&o.profiles, "fleet-profiles", "", "`directory` for the leader's CPU and heap profiles in fleet (needs perf)")
+	fs.StringVar(&o.profiles, "fleet-profiles", "", "`directory` for CPU and heap profiles in fleet (needs perf)")
 	fs.DurationVar(&o.pause, "outage-pause", 30*time.Second, "how long the store is frozen in outage")
 }
 
@@ -114,10 +114,19 @@ func (f *field) measureBusyFleets(ctx context.Context, r *report, _ []*cluster) 
 		}
 	}
 
-	for _, hosts := range flags.hosts {
-		if err := measure(currentBuild, f.options.meshd, hosts); err != nil {
+	for i, hosts := range flags.hosts {
+		err := measure(currentBuild, f.options.meshd, hosts)
+		if err == nil {
+			continue
+		}
+		if i == 0 {
 			return err
 		}
+
+		// The machine may be too small, so the table still shows the smaller fleets.
+		fmt.Fprintf(os.Stderr, "bench-server: %d hosts failed: %v\n", hosts, err)
+		r.FailedFleet = hosts
+		break
 	}
 
 	return nil
@@ -176,7 +185,8 @@ func startProfiles(ctx context.Context, api *client.Client, pid int, path string
 		return nil, err
 	}
 
-	perf, err := launch(path+".log", "perf", "record", "-g", "-N", "-F", "199", "-p", strconv.Itoa(pid), "-o", path+".perf")
+	perf, err := launch(path+".log", "perf", "record", "-g", "-N", "-F", "199",
+		"-p", strconv.Itoa(pid), "-o", path+".perf")
 	if err != nil {
 		return nil, err
 	}

@@ -36,7 +36,9 @@ type busyFleet struct {
 }
 
 // withBusyFleet starts the servers that the options describe, and calls measure once a busy fleet is running on them.
-func (f *field) withBusyFleet(ctx context.Context, o options, hosts int, measure func(context.Context, *busyFleet) error) error {
+func (f *field) withBusyFleet(
+	ctx context.Context, o options, hosts int, measure func(context.Context, *busyFleet) error,
+) error {
 	defer debug.SetGCPercent(debug.SetGCPercent(simulatorGCPercent))
 
 	dir, err := os.MkdirTemp(f.dir, "")
@@ -96,7 +98,8 @@ func (b *busyFleet) start(ctx context.Context, tasks *sync.WaitGroup) error {
 		if err := step.run(ctx); err != nil {
 			return fmt.Errorf("%s: %w", step.name, err)
 		}
-		fmt.Fprintf(os.Stderr, "bench-server: %d hosts: %s took %.1f s\n", b.out.Agents, step.name, time.Since(started).Seconds())
+		fmt.Fprintf(os.Stderr, "bench-server: %d hosts: %s took %.1f s\n",
+			b.out.Agents, step.name, time.Since(started).Seconds())
 	}
 
 	runtime.GC()

@@ -21,12 +21,13 @@ func costOf(build string, hosts int, scanCPU time.Duration, counts agents.QueryC
 
 func TestBusyFleetReport(t *testing.T) {
 	r := &report{Fleets: []fleetCost{
-		costOf(baseBuild, 1000, 3*time.Second, agents.QueryCounts{Surveys: 1000, Rows: 500}),
+		costOf(baseBuild, 1000, 3*time.Second, agents.QueryCounts{Surveys: 1000, Rows: 400}),
 		costOf(currentBuild, 1000, time.Second, agents.QueryCounts{Surveys: 1000, Rows: 400}),
 		costOf(currentBuild, 2500, 4*time.Second, agents.QueryCounts{Surveys: 2500, Rows: 1000, Late: 1}),
 	}}
 
 	requireText(t, r.Page(),
+		"CPU time is 0.33 × (1 of 1 scans",
 		"| 2500 simulated hosts, this build | 5000 hosts, extrapolated in proportion |",
 		"| CPU time per alert scan, ms | 3000 | 1000 | 4000 | 8000 |",
 		"| per host: server CPU time, µs/s | 400 | 200 | 200 | – |",
@@ -40,10 +41,14 @@ func TestBusyFleetReport(t *testing.T) {
 	}
 	want := []string{
 		"busy fleet: incomplete scans, 2500 hosts, this build",
-		"busy fleet: rows per scan ÷ base's",
 		"busy fleet: CPU time of a scan per host, 2500 ÷ 1000 hosts",
 	}
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Errorf("missed targets (-want +got):\n%s", diff)
+	}
+
+	r.Fleets[1].Scans[0].Rows--
+	if got := r.scanBar().verdict(); got != unmeasured {
+		t.Errorf("with fewer rows than the base's, the target for scans is %s", got)
 	}
 }

@@ -37,8 +37,45 @@ func (c fleetCost) backgroundPercent() float64 {
 
 // scanMillis returns the CPU time of a scan, without the other work that continues during it.
 func (c fleetCost) scanMillis() float64 {
-	background := c.backgroundPercent() / 100
-	return c.perScan(func(s alertScan) float64 { return millis(s.CPU) - background*millis(s.Length) })
+	return c.perScan(c.netMillis)
+}
+
+func (c fleetCost) netMillis(scan alertScan) float64 {
+	return millis(scan.CPU) - c.backgroundPercent()/100*millis(scan.Length)
+}
+
+// compareScans pairs scans with the base's scans of exactly as many hosts and rows, and returns the ratio of their CPU
+// times. Some queries run only every few minutes, so two runs rarely have the same mix of scans.
+func (c fleetCost) compareScans(base fleetCost) (ratio float64, pairs int) {
+	var own, other float64
+	unpaired := slices.Clone(base.Scans)
+	for _, scan := range c.Scans {
+		i := slices.IndexFunc(unpaired, func(s alertScan) bool { return s.Surveys == scan.Surveys && s.Rows == scan.Rows })
+		if i < 0 || scan.Late > 0 { // late responses can only make the base look cheaper
+			continue
+		}
+
+		own += c.netMillis(scan)
+		other += base.netMillis(unpaired[i])
+		pairs++
+		unpaired = slices.Delete(unpaired, i, i+1)
+	}
+
+	return own / other, pairs
+}
+
+// scanBar compares the scans of the smallest fleet with the base's.
+func (r *report) scanBar() bar {
+	target := bar{what: "busy fleet: CPU time per scan ÷ base's", format: "%.2f ×", limit: 0.5}
+	if len(r.Fleets) < 2 || r.Fleets[0].Build != baseBuild {
+		return target
+	}
+
+	ratio, pairs := r.Fleets[1].compareScans(r.Fleets[0])
+	target.value, target.known = ratio, pairs > 0
+	target.note = fmt.Sprintf("%d of %d scans, paired by equal numbers of hosts and rows", pairs, len(r.Fleets[1].Scans))
+
+	return target
 }
 
 func (c fleetCost) scannedHosts() float64 {
@@ -98,6 +135,13 @@ func (r *report) fleetTable() harness.Table {
 		return table
 	}
 
+	if comparison := r.scanBar(); comparison.known {
+		table.Intro += fmt.Sprintf("\n\nRelative to the base, a scan's CPU time is %s.", comparison.figure())
+	}
+	if r.FailedFleet > 0 {
+		table.Intro += fmt.Sprintf("\n\nThe run with %d hosts failed on this machine.", r.FailedFleet)
+	}
+
 	for _, cost := range r.Fleets {
 		table.Columns = append(table.Columns, fmt.Sprintf("%d simulated hosts, %s", cost.Hosts, cost.Build))
 	}
@@ -135,7 +179,8 @@ func (r *report) fleetMethod() string {
 		"subscribes to %d topics, and replaces one instance every %.0f minutes.\n\n"+
 		"- **Hosts are simulated** on the same machine. Each has its own TLS connection and runs the agent's sync code, "+
 		"but has no proxy and requests no service certificates.\n"+
-		"- **Traffic is synthetic** and healthy. Each instance calls two services, on five endpoints and up to %d instances each.\n"+
+		"- **Traffic is synthetic** and healthy. Each instance calls two services, "+
+		"on five endpoints and up to %d instances each.\n"+
 		"- **Alert scans** run as often as with an open web UI: every %s with 1000 hosts, and every %s with %d. "+
 		"A scan's CPU time is the mean usage during a scan, minus the usage between scans for the same duration.\n"+
 		"- **Hosts and rows** are counted by the hosts. A scan is incomplete if it missed a host, "+
@@ -151,26 +196,17 @@ func (r *report) fleetBars() []bar {
 		return nil
 	}
 
-	var bars []bar
+	bars := []bar{r.scanBar()}
 	for _, cost := range r.Fleets {
 		what := fmt.Sprintf("busy fleet: incomplete scans, %d hosts, %s", cost.Hosts, cost.Build)
 		bars = append(bars, bar{what: what, format: "%.0f", value: cost.incompleteScans(), known: true})
 	}
 
-	addRatio := func(what string, value, limit float64, least bool) {
-		bars = append(bars, bar{what: "busy fleet: " + what, format: "%.2f ×", value: value, known: true, limit: limit, least: least})
-	}
-
 	smallest, largest := current[0], current[len(current)-1]
-	if base := r.Fleets[0]; base.Build == baseBuild {
-		addRatio("CPU time per scan ÷ base's", smallest.scanMillis()/base.scanMillis(), 0.5, false)
-		addRatio("hosts per scan ÷ base's", smallest.scannedHosts()/base.scannedHosts(), 1, true)
-		addRatio("rows per scan ÷ base's", smallest.scannedRows()/base.scannedRows(), 1, true)
-	}
-
 	addGrowth := func(what string, value func(fleetCost) float64) {
 		growth := value(largest) / value(smallest) * float64(smallest.Hosts) / float64(largest.Hosts)
-		addRatio(fmt.Sprintf("%s per host, %d ÷ %d hosts", what, largest.Hosts, smallest.Hosts), growth, 1.2, false)
+		what = fmt.Sprintf("busy fleet: %s per host, %d ÷ %d hosts", what, largest.Hosts, smallest.Hosts)
+		bars = append(bars, bar{what: what, format: "%.2f ×", value: growth, known: true, limit: 1.2})
 	}
 	if len(current) > 1 {
 		// Larger fleets are scanned less often, so the total alone could hide growth.

@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strconv"
+	"time"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/server/client"
@@ -22,6 +23,8 @@ const (
 	trustDomain = "bench.example.com"
 	meshPort    = "7400"
 	peerPort    = "7401"
+	// adminTimeout allows for a request that waits for several alert scans on a saturated machine.
+	adminTimeout = time.Minute
 )
 
 // meshStore is meshd's servers as they come.
@@ -97,7 +100,7 @@ func (m *meshStore) address(number int) string { return net.JoinHostPort(m.hosts
 
 // admin is a client on a server's own socket, which needs neither roots nor token.
 func (m *meshStore) admin(number int) (*client.Client, error) {
-	return client.New(client.Config{Address: "unix://" + m.path(m.name(number)+".sock")})
+	return client.New(client.Config{Address: "unix://" + m.path(m.name(number)+".sock"), Timeout: adminTimeout})
 }
 
 func (m *meshStore) target(ctx context.Context) (drive.Target, error) {

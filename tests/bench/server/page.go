@@ -36,8 +36,8 @@ func (r *report) page() harness.Page {
 		Intro: "This page compares meshd servers with etcd and plain Raft, and shows what a mesh costs. Results are only comparable within a single run. See [Method](#method).",
 		Date:  r.Date, Facts: r.head(), Tables: r.tables(), Method: r.notes(),
 		Usage: "```sh\n" +
-			"make bench-server                                       # about 15 minutes; regenerates this page\n" +
-			"make bench-server BENCH_SERVER=-quick                   # about six minutes; leaves this page unchanged\n" +
+			"make bench-server                                       # about 30 minutes; regenerates this page\n" +
+			"make bench-server BENCH_SERVER=-quick                   # about nine minutes; leaves this page unchanged\n" +
 			"make bench-server BENCH_SERVER='-only writes -rounds 3' # a single benchmark\n" +
 			"```\n\n" +
 			"`-help` lists all flags, and `-only sizing -update docs/benchmarks-server.md` regenerates one section. Results are saved in `bin/bench-server.json`.\n" +

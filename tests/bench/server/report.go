@@ -28,6 +28,8 @@ type report struct {
 	Sizing      []fleetUsage   `json:"sizing,omitempty"`
 	Fleets      []fleetCost    `json:"fleets,omitempty"`
 	Outages     []denyDelay    `json:"outages,omitempty"`
+	// FailedFleet is the size of a busy fleet that couldn't be measured, although a smaller one could.
+	FailedFleet int `json:"failed_fleet,omitempty"`
 
 	Date     string        `json:"date"`
 	Took     time.Duration `json:"took"`
