@@ -67,6 +67,7 @@ func (s *registrar) Register(ctx context.Context, req *meshpb.RegisterRequest) (
 	if err := s.holds(before, c.node, req.GetSession()); err != nil {
 		return nil, err
 	}
+	ctx = state.ShareBarrier(ctx) // an agent sends all of its services, and most are unchanged
 	response := &meshpb.RegisterResponse{}
 	var wanted map[catalog.Name][]registration
 	var keep map[catalog.InstanceKey]bool

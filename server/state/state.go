@@ -177,7 +177,9 @@ func (s *State) Update(ctx context.Context, fn func(*Tx) error) (catalog.Positio
 	if run, ok := ctx.Value(dryRunKey{}).(*dryRun); ok {
 		return run.update(ctx, s, fn)
 	}
-	backoff, queued, fresh := retry.Backoff{Min: firstBackoff, Max: maxBackoff, Jitter: retry.FullJitter}, false, false
+	backoff, queued := retry.Backoff{Min: firstBackoff, Max: maxBackoff, Jitter: retry.FullJitter}, false
+	passed := barrierPassed(ctx)
+	fresh := passed.Load()
 	for range maxAttempts {
 		tx := newTx(s.Snapshot())
 		txn, err := tx.run(fn)
@@ -190,6 +192,7 @@ func (s *State) Update(ctx context.Context, fn func(*Tx) error) (catalog.Positio
 				return catalog.Position{}, err
 			}
 			fresh = true
+			passed.Store(true)
 			continue
 		}
 		position, err := s.commit(ctx, tx, txn)
