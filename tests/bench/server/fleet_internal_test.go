@@ -35,16 +35,20 @@ func TestBusyFleetReport(t *testing.T) {
 
 	var got []string
 	for _, target := range r.fleetBars() {
-		if target.verdict() != met {
-			got = append(got, target.what)
-		}
+		got = append(got, target.what+": "+string(target.verdict()))
 	}
 	want := []string{
-		"busy fleet: incomplete scans, 2500 hosts, this build",
-		"busy fleet: CPU time of a scan per host, 2500 ÷ 1000 hosts",
+		"busy fleet: CPU time per scan ÷ base's: met",
+		"busy fleet: incomplete scans, 1000 hosts, base: met",
+		"busy fleet: incomplete scans, 1000 hosts, this build: met",
+		"busy fleet: incomplete scans, 2500 hosts, this build: missed",
+		"busy fleet: CPU time per host, 2500 ÷ 1000 hosts: not measured",
+		"busy fleet: CPU time of a scan per host, 2500 ÷ 1000 hosts: missed",
+		"busy fleet: CPU time between scans per host, 2500 ÷ 1000 hosts: not measured",
+		"busy fleet: memory per host, 2500 ÷ 1000 hosts: not measured",
 	}
 	if diff := cmp.Diff(want, got); diff != "" {
-		t.Errorf("missed targets (-want +got):\n%s", diff)
+		t.Errorf("targets (-want +got):\n%s", diff)
 	}
 
 	r.Fleets[1].Scans[0].Rows--

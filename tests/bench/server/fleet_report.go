@@ -203,10 +203,13 @@ func (r *report) fleetBars() []bar {
 	}
 
 	smallest, largest := current[0], current[len(current)-1]
+	complete := largest.incompleteScans() == 0
 	addGrowth := func(what string, value func(fleetCost) float64) {
+		const limit = 1.2 // incomplete scans can miss it, but can't prove that it is met
+
 		growth := value(largest) / value(smallest) * float64(smallest.Hosts) / float64(largest.Hosts)
 		what = fmt.Sprintf("busy fleet: %s per host, %d ÷ %d hosts", what, largest.Hosts, smallest.Hosts)
-		bars = append(bars, bar{what: what, format: "%.2f ×", value: growth, known: true, limit: 1.2})
+		bars = append(bars, bar{what: what, format: "%.2f ×", value: growth, known: complete || growth > limit, limit: limit})
 	}
 	if len(current) > 1 {
 		// Larger fleets are scanned less often, so the total alone could hide growth.
