@@ -119,7 +119,7 @@ func (a *alerts) ofFleet(context.Context, time.Time) []client.Alert {
 
 // own returns the alerts that only this server can detect.
 func (a *alerts) own(ctx context.Context, now time.Time) []client.Alert {
-	all := slices.Concat(a.m.web.alerts(now), capacity.Alerts(a.m.connections.usage(a.m.name)))
+	all := slices.Concat(a.m.web.alerts(now), capacity.Alerts(a.m.connections.usage(a.m.name)), a.m.etcdSpaceAlerts())
 	all = append(all, a.m.headroom.alerts(a.m.name, a.m.config.DataDir, a.m.state.Snapshot(), now)...)
 	if a.m.leading() {
 		all = slices.Concat(all, a.notifier.Failures(ctx, now), alert.InShares(a.m.agents.Load().StrandedShares()))

@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
@@ -49,4 +50,31 @@ func quotaUsage(s *state.Snapshot) []capacity.Usage {
 		}
 	}
 	return all
+}
+
+// compactEtcd is the shell command that frees etcd's space. It defragments even if the compaction fails, as it does
+// when etcd is already compacted.
+const compactEtcd = `etcdctl compact --physical "$(etcdctl get / -w fields | sed -n 's/^"Revision" : //p')"; ` +
+	`etcdctl defrag --cluster --command-timeout 5m`
+
+// etcdSpaceAlerts warns before the etcd that holds the state reaches its quota.
+func (m *member) etcdSpaceAlerts() []client.Alert {
+	etcd := m.external[client.StoreEtcd]
+	if current, _ := m.engine.Current(); etcd == nil || current != client.StoreEtcd {
+		return nil
+	}
+
+	space, known := etcd.Fullest()
+	if !known || !capacity.Near(int(space.Used>>10), int(space.Quota>>10)) {
+		return nil
+	}
+
+	return []client.Alert{{
+		ID: "capacity/etcd", Code: "capacity", Severity: client.FactWarn,
+		Summary: fmt.Sprintf("etcd at %s is %d%% full, with a quota of %d MiB",
+			space.Address, 100*space.Used/space.Quota, space.Quota>>20),
+		Cause:   "when etcd is full, the servers reject every change, including deny intentions",
+		Remedy:  "as etcd's administrator, compact and defragment it",
+		Command: compactEtcd,
+	}}
 }

@@ -58,6 +58,8 @@ type Engine struct {
 	campaigning atomic.Bool
 	claim       atomic.Uint64 // the revision of leaderKey while Lead's function runs
 
+	space atomic.Pointer[[]spaceReading] // one for each endpoint
+
 	mu   sync.Mutex // held while view is replaced
 	view atomic.Pointer[view]
 }
@@ -100,7 +102,9 @@ func (e *Engine) Run(ctx context.Context) error {
 	defer context.AfterFunc(ctx, e.end)()
 	var parts sync.WaitGroup
 	if e.open(e.life) { //nolint:contextcheck // canceled along with ctx
-		for _, part := range []func(context.Context){e.probe, e.follow, e.register, e.watchForks, e.removeOrphans, e.watchQuota} {
+		for _, part := range []func(context.Context){
+			e.probe, e.follow, e.register, e.watchForks, e.removeOrphans, e.watchQuota, e.watchSpace,
+		} {
 			parts.Go(func() { part(e.life) })
 		}
 	}

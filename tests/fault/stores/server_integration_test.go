@@ -15,7 +15,6 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/hashicorp/consul/api"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -33,7 +32,7 @@ import (
 
 // site is the files of one server, and a certificate that is good for it and its store.
 //
-// Tests with a site must not be parallel. They restart the server in this process, and a store that another test is launching holds
+// Tests that restart the server must not be parallel. It runs in this process, and a store that another test is launching holds
 // copies of the old server's sockets and file locks between fork and exec.
 type site struct {
 	dir, host string
@@ -85,7 +84,7 @@ func (s site) run(t *testing.T, block string, use func(*client.Client)) error {
 	}
 	one, err := server.New(config, slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelWarn})))
 	check.NoError(t, err)
-	ctx, stop := context.WithTimeout(t.Context(), time.Minute)
+	ctx, stop := context.WithTimeout(t.Context(), check.Timeout)
 	defer stop()
 	done := make(chan error, 1)
 	go func() { done <- one.Run(ctx) }()
@@ -126,11 +125,14 @@ func works(t *testing.T, admin *client.Client) {
 	check.NoError(t, err)
 }
 
-// TestSecuredEtcd runs a server with TLS, and with no more rights than the documentation names.
-func TestSecuredEtcd(t *testing.T) {
-	s, ctx := newSite(t), t.Context()
+// securedEtcd starts an etcd with TLS and a user meshd that has only the documented permissions. It returns the URL
+// and root's client.
+func (s site) securedEtcd(t *testing.T, flags ...string) (string, *clientv3.Client) {
+	t.Helper()
+	ctx := t.Context()
 	url := "https://" + s.host + ":2379"
-	launch(t, append(stores.Command(stores.Etcd, s.path("etcd"), s.host, []string{s.host}), "--listen-client-urls", url, "--advertise-client-urls", url,
+	command := append(stores.Command(stores.Etcd, s.path("etcd"), s.host, []string{s.host}), flags...)
+	launch(t, append(command, "--listen-client-urls", url, "--advertise-client-urls", url,
 		"--cert-file", s.path("pair.pem"), "--key-file", s.path("pair.pem"), "--trusted-ca-file", s.path("roots.pem"), "--client-cert-auth", "--bcrypt-cost", "4")...)
 	root := etcdClient(t, clientv3.Config{Endpoints: []string{url}, TLS: s.tls, Username: "root", Password: "root"})
 	must := func(_ any, err error) { t.Helper(); check.NoError(t, err) }
@@ -141,7 +143,13 @@ func TestSecuredEtcd(t *testing.T) {
 	}
 	must(root.RoleGrantPermission(ctx, "meshd", "meshd/", clientv3.GetPrefixRangeEnd("meshd/"), clientv3.PermissionType(clientv3.PermReadWrite)))
 	must(root.AuthEnable(ctx))
-	root = etcdClient(t, clientv3.Config{Endpoints: []string{url}, TLS: s.tls, Username: "root", Password: "root"})
+	return url, etcdClient(t, clientv3.Config{Endpoints: []string{url}, TLS: s.tls, Username: "root", Password: "root"})
+}
+
+// TestSecuredEtcd runs a server with TLS, and with no more rights than the documentation names.
+func TestSecuredEtcd(t *testing.T) {
+	s := newSite(t)
+	url, root := s.securedEtcd(t)
 
 	login := fmt.Sprintf("user = \"meshd\"\npassword_file = %q", s.path("password"))
 	s.write(t, "password", "hunter2-wrong\n")
@@ -151,7 +159,8 @@ func TestSecuredEtcd(t *testing.T) {
 	check.NoError(t, s.run(t, s.block(stores.Etcd, url, login), func(admin *client.Client) {
 		works(t, admin)
 		s.write(t, "password", "hunter3")
-		must(root.UserChangePassword(t.Context(), "meshd", "hunter3")) // ends its tokens
+		_, err := root.UserChangePassword(t.Context(), "meshd", "hunter3") // ends its tokens
+		check.NoError(t, err)
 		works(t, admin)
 	}))
 	s.refuses(t, s.block(stores.Etcd, url, login, `prefix = "meshd/typo"`), "should be in etcd, but it is empty")
@@ -186,10 +195,11 @@ func (s site) securedConsul(t *testing.T) (url, token string) {
 		t.Cleanup(standIn.Close)
 		return standIn.URL, "right"
 	}
+	// Consul 1.8 knows only these older names of the settings.
 	launch(t, append(stores.Command(stores.Consul, s.path("consul"), s.host, []string{s.host}), "-hcl", fmt.Sprintf(`
 		ports { https = 8501 }
-		tls { https { ca_file = %q, cert_file = %[2]q, key_file = %[2]q, verify_incoming = true } }
-		acl { enabled = true, default_policy = "deny", tokens { initial_management = "root" } }`, s.path("roots.pem"), s.path("pair.pem")))...)
+		ca_file = %q, cert_file = %[2]q, key_file = %[2]q, verify_incoming_https = true
+		acl { enabled = true, default_policy = "deny", tokens { master = "root" } }`, s.path("roots.pem"), s.path("pair.pem")))...)
 	root, err := api.NewClient(&api.Config{Address: stores.URL(stores.Consul, s.host), Token: "root"})
 	check.NoError(t, err)
 	rules := fmt.Sprintf(`key_prefix "meshd/" { policy = "write" } session "m%s" { policy = "write" }`, strings.ReplaceAll(s.host, ".", "-"))

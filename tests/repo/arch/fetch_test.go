@@ -19,6 +19,7 @@ func TestServersFetchThroughTheGuard(t *testing.T) {
 		"server/attest/ecs.go",      // sts_address
 		"server/attest/nomad.go",    // the Nomad API
 		"server/store/consulstore/", // the store
+		"server/store/etcdstore/",   // the store's metrics
 	}
 	unguarded := regexp.MustCompile(`http\.(Transport\{|DefaultTransport|DefaultClient|Get\(|Post\(|Head\()`)
 	root := os.DirFS("../../..")
