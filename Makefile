@@ -93,6 +93,8 @@ SUITES := tests/suites.txt
 SUITE_DIRS := tests/(repo/docs|e2e(?!/loopback)|fault(?!/stores)|compat/skew|interop|deploy/(adoption|ansible|terraform|packages|images|vm))
 # The packages of the fault suite.
 FAULT_PKGS := ./tests/fault $(addprefix ./tests/fault/,cluster disk faultfs history planted) ./tests/compat/skew
+# The store's tests on the real Consul 1.8.7, which needs the smaller transactions of the fault tag.
+CONSUL_STORE_SUITE := $(SUITE) -tags integration,fault -parallel 8 ./tests/fault/stores -run 'RealStores/consul|SecuredConsul|Migrates'
 # CI upgrades a mesh from the first and the latest release. `make fault` also runs those in between.
 NIGHTLY_UPGRADES := ^TestUpgrade$$/^v0\.[2-4]\.
 
@@ -173,15 +175,17 @@ ci: ## what CI runs: lint, gen-check, test, test-race and the integration suites
 .PHONY: check
 check: ci race bench-guard ## everything that a change must pass: ci, race and bench-guard (root)
 
-.PHONY: setup setup-fleet setup-nomad setup-ci
+.PHONY: setup setup-fleet setup-nomad setup-stores setup-ci
 setup: #: install the programs that the integration suites run (root)
 	@tests/testutil/setup/tools.sh test
 setup-fleet:
 	@tests/testutil/setup/tools.sh test fleet
 setup-nomad:
 	@tests/testutil/setup/tools.sh test fleet nomad
+setup-stores:
+	@tests/testutil/setup/tools.sh test stores
 # Lanes must not install the same thing at once, so this installs all that they share.
-CI_SETS := test fleet nomad patroni lint gen
+CI_SETS := test fleet nomad stores patroni lint gen
 setup-ci:
 	@tests/testutil/setup/tools.sh $(CI_SETS)
 	@$(MAKE) --no-print-directory $(ANSIBLE) $(NODE_MODULES)
@@ -222,8 +226,9 @@ test-hybrid: setup-nomad #: VMs, containers and Nomad allocations in one mesh (r
 
 # make test runs the history package.
 .PHONY: test-fault
-test-fault: setup programs #: servers, networks and disks fail while clients use them (root)
+test-fault: setup-stores programs #: servers, networks and disks fail while clients use them (root)
 	$(SUITE) -p 1 -parallel 3 -skip '$(NIGHTLY_UPGRADES)' $(filter-out %/history,$(FAULT_PKGS))
+	$(CONSUL_STORE_SUITE) -skip 'Migrates|//bounded_journal'
 
 .PHONY: verdicts
 verdicts: setup #: break calls in many ways; no command may report them as working (root, idle machine)
@@ -264,12 +269,12 @@ versions: setup-nomad #: the oldest and newest supported Nomad, Docker, nftables
 	tests/testutil/setup/versions.sh '$(ROWS)'
 
 .PHONY: fault
-fault: setup #: break servers, networks and disks; FAULTRUNS=20, FAULTTIME=10m, FAULT=TestName (root)
+fault: setup-stores #: break servers, networks and disks; FAULTRUNS=20, FAULTTIME=10m, FAULT=TestName (root)
 	@mkdir -p bin/fault
 	FAULTRUNS='$(FAULTRUNS)' FAULTTIME='$(FAULTTIME)' $(SUITE) -p 1 -timeout 0 -v -artifacts -outputdir "$$PWD/bin/fault" -run '$(FAULT)' $(FAULT_PKGS)
 
 .PHONY: bench-fault
-bench-fault: setup #: the fault tests at full size, with their timing targets; for a quiet machine (root)
+bench-fault: setup-stores #: the fault tests at full size, with their timing targets; for a quiet machine (root)
 	FULL=1 FAULTRUNS='$(FAULTRUNS)' FAULTTIME='$(FAULTTIME)' $(SUITE) -parallel 1 -timeout 0 -v -run '$(FAULT)' ./tests/fault
 
 .PHONY: bench-restore
@@ -316,8 +321,9 @@ interop-windows: #: agent, proxy and meshctl for Windows in Wine, next to a Linu
 
 .PHONY: interop-stores
 interop-stores: export ETCD := $(abspath $(TOOLS)/etcd)
-interop-stores: $(TOOLS)/etcd #: three members of a current etcd fail, and a large state moves there and back (root)
+interop-stores: setup-stores $(TOOLS)/etcd #: three members of a current etcd fail, and a large state moves there and back (root)
 	STOREMEMBERS=3 $(SUITE) ./tests/fault/stores
+	STOREMEMBERS=3 $(CONSUL_STORE_SUITE)
 	FULL=1 $(SUITE) -parallel 1 -v ./tests/fault -run 'ExternalStore|Migration'
 
 .PHONY: soak

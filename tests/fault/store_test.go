@@ -80,7 +80,12 @@ func TestExternalStore(t *testing.T) {
 		l.NextAck(r.T, l.Now(), check.Timeout)
 		l.Check(r.T)
 		traffic.End(r.T)
-		r.Measured("the leader of "+c.Store.Kind+" fails: to the next write", took, 3*time.Second, 6*time.Second)
+
+		electionTimeout := time.Second
+		if c.Store.Kind == stores.Consul {
+			electionTimeout = 5 * time.Second
+		}
+		r.Measured("the leader of "+c.Store.Kind+" fails: to the next write", took, 3*electionTimeout, 6*electionTimeout)
 	})
 }
 

@@ -43,6 +43,9 @@ func (c *Cluster) AddStore(kind string) *Store {
 	}
 	for _, m := range s.Members {
 		m.command = stores.Command(kind, m.Path("data"), m.Address, hosts)
+		if kind == stores.Consul && c.plan.Faulty {
+			m.command[0] = stores.OldConsul()
+		}
 		m.Start()
 	}
 	s.Block = stores.Block(kind, hosts)

@@ -42,9 +42,9 @@ func (r running) consulCalls(t *testing.T) {
 		t.Errorf("not every failure is told: %v", failed)
 	}
 	txn(true, &api.KVTxnOp{Verb: api.KVCheckNotExists, Key: "b"})
-	txn(true, slices.Repeat(api.KVTxnOps{set}, 128)...)
-	if _, _, _, err := client.KV().Txn(slices.Repeat(api.KVTxnOps{set}, 129), nil); err == nil {
-		t.Error("129 operations were accepted")
+	txn(true, slices.Repeat(api.KVTxnOps{set}, store.MaxExternalOps)...)
+	if _, _, _, err := client.KV().Txn(slices.Repeat(api.KVTxnOps{set}, store.MaxExternalOps+1), nil); err == nil {
+		t.Error("too many operations were accepted")
 	}
 	for _, free := range []bool{true, false} { // the second lock meets the delay of the first
 		id, _, err := client.Session().CreateNoChecks(&api.SessionEntry{TTL: "60s", LockDelay: time.Minute, Behavior: api.SessionBehaviorDelete}, nil)

@@ -55,7 +55,7 @@ func (r running) accidents(t *testing.T) {
 	t.Helper()
 	t.Run("a watch falls silent, and the history goes", r.lostWatch)
 	t.Run("many writers with large values", r.manyWriters)
-	t.Run("64 checked deletions", r.deletions)
+	t.Run("the most checked deletions", r.deletions)
 	t.Run("the leader's lease is revoked", r.revoked)
 	t.Run("two servers have one name", r.namesakes)
 	t.Run("the keys are deleted", r.wiped)

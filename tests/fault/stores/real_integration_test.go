@@ -70,7 +70,7 @@ func start(t *testing.T, kind string, flags ...string) running {
 	return r
 }
 
-// TestRealStores runs the suites on etcd, and on Consul if it is in the PATH.
+// TestRealStores runs the suites on etcd, and on Consul if this build has a real one.
 func TestRealStores(t *testing.T) {
 	t.Parallel()
 	kinds := []string{stores.Etcd}

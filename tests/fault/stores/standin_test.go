@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/server/store"
 )
 
 // standIn is a stand-in for Consul's KV, txn and session endpoints, as far as the engine uses them,
@@ -59,7 +61,7 @@ func (s *standIn) txn(r *http.Request) (int, any) {
 	if err := json.NewDecoder(r.Body).Decode(&ops); err != nil {
 		return http.StatusBadRequest, err.Error()
 	}
-	if len(ops) > 128 || r.ContentLength > 512<<10 {
+	if len(ops) > store.MaxExternalOps || r.ContentLength > 512<<10 {
 		return http.StatusRequestEntityTooLarge, "too many operations or bytes"
 	}
 	reads := []api.KVOp{api.KVGet, api.KVGetTree, api.KVCheckIndex, api.KVCheckNotExists}

@@ -1,8 +1,8 @@
 // Package stores starts real etcd and Consul for tests. Its own tests hold the engines on both to
 // the contract.
 //
-// ETCD names another etcd than the one on PATH. Consul is used if there is one on PATH; else a
-// stand-in is, where one will do.
+// ETCD names another etcd than the one on PATH. Builds with the fault tag run on [OldConsul]. Other builds need a
+// supported Consul on PATH, or else use a stand-in where one will do.
 package stores
 
 import (
@@ -10,7 +10,12 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
+
+	"github.com/meshd/meshd/internal/failpoint"
+	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
 // Kinds of stores, as server.hcl names them.
@@ -19,10 +24,16 @@ const (
 	Consul = "consul"
 )
 
-// HasConsul reports whether there is a real Consul.
+// OldConsul returns the path of Consul 1.8.7, which tests/testutil/setup installs. It allows only 64 operations per
+// transaction, so only builds with the fault tag accept it.
+func OldConsul() string {
+	return filepath.Join(check.Must(programs.Root()), "bin", "tools", "consul-1.8.7", "bin", "consul")
+}
+
+// HasConsul reports whether this build's tests run on a real Consul. With the fault tag, they always do.
 func HasConsul() bool {
 	_, err := exec.LookPath(Consul)
-	return err == nil
+	return err == nil || failpoint.Enabled
 }
 
 // URL is where clients reach the member at an IP address.
@@ -43,7 +54,7 @@ func Block(kind string, hosts []string) string {
 }
 
 // Command starts the member at host, one of hosts, with its data in dir. It listens at that address
-// only, and contacts nobody but the other members.
+// only, and contacts nobody but the other members. Its election timing is the default.
 func Command(kind, dir, host string, hosts []string) []string {
 	name := func(host string) string { return "m" + strings.ReplaceAll(host, ".", "-") }
 	if kind == Etcd {
@@ -59,8 +70,10 @@ func Command(kind, dir, host string, hosts []string) []string {
 	}
 	command := []string{
 		Consul, "agent", "-server", "-node", name(host), "-data-dir", dir, "-bind", host, "-client", host, "-bootstrap-expect", fmt.Sprint(len(hosts)),
-		"-hcl", "disable_update_check = true", "-hcl", "performance { raft_multiplier = 1 }",
-		"-hcl", "ports { dns = -1 }", "-hcl", "connect { enabled = false }",
+		"-hcl", "disable_update_check = true", "-hcl", "ports { dns = -1 }", "-hcl", "connect { enabled = false }",
+	}
+	if failpoint.Enabled {
+		command[0] = OldConsul()
 	}
 	for _, h := range hosts {
 		command = append(command, "-retry-join", h)

@@ -3,7 +3,7 @@
 # machine lacks. As root on Debian or Ubuntu it installs them; otherwise it
 # says what is missing and how to get it.
 #
-#   tools.sh [--check] SET...      a set: test, fleet, firewall, nomad, reboot, consul, prometheus, patroni, databases, adoption, vm, celery, versions, package, bench, windows, gen, lint (see the table)
+#   tools.sh [--check] SET...      a set: test, fleet, firewall, nomad, reboot, consul, stores, prometheus, patroni, databases, adoption, vm, celery, versions, package, bench, windows, gen, lint (see the table)
 #
 # INSTALLED_SETS lists the sets that the caller has already installed, which aren't checked again.
 #
@@ -213,8 +213,11 @@ install_others() {
 	if [[ " $* " == *' nomad '* ]]; then
 		install_conda nomad 1.11.3
 	fi
-	if [[ " $* " == *' consul '* ]]; then
+	if [[ " $* " == *' stores '* ]]; then
 		install_consul
+	fi
+	if [[ " $* " == *' consul '* ]]; then
+		[[ -n ${CONSUL:-} ]] || type -P consul >/dev/null || install_consul
 		install_conda traefik 3.7.1
 	fi
 	if [[ " $* " == *' reboot '* ]]; then
@@ -427,17 +430,17 @@ install_cni() {
 	micromamba create -y -q --always-copy -p "$to" -c conda-forge cni-plugins=1.3.0 </dev/null >&2
 }
 
-# install_consul puts Consul into bin/tools, unless it is in the PATH or CONSUL is set. Debian 11
-# is the last release that has it, and conda-forge has none.
+# install_consul puts Consul into bin/tools. Debian 11 is the last release that has it,
+# and conda-forge has none.
 install_consul() {
 	local to
 	to=$(cd "$(dirname "$0")/../../.." && pwd)/bin/tools/consul-1.8.7
-	if [[ -x $to/bin/consul || -n ${CONSUL:-} ]] || type -P consul >/dev/null; then
+	if [[ -x $to/bin/consul ]]; then
 		return 0
 	fi
 	rm -rf "$to"
-	if ! unpack_debian "$to" bullseye consul </dev/null >&2; then
-		echo "setup: missing: consul; put Consul 1.8 or later in the PATH" >&2
+	if ! unpack_debian "$to" bullseye consul --alone </dev/null >&2; then
+		echo "setup: missing: consul; put Consul 1.8.7 at $to/bin/consul" >&2
 		return 3
 	fi
 	mkdir "$to/bin"
@@ -485,11 +488,11 @@ main() {
 	for set in "$@"; do
 		case $set in
 		--check) check=yes ;;
-		test | fleet | firewall | nomad | reboot | consul | prometheus | patroni | databases | adoption | vm | celery | versions | package | bench | windows | gen | lint)
+		test | fleet | firewall | nomad | reboot | consul | stores | prometheus | patroni | databases | adoption | vm | celery | versions | package | bench | windows | gen | lint)
 			[[ " ${INSTALLED_SETS:-} " == *" $set "* ]] || sets+=("$set")
 			;;
 		*)
-			echo "usage: ${0##*/} [--check] test|fleet|firewall|nomad|reboot|consul|prometheus|patroni|databases|adoption|vm|celery|versions|package|bench|windows|gen|lint..." >&2
+			echo "usage: ${0##*/} [--check] test|fleet|firewall|nomad|reboot|consul|stores|prometheus|patroni|databases|adoption|vm|celery|versions|package|bench|windows|gen|lint..." >&2
 			return 2
 			;;
 		esac
