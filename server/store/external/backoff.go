@@ -22,6 +22,8 @@ const (
 	// minSpacing and maxSpacing bound the time between throttled requests.
 	minSpacing = 10 * time.Millisecond
 	maxSpacing = 500 * time.Millisecond
+	// recoveryWait covers the successes that it takes to shrink maxSpacing to zero.
+	recoveryWait = 4 * maxSpacing
 	// slowRequest is how long a caller must have waited for its cancellation to count as the store's failure.
 	slowRequest = time.Second
 )
@@ -63,6 +65,7 @@ type throttle struct {
 	admitted time.Time // when the last request was admitted
 	epoch    uint64    // counts doublings, so that requests that fail together double the spacing once
 	cause    error     // the latest failure
+	failed   time.Time // when cause was recorded
 }
 
 // permit is a throttle's permission to send one request.
@@ -85,6 +88,15 @@ func (t *throttle) admit() (permit, error) {
 	return permit{throttle: t, epoch: t.epoch, issued: t.admitted}, nil
 }
 
+// outlasts reports whether a throttled caller should give up, because the store was still failing after its deadline.
+// A store that has recovered by then gets recoveryWait to prove it.
+func (t *throttle) outlasts(deadline time.Time) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	return t.failed.After(deadline) || time.Since(deadline) > recoveryWait
+}
+
 // record adjusts the spacing to a request's result. ctx is the caller's context.
 func (p permit) record(ctx context.Context, err error) {
 	t := p.throttle
@@ -101,6 +113,7 @@ func (p permit) record(ctx context.Context, err error) {
 		// One caller's mistake or impatience must not slow down the others.
 	case p.epoch == t.epoch:
 		t.epoch++
+		t.failed = time.Now()
 		t.spacing = retry.Double(t.spacing, minSpacing, maxSpacing)
 		// Keep only the text: a request that was never sent must not inherit an unknown outcome.
 		t.cause = errors.New(err.Error())

@@ -183,3 +183,28 @@ func TestThrottledWriteHasAKnownOutcome(t *testing.T) {
 		}
 	})
 }
+
+func TestShortElectionFailsNoWrite(t *testing.T) {
+	t.Parallel()
+
+	for _, calls := range []string{"write", "write read"} {
+		t.Run(calls, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				s := newStandIn()
+				e := s.start(t, "a", store.Position{})
+				time.Sleep(1100 * time.Millisecond) // just after a probe
+				s.inject(failFor(2700*time.Millisecond, calls, external.Unsent(errors.New("no leader"))))
+
+				results := make(chan error, 40)
+				for range cap(results) {
+					go func() { results <- putKey(t.Context(), e, "key") }()
+				}
+
+				for range cap(results) {
+					check.NoError(t, <-results)
+				}
+			})
+		})
+	}
+}

@@ -231,8 +231,8 @@ func (e *Engine) call(ctx context.Context, request func(*link) error) error {
 	return request(v.link)
 }
 
-// persist retries a request while the store is unavailable, for as long as an election may take. It waits just as long
-// for the throttle to admit it.
+// persist retries a request while the store is unavailable, for as long as an election may take. The throttle delays it,
+// but doesn't fail it if the store recovers in that time.
 func (e *Engine) persist(ctx context.Context, limit *throttle, request func(*link) error) error {
 	backoff := retry.Backoff{Min: 2 * minSpacing, Max: maxSpacing / 2, Jitter: retry.EqualJitter}
 	started := time.Now()
@@ -251,17 +251,18 @@ func (e *Engine) persist(ctx context.Context, limit *throttle, request func(*lin
 			return err
 		})
 
-		since := started
+		var expired bool
 		switch {
 		case throttled:
 			firstThrottled = cmp.Or(firstThrottled, time.Now())
-			since = firstThrottled
+			expired = limit.outlasts(firstThrottled.Add(outageWait))
 		case sent && errors.Is(err, store.ErrNoLeader):
 			signal(e.suspect)
+			expired = time.Since(started) > outageWait
 		default:
 			return err
 		}
-		if time.Since(since) > outageWait && e.ended(ctx) == nil {
+		if expired && e.ended(ctx) == nil {
 			return err
 		}
 		backoff.Wait(ctx)
