@@ -15,10 +15,13 @@ const responsePoll = 50 * time.Millisecond
 // Raft (v1.8.0) doubles its pause after each failed request, up to 10 seconds, and nothing interrupts that pause. This
 // makes an outage of any length count as one failure. Only the member's replication goroutine waits here, and
 // heartbeats have their own. The wait also ends with the leader's term, and when the member is removed.
+//
+// Nothing waits in a term that has had a leadership transfer. Raft rejects writes until the replication goroutine has
+// made room for the transfer's request, even after the transfer has timed out.
 func (t *transport) awaitResponse(id raft.ServerID, term uint64) {
 	failed := time.Now()
 
-	for t.replicatesTo(id, term) && !t.lastResponse(id).at.After(failed) {
+	for t.replicatesTo(id, term) && t.transferTerm.Load() != term && !t.lastResponse(id).at.After(failed) {
 		select {
 		case <-time.After(responsePoll):
 		case <-t.done:

@@ -36,6 +36,34 @@ func TestReturningMemberCatchesUpAtOnce(t *testing.T) {
 	}
 }
 
+func TestFailedTransfersDoNotBlockWrites(t *testing.T) {
+	t.Parallel()
+
+	synctest.Test(t, func(t *testing.T) {
+		c := newClusterOf(t, 3, func(cfg *raftstore.Config) { cfg.CommitInterval = 100 * time.Millisecond })
+		leader := c.members[c.leaderIndex()]
+		follower := (c.leaderIndex() + 1) % len(c.members)
+		c.isolate(follower)
+
+		txn := store.Txn{Ops: []store.Op{{Key: "key"}}}
+		_, err := leader.Commit(t.Context(), txn)
+		check.NoError(t, err)
+
+		for range 3 {
+			time.Sleep(time.Second)
+
+			if leader.Transfer(t.Context(), c.members[follower].cfg.ID) == nil {
+				t.Fatal("transferred leadership to an unreachable member")
+			}
+		}
+
+		time.Sleep(30 * time.Second) // longer than Raft's backoff
+
+		_, err = leader.Commit(t.Context(), txn)
+		check.NoError(t, err)
+	})
+}
+
 // timeCatchUp cuts off a follower, and returns how long after the outage it has the writes that it missed.
 func (c *cluster) timeCatchUp(t *testing.T, outage time.Duration) time.Duration {
 	t.Helper()

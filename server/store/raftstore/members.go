@@ -344,6 +344,7 @@ func (e *Engine) Transfer(ctx context.Context, id string) error {
 	to := slices.MaxFunc(candidates, func(a, b Server) int {
 		return cmp.Or(cmp.Compare(a.Last, b.Last), cmp.Compare(b.Contact, a.Contact))
 	})
+	e.transport.transferTerm.Store(r.CurrentTerm()) // see awaitResponse
 	err := e.callRaft(ctx, func() error {
 		return r.LeadershipTransferToServer(raft.ServerID(to.ID), raft.ServerAddress(to.Address)).Error()
 	})

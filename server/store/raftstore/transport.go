@@ -40,6 +40,8 @@ type transport struct {
 	deposed   raft.ServerID
 	deposedAt time.Time
 
+	transferTerm atomic.Uint64 // the last term in which this member tried to transfer its leadership
+
 	mu        sync.Mutex
 	responses map[raft.ServerID]response
 }
