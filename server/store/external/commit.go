@@ -204,18 +204,19 @@ func (s *stage) Activate(ctx context.Context, from store.Position) (store.Positi
 		case from.Generation != "" && from.Generation != at.Generation, from.Revision != 0 && from.Revision != at.Revision:
 			return Write{}, &store.ConflictError{Want: from.Revision, Have: at.Revision, Position: at}
 		}
-		w := Write{
-			Checks: append(s.stillOpen(), m.unchanged(currentKey(at.Generation))),
-			Drop:   pairsPrefix(at.Generation),
-			Ops: []store.Op{
-				{Key: stageKey, Delete: true},
-				{Key: fenceKey(s.generation), Delete: true},
-				{Key: restoredKey, Delete: true},
-				{Key: currentKey(at.Generation), Delete: true},
-				put(currentKey(s.generation), ""),
-				put(HeadKey, s.generation),
-			},
+		w, err := s.engine.retirement(ctx, at.Generation)
+		if err != nil {
+			return Write{}, err
 		}
+		w.Checks = append(s.stillOpen(), m.unchanged(currentKey(at.Generation)))
+		w.Ops = append(w.Ops,
+			store.Op{Key: stageKey, Delete: true},
+			store.Op{Key: fenceKey(s.generation), Delete: true},
+			store.Op{Key: restoredKey, Delete: true},
+			store.Op{Key: currentKey(at.Generation), Delete: true},
+			put(currentKey(s.generation), ""),
+			put(HeadKey, s.generation),
+		)
 		if from.Revision != 0 {
 			w.Checks = append(w.Checks, m.unchanged(HeadKey))
 		}

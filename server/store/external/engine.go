@@ -103,7 +103,7 @@ func (e *Engine) Run(ctx context.Context) error {
 	var parts sync.WaitGroup
 	if e.open(e.life) { //nolint:contextcheck // canceled along with ctx
 		for _, part := range []func(context.Context){
-			e.probe, e.follow, e.register, e.watchForks, e.removeOrphans, e.watchQuota, e.watchSpace,
+			e.probe, e.follow, e.register, e.watchForks, e.removeOrphans, e.watchQuota, e.watchSpace, e.pruneRetired,
 		} {
 			parts.Go(func() { part(e.life) })
 		}
