@@ -28,8 +28,8 @@ func TestBusyFleetReport(t *testing.T) {
 
 	requireText(t, r.Page(),
 		"CPU time is 0.33 × (1 of 1 scans",
-		"| 2500 simulated hosts, this build | 5000 hosts, extrapolated in proportion |",
-		"| CPU time per alert scan, ms | 3000 | 1000 | 4000 | 8000 |",
+		"| 2500 simulated hosts, this build | 5000 hosts, extrapolated in proportion from 1000 |",
+		"| CPU time per alert scan, ms | 3000 | 1000 | 4000 | 5000 |",
 		"| per host: server CPU time, µs/s | 400 | 200 | 200 | – |",
 	)
 

@@ -145,10 +145,11 @@ func (r *report) fleetTable() harness.Table {
 	for _, cost := range r.Fleets {
 		table.Columns = append(table.Columns, fmt.Sprintf("%d simulated hosts, %s", cost.Hosts, cost.Build))
 	}
-	largest := r.Fleets[len(r.Fleets)-1]
+	largest := r.largestCompleteFleet()
 	extrapolate := largest.Hosts < targetFleet && largest.Build == currentBuild
 	if extrapolate {
-		table.Columns = append(table.Columns, fmt.Sprintf("%d hosts, extrapolated in proportion", targetFleet))
+		title := fmt.Sprintf("%d hosts, extrapolated in proportion from %d", targetFleet, largest.Hosts)
+		table.Columns = append(table.Columns, title)
 	}
 
 	for _, row := range fleetRows() {
@@ -166,6 +167,17 @@ func (r *report) fleetTable() harness.Table {
 	}
 
 	return table
+}
+
+// largestCompleteFleet returns the largest fleet whose scans were all complete, or the zero value.
+func (r *report) largestCompleteFleet() fleetCost {
+	for _, cost := range slices.Backward(r.Fleets) {
+		if cost.incompleteScans() == 0 {
+			return cost
+		}
+	}
+
+	return fleetCost{}
 }
 
 func (r *report) fleetMethod() string {
