@@ -39,16 +39,14 @@ func newLoopBackoff(shortest, longest time.Duration) *loopBackoff {
 	return &loopBackoff{delays: retry.Backoff{Min: shortest, Max: longest, Jitter: retry.EqualJitter}}
 }
 
-// wait sleeps until the next retry, and reports whether ctx is still alive.
-func (b *loopBackoff) wait(ctx context.Context) bool {
+// wait sleeps until the next retry, or until ctx is done.
+func (b *loopBackoff) wait(ctx context.Context) {
 	if time.Since(b.retried) > stableAfter {
 		b.delays.Reset()
 	}
 
-	alive := b.delays.Wait(ctx)
+	b.delays.Wait(ctx)
 	b.retried = time.Now()
-
-	return alive
 }
 
 // conflictBackoff returns the delays between the attempts at a write whose checks fail.

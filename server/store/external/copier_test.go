@@ -122,7 +122,10 @@ func TestCopy(t *testing.T) {
 	tests["interrupted by a full store"] = fullDuringCopy
 
 	for name, test := range tests {
-		t.Run(name, func(t *testing.T) { withRestoredStore(t, test) })
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			withRestoredStore(t, test)
+		})
 	}
 }
 
