@@ -98,13 +98,19 @@ func privateDir(tb testing.TB) string {
 
 // local returns a client of the admin socket.
 func (i *instance) local() *http.Client {
-	return &http.Client{Transport: &http.Transport{
-		DisableKeepAlives: true,
+	transport := i.localTransport()
+	transport.DisableKeepAlives = true
+
+	return &http.Client{Transport: transport}
+}
+
+func (i *instance) localTransport() *http.Transport {
+	return &http.Transport{
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 			var d net.Dialer
 			return d.DialContext(ctx, "unix", i.AdminSocket())
 		},
-	}}
+	}
 }
 
 // call does one request and decodes the answer.
@@ -451,7 +457,10 @@ func TestSnapshotRestore(t *testing.T) {
 		"garbage":         {ours, "snapshot", false},
 		"its own":         {ours, snapshot, true},
 	} {
-		code := call(t, row.to.local(), http.MethodPut, "http://x/v1/snapshot", "", row.body, nil)
+		// Without keep-alive, an early rejection closes the socket while the client is still sending.
+		transport := row.to.localTransport()
+		code := call(t, &http.Client{Transport: transport}, http.MethodPut, "http://x/v1/snapshot", "", row.body, nil)
+		transport.CloseIdleConnections()
 		if (code == http.StatusOK) != row.want {
 			t.Errorf("%s: status %d", name, code)
 		}
