@@ -16,6 +16,7 @@ import (
 	"net"
 	"net/url"
 	"os"
+	"slices"
 	"syscall"
 	"testing"
 	"time"
@@ -187,7 +188,15 @@ func (h *host) socket(name string) string {
 func (h *host) apply() dataplane.Applied {
 	h.t.Helper()
 	h.plan.Position.Revision++
-	got, err := h.plane.Apply(h.t.Context(), h.plan, h.keys, h.sockets)
+
+	// Sweeps read the applied policies while the test edits its own.
+	plan := h.plan
+	plan.Policies = slices.Clone(plan.Policies)
+	for i := range plan.Policies {
+		plan.Policies[i].Intentions = slices.Clone(plan.Policies[i].Intentions)
+	}
+
+	got, err := h.plane.Apply(h.t.Context(), plan, h.keys, h.sockets)
 	if err != nil {
 		h.t.Fatalf("Apply: %v", err)
 	}
