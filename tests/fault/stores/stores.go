@@ -54,7 +54,7 @@ func Block(kind string, hosts []string) string {
 }
 
 // Command starts the member at host, one of hosts, with its data in dir. It listens at that address
-// only, and contacts nobody but the other members. Its election timing is the default.
+// only, and contacts just the other members. Its election timing is the default.
 func Command(kind, dir, host string, hosts []string) []string {
 	name := func(host string) string { return "m" + strings.ReplaceAll(host, ".", "-") }
 	if kind == Etcd {
