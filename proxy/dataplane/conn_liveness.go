@@ -35,7 +35,11 @@ type nodeStates struct {
 	config   *proxy.Config
 	clusters map[string]bool
 	up       map[string]bool // by node; false if it is stale
+	listed   map[nodeAddress]bool
 }
+
+// nodeAddress is where a node accepts links. The address of a standby node is unknown, and empty.
+type nodeAddress struct{ node, address string }
 
 func (n *nodeStates) acceptedLost(now time.Time, auth *link.Auth) bool {
 	if !auth.Liveness.Check(now) {
@@ -54,21 +58,27 @@ func (n *nodeStates) dialedLost(now time.Time, d *link.Conn) bool {
 	}
 
 	address := d.RemoteAddr().String()
+	down, known := n.nextHopDown(d, address)
 
 	return d.Liveness.Lost(now, liveness.Policy{
-		Timeout:   n.config.Limits.UnreachableTimeout.Std(),
-		NodeDown:  d.Endpoint != nil && n.nextHopDown(d, address),
-		Address:   address,
-		Datagrams: d.Datagrams,
+		Timeout:     n.config.Limits.UnreachableTimeout.Std(),
+		NodeDown:    down,
+		NodeUnknown: !known,
+		Address:     address,
+		Datagrams:   d.Datagrams,
 	})
 }
 
-// nextHopDown reports whether the node at the other end of a link's TCP connection is stale or removed.
-func (n *nodeStates) nextHopDown(d *link.Conn, address string) bool {
+// nextHopDown reports whether the node at the other end of a link's TCP connection is stale, removed or replaced.
+func (n *nodeStates) nextHopDown(d *link.Conn, address string) (down, known bool) {
 	target := d.Endpoint
+	if target == nil {
+		return false, false
+	}
+
 	if d.ViaGateway {
 		peer := n.config.Peer(target.Service.TrustDomain)
-		return peer == nil || !slices.Contains(peer.Gateways, address)
+		return peer == nil || !slices.Contains(peer.Gateways, address), true
 	}
 
 	if n.up == nil {
@@ -76,14 +86,18 @@ func (n *nodeStates) nextHopDown(d *link.Conn, address string) bool {
 	}
 
 	if up, ok := n.up[target.Node]; ok {
-		return !up
+		sameHost := n.listed[nodeAddress{target.Node, target.Address}] || n.listed[nodeAddress{node: target.Node}]
+		return !up || !sameHost, true
 	}
 
-	return n.clusters[target.Cluster] // without the cluster, the node's absence means nothing
+	removed := n.clusters[target.Cluster] // without the cluster, the node's absence means nothing
+
+	return removed, removed
 }
 
 func (n *nodeStates) buildIndex() {
 	n.clusters, n.up = map[string]bool{}, map[string]bool{}
+	n.listed = map[nodeAddress]bool{}
 
 	for i := range n.config.Clusters {
 		cluster := &n.config.Clusters[i]
@@ -93,10 +107,12 @@ func (n *nodeStates) buildIndex() {
 			// A cluster for one selected instance has no tiers, so any cluster that calls the node stale prevails.
 			up, seen := n.up[endpoint.Node]
 			n.up[endpoint.Node] = endpoint.Tier == 0 && (up || !seen)
+			n.listed[nodeAddress{endpoint.Node, endpoint.Address}] = true
 		}
 
 		for _, node := range cluster.StandbyNodes {
 			n.up[node] = true
+			n.listed[nodeAddress{node: node}] = true
 		}
 	}
 }

@@ -65,6 +65,10 @@ func TestSessionInAnOutage(t *testing.T) {
 			m.a.plan.Clusters[0].Endpoints = nil
 			m.a.plan.Clusters[0].StandbyNodes = []string{"vm-b"}
 		}, 0},
+		"removed upstream": {(*mesh).removeUpstreams, 0},
+		"node recreated at another address": {func(m *mesh) {
+			m.a.plan.Clusters[0].Endpoints[0].Address = "127.0.0.2:1"
+		}, 1},
 		"stale node":   {func(m *mesh) { m.a.plan.Clusters[0].Endpoints[0].Tier = 1 }, 1},
 		"removed node": {func(m *mesh) { m.a.plan.Clusters[0].Endpoints = nil }, 1},
 		"configured":   {func(m *mesh) { m.a.plan.Limits.UnreachableTimeout = catalog.Duration(5 * time.Minute) }, 1},
@@ -100,6 +104,37 @@ func TestSessionInAnOutage(t *testing.T) {
 			same(t, "the session has survived", err == nil, test.lost == 0)
 		})
 	}
+}
+
+func (m *mesh) removeUpstreams() {
+	m.a.plan.Listeners = nil
+	m.a.plan.Clusters = nil
+}
+
+func TestDeadHostIsRememberedWithoutItsUpstream(t *testing.T) {
+	t.Parallel()
+
+	apps := []string{serveTCP(t, echo)}
+	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: apps, intention: allow(), limits: slowMachine})
+	dataplane.FailHostProbes(m.a.plane)
+	m.a.apply()
+	c := dial(t, m.upstream)
+	exchange(t, c, "before")
+
+	m.a.plan.Clusters[0].Endpoints = nil
+	m.a.apply()
+	m.b.dropLinkPackets()
+	check.Must(io.WriteString(c, "x"))
+	m.a.awaitSilentLink()
+	m.a.later(time.Second)
+
+	m.removeUpstreams()
+	m.a.apply()
+	check.Eventually(t, "the session is lost", func() bool {
+		m.a.later(10 * time.Minute)
+
+		return m.a.metric("mesh_connections_cut_total", "reason", "lost") == 1
+	})
 }
 
 func TestDestinationGivesUpOnlyOnAStaleCaller(t *testing.T) {

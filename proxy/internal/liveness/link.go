@@ -220,7 +220,8 @@ func (l *Link) Lost(now time.Time, policy Policy) bool {
 
 	clock := l.monitor.clock(now)
 	silence := time.Duration(clock - l.silentSince.Load())
-	nodeDown := l.confirmNodeDown(clock, policy.NodeDown)
+	reported := policy.NodeDown || policy.NodeUnknown && l.downAt != 0
+	nodeDown := l.confirmNodeDown(clock, reported)
 
 	switch {
 	case silence >= cmp.Or(policy.Timeout, defaultTimeout):

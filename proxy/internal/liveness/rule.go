@@ -35,6 +35,8 @@ type Policy struct {
 	Timeout time.Duration
 	// NodeDown is set if the remote node is stale or removed.
 	NodeDown bool
+	// NodeUnknown is set if there are no more reports about the remote node. The last one of this silence then applies.
+	NodeUnknown bool
 	// Address is a host:port on which the remote side accepts connections, or empty if none is known.
 	Address string
 	// Datagrams is set for a UDP link. Its flows continue on a new link, so giving up on it ends no work.
