@@ -124,7 +124,7 @@ func (e *Engine) change(ctx context.Context, plan func(*meta) (Write, error)) (u
 // Stage implements store.Engine.
 func (e *Engine) Stage(ctx context.Context) (store.Stage, error) {
 	generation := store.NewGeneration()
-	revision, err := e.change(ctx, func(m *meta) (Write, error) { return openStage(m, generation), nil })
+	revision, err := e.change(ctx, func(m *meta) (Write, error) { return e.openStage(ctx, m, generation) })
 	if err != nil {
 		return nil, err
 	}
@@ -151,15 +151,15 @@ func (s followedStage) Activate(ctx context.Context, from store.Position) (store
 }
 
 // openStage returns the write that gives the stage to a generation, and deletes any other generation's staged keys.
-func openStage(m *meta, generation string) Write {
-	w := Write{
-		Checks: []store.Check{m.unchanged(stageKey)},
-		Ops:    []store.Op{put(stageKey, generation), put(fenceKey(generation), "")},
-	}
+func (e *Engine) openStage(ctx context.Context, m *meta, generation string) (w Write, err error) {
 	if left := m.text(stageKey); left != "" && left != generation {
-		w.Drop = pairsPrefix(left)
+		if w, err = e.retirement(ctx, left, e.count); err != nil {
+			return Write{}, err
+		}
 	}
-	return w
+	w.Checks = []store.Check{m.unchanged(stageKey)}
+	w.Ops = append(w.Ops, put(stageKey, generation), put(fenceKey(generation), ""))
+	return w, nil
 }
 
 // stage is a store.Stage that works without the replica.
@@ -174,9 +174,11 @@ func (s *stage) stillOpen() []store.Check {
 	return []store.Check{{Key: stageKey, ModRevision: s.revision}, {Key: fenceKey(s.generation), ModRevision: s.revision}}
 }
 
-// removal returns the write that discards the stage.
-func (s *stage) removal() Write {
-	return Write{Checks: s.stillOpen(), Ops: []store.Op{{Key: stageKey, Delete: true}}, Drop: pairsPrefix(s.generation)}
+// closing extends a write that removes the stage's keys, so that it also closes the stage.
+func (s *stage) closing(w Write) Write {
+	w.Checks = s.stillOpen()
+	w.Ops = append(w.Ops, store.Op{Key: stageKey, Delete: true})
+	return w
 }
 
 // Generation implements store.Stage.
@@ -204,7 +206,7 @@ func (s *stage) Activate(ctx context.Context, from store.Position) (store.Positi
 		case from.Generation != "" && from.Generation != at.Generation, from.Revision != 0 && from.Revision != at.Revision:
 			return Write{}, &store.ConflictError{Want: from.Revision, Have: at.Revision, Position: at}
 		}
-		w, err := s.engine.retirement(ctx, at.Generation)
+		w, err := s.engine.retirement(ctx, at.Generation, s.engine.count)
 		if err != nil {
 			return Write{}, err
 		}
@@ -230,7 +232,18 @@ func (s *stage) Activate(ctx context.Context, from store.Position) (store.Positi
 
 // Discard implements store.Stage.
 func (s *stage) Discard(ctx context.Context) error {
-	_, err := s.engine.write(ctx, s.removal())
+	return s.discard(ctx, s.engine.count, s.engine.write)
+}
+
+func (s *stage) discard(ctx context.Context, count countFunc, write writeFunc) error {
+	w, err := s.engine.retirement(ctx, s.generation, count)
+	if err != nil {
+		return err
+	}
+	_, err = write(ctx, s.closing(w))
+	if errors.Is(err, store.ErrDiskFull) && w.Drop == "" { // a full etcd rejects the marker, but accepts deletions
+		_, err = write(ctx, s.closing(Write{Drop: pairsPrefix(s.generation)}))
+	}
 	if errors.Is(err, store.ErrConflict) {
 		return nil
 	}

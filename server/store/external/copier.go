@@ -7,12 +7,15 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/store"
 )
 
 const (
 	// progressInterval is how often a waiting server counts the keys of another server's copy.
 	progressInterval = 4 * time.Second
+	// stagePollInterval is how often a waiting server checks for the activation. A watch would send it the whole copy.
+	stagePollInterval = 100 * time.Millisecond
 	// maxStalls is how many counts in a row must show no progress before a takeover. Together, they outlast
 	// callTimeout. Unlike a deadline, they don't run out while the store is down or the waiting server is frozen.
 	maxStalls = 3
@@ -22,8 +25,9 @@ const (
 // revisions that agents and API clients have already seen, for different changes. The server that holds the stage
 // copies, and the others wait for as long as it makes progress (ADR 0114).
 type copier struct {
-	engine *Engine
-	source store.Snapshot // the restored generation, as last read
+	engine   *Engine
+	restored string         // the generation to copy
+	source   store.Snapshot // its content as last read; zero on a server that has only waited
 
 	generation string     // the name of this server's copy
 	plan       *copyPlan  // nil unless this server holds the stage
@@ -47,8 +51,8 @@ type stageWatch struct {
 
 // regenerate returns errReplaced once any server has replaced the restored generation. It outlasts store failures,
 // except that a starting server gives up with store.ErrDiskFull if the store is full.
-func (e *Engine) regenerate(ctx context.Context, restored store.Snapshot) error {
-	c := &copier{engine: e, source: restored, generation: store.NewGeneration()}
+func (e *Engine) regenerate(ctx context.Context, restored string) error {
+	c := &copier{engine: e, restored: restored, generation: store.NewGeneration()}
 	defer c.abandon(ctx)
 
 	backoff := newLoopBackoff(retryPause, maxCostlyPause)
@@ -83,7 +87,7 @@ func (c *copier) step(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if m.position().Generation != c.source.Position.Generation {
+	if m.position().Generation != c.restored {
 		return errReplaced
 	}
 	if err := e.Full(); err != nil {
@@ -103,8 +107,11 @@ func (c *copier) step(ctx context.Context) error {
 			return err
 		}
 		if !stalled {
-			c.awaitStageChange(ctx, m)
-			return nil
+			return c.awaitStageChange(ctx, m)
+		}
+		if c.source.Position.IsZero() {
+			// The other server may still be reading from a slow store. If so, it finishes before this read does.
+			return c.readSource(ctx)
 		}
 		e.log.WarnContext(ctx, "the copy of the restored state has stalled; taking over")
 	}
@@ -117,11 +124,14 @@ func (c *copier) step(ctx context.Context) error {
 
 // claim opens the stage for this server, or renews it, unless the stage has changed since m.
 func (c *copier) claim(ctx context.Context, m *meta) error {
-	w := openStage(m, c.generation)
+	w, err := c.engine.openStage(ctx, m, c.generation)
+	if err != nil {
+		return err
+	}
 	w.Checks = append(w.Checks, m.unchanged(currentKey(m.position().Generation)))
 	w.Ops = append(w.Ops, put(restoredKey, m.position().Generation))
 
-	_, err := c.engine.write(ctx, w)
+	_, err = c.engine.write(ctx, w)
 
 	return err
 }
@@ -146,23 +156,44 @@ func (c *copier) stalled(ctx context.Context, m *meta) (bool, error) {
 	return c.other.stalls >= maxStalls, nil
 }
 
-// awaitStageChange waits until a probe shows that the stage has changed since m, for at most progressInterval.
-func (c *copier) awaitStageChange(ctx context.Context, m *meta) {
-	ctx, cancel := context.WithTimeout(ctx, progressInterval)
-	defer cancel()
+// awaitStageChange waits until the stage has changed since m, or progressInterval has passed.
+func (c *copier) awaitStageChange(ctx context.Context, m *meta) error {
+	started := time.Now()
+	for time.Since(started) < progressInterval && retry.Sleep(ctx, stagePollInterval) {
+		latest, err := c.engine.readMeta(ctx)
+		if err != nil {
+			return err
+		}
+		if latest.pairs[stageKey].ModRevision != m.pairs[stageKey].ModRevision {
+			break
+		}
+	}
 
-	c.engine.waitFor(ctx, func(v *view) bool { return v.meta.lacks(stageKey, m.pairs[stageKey].ModRevision, m.asked) })
+	return nil
+}
+
+// readSource reads the restored generation.
+func (c *copier) readSource(ctx context.Context) error {
+	source, _, err := c.engine.readGeneration(ctx, c.engine.view.Load().link, c.restored)
+	if err != nil {
+		return err
+	}
+	c.source = source
+
+	return nil
 }
 
 // advance continues this server's copy from where it last stopped.
 func (c *copier) advance(ctx context.Context, m *meta) error {
 	if c.plan == nil {
-		c.engine.log.InfoContext(ctx, "copying the restored state", slog.Int("keys", len(c.source.Pairs)))
+		c.engine.log.InfoContext(ctx, "copying the restored state")
 		c.plan = &copyPlan{}
 	}
 	c.plan.stage = &stage{engine: c.engine, generation: c.generation, revision: m.pairs[stageKey].ModRevision}
 
 	switch {
+	case c.source.Position.IsZero():
+		return c.readSource(ctx)
 	case len(c.plan.pending) > 0:
 		if err := c.plan.flush(ctx); err != nil {
 			return err
@@ -179,12 +210,9 @@ func (c *copier) advance(ctx context.Context, m *meta) error {
 
 // reread fetches the commits of servers that hadn't noticed the restore yet.
 func (c *copier) reread(ctx context.Context, m *meta) error {
-	all, _, err := c.engine.readAll(ctx, c.engine.view.Load().link)
+	all, _, err := c.engine.readGeneration(ctx, c.engine.view.Load().link, c.restored)
 	if err != nil {
 		return err
-	}
-	if all.Position.Generation != c.source.Position.Generation {
-		return errReplaced
 	}
 
 	// Renewing the claim shows progress, and keeps a delayed write of an old value from overwriting the new one.
@@ -263,5 +291,7 @@ func (c *copier) abandon(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), leaveTimeout)
 	defer cancel()
 
-	_, _ = c.engine.view.Load().link.Write(ctx, c.plan.stage.removal()) // on failure, the takeover deletes it
+	// The engine's own calls fail once it is closing.
+	l := c.engine.view.Load().link
+	_ = c.plan.stage.discard(ctx, l.Count, l.Write) // on failure, the takeover deletes it
 }

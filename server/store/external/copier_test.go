@@ -112,6 +112,9 @@ func TestCopy(t *testing.T) {
 		"slow copier": slowCopier, "stopped copier": stoppedCopier, "older copier": olderCopier,
 		"lost responses": lostResponses, "late commit": lateCommit, "start on a full store": startOnFullStore,
 		"backup taken during the copy": backupDuringCopy, "reused stage revision": reusedStageRevision,
+		"slow source": slowSource, "frozen at load": frozenReader,
+		"activation after 1 s":    promptWaiters(time.Second),
+		"activation after 1.25 s": promptWaiters(1250 * time.Millisecond),
 	}
 	for _, call := range []string{"batch", "batch applied", "activate"} {
 		tests["frozen at "+call] = frozenCopier(call)
@@ -135,7 +138,35 @@ func slowCopier(t *testing.T, r restoreTest) {
 	r.inject(slowBatches(9 * time.Second))
 	r.expectCopied(t, batches*9*time.Second+time.Second, r.startThree(t)...)
 	r.expectCalls(t, "batch", batches)
-	r.expectCalls(t, "load", 2*3)
+	r.expectCalls(t, "load", 1+3) // only the copier reads the restored generation
+}
+
+// slowSource makes reading the state take longer than a takeover.
+func slowSource(t *testing.T, r restoreTest) {
+	t.Helper()
+
+	r.inject(func(ctx context.Context, _, call string) error {
+		if call == "load" {
+			retry.Sleep(ctx, time.Minute)
+		}
+		return ctx.Err()
+	})
+
+	r.expectCopied(t, 2*time.Minute+takeover, r.startThree(t)...)
+	r.expectCalls(t, "stage applied", 1)
+	r.expectCalls(t, "batch", batches)
+}
+
+// promptWaiters checks that every server loads the copy soon after its activation, without waiting for a probe.
+func promptWaiters(copyTime time.Duration) func(*testing.T, restoreTest) {
+	return func(t *testing.T, r restoreTest) {
+		t.Helper()
+
+		r.inject(slowBatches(copyTime / batches))
+		r.startThree(t)
+		time.Sleep(copyTime + 150*time.Millisecond)
+		r.expectCalls(t, "load", 1+3)
+	}
 }
 
 // frozenCopier also covers a dead copier. Its successor is new, and learns of the restore only from the store.
@@ -152,6 +183,18 @@ func frozenCopier(call string) func(*testing.T, restoreTest) {
 		r.expectCalls(t, "stage applied", 2)
 		r.expectCalls(t, "activate applied", 1)
 	}
+}
+
+func frozenReader(t *testing.T, r restoreTest) {
+	t.Helper()
+
+	r.inject(freeze("load"))
+	frozen := r.start(t, "a", r.lost)
+	time.Sleep(time.Second)
+
+	r.expectCopied(t, takeover, r.start(t, "b", r.lost))
+	r.expectCopied(t, 2*time.Minute, frozen)
+	r.expectCalls(t, "batch", batches)
 }
 
 func stoppedCopier(t *testing.T, r restoreTest) {

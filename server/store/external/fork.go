@@ -60,7 +60,11 @@ func (e *Engine) watchForks(ctx context.Context) {
 // compare reads the whole store, and starts a new generation if the replica's history has diverged from it.
 func (e *Engine) compare(ctx context.Context, l *link) error {
 	before := e.held()
-	stored, _, err := e.readAll(ctx, l)
+	m, err := e.readHead(ctx, l)
+	if err != nil {
+		return err
+	}
+	stored, _, err := e.readGeneration(ctx, l, m.position().Generation)
 	if err == nil && !forked(before, stored) {
 		// Only a later replica reveals the keys that the restore has removed.
 		if err = e.reach(ctx, before.Position, stored.Position); err == nil && !forked(stored, e.held()) {

@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	// retiredPrefix, followed by a generation, marks a replaced generation whose keys have yet to be deleted.
+	// retiredPrefix, followed by a generation, marks a replaced or discarded one whose keys have yet to be deleted.
 	retiredPrefix = metaPrefix + "retired/"
 	// pruneBatch is the most keys that one transaction deletes from a Pruner.
 	pruneBatch = 500
@@ -28,14 +28,20 @@ type Pruner interface {
 	Prune(ctx context.Context, prefix string, limit int, guard store.Check) (more bool, err error)
 }
 
-// retirement returns the write that removes the current generation's keys, either at once or through pruneRetired.
-func (e *Engine) retirement(ctx context.Context, generation string) (Write, error) {
+// countFunc and writeFunc send a request, either through the engine's limits or directly to an Endpoint.
+type (
+	countFunc func(ctx context.Context, prefix string) (int, error)
+	writeFunc func(ctx context.Context, w Write) (uint64, error)
+)
+
+// retirement returns the write that removes a generation's keys, either at once or through pruneRetired.
+func (e *Engine) retirement(ctx context.Context, generation string, count countFunc) (Write, error) {
 	atOnce := Write{Drop: pairsPrefix(generation)}
 	if _, ok := e.view.Load().link.Endpoint.(Pruner); !ok {
 		return atOnce, nil
 	}
 
-	keys, err := e.count(ctx, pairsPrefix(generation))
+	keys, err := count(ctx, pairsPrefix(generation))
 	if err != nil {
 		return Write{}, err
 	}
@@ -43,7 +49,7 @@ func (e *Engine) retirement(ctx context.Context, generation string) (Write, erro
 		return atOnce, nil
 	}
 
-	return Write{Ops: []store.Op{put(retiredPrefix+generation, "")}}, nil
+	return Write{Ops: []store.Op{put(retiredPrefix+generation, ""), {Key: fenceKey(generation), Delete: true}}}, nil
 }
 
 // pruneRetired gradually deletes retired generations, until ctx is done. Every server takes part, because a store
@@ -52,12 +58,12 @@ func (e *Engine) pruneRetired(ctx context.Context) {
 	backoff := newLoopBackoff(retryPause, maxCostlyPause)
 	var logged time.Time
 
-	for ctx.Err() == nil {
-		e.waitFor(ctx, func(v *view) bool { return v.usable() && v.meta.retired() != "" })
-
+	for e.waitFor(ctx, e.shouldPrune) {
 		err := e.pruneNextBatch(ctx)
 		if err == nil || errors.Is(err, store.ErrConflict) { // another server may have finished
-			retry.Sleep(ctx, pruneInterval)
+			// The servers share one rate, so that more servers don't mean more load.
+			servers, _ := e.Servers()
+			retry.Sleep(ctx, pruneInterval*time.Duration(max(1, len(servers))))
 			continue
 		}
 
@@ -67,6 +73,17 @@ func (e *Engine) pruneRetired(ctx context.Context) {
 		}
 		backoff.wait(ctx)
 	}
+}
+
+// shouldPrune reports whether there are keys to delete. Copying and loading the state go first, because changes wait
+// for them. On a full store, however, the copy may need the space.
+func (e *Engine) shouldPrune(v *view) bool {
+	if !v.usable() || v.meta.retired() == "" {
+		return false
+	}
+	recovering := e.awaitsCopy() || e.replica.Position().Generation != v.meta.position().Generation
+
+	return !recovering || v.full != nil
 }
 
 func (e *Engine) pruneNextBatch(ctx context.Context) error {

@@ -95,7 +95,7 @@ func (e *Engine) follow(ctx context.Context) {
 		switch {
 		case err == nil:
 			logged = ""
-		case errors.Is(err, errReplaced):
+		case errors.Is(err, errReplaced), errors.Is(err, errRolledBack):
 			e.reload.Store(true)
 		case errors.Is(err, ErrCompacted):
 			e.log.WarnContext(ctx, "the store has compacted changes that this server missed; reloading the full state")
@@ -117,44 +117,63 @@ func (e *Engine) follow(ctx context.Context) {
 	}
 }
 
-// load reads the current generation into the replica.
+// load reads the current generation into the replica, unless that generation was restored and must be replaced first.
 func (e *Engine) load(ctx context.Context, l *link) error {
-	all, m, err := e.readAll(ctx, l)
+	m, err := e.readHead(ctx, l)
 	if err != nil {
 		return err
 	}
-	held := e.held()
-	if forked(held, all) {
-		e.undone.Store(&all.Position.Generation)
-	}
-	if from := cmp.Or(held.Position, e.config.Seen); e.detectRestore(from, m) {
+
+	from, to := cmp.Or(e.replica.Position(), e.config.Seen), m.position()
+	restored := e.detectRestore(from, m)
+	if restored {
 		e.log.WarnContext(ctx, "the store's revision went backward, probably after a restore; starting a new generation",
-			slog.Uint64("from", from.Revision), slog.Uint64("to", all.Position.Revision))
+			slog.Uint64("from", from.Revision), slog.Uint64("to", to.Revision))
 		e.update(func(v *view) { v.identity = m.text(identityKey) }) // writes wait for it
-		// A server that starts on a full store must still serve. Its hosts are then rewound one by one.
-		if err := e.regenerate(ctx, all); !errors.Is(err, store.ErrDiskFull) {
+		if err := e.regenerate(ctx, to.Generation); !errors.Is(err, store.ErrDiskFull) {
 			return err
 		}
-		e.undone.Store(nil)
 	}
+
+	all, m, err := e.readGeneration(ctx, l, to.Generation)
+	if err != nil {
+		return err
+	}
+	if from.Generation == to.Generation && forked(e.held(), all) {
+		e.undone.Store(&to.Generation)
+	}
+	if restored {
+		// A server that starts on a full store must still serve. Its hosts are then rewound one by one.
+		e.undone.Store(nil)
+	} else if e.detectRestore(from, m) {
+		return errRolledBack
+	}
+
 	e.replica.Reset(all)
 	e.reload.Store(false) // if a reason to reload remains, the next probe finds it
 	e.update(func(v *view) { v.identity, v.fresh = m.text(identityKey), m.asked })
 	return nil
 }
 
-// readAll reads the current generation, and the meta keys at its position.
-func (e *Engine) readAll(ctx context.Context, l *link) (store.Snapshot, *meta, error) {
-	ctx, stop := within(ctx, l.reads, loadTimeout)
+// readHead reads the meta keys, and verifies that they name a generation.
+func (e *Engine) readHead(ctx context.Context, l *link) (*meta, error) {
+	ctx, stop := within(ctx, l.reads, callTimeout)
 	defer stop()
 	m, _, err := e.read(ctx, l)
 	if err != nil {
-		return store.Snapshot{}, nil, err
+		return nil, err
 	}
-	generation := m.position().Generation
-	if store.ValidateGeneration(generation) != nil || m.text(identityKey) == "" {
-		return store.Snapshot{}, nil, fmt.Errorf("%w: another client has modified %s or %s", store.ErrCorrupt, HeadKey, identityKey)
+	if store.ValidateGeneration(m.position().Generation) != nil || m.text(identityKey) == "" {
+		return nil, fmt.Errorf("%w: another client has modified %s or %s", store.ErrCorrupt, HeadKey, identityKey)
 	}
+	return m, nil
+}
+
+// readGeneration reads a generation, and the meta keys at its position. It returns errReplaced unless the generation
+// is current.
+func (e *Engine) readGeneration(ctx context.Context, l *link, generation string) (store.Snapshot, *meta, error) {
+	ctx, stop := within(ctx, l.reads, loadTimeout)
+	defer stop()
 	m, pairs, err := e.read(ctx, l, pairsPrefix(generation))
 	if err != nil {
 		return store.Snapshot{}, nil, err
