@@ -5,11 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -22,27 +24,48 @@ type serverLink struct {
 	welcome  *meshpb.Welcome
 	problems []byte // as sent in Hello
 
-	// cancel ends ctx and all streams. Unary calls continue until close.
+	// cancel ends ctx and all streams. Unary calls continue until the link is withdrawn or closed.
 	ctx    context.Context //nolint:containedctx // the lifetime of the streams
 	cancel context.CancelCauseFunc
+
+	watchdog     watchdog
+	availability availability
 }
 
-// open connects to a server and acquires the node's lease. The link's streams end with ctx, and the caller closes it.
+// open connects to a server and acquires the node's lease. ctx bounds only the attempt. The caller closes the link.
 func (v *View) open(ctx context.Context, address string, wait time.Duration) (*serverLink, error) {
 	conn, err := v.cfg.Dial(address)
 	if err != nil {
 		return nil, fmt.Errorf("dial: %w", err)
 	}
 
-	ctx, cancel := context.WithCancelCause(ctx)
-	link := &serverLink{ClientConn: conn, address: address, ctx: ctx, cancel: cancel}
+	lifetime, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
+	link := &serverLink{ClientConn: conn, address: address, ctx: lifetime, cancel: cancel}
+	link.availability.client = meshpb.NewMeshClient(link)
+	v.track(link)
 
-	if err := v.handshake(ctx, link, wait); err != nil {
+	detach := context.AfterFunc(ctx, func() { cancel(nil) })
+	err = v.handshake(lifetime, link, wait)
+
+	if !detach() {
+		err = ctx.Err()
+	}
+
+	if err != nil {
 		defer link.close()
-		return nil, cause(ctx, err)
+		return nil, cause(lifetime, err)
 	}
 
 	return link, nil
+}
+
+// track lets Reconnect end a link.
+func (v *View) track(link *serverLink) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+
+	v.links = slices.DeleteFunc(v.links, func(old *serverLink) bool { return old.ctx.Err() != nil })
+	v.links = append(v.links, link)
 }
 
 // handshake opens the Sync stream, sends Hello and receives Welcome.
@@ -52,8 +75,8 @@ func (v *View) handshake(ctx context.Context, link *serverLink, wait time.Durati
 		return err
 	}
 
-	watchdog := time.AfterFunc(wait+welcomeTimeout, func() { link.cancel(errSilent) })
-	defer watchdog.Stop()
+	timeout := time.AfterFunc(wait+welcomeTimeout, func() { link.cancel(errSilent) })
+	defer timeout.Stop()
 
 	if wait > 0 {
 		ctx = metadata.AppendToOutgoingContext(ctx, meshpb.WaitHeader, fmt.Sprintf("%dms", wait.Milliseconds()))
@@ -90,12 +113,30 @@ func (v *View) handshake(ctx context.Context, link *serverLink, wait time.Durati
 	return nil
 }
 
+// heartbeat returns the interval between heartbeats.
+func (l *serverLink) heartbeat() time.Duration {
+	return millis(l.welcome.GetHeartbeatMs(), defaultHeartbeat)
+}
+
+// silenceLimit returns how long the server may be silent. It leaves time to find another before the lease expires.
+func (l *serverLink) silenceLimit() time.Duration {
+	return max(millis(l.welcome.GetLeaseMs(), defaultLease)*3/5, 2*l.heartbeat())
+}
+
+// Invoke implements grpc.ClientConnInterface. The call fails once the link is withdrawn.
+func (l *serverLink) Invoke(ctx context.Context, method string, request, reply any, options ...grpc.CallOption) error {
+	ctx, cancel := l.availability.bind(ctx)
+	defer cancel()
+
+	return l.ClientConn.Invoke(ctx, method, request, reply, options...)
+}
+
 // NewStream implements grpc.ClientConnInterface. The stream ends with the Sync stream, so that its owner follows the
 // agent to another server without waiting for this connection to drain.
 func (l *serverLink) NewStream(
 	ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	ctx, cancel := context.WithCancel(ctx)
+	ctx, cancel := l.availability.bind(ctx)
 	stop := context.AfterFunc(l.ctx, cancel) //nolint:contextcheck // either context ends the stream
 
 	release := grpc.OnFinish(func(error) {
@@ -104,6 +145,13 @@ func (l *serverLink) NewStream(
 	})
 
 	return l.ClientConn.NewStream(ctx, desc, method, append([]grpc.CallOption{release}, options...)...)
+}
+
+// drain closes a link that was replaced. Its unary calls get time to finish, unless they were canceled.
+func (l *serverLink) drain() {
+	retry.Sleep(l.availability.calls, drainTimeout)
+	l.availability.cancelCalls()
+	l.close()
 }
 
 func (l *serverLink) close() {

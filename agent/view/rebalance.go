@@ -2,7 +2,6 @@ package view
 
 import (
 	"context"
-	"errors"
 	"log/slog"
 	"time"
 
@@ -54,62 +53,55 @@ func (p *movePacer) Fail(now time.Time) {
 	p.moved = time.Time{}
 }
 
-// serveUntilMoved serves a link until it fails, or until a preferred server has accepted the node. It returns either an
-// error or that server's link.
-func (v *View) serveUntilMoved(ctx context.Context, current *serverLink) (*serverLink, error) {
-	// After a move, this context belongs to the new link, and ends with ctx.
-	search, stopSearch := context.WithCancel(ctx)
-	found := make(chan *serverLink, 1)
+// awaitMove waits until a link fails or goes silent, or until a preferred server has accepted the node. It returns
+// either an error or that server's link.
+//
+//nolint:contextcheck // the link's context ends with ctx
+func (v *View) awaitMove(ctx context.Context, current *serverLink) (*serverLink, error) {
+	healthy, stopWatchdog := current.watchdog.UntilSilent(current.ctx, current.silenceLimit())
+	defer stopWatchdog()
 
-	go func() {
-		next := v.openPreferred(search, current)
-		current.cancel(errMoved) // without a next link, it has already ended
-		found <- next
-	}()
+	attempts, stopAttempts := context.WithCancel(ctx)
+	defer stopAttempts()
 
-	err := v.serve(current.ctx, current) //nolint:contextcheck // derived from ctx
-
-	reason, _ := meshpb.ReasonOf(err)
-	leaseMoved := reason == meshpb.ReasonSuperseded || errors.Is(err, errMoved)
-
-	if !leaseMoved {
-		stopSearch() // an attempt that hangs must not delay the failover
+	superseded := func() bool {
+		reason, _ := meshpb.ReasonOf(context.Cause(healthy))
+		return reason == meshpb.ReasonSuperseded
 	}
 
-	timeout := time.AfterFunc(handoverTimeout, stopSearch)
-	next := <-found
-	inTime := timeout.Stop()
+	context.AfterFunc(healthy, func() {
+		if superseded() {
+			retry.Sleep(attempts, handoverTimeout)
+		}
 
-	if leaseMoved {
+		stopAttempts() // an attempt that hangs must not delay the failover
+	})
+
+	next := v.openPreferred(attempts, healthy, current)
+	if next != nil || superseded() {
 		v.moves.Move(time.Now())
 	}
 
-	if leaseMoved && inTime && next != nil {
-		return next, nil
+	if next == nil {
+		return nil, context.Cause(healthy)
 	}
 
-	stopSearch()
-
-	if next != nil {
-		next.close()
-	}
-
-	return nil, err
+	return next, nil
 }
 
 // openPreferred periodically tries the servers that this agent prefers to the current one, and returns a link to the
-// first that accepts the node. Once the current link has ended, it starts no more attempts, and returns nil.
-func (v *View) openPreferred(ctx context.Context, current *serverLink) *serverLink {
+// first that accepts the node. Once healthy is done, it starts no more attempts, and returns nil.
+func (v *View) openPreferred(ctx, healthy context.Context, current *serverLink) *serverLink {
 	ctx = metadata.AppendToOutgoingContext(ctx, meshpb.MoveHeader, "true")
 
-	for retry.Sleep(current.ctx, v.moves.Delay()) { //nolint:contextcheck // only an attempt may outlast the link
+	for retry.Sleep(healthy, v.moves.Delay()) {
 		if connection, _ := v.Connection(); connection == nil {
 			continue // the servers lack their store, so none could record the lease
 		}
 
 		for _, address := range v.servers.Preferred(v.Snapshot().AnnouncedServers(), current.address) {
 			link, err := v.open(ctx, address, 0)
-			if err == nil || current.ctx.Err() != nil {
+			if err == nil || healthy.Err() != nil {
 				return link
 			}
 

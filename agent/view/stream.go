@@ -15,16 +15,15 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 
-	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
 var (
-	// errSilent closes a stream on which the server has gone silent: either it is down or the connection is half open.
+	// errSilent means that the server is down or frozen, or that the connection is half open.
 	errSilent = errors.New("the server stopped responding")
 	// errRenewed is the cause with which Reconnect closes a stream.
 	errRenewed = errors.New("the node certificate was renewed; reconnecting")
-	// errMoved closes a stream once a preferred server has accepted the node.
+	// errMoved closes a stream once another server has accepted the node.
 	errMoved = errors.New("moved to another server")
 	// errRestored closes a stream when the server's generation changes. The restored state contains only what this host reported
 	// before the snapshot, so the next stream reports everything again.
@@ -34,48 +33,9 @@ var (
 // syncStream is the client's side of Mesh.Sync.
 type syncStream = grpc.BidiStreamingClient[meshpb.SyncRequest, meshpb.SyncResponse]
 
-// stream connects to a server, and stays connected to it or to a preferred one until the stream breaks or ctx is done.
-// It returns the last server's address, and whether that server had admitted this node.
-// A server without a quorum may delay its response by up to wait.
-func (v *View) stream(ctx context.Context, server string, wait time.Duration) (last string, connected bool, err error) {
-	var draining sync.WaitGroup
-	defer draining.Wait()
-
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-
-	v.mu.Lock()
-	v.endStream = cancel
-	v.mu.Unlock()
-
-	link, err := v.open(ctx, server, wait)
-	v.reportVerdict(err)
-	if err != nil {
-		return server, false, err
-	}
-
-	for {
-		next, err := v.serveUntilMoved(ctx, link)
-		if err != nil {
-			v.setConnection(nil)
-			link.close()
-
-			return link.address, true, err
-		}
-
-		previous := link
-		link = next
-
-		v.cfg.Log.InfoContext(ctx, "moving to another server to rebalance", slog.String("from", previous.address))
-		draining.Go(func() {
-			retry.Sleep(ctx, drainTimeout)
-			previous.close()
-		})
-	}
-}
-
-// serve makes a link the current connection, and runs its Sync stream. It always returns an error.
-func (v *View) serve(ctx context.Context, link *serverLink) error {
+// serve makes a link the current connection, and runs its Sync stream in the background. If the stream fails, the
+// link's context ends with the reason. stop ends the stream and waits for it.
+func (v *View) serve(ctx context.Context, link *serverLink) (stop func()) {
 	v.mu.Lock()
 	v.streams++
 	state := newSession(v.streams)
@@ -83,38 +43,31 @@ func (v *View) serve(ctx context.Context, link *serverLink) error {
 	mayResume := !v.resyncing && !v.violated
 	v.mu.Unlock()
 
-	welcome := link.welcome
-	if mayResume && welcome.GetResumes() {
+	if mayResume && link.welcome.GetResumes() {
 		state.resumption = newResumption(v.Reported())
 	}
 
-	heartbeat := millis(welcome.GetHeartbeatMs(), defaultHeartbeat)
-	// Leave time to find another server before the lease expires.
-	timeout := max(millis(welcome.GetLeaseMs(), defaultLease)*3/5, 2*heartbeat)
-	watchdog := time.AfterFunc(timeout, func() { link.cancel(errSilent) })
-	defer watchdog.Stop()
+	v.activate(ctx, link)
+	detach := context.AfterFunc(ctx, func() { link.cancel(nil) })
 
-	v.cfg.Log.InfoContext(ctx, "connected to a server",
-		slog.String("server", link.address), slog.String("server_id", welcome.GetServer()))
-	connection := Connection{
-		Client: meshpb.NewMeshClient(link), Conn: link, Server: link.address, ID: welcome.GetServer(), Since: time.Now(),
-	}
-	v.setConnection(&connection)
-
-	var writer sync.WaitGroup
-	writer.Go(func() {
-		err := v.write(ctx, link.sync, state, heartbeat, link.problems)
+	var group sync.WaitGroup
+	group.Go(func() { //nolint:contextcheck // the link's context ends with ctx
+		err := v.write(link.ctx, link.sync, state, link.heartbeat(), link.problems)
 		if err != nil && !errors.Is(err, io.EOF) { // io.EOF: Recv has the reason
 			link.cancel(err)
 		}
 	})
-	defer writer.Wait()
-	defer link.cancel(nil)
+	group.Go(func() {
+		err := v.read(link, state)
+		v.violated = errors.Is(err, ErrProtocol)
+		link.cancel(cause(ctx, err))
+	})
 
-	err := v.read(link.sync, state, connection, func() { watchdog.Reset(timeout) })
-	v.violated = errors.Is(err, ErrProtocol)
-
-	return cause(ctx, err)
+	return func() {
+		detach()
+		link.cancel(errMoved)
+		group.Wait()
+	}
 }
 
 // awaitConnection waits until conn is ready or has failed. After a failure, the first RPC reports the reason.
@@ -130,16 +83,16 @@ func awaitConnection(ctx context.Context, conn *grpc.ClientConn) error {
 	return nil
 }
 
-// read applies the server's messages until the stream ends, and calls received for each one.
-func (v *View) read(s syncStream, state *session, connection Connection, received func()) error {
+// read applies the server's messages until the stream ends.
+func (v *View) read(link *serverLink, state *session) error {
 	generation, known := "", (*verdict)(nil)
 	paused := false
 	for {
-		m, err := s.Recv()
+		m, err := link.sync.Recv()
 		if err != nil {
 			return err
 		}
-		received()
+		link.watchdog.Received(m.GetAlive() != nil)
 		switch m := m.GetMessage().(type) {
 		case *meshpb.SyncResponse_Batch:
 			if err := v.applyBatch(state, m.Batch); err != nil {
@@ -159,10 +112,13 @@ func (v *View) read(s syncStream, state *session, connection Connection, receive
 			if paused || state.verdict().needsResync() {
 				confirmed = time.Time{} // the policy ages until it is repaired, or the store is back
 			}
+			if link.watchdog.RecoveredWithin(link.heartbeat()) {
+				confirmed = time.Time{} // the response may be old, or the server may not have noticed its stall yet
+			}
 			v.set(next, changed, confirmed)
 		case *meshpb.SyncResponse_Pause:
 			paused = m.Pause.GetActive()
-			v.setPaused(connection, paused)
+			v.setPaused(link, paused)
 		default: // a message type from a newer version
 		}
 		if now := state.verdict(); known == nil || now != *known {

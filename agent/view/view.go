@@ -138,7 +138,7 @@ type View struct {
 	reachable  map[string]bool // see ReportProbes
 	returned   []string        // see ReportReturned
 	connection *Connection
-	endStream  context.CancelCauseFunc
+	links      []*serverLink // see track
 	since      time.Time
 	failure    string
 	denial     string            // the last error with which a server rejected the node
@@ -186,7 +186,7 @@ func (v *View) Snapshot() *Snapshot {
 func (v *View) Changed() <-chan struct{} { return v.changed.Next() }
 
 // Connection returns the current connection, or nil if there is none, and a channel that is closed when it changes.
-// It also returns nil while the servers lack their store. If the stream survives that, so does its Client.
+// It also returns nil while the servers lack their store or are silent. If the stream survives that, so does its Client.
 func (v *View) Connection() (*Connection, <-chan struct{}) {
 	changed := v.reconnection.Next()
 	v.mu.Lock()
@@ -252,8 +252,8 @@ func (v *View) ReportProblems(problems []byte) {
 func (v *View) Reconnect() {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.endStream != nil {
-		v.endStream(errRenewed)
+	for _, link := range v.links {
+		link.cancel(errRenewed)
 	}
 }
 
@@ -283,11 +283,77 @@ func (v *View) Age() (time.Duration, bool) {
 // server after a short random delay, and backs off once it has tried them all. It later returns to the server that it
 // prefers (ADR 0115). It always returns nil. Call it only once.
 func (v *View) Run(ctx context.Context) error {
-	var saver sync.WaitGroup
-	saver.Go(func() { v.keep(ctx) })
-	defer saver.Wait()
+	var background sync.WaitGroup
+	defer background.Wait()
+
+	background.Go(func() { v.keep(ctx) })
+
+	for link := v.search(ctx, "", nil); link != nil; {
+		previous := link
+		link = v.follow(ctx, previous)
+
+		background.Go(previous.drain)
+	}
+
+	return nil
+}
+
+// follow uses a link until a server has accepted another one, which it returns. It returns nil once ctx is done.
+func (v *View) follow(ctx context.Context, link *serverLink) *serverLink {
+	stop := v.serve(ctx, link)
+	defer stop()
+
+	for {
+		next, err := v.awaitMove(ctx, link)
+		if err == nil {
+			v.cfg.Log.InfoContext(ctx, "moving to another server to rebalance", slog.String("from", link.address))
+			return next
+		}
+
+		v.withdraw(link)
+
+		if ctx.Err() != nil {
+			return nil
+		}
+
+		if next := v.failOver(ctx, link, err); next != nil || ctx.Err() != nil {
+			return next
+		}
+
+		v.activate(ctx, link)
+	}
+}
+
+// failOver returns a replacement for a link that has failed with err, or nil if the link recovers first or ctx is done.
+// A silent link stays open in the meantime, because all servers may be frozen (ADR 0113).
+func (v *View) failOver(ctx context.Context, link *serverLink, err error) *serverLink {
+	if errors.Is(err, errRenewed) || errors.Is(err, errRestored) || errors.Is(err, errCaughtUp) {
+		v.servers.Restart() // this server is healthy
+	} else {
+		v.recordFailure(link.address, err)
+		v.servers.Fail(link.address, true, time.Now())
+		v.moves.Fail(time.Now())
+	}
+
+	if !errors.Is(err, errSilent) {
+		link.close()
+		return v.search(ctx, link.address, err)
+	}
+
+	silent, stop := link.watchdog.UntilRecovered(ctx)
+	defer stop()
+
+	return v.search(silent, link.address, err)
+}
+
+// search tries servers until one accepts the node. It returns nil once ctx is done. lost is the server of the previous
+// link, if there was one, and lostErr is why that link failed.
+func (v *View) search(ctx context.Context, lost string, lostErr error) *serverLink {
 	var leaderless string // the last server in this round that had no quorum
-	backoff, first := retry.Backoff{Min: minBackoff, Max: maxBackoff, Jitter: retry.EqualJitter}, true
+	if reason, _ := meshpb.ReasonOf(lostErr); reason == meshpb.ReasonNoQuorum {
+		leaderless = lost
+	}
+	backoff, first := retry.Backoff{Min: minBackoff, Max: maxBackoff, Jitter: retry.EqualJitter}, lost == ""
 	for ctx.Err() == nil {
 		server, again := v.servers.Pick(v.Snapshot().AnnouncedServers(), v.cfg.Servers(), time.Now())
 		if server == "" {
@@ -309,20 +375,13 @@ func (v *View) Run(ctx context.Context) error {
 		}
 		first = false
 		started := time.Now()
-		server, connected, err := v.stream(ctx, server, wait)
-		if ctx.Err() != nil {
-			break
-		}
-		if connected {
-			backoff.Reset()
-			leaderless, wait = "", 0
-		}
-		if connected && (errors.Is(err, errRenewed) || errors.Is(err, errRestored) || errors.Is(err, errCaughtUp)) {
-			v.servers.Restart() // this server is healthy
-			continue
+		link, err := v.open(ctx, server, wait)
+		v.reportVerdict(err)
+		if err == nil || ctx.Err() != nil {
+			return link
 		}
 		v.recordFailure(server, err)
-		v.servers.Fail(server, connected, time.Now())
+		v.servers.Fail(server, false, time.Now())
 		v.moves.Fail(time.Now())
 		if reason, _ := meshpb.ReasonOf(err); reason == meshpb.ReasonNoQuorum {
 			leaderless = server

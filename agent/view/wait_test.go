@@ -51,7 +51,7 @@ func (s *electingServer) Sync(stream grpc.BidiStreamingServer[meshpb.SyncRequest
 }
 
 // runInMemory runs a view and its servers on an in-memory network until the test ends.
-func runInMemory(t *testing.T, servers map[string]*electingServer) *view.View {
+func runInMemory[S meshpb.MeshServer](t *testing.T, servers map[string]S) *view.View {
 	t.Helper()
 
 	var addresses []string

@@ -10,6 +10,7 @@ package agents
 
 import (
 	"context"
+	"crypto/rand"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -94,13 +95,16 @@ func New(cfg Config, who []Agent) *Fleet {
 	f := &Fleet{cfg: cfg, handshakes: handshake.NewLimiter(runtime.GOMAXPROCS(0))}
 	for i, a := range who {
 		m := &member{Agent: a}
+		session := "simulated-" + rand.Text() // a real agent keeps its session until it exits
 		m.view = view.New(view.Config{
 			Log:     cfg.Log,
 			Dial:    func(server string) (*grpc.ClientConn, error) { return f.dial(m, server) },
 			Servers: cfg.Servers,
 			Hello: func() *meshpb.Hello {
+				f.streams.Add(1)
+
 				return &meshpb.Hello{
-					Session: fmt.Sprintf("simulated-%d", f.streams.Add(1)), Version: "simulated", FeatureLevel: catalog.FeatureLevel,
+					Session: session, Version: "simulated", FeatureLevel: catalog.FeatureLevel,
 					Address: meshAddress(i),
 				}
 			},
