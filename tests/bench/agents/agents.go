@@ -144,7 +144,12 @@ type limited struct {
 func (l limited) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	during := l.handshakes.Conn(conn)
 	defer during.End()
-	return l.TransportCredentials.ClientHandshake(ctx, authority, during)
+
+	// If gRPC saw the cancellation, it would return while the handshake is still running, which can leak its slot.
+	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
+	defer stop()
+
+	return l.TransportCredentials.ClientHandshake(context.WithoutCancel(ctx), authority, during)
 }
 
 // Clone implements credentials.TransportCredentials.
