@@ -61,6 +61,7 @@ func (h *resumingHost) start(t *testing.T, c *cluster, leaf *ca.Leaf, topics ...
 		h.batch.CompareAndSwap(nil, m.GetBatch())
 	}
 	h.run(t, c, leaf, topics...)
+	h.awaitConfirmation(t, 0, catalog.Position{}) // only now does the state include the host's own lease
 	h.awaitConfirmation(t, 0, c.state.Snapshot().Position())
 
 	return h.batch.Load()
