@@ -36,12 +36,16 @@ type fleet struct {
 	oldAgents bool
 	// disturb, if set, returns the share of failed calls and the extra latency of a row.
 	disturb func(k *tally.Key, end time.Time) (float64, time.Duration)
+	// delay, if set, runs before a server reads a response.
+	delay func()
 
 	state   *state.State
 	servers []*query.Querier
 	peers   []query.Peer
 	// generated counts the responses that weren't cached.
 	generated atomic.Int64
+	// canceled counts the responses that a server stopped waiting for.
+	canceled atomic.Int64
 }
 
 func (f *fleet) service(n int) spiffe.ID { return id(fmt.Sprint("service-", (n+f.hosts)%f.hosts)) }
@@ -154,8 +158,10 @@ type fleetAgent struct {
 func (a *fleetAgent) Context() context.Context { return a.context() }
 
 func (a *fleetAgent) Send(q *meshpb.WatchQuery) error {
-	if len(q.GetQuery()) > 0 { // otherwise, it is a cancellation
+	if len(q.GetQuery()) > 0 {
 		a.queries <- q
+	} else {
+		a.fleet.canceled.Add(1)
 	}
 
 	return nil
@@ -168,6 +174,10 @@ func (a *fleetAgent) Recv() (*meshpb.WatchAnswer, error) {
 	case <-a.context().Done():
 		return nil, a.context().Err()
 	case asked := <-a.queries:
+		if a.fleet.delay != nil {
+			a.fleet.delay()
+		}
+
 		return &meshpb.WatchAnswer{Id: asked.GetId(), Answer: slices.Clone(a.respond(asked.GetQuery()))}, nil
 	}
 }

@@ -7,12 +7,14 @@ package alert
 import (
 	"context"
 	"strings"
+	"sync/atomic"
 	"time"
 	"unicode"
 
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/lifecycle"
+	"github.com/meshd/meshd/server/internal/query"
 )
 
 const (
@@ -20,8 +22,10 @@ const (
 	freshFor = time.Second
 	// cheapScan is the duration below which a user's request repeats a background scan.
 	cheapScan = 500 * time.Millisecond
-	// lookTimeout limits a scan. Each source has its own shorter timeout.
+	// lookTimeout limits a scan, apart from the time to read a backlog of responses. Each source has a shorter timeout.
 	lookTimeout = 8 * time.Second
+	// maxUserWait is how long a request waits for a scan if the previous one is recent. API clients give up after 10 s.
+	maxUserWait = lookTimeout + time.Second
 	// maxText limits the length of each text field in an alert.
 	maxText = 400
 )
@@ -59,7 +63,9 @@ type Monitor struct {
 	detect Detector
 	hold   time.Duration
 	ledger Ledger
-	turn   chan struct{} // held during a scan; guards the remaining fields
+	// previous holds the previous scan's alerts during a scan that may outlast maxUserWait.
+	previous atomic.Pointer[[]client.Alert]
+	turn     chan struct{} // held during a scan; guards the remaining fields
 
 	latest   lifecycle.Scan
 	term     lifecycle.Term
@@ -74,15 +80,30 @@ func NewMonitor(detect Detector, hold time.Duration, ledger Ledger) *Monitor {
 }
 
 // Alerts returns the active alerts for a user's request, most severe first. It ignores the cancellation of ctx, because other callers
-// share the result, which must not be modified.
+// share the result, which must not be modified. If a scan takes too long, it returns the previous scan's alerts.
 func (m *Monitor) Alerts(ctx context.Context) []client.Alert {
-	return m.scan(context.WithoutCancel(ctx), false).Alerts
+	scanned := make(chan []client.Alert, 1)
+	go func() { scanned <- m.scan(context.WithoutCancel(ctx), false).Alerts }()
+
+	select {
+	case alerts := <-scanned:
+		return alerts
+	case <-time.After(maxUserWait):
+	}
+
+	if previous := m.previous.Load(); previous != nil {
+		return *previous
+	}
+
+	return <-scanned
 }
 
 // Poll returns a recent scan for background work, or the zero Scan if ctx ends.
 func (m *Monitor) Poll(ctx context.Context) lifecycle.Scan { return m.scan(ctx, true) }
 
 func (m *Monitor) scan(ctx context.Context, background bool) lifecycle.Scan {
+	asked := time.Now() // requests that queue behind a scan all share it
+
 	select {
 	case m.turn <- struct{}{}:
 		defer func() { <-m.turn }()
@@ -94,11 +115,19 @@ func (m *Monitor) scan(ctx context.Context, background bool) lifecycle.Scan {
 	if m.ledger != nil {
 		term = m.ledger.Term()
 	}
-	if term == m.term && now.Sub(m.finished) < freshFor && (background || !m.repeatable) {
+	if term == m.term && asked.Sub(m.finished) < freshFor && (background || !m.repeatable) {
 		return m.latest
 	}
 
-	limited, cancel := context.WithTimeout(ctx, lookTimeout)
+	// Without recent alerts to show users meanwhile, a prompt scan is better than a complete one.
+	withTimeout := context.WithTimeout
+	if now.Sub(m.finished) < TrafficWindow {
+		withTimeout = query.WithElasticTimeout
+		m.previous.Store(new(m.latest.Alerts))
+		defer m.previous.Store(nil)
+	}
+
+	limited, cancel := withTimeout(ctx, lookTimeout)
 	defer cancel()
 
 	states := m.states(term, now)

@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/internal/query"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/timeline"
 )
@@ -86,6 +87,10 @@ func (m *Memory) learn(ctx context.Context, thorough bool) {
 		m.ledger.expire(time.Now())
 		m.learnFromPeers(ctx)
 	}
+
+	ctx, cancel := query.WithElasticTimeout(ctx, learnInterval)
+	defer cancel()
+
 	now := time.Now()
 	_, _, _ = m.recall(ctx, Reader{}, tally.Ask(flow.Window{By: tally.ByUse, Since: now.Add(-back)}, now))
 	m.learnEjections(ctx, min(back, fullSyncEvery*learnInterval+learnOverlap))

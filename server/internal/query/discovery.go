@@ -186,12 +186,7 @@ func (s *Querier) discoverLocal(ctx context.Context, q discovery.Query) (map[str
 	id := s.watchers.begin(pending, nodes)
 	defer s.watchers.finish(id, pending)
 
-	select {
-	case <-pending.done:
-	case <-ctx.Done():
-	case <-time.After(answerTimeout + probeTime(q)):
-		s.watchers.awaitBacklog(ctx, pending, overtimeFor(len(nodes)))
-	}
+	s.watchers.await(ctx, pending, answerTimeout+probeTime(q), overtimeFor(len(nodes)))
 
 	return pending.direct.result(), preemption(ctx)
 }

@@ -34,8 +34,7 @@ func (s *Querier) Ask(ctx context.Context, q flow.Query, emit func(flow.Answer) 
 	if len(s.config.Peers()) == 0 {
 		return s.askLocal(ctx, q, emit)
 	}
-	q.Owner = fair.OwnerOf(ctx)
-	query, err := json.Marshal(q)
+	query, err := encodeForPeers(ctx, q)
 	if err != nil {
 		return fmt.Errorf("query the hosts: %w", err)
 	}
@@ -44,7 +43,7 @@ func (s *Querier) Ask(ctx context.Context, q flow.Query, emit func(flow.Answer) 
 		var out []Asker
 		for _, p := range s.config.Peers() {
 			out = append(out, Asker{p.Name, func(ctx context.Context, emit func(flow.Answer) error) error {
-				return p.Ask(ctx, query, func(answer []byte) error {
+				return p.relay(ctx, query, func(answer []byte) error {
 					var piece flow.Answer
 					if err := json.Unmarshal(answer, &piece); err != nil {
 						return fmt.Errorf("cannot decode a response: %w", err)
@@ -59,10 +58,14 @@ func (s *Querier) Ask(ctx context.Context, q flow.Query, emit func(flow.Answer) 
 
 // ServeAsk handles another server's Ask by querying this server's hosts.
 func (s *Querier) ServeAsk(ctx context.Context, query []byte, emit func(answer []byte) error) error {
-	var q flow.Query
-	if err := json.Unmarshal(query, &q); err != nil {
+	var asked peerQuery
+	if err := json.Unmarshal(query, &asked); err != nil {
 		return fmt.Errorf("%w: cannot decode the query from another server: %w", flow.ErrQuery, err)
 	}
+	if asked.Elastic {
+		ctx, emit = sendBacklogNotices(ctx, emit)
+	}
+	q := asked.Query
 	ctx = fair.WithOwner(ctx, q.Owner)
 	if q.Want == flow.Direct {
 		return s.serveDiscover(ctx, q, emit)
@@ -120,7 +123,9 @@ func MergeAnswers(ctx context.Context, q flow.Query, own Asker, others func() []
 	m := &merger{box: flow.NewMailbox(q), q: q, parts: map[string]*part{}}
 	m.found = sync.OnceFunc(func() { timeout.Reset(foundTimeout) })
 	if !q.Lasting() {
-		timeout.Reset(peerTimeout)
+		var release context.CancelFunc
+		away, release = WithElasticTimeout(away, peerTimeout) // only the response to an elastic query extends it
+		defer release()
 	}
 
 	var group sync.WaitGroup

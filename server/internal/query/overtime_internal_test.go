@@ -1,8 +1,7 @@
 package query
 
 import (
-	"maps"
-	"slices"
+	"context"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -14,32 +13,50 @@ import (
 func TestOvertimeLastsWhileHostsRespond(t *testing.T) {
 	t.Parallel()
 
-	for _, test := range []struct {
+	const ms, limit = time.Millisecond, 8 * time.Second
+
+	for name, test := range map[string]struct {
 		hosts, responding int
-		want              time.Duration
+		interval          time.Duration // between responses
+		fixed, elastic    time.Duration // the wait with each kind of timeout
 	}{
-		{20, 10, 0},
-		{5000, 0, overtimeStep},
-		{5000, 600, 4 * overtimeStep},
-		{5000, 5000, maxOvertime},
+		"dead host":             {20, 19, ms, recentTimeout, recentTimeout},
+		"partition":             {100, 50, ms, recentTimeout, recentTimeout},
+		"dead host among many":  {1000, 999, ms, 1750 * ms, 1750 * ms},
+		"no responses":          {5000, 0, ms, 1750 * ms, 1750 * ms},
+		"slow hosts":            {1000, 100, 99 * ms, 2000 * ms, 2000 * ms},
+		"backlog":               {5000, 5000, 2 * ms, recentTimeout + maxOvertime, 10000 * ms},
+		"backlog and dead host": {2101, 2100, ms, 2500 * ms, 2500 * ms},
+		"endless backlog":       {5000, 5000, 10 * ms, recentTimeout + maxOvertime, limit + maxExtension},
 	} {
-		synctest.Test(t, func(t *testing.T) {
-			all := newWatchers()
-			query := check.Must(newPendingQuery(t.Context(), flow.Query{Want: flow.Denials}))
-			for range test.hosts {
-				query.pending[&watcher{}] = struct{}{}
-			}
+		for _, elastic := range []bool{false, true} {
+			synctest.Test(t, func(t *testing.T) {
+				withTimeout, want := context.WithTimeout, test.fixed
+				if elastic {
+					withTimeout, want = WithElasticTimeout, test.elastic
+				}
+				ctx, cancel := withTimeout(t.Context(), limit)
+				defer cancel()
 
-			for i, host := range slices.Collect(maps.Keys(query.pending))[:test.responding] {
-				timer := time.AfterFunc(time.Duration(i+1)*time.Millisecond, func() { all.answered(host, query, flow.Answer{Done: true}) })
-				t.Cleanup(func() { timer.Stop() })
-			}
+				all := newWatchers()
+				query := check.Must(newPendingQuery(ctx, flow.Query{Want: flow.Denials}))
+				hosts := make([]watcher, test.hosts)
+				for i := range hosts {
+					query.pending[&hosts[i]] = struct{}{}
+				}
 
-			started := time.Now()
-			all.awaitBacklog(t.Context(), query, overtimeFor(test.hosts))
-			if time.Since(started) != test.want {
-				t.Errorf("%+v: waited for %s", test, time.Since(started))
-			}
-		})
+				for i := range test.responding {
+					respond := func() { all.answered(&hosts[i], query, flow.Answer{Done: true}) }
+					timer := time.AfterFunc(time.Duration(i+1)*test.interval, respond)
+					t.Cleanup(func() { timer.Stop() })
+				}
+
+				started := time.Now()
+				all.await(ctx, query, recentTimeout, overtimeFor(test.hosts))
+				if got := time.Since(started); got != want {
+					t.Errorf("%s (elastic: %t): waited for %s, want %s", name, elastic, got, want)
+				}
+			})
+		}
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -11,7 +12,6 @@ import (
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/internal/causes"
-	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/state"
@@ -87,14 +87,12 @@ func (s *Querier) Recall(ctx context.Context, q tally.Question) (Recalled, error
 func (s *Querier) Scan(ctx context.Context, q tally.Question, sink tally.Sink) (Recalled, error) {
 	q.MaxRows = cmp.Or(q.MaxRows, RowLimit(s.config.State.Snapshot()))
 	q.Binary = true
-	owned := q.Query()
-	owned.Owner = fair.OwnerOf(ctx)
-	query, err := json.Marshal(owned)
+	query, err := encodeForPeers(ctx, q.Query())
 	if err != nil {
 		return Recalled{}, fmt.Errorf("query the hosts: %w", err)
 	}
 	overtime := overtimeFor(state.Leases.Len(s.config.State.Snapshot()))
-	away, cancel := context.WithTimeout(ctx, timeoutFor(q)+overtime+relayTimeout)
+	away, cancel := WithElasticTimeout(ctx, timeoutFor(q)+overtime+relayTimeout) // only an elastic query extends it
 	defer cancel()
 	peers, busy := s.config.Peers(), state.Leaseholders(s.config.State.Snapshot())
 	answers := make([]relayed, len(peers))
@@ -118,6 +116,9 @@ func (s *Querier) Scan(ctx context.Context, q tally.Question, sink tally.Sink) (
 	for node := range all.Answered {
 		delete(all.Failed, node) // it has moved to another server
 		delete(all.Late, node)
+	}
+	if cause := context.Cause(ctx); errors.Is(cause, context.DeadlineExceeded) {
+		return all, cause // an elastic timeout would look like a cancellation
 	}
 	return all, ctx.Err()
 }
@@ -224,12 +225,7 @@ func (s *Querier) recallLocal(ctx context.Context, q tally.Question, sink tally.
 	}
 	defer release()
 	id := s.watchers.begin(a, nodes)
-	select {
-	case <-a.done:
-	case <-time.After(timeoutFor(q)):
-		s.watchers.awaitBacklog(ctx, a, overtimeFor(len(nodes)))
-	case <-ctx.Done():
-	}
+	s.watchers.await(ctx, a, timeoutFor(q), overtimeFor(len(nodes)))
 	s.watchers.finish(id, a)
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -65,7 +65,7 @@ type relayed struct {
 func askPeer(ctx context.Context, peer Peer, query []byte) relayed {
 	var chunks []flow.Answer
 
-	err := peer.Ask(ctx, query, func(raw []byte) error {
+	err := peer.relay(ctx, query, func(raw []byte) error {
 		chunk, err := tally.DecodeAnswer(raw)
 		chunks = append(chunks, chunk)
 

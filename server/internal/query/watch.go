@@ -59,7 +59,7 @@ type watchers struct {
 	seq     uint64
 }
 
-// watcher is one agent's Watch. watchers.mu guards queue.
+// watcher is one agent's Watch. watchers.mu guards queue and responded.
 type watcher struct {
 	node   string
 	queue  []*meshpb.WatchQuery
@@ -68,6 +68,8 @@ type watcher struct {
 	warned bool // accessed only by the receiving goroutine
 	// optedIn is set if the agent has discovery turned on.
 	optedIn bool
+	// responded is when the agent last finished a response.
+	responded time.Time
 }
 
 // pendingQuery is a query in progress. watchers.mu guards its mutable fields.
@@ -243,6 +245,12 @@ func (w *watchers) finish(id uint64, a *pendingQuery) {
 // awaitAnswers waits for the hosts to start or finish responding, and sends a streaming query to hosts that become relevant later. It
 // returns when no more responses will arrive.
 func (s *Querier) awaitAnswers(ctx context.Context, id uint64, a *pendingQuery) {
+	if backlogReporter(ctx) != nil && !a.query.Lasting() {
+		s.watchers.await(ctx, a, answerTimeout, 0)
+		s.watchers.report(a)
+		return
+	}
+
 	timeout := time.NewTimer(answerTimeout)
 	defer timeout.Stop()
 	wait := a.begun
@@ -460,6 +468,7 @@ func (w *watchers) find(one *watcher, id uint64) *pendingQuery {
 	defer w.mu.Unlock()
 	a := w.queries[id]
 	if a == nil {
+		one.responded = time.Now() // responses to canceled queries are part of a backlog too
 		return nil
 	}
 	if _, asked := a.pending[one]; !asked {
@@ -481,6 +490,7 @@ func (w *watchers) answered(one *watcher, a *pendingQuery, piece flow.Answer) {
 		delete(a.starting, one)
 	}
 	if piece.Done {
+		one.responded = time.Now()
 		delete(a.pending, one)
 	}
 	if a.query.Want == flow.Find && !a.isHere && slices.ContainsFunc(piece.Records, func(r flow.Record) bool { return r.Verdict != flow.Passed }) {

@@ -22,6 +22,8 @@ const (
 	scansPerCycle = 3
 	// scanPoll is how often the benchmark checks whether a scan has started.
 	scanPoll = 100 * time.Millisecond
+	// longScan is how long a server waits for a running scan before it responds with the previous scan's alerts.
+	longScan = 9 * time.Second
 )
 
 // fleetOptions are the flags of the benchmarks with a busy fleet.
@@ -241,6 +243,17 @@ func (m *scanMeter) warmUp(ctx context.Context) error {
 	return err
 }
 
+// awaitAlerts returns the alerts once no scan is running.
+func (m *scanMeter) awaitAlerts(ctx context.Context) (client.Alerts, error) {
+	for {
+		asked := time.Now()
+		list, err := m.api.Alerts(ctx)
+		if err != nil || time.Since(asked) < longScan {
+			return list, err
+		}
+	}
+}
+
 // next measures the next scan. It requests one as soon as it is due, as an open web UI does.
 func (m *scanMeter) next(ctx context.Context) (alertScan, error) {
 	// The leader may start first, and needs a moment to send its queries, so before lags by one poll.
@@ -259,7 +272,7 @@ func (m *scanMeter) next(ctx context.Context) (alertScan, error) {
 
 	for {
 		m.due = time.Now().Add(scanInterval(m.fleet.out.Agents) + scanPoll)
-		list, err := m.api.Alerts(ctx)
+		list, err := m.awaitAlerts(ctx)
 		if err != nil {
 			return alertScan{}, err
 		}

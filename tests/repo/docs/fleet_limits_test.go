@@ -64,6 +64,7 @@ func TestFleetLimits(t *testing.T) {
 		{"Time for hosts to respond", "server/internal/query/watch.go", "answerTimeout"},
 		{"Time for hosts to respond", "server/internal/query/recall.go", "recentTimeout"},
 		{"Time for hosts to respond", "server/internal/query/overtime.go", "maxOvertime"},
+		{"Time for hosts to respond", "server/internal/query/elastic.go", "maxExtension"},
 		{"Time for another server to report on its agents", "server/rpc/peers.go", "fleetTimeout"},
 		{"Rows of traffic history", "proxy/flow/tally/table.go", "MaxRows"},
 		{"Rows of traffic for alerts", "server/internal/query/recall.go", "rowsPerHost"},

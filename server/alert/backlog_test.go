@@ -1,0 +1,68 @@
+package alert_test
+
+import (
+	"context"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/meshd/meshd/internal/retry"
+	"github.com/meshd/meshd/server/alert"
+	"github.com/meshd/meshd/server/client"
+)
+
+func TestBusyServerScansEveryHost(t *testing.T) {
+	for _, servers := range []int{1, 2} {
+		synctest.Test(t, func(t *testing.T) {
+			// The servers share a CPU that reads one response at a time.
+			cpu := make(chan struct{}, 1)
+			f := &fleet{hosts: 100 * servers, perHost: 1, delay: func() {
+				cpu <- struct{}{}
+				retry.Sleep(t.Context(), 16*time.Millisecond/time.Duration(servers))
+				<-cpu
+			}}
+			f.start(t, servers)
+
+			monitor, started := alert.NewMonitor(f.detector(), 0, nil), time.Now()
+			monitor.Poll(t.Context())
+			if took := time.Since(started); took >= 10*time.Second {
+				t.Errorf("%d servers: the first scan kept users waiting for %s", servers, took)
+			}
+
+			time.Sleep(25 * time.Second)
+			f.canceled.Store(0)
+
+			started = time.Now()
+			got := monitor.Poll(t.Context()).Alerts
+			synctest.Wait()
+
+			if len(got) > 0 || f.canceled.Load() > 0 {
+				t.Errorf("%d servers: %d responses were dropped; alerts: %s", servers, f.canceled.Load(), describe(got))
+			}
+			if took := time.Since(started); took < 10*time.Second {
+				t.Errorf("%d servers: the scan took only %s, so it needed no extension", servers, took)
+			}
+		})
+	}
+}
+
+func TestLongScanDoesNotBlockUsers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var slow atomic.Bool
+		monitor := alert.NewMonitor(alert.Facts(func(context.Context, time.Time) []client.Alert {
+			if slow.Load() {
+				<-t.Context().Done()
+			}
+			return []client.Alert{{ID: "a", Code: "errors"}}
+		}), 0, nil)
+
+		monitor.Poll(t.Context())
+		slow.Store(true)
+
+		started := time.Now()
+		if got := monitor.Alerts(t.Context()); len(got) != 1 || time.Since(started) >= 10*time.Second {
+			t.Errorf("got %v after %s, want the previous scan's alert before a client times out", got, time.Since(started))
+		}
+	})
+}
