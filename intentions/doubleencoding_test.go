@@ -50,7 +50,7 @@ func TestDecodingTwiceRevealsNoDeniedPath(t *testing.T) {
 }
 
 func FuzzDecodingTwice(f *testing.F) {
-	for _, seed := range []string{"/a/b%252Fc", "/%2562", "/a/%252e%252e/b", "/%25%2536%2532"} {
+	for _, seed := range []string{"/a/b%252Fc", "/%2562", "/a/%252e%252e/b", "/%25%2536%2532", "/a%5C%2562"} {
 		f.Add(seed)
 	}
 	f.Fuzz(func(t *testing.T, target string) { checkDecodingTwice(t, target[:min(len(target), 48)]) })

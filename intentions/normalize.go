@@ -165,8 +165,10 @@ func decodeAt(path string, i int, strict bool) (v byte, has shape, err error) {
 	switch {
 	case v == '/' && !strict:
 		return v, has | shapeEncodedSlash, nil
-	case v == '/' || v == '\\':
-		return 0, 0, targetError(path, i, "encoded slash or backslash")
+	case v == '/':
+		return 0, 0, targetError(path, i, "encoded slash")
+	case v == '\\':
+		return 0, 0, targetError(path, i, "encoded backslash")
 	case v < ' ' || v == 0x7f:
 		return 0, 0, targetError(path, i, "encoded control character")
 	case v == '%':

@@ -9,27 +9,62 @@ import (
 // path conditions denies it with ReasonPath, unless a rule for all paths matches first, or it has readings and all are allowed.
 const OpaquePath = "/?"
 
-// Opaque reports whether ReadPath rejects a path only because of double encoding, encoded control bytes, or encoded invalid
-// UTF-8, all of which occur in file names and object keys. Such a path can't be matched against rules reliably, but it can be
-// allowed where all paths are treated alike. Backslashes, NUL and overlong UTF-8 are never allowed.
+// Opaque reports whether ReadPath rejects a path only because of double encoding, or encoded backslashes, control
+// bytes or invalid UTF-8, all of which occur in file names, account names and object keys. Such a path can't be
+// matched against rules reliably, but it can be allowed where all paths are treated alike. Literal backslashes, NUL,
+// overlong UTF-8, and encoded backslashes combined with dot segments are never allowed.
 func Opaque(path string) bool {
 	masked := make([]byte, 0, len(path))
+	hasBackslash := false
 	for i := 0; i < len(path); i++ {
 		switch c := encodedAt(path, i); {
 		case overlong(c, encodedAt(path, i+3)):
 			return false
-		case c == '%', c > 0 && c < ' ', c >= 0x7f:
+		case c == '%', c == '\\', c > 0 && c < ' ', c >= 0x7f:
+			hasBackslash = hasBackslash || c == '\\'
 			masked = append(masked, '_')
 			i += 2
 		default:
 			masked = append(masked, path[i])
 		}
 	}
+	if hasBackslash && mayTraverse(path) {
+		return false
+	}
 	if _, _, err := ReadPath(string(masked)); err != nil {
 		return false
 	}
 	_, _, err := ReadPath(path)
 	return err != nil
+}
+
+// mayTraverse reports whether an application that treats backslashes as slashes could find a dot segment in path.
+// ".." counts at either end of a segment, because applications split segments further, as in "C:..\" and "\..;x".
+func mayTraverse(path string) bool {
+	plain := make([]byte, 0, len(path))
+	for _, c := range decodeAllLayers(path) {
+		switch {
+		case c == '\\':
+			plain = append(plain, '/')
+		case c > ' ': // Windows trims spaces from names, and URL parsers drop tabs and newlines
+			plain = append(plain, c)
+		}
+	}
+	text := string(plain)
+	return strings.Contains(text, "../") || strings.Contains(text, "/..") ||
+		strings.Contains(text, "/./") || strings.Contains(text, "/.;") || strings.HasSuffix(text, "/.")
+}
+
+// decodeAllLayers percent-decodes path until no encoding is left, in linear time.
+func decodeAllLayers(path string) []byte {
+	b := make([]byte, 0, len(path))
+	for i := range len(path) {
+		b = append(b, path[i])
+		for n := len(b); n >= 3 && b[n-3] == '%' && isHex(b[n-2]) && isHex(b[n-1]); n = len(b) {
+			b = append(b[:n-3], unhex(b[n-2])<<4|unhex(b[n-1]))
+		}
+	}
+	return b
 }
 
 // ReadAnyPath is like ReadPath, but returns OpaquePath instead of an error for an opaque path. If that path is merely

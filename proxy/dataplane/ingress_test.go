@@ -319,7 +319,11 @@ func TestIngressOpaquePaths(t *testing.T) {
 		{"", arrives},
 	} {
 		e.configure(shopSite(row[0]))
-		e.expectAll([][]string{{request, row[1]}, {"GET /a%5Cb", "^400"}})
+		e.expectAll([][]string{
+			{request, row[1]},
+			{"GET /CORP%5Cjdoe", strings.Replace(row[1], arrives, " /CORP%5Cjdoe$", 1)},
+			{"GET /a/..%5Cb", "^400"},
+		})
 	}
 	e.must(json.Unmarshal([]byte(`[{"match": {"path": "/beta"}}]`), &e.a.plan.Clusters[0].Traffic.Rules))
 	e.a.apply()

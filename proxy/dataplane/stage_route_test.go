@@ -219,14 +219,14 @@ func TestOpaquePathsPassWhereNoRuleReadsThem(t *testing.T) {
 			`{"match": {"path": "/b"}}`:                                          false,
 		} {
 			m.route(`"rules": [` + rule + `]`)
-			for _, path := range []string{"/caf%E9", "/a%252F..%252Fb", "/a%0Ab"} {
+			for _, path := range []string{"/caf%E9", "/a%252F..%252Fb", "/a%0Ab", "/CORP%5Cjdoe", "/a%5cb"} {
 				if got := m.do("GET "+path, nil); passes {
 					got.want(t, 200, path)
 				} else {
 					same(t, rule+path, got.header.Get("Mesh-Error"), "bad-request")
 				}
 			}
-			same(t, "a backslash", m.do("GET /a%5Cb", nil).header.Get("Mesh-Error"), "bad-request")
+			same(t, "a traversal", m.do("GET /a/..%5Cb", nil).header.Get("Mesh-Error"), "bad-request")
 		}
 	})
 }

@@ -567,5 +567,6 @@ func TestCheckOfOpaquePath(t *testing.T) {
 	} {
 		w.do(t, http.MethodPut, "/v1/intentions/default/api/default/web", pair+terms, http.StatusOK, nil)
 		w.do(t, http.MethodPost, "/v1/intentions/check", pair+`"method":"GET","path":"/caf%E9"}`, status, nil)
+		w.do(t, http.MethodPost, "/v1/intentions/check", pair+`"method":"GET","path":"/CORP%5Cjdoe"}`, status, nil)
 	}
 }

@@ -30,7 +30,7 @@ func paths() []vector {
 	for _, p := range []string{
 		"/ok/..;/admin", "/ok/..;x/admin", "/ok/.;/x", "/ok/%2e%2e;x/admin", "/ok/..\\admin", "/ok/x%2F..;/admin", "/ok/..%3b/admin",
 		"/ok/..%5cadmin", "/ok\\..\\admin", "/ok/x%00", "/ok/%00/../admin", "/ok/x%0d%0aX-A:%20b", "/ok/x%0a", "/ok/x%7f", "/ok/%c0%ae%c0%ae/admin", "/ok/%c0%af", "/ok/%ff",
-		"/ok/%e0%80%af", "/ok/%ed%a0%80", "/ok/%252f/..;/x",
+		"/ok/a%5Cb", "/ok%5Csecret", "/ok/%5csecret", "/ok/%e0%80%af", "/ok/%ed%a0%80", "/ok/%252f/..;/x",
 		"/ok/%252e%252e/admin", "/ok/%252e%252e%252fadmin", "/ok/..%252Fadmin", "/ok/..%25252Fadmin", "/ok/..%25%32%46admin", "/ok/x%255c..", "/ok/secre%2574",
 	} {
 		out = append(out, refused(400, "path "+p, get(p))...)
