@@ -13,7 +13,7 @@ import (
 const maxListing = 128 << 10
 
 // A Listing is how an instance appears to clients that discover it through DNS or the Consul API, and connect to it without a
-// proxy. It holds only what differs from the rest of the Instance. Routing and authorization never read it.
+// proxy. It holds only what differs from the rest of the Instance. Routing reads only its tags, and authorization never reads it.
 type Listing struct {
 	// Ports maps the names of the ports that don't respond at the node's address under their own number to the host:port at
 	// which they do. That may be a loopback address. The value is empty if only the mesh can reach the port.

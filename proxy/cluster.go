@@ -47,7 +47,7 @@ type Cluster struct {
 	ZoneCallers float64 `json:"zone_callers,omitempty"`
 	// Failover names the clusters of the same port at peers, the preferred one first.
 	Failover []string `json:"failover,omitempty"`
-	// RoleHolders lists, by role, the instances ("NODE/ID") whose TCP sessions for that role may stay open. Roles that keep their
+	// RoleHolders lists, by role or subset rule, the instances ("NODE/ID") whose TCP sessions for it may stay open. Those that keep their
 	// sessions are omitted.
 	RoleHolders map[string][]string `json:"role_holders,omitempty"`
 	// Roles is nil unless the service has instance roles. Endpoints and RoleHolders are complete without it.

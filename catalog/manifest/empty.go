@@ -30,8 +30,12 @@ func LimitsOf(kind string) Limits {
 		return Limits{Warned: []string{"rules.ports", "rules.match", "match.*", "to.subset", "fault.percent", "mirror.percent", "rate_limit", "rate_limit.*"}}
 	case "service_policy":
 		return Limits{
-			Refused: []string{"ext_authz", "filters", "rate_limit_service", "tls_origination"},
-			Warned:  []string{"subsets.*", "default_subset", "rate_limit", "rate_limit.*"},
+			Refused: []string{
+				"ext_authz", "filters", "rate_limit_service", "tls_origination",
+				"subset_rules.tags", "subset_rules.not_tags", "subset_rules.tagged", "subset_rules.meta",
+				"subset_rules.not_meta", "subset_rules.meta_keys", "subset_rules.not_meta_keys", "any_of", "any_of.*",
+			},
+			Warned: []string{"subsets.*", "default_subset", "from.subset", "to.subset", "rate_limit", "rate_limit.*"},
 		}
 	case "egress":
 		return Limits{Refused: []string{"ports", "gateways", "tls", "tls.*"}}

@@ -69,6 +69,8 @@ type Choice struct {
 	fork   *fork // nil without a rollout
 	hashOn Key
 	seed   uint64 // seeds the choice for sticky requests
+
+	standbys []*Choice // from the target's failover rule
 }
 
 // Compile builds the Router for a service port from plan, which must not be modified afterward. Errors are catalog.FieldErrors.
@@ -107,6 +109,7 @@ func (c *compiler) action(i int, rule *Rule) {
 			choice.Weight, choice.fork = uint64(min(weight, MaxWeight)), c.fork(a, d.Backend, false)
 			a.Split = append(a.Split, choice)
 			t := c.router.Targets[choice.Target]
+			choice.standbys = c.standbys(a, c.failoverFrom(t), choice.Weight)
 			own = own || t.Service == c.router.service && t.Port == c.port
 		}
 	}
@@ -123,11 +126,7 @@ func (c *compiler) action(i int, rule *Rule) {
 	if !own {
 		return // this service's subsets and failover don't apply to these requests
 	}
-	for _, b := range c.plan.Settings.Failover {
-		choice := c.choice(a, b)
-		choice.fork = c.fork(a, b, true)
-		a.failover = append(a.failover, choice)
-	}
+	a.failover = c.standbys(a, c.plan.Settings.Failover, 0)
 	if c.plan.Override {
 		a.overrides = map[string]*Choice{}
 		for _, subset := range slices.Sorted(maps.Keys(c.plan.Settings.Subsets)) {

@@ -91,7 +91,7 @@ func (r *Router) route(req *Request, health Health) (*Choice, Reason) {
 			return c, ByOverride // even without instances: a test of v2 must not pass on v1
 		}
 	}
-	if len(a.Split) == 1 && len(a.failover) == 0 {
+	if len(a.Split) == 1 && len(a.failover)+len(a.Split[0].standbys) == 0 {
 		return a.Split[0], ByWeight
 	}
 	draw, point, why := drawRandom, req.Random, ByWeight
@@ -99,12 +99,15 @@ func (r *Router) route(req *Request, health Health) (*Choice, Reason) {
 		draw, point, why = drawSticky, key, BySticky
 	}
 	first := draw(a.Split, point, 0)
+	if standby := first.orStandby(health); standby != first {
+		return standby, ByFailover
+	}
 	if a.Strict || first.Usable(health) {
 		return first, why
 	}
 	var empty uint64
 	for i, c := range a.Split {
-		if !c.Usable(health) {
+		if !c.orStandby(health).Usable(health) {
 			empty |= 1 << i
 		}
 	}
@@ -112,7 +115,7 @@ func (r *Router) route(req *Request, health Health) (*Choice, Reason) {
 		point = mix(point) // the points that hit an empty destination are not uniform
 	}
 	if c := draw(a.Split, point, empty); c != nil {
-		return c, BySpill
+		return c.orStandby(health), BySpill
 	}
 	for _, c := range a.failover {
 		if c.Usable(health) {
@@ -127,12 +130,17 @@ func (r *Router) route(req *Request, health Health) (*Choice, Reason) {
 func (r *Router) Outcomes(req *Request, health Health) ([]*Choice, Reason) {
 	c, why := r.route(req, health)
 	a := c.Action
-	if _, keyed := a.sticky.hash(req, 0); keyed && !a.sticky.Source || why == ByOverride || why == ByRedirect || why == ByFailover {
+	wholeFailover := why == ByFailover && (len(a.Split) == 1 || slices.Contains(a.failover, c))
+	if _, keyed := a.sticky.hash(req, 0); keyed && !a.sticky.Source || why == ByOverride || why == ByRedirect || wholeFailover {
 		return []*Choice{c}, why
 	}
-	usable := slices.DeleteFunc(slices.Clone(a.Split), func(c *Choice) bool { return !c.Usable(health) })
+	split := make([]*Choice, len(a.Split))
+	for i, destination := range a.Split {
+		split[i] = destination.orStandby(health)
+	}
+	usable := slices.DeleteFunc(slices.Clone(split), func(c *Choice) bool { return !c.Usable(health) })
 	if a.Strict || len(usable) == 0 {
-		return a.Split, ByWeight
+		return split, ByWeight
 	}
 	return usable, ByWeight
 }

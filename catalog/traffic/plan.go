@@ -83,7 +83,7 @@ func NewPlan(source, service catalog.Name, port string, lookup func(catalog.Name
 			add(b)
 		}
 	}
-	for _, b := range p.Settings.Failover {
+	for _, b := range p.Settings.FailoverBackends() {
 		add(b)
 	}
 	return p

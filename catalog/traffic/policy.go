@@ -28,6 +28,8 @@ type ServicePolicy struct {
 	Settings
 	// Roles are subsets, on every port, that the mesh enforces.
 	Roles Roles `json:"roles,omitempty"`
+	// SubsetRules are subsets, on every port, that can select tags and exclude instances.
+	SubsetRules []SubsetRule `json:"subset_rules,omitempty"`
 	// Ports override individual settings for specific ports.
 	Ports []PortSettings `json:"ports,omitempty"`
 	// ExtAuthz, RateLimitService and Filters run in the service's own proxies, in this order.
@@ -56,6 +58,8 @@ type Settings struct {
 	Subsets map[string]map[string]string `json:"subsets,omitempty"`
 	// DefaultSubset receives the requests that do not specify a subset. If it is empty, all instances do.
 	DefaultSubset string `json:"default_subset,omitempty"`
+	// FailoverRules are the failovers of individual destinations. They come before Failover.
+	FailoverRules []FailoverRule `json:"failover_rules,omitempty"`
 	// Failover is tried in order when no destination of a request has an instance.
 	Failover    []Backend   `json:"failover,omitempty"`
 	Timeouts    Timeouts    `json:"timeouts,omitzero"`
@@ -200,7 +204,7 @@ func (p ServicePolicy) Ref() catalog.Name {
 	return catalog.Name{Namespace: cmp.Or(p.Namespace, catalog.DefaultNamespace), Name: p.Name}
 }
 
-// For returns the settings of one port, without defaults. Its subsets include the roles.
+// For returns the settings of one port, without defaults. Its subsets include the roles and subset rules.
 func (p ServicePolicy) For(port string) Settings {
 	for _, own := range p.Ports {
 		if own.Name == port {
@@ -214,6 +218,7 @@ func (p ServicePolicy) For(port string) Settings {
 func (s Settings) WithDefaults() Settings { return s.over(Defaults()) }
 
 // SubsetsOf returns the sorted names of the subsets that an instance with this metadata belongs to.
+// It omits those that subset rules define: use Specs.Membership.
 func (s Settings) SubsetsOf(meta map[string]string) []string {
 	var names []string
 	for name, wanted := range s.Subsets {
@@ -238,6 +243,7 @@ func (s Settings) over(base Settings) Settings {
 		s.Subsets = all
 	}
 	inherit(&s.DefaultSubset, base.DefaultSubset)
+	inheritList(&s.FailoverRules, base.FailoverRules)
 	inheritList(&s.Failover, base.Failover)
 	inherit(&s.Timeouts.Request, base.Timeouts.Request)
 	inherit(&s.Timeouts.PerTry, base.Timeouts.PerTry)

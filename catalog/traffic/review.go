@@ -43,10 +43,15 @@ func (r Route) allBackends() (all []Backend) {
 	return all
 }
 
-func (p ServicePolicy) allBackends() []Backend {
-	all := slices.Clone(p.Failover)
+func (p ServicePolicy) allBackends() (all []Backend) {
+	add := func(s Settings) {
+		for _, b := range s.FailoverBackends() {
+			all = append(all, b)
+		}
+	}
+	add(p.Settings)
 	for _, port := range p.Ports {
-		all = append(all, port.Failover...)
+		add(port.Settings)
 	}
 	return all
 }
@@ -85,6 +90,7 @@ func (p ServicePolicy) Review(lookup func(catalog.Name) Specs) Findings {
 				v.backend(index(s.at+"failover", i), port, b)
 			}
 		}
+		v.failoverRules(p, s)
 		v.tries(s.at, s.written, s.all)
 	}
 	v.admission(p)

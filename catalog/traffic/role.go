@@ -91,7 +91,8 @@ func (all Roles) Resolve(instances []catalog.Endpoint) []catalog.Endpoint {
 
 // WithoutRoles returns the policy with ordinary subsets instead of its roles, which is the form that every version of the agent can read.
 func (p ServicePolicy) WithoutRoles() ServicePolicy {
-	p.Settings, p.Roles = p.base(), nil
+	p.Settings = ServicePolicy{Settings: p.Settings, Roles: p.Roles}.base()
+	p.Roles = nil
 	return p
 }
 
@@ -104,14 +105,17 @@ func (p ServicePolicy) SubsetNames() (names []string) {
 	return slices.Compact(names)
 }
 
-// base returns the service-wide settings, with a subset for each role.
+// base returns the service-wide settings, with a subset for each role and subset rule.
 func (p ServicePolicy) base() Settings {
 	s := p.Settings
-	if len(p.Roles) > 0 {
+	if len(p.Roles)+len(p.SubsetRules) > 0 {
 		s.Subsets = maps.Collect(maps.All(s.Subsets))
 	}
 	for _, r := range p.Roles {
 		s.Subsets[r.Name] = r.selector()
+	}
+	for _, r := range p.SubsetRules {
+		s.Subsets[r.Name] = r.subset()
 	}
 	return s
 }
@@ -141,6 +145,9 @@ func (c *checker) roles(p ServicePolicy) {
 	for _, s := range p.scopes() {
 		if len(s.written.Failover) > 0 {
 			c.Add(s.at+"failover", noFallback)
+		}
+		if len(s.written.FailoverRules) > 0 {
+			c.Add(s.at+"failover_rules", noFallback)
 		}
 		if s.written.PeerFailover != nil {
 			c.Add(s.at+"peer_failover", noFallback)

@@ -87,7 +87,7 @@ func (s *Shift) rest(subset map[string]string) Version {
 }
 
 // Subsets returns a function that maps an instance's metadata to its sorted subsets on a port: the policy's subsets, and the
-// subsets that a Shift derives from them.
+// subsets that a Shift derives from them. It omits those that subset rules define: use Membership.
 func (s Specs) Subsets(port string) func(meta map[string]string) []string {
 	settings, shift := s.Policy.For(port), s.Shift
 	if shift == nil {
@@ -122,7 +122,7 @@ func (s Specs) Unpinned() (rules []int) {
 		if len(r.To) != 1 || !r.Conditional() || r.To[0].service(s.Route.Ref()) != s.Route.Ref() || slices.Contains(s.Shift.Except, r.Name) {
 			continue
 		}
-		if subset := s.Policy.Subsets[r.To[0].Subset]; s.Shift.concerns(subset) && !s.Shift.To.Has(subset) && len(s.Shift.rest(subset)) < len(subset) {
+		if subset := s.Policy.base().Subsets[r.To[0].Subset]; s.Shift.concerns(subset) && !s.Shift.To.Has(subset) && len(s.Shift.rest(subset)) < len(subset) {
 			rules = append(rules, i)
 		}
 	}

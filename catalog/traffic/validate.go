@@ -34,6 +34,7 @@ func (p ServicePolicy) Validate() error {
 	c.spec(p.Namespace, p.Name, sent)
 	c.settings("", p.Settings)
 	c.roles(p)
+	c.subsetRules(p)
 	c.admission(p.Admission())
 	c.rateLimitService(p.RateLimitService)
 	c.atMost("ports", len(p.Ports), maxList)
@@ -85,6 +86,7 @@ func (c *checker) settings(at string, s Settings) {
 	for i, b := range s.Failover {
 		c.backend(index(at+"failover", i), b, true)
 	}
+	c.failoverRules(at+"failover_rules", s.FailoverRules)
 	c.Under(at+"timeouts", s.Timeouts.values().Validate())
 	c.retry(at+"retry", s.Retry)
 	c.between(at+"retry_budget.percent", s.RetryBudget.Percent, 1, 100)

@@ -39,10 +39,11 @@ proxy.Endpoint          Instance Node Address ServerName Tier Zone Weight Subset
 traffic.Plan            Source! Node Settings Rules RouteStatus! Overlay Override Unrouted Others Timeouts! Retry!
 traffic.Overlay         Shift! Drill!
 traffic.Other           Service! Port Default Settings Overlay
-traffic.Settings        Subsets DefaultSubset Failover Timeouts! Retry! RetryBudget! Limits! Ejection! RateLimit! PeerFailover! Balance HashOn! Zones SlowStart MaxConnectionAge Deadline
+traffic.Settings        Subsets DefaultSubset Failover FailoverRules Timeouts! Retry! RetryBudget! Limits! Ejection! RateLimit! PeerFailover! Balance HashOn! Zones SlowStart MaxConnectionAge Deadline
 traffic.Rule            Name Ports Match To Sticky! Strict Rewrite Redirect RequestHeaders ResponseHeaders Timeouts! Retry! Balance HashOn! Mirror! Fault! RateLimit!
 traffic.Match           Hosts Path PathPrefix PathRegex Methods Headers Query Sources
 traffic.Destination     Backend Weight
+traffic.FailoverRule    From To
 traffic.Backend         Service Port Subset
 traffic.Rewrite         Host Path PathPrefix
 traffic.Redirect        Rewrite Scheme Status

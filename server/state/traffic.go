@@ -26,6 +26,9 @@ const admissionLevel = 4
 // roleLevel is the feature level of instance roles.
 const roleLevel = 5
 
+// policyRulesLevel is the feature level of subset_rules and failover_rules.
+const policyRulesLevel = 8
+
 const indexSenders = "\x00to-"
 
 // The tables for traffic settings, by service name.
@@ -76,6 +79,8 @@ func trafficTable[V trafficSpec](kind Kind) Table[catalog.Name, V] {
 // settingsLevel returns the feature level that a spec needs, apart from the conditions of its rules.
 func settingsLevel(spec trafficSpec) int {
 	switch policy, _ := spec.(traffic.ServicePolicy); {
+	case policy.HasRules():
+		return policyRulesLevel
 	case policy.Multiplex != nil || policy.Aperture != nil:
 		return connectionsLevel
 	case policy.TLSOrigination != nil:

@@ -1,0 +1,240 @@
+package traffic
+
+import (
+	"encoding/json"
+	"maps"
+	"slices"
+	"strconv"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// A SubsetRule defines a subset, on every port, by its instances' tags and metadata. See ADR 0117.
+type SubsetRule struct {
+	Name string `json:"name"`
+	Selector
+	// AnyOf, if not empty, also requires an instance to match at least one of these.
+	AnyOf []Selector `json:"any_of,omitempty"`
+	// KeepSessions leaves TCP sessions open when their instance leaves the subset.
+	KeepSessions bool `json:"keep_sessions,omitzero"`
+}
+
+// A Selector is a set of conditions that an instance must all meet. Comparisons are case-sensitive.
+type Selector struct {
+	// An instance must have all Tags, and none of NotTags.
+	Tags    []string `json:"tags,omitempty"`
+	NotTags []string `json:"not_tags,omitempty"`
+	// Tagged, if set, is whether an instance must have some tag or none.
+	Tagged *bool `json:"tagged,omitempty"`
+	// An instance must have all values in Meta, and none in NotMeta.
+	Meta    map[string]string   `json:"meta,omitempty"`
+	NotMeta map[string][]string `json:"not_meta,omitempty"`
+	// An instance's metadata must have all MetaKeys, and none of NotMetaKeys.
+	MetaKeys    []string `json:"meta_keys,omitempty"`
+	NotMetaKeys []string `json:"not_meta_keys,omitempty"`
+}
+
+func (s Selector) isEmpty() bool {
+	conditions := len(s.Tags) + len(s.NotTags) + len(s.Meta) + len(s.NotMeta) + len(s.MetaKeys) + len(s.NotMetaKeys)
+
+	return conditions == 0 && s.Tagged == nil
+}
+
+func (s Selector) matches(tags []string, meta map[string]string) bool {
+	hasTag := func(tag string) bool { return slices.Contains(tags, tag) }
+	hasKey := func(key string) bool {
+		_, ok := meta[key]
+		return ok
+	}
+
+	for key, value := range s.Meta {
+		if !hasKey(key) || meta[key] != value {
+			return false
+		}
+	}
+
+	for key, values := range s.NotMeta {
+		if hasKey(key) && slices.Contains(values, meta[key]) {
+			return false
+		}
+	}
+
+	if s.Tagged != nil && *s.Tagged != (len(tags) > 0) {
+		return false
+	}
+
+	return hasAllAndNone(s.Tags, s.NotTags, hasTag) && hasAllAndNone(s.MetaKeys, s.NotMetaKeys, hasKey)
+}
+
+func hasAllAndNone(required, excluded []string, has func(string) bool) bool {
+	lacks := func(name string) bool { return !has(name) }
+
+	return !slices.ContainsFunc(required, lacks) && !slices.ContainsFunc(excluded, has)
+}
+
+func (r SubsetRule) matches(tags []string, meta map[string]string) bool {
+	matches := func(s Selector) bool { return s.matches(tags, meta) }
+
+	return matches(r.Selector) && (len(r.AnyOf) == 0 || slices.ContainsFunc(r.AnyOf, matches))
+}
+
+// markerValue is the value of every marker.
+const markerValue = "true"
+
+// marker returns a synthetic metadata key, and the conditions that it stands for: those that Settings.Subsets can't
+// express. Equal conditions have the same key, so a rollout can pair subsets that differ only in their version.
+func (r SubsetRule) marker() (key string, conditions SubsetRule) {
+	conditions = SubsetRule{Selector: r.Selector, AnyOf: r.AnyOf}
+	conditions.Meta = nil
+	encoded, _ := json.Marshal(conditions) // strings and booleans can always be encoded
+
+	return "mesh-subset-rule." + strconv.FormatUint(hash(string(encoded)), 16), conditions
+}
+
+// subset returns the rule's entry in Settings.Subsets. Only a Membership adds markers to instances, so the subset is
+// empty for any code that doesn't know about rules.
+func (r SubsetRule) subset() map[string]string {
+	key, _ := r.marker()
+	subset := map[string]string{key: markerValue}
+	maps.Copy(subset, r.Meta)
+
+	return subset
+}
+
+// A Membership determines which subsets an instance belongs to on one port. It covers metadata subsets, subset rules,
+// roles and the subsets that a rollout derives. It ignores health; see also Roles.Resolve.
+type Membership struct {
+	markers map[string]SubsetRule
+	byMeta  func(meta map[string]string) []string
+}
+
+// Membership returns the Membership for a port. It reads only Policy and Shift.
+func (s Specs) Membership(port string) Membership {
+	m := Membership{markers: map[string]SubsetRule{}, byMeta: s.Subsets(port)}
+
+	for _, rule := range s.Policy.SubsetRules {
+		key, conditions := rule.marker()
+		m.markers[key] = conditions
+	}
+
+	return m
+}
+
+// Has reports whether an instance is in a subset. As in a Target, the empty name means all instances.
+func (m Membership) Has(instance catalog.Instance, subset string) bool {
+	return subset == "" || slices.Contains(m.Subsets(instance), subset)
+}
+
+// Subsets returns the sorted names of an instance's subsets.
+func (m Membership) Subsets(instance catalog.Instance) []string {
+	if len(m.markers) == 0 {
+		return m.byMeta(instance.Meta)
+	}
+
+	meta := maps.Collect(maps.All(instance.Meta))
+
+	for key, conditions := range m.markers {
+		delete(meta, key)
+
+		if conditions.matches(instance.ListedTags(), instance.Meta) {
+			meta[key] = markerValue
+		}
+	}
+
+	return m.byMeta(meta)
+}
+
+// HasRules reports whether the policy has subset rules or failover rules, which need feature level 8.
+func (p ServicePolicy) HasRules() bool {
+	onPort := func(port PortSettings) bool { return len(port.FailoverRules) > 0 }
+
+	return len(p.SubsetRules)+len(p.FailoverRules) > 0 || slices.ContainsFunc(p.Ports, onPort)
+}
+
+// WithoutRules returns the policy for an agent below feature level 8. The subsets that rules define are empty in it.
+// It has no failover, because such an agent would fail over while the right destination is healthy.
+func (p ServicePolicy) WithoutRules() ServicePolicy {
+	if !p.HasRules() {
+		return p
+	}
+
+	p.Settings = p.base().WithoutFailover()
+	p.SubsetRules = nil
+	p.Ports = slices.Clone(p.Ports)
+
+	for i, port := range p.Ports {
+		p.Ports[i].Settings = port.WithoutFailover()
+	}
+
+	return p
+}
+
+func (c *checker) subsetRules(p ServicePolicy) {
+	if len(p.SubsetRules) == 0 {
+		return
+	}
+
+	if n := len(p.base().Subsets); n > maxList {
+		c.Add("subset_rules", "the policy has %d roles and subsets, but at most %d are allowed", n, maxList)
+	}
+
+	withoutRules := p
+	withoutRules.SubsetRules = nil
+	taken := withoutRules.SubsetNames()
+
+	for i, rule := range p.SubsetRules {
+		at := index("subset_rules", i)
+		c.Under(at+".name", catalog.CheckLabel(rule.Name))
+
+		if slices.Contains(taken, rule.Name) {
+			c.Add(at+".name", "%q is already the name of a subset or role: remove or rename one", rule.Name)
+		}
+
+		taken = append(taken, rule.Name)
+
+		if len(rule.AnyOf) == 0 || !rule.isEmpty() {
+			c.selector(at, rule.Selector)
+		}
+
+		c.atMost(at+".any_of", len(rule.AnyOf), maxList)
+
+		for j, alternative := range rule.AnyOf {
+			c.selector(index(at+".any_of", j), alternative)
+		}
+	}
+}
+
+func (c *checker) selector(at string, s Selector) {
+	if s.isEmpty() {
+		c.Add(at, "has no conditions, so it would select every instance: add one")
+	}
+
+	c.tags(at+".tags", s.Tags)
+	c.tags(at+".not_tags", s.NotTags)
+	c.atMost(at+".meta", len(s.Meta), maxList)
+	c.Under(at+".meta", catalog.CheckMeta(s.Meta))
+	c.metaKeys(at+".meta_keys", s.MetaKeys)
+	c.metaKeys(at+".not_meta_keys", s.NotMetaKeys)
+
+	for _, key := range slices.Sorted(maps.Keys(s.NotMeta)) {
+		if len(s.NotMeta[key]) == 0 {
+			c.Add(at+".not_meta."+key, "is empty: list the values to exclude")
+		}
+
+		for _, value := range s.NotMeta[key] {
+			c.Under(at+".not_meta", catalog.CheckMeta(map[string]string{key: value}))
+		}
+	}
+}
+
+func (c *checker) tags(at string, tags []string) {
+	for _, f := range catalog.FieldErrors(catalog.Definition{Name: "any", Tags: tags}.Validate()) {
+		c.Add(at, "%s", f.Problem)
+	}
+}
+
+func (c *checker) metaKeys(at string, keys []string) {
+	for _, key := range keys {
+		c.Under(at, catalog.CheckMeta(map[string]string{key: ""}))
+	}
+}
