@@ -94,10 +94,10 @@ func CheckKindNames() string {
 }
 
 // A Check is a health check that the agent runs for one instance. It behaves like the Consul check of the
-// same kind, and is critical until its first result.
+// same kind, and by default is critical until its first result.
 //
 // An http check sends a request to a URL: 2xx is passing, 429 is warning, and anything else is critical.
-// Redirects are not followed. A tcp check connects to host:port, and is passing if the connection is
+// A tcp check connects to host:port, and is passing if the connection is
 // accepted. A udp check sends an empty datagram to host:port, and is passing unless it is rejected.
 // A grpc check calls grpc.health.v1.Health/Check at host:port, and is passing if the status is SERVING.
 // A command check runs a program: exit code 0 is passing, 1 is warning, and anything else is critical. A ttl
@@ -129,6 +129,10 @@ type Check struct {
 	Header map[string][]string `json:"header,omitempty"`
 	// Body is the request body.
 	Body string `json:"body,omitempty"`
+	// FollowRedirects makes an http check follow redirects. The TLS settings then also apply to their targets.
+	FollowRedirects bool `json:"follow_redirects,omitzero"`
+	// InitialStatus is the status until the first result. It defaults to critical.
+	InitialStatus Health `json:"initial_status,omitempty"`
 	// TLS makes a tcp or grpc check use TLS. The certificate is verified as for an https URL.
 	TLS bool `json:"tls,omitzero"`
 	// CAFile is the absolute path of a PEM file with the root certificates to trust. It defaults to the system
@@ -210,6 +214,13 @@ func (c Check) Validate() error {
 	}
 	if c.Role != "" {
 		p.label("role", c.Role)
+		c.refuse(&p, "a role check", "initial_status")
+	}
+	if !slices.Contains([]Health{"", HealthPassing, HealthWarning, HealthCritical}, c.InitialStatus) {
+		p.Add("initial_status", "invalid status %q: must be passing, warning or critical", c.InitialStatus)
+	}
+	if c.HTTP == "" {
+		c.refuse(&p, "a check without an http URL", "follow_redirects")
 	}
 	switch t := c.declaration(); {
 	case t.kind == CheckHTTP:
@@ -317,7 +328,7 @@ func (c Check) validateTLS(p *Problems) {
 		c.refuse(p, "a "+string(c.Kind())+" check without tls", tlsFields()...)
 		return
 	}
-	if u, err := url.Parse(c.HTTP); c.HTTP != "" && err == nil && u.Scheme != "https" {
+	if u, err := url.Parse(c.HTTP); c.HTTP != "" && err == nil && u.Scheme != "https" && !c.FollowRedirects {
 		c.refuse(p, "a URL that does not use https", tlsFields()...)
 		return
 	}
@@ -338,6 +349,7 @@ func (c Check) refuse(p *Problems, what string, names ...string) {
 		"failures_before_critical": c.FailuresBeforeCritical != 0,
 		"ca_file":                  c.CAFile != "", "tls_server_name": c.TLSServerName != "", "tls_skip_verify": c.TLSSkipVerify,
 		"body": c.Body != "", "tls": c.TLS, "grpc_service": c.GRPCService != "", "user": c.User != "",
+		"follow_redirects": c.FollowRedirects, "initial_status": c.InitialStatus != "",
 	}
 	for _, name := range names {
 		if set[name] {

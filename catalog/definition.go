@@ -46,6 +46,9 @@ type Definition struct {
 	Meta      map[string]string `json:"meta,omitempty"`
 	Checks    []Check           `json:"checks,omitempty"`
 	Upstreams []Upstream        `json:"upstreams,omitempty"`
+	// ConsulHealth makes the Consul API and Consul's DNS names judge the instance only by Checks, as they do for a
+	// registration. It doesn't affect mesh routing.
+	ConsulHealth bool `json:"consul_health,omitzero"`
 	// ForwardProxy, if set, lets the application choose its destinations through an HTTP or SOCKS5 proxy.
 	ForwardProxy *ForwardProxy `json:"forward_proxy,omitempty"`
 	// EgressPorts are the remote TCP ports that a captured application can reach only through egress rules.

@@ -1,6 +1,7 @@
 package consul
 
 import (
+	"cmp"
 	"encoding/json"
 	"maps"
 	"slices"
@@ -62,6 +63,20 @@ func (l Listed) Listing(d catalog.Definition, tags []string) (listing catalog.Li
 	})
 	listing.Consul, _ = json.Marshal(l) // every value was decoded from JSON
 	return listing
+}
+
+// FileListing returns the listing of a service from a file. With consul_health, it is listed like a registration.
+func FileListing(d catalog.Definition) catalog.Listing {
+	if !d.ConsulHealth {
+		return catalog.Listing{}
+	}
+
+	l := Listed{ID: cmp.Or(d.Meta[MetaID], d.InstanceID()), Checks: map[string]ListedCheck{}}
+	for _, c := range d.Checks {
+		l.Checks[c.Name] = ListedCheck{ID: c.Name, Name: c.Name, Type: string(c.Kind())}
+	}
+
+	return l.Listing(d, d.Tags)
 }
 
 // maxTags is the number of tags that an instance can have.

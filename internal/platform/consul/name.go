@@ -60,6 +60,11 @@ func InstanceID(id string) string { return fit(id, maxID) }
 // CheckName returns the mesh's form of a check ID. Distinct IDs never collide.
 func CheckName(id string) string { return fit(id, maxName) }
 
+// NodeCheckName returns the name of an imported node check's copy in the service file of an instance.
+func NodeCheckName(id string, d catalog.Definition) string {
+	return CheckName("node:" + id + ":" + d.InstanceID())
+}
+
 func fit(id string, limit int) string {
 	if clean := notInID.ReplaceAllString(id, "-"); clean != id || len(id) > limit {
 		return Distinct(clean, id)

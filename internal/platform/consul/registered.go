@@ -42,7 +42,7 @@ func ReadRegisteredService(o Object, name Namer) Service {
 		o.Change("Port", "is not a valid port, so the service cannot be called through the mesh")
 		o = o.Without("Port")
 	}
-	s := readService(o, name, ReadRegisteredCheck)
+	s := readService(o, name, ReadRegisteredCheck, requestChecks(o))
 	d := &s.Definition
 	if strings.Trim(d.ID, ".") == "" && d.ID != "" {
 		d.ID = Distinct("id", s.ID)
@@ -57,15 +57,20 @@ func ReadRegisteredService(o Object, name Namer) Service {
 		o.Change("Address", "is neither a hostname nor a unicast address, so the service cannot be called through the mesh")
 		d.Address, d.External, d.Port, d.Ports = "", "", 0, nil
 	}
+	s.Checks = UniqueChecks(s.Checks)
+	return s
+}
+
+// UniqueChecks keeps only the last check with each ID, as Consul does. It modifies checks.
+func UniqueChecks(checks []Check) []Check {
 	remaining := map[string]int{}
-	for _, c := range s.Checks {
+	for _, c := range checks {
 		remaining[c.ID]++
 	}
-	s.Checks = slices.DeleteFunc(s.Checks, func(c Check) bool { // the last check with an ID wins
+	return slices.DeleteFunc(checks, func(c Check) bool {
 		remaining[c.ID]--
 		return remaining[c.ID] > 0
 	})
-	return s
 }
 
 // Forbidden reports whether host is a link-local address or belongs to a cloud's metadata service.
@@ -77,30 +82,17 @@ func Forbidden(host string) bool {
 // ReadRegisteredCheck is like ReadCheck for a request to the HTTP API, where it accepts whatever Consul does, except for script checks
 // and link-local targets. The result may exceed the upper limits of catalog.Check.Validate, which the check runner doesn't depend on.
 func ReadRegisteredCheck(o Object, id string) Check {
-	for _, name := range []string{"SuccessBeforePassing", "FailuresBeforeWarning", "FailuresBeforeCritical"} {
-		if o.Integer(name) < 0 {
-			o = o.Without(name)
-		}
-	}
-	if o.Duration("Timeout") < 0 {
-		o = o.Without("Timeout")
-	}
-	kinds := []string{"HTTP", "TCP", "UDP", "GRPC", "H2PING"} // in Consul's order of precedence
-	if at := slices.IndexFunc(kinds, func(kind string) bool { return o.Has(kind) }); at >= 0 {
-		o = o.Without(kinds[at+1:]...)
-	} else if o.Has("AliasNode", "AliasService") && !o.Has("TTL", "Args", "ScriptArgs") {
-		c := readCheckInfo(o, id)
-		c.Alias = &Alias{Node: strings.ToLower(o.Text("AliasNode")), Service: o.Text("AliasService")}
+	c := ReadCheck(o, id)
+	if c.Alias != nil {
 		return c.asTTL("alias")
 	}
-	c := ReadCheck(o, id)
 	k := c.Check
 	switch problems := catalog.FieldErrors(withinLimits(k).Validate()); {
 	case k.Kind() == "":
 		o.Fail("", "set one of HTTP, TCP, UDP, GRPC, H2PING, TTL, AliasService or AliasNode; script checks are allowed only as command checks in service files")
 	case k.TTL < 0 || k.TTL == 0 && k.Interval <= 0:
 		o.Fail("", "set Interval, or TTL for a TTL check, to a positive duration such as \"10s\"")
-	case Forbidden(targetHost(k)):
+	case c.Forbidden():
 		o.Fail("", "checks are not allowed to connect to link-local addresses: use the instance's own address")
 	case len(problems) > 0: // the problem's text isn't used, because it can quote a secret
 		c.Broken = "the check cannot run, because its definition is invalid: fix " + problems[0].Field
@@ -112,6 +104,9 @@ func ReadRegisteredCheck(o Object, id string) Check {
 	}
 	return c
 }
+
+// Forbidden reports whether the check's target is an address that checks must not connect to.
+func (c Check) Forbidden() bool { return Forbidden(targetHost(c.Check)) }
 
 // asTTL turns the check into a TTL check, and records its original type.
 func (c Check) asTTL(original string) Check {

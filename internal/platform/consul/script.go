@@ -23,12 +23,13 @@ var credentialLike = regexp.MustCompile(`(?i)passw|pwd|secret|token|api.?key|aut
 // ReadConfiguredService is like ReadService, but also converts script checks. Use it only for a Consul agent's own
 // configuration files: a script that was registered through the API must not end up in a file that root installs.
 func ReadConfiguredService(o Object, name Namer) Service {
-	return readService(o, name, ReadConfiguredCheck)
+	// Unlike in a request, Consul numbers the single check last.
+	return readService(o, name, ReadConfiguredCheck, slices.Concat(o.Objects("Checks"), o.Objects("Check")))
 }
 
 // ReadConfiguredCheck is like ReadCheck, but also converts a script check. See ReadConfiguredService.
 func ReadConfiguredCheck(o Object, id string) Check {
-	if !o.Has("Args") || o.Has("DockerContainerID") {
+	if !o.Has("Args") || o.Has("HTTP", "TCP", "UDP", "GRPC", "DockerContainerID") {
 		return ReadCheck(o, id)
 	}
 	c, args := readCheckInfo(o, id), o.Texts("Args")
@@ -39,7 +40,7 @@ func ReadConfiguredCheck(o Object, id string) Check {
 		o.Drop("", "check %q: its arguments may contain a secret, which every user could read in the process list: review them, and add a command check manually", name)
 	default:
 		c.Check.Command, c.Check.User = args, scriptUser
-		readSchedule(o, &c.Check)
+		readSchedule(withoutNegatives(o), &c.Check)
 		c.Check.Timeout = cmp.Or(c.Check.Timeout, scriptTimeout)
 		o.Change("Args", "converted to a command check that runs as user %s with a clean environment: review the command and the user, and install the file as root", scriptUser)
 	}

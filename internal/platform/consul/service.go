@@ -55,9 +55,14 @@ type Check struct {
 
 // ReadService converts a service from an agent configuration file, a registration request or the catalog.
 // It never returns a command check.
-func ReadService(o Object, name Namer) Service { return readService(o, name, ReadCheck) }
+func ReadService(o Object, name Namer) Service {
+	return readService(o, name, ReadCheck, requestChecks(o))
+}
 
-func readService(o Object, name Namer, readCheck func(o Object, id string) Check) Service {
+// requestChecks returns the checks of a registration request, in the order in which Consul numbers them.
+func requestChecks(o Object) []Object { return slices.Concat(o.Objects("Check"), o.Objects("Checks")) }
+
+func readService(o Object, name Namer, readCheck func(o Object, id string) Check, checks []Object) Service {
 	s := Service{Name: cmp.Or(o.Text("Name"), o.Text("Service")), Address: o.Text("Address")}
 	if s.ID = cmp.Or(o.Text("ID"), s.Name); s.Name == "" {
 		o.Fail("Name", "missing: specify the service name")
@@ -80,7 +85,7 @@ func readService(o Object, name Namer, readCheck func(o Object, id string) Check
 	}
 	d.Weight = readWeight(o.Object("Weights"))
 	s.listenAt(s.Address)
-	checks := slices.DeleteFunc(slices.Concat(o.Objects("Check"), o.Objects("Checks")), func(c Object) bool { return !c.Has(c.Keys()...) })
+	checks = slices.DeleteFunc(checks, func(c Object) bool { return !c.Has(c.Keys()...) })
 	for i, c := range checks {
 		id := "service:" + s.ID
 		if len(checks) > 1 {
@@ -207,8 +212,17 @@ func readCheckInfo(o Object, id string) Check {
 }
 
 // ReadCheck converts a check. id is the default ID. It never returns a command check.
+// An alias check has only its Alias set, and no Kind.
 func ReadCheck(o Object, id string) Check {
+	o = withoutNegatives(o)
 	c := readCheckInfo(o, id)
+	kinds := []string{"HTTP", "TCP", "UDP", "GRPC", "H2PING"} // in Consul's order of precedence
+	if at := slices.IndexFunc(kinds, func(kind string) bool { return o.Has(kind) }); at >= 0 {
+		o = o.Without(kinds[at+1:]...)
+	} else if o.Has("AliasNode", "AliasService") && !o.Has("TTL", "Args", "ScriptArgs") {
+		c.Alias = &Alias{Node: strings.ToLower(o.Text("AliasNode")), Service: o.Text("AliasService")}
+		return c
+	}
 	k := &c.Check
 	k.HTTP, k.TTL = o.Text("HTTP"), o.Duration("TTL")
 	readAddresses(o, k)
@@ -231,6 +245,19 @@ func ReadCheck(o Object, id string) Check {
 	}
 	readSchedule(o, k)
 	return c
+}
+
+// withoutNegatives removes a check's negative thresholds and timeout, which Consul treats as unset.
+func withoutNegatives(o Object) Object {
+	for _, name := range []string{"SuccessBeforePassing", "FailuresBeforeWarning", "FailuresBeforeCritical"} {
+		if o.Integer(name) < 0 {
+			o = o.Without(name)
+		}
+	}
+	if o.Duration("Timeout") < 0 {
+		o = o.Without("Timeout")
+	}
+	return o
 }
 
 // readSchedule reads the interval, timeout and thresholds of a check that the agent runs.
@@ -268,7 +295,13 @@ func atLeastASecond(o Object, name string) catalog.Duration {
 
 func readRequest(o Object, k *catalog.Check) {
 	k.Method, k.Body = strings.ToUpper(o.Text("Method")), o.Text("Body")
-	if strings.HasPrefix(k.HTTP, "https:") {
+	if k.Method != o.Text("Method") {
+		o.Change("Method", "sent in uppercase")
+	}
+	if scheme, rest, _ := strings.Cut(k.HTTP, "://"); strings.HasPrefix(rest, ":") {
+		k.HTTP = scheme + "://localhost" + rest
+	}
+	if strings.HasPrefix(strings.ToLower(k.HTTP), "https:") {
 		k.TLSServerName, k.TLSSkipVerify = o.Text("TLSServerName"), o.Bool("TLSSkipVerify")
 	}
 	header := o.Object("Header")
