@@ -17,6 +17,8 @@ type Routing struct {
 	Redirect string `json:"redirect,omitempty"`
 	// Ways lists the possible destinations. There are several if the choice is random or depends on the caller's host.
 	Ways []Way `json:"ways,omitempty"`
+	// OtherTargets lists the destinations of the route's other rules, if the query has no method and path.
+	OtherTargets []traffic.Target `json:"other_targets,omitempty"`
 }
 
 // A Way is one possible destination of a request, with the settings that apply to it. A caller's upstream configuration can

@@ -97,6 +97,10 @@ type ServiceStatus struct {
 	Down int `json:"down,omitzero"`
 	// Egress reports whether the service needs no instances, because it represents external hosts that callers reach directly.
 	Egress bool `json:"egress,omitzero"`
+	// Routed reports whether the service has no instances, and its route or failover sends calls elsewhere.
+	Routed bool `json:"routed,omitzero"`
+	// RoutingProblem says which calls to a routed service fail, if any do. It names no other service.
+	RoutingProblem string `json:"routing_problem,omitempty"`
 	// Problems lists the problems that hosts report for the service, most severe first.
 	Problems []HostProblem `json:"problems,omitempty"`
 	// Implicit reports whether only instances have created the service. It then follows them, and is removed after the last one.
