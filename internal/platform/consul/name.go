@@ -20,6 +20,17 @@ const (
 	MetaNative  = MetaPrefix + "native"
 )
 
+// Instance meta keys for services that were imported from a live catalog. Their value is "true". They aren't fields
+// of a service file, because older agents reject unknown fields.
+const (
+	// MetaReplaceable lets a registration with the same name and ID replace a service from a file.
+	MetaReplaceable = MetaPrefix + "replaceable"
+	// MetaSidecar says that the file's address and port are where the service's sidecar delivered calls.
+	MetaSidecar = MetaPrefix + "sidecar"
+	// MetaDeregistered marks an instance that remains only to keep its file's upstreams open.
+	MetaDeregistered = MetaPrefix + "deregistered"
+)
+
 // The meta key and value that mark services synced from the mesh into Consul. Consul's UI shows them.
 const (
 	MetaSource = "external-source"
