@@ -1,33 +1,27 @@
 package consulimport
 
 import (
-	"maps"
-	"slices"
-
-	"github.com/hashicorp/consul/api"
-	"github.com/hashicorp/go-bexpr"
-
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/internal/platform/consul"
 )
 
 // servicePolicy translates a service resolver, except for its redirect, which becomes part of the routes.
-func (t *translator) servicePolicy(name catalog.Name, o consul.Object) {
+func (t *translator) servicePolicy(name catalog.Name, o consul.Object, route traffic.Route) {
 	p := traffic.ServicePolicy{Namespace: ownNamespace(name), Name: name.Name}
 	p.Timeouts.Connect, p.Timeouts.Request = timeout(o, "ConnectTimeout"), timeout(o, "RequestTimeout")
 	p.DefaultSubset, p.Subsets = o.Text("DefaultSubset"), map[string]map[string]string{}
 	subsets := o.Object("Subsets")
 	for _, subset := range subsets.Keys() {
-		p.Subsets[subset] = t.subset(name, subset, subsets.Object(subset))
+		t.subset(&p, subset, subsets.Object(subset))
 	}
-	p.Failover = t.failover(name, o.Object("Failover"))
+	t.failover(&p, o, route)
 	balance(o.Object("LoadBalancer"), &p.Settings)
 	p.Zones = map[string]traffic.Zones{"failover": traffic.ZonesPrefer, "none": traffic.ZonesOff}[o.Object("PrioritizeByLocality").Text("Mode")]
 	if err := p.Validate(); err != nil { // routes may refer to its subsets, so it can't be dropped
 		o.Fail("", "cannot be converted to a service_policy: %s", oneLine(err.Error()))
 	}
-	if len(p.Subsets)+len(p.Failover) > 0 || p.Timeouts != (traffic.Timeouts{}) || p.Balance != "" || p.Zones != "" {
+	if len(p.Subsets)+len(p.Failover) > 0 || p.HasRules() || p.Timeouts != (traffic.Timeouts{}) || p.Balance != "" || p.Zones != "" {
 		t.emit("service_policy", name, p)
 	}
 }
@@ -38,75 +32,6 @@ func timeout(o consul.Object, field string) *catalog.Duration {
 		return new(max(d, 0))
 	}
 	return nil
-}
-
-// subset returns the metadata that selects a subset's instances. A more complex filter is evaluated during the import, and the
-// matching instances get a metadata key that selects them.
-func (t *translator) subset(service catalog.Name, name string, o consul.Object) map[string]string {
-	if o.Bool("OnlyPassing") {
-		o.Drop("OnlyPassing", "instances with warning status also receive traffic")
-	}
-	filter, meta := o.Text("Filter"), map[string]string{}
-	if tree, _ := consul.ParseFilter(filter); filter == "" || metaEquals(tree, meta) {
-		return meta
-	}
-	member, err := consul.Filter[*api.ServiceEntry](filter)
-	if err != nil {
-		o.Fail("Filter", "%v", err)
-		return nil
-	}
-	mark, marked := "subset-"+name, 0
-	for _, i := range t.instances[service] {
-		if d := &i.Definition; member(&api.ServiceEntry{
-			Node:    i.node,
-			Service: &api.AgentService{ID: i.ID, Service: i.Name, Address: i.Address, Port: int(d.Port), Tags: d.Tags, Meta: d.Meta},
-		}) {
-			d.Meta = maps.Collect(maps.All(d.Meta))
-			d.Meta[mark], marked = "true", marked+1
-		}
-	}
-	o.Change("Filter", "subsets select only by metadata: %d imported instance(s) received %s = \"true\"; add it to any other instances that belong in the subset", marked, mark)
-	return map[string]string{mark: "true"}
-}
-
-// metaEquals collects the terms of `Service.Meta.a == x and …`, and reports whether the expression has no other terms.
-func metaEquals(tree any, into map[string]string) bool {
-	switch e := tree.(type) {
-	case *bexpr.BinaryExpression:
-		return e.Operator == bexpr.BinaryOpAnd && metaEquals(e.Left, into) && metaEquals(e.Right, into)
-	case *bexpr.MatchExpression:
-		if s := e.Selector; e.Operator == bexpr.MatchEqual && len(s) == 3 && s[0] == "Service" && s[1] == "Meta" && into[s[2]] == "" {
-			into[s[2]] = e.Value.Raw
-			return e.Value.Raw != ""
-		}
-	}
-	return false
-}
-
-func (t *translator) failover(own catalog.Name, all consul.Object) (backends []traffic.Backend) {
-	for i, subset := range all.Keys() { // "*" is first
-		o := all.Object(subset)
-		if i > 0 {
-			o.Drop("", "all subsets of a service share one failover, so only the failover for %q was imported", all.Keys()[0])
-			continue
-		}
-		if subset != "*" {
-			o.Change("", "this failover now applies to all subsets")
-		}
-		targets := o.Objects("Targets")
-		if len(targets) == 0 {
-			targets = []consul.Object{o}
-		}
-		for _, one := range targets {
-			if isRemote(one) {
-				continue
-			}
-			if b := t.backend(own, t.resolve(t.target(one, own), one)); b != (traffic.Backend{}) && !slices.Contains(backends, b) {
-				backends = append(backends, b)
-			}
-		}
-	}
-	return backends
 }
 
 // isRemote reports whether a target is in another mesh, and if so records it as dropped.

@@ -40,9 +40,9 @@ func (t *translator) traffic() {
 	for _, name := range sortedNames(routed) {
 		router := t.lookup(api.ServiceRouter, name)
 		t.called[name] = true
-		t.servicePolicy(name, t.lookup(api.ServiceResolver, name))
 		route := traffic.Route{Namespace: ownNamespace(name), Name: name.Name}
 		add := func(o consul.Object, rule traffic.Rule) {
+			rule.Strict = len(rule.To) > 1 // Consul doesn't give an empty destination's share to the others
 			if route.Rules = append(route.Rules, rule); route.Validate() != nil {
 				o.Drop("", "cannot be converted to a route: %s", oneLine(route.Validate().Error()))
 				route.Rules = route.Rules[:len(route.Rules)-1]
@@ -63,6 +63,7 @@ func (t *translator) traffic() {
 				t.needHTTP[one] = true
 			}
 		}
+		t.servicePolicy(name, t.lookup(api.ServiceResolver, name), route)
 		if len(route.Rules) > 0 {
 			t.emit("route", name, route)
 		}
@@ -148,9 +149,6 @@ func (t *translator) destinations(own catalog.Name, to target, from consul.Objec
 		d := traffic.Destination{Backend: t.backend(own, s.target)}
 		if len(shares) > 1 {
 			d.Weight = new(int(math.Round(s.part * scale)))
-		}
-		if s.service != own && t.lookup(api.ServiceResolver, s.service).Has("Failover") {
-			from.Change("", "calls to %s that are routed to %s do not use that service's failover", own.Short(), s.service.Short())
 		}
 		all = append(all, d)
 	}
