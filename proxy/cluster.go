@@ -47,9 +47,12 @@ type Cluster struct {
 	ZoneCallers float64 `json:"zone_callers,omitempty"`
 	// Failover names the clusters of the same port at peers, the preferred one first.
 	Failover []string `json:"failover,omitempty"`
-	// RoleHolders lists, by role or subset rule, the instances ("NODE/ID") whose TCP sessions for it may stay open. Those that keep their
+	// RoleHolders lists, by role, the instances ("NODE/ID") whose TCP sessions for that role may stay open. Roles that keep their
 	// sessions are omitted.
 	RoleHolders map[string][]string `json:"role_holders,omitempty"`
+	// NonMembers lists, by subset rule, the registered instances ("NODE/ID") that don't match it. Their TCP sessions
+	// for that subset are closed. A deregistered instance isn't listed, so its sessions can finish.
+	NonMembers map[string][]string `json:"non_members,omitempty"`
 	// Roles is nil unless the service has instance roles. Endpoints and RoleHolders are complete without it.
 	Roles *ClusterRoles `json:"roles,omitempty"`
 	// StandbyNodes lists the nodes that aren't stale, and have an instance that is missing from Endpoints, for example because it is

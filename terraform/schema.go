@@ -59,6 +59,8 @@ func scalar(t tfshape.Type) attr.Type {
 		return types.Float64Type
 	case tfshape.StringMap:
 		return types.MapType{ElemType: types.StringType}
+	case tfshape.StringSet:
+		return types.SetType{ElemType: types.StringType}
 	case tfshape.String, tfshape.Object:
 	}
 	return types.StringType

@@ -19,6 +19,12 @@ func trafficTexts(intention map[string]string) map[string]string {
 		policy + ".roles.exclusive":     "Whether to refuse new sessions and raise an alert while more than one instance claims the role.",
 		policy + ".roles.keep_sessions": "Whether an instance's sessions stay open when it loses the role. By default, they are closed.",
 
+		policy + ".subset_rules": "Subsets that select instances by tags and metadata, keyed by name. " +
+			"An instance must meet all of a rule's conditions. Requires feature level 8.",
+		policy + ".subset_rules.any_of": "Alternative sets of conditions, of which an instance must meet at least one.",
+		policy + ".subset_rules.keep_sessions": "Whether TCP sessions stay open when their instance leaves the subset. " +
+			"By default, they are closed.",
+
 		"route": "Manages a route, which controls where a service's requests are sent. " +
 			"The API token needs `write` permission on the service and on every service that the route forwards or mirrors to.",
 		"route.override_from": "The callers that can select a subset with the `mesh-route` header: `web`, `ns/web`, `ns/*` or `*`.",
@@ -34,6 +40,7 @@ func trafficTexts(intention map[string]string) map[string]string {
 	add(map[string]string{"namespace": "The namespace. Defaults to `default`.", "name": "The name of the service."}, policy, "route")
 	add(settingTexts(), policy, port, rule)
 	add(ruleTexts(), rule)
+	add(selectorTexts(), policy+".subset_rules", policy+".subset_rules.any_of")
 	add(admissionTexts(), policy)
 	add(map[string]string{
 		"service": "The mesh service that runs the server. Calls to it use this service's identity, so an intention must allow them.",
@@ -46,7 +53,8 @@ func trafficTexts(intention map[string]string) map[string]string {
 		"service": "The target service: `billing` (in the `default` namespace) or `ns/billing`. An intention must allow callers to reach it.",
 		"port":    "The target port. Defaults to the port that was called or, for a different service, that service's default port.",
 		"subset":  "The target subset. Defaults to the service's `default_subset`.",
-	}, policy+".failover", port+".failover", rule+".to", rule+".mirror")
+	}, policy+".failover", port+".failover", rule+".to", rule+".mirror",
+		policy+".failover_rules.from", policy+".failover_rules.to", port+".failover_rules.from", port+".failover_rules.to")
 	add(map[string]string{
 		"header": "The name of the header to use as the key.", "cookie": "The name of the cookie to use as the key.",
 		"jwt_claim": "The bearer token claim to use as the key. The token is not verified.",
@@ -72,11 +80,26 @@ func trafficTexts(intention map[string]string) map[string]string {
 	return all
 }
 
+func selectorTexts() map[string]string {
+	return map[string]string{
+		"tags":          "The tags that an instance must have.",
+		"not_tags":      "The tags that an instance must not have.",
+		"tagged":        "Whether an instance must have at least one tag (`true`) or none (`false`).",
+		"meta":          "The metadata values that an instance must have.",
+		"not_meta":      "The metadata values that an instance must not have, by key.",
+		"meta_keys":     "The metadata keys that an instance must have.",
+		"not_meta_keys": "The metadata keys that an instance must not have.",
+	}
+}
+
 func settingTexts() map[string]string {
 	return map[string]string{
 		"subsets":                      "Named groups of instances, each selected by a set of `meta` values.",
 		"default_subset":               "The subset to use when none is specified. Defaults to all instances.",
 		"failover":                     "Fallback targets, tried in order when none of a request's destinations has an available instance.",
+		"failover_rules":               "Fallback targets for individual destinations. Requires feature level 8.",
+		"failover_rules.from":          "The destination that the rule applies to. Defaults to the service itself.",
+		"failover_rules.to":            "The targets to try, in order, while `from` has no available instance.",
 		"timeouts":                     "Timeouts, specified as durations such as `2s`. A value of `0s` disables the timeout.",
 		"timeouts.request":             "The overall timeout across all attempts, until the response completes or starts streaming. Disabled by default.",
 		"timeouts.per_try":             "The timeout for each attempt. Disabled by default.",

@@ -92,6 +92,7 @@ type target struct {
 func (s *Server) targetsOf(found *plan.Found, port, group string, virtual netip.Addr) (all []target) {
 	settings, best, captured := found.Specs.Policy.For(port), catalog.TierStale, s.host.Captured()
 	_, subset := settings.Subsets[group]
+	membership := found.Specs.Membership(port)
 	for _, e := range found.Endpoints {
 		if s.host.ResolvedRole != nil && len(found.Specs.Policy.Roles) > 0 {
 			if resolved, ok := s.host.ResolvedRole(e.Instance.Key()); ok {
@@ -104,7 +105,7 @@ func (s *Server) targetsOf(found *plan.Found, port, group string, virtual netip.
 		at := locate(i, port, captured, virtual)
 		switch {
 		case !at.IsValid() || e.Tier() < best,
-			subset && !slices.Contains(settings.SubsetsOf(i.Meta), group),
+			subset && !membership.Has(i, group),
 			!subset && group != "" && !slices.ContainsFunc(i.ListedTags(), func(tag string) bool { return strings.EqualFold(tag, group) }):
 			continue
 		case e.Tier() > best:

@@ -68,7 +68,7 @@ func (b *builder) port(r records, source, destination catalog.Name, port string)
 	delete(b.members, name) // clusterFrom may be replacing the cluster
 	specs := b.specs(r)
 	settings := specs.Policy.For(port)
-	settings.Failover = nil
+	settings.Failover, settings.FailoverRules = nil, nil
 	c := proxy.Cluster{
 		Name: name, Service: b.identity(destination), Port: port, Protocol: catalog.ProtocolAuto,
 		Limits: settings.Limits.Limits, Traffic: traffic.Plan{Settings: settings},

@@ -18,6 +18,7 @@ type members struct {
 	zoneWeight            int
 	subsetZoneWeights     map[string]int
 	roleHolders           map[string][]string
+	nonMembers            map[string][]string
 	candidates            []proxy.RoleCandidate
 	standbyNodes          []string
 	callers               int
@@ -58,6 +59,7 @@ func (m members) fill(c proxy.Cluster) proxy.Cluster {
 	c.ZoneWeight, c.SubsetZoneWeights = m.zoneWeight, m.subsetZoneWeights
 	c.Callers, c.ZoneCallers = m.callers, m.zoneCallers
 	c.RoleHolders = m.roleHolders
+	c.NonMembers = m.nonMembers
 
 	if c.Roles != nil {
 		c.Roles = new(*c.Roles)
@@ -150,6 +152,7 @@ func (r *roster) selectMembers(query memberQuery) members {
 
 	m := members{
 		roleHolders:  roleHolders(specs.Policy.Roles, r.instances),
+		nonMembers:   nonMembers(specs, port, r.instances),
 		candidates:   r.roleCandidates(specs, port),
 		standbyNodes: standbyNodes(r.instances),
 	}
@@ -176,7 +179,7 @@ func inSubset(all []proxy.Endpoint, subset string) (selected []proxy.Endpoint) {
 // are in tier 1, and are used only if there is nothing better. Critical and draining instances, and those
 // without a status, are omitted, but still count toward the weights of this host's zone.
 func (m *members) addEndpoints(query memberQuery, port catalog.ServicePort, all []catalog.Endpoint) {
-	subsetsOf := query.specs.Subsets(query.port)
+	membership := query.specs.Membership(query.port)
 	usable := make([]proxy.Endpoint, 0, len(all))
 
 	for _, e := range all {
@@ -185,7 +188,7 @@ func (m *members) addEndpoints(query memberQuery, port catalog.ServicePort, all 
 			continue
 		}
 
-		subsets := subsetsOf(e.Instance.Meta)
+		subsets := membership.Subsets(e.Instance)
 		if query.zone != "" && e.Instance.Zone == query.zone {
 			m.addZoneWeight(max(e.Instance.Weight, 1), subsets)
 		}

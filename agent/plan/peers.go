@@ -82,7 +82,8 @@ func (b *builder) peerCluster(name string, r records, peer string, service catal
 	for _, problem := range problems {
 		b.problem(name, "ignoring the data from peer mesh %s: %s", peer, problem.What)
 	}
-	settings.Failover, settings.PeerFailover, settings.DefaultSubset = nil, nil, shared.DefaultSubsets[port]
+	settings = settings.WithoutFailover()
+	settings.DefaultSubset = shared.DefaultSubsets[port]
 	settings.Zones, settings.Ejection.Backoff = traffic.ZonesOff, cmp.Or(settings.Ejection.Backoff, peerBackoff())
 	p, hasPort := b.specs(r).Service.Port(port)
 	c := proxy.Cluster{

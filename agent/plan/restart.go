@@ -13,8 +13,8 @@ import (
 
 // lastResort returns the value of proxy.Cluster.LastResort.
 func lastResort(specs traffic.Specs, port catalog.ServicePort, instances []catalog.Endpoint) (all []proxy.Endpoint) {
-	// A restart may change an instance's role, and UDP gives no proof that a datagram went undelivered.
-	if len(specs.Policy.Roles) > 0 || port.Protocol == catalog.ProtocolUDP {
+	// A restart may change an instance's role or tags, and UDP gives no proof that a datagram went undelivered.
+	if len(specs.Policy.Roles)+len(specs.Policy.SubsetRules) > 0 || port.Protocol == catalog.ProtocolUDP {
 		return nil
 	}
 
@@ -24,7 +24,7 @@ func lastResort(specs traffic.Specs, port catalog.ServicePort, instances []catal
 		}
 
 		if ep, ok := endpoint(instance, port); ok {
-			ep.Subsets = strings.Join(specs.Subsets(port.Name)(instance.Instance.Meta), ",")
+			ep.Subsets = strings.Join(specs.Membership(port.Name).Subsets(instance.Instance), ",")
 			all = append(all, ep)
 		}
 	}

@@ -31,7 +31,7 @@ func (r *roster) roleCandidates(specs traffic.Specs, port catalog.ServicePort) (
 		return nil
 	}
 
-	subsetsOf := specs.Subsets(port.Name)
+	membership := specs.Membership(port.Name)
 	byKey := func(a, b catalog.Endpoint) int { return a.Instance.Key().Compare(b.Instance.Key()) }
 
 	for _, e := range slices.SortedFunc(slices.Values(r.instances), byKey) {
@@ -52,11 +52,13 @@ func (r *roster) roleCandidates(specs traffic.Specs, port catalog.ServicePort) (
 		}
 
 		for _, role := range possible {
-			candidate.Subsets[role] = strings.Join(subsetsOf(metaWithRole(e.Instance.Meta, role)), ",")
+			holder := e.Instance
+			holder.Meta = metaWithRole(holder.Meta, role)
+			candidate.Subsets[role] = strings.Join(membership.Subsets(holder), ",")
 		}
 
 		if candidate.Role == "" { // keep the subsets that select a value that can't be a role
-			candidate.Subsets[""] = strings.Join(subsetsOf(e.Instance.Meta), ",")
+			candidate.Subsets[""] = strings.Join(membership.Subsets(e.Instance), ",")
 		}
 
 		all = append(all, candidate)

@@ -51,8 +51,8 @@ func (b *builder) selection(source catalog.Name, u catalog.Upstream) (name, prob
 
 // narrowed returns the cluster for one subset of a port's cluster. It has no endpoints if subset is empty.
 func narrowed(whole proxy.Cluster, name, subset string) proxy.Cluster {
-	settings := whole.Traffic.Settings
-	settings.DefaultSubset, settings.Failover, settings.PeerFailover = subset, nil, nil
+	settings := whole.Traffic.Settings.WithoutFailover()
+	settings.DefaultSubset = subset
 	c := whole
 	c.Name, c.Limits, c.Failover, c.Endpoints = name, settings.Limits.Limits, nil, nil
 	c.Traffic = traffic.Plan{Source: whole.Traffic.Source, Node: whole.Traffic.Node, Settings: settings, Overlay: traffic.Overlay{Drill: whole.Traffic.Drill}}

@@ -61,7 +61,7 @@ func readSpecs(b *builder, r records) (s traffic.Specs) {
 	if data, _ := r.get("service"); json.Unmarshal(data, &s.Service) != nil || s.Service.Validate() != nil {
 		s.Service = catalog.Service{}
 	}
-	s.Policy, s.Route = spec[traffic.ServicePolicy](b, r, "policy"), spec[traffic.Route](b, r, "route")
+	s.Policy, s.Route = readServicePolicy(b, r), spec[traffic.Route](b, r, "route")
 	s.Policy.Roles = spec[traffic.Roles](b, r, itemRoles)
 	readConnections(b, r, &s.Policy)
 	if data, _ := r.get("route-status"); json.Unmarshal(data, &s.Status) != nil {

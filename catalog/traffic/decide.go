@@ -99,7 +99,7 @@ func (r *Router) route(req *Request, health Health) (*Choice, Reason) {
 		draw, point, why = drawSticky, key, BySticky
 	}
 	first := draw(a.Split, point, 0)
-	if standby := first.orStandby(health); standby != first {
+	if standby := first.OrStandby(health); standby != first {
 		return standby, ByFailover
 	}
 	if a.Strict || first.Usable(health) {
@@ -107,7 +107,7 @@ func (r *Router) route(req *Request, health Health) (*Choice, Reason) {
 	}
 	var empty uint64
 	for i, c := range a.Split {
-		if !c.orStandby(health).Usable(health) {
+		if !c.OrStandby(health).Usable(health) {
 			empty |= 1 << i
 		}
 	}
@@ -115,7 +115,7 @@ func (r *Router) route(req *Request, health Health) (*Choice, Reason) {
 		point = mix(point) // the points that hit an empty destination are not uniform
 	}
 	if c := draw(a.Split, point, empty); c != nil {
-		return c.orStandby(health), BySpill
+		return c.OrStandby(health), BySpill
 	}
 	for _, c := range a.failover {
 		if c.Usable(health) {
@@ -136,7 +136,7 @@ func (r *Router) Outcomes(req *Request, health Health) ([]*Choice, Reason) {
 	}
 	split := make([]*Choice, len(a.Split))
 	for i, destination := range a.Split {
-		split[i] = destination.orStandby(health)
+		split[i] = destination.OrStandby(health)
 	}
 	usable := slices.DeleteFunc(slices.Clone(split), func(c *Choice) bool { return !c.Usable(health) })
 	if a.Strict || len(usable) == 0 {

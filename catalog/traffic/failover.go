@@ -63,9 +63,9 @@ func (c *compiler) failoverFrom(target Target) []Backend {
 	return nil
 }
 
-// orStandby returns the choice that takes c's share: c itself, unless it is unusable and its failover rule has a
+// OrStandby returns the choice that takes c's share: c itself, unless it is unusable and its failover rule has a
 // usable backend.
-func (c *Choice) orStandby(health Health) *Choice {
+func (c *Choice) OrStandby(health Health) *Choice {
 	if len(c.standbys) == 0 || c.Usable(health) {
 		return c
 	}

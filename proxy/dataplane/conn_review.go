@@ -209,7 +209,7 @@ func (c *connection) reviewTCP(now time.Time, limit time.Duration) Reason {
 	}
 }
 
-// ReasonRoleLost closes a connection that was made for a role that its instance no longer has.
+// ReasonRoleLost closes a connection that was made for a role or subset rule that its instance no longer matches.
 const ReasonRoleLost Reason = "role-lost"
 
 // roleState is what a connection remembers in order to follow instance roles. connection.mu guards it.
@@ -243,13 +243,16 @@ func (c *connection) reviewedName(s *snapshot) (name string, ok bool) {
 
 // holderLostRole reports whether an outbound TCP session was opened for a role that its instance no longer has. The destination's proxy
 // usually closes such a session first, but it can't if its agent is down, or if the session is older than the role's declaration.
-// c.mu must be held.
+// It also covers an instance that no longer matches a subset rule. c.mu must be held.
 func (c *reviewState) holderLostRole(s *snapshot) bool {
 	if c.role.subset == "" {
 		return false
 	}
 	key := &c.role.holder.key
 	role, _, _ := strings.Cut(c.role.subset, "@") // without the suffix that a rollout adds
+	if outside := s.nonMembers[key.Cluster][role]; outside != nil {
+		return slices.Contains(outside, key.Node+"/"+key.Instance)
+	}
 	holders, enforced := s.roleHolders[key.Cluster][role]
 	return enforced && !slices.Contains(holders, key.Node+"/"+key.Instance)
 }

@@ -95,7 +95,7 @@ func (s *ingressSite) Usable(target int) bool {
 	w := routeState{route: to.upstreamRoute, now: time.Now()}
 	return slices.ContainsFunc(w.route.router.Choices, func(c *traffic.Choice) bool {
 		a := c.Action
-		return slices.Contains(a.Split, c) && a.Redirect == nil && (a.Index >= 0 || !to.behind) && c.Usable(&w)
+		return slices.Contains(a.Split, c) && a.Redirect == nil && (a.Index >= 0 || !to.behind) && c.OrStandby(&w).Usable(&w)
 	})
 }
 

@@ -53,6 +53,7 @@ type snapshot struct {
 
 	priorities  map[priorityKey]*balance.Priority
 	roleHolders map[string]map[string][]string // by cluster; see proxy.Cluster.RoleHolders
+	nonMembers  map[string]map[string][]string // by cluster; see proxy.Cluster.NonMembers
 
 	departures map[string]*departure     // by server name
 	sockets    map[string]upstreamSocket // by proxy.Listener.LocalSocket
@@ -157,6 +158,7 @@ func (p *Plane) newSnapshot(cfg proxy.Config, before *snapshot) *snapshot {
 		directories: map[string]*directory{},
 		replaced:    make(chan struct{}),
 	}
+	s.nonMembers = map[string]map[string][]string{}
 	s.priorities, s.roleHolders = map[priorityKey]*balance.Priority{}, map[string]map[string][]string{}
 	if before != nil && before.config.Limits == cfg.Limits {
 		s.limits, s.outbound, s.inbound, s.tunneled = before.limits, before.outbound, before.inbound, before.tunneled

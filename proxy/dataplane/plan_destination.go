@@ -75,6 +75,9 @@ func (p *Plane) compileUpstreams(s, before *snapshot, mode compileMode) error {
 		cl := &s.config.Clusters[i]
 
 		s.denied[cl.Name] = cl.Denied != ""
+		if cl.NonMembers != nil {
+			s.nonMembers[cl.Name] = cl.NonMembers
+		}
 		if cl.RoleHolders != nil {
 			s.roleHolders[cl.Name] = cl.RoleHolders
 		}

@@ -34,7 +34,7 @@ traffic.Remote          Service Port Address Timeout
 traffic.RateLimitService Remote Ports Domain Descriptors
 traffic.Descriptor      Entries
 traffic.DescriptorEntry Key Value Header From
-proxy.Cluster           Name Service! Port Protocol Upgrade Denied Observed! ZoneWeight Limits! Endpoints Traffic SubsetZoneWeights Callers ZoneCallers Failover RoleHolders Roles! StandbyNodes LastResort! NoMultiplex MultiplexSessions NoAperture
+proxy.Cluster           Name Service! Port Protocol Upgrade Denied Observed! ZoneWeight Limits! Endpoints Traffic SubsetZoneWeights Callers ZoneCallers Failover RoleHolders NonMembers Roles! StandbyNodes LastResort! NoMultiplex MultiplexSessions NoAperture
 proxy.Endpoint          Instance Node Address ServerName Tier Zone Weight Subsets Relayed Protocol
 traffic.Plan            Source! Node Settings Rules RouteStatus! Overlay Override Unrouted Others Timeouts! Retry!
 traffic.Overlay         Shift! Drill!

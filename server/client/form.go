@@ -147,6 +147,6 @@ func intentionForm() *Form {
 // servicePolicyForm fills in no defaults, because an unset setting is inherited, which differs from setting it to its default.
 func servicePolicyForm() *Form {
 	f := namespaced(func(p *traffic.ServicePolicy) *string { return &p.Namespace })
-	f.Elements = map[string]string{"port": "ports", "role": "roles"}
+	f.Elements = map[string]string{"port": "ports", "role": "roles", "subset_rule": "subset_rules"}
 	return f
 }

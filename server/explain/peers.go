@@ -98,7 +98,7 @@ func (e *explanation) addFailover() (serves bool) {
 	for _, peer := range settings.PeerFailover.Peers {
 		serves = e.addPeer(peer, "failover to", client.FactWarn) || serves
 	}
-	if !serves || ServiceStatus(e.State, e.Destination).Healthy > 0 || len(settings.Failover)+len(specs.Route.Rules) > 0 {
+	if !serves || ServiceStatus(e.State, e.Destination).Healthy > 0 || len(settings.Failover)+len(settings.FailoverRules)+len(specs.Route.Rules) > 0 {
 		return false
 	}
 	e.fact(client.FactWarn, "service %s has no healthy local instance, so calls fail over to a peer mesh", e.Destination.Short())

@@ -101,12 +101,12 @@ func (q *Question) instancesOf(t traffic.Target) []string {
 		return nil
 	}
 	specs := state.Specs(q.State)(t.Service)
-	subsetsOf := specs.Subsets(t.Port)
+	membership := specs.Membership(t.Port)
 	var members []catalog.Endpoint
 	for _, e := range specs.Policy.Roles.Resolve(endpointsOf(q.State, t.Service)) {
 		routable := availability.StateOf(InstanceStatus(q.State, e.Instance.Key())).Routable()
 		serves := routable && slices.ContainsFunc(e.Instance.Ports, func(p catalog.InstancePort) bool { return p.Name == t.Port })
-		if serves && (t.Subset == "" || slices.Contains(subsetsOf(e.Instance.Meta), t.Subset)) {
+		if serves && membership.Has(e.Instance, t.Subset) {
 			members = append(members, e)
 		}
 	}
@@ -125,6 +125,7 @@ func (e *explanation) addRouting(r *routing) *Question {
 	a := choices[0].Action
 	e.Routing = &client.Routing{Rule: a.Index}
 	e.addRule(r, a)
+	e.addOlderCallers(r)
 	if a.Redirect != nil {
 		e.Routing.Redirect = e.location(a, r)
 		e.fact(client.FactOK, "the caller's proxy responds with %d, location %s", a.Redirect.Code(), e.Routing.Redirect)
@@ -149,7 +150,7 @@ func (e *explanation) addRouting(r *routing) *Question {
 	e.addWays(r)
 	e.addHashKeys(r, shares)
 	for _, c := range a.Split {
-		if !c.Usable(r) && !a.Strict && why != traffic.ByOverride && !slices.Contains(choices, c) {
+		if !c.Usable(r) && (!a.Strict || c.OrStandby(r) != c) && why != traffic.ByOverride && !slices.Contains(choices, c) {
 			e.fact(client.FactWarn, "%s is skipped: %s", targetText(r.Targets[c.Target]), e.whyEmpty(r.Targets[c.Target]))
 		}
 	}
@@ -227,7 +228,7 @@ func (e *explanation) whyEmpty(t traffic.Target) string {
 	if !e.mayCall(t.Service) {
 		return fmt.Sprintf("no intention allows %s to call %s", e.source(), t.Service.Short())
 	}
-	return cmp.Or(e.whyRoleIsEmpty(t), "it has no healthy instance")
+	return cmp.Or(e.whyRoleIsEmpty(t), e.whyRuleIsEmpty(t), "it has no healthy instance")
 }
 
 func (e *explanation) addFilters(r *routing, a *traffic.Action, path string) {

@@ -94,10 +94,14 @@ func instances(s *state.Snapshot, service catalog.Name, policy traffic.ServicePo
 // exportEndpoints omits what a peer doesn't need: tags, meta, checks, and the port number of a service with one port.
 func exportEndpoints(s *state.Snapshot, service catalog.Name, policy traffic.ServicePolicy, registered []catalog.Endpoint) (all []peers.Instance) {
 	spec, _ := state.Services.Get(s, service)
+	memberships := map[string]traffic.Membership{}
 	for n, e := range policy.Roles.Resolve(registered) {
 		i := peers.Instance{Node: e.Instance.Node, ID: exportedID(registered[n].Instance), Address: e.Instance.MeshAddress, Weight: e.Instance.Weight, Tier: e.Tier()}
 		for _, p := range e.Instance.Ports {
-			port := peers.Port{Name: p.Name, Subsets: policy.For(p.Name).SubsetsOf(e.Instance.Meta)}
+			if _, ok := memberships[p.Name]; !ok {
+				memberships[p.Name] = traffic.Specs{Policy: policy}.Membership(p.Name)
+			}
+			port := peers.Port{Name: p.Name, Subsets: memberships[p.Name].Subsets(e.Instance)}
 			if max(len(spec.Value.Ports), len(e.Instance.Ports)) > 1 && !p.Alias {
 				port.Number = p.Port
 			}

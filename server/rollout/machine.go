@@ -44,6 +44,7 @@ type Machine struct {
 // An Instance is a service instance that has ports and can therefore receive traffic.
 type Instance struct {
 	Meta map[string]string
+	Tags []string
 	// Healthy is the instance's last known health. Stale reports whether its host is unreachable.
 	Healthy, Stale bool
 	// Ejected reports whether most callers have ejected the instance.

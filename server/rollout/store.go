@@ -39,7 +39,10 @@ func instances(s *state.Snapshot, service catalog.Name, ejected func(catalog.Ins
 	for key, rec := range s.InstancesOf(service) {
 		if st := explain.InstanceStatus(s, key); len(rec.Value.Ports) > 0 {
 			healthy := availability.StateOf(st).Routable() && !s.Defunct(key.Node, time.Now())
-			all = append(all, Instance{Meta: rec.Value.Meta, Healthy: healthy, Stale: st.Stale, Ejected: ejected(key)})
+			all = append(all, Instance{
+				Meta: rec.Value.Meta, Tags: rec.Value.ListedTags(),
+				Healthy: healthy, Stale: st.Stale, Ejected: ejected(key),
+			})
 		}
 	}
 	return all

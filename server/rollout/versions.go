@@ -109,9 +109,9 @@ func (r reach) by(port string, rule traffic.Rule) (found []traffic.Version) {
 	}
 	in := make(members, len(router.Targets))
 	for n, t := range router.Targets {
-		subsetsOf := specs.Subsets(t.Port)
+		membership := specs.Membership(t.Port)
 		for _, i := range r.instances {
-			if i.Healthy && t.Service == r.service && (t.Subset == "" || slices.Contains(subsetsOf(i.Meta), t.Subset)) {
+			if i.Healthy && t.Service == r.service && membership.Has(catalog.Instance{Meta: i.Meta, Tags: i.Tags}, t.Subset) {
 				in[n] = append(in[n], versionOf(i.Meta, r.to))
 			}
 		}

@@ -26,8 +26,8 @@ const admissionLevel = 4
 // roleLevel is the feature level of instance roles.
 const roleLevel = 5
 
-// policyRulesLevel is the feature level of subset_rules and failover_rules.
-const policyRulesLevel = 8
+// PolicyRulesLevel is the feature level of subset_rules and failover_rules.
+const PolicyRulesLevel = 8
 
 const indexSenders = "\x00to-"
 
@@ -80,7 +80,7 @@ func trafficTable[V trafficSpec](kind Kind) Table[catalog.Name, V] {
 func settingsLevel(spec trafficSpec) int {
 	switch policy, _ := spec.(traffic.ServicePolicy); {
 	case policy.HasRules():
-		return policyRulesLevel
+		return PolicyRulesLevel
 	case policy.Multiplex != nil || policy.Aperture != nil:
 		return connectionsLevel
 	case policy.TLSOrigination != nil:

@@ -13,6 +13,7 @@ import (
 // Keys of the items about a service's traffic, in the topics upstream and traffic.
 const (
 	itemPolicy      = "policy"
+	itemFullPolicy  = "full-policy"
 	itemRoles       = "roles"
 	itemConnections = "connections"
 	itemRoute       = "route"
@@ -27,13 +28,30 @@ func (t *serviceSets) trafficItems(name catalog.Name, sync func(key string, json
 	policy, revision := state.ServicePolicies.Effective(s, name)
 	route, _ := state.Routes.Get(s, name)
 	status, _ := state.RouteStatuses.Get(s, name)
+	policy, full := splitRules(policy)
 	policy, roles := splitRoles(policy)
 	policy, connections := splitConnections(policy)
 	sync(itemPolicy, policy, revision)
+	sync(itemFullPolicy, full, revision)
 	sync(itemConnections, connections, revision)
 	sync(itemRoles, roles, revision)
 	sync(itemRoute, route.Raw, route.Revision)
 	sync(itemRouteStatus, status.Raw, status.Revision)
+}
+
+// splitRules returns a policy that agents below feature level 8 can read, and the full policy if that is different.
+func splitRules(raw []byte) (policy, full []byte) {
+	var p traffic.ServicePolicy
+	if !bytes.Contains(raw, []byte(`_rules"`)) || json.Unmarshal(raw, &p) != nil {
+		return raw, nil
+	}
+
+	policy, _ = json.Marshal(p.WithoutRules()) // values that were just decoded can be encoded
+	if !p.HasRules() {
+		return policy, nil // an older agent would reject even an empty list
+	}
+
+	return policy, raw
 }
 
 // splitRoles moves a service policy's roles, if it has any, to an item of their own, and leaves ordinary subsets in their place. An older

@@ -179,6 +179,12 @@ func readVersion(ctx context.Context, api *client.Client, service catalog.Name, 
 		if cli.Decode(item, &policy, nil) == nil && policy.Subsets[text] != nil {
 			return policy.Subsets[text], nil
 		}
+		for _, rule := range policy.SubsetRules {
+			if rule.Name == text {
+				return nil, cli.Usage("invalid %s %q: it names a subset rule, but a version consists of metadata: "+
+					"expected KEY=VALUE pairs", flag, text)
+			}
+		}
 		text = "version=" + text
 	}
 	v := traffic.Version{}

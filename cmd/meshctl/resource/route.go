@@ -98,7 +98,7 @@ func servicePolicyRow(_ *cli.App, i client.Item, spec traffic.ServicePolicy, _ n
 		timeout = spec.Timeouts.Request.String()
 	}
 	return []string{
-		i.Name, strings.Join(slices.Sorted(maps.Keys(spec.WithoutRoles().Subsets)), ","), spec.DefaultSubset, timeout, strings.Join(spec.Retry.On, ","),
+		i.Name, strings.Join(slices.Sorted(maps.Keys(spec.For("").Subsets)), ","), spec.DefaultSubset, timeout, strings.Join(spec.Retry.On, ","),
 		string(spec.Balance), strings.Join(ports, ","), strconv.FormatUint(i.Revision, 10),
 	}
 }

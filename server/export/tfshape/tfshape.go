@@ -26,6 +26,7 @@ const (
 	Float
 	Object
 	StringMap // as the element of a Map
+	StringSet // as the element of a Map
 )
 
 // Many is an attribute's cardinality: how many values it has and how they are keyed.
@@ -136,6 +137,9 @@ func (a *Attribute) is(t reflect.Type) {
 	case reflect.Map:
 		if a.is(t.Elem()); a.Many == Map {
 			a.Type = StringMap
+		}
+		if a.Many == Set {
+			a.Type = StringSet
 		}
 		a.Many = Map
 	case reflect.Slice:

@@ -195,8 +195,12 @@ func (r *review) servicePolicy(policy traffic.ServicePolicy) {
 }
 
 func (r *review) failover(prefix string, own catalog.Name, settings traffic.Settings) {
-	for i, backend := range settings.Failover {
-		r.backend(element(prefix+"failover", i), own, backend)
+	for field, backend := range settings.FailoverBackends() {
+		r.backend(prefix+field, own, backend)
+	}
+
+	for i, rule := range settings.FailoverRules {
+		r.backend(element(prefix+"failover_rules", i)+".from", own, rule.From)
 	}
 
 	if settings.PeerFailover != nil {

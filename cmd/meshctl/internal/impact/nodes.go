@@ -156,5 +156,5 @@ func (c config) mayReroute(service catalog.Name) bool {
 }
 
 func failsOver(settings traffic.Settings) bool {
-	return len(settings.Failover) > 0 || settings.PeerFailover != nil
+	return len(settings.Failover)+len(settings.FailoverRules) > 0 || settings.PeerFailover != nil
 }

@@ -220,6 +220,8 @@ resource "mesh_service_policy" "full" {
   subsets            = { v1 = { version = "v1" }, v2 = { version = "v2", tier = "gold" }, all = {} }
   default_subset     = "v1"
   failover           = [{ subset = "all" }, { service = "batch/cron", port = "http" }]
+  subset_rules       = { live = { tags = ["b", "a"], not_meta = { tier = ["test", "dev"] }, any_of = [{ meta_keys = ["rack"] }, { tagged = false }] } }
+  failover_rules     = [{ from = { subset = "live" }, to = [{ subset = "v1" }] }]
   timeouts           = { request = "90s", per_try = "1000ms", idle = "0s" }
   retry              = { attempts = 2, on = ["timeout", "5xx"], methods = ["POST", "GET"], backoff = "10ms..1000ms" }
   retry_budget       = { percent = 10, min_per_second = 5 }
