@@ -78,6 +78,9 @@ func (r *Router) OutcomesOf(a *Action, health Health) ([]*Choice, Reason) {
 	return only.Outcomes(&Request{}, health)
 }
 
+// Failover returns the choices that are tried, in order, if no destination is usable. They must not be modified.
+func (a *Action) Failover() []*Choice { return a.failover }
+
 // A matchList holds the conditions of the rules that precede another.
 type matchList []*Match
 
