@@ -55,6 +55,13 @@ type Intention struct {
 	Observe *Trial `json:"observe,omitempty"`
 }
 
+// RouteOnlyPort is a port name that, by convention, no service has. An intention that allows only this port lets its
+// source use the destination's route and failover (see Policy.MayAllow), while the destination's instances deny it.
+const RouteOnlyPort = "route-only"
+
+// RouteOnly reports whether the intention covers only RouteOnlyPort.
+func (i Intention) RouteOnly() bool { return len(i.Ports) == 1 && i.Ports[0] == RouteOnlyPort }
+
 // A Rule allows or denies the HTTP requests that meet all of its conditions. A rule without conditions
 // matches every request.
 //

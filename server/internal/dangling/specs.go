@@ -165,7 +165,10 @@ func (r *review) intention(intention intentions.Intention) {
 
 	destination := catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}
 	r.serviceAs("", "destination", destination)
-	r.ports("ports", destination, intention.Ports)
+
+	if !intention.RouteOnly() {
+		r.ports("ports", destination, intention.Ports)
+	}
 
 	if intention.Observe != nil {
 		r.ports("observe.ports", destination, intention.Observe.Ports)
