@@ -127,6 +127,17 @@ func CalleeGaps(c traffic.Callee, a traffic.Admission) (gaps []string) {
 	return gaps
 }
 
+// SubsetRuleGaps describes how a caller's Envoy deviates from a service's subset rules.
+func SubsetRuleGaps(rules []traffic.SubsetRule) []string {
+	for _, rule := range rules {
+		if !rule.KeepSessions {
+			return []string{"Envoy doesn't close TCP sessions when their instance leaves a subset"}
+		}
+	}
+
+	return nil
+}
+
 // RoleGaps describes how a destination's Envoy deviates from a service's instance roles.
 func RoleGaps(roles traffic.Roles) []string {
 	if len(roles) == 0 {

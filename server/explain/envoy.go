@@ -23,6 +23,7 @@ func EnvoyIntention(s *state.Snapshot, k intentions.Key, i intentions.Intention)
 // EnvoyTraffic warns where the Envoy proxies of a service and its callers deviate from a route and a policy. Either may be zero.
 func EnvoyTraffic(s *state.Snapshot, service catalog.Name, r traffic.Route, p traffic.ServicePolicy) []string {
 	ofCallers := slices.Concat(envoy.RouteGaps(r.Rules, len(r.OverrideFrom) > 0), envoy.SettingsGaps(p.Settings))
+	ofCallers = append(ofCallers, envoy.SubsetRuleGaps(p.SubsetRules)...)
 	for _, port := range p.Ports {
 		ofCallers = append(ofCallers, envoy.SettingsGaps(port.Settings)...)
 	}

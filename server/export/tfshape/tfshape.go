@@ -181,7 +181,7 @@ func (a Attribute) read(value any) any {
 	switch v := value.(type) {
 	case []any:
 		if a.Type != Object {
-			if a.Many == Set {
+			if a.Many == Set || a.Type == StringSet {
 				v = slices.Clone(v)
 				slices.SortFunc(v, func(x, y any) int { return strings.Compare(fmt.Sprint(x), fmt.Sprint(y)) })
 			}
@@ -199,6 +199,11 @@ func (a Attribute) read(value any) any {
 		}
 		return list
 	case map[string]any:
+		if a.Type == StringSet {
+			for key, set := range v {
+				v[key] = a.read(set)
+			}
+		}
 		if a.Type != Object {
 			return v
 		}
