@@ -1,6 +1,6 @@
 // Package check runs the health checks for a host's instances, with the same semantics as Consul.
 //
-// A check is critical until its first result, and first runs are staggered across the interval. The
+// By default, a check is critical until its first result, and first runs are staggered across the interval. The
 // status changes only after the configured number of consecutive identical results. Only status
 // changes are sent to the servers; other output stays on the host.
 //
@@ -186,6 +186,9 @@ func (g *Group) newEntry(instance string, c catalog.Check, old *entry) *entry {
 	now := time.Now()
 	if earlier == nil && g.vouched[instance] {
 		earlier = &State{Name: c.Name, Kind: c.Kind(), Health: catalog.HealthPassing, Since: now}
+	}
+	if earlier == nil && c.InitialStatus.Usable() {
+		earlier = &State{Name: c.Name, Kind: c.Kind(), Health: c.InitialStatus, Since: now}
 	}
 	e := &entry{check: c, network: g.networks[instance], tracker: newTracker(c, earlier, now)}
 	g.forgetEarlierRole(instance, c)

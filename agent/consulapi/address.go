@@ -48,6 +48,27 @@ type serviceView func(*instance, viewer) *api.AgentService
 // direct is the serviceView that lists where the application responds without the mesh. The port is 0 if only the mesh can reach it.
 // An address that the application registered itself is listed as it is.
 func direct(i *instance, v viewer) *api.AgentService {
+	s := located(i, v)
+	if len(s.TaggedAddresses) == 0 {
+		s.TaggedAddresses = taggedByFamily(s.Address, api.ServiceAddress{Address: s.Address, Port: s.Port})
+	}
+	return s
+}
+
+// taggedByFamily returns the tagged addresses that Consul derives from an IP address. It is empty for a hostname.
+func taggedByFamily[T any](address string, value T) map[string]T {
+	switch ip, err := netip.ParseAddr(address); {
+	case err != nil:
+		return map[string]T{}
+	case ip.Unmap().Is4():
+		return map[string]T{"lan_ipv4": value, "wan_ipv4": value}
+	default:
+		return map[string]T{"lan_ipv6": value, "wan_ipv6": value}
+	}
+}
+
+// located returns the instance with the address and ports at which it responds to the viewer.
+func located(i *instance, v viewer) *api.AgentService {
 	s := asRegistered(i)
 	if len(i.Listing.Ports) == 0 || s.Address != "" || s.Port != int(i.port.Port) {
 		return s

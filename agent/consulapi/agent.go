@@ -66,6 +66,7 @@ func (s *Server) locals(c *call) (all []local) {
 		}
 		r, spec := registered[one.Origin], d.Instance(s.host.Node, s.host.MeshAddress())
 		l := local{service: &r.Echo, ref: d.Ref(), key: source.Key(d), origin: one.Origin, names: map[string]string{}}
+		spec.Listing = consul.FileListing(one.Definition)
 		i := localInstance(spec)
 		if r.ID == "" {
 			if isNomadID(i.serviceID()) {
@@ -85,8 +86,10 @@ func (s *Server) locals(c *call) (all []local) {
 			h := api.HealthCheck{CheckID: i.checkID(state.Name), Name: state.Name, Status: statusOf(state.Health), Output: state.Output, Type: string(state.Kind)}
 			if own, ok := r.check(state); ok {
 				h.CheckID, h.Name, h.Notes, h.Type = own.ID, checkTitle(own.Name, r.Name), own.Notes, own.Listed().Type
-			} else if r.ID != "" {
-				continue // Nomad would keep trying to remove checks that it didn't register
+			} else if listed, ok := i.listed.Checks[state.Name]; ok && listed.Type == h.Type {
+				h.CheckID = listed.ID
+			} else if r.ID != "" || d.ConsulHealth {
+				continue // Consul has no automatic checks, and Nomad would keep trying to remove checks that it didn't register
 			}
 			l.names[h.CheckID] = state.Name
 			add(h)
@@ -219,6 +222,9 @@ func (s *Server) report(c *call, health catalog.Health, output string) error {
 	}
 	if own, ok := s.NodeChecks.find(id); ok && (len(found) != 1 || found[0].names[id] == "") {
 		return s.NodeChecks.report(c, own, health, output)
+	}
+	if len(found) == 0 {
+		return s.NodeChecks.reportImported(c, id, health, output)
 	}
 	if len(found) != 1 {
 		return unknownCheck(id)

@@ -86,9 +86,11 @@ func (l *listing) nodeNames() []string { return slices.SortedFunc(maps.Keys(l.no
 
 func (l *listing) node(name string) *api.Node {
 	n := l.nodes[name]
+	tagged := taggedByFamily(n.address, n.address)
+	tagged["lan"], tagged["wan"] = n.address, n.address
 	return &api.Node{
 		ID: nodeID(name), Node: name, Address: n.address, Datacenter: l.datacenter, Meta: maps.Collect(maps.All(n.labels)),
-		TaggedAddresses: map[string]string{"lan": n.address, "wan": n.address}, CreateIndex: n.created, ModifyIndex: n.modified,
+		TaggedAddresses: tagged, CreateIndex: n.created, ModifyIndex: n.modified,
 	}
 }
 

@@ -14,7 +14,7 @@ import (
 // The checks that the agent adds automatically. reachCheck has a suffix if there are several ports.
 const listenCheck, reachCheck, proxyCheck = "listening", "reachable", "mesh-proxy"
 
-// isRegistration reports whether the instance is a Consul registration or belongs to a Connect job.
+// isRegistration reports whether the instance is a Consul registration, belongs to a Connect job, or has consul_health.
 // Consul's health rules then apply: see docs/adr/0087-consul-health-rules.md.
 func (i *instance) isRegistration() bool { return i.listed.ID != "" }
 

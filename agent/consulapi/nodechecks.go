@@ -212,6 +212,29 @@ func (n *NodeChecks) report(c *call, own consul.Check, health catalog.Health, ou
 	return nil
 }
 
+// reportImported records the result of an imported TTL node check, which has a copy in each service file.
+func (n *NodeChecks) reportImported(c *call, id string, health catalog.Health, output string) error {
+	copies := map[string]string{} // names by instance
+	for _, s := range n.host.Services().Snapshot().Services {
+		name := consul.NodeCheckName(id, s.Definition)
+		if s.Lasting && slices.ContainsFunc(s.Definition.Checks, func(k catalog.Check) bool { return k.Name == name }) {
+			copies[source.Key(s.Definition)] = name
+		}
+	}
+	if len(copies) == 0 {
+		return unknownCheck(id)
+	}
+	if err := mayFailNode(c); err != nil {
+		return err
+	}
+	for key, name := range copies {
+		if err := n.host.Checks.Report(key, name, health, output); err != nil {
+			return fail(http.StatusBadRequest, "%v", err)
+		}
+	}
+	return nil
+}
+
 // nodeChecks returns the node checks in the instance's status.
 func (i *instance) nodeChecks() (all api.HealthChecks) {
 	for _, c := range i.status.Checks {

@@ -85,20 +85,13 @@ func (s *Server) handler() http.Handler {
 		w.Header().Set("Allow", http.MethodPut)
 		http.Error(w, "method GET not allowed", http.StatusMethodNotAllowed)
 	})
-	// Don't return 404, which clients interpret as "no such key".
-	absent := s.answer(func(c *call) (any, error) {
-		return nil, fail(http.StatusNotImplemented, "this is a meshd agent, which does not support %q: see docs/guide/consul.md", c.URL.Path)
-	})
-	for _, path := range []string{
-		"config", "config/", "connect/intentions", "connect/intentions/", "acl/", "query", "query/", "event/", "operator/",
-		"catalog/register", "catalog/deregister", "catalog/gateway-services/", "health/ingress/",
-	} {
-		mux.Handle("/v1/"+path, absent)
+	for _, path := range []string{"config", "config/", "acl/"} { // Consul has more methods for these
+		mux.HandleFunc("/v1/"+path, unsupported)
 	}
 	for _, path := range []string{"kv/", "session/", "txn"} {
 		mux.Handle("/v1/"+path, s.kv)
 	}
-	return wholeNames(mux, named)
+	return wholeNames(orUnsupported(mux, named), named)
 }
 
 // wholeNames treats everything after the longest matching prefix as one path segment. Clients don't

@@ -59,7 +59,7 @@ func readEcho(o consul.Object, s consul.Service) api.AgentService {
 	e := api.AgentService{
 		Kind: api.ServiceKind(o.Text("Kind")), ID: s.ID, Service: s.Name, Namespace: s.Definition.Namespace, Address: s.Address, Port: o.Integer("Port"),
 		SocketPath: o.Text("SocketPath"), Tags: append([]string{}, o.Texts("Tags")...), Meta: maps.Collect(maps.All(s.Definition.Meta)),
-		EnableTagOverride: o.Bool("EnableTagOverride"), Weights: api.AgentWeights{Passing: 1, Warning: 1}, TaggedAddresses: map[string]api.ServiceAddress{},
+		EnableTagOverride: o.Bool("EnableTagOverride"), Weights: api.AgentWeights{Passing: 1, Warning: 1},
 	}
 	for key, value := range e.Meta {
 		if len(e.Meta) > maxMetaPairs || key == "" || len(key) > maxMetaKey || len(value) > maxMetaValue {
@@ -70,13 +70,7 @@ func readEcho(o consul.Object, s consul.Service) api.AgentService {
 	if weights := o.Object("Weights"); weights.Exists() {
 		e.Weights = api.AgentWeights{Passing: weights.Int("Passing"), Warning: weights.Int("Warning")}
 	}
-	if ip, err := netip.ParseAddr(s.Address); err == nil {
-		family, own := "_ipv6", api.ServiceAddress{Address: s.Address, Port: e.Port}
-		if ip.Unmap().Is4() {
-			family = "_ipv4"
-		}
-		e.TaggedAddresses["lan"+family], e.TaggedAddresses["wan"+family] = own, own
-	}
+	e.TaggedAddresses = taggedByFamily(s.Address, api.ServiceAddress{Address: s.Address, Port: e.Port})
 	tagged := o.Object("TaggedAddresses")
 	for _, name := range tagged.Keys() {
 		one := tagged.Object(name)

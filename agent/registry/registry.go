@@ -422,7 +422,7 @@ func (r *Registry) publish() {
 	var all []source.Service
 	for name, f := range r.files {
 		for _, d := range f.running.definitions {
-			all = append(all, source.Service{Definition: d, Origin: name, Lasting: true})
+			all = append(all, fileService(name, d))
 		}
 	}
 	slices.SortFunc(all, func(a, b source.Service) int {

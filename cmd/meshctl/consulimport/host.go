@@ -20,6 +20,7 @@ type host struct {
 	// services and checks come from the agent's configuration. registered are the services that came through its API.
 	services, checks, registered []consul.Object
 	instances                    []*instance
+	checkSettings                hostChecks
 	// nomadServices are the services of Nomad's own agent.
 	nomadServices []string
 	nomadClient   bool
@@ -28,6 +29,35 @@ type host struct {
 type instance struct {
 	consul.Service
 	from consul.Object
+}
+
+// listedMeta returns the instance's metadata, with the keys that make the Consul API list it as Consul did.
+func (i *instance) listedMeta() map[string]string {
+	d := i.Definition
+	markers := map[string]string{}
+
+	if i.Name != d.Name && consul.Label(i.Name) == d.Name {
+		markers[consul.MetaName] = i.Name
+	}
+
+	if i.ID != d.Name || len(d.Checks) > 0 { // it also preserves the checks' IDs
+		markers[consul.MetaID] = i.ID
+	}
+
+	if i.Address != "" && i.Address == d.Address {
+		markers[consul.MetaAddress] = i.Address
+	}
+
+	if len(markers) == 0 {
+		return d.Meta
+	}
+
+	meta := consul.FitMeta(d.Meta, markers)
+	if len(meta) < len(d.Meta)+len(markers) {
+		i.from.Change("Meta", "some metadata doesn't fit, so the Consul API may list another name, ID or address")
+	}
+
+	return meta
 }
 
 // A placement is an instance together with its node.
@@ -55,6 +85,7 @@ func (t *translator) agentConfig(d document) {
 		t.hosts[d.folder+"/"+d.name] = h
 	}
 	h.name = cmp.Or(d.Text("node_name"), h.name)
+	h.checkSettings.read(d)
 	maps.Copy(h.meta, d.Map("node_meta"))
 	maps.DeleteFunc(h.meta, func(key, _ string) bool { return strings.HasPrefix(key, "consul-") })
 	h.services = append(h.services, slices.Concat(d.Objects("service"), d.Objects("services"))...)
@@ -138,14 +169,9 @@ func (t *translator) readHost(h *host) {
 		}
 		o.Skip("Name", "Service", "Port", "Address", "Check", "Checks", "Tags", "Meta", "Weights")
 		i.ReadProxy(proxy, t.name)
+		reportSidecarChecks(o, o.Anew())
 	}
-	for _, o := range h.checks {
-		if i := byID[o.Text("ServiceID")]; i != nil {
-			i.Checks = append(i.Checks, consul.ReadConfiguredCheck(o, o.Text("Name")))
-		} else {
-			o.Drop("", "check %q does not belong to a service on its host, and the mesh does not support node checks", o.Text("Name"))
-		}
-	}
+	h.importChecks(byID)
 }
 
 // protocol returns the protocol that Consul has configured for a service, or "".
@@ -253,19 +279,7 @@ func (t *translator) definition(i *instance, protocol catalog.Protocol) catalog.
 	case !i.Sidecar && len(d.Service().Ports) > 0:
 		i.from.Change("", "%s had no sidecar, so any client could call it; in the mesh, its callers need an upstream and an intention", i.Name)
 	}
-	for _, c := range i.Checks {
-		if err := c.Check.Validate(); err == nil {
-			d.Checks = append(d.Checks, c.Check)
-		} else if c.Check.Kind() != "" {
-			i.from.Drop("Checks", "check %q: %s", c.ID, oneLine(err.Error()))
-		}
-		if c.Check.HTTP != "" && !c.DisableRedirects {
-			i.from.Change("Checks", "check %q is critical if its URL redirects, because checks in service files don't follow redirects", c.ID)
-		}
-		if c.DeregisterAfter != 0 || c.Status.Usable() {
-			i.from.Change("Checks", "check %q is critical until its first result, and never deregisters its service", c.ID)
-		}
-	}
+	d.Meta = i.listedMeta()
 	for n := range d.Upstreams {
 		u, config := &d.Upstreams[n], t.lookup(api.ServiceDefaults, d.Ref()).Object("UpstreamConfig")
 		for _, o := range config.Objects("Overrides") {

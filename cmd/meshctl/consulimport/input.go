@@ -48,6 +48,8 @@ type Input struct {
 	datacenter string
 	documents  []document
 	notes      []Note
+	// aclsDisabled is set if a running Consul reports that it has no ACLs.
+	aclsDisabled bool
 }
 
 // A document is a config entry, an agent's configuration, a service, a policy or a role.
@@ -57,6 +59,9 @@ type document struct {
 	where, folder string
 	// name is the file name without its extension, which is the only name that ACL rules have.
 	name string
+	// checked is nil unless the document is a node of a running Consul. It has the IDs of the services that have checks,
+	// and "" if the node has any.
+	checked map[string]bool
 }
 
 // ReadFiles reads a single file, or all .hcl and .json files in a directory tree. The error lists the problems in all files.
@@ -137,7 +142,7 @@ func Fetch(ctx context.Context, from consul.Connection) (*Input, error) {
 		return nil, err
 	}
 	f := fetcher{&Input{datacenter: from.Datacenter}, client, len(from.Token.Reveal()) == 0 && from.TokenFile == ""}
-	for _, step := range []func(context.Context) error{f.agent, f.entries, f.nodes, f.acls} {
+	for _, step := range []func(context.Context) error{f.agent, f.entries, f.nodes, f.acls, f.queries} {
 		if err := step(ctx); err != nil {
 			return nil, err
 		}
@@ -172,6 +177,7 @@ func (f fetcher) agent(ctx context.Context) error {
 	f.datacenter = cmp.Or(f.datacenter, consul.NewObject(self).Object("Config").Text("Datacenter"))
 	config := consul.NewObject(self).Object("DebugConfig")
 	if slices.Contains(config.Keys(), "ACLsEnabled") {
+		f.aclsDisabled = !config.Bool("ACLsEnabled")
 		policy := cmp.Or(config.Object("ACLResolverSettings").Text("ACLDefaultPolicy"), config.Text("ACLDefaultPolicy"), "unknown")
 		if f.anonymous && config.Bool("ACLsEnabled") && policy != Allow {
 			return ErrPartial
@@ -228,11 +234,15 @@ func (f fetcher) nodes(ctx context.Context) error {
 	if err := g.Wait(); err != nil {
 		return err
 	}
+	checked := map[string]map[string]bool{}
 	for i, n := range nodes {
 		f.add("node/"+n.Node, object{"node_name": n.Node, "node_meta": n.Meta, "services": lists[i].Services})
+		checked[n.Node] = map[string]bool{}
+		f.documents[len(f.documents)-1].checked = checked[n.Node]
 	}
 	for _, c := range checks {
 		if c.CheckID != "serfHealth" && !strings.HasSuffix(c.ServiceID, "-sidecar-proxy") && !strings.HasPrefix(c.ServiceID, nomadPrefix) {
+			put(checked, c.Node, c.ServiceID, true)
 			f.notes = append(f.notes, Note{Where: "node/" + c.Node, Field: "check " + c.CheckID, Effect: Dropped, Text: "the catalog does not include check definitions: import the host's configuration files with --files"})
 		}
 	}

@@ -132,6 +132,7 @@ func translate(in *Input, contested map[string]map[string]bool) (*translator, er
 		t.report(d)
 	}
 	t.reportNames()
+	t.reportCheckRules()
 	if contested != nil {
 		t.Order = t.moveOrder()
 	}
@@ -198,6 +199,8 @@ func (t *translator) sort(d document) {
 		d.Drop("", "this is a Nomad job: check it with --jobs")
 	case d.Has("AccessorID", "SecretID"):
 		d.Drop("", "tokens are not imported: see meshctl token create")
+	case isQuery(d.Object):
+		reportQuery(d.Object)
 	case d.Has("Kind") && !d.Has("Port"):
 		t.entry(d.Object)
 	case d.Has("SourceName", "DestinationName"):

@@ -21,13 +21,7 @@ import (
 func TestHealthRules(t *testing.T) {
 	t.Parallel()
 
-	m := ct.NewMesh(t)
-	m.Apply(policies)
-
-	dns := ct.At(ct.Port())
-	token := fmt.Sprintf("default_token_file = %q", ct.File(t, "token", m.Token(t, "admin").Secret))
-	host := m.Join(t, "c1", token, fmt.Sprintf("dns {\n addresses = [%q]\n forward = \"off\"\n consul {}\n}", dns), "*")
-
+	m, host, dns := startHealthMesh(t)
 	agent := newHealthAgent(t, host.API, dns)
 	agent.verifyRules()
 
@@ -63,13 +57,35 @@ func TestHealthRulesOfConsul(t *testing.T) {
 	t.Parallel()
 
 	httpPort, dnsPort := ct.Port(), ct.Port()
+	startConsul(t, httpPort, dnsPort)
+	newHealthAgent(t, ct.At(httpPort), ct.At(dnsPort)).verifyRules()
+}
+
+// startHealthMesh starts a mesh with the host c1, and also returns the address of its DNS server.
+func startHealthMesh(t *testing.T) (*ct.Mesh, *ct.Host, string) {
+	t.Helper()
+
+	m := ct.NewMesh(t)
+	m.Apply(policies)
+
+	dns := ct.At(ct.Port())
+	token := fmt.Sprintf("default_token_file = %q", ct.File(t, "token", m.Token(t, "admin").Secret))
+	host := m.Join(t, "c1", token, fmt.Sprintf("dns {\n addresses = [%q]\n forward = \"off\"\n consul {}\n}", dns), "*")
+
+	return m, host, dns
+}
+
+// startConsul starts the real Consul that CI installs, on the node c1.
+func startConsul(t *testing.T, httpPort, dnsPort uint16, flags ...string) {
+	t.Helper()
+
 	config := fmt.Sprintf(`
 		disable_update_check = true
 		ports { http = %d, dns = %d, server = %d, serf_lan = %d, serf_wan = -1, grpc = -1 }
 	`, httpPort, dnsPort, ct.Port(), ct.Port())
 
-	ct.Start(t, check.Must(nomadrig.Program("consul")), "agent", "-dev", "-node", "c1", "-bind", ct.IP(), "-client", ct.IP(), "-hcl", config)
-	newHealthAgent(t, ct.At(httpPort), ct.At(dnsPort)).verifyRules()
+	args := []string{"agent", "-dev", "-node", "c1", "-bind", ct.IP(), "-client", ct.IP(), "-hcl", config}
+	ct.Start(t, check.Must(nomadrig.Program("consul")), append(args, flags...)...)
 }
 
 // healthAgent is an agent of meshd or Consul, with applications to check.

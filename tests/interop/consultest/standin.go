@@ -83,6 +83,7 @@ func (s *standIn) routes() map[string]func(*http.Request) any {
 	all := map[string]func(*http.Request) any{
 		"GET /v1/agent/self":       fixed(`{"DebugConfig": {"ACLsEnabled": true, "ACLResolverSettings": {"ACLDefaultPolicy": "deny"}}}`),
 		"GET /v1/acl/{list}":       fixed(`[]`),
+		"GET /v1/query":            fixed(`[]`),
 		"GET /v1/session/list":     fixed(`[]`),
 		"GET /v1/agent/services":   func(*http.Request) any { return s.services },
 		"GET /v1/catalog/nodes":    func(*http.Request) any { return []*api.Node{node} },

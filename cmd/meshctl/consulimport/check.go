@@ -1,0 +1,298 @@
+package consulimport
+
+import (
+	"cmp"
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+// consulUserAgent is what Consul's HTTP checks send. Applications use it to exempt them from logins and rate limits.
+const consulUserAgent = "Consul Health Check"
+
+// hostChecks is what a host's documents say about checks, apart from their definitions.
+type hostChecks struct {
+	// agentTLS is enable_agent_tls_for_checks, and caFile is the agent's CA.
+	agentTLS bool
+	caFile   string
+	// inCatalog is as document.checked.
+	inCatalog map[string]bool
+}
+
+func (h *hostChecks) read(d document) {
+	h.inCatalog = d.checked
+	h.agentTLS = d.Bool("enable_agent_tls_for_checks") || h.agentTLS
+
+	config := d.Anew() // the CA's other uses aren't translated
+	tls := config.Object("tls")
+	h.caFile = cmp.Or(
+		tls.Object("internal_rpc").Text("ca_file"), tls.Object("defaults").Text("ca_file"), config.Text("ca_file"), h.caFile,
+	)
+}
+
+// areKnown reports whether the input has the definitions of all of an instance's checks.
+func (h *hostChecks) areKnown(i *instance) bool {
+	switch {
+	case i.from.Has("Kind"): // only its sidecar is defined
+		return false
+	case h.inCatalog != nil:
+		return !h.inCatalog[i.ID] && !h.inCatalog[""]
+	default:
+		return !i.from.Has("Service") // a saved API response
+	}
+}
+
+// A checkSet is the converted checks of an instance or a node.
+type checkSet struct {
+	checks []catalog.Check
+	// incomplete is set if Consul has a check that isn't among them.
+	incomplete bool
+}
+
+// importChecks adds the checks to the definitions of a host's instances. byID has the instances by their Consul IDs.
+func (h *host) importChecks(byID map[string]*instance) {
+	node := h.readStandaloneChecks(byID)
+
+	own := map[*instance]checkSet{}
+	for _, i := range h.instances {
+		i.Checks = consul.UniqueChecks(i.Checks)
+		own[i] = h.ownChecks(i)
+		reportSidecarChecks(i.from, i.from.Anew().Object("Connect").Object("SidecarService"))
+	}
+
+	for _, i := range h.instances {
+		d := &i.Definition
+		aliased := h.aliasedChecks(i, byID, own)
+		d.Checks = slices.Concat(own[i].checks, aliased.checks)
+
+		for _, c := range node.checks {
+			c.Name = consul.NodeCheckName(c.Name, *d)
+			d.Checks = append(d.Checks, c)
+		}
+
+		// If a check is missing, the mesh's port check may be all that keeps a dead instance out of DNS.
+		d.ConsulHealth = !own[i].incomplete && !aliased.incomplete && !node.incomplete
+	}
+}
+
+// readStandaloneChecks gives the checks outside service blocks to their instances. It returns the node checks, which
+// are named by their IDs.
+func (h *host) readStandaloneChecks(byID map[string]*instance) (node checkSet) {
+	for _, o := range h.checks {
+		name, service := cmp.Or(o.Text("Name"), o.Text("ID")), o.Text("ServiceID")
+		if len(h.instances) == 0 || service != "" && byID[service] == nil {
+			o.Drop("", "check %q applies to no imported service on its host", name)
+			continue
+		}
+
+		c := consul.ReadConfiguredCheck(o, name)
+		if service != "" {
+			byID[service].Checks = append(byID[service].Checks, c)
+			continue
+		}
+
+		if c.Alias != nil {
+			o.Drop("", "check %q: a node check can't be an alias: register it through the Consul API", name)
+		}
+
+		converted, ok := h.checkSettings.convert(c, o, "")
+		if !ok {
+			node.incomplete = true
+			continue
+		}
+
+		converted.Name = c.ID
+		node.checks = slices.DeleteFunc(node.checks, func(earlier catalog.Check) bool { return earlier.Name == c.ID })
+		node.checks = append(node.checks, converted)
+		o.Change("", "node check %q runs once for each imported service on its host, "+
+			"and doesn't affect Nomad jobs or services that register themselves", name)
+	}
+
+	return node
+}
+
+// ownChecks converts an instance's checks other than aliases.
+func (h *host) ownChecks(i *instance) checkSet {
+	set := checkSet{incomplete: !h.checkSettings.areKnown(i)}
+
+	for _, c := range i.Checks {
+		if c.DeregisterAfter != 0 {
+			i.from.Change("Checks", "check %q never deregisters its service", c.ID)
+		}
+
+		converted, ok := h.checkSettings.convert(c, i.from, "Checks")
+		if !ok {
+			set.incomplete = set.incomplete || c.Alias == nil
+			continue
+		}
+
+		if converted.Name != c.ID {
+			i.from.Change("Checks", "check %q is listed as %q", c.ID, converted.Name)
+		}
+
+		set.checks = append(set.checks, converted)
+	}
+
+	return set
+}
+
+// aliasedChecks returns copies of the checks that an instance's aliases follow.
+func (h *host) aliasedChecks(i *instance, byID map[string]*instance, own map[*instance]checkSet) (set checkSet) {
+	cannotCopy := func(c consul.Check) bool { return c.Alias != nil || c.Check.TTL != 0 }
+
+	for _, c := range i.Checks {
+		if c.Alias == nil {
+			continue
+		}
+
+		local := c.Alias.Node == "" || strings.EqualFold(c.Alias.Node, h.name)
+		if local && c.Alias.Service == "" {
+			continue // every instance gets the node's checks
+		}
+
+		target := byID[c.Alias.Service]
+		if !local || target == nil || own[target].incomplete || slices.ContainsFunc(target.Checks, cannotCopy) {
+			set.incomplete = true
+			dropCheck(i.from, "Checks", c, "an alias is imported only if its target is on the same host, "+
+				"and has no TTL, alias or dropped checks: register the service through the Consul API")
+
+			continue
+		}
+
+		for _, copied := range own[target].checks {
+			copied.Name = consul.CheckName(c.ID + ":" + copied.Name)
+			set.checks = append(set.checks, copied)
+		}
+
+		i.from.Change("Checks", "alias check %q runs copies of the checks of %q, "+
+			"so it doesn't follow that instance's maintenance or removal", c.ID, target.ID)
+	}
+
+	return set
+}
+
+// dropCheck reports a dropped check. Dropping the field that it is in would hide the unread settings of other checks.
+func dropCheck(o consul.Object, field string, c consul.Check, reason string) {
+	o.Drop(strings.TrimSpace(field+" "+c.ID), "%s", reason)
+}
+
+// convert returns a valid check for a service file, and reports its differences from Consul at a field of o.
+func (h *hostChecks) convert(c consul.Check, o consul.Object, field string) (_ catalog.Check, ok bool) {
+	k := c.Check
+	if k.Kind() == "" {
+		return k, false // an alias, or already reported
+	}
+
+	if c.Forbidden() {
+		dropCheck(o, field, c, "checks are not allowed to connect to link-local or cloud metadata addresses")
+		return k, false
+	}
+
+	change := func(text string) { o.Change(field, "check %q %s", c.ID, text) }
+
+	if c.Status.Usable() {
+		k.InitialStatus = c.Status
+	}
+
+	if k.HTTP != "" {
+		k.Header = withUserAgent(k.Header)
+	}
+
+	if k.HTTP != "" && !c.DisableRedirects {
+		k.FollowRedirects = true
+		k.TLSServerName = c.TLSServerName
+		k.TLSSkipVerify = c.TLSSkipVerify
+	}
+
+	if h.agentTLS && (k.TLS || strings.HasPrefix(k.HTTP, "https:")) {
+		change("doesn't present the Consul agent's certificate, and trusts its CA only if ca_file is an absolute path")
+
+		if !k.TLSSkipVerify && strings.HasPrefix(h.caFile, "/") {
+			k.CAFile = h.caFile
+		}
+	}
+
+	if len(k.Command) > 0 && k.FailuresBeforeCritical > 1 {
+		change("counts a timeout or a failure to start toward failures_before_critical, instead of turning critical at once")
+	}
+
+	if k.SuccessBeforePassing > 1 && k.FailuresBeforeWarning > 0 && k.FailuresBeforeWarning < k.FailuresBeforeCritical {
+		change("stays critical if it fails again while it recovers, instead of changing to warning")
+	}
+
+	problems := catalog.FieldErrors(k.Validate())
+	if len(problems) == 0 {
+		return k, true
+	}
+
+	// A problem's text can quote a secret.
+	invalid := problems[0].Field
+	if invalid != string(k.Kind()) || k.TTL != 0 {
+		dropCheck(o, field, c, "its "+invalid+" is missing or not valid in a service file: add the check manually")
+		return k, false
+	}
+
+	// Consul accepts a malformed target, and the check never passes.
+	change("has a malformed target, so it became a TTL check that stays critical: fix " + invalid + ", and import again")
+
+	return catalog.Check{Name: k.Name, TTL: catalog.Duration(consul.ReportedTTL)}, true
+}
+
+func withUserAgent(header map[string][]string) map[string][]string {
+	for name := range header {
+		if http.CanonicalHeaderKey(name) == "User-Agent" {
+			return header
+		}
+	}
+
+	all := map[string][]string{"User-Agent": {consulUserAgent}}
+	maps.Copy(all, header)
+
+	return all
+}
+
+// reportSidecarChecks notes at o that a sidecar has other checks than the usual ones of its port and its service.
+func reportSidecarChecks(o, sidecar consul.Object) {
+	for _, c := range slices.Concat(sidecar.Objects("Check"), sidecar.Objects("Checks")) {
+		if c.Has("HTTP", "GRPC", "UDP", "H2PING", "TTL", "Args") {
+			o.Drop("sidecar checks", "the host's proxy replaces the sidecar: move any check of the application to its service")
+		}
+	}
+}
+
+// reportCheckRules notes the differences that many checks share.
+func (t *translator) reportCheckRules() {
+	var hasPorts, incomplete, redirects bool
+
+	for _, definitions := range t.Definitions {
+		for _, d := range definitions {
+			listens := len(d.Service().Ports) > 0
+			hasPorts = hasPorts || listens
+			incomplete = incomplete || listens && !d.ConsulHealth
+			redirects = redirects || slices.ContainsFunc(d.Checks, func(c catalog.Check) bool { return c.FollowRedirects })
+		}
+	}
+
+	note := func(text string) {
+		t.Notes = append(t.Notes, Note{Effect: Changed, Where: "health checks", Text: text})
+	}
+
+	if hasPorts {
+		note("an instance gets no mesh calls while its port is closed, even if none of its checks fails")
+	}
+
+	if incomplete {
+		note("services whose checks weren't all imported have no consul_health, " +
+			"so a closed port also makes them critical in the Consul API and DNS")
+	}
+
+	if redirects {
+		note("HTTP checks follow 10 redirects instead of 9, and send no headers or body to another scheme, host or port; " +
+			"they can't reach a link-local address or another service's protected port, " +
+			"or be redirected to its upstream, or from another host to loopback")
+	}
+}
