@@ -61,7 +61,7 @@ func (s *Server) locals(c *call) (all []local) {
 	}
 	for _, one := range s.host.Services().Snapshot().WithExcluded().Services {
 		d := one.Definition.WithDefaults()
-		if d.Namespace != c.namespace() || !c.who.may(catalog.VerbRead, client.KindInstance, d.Ref()) {
+		if d.Namespace != c.namespace() || isDeregistered(d.Meta) || !c.who.may(catalog.VerbRead, client.KindInstance, d.Ref()) {
 			continue
 		}
 		r, spec := registered[one.Origin], d.Instance(s.host.Node, s.host.MeshAddress())

@@ -57,7 +57,7 @@ func (m *mirror) list(c *call, datacenter string) listing {
 				n.name, n.stale = i.Node, i.status.Stale
 				n.address, _ = splitAddress(i.MeshAddress)
 			}
-			if name.Namespace == namespace && admit(n) {
+			if name.Namespace == namespace && !isDeregistered(i.Meta) && admit(n) {
 				l.instances = append(l.instances, i)
 			}
 		}

@@ -4,7 +4,8 @@ import "slices"
 
 // reindex updates the mirror's secondary indexes when current replaces old. Either can be nil. It requires m.mu.
 func (m *mirror) reindex(old, current *instance, index uint64) {
-	if old == nil || current == nil || old.name() != current.name() || !slices.Equal(old.ListedTags(), current.ListedTags()) {
+	if old == nil || current == nil || old.name() != current.name() || !slices.Equal(old.ListedTags(), current.ListedTags()) ||
+		isDeregistered(old.Meta) != isDeregistered(current.Meta) {
 		m.tagsIndex = index
 	}
 

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/internal/retry"
@@ -34,6 +35,7 @@ func (s *Server) register(c *call) (any, error) {
 		return nil, s.host.Nomad.register(c, o, replace)
 	}
 	r := readRegistration(o, c.namespace())
+	useImportedName(s, &r)
 	err = addRegistration(s, c, o, r, replace)
 	s.host.Nomad.noteResult(r.ID, r.Definition.Ref(), err)
 	return nil, err
@@ -132,13 +134,18 @@ func (s *Server) settle(c *call, r registration, present bool) {
 	if err != nil {
 		return
 	}
-	want, listed := r.Definition.Instance(s.host.Node, ""), consul.ListedOf(r.listing())
+	definition := r.Definition
+	if active, ok := s.host.Services().Snapshot().Service(source.Key(definition)); ok {
+		definition = active.Definition // it may have inherited a port
+	}
+	want, listed := definition.Instance(s.host.Node, ""), consul.ListedOf(r.listing())
 	ref := client.Ref{Kind: client.KindInstance, Parts: []string{want.Ref().Namespace, want.Service, want.Node, want.ID}}
 	backoff := retry.Backoff{Min: 2 * time.Millisecond, Max: 100 * time.Millisecond}
 	for backoff.Wait(ctx) {
 		item, err := servers.Get(ctx, ref)
 		var got catalog.Instance
-		if !present && err != nil || present && json.Unmarshal(item.Spec, &got) == nil && slices.Equal(got.ListedTags(), r.Echo.Tags) && maps.Equal(got.Meta, want.Meta) &&
+		exists := err == nil && json.Unmarshal(item.Spec, &got) == nil && !isDeregistered(got.Meta)
+		if !present && !exists || present && exists && slices.Equal(got.ListedTags(), r.Echo.Tags) && maps.Equal(got.Meta, want.Meta) &&
 			reflect.DeepEqual(consul.ListedOf(got.Listing), listed) &&
 			(got.Tenancy.Excluded || slices.EqualFunc(withoutAlias(got.Ports), want.Ports, func(a, b catalog.InstancePort) bool { return a.Port == b.Port })) {
 			break
@@ -177,6 +184,9 @@ func (s *Server) editOwn(c *call, id string, change func(*registration)) error {
 func (s *Server) deregister(c *call) (any, error) {
 	if id := c.PathValue("id"); s.host.Nomad.has(id) {
 		return nil, s.host.Nomad.deregister(c, id)
+	}
+	if file, ok := findImported(s, c, c.PathValue("id")); ok {
+		return nil, deregisterImported(s, c, file)
 	}
 	var gone registration
 	err := s.editOwn(c, c.PathValue("id"), func(r *registration) { gone, *r = *r, registration{} })

@@ -63,6 +63,7 @@ func (r *registration) source() source.Service {
 	for _, c := range r.Checks {
 		s.Definition.Checks = append(s.Definition.Checks, c.Runs())
 	}
+	s.Registration = &source.Registration{Definition: s.Definition, Sidecar: r.Sidecar}
 	return s
 }
 
@@ -178,9 +179,9 @@ func (s *Server) admit(r registration, others map[string]registration) error {
 	if err := r.validate(); err != nil {
 		return err
 	}
-	own := r.Definition.Claims()
+	own, service := r.Definition.Claims(), r.source()
 	for _, other := range s.host.Services().Snapshot().Services {
-		if other.Origin == r.origin() || other.Network.Name() != "" {
+		if other.Origin == r.origin() || other.Network.Name() != "" || service.Replaces(other) {
 			continue
 		}
 		if err := claimConflict(own, other.Definition.Claims(), other.Origin); err != nil {
@@ -220,7 +221,7 @@ func (s *Server) inForce(r registration) bool {
 		_, own := r.check(state)
 		return !own
 	})
-	return got.Origin == want.Origin && got.Drain == want.Drain && reflect.DeepEqual(got.Definition, want.Definition) &&
+	return got.Origin == want.Origin && got.Drain == want.Drain && reflect.DeepEqual(got.Registration, want.Registration) &&
 		reflect.DeepEqual(got.Listing, want.Listing) && len(running) == len(r.Checks)
 }
 

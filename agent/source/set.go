@@ -33,7 +33,7 @@ type Config struct {
 	Log *slog.Logger
 	Dir statedir.Dir
 	// Sources are in priority order, which resolves conflicts between two new services. An active service
-	// never loses to a new one, except over a protected port.
+	// never loses to a new one, except over a protected port, or as described in replace.go.
 	Sources []Source
 	// HostClaims are the ports and sockets that the agent and proxy use.
 	HostClaims []catalog.Claim
@@ -58,6 +58,8 @@ type Snapshot struct {
 	Definitions []catalog.Definition
 	// Excluded are the instances of jobs whose service belongs to another namespace. They are checked and listed, but not in the mesh.
 	Excluded []Service
+	// Replaceable are the services in files that yield to a registration, whether or not they already have.
+	Replaceable []catalog.Definition
 	// Departed are the services that recently lost their last port on this host.
 	Departed []Departed
 	Groups   []Group
@@ -103,6 +105,7 @@ type Set struct {
 	changed  changes.Signal
 	refresh  changes.Signal
 	snapshot atomic.Pointer[Snapshot]
+	retired  *retiredSet
 	earlier  kept                 // saved by the previous process
 	leaving  map[string]time.Time // when each lingering instance expires; used only by merge
 }
@@ -120,7 +123,7 @@ type kept struct {
 
 // NewSet returns a Set without services.
 func NewSet(cfg Config) *Set {
-	s := &Set{cfg: cfg}
+	s := &Set{cfg: cfg, retired: &retiredSet{log: cfg.Log, dir: cfg.Dir}}
 	s.snapshot.Store(&Snapshot{})
 	return s
 }
@@ -143,6 +146,7 @@ func (s *Set) Load() {
 		}
 	}
 	s.snapshot.Store(&Snapshot{Departed: s.earlier.Departed})
+	s.retired.load()
 	s.merge(s.earlier.Origins)
 }
 
@@ -200,44 +204,45 @@ func (s *Set) stateOf(one Source) State {
 
 // merge builds the next snapshot. origins maps each active instance to its origin.
 func (s *Set) merge(origins map[string]string) {
-	type candidate struct {
-		Service
-		source int
-	}
 	before, next := s.Snapshot(), &Snapshot{}
 	excluded := s.excluded()
-	var held, others, yielding []candidate
-	var files []Service
+	var all []*candidate
 	for i, one := range s.cfg.Sources {
 		state := s.stateOf(one)
 		next.Groups = append(next.Groups, state.Groups...)
 		next.Sources = append(next.Sources, Status{Name: one.Name(), Error: state.Error, Problems: slices.Clone(state.Problems)})
 		for _, service := range state.Services {
-			if service.Lasting {
-				files = append(files, service)
-			}
-			switch {
-			case excluded(service) || service.yieldsTo(files):
-				yielding = append(yielding, candidate{service, i})
-			case origins[Key(service.Definition)] == service.Origin:
-				held = append(held, candidate{service, i})
-			default:
-				others = append(others, candidate{service, i})
-			}
+			all = append(all, &candidate{Service: service, source: i})
+		}
+	}
+	all, next.Replaceable = resolveReplacements(all, s.retired)
+
+	var held, replacing, others, yielding []*candidate
+	var files []Service
+	for _, c := range all {
+		if c.Lasting {
+			files = append(files, c.Service)
+		}
+		switch {
+		case excluded(c.Service) || c.yieldsTo(files) || c.lockedOutBy(files):
+			yielding = append(yielding, c)
+		case c.replaces != "": // what it inherits may be new, and must not displace an active service
+			replacing = append(replacing, c)
+		case origins[Key(c.Definition)] == c.Origin:
+			held = append(held, c)
+		default:
+			others = append(others, c)
 		}
 	}
 	taken := newClaims(s.cfg.HostClaims)
-	for _, c := range slices.Concat(held, others, yielding) {
-		status := &next.Sources[c.source]
-		problem := cmp.Or(c.unsupported(), c.forbiddenCommand(), c.protectionConflict(files, next.Services))
-		if problem == "" {
-			problem = taken.add(c.Service)
-		}
-		if problem != "" {
-			status.Problems = append(status.Problems, c.Origin+": "+problem)
+	for _, first := range slices.Concat(held, replacing, others, yielding) {
+		c := next.admit(first, files, taken)
+		if c == nil {
 			continue
 		}
-		status.Instances++
+		if c.replaces != "" {
+			s.retired.add(Key(c.Definition))
+		}
 		if excluded(c.Service) {
 			next.Excluded = append(next.Excluded, c.Service)
 			continue
@@ -248,11 +253,34 @@ func (s *Set) merge(origins map[string]string) {
 	}
 	next.setServices(append(next.Services, s.lingering(before, taken)...))
 	next.Departed = departed(before, next.Definitions, time.Now())
+	// This comes first, so that the record is on disk when the registration call returns. The next merge retries it.
+	if err := s.retired.save(); err != nil {
+		s.cfg.Log.Error("replaced service files could apply again after a restart", slog.Any("error", err))
+	}
 	if !reflect.DeepEqual(before, next) {
 		s.snapshot.Store(next)
 		s.changed.Announce()
 		s.log(before, next)
 	}
+}
+
+// admit returns c or the first of its fallbacks that has no conflict, or nil. It records the results in s.Sources.
+func (s *Snapshot) admit(c *candidate, files []Service, taken claims) *candidate {
+	for ; c != nil; c = c.fallback {
+		status := &s.Sources[c.source]
+		problem := cmp.Or(
+			c.unsupported(), c.forbiddenCommand(), c.invalidInheritance(), c.protectionConflict(files, s.Services),
+		)
+		if problem == "" {
+			problem = taken.add(c.Service)
+		}
+		if problem == "" {
+			status.Instances++
+			return c
+		}
+		status.Problems = append(status.Problems, c.Origin+": "+problem)
+	}
+	return nil
 }
 
 // withSince returns the check states with Since set to when each status was first seen.

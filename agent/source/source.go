@@ -52,6 +52,8 @@ type Service struct {
 	// Lasting is set if the source persists the service itself, whether or not it is running. Only service files set
 	// it, and only they may have command checks, so it must never be saved or decoded.
 	Lasting bool `json:"-"`
+	// Registration is set if the service was registered through the Consul API.
+	Registration *Registration `json:"-"`
 	// Guest is set if the instance only borrows the service's identity and doesn't define the service.
 	Guest bool `json:"guest,omitzero"`
 	// Tenancy is set if the instance belongs to a Nomad job.

@@ -24,6 +24,8 @@ type host struct {
 	// nomadServices are the services of Nomad's own agent.
 	nomadServices []string
 	nomadClient   bool
+	// live is set if the services come from a running Consul's catalog, which doesn't say who registered them.
+	live bool
 }
 
 type instance struct {
@@ -69,7 +71,7 @@ type placement struct {
 func (t *translator) agentConfig(d document) {
 	h := t.hosts[d.folder]
 	if h == nil {
-		h = &host{meta: map[string]string{}}
+		h = &host{meta: map[string]string{}, live: d.checked != nil}
 		t.hosts[d.folder] = h
 	}
 	if d.Has("Name") { // the body of a registration
@@ -200,6 +202,9 @@ func (t *translator) writeServices() {
 		taken := claims{}
 		for _, i := range t.hosts[name].instances {
 			d := t.definition(i, protocolOf(i.Definition.Ref(), i.Definition.Protocol))
+			if t.hosts[name].live {
+				d.Meta = i.replaceableMeta(d.Meta)
+			}
 			spec, known := specs[d.Ref()]
 			if !known {
 				spec = d.Service()
@@ -228,6 +233,25 @@ func (t *translator) writeServices() {
 	for _, name := range t.namespaces() {
 		t.emit("namespace", catalog.Name{Name: name}, catalog.Namespace{Name: name})
 	}
+}
+
+// replaceableMeta returns a copy of meta with the keys that let the application register the instance again.
+func (i *instance) replaceableMeta(meta map[string]string) map[string]string {
+	markers := map[string]string{consul.MetaReplaceable: "true", consul.MetaID: i.ID}
+	if i.Sidecar {
+		markers[consul.MetaSidecar] = "true"
+	}
+	if i.Name != i.Definition.Name {
+		markers[consul.MetaName] = i.Name
+	}
+
+	marked := consul.FitMeta(markers, meta)
+	for _, key := range slices.Sorted(maps.Keys(meta)) {
+		if _, kept := marked[key]; !kept {
+			i.from.Change("Meta", "key %q was dropped: it is invalid, or exceeds the limit of 64 pairs", key)
+		}
+	}
+	return marked
 }
 
 // claims are the ports, sockets and names that a host's definitions use, keyed by Claim.At.

@@ -1,0 +1,172 @@
+package source
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+// Registration is a service as it was registered through the Consul API.
+type Registration struct {
+	// Definition has none of the settings that the service inherits from a file.
+	Definition catalog.Definition
+	// Sidecar is set if the registration includes its own sidecar.
+	Sidecar bool
+}
+
+// marked reports whether s comes from a file that was imported from a live catalog.
+func (s Service) marked() bool {
+	return s.Lasting && s.Definition.Meta[consul.MetaReplaceable] == "true"
+}
+
+// replaceable reports whether s comes from a file that yields to a registration. An API token must not be able to lift
+// a restriction that the host's administrator set, or to remove something that only a file can define.
+func (s Service) replaceable() bool {
+	d := s.Definition
+	restricted := d.Workload != catalog.Workload{} || d.Protect || d.Adoptable || d.TLS != nil || len(d.EgressPorts) > 0
+	needsFile := d.Certificate != nil || d.ForwardProxy != nil || d.Gateway != nil || d.MeshGateway != nil
+
+	return s.marked() && !restricted && !needsFile
+}
+
+// Replaces reports whether s is a registration that takes over from a service in a file.
+func (s Service) Replaces(file Service) bool {
+	return s.Registration != nil && !s.Foreign() && file.replaceable() && Key(s.Definition) == Key(file.Definition)
+}
+
+// lockedOutBy reports whether s is a registration whose imported file has a workload block. The file then wins, even
+// if the registration came first.
+func (s Service) lockedOutBy(files []Service) bool {
+	return s.Registration != nil && slices.ContainsFunc(files, func(file Service) bool {
+		return file.marked() && file.Definition.Workload != catalog.Workload{} && Key(file.Definition) == Key(s.Definition)
+	})
+}
+
+// inherit returns a registration with the sidecar settings of the file that it replaces. In Consul, a sidecar can be
+// registered separately, in which case the application's registration says nothing about it.
+func (s Service) inherit(file catalog.Definition) Service {
+	d := &s.Definition
+
+	if file.Meta[consul.MetaSidecar] == "true" && !s.Registration.Sidecar {
+		d.Address, d.External = file.Address, file.External
+		d.Port, d.Ports, d.Protocol = file.Port, file.Ports, file.Protocol
+	}
+
+	d.Upstreams = slices.Clone(d.Upstreams)
+
+	for _, imported := range file.Upstreams {
+		at := slices.IndexFunc(d.Upstreams, func(own catalog.Upstream) bool { return sameListener(own, imported) })
+		if at < 0 {
+			d.Upstreams = append(d.Upstreams, imported)
+			continue
+		}
+
+		// The importer takes these from service-defaults, which a registration doesn't repeat.
+		if own := &d.Upstreams[at]; own.Ref() == imported.Ref() {
+			own.Limits = cmp.Or(own.Limits, imported.Limits)
+			own.Timeouts = cmp.Or(own.Timeouts, imported.Timeouts)
+		}
+	}
+
+	return s
+}
+
+func sameListener(a, b catalog.Upstream) bool {
+	return a.LocalPort == b.LocalPort && a.LocalSocket == b.LocalSocket && a.Protocol.SameTransport(b.Protocol) &&
+		cmp.Or(a.LocalAddress, catalog.DefaultAddress) == cmp.Or(b.LocalAddress, catalog.DefaultAddress)
+}
+
+// upstreamsOnly returns what remains of a retired service while it isn't registered. An application may need its
+// upstreams in order to start, and registers only afterward.
+func (s Service) upstreamsOnly() Service {
+	d := s.Definition
+
+	s.Guest, s.Drain = true, true
+	s.Definition = catalog.Definition{
+		Namespace: d.Namespace, Name: d.Name, ID: d.ID, Upstreams: d.Upstreams,
+		Meta: map[string]string{consul.MetaReplaceable: "true", consul.MetaDeregistered: "true"},
+	}
+
+	return s
+}
+
+// A candidate is a service that competes for a place in the next snapshot.
+type candidate struct {
+	Service
+
+	source int // index into Config.Sources
+	// replaces is the origin of the file that the service replaces, if any.
+	replaces string
+	// fallback, if not nil, is tried if the service is rejected.
+	fallback *candidate
+}
+
+// invalidInheritance returns why a registration can't be combined with its file's settings, or "".
+func (c *candidate) invalidInheritance() string {
+	if c.replaces == "" {
+		return ""
+	}
+
+	d := c.Definition
+	d.Checks = nil // a registration's checks have higher limits, and aren't inherited
+
+	if err := d.Validate(); err != nil {
+		return "cannot keep the settings of " + c.replaces + ": " + err.Error()
+	}
+
+	return ""
+}
+
+// resolveReplacements pairs registrations with the files that they replace, and reduces retired services to their
+// upstreams. It also returns the replaceable services.
+func resolveReplacements(all []*candidate, retired *retiredSet) (resolved []*candidate, files []catalog.Definition) {
+	registered := map[string]*candidate{}
+
+	for _, c := range all {
+		if c.Registration != nil {
+			registered[Key(c.Definition)] = c
+		}
+	}
+
+	for _, c := range all {
+		if c.marked() && retired.has(Key(c.Definition)) {
+			c.Definition.Tags = nil // they stay out of date, even if an edit has put the file back in control
+		}
+
+		if !c.replaceable() {
+			resolved = append(resolved, c)
+			continue
+		}
+
+		files = append(files, c.Definition)
+		remainder := remainderOf(c, retired)
+
+		if successor := registered[Key(c.Definition)]; successor != nil && successor.Replaces(c.Service) {
+			successor.replaces = c.Origin
+			successor.fallback = remainder
+
+			// An error in the file must not take the registration down.
+			asRegistered := *successor
+			successor.Service = successor.inherit(c.Definition)
+			successor.fallback = &asRegistered
+		} else if remainder != nil {
+			resolved = append(resolved, remainder)
+		}
+	}
+
+	return resolved, files
+}
+
+// remainderOf returns the part of a replaceable service that applies without a registration, or nil.
+func remainderOf(file *candidate, retired *retiredSet) *candidate {
+	switch {
+	case !retired.has(Key(file.Definition)):
+		return file
+	case len(file.Definition.Upstreams) > 0:
+		return &candidate{Service: file.upstreamsOnly(), source: file.source}
+	default:
+		return nil
+	}
+}
