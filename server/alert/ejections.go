@@ -130,6 +130,12 @@ func (in *inference) diagnoseEjection(f *finding, s *service, key catalog.Instan
 	if stillFails || f.outlives == "" && s.inbound.sum(wholeWindow()[confirmSteps:]).Errors == 0 {
 		f.dueTo = append(f.dueTo, is(serviceFails, s.key))
 	}
+
+	// When a slow service recovers, its last timeouts can eject an instance while new calls already succeed.
+	slowdown := in.past.alerts[slowing.alert(s.key).ID]
+	if !stillFails && f.outlives == "" && slowdown.Active && slowdown.Root {
+		f.dueTo = append(f.dueTo, is(serviceSlow, s.key))
+	}
 }
 
 // failsAlone reports whether an instance fails far more often than the other instances that serve calls.

@@ -115,6 +115,14 @@ func (r *recollection) isLeftover(f *finding, now time.Time) bool {
 	return (!a.Active || !a.Root) && f.lingers > 0 && now.Sub(until) <= f.lingers && !f.lastSeen.After(until.Add(recoveryTime))
 }
 
+// recovering reports whether a service's errors or latency had another cause until a moment ago.
+func (r *recollection) recovering(service string, now time.Time) bool {
+	return slices.ContainsFunc([]symptomKind{failing, slowing}, func(kind symptomKind) bool {
+		id := kind.alert(service).ID
+		return !r.alerts[id].Active && now.Sub(r.explained[id]) <= recoveryTime
+	})
+}
+
 // withoutEchoes omits the new trends that haven't outlasted their service's last alert, because they are only the memory of it.
 func (r *recollection) withoutEchoes(lasting, quick []finding) []finding {
 	current, ended := map[string]bool{}, map[string]time.Time{}

@@ -168,6 +168,23 @@ var scenarios = map[string]struct {
 		15: crash("db"),
 		50: both(set("db", fault{}), func(s *simulation) { s.setHealth("db", catalog.HealthPassing, "") }),
 	}, "service_down/db", chain},
+	"recovery after an old change": {script{
+		-60: reroute("db"),
+		0:   crash("db"),
+		50:  func(s *simulation) { s.setHealth("db", catalog.HealthPassing, "") },
+		56:  set("db", fault{}),
+	}, "service_down/db", chain},
+	"ejection after the last timeouts": {script{
+		0:  set("db", slow),
+		46: set("db", fault{delay: time.Second, failEvery: 1}),
+		50: set("db", fault{}),
+		58: func(s *simulation) {
+			s.report("vm-orders", catalog.Problem{
+				Code: catalog.ProblemEjected, Severity: catalog.SeverityWarning,
+				Service: "default/db", Node: "vm-db", Instance: "db",
+			})
+		},
+	}, "latency/db", chain},
 	"route to nowhere":  {script{0: both(reroute("db"), set("db", fault{reason: "no-healthy-instance"}))}, "change/db", chain},
 	"timeout too short": {script{0: both(reroute("db"), set("db", fault{reason: "timeout", transit: time.Millisecond}))}, "change/db", chain},
 
