@@ -273,7 +273,7 @@ func TestAuthorizerOfSomePaths(t *testing.T) {
 	for want, paths := range map[int][]string{
 		200: {"/", "/admin/ping", "/a/../b"},
 		403: {"/admin", "/admin/x", "/%61dmin/x", "/ADMIN/x", "/admin;a/x", "/admin%2Fx", "/admin//x"},
-		400: {"/a/../admin/x", "/admin/ping/../x", "//admin/x", "/a/%2e%2e/admin/x", "/%2561dmin/x"},
+		400: {"/a/../admin/x", "/admin/ping/../x", "//admin/x", "/a/%2e%2e/admin/x", "/%2561dmin/x", "/admin%5Cx"},
 	} {
 		for _, path := range paths {
 			same(t, path, m.do("GET "+path, nil).status, want)

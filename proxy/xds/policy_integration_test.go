@@ -113,7 +113,8 @@ func (d dice) request() request {
 		r.path = ""
 		for r.path == "" || !d.oneIn(3) {
 			r.path += pick(d, "/", "/", "/", "/", "//", "/%2F") + pick(d, "pub", "pub", "admin", "a:b", "..", ".", "%2e%2E", "a%3Ab", "a%3ab", "%61dmin", "admin;x", ";x", "..;x",
-				"%5C", `\`, "%00", "%0A", "%252e", "%C3%A4", "%C0%AE", "%FF", "ä", "%2", "a%20b", "a%2Fb", "[x]")
+				"%5C", `\`, "%00", "%0A", "%252e", "%C3%A4", "%C0%AE", "%FF", "ä", "%2", "a%20b", "a%2Fb", "[x]",
+				"a%5cb", "..%5C", "%5C%2e", "a..", ".%20")
 		}
 	}
 	if d.oneIn(4) {
@@ -253,5 +254,33 @@ func TestEnvoyDecidesByTheValuesThatArrive(t *testing.T) {
 			}
 		}
 		_ = c.Close()
+	}
+}
+
+func TestEnvoyAgreesOnEncodedBackslashes(t *testing.T) {
+	t.Parallel()
+	r := newRig(t)
+	passes := func(path string) bool {
+		c := r.dial(r.own.cert(service("web")), "web", "http/1.1")
+		defer func() { _ = c.Close() }()
+		status, _, _ := c.ask(request{method: "GET", path: path, host: "api"}.head())
+		return status == http.StatusOK
+	}
+
+	r.enforce(intentions.Intention{Source: "web", Destination: "api", Action: intentions.Allow})
+	for part := range strings.FieldsSeq("jdoe .git Inc. a..b . .. %2e%2E a.. ..a .%09. %20.%20 .;x .%3B %252e%252e") {
+		for _, path := range []string{"/a%5C" + part, "/" + part + "%5cb", "/a%5Cb/" + part + "%2Fc"} {
+			if got, want := passes(path), intentions.Opaque(path); got != want {
+				t.Errorf("%s: Envoy allows: %t, mesh-proxy: %t", path, got, want)
+			}
+		}
+	}
+
+	for _, action := range []intentions.Action{intentions.Allow, intentions.Deny} {
+		rules := []intentions.Rule{{Action: action, PathPrefix: "/admin/"}, {Action: intentions.Allow}}
+		r.enforce(intentions.Intention{Source: "web", Destination: "api", Rules: rules})
+		if !passes("/a") || passes("/admin%5Cx") {
+			t.Errorf("after a path rule with the action %s, only the plain path must pass", action)
+		}
 	}
 }

@@ -28,9 +28,17 @@ const (
 	// If no rule depends on the path, mesh-proxy forwards any path that matches loosePath but not pathHazard. The hazards are paths that it
 	// rejects or that could have too many interpretations.
 	loosePath  = `/(?:[!"$&-\[\]-~]|%[0-9A-Fa-f]{2})*`
-	pathHazard = `(?i).*(?:(?:/|%2f)(?:(?:\.|%2e){1,2}(?:$|/|%2f|;|%3b)|;|%3b)|%00|%5c|%c[01]|%e0%[89]|%f[08c]%8).*|/(?:/|%2f).*|[!-~]{1000}.+`
+	pathHazard = `(?i).*(?:(?:/|%2f)(?:(?:\.|%2e){1,2}(?:$|/|%2f|;|%3b)|;|%3b)|%00|%c[01]|%e0%[89]|%f[08c]%8).*|/(?:/|%2f).*|[!-~]{1000}.+`
 	// A non-plain path that matches oddByte may satisfy intentions.Opaque.
-	oddByte = `(?i).*%(?:25|7f|[0189a-f]).*`
+	oddByte = `(?i).*%(?:25|5c|7f|[0189a-f]).*`
+
+	// A path that matches encodedBackslash must not also match traversal: it has dots next to a separator, ignoring
+	// blanks, or another layer of encoding that could hide them.
+	encodedBackslash = `(?i).*%5c.*`
+	traversal        = `(?i).*(?:%25|` + dot + dot + separator + `|` + separator + dot + `(?:$|[./;]|%2[ef]|%3b|%5c)).*`
+	dot              = `(?:\.|%2e)` + blanks
+	separator        = `(?:/|%2f|%5c)` + blanks
+	blanks           = `(?:%[01][0-9a-f]|%20)*`
 
 	plainTarget = `[!"$-~]+`
 	plainValue  = `[ -~]*`
@@ -56,9 +64,10 @@ func (b branch) and(o branch) branch {
 
 // wellFormed returns the permission required of every request, so that none passes that mesh-proxy would reject with a 400.
 func wellFormed() *rbacpb.Permission {
+	hazard := anyOf(path(regex(pathHazard)), allOf(path(regex(encodedBackslash)), path(regex(traversal))))
 	return allOf(
 		has(":path", regex(plainTarget)), has(":authority", regex(validHost)), has(":authority", regex(shortHost)),
-		anyOf(path(regex(plainPath)), allOf(path(regex(loosePath)), not(path(regex(pathHazard))))),
+		anyOf(path(regex(plainPath)), allOf(path(regex(loosePath)), not(hazard))),
 		not(anyOf(has("content_length", nil), has("transfer_encoding", nil))),
 	)
 }

@@ -56,6 +56,11 @@ func (u *upstream) routes(name string) *routepb.RouteConfiguration {
 		return routeTable(name, all)
 	}
 	var routes []*routepb.Route
+	if !u.proxyless && u.router.ReadsPaths() { // the destination doesn't know that a path rule applied
+		const why = "the path is ambiguous: encoded backslash, and the route has path-based rules"
+		paths := &routepb.RouteMatch_SafeRegex{SafeRegex: &matcherpb.RegexMatcher{Regex: encodedBackslash}}
+		routes = append(routes, refuse(&routepb.RouteMatch{PathSpecifier: paths}, l7.BadRequest, why))
+	}
 	for _, a := range u.router.Actions {
 		routes = append(routes, u.routesOf(a)...)
 	}
