@@ -29,6 +29,8 @@ type judge struct {
 	destination catalog.Name
 	specs       map[intentions.Key]intentions.Intention
 	policy      *intentions.Policy
+
+	called map[catalog.Name]*intentions.Policy // cached by mayCall
 }
 
 // terms holds the intentions that govern one source and destination pair.

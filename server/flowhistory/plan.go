@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"reflect"
+	"slices"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -35,10 +36,13 @@ func (c Change) editor() func(catalog.Name, map[intentions.Key]intentions.Intent
 	}
 }
 
-// destination returns the destination that the whole change applies to, or "" if there isn't just one.
-func (c Change) destination() (one string) {
+// destination returns the destination of all calls that the change can affect, or "" if there isn't just one.
+func (c Change) destination(s *state.Snapshot) (one string) {
 	for key := range c {
 		if one != "" && one != key.DestinationString() {
+			return ""
+		}
+		if one == "" && routesElsewhere(s, key) {
 			return ""
 		}
 		one = key.DestinationString()
@@ -49,7 +53,7 @@ func (c Change) destination() (one string) {
 // Plan reports which calls made since the given time would be decided differently if change were applied to s. It returns the same errors
 // as Report.
 func (m *Memory) Plan(ctx context.Context, reader Reader, s *state.Snapshot, change Change, since time.Time) (client.Impact, error) {
-	pairs, evidence, err := m.record(ctx, reader, flow.Window{Since: since, Destination: change.destination()})
+	pairs, evidence, err := m.record(ctx, reader, flow.Window{Since: since, Destination: change.destination(s)})
 	if err != nil {
 		return client.Impact{}, err
 	}
@@ -63,14 +67,20 @@ func (m *Memory) Plan(ctx context.Context, reader Reader, s *state.Snapshot, cha
 		if would.lenient {
 			lenient += len(calls)
 		}
-		if reflect.DeepEqual(was, would) {
+		closed := slices.DeleteFunc(before.calledNames(calls[0].pair()), after.mayCall)
+		if len(closed) == 0 && reflect.DeepEqual(was, would) {
 			continue
 		}
 		for _, c := range calls {
 			if ctx.Err() != nil {
 				return impact, ctx.Err()
 			}
-			weigh(&impact, &c, before.rule(was, &c.Call), after.rule(would, &c.Call))
+			next := after.rule(would, &c.Call)
+			if len(closed) > 0 && next.allowed != none {
+				why := "it may be routed through " + reader.calledName(closed[0]) + ", which no intention would allow"
+				next = ruling{allowed: some, why: why}
+			}
+			weigh(&impact, &c, before.rule(was, &c.Call), next)
 		}
 	}
 	if lenient > 0 {

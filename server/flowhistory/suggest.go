@@ -30,6 +30,7 @@ func (m *Memory) Suggest(ctx context.Context, reader Reader, s *state.Snapshot, 
 	a := adviser{
 		Suggestion: client.Suggestion{Intentions: []intentions.Intention{}, Evidence: evidence},
 		judge:      judge{state: s, trustDomain: m.cfg.TrustDomain, now: time.Now()}, query: q,
+		reader: reader,
 	}
 	for _, calls := range pairs {
 		if ctx.Err() != nil {
@@ -51,6 +52,7 @@ func (m *Memory) Suggest(ctx context.Context, reader Reader, s *state.Snapshot, 
 type adviser struct {
 	client.Suggestion
 	judge    judge
+	reader   Reader
 	query    client.SuggestQuery
 	draft    intentions.Intention
 	unpassed int
@@ -70,6 +72,9 @@ func (a *adviser) propose(calls []recorded) {
 	if !a.exists(p.destination.Namespace) || p.source.TrustDomain == trustDomain && !a.exists(p.source.Namespace) {
 		a.note("omitted because its namespace no longer exists")
 		return
+	}
+	for _, called := range a.judge.calledNames(p) {
+		a.note("these calls may be routed through %s, so keep an intention for that name too", a.reader.calledName(called))
 	}
 	now := a.judge.termsOf(p)
 	a.respell(p.source)
