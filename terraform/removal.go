@@ -79,7 +79,7 @@ func (m *mesh) isIdleDestination(ctx context.Context, intention client.Ref) bool
 		return false
 	}
 	status, err := statusOf[client.ServiceStatus](ctx, m, service)
-	return err == nil && status.Instances == 0 && !status.Egress
+	return err == nil && status.Instances == 0 && !status.Egress && !status.Routed
 }
 
 // hasInstances reports whether ref is a namespace or service in which instances are known to be registered.

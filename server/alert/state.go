@@ -46,13 +46,18 @@ func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) 
 		// Differences between instances are normal during a deploy, unless they break calls.
 		f = append(f, slices.DeleteFunc(found[1:], func(a client.Alert) bool { return a.Severity != client.FactFail })...)
 		a := found[0]
-		if status.Instances == 0 {
+		if status.Instances == 0 && !status.Routed {
 			a.Remedy = "start the service, or delete it: " + shell.Command("meshctl delete service %s", name.Short())
 		}
 		// Drained instances are intentional, so they alone don't raise an alert.
 		if drained := explainHealth(s, name, &a); a.Code != "" && (status.Healthy == 0 || status.Healthy+drained < status.Instances) {
 			one := finding{Alert: a, explains: []condition{is(serviceDown, a.Service)}, dueTo: healthCauses(s, name, g.find(name))}
 			one.dueTo = append(one.dueTo, is(serviceFlaps, a.Service))
+			if status.Routed {
+				for _, target := range statuses.Routed(name).Broken {
+					one.dueTo = append(one.dueTo, is(serviceGone, target.String()), is(serviceDown, target.String()))
+				}
+			}
 			if status.Healthy == 0 {
 				one.explains = append(one.explains, is(serviceGone, a.Service))
 			} else if deploying(s, name, changes, now) {

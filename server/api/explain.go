@@ -2,6 +2,7 @@ package api
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -113,11 +114,12 @@ func (a *API) explain(c *call) (any, error) {
 	}
 	port := q.Port // Explain fills in the default port
 	rollout, _ := a.cfg.Fleet.Propagation(q.State.Position(), q.Services())
+	q.MayRead = func(target catalog.Name) bool { return a.mayAsk(c, q.Source, target) == nil }
 	e := q.Explain(rollout)
 	if e.Routing != nil {
 		for _, way := range e.Routing.Ways { // the explanation reveals each target's intentions
 			if err := a.mayAsk(c, q.Source, way.Service); err != nil {
-				return nil, fmt.Errorf("the request is routed to %s: %w", way.Service.Short(), err)
+				return nil, hiddenTarget(err)
 			}
 		}
 	}
@@ -133,6 +135,15 @@ func (a *API) explain(c *call) (any, error) {
 	pending.Wait()
 
 	return e, nil
+}
+
+// hiddenTarget replaces a permission error, which would name a route's target.
+func hiddenTarget(err error) error {
+	kind := acl.ErrDenied
+	if errors.Is(err, acl.ErrUnauthenticated) {
+		kind = acl.ErrUnauthenticated
+	}
+	return fmt.Errorf("%w: the request is routed to %s", kind, explain.HiddenService)
 }
 
 // known rejects a query about nonexistent services, and suggests similar names that the caller may see.

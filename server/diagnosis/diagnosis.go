@@ -168,6 +168,12 @@ func Service(spec catalog.Service, s client.ServiceStatus) (f Findings) {
 		a.Summary = fmt.Sprintf(": outbound calls only; instances: %d", s.Instances)
 	case s.Egress:
 		a.Summary = ": outside the mesh, reached through egress rules"
+	case s.RoutingProblem != "":
+		a.Code, a.Severity, a.Cause = "service_empty", client.FactWarn, s.RoutingProblem
+		a.Summary = " has no instances, and not all of its calls reach a healthy target"
+		a.Remedy = "start the missing instances, or route those calls to a healthy service"
+	case s.Routed:
+		a.Summary = ": no instances of its own; its calls are routed to healthy targets"
 	case s.Instances == 0:
 		a.Code, a.Severity, a.Summary = "service_empty", client.FactWarn, " has no instances"
 	case s.Healthy == 0:

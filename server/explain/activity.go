@@ -9,6 +9,7 @@ import (
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -54,8 +55,13 @@ func (q *Question) Scope(port string, routing *client.Routing) Scope {
 	destinations := []spiffe.ID{spiffe.Service(domain, q.Destination.Namespace, q.Destination.Name)}
 
 	if routing != nil {
+		var targets []traffic.Target
 		for _, way := range routing.Ways {
-			target := spiffe.Service(domain, way.Service.Namespace, way.Service.Name)
+			targets = append(targets, way.Target)
+		}
+
+		for _, t := range append(targets, routing.OtherTargets...) {
+			target := spiffe.Service(domain, t.Service.Namespace, t.Service.Name)
 			if !slices.Contains(destinations, target) {
 				destinations = append(destinations, target)
 			}

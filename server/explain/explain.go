@@ -31,7 +31,17 @@ type Question struct {
 	// State is the state to evaluate against, and TrustDomain is this mesh's trust domain.
 	State       *state.Snapshot
 	TrustDomain string
+	// MayRead reports whether the reader may learn about the source's calls to a route's target. Nil allows all.
+	// Explain doesn't apply it to Routing.Ways, which decide the verdict, so the caller must check those.
+	MayRead func(catalog.Name) bool
 }
+
+// HiddenService replaces the name of a target that the reader may not read.
+const HiddenService = "a service whose intentions you may not read"
+
+const verdictDepends = "DEPENDS on the request"
+
+func (q *Question) mayRead(service catalog.Name) bool { return q.MayRead == nil || q.MayRead(service) }
 
 // caller returns the calling service. ok is false if the caller isn't a service in this mesh.
 func (q *Question) caller() (name catalog.Name, ok bool) {
@@ -129,6 +139,9 @@ func ruleList(of intentions.Intention) string {
 type explanation struct {
 	*Question
 	client.Explanation
+
+	// routedName is true if the destination has no instances, and sends this caller's calls elsewhere.
+	routedName bool
 }
 
 func (e *explanation) fact(mark, format string, args ...any) {
@@ -139,11 +152,13 @@ func (e *explanation) fact(mark, format string, args ...any) {
 // Explain returns the decision along with everything else that determines whether a request arrives. rollout reports how far the current
 // state has propagated to the proxies of q.Services.
 func (q *Question) Explain(rollout client.Rollout) client.Explanation {
-	e := &explanation{q, client.Explanation{Position: q.State.Position(), Works: true}}
+	e := &explanation{Question: q, Explanation: client.Explanation{Position: q.State.Position(), Works: true}}
 	e.addSource()
 	if access, decided := q.decideAcross(); decided {
 		return e.across(access)
 	}
+	_, local := q.caller()
+	e.routedName = local && ServiceStatus(q.State, q.Destination).Routed
 	routed := q.routing()
 	if e.addFailover() {
 		routed = nil
@@ -155,13 +170,48 @@ func (q *Question) Explain(rollout client.Rollout) client.Explanation {
 	e.addHosts()
 	e.addBypasses()
 	e.addPlans(rollout)
-	if routed != nil {
-		if q = e.addRouting(routed); q == nil {
-			e.Verdict, e.Access = "REDIRECTED", client.Access{Allowed: true, Rule: -1, Reason: string(traffic.ByRedirect), Text: "the request does not leave the caller's host"}
-			return e.Explanation
+	if routed == nil {
+		e.addVerdict(q)
+		return e.Explanation
+	}
+
+	hostsWork := e.Works
+	forwarded := e.addRouting(routed)
+	others := e.addOtherRules(routed)
+	e.addVerdict(forwarded)
+
+	// A name without instances has no main destination, so all of its rules count.
+	rulesDiffer := e.Works && others.someDont || !e.Works && others.someWork
+	if e.routedName && hostsWork && rulesDiffer {
+		e.Works = false
+		e.askForRequest()
+	}
+	return e.Explanation
+}
+
+// askForRequest sets the verdict for a Question that can't be decided without a method and a path.
+func (e *explanation) askForRequest() {
+	if e.Verdict != verdictDepends {
+		e.Verdict = verdictDepends
+		e.Next = append(e.Next, shell.Command("meshctl explain %s %s METHOD PATH", e.source(), e.Destination.Short()))
+	}
+}
+
+// addVerdict decides the request. q is the request as the destination's proxy sees it, or nil for a redirect.
+func (e *explanation) addVerdict(q *Question) {
+	if q == nil {
+		e.Verdict = "REDIRECTED"
+		e.Access = client.Access{
+			Allowed: true, Rule: -1, Reason: string(traffic.ByRedirect), Text: "the request does not leave the caller's host",
 		}
+		return
 	}
 	e.Access = q.Decide()
+	if e.routedName && q.Destination == e.Destination && isRouteOnly(e.Access) && e.mayCall(e.Destination) {
+		// The call lacks a target. A wider intention wouldn't help, because there is no instance to deny it.
+		e.Access.Allowed, e.Access.Reason = true, string(intentions.ReasonAction)
+		e.Access.Text = "intention " + e.Access.Intention.Name + " allows the use of its route and failover"
+	}
 	changed := q.lastChange(e.Access)
 	for _, text := range deciderWarnings(e.Access) {
 		e.fact(client.FactWarn, "%s", text)
@@ -173,8 +223,8 @@ func (q *Question) Explain(rollout client.Rollout) client.Explanation {
 	case e.Access.Allowed:
 		mark, e.Verdict = client.FactOK, "ALLOWED, but it cannot be served now"
 	case e.Access.Reason == client.ReasonDepends:
-		mark, e.Verdict = client.FactWarn, "DEPENDS on the request"
-		e.Next = append(e.Next, shell.Command("meshctl explain %s %s METHOD PATH", q.source(), e.Destination.Short()))
+		mark = client.FactWarn
+		e.askForRequest()
 	default:
 		e.Verdict = "DENIED by policy"
 		e.Next = append(e.Next, q.advice(e.Access, changed)...)
@@ -184,7 +234,6 @@ func (q *Question) Explain(rollout client.Rollout) client.Explanation {
 		e.addAdmission(q)
 		e.addEnvoys(q)
 	}
-	return e.Explanation
 }
 
 func (e *explanation) addSource() {
@@ -235,6 +284,9 @@ func (e *explanation) addDestination(routed bool) {
 	switch hosts := e.State.DirectEgress(e.Destination); {
 	case hosts != nil:
 		e.fact(client.FactOK, "service %s is outside the mesh, reached from the caller's host: %s", name, strings.Join(hosts, ", "))
+	case e.routedName && (routed || !e.mayCall(e.Destination)):
+		e.fact(client.FactOK, "service %s has no instances of its own: "+
+			"callers need an intention for both this name and its targets", name)
 	case routed && st.Healthy+st.Stale == 0: // other targets may serve it; addRouting reports that
 	case st.Instances == 0:
 		e.fact(client.FactFail, "service %s has no instances", name)
@@ -372,6 +424,15 @@ func Again(e *client.Explanation, r flow.Record, s *state.Snapshot, trustDomain 
 		e.Next = q.advice(access, changed)
 	}
 	e.Facts = append(e.Facts, fact)
+}
+
+// isRouteOnly reports whether a call is denied because the deciding intention covers only intentions.RouteOnlyPort.
+func isRouteOnly(access client.Access) bool {
+	if access.Intention == nil || access.Reason != string(intentions.ReasonPort) {
+		return false
+	}
+	var decided intentions.Intention
+	return json.Unmarshal(access.Intention.Spec, &decided) == nil && decided.RouteOnly()
 }
 
 // deciderWarnings returns the likely mistakes in the deciding intention.

@@ -23,6 +23,8 @@ type routing struct {
 	*traffic.Router
 	plan    traffic.Plan
 	request traffic.Request
+	// protocol is the called port's protocol.
+	protocol catalog.Protocol
 	// instances lists the usable instances of each target.
 	instances [][]string
 }
@@ -34,8 +36,7 @@ func (r *routing) Usable(target int) bool { return len(r.instances[target]) > 0 
 func (q *Question) routing() *routing {
 	source, ours := q.caller()
 	lookup := func(service catalog.Name) traffic.Specs {
-		specs := state.Specs(q.State)(service)
-		specs.Service, _ = called(q.State, service)
+		specs := calledSpecs(q.State, service)
 		if !q.mayCall(service) {
 			return traffic.Specs{Service: specs.Service} // all that the caller's agent receives
 		}
@@ -50,7 +51,7 @@ func (q *Question) routing() *routing {
 	if err != nil {
 		return nil // agents don't use it either, and report that
 	}
-	r := &routing{Router: router, plan: plan}
+	r := &routing{Router: router, plan: plan, protocol: port.Protocol}
 	if h := q.HTTP; h != nil && carriesRequests(port.Protocol) {
 		host, _ := h.Headers.HeaderValue("host", 0)
 		override, _ := h.Headers.HeaderValue(traffic.OverrideHeader, 0)
@@ -69,11 +70,22 @@ func (q *Question) CheckOpaque() error {
 		return nil
 	}
 	var p catalog.Problems
-	if r := q.routing(); r != nil && !r.RoutesOpaque(q.HTTP.Readings) || !q.Decide().Allowed {
+	if r := q.routing(); r != nil && !r.RoutesOpaque(q.HTTP.Readings) || !q.allowedByTargets(r) {
 		_, _, err := intentions.ReadPath(q.Path)
 		p.Add("path", "%v: this path requires an intention that allows all paths, and is rejected with status 400 if an intention or route has path rules", err)
 	}
 	return p.Err()
+}
+
+// allowedByTargets reports whether every service that can receive the request allows it. r may be nil.
+func (q *Question) allowedByTargets(r *routing) bool {
+	if r == nil {
+		return q.Decide().Allowed
+	}
+	choices, why := r.Outcomes(&r.request, r)
+	return why == traffic.ByRedirect || !slices.ContainsFunc(choices, func(c *traffic.Choice) bool {
+		return !q.forwarded(c.Action, r.Targets[c.Target]).Decide().Allowed
+	})
 }
 
 // CheckRewrite rejects a Question about a path that the caller's proxy would refuse to rewrite or redirect.
@@ -100,11 +112,16 @@ func (q *Question) instancesOf(t traffic.Target) []string {
 	if !q.mayCall(t.Service) {
 		return nil
 	}
-	specs := state.Specs(q.State)(t.Service)
+	return usableInstances(q.State, t)
+}
+
+// usableInstances returns the instances of a target that an allowed caller uses.
+func usableInstances(s *state.Snapshot, t traffic.Target) []string {
+	specs := state.Specs(s)(t.Service)
 	membership := specs.Membership(t.Port)
 	var members []catalog.Endpoint
-	for _, e := range specs.Policy.Roles.Resolve(endpointsOf(q.State, t.Service)) {
-		routable := availability.StateOf(InstanceStatus(q.State, e.Instance.Key())).Routable()
+	for _, e := range specs.Policy.Roles.Resolve(endpointsOf(s, t.Service)) {
+		routable := availability.StateOf(InstanceStatus(s, e.Instance.Key())).Routable()
 		serves := routable && slices.ContainsFunc(e.Instance.Ports, func(p catalog.InstancePort) bool { return p.Name == t.Port })
 		if serves && membership.Has(e.Instance, t.Subset) {
 			members = append(members, e)
@@ -121,7 +138,7 @@ func (q *Question) instancesOf(t traffic.Target) []string {
 // addRouting explains which rule matches the request and where the request goes. It returns the Question as the destination's proxy sees
 // it, or nil for a redirect. If there are several targets, it prefers one that is denied.
 func (e *explanation) addRouting(r *routing) *Question {
-	choices, why := r.Outcomes(&r.request, r)
+	choices, why := e.outcomes(r)
 	a := choices[0].Action
 	e.Routing = &client.Routing{Rule: a.Index}
 	e.addRule(r, a)
@@ -151,7 +168,12 @@ func (e *explanation) addRouting(r *routing) *Question {
 	e.addHashKeys(r, shares)
 	for _, c := range a.Split {
 		if !c.Usable(r) && (!a.Strict || c.OrStandby(r) != c) && why != traffic.ByOverride && !slices.Contains(choices, c) {
-			e.fact(client.FactWarn, "%s is skipped: %s", targetText(r.Targets[c.Target]), e.whyEmpty(r.Targets[c.Target]))
+			e.addUnusable("%s is skipped", r.Targets[c.Target])
+		}
+	}
+	if !a.Strict && why != traffic.ByOverride && !choices[0].Usable(r) {
+		for _, c := range a.Failover() {
+			e.addUnusable("no failover to %s", r.Targets[c.Target])
 		}
 	}
 	if r.request.Method != "" {
@@ -160,16 +182,31 @@ func (e *explanation) addRouting(r *routing) *Question {
 	return decisive
 }
 
+// addUnusable warns about a target that gets no calls. format has one verb, for the target.
+func (e *explanation) addUnusable(format string, t traffic.Target) {
+	if e.mayRead(t.Service) {
+		e.fact(client.FactWarn, format+": %s", targetText(t), e.whyEmpty(t))
+	} else {
+		e.fact(client.FactWarn, format, HiddenService)
+	}
+}
+
+// ruleText returns a rule's summary, unless that would name a service that the reader may not read.
+func (e *explanation) ruleText(rule *traffic.Rule) string {
+	route := traffic.Route{Namespace: e.Destination.Namespace, Name: e.Destination.Name, Rules: []traffic.Rule{*rule}}
+	if slices.ContainsFunc(route.Others(), func(name catalog.Name) bool { return !e.mayRead(name) }) {
+		return "it refers to " + HiddenService
+	}
+	return rule.String()
+}
+
 func (e *explanation) addRule(r *routing, a *traffic.Action) {
 	name, skipped := e.Destination.Short(), ""
-	if reasons := r.Skipped(&r.request); len(reasons) > 0 {
+	if reasons := r.Skipped(&r.request); len(reasons) > 0 && (e.HTTP != nil || !e.servesHTTP()) {
 		skipped = "; skipped " + strings.Join(reasons, ", ")
-		if e.HTTP == nil && e.servesHTTP() {
-			e.fact(client.FactWarn, "route %s is evaluated per request: specify a method and a path", name)
-		}
 	}
 	if a.Index >= 0 {
-		e.fact(client.FactOK, "route %s, rule %d of %d: %s%s", name, a.Index+1, len(r.plan.Rules), a.Rule, skipped)
+		e.fact(client.FactOK, "route %s, rule %d of %d: %s%s", name, a.Index+1, len(r.plan.Rules), e.ruleText(a.Rule), skipped)
 	} else if len(r.plan.Rules) > 0 {
 		e.fact(client.FactOK, "route %s: no rule matches%s", name, skipped)
 	}
@@ -236,10 +273,13 @@ func (e *explanation) addFilters(r *routing, a *traffic.Action, path string) {
 		e.fact(client.FactOK, "the path is rewritten to %s", path)
 	}
 	if a.Mirror != nil && a.Mirror.Takes(r.request.Method, 0) {
-		if t := r.Targets[a.MirrorTo.Target]; r.Usable(a.MirrorTo.Target) {
+		switch t := r.Targets[a.MirrorTo.Target]; {
+		case !e.mayRead(t.Service):
+			e.fact(client.FactOK, "the rule mirrors requests to %s", HiddenService)
+		case r.Usable(a.MirrorTo.Target):
 			e.fact(client.FactOK, "%s mirrored to %s", share(a.Mirror.Percent), targetText(t))
-		} else {
-			e.fact(client.FactWarn, "not mirrored to %s: %s", targetText(t), e.whyEmpty(t))
+		default:
+			e.addUnusable("not mirrored to %s", t)
 		}
 	}
 	if a.Injects(e.Now, 0) {
@@ -250,7 +290,10 @@ func (e *explanation) addFilters(r *routing, a *traffic.Action, path string) {
 func share(percent *float64) string { return fmt.Sprintf("%v%%", *cmp.Or(percent, new(100.0))) }
 
 func (e *explanation) location(a *traffic.Action, r *routing) string {
-	host, _ := r.request.Headers.HeaderValue("host", 0)
+	var host []byte
+	if r.request.Headers != nil {
+		host, _ = r.request.Headers.HeaderValue("host", 0)
+	}
 	to := string(a.AppendPath(nil, &a.Redirect.Rewrite, e.Path, r.request.Path))
 	if e.Query != "" {
 		to += "?" + e.Query

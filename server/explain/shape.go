@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/shape"
@@ -17,6 +18,13 @@ func called(s *state.Snapshot, name catalog.Name) (catalog.Service, bool) {
 	_, exists := state.Services.Get(s, name)
 	sh := shape.Of(s, name)
 	return sh.Effective(), exists || sh.Absent
+}
+
+// calledSpecs returns a service's traffic configuration, with the service as its callers use it.
+func calledSpecs(s *state.Snapshot, name catalog.Name) traffic.Specs {
+	specs := state.Specs(s)(name)
+	specs.Service, _ = called(s, name)
+	return specs
 }
 
 // differences describes how a service's instances differ from it, port by port.

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/internal/availability"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
@@ -81,11 +82,12 @@ func ServiceStatus(s *state.Snapshot, service catalog.Name) client.ServiceStatus
 type StatusReader struct {
 	snapshot *state.Snapshot
 	hosts    map[string]*hostState
+	targets  map[traffic.Target]bool // whether each has usable instances
 }
 
 // NewStatusReader returns a StatusReader for a snapshot.
 func NewStatusReader(s *state.Snapshot) *StatusReader {
-	return &StatusReader{snapshot: s, hosts: map[string]*hostState{}}
+	return &StatusReader{snapshot: s, hosts: map[string]*hostState{}, targets: map[traffic.Target]bool{}}
 }
 
 // hostState is the part of an instance's status that depends on its node.
@@ -143,6 +145,10 @@ func (r *StatusReader) Service(service catalog.Name) client.ServiceStatus {
 		}
 	}
 	st.Egress = st.Instances == 0 && s.DirectEgress(service) != nil
+	if st.Instances == 0 && !st.Egress {
+		routed := r.Routed(service)
+		st.Routed, st.RoutingProblem = routed.Routed, routed.Problem
+	}
 	st.Problems = problemsOn(s, service, troubled)
 	sh := shape.Of(s, service)
 	st.Implicit, st.Differences = sh.Implicit, differences(sh)
