@@ -581,7 +581,7 @@ test-images: #: the container image and the Compose quick start, on Docker (root
 test-motion: #: a fleet that scales and changes under load, with Terraform and Ansible (root)
 test-ui: $(NODE_MODULES) #: the web UI in Chromium (root)
 test-traffic: #: balancing and ejection with slow and failing instances
-test-consultest: #: Consul's API, the catalog bridge and the import
+test-consultest: setup-stores #: Consul's API, the catalog bridge and the import
 
 .PHONY: test-images test-terraform test-ansible test-traffic test-consultest test-ui test-motion
 test-images test-terraform test-ansible test-traffic test-consultest test-ui test-motion: test-%: setup-fleet
