@@ -18,6 +18,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/cmd/meshctl/consulimport"
 	"github.com/meshd/meshd/cmd/meshctl/nomadjob"
@@ -41,9 +43,10 @@ func importCommand(a *cli.App) *cobra.Command {
 configuration files. Neither Consul nor the mesh is modified.
 
 --out writes manifests, service files for each host, and a report of everything
-that was changed or dropped. --verify evaluates every pair of services against
-both Consul's intentions and the manifests. It lists the pairs whose decisions
-differ, and exits with code 3 if there are any.
+that was changed or dropped. --verify compares Consul with those files: for each
+caller and name, whether the call is allowed and which instances can receive it.
+It exits with code 3 if any call differs or authorization was dropped. Other
+settings that it cannot evaluate are marked "?" and don't affect the exit code.
 
 --jobs and --nomad report whether each Nomad job runs unchanged, what it needs,
 or why it must be changed. With --out, the verdicts are part of the report.
@@ -103,7 +106,7 @@ func (i *consulImport) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	defer i.Progress("Converting the configuration and comparing intentions")()
+	defer i.Progress("Converting the configuration and comparing calls")()
 	in.DefaultPolicy, in.Jobs = intentions.Action(i.defaultPolicy), jobs
 	in.Skipped = i.skipped
 	result, err := consulimport.Translate(in)
@@ -177,7 +180,7 @@ func (i *consulImport) write(ctx context.Context, result *consulimport.Result) e
 	}
 	text := fmt.Sprintf("resources: %d in %s\nhosts:     %d in %s\nreport:    %d dropped, %d changed in %s\n%s\n",
 		len(result.Resources), filepath.Join(i.out, consulimport.ManifestsFolder), len(result.Definitions), filepath.Join(i.out, consulimport.HostsFolder),
-		count[consulimport.Dropped], count[consulimport.Changed], filepath.Join(i.out, consulimport.ReportFile), verdictLine(verdict))
+		count[consulimport.Dropped], count[consulimport.Changed], filepath.Join(i.out, consulimport.ReportFile), verdict.Summary())
 	value := map[string]any{"notes": append([]consulimport.Note{}, result.Notes...), "verdict": verdict}
 	if len(result.Jobs) > 0 {
 		jobs, _, err := i.describeJobs(result.Jobs)
@@ -213,13 +216,6 @@ func writeDirectory(ctx context.Context, folder string, files map[string][]byte)
 	return err
 }
 
-func verdictLine(v consulimport.Verdict) string {
-	if v.Different == 0 {
-		return fmt.Sprintf("authorization decisions match for all %d service pairs", v.Pairs)
-	}
-	return fmt.Sprintf("authorization decisions differ for %d of %d service pairs", v.Different, v.Pairs)
-}
-
 func (i *consulImport) compare(result *consulimport.Result) error {
 	folder := filepath.Join(i.verify, consulimport.ManifestsFolder)
 	if _, err := os.Stat(folder); err != nil {
@@ -229,17 +225,74 @@ func (i *consulImport) compare(result *consulimport.Result) error {
 	if err != nil {
 		return err
 	}
+	// A directory with only manifests is compared as if its service files were imported now.
+	if hosts, err := os.ReadDir(filepath.Join(i.verify, consulimport.HostsFolder)); !errors.Is(err, fs.ErrNotExist) {
+		if err == nil {
+			result.Definitions, err = i.readServiceFiles(hosts)
+		}
+		if err != nil {
+			return cli.Usage("%v", err)
+		}
+	}
 	verdict, err := result.Verify(consulimport.Specs(resources))
 	if err != nil {
 		return err
 	}
+	return cli.Verdict(!verdict.Failed(), i.showVerdict(verdict))
+}
+
+// readServiceFiles returns the definitions in the hosts' directories, by node.
+func (i *consulImport) readServiceFiles(hosts []fs.DirEntry) (map[string][]catalog.Definition, error) {
+	byNode := map[string][]catalog.Definition{}
+	for _, host := range hosts {
+		if host.Type().IsRegular() {
+			continue
+		}
+		folder := filepath.Join(i.verify, consulimport.HostsFolder, host.Name(), "services.d")
+		files, err := os.ReadDir(folder)
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return nil, err
+		}
+		for _, file := range files {
+			if file.IsDir() || !manifest.ShouldRead(file.Name()) {
+				continue
+			}
+			path := filepath.Join(folder, file.Name())
+			data, err := os.ReadFile(path) //nolint:gosec // the user supplies the path
+			if err != nil {
+				return nil, err
+			}
+			definitions, err := manifest.Definitions(path, data)
+			if err != nil {
+				return nil, err
+			}
+			byNode[host.Name()] = append(byNode[host.Name()], definitions...)
+		}
+	}
+	return byNode, nil
+}
+
+func (i *consulImport) showVerdict(verdict consulimport.Verdict) error {
 	table := cli.Table{Columns: []string{"SOURCE", "DESTINATION", "REQUEST", "CONSUL", "MESH"}}
+	add := func(row []string) { table.Add(row[0]+" "+row[1], row...) }
 	for _, d := range verdict.Differences {
-		table.Add(d.Source.Short()+" "+d.Destination.Short(), d.Source.Short(), d.Destination.Short(), d.Request.String(), d.Consul, d.Mesh)
+		add(d.Row())
 	}
+	for _, d := range verdict.Outcomes {
+		add(d.Row())
+	}
+
 	var text strings.Builder
-	if verdict.Different > 0 {
-		err = i.WriteTable(&text, table)
+	if len(table.Rows) > 0 {
+		if err := i.WriteTable(&text, table); err != nil {
+			return err
+		}
 	}
-	return cli.Verdict(verdict.Different == 0, cmp.Or(err, i.ShowText(text.String()+verdictLine(verdict)+"\n", table, verdict)))
+	for _, u := range verdict.Unknowns {
+		fmt.Fprintln(&text, u.Mark(), u)
+		if !i.Human() { // scripts treat each row as a difference, so this goes to standard error
+			i.Note("%s %s", u.Mark(), u)
+		}
+	}
+	return i.ShowText(text.String()+verdict.Summary()+"\n", table, verdict)
 }

@@ -3,7 +3,7 @@ package consulimport
 import (
 	"encoding/json"
 	"fmt"
-	"maps"
+	"iter"
 	"slices"
 	"strings"
 	"time"
@@ -22,13 +22,20 @@ type comparison struct {
 }
 
 func (r *Result) compare(specs []any) (*comparison, error) {
-	m, err := indexMesh(r.services, specs)
+	m, err := indexMesh(slices.Concat(r.services, sortedNames(r.model.members)), specs)
 	return &comparison{consul: r.rules, mesh: m, names: sortedNames(m.ports), now: time.Now()}, err
 }
 
-// decide evaluates requests from sources to destination, and calls each with every decision, in the order of sources.
-func (c *comparison) decide(destination catalog.Name, sources []catalog.Name, each func(Decision)) error {
-	const trustDomain = "verify.invalid"
+const trustDomain = "verify.invalid"
+
+func identity(service catalog.Name) spiffe.ID {
+	return spiffe.Service(trustDomain, service.Namespace, service.Name)
+}
+
+// policy compiles a destination's mesh intentions for some sources. It also returns their rules, by source pattern.
+func (c *comparison) policy(
+	destination catalog.Name, sources []catalog.Name,
+) (*intentions.Policy, map[catalog.Name][]intentions.Rule, error) {
 	// Only the intentions that cover one of the sources are compiled: there may be thousands of others.
 	var own []intentions.Intention
 	rules, labels := map[catalog.Name][]intentions.Rule{}, map[string][]string{}
@@ -49,6 +56,12 @@ func (c *comparison) decide(destination catalog.Name, sources []catalog.Name, ea
 		}
 	}
 	policy, err := intentions.Facts{Labels: labels, ObserveUntil: c.mesh.observed[destination.Namespace]}.Compile(trustDomain, destination, own)
+	return policy, rules, err
+}
+
+// decide evaluates requests from sources to destination, and calls each with every decision, in the order of sources.
+func (c *comparison) decide(destination catalog.Name, sources []catalog.Name, each func(Decision)) error {
+	policy, rules, err := c.policy(destination, sources)
 	if err != nil {
 		return err
 	}
@@ -60,7 +73,7 @@ func (c *comparison) decide(destination catalog.Name, sources []catalog.Name, ea
 		for _, port := range c.mesh.ports[destination] {
 			for _, req := range requests {
 				verdict := meshVerdict(policy, intentions.Request{
-					Source: spiffe.Service(trustDomain, source.Namespace, source.Name), Destination: destination, Port: port, Now: c.now, HTTP: req.http(),
+					Source: identity(source), Destination: destination, Port: port, Now: c.now, HTTP: req.http(),
 				})
 				each(Decision{source, destination, port, req, c.consul.decide(theirs, req), verdict})
 			}
@@ -121,42 +134,47 @@ func (c *comparison) partition() (*partition, error) {
 	return p, nil
 }
 
-// representatives returns the sources to evaluate for a destination, each with the number of sources that it represents.
-func (p *partition) representatives(destination catalog.Name) map[catalog.Name]int {
+// representatives returns the sources to evaluate, each with the number of sources that it represents. A source in
+// named represents only itself.
+func (p *partition) representatives(named map[catalog.Name]bool) map[catalog.Name]int {
 	weights, left := map[catalog.Name]int{}, map[int]int{}
-	for source := range p.named[destination] {
+	for source := range named {
 		if class, known := p.classOf[source]; known { // not a wildcard
 			weights[source] = 1
 			left[class]++
 		}
 	}
 	for i, class := range p.classes {
-		if at := slices.IndexFunc(class, func(source catalog.Name) bool { return !p.named[destination][source] }); at >= 0 {
+		if at := slices.IndexFunc(class, func(source catalog.Name) bool { return !named[source] }); at >= 0 {
 			weights[class[at]] = len(class) - left[i]
 		}
 	}
 	return weights
 }
 
-// expand copies each representative's decision to the sources that it represents, and returns at most limit decisions, sorted by source.
-func (p *partition) expand(decisions []Decision, limit int) []Decision {
-	bySource := map[catalog.Name]Decision{}
-	for _, d := range decisions {
-		named, count := p.named[d.Destination], 0
-		if bySource[d.Source] = d; named[d.Source] {
-			continue
-		}
-		for _, source := range p.classes[p.classOf[d.Source]] {
-			if count == limit {
+// expand yields each representative's result for the sources that it represents: at most limit of them, in order.
+func expand[T any](
+	p *partition, named map[catalog.Name]bool, results map[catalog.Name]T, limit int,
+) iter.Seq2[catalog.Name, T] {
+	bySource := map[catalog.Name]T{}
+	for representative, result := range results {
+		bySource[representative] = result
+		count := 0
+		for _, source := range p.classes[p.classOf[representative]] {
+			if named[representative] || count == limit {
 				break
 			}
 			if !named[source] {
-				d.Source = source
-				bySource[source] = d
+				bySource[source] = result
 				count++
 			}
 		}
 	}
-	all := slices.SortedFunc(maps.Values(bySource), func(a, b Decision) int { return a.Source.Compare(b.Source) })
-	return all[:min(len(all), limit)]
+	return func(yield func(catalog.Name, T) bool) {
+		for i, source := range sortedNames(bySource) {
+			if i == limit || !yield(source, bySource[source]) {
+				return
+			}
+		}
+	}
 }

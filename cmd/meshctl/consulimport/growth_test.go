@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
+	"github.com/google/go-cmp/cmp/cmpopts"
 
 	"github.com/meshd/meshd/cmd/meshctl/consulimport"
 	"github.com/meshd/meshd/intentions"
@@ -20,6 +21,7 @@ import (
 // TestVerifyAgreesWithEveryPair compares Verify, which groups sources, with a walk over all pairs.
 func TestVerifyAgreesWithEveryPair(t *testing.T) {
 	t.Parallel()
+	onlyDecisions := cmpopts.IgnoreFields(consulimport.Verdict{}, "Match", "Outcomes", "Unknowns")
 	type object = map[string]any
 	for seed := range check.Quick[uint64](10, 60) {
 		random := rand.New(rand.NewPCG(seed, 0))
@@ -70,7 +72,7 @@ func TestVerifyAgreesWithEveryPair(t *testing.T) {
 		want.Pairs, want.Different = len(pairs), len(want.Differences)
 		got, err := result.Verify(specs)
 		consultest.Check(t, err)
-		if diff := cmp.Diff(want, got); diff != "" {
+		if diff := cmp.Diff(want, got, onlyDecisions); diff != "" {
 			t.Fatalf("seed %d (-all pairs +Verify):\n%s", seed, diff)
 		}
 	}
@@ -88,6 +90,16 @@ func TestWorkGrowsWithTheInput(t *testing.T) {
 		"intentions to a wildcard": {"", func(i int) string {
 			return fmt.Sprintf(entry+`{"SourceName": "w%[2]d", "DestinationName": "*", "Action": "allow"}`, fmt.Sprint("d", i), i)
 		}},
+		"virtual services": {"", func(i int) string {
+			return fmt.Sprintf(entry+`{"SourceName": "w%[2]d", "DestinationName": "*", "Action": "allow"}
+				{"Kind": "service-resolver", "Name": "v%[2]d", "Redirect": {"Service": %[1]q}}`, fmt.Sprint("d", i), i)
+		}},
+		"callers and instances of one virtual service": {
+			`{"Kind": "service-resolver", "Name": "v", "Redirect": {"Service": "api"}}`, func(i int) string {
+				return fmt.Sprintf(`{"SourceName": "s%d", "DestinationName": "api", "Action": "allow"}
+					{"service": {"name": "api", "id": "i%[1]d", "port": %d}}`, i, 1000+i)
+			},
+		},
 		"repeated blocks": {toAPI + "\n", func(i int) string { return fmt.Sprintf("Sources { Name = \"s%d\", Action = \"allow\" }\n", i) }},
 		"services of one host": {"", func(i int) string {
 			return fmt.Sprintf(`{"service": {"name": "s%d", "port": %d}, "check": {"name": "c", "service_id": "s%[1]d", "ttl": "10s"}}`, i, 1000+i)

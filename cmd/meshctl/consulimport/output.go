@@ -110,7 +110,7 @@ func (r *Result) Files(v Verdict) (map[string][]byte, error) {
 }
 
 func (r *Result) reportText(v Verdict) []byte {
-	out := fmt.Appendf(nil, "# Import from Consul\n\nCompared %d service pairs and found %d with different authorization decisions.\n", v.Pairs, v.Different)
+	out := fmt.Appendf(nil, "# Import from Consul\n\nCompared with Consul: %s.\n", v.Summary())
 	table := func(title string, header []string, rows [][]string) {
 		if len(rows) == 0 {
 			return
@@ -126,7 +126,13 @@ func (r *Result) reportText(v Verdict) []byte {
 	}
 	rows := map[string][][]string{}
 	for _, d := range v.Differences {
-		rows[""] = append(rows[""], []string{d.Source.Short(), d.Destination.Short(), d.Request.String(), d.Consul, d.Mesh})
+		rows[""] = append(rows[""], d.Row())
+	}
+	for _, d := range v.Outcomes {
+		rows["outcomes"] = append(rows["outcomes"], d.Row())
+	}
+	for _, u := range v.Unknowns {
+		rows[u.Mark()] = append(rows[u.Mark()], []string{u.Where, cmp.Or(u.Field, "-"), u.Text})
 	}
 	for _, n := range r.Notes {
 		rows[n.Effect] = append(rows[n.Effect], []string{n.Where, cmp.Or(n.Field, "-"), n.Text})
@@ -143,6 +149,9 @@ func (r *Result) reportText(v Verdict) []byte {
 	table("Nomad jobs", []string{"job", "verdict", "reason", "source"}, rows["jobs"])
 	table("Findings in Nomad jobs", []string{"job", "finding", "in", "setting", "details"}, rows["findings"])
 	table("Different decisions", []string{"source", "destination", "request", "Consul", "mesh"}, rows[""])
+	table("Different outcomes", []string{"source", "destination", "request", "Consul", "mesh"}, rows["outcomes"])
+	table("Dropped authorization", []string{"where", "field", "why"}, rows["!"])
+	table("Not compared", []string{"where", "field", "why"}, rows["?"])
 	table("Move order", []string{"step", "services that move together", "why"}, r.orderRows())
 	table("Dropped", []string{"where", "field", "why"}, rows[Dropped])
 	table("Changed", []string{"where", "field", "how"}, rows[Changed])

@@ -15,12 +15,13 @@ import (
 type Request struct {
 	Method string `json:"method,omitempty"`
 	Path   string `json:"path,omitempty"`
+	Query  string `json:"query,omitempty"`
 	// Headers is keyed by lowercase name.
 	Headers map[string]string `json:"headers,omitempty"`
 }
 
 func (r Request) String() string {
-	parts := []string{cmp.Or(r.Method, "a connection"), r.Path}
+	parts := []string{cmp.Or(r.Method, "a connection"), strings.TrimSuffix(r.Path+"?"+r.Query, "?")}
 	for _, name := range slices.Sorted(maps.Keys(r.Headers)) {
 		parts = append(parts, name+"="+r.Headers[name])
 	}
@@ -94,7 +95,7 @@ func combinations(rules []intentions.Rule) (all []Request) {
 	for _, set := range headers {
 		for _, path := range paths {
 			for _, method := range methods {
-				all = append(all, Request{method, path, set})
+				all = append(all, Request{Method: method, Path: path, Headers: set})
 			}
 		}
 	}

@@ -64,6 +64,7 @@ type Result struct {
 
 	skippedJobs []nomadjob.Skipped
 	rules       ruleSet
+	model       *consulModel
 	services    []catalog.Name
 }
 
@@ -95,6 +96,10 @@ func Translate(in *Input) (*Result, error) {
 	t, err := translate(in, first.spellings)
 	t.Jobs = nomadjob.Judge(in.Jobs, nomad.Target{Datacenter: in.datacenter})
 	t.skippedJobs = in.Skipped
+	t.model.readSkipped(in.notes)
+	for _, d := range t.documents {
+		t.model.readDropped(d)
+	}
 	return &t.Result, err
 }
 
@@ -113,12 +118,16 @@ func translate(in *Input, contested map[string]map[string]bool) (*translator, er
 		t.sort(d)
 	}
 	problems := []error{t.defaultPolicy(in.DefaultPolicy)}
+	if contested != nil {
+		t.model = newConsulModel(t, in.datacenter)
+	}
 	t.jwtProviders()
 	t.readJobs(in.Jobs)
 	t.readHosts()  // before subsets, which mark instances
 	t.traffic()    // before services, because it determines which ones need HTTP
 	t.intentions() // likewise
 	t.links()      // after traffic, because it adds to the service policies
+	t.virtualServices()
 	t.writeServices()
 	t.acls() // last, because a prefix with exceptions expands to the known names
 	t.services = sortedNames(t.named)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/internal/platform/consul"
 )
@@ -131,20 +132,8 @@ type Decision struct {
 // Other represents all services in a namespace that neither Consul nor the mesh names.
 const Other = "any-other-service"
 
-// maxDifferences limits the list of differences, since one wrong wildcard can produce millions.
-const maxDifferences = 1000
-
-// A Verdict is the result of Verify.
-type Verdict struct {
-	Pairs    int `json:"pairs"`
-	Requests int `json:"requests"`
-	// Different is the number of pairs that differ. Differences has one example request for each of the first 1000.
-	Different   int        `json:"different"`
-	Differences []Decision `json:"differences"`
-}
-
-// Verify compares Consul's decisions with those of the mesh intentions in specs. The result is the same as with Decide, but
-// Verify evaluates only one source from each group of equivalent sources.
+// Verify compares Consul with the manifests in specs and the service files in r.Definitions. Its authorization
+// decisions are the same as Decide's, but it evaluates only one source from each group of equivalent sources.
 func (r *Result) Verify(specs []any) (Verdict, error) {
 	c, err := r.compare(specs)
 	if err != nil {
@@ -156,23 +145,32 @@ func (r *Result) Verify(specs []any) (Verdict, error) {
 	}
 	v := Verdict{Pairs: len(c.names) * len(c.names), Differences: []Decision{}}
 	for _, destination := range c.names {
-		weights := sources.representatives(destination)
-		var different []Decision // one for each source
+		named := sources.named[destination]
+		weights := sources.representatives(named)
+		different := map[catalog.Name]Decision{}
 		err := c.decide(destination, sortedNames(weights), func(d Decision) {
 			v.Requests += weights[d.Source]
-			switch last := len(different) - 1; {
+			switch earlier, seen := different[d.Source]; {
 			case d.Consul == d.Mesh:
-			case last < 0 || different[last].Source != d.Source:
-				v.Different, different = v.Different+weights[d.Source], append(different, d)
-			case d.Mesh == Allow && different[last].Mesh == Deny:
-				different[last] = d // the worse of the two
+			case !seen:
+				v.Different += weights[d.Source]
+				different[d.Source] = d
+			case d.Mesh == Allow && earlier.Mesh == Deny:
+				different[d.Source] = d // the worse of the two
 			}
 		})
 		if err != nil {
 			return v, err
 		}
-		v.Differences = append(v.Differences, sources.expand(different, maxDifferences-len(v.Differences))...)
+		for source, d := range expand(sources, named, different, maxDifferences-len(v.Differences)) {
+			d.Source = source
+			v.Differences = append(v.Differences, d)
+		}
 	}
+	if err := r.compareOutcomes(c, sources, specs, &v); err != nil {
+		return v, err
+	}
+	v.Match = !v.Failed() && len(v.Unknowns) == 0
 	return v, nil
 }
 
@@ -212,7 +210,8 @@ func indexMesh(names []catalog.Name, specs []any) (mesh, error) {
 			if err != nil {
 				return m, err
 			}
-			source, destination := catalog.Name{Namespace: key.SourceNamespace, Name: key.Source}, catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}
+			p := pairOf(key)
+			source, destination := p.source, p.destination
 			if key.Label() != "" { // its rules are probed with every source
 				source = catalog.Name{Namespace: "*", Name: "*"}
 			}
@@ -225,6 +224,10 @@ func indexMesh(names []catalog.Name, specs []any) (mesh, error) {
 					names, m.labels[member] = append(names, member), append(m.labels[member], membership{s.Name, service})
 				}
 			}
+		case traffic.Route:
+			names = append(append(names, s.Ref()), routeSources(s)...)
+		case traffic.ServicePolicy:
+			names = append(names, s.Ref())
 		case catalog.Namespace:
 			if s.Observe != nil {
 				m.observed[s.Name] = s.Observe.Until

@@ -1,0 +1,77 @@
+package consulimport
+
+import (
+	"fmt"
+	"strings"
+)
+
+// maxDifferences limits each list of differences, since one wrong wildcard can produce millions. maxCallers limits
+// the different outcomes that are listed for one name.
+const maxDifferences, maxCallers = 1000, 20
+
+// A Verdict is the result of Verify.
+type Verdict struct {
+	// Match is true if nothing differs, and everything could be evaluated.
+	Match bool `json:"match"`
+	Pairs int  `json:"pairs"`
+	// Requests is the number of authorization decisions that were compared.
+	Requests int `json:"requests"`
+	// Different is the number of pairs whose intentions decide differently at the destination's own instances.
+	// Differences has one example request for each of the first 1000.
+	Different   int        `json:"different"`
+	Differences []Decision `json:"differences"`
+	// DifferentOutcomes is the number of pairs whose calls end differently once routes, subsets, failover and service
+	// files are considered. Outcomes has examples.
+	DifferentOutcomes int                 `json:"different_outcomes"`
+	Outcomes          []OutcomeDifference `json:"outcomes"`
+	Unknowns          []Unknown           `json:"unknowns"`
+}
+
+// Failed reports whether any call differs, or authorization was dropped.
+func (v Verdict) Failed() bool { return v.Different+v.DifferentOutcomes+v.droppedAuthorization() > 0 }
+
+func (v Verdict) droppedAuthorization() (count int) {
+	for _, u := range v.Unknowns {
+		if u.DroppedAuthorization {
+			count++
+		}
+	}
+	return count
+}
+
+// Summary describes the verdict in one line.
+func (v Verdict) Summary() string {
+	if v.Match {
+		return fmt.Sprintf("destinations and authorization decisions match for all %d service pairs", v.Pairs)
+	}
+	var parts []string
+	add := func(applies bool, format string, args ...any) {
+		if applies {
+			parts = append(parts, fmt.Sprintf(format, args...))
+		}
+	}
+	dropped := v.droppedAuthorization()
+	add(!v.Failed(), "no differences found in %d service pairs", v.Pairs)
+	add(v.Different > 0, "authorization decisions differ for %d of %d service pairs", v.Different, v.Pairs)
+	add(v.DifferentOutcomes > 0, "outcomes differ for %d of %d service pairs", v.DifferentOutcomes, v.Pairs)
+	add(dropped > 0, "%d authorization setting(s) dropped", dropped)
+	add(len(v.Unknowns) > dropped, "%d setting(s) could not be compared", len(v.Unknowns)-dropped)
+	return strings.Join(parts, "; ")
+}
+
+// Row returns the source, destination, request and both decisions as text.
+func (d Decision) Row() []string {
+	return []string{d.Source.Short(), d.Destination.Short(), d.Request.String(), d.Consul, d.Mesh}
+}
+
+// Mark returns "!" for dropped authorization, and otherwise "?".
+func (u Unknown) Mark() string {
+	if u.DroppedAuthorization {
+		return "!"
+	}
+	return "?"
+}
+
+func (u Unknown) String() string {
+	return printable(strings.TrimSuffix(u.Where+", "+u.Field, ", ") + ": " + u.Text)
+}
