@@ -196,7 +196,8 @@ async function drain(page: Page) {
 async function weights(page: Page) {
   const reset = () =>
     apply(`service_policy "api" {
-        subsets = { v1 = { version = "v1" }, v2 = { version = "v2" }, v3 = { version = "v3" } }
+        subsets = { v1 = { version = "v1" }, v2 = { version = "v2" } }
+        subset_rule "v3" { tags = ["v3"] }
       }
       route "api" {
         override_from = ["web"]
