@@ -56,6 +56,8 @@ func service(instances int) map[string][]byte {
 	items := map[string][]byte{
 		"service": []byte(`{"name":"api","ports":[{"name":"http","default":true},{"name":"stats","protocol":"udp"}]}`),
 		"policy":  []byte(`{"name":"api","subsets":{"new":{"version":"1"}}}`),
+		"full-policy": []byte(`{"name":"api","subsets":{"new":{"version":"1"}},
+			"subset_rules":[{"name":"top","tags":["Rack2"]}]}`),
 	}
 	for i := 1; i <= instances; i++ {
 		key, health := fmt.Sprintf("n%d/api", i), "passing"
@@ -211,6 +213,7 @@ func TestNames(t *testing.T) {
 		"aPi.Default.SERVICE.mesh A":                   "10.0.0.1, 10.0.0.2",
 		"api.service.mesh AAAA":                        "NOERROR, 1s",
 		"api.service.mesh SRV":                         "1 1 8080 0a000001.addr.mesh., 1 2 8080 0a000002.addr.mesh.",
+		"_stats._udp.top.api.default.service.mesh SRV": "1 2 8125 0a000002.addr.api.default.service.mesh.",
 		"_stats._udp.new.api.default.service.mesh SRV": "1 1 8125 0a000001.addr.api.default.service.mesh.",
 		"_stats._tcp.api.service.mesh SRV":             "NXDOMAIN, 5s",
 		"_grpclb._tcp.api.service.mesh SRV":            "NXDOMAIN, 5s",

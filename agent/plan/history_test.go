@@ -100,6 +100,8 @@ func (h *history) declareUpstream(name, other string) {
 		spec(`"ports":[{"name":"main","protocol":"grpc","default":true},{"name":"admin","protocol":"udp"}]`))
 	h.declare(copies, "policy", "", spec(subsets), spec(subsets+`,"zones":"off","limits":{"requests":9}`),
 		spec(`"failover":[{"service":"`+other+`"}]`), spec(`"peer_failover":{"peers":["east"]}`))
+	h.declare(copies, "full-policy", "", "", spec(`"subset_rules":[{"name":"primary","tags":["leader"]}]`),
+		spec(`"failover_rules":[{"to":[{"service":"`+other+`"}]}]`))
 	h.declare(copies, "route", "", spec(`"rules":[{"to":[{"service":"`+other+`"}]}]`), spec(`"rules":[{"name":"all","rate_limit":{"total":"1/m"}}]`))
 	h.declare(copies, "roles", "", "", `[{"name":"primary","exclusive":true}]`)
 	h.declare(copies, "connections", "", `{"multiplex":false,"aperture":false}`, `{"multiplex":true}`)
@@ -119,7 +121,10 @@ func (h *history) declareUpstream(name, other string) {
 				`"ports":[{"name":"main","port":%[5]d,"default":true},{"name":"admin","port":99}]}`, name, node, zone, role, port)
 		}
 
-		h.declare(copies, "instance/"+node+"/x", instance("a", "primary", 81), instance("b", "replica", 82), instance("a", "replica", 81))
+		tagged := `{"tags":["leader"],` + instance("a", "primary", 81)[1:]
+
+		h.declare(copies, "instance/"+node+"/x",
+			instance("a", "primary", 81), tagged, instance("b", "replica", 82), instance("a", "replica", 81))
 		h.declare(copies, "status/"+node+"/x", `{"health":"passing"}`, `{"health":"warning"}`, `{"health":"passing","drain":true}`,
 			`{"health":"critical","checks":[{"name":"`+causes.ListenCheck+`","health":"critical","output":"no longer listening on :81"}]}`)
 		h.declare(copies, "lease/"+node, "", "{}", `{"lost":true}`, `{"quarantined":"2026-01-01T00:00:00Z"}`)

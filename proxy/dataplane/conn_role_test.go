@@ -91,3 +91,21 @@ func TestCallerClosesSessionsOfSupersededHolder(t *testing.T) {
 	same(t, "closed when the role moved", m.a.apply().Closed, 1)
 	wantReset(t, c)
 }
+
+func TestCallerClosesSessionsOutsideSubsetRule(t *testing.T) {
+	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{serveTCP(t, echo)}, intention: allow()})
+	cluster := &m.a.plan.Clusters[0]
+	cluster.Traffic.Settings.DefaultSubset, cluster.Endpoints[0].Subsets = "primary", "primary"
+	cluster.NonMembers = map[string][]string{"primary": {"vm-c/api-a"}}
+	m.a.apply()
+	c := dial(t, m.upstream)
+	exchange(t, c, "before")
+
+	cluster.Endpoints = nil
+	same(t, "closed when the instance was deregistered", m.a.apply().Closed, 0)
+	exchange(t, c, "finishing")
+
+	cluster.NonMembers = map[string][]string{"primary": {"vm-b/api-a"}}
+	same(t, "closed when it returned without the tag", m.a.apply().Closed, 1)
+	wantReset(t, c)
+}

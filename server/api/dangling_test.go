@@ -67,6 +67,8 @@ func referenceRows() []referenceRow {
 		{policy + `"failover":[{"service":"@"}]}`, "billing", "biling", rejects},
 		{policy + `"failover":[{"service":"billing","port":"@"}]}`, "metrics", "9104", rejects},
 		{policy + `"ports":[{"name":"main","failover":[{"service":"billing","subset":"@"}]}]}`, "primary", "primry", rejects},
+		{policy + `"failover_rules":[{"to":[{"service":"@"}]}]}`, "billing", "biling", rejects},
+		{policy + `"failover_rules":[{"from":{"service":"@"},"to":[{"port":"main"}]}]}`, "billing", "biling", rejects},
 		{policy + `"peer_failover":{"peers":["@"]}}`, "europe", "eurpoe", warns},
 		{policy + `"ext_authz":{"service":"@"}}`, "billing", "biling", rejects},
 		{policy + `"ext_authz":{"service":"billing","port":"@"}}`, "main", "mian", rejects},

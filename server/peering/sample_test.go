@@ -23,7 +23,7 @@ func TestExportOfAServiceOn5000Hosts(t *testing.T) {
 	m := newMesh(t, "a", nil)
 	api := catalog.Definition{Name: "api", Namespace: "default", Port: 8080}
 	m.write(func(tx *state.Tx) error {
-		policy := `{"name":"api","namespace":"default","subsets":{"canary":{"version":"4999"}}}`
+		policy := `{"name":"api","namespace":"default","subset_rules":[{"name":"canary","tags":["4999"]}]}`
 		return errors.Join(
 			state.Services.Put(tx, api.Ref(), api.Service()),
 			state.ServicePolicies.PutRaw(tx, api.Ref(), []byte(policy)),
@@ -34,7 +34,7 @@ func TestExportOfAServiceOn5000Hosts(t *testing.T) {
 		m.write(func(tx *state.Tx) (err error) {
 			for i := first; i < first+batch; i++ {
 				api.ID = fmt.Sprintf("task-%0110d", i) // as long as a scheduler's
-				api.Meta = map[string]string{"version": fmt.Sprint(i)}
+				api.Tags = []string{fmt.Sprint(i)}
 				instance := api.Instance(fmt.Sprintf("vm-%040d", i), "192.0.2.1:7443")
 				err = errors.Join(err, state.Instances.Put(tx, instance.Key(), instance))
 			}

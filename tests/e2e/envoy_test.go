@@ -33,6 +33,7 @@ import (
 const sideDefinition = `service "%[1]s" {
   id   = "v1"
   meta = { version = "v1" }
+  tags = ["first"]
   %[3]s
   upstream "%[2]s" {
     port       = "http"
@@ -201,8 +202,12 @@ func (p *sides) carries(t *testing.T, from *member, source, destination string) 
 	}
 }
 
+// stepRoute reaches the instance v1 by its tag, through the failover of an empty subset.
 const stepRoute = `service_policy "right" {
-  subsets = { v1 = { version = "v1" }, v2 = { version = "v2" } }
+  subsets = { v2 = { version = "v2" } }
+  subset_rule "v1" { tags = ["unused"] }
+  subset_rule "first" { tags = ["first"] }
+  failover_rules = [{ from = { subset = "v1" }, to = [{ subset = "first" }] }]
 }
 route "right" {
   rules = [{ to = [{ subset = "v%d" }] }]
