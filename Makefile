@@ -623,7 +623,7 @@ soak-alerts: setup #: bursty traffic, routine errors and rolling deploys in the 
 test-databases: #: PostgreSQL with Patroni through a switchover, as the guide sets it up (root)
 	@tests/testutil/setup/tools.sh test patroni
 	$(SUITE) -run '^TestPatroniSwitchover$$' ./tests/interop/databases
-databases: programs #: every recipe of the database guide through a failover, and long sessions; needs micromamba (root)
+databases: programs #: every recipe of the database guide through a failover, long sessions, and Patroni's move from Consul; needs micromamba (root)
 	@tests/testutil/setup/tools.sh test patroni databases
 	$(SUITE) -v -parallel $(if $(FULL),1,2) ./tests/interop/databases
 

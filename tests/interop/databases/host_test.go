@@ -183,9 +183,12 @@ func (h *host) killAll() {
 	})
 }
 
+// driversPath makes Python use the packages in testdata/requirements.txt.
+const driversPath = "PYTHONPATH=/run/tools/database-drivers"
+
 // python returns the command that runs a script from testdata with the database drivers.
 func python(script string, args ...string) []string {
-	return append([]string{"env", "PYTHONPATH=/run/tools/database-drivers", "python3", "-u", "/run/clients/" + script}, args...)
+	return append([]string{"env", driversPath, "python3", "-u", "/run/clients/" + script}, args...)
 }
 
 func output(p *machines.Process) string { return string(check.Must(os.ReadFile(p.Log))) }

@@ -44,7 +44,8 @@ type mesh struct {
 	db     []*host
 }
 
-func newMesh(t *testing.T, o options) *mesh {
+// startServer returns a mesh without hosts.
+func startServer(t *testing.T, o options) *mesh {
 	t.Helper()
 	programs := cmp.Or(o.programs, checkout())
 	network := machines.NewNetwork(t, programs)
@@ -57,14 +58,25 @@ func newMesh(t *testing.T, o options) *mesh {
 	m.server.start("server", root, "meshd", "server")
 	m.server.await("", root, "meshctl", "members")
 	m.api = check.Must(client.New(client.Config{Address: "unix://" + m.server.file("/var/lib/meshd/server/admin.sock")}))
+	return m
+}
 
+// join starts a host's agent and proxy. config is added to its agent.hcl.
+func (m *mesh) join(h *host, config string, proxyFlags ...string) {
+	m.t.Helper()
+	h.put("/etc/meshd/join.token", m.meshctl("token", "join", "--node", h.Name, "--services", "*"), 0o600)
+	h.put("/etc/meshd/agent.hcl", fmt.Sprintf("node_name = %q\n%s", h.Name, config), 0o600)
+	check.NoError(m.t, os.Mkdir(h.file("/etc/meshd/services.d"), 0o755))
+	h.startAgent()
+	h.start("proxy", proxyUser, append([]string{"mesh-proxy"}, proxyFlags...)...)
+}
+
+func newMesh(t *testing.T, o options) *mesh {
+	t.Helper()
+	m := startServer(t, o)
 	join := func(name, address, config string) *host {
-		h := newHost(t, network, programs, name, address)
-		h.put("/etc/meshd/join.token", m.meshctl("token", "join", "--node", name, "--services", "*"), 0o600)
-		h.put("/etc/meshd/agent.hcl", fmt.Sprintf("node_name = %q\n%s", name, config), 0o600)
-		check.NoError(t, os.Mkdir(h.file("/etc/meshd/services.d"), 0o755))
-		h.startAgent()
-		h.start("proxy", proxyUser, append([]string{"mesh-proxy"}, o.proxyFlags...)...)
+		h := newHost(t, m.server.network, cmp.Or(o.programs, checkout()), name, address)
+		m.join(h, config, o.proxyFlags...)
 		return h
 	}
 	m.app = join("app-1", "10.0.1.21", o.appConfig)

@@ -231,6 +231,7 @@ install_others() {
 	fi
 	if [[ " $* " == *' databases '* ]]; then
 		install_mongodb
+		install_consul
 	fi
 	if [[ " $* " == *' versions '* ]]; then
 		install_versions oldest bullseye bookworm nomad=1.7.7

@@ -1,9 +1,10 @@
 """Stores increasing numbers in a database, and prints the result of each attempt as a line of JSON.
 
-Usage: writer.py postgres|mariadb|sentinel|cluster|mongodb ARGUMENT...
+Usage: writer.py postgres|postgres-by-name|mariadb|sentinel|cluster|mongodb ARGUMENT...
 """
 
 import json
+import socket
 import sys
 import time
 from typing import Any
@@ -70,6 +71,23 @@ class Postgres(SQL):
         return isinstance(error, psycopg.errors.ReadOnlySqlTransaction)
 
 
+class PostgresByName(Postgres):
+    """Resolves a name and connects for each write. It takes turns among the addresses, so that no wrong one hides."""
+
+    def __init__(self, name: str, password: str) -> None:
+        self.name = name
+        self.options = f"dbname=shop user=shop password={password} connect_timeout=2 tcp_user_timeout=2000"
+        self.options += " keepalives_idle=1 keepalives_interval=1"
+
+    def write(self, number: int) -> None:
+        if self.connection is not None:
+            self.connection.close()
+        self.connection, self.member = None, ""
+        addresses = sorted(socket.gethostbyname_ex(self.name)[2])
+        self.url = f"host={addresses[number % len(addresses)]} {self.options}"
+        super().write(number)
+
+
 class MariaDB(SQL):
     member_query = "SELECT @@hostname"
 
@@ -113,6 +131,7 @@ class MongoDB(Database):
 def main() -> None:
     kinds: dict[str, Any] = {
         "postgres": Postgres,
+        "postgres-by-name": PostgresByName,
         "mariadb": MariaDB,
         "sentinel": Sentinel,
         "cluster": Cluster,
