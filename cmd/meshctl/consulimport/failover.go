@@ -85,7 +85,7 @@ func (t *translator) failoverOf(own catalog.Name, from target) (backends []traff
 	}
 
 	for _, one := range targets {
-		if isRemote(one) {
+		if t.isRemote(one) {
 			continue
 		}
 

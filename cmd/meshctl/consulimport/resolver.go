@@ -1,6 +1,8 @@
 package consulimport
 
 import (
+	"slices"
+
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/internal/platform/consul"
@@ -34,13 +36,28 @@ func timeout(o consul.Object, field string) *catalog.Duration {
 	return nil
 }
 
-// isRemote reports whether a target is in another mesh, and if so records it as dropped.
-func isRemote(o consul.Object) bool {
-	remote := o.Has("Datacenter", "Datacenters", "Peer", "SamenessGroup") || o.Elsewhere("Partition")
-	if remote {
-		o.Drop("", "other datacenters, peers and partitions are not imported: set up peering and use peer_failover, or join the remote hosts to this mesh in their own zone")
+// isRemote reports whether a target is only in other meshes, and records its remote parts as dropped. A target may
+// name the datacenter that is being imported, because Consul replicates config entries to all datacenters.
+func (t *translator) isRemote(o consul.Object) bool {
+	const reason = "other datacenters, peers and partitions are not imported: " +
+		"set up peering and use peer_failover, or join the remote hosts to this mesh in their own zone"
+
+	datacenters := o.Texts("Datacenters")
+	if o.Has("Datacenter") {
+		datacenters = append(datacenters, o.Text("Datacenter"))
 	}
-	return remote
+
+	local := len(datacenters) == 0 || slices.Contains(datacenters, t.datacenter)
+	if !local || o.Has("Peer", "SamenessGroup") || o.Elsewhere("Partition") {
+		o.Drop("", reason)
+		return true
+	}
+
+	if len(datacenters) > 1 {
+		o.Drop("Datacenters", reason)
+	}
+
+	return false
 }
 
 func balance(o consul.Object, s *traffic.Settings) {

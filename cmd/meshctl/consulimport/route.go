@@ -81,7 +81,7 @@ func (t *translator) resolve(to target, from consul.Object) target {
 		seen[to] = true
 		resolver := t.lookup(api.ServiceResolver, to.service)
 		next := to
-		if redirect := resolver.Object("Redirect"); redirect.Exists() && !isRemote(redirect) {
+		if redirect := resolver.Object("Redirect"); redirect.Exists() && !t.isRemote(redirect) {
 			if next = t.target(redirect, to.service); next.service == to.service {
 				next.subset = cmp.Or(next.subset, to.subset)
 			}

@@ -71,6 +71,8 @@ type Result struct {
 type translator struct {
 	Result
 	documents []document
+	// datacenter is the name of the datacenter that was read, if it is known.
+	datacenter string
 	// spellings groups the Consul names that map to the same label. contested is the first pass's spellings, and is nil during that pass.
 	spellings, contested map[string]map[string]bool
 	named                map[catalog.Name]string // every service that is mentioned, with Consul's name
@@ -105,8 +107,9 @@ func Translate(in *Input) (*Result, error) {
 
 func translate(in *Input, contested map[string]map[string]bool) (*translator, error) {
 	t := &translator{
-		Result:    Result{Definitions: map[string][]catalog.Definition{}, Notes: slices.Clone(in.notes), rules: ruleSet{intentions: map[pair]*intention{}}},
-		spellings: map[string]map[string]bool{}, contested: contested, named: map[catalog.Name]string{},
+		datacenter: in.datacenter,
+		Result:     Result{Definitions: map[string][]catalog.Definition{}, Notes: slices.Clone(in.notes), rules: ruleSet{intentions: map[pair]*intention{}}},
+		spellings:  map[string]map[string]bool{}, contested: contested, named: map[catalog.Name]string{},
 		entries: map[string]map[catalog.Name]consul.Object{}, hosts: map[string]*host{}, defaults: map[string]map[string]bool{},
 		called: map[catalog.Name]bool{}, needHTTP: map[catalog.Name]bool{},
 		instances: map[catalog.Name][]placement{}, splits: map[splitStep][]share{}, knownNames: map[string]knownNames{},
