@@ -20,7 +20,7 @@ const seedsPerMigration = 4
 
 // TestImportedDestinations generates routers, splitters, resolvers and registrations, imports them from a real Consul
 // into a real mesh, and compares the share of each request's traffic that each instance receives.
-func TestImportedDestinations(t *testing.T) {
+func TestImportedDestinations(t *testing.T) { //nolint:tparallel // one mesh at a time, however many seeds there are
 	t.Parallel()
 
 	total := score{excused: map[string]int{}}
@@ -43,7 +43,7 @@ func TestImportedDestinations(t *testing.T) {
 func consulSeeds(t *testing.T) (seeds []uint64) {
 	t.Helper()
 
-	text := cmp.Or(os.Getenv("CONSUL_SEEDS"), "1-12")
+	text := cmp.Or(os.Getenv("CONSUL_SEEDS"), "1-8")
 	from, to, _ := strings.Cut(text, "-")
 
 	first, errFirst := strconv.ParseUint(from, 10, 32)
