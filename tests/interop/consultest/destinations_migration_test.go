@@ -151,7 +151,9 @@ func (m *migration) registerAgain() {
 
 func (m *migration) verify() (verdict verification) {
 	result := m.mesh.Server.Meshctl("import", "consul", "--http-addr", m.consulAddress, "--verify", m.output, "-o", "json")
-	if err := json.Unmarshal([]byte(result.Stdout), &verdict); err != nil || len(verdict.Outcomes) > 0 && result.Code != 3 {
+
+	err := json.Unmarshal([]byte(result.Stdout), &verdict)
+	if err != nil || len(verdict.Outcomes) > 0 && result.Code != 3 {
 		m.t.Fatalf("--verify: exit code %d\n%.2000s%s", result.Code, result.Stdout, result.Stderr)
 	}
 
