@@ -59,9 +59,9 @@ func (h *host) importChecks(byID map[string]*instance) {
 
 	own := map[*instance]checkSet{}
 	for _, i := range h.instances {
+		i.readSidecarChecks(i.from.Object("Connect").Object("SidecarService"))
 		i.Checks = consul.UniqueChecks(i.Checks)
 		own[i] = h.ownChecks(i)
-		reportSidecarChecks(i.from, i.from.Anew().Object("Connect").Object("SidecarService"))
 	}
 
 	for _, i := range h.instances {
@@ -253,15 +253,6 @@ func withUserAgent(header map[string][]string) map[string][]string {
 	maps.Copy(all, header)
 
 	return all
-}
-
-// reportSidecarChecks notes at o that a sidecar has other checks than the usual ones of its port and its service.
-func reportSidecarChecks(o, sidecar consul.Object) {
-	for _, c := range slices.Concat(sidecar.Objects("Check"), sidecar.Objects("Checks")) {
-		if c.Has("HTTP", "GRPC", "UDP", "H2PING", "TTL", "Args") {
-			o.Drop("sidecar checks", "the host's proxy replaces the sidecar: move any check of the application to its service")
-		}
-	}
 }
 
 // reportCheckRules notes the differences that many checks share.

@@ -79,6 +79,7 @@ func (t *translator) agentConfig(d document) {
 		return
 	}
 	t.noteDefaults(d.Object)
+	t.noteDatacenter(d.Object)
 	for _, entry := range d.Object.Object("config_entries").Objects("bootstrap") {
 		t.entry(entry)
 	}
@@ -171,7 +172,7 @@ func (t *translator) readHost(h *host) {
 		}
 		o.Skip("Name", "Service", "Port", "Address", "Check", "Checks", "Tags", "Meta", "Weights")
 		i.ReadProxy(proxy, t.name)
-		reportSidecarChecks(o, o.Anew())
+		i.readSidecarChecks(o)
 	}
 	h.importChecks(byID)
 }

@@ -60,9 +60,9 @@ type modelResolver struct {
 }
 
 // newConsulModel reads the documents that t has classified. It must run before t filters the hosts.
-func newConsulModel(t *translator, datacenter string) *consulModel {
+func newConsulModel(t *translator) *consulModel {
 	m := &consulModel{
-		datacenter: datacenter,
+		datacenter: t.datacenter(),
 		names: &translator{
 			contested: t.contested, spellings: map[string]map[string]bool{}, named: map[catalog.Name]string{},
 		},
@@ -71,6 +71,9 @@ func newConsulModel(t *translator, datacenter string) *consulModel {
 		resolvers: map[catalog.Name]modelResolver{},
 		members:   map[catalog.Name][]*member{},
 		flattened: map[catalog.Name][]modelSplit{},
+	}
+	if len(t.datacenters) > 1 {
+		m.addGap("agents", "datacenter", "several datacenters were merged, and are compared as one")
 	}
 	for name, entry := range t.entries[api.ServiceRouter] {
 		for _, route := range entry.Anew().Objects("Routes") {
@@ -123,6 +126,9 @@ func (m *consulModel) readRoute(own catalog.Name, o consul.Object) modelRoute {
 		rewrite: destination.Text("PrefixRewrite"),
 		set:     map[string]string{},
 		remove:  headers.Texts("Remove"),
+	}
+	if text := rewriteDifference(http.Text("PathPrefix"), route.rewrite); text != "" {
+		m.addGap(api.ServiceRouter+"/"+own.Short(), "PrefixRewrite", text)
 	}
 	maps.Copy(route.set, headers.Map("Set"))
 	maps.Copy(route.set, headers.Map("Add"))

@@ -47,7 +47,7 @@ func (t *translator) isRemote(o consul.Object) bool {
 		datacenters = append(datacenters, o.Text("Datacenter"))
 	}
 
-	local := len(datacenters) == 0 || slices.Contains(datacenters, t.datacenter)
+	local := len(datacenters) == 0 || slices.Contains(datacenters, t.datacenter())
 	if !local || o.Has("Peer", "SamenessGroup") || o.Elsewhere("Partition") {
 		o.Drop("", reason)
 		return true

@@ -2,6 +2,7 @@ package consulimport
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
 	"math"
 	"reflect"
@@ -194,7 +195,22 @@ func (t *translator) routeRule(own catalog.Name, o consul.Object) traffic.Rule {
 	} else if path != "" {
 		rule.Rewrite = &traffic.Rewrite{PathPrefix: path}
 	}
+	if text := rewriteDifference(r.PathPrefix, d.Text("PrefixRewrite")); text != "" {
+		d.Change("PrefixRewrite", "%s", text)
+	}
 	return rule
+}
+
+// rewriteDifference describes how a rewritten path differs from Consul's, where Envoy replaces the prefix as plain
+// text. It returns "" if the two agree.
+func rewriteDifference(prefix, rewrite string) string {
+	if prefix == "" || rewrite == "" || strings.HasSuffix(prefix, "/") == strings.HasSuffix(rewrite, "/") {
+		return ""
+	}
+	example := strings.TrimSuffix(prefix, "/") + "/x"
+	inMesh := strings.TrimSuffix(rewrite, "/") + "/x"
+	inConsul := rewrite + strings.TrimPrefix(example, prefix)
+	return fmt.Sprintf("the mesh joins paths with one slash, so %q becomes %q instead of %q", example, inMesh, inConsul)
 }
 
 const maxAttempts = 10

@@ -71,8 +71,8 @@ type Result struct {
 type translator struct {
 	Result
 	documents []document
-	// datacenter is the name of the datacenter that was read, if it is known.
-	datacenter string
+	// datacenters are the distinct datacenters that the input's agents belong to.
+	datacenters []string
 	// spellings groups the Consul names that map to the same label. contested is the first pass's spellings, and is nil during that pass.
 	spellings, contested map[string]map[string]bool
 	named                map[catalog.Name]string // every service that is mentioned, with Consul's name
@@ -96,7 +96,7 @@ func Translate(in *Input) (*Result, error) {
 	// Use two passes, because names can be assigned only after all of them are known.
 	first, _ := translate(in, nil)
 	t, err := translate(in, first.spellings)
-	t.Jobs = nomadjob.Judge(in.Jobs, nomad.Target{Datacenter: in.datacenter})
+	t.Jobs = nomadjob.Judge(in.Jobs, nomad.Target{Datacenter: t.datacenter()})
 	t.skippedJobs = in.Skipped
 	t.model.readSkipped(in.notes)
 	for _, d := range t.documents {
@@ -107,13 +107,15 @@ func Translate(in *Input) (*Result, error) {
 
 func translate(in *Input, contested map[string]map[string]bool) (*translator, error) {
 	t := &translator{
-		datacenter: in.datacenter,
-		Result:     Result{Definitions: map[string][]catalog.Definition{}, Notes: slices.Clone(in.notes), rules: ruleSet{intentions: map[pair]*intention{}}},
-		spellings:  map[string]map[string]bool{}, contested: contested, named: map[catalog.Name]string{},
+		Result:    Result{Definitions: map[string][]catalog.Definition{}, Notes: slices.Clone(in.notes), rules: ruleSet{intentions: map[pair]*intention{}}},
+		spellings: map[string]map[string]bool{}, contested: contested, named: map[catalog.Name]string{},
 		entries: map[string]map[catalog.Name]consul.Object{}, hosts: map[string]*host{}, defaults: map[string]map[string]bool{},
 		called: map[catalog.Name]bool{}, needHTTP: map[catalog.Name]bool{},
 		instances: map[catalog.Name][]placement{}, splits: map[splitStep][]share{}, knownNames: map[string]knownNames{},
 		scheduled: map[catalog.Name]bool{}, scheduledProtocols: map[catalog.Name]catalog.Protocol{},
+	}
+	if in.datacenter != "" {
+		t.datacenters = []string{in.datacenter}
 	}
 	for _, d := range in.documents {
 		d.Object = d.Anew()
@@ -122,7 +124,7 @@ func translate(in *Input, contested map[string]map[string]bool) (*translator, er
 	}
 	problems := []error{t.defaultPolicy(in.DefaultPolicy)}
 	if contested != nil {
-		t.model = newConsulModel(t, in.datacenter)
+		t.model = newConsulModel(t)
 	}
 	t.jwtProviders()
 	t.readJobs(in.Jobs)
@@ -144,6 +146,7 @@ func translate(in *Input, contested map[string]map[string]bool) (*translator, er
 		t.report(d)
 	}
 	t.reportNames()
+	t.reportDatacenters()
 	t.reportCheckRules()
 	if contested != nil {
 		t.Order = t.moveOrder()

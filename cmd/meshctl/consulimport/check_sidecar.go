@@ -1,0 +1,65 @@
+package consulimport
+
+import (
+	"cmp"
+	"fmt"
+	"net/url"
+	"slices"
+	"strconv"
+
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+// The range from which Consul assigns ports to sidecars by default.
+const (
+	minSidecarPort = 21000
+	maxSidecarPort = 21255
+)
+
+// readSidecarChecks gives an instance the checks of its sidecar that probe the application. Any other check could
+// depend on Envoy, such as one of its admin port, and would fail forever after the move.
+func (i *instance) readSidecarChecks(sidecar consul.Object) {
+	checks := slices.Concat(sidecar.Objects("Checks"), sidecar.Objects("Check"))
+
+	for n, o := range checks {
+		port := checkedPort(o)
+
+		switch {
+		case port != 0 && port == i.Definition.Port:
+			c := consul.ReadCheck(o, fmt.Sprintf("service:%s-sidecar-proxy:%d", i.ID, n+1))
+			i.Checks = append(i.Checks, c)
+			o.Change("", "the sidecar's check %q moved to its service, so it also affects DNS and the Consul API", c.ID)
+		case len(o.Keys()) == 0, o.Text("AliasService") == i.ID, o.Has("TCP") && isSidecarPort(sidecar, port):
+			// The mesh already follows the health of the service and of its proxy.
+		default:
+			o.Drop("", "the host's proxy replaces the sidecar: if this check doesn't need Envoy, move it to the service")
+		}
+	}
+}
+
+func isSidecarPort(sidecar consul.Object, port uint16) bool {
+	if sidecar.Has("Port") {
+		return port == sidecar.Port("Port")
+	}
+
+	return port >= minSidecarPort && port <= maxSidecarPort
+}
+
+// checkedPort returns the port that a check connects to, or 0 if it has none.
+func checkedPort(o consul.Object) uint16 {
+	address := cmp.Or(o.Text("TCP"), o.Text("UDP"), o.Text("GRPC"), o.Text("H2PING"))
+
+	target, err := url.Parse(cmp.Or(o.Text("HTTP"), "//"+address))
+	if err != nil {
+		return 0
+	}
+
+	defaultPort := map[string]string{"http": "80", "https": "443"}[target.Scheme]
+
+	port, err := strconv.ParseUint(cmp.Or(target.Port(), defaultPort), 10, 16)
+	if err != nil {
+		return 0
+	}
+
+	return uint16(port)
+}
