@@ -105,7 +105,7 @@ func (s *Server) targetsOf(found *plan.Found, port, group string, virtual netip.
 		at := locate(i, port, captured, virtual)
 		switch {
 		case !at.IsValid() || e.Tier() < best,
-			subset && !membership.Has(i, group),
+			subset && !membership.Serves(e, group),
 			!subset && group != "" && !slices.ContainsFunc(i.ListedTags(), func(tag string) bool { return strings.EqualFold(tag, group) }):
 			continue
 		case e.Tier() > best:

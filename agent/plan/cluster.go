@@ -27,7 +27,11 @@ func (b *builder) clusterFrom(r records, source, destination catalog.Name, u cat
 	c := b.port(r, source, destination, port)
 	if !b.called[c.Name] {
 		b.called[c.Name] = true
-		c.Traffic = traffic.NewPlan(source, destination, port, func(n catalog.Name) traffic.Specs { return b.specs(r.about(n)) })
+		c.Traffic = traffic.NewPlan(source, destination, port, func(n catalog.Name) traffic.Specs {
+			specs := b.specs(r.about(n))
+			_, specs.Denied = r.about(n).get("denied")
+			return specs
+		})
 		if !c.Traffic.Source.IsZero() {
 			c.Traffic.Node = b.node()
 		}

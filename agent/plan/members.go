@@ -193,6 +193,10 @@ func (m *members) addEndpoints(query memberQuery, port catalog.ServicePort, all 
 			m.addZoneWeight(max(e.Instance.Weight, 1), subsets)
 		}
 
+		if e.Stale {
+			subsets = membership.Serving(e)
+		}
+
 		if e.Tier() != catalog.TierRefused {
 			ep.Subsets = strings.Join(subsets, ",")
 			usable = append(usable, ep)

@@ -17,6 +17,8 @@ type Specs struct {
 	Route   Route
 	Status  RouteStatus
 	Overlay
+	// Denied is true if the service denies all calls from the source of the plan that is being built.
+	Denied bool
 }
 
 // RouteStatus is the state that the servers record when a route is written.
@@ -67,6 +69,12 @@ func NewPlan(source, service catalog.Name, port string, lookup func(catalog.Name
 	p := Plan{
 		Source: source, Settings: own.Policy.For(port), Rules: own.Route.Rules, RouteStatus: own.Status,
 		Override: own.Route.OverrideFrom.Has(source), Overlay: own.of(source),
+	}
+	// A denied caller sees no instances, which must not count as an outage: it would use a standby all the time.
+	denied := func(rule FailoverRule) bool { return lookup(rule.From.service(service)).Denied }
+	p.Settings.FailoverRules = slices.DeleteFunc(slices.Clone(p.Settings.FailoverRules), denied)
+	if len(p.Settings.FailoverRules) == 0 {
+		p.Settings.FailoverRules = nil // as after a round trip through JSON
 	}
 	add := func(b Backend) {
 		if _, _, known := p.find(service, port, b); known {

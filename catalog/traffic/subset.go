@@ -66,6 +66,8 @@ func (s Selector) matches(tags []string, meta map[string]string) bool {
 	return hasAllAndNone(s.Tags, s.NotTags, hasTag) && hasAllAndNone(s.MetaKeys, s.NotMetaKeys, hasKey)
 }
 
+func (s Selector) readsTags() bool { return len(s.Tags)+len(s.NotTags) > 0 || s.Tagged != nil }
+
 func hasAllAndNone(required, excluded []string, has func(string) bool) bool {
 	lacks := func(name string) bool { return !has(name) }
 
@@ -127,6 +129,18 @@ func (m Membership) Has(instance catalog.Instance, subset string) bool {
 
 // Subsets returns the sorted names of an instance's subsets.
 func (m Membership) Subsets(instance catalog.Instance) []string {
+	return m.Serving(catalog.Endpoint{Instance: instance})
+}
+
+// Serves reports whether a subset is among those that Serving returns, or is the empty name.
+func (m Membership) Serves(e catalog.Endpoint, subset string) bool {
+	return subset == "" || slices.Contains(m.Serving(e), subset)
+}
+
+// Serving returns the subsets for which an instance may take new calls. A stale instance matches no rule that reads
+// tags, because it can't report that it has lost one, such as "primary".
+func (m Membership) Serving(e catalog.Endpoint) []string {
+	instance := e.Instance
 	if len(m.markers) == 0 {
 		return m.byMeta(instance.Meta)
 	}
@@ -136,7 +150,8 @@ func (m Membership) Subsets(instance catalog.Instance) []string {
 	for key, conditions := range m.markers {
 		delete(meta, key)
 
-		if conditions.matches(instance.ListedTags(), instance.Meta) {
+		unknown := e.Stale && (conditions.readsTags() || slices.ContainsFunc(conditions.AnyOf, Selector.readsTags))
+		if !unknown && conditions.matches(instance.ListedTags(), instance.Meta) {
 			meta[key] = markerValue
 		}
 	}

@@ -38,7 +38,7 @@ func (q *Question) routing() *routing {
 	lookup := func(service catalog.Name) traffic.Specs {
 		specs := calledSpecs(q.State, service)
 		if !q.mayCall(service) {
-			return traffic.Specs{Service: specs.Service} // all that the caller's agent receives
+			return traffic.Specs{Service: specs.Service, Denied: true} // all that the caller's agent receives
 		}
 		return specs
 	}
@@ -123,7 +123,7 @@ func usableInstances(s *state.Snapshot, t traffic.Target) []string {
 	for _, e := range specs.Policy.Roles.Resolve(endpointsOf(s, t.Service)) {
 		routable := availability.StateOf(InstanceStatus(s, e.Instance.Key())).Routable()
 		serves := routable && slices.ContainsFunc(e.Instance.Ports, func(p catalog.InstancePort) bool { return p.Name == t.Port })
-		if serves && membership.Has(e.Instance, t.Subset) {
+		if serves && membership.Serves(e, t.Subset) {
 			members = append(members, e)
 		}
 	}

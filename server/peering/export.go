@@ -101,7 +101,7 @@ func exportEndpoints(s *state.Snapshot, service catalog.Name, policy traffic.Ser
 			if _, ok := memberships[p.Name]; !ok {
 				memberships[p.Name] = traffic.Specs{Policy: policy}.Membership(p.Name)
 			}
-			port := peers.Port{Name: p.Name, Subsets: memberships[p.Name].Subsets(e.Instance)}
+			port := peers.Port{Name: p.Name, Subsets: memberships[p.Name].Serving(e)}
 			if max(len(spec.Value.Ports), len(e.Instance.Ports)) > 1 && !p.Alias {
 				port.Number = p.Port
 			}

@@ -45,7 +45,7 @@ func (n *calledName) compare(source catalog.Name) (*OutcomeDifference, error) {
 
 	requests := routeProbes(n.model.routers[n.name], n.specs[n.name].Route.Rules, c.rules)
 	for _, port := range n.mesh.ports[n.name] {
-		router, err := n.specs.router(source, n.name, port)
+		router, err := traffic.Compile(n.name, port, traffic.NewPlan(source, n.name, port, c.specsOf))
 		if err != nil {
 			return nil, err
 		}
@@ -54,6 +54,15 @@ func (n *calledName) compare(source catalog.Name) (*OutcomeDifference, error) {
 		}
 	}
 	return n.results[kind], nil
+}
+
+// specsOf returns a service's traffic configuration for this caller's plan.
+func (c *caller) specsOf(service catalog.Name) traffic.Specs {
+	specs := c.specs[service]
+	if policy, ok := c.policies[service]; ok {
+		specs.Denied = !policy.MayAllow(identity(c.source))
+	}
+	return specs
 }
 
 // kindOf returns a key that is equal for callers with the same outcomes, such as the many that are simply allowed.

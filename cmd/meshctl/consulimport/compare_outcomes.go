@@ -38,9 +38,10 @@ func indexTraffic(specs []any) trafficSpecs {
 }
 
 // router returns the router that the source's proxy would use.
-func (index trafficSpecs) router(source, service catalog.Name, port string) (*traffic.Router, error) {
-	plan := traffic.NewPlan(source, service, port, func(name catalog.Name) traffic.Specs { return index[name] })
-	return traffic.Compile(service, port, plan)
+func (index trafficSpecs) router(service catalog.Name) (*traffic.Router, error) {
+	lookup := func(name catalog.Name) traffic.Specs { return index[name] }
+	plan := traffic.NewPlan(catalog.Name{}, service, catalog.DefaultPort, lookup)
+	return traffic.Compile(service, catalog.DefaultPort, plan)
 }
 
 // An outcomeComparison follows calls to the instances that receive them: through the model on Consul's side, and

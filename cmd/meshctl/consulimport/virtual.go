@@ -117,7 +117,7 @@ func (t *translator) virtualServices() {
 		if len(t.instances[name]) > 0 || t.scheduled[name] {
 			continue
 		}
-		router, err := specs.router(catalog.Name{}, name, catalog.DefaultPort)
+		router, err := specs.router(name)
 		if err != nil {
 			continue // the invalid spec has already failed the import
 		}
