@@ -38,6 +38,12 @@ func (t *translator) subset(p *traffic.ServicePolicy, name string, o consul.Obje
 
 	tree, _ := consul.ParseFilter(filter) // it has just been compiled
 	f := subsetFilter{translator: t, policy: p, name: name, from: o}
+
+	if countAlternatives(tree, false) > maxAlternatives {
+		p.Subsets[name] = f.freeze(filter, "more than "+strconv.Itoa(maxAlternatives)+" alternatives").Meta
+		return
+	}
+
 	alternatives := f.alternatives(tree, false)
 	rule := traffic.SubsetRule{Name: name, KeepSessions: !f.readsTags}
 
@@ -71,6 +77,23 @@ type subsetFilter struct {
 	frozen    int // the number of conditions that were evaluated during the import
 }
 
+// countAlternatives returns the length of the result of alternatives, or maxAlternatives+1 if that is lower.
+func countAlternatives(tree any, negated bool) int {
+	switch e := tree.(type) {
+	case *bexpr.UnaryExpression:
+		return countAlternatives(e.Operand, !negated)
+	case *bexpr.BinaryExpression:
+		left, right := countAlternatives(e.Left, negated), countAlternatives(e.Right, negated)
+		if (e.Operator == bexpr.BinaryOpAnd) != negated {
+			return min(left*right, maxAlternatives+1)
+		}
+
+		return min(left+right, maxAlternatives+1)
+	default:
+		return 1
+	}
+}
+
 // alternatives returns an expression, or its negation, in disjunctive normal form. The result is never empty.
 func (f *subsetFilter) alternatives(tree any, negated bool) []traffic.Selector {
 	switch e := tree.(type) {
@@ -80,20 +103,15 @@ func (f *subsetFilter) alternatives(tree any, negated bool) []traffic.Selector {
 		return []traffic.Selector{f.condition(e, negated)}
 	case *bexpr.BinaryExpression:
 		left, right := f.alternatives(e.Left, negated), f.alternatives(e.Right, negated)
-
-		all := slices.Concat(left, right)
 		if (e.Operator == bexpr.BinaryOpAnd) != negated {
-			all = intersections(left, right)
+			return intersections(left, right)
 		}
 
-		if len(all) <= maxAlternatives {
-			return all
-		}
+		return slices.Concat(left, right)
+	default:
+		f.from.Fail("Filter", "has an unsupported kind of expression")
+		return []traffic.Selector{{}}
 	}
-
-	f.from.Fail("Filter", "is too complex: a subset can have at most %d alternatives", maxAlternatives)
-
-	return []traffic.Selector{{}}
 }
 
 func intersections(left, right []traffic.Selector) (all []traffic.Selector) {
@@ -161,7 +179,12 @@ func (f *subsetFilter) condition(e *bexpr.MatchExpression, negated bool) traffic
 
 	probe := traffic.ServicePolicy{Name: "any", SubsetRules: []traffic.SubsetRule{{Name: "any", Selector: holds}}}
 	if !ok || probe.Validate() != nil {
-		return f.freeze(e, negated)
+		text := comparisonText(e)
+		if negated {
+			text = "not " + text
+		}
+
+		return f.freeze(text, "this condition on "+e.Selector.String())
 	}
 
 	f.readsTags = f.readsTags || e.Selector[1] == "Tags"
@@ -201,19 +224,14 @@ func selectorsFor(e *bexpr.MatchExpression) (holds, fails traffic.Selector, ok b
 	return holds, fails, true
 }
 
-// freeze evaluates a comparison that no selector can express, and gives the imported instances that match it a
-// metadata key. The rest of the filter stays live. Other instances never match, even if the comparison is negated.
-func (f *subsetFilter) freeze(e *bexpr.MatchExpression, negated bool) traffic.Selector {
+// freeze evaluates an expression that no selector can express, and gives the imported instances that match it a
+// metadata key. The rest of the filter stays live. Other instances never match, even if the expression is negated.
+func (f *subsetFilter) freeze(text, description string) traffic.Selector {
 	mark := "subset-" + f.name
 
 	f.frozen++
 	if f.frozen > 1 {
 		mark += "." + strconv.Itoa(f.frozen)
-	}
-
-	text := comparisonText(e)
-	if negated {
-		text = "not " + text
 	}
 
 	matches, err := consul.Filter[*api.ServiceEntry](text)
@@ -236,8 +254,8 @@ func (f *subsetFilter) freeze(e *bexpr.MatchExpression, negated bool) traffic.Se
 		}
 	}
 
-	f.from.Change("Filter", "subsets can't evaluate this condition on %s: %d imported instance(s) received %s = \"true\"; "+
-		"add it to any other instances that belong in the subset", e.Selector, marked, mark)
+	f.from.Change("Filter", "subsets can't evaluate %s: %d imported instance(s) received %s = \"true\"; "+
+		"add it to any other instances that belong in the subset", description, marked, mark)
 
 	return traffic.Selector{Meta: map[string]string{mark: "true"}}
 }

@@ -2,6 +2,7 @@ package consulimport_test
 
 import (
 	"fmt"
+	"strings"
 	"testing"
 
 	"github.com/hashicorp/consul/api"
@@ -55,5 +56,38 @@ func compareWithFilter(t *testing.T, filter string) {
 				t.Errorf("%s, with tags %q and metadata %q: got %t, want %t", filter, tags, meta, got, want)
 			}
 		}
+	}
+}
+
+func TestFilterWithTooManyAlternativesIsEvaluatedOnce(t *testing.T) {
+	t.Parallel()
+
+	filter := strings.Repeat("b in Service.Tags or ", 32) + "a in Service.Tags"
+	result := imported(t, "allow", fmt.Sprintf(`
+		{"Kind": "service-resolver", "Name": "db", "DefaultSubset": "s", "Subsets": {"s": {"Filter": %q}}}
+		{"node_name": "n", "service": {"name": "db", "port": 80, "tags": ["a"], "connect": {"sidecar_service": {}}}}`,
+		filter))
+
+	if meta := result.Definitions["n"][0].Meta; meta["subset-s"] != "true" {
+		t.Errorf("the matching instance has the metadata %v", meta)
+	}
+
+	if !strings.Contains(fmt.Sprint(result.Notes), "more than 32 alternatives") || verified(t, result).Match {
+		t.Errorf("the report or the verification hides that the subset doesn't follow tags: %v", result.Notes)
+	}
+}
+
+func TestDeniedCallerDoesNotFailOver(t *testing.T) {
+	t.Parallel()
+
+	rows := outcomeRows(verified(t, imported(t, "deny", `
+		{"Kind": "service-resolver", "Name": "alias", "Redirect": {"Service": "db"}}
+		{"Kind": "service-resolver", "Name": "db", "Failover": {"*": {"Service": "standby"}}}
+		{"SourceName": "web", "DestinationName": "standby", "Action": "allow"}
+		{"service": {"name": "db", "port": 80, "connect": {"sidecar_service": {}}}}`)))
+
+	const want = "web | alias | a connection, with db down | allow: new standby | deny"
+	if got := strings.Join(rows, "\n"); !strings.Contains(got, want) {
+		t.Errorf("want %s, got:\n%s", want, got)
 	}
 }
