@@ -12,6 +12,8 @@ type Branch struct {
 	Rule int
 	// Targets are the destinations, followed by the failover if it applies. A redirect has none.
 	Targets []Target
+	// Standbys has the backends of each destination's failover rule. One usable standby can replace its destination.
+	Standbys map[Target][]Target
 	// Strict is true if every target must be usable. Otherwise, one is enough.
 	Strict bool
 }
@@ -33,15 +35,27 @@ func Branches(service catalog.Name, port catalog.ServicePort, lookup func(catalo
 	}
 	isOwn := func(t Target) bool { return t.Service == service && t.Port == port.Name }
 
+	standbys := func(t Target) (targets []Target) {
+		rules := own.Policy.For(port.Name).FailoverRules
+		if i := slices.IndexFunc(rules, func(rule FailoverRule) bool { return resolve(rule.From) == t }); i >= 0 {
+			for _, b := range rules[i].To {
+				targets = append(targets, resolve(b))
+			}
+		}
+		return targets
+	}
+
 	var earlier matchList
 	add := func(index int, rule *Rule) {
 		if !rule.isFor(port.Name) || port.Protocol.Opaque() && rule.matchesOnlyHTTP() || !earlier.add(&rule.Match) {
 			return
 		}
-		branch := Branch{Rule: index, Strict: rule.Strict}
+		branch := Branch{Rule: index, Strict: rule.Strict, Standbys: map[Target][]Target{}}
 		for _, d := range rule.destinations() {
 			if d.weight() > 0 && rule.Redirect == nil {
-				branch.Targets = append(branch.Targets, resolve(d.Backend))
+				target := resolve(d.Backend)
+				branch.Targets = append(branch.Targets, target)
+				branch.Standbys[target] = standbys(target)
 			}
 		}
 		if !rule.Strict && slices.ContainsFunc(branch.Targets, isOwn) {

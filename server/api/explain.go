@@ -96,7 +96,13 @@ func (a *API) check(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return q.Decide(), nil
+	access, targets := q.Check()
+	for _, target := range targets {
+		if err := a.mayAsk(c, q.Source, target); err != nil {
+			return nil, hiddenTarget(err)
+		}
+	}
+	return access, nil
 }
 
 // explain returns the access decision, along with the other factors that determine whether a request arrives.

@@ -13,7 +13,10 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-const webToLegacy = `{"source":"web","destination":"legacy"}`
+const (
+	webToLegacy = `{"source":"web","destination":"legacy"}`
+	routeOnly   = `{"source":"web","destination":"legacy","action":"allow","ports":["route-only"]}`
+)
 
 // routedWorld has the name legacy, without instances. web may call orders, which is healthy, and broken, which isn't.
 // It may not call vault, which is healthy. spec is the rules of legacy's route, or its failover.
@@ -140,7 +143,6 @@ func TestExplainNamesOnlyReadableTargets(t *testing.T) {
 
 func TestRouteOnlyIntentionIsEnough(t *testing.T) {
 	t.Parallel()
-	const routeOnly = `{"source":"web","destination":"legacy","action":"allow","ports":["route-only"]}`
 	for spec, question := range map[string]string{
 		prefixRules("/", "orders"):          `{"source":"web","destination":"legacy","method":"GET","path":"/a%5Cb"}`,
 		`"failover":[{"service":"broken"}]`: webToLegacy,
@@ -153,5 +155,69 @@ func TestRouteOnlyIntentionIsEnough(t *testing.T) {
 		if !strings.HasPrefix(e.Verdict, "ALLOWED") || e.Works == strings.Contains(spec, "broken") {
 			t.Errorf("%s: got %q, %v", spec, e.Verdict, e.Facts)
 		}
+	}
+}
+
+func TestRoutedNameFollowsFailoverRules(t *testing.T) {
+	t.Parallel()
+	for from, works := range map[string]bool{"broken": true, "vault": false} {
+		w := routedWorld(t, "http", prefixRules("/", from))
+		policy := fmt.Sprintf(`{"name":"legacy","failover_rules":[{"from":{"service":%q},"to":[{"service":"orders"}]}]}`,
+			from)
+		w.do(t, "PUT", "/v1/service_policies/default/legacy", policy, http.StatusOK, nil)
+
+		var e client.Explanation
+		w.do(t, "POST", "/v1/explain", webToLegacy, http.StatusOK, &e)
+		if e.Works != works {
+			t.Errorf("%s: got %q, %v", from, e.Verdict, e.Facts)
+		}
+		if got := status[client.ServiceStatus](t, w, "/v1/services/default/legacy"); got.RoutingProblem != "" {
+			t.Errorf("%s: %s", from, got.RoutingProblem)
+		}
+	}
+}
+
+func TestIntentionCheckFollowsRouteOnlyIntention(t *testing.T) {
+	t.Parallel()
+	const request = `{"source":"web","destination":"legacy","method":"GET","path":"/a"}`
+	mixed := prefixRules("/a", "orders", "/", "vault")
+	for _, c := range []struct {
+		spec, question   string
+		allowed, depends bool
+	}{
+		{prefixRules("/", "orders"), webToLegacy, true, false},
+		{prefixRules("/", "vault"), webToLegacy, false, false},
+		{`"failover":[{"service":"orders"}]`, webToLegacy, true, false},
+		{mixed, webToLegacy, false, true},
+		{mixed, request, true, false},
+	} {
+		w := routedWorld(t, "http", c.spec)
+		w.do(t, "PUT", "/v1/intentions/default/legacy/default/web", routeOnly, http.StatusOK, nil)
+
+		var got client.Access
+		w.do(t, "POST", "/v1/intentions/check", c.question, http.StatusOK, &got)
+		if got.Allowed != c.allowed || (got.Reason == client.ReasonDepends) != c.depends {
+			t.Errorf("%+v: got %+v", c, got)
+		}
+
+		const ownPort = `{"source":"web","destination":"legacy","port":"default"}`
+		w.do(t, "POST", "/v1/intentions/check", ownPort, http.StatusOK, &got)
+		if got.Allowed {
+			t.Errorf("%+v: the name's own port is allowed", c)
+		}
+
+		w.policy(t, "team", rule("intention", "default", "legacy", "read"))
+		w.as(t, w.grant(t, "team", "team"), "POST", "/v1/intentions/check", c.question, http.StatusForbidden, nil)
+	}
+}
+
+func TestRealRouteOnlyPortIsReported(t *testing.T) {
+	t.Parallel()
+	w := routedWorld(t, "http", prefixRules("/", "orders"))
+	w.do(t, "PUT", "/v1/intentions/default/vault/default/web", strings.ReplaceAll(routeOnly, "legacy", "vault"),
+		http.StatusOK, nil)
+	w.do(t, "PUT", "/v1/services/default/vault", `{"name":"vault","ports":[{"name":"route-only"}]}`, http.StatusOK, nil)
+	if got := w.as(t, w.token, "GET", danglingPath, "", http.StatusOK, nil); !strings.Contains(got, "has a real port") {
+		t.Errorf("no warning: %s", got)
 	}
 }

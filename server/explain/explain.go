@@ -12,7 +12,6 @@ import (
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/proxy/flow"
@@ -201,9 +200,7 @@ func (e *explanation) askForRequest() {
 func (e *explanation) addVerdict(q *Question) {
 	if q == nil {
 		e.Verdict = "REDIRECTED"
-		e.Access = client.Access{
-			Allowed: true, Rule: -1, Reason: string(traffic.ByRedirect), Text: "the request does not leave the caller's host",
-		}
+		e.Access = redirected()
 		return
 	}
 	e.Access = q.Decide()

@@ -36,17 +36,18 @@ func (r *StatusReader) Routed(service catalog.Name) (status RoutedStatus) {
 		}
 
 		for _, branch := range traffic.Branches(service, port, lookup) {
-			others := otherServices(branch.Targets, service)
+			others := otherServices(withStandbys(branch, branch.Targets), service)
 			redirects := len(branch.Targets) == 0
 			leaves := redirects || len(others) > 0 || peers != nil
 			status.Routed = status.Routed || leaves
 
-			broken := slices.DeleteFunc(slices.Clone(branch.Targets), usable)
+			served := func(t traffic.Target) bool { return usable(t) || slices.ContainsFunc(branch.Standbys[t], usable) }
+			broken := slices.DeleteFunc(slices.Clone(branch.Targets), served)
 			if len(broken) == 0 || !branch.Strict && len(broken) < len(branch.Targets) {
 				continue
 			}
 			status.Problem = cmp.Or(status.Problem, branchProblem(branch, port.Name, leaves))
-			status.Broken = append(status.Broken, otherServices(broken, service)...)
+			status.Broken = append(status.Broken, otherServices(withStandbys(branch, broken), service)...)
 		}
 	}
 
@@ -73,6 +74,15 @@ func peerServes(s *state.Snapshot, failover *traffic.PeerFailover, t traffic.Tar
 		_, hasPort := imported.Value.Spec.Port(t.Port)
 		return hasPort && imported.Value.Count(catalog.TierServing) > 0
 	})
+}
+
+// withStandbys returns some of a branch's targets, each followed by its standbys.
+func withStandbys(branch traffic.Branch, targets []traffic.Target) (all []traffic.Target) {
+	for _, t := range targets {
+		all = append(all, t)
+		all = append(all, branch.Standbys[t]...)
+	}
+	return all
 }
 
 func otherServices(targets []traffic.Target, own catalog.Name) (names []catalog.Name) {

@@ -166,7 +166,9 @@ func (r *review) intention(intention intentions.Intention) {
 	destination := catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}
 	r.serviceAs("", "destination", destination)
 
-	if !intention.RouteOnly() {
+	if intention.RouteOnly() {
+		r.routeOnlyPort(destination)
+	} else {
 		r.ports("ports", destination, intention.Ports)
 	}
 

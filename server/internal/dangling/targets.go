@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/shape"
 	"github.com/meshd/meshd/server/state"
@@ -145,6 +146,25 @@ func (r *review) port(field string, service catalog.Name, name string) {
 	}
 
 	r.add(field, nearest, "service %s has no port %q; it has %s", service.Short(), name, list(ports))
+}
+
+// routeOnlyPort reports a real port that a route-only intention opens.
+func (r *review) routeOnlyPort(service catalog.Name) {
+	if !r.knows(service) {
+		return
+	}
+
+	exists := slices.Contains(portNames(shape.Specs(r.records)(service).Service), intentions.RouteOnlyPort)
+	isRouteOnly := func(port catalog.InstancePort) bool { return port.Name == intentions.RouteOnlyPort }
+
+	for _, rec := range r.snapshot.InstancesOf(service) {
+		exists = exists || slices.ContainsFunc(rec.Value.Ports, isRouteOnly)
+	}
+
+	if exists {
+		r.add("ports", "", "service %s has a real port named %q, which this intention opens: rename the port",
+			service.Short(), intentions.RouteOnlyPort)
+	}
 }
 
 func (r *review) ports(field string, service catalog.Name, names []string) {
