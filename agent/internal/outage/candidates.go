@@ -110,13 +110,24 @@ func (c candidate) restore(reported *view.Snapshot, edits view.Edits) {
 	edits.Set(c.topic, c.prefix+"absent", nil)
 	c.restoreListing(reported, edits)
 
-	if _, ok := reported.Get(c.topic, c.prefix+"roles"); ok {
+	if _, ok := reported.Get(c.topic, c.prefix+"roles"); ok || c.hasSubsetRules(reported) {
 		c.freezeRole(reported, edits)
 	}
 }
 
-// freezeRole keeps a role from before the shutdown from competing with a successor's. The planner treats a returning node as stale
-// only when it resolves roles.
+// hasSubsetRules reports whether the service's subsets may follow tags, which a restart can change like a role.
+func (c candidate) hasSubsetRules(reported *view.Snapshot) bool {
+	var policy struct {
+		SubsetRules []json.RawMessage `json:"subset_rules"`
+	}
+
+	raw, _ := reported.Get(c.topic, c.prefix+"full-policy")
+
+	return json.Unmarshal(raw, &policy) == nil && len(policy.SubsetRules) > 0
+}
+
+// freezeRole keeps a role or tag from before the shutdown from competing with a successor's. If the service has roles,
+// the planner treats a returning node as stale only when it resolves them.
 func (c candidate) freezeRole(reported *view.Snapshot, edits view.Edits) {
 	var lease catalog.Lease
 

@@ -67,3 +67,23 @@ func TestOverlay(t *testing.T) {
 		t.Errorf("route: %+v, want gateway a in use and b drained", route)
 	}
 }
+
+func TestReturningInstanceHasStaleTags(t *testing.T) {
+	t.Parallel()
+
+	db := catalog.Name{Namespace: "default", Name: "db"}
+	topic := view.Upstream(db, db)
+	reported := view.NewSnapshot(catalog.Position{}, view.Edits{topic: {
+		"full-policy": []byte(`{"name":"db","subset_rules":[{"name":"primary","tags":["primary"]}]}`),
+		"returning/off/db": []byte(`{"service":"db","id":"db","node":"off","mesh_address":"10.0.0.2:7443",
+			"tags":["primary"],"ports":[{"name":"sql","port":5432}]}`),
+	}})
+
+	restored := overlay(true, []target{findCandidates(reported)[0].target()})(reported)
+	raw, _ := restored.Get(topic, "lease/off")
+
+	var lease catalog.Lease
+	if err := json.Unmarshal(raw, &lease); err != nil || !lease.Lost {
+		t.Errorf("the lease is %q, want a lost one", raw)
+	}
+}
