@@ -245,7 +245,7 @@ func (m *merger) end(server string, err error) {
 		return
 	}
 	p.told, p.hosts, p.silent, p.problem = true, 0, nil, "could not be queried"
-	if err == nil || errors.Is(err, context.Canceled) {
+	if err == nil || errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
 		p.problem = "did not respond"
 	}
 	m.tell()

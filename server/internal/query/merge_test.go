@@ -39,7 +39,10 @@ func record(id string, at int64) flow.Record {
 
 func TestMergedAnswers(t *testing.T) {
 	t.Parallel()
-	stuck := query.Asker{Server: "s2", Ask: func(ctx context.Context, _ func(flow.Answer) error) error { <-ctx.Done(); return nil }}
+	stuck := query.Asker{Server: "s2", Ask: func(ctx context.Context, _ func(flow.Answer) error) error {
+		<-ctx.Done()
+		return context.Cause(ctx) // as the transport between servers does
+	}}
 	failing := query.Asker{Server: "s2", Ask: func(context.Context, func(flow.Answer) error) error { return errRefused }}
 	own := hosts("s1", flow.Answer{Records: []flow.Record{record("a", 1)}, Caught: true, Hosts: 2, Silent: []string{"vm-9: no answer"}})
 	for _, row := range []struct {
