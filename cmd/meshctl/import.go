@@ -159,6 +159,8 @@ func (i *consulImport) write(ctx context.Context, result *consulimport.Result) e
 	if err != nil {
 		return err
 	}
+	requirements := result.Requirements()
+	result.Notes = slices.Concat(requirements, result.Notes)
 	files, err := result.Files(verdict)
 	if err != nil {
 		return err
@@ -181,6 +183,11 @@ func (i *consulImport) write(ctx context.Context, result *consulimport.Result) e
 	text := fmt.Sprintf("resources: %d in %s\nhosts:     %d in %s\nreport:    %d dropped, %d changed in %s\n%s\n",
 		len(result.Resources), filepath.Join(i.out, consulimport.ManifestsFolder), len(result.Definitions), filepath.Join(i.out, consulimport.HostsFolder),
 		count[consulimport.Dropped], count[consulimport.Changed], filepath.Join(i.out, consulimport.ReportFile), verdict.Summary())
+	var warnings strings.Builder
+	for _, n := range requirements {
+		fmt.Fprintf(&warnings, "note: %s\n", n.Text)
+	}
+	text = warnings.String() + text
 	value := map[string]any{"notes": append([]consulimport.Note{}, result.Notes...), "verdict": verdict}
 	if len(result.Jobs) > 0 {
 		jobs, _, err := i.describeJobs(result.Jobs)
@@ -226,7 +233,9 @@ func (i *consulImport) compare(result *consulimport.Result) error {
 		return err
 	}
 	// A directory with only manifests is compared as if its service files were imported now.
-	if hosts, err := os.ReadDir(filepath.Join(i.verify, consulimport.HostsFolder)); !errors.Is(err, fs.ErrNotExist) {
+	hostsFolder := filepath.Join(i.verify, consulimport.HostsFolder)
+	if info, err := os.Stat(hostsFolder); err == nil && info.IsDir() || errors.Is(err, fs.ErrPermission) {
+		hosts, err := os.ReadDir(hostsFolder)
 		if err == nil {
 			result.Definitions, err = i.readServiceFiles(hosts)
 		}

@@ -14,6 +14,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -74,6 +75,7 @@ func ReadFiles(root string) (*Input, error) {
 		return nil, err
 	}
 	in, problems := &Input{}, []error{}
+	var unread []document
 	err = filepath.WalkDir(root, func(path string, entry fs.DirEntry, err error) error {
 		if err != nil {
 			return err
@@ -83,6 +85,10 @@ func ReadFiles(root string) (*Input, error) {
 		case hidden && entry.IsDir():
 			return fs.SkipDir
 		case hidden || entry.IsDir():
+		case (ext == ".yaml" || ext == ".yml") && hasKubernetesIntentions(path):
+			// Its kind is enough to report it as dropped authorization, like the same resource in JSON.
+			resource := consul.NewObject(object{"apiVersion": "consul.hashicorp.com", "kind": "ServiceIntentions"})
+			unread = append(unread, document{Object: resource, where: where, folder: filepath.Dir(path)})
 		case ext != ".hcl" && ext != ".json":
 			in.notes = append(in.notes, Note{Where: where, Effect: Dropped, Text: "skipped: only .hcl and .json files are read"})
 		default:
@@ -95,14 +101,28 @@ func ReadFiles(root string) (*Input, error) {
 	if err == nil && len(in.documents)+len(problems) == 0 {
 		err = fmt.Errorf("no .hcl or .json files with settings found in %s", root)
 	}
+	in.documents = append(in.documents, unread...)
 	return in, errors.Join(append(problems, err)...)
 }
 
-func (in *Input) readFile(path, where string) error {
+// intentionsKind matches a resource, or an item of a list, but not the more deeply nested kind in its CRD. Unlike a
+// YAML parser, it also works on Helm templates.
+var intentionsKind = regexp.MustCompile(`(?m)^([- ] )?kind:\s*["']?ServiceIntentions\b`)
+
+func hasKubernetesIntentions(path string) bool {
+	data, err := readRegularFile(path)
+	return err == nil && intentionsKind.Match(data)
+}
+
+func readRegularFile(path string) ([]byte, error) {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() || info.Size() > maxFile {
-		return cmp.Or(err, fmt.Errorf("must be a regular file of at most %d MiB", maxFile>>20))
+		return nil, cmp.Or(err, fmt.Errorf("must be a regular file of at most %d MiB", maxFile>>20))
 	}
-	data, err := os.ReadFile(path) //nolint:gosec // the user supplies the path
+	return os.ReadFile(path) //nolint:gosec // the user supplies the path
+}
+
+func (in *Input) readFile(path, where string) error {
+	data, err := readRegularFile(path)
 	if err != nil {
 		return err
 	}

@@ -1,0 +1,53 @@
+package consulimport
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+// Requirements returns what the mesh and its hosts need before the output can be used.
+func (r *Result) Requirements() (notes []Note) {
+	add := func(where, text string) { notes = append(notes, Note{Effect: Changed, Where: where, Text: text}) }
+	definitions := slices.Concat(slices.Collect(maps.Values(r.Definitions))...)
+
+	if slices.ContainsFunc(Specs(r.Resources), hasPolicyRules) {
+		add("manifests", "subset rules and failover rules need feature level 8: "+
+			"upgrade servers and agents to a version newer than 0.5.0 before you apply the manifests")
+	}
+
+	if slices.ContainsFunc(definitions, hasConsulCheckFields) {
+		add("service files", "the hosts need an agent newer than 0.5.0: "+
+			"older agents reject a whole service file that has consul_health, follow_redirects or initial_status")
+	} else if slices.ContainsFunc(definitions, isReplaceable) {
+		add("service files", "the hosts need an agent newer than 0.5.0: "+
+			"older agents don't let a registration replace a service file")
+	}
+
+	if slices.ContainsFunc(definitions, hasTTLCheck) {
+		add("health checks", "hosts with TTL checks need a consul_api block and a token that can update the checks: "+
+			"otherwise their services turn critical")
+	}
+
+	return notes
+}
+
+func hasPolicyRules(spec any) bool {
+	policy, ok := spec.(traffic.ServicePolicy)
+	return ok && policy.HasRules()
+}
+
+func hasConsulCheckFields(d catalog.Definition) bool {
+	return d.ConsulHealth || slices.ContainsFunc(d.Checks, func(c catalog.Check) bool {
+		return c.FollowRedirects || c.InitialStatus != ""
+	})
+}
+
+func isReplaceable(d catalog.Definition) bool { return d.Meta[consul.MetaReplaceable] == "true" }
+
+func hasTTLCheck(d catalog.Definition) bool {
+	return slices.ContainsFunc(d.Checks, func(c catalog.Check) bool { return c.TTL != 0 })
+}
