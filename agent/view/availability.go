@@ -27,7 +27,7 @@ func (a *availability) bind(ctx context.Context) (context.Context, context.Cance
 	defer a.mu.Unlock()
 
 	ctx, cancel := context.WithCancel(ctx)
-	stop := context.AfterFunc(a.calls, cancel) //nolint:contextcheck // either context ends the call
+	stop := context.AfterFunc(a.calls, cancel)
 
 	return ctx, func() {
 		stop()

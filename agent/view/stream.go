@@ -51,7 +51,7 @@ func (v *View) serve(ctx context.Context, link *serverLink) (stop func()) {
 	detach := context.AfterFunc(ctx, func() { link.cancel(nil) })
 
 	var group sync.WaitGroup
-	group.Go(func() { //nolint:contextcheck // the link's context ends with ctx
+	group.Go(func() {
 		err := v.write(link.ctx, link.sync, state, link.heartbeat(), link.problems)
 		if err != nil && !errors.Is(err, io.EOF) { // io.EOF: Recv has the reason
 			link.cancel(err)
