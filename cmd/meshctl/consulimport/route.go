@@ -140,9 +140,22 @@ func (t *translator) split(to target, from consul.Object, through []catalog.Name
 	return all
 }
 
+// withoutRemote removes the shares that are redirected to another mesh, because their calls would fail. It keeps them
+// if no other share receives traffic.
+func (t *translator) withoutRemote(shares []share, from consul.Object) []share {
+	local := slices.DeleteFunc(slices.Clone(shares), func(s share) bool {
+		return t.isRemote(t.lookup(api.ServiceResolver, s.service).Object("Redirect"))
+	})
+	if len(local) == len(shares) || !slices.ContainsFunc(local, func(s share) bool { return s.part > 0 }) {
+		return shares
+	}
+	from.Change("", "the share of another datacenter, peer or partition goes to the other destinations")
+	return local
+}
+
 // destinations returns a route's weighted destinations, or nil if all traffic goes to the service itself.
 func (t *translator) destinations(own catalog.Name, to target, from consul.Object) (all []traffic.Destination) {
-	shares, scale := t.split(to, from, nil), 100.0
+	shares, scale := t.withoutRemote(t.split(to, from, nil), from), 100.0
 	if slices.ContainsFunc(shares, func(s share) bool { return math.Abs(s.part*100-math.Round(s.part*100)) > 0.004 }) {
 		scale = 10_000 // Consul's own resolution
 	}

@@ -94,7 +94,10 @@ func affectsOutcomes(field string) bool {
 	return true
 }
 
-// readDropped records what the translator dropped from a document's config entries.
+// wholeCheck matches the path of a health check, but not the paths of its fields.
+var wholeCheck = regexp.MustCompile(`(?i)(^|\.)checks?(\[\d+\]| .*)?$`)
+
+// readDropped records the health checks and the parts of config entries that the translator dropped from a document.
 func (m *consulModel) readDropped(d document) {
 	kind := d.Anew().Text("Kind")
 	if d.Has("apiVersion") && kind == "ServiceIntentions" {
@@ -113,6 +116,9 @@ func (m *consulModel) readDropped(d document) {
 	for _, note := range d.Notes() {
 		if note.Dropped {
 			fields = append(fields, note.Field)
+		}
+		if note.Dropped && !isEntry && wholeCheck.MatchString(note.Field) {
+			m.addGap(d.where, note.Field, "was dropped, so unhealthy instances may receive calls")
 		}
 	}
 	for _, field := range fields {
