@@ -156,7 +156,7 @@ func (p *sides) carries(t *testing.T, from *member, source, destination string) 
 	}
 	p.applyText(fmt.Sprintf(`route %q { rules = [{ match = { path = "/a" } }] }`, destination), "--wait")
 	from.answers("400", "http://127.0.0.1:9180/CORP%5Cjdoe")
-	p.meshctl(0, "delete", "route", destination, "--wait")
+	p.meshctl(0, "delete", "route", destination)
 	from.answers("200", "http://127.0.0.1:9180/CORP%5Cjdoe")
 	cc := from.grpc(t, "127.0.0.1:9181")
 	ctx, cancel := context.WithTimeout(t.Context(), check.Timeout)
