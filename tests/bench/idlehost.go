@@ -106,10 +106,14 @@ func (b *bench) watchIdleHost(ctx context.Context, dir string, number int) (meas
 		return measurement{}, err
 	}
 	var measured struct {
-		Idle []struct{ Agent, Proxy struct{ Share float64 } }
+		Failed []string
+		Idle   []struct{ Agent, Proxy struct{ Share float64 } }
 	}
 	if err := json.Unmarshal(data, &measured); err != nil {
 		return measurement{}, fmt.Errorf("read the server benchmark's results: %w", err)
+	}
+	if len(measured.Failed) > 0 {
+		return measurement{}, fmt.Errorf("the server benchmark failed: %q", measured.Failed)
 	}
 	if len(measured.Idle) != 1 {
 		return measurement{}, fmt.Errorf("the server benchmark measured %d idle hosts instead of one", len(measured.Idle))
