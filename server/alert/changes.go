@@ -63,7 +63,7 @@ func (in *inference) blameChange(s *service, since time.Time, r streak, effect, 
 	}
 	if blamed := in.past.since("change/" + s.key); !blamed.IsZero() { // it stays the cause, even if the errors have paused
 		from, to = blamed.Add(-changeLead), blamed
-	} else if since.IsZero() && in.past.recovering(s.key, in.now) {
+	} else if since.IsZero() && in.past.explainedSince(s.key, in.now.Add(-r.lingers())) {
 		return // the calls belong to an incident that has just ended
 	}
 	e, ok := in.changes.find(s.key, from, to, reroutes)

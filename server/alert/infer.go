@@ -60,7 +60,10 @@ func (in *inference) newFinding(a client.Alert, r streak, aboveThreshold bool, e
 	if a.Since = in.past.since(a.ID); len(r.span()) < steps && len(r) > 0 && (a.Since.IsZero() || len(r) <= confirmSteps) {
 		a.Since = in.survey.start.Add(time.Duration(r[len(r)-1]) * stepLength)
 	}
-	return finding{Alert: a, certainty: r.certainty(aboveThreshold), overdue: len(r) >= overdueSteps, lingers: recoveryTime, explains: explains}
+	return finding{
+		Alert: a, certainty: r.certainty(aboveThreshold), overdue: len(r) >= overdueSteps,
+		lingers: r.lingers(), explains: explains,
+	}
 }
 
 func identified(a client.Alert, which ...string) client.Alert {

@@ -115,11 +115,11 @@ func (r *recollection) isLeftover(f *finding, now time.Time) bool {
 	return (!a.Active || !a.Root) && f.lingers > 0 && now.Sub(until) <= f.lingers && !f.lastSeen.After(until.Add(recoveryTime))
 }
 
-// recovering reports whether a service's errors or latency had another cause until a moment ago.
-func (r *recollection) recovering(service string, now time.Time) bool {
+// explainedSince reports whether a service's errors or latency resolved along with their cause after a time.
+func (r *recollection) explainedSince(service string, since time.Time) bool {
 	return slices.ContainsFunc([]symptomKind{failing, slowing}, func(kind symptomKind) bool {
 		id := kind.alert(service).ID
-		return !r.alerts[id].Active && now.Sub(r.explained[id]) <= recoveryTime
+		return !r.alerts[id].Active && !r.explained[id].Before(since)
 	})
 }
 

@@ -174,6 +174,11 @@ var scenarios = map[string]struct {
 		50:  func(s *simulation) { s.setHealth("db", catalog.HealthPassing, "") },
 		56:  set("db", fault{}),
 	}, "service_down/db", chain},
+	"recovery without new calls": {script{
+		-60: reroute("db"),
+		0:   crash("db"),
+		50:  both(rate(0), func(s *simulation) { s.setHealth("db", catalog.HealthPassing, "") }),
+	}, "service_down/db", chain},
 	"ejection after the last timeouts": {script{
 		0:  set("db", slow),
 		46: set("db", fault{delay: time.Second, failEvery: 1}),

@@ -121,6 +121,15 @@ func (r streak) span() streak {
 	return wholeWindow()[:steps-r[len(r)-1]]
 }
 
+// lingers returns how long the streak may outlast its cause. Steps without bad calls don't count toward that, because
+// a service with pooled connections may never have enough good ones to end the streak.
+func (r streak) lingers() time.Duration {
+	if len(r) == 0 {
+		return recoveryTime
+	}
+	return recoveryTime + time.Duration(steps-1-r[0])*stepLength
+}
+
 func (r streak) certainty(aboveThreshold bool) certainty {
 	switch {
 	case len(r) < confirmSteps:
