@@ -20,7 +20,7 @@ const seedsPerMigration = 4
 
 // TestImportedDestinations generates routers, splitters, resolvers and registrations, imports them from a real Consul
 // into a real mesh, and compares the share of each request's traffic that each instance receives.
-func TestImportedDestinations(t *testing.T) { //nolint:tparallel // one mesh at a time, however many seeds there are
+func TestImportedDestinations(t *testing.T) {
 	t.Parallel()
 
 	total := score{excused: map[string]int{}}
