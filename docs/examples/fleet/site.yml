@@ -1,0 +1,43 @@
+# Ansible owns the machines: packages, configuration files, nodes, and the services on VMs.
+# Don't add intentions or gateway sites here, because Terraform owns those.
+- name: Run the servers
+  hosts: mesh_servers
+  become: true
+  gather_facts: false
+  roles:
+    - meshd.mesh.server
+
+- name: Prepare this directory for Terraform
+  ansible.builtin.import_playbook: workstation.yml
+
+- name: Run the sample applications
+  hosts: vms
+  become: true
+  gather_facts: false
+  serial: 1
+  tasks:
+    - name: Install the units
+      ansible.builtin.copy:
+        src: "{{ item }}.service"
+        dest: /etc/systemd/system/{{ item }}.service
+        mode: "0644"
+      loop: "{{ shop_units }}"
+      register: units
+
+    - name: Start the units, and restart those that changed
+      ansible.builtin.systemd:
+        name: "{{ item.item }}"
+        state: "{{ 'restarted' if item is changed else 'started' }}"
+        enabled: true
+        daemon_reload: "{{ item is changed }}"
+      loop: "{{ units.results }}"
+      loop_control:
+        label: "{{ item.item }}"
+      when: not (ansible_check_mode and item is changed) # the unit may not exist yet
+
+- name: Add the hosts to the mesh
+  hosts: gateways:nomad_clients:vms
+  become: true
+  gather_facts: false
+  roles:
+    - meshd.mesh.agent
