@@ -54,7 +54,7 @@ func previewWithDenials(ctx context.Context, h *host) (capture.Plan, error) {
 
 		if !mayCallAny(seen, flow.Caller, destinations) {
 			preview.Flows[i].Cut = true
-			preview.Flows[i].Effect += ", and denied: no intention allows it to call " + destinations[0].Service.Short()
+			preview.Flows[i].Effect += ", and denied: intentions do not allow it to call " + destinations[0].Service.Short()
 		}
 	}
 

@@ -137,14 +137,18 @@ func why(spec Rule, failed condition, h *HTTPRequest) string {
 	}
 }
 
-// Detail returns the reason, with any details that the sender of a denied request needs.
+// Detail returns the reason, with any details that the sender of a denied request needs. It reveals neither the
+// intention's name, which may be a label's, nor the reason that its author gave.
 func (d Decision) Detail() string {
 	text := string(d.Reason)
 	if d.Token != jwt.None {
 		text += ": " + d.Token.String()
 	}
 	if d.OnlyDenies {
-		text += ": intention " + d.Key.String() + " has only deny rules, so it denies everything"
+		text += ": the intention has only deny rules, so it denies everything"
+	}
+	if !d.Allowed && (d.Reason == ReasonAction || d.Reason == ReasonRule) {
+		text += ": an intention explicitly denies it"
 	}
 	if d.Read != "" {
 		const shown = 256

@@ -36,8 +36,9 @@ type Report struct {
 	Proposals []Proposal `json:"proposals,omitempty"`
 	Instances []Instance `json:"instances,omitempty"`
 
-	// Paths is the only field in the response to a PathTest.
-	Paths PathResults `json:"paths,omitempty"`
+	// Paths and Upstreams are the only fields in the response to a PathTest.
+	Paths     PathResults      `json:"paths,omitempty"`
+	Upstreams []UpstreamResult `json:"upstreams,omitempty"`
 }
 
 // ConnectMode says what connect() to an adopted address does on a host.

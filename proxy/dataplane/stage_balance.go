@@ -46,9 +46,13 @@ func (s *balanceStage) pick() *l7.Error {
 	r, to := s.r, s.r.routing.to
 	switch {
 	case to.cluster.Denied != "":
-		return &l7.Error{Reason: l7.Denied, Detail: to.cluster.Denied}
+		return &l7.Error{Reason: l7.Denied, Err: errors.New(to.cluster.Denied)} // only the record names a route's target
 	case to.cluster.Protocol.Opaque():
-		return &l7.Error{Reason: l7.NoHealthyInstance, Detail: "the route points to " + to.labels[1] + ", whose port is declared as " + string(to.cluster.Protocol)}
+		return &l7.Error{
+			Reason: l7.NoHealthyInstance,
+			Advice: "protocol mismatch; declare the destination's port as http, or route the request to an HTTP port",
+			Detail: "the destination's port is declared as " + string(to.cluster.Protocol) + ", so it can't receive HTTP requests",
+		}
 	case plainUpgrade(r.ex.Upgrade) && to.shares(r.version) && !to.cluster.Upgrade:
 		return &l7.Error{Reason: l7.UpgradeRefused, Detail: "the destination uses HTTP/2, which does not support this upgrade"}
 	case passed(r.times.first(), r.routing.now):

@@ -54,7 +54,7 @@ type reasonInfo struct {
 var reasons = [numReasons + 1]reasonInfo{
 	None:              {"", 0, 0, ""},
 	BadRequest:        {"bad-request", 400, 13, "the request is malformed or uses HTTP features that the mesh does not accept; fix the client"},
-	Denied:            {"denied", 403, 7, "no intention allows this request; run: meshctl explain"},
+	Denied:            {"denied", 403, 7, "this request is not allowed; run: meshctl explain"},
 	NoRoute:           {"no-route", 404, 12, "no service matches this hostname; check the URL and the declared upstreams"},
 	RequestTimeout:    {"request-timeout", 408, 4, "the client did not send the request in time; check the client or raise the timeout"},
 	UpgradeRefused:    {"upgrade-refused", 501, 12, "the port does not accept the requested upgrade; add it to accept_upgrades on the service's port, or send the request without an Upgrade header"},

@@ -144,7 +144,7 @@ func (t *translator) requestChain(in proxy.Inbound, a access, callee traffic.Cal
 			Value: &corepb.RuntimeUInt32{DefaultValue: count(l7.Denied.Status()).GetValue()},
 		}},
 	}})
-	denied.Body = inline([]byte("denied: no intention allows this request, or the destination's Envoy cannot evaluate it; run: meshctl explain SOURCE DESTINATION\n"))
+	denied.Body = inline([]byte("denied: this request is not allowed, or the destination's Envoy cannot evaluate it; run: meshctl explain SOURCE DESTINATION\n"))
 	m.LocalReplyConfig.Mappers = append(m.LocalReplyConfig.Mappers, authorizerReply(), denied)
 	return t.chain(name, in, a, alpn, t.networkFilter("http", m))
 }

@@ -114,7 +114,7 @@ func Denial(s *state.Snapshot, source catalog.Name, key state.ImportKey) string 
 	case !ok:
 		return fmt.Sprintf("peer %s does not export %s to this mesh", key.Peer, key.Service.Short())
 	case !rec.Value.MayAllow(source):
-		return fmt.Sprintf("no intention in peer %s allows %s to call %s", key.Peer, source.Short(), key.Service.Short())
+		return fmt.Sprintf("the intentions in peer %s do not allow %s to call %s", key.Peer, source.Short(), key.Service.Short())
 	default:
 		return ""
 	}

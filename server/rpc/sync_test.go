@@ -170,7 +170,7 @@ func TestSyncFollowsTheCatalog(t *testing.T) {
 		}
 	}
 	a.reach(c.rules("web", "api", intentions.Rule{Action: intentions.Deny, Path: "/admin"}))
-	if got := a.held[upstream]["denied"]; !strings.Contains(got, "intention web → api has only deny rules") {
+	if got := a.held[upstream]["denied"]; !strings.Contains(got, "calls from web to api has only deny rules") {
 		t.Errorf("only a deny rule: %s", got)
 	}
 	if diff := cmp.Diff([]string{trustDomain}, a.keys("roots")); diff != "" || !strings.Contains(a.held["roots"][trustDomain], "BEGIN CERTIFICATE") {

@@ -75,15 +75,15 @@ func (t *batcher) denial(sub *subscription) string {
 		return t.peerDenial(sub)
 	}
 	if !sub.calls() {
-		return `{"reason":"no intention allows any service on this host to call it"}`
+		return `{"reason":"no service on this host is allowed to call it"}`
 	}
 	policy, source := t.access.policy(sub.destination), t.identity(sub.source)
 	item := struct {
 		Reason   string              `json:"reason"`
 		Observed *intentions.Excerpt `json:"observed,omitempty"`
-	}{fmt.Sprintf("no intention allows %s to call %s", sub.source.Short(), sub.destination.Short()), policy.Hopes(source)}
-	if key, ok := policy.OnlyDenies(source); ok {
-		item.Reason = fmt.Sprintf("intention %s has only deny rules, so it denies everything", key)
+	}{policy.WhyDenied(source), policy.Hopes(source)}
+	if sub.set.get(itemService) == nil {
+		item.Reason = fmt.Sprintf("service %s does not exist, and %s", sub.destination.Short(), item.Reason)
 	}
 	raw, err := json.Marshal(item)
 	if err != nil {

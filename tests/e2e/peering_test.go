@@ -37,7 +37,7 @@ func TestPeeringCalls(t *testing.T) {
 		s.gets(peerURL, "does not export api")
 		both[1-i].export()
 		both[1-i].meshctl(0, "intention", "allow", "*", "api")
-		s.gets(peerURL, "no intention in peer")
+		s.gets(peerURL, "the intentions in peer")
 		if grpcErr, tcpErr := s.checks(), s.echoes(); status.Code(grpcErr) != codes.PermissionDenied || tcpErr == nil {
 			t.Errorf("without an intention: gRPC %v, TCP %v", grpcErr, tcpErr)
 		}

@@ -100,7 +100,7 @@ and what would block it. The first line is the result, most often one of these:
 
   ALLOWED                  Intentions allow the request. The line adds if it cannot
                            be served, or if recent calls failed.
-  DENIED by policy         No intention allows the request.
+  DENIED by policy         An intention denies the request, or none allows it.
   REDIRECTED               A route responds with a redirect.
   DEPENDS on the request   HTTP rules apply. Specify METHOD and PATH.
 

@@ -16,6 +16,11 @@ const (
 	SidecarSuffix = "-sidecar-proxy"
 )
 
+// IsAgentID reports whether a Consul service ID is one under which a Nomad server or client registers itself.
+func IsAgentID(id string) bool {
+	return strings.HasPrefix(id, "_nomad-server-") || strings.HasPrefix(id, "_nomad-client-")
+}
+
 // ServiceID returns the ID under which Nomad registers a group's service in Consul. name and portLabel must be interpolated.
 func ServiceID(allocation, group, name, portLabel string) string {
 	return ServicePrefix + allocation + "-group-" + group + "-" + name + "-" + portLabel
