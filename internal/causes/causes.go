@@ -25,6 +25,10 @@ const (
 	UpstreamMissing catalog.ProblemKind = "upstream-missing"
 )
 
+// GatewayRejecting is the problem of an ingress gateway that rejects calls that used to succeed. Its kind is the cause,
+// and its subject the site. If a change caused it, its reason is the revision of the plan that brought the change.
+const GatewayRejecting catalog.ProblemCode = "gateway_rejecting"
+
 // Codes of API warnings.
 const (
 	WarningNodeJoined = "node_joined"

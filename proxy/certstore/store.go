@@ -123,6 +123,15 @@ func (s *Store) Certificate(gateway catalog.Name, hello *tls.ClientHelloInfo) (*
 	return best(fitting, hello), nil
 }
 
+// Covers reports whether a gateway has an unexpired certificate that names a lowercase host.
+func (s *Store) Covers(gateway catalog.Name, host string, now time.Time) bool {
+	x := s.of(gateway)
+	valid := func(cert *tls.Certificate) bool { return now.Before(cert.Leaf.NotAfter) }
+	dot := strings.IndexByte(host, '.')
+
+	return slices.ContainsFunc(x.byName[host], valid) || dot > 0 && slices.ContainsFunc(x.byName[host[dot:]], valid)
+}
+
 // best returns the first valid certificate that the client supports. It falls back to an expired one, so the client can report the problem.
 func best(certs []*tls.Certificate, hello *tls.ClientHelloInfo) *tls.Certificate {
 	if len(certs) == 1 {

@@ -30,6 +30,8 @@ func (f *Flow) Assess() (Assessment, string) {
 	}
 
 	switch {
+	case f.Site.Rejection != "" && !f.Site.Regression:
+		return NoEvidence, quantity(calls, f.unit()) + " rejected, and not known to have succeeded before"
 	case f.Waiting.Stalled():
 		return Bad, quantity(f.Waiting.Stuck, "request") + " stalled for over a minute"
 	case failing && rejected == 0:

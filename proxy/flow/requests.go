@@ -25,7 +25,7 @@ func (w Window) StatusRange() (low, high int) {
 
 // validateRequestFilters checks Status, Method and Path. Errors wrap ErrQuery.
 func (w Window) validateRequestFilters() error {
-	if w.FiltersRequests() && (w.By == ByInstance || w.By == ByCut) {
+	if w.FiltersRequests() && (w.By == ByInstance || w.By == ByCut || w.By == BySite) {
 		return fmt.Errorf("%w: cannot filter by status, method or path when grouping by %s, because they aren't recorded for that view: "+
 			"remove the filter, or use another view", ErrQuery, w.By)
 	}

@@ -40,6 +40,9 @@ const (
 	ByEndpoint View = "endpoint"
 	// ByStatus groups HTTP and gRPC requests by Destination, Class and Status.
 	ByStatus View = "status"
+	// BySite groups the calls that reach ingress gateways by Source (the gateway), Destination (the site's service, or
+	// else the gateway) and Site. No other view includes the calls that a gateway rejected.
+	BySite View = "site"
 )
 
 // Window is a query for the traffic history of a time range.
@@ -78,8 +81,8 @@ func (w Window) Filter() (*Filter, error) {
 // Validate returns an error, which wraps ErrQuery, if the window is invalid.
 func (w Window) Validate() error {
 	switch {
-	case !slices.Contains([]View{"", ByEdge, ByService, ByCall, ByInstance, ByTime, ByCut, ByEndpoint, ByStatus}, w.By):
-		return fmt.Errorf("%w: cannot group by %q: must be edge, service, call, endpoint, status, instance, time or cut", ErrQuery, w.By)
+	case !slices.Contains([]View{"", ByEdge, ByService, ByCall, ByInstance, ByTime, ByCut, ByEndpoint, ByStatus, BySite}, w.By):
+		return fmt.Errorf("%w: cannot group by %q: must be edge, service, call, endpoint, status, instance, site, time or cut", ErrQuery, w.By)
 	case !slices.Contains([]string{"", "calls", "errors", "latency", "last"}, w.Sort):
 		return fmt.Errorf("%w: cannot sort by %q: must be calls, errors, latency or last", ErrQuery, w.Sort)
 	case !w.Until.IsZero() && w.Since.After(w.Until):
@@ -224,6 +227,8 @@ type Flow struct {
 	Node     string `json:"node,omitempty"`
 	Instance string `json:"instance,omitempty"`
 	Cut      Cut    `json:"cut,omitzero"`
+	// Site is set only by BySite.
+	Site SiteResult `json:"site,omitzero"`
 	Counts
 	// Rate is Calls per second.
 	Rate float64 `json:"rate"`

@@ -219,4 +219,6 @@ type Record struct {
 
 	// User is for the handler, for example the state of the endpoint.
 	User any
+	// ConnUser is ConnInfo.User. Unlike User, it is also set if the request never reached the handler.
+	ConnUser any
 }

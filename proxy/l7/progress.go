@@ -116,6 +116,9 @@ func (ex *Exchange) Finish(cfg *ServerConfig, o *Outcome) {
 	r := &ex.Record
 	r.Authority, r.Path, r.RawQuery = ex.Request.Authority, ex.Request.Path, ex.Request.RawQuery
 	r.Duration = time.Since(r.Start)
+	if ex.Conn != nil {
+		r.ConnUser = ex.Conn.User
+	}
 	r.Status, r.RequestBytes, r.ResponseBytes = o.Status, o.RequestBytes, o.ResponseBytes
 	if o.Failed != nil {
 		r.Reason, r.Err = o.Failed.Reason, o.Failed

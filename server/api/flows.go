@@ -19,7 +19,7 @@ var (
 
 func windowParameters() []parameter {
 	return append(flowParameters("src", "dst"), windowStart, windowEnd,
-		parameter{"by", "Group by edge (the default), service, call, endpoint, status, instance, time or cut", text},
+		parameter{"by", "Group by edge (the default), service, call, endpoint, status, instance, site, time or cut", text},
 		parameter{"status", "Include only requests with this status code, such as 401, or class, such as 5xx", text},
 		parameter{"method", "Include only requests with this HTTP method. Requires service:tap", text},
 		parameter{"path", "Include only requests whose path template has this prefix. Requires service:tap", text},
@@ -70,6 +70,9 @@ func (a *API) flowReader(c *call, w flow.Window) flowhistory.Reader {
 		Call: func(one *flow.Call) bool {
 			if w.RevealsEndpoints() {
 				return c.may(acl.Tap, acl.Service, a.serviceOf(one.Destination))
+			}
+			if w.By == flow.BySite && c.may(acl.Read, resource.ACLResource(client.KindGateway), a.serviceOf(one.Source)) {
+				return true
 			}
 			return c.may(acl.Read, acl.Service, a.serviceOf(one.Destination)) ||
 				w.By != flow.ByInstance && c.may(acl.Read, acl.Service, a.serviceOf(one.Source))

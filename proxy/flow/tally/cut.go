@@ -44,6 +44,9 @@ func (t Table) cuts() Table {
 
 // selectsSide reports whether a row is of the kind that the question's view shows.
 func (q Question) selectsSide(k *Key) bool {
+	if wanted := q.Group == flow.BySite; wanted || k.IsSite() {
+		return wanted && k.IsSite()
+	}
 	if k.IsCut() {
 		return (q.By == flow.ByCut || q.Cuts) && (!q.Callers || k.Own() == k.Source)
 	}

@@ -44,6 +44,7 @@ type Question struct {
 	Statuses bool `json:"statuses,omitempty"`
 	// Group, if set, is the view of a report that filters or groups requests. By is then flow.ByCall, which hosts of every version can
 	// provide, and Report applies the filters. Newer hosts leave out the details that the report doesn't need.
+	// For flow.BySite, By is flow.ByCut, under which older hosts return those rows.
 	Group flow.View `json:"group,omitempty"`
 	// MaxRows, if set, is how many rows another server may return, in any number of messages. Hosts ignore it, and so do
 	// servers up to 0.5.0, which send and read only one message.
@@ -123,6 +124,9 @@ func Ask(w flow.Window, now time.Time) Question {
 	if w.FiltersRequests() || w.By == flow.ByEndpoint || w.By == flow.ByStatus {
 		q.By, q.Group = flow.ByCall, w.By
 		q.Statuses = w.Status != "" || w.By == flow.ByStatus
+	}
+	if w.By == flow.BySite {
+		q.By, q.Group = flow.ByCut, w.By
 	}
 
 	return q

@@ -158,12 +158,14 @@ func (q Question) Report(t Table, waiting ...flow.WaitingGroup) flow.Report {
 	if r.Until.After(q.Now) {
 		r.Until = q.Now
 	}
-	if q.By == flow.ByCut { // an older agent doesn't know the view, and responds with other rows
-		t = t.cuts()
-	}
-	if q.Group != "" {
+	switch {
+	case q.Group == flow.BySite:
+		t = t.sites().once(q.By)
+	case q.By == flow.ByCut: // an older agent doesn't know the view, and responds with other rows
+		t = t.cuts().once(q.By)
+	case q.Group != "":
 		t, r.Inexact = q.groupRequests(t)
-	} else {
+	default:
 		t = t.once(q.By)
 	}
 	for at := q.Since; q.Step > 0 && q.By != flow.ByInstance && at.Before(r.Until); at = at.Add(q.Step.Std()) {
@@ -191,6 +193,9 @@ func (q Question) Report(t Table, waiting ...flow.WaitingGroup) flow.Report {
 		}
 		f.Status = int(k.Status)
 		f.Cut, _ = k.Cut()
+		if q.Group == flow.BySite {
+			f.Site, f.Instance = k.siteResult(), ""
+		}
 		length := r.Until.Sub(r.Since)
 		if q.Step > 0 {
 			length = min(q.Step.Std(), r.Until.Sub(f.Time))
@@ -199,7 +204,7 @@ func (q Question) Report(t Table, waiting ...flow.WaitingGroup) flow.Report {
 		f.P50, f.P95, f.P99 = percentiles(&f.Latency)
 		f.ResponseP50, f.ResponseP95, f.ResponseP99 = percentiles(&f.ResponseTimes)
 		f.Responses, f.Waiting = f.ResponseTimes.Count(), waitingRows[k]
-		if q.By != flow.ByCut {
+		if q.By != flow.ByCut || q.Group == flow.BySite {
 			f.Verdict, f.Evidence = f.Assess()
 		}
 		r.Flows = append(r.Flows, f)
@@ -246,6 +251,7 @@ func (q Question) Rank(r *flow.Report) {
 		}
 		return cmp.Or(Compare(a.Call, b.Call), cmp.Compare(a.Node, b.Node), cmp.Compare(a.Instance, b.Instance),
 			cmp.Compare(a.Class, b.Class), cmp.Compare(a.Status, b.Status), cmp.Compare(a.Decision, b.Decision),
+			cmp.Compare(a.Site.Name, b.Site.Name), cmp.Compare(a.Site.Rejection, b.Site.Rejection),
 			cmp.Compare(a.Cut.Reason, b.Cut.Reason), cmp.Compare(a.Cut.By, b.Cut.By), cmp.Compare(a.Cut.ReportedBy, b.Cut.ReportedBy))
 	})
 	if r.Total = len(r.Flows); q.Limit > 0 {
