@@ -90,7 +90,7 @@ SUITE := go test -tags integration -count=1 -timeout 60m
 # The table of `make suite`.
 SUITES := tests/suites.txt
 # The directories in tests/ that are integration suites with targets of their own, as a pattern for grep -P.
-SUITE_DIRS := tests/(repo/docs|e2e(?!/loopback)|fault(?!/stores)|compat/skew|interop|deploy/(adoption|ansible|terraform|packages|images|vm))
+SUITE_DIRS := tests/(repo/docs|e2e(?!/loopback)|fault(?!/stores)|compat/skew|interop|deploy/(adoption|ansible|fleet|terraform|packages|images|vm))
 # The packages of the fault suite.
 FAULT_PKGS := ./tests/fault $(addprefix ./tests/fault/,cluster disk faultfs history planted) ./tests/compat/skew
 # The store's tests on the real Consul 1.8.7, which needs the smaller transactions of the fault tag.
@@ -494,7 +494,7 @@ gen-check: $(PLUGINS) #: fail if the generated code is out of date
 	find "$$out" -type f -printf '%P\n' | xargs -I {} diff -u {} "$$out/{}"
 
 PACKAGERS := $(TOOLS)/nfpm-$(NFPM) $(TOOLS)/cyclonedx-gomod-$(CYCLONEDX_GOMOD)
-package test-packages adoption vm: export NFPM := $(abspath $(TOOLS)/nfpm-$(NFPM))
+package test-packages adoption fleet vm: export NFPM := $(abspath $(TOOLS)/nfpm-$(NFPM))
 package test-packages: export SBOM := $(abspath $(TOOLS)/cyclonedx-gomod-$(CYCLONEDX_GOMOD))
 
 .PHONY: package
@@ -546,6 +546,11 @@ adoption: $(PACKAGERS) #: move real applications into the mesh and back, under l
 	@tests/testutil/setup/tools.sh test adoption
 	$(SUITE) -v ./tests/deploy/adoption
 
+.PHONY: fleet
+fleet: setup-nomad setup-stores $(TOOLS)/nfpm-$(NFPM) $(ANSIBLE) #: deploy docs/examples/fleet as its guide does; FLEET=PATTERN selects tests (root)
+	go mod download
+	$(SUITE) -v -timeout 170m -run '$(FLEET)' ./tests/deploy/fleet
+
 # The suite has no network, so the images and modules are downloaded first.
 .PHONY: vm
 vm: $(TOOLS)/nfpm-$(NFPM) programs #: the package in Debian 12 and 13 VMs, and arm64 under emulation; VM=PATTERN selects tests (root, amd64)
@@ -558,10 +563,10 @@ vm: $(TOOLS)/nfpm-$(NFPM) programs #: the package in Debian 12 and 13 VMs, and a
 test-ansible: $(PACKAGERS) $(ANSIBLE)
 test-ansible: export NFPM := $(abspath $(TOOLS)/nfpm-$(NFPM))
 test-ansible: export SBOM := $(abspath $(TOOLS)/cyclonedx-gomod-$(CYCLONEDX_GOMOD))
-test-ansible: export ANSIBLE := $(abspath $(ANSIBLE))
+test-ansible fleet: export ANSIBLE := $(abspath $(ANSIBLE))
 
 # Terraform, or the OpenTofu that setup-fleet installs instead.
-test-terraform docs-terraform test-motion motion remedies: export TERRAFORM ?= $(firstword $(shell type -P terraform || ls -d $(CURDIR)/$(TOOLS)/opentofu-*/bin/tofu 2>/dev/null) terraform)
+test-terraform docs-terraform test-motion motion remedies fleet: export TERRAFORM ?= $(firstword $(shell type -P terraform || ls -d $(CURDIR)/$(TOOLS)/opentofu-*/bin/tofu 2>/dev/null) terraform)
 test-terraform docs-terraform: $(TOOLS)/tfplugindocs-$(TFPLUGINDOCS)
 test-terraform docs-terraform: export TFPLUGINDOCS := $(abspath $(TOOLS)/tfplugindocs-$(TFPLUGINDOCS))
 

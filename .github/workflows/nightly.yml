@@ -111,6 +111,7 @@ jobs:
           - remedies
           - databases
           - adoption
+          - fleet
           - vm
           - ui-forms
           - interop-nomad

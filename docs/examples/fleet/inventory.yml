@@ -33,6 +33,7 @@ all:
     # A .deb or .rpm file. The Terraform provider's archive must be in the same directory.
     mesh_package: ~/meshd/bin/package/meshd_0.6.0-1_amd64.deb
     mesh_trust_domain: mesh.example.com # can't be changed later
+    mesh_server_settings: {} # anything else for server.hcl, such as oidc or alerts
 
     mesh_store: raft # raft, etcd or consul
     mesh_store_settings: # only the chosen store's settings are used

@@ -8,9 +8,9 @@
     provider_archives: "{{ mesh_package | expanduser | dirname }}/terraform-provider-mesh_*.zip"
   tasks:
     - name: Read the root certificates
-      meshd.mesh.mesh_info:
-        kind: roots
+      ansible.builtin.command: meshctl ca roots
       become: true
+      changed_when: false
       register: roots
 
     - name: List the API tokens
@@ -67,10 +67,10 @@
 
         - name: Save the root certificates
           ansible.builtin.copy:
-            content: "{{ roots.found[0][mesh_trust_domain] | join }}"
+            content: "{{ roots.stdout }}\n"
             dest: "{{ playbook_dir }}/mesh-roots.pem"
             mode: "0644"
-          when: roots.found | length > 0 # in check mode, there may be no mesh yet
+          when: not ansible_check_mode
 
         - name: Save the inventory's values as Terraform variables
           ansible.builtin.copy:

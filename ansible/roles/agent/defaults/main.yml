@@ -1,6 +1,7 @@
 ---
 # If mesh_services or mesh_node_labels is undefined, the host keeps its services or labels. Null settings are kept too.
 mesh_agent_settings: null
+mesh_agent_secrets: {}
 mesh_servers_group: mesh_servers
 # The short inventory hostname, converted to a valid node name. An IP address is used in full.
 mesh_node_name: >-

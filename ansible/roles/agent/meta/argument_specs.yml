@@ -50,6 +50,13 @@ argument_specs:
       mesh_agent_settings:
         type: dict
         description: Additional settings for agent.hcl, such as C(zone). If this is not set, the role never removes existing settings.
+      mesh_agent_secrets:
+        type: dict
+        default: {}
+        no_log: true
+        description: >-
+          Files that only root can read, such as a gateway's certificate or a Nomad token, as a dictionary of paths to contents.
+          Removing an entry leaves its file in place.
       mesh_nomad_client:
         type: bool
         description: >-

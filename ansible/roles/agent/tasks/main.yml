@@ -109,7 +109,9 @@
         settings: "{{ mesh__config_settings }}"
         prune: "{{ mesh_agent_settings is not none }}"
         services: "{{ mesh__services if mesh_services is defined else omit }}"
-        secrets: "{{ {mesh__token: mesh_join_token | default(mesh__join.token, true) | default('')} if mesh__joins else {} }}"
+        secrets: >-
+          {{ mesh_agent_secrets
+          | combine({mesh__token: mesh_join_token | default(mesh__join.token, true) | default('')} if mesh__joins else {}) }}
       register: mesh__config
 
     - name: Grant the agent the privileges for container networks and traffic capture

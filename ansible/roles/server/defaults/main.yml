@@ -7,6 +7,8 @@ mesh_server_addresses: >-
   {{ groups[mesh_servers_group] | map('extract', hostvars) | map(attribute='mesh_address', default='')
   | zip(groups[mesh_servers_group] | map('extract', hostvars) | map(attribute='ansible_host', default=''),
   groups[mesh_servers_group]) | map('select') | map('first') | list }}
+mesh_store_settings: {}
+mesh_server_secrets: {}
 mesh_cluster_key: ""
 mesh_bootstrap_token: ""
 mesh_restart_timeout: 5m

@@ -34,6 +34,23 @@ argument_specs:
       mesh_server_settings:
         type: dict
         description: Additional settings for server.hcl. If this is not set, the role never removes existing settings.
+      mesh_store:
+        type: str
+        choices: [raft, etcd, consul]
+        description: >-
+          Where the servers keep the mesh's state. A new mesh uses Raft by default. The role fails if a running mesh uses
+          another store, because only C(meshctl operator migrate) can move the state.
+      mesh_store_settings:
+        type: dict
+        default: {}
+        description: The settings of server.hcl's C(store) blocks, keyed by C(etcd) or C(consul). Only the entry for C(mesh_store) is used.
+      mesh_server_secrets:
+        type: dict
+        default: {}
+        no_log: true
+        description: >-
+          Files that only the server can read, such as a store's password, as a dictionary of paths to contents.
+          Removing an entry leaves its file in place.
       mesh_restart_timeout:
         type: str
         default: 5m

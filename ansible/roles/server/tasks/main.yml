@@ -38,6 +38,23 @@
       mesh_trust_domain is {{ mesh_trust_domain }}.
   when: mesh__before.found[0].trust_domain | default(mesh_trust_domain) != mesh_trust_domain
 
+- name: Fail if the store would change
+  ansible.builtin.fail:
+    msg: >-
+      The mesh's state is in {{ mesh__current_store }}, but mesh_store is {{ mesh_store }}. Set it back to {{ mesh__current_store }}.
+      To move the state, add the new store to mesh_server_settings, run the playbook, and run
+      meshctl operator migrate --to {{ mesh_store }} before you change mesh_store; see docs/operations/stores.md.
+  vars:
+    mesh__current_store: "{{ mesh__before.found[0].members | map(attribute='store', default='') | select | first | default('raft') }}"
+  when:
+    - mesh_store is defined and mesh__before.found[0] is defined
+    - mesh_store != mesh__current_store
+
+- name: Fail if the store has no endpoints
+  ansible.builtin.fail:
+    msg: mesh_store is {{ mesh_store }}, but mesh_store_settings.{{ mesh_store }}.endpoints is not set. List the store's URLs there.
+  when: not mesh__uses_raft and mesh_store_settings[mesh_store].endpoints is not defined
+
 - name: Install meshd
   ansible.builtin.include_role:
     name: meshd.mesh.install
@@ -52,10 +69,12 @@
       {{ {'trust_domain': mesh_trust_domain, 'cluster_key_file': '/etc/meshd/cluster.key', 'retry_join': mesh_server_addresses,
       'bootstrap_expect': mesh__count | int if mesh__count | int % 2 else none,
       'bootstrap_token_file': '/etc/meshd/bootstrap.token' if mesh_bootstrap_token | length > 0 else none}
+      | combine({} if mesh__uses_raft
+      else {'retry_join': none, 'bootstrap_expect': none, 'store': {mesh_store: mesh_store_settings[mesh_store]}})
       | combine({'advertise': mesh_address} if mesh_address is defined else {}, mesh__server_settings, recursive=True) }}
     prune: "{{ mesh_server_settings is not none }}"
     secrets: >-
-      {{ {'/etc/meshd/cluster.key': mesh__keys | join(mesh__newline)}
+      {{ mesh_server_secrets | combine({'/etc/meshd/cluster.key': mesh__keys | join(mesh__newline)})
       | combine({'/etc/meshd/bootstrap.token': mesh_bootstrap_token} if mesh_bootstrap_token | length > 0 else {}) }}
   vars:
     mesh__newline: "\n"

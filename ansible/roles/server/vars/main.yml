@@ -1,6 +1,7 @@
 ---
 mesh__server_settings: "{{ mesh_server_settings | default({}, true) }}"
 mesh__server_data: "{{ mesh__server_settings.data_dir | default('/var/lib/meshd/server', true) }}"
+mesh__uses_raft: "{{ mesh_store | default('raft') == 'raft' }}"
 mesh__socket: "unix://{{ mesh__server_settings.admin_socket | default(mesh__server_data ~ '/admin.sock', true) }}"
 
 # The servers in this play, and the results from tasks/key.yml.
