@@ -63,6 +63,9 @@ func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) 
 			} else if deploying(s, name, changes, now) {
 				one.certainty = pending
 			}
+			if isRetiring(s, name, status, g.find(name)) {
+				one.certainty = minor
+			}
 			all = append(all, one)
 		}
 	}
@@ -73,6 +76,27 @@ func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) 
 		}
 	}
 	return withExclusions(s, slices.Concat(all, facts(s, f), ofHosts, missingUpstreams(s, missing)))
+}
+
+// isRetiring reports whether an implicit service is only waiting to be removed, as after a rename. If that is a
+// mistake, its calls fail, or hosts report a missing upstream once it is gone.
+func isRetiring(s *state.Snapshot, name catalog.Name, status client.ServiceStatus, traffic *service) bool {
+	if !status.Implicit || status.Routed {
+		return false
+	}
+
+	// Nomad drains a job's instances while it stops them. Any other drain can last indefinitely.
+	for key, instance := range s.InstancesOf(name) {
+		_, _, byOperator := s.Drained(key)
+		if byOperator || instance.Value.Tenancy.NomadNamespace == "" || !explain.InstanceStatus(s, key).Drain {
+			return false
+		}
+	}
+
+	return !slices.ContainsFunc(traffic.callers, func(e *edge) bool {
+		seen := e.seen.sum(wholeWindow())
+		return seen.failed() > 0
+	})
 }
 
 // facts converts alerts that need no further evidence to findings.
