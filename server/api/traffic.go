@@ -80,6 +80,13 @@ func (a *API) streamFlow(c *call, want flow.Want) (any, error) {
 
 // collect waits for the responses to a non-streaming query.
 func (a *API) collect(c *call, q flow.Query) (flow.Answer, error) {
+	// The hosts don't know what the caller may see, so other teams' records would use up its limit.
+	limit := q.Limit
+	filtered := limit > 0 && !c.may(acl.Tap, acl.Service, acl.Request{})
+	if filtered {
+		q.Limit = flow.MaxLimit
+	}
+
 	all := flow.Answer{Records: []flow.Record{}}
 	err := a.cfg.Ask(c.Context(), q, func(piece flow.Answer) error {
 		all = piece
@@ -88,10 +95,18 @@ func (a *API) collect(c *call, q flow.Query) (flow.Answer, error) {
 	if err != nil {
 		return all, &client.Error{Code: client.CodeUnavailable, Message: err.Error(), Next: "try again in a moment"}
 	}
-	if all = a.shown(c, all); all.Records == nil {
-		all.Records = []flow.Record{}
+
+	visible := a.shown(c, all)
+	switch {
+	case filtered && len(visible.Records) >= limit:
+		visible.Records = visible.Records[:limit]
+	case filtered && len(all.Records) >= flow.MaxLimit: // the caller may have older records
+		visible.Kept = visible.Kept.Worse(flow.Kept{Since: all.Records[len(all.Records)-1].Time})
+	case visible.Records == nil:
+		visible.Records = []flow.Record{}
 	}
-	return all, nil
+
+	return visible, nil
 }
 
 func (a *API) denials(c *call) (any, error) {
