@@ -67,7 +67,45 @@ func (m Machine) Undo(ctx context.Context, role Role, force bool) (*Plan, error)
 		}
 	}
 	u.stopDiscovery()
+	if role == Host {
+		if err := u.noteLeftovers(ctx); err != nil {
+			return nil, err
+		}
+	}
 	return p, nil
+}
+
+// noteLeftovers reports an agent and Nomad settings that outlast the undo, because something else set them up.
+func (u *undo) noteLeftovers(ctx context.Context) error {
+	m := u.machine
+	unit, err := m.unit(ctx, agentUnit)
+	if err != nil {
+		return err
+	}
+
+	keepsRunning := unit.running && u.journal.find(kindStarted, agentUnit) == nil
+	startsAtBoot := unit.enabled && u.journal.find(kindEnabled, agentUnit) == nil
+	if keepsRunning || startsAtBoot {
+		u.notef("Keeping the agent, because something else set it up. If Ansible did, its role meshd.mesh.uninstall removes it.")
+		if keepsRunning {
+			u.notef("To take this host out of the mesh by hand, run: sudo meshctl nodes leave")
+		}
+		u.notef("To stop the agent and the proxy for good, run: sudo systemctl disable --now meshd-agent mesh-proxy")
+	}
+
+	h, _, _ := m.readHost(ctx) // an unreadable identity must not block the undo
+	if h.identity != nil && u.journal.find(kindNode, agentUnit) == nil {
+		u.notef("This host keeps its identity in %s. To revoke it, run this on a server: %s",
+			h.config.DataDir, shell.Command("sudo meshctl delete node %s", h.identity.Node))
+	}
+
+	for _, file := range []string{nomadFile, nomadDropIn} {
+		if m.exists(file) && !u.gone[file] {
+			u.notef("Nomad still uses meshd until you delete %s and restart Nomad.", file)
+		}
+	}
+
+	return nil
 }
 
 // reverse returns the step that undoes an entry, or the zero step if there is nothing to do.

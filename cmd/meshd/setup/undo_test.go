@@ -3,6 +3,7 @@
 package setup_test
 
 import (
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -123,4 +124,28 @@ func TestUndoOfStoppedServerOmitsClientAdvice(t *testing.T) {
 	_, err := s.Undo(t.Context(), setup.FirstServer, false)
 	wantError(t, err, "no such file or directory; nothing was changed: start the server")
 	wantNote(t, s.apply(s.Undo(t.Context(), setup.FirstServer, true)), "no such file or directory. Run this on a remaining server")
+}
+
+func TestUndoReportsAnAgentThatItDidNotSetUp(t *testing.T) {
+	t.Parallel()
+	s := newStandIn(t)
+	s.apply(commands()[setup.Host](s))
+	if notes := s.apply(s.Undo(t.Context(), setup.Host, false)).Notes; len(notes) != 1 {
+		t.Errorf("got notes %q after a complete undo, want only the one about the node's record", notes)
+	}
+
+	// Without the journal, the host looks like one that Ansible has set up.
+	s.apply(commands()[setup.Host](s))
+	check.NoError(t, os.Remove(s.Root+"/var/lib/meshd-setup.json"))
+	s.write("/etc/nomad.d/zz-meshd.hcl", "")
+	before := s.snapshot()
+
+	result := s.apply(s.Undo(t.Context(), setup.Host, false))
+	for _, text := range []string{"meshd.mesh.uninstall", "nodes leave", "disable --now", "delete node vm", "zz-meshd.hcl"} {
+		wantNote(t, result, text)
+	}
+	s.same("after the undo", before)
+
+	check.Must(s.Exec(t.Context(), "systemctl", "stop", "meshd-agent.service"))
+	wantNote(t, s.apply(s.Undo(t.Context(), setup.Host, false)), "Keeping the agent")
 }
