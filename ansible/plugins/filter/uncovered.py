@@ -37,17 +37,9 @@ _value:
   elements: str
 """
 
-from fnmatch import fnmatchcase
 from typing import Any, Callable
 
-
-def uncovered(services: list[str], patterns: list[str]) -> list[str]:
-    """Return the services that no pattern covers."""
-
-    def qualified(name: str) -> str:
-        return name if "/" in name or name == "*" else "default/" + name
-
-    return [name for name in services if not any(fnmatchcase(qualified(name), qualified(one)) for one in patterns)]
+from ansible_collections.meshd.mesh.plugins.module_utils.patterns import uncovered
 
 
 class FilterModule:

@@ -1,6 +1,6 @@
 # Copyright The meshd authors
 # Apache License 2.0 (see LICENSE or https://www.apache.org/licenses/LICENSE-2.0)
-"""Report, wait for and close the sessions of a drained node."""
+"""Report, wait for and close the sessions of a node."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from urllib.parse import urlencode
 from ansible.module_utils.basic import AnsibleModule
 
 from ansible_collections.meshd.mesh.plugins.module_utils.api import Client, MeshError
+from ansible_collections.meshd.mesh.plugins.module_utils.patterns import uncovered
 
 MAX_TIMEOUT = 24 * 60 * 60
 POLL_INTERVAL = 0.5
@@ -18,6 +19,8 @@ POLL_INTERVAL = 0.5
 CLOSE_MARGIN = 5
 # The servers limit how long one request can wait for proxies.
 MAX_WAIT = 30
+# A proxy serves a removed instance's late callers for this many seconds.
+LATE_CALLS = 3
 
 
 def check_session_options(params: dict[str, Any]) -> None:
@@ -77,4 +80,28 @@ def wait_for_sessions(api: Client, path: str, deadline: float) -> dict[str, Any]
         if time.monotonic() >= deadline:
             problem = status.get("incomplete") or f"{status['open_sessions']} are still open"
             raise MeshError("timeout", f"the node is drained, but its sessions have not closed in time: {problem}")
+        time.sleep(POLL_INTERVAL)
+
+
+def wait_for_removed_services(module: AnsibleModule, api: Client, path: str) -> None:
+    """Wait until the node has no instances or sessions of the services that it is about to lose."""
+    last_used = time.monotonic()
+    deadline = last_used + module.params["sessions_timeout"]
+    while time.monotonic() - last_used < LATE_CALLS:
+        try:
+            status = api.call("GET", path)
+        except MeshError as err:
+            if err.code != "method_not_allowed":
+                raise
+            module.warn("the server is too old to report sessions, so requests to removed services may be cut")
+            return
+        # A destination is spiffe://DOMAIN/ns/NAMESPACE/svc/NAME.
+        called = ["/".join(session["destination"].split("/")[-3::2]) for session in status["sessions"]]
+        in_use = uncovered(sorted({*status["services"], *called}), module.params["services"])
+        problem = f"still in use: {', '.join(in_use)}" if in_use else status.get("incomplete")
+        if problem:
+            last_used = time.monotonic()
+            if last_used >= deadline:
+                module.warn(f"timed out waiting for the removed services, so their sessions are cut: {problem}")
+                return
         time.sleep(POLL_INTERVAL)

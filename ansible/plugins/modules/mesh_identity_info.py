@@ -46,6 +46,14 @@ displaced:
   description: Whether the agent is running and the servers reject it because another machine has its node name.
   returned: success
   type: bool
+socket:
+  description: The path of the agent's socket.
+  returned: success
+  type: str
+runs_nomad_jobs:
+  description: Whether the agent is running and has instances that belong to Nomad jobs.
+  returned: success
+  type: bool
 trust_domain:
   description: The mesh's trust domain. Empty if the host has not joined a mesh or its identity file is corrupt.
   returned: success
@@ -82,16 +90,18 @@ def describe(path: str) -> dict[str, Any]:
 
 
 def ask_agent(socket: str) -> dict[str, bool]:
-    """Return the state of the agent's connection to the servers."""
+    """Return the state of the running agent."""
     connection = Connection("unix://" + socket, {}, AGENT_TIMEOUT)
     try:
         connection.request("GET", "/v1/agent/status")
-        server = json.load(connection.getresponse())["server"]
-    except (OSError, http.client.HTTPException, ValueError, KeyError):
-        server = {}  # the agent is not running
+        status = json.load(connection.getresponse())
+    except (OSError, http.client.HTTPException, ValueError):
+        status = {}  # the agent is not running
     finally:
         connection.close()
+    server = status.get("server", {})
     return {
+        "runs_nomad_jobs": any(one["name"] == "nomad" and one.get("instances") for one in status.get("sources") or []),
         "connected": bool(server.get("server")),
         "displaced": server.get("refused") in ("NODE_REPLACED", "NODE_CLONED"),
     }
@@ -109,8 +119,9 @@ def main() -> None:
         found = describe(os.path.join(data_dir, "identity.json"))
     except OSError as err:
         module.fail_json(msg=f"cannot read the host's identity: {err}; run the task with become: true")
-    agent = ask_agent(settings.get("socket") or "/run/meshd/agent.sock")
-    module.exit_json(changed=False, **found, **{name: found["exists"] and value for name, value in agent.items()})
+    socket = settings.get("socket") or "/run/meshd/agent.sock"
+    agent = {name: found["exists"] and value for name, value in ask_agent(socket).items()}
+    module.exit_json(changed=False, socket=socket, **found, **agent)
 
 
 if __name__ == "__main__":

@@ -62,8 +62,15 @@ options:
       - Requires I(drained=true).
     type: bool
     default: false
+  wait_removed:
+    description:
+      - Before it changes I(services), waits until the node has deregistered all other services and their requests have
+        finished. Otherwise, a node that loses a service cuts its requests.
+      - After I(sessions_timeout), the task warns and makes the change anyway.
+    type: bool
+    default: false
   sessions_timeout:
-    description: The time limit for I(wait_sessions) and I(close_sessions), in seconds.
+    description: The time limit for I(wait_sessions), I(close_sessions) and I(wait_removed), in seconds.
     type: int
     default: 30
   state:
@@ -123,7 +130,11 @@ from typing import Any
 from ansible.module_utils.basic import AnsibleModule
 
 from ansible_collections.meshd.mesh.plugins.module_utils.api import Client, MeshError
-from ansible_collections.meshd.mesh.plugins.module_utils.drain import check_session_options, follow_sessions
+from ansible_collections.meshd.mesh.plugins.module_utils.drain import (
+    check_session_options,
+    follow_sessions,
+    wait_for_removed_services,
+)
 from ansible_collections.meshd.mesh.plugins.module_utils.resources import (
     CONNECTION_OPTIONS,
     apply,
@@ -153,6 +164,9 @@ def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
     only_drains = module.params["drained"] is not None and list(spec) == ["name"]
     predicted = predicted_spec(module, api, ref)
     node = api.call("GET", path_of(ref)) if only_drains and not predicted else find(api, ref)
+    changes_services = node and "services" in spec and spec["services"] != node["spec"].get("services", [])
+    if module.params["wait_removed"] and changes_services and not module.check_mode:
+        wait_for_removed_services(module, api, path_of(ref) + "/drain")
     result = apply(module, api, [{"kind": "node", "spec": {**(predicted or node.get("spec", {})), **spec}}])
     if not module.check_mode:
         node = find(api, ref)
@@ -185,6 +199,7 @@ def main() -> None:
             "reason": {"type": "str"},
             "wait_sessions": {"type": "bool", "default": False},
             "close_sessions": {"type": "bool", "default": False},
+            "wait_removed": {"type": "bool", "default": False},
             "sessions_timeout": {"type": "int", "default": 30},
             "state": {"type": "str", "choices": ["present", "absent"], "default": "present"},
             **CONNECTION_OPTIONS,

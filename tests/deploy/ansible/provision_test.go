@@ -33,25 +33,25 @@ func TestFleet(t *testing.T) {
 	first, second := build(t, "v1.0.0"), build(t, "v1.1.0")
 	f := newFleet(t, distribution, first, buildCollection(t, "v1.0.0"))
 	f.boot("srv-1", "srv-2", "srv-3", "vm-1", "vm-2", "vm-3", "vm-4", "vm-5")
-	for name, port := range map[string]int{"vm-1": 8080, "vm-2": 8080, "vm-3": 8081, "vm-4": 8081, "vm-5": 8081} {
+	for name, port := range map[string]int{"vm-3": 8080, "vm-4": 8080, "vm-1": 8081, "vm-2": 8081, "vm-5": 8081} {
 		f.app(name, port)
 	}
 	steps := f.readPage()
 
 	// Install the collection, and predict what becomes of bare machines.
 	f.must(steps[0].Command)
-	got, _ := f.play("--check --inventory inventory.yml --limit srv-1,vm-1 site.yml")
-	if got["srv-1"].changed == 0 || got["vm-1"].changed == 0 {
+	got, _ := f.play("--check --inventory inventory.yml --limit srv-1,vm-3 site.yml")
+	if got["srv-1"].changed == 0 || got["vm-3"].changed == 0 {
 		t.Errorf("--check predicts no change of bare machines: %v", got)
 	}
-	for _, name := range []string{"srv-1", "vm-1"} {
+	for _, name := range []string{"srv-1", "vm-3"} {
 		f.hosts[name].Must("test ! -e /usr/bin/meshd && test ! -e /etc/meshd && test ! -e /var/cache/meshd.deb")
 	}
 
 	f.must(steps[1].Command)
 	check.Within(t, check.Timeout, "web reaches api", func() string {
-		out, err := f.hosts["vm-1"].Try("curl --silent --fail --max-time 2 http://127.0.0.1:9191/")
-		if err != nil || out != "vm-3" && out != "vm-4" {
+		out, err := f.hosts["vm-3"].Try("curl --silent --fail --max-time 2 http://127.0.0.1:9191/")
+		if err != nil || out != "vm-1" && out != "vm-2" {
 			return fmt.Sprintf("%v: %s", err, out)
 		}
 		return ""
@@ -122,8 +122,8 @@ func (f *fleet) testController(show docs.Step) {
 
 // testUpgrade upgrades the whole fleet while services and operators use it.
 func (f *fleet) testUpgrade(t *testing.T) {
-	predicted, out := f.play("--check --diff --inventory inventory.yml --limit srv-1,vm-1 site.yml")
-	if predicted["srv-1"].changed == 0 || predicted["vm-1"].changed == 0 {
+	predicted, out := f.play("--check --diff --inventory inventory.yml --limit srv-1,vm-3 site.yml")
+	if predicted["srv-1"].changed == 0 || predicted["vm-3"].changed == 0 {
 		t.Errorf("--check does not tell of the upgrade:\n%s", out)
 	}
 	leader := f.leader()
@@ -144,7 +144,7 @@ func (f *fleet) testUpgrade(t *testing.T) {
 	if last.Name != leader {
 		t.Errorf("%s was restarted last, and %s led: %v", last.Name, leader, members)
 	}
-	for _, name := range []string{"vm-1", "vm-4"} {
+	for _, name := range []string{"vm-3", "vm-2"} {
 		if status := f.hosts[name].Must("meshctl proxy status --local"); !strings.Contains(status, "v1.1.0") {
 			t.Errorf("%s runs an old proxy:\n%s", name, status)
 		}
@@ -224,7 +224,7 @@ func (f *fleet) load(t *testing.T) func() {
 	nextWrite := time.Tick(100 * time.Millisecond)
 	work.Go(func() {
 		web := &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
-			DialContext: func(_ context.Context, _, address string) (net.Conn, error) { return f.hosts["vm-1"].Dial(address) },
+			DialContext: func(_ context.Context, _, address string) (net.Conn, error) { return f.hosts["vm-3"].Dial(address) },
 		}}
 		for ; ctx.Err() == nil; requests++ {
 			resp, err := web.Get("http://127.0.0.1:9191/")

@@ -76,7 +76,9 @@
 - name: Allow the node to run its services
   meshd.mesh.mesh_node: &node
     name: "{{ mesh__name }}"
-    services: "{{ mesh_node_services | default(mesh__names if mesh_services is defined else omit) }}"
+    services: >-
+      {{ mesh__allowed + mesh__retiring if mesh__retiring
+      else mesh_node_services | default(mesh__names if mesh_services is defined else omit) }}
     labels: "{{ mesh_node_labels | default(omit) }}"
   delegate_to: "{{ mesh__answer.item | default(omit) }}"
   when: mesh__updates_node and not mesh__join_first
@@ -202,6 +204,14 @@
       meshd.mesh.mesh_node: *node
       delegate_to: "{{ mesh__answer.item | default(omit) }}"
       when: mesh__updates_after_join
+
+    - name: Disallow the removed services once their requests have finished
+      meshd.mesh.mesh_node:
+        name: "{{ mesh__name }}"
+        services: "{{ mesh__allowed }}"
+        wait_removed: true
+      delegate_to: "{{ mesh__answer.item | default(omit) }}"
+      when: mesh__retiring | length > 0
 
     - name: Turn on traffic capture for adoptable services
       ansible.builtin.include_tasks: capture.yml

@@ -20,6 +20,11 @@ mesh__allowed: >-
   {{ (mesh_node_services.split(',') if mesh_node_services is string else mesh_node_services)
   if mesh_node_services | default(none) is not none else mesh__names }}
 mesh__not_allowed: "{{ mesh__names | meshd.mesh.uncovered(mesh__allowed) }}"
+# The services that this run removes from a running host. The node may run them until they are deregistered.
+mesh__dropped: "{{ mesh__plan.previous_services | map('regex_replace', '^default/', '') | unique | meshd.mesh.uncovered(mesh__allowed) }}"
+mesh__retiring: >-
+  {{ mesh__dropped | reject('in', mesh__dropped | meshd.mesh.uncovered(mesh__record.spec.services | default([]))) | list
+  if mesh__plan.previous_services is defined and mesh_services is defined and mesh__identity.connected else [] }}
 
 # The first server's response about the node. In check mode, the playbook may be about to install all of the servers.
 mesh__responses: "{{ mesh__node.results | default([]) }}"

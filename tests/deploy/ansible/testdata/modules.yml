@@ -102,7 +102,7 @@
           register: check_intention
 
         - name: Predict a drain
-          meshd.mesh.mesh_node: {name: vm-2, drained: true}
+          meshd.mesh.mesh_node: {name: vm-4, drained: true}
           register: check_node
 
         - name: Predict a token
@@ -163,20 +163,20 @@
       failed_when: labeled.changes[0].change != item.change
 
     - name: Drain a host and let it work again
-      meshd.mesh.mesh_node: {name: vm-2, drained: "{{ item }}", reason: OPS-77}
+      meshd.mesh.mesh_node: {name: vm-4, drained: "{{ item }}", reason: OPS-77}
       loop: [true, true, false]
       register: drains
 
     - name: Drain a host and close its sessions
-      meshd.mesh.mesh_node: {name: vm-2, drained: true, close_sessions: true, sessions_timeout: 20}
+      meshd.mesh.mesh_node: {name: vm-4, drained: true, close_sessions: true, sessions_timeout: 20}
       register: closed
       failed_when: closed.open_sessions | default(-1) != 0 or not closed.changed
 
     - name: Undrain the host
-      meshd.mesh.mesh_node: {name: vm-2, drained: false}
+      meshd.mesh.mesh_node: {name: vm-4, drained: false}
 
     - name: Ask to close sessions without a drain
-      meshd.mesh.mesh_node: {name: vm-2, close_sessions: true}
+      meshd.mesh.mesh_node: {name: vm-4, close_sessions: true}
       register: undrained_close
       failed_when: "'requires drained=true' not in undrained_close.msg | default('')"
 
