@@ -15,6 +15,7 @@
   become: true
   gather_facts: false
   serial: 1
+  ignore_unreachable: true # with serial, one such host would stop the playbook; the next play reports it
   tasks:
     - name: Install the units
       ansible.builtin.copy:
