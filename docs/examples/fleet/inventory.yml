@@ -1,4 +1,4 @@
-# This is the only file that you need to edit. Every group accepts more hosts.
+# This is the only file that you need to edit. Every group accepts more hosts, but put each host in only one.
 mesh_servers:
   hosts:
     srv-1: {ansible_host: 10.0.0.11}

@@ -40,5 +40,10 @@
   hosts: gateways:nomad_clients:vms
   become: true
   gather_facts: false
+  pre_tasks:
+    - name: Fail if one group's services would replace another's
+      ansible.builtin.fail:
+        msg: "{{ inventory_hostname }} is in the groups {{ group_names | join(' and ') }}. Keep it in only one."
+      when: group_names | intersect(['gateways', 'nomad_clients', 'vms']) | length > 1
   roles:
     - meshd.mesh.agent

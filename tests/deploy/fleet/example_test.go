@@ -3,10 +3,15 @@
 package fleet_test
 
 import (
+	"errors"
+	"io/fs"
 	"os"
+	"path"
 	"strings"
 	"testing"
 
+	"github.com/hashicorp/hcl/v2"
+	"github.com/hashicorp/hcl/v2/hclsyntax"
 	"go.yaml.in/yaml/v3"
 
 	"github.com/meshd/meshd/tests/repo/docs"
@@ -63,5 +68,39 @@ func TestSixCommands(t *testing.T) {
 		if strings.ContainsAny(step.Command, ";&|(") {
 			t.Errorf("%q is more than one command", step.Command)
 		}
+	}
+}
+
+// TestFiles checks the syntax of the example's files, and that only the inventory has the hosts' addresses.
+func TestFiles(t *testing.T) {
+	example := os.DirFS(exampleDir)
+	inventory := readInventory(t)
+
+	names := append(check.Must(fs.Glob(example, "*.*")), check.Must(fs.Glob(example, "*/*.*"))...)
+	for _, name := range names {
+		content := check.Must(fs.ReadFile(example, name))
+		if err := checkSyntax(name, content); err != nil {
+			t.Errorf("%s: %v", name, err)
+		}
+
+		for _, group := range inventory {
+			for hostname, host := range group.Hosts {
+				if name != "inventory.yml" && strings.Contains(string(content), host.Address) {
+					t.Errorf("%s repeats the address of %s", name, hostname)
+				}
+			}
+		}
+	}
+}
+
+func checkSyntax(name string, content []byte) error {
+	switch path.Ext(name) {
+	case ".yml":
+		return yaml.Unmarshal(content, new(any))
+	case ".tf", ".hcl":
+		_, problems := hclsyntax.ParseConfig(content, name, hcl.InitialPos)
+		return errors.Join(problems.Errs()...)
+	default:
+		return nil
 	}
 }

@@ -98,6 +98,7 @@ func (f *fleet) installTools() {
 		"ANSIBLE_SSH_ARGS=-F " + config,
 		"ANSIBLE_REMOTE_TMP=" + sockets, // otherwise, local tasks use the developer's home directory
 		"PYTHONPYCACHEPREFIX=" + filepath.Join(check.Must(programs.Root()), "bin", "tests", "bytecode"),
+		"PYTHONWARNINGS=ignore",
 		"CHECKPOINT_DISABLE=1",
 		"TF_CLI_ARGS=-no-color",
 	}
