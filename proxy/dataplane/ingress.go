@@ -184,7 +184,7 @@ func peekUntil(nc *sock.Conn, enough func([]byte) (bool, error)) error {
 
 // refuseClient ends a connection that the gateway does not admit. site and err may be nil.
 func (s *ingressShared) refuseClient(ctx context.Context, c *connection, l *ingressListener, site *ingress.Site, cause ingress.Cause, err error) {
-	s.countRefusal(l, site, cause)
+	s.countRefusal(l, site, ingress.Rejection{Cause: cause, Peer: &c.ingress.peer, Host: c.serverName})
 	s.telemetry.logConnection(c, 0, 0, Reason(cause), flow.Cut{})
 	s.log.LogAttrs(ctx, slog.LevelDebug, "ingress gateway rejected a connection", slog.String("listener", c.listener),
 		slog.Any("client", c.ingress.peer.Address), slog.String("reason", string(cause)), slog.Any("error", err))
@@ -202,14 +202,6 @@ func (s *ingressShared) refuseClient(ctx context.Context, c *connection, l *ingr
 		return
 	}
 	sock.Reset(c.sides[0])
-}
-
-func (s *ingressShared) countRefusal(l *ingressListener, site *ingress.Site, cause ingress.Cause) {
-	name := ""
-	if site != nil {
-		name = site.Name
-	}
-	s.refusals.WithLabelValues(l.of.name.String(), name, string(cause)).Inc()
 }
 
 func (p *Plane) serveIngressHTTP(ctx context.Context, c *connection, nc *sock.Conn, client sock.Duplex) {
@@ -258,6 +250,7 @@ func (p *Plane) serveIngressTCP(ctx context.Context, c *connection, client sock.
 	}
 	server, done, reason := p.meshDialer.connect(withRelayedClient(ctx, in), c, route)
 	if reason != "" {
+		p.ingress.acceptedBy(l, site, 5).Session()
 		p.telemetry.refuse(ctx, c, reason)
 		sock.Reset(client)
 		return
@@ -270,12 +263,15 @@ func (p *Plane) serveIngressTCP(ctx context.Context, c *connection, client sock.
 	if in.sslRequest && in.protocol == gateway.Passthrough {
 		if err := replaySSLRequest(server, p.ingress.timeout); err != nil {
 			c.cause, c.dialErr = err.Error(), err
+			p.ingress.acceptedBy(l, site, 5).Session()
 			p.telemetry.refuse(ctx, c, ReasonConnect)
 			sock.Reset(server)
 			sock.Reset(client)
 			return
 		}
 	}
+	p.ingress.acceptedBy(l, site, 0).Session()
+	l.SessionOpened(site, &in.peer, c.serverName, p.ingress.certificates)
 	sessionOwner{c}.splice(p, client, server)
 }
 

@@ -29,6 +29,7 @@ type ingressRequest struct {
 	} // of the service's own rule
 	deferred   bool // password verification is deferred to Head
 	unadmitted bool // the gateway did not admit it
+	routed     bool // one of the site's rules matched
 
 	// These are for HTTP/2 streams, and connection.mu guards them.
 	left    time.Time // when the site left the plan
@@ -83,7 +84,8 @@ func (in *ingressRequest) challenge() l7.Response {
 
 func (in *ingressRequest) refused(refusal *ingress.Refusal) *l7.Error {
 	in.unadmitted = true
-	in.r.plane.ingress.countRefusal(in.listener, in.edge.Site, refusal.Cause)
+	rejection := ingress.Rejection{Cause: refusal.Cause, Peer: &in.r.conn.ingress.peer, Request: &in.edge}
+	in.r.plane.ingress.countRefusal(in.listener, in.edge.Site, rejection)
 	return &refusal.Error
 }
 
@@ -94,6 +96,7 @@ func (in *ingressRequest) forward() *ingress.Refusal {
 	if refusal != nil {
 		return refusal
 	}
+	in.routed = true
 	head, action := &r.ex.Request, choice.Action
 	if in.edit = site.edits[action.ID].response; action.Redirect != nil {
 		r.response = r.filter.redirect(action)
@@ -162,6 +165,9 @@ func (in *ingressRequest) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	if err != nil || !final(head) {
 		return head, err
 	}
+	if in.routed && head.Status < 400 { // a redirect to HTTPS or a preflight response doesn't show that the site works
+		in.edge.Succeeded(in.listener.Listener, in.r.plane.ingress.certificates)
+	}
 	if in.edit != nil {
 		fields := in.edit.apply(in.head.Fields[:0], head.Fields)
 		in.head = *head
@@ -204,6 +210,7 @@ func (p *Plane) ingressRequestEnded(rec *l7.Record) {
 	if r, ok := rec.User.(*request); ok && rec.Reason == l7.ClientGone && r.attempts > 0 {
 		r.ingress.listener.Abandon(&r.conn.ingress.peer)
 	}
+	p.ingress.countRequest(rec)
 	p.telemetry.requestEnded(flow.Outbound, rec)
 }
 
@@ -216,7 +223,7 @@ func (in *ingressRequest) end() {
 	clear(in.head.Fields)
 	in.head = l7.ResponseHead{Fields: in.head.Fields[:0]}
 	in.listener, in.edit, in.inner, in.deferred, in.unadmitted = nil, nil, nil, false, false
-	in.left, in.overdue = time.Time{}, false
+	in.left, in.overdue, in.routed = time.Time{}, false, false
 }
 
 // clientText returns the connection's client address, unless a trusted proxy reported a different one.

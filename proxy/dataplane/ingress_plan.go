@@ -13,12 +13,14 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/meshd/meshd/ca/handshake"
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/meter"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/ingress"
 	"github.com/meshd/meshd/proxy/internal/link"
@@ -67,6 +69,8 @@ type ingressGateway struct {
 	edge    *ingress.Gateway
 	tickets *tls.Config   // holds the session ticket keys and rotates them daily
 	sites   []ingressSite // by Site.ID
+
+	services map[string]spiffe.ID // each site's default service, by the site's name
 }
 
 type ingressListener struct {
@@ -80,6 +84,7 @@ type ingressSite struct {
 	choices []*ingressBackend // by Choice.ID
 	targets []*ingressBackend // by Choice.Target
 	edits   []edits           // by Action.ID
+	results *meter.Ref
 }
 
 // ingressBackend is a service as called by one of a site's rules.
@@ -183,8 +188,14 @@ func (c *routeCompiler) ingressGateway(spec proxy.Gateway) (g *ingressGateway, e
 		}
 		plain[traffic.Target{Service: ingress.BackendName(u), Port: u.Port}] = &ingressBackend{upstreamRoute: route}
 	}
+	g.services = map[string]spiffe.ID{}
 	for _, of := range g.edge.Sites {
+		service := ingress.BackendName(catalog.Upstream{Service: of.Service})
+		if to := plain[traffic.Target{Service: service, Port: of.Port}]; to != nil {
+			g.services[of.Name] = to.cluster.Service
+		}
 		site := ingressSite{choices: make([]*ingressBackend, len(of.Router.Choices)), targets: make([]*ingressBackend, len(of.Router.Targets))}
+		site.results = new(meter.Ref)
 		for _, action := range of.Router.Actions {
 			if site.edits = append(site.edits, compileEdits(action.Rule)); len(action.To) == 0 {
 				continue

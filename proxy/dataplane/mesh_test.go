@@ -17,6 +17,7 @@ import (
 	"net/url"
 	"os"
 	"slices"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -129,16 +130,20 @@ type host struct {
 	agent    *spanTaker
 
 	certificates *certstore.Store
+	problems     *atomic.Value // the last []catalog.Problem
 }
 
 func newHost(tb testing.TB, limits dataplane.Limits, filters ...filter.Type) *host {
 	tb.Helper()
 	registry := prometheus.NewRegistry()
 	agent, certificates := &spanTaker{}, new(certstore.Store)
+	problems := new(atomic.Value)
 	plane := dataplane.New(dataplane.Config{
 		Deliver: agent.take, Log: testLog(tb), Registerer: registry, Limits: limits, Certificates: certificates, Filters: filters,
+		Problems: func(all []catalog.Problem) { problems.Store(all) },
 	})
 	h := &host{t: tb, agent: agent, certificates: certificates, plane: plane, registry: registry, sockets: map[string]*os.File{}}
+	h.problems = problems
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- plane.Run(ctx) }()

@@ -90,6 +90,7 @@ type Plane struct {
 	filters *filterchain.Set
 	planned proxy.Config // the agent's plan, without the results of role probes
 	leaving leavingCount
+	outages outageReporter
 	stopped bool
 	sweeps  atomic.Int64
 
@@ -140,6 +141,10 @@ func New(cfg Config) *Plane {
 	p.meshPort = newMeshPort(&p.plan, p.limits)
 	p.meshGateway = peerrelay.New(p.log, cfg.Registerer, p.dialer)
 	p.ingress = newIngressShared(cfg, p.limits, t)
+	p.outages = outageReporter{
+		log: p.log, dir: cfg.StateDir, certificates: cfg.Certificates, publish: problems.newPart(),
+		shutdown: &p.shutdown, tasks: &p.tasks,
+	}
 	p.guards = guards{identify: cfg.Identify}
 	p.onDemand = onDemand{plan: &p.plan, want: cfg.Want, tasks: &p.tasks}
 	p.rateLimits = newRateLimits(cfg.Registerer, t.metrics)
@@ -201,6 +206,7 @@ func applyPlan(ctx context.Context, p *Plane, plan proxy.Config, keys []*ca.Leaf
 	p.telemetry.metrics.PlanApplied(plan.TrustDomain, plan.Position.Revision, now, next.leaves)
 	p.appDialer.Networks.Update(plan.Inbounds, sockets)
 	p.meshGateway.Apply(plan, next.certificate, next.limits.Connections)
+	p.outages.review(ctx, next, now) // first, so that the plan's first rejection finds its revision
 	closed := p.replace(ctx, now, before, next)
 	if p.series.Crowded() {
 		p.series.Release(now, next.plannedServices())
@@ -289,6 +295,7 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 		p.series.Release(now, s.plannedServices())
 	}
 	p.shares.Sweep(now)
+	p.outages.review(ctx, p.plan.current(), now)
 	p.sweeps.Add(1)
 
 	aged := s.ageDepartures(now, p.lateCalls)

@@ -110,7 +110,7 @@ func (p *Plane) busy() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	s := p.plan.current()
-	if p.swap.Needed(&s.config) {
+	if p.swap.Needed(&s.config) || p.outages.pending {
 		return true
 	}
 

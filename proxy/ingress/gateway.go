@@ -24,6 +24,8 @@ type Gateway struct {
 	Sites     []*Site
 
 	*memory
+	name      catalog.Name
+	byName    map[string]*Site
 	limits    gateway.PerClient // with defaults
 	exempt    gateway.AddressSet
 	passwords map[string]*password // by hash
@@ -35,6 +37,7 @@ type memory struct {
 	rates                 rates
 	tokens                jwt.Cache
 	hashing               hashing
+	history               history
 }
 
 // A Listener is one port of a gateway.
@@ -47,6 +50,7 @@ type Listener struct {
 	trusted  gateway.AddressSet
 	sites    map[string]*Site // by host; wildcards are stored without the "*"
 	prefixed map[string]*Site // by what precedes gateway.AnyIngressDomain
+	versions []*version       // by Site.ID; nil for the sites of other listeners
 }
 
 // A Site is a virtual host: the routes and settings for a set of hostnames.
@@ -72,6 +76,7 @@ func New(spec gateway.Gateway, issuers map[string]intentions.Issuer, before *Gat
 		before = &Gateway{memory: &memory{}}
 	}
 	g := &Gateway{memory: before.memory, limits: withDefaults(spec.PerClient), exempt: spec.PerClient.Exempt.Set(), passwords: map[string]*password{}}
+	g.name, g.byName = spec.Ref(), map[string]*Site{}
 	var others []traffic.Other
 	for _, u := range spec.Upstreams() {
 		others = append(others, traffic.Other{Service: BackendName(u), Port: u.Port})
@@ -82,6 +87,7 @@ func New(spec gateway.Gateway, issuers map[string]intentions.Issuer, before *Gat
 			return nil, fmt.Errorf("site %s: %w", s.Name, err)
 		}
 		g.Sites = append(g.Sites, s)
+		g.byName[s.Name] = s
 	}
 	for _, of := range spec.Listeners {
 		l := &Listener{Listener: of, Balancers: of.ProxyProtocolFrom.Set(), gateway: g, trusted: of.TrustedProxies.Set(), sites: map[string]*Site{}, prefixed: map[string]*Site{}}
@@ -96,6 +102,7 @@ func New(spec gateway.Gateway, issuers map[string]intentions.Issuer, before *Gat
 				l.sites[strings.TrimPrefix(host, "*")] = s
 			}
 		}
+		l.bindVersions(before, issuers)
 		g.Listeners = append(g.Listeners, l)
 	}
 	return g, nil

@@ -71,18 +71,29 @@ func (r *Request) checkLoginLimit() *Refusal {
 	return nil
 }
 
-// checkPassword performs the cheap checks, and leaves bcrypt to Verify.
-func (r *Request) checkPassword(a *access) *Refusal {
+// readCredentials sets the user and the password, and reports whether the request has them.
+func (r *Request) readCredentials() bool {
 	value, _ := r.ex.Request.Fields.Known(http1.Authorization)
 	scheme, encoded, _ := bytes.Cut(value, []byte(" "))
 	from := len(r.scratch)
 	decoded, err := base64.StdEncoding.AppendDecode(r.scratch, bytes.TrimSpace(encoded))
 	var both bool
 	r.scratch = decoded
-	if r.user, r.password, both = bytes.Cut(decoded[from:], []byte(":")); err != nil || !both || !http1.EqualFold(scheme, "basic") {
+	r.user, r.password, both = bytes.Cut(decoded[from:], []byte(":"))
+	return err == nil && both && http1.EqualFold(scheme, "basic")
+}
+
+func (u *users) isCached(name, given []byte) bool {
+	p := u.byName[string(name)]
+	return p != nil && p.isCached(given)
+}
+
+// checkPassword performs the cheap checks, and leaves bcrypt to Verify.
+func (r *Request) checkPassword(a *access) *Refusal {
+	if !r.readCredentials() {
 		return unauthenticated(Password, a.users.challenge, a.name+" requires a password")
 	}
-	if p := a.users.byName[string(r.user)]; p == nil || !p.isCached(r.password) {
+	if !a.users.isCached(r.user, r.password) {
 		r.unverified = append(r.unverified, a)
 	}
 	return r.checkLoginLimit()

@@ -28,6 +28,12 @@ const (
 	Connections    Cause = "connections"
 )
 
+// Malformed is the cause for a request that isn't valid HTTP. Unlike the others, it isn't a metric label.
+const Malformed = "malformed"
+
+// IsLimit reports whether the cause is a limit on the client's load.
+func (c Cause) IsLimit() bool { return c == Rate || c == Concurrent || c == Connections }
+
 // A Refusal is the response to a request that the gateway rejects. Its detail is for operators and is not sent to the client.
 type Refusal struct {
 	l7.Error

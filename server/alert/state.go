@@ -24,6 +24,7 @@ const restartTime, startTime = 10 * time.Second, 20 * time.Second
 func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) (all []finding) {
 	var f diagnosis.Findings
 	var ofHosts []finding
+	var ofGateways []catalog.Problem
 	missing := map[catalog.Name]bool{}
 
 	for name := range state.Nodes.All(s) {
@@ -31,11 +32,18 @@ func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) 
 		// Every caller reports the same instance, and an unreachable node's last report may be outdated.
 		own := slices.DeleteFunc(slices.Clone(node.Problems), func(p catalog.Problem) bool { return aboutAnother(p) || node.State == "stale" })
 		own = slices.DeleteFunc(own, isOpenPort)
+		for _, p := range own {
+			if gateway, err := catalog.ParseName(p.Service); err == nil && isGatewayOutage(p) && s.Runs(name, gateway) {
+				ofGateways = append(ofGateways, p)
+			}
+		}
+		own = slices.DeleteFunc(own, isGatewayOutage)
 		ofHosts = append(ofHosts, hostFindings(s, name, own, missing)...)
 
 		node.Problems = nil
 		f = append(f, diagnosis.Node(name, node, now)...)
 	}
+	ofHosts = append(ofHosts, gatewayOutages(s, ofGateways, changes)...)
 	statuses := explain.NewStatusReader(s)
 	for name, service := range state.Services.All(s) {
 		if service.Err != nil {

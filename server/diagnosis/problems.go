@@ -15,6 +15,9 @@ func Problems(node string, problems []catalog.Problem) (f Findings) {
 		p = causes.Problem(p)
 		alert := client.Alert{Code: string(p.Code), Severity: Mark(p), Node: node, Service: p.Service}
 		f.addProblem(alert, "node "+node, p.Text, p.Node, p.Instance, string(p.Kind), p.Subject)
+		if p.Code == causes.GatewayRejecting {
+			f[len(f)-1].ID = GatewayOutageID(p)
+		}
 	}
 
 	// Problems can share a kind and a subject, like two errors in one file. Number them, so that none hides another.
@@ -27,6 +30,11 @@ func Problems(node string, problems []catalog.Problem) (f Findings) {
 	}
 
 	return f
+}
+
+// GatewayOutageID returns the ID of the alert for a causes.GatewayRejecting problem, which the gateway's hosts share.
+func GatewayOutageID(p catalog.Problem) string {
+	return strings.Join([]string{string(p.Code), p.Service, p.Subject, string(p.Kind)}, "/")
 }
 
 // addProblem adds an alert that displays a text in the format of catalog.Problem.Text. The text doesn't affect the ID.

@@ -27,7 +27,10 @@ const (
 type flowsResult struct {
 	flow.Report
 	Direct []directRow `json:"direct,omitempty"`
+	// Rejected holds the calls that ingress gateways rejected.
+	Rejected []flow.Flow `json:"rejected,omitempty"`
 
+	sites     flow.Report
 	discovery client.Discovery
 }
 
@@ -94,9 +97,13 @@ func (r directRow) unnamedEnds() int {
 
 // show prints the table of the mesh's flows, followed by the direct calls. CSV and name output keep only the flows.
 func (r *flowsResult) show(a *cli.App, flows cli.Table, limit int) error {
-	if a.Human() && len(flows.Rows) == 0 && len(r.Direct) > 0 {
+	if a.Human() && len(flows.Rows) == 0 && len(r.Direct)+len(r.Rejected) > 0 {
 		a.Note("no calls went through the mesh")
 	} else if err := a.Show(flows, r); err != nil {
+		return err
+	}
+
+	if err := r.showRejected(a); err != nil {
 		return err
 	}
 

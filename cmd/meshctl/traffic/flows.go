@@ -62,7 +62,10 @@ WAITING is the number of fully sent HTTP and gRPC requests that have been waitin
 for their response headers for a second or more, and OLDEST is the longest wait.
 They aren't counted as calls or errors until they end.
 
-If hosts have discovery turned on, a second table lists the calls outside the mesh.
+Calls that an ingress gateway rejected are listed below the table. Use --by site for
+all of each site's results.
+
+If hosts have discovery turned on, another table lists the calls outside the mesh.
 
 The default view (--by call), --by endpoint, --method, and --path require the
 service:tap permission. Everything else requires service:read.
@@ -77,7 +80,7 @@ Related commands:
   meshctl flows --dst api --by instance --since 5m
   meshctl flows --src web --by time --since 3h --until 2h`,
 	})
-	c.Flags().StringVar((*string)(&w.By), "by", string(flow.ByCall), "group by call, edge (caller and destination), service, endpoint, status, instance, time, or cut")
+	c.Flags().StringVar((*string)(&w.By), "by", string(flow.ByCall), "group by call, edge (caller and destination), service, endpoint, status, instance, site, time, or cut")
 	defineRequestFilters(c, &w)
 	cli.DurationVar(c, &w.Step, "step", "minimum interval for --by time")
 	return c
@@ -99,7 +102,7 @@ Requires the service:read permission.`,
 
 // windowCommand makes c a command that shows a traffic report for a time window.
 func windowCommand(a *cli.App, w *flow.Window, since string, c *cobra.Command) *cobra.Command {
-	var f observerFlags
+	f := observerFlags{withSites: c.Name() == "flows"}
 	var p period
 	c.Args = cli.NoArgs
 	c.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -114,6 +117,10 @@ func windowCommand(a *cli.App, w *flow.Window, since string, c *cobra.Command) *
 		if w.By == flow.ByCut {
 			return a.Show(cutTable(a.Peers, report, a.Format == "csv"), report)
 		}
+		if w.By == flow.BySite {
+			return a.Show(siteTable(a.Peers, report.Flows, a.Format == "csv"), report)
+		}
+		result.Rejected = rejections(result.sites.Flows)
 		t := flowTable(a.Peers, report, cmp.Or(w.By, flow.ByEdge), a.Format == "csv")
 		// Machine-readable output keeps a fixed column order, and the dependencies table is too wide for more default columns.
 		if a.Human() && cmd.Name() != "dependencies" {
@@ -145,7 +152,9 @@ func (f *observerFlags) report(ctx context.Context, a *cli.App, w flow.Window, p
 		return report, err
 	}
 	defer a.Progress("Collecting traffic history")()
+	sites := f.querySites(ctx, o.api, w)
 	if report.Report, err = o.api.Flows(ctx, w); err != nil && o.fallBack(err) {
+		sites = f.querySites(ctx, o.api, w)
 		report.Report, err = o.api.Flows(ctx, w)
 	}
 	if err != nil {
@@ -155,6 +164,7 @@ func (f *observerFlags) report(ctx context.Context, a *cli.App, w flow.Window, p
 	if withDirect && !w.FiltersRequests() { // nothing is known about the requests in direct connections
 		report.addDirect(ctx, o, w)
 	}
+	report.sites = <-sites
 	NoteCoverage(a, report.Coverage)
 	if w.By == flow.ByCall && !w.FiltersRequests() && a.Human() {
 		noteCuts(ctx, a, o.api.Flows, w)

@@ -21,6 +21,8 @@ type observerFlags struct {
 	src, dst string
 	local    bool
 	host     cli.Agent
+
+	withSites bool // reports include the ingress gateways' results
 }
 
 func (f *observerFlags) define(c *cobra.Command) {

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -18,6 +19,7 @@ import (
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/client"
 )
 
 // topOptions controls what top shows.
@@ -32,13 +34,14 @@ type topOptions struct {
 
 // TopCommand returns the top command.
 func TopCommand(a *cli.App) *cobra.Command {
-	var f observerFlags
+	f := observerFlags{withSites: true}
 	var opt topOptions
 	c := &cobra.Command{
 		Use: "top", Short: "Show live request rates, success rates, and latency", Args: cli.NoArgs,
 		Long: `Show live traffic metrics for each service, or for each caller and destination with
 --edges: requests per second, success rate, latency, denials, and TCP connections.
 Ejected instances are listed below the table, with the callers and the reason.
+An ingress gateway has a row while it rejects calls, with the reasons below the table.
 
 Each request is counted once, with the result that its caller saw after all
 retries. If some callers don't report, for example because they are in a peer
@@ -105,25 +108,45 @@ func (f *observerFlags) pastTop(ctx context.Context, a *cli.App, opt topOptions)
 	if err != nil {
 		return err
 	}
-	rows := pastRows(report.Report)
+	rows := opt.withGateways(pastRows(report.Report), report.sites)
 	if a.Human() {
 		noteBlindSpots(a, report.Flows)
 	}
-	return a.Show(boardTable(a.Peers, rows, opt), rows)
+	return showRows(a, rows, opt)
+}
+
+// withGateways puts the ingress gateways' rows first, and applies the limit.
+func (opt topOptions) withGateways(rows []boardRow, sites flow.Report) []boardRow {
+	rows = append(gatewayRows(sites), rows...)
+	if opt.limit > 0 && len(rows) > opt.limit {
+		return rows[:opt.limit]
+	}
+	return rows
+}
+
+// liveBoard holds the latest samples, and the ingress gateways' latest results.
+type liveBoard struct {
+	flow.RateTable
+	sites flow.Report
 }
 
 // top collects samples and shows the rate table once per interval.
 func (o *observer) top(ctx context.Context, q flow.Query, opt topOptions) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	answers, ended := o.background(ctx, func() iter.Seq2[flow.Answer, error] { return o.api.Top(ctx, q) })
-	var board flow.RateTable
+	var api atomic.Pointer[client.Client] // the stream may fall back to the local agent
+	answers, ended := o.background(ctx, func() iter.Seq2[flow.Answer, error] {
+		api.Store(o.api)
+		return o.api.Top(ctx, q)
+	})
+	var board liveBoard
+	var sites chan flow.Report
 	begun := time.Now()
 	tick := time.NewTicker(opt.interval)
 	defer tick.Stop()
 	// timeout limits the wait for late responses.
 	timeout := 2*opt.interval + 4*time.Second
-	caught, hosts := false, 0
+	caught, hasSites, hosts := false, false, 0
 	for {
 		select {
 		case answer := <-answers:
@@ -133,9 +156,12 @@ func (o *observer) top(ctx context.Context, q flow.Query, opt topOptions) error 
 			if answer.Caught && answer.Sample == nil {
 				caught, hosts = true, answer.Hosts
 			}
-			if nobody := caught && hosts == 0 && !o.local; opt.once && (caught && board.Ready() || nobody) {
-				return showBoard(o.app, &board, opt)
+			if sites == nil { // only now is it known whether the servers or the local agent respond
+				sites = make(chan flow.Report)
+				go watchSites(ctx, api.Load, q, sites)
 			}
+		case board.sites = <-sites:
+			hasSites = true
 		case now := <-tick.C:
 			board.Forget(now.Add(-3*opt.interval - time.Second))
 			if opt.once {
@@ -150,11 +176,14 @@ func (o *observer) top(ctx context.Context, q flow.Query, opt topOptions) error 
 		case err := <-ended:
 			return err
 		}
+		if nobody := caught && hosts == 0 && !o.local; opt.once && (caught && hasSites && board.Ready() || nobody) {
+			return showBoard(o.app, &board, opt)
+		}
 	}
 }
 
 // refresh redraws the table, replacing the previous one on a terminal and appending to the output otherwise.
-func refresh(a *cli.App, board *flow.RateTable, opt topOptions) error {
+func refresh(a *cli.App, board *liveBoard, opt topOptions) error {
 	if a.Format == "json" {
 		return a.ShowLine(boardRows(board, opt))
 	}
@@ -163,7 +192,7 @@ func refresh(a *cli.App, board *flow.RateTable, opt topOptions) error {
 		return showBoard(a, board, opt)
 	}
 	shown := boardRows(board, opt)
-	more, ejections := "", ejectionLines(a.Peers, shown)
+	more, ejections := "", footerLines(a.Peers, shown)
 	if room := rows - 3; room > 0 && len(shown)+len(ejections) > room {
 		more = fmt.Sprintf(", %d more rows not shown", len(shown)+len(ejections)-room)
 		ejections = ejections[:min(len(ejections), max(room/2, room-len(shown)))]
@@ -186,12 +215,19 @@ func refresh(a *cli.App, board *flow.RateTable, opt topOptions) error {
 	return err
 }
 
-func showBoard(a *cli.App, board *flow.RateTable, opt topOptions) error {
-	rows := boardRows(board, opt)
+func showBoard(a *cli.App, board *liveBoard, opt topOptions) error {
+	return showRows(a, boardRows(board, opt), opt)
+}
+
+func footerLines(names cli.Peers, rows []boardRow) []string {
+	return append(ejectionLines(names, rows), rejectionLines(names, rows)...)
+}
+
+func showRows(a *cli.App, rows []boardRow, opt topOptions) error {
 	if err := a.Show(boardTable(a.Peers, rows, opt), rows); err != nil || !a.Human() {
 		return err
 	}
-	_, err := io.WriteString(a.Out, strings.Join(ejectionLines(a.Peers, rows), ""))
+	_, err := io.WriteString(a.Out, strings.Join(footerLines(a.Peers, rows), ""))
 	return err
 }
 
@@ -199,13 +235,12 @@ func showBoard(a *cli.App, board *flow.RateTable, opt topOptions) error {
 type boardRow struct {
 	flow.Row
 	Ejected []flow.Ejection `json:"ejected,omitempty"`
+	// Rejected is set only in an ingress gateway's row.
+	Rejected []flow.Flow `json:"rejected,omitempty"`
 }
 
-func boardRows(board *flow.RateTable, opt topOptions) []boardRow {
+func boardRows(board *liveBoard, opt topOptions) []boardRow {
 	rows, ejections := board.Rows(opt.edges), board.Ejections()
-	if opt.limit > 0 && len(rows) > opt.limit {
-		rows = rows[:opt.limit]
-	}
 	out := make([]boardRow, len(rows))
 	for i, r := range rows {
 		out[i].Row = r
@@ -215,7 +250,7 @@ func boardRows(board *flow.RateTable, opt topOptions) []boardRow {
 			}
 		}
 	}
-	return out
+	return opt.withGateways(out, board.sites)
 }
 
 // namedHosts is the maximum number of hosts listed in a line about an ejection.
@@ -263,6 +298,9 @@ func boardTable(names cli.Peers, rows []boardRow, opt topOptions) cli.Table {
 		}
 		if opt.edges {
 			source := other(names.Short(r.Source, ""))
+			if len(r.Rejected) > 0 {
+				source = "(clients)"
+			}
 			cells, name = append([]string{source}, cells...), source+" → "+name
 		}
 		t.Add(name, cells...)

@@ -30,7 +30,7 @@ const (
 )
 
 // TestHealthy deploys one service after another for SOAKTIME, under bursty traffic with routine errors, 401s and 404s. WebSockets, long polls,
-// Celery and PostgreSQL replication run alongside. It fails on any alert, on any incident since the mesh was installed, and on any
+// Celery, PostgreSQL replication and a scanner run alongside. It fails on any alert, on any incident since the mesh was installed, and on any
 // failed request that an application didn't fail on purpose.
 func TestHealthy(t *testing.T) {
 	t.Parallel()
@@ -52,7 +52,8 @@ func TestHealthy(t *testing.T) {
 	}
 	m := newMesh(t, routineFaults)
 	rejections := m.runStrayClients()
-	verifiers := []func(){m.runCelery(), m.runReplication(), m.runChat()}
+	scanned := m.runPortal()
+	verifiers := []func(){scanned.verify, m.runCelery(), m.runReplication(), m.runChat()}
 	w := m.watch()
 	count := 0
 	for start := time.Now(); time.Since(start) < length; count++ {
@@ -62,6 +63,7 @@ func TestHealthy(t *testing.T) {
 			d.update(m, a, fmt.Sprint("v", count+2))
 			m.awaitHealthy()
 		}
+		scanned.change()
 		<-time.After(betweenDeploys)
 	}
 	t.Logf("%d deploys in %s raised %d alerts; %s", count, length, len(w.result().wrong), m.customerReport())

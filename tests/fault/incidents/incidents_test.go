@@ -76,6 +76,12 @@ var incidents = []incident{
 		repair: func(m *mesh) { m.Meshctl("delete", "route", "cart") },
 	},
 	{
+		name:   "host-typo",
+		start:  func(m *mesh) { m.setShopHost("shop.exmaple.com") },
+		want:   cause{code: "gateway_rejecting", service: "edge", mentions: "shop.exmaple.com"},
+		repair: func(m *mesh) { m.setShopHost("*") },
+	},
+	{
 		name:   "crash",
 		start:  func(m *mesh) { m.instances("inventory")[0].kill() },
 		want:   cause{code: "service_down", service: "inventory"},
