@@ -133,6 +133,9 @@ func (f *intentionFlags) write(ctx context.Context, a *cli.App, action intention
 		if expired(old) && next.Expires == nil {
 			a.Note("the intention had expired, and will now have no expiry; use --for and --replace to make it temporary")
 		}
+		if note := f.expiryNote(old); note != "" && !done {
+			a.Note("%s", note)
+		}
 		if done {
 			return f.wait.unchanged(ctx, a, api, keyServices(key), item)
 		}
@@ -148,6 +151,23 @@ func (f *intentionFlags) write(ctx context.Context, a *cli.App, action intention
 		impact.Warn(ctx, a, api, "", impact.Write{Ref: ref, Spec: spec})
 	}
 	return f.wait.change(ctx, a, api, keyServices(key), func() (client.Result, error) { return put(ctx, a, api, ref, spec, revision) })
+}
+
+// expiryNote explains what --for does to an intention that is in force, where it could be mistaken for a temporary
+// change. It returns "" if there is nothing to explain.
+func (f *intentionFlags) expiryNote(old intentions.Intention) string {
+	_, enforced := old.Enforced()
+
+	switch {
+	case f.life == 0 || !enforced || expired(old):
+		return ""
+	case f.replace:
+		return "the previous intention will not be restored when this one expires"
+	case len(f.http) > 0 || old.Expires == nil:
+		return "the new expiry applies to the whole intention, including what it already allowed or denied"
+	default:
+		return ""
+	}
 }
 
 // intention returns the intention that the flags describe.
