@@ -9,7 +9,7 @@ import { eventParser } from "../src/events";
 import { failureTolerance, type Server } from "../src/fleet";
 import { dependencies, importTone, percent, rolloutState, serviceTone, short } from "../src/format";
 import { intentionDraft, intentionSpec, rolloutDraft, rolloutSpec } from "../src/forms/drafts";
-import { type Grant, grants, outlasts } from "../src/grant";
+import { type Grant, grantLabel, grants, outlasts } from "../src/grant";
 import type { Flow, Import, Intention, Rule, Service, TapRecord } from "../src/model";
 import { identity, intentionSide, spell } from "../src/names";
 import { append, emptyLog, maxRecords } from "../src/tap/log";
@@ -31,8 +31,8 @@ function offered(reason: string, decider?: Intention, own?: Intention, path = "/
 test("without an intention, or with an expired one, both ways are temporary", () => {
   for (const old of [undefined, { ...pair, rules: [get], expires: "2029-01-01T00:00:00Z" }]) {
     assert.deepEqual(offered("expired", old, old), [
-      { scope: "request", spec: { ...pair, rules: [added], expires }, destroys: false },
-      { scope: "all", spec: { ...pair, action: "allow", expires }, destroys: false },
+      { scope: "request", spec: { ...pair, rules: [added], expires }, effect: "create" },
+      { scope: "all", spec: { ...pair, action: "allow", expires }, effect: "create" },
     ]);
   }
 });
@@ -41,7 +41,7 @@ test("an intention keeps all that it has, and gets no expiry", () => {
   const own: Intention = { ...pair, rules: [get, { action: "deny" }], ports: ["http"], reason: "OPS-1", jwt: { a: 1 }, observe: { b: 2 } };
   const [request, all] = offered("rule", own, own);
   assert.deepEqual(request?.spec, { ...own, rules: [get, added, { action: "deny" }] });
-  assert.deepEqual([request?.destroys, all?.destroys, all?.spec.jwt, all?.spec.observe], [false, true, own.jwt, own.observe]);
+  assert.deepEqual([request?.effect, all?.effect, all?.spec.jwt, all?.spec.observe], ["add", "replace", own.jwt, own.observe]);
 });
 
 test("what a wildcard allows and demands goes on", () => {
@@ -57,12 +57,26 @@ test("what a wildcard allows and demands goes on", () => {
 test("an observed intention is not put in force, and not replaced unasked", () => {
   const ways = offered("no-intention", undefined, { ...pair, mode: "observe", rules: [get] });
   assert.deepEqual(
-    ways.map((g) => [g.destroys, g.spec.rules]),
+    ways.map((g) => [g.effect, g.spec.rules]),
     [
-      [true, [added]],
-      [true, undefined],
+      ["replace", [added]],
+      ["replace", undefined],
     ],
   );
+});
+
+test("only a pair without an intention is promised 2 h", () => {
+  const rules = { ...pair, rules: [get] };
+  const cases: [string, Intention | undefined, RegExp][] = [
+    ["no-intention", undefined, /^Allow for 2 h,Allow for 2 h$/],
+    ["expired", { ...rules, expires: "2030-01-01T00:00:00Z" }, /^Allow for 2 h,Allow for 2 h$/],
+    ["no-rule-matched", rules, /^Allow permanently,Replace intention$/],
+    ["no-rule-matched", { ...rules, expires }, /^Allow until .*,Replace intention$/],
+    ["not-http", rules, /^Replace intention$/],
+    ["port-not-covered", { ...pair, action: "allow", ports: ["admin"] }, /^Replace intention$/],
+    ["no-intention", { ...rules, mode: "observe" }, /^Replace intention,Replace intention$/],
+  ];
+  for (const [reason, own, want] of cases) assert.match(offered(reason, own, own).map(grantLabel).join(), want);
 });
 
 test("odd requests", () => {

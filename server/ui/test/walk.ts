@@ -88,26 +88,26 @@ async function existingIntention(page: Page) {
   await inspect(page, "edge");
 
   const original = stored();
-  await button(page, "Allow for 2 h…").click();
+  await button(page, "Allow permanently…").click();
   await sees(page, "The effect on 1 call is unknown");
   await page.getByLabel("Reason").press("Enter"); // in a hurry, and without the tick
-  await page.getByLabel("The rule will not expire after 2 h").check();
+  await page.getByLabel("Add the rule permanently").check();
   await page.getByLabel("Every call").check();
-  await button(page, "Replace for 2 h").click(); // without the tick
+  await button(page, "Replace intention").click(); // without the tick
   await inspect(page, "replace");
   assert.equal(stored(), original);
 
   shell("meshctl intention allow web api --add --http 'HEAD /'"); // a colleague is quicker
   const changed = stored();
   await page.getByLabel("Only DELETE").check();
-  await page.getByLabel("The rule will not expire after 2 h").check();
+  await page.getByLabel("Add the rule permanently").check();
   await button(page, "Allow permanently").click();
   await sees(page, "read the resource again");
   assert.equal(stored(), changed);
 
   await page.keyboard.press("Escape");
-  await button(page, "Allow for 2 h…").click();
-  await page.getByLabel("The rule will not expire after 2 h").check();
+  await button(page, "Allow permanently…").click();
+  await page.getByLabel("Add the rule permanently").check();
   await button(page, "Allow permanently").click();
   await sees(page, "All proxies have applied the change");
   assert.deepEqual([await stage("DELETE 9001/v1/orders/17"), await stage("GET 9001/v1/orders/1")], ["200", "200"]);

@@ -1,7 +1,7 @@
 import { useState } from "preact/hooks";
-import { now, request } from "../api";
-import { callName, clock, edgeName, gist, iso } from "../format";
-import { type Grant, grants, outlasts } from "../grant";
+import { ApiError, now, request } from "../api";
+import { callName, edgeName, gist, iso } from "../format";
+import { type Grant, grantLabel, grants, grantTerm, outlasts, temporaryLabel, unexpired } from "../grant";
 import type { Access, Call } from "../model";
 import { peerOf } from "../names";
 import { useAction, useQuery } from "../query";
@@ -13,6 +13,8 @@ import { announce, Difference, Effects, Managed } from "./change";
 import { CopyAs } from "./copy";
 
 type Pair = Call & { source: string; destination: string };
+
+const inTwoHours = () => iso(now() + 2 * 3_600_000);
 
 async function decide({ source, destination }: Pair, { port, method, path, upgrade }: Call) {
   const call = { source, destination, port, method, path };
@@ -35,17 +37,53 @@ async function situation(asked: Pair) {
   const own = await storedIntention(asked);
   const address = intentionPath(own?.spec ?? asked);
   const { call, access } = await meant(asked);
-  const expires = iso(now() + 2 * 3_600_000);
+  const expires = inTwoHours();
   const ways = grants({ call, access, own: own?.spec, now: now(), expires });
   const spec = ways.at(-1)?.spec;
   const manager = own && spec && (await dryRun("apply", { resources: [{ kind: "intention", spec }] })).changes[0]?.managed_by;
   return { call, own, address, access, expires, ways, manager };
 }
 
-export function Allow({ call, disabled }: { call: Pair; disabled?: boolean }) {
+/** Returns the label of the dialog's default choice, if it has one. */
+async function offer(asked: Pair): Promise<string | undefined> {
+  const own = unexpired((await storedIntention(asked))?.spec, now());
+  if (!own) return temporaryLabel;
+
+  const [first] = grants({ ...(await meant(asked)), own, now: now(), expires: inTwoHours() });
+  return first && grantLabel(first);
+}
+
+/** Rejects a grant that is out of date in a way that the revision of the pair's intention doesn't reveal. */
+async function checkCurrent({ effect, spec }: Grant, call: Pair, { intention: previewed }: Access): Promise<void> {
+  const outdated = (why: string) =>
+    new ApiError("conflict", `${why} Your change was not saved.`, "Close and reopen this dialog to review the latest version.");
+
+  if (effect === "add") {
+    if (!unexpired(spec, now())) throw outdated("The intention expired after the preview was loaded.");
+    return;
+  }
+
+  const { intention } = (await decide(call, call)).access;
+  if (intention?.name !== previewed?.name || intention?.revision !== previewed?.revision) {
+    throw outdated("The intention that applies to this call changed after the preview was loaded.");
+  }
+}
+
+interface AllowProps {
+  call: Pair;
+  disabled?: boolean;
+}
+
+export function Allow({ call, disabled }: AllowProps) {
   if (peerOf(call.destination) || !may("write", "intention", call.destination)) return null;
+  return <AllowButton call={call} disabled={disabled} />;
+}
+
+function AllowButton({ call, disabled }: AllowProps) {
+  const { data, error } = useQuery(10, async (asked?: Pair) => asked && offer(asked), disabled ? undefined : call);
+  const label = error || !data ? "Allow" : data; // promises no duration while the intention is unknown
   return (
-    <Opener look="primary" text="Allow for 2 h…" title={`Allow ${edgeName(call)}`} disabled={disabled}>
+    <Opener look="primary" text={`${label}…`} title={`Allow ${edgeName(call)}`} disabled={disabled}>
       {(close) => <Prepare call={call} close={close} />}
     </Opener>
   );
@@ -70,16 +108,19 @@ function Decide({
   if (!way) {
     return (
       <p>
-        {access.allowed ? "This call is already allowed" : "A temporary exception cannot bypass the end user's token check"}: {access.text}.
+        {access.allowed ? "This call is already allowed" : "An exception cannot bypass the end user's token check"}: {access.text}.
       </p>
     );
   }
-  const end = (g: Grant) => (g.spec.expires === expires ? "for 2 h" : g.spec.expires ? `until ${clock(g.spec.expires)}` : "permanently");
+  const replaces = way.effect === "replace";
   const lasting = outlasts(way, expires);
   const save = async (reason?: string) => {
-    const body = { ...way.spec, reason: [way.spec.reason, reason].filter(Boolean).join("; ") || undefined };
+    await checkCurrent(way, call, access);
+
+    const end = way.effect === "add" ? way.spec.expires : inTwoHours(); // the dialog may have been open for a while
+    const body = { ...way.spec, expires: end, reason: [way.spec.reason, reason].filter(Boolean).join("; ") || undefined };
     const result = await compareAndSet(address, own, body);
-    await announce(`Allowed ${edgeName(call)} ${end(way)}.`, result);
+    await announce(`Allowed ${edgeName(call)} ${grantTerm(way)}.`, result);
     close();
   };
   return (
@@ -97,12 +138,12 @@ function Decide({
                   Only <code>{callName(call)}</code>
                 </>
               )}
-              , {end(g)}
+              , {grantTerm(g)}
             </span>
           </label>
         ))}
       </fieldset>
-      {way.scope === "all" && !way.destroys && access.intention && access.intention.name !== own?.name && (
+      {way.scope === "all" && !replaces && access.intention && access.intention.name !== own?.name && (
         <p class="notice warn">
           While this exception is active, intention {access.intention.name} and its deny rules will not apply to these two services.
         </p>
@@ -119,12 +160,12 @@ function Decide({
         <label key="lasting" class="check notice fail">
           <input type="checkbox" required />
           <span>
-            Add the rule {end(way)}. <strong>The rule will not expire after 2 h</strong>, because these services already have an intention
-            and individual rules cannot expire. To remove the rule, undo this change.
+            <strong>Add the rule {grantTerm(way)}.</strong> These services already have an intention ({gist(own?.spec)}), and individual
+            rules cannot expire. To remove the rule, undo this change.
           </span>
         </label>
       )}
-      {way.destroys && (
+      {replaces && (
         <label key="destroys" class="check notice fail">
           <input type="checkbox" required />
           <span>
@@ -145,8 +186,8 @@ function Decide({
           autocomplete="off"
         />
         <CopyAs name={`intention ${edgeName(call)}`} resources={[{ kind: "intention", spec: way.spec }]} />
-        <Button look={way.destroys || lasting ? "danger" : "primary"} disabled={busy}>
-          {way.destroys ? "Replace" : "Allow"} {end(way)}
+        <Button look={replaces || lasting ? "danger" : "primary"} disabled={busy}>
+          {grantLabel(way)}
         </Button>
       </div>
     </Form>
