@@ -5,6 +5,7 @@ import {
   BellOff,
   Boxes,
   FileBadge,
+  Globe,
   History,
   KeyRound,
   LayoutDashboard,
@@ -32,6 +33,7 @@ import { link, route } from "./route";
 import { AlertBadge, Alerts } from "./screens/alerts";
 import { Certificates } from "./screens/certificates";
 import { Edge, Request } from "./screens/edge";
+import { Gateways, OneGateway } from "./screens/gateways";
 import { Hosts, OneHost } from "./screens/hosts";
 import { Incidents, OneIncident } from "./screens/incidents";
 import { Login } from "./screens/login";
@@ -69,6 +71,7 @@ const menu: MenuItem[] = [
   { screen: "silences", title: "Silences", Icon: BellOff },
   { screen: "service", title: "Services", Icon: Boxes, shortcut: "2", section: "Observe" },
   { screen: "edge", title: "Service map", Icon: Workflow, shortcut: "3" },
+  { screen: "gateway", title: "Gateways", Icon: Globe },
   { screen: "tap", title: "Live requests", Icon: Activity },
   { screen: "time", title: "History", Icon: History, shortcut: "4" },
   { screen: "rollout", title: "Rollouts", Icon: Rocket, shortcut: "5", section: "Control" },
@@ -94,6 +97,8 @@ function choose({ screen, params: { name, src, dst, id = "" } }: typeof route.va
       return name ? <OneService name={fullName(name)} /> : <Services />;
     case "edge":
       return src && dst ? <Edge src={fullName(src)} dst={fullName(dst)} /> : <ServiceMap />;
+    case "gateway":
+      return name ? <OneGateway name={fullName(name)} /> : <Gateways />;
     case "request":
       return <Request id={id} />;
     case "tap":

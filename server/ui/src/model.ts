@@ -104,13 +104,32 @@ export type Instance = Item<
   }
 >;
 
-export type Gateway = Item<{ listeners?: { port: number; protocol: string }[] }>;
+export interface Site {
+  name: string;
+  hosts?: string[];
+  listeners?: string[];
+  service?: string;
+  rules?: { to?: { service?: string }[] }[];
+  access?: {
+    paths?: string[];
+    except?: string[];
+    allow?: string[];
+    deny?: string[];
+    rate?: string;
+    basic_auth?: { users: object };
+    jwt?: unknown;
+  }[];
+}
+
+export type Gateway = Item<{ listeners?: { name: string; port: number; protocol: string }[]; sites?: Site[] }, { nodes?: string[] }>;
 
 export interface GatewayCertificate {
   gateway: string;
   name: string;
   state: string;
   error?: string;
+  issuer?: string;
+  hosts?: string[];
   leaf?: { not_after?: string };
 }
 
@@ -288,6 +307,8 @@ export interface Flow extends Call {
   tcp_response_p50_ms?: number;
   tcp_response_p99_ms?: number;
   last?: string;
+  /** Set in results by site. Without a name, no site matched. A regression is a rejection of calls that used to succeed. */
+  site?: { name?: string; rejection?: string; regression?: boolean };
   /** Added by the service map: the calls between the same two ends that bypass the mesh. */
   direct?: DirectCall[];
 }

@@ -1,8 +1,9 @@
 // The questions that several screens ask. Services are "namespace/name" in all answers.
 import { anyAge, type Parameters, request, withQuery } from "./api";
 import { gapsOf } from "./compare";
+import { redact } from "./gateways";
 import type { Call, Coverage, Denial, Instance, Intention, Item, Report, Resource, Timeline } from "./model";
-import { fullName, identityOf } from "./session";
+import { fullName, identityOf, may } from "./session";
 
 export const named = <C extends Call>(c: C): C => ({ ...c, source: fullName(c.source ?? ""), destination: fullName(c.destination ?? "") });
 
@@ -41,6 +42,9 @@ export async function flows(params: Parameters): Promise<Report> {
   return { ...report, flows: (report.flows ?? []).map(named) };
 }
 
+/** What one gateway, or all, accepted and rejected. It is undefined if the user may not read traffic. */
+export const siteResults = async (since: string, src?: string) => (may("read", "service") ? flows({ by: "site", since, src }) : undefined);
+
 /** The edges that have one of the services on either side; all edges without any. */
 export async function edgesOf(services: string | undefined, params: Parameters): Promise<Report> {
   if (!services) return flows(params);
@@ -61,5 +65,10 @@ export const denials = async (params: Parameters) =>
 export const suggest = (params: Parameters) =>
   request<Coverage & { intentions: Intention[] | null; calls: number }>(withQuery("intentions/suggest", atProxies(params)));
 
-export const exported = (resources: Resource[], exist = false) =>
-  request<Record<string, string>>("export", { body: { resources: resources.map(({ kind, spec }) => ({ kind, spec })), import: exist } });
+/** Every resource that the UI shows as text or as a diff passes through here, which removes password hashes. */
+export async function exported(resources: Resource[], exist = false): Promise<Record<string, string>> {
+  const texts = await request<Record<string, string>>("export", {
+    body: { resources: resources.map(({ kind, spec }) => ({ kind, spec })), import: exist },
+  });
+  return Object.fromEntries(Object.entries(texts).map(([format, text]) => [format, redact(text)]));
+}

@@ -7,11 +7,11 @@ import { item, reader, serve, show } from "./canned";
 
 const service = (name: string, spec: Service["spec"] = {}): Service => item("service", name, spec, { instances: 1, healthy: 1 });
 const instance = (name: string, meta = {}): Instance => item("instance", name, { id: name, node: "vm-1", meta }, { health: "passing" });
-const gateway: Gateway = item("gateway", "edge", { listeners: [{ port: 443, protocol: "https" }] }, {});
+const gateway: Gateway = item("gateway", "edge", { listeners: [{ name: "https", port: 443, protocol: "https" }] }, {});
 
 const certificates: GatewayCertificate[] = [
   { gateway: "edge", name: "shop", state: "valid", leaf: { not_after: "2031-05-06T07:08:09Z" } },
-  { gateway: "edge", name: "blog", state: "missing", error: "the order failed" },
+  { gateway: "edge", name: "blog", state: "missing", error: "<img src=x> failed" },
   { gateway: "other", name: "wiki", state: "valid" },
 ];
 
@@ -87,8 +87,8 @@ async function refusedRequests(page: Page) {
 async function gatewayCertificates(page: Page) {
   await show(page, "service?name=edge");
   const table = panel(page, "Certificates");
-  await row(table, /^failing ?blog missing – the order failed$/);
-  await row(table, /^healthy ?shop valid 2031-05-06$/);
+  await row(table, /^failing ?blog missing – files <img src=x> failed$/);
+  await row(table, /^healthy ?shop valid 2031-05-06 files$/);
   assert.deepEqual(await table.locator("td:first-child").allInnerTexts(), ["blog", "shop"]); // its own, the faulty one first
 }
 

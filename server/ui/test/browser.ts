@@ -11,6 +11,9 @@ export const button = (within: Page | Locator, name: string) => within.getByRole
 export const panel = (page: Page, name: string) => page.getByRole("region", { name, exact: true });
 export const sees = (within: Page | Locator, text: string | RegExp) => within.getByText(text).first().waitFor();
 
+/** Asks the Go test to perform one of its actions, or to send "METHOD PORT/PATH [HOSTNAME]". */
+export const stage = async (act: string) => (await fetch(`${env("STAGE")}?do=${encodeURIComponent(act)}`)).text();
+
 const complaints: string[] = [];
 const usual = { width: 1440, height: 900 };
 
@@ -47,6 +50,12 @@ export async function browse(script: (page: Page) => Promise<void>): Promise<voi
 export async function logIn(page: Page, token: string): Promise<void> {
   await page.getByLabel("Token").fill(token);
   await page.keyboard.press("Enter");
+}
+
+export async function switchUser(page: Page, token: string) {
+  await button(page, "Log out").click();
+  await logIn(page, token);
+  await button(page, "Log out").waitFor();
 }
 
 export async function loaded(page: Page): Promise<void> {

@@ -3,11 +3,10 @@ import assert from "node:assert/strict";
 import { mkdtempSync, writeFileSync } from "node:fs";
 import { setTimeout } from "node:timers/promises";
 import type { Locator, Page } from "playwright-core";
-import { browse, button, env, home, inspect, inspected, loaded, logIn, open, panel, sees, shell } from "./browser";
+import { browse, button, env, home, inspect, inspected, loaded, logIn, open, panel, sees, shell, stage } from "./browser";
 
 /** A full run adds the accessibility checks, root rotation and restricted users. */
 const full = !!env("FULL");
-const stage = async (act: string) => (await fetch(`${env("STAGE")}?do=${encodeURIComponent(act)}`)).text();
 /** Calls api from web. Version v1 responds with 201, and v2 with 202. */
 const call = async (method = "GET", path = "/v1/orders") => (await stage(`${method} 9001${path}`)).slice(0, 3);
 const versions = async () => [...new Set(await Promise.all(Array.from({ length: 20 }, () => call())))].sort().join();

@@ -3,10 +3,7 @@ import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import type { Locator, Page } from "playwright-core";
-import { browse, button, clippedNames, env, home, inspect, loaded, logIn, open, panel, sees, shell } from "./browser";
-
-/** Stops or starts the ledger, or sends "METHOD PORT/PATH" from inventory-reservations. */
-const stage = async (act: string) => (await fetch(`${env("STAGE")}?do=${encodeURIComponent(act)}`)).text();
+import { browse, button, clippedNames, env, home, inspect, loaded, logIn, open, panel, sees, shell, stage, switchUser } from "./browser";
 
 const api = "payment-authorization-api";
 const caller = "checkout/inventory-reservations";
@@ -24,12 +21,6 @@ let incidentAddress = "";
 async function submit(page: Page, verb: string) {
   await button(dialog(page), verb).click();
   await button(page, "Dismiss").click();
-}
-
-async function switchUser(page: Page, token: string) {
-  await button(page, "Log out").click();
-  await logIn(page, token);
-  await button(page, "Log out").waitFor();
 }
 
 async function mapNames(page: Page) {

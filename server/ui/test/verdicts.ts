@@ -2,7 +2,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { errorText, evidenceSummary, factTone, flowTone, servingTone, worstFirst } from "../src/format";
-import type { Flow, Tone } from "../src/model";
+import { gatewayCaveat, outcomeOf, withCaveat } from "../src/gateways";
+import type { Alert, Flow, Tone } from "../src/model";
 import { sumFlows } from "../src/sums";
 import { call, stalled } from "./topologies";
 
@@ -37,6 +38,35 @@ test("healthy traffic doesn't hide waiting requests", () => {
   assert.deepEqual([sum, overdue].map(errorText), ["stalled", "–"]);
   assert.equal(flowTone(sumFlows([flow(), overdue])), "unknown");
   assert.equal([flow(), hung].sort(worstFirst)[0], hung);
+});
+
+test("a gateway's rejections count only if the calls used to succeed", () => {
+  const source = "default/edge";
+  const accepted = flow({ source, site: { name: "shop" } });
+  const scan = flow({ source, requests: 1e6, denied: 1e6, verdict: "no-evidence", site: { rejection: "no-site" } });
+  const lost = flow({ source, requests: 1, denied: 1, verdict: "bad", site: { name: "shop", rejection: "address", regression: true } });
+  const closed: Alert = { id: "", code: "gateway_rejecting", severity: "fail", service: source, summary: "" };
+
+  const cases: [string, Flow[] | undefined, Alert[], Tone][] = [
+    ["a scanner next to real traffic", [accepted, scan], [], "ok"],
+    ["nothing but rejections", [scan], [], "unknown"],
+    ["an idle or older proxy", [], [], "unknown"],
+    ["unreadable results", undefined, [], "unknown"],
+    ["one regression", [accepted, lost], [], "warn"],
+    ["a closed port", [accepted], [closed], "fail"],
+  ];
+  for (const [name, results, alerts, want] of cases) {
+    const caveat = gatewayCaveat([source], results, alerts);
+    assert.deepEqual(
+      [outcomeOf(results ?? [], alerts).tone, withCaveat("ok", caveat), withCaveat("fail", caveat)],
+      [want, want, "fail"],
+      name,
+    );
+  }
+
+  const lockedOut = { ...scan, site: { name: "admin", rejection: "token" } };
+  assert.equal(gatewayCaveat([source], [accepted, lockedOut], [])?.tone, "unknown");
+  assert.equal(gatewayCaveat([], undefined, []), undefined);
 });
 
 test("only requests have an error rate", () => {

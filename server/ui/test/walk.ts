@@ -3,10 +3,8 @@ import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import type { Page } from "playwright-core";
-import { browse, button, env, home, inspect, inspected, loaded, logIn, open, panel, sees, shell } from "./browser";
+import { browse, button, env, home, inspect, inspected, loaded, logIn, open, panel, sees, shell, stage } from "./browser";
 
-/** Plants a fault, or sends "METHOD PORT/PATH" from vm-1. */
-const stage = async (act: string) => (await fetch(`${env("STAGE")}?do=${encodeURIComponent(act)}`)).text();
 const report = "POST 9003/v1/reports";
 
 async function login(page: Page) {

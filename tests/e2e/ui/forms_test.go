@@ -9,9 +9,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
-	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
 )
 
@@ -30,12 +28,7 @@ func TestForms(t *testing.T) {
 	}
 	front, spare := m.AddMachine("vm-1"), m.AddMachine("vm-4")
 	m.join(front, callers)
-	check.Within(t, time.Minute, "all instances are healthy", func() string {
-		if out := m.Meshctl("instances", "-A"); strings.Count(out, "passing") < 4 {
-			return "got: " + out
-		}
-		return ""
-	})
+	m.awaitHealthy(4)
 	call := caller(front)
 	stage := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		if token, ok := strings.CutPrefix(req.FormValue("do"), "join "); ok {

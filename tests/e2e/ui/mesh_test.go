@@ -21,6 +21,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -134,6 +135,17 @@ func (m *mesh) joinWithToken(h *machines.Host, token, services string) {
 	m.t.Helper()
 	h.Write(services, 0o644, "services.d", "services.hcl")
 	m.JoinMachine(h, meshtest.HostConfig{JoinToken: token, AgentHCL: `zone = "eu-1a"`})
+}
+
+// awaitHealthy waits until at least this many instances are passing.
+func (m *mesh) awaitHealthy(instances int) {
+	m.t.Helper()
+	check.Within(m.t, time.Minute, "all instances are healthy", func() string {
+		if out := m.Meshctl("instances", "-A"); strings.Count(out, "passing") < instances {
+			return "got: " + out
+		}
+		return ""
+	})
 }
 
 // browse runs a script against the mesh.

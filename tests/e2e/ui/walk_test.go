@@ -63,14 +63,18 @@ func (m *mesh) backend(node string, delay time.Duration, services string) (*mach
 	return h, app
 }
 
-// caller returns a function that sends "METHOD PORT/PATH" from a host, and returns "STATUS ERROR-ID".
+// caller returns a function that sends "METHOD PORT/PATH [HOSTNAME]" from a host, and returns "STATUS ERROR-ID".
 func caller(h *machines.Host) func(request string) string {
 	c := &http.Client{Timeout: 5 * time.Second, Transport: &http.Transport{
 		MaxIdleConnsPerHost: 16, DialContext: func(_ context.Context, _, address string) (net.Conn, error) { return h.Dial(address) },
 	}}
 	return func(request string) string {
 		method, target, _ := strings.Cut(request, " ")
-		resp, err := c.Do(check.Must(http.NewRequest(method, "http://127.0.0.1:"+target, nil)))
+		target, hostname, _ := strings.Cut(target, " ")
+		req := check.Must(http.NewRequest(method, "http://127.0.0.1:"+target, nil))
+		req.Host = hostname
+
+		resp, err := c.Do(req)
 		if err != nil {
 			return err.Error()
 		}
@@ -103,12 +107,7 @@ func TestWalk(t *testing.T) {
 	_, replica := m.backend("vm-5", 0, fmt.Sprintf(backend, "db", "16", ""))
 	front := m.AddMachine("vm-1")
 	m.join(front, callers)
-	check.Within(t, time.Minute, "all instances are healthy", func() string {
-		if out := m.Meshctl("instances", "-A"); strings.Count(out, "passing") < 6 {
-			return out
-		}
-		return ""
-	})
+	m.awaitHealthy(6)
 	call := caller(front)
 	keepCalling(t, call, "GET 9001/v1/orders/17", 60)
 	keepCalling(t, call, "GET 9002/sessions", 4)

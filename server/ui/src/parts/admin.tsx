@@ -9,12 +9,13 @@ import { fullName, may, session } from "../session";
 import { Ago, type Children, Empty, Loaded, Mark, Table } from "./basics";
 
 /** Names the missing permission instead of sending requests that the server would deny and audit. */
-export function Requires({ kind, children }: { kind: string } & Children) {
-  if (may("read", kind)) return <>{children}</>;
+export function Requires({ kind, name, children }: { kind: string; name?: string } & Children) {
+  if (may("read", kind, name)) return <>{children}</>;
   if (session.value?.who?.subject === "anonymous") return <Empty>Log in to see this.</Empty>;
   return (
     <Empty>
-      To see this, you need an access policy with <code>read</code> on <code>{kind}</code>.
+      To see this, you need an access policy with <code>read</code> on <code>{kind}</code>
+      {name && ` ${short(name)}`}.
     </Empty>
   );
 }

@@ -1,8 +1,9 @@
 // The parts of an alert that the pages for alerts and incidents share.
 import { clock, short } from "../format";
+import { isGatewayAlert } from "../gateways";
 import type { Alert, AlertMark } from "../model";
 import { link } from "../route";
-import { fullName, session } from "../session";
+import { fullName, may, session } from "../session";
 import { authorName } from "../users";
 import { Allow } from "./allow";
 import { EdgeLink, ServiceLink } from "./basics";
@@ -56,14 +57,20 @@ export const Diagnosis = ({ of: a, resolved }: { of: Alert; resolved: boolean })
   </>
 );
 
+/** Returns the page of the gateway that an alert is about, if the user may open it. */
+export const gatewayLink = (a: Alert) =>
+  a.service && isGatewayAlert(a) && may("read", "gateway", a.service) ? link("gateway", { name: a.service }) : undefined;
+
 /** Links to the pages that help to investigate an alert. */
 export function AlertLinks({ of: a, resolved }: { of: Alert; resolved: boolean }) {
   if (!a.service) return a.node ? <a href={link("host", { name: a.node })}>Host {a.node}</a> : null;
 
+  const gateway = gatewayLink(a);
   const call = a.source ? { source: fullName(a.source), destination: a.service } : undefined;
   return (
     <>
       {call && a.code === "denied" && <Allow call={call} disabled={resolved} />}
+      {gateway && <a href={gateway}>Gateway {short(a.service)}</a>}
       {call ? <EdgeLink of={call} /> : <ServiceLink name={a.service} />}
       {a.code.startsWith("rollout") && <a href={link("rollout", { name: a.service })}>Rollout</a>}
       <a href={link("time", { service: a.service, at: a.since })}>What changed?</a>
@@ -75,7 +82,7 @@ export function AlertLinks({ of: a, resolved }: { of: Alert; resolved: boolean }
 export const Symptom = ({ of }: { of: Alert }) => (
   <>
     {of.service ? (
-      <a class="text" href={link("service", { name: of.service })}>
+      <a class="text" href={gatewayLink(of) ?? link("service", { name: of.service })}>
         {of.summary}
       </a>
     ) : (

@@ -1,4 +1,5 @@
 import { useRef, useState } from "preact/hooks";
+import { hiddenHash } from "../gateways";
 import type { Resource } from "../model";
 import { useQuery } from "../query";
 import { exported } from "../read";
@@ -42,6 +43,11 @@ export function Formats({ title, texts }: { title?: string; texts: Texts }) {
         {title && <span class="quiet">{options.length > 1 ? title : `${title} meshctl`}</span>}
         {options.length > 1 && <Choice label="Format" options={Object.fromEntries(options)} value={format} set={setFormat} />}
       </div>
+      {texts[format]?.includes(hiddenHash) && (
+        <p class="notice">
+          Password hashes are hidden. Replace each <code>{hiddenHash}</code> before you apply this.
+        </p>
+      )}
       <Code text={texts[format] ?? ""} />
     </div>
   );

@@ -1,7 +1,22 @@
 // Metrics and charts based on the traffic history.
 import type { Parameters } from "../api";
 import { TrafficCharts } from "../charts/traffic";
-import { calls, errorText, flowTone, hasTraffic, isStalled, isTCP, latency, none, number, p99, throughput, waitingText } from "../format";
+import {
+  calls,
+  errorText,
+  flowTone,
+  hasTraffic,
+  isStalled,
+  isTCP,
+  isUnhealthy,
+  latency,
+  none,
+  number,
+  p99,
+  throughput,
+  waitingText,
+} from "../format";
+import { type Caveat, withCaveat } from "../gateways";
 import type { Flow, Timeline } from "../model";
 import { isService } from "../names";
 import { useQuery } from "../query";
@@ -54,7 +69,7 @@ export const LatencyCell = ({ of }: { of?: Flow }) => (
 );
 
 /** A tile with the error rate or, for TCP, the number of failed connections. */
-export function ErrorStat({ of, tcp = isTCP(of), href }: { of?: Flow; tcp?: boolean; href?: string }) {
+export function ErrorStat({ of, tcp = isTCP(of), href, caveat }: { of?: Flow; caveat?: Caveat; tcp?: boolean; href?: string }) {
   const label = tcp ? "Failed connections" : "Error rate";
   if (!of) return <Stat label={label} href={href} />;
 
@@ -63,8 +78,16 @@ export function ErrorStat({ of, tcp = isTCP(of), href }: { of?: Flow; tcp?: bool
   else if (tcp) note = `${number(of.denied)} denied; errors inside TCP aren't visible`;
   else if (isStalled(of)) note += `, ${number(of.waiting?.stuck ?? 0)} stalled`;
 
+  let value = tcp ? number(of.errors) : errorText(of);
+  if (caveat && isUnhealthy(caveat.tone)) {
+    note = caveat.text;
+    if (!of.errors) value = none; // calls are failing without being counted
+  } else if (caveat && !isUnhealthy(flowTone(of))) {
+    note = caveat.text;
+  }
+
   return (
-    <Stat label={label} value={tcp ? number(of.errors) : errorText(of)} tone={flowTone(of)} href={href}>
+    <Stat label={label} value={value} tone={withCaveat(flowTone(of), caveat)} href={href}>
       {note}
     </Stat>
   );

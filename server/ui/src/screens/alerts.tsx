@@ -4,7 +4,7 @@ import { now, request } from "../api";
 import { clock, count, duration, worstTone } from "../format";
 import { AlertActions, mayRespond } from "../forms/silence";
 import type { Alert } from "../model";
-import { AlertBadges, AlertLinks, Diagnosis, Symptom } from "../parts/alert";
+import { AlertBadges, AlertLinks, Diagnosis, gatewayLink, Symptom } from "../parts/alert";
 import { Ago, Heading, Loaded, Mark, Panel, Rank, usePage } from "../parts/basics";
 import { type Query, useQuery, useSteady } from "../query";
 import { link, route } from "../route";
@@ -26,7 +26,7 @@ export function AlertBadge() {
   return data?.length ? <span class={`badge ${tone}`}>{data.length}</span> : null;
 }
 
-/** The root causes. `omitted` is the server's note about alerts beyond its limit. */
+/** The root causes. `all` includes symptoms, and `omitted` is the server's note about alerts beyond its limit. */
 export function useAlerts() {
   const { data: all, error } = useStore(latest);
   if (!all) return { error };
@@ -34,7 +34,7 @@ export function useAlerts() {
   const data = rootCauses(all.filter((a) => a !== omitted));
   const failing = data.filter((a) => a.severity === "fail").length;
   const summary = `${count(failing, "failure")}, ${count(data.length - failing, "warning")}`;
-  return { data, error, omitted, summary, tone: worstTone(error ? "unknown" : "idle", ...data.map((a) => a.severity)) };
+  return { data, all, error, omitted, summary, tone: worstTone(error ? "unknown" : "idle", ...data.map((a) => a.severity)) };
 }
 
 /** This is never green, because a mesh without any traffic has no alerts either. */
@@ -64,7 +64,7 @@ export function TopAlerts() {
               {all.slice(0, 5).map((a) => (
                 <li key={a.id}>
                   <Mark tone={a.severity} />
-                  <a class="text" href={link("alerts")}>
+                  <a class="text" href={gatewayLink(a) ?? link("alerts")}>
                     {a.summary}
                   </a>
                   <p class="quiet small">

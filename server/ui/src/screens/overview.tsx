@@ -18,11 +18,12 @@ import {
   throughput,
   worstTone,
 } from "../format";
+import { type Caveat, gatewayCaveat, regressions } from "../gateways";
 import type { Flow, Item, Rollout, Service, Tone } from "../model";
 import { Heading, Loaded, Mark, Panel, ServiceLink, Stat, Table } from "../parts/basics";
 import { Changes, ErrorStat, LatencyCell, Traffic, useWindow } from "../parts/traffic";
 import { type Query, useQuery } from "../query";
-import { events, flows, list, serviceOf } from "../read";
+import { events, flows, list, serviceOf, siteResults } from "../read";
 import { link } from "../route";
 import { may } from "../session";
 import { sumFlows } from "../sums";
@@ -36,7 +37,13 @@ interface Row {
 }
 
 async function load(since: string) {
-  const [report, services] = await Promise.all([flows({ by: "service", since }), list<Service>("services")]);
+  const [report, services, gateways, sites] = await Promise.all([
+    flows({ by: "service", since }),
+    list<Service>("services"),
+    // If these fail, the error rate gets a caveat, and the rest of the page still works.
+    may("read", "gateway") ? list("gateways").catch(() => undefined) : undefined,
+    siteResults(since).catch(() => undefined),
+  ]);
   const traffic = new Map(report.flows.map((f) => [f.destination ?? "", f]));
   const health = new Map(services.map((s) => [serviceOf(s), serviceTone(s)]));
   const rows = [...new Set([...health.keys(), ...traffic.keys()])].filter(Boolean).map((name): Row => {
@@ -45,7 +52,9 @@ async function load(since: string) {
   });
   return {
     rows: rows.filter((r) => traffic.has(r.name) || isUnhealthy(r.tone)),
-    total: sumFlows(report.flows),
+    total: sumFlows([...report.flows, ...regressions(sites?.flows ?? [])]),
+    gateways: gateways?.map(serviceOf),
+    sites: sites?.flows,
     tones: rows.filter((r) => health.has(r.name)).map((r) => r.tone),
   };
 }
@@ -58,9 +67,11 @@ export function Overview() {
   const { since, every, picker } = useWindow();
   const query = useQuery(2 * every, load, since);
   const changes = useQuery(5, events, { since: "1h", limit: 5 });
-  const { total, tones } = query.data ?? {};
+  const { total, tones, gateways, sites } = query.data ?? {};
   const unhealthy = tones?.filter(isUnhealthy).length;
   const alerts = useAlerts();
+  const caveat = gatewayCaveat(gateways, sites, alerts.all ?? []);
+  const outdated: Caveat | undefined = query.error && { tone: "unknown", text: "No current data" };
   return (
     <>
       <Heading title="Overview" note={`Traffic and health over the last ${since}.`}>
@@ -73,13 +84,16 @@ export function Overview() {
         <Stat label="Average call rate" value={total && perSecond(total.rate)} href={link("edge")}>
           {total && count(calls(total), "call")}
         </Stat>
-        <ErrorStat of={total} href={link("edge")} />
+        <ErrorStat of={total} caveat={caveat ?? outdated} href={link(caveat && gateways ? "gateway" : "edge")} />
         <Stat label="Services" value={tones?.length.toLocaleString("en")} tone={tones && worstTone(...tones)} href={link("service")}>
           {tones && (unhealthy ? `${unhealthy} unhealthy` : evidenceSummary(tones))}
         </Stat>
         {may("read", "node") && <HostsStat />}
         {may("read", "operator") && <ServersStat />}
       </div>
+      {caveat && isUnhealthy(caveat.tone) && (
+        <p class={`notice ${caveat.tone}`}>{caveat.text} never reached a service, so the charts and services below don't include them.</p>
+      )}
       <Traffic title="Mesh traffic" of={{}} />
       <div class="overview">
         <div class="stack">

@@ -1,6 +1,5 @@
 // The page for one service: callers on the left, upstreams on the right, and its instances.
 import { AdoptionPanel } from "../adoption/panel";
-import { anyAge, request, withQuery } from "../api";
 import {
   bytes,
   calls,
@@ -28,10 +27,11 @@ import {
 import { EditIntention, NewIntention } from "../forms/intention";
 import { StartRollout } from "../forms/rollout";
 import { EditWeights } from "../forms/weights";
-import type { Egress, Flow, Gateway, GatewayCertificate, Instance, Intention, Item, Service } from "../model";
+import type { Egress, Flow, Gateway, Instance, Intention, Item, Service } from "../model";
 import { Ago, Empty, edgeLink, Heading, Loaded, Mark, Opener, Panel, Rank, Stat, Table } from "../parts/basics";
 import { Code, CopyAs, Exported } from "../parts/copy";
 import { Requests } from "../parts/endpoints";
+import { GatewayCertificates } from "../parts/gateway";
 import type { Route } from "../parts/split";
 import { Changes, ErrorStat, Figures, figureHeads, figureKeys, LatencyCell, TapLink, Traffic, useWindow } from "../parts/traffic";
 import { useQuery, useSteady } from "../query";
@@ -78,6 +78,7 @@ export function OneService({ name }: { name: string }) {
     <>
       <Heading title={short(name)} note={query.data && describe(query.data, gateway, toPeers)}>
         {query.data && <CopyAs name={`service ${short(name)}`} resources={[query.data]} />}
+        {gateway && <a href={link("gateway", { name })}>Gateway</a>}
         <a href={link("edge", { q: short(name) })}>Show on map</a>
         <a href={link("incidents", { service: name })}>Incidents</a>
         {query.data && (query.data.spec.ports?.length ? <TapLink dst={name} /> : <TapLink src={name} />)}
@@ -118,7 +119,7 @@ export function OneService({ name }: { name: string }) {
                 </p>
               ))}
             </Panel>
-            {gateway && <Certificates name={name} />}
+            {gateway && <GatewayCertificates name={name} />}
             <div class="halves">
               <Configuration name={name} borders={all} />
               <Panel title="Recent changes">
@@ -260,37 +261,6 @@ function Instances({ name, called }: { name: string; called: boolean }) {
     </Loaded>
   );
 }
-
-const certificatesOf = async (name: string) =>
-  ((await request<{ certificates: GatewayCertificate[] | null }>(withQuery("gateway-certificates", anyAge))).certificates ?? []).filter(
-    (c) => fullName(c.gateway) === name,
-  );
-
-const Certificates = ({ name }: { name: string }) => (
-  <Panel title="Certificates">
-    <Loaded query={useQuery(10, certificatesOf, name)}>
-      {(all) => (
-        <Table
-          heads={["Certificate", "State", "Valid until", "Problem"]}
-          rows={all.toSorted((a, b) => Number(a.state === "valid") - Number(b.state === "valid"))}
-          empty="This gateway has no certificates."
-        >
-          {(c) => (
-            <tr key={c.name}>
-              <td>
-                <Mark tone={c.state === "valid" ? "ok" : ["expired", "missing"].includes(c.state) ? "fail" : "warn"} />
-                {c.name}
-              </td>
-              <td>{c.state}</td>
-              <td>{c.leaf?.not_after?.slice(0, 10) ?? none}</td>
-              <td class="wide">{c.error}</td>
-            </tr>
-          )}
-        </Table>
-      )}
-    </Loaded>
-  </Panel>
-);
 
 function Details({ instance: { spec, status, ref } }: { instance: Instance }) {
   const node = useQuery(0, item, "nodes", spec.node);
