@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/internal/observe"
+	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/source/containers"
 	"github.com/meshd/meshd/internal/changes"
@@ -123,6 +124,10 @@ func (d *discovery) report(ctx context.Context) observation.Report {
 	}
 
 	return report
+}
+
+func (d *discovery) findUpstreams(test observation.UpstreamTest) []observation.UpstreamResult {
+	return plan.FindUpstreams(d.host.proxy.State().Config, d.host.services.Snapshot().Services, test)
 }
 
 // observedCapture makes "capture off" wait until the rules that observe protected ports are gone too.

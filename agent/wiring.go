@@ -55,7 +55,7 @@ func (h *host) telemetryConfig(flows *flowstore.Store) telemetry.Config {
 		Log: h.log, Node: cfg.NodeName, Zone: cfg.Zone, Version: cfg.Version, Started: h.started, OptedIn: cfg.Discover,
 		Address: address, ProxyMetrics: cfg.Proxy.Metrics, Tracing: cfg.Tracing, Envoy: cfg.Proxy.isEnvoy(),
 		Collector: hostCollector{h}, Flows: flows, Identity: h.identity, Proxies: h.feed, Services: h.services.Snapshot,
-		Discovery: h.discovery.report, TestPaths: h.discovery.testPaths,
+		Discovery: h.discovery.report, TestPaths: h.discovery.testPaths, FindUpstreams: h.discovery.findUpstreams,
 	}
 }
 

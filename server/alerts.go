@@ -99,6 +99,7 @@ func (a *alerts) inState(_ context.Context, now time.Time) []client.Alert {
 		explain.PolicyAlerts(s, now),
 		explain.ReferenceAlerts(s),
 		explain.RoleAlerts(s),
+		explain.ProtocolAlerts(s),
 		explain.AuthorizerAlerts(s, a.m.config.TrustDomain, now),
 		federation.Alerts(s, now),
 		peering.Alerts(s, now),

@@ -16,7 +16,14 @@ func (svc *Service) answerPathTest(ctx context.Context, detail json.RawMessage, 
 		return fmt.Errorf("cannot parse the path test: %w", err)
 	}
 
-	report, err := json.Marshal(observation.Report{Paths: svc.cfg.TestPaths(ctx, test)})
+	var results observation.Report
+	if test.Upstream != nil {
+		results.Upstreams = svc.cfg.FindUpstreams(*test.Upstream)
+	} else {
+		results.Paths = svc.cfg.TestPaths(ctx, test)
+	}
+
+	report, err := json.Marshal(results)
 	if err != nil {
 		return err
 	}

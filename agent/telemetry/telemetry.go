@@ -66,6 +66,8 @@ type Config struct {
 	Discovery func(context.Context) observation.Report
 	// TestPaths runs this host's probes of a path test.
 	TestPaths func(context.Context, observation.PathTest) observation.PathResults
+	// FindUpstreams reports whether the local instances of a service can call another service.
+	FindUpstreams func(observation.UpstreamTest) []observation.UpstreamResult
 }
 
 // Service is the telemetry of one host. It is safe for concurrent use.

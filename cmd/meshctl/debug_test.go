@@ -226,7 +226,7 @@ func TestDebugHoldsNoSecret(t *testing.T) {
 			t.Errorf("%s: there %t, no %q in it", name, ok, part)
 		}
 	}
-	if text := string(files["host/check.txt"]); !strings.Contains(text, " ! web is not allowed to call its upstream api: no intention allows web to call api → meshctl explain web api\n") {
+	if text := string(files["host/check.txt"]); !strings.Contains(text, " ! web is not allowed to call its upstream api: service api does not exist, and no intention allows web to call api → meshctl explain web api\n") {
 		t.Errorf("check says nothing of a denied upstream:\n%s", text)
 	}
 	for name, block := range map[string]string{"server/config.json": `"webhooks":[`, "host/config.json": `"join":{`} {

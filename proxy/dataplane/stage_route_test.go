@@ -104,9 +104,11 @@ func TestAnotherService(t *testing.T) {
 			m.do("POST /", strings.NewReader("body")).want(t, 200, "body")
 		}
 		check.Eventually(t, "they count for spare", func() bool { return m.a.metric("mesh_requests_total", "destination", "default/spare") == 8 })
-		m.a.plan.Clusters[1].Denied, m.a.plan.Clusters[1].Endpoints = "no intention", nil
+		m.a.plan.Clusters[1].Denied, m.a.plan.Clusters[1].Endpoints = "no intention allows web to call spare", nil
 		m.a.apply()
-		m.do("GET /spare", nil).want(t, 403, "denied")
+		denied := m.do("GET /spare", nil)
+		denied.want(t, 403, "denied")
+		same(t, "the response names the route's target", strings.Contains(denied.body, "spare"), false)
 	})
 }
 

@@ -87,7 +87,7 @@ func missingUpstreams(s *state.Snapshot, missing map[catalog.Name]bool) (all []f
 		service := name.String()
 		alert := identified(client.Alert{
 			Code: "service_empty", Severity: client.FactWarn, Service: service, Summary: "service " + name.Short() + " has no instances",
-			Cause: "it is not registered, but other services have it as an upstream", Remedy: "start the service, or remove those upstreams",
+			Cause: "it is not registered, but other services have it as an upstream", Remedy: "start the service, or correct or remove those upstreams",
 		})
 		all = append(all, finding{Alert: alert, certainty: minor, explains: []condition{is(serviceGone, service), is(serviceDown, service)}})
 	}

@@ -74,6 +74,16 @@ func denied(s *state.Snapshot, r flow.Record, d intentions.Decision, trustDomain
 	}
 	a.Summary = "calls from " + from + " to " + to + " are denied"
 	a.Remedy, a.Command = "if these calls are expected, allow them", explain.AllowCommand(s, from, to)
+
+	// Allowing calls to a misspelled name would fix nothing.
+	if r.Source.TrustDomain == trustDomain && !explain.Exists(s, flow.Service(r.Destination)) {
+		a.Cause, a.Command = "service "+to+" does not exist", "meshctl services"
+		a.Remedy = "correct the name in " + explain.WhereCallsAreDefined(s, flow.Service(r.Source)) +
+			"; if it is right, start the service and allow the calls"
+
+		return a
+	}
+
 	switch d.Reason {
 	case intentions.ReasonNoIntention:
 		a.Cause = "no intention allows them"
@@ -81,6 +91,9 @@ func denied(s *state.Snapshot, r flow.Record, d intentions.Decision, trustDomain
 		a.Cause, a.Command = "their intention has expired", explain.RestoreCommand(s, d.Key.In(trustDomain), from, to)
 	default: // an intention denies the calls, so don't suggest replacing it without review
 		a.Cause, a.Remedy, a.Command = "their intention does not allow them", "check which calls are denied, and by which rule", shell.Command("meshctl denials --src %s --dst %s", from, to)
+	}
+	if d.Reason == intentions.ReasonAction {
+		a.Cause, a.Remedy = "an intention explicitly denies them", "stop the calls, or review the intention with its author"
 	}
 	return a
 }

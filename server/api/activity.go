@@ -8,10 +8,13 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/flowhistory"
+	"github.com/meshd/meshd/server/internal/discovery"
 )
 
 // activityTimeout limits the wait for recent calls and alerts. It exceeds the hosts' timeouts, so that one silent host doesn't hide the rest.
@@ -42,7 +45,11 @@ func observeActivity(a *API, c *call, source spiffe.ID, scope explain.Scope) exp
 		seen.CallsErr = errCallsHidden
 	} else {
 		reader := a.flowReader(c, flow.Window{By: flow.ByEdge}) // only totals leave the server
-		queries.Go(func() { seen.Calls, seen.CallsErr = a.cfg.Flows.ReportTo(ctx, reader, scope.CallsQuery()) })
+		queries.Go(func() { seen.Calls, seen.History, seen.CallsErr = recentCalls(ctx, a.cfg.Flows, reader, scope) })
+	}
+
+	if mayAny(acl.Read, source) {
+		queries.Go(func() { seen.Upstreams = findUpstreams(ctx, a, scope) })
 	}
 
 	if mayAny(acl.Tap, scope.Destinations...) {
@@ -69,4 +76,45 @@ func observeActivity(a *API, c *call, source spiffe.ID, scope explain.Scope) exp
 	queries.Wait()
 
 	return seen
+}
+
+// recentCalls returns the calls in a scope, and their time series if they have paused.
+func recentCalls(
+	ctx context.Context, flows *flowhistory.Memory, reader flowhistory.Reader, scope explain.Scope,
+) (calls flow.Report, history []flow.Flow, err error) {
+	calls, err = flows.ReportTo(ctx, reader, scope.CallsQuery())
+	if err != nil || len(calls.Silent) > 0 { // there is no time to wait for a silent host twice
+		return calls, nil, err
+	}
+
+	for _, window := range scope.HistoryQueries(calls) {
+		series, err := flows.ReportTo(ctx, reader, window)
+		if err != nil {
+			return calls, nil, err
+		}
+
+		history = append(history, series.Flows...)
+	}
+
+	return calls, history, nil
+}
+
+// findUpstreams asks the source's hosts whether it can call the destination. Upstreams are defined only on the hosts.
+func findUpstreams(ctx context.Context, a *API, scope explain.Scope) map[string][]observation.UpstreamResult {
+	test, nodes := scope.UpstreamTest()
+	if len(nodes) == 0 || a.cfg.Discover == nil {
+		return nil
+	}
+
+	query := discovery.Query{Nodes: nodes, Test: &observation.PathTest{Service: test.Destination, Upstream: &test}}
+
+	// After an error, the missing responses count as unknown.
+	responses, _ := a.cfg.Discover(ctx, query)
+
+	byNode := map[string][]observation.UpstreamResult{}
+	for _, node := range nodes {
+		byNode[node] = responses[node].Report.Upstreams
+	}
+
+	return byNode
 }

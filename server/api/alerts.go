@@ -7,11 +7,13 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
 	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/internal/dangling"
 	"github.com/meshd/meshd/server/internal/incident"
 	"github.com/meshd/meshd/server/internal/resource"
 	"github.com/meshd/meshd/server/state"
@@ -31,6 +33,8 @@ const maxAlerts = 2000
 // alerts responds from this server's local state, because alerts matter most when there is no leader.
 func (a *API) alerts(c *call) (any, error) {
 	visible, grouped := visibleAlerts(a, c, a.cfg.Alerts.Alerts(c.Context()))
+	suggestNames(dangling.New(a.cfg.State.Snapshot(), a.cfg.Info.TrustDomain, c.who), visible)
+
 	out := client.Alerts{Alerts: visible}
 	listed, rest := fair.Keep(out.Alerts, maxAlerts, func(one client.Alert) [2]string {
 		return [2]string{fair.Namespace(cmp.Or(one.Source, one.Service)), one.Severity}
@@ -46,6 +50,23 @@ func (a *API) alerts(c *call) (any, error) {
 		})
 	}
 	return out, nil
+}
+
+// suggestNames adds the nearest name to the alerts about a service that doesn't exist. It depends on what the reader
+// may read, so recorded alerts and notifications have none.
+func suggestNames(names *dangling.Checker, alerts []client.Alert) {
+	for i, alert := range alerts {
+		service, err := catalog.ParseName(alert.Service)
+		if err != nil || alert.Code != "denied" && alert.Code != "service_empty" {
+			continue
+		}
+
+		for _, finding := range names.CheckUpstream(service) {
+			if finding.Nearest != "" {
+				alerts[i].Cause += "; did you mean " + finding.Nearest + "?"
+			}
+		}
+	}
 }
 
 // visibleAlerts returns the alerts that the caller may see, and whether any active alert is a symptom of another.

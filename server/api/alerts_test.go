@@ -59,3 +59,21 @@ func TestHiddenCausesStayHidden(t *testing.T) {
 		t.Errorf("the team sees %s", body)
 	}
 }
+
+func TestAlertsSuggestOnlyReadableNames(t *testing.T) {
+	t.Parallel()
+
+	w := newWorld(t)
+	w.do(t, "PUT", "/v1/services/default/taxes", `{"name":"taxes"}`, 200, nil)
+	w.alerts.worse = []client.Alert{{ID: "typo", Code: "denied", Service: "default/taxs", Source: "default/web"}}
+
+	for readable, want := range map[string]bool{"tax*": true, "taxs": false, "web": false} {
+		name := strings.TrimSuffix(readable, "*")
+		w.policy(t, name, rule("service", "default", readable, "read"))
+
+		_, body := call(t, http.MethodGet, w.url+"/v1/alerts", w.grant(t, name, name), "")
+		if !strings.Contains(body, "typo") || strings.Contains(body, "taxes") != want {
+			t.Errorf("a reader of %s sees %s", readable, body)
+		}
+	}
+}

@@ -15,7 +15,6 @@ import (
 	"github.com/meshd/meshd/server/explain"
 	"github.com/meshd/meshd/server/internal/apierr"
 	"github.com/meshd/meshd/server/internal/resource"
-	"github.com/meshd/meshd/server/shape"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -155,7 +154,7 @@ func hiddenTarget(err error) error {
 // known rejects a query about nonexistent services, and suggests similar names that the caller may see.
 func known(c *call, q *explain.Question) error {
 	for _, name := range q.Services() {
-		if _, ok := state.Services.Get(q.State, name); ok || shape.IsImplicit(q.State, name) || explain.ServiceStatus(q.State, name).Instances > 0 {
+		if explain.Exists(q.State, name) {
 			continue
 		}
 		var have []string

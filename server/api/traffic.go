@@ -145,5 +145,6 @@ func (a *API) explainID(c *call) (any, error) {
 	if r.Verdict == flow.Denied {
 		explain.Again(&e, r, s, a.cfg.Info.TrustDomain, a.cfg.Now())
 	}
+	explain.AdviseOnProtocol(&e, r, s)
 	return e, nil
 }

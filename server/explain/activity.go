@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -39,6 +40,10 @@ type Scope struct {
 type Observations struct {
 	Calls    flow.Report
 	CallsErr error
+	// History holds the steps of the results of HistoryQueries.
+	History []flow.Flow
+	// Upstreams has an entry for each of the source's nodes, which is empty if the node didn't report. It is optional.
+	Upstreams map[string][]observation.UpstreamResult
 	// Failures are the proxies' records of denied and failed calls, newest first. They are optional.
 	Failures  []flow.Record
 	Alerts    []client.Alert
@@ -104,6 +109,13 @@ func (s Scope) covers(source, destination spiffe.ID, port string) bool {
 	return source == s.question.Source && slices.Contains(s.Destinations, destination) && !otherPort
 }
 
+// rowsOf returns the rows of a report that are in scope.
+func (s Scope) rowsOf(calls flow.Report) []flow.Flow {
+	return slices.DeleteFunc(slices.Clone(calls.Flows), func(row flow.Flow) bool {
+		return !s.covers(row.Source, row.Destination, row.Port)
+	})
+}
+
 // String describes the calls that the scope covers, as in "web → api, port admin".
 func (s Scope) String() string {
 	var names []string
@@ -122,6 +134,7 @@ func (s Scope) String() string {
 // Activity summarizes the observations. The verdict is good only if calls succeeded and nothing is missing.
 func (s Scope) Activity(seen Observations) client.Activity {
 	a := activity{scope: s, Activity: client.Activity{Verdict: client.VerdictGood, Summary: "recent calls succeeded"}}
+	a.addUpstreams(seen.Upstreams)
 
 	if seen.CallsErr != nil {
 		a.addUnknown("recent calls are unknown", seen.CallsErr.Error())
@@ -143,6 +156,8 @@ type activity struct {
 	client.Activity
 
 	scope Scope
+	// noUpstream is set if no instance of the source can make another call.
+	noUpstream bool
 }
 
 func (a *activity) add(mark, text string) {
@@ -162,10 +177,7 @@ func (a *activity) addUnknown(summary, reason string) {
 }
 
 func (a *activity) addCalls(seen Observations) {
-	rows := slices.DeleteFunc(slices.Clone(seen.Calls.Flows), func(row flow.Flow) bool {
-		return !a.scope.covers(row.Source, row.Destination, row.Port)
-	})
-
+	rows := a.scope.rowsOf(seen.Calls)
 	total := flow.Total(rows)
 	verdict, evidence := total.Assess()
 
@@ -173,6 +185,15 @@ func (a *activity) addCalls(seen Observations) {
 	if broken, found := brokenEndpoint(rows); found && verdict == flow.Good {
 		verdict = flow.Bad
 		evidence += fmt.Sprintf(", but %d of the %d to one endpoint failed", broken.Errors, broken.Calls())
+	}
+
+	switch silence := silenceOf(rows, a.scope.question.Now); {
+	case verdict != flow.Good:
+	case silence > 0 && hasStopped(seen.History, silence):
+		verdict = flow.NoEvidence
+		evidence += fmt.Sprintf(", but this steady traffic stopped %s ago", silence)
+	case a.noUpstream:
+		verdict = flow.NoEvidence
 	}
 
 	text := fmt.Sprintf("%s in the last minute: %s", a.scope, evidence)
@@ -374,7 +395,7 @@ func alertText(alert, root client.Alert) string {
 // concerns reports whether an alert is about a destination, but not another of its callers, or about a failure of a host on either side.
 func (s Scope) concerns(alert client.Alert) bool {
 	// The explanation's own facts already report these, from a state that is newer than the last scan.
-	if alert.Code == "drill" || alert.Code == "service_empty" {
+	if alert.Code == "drill" || alert.Code == "service_empty" || alert.Code == CodeProtocolMismatch {
 		return false
 	}
 

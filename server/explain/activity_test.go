@@ -5,12 +5,15 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/state"
 )
 
 func TestActivity(t *testing.T) {
@@ -20,6 +23,8 @@ func TestActivity(t *testing.T) {
 
 	web, api := spiffe.Service("t.mesh", "default", "web"), spiffe.Service("t.mesh", "default", "api")
 	question := explain.Question{TrustDomain: "t.mesh", Request: intentions.Request{Source: web, Destination: flow.Service(api)}}
+
+	question.State = state.Load(nil)
 
 	calls := func(port string, row flow.Flow) flow.Report {
 		row.Call = flow.Call{Source: web, Destination: api, Port: port}
@@ -40,10 +45,18 @@ func TestActivity(t *testing.T) {
 	silenced := client.Alert{Service: "default/api", Severity: client.FactFail, Summary: "api is slow", Silenced: &client.Silence{}}
 	otherCaller := client.Alert{Service: "default/api", Source: "default/cron", Severity: client.FactFail}
 
+	upstreams := func(second ...observation.UpstreamResult) explain.Observations {
+		byNode := map[string][]observation.UpstreamResult{"vm-a": {{Missing: true}}, "vm-b": second}
+		return explain.Observations{Calls: succeeding, Upstreams: byNode}
+	}
+
 	for name, row := range map[string]struct {
 		seen          explain.Observations
 		verdict, says string
 	}{
+		"no upstream":    {upstreams(observation.UpstreamResult{Missing: true}), bad, "web has no upstream for api,"},
+		"one lacks it":   {upstreams(observation.UpstreamResult{}), good, "no upstream for api on vm-a →"},
+		"older agent":    {upstreams(), good, "no upstream for api on vm-a →"},
 		"idle":           {explain.Observations{}, unknown, "in the last minute"},
 		"succeeding":     {explain.Observations{Calls: succeeding}, good, "web → api, port http, in the last minute"},
 		"another port":   {explain.Observations{Calls: calls("admin", succeeding.Flows[0])}, unknown, "port http"},
@@ -60,6 +73,51 @@ func TestActivity(t *testing.T) {
 		got := question.Scope("http", nil).Activity(row.seen)
 		if got.Verdict != row.verdict || !strings.Contains(fmt.Sprint(got.Facts), row.says) {
 			t.Errorf("%s: got %+v, want %s with %q", name, got, row.verdict, row.says)
+		}
+	}
+}
+
+func TestStoppedTrafficIsNoEvidence(t *testing.T) {
+	t.Parallel()
+
+	now := time.Unix(1_800_000_000, 0)
+	web, api := spiffe.Service("t.mesh", "default", "web"), spiffe.Service("t.mesh", "default", "api")
+	request := intentions.Request{Source: web, Destination: flow.Service(api), Now: now}
+	question := explain.Question{TrustDomain: "t.mesh", Request: request}
+
+	for name, row := range map[string]struct {
+		calledAt func(secondsAgo int) bool
+		open     uint64
+		stopped  bool
+	}{
+		"steady":                 {calledAt: func(ago int) bool { return ago > 2 }},
+		"stopped":                {calledAt: func(ago int) bool { return ago > 12 }, stopped: true},
+		"slow and stopped":       {calledAt: func(ago int) bool { return ago > 35 && ago%10 == 0 }, stopped: true},
+		"stopped a second time":  {calledAt: func(ago int) bool { return ago > 20 && ago < 60 || ago > 200 }, stopped: true},
+		"every 30 seconds":       {calledAt: func(ago int) bool { return ago%30 == 29 }},
+		"a batch every minute":   {calledAt: func(ago int) bool { return ago%60 > 45 }},
+		"one burst":              {calledAt: func(ago int) bool { return ago == 40 }},
+		"long-lived connections": {calledAt: func(ago int) bool { return ago > 30 }, open: 3},
+	} {
+		var seen explain.Observations
+
+		for ago := 290; ago >= 0; ago-- {
+			if at := now.Add(-time.Duration(ago) * time.Second); row.calledAt(ago) {
+				seen.History = append(seen.History, flow.Flow{First: at, Last: at, Counts: flow.Counts{Requests: 10}})
+			}
+		}
+
+		latest := seen.History[len(seen.History)-1]
+		latest.Source, latest.Destination, latest.Open = web, api, row.open
+		seen.Calls.Flows = []flow.Flow{latest}
+
+		want := client.VerdictGood
+		if row.stopped {
+			want = client.VerdictNoEvidence
+		}
+
+		if got := question.Scope("", nil).Activity(seen); got.Verdict != want {
+			t.Errorf("%s: got %+v, want %s", name, got, want)
 		}
 	}
 }

@@ -84,7 +84,7 @@ func (q *Question) unreachable(r traffic.Remote, method string) string {
 		Method: "POST", Path: method, Headers: Headers{"host": {service.Name}, "content-type": {"application/grpc"}, "te": {"trailers"}},
 	}
 	if !call.mayCall(service) {
-		return lacksIntention(q.State, q.Destination, service)
+		return call.whyDenied(service) + ": " + AllowCommand(q.State, q.Destination.Short(), service.Short())
 	}
 	why := "it has no healthy instance"
 	arrivals := call.arrivals()
@@ -156,16 +156,13 @@ func runs(s *state.Snapshot, service catalog.Name) bool {
 	return false
 }
 
-func lacksIntention(r state.Reader, from, to catalog.Name) string {
-	return "no intention allows " + from.Short() + " to call " + to.Short() + ": " + AllowCommand(r, from.Short(), to.Short())
-}
-
 // warnOfRemotes warns about remote servers in a service's policy that the service may not call once the transaction commits.
 func warnOfRemotes(p *catalog.Problems, tx *state.Tx, service catalog.Name) {
 	from := intentions.Key{SourceNamespace: service.Namespace, Source: service.Name}
 	for _, to := range state.Specs(tx.Peek())(service).Policy.WithAsked(nil) {
 		if !admits(tx, labelsTo(tx, to), from, to) {
-			p.Add("", "%s", lacksIntention(tx.Peek(), service, to))
+			p.Add("", "intentions do not allow %s to call %s: %s",
+				service.Short(), to.Short(), AllowCommand(tx.Peek(), service.Short(), to.Short()))
 		}
 	}
 }

@@ -166,6 +166,7 @@ func (q *Question) Explain(rollout client.Rollout) client.Explanation {
 		e.addDestination(routed != nil)
 		e.addRoles()
 	}
+	e.addProtocolMismatches()
 	e.addHosts()
 	e.addBypasses()
 	e.addPlans(rollout)

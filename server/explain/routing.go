@@ -107,6 +107,12 @@ func (q *Question) mayCall(service catalog.Name) bool {
 	return err == nil && policy.MayAllow(q.Source)
 }
 
+// whyDenied explains why mayCall is false.
+func (q *Question) whyDenied(service catalog.Name) string {
+	policy, _ := q.State.Policy(q.TrustDomain, service) // a nil policy says that it is unreadable
+	return policy.WhyDenied(q.Source)
+}
+
 // instancesOf returns the instances of a target that the caller's proxy uses.
 func (q *Question) instancesOf(t traffic.Target) []string {
 	if !q.mayCall(t.Service) {
@@ -263,7 +269,7 @@ func (e *explanation) addHashKeys(r *routing, shares []traffic.Share) {
 
 func (e *explanation) whyEmpty(t traffic.Target) string {
 	if !e.mayCall(t.Service) {
-		return fmt.Sprintf("no intention allows %s to call %s", e.source(), t.Service.Short())
+		return e.whyDenied(t.Service)
 	}
 	return cmp.Or(e.whyRoleIsEmpty(t), e.whyRuleIsEmpty(t), "it has no healthy instance")
 }

@@ -99,14 +99,14 @@ func (e *explanation) addDifferences(st client.ServiceStatus, port string, route
 	}
 }
 
-// ServiceWarnings returns the intentions that would deny all traffic to a port of a service with the given spec, because they need
+// ServiceWarnings returns the intentions and sites that would fail all traffic to a port of a service with the given spec, because they need
 // HTTP and the port doesn't carry it.
-func ServiceWarnings(s *state.Snapshot, service catalog.Service) (warnings []string) {
+func ServiceWarnings(tx *state.Tx, service catalog.Service) (warnings []string) {
 	const most = 5
-	for key, rec := range s.IntentionsFor(service.Ref()) {
+	for key, rec := range tx.Snapshot().IntentionsFor(service.Ref()) {
 		if err := checkProtocols(service, rec.Value); err != nil && len(warnings) < most {
 			warnings = append(warnings, fmt.Sprintf("intention %s will deny connections that are not HTTP: %v", key, err))
 		}
 	}
-	return warnings
+	return append(warnings, GatewayWarnings(tx.Peek(), service)...)
 }

@@ -82,7 +82,7 @@ func TrafficWarnings(tx *state.Tx, service catalog.Name, others []catalog.Name) 
 			lacking = append(lacking[:most], fmt.Sprintf("and %d more", len(lacking)-most))
 		}
 		if len(lacking) > 0 {
-			p.Add("", "no intention allows %s to call %s, so those requests will not be routed to it: %s",
+			p.Add("", "intentions do not allow %s to call %s, so those requests will not be routed to it: %s",
 				strings.Join(lacking, ", "), other.Short(), AllowCommand(tx.Peek(), lacking[0], other.Short()))
 		}
 	}

@@ -11,6 +11,8 @@ import (
 	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/internal/platform/nomad"
 )
 
 // Inputs is what the rest of the agent knows about the host.
@@ -64,7 +66,7 @@ type listener struct {
 type servicePort struct {
 	service catalog.Name
 	stage   catalog.Stage
-	// directExpected is set if the service's adoption allows direct callers.
+	// directExpected is set if the service's adoption allows direct callers, or if the port is Nomad's own.
 	directExpected bool
 	// published is where a platform publishes the port, if it does.
 	published netip.Addr
@@ -127,6 +129,8 @@ func (h *host) addService(service source.Service) {
 	}
 
 	migrating := adoption.Stage == catalog.StageSeen || adoption.Stage == catalog.StageRouted
+	// Nomad's agents register themselves so that they can find each other, and always connect directly.
+	nomadAgent := service.Registration != nil && nomad.IsAgentID(definition.Meta[consul.MetaID])
 
 	for _, port := range definition.Ports {
 		if port.Protocol == catalog.ProtocolUDP || port.Port == 0 {
@@ -134,7 +138,8 @@ func (h *host) addService(service source.Service) {
 		}
 
 		entry := servicePort{service: definition.Ref(), stage: adoption.Stage, protection: h.protection(service, port.Port)}
-		entry.directExpected = entry.protection == nil && (migrating || slices.Contains(adoption.OpenPorts, port.Name))
+		keptOpen := slices.Contains(adoption.OpenPorts, port.Name)
+		entry.directExpected = entry.protection == nil && (migrating || nomadAgent || keptOpen)
 
 		number := port.Port
 		if service.Network.Name() != "" {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/consul"
 )
 
 // databaseHost returns a host whose service listens on port 5000 of all addresses.
@@ -162,4 +163,22 @@ func FuzzParseSegment(f *testing.F) {
 			t.Errorf("got %v, %t", addresses, ok)
 		}
 	})
+}
+
+func TestNomadsOwnPortsGetNoWarning(t *testing.T) {
+	for id, want := range map[string]int{"_nomad-server-abc": 0, "_nomad-client-abc": 0, "_nomad-task-abc": 1} {
+		definition := catalog.Definition{Name: "nomad", Port: 5000, Meta: map[string]string{consul.MetaID: id}}
+		h := newHost(Inputs{Services: []source.Service{{Definition: definition, Registration: &source.Registration{}}}}, true)
+		h.setListeners([]socket{{local: netip.MustParseAddrPort("0.0.0.0:5000")}})
+
+		calls, now := newHistory(), time.Now()
+		*calls.usage(inboundCall(10, 1)) = usage{Last: now}
+
+		var w warnings
+		w.track(h, now)
+
+		if got := w.problems(h, calls, now); len(got) != want {
+			t.Errorf("%s: got %v, want %d warnings", id, got, want)
+		}
+	}
 }

@@ -193,7 +193,7 @@ func (s *Querier) discoverLocal(ctx context.Context, q discovery.Query) (map[str
 
 // probeTime returns how much longer hosts may take because a query has a path test.
 func probeTime(q discovery.Query) time.Duration {
-	if q.Test == nil {
+	if q.Test == nil || q.Test.Upstream != nil {
 		return 0
 	}
 

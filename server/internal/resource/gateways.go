@@ -10,11 +10,13 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/gateway"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/explain"
 	"github.com/meshd/meshd/server/internal/apierr"
+	"github.com/meshd/meshd/server/internal/dangling"
 	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/shape"
 	"github.com/meshd/meshd/server/state"
@@ -117,7 +119,14 @@ func (t *Transaction) reviewGateway(g gateway.Gateway, policyOf func(catalog.Nam
 	for _, f := range t.names.Check(g) {
 		reported[f.Field] = true
 	}
-	for _, f := range g.Review(shape.Specs(t.tx.Peek())) {
+
+	specs := shape.Specs(t.tx.Peek())
+	mismatches := explain.ProtocolMismatches(g, func(name catalog.Name) catalog.Service { return specs(name).Service })
+	for _, m := range mismatches {
+		warn("requests will fail with 503: %s; %s", m.Cause(), m.Remedy(t.tx.Snapshot()))
+	}
+
+	for _, f := range g.Review(withoutMismatches(specs, mismatches)) {
 		if !reported[f.Field] {
 			warn("%v", f)
 		}
@@ -128,11 +137,31 @@ func (t *Transaction) reviewGateway(g gateway.Gateway, policyOf func(catalog.Nam
 		warn("its clients will reach %s from localhost by default: check for access rules that trust localhost", strings.Join(unstaged, ", "))
 	}
 
+	identity := spiffe.Service(t.registry.cfg.TrustDomain, own.Namespace, own.Name)
 	for _, to := range services {
-		if policy := policyOf(to); policy != nil && !policy.MayAllow(spiffe.Service(t.registry.cfg.TrustDomain, own.Namespace, own.Name)) {
-			warn("no intention allows it to call %s: run %s",
-				to.Short(), explain.AllowCommand(t.tx.Peek(), own.Short(), to.Short()))
+		misspelled := slices.ContainsFunc(t.names.CheckUpstream(to), func(f dangling.Finding) bool { return !f.Pending })
+		if policy := policyOf(to); policy != nil && !policy.MayAllow(identity) && !misspelled {
+			warn("%s: run %s", policy.WhyDenied(identity), explain.AllowCommand(t.tx.Peek(), own.Short(), to.Short()))
 		}
 	}
 	return nil
+}
+
+// withoutMismatches returns a lookup in which the mismatched ports accept any protocol, so that they are reported once.
+func withoutMismatches(
+	lookup func(catalog.Name) traffic.Specs, mismatches []explain.ProtocolMismatch,
+) func(catalog.Name) traffic.Specs {
+	return func(name catalog.Name) traffic.Specs {
+		specs := lookup(name)
+		specs.Service.Ports = slices.Clone(specs.Service.Ports)
+
+		for i, port := range specs.Service.Ports {
+			isPort := func(m explain.ProtocolMismatch) bool { return m.Service == name && m.Port.Name == port.Name }
+			if slices.ContainsFunc(mismatches, isPort) {
+				specs.Service.Ports[i].Protocol = catalog.ProtocolAuto
+			}
+		}
+
+		return specs
+	}
 }

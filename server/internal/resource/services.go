@@ -19,7 +19,7 @@ func reviewService(tx *state.Tx, who acl.Identity, k catalog.Name, s catalog.Ser
 	old, ok := state.Services.Get(tx, k)
 	node := nodeRunning(tx, k)
 	if !ok || old.Err != nil || node == "" {
-		return nil, nil //nolint:nilerr // a write may replace an unreadable record
+		return explain.GatewayWarnings(tx.Peek(), s), nil //nolint:nilerr // a write may replace an unreadable record
 	}
 	corrected := s.WithDefaults()
 	for i, port := range corrected.Ports {
@@ -34,7 +34,7 @@ func reviewService(tx *state.Tx, who acl.Identity, k catalog.Name, s catalog.Ser
 			Next: "upgrade that server first",
 		}
 	}
-	return explain.ServiceWarnings(tx.Snapshot(), s), nil
+	return explain.ServiceWarnings(tx, s), nil
 }
 
 // nodeRunning returns a node that has an instance of the service, or "".
