@@ -88,6 +88,9 @@ func (r *reusableToken) Read(ctx context.Context, req resource.ReadRequest, resp
 	switch info, err := r.lookUp(ctx, f); {
 	case err != nil:
 		resp.Diagnostics.Append(failure("Could not read join token "+f.Accessor.ValueString(), err)...)
+	case info.State == "":
+		resp.Diagnostics.Append(revokedElsewhere("Join token "+f.Accessor.ValueString(), f.Expires)...)
+		resp.State.RemoveResource(ctx)
 	case info.State != client.JoinTokenActive:
 		resp.State.RemoveResource(ctx)
 	}

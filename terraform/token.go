@@ -172,6 +172,9 @@ func (r *tokenResource) Create(ctx context.Context, req resource.CreateRequest, 
 		return
 	}
 	resp.Diagnostics.Append(warnings(made.Warnings)...)
+	if ttl == 0 && made.Token.Expires != nil { // the plan may have used another token, or had no server
+		resp.Diagnostics.Append(inheritedExpiry(*made.Token.Expires))
+	}
 	plan.show(made.Token)
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 	resp.Diagnostics.Append(identify(ctx, resp.Identity, "accessor", resp.State.Raw)...)
@@ -190,6 +193,9 @@ func (r *tokenResource) Read(ctx context.Context, req resource.ReadRequest, resp
 	t, err := ask(ctx, r.mesh, func(api *client.Client) (client.Token, error) { return api.Token(ctx, state.Accessor.ValueString()) })
 	switch {
 	case client.CodeOf(err) == client.CodeNotFound:
+		if imported := state.Policies.IsNull() && state.Roles.IsNull(); !imported {
+			resp.Diagnostics.Append(revokedElsewhere("Token "+state.Accessor.ValueString(), state.Expires)...)
+		}
 		resp.State.RemoveResource(ctx)
 		return
 	case err != nil:

@@ -83,6 +83,9 @@ func (r *tokenResource) review(ctx context.Context, req resource.ModifyPlanReque
 	if creates && r.mesh.plan.createToken(config.purpose(ctx)) {
 		warnOfTokenMove(&all)
 	}
+	if creates || !config.TTL.Equal(state.TTL) {
+		all.Append(r.reviewExpiry(ctx, config.TTL)...)
+	}
 	if !config.Policies.Equal(state.Policies) {
 		all.Append(r.reviewGrants(ctx, client.KindPolicy, config.Policies)...)
 	}

@@ -41,7 +41,10 @@ options:
     type: list
     elements: str
   ttl:
-    description: How long a new token is valid, such as C(24h). An expired token is recreated.
+    description:
+      - How long a new token is valid, such as C(24h). An expired token is recreated.
+      - A token cannot outlive its creator. If you omit this and the task's own token expires, the new token expires
+        at the same time, and the task prints a warning.
     type: str
   grace:
     description: How long the old secret remains valid after I(secret) changes, up to C(168h).
@@ -161,6 +164,15 @@ def check_grants(module: AnsibleModule, api: Client, wish: dict[str, Any]) -> No
                 module.warn(f"this task will fail unless an earlier task creates {name}: {err}")
 
 
+def warn_of_inherited_expiry(module: AnsibleModule, token: dict[str, Any]) -> None:
+    """Warn if a token without a TTL will expire. In check mode, token is its creator."""
+    if token.get("expires") and not module.params["ttl"]:
+        module.warn(
+            f"token {module.params['description']} has no ttl and cannot outlive its creator, so it expires at "
+            f"{token['expires']}: if it must last longer, create it with a longer-lived token or on a server"
+        )
+
+
 def prediction(module: AnsibleModule, api: Client, before: Any, after: Any) -> dict[str, Any]:
     """Return the part of a result that passes a change on to later tasks in check mode."""
     if not module.check_mode or before == after:
@@ -199,11 +211,14 @@ def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
     # A real run needs this only before a rotation, which can't be undone if the update then fails.
     if changed and (module.check_mode or new_secret and wish != shown(token)):
         check_grants(module, api, wish)
+    if not token and module.check_mode:
+        warn_of_inherited_expiry(module, api.call("GET", "/v1/whoami").get("token") or {})
     if not changed or module.check_mode:
         return {**result, **({"accessor": token["accessor"]} if token else {})}
     if not token:
         body = {**wish, **without_empty({"ttl": options["ttl"], "secret": secret})}
         made = api.call("POST", "/v1/tokens", body, repeat=bool(secret))
+        warn_of_inherited_expiry(module, made["token"])
         # The one that the caller chose is not repeated.
         return {
             **result,

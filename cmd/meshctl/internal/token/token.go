@@ -83,12 +83,12 @@ permissions or a later expiry than the token that creates it.`,
 				return cli.Usage("a token needs --policy NAME or --role NAME; see meshctl policy list")
 			}
 			if req.TTL < 0 || req.TTL == 0 && cmd.Flags().Changed("ttl") {
-				return cli.Usage("invalid --ttl %s: must be a positive duration such as 24h; omit the flag for a token that does not expire", req.TTL.Std())
+				return cli.Usage("invalid --ttl %s: must be a positive duration such as 24h; omit the flag for a token that lasts as long as yours", req.TTL.Std())
 			}
 			would := cli.Change{Kind: "token", Name: req.Description, Change: client.ChangeCreated, Detail: grantsText(req.Policies, req.Roles, req.TTL)}
 			return newToken(a, secretFile, &req.Secret, would,
 				func(api *client.Client) error { return legacyCreateToken(cmd.Context(), a, api, req) },
-				func(api *client.Client) (client.NewToken, error) { return api.CreateToken(cmd.Context(), req) })
+				func(api *client.Client) (client.NewToken, error) { return createToken(cmd.Context(), a, api, req) })
 		},
 	}
 	f := c.Flags()
@@ -216,6 +216,18 @@ func newToken(
 		return nil // the user already has the secret
 	}
 	return showSecret(a, made.Secret, made)
+}
+
+// createToken creates a token, and warns if it has inherited the caller's expiry.
+func createToken(ctx context.Context, a *cli.App, api *client.Client, req client.TokenRequest) (client.NewToken, error) {
+	made, err := api.CreateToken(ctx, req)
+	if err == nil && req.TTL == 0 && made.Token.Expires != nil {
+		a.Warn([]string{fmt.Sprintf("the new token expires with yours, at %s, because a token cannot outlive its creator; "+
+			"if it must last longer, create it with a longer-lived token or through a server's admin socket",
+			made.Token.Expires.UTC().Format(time.RFC3339))})
+	}
+
+	return made, err
 }
 
 // ownSecret reads a secret that the operator supplied in a file.

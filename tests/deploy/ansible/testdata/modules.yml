@@ -222,6 +222,24 @@
           - theirs.results[0].secret is match('mesht_')
           - theirs.results[1].secret is not defined
 
+    - name: Create a token that lasts a day
+      meshd.mesh.mesh_token: {description: day, policies: [admin], secret: "{{ secret }}-day", ttl: 24h}
+
+    - name: Predict a token that inherits its expiry
+      meshd.mesh.mesh_token: {description: heir, policies: [read-only], token: "{{ secret }}-day"}
+      check_mode: true
+      register: heir
+      failed_when: "'cannot outlive its creator' not in heir.warnings | default([]) | join"
+
+    - name: Create a token that inherits its expiry
+      meshd.mesh.mesh_token: {description: heir, policies: [read-only], token: "{{ secret }}-day"}
+      register: heir
+      failed_when: "'cannot outlive its creator' not in heir.warnings | default([]) | join"
+
+    - name: Delete both tokens
+      meshd.mesh.mesh_token: {description: "{{ item }}", state: absent}
+      loop: [heir, day]
+
     - name: Create a token that soon expires
       meshd.mesh.mesh_token: {description: short, policies: [admin], secret: "{{ secret }}-short", ttl: 1s}
 
