@@ -226,8 +226,8 @@ type host struct {
 	// Name resolution. Each is nil if it is off.
 	dns         *dns.Server
 	consulNames *consulapi.Directory
-	// consulCandidates is nil without the Consul API.
-	consulCandidates func() []catalog.Instance
+	// consulAPI is nil without a consul_api block.
+	consulAPI *consulapi.Server
 	// nodeChecks is nil without a consul_api block.
 	nodeChecks *consulapi.NodeChecks
 

@@ -49,7 +49,7 @@ func (h *host) consulSources() (all []source.Source) {
 			Bound:  func() { h.reportBound() },
 		})
 		api.Load()
-		h.consulCandidates = func() []catalog.Instance { return consulapi.Candidates(api) }
+		h.consulAPI = api
 		all = append(all, api)
 		h.consulNames, h.nodeChecks = h.cfg.consulDirectory(api), api.NodeChecks
 	}

@@ -243,7 +243,13 @@ func (h *host) dnsProblems() []catalog.Problem {
 		all.Add(catalog.ProblemDNS, "server-failed", catalog.SeverityError, "", "%s", h.dns.Problem())
 	}
 	if h.consulNames != nil {
-		if err := h.consulNames.Err(); err != nil {
+		switch err := h.consulNames.Err(); {
+		case err == nil:
+		case h.cfg.consulTokenFile() == h.cfg.ConsulAPI.DefaultTokenFile: // a read-only token would break registrations
+			all.Add(catalog.ProblemDNS, "consul-token", catalog.SeverityError, "",
+				"Consul's DNS names do not resolve with the token in %s: %v → replace the Consul API's default token in that file",
+				h.cfg.consulTokenFile(), err)
+		default:
 			all.Add(catalog.ProblemDNS, "consul-token", catalog.SeverityError, "",
 				"Consul's DNS names do not resolve with the token in %s: %v → save the output of meshctl token create --policy read-only in that file", h.cfg.consulTokenFile(), err)
 		}

@@ -1,16 +1,23 @@
 package agent
 
 import (
+	"github.com/meshd/meshd/agent/consulapi"
 	"github.com/meshd/meshd/agent/internal/outage"
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
 )
 
 func loadOutageMonitor(h *host) *outage.Monitor {
+	var candidates func() []catalog.Instance
+	if h.consulAPI != nil {
+		candidates = func() []catalog.Instance { return consulapi.Candidates(h.consulAPI) }
+	}
+
 	return outage.Load(outage.Config{
 		Log: h.log, Dir: h.dir, View: h.view, Dialer: h.cfg.Machine, TrustDomain: h.identity.TrustDomain, Roots: h.identity.ProxyRoots,
-		Others: h.consulCandidates,
+		Others: candidates,
 	})
 }
 

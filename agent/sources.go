@@ -3,6 +3,7 @@ package agent
 import (
 	"strings"
 
+	"github.com/meshd/meshd/agent/consulapi"
 	"github.com/meshd/meshd/agent/problems"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/source/containers"
@@ -46,17 +47,22 @@ func (h *host) loadServices() error {
 	return err
 }
 
-// sourceProblems reports unavailable sources, and workloads that could not be added to the mesh.
+// sourceProblems reports unavailable sources, rejected credentials, and workloads that could not be added to the mesh.
 func (h *host) sourceProblems() []catalog.Problem {
 	var all problems.List
 	for _, s := range h.services.Snapshot().Sources {
-		if s.Error != "" {
+		if s.Rejection != "" {
+			all.AddAbout(s.Name, catalog.ProblemDefinition, "credential-rejected", catalog.SeverityError, "", "%s", s.Rejection)
+		} else if s.Error != "" {
 			all.AddAbout(s.Name, catalog.ProblemDefinition, "source-down", catalog.SeverityError, "",
 				"source %s is not responding, so its last known instances remain registered: %s", s.Name, s.Error)
 		}
 		for _, problem := range s.Problems {
 			all.AddAbout(s.Name, catalog.ProblemDefinition, "workload-rejected", catalog.SeverityError, "", "%s", problem)
 		}
+	}
+	if h.consulAPI != nil {
+		all = append(all, consulapi.CredentialProblems(h.consulAPI)...)
 	}
 	return append(all, exclusionProblems(h.services.Snapshot(), exclusions(h.view.Snapshot()))...)
 }

@@ -46,6 +46,7 @@ type alerts struct {
 	notifier  *notify.Notifier
 	incidents *incident.Log
 	handovers *incident.Handovers
+	logins    *loginCredentials
 
 	duty chan struct{}                  // held while this server is on duty
 	term atomic.Pointer[lifecycle.Term] // nil unless it is
@@ -69,6 +70,7 @@ func startupTime(hold time.Duration) time.Duration {
 
 func newAlerts(m *member) *alerts {
 	a := &alerts{m: m, notifier: notify.NewNotifier(m.config.Alerts, m.config.TrustDomain, m.log), duty: make(chan struct{}, 1)}
+	a.logins = newLoginCredentials(m.config)
 	a.incidents = incident.NewLog(filepath.Join(m.config.DataDir, "incidents.jsonl"), a.teamOfNode, m.log)
 	a.handovers = incident.NewHandovers(filepath.Join(m.config.DataDir, "alert-handovers.jsonl"), m.name, m.log)
 
@@ -122,6 +124,7 @@ func (a *alerts) ofFleet(context.Context, time.Time) []client.Alert {
 func (a *alerts) own(ctx context.Context, now time.Time) []client.Alert {
 	all := slices.Concat(a.m.web.alerts(now), capacity.Alerts(a.m.connections.usage(a.m.name)), a.m.etcdSpaceAlerts())
 	all = append(all, a.m.headroom.alerts(a.m.name, a.m.config.DataDir, a.m.state.Snapshot(), now)...)
+	all = append(all, a.logins.alerts(a.m.name)...)
 	if a.m.leading() {
 		all = slices.Concat(all, a.notifier.Failures(ctx, now), alert.InShares(a.m.agents.Load().StrandedShares()))
 	}

@@ -33,6 +33,7 @@ func (m *member) parts(address string, front *splitter, admin net.Listener, hand
 		},
 		m.lead,
 		m.alerts.run,
+		m.alerts.logins.run,
 		func(ctx context.Context) error {
 			return vip.Announce(ctx, m.state, m.config.VirtualAddresses, m.config.TrustDomain, agents.AddressesAsked(), m.log)
 		},

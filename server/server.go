@@ -30,7 +30,6 @@ import (
 	"github.com/meshd/meshd/server/jwtsvid"
 	"github.com/meshd/meshd/server/keyring"
 	"github.com/meshd/meshd/server/meshpb"
-	"github.com/meshd/meshd/server/oidc"
 	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/pki"
 	"github.com/meshd/meshd/server/rpc"
@@ -313,7 +312,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 		Snapshots: m.snapshots(), CountCallers: agents.CountCallers, Discover: agents.Discover, Nomad: m.config.Nomad,
 		AlertReceivers: len(m.config.Alerts.Webhooks) + len(m.config.Alerts.Alertmanagers),
 
-		Cluster: m, Alerts: m.alerts, Migrate: m.migrate, OIDC: oidc.New(m.config.OIDC), AnonymousPolicy: m.web.anonymousPolicy,
+		Cluster: m, Alerts: m.alerts, Migrate: m.migrate, OIDC: m.alerts.logins.oidc, AnonymousPolicy: m.web.anonymousPolicy,
 		PKI:       m.pki,
 		Keys:      m.rotator(),
 		Metrics:   metrics,

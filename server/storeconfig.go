@@ -135,10 +135,15 @@ func (s *Store) open(kind string) ([]external.Endpoint, error) {
 	for _, i := range rand.Perm(len(s.Endpoints)) { //nolint:gosec // no secret
 		address := strings.TrimSuffix(s.Endpoints[i], "/")
 		if kind == client.StoreEtcd {
-			all = append(all, etcdstore.New(etcdstore.Config{URL: address, TLS: secure, Prefix: prefix, User: s.User, Password: secret}))
+			all = append(all, etcdstore.New(etcdstore.Config{
+				URL: address, TLS: secure, Prefix: prefix, User: s.User, Password: secret,
+				PasswordFile: s.PasswordFile, CertificateFile: s.CertificateFile,
+			}))
 			continue
 		}
-		one, err := consulstore.New(consulstore.Config{URL: address, TLS: secure, Prefix: prefix, Token: secret})
+		one, err := consulstore.New(consulstore.Config{
+			URL: address, TLS: secure, Prefix: prefix, Token: secret, TokenFile: s.TokenFile, CertificateFile: s.CertificateFile,
+		})
 		if err != nil {
 			return nil, err
 		}

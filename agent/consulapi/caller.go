@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/json"
+	"errors"
 	"net/http"
 	"net/netip"
 	"net/url"
@@ -77,6 +78,9 @@ func (s *Server) authenticated(h handler) handler {
 		}
 		defer s.leave(c.who)
 		if err := c.who.confirmOrCached(c.Context()); err != nil {
+			if errors.Is(err, errToken) && c.sentToken() == "" {
+				s.defaultToken.mesh.Check()
+			}
 			return nil, err
 		}
 		return h(c)

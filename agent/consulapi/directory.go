@@ -52,6 +52,9 @@ func (d *Directory) Run(ctx context.Context) error {
 		if err == nil || ctx.Err() != nil {
 			continue
 		}
+		if errors.Is(err, errToken) && d.tokenFile == d.server.cfg.DefaultTokenFile {
+			d.server.defaultToken.mesh.Check()
+		}
 		if failureOf(err) != errNoServer { // without a server, the previous token's mirror is the best there is
 			d.set(nil, err)
 			d.discardSaved()

@@ -70,7 +70,12 @@ func (k *keyValue) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 		http.Error(w, f.text, f.status)
 		return
 	}
-	if status := k.consul.Serve(w, req, token); status == http.StatusForbidden && token == "" && c.sentToken() != "" {
+	if k.consul.Serve(w, req, token) != http.StatusForbidden {
+		return
+	}
+	if token != "" && c.sentToken() == "" {
+		k.server.defaultToken.consul.Check() // the token may only lack access to this key
+	} else if token == "" && c.sentToken() != "" {
 		k.report(noTokenProblem)
 	}
 }

@@ -78,6 +78,8 @@ type Server struct {
 	saved *savedRights
 	tasks sync.WaitGroup
 
+	defaultToken *defaultToken
+
 	writing sync.Mutex // serializes changes to the registrations
 
 	mu            sync.Mutex
@@ -95,6 +97,7 @@ func New(cfg Config, host Host) *Server {
 	s := &Server{cfg: cfg.WithDefaults(), host: host, callers: map[[32]byte]*caller{}, lenders: map[string]*caller{}, certificates: map[string]version{}}
 	s.NodeChecks, s.saved = &NodeChecks{host: &s.host}, &savedRights{host: &s.host}
 	s.kv = newKeyValue(s)
+	s.defaultToken = newDefaultToken(s)
 	return s
 }
 
@@ -106,7 +109,9 @@ func (s *Server) Run(ctx context.Context) error {
 	s.tasks.Go(func() { s.reap(ctx) })
 	s.tasks.Go(func() { s.NodeChecks.run(ctx) })
 	s.tasks.Go(func() { reportChecks(ctx, s) })
+	s.tasks.Go(func() { s.defaultToken.mesh.Run(ctx) })
 	if s.kv.consul != nil {
+		s.tasks.Go(func() { s.defaultToken.consul.Run(ctx) })
 		s.tasks.Go(func() { s.kv.consul.Run(ctx) })
 	}
 	s.tasks.Go(func() { s.host.Nomad.forgetEnded(ctx) })

@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/internal/rejection"
 )
 
 // via marks forwarded requests, to detect loops.
@@ -113,6 +114,11 @@ func failure(status int, format string, args ...any) reply {
 }
 
 func (f *Forwarder) unreachable(req *http.Request, err error) reply {
+	certificate := rejection.Certificate("Consul", "consul_api.kv.certificate_file", f.cfg.CertificateFile)
+	if rejected := rejection.In(certificate.ClassifyTLS(err)); rejected != nil {
+		f.host.Report(rejected.Problem())
+		return failure(http.StatusBadGateway, "%s: %s", rejected.Summary, rejected.Reason)
+	}
 	if !errors.Is(req.Context().Err(), context.Canceled) {
 		f.host.Report("Consul is not responding at the addresses in consul_api.kv, so keys and locks don't work on this host: check that Consul's client_addr is reachable from here")
 	}
@@ -186,6 +192,18 @@ func (f *Forwarder) Login(ctx context.Context, authMethod, jwt string) (string, 
 		f.host.Log.WarnContext(ctx, "cannot log in to Consul for a Nomad task, so it reads keys without a token", slog.String("auth_method", authMethod), slog.String("error", r.String()))
 	}
 	return token.SecretID, nil
+}
+
+// KnowsToken reports whether a token is valid in Consul, whatever its permissions.
+func (f *Forwarder) KnowsToken(ctx context.Context, token string) (bool, error) {
+	switch r := f.call(ctx, http.MethodGet, "/v1/acl/token/self", nil, token, nil); r.status {
+	case http.StatusOK, http.StatusUnauthorized: // the latter means that ACLs are disabled
+		return true, nil
+	case http.StatusForbidden:
+		return false, nil
+	default:
+		return false, fmt.Errorf("look up a token in Consul: status %d", r.status)
+	}
 }
 
 // Logout deletes a token that Login returned.

@@ -10,6 +10,8 @@ import (
 	"net/http"
 	"net/url"
 	"strings"
+
+	"github.com/meshd/meshd/internal/rejection"
 )
 
 // maxAnswer limits the size of a platform's response. Nomad includes the job with each allocation.
@@ -29,6 +31,8 @@ type API struct {
 	// URL is prepended to each path.
 	URL    string
 	Header http.Header
+	// Credentials, if set, identifies the errors that are rejections.
+	Credentials *rejection.Client
 }
 
 // Open sends a request and returns the response if its status is 200. The caller must close the body.
@@ -58,8 +62,11 @@ func (a API) send(ctx context.Context, method, path string, query url.Values, bo
 		req.Header = a.Header
 	}
 	resp, err := a.Transport.RoundTrip(req)
-	if err != nil || resp.StatusCode == http.StatusOK {
-		return resp, err
+	if err != nil {
+		return nil, a.classify(err, 0)
+	}
+	if resp.StatusCode == http.StatusOK {
+		return resp, nil
 	}
 	defer resp.Body.Close() //nolint:errcheck // read-only
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, 200))
@@ -73,7 +80,16 @@ func (a API) send(ctx context.Context, method, path string, query url.Values, bo
 	default:
 		err = errors.New(resp.Status)
 	}
-	return nil, fmt.Errorf("%s %s: %w: %q", method, path, err, strings.TrimSpace(string(text)))
+	err = fmt.Errorf("%s %s: %w: %q", method, path, err, strings.TrimSpace(string(text)))
+	return nil, a.classify(err, resp.StatusCode)
+}
+
+func (a API) classify(err error, status int) error {
+	if a.Credentials == nil {
+		return err
+	}
+
+	return a.Credentials.Classify(err, status)
 }
 
 // Get sends a request and decodes the JSON response into answer, unless answer is nil.

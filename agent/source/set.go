@@ -47,6 +47,8 @@ type Status struct {
 	Instances int    `json:"instances"`
 	// Error is why the source isn't responding. Its instances remain in the meantime.
 	Error string `json:"error,omitempty"`
+	// Rejection names the credential and its repair, if Error is due to a rejected one.
+	Rejection string `json:"rejection,omitempty"`
 	// Problems list the source's workloads that are not in the mesh, and why.
 	Problems []string `json:"problems,omitempty"`
 }
@@ -210,7 +212,9 @@ func (s *Set) merge(origins map[string]string) {
 	for i, one := range s.cfg.Sources {
 		state := s.stateOf(one)
 		next.Groups = append(next.Groups, state.Groups...)
-		next.Sources = append(next.Sources, Status{Name: one.Name(), Error: state.Error, Problems: slices.Clone(state.Problems)})
+		next.Sources = append(next.Sources, Status{
+			Name: one.Name(), Error: state.Error, Rejection: state.Rejection, Problems: slices.Clone(state.Problems),
+		})
 		for _, service := range state.Services {
 			all = append(all, &candidate{Service: service, source: i})
 		}

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/rejection"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -41,6 +42,16 @@ type State struct {
 	Problems []string `json:"-"`
 	// Error is why the source isn't responding. The other fields are then its last known state.
 	Error string `json:"-"`
+	// Rejection names the credential and its repair, if Error is due to a rejected one.
+	Rejection string `json:"-"`
+}
+
+// SetError records why the state may be out of date.
+func (s *State) SetError(err error) {
+	s.Error, s.Rejection = err.Error(), ""
+	if rejected := rejection.In(err); rejected != nil {
+		s.Rejection = rejected.Problem()
+	}
 }
 
 // Service is a service instance and its location.
@@ -175,7 +186,7 @@ func (l *Latest) Publish(s State) {
 }
 
 // Fail keeps the state, and records why it may be out of date.
-func (l *Latest) Fail(err error) { l.update(func(state *State) { state.Error = err.Error() }) }
+func (l *Latest) Fail(err error) { l.update(func(state *State) { state.SetError(err) }) }
 
 func (l *Latest) update(change func(*State)) {
 	l.mu.Lock()

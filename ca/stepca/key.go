@@ -16,6 +16,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/pemfile"
+	"github.com/meshd/meshd/internal/rejection"
 )
 
 // maxPages bounds the search in the CA's list of provisioners.
@@ -48,6 +49,8 @@ func (b *Backend) signer(ctx context.Context) (jose.Signer, error) {
 	return b.loadKey(ctx)
 }
 
+var errPassword = errors.New("cannot decrypt it with the password in password_file")
+
 // loadKey reloads the key and password.
 func (b *Backend) loadKey(ctx context.Context) (jose.Signer, error) {
 	text, err := b.keyText(ctx)
@@ -67,7 +70,15 @@ func (b *Backend) loadKey(ctx context.Context) (jose.Signer, error) {
 		b.key.signer, b.key.err = parseKey(text, password)
 	}
 	if b.key.err != nil {
-		return nil, fmt.Errorf("%w: load the key of step-ca provisioner %q: %w", ca.ErrIssuer, b.config.Provisioner, b.key.err)
+		err = fmt.Errorf("%w: load the key of step-ca provisioner %q: %w", ca.ErrIssuer, b.config.Provisioner, b.key.err)
+		if errors.Is(err, errPassword) {
+			held := rejection.Credential{
+				Verifier: "step-ca provisioner " + b.config.Provisioner, Noun: "password",
+				Setting: "ca.step_ca.password_file", File: b.config.PasswordFile,
+			}
+			return nil, held.Rejected(err, "cannot decrypt its key")
+		}
+		return nil, err
 	}
 	return b.key.signer, nil
 }
@@ -121,7 +132,7 @@ func parseKey(text, password string) (jose.Signer, error) {
 		[]jose.ContentEncryption{jose.A128GCM, jose.A192GCM, jose.A256GCM})
 	if err == nil {
 		if plain, err = encrypted.Decrypt([]byte(password)); err != nil {
-			return nil, errors.New("cannot decrypt it with the password in password_file")
+			return nil, errPassword
 		}
 	}
 	var key jose.JSONWebKey

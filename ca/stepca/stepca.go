@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/external"
 	"github.com/meshd/meshd/ca/pemfile"
+	"github.com/meshd/meshd/internal/rejection"
 )
 
 // Config is the step_ca block of server.hcl.
@@ -86,8 +87,15 @@ func (b *Backend) Issue(ctx context.Context, order external.Order) (ca.Chain, er
 	}
 	switch external.Status(err) {
 	case http.StatusUnauthorized:
-		return nil, fmt.Errorf("%w: %w; check that the key of provisioner %q is correct, that the clocks are in sync, and that the address is one of the CA's dnsNames",
+		err = fmt.Errorf("%w: %w; check that the key of provisioner %q is correct, that the clocks are in sync, and that the address is one of the CA's dnsNames",
 			ca.ErrIssuer, err, b.config.Provisioner)
+		if b.config.KeyFile == "" { // the key has just come from the CA
+			return nil, err
+		}
+		held := rejection.Credential{
+			Verifier: "step-ca", Noun: "provisioner key", Setting: "ca.step_ca.key_file", File: b.config.KeyFile,
+		}
+		return nil, held.Rejected(err, "401 Unauthorized, which clock skew or an address outside its dnsNames also causes")
 	case http.StatusForbidden, http.StatusBadRequest:
 		return nil, order.Refused(err)
 	default:

@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/external"
 	"github.com/meshd/meshd/ca/pemfile"
+	"github.com/meshd/meshd/internal/rejection"
 	"github.com/meshd/meshd/internal/retry"
 )
 
@@ -47,7 +48,12 @@ func (b *Backend) call(ctx context.Context, path string, in, out any) error {
 		if err != nil {
 			return fmt.Errorf("%w: vault.token_file: %w", ca.ErrIssuer, err)
 		}
-		return b.callAs(ctx, token, path, in, out)
+		held := rejection.Credential{
+			Verifier: "Vault", Noun: "token", Setting: "ca.vault.token_file", File: b.config.TokenFile,
+			Needs: "the default policy and update access to " + b.config.Mount + "/sign/" + b.config.Role,
+		}
+		err = b.callAs(ctx, token, path, in, out)
+		return held.ClassifyStatus(err, external.Status(err))
 	}
 	token := b.session.Load()
 	if token != nil {
@@ -100,17 +106,25 @@ func (b *Backend) login(ctx context.Context) error {
 		} `json:"auth"`
 	}
 	err = b.callAs(ctx, "", "auth/"+role.Mount+"/login", map[string]string{"role_id": role.RoleID, "secret_id": secret}, &answer)
+	held := rejection.Credential{
+		Verifier: "Vault", Noun: "secret ID", Setting: "ca.vault.approle.secret_id_file", File: role.SecretIDFile,
+	}
+	const badLogin = "it has expired, was revoked, or does not match role_id"
 	// Don't wrap rejections: their status says nothing about the call that needed the login.
 	switch status := external.Status(err); {
 	case err == nil:
 		b.session.Store(&answer.Auth.Token)
 	case status == http.StatusBadRequest && strings.Contains(strings.ToLower(err.Error()), "secret id"):
 		err = fmt.Errorf("%w: %s; check role_id and secret_id_file, then update or touch that file to retry", ca.ErrIssuer, err.Error())
+		err = held.Rejected(err, badLogin)
 		b.refused = refusal{secret: secret, written: written, at: time.Now(), err: err}
 	case status == http.StatusForbidden:
 		return fmt.Errorf("%w: %s; check approle.mount, and run vault read sys/locked-users to see whether the role is locked out", ca.ErrIssuer, err.Error())
 	case status != 0 && !errors.Is(err, ca.ErrUnavailable):
-		return fmt.Errorf("%w: %s; check role_id and secret_id_file", ca.ErrIssuer, err.Error())
+		err = fmt.Errorf("%w: %s; check role_id and secret_id_file", ca.ErrIssuer, err.Error())
+		if status == http.StatusBadRequest {
+			return held.Rejected(err, badLogin)
+		}
 	}
 	return err
 }

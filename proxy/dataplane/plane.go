@@ -79,6 +79,7 @@ type Plane struct {
 	// These parts forward it.
 	meshDialer meshDialer
 	appDialer  appdial.Dialer
+	parents    parentProblems
 	swap       appdial.SwapWatch
 	pipes      sock.Pipes // for zero-copy transfers
 	requests   requestShared
@@ -132,6 +133,7 @@ func New(cfg Config) *Plane {
 		p.shares.CPU = share.CPUWatch{Log: p.log, Delays: share.SchedulerDelays}
 	}
 	p.floating = newFloatingAddressWatches(p, problems.newPart())
+	p.parents.publish = problems.newPart()
 
 	p.listeners = listeners{
 		log: p.log, metrics: t.metrics, plan: &p.plan, shares: p.shares, reclaimer: &p.reclaimer, activity: p.activity,
@@ -296,6 +298,7 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 	}
 	p.shares.Sweep(now)
 	p.outages.review(ctx, p.plan.current(), now)
+	p.parents.update(s.egressHosts)
 	p.sweeps.Add(1)
 
 	aged := s.ageDepartures(now, p.lateCalls)

@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/meshd/meshd/ca/pemfile"
@@ -20,11 +21,16 @@ import (
 // StatusProxyAuth is the status with which a parent proxy asks for credentials.
 const StatusProxyAuth = 407
 
+// StatusUnauthorized is tinyproxy's status for a wrong password.
+const StatusUnauthorized = 401
+
 // Parent is an HTTP proxy through which a rule's calls leave (ADR 0065). It is safe for concurrent use. Its errors contain neither
 // credentials nor text from the parent proxy, so they can be shown to callers.
 type Parent struct {
 	Target
 	file string
+	// rejected is the value of Proxy-Authorization that the parent proxy last rejected, until it accepts a request.
+	rejected atomic.Pointer[string]
 
 	mu            sync.Mutex
 	read          time.Time
@@ -89,17 +95,50 @@ func (p *Parent) Connect(conn io.ReadWriter, to Target) error {
 	case status/100 != 2:
 		return p.Refusal(status)
 	default:
+		p.Accepted()
 		return nil
 	}
 }
 
-// Refusal returns the error for a response that the parent proxy generated.
+// Refusal returns the error for a response that the parent proxy generated, and records rejected credentials.
 func (p *Parent) Refusal(status int) error {
 	advice := "check that it allows this host and port, and can reach them"
-	if status == StatusProxyAuth || status == 401 { // tinyproxy's status for a wrong password
+	if status == StatusProxyAuth || status == StatusUnauthorized {
 		advice = "its credentials are missing or wrong"
+		p.mu.Lock()
+		p.rejected.Store(new(p.authorization))
+		p.mu.Unlock()
 	}
 	return fmt.Errorf("the parent proxy %s responded with %d: %s", p.Target, status, advice)
+}
+
+// Accepted records that the parent proxy has forwarded a request.
+func (p *Parent) Accepted() {
+	if p.rejected.Load() != nil {
+		p.rejected.Store(nil)
+	}
+}
+
+// Rejection describes rejected credentials in the format of catalog.Problem.Text. It returns "" if there are none, or
+// if they have been replaced since.
+func (p *Parent) Rejection() string {
+	rejected := p.rejected.Load()
+	if rejected == nil {
+		return ""
+	}
+
+	current, err := p.Authorization()
+	if err == nil && current != *rejected {
+		return ""
+	}
+
+	if p.file == "" {
+		return fmt.Sprintf(`the parent proxy %s requires a password → give its egress rules a proxy_credentials_file `+
+			`with the line "%[1]s USER:PASSWORD"`, p.Target)
+	}
+
+	return fmt.Sprintf(`the parent proxy %s rejected the password in proxy_credentials_file → `+
+		`correct the line "%[1]s USER:PASSWORD" in %s`, p.Target, p.file)
 }
 
 // CheckProxied returns an error if a wildcard would let a caller reach the parent proxy's own host, or a host in its search domains.

@@ -103,7 +103,7 @@ func (m *Manager) obtain(ctx context.Context, s *session, w certRequest) (none s
 	orders := acmez.Client{Client: s.client, ChallengeSolvers: map[string]acmez.Solver{string(w.spec.Challenge): solver}}
 	offered, err := orders.ObtainCertificate(ctx, order)
 	if err != nil {
-		return none, err
+		return none, s.explainOrder(err)
 	}
 	now := time.Now().UTC()
 	chain, err := checkIssued(offered, key, w.spec.Hosts, now)

@@ -36,6 +36,8 @@ type session struct {
 	transport http.RoundTripper
 	// retryAfter is the delay that the issuer requested.
 	retryAfter time.Duration
+	// lookupDenied is set if the issuer refused to look up the account.
+	lookupDenied bool
 }
 
 func newSession(issuer Issuer) (*session, error) {
@@ -99,6 +101,7 @@ func (m *Manager) login(ctx context.Context, s *session, gateway catalog.Name, m
 	account := rfc8555.Account{PrivateKey: key}
 	if stored.URL == "" || doubt {
 		found, err := s.client.GetAccount(ctx, account)
+		s.lookupDenied = isUnauthorized(err)
 		if problem, _ := errors.AsType[rfc8555.Problem](err); err == nil || problem.Type == rfc8555.ProblemTypeAccountDoesNotExist {
 			stored.URL = found.Location
 		}
@@ -152,7 +155,30 @@ func (s *session) register(ctx context.Context, account rfc8555.Account, meta rf
 			return account, err
 		}
 	}
-	return s.client.NewAccount(ctx, account)
+	account, err := s.client.NewAccount(ctx, account)
+	if i.EABKeyID != "" && isUnauthorized(err) {
+		return account, ownError{fmt.Errorf("issuer %s rejected the external account key as unauthorized: "+
+			"check eab_key_id, and save a valid key in eab_key_file on every server", i.Name)}
+	}
+	return account, err
+}
+
+// isUnauthorized reports whether the issuer rejected the sender of a request, as opposed to a challenge.
+func isUnauthorized(err error) bool {
+	problem, _ := errors.AsType[rfc8555.Problem](err)
+
+	return problem.Type == rfc8555.ProblemTypeUnauthorized && problem.Resource == nil
+}
+
+// explainOrder identifies an order that failed because the account was deactivated (RFC 8555, section 7.3.6). A new
+// account would undo that decision, so it is left to the operator.
+func (s *session) explainOrder(err error) error {
+	if !s.lookupDenied || !isUnauthorized(err) {
+		return err
+	}
+
+	return ownError{fmt.Errorf("issuer %s rejected the ACME account as unauthorized: "+
+		"to register a new one, rename the issuer in server.hcl and in your gateways", s.issuer.Name)}
 }
 
 // loadAccount stores a new key before the issuer sees it, so that a crash can't lose an account.

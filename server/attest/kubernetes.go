@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
@@ -94,4 +95,20 @@ func (c Cluster) Pod(ctx context.Context, namespace, name, uid string) (pod kube
 		return pod, pod.Metadata.UID == uid && !pod.Ended(), nil
 	}
 	return pod, false, fmt.Errorf("%w: Kubernetes %s: %w", ErrIssuerUnavailable, c.Name, err)
+}
+
+// CheckCredentials returns a rejection.Error if the cluster doesn't authenticate the server. It doesn't test
+// permissions, which can differ by namespace.
+func (c Cluster) CheckCredentials(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
+	defer cancel()
+
+	err := c.Get(ctx, "/api", new(struct{}))
+
+	status, responded := errors.AsType[*kube.Status](err)
+	if responded && (status.Code == http.StatusForbidden || status.Code == http.StatusNotFound) {
+		return nil // authentication comes first
+	}
+
+	return c.Classify(err, "Kubernetes "+c.Name, "kubernetes", "read access to pods")
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/httpfetch"
 	"github.com/meshd/meshd/internal/platform/nomad"
+	"github.com/meshd/meshd/internal/rejection"
 )
 
 // maxAllocations bounds the list of one namespace, in bytes: about 50,000 allocations.
@@ -180,6 +181,22 @@ func (n Nomad) Allocations(ctx context.Context, namespace, prefix string) (byID 
 		byID[a.ID] = a
 	}
 	return byID, index, nil
+}
+
+// CheckCredentials returns a rejection.Error if Nomad rejects the certificate, or doesn't let the token read jobs in
+// any namespace.
+func (n Nomad) CheckCredentials(ctx context.Context) error {
+	_, _, err := n.get(ctx, "/v1/allocations?namespace=*&prefix=00000000-0000-0000-0000-000000000000", maxAllocations)
+
+	held := rejection.Client{
+		Verifier: "Nomad " + n.Name, Block: "nomad", TokenFile: n.TokenFile, CertificateFile: n.CertificateFile,
+		Needs: "the read-job capability",
+	}
+	if status, ok := errors.AsType[*httpfetch.StatusError](err); ok {
+		return held.Classify(err, status.Code)
+	}
+
+	return held.Classify(err, 0)
 }
 
 func (n Nomad) get(ctx context.Context, path string, limit int64) ([]byte, http.Header, error) {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/rejection"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/meshpb"
@@ -175,6 +176,10 @@ func (c Config) status(at catalog.Position, contact time.Duration) transport.Sta
 
 // AddProblems adds the store's problems, with remedies.
 func (r *Roster) AddProblems(out *Problems) {
+	if rejected := rejection.In(cmp.Or(r.engine.Problem(), r.engine.Unregistered())); rejected != nil {
+		out.Add("store", "%s", rejected.Problem())
+		return
+	}
 	if err := r.engine.Problem(); err != nil {
 		out.Add("store", "%v → check %s and the store block in server.hcl", err, r.kind)
 		return

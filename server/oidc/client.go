@@ -132,9 +132,7 @@ func authenticated[T any](ctx context.Context, c *oauthClient, preferred oauth2.
 	ctx = context.WithValue(ctx, oauth2.HTTPClient, c.provider.httpClient(ctx, c.addCredentials))
 	for _, c.Endpoint.AuthStyle = range c.authStyles(preferred) {
 		out, err = call(ctx)
-		r := refusalIn(err)
-		pending := r.Code == "authorization_pending" // Dex sends this with status 401
-		if r.Code != "invalid_client" && (r.status != http.StatusUnauthorized || pending) {
+		if !rejectsClient(err) {
 			break
 		}
 	}

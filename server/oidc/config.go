@@ -85,15 +85,21 @@ func (c *Config) CheckFiles() error {
 	return errors.Join(noSecret, noRoots)
 }
 
+// clientOf returns the ID of a flow's client, the file with its secret, and the setting that names the file.
+func (c *Config) clientOf(f flow) (id, file, setting string) {
+	if f == deviceFlow && c.DeviceClientID != "" {
+		return c.DeviceClientID, c.DeviceClientSecretFile, "oidc.device_client_secret_file"
+	}
+
+	return c.ClientID, c.ClientSecretFile, "oidc.client_secret_file"
+}
+
 // credentials returns the client to use for a flow. A public client has no secret.
 func (c *Config) credentials(f flow) (id, secret string, err error) {
-	id, file, field := c.ClientID, c.ClientSecretFile, "client_secret_file"
-	if f == deviceFlow && c.DeviceClientID != "" {
-		id, file, field = c.DeviceClientID, c.DeviceClientSecretFile, "device_client_secret_file"
-	}
+	id, file, setting := c.clientOf(f)
 	if file != "" {
 		if secret, err = pemfile.Secret(file); err != nil {
-			return "", "", fmt.Errorf("oidc.%s: %w", field, err)
+			return "", "", fmt.Errorf("%s: %w", setting, err)
 		}
 	}
 	return id, secret, nil

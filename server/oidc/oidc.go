@@ -44,6 +44,8 @@ type Provider struct {
 	checker *attest.Checker
 	known   atomic.Pointer[endpoints]
 	callers callers
+
+	rejected [2]atomic.Pointer[rejectedSecret] // by the flow that owns the client
 }
 
 // New returns the Provider for a valid configuration, or nil if config is nil.
@@ -110,6 +112,7 @@ func (p *Provider) StartDevice(ctx context.Context, start client.LoginStart) (cl
 	}
 	resp, err := c.authorizeDevice(ctx, start.CodeChallenge)
 	if err != nil {
+		p.recordVerdict(ctx, deviceFlow, c, err) // success proves nothing, because Dex checks the secret later
 		failure := unavailable(err)
 		switch refusalIn(err).Code {
 		case "":
@@ -157,6 +160,7 @@ func (p *Provider) Finish(ctx context.Context, grant client.LoginGrant) (_ Perso
 		}
 		return c.Exchange(ctx, grant.Code, oauth2.VerifierOption(grant.CodeVerifier))
 	})
+	p.recordVerdict(ctx, f, c, err)
 	if err == nil {
 		return p.identify(ctx, c, token, nonce)
 	}

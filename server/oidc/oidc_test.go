@@ -5,6 +5,8 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/url"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -165,6 +167,36 @@ func TestKindsOfClients(t *testing.T) {
 		visit(prompt.URL)
 		if _, err := p.Finish(t.Context(), grant); err != nil || audience != row.deviceClient {
 			t.Errorf("%s: device login as client %v: %v", name, audience, err)
+		}
+	}
+}
+
+func TestARejectedSecretIsReportedUntilItIsReplaced(t *testing.T) {
+	standIn := check.Must(oidctest.Start(t.TempDir()))
+	defer standIn.Close()
+
+	file := filepath.Join(t.TempDir(), "secret")
+	for setting, configure := range map[string]func(*oidc.Config){
+		"oidc.client_secret_file": func(c *oidc.Config) { c.ClientSecretFile = file },
+		"oidc.device_client_secret_file": func(c *oidc.Config) {
+			c.DeviceClientID, c.DeviceClientSecretFile = oidctest.PostClient, file
+		},
+	} {
+		config := *standIn.Config
+		configure(&config)
+		check.NoError(t, os.WriteFile(file, []byte("revoked"), 0o600))
+
+		provider := oidc.New(&config)
+		_, err := provider.Finish(t.Context(), client.LoginGrant{DeviceCode: "d", CodeVerifier: strings.Repeat("v", 43)})
+
+		if got := provider.Rejections(); len(got) != 1 || got[setting] == nil {
+			t.Errorf("after %v: got %v, want only %s", err, got, setting)
+		}
+
+		check.NoError(t, os.WriteFile(file, []byte("replaced"), 0o600))
+
+		if got := provider.Rejections(); len(got) > 0 {
+			t.Errorf("%s was replaced, but got %v", setting, got)
 		}
 	}
 }

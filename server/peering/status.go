@@ -130,7 +130,10 @@ func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 			a.Summary, a.Since, a.Remedy = "peer "+name+" has ended the peering", status.Since, "remove the peer from this mesh as well, or reestablish the peering with a new token"
 		case status.State == peers.Unreachable && now.Sub(status.Since) > alertAfter:
 			a.Summary, a.Since = "the servers of peer "+name+" are unreachable; its last known catalog remains in use", status.Since
-			a.Cause, a.Remedy = status.Error, "check the peer's servers and the network between the sites"
+			// A mesh that has removed this one no longer has the key with which it could prove that.
+			a.Cause = status.Error
+			a.Remedy = "check the peer's servers and the network between the sites; " +
+				"if the peer has removed this mesh, remove it here too, and peer again with a new token"
 		case status.NoWay != "" && status.Imported > 0:
 			a.Severity, a.Summary = client.FactFail, "no route to peer "+name
 			a.Cause, a.Remedy = status.NoWay, "run a mesh gateway on each side with a wan_address that the other side can reach, or list directly reachable CIDR ranges in the peer's direct field"

@@ -128,7 +128,7 @@ func (r *Relay) Run(ctx context.Context) (err error) {
 		if problems, err := r.reconcile(ctx, periodic.Swap(false)); err == nil {
 			r.Publish(source.State{Problems: problems})
 		} else if ctx.Err() == nil {
-			r.Fail(stableError(err))
+			r.Fail(r.cfg.explain(err, "write access to the bridged services"))
 		}
 		retry.Sleep(ctx, gap)
 	}, due.Next, r.host.Changed, r.importer.answered.Next)(ctx)

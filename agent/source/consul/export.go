@@ -93,7 +93,7 @@ func (e *Exporter) Run(ctx context.Context) error {
 		case err == nil:
 			e.Publish(e.state)
 		case len(now) > 0:
-			e.Fail(stableError(err))
+			e.Fail(e.cfg.explain(err, "write access to the exported services"))
 		}
 	}, due.Next, e.proxy.Changed)(ctx)
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/internal/rejection"
 	"github.com/meshd/meshd/internal/retry"
 )
 
@@ -192,7 +193,7 @@ func follow[T any](ctx context.Context, i *Importer, ask func(*api.QueryOptions)
 			backoff.Reset()
 		} else if ctx.Err() == nil {
 			index = 0 // a restored Consul has lower indexes
-			i.failures[q], rest = stableError(err), backoff.Next()
+			i.failures[q], rest = i.cfg.explain(err, "read access to the imported services and their nodes"), backoff.Next()
 		}
 		i.mu.Unlock()
 		i.answered.Announce()
@@ -207,9 +208,20 @@ func follow[T any](ctx context.Context, i *Importer, ask func(*api.QueryOptions)
 	i.answered.Announce()
 }
 
+// explain returns a stable error for a failed call, which is marked if Consul rejected the bridge's credentials. needs
+// lists the permissions that the call requires.
+func (c Config) explain(err error, needs string) error {
+	held := rejection.Client{
+		Verifier: "Consul", Block: "catalog.consul", TokenFile: c.TokenFile, CertificateFile: c.CertificateFile, Needs: needs,
+	}
+	status, _ := errors.AsType[api.StatusError](err)
+
+	return held.Classify(stableError(err), status.Code)
+}
+
 // stableError strips the parts of an error that vary between calls, so that each cause is logged once.
 func stableError(err error) error {
-	if op, ok := errors.AsType[*net.OpError](err); ok {
+	if op, ok := errors.AsType[*net.OpError](err); ok && rejection.CertificateAlert(err) == nil {
 		return fmt.Errorf("%v: %w", op.Addr, op.Err)
 	}
 	if call, ok := errors.AsType[*url.Error](err); ok {
@@ -218,12 +230,26 @@ func stableError(err error) error {
 	return err
 }
 
+// compareFailures ranks rejections highest. It orders the rest consistently, so that the reported one is stable.
+func compareFailures(a, b error) int {
+	switch first, second := rejection.In(a) != nil, rejection.In(b) != nil; {
+	case first == second:
+		return cmp.Compare(a.Error(), b.Error())
+	case first:
+		return 1
+	default:
+		return -1
+	}
+}
+
 func (i *Importer) publish() {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	var state source.State
-	for _, err := range i.failures {
-		state.Error = max(state.Error, err.Error())
+	var failure error
+	if len(i.failures) > 0 {
+		failure = slices.MaxFunc(slices.Collect(maps.Values(i.failures)), compareFailures)
+		state.SetError(failure)
 	}
 	whole := i.services != nil && len(i.protocols) == 2 && (i.cfg.Connect == nil || i.intended != nil)
 	names := map[string]string{} // by label
@@ -254,8 +280,8 @@ func (i *Importer) publish() {
 	// An incomplete first state would remove instances that the previous process had.
 	if whole || i.State().Known {
 		i.Publish(state)
-	} else if state.Error != "" {
-		i.Fail(errors.New(state.Error))
+	} else if failure != nil {
+		i.Fail(failure)
 	}
 }
 

@@ -129,7 +129,8 @@ func (i *Importer) publish() {
 	}
 	state := source.State{Services: kept}
 	if failure != nil {
-		state.Error = failure.Error()
+		state.SetError(i.cfg.Classify(failure, "Kubernetes", "catalog.kubernetes",
+			"list and watch access to services and endpointslices in each watched namespace"))
 	}
 	owners := map[catalog.Name]string{}
 	for _, key := range byAge(services) {

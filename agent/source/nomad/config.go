@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/nomad"
+	"github.com/meshd/meshd/internal/rejection"
 )
 
 const defaultAddress = "http://127.0.0.1:4646"
@@ -75,6 +76,10 @@ func (c Config) api() (source.API, error) {
 	api := source.API{
 		URL: strings.TrimRight(cmp.Or(c.Address, defaultAddress), "/"), Header: header,
 		Transport: &http.Transport{DialContext: dialer.DialContext, TLSClientConfig: secure},
+		Credentials: &rejection.Client{
+			Verifier: "Nomad", Block: "nomad", TokenFile: c.TokenFile, CertificateFile: c.CertificateFile,
+			Needs: "read access to the agent, nodes and jobs",
+		},
 	}
 	if socket, ok := strings.CutPrefix(c.Address, "unix://"); ok {
 		api.URL = "http://nomad"

@@ -221,7 +221,7 @@ func (w *Watcher) publish() (soon bool) {
 	}
 	var state source.State
 	if failed != nil {
-		state.Error = failed.Error()
+		state.SetError(failed)
 	}
 	containers := map[string]source.Group{}
 	for _, g := range w.host().Snapshot().Groups {

@@ -22,7 +22,6 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
@@ -32,6 +31,8 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/rejection"
+	"github.com/meshd/meshd/internal/rejection/grpctls"
 )
 
 const (
@@ -57,6 +58,7 @@ func metrics() signal {
 // failure describes a failed export. Its cause never includes text from the collector, which might echo credentials.
 type failure struct {
 	cause   string
+	remedy  string        // set if the collector rejected a credential
 	final   bool          // OTLP forbids a retry
 	unknown bool          // the collector doesn't support the signal
 	wait    time.Duration // retry delay requested by the collector
@@ -77,6 +79,7 @@ type client struct {
 
 	since time.Time
 	grpc  *grpc.ClientConn
+	tls   *grpctls.Credentials // nil unless grpc uses TLS
 	http  *http.Transport
 	gzip  *gzip.Writer // reused, because it allocates a megabyte
 }
@@ -181,7 +184,8 @@ func (c *client) connect() error {
 	} else {
 		port, transport := "80", insecure.NewCredentials()
 		if base.Scheme == "https" {
-			port, transport = "443", credentials.NewTLS(secure)
+			c.tls = grpctls.New(secure)
+			port, transport = "443", c.tls
 		}
 		// Compression stays off: registering it would make every gRPC server in this binary accept it.
 		c.grpc, err = grpc.NewClient("passthrough:///"+net.JoinHostPort(base.Hostname(), cmp.Or(base.Port(), port)),
@@ -211,6 +215,9 @@ func (c *client) invoke(ctx context.Context, headers map[string]string, data pro
 	if err == nil {
 		return answer.ProtoReflect().GetUnknown(), nil
 	}
+	if failed := c.rejectedCertificate(c.tls.Alert()); failed != nil {
+		return nil, failed
+	}
 	s := status.Convert(err)
 	failed := &failure{cause: "the collector returned " + s.Code().String(), unknown: s.Code() == codes.Unimplemented}
 	switch s.Code() {
@@ -221,6 +228,8 @@ func (c *client) invoke(ctx context.Context, headers map[string]string, data pro
 		if reached.Addr == nil { // nothing was sent, so the message can't come from the collector
 			failed = unreachable(strings.Trim(strings.TrimPrefix(s.Message(), "connection error: desc = "), `"`))
 		}
+	case codes.Unauthenticated, codes.PermissionDenied:
+		failed.final, failed.remedy = true, c.headersRemedy()
 	case codes.Canceled, codes.Aborted, codes.OutOfRange, codes.DataLoss:
 	default:
 		failed.final = true
@@ -233,6 +242,27 @@ func (c *client) invoke(ctx context.Context, headers map[string]string, data pro
 	return nil, failed
 }
 
+// rejectedCertificate returns a failure if err means that the collector rejected the client certificate, or nil.
+func (c *client) rejectedCertificate(err error) *failure {
+	certificate := rejection.Certificate("the collector", "tracing.cert_file", c.cfg.CertFile)
+
+	rejected := rejection.In(certificate.ClassifyTLS(err))
+	if rejected == nil {
+		return nil
+	}
+
+	return &failure{cause: rejected.Summary + ": " + rejected.Reason, remedy: rejected.Remedy}
+}
+
+// headersRemedy returns the repair for headers that the collector has rejected.
+func (c *client) headersRemedy() string {
+	if c.cfg.HeadersFile == "" {
+		return "put valid credentials in tracing.headers or tracing.headers_file, and restart the agent"
+	}
+
+	return "replace the rejected credentials in " + c.cfg.HeadersFile + " (tracing.headers_file)"
+}
+
 var errSilent = errors.New("no response within " + exportTimeout.String())
 
 func (c *client) post(ctx context.Context, headers map[string]string, data proto.Message) ([]byte, *failure) {
@@ -242,6 +272,9 @@ func (c *client) post(ctx context.Context, headers map[string]string, data proto
 		return nil, &failure{cause: err.Error(), final: true}
 	}
 	res, err := c.http.RoundTrip(req) // doesn't follow redirects: the headers are only for this collector
+	if failed := c.rejectedCertificate(err); failed != nil {
+		return nil, failed
+	}
 	if errors.Is(err, context.DeadlineExceeded) {
 		err = errSilent
 	} else if err != nil && answered.Load() { // the error would quote the response
@@ -264,6 +297,9 @@ func (c *client) post(ctx context.Context, headers map[string]string, data proto
 	failed := &failure{
 		cause: fmt.Sprintf("the collector returned %d %s", res.StatusCode, http.StatusText(res.StatusCode)),
 		final: !slices.Contains([]int{429, 502, 503, 504}, res.StatusCode), unknown: res.StatusCode == http.StatusNotFound,
+	}
+	if res.StatusCode == http.StatusUnauthorized || res.StatusCode == http.StatusForbidden {
+		failed.remedy = c.headersRemedy()
 	}
 	if seconds, err := strconv.ParseUint(res.Header.Get("Retry-After"), 10, 16); err == nil {
 		failed.wait = time.Duration(seconds) * time.Second

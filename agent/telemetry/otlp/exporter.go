@@ -47,6 +47,7 @@ type Status struct {
 // outage is a run of consecutive failures of one signal.
 type outage struct {
 	cause       string
+	remedy      string    // as in failure
 	told        time.Time // when cause was set
 	first, last time.Time
 }
@@ -121,8 +122,9 @@ func (e *Exporter) Status() Status {
 	base, protocol := e.cfg.endpoint()
 	for _, of := range []signal{traces(), metrics()} {
 		if out, ok := e.outages[of]; ok && time.Since(out.last) < maxRetryTime+e.interval() {
-			s.Problems = append(s.Problems, fmt.Sprintf("cannot export %s to %s://%s over %s: %.220s → check the collector and the tracing block in agent.hcl",
-				of.name, base.Scheme, base.Host, protocol, out.cause))
+			remedy := cmp.Or(out.remedy, "check the collector and the tracing block in agent.hcl")
+			s.Problems = append(s.Problems, fmt.Sprintf("cannot export %s to %s://%s over %s: %.220s → %s",
+				of.name, base.Scheme, base.Host, protocol, out.cause, remedy))
 			break // the other signal most likely has the same cause
 		}
 	}
@@ -150,6 +152,7 @@ func (e *Exporter) recordResult(ctx context.Context, of signal, failed *failure)
 	e.counts.Failures++
 	// A cause that changed on every attempt would never last long enough to be reported.
 	if out.last = time.Now(); out.cause != failed.cause && out.last.Sub(out.told) > maxBackoff {
+		out.remedy = failed.remedy
 		out.cause, out.told, out.first = failed.cause, out.last, cmp.Or(out.first, out.last)
 		e.log.WarnContext(ctx, "export to the collector failed; traffic is not affected", slog.String("of", of.name), slog.String("cause", out.cause))
 	}

@@ -213,7 +213,9 @@ func (r *report) services(st localapi.Status) {
 		r.addInstance(mark, text, len(i.Checks))
 	}
 	for _, s := range st.Sources {
-		if s.Error != "" {
+		if s.Rejection != "" {
+			r.add(client.FactFail, "source %s is keeping its %d instances, but %s", s.Name, s.Instances, s.Rejection)
+		} else if s.Error != "" {
 			r.add(client.FactFail, "source %s is not responding; keeping its %d instances: %s", s.Name, s.Instances, s.Error)
 		}
 		for _, p := range s.Problems {

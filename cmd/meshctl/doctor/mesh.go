@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/internal/availability"
+	"github.com/meshd/meshd/internal/rejection"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -117,7 +118,18 @@ func alertLine(alert client.Alert) string {
 		line += ": " + alert.Cause
 	}
 
+	if alert.Remedy != "" && concernsCredential(alert.Code) {
+		line += "; " + alert.Remedy
+	}
+
 	return line + " → meshctl alerts"
+}
+
+// concernsCredential reports whether alerts with a code can be due to a rejected credential.
+func concernsCredential(code string) bool {
+	return slices.Contains([]string{
+		rejection.Code, "delivery", "gateway_certificate", "host_rejected", "join_rejected", "peer", "token_expiring",
+	}, code)
 }
 
 // addNodeAlerts adds every incident that involves a node or a whole service that it runs, even if the root cause is elsewhere. It only

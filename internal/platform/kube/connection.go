@@ -19,6 +19,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/rejection"
 )
 
 const (
@@ -83,6 +84,26 @@ func (s *Status) Error() string {
 	return fmt.Sprintf("%d %.300q%s", s.Code, s.Message, hint)
 }
 
+// Classify marks an error as a rejection of the connection's credentials, if it is one. The other arguments are as in
+// rejection.Client.
+func (c Connection) Classify(err error, verifier, block, needs string) error {
+	held := rejection.Certificate(verifier, block+".certificate_file", c.CertificateFile)
+
+	status, responded := errors.AsType[*Status](err)
+	if !responded {
+		return held.ClassifyTLS(err)
+	}
+
+	// The API server also rejects certificates with an HTTP status.
+	if c.TokenFile != "" {
+		held = rejection.Credential{Verifier: verifier, Noun: "token", Setting: block + ".token_file", File: c.TokenFile}
+	}
+
+	held.Needs = needs
+
+	return held.ClassifyStatus(err, status.Code)
+}
+
 // Absent reports whether the API server confirmed that the named object doesn't exist. A 404 from
 // a load balancer in front of it doesn't count.
 func Absent(err error, name string) bool {
@@ -103,7 +124,7 @@ func decodeInto(into any) func(io.Reader) error {
 // call sends a request on a dedicated connection. It does not follow redirects.
 func (c Connection) call(ctx context.Context, path string, query url.Values, accept string, read func(io.Reader) error) (err error) {
 	defer func() {
-		if op, ok := errors.AsType[*net.OpError](err); ok {
+		if op, ok := errors.AsType[*net.OpError](err); ok && rejection.CertificateAlert(err) == nil {
 			err = fmt.Errorf("%s: %w", c.Address, op.Err) // without the local port
 		}
 		if err != nil {

@@ -163,6 +163,9 @@ func (a *App) ParentError(head *l7.ResponseHead) *l7.Error {
 		return nil
 	}
 	if _, squid := head.Fields.Value("x-squid-error", 0); !squid && head.Status != egress.StatusProxyAuth {
+		if head.Status != egress.StatusUnauthorized { // it could come from either the host or the parent proxy
+			a.Parent.Accepted()
+		}
 		return nil
 	}
 	err := a.Parent.Refusal(head.Status)

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca/pemfile"
+	"github.com/meshd/meshd/internal/rejection"
 	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
@@ -122,11 +123,34 @@ func (t target) deliver(ctx context.Context, n client.Notice) error {
 	}
 	if _ = resp.Body.Close(); resp.StatusCode/100 != 2 {
 		err = fmt.Errorf("%s responded with %s", req.URL.Host, resp.Status)
+		err = t.classify(err, resp.StatusCode)
 		if wait := retryAfter(resp.Header, time.Now()); wait > 0 {
 			return &retryLaterError{fmt.Errorf("%w, and asked to wait %s", err, wait), time.Now().Add(wait)}
 		}
 	}
 	return err
+}
+
+// classify marks a failed delivery as a rejection, if it is one.
+func (t target) classify(err error, status int) error {
+	held := rejection.Credential{Verifier: "the receiver", Noun: "token", Setting: "token_file", File: t.TokenFile}
+	if t.TokenFile != "" {
+		return held.ClassifyStatus(err, status)
+	}
+
+	if t.URLFile == "" {
+		held.Noun, held.Setting = "URL or token", "url_file or token_file"
+
+		return held.ClassifyStatus(err, status)
+	}
+
+	// A chat webhook's URL is its secret, and no longer exists once it is revoked.
+	held.Noun, held.Setting, held.File = "URL", "url_file", t.URLFile
+	if status == http.StatusNotFound || status == http.StatusGone {
+		return held.Rejected(err, fmt.Sprintf("%d %s", status, http.StatusText(status)))
+	}
+
+	return held.ClassifyStatus(err, status)
 }
 
 // A retryLaterError is a failed delivery that must not be retried before a certain time.

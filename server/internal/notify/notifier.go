@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/internal/rejection"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
 	"github.com/meshd/meshd/server/internal/lifecycle"
@@ -101,10 +102,14 @@ func (n *Notifier) Failures(context.Context, time.Time) (all []client.Alert) {
 	for _, o := range n.outboxes {
 		o.mu.Lock()
 		if o.failure != nil {
-			all = append(all, client.Alert{
+			alert := client.Alert{
 				ID: o.failureID(), Code: "delivery", Severity: client.FactWarn, Summary: "alerts can't be sent to " + o.name,
 				Cause: o.failure.Error(), Remedy: "check the receiver and the alerts block in server.hcl", Command: "meshctl alerts test",
-			})
+			}
+			if rejected := rejection.In(o.failure); rejected != nil {
+				alert.Cause, alert.Remedy = rejected.Summary+": "+rejected.Reason, rejected.Remedy
+			}
+			all = append(all, alert)
 		}
 		o.mu.Unlock()
 	}

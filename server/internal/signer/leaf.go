@@ -17,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/rejection"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/cluster"
@@ -274,7 +275,11 @@ func (l *Leaf) AddProblems(out *cluster.Problems) {
 	if l == nil {
 		return
 	}
-	if err := l.failure.Load(); err != nil {
+	switch err := l.failure.Load(); {
+	case err == nil:
+	case rejection.In(*err) != nil:
+		out.Add("ca", "its CA is failing: %s", rejection.In(*err).Problem())
+	default:
 		out.Add("ca", "its CA is failing: %v → run meshctl ca status to see when the first certificate expires", *err)
 	}
 	if p := l.now.Load(); p != nil && p.unnamed != nil {

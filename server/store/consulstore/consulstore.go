@@ -17,6 +17,7 @@ import (
 
 	"github.com/hashicorp/consul/api"
 
+	"github.com/meshd/meshd/internal/rejection"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/external"
 )
@@ -45,6 +46,8 @@ type Config struct {
 	Prefix string
 	// Token is called for each request; nil if Consul has no ACLs.
 	Token func() string
+	// TokenFile and CertificateFile are only used to describe a rejection.
+	TokenFile, CertificateFile string
 }
 
 // Endpoint is a client for one Consul agent or server.
@@ -66,7 +69,7 @@ func New(config Config) (*Endpoint, error) {
 	scheme, address, _ := strings.Cut(config.URL, "://")
 	var err error
 	e.client, err = api.NewClient(&api.Config{
-		Scheme: scheme, Address: address, HttpClient: &http.Client{Transport: errorTransport{e.transport, config.Token}},
+		Scheme: scheme, Address: address, HttpClient: &http.Client{Transport: errorTransport{e.transport, config}},
 		Token: placeholderToken,
 	})
 	if err != nil {
@@ -87,8 +90,8 @@ func (e *Endpoint) Close() error {
 // errorTransport translates failures into the errors of external.Endpoint. Consul's client exposes neither a transaction's HTTP status nor
 // whether it was sent.
 type errorTransport struct {
-	next  http.RoundTripper
-	token func() string
+	next   http.RoundTripper
+	config Config
 }
 
 // RoundTrip implements http.RoundTripper.
@@ -100,10 +103,11 @@ func (x errorTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { connected.Store(true) }}
 	r = r.Clone(httptrace.WithClientTrace(r.Context(), trace))
 	r.Header.Del(tokenHeader) // the placeholder
-	if x.token != nil {
-		r.Header.Set(tokenHeader, x.token())
+	if x.config.Token != nil {
+		r.Header.Set(tokenHeader, x.config.Token())
 	}
 	answer, err := x.next.RoundTrip(r)
+	err = x.config.credentials().Classify(err, 0)
 	switch {
 	case err != nil && !connected.Load():
 		return nil, external.Unsent(err)
@@ -118,7 +122,7 @@ func (x errorTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	err = fmt.Errorf("%s: %s", answer.Status, text)
 	switch {
 	case answer.StatusCode == http.StatusForbidden:
-		return nil, denied(text)
+		return nil, x.config.denied(text)
 	case answer.StatusCode == http.StatusRequestEntityTooLarge:
 		return nil, fmt.Errorf("%w: %s; use Consul 1.14 or newer, with limits.txn_max_req_len and kv_max_value_size at their defaults or above", store.ErrTooLarge, text)
 	case answer.StatusCode == http.StatusTooManyRequests, strings.HasSuffix(text, "No cluster leader"):
@@ -130,8 +134,16 @@ func (x errorTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	}
 }
 
-func denied(text string) error {
-	return fmt.Errorf("%w: %s; the token in token_file needs write access to the key_prefix and to sessions", store.ErrUnusable, text)
+func (c Config) credentials() rejection.Client {
+	return rejection.Client{
+		Verifier: "Consul", Block: "store.consul", TokenFile: c.TokenFile, CertificateFile: c.CertificateFile,
+		Needs: "write access to the key_prefix and to sessions",
+	}
+}
+
+func (c Config) denied(text string) error {
+	err := fmt.Errorf("%w: %s; the token in token_file needs write access to the key_prefix and to sessions", store.ErrUnusable, text)
+	return c.credentials().Classify(err, http.StatusForbidden)
 }
 
 // plain strips the URL from an error, because the engine already names the endpoint.

@@ -51,7 +51,7 @@ func (e *Endpoint) txn(ctx context.Context, ops ...api.KVTxnOp) ([]external.Pair
 		var failed conflictError
 		for _, problem := range answer.Errors {
 			if strings.Contains(problem.What, "Permission denied") {
-				return nil, denied(problem.What)
+				return nil, e.config.denied(problem.What)
 			}
 			if problem.OpIndex >= 0 && problem.OpIndex < len(ops) {
 				failed = append(failed, ops[problem.OpIndex].Key)

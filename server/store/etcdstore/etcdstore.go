@@ -23,6 +23,8 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/meshd/meshd/internal/rejection"
+	"github.com/meshd/meshd/internal/rejection/grpctls"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/external"
 )
@@ -45,13 +47,16 @@ type Config struct {
 	// User is empty if etcd doesn't require authentication. Password is called for each login.
 	User     string
 	Password func() string
+	// PasswordFile and CertificateFile are only used to describe a rejection.
+	PasswordFile, CertificateFile string
 }
 
 // Endpoint is a client for one etcd member.
 type Endpoint struct {
 	config Config
 	client func() (*clientv3.Client, error)
-	token  chan string // holds the token of the last login, except during a login
+	tls    *grpctls.Credentials // nil without TLS
+	token  chan string          // holds the token of the last login, except during a login
 }
 
 var (
@@ -61,22 +66,31 @@ var (
 
 // New returns an endpoint that connects on first use.
 func New(config Config) *Endpoint {
-	e := &Endpoint{config: config, client: sync.OnceValues(config.dial), token: make(chan string, 1)}
+	e := &Endpoint{config: config, token: make(chan string, 1)}
+	e.client = sync.OnceValues(e.dial)
+	if strings.HasPrefix(config.URL, "https://") {
+		e.tls = grpctls.New(config.TLS)
+	}
 	e.token <- noLogin
 	return e
 }
 
-func (c Config) dial() (*clientv3.Client, error) {
+func (e *Endpoint) dial() (*clientv3.Client, error) {
+	c := e.config
 	retry := backoff.DefaultConfig
 	retry.BaseDelay, retry.MaxDelay = 100*time.Millisecond, time.Second
-	return clientv3.New(clientv3.Config{
+	config := clientv3.Config{
 		Endpoints: []string{c.URL}, TLS: c.TLS, DialKeepAliveTime: keepAlive, DialKeepAliveTimeout: keepAlive, Logger: zap.NewNop(),
 		MaxUnaryRetries: 1, // counts attempts; with more, the client resends a write that etcd reports as canceled
 		DialOptions: []grpc.DialOption{
 			grpc.WithChainUnaryInterceptor(failFast), grpc.WithChainStreamInterceptor(failStreams), grpc.WithNoProxy(),
 			grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: connectTimeout}),
 		},
-	})
+	}
+	if e.tls != nil {
+		config.DialOptions = append(config.DialOptions, grpc.WithTransportCredentials(e.tls))
+	}
+	return clientv3.New(config)
 }
 
 // Address implements external.Endpoint.
@@ -148,10 +162,35 @@ func (e *Endpoint) do(ctx context.Context, request func(context.Context, *client
 		}
 		err = request(as, client)
 		if !errors.Is(err, rpctypes.ErrInvalidAuthToken) && !errors.Is(err, rpctypes.ErrAuthOldRevision) && !errors.Is(err, rpctypes.ErrUserEmpty) {
-			return explain(err)
+			return e.classify(explain(err))
 		}
 	}
-	return external.Unsent(explain(err))
+	return external.Unsent(e.classify(explain(err)))
+}
+
+// classify marks an error as a rejection of the server's credentials, if it is one.
+func (e *Endpoint) classify(err error) error {
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, rpctypes.ErrAuthFailed):
+		password := rejection.Credential{
+			Verifier: "etcd", Noun: "password", Setting: "store.etcd.password_file", File: e.config.PasswordFile,
+		}
+
+		return password.Rejected(err, fmt.Sprintf("it is wrong, or user %q does not exist", e.config.User))
+	}
+
+	certificate := rejection.Certificate("etcd", "store.etcd.certificate_file", e.config.CertificateFile)
+
+	rejected := rejection.In(certificate.ClassifyTLS(e.tls.Alert()))
+	if rejected == nil {
+		return err
+	}
+
+	rejected.Err = err // it says whether the request was sent
+
+	return rejected
 }
 
 // explain translates etcd's errors into the errors of external.Endpoint.

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/meshd/meshd/internal/rejection"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -179,7 +180,7 @@ func (v *view) usable() bool { return v.loaded() && v.problem == nil }
 
 func (e *Engine) outage(v *view) error {
 	verb := "has not responded"
-	if errors.Is(v.problem, store.ErrUnusable) || errors.Is(v.problem, errNameTaken) {
+	if errors.Is(v.problem, store.ErrUnusable) || errors.Is(v.problem, errNameTaken) || rejection.In(v.problem) != nil {
 		verb = "has been unusable"
 	}
 	return unavailable("%s %s since %s: %w", e.config.Kind, verb, v.answered.UTC().Format(time.RFC3339), v.problem)

@@ -4,9 +4,12 @@ package remedies_test
 
 import (
 	"crypto/rand"
+	"crypto/tls"
 	"crypto/x509"
+	"encoding/base64"
 	"encoding/json"
 	"fmt"
+	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -37,6 +40,7 @@ func externalSteps() map[string]step {
 	return map[string]step{
 		"use-release": {2, (*scenario).useRelease}, "standin-clouds": {0, (*scenario).standInClouds},
 		"standin-pod": {0, (*scenario).standInPod}, "standin-task": {0, (*scenario).standInTask}, "standin-sso": {0, (*scenario).standInSSO},
+		"standin-verifier": {0, (*scenario).standInVerifier}, "standin-mtls": {1, (*scenario).standInMutualTLS},
 	}
 }
 
@@ -116,6 +120,56 @@ func (s *scenario) standInSSO([]string) {
 	s.Defer(front.Close)
 	provider.Config.Issuer = front.URL
 	s.exportJSON("oidc", provider.Config)
+}
+
+// standInVerifier starts a stand-in for a Kubernetes API, a webhook, an OTLP collector and a parent proxy. It accepts
+// the token "valid" and the login "ann:valid", and echoes any other. Its URLs are in $verifier and $verifier_tls, and
+// its root certificate is in verifier.pem.
+func (s *scenario) standInVerifier([]string) {
+	kubernetes := kubetest.New("")
+	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		token, login := r.Header.Get("Authorization"), r.Header.Get("Proxy-Authorization")
+
+		switch {
+		case r.URL.IsAbs():
+			if login != "Basic "+base64.StdEncoding.EncodeToString([]byte("ann:valid")) {
+				http.Error(w, login, http.StatusProxyAuthRequired)
+			}
+		case r.URL.Path == "/hooks/valid":
+		case strings.HasPrefix(r.URL.Path, "/hooks/"):
+			http.Error(w, r.URL.Path, http.StatusNotFound)
+		case token != "Bearer valid":
+			http.Error(w, fmt.Sprintf(`{"message": %q}`, token), http.StatusUnauthorized)
+		case r.Method == http.MethodGet:
+			kubernetes.ServeHTTP(w, r)
+		}
+	})
+
+	secure := httptest.NewTLSServer(handler)
+	s.Defer(func() {
+		_ = secure.Config.Close() // ends the watches, which Close would wait for
+		secure.Close()
+	})
+	s.saveCertificate("verifier", secure.Certificate().Raw)
+	s.Setenv("verifier_tls", secure.URL)
+	s.Setenv("verifier", s.serveHTTP(handler))
+}
+
+// standInMutualTLS serves empty responses at $mtls to clients with one certificate: standin-mtls FILE. Its own root
+// certificate is in mtls.pem.
+func (s *scenario) standInMutualTLS(args []string) {
+	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("X-Nomad-Index", "1")
+		_, _ = fmt.Fprint(w, "null")
+	}))
+	server.EnableHTTP2 = true
+	server.Config.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelDebug)
+	server.TLS = &tls.Config{ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: x509.NewCertPool()}
+	server.TLS.ClientCAs.AppendCertsFromPEM([]byte(s.ReadFile(args[0])))
+	server.StartTLS()
+	s.Defer(server.Close)
+	s.saveCertificate("mtls", server.Certificate().Raw)
+	s.Setenv("mtls", server.URL)
 }
 
 func (s *scenario) serveHTTP(handler http.Handler) string {

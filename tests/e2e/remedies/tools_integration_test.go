@@ -82,7 +82,8 @@ func (s *scenario) useStepCA(t *testing.T, port string) {
 	s.Setenv("next_pki", filepath.Dir(catest.NewPKI(t, catest.Options{}).Root.CertFile))
 }
 
-// standInVault puts the ca block for a stand-in Vault in $vault. The files role/not_before_duration and role/max_ttl are the role's settings.
+// standInVault puts the ca block for a stand-in Vault in $vault, and a login in $approle.
+// The files role/not_before_duration and role/max_ttl are the role's settings.
 func (s *scenario) standInVault(t *testing.T) {
 	t.Helper()
 	vault, role := catest.Vault(t, catest.Options{}), s.MkAbs("role")
@@ -101,4 +102,5 @@ func (s *scenario) standInVault(t *testing.T) {
 	}
 	vault.Tamper.Store(&applyRole)
 	s.exportJSON("vault", vault.Config)
+	s.exportJSON("approle", vault.Tokens.AppRole())
 }

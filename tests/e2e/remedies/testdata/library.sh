@@ -62,3 +62,13 @@ connect_job() { job "service {; name = \"web\"; port = 80; connect {; $1; }; }";
 
 # api METHOD PATH [BODY] calls the HTTP API. It needs curl, so only slow scenarios may use it.
 api() { curl -sS --fail-with-body --unix-socket "${MESH_ADDR#unix://}" -X "$1" "http://server$2" ${3:+--json "$3"}; }
+
+# rejects PATTERN [FLAG...] prints "reported" if meshctl check matches the pattern without showing the secret "hunter2".
+# accepts [FLAG...] prints "cleared" if it passes without mentioning a rejection.
+rejects() {
+	pattern=$1
+	shift
+	meshctl check "$@" 2>&1 | tee checked
+	grep -Eq "$pattern" checked && ! grep -q hunter2 checked && echo reported
+}
+accepts() { if meshctl check "$@" >checked 2>&1 && ! grep rejected checked; then echo cleared; else cat checked; fi; }
