@@ -28,6 +28,9 @@ func thirdPartySteps(t *testing.T) map[string]step {
 		"use-wine":      {0, (*scenario).useWine},
 		"use-step-ca":   {1, func(s *scenario, args []string) { s.useStepCA(t, args[0]) }},
 		"standin-vault": {0, func(s *scenario, _ []string) { s.standInVault(t) }},
+		"standin-step-ca": {1, func(s *scenario, args []string) { // puts its ca block in the named variable
+			s.exportJSON(args[0], catest.StepCA(t, catest.Options{}).Config)
+		}},
 	}
 }
 
