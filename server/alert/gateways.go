@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
-	"strings"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/causes"
@@ -32,8 +31,7 @@ func gatewayOutages(s *state.Snapshot, problems []catalog.Problem, changes chang
 		}
 		listed[a.ID] = true
 
-		a.Summary, a.Remedy = diagnosis.SplitRemedy(p.Text)
-		a.Summary, a.Cause, _ = strings.Cut(a.Summary, ": ")
+		a.Summary, a.Cause, a.Remedy = diagnosis.SplitProblem(p.Text)
 		a.Cause += changes.gatewayChange(p)
 
 		// A gateway that a Nomad job defines has no resource.

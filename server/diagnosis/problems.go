@@ -39,11 +39,18 @@ func GatewayOutageID(p catalog.Problem) string {
 
 // addProblem adds an alert that displays a text in the format of catalog.Problem.Text. The text doesn't affect the ID.
 func (f *Findings) addProblem(alert client.Alert, about, text string, which ...string) {
-	text, alert.Remedy = SplitRemedy(text)
-	text, alert.Cause, _ = strings.Cut(text, ": ")
+	text, alert.Cause, alert.Remedy = SplitProblem(text)
 	alert.Summary = about + ": " + text
 
 	f.Add(alert, which...)
+}
+
+// SplitProblem separates the parts of a text in the format of catalog.Problem.Text, for display.
+func SplitProblem(text string) (summary, cause, remedy string) {
+	text, remedy = SplitRemedy(text)
+	summary, cause, _ = strings.Cut(text, ": ")
+
+	return summary, cause, remedy
 }
 
 // SplitRemedy separates the remedy from a text in the format of catalog.Problem.Text, for display.
