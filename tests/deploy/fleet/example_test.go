@@ -38,17 +38,29 @@ func readInventory(t *testing.T) map[string]inventoryGroup {
 	return groups
 }
 
-// guideSteps returns the workstation's commands between a heading of the guide and the next one.
-func guideSteps(t *testing.T, heading string) []docs.Step {
+// A guideStep is either a command, or a diff of one of the example's files.
+type guideStep struct {
+	docs.Step
+
+	diff string
+}
+
+// guideSteps returns the workstation's commands and edits between a heading of the guide and the next one.
+func guideSteps(t *testing.T, heading string) []guideStep {
 	t.Helper()
 
 	_, section, _ := strings.Cut(string(check.Must(os.ReadFile(guidePage))), "## "+heading+"\n")
 	section, _, _ = strings.Cut(section, "\n##")
 
-	var steps []docs.Step
+	var steps []guideStep
 	for _, snippet := range check.Must(docs.Snippets(guidePage, section)) {
-		if snippet.Host == "workstation" {
-			steps = append(steps, check.Must(docs.Transcript(snippet.Text))...)
+		switch {
+		case snippet.Lang == "diff":
+			steps = append(steps, guideStep{diff: snippet.Text})
+		case snippet.Host == "workstation":
+			for _, step := range check.Must(docs.Transcript(snippet.Text)) {
+				steps = append(steps, guideStep{Step: step})
+			}
 		}
 	}
 	if len(steps) == 0 {

@@ -26,6 +26,7 @@ func TestRaft(t *testing.T) {
 	f.follow("Check the result")
 	f.wantNoChanges()
 	f.follow("Give the team access")
+	f.wantRefusal("meshctl denials --token-file secrets/ada.token --dst billing/ledger", "not allowed to tap")
 
 	t.Run("another store is refused", func(t *testing.T) {
 		f := f.in(t)
@@ -43,6 +44,8 @@ func TestRaft(t *testing.T) {
 
 		f.wantRefusal("ansible-playbook workstation.yml", "terraform.token is missing")
 	})
+
+	f.secondWeek()
 }
 
 func (f *fleet) wantRefusal(command, reason string) {

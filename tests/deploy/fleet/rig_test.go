@@ -55,6 +55,11 @@ func (f *fleet) follow(heading string) {
 	f.t.Helper()
 
 	for _, step := range guideSteps(f.t, heading) {
+		if step.diff != "" {
+			applyDiff(f.t, f.dir, step.diff)
+			continue
+		}
+
 		out, status := f.try(step.Command)
 		if status != step.Status || !docs.Matches(step.Output, out) {
 			f.t.Fatalf("%s exited with %d, and printed:\n%s\nwant %d, and:\n%s",

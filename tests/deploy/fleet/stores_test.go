@@ -34,6 +34,7 @@ func TestEtcd(t *testing.T) {
 	f.follow("Deploy")
 	f.wantStore("etcd")
 	f.wantNoChanges()
+	f.secondWeek()
 }
 
 // TestConsul needs a test build of meshd, because released servers refuse to start on Consul 1.8.7.

@@ -106,9 +106,10 @@ func TestFileSnippets(t *testing.T) {
 					t.Error(problems)
 				}
 			case "console", "sh": // TestSnippets checks them
+			case "diff": // tests/deploy/fleet applies them
 			case "text", "mermaid":
 			default:
-				t.Errorf("%s: unknown info string %q: hcl, terraform, yaml, json, console, sh, go, mermaid or text", s.Where(), s.Lang)
+				t.Errorf("%s: unknown info string %q: hcl, terraform, yaml, json, console, sh, go, diff, mermaid or text", s.Where(), s.Lang)
 			}
 		}
 	}

@@ -62,7 +62,7 @@
   loop: "{{ mesh__users.stdout_lines | difference(['nomad']) }}"
   changed_when: true
 
-- name: Find your own settings that refer to meshd
+- name: Find your own settings that refer to meshd # noqa: risky-shell-pipe
   ansible.builtin.shell:
     cmd: >-
       grep -RlsE '/(etc|lib|run)/meshd/|meshd-(idle|agent)|mesh-proxy|[:#@]7453\b'
