@@ -31,7 +31,9 @@ func (f *fleet) newVisitor() visitor {
 	transport := &http.Transport{
 		DisableKeepAlives: true,
 		TLSClientConfig:   &tls.Config{RootCAs: roots},
-		DialContext:       func(context.Context, string, string) (net.Conn, error) { return f.workstation.Dial(gateway) },
+		DialContext: func(context.Context, string, string) (net.Conn, error) {
+			return f.workstation.Dial(gateway)
+		},
 	}
 
 	return visitor{client: &http.Client{Transport: transport, Timeout: 30 * time.Second}}

@@ -87,7 +87,8 @@ func (f *fleet) try(command string) (string, int) {
 	}
 	f.t.Logf("%5.1fs  %s", time.Since(start).Seconds(), command)
 
-	transcript := check.Must(os.OpenFile(f.workstation.Path("transcript.txt"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600))
+	path := f.workstation.Path("transcript.txt")
+	transcript := check.Must(os.OpenFile(path, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600))
 	check.Must(transcript.WriteString("$ " + command + "\n" + string(out)))
 	check.NoError(f.t, transcript.Close())
 
