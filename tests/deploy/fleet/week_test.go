@@ -114,15 +114,15 @@ true`
 func (f *fleet) wantPlainNomad() {
 	f.t.Helper()
 
-	const settings = `curl -fsS 127.0.0.1:4646/v1/agent/self && nomad node status -self -verbose &&
-grep -az ^PATH= /proc/$(systemctl show --value --property MainPID nomad)/environ`
+	const readPath = "grep -az ^PATH= /proc/$(systemctl show --value --property MainPID nomad)/environ"
+	path := f.hosts["nomad-1"].Must(readPath)
 	stale := regexp.MustCompile(`.{0,40}(meshd|consul\.version).{0,40}`)
 
 	check.Within(f.t, check.Timeout, "Nomad runs without meshd", func() string {
-		out, err := f.hosts["nomad-1"].Try(settings)
-		if err != nil {
-			return fmt.Sprintf("%v: %s", err, out)
+		out, status := f.try("nomad agent-info -json && nomad node status -self -verbose")
+		if status != 0 || !strings.Contains(out, "CNIPath") {
+			return "cannot read Nomad's settings: " + out
 		}
-		return stale.FindString(out)
+		return stale.FindString(path + out)
 	})
 }
