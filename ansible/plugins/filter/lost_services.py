@@ -39,6 +39,9 @@ _value:
 
 from typing import Any, Callable
 
+# A Nomad client registers itself under this prefix, and stays registered after it is drained.
+NOMAD_CLIENT_ID = "_nomad-client-"
+
 
 def is_serving(status: dict[str, Any]) -> bool:
     """Report whether nothing is known to keep an instance from serving."""
@@ -49,8 +52,8 @@ def lost_services(instances: list[dict[str, Any]], nodes: list[str]) -> list[str
     """Return the services whose serving instances are all on the nodes."""
     hosts: dict[str, set[str]] = {}
     for instance in instances:
-        if is_serving(instance["status"]):
-            namespace, service, node, _id = instance["ref"]["parts"]
+        namespace, service, node, instance_id = instance["ref"]["parts"]
+        if is_serving(instance["status"]) and not instance_id.startswith(NOMAD_CLIENT_ID):
             hosts.setdefault(f"{namespace}/{service}".removeprefix("default/"), set()).add(node)
     return sorted(service for service in hosts if hosts[service].issubset(nodes))
 

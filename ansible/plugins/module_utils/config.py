@@ -65,6 +65,14 @@ def check_server(before: str, after: str, secrets: dict[str, str]) -> None:
             f"cannot change data_dir to {new_data}: the server would start without its data, which is in {old_data}. "
             "Correct data_dir, or stop the server and move the directory first"
         )
+    # Unlike the server's API, this file is available during an outage of the store.
+    store_file = new_data + "/external-store"
+    store = read(store_file).strip()
+    if f"store.{store}" in old and f"store.{store}" not in new:
+        raise UnsafeChange(
+            f"cannot remove the store {store}: it has the mesh's state, so the server would not start. Set mesh_store "
+            f"to {store} until you have migrated. If the state moved while this server was down, delete {store_file}"
+        )
     old_file = old.get("cluster_key_file") or old_data + "/cluster.key"
     new_file = new.get("cluster_key_file") or new_data + "/cluster.key"
     new_keys = secrets.get(new_file) or read(new_file)

@@ -79,7 +79,10 @@
             mode: "0644"
           vars:
             variables:
-              servers: "{{ groups.mesh_servers | map('extract', hostvars, 'ansible_host') | list }}"
+              # Each server's ansible_host, or else its name in the inventory.
+              servers: >-
+                {{ groups.mesh_servers | map('extract', hostvars) | map(attribute='ansible_host', default='')
+                | zip(groups.mesh_servers) | map('select') | map('first') | list }}
               shop_hostname: "{{ shop_hostname }}"
               shop_team_groups: "{{ shop_team_groups }}"
 

@@ -30,7 +30,7 @@
       mesh and its keys, set mesh_uninstall_all=true. To remove one server, see docs/operations/cluster.md.
   when:
     - not mesh_uninstall_all | bool
-    - inventory_hostname in mesh__servers or mesh__present.stdout is search('/server')
+    - inventory_hostname in mesh__servers or mesh__has_server
 
 - name: Fail if only a part of the mesh would be deleted
   ansible.builtin.fail:
@@ -44,6 +44,10 @@
 - name: Read the host's identity
   meshd.mesh.mesh_identity_info:
   register: mesh__identity
+
+- name: Check that only one mesh would be deleted
+  ansible.builtin.import_tasks: scope.yml
+  when: mesh_uninstall_all | bool
 
 - name: Wait for Nomad jobs that may be stopping # nomad job stop returns before they have
   meshd.mesh.mesh_identity_info:

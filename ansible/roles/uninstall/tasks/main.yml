@@ -25,7 +25,7 @@
       loop: [meshd-agent, mesh-proxy]
 
 - name: Revoke the host's credentials
-  when: mesh__owns_node
+  when: mesh__revokes
   delegate_to: "{{ mesh__server.item | default(omit) }}"
   block:
     - name: Delete the Nomad client's token
@@ -44,9 +44,10 @@
 - name: Report a node that may remain
   ansible.builtin.debug:
     msg: >-
-      WARNING: the role did not delete the node {{ mesh__identity.node }}. Unless another machine uses it, run this on a server:
+      WARNING: the role did not delete the node {{ mesh__identity.node }}. Unless another machine uses it, delete any API token
+      with the description "Nomad client {{ mesh__identity.node }}", and run this on a server:
       meshctl delete node {{ mesh__identity.node | quote }}
-  when: mesh__leaves and not mesh__owns_node and (mesh__has_node or not mesh__same_mesh)
+  when: mesh__leaves and not mesh__revokes
 
 - name: Report the state in an external store
   ansible.builtin.debug:

@@ -249,6 +249,74 @@ class Files(unittest.TestCase):
             with self.assertRaisesRegex(self.config.UnsafeChange, text):
                 change("two", **settings)
 
+    def test_server_keeps_its_store(self) -> None:
+        def render(*stores: str) -> str:
+            blocks = {name: {"endpoints": ["https://store.example"]} for name in stores}
+            return str(self.hcl.render({"data_dir": str(self.dir), "store": blocks or None}))
+
+        (self.dir / "external-store").write_text("etcd\n")
+        self.config.check_server(render("etcd"), render("etcd", "consul"), {})
+        self.config.check_server(render("etcd", "consul"), render("etcd"), {})
+        for after in render(), render("consul"):
+            with self.assertRaisesRegex(self.config.UnsafeChange, "cannot remove the store etcd"):
+                self.config.check_server(render("etcd"), after, {})
+
+        (self.dir / "external-store").unlink()  # as after a migration to Raft
+        (self.dir / "store").mkdir()
+        self.config.check_server(render("etcd"), render(), {})
+
+
+class Uninstall(unittest.TestCase):
+    def play(self, tasks: list[dict[str, Any]], **hosts: object) -> str:
+        """Run tasks with the role's variables. Each host's variables stand in for what the role reads from it."""
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        inventory = {"all": {"hosts": hosts}, "mesh_servers": {"hosts": {"srv": self.machine(server=True)}}}
+        scope = {"import_role": {"name": "meshd.mesh.uninstall", "tasks_from": "scope"}}
+        play = {"hosts": "all", "connection": "local", "gather_facts": False, "tasks": [scope, *tasks]}
+        (directory / "hosts.json").write_text(json.dumps(inventory))
+        (directory / "site.yml").write_text(json.dumps([play]))
+        return subprocess.run(
+            ["/usr/bin/ansible-playbook", "--check", "--inventory", "hosts.json", "site.yml"],
+            cwd=directory,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            env={**os.environ, "LC_ALL": "C.UTF-8"},
+        ).stdout
+
+    def machine(self, domain: str = "", server: bool = False, **identity: object) -> dict[str, Any]:
+        known = {"exists": bool(domain), "trust_domain": domain, "displaced": False, "connected": False}
+        return {
+            "mesh__present": {"stdout": "/etc/meshd/server.hcl" if server else "/usr/bin/meshd"},
+            "mesh__identity": {**known, "node": "vm", "roots": ["ours"], **identity},
+            "mesh__node": {"results": [{"found": [{"name": "vm"}]}]},
+            "mesh__roots": {"found": [{"a.example": ["ours"]}]},
+        }
+
+    def test_deletes_only_one_mesh(self) -> None:
+        out = self.play([], other=self.machine(server=True), a=self.machine("a.example"), b=self.machine("b.example"))
+        self.assertIn("other is a server outside the group mesh_servers", out)
+        self.assertIn("hosts of a.example and b.example", out)
+
+    def test_revokes_only_its_own_credentials(self) -> None:
+        out = self.play(
+            [{"debug": {"msg": "{{ inventory_hostname }} revokes: {{ mesh__revokes }}"}}],
+            connected=self.machine("a.example", connected=True),
+            deleted=self.machine("a.example", node="gone"),
+            stopped=self.machine("a.example"),
+            foreign=self.machine("a.example", node="gone", roots=["theirs"]),
+        )
+        for host, revokes in {"connected": True, "deleted": True, "stopped": False, "foreign": False}.items():
+            self.assertIn(f"{host} revokes: {revokes}", out)
+
+    def test_last_nomad_client_can_leave(self) -> None:
+        instances = [
+            {"ref": {"parts": ["default", service, "nomad-1", instance]}, "status": {"health": "passing"}}
+            for service, instance in [("nomad-client", "_nomad-client-abc"), ("web", "_nomad-task-abc")]
+        ]
+        self.assertEqual(load("filter.lost_services").lost_services(instances, ["nomad-1"]), ["web"])
+
 
 class Plugins(unittest.TestCase):
     def test_filters(self) -> None:
