@@ -132,6 +132,9 @@ func (s *Store) Covers(gateway catalog.Name, host string, now time.Time) bool {
 	return slices.ContainsFunc(x.byName[host], valid) || dot > 0 && slices.ContainsFunc(x.byName[host[dot:]], valid)
 }
 
+// HasDefault reports whether a gateway has a certificate for the hosts that no certificate names.
+func (s *Store) HasDefault(gateway catalog.Name) bool { return len(s.of(gateway).defaults) > 0 }
+
 // best returns the first valid certificate that the client supports. It falls back to an expired one, so the client can report the problem.
 func best(certs []*tls.Certificate, hello *tls.ClientHelloInfo) *tls.Certificate {
 	if len(certs) == 1 {

@@ -63,15 +63,21 @@ func (g *Gateway) Restore(outages []Outage, now time.Time) {
 
 // record adds a rejection of a call that v used to serve. It returns v's site, or "" if that isn't enough evidence.
 func (h *history) record(t *trial, v *version, cause Cause, returning bool) string {
+	l, site := t.listener, v.site.Name
+	o := &Outage{Site: site, Listener: l.Name, Port: l.Port, Cause: cause, Since: t.now, last: t.now}
+	o.Partial = cause == NoSite && t.keepsUsedHost(v) || t.bansOneClientOf(v) || t.siteWorkedSince(v, cause)
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	l, site := t.listener, v.site.Name
-	o := &Outage{Site: site, Listener: l.Name, Port: l.Port, Cause: cause, Since: t.now, last: t.now}
-	o.Partial = cause == NoSite && t.keepsUsedHost(v)
-
 	i := slices.IndexFunc(h.outages, func(o *Outage) bool { return o.Site == site && o.Port == l.Port && o.Cause == cause })
-	if i >= 0 {
+	switch {
+	case i < 0:
+	case h.outages[i].Partial && v.retired.After(h.outages[i].Since) && !o.isPartial(l.gateway):
+		// The stragglers of an earlier change must not hide that a later one has taken the site down.
+		h.outages = slices.Delete(h.outages, i, i+1)
+		i = -1
+	default:
 		o = h.outages[i]
 	}
 

@@ -145,3 +145,89 @@ func TestIntendedChangesAreNoOutage(t *testing.T) {
 	p.call(2, "db.test")
 	p.want(0, "")
 }
+
+func TestUnrelatedChangeDoesNotReopenAnIntendedOne(t *testing.T) {
+	t.Parallel()
+
+	for host, intended := range map[string]func(*gateway.Site){
+		"new.test": func(s *gateway.Site) { s.Hosts = []string{"new.test"} },
+		"db.test":  func(s *gateway.Site) { s.Access = []gateway.Access{{Allow: gateway.Networks{"10.0.0.2"}}} },
+	} {
+		p := newPassthrough(t)
+		p.apply(func(g *gateway.Gateway) { intended(&g.Sites[0]) })
+		p.call(2, host)
+
+		p.apply(func(g *gateway.Gateway) {
+			intended(&g.Sites[0])
+			g.PerClient.Concurrent = 9
+		})
+		p.call(3, "db.test")
+		p.want(0, "")
+	}
+}
+
+func TestStragglersDoNotHideALaterOutage(t *testing.T) {
+	t.Parallel()
+	p := newPassthrough(t)
+	p.apply(func(g *gateway.Gateway) { g.Sites[0].Hosts = []string{"new.test"} })
+	p.call(2, "new.test")
+	p.call(1, "db.test")
+	p.want(0, catalog.SeverityWarning)
+
+	p.apply(func(g *gateway.Gateway) { g.Sites[0].Hosts = []string{"nwe.test"} })
+	p.call(2, "new.test")
+	p.call(1, "db.test")
+	p.want(0, catalog.SeverityError)
+}
+
+func TestDenyListOnAQuietSite(t *testing.T) {
+	t.Parallel()
+
+	for name, row := range map[string]struct {
+		deny        gateway.Networks
+		otherClient byte
+		want        catalog.Severity
+	}{
+		"one of the clients": {gateway.Networks{"10.0.0.1"}, 9, ""},
+		"the only client":    {gateway.Networks{"10.0.0.1"}, 1, catalog.SeverityError},
+		"a network":          {gateway.Networks{"10.0.0.0/8"}, 9, catalog.SeverityError},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			p := newPassthrough(t)
+			p.call(row.otherClient, "db.test")
+			p.apply(func(g *gateway.Gateway) { g.Sites[0].Access = []gateway.Access{{Deny: row.deny}} })
+			p.call(1, "db.test")
+			p.want(0, row.want)
+		})
+	}
+}
+
+// standInCertificates responds the same for every host.
+type standInCertificates struct{ covers, hasDefault bool }
+
+func (c standInCertificates) Covers(catalog.Name, string, time.Time) bool { return c.covers }
+
+func (c standInCertificates) HasDefault(catalog.Name) bool { return c.hasDefault }
+
+// A CDN sends the public hostname over a connection to the origin's name, and scanners then try the public one.
+func TestOnlyAHostThatHadACertificateCanLoseIt(t *testing.T) {
+	t.Parallel()
+
+	for before, want := range map[standInCertificates]catalog.Severity{
+		{}:                 "",
+		{covers: true}:     catalog.SeverityError,
+		{hasDefault: true}: catalog.SeverityError,
+	} {
+		p := &passthrough{t: t, now: time.Now()}
+		p.apply(func(g *gateway.Gateway) { g.Listeners[0].Protocol = gateway.HTTPS })
+
+		l := p.gateway.Listeners[0]
+		l.SessionOpened(l.Site("db.test"), peer(0, 0, 1), "db.test", before)
+		p.wait(0)
+
+		rejection := ingress.Rejection{Cause: ingress.NoCertificate, Peer: peer(0, 0, 2), Host: "db.test"}
+		l.Rejected(rejection, &p.certificates, p.now)
+		p.want(time.Minute, want)
+	}
+}

@@ -69,7 +69,7 @@ func (t *trial) against(v *version) (cause Cause, returning bool) {
 	seen := v.successes.Load()
 	knownClient := seen.clients.has(emptyFingerprint.from(t.key))
 
-	if t.lostCertificate(seen) {
+	if t.lostCertificate(v) {
 		if t.site == nil { // ACME certificates follow the sites' hosts
 			return NoSite, knownClient
 		}
@@ -110,13 +110,58 @@ func (t *trial) keepsUsedHost(v *version) bool {
 	})
 }
 
+// siteWorkedSince reports whether a later version than v, since replaced, served other calls while it excluded this one.
+// An unrelated change then doesn't have to show again that the site works.
+func (t *trial) siteWorkedSince(v *version, cause Cause) bool {
+	if !slices.Contains([]Cause{NoSite, NoRule, Address, Password, Token}, cause) {
+		return false
+	}
+
+	current := t.listener.versionOf(v.site.Name)
+	for _, later := range t.listener.gateway.history.all() {
+		switch {
+		case later == v:
+			return false
+		case later == current, later.site.Name != v.site.Name, later.listener.Port != v.listener.Port:
+		case later.served.Load() == 0:
+		case cause == NoSite && t.keepsUsedHost(later), cause != NoSite && !t.wasAdmitted(later):
+			return true
+		}
+	}
+
+	return false
+}
+
+// bansOneClientOf reports whether a deny list singles out the client's address, and v served other clients too. If it
+// didn't, the address may be a load balancer's.
+func (t *trial) bansOneClientOf(v *version) bool {
+	if t.Cause != Address || v.successes.Load().clientCount.Load() < 2 {
+		return false
+	}
+
+	return slices.ContainsFunc(t.site.access, func(a access) bool {
+		return a.deny.Has(t.client) && !a.deny.Has(t.client.Prev()) && !a.deny.Has(t.client.Next())
+	})
+}
+
 // lostCertificate reports whether a handshake failed for a host whose certificate has since expired or disappeared. If
 // the gateway presents an invalid one, it is the client that ends the handshake.
-func (t *trial) lostCertificate(seen *successes) bool {
-	missing := t.Cause == NoCertificate && seen.hosts.has(t.host)
-	invalid := t.Cause == BadHandshake && seen.hosts.has(t.host.with(certified))
+func (t *trial) lostCertificate(v *version) bool {
+	hosts := &v.successes.Load().hosts
 
-	return (missing || invalid) && !t.certificates.Covers(t.listener.gateway.name, t.Host, t.now)
+	var worked bool
+
+	switch {
+	case t.Cause == BadHandshake:
+		worked = hosts.has(t.host.with(certified))
+	case t.Cause != NoCertificate:
+	case v.listener.Protocol.EndsTLS(): // a served Host header need not have been the handshake's server name
+		worked = hosts.has(t.host.with(certified)) || hosts.has(t.host.with(byDefault))
+	default:
+		worked = hosts.has(t.host)
+	}
+
+	return worked && !t.certificates.Covers(t.listener.gateway.name, t.Host, t.now)
 }
 
 // listenerChanged reports whether a change explains a rejection that doesn't depend on a site.

@@ -11,6 +11,7 @@ import (
 // Certificates reports which hosts a gateway has a valid certificate for; see certstore.Store.
 type Certificates interface {
 	Covers(gateway catalog.Name, host string, now time.Time) bool
+	HasDefault(gateway catalog.Name) bool
 }
 
 // A fingerprint is an FNV-1a hash of some of a call's properties.
@@ -19,8 +20,8 @@ type fingerprint uint64
 const (
 	emptyFingerprint fingerprint = 14695981039346656037
 	fnvPrime                     = 1099511628211
-	// certified marks a host that had a valid certificate. No byte of a hostname has this value.
-	certified = 256
+	// These mark a host that had a valid certificate, or only the default one. No byte of a hostname has these values.
+	certified, byDefault = 256, 257
 )
 
 func (f fingerprint) with(n uint64) fingerprint { return (f ^ fingerprint(n)) * fnvPrime }
@@ -109,6 +110,8 @@ func (s *fingerprintSet) add(f fingerprint) bool {
 // many clients can't evict the few hosts.
 type successes struct {
 	hosts, requests, clients, visits fingerprintSet
+
+	clientCount atomic.Uint64 // evicted clients count again
 }
 
 // Succeeded records that an admitted request got a response below 400.
@@ -137,8 +140,16 @@ func (l *Listener) succeeded(site *Site, host, path string, client clientKey, ce
 		return
 	}
 
-	seen.clients.add(emptyFingerprint.from(client))
-	if seen.hosts.add(ofHost) && l.Protocol.EndsTLS() && certificates.Covers(l.gateway.name, host, time.Now()) {
+	if seen.clients.add(emptyFingerprint.from(client)) {
+		seen.clientCount.Add(1)
+	}
+	seen.hosts.add(ofHost)
+
+	switch {
+	case !l.Protocol.EndsTLS():
+	case seen.hosts.has(ofHost.with(certified)), certificates.Covers(l.gateway.name, host, time.Now()):
 		seen.hosts.add(ofHost.with(certified))
+	case certificates.HasDefault(l.gateway.name):
+		seen.hosts.add(ofHost.with(byDefault))
 	}
 }
