@@ -15,11 +15,13 @@ import (
 func TestBusyServerScansEveryHost(t *testing.T) {
 	for _, servers := range []int{1, 2} {
 		synctest.Test(t, func(t *testing.T) {
-			// The servers share a CPU that reads one response at a time.
-			cpu := make(chan struct{}, 1)
-			f := &fleet{hosts: 100 * servers, perHost: 1, delay: func() {
+			// Each server reads one response at a time. In a shared queue, the scheduler could put a server's last few
+			// hosts behind all of the other's, and they would look frozen.
+			cpus := []chan struct{}{make(chan struct{}, 1), make(chan struct{}, 1)}
+			f := &fleet{hosts: 100 * servers, perHost: 1, delay: func(host int) {
+				cpu := cpus[host%servers]
 				cpu <- struct{}{}
-				retry.Sleep(t.Context(), 16*time.Millisecond/time.Duration(servers))
+				retry.Sleep(t.Context(), 16*time.Millisecond)
 				<-cpu
 			}}
 			f.start(t, servers)

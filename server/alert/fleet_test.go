@@ -36,8 +36,8 @@ type fleet struct {
 	oldAgents bool
 	// disturb, if set, returns the share of failed calls and the extra latency of a row.
 	disturb func(k *tally.Key, end time.Time) (float64, time.Duration)
-	// delay, if set, runs before a server reads a response.
-	delay func()
+	// delay, if set, runs before a server reads a host's response.
+	delay func(host int)
 
 	state   *state.State
 	servers []*query.Querier
@@ -175,7 +175,7 @@ func (a *fleetAgent) Recv() (*meshpb.WatchAnswer, error) {
 		return nil, a.context().Err()
 	case asked := <-a.queries:
 		if a.fleet.delay != nil {
-			a.fleet.delay()
+			a.fleet.delay(a.host)
 		}
 
 		return &meshpb.WatchAnswer{Id: asked.GetId(), Answer: slices.Clone(a.respond(asked.GetQuery()))}, nil

@@ -18,16 +18,18 @@ func TestOvertimeLastsWhileHostsRespond(t *testing.T) {
 	for name, test := range map[string]struct {
 		hosts, responding int
 		interval          time.Duration // between responses
+		pause             time.Duration // after half of the responses
 		fixed, elastic    time.Duration // the wait with each kind of timeout
 	}{
-		"dead host":             {20, 19, ms, recentTimeout, recentTimeout},
-		"partition":             {100, 50, ms, recentTimeout, recentTimeout},
-		"dead host among many":  {1000, 999, ms, 1750 * ms, 1750 * ms},
-		"no responses":          {5000, 0, ms, 1750 * ms, 1750 * ms},
-		"slow hosts":            {1000, 100, 99 * ms, 2000 * ms, 2000 * ms},
-		"backlog":               {5000, 5000, 2 * ms, recentTimeout + maxOvertime, 10000 * ms},
-		"backlog and dead host": {2101, 2100, ms, 2500 * ms, 2500 * ms},
-		"endless backlog":       {5000, 5000, 10 * ms, recentTimeout + maxOvertime, limit + maxExtension},
+		"dead host":             {20, 19, ms, 0, recentTimeout, recentTimeout},
+		"partition":             {100, 50, ms, 0, recentTimeout, recentTimeout},
+		"dead host among many":  {1000, 999, ms, 0, 1750 * ms, 1750 * ms},
+		"no responses":          {5000, 0, ms, 0, 1750 * ms, 1750 * ms},
+		"slow hosts":            {1000, 100, 99 * ms, 0, 2000 * ms, 2000 * ms},
+		"backlog":               {5000, 5000, 2 * ms, 0, recentTimeout + maxOvertime, 10000 * ms},
+		"backlog and dead host": {2101, 2100, ms, 0, 2500 * ms, 2500 * ms},
+		"backlog with a pause":  {1000, 1000, 4 * ms, 800 * ms, 2000 * ms, 4800 * ms},
+		"endless backlog":       {5000, 5000, 10 * ms, 0, recentTimeout + maxOvertime, limit + maxExtension},
 	} {
 		for _, elastic := range []bool{false, true} {
 			synctest.Test(t, func(t *testing.T) {
@@ -47,7 +49,11 @@ func TestOvertimeLastsWhileHostsRespond(t *testing.T) {
 
 				for i := range test.responding {
 					respond := func() { all.answered(&hosts[i], query, flow.Answer{Done: true}) }
-					timer := time.AfterFunc(time.Duration(i+1)*test.interval, respond)
+					delay := time.Duration(i+1) * test.interval
+					if i >= test.responding/2 {
+						delay += test.pause
+					}
+					timer := time.AfterFunc(delay, respond)
 					t.Cleanup(func() { timer.Stop() })
 				}
 
