@@ -5,6 +5,7 @@ import (
 	"testing/synctest"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
@@ -13,10 +14,12 @@ func TestLastInstanceIsRemoved(t *testing.T) {
 	for name, row := range map[string]struct {
 		service  string
 		implicit bool
+		ingress  bool
 		want     string
 	}{
 		"no callers":   {service: "old", implicit: true},
 		"declared":     {service: "old", want: "service_empty/default/old"},
+		"a gateway":    {service: "old", implicit: true, ingress: true, want: "service_empty/default/old"},
 		"still called": {service: "db", implicit: true, want: "service_empty/default/db"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -30,6 +33,11 @@ func TestLastInstanceIsRemoved(t *testing.T) {
 				put(s, state.Services, d.Ref(), d.Service())
 				if row.implicit {
 					put(s, state.ImplicitServices, d.Ref(), state.ImplicitService{Spec: d.Service()})
+				}
+				if row.ingress {
+					put(s, state.Clusters, state.Singleton{}, state.Cluster{FeatureLevel: catalog.FeatureLevel})
+					listeners := []gateway.Listener{{Name: "http", Port: 80, Protocol: gateway.HTTP}}
+					put(s, state.Gateways, d.Ref(), gateway.Gateway{Name: d.Name, Namespace: d.Namespace, Listeners: listeners})
 				}
 				check.Must(s.state.Update(t.Context(), func(tx *state.Tx) error {
 					state.Instances.Delete(tx, catalog.InstanceKey{Service: d.Ref(), Node: "vm-" + d.Name, ID: d.ID})

@@ -89,7 +89,8 @@ func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) 
 // isRetiring reports whether an implicit service is only waiting to be removed, as after a rename. If that is a
 // mistake, its calls fail, or hosts report a missing upstream once it is gone.
 func isRetiring(s *state.Snapshot, name catalog.Name, status client.ServiceStatus, traffic *service) bool {
-	if !status.Implicit || status.Routed {
+	_, isGateway := state.Gateways.Get(s, name) // no proxy counts its clients' failed calls
+	if !status.Implicit || status.Routed || isGateway {
 		return false
 	}
 
