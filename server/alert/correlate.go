@@ -79,6 +79,8 @@ type finding struct {
 	lastSeen time.Time
 	// outlives is the ID of a cause that ends when callers eject or avoid the instance, although that is still broken.
 	outlives string
+	// trails is the ID of a root cause that can end before the finding first shows, so that no scan sees both.
+	trails string
 	// lasting findings come from the evaluation over minutes.
 	lasting bool
 	// blamed is the part of dueTo that minutes of evidence about a dependency support.

@@ -113,6 +113,11 @@ func (in *inference) diagnoseEjection(f *finding, s *service, key catalog.Instan
 		f.lingers = maxEjection
 	}
 
+	slowdownID := slowing.alert(s.key).ID
+	if !stillFails && !s.failsAlone(key) {
+		f.trails = slowdownID
+	}
+
 	own := s.attempts[key]
 	if own == nil || own.Errors == 0 { // it gets no traffic that could show more
 		f.dueTo = append(f.dueTo, is(nodeCutOff, key.Node))
@@ -132,7 +137,7 @@ func (in *inference) diagnoseEjection(f *finding, s *service, key catalog.Instan
 	}
 
 	// When a slow service recovers, its last timeouts can eject an instance while new calls already succeed.
-	slowdown := in.past.alerts[slowing.alert(s.key).ID]
+	slowdown := in.past.alerts[slowdownID]
 	if !stillFails && f.outlives == "" && slowdown.Active && slowdown.Root {
 		f.dueTo = append(f.dueTo, is(serviceSlow, s.key))
 	}

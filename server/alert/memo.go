@@ -111,6 +111,9 @@ func (r *recollection) since(id string) time.Time {
 // isLeftover reports whether a finding's evidence may just have outlasted the cause that explained it.
 func (r *recollection) isLeftover(f *finding, now time.Time) bool {
 	a, until := r.alerts[f.ID], r.explained[f.ID]
+	if cause := r.alerts[f.trails]; cause.Root && cause.Last.After(until) {
+		until = cause.Last
+	}
 
 	return (!a.Active || !a.Root) && f.lingers > 0 && now.Sub(until) <= f.lingers && !f.lastSeen.After(until.Add(recoveryTime))
 }

@@ -179,17 +179,10 @@ var scenarios = map[string]struct {
 		0:   crash("db"),
 		50:  both(rate(0), func(s *simulation) { s.setHealth("db", catalog.HealthPassing, "") }),
 	}, "service_down/db", chain},
-	"ejection after the last timeouts": {script{
-		0:  set("db", slow),
-		46: set("db", fault{delay: time.Second, failEvery: 1}),
-		50: set("db", fault{}),
-		58: func(s *simulation) {
-			s.report("vm-orders", catalog.Problem{
-				Code: catalog.ProblemEjected, Severity: catalog.SeverityWarning,
-				Service: "default/db", Node: "vm-db", Instance: "db",
-			})
-		},
-	}, "latency/db", chain},
+
+	"ejection after the last timeouts": {slowdownWithEjectionAt(58), "latency/db", chain},
+	"ejection after the recovery":      {slowdownWithEjectionAt(63), "latency/db", chain},
+
 	"route to nowhere":  {script{0: both(reroute("db"), set("db", fault{reason: "no-healthy-instance"}))}, "change/db", chain},
 	"timeout too short": {script{0: both(reroute("db"), set("db", fault{reason: "timeout", transit: time.Millisecond}))}, "change/db", chain},
 
@@ -222,6 +215,21 @@ var scenarios = map[string]struct {
 		s.allow("web", "orders", 5*time.Minute)
 		s.allow("*", "orders", 0)
 	}}},
+}
+
+// slowdownWithEjectionAt returns a slowdown of db that ends in timeouts. A caller reports the resulting ejection later.
+func slowdownWithEjectionAt(second int) script {
+	return script{
+		0:  set("db", slow),
+		46: set("db", fault{delay: time.Second, failEvery: 1}),
+		50: set("db", fault{}),
+		second: func(s *simulation) {
+			s.report("vm-orders", catalog.Problem{
+				Code: catalog.ProblemEjected, Severity: catalog.SeverityWarning,
+				Service: "default/db", Node: "vm-db", Instance: "db",
+			})
+		},
+	}
 }
 
 func rootCauses(alerts []client.Alert) (ids []string) {
