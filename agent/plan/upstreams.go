@@ -1,7 +1,10 @@
 package plan
 
 import (
+	"cmp"
+	"net"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/meshd/meshd/agent/source"
@@ -20,27 +23,42 @@ func FindUpstreams(
 	})
 
 	// Instances in one network share their listeners.
-	declaredIn := map[string]bool{}
+	listenersIn := map[string][]string{}
 	for _, s := range instances {
+		network := s.Network.Name()
 		for _, u := range s.Definition.Upstreams {
 			if u.Ref() == test.Destination && u.Peer() == test.Peer {
-				declaredIn[s.Network.Name()] = true
+				listenersIn[network] = append(listenersIn[network], upstreamAddress(u))
 			}
 		}
 	}
 
 	// Routes, failover, authorizers and gateway sites add clusters that no upstream names.
 	prefix := proxy.ClusterName(test.Source, test.Destination, "")
-	indirect := len(declaredIn) == 0 && slices.ContainsFunc(config.Clusters, func(c proxy.Cluster) bool {
+	indirect := len(listenersIn) == 0 && slices.ContainsFunc(config.Clusters, func(c proxy.Cluster) bool {
 		return strings.HasPrefix(c.Name, prefix) && PeerOf(c) == test.Peer
 	})
 
 	for _, s := range instances {
-		reaches := declaredIn[s.Network.Name()] || indirect || needsNoUpstream(config, s)
-		results = append(results, observation.UpstreamResult{Missing: !reaches, Origin: originOf(s)})
+		result := observation.UpstreamResult{Origin: originOf(s)}
+		if !indirect && !needsNoUpstream(config, s) {
+			result.Listeners = listenersIn[s.Network.Name()]
+			result.Missing = len(result.Listeners) == 0
+		}
+
+		results = append(results, result)
 	}
 
 	return results
+}
+
+// upstreamAddress returns the address or socket at which a caller reaches an upstream.
+func upstreamAddress(u catalog.Upstream) string {
+	if u.LocalSocket != "" {
+		return u.LocalSocket
+	}
+
+	return net.JoinHostPort(cmp.Or(u.LocalAddress, catalog.DefaultAddress), strconv.Itoa(int(u.LocalPort)))
 }
 
 // needsNoUpstream reports whether an instance chooses its destinations call by call, or connects without the proxy.

@@ -15,6 +15,8 @@ type UpstreamResult struct {
 	// Missing means that the instance has no upstream for the destination, and no way to call it without one.
 	Missing bool   `json:"missing,omitzero"`
 	Origin  Origin `json:"origin,omitempty"`
+	// Listeners are the local addresses of the instance's upstreams for the destination, if it has no other way to call.
+	Listeners []string `json:"listeners,omitempty"`
 }
 
 // An Origin is the kind of place where an instance and its upstreams are defined. Newer agents may send other values.

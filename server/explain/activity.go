@@ -187,10 +187,12 @@ func (a *activity) addCalls(seen Observations) {
 		evidence += fmt.Sprintf(", but %d of the %d to one endpoint failed", broken.Errors, broken.Calls())
 	}
 
+	idle := total.Calls() == 0 && total.Open == 0 && total.Waiting.Count == 0
+
 	switch silence := silenceOf(rows, a.scope.question.Now); {
 	case verdict != flow.Good:
 	case silence > 0 && hasStopped(seen.History, silence):
-		verdict = flow.NoEvidence
+		verdict, idle = flow.NoEvidence, true
 		evidence += fmt.Sprintf(", but this steady traffic stopped %s ago", silence)
 	case a.noUpstream:
 		verdict = flow.NoEvidence
@@ -208,6 +210,9 @@ func (a *activity) addCalls(seen Observations) {
 		a.add(client.FactFail, text)
 	default:
 		a.downgrade(client.VerdictNoEvidence, "no evidence that calls succeed")
+		if idle {
+			text += a.scope.listenerHint(seen.Upstreams)
+		}
 		a.Facts = append(a.Facts, client.NoEvidence(text))
 	}
 

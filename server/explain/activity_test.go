@@ -50,10 +50,13 @@ func TestActivity(t *testing.T) {
 		return explain.Observations{Calls: succeeding, Upstreams: byNode}
 	}
 
+	listening := map[string][]observation.UpstreamResult{"vm-a": {{Listeners: []string{"127.0.0.1:9119"}}}}
+
 	for name, row := range map[string]struct {
 		seen          explain.Observations
 		verdict, says string
 	}{
+		"unused port":    {explain.Observations{Upstreams: listening}, unknown, "its upstream at 127.0.0.1:9119"},
 		"no upstream":    {upstreams(observation.UpstreamResult{Missing: true}), bad, "web has no upstream for api,"},
 		"one lacks it":   {upstreams(observation.UpstreamResult{}), good, "no upstream for api on vm-a →"},
 		"older agent":    {upstreams(), good, "no upstream for api on vm-a →"},

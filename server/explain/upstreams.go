@@ -71,6 +71,26 @@ func (a *activity) addUpstreams(byNode map[string][]observation.UpstreamResult) 
 	a.add(client.FactFail, summary+", so its calls don't reach the proxy → "+remedy)
 }
 
+// listenerHint says where the source must connect, or returns "". A caller that uses another port looks idle.
+func (s Scope) listenerHint(byNode map[string][]observation.UpstreamResult) string {
+	var listeners []string
+
+	for _, results := range byNode {
+		for _, result := range results {
+			listeners = append(listeners, result.Listeners...)
+		}
+	}
+
+	if len(listeners) == 0 {
+		return ""
+	}
+
+	slices.Sort(listeners)
+
+	return fmt.Sprintf(" → if %s is calling, check that it connects to its upstream at %s",
+		s.question.source(), firstFew(slices.Compact(listeners)))
+}
+
 func isEgress(s *state.Snapshot, service catalog.Name) bool {
 	return s.DirectEgress(service) != nil || len(egressGateways(s, service)) > 0
 }
