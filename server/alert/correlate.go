@@ -48,6 +48,7 @@ const (
 	callsSlow                             // the service's calls to the other are slow, for any reason
 	undiagnosed                           // the finding with this ID is waiting for evidence
 	proxyStarved                          // the node's proxy is short of CPU time
+	notRegistered                         // the servers reject a host's instance of the service
 )
 
 func is(kind conditionKind, of string) condition { return condition{Kind: kind, Of: of} }

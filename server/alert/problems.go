@@ -59,6 +59,8 @@ func hostFindings(s *state.Snapshot, node string, problems []catalog.Problem, mi
 		switch {
 		case problem.Code == "proxy_capacity" && problem.Kind == "cpu":
 			f.explains = []condition{is(proxyStarved, node)}
+		case problem.Code == catalog.ProblemRegistration:
+			f.explains = rejectedServices(s, node, problem.Service)
 		case problem.Code != catalog.ProblemPlan:
 		case problem.Kind == causes.ProxyHung:
 			f.explains, f.dueTo = []condition{is(nodeDown, node)}, nil
@@ -71,6 +73,31 @@ func hostFindings(s *state.Snapshot, node string, problems []catalog.Problem, mi
 		}
 
 		all = append(all, f)
+	}
+
+	return all
+}
+
+// rejectedServices returns the conditions that a rejected registration explains. If the node may not run an unknown
+// service, but is meant to run one with almost that name, a typo has removed that one.
+func rejectedServices(s *state.Snapshot, nodeName, service string) []condition {
+	name, err := catalog.ParseName(service)
+	if err != nil {
+		return nil
+	}
+
+	all := []condition{is(notRegistered, service)}
+
+	node, _ := state.Nodes.Get(s, nodeName)
+	if node.Value.MayRun(name) || explain.Exists(s, name) {
+		return all
+	}
+
+	for _, pattern := range node.Value.Services {
+		listed, err := catalog.ParseName(pattern)
+		if err == nil && listed.Namespace == name.Namespace && catalog.Closest(name.Name, []string{listed.Name}) != "" {
+			all = append(all, is(notRegistered, listed.String()))
+		}
 	}
 
 	return all
@@ -89,7 +116,10 @@ func missingUpstreams(s *state.Snapshot, missing map[catalog.Name]bool) (all []f
 			Code: "service_empty", Severity: client.FactWarn, Service: service, Summary: "service " + name.Short() + " has no instances",
 			Cause: "it is not registered, but other services have it as an upstream", Remedy: "start the service, or correct or remove those upstreams",
 		})
-		all = append(all, finding{Alert: alert, certainty: minor, explains: []condition{is(serviceGone, service), is(serviceDown, service)}})
+		all = append(all, finding{
+			Alert: alert, certainty: minor, dueTo: []condition{is(notRegistered, service)},
+			explains: []condition{is(serviceGone, service), is(serviceDown, service)},
+		})
 	}
 
 	return all

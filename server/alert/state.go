@@ -61,6 +61,9 @@ func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) 
 		if drained := explainHealth(s, name, &a); a.Code != "" && (status.Healthy == 0 || status.Healthy+drained < status.Instances) {
 			one := finding{Alert: a, explains: []condition{is(serviceDown, a.Service)}, dueTo: healthCauses(s, name, g.find(name))}
 			one.dueTo = append(one.dueTo, is(serviceFlaps, a.Service))
+			if status.Instances == 0 {
+				one.dueTo = append(one.dueTo, is(notRegistered, a.Service))
+			}
 			if status.Routed {
 				for _, target := range statuses.Routed(name).Broken {
 					one.dueTo = append(one.dueTo, is(serviceGone, target.String()), is(serviceDown, target.String()))

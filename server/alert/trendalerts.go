@@ -113,7 +113,10 @@ func (in *inference) trendFinding(s *service, t *trend) finding {
 
 	f := finding{
 		Alert: a, overdue: true, lingers: maxEjection, lasting: true, trend: t.checkpoint(), lastSeen: t.lastSeen(), node: t.place.node,
-		explains: []condition{t.kind.condition(s.key)}, dueTo: in.trendCauses(s, t), blamed: in.blameCauses(s.key, t.blames),
+		explains: []condition{t.kind.condition(s.key)}, dueTo: in.trendCauses(s, t),
+	}
+	if !in.blamesRecovered(s, t) {
+		f.blamed = in.blameCauses(s.key, t.blames)
 	}
 	if f.node != "" {
 		f.outlives = slowVersionID(s.key)
@@ -188,6 +191,21 @@ func (in *inference) blameCauses(caller string, chain []blame) []condition {
 	dependency := serviceKey(chain[0].dependency, in.trustDomain)
 
 	return []condition{{callsDenied, caller, dependency}, chain[0].kind.condition(dependency)}
+}
+
+// blamesRecovered reports whether a trend blames the errors of a dependency whose calls all succeed again. That
+// explains the service's past failures, but not its current ones.
+func (in *inference) blamesRecovered(s *service, t *trend) bool {
+	if len(t.blames) == 0 || t.blames[0].kind != failing {
+		return false
+	}
+
+	blamed := serviceKey(t.blames[0].dependency, in.trustDomain)
+
+	return slices.ContainsFunc(s.dependencies, func(e *edge) bool {
+		seen := e.seen.sum(wholeWindow())
+		return e.to.key == blamed && seen.Calls() > 0 && seen.failed() == 0
+	})
 }
 
 // blamedFindings describes the dependencies behind a trend, whose own share of bad calls may be too small for an alert.

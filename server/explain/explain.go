@@ -244,7 +244,7 @@ func (e *explanation) addSource() {
 	case e.addExclusion(client.FactWarn, n):
 	default:
 		e.fact(client.FactWarn, "service %s is not registered on any node", n.Short())
-		e.Next = append(e.Next, "define service "+n.Short()+" in services.d on its host")
+		e.Next = append(e.Next, "define service "+n.Short()+" in a service file, container labels or a Nomad job")
 	}
 }
 
@@ -303,7 +303,7 @@ func (e *explanation) addDestination(routed bool) {
 func howToRun(s *state.Snapshot, service catalog.Name) string {
 	gateways := egressGateways(s, service)
 	if len(gateways) == 0 {
-		return "define service " + service.Short() + " in services.d on a host"
+		return "define service " + service.Short() + " in a service file, container labels or a Nomad job"
 	}
 	switch node, exists := state.Nodes.Get(s, gateways[0]); {
 	case !exists:
