@@ -11,11 +11,12 @@ job "web" {
     shutdown_delay = "5s"
 
     update {
-      canary           = 1
-      auto_promote     = true
-      auto_revert      = true
-      min_healthy_time = "5s"
-      healthy_deadline = "2m"
+      canary            = 1
+      auto_promote      = true
+      auto_revert       = true
+      min_healthy_time  = "5s"
+      healthy_deadline  = "2m"
+      progress_deadline = "3m"
     }
 
     service {

@@ -18,6 +18,8 @@ const (
 	diagnosisLimit = 2 * time.Minute
 	// healthyPeriod is how long the shop must work to count as unharmed. It also separates the mistakes.
 	healthyPeriod = 45 * time.Second
+	// Several mistakes in a row are a recurring outage, whose alert lasts for twice a pause of up to 330 seconds.
+	resolveLimit = 12 * time.Minute
 )
 
 // A mistake changes one line of one of the example's files.
@@ -51,7 +53,7 @@ func mistakes() []mistake {
 		{"job protocol", job, `protocol = "http"`, `protocol = "tcp"`, `tcp.*HTTP|HTTP.*tcp`},
 		{"job upstream", job, `name = "stock"`, `name = "stocks"`, `stocks|no upstream for.*stock`},
 		{"job upstream port", job, `= 9191`, `= 9119`, `9119`},
-		{"job port", job, `port = "8080"`, `port = "8000"`, `8000|unhealthy allocations`},
+		{"job port", job, `port = "8080"`, `port = "8000"`, `8000|rolling back to job version`},
 		{"job service", job, `name = "web"`, `name = "www"`, `www|web has no instances`},
 
 		{"host port", vms, `port: 8081`, `port: 8018`, `8018`},
@@ -176,7 +178,7 @@ func (f *fleet) waitUntilHealthy() {
 		}
 		return ""
 	})
-	check.Within(f.t, diagnosisLimit, "the alerts resolve", func() string {
+	check.Within(f.t, resolveLimit, "the alerts resolve", func() string {
 		if out, err := f.meshctl("alerts"); err != nil {
 			return out
 		}
