@@ -59,7 +59,7 @@ func mistakes() []mistake {
 		{"host port", vms, `port: 8081`, `port: 8018`, `8018`},
 		{"host check", vms, `8081/"`, `8081/health"`, `alive.*404|/health`},
 		{"host permission", vms, `services: [api, stock]`, `services: [api]`, `(may not|not allowed to) run.*stock`},
-		{"host containers", vms, `containers: {}`, `container: {}`, `"container"`},
+		{"host containers", vms, `containers: {}`, `container: {}`, `container: no such field`},
 
 		{"container service", container, `service=stock`, `service=stok`, `stok`},
 		{"container protocol", container, `protocol=http`, `protocol=tcp`, `tcp.*HTTP|HTTP.*tcp`},
