@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/rejection"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/client"
@@ -69,7 +70,8 @@ func (c *loginCredentials) alerts(server string) []client.Alert {
 	for _, name := range slices.Sorted(maps.Keys(found)) {
 		rejected := found[name]
 		all = append(all, client.Alert{
-			ID: rejection.Code + "/" + server + "/" + name, Code: rejection.Code, Severity: client.FactFail, Server: server,
+			ID: causes.CredentialRejected + "/" + server + "/" + name, Code: causes.CredentialRejected,
+			Severity: client.FactFail, Server: server,
 			Summary: "server " + server + ": " + rejected.Summary, Cause: rejected.Reason, Remedy: rejected.Remedy,
 		})
 	}

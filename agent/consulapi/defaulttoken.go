@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/internal/rejection"
 )
@@ -86,7 +87,7 @@ func CredentialProblems(s *Server) []catalog.Problem {
 	add := func(kind catalog.ProblemKind, rejected *rejection.Error) {
 		if rejected != nil {
 			all = append(all, catalog.Problem{
-				Code: rejection.Code, Kind: kind, Severity: catalog.SeverityError, Text: rejected.Problem(),
+				Code: causes.CredentialRejected, Kind: kind, Severity: catalog.SeverityError, Text: rejected.Problem(),
 			})
 		}
 	}

@@ -29,6 +29,9 @@ const (
 // and its subject the site. If a change caused it, its reason is the revision of the plan that brought the change.
 const GatewayRejecting catalog.ProblemCode = "gateway_rejecting"
 
+// CredentialRejected is the problem and alert code for a rejected credential whose component has no code of its own.
+const CredentialRejected = "credential_rejected"
+
 // Codes of API warnings.
 const (
 	WarningNodeJoined = "node_joined"

@@ -11,9 +11,6 @@ import (
 	"reflect"
 )
 
-// Code is the problem and alert code for a rejected credential whose component has no code of its own.
-const Code = "credential_rejected"
-
 // Error marks an error as the rejection of a credential, without changing its message.
 type Error struct {
 	Err error

@@ -6,7 +6,7 @@ import (
 	"sync"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/internal/rejection"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/internal/appdial"
 )
 
@@ -58,7 +58,7 @@ func (p *parentProblems) update(hosts *appdial.Hosts) {
 
 		if text := rule.Parent.Rejection(); text != "" {
 			problems = append(problems, catalog.Problem{
-				Code: rejection.Code, Kind: "parent-proxy", Subject: rule.Parent.String(),
+				Code: causes.CredentialRejected, Kind: "parent-proxy", Subject: rule.Parent.String(),
 				Severity: catalog.SeverityWarning, Text: text,
 			})
 		}

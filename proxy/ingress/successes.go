@@ -18,8 +18,8 @@ type Certificates interface {
 type fingerprint uint64
 
 const (
-	emptyFingerprint fingerprint = 14695981039346656037
-	fnvPrime                     = 1099511628211
+	emptyFingerprint = fingerprint(14695981039346656037)
+	fnvPrime         = 1099511628211
 	// These mark a host that had a valid certificate, or only the default one. No byte of a hostname has these values.
 	certified, byDefault = 256, 257
 )

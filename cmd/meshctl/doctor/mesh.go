@@ -13,7 +13,7 @@ import (
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/internal/availability"
-	"github.com/meshd/meshd/internal/rejection"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -128,7 +128,8 @@ func alertLine(alert client.Alert) string {
 // concernsCredential reports whether alerts with a code can be due to a rejected credential.
 func concernsCredential(code string) bool {
 	return slices.Contains([]string{
-		rejection.Code, "delivery", "gateway_certificate", "host_rejected", "join_rejected", "peer", "token_expiring",
+		causes.CredentialRejected, "delivery", "gateway_certificate",
+		"host_rejected", "join_rejected", "peer", "token_expiring",
 	}, code)
 }
 

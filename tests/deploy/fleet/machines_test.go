@@ -88,7 +88,7 @@ func (f *fleet) installTools() {
 	check.NoError(f.t, os.Symlink(terraform, home.Path("bin", "terraform")))
 	check.NoError(f.t, os.Symlink(check.Must(nomadrig.Program("nomad")), home.Path("bin", "nomad")))
 
-	sockets := check.Must(os.MkdirTemp("", "ssh")) //nolint:usetesting // the paths of sockets must be short
+	sockets := check.Must(os.MkdirTemp("", "ssh")) // the paths of sockets must be short
 	f.t.Cleanup(func() { _ = os.RemoveAll(sockets) })
 	config := home.Write(fmt.Sprintf(sshConfig, home.Dir)+"ControlPath "+sockets+"/%h\n", 0o600, "ssh_config")
 
