@@ -30,7 +30,7 @@ const (
 const GatewayRejecting catalog.ProblemCode = "gateway_rejecting"
 
 // CredentialRejected is the problem and alert code for a rejected credential whose component has no code of its own.
-const CredentialRejected = "credential_rejected"
+const CredentialRejected = "credential_rejected" //nolint:gosec // an alert code, not a secret
 
 // Codes of API warnings.
 const (

@@ -39,20 +39,20 @@ func (f *fleet) newVisitor() visitor {
 	return visitor{client: &http.Client{Transport: transport, Timeout: 30 * time.Second}}
 }
 
-// get returns the page. Any status other than 200 is an error, which includes the body.
-func (v visitor) get() (string, error) {
+// get requests the page. Any status other than 200 is an error, which includes the body.
+func (v visitor) get() error {
 	response, err := v.client.Get("https://" + shopHostname + "/")
 	if err != nil {
-		return "", err
+		return err
 	}
 	defer func() { _ = response.Body.Close() }()
 
 	body, err := io.ReadAll(response.Body)
 	if response.StatusCode != http.StatusOK {
-		return "", fmt.Errorf("%s: %q", response.Status, body)
+		return fmt.Errorf("%s: %q", response.Status, body)
 	}
 
-	return string(body), err
+	return err
 }
 
 // A load is a visitor who sends five requests per second.
@@ -79,7 +79,7 @@ func (f *fleet) startLoad() *load {
 	running.Go(func() {
 		for ticks := time.Tick(200 * time.Millisecond); ctx.Err() == nil; <-ticks {
 			l.requests++
-			if _, err := v.get(); err != nil {
+			if err := v.get(); err != nil {
 				l.failures = append(l.failures, time.Now().Format(time.StampMilli)+": "+err.Error())
 			}
 		}

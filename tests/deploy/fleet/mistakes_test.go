@@ -160,7 +160,7 @@ func (f *fleet) visitFor(period time.Duration) error {
 	v := f.newVisitor()
 	start := time.Now()
 	for ticks := time.Tick(time.Second); time.Since(start) < period; <-ticks {
-		if _, err := v.get(); err != nil {
+		if err := v.get(); err != nil {
 			return err
 		}
 	}
