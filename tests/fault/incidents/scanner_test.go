@@ -62,6 +62,8 @@ func (m *mesh) runPortal() *portal {
 
 	// Whatever the hostname, every connection goes to the gateway.
 	transport := &http.Transport{
+		// An idle connection for each random hostname would reach per_client.connections, and lock out the visitors.
+		MaxIdleConns:    16,
 		TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12},
 		DialContext: func(_ context.Context, _, address string) (net.Conn, error) {
 			_, port, _ := net.SplitHostPort(address)
