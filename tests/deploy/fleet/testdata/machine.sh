@@ -2,6 +2,9 @@
 # Gives a machine what the guide requires beforehand, and nothing of meshd. $1 is its inventory group.
 set -eu
 
+# The machine is an overlay of the host. Anywhere else, this script would delete real keys.
+[ "$0" = /mnt/machine.sh ] || { echo "machine.sh runs only inside a test machine" >&2; exit 1; }
+
 rm -rf /var/lib/apt/lists/* # apt is much faster without them
 rm -rf /root/.ssh /root/.docker /etc/ssh/ssh_host_*
 install -D -m 0600 /mnt/key.pub /root/.ssh/authorized_keys
