@@ -78,8 +78,8 @@ func hostFindings(s *state.Snapshot, node string, problems []catalog.Problem, mi
 	return all
 }
 
-// rejectedServices returns the conditions that a rejected registration explains. If the node may not run an unknown
-// service, but is meant to run one with almost that name, a typo has removed that one.
+// rejectedServices returns the conditions that a rejected registration explains. If the rejected name is unknown, and
+// is a misspelling of a service on the node's list, it also explains why that service is missing.
 func rejectedServices(s *state.Snapshot, nodeName, service string) []condition {
 	name, err := catalog.ParseName(service)
 	if err != nil {
