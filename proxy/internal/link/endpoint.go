@@ -182,6 +182,10 @@ func (e *Endpoint) choose(ctx context.Context, alpn string) (Stream, error) {
 	case alpn != HTTP1 || !l7.MayShare(ctx):
 	case e.claimRequestLink():
 		defer e.requestLinks.Add(-1) // by then, the link counts itself
+
+		// Later requests rely on this link, and open channels instead. If this request switched to an idle link,
+		// those channels would take the place of the cheaper dedicated link for as long as the pool lives.
+		ctx = waitq.WithoutReuse(ctx)
 	default:
 		group = e.Requests
 	}

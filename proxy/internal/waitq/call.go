@@ -37,6 +37,14 @@ func WithCall(ctx context.Context, call Call) context.Context {
 	return context.WithValue(ctx, callKey{}, call)
 }
 
+// WithoutReuse returns a context whose call keeps waiting for its own link, even if another becomes idle.
+func WithoutReuse(ctx context.Context) context.Context {
+	call := CallOf(ctx)
+	call.Freed, call.Reuse = nil, nil
+
+	return WithCall(ctx, call)
+}
+
 // CallOf returns the argument of WithCall, or the zero value.
 func CallOf(ctx context.Context) Call {
 	call, _ := ctx.Value(callKey{}).(Call)
