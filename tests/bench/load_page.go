@@ -16,7 +16,8 @@ const loadUsage = "```sh\n" +
 	"The benchmark needs root, an idle machine with two CPUs, the cgroup CPU controller, and a limit of 20,000 " +
 	"open files. `-mesh-proxy` and `-base` accept a binary that has `meshd` and `meshctl` next to it.\n" +
 	"Results are saved in `bin/bench-load.json` during the run. To measure one row again and keep the others, run " +
-	"`bin/bench load -only ROW -keep bin/bench-load.json -write docs/benchmarks-load.md`.\n"
+	"`bin/bench load -only ROW -keep bin/bench-load.json -write docs/benchmarks-load.md`.\n" +
+	"Afterward, run `go test ./tests/bench/headline -update` to update the README.\n"
 
 // loadPage is the load suite's report as documentation.
 func (r *report) loadPage() harness.Page {

@@ -57,8 +57,8 @@ func (r *report) page() harness.Page {
 	return harness.Page{
 		Title: "Proxy benchmarks",
 		Intro: "This page compares mesh-proxy with other proxies under the same workload. Results are only comparable within a single run. See [Method](#method).\n\n" +
-			fmt.Sprintf("![%s](%s)", overview.altText(), chartFile),
-		Images: map[string][]byte{chartFile: overview.svg()},
+			fmt.Sprintf("![%s](%s)", overview.AltText, chartFile),
+		Images: map[string][]byte{chartFile: overview.SVG()},
 		Date:   r.Date, Facts: r.facts(), Tables: r.tables(), Method: r.method(),
 		Usage: "```sh\n" +
 			"make bench                                      # 45 minutes; regenerates this page and its chart\n" +

@@ -63,18 +63,25 @@ func TestPage(t *testing.T) {
 		"| HTTP/1.1 at 1,000 requests/s | added median | 0.00 | 0.20 | 0.20 | 0.24 | 0.40 | ",
 		"| HTTP/1.1 at 1,000 requests/s | ratio of added medians | – | – | 1.000 (1.000 to 1.000) | 0.833 (0.833 to 0.833) | 0.500 (0.500 to 0.500) | ",
 	)
-	server := string(check.Must(os.ReadFile("../../docs/benchmarks-server.md")))
-	readme, err := headline.Section(page, server)
-	check.NoError(t, err)
-	wantLines(t, readme,
-		"| HTTP/1.1 request at full load | 30.0 µs | 25–25% less | **50–50% more** |\n",
-		"| gRPC unary call at full load | 30.0 µs | 50–50% less | ",
-		"50 instances | 30.0 µs | 25–25% less | tie |\n",
-		"| Redis GET, 50 connections | 30.0 µs | 50–50% less | **50–50% more** |\n",
-		"| Very first TCP connection to a service | 30.0 µs | ",
+	wantLines(t, readmeSection(t, page),
+		"50% more for HTTP/1.1 (Envoy)",
 		"add 0.20 ms to the median latency",
-		"| HTTP/1.1 request at full load | Envoy | CPU 1.5× |\n",
+		"- HTTP/1.1, 100 B: CPU 1.5× (Envoy)\n",
 	)
+}
+
+// readmeSection summarizes a proxy page together with the other published pages.
+func readmeSection(t *testing.T, page string) string {
+	t.Helper()
+
+	summary, err := headline.Summarize(headline.Pages{
+		Proxy:  page,
+		Load:   string(check.Must(os.ReadFile("../../docs/benchmarks-load.md"))),
+		Server: string(check.Must(os.ReadFile("../../docs/benchmarks-server.md"))),
+	})
+	check.NoError(t, err)
+
+	return summary.Section
 }
 
 // Rows that failed or ran out of time leave the rest publishable.
@@ -90,17 +97,14 @@ func TestPageWithoutEnoughSamples(t *testing.T) {
 	page := string(r.page().Markdown())
 	wantLines(t, page, "inconclusive, with too few samples: http1 (5), rate (0)\n", "inconclusive: 1. ")
 
-	server := string(check.Must(os.ReadFile("../../docs/benchmarks-server.md")))
-	readme, err := headline.Section(page, server)
-	check.NoError(t, err)
-	wantLines(t, readme, "| HTTP/1.1 request at full load | 30.0 µs | inconclusive | inconclusive |\n")
+	wantLines(t, readmeSection(t, page), "inconclusive for HTTP/1.1")
 }
 
 func TestChartShowsBestPeer(t *testing.T) {
 	r := inventedReport()
 	r.Rows = r.Rows[:2] // only the first has Envoy
 
-	svg := r.chart().svg()
+	svg := r.chart().SVG()
 	check.NoError(t, xml.Unmarshal(svg, new(struct{})))
 	wantLines(t, string(svg), "Wins: 1, losses: 1, ties: 0", `class="loss">1.50 ×<`, ">Envoy<", `class="win">0.75 ×<`, ">HAProxy-h2<")
 }

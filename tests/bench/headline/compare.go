@@ -7,13 +7,13 @@ import (
 )
 
 // verdict is the result of comparing meshd with a peer.
-type verdict int
+type verdict string
 
 const (
-	tied verdict = iota
-	won
-	lost
-	undecided
+	tied      verdict = "tie"
+	won       verdict = "win"
+	lost      verdict = "loss"
+	undecided verdict = figure.Inconclusive
 )
 
 // direction is the sign that turns a metric into a cost.

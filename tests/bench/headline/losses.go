@@ -1,7 +1,6 @@
 package headline
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -24,13 +23,14 @@ func isPeer(name string) bool {
 	return !slices.Contains([]string{"traffic", "figure", "direct", mesh, control, "base", "reference", "round-robin"}, name)
 }
 
-// losses returns every loss on the proxy page. A table that it can't interpret is an error, because it could hide one.
+// losses returns every loss on the proxy or load page. An unknown table is an error, because it could hide one.
 func (p *page) losses() []loss {
 	withoutRanking := []string{
 		"Load distribution", // only checks that the CPU comparison is fair
 		"Handshakes",        // likewise
 		"Optional features", // has no peers
 		"Idle host",         // has no peers
+		captureTable,        // has no peers
 		"Regression guard",  // has no results
 	}
 
@@ -40,9 +40,9 @@ func (p *page) losses() []loss {
 		workload := r.cells[0]
 
 		switch {
-		case r.table == httpTable || r.table == tcpTable || r.table == "Warm-up":
+		case slices.Contains([]string{httpTable, tcpTable, burstTable, "Warm-up"}, r.table):
 			all = append(all, p.ratioLosses(r, ratioPrefix, workload, "CPU")...)
-		case r.table == "Ingress gateway":
+		case r.table == gatewayTable:
 			all = append(all, p.ratioLosses(r, ratioPrefix, r.table+", "+workload, "CPU")...)
 		case r.table == latencyTable:
 			all = append(all, p.latencyLosses(r)...)
@@ -50,6 +50,10 @@ func (p *page) losses() []loss {
 			all = append(all, p.memoryLosses(r)...)
 		case r.table == "Slow and failing instances":
 			all = append(all, p.failureLosses(r)...)
+		case r.table == "Idle sessions":
+			all = append(all, p.idleSessionLosses(r)...)
+		case r.table == "Overload":
+			all = append(all, p.overloadLosses(r)...)
 		case !slices.Contains(withoutRanking, r.table):
 			p.errorf("can't check row %q of the unknown table %q for losses: add the table to losses.go", workload, r.table)
 		}
@@ -125,7 +129,7 @@ func (p *page) memoryLosses(r row) (found []loss) {
 
 	ours, second := p.row(r.table, mesh), p.row(r.table, control)
 	for _, metric := range r.columns[1:] {
-		candidate := loss{workload: "idle memory", metric: metric, peer: peer}
+		candidate := loss{workload: "Memory of idle proxies", metric: metric, peer: peer}
 		found = append(found, p.valueLoss(candidate, lowerIsBetter, r.get(metric), ours.get(metric), second.get(metric))...)
 	}
 
@@ -136,7 +140,7 @@ func (p *page) memoryLosses(r row) (found []loss) {
 func (p *page) failureLosses(r row) []loss {
 	compare := func(column, metric string, d direction) []loss {
 		ours := p.cell(p.row(r.table, r.cells[0], mesh), column)
-		candidate := loss{workload: "instances: " + r.cells[0], metric: metric, peer: p.cell(r, "proxy")}
+		candidate := loss{workload: "Slow or failing instances", metric: metric, peer: p.cell(r, "proxy")}
 
 		return p.valueLoss(candidate, d, r.get(column), ours, ours)
 	}
@@ -144,10 +148,48 @@ func (p *page) failureLosses(r row) []loss {
 	return append(compare("success rate", "success rate", higherIsBetter), compare("p99, ms", "p99", lowerIsBetter)...)
 }
 
+// idleSessionLosses checks what idle sessions cost. This table has no control either.
+func (p *page) idleSessionLosses(r row) []loss {
+	compare := func(column, metric string) []loss {
+		ours := p.cell(p.row(r.table, mesh), column)
+		candidate := loss{workload: "Thousands of idle TCP sessions", metric: metric, peer: r.cells[0]}
+
+		return p.valueLoss(candidate, lowerIsBetter, r.get(column), ours, ours)
+	}
+
+	return slices.Concat(compare("share of a core", "CPU"), compare("memory", "memory"), compare("p99 with", "p99"))
+}
+
+// overloadLosses checks how many calls succeed before and during a spike, and how long the recovery takes.
+func (p *page) overloadLosses(r row) []loss {
+	peer := p.cell(r, "proxy")
+	if !isPeer(peer) {
+		return nil
+	}
+
+	ours, second := p.row(r.table, r.cells[0], mesh), p.row(r.table, r.cells[0], control)
+	compare := func(column string, d direction) []loss {
+		candidate := loss{workload: r.table, metric: column, peer: peer}
+
+		return p.valueLoss(candidate, d, r.get(column), p.cell(ours, column), second.get(column))
+	}
+
+	return slices.Concat(
+		compare("capacity", higherIsBetter),
+		compare("goodput", higherIsBetter),
+		compare("recovery", lowerIsBetter),
+	)
+}
+
 // valueLoss completes and returns a candidate if the peer's cell beats mesh-proxy's and the control's.
 func (p *page) valueLoss(candidate loss, d direction, peerCell, ourCell, controlCell string) []loss {
 	if !isPeer(candidate.peer) || peerCell == figure.Missing || ourCell == figure.Missing {
 		return nil
+	}
+
+	if slices.Contains([]string{peerCell, ourCell, controlCell}, figure.Inconclusive) {
+		candidate.inconclusive = true
+		return []loss{candidate}
 	}
 
 	peer, ours, sign := p.number(peerCell), p.number(ourCell), float64(d)
@@ -157,7 +199,7 @@ func (p *page) valueLoss(candidate loss, d direction, peerCell, ourCell, control
 
 	candidate.ratio = max(ours, peer) / min(ours, peer)
 	candidate.amount = times(candidate.ratio)
-	if d == higherIsBetter {
+	if d == higherIsBetter || peer == 0 || strings.HasPrefix(ourCell, lowerBound) {
 		candidate.amount = strings.ReplaceAll(ourCell+" vs. "+peerCell, " %", "%")
 	}
 
@@ -171,62 +213,4 @@ func times(ratio float64) string {
 	}
 
 	return fmt.Sprintf("%.1f×", ratio)
-}
-
-// writeInconclusive names the comparisons that could hide a loss.
-func writeInconclusive(out *strings.Builder, losses []loss) {
-	var names []string
-	for _, l := range losses {
-		if l.inconclusive {
-			names = append(names, fmt.Sprintf("%s (%s)", title(l.workload), l.metric))
-		}
-	}
-
-	if len(names) > 0 {
-		fmt.Fprintf(out, "These comparisons are inconclusive:\n\n- %s\n\n", strings.Join(slices.Compact(names), "\n- "))
-	}
-}
-
-// writeLosses writes a row for each workload that mesh-proxy loses.
-func writeLosses(out *strings.Builder, losses []loss) {
-	losses = slices.DeleteFunc(slices.Clone(losses), func(l loss) bool { return l.inconclusive })
-	if len(losses) == 0 {
-		return
-	}
-
-	out.WriteString("Another proxy wins these workloads. Median, p90 and p99 are latencies. " +
-		"The *-h2* peers use HTTP/2 between the hops, and Envoy-30s ejects failing instances for 30 seconds.\n\n" +
-		"| Workload | Winner | mesh-proxy, compared with the winner |\n|---|---|---|\n")
-
-	for _, workload := range groupBy(losses, func(l loss) string { return l.workload }) {
-		var largest []loss
-		for _, metric := range groupBy(workload, func(l loss) string { return l.metric }) {
-			largest = append(largest, slices.MaxFunc(metric, func(a, b loss) int { return cmp.Compare(a.ratio, b.ratio) }))
-		}
-
-		for _, wins := range groupBy(largest, func(l loss) string { return l.peer }) {
-			var amounts []string
-			for _, l := range wins {
-				amounts = append(amounts, l.metric+" "+l.amount)
-			}
-
-			fmt.Fprintf(out, "| %s | %s | %s |\n", title(wins[0].workload), wins[0].peer, strings.Join(amounts, ", "))
-		}
-	}
-
-	out.WriteString("\n")
-}
-
-// groupBy groups losses by a key, in order of first appearance.
-func groupBy(losses []loss, key func(loss) string) (groups [][]loss) {
-	for _, l := range losses {
-		i := slices.IndexFunc(groups, func(group []loss) bool { return key(group[0]) == key(l) })
-		if i < 0 {
-			groups = append(groups, []loss{l})
-		} else {
-			groups[i] = append(groups[i], l)
-		}
-	}
-
-	return groups
 }

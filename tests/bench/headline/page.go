@@ -89,9 +89,12 @@ func (p *page) cell(r row, column string) string {
 	return r.get(column)
 }
 
-// number returns the number that a cell starts with.
+// lowerBound starts a cell whose measurement ran out of time.
+const lowerBound = "over "
+
+// number returns the first number in a cell.
 func (p *page) number(cell string) (n float64) {
-	if _, err := fmt.Sscanf(cell, "%f", &n); err != nil {
+	if _, err := fmt.Sscanf(strings.TrimPrefix(cell, lowerBound), "%f", &n); err != nil {
 		p.errorf("read the number in %q: %w", cell, err)
 	}
 
