@@ -20,6 +20,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/nomadrig"
 )
 
 const exportFront = `
@@ -30,10 +31,25 @@ service "front" {
 }
 `
 
-// TestIngressExport runs nginx and HAProxy on what meshctl writes for them. TRAEFIK=PATH adds Traefik, which Debian lacks, on the
-// file of its page.
+// TestIngressExport runs nginx and HAProxy on what meshctl writes for them.
 func TestIngressExport(t *testing.T) {
 	t.Parallel()
+	checkReverseProxies(t, "")
+}
+
+// TestRealTraefik also runs Traefik, on the file in its guide.
+func TestRealTraefik(t *testing.T) {
+	t.Parallel()
+
+	traefik, err := nomadrig.Program("traefik")
+	check.NoError(t, err)
+	checkReverseProxies(t, traefik)
+}
+
+// checkReverseProxies calls the mesh through nginx and HAProxy, and through Traefik if its path is given.
+func checkReverseProxies(t *testing.T, traefik string) {
+	t.Helper()
+
 	cert := acmeSelfSigned(t, filepath.Join(acmeOutside(t), "site.pem"), "DNS:*.example.com")
 	c := newCluster(t)
 	m := c.join("vm", "front,web,rpc,db")
@@ -66,7 +82,7 @@ func TestIngressExport(t *testing.T) {
 		"8441": {"/usr/sbin/nginx", "-c", nginx, "-p", m.Dir, "-e", "stderr"},
 		"8442": {"/usr/sbin/haproxy", "-dW", "-n", "100", "-f", haproxy}, // a warning ends it
 	}
-	if traefik := os.Getenv("TRAEFIK"); traefik != "" {
+	if traefik != "" {
 		page, _ := os.ReadFile("../../docs/guide/traefik.md")
 		_, file, _ := strings.Cut(string(page), "```text\n")
 		file, _, _ = strings.Cut(strings.ReplaceAll(file, "/etc/ssl/shop.pem", cert), "```")

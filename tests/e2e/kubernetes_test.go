@@ -39,15 +39,27 @@ func (c *cluster) apiVM(upstreams ...string) *member {
 	return vm
 }
 
-// TestKubernetes follows the guide: a VM and a pod call each other, and the VM calls a service
-// without sidecars through the bridge. The control plane is a stand-in, unless KUBERNETES names
-// the folder of the real programs. No kubelet runs: a pod is a network namespace.
-func TestKubernetes(t *testing.T) {
+func TestKubernetesStandIn(t *testing.T) {
 	t.Parallel()
-	c, start := newCluster(t), newKubernetesStandIn
-	if os.Getenv("KUBERNETES") != "" {
-		start = newRealKubernetes
+	followKubernetesGuide(t, newKubernetesStandIn)
+}
+
+func TestRealKubernetes(t *testing.T) {
+	t.Parallel()
+
+	if os.Getenv("KUBERNETES") == "" {
+		t.Fatal("KUBERNETES must name the directory of kube-apiserver: run make interop-kubernetes")
 	}
+
+	followKubernetesGuide(t, newRealKubernetes)
+}
+
+// followKubernetesGuide has a VM and a pod call each other, and the VM call a service without
+// sidecars through the bridge. No kubelet runs: a pod is a network namespace.
+func followKubernetesGuide(t *testing.T, start func(*cluster) controlPlane) {
+	t.Helper()
+
+	c := newCluster(t)
 	k := start(c)
 	to := k.reach(c.server, "servers")
 	c.configure(fmt.Sprintf(`kubernetes = [{ name = "prod", address = %q, token_file = %q, ca_file = %q }]`, to.Address, to.TokenFile, to.CAFile))

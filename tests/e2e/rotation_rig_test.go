@@ -10,6 +10,7 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"sync"
@@ -69,16 +70,30 @@ func caServe(t *testing.T, l net.Listener, handle func(net.Conn)) {
 	}()
 }
 
-// caStep starts the step-ca that STEPCA names, or else its stand-in. It returns the block for server.hcl, and
-// what makes it reachable from a server.
-func caStep(t *testing.T, n *network) (block string, connect func(*host)) {
+// stepCAKind selects the step-ca that a test runs.
+type stepCAKind int
+
+const (
+	standInStepCA stepCAKind = iota
+	realStepCA               // built by make interop-identity
+)
+
+// caStep starts step-ca or its stand-in. It returns the block for server.hcl, and a function that
+// makes it reachable from a server.
+func caStep(t *testing.T, n *network, kind stepCAKind) (block string, connect func(*host)) {
 	t.Helper()
 	var s *catest.Server
 	dial := func(address string) (net.Conn, error) { return net.Dial("tcp", address) }
-	if program := os.Getenv("STEPCA"); program == "" {
+	if kind == standInStepCA {
+		t.Log("step-ca is a stand-in")
 		s = catest.StepCA(t, catest.Options{})
 	} else {
 		const address = "127.0.0.1:9000"
+		program := check.Must(filepath.Abs("../../bin/tools/step-ca"))
+		if !fileExists(program) {
+			t.Fatalf("%s is missing: run make interop-identity", program)
+		}
+
 		h := n.host(t, "step")
 		s, dial = &catest.Server{PKI: catest.NewPKI(t, catest.Options{})}, h.Dial
 		h.Start("step-ca", program, s.Write("ca.json", caMust(json.Marshal(map[string]any{
@@ -107,7 +122,7 @@ func caForget(t *testing.T, p *catest.PKI) {
 	t.Cleanup(func() { _, _ = os.Remove(p.Root.KeyFile), os.Remove(p.Intermediate.KeyFile) })
 }
 
-func newCAMesh(t *testing.T, provider string, servers, hosts int) *caMesh {
+func newCAMesh(t *testing.T, stepCA stepCAKind, provider string, servers, hosts int) *caMesh {
 	t.Helper()
 	n := newNetwork(t)
 	m := &caMesh{servers: []*cluster{n.prepareCluster(t, "s0", "mesh.example.com")}}
@@ -115,7 +130,7 @@ func newCAMesh(t *testing.T, provider string, servers, hosts int) *caMesh {
 		m.servers = append(m.servers, m.servers[0].prepareServer(fmt.Sprint("s", i)))
 	}
 
-	block, connect := caStep(t, n)
+	block, connect := caStep(t, n, stepCA)
 	for _, s := range m.servers {
 		connect(s.server)
 		s.daemon.Configure(s.daemon.JoinHCL(servers) + fmt.Sprintf("ca {\nprovider = %q\n%s\n}", provider, block))

@@ -22,10 +22,22 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-// TestRootRotation is F28. FULL=1 aborts every rotation, and not only the first.
 func TestRootRotation(t *testing.T) {
 	t.Parallel()
-	m := newCAMesh(t, "builtin", 3, check.Size(3, 6))
+	rotateRoots(t, standInStepCA)
+}
+
+func TestRealStepCA(t *testing.T) {
+	t.Parallel()
+	rotateRoots(t, realStepCA)
+}
+
+// rotateRoots moves a mesh to a new root, to step-ca and back, under load. FULL=1 aborts every
+// rotation once, and not only the first.
+func rotateRoots(t *testing.T, stepCA stepCAKind) {
+	t.Helper()
+
+	m := newCAMesh(t, stepCA, "builtin", 3, check.Size(3, 6))
 	for i, row := range []struct {
 		name, provider string
 		crossSigned    bool
@@ -105,7 +117,7 @@ print("status", api.Client([sys.argv[2]], ca_cert=sys.argv[3]).call("GET", "/v1/
 // TestRotationMishaps has what is older than a rotation: a session, a token, a context, a snapshot, and a host that is off.
 func TestRotationMishaps(t *testing.T) {
 	t.Parallel()
-	m := newCAMesh(t, "builtin", 1, 2)
+	m := newCAMesh(t, standInStepCA, "builtin", 1, 2)
 	laptop, off := m.prepare("laptop"), m.hosts[1]
 	laptop.Env = append(laptop.Env, "XDG_CONFIG_HOME="+laptop.Dir, "MESH_TOKEN="+adminToken)
 	laptop.Write(m.token("laptop", ""), 0o600, "join.token")
@@ -206,7 +218,7 @@ func (m *caMesh) accepting(leaf *ca.Leaf, hosts ...int) (n int) {
 // TestRevocation has an external CA.
 func TestRevocation(t *testing.T) {
 	t.Parallel()
-	m := newCAMesh(t, "step_ca", 1, 3)
+	m := newCAMesh(t, standInStepCA, "step_ca", 1, 3)
 	m.meshctl(0, "apply", "--wait", "-f", m.server.Write("service_policy \"echo-2\" {\n  limits { connections = 8000 }\n}\n", 0o644, "limits.hcl"))
 	sessions := func(from, n int) (all []net.Conn) {
 		for range n {
