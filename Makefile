@@ -86,8 +86,10 @@ ALL_PKGS = $(filter ./...,$(PKGS))
 # Most tests wait more than they compute, so run more of them at once than there are CPUs.
 JOBS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 # go test's cache doesn't know the programs that a suite runs, hence -count=1.
-SUITE := go test -tags integration -count=1 -timeout 60m
-# The table of `make suite`.
+SUITE := go test -tags integration -count=1 -timeout $(if $(FULL),170m,60m)
+# FULL=1 enforces timing targets, so the suites that have them then run one test at a time.
+SERIAL := $(if $(FULL),-p 1 -parallel 1)
+# The table of `make suite` and the nightly workflow.
 SUITES := tests/suites.txt
 # The directories in tests/ that are integration suites with targets of their own, as a pattern for grep -P.
 SUITE_DIRS := tests/(repo/docs|e2e(?!/loopback)|fault(?!/stores)|compat/skew|interop|deploy/(adoption|ansible|fleet|terraform|packages|images|vm))
@@ -155,13 +157,21 @@ test: ## run the tests that need only Go; LONG=1 runs the exhaustive and stress 
 	@GOGC=400 $(if $(LONG),,$(if $(ALL_PKGS),GOMAXPROCS=1)) go run -p $(JOBS) ./tests/testutil/progress -p $(TEST_PACKAGES) -parallel $(JOBS) -timeout 30m \
 		$(if $(LONG),,-short) $(if $(ALL_PKGS),$(ORDER)) $(PKGS)
 
+.PHONY: exhaustive
+exhaustive: #: the tests of make test at their largest sizes, with their timing targets (idle machine)
+	FULL=1 go test -count=1 -p 1 -timeout 170m $(PKGS)
+
 .PHONY: suite
 suite: ## run the integration suite NAME, at full size with FULL=1; without NAME, list the suites (root)
 	@target=$$(awk -v name='$(NAME)' '$$1 == name { print $(if $(FULL),$$3,$$2) }' $(SUITES)); \
 	if [[ -n $$target && $$target != - ]]; then exec $(MAKE) --no-print-directory "$$target"; fi; \
 	if [[ -n $$target ]]; then echo 'make suite: $(NAME) has only a full size: add FULL=1' >&2; exit 2; fi; \
-	awk '/^[a-z]/ { name = $$1; full = $$2 == "-" ? " (FULL=1 only)" : ""; $$1 = $$2 = $$3 = ""; printf "  %-16s%s%s\n", name, $$0, full }' $(SUITES); \
+	awk '/^[a-z]/ { name = $$1; full = $$2 == "-" ? " (FULL=1 only)" : ""; $$1 = $$2 = $$3 = $$4 = ""; printf "  %-15s%s%s\n", name, $$0, full }' $(SUITES); \
 	[[ -z '$(NAME)' ]] || { echo 'make suite: unknown suite $(NAME): choose one of the above' >&2; exit 2; }
+
+.PHONY: nightly-matrix
+nightly-matrix: #: print the make arguments of each nightly suite, as a JSON array
+	@awk 'BEGIN { printf "[" } /^[a-z]/ && $$4 ~ /.=/ { printf "%s\"%s %s\"", n++ ? "," : "", $$3, $$4 } END { print "]" }' $(SUITES)
 
 .PHONY: ci
 # CI keeps every CPU busy, and a single-threaded compiler needs a sixth less CPU time.
@@ -203,22 +213,24 @@ programs:
 
 # Packages outside the suites keep tests that need root or other programs in files with the tag.
 TAGGED = $(shell grep -r -l --include='*_test.go' --exclude-dir={bin,node_modules} '^//go:build.*integration' . | grep -v -P '^./$(SUITE_DIRS)/')
+TAGGED_TESTS = $(shell grep -h -o -P '^func \KTest\w+(?=\Wt )' $(TAGGED) | paste -sd'|')
 .PHONY: test-tagged
 test-tagged: setup #: the integration tests next to the code: real etcd, Envoy, OpenSSL, nftables (root)
-	@$(SUITE) -parallel $(JOBS) -run "^($$(sed -n -E 's/^func (Test\w+)\(t .*/\1/p' $(TAGGED) | paste -sd'|'))$$" $(sort $(dir $(TAGGED)))
+	@$(SUITE) -parallel $(JOBS) $(SERIAL) -run '^($(TAGGED_TESTS))$$' $(sort $(dir $(TAGGED)))
 
 .PHONY: e2e
 e2e: test-conformance test-e2e #: test-conformance and test-e2e (root)
 
 .PHONY: conformance test-conformance
 conformance: setup #: h2spec, gRPC's interoperability suite, and invalid requests, with details
-	$(SUITE) -v ./tests/e2e/conformance/...
+	$(SUITE) $(SERIAL) -v ./tests/e2e/conformance/...
 test-conformance: setup
 	$(SUITE) ./tests/e2e/conformance/...
 
+# TestReal* need step-ca, Traefik or Kubernetes, so they run in the suites that install those.
 .PHONY: test-e2e
 test-e2e: setup #: the real programs with real clients, in network namespaces (root)
-	$(SUITE) -p 1 -parallel $(JOBS) ./tests/e2e ./tests/e2e/connect
+	$(SUITE) -p 1 -parallel $(JOBS) $(SERIAL) -skip '^TestReal' ./tests/e2e ./tests/e2e/connect
 
 .PHONY: test-hybrid
 test-hybrid: setup-nomad #: VMs, containers and Nomad allocations in one mesh (root)
@@ -260,6 +272,7 @@ interop-nomad: setup-nomad #: the long tests on a real Nomad, with Consul, Traef
 	@tests/testutil/setup/tools.sh consul prometheus patroni reboot
 	$(SUITE) -v -parallel 1 -run '^TestFull' ./tests/interop/nomad
 	$(SUITE) -v ./tests/interop/traefik
+	$(SUITE) -v -run '^TestRealTraefik$$' ./tests/e2e
 	$(SUITE) -v -run '^TestJobFiles$$' ./tests/e2e/hybrid
 	$(SUITE) -v ./tests/interop/nomad/corpus
 
@@ -271,26 +284,37 @@ versions: setup-nomad #: the oldest and newest supported Nomad, Docker, nftables
 .PHONY: fault
 fault: setup-stores #: break servers, networks and disks; FAULTRUNS=20, FAULTTIME=10m, FAULT=TestName (root)
 	@mkdir -p bin/fault
-	FAULTRUNS='$(FAULTRUNS)' FAULTTIME='$(FAULTTIME)' $(SUITE) -p 1 -timeout 0 -v -artifacts -outputdir "$$PWD/bin/fault" -run '$(FAULT)' $(FAULT_PKGS)
+	FAULTRUNS='$(FAULTRUNS)' FAULTTIME='$(FAULTTIME)' $(SUITE) -p 1 $(SERIAL) -timeout 0 -v -artifacts -outputdir "$$PWD/bin/fault" -run '$(FAULT)' $(FAULT_PKGS)
 
 .PHONY: bench-fault
 bench-fault: setup-stores #: the fault tests at full size, with their timing targets; for a quiet machine (root)
 	FULL=1 FAULTRUNS='$(FAULTRUNS)' FAULTTIME='$(FAULTTIME)' $(SUITE) -parallel 1 -timeout 0 -v -run '$(FAULT)' ./tests/fault
 
 .PHONY: bench-restore
-bench-restore: #: how long one and three servers need to recover from an etcd restore; for a quiet machine
+bench-restore: setup-stores #: how long one and three servers need to recover from an etcd restore; for a quiet machine
 	FULL=1 $(SUITE) -v -run TestRestoreTime ./tests/fault/stores
 
+# tools.sh installs Rust here if the machine has no recent version.
+interop interop-identity: export PATH := $(abspath $(TOOLS)/rust/bin):$(PATH)
+
 .PHONY: interop
-interop: #: clients and servers of other languages, built from their registries (cargo, mvn, python3)
+interop: #: clients and servers in Rust, Java and Python, built from their registries (idle machine)
+	@tests/testutil/setup/tools.sh languages
 	$(SUITE) -v ./tests/interop
 
 .PHONY: interop-identity
-interop-identity: #: step-ca, Vault, TLS stacks, OIDC and SPIFFE clients; needs vault and gnutls-cli, too (root)
+interop-identity: $(TOOLS)/step-ca #: step-ca, Vault, TLS stacks, OIDC and SPIFFE clients (root)
+	@tests/testutil/setup/tools.sh test languages identity
 	$(SUITE) -v -p 1 ./tests/interop/ca ./tests/interop/workload
+	$(SUITE) -v -run '^TestRealStepCA$$' ./tests/e2e
+
+STEP_CA_MODULE := tests/interop/ca/step-ca
+$(TOOLS)/step-ca: $(addprefix $(STEP_CA_MODULE)/,go.mod go.sum main.go)
+	go -C $(STEP_CA_MODULE) build -tags nomysql,nopgx,nobadger,nobadgerv1,nobadgerv2 -o $(CURDIR)/$@ .
 
 .PHONY: interop-otel
-interop-otel: #: the OpenTelemetry Collector and Python's SDK; HAPROXY names version 2.9 or later (root)
+interop-otel: #: the OpenTelemetry Collector, Python's SDK and HAProxy 3 (root)
+	@tests/testutil/setup/tools.sh test otel
 	$(SUITE) -v ./tests/interop/otel
 
 .PHONY: interop-consul
@@ -312,7 +336,7 @@ interop-kubernetes: export KUBERNETES ?= $(abspath $(TOOLS)/kubernetes-$(KUBERNE
 interop-kubernetes: setup #: pods and the bridge on a real API server; KUBERNETES=FOLDER with its programs, or micromamba (root)
 	[[ $$(id -u) == 0 ]] || { echo "network namespaces need root" >&2; exit 1; }
 	[[ -x $$KUBERNETES/kube-apiserver ]] || micromamba create -y -q -p $(TOOLS)/kubernetes-$(KUBERNETES_VERSION) -c conda-forge {kubernetes-server,kubernetes-client}=$(KUBERNETES_VERSION)
-	$(SUITE) -v -run '^TestKubernetes$$' ./tests/e2e
+	$(SUITE) -v -run '^TestRealKubernetes$$' ./tests/e2e
 
 .PHONY: interop-windows
 interop-windows: #: agent, proxy and meshctl for Windows in Wine, next to a Linux host (root)
@@ -347,10 +371,11 @@ test-docs: setup #: parse or run every snippet of the documentation
 # immutable keys, and instrumenting it more than doubles the time of every TLS handshake.
 NO_RACE := $(foreach p,bigmod edwards25519 mlkem nistec,'-gcflags=crypto/internal/fips140/$(p)/...=-race=false -d=checkptr=0 -dwarf=false')
 RACE := CGO_ENABLED=1 go test -race $(NO_RACE) -cpu 1 -parallel 2 -p $(JOBS) -exec 'env CGO_ENABLED=0' -timeout 30m
+# Instrumented code can't meet timing targets, so this ignores FULL=1.
 .PHONY: race
 race: setup programs ## every package but the suites under the race detector (root)
 	packages=$$(go list -tags integration $(PKGS) | grep -v -P '/($(SUITE_DIRS)|tests/(bench(?!/ceilings)|repo/arch))(/|$$)'); \
-	$(RACE) -tags integration $$packages
+	FULL= $(RACE) -tags integration $$packages
 
 # The simulation and the proxy's concurrent packages. The codecs have no goroutines, dataplane's
 # tests use the balancer concurrently, and xds runs in the agent and takes minutes to compile.
@@ -566,7 +591,7 @@ test-ansible: export SBOM := $(abspath $(TOOLS)/cyclonedx-gomod-$(CYCLONEDX_GOMO
 test-ansible fleet: export ANSIBLE := $(abspath $(ANSIBLE))
 
 # Terraform, or the OpenTofu that setup-fleet installs instead.
-test-terraform docs-terraform test-motion motion remedies fleet: export TERRAFORM ?= $(firstword $(shell type -P terraform || ls -d $(CURDIR)/$(TOOLS)/opentofu-*/bin/tofu 2>/dev/null) terraform)
+test-terraform docs-terraform test-motion motion remedies fleet test-ui ui: export TERRAFORM ?= $(firstword $(shell type -P terraform || ls -d $(CURDIR)/$(TOOLS)/opentofu-*/bin/tofu 2>/dev/null) terraform)
 test-terraform docs-terraform: $(TOOLS)/tfplugindocs-$(TFPLUGINDOCS)
 test-terraform docs-terraform: export TFPLUGINDOCS := $(abspath $(TOOLS)/tfplugindocs-$(TFPLUGINDOCS))
 
@@ -608,9 +633,10 @@ $(TOOLS)/mermaid-$(MERMAID).js:
 screenshots: build $(NODE_MODULES) #: retake docs/images from the demo shop, in six minutes (needs Chromium and the Inter font)
 	cd server/ui && PATH="$(CURDIR)/bin:$$PATH" CHROMIUM="$$(command -v "$${CHROMIUM:-chromium}")" npm run --silent screenshots
 
-.PHONY: ui-forms
-ui-forms: setup-fleet $(NODE_MODULES) #: the web UI's forms, with accessibility checks, root rotation and restricted users (root)
-	FULL=1 $(SUITE) -run TestForms ./tests/e2e/ui
+.PHONY: ui
+ui: export MESH_UI_SOAK ?= 300
+ui: setup-fleet $(NODE_MODULES) #: test-ui with accessibility checks, root rotation, restricted users and a memory soak (root)
+	FULL=1 $(SUITE) ./tests/e2e/ui
 
 .PHONY: motion
 motion: setup-fleet #: test-motion on three servers for SOAKTIME (root)

@@ -1,6 +1,6 @@
 name: Nightly
 
-# The checks that take too long for every change.
+# The checks that take too long for every change. To add one, add a row to tests/suites.txt.
 on:
   schedule:
     - cron: "17 2 * * *"
@@ -13,19 +13,6 @@ concurrency:
   group: nightly
 
 jobs:
-  vuln:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 20
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - uses: actions/setup-go@v6
-        with:
-          go-version: "1.26"
-          check-latest: true
-      - run: make vuln
-
   fuzz:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
@@ -92,34 +79,29 @@ jobs:
       - run: apt-get update && apt-get install -y --no-install-recommends dbus
       - run: make versions
 
-  # One machine for each target, because several of them need an idle one.
-  suites:
+  plan:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 5
+    outputs:
+      matrix: ${{ steps.table.outputs.matrix }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - id: table
+        run: |
+          matrix=$(make nightly-matrix)
+          echo "matrix=$matrix" >>"$GITHUB_OUTPUT"
+
+  # One machine for each suite, because timing targets need an idle one.
+  suites:
+    needs: plan
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
     strategy:
       fail-fast: false
       matrix:
-        target:
-          - race
-          - fault
-          - differential
-          - motion
-          - soak
-          - soak-alerts
-          - incidents
-          - verdicts
-          - remedies
-          - databases
-          - adoption
-          - fleet
-          - vm
-          - ui-forms
-          - interop-nomad
-          - interop-consul-health
-          - interop-consul-kv
-          - interop-stores
-          - interop-kubernetes
-          - interop-windows
+        arguments: ${{ fromJSON(needs.plan.outputs.matrix) }}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -132,4 +114,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: sudo env "PATH=$PATH" make ${{ matrix.target }} FAULTRUNS=3
+      # The runner's own builds change without notice. Without them, make installs Ubuntu's packages.
+      - name: Remove the runner's Ansible and Podman
+        run: sudo rm -f /opt/pipx_bin/ansible* /usr/local/bin/podman
+      - run: sudo env "PATH=$PATH" make ${{ matrix.arguments }}

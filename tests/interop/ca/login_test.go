@@ -58,6 +58,7 @@ func browse(t *testing.T, address, roots string) {
 
 // TestLogin runs meshctl login against oidc-provider of npm, which has the groups in userinfo only.
 func TestLogin(t *testing.T) {
+	run(t, "mkdir", "-p", built(""))
 	run(t, "cp", "-r", "node", built(""))
 	run(t, "npm", "ci", "--ignore-scripts", "--no-audit", "--prefix", built("node"))
 	pki, issuer := loopbackPKI(t), freeAddress()

@@ -1,7 +1,7 @@
 //go:build integration
 
 // Package ca_test runs the mesh's authorities and its login against other people's programs: step-ca, Vault, six TLS stacks and two
-// OpenID providers. It needs cargo, a JDK, mvn, node, npm, openssl, gnutls-cli and vault on the PATH.
+// OpenID providers. make interop-identity installs them.
 package ca_test
 
 import (

@@ -4,7 +4,6 @@ package ca_test
 
 import (
 	"encoding/json"
-	"sync"
 	"testing"
 
 	"github.com/meshd/meshd/ca/catest"
@@ -20,13 +19,11 @@ const stepTemplate = `{
   "basicConstraints": {"isCA": false}
 }`
 
-var buildStepCA sync.Once
+// stepCAProgram is built by make interop-identity.
+const stepCAProgram = "../../../bin/tools/step-ca"
 
 func stepCA(tb testing.TB, o catest.Options) *catest.Server {
 	tb.Helper()
-	buildStepCA.Do(func() {
-		run(tb, "go", "-C", "step-ca", "build", "-tags", "nomysql,nopgx,nobadger,nobadgerv1,nobadgerv2", "-o", built("step-ca"))
-	})
 	s, address := &catest.Server{PKI: catest.NewPKI(tb, o)}, freeAddress()
 	provisioner := s.StepProvisioner(o)
 	authority := object{"provisioners": []object{provisioner}}
@@ -44,7 +41,7 @@ func stepCA(tb testing.TB, o catest.Options) *catest.Server {
 	stop := func() {}
 	s.SetAway = func(away bool) {
 		if stop(); !away {
-			stop = daemon(tb, address, built("step-ca"), config)
+			stop = daemon(tb, address, stepCAProgram, config)
 		}
 	}
 	s.SetAway(false)

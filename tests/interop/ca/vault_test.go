@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/ca/vault"
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/nomadrig"
 )
 
 // realVault is one process. Each CA is a mount in it.
@@ -59,7 +60,10 @@ func (v realVault) write(path string, body object) (answer vaultAnswer) {
 func startVault(t *testing.T) catest.Starter {
 	t.Helper()
 	address := freeAddress()
-	daemon(t, address, "vault", "server", "-config", write(t, fmt.Appendf(nil,
+	program, err := nomadrig.Program("vault")
+	check.NoError(t, err)
+
+	daemon(t, address, program, "server", "-config", write(t, fmt.Appendf(nil,
 		"disable_mlock = true\nstorage \"inmem\" {}\nlistener \"tcp\" {\naddress = %q\ntls_disable = true\n}\n", address)))
 	v := realVault{TB: t, url: "http://" + address}
 	made := v.write("sys/init", object{"secret_shares": 1, "secret_threshold": 1})

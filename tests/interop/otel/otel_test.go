@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -143,10 +144,20 @@ func TestSDK(t *testing.T) {
 	}
 }
 
-// TestHAProxy needs version 2.9 or later, which can read any vector of PROXY protocol. HAPROXY may have its path.
+// haproxyPath returns $HAPROXY, or else the HAProxy 3 that make installs if the system's version is older.
+func haproxyPath() string {
+	program := check.Must(filepath.Abs("../../../bin/tools/haproxy-3/haproxy"))
+	if _, err := os.Stat(program); err != nil {
+		program = "/usr/sbin/haproxy"
+	}
+
+	return cmp.Or(os.Getenv("HAPROXY"), program)
+}
+
+// TestHAProxy needs version 2.9 or later, which can read any TLV of the PROXY protocol.
 func TestHAProxy(t *testing.T) {
 	h := mesh(t, "")
-	haproxy, config := cmp.Or(os.Getenv("HAPROXY"), "/usr/sbin/haproxy"), h.Write(`
+	haproxy, config := haproxyPath(), h.Write(`
 global
   maxconn 10
 frontend gate
@@ -156,7 +167,7 @@ frontend gate
   http-request return status 200 content-type text/plain lf-string "%[fc_pp_tlv(0xE0)] at %[src]"
 `, 0o644, "haproxy.cfg")
 	if r := h.Run(haproxy, "-c", "-f", config); r.Code != 0 {
-		t.Fatalf("set HAPROXY to version 2.9 or later: %s", r.Stderr)
+		t.Fatalf("run make interop-otel, or set HAPROXY to version 2.9 or later: %s", r.Stderr)
 	}
 	h.Start("haproxy", haproxy, "-f", config)
 	t.Log(await(t, "default/web at "+h.Address, get(h, "9003")))

@@ -3,13 +3,16 @@
 # machine lacks. As root on Debian or Ubuntu it installs them; otherwise it
 # says what is missing and how to get it.
 #
-#   tools.sh [--check] SET...      a set: test, fleet, firewall, nomad, reboot, consul, stores, prometheus, patroni, databases, adoption, vm, celery, versions, package, bench, windows, gen, lint (see the table)
+#   tools.sh [--check] SET...      see known_sets and the table
 #
 # INSTALLED_SETS lists the sets that the caller has already installed, which aren't checked again.
 #
 # Exit status: 0 all there, 3 something is missing and was not installed,
 # 1 the installation failed, 2 wrong usage.
 set -euo pipefail
+
+known_sets=(test fleet firewall nomad reboot consul stores prometheus patroni databases adoption vm celery
+	languages identity otel versions package bench windows gen lint)
 
 # One row per program: set, command, package. A command is looked up, not its
 # package: a copy from elsewhere is as good as Debian's. (pydoc3 stands for a
@@ -112,6 +115,14 @@ vm    socat               socat
 vm    /usr/share/keyrings/debian-archive-keyring.gpg debian-archive-keyring
 celery python3:celery      python3-celery
 celery python3:redis       python3-redis
+languages gcc              build-essential
+languages curl             curl
+languages javac            default-jdk-headless
+languages mvn              maven
+languages python3:ensurepip python3-venv
+identity gnutls-cli        gnutls-bin
+identity npm               npm
+otel  python3:ensurepip    python3-venv
 package zip    zip
 package pydoc3 python3
 bench nghttpx  nghttp2-proxy
@@ -204,8 +215,14 @@ install_others() {
 	if [[ " $* " == *' test '* || " $* " == *' bench '* ]]; then
 		install_envoy
 	fi
-	if [[ " $* " == *' bench '* ]]; then
+	if [[ " $* " == *' bench '* || " $* " == *' otel '* ]]; then
 		install_haproxy3
+	fi
+	if [[ " $* " == *' languages '* ]]; then
+		install_rust
+	fi
+	if [[ " $* " == *' identity '* ]]; then
+		install_conda vault 2.0.1
 	fi
 	if [[ " $* " == *' fleet '* ]]; then
 		install_tofu
@@ -287,7 +304,8 @@ install_envoy() {
 
 # install_haproxy3 puts HAProxy 3 into bin/tools where the system has an older one. Debian 12 has
 # 2.6, and conda-forge has none. So it unpacks Debian 13's package with all its libraries, which
-# leaves the system's packages alone. If that fails, the benchmark uses the older version.
+# leaves the system's packages alone. If that fails, the benchmark uses the older version,
+# and the otel suite fails.
 install_haproxy3() {
 	local to
 	to=$(cd "$(dirname "$0")/../../.." && pwd)/bin/tools/haproxy-3
@@ -300,7 +318,7 @@ install_haproxy3() {
 		mv "$to.part" "$to"
 	else
 		rm -rf "$to.part"
-		echo "setup: missing: HAProxy 3; pass its path with BENCH='-haproxy PATH'" >&2
+		echo "setup: missing: HAProxy 3; pass its path with BENCH='-haproxy PATH', or HAPROXY=PATH for tests" >&2
 	fi
 }
 
@@ -417,6 +435,22 @@ install_conda() {
 	micromamba create -y -q --always-copy -p "$to" -c conda-forge "$1=$2" </dev/null >&2
 }
 
+# install_rust puts Rust into bin/tools, unless the machine has a version that can build the locked
+# crates. Debian 12's is too old, and under sudo, rustup's cargo is in the PATH but has no toolchain.
+install_rust() {
+	local to minor=95
+	to=$(cd "$(dirname "$0")/../../.." && pwd)/bin/tools/rust
+	if [[ $(PATH=$to/bin:$PATH cargo --version 2>/dev/null) =~ ^cargo\ 1\.([0-9]+) ]] && ((BASH_REMATCH[1] >= minor)); then
+		return 0
+	fi
+	if ! command -v micromamba >/dev/null; then
+		echo "setup: missing: cargo; install micromamba, or Rust 1.$minor or later" >&2
+		return 3
+	fi
+	echo "setup: installing Rust 1.$minor" >&2
+	micromamba create -y -q -p "$to" -c conda-forge "rust=1.$minor" </dev/null >&2
+}
+
 # install_cni puts CNI plugins into bin/tools. Debian's are too old to restore a network after a reboot.
 install_cni() {
 	local to
@@ -487,16 +521,14 @@ install_mongodb() {
 main() {
 	local check='' sets=() set rows=''
 	for set in "$@"; do
-		case $set in
-		--check) check=yes ;;
-		test | fleet | firewall | nomad | reboot | consul | stores | prometheus | patroni | databases | adoption | vm | celery | versions | package | bench | windows | gen | lint)
-			[[ " ${INSTALLED_SETS:-} " == *" $set "* ]] || sets+=("$set")
-			;;
-		*)
-			echo "usage: ${0##*/} [--check] test|fleet|firewall|nomad|reboot|consul|stores|prometheus|patroni|databases|adoption|vm|celery|versions|package|bench|windows|gen|lint..." >&2
+		if [[ $set == --check ]]; then
+			check=yes
+		elif [[ " ${known_sets[*]} " != *" $set "* ]]; then
+			echo "usage: ${0##*/} [--check] SET..., where SET is one of: ${known_sets[*]}" >&2
 			return 2
-			;;
-		esac
+		elif [[ " ${INSTALLED_SETS:-} " != *" $set "* ]]; then
+			sets+=("$set")
+		fi
 	done
 	for set in "${sets[@]}"; do
 		rows+=$(missing "$set")$'\n'
