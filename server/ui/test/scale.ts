@@ -1,7 +1,8 @@
 // The page on the large mesh of TestScale.
 import assert from "node:assert/strict";
-import type { Page, Request } from "playwright-core";
-import { browse, button, env, home, loaded, logIn, open, panel, sees } from "./browser";
+import type { Page } from "playwright-core";
+import { browse, button, env, home, logIn, open, panel, sees } from "./browser";
+import { refresh, replayResponses } from "./replay";
 
 const hub = "team-00/svc-0000";
 const live = ["now?", "service?", `service?name=${hub}`, "edge?q=team-00/*"];
@@ -92,45 +93,36 @@ async function sorting(page: Page) {
   await sees(first, hub); // every service calls it
 }
 
-/** Stays on each live screen, with timers that run 12 times as fast, and compares the heap after the first third with that at the end. */
+/** Refreshes each live screen with the same amount of data, so that any growth is a leak. */
 async function memory(page: Page) {
-  await page.evaluate("{ const real = setTimeout; window.setTimeout = (f, ms) => real(f, ms === 15000 ? ms : ms / 12); }"); // but a request's deadline
+  const [warmUps, minRefreshes] = [3, 8];
+  const soakTime = (Number(env("MESH_UI_SOAK")) * 1000) / live.length;
   const devtools = await page.context().newCDPSession(page);
-  let answers = 0;
-  page.on("requestfinished", () => answers++);
-  // A refresh in progress holds a second copy of the data, so the heap is measured with updates paused and no request in flight.
-  const pending = new Set<Request>();
-  page.on("request", (r) => pending.add(r));
-  page.on("requestfinished", (r) => pending.delete(r));
-  page.on("requestfailed", (r) => pending.delete(r));
-  const after = async (ms: number) => {
-    await Promise.all([page.waitForTimeout(ms), page.waitForRequest(/flows/)]);
-    await page.keyboard.press("p");
-    await sees(page, /^Paused$/);
-    for (const request of pending) await (await request.response())?.finished();
-    await loaded(page);
+  const measure = async () => {
     await devtools.send("HeapProfiler.collectGarbage");
     const mib = (await devtools.send("Runtime.getHeapUsage")).usedSize / 2 ** 20;
     const { nodes } = await devtools.send("Memory.getDOMCounters");
-    await page.keyboard.press("p");
-    return { mib, nodes, answers };
+    return { mib, nodes };
   };
-  const each = (Number(env("MESH_UI_SOAK") || 8) * 1000) / live.length;
   for (const view of live) {
-    await open(page, `${view}&last=15m`);
-    const early = await after(each / 3);
-    // Samples differ by the size of one response, and are rarely the smaller value. The baseline must be the usual one.
-    for (let i = 0; i < 3; i++) early.mib = Math.max(early.mib, (await after(0)).mib);
-    let late = await after((2 * each) / 3);
-    // One sample can still include the previous response. A leak shows in every later sample too.
-    for (let i = 0; i < 5 && late.mib >= early.mib + 2; i++) late = await after(0);
-    console.log(
-      `${view}: heap ${early.mib.toFixed(1)} → ${late.mib.toFixed(1)} MiB, ${early.nodes} → ${late.nodes} nodes, over ${late.answers - early.answers} answers`,
-    );
+    await page.goto(`${home}#/${view}&last=15m`);
+    // A screen can hold an earlier response in addition to the current one.
+    for (let i = 0; i < warmUps; i++) await refresh(page);
+    const early = await measure();
+
+    const end = performance.now() + soakTime;
+    let refreshes = 0;
+    for (; refreshes < minRefreshes || performance.now() < end; refreshes++) {
+      assert.match((await refresh(page)).join(), /flows/);
+    }
+    const late = await measure();
+
+    const heap = `${early.mib.toFixed(1)} → ${late.mib.toFixed(1)} MiB`;
+    console.log(`${view}: heap ${heap}, ${early.nodes} → ${late.nodes} nodes, over ${refreshes} refreshes`);
     assert.ok(late.mib < early.mib + 2 && late.nodes < early.nodes + 200);
   }
 }
 
 await browse(async (page) => {
-  for (const part of [firstPaint, bounded, foldedMap, keyboard, sorting, memory]) await part(page);
+  for (const part of [firstPaint, replayResponses, bounded, foldedMap, keyboard, sorting, memory]) await part(page);
 });
