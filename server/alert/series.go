@@ -121,6 +121,14 @@ func (r streak) span() streak {
 	return wholeWindow()[:steps-r[len(r)-1]]
 }
 
+// extent returns the number of steps from the streak's first to its last, including the gaps.
+func (r streak) extent() int {
+	if len(r) == 0 {
+		return 0
+	}
+	return r[0] - r[len(r)-1] + 1
+}
+
 // lingers returns how long the streak may outlast its cause. Steps without bad calls don't count toward that, because
 // a service with pooled connections may never have enough good ones to end the streak.
 func (r streak) lingers() time.Duration {

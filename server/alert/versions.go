@@ -137,7 +137,7 @@ func (in *inference) slowVersion(s *service) {
 		Cause: cause, Remedy: "compare the instances, and drain the slow ones", Command: instancesOf(s),
 	})
 	f := finding{Alert: alert, lingers: recoveryTime, explains: []condition{is(versionSlow, s.key)}, node: s.outlierNode(latency / 2)}
-	if len(r) == 0 || r[0]-r[len(r)-1] < confirmSteps-1 { // load balancers avoid the instance, so it doesn't show in every step
+	if r.extent() < confirmSteps { // load balancers avoid the instance, so it doesn't show in every step
 		f.certainty = pending
 	} else {
 		f.signal, f.slowFrom = slowInstanceSignal(s, latency/2), latency/2
@@ -157,11 +157,32 @@ func (in *inference) slowVersion(s *service) {
 		}
 		f.dueTo = append(f.dueTo, e.is(linkSlow))
 	}
-	// A few failed connections, as when one of a dependency's instances stops, don't explain why a version stays slow.
-	if e := s.slowDependency(r, delay); e != nil && (e.hung() || 20*e.delay(r) >= delay || len(e.seen.failing()) >= min(len(r), confirmSteps)) {
-		f.dueTo = append(f.dueTo, e.is(callsSlow), e.is(callsFail))
+	if e := s.slowDependency(r, delay); e != nil {
+		f.dueTo = append(f.dueTo, e.explainSlowVersion(r, latency, delay)...)
 	}
 	in.found = append(in.found, f)
+}
+
+// explainSlowVersion returns the conditions of a dependency that can explain a slow version of its caller. That
+// version's slow calls take about latency each, and delay seconds in total.
+func (e *edge) explainSlowVersion(during streak, latency time.Duration, delay float64) []condition {
+	// A few failed connections, as when an instance stops, don't explain why a version stays slow. They can fall into
+	// two adjacent steps, and a version that load balancers avoid may show in no more than that.
+	failing := e.seen.failing()
+	keepsFailing := len(failing) >= min(len(during), confirmSteps) &&
+		failing.extent() >= min(during.extent(), confirmSteps)
+
+	// The other versions' many fast calls can add up to the delay too, so some calls must be long enough to matter.
+	addsUp, seen := 20*e.delay(during) >= delay, e.seen.sum(during)
+
+	switch {
+	case e.hung() || keepsFailing || addsUp && seen.slowerThan(latency/2) >= leastForMedian:
+		return []condition{e.is(callsSlow), e.is(callsFail)}
+	case addsUp && seen.slowerThan(latency/10) >= leastForMedian:
+		return []condition{e.is(callsSlow)}
+	default:
+		return nil
+	}
 }
 
 // justReturned reports whether a node is up again, but was down during TrafficWindow.

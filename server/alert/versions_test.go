@@ -1,0 +1,103 @@
+package alert_test
+
+import (
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+const secondInstance = "second"
+
+func (s *simulation) addSecondInstance(service string, health catalog.Health) {
+	definition := catalog.Definition{Name: service, ID: secondInstance, Namespace: catalog.DefaultNamespace, Port: 80}
+	instance := definition.Instance("vm-"+service, "192.0.2.1:7443")
+	checks := []catalog.CheckState{{Name: "alive", Health: health, Since: time.Now()}}
+
+	put(s, state.Instances, instance.Key(), instance)
+	put(s, state.InstanceStatuses, instance.Key(), catalog.InstanceStatus{Health: health, Checks: checks})
+}
+
+func (s *simulation) callSecondInstance(from, to string, took time.Duration) {
+	value := outcome(to, took, false)
+	s.count(from, to, took, value, tally.Sent, tally.Received)
+
+	key := tally.Key{
+		Call: flow.Call{Source: id(from), Destination: id(to)}, Time: time.Now().Add(took).Unix(),
+		Side: tally.Attempt, Node: "vm-" + to, Instance: secondInstance,
+	}
+	s.rows[key.Time].Add(&key, &value)
+}
+
+// A slow instance of orders starts just as one of db's instances stops. That is a coincidence, unless calls to db keep
+// failing, or take the time.
+func TestSlowInstanceNextToStoppedDependency(t *testing.T) {
+	for name, row := range map[string]struct {
+		// These are in seconds.
+		history, slowEvery, failFor int
+		// jitter is added to db's latency.
+		jitter time.Duration
+		// queries is the number of 60 ms calls to db that each slow call waits for.
+		queries int
+		symptom bool
+	}{
+		"one failure":          {history: 60, slowEvery: 2, failFor: 1},
+		"no baseline":          {history: 2, slowEvery: 2, failFor: 1},
+		"busy hosts":           {history: 60, slowEvery: 2, failFor: 1, jitter: 8 * time.Millisecond},
+		"an avoided instance":  {history: 60, slowEvery: 11, failFor: 3},
+		"the failures persist": {history: 60, slowEvery: 2, failFor: 40, symptom: true},
+		"slow queries":         {history: 60, slowEvery: 2, queries: 5, symptom: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s := newSimulation(t)
+				s.rate = 10
+				for range row.history {
+					s.tick()
+				}
+
+				s.addSecondInstance("orders", catalog.HealthPassing)
+				s.addSecondInstance("db", catalog.HealthCritical)
+				s.faults["db"] = fault{delay: row.jitter}
+
+				monitor, reported := s.monitor(), false
+				for second := range 40 {
+					if second < row.failFor {
+						s.reject("orders", "db", fault{reason: "upstream-reset"})
+					}
+					if second%row.slowEvery == 0 {
+						s.callSecondInstance("web", "orders", 300*time.Millisecond)
+						s.callSecondInstance("web", "orders", 300*time.Millisecond)
+
+						for range 2 * row.queries {
+							const took = 60 * time.Millisecond
+							s.count("orders", "db", took, outcome("db", took, false), tally.Sent, tally.Attempt, tally.Received)
+						}
+					}
+					s.tick()
+
+					alerts := monitor.Alerts(t.Context())
+					i := slices.IndexFunc(alerts, func(a client.Alert) bool { return a.Code == "slow" })
+					if i < 0 {
+						continue
+					}
+
+					reported = true
+					if cause := alerts[i].CausedBy; (cause != "") != row.symptom {
+						t.Fatalf("second %d: the slow instance has the cause %q", second, cause)
+					}
+				}
+
+				if !reported {
+					t.Error("the slow instance raised no alert")
+				}
+			})
+		})
+	}
+}
