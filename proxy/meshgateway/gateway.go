@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"log/slog"
 	"maps"
+	"net"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -305,7 +306,7 @@ func (g *Gateway) relay(ctx context.Context, p *peer, socket *sock.Conn, conn *t
 		_ = send(conn, message{Result: noLink})
 		return
 	}
-	l, outcome := g.open(ctx, p, target)
+	l, outcome := g.openFor(ctx, socket, p, target)
 	if l != nil {
 		defer close(l.returned)
 	}
@@ -313,6 +314,31 @@ func (g *Gateway) relay(ctx context.Context, p *peer, socket *sock.Conn, conn *t
 	if send(conn, outcome) == nil && outcome.Result == carried {
 		l.splice(socket, Target{})
 	}
+}
+
+// openFor is like open, but stops waiting when the caller disconnects. Most callers give up long before the gateway
+// does. During a shortage, they would otherwise use up the links of the callers that are still waiting.
+func (g *Gateway) openFor(ctx context.Context, caller net.Conn, p *peer, target Target) (*link, message) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	_ = caller.SetReadDeadline(time.Time{})
+
+	var watcher sync.WaitGroup
+	watcher.Go(func() {
+		_, _ = caller.Read(make([]byte, 1)) // a caller sends nothing until it has the response
+		cancel()
+	})
+
+	l, outcome := g.open(ctx, p, target)
+	if outcome.Result == noLink && ctx.Err() != nil {
+		outcome = message{Result: abandoned}
+	}
+
+	_ = caller.SetReadDeadline(time.Now())
+	watcher.Wait()
+
+	return l, outcome
 }
 
 // open requests the target on one link after another. Retrying is safe, because none of the caller's data has been read.

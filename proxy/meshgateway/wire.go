@@ -51,6 +51,7 @@ const (
 	draining    result = "draining"
 	notExported result = "not-exported"
 	unreachable result = "unreachable"
+	abandoned   result = "abandoned" // the caller has disconnected
 )
 
 // err returns the error for a response whose result isn't carried.
