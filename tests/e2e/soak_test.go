@@ -353,9 +353,6 @@ func TestSoak(t *testing.T) {
 	period := min(time.Minute, length/soakSamples)
 	row := time.NewTicker(period)
 	defer row.Stop()
-	// By turns on one host and the other: what is compared is then also one process with another.
-	handOver := time.NewTicker(min(time.Minute, length/4))
-	defer handOver.Stop()
 	handovers := 0
 	begun, before := time.Now(), value(t, all[0].metrics(), "mesh_plan_revision")
 	for time.Since(begun) < length || len(all[0].seen) < soakSamples {
@@ -363,12 +360,6 @@ func TestSoak(t *testing.T) {
 		case <-change.C:
 			changes++
 			s.changePlan(changes)
-		case <-handOver.C:
-			m := []*member{s.web, s.api}[handovers%2]
-			handovers++
-			if r := m.Run("meshctl", "proxy", "restart", "--agent-socket", m.Path("agent.sock")); r.Code != 0 {
-				t.Errorf("restart %d, on %s: exit %d: %s", handovers, m.Name, r.Code, r.Stderr)
-			}
 		case <-row.C:
 			line := fmt.Sprintf("soak %6s %7d requests %6d calls %6d sessions %5d plans %3d restarts", time.Since(begun).Round(time.Second), load.requests.Load(),
 				load.calls.Load(), load.sessions.Load(), changes, handovers)
@@ -378,6 +369,15 @@ func TestSoak(t *testing.T) {
 				line += fmt.Sprintf(" | %s %5d KiB %3d go %3d fd", m.name, f.private, f.goroutines, f.descriptors)
 			}
 			say("%s", line) // at once: a soak is long
+
+			if restartFollows(len(all[0].seen)-1, period) {
+				m := []*member{s.web, s.api}[handovers%2]
+				handovers++
+				if r := m.Run("meshctl", "proxy", "restart", "--agent-socket", m.Path("agent.sock")); r.Code != 0 {
+					t.Errorf("restart %d, on %s: exit %d: %s", handovers, m.Name, r.Code, r.Stderr)
+				}
+				row.Reset(period)
+			}
 		}
 	}
 	stop()
@@ -394,6 +394,14 @@ func TestSoak(t *testing.T) {
 	for _, m := range all {
 		m.flat(t, length)
 	}
+}
+
+// restartFollows reports whether a proxy is restarted after the sample with this index. A new proxy's memory doubles
+// within seconds, so both halves of a short run have the same schedule, and flat compares proxies of the same age.
+func restartFollows(sample int, period time.Duration) bool {
+	const proxies = 2
+
+	return period >= time.Minute || sample%(soakSamples/2) < proxies
 }
 
 // measured lists the processes of the mesh.
