@@ -1,6 +1,6 @@
 version: "2"
 run:
-  build-tags: [integration]
+  build-tags: [integration, recentconsul]
 linters:
   default: none
   enable:

@@ -95,8 +95,10 @@ SUITES := tests/suites.txt
 SUITE_DIRS := tests/(repo/docs|e2e(?!/loopback)|fault(?!/stores)|compat/skew|interop|deploy/(adoption|ansible|fleet|terraform|packages|images|vm))
 # The packages of the fault suite.
 FAULT_PKGS := ./tests/fault $(addprefix ./tests/fault/,cluster disk faultfs history planted) ./tests/compat/skew
+# The packages of the full consul suite.
+CONSUL_PKGS := $(addprefix ./tests/interop/,consultest consul sidecars)
 # The store's tests on the real Consul 1.8.7, which needs the smaller transactions of the fault tag.
-CONSUL_STORE_SUITE := $(SUITE) -tags integration,fault -parallel 8 ./tests/fault/stores -run 'RealStores/consul|SecuredConsul|Migrates'
+CONSUL_STORE_SUITE := $(SUITE) -tags integration,fault -parallel 8 ./tests/fault/stores -run RealConsul
 # CI upgrades a mesh from the first and the latest release. `make fault` also runs those in between.
 NIGHTLY_UPGRADES := ^TestUpgrade$$/^v0\.[2-4]\.
 
@@ -240,7 +242,7 @@ test-hybrid: setup-nomad #: VMs, containers and Nomad allocations in one mesh (r
 .PHONY: test-fault
 test-fault: setup-stores programs #: servers, networks and disks fail while clients use them (root)
 	$(SUITE) -p 1 -parallel 3 -skip '$(NIGHTLY_UPGRADES)' $(filter-out %/history,$(FAULT_PKGS))
-	$(CONSUL_STORE_SUITE) -skip 'Migrates|//bounded_journal'
+	$(CONSUL_STORE_SUITE) -skip 'Migrates|/bounded_journal'
 
 .PHONY: verdicts
 verdicts: setup #: break calls in many ways; no command may report them as working (root, idle machine)
@@ -318,8 +320,16 @@ interop-otel: #: the OpenTelemetry Collector, Python's SDK and HAProxy 3 (root)
 	$(SUITE) -v ./tests/interop/otel
 
 .PHONY: interop-consul
-interop-consul: #: import and API next to a real Consul; needs consul, envoy, traefik, and a prometheus with consul_sd
-	$(SUITE) -v -p 1 ./tests/interop/consultest ./tests/interop/consul ./tests/interop/sidecars
+interop-consul: setup #: the import and the API next to a real Consul, with Envoy, Traefik, Prometheus and consul-template
+	@tests/testutil/setup/tools.sh consul prometheus
+	$(SUITE) -v -p 1 $(CONSUL_PKGS)
+
+.PHONY: interop-consul-recent
+interop-consul-recent: setup #: the same and the store on Consul 1.18 or later, whose absolute path is CONSUL
+	@[[ -x '$(CONSUL)' ]] || { echo 'make $@: set CONSUL to the absolute path of Consul 1.18 or later' >&2; exit 2; }
+	@tests/testutil/setup/tools.sh consul prometheus
+	$(SUITE) -tags integration,recentconsul -v -p 1 $(CONSUL_PKGS)
+	$(SUITE) -tags integration,recentconsul -v -run RealConsul ./tests/fault/stores
 
 .PHONY: interop-consul-health
 interop-consul-health: #: the same health scenarios on meshd and on a real Consul

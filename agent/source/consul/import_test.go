@@ -14,7 +14,7 @@ import (
 // An Importer alone connects to no instance. tests/interop/consultest has the bridge at work.
 func TestWhatIsNotImported(t *testing.T) {
 	t.Parallel()
-	c := ct.AnyConsul(t)
+	c := ct.StandIn(t)
 	for name, address := range map[string]string{"pay-api": "192.0.2.1", "pay_api": "192.0.2.2", "local": "127.0.0.1", "named": "LocalHost.", "odd": "a b"} {
 		s := ct.Service(t, name, name)
 		s.Address = address

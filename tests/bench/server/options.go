@@ -71,7 +71,7 @@ func parse(args []string, out io.Writer) (options, error) {
 	harness.Choice(fs, &o.only, "only", "what to measure", partWrites, partFailover, partStop, partBusy, partLoad, partCrowd, partIdle,
 		partChangeCost, partLatency, partSizing, partResume, partFleet, partOutage)
 	harness.Choice(fs, &o.stores, "stores", "which stores take part", etcdName, meshName, versusName, bareName)
-	fs.StringVar(&o.on, "on", "", "keep meshd's state in a `store`, etcd or consul (from PATH), and measure only writes and load")
+	fs.StringVar(&o.on, "on", "", "keep meshd's state in a `store`, etcd or consul (from $CONSUL), and measure only writes and load")
 	fs.IntVar(&o.servers, "servers", 3, "how many servers each store has")
 	fs.IntVar(&o.rounds, "rounds", 9, "how often writes are measured, each store in turn")
 	fs.IntVar(&o.clients, "clients", 16, "clients that write at the same time")

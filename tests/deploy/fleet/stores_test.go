@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/tests/testutil/check"
-	"github.com/meshd/meshd/tests/testutil/nomadrig"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
 )
 
 const (
@@ -108,22 +108,22 @@ func (f *fleet) startEtcd() {
 }
 
 const consulConfig = `
-disable_update_check = true
 ports { https = 8501 }
 cert_file = "%[1]s/secrets/store.pem"
 key_file  = "%[1]s/secrets/store.key"
-acl { enabled = true, default_policy = "deny", tokens { master = "root" } }`
+acl { enabled = true, default_policy = "deny", tokens { initial_management = "root" } }`
 
 // startConsul starts a Consul server with TLS, and a token that can only write meshd's keys.
 func (f *fleet) startConsul() {
 	f.t.Helper()
 
-	program := check.Must(nomadrig.Program("consul"))
-	f.addHost("store", storeAddress).Start("consul", program, "agent", "-server", "-bootstrap", "-node", "store",
+	consul := consulcmd.Require(f.t, consulcmd.Packaged)
+	args := consul.AgentArgs("-server", "-bootstrap", "-node", "store",
 		"-data-dir", "data", "-bind", storeAddress, "-client", storeAddress, "-hcl", fmt.Sprintf(consulConfig, f.dir))
+	f.addHost("store", storeAddress).Start("consul", consul.Path, args...)
 
 	acl := fmt.Sprintf("CONSUL_HTTP_ADDR=%s CONSUL_CACERT=secrets/store-ca.pem CONSUL_HTTP_TOKEN=root %q acl ",
-		consulURL, program)
+		consulURL, consul.Path)
 	f.waitFor(acl + "policy list")
 
 	const rules = `key_prefix "meshd/" { policy = "write" } session "store" { policy = "write" }`

@@ -96,7 +96,7 @@ func newDay(t *testing.T) *day {
 	d.shop, d.cron = d.networkOf("shop"), d.networkOf("cron")
 
 	// Consul runs in the test's own network. The bridge finds it where the Consul agent of its host would be.
-	d.consul = consultest.AnyConsul(t)
+	d.consul = consultest.StandIn(t)
 	d.edge.relay("127.0.0.1:8500", func() (net.Conn, error) { return net.Dial("tcp", d.consul.Address) }, func(*http.Request) {})
 	crm := consultest.Service(t, "crm", "crm-1")
 	crm.Address, crm.Port = d.outside.Address, 8080

@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
 	"github.com/meshd/meshd/tests/testutil/machines"
 	"github.com/meshd/meshd/tests/testutil/nomadrig"
 	"github.com/meshd/meshd/tests/testutil/programs"
@@ -26,11 +27,8 @@ func TestPlatformScenarios(t *testing.T) {
 	bin, tools := install(t), t.TempDir()
 	check.NoError(t, programs.Install(filepath.Join(tools, "shim"), programs.ConsulShim, "cmd/consul-cni"))
 	check.NoError(t, os.Symlink(check.Must(filepath.Abs("testdata/platforms/rig.sh")), filepath.Join(tools, "rig")))
-	for _, name := range []string{"consul", "nomad"} {
-		path, err := nomadrig.Program(name)
-		check.NoError(t, err)
-		check.NoError(t, os.Symlink(path, filepath.Join(tools, name)))
-	}
+	check.NoError(t, os.Symlink(consulcmd.Require(t, consulcmd.Packaged).Path, filepath.Join(tools, "consul")))
+	check.NoError(t, os.Symlink(check.Must(nomadrig.Program("nomad")), filepath.Join(tools, "nomad")))
 	for _, file := range check.Must(filepath.Glob("testdata/platforms/*.txtar")) {
 		t.Run(strings.TrimSuffix(filepath.Base(file), ".txtar"), func(t *testing.T) {
 			t.Parallel()

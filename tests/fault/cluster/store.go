@@ -35,6 +35,9 @@ func (m *StoreMember) Start() { m.Process = m.Host.Start("store", m.command[0], 
 // AddStore starts a store on the cluster's network, and waits until it has a leader.
 func (c *Cluster) AddStore(kind string) *Store {
 	c.t.Helper()
+	if kind == stores.Consul {
+		stores.RequireConsul(c.t, c.plan.Faulty)
+	}
 	s := &Store{Kind: kind}
 	var hosts []string
 	for i := range 3 {
@@ -43,9 +46,6 @@ func (c *Cluster) AddStore(kind string) *Store {
 	}
 	for _, m := range s.Members {
 		m.command = stores.Command(kind, m.Path("data"), m.Address, hosts)
-		if kind == stores.Consul && c.plan.Faulty {
-			m.command[0] = stores.OldConsul()
-		}
 		m.Start()
 	}
 	s.Block = stores.Block(kind, hosts)

@@ -14,7 +14,7 @@ import (
 )
 
 // consulCalls states what the engine relies on, and what it works around. It runs on the real
-// Consul, or else on the stand-in.
+// Consul and on the stand-in.
 func (r running) consulCalls(t *testing.T) {
 	t.Helper()
 	client, err := api.NewClient(&api.Config{Address: r.urls[0]})

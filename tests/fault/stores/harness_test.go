@@ -43,10 +43,15 @@ func suites(kind string) map[string]func(running, *testing.T) {
 
 func TestConsulStandIn(t *testing.T) {
 	t.Parallel()
-	for name, suite := range suites(stores.Consul) {
+	runSuites(t, stores.Consul, startStandIn)
+}
+
+func runSuites(t *testing.T, kind string, startStore func(*testing.T) running) {
+	t.Helper()
+	for name, suite := range suites(kind) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			suite(startStandIn(t), t)
+			suite(startStore(t), t)
 		})
 	}
 }

@@ -46,12 +46,9 @@ func launch(t *testing.T, command ...string) (kill func()) {
 	return kill
 }
 
-// start starts a store with one member, or STOREMEMBERS.
+// start starts a real store with one member, or STOREMEMBERS.
 func start(t *testing.T, kind string, flags ...string) running {
 	t.Helper()
-	if kind == stores.Consul && !stores.HasConsul() {
-		return startStandIn(t)
-	}
 	members, _ := strconv.Atoi(os.Getenv("STOREMEMBERS"))
 	r, hosts := running{kind: kind}, make([]string, max(members, 1))
 	for i := range hosts {
@@ -59,7 +56,7 @@ func start(t *testing.T, kind string, flags ...string) running {
 		r.urls = append(r.urls, stores.URL(kind, hosts[i]))
 	}
 	for _, host := range hosts {
-		launch(t, append(stores.Command(kind, filepath.Join(t.TempDir(), "data"), host, hosts), flags...)...)
+		launch(t, stores.Command(kind, filepath.Join(t.TempDir(), "data"), host, hosts, flags...)...)
 	}
 	for _, e := range r.endpoints(t, "ready/") {
 		eventually(t, "the store answers", func(ctx context.Context) error {
@@ -70,19 +67,10 @@ func start(t *testing.T, kind string, flags ...string) running {
 	return r
 }
 
-// TestRealStores runs the suites on etcd, and on Consul if this build has a real one.
-func TestRealStores(t *testing.T) {
+func TestRealEtcd(t *testing.T) {
 	t.Parallel()
-	kinds := []string{stores.Etcd}
-	if stores.HasConsul() {
-		kinds = append(kinds, stores.Consul)
-	}
-	for _, kind := range kinds {
-		for name, suite := range suites(kind) {
-			t.Run(kind+"/"+name, func(t *testing.T) {
-				t.Parallel()
-				suite(start(t, kind), t)
-			})
-		}
-	}
+	runSuites(t, stores.Etcd, func(t *testing.T) running {
+		t.Helper()
+		return start(t, stores.Etcd)
+	})
 }

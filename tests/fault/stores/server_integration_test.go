@@ -16,7 +16,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/hashicorp/consul/api"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/meshd/meshd/ca"
@@ -167,10 +166,26 @@ func TestSecuredEtcd(t *testing.T) {
 	s.refuses(t, "", `no store "etcd" block`)
 }
 
-// TestSecuredConsul does the same on Consul, or on the stand-in, which only compares the token.
-func TestSecuredConsul(t *testing.T) {
-	s := newSite(t)
-	url, token := s.securedConsul(t)
+// TestSecuredConsulStandIn does the same on the stand-in for Consul, which only compares the token.
+func TestSecuredConsulStandIn(t *testing.T) {
+	s, inner := newSite(t), newStandIn()
+	standIn := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Header.Get("X-Consul-Token") != "right" {
+			http.Error(w, "ACL not found", http.StatusForbidden)
+			return
+		}
+		inner.ServeHTTP(w, r)
+	}))
+	standIn.TLS = s.tls
+	standIn.StartTLS()
+	t.Cleanup(standIn.Close)
+
+	s.needsConsulToken(t, standIn.URL, "right")
+}
+
+// needsConsulToken checks that the server starts on the Consul at url only with this token.
+func (s site) needsConsulToken(t *testing.T, url, token string) {
+	t.Helper()
 	block := s.block(stores.Consul, url, fmt.Sprintf("token_file = %q", s.path("token")))
 	s.refuses(t, s.block(stores.Consul, url), "the token in token_file")
 	s.write(t, "token", "hunter2\n")
@@ -179,44 +194,16 @@ func TestSecuredConsul(t *testing.T) {
 	check.NoError(t, s.run(t, block, func(admin *client.Client) { works(t, admin) }))
 }
 
-func (s site) securedConsul(t *testing.T) (url, token string) {
-	t.Helper()
-	if !stores.HasConsul() {
-		inner := newStandIn()
-		standIn := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			if r.Header.Get("X-Consul-Token") != "right" {
-				http.Error(w, "ACL not found", http.StatusForbidden)
-				return
-			}
-			inner.ServeHTTP(w, r)
-		}))
-		standIn.TLS = s.tls
-		standIn.StartTLS()
-		t.Cleanup(standIn.Close)
-		return standIn.URL, "right"
-	}
-	// Consul 1.8 knows only these older names of the settings.
-	launch(t, append(stores.Command(stores.Consul, s.path("consul"), s.host, []string{s.host}), "-hcl", fmt.Sprintf(`
-		ports { https = 8501 }
-		ca_file = %q, cert_file = %[2]q, key_file = %[2]q, verify_incoming_https = true
-		acl { enabled = true, default_policy = "deny", tokens { master = "root" } }`, s.path("roots.pem"), s.path("pair.pem")))...)
-	root, err := api.NewClient(&api.Config{Address: stores.URL(stores.Consul, s.host), Token: "root"})
-	check.NoError(t, err)
-	rules := fmt.Sprintf(`key_prefix "meshd/" { policy = "write" } session "m%s" { policy = "write" }`, strings.ReplaceAll(s.host, ".", "-"))
-	eventually(t, "Consul takes a policy", func(context.Context) error {
-		_, _, err := root.ACL().PolicyCreate(&api.ACLPolicy{Name: "meshd", Rules: rules}, nil)
-		return err
-	})
-	made, _, err := root.ACL().TokenCreate(&api.ACLToken{Policies: []*api.ACLTokenPolicyLink{{Name: "meshd"}}}, nil)
-	check.NoError(t, err)
-	return "https://" + s.host + ":8501", made.SecretID
+func TestLoneServerMigratesToConsulStandIn(t *testing.T) {
+	testLoneServerMigrates(t, startStandIn(t))
 }
 
-// TestLoneServerMigrates moves the state of one server through all stores, and then forgets a block.
-func TestLoneServerMigrates(t *testing.T) {
+// testLoneServerMigrates moves the state of one server through all stores, and then forgets a block.
+func testLoneServerMigrates(t *testing.T, consul running) {
+	t.Helper()
 	s, blocks := newSite(t), ""
-	for _, kind := range []string{stores.Etcd, stores.Consul} {
-		blocks += fmt.Sprintf("store %q { endpoints = [%q] }\n", kind, start(t, kind).urls[0])
+	for _, r := range []running{start(t, stores.Etcd), consul} {
+		blocks += fmt.Sprintf("store %q { endpoints = [%q] }\n", r.kind, r.urls[0])
 	}
 	clusters := map[string]bool{}
 	for _, step := range [][2]string{{"", "raft"}, {blocks, "etcd"}, {blocks, "consul"}, {blocks + "bootstrap_expect = 1", "raft"}, {"", "raft"}, {blocks, "consul"}} {

@@ -1,21 +1,18 @@
 // Package stores starts real etcd and Consul for tests. Its own tests hold the engines on both to
 // the contract.
 //
-// ETCD names another etcd than the one on PATH. Builds with the fault tag run on [OldConsul]. Other builds need a
-// supported Consul on PATH, or else use a stand-in where one will do.
+// ETCD names another etcd than the one on PATH. Package consulcmd chooses the Consul.
 package stores
 
 import (
 	"cmp"
 	"fmt"
 	"os"
-	"os/exec"
-	"path/filepath"
 	"strings"
+	"testing"
 
-	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/tests/testutil/check"
-	"github.com/meshd/meshd/tests/testutil/programs"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
 )
 
 // Kinds of stores, as server.hcl names them.
@@ -24,16 +21,17 @@ const (
 	Consul = "consul"
 )
 
-// OldConsul returns the path of Consul 1.8.7, which tests/testutil/setup installs. It allows only 64 operations per
-// transaction, so only builds with the fault tag accept it.
-func OldConsul() string {
-	return filepath.Join(check.Must(programs.Root()), "bin", "tools", "consul-1.8.7", "bin", "consul")
-}
+// RequireConsul fails the test unless meshd can use the real Consul as its store. The packaged version allows only
+// 64 operations per transaction, so only a build with the fault tag accepts it.
+func RequireConsul(tb testing.TB, faultBuild bool) {
+	tb.Helper()
 
-// HasConsul reports whether this build's tests run on a real Consul. With the fault tag, they always do.
-func HasConsul() bool {
-	_, err := exec.LookPath(Consul)
-	return err == nil || failpoint.Enabled
+	minimum := consulcmd.LargeTransactions
+	if faultBuild {
+		minimum = consulcmd.Packaged
+	}
+
+	consulcmd.Require(tb, minimum)
 }
 
 // URL is where clients reach the member at an IP address.
@@ -54,29 +52,28 @@ func Block(kind string, hosts []string) string {
 }
 
 // Command starts the member at host, one of hosts, with its data in dir. It listens at that address
-// only, and contacts just the other members. Its election timing is the default.
-func Command(kind, dir, host string, hosts []string) []string {
+// only, and contacts just the other members. Its election timing is the default. It panics if Consul is missing.
+func Command(kind, dir, host string, hosts []string, flags ...string) []string {
 	name := func(host string) string { return "m" + strings.ReplaceAll(host, ".", "-") }
 	if kind == Etcd {
 		var all []string
 		for _, h := range hosts {
 			all = append(all, name(h)+"=http://"+h+":2380")
 		}
-		return []string{
+		return append([]string{
 			cmp.Or(os.Getenv("ETCD"), Etcd), "--name", name(host), "--data-dir", dir, "--initial-cluster", strings.Join(all, ","),
 			"--listen-peer-urls", "http://" + host + ":2380", "--initial-advertise-peer-urls", "http://" + host + ":2380",
 			"--listen-client-urls", URL(kind, host), "--advertise-client-urls", URL(kind, host),
-		}
+		}, flags...)
 	}
-	command := []string{
-		Consul, "agent", "-server", "-node", name(host), "-data-dir", dir, "-bind", host, "-client", host, "-bootstrap-expect", fmt.Sprint(len(hosts)),
-		"-hcl", "disable_update_check = true", "-hcl", "ports { dns = -1 }", "-hcl", "connect { enabled = false }",
-	}
-	if failpoint.Enabled {
-		command[0] = OldConsul()
+	args := []string{
+		"-server", "-node", name(host), "-data-dir", dir, "-bind", host, "-client", host,
+		"-bootstrap-expect", fmt.Sprint(len(hosts)), "-retry-interval", "1s",
+		"-hcl", "ports { dns = -1 }", "-hcl", "connect { enabled = false }",
 	}
 	for _, h := range hosts {
-		command = append(command, "-retry-join", h)
+		args = append(args, "-retry-join", h)
 	}
-	return append(command, "-retry-interval", "1s")
+	consul := check.Must(consulcmd.Find(consulcmd.Packaged))
+	return append([]string{consul.Path}, consul.AgentArgs(append(args, flags...)...)...)
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	ct "github.com/meshd/meshd/tests/interop/consultest"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
 )
 
 // essence keeps the fields that don't tell which program answered.
@@ -45,7 +46,8 @@ func essence(value any) any {
 
 // TestSameAnswers sends the same requests to the mesh and to a Consul.
 func TestSameAnswers(t *testing.T) {
-	m, c := ct.NewMesh(t), ct.RealConsul(t, "-hcl", "use_streaming_backend = false") // which never knows of a leader
+	// The streaming backend never reports a known leader.
+	m, c := ct.NewMesh(t), ct.RealConsul(t, consulcmd.Packaged, "-hcl", "use_streaming_backend = false")
 	h, token := m.Join(t, "c1", "", "", "*"), m.Token(t, "admin").Secret
 	register := func(fields string) string {
 		return fmt.Sprintf(`PUT /v1/agent/service/register {"Address": "127.0.0.1", "Port": %d, %s}`, ct.App(t, ""), fields)

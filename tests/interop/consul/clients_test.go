@@ -1,8 +1,7 @@
 //go:build integration
 
 // Package consul_test tries the mesh with real clients of Consul, and compares it with a real
-// Consul. It needs consul 1.18 or newer, envoy, prometheus and traefik on the PATH. Debian's
-// Prometheus is built without consul_sd.
+// Consul. make interop-consul installs them.
 package consul_test
 
 import (
@@ -22,17 +21,12 @@ import (
 	"github.com/hashicorp/consul/api/watch"
 
 	ct "github.com/meshd/meshd/tests/interop/consultest"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
+	"github.com/meshd/meshd/tests/testutil/nomadrig"
 )
 
-func TestMain(m *testing.M) {
-	for _, program := range []string{"consul", "envoy", "prometheus", "traefik"} {
-		if _, err := exec.LookPath(program); err != nil {
-			panic("these tests need " + program + " on the PATH")
-		}
-	}
-	meshtest.Main(m)
-}
+func TestMain(m *testing.M) { meshtest.Main(m) }
 
 // onBoth gives a client an API to read from, of the mesh and of a Consul. In the mesh, the
 // service is registered on another host.
@@ -43,7 +37,7 @@ func onBoth(t *testing.T, client func(t *testing.T, address, token string, write
 		client(t, m.Join(t, "b", "", "").API, m.Token(t, "read-only").Secret, ct.SDK(t, m.Join(t, "a", "", "", "web").API, m.Token(t, "admin").Secret).Agent())
 	})
 	t.Run("consul", func(t *testing.T) {
-		c := ct.RealConsul(t)
+		c := ct.RealConsul(t, consulcmd.Packaged)
 		client(t, c.Address, ct.RootToken, c.Agent())
 	})
 }
@@ -51,10 +45,13 @@ func onBoth(t *testing.T, client func(t *testing.T, address, token string, write
 // Prometheus passes what it has discovered to its scrapers only every 5 s. Its metrics tell when
 // it knew.
 func TestPrometheus(t *testing.T) {
+	program, err := nomadrig.Program("prometheus")
+	ct.Check(t, err)
+
 	onBoth(t, func(t *testing.T, address, token string, writer *api.Agent) {
 		t.Helper()
 		web := ct.At(ct.Port())
-		ct.Start(t, "prometheus", "--web.listen-address", web, "--storage.tsdb.path", t.TempDir(), "--config.file", ct.File(t, "prometheus.yml", fmt.Sprintf(`
+		ct.Start(t, program, "--web.listen-address", web, "--storage.tsdb.path", t.TempDir(), "--config.file", ct.File(t, "prometheus.yml", fmt.Sprintf(`
 scrape_configs:
 - job_name: mesh
   consul_sd_configs: [{server: %q, token: %q, refresh_interval: 1s, tags: [metrics]}]
@@ -95,14 +92,13 @@ scrape_configs:
 }
 
 func TestConsulTemplate(t *testing.T) {
-	program, err := exec.LookPath("consul-template")
-	if err != nil {
-		program = filepath.Join(t.TempDir(), "consul-template")
-		t.Setenv("GOBIN", filepath.Dir(program))
-		if out, err := exec.Command("go", "install", "github.com/hashicorp/consul-template@v0.41.1").CombinedOutput(); err != nil {
-			t.Fatalf("%v\n%s", err, out)
-		}
+	program := filepath.Join(t.TempDir(), "consul-template")
+	t.Setenv("GOBIN", filepath.Dir(program))
+	install := exec.Command("go", "install", "github.com/hashicorp/consul-template@v0.41.1")
+	if out, err := install.CombinedOutput(); err != nil {
+		t.Fatalf("%v\n%s", err, out)
 	}
+
 	onBoth(t, func(t *testing.T, address, token string, writer *api.Agent) {
 		t.Helper()
 		out := ct.File(t, "out", "not yet")
@@ -121,11 +117,14 @@ func TestConsulTemplate(t *testing.T) {
 }
 
 func TestTraefik(t *testing.T) {
+	program, err := nomadrig.Program("traefik")
+	ct.Check(t, err)
+
 	onBoth(t, func(t *testing.T, address, token string, writer *api.Agent) {
 		t.Helper()
 		const provider = "--providers.consulcatalog."
 		front := ct.At(ct.Port())
-		ct.Start(t, "traefik", "--global.checknewversion=false", "--entrypoints.web.address="+front, "--providers.providersthrottleduration=100ms",
+		ct.Start(t, program, "--global.checknewversion=false", "--entrypoints.web.address="+front, "--providers.providersthrottleduration=100ms",
 			provider+"endpoint.address="+address, provider+"endpoint.token="+token, provider+"exposedbydefault=false", provider+"watch=true")
 		sees := func() string { return strings.TrimSuffix(ct.Get(front+"/shop"), "404 Not Found") }
 		ct.Eventually(t, "", sees)
@@ -210,7 +209,7 @@ func TestCriticalServiceIsRemoved(t *testing.T) {
 func TestSyncOfManyServices(t *testing.T) {
 	t.Parallel()
 	const services = 300
-	m, c, s := ct.NewMesh(t), ct.RealConsul(t), ct.Service(t, "", "")
+	m, c, s := ct.NewMesh(t), ct.RealConsul(t, consulcmd.Packaged), ct.Service(t, "", "")
 	for i := range services {
 		s.Name = fmt.Sprint("s", i)
 		ct.Check(t, c.Agent().ServiceRegister(s))

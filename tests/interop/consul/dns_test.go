@@ -11,12 +11,12 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	ct "github.com/meshd/meshd/tests/interop/consultest"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
 )
 
 // TestSameDNSAnswers registers the same services in the mesh and in a Consul, and sends both the same queries.
 func TestSameDNSAnswers(t *testing.T) {
-	m, port, ours := ct.NewMesh(t), ct.Port(), ct.At(ct.Port())
-	http := plainConsul(t, int(port))
+	m, c, ours := ct.NewMesh(t), ct.RealConsul(t, consulcmd.Packaged), ct.At(ct.Port())
 	token := m.Token(t, "admin").Secret
 	h := m.Join(t, "c1", fmt.Sprintf("default_token_file = %q", ct.File(t, "token", token)), fmt.Sprintf("dns {\n addresses = [%q]\n forward = \"off\"\n consul {}\n}", ours), "*")
 	app, err := net.Listen("tcp", ct.At(ct.Port()))
@@ -33,11 +33,11 @@ func TestSameDNSAnswers(t *testing.T) {
 		{Name: "node", Address: ct.IP(), Port: open.Port, Check: passing},
 		{Name: "named", Address: "localhost", Port: ct.App(t, ""), Check: passing},
 	} {
-		for _, address := range []string{http, h.API} {
+		for _, address := range []string{c.Address, h.API} {
 			ct.Eventually(t, "<nil>", func() string { return fmt.Sprint(ct.SDK(t, address, "").Agent().ServiceRegister(r)) })
 		}
 	}
-	theirs := ct.At(port)
+	theirs := c.DNS
 	for _, server := range []string{theirs, ours} {
 		for question, records := range map[string]int{"web": 2, "billing_api": 1, "node": 1, "named": 1} {
 			ct.Eventually(t, fmt.Sprint(records), func() string {

@@ -1,4 +1,4 @@
-//go:build integration
+//go:build integration && recentconsul
 
 package consul_test
 
@@ -26,6 +26,8 @@ import (
 	"github.com/meshd/meshd/cmd/meshctl/consulimport"
 	"github.com/meshd/meshd/internal/platform/consul"
 	ct "github.com/meshd/meshd/tests/interop/consultest"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
+	"github.com/meshd/meshd/tests/testutil/envoytest"
 )
 
 // TestImportDecidesAsConsul gives each sample to a real Consul. Consul decides every connection,
@@ -101,12 +103,12 @@ func load(t *testing.T, s ct.Sample, folder string) *ct.Consul {
 			commands = append(commands, []string{"validate", path, ct.File(t, "base.hcl", fmt.Sprintf(`data_dir = %q, bind_addr = "127.0.0.1"`, t.TempDir()))})
 		}
 	}
-	c := ct.RealConsul(t, flags...)
+	c := ct.RealConsul(t, consulcmd.Recent, flags...)
 	t.Setenv("CONSUL_HTTP_ADDR", c.Address)
 	t.Setenv("CONSUL_HTTP_TOKEN", ct.RootToken)
 	ct.Eventually(t, "", func() (failures string) { // an entry may need another first
 		commands = slices.DeleteFunc(commands, func(args []string) bool {
-			out, err := exec.Command("consul", args...).CombinedOutput()
+			out, err := exec.Command(c.Program, args...).CombinedOutput()
 			if err != nil {
 				failures += fmt.Sprintln(args, string(out))
 			}
@@ -203,9 +205,11 @@ func (j judge) send(t *testing.T, source, destination string, r consulimport.Req
 			Proxy: &api.AgentServiceConnectProxyConfig{Config: map[string]any{"bind_address": ct.IP()}},
 		}}
 		ct.Check(t, j.Agent().ServiceRegister(s))
-		bootstrap, err := exec.Command("consul", "connect", "envoy", "-bootstrap", "-sidecar-for", destination, "-grpc-addr", j.GRPC, "-admin-bind", admin).Output()
+		bootstrap, err := exec.Command(j.Program, "connect", "envoy", "-bootstrap",
+			"-sidecar-for", destination, "-grpc-addr", j.GRPC, "-admin-bind", admin).Output()
 		ct.Check(t, err)
-		ct.Start(t, "envoy", "-c", ct.File(t, "envoy.json", string(bootstrap)), "--disable-hot-restart", "--concurrency", "1", "-l", "warn")
+		ct.Start(t, envoytest.Program(t), "-c", ct.File(t, "envoy.json", string(bootstrap)),
+			"--disable-hot-restart", "--concurrency", "1", "-l", "warn")
 		ct.Eventually(t, "LIVE\n", func() string { return ct.Get(admin + "/ready") })
 		j.sidecars[destination] = ct.At(port)
 	}

@@ -16,6 +16,7 @@ import (
 
 	ct "github.com/meshd/meshd/tests/interop/consultest"
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
 )
 
 // A reading is what clients see of one registration.
@@ -64,7 +65,7 @@ func read(t *testing.T, address, token string, r ct.Registration) (got reading) 
 
 // TestSameRegistrations sends the same registrations to the mesh and to a Consul, and compares what both list.
 func TestSameRegistrations(t *testing.T) {
-	m, theirs := ct.NewMesh(t), plainConsul(t, -1)
+	m, theirs := ct.NewMesh(t), ct.RealConsul(t, consulcmd.Packaged).Address
 	ours, token := m.Join(t, "c1", "", "", "*").API, m.Token(t, "admin").Secret
 	both := func(request string) (consul, mesh string) {
 		consul, _ = ct.Call(t, theirs, "", request)
@@ -128,16 +129,4 @@ func TestSameRegistrations(t *testing.T) {
 		})
 	}
 	t.Log(len(all), "registrations")
-}
-
-// plainConsul starts a Consul without ACLs, with settings that work in every version since 1.8, and returns the address of its API.
-func plainConsul(t *testing.T, dnsPort int) string {
-	t.Helper()
-	port := ct.Port()
-	ct.Start(t, "consul", "agent", "-dev", "-node", "c1", "-bind", ct.IP(), "-client", ct.IP(), "-hcl", fmt.Sprintf(
-		"disable_update_check = true\nports { http = %d, dns = %d, server = %d, serf_lan = %d, serf_wan = -1, grpc = -1 }", port, dnsPort, ct.Port(), ct.Port()))
-	ct.Eventually(t, "true", func() string {
-		return fmt.Sprint(strings.Contains(ct.Get(ct.At(port)+"/v1/health/node/c1"), "passing"))
-	})
-	return ct.At(port)
 }

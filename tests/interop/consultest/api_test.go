@@ -287,7 +287,7 @@ func TestSlashesAndSecretsInRegistrations(t *testing.T) {
 
 func TestDefaultTokenAndKV(t *testing.T) {
 	t.Parallel()
-	m, store := ct.NewMesh(t), ct.AnyConsul(t)
+	m, store := ct.NewMesh(t), realConsulWithACLs(t)
 	h := m.Join(t, "a", fmt.Sprintf("default_token_file = %q\n kv { address = %q }", ct.File(t, "token", m.Token(t, "read-only").Secret+"\r\n"), store.Address), "")
 	has(t, ct.Get(h.API+"/v1/catalog/nodes"), `"Node":"a"`)
 	for token, want := range map[string]string{ct.RootToken: "200 []", "wrong": "403 "} {

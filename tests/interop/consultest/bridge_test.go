@@ -131,9 +131,14 @@ func (c consulSide) get(leaf *tls.Certificate, service, target string) string {
 	return response.Status
 }
 
-func TestBridgeToSidecars(t *testing.T) {
+func TestBridgeToStandIn(t *testing.T) {
 	t.Parallel()
-	m, c := ct.NewMesh(t), consulSide{ct.AnyConsul(t), t}
+	testBridge(t, ct.StandIn(t))
+}
+
+func testBridge(t *testing.T, consul *ct.Consul) {
+	t.Helper()
+	m, c := ct.NewMesh(t), consulSide{consul, t}
 	c.serve("old", "old", "http")
 	c.serve("old-rpc", "old-rpc", "http2")
 	c.serve("impostor", "old", "http")

@@ -25,6 +25,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 	ct "github.com/meshd/meshd/tests/interop/consultest"
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
 )
 
 // A migration is a real Consul with some scenarios, and a real mesh that runs what meshctl imported from it.
@@ -47,13 +48,10 @@ func startMigration(t *testing.T, seeds []uint64) *migration {
 	t.Helper()
 
 	m := &migration{t: t, ports: map[string]int{}, output: t.TempDir()}
-	consulPort := ct.Port()
-	startConsul(t, consulPort, ct.Port(), "-log-level", "warn")
-	m.consulAddress = ct.At(consulPort)
+	m.consulAddress = ct.RealConsul(t, consulcmd.Packaged).Address
 	m.consul = ct.SDK(t, m.consulAddress, "")
 	m.mesh = ct.NewMesh(t)
 
-	ct.Eventually(t, "consul=passing", healthOf(m.consul, "consul", nil))
 	m.addIntention("*", "*", api.IntentionActionDeny)
 
 	for _, seed := range seeds {

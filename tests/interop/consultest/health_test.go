@@ -14,7 +14,7 @@ import (
 
 	ct "github.com/meshd/meshd/tests/interop/consultest"
 	"github.com/meshd/meshd/tests/testutil/check"
-	"github.com/meshd/meshd/tests/testutil/nomadrig"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
 )
 
 // TestHealthRules runs the same steps as TestHealthRulesOfConsul, and then checks what only meshd does.
@@ -56,9 +56,8 @@ func TestHealthRulesOfConsul(t *testing.T) {
 
 	t.Parallel()
 
-	httpPort, dnsPort := ct.Port(), ct.Port()
-	startConsul(t, httpPort, dnsPort)
-	newHealthAgent(t, ct.At(httpPort), ct.At(dnsPort)).verifyRules()
+	c := ct.RealConsul(t, consulcmd.Packaged)
+	newHealthAgent(t, c.Address, c.DNS).verifyRules()
 }
 
 // startHealthMesh starts a mesh with the host c1, and also returns the address of its DNS server.
@@ -73,19 +72,6 @@ func startHealthMesh(t *testing.T) (*ct.Mesh, *ct.Host, string) {
 	host := m.Join(t, "c1", token, fmt.Sprintf("dns {\n addresses = [%q]\n forward = \"off\"\n consul {}\n}", dns), "*")
 
 	return m, host, dns
-}
-
-// startConsul starts the real Consul that CI installs, on the node c1.
-func startConsul(t *testing.T, httpPort, dnsPort uint16, flags ...string) {
-	t.Helper()
-
-	config := fmt.Sprintf(`
-		disable_update_check = true
-		ports { http = %d, dns = %d, server = %d, serf_lan = %d, serf_wan = -1, grpc = -1 }
-	`, httpPort, dnsPort, ct.Port(), ct.Port())
-
-	args := []string{"agent", "-dev", "-node", "c1", "-bind", ct.IP(), "-client", ct.IP(), "-hcl", config}
-	ct.Start(t, check.Must(nomadrig.Program("consul")), append(args, flags...)...)
 }
 
 // healthAgent is an agent of meshd or Consul, with applications to check.

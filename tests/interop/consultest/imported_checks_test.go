@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -20,6 +21,7 @@ import (
 	"github.com/meshd/meshd/internal/platform/consul"
 	ct "github.com/meshd/meshd/tests/interop/consultest"
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
 )
 
 // TestImportedChecks runs one configuration on a real Consul, and its import on meshd, with the same expectations.
@@ -29,9 +31,12 @@ func TestImportedChecks(t *testing.T) {
 	t.Run("consul", func(t *testing.T) {
 		t.Parallel()
 
-		address, dns := ct.Port(), ct.Port()
-		s := newCheckScenario(t, ct.At(address), ct.At(dns))
-		startConsul(t, address, dns, "-enable-local-script-checks", "-config-file", s.configFile())
+		config := filepath.Join(t.TempDir(), "services.json")
+		c := ct.NewRealConsul(t, consulcmd.Packaged, "-enable-local-script-checks", "-config-file", config)
+		s := newCheckScenario(t, c.Address, c.DNS)
+		ct.Check(t, os.Rename(s.configFile(), config))
+
+		c.Start()
 		s.verify()
 	})
 
@@ -252,17 +257,12 @@ func (s *checkScenario) verifyListing() {
 func TestLiveImportReportsQueries(t *testing.T) {
 	t.Parallel()
 
-	port := ct.Port()
-	acls := fmt.Sprintf(`acl { enabled = true, default_policy = "deny", tokens { master = %q, agent = %[1]q } }`, ct.RootToken)
-	startConsul(t, port, ct.Port(), "-hcl", acls)
-
-	root := ct.SDK(t, ct.At(port), ct.RootToken)
-	ct.Eventually(t, "consul=passing", healthOf(root, "consul", nil))
+	root := realConsulWithACLs(t)
 	ct.Check(t, root.Agent().ServiceRegister(ct.Service(t, "checked", "checked")))
 	ct.Check(t, root.Agent().ServiceRegister(&api.AgentServiceRegistration{Name: "unchecked"}))
-	ct.Eventually(t, "unchecked=passing", healthOf(root, "unchecked", nil))
+	ct.Eventually(t, "unchecked=passing", healthOf(root.Client, "unchecked", nil))
 
-	created, _ := ct.Call(t, ct.At(port), ct.RootToken, `POST /v1/query {"Name": "near", "Service": {"Service": "db"}}`)
+	created, _ := ct.Call(t, root.Address, ct.RootToken, `POST /v1/query {"Name": "near", "Service": {"Service": "db"}}`)
 	has(t, created, "200 ")
 
 	policy, _, err := root.ACL().PolicyCreate(&api.ACLPolicy{Name: "reader", Rules: `
@@ -275,7 +275,7 @@ func TestLiveImportReportsQueries(t *testing.T) {
 	ct.Check(t, err)
 
 	for token, seesAll := range map[string]bool{ct.RootToken: true, reader.SecretID: false} {
-		from := consul.Connection{Address: ct.At(port), TokenFile: ct.File(t, "token", token)}
+		from := consul.Connection{Address: root.Address, TokenFile: ct.File(t, "token", token)}
 		result := check.Must(consulimport.Translate(check.Must(consulimport.Fetch(t.Context(), from))))
 
 		notes := fmt.Sprint(result.Notes)

@@ -20,7 +20,7 @@ import (
 
 // TestImportedServicesRegisterAgain imports a live catalog, and lets the applications take their services over.
 func TestImportedServicesRegisterAgain(t *testing.T) {
-	m, old, out := ct.NewMesh(t), ct.AnyConsul(t), t.TempDir()
+	m, old, out := ct.NewMesh(t), realConsulWithACLs(t), t.TempDir()
 	orders := ct.Service(t, "Order_Service", "orders/1", "primary")
 	contested := ct.Service(t, "a_b", "a_b", "primary")
 	upstream := ct.Port()

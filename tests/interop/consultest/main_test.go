@@ -9,10 +9,17 @@ import (
 
 	"github.com/hashicorp/consul/api"
 
+	ct "github.com/meshd/meshd/tests/interop/consultest"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
 )
 
 func TestMain(m *testing.M) { meshtest.Main(m) }
+
+func realConsulWithACLs(t *testing.T) *ct.Consul {
+	t.Helper()
+	return ct.RealConsul(t, consulcmd.Packaged, "-hcl", ct.DenyByDefault)
+}
 
 // has demands that a value, printed, contains a text.
 func has(t *testing.T, got any, want string) {

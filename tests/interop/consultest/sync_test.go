@@ -22,7 +22,7 @@ func bridgeTo(t *testing.T, c *ct.Consul, rest string) string {
 
 func TestSyncFromConsul(t *testing.T) {
 	t.Parallel()
-	m, c, local := ct.NewMesh(t), ct.AnyConsul(t), ct.Port()
+	m, c, local := ct.NewMesh(t), realConsulWithACLs(t), ct.Port()
 	_, _, err := c.ConfigEntries().Set(&api.ServiceConfigEntry{Kind: api.ServiceDefaults, Name: "web", Protocol: "http"}, nil)
 	ct.Check(t, err)
 	ct.Check(t, c.Agent().ServiceRegister(ct.Service(t, "web-secret", "secret")))
@@ -57,7 +57,7 @@ func TestSyncFromConsul(t *testing.T) {
 
 func TestSyncToConsul(t *testing.T) {
 	t.Parallel()
-	m, c, local := ct.NewMesh(t), ct.AnyConsul(t), ct.Port()
+	m, c, local := ct.NewMesh(t), realConsulWithACLs(t), ct.Port()
 	bridge := m.Join(t, "bridge", "", bridgeTo(t, c, fmt.Sprintf(`export = { address = %q, services = [{ service = "web", local_port = %d }] }`, ct.IP(), local)), "*")
 	host := ct.SDK(t, m.Join(t, "a", "", "", "web").API, m.Token(t, "admin").Secret).Agent()
 	id, exported := fmt.Sprint("meshd-bridge-", local), healthOf(c.Client, "web", &api.QueryOptions{Filter: `Service.ID != old`})
@@ -92,8 +92,13 @@ func TestSyncToConsul(t *testing.T) {
 	ct.Eventually(t, "old=passing", healthOf(c.Client, "web", nil))
 }
 
-func TestImportFromConsul(t *testing.T) {
-	m, c, out := ct.NewMesh(t), ct.AnyConsul(t), t.TempDir()
+func TestImportFromStandIn(t *testing.T) {
+	testImport(t, ct.StandIn(t))
+}
+
+func testImport(t *testing.T, c *ct.Consul) {
+	t.Helper()
+	m, out := ct.NewMesh(t), t.TempDir()
 	allow := func(source, destination string) {
 		_, _, err := c.ConfigEntries().Set(&api.ServiceIntentionsConfigEntry{
 			Kind: api.ServiceIntentions, Name: destination, Sources: []*api.SourceIntention{{Name: source, Action: api.IntentionActionAllow}},

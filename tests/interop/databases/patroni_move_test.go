@@ -11,16 +11,15 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
 	"github.com/meshd/meshd/tests/testutil/machines"
 )
 
 const (
-	consulProgram = "/run/tools/consul-1.8.7/bin/consul"
 	// consulConfig serves DNS on port 53, as movedAgentConfig does, so that the hosts need no forwarding resolver.
 	consulConfig = `
-data_dir             = "/var/lib/consul"
-retry_join           = ["10.0.1.5"]
-disable_update_check = true
+data_dir   = "/var/lib/consul"
+retry_join = ["10.0.1.5"]
 ports { dns = 53 }
 `
 	movedAgentConfig = `
@@ -130,6 +129,7 @@ type patroniMove struct {
 	*mesh
 
 	bridge  *host // also runs Consul's server
+	consul  consulcmd.Program
 	consuls map[*host]*machines.Process
 	primary *host
 	writer  *writer
@@ -140,11 +140,13 @@ func startPatroniOnConsul(t *testing.T) *patroniMove {
 	t.Helper()
 
 	m := &patroniMove{mesh: startServer(t, options{}), consuls: map[*host]*machines.Process{}}
+	m.consul = consulcmd.Require(t, consulcmd.Packaged)
 	consulHost := func(name, address string, flags ...string) *host {
 		h := newHost(t, m.server.network, checkout(), name, address)
-		command := append([]string{consulProgram, "agent", "-bind", address, "-hcl", consulConfig}, flags...)
+		flags = append(flags, "-bind", address, "-hcl", consulConfig)
+		command := append([]string{m.consul.Path}, m.consul.AgentArgs(flags...)...)
 		m.consuls[h] = h.start("consul", root, command...)
-		h.await(name, root, consulProgram, "catalog", "nodes")
+		h.await(name, root, m.consul.Path, "catalog", "nodes")
 
 		return h
 	}
@@ -188,7 +190,7 @@ func agentServices() []string { return []string{"curl", "-sf", "127.0.0.1:8500/v
 func (m *patroniMove) replaceConsulAgent(h *host) {
 	m.t.Helper()
 
-	h.must(root, consulProgram, "leave")
+	h.must(root, m.consul.Path, "leave")
 	check.NoError(m.t, awaitExit(m.t, m.consuls[h]))
 	h.put("/etc/meshd/consul-api.token", m.meshctl("token", "create", "--policy", "clients"), 0o600)
 	m.join(h, movedAgentConfig)

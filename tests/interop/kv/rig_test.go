@@ -15,6 +15,7 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
 	"github.com/meshd/meshd/tests/testutil/machines"
 	"github.com/meshd/meshd/tests/testutil/nomadrig"
 )
@@ -37,11 +38,13 @@ type cluster struct {
 
 type consulServer struct {
 	*nomadrig.Host
+	config  string
 	process *machines.Process
 }
 
 func (s *consulServer) start() {
-	s.process = s.Start("consul", check.Must(nomadrig.Program("consul")), "agent", "-config-file", "consul.hcl")
+	consul := consulcmd.Require(s.T, consulcmd.Packaged)
+	s.process = s.Start("consul", consul.Path, consul.AgentArgs("-hcl", s.config)...)
 }
 
 func newCluster(t *testing.T) *cluster {
@@ -51,7 +54,7 @@ func newCluster(t *testing.T) *cluster {
 		c.servers = append(c.servers, &consulServer{Host: c.NewHost(t, fmt.Sprint("consul-", i))})
 	}
 	for _, s := range c.servers {
-		s.Write(fmt.Sprintf(`
+		s.config = fmt.Sprintf(`
 			server = true
 			bootstrap_expect = 3
 			node_name = %q
@@ -59,9 +62,8 @@ func newCluster(t *testing.T) *cluster {
 			bind_addr = %q
 			client_addr = "0.0.0.0"
 			retry_join = [%s]
-			disable_update_check = true
-			acl { enabled = true, default_policy = "deny", tokens { master = %q, agent = %[4]q } }
-		`, s.Name, s.Address, c.addresses(""), rootToken), 0o600, "consul.hcl")
+			acl { enabled = true, default_policy = "deny", tokens { initial_management = %q, agent = %[4]q } }
+		`, s.Name, s.Address, c.addresses(""), rootToken)
 		s.start()
 	}
 	c.root = sdk(c.Host, c.servers[0].Address, rootToken)

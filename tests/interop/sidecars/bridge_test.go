@@ -3,16 +3,16 @@
 package sidecars_test
 
 import (
-	"cmp"
 	"fmt"
 	"os"
-	"os/exec"
 	"strings"
 	"testing"
 
 	"github.com/hashicorp/consul/api"
 
 	ct "github.com/meshd/meshd/tests/interop/consultest"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
+	"github.com/meshd/meshd/tests/testutil/envoytest"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
 )
 
@@ -21,19 +21,12 @@ func TestMain(m *testing.M) { meshtest.Main(m) }
 // TestBridgeToSidecars uses a real Consul with its built-in sidecars, and one real Envoy.
 func TestBridgeToSidecars(t *testing.T) {
 	t.Parallel()
-	program, err := exec.LookPath(cmp.Or(os.Getenv("CONSUL"), "consul"))
-	if err != nil {
-		t.Fatal("needs a real Consul: put it on the PATH, or set CONSUL")
-	}
-	http := ct.Port()
-	c := &ct.Consul{Client: ct.SDK(t, ct.At(http), ""), Address: ct.At(http)}
-	ct.Start(t, program, "agent", "-dev", "-node", "c1", "-bind", ct.IP(), "-client", ct.IP(), "-hcl", fmt.Sprintf(`disable_update_check = true
-		ports { http = %d, server = %d, serf_lan = %d, serf_wan = -1, dns = -1, grpc = -1 }`, http, ct.Port(), ct.Port()))
+	c := ct.RealConsul(t, consulcmd.Packaged)
 	ct.Eventually(t, "true", func() string {
 		_, _, err := c.Agent().ConnectCALeaf("old", nil)
 		return fmt.Sprint(err == nil)
 	})
-	_, _, err = c.ConfigEntries().Set(&api.ServiceConfigEntry{Kind: api.ServiceDefaults, Name: "old", Protocol: "http"}, nil)
+	_, _, err := c.ConfigEntries().Set(&api.ServiceConfigEntry{Kind: api.ServiceDefaults, Name: "old", Protocol: "http"}, nil)
 	ct.Check(t, err)
 	deny := func(source, destination string) {
 		_, err := c.Raw().Write("/v1/connect/intentions/exact?source="+source+"&destination="+destination, &api.Intention{Action: "deny"}, nil, nil)
@@ -53,7 +46,7 @@ func TestBridgeToSidecars(t *testing.T) {
 				Upstreams: []api.Upstream{{DestinationName: "new", LocalBindAddress: ct.IP(), LocalBindPort: int(up)}},
 			}},
 		}}))
-		logs[name] = ct.Start(t, program, "connect", "proxy", "-http-addr", c.Address, "-sidecar-for", name).Log
+		logs[name] = ct.Start(t, c.Program, "connect", "proxy", "-http-addr", c.Address, "-sidecar-for", name).Log
 		return ct.At(up)
 	}
 	fromOld, fromBadOld := sidecar("old"), sidecar("bad-old")
@@ -143,6 +136,6 @@ func startEnvoy(t *testing.T, c *ct.Consul) string {
 	config := fmt.Sprintf("{static_resources: {listeners: [%s, %s], clusters: [%s, %s]}}",
 		listener(public, "app", socket("Downstream", "require_client_certificate: true")), listener(up, "new", "name: up"), cluster("app", "127.0.0.1", app, "type: STATIC"),
 		cluster("new", entries[0].Service.Address, entries[0].Service.Port, socket("Upstream", "sni: new.default.dc1.internal."+roots.TrustDomain)))
-	ct.Start(t, cmp.Or(os.Getenv("ENVOY"), "envoy"), "--disable-hot-restart", "--concurrency", "1", "-c", ct.File(t, "envoy.yaml", strings.Join(strings.Fields(config), " ")))
+	ct.Start(t, envoytest.Program(t), "--disable-hot-restart", "--concurrency", "1", "-c", ct.File(t, "envoy.yaml", strings.Join(strings.Fields(config), " ")))
 	return ct.At(up)
 }

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
 	"github.com/meshd/meshd/tests/testutil/machines"
 	"github.com/meshd/meshd/tests/testutil/programs"
 )
@@ -124,7 +125,7 @@ install -D -m 600 -t /etc/meshd /mnt/consul-api.token
 func (m *Machine) StartWithConsul() {
 	m.T.Helper()
 
-	m.Share(m.T, check.Must(filepath.EvalSymlinks(check.Must(Program("consul")))))
+	m.Share(m.T, check.Must(filepath.EvalSymlinks(consulcmd.Require(m.T, consulcmd.Packaged).Path)))
 	m.Write(`[Service]
 ExecStart=/mnt/consul agent -server -bootstrap -bind 127.0.0.1 -data-dir /var/lib/consul -hcl disable_update_check=true
 ExecStartPost=sh -c 'until curl -fs 127.0.0.1:8500/v1/catalog/nodes; do sleep 0.2; done'

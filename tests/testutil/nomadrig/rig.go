@@ -49,7 +49,7 @@ func InstallNomad(dir string) error {
 		os.MkdirAll("/var/lib/cni", 0o755), syscall.Mount("tmpfs", "/var/lib/cni", "tmpfs", 0, ""))
 }
 
-// Program returns the path of nomad, consul, traefik or prometheus. It tries the environment variable
+// Program returns the path of nomad, traefik or prometheus. It tries the environment variable
 // of that name in uppercase, then the copy that tests/testutil/setup installs, and then the PATH.
 func Program(name string) (string, error) {
 	root, err := programs.Root()

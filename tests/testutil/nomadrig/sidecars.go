@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/consulcmd"
 	"github.com/meshd/meshd/tests/testutil/envoytest"
 	"github.com/meshd/meshd/tests/testutil/machines"
 )
@@ -22,6 +23,9 @@ type ConsulHost struct {
 	// Consul is the agent's process, and API is a client for it with a management token.
 	Consul *machines.Process
 	API    *api.Client
+
+	consulProgram consulcmd.Program
+	consulConfig  string
 }
 
 // WithConsul starts a Consul agent on h. On the cluster's own host, that is the server.
@@ -32,21 +36,22 @@ func (c *Cluster) WithConsul(h *Host) *ConsulHost {
 		role = "server = true\nbootstrap_expect = 1"
 	}
 	// The gossip settings keep a busy test machine from looking like a failed node.
-	h.Write(fmt.Sprintf(`
-node_name            = %q
-data_dir             = %q
-bind_addr            = %q
-disable_update_check = true
+	config := fmt.Sprintf(`
+node_name = %q
+data_dir  = %q
+bind_addr = %q
 connect { enabled = true }
 ports { grpc = 8503, dns = -1 }
 gossip_lan { probe_interval = "10s", probe_timeout = "5s" }
-acl { enabled = true, default_policy = "deny", tokens { master = %q, agent = %[4]q } }
-%s`, h.Name, h.Path("consul"), h.Address, managementToken, role), 0o600, "consul.hcl")
+acl { enabled = true, default_policy = "deny", tokens { initial_management = %q, agent = %[4]q } }
+%s`, h.Name, h.Path("consul"), h.Address, managementToken, role)
 	h.Env = append(h.Env, "CONSUL_HTTP_TOKEN="+managementToken)
 	ch := &ConsulHost{Host: h, API: check.Must(api.NewClient(&api.Config{
 		Address: "127.0.0.1:8500", Token: managementToken,
 		Transport: &http.Transport{MaxIdleConnsPerHost: 64, DialContext: func(_ context.Context, _, address string) (net.Conn, error) { return h.Dial(address) }},
 	}))}
+	ch.consulProgram = consulcmd.Require(h.T, consulcmd.Packaged)
+	ch.consulConfig = config
 	ch.StartConsul()
 	return ch
 }
@@ -54,7 +59,7 @@ acl { enabled = true, default_policy = "deny", tokens { master = %q, agent = %[4
 // StartConsul starts the Consul agent, and waits until it can issue certificates.
 func (h *ConsulHost) StartConsul() {
 	h.T.Helper()
-	h.Consul = h.Start("consul", check.Must(Program("consul")), "agent", "-config-file", h.Path("consul.hcl"))
+	h.Consul = h.Start("consul", h.consulProgram.Path, h.consulProgram.AgentArgs("-hcl", h.consulConfig)...)
 	check.Retry(h.T, "Consul issues certificates on "+h.Name, func() error {
 		_, _, err := h.API.Agent().ConnectCALeaf("probe", nil)
 		return err
@@ -64,7 +69,7 @@ func (h *ConsulHost) StartConsul() {
 // LeaveConsul stops the Consul agent gracefully.
 func (h *ConsulHost) LeaveConsul() {
 	h.T.Helper()
-	h.Must("%s leave", check.Must(Program("consul")))
+	h.Must("%s leave", h.consulProgram.Path)
 	h.Consul.Stop(h.T, check.Timeout)
 }
 

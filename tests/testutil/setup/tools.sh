@@ -234,7 +234,7 @@ install_others() {
 		install_consul
 	fi
 	if [[ " $* " == *' consul '* ]]; then
-		[[ -n ${CONSUL:-} ]] || type -P consul >/dev/null || install_consul
+		[[ -n ${CONSUL:-} ]] || install_consul
 		install_conda traefik 3.7.1
 	fi
 	if [[ " $* " == *' reboot '* ]]; then
