@@ -19,16 +19,19 @@ import (
 )
 
 // essence keeps the fields that don't tell which program answered.
-func essence(value any) any {
+func essence(value any, version consulcmd.Version) any {
 	switch v := value.(type) {
 	case []any:
 		for i := range v {
-			v[i] = essence(v[i])
+			v[i] = essence(v[i], version)
 		}
 	case map[string]any:
 		if _, isNode := v["Node"].(string); isNode && v["Address"] != nil {
 			delete(v, "ID")
 			delete(v, "Meta")
+		}
+		if _, isService := v["Service"].(string); isService && version < consulcmd.Recent {
+			delete(v, "Datacenter") // Consul 1.8 doesn't report it
 		}
 		if v["CheckID"] != nil { // the mesh's catalog keeps only the ID and the verdict
 			return []any{v["CheckID"], v["Node"], v["Status"], v["ServiceID"], v["ServiceName"], v["ServiceTags"]}
@@ -38,7 +41,7 @@ func essence(value any) any {
 				"CreateIndex ModifyIndex ContentHash TaggedAddresses ServiceTaggedAddresses NodeMeta Proxy ServiceProxy consul"), key)
 		})
 		for key := range v {
-			v[key] = essence(v[key])
+			v[key] = essence(v[key], version)
 		}
 	}
 	return value
@@ -55,6 +58,7 @@ func TestSameAnswers(t *testing.T) {
 	filter := func(path, expression string) string {
 		return "GET /v1/" + path + "?filter=" + url.QueryEscape(expression)
 	}
+	nativeServices := filter("catalog/services", `v in ServiceMeta and ServiceConnect.Native == true`)
 	requests := []string{
 		register(`"Name": "web", "ID": "web-1", "Tags": ["a", "b"], "Meta": {"v": "1"}, "Check": {"TTL": "1h", "Status": "passing"}`),
 		register(`"name": "web", "id": "web-2", "tags": ["a"], "weights": {"passing": 3, "warning": 3}, "checks": [{"ttl": "1h"}, {"ttl": "1h"}]`),
@@ -66,7 +70,7 @@ func TestSameAnswers(t *testing.T) {
 		filter("health/service/web", `Checks.Status == warning`), filter("health/service/web", `Checks.Status != passing`),
 		filter("health/service/web", `Service.Meta.v != 1`), filter("health/service/web", `not (b in Service.Tags) or Node.Node matches "^x"`),
 		filter("health/service/web", `Service.Meta is empty`), filter("health/service/web", `Service.Weights.Passing == 3 and Service.Kind == ""`),
-		filter("catalog/services", `v in ServiceMeta and ServiceConnect.Native == true`), filter("catalog/service/web", `ServiceTags contains b`),
+		nativeServices, filter("catalog/service/web", `ServiceTags contains b`),
 		filter("agent/services", `Meta["v"] == "1"`), filter("agent/checks", `Status != passing`), filter("health/state/any", `ServiceName == web`),
 		filter("catalog/node-services/c1", `Service == web`), filter("catalog/nodes", `Node != c1`),
 	}
@@ -83,14 +87,34 @@ func TestSameAnswers(t *testing.T) {
 	requests = append(requests, "PUT /v1/agent/check/deregister/tables", "PUT /v1/agent/service/maintenance/web-1",
 		"PUT /v1/agent/service/maintenance/web-1?enable=true", "GET /v1/agent/checks", "GET /v1/health/service/web?passing",
 		"PUT /v1/agent/service/deregister/web-1", "GET /v1/catalog/services")
+
+	// These responses differ from Consul's on purpose. Clients would take its 404 for a missing object.
+	differences := map[string]string{"GET /v1/nothing": "501 "}
+	version := consulcmd.Require(t, consulcmd.Packaged).Version
+	if version < consulcmd.Recent { // the mesh follows recent versions
+		differences["PUT /v1/agent/check/pass/none"] = "404 "
+		differences["PUT /v1/agent/service/deregister/none"] = "404 "
+		differences[nativeServices] = `200 {"My_DB":[]}`
+	}
+
 	for _, request := range requests {
+		if want, differs := differences[request]; differs {
+			ct.Eventually(t, want, func() string {
+				response, _ := ct.Call(t, h.API, token, request)
+				return response[:min(len(response), len(want))]
+			})
+			continue
+		}
 		ask := func(address, token string) any {
 			answer, header := ct.Call(t, address, token, request)
 			var body any
 			if answer[:3] != "200" || json.Unmarshal([]byte(answer[4:]), &body) != nil {
 				return answer[:3]
 			}
-			return []any{essence(body), header.Get("X-Consul-Index") > "0", header.Get("X-Consul-KnownLeader"), header.Get("X-Consul-LastContact")}
+			return []any{
+				essence(body, version),
+				header.Get("X-Consul-Index") > "0", header.Get("X-Consul-KnownLeader"), header.Get("X-Consul-LastContact"),
+			}
 		}
 		diff := cmp.Diff(ask(c.Address, ct.RootToken), ask(h.API, token))
 		for try := 0; diff != "" && strings.HasPrefix(request, "GET") && try < 100; try++ { // both catalogs follow their agents
