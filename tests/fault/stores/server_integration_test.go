@@ -199,8 +199,7 @@ func TestLoneServerMigratesToConsulStandIn(t *testing.T) {
 }
 
 // testLoneServerMigrates moves the state of one server through all stores, and then forgets a block.
-func testLoneServerMigrates(t *testing.T, consul running) {
-	t.Helper()
+func testLoneServerMigrates(t *testing.T, consul running) { //nolint:thelper // the body of two tests
 	s, blocks := newSite(t), ""
 	for _, r := range []running{start(t, stores.Etcd), consul} {
 		blocks += fmt.Sprintf("store %q { endpoints = [%q] }\n", r.kind, r.urls[0])

@@ -136,8 +136,7 @@ func TestBridgeToStandIn(t *testing.T) {
 	testBridge(t, ct.StandIn(t))
 }
 
-func testBridge(t *testing.T, consul *ct.Consul) {
-	t.Helper()
+func testBridge(t *testing.T, consul *ct.Consul) { //nolint:thelper // the body of two tests
 	m, c := ct.NewMesh(t), consulSide{consul, t}
 	c.serve("old", "old", "http")
 	c.serve("old-rpc", "old-rpc", "http2")

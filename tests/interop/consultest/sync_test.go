@@ -96,8 +96,7 @@ func TestImportFromStandIn(t *testing.T) {
 	testImport(t, ct.StandIn(t))
 }
 
-func testImport(t *testing.T, c *ct.Consul) {
-	t.Helper()
+func testImport(t *testing.T, c *ct.Consul) { //nolint:thelper // the body of two tests
 	m, out := ct.NewMesh(t), t.TempDir()
 	allow := func(source, destination string) {
 		_, _, err := c.ConfigEntries().Set(&api.ServiceIntentionsConfigEntry{
