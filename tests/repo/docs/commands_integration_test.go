@@ -3,49 +3,96 @@
 package docs_test
 
 import (
+	"io/fs"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"testing"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/meshd/meshd/tests/repo/docs"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // TestSnippets parses or runs the commands of every page. Transcripts need bash, curl and Python.
-//
-// Pages run one at a time, because transcripts share this machine's ports.
 func TestSnippets(t *testing.T) {
 	root := os.DirFS("../../..")
 	programs := build(t, root)
 	if programs.NewSession(t.TempDir()).ReachesMesh(t.Context(), programs) {
 		t.Fatal("a meshd server runs on this machine, and the transcripts would change its intentions: stop it first")
 	}
-	for _, page := range pages(t, root) {
-		t.Run(page, func(t *testing.T) {
-			c := checker{programs: programs}
-			for _, s := range snippets(t, root, page) {
-				c.check(t, s)
-			}
+
+	// Pages spend most of their time waiting for a mesh, so more of them run at once than t.Parallel would allow.
+	var running errgroup.Group
+	isolated := docs.CanIsolate(t.Context())
+	if isolated {
+		running.SetLimit(6)
+	} else {
+		t.Log("running one page at a time, because only root can give each mesh its own ports")
+		running.SetLimit(1)
+	}
+
+	for _, part := range pageParts(t, root) {
+		running.Go(func() error {
+			t.Run(part.name, func(t *testing.T) {
+				c := checker{programs: programs, isolated: isolated}
+				for _, s := range part.snippets {
+					c.check(t, s)
+				}
+			})
+			return nil
 		})
 	}
+	check.NoError(t, running.Wait())
 }
 
-// A checker checks the snippets of one page in their order.
+// A pagePart is the snippets of a page that share a session.
+type pagePart struct {
+	name     string
+	snippets []docs.Snippet
+}
+
+// pageParts separates each page's demo snippets from the rest. The demos come first, because they take longest.
+func pageParts(t *testing.T, root fs.FS) []pagePart {
+	t.Helper()
+
+	var demos, others []pagePart
+	for _, page := range pages(t, root) {
+		demo, other := pagePart{name: page + "+demo"}, pagePart{name: page}
+		for _, s := range snippets(t, root, page) {
+			if s.Directive == docs.Demo {
+				demo.snippets = append(demo.snippets, s)
+			} else {
+				other.snippets = append(other.snippets, s)
+			}
+		}
+		demos, others = append(demos, demo), append(others, other)
+	}
+
+	return slices.DeleteFunc(slices.Concat(demos, others), func(part pagePart) bool { return len(part.snippets) == 0 })
+}
+
+// A checker checks the snippets of one pagePart in their order.
 type checker struct {
 	programs docs.Programs
+	isolated bool
 	session  *docs.Session // made by the first named file or transcript
-	dev      bool          // it runs `meshd dev`
+	stopMesh func() error  // nil until a transcript needs a mesh
 }
 
 func (c *checker) check(t *testing.T, s docs.Snippet) {
 	t.Helper()
-	switch s.Lang {
-	case "hcl", "yaml", "json":
+	switch {
+	case s.Lang == "hcl", s.Lang == "yaml", s.Lang == "json":
 		c.file(t, s)
-	case "console":
+	case s.Runs():
 		c.transcript(t, s)
-	case "sh":
-		c.script(t, s.Where(), s.Text)
+	default:
+		for _, step := range stepsOf(t, s) {
+			c.script(t, s.Where(), step.Command)
+		}
 	}
 }
 
@@ -81,39 +128,40 @@ func (c *checker) script(t *testing.T, where, script string) {
 
 func (c *checker) transcript(t *testing.T, s docs.Snippet) {
 	t.Helper()
-	steps, err := docs.Transcript(s.Text)
-	if err != nil {
-		t.Errorf("%s: %v", s.Where(), err)
-		return
-	}
 	session := c.open(t)
-	if s.Directive == docs.Dev && !c.dev {
-		stop, err := session.StartDev(t.Context(), c.programs)
+	if s.Directive != docs.Sandbox && c.stopMesh == nil {
+		stop, err := session.StartMesh(t.Context(), c.programs, s.Directive)
 		if err != nil {
 			t.Fatalf("%s: %v", s.Where(), err)
 		}
-		c.dev = true
-		t.Cleanup(func() {
-			if err := stop(); err != nil {
-				t.Error(err)
-			}
-		})
+		c.stopMesh = stop
+
+		hostJoined := docs.Step{Command: "meshctl proxy status", Output: "…\ndev dev ok …"}
+		check.NoError(t, session.Run(t.Context(), hostJoined, docs.Wait))
 	}
-	for _, step := range steps {
-		c.script(t, s.Where(), step.Command)
-		if s.Directive == docs.Parse || s.Directive == docs.On {
-			continue
-		}
-		if err := session.Run(t.Context(), step); err != nil {
-			t.Errorf("%s: step on line %d: %v", s.Where(), step.Line, err)
+	for _, step := range stepsOf(t, s) {
+		if err := session.Run(t.Context(), step, s.Mode); err != nil {
+			t.Fatalf("%s:%d: %v", s.Page, s.Line+step.Line, err)
 		}
 	}
 }
 
 func (c *checker) open(t *testing.T) *docs.Session {
 	t.Helper()
-	if c.session == nil {
-		c.session = c.programs.NewSession(t.TempDir())
+	if c.session != nil {
+		return c.session
 	}
+
+	c.session = c.programs.NewSession(t.TempDir())
+	c.session.Isolated = c.isolated
+	t.Cleanup(func() {
+		if err := c.session.StopJobs(); err != nil {
+			t.Error(err)
+		}
+		if c.stopMesh != nil {
+			check.NoError(t, c.stopMesh())
+		}
+	})
+
 	return c.session
 }

@@ -1,11 +1,9 @@
 package docs
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
@@ -107,114 +105,4 @@ func (p Programs) output(ctx context.Context, name string, args []string) (strin
 func firstLine(s string) string {
 	line, _, _ := strings.Cut(s, "\n")
 	return line
-}
-
-// A Session is what the transcripts of one page share: a folder, which is
-// also the home, and the programs.
-type Session struct {
-	dir string
-	env []string
-}
-
-// NewSession makes a session in an existing, empty folder.
-func (p Programs) NewSession(dir string) *Session {
-	return &Session{dir: dir, env: []string{
-		"PATH=" + p.Dir + string(os.PathListSeparator) + os.Getenv("PATH"),
-		"HOME=" + dir, "XDG_RUNTIME_DIR=" + dir, "XDG_CONFIG_HOME=" + filepath.Join(dir, ".config"),
-		"LANG=C.UTF-8", "NO_COLOR=1",
-	}}
-}
-
-// WriteFile puts a file of the page into the session's folder. Names that
-// start at the root are taken below it.
-func (s *Session) WriteFile(name, text string) error {
-	root, err := os.OpenRoot(s.dir)
-	if err != nil {
-		return err
-	}
-	defer root.Close() //nolint:errcheck // a folder handle that was only read
-	name = strings.TrimPrefix(filepath.Clean(name), "/")
-	if err := root.MkdirAll(filepath.Dir(name), 0o700); err != nil {
-		return err
-	}
-	return root.WriteFile(name, []byte(text), 0o600)
-}
-
-// Run types one step and compares what it printed. Every step is a shell of
-// its own in the session's folder.
-func (s *Session) Run(ctx context.Context, step Step) error {
-	ctx, cancel := context.WithTimeout(ctx, time.Minute)
-	defer cancel()
-	cmd := s.command(ctx, "bash", "-c", step.Command)
-	out, err := cmd.CombinedOutput()
-	status := 0
-	var exit *exec.ExitError
-	switch {
-	case errors.As(err, &exit):
-		status = exit.ExitCode()
-	case err != nil:
-		return fmt.Errorf("%s: %w", step.Command, err)
-	}
-	if status != step.Status {
-		return fmt.Errorf("%s: exit %d, the page says %d; it printed:\n%s", step.Command, status, step.Status, out)
-	}
-	if !Matches(step.Output, string(out)) {
-		return fmt.Errorf("%s: printed:\n%s\nthe page says:\n%s", step.Command, out, step.Output)
-	}
-	return nil
-}
-
-func (s *Session) command(ctx context.Context, name string, args ...string) *exec.Cmd {
-	cmd := exec.CommandContext(ctx, name, args...)
-	cmd.Dir, cmd.Env = s.dir, s.env
-	cmd.WaitDelay = 5 * time.Second
-	return cmd
-}
-
-// ReachesMesh reports whether meshctl finds a server without any flags.
-func (s *Session) ReachesMesh(ctx context.Context, p Programs) bool {
-	return s.command(ctx, filepath.Join(p.Dir, "meshctl"), "get", "nodes").Run() == nil
-}
-
-// StartDev starts `meshd dev` in the session and waits until meshctl reaches
-// it. The function returned stops it and reports what went wrong, if it did
-// not stop as it should.
-func (s *Session) StartDev(ctx context.Context, p Programs) (stop func() error, err error) {
-	ctx, cancel := context.WithCancel(ctx)
-	var log bytes.Buffer
-	dev := s.command(ctx, filepath.Join(p.Dir, "meshd"), "dev", "--data", filepath.Join(s.dir, ".dev"))
-	dev.Stdout, dev.Stderr = &log, &log
-	dev.Cancel = func() error { return dev.Process.Signal(os.Interrupt) }
-	dev.WaitDelay = 20 * time.Second
-	if err := dev.Start(); err != nil {
-		cancel()
-		return nil, fmt.Errorf("start meshd dev: %w", err)
-	}
-	ended := make(chan error, 1)
-	go func() { ended <- dev.Wait() }()
-	stop = func() error {
-		cancel()
-		if err := <-ended; err != nil && !errors.Is(err, context.Canceled) {
-			return fmt.Errorf("meshd dev did not end cleanly: %w\n%s", err, log.String())
-		}
-		return nil
-	}
-
-	deadline := time.NewTimer(time.Minute)
-	defer deadline.Stop()
-	again := time.NewTicker(100 * time.Millisecond)
-	defer again.Stop()
-	for {
-		if s.ReachesMesh(ctx, p) {
-			return stop, nil
-		}
-		select {
-		case err := <-ended:
-			cancel()
-			return nil, fmt.Errorf("meshd dev ended: %w\n%s", err, log.String())
-		case <-deadline.C:
-			return nil, errors.Join(errors.New("meshctl does not reach meshd dev after a minute"), stop())
-		case <-again.C:
-		}
-	}
 }

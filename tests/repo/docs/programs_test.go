@@ -69,6 +69,9 @@ func standInDev() error {
 	if err := os.WriteFile("dev-is-up", nil, 0o600); err != nil {
 		return err
 	}
+	if _, err := os.Stdout.WriteString("A single-host mesh is running\n"); err != nil {
+		return err
+	}
 	<-interrupted
 	return os.Remove("dev-is-up")
 }

@@ -16,7 +16,7 @@
 //	text             anything else: not checked, so not for what can be
 //
 // A comment before a block, or at the top of a page, changes how transcripts
-// are run; see [Directive].
+// are run; see [Directive] and [Mode].
 package docs
 
 import (
@@ -35,12 +35,18 @@ type Snippet struct {
 	// comment line starts with; "" if neither names a file.
 	Name      string
 	Directive Directive
+	Mode      Mode
 	Host      string // with On
 	Text      string // ends with a newline unless empty
 }
 
 // Where is the snippet's place for a message.
 func (s Snippet) Where() string { return fmt.Sprintf("%s:%d", s.Page, s.Line) }
+
+// Runs reports whether the snippet is a transcript that this suite runs.
+func (s Snippet) Runs() bool {
+	return s.Lang == "console" && s.Directive != Parse && s.Directive != On
+}
 
 // A Directive is an HTML comment of the form <!-- test: WORD -->, for On
 // <!-- test: on HOST -->, and says how the transcripts that follow it are run.
@@ -50,8 +56,20 @@ type Directive string
 const (
 	Sandbox Directive = ""      // the default: run in a folder with the page's named files and nothing else
 	Dev     Directive = "dev"   // the rest of the page: the same, beside one `meshd dev`
+	Demo    Directive = "demo"  // the rest of the page: next to `meshd dev --demo`, in [Live] mode
 	Parse   Directive = "parse" // the next block: only check the commands; for what takes several machines
 	On      Directive = "on"    // the next block: the same here; tests/e2e or tests/deploy/packages runs it on a machine of that name
+)
+
+// A Mode says how a transcript is compared with the real output. It is written like a [Directive], and applies to
+// the next block.
+type Mode string
+
+// The modes.
+const (
+	Once Mode = ""     // the default: every command must match on its first run
+	Wait Mode = "wait" // read-only commands are repeated until they match
+	Live Mode = "live" // the same, and counts may differ, because they measure live traffic
 )
 
 var (
@@ -72,7 +90,8 @@ func Snippets(page, src string) ([]Snippet, error) {
 		closing  string // the fence that opened the block
 		indent   string // before it
 		body     strings.Builder
-		dev      bool
+		mesh     Directive
+		mode     Mode
 		next     Directive
 		host     string // of next
 		list     bool   // inside a list, where indented lines are text
@@ -102,21 +121,27 @@ func Snippets(page, src string) ([]Snippet, error) {
 				return nil, fmt.Errorf("%s:%d: the fence has no info string that says what the block is", page, number)
 			}
 			open = &Snippet{Page: page, Line: number, Lang: lang, Name: strings.TrimSpace(name), Directive: next, Host: host}
-			if next == Sandbox && dev {
-				open.Directive = Dev
+			if next == Sandbox {
+				open.Directive = mesh
 			}
+			if open.Directive == Demo && mode == Once {
+				mode = Live
+			}
+			open.Mode, mode = mode, Once
 			indent, closing, next, host = f[1], f[2], Sandbox, ""
 			body.Reset()
 			continue
 		}
 		if d := directive.FindStringSubmatch(strings.TrimSpace(line)); d != nil {
 			switch word := Directive(d[1]); {
-			case word == Dev && d[2] == "":
-				dev = true
+			case (word == Dev || word == Demo) && d[2] == "":
+				mesh = word
+			case (Mode(word) == Wait || Mode(word) == Live) && d[2] == "":
+				mode = Mode(word)
 			case word == Parse && d[2] == "", word == On && d[2] != "":
 				next, host = word, d[2]
 			default:
-				return nil, fmt.Errorf("%s:%d: unknown directive %q: dev, parse or on HOST", page, number, strings.TrimSpace(d[1]+" "+d[2]))
+				return nil, fmt.Errorf("%s:%d: unknown directive %q: dev, demo, wait, live, parse or on HOST", page, number, strings.TrimSpace(d[1]+" "+d[2]))
 			}
 		}
 		indented := strings.HasPrefix(line, "    ") || strings.HasPrefix(line, "\t")

@@ -57,6 +57,22 @@ func TestSnippetsOfPage(t *testing.T) {
 	}
 }
 
+func TestSnippetModes(t *testing.T) {
+	t.Parallel()
+
+	const block = "```console\n$ true\n```\n"
+	page := "<!-- test: demo -->\n" + block + "<!-- test: dev -->\n<!-- test: wait -->\n" + block + block
+
+	var got []string
+	for _, snippet := range snippets(t, fstest.MapFS{"a.md": {Data: []byte(page)}}, "a.md") {
+		got = append(got, string(snippet.Directive)+"/"+string(snippet.Mode))
+	}
+
+	if diff := cmp.Diff([]string{"demo/live", "dev/wait", "dev/"}, got); diff != "" {
+		t.Errorf("directives and modes (-want +got):\n%s", diff)
+	}
+}
+
 func TestSnippetsRefuse(t *testing.T) {
 	t.Parallel()
 	tests := map[string]struct{ page, want string }{
@@ -65,9 +81,9 @@ func TestSnippetsRefuse(t *testing.T) {
 		"closed by shorter": {"````go\n```\n", "a.md:1: the fence is never closed"},
 		"indented":          {"text\n\n    code\n", "a.md:3: indented code: fence it and say what it is"},
 		"tab":               {"text\n\n\tcode\n", "a.md:3: indented code: fence it and say what it is"},
-		"directive":         {"<!-- test: skip -->\n", `a.md:1: unknown directive "skip": dev, parse or on HOST`},
-		"on nothing":        {"<!-- test: on -->\n", `a.md:1: unknown directive "on": dev, parse or on HOST`},
-		"parse something":   {"<!-- test: parse vm -->\n", `a.md:1: unknown directive "parse vm": dev, parse or on HOST`},
+		"directive":         {"<!-- test: skip -->\n", `a.md:1: unknown directive "skip": dev, demo, wait, live, parse or on HOST`},
+		"on nothing":        {"<!-- test: on -->\n", `a.md:1: unknown directive "on": dev, demo, wait, live, parse or on HOST`},
+		"parse something":   {"<!-- test: parse vm -->\n", `a.md:1: unknown directive "parse vm": dev, demo, wait, live, parse or on HOST`},
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {

@@ -3,6 +3,7 @@ package docs
 import (
 	"fmt"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 )
@@ -60,12 +61,75 @@ func Transcript(text string) ([]Step, error) {
 	return steps, nil
 }
 
-// Matches compares what was printed with what a transcript says. In the
-// latter … stands for any text within a line, and for any number of lines if
-// it is alone on one. Runs of blanks are equal, as columns move with what
-// they hold.
+// Matches compares printed output with what a transcript shows. In the transcript, … stands for any text within a
+// line, or for any number of lines if it is alone on one. A time, duration, ID, revision or file size stands for any
+// other value of its kind. Runs of blanks are equal, because columns move with their contents.
 func Matches(want, got string) bool {
-	return matchLines(lines(want), lines(got))
+	return Once.Matches(want, got)
+}
+
+// Matches is like the function [Matches], except that counts may differ in [Live] mode: zero stands for any number, and
+// other numbers for any but zero. Numbers that could be HTTP status codes must still be equal.
+func (m Mode) Matches(want, got string) bool {
+	kinds := variableKinds
+	if m == Live {
+		kinds = append(slices.Clone(kinds), anyNumber)
+	}
+	variable := regexp.MustCompile("(" + strings.Join(kinds, ")|(") + ")")
+
+	var pattern strings.Builder
+	for _, line := range lines(want) {
+		if line == "…" {
+			pattern.WriteString(`(?:.*\n)*`)
+			continue
+		}
+
+		end := 0
+		for _, match := range variable.FindAllStringSubmatchIndex(line, -1) {
+			kind := slices.Index(match[2:], match[0]) / 2 // the group that matched
+			pattern.WriteString(literal(line[end:match[0]]) + valuePattern(kinds[kind], line[match[0]:match[1]]))
+			end = match[1]
+		}
+		pattern.WriteString(literal(line[end:]) + `\n`)
+	}
+
+	printed := strings.Join(append(lines(got), ""), "\n")
+
+	return regexp.MustCompile("^" + pattern.String() + "$").MatchString(printed)
+}
+
+// variableKinds matches the values that differ between runs. The patterns must have no capturing groups.
+var variableKinds = []string{
+	`\b\d{4}-\d\d-\d\d(?:T[\d:.]+Z)?`,
+	`\b\d\d:\d\d(?::\d\d(?:\.\d+)?)?\b`,
+	`\b[0-9a-f]{6,}\b`,
+	`\brevision \d+`,
+	`\b\d+ bytes\b`,
+	`<?\b(?:\d+(?:\.\d+)? ?(?:µs|ms|s|m|h|d))+\b`,
+}
+
+const (
+	anyNumber     = `\b\d+(?:\.\d+)?\b`
+	nonzeroNumber = `[0.]*[1-9][\d.]*`
+)
+
+var statusCode = regexp.MustCompile(`^[1-5]\d\d$`)
+
+// valuePattern returns a pattern for what may be printed instead of a value of the given kind.
+func valuePattern(kind, shown string) string {
+	switch {
+	case kind != anyNumber, strings.Trim(shown, "0.") == "":
+		return kind
+	case statusCode.MatchString(shown):
+		return shown
+	default:
+		return nonzeroNumber
+	}
+}
+
+// literal returns a pattern for text in which only … is special.
+func literal(text string) string {
+	return strings.ReplaceAll(regexp.QuoteMeta(text), "…", ".*")
 }
 
 func lines(text string) []string {
@@ -78,41 +142,4 @@ func lines(text string) []string {
 		all[i] = strings.Join(strings.Fields(line), " ")
 	}
 	return all
-}
-
-func matchLines(want, got []string) bool {
-	for len(want) > 0 {
-		if want[0] == "…" {
-			for skip := range len(got) + 1 {
-				if matchLines(want[1:], got[skip:]) {
-					return true
-				}
-			}
-			return false
-		}
-		if len(got) == 0 || !matchLine(want[0], got[0]) {
-			return false
-		}
-		want, got = want[1:], got[1:]
-	}
-	return len(got) == 0
-}
-
-func matchLine(want, got string) bool {
-	parts := strings.Split(want, "…")
-	if len(parts) == 1 {
-		return want == got
-	}
-	rest, ok := strings.CutPrefix(got, parts[0])
-	if !ok {
-		return false
-	}
-	for _, part := range parts[1 : len(parts)-1] {
-		i := strings.Index(rest, part)
-		if i < 0 {
-			return false
-		}
-		rest = rest[i+len(part):]
-	}
-	return strings.HasSuffix(rest, parts[len(parts)-1])
 }

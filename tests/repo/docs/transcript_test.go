@@ -49,10 +49,35 @@ func TestMatches(t *testing.T) {
 		{"a\n…\nd\n", "a\nb\nc\n", false},
 		{"…x…\n", "axb\n", true},
 		{"ab…bc\n", "abc\n", false},
+		{"a…b\n", "a\nb\n", false},
+		{"a.c (d)\n", "abc (d)\n", false},
+		{"revision 7: api 1/1, 12ms\n", "revision 41: api 1/1, 1m2.5s\n", true},
+		{"revision 7: api 1/1, 12ms\n", "revision 7: api 0/1, 12ms\n", false},
+		{"id:7f3a91 at 2027-01-03 09:00:01\n", "id:123456 at 2031-12-24 23:59:59\n", true},
+		{"token 1f0c6a41d5b92e83\n", "token 0123456789012345\n", true},
+		{"took 3s\n", "took never\n", false},
+		{"403 denied\n", "503 denied\n", false},
 	}
 	for _, tt := range tests {
 		if got := docs.Matches(tt.want, tt.got); got != tt.matches {
 			t.Errorf("Matches(%q, %q) = %t", tt.want, tt.got, got)
+		}
+	}
+}
+
+func TestLiveCountsMayDiffer(t *testing.T) {
+	t.Parallel()
+
+	const shown = "v2 500 12 0.0 3ms"
+	for printed, want := range map[string]bool{
+		"v2 500 340 7 1.2s": true,
+		"v1 500 12 0.0 3ms": false,
+		"v2 200 12 0.0 3ms": false,
+		"v2 500 0 0.0 3ms":  false,
+		"v2 500 12 - 3ms":   false,
+	} {
+		if got := docs.Live.Matches(shown, printed); got != want {
+			t.Errorf("%q matches %q: got %t, want %t", printed, shown, got, want)
 		}
 	}
 }
