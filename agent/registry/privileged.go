@@ -4,12 +4,12 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"os"
 	"slices"
 
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/internal/system"
 )
 
@@ -31,7 +31,7 @@ func checkPrivileged(path string, v version) error {
 		return fmt.Errorf("%s, but %w: run chown root and chmod go-w on it", what, err)
 	}
 	// The content was read before the path was checked, so it might have come from another user's file.
-	if now, err := os.ReadFile(path); err != nil || !bytes.Equal(now, v.data) { //nolint:gosec // just checked
+	if now, err := manifest.ReadFile(path); err != nil || !bytes.Equal(now, v.data) {
 		return errors.New("the file changed while it was being read")
 	}
 	return nil

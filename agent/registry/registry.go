@@ -37,8 +37,6 @@ const (
 	settle = time.Second
 	// defaultPoll catches changes that notifications miss because of network file systems, swapped symlinks, or exhausted inotify limits.
 	defaultPoll = 5 * time.Second
-	// maxFile is the maximum size of a file.
-	maxFile = 1 << 20
 	// keptFile holds the last good version of every file.
 	keptFile = "services.json"
 )
@@ -367,16 +365,13 @@ func read(path, name string, last version, now time.Time) version {
 	if err == nil && !info.Mode().IsRegular() {
 		err = errors.New("not a regular file")
 	}
-	if err == nil && info.Size() > maxFile {
-		err = fmt.Errorf("file is too large (%d bytes, limit %d)", info.Size(), maxFile)
-	}
 	var current stamp
 	if err == nil {
 		current = stampOf(info, now)
 	}
 	data := last.data
 	if err == nil && !current.matches(last.stamp) {
-		data, err = os.ReadFile(path) //nolint:gosec // the operator's own directory
+		data, err = manifest.ReadFile(path)
 	}
 	if err != nil {
 		return version{exists: true, data: []byte(err.Error()), err: fmt.Errorf("%s: %w", name, err)}

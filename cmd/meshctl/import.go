@@ -267,7 +267,7 @@ func (i *consulImport) readServiceFiles(hosts []fs.DirEntry) (map[string][]catal
 				continue
 			}
 			path := filepath.Join(folder, file.Name())
-			data, err := os.ReadFile(path) //nolint:gosec // the user supplies the path
+			data, err := manifest.ReadFile(path)
 			if err != nil {
 				return nil, err
 			}

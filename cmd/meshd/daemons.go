@@ -128,7 +128,7 @@ func (d daemon[C]) checkConfig(cmd *cobra.Command, config C) error {
 
 // readConfig reads and validates a configuration file.
 func readConfig(path string, into any) error {
-	data, err := os.ReadFile(path) //nolint:gosec // the operator supplies the path
+	data, err := manifest.ReadConfigFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return usageError{fmt.Errorf("read the configuration: %w; specify another file with --config", err)}
 	}

@@ -87,7 +87,7 @@ func confirm(in io.Reader, out io.Writer, name string) error {
 	if _, err := fmt.Fprintf(out, "The other members will be removed, and any data that only they have will be lost. Type %s to continue: ", name); err != nil {
 		return err
 	}
-	typed, err := bufio.NewReader(in).ReadString('\n')
+	typed, err := bufio.NewReader(io.LimitReader(in, 1<<10)).ReadString('\n')
 	if strings.TrimSpace(typed) == name {
 		return nil
 	}

@@ -16,10 +16,14 @@ import (
 	"strings"
 	"unicode"
 	"unicode/utf16"
+
+	"github.com/meshd/meshd/internal/inputfile"
 )
 
 // maxSize fits an operating system's whole root bundle in UTF-16, and stops a read of /dev/zero.
 const maxSize = 8 << 20
+
+var sizeLimit = inputfile.Limit{Bytes: maxSize, Advice: "check that it is the right file"}
 
 const (
 	markUTF8    = "\xef\xbb\xbf"
@@ -103,28 +107,20 @@ func Getenv(name string) string { return Clean(os.Getenv(name)) }
 
 // Read returns the decoded content of r.
 func Read(r io.Reader) ([]byte, error) {
-	data, err := io.ReadAll(io.LimitReader(r, maxSize+1))
+	data, err := sizeLimit.Read(r)
 	if err != nil {
 		return nil, err
-	}
-	if len(data) > maxSize {
-		return nil, fmt.Errorf("the input exceeds %d MiB, which is too large for a credential", maxSize>>20)
 	}
 	return Decode(data), nil
 }
 
 // ReadFile returns the decoded content of a file, which may be a pipe.
 func ReadFile(path string) ([]byte, error) {
-	file, err := os.Open(path) //nolint:gosec // the user's own path
+	data, err := sizeLimit.ReadFile(path)
 	if err != nil {
 		return nil, err
 	}
-	defer file.Close() //nolint:errcheck // only read
-	data, err := Read(file)
-	if _, named := errors.AsType[*os.PathError](err); err != nil && !named {
-		return nil, fmt.Errorf("read %s: %w", path, err)
-	}
-	return data, err
+	return Decode(data), nil
 }
 
 // ReadFileOrStdin is ReadFile, except that the path "-" stands for stdin.

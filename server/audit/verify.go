@@ -1,12 +1,13 @@
 package audit
 
 import (
-	"bytes"
+	"bufio"
 	"cmp"
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
 	"slices"
@@ -80,28 +81,33 @@ type chain struct {
 }
 
 func (c *chain) file(path string, newest bool) error {
-	data, err := os.ReadFile(path) //nolint:gosec // the caller names it
+	file, err := os.Open(path) //nolint:gosec // the caller names it
 	if err != nil {
 		return err
 	}
+	defer file.Close() //nolint:errcheck // opened read-only
+
 	c.report.Files++
-	number := 0
-	for len(data) > 0 {
-		number++
-		line, rest, finished := bytes.Cut(data, []byte{'\n'})
-		if !finished {
-			if !newest {
-				return fmt.Errorf("%w: %s:%d: the file is truncated in the middle of a record", ErrBroken, path, number)
-			}
+	lines := bufio.NewReaderSize(file, maxLine)
+	for number := 1; ; number++ {
+		line, err := lines.ReadSlice('\n')
+		switch {
+		case errors.Is(err, bufio.ErrBufferFull):
+			return fmt.Errorf("%w: %s:%d: the line exceeds the limit of %d MiB: check that the file is an audit log",
+				ErrBroken, path, number, maxLine>>20)
+		case errors.Is(err, io.EOF) && len(line) > 0 && !newest:
+			return fmt.Errorf("%w: %s:%d: the file is truncated in the middle of a record", ErrBroken, path, number)
+		case errors.Is(err, io.EOF):
 			c.report.Unfinished = len(line)
 			return nil
+		case err != nil:
+			return err
 		}
-		if err := c.line(line); err != nil {
+
+		if err := c.line(line[:len(line)-1]); err != nil {
 			return fmt.Errorf("%w: %s:%d: %w", ErrBroken, path, number, err)
 		}
-		data = rest
 	}
-	return nil
 }
 
 func (c *chain) line(line []byte) error {

@@ -8,6 +8,8 @@ import (
 	"github.com/hashicorp/hcl/v2"
 	"github.com/hashicorp/hcl/v2/hclsyntax"
 	hcljson "github.com/hashicorp/hcl/v2/json"
+
+	"github.com/meshd/meshd/internal/inputfile"
 )
 
 // ProviderRequirement is the provider's entry in a required_providers block. Without it, Terraform looks for hashicorp/mesh.
@@ -50,7 +52,7 @@ func parseModuleFile(module fs.FS, name string) hcl.Body {
 	if strings.HasPrefix(name, ".") || !strings.HasSuffix(base, ".tf") && !strings.HasSuffix(base, ".tofu") {
 		return hcl.EmptyBody()
 	}
-	data, err := fs.ReadFile(module, name)
+	data, err := readModuleFile(module, name)
 	if err != nil || !bytes.Contains(data, []byte("required_providers")) { // parsing a large export takes a lot of memory
 		return hcl.EmptyBody()
 	}
@@ -61,6 +63,19 @@ func parseModuleFile(module fs.FS, name string) hcl.Body {
 	}
 	file, _ := hclsyntax.ParseConfig(data, name, hcl.InitialPos)
 	return file.Body
+}
+
+// maxModuleFile leaves room for an earlier export of a large mesh.
+const maxModuleFile = 256 << 20
+
+func readModuleFile(module fs.FS, name string) ([]byte, error) {
+	file, err := module.Open(name)
+	if err != nil {
+		return nil, err
+	}
+	defer file.Close() //nolint:errcheck // opened read-only
+
+	return inputfile.Limit{Bytes: maxModuleFile}.Read(file)
 }
 
 func blocksOf(body hcl.Body, kind string) hcl.Blocks {

@@ -7,7 +7,6 @@ import (
 	"context"
 	"encoding/base64"
 	"fmt"
-	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -17,6 +16,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/inputfile"
 	"github.com/meshd/meshd/internal/platform/kube"
 )
 
@@ -75,9 +75,13 @@ func (p *Pod) Run(ctx context.Context) error {
 	})(ctx)
 }
 
+// maxAnnotations fits the 256 KiB that Kubernetes allows, even if every byte is escaped.
+const maxAnnotations = 2 << 20
+
 func (p *Pod) read() (source.State, error) {
 	file := filepath.Join(p.dir, "annotations")
-	data, err := os.ReadFile(file) //nolint:gosec // the pod's own volume
+	limit := inputfile.Limit{Bytes: maxAnnotations, Advice: "check that it is the right file"}
+	data, err := limit.ReadFile(file)
 	if err != nil {
 		return source.State{}, fmt.Errorf("read the pod's annotations: %w; the projected volume must include metadata.annotations from the downward API", err)
 	}

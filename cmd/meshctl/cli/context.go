@@ -74,7 +74,7 @@ func (a *App) readContexts() (contexts, error) {
 	case err == nil && system.Perm(path, info)&0o077 != 0:
 		return c, Usage("%s contains tokens but is readable by other users; run: %s", path, system.Chmod(path, configMode))
 	}
-	data, err := os.ReadFile(path) //nolint:gosec // the user's own file
+	data, err := manifest.ReadConfigFile(path)
 	if err == nil {
 		err = manifest.DecodeConfig(path, data, &c)
 	}

@@ -12,7 +12,6 @@ import (
 	"fmt"
 	"io/fs"
 	"net/http"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -25,6 +24,7 @@ import (
 
 	"github.com/meshd/meshd/cmd/meshctl/nomadjob"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/inputfile"
 	"github.com/meshd/meshd/internal/platform/consul"
 )
 
@@ -32,6 +32,8 @@ const (
 	maxFile     = 64 << 20
 	callTimeout = time.Minute
 )
+
+var fileLimit = inputfile.Limit{Bytes: maxFile, Advice: "split it, or move it out of the directory"}
 
 // ErrPartial is wrapped when Consul filters its results for the token. The hidden part could contain a deny.
 var ErrPartial = errors.New("the token cannot read the entire configuration: use a token with the builtin/global-read-only policy")
@@ -110,19 +112,12 @@ func ReadFiles(root string) (*Input, error) {
 var intentionsKind = regexp.MustCompile(`(?m)^([- ] )?kind:\s*["']?ServiceIntentions\b`)
 
 func hasKubernetesIntentions(path string) bool {
-	data, err := readRegularFile(path)
+	data, err := fileLimit.ReadRegularFile(path)
 	return err == nil && intentionsKind.Match(data)
 }
 
-func readRegularFile(path string) ([]byte, error) {
-	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() || info.Size() > maxFile {
-		return nil, cmp.Or(err, fmt.Errorf("must be a regular file of at most %d MiB", maxFile>>20))
-	}
-	return os.ReadFile(path) //nolint:gosec // the user supplies the path
-}
-
 func (in *Input) readFile(path, where string) error {
-	data, err := readRegularFile(path)
+	data, err := fileLimit.ReadRegularFile(path)
 	if err != nil {
 		return err
 	}

@@ -8,13 +8,13 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"reflect"
 	"slices"
 	"strings"
 
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/inputfile"
 	"github.com/meshd/meshd/internal/platform/nomad"
 )
 
@@ -112,10 +112,8 @@ type serviceExtra struct {
 }
 
 func readFile(path string) ([]byte, error) {
-	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() || info.Size() > maxJSON {
-		return nil, cmp.Or(err, fmt.Errorf("%s must be a regular file of at most %d MiB", path, maxJSON>>20))
-	}
-	data, err := os.ReadFile(path) //nolint:gosec // the user supplies the path
+	limit := inputfile.Limit{Bytes: maxJSON, Advice: "check that it belongs to a Nomad job"}
+	data, err := limit.ReadRegularFile(path)
 	return credential.Decode(data), err
 }
 

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -122,6 +121,10 @@ func eachFile(a *cli.App, paths []string, listed func(string) bool, check func(n
 	var problems []error
 	for _, file := range files {
 		name, data, err := read(a, file)
+		if errors.Is(err, manifest.ErrInvalid) {
+			problems = append(problems, err)
+			continue
+		}
 		if err != nil {
 			return 0, cli.Usage("%v", err)
 		}
@@ -157,10 +160,10 @@ func stdinName(data []byte) string {
 
 func read(a *cli.App, file string) (name string, data []byte, err error) {
 	if file == "-" {
-		data, err = io.ReadAll(io.LimitReader(a.In, manifest.MaxSize+1))
+		data, err = manifest.Read(a.In)
 		return stdinName(data), data, err
 	}
-	data, err = os.ReadFile(file) //nolint:gosec // the user supplies the path
+	data, err = manifest.ReadFile(file)
 	return file, data, err
 }
 

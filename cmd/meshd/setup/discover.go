@@ -72,7 +72,7 @@ func (p *Plan) addSettings(h *localHost, lines []string) error {
 		return nil
 	}
 
-	data, err := os.ReadFile(m.path(agentFile))
+	data, err := manifest.ReadConfigFile(m.path(agentFile))
 	missing := errors.Is(err, fs.ErrNotExist)
 	if err != nil && !missing {
 		return err
@@ -107,7 +107,7 @@ func (m Machine) editAgentFile(edit func(string) string) error {
 	}
 
 	info, statErr := os.Stat(path)
-	data, readErr := os.ReadFile(m.path(agentFile))
+	data, readErr := manifest.ReadConfigFile(m.path(agentFile))
 	if err := cmp.Or(statErr, readErr); err != nil {
 		return err
 	}
@@ -118,7 +118,7 @@ func (m Machine) editAgentFile(edit func(string) string) error {
 // removeSettings returns the step that undoes addSettings.
 func (u *undo) removeSettings(e entry) step {
 	m := u.machine
-	data, err := os.ReadFile(m.path(agentFile))
+	data, err := manifest.ReadConfigFile(m.path(agentFile))
 	if err != nil || !strings.Contains(string(data), e.Name) {
 		u.notef("Keeping any discovery settings in %s, because they have changed since they were written.", agentFile)
 		return step{}

@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"os"
 	"slices"
@@ -151,9 +152,15 @@ func sum(data []byte) string {
 
 // sumOf returns the SHA-256 of a file, or "" if the file can't be read.
 func sumOf(path string) string {
-	data, err := os.ReadFile(path) //nolint:gosec // one of meshd's own files
+	file, err := os.Open(path) //nolint:gosec // one of meshd's own files
 	if err != nil {
 		return ""
 	}
-	return sum(data)
+	defer file.Close() //nolint:errcheck // opened read-only
+
+	hash := sha256.New()
+	if _, err := io.Copy(hash, file); err != nil {
+		return ""
+	}
+	return hex.EncodeToString(hash.Sum(nil))
 }

@@ -111,12 +111,12 @@ func (m Machine) list(dir string) ([]string, error) {
 
 // readConfig decodes a configuration file, and reports whether it exists.
 func (m Machine) readConfig(name string, into any) (bool, error) {
-	data, err := os.ReadFile(m.path(name))
+	data, err := manifest.ReadConfigFile(m.path(name))
 	if errors.Is(err, fs.ErrNotExist) {
 		return false, nil
 	}
 	if err != nil {
-		return false, fmt.Errorf("read the configuration: %w", err)
+		return errors.Is(err, manifest.ErrInvalid), fmt.Errorf("read the configuration: %w", err)
 	}
 	return true, manifest.DecodeConfig(name, data, into)
 }

@@ -148,7 +148,10 @@ func (m Machine) readServiceFiles(config agent.Config) ([]definitionFile, error)
 			continue
 		}
 
-		data, err := os.ReadFile(m.path(path))
+		data, err := manifest.ReadFile(m.path(path))
+		if errors.Is(err, manifest.ErrInvalid) {
+			continue // the agent reports oversized files
+		}
 		if err != nil {
 			return nil, err
 		}

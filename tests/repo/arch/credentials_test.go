@@ -74,15 +74,12 @@ func TestOneCredentialReader(t *testing.T) {
 	t.Parallel()
 	// These files and functions have such names in them, and read something else.
 	exempt := map[string]string{
-		"agent/capture/unit_hook.go AnnounceUnit":      "a binary key that the agent generates",
-		"ca/clusterkey.go ReadClusterKeys":             "opens the file to check its mode, and passes it to credential.Read",
-		"agent/registry/privileged.go checkPrivileged": "service definitions",
-		"cmd/meshctl/cli/context.go readContexts":      "meshctl's own file",
-		"cmd/meshctl/nomadjob/job.go readFile":         "job files",
-		"cmd/meshctl/internal/operator/snapshot.go":    "snapshots",
-		"server/backup/keeper.go":                      "snapshots",
-		"server/keyring/ring.go readCopy":              "the server's own record of key IDs",
-		"server/internal/signer/leaf.go kept":          "the server's own encrypted state",
+		"agent/capture/unit_hook.go AnnounceUnit":   "a binary key that the agent generates",
+		"ca/clusterkey.go ReadClusterKeys":          "opens the file to check its mode, and passes it to credential.Read",
+		"cmd/meshctl/internal/operator/snapshot.go": "snapshots",
+		"server/backup/keeper.go":                   "snapshots",
+		"server/keyring/ring.go readCopy":           "the server's own record of key IDs",
+		"server/internal/signer/leaf.go kept":       "the server's own encrypted state",
 	}
 	eachDeclaration(t, func(file string, decl ast.Decl, _ *token.FileSet) {
 		name := file

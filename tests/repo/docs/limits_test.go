@@ -89,6 +89,28 @@ func TestDataPathLimits(t *testing.T) {
 	}
 }
 
+// TestInputLimits compares the table of input files with the limits in the source.
+func TestInputLimits(t *testing.T) {
+	t.Parallel()
+
+	page := reference(t, os.DirFS("../../.."), "limits.md")
+	for _, limit := range []struct{ row, file, name string }{
+		{"Manifests,", "catalog/manifest/doc.go", "MaxSize"},
+		{"Tokens,", "internal/credential/credential.go", "maxSize"},
+		{"Consul files", "cmd/meshctl/consulimport/input.go", "maxFile"},
+		{"Nomad jobs,", "cmd/meshctl/nomadjob/job.go", "maxJSON"},
+		{"Nomad jobs,", "cmd/meshctl/nomadjob/hcl.go", "maxHCL"},
+		{"A pod's annotations", "agent/source/sidecar/pod.go", "maxAnnotations"},
+		{"Terraform files", "server/export/provider.go", "maxModuleFile"},
+		{"Audit logs", "server/audit/line.go", "maxLine"},
+	} {
+		row := regexp.MustCompile(`(?m)^\| ` + limit.row + `.*`).FindString(page)
+		if want := spellDefault(t, filepath.Join("../../..", limit.file), limit.name); !want.MatchString(row) {
+			t.Errorf("the row %q doesn't match %s", limit.row, want)
+		}
+	}
+}
+
 // spellDefault returns a pattern for the value that a file gives to name, as in "name = 5" or "cmp.Or(name, 5)".
 func spellDefault(t *testing.T, file, name string) *regexp.Regexp {
 	t.Helper()

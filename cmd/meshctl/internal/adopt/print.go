@@ -20,6 +20,9 @@ import (
 // maxListed is how many items a summary names. Changes that need approval are never summarized.
 const maxListed = 8
 
+// maxReplyBytes bounds all replies to prompts together, because standard input may never send a newline.
+const maxReplyBytes = 1 << 20
+
 // printer writes the text for the operator. With a structured output format, that goes to standard error.
 type printer struct {
 	app     *cli.App
@@ -29,7 +32,7 @@ type printer struct {
 }
 
 func newPrinter(app *cli.App) *printer {
-	p := &printer{app: app, out: app.Err, in: bufio.NewReader(app.In)}
+	p := &printer{app: app, out: app.Err, in: bufio.NewReader(io.LimitReader(app.In, maxReplyBytes))}
 	if app.Human() {
 		p.out = app.Out
 	}

@@ -103,7 +103,7 @@ a problem.`,
 }
 
 func (c *capturer) config() (cfg agent.Config, err error) {
-	data, err := os.ReadFile(c.file)
+	data, err := manifest.ReadConfigFile(c.file)
 	if errors.Is(err, fs.ErrNotExist) && c.file == agentFile {
 		return cfg, nil
 	}
