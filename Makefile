@@ -5,7 +5,7 @@ SHELL       := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
 
-VERSION  := $(shell git describe --tags --always --dirty 2>/dev/null || echo devel)
+VERSION  := $(shell cmd/packaging/version.sh)
 BUILD    := -ldflags '-X main.version=$(VERSION)'
 
 # Binaries carry no libc, so that one build runs on every distribution.

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Builds the tarball of the collection, without Ansible.
 
-    build.py VERSION DIR      VERSION as git describe prints it, or as a package has it
+    build.py VERSION DIR      VERSION as cmd/packaging/version.sh prints it
 
 The same files give the same bytes. SOURCE_DATE_EPOCH sets their time.
 """
@@ -25,13 +25,8 @@ SEMVER = re.compile(r"\d+\.\d+\.\d+(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?")
 
 
 def semver(version: str) -> str:
-    """Return a version as Ansible Galaxy wants it. Commits after a release are newer than it."""
+    """Return a version as Ansible Galaxy wants it."""
     version = version.removeprefix("v")
-    after = re.fullmatch(r"([0-9.]+)-([0-9]+)-g([0-9a-f]+)(-dirty)?", version)
-    if after:
-        version = f"{after[1]}+{after[2]}.g{after[3]}"
-    elif not re.match(r"\d+\.", version):
-        version = f"0.0.0-g{version}"  # a commit before the first release
     if not SEMVER.fullmatch(version):
         raise SystemExit(f"build.py: invalid version {version!r}: expected a version such as 1.2.0")
     return version

@@ -4,7 +4,7 @@
 # (SBOM). It also builds the Terraform provider and the Ansible collection. The same
 # commit gives the same bytes, except for signatures.
 #
-#   build.sh VERSION DIR      VERSION as git describe prints it
+#   build.sh VERSION DIR      VERSION as version.sh prints it
 #
 # NFPM and SBOM name the programs nfpm and cyclonedx-gomod. ARCHS is "amd64 arm64".
 # PROVIDER_PLATFORMS lists the provider's platforms, such as "darwin_arm64"; the default is
@@ -16,18 +16,11 @@ umask 022
 cd "$(dirname "$0")/../.."
 version=${1:?usage: build.sh VERSION DIR}
 out=$(realpath -m "${2:?usage: build.sh VERSION DIR}")
-epoch=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct)}
+epoch=${SOURCE_DATE_EPOCH:-$(cmd/packaging/version.sh epoch)}
 date=$(date -u -d "@$epoch" +%Y-%m-%dT%H:%M:%SZ)
 export SOURCE_DATE_EPOCH=$epoch CGO_ENABLED=0 GOOS=linux
 
-# Packages have the version of the release. Commits after it are newer than it, and
-# a commit without a release before it is older than all releases.
-package_version=${version#v}
-if [[ $version =~ ^v?([0-9.]+)-([0-9]+)-g([0-9a-f]+)(-dirty)?$ ]]; then
-	package_version=${BASH_REMATCH[1]}+${BASH_REMATCH[2]}.g${BASH_REMATCH[3]}
-elif [[ ! $package_version =~ ^[0-9]+\. ]]; then
-	package_version=0.0.0-git$(date -u -d "@$epoch" +%Y%m%d%H%M%S)
-fi
+package_version=$(cmd/packaging/package-version.sh semver "$version")
 
 stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT
@@ -75,9 +68,10 @@ for arch in ${ARCHS:-amd64 arm64}; do
 	build "$arch" "$stage/nomad" ./cmd/meshd-consul-shim
 	mv "$stage"/nomad/{meshd-consul-shim,consul}
 	build "$arch" "$stage/nomad/cni" ./cmd/consul-cni
-	sed -e "s|\${ARCH}|$arch|; s|\${PACKAGE_VERSION}|$package_version|; s|\${DATE}|$date|; s|\${STAGE}|$stage|" \
-		-e "s|\${COMPRESSION}|${COMPRESSION:-gzip}|" cmd/packaging/nfpm.yaml >"$stage/nfpm.yaml"
 	for kind in ${ONLY:-deb rpm apk}; do
+		kind_version=$(cmd/packaging/package-version.sh "$kind" "$version")
+		sed -e "s|\${ARCH}|$arch|; s|\${PACKAGE_VERSION}|$kind_version|; s|\${DATE}|$date|; s|\${STAGE}|$stage|" \
+			-e "s|\${COMPRESSION}|${COMPRESSION:-gzip}|" cmd/packaging/nfpm.yaml >"$stage/nfpm.yaml"
 		"${NFPM:?}" package --config "$stage/nfpm.yaml" --packager "$kind" --target "$out/" >/dev/null
 	done
 	[[ -z ${ONLY:-} ]] || continue
@@ -101,8 +95,7 @@ for platform in ${PROVIDER_PLATFORMS:-${linux[@]}}; do
 	GOOS=${platform%_*} build "${platform#*_}" "$stage/provider/$platform" ./cmd/terraform-provider-mesh
 	GOOS=${platform%_*} sbom "${platform#*_}" "$stage/provider/$platform"/*
 done
-# Terraform skips a version with a "-" unless a configuration asks for exactly that one.
-cmd/packaging/provider.sh "${package_version/-git/+git}" "$stage/provider" "$out"
+cmd/packaging/provider.sh "$(cmd/packaging/package-version.sh terraform "$version")" "$stage/provider" "$out"
 ansible/build.py "$package_version" "$out"
 (cd "$out" && sha256sum -- * >SHA256SUMS)
 ls -l "$out"

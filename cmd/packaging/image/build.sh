@@ -86,7 +86,7 @@ cat >"$work/config" <<END
       "org.opencontainers.image.title": "meshd",
       "org.opencontainers.image.description": "Service mesh for VMs, Nomad jobs and containers",
       "org.opencontainers.image.version": "$version",
-      "org.opencontainers.image.revision": "$(git rev-parse HEAD)",
+      "org.opencontainers.image.revision": "$(cmd/packaging/version.sh commit)",
       "org.opencontainers.image.created": "$created",
       "org.opencontainers.image.source": "https://github.com/meshd/meshd",
       "org.opencontainers.image.documentation": "https://github.com/meshd/meshd/blob/main/docs/guide/containers.md",

@@ -5,6 +5,7 @@ package upgrade_test
 
 import (
 	"net/http"
+	"os/exec"
 	"strings"
 	"testing"
 
@@ -59,7 +60,8 @@ func TestHalfUpgradedMesh(t *testing.T) {
 	m.AwaitCluster()
 	web.Agent.Upgrade(meshtest.Checkout())
 	api.Proxy.Upgrade(meshtest.Checkout())
-	awaitVersions(t, m, "devel", web, api)
+	printed := check.Must(exec.CommandContext(t.Context(), meshtest.Program(t, programs.Meshctl), "--version").Output())
+	awaitVersions(t, m, strings.Fields(string(printed))[1], web, api)
 
 	setIntention("allow")
 	meshtest.AwaitResponse(t, client, url, hello)

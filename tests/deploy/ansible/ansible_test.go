@@ -98,7 +98,8 @@ func TestCollection(t *testing.T) {
 		t.Errorf("two builds differ: %v", sums)
 	}
 	for version, want := range map[string]string{
-		"v1.2.0": "1.2.0", "1.2.0-rc.1": "1.2.0-rc.1", "v1.2.0-3-g4d1bf78": "1.2.0+3.g4d1bf78", "4d1bf78-dirty": "0.0.0-g4d1bf78-dirty",
+		"v1.2.0": "1.2.0", "1.2.0-rc.1": "1.2.0-rc.1",
+		"v1.2.0-dev.20270103022927-g4d1bf780": "1.2.0-dev.20270103022927-g4d1bf780",
 	} {
 		if got := filepath.Base(buildCollection(t, version)); got != "meshd-mesh-"+want+".tar.gz" {
 			t.Errorf("%s makes %s, want the version %s", version, got, want)
