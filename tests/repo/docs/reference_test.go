@@ -6,48 +6,85 @@ import (
 	"os"
 	"reflect"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/peers"
-	"github.com/meshd/meshd/catalog/traffic"
-	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/server/client"
 )
 
-// TestReferenceHasEveryField looks for each field of each kind of file on its page.
+// kindPages lists the pages that describe a kind's fields, unless manifests.md does.
+var kindPages = map[client.Kind][]string{
+	client.KindIntention:     {"intentions.md"},
+	client.KindLabel:         {"intentions.md"},
+	client.KindJWTProvider:   {"intentions.md"},
+	client.KindServicePolicy: {"traffic.md", "authorizers.md", "instance-roles.md"},
+	client.KindRoute:         {"traffic.md"},
+	client.KindRollout:       {"rollouts.md"},
+	client.KindGateway:       {"gateways.md", "traffic.md"},
+	client.KindPolicy:        {"access.md"},
+	client.KindRole:          {"access.md"},
+	client.KindJoinRule:      {"joining.md"},
+}
+
+// TestReferenceHasEveryField looks for each field of each resource kind and configuration file on its pages.
 func TestReferenceHasEveryField(t *testing.T) {
 	t.Parallel()
-	inTables := strings.NewReplacer("proxy.limits.", "", "limits.", "", "tls.", "") // these blocks have tables of their own
-	for _, row := range []struct {
-		page string
-		of   reflect.Type
-	}{
-		{"configuration.md", reflect.TypeFor[server.Config]()},
-		{"configuration.md", reflect.TypeFor[agent.Config]()},
-		{"services.md", reflect.TypeFor[catalog.Definition]()},
-		{"manifests.md", reflect.TypeFor[catalog.Namespace]()},
-		{"manifests.md", reflect.TypeFor[catalog.Egress]()},
-		{"manifests.md", reflect.TypeFor[catalog.Federation]()},
-		{"manifests.md", reflect.TypeFor[peers.Peer]()},
-		{"manifests.md", reflect.TypeFor[peers.Export]()},
-		{"manifests.md", reflect.TypeFor[catalog.Node]()},
-		{"manifests.md", reflect.TypeFor[catalog.Service]()},
-		{"rollouts.md", reflect.TypeFor[traffic.Rollout]()},
-		{"intentions.md", reflect.TypeFor[intentions.Intention]()},
-		{"intentions.md", reflect.TypeFor[intentions.Label]()},
-		{"intentions.md", reflect.TypeFor[intentions.JWTProvider]()},
-		{"access.md", reflect.TypeFor[catalog.Policy]()},
-		{"access.md", reflect.TypeFor[catalog.Role]()},
+
+	root := os.DirFS("../../..")
+	for _, form := range client.Forms() {
+		pages, ok := kindPages[form.Kind]
+		if !ok {
+			pages = []string{"manifests.md"}
+		}
+
+		// The introduction of manifests.md covers the fields that identify a resource.
+		missing := slices.DeleteFunc(fields(form.Type, ""), func(field string) bool {
+			return slices.Contains(form.Kind.Parts(), field)
+		})
+		for _, page := range pages {
+			missing = slices.DeleteFunc(missing, describedBy(reference(t, root, page)))
+		}
+		if len(missing) > 0 {
+			t.Errorf("%s does not describe these fields of %s: %s", pages[0], form.Kind, strings.Join(missing, ", "))
+		}
+	}
+
+	// These blocks have tables of their own.
+	inTables := strings.NewReplacer("proxy.limits.", "", "limits.", "", "tls.", "")
+	for of, page := range map[reflect.Type]string{
+		reflect.TypeFor[server.Config]():      "configuration.md",
+		reflect.TypeFor[agent.Config]():       "configuration.md",
+		reflect.TypeFor[catalog.Definition](): "services.md",
 	} {
-		text := reference(t, os.DirFS("../../.."), row.page)
-		for _, field := range fields(row.of, "") {
+		text := reference(t, root, page)
+		for _, field := range fields(of, "") {
 			if !names(text, inTables.Replace(field)) {
-				t.Errorf("%s does not have %s of %s", row.page, field, row.of)
+				t.Errorf("%s does not have %s of %s", page, field, of)
 			}
 		}
+	}
+}
+
+// describedBy returns a function that reports whether a page has a field in code formatting. If the page's tables
+// have rows such as `retry.on`, the other fields of that block need their full name too.
+func describedBy(page string) func(field string) bool {
+	code := strings.Join(regexp.MustCompile("(?s)```.*?```|`[^`]+`").FindAllString(page, -1), " ")
+	words := regexp.MustCompile(`[\w.-]+`).FindAllString(code, -1)
+	absent := func(word string) bool { return !slices.Contains(words, word) }
+
+	return func(field string) bool {
+		if !absent(field) {
+			return true
+		}
+
+		parts := strings.Split(field, ".")
+		needsFullName := len(parts) == 2 && strings.Contains(page, "\n| `"+parts[0]+".")
+
+		return !needsFullName && !slices.ContainsFunc(parts, absent)
 	}
 }
 
@@ -69,6 +106,7 @@ func fields(of reflect.Type, prefix string) []string {
 		case inner.Kind() == reflect.Struct && !text:
 			out = append(out, fields(inner, prefix+name+".")...)
 		case inner.Kind() == reflect.Slice && inner.Elem().Kind() == reflect.Struct:
+			out = append(out, prefix+name)
 			out = append(out, fields(inner.Elem(), "")...)
 		default:
 			out = append(out, prefix+name)
