@@ -63,9 +63,14 @@ type bench struct {
 	refuse atomic.Pointer[func(rpc string) error]
 }
 
-// newBench returns a host with a join token. The directory is short: a unix
-// socket's path has at most 107 bytes.
+// newBench returns a host with a join token.
 func newBench(t *testing.T) *bench {
+	t.Helper()
+	return newBenchOn(t, check.Must(net.Listen("tcp", "127.0.0.1:0")))
+}
+
+// newBenchOn is like newBench, with the given listener for the server.
+func newBenchOn(t *testing.T, listener net.Listener) *bench {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "agent") //nolint:usetesting // t.TempDir is too long for sockets
 	if err != nil {
@@ -93,10 +98,8 @@ func newBench(t *testing.T) *bench {
 		}
 		return nil
 	}
-	stop, err := b.server.Start(t.Context(), "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	stop, err := b.server.StartOn(listener)
+	check.NoError(t, err)
 	b.stop = sync.OnceFunc(stop)
 	t.Cleanup(b.stop)
 	token, err := ca.JoinToken{Servers: []string{b.server.Address}, Roots: bundle.Hash(agenttest.TrustDomain), Secret: ca.NewSecret(bytes.Repeat([]byte{7}, 32))}.Encode()

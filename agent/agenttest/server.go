@@ -70,6 +70,22 @@ func NewServer(authority *Authority) *Server {
 
 // Start serves on address ("127.0.0.1:0" for any port). The returned function stops the server and waits for it to exit.
 func (s *Server) Start(ctx context.Context, address string) (stop func(), err error) {
+	var lc net.ListenConfig
+	l, err := lc.Listen(ctx, "tcp", address)
+	if err != nil {
+		return nil, fmt.Errorf("listen: %w", err)
+	}
+
+	stop, err = s.StartOn(l)
+	if err != nil {
+		_ = l.Close()
+	}
+
+	return stop, err
+}
+
+// StartOn is like Start, but serves on an existing listener.
+func (s *Server) StartOn(l net.Listener) (stop func(), err error) {
 	bundle, err := s.Authority.Bundle()
 	if err != nil {
 		return nil, err
@@ -84,11 +100,6 @@ func (s *Server) Start(ctx context.Context, address string) (stop func(), err er
 		Accept: ca.ExpectKind(TrustDomain, spiffe.KindNode), ClientCertificate: ca.ClientCertificateOptional,
 		ALPN: []string{"h2"},
 	})
-	var lc net.ListenConfig
-	l, err := lc.Listen(ctx, "tcp", address)
-	if err != nil {
-		return nil, fmt.Errorf("listen: %w", err)
-	}
 	s.Address = l.Addr().String()
 	g := grpc.NewServer(grpc.Creds(credentials.NewTLS(config)))
 	meshpb.RegisterMeshServer(g, s)
