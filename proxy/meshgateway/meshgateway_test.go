@@ -109,21 +109,36 @@ func slowly(dst, src net.Conn, delay time.Duration) {
 	}
 }
 
-// newSites returns two of which only b dials.
-func newSites(t *testing.T, delay time.Duration) (a, b *site) {
+// relay forwards a connection to an address, with a delay in each direction.
+func relay(near net.Conn, address string, delay time.Duration) {
+	if far, err := net.Dial("tcp", address); err == nil {
+		go slowly(near, far, delay)
+		slowly(far, near, delay)
+	}
+}
+
+// pairSites returns two sites whose plans aren't applied yet. Only b dials, and wan carries its links to a's address.
+func pairSites(t *testing.T, wan func(link net.Conn, address string)) (a, b *site) {
 	t.Helper()
+
 	a, b = newSite(t, "a", "b"), newSite(t, "b", "a")
 	a.plan.Bundle = a.plan.Bundle.Merge(b.plan.Bundle)
-	port := a.plan.Peers[0].Gateways[0]
-	wan := serve(t, func(near *sock.Conn) {
-		if far, err := net.Dial("tcp", port); err == nil {
-			go slowly(near, far, delay)
-			slowly(far, near, delay)
-		}
-	})
-	b.plan.Bundle, b.plan.Peers[0].Link.Dial = a.plan.Bundle, []string{wan}
+	b.plan.Bundle = a.plan.Bundle
+
+	address := a.plan.Peers[0].Gateways[0]
+	b.plan.Peers[0].Link.Dial = []string{serve(t, func(link *sock.Conn) { wan(link, address) })}
+
+	return a, b
+}
+
+// newSites returns two running sites, of which only b dials.
+func newSites(t *testing.T, delay time.Duration) (a, b *site) {
+	t.Helper()
+
+	a, b = pairSites(t, func(link net.Conn, address string) { relay(link, address, delay) })
 	a.apply()
 	b.apply()
+
 	return a, b
 }
 
@@ -170,30 +185,56 @@ func TestOnlyMembersReachOnlyExports(t *testing.T) {
 	}
 }
 
-// TestBurstAndRemoval needs many more links than are spare, from the side that can't dial them, and they are slow to come.
-// It runs alone, because its handshakes would delay other tests' links past their timeouts.
-func TestBurstAndRemoval(t *testing.T) {
-	var b *site
-	conns := make([]net.Conn, burstSize)
-	// The delay uses up most of a link's timeout, and a busy machine can use up the rest. Every attempt starts without links.
-	check.Retry(t, "the whole burst is served", func() error {
-		if b != nil { // otherwise, the previous attempt keeps dialing
-			b.plan.Peers = nil
-			b.apply()
+// A burst starts on the side that can't dial. The other side must dial all the missing links in parallel, because
+// several rounds of handshakes over a slow WAN would outlast the calls.
+func TestBurstDialsLinksInParallel(t *testing.T) {
+	const burst = 40
+
+	var dialed, pending atomic.Int32
+	a, b := pairSites(t, func(link net.Conn, address string) {
+		if dialed.Add(1) <= 2*meshgateway.MinSpare {
+			relay(link, address, 0)
+			return
 		}
 
-		var a *site
-		a, b = newSites(t, 450*time.Millisecond)
-		web := check.Must(a.leaf(a.id("web")))
-		var group errgroup.Group
-		for i := range conns {
-			group.Go(func() (err error) {
-				conns[i], err = a.call(t.Context(), web, exportedName, exportedName)
-				return err
-			})
-		}
-		return group.Wait()
+		// Later handshakes never finish, so there can be no second round.
+		pending.Add(1)
+		defer pending.Add(-1)
+		_, _ = io.Copy(io.Discard, link)
 	})
+
+	var calls sync.WaitGroup
+	t.Cleanup(calls.Wait)
+
+	a.apply()
+	via := a.plan.Peers[0]
+	for range burst {
+		calls.Go(func() { meshgateway.UseLink(t.Context(), a.Gateway, via) })
+	}
+	check.Eventually(t, "all calls are waiting", func() bool { return meshgateway.Waiting(a.Gateway, via) == burst })
+
+	b.apply()
+	check.Eventually(t, "a link is being dialed for each remaining call", func() bool {
+		return pending.Load() >= burst-meshgateway.MinSpare
+	})
+}
+
+// TestBurstAndRemoval needs more links than are spare, from the side that can't dial them. With FULL=1, the WAN's
+// delay uses up most of the calls' timeout.
+func TestBurstAndRemoval(t *testing.T) {
+	a, b := newSites(t, check.Size(0, 450*time.Millisecond))
+	web := check.Must(a.leaf(a.id("web")))
+
+	var calls errgroup.Group
+	conns := make([]net.Conn, check.Size(2*meshgateway.MinSpare, 40))
+	for i := range conns {
+		calls.Go(func() (err error) {
+			conns[i], err = a.call(t.Context(), web, exportedName, exportedName)
+			return err
+		})
+	}
+	check.NoError(t, calls.Wait())
+
 	b.plan.Peers = nil
 	b.apply()
 	for _, conn := range conns {

@@ -1,5 +1,0 @@
-//go:build !race
-
-package meshgateway_test
-
-const burstSize = 40
