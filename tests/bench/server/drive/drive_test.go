@@ -87,13 +87,13 @@ func TestTxnRevision(t *testing.T) {
 	}
 }
 
-// startRaft starts three members and returns the addresses for clients, and
+// startRaft starts a cluster and returns the addresses for clients, and
 // functions that end one each.
-func startRaft(t *testing.T) ([]string, []func()) {
+func startRaft(t *testing.T, members int) ([]string, []func()) {
 	t.Helper()
 	cfg := bareraft.Config{Heartbeat: 100 * time.Millisecond, Election: 100 * time.Millisecond, Lease: 50 * time.Millisecond}
 	var addresses []string
-	for range 3 {
+	for range members {
 		cfg.Members = append(cfg.Members, bareraft.Member{Peer: ports.Address(t), Client: ports.Address(t)})
 	}
 	var ends []func()
@@ -147,39 +147,44 @@ func eventually(t *testing.T, addresses []string) (member int, key string, revis
 	}
 }
 
+// TestBareRaft uses a single member, which stays the leader however busy the machine is.
 func TestBareRaft(t *testing.T) {
-	addresses, ends := startRaft(t)
-	// On a busy machine, the leader can change at any time, and a window can pass without a write. Then the test starts over.
-	leader, attempt := 0, 0
-	check.Within(t, check.Timeout, "write through one leader", func() string {
-		attempt++
-		member, key, revision := eventually(t, addresses)
-		leader = member
-		to := drive.Target{System: drive.Raft, Addresses: addresses[leader : leader+1]}
-		w, err := to.Open(0)
-		check.NoError(t, err)
-		defer w.Close()
-		if _, err := w.Write(t.Context(), key, []byte("other"), revision+1000); err == nil {
-			t.Fatal("a write with a wrong revision succeeded")
-		} else if !bareraft.Refused(err) {
-			return fmt.Sprint("a wrong revision: ", err)
-		}
-		if _, err := w.Write(t.Context(), key, []byte("other"), revision); err != nil {
-			return fmt.Sprint("the right revision: ", err)
-		}
+	t.Parallel()
+
+	addresses, _ := startRaft(t, 1)
+	_, key, revision := eventually(t, addresses)
+
+	target := drive.Target{System: drive.Raft, Addresses: addresses}
+	w, err := target.Open(0)
+	check.NoError(t, err)
+	defer w.Close()
+
+	if _, err := w.Write(t.Context(), key, []byte("other"), revision+1000); !bareraft.Refused(err) {
+		t.Fatalf("a write with the wrong revision: %v, want a refusal", err)
+	}
+	if _, err := w.Write(t.Context(), key, []byte("other"), revision); err != nil {
+		t.Fatalf("a write with the right revision: %v", err)
+	}
+
+	// On a busy machine, a window can end before any write does. The first window with an outcome decides.
+	var got drive.Result
+	for window := 200 * time.Millisecond; got.Acked+got.Failed == 0 && window < check.Timeout; window *= 2 {
 		job := drive.Job{
-			Target: to, Clients: 3, Keys: 2, Bytes: 200, Prefix: fmt.Sprint("job", attempt),
-			Warmup: 50 * time.Millisecond, Window: 300 * time.Millisecond,
+			Target: target, Clients: 3, Keys: 2, Bytes: 200, Prefix: fmt.Sprint("job", window.Milliseconds()),
+			Warmup: 50 * time.Millisecond, Window: window,
 		}
-		got, err := job.Do(t.Context())
-		if err != nil || got.Failed != 0 {
-			return fmt.Sprintf("result %+v, error %v", got, err)
-		}
-		if got.Acked == 0 || got.P50 <= 0 || got.P99 < got.P50 || got.Max < got.P99 {
-			t.Errorf("result %+v", got)
-		}
-		return ""
-	})
+		got, err = job.Do(t.Context())
+	}
+	if err != nil || got.Failed != 0 || got.P50 <= 0 || got.P99 < got.P50 || got.Max < got.P99 {
+		t.Errorf("result %+v, error %v", got, err)
+	}
+}
+
+func TestBareRaftFailover(t *testing.T) {
+	t.Parallel()
+
+	addresses, ends := startRaft(t, 3)
+	leader, _, _ := eventually(t, addresses)
 
 	ends[leader]()
 	if next, _, _ := eventually(t, addresses); next == leader {
