@@ -12,27 +12,28 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-// TestClocks is F19: wall clocks jump by an hour, forth and back, and differ between
-// servers. Nothing of what keeps the servers together goes by them.
+// TestClocks moves each server's wall clock forward and back by an hour, which must not cause an election.
+// It needs real processes, because a fake clock can't move wall time without monotonic time.
 func TestClocks(t *testing.T) {
 	cluster.ParallelRow(t, func(r *cluster.Run) {
-		c := cluster.New(r.T, cluster.Plan{Servers: 3, Clock: true})
+		// The longest timeout keeps a busy machine from causing an election, and an hour still exceeds it.
+		c := cluster.New(r.T, cluster.Plan{Servers: 3, Clock: true, Config: "election_timeout = \"5s\"\n"})
 		l := c.Load(r.Random, 8, 200)
 
 		offsets := []time.Duration{-time.Hour, 0, time.Hour}
-		jump := func(round int) {
+		elections := len(c.Elections())
+		for round := range r.Rounds(4) {
 			for i, s := range c.Servers {
 				s.SetClock(offsets[(i+round)%len(offsets)])
 			}
+
+			time.Sleep(1500 * time.Millisecond) // lets periodic checks see the jump
 			l.NextAck(r.T, l.Now(), check.Timeout)
-			<-time.After(1500 * time.Millisecond) // the election timeout
 		}
-		for round := range r.Rounds(2) {
-			c.NoElection("F19 clocks jump by an hour", func() {
-				jump(2 * round)
-				jump(2*round + 1)
-			})
+		if n := len(c.Elections()) - elections; n > 0 {
+			r.Errorf("the clock jumps caused %d elections", n)
 		}
+
 		// One that starts with a wrong clock is let in by the others all the same.
 		last := c.Others(c.Leader())[0]
 		for _, offset := range []time.Duration{time.Hour, 0} {

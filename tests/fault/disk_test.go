@@ -191,8 +191,8 @@ func TestDiskHangs(t *testing.T) {
 	})
 }
 
-// TestSlowDisks is F6: every sync takes 200 ms longer. That is slow, and no reason
-// for an election.
+// TestSlowDisks adds 200 ms to every sync, which must not lose a write. Elections count only with FULL=1;
+// raftstore's TestSlowDisksCauseNoElection checks them on a fake clock.
 func TestSlowDisks(t *testing.T) {
 	cluster.ParallelRow(t, func(r *cluster.Run) {
 		d := disks{}
@@ -200,12 +200,12 @@ func TestSlowDisks(t *testing.T) {
 		l := c.Load(r.Random, 16, 300)
 		d.set(faultfs.Faults{SyncDelay: 200 * time.Millisecond})
 		slow := l.Now()
+		elections := len(c.Elections())
 		for range r.Rounds(1) {
-			c.NoElection("F6 syncs take 200 ms", func() {
-				nextChange(r, l, l.Now())
-				<-time.After(check.Size(3*time.Second, 8*time.Second))
-			})
+			nextChange(r, l, l.Now())
+			time.Sleep(check.Size(3*time.Second, 8*time.Second))
 		}
+		r.Count("syncs take 200 ms: elections", len(c.Elections())-elections, 0)
 		rate := l.Rate(slow, l.Now())
 
 		d.set(faultfs.Faults{})

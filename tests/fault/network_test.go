@@ -65,24 +65,27 @@ func TestOneWay(t *testing.T) {
 	})
 }
 
-// TestBridge is F12: two servers reach a third one and not each other.
+// TestBridge partitions the leader from one follower, while both still reach the third server. Elections count only
+// with FULL=1; raftstore's TestPartialPartitionCausesNoElection checks them on a fake clock.
 func TestBridge(t *testing.T) {
 	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
 		l := c.Load(r.Random, 16, 200)
 		for range r.Rounds(1) {
 			<-time.After(2 * time.Second)
-			c.NoElection("F12 A–B–C", func() {
-				leader := c.Leader()
-				far := c.Others(leader)[r.Random.IntN(2)]
-				cut := l.Now()
-				c.Net.Cut(r.T, cluster.Hosts(leader), cluster.Hosts(far))
-				<-time.After(check.Size(4*time.Second, 15*time.Second))
-				l.NextAck(r.T, l.Now(), check.Timeout)
-				r.Share("F12 A–B–C: the rate of acknowledged writes", l.Rate(cut, l.Now()), l.Rate(cut-time.Second, cut), 30)
-				c.Net.Heal(r.T)
-				far.Ready(check.Timeout)
-			})
+			leader := c.Leader()
+			far := c.Others(leader)[r.Random.IntN(2)]
+			elections := len(c.Elections())
+
+			cut := l.Now()
+			c.Net.Cut(r.T, cluster.Hosts(leader), cluster.Hosts(far))
+			time.Sleep(check.Size(4*time.Second, 15*time.Second))
+			l.NextAck(r.T, l.Now(), check.Timeout)
+			r.Share("a partial partition: acknowledged writes", l.Rate(cut, l.Now()), l.Rate(cut-time.Second, cut), 30)
+
+			c.Net.Heal(r.T)
+			far.Ready(check.Timeout)
+			r.Count("a partial partition: elections", len(c.Elections())-elections, 0)
 		}
 		l.Check(r.T)
 	})

@@ -54,17 +54,3 @@ func (r *Run) verdict(met bool, format string, args ...any) {
 		r.Errorf("missed the target for "+format, args...)
 	}
 }
-
-// NoElection asserts that a fault causes no election. A busy machine causes elections, too, so it
-// repeats the fault until one attempt has none. With FULL=1, there is only one attempt.
-func (c *Cluster) NoElection(what string, fault func()) {
-	c.t.Helper()
-	attempts := check.Size(10, 1)
-	for range attempts {
-		before := len(c.Elections())
-		if fault(); len(c.Elections()) == before {
-			return
-		}
-	}
-	c.t.Errorf("%s: there was an election in each of %d attempts", what, attempts)
-}

@@ -5,7 +5,6 @@ package planted_test
 import (
 	"context"
 	"errors"
-	"sync"
 
 	"github.com/meshd/meshd/server/store"
 )
@@ -42,7 +41,8 @@ type plantedBug struct {
 	bug    bug
 	leader func() *member
 
-	mu     sync.Mutex // held by commits of reuseRevision and applyTwice
+	// turn serializes the commits of reuseRevision and applyTwice. Waiting for a mutex would stop the fake clock.
+	turn   chan struct{}
 	last   store.Check
 	actual map[store.Check]uint64 // revisions by what clients were told
 	again  []store.Op
@@ -68,8 +68,8 @@ func (m *member) Commit(ctx context.Context, txn store.Txn) (store.Position, err
 	case ignoreChecks:
 		txn.Checks = nil
 	case reuseRevision:
-		p.mu.Lock()
-		defer p.mu.Unlock()
+		p.turn <- struct{}{}
+		defer func() { <-p.turn }()
 		key, told := txn.Ops[0].Key, txn.Checks[0]
 		if actual, ok := p.actual[told]; ok {
 			txn.Checks[0].ModRevision = actual
@@ -85,8 +85,8 @@ func (m *member) Commit(ctx context.Context, txn store.Txn) (store.Position, err
 		}
 		return at, err
 	case applyTwice:
-		p.mu.Lock()
-		defer p.mu.Unlock()
+		p.turn <- struct{}{}
+		defer func() { <-p.turn }()
 		at, err := m.Engine.Commit(ctx, txn)
 		if err == nil && p.again != nil {
 			_, err = m.Engine.Commit(ctx, store.Txn{Ops: p.again})

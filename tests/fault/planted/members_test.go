@@ -59,7 +59,12 @@ func config(dir, id string) raftstore.Config {
 func newMembers(t *testing.T, b bug, n int, edit func(*raftstore.Config)) *members {
 	t.Helper()
 	c := &members{t: t}
-	c.planted = &plantedBug{bug: b, leader: func() *member { return c.leader(c.all...) }, actual: map[store.Check]uint64{}}
+	c.planted = &plantedBug{
+		bug:    b,
+		leader: func() *member { return c.leader(c.all...) },
+		turn:   make(chan struct{}, 1),
+		actual: map[store.Check]uint64{},
+	}
 	var list []raftstore.Member
 	for i := range n {
 		cfg := config(filepath.Join(t.TempDir(), "state"), fmt.Sprintf("server-%d", i))
@@ -188,20 +193,28 @@ type client struct {
 	t       *testing.T
 	log     *history.History
 	id      int
+	timeout time.Duration // of each operation
 	wrote   int
 	version map[string]store.Pair
 }
 
 func newClient(t *testing.T, log *history.History, id int) *client {
 	t.Helper()
-	return &client{t: t, log: log, id: id, version: map[string]store.Pair{}}
+	return &client{t: t, log: log, id: id, timeout: 2 * time.Second, version: map[string]store.Pair{}}
+}
+
+// nextInstant returns the start time of an operation. It lets time pass first, because on the fake clock, consecutive
+// operations would otherwise look concurrent.
+func (c *client) nextInstant() time.Duration {
+	time.Sleep(100 * time.Microsecond)
+	return c.log.Now()
 }
 
 // read reads a key. With a barrier it is linearizable; without one it must show
 // what this client has written through the same member.
 func (c *client) read(m *member, key string, barrier bool) {
-	op := history.Op{Client: c.id, Key: key, Kind: history.Read, Outcome: history.OK, Invoked: c.log.Now()}
-	ctx, stop := context.WithTimeout(c.t.Context(), time.Second)
+	op := history.Op{Client: c.id, Key: key, Kind: history.Read, Outcome: history.OK, Invoked: c.nextInstant()}
+	ctx, stop := context.WithTimeout(c.t.Context(), c.timeout)
 	defer stop()
 	if barrier {
 		if _, err := m.Barrier(ctx); err != nil {
@@ -237,8 +250,8 @@ func (c *client) remove(m *member, key string) {
 
 func (c *client) commit(m *member, op history.Op, do store.Op) {
 	seen := c.version[op.Key]
-	op.Client, op.Expect, op.Invoked = c.id, string(seen.Value), c.log.Now()
-	ctx, stop := context.WithTimeout(c.t.Context(), 2*time.Second)
+	op.Client, op.Expect, op.Invoked = c.id, string(seen.Value), c.nextInstant()
+	ctx, stop := context.WithTimeout(c.t.Context(), c.timeout)
 	defer stop()
 	at, err := m.Commit(ctx, store.Txn{Checks: []store.Check{{Key: op.Key, ModRevision: seen.ModRevision}}, Ops: []store.Op{do}})
 	op.Returned = c.log.Now()

@@ -13,6 +13,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -38,15 +39,31 @@ type scenario struct {
 func scenarios() []scenario {
 	return []scenario{
 		{skipFsync, "no order explains", powerLoss},
-		{answerBeforeCommit, "no order explains", lostLeader},
-		{reuseRevision, `revision \d+ of \S+ is both`, contention},
-		{dropDeletion, "it was deleted at", deletions},
-		{staleAsLinearizable, "no order explains", cutReader},
-		{forgetVote, "two leaders", voteTwice},
-		{applyTwice, "no order explains", contention},
-		{loseLastSnapshotEntry, "no order explains", restart},
-		{skipCatchUp, "no order explains", slowFollower},
-		{ignoreChecks, "no order explains", contention},
+		{answerBeforeCommit, "no order explains", onFakeClock(lostLeader)},
+		{reuseRevision, `revision \d+ of \S+ is both`, onFakeClock(contention)},
+		{dropDeletion, "it was deleted at", onFakeClock(deletions)},
+		{staleAsLinearizable, "no order explains", onFakeClock(cutReader)},
+		{forgetVote, "two leaders", onFakeClock(voteTwice)},
+		{applyTwice, "no order explains", onFakeClock(contention)},
+		{loseLastSnapshotEntry, "no order explains", onFakeClock(restart)},
+		{skipCatchUp, "no order explains", onFakeClock(slowFollower)},
+		{ignoreChecks, "no order explains", onFakeClock(contention)},
+	}
+}
+
+// onFakeClock runs a scenario where a busy machine can't cause an election or a timeout, which could hide the bug.
+func onFakeClock(run func(*testing.T, bug) error) func(*testing.T, bug) error {
+	return func(t *testing.T, planted bug) (err error) {
+		t.Helper()
+
+		synctest.Test(t, func(t *testing.T) {
+			// Let the RPCs to stopped members time out, or synctest would report them as leaks.
+			t.Cleanup(func() { time.Sleep(time.Minute) })
+
+			err = run(t, planted)
+		})
+
+		return err
 	}
 }
 
@@ -98,8 +115,18 @@ func powerLoss(t *testing.T, planted bug) error {
 			t.Error(err)
 		}
 	})
-	c, log := newMembers(t, planted, 1, func(cfg *raftstore.Config) { cfg.Dir, cfg.SnapshotEntries = filepath.Join(dir, "state"), 1<<20 }), history.New()
+
+	// FUSE needs the real clock, so the timeouts are too long to expire.
+	c := newMembers(t, planted, 1, func(cfg *raftstore.Config) {
+		cfg.Dir = filepath.Join(dir, "state")
+		cfg.SnapshotEntries = 1 << 20
+		cfg.HeartbeatTimeout = patience
+		cfg.ElectionTimeout = patience
+	})
+	log := history.New()
 	one := newClient(t, log, 0)
+	one.timeout = patience
+
 	one.write(c.all[0], "k")
 	writeBack(t, dir)
 	disk.Set(faultfs.Faults{IgnoreSyncs: planted == skipFsync})
@@ -122,6 +149,9 @@ func writeBack(t *testing.T, dir string) {
 			return err
 		}
 		f, err := os.Open(path)
+		if errors.Is(err, fs.ErrNotExist) { // the store renames its spare segment in the background
+			return nil
+		}
 		if err != nil {
 			return err
 		}
@@ -301,14 +331,11 @@ func TestPlanted(t *testing.T) {
 			if err := s.run(t, ""); err != nil {
 				t.Fatalf("without the bug: %v", err)
 			}
-			// A bug shows only if the scenario runs as planned, which an election on a busy machine can prevent.
-			var err error
-			for range 10 {
-				if err = s.run(t, s.bug); errors.Is(err, history.ErrViolation) && regexp.MustCompile(s.kind).MatchString(err.Error()) {
-					return
-				}
+
+			err := s.run(t, s.bug)
+			if !errors.Is(err, history.ErrViolation) || !regexp.MustCompile(s.kind).MatchString(err.Error()) {
+				t.Errorf("with the bug: %v, want %q", err, s.kind)
 			}
-			t.Errorf("with the bug: %v, want %q", err, s.kind)
 		})
 	}
 }
