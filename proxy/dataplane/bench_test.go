@@ -178,12 +178,8 @@ func TestAllocationsPerRequest(t *testing.T) {
 			m.a.plan.Clusters[0].Upgrade = upgrade
 			loaded(m)
 			c := newBenchClient(t, m.upstream)
-			const requests = 3000
-			for range requests {
-				c.do()
-			}
 			const batch = 100
-			per := check.Allocations(mallocsPerRequest, batch, func() {
+			per := check.Allocations(batch, func() {
 				for range batch {
 					c.do()
 				}

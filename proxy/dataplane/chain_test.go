@@ -180,7 +180,7 @@ func TestAllocationsOfTheChain(t *testing.T) {
 			m.callee(traffic.Callee{Follow: true})
 			c := newBenchClient(t, m.upstream)
 			const pairs = 50
-			per := check.Allocations(mallocsPerRequest, 2*pairs, func() {
+			per := check.Allocations(2*pairs, func() {
 				for range pairs {
 					c.do()
 					_, _ = c.c.Write(post)

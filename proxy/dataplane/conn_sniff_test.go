@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -233,12 +234,18 @@ func TestAutoLearnsAnew(t *testing.T) {
 	m.b.plan.Inbounds[0].Local = serveTCP(t, greet)
 	m.b.apply()
 	wantGreeting(t, dial(t, m.upstream)) // the client is silent where others spoke HTTP: it is asked whether that is still so
-	// A busy machine can delay one connection, but waiting for the client's first bytes would delay all.
-	check.Eventually(t, "a connection doesn't wait for the client to speak", func() bool {
-		started := time.Now()
+	check.Eventually(t, "the proxy stops expecting HTTP", func() bool { return !dataplane.ExpectsHTTP(m.a.plane) })
+
+	// Waiting for the client's first bytes would add two seconds to each connection.
+	const connections = 5
+	started := time.Now()
+	for range connections {
 		wantGreeting(t, dial(t, m.upstream))
-		return time.Since(started) < time.Second
-	})
+	}
+	if took := time.Since(started); took >= connections*2*time.Second {
+		t.Errorf("%d greetings took %s, so the proxy still waits for the client", connections, took)
+	}
+
 	m.b.plan.Inbounds[0].Local = web
 	m.b.apply()
 	for range 2 {
@@ -246,8 +253,8 @@ func TestAutoLearnsAnew(t *testing.T) {
 			t.Fatalf("%d %q", status, body)
 		}
 	}
-	if n := detections(m.a, "server-first"); n != 2 {
-		t.Errorf("the server spoke first %v times, want 2", n)
+	if n := detections(m.a, "server-first"); n != 1+connections {
+		t.Errorf("the server spoke first %v times, want %d", n, 1+connections)
 	}
 }
 

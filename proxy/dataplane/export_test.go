@@ -108,3 +108,14 @@ func DialAddressWatch(ctx context.Context, p *Plane, listener string, address ne
 
 	return p.floating.dial(ctx, f.group, f.recorded)
 }
+
+// ExpectsHTTP reports whether protocol detection last saw HTTP on any upstream port.
+func ExpectsHTTP(p *Plane) bool {
+	for _, hint := range p.plan.current().ports {
+		if hint.is() == portHTTP {
+			return true
+		}
+	}
+
+	return false
+}

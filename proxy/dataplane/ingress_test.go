@@ -562,7 +562,7 @@ func TestIngressAllocations(t *testing.T) {
 		"cors": {"origins": ["*"]}, "compression": {}, "access": [{"paths": ["/admin"], "allow": ["10.0.0.0/8"]}]}]`, benchApp(t))
 	c := newBenchClient(t, e.ports["80"])
 	const requests = 100
-	per := check.Allocations(mallocsPerRequest, requests, func() {
+	per := check.Allocations(requests, func() {
 		for range requests {
 			c.do()
 		}

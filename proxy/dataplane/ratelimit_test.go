@@ -160,7 +160,7 @@ func TestAllocationsWithRateLimits(t *testing.T) {
 	})
 	c := newBenchClient(t, m.upstream)
 	const requests = 100
-	per := check.Allocations(mallocsPerRequest, requests, func() {
+	per := check.Allocations(requests, func() {
 		for range requests {
 			c.do()
 		}

@@ -313,7 +313,7 @@ func TestPathsWithoutAuthorizerCostNothing(t *testing.T) {
 	m.admit(traffic.Admission{ExtAuthz: &traffic.ExtAuthz{Remote: traffic.Remote{Address: nobody(t)}, Paths: []string{"/admin/*"}}})
 	c := newBenchClient(t, m.upstream)
 	const requests = 100
-	if per := check.Allocations(mallocsPerRequest, requests, func() {
+	if per := check.Allocations(requests, func() {
 		for range requests {
 			c.do()
 		}

@@ -185,7 +185,7 @@ func TestUnsampledRequestsAllocateNothing(t *testing.T) {
 		c := newBenchClient(t, m.upstream)
 		const each = 100
 		sent := 0
-		per := check.Allocations(mallocsPerRequest, each, func() {
+		per := check.Allocations(each, func() {
 			sent += each
 			for i := range each {
 				_, _ = c.c.Write(requests[i%len(requests)])

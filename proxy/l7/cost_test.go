@@ -60,13 +60,13 @@ func answerSize(tb testing.TB, c *client, request []byte) int {
 // at random) counts the allocations of the whole process, the test's
 // own client and upstream included, which make none.
 func TestMallocsPerRequest(t *testing.T) {
-	const n = 500
+	const n = 100
 	p := start(t, options{upstream: echoUpstream(t), server: quietServer})
 	c := connect(t, p.Addr)
 	request := []byte(smallHead)
 	size := answerSize(t, c, request)
 	exchanges(t, c, 1000, request, size)
-	per := check.Allocations(0.1, n, func() { exchanges(t, c, n, request, size) })
+	per := check.Allocations(n, func() { exchanges(t, c, n, request, size) })
 	t.Logf("%.4f mallocs per proxied request over %d requests", per, n)
 	if per > 0.1 {
 		t.Errorf("%.4f mallocs per proxied request, want at most 0.1", per)
@@ -109,13 +109,13 @@ func cpu(tb testing.TB) time.Duration {
 // crypto/tls makes one allocation per record that it must wait for
 // (readFromUntil), so one per request and hop; there is to be none beside it.
 func TestMallocsPerRequestOverTLS(t *testing.T) {
-	const n = 500
+	const n = 100
 	near := twoHops(t, echoUpstream(t), quietServer)
 	c := connect(t, near.Addr)
 	request := []byte(smallHead)
 	size := answerSize(t, c, request)
 	exchanges(t, c, 1000, request, size)
-	per := check.Allocations(1.1, 2*n, func() { exchanges(t, c, n, request, size) })
+	per := check.Allocations(2*n, func() { exchanges(t, c, n, request, size) })
 	t.Logf("%.4f mallocs per request and hop over %d requests", per, n)
 	if per > 1.1 {
 		t.Errorf("%.4f mallocs per request and hop, want at most 1.1", per)

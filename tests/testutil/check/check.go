@@ -2,7 +2,8 @@
 package check
 
 import (
-	"math"
+	"runtime"
+	"slices"
 	"testing"
 	"time"
 )
@@ -59,14 +60,35 @@ func Within(tb testing.TB, limit time.Duration, what string, problem func() stri
 	}
 }
 
-// Allocations returns how many allocations the process makes per request, where batch sends the
-// given number of requests. Timers allocate too, and more often per request on a slow machine. So
-// Allocations repeats the batch until it stays within limit, at most 300 times, and returns the
-// lowest result. An allocation on the request path shows in every batch.
-func Allocations(limit float64, requests int, batch func()) float64 {
-	least := math.Inf(1)
-	for i := 0; i < 300 && least > limit; i++ {
-		least = min(least, testing.AllocsPerRun(1, batch)/float64(requests))
+// Allocations returns how many allocations the process makes per request, where batch sends the given number of
+// requests. It is the median of a fixed number of batches.
+func Allocations(requests int, batch func()) float64 {
+	const warmup, samples = 2, 7
+
+	// Timers allocate too: about 35 times a second for a pair of proxies, and a test may run several pairs. On a
+	// starved machine, they fire during most batches, so the median alone doesn't exclude them.
+	const timerAllocationsPerSecond = 200
+
+	// Each processor has its own part of a sync.Pool.
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
+
+	for range warmup {
+		batch()
 	}
-	return least
+
+	var before, after runtime.MemStats
+	counts := make([]float64, samples)
+	for i := range counts {
+		started := time.Now()
+		runtime.ReadMemStats(&before)
+		batch()
+		runtime.ReadMemStats(&after)
+
+		timers := timerAllocationsPerSecond * time.Since(started).Seconds()
+		counts[i] = max(0, float64(after.Mallocs-before.Mallocs)-timers)
+	}
+
+	slices.Sort(counts)
+
+	return counts[samples/2] / float64(requests)
 }
