@@ -112,8 +112,7 @@ func TestSDK(t *testing.T) {
 	build(t, "go", "-C", "collector", "build", "-o", bin+"/collector", ".")
 	build(t, "cp", "app.py", bin)
 	build(t, "python3", "-m", "venv", bin+"/venv")
-	build(t, bin+"/venv/bin/pip", "install", "-q", "flask", "requests", "prometheus-client", "opentelemetry-distro", "opentelemetry-exporter-otlp-proto-http",
-		"opentelemetry-instrumentation-flask", "opentelemetry-instrumentation-requests", "opentelemetry-propagator-b3", "opentelemetry-propagator-jaeger")
+	build(t, bin+"/venv/bin/pip", "install", "-q", "-r", "requirements.txt")
 	for format, port := range map[string]int{"tracecontext": 4317, "b3": 4318, "b3multi": 4317, "jaeger": 4318} {
 		t.Run(format, func(t *testing.T) {
 			h := mesh(t, fmt.Sprintf(`tracing {
