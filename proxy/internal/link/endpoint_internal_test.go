@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -13,36 +14,47 @@ import (
 	"github.com/meshd/meshd/proxy/multiplex"
 )
 
-// Each request waits for CPU time that never comes, while another link is idle.
+// A request waits for CPU time that never comes. Meanwhile, another link becomes idle.
 func TestClaimedLinkIsNotAbandoned(t *testing.T) {
-	for open, want := range map[int32]error{
-		dedicatedRequestLinks - 1: errStarved,
-		dedicatedRequestLinks:     waitq.ErrReused,
-	} {
+	for multiplexes, want := range map[bool]error{false: waitq.ErrReused, true: errStarved} {
 		synctest.Test(t, func(t *testing.T) {
 			manager := &Manager{Compute: NewComputeSlots(0)}
-			endpoint := manager.NewEndpoint(Target{})
-			endpoint.requestLinks.Store(open)
+			endpoint := manager.NewEndpoint(Target{Bulk: &multiplex.BulkMeter{}, InFlight: func() int64 { return 1 }})
+			endpoint.Requests = endpoint.newGroup(false)
 
-			var got error
+			var freed waitq.Queue
+			var idle atomic.Bool
+			result := make(chan error, 1)
 			pool := l7.NewPool(l7.PoolConfig{
 				ConnectTimeout: time.Second,
-				Shared:         multiplex.NewGroup(multiplex.GroupConfig{InFlight: func() int64 { return 1 }}),
+				Shared:         endpoint.Requests,
 				Dial: func(ctx context.Context) (net.Conn, error) {
-					call := waitq.CallOf(ctx)
-					call.Reuse = func() bool { return true }
-					_, got = endpoint.choose(waitq.WithCall(ctx, call), HTTP1)
+					_, err := endpoint.choose(waitq.WithCall(ctx, waitq.Call{Freed: &freed, Reuse: idle.Load}), HTTP1)
+					result <- err
 
 					return nil, net.ErrClosed
 				},
 			})
 
-			request := pool.Forward(&l7.Exchange{Conn: &l7.ConnInfo{}})
-			defer request.Close()
-			_, _ = request.Head(nil) // the dial always fails
+			go func() {
+				request := pool.Forward(&l7.Exchange{Conn: &l7.ConnInfo{}})
+				defer request.Close()
+				_, _ = request.Head(nil) // the dial always fails
+			}()
+			synctest.Wait()
 
-			if !errors.Is(got, want) {
-				t.Errorf("with %d dedicated links: got %v, want %v", open, got, want)
+			if multiplexes {
+				endpoint.Requests.Reserve()
+			}
+			next := freed.Join(time.Now())
+			idle.Store(true)
+			freed.Serve()
+
+			if got := <-result; !errors.Is(got, want) {
+				t.Errorf("multiplexes=%t: got %v, want %v", multiplexes, got, want)
+			}
+			if offered := next.Leave(); offered != multiplexes {
+				t.Errorf("multiplexes=%t: the next call was offered the idle link: %t", multiplexes, offered)
 			}
 		})
 	}

@@ -22,6 +22,8 @@ type Call struct {
 	// Freed is served once for each link that becomes idle. Reuse then reports whether the call can have one. Both may be nil.
 	Freed *Queue
 	Reuse func() bool
+	// NeedsOwnLink reports whether the call must stop looking for an idle link. It may be nil.
+	NeedsOwnLink func() bool
 	// Left reports whether the client is known to be gone. It may be nil.
 	Left func() bool
 	// Client is the connection that carries only this call, or nil.
@@ -37,14 +39,6 @@ func WithCall(ctx context.Context, call Call) context.Context {
 	return context.WithValue(ctx, callKey{}, call)
 }
 
-// WithoutReuse returns a context whose call keeps waiting for its own link, even if another becomes idle.
-func WithoutReuse(ctx context.Context) context.Context {
-	call := CallOf(ctx)
-	call.Freed, call.Reuse = nil, nil
-
-	return WithCall(ctx, call)
-}
-
 // CallOf returns the argument of WithCall, or the zero value.
 func CallOf(ctx context.Context) Call {
 	call, _ := ctx.Value(callKey{}).(Call)
@@ -54,9 +48,11 @@ func CallOf(ctx context.Context) Call {
 
 func (c Call) left() bool { return c.Left != nil && c.Left() }
 
+func (c Call) needsOwnLink() bool { return c.NeedsOwnLink != nil && c.NeedsOwnLink() }
+
 // Await blocks until the ticket is served, or the call no longer needs it. After an error, call Leave.
 func (t *Ticket) Await(ctx context.Context, call Call) error {
-	if call.Freed != nil {
+	if call.Freed != nil && !call.needsOwnLink() {
 		if err := t.awaitReuse(ctx, call); err != nil {
 			return err
 		}
@@ -84,7 +80,7 @@ func (t *Ticket) Await(ctx context.Context, call Call) error {
 	}
 }
 
-// awaitReuse returns nil if the ticket or ctx is done before the call gets an idle link.
+// awaitReuse returns nil if the ticket or ctx is done before the call gets an idle link, or if it needs its own.
 func (t *Ticket) awaitReuse(ctx context.Context, call Call) error {
 	for {
 		offer := call.Freed.Join(t.since) // first, so that no link goes unnoticed
@@ -106,6 +102,11 @@ func (t *Ticket) awaitReuse(ctx context.Context, call Call) error {
 		if call.left() {
 			offer.decline()
 			return ErrClientLeft
+		}
+
+		if call.needsOwnLink() {
+			offer.decline()
+			return nil
 		}
 	}
 }
