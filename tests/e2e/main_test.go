@@ -44,5 +44,7 @@ func run(m *testing.M) int {
 		say("%v", err)
 		return 1
 	}
+	_ = os.Unsetenv("GOGC") // the programs would inherit it, and the memory tests need their defaults
+
 	return m.Run()
 }
