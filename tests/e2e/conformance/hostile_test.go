@@ -25,6 +25,10 @@ import (
 // ends.
 const headMemory = 32 << 20
 
+// eagerGC makes a proxy's private memory follow the data that it holds. By default, a small proxy lets its heap grow
+// to 3.5 times that, so a measurement would mostly show where in the garbage collector's cycle it was taken.
+const eagerGC = "GOGC=25"
+
 // hello is what a peer brings to the mesh port. The zero value brings nothing.
 type hello struct {
 	certificate *tls.Certificate
@@ -242,9 +246,17 @@ func closedAfter(nc net.Conn, first string, drip time.Duration) (time.Duration, 
 // TestEndlessInput sends what never ends on many connections at once.
 func TestEndlessInput(t *testing.T) { //nolint:tparallel // one after the other: the sum of memory counts
 	t.Parallel()
-	s := newStand(t, "go", golang)
+	s := newStand(t, "go", golang, eagerGC)
 	before := s.memory(t)
-	long := strings.Repeat("a", 1<<20)
+
+	// A proxy that buffered what the peers send would need four times its allowance.
+	const peerCount = 32
+	const size = 4 * headMemory / peerCount
+	const field = "X-A: bcdefghij\r\n"
+
+	long := strings.Repeat("a", size)
+	manyFields := strings.Repeat(field, size/len(field))
+	longFields := strings.Repeat("X-A: "+long[:8000]+"\r\n", size/8000)
 	for name, row := range map[string]struct {
 		raw    string
 		status []int
@@ -252,15 +264,15 @@ func TestEndlessInput(t *testing.T) { //nolint:tparallel // one after the other:
 		"method":          {long, []int{400, 414, 431}},
 		"target":          {"GET /ok/" + long, []int{414}},
 		"one line":        {"GET /ok/x HTTP/1.1\r\nHost: app\r\nX-A: " + long, []int{431}},
-		"many lines":      {"GET /ok/x HTTP/1.1\r\nHost: app\r\n" + strings.Repeat("X-A: bcdefghij\r\n", 1<<16), []int{431}},
-		"long lines":      {"GET /ok/x HTTP/1.1\r\nHost: app\r\n" + strings.Repeat("X-A: "+long[:8000]+"\r\n", 128), []int{431}},
+		"many lines":      {"GET /ok/x HTTP/1.1\r\nHost: app\r\n" + manyFields, []int{431}},
+		"long lines":      {"GET /ok/x HTTP/1.1\r\nHost: app\r\n" + longFields, []int{431}},
 		"chunk extension": {chunked("5;" + long), []int{400, 431}},
-		"trailers":        {chunked("0\r\n" + strings.Repeat("X-A: bcdefghij\r\n", 1<<16)), []int{400, 431}},
+		"trailers":        {chunked("0\r\n" + manyFields), []int{400, 431}},
 	} {
 		for _, d := range []door{upstream, mesh, ingress} {
 			t.Run(string(d)+"/"+name, func(t *testing.T) {
 				var peers sync.WaitGroup
-				for range 32 {
+				for range peerCount {
 					peers.Go(func() {
 						// A response may be lost in the reset that what was
 						// not read causes.
@@ -276,7 +288,10 @@ func TestEndlessInput(t *testing.T) { //nolint:tparallel // one after the other:
 	}
 	after := s.memory(t)
 	for i, name := range []string{"caller", "callee"} {
-		if grown := int64(after[i]) - int64(before[i]); grown > headMemory {
+		grown := int64(after[i]) - int64(before[i])
+		t.Logf("the %s grew by %d KiB", name, grown>>10)
+
+		if grown > headMemory {
 			t.Errorf("the %s grew by %d KiB, at most %d are allowed", name, grown>>10, headMemory>>10)
 		}
 	}

@@ -164,7 +164,7 @@ func permittedAs(method, path string) error {
 	}
 }
 
-func newStand(t *testing.T, name string, start application) *stand {
+func newStand(t *testing.T, name string, start application, env ...string) *stand {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "mesh-") //nolint:usetesting // the path of t.TempDir is too long for a socket
 	if err != nil {
@@ -186,6 +186,7 @@ func newStand(t *testing.T, name string, start application) *stand {
 	s.pair, err = rig.NewPair(t.Context(), rig.Config{
 		Proxy: meshProxy, Dir: dir, Authority: s.authority, Source: web, Args: []string{"--log-level", "debug"}, Gateway: gatewayLimits(),
 		Apps: []rig.App{{Name: name, Address: start(t, filepath.Join(dir, "app"), s.recorder), Intentions: rules()}},
+		Env:  env,
 		Log: func(proxy, line string) {
 			if proxy == "callee" {
 				s.allowed.line(line)

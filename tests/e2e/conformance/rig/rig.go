@@ -66,6 +66,8 @@ type Config struct {
 	Sites []gateway.Site
 	// Args are further arguments of both proxies.
 	Args []string
+	// Env holds additional environment variables of both proxies.
+	Env []string
 	// Log, if not nil, gets every line that a proxy writes to its log, from
 	// one goroutine per proxy.
 	Log func(proxy, line string)
@@ -131,7 +133,7 @@ func (p *Pair) launch(side programs.Side, id, socket string) (*Process, error) {
 	if err != nil {
 		return nil, err
 	}
-	o := Options{}
+	o := Options{Env: p.cfg.Env}
 	if p.cfg.Log != nil {
 		o.Stderr = func(line string) { p.cfg.Log(id, line) }
 	}
