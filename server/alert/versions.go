@@ -173,12 +173,14 @@ func (e *edge) explainSlowVersion(during streak, latency time.Duration, delay fl
 		failing.extent() >= min(during.extent(), confirmSteps)
 
 	// The other versions' many fast calls can add up to the delay too, so some calls must be long enough to matter.
+	// A call of slowMargin always does, however many of them the slow version makes per request.
 	addsUp, seen := 20*e.delay(during) >= delay, e.seen.sum(during)
+	longEnough := min(latency/10, slowMargin)
 
 	switch {
 	case e.hung() || keepsFailing || addsUp && seen.slowerThan(latency/2) >= leastForMedian:
 		return []condition{e.is(callsSlow), e.is(callsFail)}
-	case addsUp && seen.slowerThan(latency/10) >= leastForMedian:
+	case addsUp && seen.slowerThan(longEnough) >= leastForMedian:
 		return []condition{e.is(callsSlow)}
 	default:
 		return nil

@@ -53,6 +53,7 @@ func TestSlowInstanceNextToStoppedDependency(t *testing.T) {
 		"an avoided instance":  {history: 60, slowEvery: 11, failFor: 3},
 		"the failures persist": {history: 60, slowEvery: 2, failFor: 40, symptom: true},
 		"slow queries":         {history: 60, slowEvery: 2, queries: 5, symptom: true},
+		"many slow queries":    {history: 60, slowEvery: 2, queries: 30, symptom: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -66,18 +67,21 @@ func TestSlowInstanceNextToStoppedDependency(t *testing.T) {
 				s.addSecondInstance("db", catalog.HealthCritical)
 				s.faults["db"] = fault{delay: row.jitter}
 
+				const queryTime = 60 * time.Millisecond
+				slowCall := max(300*time.Millisecond, time.Duration(row.queries)*queryTime)
+
 				monitor, reported := s.monitor(), false
 				for second := range 40 {
 					if second < row.failFor {
 						s.reject("orders", "db", fault{reason: "upstream-reset"})
 					}
 					if second%row.slowEvery == 0 {
-						s.callSecondInstance("web", "orders", 300*time.Millisecond)
-						s.callSecondInstance("web", "orders", 300*time.Millisecond)
+						s.callSecondInstance("web", "orders", slowCall)
+						s.callSecondInstance("web", "orders", slowCall)
 
 						for range 2 * row.queries {
-							const took = 60 * time.Millisecond
-							s.count("orders", "db", took, outcome("db", took, false), tally.Sent, tally.Attempt, tally.Received)
+							value := outcome("db", queryTime, false)
+							s.count("orders", "db", queryTime, value, tally.Sent, tally.Attempt, tally.Received)
 						}
 					}
 					s.tick()
