@@ -9,16 +9,17 @@ cd "$(dirname "$0")/../.."
 
 constant() { sed -n "s/^.*$1 *= \"\(.*\)\"\r*\$/\1/p" cmd/internal/release/{release,archive}.go; }
 
+# A repository comes first: an archive that was imported into one keeps its stamp, however it is patched.
 commit='' epoch='' tags='' dirty=''
-if [[ $(constant archiveTime) =~ ^[0-9]+$ ]]; then
-	commit=$(constant archiveCommit)
-	epoch=$(constant archiveTime)
-	tags=$(constant archiveDescription)
-elif [[ -e .git ]] && commit=$(git rev-parse --verify --quiet HEAD 2>/dev/null); then
+if [[ -e .git ]] && commit=$(git rev-parse --verify --quiet HEAD 2>/dev/null); then
 	epoch=$(git log -1 --no-show-signature --format=%ct)
 	tags=$(git -c versionsort.suffix=- tag --points-at HEAD --sort=-version:refname)
 	changes=$(git --no-optional-locks status --porcelain --untracked-files=no)
 	dirty=${changes:+-dirty}
+elif [[ $(constant archiveTime) =~ ^[0-9]+$ ]]; then
+	commit=$(constant archiveCommit)
+	epoch=$(constant archiveTime)
+	tags=$(constant archiveDescription)
 fi
 
 version() {

@@ -82,6 +82,18 @@ func TestEveryBuildHasAVersion(t *testing.T) {
 		}
 	}
 
+	imported := run(`rm -rf src
+		git -C origin archive --prefix src/ v0.2.3 | tar -x
+		cd src
+		git init --quiet --initial-branch main
+		git add .
+		git commit --quiet --message import
+		git tag v0.2.4
+		cmd/packaging/version.sh`)
+	if imported != "v0.2.4" {
+		t.Errorf("an archive that was imported and tagged v0.2.4 has the version %q", imported)
+	}
+
 	for query, want := range map[string]string{"v0.2.3": "v0.2.3", "main": untagged} {
 		if got := run("go install example.com/program.git/cmd@" + query + " 2>log || cat log; ./cmd"); got != want {
 			t.Errorf("go install ...@%s: got %q, want %q", query, got, want)
