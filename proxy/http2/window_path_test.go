@@ -171,7 +171,8 @@ func TestStalledWideStreamsBlockNoOthers(t *testing.T) {
 		}
 
 		end()
-		if after := min(p.upload(), p.upload(), p.upload()); after > before {
+		p.upload() // as above, the first upload widens the window
+		if after := p.upload(); after > before {
 			t.Errorf("after the stalled streams ended, an upload took %s, want %s", after, before)
 		}
 		if used := budget.Used(); used != 0 {

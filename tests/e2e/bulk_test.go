@@ -389,30 +389,24 @@ func TestBurst(t *testing.T) {
 	for _, c := range []struct{ name, addr, request, answer string }{
 		{"TCP", "127.0.0.1:9302", "a line\n", "a line\n"}, {"HTTP", "127.0.0.1:9301", "GET /32 HTTP/1.1\r\nHost: sink\r\n\r\n", "HTTP/1.1 200 OK\r\n"},
 	} {
-		// A proxy gives its application one second to accept, and a stall of the machine can take that up.
-		// So without FULL=1, one of several bursts must be served whole.
-		var err error
-		for range check.Size(5, 1) {
-			all := make([]net.Conn, check.Size(150, 400)) // more than a proxy dials at a time
-			for i := range all {
-				all[i] = m.web.connect(c.addr)
-			}
-			errs := make([]error, len(all))
-			var asking sync.WaitGroup
-			for i, one := range all {
-				asking.Go(func() {
-					if got, err := askOnce(one, c.request, c.answer); err != nil {
-						errs[i] = fmt.Errorf("connection %d: %q, %w", i, got, err)
-					}
-					_ = one.Close()
-				})
-			}
-			asking.Wait()
-			if err = errors.Join(errs...); err == nil {
-				break
-			}
+		all := make([]net.Conn, check.Size(150, 400)) // more than a proxy dials at a time
+		for i := range all {
+			all[i] = m.web.connect(c.addr)
 		}
-		if err != nil {
+
+		errs := make([]error, len(all))
+		var asking sync.WaitGroup
+		for i, one := range all {
+			asking.Go(func() {
+				if got, err := askOnce(one, c.request, c.answer); err != nil {
+					errs[i] = fmt.Errorf("connection %d: %q, %w", i, got, err)
+				}
+				_ = one.Close()
+			})
+		}
+		asking.Wait()
+
+		if err := errors.Join(errs...); err != nil {
 			t.Errorf("%s: %v", c.name, err)
 		}
 	}
