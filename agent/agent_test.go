@@ -66,7 +66,7 @@ type bench struct {
 // newBench returns a host with a join token.
 func newBench(t *testing.T) *bench {
 	t.Helper()
-	return newBenchOn(t, check.Must(net.Listen("tcp", "127.0.0.1:0")))
+	return newBenchOn(t, check.Must(net.Listen("tcp", ports.Address(t))))
 }
 
 // newBenchOn is like newBench, with the given listener for the server.
@@ -393,7 +393,7 @@ func TestFromTokenToPlan(t *testing.T) {
 func TestUpstreamPortHeldByAnother(t *testing.T) {
 	t.Parallel()
 	b := newBench(t)
-	taken, port := occupy(t, "tcp", "127.0.0.1:0")
+	taken, port := occupy(t, "tcp", ports.Address(t))
 	b.write("services.d/web.hcl", webDefinition(b.app, port))
 	b.upstreamAPI()
 	b.start()

@@ -1,9 +1,9 @@
 package server_test
 
 import (
+	"fmt"
 	"io/fs"
 	"net"
-	"net/netip"
 	"os"
 	"path/filepath"
 	"strings"
@@ -12,25 +12,18 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/vip"
+	"github.com/meshd/meshd/tests/testutil/ports"
 )
 
 // TestCheck: what would keep a server from starting is known before, all of it at once,
 // and nothing is made by looking.
 func TestCheck(t *testing.T) {
 	t.Parallel()
-	listen := func(t *testing.T) (listener net.Listener, port uint16) {
-		t.Helper()
-		listener, err := net.Listen("tcp", "127.0.0.9:0") // where no other test listens
-		if err != nil {
-			t.Fatal(err)
-		}
-		address, err := netip.ParseAddrPort(listener.Addr().String())
-		if err != nil {
-			t.Fatal(err)
-		}
-		return listener, address.Port()
+	heldPort := ports.Free(t)
+	held, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", heldPort))
+	if err != nil {
+		t.Fatal(err)
 	}
-	held, heldPort := listen(t)
 	t.Cleanup(func() { _ = held.Close() })
 	secrets := t.TempDir()
 	key := filepath.Join(secrets, "cluster.key")
@@ -62,17 +55,14 @@ func TestCheck(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			c := row.config
-			c.TrustDomain, c.Name, c.Bind = "mesh.test", "s1", "127.0.0.9"
+			c.TrustDomain, c.Name, c.Bind = "mesh.test", "s1", "127.0.0.1"
 			if c.DataDir == "" {
 				c.DataDir = filepath.Join(t.TempDir(), "server")
 			}
-			one, port := listen(t)
-			other, peerPort := listen(t)
 			if c.Port == 0 {
-				c.Port = port
+				c.Port = ports.Free(t)
 			}
-			c.PeerPort = peerPort
-			_, _ = one.Close(), other.Close()
+			c.PeerPort = ports.Free(t)
 			err := server.Check(t.Context(), c)
 			if (err != nil) != (row.says != nil) {
 				t.Fatalf("%v, want %q", err, row.says)

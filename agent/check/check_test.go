@@ -22,6 +22,7 @@ import (
 
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/tests/testutil/ports"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -133,7 +134,7 @@ func TestHTTPAgainstARealServer(t *testing.T) {
 func TestTCPAgainstARealListener(t *testing.T) {
 	t.Parallel()
 	var lc net.ListenConfig
-	l, err := lc.Listen(t.Context(), "tcp", "127.0.0.1:0")
+	l, err := lc.Listen(t.Context(), "tcp", ports.Address(t)) // reserved, so that it stays closed below
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/ports"
 )
 
 type services struct {
@@ -59,7 +60,7 @@ func TestOnlyExposedPathsReachTheApplication(t *testing.T) {
 	app.Config.Protocols.SetUnencryptedHTTP2(true)
 	app.Start()
 	defer app.Close()
-	taken, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
+	taken, err := new(net.ListenConfig).Listen(t.Context(), "tcp", ports.Address(t))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -28,6 +28,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/ports"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -73,7 +74,7 @@ func newBench(t *testing.T) *bench {
 		t.Fatal(err)
 	}
 	b := &bench{t: t, authority: a, server: agenttest.NewServer(a)}
-	b.start("127.0.0.1:0")
+	b.start(ports.Address(t))
 	t.Cleanup(func() { b.stop() })
 	if b.dir, err = statedir.Open(t.TempDir() + "/agent"); err != nil {
 		t.Fatal(err)

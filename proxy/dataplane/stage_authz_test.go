@@ -29,6 +29,7 @@ import (
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/proxy/tracing"
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/ports"
 )
 
 // patient is a time-out that no test meets by chance.
@@ -48,7 +49,7 @@ type envoyServer struct {
 
 func serveEnvoy(tb testing.TB) *envoyServer {
 	tb.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := net.Listen("tcp", ports.Address(tb))
 	if err != nil {
 		tb.Fatal(err)
 	}

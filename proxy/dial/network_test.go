@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/listen"
+	"github.com/meshd/meshd/tests/testutil/ports"
 )
 
 // echoing returns a listener that sends back what it gets, and the network that it is in.
@@ -43,8 +44,8 @@ func echoing(tb testing.TB, address string) (net.Listener, *dial.Network) {
 // TestNetwork: two seeds make many connections at a time, which end in halves and are
 // refused like any other.
 func TestNetwork(t *testing.T) {
-	for _, address := range []string{"127.0.0.1:0", "[::1]:0"} {
-		l, n := echoing(t, address)
+	for _, host := range []string{"127.0.0.1", "[::1]"} {
+		l, n := echoing(t, fmt.Sprint(host, ":", ports.Free(t)))
 		to := netip.MustParseAddrPort(l.Addr().String())
 		var all sync.WaitGroup
 		for i := range 200 {

@@ -26,6 +26,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/ports"
 )
 
 const trustDomain = "mesh.example.com"
@@ -451,7 +452,7 @@ func TestAgentRestart(t *testing.T) {
 	first := startAgent(t, path)
 	check.NoError(t, first.SetPlan("vm-a", s.plan(1, 1)))
 	check.NoError(t, first.SetKeys("vm-a", []*ca.Leaf{s.leaf(t, "web")}))
-	l, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
+	l, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: int(ports.Free(t))})
 	check.NoError(t, err)
 	file, err := l.File()
 	check.NoError(t, errors.Join(err, first.SetSockets("vm-a", map[string]*os.File{"mesh": file})))

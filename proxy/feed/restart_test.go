@@ -14,6 +14,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/ports"
 )
 
 // attach attaches a client whose process replaces itself by restart.
@@ -80,7 +81,7 @@ func TestRestart(t *testing.T) {
 // TestAProcessThatDrainsHoldsNoSocket: otherwise new connections would wait in its queue without an answer.
 func TestAProcessThatDrainsHoldsNoSocket(t *testing.T) {
 	s, path := newSigner(t), socketPath(t)
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := net.Listen("tcp", ports.Address(t))
 	check.NoError(t, err)
 	tcp, ok := l.(*net.TCPListener)
 	if !ok {

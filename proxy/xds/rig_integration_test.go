@@ -27,6 +27,7 @@ import (
 	"github.com/meshd/meshd/proxy/xds"
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/envoytest"
+	"github.com/meshd/meshd/tests/testutil/ports"
 )
 
 const (
@@ -51,7 +52,7 @@ func newRig(t *testing.T) *rig {
 	dir := check.Must(os.MkdirTemp("", "xds")) //nolint:usetesting // the path of a socket must be short
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	r := &rig{t: t, own: newAuthority(domain), strange: newAuthority(foreign), socket: filepath.Join(dir, "proxy.sock")}
-	web, raw, mesh := listen(t), listen(t), listen(t)
+	web, raw := listen(t), listen(t)
 	go func() {
 		_ = http.Serve(web, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			w.Header().Set("Mesh-Error", "forged")
@@ -59,7 +60,6 @@ func newRig(t *testing.T) *rig {
 		}))
 	}()
 	go greet(raw)
-	_ = mesh.Close()
 	inbound := func(port string, protocol catalog.Protocol, l net.Listener) proxy.Inbound {
 		return proxy.Inbound{
 			ServerName: proxy.ServerName(port, "api", "api", "default"), Service: service("api"), Instance: "api", Port: port, Protocol: protocol, Local: l.Addr().String(),
@@ -68,7 +68,7 @@ func newRig(t *testing.T) *rig {
 	r.leaves = []*ca.Leaf{r.own.leaf(service("api"))}
 	r.plan = proxy.Config{
 		TrustDomain: domain, Bundle: check.Must(ca.NewBundle(domain, r.own.root)).Merge(check.Must(ca.NewBundle(foreign, r.strange.root))),
-		Listeners: []proxy.Listener{{Name: "mesh", Kind: proxy.ListenMesh, Address: mesh.Addr().String()}},
+		Listeners: []proxy.Listener{{Name: "mesh", Kind: proxy.ListenMesh, Address: ports.Address(t)}},
 		Inbounds:  []proxy.Inbound{inbound("web", catalog.ProtocolHTTP, web), inbound("raw", catalog.ProtocolTCP, raw)},
 		Policies:  []proxy.Policy{{Service: catalog.Name{Namespace: "default", Name: "api"}}},
 	}
@@ -92,9 +92,10 @@ func newRig(t *testing.T) *rig {
 	return r
 }
 
+// listen uses a reserved port, so that a test can close the listener and let Envoy bind its address.
 func listen(t *testing.T) net.Listener {
 	t.Helper()
-	l := check.Must(net.Listen("tcp", "127.0.0.1:0"))
+	l := check.Must(net.Listen("tcp", ports.Address(t)))
 	t.Cleanup(func() { _ = l.Close() })
 	return l
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -18,6 +19,8 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/ports"
 )
 
 func TestStormResolvesNothing(t *testing.T) {
@@ -67,7 +70,7 @@ func TestEventsOfAQuietTeamAreKept(t *testing.T) {
 
 func TestWebhookThatFailsAtFirst(t *testing.T) {
 	notices, statuses := make(chan client.Notice), make(chan int)
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		var n client.Notice
 		if err := json.NewDecoder(r.Body).Decode(&n); err != nil || r.Header.Get("Authorization") != "Bearer token" {
 			t.Errorf("%v, %v", err, r.Header)
@@ -76,6 +79,9 @@ func TestWebhookThatFailsAtFirst(t *testing.T) {
 		w.Header().Set("Location", "/login")
 		w.WriteHeader(<-statuses)
 	}))
+	_ = server.Listener.Close()
+	server.Listener = check.Must(net.Listen("tcp", ports.Address(t))) // reserved, so that it stays closed below
+	server.Start()
 	defer server.Close()
 	file := func(content string) string {
 		path := filepath.Join(t.TempDir(), "file")

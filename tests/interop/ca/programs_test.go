@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/ports"
 )
 
 type object = map[string]any
@@ -36,10 +37,7 @@ func run(tb testing.TB, args ...string) string {
 	return string(out)
 }
 
-func freeAddress() string {
-	listener := check.Must(net.Listen("tcp", "127.0.0.1:0"))
-	return check.Must(listener.Addr().String(), listener.Close())
-}
+func freeAddress() string { return check.Must(ports.Find()).String() }
 
 func portOf(address string) string { return strings.TrimPrefix(address, "127.0.0.1:") }
 
