@@ -22,6 +22,7 @@ import (
 	"github.com/meshd/meshd/internal/platform/kube"
 	"github.com/meshd/meshd/internal/platform/kube/kubetest"
 	"github.com/meshd/meshd/server/attest/attesttest"
+	"github.com/meshd/meshd/tests/repo/docs"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -94,7 +95,13 @@ func (c *cluster) applyGuide(heading string) {
 	}
 	section, _, _ = strings.Cut(section, "\n## ")
 
-	blocks := regexp.MustCompile(`(?ms)^(namespace "\w+" \{\}\n|join_rule .*?\n}\n)`).FindAllString(section, -1)
+	var blocks []string
+	for _, snippet := range check.Must(docs.Snippets(kubernetesGuide+".md", section)) {
+		if snippet.Lang == "hcl" && snippet.Name != "server.hcl" {
+			blocks = append(blocks, snippet.Text)
+		}
+	}
+
 	c.meshctl(0, "apply", "-f", c.server.Write(strings.Join(blocks, ""), 0o644, "rules.hcl"))
 }
 
