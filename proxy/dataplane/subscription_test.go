@@ -8,21 +8,29 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // TestSubscriptionsOutlastTimeouts: the application goes on only when the client has the head, and the time-out has passed.
 func TestSubscriptionsOutlastTimeouts(t *testing.T) {
 	const retries = `"retry": {"on": ["unavailable"], "methods": ["POST"]}`
-	var all sync.WaitGroup // they all wait, so they do it together
-	defer all.Wait()
+
+	// The head must arrive within the timeout. On a busy machine, starting the other meshes and their TLS handshakes
+	// can take that long, so the subscriptions start only when all links are open.
+	var subscriptions []func()
 	for _, tt := range []struct{ content, settings, first string }{
 		{"application/grpc", retries + `, "timeouts": {"per_try": "1500ms"}`, ""},
 		{"application/grpc-web-text", `"timeouts": {"request": "1500ms"}`, "AAAAAAF4AAAAAAF4"},
 	} {
 		for _, p := range []pairing{{}, {false, true}, {true, false}, {true, true}} {
 			goOn := make(chan struct{})
-			m := p.mesh(t, `"settings": {`+tt.settings+`}`, func(w http.ResponseWriter, r *http.Request) {
+			m := p.mesh(t, "", func(w http.ResponseWriter, r *http.Request) {
 				answers(200)(w, r)
+				if r.Method == http.MethodGet {
+					return
+				}
+
 				flush(w, tt.first)
 				select {
 				case <-goOn:
@@ -30,24 +38,38 @@ func TestSubscriptionsOutlastTimeouts(t *testing.T) {
 				case <-r.Context().Done():
 				}
 			})
-			req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+m.upstream, strings.NewReader("watch"))
-			if err != nil {
-				t.Fatal(err)
-			}
+
+			url := "http://" + m.upstream
+			warmup := check.Must(http.NewRequestWithContext(t.Context(), http.MethodGet, url, http.NoBody))
+			res, err := m.client.Do(warmup)
+			check.NoError(t, err)
+			check.NoError(t, res.Body.Close())
+			m.route(`"settings": {` + tt.settings + `}`)
+
+			req := check.Must(http.NewRequestWithContext(t.Context(), http.MethodPost, url, strings.NewReader("watch")))
 			req.Header.Set("Content-Type", tt.content)
-			all.Go(func() {
+			subscriptions = append(subscriptions, func() {
 				res, err := m.client.Do(req)
 				if err != nil {
 					t.Error(err)
 					return
 				}
 				defer func() { _ = res.Body.Close() }()
+
 				time.AfterFunc(1600*time.Millisecond, func() { close(goOn) })
-				body, _ := io.ReadAll(res.Body)
-				same(t, tt.content, string(body), tt.first+"event")
+				body, err := io.ReadAll(res.Body)
+				if want := tt.first + "event"; string(body) != want {
+					t.Errorf("%s: got %q, %v, want %q; header %v, trailer %v", tt.content, body, err, want, res.Header, res.Trailer)
+				}
 			})
 		}
 	}
+
+	var all sync.WaitGroup // they all wait, so they do it together
+	for _, subscribe := range subscriptions {
+		all.Go(subscribe)
+	}
+	all.Wait()
 }
 
 // TestLeavingStreamsIsNoFlood: to read the beginning of a stream and cancel it is how clients of gRPC unsubscribe.
