@@ -30,7 +30,6 @@ const (
 ip link set lo up
 ip link add eth0 type veth peer name wire
 ip link set eth0 up arp off; ip link set wire up
-ip address add 192.0.2.2/24 dev eth0; ip address add 2001:db8::2/64 dev eth0 nodad
 ip route add default dev eth0; ip -6 route add default dev eth0
 echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter`
 )
@@ -55,6 +54,7 @@ func newDialedHost(t *testing.T) *dialedHost {
 
 	h := &dialedHost{t: t}
 	h.run(dialedNetwork)
+	h.addAddresses("192.0.2.2", "2001:db8::2")
 
 	const allProtocols = unix.ETH_P_ALL << 8 // in network byte order
 
@@ -84,13 +84,28 @@ func newDialedHost(t *testing.T) *dialedHost {
 	return h
 }
 
-func (h *dialedHost) run(script string) {
+// addAddresses returns once the kernel treats both addresses as local. Even without duplicate address
+// detection, it adds the local route of an IPv6 address in the background.
+func (h *dialedHost) addAddresses(ipv4, ipv6 string) {
+	h.t.Helper()
+
+	h.run("ip address add " + ipv4 + "/24 dev eth0")
+	h.run("ip address add " + ipv6 + "/64 dev eth0 nodad")
+
+	check.Eventually(h.t, "the local route of "+ipv6, func() bool {
+		return h.run("ip -6 route show table local "+ipv6) != ""
+	})
+}
+
+func (h *dialedHost) run(script string) string {
 	h.t.Helper()
 
 	out, err := exec.CommandContext(h.t.Context(), "sh", "-ec", "PATH=$PATH:/usr/sbin; "+script).CombinedOutput()
 	if err != nil {
 		h.t.Fatalf("%v\n%s", err, out)
 	}
+
+	return string(out)
 }
 
 // callerOf returns a remote address in the family of the application's address.
@@ -198,7 +213,7 @@ func TestApplicationSeesTheDialedAddress(t *testing.T) {
 	h.mustNotConnect("as another user", dialedOtherUser, "192.0.2.2", "2001:db8::2")
 
 	h.mustNotConnect("while the floating address is elsewhere", dialedProxyUser, "192.0.2.100", "2001:db8::100")
-	h.run("ip address add 192.0.2.100/24 dev eth0; ip address add 2001:db8::100/64 dev eth0 nodad")
+	h.addAddresses("192.0.2.100", "2001:db8::100")
 
 	client4, server4 := h.connect("192.0.2.100")
 	client6, server6 := h.connect("2001:db8::100")
