@@ -26,6 +26,7 @@ type upstreamSide struct {
 	load     *load
 	endpoint *endpoint
 	opened   link.Stream
+	waits    waitq.History
 }
 
 // connect opens the upstream side of a TCP session. Call done when the session is over.
@@ -187,7 +188,7 @@ func (f *upstreamSide) dialInstance(ctx context.Context, e *endpoint) (link.Stre
 		ctx = limited
 	}
 
-	call := waitq.Call{Left: f.clientReset, Client: f.clientConn()}
+	call := waitq.Call{Left: f.clientReset, Client: f.clientConn(), History: &f.waits}
 
 	return f.dialer.dialEndpoint(waitq.WithCall(ctx, call), e, alpn)
 }

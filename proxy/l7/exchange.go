@@ -9,6 +9,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/internal/waitq"
 )
 
 // Head is a request's method, target and headers, independent of the HTTP version. Its slices are valid only until the exchange ends;
@@ -162,6 +163,7 @@ type Exchange struct {
 	bodyEOF       *atomic.Bool   // HTTP/1: the request body has been read
 	grpc          bool
 	webType       []byte // the content type, for gRPC-Web requests
+	waits         waitq.History
 }
 
 // Fail returns a locally generated response for err, with a status, the mesh-error and

@@ -8,7 +8,7 @@ import (
 
 // waitingCall lets a dial that has to queue end early. If it returns waitq.ErrReused, r.freed is the connection to use.
 func (r *clientRequest) waitingCall(reuse, mayShare bool) waitq.Call {
-	call := waitq.Call{Left: r.clientReset, HTTP: true}
+	call := waitq.Call{Left: r.clientReset, HTTP: true, History: &r.ex.waits}
 	if client, ok := r.ex.Client.(*ServerConn); ok {
 		call.Client = client.conn.Socket()
 	}

@@ -1,6 +1,7 @@
 package link
 
 import (
+	"cmp"
 	"sync/atomic"
 	"time"
 
@@ -23,13 +24,15 @@ type clientSocket interface{ AckState() sock.AckState }
 // abandonment recognizes a queued client that has timed out. It sends the same FIN as a client that half-closes, or
 // that sends and closes, but only after it has waited in silence. A nil abandonment recognizes none.
 type abandonment struct {
-	client   clientSocket
-	queuedAt time.Time
-	timer    *time.Timer
-	waited   atomic.Bool
+	client  clientSocket
+	history *waitq.History
+	timer   *time.Timer
+	waited  atomic.Bool // history.ClientWaited, for the timer's goroutine
 }
 
 // watchAbandonment starts watching a client that has just been queued. Call stop when its wait ends.
+// It resumes from the call's earlier waits. Otherwise, a client that timed out in one queue would look
+// like a one-way sender in the next.
 func watchAbandonment(call waitq.Call) *abandonment {
 	socket, ok := sock.Bare(call.Client).(clientSocket)
 	if !ok {
@@ -41,8 +44,18 @@ func watchAbandonment(call waitq.Call) *abandonment {
 		grace = sendTime
 	}
 
-	a := &abandonment{client: socket, queuedAt: time.Now()}
-	a.timer = time.AfterFunc(grace, func() { a.waited.Store(!socket.AckState().Ended) })
+	history := cmp.Or(call.History, &waitq.History{})
+	if history.QueuedAt.IsZero() {
+		history.QueuedAt = time.Now()
+	}
+
+	a := &abandonment{client: socket, history: history}
+	a.waited.Store(history.ClientWaited)
+	a.timer = time.AfterFunc(grace-time.Since(history.QueuedAt), func() {
+		if !socket.AckState().Ended {
+			a.waited.Store(true)
+		}
+	})
 
 	return a
 }
@@ -50,6 +63,7 @@ func watchAbandonment(call waitq.Call) *abandonment {
 func (a *abandonment) stop() {
 	if a != nil {
 		a.timer.Stop()
+		a.history.ClientWaited = a.waited.Load()
 	}
 }
 
@@ -59,7 +73,7 @@ func (a *abandonment) timedOut() bool {
 		return false
 	}
 
-	queued := time.Since(a.queuedAt)
+	queued := time.Since(a.history.QueuedAt)
 	if queued < staleAge {
 		return false
 	}

@@ -60,3 +60,40 @@ func TestOverloadDropsOnlyClientsThatTimedOut(t *testing.T) {
 		})
 	}
 }
+
+// Under overload, a queue that stalls sends its calls to other instances.
+func TestClientIsRecognizedInItsNextQueue(t *testing.T) {
+	for _, test := range []struct {
+		name          string
+		closed, moved time.Duration
+		want          error
+	}{
+		{"timed out in the first queue", 3 * time.Second, 4 * time.Second, waitq.ErrShed},
+		{"timed out in the second queue", 3 * time.Second, 2 * time.Second, waitq.ErrShed},
+		{"sent and closed", time.Millisecond, 4 * time.Second, nil},
+		{"lingered", 2 * time.Second, time.Second, nil},
+		{"still waiting", time.Hour, 4 * time.Second, nil},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				client := scriptedClient{lastData: time.Now(), closedAt: time.Now().Add(test.closed)}
+				ctx := waitq.WithCall(t.Context(), waitq.Call{Client: client, History: &waitq.History{}})
+				first, second := &Attempts{active: maxAttempts}, &Attempts{active: maxAttempts}
+
+				time.AfterFunc(test.moved, func() { first.queue.Expire(0) })
+				time.AfterFunc(staleAge, func() {
+					turnOver(second)
+					second.finish()
+				})
+
+				if err := first.start(ctx, time.Second); !IsTimeout(err) {
+					t.Fatalf("in the first queue, the call got %v", err)
+				}
+
+				if err := second.start(ctx, time.Second); !errors.Is(err, test.want) {
+					t.Errorf("in the second queue, the call got %v, want %v", err, test.want)
+				}
+			})
+		})
+	}
+}

@@ -216,6 +216,19 @@ func (a *Attempts) observeSetup(d *Conn, start time.Time) {
 	a.window.observe(start, time.Now(), d.Endpoint.RoundTrip())
 }
 
+// observeTimeout adapts the limit to a handshake on d that has just timed out. Otherwise, a destination
+// too slow to finish any handshake would get maxAttempts more as soon as the overdue ones had failed.
+func (a *Attempts) observeTimeout(d *Conn, start time.Time) {
+	if d.ViaGateway { // as in observeSetup
+		return
+	}
+
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	a.window.observeDelay(start, time.Now())
+}
+
 // Congested reports whether the endpoint is accepting streams, but slowly. A timeout then means overload, and not a dead host.
 func (a *Attempts) Congested() bool {
 	a.mu.Lock()

@@ -12,6 +12,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/internal/liveness"
@@ -251,6 +252,10 @@ func (e *Endpoint) handshake(ctx context.Context, d *Conn, offered []string) (ne
 	}))
 	if !e.Relayed { // through a mesh gateway, only the first hop is known to be connected
 		err = markHandshakeTimeout(err, start, m.HandshakeTimeout)
+	}
+
+	if errors.Is(err, causes.ErrHandshakeTimeout) {
+		e.Attempts.observeTimeout(d, start)
 	}
 
 	if err != nil {

@@ -95,6 +95,16 @@ func (w *window) observe(start, now time.Time, roundTrip time.Duration) {
 		return
 	}
 
+	w.observeDelay(start, now)
+}
+
+// observeDelay records a setup that has taken at least until now, because it was slow or has timed out.
+func (w *window) observeDelay(start, now time.Time) {
+	took := now.Sub(start)
+	if took < w.slowAfter() { // the call had a short deadline
+		return
+	}
+
 	// A queue delays every setup, whereas a lost packet lets the others pass.
 	if w.lastPrompt.After(start) {
 		return

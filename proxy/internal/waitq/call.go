@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"time"
 )
 
 // These errors end a wait early. They wrap context.Canceled, because they say nothing about the destination.
@@ -30,6 +31,16 @@ type Call struct {
 	Client net.Conn
 	// HTTP is set for a request, as opposed to a TCP session.
 	HTTP bool
+	// History is shared by all of the call's attempts. It may be nil.
+	History *History
+}
+
+// History is what a call remembers when it moves from one queue to another. Only the dialing goroutine may use it.
+type History struct {
+	// QueuedAt is when the call first had to wait, or zero.
+	QueuedAt time.Time
+	// ClientWaited is set once the client has stayed open for long enough to be expecting a response.
+	ClientWaited bool
 }
 
 type callKey struct{}
