@@ -122,6 +122,7 @@ func (f *upstreamSide) dial(ctx context.Context) Reason {
 			}
 
 			outcome = attemptOutcome{}
+			f.waits = waitq.History{} // a one-way sender must not lose its data because of an outage
 
 			continue
 		case actionQueue:

@@ -219,14 +219,17 @@ func (a *Attempts) observeSetup(d *Conn, start time.Time) {
 // observeTimeout adapts the limit to a handshake on d that has just timed out. Otherwise, a destination
 // too slow to finish any handshake would get maxAttempts more as soon as the overdue ones had failed.
 func (a *Attempts) observeTimeout(d *Conn, start time.Time) {
-	if d.ViaGateway { // as in observeSetup
+	// An endpoint that has accepted nothing lately may be frozen or partitioned. Its limit
+	// stays, so that hanging attempts don't block new ones when it returns.
+	alive := a.ConnectedWithin(time.Since(start) / 2)
+	if !alive || d.ViaGateway {
 		return
 	}
 
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
-	a.window.observeDelay(start, time.Now())
+	a.window.observeSlow(start, time.Now())
 }
 
 // Congested reports whether the endpoint is accepting streams, but slowly. A timeout then means overload, and not a dead host.

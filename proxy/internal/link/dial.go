@@ -254,7 +254,8 @@ func (e *Endpoint) handshake(ctx context.Context, d *Conn, offered []string) (ne
 		err = markHandshakeTimeout(err, start, m.HandshakeTimeout)
 	}
 
-	if errors.Is(err, causes.ErrHandshakeTimeout) {
+	// A call's own deadline may be too short for a healthy proxy.
+	if errors.Is(err, causes.ErrHandshakeTimeout) && time.Since(start) >= m.HandshakeTimeout {
 		e.Attempts.observeTimeout(d, start)
 	}
 

@@ -1,14 +1,13 @@
 package link
 
 import (
-	"errors"
+	"context"
 	"net"
 	"net/netip"
 	"sync"
 	"testing"
 	"time"
 
-	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/tests/testutil/check"
@@ -19,44 +18,62 @@ type emptyPlan struct{ Plan }
 
 func (emptyPlan) Trust() Trust { return Trust{} }
 
-// The destination's kernel accepts connections, but its proxy never gets around to them.
-func TestHandshakeTimeoutsReduceTheLimit(t *testing.T) {
+// dialUnresponsive connects to a port whose kernel accepts connections, but whose process never reads them.
+func dialUnresponsive(t *testing.T, endpoint *Endpoint) *Conn {
+	t.Helper()
+
 	listener := check.Must(net.Listen("tcp", "127.0.0.1:0"))
 	t.Cleanup(func() { _ = listener.Close() })
 
-	manager := &Manager{Plan: emptyPlan{}, Compute: NewComputeSlots(slowStreak), HandshakeTimeout: time.Second}
-	endpoint := manager.NewEndpoint(Target{})
-	monitor := liveness.NewMonitor(func(string) bool { return true })
+	address := net.TCPAddrFromAddrPort(netip.MustParseAddrPort(listener.Addr().String()))
+	socket := sock.New(check.Must(net.DialTCP("tcp", nil, address)))
 
-	var handshakes sync.WaitGroup
-	for range slowStreak {
-		address := net.TCPAddrFromAddrPort(netip.MustParseAddrPort(listener.Addr().String()))
-		conn := NewExternal(&Registry{}, sock.New(check.Must(net.DialTCP("tcp", nil, address))), monitor)
-		conn.Endpoint = endpoint
-		t.Cleanup(func() { _ = conn.Close() })
+	conn := NewExternal(&Registry{}, socket, liveness.NewMonitor(func(string) bool { return true }))
+	conn.Endpoint = endpoint
+	t.Cleanup(func() { _ = conn.Close() })
 
-		handshakes.Go(func() {
-			if _, err := endpoint.handshake(t.Context(), conn, nil); !errors.Is(err, causes.ErrHandshakeTimeout) {
-				t.Errorf("the handshake returned %v", err)
-			}
-		})
-	}
-	handshakes.Wait()
-
-	if got := endpoint.Attempts.window.limit(time.Now()); got != minAttempts {
-		t.Errorf("the limit is %d, want %d", got, minAttempts)
-	}
+	return conn
 }
 
-func TestShortDeadlinesDoNotReduceTheLimit(t *testing.T) {
-	var w window
+func TestHandshakeTimeoutsReduceTheLimitOnlyUnderOverload(t *testing.T) {
+	const short = 2 * time.Second
 
-	now := time.Now()
-	for range slowStreak {
-		w.observeDelay(now.Add(-slowSetup/2), now)
-	}
+	for name, test := range map[string]struct {
+		handshakeTimeout, callTimeout time.Duration
+		acceptsStreams                bool
+		want                          int
+	}{
+		"overloaded":     {short, time.Hour, true, minAttempts},
+		"frozen":         {short, time.Hour, false, maxAttempts},
+		"short deadline": {time.Hour, short, true, maxAttempts},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
 
-	if got := w.limit(now); got != maxAttempts {
-		t.Errorf("the limit is %d, want %d", got, maxAttempts)
+			manager := &Manager{
+				Plan:             emptyPlan{},
+				Compute:          NewComputeSlots(slowStreak),
+				HandshakeTimeout: test.handshakeTimeout,
+			}
+
+			endpoint := manager.NewEndpoint(Target{})
+			if test.acceptsStreams {
+				endpoint.Attempts.connectedAt.set(time.Hour) // recent for as long as the test runs
+			}
+
+			ctx, cancel := context.WithTimeout(t.Context(), test.callTimeout)
+			defer cancel()
+
+			var handshakes sync.WaitGroup
+			for range slowStreak {
+				conn := dialUnresponsive(t, endpoint)
+				handshakes.Go(func() { _, _ = endpoint.handshake(ctx, conn, nil) }) // always times out
+			}
+			handshakes.Wait()
+
+			if got := endpoint.Attempts.window.limit(time.Now()); got != test.want {
+				t.Errorf("the limit is %d, want %d", got, test.want)
+			}
+		})
 	}
 }

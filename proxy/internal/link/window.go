@@ -95,16 +95,11 @@ func (w *window) observe(start, now time.Time, roundTrip time.Duration) {
 		return
 	}
 
-	w.observeDelay(start, now)
+	w.observeSlow(start, now)
 }
 
-// observeDelay records a setup that has taken at least until now, because it was slow or has timed out.
-func (w *window) observeDelay(start, now time.Time) {
-	took := now.Sub(start)
-	if took < w.slowAfter() { // the call had a short deadline
-		return
-	}
-
+// observeSlow records a setup that was slow, or has timed out.
+func (w *window) observeSlow(start, now time.Time) {
 	// A queue delays every setup, whereas a lost packet lets the others pass.
 	if w.lastPrompt.After(start) {
 		return
@@ -112,7 +107,7 @@ func (w *window) observeDelay(start, now time.Time) {
 
 	w.streak++
 	if w.streak >= slowStreak {
-		w.cooldownEnd = now.Add(min(cooldownFactor*took, maxCooldown))
+		w.cooldownEnd = now.Add(min(cooldownFactor*now.Sub(start), maxCooldown))
 		w.reduced = w.floor()
 		w.reducedUntil = now.Add(congestionLifetime)
 	}
