@@ -36,6 +36,8 @@ func dialUnresponsive(t *testing.T, endpoint *Endpoint) *Conn {
 }
 
 func TestHandshakeTimeoutsReduceTheLimitOnlyUnderOverload(t *testing.T) {
+	t.Parallel()
+
 	const short = 2 * time.Second
 
 	for name, test := range map[string]struct {
