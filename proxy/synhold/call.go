@@ -157,8 +157,8 @@ func (c *Call) retransmittedLocked() {
 		default:
 		}
 	case time.Since(c.acceptedAt) > blockedAfter && g.unconfirmed == 0 && g.lastClaim.Before(c.acceptedAt):
+		g.fail(ErrBlocked) // first, or the agent's hangup could become the cause
 		trySend(g.lease.Agent, []byte{requestBlocked})
-		g.fail(ErrBlocked)
 	default:
 		g.requestLocked(requestAccept, c.syn)
 	}

@@ -5,6 +5,9 @@ package synhold
 import (
 	"net/netip"
 	"testing"
+	"time"
+
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 func capturedSYN(from, to string) segment {
@@ -39,6 +42,32 @@ func TestResponderSendsOnlyCapturedHandshakes(t *testing.T) {
 		got, err := r.responseTo(append([]byte{row.kind}, row.packet...))
 		if got != row.want || (err == nil) == (row.want == segment{}) {
 			t.Errorf("%s: got %+v, %v; want %+v", name, got, err, row.want)
+		}
+	}
+}
+
+// The agent hangs up as soon as it learns of the loss, and only ErrBlocked makes the proxy pause.
+func TestGateFailsBeforeItReportsALostSYN(t *testing.T) {
+	agent, proxy, err := openChannel()
+	check.NoError(t, err)
+	t.Cleanup(func() { _, _ = agent.Close(), proxy.Close() })
+
+	const failed = 'f' // shows where among the Gate's messages the failure falls
+
+	gate := NewGate(Lease{Agent: proxy}, nil)
+	gate.fail = func(error) { trySend(proxy, []byte{failed}) }
+
+	call := newCall(gate, capturedSYN("250.0.0.0:40000", "127.0.0.1:15001"), netip.AddrPort{})
+	call.acceptedAt = time.Now().Add(-2 * blockedAfter)
+	call.retransmittedLocked()
+
+	check.NoError(t, agent.SetReadDeadline(time.Now().Add(check.Timeout)))
+	for _, want := range []byte{failed, requestBlocked} {
+		var got [1]byte
+		check.Must(agent.Read(got[:]))
+
+		if got[0] != want {
+			t.Errorf("got %q, want %q", got[0], want)
 		}
 	}
 }

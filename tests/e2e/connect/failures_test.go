@@ -169,6 +169,9 @@ func TestHoldingResumesAfterAFirewallReload(t *testing.T) {
 	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{})
 	r.awaitHolding()
 
+	// As before Linux 6.5, a client retransmits its SYN after 1, 3 and 7 s, instead of every second at first.
+	r.caller.Run("sysctl", "--ignore", "--write", "net.ipv4.tcp_syn_linear_timeouts=0")
+
 	// The proxy detects a loss in the input hook, and the agent detects one in the output hook.
 	for _, hook := range []string{"input", "output"} {
 		r.dropAgentPackets(hook)
