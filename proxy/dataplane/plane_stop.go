@@ -9,6 +9,7 @@ import (
 
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/multiplex"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -152,13 +153,23 @@ func closedByApp(local net.Conn, in *inboundRoute, readingPorts map[uint16]bool)
 
 // deliveringLocked reports whether data is still on its way to the remote side. c.mu must be held.
 func (c *connection) deliveringLocked(remote net.Conn) bool {
+	flushing := false
 	if c.stream != nil {
+		channel, ok := c.stream.Conn().(*multiplex.Channel)
+		flushing = ok && channel.Flushing()
 		remote = c.stream.Auth().TLS // a channel has no socket of its own
 	}
 
-	socket, ok := sock.Bare(remote).(interface{ Delivering() bool })
+	socket, ok := sock.Bare(remote).(interface {
+		Delivering() bool
+		AckState() sock.AckState
+	})
+	if !ok {
+		return false
+	}
 
-	return ok && socket.Delivering()
+	// Once the kernel has data, it knows whether the remote host is still worth waiting for.
+	return flushing && !socket.AckState().Queued || socket.Delivering()
 }
 
 // closeAfterExit closes a connection for which finishedByExit returned true. A TCP session ends normally, so its remote side can still

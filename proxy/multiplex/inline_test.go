@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"io"
+	"net"
 	"os"
 	"slices"
 	"strings"
@@ -258,5 +259,30 @@ func TestForwardingReturnsCredit(t *testing.T) {
 		}
 
 		check.NoError(t, errors.Join(caller.Close(), destination.Close()))
+	})
+}
+
+func TestChannelIsFlushingUntilTheConnectionTakesItsData(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newPair(t, echo)
+		channel := p.take()
+		synctest.Wait()
+
+		var unread net.Conn
+		p.near.out, unread = net.Pipe()
+
+		check.Must(io.WriteString(channel, "last words"))
+		synctest.Wait()
+
+		if !channel.Flushing() {
+			t.Error("the channel isn't flushing, although nothing has been read")
+		}
+
+		check.Must(unread.Read(make([]byte, window)))
+		synctest.Wait()
+
+		if channel.Flushing() {
+			t.Error("the channel is still flushing after its data was read")
+		}
 	})
 }

@@ -118,6 +118,16 @@ func (c *Channel) State() sock.State {
 	return sock.State{HungUp: c.hungUp(), Full: !c.hasRoom(maxData), Buffered: c.in.size}
 }
 
+// Flushing reports whether the channel's link may have frames that its connection hasn't taken yet.
+func (c *Channel) Flushing() bool {
+	l := c.link
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	return !l.finished && (l.out.size > 0 || !l.inline.writerParked)
+}
+
 func (c *Channel) hungUp() bool { return c.closed || c.peerReset || c.link.err != nil }
 
 // Unsent reports whether a reset might discard data. That applies only to a blocked write, because queued data precedes the reset.
