@@ -426,7 +426,7 @@ bench-nomad: setup-nomad #: memory and start time of 20 Connect allocations, nex
 	$(SUITE) -v -run '^TestBenchFootprint$$' ./tests/interop/nomad
 
 .PHONY: bench-guard
-bench-guard: #: fail if mesh-proxy is over 3 % slower than the published figures (GUARD='-base COMMIT')
+bench-guard: #: fail if mesh-proxy is over 3 % slower than its baseline commit (GUARD='-base COMMIT')
 	go build -o bin/bench ./tests/bench
 	exec bin/bench guard $(GUARD)
 

@@ -17,7 +17,7 @@ import (
 
 const (
 	guardCommand = "guard"
-	// guardBase is the commit that the published figures were measured on. Move it whenever docs/benchmarks.md is regenerated.
+	// guardBase is the baseline commit. Moving it forward accepts any slowdown since then.
 	guardBase = "c9116e21477a05a2fd04510e98cac06062eda812"
 	// exitInconclusive is the guard's exit code when the machine was too noisy for a verdict.
 	exitInconclusive = 3
