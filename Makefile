@@ -387,12 +387,14 @@ race: setup programs ## every package but the suites under the race detector (ro
 	packages=$$(go list -tags integration $(PKGS) | grep -v -P '/($(SUITE_DIRS)|tests/(bench(?!/ceilings)|repo/arch))(/|$$)'); \
 	FULL= $(RACE) -tags integration $$packages
 
-# The simulation and the proxy's concurrent packages. The codecs have no goroutines, dataplane's
-# tests use the balancer concurrently, and xds runs in the agent and takes minutes to compile.
-RACE_IN_CI = $$(go list ./tests/model/sim ./proxy/... | grep -v -E '/proxy/(hpack|http1|balance|xds)$$')
+# The proxy's concurrent packages. The codecs have no goroutines, dataplane's tests use the
+# balancer concurrently, and xds runs in the agent and takes minutes to compile.
+# The simulation's random failures cover the servers and the agent. `make race` adds its scenarios.
+RACE_IN_CI = $$(go list ./proxy/... | grep -v -E '/proxy/(hpack|http1|balance|xds)$$')
 .PHONY: test-race
-test-race: #: the proxy and the simulation under the race detector (needs gcc)
+test-race: #: the proxy and the simulation's random failures under the race detector (needs gcc)
 	GOGC=400 $(RACE) -short $(RACE_IN_CI)
+	GOGC=400 $(RACE) -short -run '^TestSeeds$$' ./tests/model/sim
 
 .PHONY: sim
 sim: #: random failures and operations in a simulated mesh; SEEDS=50, from SEED=1
