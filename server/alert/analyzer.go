@@ -182,6 +182,7 @@ func (a *analyzer) survey(ctx context.Context, past *recollection, now time.Time
 	v.missed.truncated = v.missed.truncated || a.trends.truncated.Load()
 	graph := newCallGraph(v, a.mesh.TrustDomain)
 	confirmLosses(ctx, a.mesh.Hosts(), graph, time.Now())
+	findSlowGroups(ctx, a.mesh.Hosts(), graph, a.mesh.State(), v.start, now)
 
 	s, events, in := a.mesh.State(), a.events(now), &a.latest
 	*in = inference{trustDomain: a.mesh.TrustDomain, state: s, survey: v, graph: graph, changes: newChangeLog(events), past: past, now: now}

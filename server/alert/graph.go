@@ -33,6 +33,8 @@ type service struct {
 	attempts, recent map[catalog.InstanceKey]*flow.Counts
 	nodes            []string                // cached by nodesOf
 	byNode           map[string]*flow.Counts // the attempts at each node
+	// slow is nil unless findSlowGroups has found one.
+	slow *slowGroup
 }
 
 // An edge is the traffic from one service to another.

@@ -116,22 +116,12 @@ func standsOut(groups map[string]*flow.Counts, name string, latency, usual time.
 
 // slowVersion reports a version or an instance that is slower than the rest of its service.
 func (in *inference) slowVersion(s *service) {
-	if len(s.attempts) < 2 || !anyBad(s.attempts, slowMargin) && !anyBad(s.recent, slowMargin) {
-		return
-	}
-	group, latency, cause := slow(groupsOf(in.state, s.attempts), groupsOf(in.state, s.recent))
 	// The instances that kept serving during an outage would look slow next to one that has only seen the recovery.
-	if group == "" || slices.ContainsFunc(in.nodesOf(s), in.justReturned) {
+	if s.slow == nil || slices.ContainsFunc(in.nodesOf(s), in.justReturned) {
 		return
 	}
-	var r streak
-	usual := s.usual.share(latency / 2).rate()
-	for _, i := range wholeWindow() {
-		// The service's usual slow calls must not make a spike look lasting. A large share of them comes from the slow instance itself.
-		if s.inbound[i].share(latency/2).rate() > min(10*usual, 2*unusualShare) {
-			r = append(r, i)
-		}
-	}
+	group, latency, cause := s.slow.name, s.slow.latency, s.slow.cause
+	r := s.slowSteps()
 	alert := identified(client.Alert{
 		Code: "slow", Severity: client.FactWarn, Service: s.key, Summary: fmt.Sprintf("service %s: %s is slow", s.name.Short(), group),
 		Cause: cause, Remedy: "compare the instances, and drain the slow ones", Command: instancesOf(s),

@@ -105,3 +105,58 @@ func TestSlowInstanceNextToStoppedDependency(t *testing.T) {
 		})
 	}
 }
+
+// A slow instance that load balancers avoid has fewer slow calls than most services have on a good day.
+func TestSlowInstanceWithinTheUsualTail(t *testing.T) {
+	t.Parallel()
+
+	const slowCall = 300 * time.Millisecond
+
+	for name, row := range map[string]struct {
+		// slowFor is how many seconds the second instance is slow.
+		slowFor int
+		alert   bool
+	}{
+		"it stays slow": {slowFor: 25, alert: true},
+		"a spike":       {slowFor: 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			synctest.Test(t, func(t *testing.T) {
+				s := newSimulation(t)
+				s.rate = 30
+				s.addSecondInstance("ads", catalog.HealthPassing)
+
+				monitor, reported := s.monitor(), false
+				for second := -30; second < 25; second++ {
+					if second%8 == 0 {
+						value := outcome("ads", slowCall, false)
+						s.count("web", "ads", slowCall, value, tally.Sent, tally.Attempt, tally.Received)
+					}
+
+					switch {
+					case second < 0:
+					case second >= row.slowFor:
+						s.callSecondInstance("web", "ads", time.Millisecond)
+					case second == 0:
+						for range 6 {
+							s.callSecondInstance("web", "ads", slowCall)
+						}
+					case second%6 == 0:
+						s.callSecondInstance("web", "ads", slowCall)
+					}
+					s.tick()
+
+					if second >= 0 && slices.Contains(rootCauses(monitor.Alerts(t.Context())), "slow/ads") {
+						reported = true
+					}
+				}
+
+				if reported != row.alert {
+					t.Errorf("the alert was raised: %t, want %t", reported, row.alert)
+				}
+			})
+		})
+	}
+}
