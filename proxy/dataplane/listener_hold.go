@@ -20,9 +20,9 @@ const (
 	minLeaseRetry = 100 * time.Millisecond
 	maxLeaseRetry = time.Minute
 	// The pause after the agent's SYN was lost doubles between these bounds. A firewall reload loses packets only
-	// briefly, but if a rule drops them all, every new attempt delays some connections. The shortest pause outlasts
-	// the next retransmission of the client that lost its SYN, which comes within 2 s. If that one were held too, the
-	// client's later ones would be too far apart to reveal the loss, and it would never connect.
+	// briefly, but if a rule drops them all, every new attempt delays some connections. If a client's first
+	// retransmission reveals the loss, the shortest pause outlasts its second, which comes within 2 s. If that one were
+	// held too, the later ones would be too far apart to reveal the loss, and the client would never connect.
 	minBlockedPause = 3 * time.Second
 	maxBlockedPause = 10 * time.Minute
 )

@@ -71,7 +71,7 @@ func (w *exitWatcher) poll(ctx context.Context, now time.Time) {
 // closeMultiplexedLinks stops waiting for callers that don't close their drained links.
 func (w *exitWatcher) closeMultiplexedLinks() {
 	for _, l := range w.conns.multiplexedLinks.All() {
-		if !l.socket.Delivering() {
+		if !delivering(l.socket, l.channels.Flushing()) {
 			_ = l.socket.Close() // the caller may just have closed it
 		}
 	}
@@ -160,16 +160,20 @@ func (c *connection) deliveringLocked(remote net.Conn) bool {
 		remote = c.stream.Auth().TLS // a channel has no socket of its own
 	}
 
-	socket, ok := sock.Bare(remote).(interface {
-		Delivering() bool
-		AckState() sock.AckState
-	})
-	if !ok {
-		return false
-	}
+	socket, ok := sock.Bare(remote).(ackSocket)
 
-	// Once the kernel has data, it knows whether the remote host is still worth waiting for.
-	return flushing && !socket.AckState().Queued || socket.Delivering()
+	return ok && delivering(socket, flushing)
+}
+
+// An ackSocket is a TCP socket that knows what the remote host has acknowledged.
+type ackSocket interface{ AckState() sock.AckState }
+
+// delivering reports whether a socket, or a link that is flushing into it, has data for a remote host that responds.
+// The link is checked first, because data moves from its queue to the socket.
+func delivering(socket ackSocket, flushing bool) bool {
+	state := socket.AckState()
+
+	return (flushing || state.Queued) && state.Responsive()
 }
 
 // closeAfterExit closes a connection for which finishedByExit returned true. A TCP session ends normally, so its remote side can still

@@ -286,3 +286,27 @@ func TestChannelIsFlushingUntilTheConnectionTakesItsData(t *testing.T) {
 		}
 	})
 }
+
+func TestDrainedLinkIsFlushingUntilTheConnectionTakesItsLastFrame(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		near, far := newWires()
+		defer func() { _ = near.Close() }()
+
+		link := multiplex.NewLink(far, &sock.MemoryBudget{}, func(*multiplex.Channel) {})
+		go func() { _ = link.Run() }() // until the test closes the wire
+
+		link.Drain()
+		synctest.Wait()
+
+		if !link.Flushing() {
+			t.Error("the link isn't flushing, although nothing has been read")
+		}
+
+		check.Must(io.ReadAll(near))
+		synctest.Wait()
+
+		if link.Flushing() {
+			t.Error("the link is still flushing after its last frame was read")
+		}
+	})
+}

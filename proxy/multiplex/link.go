@@ -77,6 +77,7 @@ type Link struct {
 	pending    sync.Cond // wakes the writer
 	leaving    bool      // the link gets no new channels
 	finished   bool      // the link queues no more frames
+	writerDone bool      // the writer has flushed the last frame, or has failed
 	err        error     // what its channels return once it has ended
 }
 
@@ -101,6 +102,10 @@ func (l *Link) Run() error {
 	go func() {
 		defer close(written)
 		l.writeLoop()
+
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.writerDone = true
 	}()
 	err := l.readLoop()
 	l.end(err)
@@ -118,6 +123,14 @@ func (l *Link) Drain() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.leave(nil)
+}
+
+// Flushing reports whether the link may have frames that its connection hasn't taken yet.
+func (l *Link) Flushing() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	return !l.writerDone && (l.out.size > 0 || !l.inline.writerParked)
 }
 
 // leave implements Drain. cause is nil for a routine close. l.mu must be held.

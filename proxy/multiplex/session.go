@@ -118,15 +118,8 @@ func (c *Channel) State() sock.State {
 	return sock.State{HungUp: c.hungUp(), Full: !c.hasRoom(maxData), Buffered: c.in.size}
 }
 
-// Flushing reports whether the channel's link may have frames that its connection hasn't taken yet.
-func (c *Channel) Flushing() bool {
-	l := c.link
-
-	l.mu.Lock()
-	defer l.mu.Unlock()
-
-	return !l.finished && (l.out.size > 0 || !l.inline.writerParked)
-}
+// Flushing reports whether the channel's link is flushing; see [Link.Flushing].
+func (c *Channel) Flushing() bool { return c.link.Flushing() }
 
 func (c *Channel) hungUp() bool { return c.closed || c.peerReset || c.link.err != nil }
 

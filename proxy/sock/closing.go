@@ -17,5 +17,8 @@ type ClosingSocket struct {
 func (c *Conn) Delivering() bool {
 	state := c.AckState()
 
-	return state.Queued && state.Retransmits < unresponsiveAfter
+	return state.Queued && state.Responsive()
 }
+
+// Responsive reports whether the remote host is still worth waiting for.
+func (s AckState) Responsive() bool { return s.Retransmits < unresponsiveAfter }

@@ -157,7 +157,8 @@ func (c *Call) retransmittedLocked() {
 		default:
 		}
 	case time.Since(c.acceptedAt) > blockedAfter && g.unconfirmed == 0 && g.lastClaim.Before(c.acceptedAt):
-		g.fail(ErrBlocked) // first, or the agent's hangup could become the cause
+		// Fail first, or the agent's hangup could become the cause. Run can't close the lease while g.mu is held.
+		g.fail(ErrBlocked)
 		trySend(g.lease.Agent, []byte{requestBlocked})
 	default:
 		g.requestLocked(requestAccept, c.syn)
