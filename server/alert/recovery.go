@@ -177,9 +177,12 @@ func (g *signal) recovered(in *inference, s *service) bool {
 	return g.Evidence >= recoveryEvidence
 }
 
-// slowInstanceSignal returns the signal of a service's slow instances.
+// slowInstanceSignal returns the signal of the instances that have far more than their share of the calls that took at least limit.
 func slowInstanceSignal(s *service, limit time.Duration) *signal {
-	instances := s.slowInstances(limit)
+	_, all := split(s.attempts, limit)
+	instances := slices.DeleteFunc(slices.Collect(maps.Keys(s.attempts)), func(key catalog.InstanceKey) bool {
+		return slowShare(s.attempts[key].Latency, limit).rate() <= all.rate()
+	})
 	affected, _ := split(s.attempts, limit, instances...)
 
 	return newSignal(s, affected, limit, instances...)

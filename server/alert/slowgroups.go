@@ -17,8 +17,8 @@ import (
 type slowGroup struct {
 	name, cause string
 	latency     time.Duration
-	// attempts holds the slow instances' share of slow calls in each step. It is fetched only if the service's totals
-	// don't show that the problem lasts.
+	// attempts holds the group's share of slow calls in each step. It is fetched only if the service's totals don't
+	// show that the problem lasts.
 	attempts [steps]fraction
 }
 
@@ -34,29 +34,41 @@ func findSlowGroups(ctx context.Context, hosts Hosts, g *callGraph, snapshot *st
 			continue
 		}
 
-		name, latency, cause := slow(groupsOf(snapshot, s.attempts), groupsOf(snapshot, s.recent))
+		recent := groupsOf(snapshot, s.recent)
+		name, latency, cause := slow(groupsOf(snapshot, s.attempts), recent)
 		if name == "" {
 			continue
 		}
 
 		s.slow = &slowGroup{name: name, cause: cause, latency: latency}
-		if s.slowSteps().extent() < confirmSteps && len(suspects) < maxSuspects {
+
+		// The steps of a group with only a slow tail would confirm nothing, so they aren't worth a query.
+		lately, _ := split(recent, latency/2, name)
+		if !mostlyFast(lately) && s.slowSteps().extent() < confirmSteps && len(suspects) < maxSuspects {
 			suspects[s.name] = s
 		}
 	}
 
 	if len(suspects) > 0 {
-		fetchSlowAttempts(ctx, hosts, suspects, start, now)
+		fetchSlowAttempts(ctx, hosts, snapshot, suspects, start, now)
 	}
 }
 
+// mostlyFast reports whether there were calls, and at least half of them weren't slow.
+func mostlyFast(slow fraction) bool { return slow.calls > 0 && slow.rate() <= 0.5 }
+
 // fetchSlowAttempts fills in the attempts of the suspects' slow groups. An instance that load balancers avoid, or one
 // among many, may have fewer slow calls than the service's usual tail.
-func fetchSlowAttempts(ctx context.Context, hosts Hosts, suspects map[catalog.Name]*service, start, now time.Time) {
+func fetchSlowAttempts(
+	ctx context.Context, hosts Hosts, snapshot *state.Snapshot, suspects map[catalog.Name]*service, start, now time.Time,
+) {
 	groups := map[catalog.InstanceKey]*slowGroup{}
 	for _, s := range suspects {
-		for _, key := range s.slowInstances(s.slow.latency / 2) {
-			groups[key] = s.slow
+		for key := range s.attempts {
+			instance, version := groupNames(snapshot, key)
+			if s.slow.name == instance || s.slow.name == version {
+				groups[key] = s.slow
+			}
 		}
 	}
 
@@ -77,7 +89,7 @@ func fetchSlowAttempts(ctx context.Context, hosts Hosts, suspects map[catalog.Na
 	_, _ = hosts.Scan(ctx, q, func(_, _ spiffe.ID) tally.RowFunc { return addRow })
 }
 
-// slowSteps returns the steps in which the service's slow group showed.
+// slowSteps returns the steps in which the slow group showed, in the service's totals or in its own calls.
 func (s *service) slowSteps() streak {
 	limit := s.slow.latency / 2
 
@@ -87,19 +99,30 @@ func (s *service) slowSteps() streak {
 
 	var r streak
 	for _, i := range wholeWindow() {
-		if s.inbound[i].share(limit).rate() > unusual || s.slow.attempts[i].rate() >= 0.5 {
+		if s.inbound[i].share(limit).rate() > unusual {
 			r = append(r, i)
 		}
+	}
+
+	if own := s.slow.slowSteps(); own.extent() > r.extent() {
+		return own
 	}
 
 	return r
 }
 
-// slowInstances returns the instances that have more than their share of the calls that took at least limit.
-func (s *service) slowInstances(limit time.Duration) []catalog.InstanceKey {
-	_, all := split(s.attempts, limit)
+// slowSteps returns the steps with slow calls since the group was last fast. Separate spikes don't add up to a lasting
+// problem.
+func (g *slowGroup) slowSteps() streak {
+	var r streak
+	for _, i := range wholeWindow() {
+		if mostlyFast(g.attempts[i]) {
+			break
+		}
+		if g.attempts[i].bad > 0 {
+			r = append(r, i)
+		}
+	}
 
-	return slices.DeleteFunc(slices.Collect(maps.Keys(s.attempts)), func(key catalog.InstanceKey) bool {
-		return slowShare(s.attempts[key].Latency, limit).rate() <= all.rate()
-	})
+	return r
 }

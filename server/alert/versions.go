@@ -17,19 +17,33 @@ import (
 func groupsOf(s *state.Snapshot, instances map[catalog.InstanceKey]*flow.Counts) map[string]*flow.Counts {
 	versions, each := map[string]*flow.Counts{}, map[string]*flow.Counts{}
 	for key, counts := range instances {
-		instance, registered := state.Instances.Get(s, key)
-		if !registered {
-			continue
+		instance, version := groupNames(s, key)
+		if instance != "" {
+			each[instance] = counts
 		}
-		each["instance "+key.ID+" on "+key.Node] = counts
-		if version := instance.Value.Meta["version"]; version != "" {
-			at(versions, "version "+version).Add(*counts)
+		if version != "" {
+			at(versions, version).Add(*counts)
 		}
 	}
 	if len(versions) > 1 {
 		return versions
 	}
 	return each
+}
+
+// groupNames returns the names of an instance's own group and of its version's group. Both are empty if the instance
+// isn't registered.
+func groupNames(s *state.Snapshot, key catalog.InstanceKey) (instance, version string) {
+	entry, registered := state.Instances.Get(s, key)
+	if !registered {
+		return "", ""
+	}
+
+	if name := entry.Value.Meta["version"]; name != "" {
+		version = "version " + name
+	}
+
+	return "instance " + key.ID + " on " + key.Node, version
 }
 
 // worst describes where the errors occur.

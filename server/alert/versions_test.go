@@ -16,7 +16,11 @@ import (
 const secondInstance = "second"
 
 func (s *simulation) addSecondInstance(service string, health catalog.Health) {
-	definition := catalog.Definition{Name: service, ID: secondInstance, Namespace: catalog.DefaultNamespace, Port: 80}
+	s.addInstance(service, secondInstance, health)
+}
+
+func (s *simulation) addInstance(service, instanceID string, health catalog.Health) {
+	definition := catalog.Definition{Name: service, ID: instanceID, Namespace: catalog.DefaultNamespace, Port: 80}
 	instance := definition.Instance("vm-"+service, "192.0.2.1:7443")
 	checks := []catalog.CheckState{{Name: "alive", Health: health, Since: time.Now()}}
 
@@ -25,12 +29,16 @@ func (s *simulation) addSecondInstance(service string, health catalog.Health) {
 }
 
 func (s *simulation) callSecondInstance(from, to string, took time.Duration) {
+	s.callInstance(from, to, secondInstance, took)
+}
+
+func (s *simulation) callInstance(from, to, instanceID string, took time.Duration) {
 	value := outcome(to, took, false)
 	s.count(from, to, took, value, tally.Sent, tally.Received)
 
 	key := tally.Key{
 		Call: flow.Call{Source: id(from), Destination: id(to)}, Time: time.Now().Add(took).Unix(),
-		Side: tally.Attempt, Node: "vm-" + to, Instance: secondInstance,
+		Side: tally.Attempt, Node: "vm-" + to, Instance: instanceID,
 	}
 	s.rows[key.Time].Add(&key, &value)
 }
@@ -112,13 +120,20 @@ func TestSlowInstanceWithinTheUsualTail(t *testing.T) {
 
 	const slowCall = 300 * time.Millisecond
 
+	slow, fast := []time.Duration{slowCall}, []time.Duration{time.Millisecond}
+	spike := slices.Repeat(slow, 6)
+	avoided := map[int][]time.Duration{0: spike, 6: slow, 12: slow, 18: slow, 24: slow}
+
 	for name, row := range map[string]struct {
-		// slowFor is how many seconds the second instance is slow.
-		slowFor int
-		alert   bool
+		// calls holds the latencies of the second instance's calls, by second.
+		calls map[int][]time.Duration
+		// uneven adds a healthy instance that has all of the usual tail.
+		uneven, alert bool
 	}{
-		"it stays slow": {slowFor: 25, alert: true},
-		"a spike":       {slowFor: 2},
+		"it stays slow":      {calls: avoided, alert: true},
+		"an uneven tail":     {calls: avoided, uneven: true, alert: true},
+		"a spike":            {calls: map[int][]time.Duration{0: spike}},
+		"a second slow call": {calls: map[int][]time.Duration{0: spike, 6: fast, 20: slow}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -128,23 +143,23 @@ func TestSlowInstanceWithinTheUsualTail(t *testing.T) {
 				s.rate = 30
 				s.addSecondInstance("ads", catalog.HealthPassing)
 
+				withTail := "ads"
+				if row.uneven {
+					withTail = "third"
+					s.addInstance("ads", withTail, catalog.HealthPassing)
+				}
+
 				monitor, reported := s.monitor(), false
 				for second := -30; second < 25; second++ {
 					if second%8 == 0 {
-						value := outcome("ads", slowCall, false)
-						s.count("web", "ads", slowCall, value, tally.Sent, tally.Attempt, tally.Received)
+						s.callInstance("web", "ads", withTail, slowCall)
+					}
+					for range 3 {
+						s.callInstance("web", "ads", withTail, time.Millisecond)
 					}
 
-					switch {
-					case second < 0:
-					case second >= row.slowFor:
-						s.callSecondInstance("web", "ads", time.Millisecond)
-					case second == 0:
-						for range 6 {
-							s.callSecondInstance("web", "ads", slowCall)
-						}
-					case second%6 == 0:
-						s.callSecondInstance("web", "ads", slowCall)
+					for _, took := range row.calls[second] {
+						s.callSecondInstance("web", "ads", took)
 					}
 					s.tick()
 
