@@ -74,7 +74,7 @@ func Summarize(pages Pages) (Summary, error) {
 
 func writeCPU(out *strings.Builder, proxy *page) {
 	fmt.Fprintf(out, "Compared with the best peer measured, mesh-proxy's CPU time is %s, %s, and %s.\n",
-		describeCPU(proxy.againstBest("HTTP/1.1", httpTable, smallHTTP)),
+		describeCPU(proxy.againstBest("small HTTP/1.1 requests", httpTable, smallHTTP)),
 		describeCPU(proxy.againstBest("gRPC", httpTable, unaryGRPC)),
 		describeCPU(proxy.againstBest("bulk TCP", tcpTable, bulkTCP)))
 }
@@ -120,7 +120,7 @@ func writeCapture(out *strings.Builder, load *page) {
 		"and by %s per new connection.\n", factor("request, 20 adopted services"), factor("filling a pool of 200"))
 }
 
-// writeServers compares the servers' writes with etcd's.
+// writeServers compares the servers' writes with etcd's, and with those of the Raft library alone.
 func writeServers(out *strings.Builder, server *page) {
 	const rate, cpu = "writes/s", "CPU µs per write"
 
@@ -134,5 +134,7 @@ func writeServers(out *strings.Builder, server *page) {
 		fmt.Fprintf(out, ", with %.0f%% more CPU time", 100*(ratio-1))
 	}
 
-	out.WriteString(".\n\n")
+	bare := server.row("Writes", "16", "bare hashicorp/raft")
+	share := server.number(ours.get(rate)) / server.number(bare.get(rate))
+	fmt.Fprintf(out, ", and reach %.0f%% of the bare Raft library's rate.\n\n", 100*share)
 }

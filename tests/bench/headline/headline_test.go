@@ -107,11 +107,13 @@ func TestServers(t *testing.T) {
 	} {
 		pages := published()
 		pages.Server = "## Writes\n| clients | store | writes/s | CPU µs per write |\n" +
-			"| 16 | meshd | " + writes + " | 15 (14 to 16) |\n| 16 | etcd | 25 (20 to 30) | 10 (9 to 11) |\n"
+			"| 16 | meshd | " + writes + " | 15 (14 to 16) |\n| 16 | etcd | 25 (20 to 30) | 10 (9 to 11) |\n" +
+			"| 16 | bare hashicorp/raft | 100 (90 to 110) | 5 (4 to 6) |\n"
 
 		summary, err := headline.Summarize(pages)
 		check.NoError(t, err)
 		wantText(t, summary.Section, verb+" etcd on writes, with 50% more CPU time")
+		wantText(t, summary.Section, "reach "+writes[:2]+"% of the bare Raft library's rate")
 	}
 }
 
