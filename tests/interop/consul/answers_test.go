@@ -10,11 +10,12 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/google/go-cmp/cmp"
+	"github.com/hashicorp/consul/api"
 
 	ct "github.com/meshd/meshd/tests/interop/consultest"
+	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/consulcmd"
 )
 
@@ -45,6 +46,32 @@ func essence(value any, version consulcmd.Version) any {
 		}
 	}
 	return value
+}
+
+// awaitSync waits until the catalog has the same service checks as the agent. Every service in the test has one.
+func awaitSync(t *testing.T, address, token string) {
+	t.Helper()
+
+	client := check.Must(api.NewClient(&api.Config{Address: address, Token: token}))
+
+	check.Within(t, check.Timeout, "the catalog follows the agent at "+address, func() string {
+		inAgent := map[string]string{}
+		for id, local := range check.Must(client.Agent().Checks()) {
+			inAgent[id] = local.Status
+		}
+
+		checks, _, err := client.Health().State(api.HealthAny, nil)
+		check.NoError(t, err)
+
+		inCatalog := map[string]string{}
+		for _, synced := range checks {
+			if synced.ServiceID != "" {
+				inCatalog[synced.CheckID] = synced.Status
+			}
+		}
+
+		return cmp.Diff(inAgent, inCatalog)
+	})
 }
 
 // TestSameAnswers sends the same requests to the mesh and to a Consul.
@@ -98,11 +125,15 @@ func TestSameAnswers(t *testing.T) {
 	}
 
 	for _, request := range requests {
+		if strings.HasPrefix(request, "GET") {
+			awaitSync(t, c.Address, ct.RootToken)
+			awaitSync(t, h.API, token)
+		}
+
 		if want, differs := differences[request]; differs {
-			ct.Eventually(t, want, func() string {
-				response, _ := ct.Call(t, h.API, token, request)
-				return response[:min(len(response), len(want))]
-			})
+			if response, _ := ct.Call(t, h.API, token, request); !strings.HasPrefix(response, want) {
+				t.Errorf("%s: got %q, want the prefix %q", request, response, want)
+			}
 			continue
 		}
 		ask := func(address, token string) any {
@@ -116,12 +147,7 @@ func TestSameAnswers(t *testing.T) {
 				header.Get("X-Consul-Index") > "0", header.Get("X-Consul-KnownLeader"), header.Get("X-Consul-LastContact"),
 			}
 		}
-		diff := cmp.Diff(ask(c.Address, ct.RootToken), ask(h.API, token))
-		for try := 0; diff != "" && strings.HasPrefix(request, "GET") && try < 100; try++ { // both catalogs follow their agents
-			<-time.After(30 * time.Millisecond)
-			diff = cmp.Diff(ask(c.Address, ct.RootToken), ask(h.API, token))
-		}
-		if diff != "" {
+		if diff := cmp.Diff(ask(c.Address, ct.RootToken), ask(h.API, token)); diff != "" {
 			t.Errorf("%s (-consul +mesh):\n%s", request, diff)
 		}
 	}
