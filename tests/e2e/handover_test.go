@@ -30,7 +30,7 @@ const (
 	handoverStreams  = 5   // gRPC, of a second, both ways
 )
 
-// TestHandOver is F24: the proxies of caller and callee are replaced by turns, under HTTP on new and kept connections, WebSocket
+// TestHandOver: the proxies of caller and callee are replaced by turns, under HTTP on new and kept connections, WebSocket
 // and TCP. No request fails, no connection is refused or cut, every request is counted once, and after each restart one process
 // is left.
 func TestHandOver(t *testing.T) {

@@ -77,7 +77,7 @@ func stormPlan(t *testing.T, services int, roots ca.Bundle) (plan proxy.Config, 
 	return plan, ids, sockets
 }
 
-// TestRenewalStorm is F27, with the agent's renewal and the data plane in this process. With FULL=1,
+// TestRenewalStorm runs the agent's certificate renewal and the data plane in this process. With FULL=1,
 // 200 services have leaves of a minute: those of an hour under a clock that is 60 times as fast.
 func TestRenewalStorm(t *testing.T) {
 	t.Parallel()

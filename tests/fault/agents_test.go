@@ -20,7 +20,7 @@ func reconnecting() agents.Size {
 	return agents.Size{Agents: n, Services: n / 4, Instances: n, Intentions: n / 2, Upstreams: 5}
 }
 
-// TestReconnect is F33: many agents lose their server at once, and each comes
+// TestReconnect: many agents lose their server at once, and each comes
 // back with a new connection and all its topics. The leader holds.
 func TestReconnect(t *testing.T) {
 	cluster.ParallelRow(t, func(r *cluster.Run) {
@@ -63,9 +63,9 @@ func TestReconnect(t *testing.T) {
 		}
 		n := len(c.Elections()) - before
 		l.Check(r.T)
-		r.Measured("F33 1,000 agents lose their server: to the last one that is in step", died, 10*time.Second, 10*time.Second)
-		r.Measured("F33 1,000 connections are cut: to the last agent that is in step", cut, 10*time.Second, 10*time.Second)
-		r.Count("F33 1,000 agents come back: elections", n, 0)
+		r.Measured("1,000 agents lose their server: to the last one that is in step", died, 10*time.Second, 10*time.Second)
+		r.Measured("1,000 connections are cut: to the last agent that is in step", cut, 10*time.Second, 10*time.Second)
+		r.Count("1,000 agents come back: elections", n, 0)
 	})
 }
 

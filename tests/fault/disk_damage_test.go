@@ -21,7 +21,7 @@ import (
 // healing is the command that a damaged server prints.
 var healing = regexp.MustCompile(`run '([^']+)' and start this server`)
 
-// TestDamageIsHealed is the part of F9 that needs other servers: a bit of what one
+// TestDamageIsHealed covers the repair that needs other servers: a bit of what one
 // of three keeps is flipped while it is down. It refuses to start and says which
 // command heals it; after exactly that command it comes back and has everything.
 // Which bits are noticed is tested in tests/fault/disk.
@@ -54,8 +54,8 @@ func TestDamageIsHealed(t *testing.T) {
 			whole = append(whole, complete(r, c))
 		}
 		l.Check(r.T)
-		r.Measured("F9 a damaged server is healed by the command that it prints: from start to serving", took, 5*time.Second, 5*time.Second)
-		r.Measured("F9 a damaged server is healed: until it has a vote, and its old self none", whole, 20*time.Second, 20*time.Second)
+		r.Measured("a damaged server is healed by the command that it prints: from start to serving", took, 5*time.Second, 5*time.Second)
+		r.Measured("a damaged server is healed: until it has a vote, and its old self none", whole, 20*time.Second, 20*time.Second)
 	})
 }
 

@@ -18,7 +18,7 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-// TestDiskFull is F8: the leader's disk is full, then those of all servers. Reads and
+// TestDiskFull: the leader's disk is full, then those of all servers. Reads and
 // the data plane go on, writes are refused with an error that says so, and come back
 // when there is room, without help.
 func TestDiskFull(t *testing.T) {
@@ -53,8 +53,8 @@ func TestDiskFull(t *testing.T) {
 		}
 		traffic.End(r.T)
 		l.Check(r.T)
-		r.Measured("F8 the leader's disk is full: from a second later to the next write", moved, 5*time.Second, 5*time.Second)
-		r.Measured("F8 there is room again: to the next write", recovered, 5*time.Second, 5*time.Second)
+		r.Measured("the leader's disk is full: from a second later to the next write", moved, 5*time.Second, 5*time.Second)
+		r.Measured("there is room again: to the next write", recovered, 5*time.Second, 5*time.Second)
 	})
 }
 

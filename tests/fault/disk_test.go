@@ -129,7 +129,7 @@ func powerCut(r *cluster.Run, c *cluster.Cluster, d disks, loss faultfs.Loss) (t
 	return time.Since(began), lost
 }
 
-// TestPowerLoss is F3: the power of all servers fails, and with it goes what was
+// TestPowerLoss: the power of all servers fails, and with it goes what was
 // not synced, or is garbled.
 func TestPowerLoss(t *testing.T) {
 	cluster.ParallelRow(t, func(r *cluster.Run) {
@@ -159,11 +159,11 @@ func TestPowerLoss(t *testing.T) {
 		if lost.Sectors == 0 {
 			r.Error("the disks lost nothing, so this proves nothing")
 		}
-		r.Measured("F3 power loss of all servers: from start to serving", took, 3*time.Second, 3*time.Second)
+		r.Measured("power loss of all servers: from start to serving", took, 3*time.Second, 3*time.Second)
 	})
 }
 
-// TestDiskHangs is F5: the leader's disk neither writes nor fails. Another leads
+// TestDiskHangs: the leader's disk neither writes nor fails. Another leads
 // soon, and the stuck process ends by itself.
 func TestDiskHangs(t *testing.T) {
 	cluster.ParallelRow(t, func(r *cluster.Run) {
@@ -186,8 +186,8 @@ func TestDiskHangs(t *testing.T) {
 			leader.Ready(check.Timeout)
 		}
 		l.Check(r.T)
-		r.Measured("F5 the leader's disk hangs: to the next write", moved, 3*time.Second, 3*time.Second)
-		r.Measured("F5 the leader's disk hangs: to the end of its process", ended, 6*time.Second, 6*time.Second)
+		r.Measured("the leader's disk hangs: to the next write", moved, 3*time.Second, 3*time.Second)
+		r.Measured("the leader's disk hangs: to the end of its process", ended, 6*time.Second, 6*time.Second)
 	})
 }
 
@@ -214,7 +214,7 @@ func TestSlowDisks(t *testing.T) {
 	})
 }
 
-// TestSyncFails is F7: one sync fails with EIO, of the leader or of a follower. The
+// TestSyncFails: one sync fails with EIO, of the leader or of a follower. The
 // process must not go on, and not take for written what the kernel has forgotten:
 // when the power fails after its restart, nothing is lost.
 func TestSyncFails(t *testing.T) {
@@ -245,6 +245,6 @@ func TestSyncFails(t *testing.T) {
 		}
 		l.NextAck(r.T, l.Now(), check.Timeout)
 		l.Check(r.T)
-		r.Measured("F7 a sync fails: to the end of the process", ended, time.Second, time.Second)
+		r.Measured("a sync fails: to the end of the process", ended, time.Second, time.Second)
 	})
 }

@@ -31,7 +31,7 @@ func TestLoneServerDies(t *testing.T) {
 	})
 }
 
-// TestLeaderDies is F1: the leader is killed under 200 writes a second.
+// TestLeaderDies: the leader is killed under 200 writes a second.
 func TestLeaderDies(t *testing.T) {
 	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
@@ -47,7 +47,7 @@ func TestLeaderDies(t *testing.T) {
 			leader.Ready(check.Timeout)
 		}
 		l.Check(r.T)
-		r.Measured("F1 the leader is killed: to the next write", took, 2*time.Second, 3*time.Second)
+		r.Measured("the leader is killed: to the next write", took, 2*time.Second, 3*time.Second)
 	})
 }
 
@@ -74,7 +74,7 @@ func TestAllDie(t *testing.T) {
 	})
 }
 
-// TestLeaderFreezes is F2: the leader stands still for ten seconds, in which the
+// TestLeaderFreezes: the leader stands still for ten seconds, in which the
 // others choose another. When it goes on, nobody may be told what was true before.
 func TestLeaderFreezes(t *testing.T) {
 	cluster.ParallelRow(t, func(r *cluster.Run) {
@@ -100,7 +100,7 @@ func TestLeaderFreezes(t *testing.T) {
 			cancel()
 		}
 		l.Check(r.T)
-		r.Measured("F2 the leader freezes: to a new leader", elected, 2*time.Second, 2*time.Second)
-		r.Measured("F2 the leader freezes: to the next write", acked, 2500*time.Millisecond, 3*time.Second)
+		r.Measured("the leader freezes: to a new leader", elected, 2*time.Second, 2*time.Second)
+		r.Measured("the leader freezes: to the next write", acked, 2500*time.Millisecond, 3*time.Second)
 	})
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-// TestLeaderIsCutOff is F10: the leader is parted from all others, and clients still
+// TestLeaderIsCutOff: the leader is parted from all others, and clients still
 // reach it. It may not answer as if it led.
 func TestLeaderIsCutOff(t *testing.T) {
 	cluster.ParallelRow(t, func(r *cluster.Run) {
@@ -33,11 +33,11 @@ func TestLeaderIsCutOff(t *testing.T) {
 			leader.Ready(check.Timeout)
 		}
 		l.Check(r.T)
-		r.Measured("F10 the leader is cut off: to the next write", took, 2500*time.Millisecond, 3*time.Second)
+		r.Measured("the leader is cut off: to the next write", took, 2500*time.Millisecond, 3*time.Second)
 	})
 }
 
-// TestOneWay is F11: what the leader sends does not arrive, or what it is sent.
+// TestOneWay: what the leader sends does not arrive, or what it is sent.
 func TestOneWay(t *testing.T) {
 	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
@@ -61,7 +61,7 @@ func TestOneWay(t *testing.T) {
 			leader.Ready(check.Timeout)
 		}
 		l.Check(r.T)
-		r.Measured("F11 one way to or from the leader is cut: to the next write", took, 2500*time.Millisecond, 3*time.Second)
+		r.Measured("one way to or from the leader is cut: to the next write", took, 2500*time.Millisecond, 3*time.Second)
 	})
 }
 
@@ -91,7 +91,7 @@ func TestBridge(t *testing.T) {
 	})
 }
 
-// TestLoss is F13: every third packet between servers is lost.
+// TestLoss: every third packet between servers is lost.
 func TestLoss(t *testing.T) {
 	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
@@ -113,6 +113,6 @@ func TestLoss(t *testing.T) {
 			s.Ready(check.Timeout)
 		}
 		l.Check(r.T)
-		r.Share("F13 30 % of packets are lost: acknowledged writes", l.Rate(began, ended), l.Rate(began-2*time.Second, began), 50)
+		r.Share("30 % of packets are lost: acknowledged writes", l.Rate(began, ended), l.Rate(began-2*time.Second, began), 50)
 	})
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-// TestFailpoints is F4 for servers under load: one of three, the leader or not,
+// TestFailpoints covers crashes of servers under load: one of three, the leader or not,
 // panics in the middle of something and is started again. What lies in the way of a
 // lone store's whole life, such as its snapshots, is in tests/fault/planted.
 func TestFailpoints(t *testing.T) {
@@ -38,11 +38,11 @@ func TestFailpoints(t *testing.T) {
 			l.NextAck(r.T, l.Now(), check.Timeout)
 		}
 		l.Check(r.T)
-		r.Logf("F4 panics under load: %d of %d points hit, 0 acknowledged writes lost", len(points), len(points))
+		r.Logf("panics under load: %d of %d points hit, 0 acknowledged writes lost", len(points), len(points))
 	})
 }
 
-// TestFirstStart is F4 for what happens once: a server dies before or after the key
+// TestFirstStart covers crashes during the first start: a server dies before or after the key
 // of its certificate authority is stored. The next start makes or finds one cluster.
 func TestFirstStart(t *testing.T) {
 	cluster.ParallelRow(t, func(r *cluster.Run) {

@@ -10,7 +10,7 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-// TestRollingRestart is F17: servers are restarted one after the other, then the
+// TestRollingRestart: servers are restarted one after the other, then the
 // agents, while requests pass two proxies and clients write. Neither loses anything.
 func TestRollingRestart(t *testing.T) {
 	cluster.ParallelRow(t, func(r *cluster.Run) {
@@ -43,6 +43,6 @@ func TestRollingRestart(t *testing.T) {
 		}
 		traffic.End(r.T)
 		l.Check(r.T)
-		r.Measured("F17 the leader is asked to end: to the next write", took, 500*time.Millisecond, time.Second)
+		r.Measured("the leader is asked to end: to the next write", took, 500*time.Millisecond, time.Second)
 	})
 }

@@ -51,7 +51,7 @@ func TestBusyMachine(t *testing.T) {
 	})
 }
 
-// TestScarce is F20: 64 descriptors, little memory, one processor. What is too much
+// TestScarce: 64 descriptors, little memory, one processor. What is too much
 // is refused, nothing panics, and all is well five seconds after it ends.
 func TestScarce(t *testing.T) {
 	cluster.ParallelRow(t, func(r *cluster.Run) {
@@ -84,7 +84,7 @@ func TestScarce(t *testing.T) {
 				r.Errorf("%s has panicked or ended (%v)", s.Name, err)
 			}
 		}
-		r.Measured("F20 64 descriptors: to service after the crowd has gone", took, 5*time.Second, 5*time.Second)
+		r.Measured("64 descriptors: to service after the crowd has gone", took, 5*time.Second, 5*time.Second)
 	})
 }
 

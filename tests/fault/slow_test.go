@@ -38,7 +38,7 @@ const (
 	metricSize      = "mesh_server_raft_snapshot_bytes"
 )
 
-// TestSlowLink is F14: a server that was away is so far behind that it is sent the
+// TestSlowLink: a server that was away is so far behind that it is sent the
 // whole state, over a link of 1 Mbit/s. That does not keep the leader's heartbeats
 // from it, or from others.
 func TestSlowLink(t *testing.T) {
@@ -69,8 +69,8 @@ func TestSlowLink(t *testing.T) {
 			r.Errorf("%s has caught up, and was sent no state", away.Name)
 		}
 		r.Logf("the leader has saved a state of %.0f bytes (%.0f in all), and %s was sent %.0f", size, saved, away.Name, installed)
-		r.Count("F14 a server is sent the state over 1 Mbit/s: elections", n, 0)
-		r.Measured("F14 a server is sent the state over 1 Mbit/s: to service", took, 30*time.Second, 30*time.Second)
+		r.Count("a server is sent the state over 1 Mbit/s: elections", n, 0)
+		r.Measured("a server is sent the state over 1 Mbit/s: to service", took, 30*time.Second, 30*time.Second)
 	})
 }
 

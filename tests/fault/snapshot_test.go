@@ -16,7 +16,7 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-// TestBackup is F18: a snapshot is saved under load; then it is restored again and
+// TestBackup: a snapshot is saved under load; then it is restored again and
 // again, and servers are killed in the middle of that. What is there then is all of
 // the snapshot, or all of what was there before.
 func TestBackup(t *testing.T) {

@@ -107,7 +107,7 @@ func storePoints() []string {
 	})
 }
 
-// TestPoints is F4 for the store: a server panics, or is gone, at each point where
+// TestPoints covers crashes in the store: a server panics, or is gone, at each point where
 // it is half done with something; once at the first time that it comes by, once
 // later. What it acknowledged is there when it starts again.
 func TestPoints(t *testing.T) {
