@@ -2,8 +2,11 @@
 import type { Page } from "playwright-core";
 import type { Coverage } from "../src/model";
 
+/** How many milliseconds the server has to return a complete response. */
+const recordTimeout = 120_000;
+
 /** Runs in the page, before its own scripts. */
-function install(): void {
+function install(timeout: number): void {
   const realFetch = window.fetch.bind(window);
   const realSetTimeout = window.setTimeout.bind(window);
   const realClearTimeout = window.clearTimeout.bind(window);
@@ -11,20 +14,28 @@ function install(): void {
 
   /** Waits for the whole data set. The server leaves out the traffic of a host that is slow to respond. */
   async function record(url: string, options?: RequestInit) {
-    for (const deadline = Date.now() + 120_000; Date.now() < deadline; await sleep(1000)) {
+    for (const deadline = Date.now() + timeout; Date.now() < deadline; await sleep(1000)) {
       const response = await realFetch(url, options);
       const text = await response.text();
       const coverage: Coverage = JSON.parse(text);
       if (!coverage.silent?.length) return { text, status: response.status };
     }
-    const error = new Error(`${url} is still incomplete after two minutes`);
+    const error = new Error(`${url} is still incomplete after ${timeout / 1000} s`);
     reportError(error); // the page would only show it as an outage
     throw error;
   }
 
   const recordings = new Map<string, ReturnType<typeof record>>();
+  let lastRecording: Promise<unknown> = Promise.resolve();
   let requested: string[] = [];
   let round = 0;
+
+  /** Records one URL at a time. One agent serves all the traffic, and concurrent queries would make it miss its deadline. */
+  function recordInTurn(url: string, options?: RequestInit): ReturnType<typeof record> {
+    const recording = lastRecording.then(() => record(url, options));
+    lastRecording = Promise.allSettled([recording]);
+    return recording;
+  }
 
   /** Moves timestamps forward by a second per round, which exposes a leak that is keyed by them. */
   const advance = (text: string) =>
@@ -32,7 +43,7 @@ function install(): void {
 
   async function replay(url: string, options?: RequestInit): Promise<Response> {
     requested.push(url);
-    const recording = recordings.get(url) ?? record(url, options);
+    const recording = recordings.get(url) ?? recordInTurn(url, options);
     recordings.set(url, recording);
     const { text, status } = await recording;
     // A real body is read in a later task, which settle couldn't wait for.
@@ -79,7 +90,8 @@ function install(): void {
 
 /** Reloads the page. From then on, it reaches the server only for URLs that it hasn't requested yet. */
 export async function replayResponses(page: Page): Promise<void> {
-  await page.addInitScript(install);
+  page.setDefaultTimeout(recordTimeout); // any step can wait for a recording
+  await page.addInitScript(install, recordTimeout);
   await page.reload();
   await page.getByRole("navigation", { name: "Main" }).waitFor();
 }
