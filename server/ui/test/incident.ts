@@ -187,7 +187,10 @@ async function liveRequests(page: Page) {
   await page.getByLabel("Path prefix").fill("/v1/rates");
   await Promise.all([tapClosed(page), page.keyboard.press("Enter")]);
   await sees(page, "Waiting for a matching request");
-  await stage("burst");
+  for (const total of [200, 400, 600]) {
+    await stage("burst");
+    await sees(page, `${total} records received`);
+  }
   await sees(page, "600 records received, showing the latest 500");
   assert.equal(await requests.locator("tbody tr").count(), 25);
   await button(page, "Clear").click();

@@ -77,7 +77,7 @@ func TestIncident(t *testing.T) {
 		case "start ledger":
 			serve(store, healthy)
 		case "burst":
-			for range 600 {
+			for range 200 { // a proxy drops the records of a burst above flow.MaxRecords
 				call("GET 9001/v1/rates")
 			}
 		default:
