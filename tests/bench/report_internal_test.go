@@ -64,7 +64,7 @@ func TestPage(t *testing.T) {
 		"| HTTP/1.1 at 1,000 requests/s | ratio of added medians | – | – | 1.000 (1.000 to 1.000) | 0.833 (0.833 to 0.833) | 0.500 (0.500 to 0.500) | ",
 	)
 	wantLines(t, readmeSection(t, page),
-		"50% more for HTTP/1.1 (Envoy)",
+		"50% more for small HTTP/1.1 requests (Envoy)",
 		"add 0.20 ms to the median latency",
 		"- HTTP/1.1, 100 B: CPU 1.5× (Envoy)\n",
 	)
@@ -97,7 +97,7 @@ func TestPageWithoutEnoughSamples(t *testing.T) {
 	page := string(r.page().Markdown())
 	wantLines(t, page, "inconclusive, with too few samples: http1 (5), rate (0)\n", "inconclusive: 1. ")
 
-	wantLines(t, readmeSection(t, page), "inconclusive for HTTP/1.1")
+	wantLines(t, readmeSection(t, page), "inconclusive for small HTTP/1.1 requests")
 }
 
 func TestChartShowsBestPeer(t *testing.T) {
