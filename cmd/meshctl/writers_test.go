@@ -18,14 +18,22 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // TestWriters runs testdata/writers/*.txtar: dry runs of the commands that change resources, traffic and hosts.
 func TestWriters(t *testing.T) {
 	t.Parallel()
 	meshctl(t)
+
+	// The other scripts start meshctl hundreds of times, so make test runs them only with LONG=1.
+	sample := []string{
+		"testdata/writers/hosts.txtar", "testdata/writers/resources.txtar", "testdata/writers/roles.txtar",
+	}
+	all := check.Must(filepath.Glob("testdata/writers/*.txtar"))
+
 	testscript.Run(t, testscript.Params{
-		Dir: "testdata/writers", RequireExplicitExec: true, RequireUniqueNames: true, Setup: setUpWriters,
+		Files: check.Quick(sample, all), RequireExplicitExec: true, RequireUniqueNames: true, Setup: setUpWriters,
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
 			"exits": exits, "dry": dryCommand, "both": both, "capture": captureMatch, "latest": latestRevision, "overlay": overlay,
 		},

@@ -2,6 +2,7 @@ package alert_test
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -242,12 +243,24 @@ func rootCauses(alerts []client.Alert) (ids []string) {
 	return ids
 }
 
+// shortScenarios are the scenarios that make test runs: one of each kind of incident, and of harmless noise.
+var shortScenarios = []string{
+	"a spike of errors", "a spike of latency", "noisy baseline", "failing dependency", "404 to everything",
+	"slow in the middle", "hung over TCP", "slow network", "rate limit", "denied", "dead host with a late lease",
+	"overloaded proxy", "blocked port", "route to nowhere", "harmless change and crash", "two incidents", "expiring",
+}
+
 // No second may show a wrong root cause. The right ones must show from second 30 until the repair at 50, if there is one, even on a server
 // that has just started, and with an election before every step of five seconds (every scan with FULL=1).
 func TestScenarios(t *testing.T) {
 	secondsPerScan := check.Sweep(5, 1)
 
-	for name, scenario := range scenarios {
+	for _, name := range check.Sweep(shortScenarios, slices.Sorted(maps.Keys(scenarios))) {
+		scenario, exists := scenarios[name]
+		if !exists {
+			t.Fatalf("shortScenarios names the unknown scenario %q", name)
+		}
+
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s, want := newSimulation(t), strings.Fields(scenario.causes)
