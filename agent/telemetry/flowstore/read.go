@@ -100,6 +100,11 @@ func (s *Store) Read(q tally.Question, now time.Time) (sum tally.Table, inexact 
 		skew = int64(d.Round(time.Second).Seconds())
 	}
 	c := cover{since: q.Since.Unix() + skew, until: q.Until.Unix() + skew, step: int64(q.Step.Std().Seconds()), open: q.Until.After(q.Now)}
+	if c.open && (q.Observed || q.By == tally.ByUse) {
+		// The proxies have just reported their open sessions, possibly after the requester's last second ended.
+		c.until = max(c.until, now.Add(maxSkew).Unix())
+	}
+
 	s.mu.Lock()
 	c.add(s.tiers, 0, c.until)
 	from := s.tiers[0].from

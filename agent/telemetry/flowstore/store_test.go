@@ -300,3 +300,32 @@ func TestLongBatchesCauseNoSpikes(t *testing.T) {
 		}
 	}
 }
+
+// A proxy reports its open sessions when a query arrives. By then, the host's clock may be past the end of the window.
+func TestSessionsThatAreReportedOnArrival(t *testing.T) {
+	for name, window := range map[string]flow.Window{
+		"observed": {By: flow.ByCall, Observed: true},
+		"use":      {By: tally.ByUse},
+	} {
+		t.Run(name, func(t *testing.T) {
+			h := newHost(t)
+			h.pass(900*time.Millisecond, 0, 0)
+			q := tally.Ask(window, h.now)
+			h.pass(200*time.Millisecond, 0, 0)
+
+			link := meter.Link{
+				Source:      spiffe.Service("mesh.example.com", "shop", "web"),
+				Destination: spiffe.Service("mesh.example.com", "shop", "db"),
+			}
+			outcome := meter.Outcome{Decision: flow.Passed, Observation: flow.Observation{Would: "deny"}}
+			h.meter.Edge(link).Counter(&outcome).Use()
+			h.pass(time.Millisecond, 0, 0)
+
+			table, _, err := h.Read(q, h.now)
+			h.must(err)
+			if len(table) != 1 {
+				t.Errorf("got %d rows, want the open session", len(table))
+			}
+		})
+	}
+}
