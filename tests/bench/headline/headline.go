@@ -120,7 +120,7 @@ func writeCapture(out *strings.Builder, load *page) {
 		"and by %s per new connection.\n", factor("request, 20 adopted services"), factor("filling a pool of 200"))
 }
 
-// writeServers compares the servers' writes with etcd's, and with those of the Raft library alone.
+// writeServers compares the servers' write rate with etcd's and the bare Raft library's.
 func writeServers(out *strings.Builder, server *page) {
 	const rate, cpu = "writes/s", "CPU µs per write"
 
