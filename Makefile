@@ -12,15 +12,16 @@ BUILD    := -ldflags '-X main.version=$(VERSION)'
 export CGO_ENABLED := 0
 # Tests skip vet, because lint includes its checks. Skipping DWARF shortens every compile:
 # stack traces and profiles don't need it, and a debugger builds its own binary.
-export GOFLAGS = -trimpath -buildvcs=false -vet=off -gcflags=all=-dwarf=false $(TEST_GOFLAGS) $(TOOLEXEC)
-# Tests take longer to compile the control plane than to run it, so they skip inlining, and for the
-# largest packages also the optimizer. mesh-proxy's packages are always
-# optimized, and so is everything in make build, make package, benchmarks and the suites' full sizes.
+export GOFLAGS = -trimpath -buildvcs=false -vet=off -gcflags=all=-dwarf=false $(DEV_GOFLAGS) $(TOOLEXEC)
+# The control plane takes longer to compile than to test, so development builds skip inlining, and for the largest
+# packages also the optimizer. build, run and the tests use the same flags, so that each package is compiled once.
+# mesh-proxy's packages are always optimized, and so is everything in make package, in benchmarks and with FULL=1.
 NO_INLINING  := $(addprefix github.com/meshd/meshd/,agent/ cmd/meshctl/ cmd/meshd/ terraform/ tests/) github.com/hashicorp/terraform go.etcd.io/
 NO_OPTIMIZER := $(addprefix github.com/meshd/meshd/,server/ tests/compat/) github.com/envoyproxy/ github.com/cncf/
 QUICK_COMPILE := $(foreach p,$(NO_INLINING),'-gcflags=$(p)...=-l -dwarf=false') $(foreach p,$(NO_OPTIMIZER),'-gcflags=$(p)...=-N -l -dwarf=false')
-test race ci lint-go: export TEST_GOFLAGS := $(QUICK_COMPILE)
-test-%: export TEST_GOFLAGS := $(if $(FULL),,$(QUICK_COMPILE))
+race ci lint-go docs: export DEV_GOFLAGS := $(QUICK_COMPILE)
+build test: export DEV_GOFLAGS := $(if $(FULL),,$(QUICK_COMPILE))
+test-%: export DEV_GOFLAGS := $(if $(FULL),,$(QUICK_COMPILE))
 # For commands that only compile or analyze: trade memory for time.
 FAST := GOGC=400 GOMEMLIMIT=4GiB
 # For code that is compiled only to be checked, and never runs: skip the optimizer.
@@ -121,7 +122,7 @@ run: build ## run the whole mesh on this machine, with a demo shop
 	exec bin/meshd dev --demo
 
 .PHONY: build
-build: ## build the programs into bin/
+build: ## build the programs into bin/; FULL=1 optimizes all of them, to install or measure
 	$(FAST) go build $(BUILD) -o bin/ ./cmd/...
 	@rm -f bin/consul # left by older builds; with bin/ on the PATH, it would hide a real consul
 	@mkdir -p bin/nomad && ln -sf ../meshd-consul-shim bin/nomad/consul
@@ -414,7 +415,8 @@ fuzz: ## run each fuzz target for FUZZTIME (20s), one at a time
 	done; echo "fuzz: $$count targets passed"; }
 
 .PHONY: bench
-bench: build ## compare mesh-proxy with its latest release, HAProxy and Envoy (BENCH='-only http1')
+bench: ## compare mesh-proxy with its latest release, HAProxy and Envoy (BENCH='-only http1')
+	@$(MAKE) --no-print-directory build FULL=1
 	@tests/testutil/setup/tools.sh bench || [[ $$? == 3 ]] # the report lists what is missing
 	go build $(BUILD) -o bin/bench ./tests/bench
 	exec bin/bench $(BENCH)
@@ -433,7 +435,8 @@ bench-guard: #: fail if mesh-proxy is over 3 % slower than its baseline commit (
 	exec bin/bench guard $(GUARD)
 
 .PHONY: bench-server
-bench-server: build $(TOOLS)/etcd ## compare the servers with etcd and bare Raft (BENCH_SERVER=-quick)
+bench-server: $(TOOLS)/etcd ## compare the servers with etcd and bare Raft (BENCH_SERVER=-quick)
+	@$(MAKE) --no-print-directory build FULL=1
 	go build -o bin/bench-server ./tests/bench/server
 	exec bin/bench-server $(BENCH_SERVER)
 
@@ -608,7 +611,6 @@ test-terraform docs-terraform: $(TOOLS)/tfplugindocs-$(TFPLUGINDOCS)
 test-terraform docs-terraform: export TFPLUGINDOCS := $(abspath $(TOOLS)/tfplugindocs-$(TFPLUGINDOCS))
 
 .PHONY: docs
-docs: export TEST_GOFLAGS := $(QUICK_COMPILE)
 docs: ## regenerate the generated parts of the documentation
 	go test ./tests/repo/docs ./tests/repo/arch ./cmd/meshctl ./tests/bench/headline -run '^Test(Generated.*|Reference|README)$$' -update
 	@if [ "$$(id -u)" = 0 ]; then $(MAKE) docs-terraform; else echo "Skipped the Terraform provider's reference, which requires root."; fi

@@ -30,7 +30,7 @@ func (b *build) install(ctx context.Context, dir string, packages []string) (err
 	}
 	release, err := findRelease(ctx, b.source)
 	if err != nil {
-		return fmt.Errorf("%s is neither a file (run make build) nor a commit: %w", b.source, err)
+		return fmt.Errorf("%s is neither a file (run make build FULL=1) nor a commit: %w", b.source, err)
 	}
 	b.proxy = filepath.Join(dir, meshName)
 	return release.Install(dir, packages...)

@@ -18,6 +18,7 @@ import (
 var alertsProgram = flag.String("meshd", "../../../bin/meshd", "`path` of meshd for BenchmarkAlerts")
 
 // BenchmarkAlerts measures a real server's CPU time for a scan of the alerts. The mesh grows in proportion to its agents.
+// Run make build FULL=1 first.
 func BenchmarkAlerts(b *testing.B) {
 	for _, n := range []int{100, 1000} {
 		b.Run(fmt.Sprint(n), func(b *testing.B) {

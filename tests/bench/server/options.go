@@ -148,7 +148,7 @@ func (o *options) find() error {
 	}
 	for _, path := range []string{o.meshd, o.dir} {
 		if _, err := os.Stat(path); err != nil {
-			return fmt.Errorf("find what is to be measured: %w; run: make build", err)
+			return fmt.Errorf("find what is to be measured: %w; run: make build FULL=1", err)
 		}
 	}
 	if o.needsEtcd() {
