@@ -47,6 +47,7 @@ var recordings = map[string]recording{
 	"v0.3.0": {kinds: kindsSinceLevel4, level: 5},
 	"v0.4.0": {kinds: kindsSinceLevel6, level: 6},
 	"v0.5.0": {kinds: kindsSinceLevel6, level: 7},
+	"v0.6.0": {kinds: kindsSinceLevel6, level: 8},
 }
 
 var kindsSinceLevel4 = []client.Kind{
@@ -59,8 +60,11 @@ var kindsSinceLevel6 = slices.Concat(kindsSinceLevel4, []client.Kind{"adoption"}
 func TestReleasedState(t *testing.T) {
 	t.Parallel()
 
-	if _, ok := recordings[programs.Latest().Version]; !ok {
-		t.Errorf("%s has no archive: run record.sh", programs.Latest().Version)
+	// The first release has no archive, because CI runs its programs: see TestUpgrade in tests/compat/skew.
+	for _, release := range programs.Releases()[1:] {
+		if _, ok := recordings[release.Version]; !ok {
+			t.Errorf("%s has no archive: run record.sh", release.Version)
+		}
 	}
 
 	for version, recorded := range recordings {

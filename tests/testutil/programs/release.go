@@ -21,6 +21,7 @@ func Releases() []Release {
 		{Version: "v0.3.0", Commit: "a6db0d5e7d420963a436d1c3197d93cde513059f"},
 		{Version: "v0.4.0", Commit: "d1824e2bd78ac317b817eaa1dca94a3094020902"},
 		{Version: "v0.5.0", Commit: "4e90f349016b2eade8436b146e56ba3028313726"},
+		{Version: "v0.6.0", Commit: "41094b06bc0fd13e73862e98d656605f1120b2e4"},
 	}
 }
 

@@ -79,6 +79,13 @@ multiplex: false
 aperture: false
 roles: [{name: primary, exclusive: true}, {name: replica, keep_sessions: true}]
 ---
+kind: service_policy
+name: worker
+subset_rules:
+  - {name: active, tags: [active], not_tags: [draining]}
+  - {name: standby, any_of: [{tags: [standby]}, {tags: [backup]}], keep_sessions: true}
+failover_rules: [{from: {subset: active}, to: [{subset: standby}]}]
+---
 kind: route
 namespace: shop
 name: cart
@@ -107,6 +114,7 @@ namespace: shop
 name: cart
 stage: closed
 addresses: [{address: "192.0.2.8:8080", node: vm-b, instance: cart-1, port: http}]
+floating_ips: [192.0.2.8]
 open_ports: [admin]
 preserve_dialed_address: true
 gateways: [default/edge]
