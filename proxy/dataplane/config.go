@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"log/slog"
+	"net/netip"
 	"runtime"
 	"time"
 
@@ -36,6 +37,9 @@ type Config struct {
 	Want func(context.Context, proxy.Want) error
 	// Lease requests the right to hold SYNs in a network, like feed.RequestLease. If nil, listeners always accept first.
 	Lease func(ctx context.Context, network string) (synhold.Lease, error)
+	// PushBack asks the agent to drop new SYNs to one dialed address of the named captured listener for about a second, like
+	// feed.Client.PushBack. Repeat the call to extend that. It never blocks, is safe for concurrent use, may lose a request, and may be nil.
+	PushBack func(listener string, dialed netip.AddrPort)
 	// Roles is the result of feed.RoleConfig. If it is zero, the roles of local instances count as frozen.
 	Roles roles.Config
 	// Deliver hands spans to the agent; required for plans with tracing.
