@@ -676,7 +676,8 @@ databases: programs #: every recipe of the database guide through a failover, lo
 test-differential: setup #: the same workloads directly and through the mesh, under a few faults (root)
 	$(SUITE) -run '^Test(AgainstDirect|CapturedRoleNameWithoutServers)$$' ./tests/e2e/differential
 differential: setup programs #: the same under every fault, with time limits and released proxies; FAULT=NAME runs some (root, idle machine)
-	FULL=1 $(SUITE) -v -parallel 1 -run '/($(FAULT))' -skip TestPoolTurnsToBulk ./tests/e2e/differential
+	@mkdir -p bin/differential
+	FULL=1 $(SUITE) -v -parallel 1 -artifacts -outputdir "$$PWD/bin/differential" -run '/($(FAULT))' -skip TestPoolTurnsToBulk ./tests/e2e/differential
 bench-pool: setup #: a connection pool that turns to bulk under a cap per flow, with and without multiplexing (root, idle machine)
 	FULL=1 $(SUITE) -v -run TestPoolTurnsToBulk ./tests/e2e/differential
 

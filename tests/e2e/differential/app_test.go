@@ -10,10 +10,13 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"os"
+	"slices"
 	"strings"
 	"sync"
 	"time"
 
+	"golang.org/x/net/netutil"
 	"golang.org/x/net/websocket"
 	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
@@ -25,6 +28,10 @@ import (
 
 // appArgument makes the test binary run the application instead of the tests.
 const appArgument = "application"
+
+// inOrderVariable makes the application serve the job services with a few workers, while other clients wait in the accept queue.
+// Otherwise, Go's scheduler lets calls overtake each other when the application is short of CPU time.
+const inOrderVariable = "SERVE_JOBS_IN_ORDER"
 
 // wire is the protocol that a client and the application speak.
 type wire int
@@ -64,6 +71,13 @@ var (
 		tcpService, http1Service, http2Service, grpcService, udpService, autoService, upgradedService, tcpMuxService, http1MuxService,
 	}
 
+	// overloadServices replace the others in TestOverload.
+	collectorService     = service{"collector", 8010, wireTCP, `protocol = "tcp"`}
+	autoCollectorService = service{"auto-collector", 8011, wireTCP, `protocol = "auto"`}
+	tcpJobService        = service{"tcp-jobs", 8012, wireTCP, `protocol = "tcp"`}
+	httpJobService       = service{"http-jobs", 8013, wireHTTP1, `protocol = "http"`}
+	overloadServices     = []service{collectorService, autoCollectorService, tcpJobService, httpJobService}
+
 	// controlService is how the test controls the application. It isn't part of the mesh.
 	controlService = service{name: "control", port: 8000, wire: wireHTTP1}
 )
@@ -77,12 +91,13 @@ type app struct {
 	listeners []*net.TCPListener
 	idleConns sync.Map // the keys are the *net.TCPConn between two HTTP/1.1 requests
 	polls     sync.Map // from the ID of a long poll to its chan struct{}
+	inbox     inbox
 }
 
 // runApp serves until the process is killed.
 func runApp() {
 	a := &app{}
-	for _, s := range services {
+	for _, s := range slices.Concat(services, overloadServices) {
 		a.start(s)
 	}
 
@@ -102,7 +117,12 @@ func (a *app) start(s service) {
 	socket, _ := check.Must(config.Listen(context.Background(), "tcp4", address)).(*net.TCPListener)
 	a.listeners = append(a.listeners, socket)
 
-	go func() { panic(a.serve(s.wire, gatedListener{socket, &a.accepting})) }()
+	var listener net.Listener = gatedListener{socket, &a.accepting}
+	if os.Getenv(inOrderVariable) != "" && (s == tcpJobService || s == httpJobService) {
+		listener = netutil.LimitListener(listener, 8)
+	}
+
+	go func() { panic(a.serve(s.wire, listener)) }()
 }
 
 func (a *app) serve(protocol wire, listener net.Listener) error {

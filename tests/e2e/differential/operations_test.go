@@ -49,6 +49,12 @@ func (a *app) operate(operation, peer string, input io.Reader, output io.Writer)
 		_, err = io.WriteString(output, greeting)
 	case "commands":
 		err = a.runCommands(peer, input, output)
+	case "record":
+		err = a.inbox.record(argument)
+	case "count-messages":
+		_, err = fmt.Fprint(output, a.inbox.count())
+	case "list-messages":
+		err = a.inbox.list(output)
 	case "reset":
 		err = errors.New("the client asked for a reset")
 	default:

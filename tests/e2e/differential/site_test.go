@@ -144,8 +144,12 @@ func (s *site) upstreams() route { return route{from: s.caller.Machine, address:
 
 // defineCaller defines a service that has an upstream for each service at the route's address.
 func (s *site) defineCaller(name string, upstreams route) {
+	s.caller.DefineService(name, upstreamBlocks(services, upstreams))
+}
+
+func upstreamBlocks(selected []service, upstreams route) string {
 	var body strings.Builder
-	for _, service := range services {
+	for _, service := range selected {
 		protocol := "tcp"
 		if service.wire == wireUDP {
 			protocol = "udp"
@@ -153,7 +157,7 @@ func (s *site) defineCaller(name string, upstreams route) {
 		fmt.Fprintf(&body, "upstream %q {\nlocal_address = %q\nlocal_port = %d\nprotocol = %q\n}\n",
 			service.name, upstreams.address, service.port, protocol)
 	}
-	s.caller.DefineService(name, body.String())
+	return body.String()
 }
 
 func (s *site) enableCapture() {

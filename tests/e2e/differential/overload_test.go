@@ -1,0 +1,259 @@
+//go:build integration
+
+package differential_test
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/machines"
+	"github.com/meshd/meshd/tests/testutil/meshtest"
+)
+
+// concurrentOverloads is how many overloads run at once. Each has three meshes, which mostly wait.
+const concurrentOverloads = 2
+
+// overload is a period in which a proxy can't keep up with its clients.
+type overload struct {
+	name string
+	// bottleneck selects the host whose proxy is slowed down. The direct control slows down the application instead.
+	bottleneck func(*site) *meshtest.Host
+	// slowDown returns after the duration, with the process running normally again.
+	slowDown  func(*overloadTrial, *machines.Process)
+	duration  time.Duration
+	workloads []messageWorkload
+	// short includes the overload in the short form.
+	short bool
+}
+
+// overloads lists the cases, longest first.
+func overloads() []overload {
+	// Together, these stay below the proxy's share of 20,000 file descriptors.
+	mixed := []messageWorkload{
+		{name: "steady one-way sender", to: collectorService, early: true, send: sendSteadily(1500)},
+		{name: "one-way burst", to: collectorService, send: sendAtOnce(3000, 0)},
+		{name: "lingering senders", to: collectorService, send: sendAtOnce(200, 3*time.Second)},
+		{name: "one-way burst to an auto port", to: autoCollectorService, send: sendAtOnce(100, 0)},
+		{name: "lingering senders to an auto port", to: autoCollectorService, send: sendAtOnce(100, 3*time.Second)},
+		{name: "established sender", to: collectorService, early: true, send: stayConnected},
+		{name: "new sender that stays connected", to: collectorService, send: stayConnected},
+		{name: "TCP pool", to: tcpJobService, send: fixedPool(30)},
+		{name: "HTTP pool", to: httpJobService, send: fixedPool(30)},
+	}
+
+	// This exceeds both that share and the accept queue, so the sender has to be pushed back.
+	flood := []messageWorkload{
+		{name: "steady one-way sender", to: collectorService, early: true, send: sendSteadily(9000)},
+		{name: "TCP pool", to: tcpJobService, send: fixedPool(30)},
+	}
+
+	pools := []messageWorkload{
+		{name: "established sender", to: collectorService, early: true, send: stayConnected},
+		{name: "TCP pool", to: tcpJobService, send: fixedPool(300)},
+		{name: "HTTP pool", to: httpJobService, send: fixedPool(300)},
+	}
+
+	templates := []overload{
+		{name: "paused 30s", slowDown: pauseProcess, duration: 30 * time.Second, workloads: mixed},
+		{name: "throttled with pools", slowDown: throttleProcess, duration: 20 * time.Second, workloads: pools},
+		{name: "paused 12s in a flood", slowDown: pauseProcess, duration: 12 * time.Second, workloads: flood},
+		{name: "paused 6s", slowDown: pauseProcess, duration: 6 * time.Second, workloads: mixed, short: true},
+		{name: "paused 1s", slowDown: pauseProcess, duration: time.Second, workloads: mixed},
+	}
+
+	var all []overload
+	for _, template := range templates {
+		caller, destination := template, template
+
+		caller.name = "overload caller " + template.name
+		caller.bottleneck = func(s *site) *meshtest.Host { return s.caller }
+		caller.short = false
+
+		destination.name = "overload destination " + template.name
+		destination.bottleneck = func(s *site) *meshtest.Host { return s.destination }
+
+		all = append(all, caller, destination)
+	}
+	return all
+}
+
+// TestOverload requires every numbered message to arrive exactly once, both directly and through a mesh with default settings.
+func TestOverload(t *testing.T) {
+	t.Parallel()
+
+	kinds := slices.DeleteFunc(addressKinds(), func(kind addressKind) bool { return !kind.short && !check.Full() })
+
+	var subtests errgroup.Group
+	subtests.SetLimit(concurrentOverloads)
+	for _, o := range overloads() {
+		if o.short || check.Full() {
+			subtests.Go(func() error {
+				t.Run(o.name, func(t *testing.T) { o.runOnEach(t, kinds) })
+				return nil
+			})
+		}
+	}
+	_ = subtests.Wait()
+}
+
+func (o overload) runOnEach(t *testing.T, kinds []addressKind) {
+	t.Helper()
+
+	var subtests sync.WaitGroup
+	for _, kind := range kinds {
+		subtests.Go(func() {
+			t.Run(kind.name, func(t *testing.T) { o.run(t, kind) })
+		})
+	}
+	subtests.Wait()
+}
+
+// overloadTrial is one overload on one kind of address.
+type overloadTrial struct {
+	*site
+	overload
+	senders *senderProcess
+}
+
+func (o overload) run(t *testing.T, kind addressKind) {
+	t.Helper()
+
+	s, routes := kind.startSite(t)
+	tr := &overloadTrial{site: s, overload: o, senders: s.startSenders(o, routes)}
+	check.Eventually(t, "the first messages arrive", func() bool { return s.countMessages() >= warmupMessages })
+
+	bottleneck := s.app
+	if s.Mesh != nil {
+		bottleneck = o.bottleneck(s).Proxy.Process
+	}
+	o.slowDown(tr, bottleneck)
+	tr.senders.Kill(healedSignal)
+	healedAt := time.Now()
+
+	reports := tr.senders.awaitReports(t)
+	tr.awaitMessages(reports)
+	received := s.listMessages()
+	t.Logf("%d messages arrived, ending %.1f s after the fault", s.countMessages(), time.Since(healedAt).Seconds())
+
+	for _, w := range o.workloads {
+		report := reports[w.name]
+		if len(report.Rejected) > 0 {
+			t.Logf("%s: %d of %d requests got a 503", w.name, len(report.Rejected), report.Sent)
+		}
+		for _, problem := range report.problems(received[w.name]) {
+			t.Errorf("%s (%s): %s", w.name, kind.name, problem)
+		}
+	}
+
+	if t.Failed() && s.Mesh != nil {
+		t.Logf("alerts:\n%s", s.Servers[0].Meshctl("alerts").Stdout)
+	}
+}
+
+// pauseProcess suspends a process, as a live migration or heavy swapping does. Its kernel keeps running.
+func pauseProcess(tr *overloadTrial, process *machines.Process) {
+	process.Freeze(tr.t)
+	defer process.Thaw(tr.t)
+
+	tr.senders.Kill(injectedSignal)
+	time.Sleep(tr.duration)
+
+	if process == tr.app {
+		return
+	}
+
+	received := tr.listMessages()
+	for _, w := range tr.workloads {
+		if !w.early && len(received[w.name]) > 0 {
+			tr.t.Errorf("the fault had no effect: %s bypassed the paused proxy", w.name)
+		}
+	}
+}
+
+// throttleProcess lets a process run for 5% of the time, as a CPU quota does.
+func throttleProcess(tr *overloadTrial, process *machines.Process) {
+	tr.senders.Kill(injectedSignal)
+
+	for end := time.Now().Add(tr.duration); time.Now().Before(end); {
+		check.NoError(tr.t, syscall.Kill(-process.PID(), syscall.SIGSTOP))
+		time.Sleep(95 * time.Millisecond)
+		process.Thaw(tr.t)
+		time.Sleep(5 * time.Millisecond)
+	}
+}
+
+// awaitMessages returns once the application has everything that was sent without an error, or messages have stopped arriving.
+func (tr *overloadTrial) awaitMessages(reports map[string]*sendReport) {
+	// TCP backs off, so the next retransmission can take as long as the fault did.
+	patience := tr.duration + 30*time.Second
+
+	count, lastArrival := 0, time.Now()
+	for ticks := time.Tick(250 * time.Millisecond); time.Since(lastArrival) < patience; <-ticks {
+		current := tr.countMessages()
+		if current == count {
+			continue
+		}
+		count, lastArrival = current, time.Now()
+
+		received := tr.listMessages()
+		missing := 0
+		for name, report := range reports {
+			silent, _ := report.lost(received[name])
+			missing += len(silent)
+		}
+		if missing == 0 {
+			return
+		}
+	}
+}
+
+// lost returns the numbers of the missing messages whose sender saw no error, and of those whose sender did.
+func (r *sendReport) lost(received arrivals) (silent, noticed []int) {
+	for number := range r.Sent {
+		switch {
+		case received[number] > 0 || r.Rejected[number]:
+		case r.Errors[number] == "":
+			silent = append(silent, number)
+		default:
+			noticed = append(noticed, number)
+		}
+	}
+	return silent, noticed
+}
+
+// problems describes everything that went wrong with a workload.
+func (r *sendReport) problems(received arrivals) (problems []string) {
+	add := func(what string, numbers []int) {
+		if len(numbers) == 0 {
+			return
+		}
+
+		first, last := slices.Min(numbers), slices.Max(numbers)
+		problem := fmt.Sprintf("%d of %d messages %s (between #%d and #%d) %s", len(numbers), r.Sent, what, first, last, r.Errors[first])
+		problems = append(problems, strings.TrimSpace(problem))
+	}
+
+	silent, noticed := r.lost(received)
+	add("were lost, and the sender saw no error", silent)
+	add("were lost, and the sender saw an error", noticed)
+
+	failed := slices.Collect(maps.Keys(r.Errors))
+	add("arrived, but the sender saw an error", slices.DeleteFunc(failed, func(number int) bool { return received[number] == 0 }))
+
+	arrived := slices.Collect(maps.Keys(received))
+	add("arrived more than once", slices.DeleteFunc(arrived, func(number int) bool { return received[number] == 1 }))
+
+	if len(received) == 0 {
+		problems = append(problems, "no message arrived")
+	}
+	return problems
+}

@@ -1,0 +1,326 @@
+//go:build integration
+
+package differential_test
+
+import (
+	"bufio"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"os"
+	"os/signal"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/machines"
+)
+
+const (
+	// senderArgument makes the test binary run the senders of an overload. In their own process, they have
+	// their own descriptor limit, and don't need a thread for each connection attempt.
+	senderArgument = "senders"
+
+	// These signals notify that process that the fault has started, and that it has ended.
+	injectedSignal = syscall.SIGUSR1
+	healedSignal   = syscall.SIGUSR2
+
+	// senderLifetime ends senders that hang. Until then, they wait as long as the kernel does.
+	senderLifetime = 2 * check.Timeout
+
+	// warmupMessages is how many messages arrive before the fault starts.
+	warmupMessages = 50
+
+	// A pool's call times out if it exceeds both of these limits. In a queue that is served in order, a call
+	// waits for one round of the pool's calls, so a slow machine or a pause alone never causes a timeout.
+	poolTimeout   = 5 * time.Second
+	maxPoolRounds = 4
+)
+
+var errRejected = errors.New("status 503")
+
+// messageWorkload is a kind of client that sends numbered messages.
+type messageWorkload struct {
+	name string
+	to   service
+	// early workloads start before the fault, and the others start with it.
+	early bool
+	send  func(*sender)
+}
+
+// senderJob is the argument of the senders' process.
+type senderJob struct {
+	Overload string
+	// Addresses has the host and port for each service name.
+	Addresses  map[string]string
+	User       int
+	ReportFile string
+}
+
+// sendReport is what a workload's senders have seen. Messages are numbered from zero.
+type sendReport struct {
+	Sent   int
+	Errors map[int]string
+	// Rejected has the HTTP requests that got a 503, which an overloaded proxy is allowed to send.
+	Rejected map[int]bool
+}
+
+// senderProcess is the test's handle on the senders.
+type senderProcess struct {
+	*machines.Process
+	reportFile string
+}
+
+func (s *site) startSenders(o overload, routes map[service]route) *senderProcess {
+	job := senderJob{Overload: o.name, Addresses: map[string]string{}, ReportFile: s.caller.Machine.Path("senders.json")}
+	for to, via := range routes {
+		job.Addresses[to.name] = fmt.Sprint(via.address, ":", to.port)
+		job.User = via.user
+	}
+
+	process := s.caller.Machine.Start("senders", check.Must(os.Executable()), senderArgument, string(check.Must(json.Marshal(job))))
+	return &senderProcess{Process: process, reportFile: job.ReportFile}
+}
+
+// awaitReports returns the reports by workload, once everything is sent.
+func (p *senderProcess) awaitReports(t *testing.T) (reports map[string]*sendReport) {
+	t.Helper()
+
+	check.Within(t, senderLifetime+check.Timeout, "the senders finish", func() string {
+		if !p.Running() {
+			t.Fatalf("the senders exited: %v", p.Err())
+		}
+		if err := json.Unmarshal(check.Must(os.ReadFile(p.reportFile)), &reports); err != nil {
+			return "their report is incomplete"
+		}
+		return ""
+	})
+	return reports
+}
+
+// runSenders runs a senderJob, writes the reports, and then keeps the remaining connections open until the process is killed.
+func runSenders(argument string) {
+	var job senderJob
+	if err := json.Unmarshal([]byte(argument), &job); err != nil {
+		panic(err)
+	}
+
+	reportFile := check.Must(os.Create(job.ReportFile))
+	if err := syscall.Setuid(job.User); err != nil {
+		panic(err)
+	}
+
+	// Changing the user clears the signal that ends this process with the test, so it needs its own limit.
+	time.AfterFunc(2*senderLifetime, func() { panic("the test didn't stop the senders") })
+
+	all := overloads()
+	selected := all[slices.IndexFunc(all, func(o overload) bool { return o.name == job.Overload })]
+	injected, healed := closedOnSignal(injectedSignal), closedOnSignal(healedSignal)
+	dialer := net.Dialer{KeepAlive: -1, Deadline: time.Now().Add(senderLifetime)}
+
+	reports := map[string]*sendReport{}
+	var running sync.WaitGroup
+	for _, w := range selected.workloads {
+		s := &sender{
+			workload: w, address: job.Addresses[w.to.name], dialer: dialer, injected: injected, healed: healed,
+			report: sendReport{Errors: map[int]string{}, Rejected: map[int]bool{}},
+		}
+		reports[w.name] = &s.report
+
+		running.Go(func() {
+			if !w.early {
+				<-injected
+			}
+			w.send(s)
+		})
+	}
+	running.Wait()
+
+	if err := json.NewEncoder(reportFile).Encode(reports); err != nil {
+		panic(err)
+	}
+	select {}
+}
+
+func closedOnSignal(which os.Signal) <-chan struct{} {
+	ctx, _ := signal.NotifyContext(context.Background(), which)
+	return ctx.Done()
+}
+
+// sender is the environment of a messageWorkload.
+type sender struct {
+	workload messageWorkload
+	address  string
+	dialer   net.Dialer
+	// injected and healed are closed when the fault has started, and when it has ended.
+	injected, healed <-chan struct{}
+
+	mu     sync.Mutex
+	report sendReport
+}
+
+// send calls deliver with the operation that records the next message, and notes the outcome.
+func (s *sender) send(deliver func(operation string) error) {
+	s.mu.Lock()
+	number := s.report.Sent
+	s.report.Sent++
+	s.mu.Unlock()
+
+	err := deliver(fmt.Sprintf("record/%s/%d", s.workload.name, number))
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch {
+	case errors.Is(err, errRejected):
+		s.report.Rejected[number] = true
+	case err != nil:
+		s.report.Errors[number] = err.Error()
+	}
+}
+
+func (s *sender) dial() (net.Conn, error) {
+	conn, err := s.dialer.Dial("tcp4", s.address)
+	if err != nil {
+		return nil, err
+	}
+	return conn, conn.SetDeadline(s.dialer.Deadline)
+}
+
+// sendOneWay connects, sends, lingers and closes, as Graphite and syslog clients do. The application doesn't respond.
+func (s *sender) sendOneWay(linger time.Duration) {
+	s.send(func(operation string) error {
+		conn, err := s.dial()
+		if err != nil {
+			return err
+		}
+
+		_, err = fmt.Fprintf(conn, "commands\n%s\n", operation)
+		time.Sleep(linger)
+		return errors.Join(err, conn.Close())
+	})
+}
+
+// sendSteadily sends one message after another, at 1,000 per second. The count starts with the fault.
+func sendSteadily(count int) func(*sender) {
+	return func(s *sender) {
+		for !isClosed(s.injected) {
+			s.sendOneWay(0)
+			time.Sleep(time.Millisecond)
+		}
+
+		start := time.Now()
+		for i := range count {
+			time.Sleep(time.Duration(i)*time.Millisecond - time.Since(start))
+			s.sendOneWay(0)
+		}
+	}
+}
+
+// sendAtOnce starts many one-way senders at the same time.
+func sendAtOnce(count int, linger time.Duration) func(*sender) {
+	return func(s *sender) {
+		var senders sync.WaitGroup
+		for range count {
+			senders.Go(func() { s.sendOneWay(linger) })
+		}
+		senders.Wait()
+	}
+}
+
+// stayConnected sends messages on one connection until the fault has ended, and never closes it.
+func stayConnected(s *sender) {
+	conn, err := s.dial()
+	if err == nil {
+		_, err = io.WriteString(conn, "commands\n")
+
+		// This also keeps the garbage collector from closing the connection.
+		time.AfterFunc(2*senderLifetime, func() { _ = conn.Close() })
+	}
+
+	for more := true; more; more = err == nil && !isClosed(s.healed) {
+		time.Sleep(20 * time.Millisecond)
+		s.send(func(operation string) error {
+			if err == nil {
+				_, err = fmt.Fprintln(conn, operation)
+			}
+			return err
+		})
+	}
+}
+
+// fixedPool runs workers that make one call after another, each on a new connection.
+// They continue after the fault for long enough that an overtaken call times out.
+func fixedPool(workers int64) func(*sender) {
+	return func(s *sender) {
+		var served, startedAfterFault atomic.Int64
+
+		timedCall := func(operation string) error {
+			start, servedBefore := time.Now(), served.Load()
+			if err := s.call(operation); err != nil {
+				time.Sleep(time.Second) // a worker backs off after a failure
+				return err
+			}
+
+			others := served.Add(1) - 1 - servedBefore
+			if waited := time.Since(start); waited > poolTimeout && others > maxPoolRounds*workers {
+				return fmt.Errorf("timed out: the call waited %.1f s, while the pool's %d workers finished %d others", waited.Seconds(), workers, others)
+			}
+			return nil
+		}
+
+		var pool sync.WaitGroup
+		for range workers {
+			pool.Go(func() {
+				for !isClosed(s.healed) || startedAfterFault.Add(1) <= (maxPoolRounds+1)*workers {
+					s.send(timedCall)
+				}
+			})
+		}
+		pool.Wait()
+	}
+}
+
+// call runs an operation on a new connection, and waits for the response.
+func (s *sender) call(operation string) error {
+	conn, err := s.dial()
+	if err != nil {
+		return err
+	}
+	defer conn.Close() //nolint:errcheck // the response decides the outcome
+
+	if s.workload.to.wire == wireTCP {
+		if _, err := fmt.Fprintf(conn, "commands\n%s\necho\n", operation); err != nil {
+			return err
+		}
+		return expectNext(conn, greeting)
+	}
+
+	request := &http.Request{Method: http.MethodPost, URL: &url.URL{Host: "app", Path: "/" + operation}}
+	if err := request.Write(conn); err != nil {
+		return err
+	}
+
+	response, err := http.ReadResponse(bufio.NewReader(conn), request)
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close() //nolint:errcheck // only the status matters
+
+	switch response.StatusCode {
+	case http.StatusOK:
+		return nil
+	case http.StatusServiceUnavailable:
+		return errRejected
+	default:
+		return fmt.Errorf("status %d, mesh-error %q", response.StatusCode, response.Header.Get("Mesh-Error"))
+	}
+}
