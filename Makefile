@@ -100,8 +100,9 @@ FAULT_PKGS := ./tests/fault $(addprefix ./tests/fault/,cluster disk faultfs hist
 CONSUL_PKGS := $(addprefix ./tests/interop/,consultest consul sidecars)
 # The store's tests on the real Consul 1.8.7, which needs the smaller transactions of the fault tag.
 CONSUL_STORE_SUITE := $(SUITE) -tags integration,fault -parallel 8 ./tests/fault/stores -run RealConsul
-# CI upgrades a mesh from the first and the latest release. `make fault` also runs those in between.
-NIGHTLY_UPGRADES := ^TestUpgrade$$/^v0\.[2-4]\.
+# Each release takes minutes to build, so CI and the suites' small sizes build only the first and the latest.
+ci: export FEW_RELEASES := 1
+test-%: export FEW_RELEASES := $(if $(FULL),,1)
 
 # The lanes of `make ci`: a niceness, then targets that run in order. Two lanes of tests
 # keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
@@ -242,7 +243,7 @@ test-hybrid: setup-nomad #: VMs, containers and Nomad allocations in one mesh (r
 # make test runs the history package.
 .PHONY: test-fault
 test-fault: setup-stores programs #: servers, networks and disks fail while clients use them (root)
-	$(SUITE) -p 1 -parallel 3 -skip '$(NIGHTLY_UPGRADES)' $(filter-out %/history,$(FAULT_PKGS))
+	$(SUITE) -p 1 -parallel 3 $(filter-out %/history,$(FAULT_PKGS))
 	$(CONSUL_STORE_SUITE) -skip 'Migrates|/bounded_journal'
 
 .PHONY: verdicts

@@ -13,10 +13,10 @@ import (
 	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
-// TestReleases runs the mesh-proxy of each release with today's agent and today's mesh-proxy.
+// TestReleases runs the mesh-proxy of each selected release with today's agent and today's mesh-proxy.
 func TestReleases(t *testing.T) {
 	t.Parallel()
-	for _, release := range programs.Releases() {
+	for _, release := range programs.SelectedReleases() {
 		t.Run(release.Version, func(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()

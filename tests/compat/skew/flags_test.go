@@ -19,7 +19,7 @@ import (
 func TestFlagsStay(t *testing.T) {
 	t.Parallel()
 	currentHelp := map[string]string{} // most commands are in every release
-	for _, release := range programs.Releases() {
+	for _, release := range programs.SelectedReleases() {
 		older := offered(t, cluster.ReleasePrograms(release))
 		n := len(older)
 		for _, command := range slices.Sorted(maps.Keys(older)) {

@@ -32,11 +32,11 @@ type fleet struct {
 	changes int // made by awaitPropagation
 }
 
-// TestUpgrade upgrades a mesh from each release in the order of docs/operations/upgrade.md,
+// TestUpgrade upgrades a mesh from each selected release in the order of docs/operations/upgrade.md,
 // and downgrades it again, while clients write and requests pass through two proxies.
 // No mix of versions loses a write or a request.
 func TestUpgrade(t *testing.T) {
-	for _, release := range programs.Releases() {
+	for _, release := range programs.SelectedReleases() {
 		t.Run(release.Version, func(t *testing.T) { upgrade(t, cluster.ReleasePrograms(release), cluster.Programs()) })
 	}
 }

@@ -18,7 +18,8 @@ import (
 func TestIncidentsWithAnOlderServer(t *testing.T) {
 	t.Parallel()
 
-	m := meshtest.Start(t, meshtest.Config{Servers: 3, ServerReleases: []programs.Release{programs.MustRelease("v0.3.0")}})
+	release := programs.ReleaseOrSkip(t, "v0.3.0")
+	m := meshtest.Start(t, meshtest.Config{Servers: 3, ServerReleases: []programs.Release{release}})
 	older := m.Servers[0]
 
 	m.Apply(`service "db" { ports = [{ name = "main" }] }`)
@@ -43,7 +44,7 @@ func TestIncidentsWithAnOlderServer(t *testing.T) {
 
 	// The older release must replay and preserve a silence that it doesn't understand.
 	m.Meshctl("alerts", "silence", "--service", "db", "--for", "1h", "--comment", "planned")
-	older.Upgrade(programs.MustRelease("v0.3.0"))
+	older.Upgrade(release)
 	m.AwaitCluster()
 	checkLevel(t, m, "after a silence and a downgrade", 1)
 

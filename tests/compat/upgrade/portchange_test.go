@@ -16,6 +16,7 @@ import (
 func TestDowngradeDuringPortChange(t *testing.T) {
 	t.Parallel()
 
+	release := programs.ReleaseOrSkip(t, "v0.2.0")
 	m := meshtest.Start(t, meshtest.Config{})
 	m.Apply("service \"api\" {\n port \"old\" { protocol = \"http\" }\n}")
 	m.Meshctl("intention", "allow", "web", "api")
@@ -31,7 +32,7 @@ func TestDowngradeDuringPortChange(t *testing.T) {
 	client := host.Client(&http.Transport{DisableKeepAlives: true})
 	meshtest.AwaitResponse(t, client, url, hello)
 
-	m.Servers[0].Upgrade(programs.MustRelease("v0.2.0"))
+	m.Servers[0].Upgrade(release)
 
 	// The older server must learn of changes in health, which also proves that the agent has reconnected.
 	define(ports.Free(t))

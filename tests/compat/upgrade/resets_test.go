@@ -25,12 +25,15 @@ func TestResetsAcrossReleases(t *testing.T) {
 	t.Parallel()
 
 	m := meshtest.Start(t, meshtest.Config{})
-	hosts := map[string]*meshtest.Host{
-		"old": m.Join("vm-a", meshtest.HostConfig{Proxy: programs.MustRelease("v0.5.0")}),
-		"new": m.Join("vm-b", meshtest.HostConfig{}),
+	hosts := map[string]*meshtest.Host{"new": m.Join("vm-b", meshtest.HostConfig{})}
+	pairs := []string{"new-new"}
+
+	if release := programs.MustRelease("v0.5.0"); release.Selected() {
+		hosts["old"] = m.Join("vm-a", meshtest.HostConfig{Proxy: release})
+		pairs = append(pairs, "old-new", "new-old")
 	}
 
-	for _, pair := range []string{"old-new", "new-old", "new-new"} {
+	for _, pair := range pairs {
 		caller, destination, _ := strings.Cut(pair, "-")
 		web, api := "web-"+pair, "api-"+pair
 

@@ -20,7 +20,9 @@ const taggedDatabase = `service_policy "db" {
   %s
 }`
 
-// TestSubsetsFollowTags moves a tag between two TCP instances, with callers on the checkout and on 0.5.0.
+const failoverRule = `failover_rules = [{ from = { subset = "primary" }, to = [{ subset = "all" }] }]`
+
+// TestSubsetsFollowTags moves a tag between two TCP instances.
 func TestSubsetsFollowTags(t *testing.T) {
 	t.Parallel()
 
@@ -41,29 +43,6 @@ func TestSubsetsFollowTags(t *testing.T) {
 	tagTwo("primary")
 	meshtest.AwaitResponse(t, pool, url, "200 [] two")
 
-	// An older agent can join after the feature level has risen.
-	release := programs.MustRelease("v0.5.0")
-	older := m.Join("vm-c", meshtest.HostConfig{Agent: release, Proxy: release})
-	olderURL, olderClient := older.DefineCaller("web", "db"), older.Client(&http.Transport{DisableKeepAlives: true})
-
-	applyPolicy := func(failover string) {
-		file := m.Servers[0].Machine.Write(fmt.Sprintf(taggedDatabase, failover), 0o644, "policy.hcl")
-		m.MeshctlWait("apply", "-f", file)
-	}
-
-	// This control shows that nothing else keeps the older host from reaching db.
-	m.Apply(`route "db" { rules = [{ to = [{ subset = "all" }] }] }`)
-	meshtest.AwaitResponse(t, olderClient, olderURL, "200 [] one")
-	m.Meshctl("delete", "route", "db")
-	applyPolicy(`zones = "off"`) // a later change to wait for
-	requireNoResponses(t, olderClient, olderURL)
-	m.AwaitOutput("subset rules match nothing", "explain", "web", "db")
-
-	// The primary is healthy, so the older host must not fail over.
-	applyPolicy(`failover = [{ subset = "all" }]`)
-	requireNoResponses(t, olderClient, olderURL)
-	applyPolicy("")
-
 	tagTwo("replica")
 	check.Within(t, check.Timeout, "the demoted instance's session is closed", func() string {
 		if got := meshtest.Get(pool, url); strings.HasPrefix(got, "200") {
@@ -74,9 +53,48 @@ func TestSubsetsFollowTags(t *testing.T) {
 	})
 	requireNoResponses(t, pool, url)
 
-	applyPolicy(`failover_rules = [{ from = { subset = "primary" }, to = [{ subset = "all" }] }]`)
+	applyDatabasePolicy(m, failoverRule)
 	meshtest.AwaitResponse(t, host.Client(&http.Transport{DisableKeepAlives: true}), url, "200 [] one")
-	requireNoResponses(t, olderClient, olderURL)
+}
+
+// TestSubsetRulesWithAnOlderCaller checks that a 0.5.0 host, which lacks subset rules, never reaches a wrong instance.
+func TestSubsetRulesWithAnOlderCaller(t *testing.T) {
+	t.Parallel()
+
+	release := programs.ReleaseOrSkip(t, "v0.5.0")
+	m := meshtest.Start(t, meshtest.Config{})
+	tag := taggedInstance(m.Join("vm-a", meshtest.HostConfig{}), "one")
+	tag("primary")
+	m.Apply(fmt.Sprintf(taggedDatabase, ""))
+	m.Meshctl("intention", "allow", "web", "db")
+
+	// An older agent can join after the feature level has risen.
+	older := m.Join("vm-b", meshtest.HostConfig{Agent: release, Proxy: release})
+	url, client := older.DefineCaller("web", "db"), older.Client(&http.Transport{DisableKeepAlives: true})
+
+	// This control shows that nothing else keeps the older host from reaching db.
+	m.Apply(`route "db" { rules = [{ to = [{ subset = "all" }] }] }`)
+	meshtest.AwaitResponse(t, client, url, "200 [] one")
+	m.Meshctl("delete", "route", "db")
+	applyDatabasePolicy(m, `zones = "off"`) // a later change to wait for
+	requireNoResponses(t, client, url)
+	m.AwaitOutput("subset rules match nothing", "explain", "web", "db")
+
+	// The primary is healthy, so the older host must not fail over.
+	applyDatabasePolicy(m, `failover = [{ subset = "all" }]`)
+	requireNoResponses(t, client, url)
+
+	// It doesn't follow failover rules either, even without a primary.
+	tag("replica")
+	m.AwaitOutput("replica", "instances", "db", "-o", "json")
+	applyDatabasePolicy(m, failoverRule)
+	requireNoResponses(t, client, url)
+}
+
+// applyDatabasePolicy applies taggedDatabase with one more setting, and waits until the proxies have it.
+func applyDatabasePolicy(m *meshtest.Mesh, setting string) {
+	file := m.Servers[0].Machine.Write(fmt.Sprintf(taggedDatabase, setting), 0o644, "policy.hcl")
+	m.MeshctlWait("apply", "-f", file)
 }
 
 // taggedInstance starts an application, and returns a function that registers it as db with a tag.

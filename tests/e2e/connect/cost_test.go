@@ -11,6 +11,7 @@ import (
 
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
+	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
 const costRounds, callsPerRound = 9, 500
@@ -31,7 +32,7 @@ func TestCost(t *testing.T) {
 	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{})
 	r.awaitHolding()
 
-	older := r.addCaller("c", meshtest.HostConfig{Proxy: withoutHolding()})
+	older := r.addCaller("c", meshtest.HostConfig{Proxy: programs.MustRelease(withoutHolding)})
 	r.awaitMesh(older)
 
 	for _, port := range []int{tcpPort, httpPort} {

@@ -16,7 +16,8 @@ import (
 
 func isServed(result string) bool { return result == served }
 
-func withoutHolding() programs.Release { return programs.MustRelease("v0.4.0") }
+// withoutHolding is the last release that doesn't hold SYNs.
+const withoutHolding = "v0.4.0"
 
 // watchForLeaks fails the test if, before stop is called, a denied call is served or a captured one leaves the host directly.
 func (r *rig) watchForLeaks() (stop func()) {
@@ -70,26 +71,18 @@ func TestProcessFailures(t *testing.T) {
 		r.awaitHolding()
 	}
 
-	// A hot restart in either direction.
-	proxy.Upgrade(meshtest.Checkout())
-	r.awaitHolding()
-	proxy.Upgrade(withoutHolding())
-	r.awaitAcceptingFirst()
+	// A hot restart.
 	proxy.Upgrade(meshtest.Checkout())
 	r.awaitHolding()
 	stopTCP()
 	stopHTTP()
 
-	// The proxy that replaces a killed one gets the same sockets, and may not know that they ignore SYNs.
+	// The proxy that replaces a killed one gets the same sockets.
 	defer r.keepCalling(r.as(allowedUser), r.at(tcpPort), func(string) bool { return true })()
 
 	proxy.Kill()
-	proxy.Install(withoutHolding())
 	proxy.Start()
 	r.await(r.as(allowedUser), r.at(tcpPort), served)
-	r.awaitAcceptingFirst()
-
-	proxy.Upgrade(meshtest.Checkout())
 	r.awaitHolding()
 
 	agent.Kill()
@@ -101,6 +94,39 @@ func TestProcessFailures(t *testing.T) {
 	r.awaitHolding()
 
 	r.logOverflow()
+}
+
+func TestDowngradeToProxyWithoutHolding(t *testing.T) {
+	release := programs.ReleaseOrSkip(t, withoutHolding)
+	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{})
+	proxy := r.caller.Proxy
+	r.awaitHolding()
+
+	stopWatching := r.watchForLeaks()
+	defer stopWatching()
+
+	// No call fails during a hot restart in either direction.
+	stopTCP := r.keepCalling(r.as(allowedUser), r.at(tcpPort), isServed)
+	stopHTTP := r.keepCalling(r.as(allowedUser), r.at(httpPort), isServed)
+
+	proxy.Upgrade(release)
+	r.awaitAcceptingFirst()
+	proxy.Upgrade(meshtest.Checkout())
+	r.awaitHolding()
+	stopTCP()
+	stopHTTP()
+
+	// An older proxy that replaces a killed one doesn't know that its sockets ignore SYNs.
+	defer r.keepCalling(r.as(allowedUser), r.at(tcpPort), func(string) bool { return true })()
+
+	proxy.Kill()
+	proxy.Install(release)
+	proxy.Start()
+	r.await(r.as(allowedUser), r.at(tcpPort), served)
+	r.awaitAcceptingFirst()
+
+	proxy.Upgrade(meshtest.Checkout())
+	r.awaitHolding()
 }
 
 // logOverflow fills the log of a frozen proxy with the SYNs of a user that isn't captured.
@@ -137,15 +163,20 @@ func (r *rig) awaitWarning(reason string) {
 	})
 }
 
-func TestUnavailable(t *testing.T) {
-	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{Agent: withoutHolding(), Proxy: withoutHolding()})
+func TestDestinationWithoutHolding(t *testing.T) {
+	release := programs.ReleaseOrSkip(t, withoutHolding)
+	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{Agent: release, Proxy: release})
 	r.awaitHolding()
 
 	// An older destination reports the outcome only for TCP.
 	r.compare(served)
 	r.app.stop()
 	r.compare(refused, r.at(tcpPort))
-	r.app.start()
+}
+
+func TestUnavailable(t *testing.T) {
+	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{})
+	r.awaitHolding()
 
 	r.caller.Agent.Wrapper = []string{"setpriv", "--bounding-set", "-net_raw"}
 	r.caller.Agent.Restart()

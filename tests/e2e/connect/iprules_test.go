@@ -61,18 +61,22 @@ func TestOtherProgramsIPRules(t *testing.T) {
 	shell("ip rule delete pref 748")
 
 	// 0.5.0 adds its rules at their fixed priorities, and keeps the moved ones.
+	release := programs.MustRelease("v0.5.0")
 	downgrade := func() {
-		host.Agent.Upgrade(programs.MustRelease("v0.5.0"))
+		host.Agent.Upgrade(release)
 		check.Eventually(t, "0.5.0 adds its rules", func() bool { return strings.Contains(ipRules(), "\n746:") })
 		r.expect(r.as(allowedUser), r.at(tcpPort), served)
 	}
 
-	stopCalling := r.keepCalling(r.as(allowedUser), r.at(tcpPort), isServed)
-	downgrade()
-	host.Agent.Upgrade(meshtest.Checkout())
-	awaitMoved()
-	downgrade()
-	stopCalling()
+	if release.Selected() {
+		stopCalling := r.keepCalling(r.as(allowedUser), r.at(tcpPort), isServed)
+		downgrade()
+		host.Agent.Upgrade(meshtest.Checkout())
+		awaitMoved()
+		downgrade()
+		stopCalling()
+	}
+
 	stopWatching()
 
 	host.Meshctl("capture", "off")

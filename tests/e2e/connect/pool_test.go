@@ -62,7 +62,8 @@ func TestReservationsShareLinks(t *testing.T) {
 
 // With multiplex = true, 0.5.0 accepts any session as a channel, and would send a receipt without dialing.
 func TestReservationsAtAnOlderDestination(t *testing.T) {
-	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{Proxy: programs.MustRelease("v0.5.0")})
+	release := programs.ReleaseOrSkip(t, "v0.5.0")
+	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{Proxy: release})
 	r.awaitHolding()
 
 	policy := "kind: service_policy\nname: api\nmultiplex: true\n"

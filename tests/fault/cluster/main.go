@@ -42,7 +42,7 @@ func Main(m *testing.M, packages ...string) int {
 	})
 }
 
-// MainWithReleases is Main for a package that also runs the programs of every release.
+// MainWithReleases is Main for a package that also runs the programs of the selected releases.
 // See [ReleasePrograms].
 func MainWithReleases(m *testing.M) int {
 	flag.Parse()

@@ -10,7 +10,7 @@ import (
 func ReleasePrograms(release shared.Release) string { return filepath.Join(programs, release.Version) }
 
 func installReleases(dir string) error {
-	for _, release := range shared.Releases() {
+	for _, release := range shared.SelectedReleases() {
 		if err := release.Install(filepath.Join(dir, release.Version), shared.Meshd, shared.MeshProxy, shared.Meshctl); err != nil {
 			return err
 		}

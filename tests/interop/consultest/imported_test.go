@@ -79,11 +79,13 @@ func TestImportedServicesRegisterAgain(t *testing.T) {
 	expect("pg", "")
 
 	// 0.5.0 reads the files and keeps the registrations. It doesn't know that pg is retired, but keeps that record.
-	h.Agent.Stop()
-	h.Agent.Install(programs.MustRelease("v0.5.0"))
-	h.StartAgent()
-	expect("pg", "pg pg/db1 [primary]")
-	expect(orders.Name, "Order_Service orders/1 [replica]")
+	if release := programs.MustRelease("v0.5.0"); release.Selected() {
+		h.Agent.Stop()
+		h.Agent.Install(release)
+		h.StartAgent()
+		expect("pg", "pg pg/db1 [primary]")
+		expect(orders.Name, "Order_Service orders/1 [replica]")
+	}
 
 	h.Agent.Stop()
 	h.Agent.Install(meshtest.Checkout())

@@ -1,4 +1,4 @@
-// Prebuild builds the programs of the checkout and of every release into bin/tests.
+// Prebuild builds the programs of the checkout and of the selected releases into bin/tests.
 // Suites that run without a network can't download the modules of a release themselves.
 package main
 
@@ -24,7 +24,7 @@ func prebuild() error {
 	}
 	mesh := []string{programs.Meshd, programs.MeshProxy, programs.Meshctl}
 	errs := []error{programs.Install(dir, mesh...)}
-	for _, release := range programs.Releases() {
+	for _, release := range programs.SelectedReleases() {
 		errs = append(errs, release.Install(dir, mesh...))
 	}
 	return errors.Join(append(errs, os.RemoveAll(dir))...)
