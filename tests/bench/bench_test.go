@@ -154,7 +154,7 @@ func TestEnvoyAndRelease(t *testing.T) {
 	}
 }
 
-// One row of each kind in the load suite, and then a rerun that keeps the others.
+// One row of each kind in the load suite, and then a rerun that replaces one table.
 func TestLoadSuite(t *testing.T) {
 	check.NoError(t, machines.NeedRoot())
 	dir, bench, mesh := install(t, "haproxy", "nft")
@@ -162,10 +162,10 @@ func TestLoadSuite(t *testing.T) {
 	page := filepath.Join(dir, "page.md")
 
 	for _, args := range [][]string{
-		{"-only", "overload-destination,idle-sessions,bursts,resets,adopted-pool,gateway-rsa"},
-		{"-only", "resets", "-keep", filepath.Join(dir, "bench.json")},
+		{"-only", "overload-tcp-destination,idle-sessions,bursts,resets,adopted-pool,gateway-rsa", "-write", page},
+		{"-only", "bursts,resets", "-update", page},
 	} {
-		cmd := command(dir, bench, mesh, append(args, "-peers", "HAProxy", "-write", page)...)
+		cmd := command(dir, bench, mesh, append(args, "-peers", "HAProxy")...)
 		cmd.Args = slices.Insert(cmd.Args, 1, "load")
 		if out, err := cmd.CombinedOutput(); err != nil {
 			t.Fatalf("%v\n%s", err, out)
@@ -175,9 +175,10 @@ func TestLoadSuite(t *testing.T) {
 
 	text := string(check.Must(os.ReadFile(page)))
 	for _, want := range []string{
-		"): overload-destination, idle-sessions, bursts, adopted-pool, gateway-rsa\n",
-		"| destination's proxy | mesh-proxy | ",
-		"| destination's proxy | HAProxy | ",
+		"\nThis table was measured separately, on ",
+		"| TCP for 15 s, destination's proxy | mesh-proxy | ",
+		"| TCP for 15 s, destination's proxy | HAProxy | ",
+		"\n## Method\n",
 		"\n## Idle sessions\n",
 		"| recurring burst of 200 | 1 | ",
 		"| session that ends with a reset | 1 | ",

@@ -10,13 +10,13 @@ import (
 )
 
 const loadUsage = "```sh\n" +
-	"make bench-load                                  # 12 minutes; regenerates this page\n" +
+	"make bench-load                                  # 18 minutes; regenerates this page\n" +
 	"make bench-load BENCH_LOAD='-only resets -json=' # one row, without saving it\n" +
+	"make bench-load BENCH_LOAD='-only overload -update docs/benchmarks-load.md' # replaces one table\n" +
 	"```\n\n" +
 	"The benchmark needs root, an idle machine with two CPUs, the cgroup CPU controller, and a limit of 20,000 " +
 	"open files. `-mesh-proxy` and `-base` accept a binary that has `meshd` and `meshctl` next to it.\n" +
-	"Results are saved in `bin/bench-load.json` during the run. To measure one row again and keep the others, run " +
-	"`bin/bench load -only ROW -keep bin/bench-load.json -write docs/benchmarks-load.md`.\n" +
+	"Results are saved in `bin/bench-load.json` during the run. `-update` needs all rows of a table.\n" +
 	"Afterward, run `go test ./tests/bench/headline -update` to update the README.\n"
 
 // loadPage is the load suite's report as documentation.
@@ -39,23 +39,23 @@ func (r *report) loadPage() harness.Page {
 }
 
 func (r *report) loadMethod() []string {
-	spike := fullSpike()
+	spike := fullSpike(shortSpike)
 
 	return []string{
 		"**Contenders, turns and ratios** follow the [proxy benchmarks](benchmarks.md#method). *base* is the release " +
-			"that is listed at the top, and *control* is a second copy of mesh-proxy. Every proxy gives a TCP " +
+			"that is listed with the run, and *control* is a second copy of mesh-proxy. Every proxy gives a TCP " +
 			"session a dedicated connection between the hops. HAProxy and Envoy resume TLS sessions.",
 		fmt.Sprintf("**Capacity:** A cgroup limits the bottleneck to %d%% of a core, in periods of 100 ms. Capacity "+
 			"is the rate of successful calls that %d callers reach under that limit, calling back to back for %s "+
-			"through warm proxies. Each call opens a connection, fetches 100 B, and times out after %s. Half go to an "+
-			"HTTP service, and half to a TCP service, of five instances each. A faster proxy gets a larger spike.",
+			"through warm proxies. Each call opens a connection, fetches 100 B, and times out after %s. The HTTP "+
+			"service and the TCP service each have five instances. A faster proxy gets a larger spike.",
 			bottleneckPercent, load.CapacityCallers, spike.Calibration, spike.Timeout),
 		fmt.Sprintf("**Overload:** Calls start on schedule, whether or not earlier ones have finished. Goodput counts "+
-			"only the calls that succeed before the spike ends. It can exceed the capacity if a proxy sheds "+
-			"its more expensive calls. A proxy has recovered once %.0f%% of the calls that "+
-			"start in each remaining second succeed, for at least %s. The contenders run at the same time. "+
+			"only the calls that succeed before the spike ends. A proxy has recovered once %.0f%% of the calls that "+
+			"start in each second succeed, for %s in a row. The measurement ends then, or if the recovery takes over "+
+			"%.0fs. The contenders run at the same time. "+
 			"*Client delay* is the p99 of how late calls started. Above %s, the result is inconclusive.",
-			100*load.HealthyShare, stableFor, maxClientDelay),
+			100*load.HealthyShare, spike.Stable, maxRecovery.Seconds(), maxClientDelay),
 		fmt.Sprintf("**Load shedding:** mesh-proxy has its default settings. In the overload rows, HAProxy and Envoy "+
 			"are tuned for this traffic, and queue calls beyond %d connections per instance. HAProxy queues them for "+
 			"one second, with `abortonclose`. Envoy's circuit breakers allow %d queued requests, and as many TCP "+
@@ -90,20 +90,18 @@ func (r *report) singleRows(s section, cells func(result *rowResult, name string
 }
 
 func (r *report) overloadTable() harness.Table {
-	spike := fullSpike()
-
 	return harness.Table{
 		Title: "Overload",
 		Intro: fmt.Sprintf("One proxy is short of CPU. Traffic rises from %.1f to %.1f times the contender's own "+
-			"measured capacity for %s, and then drops back. These are single measurements, so compare mesh-proxy "+
-			"with its control to see the noise.", load.NormalLoad, load.SpikeLoad, spike.During),
+			"measured capacity, and then drops back. These are single measurements, so compare mesh-proxy "+
+			"with its control to see the noise.", load.NormalLoad, load.SpikeLoad),
 		Columns: []string{
-			"bottleneck", "proxy", "capacity", "success before", "goodput", "÷ capacity", "recovery", "client delay",
+			"spike and bottleneck", "proxy", "capacity", "success before", "goodput", "÷ capacity", "recovery", "client delay",
 		},
 		Rows: r.singleRows(overloadSection, func(result *rowResult, name string, m measurement) []string {
 			recovery := fmt.Sprintf("%.0f s", m.Spike.Recovery.Seconds())
-			if longest := spike.After - stableFor; m.Spike.Recovery > longest {
-				recovery = fmt.Sprintf("over %.0f s", longest.Seconds())
+			if m.Spike.Recovery > maxRecovery {
+				recovery = fmt.Sprintf("over %.0f s", maxRecovery.Seconds())
 			}
 
 			share := quotientText(m.Spike.Goodput, m.Spike.Capacity)

@@ -48,8 +48,8 @@ type options struct {
 	verbose bool
 	// render is a file with the samples of an earlier run.
 	render string
-	// keep is such a file too. Its rows are reported again, unless this run measures them.
-	keep string
+	// update is a page in which to replace only the tables that were measured.
+	update string
 
 	// isolated is set if the benchmark runs in its own network and mount namespaces.
 	isolated bool
@@ -65,7 +65,7 @@ func (s suite) rowNames() (all, full []string) {
 		}
 	}
 	if s == loadSuite {
-		return all, full
+		return append(all, overloadGroup), full
 	}
 
 	others := []string{memoryRow, outliersRow}
@@ -103,7 +103,7 @@ func parse(args []string, out io.Writer) (o options, err error) {
 	fs.DurationVar(&o.TroubledFor, "outlier-window", 3*time.Second, "length of one measurement with slow or failing instances")
 	o.files.AddFlags(fs, defaults.json, defaults.page)
 	if o.suite == loadSuite {
-		fs.StringVar(&o.keep, "keep", "", "also report the rows in this JSON `file` that -only doesn't name")
+		fs.StringVar(&o.update, "update", "", "replace only the measured tables of this `file`, each with its own date and versions")
 	}
 	fs.StringVar(&o.render, "render", "", "measure nothing, and report the samples in this JSON `file`")
 	fs.BoolVar(&o.verbose, "v", false, "print and save the configurations too")
@@ -128,6 +128,15 @@ func parse(args []string, out io.Writer) (o options, err error) {
 	}
 	if o.total == 0 {
 		o.total = defaults.total
+	}
+
+	if o.has(overloadGroup) {
+		for _, r := range overloadRows(nil) {
+			o.only = append(o.only, r.name)
+		}
+	}
+	if err := o.validateUpdate(); err != nil {
+		return o, err
 	}
 
 	if !o.measures(func(r row) bool { return slices.Contains(r.peers, referenceName) }) {

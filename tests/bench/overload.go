@@ -22,8 +22,11 @@ const (
 
 	// bottleneckPercent is the overloaded proxy's share of a core. It leaves enough for the other processes.
 	bottleneckPercent = 5
-	// stableFor is how long calls must keep succeeding for a recovery to count.
-	stableFor = 5 * time.Second
+	// shortSpike and longSpike are how long an overload lasts. Comparing them shows whether a backlog keeps growing.
+	shortSpike = 15 * time.Second
+	longSpike  = time.Minute
+	// maxRecovery is the longest recovery that is measured.
+	maxRecovery = time.Minute
 	// shedAbove is how many connections per instance HAProxy and Envoy open before they queue calls.
 	shedAbove = 2
 	// envoyCalls is how many calls Envoy accepts per service. It can't queue TCP sessions, so this must
@@ -33,16 +36,50 @@ const (
 	maxClientDelay = 500 * time.Millisecond
 )
 
-func fullSpike() load.Spike {
+// overloadGroup stands for all overload rows in -only.
+const overloadGroup = "overload"
+
+// overloadRows measures HTTP and TCP separately, because a proxy may reject a request, but must deliver an accepted TCP connection.
+func overloadRows(peers []string) []row {
+	spikes := []struct {
+		name, title string
+		scenario    scenario
+		length      time.Duration
+	}{
+		{"http", "HTTP", mutual, shortSpike},
+		{"tcp", "TCP", stream, shortSpike},
+		{"tcp-long", "TCP", stream, longSpike},
+	}
+	bottlenecks := []struct{ name, role string }{{"caller", callerID}, {"destination", calleeID}}
+
+	var all []row
+	for _, spike := range spikes {
+		for _, bottleneck := range bottlenecks {
+			all = append(all, row{
+				name: overloadGroup + "-" + spike.name + "-" + bottleneck.name, peers: peers, section: overloadSection,
+				bottleneck: bottleneck.role, spike: spike.length,
+				workload: workload{
+					title:    fmt.Sprintf("%s for %.0f s, %s's proxy", spike.title, spike.length.Seconds(), bottleneck.name),
+					scenario: spike.scenario, topology: topology{shedLoad: true},
+				},
+			})
+		}
+	}
+	return all
+}
+
+func fullSpike(length time.Duration) load.Spike {
+	const stable = 5 * time.Second
+
 	return load.Spike{
 		Timeout: 5 * time.Second, Calibration: 6 * time.Second,
-		Before: 5 * time.Second, During: 15 * time.Second, After: 25 * time.Second,
+		Before: 5 * time.Second, During: length, After: maxRecovery + stable, Stable: stable,
 	}
 }
 
 // sampleOverload overloads all contenders at the same time, each relative to its own capacity.
 func (b *bench) sampleOverload(ctx context.Context, contenders []contender, result *rowResult) (err error) {
-	spike, percent := fullSpike(), bottleneckPercent
+	spike, percent := fullSpike(result.row.spike), bottleneckPercent
 	if b.options.smoke {
 		const phase = 100 * time.Millisecond
 		spike = load.Spike{Timeout: startTimeout, Calibration: phase, Before: phase, During: phase, After: phase}
@@ -59,12 +96,12 @@ func (b *bench) sampleOverload(ctx context.Context, contenders []contender, resu
 
 	s := b.options.stage(b.dir)
 	s.topology = result.row.topology
-	return s.withProxies(ctx, contenders, []scenario{mutual, stream}, func(f *field) error {
-		addresses, bottlenecks := map[string][]string{}, map[string][]int{}
+	return s.withProxies(ctx, contenders, []scenario{result.row.scenario}, func(f *field) error {
+		addresses, bottlenecks := map[string]string{}, map[string][]int{}
 		for _, l := range f.lanes {
 			limited := slices.IndexFunc(l.parts, func(p part) bool { return p.role == result.row.bottleneck })
 			bottlenecks[l.name] = l.parts[limited].pids
-			addresses[l.name] = append(addresses[l.name], l.address)
+			addresses[l.name] = l.address
 		}
 
 		before, err := f.usage()
@@ -76,7 +113,7 @@ func (b *bench) sampleOverload(ctx context.Context, contenders []contender, resu
 		var running sync.WaitGroup
 		for i, c := range contenders {
 			own := spike
-			own.Addresses = addresses[c.name]
+			own.Address = addresses[c.name]
 			running.Go(func() { measured[i], errs[i] = b.runSpike(ctx, own, limits[i], bottlenecks[c.name]) })
 		}
 		running.Wait()

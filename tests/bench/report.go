@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -76,56 +75,9 @@ func (r *report) failures() []string {
 	return all
 }
 
-// addRows adds results, and keeps all in the suite's order.
-func (r *report) addRows(results []*rowResult) {
-	order, _ := r.Suite.rowNames()
-	r.Rows = append(r.Rows, results...)
-	slices.SortFunc(r.Rows, func(a, b *rowResult) int {
-		return slices.Index(order, a.Name) - slices.Index(order, b.Name)
-	})
-}
-
-// keepRows adds the rows of an earlier run that this run doesn't measure.
-func (r *report) keepRows(o options) error {
-	earlier, err := readReport(o.keep)
-	if err != nil {
-		return err
-	}
-	if earlier.Suite != r.Suite || earlier.Parameters != r.Parameters || earlier.Machine != r.Machine {
-		return errors.New("they were measured on another machine or with other flags; use the same, or omit -keep")
-	}
-
-	differing := slices.DeleteFunc(earlier.Versions, func(v string) bool { return slices.Contains(r.Versions, v) })
-	origin := strings.Join(slices.Concat([]string{earlier.Date}, differing, earlier.Failed), "; ")
-
-	kept := slices.DeleteFunc(earlier.Rows, func(result *rowResult) bool { return o.has(result.Name) })
-	for _, result := range kept {
-		result.KeptFrom = cmp.Or(result.KeptFrom, origin)
-	}
-	r.addRows(kept)
-	return nil
-}
-
-// keptRows names the rows that come from earlier runs.
-func (r *report) keptRows() (out []string) {
-	byOrigin := map[string][]string{}
-	for _, result := range r.Rows {
-		if result.KeptFrom != "" {
-			byOrigin[result.KeptFrom] = append(byOrigin[result.KeptFrom], result.Name)
-		}
-	}
-
-	for origin, names := range byOrigin {
-		out = append(out, fmt.Sprintf("from an earlier run (%s): %s", origin, strings.Join(names, ", ")))
-	}
-	slices.Sort(out)
-	return out
-}
-
 // facts describe the machine, the programs, and how far the run can be trusted.
 func (r *report) facts() []string {
 	out := slices.Concat([]string{r.Machine}, r.Versions, r.Notes, r.noise(), r.inconclusiveRows(), []string{"duration: " + r.Took.String()})
-	out = append(out, r.keptRows()...)
 	for _, what := range r.failures() {
 		out = append(out, "failed: "+strings.ReplaceAll(what, "\n", " "))
 	}
@@ -236,6 +188,7 @@ func (r *report) write(w io.Writer, o options) error {
 	// The files come first, so that a closed terminal doesn't lose the results.
 	return errors.Join(
 		o.files.WritePage(page),
+		r.updatePage(o.update, page),
 		harness.WriteText(w, lines, append(page.Tables, r.detailTable(), r.ratioTable())),
 	)
 }

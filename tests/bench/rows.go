@@ -1,6 +1,8 @@
 package main
 
 import (
+	"time"
+
 	"github.com/meshd/meshd/tests/bench/load"
 )
 
@@ -51,6 +53,8 @@ type row struct {
 	unpinned bool
 	// bottleneck is the role of the proxy whose CPU time an overload row limits.
 	bottleneck string
+	// spike is how long an overload row overloads that proxy.
+	spike time.Duration
 	// adopted is how many services the destination host of a capture row has.
 	adopted int
 }

@@ -47,11 +47,6 @@ func run(ctx context.Context, o options) (err error) {
 	}
 	o.findPeers(ctx)
 	b := &bench{options: o, dir: dir, report: newReport(ctx, o), start: start}
-	if o.keep != "" {
-		if err := b.report.keepRows(o); err != nil {
-			return fmt.Errorf("keep the rows in %s: %w", o.keep, err)
-		}
-	}
 	if b.counter, err = newCounter(o.isolated); err != nil {
 		b.report.Notes = append(b.report.Notes, "system calls are missing: "+err.Error())
 	}
@@ -118,7 +113,7 @@ func (b *bench) measure(ctx context.Context) {
 			chosen = append(chosen, newRowResult(r))
 		}
 	}
-	b.report.addRows(chosen)
+	b.report.Rows = chosen
 
 	b.measureOnce(ctx, memoryRow, b.memory)
 	b.measureOnce(ctx, outliersRow, b.outliers)

@@ -35,8 +35,6 @@ type rowResult struct {
 	lastTook time.Duration
 	// Failed describes the failed samples.
 	Failed []string `json:"failed,omitempty"`
-	// KeptFrom describes the earlier run that measured the row, if any.
-	KeptFrom string `json:"kept_from,omitempty"`
 	// failures counts the failed samples by contender.
 	failures map[string]int
 }

@@ -32,7 +32,7 @@ func (s suite) defaults() suiteDefaults {
 	if s == loadSuite {
 		return suiteDefaults{
 			json: "bin/bench-load.json", page: "docs/benchmarks-load.md",
-			total: 11*time.Minute + 30*time.Second, idleWindow: 10 * time.Second, idleConns: 8000,
+			total: 17*time.Minute + 30*time.Second, idleWindow: 10 * time.Second, idleConns: 8000,
 		}
 	}
 
@@ -61,15 +61,7 @@ func stressRows() []row {
 	reset := get1(load.SmallPath, load.SmallLength, 16)
 	reset.Reconnect, reset.Reset = true, true
 
-	return []row{
-		{
-			name: "overload-caller", peers: peers, section: overloadSection, bottleneck: callerID,
-			workload: workload{title: "caller's proxy", topology: topology{shedLoad: true}},
-		},
-		{
-			name: "overload-destination", peers: peers, section: overloadSection, bottleneck: calleeID,
-			workload: workload{title: "destination's proxy", topology: topology{shedLoad: true}},
-		},
+	return slices.Concat(overloadRows(peers), []row{
 		{name: "idle-sessions", peers: peers, section: idleSessionSection},
 		{
 			name: "bursts", peers: peers, section: tcpSection,
@@ -85,7 +77,7 @@ func stressRows() []row {
 				job: reset, requests: 16, warmup: 3, rounds: 10,
 			},
 		},
-	}
+	})
 }
 
 func captureRows() []row {

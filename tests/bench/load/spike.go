@@ -22,11 +22,12 @@ const (
 // Spike measures a server's capacity, overloads it, and watches it recover.
 // Each call fetches SmallPath on a new connection. Unlike in a [Session], calls may fail.
 type Spike struct {
-	// Addresses are called in turn.
-	Addresses []string
-	Timeout   time.Duration
+	Address string
+	Timeout time.Duration
 	// The lengths of the phases: the capacity measurement, normal load, the spike, and normal load again.
 	Calibration, Before, During, After time.Duration
+	// Stable is how long calls must keep succeeding for a recovery to count. The last phase ends early once they have.
+	Stable time.Duration
 }
 
 // SpikeResult is what a [Spike] has measured.
@@ -46,7 +47,7 @@ type SpikeResult struct {
 // spikeCall is one scheduled call. Its times count from the end of the calibration.
 type spikeCall struct {
 	due, started, ended time.Duration
-	ok                  bool
+	finished, ok        bool
 }
 
 // Run goes through all phases.
@@ -56,34 +57,69 @@ func (s Spike) Run(ctx context.Context) (SpikeResult, error) {
 		return SpikeResult{}, errors.New("measure the capacity: no call succeeded")
 	}
 
-	calls := s.schedule(capacity)
-	start := time.Now()
-	var running sync.WaitGroup
-	for i := 0; i < len(calls) && ctx.Err() == nil; i++ {
-		call := &calls[i]
-		time.Sleep(call.due - time.Since(start))
-		running.Go(func() {
-			call.started = time.Since(start)
-			call.ok = s.call(ctx, i) == nil
-			call.ended = time.Since(start)
-		})
-	}
-	running.Wait()
-
-	result := s.summarize(calls)
+	result := s.summarize(s.offer(ctx, s.schedule(capacity)))
 	result.Capacity = capacity
 	return result, ctx.Err()
 }
 
+// offer makes the calls on schedule until the server has recovered, and returns the ones that count.
+func (s Spike) offer(ctx context.Context, calls []spikeCall) []spikeCall {
+	var (
+		mu      sync.Mutex // guards the calls' results
+		running sync.WaitGroup
+	)
+	defer running.Wait()
+
+	start := time.Now()
+	nextCheck := s.Before + s.During + s.Stable
+	for i := 0; i < len(calls) && ctx.Err() == nil; i++ {
+		call := &calls[i]
+		if call.due > nextCheck {
+			nextCheck += time.Second
+
+			mu.Lock()
+			finished := calls[:slices.IndexFunc(calls, func(c spikeCall) bool { return !c.finished })]
+			mu.Unlock()
+
+			if s.hasRecovered(finished) {
+				return finished
+			}
+		}
+
+		time.Sleep(call.due - time.Since(start))
+		running.Go(func() {
+			started := time.Since(start)
+			err := s.call(ctx)
+			ended := time.Since(start)
+
+			mu.Lock()
+			defer mu.Unlock()
+			call.started, call.ended = started, ended
+			call.finished, call.ok = true, err == nil
+		})
+	}
+	return calls
+}
+
+// hasRecovered reports whether the first calls of a schedule, which have all finished, end with a stable period after the spike.
+func (s Spike) hasRecovered(finished []spikeCall) bool {
+	if len(finished) == 0 {
+		return false
+	}
+
+	watched := finished[len(finished)-1].due - s.Before - s.During
+	return watched >= s.summarize(finished).Recovery+s.Stable
+}
+
 // Saturate lets callers call back to back, at least once each, and returns the successful calls per second.
 func (s Spike) Saturate(ctx context.Context, concurrency int, duration time.Duration) float64 {
-	var sent, succeeded atomic.Int64
+	var succeeded atomic.Int64
 	var callers sync.WaitGroup
 	start := time.Now()
 	for range concurrency {
 		callers.Go(func() {
 			for more := true; more; more = ctx.Err() == nil && time.Since(start) < duration {
-				if s.call(ctx, int(sent.Add(1))) == nil {
+				if s.call(ctx) == nil {
 					succeeded.Add(1)
 				}
 			}
@@ -109,9 +145,9 @@ func (s Spike) schedule(capacity float64) []spikeCall {
 	return calls
 }
 
-func (s Spike) call(ctx context.Context, number int) (err error) {
+func (s Spike) call(ctx context.Context) (err error) {
 	dialer := net.Dialer{Deadline: time.Now().Add(s.Timeout), KeepAlive: -1}
-	socket, err := dialer.DialContext(ctx, "tcp4", s.Addresses[number%len(s.Addresses)])
+	socket, err := dialer.DialContext(ctx, "tcp4", s.Address)
 	if err != nil {
 		return err
 	}
