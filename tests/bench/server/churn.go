@@ -56,7 +56,9 @@ type churnOptions struct {
 }
 
 func (o *churnOptions) addFlags(fs *flag.FlagSet) {
-	fs.StringVar(&o.base, "base", "", "`directory` with the meshd and mesh-proxy that change-cost, latency and fleet compare with, or none (default: the latest release)")
+	const baseUsage = "`directory` with the meshd and mesh-proxy that change-cost, latency and fleet compare with, or none " +
+		"(default: the latest release, and " + scanBaseVersion + " for fleet)"
+	fs.StringVar(&o.base, "base", "", baseUsage)
 	fs.IntVar(&o.callers, "change-services", 20, "services on the measured host in change-cost and latency")
 	fs.IntVar(&o.rounds, "change-rounds", 4, "rounds of change-cost and latency")
 	fs.IntVar(&o.seconds, "latency-seconds", 2, "length of one latency measurement")
@@ -110,7 +112,7 @@ func (f *field) newChurnMeshes(ctx context.Context) ([]*churnMesh, error) {
 		return []*churnMesh{current}, nil
 	}
 
-	meshd, err := f.baseProgram(ctx)
+	meshd, err := f.baseProgram(ctx, programs.Latest())
 	if err != nil {
 		return nil, err
 	}
@@ -119,17 +121,18 @@ func (f *field) newChurnMeshes(ctx context.Context) ([]*churnMesh, error) {
 	return []*churnMesh{current, base}, nil
 }
 
-// baseProgram finds or builds the base build's programs, adds its version to the report, and returns the path of meshd.
-func (f *field) baseProgram(ctx context.Context) (string, error) {
-	if f.options.churn.base == "" {
-		dir := filepath.Join(f.dir, "release")
-		if err := programs.Latest().Install(dir, programs.Meshd, programs.MeshProxy); err != nil {
+// baseProgram returns the path of the base build's meshd, and adds its version to the report.
+// Without the flag -base, it builds the given release.
+func (f *field) baseProgram(ctx context.Context, release programs.Release) (string, error) {
+	dir := f.options.churn.base
+	if dir == "" {
+		dir = filepath.Join(f.dir, release.Version)
+		if err := release.Install(dir, programs.Meshd, programs.MeshProxy); err != nil {
 			return "", err
 		}
-		f.options.churn.base = dir
 	}
 
-	meshd, err := filepath.Abs(filepath.Join(f.options.churn.base, "meshd"))
+	meshd, err := filepath.Abs(filepath.Join(dir, "meshd"))
 	if err != nil {
 		return "", err
 	}

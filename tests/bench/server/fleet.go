@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/bench/agents"
 	"github.com/meshd/meshd/tests/bench/load"
+	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
 const partFleet = "fleet"
@@ -107,7 +108,7 @@ func (f *field) measureBusyFleets(ctx context.Context, r *report, _ []*cluster) 
 	}
 
 	if f.options.churn.base != noBase {
-		base, err := f.baseProgram(ctx)
+		base, err := f.baseProgram(ctx, programs.MustRelease(scanBaseVersion))
 		if err != nil {
 			return err
 		}

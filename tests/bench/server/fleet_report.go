@@ -64,6 +64,9 @@ func (c fleetCost) compareScans(base fleetCost) (ratio float64, pairs int) {
 	return own / other, pairs
 }
 
+// scanBaseVersion is the release whose CPU time per scan the target of scanBar halves.
+const scanBaseVersion = "v0.5.0"
+
 // scanBar compares the scans of the smallest fleet with the base's.
 func (r *report) scanBar() bar {
 	target := bar{what: "busy fleet: CPU time per scan ÷ base's", format: "%.2f ×", limit: 0.5}
@@ -136,7 +139,8 @@ func (r *report) fleetTable() harness.Table {
 	}
 
 	if comparison := r.scanBar(); comparison.known {
-		table.Intro += fmt.Sprintf("\n\nRelative to the base, a scan's CPU time is %s.", comparison.figure())
+		table.Intro += fmt.Sprintf("\n\nRelative to the base (%s by default), a scan's CPU time is %s.",
+			scanBaseVersion, comparison.figure())
 	}
 	if r.FailedFleet > 0 {
 		table.Intro += fmt.Sprintf("\n\nThe run with %d hosts failed on this machine.", r.FailedFleet)
