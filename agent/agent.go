@@ -286,6 +286,8 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, standby capture.Han
 		Take:  func(b *tracing.Batch) tracing.Receipt { return h.telemetry.TakeSpans(b) },
 		Roles: h.roles.respond,
 		Hold:  func(network string) (synhold.Lease, bool) { return h.leases.Grant(network) },
+
+		PushBack: proxyhost.NewPushback(log, h.transparent.captureRules).Handle,
 	})
 	h.leases = proxyhost.NewLeases(log, h.feed, cfg.Proxy.ID, h.transparent.captureRules)
 	if err := errors.Join(h.view.Load(), h.loadServices(), h.identity.Leaves().Load()); err != nil {

@@ -31,7 +31,8 @@ func TestTransparentAllocations(t *testing.T) {
 	if len(a.Rules()) != 1 {
 		t.Fatalf("want rules only for web's network: %v", a.Rules())
 	}
-	want := "meta skuid { 77 } accept\n\t\ttcp dport { 81 } accept\n\t\tip daddr { 0.0.0.0/0 } accept\n\t\tmeta l4proto tcp redirect to :15001 comment \"web\"\n\t}"
+	want := "meta skuid { 77 } accept\n\t\ttcp dport { 81 } accept\n\t\tip daddr { 0.0.0.0/0 } accept\n" +
+		"\t\ttcp flags & (syn | ack) == syn jump pushback\n\t\tmeta l4proto tcp redirect to :15001 comment \"web\"\n\t}"
 	if script := a.Rules()[0].Script(0); !strings.Contains(script, want) {
 		t.Errorf("want %q in:\n%s", want, script)
 	}

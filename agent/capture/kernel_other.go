@@ -4,6 +4,7 @@ package capture
 
 import (
 	"context"
+	"net/netip"
 	"os"
 	"time"
 
@@ -38,6 +39,8 @@ type ipRuleWatch struct{ changed chan struct{} }
 
 func (*ipRuleWatch) start(context.Context) {}
 func (*ipRuleWatch) stop()                 {}
+
+func sendPushBack(netip.AddrPort, int) error { return system.NeedsLinux("capture") }
 
 func sendUnitToken(unitToken) error { return system.NeedsLinux("capture") }
 func tryLock(*os.File, bool) bool   { return true }

@@ -49,6 +49,7 @@ func (r Rules) Script(trial time.Duration) string {
 	s.routedChain()
 	s.chain("identity", "", s.identity)
 	s.holdChains()
+	s.pushBackChains()
 	s.localhostChains()
 	s.portMapChains()
 	s.datagramChains()
@@ -77,6 +78,7 @@ func (s *script) declare() {
 			int64(left.Seconds()), left.Milliseconds()%1000)
 	}
 	s.declarePortMaps()
+	s.declarePushBackSets()
 	for _, p := range s.blocked() {
 		fmt.Fprintf(&s.text, "\tcounter %s { }\n", p.counter())
 	}
@@ -113,6 +115,7 @@ func (s *script) addresses(format string, networks []netip.Prefix) {
 
 // capture writes the chain that captures new connections. Connections that are open when capture starts are unaffected.
 func (s *script) capture() {
+	s.takePushBackRequests()
 	s.jumpToLocalhost()
 	s.addresses("%s daddr %s accept", s.untouched())
 	s.addresses("%s daddr %s "+opens+" goto streams", s.Ranges)
@@ -126,6 +129,7 @@ func (s *script) streams() {
 	s.rule("tcp dport %s accept", list(s.BypassPorts))
 	s.addresses("%s daddr %s accept", s.BypassAddresses)
 	s.guardSharedUsers()
+	s.rule("%s jump pushback", opens)
 	for _, c := range s.Callers {
 		s.rule("%smeta l4proto tcp redirect to :%d comment %q", s.match(c.Match), c.Port, c.Service.Short())
 	}
@@ -166,6 +170,7 @@ func (s *script) output() {
 
 // handshake writes the rules for outgoing SYNs and resets.
 func (s *script) handshake() {
+	s.dropPushedBack()
 	s.guardSwaps()
 	s.guardIdentity()
 	if s.host() { // don't hand connections to another user who has taken a dead proxy's port

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
@@ -18,10 +19,14 @@ const captureLevel = 4
 func (m *Manager) captured() (all []plan.Captured) {
 	for _, r := range m.cfg.CaptureRules() {
 		for _, c := range r.Callers {
-			all = append(all, plan.Captured{Source: c.Service, Network: r.Network.Name(), Port: c.Port, Via: r.Via(), Egress: r.Egress(c)})
+			all = append(all, capturedCaller(r, c))
 		}
 	}
 	return all
+}
+
+func capturedCaller(r *capture.Rules, c capture.Caller) plan.Captured {
+	return plan.Captured{Source: c.Service, Network: r.Network.Name(), Port: c.Port, Via: r.Via(), Egress: r.Egress(c)}
 }
 
 func (m *Manager) swappedPorts() []string {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/netip"
 	"os"
 	"runtime/debug"
 	"sync"
@@ -76,6 +77,7 @@ func run(stop <-chan struct{}, cfg config, output *logs.Output, version string, 
 		Limits:   dataplane.Limits{Connections: dataplane.DefaultConnections(cfg.memory.bytes())},
 		WatchCPU: true,
 		Problems: func(problems []catalog.Problem) { p.client.ReportProblems(problems) },
+		PushBack: func(listener string, dialed netip.AddrPort) { p.client.PushBack(listener, dialed) },
 		Identify: func(caller proxy.Process, patient bool) (proxy.Process, error) {
 			return feed.Identify(context.Background(), cfg.feed, caller, patient)
 		},

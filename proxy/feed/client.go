@@ -107,6 +107,7 @@ type Client struct {
 	saver           *planSaver
 	reportPending   chan struct{} // capacity 1; signals that there is something to report
 	problemsChanged chan struct{} // capacity 1
+	pushBacks       chan PushBack
 
 	mu        sync.Mutex
 	state     SetTo // as of Report
@@ -134,6 +135,8 @@ type Client struct {
 	// certificates is the hash of the certificates in use. arriving collects the frames of the next set.
 	certificates string
 	arriving     []tlscert.Bundle
+	// agentPushesBack is Plan.PushBack of the current session.
+	agentPushesBack bool
 }
 
 type clientKey struct {
@@ -156,6 +159,7 @@ func NewClient(cfg ClientConfig) *Client {
 		cfg: cfg, session: rand.Text(), reportPending: make(chan struct{}, 1), saver: newPlanSaver(cfg.Cache, cfg.Log),
 		keys: map[spiffe.ID]clientKey{}, sockets: map[string]*clientSocket{}, problemsChanged: make(chan struct{}, 1),
 		failed: map[string]string{}, answering: map[uint64]context.CancelFunc{}, pieces: make(chan Answer),
+		pushBacks: make(chan PushBack, maxQueuedPushBacks),
 	}
 	c.state.To = cmp.Or(cfg.State, Active)
 	for name, file := range cfg.Sockets {
@@ -268,6 +272,8 @@ func (c *Client) loop(ctx context.Context, h Handler, events <-chan event) error
 			c.report(ctx)
 		case <-c.problemsChanged:
 			c.answer(ctx, Applied{Open: c.lastApplied.Open})
+		case request := <-c.pushBacks:
+			c.sendPushBack(ctx, request)
 		case <-alone.C:
 			c.bootFromCache(ctx, h)
 		case <-c.pollDue(ticker):
@@ -336,6 +342,7 @@ func (c *Client) readSession(ctx context.Context, events chan<- event) error {
 // attached sends the Hello to the agent.
 func (c *Client) attached(ctx context.Context, conn *conn) {
 	c.conn, c.pending, c.arriving = conn, nil, nil
+	c.agentPushesBack = false
 	hello := Hello{
 		Proxy: c.cfg.Proxy, Session: c.session, PID: os.Getpid(), Version: c.cfg.Version, FeatureLevel: c.cfg.FeatureLevel,
 		State: c.now(), Parts: map[string]string{}, Keys: map[string]string{}, Applied: c.config.Position,

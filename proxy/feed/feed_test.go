@@ -218,11 +218,16 @@ type agent struct {
 
 func startAgent(t *testing.T, path string) *agent {
 	t.Helper()
+	return startAgentWith(t, path, feed.ServerConfig{Log: slog.New(slog.DiscardHandler)})
+}
+
+func startAgentWith(t *testing.T, path string, cfg feed.ServerConfig) *agent {
+	t.Helper()
 	l, err := net.Listen("unix", path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	a := &agent{Server: feed.NewServer(feed.ServerConfig{Log: slog.New(slog.DiscardHandler)}), path: path}
+	a := &agent{Server: feed.NewServer(cfg), path: path}
 	stop := run(t, "agent", func(ctx context.Context) error { return a.Run(ctx, l) })
 	a.stop = func() {
 		stop()

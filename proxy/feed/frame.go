@@ -73,6 +73,8 @@ type Frame struct {
 
 	Hold *Hold `json:"hold,omitempty"` // proxy to agent, on a one-off connection: see RequestLease
 
+	PushBack *PushBack `json:"push_back,omitempty"` // proxy to agent
+
 	RoleQuery  *proxy.RoleQuery  `json:"role_query,omitempty"`  // proxy to agent, on a one-off connection: see RoleConfig
 	RoleStatus *proxy.RoleStatus `json:"role_status,omitempty"` // the response to the above
 }
@@ -143,6 +145,8 @@ type Plan struct {
 	Advance bool `json:"advance,omitempty"`
 	// Groups are more parts to put.
 	Groups []*delta.Group `json:"groups,omitempty"`
+	// PushBack, in the first frame, advertises that the agent accepts PushBack frames for the rest of the session.
+	PushBack bool `json:"push_back,omitempty"`
 }
 
 // Keys is a change of the leaf certificates that the proxy has.

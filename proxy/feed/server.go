@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"maps"
 	"net"
+	"net/netip"
 	"os"
 	"slices"
 	"sync"
@@ -54,6 +55,8 @@ type ServerConfig struct {
 	Roles func(proxy.RoleQuery) proxy.RoleStatus
 	// Hold grants a lease for a network, which the Server then owns. If nil, such queries are rejected. It is called concurrently.
 	Hold func(network string) (lease synhold.Lease, granted bool)
+	// PushBack handles a PushBack, whose fields it must validate. If nil, proxies send none. It is called concurrently, and must not block.
+	PushBack func(listener string, dialed netip.AddrPort)
 }
 
 // Server is the agent's end of the feed. Its methods are safe for concurrent use. Only Run, Restart and Ask block on proxies.

@@ -194,6 +194,8 @@ func (s *Server) receive(sess *session) error {
 			s.shared(sess, f.Shares)
 		case f.Restarted != nil:
 			s.restarted(sess, f.Restarted)
+		case f.PushBack != nil && s.cfg.PushBack != nil:
+			s.cfg.PushBack(f.PushBack.Listener, f.PushBack.Dialed)
 		case f.Bye != nil:
 			return io.EOF
 		default:
@@ -350,6 +352,7 @@ func (s *Server) startPlan(sess *session, w *wanted) Frame {
 	var frames []Frame
 	size := 0
 	plan := &Plan{Seq: w.planSeq, Position: w.position, Drop: drop, Whole: sess.status.Mismatch != ""}
+	plan.PushBack = s.cfg.PushBack != nil
 
 	compact := sess.compact && !plan.Whole
 	if _, ok := sess.parts.Advances(w.parts); ok && compact {

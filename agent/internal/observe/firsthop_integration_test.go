@@ -44,6 +44,26 @@ func (r *rig) expectLost(want ...string) {
 	}
 }
 
+func TestPushedBackSYNIsCapturedAndNotLost(t *testing.T) {
+	r := newRig(t)
+	r.start(true, observe.Inputs{Capture: []*capture.Rules{{}}, CapturePorts: capture.Config{}.CallerPorts()})
+	r.shell(`nft 'table inet t {
+  chain capture { type nat hook output priority -110
+    tcp dport 6000 meta priority set ` + capture.PushedBack + `; tcp dport 6000-6001 redirect to :15100; }
+  chain output { type filter hook output priority -10; tcp dport 15100 drop; }
+}'`)
+
+	// Losses are decided in order, so the second connection shows that the first has been.
+	for _, address := range []string{"10.9.0.2:6000", "10.9.0.2:6001"} {
+		if _, err := net.DialTimeout("tcp", address, 300*time.Millisecond); err == nil {
+			t.Fatalf("connected to %s", address)
+		}
+	}
+
+	r.expectLost("10.9.0.2:6001: 1, blocked true")
+	r.expect("root > 10.9.0.2:6000: 1, 0 open, captured true", "root > 10.9.0.2:6001: 1, 0 open, captured true")
+}
+
 // Plain listeners and redirects stand in for the proxy and for capture.
 func TestFindsBlockedFirstHops(t *testing.T) {
 	r := newRig(t)

@@ -17,6 +17,7 @@ func TestOnlyUndeliveredSYNsAreLost(t *testing.T) {
 		"cgroup filter":          {[]hook{hookTranslated, hookSent, hookTranslated}, hookSent},
 		"retransmission passes":  {[]hook{hookTranslated, hookTranslated, hookSent, hookLooped, hookDelivered}, 0},
 		"held and retransmitted": {[]hook{hookTranslated, hookDelivered, hookTranslated, hookSent}, 0},
+		"pushed back":            {[]hook{hookPushedBack, hookPushedBack}, 0},
 		"log overflows":          {[]hook{hookTranslated, hookOverflow}, 0},
 	} {
 		var log queue

@@ -57,6 +57,9 @@ func (q *queue) add(a attempt) {
 		}
 	case a.hook == hookTranslated:
 		q.addTranslated(a)
+	case a.hook == hookPushedBack:
+		q.addTranslated(a)
+		q.undelivered.remove(a.sequence) // no firewall is to blame
 	case a.hook == hookSent || a.hook == hookLooped:
 		if _, traced := q.undelivered.get(a.sequence); traced {
 			q.undelivered.put(a.sequence, a.hook)
@@ -101,7 +104,7 @@ func (q *queue) progressOf(sequence uint32) (lastSeen hook, undelivered bool) {
 
 func (a attempt) id() synID {
 	id := synID{a.flow, a.sequence}
-	if a.hook == hookOutput || a.hook == hookTranslated {
+	if a.hook == hookOutput || a.hook == hookTranslated || a.hook == hookPushedBack {
 		id.to = netip.AddrPort{}
 	}
 

@@ -37,6 +37,7 @@ const (
 	hookOutput     hook = 'o' // from a local socket, before NAT
 	hookCgroup     hook = 'c' // like hookOutput, with the hash of the socket's cgroup as the mark
 	hookTranslated hook = 't' // the same packet after capture has redirected it
+	hookPushedBack hook = 'p' // like hookTranslated, for a SYN that capture drops because its destination is overloaded
 	hookSent       hook = 's' // a captured SYN that has passed the output firewall
 	hookLooped     hook = 'l' // the same packet on lo, after its cgroup's filter
 	hookDelivered  hook = 'd' // the same packet after the input firewall
@@ -90,10 +91,13 @@ func (r ruleset) String() string {
 		// This is loaded even while capture is off, so that the first captured connection is recognized.
 		// Its limit is higher, because a missing message would make a captured connection look direct.
 		translated := " " + followUpLimit + " " + r.log(hookTranslated)
+		pushedBack := outbound + " meta priority " + capture.PushedBack
 		chains = append(chains, chain("translated",
 			"type filter hook output priority -90; policy accept;",
 			skipData,
 			skipResent(),
+			pushedBack+" "+followUpLimit+" "+r.log(hookPushedBack),
+			pushedBack+" accept",
 			outbound+" ip daddr 127.0.0.1"+translated,
 			outbound+" ip6 daddr ::1"+translated,
 		))

@@ -10,7 +10,7 @@ versions=$PWD/bin/tools/versions
 # The columns: nftables and systemd, Docker, Nomad, the package, and its tests.
 # transparent_proxy needs Nomad 1.8, and only a recent Docker gives allocations IPv6.
 table='
-oldest oldest oldest agent/capture          KernelTakes|AnswersCome|ApplicationSees|WithoutCgroup|IPv6|Flush|StandbyFollows|RulesPerPacket
+oldest oldest oldest agent/capture          KernelTakes|AnswersCome|ApplicationSees|WithoutCgroup|IPv6|Flush|StandbyFollows|RulesPerPacket|PushBack
 oldest oldest oldest agent/internal/observe SeparatesCapturedConnections|Observes
 oldest oldest oldest tests/e2e              CaptureApplications|CaptureKeepsSSH|AdoptionStages|DNSResolvers
 oldest oldest oldest tests/interop/nomad    StockJob|Verdict|GatewayJobs
