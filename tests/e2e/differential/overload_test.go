@@ -27,8 +27,8 @@ type overload struct {
 	name string
 	// bottleneck selects the host whose proxy is slowed down. The direct control slows down the application instead.
 	bottleneck func(*site) *meshtest.Host
-	// slowDown returns after the duration, with the process running normally again.
-	slowDown  func(*overloadTrial, *machines.Process)
+	// throttled leaves that process a little CPU time, instead of pausing it.
+	throttled bool
 	duration  time.Duration
 	workloads []messageWorkload
 	// short includes the overload in the short form.
@@ -37,10 +37,10 @@ type overload struct {
 
 // overloads lists the cases, longest first.
 func overloads() []overload {
-	// Together, these stay below the proxy's share of 20,000 file descriptors.
+	// Together, these fit into one accept queue of 4,096, which all services share if the caller's traffic is captured.
 	mixed := []messageWorkload{
-		{name: "steady one-way sender", to: collectorService, early: true, send: sendSteadily(1500)},
-		{name: "one-way burst", to: collectorService, send: sendAtOnce(3000, 0)},
+		{name: "steady one-way sender", to: collectorService, early: true, send: sendSteadily(1000)},
+		{name: "one-way burst", to: collectorService, send: sendAtOnce(2500, 0)},
 		{name: "lingering senders", to: collectorService, send: sendAtOnce(200, 3*time.Second)},
 		{name: "one-way burst to an auto port", to: autoCollectorService, send: sendAtOnce(100, 0)},
 		{name: "lingering senders to an auto port", to: autoCollectorService, send: sendAtOnce(100, 3*time.Second)},
@@ -50,7 +50,7 @@ func overloads() []overload {
 		{name: "HTTP pool", to: httpJobService, send: fixedPool(30)},
 	}
 
-	// This exceeds both that share and the accept queue, so the sender has to be pushed back.
+	// This exceeds both the accept queue and a caller's share of 20,000 file descriptors, so the sender has to be pushed back.
 	flood := []messageWorkload{
 		{name: "steady one-way sender", to: collectorService, early: true, send: sendSteadily(9000)},
 		{name: "TCP pool", to: tcpJobService, send: fixedPool(30)},
@@ -63,11 +63,11 @@ func overloads() []overload {
 	}
 
 	templates := []overload{
-		{name: "paused 30s", slowDown: pauseProcess, duration: 30 * time.Second, workloads: mixed},
-		{name: "throttled with pools", slowDown: throttleProcess, duration: 20 * time.Second, workloads: pools},
-		{name: "paused 12s in a flood", slowDown: pauseProcess, duration: 12 * time.Second, workloads: flood},
-		{name: "paused 6s", slowDown: pauseProcess, duration: 6 * time.Second, workloads: mixed, short: true},
-		{name: "paused 1s", slowDown: pauseProcess, duration: time.Second, workloads: mixed},
+		{name: "paused 30s", duration: 30 * time.Second, workloads: mixed},
+		{name: "throttled with pools", throttled: true, duration: 20 * time.Second, workloads: pools},
+		{name: "paused 12s in a flood", duration: 12 * time.Second, workloads: flood},
+		{name: "paused 6s", duration: 6 * time.Second, workloads: mixed, short: true},
+		{name: "paused 1s", duration: time.Second, workloads: mixed},
 	}
 
 	var all []overload
@@ -135,7 +135,11 @@ func (o overload) run(t *testing.T, kind addressKind) {
 	if s.Mesh != nil {
 		bottleneck = o.bottleneck(s).Proxy.Process
 	}
-	o.slowDown(tr, bottleneck)
+	if o.throttled {
+		tr.throttleProcess(bottleneck)
+	} else {
+		tr.pauseProcess(bottleneck)
+	}
 	tr.senders.Kill(healedSignal)
 	healedAt := time.Now()
 
@@ -160,7 +164,7 @@ func (o overload) run(t *testing.T, kind addressKind) {
 }
 
 // pauseProcess suspends a process, as a live migration or heavy swapping does. Its kernel keeps running.
-func pauseProcess(tr *overloadTrial, process *machines.Process) {
+func (tr *overloadTrial) pauseProcess(process *machines.Process) {
 	process.Freeze(tr.t)
 	defer process.Thaw(tr.t)
 
@@ -180,7 +184,7 @@ func pauseProcess(tr *overloadTrial, process *machines.Process) {
 }
 
 // throttleProcess lets a process run for 5% of the time, as a CPU quota does.
-func throttleProcess(tr *overloadTrial, process *machines.Process) {
+func (tr *overloadTrial) throttleProcess(process *machines.Process) {
 	tr.senders.Kill(injectedSignal)
 
 	for end := time.Now().Add(tr.duration); time.Now().Before(end); {

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"net"
 	"net/http"
 	"net/url"
@@ -40,8 +41,8 @@ const (
 	// warmupMessages is how many messages arrive before the fault starts.
 	warmupMessages = 50
 
-	// A pool's call times out if it exceeds both of these limits. In a queue that is served in order, a call
-	// waits for one round of the pool's calls, so a slow machine or a pause alone never causes a timeout.
+	// A pool's call times out if it exceeds both of these limits, not counting a pause. In a queue that is served
+	// in order, a call waits for one round of the pool's calls, so a slow machine alone never causes a timeout.
 	poolTimeout   = 5 * time.Second
 	maxPoolRounds = 4
 )
@@ -127,11 +128,20 @@ func runSenders(argument string) {
 	injected, healed := closedOnSignal(injectedSignal), closedOnSignal(healedSignal)
 	dialer := net.Dialer{KeepAlive: -1, Deadline: time.Now().Add(senderLifetime)}
 
+	var resumedAt atomic.Int64
+	if !selected.throttled {
+		resumedAt.Store(math.MaxInt64)
+		go func() {
+			<-healed
+			resumedAt.Store(monotonicNow())
+		}()
+	}
+
 	reports := map[string]*sendReport{}
 	var running sync.WaitGroup
 	for _, w := range selected.workloads {
 		s := &sender{
-			workload: w, address: job.Addresses[w.to.name], dialer: dialer, injected: injected, healed: healed,
+			workload: w, address: job.Addresses[w.to.name], dialer: dialer, injected: injected, healed: healed, resumedAt: &resumedAt,
 			report: sendReport{Errors: map[int]string{}, Rejected: map[int]bool{}},
 		}
 		reports[w.name] = &s.report
@@ -163,6 +173,8 @@ type sender struct {
 	dialer   net.Dialer
 	// injected and healed are closed when the fault has started, and when it has ended.
 	injected, healed <-chan struct{}
+	// resumedAt is the monotonic time at which a pause ended. It is in the future until then, and zero without a pause.
+	resumedAt *atomic.Int64
 
 	mu     sync.Mutex
 	report sendReport
@@ -264,14 +276,15 @@ func fixedPool(workers int64) func(*sender) {
 		var served, startedAfterFault atomic.Int64
 
 		timedCall := func(operation string) error {
-			start, servedBefore := time.Now(), served.Load()
+			start, servedBefore := monotonicNow(), served.Load()
 			if err := s.call(operation); err != nil {
 				time.Sleep(time.Second) // a worker backs off after a failure
 				return err
 			}
 
 			others := served.Add(1) - 1 - servedBefore
-			if waited := time.Since(start); waited > poolTimeout && others > maxPoolRounds*workers {
+			waited := time.Duration(monotonicNow() - max(start, s.resumedAt.Load()))
+			if waited > poolTimeout && others > maxPoolRounds*workers {
 				return fmt.Errorf("timed out: the call waited %.1f s, while the pool's %d workers finished %d others", waited.Seconds(), workers, others)
 			}
 			return nil
