@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -22,7 +21,7 @@ import (
 type several struct {
 	t       *testing.T
 	servers map[string]*cluster
-	members atomic.Pointer[[]rpc.Member] // as s1 sees them
+	members sync.Map // for each server's name, the []rpc.Member that it knows
 
 	mu     sync.Mutex
 	leader string
@@ -36,13 +35,19 @@ var errCut = errors.New("the server can't be reached")
 // cluster3 runs fn with three servers, of which s1 leads, under a fake clock.
 func cluster3(t *testing.T, fn func(t *testing.T, c *several)) {
 	t.Helper()
+	clusterOf(t, []string{"s1", "s2", "s3"}, fn)
+}
+
+// clusterOf is like cluster3, for any list of servers that starts with s1.
+func clusterOf(t *testing.T, names []string, fn func(t *testing.T, c *several)) {
+	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(context.Background())
 		c := &several{t: t, servers: map[string]*cluster{}, leader: "s1", cut: map[string]time.Time{}, dead: map[string]bool{}, mute: map[string]bool{}}
 		first, a := store.NewMemory(), newAuthority(t)
 		log := slog.New(slog.DiscardHandler)
 		done := make(chan error)
-		for i, name := range []string{"s1", "s2", "s3"} {
+		for i, name := range names {
 			engine := first
 			if i > 0 {
 				engine = first.Peer()
@@ -60,7 +65,7 @@ func cluster3(t *testing.T, fn func(t *testing.T, c *several)) {
 		wait(time.Second)
 		fn(t, c)
 		cancel()
-		for range 6 {
+		for range 2 * len(names) {
 			if err := <-done; err != nil {
 				t.Errorf("Run: %v", err)
 			}
@@ -82,10 +87,9 @@ func (c *several) config(name string) rpc.Config {
 			return 0
 		},
 		Members: func() []rpc.Member {
-			if members := c.members.Load(); members != nil && name == "s1" {
-				return *members
-			}
-			return nil
+			known, _ := c.members.Load(name)
+			members, _ := known.([]rpc.Member)
+			return members
 		},
 		Peers: func() []rpc.Peer {
 			var out []rpc.Peer

@@ -23,9 +23,35 @@ type Member struct {
 type storeReport struct {
 	// lacked is when the last request was sent to which the server responded that it lacks the store.
 	lacked time.Time
-	// mayServe is set if its last response didn't confirm that.
-	mayServe bool
+
+	// The latest streak of responses that didn't confirm the outage: when its first and last requests were sent, and
+	// when its last response arrived. A confirmation ends the streak, and so does a silence.
+	firstSent, lastSent, lastReceived time.Time
+	// secondhand is set if the server lacks the store itself, and only sees another one that has it.
+	secondhand bool
+
 	inFlight bool
+}
+
+// record adds the response to a request that was sent at the given time.
+func (r *storeReport) record(reply FleetReply, sent time.Time, limit time.Duration) {
+	if reply.LacksStore {
+		*r = storeReport{lacked: sent}
+		return
+	}
+
+	if time.Since(r.lastReceived) > limit {
+		r.firstSent = sent
+	}
+
+	r.lastSent, r.lastReceived = sent, time.Now()
+	r.secondhand = reply.SeesStore
+}
+
+// disputesOutage reports whether the server has been responding for limit without confirming the outage, and still is.
+// A shorter streak proves nothing, because servers notice the start and the end of a pause at different moments.
+func (r *storeReport) disputesOutage(limit time.Duration) bool {
+	return r.lastSent.Sub(r.firstSent) >= limit && time.Since(r.lastReceived) <= limit
 }
 
 // pauseDetector finds out whether the other servers have lost the store too. It covers one outage.
@@ -86,13 +112,25 @@ func (d *pauseDetector) query(ctx context.Context, peer Peer) {
 	report.inFlight = false
 
 	if err == nil {
-		report.mayServe = !reply.LacksStore
-		if reply.LacksStore {
-			report.lacked = sent
-		}
+		report.record(reply, sent, d.config.quorumLimit())
 	}
 
 	d.reports[peer.Name] = report
+}
+
+// seesStore reports whether this server is in contact with one that may have the store. It ignores secondhand reports,
+// which two servers would otherwise repeat to each other forever.
+func (d *pauseDetector) seesStore() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	for _, report := range d.reports {
+		if !report.secondhand && report.disputesOutage(d.config.quorumLimit()) {
+			return true
+		}
+	}
+
+	return false
 }
 
 // keepsAgents reports whether agents would gain nothing from moving. A confirmation counts for the quorum limit, so
@@ -113,7 +151,7 @@ func (d *pauseDetector) keepsAgents(members []Member) bool {
 		confirms := member.Name == d.config.Server || time.Since(report.lacked) <= d.config.quorumLimit()
 
 		switch {
-		case !confirms && report.mayServe:
+		case report.disputesOutage(d.config.quorumLimit()):
 			return false
 		case !confirms:
 			unreachable++
@@ -131,4 +169,17 @@ func (d *pauseDetector) keepsAgents(members []Member) bool {
 	}
 
 	return confirming > voters/2 && time.Since(d.unanimous) < maxUncertainPause
+}
+
+// storeContact returns the fields of the response to FleetRequest.StoreContact.
+func (s *Server) storeContact() (lacksStore, seesStore bool) {
+	if s.config.Quorum == nil || s.config.Quorum() <= s.config.suspectLimit() {
+		return false, false
+	}
+
+	if detector := s.outage.Load(); detector != nil && detector.seesStore() {
+		return false, true
+	}
+
+	return true, false
 }

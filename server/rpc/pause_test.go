@@ -71,8 +71,12 @@ func (a *pausableAgent) expect(t *testing.T, after time.Duration, want string) {
 	}
 }
 
-// shedDelay is the quorum timeout plus two polls.
-const shedDelay = 2200 * time.Millisecond
+const (
+	// shedDelay is the quorum timeout plus two polls.
+	shedDelay = 2200 * time.Millisecond
+	// pollDelay is how long a server lacks the store before it polls the others.
+	pollDelay = 600 * time.Millisecond
+)
 
 func TestStoreOutageStarts(t *testing.T) {
 	t.Parallel()
@@ -115,11 +119,11 @@ func TestStoreOutageStarts(t *testing.T) {
 					members = append(members, member)
 				}
 
-				c.members.Store(&members)
+				c.members.Store("s1", members)
 
 				agent := c.pausableAgent()
 				c.setStore(false, test.lacking...)
-				agent.expect(t, shedDelay, test.want)
+				agent.expect(t, pollDelay+shedDelay, test.want)
 				agent.expect(t, 30*time.Second, test.want)
 			})
 		})
@@ -158,7 +162,7 @@ func TestPauseEnds(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			cluster3(t, func(t *testing.T, c *several) { //nolint:thelper // the body of the test
-				c.members.Store(&[]rpc.Member{
+				c.members.Store("s1", []rpc.Member{
 					{Peer: c.peer("s1", "s1")}, {Peer: c.peer("s1", "s2")}, {Peer: c.peer("s1", "s3")},
 				})
 
@@ -179,7 +183,7 @@ func TestPauseEnds(t *testing.T) {
 func TestOlderAndNewAgentsDuringAPause(t *testing.T) {
 	t.Parallel()
 	cluster3(t, func(t *testing.T, c *several) { //nolint:thelper // the body of the test
-		c.members.Store(&[]rpc.Member{{Peer: c.peer("s1", "s1")}})
+		c.members.Store("s1", []rpc.Member{{Peer: c.peer("s1", "s1")}})
 
 		server, leaf := c.servers["s1"], c.nodes(1)[0]
 		older := server.dialPipe(leaf, "a")

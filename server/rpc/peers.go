@@ -97,8 +97,11 @@ type FleetReply struct {
 	Recovering bool                      `json:"recovering,omitempty"`
 	// UnknownUpstreams is keyed by caller. Servers up to 0.4.0 don't send it.
 	UnknownUpstreams map[catalog.Name][]catalog.Name `json:"unknown_upstreams,omitempty"`
-	// LacksStore is the response to StoreContact. Servers up to 0.5.0 don't send it.
+	// LacksStore responds to StoreContact: neither the server nor any that it can reach has the store. Servers up to
+	// 0.5.0 don't send it, and in 0.6.0 it covers only the server itself.
 	LacksStore bool `json:"lacks_store,omitempty"`
+	// SeesStore replaces LacksStore if the server lacks the store, but can reach one that may have it.
+	SeesStore bool `json:"sees_store,omitempty"`
 	// DownServers lists the servers that have stopped responding to the leader. Only the leader sends it, along with Silent.
 	DownServers []string `json:"down_servers,omitempty"`
 }
@@ -172,8 +175,8 @@ func (s *Server) localFleet(req FleetRequest) FleetReply {
 		out.Silent = s.leases.silent()
 		out.DownServers = s.leases.downServers()
 	}
-	if req.StoreContact && s.config.Quorum != nil {
-		out.LacksStore = s.config.Quorum() > s.config.suspectLimit()
+	if req.StoreContact {
+		out.LacksStore, out.SeesStore = s.storeContact()
 	}
 	if req.Probes {
 		out.Probes = s.localProbes()

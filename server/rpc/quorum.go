@@ -46,8 +46,6 @@ func (s *Server) watchQuorum(ctx context.Context) error {
 	var requests sync.WaitGroup
 	defer requests.Wait()
 
-	var detector *pauseDetector
-
 	mode := modeServing
 	starting := s.auth.isolated.Load() // there are no agents yet to pause or redirect
 
@@ -56,13 +54,13 @@ func (s *Server) watchQuorum(ctx context.Context) error {
 		next := modeServing
 
 		if away <= s.config.suspectLimit() {
-			detector = nil
-		} else if !starting {
-			if detector == nil {
-				detector = newPauseDetector(s.config, &requests)
+			s.outage.Store(nil)
+		} else {
+			// Poll even without agents, because the other servers rely on what this one sees.
+			keepsAgents := s.pollServers(ctx, &requests)
+			if !starting && away > s.config.quorumLimit() {
+				next = modeWithoutStore(mode, keepsAgents)
 			}
-
-			next = s.modeWithoutStore(ctx, detector, mode, away)
 		}
 
 		if starting && away <= s.config.quorumLimit() {
@@ -84,13 +82,13 @@ func (s *Server) watchQuorum(ctx context.Context) error {
 	}
 }
 
-// modeWithoutStore polls the other servers, and returns the next mode.
-func (s *Server) modeWithoutStore(
-	ctx context.Context, detector *pauseDetector, mode servingMode, away time.Duration,
-) servingMode {
-	overdue := away > s.config.quorumLimit()
-	if overdue && mode == modeIsolated {
-		return modeIsolated // no agents are left to keep
+// pollServers asks the other servers about the current outage, and reports whether their responses so far justify
+// keeping the agents.
+func (s *Server) pollServers(ctx context.Context, requests *sync.WaitGroup) (keepsAgents bool) {
+	detector := s.outage.Load()
+	if detector == nil {
+		detector = newPauseDetector(s.config, requests)
+		s.outage.Store(detector)
 	}
 
 	var members []Member
@@ -100,14 +98,16 @@ func (s *Server) modeWithoutStore(
 
 	detector.poll(ctx, members)
 
-	switch {
-	case !overdue:
-		return modeServing
-	case detector.keepsAgents(members):
+	return detector.keepsAgents(members)
+}
+
+// modeWithoutStore returns the mode that follows mode once the quorum limit has passed.
+func modeWithoutStore(mode servingMode, keepsAgents bool) servingMode {
+	if keepsAgents && mode != modeIsolated { // an isolated server has no agents left to keep
 		return modePaused
-	default:
-		return modeIsolated
 	}
+
+	return modeIsolated
 }
 
 func (s *Server) enterMode(ctx context.Context, mode servingMode, away time.Duration) {

@@ -11,6 +11,7 @@ import (
 	"log/slog"
 	"runtime"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -149,6 +150,9 @@ type Server struct {
 	cpu       cpuTurns
 	started   time.Time
 	resumed   changes.Signal // announced when this server regains a quorum
+
+	// outage is nil while this server has the store.
+	outage atomic.Pointer[pauseDetector]
 
 	auth      *authenticator
 	fleet     *fleet

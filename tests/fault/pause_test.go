@@ -64,6 +64,29 @@ func TestRaftPause(t *testing.T) {
 	})
 }
 
+// TestPartialPartition cuts two servers off from the external store, and the first also from the third, which has it.
+// The first one's agents must not wait out the minute that is allowed if no server can reach the third.
+func TestPartialPartition(t *testing.T) {
+	const target = 10 * time.Second
+
+	cluster.ParallelRow(t, func(r *cluster.Run) {
+		c := cluster.New(r.T, cluster.Plan{Servers: 3, Store: storeKinds()[0]})
+		healthy := c.Servers[2]
+
+		size := agents.Size{Agents: 12, Services: 12, Instances: 12, Intentions: 12, Upstreams: 5}
+		mesh := agents.NewMesh(size, healthy.API(), addresses(c.Servers[0]))
+		fleet := connect(r, mesh)
+		synced(r, mesh, fleet, "before", time.Now())
+
+		cut := time.Now()
+		c.Net.Cut(r.T, cluster.Hosts(c.Others(healthy)...), c.Store.Hosts())
+		c.Net.Cut(r.T, cluster.Hosts(c.Servers[0]), cluster.Hosts(healthy))
+
+		took := []time.Duration{synced(r, mesh, fleet, "partitioned", cut)}
+		r.Measured("a partial partition: to the last agent that has a change", took, target, target)
+	})
+}
+
 func pauseFleet(r *cluster.Run, c *cluster.Cluster) (*agents.Mesh, *agents.Fleet) {
 	n := check.Size(12, 1000)
 	size := agents.Size{Agents: n, Services: n, Instances: n, Intentions: n, Upstreams: 5}
