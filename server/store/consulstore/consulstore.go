@@ -68,8 +68,9 @@ func New(config Config) (*Endpoint, error) {
 	}}
 	scheme, address, _ := strings.Cut(config.URL, "://")
 	var err error
+	transport := &tokenTransport{next: errorTransport{e.transport, config}, token: config.Token}
 	e.client, err = api.NewClient(&api.Config{
-		Scheme: scheme, Address: address, HttpClient: &http.Client{Transport: errorTransport{e.transport, config}},
+		Scheme: scheme, Address: address, HttpClient: &http.Client{Transport: transport},
 		Token: placeholderToken,
 	})
 	if err != nil {
@@ -87,6 +88,45 @@ func (e *Endpoint) Close() error {
 	return nil
 }
 
+// unknownTokenError means that the token doesn't exist. A token that only lacks a permission gets the same status, but
+// still works for other requests.
+type unknownTokenError struct{ error }
+
+// Unwrap returns the cause.
+func (u unknownTokenError) Unwrap() error { return u.error }
+
+// tokenTransport adds the token to each request, and backs off while Consul doesn't know that token.
+type tokenTransport struct {
+	next   http.RoundTripper
+	token  func() string // nil if Consul has no ACLs
+	logins external.LoginBackoff
+}
+
+// RoundTrip implements http.RoundTripper.
+func (x *tokenTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	r = r.Clone(r.Context())
+	if x.token == nil {
+		r.Header.Del(tokenHeader) // the placeholder
+		return x.next.RoundTrip(r)
+	}
+
+	token := x.token()
+	if err := x.logins.Admit(token); err != nil {
+		return nil, err
+	}
+
+	r.Header.Set(tokenHeader, token)
+	response, err := x.next.RoundTrip(r)
+
+	if _, unknown := errors.AsType[unknownTokenError](err); unknown {
+		x.logins.Reject(token, err)
+	} else if r.Context().Err() == nil {
+		x.logins.Clear(token)
+	}
+
+	return response, err
+}
+
 // errorTransport translates failures into the errors of external.Endpoint. Consul's client exposes neither a transaction's HTTP status nor
 // whether it was sent.
 type errorTransport struct {
@@ -101,11 +141,7 @@ func (x errorTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	}
 	var connected atomic.Bool
 	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { connected.Store(true) }}
-	r = r.Clone(httptrace.WithClientTrace(r.Context(), trace))
-	r.Header.Del(tokenHeader) // the placeholder
-	if x.config.Token != nil {
-		r.Header.Set(tokenHeader, x.config.Token())
-	}
+	r = r.WithContext(httptrace.WithClientTrace(r.Context(), trace))
 	answer, err := x.next.RoundTrip(r)
 	err = x.config.credentials().Classify(err, 0)
 	switch {
@@ -121,6 +157,8 @@ func (x errorTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	text := strings.TrimSpace(string(body))
 	err = fmt.Errorf("%s: %s", answer.Status, text)
 	switch {
+	case answer.StatusCode == http.StatusForbidden && strings.Contains(text, "ACL not found"):
+		return nil, unknownTokenError{x.config.denied(text)}
 	case answer.StatusCode == http.StatusForbidden:
 		return nil, x.config.denied(text)
 	case answer.StatusCode == http.StatusRequestEntityTooLarge:

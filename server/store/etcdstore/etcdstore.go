@@ -44,7 +44,7 @@ type Config struct {
 	TLS *tls.Config
 	// Prefix is put before every key.
 	Prefix string
-	// User is empty if etcd doesn't require authentication. Password is called for each login.
+	// User is empty if etcd doesn't require authentication. Password is called whenever a login is needed.
 	User     string
 	Password func() string
 	// PasswordFile and CertificateFile are only used to describe a rejection.
@@ -57,6 +57,7 @@ type Endpoint struct {
 	client func() (*clientv3.Client, error)
 	tls    *grpctls.Credentials // nil without TLS
 	token  chan string          // holds the token of the last login, except during a login
+	logins external.LoginBackoff
 }
 
 var (
@@ -123,7 +124,7 @@ func (e *Endpoint) login(ctx context.Context, client *clientv3.Client, refused s
 	if token != refused {
 		return token, nil
 	}
-	answer, err := client.Authenticate(ctx, e.config.User, e.config.Password())
+	answer, err := e.authenticate(ctx, client)
 	switch {
 	case errors.Is(err, rpctypes.ErrAuthNotEnabled):
 		return "", nil
@@ -132,6 +133,24 @@ func (e *Endpoint) login(ctx context.Context, client *clientv3.Client, refused s
 	default:
 		return answer.Token, nil
 	}
+}
+
+// authenticate sends the password, unless etcd has recently rejected it. Every attempt costs etcd a bcrypt hash.
+func (e *Endpoint) authenticate(ctx context.Context, client *clientv3.Client) (*clientv3.AuthenticateResponse, error) {
+	password := e.config.Password()
+	if err := e.logins.Admit(password); err != nil {
+		return nil, err
+	}
+
+	response, err := client.Authenticate(ctx, e.config.User, password)
+	switch {
+	case errors.Is(err, rpctypes.ErrAuthFailed):
+		e.logins.Reject(password, err)
+	case err == nil, errors.Is(err, rpctypes.ErrAuthNotEnabled):
+		e.logins.Clear(password)
+	}
+
+	return response, err
 }
 
 // failFast stops a call from waiting for a connection, so that its error explains why there is none and shows that nothing was sent.

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/internal/rejection"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/store"
 )
@@ -200,8 +201,8 @@ func (e *Engine) probe(ctx context.Context) {
 			}
 		}
 		switch {
-		case errors.Is(err, store.ErrUnusable):
-			retry.Sleep(ctx, maxRetryPause) // each rejected login costs etcd a password hash
+		case errors.Is(err, store.ErrUnusable), rejection.In(err) != nil:
+			retry.Sleep(ctx, maxRetryPause) // only an operator can fix this
 		case err != nil:
 			backoff.Wait(ctx)
 		default:

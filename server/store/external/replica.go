@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/internal/rejection"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/store"
 )
@@ -26,6 +27,7 @@ func (e *Engine) open(ctx context.Context) bool {
 	for {
 		wait := probeInterval
 		m, err := e.connect(ctx)
+		rejected := rejection.In(err) != nil
 		if err == nil {
 			wait = backoff.Next() // prepare sends the largest possible write
 			err = prepare(ctx, e.view.Load().link, m)
@@ -33,7 +35,10 @@ func (e *Engine) open(ctx context.Context) bool {
 		if e.report(ctx, err); err == nil {
 			return true
 		}
-		if errors.Is(err, store.ErrUnusable) {
+		switch {
+		case rejected:
+			wait = maxRetryPause // notice a new credential soon; the endpoint's LoginBackoff protects the store
+		case errors.Is(err, store.ErrUnusable):
 			wait = callTimeout
 		}
 		if !retry.Sleep(ctx, wait) {
