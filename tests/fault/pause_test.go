@@ -73,8 +73,9 @@ func TestPartialPartition(t *testing.T) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3, Store: storeKinds()[0]})
 		healthy := c.Servers[2]
 
-		size := agents.Size{Agents: 12, Services: 12, Instances: 12, Intentions: 12, Upstreams: 5}
-		mesh := agents.NewMesh(size, healthy.API(), addresses(c.Servers[0]))
+		// With 30 agents, the first server almost certainly has some.
+		size := agents.Size{Agents: 30, Services: 30, Instances: 30, Intentions: 30, Upstreams: 5}
+		mesh := agents.NewMesh(size, healthy.API(), addresses(c.Servers...))
 		fleet := connect(r, mesh)
 		synced(r, mesh, fleet, "before", time.Now())
 
