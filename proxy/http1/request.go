@@ -27,7 +27,7 @@ type Request struct {
 	HasLength bool
 	// KeepAlive is set if the client wants to reuse the connection.
 	KeepAlive bool
-	// ExpectContinue is set if the client waits for a 100 response before sending the body.
+	// ExpectContinue is set if the client asks for a 100 response. Clients such as boto3 wait for it even if the body is empty.
 	ExpectContinue bool
 	// Upgrade is the protocol that the client asks to switch to, as the client spelled it, or nil. It is never HTTP or TLS,
 	// because requests after such a switch would bypass policy. A server is allowed to ignore an upgrade.
@@ -250,7 +250,7 @@ func (r *Request) interpret() error {
 	}
 	r.Chunked, r.Length, r.HasLength = f.chunked, f.length, f.hasLength
 	r.KeepAlive = !r.options.close && (r.Minor > 0 || r.options.keepAlive)
-	r.ExpectContinue = expects > 0 && r.Minor > 0 && (f.chunked || f.length > 0)
+	r.ExpectContinue = expects > 0 && r.Minor > 0
 	// RFC 9110 section 7.8: without the connection option, and in HTTP/1.0, it means nothing.
 	if upgrades > 0 && r.options.upgrade && r.Minor > 0 {
 		return r.interpretUpgrade()

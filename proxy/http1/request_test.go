@@ -201,7 +201,7 @@ func TestRequestMeaning(t *testing.T) {
 		},
 		{
 			"expect without body", "GET / HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\n\r\n",
-			view{Method: "GET", Path: "/", Host: "x", KeepAlive: true},
+			view{Method: "GET", Path: "/", Host: "x", KeepAlive: true, Expect: true},
 		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

@@ -361,10 +361,10 @@ func (c *ServerConn) serveStream(x *serverStream, id uint32, h *l7.Head, host []
 		}
 	}
 	x.ended = end
+	x.ex.ExpectContinue = r.expect
 	if !end {
 		x.expected = r.length
 		x.ex.Body = x
-		x.ex.ExpectContinue = r.expect
 	}
 	if len(r.pseudo[hpack.Protocol]) > 0 && refused == nil {
 		x.ex.Upgrade = "websocket"

@@ -428,6 +428,8 @@ func (r *clientRequest) interpret() error {
 		r.final = true
 		r.keep = p.KeepAlive && framing != http1.UntilClose
 		r.body.start(framing, p.Length)
+	case p.Status == 100:
+		r.reused = false // the connection wasn't stale, and a retry would send the client a second 100
 	}
 	return nil
 }

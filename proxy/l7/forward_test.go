@@ -293,6 +293,37 @@ func TestExpectContinue(t *testing.T) {
 	c.ended()
 }
 
+// TestNoRetryAfterContinue closes a reused connection after its 100 response, which proves that the server has read the request.
+func TestNoRetryAfterContinue(t *testing.T) {
+	upstream := serveRaw(t, func(nc *net.TCPConn, r *bufio.Reader) {
+		for {
+			head, err := readHead(r)
+			if err != nil {
+				return
+			}
+
+			if strings.Contains(head, "Expect") {
+				say(nc, "HTTP/1.1 100 Continue\r\n\r\n")
+				_ = nc.CloseWrite()
+				return
+			}
+
+			say(nc, "HTTP/1.1 204 No Content\r\n\r\n")
+		}
+	})
+
+	c := connect(t, start(t, options{upstream: upstream}).Addr)
+	c.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+	c.response("GET")
+
+	c.send("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\nExpect: 100-continue\r\n\r\n")
+	for _, want := range []string{"HTTP/1.1 100 ", "HTTP/1.1 502 "} {
+		if head, err := readHead(c.r); err != nil || !strings.HasPrefix(head, want) {
+			t.Fatalf("got %q, %v; want %q", head, err, want)
+		}
+	}
+}
+
 // TestLargeBodies carries 64 MiB (4 MiB with -short) each way, at once, with checksums.
 func TestLargeBodies(t *testing.T) {
 	size := check.Quick[int64](4<<20, 64<<20)

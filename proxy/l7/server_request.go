@@ -152,7 +152,7 @@ func (r *serverRequest) prepare() *Error {
 	}
 	refused := ex.Normalize(p.Host, c.xfcc)
 	p.Fields = ex.Request.Fields
-	if refused == nil && ex.Upgrade != "" && !b.eof.Load() {
+	if refused == nil && ex.Upgrade != "" && (!b.eof.Load() || ex.ExpectContinue) {
 		refused = r.readUpgradeBody()
 	}
 	return refused

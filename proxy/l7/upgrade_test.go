@@ -72,6 +72,25 @@ func TestUpgradeWithBody(t *testing.T) {
 	}
 }
 
+// TestUpgradeExpectsContinue checks that the 100 precedes the 101 even without a body (RFC 9110 section 7.8).
+func TestUpgradeExpectsContinue(t *testing.T) {
+	upstream := serveRaw(t, func(nc *net.TCPConn, r *bufio.Reader) {
+		if _, err := readHead(r); err == nil {
+			say(nc, "HTTP/1.1 101 Switching\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n")
+			_, _ = io.Copy(nc, r)
+		}
+	})
+
+	c := connect(t, start(t, options{upstream: upstream}).Addr)
+	c.send("GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: tcp\r\nExpect: 100-continue\r\n\r\n")
+
+	for _, want := range []string{"HTTP/1.1 100 ", "HTTP/1.1 101 "} {
+		if head, err := readHead(c.r); err != nil || !strings.HasPrefix(head, want) {
+			t.Fatalf("got %q, %v; want %q", head, err, want)
+		}
+	}
+}
+
 // TestUpgradeToHTTP: what would carry HTTP again is served without the switch.
 func TestUpgradeToHTTP(t *testing.T) {
 	upstream := l7test.App(t, func(w http.ResponseWriter, r *http.Request) {
