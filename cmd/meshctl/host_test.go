@@ -14,7 +14,7 @@ import (
 )
 
 // host stands in for a host's agent: host SOCKET FOLDER. It answers with the files
-// of the folder: denials.json, explain-ID.json, and as events, one a line, tap.json
+// of the folder: denials.json, flows.json, sites.json, explain-ID.json, and as events, one a line, tap.json
 // and top.json. A stream stays open until its reader goes.
 func host(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 2 {
@@ -49,7 +49,13 @@ func host(ts *testscript.TestScript, neg bool, args []string) {
 	}
 	mux.HandleFunc("GET /v1/denials", func(w http.ResponseWriter, _ *http.Request) { file(w, "denials.json") })
 	mux.HandleFunc("GET /v1/explain/{id}", func(w http.ResponseWriter, r *http.Request) { file(w, "explain-"+r.PathValue("id")+".json") })
-	mux.HandleFunc("GET /v1/flows", func(w http.ResponseWriter, _ *http.Request) { file(w, "flows.json") })
+	mux.HandleFunc("GET /v1/flows", func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Query().Get("by") == "site" {
+			file(w, "sites.json")
+		} else {
+			file(w, "flows.json")
+		}
+	})
 	mux.HandleFunc("GET /v1/tap", stream("tap.json"))
 	mux.HandleFunc("GET /v1/top", stream("top.json"))
 	l, err := (&net.ListenConfig{}).Listen(context.Background(), "unix", ts.MkAbs(args[0]))

@@ -41,7 +41,11 @@ func TopCommand(a *cli.App) *cobra.Command {
 		Long: `Show live traffic metrics for each service, or for each caller and destination with
 --edges: requests per second, success rate, latency, denials, and TCP connections.
 Ejected instances are listed below the table, with the callers and the reason.
-An ingress gateway has a row while it rejects calls, with the reasons below the table.
+
+While an ingress gateway rejects calls, the table has an extra row for it, which
+doesn't count toward --limit, and lists the reasons below. Rejected calls never add
+rows to the other output formats. In JSON and YAML, a service's "rejected" field
+has those for its sites. For all of them, use meshctl flows --by site.
 
 Each request is counted once, with the result that its caller saw after all
 retries. If some callers don't report, for example because they are in a peer
@@ -115,12 +119,26 @@ func (f *observerFlags) pastTop(ctx context.Context, a *cli.App, opt topOptions)
 	return showRows(a, rows, opt)
 }
 
-// withGateways puts the ingress gateways' rows first, and applies the limit.
+// withGateways applies the limit, and adds the calls that ingress gateways rejected. Any client can cause a rejection,
+// so rejections add rows only to the human-readable table, and never displace one.
 func (opt topOptions) withGateways(rows []boardRow, sites flow.Report) []boardRow {
-	rows = append(gatewayRows(sites), rows...)
 	if opt.limit > 0 && len(rows) > opt.limit {
-		return rows[:opt.limit]
+		rows = rows[:opt.limit]
 	}
+
+	if opt.human {
+		return append(gatewayRows(sites), rows...)
+	}
+
+	for _, rejected := range rejections(sites.Flows) {
+		for i, row := range rows {
+			sameSource := !opt.edges || row.Source == rejected.Source
+			if sameSource && row.Destination == rejected.Destination && !row.Destination.IsZero() {
+				rows[i].Rejected = append(row.Rejected, rejected)
+			}
+		}
+	}
+
 	return rows
 }
 
@@ -235,7 +253,7 @@ func showRows(a *cli.App, rows []boardRow, opt topOptions) error {
 type boardRow struct {
 	flow.Row
 	Ejected []flow.Ejection `json:"ejected,omitempty"`
-	// Rejected is set only in an ingress gateway's row.
+	// Rejected holds a gateway's rejections in the table, and the rejections of a service's sites in the other formats.
 	Rejected []flow.Flow `json:"rejected,omitempty"`
 }
 
@@ -298,7 +316,7 @@ func boardTable(names cli.Peers, rows []boardRow, opt topOptions) cli.Table {
 		}
 		if opt.edges {
 			source := other(names.Short(r.Source, ""))
-			if len(r.Rejected) > 0 {
+			if opt.human && len(r.Rejected) > 0 {
 				source = "(clients)"
 			}
 			cells, name = append([]string{source}, cells...), source+" → "+name
