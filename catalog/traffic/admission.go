@@ -286,12 +286,15 @@ func (v *reviewer) namedPorts(at string, names PortNames) (ports []catalog.Servi
 
 func (v *reviewer) remote(at string, r Remote) {
 	service, ok := r.Ref()
+	_, hasPort := v.lookup(service).Service.Port(r.Port)
 	switch {
 	case !ok:
 	case v.callsReviewed(service, map[catalog.Name]bool{}):
 		v.errors.Add(at+".service", "calling %s would trigger another call to %s, causing an infinite loop: use a different service", service.Short(), v.own.Short())
 	case v.lookup(service).Service.Name == "":
 		v.errors.Add(at+".service", "service %s does not exist: register it, or declare it in a manifest", service.Short())
+	case service.Namespace != v.own.Namespace && !hasPort: // the author may not be allowed to read its ports
+		v.errors.Add(at+".port", "%s has no port %q", service.Short(), cmp.Or(r.Port, catalog.DefaultPort))
 	default:
 		if port := v.port(at+".port", service, r.Port); port.Protocol.Opaque() || port.Protocol == catalog.ProtocolHTTP {
 			v.errors.Add(at+".port", "port %s of %s is declared as %s: use a grpc port", port.Name, service.Short(), port.Protocol)

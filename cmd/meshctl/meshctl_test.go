@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/meshtest"
 	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
@@ -33,17 +34,11 @@ func meshctl(t *testing.T) string {
 	return filepath.Join(bin, "meshctl")
 }
 
-func TestMain(m *testing.M) { os.Exit(run(m)) }
+func TestMain(m *testing.M) {
+	bin = check.Must(os.MkdirTemp("", "meshctl-"))
+	defer os.RemoveAll(bin) //nolint:errcheck // a leftover in the temporary folder
 
-func run(m *testing.M) int {
-	dir, err := os.MkdirTemp("", "meshctl-")
-	if err != nil {
-		fmt.Println(err)
-		return 1
-	}
-	defer os.RemoveAll(dir) //nolint:errcheck // a leftover in the temporary folder
-	bin = dir
-	return m.Run()
+	meshtest.Main(m)
 }
 
 // TestScripts runs testdata/*.txtar, each with a real server of its own: over
@@ -59,7 +54,7 @@ func TestScripts(t *testing.T) {
 
 	// All scripts together start meshctl about a thousand times, so make test runs those for the everyday commands.
 	var sample []string
-	for _, name := range []string{"diff", "drain", "errors", "export", "help", "intention", "manifests", "remote", "resources", "routes", "services", "wait"} {
+	for _, name := range []string{"diff", "drain", "errors", "export", "help", "intention", "manifests", "rejections", "remote", "resources", "routes", "services", "wait"} {
 		sample = append(sample, filepath.Join("testdata", name+".txtar"))
 	}
 

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"net/http"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -43,6 +44,24 @@ func TestOtherTeamsDenialsDoNotUseUpTheLimit(t *testing.T) {
 		leaked := slices.ContainsFunc(got.Records, func(r flow.Record) bool { return r.Destination != own.Destination })
 		if leaked || len(got.Records) != row.want || got.Kept.Since.IsZero() == row.incomplete {
 			t.Errorf("%+v: got %s", row, body)
+		}
+	}
+}
+
+func TestSilentHostsAreNamedOnlyToTheirReaders(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	tokens := w.team(t)
+
+	w.hosts(func(_ context.Context, _ flow.Query, emit func(flow.Answer) error) error {
+		return emit(flow.Answer{Hosts: 1, Silent: []string{"vm-c: no response"}})
+	})
+
+	for _, path := range []string{"/v1/denials", "/v1/outside", "/v1/explain/7f3a91"} {
+		for who, want := range map[string]string{"admin": "vm-c: no response", "shop": "a host: no response"} {
+			if _, body := call(t, http.MethodGet, w.url+path, tokens[who], ""); !strings.Contains(body, want) {
+				t.Errorf("%s as %s: got %s, want %q", path, who, body, want)
+			}
 		}
 	}
 }

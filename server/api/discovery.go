@@ -71,7 +71,7 @@ func (d discoverer) serve(c *call) (any, error) {
 
 func discoveryReader(c *call) discovery.Reader {
 	return discovery.Reader{
-		Node:    memoized(func(name string) bool { return c.may(acl.Read, acl.Node, resource.NamedScope(name)) }),
+		Node:    memoized(c.seesNode),
 		Service: memoized(func(name catalog.Name) bool { return c.may(acl.Read, acl.Service, resource.ServiceScope(name)) }),
 	}
 }

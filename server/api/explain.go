@@ -120,7 +120,8 @@ func (a *API) explain(c *call) (any, error) {
 	port := q.Port // Explain fills in the default port
 	rollout, _ := a.cfg.Fleet.Propagation(q.State.Position(), q.Services())
 	q.MayRead = func(target catalog.Name) bool { return a.mayAsk(c, q.Source, target) == nil }
-	e := q.Explain(rollout)
+	q.MayInspect = func(service catalog.Name) bool { return c.may(acl.Read, acl.Service, resource.ServiceScope(service)) }
+	e := q.Explain(shownPropagation(c, rollout))
 	if e.Routing != nil {
 		for _, way := range e.Routing.Ways { // the explanation reveals each target's intentions
 			if err := a.mayAsk(c, q.Source, way.Service); err != nil {

@@ -66,7 +66,7 @@ func (a *API) report(c *call, w flow.Window) (flow.Report, error) {
 func (a *API) flowReader(c *call, w flow.Window) flowhistory.Reader {
 	reader := flowhistory.Reader{
 		TCP:  true,
-		Node: func(name string) bool { return c.may(acl.Read, acl.Node, resource.NamedScope(name)) },
+		Node: c.seesNode,
 		Call: func(one *flow.Call) bool {
 			if w.RevealsEndpoints() {
 				return c.may(acl.Tap, acl.Service, a.serviceOf(one.Destination))

@@ -10,7 +10,7 @@ import (
 // applySet writes resources as a set, atomically.
 func (a *API) applySet(c *call, req client.ApplyRequest, resources []resource.Resource) (any, error) {
 	now := a.cfg.Now().UTC()
-	return a.transact(c, "set "+req.Set, req.DryRun, func(t *resource.Transaction) error { return t.ApplySet(req, resources, now) })
+	return a.transact(c, resource.NoteApplySet+req.Set, req.DryRun, func(t *resource.Transaction) error { return t.ApplySet(req, resources, now) })
 }
 
 // deleteSet deletes a set and, with ?prune=true, its members.
@@ -26,7 +26,7 @@ func (a *API) deleteSet(c *call) (any, error) {
 	if _, err := a.cfg.State.Fresh(c.Context()); err != nil { // as in delete
 		return nil, err
 	}
-	return a.transact(c, "delete set "+name, false, func(t *resource.Transaction) error { return t.RemoveSet(name, prune) })
+	return a.transact(c, resource.NoteDeleteSet+name, false, func(t *resource.Transaction) error { return t.RemoveSet(name, prune) })
 }
 
 // checkSet validates how a request specifies its set.

@@ -85,9 +85,16 @@ func (a *API) planIntentions(c *call) (any, error) {
 		if _, named := change[key]; named || !req.Only && req.Prune == "" {
 			continue
 		}
-		if req.Only || resource.SetOf(s, client.IntentionRef(key)) == req.Prune {
-			change[key] = nil
+		if !req.Only && resource.SetOf(s, client.IntentionRef(key)) != req.Prune {
+			continue
 		}
+		// The error below names a member of the set, which only the set's readers may learn.
+		if c.mayPlan(acl.Request{Namespace: key.DestinationNamespace, Name: key.Destination}) != nil {
+			if err := c.authorize(acl.Read, acl.Set, resource.NamedScope(req.Prune)); err != nil {
+				return nil, err
+			}
+		}
+		change[key] = nil
 	}
 	for key, spec := range change {
 		// Reject rather than filter: "nothing breaks" must not mean "nothing that you can see".

@@ -4,13 +4,16 @@ import (
 	"context"
 	"net/http"
 	"slices"
+	"strings"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/flowhistory"
 	"github.com/meshd/meshd/server/internal/apierr"
+	"github.com/meshd/meshd/server/internal/resource"
 )
 
 // defaultDenials is the default number of denials listed.
@@ -39,7 +42,7 @@ func (a *API) serviceOf(id spiffe.ID) acl.Request {
 }
 
 // shown filters a response to what the caller may see: individual requests to services that it may tap, and counters where it may read either
-// side.
+// side. It also hides the names of unrelated hosts.
 func (a *API) shown(c *call, all flow.Answer) flow.Answer {
 	all.Records = slices.DeleteFunc(slices.Clone(all.Records), func(r flow.Record) bool {
 		return !c.may(acl.Tap, acl.Service, a.serviceOf(r.Destination))
@@ -49,9 +52,26 @@ func (a *API) shown(c *call, all flow.Answer) flow.Answer {
 		sample.Edges = slices.DeleteFunc(slices.Clone(sample.Edges), func(e flow.Edge) bool {
 			return !c.may(acl.Read, acl.Service, a.serviceOf(e.Destination)) && !c.may(acl.Read, acl.Service, a.serviceOf(e.Source))
 		})
+		if len(sample.Edges) == 0 && !c.seesNode(sample.Node) {
+			sample.Node = ""
+		}
 		all.Sample = &sample
 	}
+
+	all.Silent = slices.Clone(all.Silent)
+	for i, entry := range all.Silent {
+		node, problem, _ := strings.Cut(entry, ": ")
+		if !strings.HasPrefix(node, "server ") && !c.seesNode(node) {
+			all.Silent[i] = flowhistory.HiddenHost + ": " + problem
+		}
+	}
+
 	return all
+}
+
+// seesNode reports whether the caller may read a node.
+func (c *call) seesNode(name string) bool {
+	return c.may(acl.Read, acl.Node, resource.NamedScope(name))
 }
 
 // flowQuery parses the request's flow query.

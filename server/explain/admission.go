@@ -40,33 +40,36 @@ func (e *explanation) addAdmission(q *Question) {
 		}
 	}
 	if s := specs.Policy.RateLimitService; s != nil && s.Ports.Has(port) && q.servesHTTP() {
+		name := q.policyText(s.Where(), "of "+q.Destination.Short())
 		if why := q.unreachable(s.Remote, rateLimitMethod); why != "" {
-			e.fact(client.FactWarn, "rate limit service %s is unavailable, so its limits are not applied: %s", s.Where(), why)
+			e.fact(client.FactWarn, "rate limit service %s is unavailable, so its limits are not applied: %s", name, q.policyText(why, hiddenDetails))
 		} else {
-			e.fact(client.FactOK, "rate limit service %s counts each request in domain %s", s.Where(), s.Domain)
+			e.fact(client.FactOK, "rate limit service %s counts each request%s", name, q.policyText(" in domain "+s.Domain, ""))
 		}
 	}
 	for _, f := range a.Filters {
-		e.fact(client.FactOK, "filter %s runs next and may reject the request; a mesh-proxy built without this filter rejects all requests", f.Name)
+		name := q.policyText(f.Name, "of "+q.Destination.Short())
+		e.fact(client.FactOK, "filter %s runs next and may reject the request; a mesh-proxy built without this filter rejects all requests", name)
 	}
 }
 
 // addAuthorizer explains the authorizer's role, and reports whether it is called for the request.
 func (e *explanation) addAuthorizer(q *Question, z *traffic.ExtAuthz) bool {
+	name := q.policyText(z.Where(), "of "+q.Destination.Short())
 	paths, err := intentions.NewPathSet(z.Paths, z.ExceptPaths)
 	if h := q.HTTP; h != nil && err == nil && !paths.Has(h.Path, h.Readings) {
-		e.fact(client.FactOK, "authorizer %s is skipped for this path", z.Where())
+		e.fact(client.FactOK, "authorizer %s is skipped for this path", name)
 		return false
 	}
 	if why := q.unreachable(z.Remote, checkMethod); why != "" {
 		e.Verdict = "ALLOWED, but it cannot be served now"
-		e.fact(client.FactFail, "authorizer %s is unavailable, so requests fail with 503 authz-unavailable: %s", z.Where(), why)
+		e.fact(client.FactFail, "authorizer %s is unavailable, so requests fail with 503 authz-unavailable: %s", name, q.policyText(why, hiddenDetails))
 		return true
 	}
 	if e.Works {
 		e.Verdict = "ALLOWED, if the authorizer agrees"
 	}
-	e.fact(client.FactOK, "authorizer %s then checks each request; explain does not call it", z.Where())
+	e.fact(client.FactOK, "authorizer %s then checks each request; explain does not call it", name)
 	return true
 }
 

@@ -12,6 +12,10 @@ const maxBypassFacts = 3
 
 // addBypasses warns that the destination can be reached outside the mesh, according to the hosts that run it.
 func (e *explanation) addBypasses() {
+	if !e.mayInspect(e.Destination) {
+		return
+	}
+
 	bypasses := slices.DeleteFunc(problemsOf(e.State, e.Destination), func(p client.HostProblem) bool {
 		return p.Code != catalog.ProblemBypass || !e.State.Runs(p.On, e.Destination)
 	})

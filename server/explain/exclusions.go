@@ -88,7 +88,14 @@ func handoverRemedy(s *state.Snapshot, service catalog.Name, jobs map[string]str
 // addExclusion reports whether a service has only excluded instances. If so, it adds a fact and a next step, once.
 func (e *explanation) addExclusion(mark string, service catalog.Name) bool {
 	alert, excluded := OnlyExcluded(e.State, service)
-	if excluded && !slices.Contains(e.Next, alert.Remedy) {
+
+	switch {
+	case !excluded || slices.Contains(e.Next, alert.Remedy):
+	case !e.mayInspect(service):
+		if fact := (client.Fact{Mark: mark, Text: alert.Summary}); !slices.Contains(e.Facts, fact) {
+			e.fact(mark, "%s", alert.Summary)
+		}
+	default:
 		e.fact(mark, "%s: %s", alert.Summary, alert.Cause)
 		e.Next = append(e.Next, alert.Remedy)
 	}

@@ -33,6 +33,8 @@ type Question struct {
 	// MayRead reports whether the reader may learn about the source's calls to a route's target. Nil allows all.
 	// Explain doesn't apply it to Routing.Ways, which decide the verdict, so the caller must check those.
 	MayRead func(catalog.Name) bool
+	// MayInspect reports whether the reader may read a service. Nil allows all.
+	MayInspect func(catalog.Name) bool
 }
 
 // HiddenService replaces the name of a target that the reader may not read.
@@ -265,6 +267,10 @@ func (e *explanation) addDestination(routed bool) {
 		e.fact(client.FactFail, "service %s has no ports: it only makes outbound calls", name)
 		return
 	}
+	if !e.mayDescribe(e.Destination) {
+		e.fact(client.FactWarn, "service %s accepts no calls from %s; %s", name, e.source(), hiddenDetails)
+		return
+	}
 	if port, ok := svc.Port(e.Port); !ok {
 		e.fact(client.FactFail, "service %s has no port %q; it has %s", name, e.Port, portNames(svc))
 	} else if e.HTTP != nil && !carriesRequests(port.Protocol) {
@@ -345,19 +351,18 @@ const maxProblemFacts = 5
 // addHosts adds the problems that the hosts on both sides report. The request fails only if no host is left to send it; addDestination
 // reports whether an instance can respond.
 func (e *explanation) addHosts() {
-	all := ServiceStatus(e.State, e.Destination).Problems
+	all := e.quotableProblems(e.Destination, ServiceStatus(e.State, e.Destination).Problems)
 	if source, ok := e.caller(); ok {
 		st := ServiceStatus(e.State, source)
 		if st.Down > 0 && st.Healthy+st.Stale == 0 {
 			e.fact(client.FactFail, "service %s cannot make calls: none of its hosts is healthy", source.Short())
 		}
-		for _, p := range st.Problems {
+		for _, p := range e.quotableProblems(source, st.Problems) {
 			if !slices.Contains(all, p) {
 				all = append(all, p)
 			}
 		}
 	}
-	all = slices.DeleteFunc(all, func(p client.HostProblem) bool { return p.Code == catalog.ProblemBypass }) // see addBypasses
 	for i, p := range all {
 		if i == maxProblemFacts {
 			e.fact(client.FactWarn, "%d more problems → meshctl check --all", len(all)-i)
@@ -365,6 +370,27 @@ func (e *explanation) addHosts() {
 		}
 		e.fact(client.FactWarn, "node %s: %s", p.On, p.Text)
 	}
+}
+
+// quotableProblems returns the problems of a service that the reader may see, and adds a fact if there are others.
+func (e *explanation) quotableProblems(service catalog.Name, problems []client.HostProblem) (quotable []client.HostProblem) {
+	hidden := false
+
+	for _, p := range problems {
+		switch {
+		case p.Code == catalog.ProblemBypass: // see addBypasses
+		case e.mayQuote(service, p):
+			quotable = append(quotable, p)
+		default:
+			hidden = true
+		}
+	}
+
+	if hidden {
+		e.fact(client.FactWarn, "hosts report problems with service %s; %s", service.Short(), hiddenDetails)
+	}
+
+	return quotable
 }
 
 func (e *explanation) addPlans(r client.Rollout) {

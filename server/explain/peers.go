@@ -92,7 +92,7 @@ func (e *explanation) addPeer(peer, as, bad string) bool {
 func (e *explanation) addFailover() (serves bool) {
 	specs := state.Specs(e.State)(e.Destination)
 	settings := specs.Policy.For(specs.PortName(e.Port))
-	if _, ours := e.caller(); !ours || settings.PeerFailover == nil {
+	if _, ours := e.caller(); !ours || settings.PeerFailover == nil || !e.mayDescribe(e.Destination) {
 		return false
 	}
 	for _, peer := range settings.PeerFailover.Peers {

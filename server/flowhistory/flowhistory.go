@@ -143,11 +143,14 @@ func (m *Memory) recall(ctx context.Context, reader Reader, q tally.Question) (q
 	return got, coverage, nil
 }
 
+// HiddenHost replaces the name of a node that the reader may not read.
+const HiddenHost = "a host"
+
 // coverage lists the hosts whose data is missing.
 func (m *Memory) coverage(reader Reader, q tally.Question, got query.Recalled) (c flow.Coverage) {
 	name := func(node string) string {
 		if reader.Node != nil && !reader.Node(node) {
-			return "a host"
+			return HiddenHost
 		}
 		return node
 	}

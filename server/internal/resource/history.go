@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -110,13 +111,32 @@ func (r *Registry) History(s *state.Snapshot, c Caller, kind client.Kind, q Hist
 		}
 		last = key.Number
 		out.Transactions = append(out.Transactions, client.Transaction{
-			Revision: state.RevisionOf(rec), At: rec.Value.At, By: rec.Value.By.ID, ByName: rec.Value.By.Name, Note: rec.Value.Note, Changes: changes,
+			Revision: state.RevisionOf(rec), At: rec.Value.At, By: rec.Value.By.ID, ByName: rec.Value.By.Name,
+			Note: visibleNote(c, rec.Value.Note), Changes: changes,
 		})
 	}
 	if len(out.Transactions) == 0 { // a deleted namespace may still have a history
 		return out, CheckNamespace(s, c.Who, q.Namespace)
 	}
 	return out, nil
+}
+
+// The stored note of a transaction that applies or deletes a set is one of these, followed by the set's name.
+const (
+	NoteApplySet  = "set "
+	NoteDeleteSet = "delete set "
+)
+
+// visibleNote returns a transaction's note, without the name of a set that the caller may not read.
+func visibleNote(c Caller, note string) string {
+	for _, prefix := range []string{NoteApplySet, NoteDeleteSet} {
+		set, found := strings.CutPrefix(note, prefix)
+		if found && !c.may(acl.Read, ACLResource(client.KindSet), NamedScope(set)) {
+			return strings.TrimSpace(prefix)
+		}
+	}
+
+	return note
 }
 
 func (j journal) changes(c Caller, edits []state.Edit, q HistoryQuery) []client.Change {
