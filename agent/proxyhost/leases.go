@@ -38,6 +38,10 @@ type Leases struct {
 	networks map[string]*leaseState
 }
 
+// stallPause is how long the listeners accept first after a proxy has fallen behind. It lets the held clients' next
+// retransmissions through.
+const stallPause = 10 * time.Second
+
 // leaseState is the history of one network's leases.
 type leaseState struct {
 	active     *synhold.Responder // nil between leases
@@ -45,6 +49,7 @@ type leaseState struct {
 	unusedFrom time.Time          // when Gap first found no lease
 	// firstLoss and lastLoss span the consecutive leases that ended with a lost SYN.
 	firstLoss, lastLoss time.Time
+	pausedUntil         time.Time // no lease is granted before then
 }
 
 // end records the end of the active lease.
@@ -56,6 +61,10 @@ func (s *leaseState) end(err error) {
 		if s.firstLoss.IsZero() || s.active.Working() {
 			next.firstLoss = next.lastLoss
 		}
+	}
+
+	if errors.Is(err, synhold.ErrStalled) {
+		next.pausedUntil = time.Now().Add(stallPause)
 	}
 
 	*s = next
@@ -106,7 +115,7 @@ func (l *Leases) Grant(network string) (lease synhold.Lease, granted bool) {
 	defer l.mu.Unlock()
 
 	state := l.stateLocked(network)
-	if l.start == nil || state.active != nil {
+	if l.start == nil || state.active != nil || time.Now().Before(state.pausedUntil) {
 		return synhold.Lease{}, false
 	}
 

@@ -9,7 +9,7 @@ import (
 
 const (
 	// retransmitTimeout is how long a client may be silent before it is assumed to have given up. It covers the first retransmissions,
-	// after 1 and 2 s. A later one starts a new call.
+	// after 1 and 2 s. Later, it grows with the client's backoff.
 	retransmitTimeout = 2500 * time.Millisecond
 	// claimTimeout is how long an accepted call waits for its connection. It covers one retransmission, in case the agent has failed.
 	claimTimeout = 1500 * time.Millisecond
@@ -31,11 +31,15 @@ type Call struct {
 	client     *net.TCPConn
 	giveUp     *time.Timer // cancels the context of WhileWaiting; nil if there is none
 	acceptedAt time.Time
+	lastSYN    time.Time
 	isSettled  bool
 }
 
 func newCall(g *Gate, syn segment, dialed netip.AddrPort) *Call {
-	return &Call{Listener: syn.to, Dialed: dialed, gate: g, syn: syn, retransmitted: make(chan struct{}, 1), settled: make(chan struct{})}
+	return &Call{
+		Listener: syn.to, Dialed: dialed, gate: g, syn: syn, lastSYN: time.Now(),
+		retransmitted: make(chan struct{}, 1), settled: make(chan struct{}),
+	}
 }
 
 // WhileWaiting returns a context for one attempt. It is canceled once the client has stopped retransmitting, because a busy proxy would
@@ -146,8 +150,13 @@ func (c *Call) settleLocked() {
 
 func (c *Call) retransmittedLocked() {
 	g := c.gate
+
+	now := time.Now()
+	nextInterval := 2 * now.Sub(c.lastSYN)
+	c.lastSYN = now
+
 	if c.giveUp != nil {
-		c.giveUp.Reset(retransmitTimeout)
+		c.giveUp.Reset(max(retransmitTimeout, nextInterval+nextInterval/4))
 	}
 
 	switch {

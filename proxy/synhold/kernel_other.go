@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"os"
 	"syscall"
+	"time"
 )
 
 // SetHolding does nothing on this platform.
@@ -27,6 +28,8 @@ func trySend(*os.File, []byte) bool                   { return false }
 type logReader struct{}
 
 func openLog() (*os.File, error)                                     { return nil, errors.ErrUnsupported }
+func duplicate(*os.File) (*os.File, error)                           { return nil, errors.ErrUnsupported }
+func awaitUnread(*os.File, time.Duration) bool                       { return false }
 func newLogReader(*os.File, func(string, []byte), func()) *logReader { return &logReader{} }
 func (*logReader) follow() error                                     { return errors.ErrUnsupported }
 func (*logReader) drain()                                            {}

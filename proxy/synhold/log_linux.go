@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"sync"
+	"time"
 
 	"golang.org/x/sys/unix"
 )
@@ -78,6 +79,64 @@ func bindLog(fd int) error {
 
 		return nil
 	}
+}
+
+// duplicate returns another descriptor for the log.
+func duplicate(log *os.File) (*os.File, error) {
+	raw, err := log.SyscallConn()
+	if err != nil {
+		return nil, err
+	}
+
+	var second int
+
+	closed := raw.Control(func(fd uintptr) { second, err = unix.FcntlInt(fd, unix.F_DUPFD_CLOEXEC, 0) })
+	if err := errors.Join(closed, err); err != nil {
+		return nil, fmt.Errorf("duplicate the log's socket: %w", err)
+	}
+
+	return fileOf(second), nil
+}
+
+// awaitUnread returns true once the log has had unread messages for the given time, or false if it is closed first.
+func awaitUnread(log *os.File, duration time.Duration) bool {
+	const samples = 10
+
+	raw, err := log.SyscallConn()
+	if err != nil {
+		return false
+	}
+
+	for {
+		if raw.Read(hasMessages) != nil {
+			return false
+		}
+
+		unread, count := true, 0
+		for ; unread && count < samples; count++ {
+			// The lease must be able to end at once, so this can't sleep.
+			_ = log.SetReadDeadline(time.Now().Add(duration / samples))
+			_ = raw.Read(func(uintptr) bool { return false })
+
+			if raw.Control(func(fd uintptr) { unread = hasMessages(fd) }) != nil {
+				return false
+			}
+		}
+
+		if unread {
+			return true
+		}
+
+		_ = log.SetReadDeadline(time.Time{})
+	}
+}
+
+// hasMessages doesn't read from the socket, which would hide an overflow from the proxy.
+func hasMessages(fd uintptr) bool {
+	polled := []unix.PollFd{{Fd: int32(fd), Events: unix.POLLIN}} //nolint:gosec // a descriptor is small
+	ready, _ := unix.Poll(polled, 0)
+
+	return ready > 0
 }
 
 // logReader passes the kernel's messages on in order. It is safe for concurrent use.

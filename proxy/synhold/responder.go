@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"os"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -26,6 +27,13 @@ const (
 // lossReportTimeout is how long a Gate may take to report a lost SYN. It covers the client's first two retransmissions.
 const lossReportTimeout = 3500 * time.Millisecond
 
+// stallTimeout is how long a Gate may leave the log unread. Held clients back off, and could time out although the kernel's backlog
+// has room for them.
+const stallTimeout = time.Second
+
+// ErrStalled means that the Gate has stopped reading the log.
+var ErrStalled = errors.New("the proxy is paused or overloaded")
+
 // ErrNoCapability means that the process may not open raw sockets.
 var ErrNoCapability = errors.New("the agent lacks CAP_NET_RAW")
 
@@ -37,6 +45,7 @@ var ErrBlocked = errors.New("the firewall drops the agent's packets on the loopb
 type Responder struct {
 	via   []netip.Addr
 	proxy *os.File
+	log   *os.File // a duplicate of the proxy's, which is never read
 	raw   rawSockets
 
 	firstSYN atomic.Pointer[time.Time]
@@ -62,7 +71,17 @@ func Open(via []netip.Addr) (*Responder, Lease, error) {
 		return nil, Lease{}, errors.Join(err, log.Close())
 	}
 
-	return &Responder{via: via, proxy: ours, raw: raw}, Lease{Log: log, Agent: theirs}, nil
+	lease := Lease{Log: log, Agent: theirs}
+
+	watched, err := duplicate(log)
+	if err != nil {
+		raw.close()
+		lease.Close()
+
+		return nil, Lease{}, errors.Join(err, ours.Close())
+	}
+
+	return &Responder{via: via, proxy: ours, log: watched, raw: raw}, lease, nil
 }
 
 // Run carries out the proxy's requests, and then closes the Responder. It returns nil if ctx or the proxy has ended the lease.
@@ -76,6 +95,29 @@ func (r *Responder) Run(ctx context.Context) error {
 	})
 	defer stop()
 
+	var stalled atomic.Bool
+	var watching sync.WaitGroup
+
+	watching.Go(func() {
+		if awaitUnread(r.log, stallTimeout) {
+			stalled.Store(true)
+			_ = r.proxy.Close() // it ends the loop below
+		}
+	})
+
+	err := r.respond()
+	_ = r.log.Close()
+	watching.Wait()
+
+	if stalled.Load() {
+		return ErrStalled
+	}
+
+	return err
+}
+
+// respond returns when the lease has ended.
+func (r *Responder) respond() error {
 	request := make([]byte, 1+maxSegmentSize)
 
 	for {
