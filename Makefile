@@ -675,7 +675,7 @@ databases: programs #: every recipe of the database guide through a failover, lo
 
 .PHONY: test-differential differential bench-pool
 test-differential: setup #: the same workloads directly and through the mesh, under a few faults (root)
-	$(SUITE) -run '^Test(AgainstDirect|CapturedRoleNameWithoutServers)$$' ./tests/e2e/differential
+	$(SUITE) -run '^Test(AgainstDirect|CapturedRoleNameWithoutServers|Overload)$$' ./tests/e2e/differential
 differential: setup programs #: the same under every fault, with time limits and released proxies; FAULT=NAME runs some (root, idle machine)
 	@mkdir -p bin/differential
 	FULL=1 $(SUITE) -v -parallel 1 -artifacts -outputdir "$$PWD/bin/differential" -run '/($(FAULT))' -skip TestPoolTurnsToBulk ./tests/e2e/differential

@@ -17,6 +17,7 @@ const (
 	missRefused                 // the instance's proxy said so, which is cheap
 	missBacklog                 // the same for a TCP session, after the application didn't accept it in time
 	missUnreachable             // no connection to the instance's proxy could be made
+	missStarved                 // a TCP session ran out of time while it waited for this proxy
 	missOther
 )
 
@@ -28,6 +29,11 @@ type attemptOutcome struct {
 	began     time.Time
 	timeout   error // set if connecting has timed out
 	responded bool  // the instance's proxy has refused the call, and counted it
+
+	// These are set only for a TCP session.
+	patient    bool // no connect timeout limits its wait for a slow proxy
+	stalled    bool // it is patient, and a proxy of its destination is reachable but slow to respond
+	waitedLong bool // it was rejected after a long wait, so its route may be out of date
 
 	// These limit what may follow.
 	call        movableCall
@@ -55,6 +61,8 @@ func (w *routeState) next(o attemptOutcome, now time.Time) (_ action, wait time.
 		return w.resumeAfterOutage(o, now)
 	case o.miss == missNone:
 		return w.awaitTrial(o, now)
+	case o.miss == missStarved:
+		return w.repeatAttempt(o, now)
 	case o.miss == missBacklog && w.lastChance() && w.to.patience == 0:
 		return actionQueue, 0
 	case w.inTrial():
@@ -63,6 +71,16 @@ func (w *routeState) next(o attemptOutcome, now time.Time) (_ action, wait time.
 	}
 
 	w.now = now
+	if o.stalled || w.sawStall {
+		return w.outlastStall(o, now)
+	}
+
+	if o.waitedLong && w.outage == nil {
+		if moved, _ := w.followPlanAfterWait(o, now); moved && len(w.refused) < len(w.to.endpoints) {
+			return actionTry, 0
+		}
+	}
+
 	w.noteMiss(o)
 
 	switch moved, ready := w.followPlan(o, now); {

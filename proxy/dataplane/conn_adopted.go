@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/internal/floating"
 	"github.com/meshd/meshd/proxy/internal/link"
+	"github.com/meshd/meshd/proxy/internal/waitq"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/sock"
@@ -176,7 +177,7 @@ func (h adoptedHandler) reserve(ctx context.Context, c *connection, route *upstr
 
 	c.adopted.extendTimeout(e)
 
-	stream, err := h.p.meshDialer.dialEndpoint(ctx, e, link.Reservation)
+	stream, err := h.dialReservation(ctx, c, e)
 	switch {
 	case err == nil:
 	case errors.Is(err, link.ErrDenied), errors.Is(err, link.ErrNoReservations), link.IsRefusal(err):
@@ -195,6 +196,23 @@ func (h adoptedHandler) reserve(ctx context.Context, c *connection, route *upstr
 	h.p.tasks.Go(func() { reservation.watch(c) })
 
 	return ""
+}
+
+// dialReservation keeps a held client's place in the queue for as long as a proxy is merely slow.
+func (h adoptedHandler) dialReservation(ctx context.Context, c *connection, e *endpoint) (link.Stream, error) {
+	ctx = waitq.WithCall(ctx, waitq.Call{Waiter: &waitq.Waiter{}})
+
+	for {
+		began := time.Now()
+		stream, err := h.p.meshDialer.dialEndpoint(ctx, e, link.Reservation)
+
+		starved := link.IsStarved(err) || onlyWaited(err) && e.responsive()
+		slowProxy := e.timedOutWhileAlive(err, began) || link.IsTimeout(err) && e.stalled()
+
+		if !starved && !slowProxy || !c.adopted.held() || ctx.Err() != nil {
+			return stream, err
+		}
+	}
 }
 
 // held reports whether the client is still in connect(). Its kernel then repeats failed attempts. a may be nil.

@@ -7,6 +7,7 @@ import (
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/internal/link"
+	"github.com/meshd/meshd/proxy/internal/waitq"
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/synhold"
 )
@@ -19,6 +20,13 @@ func (h adoptedHandler) startHeld(ctx context.Context, l *listener, call *synhol
 		growStack()
 
 		defer h.p.listeners.release(permit)
+
+		if h.p.intake.full(l, waitq.Lane{Listener: l.name, Dialed: call.Dialed}) {
+			accepted := call.Finish() // without a response, the client sends its SYN again
+			if accepted == nil {
+				return
+			}
+		}
 
 		lacking := h.p.listeners.charge(ctx, l, permit)
 		if lacking == "" {
@@ -105,7 +113,7 @@ func (h adoptedHandler) answerHeld(ctx context.Context, listener string, call *s
 
 // silent reports whether a direct connection attempt would have had no response.
 func (a *adoptedConn) silent() bool {
-	return link.IsTimeout(a.err) || errors.Is(a.err, link.ErrAppSilent)
+	return link.IsTimeout(a.err) || link.IsStarved(a.err) || errors.Is(a.err, link.ErrAppSilent)
 }
 
 // attach gives a held connection its client.

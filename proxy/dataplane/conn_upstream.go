@@ -52,7 +52,10 @@ func (p *Plane) serveUpstreamHTTP(ctx context.Context, c *connection, nc *sock.C
 	if address := addrPort(nc.LocalAddr()); address.IsValid() {
 		authority = address.String()
 	}
-	p.serveHTTP(ctx, c, v, nc, l7.ConnInfo{Source: route.source, Authority: authority, OpaquePaths: true, User: c})
+
+	info := l7.ConnInfo{Source: route.source, Authority: authority, OpaquePaths: true, User: c}
+	info.Backlog, info.Lane = p.intake.backlogOf(c)
+	p.serveHTTP(ctx, c, v, nc, info)
 }
 
 // serveTCP forwards a connection as it is.

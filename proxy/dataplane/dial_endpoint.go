@@ -87,6 +87,7 @@ type meshDialer struct {
 	plan      *activePlan
 	telemetry *telemetry
 	roles     *roles.Tracker
+	intake    *intake
 }
 
 // dialEndpoint connects to an endpoint with the ALPN protocol alpn, and records the result.

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"math/rand/v2"
 	"net"
+	"slices"
 	"time"
 
 	"github.com/meshd/meshd/ca"
@@ -26,7 +27,7 @@ type upstreamSide struct {
 	load     *load
 	endpoint *endpoint
 	opened   link.Stream
-	waits    waitq.History
+	waiter   *waitq.Waiter // nil once it is connected
 }
 
 // connect opens the upstream side of a TCP session. Call done when the session is over.
@@ -106,7 +107,7 @@ func (f *upstreamSide) dial(ctx context.Context) Reason {
 		if outcome.miss != missNone && next != actionQueue {
 			f.missed(ctx, e, err, wasTrial)
 
-			if next != actionFail && !wasTrial {
+			if next != actionFail && !wasTrial && !onlyWaited(err) {
 				f.count(f.conn.telemetry.traffic.Retries, retryUndelivered)
 			}
 		}
@@ -122,7 +123,6 @@ func (f *upstreamSide) dial(ctx context.Context) Reason {
 			}
 
 			outcome = attemptOutcome{}
-			f.waits = waitq.History{} // a one-way sender must not lose its data because of an outage
 
 			continue
 		case actionQueue:
@@ -148,7 +148,10 @@ func (f *upstreamSide) dial(ctx context.Context) Reason {
 		}
 
 		outcome = f.outcomeOf(e, err)
-		if outcome.miss == missNone || ctx.Err() != nil || f.conn.adopted.held() {
+
+		// The kernel of a client that is still in connect() repeats the attempt, but that would cost it its place in the queue.
+		leftToKernel := f.conn.adopted.held() && outcome.miss != missStarved && !outcome.stalled
+		if outcome.miss == missNone || ctx.Err() != nil || leftToKernel {
 			f.missed(ctx, e, err, false)
 			return f.failure(e, err)
 		}
@@ -158,7 +161,7 @@ func (f *upstreamSide) dial(ctx context.Context) Reason {
 // limit adds what restricts the session's next step to an outcome.
 func (f *upstreamSide) limit(outcome *attemptOutcome) {
 	outcome.call, outcome.plan = f, f.dialer.plan.current()
-	if outcome.miss != missNone || f.outage != nil {
+	if (outcome.miss != missNone || f.outage != nil) && !f.conn.adopted.held() {
 		outcome.clientLeft = f.conn.clientLeft(closedWithoutData)
 	}
 }
@@ -189,9 +192,24 @@ func (f *upstreamSide) dialInstance(ctx context.Context, e *endpoint) (link.Stre
 		ctx = limited
 	}
 
-	call := waitq.Call{Left: f.clientReset, Client: f.clientConn(), History: &f.waits}
+	if f.waiter == nil {
+		f.waiter = f.newWaiter()
+	}
+
+	call := waitq.Call{Left: f.clientReset, Waiter: f.waiter}
 
 	return f.dialer.dialEndpoint(waitq.WithCall(ctx, call), e, alpn)
+}
+
+func (f *upstreamSide) newWaiter() *waitq.Waiter {
+	waiter := &waitq.Waiter{}
+	waiter.Backlog, waiter.Lane = f.dialer.intake.backlogOf(f.conn)
+
+	if client := f.clientConn(); client != nil { // otherwise, it is still in connect()
+		waiter.Client = waitq.Socket{Conn: client}
+	}
+
+	return waiter
 }
 
 func (f *upstreamSide) clientConn() net.Conn {
@@ -199,6 +217,13 @@ func (f *upstreamSide) clientConn() net.Conn {
 	defer f.conn.mu.Unlock()
 
 	return f.conn.sides[0]
+}
+
+// clientClosed reports whether the client may be unable to see a failure.
+func (f *upstreamSide) clientClosed() bool {
+	client := f.clientConn()
+
+	return client != nil && waitq.Socket{Conn: client}.Closed()
 }
 
 // clientReset reports whether the client can receive nothing more, and has left nothing to deliver. A FIN may be a half-close.
@@ -213,10 +238,16 @@ func (f *upstreamSide) outcomeOf(e *endpoint, err error) attemptOutcome {
 	outcome := attemptOutcome{miss: missUnreachable, endpoint: e, began: f.now, responded: errors.Is(err, link.ErrAppUnavailable)}
 
 	switch {
-	case errors.Is(err, waitq.ErrClientLeft), link.IsStarved(err):
+	case errors.Is(err, waitq.ErrClientLeft):
 		return attemptOutcome{}
+	case link.IsStarved(err), onlyWaited(err) && e.responsive():
+		outcome.miss = missStarved
 	case link.IsTimeout(err):
 		outcome.timeout = err
+
+		if f.to.patience == 0 { // the time in a queue wasn't part of the outage
+			outcome.began = later(f.now, time.Now().Add(-e.links.SetupTimeout()))
+		}
 	case errors.Is(err, link.ErrOverflow), errors.Is(err, ca.ErrNoLeaf), errors.Is(err, link.ErrDenied), f.inTrial() && link.IsLocalFailure(err):
 		return attemptOutcome{}
 	case errors.Is(err, link.ErrAppSilent):
@@ -225,7 +256,21 @@ func (f *upstreamSide) outcomeOf(e *endpoint, err error) attemptOutcome {
 		outcome.miss = missRefused
 	}
 
+	outcome.waitedLong = outcome.timeout == nil && time.Since(f.now) >= longAttempt
+	outcome.patient = f.to.patience == 0 || f.clientClosed()
+	slowProxy := e.timedOutWhileAlive(err, f.now) || slices.ContainsFunc(f.to.endpoints, (*endpoint).stalled)
+	outcome.stalled = outcome.patient && slowProxy
+
 	return outcome
+}
+
+// onlyWaited reports whether an attempt ran out of time on this host, before the instance had a chance to respond.
+func onlyWaited(err error) bool {
+	if errors.Is(err, link.ErrOverflow) {
+		return link.IsTimeout(err) && !errors.Is(err, errClusterChanged)
+	}
+
+	return link.IsStarved(err)
 }
 
 // missed records a failed attempt. A stopped instance is expected to fail, so a trial isn't counted.
@@ -289,6 +334,7 @@ func (f *upstreamSide) established(e *endpoint, index int) {
 	if age := f.to.cluster.Traffic.Settings.MaxConnectionAge; age != nil {
 		c.maxAge = jitter(age.Std())
 	}
+	f.waiter = nil
 	f.routeState = routeState{} // a session must not keep its plan in memory
 }
 

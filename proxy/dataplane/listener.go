@@ -17,7 +17,6 @@ import (
 	"github.com/meshd/meshd/proxy/datagram"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/proxy/internal/intake"
 	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/listen"
 	"github.com/meshd/meshd/proxy/metrics"
@@ -68,6 +67,7 @@ type listeners struct {
 	shares    *share.Manager
 	reclaimer *reclaimer
 	activity  *activity
+	intake    *intake
 	kinds     map[proxy.ListenerKind]listenerKind
 	receive   func(context.Context, *listener, *datagram.Socket) // serves a UDP listener until it is closed
 
@@ -90,7 +90,7 @@ type listener struct {
 	ln      net.Listener              // TCP or, for an upstream, unix
 	source  atomic.Pointer[spiffe.ID] // the service that owns it; zero for the mesh port
 	permits share.Listener
-	intake  intake.Pacer
+	queue   acceptQueue
 	gate    atomic.Pointer[synhold.Gate] // the latest one that held its SYNs, or nil
 
 	nextScan time.Time // see reclaimer.closeAbandonedOf
@@ -143,7 +143,7 @@ func (ls *listeners) update(ctx context.Context, wanted []proxy.Listener, socket
 			continue
 		}
 		if have != nil {
-			_ = have.ln.Close()
+			have.close()
 		}
 		ls.byName[want.Name] = l
 		if ls.spawn != nil {
@@ -152,7 +152,7 @@ func (ls *listeners) update(ctx context.Context, wanted []proxy.Listener, socket
 	}
 	for name, l := range ls.byName {
 		if !keep[name] {
-			_ = l.ln.Close()
+			l.close()
 			delete(ls.byName, name)
 		}
 	}
@@ -174,8 +174,14 @@ func newListener(want proxy.Listener, kind listenerKind, file *os.File, cookie u
 		Unmeasured: want.Kind == proxy.ListenRelay, // a mesh gateway's connections aren't in the table
 	}
 	l.source.Store(new(want.Source))
+	listen.SetBacklog(ln, listen.MaxBacklog) // a process that crashed may have shortened it
 
 	return l, nil
+}
+
+func (l *listener) close() {
+	l.queue.close(l.ln)
+	_ = l.ln.Close()
 }
 
 // close closes all listeners permanently. Their connections stay open.
@@ -184,7 +190,7 @@ func (ls *listeners) close() {
 	defer ls.mu.Unlock()
 	ls.closed = true
 	for _, l := range ls.byName {
-		_ = l.ln.Close()
+		l.close()
 	}
 	clear(ls.byName)
 }
@@ -230,11 +236,17 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 			continue
 		}
 
+		stream, _ := nc.(sock.Stream) // TCP and unix sockets are streams
+		client := sock.New(stream)
+
+		if l.direction == flow.Outbound {
+			ls.intake.pushBack(ctx, l, client)
+		}
+
 		p := ls.reserve(l)
 		done := func() { ls.release(p) }
 
-		s, ok := nc.(sock.Stream)
-		if !ok || !ls.admit(ctx, l, p, nc) { // TCP and unix sockets are streams
+		if !ls.admit(ctx, l, p, nc) {
 			done()
 			overload.Inc()
 			sock.Reset(nc)
@@ -248,7 +260,7 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 			if tc, ok := nc.(*net.TCPConn); ok && l.kind != proxy.ListenGateway {
 				_ = tc.SetKeepAliveConfig(dial.KeepAlive()) // it fails if the connection is gone already
 			}
-			l.serve(context.WithValue(ctx, permitKey{}, p), sock.New(s), l.name, done)
+			l.serve(context.WithValue(ctx, permitKey{}, p), client, l.name, done)
 		}
 
 		if l.direction == flow.Inbound { // callers' proxies pace their links
@@ -256,12 +268,7 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 			continue
 		}
 
-		l.intake.Start(serve, func() {
-			ls.shares.Reporter.Report(share.CPU, p.User, "")
-			overload.Inc()
-			sock.Reset(nc)
-			done()
-		})
+		ls.intake.start(l, client, serve)
 	}
 }
 

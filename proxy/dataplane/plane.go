@@ -23,10 +23,12 @@ import (
 	"github.com/meshd/meshd/proxy/internal/pacing"
 	"github.com/meshd/meshd/proxy/internal/roles"
 	"github.com/meshd/meshd/proxy/internal/share"
+	"github.com/meshd/meshd/proxy/internal/waitq"
 	"github.com/meshd/meshd/proxy/l7"
 	peerrelay "github.com/meshd/meshd/proxy/meshgateway"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/proxy/threads"
 )
 
 const (
@@ -66,6 +68,7 @@ type Plane struct {
 
 	// These parts accept and admit traffic.
 	listeners   listeners
+	intake      intake
 	holds       holds
 	meshPort    meshPort
 	meshGateway *peerrelay.Gateway
@@ -135,9 +138,13 @@ func New(cfg Config) *Plane {
 	p.floating = newFloatingAddressWatches(p, problems.newPart())
 	p.parents.publish = problems.newPart()
 
+	p.intake = intake{
+		log: p.log, plan: &p.plan, shares: p.shares, tasks: &p.tasks, holdOff: cfg.PushBack,
+		pacer: waitq.Pacer{CPUTime: threads.CPUTime},
+	}
 	p.listeners = listeners{
 		log: p.log, metrics: t.metrics, plan: &p.plan, shares: p.shares, reclaimer: &p.reclaimer, activity: p.activity,
-		kinds: p.listenerKinds(), receive: p.receive, byName: map[string]*listener{},
+		intake: &p.intake, kinds: p.listenerKinds(), receive: p.receive, byName: map[string]*listener{},
 	}
 	p.holds = holds{log: p.log, lease: cfg.Lease, serve: adoptedHandler{p}.startHeld, networks: map[string]*networkHold{}}
 	p.meshPort = newMeshPort(&p.plan, p.limits)
@@ -159,7 +166,9 @@ func New(cfg Config) *Plane {
 		IdleBudget: p.shares.IdleLinkBudget,
 		Compute:    link.NewComputeSlots(p.limits.Handshakes),
 	}
-	p.meshDialer = meshDialer{links: &p.links, dialer: p.dialer, http2: &p.http2, plan: &p.plan, telemetry: t, roles: p.roles}
+	p.meshDialer = meshDialer{
+		links: &p.links, dialer: p.dialer, http2: &p.http2, plan: &p.plan, telemetry: t, roles: p.roles, intake: &p.intake,
+	}
 	p.appDialer = appdial.Dialer{
 		Log: p.log, TCP: p.dialer, External: &p.conns.external, Liveness: p.liveness,
 		Egress: &dial.Dialer{Log: slog.New(slog.DiscardHandler), Timeout: dial.HostTimeout, Unchecked: true},

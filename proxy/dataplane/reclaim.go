@@ -82,8 +82,8 @@ func (r *reclaimer) MakeRoom(ctx context.Context, wanted share.Claim) {
 		}
 	}
 
-	if !wanted.Fits() {
-		closeAbandoned(ctx, all, now)
+	if lacking := wanted.Lacks(); lacking != "" {
+		closeAbandoned(ctx, all, now, lacking)
 	}
 
 	r.nextScan = now.Add(pauseAfterScan(len(all)))
@@ -100,7 +100,7 @@ func (r *reclaimer) closeAbandonedOf(ctx context.Context, l *listener) {
 	l.nextScan = now.Add(pauseAfterScan(len(all)))
 
 	own := slices.DeleteFunc(all, func(c *connection) bool { return c.permit == nil || c.permit.Listener != &l.permits })
-	closeAbandoned(ctx, own, now)
+	closeAbandoned(ctx, own, now, share.Connections)
 }
 
 // reclaimAll reclaims everything that hasn't been used recently.
@@ -113,7 +113,7 @@ func (r *reclaimer) reclaimAll(ctx context.Context, all []*connection, now time.
 		}
 	}
 
-	closeAbandoned(ctx, all, now)
+	closeAbandoned(ctx, all, now, share.Memory)
 }
 
 // clustersNearLimit returns the clusters whose circuit breakers are about to reject calls.
@@ -143,7 +143,9 @@ func (c *connection) reclaim(ctx context.Context, now time.Time, nearLimit map[s
 	urgent := nearLimit[c.cluster]
 	c.mu.Unlock()
 
-	c.closeIfAbandoned(ctx, now, urgent)
+	if lostData := c.closeIfAbandoned(ctx, now, urgent); lostData {
+		c.permit.Report(share.Connections, "a circuit breaker is almost full")
+	}
 }
 
 // eachPool calls visit for the HTTP pools of every endpoint, application and external host.
@@ -290,19 +292,21 @@ func (c *connection) undeliveredToServer() bool {
 	return sock.Undelivered(c.sides[1])
 }
 
-func closeAbandoned(ctx context.Context, all []*connection, now time.Time) {
+func closeAbandoned(ctx context.Context, all []*connection, now time.Time, lacking share.Resource) {
 	for _, c := range all {
-		c.closeIfAbandoned(ctx, now, true)
+		if lostData := c.closeIfAbandoned(ctx, now, true); lostData {
+			c.permit.Report(lacking, "")
+		}
 	}
 }
 
 // closeIfAbandoned ends a session or an HTTP/1 request whose client is provably gone, although its server hasn't noticed. A FIN is no
 // proof, but the reset that a keep-alive probe gets from a closed socket is. Unless room is urgently needed, the client's data must have
 // been delivered, as it would be on a direct connection.
-func (c *connection) closeIfAbandoned(ctx context.Context, now time.Time, urgent bool) {
+func (c *connection) closeIfAbandoned(ctx context.Context, now time.Time, urgent bool) (lostData bool) {
 	halfClosed := c.usage.ClientEnded.Load()
 	if c.permit == nil || !halfClosed && !urgent {
-		return
+		return false
 	}
 
 	silence, clientWroteLast := c.lastWrite(now)
@@ -317,12 +321,14 @@ func (c *connection) closeIfAbandoned(ctx context.Context, now time.Time, urgent
 
 	switch {
 	case !waiting || silence < share.RecentUse:
-		return
+		return false
 	case !urgent && (silence < abandonedAfter || c.undeliveredToServer()):
-		return
+		return false
 	case !sock.Poll(client).HungUp || c.usage.ServerEnded.Load(): // in this order: our own FIN also completes a hangup
-		return
+		return false
 	}
+
+	lostData = c.usage.Open.Load() && c.undeliveredToServer()
 
 	// An application that got the whole stream gets no reset, so it can still process it.
 	if halfClosed && splice.PlainSocket(server) != nil {
@@ -332,4 +338,6 @@ func (c *connection) closeIfAbandoned(ctx context.Context, now time.Time, urgent
 
 	c.abort(ctx, ReasonClientGone)
 	c.permit.Release() // a claim may be waiting
+
+	return lostData
 }

@@ -31,6 +31,11 @@ func (s *adoptedStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	unreachable := r.try.reason == l7.ConnectFailed || r.try.reason == l7.NoHealthyInstance
 	lost := r.try.reason == l7.UpstreamReset && r.version == v1 // in HTTP/2, it may concern only one stream
 
+	// A slow proxy says nothing about the application's connection.
+	if e := r.try.endpoint; r.try.timeout != nil && e != nil && (e.stalled() || e.responsive()) {
+		unreachable = false
+	}
+
 	if !unreachable && !lost {
 		return head, err
 	}

@@ -33,6 +33,14 @@ func earlier(a, b time.Time) time.Time {
 	return a
 }
 
+func later(a, b time.Time) time.Time {
+	if b.After(a) {
+		return b
+	}
+
+	return a
+}
+
 // after returns the deadline for a timeout, or the zero time if d is 0.
 func after(now time.Time, d catalog.Duration) time.Time {
 	if d == 0 {

@@ -162,8 +162,8 @@ type Exchange struct {
 	responded     atomic.Bool    // the final head was sent
 	bodyEOF       *atomic.Bool   // HTTP/1: the request body has been read
 	grpc          bool
-	webType       []byte // the content type, for gRPC-Web requests
-	waits         waitq.History
+	webType       []byte        // the content type, for gRPC-Web requests
+	waiter        *waitq.Waiter // nil until its first dial
 }
 
 // Fail returns a locally generated response for err, with a status, the mesh-error and
@@ -192,6 +192,9 @@ type ConnInfo struct {
 	Public bool
 	// OpaquePaths is set if the handler supports [intentions.OpaquePath]. Otherwise, such paths are rejected.
 	OpaquePaths bool
+	// Backlog, if not nil, counts the connection in Lane while its first dial is queued.
+	Backlog *waitq.Backlog
+	Lane    waitq.Lane
 	// User is for the owner of the listener.
 	User any
 }

@@ -30,14 +30,15 @@ func NewServer(cfg ServerConfig) *Server {
 
 // ServerConn is a client's connection over HTTP/1.
 type ServerConn struct {
-	conn     *sock.DeadlineConn
-	srv      *Server
-	info     ConnInfo
-	xfcc     []byte
-	yielder  yielder
-	request  *serverRequest // nil while idle
-	owns     atomic.Bool    // pools is not empty
-	retiring atomic.Bool    // the next response is the last
+	conn      *sock.DeadlineConn
+	srv       *Server
+	info      ConnInfo
+	xfcc      []byte
+	yielder   yielder
+	request   *serverRequest // nil while idle
+	owns      atomic.Bool    // pools is not empty
+	hasDialed atomic.Bool    // one of its requests has needed a new upstream connection
+	retiring  atomic.Bool    // the next response is the last
 
 	mu       sync.Mutex
 	idle     bool

@@ -8,11 +8,7 @@ import (
 
 // waitingCall lets a dial that has to queue end early. If it returns waitq.ErrReused, r.freed is the connection to use.
 func (r *clientRequest) waitingCall(reuse, mayShare bool) waitq.Call {
-	call := waitq.Call{Left: r.clientReset, HTTP: true, History: &r.ex.waits}
-	if client, ok := r.ex.Client.(*ServerConn); ok {
-		call.Client = client.conn.Socket()
-	}
-
+	call := waitq.Call{Left: r.clientReset, Waiter: r.waiter()}
 	if !reuse {
 		return call
 	}
@@ -34,6 +30,34 @@ func (r *clientRequest) waitingCall(reuse, mayShare bool) waitq.Call {
 	}
 
 	return call
+}
+
+// waiter returns the exchange's state in wait queues, which all of its attempts share.
+func (r *clientRequest) waiter() *waitq.Waiter {
+	if r.ex.waiter != nil {
+		return r.ex.waiter
+	}
+
+	waiter := &waitq.Waiter{}
+	r.ex.waiter = waiter
+
+	client, ok := r.ex.Client.(*ServerConn)
+	if !ok {
+		return waiter
+	}
+
+	socket := client.conn.Socket()
+	if _, isChannel := socket.(*multiplex.Channel); !isChannel {
+		waiter.Client = waitq.Socket{Conn: socket}
+		waiter.Sheddable = socket.LocalAddr().Network() == "tcp"
+	}
+
+	// A connection counts only once, so that busy keep-alive connections can't keep new ones out.
+	if !client.hasDialed.Swap(true) {
+		waiter.Backlog, waiter.Lane = r.ex.Conn.Backlog, r.ex.Conn.Lane
+	}
+
+	return waiter
 }
 
 // sendOnFreed sends the request on the connection that became idle while its dial was queued, or starts over if that is stale.

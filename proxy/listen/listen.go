@@ -14,6 +14,9 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
+// MaxBacklog makes SetBacklog use the system's limit. Older kernels store the length in 16 bits.
+const MaxBacklog = 1<<16 - 1
+
 // SetMode applies the listener's configured mode to its Unix socket file. It does nothing for TCP.
 func SetMode(l proxy.Listener) error {
 	path, ok := l.UnixPath()

@@ -1,7 +1,9 @@
 package listen
 
 import (
+	"net"
 	"os"
+	"syscall"
 
 	"golang.org/x/sys/unix"
 )
@@ -24,4 +26,17 @@ func ResetQueue(f *os.File) (count int) {
 		return nil
 	})
 	return count
+}
+
+// SetBacklog changes how many connections may wait to be accepted on a stream listener, up to the system's limit. Those that are
+// already waiting stay. It does nothing for other listeners.
+func SetBacklog(ln net.Listener, length int) {
+	socket, ok := ln.(syscall.Conn)
+	if !ok {
+		return
+	}
+
+	if raw, err := socket.SyscallConn(); err == nil {
+		_ = raw.Control(func(fd uintptr) { _ = unix.Listen(int(fd), length) }) // on failure, the length stays
+	}
 }

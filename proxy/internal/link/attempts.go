@@ -43,6 +43,7 @@ type Attempts struct {
 	watchdog *time.Timer // nil unless calls have queued since its last check
 
 	silentSince, silentUntil, patientUntil, connectedAt moment
+	stalledUntil                                        moment
 	lastTimeout                                         atomic.Pointer[error]
 }
 
@@ -60,12 +61,14 @@ func (m *moment) after(fromNow time.Duration) bool {
 // start waits for a free slot, for as long as the queue is making progress. With a fixed deadline, every slot would go to a call that
 // is about to time out. Unless it fails, call finish.
 func (a *Attempts) start(ctx context.Context, connectTimeout time.Duration) error {
-	ticket := a.join(connectTimeout)
+	call := waitq.CallOf(ctx)
+
+	ticket := a.join(call.Waiter, connectTimeout)
 	if ticket == nil {
 		return nil
 	}
 
-	err := a.await(ctx, ticket)
+	err := ticket.Await(ctx, call)
 	if err != nil && ticket.Leave() {
 		a.finish()
 	}
@@ -82,43 +85,8 @@ func (a *Attempts) start(ctx context.Context, connectTimeout time.Duration) erro
 	return err
 }
 
-// await waits for a ticket. Under overload, it drops a call whose client has timed out, because delivering all of those
-// would keep the destination saturated long after the spike.
-func (a *Attempts) await(ctx context.Context, ticket *waitq.Ticket) error {
-	call := waitq.CallOf(ctx)
-
-	client := watchAbandonment(call)
-	defer client.stop()
-
-	shed := false
-	wasReset := call.Left
-	call.Left = func() bool {
-		if wasReset != nil && wasReset() {
-			return true
-		}
-
-		shed = client.timedOut() && a.overloaded()
-
-		return shed
-	}
-
-	err := ticket.Await(ctx, call)
-	if shed { // the client's departure isn't proven, so report the overload
-		return waitq.ErrShed
-	}
-
-	return err
-}
-
-func (a *Attempts) overloaded() bool {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-
-	return a.turnover.high(time.Now())
-}
-
 // join takes a free slot and returns nil, or returns a ticket for one.
-func (a *Attempts) join(connectTimeout time.Duration) *waitq.Ticket {
+func (a *Attempts) join(waiter *waitq.Waiter, connectTimeout time.Duration) *waitq.Ticket {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
@@ -127,22 +95,22 @@ func (a *Attempts) join(connectTimeout time.Duration) *waitq.Ticket {
 		return nil
 	}
 
-	// Otherwise, the calls are filling a pool, which ends by itself.
-	if a.turnover.high(time.Now()) {
-		a.queue.Shed(waitq.ShedAge, waitq.ShedLength-1)
-	}
-
 	if a.watchdog == nil {
 		a.watchdog = time.AfterFunc(connectTimeout/queueChecks, func() { a.checkQueue(connectTimeout) })
 	}
 
-	return a.queue.Join(time.Now())
+	return a.queue.Join(waiter)
 }
 
 func (a *Attempts) limitLocked() int {
 	now := time.Now()
 	if a.window.coolingDown(now) && a.turnover.high(now) {
 		return 0
+	}
+
+	// More connections would only fill the paused proxy's accept queue.
+	if a.Silent() && a.Stalled() {
+		return a.window.floor()
 	}
 
 	if a.window.overdue(now) && (a.window.recentlyCongested(now) || a.ConnectedWithin(congestionLifetime)) {
@@ -166,7 +134,8 @@ func (a *Attempts) admitLocked() {
 	}
 }
 
-// checkQueue fails the calls that have waited a connect timeout for a silent endpoint. It also notices when a reduced limit expires.
+// checkQueue ends the waits that have lasted a connect timeout at a silent endpoint, so that those calls can try another.
+// It also notices when a reduced limit expires.
 func (a *Attempts) checkQueue(connectTimeout time.Duration) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -246,6 +215,7 @@ func (a *Attempts) Record(err error) {
 	case err == nil:
 		a.connectedAt.set(0)
 		a.silentUntil.set(0)
+		a.stalledUntil.set(0)
 	case IsLocalFailure(err):
 	case IsTimeout(err):
 		if !a.Silent() {
@@ -256,11 +226,22 @@ func (a *Attempts) Record(err error) {
 		a.lastTimeout.Store(new(err))
 	default:
 		a.silentUntil.set(0)
+		a.stalledUntil.set(0)
 	}
 }
 
 // Silent reports whether the latest attempt has timed out, and was recent.
 func (a *Attempts) Silent() bool { return a.silentUntil.after(0) }
+
+// Stalled reports whether the endpoint's proxy isn't responding, although its host is reachable.
+func (a *Attempts) Stalled() bool { return a.stalledUntil.after(0) }
+
+// noteStall makes the endpoint count as stalled for at least d, or until an attempt gets a response.
+func (a *Attempts) noteStall(d time.Duration) {
+	if !a.stalledUntil.after(d) {
+		a.stalledUntil.set(d)
+	}
+}
 
 // SilentFor returns the time since the first of the latest series of timeouts.
 func (a *Attempts) SilentFor() time.Duration {

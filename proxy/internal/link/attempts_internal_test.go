@@ -2,7 +2,6 @@ package link
 
 import (
 	"context"
-	"errors"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -76,32 +75,6 @@ func TestOverdueHandshakesReduceTheLimitOnlyForALiveEndpoint(t *testing.T) {
 	})
 }
 
-func TestLongQueueShedsOnlyWithTurnover(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		attempts := &Attempts{active: maxAttempts}
-
-		oldest := attempts.join(time.Second)
-		for range waitq.ShedLength {
-			attempts.join(time.Second)
-		}
-
-		time.Sleep(waitq.ShedAge)
-		attempts.join(time.Second)
-
-		if waiting := attempts.queue.Len(); waiting != waitq.ShedLength+2 {
-			t.Errorf("while a pool fills, only %d calls are waiting", waiting)
-		}
-
-		turnOver(attempts)
-		attempts.join(time.Second)
-		attempts.queue.Expire(0)
-
-		if err := oldest.Await(t.Context(), waitq.Call{}); !errors.Is(err, waitq.ErrShed) {
-			t.Errorf("the oldest call got %v", err)
-		}
-	})
-}
-
 func turnOver(attempts *Attempts) {
 	attempts.mu.Lock()
 	defer attempts.mu.Unlock()
@@ -109,26 +82,6 @@ func turnOver(attempts *Attempts) {
 	for range highTurnover {
 		attempts.turnover.reused(time.Now())
 	}
-}
-
-// Clients may be patient, or may have sent their data and closed.
-func TestShortQueueShedsNothing(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		attempts := &Attempts{active: maxAttempts}
-		defer attempts.queue.Expire(0)
-
-		for range 10 {
-			attempts.join(time.Second)
-		}
-
-		time.Sleep(time.Minute)
-		turnOver(attempts)
-		attempts.join(time.Second)
-
-		if waiting := attempts.queue.Len(); waiting != 11 {
-			t.Errorf("%d calls are waiting, want all 11", waiting)
-		}
-	})
 }
 
 func TestOccasionalReuseIsNotHighTurnover(t *testing.T) {
@@ -152,7 +105,7 @@ func TestCooldownLastsOnlyWhileLinksTurnOver(t *testing.T) {
 			attempts.window.observe(time.Now().Add(-time.Second), time.Now(), 0)
 		}
 
-		ticket := attempts.join(time.Second)
+		ticket := attempts.join(nil, time.Second)
 		turnOver(attempts)
 		attempts.finish()
 

@@ -48,13 +48,11 @@ func NewComputeSlots(count int) *ComputeSlots { return &ComputeSlots{free: count
 // acquire waits for a slot. Only a call that has yet to connect can still switch to an idle link.
 func (s *ComputeSlots) acquire(ctx context.Context, service spiffe.ID, next step) error {
 	var call waitq.Call
-	var since time.Time
-
 	if next == stepConnect {
-		call, since = waitq.CallOf(ctx), time.Now()
+		call = waitq.CallOf(ctx)
 	}
 
-	if ticket := s.join(service, next, since); ticket != nil {
+	if ticket := s.join(service, next, call.Waiter); ticket != nil {
 		if err := ticket.Await(ctx, call); err != nil {
 			if ticket.Leave() {
 				s.release()
@@ -71,7 +69,7 @@ func (s *ComputeSlots) acquire(ctx context.Context, service spiffe.ID, next step
 }
 
 // join takes a free slot and returns nil, or returns a ticket for one.
-func (s *ComputeSlots) join(service spiffe.ID, next step, since time.Time) *waitq.Ticket {
+func (s *ComputeSlots) join(service spiffe.ID, next step, waiter *waitq.Waiter) *waitq.Ticket {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -86,7 +84,7 @@ func (s *ComputeSlots) join(service spiffe.ID, next step, since time.Time) *wait
 		s.waiting = append(s.waiting, &serviceQueues{service: service})
 	}
 
-	return s.waiting[index].steps[next].Join(since)
+	return s.waiting[index].steps[next].Join(waiter)
 }
 
 func (s *ComputeSlots) release() {

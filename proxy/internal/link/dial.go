@@ -31,6 +31,8 @@ const (
 	gatewayFallbackTime = time.Minute
 	// relayRetryInterval is the minimum duration of a connection attempt while calls wait for an outage between meshes to end.
 	relayRetryInterval = time.Second
+	// lateTimeout is the delay in noticing a connect timeout that shows that this process was paused.
+	lateTimeout = time.Second
 )
 
 type openKey struct{}
@@ -114,12 +116,24 @@ func outOfTime(ctx context.Context) bool {
 }
 
 func (e *Endpoint) dialDirect(ctx context.Context, alpn string) (Stream, error) {
-	tc, err := e.currentDialer().TCP(ctx, e.Address)
+	tc, err := e.connect(ctx)
 	if err != nil {
 		return nil, err
 	}
 
 	return e.secure(ctx, e.newConn(tc, alpn, false), alpn, nil)
+}
+
+// connect opens a TCP connection to the endpoint.
+func (e *Endpoint) connect(ctx context.Context) (*net.TCPConn, error) {
+	start, dialer := time.Now(), e.currentDialer()
+
+	tc, err := dialer.TCP(ctx, e.Address)
+	if IsTimeout(err) && time.Since(start) > dialer.Timeout+lateTimeout {
+		return nil, errStarved
+	}
+
+	return tc, err
 }
 
 func (e *Endpoint) dialRelayed(ctx context.Context, via *proxy.Peer, alpn string) (Stream, error) {
@@ -280,6 +294,7 @@ func (e *Endpoint) runTLS(ctx context.Context, d *Conn, config *tls.Config) (*tl
 	start, turn := time.Now(), e.manager.Compute.newTurn(ctx, e.Source)
 	defer turn.release()
 	defer e.Attempts.trackHandshake(d)()
+	defer watchStall(d, start)()
 
 	// On a timeout, crypto/tls would close the socket, which shows whether the destination has responded.
 	stop := context.AfterFunc(ctx, func() { _ = d.SetDeadline(start) })

@@ -46,7 +46,7 @@ func TestClaimedLinkIsNotAbandoned(t *testing.T) {
 			if multiplexes {
 				endpoint.Requests.Reserve()
 			}
-			next := freed.Join(time.Now())
+			next := freed.Join(nil)
 			idle.Store(true)
 			freed.Serve()
 

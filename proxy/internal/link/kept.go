@@ -188,6 +188,8 @@ func awaitKeptReceipt(ctx context.Context, d *Conn, stream Stream, opened time.T
 
 	err := d.Endpoint.readReceipt(ctx, stream, opened)
 	if errors.Is(err, os.ErrDeadlineExceeded) && !d.Unacknowledged() {
+		defer watchStall(d, opened)()
+
 		_ = session.SetReadDeadline(time.Now().Add(d.Endpoint.reuseTimeout()))
 		err = d.Endpoint.readReceipt(ctx, stream, opened)
 	}

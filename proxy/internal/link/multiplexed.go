@@ -162,7 +162,7 @@ func (e *Endpoint) awaitLink(ctx context.Context, alpn string, seat *multiplex.S
 
 // dialForSeat dials the link for a seat, and starts it if it is multiplexed.
 func (e *Endpoint) dialForSeat(ctx context.Context, alpn string, seat *multiplex.Seat) (Stream, error) {
-	tc, err := e.currentDialer().TCP(ctx, e.Address)
+	tc, err := e.connect(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -208,10 +208,13 @@ func (e *Endpoint) dialForPacking(ctx context.Context, seat *multiplex.Seat) err
 // awaitAccept waits until the destination has accepted a channel, which proves that the link works before anything is read from the
 // client. If the other host doesn't even acknowledge the request, it gives up early.
 func (t transport) awaitAccept(ctx context.Context, c *multiplex.Channel) error {
+	start := time.Now()
 	stop := context.AfterFunc(ctx, func() { sock.Reset(c) })
 
 	err := c.AwaitAccept(t.dialed.handshake + ackTimeout)
 	if errors.Is(err, os.ErrDeadlineExceeded) && !t.stalled(c) {
+		defer watchStall(t.dialed, start)()
+
 		err = c.AwaitAccept(t.dialed.Endpoint.reuseTimeout())
 	}
 

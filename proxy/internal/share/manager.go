@@ -95,6 +95,18 @@ func (m *Manager) Granted() Amount {
 	return m.ledger.Total()
 }
 
+// HalfUsed reports whether half of the descriptors or of the memory is in use.
+func (m *Manager) HalfUsed() bool {
+	return m.pressure.halfUsed.Load() || 2*m.Granted().Descriptors >= m.capacity().Descriptors
+}
+
+// HasRoom reports whether the user can have another outbound connection without anything being reclaimed or refused.
+func (m *Manager) HasRoom(user User) bool {
+	claim := Claim{shares: m, User: user, amount: Amount{Descriptors: 2}}
+
+	return m.pressure.level.Load() == shedNothing && claim.Fits()
+}
+
 func (m *Manager) descriptors() int { return int(m.fileLimit.Load()) }
 
 // IdleLinkBudget returns how many descriptors idle TCP links may hold in each direction. They still give way to users.
@@ -211,13 +223,16 @@ type Claim struct {
 }
 
 // Fits reports whether the user's share has room for the claim.
-func (c Claim) Fits() bool {
+func (c Claim) Fits() bool { return c.Lacks() == "" }
+
+// Lacks returns the resource of which the user's share has too little for the claim, or "".
+func (c Claim) Lacks() Resource {
 	capacity := c.shares.capacity()
 
 	c.shares.mu.Lock()
 	defer c.shares.mu.Unlock()
 
-	return c.shares.ledger.Account(c.User).Lacks(c.amount, capacity) == ""
+	return c.shares.ledger.Account(c.User).Lacks(c.amount, capacity)
 }
 
 // Dominates reports whether the claim's user holds more than all others together.

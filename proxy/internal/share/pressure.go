@@ -38,9 +38,10 @@ const (
 // Pressure decides whose load to shed when the process approaches its memory limit. The zero value sheds nothing. Only one goroutine
 // may call Update and Blame.
 type Pressure struct {
-	limit atomic.Int64
-	level atomic.Int32
-	heavy atomic.Pointer[Set] // the users that level applies to
+	limit    atomic.Int64
+	level    atomic.Int32
+	halfUsed atomic.Bool
+	heavy    atomic.Pointer[Set] // the users that level applies to
 
 	criticalSince time.Time
 	recent        []memoryTotal // of the last releaseTime
@@ -84,6 +85,7 @@ func (p *Pressure) Update(used, limit int64) (level int32, changed bool) {
 	}
 	p.limit.Store(limit)
 	p.level.Store(level)
+	p.halfUsed.Store(limit > 0 && used >= limit/2)
 
 	if level == shedNothing {
 		p.heavy.Store(nil)

@@ -15,6 +15,9 @@ import (
 const (
 	problemCode catalog.ProblemCode = "proxy_overloaded"
 
+	// dataLoss is there because a client that sends and closes never sees the reset.
+	dataLoss = "data that TCP clients have already sent may be lost"
+
 	// clearAfter is how long a problem outlasts its last refusal.
 	clearAfter = 30 * time.Second
 	// logInterval is the minimum time between log lines about one problem.
@@ -57,6 +60,10 @@ func (r *Reporter) Report(resource Resource, user User, detail string) {
 	log := r.log
 	if detail != "" {
 		log = log.With(slog.String("detail", detail))
+	}
+
+	if resource.losesData() {
+		log = log.With(slog.String("consequence", dataLoss))
 	}
 
 	log.Warn("refusing work because the proxy is low on a resource",
@@ -117,9 +124,14 @@ func (r *Reporter) Problems(now time.Time) []catalog.Problem {
 		}
 
 		name, remedy := key.resource.describe()
+		effect := "it is refusing " + s.user.String()
+		if key.resource.losesData() {
+			effect += ", so " + dataLoss
+		}
+
 		problem := catalog.Problem{
 			Code: problemCode, Kind: catalog.ProblemKind(key.resource), Severity: catalog.SeverityError,
-			Text: fmt.Sprintf("mesh-proxy is low on %s: it is refusing %s → %s", name, s.user, remedy),
+			Text: fmt.Sprintf("mesh-proxy is low on %s: %s → %s", name, effect, remedy),
 		}
 		if !key.service.IsZero() {
 			problem.Service = nameOf(key.service).String()

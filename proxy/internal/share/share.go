@@ -32,6 +32,9 @@ func (r Resource) Known() bool {
 	return name != ""
 }
 
+// losesData reports whether a lack of r can end a TCP session. Sessions wait for CPU time.
+func (r Resource) losesData() bool { return r != CPU }
+
 // describe returns the resource's name in messages, and how an operator can provide more of it.
 func (r Resource) describe() (name, remedy string) {
 	switch r {

@@ -160,7 +160,11 @@ func TestReporter(t *testing.T) {
 
 		problems := reporter.Problems(time.Now())
 		if len(problems) != 1 || problems[0].Service != "default/api" || !strings.Contains(problems[0].Text, "calls from batch to api") {
-			t.Errorf("got %+v", problems)
+			t.Fatalf("got %+v", problems)
+		}
+
+		if !strings.Contains(problems[0].Text, "may be lost") || !strings.Contains(log.String(), "may be lost") {
+			t.Errorf("the problem %q or the log doesn't mention lost data:\n%s", problems[0].Text, &log)
 		}
 
 		problems = reporter.Problems(time.Now().Add(30 * time.Second))

@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
-	"time"
 )
 
 // These errors end a wait early. They wrap context.Canceled, because they say nothing about the destination.
@@ -15,7 +13,7 @@ var (
 	ErrCanceled   = fmt.Errorf("the call was still queued: %w", context.Canceled)
 )
 
-// ErrShed means that a newer call took the place of this one.
+// ErrShed means that a request's client seems to have timed out, and other calls are waiting.
 var ErrShed = errors.New("too many calls are waiting")
 
 // Call describes what else can end a call's wait for a new link. With the zero value, nothing can.
@@ -27,20 +25,8 @@ type Call struct {
 	NeedsOwnLink func() bool
 	// Left reports whether the client is known to be gone. It may be nil.
 	Left func() bool
-	// Client is the connection that carries only this call, or nil.
-	Client net.Conn
-	// HTTP is set for a request, as opposed to a TCP session.
-	HTTP bool
-	// History is shared by all of the call's attempts. It may be nil.
-	History *History
-}
-
-// History is what a call remembers when it moves from one queue to another. Only the dialing goroutine may use it.
-type History struct {
-	// QueuedAt is when the call first had to wait, or zero.
-	QueuedAt time.Time
-	// ClientWaited is set once the client has stayed open for long enough to be expecting a response.
-	ClientWaited bool
+	// Waiter is shared by all of the call's attempts. It may be nil.
+	Waiter *Waiter
 }
 
 type callKey struct{}
@@ -63,6 +49,9 @@ func (c Call) needsOwnLink() bool { return c.NeedsOwnLink != nil && c.NeedsOwnLi
 
 // Await blocks until the ticket is served, or the call no longer needs it. After an error, call Leave.
 func (t *Ticket) Await(ctx context.Context, call Call) error {
+	call.Waiter.startWait()
+	defer call.Waiter.endWait()
+
 	if call.Freed != nil && !call.needsOwnLink() {
 		if err := t.awaitReuse(ctx, call); err != nil {
 			return err
@@ -71,6 +60,8 @@ func (t *Ticket) Await(ctx context.Context, call Call) error {
 
 	select {
 	case <-ctx.Done():
+		t.timeOut()
+
 		if errors.Is(ctx.Err(), context.Canceled) {
 			return ErrCanceled
 		}
@@ -94,7 +85,7 @@ func (t *Ticket) Await(ctx context.Context, call Call) error {
 // awaitReuse returns nil if the ticket or ctx is done before the call gets an idle link, or if it needs its own.
 func (t *Ticket) awaitReuse(ctx context.Context, call Call) error {
 	for {
-		offer := call.Freed.Join(t.since) // first, so that no link goes unnoticed
+		offer := call.Freed.Join(call.Waiter) // first, so that no link goes unnoticed
 		if call.Reuse() {
 			offer.decline()
 			return ErrReused
@@ -106,8 +97,14 @@ func (t *Ticket) awaitReuse(ctx context.Context, call Call) error {
 			offer.decline()
 			return nil
 		case <-ctx.Done():
+			offer.timeOut()
 			offer.decline()
+
 			return nil
+		}
+
+		if offer.shed {
+			return ErrShed
 		}
 
 		if call.left() {

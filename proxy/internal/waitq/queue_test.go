@@ -1,8 +1,11 @@
 package waitq_test
 
 import (
+	"context"
 	"errors"
-	"slices"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -10,36 +13,220 @@ import (
 	"github.com/meshd/meshd/proxy/internal/waitq"
 )
 
-func TestOrder(t *testing.T) {
-	for waited, want := range map[time.Duration][]int{
-		0:           {0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15},
-		time.Second: {0, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39},
+const (
+	forever = 24 * time.Hour
+	// serviceInterval gives the simulated server a capacity of 100 calls per second.
+	serviceInterval = 10 * time.Millisecond
+	responseTime    = 200 * time.Millisecond
+)
+
+// scriptedClient is a stand-in for a client's socket.
+type scriptedClient struct{ lastData, closedAt time.Time }
+
+func clientThatClosesAfter(wait time.Duration) scriptedClient {
+	return scriptedClient{lastData: time.Now(), closedAt: time.Now().Add(wait)}
+}
+
+func (c scriptedClient) Closed() bool { return !time.Now().Before(c.closedAt) }
+
+func (c scriptedClient) Silence() (sinceData, sincePacket time.Duration, ok bool) {
+	return max(time.Since(c.lastData), 0), max(time.Since(c.closedAt), 0), true
+}
+
+// server serves a queue at a fixed rate.
+type server struct {
+	queue       waitq.Queue
+	pausedUntil atomic.Pointer[time.Time]
+	calls       sync.WaitGroup
+	dropped     atomic.Int32
+}
+
+func startServer(t *testing.T) *server {
+	t.Helper()
+
+	s := &server{}
+	s.pause(0)
+
+	go func() {
+		for t.Context().Err() == nil {
+			time.Sleep(serviceInterval)
+
+			if time.Now().After(*s.pausedUntil.Load()) {
+				s.queue.Serve()
+			}
+		}
+	}()
+
+	t.Cleanup(func() { time.Sleep(2 * serviceInterval) })
+
+	return s
+}
+
+func (s *server) pause(d time.Duration) { s.pausedUntil.Store(new(time.Now().Add(d))) }
+
+// call reports whether a client gets its response before its timeout. The call stays in the queue either way.
+func (s *server) call(timeout time.Duration) bool {
+	waiter := &waitq.Waiter{Client: clientThatClosesAfter(timeout)}
+	responded := make(chan struct{})
+
+	s.calls.Go(func() {
+		err := s.queue.Join(waiter).Await(context.Background(), waitq.Call{Waiter: waiter})
+		if err != nil {
+			s.dropped.Add(1)
+			return
+		}
+
+		time.Sleep(responseTime)
+		close(responded)
+	})
+
+	select {
+	case <-responded:
+		return true
+	case <-time.After(timeout):
+		return false
+	}
+}
+
+// offer starts calls at a fixed rate, and returns the counter of those that succeed.
+func (s *server) offer(perSecond int, duration, timeout time.Duration) *atomic.Int32 {
+	succeeded := &atomic.Int32{}
+
+	for range perSecond * int(duration.Seconds()) {
+		s.calls.Go(func() {
+			if s.call(timeout) {
+				succeeded.Add(1)
+			}
+		})
+		time.Sleep(time.Second / time.Duration(perSecond))
+	}
+
+	return succeeded
+}
+
+// runPool runs workers that make one call after another, and returns how many of those that start after settleTime time out.
+func (s *server) runPool(workers int, timeout, settleTime, duration time.Duration) int32 {
+	var timedOut atomic.Int32
+	var pool sync.WaitGroup
+
+	start := time.Now()
+	for range workers {
+		pool.Go(func() {
+			time.Sleep(rand.N(time.Second))
+
+			for time.Since(start) < duration {
+				counts := time.Since(start) >= settleTime
+				if !s.call(timeout) && counts {
+					timedOut.Add(1)
+				}
+			}
+		})
+	}
+
+	pool.Wait()
+
+	return timedOut.Load()
+}
+
+func TestOverloadKeepsGoodputAndDeliversEverything(t *testing.T) {
+	for _, perSecond := range []int{110, 150, 250} {
+		synctest.Test(t, func(t *testing.T) {
+			const timeout = 2 * time.Second
+
+			s := startServer(t)
+			s.offer(perSecond, 25*time.Second, timeout)
+			during := s.offer(perSecond, 10*time.Second, timeout)
+			after := s.offer(50, 10*time.Second, timeout)
+			s.calls.Wait()
+
+			if during.Load() < 850 || after.Load() < 480 || s.dropped.Load() > 0 {
+				t.Errorf("at %d/s: %d of 1000 possible calls succeeded in the spike, %d of 500 after it, and %d were dropped",
+					perSecond, during.Load(), after.Load(), s.dropped.Load())
+			}
+		})
+	}
+}
+
+// Each of 300 workers waits 3 s for its turn.
+func TestFixedPoolIsServedInTurn(t *testing.T) {
+	const timeout = 4 * time.Second
+
+	for name, test := range map[string]struct {
+		disturb    func(*server)
+		settleTime time.Duration
+	}{
+		"alone":                     {disturb: func(*server) {}},
+		"next to impatient clients": {disturb: func(s *server) { s.offer(5, 30*time.Second, time.Second) }},
+		"after all have timed out":  {disturb: func(s *server) { s.pause(5 * time.Second) }, settleTime: 15 * time.Second},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			s := startServer(t)
+			s.calls.Go(func() { test.disturb(s) })
+
+			if timedOut := s.runPool(300, timeout, test.settleTime, 40*time.Second); timedOut > 0 {
+				t.Errorf("%s: %d calls timed out", name, timedOut)
+			}
+
+			s.calls.Wait()
+		})
+	}
+}
+
+func TestOnlyStaleRequestsAreShed(t *testing.T) {
+	for name, test := range map[string]struct {
+		http                     bool
+		lastData, closed, queued time.Duration
+		alone                    bool
+		want                     error
+	}{
+		"request that timed out": {http: true, closed: 3 * time.Second, queued: 5 * time.Second, want: waitq.ErrShed},
+		"session that timed out": {closed: 3 * time.Second, queued: time.Hour},
+		"still waiting":          {http: true, closed: forever, queued: time.Hour},
+		"sent and closed":        {http: true, closed: time.Millisecond, queued: time.Hour},
+		"sent slowly and closed": {http: true, lastData: 3 * time.Second, closed: 3 * time.Second, queued: time.Hour},
+		"short wait":             {http: true, closed: 3 * time.Second, queued: 4 * time.Second},
+		"no other call":          {http: true, closed: 3 * time.Second, queued: time.Hour, alone: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			var queue waitq.Queue
 
-			tickets := make([]*waitq.Ticket, 40)
-			for i := range tickets {
-				tickets[i] = queue.Join(time.Now())
+			client := scriptedClient{lastData: time.Now().Add(test.lastData), closedAt: time.Now().Add(test.closed)}
+			waiter := &waitq.Waiter{Client: client, Sheddable: test.http}
+
+			result := make(chan error)
+			go func() { result <- queue.Join(waiter).Await(t.Context(), waitq.Call{Waiter: waiter}) }()
+			time.Sleep(test.queued)
+
+			if !test.alone {
+				queue.Join(nil)
 			}
 
-			time.Sleep(waited)
-			for range want {
-				queue.Serve()
-			}
+			queue.Serve()
+			queue.Serve()
 
-			var served []int
-			for i, ticket := range tickets {
-				if ticket.Leave() {
-					served = append(served, i)
-				}
-			}
-
-			if !slices.Equal(served, want) {
-				t.Errorf("after %s: served %v, want %v", waited, served, want)
+			if err := <-result; !errors.Is(err, test.want) {
+				t.Errorf("%s: got %v, want %v", name, err, test.want)
 			}
 		})
 	}
+}
+
+func TestCallKeepsItsSeniorityInAnotherQueue(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var first, second waitq.Queue
+
+		senior := &waitq.Waiter{}
+		first.Join(senior).Leave()
+		time.Sleep(time.Second)
+
+		newer := second.Join(nil)
+		older := second.Join(senior)
+		second.Serve()
+
+		if !older.Leave() || newer.Leave() {
+			t.Error("the newer call was served first")
+		}
+	})
 }
 
 func TestFreedLinkSkipsClientsThatLeft(t *testing.T) {
@@ -55,7 +242,7 @@ func TestFreedLinkSkipsClientsThatLeft(t *testing.T) {
 			}
 
 			go func() {
-				if err := slots.Join(time.Now()).Await(t.Context(), call); !errors.Is(err, want) {
+				if err := slots.Join(nil).Await(t.Context(), call); !errors.Is(err, want) {
 					t.Errorf("got %v, want %v", err, want)
 				}
 			}()

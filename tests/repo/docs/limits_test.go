@@ -22,7 +22,7 @@ func TestDataPathLimits(t *testing.T) {
 	for _, limit := range []struct{ row, file, name string }{
 		{"Circuit breakers", "dataplane/plan_breaker.go", "defaultLimit"},
 		{"Connection attempts per instance", "internal/link/window.go", "maxAttempts"},
-		{"Calls waiting under CPU overload", "internal/waitq/queue.go", "ShedLength"},
+		{"Connections waiting for CPU time or a link", "dataplane/listener_intake.go", "maxWaiting"},
 		{"TLS handshake computations", "dataplane/config.go", "Handshakes"},
 		{"Mirrored requests", "dataplane/stage_mirror.go", "maxMirrors"},
 		{"Mirrored requests", "dataplane/stage_mirror.go", "mirrorTimeout"},
