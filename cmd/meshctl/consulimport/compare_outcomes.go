@@ -110,6 +110,7 @@ func (r *Result) compareOutcomes(base *comparison, sources *partition, specs []a
 			c.unknown = append(c.unknown, Unknown{Where: "service " + name.Short(), Text: remoteCalls})
 		}
 	}
+	c.unknown = append(c.unknown, r.notedDifferences()...)
 	v.Unknowns = c.unknowns(specs)
 	return nil
 }

@@ -26,6 +26,9 @@ type Note struct {
 	Where  string `json:"where"`
 	Field  string `json:"field,omitempty"`
 	Text   string `json:"text"`
+	// Difference is the name of a consul.Difference, if the note prevents a match.
+	Difference string `json:"difference,omitempty"`
+	Remedy     string `json:"remedy,omitempty"`
 }
 
 func (t *translator) report(d document) {
@@ -34,10 +37,12 @@ func (t *translator) report(d document) {
 		if n.Dropped {
 			effect = Dropped
 		}
-		t.Notes = append(t.Notes, Note{effect, d.where, n.Field, n.Text})
+		t.Notes = append(t.Notes, Note{
+			Effect: effect, Where: d.where, Field: n.Field, Text: n.Text, Difference: n.Difference, Remedy: n.Remedy,
+		})
 	}
 	if unread := d.Unread(); len(unread) > 0 {
-		t.Notes = append(t.Notes, Note{Dropped, d.where, strings.Join(unread, ", "), "not translated"})
+		t.Notes = append(t.Notes, Note{Effect: Dropped, Where: d.where, Field: strings.Join(unread, ", "), Text: "not translated"})
 	}
 }
 

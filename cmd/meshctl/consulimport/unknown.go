@@ -16,9 +16,12 @@ import (
 
 // An Unknown is a setting that can change the outcome of calls, but that Verify can't evaluate.
 type Unknown struct {
-	Where string `json:"where"`
-	Field string `json:"field,omitempty"`
-	Text  string `json:"text"`
+	// Name is the name of its consul.Difference.
+	Name   string `json:"name"`
+	Where  string `json:"where"`
+	Field  string `json:"field,omitempty"`
+	Text   string `json:"text"`
+	Remedy string `json:"remedy"`
 	// DroppedAuthorization is true if the setting authorizes calls in Consul, and nothing replaces it in the mesh.
 	DroppedAuthorization bool `json:"dropped_authorization"`
 }

@@ -2,6 +2,7 @@ package consulimport
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 )
 
@@ -28,7 +29,10 @@ type Verdict struct {
 }
 
 // Failed reports whether any call differs, or authorization was dropped.
-func (v Verdict) Failed() bool { return v.Different+v.DifferentOutcomes+v.droppedAuthorization() > 0 }
+func (v Verdict) Failed() bool {
+	named := slices.ContainsFunc(v.Unknowns, func(u Unknown) bool { return u.Name != "" })
+	return named || v.Different+v.DifferentOutcomes+v.droppedAuthorization() > 0
+}
 
 func (v Verdict) droppedAuthorization() (count int) {
 	for _, u := range v.Unknowns {

@@ -41,6 +41,8 @@ type Note struct {
 	// Dropped is set if the setting has no effect in the mesh. Otherwise, it has a different effect.
 	Dropped bool
 	Text    string
+	// Difference is the name of the Difference that the note records, if any, and Remedy is its remedy.
+	Difference, Remedy string
 }
 
 // NewObject returns the root of a document, given values as decoded by encoding/json.
