@@ -95,7 +95,7 @@ func (s *Server) locals(c *call) (all []local) {
 			add(h)
 		}
 		if one.Drain {
-			add(api.HealthCheck{CheckID: api.ServiceMaintPrefix + l.service.ID, Name: maintenanceTitle, Status: api.HealthCritical, Notes: r.Maintenance, Type: maintenanceType})
+			add(api.HealthCheck{CheckID: api.ServiceMaintPrefix + l.service.ID, Name: maintenanceTitle, Status: api.HealthCritical, Notes: cmp.Or(r.Maintenance, one.Maintenance), Type: maintenanceType})
 		}
 		all = append(all, l)
 	}

@@ -1,6 +1,9 @@
 package consulapi
 
 import (
+	"errors"
+	"slices"
+
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
@@ -44,13 +47,58 @@ func deregisterImported(s *Server, c *call, file catalog.Definition) error {
 		return err
 	}
 
-	if err := s.host.Services().Retire(source.Key(file)); err != nil {
+	services, key := s.host.Services(), source.Key(file)
+	if err := errors.Join(services.Retire(key), services.ResetMaintenance(key)); err != nil {
 		return err
 	}
 
 	s.settle(c, registration{Service: consul.Service{Definition: file}}, false)
 
 	return nil
+}
+
+// deregisterUnknown records the deregistration of an ID that this host doesn't list, because its file may not have been
+// copied yet. The caller still gets Consul's response for an unknown ID.
+func deregisterUnknown(s *Server, c *call, id string) error {
+	_, registered := s.registered()[registrationKey(c.namespace(), id)]
+	if registered || isNomadID(id) {
+		return nil
+	}
+
+	return s.host.Services().RetireID(id, deregistrationScope(c))
+}
+
+// recordDeregistration keeps a file that arrives later from reviving a registration that was just removed.
+func recordDeregistration(s *Server, gone registration, scope source.Scope) error {
+	if isNomadID(gone.ID) { // the importer writes no files for these
+		return nil
+	}
+
+	services := s.host.Services()
+
+	return errors.Join(services.RetireID(gone.ID, scope), services.ResetMaintenance(source.Key(gone.Definition)))
+}
+
+// deregistrationScope returns the services in the request's namespace that the caller owns. Where two patterns overlap,
+// one covers the other, so the patterns that the caller owns entirely are all that it owns.
+func deregistrationScope(c *call) source.Scope {
+	scope := source.Scope{Namespace: c.namespace()}
+
+	rights := c.who.rights.Load()
+	if rights == nil {
+		return scope
+	}
+
+	for _, rule := range rights.Rules {
+		if c.who.owns(catalog.Name{Namespace: scope.Namespace, Name: rule.Name}) == nil {
+			scope.Names = append(scope.Names, rule.Name)
+		}
+	}
+
+	slices.Sort(scope.Names)
+	scope.Names = slices.Compact(scope.Names)
+
+	return scope
 }
 
 // isDeregistered reports whether an instance with this metadata must be hidden from Consul's clients.

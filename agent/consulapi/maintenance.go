@@ -2,10 +2,14 @@ package consulapi
 
 import (
 	"cmp"
+	"context"
+	"errors"
+	"fmt"
 	"net/http"
 
 	"github.com/hashicorp/consul/api"
 
+	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
 )
@@ -37,7 +41,72 @@ func (s *Server) maintenance(c *call) (any, error) {
 		return nil, err
 	}
 
-	return nil, s.editOwn(c, c.PathValue("id"), func(r *registration) { r.Maintenance = reason })
+	id := c.PathValue("id")
+	services := s.host.Services()
+
+	if file, ok := findFileService(s, c, id); ok {
+		if err := c.who.owns(file.ref); err != nil {
+			return nil, err
+		}
+
+		if reason == "" {
+			err = services.EndMaintenance(file.key)
+		} else {
+			err = services.StartMaintenance(file.key, fmt.Sprintf("%.1000s", reason))
+		}
+
+		return nil, errors.Join(err, awaitMaintenance(c.Context(), services, file.key, reason != ""))
+	}
+
+	var key string
+
+	err = s.editOwn(c, id, func(r *registration) { r.Maintenance, key = reason, source.Key(r.Definition) })
+	if err != nil || reason != "" {
+		return nil, err
+	}
+
+	// The registration may have replaced a file's service that was in maintenance.
+	return nil, errors.Join(services.EndMaintenance(key), awaitMaintenance(c.Context(), services, key, false))
+}
+
+// findFileService returns the instance with a Consul ID, if the caller can read it and a service file defines it.
+func findFileService(s *Server, c *call, id string) (local, bool) {
+	if _, registered := s.registered()[registrationKey(c.namespace(), id)]; registered {
+		return local{}, false
+	}
+
+	for _, l := range s.locals(c) {
+		if l.service.ID != id {
+			continue
+		}
+
+		if service, _ := s.host.Services().Snapshot().Service(l.key); service.Lasting {
+			return l, true
+		}
+	}
+
+	return local{}, false
+}
+
+// awaitMaintenance waits until the agent has applied a change, or the instance is gone.
+func awaitMaintenance(ctx context.Context, services *source.Set, key string, enabled bool) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+
+	for {
+		changed := services.Changed()
+
+		service, exists := services.Snapshot().Service(key)
+		if !exists || (service.Maintenance != "") == enabled {
+			return nil
+		}
+
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return fail(http.StatusInternalServerError, "the agent is too busy to apply the change: try again")
+		}
+	}
 }
 
 // maintenance enables or disables the node's maintenance mode. As in Consul, that is a node check
@@ -49,7 +118,11 @@ func (n *NodeChecks) maintenance(c *call) (any, error) {
 	}
 
 	if reason == "" {
-		return nil, n.replace(c, api.NodeMaint)
+		if err := n.replace(c, api.NodeMaint); err != nil {
+			return nil, err
+		}
+
+		return nil, n.host.Services().EndNodeMaintenance()
 	}
 
 	return nil, n.replace(c, api.NodeMaint, consul.Check{

@@ -134,11 +134,12 @@ func (s *Server) settle(c *call, r registration, present bool) {
 	if err != nil {
 		return
 	}
-	definition := r.Definition
+	definition, listing := r.Definition, r.listing()
 	if active, ok := s.host.Services().Snapshot().Service(source.Key(definition)); ok {
 		definition = active.Definition // it may have inherited a port
+		listing = consul.WithMaintenance(listing, active.Maintenance)
 	}
-	want, listed := definition.Instance(s.host.Node, ""), consul.ListedOf(r.listing())
+	want, listed := definition.Instance(s.host.Node, ""), consul.ListedOf(listing)
 	ref := client.Ref{Kind: client.KindInstance, Parts: []string{want.Ref().Namespace, want.Service, want.Node, want.ID}}
 	backoff := retry.Backoff{Min: 2 * time.Millisecond, Max: 100 * time.Millisecond}
 	for backoff.Wait(ctx) {
@@ -182,18 +183,26 @@ func (s *Server) editOwn(c *call, id string, change func(*registration)) error {
 }
 
 func (s *Server) deregister(c *call) (any, error) {
-	if id := c.PathValue("id"); s.host.Nomad.has(id) {
+	id := c.PathValue("id")
+	if s.host.Nomad.has(id) {
 		return nil, s.host.Nomad.deregister(c, id)
 	}
-	if file, ok := findImported(s, c, c.PathValue("id")); ok {
+	if file, ok := findImported(s, c, id); ok {
 		return nil, deregisterImported(s, c, file)
 	}
 	var gone registration
-	err := s.editOwn(c, c.PathValue("id"), func(r *registration) { gone, *r = *r, registration{} })
-	if err == nil {
-		s.settle(c, gone, false)
+	err := s.editOwn(c, id, func(r *registration) { gone, *r = *r, registration{} })
+	if err != nil && failureOf(err).status == http.StatusNotFound {
+		return nil, cmp.Or(deregisterUnknown(s, c, id), err)
 	}
-	return nil, err
+	if err != nil {
+		return nil, err
+	}
+	if err := recordDeregistration(s, gone, deregistrationScope(c)); err != nil {
+		return nil, err
+	}
+	s.settle(c, gone, false)
+	return nil, nil
 }
 
 func (s *Server) registerCheck(c *call) (any, error) {

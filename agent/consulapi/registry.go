@@ -221,7 +221,8 @@ func (s *Server) inForce(r registration) bool {
 		_, own := r.check(state)
 		return !own
 	})
-	return got.Origin == want.Origin && got.Drain == want.Drain && reflect.DeepEqual(got.Registration, want.Registration) &&
+	drains := want.Drain || got.Maintenance != ""
+	return got.Origin == want.Origin && got.Drain == drains && reflect.DeepEqual(got.Registration, want.Registration) &&
 		reflect.DeepEqual(got.Listing, want.Listing) && len(running) == len(r.Checks)
 }
 
@@ -265,12 +266,16 @@ func (s *Server) reap(ctx context.Context) {
 				continue
 			}
 			next = min(next, minDeregisterAfter) // in case it fails
+			var gone registration
 			err := s.edit(ctx, key, func(r *registration) error {
 				if s.timeLeft(*r) <= 0 {
-					*r = registration{}
+					gone, *r = *r, registration{}
 				}
 				return nil
 			})
+			if ref := gone.Definition.Ref(); err == nil && gone.ID != "" {
+				err = recordDeregistration(s, gone, source.Scope{Namespace: ref.Namespace, Names: []string{ref.Name}})
+			}
 			s.host.Log.InfoContext(ctx, "deregistering a service that has been critical for too long", slog.String("id", key), slog.Any("error", err))
 		}
 		timer.Reset(next)

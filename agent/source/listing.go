@@ -8,6 +8,7 @@ import (
 	"strconv"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/consul"
 )
 
 // PortKey returns a port's key in Service.Published, such as "8080/tcp".
@@ -21,6 +22,9 @@ func PortKey(port uint16, protocol catalog.Protocol) string {
 // Listed returns the service's listing on a node whose proxy listens at meshAddress.
 func (s Service) Listed(meshAddress string) catalog.Listing {
 	l, d := s.Listing, s.Definition.WithDefaults()
+	if s.Maintenance != "" {
+		l = consul.WithMaintenance(l, s.Maintenance)
+	}
 	node, _, _ := net.SplitHostPort(meshAddress)
 	if d.External != "" || node == "" {
 		return l

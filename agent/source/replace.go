@@ -131,6 +131,10 @@ func resolveReplacements(all []*candidate, retired *retiredSet) (resolved []*can
 	}
 
 	for _, c := range all {
+		if c.replaceable() {
+			retired.addIfDeregistered(c.Definition)
+		}
+
 		if c.marked() && retired.has(Key(c.Definition)) {
 			c.Definition.Tags = nil // they stay out of date, even if an edit has put the file back in control
 		}

@@ -103,13 +103,14 @@ func (s *Snapshot) Cgroups(w catalog.Workload) (all []string) {
 
 // Set merges a host's service sources. It is safe for concurrent use.
 type Set struct {
-	cfg      Config
-	changed  changes.Signal
-	refresh  changes.Signal
-	snapshot atomic.Pointer[Snapshot]
-	retired  *retiredSet
-	earlier  kept                 // saved by the previous process
-	leaving  map[string]time.Time // when each lingering instance expires; used only by merge
+	cfg         Config
+	changed     changes.Signal
+	refresh     changes.Signal
+	snapshot    atomic.Pointer[Snapshot]
+	retired     *retiredSet
+	maintenance *maintenanceSet
+	earlier     kept                 // saved by the previous process
+	leaving     map[string]time.Time // when each lingering instance expires; used only by merge
 }
 
 // kept is the content of keptFile.
@@ -125,7 +126,7 @@ type kept struct {
 
 // NewSet returns a Set without services.
 func NewSet(cfg Config) *Set {
-	s := &Set{cfg: cfg, retired: &retiredSet{log: cfg.Log, dir: cfg.Dir}}
+	s := &Set{cfg: cfg, retired: newRetiredSet(cfg), maintenance: newMaintenanceSet(cfg)}
 	s.snapshot.Store(&Snapshot{})
 	return s
 }
@@ -149,6 +150,9 @@ func (s *Set) Load() {
 	}
 	s.snapshot.Store(&Snapshot{Departed: s.earlier.Departed})
 	s.retired.load()
+	if err := s.maintenance.load(); err != nil {
+		s.cfg.Log.Error("ignoring the saved maintenance modes; those in service files apply again", slog.Any("error", err))
+	}
 	s.merge(s.earlier.Origins)
 }
 
@@ -216,6 +220,7 @@ func (s *Set) merge(origins map[string]string) {
 			Name: one.Name(), Error: state.Error, Rejection: state.Rejection, Problems: slices.Clone(state.Problems),
 		})
 		for _, service := range state.Services {
+			s.maintenance.readFile(&service)
 			all = append(all, &candidate{Service: service, source: i})
 		}
 	}
@@ -247,6 +252,7 @@ func (s *Set) merge(origins map[string]string) {
 		if c.replaces != "" {
 			s.retired.add(Key(c.Definition))
 		}
+		s.maintenance.apply(&c.Service)
 		if excluded(c.Service) {
 			next.Excluded = append(next.Excluded, c.Service)
 			continue
@@ -258,8 +264,8 @@ func (s *Set) merge(origins map[string]string) {
 	next.setServices(append(next.Services, s.lingering(before, taken)...))
 	next.Departed = departed(before, next.Definitions, time.Now())
 	// This comes first, so that the record is on disk when the registration call returns. The next merge retries it.
-	if err := s.retired.save(); err != nil {
-		s.cfg.Log.Error("replaced service files could apply again after a restart", slog.Any("error", err))
+	if err := errors.Join(s.retired.keys.save(), s.maintenance.save()); err != nil {
+		s.cfg.Log.Error("outdated service files could apply again after a restart", slog.Any("error", err))
 	}
 	if !reflect.DeepEqual(before, next) {
 		s.snapshot.Store(next)

@@ -95,6 +95,8 @@ type Service struct {
 	Vouched bool `json:"vouched,omitzero"`
 	// Drain is set if the instance receives no new traffic. It can still call other services.
 	Drain bool `json:"drain,omitzero"`
+	// Maintenance is the reason for Drain if the Set has put the instance in maintenance. Sources don't set it.
+	Maintenance string `json:"-"`
 	// Published maps the application's ports, by PortKey, to the host:port at which the platform publishes them. An empty or
 	// unspecified host stands for the node's address.
 	Published map[string]string `json:"published,omitempty"`

@@ -65,6 +65,15 @@ func (l Listed) Listing(d catalog.Definition, tags []string) (listing catalog.Li
 	return listing
 }
 
+// WithMaintenance returns a listing with the reason for a maintenance, unless it already has one.
+func WithMaintenance(l catalog.Listing, reason string) catalog.Listing {
+	listed := ListedOf(l)
+	listed.Maintenance = cmp.Or(listed.Maintenance, reason)
+	l.Consul, _ = json.Marshal(listed) // every value was decoded from JSON
+
+	return l
+}
+
 // FileListing returns the listing of a service from a file. With consul_health, it is listed like a registration.
 func FileListing(d catalog.Definition) catalog.Listing {
 	if !d.ConsulHealth {

@@ -31,6 +31,16 @@ const (
 	MetaDeregistered = MetaPrefix + "deregistered"
 )
 
+// Instance meta keys that start an imported service in maintenance mode.
+const (
+	// MetaMaintenance is the reason for the maintenance, or MaintenanceEnded.
+	MetaMaintenance = MetaPrefix + "maintenance"
+	// MetaNodeMaintenance is "true" if the whole node was in maintenance, so that ending that also ends the service's.
+	MetaNodeMaintenance = MetaPrefix + "node_maintenance"
+	// MaintenanceEnded is the value of MetaMaintenance that ends an imported maintenance without the Consul API.
+	MaintenanceEnded = "false"
+)
+
 // The meta key and value that mark services synced from the mesh into Consul. Consul's UI shows them.
 const (
 	MetaSource = "external-source"

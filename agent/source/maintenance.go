@@ -1,0 +1,149 @@
+package source
+
+import (
+	"log/slog"
+	"maps"
+
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+const maintenanceFile = "maintenance.json"
+
+// A maintenance is the maintenance mode of a service that has had a file.
+type maintenance struct {
+	// Reason is empty once the maintenance has ended.
+	Reason string `json:"reason,omitempty"`
+	// Imported is set if the file started it, and OfNode if the whole node was in maintenance in Consul.
+	Imported bool `json:"imported,omitzero"`
+	OfNode   bool `json:"of_node,omitzero"`
+}
+
+// maintenanceSet records maintenance modes by Key. A file can start a maintenance only if its service has no record, so
+// another copy of the file neither ends nor restarts it. The maintenance also applies to a registration that replaces
+// the file, as it would in Consul.
+type maintenanceSet struct {
+	record[map[string]maintenance]
+
+	log *slog.Logger
+}
+
+func newMaintenanceSet(cfg Config) *maintenanceSet {
+	return &maintenanceSet{record[map[string]maintenance]{dir: cfg.Dir, file: maintenanceFile}, cfg.Log}
+}
+
+func (m *maintenanceSet) get(key string) (current maintenance, known bool) {
+	m.view(func(all map[string]maintenance) { current, known = all[key] })
+
+	return current, known
+}
+
+// change replaces a service's record with the result of next. It creates no record for the zero value.
+func (m *maintenanceSet) change(key string, next func(current maintenance, known bool) maintenance) {
+	m.update(func(all *map[string]maintenance) bool {
+		current, known := (*all)[key]
+
+		updated := next(current, known)
+		if updated == current {
+			return false
+		}
+
+		if *all == nil {
+			*all = map[string]maintenance{}
+		}
+
+		(*all)[key] = updated
+		m.log.Info("maintenance mode changed", slog.String("instance", key),
+			slog.Bool("enabled", updated.Reason != ""), slog.String("reason", updated.Reason))
+
+		return true
+	})
+}
+
+// readFile records the maintenance that a file's metadata starts or ends, and removes those keys, which go out of date.
+func (m *maintenanceSet) readFile(file *Service) {
+	d := &file.Definition
+
+	reason := d.Meta[consul.MetaMaintenance]
+	if !file.Lasting || reason == "" {
+		return
+	}
+
+	m.change(Key(*d), func(current maintenance, known bool) maintenance {
+		switch {
+		case reason == consul.MaintenanceEnded && (current.Imported || !known):
+			return maintenance{Imported: true}
+		case known:
+			return current
+		default:
+			return maintenance{Reason: reason, Imported: true, OfNode: d.Meta[consul.MetaNodeMaintenance] == "true"}
+		}
+	})
+
+	d.Meta = maps.Clone(d.Meta)
+	delete(d.Meta, consul.MetaMaintenance)
+	delete(d.Meta, consul.MetaNodeMaintenance)
+}
+
+// apply drains a file's service, or the registration that replaced it, if it is in maintenance.
+func (m *maintenanceSet) apply(s *Service) {
+	if !s.Lasting && s.Registration == nil {
+		return
+	}
+
+	if current, _ := m.get(Key(s.Definition)); current.Reason != "" {
+		s.Drain, s.Maintenance = true, current.Reason
+	}
+}
+
+// StartMaintenance drains the service of a file until EndMaintenance is called. reason must not be empty. As with
+// Retire, the change takes effect shortly afterward, even if it returns an error.
+func (s *Set) StartMaintenance(key, reason string) error {
+	return s.changeMaintenance(key, func(current maintenance) maintenance {
+		return maintenance{Reason: reason, Imported: current.Imported && current.Reason != ""}
+	})
+}
+
+// EndMaintenance ends the maintenance that StartMaintenance or a file started, if any.
+func (s *Set) EndMaintenance(key string) error {
+	return s.changeMaintenance(key, func(maintenance) maintenance { return maintenance{} })
+}
+
+// ResetMaintenance is like EndMaintenance, but leaves a maintenance that a file started. Call it for a deregistration.
+func (s *Set) ResetMaintenance(key string) error {
+	return s.changeMaintenance(key, func(current maintenance) maintenance {
+		if current.Imported {
+			return current
+		}
+
+		return maintenance{}
+	})
+}
+
+// EndNodeMaintenance ends the maintenance of the services that were imported from a node in maintenance.
+func (s *Set) EndNodeMaintenance() error {
+	var keys []string
+
+	s.maintenance.view(func(all map[string]maintenance) {
+		for key, current := range all {
+			if current.OfNode {
+				keys = append(keys, key)
+			}
+		}
+	})
+
+	for _, key := range keys {
+		s.maintenance.change(key, func(maintenance, bool) maintenance { return maintenance{} })
+	}
+
+	defer s.Refresh()
+
+	return s.maintenance.save()
+}
+
+func (s *Set) changeMaintenance(key string, next func(maintenance) maintenance) error {
+	defer s.Refresh()
+
+	s.maintenance.change(key, func(current maintenance, _ bool) maintenance { return next(current) })
+
+	return s.maintenance.save()
+}

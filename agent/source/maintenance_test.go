@@ -1,0 +1,108 @@
+package source_test
+
+import (
+	"testing"
+
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/tests/testutil/check"
+)
+
+const pgKey = "default/pg/pg"
+
+func fileInMaintenance(reason string) source.Service {
+	file := importedFile()
+	file.Definition.Meta[consul.MetaMaintenance] = reason
+
+	return file
+}
+
+func TestImportedMaintenanceLastsUntilItIsEnded(t *testing.T) {
+	for name, end := range map[string]func(*host){
+		"by the API": func(h *host) { check.NoError(h.t, h.set.EndMaintenance(pgKey)) },
+		"by its file": func(h *host) {
+			h.files.has(fileInMaintenance(consul.MaintenanceEnded))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onHost(t, func(h *host) {
+				h.files.has(fileInMaintenance("backup"))
+				h.want("pg.yaml drains")
+
+				h.files.has()
+				h.want("")
+				h.restart()
+				h.files.has(importedFile())
+				h.want("pg.yaml drains")
+
+				check.NoError(h.t, h.set.ResetMaintenance(pgKey))
+				check.NoError(h.t, h.set.EndNodeMaintenance())
+				h.want("pg.yaml drains")
+
+				end(h)
+				h.want("pg.yaml")
+
+				h.files.has(fileInMaintenance("backup"))
+				h.restart()
+				h.want("pg.yaml")
+
+				if reason := h.set.Definitions()[0].Meta[consul.MetaMaintenance]; reason != "" {
+					h.t.Errorf("the metadata still has the reason %q", reason)
+				}
+			})
+		})
+	}
+}
+
+func TestImportedMaintenanceAppliesToTheRegistration(t *testing.T) {
+	onHost(t, func(h *host) {
+		h.engine.has(registration())
+		h.want("registration")
+		h.files.has(fileInMaintenance("backup"))
+		h.want("registration drains")
+
+		if got := consul.ListedOf(h.set.Snapshot().Services[0].Listed("")).Maintenance; got != "backup" {
+			h.t.Errorf("got the reason %q", got)
+		}
+
+		check.NoError(h.t, h.set.EndMaintenance(pgKey))
+		h.want("registration")
+	})
+}
+
+func TestImportedNodeMaintenance(t *testing.T) {
+	onHost(t, func(h *host) {
+		file := fileInMaintenance("new disks")
+		file.Definition.Meta[consul.MetaNodeMaintenance] = "true"
+		h.files.has(file)
+		h.want("pg.yaml drains")
+
+		check.NoError(h.t, h.set.EndNodeMaintenance())
+		h.restart()
+		h.want("pg.yaml")
+	})
+}
+
+func TestMaintenanceOfAFileService(t *testing.T) {
+	onHost(t, func(h *host) {
+		h.files.has(fileInMaintenance(consul.MaintenanceEnded))
+		h.want("pg.yaml")
+
+		check.NoError(h.t, h.set.StartMaintenance(pgKey, "deploy"))
+		h.want("pg.yaml drains")
+		h.restart()
+		h.want("pg.yaml drains")
+
+		check.NoError(h.t, h.set.ResetMaintenance(pgKey))
+		h.want("pg.yaml")
+	})
+}
+
+func TestOnlyFilesStartMaintenance(t *testing.T) {
+	onHost(t, func(h *host) {
+		container := fileInMaintenance("backup")
+		container.Origin, container.Lasting = "container", false
+		h.engine.has(container)
+		h.want("container")
+	})
+}
