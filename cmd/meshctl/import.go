@@ -30,17 +30,22 @@ import (
 
 type consulImport struct {
 	*cli.App
-	address, datacenter, files, out, verify, defaultPolicy string
-	jobs                                                   jobSources
-	skipped                                                []nomadjob.Skipped
+	address, datacenter, out, verify, defaultPolicy string
+	files                                           []string
+	jobs                                            jobSources
+	skipped                                         []nomadjob.Skipped
 }
 
 func importCommand(a *cli.App) *cobra.Command {
 	i := consulImport{App: a, skipped: []nomadjob.Skipped{}}
 	c := &cobra.Command{
 		Use: "consul", Short: "Convert Consul's configuration, and check Nomad jobs", Args: cli.NoArgs,
-		Long: `Convert the configuration of a running Consul cluster, or a directory of Consul
+		Long: `Convert the configuration of a running Consul cluster, or of directories of Consul
 configuration files. Neither Consul nor the mesh is modified.
+
+Consul's catalog omits most health check definitions. To keep those checks, use
+--http-addr together with --files. The files then supply only check definitions
+and agent settings, and everything else comes from the running cluster.
 
 --out writes manifests, service files for each host, and a report of everything
 that was changed or dropped. --verify compares Consul with those files: for each
@@ -59,14 +64,14 @@ CONSUL_CACERT, CONSUL_CLIENT_CERT, CONSUL_CLIENT_KEY and CONSUL_TLS_SERVER_NAME.
 For jobs, it reads NOMAD_ADDR, NOMAD_TOKEN, NOMAD_NAMESPACE, NOMAD_REGION,
 NOMAD_CACERT, NOMAD_CLIENT_CERT, NOMAD_CLIENT_KEY, NOMAD_TLS_SERVER_NAME and
 NOMAD_VAR_name.`,
-		Example: "  meshctl import consul --http-addr 127.0.0.1:8500 --out imported\n  meshctl import consul --files /etc/consul.d --verify imported\n" +
+		Example: "  meshctl import consul --http-addr 127.0.0.1:8500 --files hosts --out imported\n  meshctl import consul --files /etc/consul.d --verify imported\n" +
 			"  meshctl import consul --jobs jobs --var-file prod.vars\n  meshctl import consul --nomad",
 		RunE: func(cmd *cobra.Command, _ []string) error { return i.run(cmd.Context()) },
 	}
 	f := c.Flags()
 	f.StringVar(&i.address, "http-addr", "", "address of Consul's API")
 	f.StringVar(&i.datacenter, "datacenter", "", "datacenter to read (default: the Consul agent's datacenter)")
-	f.StringVar(&i.files, "files", "", "directory of config entries, agent configuration files and ACL policies")
+	f.StringArrayVar(&i.files, "files", nil, "directory of config entries, agent configuration files and ACL policies (repeatable)")
 	f.StringVar(&i.out, "out", "", "new or empty directory for the output")
 	f.StringVar(&i.verify, "verify", "", "directory of manifests, or from an earlier --out, to compare with Consul")
 	f.StringVar(&i.defaultPolicy, "default-policy", "", "Consul's default intention policy, allow or deny, if its files don't specify one")
@@ -75,18 +80,23 @@ NOMAD_VAR_name.`,
 }
 
 func (i *consulImport) run(ctx context.Context) error {
+	if slices.Equal(i.files, []string{""}) { // an unset variable in a script
+		i.files = nil
+	}
 	onlyJobs := i.jobs.given() && i.out == ""
 	switch {
 	case i.jobs.given() && i.verify != "":
 		return cli.Usage("--verify cannot be combined with --jobs or --nomad")
 	case len(i.jobs.varFiles) > 0 && len(i.jobs.paths) == 0:
 		return cli.Usage("--var-file applies only to job files: add --jobs PATH")
-	case onlyJobs && i.address+i.files+i.defaultPolicy != "":
+	case onlyJobs && (i.address+i.defaultPolicy != "" || len(i.files) > 0):
 		return cli.Usage("add --out DIR to convert Consul's configuration, or omit Consul's flags to check only the jobs")
 	case !onlyJobs && (i.out == "") == (i.verify == ""):
 		return cli.Usage("specify either --out DIR to convert, or --verify DIR to compare; to check Nomad jobs, use --jobs PATH or --nomad")
-	case i.files != "" && i.address+i.datacenter != "":
-		return cli.Usage("--files cannot be combined with --http-addr or --datacenter")
+	case slices.Contains(i.files, ""):
+		return cli.Usage("one of the --files values is empty")
+	case len(i.files) > 0 && i.address == "" && i.datacenter != "":
+		return cli.Usage("--files can be combined with --datacenter only together with --http-addr")
 	case i.defaultPolicy != "" && i.defaultPolicy != consulimport.Allow && i.defaultPolicy != consulimport.Deny:
 		return cli.Usage("invalid --default-policy %q: must be allow or deny", i.defaultPolicy)
 	}
@@ -119,14 +129,32 @@ func (i *consulImport) run(ctx context.Context) error {
 	return i.write(ctx, result)
 }
 
+// read returns the input that the flags select. CONSUL_HTTP_ADDR doesn't turn --files into a live import.
 func (i *consulImport) read(ctx context.Context) (*consulimport.Input, error) {
-	if i.files != "" {
-		in, err := consulimport.ReadFiles(i.files)
-		if err != nil {
-			return nil, cli.Usage("%v", err)
-		}
-		return in, nil
+	if len(i.files) == 0 {
+		return i.fetch(ctx)
 	}
+
+	files, err := consulimport.ReadFiles(i.files...)
+	if err != nil {
+		return nil, cli.Usage("%v", err)
+	}
+
+	if i.address == "" {
+		return files, nil
+	}
+
+	in, err := i.fetch(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	in.AddFiles(files)
+
+	return in, nil
+}
+
+func (i *consulImport) fetch(ctx context.Context) (*consulimport.Input, error) {
 	from := consul.Connection{Address: cmp.Or(i.address, i.Env(api.HTTPAddrEnvName)), Datacenter: i.datacenter}
 	if from.Address == "" {
 		return nil, cli.Usage("no Consul address or files specified: use --http-addr %s, CONSUL_HTTP_ADDR or --files DIR", consul.DefaultAddress)

@@ -19,12 +19,9 @@ type hostChecks struct {
 	// agentTLS is enable_agent_tls_for_checks, and caFile is the agent's CA.
 	agentTLS bool
 	caFile   string
-	// inCatalog is as document.checked.
-	inCatalog map[string]bool
 }
 
 func (h *hostChecks) read(d document) {
-	h.inCatalog = d.checked
 	h.agentTLS = d.Bool("enable_agent_tls_for_checks") || h.agentTLS
 
 	config := d.Anew() // the CA's other uses aren't translated
@@ -34,13 +31,13 @@ func (h *hostChecks) read(d document) {
 	)
 }
 
-// areKnown reports whether the input has the definitions of all of an instance's checks.
-func (h *hostChecks) areKnown(i *instance) bool {
+// knowsChecks reports whether the input has the definitions of all of an instance's checks.
+func (h *host) knowsChecks(i *instance) bool {
 	switch {
 	case i.from.Has("Kind"): // only its sidecar is defined
 		return false
-	case h.inCatalog != nil:
-		return !h.inCatalog[i.ID] && !h.inCatalog[""]
+	case h.live != nil:
+		return len(h.live.missing(i.ID))+len(h.live.missing("")) == 0
 	default:
 		return !i.from.Has("Service") // a saved API response
 	}
@@ -117,7 +114,7 @@ func (h *host) readStandaloneChecks(byID map[string]*instance) (node checkSet) {
 
 // ownChecks converts an instance's checks other than aliases.
 func (h *host) ownChecks(i *instance) checkSet {
-	set := checkSet{incomplete: !h.checkSettings.areKnown(i)}
+	set := checkSet{incomplete: !h.knowsChecks(i)}
 
 	for _, c := range i.Checks {
 		if c.DeregisterAfter != 0 {

@@ -76,6 +76,7 @@ func (r *Result) compareOutcomes(base *comparison, sources *partition, specs []a
 		}
 	}
 
+	c.unknown = r.compareHealth(c.files)
 	missing := c.missingUpstreams()
 	v.Outcomes = []OutcomeDifference{}
 	for _, name := range c.names {

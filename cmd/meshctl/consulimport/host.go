@@ -25,7 +25,10 @@ type host struct {
 	nomadServices []string
 	nomadClient   bool
 	// live is set if the services come from a running Consul's catalog, which doesn't say who registered them.
-	live bool
+	live *liveNode
+	// maintenance has the metadata of the instances that start in maintenance.
+	maintenance map[*instance]map[string]string
+	documents   []document
 }
 
 type instance struct {
@@ -71,11 +74,12 @@ type placement struct {
 func (t *translator) agentConfig(d document) {
 	h := t.hosts[d.folder]
 	if h == nil {
-		h = &host{meta: map[string]string{}, live: d.checked != nil}
+		h = &host{meta: map[string]string{}, live: d.live}
 		t.hosts[d.folder] = h
 	}
 	if d.Has("Name") { // the body of a registration
 		h.registered = append(h.registered, d.Object)
+		h.documents = append(h.documents, d)
 		return
 	}
 	t.noteDefaults(d.Object)
@@ -88,6 +92,7 @@ func (t *translator) agentConfig(d document) {
 		t.hosts[d.folder+"/"+d.name] = h
 	}
 	h.name = cmp.Or(d.Text("node_name"), h.name)
+	h.documents = append(h.documents, d)
 	h.checkSettings.read(d)
 	maps.Copy(h.meta, d.Map("node_meta"))
 	maps.DeleteFunc(h.meta, func(key, _ string) bool { return strings.HasPrefix(key, "consul-") })
@@ -175,6 +180,7 @@ func (t *translator) readHost(h *host) {
 		i.readSidecarChecks(o)
 	}
 	h.importChecks(byID)
+	t.importHealth(h)
 }
 
 // protocol returns the protocol that Consul has configured for a service, or "".
@@ -203,8 +209,8 @@ func (t *translator) writeServices() {
 		taken := claims{}
 		for _, i := range t.hosts[name].instances {
 			d := t.definition(i, protocolOf(i.Definition.Ref(), i.Definition.Protocol))
-			if t.hosts[name].live {
-				d.Meta = i.replaceableMeta(d.Meta)
+			if h := t.hosts[name]; h.live != nil {
+				d.Meta = i.replaceableMeta(d.Meta, h.maintenance[i])
 			}
 			spec, known := specs[d.Ref()]
 			if !known {
@@ -236,8 +242,9 @@ func (t *translator) writeServices() {
 	}
 }
 
-// replaceableMeta returns a copy of meta with the keys that let the application register the instance again.
-func (i *instance) replaceableMeta(meta map[string]string) map[string]string {
+// replaceableMeta returns a copy of meta with the keys that let the application register the instance again, and
+// those that put it in maintenance.
+func (i *instance) replaceableMeta(meta, maintenance map[string]string) map[string]string {
 	markers := map[string]string{consul.MetaReplaceable: "true", consul.MetaID: i.ID}
 	if i.Sidecar {
 		markers[consul.MetaSidecar] = "true"
@@ -246,7 +253,7 @@ func (i *instance) replaceableMeta(meta map[string]string) map[string]string {
 		markers[consul.MetaName] = i.Name
 	}
 
-	marked := consul.FitMeta(markers, meta)
+	marked := consul.FitMeta(markers, maintenance, meta)
 	for _, key := range slices.Sorted(maps.Keys(meta)) {
 		if _, kept := marked[key]; !kept {
 			i.from.Change("Meta", "key %q was dropped: it is invalid, or exceeds the limit of 64 pairs", key)

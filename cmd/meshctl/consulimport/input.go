@@ -62,27 +62,51 @@ type document struct {
 	where, folder string
 	// name is the file name without its extension, which is the only name that ACL rules have.
 	name string
-	// checked is nil unless the document is a node of a running Consul. It has the IDs of the services that have checks,
-	// and "" if the node has any.
-	checked map[string]bool
+	// live is nil unless the document is a node of a running Consul.
+	live *liveNode
 }
 
-// ReadFiles reads a single file, or all .hcl and .json files in a directory tree. The error lists the problems in all files.
-func ReadFiles(root string) (*Input, error) {
+// ReadFiles reads files, and all .hcl and .json files in directory trees. A file that several roots contain is read
+// once. The error lists the problems in all files.
+func ReadFiles(roots ...string) (*Input, error) {
+	in, seen := &Input{}, map[string]bool{}
+
+	var problems []error
+
+	for _, root := range roots {
+		prefix := ""
+		if len(roots) > 1 { // files in different roots can have the same relative path
+			prefix = root
+		}
+
+		problems = append(problems, in.readTree(root, prefix, seen))
+	}
+
+	return in, errors.Join(problems...)
+}
+
+// readTree reads the files below root that it hasn't seen. Their names in the report start with prefix.
+func (in *Input) readTree(root, prefix string, seen map[string]bool) error {
 	root, err := filepath.Abs(root)
 	if err == nil {
 		root, err = filepath.EvalSymlinks(root)
 	}
 	if err != nil {
-		return nil, err
+		return err
 	}
-	in, problems := &Input{}, []error{}
+	var problems []error
 	var unread []document
+	before, overlaps := len(in.documents), false
 	err = filepath.WalkDir(root, func(path string, entry fs.DirEntry, err error) error {
 		if err != nil {
 			return err
 		}
-		where := cmp.Or(strings.Trim(strings.TrimPrefix(path, root), "/"), entry.Name())
+		if seen[path] {
+			overlaps = true
+			return nil
+		}
+		seen[path] = !entry.IsDir() && !strings.HasPrefix(entry.Name(), ".")
+		where := cmp.Or(filepath.Join(prefix, strings.Trim(strings.TrimPrefix(path, root), "/")), entry.Name())
 		switch hidden, ext := path != root && strings.HasPrefix(entry.Name(), "."), strings.ToLower(filepath.Ext(path)); {
 		case hidden && entry.IsDir():
 			return fs.SkipDir
@@ -100,11 +124,11 @@ func ReadFiles(root string) (*Input, error) {
 		}
 		return nil
 	})
-	if err == nil && len(in.documents)+len(problems) == 0 {
+	if err == nil && len(in.documents) == before && len(problems) == 0 && !overlaps {
 		err = fmt.Errorf("no .hcl or .json files with settings found in %s", root)
 	}
 	in.documents = append(in.documents, unread...)
-	return in, errors.Join(append(problems, err)...)
+	return errors.Join(append(problems, err)...)
 }
 
 // intentionsKind matches a resource, or an item of a list, but not the more deeply nested kind in its CRD. Unlike a
@@ -236,11 +260,11 @@ func (f fetcher) nodes(ctx context.Context) error {
 		Node, Address string
 		Meta          object
 	}
-	var checks []api.HealthCheck
+	var checks []liveCheck
 	if err := cmp.Or(f.get(ctx, "/v1/catalog/nodes", &nodes), f.get(ctx, "/v1/health/state/any", &checks)); err != nil {
 		return err
 	}
-	lists := make([]struct{ Services []any }, len(nodes))
+	lists := make([]struct{ Services []object }, len(nodes))
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(8)
 	for i, n := range nodes {
@@ -249,17 +273,13 @@ func (f fetcher) nodes(ctx context.Context) error {
 	if err := g.Wait(); err != nil {
 		return err
 	}
-	checked := map[string]map[string]bool{}
-	for i, n := range nodes {
-		f.add("node/"+n.Node, object{"node_name": n.Node, "node_meta": n.Meta, "services": lists[i].Services})
-		checked[n.Node] = map[string]bool{}
-		f.documents[len(f.documents)-1].checked = checked[n.Node]
-	}
+	byNode := map[string]map[string][]liveCheck{}
 	for _, c := range checks {
-		if c.CheckID != "serfHealth" && !strings.HasSuffix(c.ServiceID, "-sidecar-proxy") && !strings.HasPrefix(c.ServiceID, nomadPrefix) {
-			put(checked, c.Node, c.ServiceID, true)
-			f.notes = append(f.notes, Note{Where: "node/" + c.Node, Field: "check " + c.CheckID, Effect: Dropped, Text: "the catalog does not include check definitions: import the host's configuration files with --files"})
-		}
+		put(byNode, c.Node, c.ServiceID, append(byNode[c.Node][c.ServiceID], c))
+	}
+	for i, n := range nodes {
+		node := &liveNode{name: n.Node, meta: n.Meta, services: lists[i].Services, checks: byNode[n.Node]}
+		f.documents = append(f.documents, node.document())
 	}
 	return nil
 }

@@ -19,6 +19,11 @@ func (r *Result) Requirements() (notes []Note) {
 			"upgrade servers and agents to a version newer than 0.5.0 before you apply the manifests")
 	}
 
+	if slices.ContainsFunc(definitions, startsInMaintenance) {
+		add("service files", "some instances start in maintenance, so their hosts need an agent newer than 0.6.0: "+
+			"older agents send them calls")
+	}
+
 	if slices.ContainsFunc(definitions, hasConsulCheckFields) {
 		add("service files", "the hosts need an agent newer than 0.5.0: "+
 			"older agents reject a whole service file that has consul_health, follow_redirects or initial_status")
@@ -47,6 +52,11 @@ func hasConsulCheckFields(d catalog.Definition) bool {
 }
 
 func isReplaceable(d catalog.Definition) bool { return d.Meta[consul.MetaReplaceable] == "true" }
+
+func startsInMaintenance(d catalog.Definition) bool {
+	reason := d.Meta[consul.MetaMaintenance]
+	return reason != "" && reason != consul.MaintenanceEnded
+}
 
 func hasTTLCheck(d catalog.Definition) bool {
 	return slices.ContainsFunc(d.Checks, func(c catalog.Check) bool { return c.TTL != 0 })

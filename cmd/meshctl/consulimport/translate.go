@@ -62,6 +62,9 @@ type Result struct {
 	// Jobs are the verdicts for the Nomad jobs in the input.
 	Jobs []nomadjob.Verdict
 
+	// converted are the Definitions before a caller replaces them with files to verify.
+	converted map[string][]catalog.Definition
+
 	skippedJobs []nomadjob.Skipped
 	rules       ruleSet
 	model       *consulModel
@@ -98,6 +101,7 @@ func Translate(in *Input) (*Result, error) {
 	t, err := translate(in, first.spellings)
 	t.Jobs = nomadjob.Judge(in.Jobs, nomad.Target{Datacenter: t.datacenter()})
 	t.skippedJobs = in.Skipped
+	t.converted = t.Definitions
 	t.model.readSkipped(in.notes)
 	for _, d := range t.documents {
 		t.model.readDropped(d)
@@ -105,7 +109,8 @@ func Translate(in *Input) (*Result, error) {
 	return &t.Result, err
 }
 
-func translate(in *Input, contested map[string]map[string]bool) (*translator, error) {
+// newTranslator returns a translator that has classified the documents.
+func newTranslator(in *Input, contested map[string]map[string]bool) *translator {
 	t := &translator{
 		Result:    Result{Definitions: map[string][]catalog.Definition{}, Notes: slices.Clone(in.notes), rules: ruleSet{intentions: map[pair]*intention{}}},
 		spellings: map[string]map[string]bool{}, contested: contested, named: map[catalog.Name]string{},
@@ -122,6 +127,11 @@ func translate(in *Input, contested map[string]map[string]bool) (*translator, er
 		t.documents = append(t.documents, d)
 		t.sort(d)
 	}
+	return t
+}
+
+func translate(in *Input, contested map[string]map[string]bool) (*translator, error) {
+	t := newTranslator(in, contested)
 	problems := []error{t.defaultPolicy(in.DefaultPolicy)}
 	if contested != nil {
 		t.model = newConsulModel(t)

@@ -42,7 +42,7 @@ func ReadRegisteredService(o Object, name Namer) Service {
 		o.Change("Port", "is not a valid port, so the service cannot be called through the mesh")
 		o = o.Without("Port")
 	}
-	s := readService(o, name, ReadRegisteredCheck, requestChecks(o))
+	s := readService(o, name, ReadRegisteredCheck, RequestChecks(o))
 	d := &s.Definition
 	if strings.Trim(d.ID, ".") == "" && d.ID != "" {
 		d.ID = Distinct("id", s.ID)

@@ -23,8 +23,7 @@ var credentialLike = regexp.MustCompile(`(?i)passw|pwd|secret|token|api.?key|aut
 // ReadConfiguredService is like ReadService, but also converts script checks. Use it only for a Consul agent's own
 // configuration files: a script that was registered through the API must not end up in a file that root installs.
 func ReadConfiguredService(o Object, name Namer) Service {
-	// Unlike in a request, Consul numbers the single check last.
-	return readService(o, name, ReadConfiguredCheck, slices.Concat(o.Objects("Checks"), o.Objects("Check")))
+	return readService(o, name, ReadConfiguredCheck, ConfiguredChecks(o))
 }
 
 // ReadConfiguredCheck is like ReadCheck, but also converts a script check. See ReadConfiguredService.

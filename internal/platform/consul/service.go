@@ -3,6 +3,7 @@ package consul
 import (
 	"cmp"
 	"encoding/base64"
+	"iter"
 	"maps"
 	"net/netip"
 	"net/url"
@@ -56,11 +57,34 @@ type Check struct {
 // ReadService converts a service from an agent configuration file, a registration request or the catalog.
 // It never returns a command check.
 func ReadService(o Object, name Namer) Service {
-	return readService(o, name, ReadCheck, requestChecks(o))
+	return readService(o, name, ReadCheck, RequestChecks(o))
 }
 
-// requestChecks returns the checks of a registration request, in the order in which Consul numbers them.
-func requestChecks(o Object) []Object { return slices.Concat(o.Objects("Check"), o.Objects("Checks")) }
+// RequestChecks returns the checks of a registration request, in the order in which Consul numbers them.
+func RequestChecks(o Object) []Object { return slices.Concat(o.Objects("Check"), o.Objects("Checks")) }
+
+// ConfiguredChecks is like RequestChecks for an agent's configuration, where Consul numbers the single check last.
+func ConfiguredChecks(o Object) []Object {
+	return slices.Concat(o.Objects("Checks"), o.Objects("Check"))
+}
+
+// CheckIDs yields a service's checks with the IDs that Consul gives them. It omits empty checks.
+func CheckIDs(serviceID string, checks []Object) iter.Seq2[string, Object] {
+	checks = slices.DeleteFunc(slices.Clone(checks), func(c Object) bool { return !c.Has(c.Keys()...) })
+
+	return func(yield func(string, Object) bool) {
+		for i, c := range checks {
+			id := "service:" + serviceID
+			if len(checks) > 1 {
+				id += ":" + strconv.Itoa(i+1)
+			}
+
+			if !yield(cmp.Or(c.Text("CheckID"), c.Text("ID"), id), c) {
+				return
+			}
+		}
+	}
+}
 
 func readService(o Object, name Namer, readCheck func(o Object, id string) Check, checks []Object) Service {
 	s := Service{Name: cmp.Or(o.Text("Name"), o.Text("Service")), Address: o.Text("Address")}
@@ -85,12 +109,7 @@ func readService(o Object, name Namer, readCheck func(o Object, id string) Check
 	}
 	d.Weight = readWeight(o.Object("Weights"))
 	s.listenAt(s.Address)
-	checks = slices.DeleteFunc(checks, func(c Object) bool { return !c.Has(c.Keys()...) })
-	for i, c := range checks {
-		id := "service:" + s.ID
-		if len(checks) > 1 {
-			id += ":" + strconv.Itoa(i+1)
-		}
+	for id, c := range CheckIDs(s.ID, checks) {
 		s.Checks = append(s.Checks, readCheck(c, id))
 	}
 	connect := o.Object("Connect")

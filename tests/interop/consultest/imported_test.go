@@ -4,8 +4,6 @@ package consultest_test
 
 import (
 	"fmt"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -46,18 +44,13 @@ func TestImportedServicesRegisterAgain(t *testing.T) {
 	admin := ct.SDK(t, h.API, m.Token(t, "admin").Secret)
 	reader := ct.SDK(t, h.API, m.Token(t, "read-only").Secret)
 
-	copyFiles := func(comment string) {
-		for _, file := range check.Must(filepath.Glob(out + "/hosts/c1/services.d/*")) {
-			h.Machine.Write(string(check.Must(os.ReadFile(file)))+comment, 0o600, "services.d", filepath.Base(file))
-		}
-	}
 	expect := func(service, want string) {
 		t.Helper()
 		ct.Eventually(t, want, func() string { return listedTags(admin, service) })
 	}
 	callUpstream := func() string { return ct.Get(ct.At(upstream)) }
 
-	copyFiles("")
+	copyImportedFiles(h, out, "")
 	expect(orders.Name, "Order_Service orders/1 [primary]")
 	expect("pg", "pg pg/db1 [primary]")
 
@@ -94,7 +87,7 @@ func TestImportedServicesRegisterAgain(t *testing.T) {
 	ct.Check(t, admin.Agent().ServiceDeregister(orders.ID))
 
 	h.Agent.Kill()
-	copyFiles("# copied again\n")
+	copyImportedFiles(h, out, "# copied again\n")
 	h.StartAgent()
 
 	for _, id := range []string{orders.ID, "pg/db1"} {
