@@ -31,7 +31,7 @@ import (
 type consulImport struct {
 	*cli.App
 	address, datacenter, out, verify, defaultPolicy string
-	files                                           []string
+	files, accept                                   []string
 	jobs                                            jobSources
 	skipped                                         []nomadjob.Skipped
 }
@@ -49,9 +49,11 @@ and agent settings, and everything else comes from the running cluster.
 
 --out writes manifests, service files for each host, and a report of everything
 that was changed or dropped. --verify compares Consul with those files: for each
-caller and name, whether the call is allowed and which instances can receive it.
-It exits with code 3 if any call differs or authorization was dropped. Other
-settings that it cannot evaluate are marked "?" and don't affect the exit code.
+caller and name, whether the call is allowed and which instances can receive it,
+and also health checks, limits, and what the catalog and DNS list. It names each
+difference with its remedy, and exits with code 3. A setting that it doesn't
+know is a difference too. --accept takes the names that you have reviewed, so
+that the command succeeds until a new difference appears.
 
 --jobs and --nomad report whether each Nomad job runs unchanged, what it needs,
 or why it must be changed. With --out, the verdicts are part of the report.
@@ -74,6 +76,7 @@ NOMAD_VAR_name.`,
 	f.StringArrayVar(&i.files, "files", nil, "directory of config entries, agent configuration files and ACL policies (repeatable)")
 	f.StringVar(&i.out, "out", "", "new or empty directory for the output")
 	f.StringVar(&i.verify, "verify", "", "directory of manifests, or from an earlier --out, to compare with Consul")
+	f.StringArrayVar(&i.accept, "accept", nil, "name of a difference to accept, or @FILE with one name per line (repeatable)")
 	f.StringVar(&i.defaultPolicy, "default-policy", "", "Consul's default intention policy, allow or deny, if its files don't specify one")
 	i.jobs.flags(f)
 	return cli.Group(&cobra.Command{Use: "import", Short: "Convert configuration from another service mesh"}, a.Writes(c))
@@ -103,6 +106,9 @@ func (i *consulImport) run(ctx context.Context) error {
 	if err := i.CheckFormat(); err != nil {
 		return err
 	}
+	if err := i.readAccepted(); err != nil {
+		return err
+	}
 	jobs, err := i.readJobs(ctx)
 	if err != nil {
 		return err
@@ -127,6 +133,28 @@ func (i *consulImport) run(ctx context.Context) error {
 		return i.compare(result)
 	}
 	return i.write(ctx, result)
+}
+
+// readAccepted replaces each @FILE among the accepted names with the names in that file, where # starts a comment.
+func (i *consulImport) readAccepted() error {
+	var names []string
+	for _, value := range i.accept {
+		path, isFile := strings.CutPrefix(value, "@")
+		if !isFile {
+			names = append(names, value)
+			continue
+		}
+		data, err := manifest.ReadFile(path)
+		if err != nil {
+			return cli.Usage("cannot read the accepted differences: %v", err)
+		}
+		for line := range strings.Lines(string(data)) {
+			line, _, _ = strings.Cut(line, "#")
+			names = append(names, strings.Fields(line)...)
+		}
+	}
+	i.accept = names
+	return nil
 }
 
 // read returns the input that the flags select. CONSUL_HTTP_ADDR doesn't turn --files into a live import.
@@ -183,7 +211,7 @@ func (i *consulImport) write(ctx context.Context, result *consulimport.Result) e
 	if present, err := os.ReadDir(i.out); len(present) > 0 || err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return cli.Fail(cli.ExitConflict, "%s is not an empty directory and may contain your edits: remove it, or choose another --out", i.out)
 	}
-	verdict, err := result.Verify(consulimport.Specs(result.Resources))
+	verdict, err := result.Verify(consulimport.Specs(result.Resources), i.accept...)
 	if err != nil {
 		return err
 	}
@@ -271,7 +299,7 @@ func (i *consulImport) compare(result *consulimport.Result) error {
 			return cli.Usage("%v", err)
 		}
 	}
-	verdict, err := result.Verify(consulimport.Specs(resources))
+	verdict, err := result.Verify(consulimport.Specs(resources), i.accept...)
 	if err != nil {
 		return err
 	}
@@ -325,11 +353,20 @@ func (i *consulImport) showVerdict(verdict consulimport.Verdict) error {
 			return err
 		}
 	}
-	for _, u := range verdict.Unknowns {
-		fmt.Fprintln(&text, u.Mark(), u)
-		if !i.Human() { // scripts treat each row as a difference, so this goes to standard error
-			i.Note("%s %s", u.Mark(), u)
+	for _, u := range verdict.Named() {
+		lines := []string{u.Mark() + " " + u.String(), "  remedy: " + u.Remedy, "  name:   " + u.Name}
+		for _, line := range lines {
+			fmt.Fprintln(&text, line)
+			if !i.Human() { // the rows have other columns, so this goes to standard error
+				i.Note("%s", line)
+			}
 		}
+	}
+	if verdict.Failed() {
+		fmt.Fprintln(&text, "To accept a difference, pass its name to --accept.")
+	}
+	for _, name := range verdict.NotFound {
+		i.Note("note: the accepted difference %s was not found: it has changed or is gone", name)
 	}
 	return i.ShowText(text.String()+verdict.Summary()+"\n", table, verdict)
 }

@@ -181,7 +181,7 @@ func (t *translator) acls() {
 				continue
 			}
 			rules = parsed[0]
-			t.documents = append(t.documents, document{Object: rules, where: d.where})
+			t.documents = append(t.documents, document{Object: rules, where: d.where, class: classACL})
 		}
 		written[name], written[cmp.Or(d.Text("ID"), name)] = rules, rules
 		if d.Has("Datacenters") {

@@ -88,6 +88,8 @@ type partition struct {
 	// classes hold the sources that share a namespace, their labels, and equal intentions to wildcard destinations.
 	classes [][]catalog.Name
 	classOf map[catalog.Name]int
+	// digests has the sum of each class's nameDigests.
+	digests map[int]uint64
 	// named maps each destination to the sources that its own intentions name. For that destination, they are evaluated apart from their class.
 	named map[catalog.Name]map[catalog.Name]bool
 }
@@ -119,6 +121,7 @@ func (c *comparison) partition() (*partition, error) {
 		}
 	}
 	index := map[string]int{}
+	p.digests = map[int]uint64{}
 	for _, name := range c.names {
 		own := traits[name]
 		for _, m := range c.mesh.labels[name] {
@@ -130,6 +133,7 @@ func (c *comparison) partition() (*partition, error) {
 			index[key], p.classes = len(p.classes), append(p.classes, nil)
 		}
 		p.classOf[name], p.classes[index[key]] = index[key], append(p.classes[index[key]], name)
+		p.digests[index[key]] += nameDigest(name)
 	}
 	return p, nil
 }

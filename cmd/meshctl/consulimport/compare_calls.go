@@ -1,7 +1,9 @@
 package consulimport
 
 import (
+	"cmp"
 	"encoding/json"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -17,6 +19,8 @@ type caller struct {
 	policies map[catalog.Name]*intentions.Policy
 	// rules are the HTTP rules that either system has for the source, at any of the services.
 	rules []intentions.Rule
+	// evidence is as in OutcomeDifference.
+	evidence []string
 }
 
 // compare returns a call from source whose outcome differs, or nil.
@@ -49,9 +53,10 @@ func (n *calledName) compare(source catalog.Name) (*OutcomeDifference, error) {
 		if err != nil {
 			return nil, err
 		}
-		if n.results[kind] = c.comparePort(router, port, requests); n.results[kind] != nil {
-			break
-		}
+		n.results[kind] = cmp.Or(n.results[kind], c.comparePort(router, port, requests))
+	}
+	if d := n.results[kind]; d != nil {
+		d.evidence = c.evidence
 	}
 	return n.results[kind], nil
 }
@@ -108,10 +113,13 @@ func (c *caller) comparePort(router *traffic.Router, port string, requests []Req
 		action    *traffic.Action
 		decisions string
 	}
-	seen := map[class]bool{}
+	seen, differs, today := map[class]bool{}, map[class]bool{}, false
 	for _, req := range requests {
 		one := c.trace(router, req)
 		key := class{one.route, one.action, strings.Join(slices.Concat(one.consul, one.mesh), ",")}
+		if differs[key] {
+			c.evidence = append(c.evidence, fmt.Sprintln(port, req))
+		}
 		if seen[key] {
 			continue
 		}
@@ -124,12 +132,11 @@ func (c *caller) comparePort(router *traffic.Router, port string, requests []Req
 				continue
 			}
 			d := &OutcomeDifference{Destination: c.name, Port: port, Request: req, Down: s.failed, Consul: theirs, Mesh: ours}
-			if !s.examples {
-				return d
+			if !today && (!s.examples || found == nil || len(d.Down) < len(found.Down)) {
+				found, today = d, !s.examples
 			}
-			if found == nil || len(d.Down) < len(found.Down) {
-				found = d
-			}
+			differs[key] = true
+			c.evidence = append(c.evidence, fmt.Sprintln(port, req, s.failed, theirs.beyond(ours), ours.beyond(theirs)))
 		}
 	}
 	return found

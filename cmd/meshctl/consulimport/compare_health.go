@@ -21,7 +21,7 @@ func (r *Result) compareHealth(files map[catalog.InstanceKey]catalog.Definition)
 			label := node + "/" + want.InstanceID()
 			add := func(kind, field, text string, value any) {
 				d := consul.Difference{Kind: kind, Subject: label, Value: value, Text: text, Remedy: "import again"}
-				all = append(all, Unknown{Name: d.Name(), Where: "instance " + label, Field: field, Text: text, Remedy: d.Remedy})
+				all = append(all, unknownOf("instance "+label, field, d))
 			}
 
 			if theirs, ours, same := compareChecks(want, file); !same {

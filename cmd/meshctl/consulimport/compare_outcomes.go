@@ -9,6 +9,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/platform/consul"
 )
 
 // trafficSpecs indexes services, service policies and routes by service.
@@ -62,7 +63,7 @@ type outcomeComparison struct {
 }
 
 // compareOutcomes adds the outcomes that differ, and the unknowns, to v.
-func (r *Result) compareOutcomes(base *comparison, sources *partition, specs []any, v *Verdict) error {
+func (r *Result) compareOutcomes(base *comparison, sources *partition, specs []any, accepted acceptance, v *Verdict) error {
 	c := &outcomeComparison{
 		comparison: base, model: r.model, specs: indexTraffic(specs),
 		files:       map[catalog.InstanceKey]catalog.Definition{},
@@ -90,16 +91,26 @@ func (r *Result) compareOutcomes(base *comparison, sources *partition, specs []a
 		}
 
 		different := maps.Collect(maps.All(missing[name]))
-		for source, weight := range sources.representatives(named) {
+		weights := sources.representatives(named)
+		for _, source := range sortedNames(weights) {
 			d, err := called.compare(source)
 			if err != nil {
 				return fmt.Errorf("compare the calls to %s: %w", name.Short(), err)
 			}
+			evidence := different[source].evidence
 			if d != nil {
-				different[source] = *d
+				different[source], evidence = *d, slices.Concat(evidence, d.evidence)
 			}
-			if _, differs := different[source]; differs {
-				v.DifferentOutcomes += weight
+			if len(evidence) == 0 {
+				continue
+			}
+			difference := sources.group(source, name, named).difference("outcome", evidence,
+				"they reach other instances, or succeed on only one side",
+				"correct the route, service_policy, intentions or service files, or import again")
+			if v.record(difference, accepted) {
+				v.DifferentOutcomes += weights[source]
+			} else {
+				delete(different, source)
 			}
 		}
 		// One name can differ for thousands of callers, which must not crowd the other names out of the list.
@@ -107,8 +118,11 @@ func (r *Result) compareOutcomes(base *comparison, sources *partition, specs []a
 			d.Source = source
 			v.Outcomes = append(v.Outcomes, d)
 		}
-		if called.leavesDatacenter {
-			c.unknown = append(c.unknown, Unknown{Where: "service " + name.Short(), Text: remoteCalls})
+		if len(called.remoteTargets) > 0 {
+			c.unknown = append(c.unknown, unknownOf("service "+name.Short(), "", consul.Difference{
+				Kind: "remote-target", Value: slices.Compact(slices.Sorted(slices.Values(called.remoteTargets))),
+				Text: remoteCalls, Remedy: remoteRemedy,
+			}))
 		}
 	}
 	c.unknown = append(c.unknown, r.notedDifferences()...)
@@ -144,8 +158,9 @@ func (c *outcomeComparison) missingUpstreams() map[catalog.Name]map[catalog.Name
 				}
 				put(missing, theirs.Ref(), source, OutcomeDifference{
 					Destination: theirs.Ref(), Port: c.specs[theirs.Ref()].PortName(""),
-					Consul: Outcome{{Percent: 100, Result: HasUpstream, Service: source, Instances: []string{instance.label}}},
-					Mesh:   Outcome{{Percent: 100, Result: NoUpstream}},
+					Consul:   Outcome{{Percent: 100, Result: HasUpstream, Service: source, Instances: []string{instance.label}}},
+					Mesh:     Outcome{{Percent: 100, Result: NoUpstream}},
+					evidence: append(missing[theirs.Ref()][source].evidence, fmt.Sprintln(instance.label, theirs.LocalPort)),
 				})
 			}
 		}
@@ -238,7 +253,7 @@ type calledName struct {
 	// results has the difference, or nil, for each kind of caller. See kindOf.
 	results map[string]*OutcomeDifference
 
-	leavesDatacenter bool
+	remoteTargets []string
 }
 
 func (c *outcomeComparison) calledName(name catalog.Name) *calledName {
@@ -253,7 +268,9 @@ func (c *outcomeComparison) calledName(name catalog.Name) *calledName {
 		for _, leg := range legs {
 			for _, to := range leg.targets {
 				services[to.service] = true
-				called.leavesDatacenter = called.leavesDatacenter || to.remote
+				if to.remote {
+					called.remoteTargets = append(called.remoteTargets, to.subset+"."+to.service.String())
+				}
 			}
 		}
 	}

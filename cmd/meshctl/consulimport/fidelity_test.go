@@ -46,7 +46,7 @@ func TestTargetsInTheImportedDatacenter(t *testing.T) {
 		if reachesSpare != tt.reachesSpare || hasNoteWith(result, "other datacenters") != tt.dropped {
 			t.Errorf("%+v: got %+v, with the notes %+v", tt, result.Resources, result.Notes)
 		}
-		if v := verified(t, result); v.Failed() || v.Match == tt.dropped {
+		if v := verified(t, result); v.Failed() == v.Match || v.Match == tt.dropped {
 			t.Errorf("%+v: got %+v", tt, v)
 		}
 	}
@@ -110,7 +110,7 @@ func TestSidecarChecksOfTheApplicationAreKept(t *testing.T) {
 			if len(checks) != tt.kept || hasNoteWith(result, "replaces the sidecar") != tt.dropped {
 				t.Errorf("%s\ngot %+v, with the notes %+v", services, checks, result.Notes)
 			}
-			if v := verified(t, result); v.Failed() || v.Match == tt.dropped {
+			if v := verified(t, result); v.Failed() == v.Match || v.Match == tt.dropped {
 				t.Errorf("%s\ngot %+v", services, v)
 			}
 		}
@@ -133,7 +133,7 @@ func TestRewritesThatJoinDifferentlyAreReported(t *testing.T) {
 		if hasNoteWith(result, "one slash, so "+tt.note) != differs {
 			t.Errorf("%+v: got the notes %+v", tt, result.Notes)
 		}
-		if v := verified(t, result); v.Failed() || v.Match == differs {
+		if v := verified(t, result); v.Failed() == v.Match || v.Match == differs {
 			t.Errorf("%+v: got %+v", tt, v)
 		}
 	}

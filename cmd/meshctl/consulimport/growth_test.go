@@ -21,7 +21,7 @@ import (
 // TestVerifyAgreesWithEveryPair compares Verify, which groups sources, with a walk over all pairs.
 func TestVerifyAgreesWithEveryPair(t *testing.T) {
 	t.Parallel()
-	onlyDecisions := cmpopts.IgnoreFields(consulimport.Verdict{}, "Match", "Outcomes", "Unknowns")
+	onlyDecisions := cmpopts.IgnoreFields(consulimport.Verdict{}, "Match", "Outcomes", "Calls", "Unknowns", "Accepted", "NotFound")
 	type object = map[string]any
 	for seed := range check.Quick[uint64](10, 60) {
 		random := rand.New(rand.NewPCG(seed, 0))

@@ -49,7 +49,7 @@ func (i *instance) listedMeta() map[string]string {
 		markers[consul.MetaID] = i.ID
 	}
 
-	if i.Address != "" && i.Address == d.Address {
+	if i.Address != "" && strings.TrimSuffix(i.Address, ".") != d.External {
 		markers[consul.MetaAddress] = i.Address
 	}
 
@@ -155,7 +155,8 @@ func (t *translator) readHost(h *host) {
 		case kind != api.ServiceKindTypical:
 			o.Drop("", "gateways are not imported")
 		case o.Map("Meta")[consul.MetaSource] == consul.Source:
-			o.Drop("", "this service was exported to Consul by the mesh")
+			o.Skip(o.Keys()...)
+			o.Change("", "is not imported, because the mesh exported this service to Consul")
 		case h.meta["external-node"] == "true":
 			o.Drop("", `external services have no agent: use catalog "consul" to sync them into the mesh`)
 		case n < len(h.services):
@@ -299,7 +300,11 @@ func (t *translator) namespaces() []string {
 func (t *translator) definition(i *instance, protocol catalog.Protocol) catalog.Definition {
 	d := i.Definition
 	if d.Protocol != "" && d.Protocol != protocol {
-		i.from.Change("", "protocol changed to %s, because all instances of a service must use the same protocol", protocol)
+		i.from.Differ("", consul.Difference{
+			Kind: "protocol", Value: []catalog.Protocol{d.Protocol, protocol},
+			Text:   "protocol changed to " + string(protocol) + ", because all instances of a service must use the same protocol",
+			Remedy: "set the protocol in the service's service-defaults instead of its sidecars",
+		})
 	}
 	consul.SetProtocol(&d, protocol)
 	if d.Tags = consul.FitTags(d.Tags); len(d.Tags) < len(i.Definition.Tags) {
@@ -307,7 +312,10 @@ func (t *translator) definition(i *instance, protocol catalog.Protocol) catalog.
 	}
 	switch {
 	case i.Native:
-		i.from.Change("Connect", "%s is Connect-native: configure it to listen without TLS behind the host's proxy", i.Name)
+		i.from.Differ("Connect", consul.Difference{
+			Kind: "native", Text: i.Name + " is Connect-native, so it expects TLS from its callers",
+			Remedy: "configure it to listen without TLS behind the host's proxy",
+		})
 	case !i.Sidecar && len(d.Service().Ports) > 0:
 		i.from.Change("", "%s had no sidecar, so any client could call it; in the mesh, its callers need an upstream and an intention", i.Name)
 	}

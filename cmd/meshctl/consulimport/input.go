@@ -62,6 +62,8 @@ type document struct {
 	where, folder string
 	// name is the file name without its extension, which is the only name that ACL rules have.
 	name string
+	// class says what the document is, and node is the Consul node whose directory it is in. Translate sets both.
+	class, node string
 	// live is nil unless the document is a node of a running Consul.
 	live *liveNode
 }
@@ -113,10 +115,11 @@ func (in *Input) readTree(root, prefix string, seen map[string]bool) error {
 		case hidden || entry.IsDir():
 		case (ext == ".yaml" || ext == ".yml") && hasKubernetesIntentions(path):
 			// Its kind is enough to report it as dropped authorization, like the same resource in JSON.
-			resource := consul.NewObject(object{"apiVersion": "consul.hashicorp.com", "kind": "ServiceIntentions"})
+			contents, _ := fileLimit.ReadRegularFile(path) // they distinguish the name of its difference
+			resource := consul.NewObject(object{"apiVersion": "consul.hashicorp.com", "kind": "ServiceIntentions", "spec": string(contents)})
 			unread = append(unread, document{Object: resource, where: where, folder: filepath.Dir(path)})
 		case ext != ".hcl" && ext != ".json":
-			in.notes = append(in.notes, Note{Where: where, Effect: Dropped, Text: "skipped: only .hcl and .json files are read"})
+			in.notes = append(in.notes, skippedFile(path, where))
 		default:
 			if err := in.readFile(path, where); err != nil {
 				problems = append(problems, fmt.Errorf("%s: %w", where, err))
@@ -150,7 +153,10 @@ func (in *Input) readFile(path, where string) error {
 		return errors.New("does not start with { or [: remove everything before the JSON, including comments")
 	}
 	if err == nil && !slices.ContainsFunc(objects, func(o consul.Object) bool { return len(o.Keys()) > 0 }) {
-		in.notes = append(in.notes, Note{Where: where, Effect: Dropped, Text: "contains no settings: check whether the command that generated it failed"})
+		in.notes = append(in.notes, droppedNote(where, "", consul.Difference{
+			Kind: "empty-file", Subject: where,
+			Text: "contains no settings", Remedy: "check whether the command that generated it failed, or remove it",
+		}))
 		return nil
 	}
 	for i, o := range objects {
@@ -226,7 +232,10 @@ func (f fetcher) agent(ctx context.Context) error {
 		})
 	}
 	if strings.Contains(consul.NewObject(self).Object("Config").Text("Version"), "+ent") {
-		f.notes = append(f.notes, Note{Where: "agent", Effect: Dropped, Text: "only the token's own namespace and partition were read: import the others from their files"})
+		f.notes = append(f.notes, droppedNote("agent", "", consul.Difference{
+			Kind: "unread", Subject: "namespaces",
+			Text: "only the token's own namespace and partition were read", Remedy: "import the others from their files",
+		}))
 	}
 	return nil
 }
@@ -291,7 +300,7 @@ func (f fetcher) acls(ctx context.Context) error {
 	case refusal.Code == http.StatusUnauthorized: // ACLs are off
 		return nil
 	case refusal.Code == http.StatusForbidden:
-		f.notes = append(f.notes, Note{Where: "acl", Effect: Dropped, Text: `policies and roles were not read: the token lacks acl = "read"`})
+		f.notes = append(f.notes, Note{Where: "acl", Effect: Dropped, Harmless: true, Text: `policies and roles were not read: the token lacks acl = "read"`})
 		return nil
 	case err != nil:
 		return err
@@ -305,6 +314,6 @@ func (f fetcher) acls(ctx context.Context) error {
 	for _, role := range roles {
 		f.add(fmt.Sprint("acl/role/", role["Name"]), role)
 	}
-	f.notes = append(f.notes, Note{Where: "acl", Effect: Dropped, Text: "tokens and auth methods are not imported: see meshctl token create"})
+	f.notes = append(f.notes, Note{Where: "acl", Effect: Dropped, Harmless: true, Text: "tokens and auth methods are not imported: see meshctl token create"})
 	return nil
 }

@@ -49,7 +49,7 @@ func (t *translator) legacyIntention(o consul.Object) {
 func (t *translator) readIntention(o consul.Object, key pair, entry consul.Object) {
 	jwt := entry.Has("JWT")
 	skipBookkeeping(o)
-	o.Skip("Type", "SourceType", "Description", "Meta", "LegacyMeta")
+	o.Skip("Type", "SourceType", "Description", "Meta", "LegacyMeta", "DefaultAddr", "DefaultPort")
 	i := &intention{from: o, entry: entry, jwt: jwt}
 	for _, p := range o.Objects("Permissions") {
 		p.Skip("JWT")

@@ -18,7 +18,10 @@ func (t *translator) links() {
 	for _, gateway := range sortedNames(t.entries[api.TerminatingGateway]) {
 		for _, link := range t.entries[api.TerminatingGateway][gateway].Objects("Services") {
 			name := t.name(cmp.Or(link.Text("Namespace"), gateway.Namespace), link.Text("Name"))
-			link.Change("", `calls to %s go through the host that defines it: if none does, define it with external = "HOST", or sync it with catalog "consul"`, name.Short())
+			link.Differ("", consul.Difference{
+				Kind: "terminating-gateway", Text: "calls to " + name.Short() + " go through the host that defines it",
+				Remedy: `if none does, define it with external = "HOST", or sync it with catalog "consul"`,
+			})
 			switch {
 			case link.Text("CAFile") == "":
 			case name.Name == "*":

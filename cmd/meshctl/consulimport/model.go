@@ -24,6 +24,8 @@ type consulModel struct {
 	resolvers map[catalog.Name]modelResolver
 	members   map[catalog.Name][]*member
 	gaps      []gap
+	// providers are the jwt-provider entries, by name.
+	providers map[string]any
 
 	flattened map[catalog.Name][]modelSplit // memoizes splits
 }
@@ -73,7 +75,10 @@ func newConsulModel(t *translator) *consulModel {
 		flattened: map[catalog.Name][]modelSplit{},
 	}
 	if len(t.datacenters) > 1 {
-		m.addGap("agents", "datacenter", "several datacenters were merged, and are compared as one")
+		m.addGap("agents", "datacenter", consul.Difference{
+			Kind: "datacenters", Value: slices.Sorted(slices.Values(t.datacenters)),
+			Text: "several datacenters were merged, and are compared as one", Remedy: "import each datacenter separately",
+		})
 	}
 	for name, entry := range t.entries[api.ServiceRouter] {
 		for _, route := range entry.Anew().Objects("Routes") {
@@ -87,6 +92,9 @@ func newConsulModel(t *translator) *consulModel {
 	}
 	for name, entry := range t.entries[api.ServiceResolver] {
 		m.resolvers[name] = m.readResolver(name, entry.Anew())
+	}
+	for _, entry := range t.entries[api.JWTProvider] {
+		m.providers = withEntry(m.providers, entry.Text("Name"), valueOf(entry, ""))
 	}
 	for name, entry := range t.entries[api.ServiceDefaults] {
 		m.readEnvoySettings(name, api.ServiceDefaults+"/"+name.Short(), entry.Anew())
@@ -128,7 +136,10 @@ func (m *consulModel) readRoute(own catalog.Name, o consul.Object) modelRoute {
 		remove:  headers.Texts("Remove"),
 	}
 	if text := rewriteDifference(http.Text("PathPrefix"), route.rewrite); text != "" {
-		m.addGap(api.ServiceRouter+"/"+own.Short(), "PrefixRewrite", text)
+		m.addGap(api.ServiceRouter+"/"+own.Short(), "PrefixRewrite", consul.Difference{
+			Kind: "rewrite", Value: []string{http.Text("PathPrefix"), route.rewrite}, Text: text,
+			Remedy: "end both the prefix and its replacement with a slash, or neither",
+		})
 	}
 	maps.Copy(route.set, headers.Map("Set"))
 	maps.Copy(route.set, headers.Map("Add"))
@@ -157,8 +168,11 @@ func (m *consulModel) readResolver(own catalog.Name, o consul.Object) modelResol
 		examples, complete := filterExamples(filter)
 		resolver.examples = append(resolver.examples, examples...)
 		if !complete {
-			m.addGap(api.ServiceResolver+"/"+own.Short(), "Subsets."+name+".Filter",
-				"depends on more than exact tags and metadata, so it may select other instances in Consul")
+			m.addGap(api.ServiceResolver+"/"+own.Short(), "Subsets."+name+".Filter", consul.Difference{
+				Kind: "subset-filter", Value: filter,
+				Text:   "depends on more than exact tags and metadata, so it may select other instances in Consul",
+				Remedy: "select the subset by tags or metadata",
+			})
 		}
 	}
 

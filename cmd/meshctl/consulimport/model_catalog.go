@@ -23,6 +23,10 @@ type member struct {
 	// entry is what subset filters read. With a sidecar, that is the sidecar's registration.
 	entry     api.ServiceEntry
 	upstreams []catalog.Upstream
+	// listing is the application's own catalog entry, or nil if only its sidecar is registered.
+	listing *api.AgentService
+	// sidecarWeights are zero without a sidecar.
+	sidecarWeights api.AgentWeights
 
 	connect  bool // it has a sidecar, or is Connect-native
 	hasPort  bool
@@ -50,10 +54,15 @@ func (m *consulModel) readCatalog(folder string, h *host) {
 		case o.Text("Service") == "consul" || o.Map("Meta")[consul.MetaSource] == consul.Source:
 		case kind == api.ServiceKindConnectProxy:
 			proxies = append(proxies, o)
-		case kind != api.ServiceKindTypical:
-			m.addGap("service "+name, "Kind", "calls through gateways are not compared")
+		case kind != api.ServiceKindTypical && strings.HasPrefix(o.Text("ID"), nomadPrefix):
+			m.addGap("service "+name, "Kind", consul.Difference{
+				Kind: "gateway", Value: kind, Text: "calls through gateways are not compared",
+				Remedy: "check the gateway's job with --nomad",
+			})
+		case kind != api.ServiceKindTypical: // the translator drops it
 		default:
 			instance := add(o, name, cmp.Or(o.Text("ID"), name))
+			instance.listing = readListing(o)
 			instance.hasPort = o.Has("Port", "Ports", "SocketPath")
 			instance.connect = o.Object("Connect").Bool("Native")
 			if sidecar := o.Object("Connect").Object("SidecarService"); sidecar.Exists() {
@@ -106,28 +115,26 @@ func (m *consulModel) readSidecar(instance *member, sidecar consul.Object) {
 	}
 
 	proxy, own := sidecar.Object("Proxy"), instance.key.Service
-	instance.connect = true
+	instance.connect, instance.sidecarWeights = true, readWeights(sidecar)
 	instance.hasPort = instance.hasPort || proxy.Has("LocalServicePort", "LocalServiceSocketPath")
 
 	where := "service " + own.Short()
 	m.readEnvoySettings(own, where, proxy)
-	if instance.needsFile && proxy.Text("Mode") == string(api.ProxyModeTransparent) {
-		m.addGap(where, "Mode", "calls through a transparent proxy are not compared")
-	}
-	if instance.needsFile && proxy.Has("Expose") {
-		m.addGap(where, "Expose", "calls to exposed paths, which bypass intentions, are not compared")
-	}
 	for _, o := range proxy.Objects("Upstreams") {
 		field := "upstream " + o.Text("DestinationName")
 		name := m.names.name(cmp.Or(o.Text("DestinationNamespace"), own.Namespace), o.Text("DestinationName"))
 		routed := len(m.routers[name])+len(m.splitters[name]) > 0
+		differ := func(kind, text, remedy string) {
+			m.addGap(where, field, consul.Difference{Kind: kind, Value: valueOf(o, ""), Text: text, Remedy: remedy})
+		}
 		switch {
 		case o.Text("DestinationType") == string(api.UpstreamDestTypePreparedQuery):
-			m.addGap(where, field, "calls to a prepared query are not compared")
+			differ("query-upstream", "the mesh has no prepared queries", "point the upstream at the query's service")
 		case m.isRemote(o.Text("Datacenter")) || o.Has("DestinationPeer") || o.Elsewhere("DestinationPartition"):
-			m.addGap(where, field, remoteCalls)
+			differ("remote-upstream", remoteCalls, remoteRemedy)
 		case routed && consul.ReadProtocol(o.Object("Config")) == catalog.ProtocolTCP:
-			m.addGap(where, field, "its protocol is tcp, so Consul skips routers and splitters that the mesh applies")
+			differ("upstream-protocol", "its protocol is tcp, so Consul skips routers and splitters that the mesh applies",
+				"point the upstream at a service without a route")
 		default:
 			instance.upstreams = append(instance.upstreams, catalog.Upstream{
 				Service: name.Short(), LocalPort: o.Port("LocalBindPort"),

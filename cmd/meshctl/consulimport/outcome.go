@@ -94,6 +94,22 @@ func (o Outcome) describe(other Outcome) string {
 	return strings.Join(parts, "; ")
 }
 
+// beyond describes the outcome without the instances that other also has, which come and go without a new difference.
+func (o Outcome) beyond(other Outcome) string {
+	shared := map[string]bool{}
+	for _, d := range other {
+		for _, instance := range d.Instances {
+			shared[instance] = true
+		}
+	}
+	var text strings.Builder
+	for _, d := range o {
+		own := slices.DeleteFunc(slices.Clone(d.Instances), func(instance string) bool { return shared[instance] })
+		fmt.Fprintf(&text, "%.2f %s %s %s;", d.Percent, d.Result, d.Service, own)
+	}
+	return text.String()
+}
+
 func shortList(items []string) string {
 	const most = 3
 	if len(items) > most {
@@ -121,6 +137,9 @@ type OutcomeDifference struct {
 	Down   []string `json:"down,omitempty"`
 	Consul Outcome  `json:"consul"`
 	Mesh   Outcome  `json:"mesh"`
+
+	// evidence describes every call of this source that differs.
+	evidence []string
 }
 
 // Row returns the source, destination, request and both outcomes as text.

@@ -175,20 +175,32 @@ func TestVerifyReportsUnknowns(t *testing.T) {
 		{"?", defaults + `EnvoyExtensions = [{ Name = "builtin/lua" }]`},
 		{"?", defaults + `MutualTLSMode = "permissive"`},
 		{"?", defaults + `SomethingNew = "CANARY"`},
-		{"??", defaults + `UpstreamConfig { Defaults { EnvoyClusterJSON = "{}" } }`},
+		{"?", defaults + `UpstreamConfig { Defaults { EnvoyClusterJSON = "{}" } }`},
 		{"?", global + `Config { envoy_local_cluster_json = "{}" }`},
 		{"?", fmt.Sprintf(sidecar, "a", `upstreams { destination_name = "q", destination_type = "prepared_query" }`)},
 		{"?", resolver + `Subsets { a { Filter = "Node.Meta.rack == a" } }`},
 		{"??", resolver + `Redirect { Service = "db", Datacenter = "dc2" }`},
 		{"?", `Kind = "api-gateway", Name = "edge"`},
-		{"?", `service { name = "api", port = 80 }`},
+		{"", `service { name = "db", port = 81 }`},
+		{"?", `service { name = "db", port = 81 }, ` + fmt.Sprintf(sidecar, "a", `upstreams { destination_name = "db", local_bind_port = 9000 }`)},
+		{"?", fmt.Sprintf(sidecar, "a", `upstreams { destination_name = "db", local_bind_port = 9000, datacenter = "dc2" }`)},
+		{"", `datacenter = "dc2", ` + fmt.Sprintf(sidecar, "a", `upstreams { destination_name = "db", local_bind_port = 9000, datacenter = "dc2" }`)},
+		{"?", fmt.Sprintf(sidecar, "a", `local_service_port = 81`)},
+		{"", `service { name = "db", port = 81, address = "10.0.0.1", connect { sidecar_service {} } }`},
+		{"?", `service { name = "db", port = 81, tagged_addresses { lan_ipv6 { address = "fd00::1", port = 81 } } }`},
+		{"?", `service { name = "db", port = 81, weights { passing = 200, warning = 200 } }`},
+		{"", `service { name = "db", port = 81, weights { passing = 5 }, check { tcp = "localhost:81", interval = "5s" } }`},
+		{"?", `service { name = "db", port = 81, weights { passing = 5 }, check { ttl = "5s" } }`},
+		{"?", fmt.Sprintf(sidecar, "a", "") + `, service { name = "api", port = 81, weights { passing = 5 }, connect { sidecar_service {} } }`},
+		{"", `Kind = "mesh", TLS { Incoming { TLSMinVersion = "TLSv1_2" } }`},
+		{"", `dns_config { only_passing = false }, domain = "consul", server = false`},
 	} {
 		v := verified(t, imported(t, "allow", tt.text))
 		marks := ""
 		for _, u := range v.Unknowns {
 			marks += u.Mark()
 		}
-		if marks != tt.marks || v.Failed() != (marks == "!") || v.Match != (marks == "") ||
+		if marks != tt.marks || v.Failed() != (marks != "") || v.Match != (marks == "") ||
 			strings.Contains(v.Summary(), "match") != v.Match || strings.Contains(fmt.Sprint(v), "CANARY") {
 			t.Errorf("%s\nwant %q, got %+v", tt.text, tt.marks, v)
 		}
@@ -196,7 +208,8 @@ func TestVerifyReportsUnknowns(t *testing.T) {
 
 	for service, fails := range map[string]bool{"api": false, "other": true} {
 		policy := traffic.ServicePolicy{Name: service, ExtAuthz: &traffic.ExtAuthz{}}
-		if v := verified(t, imported(t, "allow", defaults+extAuthz), policy); v.Failed() != fails || v.Match {
+		v := verified(t, imported(t, "allow", defaults+extAuthz), policy)
+		if dropped := strings.Contains(v.Summary(), "authorization setting(s) dropped"); dropped != fails || !v.Failed() {
 			t.Errorf("with an authorizer for %s: %+v", service, v)
 		}
 	}

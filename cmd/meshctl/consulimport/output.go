@@ -29,21 +29,12 @@ type Note struct {
 	// Difference is the name of a consul.Difference, if the note prevents a match.
 	Difference string `json:"difference,omitempty"`
 	Remedy     string `json:"remedy,omitempty"`
-}
+	// Harmless is set if what was dropped can't change an outcome, or is compared separately. Anything else that is
+	// dropped prevents a match.
+	Harmless bool `json:"harmless,omitzero"`
 
-func (t *translator) report(d document) {
-	for _, n := range d.Notes() {
-		effect := Changed
-		if n.Dropped {
-			effect = Dropped
-		}
-		t.Notes = append(t.Notes, Note{
-			Effect: effect, Where: d.where, Field: n.Field, Text: n.Text, Difference: n.Difference, Remedy: n.Remedy,
-		})
-	}
-	if unread := d.Unread(); len(unread) > 0 {
-		t.Notes = append(t.Notes, Note{Effect: Dropped, Where: d.where, Field: strings.Join(unread, ", "), Text: "not translated"})
-	}
+	// authorizes is as Unknown.DroppedAuthorization.
+	authorizes bool
 }
 
 func (t *translator) reportNames() {
@@ -136,8 +127,11 @@ func (r *Result) reportText(v Verdict) []byte {
 	for _, d := range v.Outcomes {
 		rows["outcomes"] = append(rows["outcomes"], d.Row())
 	}
-	for _, u := range v.Unknowns {
-		rows[u.Mark()] = append(rows[u.Mark()], []string{u.Where, cmp.Or(u.Field, "-"), u.Text})
+	for _, u := range v.Named() {
+		rows[u.Mark()] = append(rows[u.Mark()], []string{u.Where, cmp.Or(u.Field, "-"), u.Text, u.Remedy, u.Name})
+	}
+	for _, name := range v.Accepted {
+		rows["accepted"] = append(rows["accepted"], []string{name})
 	}
 	for _, n := range r.Notes {
 		rows[n.Effect] = append(rows[n.Effect], []string{n.Where, cmp.Or(n.Field, "-"), n.Text})
@@ -155,8 +149,9 @@ func (r *Result) reportText(v Verdict) []byte {
 	table("Findings in Nomad jobs", []string{"job", "finding", "in", "setting", "details"}, rows["findings"])
 	table("Different decisions", []string{"source", "destination", "request", "Consul", "mesh"}, rows[""])
 	table("Different outcomes", []string{"source", "destination", "request", "Consul", "mesh"}, rows["outcomes"])
-	table("Dropped authorization", []string{"where", "field", "why"}, rows["!"])
-	table("Not compared", []string{"where", "field", "why"}, rows["?"])
+	table("Dropped authorization", []string{"where", "field", "why", "remedy", "name"}, rows["!"])
+	table("Differences", []string{"where", "field", "why", "remedy", "name"}, rows["?"])
+	table("Accepted differences", []string{"name"}, rows["accepted"])
 	table("Move order", []string{"step", "services that move together", "why"}, r.orderRows())
 	table("Dropped", []string{"where", "field", "why"}, rows[Dropped])
 	table("Changed", []string{"where", "field", "how"}, rows[Changed])

@@ -17,7 +17,9 @@ const managementPolicy = "00000000-0000-0000-0000-000000000001"
 // queries fetches the prepared queries. They are only reported, so the import doesn't depend on them.
 func (f fetcher) queries(ctx context.Context) error {
 	note := func(text string) {
-		f.notes = append(f.notes, Note{Where: "prepared queries", Effect: Dropped, Text: text})
+		f.notes = append(f.notes, droppedNote("prepared queries", "", consul.Difference{
+			Kind: "unread", Subject: "prepared-queries", Text: text, Remedy: "run the command once with a management token",
+		}))
 	}
 
 	var queries []object

@@ -20,6 +20,9 @@ func (t *translator) servicePolicy(name catalog.Name, o consul.Object, route tra
 	t.failover(&p, o, route)
 	balance(o.Object("LoadBalancer"), &p.Settings)
 	p.Zones = map[string]traffic.Zones{"failover": traffic.ZonesPrefer, "none": traffic.ZonesOff}[o.Object("PrioritizeByLocality").Text("Mode")]
+	if p.Zones == traffic.ZonesPrefer {
+		o.Differ("PrioritizeByLocality", consul.Difference{Kind: "locality", Text: localityText, Remedy: "give each node its zone"})
+	}
 	if err := p.Validate(); err != nil { // routes may refer to its subsets, so it can't be dropped
 		o.Fail("", "cannot be converted to a service_policy: %s", oneLine(err.Error()))
 	}
@@ -88,7 +91,10 @@ func balance(o consul.Object, s *traffic.Settings) {
 // cookieTTL returns the lifetime of a generated cookie, or nil if the proxy doesn't generate one.
 func cookieTTL(config consul.Object) *catalog.Duration {
 	if path := config.Text("Path"); path != "" && path != "/" {
-		config.Change("Path", "the cookie applies to all paths")
+		config.Differ("Path", consul.Difference{
+			Kind: "cookie-path", Text: "the cookie applies to all paths, so more calls stick to one instance",
+			Remedy: "let the application set the cookie",
+		})
 	}
 	if ttl := config.Duration("TTL"); config.Bool("Session") || ttl != 0 {
 		return &ttl

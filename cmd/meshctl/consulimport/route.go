@@ -235,7 +235,9 @@ func retry(o consul.Object) traffic.Retry {
 		switch on {
 		case "connect-failure", "refused-stream":
 		case "envoy-ratelimited":
-			o.Change("RetryOn", "%s is not supported and was dropped", on)
+			o.Differ("RetryOn", consul.Difference{
+				Kind: "retry", Text: on + " is not supported and was dropped", Remedy: "add 429 to the rule's retry.on",
+			})
 		case "retriable-4xx":
 			r.On = append(r.On, "409")
 		case "5xx", "gateway-error": // in Envoy, both cover an attempt that gets no response
@@ -247,8 +249,16 @@ func retry(o consul.Object) traffic.Retry {
 	if slices.Sort(r.On); len(r.On) == 0 {
 		return traffic.Retry{}
 	}
+	if r.Attempts > maxAttempts {
+		o.Differ("NumRetries", consul.Difference{
+			Kind: "retry", Text: fmt.Sprintf("reduced to %d attempts", maxAttempts),
+			Remedy: "let the caller retry if it needs more",
+		})
+	}
 	r.On, r.Attempts = slices.Compact(r.On), min(r.Attempts, maxAttempts)
-	o.Change("NumRetries", "converted to %d attempts, for idempotent methods only: to retry other methods, list them in retry.methods (POST for gRPC)", r.Attempts)
+	r.Methods = []string{"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE"}
+	o.Change("NumRetries", "converted to %d attempts, for all standard methods as in Consul: "+
+		"remove retry.methods to retry only idempotent ones", r.Attempts)
 	return r
 }
 
@@ -259,8 +269,12 @@ func headerChange(o consul.Object) *traffic.HeaderChange {
 	for _, values := range []map[string]string{h.Set, h.Add} {
 		for _, name := range slices.Sorted(maps.Keys(values)) {
 			if envoyVariable.MatchString(values[name]) {
+				o.Differ("", consul.Difference{
+					Kind: "header", Value: []string{name, values[name]},
+					Text:   name + " was dropped, because its value contains an Envoy variable",
+					Remedy: "set a fixed value in the route, or let the application set the header",
+				})
 				delete(values, name)
-				o.Change("", "%s was dropped, because its value contains an Envoy variable", name)
 			}
 		}
 	}

@@ -42,7 +42,7 @@ func entryKinds() []entryKind {
 		{api.InlineCertificate, gateway},
 		{api.FileSystemCertificate, gateway},
 		{api.JWTProvider, ""},
-		{api.MeshConfig, "the mesh always uses TLS 1.3 and checks every possible interpretation of a path"},
+		{api.MeshConfig, ""},
 		{api.ExportedServices, peers},
 		{api.SamenessGroup, peers},
 		{api.RateLimitIPConfig, limits},
@@ -102,10 +102,6 @@ func Translate(in *Input) (*Result, error) {
 	t.Jobs = nomadjob.Judge(in.Jobs, nomad.Target{Datacenter: t.datacenter()})
 	t.skippedJobs = in.Skipped
 	t.converted = t.Definitions
-	t.model.readSkipped(in.notes)
-	for _, d := range t.documents {
-		t.model.readDropped(d)
-	}
 	return &t.Result, err
 }
 
@@ -122,10 +118,12 @@ func newTranslator(in *Input, contested map[string]map[string]bool) *translator 
 	if in.datacenter != "" {
 		t.datacenters = []string{in.datacenter}
 	}
+	nodes := nodeNames(in.documents)
 	for _, d := range in.documents {
 		d.Object = d.Anew()
+		d.node = cmp.Or(d.Anew().Text("node_name"), nodes[d.folder], hostOf(d.folder))
+		d.class = t.sort(d)
 		t.documents = append(t.documents, d)
-		t.sort(d)
 	}
 	return t
 }
@@ -214,8 +212,8 @@ func skipBookkeeping(o consul.Object) {
 	o.Skip("ID", "Hash", "CreateIndex", "ModifyIndex", "CreatedAt", "UpdatedAt", "Precedence", "LegacyID", "LegacyCreateTime", "LegacyUpdateTime")
 }
 
-// sort classifies a document.
-func (t *translator) sort(d document) {
+// sort passes a document to the code that reads it, and returns its class.
+func (t *translator) sort(d document) (class string) {
 	skipBookkeeping(d.Object)
 	switch {
 	case d.Has("apiVersion"):
@@ -224,23 +222,40 @@ func (t *translator) sort(d document) {
 		d.Drop("", "this is a Nomad job: check it with --jobs")
 	case d.Has("AccessorID", "SecretID"):
 		d.Drop("", "tokens are not imported: see meshctl token create")
+		return classACL
 	case isQuery(d.Object):
 		reportQuery(d.Object)
+		return classQuery
 	case d.Has("Kind") && !d.Has("Port"):
 		t.entry(d.Object)
+		return entryClass(d.Text("Kind"))
 	case d.Has("SourceName", "DestinationName"):
 		t.legacyIntention(d.Object)
+		return classIntention
 	case d.Has("Rules") || strings.HasPrefix(d.where, "acl/policy/") || isRules(d.Anew()):
 		t.policies = append(t.policies, d)
+		return classACL
 	case d.Has("Policies", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies") || strings.HasPrefix(d.where, "acl/role/"):
 		t.roles = append(t.roles, d)
-	case d.Has("Sources", "Routes", "Splits", "Subsets", "Protocol"):
+		return classACL
+	case d.Has("Sources", "Routes", "Splits", "Subsets") || namesProtocol(d.Object):
 		d.Fail("Kind", "missing: specify the kind of this config entry")
 	case d.Has("Node"):
 		d.Drop("", `services registered directly in the catalog have no agent: use catalog "consul" to sync them into the mesh`)
+	case d.Has("Name"):
+		t.agentConfig(d)
+		return classService
 	default:
 		t.agentConfig(d)
+		return classAgent
 	}
+	return classOther
+}
+
+// namesProtocol reports whether a document has a service's protocol. An agent's protocol is a version number.
+func namesProtocol(o consul.Object) bool {
+	name, _ := o.Setting("Protocol").Value().(string)
+	return name != ""
 }
 
 func (t *translator) entry(o consul.Object) {
@@ -255,6 +270,7 @@ func (t *translator) entry(o consul.Object) {
 		o.Drop("", "%s: %s", kind, kinds[at].dropped)
 	case o.Elsewhere("Partition"):
 		o.Drop("", "only the default partition is imported")
+	case kind == api.MeshConfig: // nothing is converted, so each of its fields is reported
 	case !o.Has("Name"):
 		o.Fail("Name", "missing: specify the name of the %s", kind)
 	case kind == api.ServiceIntentions:

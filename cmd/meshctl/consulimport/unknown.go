@@ -2,7 +2,6 @@ package consulimport
 
 import (
 	"cmp"
-	"path"
 	"regexp"
 	"slices"
 	"strings"
@@ -14,9 +13,9 @@ import (
 	"github.com/meshd/meshd/internal/platform/consul"
 )
 
-// An Unknown is a setting that can change the outcome of calls, but that Verify can't evaluate.
+// An Unknown is a named difference: something that changes, or can change, what callers see.
 type Unknown struct {
-	// Name is the name of its consul.Difference.
+	// Name is what a user passes to Verify to accept the difference.
 	Name   string `json:"name"`
 	Where  string `json:"where"`
 	Field  string `json:"field,omitempty"`
@@ -31,12 +30,24 @@ type gap struct {
 	Unknown
 	// authorizes is the service whose external authorizer would replace the setting, or nil. The zero name means all.
 	authorizes *catalog.Name
+	// replaced is the difference that remains if there is such an authorizer.
+	replaced Unknown
 }
 
-const remoteCalls = "calls to other datacenters, partitions and peers are not compared"
+const (
+	remoteCalls  = "calls to other datacenters, partitions and peers don't reach them in the mesh"
+	remoteRemedy = "set up peering as described in docs/guide/peering.md, or keep the callers on Consul"
+)
 
-func (m *consulModel) addGap(where, field, text string) {
-	m.gaps = append(m.gaps, gap{Unknown: Unknown{Where: where, Field: field, Text: text}})
+// unknownOf names a difference. Without a subject of its own, it gets one from where and field.
+func unknownOf(where, field string, d consul.Difference) Unknown {
+	d.Subject = cmp.Or(d.Subject, strings.Join(strings.Fields(where+" "+field), "/"))
+
+	return Unknown{Name: d.Name(), Where: where, Field: field, Text: d.Text, Remedy: d.Remedy}
+}
+
+func (m *consulModel) addGap(where, field string, d consul.Difference) {
+	m.gaps = append(m.gaps, gap{Unknown: unknownOf(where, field, d)})
 }
 
 // authorizationFilter matches the names of Envoy's filters that authorize calls.
@@ -52,17 +63,27 @@ func escapeHatches() []string {
 
 // readEnvoySettings records the extensions and escape hatches in a config entry or in a sidecar's proxy block.
 func (m *consulModel) readEnvoySettings(service catalog.Name, where string, o consul.Object) {
-	add := func(field, what string, authorizes bool) {
-		g := gap{Unknown: Unknown{Where: where, Field: field, Text: what + " was dropped, and may deny or reroute calls"}}
+	add := func(field, what string, value any, authorizes bool) {
+		g := gap{Unknown: unknownOf(where, field, consul.Difference{
+			Kind: "envoy", Value: value, Text: what + " was dropped, and may deny or reroute calls", Remedy: rebuildRemedy,
+		})}
 		if authorizes {
-			g.Text = what + " was dropped, so the mesh allows the calls that it denies"
+			g.Unknown = unknownOf(where, field, consul.Difference{
+				Kind: "authorization", Value: value, Text: what + " was dropped, so the mesh allows the calls that it denies",
+				Remedy: "add an external authorizer as described in docs/reference/authorizers.md",
+			})
+			g.replaced = unknownOf(where, field, consul.Difference{
+				Kind: "authorizer", Value: value,
+				Text:   "the mesh has an external authorizer instead, but their decisions are not compared",
+				Remedy: "test that it denies the same calls",
+			})
 			g.DroppedAuthorization, g.authorizes = true, &service
 		}
 		m.gaps = append(m.gaps, g)
 	}
 	for _, extension := range o.Objects("EnvoyExtensions") {
 		if name := extension.Text("Name"); name != api.BuiltinOTELAccessLoggingExtension {
-			add("EnvoyExtensions", "the extension "+oneLine(name), name == api.BuiltinExtAuthzExtension)
+			add("EnvoyExtensions", "the extension "+oneLine(name), valueOf(extension, ""), name == api.BuiltinExtAuthzExtension)
 		}
 	}
 
@@ -74,119 +95,75 @@ func (m *consulModel) readEnvoySettings(service catalog.Name, where string, o co
 	for _, config := range configs {
 		for _, hatch := range escapeHatches() {
 			if config.Has(hatch) {
-				add(hatch, "the escape hatch", authorizationFilter.MatchString(config.Text(hatch)))
+				add(hatch, "the escape hatch", valueOf(config, ""), authorizationFilter.MatchString(config.Text(hatch)))
 			}
 		}
 	}
 }
 
-// affectsOutcomes reports whether a config entry's field, given as a path, could change whether a call is allowed or
-// where it goes. A field that a later Consul version adds is assumed to.
-func affectsOutcomes(field string) bool {
-	for segment := range strings.SplitSeq(strings.ToLower(strings.ReplaceAll(field, "_", "")), ".") {
-		segment, _, _ = strings.Cut(segment, "[")
-		switch segment {
-		case "meta", "namespace", "accesslogs", "meshgateway", "loadbalancer", "responseheaders", "passivehealthcheck",
-			"limits", "connecttimeoutms", "maxinboundconnections", "balanceinboundconnections",
-			"balanceoutboundconnections", "localconnecttimeoutms", "localrequesttimeoutms":
-			return false
-		case "config", "envoyextensions", "envoylistenerjson", "envoyclusterjson": // see readEnvoySettings
-			return false
-		}
-	}
-	return true
-}
-
-// wholeCheck matches the path of a health check, but not the paths of its fields.
-var wholeCheck = regexp.MustCompile(`(?i)(^|\.)checks?(\[\d+\]| .*)?$`)
-
-// readDropped records the health checks and the parts of config entries that the translator dropped from a document.
-func (m *consulModel) readDropped(d document) {
-	kind := d.Anew().Text("Kind")
-	if d.Has("apiVersion") && kind == "ServiceIntentions" {
-		m.gaps = append(m.gaps, gap{Unknown: Unknown{
-			Where: d.where, Text: "intentions in Kubernetes resources were dropped", DroppedAuthorization: true,
-		}})
-		return
-	}
-	if kind == api.RateLimitIPConfig || kind == api.RateLimit { // they limit calls to Consul's own servers
-		return
-	}
-
-	isEntry := kind != "" && !d.Has("Port", "Proxy") || d.Has("SourceName") ||
-		d.Anew().Object("Service").Has("Service") // a prepared query, or a registration without an agent
-	fields := d.Unread()
-	for _, note := range d.Notes() {
-		if note.Dropped {
-			fields = append(fields, note.Field)
-		}
-		if note.Dropped && !isEntry && wholeCheck.MatchString(note.Field) {
-			m.addGap(d.where, note.Field, "was dropped, so unhealthy instances may receive calls")
-		}
-	}
-	for _, field := range fields {
-		if (isEntry || strings.HasPrefix(field, "config_entries.")) && affectsOutcomes(field) {
-			m.addGap(d.where, field, "was dropped, and may affect calls")
-		}
-	}
-}
-
-// readSkipped records the parts of the input that weren't read, other than ACLs, checks, documentation and keys.
-func (m *consulModel) readSkipped(notes []Note) {
-	for _, note := range notes {
-		unrelated := note.Where == "acl" || strings.HasPrefix(note.Where, "node/") ||
-			slices.Contains([]string{".md", ".txt", ".pem", ".crt", ".key", ".env"}, path.Ext(note.Where))
-		if note.Effect == Dropped && !unrelated {
-			m.addGap(note.Where, note.Field, "was not imported, and may affect calls")
-		}
-	}
-}
-
-// unknowns returns the settings of both systems that can't be evaluated, sorted.
+// unknowns returns the differences other than those between sample calls, sorted.
 func (c *outcomeComparison) unknowns(specs []any) []Unknown {
-	all := append([]Unknown{}, c.unknown...)
-	add := func(where, field, text string) { all = append(all, Unknown{Where: where, Field: field, Text: text}) }
+	all := slices.Concat([]Unknown{}, c.unknown, c.compareListings(), c.unmeshedServices())
 
 	for _, g := range c.model.gaps {
 		if g.authorizes != nil && c.hasAuthorizer(*g.authorizes) {
-			g.DroppedAuthorization = false
-			g.Text = "the mesh has an external authorizer instead, but their decisions are not compared"
+			g.Unknown = g.replaced
 		}
 		all = append(all, g.Unknown)
 	}
-	for key, i := range c.consul.intentions {
-		if i.jwt || slices.ContainsFunc(i.permissions, func(p permission) bool { return p.jwt }) {
-			add(api.ServiceIntentions+"/"+key.destination.Short(), "JWT", "providers and claims are not compared")
-		}
-	}
+	all = append(all, c.tokenRequirements()...)
 
 	registered := map[catalog.InstanceKey]bool{}
-	for name, members := range c.model.members {
+	for _, members := range c.model.members {
 		for _, instance := range members {
 			registered[instance.key] = true
-			if instance.hasPort && !instance.connect {
-				add("service "+name.Short(), "", "has instances without a sidecar, where Consul enforces no intentions")
-			}
 		}
 	}
 	for key := range c.files {
 		if !registered[key] {
-			add("node "+key.Node, "service "+key.Service.Short(), "is not in Consul's catalog: it may have moved already")
+			all = append(all, unknownOf("node "+key.Node, "service "+key.Service.Short(), consul.Difference{
+				Kind: "not-in-consul", Subject: key.Node + "/" + key.ID, Value: key.Service,
+				Text:   "is not in Consul's catalog: it may have moved already",
+				Remedy: "delete the service file if the instance is gone, or verify only the mesh directory",
+			}))
 		}
 	}
 	for _, spec := range specs {
 		where, fields := runtimeSettings(spec)
 		for field, isSet := range fields {
 			if isSet {
-				add(where, field, "its effect in the mesh is known only at run time")
+				all = append(all, unknownOf(where, field, consul.Difference{
+					Kind: "run-time", Value: spec, Text: "its effect in the mesh is known only at run time",
+					Remedy: "test it in the mesh, or remove it until the migration is over",
+				}))
 			}
 		}
 	}
 
 	slices.SortFunc(all, func(a, b Unknown) int {
-		return cmp.Or(cmp.Compare(a.Where, b.Where), cmp.Compare(a.Field, b.Field), cmp.Compare(a.Text, b.Text))
+		return cmp.Or(cmp.Compare(a.Where, b.Where), cmp.Compare(a.Field, b.Field), cmp.Compare(a.Text, b.Text),
+			cmp.Compare(a.Name, b.Name))
 	})
 	return slices.Compact(all)
+}
+
+// tokenRequirements returns a difference for each destination whose intentions require a JWT.
+func (c *outcomeComparison) tokenRequirements() (all []Unknown) {
+	required := map[catalog.Name]map[string]any{} // by destination and source
+	for key, i := range c.consul.intentions {
+		if i.jwt || slices.ContainsFunc(i.permissions, func(p permission) bool { return p.jwt }) {
+			put(required, key.destination, key.source.String(), any([]any{valueOf(i.entry, "JWT"), valueOf(i.from, "Permissions")}))
+		}
+	}
+
+	for destination, requirements := range required {
+		all = append(all, unknownOf(api.ServiceIntentions+"/"+destination.Short(), "JWT", consul.Difference{
+			Kind: "jwt", Value: []any{requirements, c.model.providers}, Text: "providers and claims are not compared",
+			Remedy: "test the imported jwt_provider and intentions with your own tokens",
+		}))
+	}
+
+	return all
 }
 
 // runtimeSettings reports which of the settings that Verify can't evaluate a manifest has.

@@ -12,7 +12,7 @@ const maxDifferences, maxCallers = 1000, 20
 
 // A Verdict is the result of Verify.
 type Verdict struct {
-	// Match is true if nothing differs, and everything could be evaluated.
+	// Match is true if nothing differs, not even in an accepted way.
 	Match bool `json:"match"`
 	Pairs int  `json:"pairs"`
 	// Requests is the number of authorization decisions that were compared.
@@ -25,14 +25,19 @@ type Verdict struct {
 	// files are considered. Outcomes has examples.
 	DifferentOutcomes int                 `json:"different_outcomes"`
 	Outcomes          []OutcomeDifference `json:"outcomes"`
-	Unknowns          []Unknown           `json:"unknowns"`
+	// Calls names the differences that Differences and Outcomes have examples of. Unknowns are all others.
+	Calls    []Unknown `json:"calls"`
+	Unknowns []Unknown `json:"unknowns"`
+	// Accepted are the accepted names that were found, and NotFound are the rest.
+	Accepted []string `json:"accepted"`
+	NotFound []string `json:"accepted_not_found"`
 }
 
-// Failed reports whether any call differs, or authorization was dropped.
-func (v Verdict) Failed() bool {
-	named := slices.ContainsFunc(v.Unknowns, func(u Unknown) bool { return u.Name != "" })
-	return named || v.Different+v.DifferentOutcomes+v.droppedAuthorization() > 0
-}
+// Failed reports whether there is a difference that wasn't accepted.
+func (v Verdict) Failed() bool { return v.Different+v.DifferentOutcomes+len(v.Unknowns) > 0 }
+
+// Named returns the differences that weren't accepted.
+func (v Verdict) Named() []Unknown { return slices.Concat(v.Calls, v.Unknowns) }
 
 func (v Verdict) droppedAuthorization() (count int) {
 	for _, u := range v.Unknowns {
@@ -55,11 +60,12 @@ func (v Verdict) Summary() string {
 		}
 	}
 	dropped := v.droppedAuthorization()
-	add(!v.Failed(), "no differences found in %d service pairs", v.Pairs)
+	add(!v.Failed(), "no new differences in %d service pairs", v.Pairs)
 	add(v.Different > 0, "authorization decisions differ for %d of %d service pairs", v.Different, v.Pairs)
 	add(v.DifferentOutcomes > 0, "outcomes differ for %d of %d service pairs", v.DifferentOutcomes, v.Pairs)
 	add(dropped > 0, "%d authorization setting(s) dropped", dropped)
-	add(len(v.Unknowns) > dropped, "%d setting(s) could not be compared", len(v.Unknowns)-dropped)
+	add(len(v.Unknowns) > dropped, "%d setting(s) differ or could not be compared", len(v.Unknowns)-dropped)
+	add(len(v.Accepted) > 0, "%d difference(s) accepted", len(v.Accepted))
 	return strings.Join(parts, "; ")
 }
 

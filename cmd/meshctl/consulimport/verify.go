@@ -2,6 +2,7 @@ package consulimport
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
 	"regexp"
 	"slices"
@@ -134,7 +135,8 @@ const Other = "any-other-service"
 
 // Verify compares Consul with the manifests in specs and the service files in r.Definitions. Its authorization
 // decisions are the same as Decide's, but it evaluates only one source from each group of equivalent sources.
-func (r *Result) Verify(specs []any) (Verdict, error) {
+// The differences whose names are in accept are listed only as accepted.
+func (r *Result) Verify(specs []any, accept ...string) (Verdict, error) {
 	c, err := r.compare(specs)
 	if err != nil {
 		return Verdict{}, err
@@ -143,17 +145,20 @@ func (r *Result) Verify(specs []any) (Verdict, error) {
 	if err != nil {
 		return Verdict{}, err
 	}
-	v := Verdict{Pairs: len(c.names) * len(c.names), Differences: []Decision{}}
+	v := Verdict{Pairs: len(c.names) * len(c.names), Differences: []Decision{}, Calls: []Unknown{}}
+	accepted := newAcceptance(accept)
 	for _, destination := range c.names {
 		named := sources.named[destination]
 		weights := sources.representatives(named)
-		different := map[catalog.Name]Decision{}
+		different, evidence := map[catalog.Name]Decision{}, map[catalog.Name][]string{}
 		err := c.decide(destination, sortedNames(weights), func(d Decision) {
 			v.Requests += weights[d.Source]
+			if d.Consul == d.Mesh {
+				return
+			}
+			evidence[d.Source] = append(evidence[d.Source], fmt.Sprintln(d.Port, d.Request, d.Consul, d.Mesh))
 			switch earlier, seen := different[d.Source]; {
-			case d.Consul == d.Mesh:
 			case !seen:
-				v.Different += weights[d.Source]
 				different[d.Source] = d
 			case d.Mesh == Allow && earlier.Mesh == Deny:
 				different[d.Source] = d // the worse of the two
@@ -162,15 +167,26 @@ func (r *Result) Verify(specs []any) (Verdict, error) {
 		if err != nil {
 			return v, err
 		}
+		for _, source := range sortedNames(different) {
+			difference := sources.group(source, destination, named).difference("decision", evidence[source],
+				"the intentions decide differently", "change the intentions in the mesh directory or in Consul")
+			if v.record(difference, accepted) {
+				v.Different += weights[source]
+			} else {
+				delete(different, source)
+			}
+		}
 		for source, d := range expand(sources, named, different, maxDifferences-len(v.Differences)) {
 			d.Source = source
 			v.Differences = append(v.Differences, d)
 		}
 	}
-	if err := r.compareOutcomes(c, sources, specs, &v); err != nil {
+	if err := r.compareOutcomes(c, sources, specs, accepted, &v); err != nil {
 		return v, err
 	}
-	v.Match = !v.Failed() && len(v.Unknowns) == 0
+	v.Unknowns = slices.DeleteFunc(v.Unknowns, func(u Unknown) bool { return accepted.accepts(u.Name) })
+	v.Accepted, v.NotFound = accepted.names(true), accepted.names(false)
+	v.Match = !v.Failed() && len(v.Accepted) == 0
 	return v, nil
 }
 

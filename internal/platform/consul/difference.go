@@ -13,7 +13,7 @@ type Difference struct {
 	// Kind is a fixed term for this type of difference, such as "missing-check". Users store names, so never rename it.
 	Kind string
 	// Subject identifies what differs by Consul's own names, such as "vm-1/web-1/http". It must not depend on a
-	// file's name or a position in a list.
+	// file's name or a position in a list. With Object.Differ, it defaults to the setting's own location.
 	Subject string
 	// Value is the settings that cause the difference, as anything that encoding/json can encode. The name has only
 	// its digest, so that an accepted name doesn't cover other settings later. Omit whatever changes by itself.
@@ -56,5 +56,5 @@ func (o Object) Differ(name string, d Difference) {
 		d.Value = o.fields[key]
 	}
 
-	o.note(Note{Field: o.at(key), Text: d.Text, Difference: d.Name(), Remedy: d.Remedy})
+	o.note(name, Note{Text: d.Text, Difference: &d})
 }

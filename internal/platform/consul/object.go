@@ -25,13 +25,14 @@ type Object struct {
 	fields map[string]any
 	path   string
 	doc    *document
+	origin *Setting
 }
 
 type document struct {
 	read     map[string][]Object // by path: the objects in that field, if any
 	problems catalog.Problems
 	notes    []Note
-	noted    map[Note]bool
+	noted    map[noteKey]bool
 }
 
 // A Note describes how a setting was converted.
@@ -41,13 +42,17 @@ type Note struct {
 	// Dropped is set if the setting has no effect in the mesh. Otherwise, it has a different effect.
 	Dropped bool
 	Text    string
-	// Difference is the name of the Difference that the note records, if any, and Remedy is its remedy.
-	Difference, Remedy string
+	// Setting is the setting at Field.
+	Setting Setting
+	// Difference is nil unless the note comes from Differ.
+	Difference *Difference
 }
+
+type noteKey struct{ field, text, difference string }
 
 // NewObject returns the root of a document, given values as decoded by encoding/json.
 func NewObject(fields map[string]any) Object {
-	return Object{fields: fields, doc: &document{read: map[string][]Object{}, noted: map[Note]bool{}}}
+	return Object{fields: fields, doc: &document{read: map[string][]Object{}, noted: map[noteKey]bool{}}}
 }
 
 // Err returns the problems of the whole document as catalog.FieldErrors.
@@ -61,22 +66,32 @@ func (o Object) Fail(name, format string, args ...any) {
 	o.doc.problems.Add(o.at(o.spelling(name)), format, args...)
 }
 
-// Change notes that a field, or the object if name is empty, behaves differently in the mesh.
+// Change notes that a field, or the object if name is empty, behaves differently in the mesh, in a way that can't
+// change an outcome or that the importer's comparison finds by itself. Otherwise, use Differ.
 func (o Object) Change(name, format string, args ...any) {
-	o.note(Note{Field: o.at(o.spelling(name)), Text: fmt.Sprintf(format, args...)})
+	o.note(name, Note{Text: fmt.Sprintf(format, args...)})
 }
 
-// Drop notes that a field, or the object if name is empty, has no effect in the mesh.
+// Drop notes that a field, or the object if name is empty, has no effect in the mesh. That prevents an import from
+// matching, unless the field is on the importer's reviewed list.
 func (o Object) Drop(name, format string, args ...any) {
 	if o.Skip(name); name == "" {
 		o.Skip(o.Keys()...)
 	}
-	o.note(Note{Field: o.at(o.spelling(name)), Dropped: true, Text: fmt.Sprintf(format, args...)})
+	o.note(name, Note{Dropped: true, Text: fmt.Sprintf(format, args...)})
 }
 
-func (o Object) note(n Note) {
-	if !o.doc.noted[n] {
-		o.doc.notes, o.doc.noted[n] = append(o.doc.notes, n), true
+func (o Object) note(name string, n Note) {
+	n.Setting = o.Setting(name)
+	n.Field = n.Setting.Path()
+
+	key := noteKey{field: n.Field, text: n.Text}
+	if n.Difference != nil {
+		key.difference = n.Difference.Name()
+	}
+
+	if !o.doc.noted[key] {
+		o.doc.notes, o.doc.noted[key] = append(o.doc.notes, n), true
 	}
 }
 
@@ -89,13 +104,9 @@ func (o Object) Skip(names ...string) {
 
 // Unread returns the paths of the fields in and below o that are set and were not asked for.
 func (o Object) Unread() (paths []string) {
-	for _, key := range o.Keys() {
-		inner, read := o.doc.read[o.at(key)]
-		if !read && isSet(o.fields[key]) {
-			paths = append(paths, o.at(key))
-		}
-		for _, one := range inner {
-			paths = append(paths, one.Unread()...)
+	for _, s := range o.UnreadSettings() {
+		if s.IsSet() {
+			paths = append(paths, s.Path())
 		}
 	}
 	return paths
@@ -156,21 +167,25 @@ func (o Object) get(name string) any {
 // Objects reads a list of objects.
 func (o Object) Objects(name string) []Object {
 	var all []Object
-	path := o.at(o.spelling(name))
+	key := o.spelling(name)
 	for i, value := range list(o.get(name)) {
 		if fields, ok := value.(map[string]any); ok {
-			all = append(all, Object{fields, fmt.Sprintf("%s[%d]", path, i), o.doc})
+			all = append(all, o.element(key, i, fields))
 		} else if value != nil {
 			o.Fail(name, "must be a block or an object")
 		}
 	}
-	o.doc.read[path] = all
+	o.doc.read[o.at(key)] = all
 	return all
+}
+
+func (o Object) element(key string, index int, fields map[string]any) Object {
+	return Object{fields, fmt.Sprintf("%s[%d]", o.at(key), index), o.doc, &Setting{o, key}}
 }
 
 // Object reads one object. Multiple blocks with the same name are merged.
 func (o Object) Object(name string) Object {
-	inner := Object{path: o.path + "." + cmp.Or(o.spelling(name), `""`), doc: o.doc}
+	inner := Object{path: o.path + "." + cmp.Or(o.spelling(name), `""`), doc: o.doc, origin: &Setting{o, o.spelling(name)}}
 	inner.path = strings.TrimPrefix(inner.path, ".")
 	for _, part := range o.Objects(name) {
 		if inner.fields == nil {

@@ -173,7 +173,10 @@ func (s *Service) ReadProxy(o Object, name Namer) {
 		}
 		if ip, _ := netip.ParseAddr(u.LocalAddress); ip.IsUnspecified() {
 			u.LocalAddress = ""
-			one.Change("LocalBindAddress", "changed to 127.0.0.1: specify one of the host's addresses if other hosts must reach it")
+			one.Differ("LocalBindAddress", Difference{
+				Kind: "upstream-address", Text: "changed to 127.0.0.1",
+				Remedy: "set local_address to one of the host's addresses if other hosts or containers must reach it",
+			})
 		}
 		if dc := one.Text("Datacenter"); dc != "" {
 			one.Change("Datacenter", "calls go to this mesh's instances, whether or not they are in %s", dc)
