@@ -108,7 +108,7 @@ func testImport(t *testing.T, c *ct.Consul) { //nolint:thelper // the body of tw
 		return fmt.Sprint(m.Ctl("import", "consul", "--http-addr", c.Address, flag, out))
 	}
 	allow("web", "api")
-	ct.Check(t, c.Agent().ServiceRegister(ct.Service(t, "api", "api-1")))
+	ct.Check(t, c.Agent().ServiceRegister(&api.AgentServiceRegistration{Name: "api", ID: "api-1", Port: 8080}))
 	t.Setenv("CONSUL_HTTP_TOKEN", "")
 	has(t, run("--out"), "exit status 5")
 	t.Setenv("CONSUL_HTTP_TOKEN", ct.RootToken)
