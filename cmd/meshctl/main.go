@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/meshd/meshd/cmd/internal/cobraflag"
 	"github.com/meshd/meshd/cmd/internal/release"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/cmd/meshctl/internal/host"
@@ -36,6 +37,9 @@ func run(ctx context.Context, args []string) int {
 	root := rootCommand(a) //nolint:contextcheck // each command gets ctx from ExecuteContext below
 	acceptQualifiedNames(root, "")
 	root.SetArgs(args)
+	for _, warning := range cobraflag.RepeatWarnings(root, args) {
+		a.Note("%s", warning)
+	}
 	abandoned, err := a.Interrupts.Run(ctx, func() error { return root.ExecuteContext(a.Intercept(ctx)) })
 	a.StopProgress()
 	if abandoned { // the command is still running, so the App isn't safe to use

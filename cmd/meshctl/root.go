@@ -30,7 +30,8 @@ func rootCommand(a *cli.App) *cobra.Command {
 
 On a server, it uses the local admin socket. On any other machine, run
 "meshctl login" first, or set MESH_ADDR, MESH_CACERT and MESH_TOKEN. Every command
-that changes something accepts --dry-run.
+that changes something accepts --dry-run. If you repeat a flag that takes one
+value, the last value wins, with a warning unless the flag is global.
 
 Exit codes: 0 success or allowed, 1 error, 2 invalid usage or file, 3 denied or
 check failed, 4 not found, 5 permission denied, 6 unreachable or no leader,

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/cmd/internal/repeatflag"
 	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/internal/retry"
 )
@@ -34,7 +35,7 @@ func (o options) get(flag, variable string) string {
 
 // parseBootstrap reports whether args is Nomad's command. It accepts unknown flags, which
 // configure Envoy and vary with Nomad's version.
-func parseBootstrap(args []string) (options, bool) {
+func parseBootstrap(args []string, repeats *repeatflag.Tracker) (options, bool) {
 	if len(args) < 2 || !slices.Equal(args[:2], []string{"connect", "envoy"}) {
 		return nil, false
 	}
@@ -46,6 +47,7 @@ func parseBootstrap(args []string) (options, bool) {
 			value = args[i]
 		}
 		o[name] = value
+		repeats.Record(name, value)
 	}
 	_, ok := o["bootstrap"]
 	return o, ok && o["proxy-id"] != ""

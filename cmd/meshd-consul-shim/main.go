@@ -12,13 +12,19 @@ import (
 	"os"
 	"path/filepath"
 	"syscall"
+
+	"github.com/meshd/meshd/cmd/internal/repeatflag"
 )
 
 func main() {
 	var err error
+	var repeats repeatflag.Tracker
 	if filepath.Base(os.Args[0]) == idleProgram {
 		idle()
-	} else if request, ok := parseBootstrap(os.Args[1:]); ok {
+	} else if request, ok := parseBootstrap(os.Args[1:], &repeats); ok {
+		for _, warning := range repeats.Warnings() {
+			fmt.Fprintln(os.Stderr, "meshd:", warning)
+		}
 		err = bootstrap(context.Background(), request, os.Stdout, os.Stderr)
 	} else {
 		err = runRealConsul(os.Args[1:])

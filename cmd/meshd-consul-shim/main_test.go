@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/meshd/meshd/cmd/internal/repeatflag"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -27,7 +28,7 @@ func TestWaitForProxy(t *testing.T) {
 			w.WriteHeader(status)
 			_, _ = io.WriteString(w, "the body")
 		}))
-		o, ok := parseBootstrap(strings.Fields("connect envoy -gateway ingress -bootstrap -proxy-id a/b -token=secret -namespace shop -http-addr " + agent.URL))
+		o, ok := parseBootstrap(strings.Fields("connect envoy -gateway ingress -bootstrap -proxy-id a/b -token=secret -namespace shop -http-addr "+agent.URL), new(repeatflag.Tracker))
 		warnings, err := waitForProxy(t.Context(), o, check.Timeout)
 		agent.Close()
 		if !ok || calls.Load() != 2 || (err == nil) != (want == "") || err == nil && warnings != "the body" || err != nil && !strings.Contains(err.Error(), want) {
@@ -38,7 +39,7 @@ func TestWaitForProxy(t *testing.T) {
 
 func TestOtherCommandsGoToTheNextConsul(t *testing.T) {
 	for _, command := range []string{"", "members", "connect envoy -sidecar-for web", "connect envoy -proxy-id web"} {
-		if _, ok := parseBootstrap(strings.Fields(command)); ok {
+		if _, ok := parseBootstrap(strings.Fields(command), new(repeatflag.Tracker)); ok {
 			t.Errorf("the shim handles %q itself", command)
 		}
 	}

@@ -17,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/agent/identity/join"
 	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/cmd/internal/cobraflag"
 	"github.com/meshd/meshd/cmd/internal/logs"
 	"github.com/meshd/meshd/cmd/internal/notify"
 	"github.com/meshd/meshd/cmd/internal/release"
@@ -55,6 +56,29 @@ func run(ctx context.Context, args []string) int {
 	output := logs.NewOutput(os.Stderr, os.Getenv, "meshd")
 	defer output.Flush(logs.FlushTimeout)
 
+	root := rootCommand(output) //nolint:contextcheck // each command gets ctx from ExecuteContext below
+	root.SetArgs(args)
+	for _, warning := range cobraflag.RepeatWarnings(root, args) {
+		fmt.Fprintln(os.Stderr, warning)
+	}
+	err := root.ExecuteContext(ctx)
+	if err == nil {
+		return 0
+	}
+	if os.Getpid() == 1 {
+		err = withMountHint(err)
+	}
+	output.Failure(err)
+	if _, ok := errors.AsType[usageError](err); ok || errors.Is(err, manifest.ErrInvalid) {
+		return notify.BadConfig(os.Getenv, exitUsage)
+	}
+	if join.NeedsToken(err) { // restarting would only repeat the same request to the servers
+		return notify.BadConfig(os.Getenv, exitError)
+	}
+	return exitError
+}
+
+func rootCommand(output *logs.Output) *cobra.Command {
 	root := &cobra.Command{
 		Use: "meshd", Short: "Run a service mesh for VMs, Nomad jobs and containers",
 		Example: `  # Try a single-host mesh with sample applications
@@ -84,24 +108,9 @@ func run(ctx context.Context, args []string) int {
 	root.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
 		return usageError{fmt.Errorf("%w; see %s --help", err, c.CommandPath())}
 	})
-	root.AddCommand(append(linuxCommands(output), agentCommand(output), healthCommand(), preShutdownCommand(), versionCommand())...) //nolint:contextcheck // each command gets ctx from ExecuteContext below
+	root.AddCommand(append(linuxCommands(output), agentCommand(output), healthCommand(), preShutdownCommand(), versionCommand())...)
 	root.SetOut(terminal.NewWriter(os.Stdout))
-	root.SetArgs(args)
-	err := root.ExecuteContext(ctx)
-	if err == nil {
-		return 0
-	}
-	if os.Getpid() == 1 {
-		err = withMountHint(err)
-	}
-	output.Failure(err)
-	if _, ok := errors.AsType[usageError](err); ok || errors.Is(err, manifest.ErrInvalid) {
-		return notify.BadConfig(os.Getenv, exitUsage)
-	}
-	if join.NeedsToken(err) { // restarting would only repeat the same request to the servers
-		return notify.BadConfig(os.Getenv, exitError)
-	}
-	return exitError
+	return root
 }
 
 // withMountHint adds a hint about common mistakes with files and directories that are

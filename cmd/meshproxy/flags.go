@@ -11,6 +11,7 @@ import (
 	"os"
 	"time"
 
+	"github.com/meshd/meshd/cmd/internal/repeatflag"
 	"github.com/meshd/meshd/internal/system"
 )
 
@@ -24,7 +25,7 @@ type config struct {
 	version                  bool
 }
 
-// parse parses the command line and writes any help text to out. Errors are a single line.
+// parse parses the command line and writes any help text and warnings to out. Errors are a single line.
 func parse(args []string, out io.Writer) (config, error) {
 	var cfg config
 	fs := flag.NewFlagSet("mesh-proxy", flag.ContinueOnError)
@@ -49,6 +50,9 @@ func parse(args []string, out io.Writer) (config, error) {
 	}
 	if err != nil {
 		return config{}, fmt.Errorf("%w; see mesh-proxy --help", err)
+	}
+	for _, warning := range repeatflag.Warnings(fs, args) {
+		_, _ = fmt.Fprintln(out, warning)
 	}
 	return cfg, cfg.check(fs.Args())
 }

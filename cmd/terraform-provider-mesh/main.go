@@ -14,6 +14,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/providerserver"
 
 	"github.com/meshd/meshd/cmd/internal/release"
+	"github.com/meshd/meshd/cmd/internal/repeatflag"
 	"github.com/meshd/meshd/terraform"
 )
 
@@ -27,6 +28,9 @@ func main() {
 	attach := flag.Bool("debug", false, "run in debug mode and print the settings that Terraform needs to attach to this process")
 	shown := flag.Bool("version", false, "print the version")
 	flag.Parse()
+	for _, warning := range repeatflag.Warnings(flag.CommandLine, os.Args[1:]) {
+		fmt.Fprintln(os.Stderr, warning)
+	}
 	if *shown {
 		fmt.Println("terraform-provider-mesh", release.Version(version))
 		return

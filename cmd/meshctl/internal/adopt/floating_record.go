@@ -38,6 +38,15 @@ func (l *ipList) String() string {
 	return fmt.Sprint([]netip.Addr(*l))
 }
 
+// GetSlice implements cobraflag.List.
+func (l *ipList) GetSlice() (all []string) {
+	for _, ip := range *l {
+		all = append(all, ip.String())
+	}
+
+	return all
+}
+
 // Type implements pflag.Value.
 func (*ipList) Type() string { return "ip" }
 

@@ -3,6 +3,7 @@ package token
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -189,7 +190,7 @@ func joinListCommand(a *cli.App) *cobra.Command {
 }
 
 func joinRevokeCommand(a *cli.App) *cobra.Command {
-	var node string
+	var nodes []string
 	c := &cobra.Command{
 		Use: "revoke [ACCESSOR...]", Short: "Revoke unused or reusable join tokens",
 		Long: `Revoke unused join tokens by accessor, or all of a node's unused tokens with
@@ -199,21 +200,32 @@ A reusable token can be revoked at any time, by accessor. The nodes that it admi
 stay in the mesh.`,
 		Example: "  meshctl token join revoke 7d1e0c5a9b3f2e64\n  meshctl token join revoke --node vm-a",
 		Args: func(_ *cobra.Command, args []string) error {
-			if (len(args) == 0) == (node == "") {
+			nodes = slices.DeleteFunc(nodes, func(node string) bool { return node == "" })
+			if (len(args) == 0) == (len(nodes) == 0) {
 				return cli.Usage("specify either join token accessors or --node NAME; see meshctl token join list")
 			}
 			return nil
 		},
-		RunE: a.Query(func(ctx context.Context, api *client.Client, accessors []string) (err error) {
-			if node != "" {
-				if accessors, err = unusedJoinTokens(ctx, a, api, node); err != nil {
-					return err
+		RunE: a.Query(func(ctx context.Context, api *client.Client, accessors []string) error {
+			// A node without tokens must not leave the other nodes' tokens valid.
+			var failed error
+			for _, node := range nodes {
+				unused, err := unusedJoinTokens(ctx, a, api, node)
+				if failed == nil {
+					failed = err
+				} else if err != nil {
+					a.Warn([]string{err.Error()})
+				}
+				for _, accessor := range unused {
+					if !slices.Contains(accessors, accessor) {
+						accessors = append(accessors, accessor)
+					}
 				}
 			}
-			return revokeJoinTokens(ctx, a, api, accessors)
+			return errors.Join(revokeJoinTokens(ctx, a, api, accessors), failed)
 		}),
 	}
-	c.Flags().StringVar(&node, "node", "", "revoke all unused tokens for this node")
+	c.Flags().StringArrayVar(&nodes, "node", nil, "revoke all unused tokens for this node (repeatable)")
 	return c
 }
 
