@@ -18,6 +18,7 @@ func (c Config) places(services *source.Snapshot) map[string]plan.Place {
 	all := make(map[string]plan.Place, len(services.Services))
 	for _, s := range services.Services {
 		place := plan.Place{Network: s.Network.Name(), Workload: s.Workload, Egress: s.Egress, Relay: s.Relay, Ingress: s.Ingress}
+		place.EnvoyLimits = s.EnvoyLimits
 		if named := s.Definition.Workload; named != (catalog.Workload{}) {
 			workload, problem := c.resolve(named, services)
 			place.Workload, place.Problem = &workload, problem

@@ -60,6 +60,7 @@ func (r *registration) source() source.Service {
 	s := source.Service{Definition: r.Definition, Origin: r.origin(), Drain: r.Maintenance != "", Listing: r.listing()}
 	s.Redirects = redirectsOf(r.Checks)
 	s.Tenancy = r.Tenancy
+	s.EnvoyLimits = true
 	for _, c := range r.Checks {
 		s.Definition.Checks = append(s.Definition.Checks, c.Runs())
 	}

@@ -6,7 +6,9 @@ import (
 	"strconv"
 
 	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -25,6 +27,8 @@ type Place struct {
 	Ingress *source.Ingress `json:"ingress,omitempty"`
 	// ConsulName, if not empty, is the default port's proxy.Inbound.ConsulName.
 	ConsulName string `json:"consul_name,omitempty"`
+	// EnvoyLimits is as in source.Service.
+	EnvoyLimits bool `json:"envoy_limits,omitzero"`
 	// Problem explains why Workload matches no process, if that is due to a mistake.
 	Problem string `json:"problem,omitempty"`
 }
@@ -107,6 +111,10 @@ func listenAddress(u catalog.Upstream) string {
 // upstream adds one listener of a local service and the cluster behind it.
 func (b *builder) upstream(d catalog.Definition, u catalog.Upstream) {
 	source, destination, place := d.Ref(), u.Ref(), b.place(d)
+	if place.EnvoyLimits && u.Limits != (catalog.Limits{}) {
+		port, _ := b.specs(records{view: b.view, topic: view.UpstreamOf(source, u)}).Service.Port(u.Port)
+		u.Limits = consul.ConvertLimits(u.Limits, port.Protocol)
+	}
 	listener := proxy.Listener{
 		Name: ListenerName(source, u, place.Network), Kind: proxy.ListenUpstream,
 		Address: listenAddress(u), SocketMode: u.LocalSocketMode, Source: b.identity(source), Network: place.Network,

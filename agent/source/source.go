@@ -83,6 +83,8 @@ type Service struct {
 	Checks []catalog.CheckState `json:"checks,omitempty"`
 	// Redirects lists the definition's HTTP checks that follow redirects, by name.
 	Redirects map[string]check.Redirects `json:"redirects,omitempty"`
+	// EnvoyLimits is set if the limits of the definition's upstreams are Envoy's thresholds; see consul.ConvertLimits.
+	EnvoyLimits bool `json:"envoy_limits,omitzero"`
 	// Exposed are the HTTP paths that clients outside the mesh may request. They require a Network.
 	Exposed []ExposedPath `json:"exposed,omitempty"`
 	// Transparent, if not nil, captures the connections from Network, which must not be the host's.

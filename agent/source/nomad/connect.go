@@ -240,6 +240,7 @@ func (p placement) sidecar(c *connected, proxy nomad.Proxy, s *source.Service) e
 			return err
 		}
 		d.Upstreams = append(d.Upstreams, upstream)
+		s.EnvoyLimits = s.EnvoyLimits || upstream.Limits != catalog.Limits{}
 	}
 	for _, path := range proxy.ExposedPaths() {
 		exposed := source.ExposedPath{

@@ -126,6 +126,7 @@ func (r *Result) compareOutcomes(base *comparison, sources *partition, specs []a
 		}
 	}
 	c.unknown = append(c.unknown, r.notedDifferences()...)
+	c.unknown = append(c.unknown, c.limitDifferences()...)
 	v.Unknowns = c.unknowns(specs)
 	return nil
 }

@@ -238,6 +238,7 @@ func (t *translator) writeServices() {
 			t.emit("service", name, spec)
 		}
 	}
+	t.convertLimits(func(name catalog.Name) catalog.Protocol { return protocolOf(name, "") })
 	for _, name := range t.namespaces() {
 		t.emit("namespace", catalog.Name{Name: name}, catalog.Namespace{Name: name})
 	}
@@ -321,13 +322,7 @@ func (t *translator) definition(i *instance, protocol catalog.Protocol) catalog.
 	}
 	d.Meta = i.listedMeta()
 	for n := range d.Upstreams {
-		u, config := &d.Upstreams[n], t.lookup(api.ServiceDefaults, d.Ref()).Object("UpstreamConfig")
-		for _, o := range config.Objects("Overrides") {
-			if !o.Has("Peer") && t.name(cmp.Or(o.Text("Namespace"), d.Namespace), o.Text("Name")) == u.Ref() {
-				consul.ReadUpstreamConfig(o, u)
-			}
-		}
-		consul.ReadUpstreamConfig(config.Object("Defaults"), u)
+		applyServiceDefaults(t.lookup(api.ServiceDefaults, d.Ref()), d.Namespace, t.name, &d.Upstreams[n])
 	}
 	return d
 }

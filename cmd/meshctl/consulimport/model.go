@@ -27,6 +27,8 @@ type consulModel struct {
 	// providers are the jwt-provider entries, by name.
 	providers map[string]any
 
+	serviceDefaults map[catalog.Name]consul.Object
+
 	flattened map[catalog.Name][]modelSplit // memoizes splits
 }
 
@@ -73,6 +75,8 @@ func newConsulModel(t *translator) *consulModel {
 		resolvers: map[catalog.Name]modelResolver{},
 		members:   map[catalog.Name][]*member{},
 		flattened: map[catalog.Name][]modelSplit{},
+
+		serviceDefaults: t.entries[api.ServiceDefaults],
 	}
 	if len(t.datacenters) > 1 {
 		m.addGap("agents", "datacenter", consul.Difference{

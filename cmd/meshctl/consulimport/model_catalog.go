@@ -27,6 +27,7 @@ type member struct {
 	listing *api.AgentService
 	// sidecarWeights are zero without a sidecar.
 	sidecarWeights api.AgentWeights
+	limits         []upstreamLimits
 
 	connect  bool // it has a sidecar, or is Connect-native
 	hasPort  bool
@@ -136,6 +137,7 @@ func (m *consulModel) readSidecar(instance *member, sidecar consul.Object) {
 			differ("upstream-protocol", "its protocol is tcp, so Consul skips routers and splitters that the mesh applies",
 				"point the upstream at a service without a route")
 		default:
+			m.readLimits(instance, name, o.Object("Config"))
 			instance.upstreams = append(instance.upstreams, catalog.Upstream{
 				Service: name.Short(), LocalPort: o.Port("LocalBindPort"),
 			})

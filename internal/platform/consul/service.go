@@ -208,7 +208,8 @@ func SetProtocol(d *catalog.Definition, p catalog.Protocol) {
 	}
 }
 
-// ReadUpstreamConfig fills the limits that an upstream does not have yet.
+// ReadUpstreamConfig fills the settings that an upstream does not have yet. The limits are Envoy's thresholds, which
+// need ConvertLimits.
 func ReadUpstreamConfig(o Object, u *catalog.Upstream) {
 	limits := o.Object("Limits")
 	u.Limits.Connections = cmp.Or(u.Limits.Connections, limits.Int("MaxConnections"))

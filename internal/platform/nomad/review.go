@@ -7,6 +7,9 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/consul"
 )
 
 // Severity is how a job setting affects whether the job runs unchanged.
@@ -196,6 +199,19 @@ func (r *review) upstream(u Upstream) {
 	}
 	// The destination's protocol applies to every caller, and Consul requires the two to agree.
 	r.config("upstreams.config", u.Config, "protocol", "connect_timeout_ms", "limits")
+	r.limits(u)
+}
+
+// limits reports a max_connections that queues requests in Envoy. A job rarely says whether the destination uses HTTP.
+func (r *review) limits(u Upstream) {
+	var converted catalog.Upstream
+
+	config := consul.NewObject(u.Config)
+	consul.ReadUpstreamConfig(config, &converted)
+
+	if consul.QueuesRequests(converted.Limits, cmp.Or(consul.ReadProtocol(config), catalog.ProtocolHTTP)) {
+		r.differs("upstreams.config.limits", "if %s uses HTTP/1.1, requests over max_connections are sent at once instead of queued", u.DestinationName)
+	}
 }
 
 func (r *review) protocol(setting string, config map[string]any) {

@@ -1,0 +1,192 @@
+package consulimport
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+// applyServiceDefaults fills the settings that an upstream lacks from its source's service-defaults entry.
+func applyServiceDefaults(entry consul.Object, namespace string, name consul.Namer, u *catalog.Upstream) {
+	config := entry.Object("UpstreamConfig")
+	overridesLimits := false
+
+	for _, o := range config.Objects("Overrides") {
+		if !o.Has("Peer") && name(cmp.Or(o.Text("Namespace"), namespace), o.Text("Name")) == u.Ref() {
+			consul.ReadUpstreamConfig(o, u)
+			overridesLimits = overridesLimits || o.Has("Limits")
+		}
+	}
+
+	limits := u.Limits
+	consul.ReadUpstreamConfig(config.Object("Defaults"), u)
+
+	if overridesLimits { // Consul replaces the whole block
+		u.Limits = limits
+	}
+}
+
+// convertLimits replaces Envoy's thresholds in the definitions with the mesh's limits.
+func (t *translator) convertLimits(protocolOf func(catalog.Name) catalog.Protocol) {
+	for _, definitions := range t.Definitions {
+		for _, d := range definitions {
+			for n, u := range d.Upstreams {
+				if u.Limits != (catalog.Limits{}) {
+					d.Upstreams[n].Limits = consul.ConvertLimits(u.Limits, protocolOf(u.Ref()))
+				}
+			}
+		}
+	}
+}
+
+// upstreamLimits are Envoy's thresholds for one upstream.
+type upstreamLimits struct {
+	destination catalog.Name
+	// own are in the registration. effective also includes service-defaults.
+	own, effective catalog.Limits
+	// protocol is set if the upstream overrides the destination's.
+	protocol catalog.Protocol
+}
+
+// readLimits adds the thresholds in an upstream's config block to an instance.
+func (m *consulModel) readLimits(instance *member, destination catalog.Name, config consul.Object) {
+	source := instance.key.Service
+	u := catalog.Upstream{Service: destination.Short()}
+
+	consul.ReadUpstreamConfig(config, &u)
+	own := u.Limits
+
+	if entry, ok := m.serviceDefaults[source]; ok {
+		applyServiceDefaults(entry.Anew(), source.Namespace, m.names.name, &u)
+	}
+
+	instance.limits = append(instance.limits, upstreamLimits{
+		destination: destination, own: own, effective: u.Limits, protocol: consul.ReadProtocol(config),
+	})
+}
+
+// limitDifferences returns the upstreams whose limits admit other calls in the mesh, or deliver them differently.
+func (c *outcomeComparison) limitDifferences() (all []Unknown) {
+	type caller struct {
+		node                string
+		source, destination catalog.Name
+	}
+
+	sidecars := map[caller]int{}
+
+	for source, members := range c.model.members {
+		for _, instance := range members {
+			for _, limits := range instance.limits {
+				sidecars[caller{instance.key.Node, source, limits.destination}]++
+			}
+		}
+	}
+
+	for source, members := range c.model.members {
+		for _, instance := range members {
+			for _, limits := range instance.limits {
+				shared := sidecars[caller{instance.key.Node, source, limits.destination}] > 1
+
+				for _, d := range c.compareLimits(instance, limits, shared) {
+					d.Subject = source.Short() + "/" + limits.destination.Short()
+					all = append(all, Unknown{
+						Name: d.Name(), Text: d.Text, Remedy: d.Remedy,
+						Where: "service " + source.Short(), Field: "upstream " + limits.destination.Short(),
+					})
+				}
+			}
+		}
+	}
+
+	return all
+}
+
+// compareLimits returns one upstream's differences, without their subject. shared is set if another instance of the
+// service calls the destination from the same host.
+func (c *outcomeComparison) compareLimits(instance *member, l upstreamLimits, shared bool) (all []consul.Difference) {
+	specs := c.specs[l.destination]
+	port, _ := specs.Service.Port("")
+
+	want := consul.ConvertLimits(l.effective, cmp.Or(l.protocol, port.Protocol))
+	got := c.meshLimits(instance, l, port.Protocol).Lower(specs.Policy.For(port.Name).Limits.Limits)
+
+	add := func(kind, text, remedy string) {
+		all = append(all, consul.Difference{Kind: kind, Value: []any{l.effective, got}, Text: text, Remedy: remedy})
+	}
+
+	if got != want {
+		add("changed-limits",
+			fmt.Sprintf("has %s in the mesh, but Consul's settings correspond to %s", limitsText(got), limitsText(want)),
+			"import again, or set these limits in the upstream or in the destination's service_policy")
+
+		return all
+	}
+
+	if want == (catalog.Limits{}) {
+		return nil
+	}
+
+	if consul.QueuesRequests(l.effective, port.Protocol) {
+		add("queued-requests",
+			fmt.Sprintf("Envoy sends %d requests at a time and queues the rest, but the mesh sends up to %d at once",
+				l.effective.Connections, want.Requests),
+			"check that the destination can handle this many concurrent requests, or lower limits.requests to reject them")
+	}
+
+	if shared {
+		add("shared-limits", "each sidecar had its own limits, but a service's instances on one host share them in the mesh",
+			"multiply the limits by the number of instances on the host")
+	}
+
+	if c.hasOtherTargets(l.destination) {
+		add("routed-limits", "Envoy applies the limits to each subset and service that it routes to, "+
+			"but the mesh applies them only to the called service as a whole",
+			"set limits in the service_policy of each target")
+	}
+
+	return all
+}
+
+// meshLimits returns the limits that an instance's upstream has in the mesh.
+func (c *outcomeComparison) meshLimits(instance *member, l upstreamLimits, protocol catalog.Protocol) catalog.Limits {
+	if !instance.needsFile { // the agent converts the job's limits, and has no service-defaults
+		return consul.ConvertLimits(l.own, protocol)
+	}
+
+	upstreams := c.files[instance.key].Upstreams
+
+	at := slices.IndexFunc(upstreams, func(u catalog.Upstream) bool { return u.Ref() == l.destination })
+	if at < 0 { // missingUpstreams reports it
+		return consul.ConvertLimits(l.effective, protocol)
+	}
+
+	return upstreams[at].Limits
+}
+
+// hasOtherTargets reports whether Consul can send a service's calls to another service, or to several of its subsets.
+func (c *outcomeComparison) hasOtherTargets(service catalog.Name) bool {
+	subsets := map[string]bool{}
+
+	for _, route := range c.model.routes(service) {
+		for _, leg := range c.model.legs(route.to) {
+			if slices.ContainsFunc(leg.targets, func(to chainTarget) bool { return to.service != service }) {
+				return true
+			}
+
+			subsets[leg.targets[0].subset] = true
+		}
+	}
+
+	return len(subsets) > 1
+}
+
+func limitsText(l catalog.Limits) string {
+	if l == (catalog.Limits{}) {
+		return "no limits"
+	}
+
+	return fmt.Sprintf("limits { connections = %d, pending = %d, requests = %d }", l.Connections, l.Pending, l.Requests)
+}
