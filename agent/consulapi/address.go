@@ -120,7 +120,7 @@ func throughMesh(i *instance, _ viewer) *api.AgentService {
 	case s.Connect.Native:
 		return s
 	}
-	s.Proxy = &api.AgentServiceConnectProxyConfig{DestinationServiceName: s.Service, DestinationServiceID: s.ID, LocalServicePort: int(i.port.Port)}
+	s.Proxy = &api.AgentServiceConnectProxyConfig{DestinationServiceName: i.servedName(), DestinationServiceID: s.ID, LocalServicePort: int(i.port.Port)}
 	s.Kind, s.ID, s.Service, s.Ports, s.TaggedAddresses = api.ServiceKindConnectProxy, s.ID+"-sidecar-proxy", s.Service+"-sidecar-proxy", nil, nil
 	s.Address, s.Port = splitAddress(i.MeshAddress)
 	if len(i.listed.SidecarTags) > 0 {
@@ -133,6 +133,9 @@ func throughMesh(i *instance, _ viewer) *api.AgentService {
 // localInstance returns an instance on this host as a mirror would have it.
 func localInstance(spec catalog.Instance) *instance {
 	i := &instance{Instance: spec, listed: consul.ListedOf(spec.Listing)}
+	if !i.applicationRef().IsZero() {
+		i.application = i.Meta[consul.MetaApplication]
+	}
 	if at := slices.IndexFunc(i.Ports, func(p catalog.InstancePort) bool { return p.Default }); at >= 0 {
 		i.port = i.Ports[at]
 	}

@@ -47,10 +47,12 @@ func (s *Server) peers(*call) (any, error) {
 type local struct {
 	service *api.AgentService
 	ref     catalog.Name
-	key     string
-	origin  string
-	checks  []*api.HealthCheck
-	names   map[string]string // names of its checks in the mesh, by check ID
+	// listedRef differs from ref if the instance's sidecar serves another name.
+	listedRef catalog.Name
+	key       string
+	origin    string
+	checks    []*api.HealthCheck
+	names     map[string]string // names of its checks in the mesh, by check ID
 }
 
 // locals returns the local instances that the caller may read.
@@ -68,6 +70,7 @@ func (s *Server) locals(c *call) (all []local) {
 		l := local{service: &r.Echo, ref: d.Ref(), key: source.Key(d), origin: one.Origin, names: map[string]string{}}
 		spec.Listing = consul.FileListing(one.Definition)
 		i := localInstance(spec)
+		l.listedRef = i.listedRef()
 		if r.ID == "" {
 			if isNomadID(i.serviceID()) {
 				continue // Nomad must see only what was registered
@@ -176,7 +179,7 @@ func (s *Server) agentHealth(c *call) (any, error) {
 	var rows []api.AgentServiceChecksInfo
 	var all api.HealthChecks
 	for _, l := range s.locals(c) {
-		if l.service.ID == c.PathValue("id") || l.ref == c.service() {
+		if l.service.ID == c.PathValue("id") || cmp.Or(l.listedRef, l.ref) == c.service() {
 			checks := append(append(api.HealthChecks{}, l.checks...), s.NodeChecks.visible(c)...)
 			rows, all = append(rows, api.AgentServiceChecksInfo{AggregatedStatus: checks.AggregatedStatus(), Service: l.service, Checks: checks}), append(all, checks...)
 		}

@@ -95,7 +95,7 @@ func withSidecars(s *Server, all []local) []local {
 			Kind: api.ServiceKindConnectProxy, ID: parent.ID + nomad.SidecarSuffix, Service: parent.Service + nomad.SidecarSuffix,
 			Namespace: parent.Namespace, Datacenter: parent.Datacenter, Address: address, Port: port,
 			Tags: parent.Tags, Meta: parent.Meta, Weights: parent.Weights,
-			Proxy: &api.AgentServiceConnectProxyConfig{DestinationServiceName: parent.Service, DestinationServiceID: parent.ID},
+			Proxy: &api.AgentServiceConnectProxyConfig{DestinationServiceName: r.ServedName(), DestinationServiceID: parent.ID},
 		}})
 	}
 

@@ -189,7 +189,7 @@ func (d *Directory) Targets(name catalog.Name, captured bool) ([]consul.Target, 
 func (m *mirror) targets(name catalog.Name, captured bool) (all []consul.Target) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	s := m.withAgent(name)[name]
+	s := m.selectServices(name, false)[name]
 	if s == nil {
 		return nil
 	}

@@ -50,7 +50,7 @@ func (m *mirror) list(c *call, datacenter string) listing {
 			admit(n)
 		}
 	}
-	for name, s := range m.withAgent(c.service()) {
+	for name, s := range m.selectServices(c.service(), c.connect) {
 		for _, i := range s.instances {
 			n, known := m.nodes[i.Node]
 			if !known { // the token may not read the node, but the instance provides these fields
@@ -118,10 +118,15 @@ func nodeCheck(name string, stale bool) *api.HealthCheck {
 	return c
 }
 
-// name returns the service name as originally registered, unless that name maps to a different service.
-func (i *instance) name() string {
-	if name := cmp.Or(i.listed.Name, i.Meta[consul.MetaName]); name != "" && consul.Label(name) == i.Service {
-		return name
+// name returns the service name that the catalog lists.
+func (i *instance) name() string { return cmp.Or(i.application, i.servedName()) }
+
+// servedName returns the service name as originally registered, unless that name maps to a different service.
+func (i *instance) servedName() string {
+	for _, name := range []string{i.listed.Name, i.Meta[consul.MetaName]} {
+		if name != "" && consul.Label(name) == i.Service {
+			return name
+		}
 	}
 	return i.Service
 }

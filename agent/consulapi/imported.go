@@ -1,6 +1,7 @@
 package consulapi
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 
@@ -16,7 +17,14 @@ func useImportedName(s *Server, r *registration) {
 
 	for _, file := range s.host.Services().Snapshot().Replaceable {
 		sameID := file.Ref().Namespace == own.Ref().Namespace && file.InstanceID() == own.InstanceID()
-		if sameID && file.Meta[consul.MetaName] == r.Name {
+		if sameID && !r.Sidecar && file.Meta[consul.MetaApplication] == r.Name { // its sidecar was registered separately
+			r.Destination = cmp.Or(file.Meta[consul.MetaName], file.Name)
+			own.Meta = consul.FitMeta(map[string]string{consul.MetaApplication: r.Name, consul.MetaName: r.Destination}, own.Meta)
+			own.Name, own.ID = file.Name, file.ID
+			return
+		}
+
+		if sameID && file.Meta[consul.MetaName] == r.ServedName() {
 			own.Name, own.ID = file.Name, file.ID
 			return
 		}

@@ -47,6 +47,8 @@ type mirror struct {
 	// onNode and inQuarantine index the instances, so that a change doesn't scan them all.
 	onNode       map[string]map[*instance]struct{}
 	inQuarantine map[*instance]struct{}
+	// applications holds the instances that have an applicationRef.
+	applications map[*instance]struct{}
 	// tagsIndex is the index of the last change that may have affected service names or tags.
 	tagsIndex uint64
 	// down holds the quarantined nodes that this host can't connect to.
@@ -74,6 +76,7 @@ func newMirror(clock *clock) *mirror {
 	return &mirror{
 		clock: clock, index: index, gone: index,
 		defaultPorts: map[catalog.Name]string{}, onNode: map[string]map[*instance]struct{}{}, inQuarantine: map[*instance]struct{}{},
+		applications:     map[*instance]struct{}{},
 		unsavedInstances: map[string]catalog.Name{}, unsavedNodes: map[string]bool{},
 		services: map[catalog.Name]*service{}, nodes: map[string]node{}, records: map[string]nodeRecord{}, departed: map[string]departure{},
 		watches: map[client.Kind]watch{client.KindInstance: {err: errNoServer}, client.KindNode: {err: errNoServer}},
@@ -101,6 +104,8 @@ type instance struct {
 	port              catalog.InstancePort // the default one
 	listed            consul.Listed
 	created, modified uint64
+	// application, if not empty, is the name to list instead of the service's. See asApplication.
+	application string
 	// isAgent is set for the result of agentInstance, which isn't in the catalog.
 	isAgent bool
 	// apiPort is that agent's port, which only DNS reveals.
@@ -476,6 +481,7 @@ func (m *mirror) storeNodes(b batch) {
 
 	defer m.finish(b)
 	m.recordNodes(b)
+	defer m.touchApplicationsOn(b)
 	index, changed := m.clock.next(), map[string]bool{}
 	names := slices.Collect(maps.Keys(b.items))
 	if b.reset {

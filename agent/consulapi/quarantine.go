@@ -49,6 +49,7 @@ func (m *mirror) setDown(down map[string]bool) {
 		for _, i := range s.instances {
 			if down[i.Node] != m.down[i.Node] {
 				m.touch(name, m.index)
+				m.touchApplication(i, m.index)
 			}
 		}
 	}

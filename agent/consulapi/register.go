@@ -49,6 +49,11 @@ func addRegistration(s *Server, c *call, o consul.Object, r registration, replac
 	if err := mayRegister(s, c, r.Definition.Ref()); err != nil {
 		return err
 	}
+	if r.Destination != "" { // as in Consul, it needs permission for both names
+		if err := mayRegister(s, c, consul.Name(r.Definition.Namespace, r.Name)); err != nil {
+			return err
+		}
+	}
 	identify(s, c, &r)
 	if err := adoptPorts(c, &r.Definition, r.defaultProtocol()); err != nil {
 		return err

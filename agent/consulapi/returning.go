@@ -185,6 +185,7 @@ func (m *mirror) restore() {
 		}
 
 		m.signal(i.Ref()).Announce()
+		m.touchApplication(i, m.index)
 	}
 
 	m.restored = restored

@@ -69,9 +69,9 @@ func (s *Server) handler() http.Handler {
 		"GET /v1/catalog/node-services/{node}":         s.catalogNodeServices,
 		"GET /v1/catalog/services":                     s.catalogServices,
 		"GET /v1/catalog/service/{name}":               s.catalogService(direct),
-		"GET /v1/catalog/connect/{name}":               s.catalogService(throughMesh),
+		"GET /v1/catalog/connect/{name}":               connectQuery(s.catalogService(throughMesh)),
 		"GET /v1/health/service/{name}":                s.healthService(direct),
-		"GET /v1/health/connect/{name}":                s.healthService(throughMesh),
+		"GET /v1/health/connect/{name}":                connectQuery(s.healthService(throughMesh)),
 		"GET /v1/health/checks/{name}":                 s.healthChecks,
 		"GET /v1/health/node/{node}":                   s.healthChecks,
 		"GET /v1/health/state/{state}":                 s.healthChecks,
@@ -119,6 +119,8 @@ type call struct {
 	who    *caller
 	// tagsOnly is set if the response depends only on the names and tags of services.
 	tagsOnly bool
+	// connect is set if the query is for the instances that serve a name in the mesh.
+	connect bool
 }
 
 // plain is a plain-text response body.

@@ -27,8 +27,11 @@ func readRegistration(o consul.Object, namespace string) registration {
 	r.SidecarTags = o.Object("Connect").Object("SidecarService").Texts("Tags")
 	// Older agents read these keys instead of the listing.
 	markers := map[string]string{consul.MetaID: r.ID, consul.MetaAddress: r.Address}
-	if r.Name != d.Name {
-		markers[consul.MetaName] = r.Name
+	if r.ServedName() != d.Name {
+		markers[consul.MetaName] = r.ServedName()
+	}
+	if r.Destination != "" {
+		markers[consul.MetaApplication] = r.Name
 	}
 	if r.Native {
 		markers[consul.MetaNative] = "true"

@@ -21,6 +21,7 @@ type host struct {
 	services, checks, registered []consul.Object
 	instances                    []*instance
 	checkSettings                hostChecks
+	recursors                    []string
 	// nomadServices are the services of Nomad's own agent.
 	nomadServices []string
 	nomadClient   bool
@@ -41,8 +42,12 @@ func (i *instance) listedMeta() map[string]string {
 	d := i.Definition
 	markers := map[string]string{}
 
-	if i.Name != d.Name && consul.Label(i.Name) == d.Name {
-		markers[consul.MetaName] = i.Name
+	if name := i.ServedName(); name != d.Name && consul.Label(name) == d.Name {
+		markers[consul.MetaName] = name
+	}
+
+	if i.Destination != "" {
+		markers[consul.MetaApplication] = i.Name
 	}
 
 	if i.ID != d.Name || len(d.Checks) > 0 { // it also preserves the checks' IDs
@@ -94,6 +99,7 @@ func (t *translator) agentConfig(d document) {
 	h.name = cmp.Or(d.Text("node_name"), h.name)
 	h.documents = append(h.documents, d)
 	h.checkSettings.read(d)
+	h.readRecursors(d.Object)
 	maps.Copy(h.meta, d.Map("node_meta"))
 	maps.DeleteFunc(h.meta, func(key, _ string) bool { return strings.HasPrefix(key, "consul-") })
 	h.services = append(h.services, slices.Concat(d.Objects("service"), d.Objects("services"))...)
@@ -222,6 +228,9 @@ func (t *translator) writeServices() {
 				continue
 			}
 			taken.add(d)
+			if i.Destination != "" { // otherwise, the Consul API doesn't list the application's name
+				node.Services = append(node.Services, consul.Name(d.Namespace, i.Name).Short())
+			}
 			specs[d.Ref()], t.Definitions[name], node.Services = spec, append(t.Definitions[name], d), append(node.Services, d.Ref().Short())
 		}
 		t.allowScheduled(t.hosts[name], &node)
@@ -251,8 +260,8 @@ func (i *instance) replaceableMeta(meta, maintenance map[string]string) map[stri
 	if i.Sidecar {
 		markers[consul.MetaSidecar] = "true"
 	}
-	if i.Name != i.Definition.Name {
-		markers[consul.MetaName] = i.Name
+	if i.ServedName() != i.Definition.Name {
+		markers[consul.MetaName] = i.ServedName()
 	}
 
 	marked := consul.FitMeta(markers, maintenance, meta)

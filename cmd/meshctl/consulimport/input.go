@@ -171,6 +171,16 @@ func (in *Input) readFile(path, where string) error {
 
 type object = map[string]any
 
+// liveAgent names the document with the settings of the agent through which a running Consul is read.
+const liveAgent = "agent"
+
+func anys(texts []string) (all []any) {
+	for _, text := range texts {
+		all = append(all, text)
+	}
+	return all
+}
+
 // A fetcher reads configuration from the Consul API. It never writes.
 type fetcher struct {
 	*Input
@@ -227,7 +237,8 @@ func (f fetcher) agent(ctx context.Context) error {
 		if f.anonymous && config.Bool("ACLsEnabled") && policy != Allow {
 			return ErrPartial
 		}
-		f.add("agent", object{
+		f.add(liveAgent, object{
+			"recursors":                anys(config.Texts("DNSRecursors")),
 			"default_intention_policy": config.Text("DefaultIntentionPolicy"), "acl": object{"enabled": config.Bool("ACLsEnabled"), "default_policy": policy},
 		})
 	}

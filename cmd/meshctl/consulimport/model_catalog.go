@@ -103,7 +103,24 @@ func (m *consulModel) addMember(node *api.Node, o consul.Object, name, id string
 	return instance
 }
 
+// moveMember makes an instance a member of its sidecar's destination.
+func (m *consulModel) moveMember(instance *member, destination string) {
+	from := instance.key.Service
+	to := m.names.name(from.Namespace, destination)
+	if to == from {
+		return
+	}
+
+	m.members[from] = slices.DeleteFunc(m.members[from], func(other *member) bool { return other == instance })
+	m.members[to] = append(m.members[to], instance)
+	instance.key.Service = to
+}
+
 func (m *consulModel) readSidecar(instance *member, sidecar consul.Object) {
+	if destination := sidecar.Object("Proxy").Text("DestinationServiceName"); destination != "" && !instance.connect {
+		m.moveMember(instance, destination)
+	}
+
 	service := instance.entry.Service
 	service.ID = cmp.Or(sidecar.Text("ID"), service.ID+"-sidecar-proxy")
 	service.Service = cmp.Or(sidecar.Text("Name"), sidecar.Text("Service"), service.Service+"-sidecar-proxy")

@@ -37,7 +37,7 @@ func (r *Result) Requirements() (notes []Note) {
 			"otherwise their services turn critical")
 	}
 
-	return notes
+	return append(notes, r.agentSettings...)
 }
 
 func hasPolicyRules(spec any) bool {

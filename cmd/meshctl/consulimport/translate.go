@@ -66,9 +66,11 @@ type Result struct {
 	converted map[string][]catalog.Definition
 
 	skippedJobs []nomadjob.Skipped
-	rules       ruleSet
-	model       *consulModel
-	services    []catalog.Name
+	// agentSettings are the changes to agent.hcl that replace settings of Consul's agents.
+	agentSettings []Note
+	rules         ruleSet
+	model         *consulModel
+	services      []catalog.Name
 }
 
 type translator struct {
@@ -136,10 +138,11 @@ func translate(in *Input, contested map[string]map[string]bool) (*translator, er
 	}
 	t.jwtProviders()
 	t.readJobs(in.Jobs)
-	t.readHosts()  // before subsets, which mark instances
-	t.traffic()    // before services, because it determines which ones need HTTP
-	t.intentions() // likewise
-	t.links()      // after traffic, because it adds to the service policies
+	t.noteRecursors() // before readHosts, which drops the hosts without services
+	t.readHosts()     // before subsets, which mark instances
+	t.traffic()       // before services, because it determines which ones need HTTP
+	t.intentions()    // likewise
+	t.links()         // after traffic, because it adds to the service policies
 	t.virtualServices()
 	t.writeServices()
 	t.acls() // last, because a prefix with exceptions expands to the known names

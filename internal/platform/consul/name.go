@@ -18,6 +18,8 @@ const (
 	MetaID      = MetaPrefix + "id"
 	MetaAddress = MetaPrefix + "address"
 	MetaNative  = MetaPrefix + "native"
+	// MetaApplication is the name that the catalog and DNS list, if the instance's sidecar served another name.
+	MetaApplication = MetaPrefix + "application"
 )
 
 // Instance meta keys for services that were imported from a live catalog. Their value is "true". They aren't fields

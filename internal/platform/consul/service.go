@@ -22,6 +22,8 @@ type Namer func(namespace, service string) catalog.Name
 type Service struct {
 	// ID, Name and Address are the original values from Consul.
 	ID, Name, Address string
+	// Destination is the name that the sidecar serves, if it differs from Name. The definition has this name.
+	Destination string `json:",omitempty"`
 	// Definition has no checks, and a protocol only if the sidecar names one. It is not
 	// validated.
 	Definition catalog.Definition
@@ -151,8 +153,9 @@ func (s *Service) listenAt(address string) {
 // ReadProxy applies the proxy block of the service's sidecar.
 func (s *Service) ReadProxy(o Object, name Namer) {
 	d := &s.Definition
+	s.readDestination(o, name)
 	s.Sidecar = true
-	o.Skip("DestinationServiceName", "DestinationServiceID")
+	o.Skip("DestinationServiceID")
 	if len(d.Ports) == 0 {
 		d.Port = cmp.Or(o.Port("LocalServicePort"), d.Port)
 	}
