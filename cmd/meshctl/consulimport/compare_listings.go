@@ -93,7 +93,7 @@ func compareListing(instance *member, file catalog.Definition, exists bool) (all
 		return all
 	}
 
-	compare("Name", listed.Service, cmp.Or(file.Meta[consul.MetaName], file.Name))
+	compare("Name", listed.Service, cmp.Or(file.Meta[consul.MetaApplication], file.Meta[consul.MetaName], file.Name))
 	compare("ID", listed.ID, cmp.Or(file.Meta[consul.MetaID], file.InstanceID()))
 	compare("Address", strings.TrimSuffix(listed.Address, "."), strings.TrimSuffix(listedAddress(file), "."))
 	compare("Port", consulPorts(listed), meshPorts(file))

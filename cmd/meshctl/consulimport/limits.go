@@ -92,10 +92,7 @@ func (c *outcomeComparison) limitDifferences() (all []Unknown) {
 
 				for _, d := range c.compareLimits(instance, limits, shared) {
 					d.Subject = source.Short() + "/" + limits.destination.Short()
-					all = append(all, Unknown{
-						Name: d.Name(), Text: d.Text, Remedy: d.Remedy,
-						Where: "service " + source.Short(), Field: "upstream " + limits.destination.Short(),
-					})
+					all = append(all, unknownOf("service "+source.Short(), "upstream "+limits.destination.Short(), d))
 				}
 			}
 		}
@@ -133,7 +130,7 @@ func (c *outcomeComparison) compareLimits(instance *member, l upstreamLimits, sh
 		add("queued-requests",
 			fmt.Sprintf("Envoy sends %d requests at a time and queues the rest, but the mesh sends up to %d at once",
 				l.effective.Connections, want.Requests),
-			"check that the destination can handle this many concurrent requests, or lower limits.requests to reject them")
+			"check that the destination can handle this many concurrent requests")
 	}
 
 	if shared {
@@ -141,10 +138,10 @@ func (c *outcomeComparison) compareLimits(instance *member, l upstreamLimits, sh
 			"multiply the limits by the number of instances on the host")
 	}
 
-	if c.hasOtherTargets(l.destination) {
+	if c.hasUncoveredTargets(l.destination, want) {
 		add("routed-limits", "Envoy applies the limits to each subset and service that it routes to, "+
 			"but the mesh applies them only to the called service as a whole",
-			"set limits in the service_policy of each target")
+			"set the same limits in the service_policy of each other target, or check that its subsets can share them")
 	}
 
 	return all
@@ -166,21 +163,29 @@ func (c *outcomeComparison) meshLimits(instance *member, l upstreamLimits, proto
 	return upstreams[at].Limits
 }
 
-// hasOtherTargets reports whether Consul can send a service's calls to another service, or to several of its subsets.
-func (c *outcomeComparison) hasOtherTargets(service catalog.Name) bool {
-	subsets := map[string]bool{}
+// hasUncoveredTargets reports whether Consul can send a service's calls to another service whose policy lacks the
+// limits, or to several subsets of one service.
+func (c *outcomeComparison) hasUncoveredTargets(service catalog.Name, limits catalog.Limits) bool {
+	subsets := map[catalog.Name]map[string]bool{}
 
 	for _, route := range c.model.routes(service) {
 		for _, leg := range c.model.legs(route.to) {
-			if slices.ContainsFunc(leg.targets, func(to chainTarget) bool { return to.service != service }) {
-				return true
+			for _, to := range leg.targets {
+				put(subsets, to.service, to.subset, true)
 			}
-
-			subsets[leg.targets[0].subset] = true
 		}
 	}
 
-	return len(subsets) > 1
+	for target, used := range subsets {
+		specs := c.specs[target]
+		covered := target == service || specs.Policy.For(specs.PortName("")).Limits.Limits == limits
+
+		if !covered || len(used) > 1 {
+			return true
+		}
+	}
+
+	return false
 }
 
 func limitsText(l catalog.Limits) string {

@@ -29,7 +29,7 @@ func (h *host) readRecursors(o consul.Object) {
 			o.Differ(field, consul.Difference{
 				Kind: "recursor-address", Subject: text, Value: text,
 				Text:   "a recursor must be an IP address, not a hostname or a template",
-				Remedy: "add its address to dns.recursors in agent.hcl",
+				Remedy: "use its IP address in Consul's configuration, and import again",
 			})
 		case len(h.recursors) == maxRecursors:
 			o.Differ(field, consul.Difference{
