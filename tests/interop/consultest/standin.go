@@ -84,6 +84,7 @@ func (s *standIn) routes() map[string]func(*http.Request) any {
 		"GET /v1/agent/self":       fixed(`{"DebugConfig": {"ACLsEnabled": true, "ACLResolverSettings": {"ACLDefaultPolicy": "deny"}}}`),
 		"GET /v1/acl/{list}":       fixed(`[]`),
 		"GET /v1/query":            fixed(`[]`),
+		"GET /v1/acl/token/self":   fixed(`{"Policies": [{"ID": "00000000-0000-0000-0000-000000000001", "Name": "global-management"}]}`),
 		"GET /v1/session/list":     fixed(`[]`),
 		"GET /v1/agent/services":   func(*http.Request) any { return s.services },
 		"GET /v1/catalog/nodes":    func(*http.Request) any { return []*api.Node{node} },
@@ -122,7 +123,9 @@ func (s *standIn) routes() map[string]func(*http.Request) any {
 			if in.Weights != nil {
 				s.services[id].Weights = *in.Weights
 			}
-			s.checks["service:"+id] = &api.HealthCheck{Node: node.Node, CheckID: "service:" + id, ServiceID: id, Status: in.Check.Status}
+			if in.Check != nil {
+				s.checks["service:"+id] = &api.HealthCheck{Node: node.Node, CheckID: "service:" + id, ServiceID: id, Status: in.Check.Status}
+			}
 			return nil
 		},
 		"PUT /v1/agent/service/deregister/{id}": func(r *http.Request) any {
