@@ -363,7 +363,7 @@ func (i *consulImport) showVerdict(verdict consulimport.Verdict) error {
 		}
 	}
 	if verdict.Failed() {
-		fmt.Fprintln(&text, "To accept a difference, pass its name to --accept.")
+		fmt.Fprintln(&text, "If a difference is acceptable, or you have handled it in the mesh, pass its name to --accept.")
 	}
 	for _, name := range verdict.NotFound {
 		i.Note("note: the accepted difference %s was not found: it has changed or is gone", name)

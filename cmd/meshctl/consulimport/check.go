@@ -2,6 +2,7 @@ package consulimport
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
 	"net/http"
 	"slices"
@@ -107,6 +108,13 @@ func (h *host) readStandaloneChecks(byID map[string]*instance) (node checkSet) {
 		node.checks = append(node.checks, converted)
 		o.Change("", "node check %q runs once for each imported service on its host, "+
 			"and doesn't affect Nomad jobs or services that register themselves", name)
+
+		if h.nomadClient {
+			o.Differ("", consul.Difference{
+				Kind: "node-check", Text: fmt.Sprintf("node check %q doesn't affect the host's Nomad jobs", name),
+				Remedy: "register the check through the Consul API",
+			})
+		}
 	}
 
 	return node
@@ -118,7 +126,11 @@ func (h *host) ownChecks(i *instance) checkSet {
 
 	for _, c := range i.Checks {
 		if c.DeregisterAfter != 0 {
-			i.from.Change("Checks", "check %q never deregisters its service", c.ID)
+			i.from.Differ("Checks", consul.Difference{
+				Kind: "check-deregistration", Value: []any{c.ID, c.DeregisterAfter},
+				Text:   fmt.Sprintf("check %q never deregisters its service, which gets calls again if it recovers", c.ID),
+				Remedy: "delete the service file when the instance is gone, or register the service through the Consul API",
+			})
 		}
 
 		converted, ok := h.checkSettings.convert(c, i.from, "Checks")
@@ -165,8 +177,12 @@ func (h *host) aliasedChecks(i *instance, byID map[string]*instance, own map[*in
 			set.checks = append(set.checks, copied)
 		}
 
-		i.from.Change("Checks", "alias check %q runs copies of the checks of %q, "+
-			"so it doesn't follow that instance's maintenance or removal", c.ID, target.ID)
+		i.from.Differ("Checks", consul.Difference{
+			Kind: "alias-check", Value: []string{c.ID, target.ID},
+			Text: fmt.Sprintf("alias check %q runs copies of the checks of %q, "+
+				"so it doesn't follow that instance's maintenance or removal", c.ID, target.ID),
+			Remedy: "register the service through the Consul API",
+		})
 	}
 
 	return set
@@ -189,7 +205,9 @@ func (h *hostChecks) convert(c consul.Check, o consul.Object, field string) (_ c
 		return k, false
 	}
 
-	change := func(text string) { o.Change(field, "check %q %s", c.ID, text) }
+	differ := func(kind, text, remedy string) {
+		o.Differ(field, consul.Difference{Kind: kind, Value: c, Text: fmt.Sprintf("check %q %s", c.ID, text), Remedy: remedy})
+	}
 
 	if c.Status.Usable() {
 		k.InitialStatus = c.Status
@@ -206,7 +224,8 @@ func (h *hostChecks) convert(c consul.Check, o consul.Object, field string) (_ c
 	}
 
 	if h.agentTLS && (k.TLS || strings.HasPrefix(k.HTTP, "https:")) {
-		change("doesn't present the Consul agent's certificate, and trusts its CA only if ca_file is an absolute path")
+		differ("check-tls", "doesn't present the Consul agent's certificate, and trusts its CA only if ca_file is an absolute path",
+			"let the checked endpoint accept clients without a certificate")
 
 		if !k.TLSSkipVerify && strings.HasPrefix(h.caFile, "/") {
 			k.CAFile = h.caFile
@@ -214,11 +233,13 @@ func (h *hostChecks) convert(c consul.Check, o consul.Object, field string) (_ c
 	}
 
 	if len(k.Command) > 0 && k.FailuresBeforeCritical > 1 {
-		change("counts a timeout or a failure to start toward failures_before_critical, instead of turning critical at once")
+		differ("check-timeout", "counts a timeout or a failure to start toward failures_before_critical, instead of turning critical at once",
+			"remove failures_before_critical")
 	}
 
 	if k.SuccessBeforePassing > 1 && k.FailuresBeforeWarning > 0 && k.FailuresBeforeWarning < k.FailuresBeforeCritical {
-		change("stays critical if it fails again while it recovers, instead of changing to warning")
+		differ("check-recovery", "stays critical if it fails again while it recovers, instead of changing to warning",
+			"remove failures_before_warning or success_before_passing")
 	}
 
 	problems := catalog.FieldErrors(k.Validate())
@@ -234,7 +255,7 @@ func (h *hostChecks) convert(c consul.Check, o consul.Object, field string) (_ c
 	}
 
 	// Consul accepts a malformed target, and the check never passes.
-	change("has a malformed target, so it became a TTL check that stays critical: fix " + invalid + ", and import again")
+	o.Change(field, "check %q has a malformed target, so it became a TTL check that stays critical: fix %s, and import again", c.ID, invalid)
 
 	return catalog.Check{Name: k.Name, TTL: catalog.Duration(consul.ReportedTTL)}, true
 }

@@ -28,7 +28,11 @@ func (i *instance) readSidecarChecks(sidecar consul.Object) {
 		case port != 0 && port == i.Definition.Port:
 			c := consul.ReadCheck(o, fmt.Sprintf("service:%s-sidecar-proxy:%d", i.ID, n+1))
 			i.Checks = append(i.Checks, c)
-			o.Change("", "the sidecar's check %q moved to its service, so it also affects DNS and the Consul API", c.ID)
+			o.Differ("", consul.Difference{
+				Kind:   "sidecar-check",
+				Text:   fmt.Sprintf("the sidecar's check %q moved to its service, so it also affects DNS and the Consul API", c.ID),
+				Remedy: "move the check to the service in Consul too",
+			})
 		case len(o.Keys()) == 0, o.Text("AliasService") == i.ID, o.Has("TCP") && isSidecarPort(sidecar, port):
 			// The mesh already follows the health of the service and of its proxy.
 		default:

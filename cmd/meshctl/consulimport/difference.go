@@ -79,7 +79,7 @@ func (t *translator) report(d document) {
 	var visit func(s consul.Setting)
 
 	visit = func(s consul.Setting) {
-		if !s.IsSet() && d.class != classAgent {
+		if !s.IsSet() && (d.class != classAgent || d.live != nil) {
 			return
 		}
 
@@ -91,7 +91,7 @@ func (t *translator) report(d document) {
 
 		switch children := s.Children(); {
 		case !s.IsSet() && !disables, isModeled(at.path, s):
-		case len(children) > 0 && (reviews().parents[at.path] || hasSharedRoots(at.path)):
+		case len(children) > 0 && reviews().parents[at.path]:
 			for _, child := range children {
 				visit(child)
 			}
@@ -115,9 +115,6 @@ func (t *translator) report(d document) {
 		})
 	}
 }
-
-// hasSharedRoots reports whether a path's children have canonical paths of their own.
-func hasSharedRoots(path string) bool { return path == "service-defaults.upstreamconfig" }
 
 func (d document) convertNote(n consul.Note) Note {
 	at := d.locate(n.Setting)

@@ -110,7 +110,7 @@ func TestSidecarChecksOfTheApplicationAreKept(t *testing.T) {
 			if len(checks) != tt.kept || hasNoteWith(result, "replaces the sidecar") != tt.dropped {
 				t.Errorf("%s\ngot %+v, with the notes %+v", services, checks, result.Notes)
 			}
-			if v := verified(t, result); v.Failed() == v.Match || v.Match == tt.dropped {
+			if v := verified(t, result); v.Failed() == v.Match || v.Match == (tt.dropped || tt.kept > 0) {
 				t.Errorf("%s\ngot %+v", services, v)
 			}
 		}

@@ -238,7 +238,12 @@ func (f fetcher) agent(ctx context.Context) error {
 			return ErrPartial
 		}
 		f.add(liveAgent, object{
-			"recursors":                anys(config.Texts("DNSRecursors")),
+			"recursors":  anys(config.Texts("DNSRecursors")),
+			"domain":     config.Text("DNSDomain"),
+			"alt_domain": config.Text("DNSAltDomain"),
+			"dns_config": object{
+				"only_passing": config.Bool("DNSOnlyPassing"), "a_record_limit": config.Setting("DNSARecordLimit").Value(),
+			},
 			"default_intention_policy": config.Text("DefaultIntentionPolicy"), "acl": object{"enabled": config.Bool("ACLsEnabled"), "default_policy": policy},
 		})
 	}
@@ -276,10 +281,7 @@ func isUnknownKind(text string) bool {
 
 // nodes converts each node's catalog entries into an agent configuration.
 func (f fetcher) nodes(ctx context.Context) error {
-	var nodes []struct {
-		Node, Address string
-		Meta          object
-	}
+	var nodes []object
 	var checks []liveCheck
 	if err := cmp.Or(f.get(ctx, "/v1/catalog/nodes", &nodes), f.get(ctx, "/v1/health/state/any", &checks)); err != nil {
 		return err
@@ -288,7 +290,7 @@ func (f fetcher) nodes(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(8)
 	for i, n := range nodes {
-		g.Go(func() error { return f.get(ctx, "/v1/catalog/node-services/"+n.Node, &lists[i]) })
+		g.Go(func() error { return f.get(ctx, fmt.Sprint("/v1/catalog/node-services/", n["Node"]), &lists[i]) })
 	}
 	if err := g.Wait(); err != nil {
 		return err
@@ -298,7 +300,8 @@ func (f fetcher) nodes(ctx context.Context) error {
 		put(byNode, c.Node, c.ServiceID, append(byNode[c.Node][c.ServiceID], c))
 	}
 	for i, n := range nodes {
-		node := &liveNode{name: n.Node, meta: n.Meta, services: lists[i].Services, checks: byNode[n.Node]}
+		name := fmt.Sprint(n["Node"])
+		node := &liveNode{name: name, record: n, services: lists[i].Services, checks: byNode[name]}
 		f.documents = append(f.documents, node.document())
 	}
 	return nil

@@ -12,8 +12,9 @@ import (
 
 // A liveNode is a node in the catalog of a running Consul.
 type liveNode struct {
-	name     string
-	meta     object
+	name string
+	// record is the node's own entry in the catalog.
+	record   object
 	services []object
 	// checks are keyed by service ID. The node's own checks have the empty key.
 	checks map[string][]liveCheck
@@ -61,10 +62,29 @@ func (n *liveNode) document() document {
 		services = append(services, service)
 	}
 
-	fields := object{"node_name": n.name, "node_meta": n.meta, "services": services, "checks": n.definitions("")}
+	fields := object{"node_name": n.name, "node_meta": n.record["Meta"], "services": services, "checks": n.definitions("")}
+	maps.Copy(fields, n.otherFields())
 	where := "node/" + n.name
 
 	return document{Object: consul.NewObject(fields), where: where, folder: where, live: n}
+}
+
+// otherFields returns the parts of the node's record that the mesh has no place for, so that they are reported.
+func (n *liveNode) otherFields() object {
+	fields := maps.Clone(n.record)
+	for _, key := range []string{"ID", "Node", "Address", "Datacenter", "Meta", "CreateIndex", "ModifyIndex"} {
+		delete(fields, key)
+	}
+
+	tagged, _ := fields["TaggedAddresses"].(object)
+	tagged = maps.Clone(tagged)
+	maps.DeleteFunc(tagged, func(tag string, address any) bool {
+		text, _ := address.(string)
+		return text == n.record["Address"] || strings.HasPrefix(tag, "wan") // only other datacenters use those
+	})
+	fields["TaggedAddresses"] = tagged
+
+	return fields
 }
 
 // definitions returns the known definitions of a service's checks.

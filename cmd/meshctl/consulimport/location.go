@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/hashicorp/consul/api"
 
@@ -42,15 +43,30 @@ type location struct {
 func canonicalKey(key string) string { return strings.ToLower(strings.ReplaceAll(key, "_", "")) }
 
 // sharedRoots maps the paths of objects that can appear in several places to their canonical paths.
-var sharedRoots = map[string]string{
-	"agent.service": "service", "agent.services": "service", "service.connect.sidecarservice": "sidecar",
-	"agent.check": "check", "agent.checks": "check", "service.check": "check", "service.checks": "check",
-	"sidecar.check": "check", "sidecar.checks": "check",
-	"sidecar.proxy.config": "config", "proxy-defaults.config": "config",
-	"sidecar.proxy.upstreams.config":            "upstreamconfig",
-	"service-defaults.upstreamconfig.defaults":  "upstreamconfig",
-	"service-defaults.upstreamconfig.overrides": "upstreamconfig",
-}
+var sharedRoots = sync.OnceValue(func() map[string]string {
+	roots := map[string]string{}
+
+	for root, paths := range map[string]string{
+		"service":    "agent.service agent.services",
+		"sidecar":    "service.connect.sidecarservice",
+		"check":      "agent.check agent.checks service.check service.checks sidecar.check sidecar.checks",
+		"config":     "sidecar.proxy.config proxy-defaults.config",
+		"accesslogs": "sidecar.proxy.accesslogs proxy-defaults.accesslogs",
+		"locality":   "agent.locality service.locality sidecar.locality",
+		"meshtls":    "mesh.tls.incoming mesh.tls.outgoing",
+		"upstreamconfig": `sidecar.proxy.upstreams.config service-defaults.upstreamconfig.defaults
+			service-defaults.upstreamconfig.overrides`,
+		"meshgateway": `service-defaults.meshgateway proxy-defaults.meshgateway sidecar.proxy.meshgateway
+			sidecar.proxy.upstreams.meshgateway upstreamconfig.meshgateway`,
+		"transparentproxy": "service-defaults.transparentproxy proxy-defaults.transparentproxy sidecar.proxy.transparentproxy",
+	} {
+		for path := range strings.FieldsSeq(paths) {
+			roots[path] = root
+		}
+	}
+
+	return roots
+})
 
 // locate returns the location of a setting in the document.
 func (d document) locate(s consul.Setting) location {
@@ -66,7 +82,7 @@ func (d document) locate(s consul.Setting) location {
 
 	path := at.path + "." + key
 
-	return location{cmp.Or(sharedRoots[path], path), at.subject + "/" + key, at.scope}
+	return location{cmp.Or(sharedRoots()[path], path), at.subject + "/" + key, at.scope}
 }
 
 func (d document) locateObject(o consul.Object) location {

@@ -68,6 +68,7 @@ func (m *consulModel) readCatalog(folder string, h *host) {
 			instance.connect = o.Object("Connect").Bool("Native")
 			if sidecar := o.Object("Connect").Object("SidecarService"); sidecar.Exists() {
 				m.readSidecar(instance, sidecar)
+				m.readDestinationID(instance, sidecar.Object("Proxy").Text("DestinationServiceID"))
 			}
 		}
 	}
@@ -101,6 +102,17 @@ func (m *consulModel) addMember(node *api.Node, o consul.Object, name, id string
 	}
 	m.members[key.Service] = append(m.members[key.Service], instance)
 	return instance
+}
+
+// readDestinationID records that a nested sidecar names an instance other than the one that it is defined in.
+func (m *consulModel) readDestinationID(instance *member, id string) {
+	if id != "" && id != instance.listing.ID {
+		m.addGap("instance "+instance.label, "DestinationServiceID", consul.Difference{
+			Kind: "sidecar-destination", Value: id,
+			Text:   "its sidecar names another instance, whose health the mesh doesn't follow",
+			Remedy: "define the sidecar in the instance that it serves",
+		})
+	}
 }
 
 // moveMember makes an instance a member of its sidecar's destination.

@@ -192,6 +192,7 @@ func TestVerifyReportsUnknowns(t *testing.T) {
 		{"", `service { name = "db", port = 81, weights { passing = 5 }, check { tcp = "localhost:81", interval = "5s" } }`},
 		{"?", `service { name = "db", port = 81, weights { passing = 5 }, check { ttl = "5s" } }`},
 		{"?", fmt.Sprintf(sidecar, "a", "") + `, service { name = "api", port = 81, weights { passing = 5 }, connect { sidecar_service {} } }`},
+		{"?", fmt.Sprintf(sidecar, "a", `upstreams { destination_name = "db", local_bind_port = 9000, config { passive_health_check { enforcing_consecutive_5xx = 0 } } }`)},
 		{"", `Kind = "mesh", TLS { Incoming { TLSMinVersion = "TLSv1_2" } }`},
 		{"", `dns_config { only_passing = false }, domain = "consul", server = false`},
 	} {

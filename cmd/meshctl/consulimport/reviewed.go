@@ -27,8 +27,7 @@ func harmlessSettings() []review {
 			terminating-gateway.meta mesh.meta intention.meta`},
 		{text: "only identifies the record in Consul", settings: `
 			service.contenthash service.datacenter sidecar.contenthash sidecar.datacenter sidecar.id
-			upstreamconfig.name upstreamconfig.namespace mesh.name mesh.namespace
-			 proxy-defaults.namespace proxy-defaults.name`},
+			upstreamconfig.name upstreamconfig.namespace mesh.name mesh.namespace`},
 		{text: "has Consul's default value, which is how the mesh works", settings: `
 			service.partition=default sidecar.partition=default check.partition=default
 			sidecar.namespace=default check.namespace=default upstreamconfig.partition=default
@@ -39,11 +38,11 @@ func harmlessSettings() []review {
 			proxy-defaults.failoverpolicy.mode=sequential service-resolver.failover.*.policy.mode=sequential
 			agent.domain=consul agent.domain=consul. agent.partition=default agent.enablecentralserviceconfig=true`},
 		{text: "applies only to calls between datacenters, which are reported themselves", settings: `
-			service-defaults.meshgateway proxy-defaults.meshgateway sidecar.proxy.meshgateway
-			sidecar.proxy.upstreams.meshgateway upstreamconfig.meshgateway mesh.peering
+			meshgateway.mode mesh.peering.peerthroughmeshgateways
 			agent.translatewanaddrs agent.advertiseaddrwan agent.advertiseaddrwanipv4 agent.advertiseaddrwanipv6`},
 		{text: "affects only Envoy's logs, metrics, traces or admin endpoints", settings: `
-			proxy-defaults.accesslogs sidecar.proxy.accesslogs config.envoyprometheusbindaddr config.envoystatsbindaddr
+			accesslogs.enabled accesslogs.disablelistenerlogs accesslogs.type accesslogs.path accesslogs.jsonformat
+			accesslogs.textformat config.envoyprometheusbindaddr config.envoystatsbindaddr
 			config.envoystatsdurl config.envoydogstatsdurl config.envoystatstags config.envoystatsflushinterval
 			config.envoystatsconfigjson config.envoyextrastatssinksjson config.envoytracingjson
 			config.envoylistenertracingjson config.envoyreadybindaddr config.envoytelemetrycollectorbindsocketdir
@@ -54,18 +53,19 @@ func harmlessSettings() []review {
 			service-defaults.balanceinboundconnections config.balanceinboundconnections
 			upstreamconfig.balanceoutboundconnections`},
 		{text: "sets how precisely Envoy's ring approximates the weights, which the mesh follows", settings: `
-			service-resolver.loadbalancer.ringhashconfig`},
+			service-resolver.loadbalancer.ringhashconfig.minimumringsize
+			service-resolver.loadbalancer.ringhashconfig.maximumringsize`},
 		{text: "makes the caller's proxy parse HTTP, which in the mesh follows the destination's protocol", settings: `
 			upstreamconfig.protocol=http upstreamconfig.protocol=http2 upstreamconfig.protocol=grpc`},
 		{text: "configures the connections between sidecars, which the hosts' proxies replace", settings: `
-			config.bindaddress config.bindport config.handshaketimeoutms mesh.tls mesh.validateclusters
-			sidecar.taggedaddresses`},
+			config.bindaddress config.bindport config.handshaketimeoutms mesh.validateclusters
+			meshtls.tlsminversion meshtls.tlsmaxversion meshtls.ciphersuites sidecar.taggedaddresses`},
 		{text: "belongs to the sidecar's own catalog entry, which goes away; subsets and shares are compared with it",
-			settings: `sidecar.name sidecar.kind sidecar.tags sidecar.meta sidecar.weights`},
+			settings: `sidecar.name sidecar.kind sidecar.tags sidecar.meta sidecar.weights.passing sidecar.weights.warning`},
 		{text: "has no effect without another setting, which is reported itself", settings: `
-			mesh.allowenablingpermissivemutualtls service-defaults.transparentproxy proxy-defaults.transparentproxy
-			sidecar.proxy.transparentproxy check.shell agent.dnsconfig.recursorstrategy
-			agent.dnsconfig.recursortimeout service.locality sidecar.locality agent.locality`},
+			mesh.allowenablingpermissivemutualtls transparentproxy.outboundlistenerport
+			transparentproxy.dialeddirectly check.shell agent.dnsconfig.recursorstrategy
+			agent.dnsconfig.recursortimeout locality.region locality.zone`},
 		{text: "Consul ignores it for this type of check", settings: `
 			check.interval check.timeout check.method check.body check.header check.disableredirects
 			check.tlsservername check.tlsskipverify check.tcpusetls check.grpcusetls check.h2pingusetls
@@ -102,7 +102,7 @@ func harmlessSettings() []review {
 			agent.logrotatebytes agent.logrotatemaxfiles agent.enablesyslog agent.syslogfacility agent.enabledebug
 			agent.telemetry agent.audit agent.reporting agent.licensepath agent.ui agent.uiconfig agent.uidir
 			agent.uicontentpath agent.disableupdatecheck agent.disableanonymoussignature agent.autoreloadconfig`},
-		{text: "says where Consul's agent listens: set consul_api, dns.addresses and advertise in agent.hcl to match",
+		{text: "says where Consul's agent listens, and the meshd agent has its own settings for that",
 			settings: `agent.addresses agent.ports agent.clientaddr agent.bindaddr`},
 		{text: "is the node's address, which the import doesn't set: give the meshd agent the same advertise",
 			settings: `agent.advertiseaddr agent.advertiseaddripv4`},
@@ -143,18 +143,23 @@ func unconvertedSettings() []review {
 			settings: `service-defaults.maxinboundconnections config.maxinboundconnections service-defaults.ratelimits
 				service-defaults.maxrequestheaderskb config.maxrequestheaderskb`,
 			text:   "the limit on inbound calls is not imported",
-			remedy: "set a limit in the service's service_policy, as described in docs/reference/traffic.md",
+			remedy: "limit the service's calls as described in docs/reference/traffic.md",
 		},
 		{
 			settings: `service-defaults.localconnecttimeoutms service-defaults.localrequesttimeoutms
 				config.localconnecttimeoutms config.localrequesttimeoutms config.localidletimeoutms`,
 			text:   "the timeout between the sidecar and its application is not imported",
-			remedy: "set timeouts in the service's service_policy",
+			remedy: "give the service timeouts as described in docs/reference/traffic.md",
 		},
 		{
-			settings: `upstreamconfig.limits upstreamconfig.connecttimeoutms upstreamconfig.passivehealthcheck`,
+			settings: `upstreamconfig.passivehealthcheck`,
+			text:     "the mesh ejects failing instances by its own thresholds",
+			remedy:   "tune outlier detection as described in docs/guide/balancing.md",
+		},
+		{
+			settings: `upstreamconfig.limits upstreamconfig.connecttimeoutms`,
 			text:     "is not applied to any upstream in the service files",
-			remedy:   "set it in the caller's own upstreams, or in the destination's service_policy",
+			remedy:   "move it to the caller's own upstreams in Consul, and import again",
 		},
 		{
 			settings: `service-splitter.splits.requestheaders service-splitter.splits.responseheaders`,
@@ -164,7 +169,7 @@ func unconvertedSettings() []review {
 		{
 			settings: `proxy-defaults.prioritizebylocality`,
 			text:     localityText,
-			remedy:   "give each node its zone, and set zones in each service_policy",
+			remedy:   "set up zones as described in docs/reference/traffic.md",
 		},
 		{
 			settings: `service.taggedaddresses agent.taggedaddresses agent.advertiseaddripv6`,
@@ -184,7 +189,7 @@ func unconvertedSettings() []review {
 		{
 			settings: `agent.domain agent.altdomain`,
 			text:     "names in this domain don't resolve by default",
-			remedy:   "add it to dns.consul.domains in agent.hcl",
+			remedy:   "add it to the domains of each agent's Consul DNS names, as described in docs/reference/consul.md",
 		},
 		{
 			settings: `agent.dnsconfig.onlypassing agent.dnsconfig.arecordlimit`,
@@ -224,7 +229,7 @@ var reviews = sync.OnceValue(func() reviewIndex {
 		}
 	}
 
-	for setting := range maps.Keys(index.bySetting) {
+	for _, setting := range slices.AppendSeq(slices.Collect(maps.Keys(sharedRoots())), maps.Keys(index.bySetting)) {
 		path, _, _ := strings.Cut(setting, "=")
 		for path = parentPath(path); path != ""; path = parentPath(path) {
 			index.parents[path] = true

@@ -257,8 +257,7 @@ func retry(o consul.Object) traffic.Retry {
 	}
 	r.On, r.Attempts = slices.Compact(r.On), min(r.Attempts, maxAttempts)
 	r.Methods = []string{"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE"}
-	o.Change("NumRetries", "converted to %d attempts, for all standard methods as in Consul: "+
-		"remove retry.methods to retry only idempotent ones", r.Attempts)
+	o.Change("NumRetries", "converted to %d attempts, for all standard methods as in Consul", r.Attempts)
 	return r
 }
 

@@ -178,7 +178,7 @@ func (s *Service) ReadProxy(o Object, name Namer) {
 			u.LocalAddress = ""
 			one.Differ("LocalBindAddress", Difference{
 				Kind: "upstream-address", Text: "changed to 127.0.0.1",
-				Remedy: "set local_address to one of the host's addresses if other hosts or containers must reach it",
+				Remedy: "specify one of the host's addresses if other hosts or containers must reach it",
 			})
 		}
 		if dc := one.Text("Datacenter"); dc != "" {
@@ -222,7 +222,8 @@ func ReadUpstreamConfig(o Object, u *catalog.Upstream) {
 	if u.Timeouts.Connect = cmp.Or(u.Timeouts.Connect, catalog.Duration(connect)); connect > time.Second {
 		o.Change("ConnectTimeoutMs", "calls keep trying for this long, in attempts of 1s, unless the destination's service_policy sets a shorter timeouts.connect")
 	}
-	if o.Has("PassiveHealthCheck") {
+	disablesEjection := o.Anew().Object("PassiveHealthCheck").Setting("EnforcingConsecutive5xx").Value() == 0.0
+	if o.Has("PassiveHealthCheck") || disablesEjection {
 		o.Drop("PassiveHealthCheck", "outlier ejection is on by default; tune it for all callers in the destination's service_policy")
 	}
 }
@@ -301,7 +302,10 @@ func readAddresses(o Object, k *catalog.Check) {
 	k.GRPC, k.GRPCService, _ = strings.Cut(k.GRPC, "/")
 	if target := o.Text("H2PING"); target != "" {
 		k.TCP, _, _ = strings.Cut(target, "/")
-		o.Change("H2PING", "converted to a tcp check, which passes if the port accepts a connection")
+		o.Differ("H2PING", Difference{
+			Kind: "h2ping-check", Text: "converted to a tcp check, which passes if the port accepts a connection",
+			Remedy: "replace it with an HTTP or gRPC check",
+		})
 	}
 	for _, address := range addresses {
 		if strings.HasPrefix(*address, ":") {
@@ -322,7 +326,7 @@ func atLeastASecond(o Object, name string) catalog.Duration {
 func readRequest(o Object, k *catalog.Check) {
 	k.Method, k.Body = strings.ToUpper(o.Text("Method")), o.Text("Body")
 	if k.Method != o.Text("Method") {
-		o.Change("Method", "sent in uppercase")
+		o.Differ("Method", Difference{Kind: "check-method", Text: "sent in uppercase", Remedy: "write the method in uppercase"})
 	}
 	if scheme, rest, _ := strings.Cut(k.HTTP, "://"); strings.HasPrefix(rest, ":") {
 		k.HTTP = scheme + "://localhost" + rest

@@ -60,6 +60,15 @@ job() {
 }
 connect_job() { job "service {; name = \"web\"; port = 80; connect {; $1; }; }"; }
 
+# verify_check FIELDS [FLAG...] imports a Consul service with one check, and verifies the result.
+verify_check() {
+	printf '{"service": {"name": "api", "port": 80, "check": {"interval": "5s", %s}}}' "$1" >checked.json
+	shift
+	rm -rf checked
+	meshctl import consul --files checked.json --default-policy deny --out checked >/dev/null
+	meshctl import consul --files checked.json --default-policy deny --verify checked "$@"
+}
+
 # api METHOD PATH [BODY] calls the HTTP API. It needs curl, so only slow scenarios may use it.
 api() { curl -sS --fail-with-body --unix-socket "${MESH_ADDR#unix://}" -X "$1" "http://server$2" ${3:+--json "$3"}; }
 
