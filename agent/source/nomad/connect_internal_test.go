@@ -61,7 +61,7 @@ func showConnected(s source.Service) string {
 	}
 	for _, u := range d.Upstreams {
 		words = append(words, fmt.Sprintf("%s@%s:%d", u.Ref().Short(), u.LocalAddress, u.LocalPort))
-		if u.Limits.Connections > 0 {
+		if u.Limits.Connections > 0 && s.EnvoyLimits {
 			words = append(words, fmt.Sprint("limit=", u.Limits.Connections))
 		}
 	}

@@ -20,6 +20,8 @@ func TestReview(t *testing.T) {
 		{`"Connect": null`, "", ""},
 		{proxy(`"Config": {"protocol": "HTTP"}, "LocalServiceAddress": "0.0.0.0"`), "", ""},
 		{upstream(`"Datacenter": "dc1", "DestinationType": "service", "Config": {"limits": [{}], "protocol": "http"}`), "dc1", ""},
+		{upstream(`"Config": {"limits": [{"max_connections": 2}], "protocol": "grpc"}`), "", ""},
+		{upstream(`"Config": {"limits": [{"max_connections": 2}]}`), "", "differs upstreams.config.limits"},
 		{task(`"Driver": "podman", "Config": {"image": "${meta.connect.sidecar_image}", "args": ["-l", "debug"]}`), "", ""},
 		{`"Connect": {"Native": true}`, "", "unsupported connect.native"},
 		{task(`"Config": {"image": "envoyproxy/envoy:v1.30", "command": "envoy"}`), "", "unsupported sidecar_task.config.image, unsupported sidecar_task.config.command"},
