@@ -57,6 +57,9 @@ const (
 // result (ADR 0096).
 func (w *routeState) next(o attemptOutcome, now time.Time) (_ action, wait time.Duration) {
 	switch {
+	case o.miss == missNone && o.stalled: // the outage has turned out to be a stall
+		defer w.forgetOutage()
+		return w.startOver(o, now)
 	case o.miss == missNone && w.outage.paused():
 		return w.resumeAfterOutage(o, now)
 	case o.miss == missNone:

@@ -60,7 +60,7 @@ func (w *routeState) outlastStall(o attemptOutcome, now time.Time) (action, time
 		return actionFail, 0
 	}
 
-	if o.timeout == nil { // the attempt took no time
+	if now.Sub(o.began) < outagePoll { // it would otherwise spin
 		return actionWait, outagePoll
 	}
 
@@ -69,7 +69,8 @@ func (w *routeState) outlastStall(o attemptOutcome, now time.Time) (action, time
 
 // followPlanAfterWait is followPlan without the time limit of an outage.
 func (w *routeState) followPlanAfterWait(o attemptOutcome, now time.Time) (moved, stranded bool) {
-	if o.call.routeIn(o.plan) == w.route {
+	// Like an open session, the call outlives its upstream, for example if a batch job has sent its data and exited.
+	if route := o.call.routeIn(o.plan); route == nil || route == w.route {
 		return false, false
 	}
 

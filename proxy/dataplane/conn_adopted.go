@@ -200,7 +200,11 @@ func (h adoptedHandler) reserve(ctx context.Context, c *connection, route *upstr
 
 // dialReservation keeps a held client's place in the queue for as long as a proxy is merely slow.
 func (h adoptedHandler) dialReservation(ctx context.Context, c *connection, e *endpoint) (link.Stream, error) {
-	ctx = waitq.WithCall(ctx, waitq.Call{Waiter: &waitq.Waiter{}})
+	waiter := &waitq.Waiter{}
+	waiter.Backlog, waiter.Lane = h.p.intake.backlogOf(c)
+	ctx = waitq.WithCall(ctx, waitq.Call{Waiter: waiter})
+
+	plan := h.p.plan.current()
 
 	for {
 		began := time.Now()
@@ -209,7 +213,10 @@ func (h adoptedHandler) dialReservation(ctx context.Context, c *connection, e *e
 		starved := link.IsStarved(err) || onlyWaited(err) && e.responsive()
 		slowProxy := e.timedOutWhileAlive(err, began) || link.IsTimeout(err) && e.stalled()
 
-		if !starved && !slowProxy || !c.adopted.held() || ctx.Err() != nil {
+		// After a change, the client's next SYN starts over with the current route.
+		outdated := plan != h.p.plan.current() || time.Since(c.started) >= kernelConnectTimeout
+
+		if !starved && !slowProxy || outdated || !c.adopted.held() || ctx.Err() != nil {
 			return stream, err
 		}
 	}

@@ -21,7 +21,7 @@ func (h adoptedHandler) startHeld(ctx context.Context, l *listener, call *synhol
 
 		defer h.p.listeners.release(permit)
 
-		if h.p.intake.full(l, waitq.Lane{Listener: l.name, Dialed: call.Dialed}) {
+		if h.p.intake.full(ctx, l, waitq.Lane{Listener: l.name, Dialed: call.Dialed}) {
 			accepted := call.Finish() // without a response, the client sends its SYN again
 			if accepted == nil {
 				return

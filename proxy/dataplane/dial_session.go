@@ -164,6 +164,10 @@ func (f *upstreamSide) limit(outcome *attemptOutcome) {
 	if (outcome.miss != missNone || f.outage != nil) && !f.conn.adopted.held() {
 		outcome.clientLeft = f.conn.clientLeft(closedWithoutData)
 	}
+
+	if outcome.miss == missNone && f.outage.paused() && f.outage.endpoint != nil {
+		outcome.stalled = f.outage.endpoint.stalled() && !f.outage.stranded && f.patient()
+	}
 }
 
 // closedWithoutData reports whether a client has closed before it sent anything. After data, a FIN may be a half-close.
@@ -219,8 +223,13 @@ func (f *upstreamSide) clientConn() net.Conn {
 	return f.conn.sides[0]
 }
 
-// clientClosed reports whether the client may be unable to see a failure.
-func (f *upstreamSide) clientClosed() bool {
+// patient reports whether the session waits for a slow proxy without a time limit. A client that has closed may be unable to see a
+// failure, so its connect timeout doesn't apply.
+func (f *upstreamSide) patient() bool {
+	if f.to.patience == 0 {
+		return true
+	}
+
 	client := f.clientConn()
 
 	return client != nil && waitq.Socket{Conn: client}.Closed()
@@ -257,9 +266,9 @@ func (f *upstreamSide) outcomeOf(e *endpoint, err error) attemptOutcome {
 	}
 
 	outcome.waitedLong = outcome.timeout == nil && time.Since(f.now) >= longAttempt
-	outcome.patient = f.to.patience == 0 || f.clientClosed()
+	outcome.patient = f.patient()
 	slowProxy := e.timedOutWhileAlive(err, f.now) || slices.ContainsFunc(f.to.endpoints, (*endpoint).stalled)
-	outcome.stalled = outcome.patient && slowProxy
+	outcome.stalled = outcome.patient && outcome.timeout != nil && slowProxy
 
 	return outcome
 }

@@ -152,10 +152,29 @@ func (ls *listeners) update(ctx context.Context, wanted []proxy.Listener, socket
 	}
 	for name, l := range ls.byName {
 		if !keep[name] {
+			ls.discardBacklog(ctx, l)
 			l.close()
 			delete(ls.byName, name)
 		}
 	}
+}
+
+// discardBacklog accounts for the connections that backpressure has left in the kernel, when their listener is removed.
+func (ls *listeners) discardBacklog(ctx context.Context, l *listener) {
+	socket, ok := l.ln.(interface{ File() (*os.File, error) })
+	if !ok || !l.queue.blocked.Load() {
+		return
+	}
+
+	count := 0
+	if file, err := socket.File(); err == nil { // otherwise, the number is unknown
+		count = listen.ResetQueue(file)
+		_ = file.Close()
+	}
+
+	ls.metrics.Refused.WithLabelValues(string(l.direction), string(ReasonRemoved)).Add(float64(count))
+	ls.log.LogAttrs(ctx, slog.LevelWarn, "removed a listener with waiting connections; data that their clients have sent is lost",
+		slog.String("listener", l.name), slog.Int("count", count))
 }
 
 func newListener(want proxy.Listener, kind listenerKind, file *os.File, cookie uint64) (*listener, error) {
@@ -268,7 +287,7 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 			continue
 		}
 
-		ls.intake.start(l, client, serve)
+		ls.intake.start(l, client, p, serve)
 	}
 }
 

@@ -54,8 +54,9 @@ type intake struct {
 }
 
 // start runs serve on a new goroutine when it is the client's turn.
-func (in *intake) start(l *listener, client *sock.Conn, serve func()) {
-	if in.pacer.Admit() {
+func (in *intake) start(l *listener, client *sock.Conn, permit *share.Permit, serve func()) {
+	// The lobby bounds refused connections, and they must not delay the others.
+	if permit.Refused() != nil || in.pacer.Admit() {
 		go serve()
 		return
 	}
@@ -100,16 +101,19 @@ func (in *intake) pushBack(ctx context.Context, l *listener, client *sock.Conn) 
 		l.queue.restore(l.ln)
 	}
 
+	defer l.queue.blocked.Store(false)
+
 	for in.mustWait(ctx, l, lane) && l.open(ctx) {
+		l.queue.blocked.Store(true)
 		retry.Sleep(ctx, roomPoll)
 	}
 }
 
 // mustWait reports whether the listener must stop accepting, and applies the other means of pushing back.
 func (in *intake) mustWait(ctx context.Context, l *listener, lane waitq.Lane) bool {
-	if !in.full(l, lane) {
+	if !in.full(ctx, l, lane) {
 		// The kernel's backlog can arrive faster than the calls that have left the queue finish.
-		return l.queue.recentlyFull() && !in.hasRoom(l)
+		return l.queue.recentlyFull() && !in.hasRoom(ctx, l)
 	}
 
 	l.queue.lastFull = time.Now()
@@ -129,13 +133,13 @@ func (in *intake) mustWait(ctx context.Context, l *listener, lane waitq.Lane) bo
 	}
 
 	// That takes an agent. As a last resort, delaying all of the service's connections is better than refusing them.
-	return !in.hasRoom(l)
+	return !in.hasRoom(ctx, l)
 }
 
 func (in *intake) keepHoldingOff(ctx context.Context, l *listener, lane waitq.Lane) {
 	defer in.heldOff.Delete(lane)
 
-	for in.holdOff != nil && in.full(l, lane) && l.open(ctx) {
+	for in.holdOff != nil && in.full(ctx, l, lane) && l.open(ctx) {
 		in.holdOff(lane.Listener, lane.Dialed)
 		retry.Sleep(ctx, holdOffInterval)
 	}
@@ -151,10 +155,10 @@ func (in *intake) logPushBack(ctx context.Context, lane waitq.Lane) {
 }
 
 // full reports whether a lane must get no more connections. While it has any that are waiting, that is better than a refusal.
-func (in *intake) full(l *listener, lane waitq.Lane) bool {
+func (in *intake) full(ctx context.Context, l *listener, lane waitq.Lane) bool {
 	waiting := in.backlog.Len(lane)
 
-	return waiting > 0 && (waiting >= in.limit(l) || !in.hasRoom(l))
+	return waiting > 0 && (waiting >= in.limit(l) || !in.hasRoom(ctx, l))
 }
 
 // limit returns how many connections may wait in each of a listener's lanes.
@@ -167,11 +171,11 @@ func (in *intake) limit(l *listener) int {
 }
 
 // hasRoom reports whether listeners.charge would admit another connection.
-func (in *intake) hasRoom(l *listener) bool {
+func (in *intake) hasRoom(ctx context.Context, l *listener) bool {
 	source := *l.source.Load()
 	belowLimit := l.permits.Open.Load() < int64(in.plan.current().limits.Connections)
 
-	return belowLimit && in.shares.HasRoom(share.User{Service: source, Caller: source})
+	return belowLimit && in.shares.HasRoom(ctx, share.User{Service: source, Caller: source})
 }
 
 func (l *listener) open(ctx context.Context) bool { return ctx.Err() == nil && !l.queue.closed.Load() }
@@ -183,7 +187,8 @@ type acceptQueue struct {
 	fullSince          time.Time // zero if the lane has been half empty since it was last full
 	lastFull, loggedAt time.Time
 
-	closed atomic.Bool
+	closed  atomic.Bool
+	blocked atomic.Bool // the accept loop is waiting for room
 
 	mu    sync.Mutex
 	short bool

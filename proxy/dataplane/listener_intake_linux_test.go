@@ -135,7 +135,7 @@ func TestFullQueuePushesBack(t *testing.T) {
 	same(t, "refusals", m.a.metric("mesh_connections_refused_total"), 0)
 }
 
-func TestSessionsLeaveAPausedProxyWhenThePlanChanges(t *testing.T) {
+func TestPlanChangesWhileSessionsWaitForAPausedProxy(t *testing.T) {
 	t.Parallel()
 
 	t.Run("replacement", func(t *testing.T) {
@@ -148,6 +148,23 @@ func TestSessionsLeaveAPausedProxyWhenThePlanChanges(t *testing.T) {
 		m.awaitStall(t)
 
 		m.addReplacement(false)
+		app.await(t, 20)
+	})
+
+	t.Run("upstream removed", func(t *testing.T) {
+		t.Parallel()
+
+		var app collector
+
+		m := newPausedMesh(t, serveTCP(t, app.serve))
+		sendAndClose(t, m.upstream, 20)
+		m.awaitStall(t)
+
+		m.a.plan.Listeners = nil
+		m.a.apply()
+		m.awaitStall(t)
+
+		m.silenced.Store(0)
 		app.await(t, 20)
 	})
 

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 const (
@@ -27,6 +28,9 @@ const (
 
 // ErrOutage means that a hop beyond the local gateway isn't responding. It counts as a timeout, but may be returned immediately.
 var ErrOutage = fmt.Errorf("no response: %w", os.ErrDeadlineExceeded)
+
+// ErrStalled means that the local gateway's host has acknowledged a handshake, but its proxy hasn't responded.
+var ErrStalled = errors.New("its proxy is paused or overloaded")
 
 // Caller dials peer meshes through the local mesh's gateways. It is safe for concurrent use, and the zero value is ready to use.
 type Caller struct {
@@ -97,6 +101,8 @@ func through(ctx context.Context, d *dial.Dialer, address string, timeout time.D
 	var answer message
 	if err = secure.HandshakeContext(ctx); err == nil {
 		answer, err = ask(secure, message{Target: target}, OpenTimeout+linkTimeout)
+	} else if errors.Is(err, os.ErrDeadlineExceeded) && !sock.Undelivered(sock.New(conn)) {
+		err = fmt.Errorf("%w: %w", ErrStalled, err)
 	}
 	if !stop() {
 		err = ctx.Err()

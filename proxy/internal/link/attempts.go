@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/internal/waitq"
+	"github.com/meshd/meshd/proxy/meshgateway"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -220,6 +221,10 @@ func (a *Attempts) Record(err error) {
 	case IsTimeout(err):
 		if !a.Silent() {
 			a.silentSince.set(0)
+		}
+
+		if errors.Is(err, meshgateway.ErrOutage) { // only the local gateway had been acknowledging
+			a.stalledUntil.set(0)
 		}
 
 		a.silentUntil.set(silenceLifetime)

@@ -142,6 +142,10 @@ func (e *Endpoint) dialRelayed(ctx context.Context, via *proxy.Peer, alpn string
 	target := meshgateway.Target{TrustDomain: via.TrustDomain, Node: node, ServerName: e.ServerName}
 
 	tc, err := e.manager.gateways.Dial(ctx, e.currentDialer(), via, own, target)
+	if errors.Is(err, meshgateway.ErrStalled) {
+		e.Attempts.noteStall(2 * meshgateway.OpenTimeout) // until the next attempt has timed out
+	}
+
 	if err != nil {
 		e.viaGatewayUntil.Store(0)
 		return nil, err

@@ -100,11 +100,20 @@ func (m *Manager) HalfUsed() bool {
 	return m.pressure.halfUsed.Load() || 2*m.Granted().Descriptors >= m.capacity().Descriptors
 }
 
-// HasRoom reports whether the user can have another outbound connection without anything being reclaimed or refused.
-func (m *Manager) HasRoom(user User) bool {
-	claim := Claim{shares: m, User: user, amount: Amount{Descriptors: 2}}
+// HasRoom reports whether the user can have another outbound connection. It reclaims what is unused if necessary.
+func (m *Manager) HasRoom(ctx context.Context, user User) bool {
+	if m.pressure.level.Load() >= shedConnections && m.pressure.heavy.Load().Has(user) {
+		return false
+	}
 
-	return m.pressure.level.Load() == shedNothing && claim.Fits()
+	claim := Claim{shares: m, User: user, amount: Amount{Descriptors: 2}}
+	if claim.Fits() {
+		return true
+	}
+
+	m.proxy.MakeRoom(ctx, claim)
+
+	return claim.Fits()
 }
 
 func (m *Manager) descriptors() int { return int(m.fileLimit.Load()) }
