@@ -58,12 +58,37 @@ func (p *sourcePorts) dial(ctx context.Context, dialer net.Dialer, address strin
 		}
 	}
 
+	if to.Addr().IsLoopback() && dialer.LocalAddr == nil {
+		connectEarly(&dialer, to)
+	}
+
 	conn, err := dialer.DialContext(ctx, "tcp", address)
 	if errors.Is(err, unix.EADDRNOTAVAIL) && hasSourceAddress(to) {
 		return nil, fmt.Errorf("%w: %w", ErrNoPorts, err)
 	}
 
 	return conn, err
+}
+
+// connectEarly starts connecting before package net does. On the loopback interface, that usually completes the handshake, and
+// the dialer's own call then succeeds without waiting for a poll. Under overload, that wait can outlast the timeout, and the
+// process would spend its time on abandoning connections that the application has accepted.
+func connectEarly(dialer *net.Dialer, to netip.AddrPort) {
+	var address unix.Sockaddr = &unix.SockaddrInet6{Addr: to.Addr().As16(), Port: int(to.Port())}
+	if ip := to.Addr().Unmap(); ip.Is4() {
+		address = &unix.SockaddrInet4{Addr: ip.As4(), Port: int(to.Port())}
+	}
+
+	control := dialer.Control
+	dialer.Control = func(network, target string, raw syscall.RawConn) error {
+		if control != nil {
+			if err := control(network, target, raw); err != nil {
+				return err
+			}
+		}
+
+		return raw.Control(func(fd uintptr) { _ = unix.Connect(int(fd), address) }) // the dialer's call reports any error
+	}
 }
 
 // countDial counts a connection, and reports whether its destination has used up its share of the ports.
