@@ -45,11 +45,12 @@ func (r *report) loadMethod() []string {
 		"**Contenders, turns and ratios** follow the [proxy benchmarks](benchmarks.md#method). *base* is the release " +
 			"that is listed with the run, and *control* is a second copy of mesh-proxy. Every proxy gives a TCP " +
 			"session a dedicated connection between the hops. HAProxy and Envoy resume TLS sessions.",
-		fmt.Sprintf("**Capacity:** A cgroup limits the bottleneck to %d%% of a core, in periods of 100 ms. Capacity "+
+		fmt.Sprintf("**Capacity:** A cgroup limits the bottleneck to %d%% of a core, or an HTTP destination to %d%%, in "+
+			"periods of 100 ms. Capacity "+
 			"is the rate of successful calls that %d callers reach under that limit, calling back to back for %s "+
 			"through warm proxies. Each call opens a connection, fetches 100 B, and times out after %s. The HTTP "+
 			"service and the TCP service each have five instances. A faster proxy gets a larger spike.",
-			bottleneckPercent, load.CapacityCallers, spike.Calibration, spike.Timeout),
+			bottleneckPercent, httpDestinationPercent, load.CapacityCallers, spike.Calibration, spike.Timeout),
 		fmt.Sprintf("**Overload:** Calls start on schedule, whether or not earlier ones have finished. Goodput counts "+
 			"only the calls that succeed before the spike ends. A proxy has recovered once %.0f%% of the calls that "+
 			"start in each second succeed, for %s in a row. The measurement ends then, or if the recovery takes over "+

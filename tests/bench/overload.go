@@ -22,6 +22,8 @@ const (
 
 	// bottleneckPercent is the overloaded proxy's share of a core. It leaves enough for the other processes.
 	bottleneckPercent = 5
+	// httpDestinationPercent replaces it where calls are so cheap that the clients couldn't otherwise offer the load.
+	httpDestinationPercent = 2
 	// shortSpike and longSpike are how long an overload lasts. Comparing them shows whether a backlog keeps growing.
 	shortSpike = 15 * time.Second
 	longSpike  = time.Minute
@@ -80,6 +82,10 @@ func fullSpike(length time.Duration) load.Spike {
 // sampleOverload overloads all contenders at the same time, each relative to its own capacity.
 func (b *bench) sampleOverload(ctx context.Context, contenders []contender, result *rowResult) (err error) {
 	spike, percent := fullSpike(result.row.spike), bottleneckPercent
+	if result.row.scenario == mutual && result.row.bottleneck == calleeID {
+		percent = httpDestinationPercent
+	}
+
 	if b.options.smoke {
 		const phase = 100 * time.Millisecond
 		spike = load.Spike{Timeout: startTimeout, Calibration: phase, Before: phase, During: phase, After: phase}
