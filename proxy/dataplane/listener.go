@@ -91,6 +91,7 @@ type listener struct {
 	source  atomic.Pointer[spiffe.ID] // the service that owns it; zero for the mesh port
 	permits share.Listener
 	queue   acceptQueue
+	drain   drainMeter
 	gate    atomic.Pointer[synhold.Gate] // the latest one that held its SYNs, or nil
 
 	nextScan time.Time // see reclaimer.closeAbandonedOf
@@ -236,8 +237,15 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 		return
 	}
 	overload := ls.metrics.Refused.WithLabelValues(string(l.direction), string(ReasonOverload))
+
+	var spared net.Conn // accepted by turnAway
+
 	for {
-		nc, err := l.ln.Accept()
+		nc, err := spared, error(nil)
+		if spared = nil; nc == nil {
+			nc, err = l.ln.Accept()
+		}
+
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
@@ -258,8 +266,9 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 		stream, _ := nc.(sock.Stream) // TCP and unix sockets are streams
 		client := sock.New(stream)
 
-		if l.direction == flow.Outbound {
-			ls.intake.pushBack(ctx, l, client)
+		if l.direction == flow.Outbound && ls.intake.pushBack(ctx, l, client) {
+			spared = ls.turnAway(l, client)
+			continue
 		}
 
 		p := ls.reserve(l)
@@ -287,7 +296,11 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 			continue
 		}
 
-		ls.intake.start(l, client, p, serve)
+		ls.intake.start(l, client, p, serve, func() {
+			ls.countShed(l, 1)
+			sock.Reset(nc)
+			done()
+		})
 	}
 }
 

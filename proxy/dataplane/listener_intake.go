@@ -28,9 +28,9 @@ const (
 	// holdOffInterval is how often the request to ignore a captured address's SYNs is renewed.
 	holdOffInterval = 250 * time.Millisecond
 
-	// After a lane has been full for shortenAfter, the kernel's backlog is cut to shortBacklog. The kernel serves it strictly
+	// A lane that stays full for lastingAfter is overloaded. The kernel's backlog is then cut to shortBacklog. The kernel serves it strictly
 	// in order, so new clients would otherwise wait behind thousands that have timed out, long after a spike.
-	shortenAfter = 2 * time.Second
+	lastingAfter = 2 * time.Second
 	shortBacklog = 64
 
 	// drainGrace is how long after a lane was last full its listener still waits for resources instead of refusing.
@@ -40,7 +40,7 @@ const (
 )
 
 // intake paces the start of outbound connections, and pushes back on their senders when too many are waiting. It drops
-// none (ADR 0112).
+// no TCP session (ADR 0112).
 type intake struct {
 	log     *slog.Logger
 	plan    *activePlan
@@ -53,15 +53,19 @@ type intake struct {
 	heldOff sync.Map // the lanes for which keepHoldingOff is running
 }
 
-// start runs serve on a new goroutine when it is the client's turn.
-func (in *intake) start(l *listener, client *sock.Conn, permit *share.Permit, serve func()) {
+// start runs serve on a new goroutine when it is the client's turn. If an HTTP client times out first, it may call shed instead.
+func (in *intake) start(l *listener, client *sock.Conn, permit *share.Permit, serve, shed func()) {
 	// The lobby bounds refused connections, and they must not delay the others.
 	if permit.Refused() != nil || in.pacer.Admit() {
 		go serve()
 		return
 	}
 
-	in.pacer.Enqueue(&waitq.Waiter{Client: waitq.Socket{Conn: client}, Backlog: &in.backlog, Lane: laneOf(l, client)}, serve)
+	lane := laneOf(l, client)
+	waiter := &waitq.Waiter{Client: waitq.Socket{Conn: client}, Backlog: &in.backlog, Lane: lane}
+	waiter.IsHTTP = func() bool { return in.plan.current().carriesHTTP(lane, client) }
+
+	in.pacer.Enqueue(waiter, serve, shed)
 }
 
 func laneOf(l *listener, client *sock.Conn) waitq.Lane {
@@ -89,11 +93,11 @@ func (in *intake) backlogOf(c *connection) (*waitq.Backlog, waitq.Lane) {
 }
 
 // pushBack slows down the sender of a connection that was just accepted, if its lane is full. It blocks for as long as the
-// listener must not accept. Only the listener's accept loop may call it.
-func (in *intake) pushBack(ctx context.Context, l *listener, client *sock.Conn) {
+// listener must not accept, and returns true if the client must be turned away. Only the listener's accept loop may call it.
+func (in *intake) pushBack(ctx context.Context, l *listener, client *sock.Conn) (shed bool) {
 	if in.backlog.Total() == 0 && !l.queue.recentlyFull() {
 		l.queue.restore(l.ln)
-		return
+		return false
 	}
 
 	lane := laneOf(l, client)
@@ -103,10 +107,20 @@ func (in *intake) pushBack(ctx context.Context, l *listener, client *sock.Conn) 
 
 	defer l.queue.blocked.Store(false)
 
-	for in.mustWait(ctx, l, lane) && l.open(ctx) {
+	for l.open(ctx) {
+		if in.mustShed(l, lane, client) {
+			return true
+		}
+
+		if !in.mustWait(ctx, l, lane) {
+			break
+		}
+
 		l.queue.blocked.Store(true)
 		retry.Sleep(ctx, roomPoll)
 	}
+
+	return false
 }
 
 // mustWait reports whether the listener must stop accepting, and applies the other means of pushing back.
@@ -123,7 +137,7 @@ func (in *intake) mustWait(ctx context.Context, l *listener, lane waitq.Lane) bo
 	}
 
 	if l.kind != proxy.ListenCaptured {
-		l.queue.shortenIfOverdue(l.ln)
+		l.queue.setShort(l.ln, l.queue.noteFull())
 		return true
 	}
 
@@ -198,14 +212,13 @@ func (q *acceptQueue) recentlyFull() bool {
 	return !q.lastFull.IsZero() && time.Since(q.lastFull) < drainGrace
 }
 
-func (q *acceptQueue) shortenIfOverdue(ln net.Listener) {
+// noteFull records that a lane is full, and reports whether that has lasted.
+func (q *acceptQueue) noteFull() (lasting bool) {
 	if q.fullSince.IsZero() {
 		q.fullSince = time.Now()
 	}
 
-	if time.Since(q.fullSince) >= shortenAfter {
-		q.setShort(ln, true)
-	}
+	return time.Since(q.fullSince) >= lastingAfter
 }
 
 func (q *acceptQueue) restore(ln net.Listener) {

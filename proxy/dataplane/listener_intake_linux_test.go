@@ -70,9 +70,14 @@ func newPausedMesh(t *testing.T, apps ...string) *linkMesh {
 func (m *linkMesh) awaitStall(t *testing.T) {
 	t.Helper()
 
-	for range 2 {
-		check.Eventually(t, "the handshakes time out", func() bool { return dataplane.AnySilent(m.a.plane) })
+	check.Eventually(t, "the handshakes time out", func() bool { return dataplane.AnySilent(m.a.plane) })
+	m.awaitAttempts(t)
+}
 
+func (m *linkMesh) awaitAttempts(t *testing.T) {
+	t.Helper()
+
+	for range 2 {
 		before := m.links.Load()
 		check.Eventually(t, "the sessions try again", func() bool { return m.links.Load() >= before+4 })
 	}
@@ -162,7 +167,7 @@ func TestPlanChangesWhileSessionsWaitForAPausedProxy(t *testing.T) {
 
 		m.a.plan.Listeners = nil
 		m.a.apply()
-		m.awaitStall(t)
+		m.awaitAttempts(t)
 
 		m.silenced.Store(0)
 		app.await(t, 20)

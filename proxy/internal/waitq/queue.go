@@ -48,8 +48,8 @@ type Ticket struct {
 	joinedAt time.Time     // when it got this ticket
 	number   uint64        // orders tickets with the same since
 	progress int           // of the queue, at joinedAt
-	done     chan struct{} // closed when it leaves the queue; nil if onServe is set
-	onServe  func()
+	done     chan struct{} // closed when it leaves the queue; nil if onDone is set
+	onDone   func(shed bool)
 
 	line   *line // nil once it has left the queue
 	index  int
@@ -63,12 +63,12 @@ func (q *Queue) Len() int { return int(q.length.Load()) }
 // Join adds a ticket. A call that has waited before keeps its seniority. waiter may be nil.
 func (q *Queue) Join(waiter *Waiter) *Ticket { return q.join(waiter, nil) }
 
-// join is Join with an optional function to call instead of waking a goroutine. onServe must not block.
-func (q *Queue) join(waiter *Waiter, onServe func()) *Ticket {
+// join is Join with an optional function to call instead of waking a goroutine. onDone must not block.
+func (q *Queue) join(waiter *Waiter, onDone func(shed bool)) *Ticket {
 	now := time.Now()
 
-	t := &Ticket{queue: q, waiter: waiter, since: waiter.firstWait(now), joinedAt: now, onServe: onServe}
-	if onServe == nil {
+	t := &Ticket{queue: q, waiter: waiter, since: waiter.firstWait(now), joinedAt: now, onDone: onDone}
+	if onDone == nil {
 		t.done = make(chan struct{})
 	}
 
@@ -107,10 +107,6 @@ func (q *Queue) serve() bool {
 	next.served = true
 	q.remove(next)
 
-	if next.onServe != nil {
-		next.onServe()
-	}
-
 	return true
 }
 
@@ -124,7 +120,7 @@ func (q *Queue) setAsideAbandoned() {
 	// If no other call is waiting, shedding would help none.
 	for q.oldest() != nil && len(q.abandoned) > 0 {
 		first := q.abandoned[0]
-		if !first.waiter.Sheddable || time.Since(first.since) < staleAge {
+		if time.Since(first.since) < staleAge || first.waiter.IsHTTP == nil || !first.waiter.IsHTTP() {
 			return
 		}
 
@@ -211,7 +207,9 @@ func (q *Queue) remove(t *Ticket) {
 		q.current, q.postponed, q.abandoned = nil, nil, nil
 	}
 
-	if t.done != nil {
+	if t.onDone != nil {
+		t.onDone(t.shed)
+	} else {
 		close(t.done)
 	}
 }

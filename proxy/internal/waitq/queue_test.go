@@ -191,7 +191,7 @@ func TestOnlyStaleRequestsAreShed(t *testing.T) {
 			var queue waitq.Queue
 
 			client := scriptedClient{lastData: time.Now().Add(test.lastData), closedAt: time.Now().Add(test.closed)}
-			waiter := &waitq.Waiter{Client: client, Sheddable: test.http}
+			waiter := &waitq.Waiter{Client: client, IsHTTP: func() bool { return test.http }}
 
 			result := make(chan error)
 			go func() { result <- queue.Join(waiter).Await(t.Context(), waitq.Call{Waiter: waiter}) }()
