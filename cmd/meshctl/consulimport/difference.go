@@ -41,8 +41,11 @@ func skippedFile(path, where string) Note {
 
 	contents, _ := fileLimit.ReadRegularFile(path) // it is a difference even if it can't be read
 
+	// The name must not depend on whether the file was checked out on Windows.
+	portable := strings.NewReplacer("\ufeff", "", "\r\n", "\n").Replace(string(contents))
+
 	return droppedNote(where, "", consul.Difference{
-		Kind: "skipped-file", Subject: where, Value: contents, Text: text,
+		Kind: "skipped-file", Subject: where, Value: []byte(portable), Text: text,
 		Remedy: "if it has Consul settings, convert it to HCL or JSON; otherwise, move it out of the directory",
 	})
 }
