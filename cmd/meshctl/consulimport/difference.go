@@ -39,15 +39,18 @@ func skippedFile(path, where string) Note {
 		return Note{Effect: Dropped, Where: where, Text: text, Harmless: true}
 	}
 
-	contents, _ := fileLimit.ReadRegularFile(path) // it is a difference even if it can't be read
-
-	// The name must not depend on whether the file was checked out on Windows.
-	portable := strings.NewReplacer("\ufeff", "", "\r\n", "\n").Replace(string(contents))
-
 	return droppedNote(where, "", consul.Difference{
-		Kind: "skipped-file", Subject: where, Value: []byte(portable), Text: text,
+		Kind: "skipped-file", Subject: where, Value: fileText(path), Text: text,
 		Remedy: "if it has Consul settings, convert it to HCL or JSON; otherwise, move it out of the directory",
 	})
+}
+
+// fileText returns a file's contents for the name of a difference, which must be the same in a Windows checkout. It
+// is empty if the file can't be read.
+func fileText(path string) string {
+	contents, _ := fileLimit.ReadRegularFile(path)
+
+	return strings.ReplaceAll(strings.TrimPrefix(string(contents), "\ufeff"), "\r\n", "\n")
 }
 
 // notedDifferences returns the differences that were found while the input was read and converted.

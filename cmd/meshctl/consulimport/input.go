@@ -115,8 +115,7 @@ func (in *Input) readTree(root, prefix string, seen map[string]bool) error {
 		case hidden || entry.IsDir():
 		case (ext == ".yaml" || ext == ".yml") && hasKubernetesIntentions(path):
 			// Its kind is enough to report it as dropped authorization, like the same resource in JSON.
-			contents, _ := fileLimit.ReadRegularFile(path) // they distinguish the name of its difference
-			resource := consul.NewObject(object{"apiVersion": "consul.hashicorp.com", "kind": "ServiceIntentions", "spec": string(contents)})
+			resource := consul.NewObject(object{"apiVersion": "consul.hashicorp.com", "kind": "ServiceIntentions", "spec": fileText(path)})
 			unread = append(unread, document{Object: resource, where: where, folder: filepath.Dir(path)})
 		case ext != ".hcl" && ext != ".json":
 			in.notes = append(in.notes, skippedFile(path, where))
