@@ -322,7 +322,7 @@ interop-otel: #: the OpenTelemetry Collector, Python's SDK and HAProxy 3 (root)
 	$(SUITE) -v ./tests/interop/otel
 
 .PHONY: interop-consul
-interop-consul: setup #: the import and the API next to a real Consul, with Envoy, Traefik, Prometheus and consul-template
+interop-consul: setup #: the import and the API next to a real Consul, with Envoy, Traefik, Prometheus and consul-template; FULL=1 imports 500 generated clusters
 	@tests/testutil/setup/tools.sh consul prometheus
 	$(SUITE) -v -p 1 $(CONSUL_PKGS)
 

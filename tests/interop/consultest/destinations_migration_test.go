@@ -12,6 +12,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 	"time"
 
@@ -21,11 +22,13 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/cmd/meshctl/consulimport"
+	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/server/client"
 	ct "github.com/meshd/meshd/tests/interop/consultest"
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/consulcmd"
+	"github.com/meshd/meshd/tests/testutil/meshtest"
 )
 
 // A migration is a real Consul with some scenarios, and a real mesh that runs what meshctl imported from it.
@@ -204,7 +207,7 @@ func (m *migration) appliedPlan(at phase) clusters {
 	}
 
 	check.Retry(m.t, "the proxy applies its configuration", func() error {
-		for name, cluster := range m.plan() {
+		for name, cluster := range proxyPlan(m.t, m.host.Host) {
 			if cluster.Protocol == catalog.ProtocolAuto && cluster.Denied == "" {
 				return fmt.Errorf("the agent hasn't received %s", name)
 			}
@@ -218,21 +221,24 @@ func (m *migration) appliedPlan(at phase) clusters {
 		return err
 	})
 
-	return m.plan()
+	return proxyPlan(m.t, m.host.Host)
 }
 
-func (m *migration) plan() clusters {
+// proxyPlan returns the clusters that a host's agent has computed for its proxy.
+func proxyPlan(t *testing.T, host *meshtest.Host) clusters {
+	t.Helper()
+
 	dial := func(context.Context, string, string) (net.Conn, error) {
-		return net.Dial("unix", m.host.Machine.Path("agent.sock"))
+		return net.Dial("unix", host.Machine.Path("agent.sock"))
 	}
 	agent := http.Client{Transport: &http.Transport{DisableKeepAlives: true, DialContext: dial}}
 
 	response, err := agent.Get("http://agent/v1/agent/debug/plan")
-	ct.Check(m.t, err)
+	ct.Check(t, err)
 	defer response.Body.Close() //nolint:errcheck // only read
 
 	var plan proxy.Config
-	ct.Check(m.t, json.NewDecoder(response.Body).Decode(&plan))
+	ct.Check(t, json.NewDecoder(response.Body).Decode(&plan))
 
 	byName := clusters{}
 	for _, cluster := range plan.Clusters {
@@ -242,9 +248,9 @@ func (m *migration) plan() clusters {
 	return byName
 }
 
-// call sends a request through the proxy, and returns the ID of the instance that responded, or noInstance.
-func (m *migration) call(service string, p probe) string {
-	target := url.URL{Scheme: "http", Host: fmt.Sprint("127.0.0.1:", m.ports[service]), Path: p.path, RawQuery: p.query}
+// send sends a request to an upstream, and returns the ID of the instance that responded, or noInstance.
+func send(address string, p probe) string {
+	target := url.URL{Scheme: "http", Host: address, Path: p.path, RawQuery: p.query}
 
 	request := check.Must(http.NewRequest(p.method, target.String(), http.NoBody))
 	if p.group != "" {
@@ -267,25 +273,24 @@ func (m *migration) call(service string, p probe) string {
 }
 
 func defaultName(service string) catalog.Name {
-	return catalog.Name{Namespace: catalog.DefaultNamespace, Name: service}
+	return catalog.Name{Namespace: catalog.DefaultNamespace, Name: consul.Label(service)}
 }
 
 // clusters are a proxy's clusters, by name.
 type clusters map[string]proxy.Cluster
 
-// targetInstances lists the instances of each of a router's targets.
+// targetInstances lists the instances of each of a router's targets, each as often as its weight says.
 type targetInstances [][]string
 
 // Usable implements traffic.Health.
 func (all targetInstances) Usable(target int) bool { return len(all[target]) > 0 }
 
-// destinations runs the proxy's router for every value of its random draw, so the shares are exact.
-func (all clusters) destinations(t *testing.T, s *scenario, service string, p probe) destinations {
-	t.Helper()
-
-	cluster, ok := all[proxy.ClusterName(defaultName(s.caller), defaultName(service), catalog.DefaultPort)]
+// destinations runs the proxy's router for every value of its random draw, so the shares are exact. The result is
+// empty if the proxy has no cluster for the service.
+func (all clusters) destinations(caller, service string, p probe) destinations {
+	cluster, ok := all[proxy.ClusterName(defaultName(caller), defaultName(service), catalog.DefaultPort)]
 	if !ok {
-		t.Fatalf("the proxy has no cluster for %s", service)
+		return destinations{}
 	}
 	if cluster.Denied != "" {
 		return destinations{noInstance: 1}
@@ -297,7 +302,7 @@ func (all clusters) destinations(t *testing.T, s *scenario, service string, p pr
 	for i, target := range router.Targets {
 		for _, endpoint := range all[cluster.ClusterOf(target)].Endpoints {
 			if endpoint.In(target.Subset) {
-				instances[i] = append(instances[i], endpoint.Instance)
+				instances[i] = append(instances[i], slices.Repeat([]string{endpoint.Instance}, max(1, endpoint.Weight))...)
 			}
 		}
 	}

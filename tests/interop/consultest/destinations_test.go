@@ -13,19 +13,29 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	ct "github.com/meshd/meshd/tests/interop/consultest"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 // seedsPerMigration is how many scenarios share one Consul and one mesh.
 const seedsPerMigration = 4
 
-// TestImportedDestinations generates routers, splitters, resolvers and registrations, imports them from a real Consul
-// into a real mesh, and compares the share of each request's traffic that each instance receives.
+// TestImportedDestinations generates configurations, imports them from a real Consul into a real mesh, and compares
+// the two systems.
 func TestImportedDestinations(t *testing.T) {
+	t.Parallel()
+
+	t.Run("routes", testImportedRoutes)
+	t.Run("hosts", testImportedHosts)
+}
+
+// testImportedRoutes generates routers, splitters, resolvers and registrations, and compares the share of each
+// request's traffic that each instance receives. The report must announce every difference.
+func testImportedRoutes(t *testing.T) {
 	t.Parallel()
 
 	total := score{excused: map[string]int{}}
 
-	for batch := range slices.Chunk(consulSeeds(t), seedsPerMigration) {
+	for batch := range slices.Chunk(consulSeeds(t, check.Size("1-8", "1-100")), seedsPerMigration) {
 		t.Run(fmt.Sprintf("seeds %d-%d", batch[0], batch[len(batch)-1]), func(t *testing.T) {
 			m := startMigration(t, batch)
 			total.compare(t, m, imported)
@@ -40,10 +50,10 @@ func TestImportedDestinations(t *testing.T) {
 }
 
 // consulSeeds reads CONSUL_SEEDS, such as "7" or "1-100".
-func consulSeeds(t *testing.T) (seeds []uint64) {
+func consulSeeds(t *testing.T, fallback string) (seeds []uint64) {
 	t.Helper()
 
-	text := cmp.Or(os.Getenv("CONSUL_SEEDS"), "1-8")
+	text := cmp.Or(os.Getenv("CONSUL_SEEDS"), fallback)
 	from, to, _ := strings.Cut(text, "-")
 
 	first, errFirst := strconv.ParseUint(from, 10, 32)
@@ -109,8 +119,8 @@ func (s *score) compare(t *testing.T, m *migration, at phase) {
 				name := fmt.Sprintf("%s, %s %v", at, service.name, request)
 				branches := consulBranches(response.Chain, request)
 
-				got := plan.destinations(t, scenario, service.name, request)
-				if reached := m.call(service.name, request); got[reached] == 0 {
+				got := plan.destinations(scenario.caller, service.name, request)
+				if reached := send(fmt.Sprint("127.0.0.1:", m.ports[service.name]), request); got[reached] == 0 {
 					t.Errorf("%s: a call reached %s, but the proxy's configuration has %v", name, reached, got)
 				}
 
