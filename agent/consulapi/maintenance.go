@@ -97,7 +97,7 @@ func awaitMaintenance(ctx context.Context, services *source.Set, key string, ena
 		changed := services.Changed()
 
 		service, exists := services.Snapshot().Service(key)
-		if !exists || (service.Maintenance != "") == enabled {
+		if !exists || (service.Maintenance != "" && !service.OnlyNodeMaintenance) == enabled {
 			return nil
 		}
 

@@ -1,6 +1,7 @@
 package source
 
 import (
+	"cmp"
 	"log/slog"
 	"maps"
 
@@ -13,9 +14,10 @@ const maintenanceFile = "maintenance.json"
 type maintenance struct {
 	// Reason is empty once the maintenance has ended.
 	Reason string `json:"reason,omitempty"`
-	// Imported is set if the file started it, and OfNode if the whole node was in maintenance in Consul.
+	// Imported is set if the file started it.
 	Imported bool `json:"imported,omitzero"`
-	OfNode   bool `json:"of_node,omitzero"`
+	// NodeReason is set while the maintenance that the whole node had in Consul lasts.
+	NodeReason string `json:"node_reason,omitempty"`
 }
 
 // maintenanceSet records maintenance modes by Key. A file can start a maintenance only if its service has no record, so
@@ -52,8 +54,10 @@ func (m *maintenanceSet) change(key string, next func(current maintenance, known
 		}
 
 		(*all)[key] = updated
+
+		reason := cmp.Or(updated.Reason, updated.NodeReason)
 		m.log.Info("maintenance mode changed", slog.String("instance", key),
-			slog.Bool("enabled", updated.Reason != ""), slog.String("reason", updated.Reason))
+			slog.Bool("enabled", reason != ""), slog.String("reason", reason))
 
 		return true
 	})
@@ -63,8 +67,8 @@ func (m *maintenanceSet) change(key string, next func(current maintenance, known
 func (m *maintenanceSet) readFile(file *Service) {
 	d := &file.Definition
 
-	reason := d.Meta[consul.MetaMaintenance]
-	if !file.Lasting || reason == "" {
+	reason, nodeReason := d.Meta[consul.MetaMaintenance], d.Meta[consul.MetaNodeMaintenance]
+	if !file.Lasting || reason == "" && nodeReason == "" {
 		return
 	}
 
@@ -72,10 +76,12 @@ func (m *maintenanceSet) readFile(file *Service) {
 		switch {
 		case reason == consul.MaintenanceEnded && (current.Imported || !known):
 			return maintenance{Imported: true}
+		case reason == consul.MaintenanceEnded:
+			return maintenance{Reason: current.Reason}
 		case known:
 			return current
 		default:
-			return maintenance{Reason: reason, Imported: true, OfNode: d.Meta[consul.MetaNodeMaintenance] == "true"}
+			return maintenance{Reason: reason, Imported: true, NodeReason: nodeReason}
 		}
 	})
 
@@ -90,8 +96,10 @@ func (m *maintenanceSet) apply(s *Service) {
 		return
 	}
 
-	if current, _ := m.get(Key(s.Definition)); current.Reason != "" {
-		s.Drain, s.Maintenance = true, current.Reason
+	current, _ := m.get(Key(s.Definition))
+	if reason := cmp.Or(current.Reason, current.NodeReason); reason != "" {
+		s.Drain, s.Maintenance = true, reason
+		s.OnlyNodeMaintenance = current.Reason == ""
 	}
 }
 
@@ -103,7 +111,7 @@ func (s *Set) StartMaintenance(key, reason string) error {
 	})
 }
 
-// EndMaintenance ends the maintenance that StartMaintenance or a file started, if any.
+// EndMaintenance ends the maintenance that StartMaintenance or a file started, if any, but not the node's.
 func (s *Set) EndMaintenance(key string) error {
 	return s.changeMaintenance(key, func(maintenance) maintenance { return maintenance{} })
 }
@@ -125,14 +133,17 @@ func (s *Set) EndNodeMaintenance() error {
 
 	s.maintenance.view(func(all map[string]maintenance) {
 		for key, current := range all {
-			if current.OfNode {
+			if current.NodeReason != "" {
 				keys = append(keys, key)
 			}
 		}
 	})
 
 	for _, key := range keys {
-		s.maintenance.change(key, func(maintenance, bool) maintenance { return maintenance{} })
+		s.maintenance.change(key, func(current maintenance, _ bool) maintenance {
+			current.NodeReason = ""
+			return current
+		})
 	}
 
 	defer s.Refresh()
@@ -143,7 +154,12 @@ func (s *Set) EndNodeMaintenance() error {
 func (s *Set) changeMaintenance(key string, next func(maintenance) maintenance) error {
 	defer s.Refresh()
 
-	s.maintenance.change(key, func(current maintenance, _ bool) maintenance { return next(current) })
+	s.maintenance.change(key, func(current maintenance, _ bool) maintenance {
+		updated := next(current)
+		updated.NodeReason = current.NodeReason
+
+		return updated
+	})
 
 	return s.maintenance.save()
 }

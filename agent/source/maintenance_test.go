@@ -72,9 +72,13 @@ func TestImportedMaintenanceAppliesToTheRegistration(t *testing.T) {
 
 func TestImportedNodeMaintenance(t *testing.T) {
 	onHost(t, func(h *host) {
-		file := fileInMaintenance("new disks")
-		file.Definition.Meta[consul.MetaNodeMaintenance] = "true"
+		file := fileInMaintenance("backup")
+		file.Definition.Meta[consul.MetaNodeMaintenance] = "new disks"
 		h.files.has(file)
+		h.want("pg.yaml drains")
+
+		check.NoError(h.t, h.set.EndMaintenance(pgKey))
+		h.restart()
 		h.want("pg.yaml drains")
 
 		check.NoError(h.t, h.set.EndNodeMaintenance())

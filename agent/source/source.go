@@ -99,6 +99,8 @@ type Service struct {
 	Drain bool `json:"drain,omitzero"`
 	// Maintenance is the reason for Drain if the Set has put the instance in maintenance. Sources don't set it.
 	Maintenance string `json:"-"`
+	// OnlyNodeMaintenance is set if Maintenance comes from the node that the service was imported from.
+	OnlyNodeMaintenance bool
 	// Published maps the application's ports, by PortKey, to the host:port at which the platform publishes them. An empty or
 	// unspecified host stands for the node's address.
 	Published map[string]string `json:"published,omitempty"`

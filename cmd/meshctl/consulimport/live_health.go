@@ -42,38 +42,40 @@ func (t *translator) importHealth(h *host) {
 			t.reportSidecarMaintenance(n, id)
 		}
 
-		if markers := maintenanceMarkers(checks, complete); markers != nil {
+		if markers := maintenanceMarkers(checks, complete); len(markers) > 0 {
 			h.maintenance[i] = markers
 			t.Notes = append(t.Notes, Note{
 				Effect: Changed, Where: "node/" + n.name, Field: "service " + i.ID,
 				Text: fmt.Sprintf("starts in maintenance (%s), and gets no calls until you end that on its host",
-					markers[consul.MetaMaintenance]),
+					cmp.Or(markers[consul.MetaMaintenance], markers[consul.MetaNodeMaintenance])),
 			})
 		}
 	}
 }
 
-// maintenanceMarkers returns the metadata that puts an instance in maintenance, or nil. checks are all that apply to
+// maintenanceMarkers returns the metadata that puts an instance in maintenance, if any. checks are all that apply to
 // it in Consul, and complete says whether all of them were imported.
 func maintenanceMarkers(checks []liveCheck, complete bool) map[string]string {
-	ofService := slices.DeleteFunc(slices.Clone(checks), func(c liveCheck) bool { return c.ServiceID == "" })
-	if reason, found := maintenanceIn(ofService); found {
-		return map[string]string{consul.MetaMaintenance: reason}
+	markers := map[string]string{}
+
+	ofNode := slices.DeleteFunc(slices.Clone(checks), func(c liveCheck) bool { return c.ServiceID != "" })
+	if reason, found := maintenanceIn(ofNode); found {
+		markers[consul.MetaNodeMaintenance] = reason
 	}
 
+	ofService := slices.DeleteFunc(slices.Clone(checks), func(c liveCheck) bool { return c.ServiceID == "" })
 	failing := slices.IndexFunc(checks, func(c liveCheck) bool {
 		return c.isFailing() && !c.isMaintenance() && !c.isSidecarDefault()
 	})
-	if failing >= 0 && !complete {
+
+	if reason, found := maintenanceIn(ofService); found {
+		markers[consul.MetaMaintenance] = reason
+	} else if failing >= 0 && !complete {
 		reason := fmt.Sprintf("check %q was failing in Consul, and not all checks were imported", checks[failing].CheckID)
-		return map[string]string{consul.MetaMaintenance: oneLine(reason)}
+		markers[consul.MetaMaintenance] = oneLine(reason)
 	}
 
-	if reason, found := maintenanceIn(checks); found {
-		return map[string]string{consul.MetaMaintenance: reason, consul.MetaNodeMaintenance: "true"}
-	}
-
-	return nil
+	return markers
 }
 
 // maintenanceIn returns the reason of the first check that represents maintenance mode.
