@@ -5,11 +5,13 @@ package consultest_test
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
 	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -29,7 +31,9 @@ type referenceConsul struct {
 	// configDir has the agent's configuration file.
 	configDir string
 	envoy     *net.TCPAddr
-	stop      func()
+	// settings are those that the agent was started with.
+	settings    object
+	start, stop func()
 }
 
 // An expectation is how Consul treats a cluster in one phase.
@@ -61,7 +65,8 @@ func startReferenceConsul(t *testing.T) *referenceConsul {
 
 	consul := ct.RealConsul(t, consulcmd.Packaged, "-bind", nodeAddress, "-config-dir", r.configDir)
 	r.address = consul.Address
-	r.stop = consul.Stop
+	r.start = consul.Start
+	r.stop = func() { consul.Stop() } // each start replaces it
 	r.directory = directory{client: ct.SDK(t, consul.Address, ""), dns: consul.DNS}
 
 	return r
@@ -76,6 +81,14 @@ func writeJSON(t *testing.T, path string, value any) {
 
 // load replaces the previous cluster. It writes all of the configuration to dir, as an operator would keep it.
 func (r *referenceConsul) load(c *cluster, dir string) (unload func()) {
+	// The agent's API doesn't show reloaded settings.
+	if !maps.EqualFunc(r.settings, c.settings, reflect.DeepEqual) {
+		r.settings = c.settings
+		r.stop()
+		writeJSON(r.t, filepath.Join(r.configDir, "agent.json"), c.settings)
+		r.start()
+	}
+
 	intentions := slices.Clone(c.intentions)
 	if deniesByDefault(c.seed) {
 		intentions = append(intentions, object{"SourceName": "*", "DestinationName": "*", "Action": api.IntentionActionDeny})
@@ -174,7 +187,10 @@ func (r *referenceConsul) settled(c *cluster, at phase) error {
 	for _, w := range c.workloads {
 		// An alias may or may not have noticed the node's checks, which apply to the sidecar anyway.
 		alias := local["service:"+w.id+"-sidecar-proxy:2"]
-		if alias == nil || c.nodeMaintenance || c.nodeCheck != nil && alias.Status == c.nodeCheck.health[changed] && at == changed {
+		if alias == nil || w.unaliased || c.nodeMaintenance {
+			continue
+		}
+		if c.nodeCheck != nil && at == changed && alias.Status == c.nodeCheck.health[changed] {
 			continue
 		}
 

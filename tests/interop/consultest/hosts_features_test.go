@@ -90,7 +90,9 @@ func unsupportedFeatures() []feature {
 				subset.Filter = `Service.Meta.version matches "^v[12]$"`
 			})
 		}},
-		{"warning weight", 4, func(c *cluster) bool { return c.setWeights(object{"passing": 10, "warning": 1}) }},
+		{"warning weight", 4, func(c *cluster) bool {
+			return c.setWeights(object{"passing": 10, "warning": c.random.IntN(2)})
+		}},
 		{"large weight", 3, func(c *cluster) bool { return c.setWeights(object{"passing": 120, "warning": 120}) }},
 		{"tagged addresses", 3, func(c *cluster) bool {
 			return c.someWorkloads(anyWorkload, func(w *workload) {
@@ -114,6 +116,9 @@ func unsupportedFeatures() []feature {
 		}},
 		{"deny on a routed name", 6, func(c *cluster) bool { return c.addDeniedCaller("cron", true) }},
 		{"upstream in another datacenter", 3, func(c *cluster) bool { return c.setUpstream("datacenter", "dc2") }},
+		{"sidecar without an alias check", 4, func(c *cluster) bool {
+			return c.someWorkloads(hasChecks, func(w *workload) { w.unaliased = true })
+		}},
 	}
 }
 

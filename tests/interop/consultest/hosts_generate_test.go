@@ -68,6 +68,8 @@ type workload struct {
 	maintenance   map[phase]bool
 	// sidecarFails gives the sidecar a critical check of its own.
 	sidecarFails bool
+	// unaliased omits the check that makes the sidecar follow its service's health.
+	unaliased bool
 }
 
 // A caller is a workload with an upstream for each of the cluster's services.
@@ -282,6 +284,9 @@ func (w *workload) definitions(envoy *net.TCPAddr) []object {
 	checks := []object{
 		{"name": "Connect Sidecar Listening", "tcp": envoy.String(), "interval": "10s", "status": api.HealthPassing},
 		{"name": "Connect Sidecar Aliasing " + w.id, "alias_service": w.id},
+	}
+	if w.unaliased {
+		checks[1] = merged(checks[0], object{"name": "Listening"})
 	}
 	if w.sidecarFails {
 		checks = append(checks, object{"name": "Ready", "ttl": "1h"})
