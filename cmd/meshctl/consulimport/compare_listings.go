@@ -93,12 +93,15 @@ func compareListing(instance *member, file catalog.Definition, exists bool) (all
 		return all
 	}
 
+	weight := max(1, file.Weight)
+	weights := cmp.Or(consul.ListedOf(consul.FileListing(file)).Weights, api.AgentWeights{Passing: weight, Warning: weight})
+
 	compare("Name", listed.Service, cmp.Or(file.Meta[consul.MetaApplication], file.Meta[consul.MetaName], file.Name))
 	compare("ID", listed.ID, cmp.Or(file.Meta[consul.MetaID], file.InstanceID()))
 	compare("Address", strings.TrimSuffix(listed.Address, "."), strings.TrimSuffix(listedAddress(file), "."))
 	compare("Port", consulPorts(listed), meshPorts(file))
 	compare("Tags", tagSet(listed.Tags), tagSet(file.Tags))
-	compare("Weights", listed.Weights.Passing, max(1, file.Weight))
+	compare("Weights", listed.Weights.Passing, weights.Passing)
 
 	missing := maps.Clone(listed.Meta)
 	maps.DeleteFunc(missing, func(key, value string) bool { return file.Meta[key] == value })
@@ -112,7 +115,7 @@ func compareListing(instance *member, file catalog.Definition, exists bool) (all
 		compare("TaggedAddresses."+tag, tagged, api.ServiceAddress{Address: listed.Address, Port: listed.Port})
 	}
 
-	if listed.Weights.Warning != listed.Weights.Passing && canWarn(file) {
+	if listed.Weights.Warning != weights.Warning && canWarn(file) {
 		add("Weights.Warning", listed.Weights, "the instance keeps its full weight while a check is in the warning state",
 			"make its checks fail instead of warn")
 	}
@@ -148,7 +151,7 @@ func meshPorts(file catalog.Definition) (ports []int) {
 	}
 
 	if len(ports) == 0 {
-		return []int{int(file.Port)}
+		return []int{cmp.Or(consul.ListedOf(consul.FileListing(file)).Port, int(file.Port))}
 	}
 
 	return ports
@@ -172,6 +175,7 @@ func (c *outcomeComparison) compareShares(name catalog.Name, members []*member) 
 	var first [2]int
 
 	weights, proportional := map[string][2]int{}, true
+	stopsCalls := false // a warning weight of 0 matters even for a single instance
 
 	for _, instance := range members {
 		file, exists := c.files[instance.key]
@@ -184,16 +188,17 @@ func (c *outcomeComparison) compareShares(name catalog.Name, members []*member) 
 		weights[instance.label] = both
 
 		shrinks := instance.sidecarWeights.Warning != both[0] && canWarn(file)
+		stopsCalls = stopsCalls || shrinks && instance.sidecarWeights.Warning == 0
 		proportional = proportional && !shrinks && both[0]*first[1] == both[1]*first[0]
 	}
 
-	if proportional || len(weights) < 2 {
+	if proportional || len(weights) < 2 && !stopsCalls {
 		return nil
 	}
 
 	return []Unknown{unknownOf("service "+name.Short(), "Weights", consul.Difference{
 		Kind: "shares", Subject: name.Short(), Value: weights,
-		Text:   "Consul divides its calls by the sidecars' weights, and the mesh by the services' passing weights",
+		Text:   "Consul divides its calls by the sidecars' weights, and the mesh by the one weight in each service file",
 		Remedy: "set weight in each service file to the share that the instance should get",
 	})}
 }

@@ -2,6 +2,7 @@ package consulimport
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
 	"path/filepath"
 	"slices"
@@ -35,6 +36,9 @@ type host struct {
 type instance struct {
 	consul.Service
 	from consul.Object
+	// sidecars are the definitions of its sidecars, and movedChecks is the number of Checks that came from them.
+	sidecars    []consul.Object
+	movedChecks int
 }
 
 // listedMeta returns the instance's metadata, with the keys that make the Consul API list it as Consul did.
@@ -58,16 +62,48 @@ func (i *instance) listedMeta() map[string]string {
 		markers[consul.MetaAddress] = i.Address
 	}
 
+	maps.Copy(markers, i.listedNumbers())
+
 	if len(markers) == 0 {
 		return d.Meta
 	}
 
 	meta := consul.FitMeta(d.Meta, markers)
 	if len(meta) < len(d.Meta)+len(markers) {
-		i.from.Change("Meta", "some metadata doesn't fit, so the Consul API may list another name, ID or address")
+		i.from.Change("Meta", "some metadata doesn't fit, so the Consul API may list another name, ID, address, port or weight")
 	}
 
 	return meta
+}
+
+// listedNumbers returns the keys that keep the service's own port and weights in the catalog, where its sidecar has
+// replaced them or the mesh can't hold them.
+func (i *instance) listedNumbers() map[string]string {
+	markers := map[string]string{}
+	if i.from.Has("Kind") { // only its sidecar is defined
+		return markers
+	}
+
+	d := i.Definition
+	if port := i.from.Port("Port"); port != 0 && d.Port != 0 && port != d.Port {
+		markers[consul.MetaPort] = fmt.Sprint(port)
+	}
+
+	weights, weight := readWeights(i.from), max(1, d.Weight)
+	if weights.Passing != weight || weights.Warning != weight {
+		markers[consul.MetaWeights] = fmt.Sprintf("%d,%d", weights.Passing, weights.Warning)
+	}
+
+	return markers
+}
+
+// addSidecar records a sidecar, if it exists, and takes its weight. In Consul, that decides the instance's share of
+// mesh calls, and isn't inherited from the service.
+func (i *instance) addSidecar(sidecar consul.Object) {
+	if sidecar.Exists() {
+		i.sidecars = append(i.sidecars, sidecar)
+		i.Definition.Weight = consul.ReadWeight(sidecar.Object("Weights"))
+	}
 }
 
 // A placement is an instance together with its node.
@@ -166,10 +202,13 @@ func (t *translator) readHost(h *host) {
 		case h.meta["external-node"] == "true":
 			o.Drop("", `external services have no agent: use catalog "consul" to sync them into the mesh`)
 		case n < len(h.services):
-			add(&instance{consul.ReadConfiguredService(o, t.name), o})
+			add(&instance{Service: consul.ReadConfiguredService(o, t.name), from: o})
 		default:
-			add(&instance{consul.ReadService(o, t.name), o})
+			add(&instance{Service: consul.ReadService(o, t.name), from: o})
 		}
+	}
+	for _, i := range h.instances {
+		i.addSidecar(i.from.Object("Connect").Object("SidecarService"))
 	}
 	for _, o := range proxies {
 		proxy := o.Object("Proxy")
@@ -179,14 +218,17 @@ func (t *translator) readHost(h *host) {
 			i = cmp.Or(byName[name], i)
 		}
 		if i == nil { // Consul needs only the proxy
-			i = add(&instance{consul.ReadService(consul.NewObject(object{"Name": name, "ID": id, "Namespace": o.Text("Namespace")}), t.name), o})
+			service := consul.NewObject(object{"Name": name, "ID": id, "Namespace": o.Text("Namespace")})
+			i = add(&instance{Service: consul.ReadService(service, t.name), from: o})
 			i.Definition.Meta, i.Definition.Tags = o.Map("Meta"), o.Texts("Tags")
 		}
-		o.Skip("Name", "Service", "Port", "Address", "Check", "Checks", "Tags", "Meta", "Weights")
+		o.Skip("Name", "Service", "Port", "Address", "Check", "Checks", "Tags", "Meta")
 		i.ReadProxy(proxy, t.name)
+		i.addSidecar(o)
 		i.readSidecarChecks(o)
 	}
 	h.importChecks(byID)
+	h.reportUnaliasedSidecars()
 	t.importHealth(h)
 }
 

@@ -36,7 +36,11 @@ func (c liveCheck) isMaintenance() bool {
 // isSidecarDefault reports whether Consul added the check to a sidecar. The mesh follows the health of the service
 // and of its own proxy instead.
 func (c liveCheck) isSidecarDefault() bool {
-	return c.Name == "Connect Sidecar Listening" || strings.HasPrefix(c.Name, "Connect Sidecar Aliasing ")
+	return c.Name == "Connect Sidecar Listening" || c.isDefaultAlias()
+}
+
+func (c liveCheck) isDefaultAlias() bool {
+	return strings.HasPrefix(c.Name, "Connect Sidecar Aliasing ")
 }
 
 // needsDefinition reports whether a user defined the check.

@@ -187,14 +187,16 @@ func TestVerifyFindsOutdatedHealth(t *testing.T) {
 		checked = `{"Node": "vm1", "ServiceID": "api", "CheckID": "x", "Status": "passing",
 			"Definition": {"TCP": "localhost:8080", "Interval": "1s"}}`
 		resting = `{"Node": "vm1", "ServiceID": "api", "CheckID": "_service_maintenance:api", "Status": "critical"}`
+		alias   = `{"Node": "vm1", "ServiceID": "api-sidecar-proxy", "CheckID": "alias", "Status": "passing",
+			"Name": "Connect Sidecar Aliasing api"}`
 	)
 
 	states := [][]string{nil, {checked}, {resting}, {strings.Replace(checked, "8080", "8081", 1)}}
 
 	for i, then := range states {
 		for j, now := range states {
-			result := importLiveHealth(t, now, "")
-			result.Definitions = importLiveHealth(t, then, "").Definitions
+			result := importLiveHealth(t, append(now, alias), "")
+			result.Definitions = importLiveHealth(t, append(then, alias), "").Definitions
 
 			if v := verified(t, result); v.Failed() != (i != j) {
 				t.Errorf("imported %s, verified %s: got %+v", then, now, v)

@@ -163,6 +163,7 @@ func TestVerifyReportsUnknowns(t *testing.T) {
 		resolver = `Kind = "service-resolver", Name = "api", `
 		extAuthz = `EnvoyExtensions = [{ Name = "builtin/ext-authz", Required = true }]`
 		sidecar  = `service { name = "api", id = %q, port = 80, connect { sidecar_service { proxy { %s } } } }`
+		checked  = `service { name = "api", port = 81, check { ttl = "5s" }, connect { sidecar_service { %s } } }`
 	)
 	for _, tt := range []struct{ marks, text string }{
 		{"", defaults + `Meta { team = "a" }, EnvoyExtensions = [{ Name = "builtin/otel-access-logging" }]`},
@@ -185,13 +186,19 @@ func TestVerifyReportsUnknowns(t *testing.T) {
 		{"?", `service { name = "db", port = 81 }, ` + fmt.Sprintf(sidecar, "a", `upstreams { destination_name = "db", local_bind_port = 9000 }`)},
 		{"?", fmt.Sprintf(sidecar, "a", `upstreams { destination_name = "db", local_bind_port = 9000, datacenter = "dc2" }`)},
 		{"", `datacenter = "dc2", ` + fmt.Sprintf(sidecar, "a", `upstreams { destination_name = "db", local_bind_port = 9000, datacenter = "dc2" }`)},
-		{"?", fmt.Sprintf(sidecar, "a", `local_service_port = 81`)},
+		{"", fmt.Sprintf(sidecar, "a", `local_service_port = 81`)},
 		{"", `service { name = "db", port = 81, address = "10.0.0.1", connect { sidecar_service {} } }`},
 		{"?", `service { name = "db", port = 81, tagged_addresses { lan_ipv6 { address = "fd00::1", port = 81 } } }`},
-		{"?", `service { name = "db", port = 81, weights { passing = 200, warning = 200 } }`},
+		{"", `service { name = "db", port = 81, weights { passing = 200, warning = 200 } }`},
 		{"", `service { name = "db", port = 81, weights { passing = 5 }, check { tcp = "localhost:81", interval = "5s" } }`},
-		{"?", `service { name = "db", port = 81, weights { passing = 5 }, check { ttl = "5s" } }`},
-		{"?", fmt.Sprintf(sidecar, "a", "") + `, service { name = "api", port = 81, weights { passing = 5 }, connect { sidecar_service {} } }`},
+		{"", `service { name = "db", port = 81, weights { passing = 5 }, check { ttl = "5s" } }`},
+		{"", fmt.Sprintf(sidecar, "a", "") + `, service { name = "api", port = 81, weights { passing = 5 }, connect { sidecar_service {} } }`},
+		{"?", fmt.Sprintf(sidecar, "a", "") + ", " + fmt.Sprintf(checked, `weights { passing = 200, warning = 200 }`)},
+		{"?", fmt.Sprintf(checked, `weights { passing = 1, warning = 0 }`)},
+		{"", fmt.Sprintf(checked, ``)},
+		{"", fmt.Sprintf(checked, `checks = [{ name = "a", alias_service = "api" }, { name = "b", tcp = ":21000", interval = "9s" }]`)},
+		{"?", fmt.Sprintf(checked, `checks = [{ name = "b", tcp = ":21000", interval = "9s" }]`)},
+		{"", resolver + `DefaultSubset = "a", Subsets { a {} }, Failover { a { Service = "b" }, "*" { Service = "unused" } }`},
 		{"?", fmt.Sprintf(sidecar, "a", `upstreams { destination_name = "db", local_bind_port = 9000, config { passive_health_check { enforcing_consecutive_5xx = 0 } } }`)},
 		{"", `Kind = "mesh", TLS { Incoming { TLSMinVersion = "TLSv1_2" } }`},
 		{"", `dns_config { only_passing = false }, domain = "consul", server = false`},

@@ -1,6 +1,7 @@
 package consulimport
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 
@@ -22,6 +23,11 @@ func (r *Result) Requirements() (notes []Note) {
 	if slices.ContainsFunc(definitions, startsInMaintenance) {
 		add("service files", "some instances start in maintenance, so their hosts need an agent newer than 0.6.0: "+
 			"older agents send them calls")
+	}
+
+	if slices.ContainsFunc(definitions, listsOtherNumbers) {
+		add("service files", "some instances are listed with another port or weight than mesh calls use, "+
+			"so their hosts need an agent newer than 0.6.0: older agents list the mesh's")
 	}
 
 	if slices.ContainsFunc(definitions, hasConsulCheckFields) {
@@ -53,8 +59,12 @@ func hasConsulCheckFields(d catalog.Definition) bool {
 
 func isReplaceable(d catalog.Definition) bool { return d.Meta[consul.MetaReplaceable] == "true" }
 
+func listsOtherNumbers(d catalog.Definition) bool {
+	return d.Meta[consul.MetaPort] != "" || d.Meta[consul.MetaWeights] != ""
+}
+
 func startsInMaintenance(d catalog.Definition) bool {
-	reason := d.Meta[consul.MetaMaintenance]
+	reason := cmp.Or(d.Meta[consul.MetaMaintenance], d.Meta[consul.MetaNodeMaintenance])
 	return reason != "" && reason != consul.MaintenanceEnded
 }
 

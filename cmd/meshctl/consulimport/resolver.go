@@ -18,6 +18,7 @@ func (t *translator) servicePolicy(name catalog.Name, o consul.Object, route tra
 		t.subset(&p, subset, subsets.Object(subset))
 	}
 	t.failover(&p, o, route)
+	t.skipUnusedTargets(o)
 	balance(o.Object("LoadBalancer"), &p.Settings)
 	p.Zones = map[string]traffic.Zones{"failover": traffic.ZonesPrefer, "none": traffic.ZonesOff}[o.Object("PrioritizeByLocality").Text("Mode")]
 	if p.Zones == traffic.ZonesPrefer {
@@ -28,6 +29,28 @@ func (t *translator) servicePolicy(name catalog.Name, o consul.Object, route tra
 	}
 	if len(p.Subsets)+len(p.Failover) > 0 || p.HasRules() || p.Timeouts != (traffic.Timeouts{}) || p.Balance != "" || p.Zones != "" {
 		t.emit("service_policy", name, p)
+	}
+}
+
+// skipUnusedTargets marks a resolver's redirect and failover targets as read. Those that no call can reach, such as a
+// redirect behind a splitter, aren't translated, and that changes nothing.
+func (t *translator) skipUnusedTargets(resolver consul.Object) {
+	targets := []consul.Object{resolver.Object("Redirect")}
+
+	failover := resolver.Object("Failover")
+	for _, subset := range failover.Keys() {
+		entry := failover.Object(subset)
+		if listed := entry.Objects("Targets"); len(listed) > 0 {
+			targets = append(targets, listed...)
+		} else {
+			targets = append(targets, entry)
+		}
+	}
+
+	for _, target := range targets {
+		if !t.isRemote(target) {
+			target.Skip("Service", "ServiceSubset", "Namespace")
+		}
 	}
 }
 

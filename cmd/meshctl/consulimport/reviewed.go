@@ -60,8 +60,8 @@ func harmlessSettings() []review {
 		{text: "configures the connections between sidecars, which the hosts' proxies replace", settings: `
 			config.bindaddress config.bindport config.handshaketimeoutms mesh.validateclusters
 			meshtls.tlsminversion meshtls.tlsmaxversion meshtls.ciphersuites sidecar.taggedaddresses`},
-		{text: "belongs to the sidecar's own catalog entry, which goes away; subsets and shares are compared with it",
-			settings: `sidecar.name sidecar.kind sidecar.tags sidecar.meta sidecar.weights.passing sidecar.weights.warning`},
+		{text: "belongs to the sidecar's own catalog entry, which goes away; subsets are compared with it",
+			settings: `sidecar.name sidecar.kind sidecar.tags sidecar.meta`},
 		{text: "has no effect without another setting, which is reported itself", settings: `
 			mesh.allowenablingpermissivemutualtls transparentproxy.outboundlistenerport
 			transparentproxy.dialeddirectly check.shell agent.dnsconfig.recursorstrategy

@@ -5,6 +5,8 @@ import (
 	"encoding/json"
 	"maps"
 	"slices"
+	"strconv"
+	"strings"
 
 	"github.com/hashicorp/consul/api"
 
@@ -76,16 +78,44 @@ func WithMaintenance(l catalog.Listing, reason string) catalog.Listing {
 
 // FileListing returns the listing of a service from a file. With consul_health, it is listed like a registration.
 func FileListing(d catalog.Definition) catalog.Listing {
-	if !d.ConsulHealth {
+	l := Listed{Port: markedPort(d), Weights: markedWeights(d)}
+
+	switch {
+	case d.ConsulHealth:
+		l.ID = cmp.Or(d.Meta[MetaID], d.InstanceID())
+		l.Checks = map[string]ListedCheck{}
+
+		for _, c := range d.Checks {
+			l.Checks[c.Name] = ListedCheck{ID: c.Name, Name: c.Name, Type: string(c.Kind())}
+		}
+	case l.Port == 0 && l.Weights.Passing == 0:
 		return catalog.Listing{}
 	}
 
-	l := Listed{ID: cmp.Or(d.Meta[MetaID], d.InstanceID()), Checks: map[string]ListedCheck{}}
-	for _, c := range d.Checks {
-		l.Checks[c.Name] = ListedCheck{ID: c.Name, Name: c.Name, Type: string(c.Kind())}
+	return l.Listing(d, d.Tags)
+}
+
+// markedPort returns the port in MetaPort, or 0 if that is missing or invalid.
+func markedPort(d catalog.Definition) int {
+	port, err := strconv.ParseUint(d.Meta[MetaPort], 10, 16)
+	if err != nil {
+		return 0
 	}
 
-	return l.Listing(d, d.Tags)
+	return int(port)
+}
+
+// markedWeights returns the weights in MetaWeights, or zero weights if those are missing or invalid.
+func markedWeights(d catalog.Definition) api.AgentWeights {
+	first, second, _ := strings.Cut(d.Meta[MetaWeights], ",")
+
+	passing, errPassing := strconv.ParseUint(first, 10, 16)
+	warning, errWarning := strconv.ParseUint(second, 10, 16)
+	if errPassing != nil || errWarning != nil || passing == 0 {
+		return api.AgentWeights{}
+	}
+
+	return api.AgentWeights{Passing: int(passing), Warning: int(warning)}
 }
 
 // maxTags is the number of tags that an instance can have.

@@ -18,6 +18,10 @@ const (
 	MetaID      = MetaPrefix + "id"
 	MetaAddress = MetaPrefix + "address"
 	MetaNative  = MetaPrefix + "native"
+	// MetaPort is the port that the catalog and DNS list for a service file, if mesh calls go to another.
+	MetaPort = MetaPrefix + "port"
+	// MetaWeights is "PASSING,WARNING": the weights that they list for a service file, if those differ from its weight.
+	MetaWeights = MetaPrefix + "weights"
 	// MetaApplication is the name that the catalog and DNS list, if the instance's sidecar served another name.
 	MetaApplication = MetaPrefix + "application"
 )
@@ -37,9 +41,9 @@ const (
 const (
 	// MetaMaintenance is the reason for the maintenance, or MaintenanceEnded.
 	MetaMaintenance = MetaPrefix + "maintenance"
-	// MetaNodeMaintenance is "true" if the whole node was in maintenance, so that ending that also ends the service's.
+	// MetaNodeMaintenance is the reason for the node's maintenance. As in Consul, each of the two ends separately.
 	MetaNodeMaintenance = MetaPrefix + "node_maintenance"
-	// MaintenanceEnded is the value of MetaMaintenance that ends an imported maintenance without the Consul API.
+	// MaintenanceEnded is the value of MetaMaintenance that ends both without the Consul API.
 	MaintenanceEnded = "false"
 )
 

@@ -109,7 +109,7 @@ func readService(o Object, name Namer, readCheck func(o Object, id string) Check
 	for _, p := range o.Objects("Ports") {
 		d.Port, d.Ports = 0, append(d.Ports, catalog.DefinitionPort{Name: Label(p.Text("Name")), Port: p.Port("Port"), Default: p.Bool("Default")})
 	}
-	d.Weight = readWeight(o.Object("Weights"))
+	d.Weight = ReadWeight(o.Object("Weights"))
 	s.listenAt(s.Address)
 	for id, c := range CheckIDs(s.ID, checks) {
 		s.Checks = append(s.Checks, readCheck(c, id))
@@ -123,13 +123,14 @@ func readService(o Object, name Namer, readCheck func(o Object, id string) Check
 	return s
 }
 
-func readWeight(o Object) int {
+// ReadWeight returns the weight in the mesh for a Weights block.
+func ReadWeight(o Object) int {
 	weight := o.Int("Passing")
 	if o.Int("Warning") != weight {
-		o.Change("Warning", "an instance keeps its full weight while a check is in the warning state")
+		o.Change("Warning", "mesh calls ignore warning weights")
 	}
 	if weight > catalog.MaxWeight {
-		o.Change("Passing", "reduced from %d to the maximum weight of %d", weight, catalog.MaxWeight)
+		o.Change("Passing", "%d exceeds the maximum weight of %d for mesh calls", weight, catalog.MaxWeight)
 	}
 	if weight == 1 {
 		return 0
