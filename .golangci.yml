@@ -103,7 +103,7 @@ linters:
             - { pkg: "net/http", desc: "the data path has its own codecs; only metrics*.go serves with net/http" }
         production:
           list-mode: lax
-          files: ["!$test", "!**/storetest/*.go", "!**/catest/*.go", "!${config-path}/tests/**"]
+          files: ["!$test", "!**/storetest/*.go", "!**/catest/*.go", "!**/flagtest/*.go", "!${config-path}/tests/**"]
           deny:
             - { pkg: "testing", desc: "production code must not link testing" }
             - { pkg: "github.com/google/go-cmp", desc: "production code must not link a test library" }

@@ -37,7 +37,7 @@ func checkEmptyUpload(t *testing.T, client *http.Client, url string) {
 			request.Header.Set("Expect", expect)
 		}
 
-		response, _ := l7test.Do(t, client, request) //nolint:bodyclose // Do closes it
+		response, _ := l7test.Do(t, client, request)
 		same(t, url+": status", response.StatusCode, http.StatusOK)
 		same(t, url+": interim responses to Expect: "+expect, interim.Load(), want)
 	}

@@ -144,7 +144,7 @@ func (c *connection) reclaim(ctx context.Context, now time.Time, nearLimit map[s
 	c.mu.Unlock()
 
 	if lostData := c.closeIfAbandoned(ctx, now, urgent); lostData {
-		c.permit.Report(share.Connections, "a circuit breaker is almost full")
+		_ = c.permit.Report(share.Connections, "a circuit breaker is almost full")
 	}
 }
 
@@ -295,7 +295,7 @@ func (c *connection) undeliveredToServer() bool {
 func closeAbandoned(ctx context.Context, all []*connection, now time.Time, lacking share.Resource) {
 	for _, c := range all {
 		if lostData := c.closeIfAbandoned(ctx, now, true); lostData {
-			c.permit.Report(lacking, "")
+			_ = c.permit.Report(lacking, "")
 		}
 	}
 }

@@ -60,8 +60,10 @@ func harmlessSettings() []review {
 		{text: "configures the connections between sidecars, which the hosts' proxies replace", settings: `
 			config.bindaddress config.bindport config.handshaketimeoutms mesh.validateclusters
 			meshtls.tlsminversion meshtls.tlsmaxversion meshtls.ciphersuites sidecar.taggedaddresses`},
-		{text: "belongs to the sidecar's own catalog entry, which goes away; subsets are compared with it",
-			settings: `sidecar.name sidecar.kind sidecar.tags sidecar.meta`},
+		{
+			text:     "belongs to the sidecar's own catalog entry, which goes away; subsets are compared with it",
+			settings: `sidecar.name sidecar.kind sidecar.tags sidecar.meta`,
+		},
 		{text: "has no effect without another setting, which is reported itself", settings: `
 			mesh.allowenablingpermissivemutualtls transparentproxy.outboundlistenerport
 			transparentproxy.dialeddirectly check.shell agent.dnsconfig.recursorstrategy
@@ -102,10 +104,14 @@ func harmlessSettings() []review {
 			agent.logrotatebytes agent.logrotatemaxfiles agent.enablesyslog agent.syslogfacility agent.enabledebug
 			agent.telemetry agent.audit agent.reporting agent.licensepath agent.ui agent.uiconfig agent.uidir
 			agent.uicontentpath agent.disableupdatecheck agent.disableanonymoussignature agent.autoreloadconfig`},
-		{text: "says where Consul's agent listens, and the meshd agent has its own settings for that",
-			settings: `agent.addresses agent.ports agent.clientaddr agent.bindaddr`},
-		{text: "is the node's address, which the import doesn't set: give the meshd agent the same advertise",
-			settings: `agent.advertiseaddr agent.advertiseaddripv4`},
+		{
+			text:     "says where Consul's agent listens, and the meshd agent has its own settings for that",
+			settings: `agent.addresses agent.ports agent.clientaddr agent.bindaddr`,
+		},
+		{
+			text:     "is the node's address, which the import doesn't set: give the meshd agent the same advertise",
+			settings: `agent.advertiseaddr agent.advertiseaddripv4`,
+		},
 		{text: "affects how responses are cached or encoded, not which instances they list", settings: `
 			agent.cache agent.discoverymaxstale agent.dnsconfig.allowstale agent.dnsconfig.maxstale
 			agent.dnsconfig.nodettl agent.dnsconfig.servicettl agent.dnsconfig.usecache agent.dnsconfig.cachemaxage

@@ -5,9 +5,9 @@ package consultest_test
 import (
 	"context"
 	"fmt"
-	"net"
 	"net/http"
 	"net/http/httptest"
+	"net/netip"
 	"strings"
 	"sync"
 	"testing"
@@ -53,7 +53,7 @@ func TestRegisteredLimitsAdmitEnvoysQueue(t *testing.T) {
 		}}}),
 	}))
 	ct.Check(t, agent.ServiceRegister(&api.AgentServiceRegistration{
-		Name: "api", Port: app.Listener.Addr().(*net.TCPAddr).Port,
+		Name: "api", Port: int(netip.MustParseAddrPort(app.Listener.Addr().String()).Port()),
 		Connect: sidecarOf(api.AgentServiceConnectProxyConfig{Config: map[string]any{"protocol": "http"}}),
 	}))
 	ct.Eventually(t, "api", func() string { return ct.Get(ct.At(port)) })
