@@ -78,7 +78,13 @@ drained as long as its node is drained.`,
 			}
 			return finishDryRun(a, result, err, cli.Change{Kind: string(ref.Kind), Change: client.ChangeUndrained})
 		}
-		_, err := changeDrain(ctx, a, api, ref, &w, func() (client.Result, error) { return api.Undrain(ctx, ref) })
+		_, err := changeDrain(ctx, a, api, ref, &w, func() (client.Result, error) {
+			result, err := api.Undrain(ctx, ref)
+			if err == nil {
+				result.Warnings = append(result.Warnings, maintenanceWarnings(ctx, api, ref, result)...)
+			}
+			return result, err
+		})
 		return err
 	})
 }
