@@ -54,6 +54,8 @@ func TestAcceptedNameCoversOnlyItsDifference(t *testing.T) {
 		route    = `{"Match": {"HTTP": {"PathPrefix": %q}}, "Destination": {"SomethingNew": 1}}`
 		upstream = `{"service": {"name": "web", "connect": {"sidecar_service": {"proxy": {"upstreams": [
 			{"destination_name": "db", "local_bind_port": 9000, "datacenter": %q}]}}}}}`
+		reaped = `{"name": "api", "id": %q, "port": 80,
+			"check": {"ttl": "10s", "deregister_critical_service_after": %q}}`
 		mixed = `{"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": "web", "Action": "allow"}]}
 			{"service": {"name": "api", "id": "a", "port": 80, "connect": {"sidecar_service": {}}}}
 			{"service": {"name": "api", "id": "b", "port": 81}}`
@@ -79,6 +81,8 @@ func TestAcceptedNameCoversOnlyItsDifference(t *testing.T) {
 		{"dropped entry", f(gateway, 80, 1), f(gateway, 81, 1), false},
 		{"route", router(f(route, "/a")), router(f(route, "/a"), f(route, "/b")), false},
 		{"datacenter", f(upstream, "dc2"), f(upstream, "dc3"), false},
+		{"redeployed instance", host("n", f(reaped, "a", "1h")), host("m", f(reaped, "b", "1h")), true},
+		{"deregistration time", host("n", f(reaped, "a", "1h")), host("n", f(reaped, "a", "2h")), false},
 		{"equal instance", mixed, mixed + `{"service": {"name": "api", "id": "c", "port": 82, "connect": {"sidecar_service": {}}}}`, true},
 		{"different instance", mixed, mixed + `{"service": {"name": "api", "id": "c", "port": 82}}`, false},
 	} {

@@ -127,7 +127,8 @@ func (h *host) ownChecks(i *instance) checkSet {
 	for _, c := range i.Checks {
 		if c.DeregisterAfter != 0 {
 			i.from.Differ("Checks", consul.Difference{
-				Kind: "check-deregistration", Value: []any{c.ID, c.DeregisterAfter},
+				// One name covers all instances of the service, whose IDs often change with each deployment.
+				Kind: "check-deregistration", Subject: i.Definition.Ref().Short(), Value: c.DeregisterAfter,
 				Text:   fmt.Sprintf("check %q never deregisters its service, which gets calls again if it recovers", c.ID),
 				Remedy: "delete the service file when the instance is gone, or register the service through the Consul API",
 			})

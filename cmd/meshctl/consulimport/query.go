@@ -18,7 +18,8 @@ const managementPolicy = "00000000-0000-0000-0000-000000000001"
 func (f fetcher) queries(ctx context.Context) error {
 	note := func(text string) {
 		f.notes = append(f.notes, droppedNote("prepared queries", "", consul.Difference{
-			Kind: "unread", Subject: "prepared-queries", Text: text, Remedy: "run the command once with a management token",
+			Kind: "unread", Subject: "prepared-queries", Text: text,
+			Remedy: "use a management token, or accept this after one run with such a token has found no prepared queries",
 		}))
 	}
 
