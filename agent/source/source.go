@@ -100,7 +100,7 @@ type Service struct {
 	// Maintenance is the reason for Drain if the Set has put the instance in maintenance. Sources don't set it.
 	Maintenance string `json:"-"`
 	// OnlyNodeMaintenance is set if Maintenance comes from the node that the service was imported from.
-	OnlyNodeMaintenance bool
+	OnlyNodeMaintenance bool `json:"-"`
 	// Published maps the application's ports, by PortKey, to the host:port at which the platform publishes them. An empty or
 	// unspecified host stands for the node's address.
 	Published map[string]string `json:"published,omitempty"`
