@@ -3,12 +3,10 @@ package consulimport
 import (
 	"cmp"
 	"path"
-	"slices"
 
 	"github.com/hashicorp/consul/api"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/internal/platform/consul"
 )
@@ -34,16 +32,11 @@ func (t *translator) links() {
 }
 
 func (t *translator) originateTLS(name catalog.Name, link consul.Object) {
-	at := slices.IndexFunc(t.Resources, func(r manifest.Resource) bool { return r.Kind == "service_policy" && r.Name == name.Short() })
-	if at < 0 {
-		at = len(t.Resources)
-		t.emit("service_policy", name, traffic.ServicePolicy{Namespace: ownNamespace(name), Name: name.Name})
-	}
-	p, _ := t.Resources[at].Value.(traffic.ServicePolicy)
-	p.TLSOrigination = &catalog.ExternalTLS{ServerName: link.Text("SNI"), CAFile: path.Join("/", link.Text("CAFile"))}
-	if err := p.Validate(); err != nil {
-		link.Fail("", "cannot be converted to a service_policy: %s", oneLine(err.Error()))
-	}
-	link.Change("CAFile", "%s must exist on the hosts that define %s", p.TLSOrigination.CAFile, name.Short())
-	t.Resources[at].Value = p
+	t.editPolicy(name, func(p *traffic.ServicePolicy) {
+		p.TLSOrigination = &catalog.ExternalTLS{ServerName: link.Text("SNI"), CAFile: path.Join("/", link.Text("CAFile"))}
+		if err := p.Validate(); err != nil {
+			link.Fail("", "cannot be converted to a service_policy: %s", oneLine(err.Error()))
+		}
+		link.Change("CAFile", "%s must exist on the hosts that define %s", p.TLSOrigination.CAFile, name.Short())
+	})
 }

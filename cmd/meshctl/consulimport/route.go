@@ -69,6 +69,7 @@ func (t *translator) traffic() {
 			t.emit("route", name, route)
 		}
 	}
+	t.raiseRetryBudgets()
 }
 
 // target returns the target of a route, split, redirect or failover that belongs to the service own.
@@ -257,7 +258,8 @@ func retry(o consul.Object) traffic.Retry {
 	}
 	r.On, r.Attempts = slices.Compact(r.On), min(r.Attempts, maxAttempts)
 	r.Methods = []string{"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE"}
-	o.Change("NumRetries", "converted to %d attempts, for all standard methods as in Consul", r.Attempts)
+	o.Change("NumRetries", "converted to %d attempts, for all standard methods as in Consul; "+
+		"the destination's retry_budget allows one retry per request on average", r.Attempts)
 	return r
 }
 
