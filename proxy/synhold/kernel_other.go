@@ -27,7 +27,8 @@ func trySend(*os.File, []byte) bool                   { return false }
 
 type logReader struct{}
 
-func openLog() (*os.File, error)                                     { return nil, errors.ErrUnsupported }
+func openLog() (*os.File, error) { return nil, errors.ErrUnsupported }
+
 func duplicate(*os.File) (*os.File, error)                           { return nil, errors.ErrUnsupported }
 func awaitUnread(*os.File, time.Duration) bool                       { return false }
 func newLogReader(*os.File, func(string, []byte), func()) *logReader { return &logReader{} }
