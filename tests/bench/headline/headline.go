@@ -65,7 +65,7 @@ func Summarize(pages Pages) (Summary, error) {
 	if build := measuredBuild.FindStringSubmatch(pages.Proxy); build != nil {
 		fmt.Fprintf(&out, "mesh-proxy `%s` was measured on two cores. ", build[1])
 	}
-	out.WriteString("See the full tables for [proxies](docs/benchmarks.md), " +
+	out.WriteString("See the tables for [proxies](docs/benchmarks.md), " +
 		"[load and capture](docs/benchmarks-load.md), and [servers](docs/benchmarks-server.md).\n")
 
 	summary := Summary{Section: out.String(), Chart: string(overview.SVG())}
