@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net/netip"
+	"slices"
 	"strconv"
 	"sync"
 	"time"
@@ -204,8 +205,6 @@ func (h adoptedHandler) dialReservation(ctx context.Context, c *connection, e *e
 	waiter.Backlog, waiter.Lane = h.p.intake.backlogOf(c)
 	ctx = waitq.WithCall(ctx, waitq.Call{Waiter: waiter})
 
-	plan := h.p.plan.current()
-
 	for {
 		began := time.Now()
 		stream, err := h.p.meshDialer.dialEndpoint(ctx, e, link.Reservation)
@@ -214,12 +213,21 @@ func (h adoptedHandler) dialReservation(ctx context.Context, c *connection, e *e
 		slowProxy := e.timedOutWhileAlive(err, began) || link.IsTimeout(err) && e.stalled()
 
 		// After a change, the client's next SYN starts over with the current route.
-		outdated := plan != h.p.plan.current() || time.Since(c.started) >= kernelConnectTimeout
+		outdated := !c.routeOf(h.p.plan.current()).leadsTo(e) || time.Since(c.started) >= kernelConnectTimeout
 
 		if !starved && !slowProxy || outdated || !c.adopted.held() || ctx.Err() != nil {
 			return stream, err
 		}
 	}
+}
+
+// leadsTo reports whether a route allows calls to e. route may be nil.
+func (route *upstreamRoute) leadsTo(e *endpoint) bool {
+	if route == nil || route.cluster.Denied != "" {
+		return false
+	}
+
+	return slices.ContainsFunc(route.targets, func(b *balancer) bool { return b != nil && slices.Contains(b.endpoints, e) })
 }
 
 // held reports whether the client is still in connect(). Its kernel then repeats failed attempts. a may be nil.

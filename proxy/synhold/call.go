@@ -32,15 +32,33 @@ type Call struct {
 	giveUp     *time.Timer // cancels the context of WhileWaiting; nil if there is none
 	acceptedAt time.Time
 	lastSYN    time.Time
+	nextSYNBy  time.Time // when a client that is still waiting will have retransmitted
 	isSettled  bool
 }
 
 func newCall(g *Gate, syn segment, dialed netip.AddrPort) *Call {
-	return &Call{
+	c := &Call{
 		Listener: syn.to, Dialed: dialed, gate: g, syn: syn, lastSYN: time.Now(),
 		retransmitted: make(chan struct{}, 1), settled: make(chan struct{}),
 	}
+
+	if earlier := g.unanswered[syn.seq%recentSYNs]; earlier.seq == syn.seq && !earlier.at.IsZero() {
+		c.lastSYN = earlier.at
+		c.noteSYNLocked()
+	}
+
+	return c
 }
+
+// noteSYNLocked follows the client's backoff, whose intervals double.
+func (c *Call) noteSYNLocked() {
+	now := time.Now()
+	nextInterval := 2 * now.Sub(c.lastSYN)
+	c.lastSYN, c.nextSYNBy = now, now.Add(nextInterval+nextInterval/4)
+}
+
+// patienceLocked returns how long the client may now be silent before it is assumed to have given up.
+func (c *Call) patienceLocked() time.Duration { return max(retransmitTimeout, time.Until(c.nextSYNBy)) }
 
 // WhileWaiting returns a context for one attempt. It is canceled once the client has stopped retransmitting, because a busy proxy would
 // otherwise spend its time on handshakes for clients that have given up.
@@ -65,6 +83,7 @@ func (c *Call) WhileWaiting(parent context.Context) (_ context.Context, done fun
 
 	c.gate.mu.Lock()
 	c.giveUp = giveUp
+	giveUp.Reset(c.patienceLocked())
 	c.gate.mu.Unlock()
 
 	return ctx, func() {
@@ -131,6 +150,10 @@ func (c *Call) Finish() *net.TCPConn {
 	c.gate.mu.Lock()
 	defer c.gate.mu.Unlock()
 
+	if !c.isSettled && c.acceptedAt.IsZero() {
+		c.gate.unanswered[c.syn.seq%recentSYNs] = unansweredSYN{seq: c.syn.seq, at: c.lastSYN}
+	}
+
 	c.settleLocked()
 
 	return c.client
@@ -151,12 +174,10 @@ func (c *Call) settleLocked() {
 func (c *Call) retransmittedLocked() {
 	g := c.gate
 
-	now := time.Now()
-	nextInterval := 2 * now.Sub(c.lastSYN)
-	c.lastSYN = now
+	c.noteSYNLocked()
 
 	if c.giveUp != nil {
-		c.giveUp.Reset(max(retransmitTimeout, nextInterval+nextInterval/4))
+		c.giveUp.Reset(c.patienceLocked())
 	}
 
 	switch {

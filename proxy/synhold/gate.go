@@ -42,17 +42,24 @@ type dialedSYN struct {
 	paired bool
 }
 
+// unansweredSYN lets a later call know how far its client has backed off.
+type unansweredSYN struct {
+	seq uint32
+	at  time.Time
+}
+
 // Gate is the proxy's side of a Lease. It is safe for concurrent use.
 type Gate struct {
 	lease     Lease
 	listeners Listeners
 	stopping  chan struct{}
 
-	mu     sync.Mutex
-	dialed [recentSYNs]dialedSYN // by sequence number
-	calls  map[endpoints]*Call
-	idle   chan struct{} // if not nil, it is closed when calls is empty
-	fail   context.CancelCauseFunc
+	mu         sync.Mutex
+	dialed     [recentSYNs]dialedSYN     // by sequence number
+	unanswered [recentSYNs]unansweredSYN // likewise
+	calls      map[endpoints]*Call
+	idle       chan struct{} // if not nil, it is closed when calls is empty
+	fail       context.CancelCauseFunc
 
 	// The listeners hold SYNs unless there is a reason not to.
 	holding, stopped, overflowed, agentSlow bool
