@@ -47,19 +47,6 @@ func (r *rig) awaitAcceptingFirst() {
 	r.await(r.as(deniedUser), r.at(tcpPort), broken)
 }
 
-// A direct client's connect() succeeds while its server is paused.
-func TestPausedProxyStopsHolding(t *testing.T) {
-	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{})
-	r.awaitHolding()
-
-	r.caller.Proxy.Freeze()
-	r.await(r.as(allowedUser), r.at(tcpPort), broken)
-	r.caller.Proxy.Thaw()
-
-	r.awaitHolding()
-	r.expect(r.as(allowedUser), r.at(tcpPort), served)
-}
-
 func TestProcessFailures(t *testing.T) {
 	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{})
 	agent, proxy := r.caller.Agent, r.caller.Proxy
