@@ -227,6 +227,9 @@ func (t *translator) readHost(h *host) {
 		i.addSidecar(o)
 		i.readSidecarChecks(o)
 	}
+	for _, i := range h.instances {
+		i.Definition.Upstreams = i.Datacenters.Resolve(i.Definition.Upstreams, t.datacenter())
+	}
 	h.importChecks(byID)
 	h.reportUnaliasedSidecars()
 	t.importHealth(h)

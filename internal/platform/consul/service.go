@@ -27,7 +27,9 @@ type Service struct {
 	// Definition has no checks, and a protocol only if the sidecar names one. It is not
 	// validated.
 	Definition catalog.Definition
-	Checks     []Check
+	// Datacenters must be applied to the definition's upstreams with Resolve before they are used.
+	Datacenters UpstreamDatacenters `json:",omitempty"`
+	Checks      []Check
 	// Sidecar and Native say how it takes part in Consul's mesh.
 	Sidecar, Native bool
 }
@@ -163,8 +165,8 @@ func (s *Service) ReadProxy(o Object, name Namer) {
 	s.listenAt(o.Text("LocalServiceAddress"))
 	d.Protocol = ReadProtocol(o.Object("Config"))
 	for _, one := range o.Objects("Upstreams") {
-		if one.Text("DestinationType") == "prepared_query" || one.Has("DestinationPeer") || one.Elsewhere("DestinationPartition") {
-			one.Drop("", "upstreams to prepared queries, peers and partitions are not supported: no listener is created for %s", one.Text("DestinationName"))
+		if one.Text("DestinationType") == "prepared_query" || one.Elsewhere("DestinationPartition") {
+			one.Drop("", "upstreams to prepared queries and partitions are not supported: no listener is created for %s", one.Text("DestinationName"))
 			continue
 		}
 		if !one.Has("DestinationName") {
@@ -182,9 +184,8 @@ func (s *Service) ReadProxy(o Object, name Namer) {
 				Remedy: "specify one of the host's addresses if other hosts or containers must reach it",
 			})
 		}
-		if dc := one.Text("Datacenter"); dc != "" {
-			one.Change("Datacenter", "calls go to this mesh's instances, whether or not they are in %s", dc)
-		}
+		u.Service = catalog.WithPeer(UpstreamPeer("", one.Text("DestinationPeer"), ""), u.Service)
+		s.Datacenters.Add(u, one.Text("Datacenter"))
 		ReadUpstreamConfig(one.Object("Config"), &u)
 		d.Upstreams = append(d.Upstreams, u)
 	}
