@@ -37,6 +37,10 @@ type Peer struct {
 	Advertise []string `json:"advertise,omitempty"`
 	// Servers overrides the addresses that the peer mesh advertises.
 	Servers []string `json:"servers,omitempty"`
+	// Datacenter declares that the peer mesh is the Consul datacenter of the same name.
+	Datacenter bool `json:"datacenter,omitzero"`
+	// ListedRanges are the address ranges in which a datacenter may list its applications. See Export.ListTo.
+	ListedRanges []string `json:"listed_ranges,omitempty"`
 }
 
 // GatewayRef returns the name of the gateways' service.
@@ -55,10 +59,10 @@ func (p Peer) Validate() error {
 	if p.GatewayRef().IsZero() {
 		all.Add("gateway", "invalid service %q: specify the mesh gateway service as \"service\" or \"namespace/service\"", p.Gateway)
 	}
-	for i, text := range atMost(&all, "direct", p.Direct, maxRanges) {
-		if _, err := netip.ParsePrefix(text); err != nil {
-			all.Add(fmt.Sprintf("direct[%d]", i), "invalid CIDR range %q: use a range such as \"10.2.0.0/16\"", text)
-		}
+	ranges(&all, "direct", p.Direct)
+	ranges(&all, "listed_ranges", p.ListedRanges)
+	if len(p.ListedRanges) > 0 && !p.Datacenter {
+		all.Add("listed_ranges", "only a datacenter can list services: set datacenter = true, or remove this field")
 	}
 	addresses(&all, "advertise", p.Advertise, serverPort)
 	addresses(&all, "servers", p.Servers, serverPort)
@@ -72,6 +76,14 @@ func atMost[T any](p *catalog.Problems, path string, list []T, limit int) []T {
 		return nil
 	}
 	return list
+}
+
+func ranges(p *catalog.Problems, path string, list []string) {
+	for i, text := range atMost(p, path, list, maxRanges) {
+		if _, err := netip.ParsePrefix(text); err != nil {
+			p.Add(fmt.Sprintf("%s[%d]", path, i), "invalid CIDR range %q: use a range such as \"10.2.0.0/16\"", text)
+		}
+	}
 }
 
 func addresses(p *catalog.Problems, path string, list []string, usual uint16) {
@@ -111,30 +123,4 @@ type Status struct {
 	NoWay string `json:"no_way,omitempty"`
 	// Warning is set only in the response to a join that raises the cluster's feature level.
 	Warning string `json:"warning,omitempty"`
-}
-
-// An Export is a service export, which makes a service visible to peer meshes. Calls from those meshes still
-// need an intention.
-type Export struct {
-	// Namespace is catalog.DefaultNamespace when empty.
-	Namespace string   `json:"namespace,omitempty"`
-	Name      string   `json:"name"`
-	To        []string `json:"to"`
-}
-
-// Ref returns the name of the service.
-func (e Export) Ref() catalog.Name { return e.service().Ref() }
-
-func (e Export) service() catalog.Service {
-	return catalog.Service{Namespace: e.Namespace, Name: e.Name}
-}
-
-// Validate reports every problem with the spec; see catalog.FieldErrors.
-func (e Export) Validate() error {
-	var p catalog.Problems
-	for _, f := range catalog.FieldErrors(e.service().Validate()) {
-		p.Add(f.Field, "%s", f.Problem)
-	}
-	p.Peers("to", e.To)
-	return p.Err()
 }

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"hash/crc32"
 	"slices"
+	"sync"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/peers"
@@ -125,8 +126,8 @@ func exportedID(i catalog.Instance) string {
 
 // Reach returns what a mesh gateway needs to know about a service, and false if the service isn't exported to any of the gateway's peers.
 func Reach(s *state.Snapshot, gateway, service catalog.Name) (peers.Reach, bool) {
-	export, _ := state.Exports.Get(s, service)
-	if !slices.ContainsFunc(export.Value.To, func(peer string) bool {
+	export := state.ExportOf(s, service)
+	if !s.HasExport(service) || !slices.ContainsFunc(export.To, func(peer string) bool {
 		spec, ok := state.Peers.Get(s, peer)
 		return ok && spec.Value.GatewayRef() == gateway
 	}) {
@@ -136,7 +137,7 @@ func Reach(s *state.Snapshot, gateway, service catalog.Name) (peers.Reach, bool)
 	// The gateway has no use for subsets, but they determine which instances the peer meshes know about.
 	policy := state.Specs(s)(service).Policy
 	all := appendMissing(instances(s, service, policy), returningInstances(s, service, policy))
-	r := peers.Reach{To: export.Value.To}
+	r := peers.Reach{To: export.To}
 	r.Instances = sample(all, len(all), meshpb.MaxItem-jsonSize(r))
 
 	for i := range r.Instances {
@@ -186,6 +187,7 @@ func (st *stream) export(s *state.Snapshot, name catalog.Name) []byte {
 // Touched returns the services whose exports may be affected by changes.
 func Touched(s *state.Snapshot, changes []state.Change) map[catalog.Name]bool {
 	names := map[catalog.Name]bool{}
+	exported := sync.OnceValue(s.ExportedServices)
 	for _, c := range changes {
 		if node, ok := MembershipChange(c); ok {
 			for _, key := range state.OfflineOn(s, node) {
@@ -193,8 +195,12 @@ func Touched(s *state.Snapshot, changes []state.Change) map[catalog.Name]bool {
 			}
 		}
 
-		if name, ok := keyOf(c, state.Services.Key, state.ImplicitServices.Key, state.Exports.Key, state.ServicePolicies.Key); ok {
+		if name, ok := keyOf(c, state.Services.Key, state.ImplicitServices.Key, state.ServicePolicies.Key); ok {
 			names[name] = true
+		} else if key, ok := state.ExportChange(c); ok {
+			for _, name := range s.CoveredByExport(key) {
+				names[name] = true
+			}
 		} else if key, ok := keyOf(c, state.Instances.Key, state.InstanceStatuses.Key, state.InstanceDrains.Key, state.OfflineInstances.Key); ok {
 			names[key.Service] = true
 		} else if node, ok := keyOf(c, state.Leases.Key, state.NodeDrains.Key); ok {
@@ -202,7 +208,7 @@ func Touched(s *state.Snapshot, changes []state.Change) map[catalog.Name]bool {
 				names[key.Service] = true
 			}
 		} else if key, ok := state.Intentions.Key(c); ok && key.SourceTrustDomain != "" {
-			for name := range state.Exports.All(s) {
+			for _, name := range exported() {
 				if key.CoversDestination(name) {
 					names[name] = true
 				}

@@ -36,8 +36,8 @@ func Status(s *state.Snapshot, name string, now time.Time) peers.Status {
 	default:
 		out.State, out.Since = peers.Unreachable, cmp.Or(stream.Heard, stream.Since)
 	}
-	for _, export := range state.Exports.All(s) {
-		if slices.Contains(export.Value.To, name) {
+	for _, service := range s.ExportedServices() {
+		if state.Exported(s, service, name) {
 			out.Exported++
 		}
 	}

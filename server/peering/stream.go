@@ -232,7 +232,7 @@ func (s *sender) tellCatalog() error {
 	wasEstablished := s.established
 	s.established = time.Since(s.began) > reconnectTime
 	if s.at = at; commit || !known || s.established != wasEstablished {
-		for _, name := range slices.AppendSeq(state.Exports.Keys(at), maps.Keys(s.has)) {
+		for _, name := range slices.AppendSeq(at.ExportedServices(), maps.Keys(s.has)) {
 			names[name] = true
 		}
 	}

@@ -42,7 +42,7 @@ func Usage(s *state.Snapshot) []capacity.Usage {
 
 func exportUsage(s *state.Snapshot) []capacity.Usage {
 	var all []capacity.Usage
-	for service := range state.Exports.All(s) {
+	for _, service := range s.ExportedServices() {
 		count := 0
 		for range s.InstancesOf(service) {
 			count++

@@ -15,7 +15,10 @@ import (
 	"github.com/meshd/meshd/intentions"
 )
 
-const peeringLevel = 4
+const (
+	peeringLevel    = 4
+	datacenterLevel = 9
+)
 
 // A Pairing is the trust relationship with a peer mesh. It is created with the first peering token.
 type Pairing struct {
@@ -85,11 +88,13 @@ type ImportKey struct {
 
 // The tables for peering.
 var (
-	Peers = namedKind("peer", peeringLevel, func(p peers.Peer) string { return p.Name })
+	Peers = newTable(table[string, peers.Peer]{
+		kind: "peer", encode: encodeName, decode: decodeName, level: peerLevel,
+		read: named(func(p peers.Peer) string { return p.Name }),
+	})
 	// Pairings and PeerStreams have the keys of Peers.
 	Pairings    = byName[Pairing]("pairing")
 	PeerStreams = byName[PeerStream]("peer-stream")
-	Exports     = namespacedKind[peers.Export]("export", peeringLevel)
 	// Imports is read through Snapshot.Import.
 	Imports = newTable(table[ImportKey, peers.Service]{
 		kind: "import", read: lenient[ImportKey, peers.Service],
@@ -100,6 +105,13 @@ var (
 		},
 	})
 )
+
+func peerLevel(p peers.Peer) int {
+	if p.Datacenter || len(p.ListedRanges) > 0 {
+		return datacenterLevel
+	}
+	return peeringLevel
+}
 
 // Import returns a service of a peer whose catalog is complete.
 func (s *Snapshot) Import(key ImportKey) (Record[peers.Service], bool) {
@@ -134,12 +146,6 @@ func NameAtPeer(r Reader, id spiffe.ID) string {
 		}
 	}
 	return ""
-}
-
-// Exported reports whether a peer may see a service.
-func Exported(r Reader, service catalog.Name, peer string) bool {
-	rec, _ := Exports.Get(r, service)
-	return slices.Contains(rec.Value.To, peer)
 }
 
 // RevokedByPeers returns the keys that peers have revoked, each within its own trust domain. If the total exceeds room, the longest lists

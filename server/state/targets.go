@@ -72,6 +72,7 @@ func (r renamer) walk(key, spec any) {
 		r.names(TargetPolicy, v.Policies)
 	case *peers.Export:
 		r.names(TargetPeer, v.To)
+		r.names(TargetPeer, v.ListTo)
 	case *traffic.ServicePolicy:
 		r.servicePolicy(v)
 	case *catalog.Adoption:

@@ -86,7 +86,7 @@ func (t *peerSets) fillFallbacks(peer string) {
 func (t *peerSets) fillExports(gateway catalog.Name) {
 	set := t.exports[gateway]
 	set.refill(t.revision(), func(put func(string, []byte, uint64)) {
-		for name := range state.Exports.All(t.snapshot) {
+		for _, name := range t.snapshot.ExportedServices() {
 			if reach, ok := peering.Reach(t.snapshot, gateway, name); ok {
 				put(t.derived(set, name.String(), reach))
 			}
@@ -117,7 +117,7 @@ func (t *Hub) touchPeering(changes []state.Change) {
 			t.peering.fillImport(key)
 		} else if peer, ok := state.PeerStreams.Key(c); ok {
 			t.peering.fillFallbacks(peer)
-		} else if name, ok := state.Exports.Key(c); ok {
+		} else if name, ok := state.ExportChange(c); ok {
 			t.touchIntention(intentions.Key{DestinationNamespace: name.Namespace, Destination: name.Name}, true)
 		}
 		all = all || c.Kind == state.Peers.Kind() || c.Kind == state.Pairings.Kind()

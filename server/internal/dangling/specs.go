@@ -32,6 +32,7 @@ func (c *Checker) Check(spec any) []Finding {
 	case peers.Export:
 		r.service("name", spec.Ref())
 		r.resources("to", client.KindPeer, spec.To)
+		r.resources("list_to", client.KindPeer, spec.ListTo)
 	case intentions.Label:
 		r.services("services", spec.Services)
 	case intentions.Intention:

@@ -12,12 +12,8 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-const (
-	// maxEgresses limits the number of egress rules, which every host receives.
-	maxEgresses = 1000
-	// egressOwner is the owner of services that are created and deleted with their egress rules.
-	egressOwner = "egress"
-)
+// maxEgresses limits the number of egress rules, which every host receives.
+const maxEgresses = 1000
 
 func egresses() Collection {
 	t := byName(client.KindEgress, state.Egresses, func(e catalog.Egress) string { return e.Name })
@@ -84,8 +80,8 @@ func claimEgressService(tx *state.Tx, who acl.Identity, e catalog.Egress) error 
 	rec, ok := state.Services.Get(tx, ref)
 	switch {
 	case !ok:
-		return state.Services.Put(tx, ref, catalog.Service{Namespace: ref.Namespace, Name: ref.Name, Owner: egressOwner, Ports: []catalog.ServicePort{{Name: catalog.DefaultPort}}})
-	case (rec.Value.Owner != egressOwner || hasApplication(tx, ref)) && !tx.HasEgress(ref, ""):
+		return state.Services.Put(tx, ref, catalog.Service{Namespace: ref.Namespace, Name: ref.Name, Owner: state.EgressOwner, Ports: []catalog.ServicePort{{Name: catalog.DefaultPort}}})
+	case (rec.Value.Owner != state.EgressOwner || hasApplication(tx, ref)) && !tx.HasEgress(ref, ""):
 		return apierr.BadField("service", "%s is already the name of another service: choose a new name for these hosts", ref.Short())
 	default:
 		return nil
@@ -111,7 +107,7 @@ func releaseEgressService(tx *state.Tx, e catalog.Egress) error {
 	for range tx.Snapshot().InstancesOf(e.Ref()) {
 		return nil
 	}
-	if rec, _ := state.Services.Get(tx, e.Ref()); rec.Value.Owner == egressOwner {
+	if rec, _ := state.Services.Get(tx, e.Ref()); rec.Value.Owner == state.EgressOwner {
 		state.Services.Delete(tx, e.Ref())
 	}
 	return nil
