@@ -138,6 +138,8 @@ type Route struct {
 	Drained []string `json:"drained,omitempty"`
 	// Draining is true if one of the peer mesh's roots is about to be removed.
 	Draining bool `json:"draining,omitzero"`
+	// Datacenter is Peer.Datacenter.
+	Datacenter bool `json:"datacenter,omitzero"`
 }
 
 // IsDirect reports whether host:port is in one of the direct ranges.

@@ -84,6 +84,7 @@ func Route(s *state.Snapshot, peer string) (peers.Route, bool) {
 	pairing, _ := state.Pairings.Get(s, peer)
 	site := pairing.Value.Site
 	r := peers.Route{TrustDomain: site.TrustDomain, Direct: spec.Value.Direct, Far: site.Gateways, Draining: site.Draining}
+	r.Datacenter = spec.Value.Datacenter
 	r.Near, _, r.Drained = gateways(s, spec.Value.GatewayRef())
 	return r, pairing.Value.Paired()
 }
