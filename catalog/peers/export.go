@@ -13,7 +13,7 @@ type Export struct {
 	// Name is a service, or AllServices.
 	Name string `json:"name"`
 	// To are the peer meshes that can call the service.
-	To []string `json:"to,omitempty"`
+	To []string `json:"to"`
 	// ListTo are the peer meshes that can look up the service's instances through Consul's API and DNS names.
 	// A listing grants no calls.
 	ListTo []string `json:"list_to,omitempty"`

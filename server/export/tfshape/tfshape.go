@@ -65,6 +65,9 @@ func Of(f client.Form) []Attribute {
 		if f.Kind == client.KindJoinRule && a.Name == "node" {
 			a.Required = false // a rule with a login block has none
 		}
+		if f.Kind == client.KindExport && a.Name == "to" {
+			a.Required = false // list_to is enough
+		}
 		for _, list := range f.Elements {
 			if a.Name == list {
 				a.name("name")
