@@ -23,6 +23,12 @@ func Addresses() Topic { return Topic{Kind: "addresses"} }
 // host may call it.
 func Instances(service catalog.Name) Topic { return Topic{Kind: "instances", Name: service.String()} }
 
+// Bridged is like Instances, but is also open to a node that may run the service. A bridge needs the instances before it
+// knows their callers.
+func Bridged(service catalog.Name) Topic {
+	return Topic{Kind: "instances", Name: service.String(), Source: service.String()}
+}
+
 // Directory holds the virtual addresses of all services that have ports, of their subsets, and of imported services. It is
 // immutable, and snapshots share it until it changes. A nil Directory is empty.
 type Directory struct {

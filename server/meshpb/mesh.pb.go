@@ -1907,7 +1907,8 @@ func (x *Match) GetBuckets() []byte {
 //	listed        -            -            NS/SERVICE/NODE/ID: {PORT: ["IP:port"]}, by Node.Addresses
 //	adopted       -            -            NS/SERVICE: [catalog.AdoptedAddress, with enforced and absent]
 //	matched       ns/service   -            NS/SERVICE: whether that adopted service's intentions may allow it
-//	instances     ns/service   -            as upstream, if any service of the node may call it
+//	instances     ns/service   -            as upstream, if any service of the node may call it;
+//	                                        with itself as the source, also if the node may run it
 //	node          -            -            spec: catalog.Node, the caller's own;
 //	                                        drain and drain/ns/service/id: {"close_sessions_within": "…"}
 //	                                        drained and drained/ns/service/id: {}, for every drain

@@ -28,7 +28,9 @@ func (t *batcher) visibility(sub *subscription, node catalog.Node) visibility {
 	case topicListed, topicAddresses, topicAdopted:
 		return visibilityOpen
 	case topicInstances:
-		if t.anyMayCall(sub, node) {
+		// A bridge asks in the service's own name. It could see as much by registering an instance.
+		bridged := sub.topic.GetSource() == sub.topic.GetName() && node.MayRun(sub.destination)
+		if bridged || t.anyMayCall(sub, node) {
 			return visibilityOpen
 		}
 		return visibilityDenied

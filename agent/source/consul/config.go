@@ -55,7 +55,7 @@ func (i Import) wants(name string) bool {
 		return match
 	}
 	// Consul's servers and sidecars don't accept calls from applications.
-	return name != "consul" && !strings.HasSuffix(name, "-sidecar-proxy") &&
+	return name != "consul" && !strings.HasSuffix(name, sidecarSuffix) &&
 		(i.Services == nil || slices.ContainsFunc(i.Services, covers)) && !slices.ContainsFunc(i.Exclude, covers)
 }
 

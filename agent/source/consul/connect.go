@@ -57,6 +57,12 @@ type Host struct {
 	Identity  func(catalog.Name) spiffe.ID
 	// TLS returns the configuration for calling a mesh instance as caller.
 	TLS func(caller, service catalog.Name, serverName, alpn string) *tls.Config
+	// AwaitCertificate blocks until this host has a caller's mesh certificate, or ctx is done.
+	AwaitCertificate func(ctx context.Context, caller catalog.Name) error
+	// Datacenters returns the trust domains of the peers that are datacenters, by peer. Changed signals a change.
+	Datacenters func() map[string]string
+	// AuthorizeRemote applies the mesh's intentions for PEER:caller. Changed signals that the result may differ.
+	AuthorizeRemote func(peer string, caller, service catalog.Name, port string) error
 	// Revoked reports whether the mesh has revoked a key in an instance's certificate chain.
 	Revoked func([]*x509.Certificate) bool
 }
@@ -81,8 +87,8 @@ type Relay struct {
 
 // target is the default port of a mesh instance. name is its service's name in Consul.
 type target struct {
-	service                         catalog.Name
-	name, address, serverName, alpn string
+	service                               catalog.Name
+	name, port, address, serverName, alpn string
 }
 
 type exposed struct {
@@ -173,14 +179,25 @@ func (r *Relay) reconcile(ctx context.Context, periodic bool) (problems []string
 		return nil, err
 	}
 	wanted := map[string]bool{}
+	register := func(want *api.AgentServiceRegistration) error {
+		done := wanted[want.ID] || registered(present[want.ID], want)
+		wanted[want.ID] = true
+		if done {
+			return nil
+		}
+		return r.client.Agent().ServiceRegisterOpts(want, api.ServiceRegisterOpts{}.WithContext(call))
+	}
+	behindGateway := r.importer.hasMeshGateway()
 	for _, in := range instances {
 		if strings.HasPrefix(in.ID, importedPrefix) { // never send Consul's own instances back
 			continue
 		}
-		id := prefix + in.Service + ":" + in.Node + ":" + in.ID
-		want, err := r.expose(ctx, id, address, in, present)
-		if wanted[id] = want != nil; want != nil && !registered(present[id], want) {
-			err = r.client.Agent().ServiceRegisterOpts(want, api.ServiceRegisterOpts{}.WithContext(call))
+		want, err := r.expose(ctx, prefix+in.Service+":"+in.Node+":"+in.ID, address, in, present)
+		if want != nil {
+			err = register(want)
+		}
+		if want != nil && behindGateway {
+			err = cmp.Or(err, register(placeholder(prefix+in.Service, want.Proxy.DestinationServiceName)))
 		}
 		if err != nil {
 			problems = append(problems, fmt.Sprintf("cannot register %s with Consul: %v", in.Key(), stableError(err)))
@@ -221,7 +238,10 @@ func (r *Relay) expose(ctx context.Context, id, address string, in catalog.Insta
 	if err != nil || !r.cfg.Import.wants(name) {
 		return nil, err
 	}
-	to := &target{service: in.Ref(), name: name, address: in.MeshAddress, serverName: in.Ports[at].ServerName, alpn: "mesh-tcp"}
+	to := &target{
+		service: in.Ref(), name: name, port: in.Ports[at].Name,
+		address: in.MeshAddress, serverName: in.Ports[at].ServerName, alpn: "mesh-tcp",
+	}
 	if protocol := in.Ports[at].Protocol; protocol == catalog.ProtocolHTTP {
 		to.alpn = "http/1.1"
 	} else if protocol.HTTP() {
@@ -245,7 +265,7 @@ func (r *Relay) expose(ctx context.Context, id, address string, in catalog.Insta
 	}
 	meta[consul.MetaSource] = consul.Source
 	return &api.AgentServiceRegistration{
-		Kind: api.ServiceKindConnectProxy, ID: id, Name: name + "-sidecar-proxy", Address: address, Port: e.port, Tags: in.Tags, Meta: meta,
+		Kind: api.ServiceKindConnectProxy, ID: id, Name: name + sidecarSuffix, Address: address, Port: e.port, Tags: in.Tags, Meta: meta,
 		Weights: &api.AgentWeights{Passing: max(1, in.Weight), Warning: 1}, Proxy: &api.AgentServiceConnectProxyConfig{DestinationServiceName: name},
 		Check: &api.AgentServiceCheck{
 			TCP: e.listener.Addr().String(), Interval: "2s", Status: api.HealthPassing, DeregisterCriticalServiceAfter: exportReap.String(),

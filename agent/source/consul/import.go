@@ -55,7 +55,8 @@ type Importer struct {
 	failures  map[*api.QueryOptions]error            // by query
 	// Consul's names by mesh name, from its catalog and its intentions; nil until read.
 	listed, intended map[string][]string
-	callers          map[string]caller // by mesh name
+	// The services that may call from this datacenter, and those that have called from others, by mesh name.
+	callers, remoteCallers map[string]caller
 }
 
 type followed struct {
@@ -71,7 +72,8 @@ type followed struct {
 func NewImporter(cfg Config, address func() string) *Importer {
 	return &Importer{
 		cfg: cfg, address: address, blocking: make(chan struct{}, maxBlocking),
-		protocols: map[string]map[string]catalog.Protocol{}, failures: map[*api.QueryOptions]error{}, callers: map[string]caller{},
+		protocols: map[string]map[string]catalog.Protocol{}, failures: map[*api.QueryOptions]error{},
+		callers: map[string]caller{}, remoteCallers: map[string]caller{},
 	}
 }
 

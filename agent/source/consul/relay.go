@@ -2,6 +2,7 @@ package consul
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -11,6 +12,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -91,25 +93,28 @@ func (r *Relay) readCredentials(ctx context.Context, service string) (c credenti
 	return c, err
 }
 
-// verify returns the service that a certificate chain proves.
-func (c credentials) verify(chain []*x509.Certificate, usage x509.ExtKeyUsage) (service string, err error) {
+// identity is what a Connect certificate proves.
+type identity struct{ datacenter, service string }
+
+// verify returns the identity in a certificate chain.
+func (c credentials) verify(chain []*x509.Certificate, usage x509.ExtKeyUsage) (identity, error) {
 	if len(chain) == 0 || len(chain[0].URIs) != 1 {
-		return "", errors.New("not a Connect certificate")
+		return identity{}, errors.New("not a Connect certificate")
 	}
 	options := x509.VerifyOptions{Roots: c.roots, Intermediates: x509.NewCertPool(), KeyUsages: []x509.ExtKeyUsage{usage}}
 	for _, one := range chain[1:] {
 		options.Intermediates.AddCert(one)
 	}
 	if _, err := chain[0].Verify(options); err != nil {
-		return "", err
+		return identity{}, err
 	}
 	id := chain[0].URIs[0]
 	rest, ok := strings.CutPrefix(id.Path, "/ns/default/dc/")
 	parts := strings.Split(rest, "/")
-	if !ok || id.Scheme != "spiffe" || !strings.EqualFold(id.Host, c.trustDomain) || len(parts) != 3 || parts[1] != "svc" || parts[2] == "" {
-		return "", fmt.Errorf("%s is not a service in Consul's default namespace", id)
+	if !ok || id.Scheme != "spiffe" || !strings.EqualFold(id.Host, c.trustDomain) || len(parts) != 3 || parts[1] != "svc" || slices.Contains(parts, "") {
+		return identity{}, fmt.Errorf("%s is not a service in Consul's default namespace", id)
 	}
-	return parts[2], nil
+	return identity{datacenter: parts[0], service: parts[2]}, nil
 }
 
 // toConsul serves a connection from this host's proxy, which has already applied the mesh's intentions.
@@ -127,22 +132,46 @@ func (r *Relay) toConsul(ctx context.Context, nc net.Conn) {
 		return
 	}
 	_, _ = fmt.Fprintln(nc) // splice notices a failure
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	if request.Caller.TrustDomain != r.host.Identity(catalog.Name{}).TrustDomain {
+		r.stopOnDenial(ctx, stop, func() error { return r.checkCaller(request.Caller) })
+	}
 	splice(ctx, nc, sidecar)
+}
+
+// stopOnDenial calls stop once check fails. It runs check in the background now, and after each change in the mesh.
+func (r *Relay) stopOnDenial(ctx context.Context, stop func(), check func() error) {
+	r.running.Go(func() {
+		for ctx.Err() == nil {
+			changed := r.host.Changed()
+			if err := check(); err != nil {
+				r.host.Log.InfoContext(ctx, "closing a call from another datacenter", slog.Any("error", err))
+				stop()
+			}
+			select {
+			case <-changed:
+			case <-ctx.Done():
+			}
+		}
+	})
 }
 
 func (r *Relay) dialSidecar(ctx context.Context, request proxy.RelayRequest) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, setupTimeout)
 	defer cancel()
-	caller := catalog.Name{Namespace: request.Caller.Namespace, Name: request.Caller.Name}
-	if request.Caller != r.host.Identity(caller) {
-		return nil, fmt.Errorf("%s has no identity in Consul: it is not a service of this mesh", request.Caller)
+	if err := r.checkCaller(request.Caller); err != nil {
+		return nil, err
 	}
-	name, err := r.importer.consulName(caller, "")
+	name, err := r.importer.consulName(catalog.Name{Namespace: request.Caller.Namespace, Name: request.Caller.Name}, "")
 	if err != nil {
 		return nil, err
 	}
 	c, err := r.credentials.get(ctx, name, r.readCredentials)
 	if err != nil {
+		return nil, err
+	}
+	if err := r.checkSite(c.datacenter); err != nil {
 		return nil, err
 	}
 	config := &tls.Config{
@@ -152,8 +181,8 @@ func (r *Relay) dialSidecar(ctx context.Context, request proxy.RelayRequest) (ne
 		InsecureSkipVerify:   true, //nolint:gosec // VerifyConnection checks the URI instead of a hostname
 		VerifyConnection: func(cs tls.ConnectionState) error {
 			got, err := c.verify(cs.PeerCertificates, x509.ExtKeyUsageServerAuth)
-			if err == nil && got != request.Service {
-				err = fmt.Errorf("the sidecar is %q, expected %q", got, request.Service)
+			if err == nil && got.service != request.Service {
+				err = fmt.Errorf("the sidecar is %q, expected %q", got.service, request.Service)
 			}
 			return err
 		},
@@ -178,17 +207,27 @@ func (r *Relay) toMesh(ctx context.Context, nc net.Conn, to target) {
 		return
 	}
 	chain := conn.ConnectionState().PeerCertificates
-	instance, err := r.dialInstance(setup, c, chain, to)
+	var instance *tls.Conn
+	call, err := r.admit(setup, c, chain, to)
+	if err == nil {
+		instance, err = r.dialInstance(setup, call)
+	}
 	if err != nil {
 		r.host.Log.InfoContext(ctx, "rejected a call from Consul", slog.String("service", to.name), slog.Any("error", err))
 		return
 	}
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
+	if call.peer != "" {
+		r.stopOnDenial(ctx, stop, func() error { return r.authorizeRemote(call) })
+	}
 	r.running.Go(func() {
 		for retry.Sleep(ctx, recheck) {
 			// An outage of Consul closes nothing.
 			if r.host.Revoked(instance.ConnectionState().PeerCertificates) || errors.Is(r.authorize(ctx, chain[0], to.name), errDenied) {
+				stop()
+			}
+			if call.peer != "" && r.authorizeRemote(call) != nil { // an intention has expired
 				stop()
 			}
 		}
@@ -196,24 +235,56 @@ func (r *Relay) toMesh(ctx context.Context, nc net.Conn, to target) {
 	splice(ctx, conn, instance)
 }
 
-func (r *Relay) dialInstance(ctx context.Context, c credentials, chain []*x509.Certificate, to target) (*tls.Conn, error) {
-	name, err := c.verify(chain, x509.ExtKeyUsageClientAuth)
-	if err != nil {
-		return nil, err
+// inboundCall is a connection from a Consul sidecar, in the mesh's terms.
+type inboundCall struct {
+	caller catalog.Name
+	// peer is the name that the mesh uses for the caller's datacenter, or "" for this one.
+	peer string
+	to   target
+}
+
+// admit identifies and authorizes a caller from Consul.
+func (r *Relay) admit(ctx context.Context, c credentials, chain []*x509.Certificate, to target) (inboundCall, error) {
+	id, err := c.verify(chain, x509.ExtKeyUsageClientAuth)
+	if err = cmp.Or(err, r.checkSite(c.datacenter)); err != nil {
+		return inboundCall{}, err
 	}
+	name := id.service
+	call := inboundCall{caller: consul.Name(r.cfg.Import.Namespace, name), peer: consul.UpstreamPeer(id.datacenter, "", c.datacenter), to: to}
 	if !r.cfg.Import.wants(name) { // this host may have the identity for a service of its own
-		return nil, fmt.Errorf("the caller %q is not imported: add it to import.services", name)
+		return call, fmt.Errorf("the caller %q is not imported: add it to import.services", name)
 	}
-	caller := consul.Name(r.cfg.Import.Namespace, name)
-	if known, err := r.importer.consulName(caller, ""); err != nil {
-		return nil, err
+	spelling := ""
+	if call.peer != "" { // this datacenter's catalog doesn't list it
+		spelling = name
+	}
+	if known, err := r.importer.consulName(call.caller, spelling); err != nil {
+		return call, err
 	} else if known != name {
-		return nil, fmt.Errorf("the mesh name %s belongs to the Consul service %q, not %q", caller.Short(), known, name)
+		return call, fmt.Errorf("the mesh name %s belongs to the Consul service %q, not %q", call.caller.Short(), known, name)
 	}
 	if err := r.authorize(ctx, chain[0], to.name); err != nil {
-		return nil, fmt.Errorf("%s: %w", name, err)
+		return call, fmt.Errorf("%s: %w", name, err)
 	}
-	nc, err := (&tls.Dialer{Config: r.host.TLS(caller, to.service, to.serverName, to.alpn)}).DialContext(ctx, "tcp", to.address)
+	if call.peer == "" {
+		return call, nil
+	}
+	if err := r.authorizeRemote(call); err != nil {
+		return call, err
+	}
+	return call, r.importer.admitRemote(name)
+}
+
+func (r *Relay) authorizeRemote(call inboundCall) error {
+	return r.host.AuthorizeRemote(call.peer, call.caller, call.to.service, call.to.port)
+}
+
+func (r *Relay) dialInstance(ctx context.Context, call inboundCall) (*tls.Conn, error) {
+	if err := r.host.AwaitCertificate(ctx, call.caller); err != nil {
+		return nil, err
+	}
+	config := r.host.TLS(call.caller, call.to.service, call.to.serverName, call.to.alpn)
+	nc, err := (&tls.Dialer{Config: config}).DialContext(ctx, "tcp", call.to.address)
 	conn, _ := nc.(*tls.Conn) // nil after an error
 	return conn, err
 }

@@ -43,7 +43,7 @@ func TestVerifyAcceptsOnlyServices(t *testing.T) {
 	} {
 		leaf := ca.Leaf(uri)
 		pair := check.Must(tls.X509KeyPair([]byte(leaf.CertPEM), []byte(leaf.PrivateKeyPEM)))
-		if got, err := c.verify([]*x509.Certificate{pair.Leaf}, x509.ExtKeyUsageClientAuth); got != want || (err == nil) != (want != "") {
+		if got, err := c.verify([]*x509.Certificate{pair.Leaf}, x509.ExtKeyUsageClientAuth); got.service != want || (err == nil) != (want != "") {
 			t.Errorf("%s: got %q and %v, want %q", uri, got, err, want)
 		}
 	}
@@ -141,7 +141,9 @@ func TestRevocationResetsConnections(t *testing.T) {
 	insecure := &tls.Config{InsecureSkipVerify: true}
 	r := NewRelay(cfg, NewImporter(cfg, nil), Host{
 		Log: slog.New(slog.DiscardHandler), TLS: func(_, _ catalog.Name, _, _ string) *tls.Config { return insecure },
-		Revoked: func(chain []*x509.Certificate) bool { return revoked.Load() && chain[0].Equal(instance.Certificate()) },
+		Datacenters:      func() map[string]string { return nil },
+		AwaitCertificate: func(context.Context, catalog.Name) error { return nil },
+		Revoked:          func(chain []*x509.Certificate) bool { return revoked.Load() && chain[0].Equal(instance.Certificate()) },
 	})
 	r.client, r.importer.listed, r.importer.intended = check.Must(r.transport.Client()), byLabel(nil), byLabel(nil)
 	l := check.Must(net.Listen("tcp", "127.0.0.1:0"))
@@ -186,5 +188,44 @@ func TestSplice(t *testing.T) {
 	reset(server)
 	if _, err := io.ReadAll(client); err == nil {
 		t.Error("a reset became a clean close")
+	}
+}
+
+func TestRemoteCallersAreUniqueAndLimited(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		i := NewImporter(Config{}, nil)
+		i.listed = byLabel([]string{"moved-api" + sidecarSuffix})
+		check.NoError(t, i.admitRemote("a_b"))
+
+		for _, name := range []string{"a.b", "Moved_API"} {
+			if i.admitRemote(name) == nil {
+				t.Errorf("%s got another service's identity", name)
+			}
+		}
+
+		for n := range maxRemoteCallers - 1 {
+			check.NoError(t, i.admitRemote(fmt.Sprint("caller", n)))
+		}
+
+		var full source.State
+		if i.addCallers(&full); i.admitRemote("late") == nil || len(full.Problems) != 1 {
+			t.Errorf("the limit admitted a caller, or isn't reported: %q", full.Problems)
+		}
+
+		<-time.After(remoteLinger)
+		check.NoError(t, i.admitRemote("a_b"))
+		<-time.After(time.Second)
+
+		var later source.State
+		if i.addCallers(&later); len(later.Services) != 1 {
+			t.Errorf("got %d identities, want only the one that is in use", len(later.Services))
+		}
+	})
+}
+
+func TestBridgeRejectsAPeersConsulAgent(t *testing.T) {
+	r := Relay{host: Host{Datacenters: func() map[string]string { return map[string]string{"us-east": "east.test"} }}}
+	if r.checkSite("US_East") == nil || r.checkSite("us-west") != nil {
+		t.Error("only the peer's datacenter must be rejected")
 	}
 }

@@ -81,15 +81,21 @@ func (i *Importer) addCallers(state *source.State) {
 		present[s.Definition.Ref()] = true
 	}
 	maps.DeleteFunc(i.callers, func(_ string, c caller) bool { return time.Since(c.seen) > callerLinger })
-	for _, label := range slices.Sorted(maps.Keys(i.callers)) {
+	maps.DeleteFunc(i.remoteCallers, func(_ string, c caller) bool { return time.Since(c.seen) > remoteLinger })
+	if len(i.remoteCallers) >= maxRemoteCallers {
+		state.Problems = append(state.Problems, errTooManyCallers.Error())
+	}
+	callers := maps.Clone(i.remoteCallers)
+	maps.Copy(callers, i.callers)
+	for _, label := range slices.Sorted(maps.Keys(callers)) {
 		ref := consul.Name(i.cfg.Import.Namespace, label)
 		if d := (catalog.Definition{Namespace: ref.Namespace, Name: ref.Name, ID: importedPrefix + "caller"}); !present[ref] && d.Validate() == nil {
-			state.Services = append(state.Services, source.Service{Definition: d, Origin: fmt.Sprintf("Consul service %q", i.callers[label].name), Guest: true})
+			state.Services = append(state.Services, source.Service{Definition: d, Origin: fmt.Sprintf("Consul service %q", callers[label].name), Guest: true})
 		}
 	}
 }
 
-// caller is a service that was in Consul's catalog recently.
+// caller is a service that was recently in Consul's catalog, or called from another datacenter.
 type caller struct {
 	name string
 	seen time.Time
