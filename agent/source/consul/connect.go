@@ -19,6 +19,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/hashicorp/consul/api"
 
@@ -80,6 +81,9 @@ type Relay struct {
 	running   sync.WaitGroup
 	ports     map[string]*exposed // by Consul service ID; used only by reconcile
 	lastPort  int
+	// The Consul agent's datacenter, if it is known, and the last attempt to read it; used only by reconcile.
+	datacenter      string
+	datacenterTried time.Time
 
 	credentials memo[string, credentials] // by service
 	decisions   memo[api.AgentAuthorizeParams, api.AgentAuthorize]
@@ -100,7 +104,9 @@ type exposed struct {
 
 // NewRelay returns a Relay for a valid Config with a Connect block.
 func NewRelay(cfg Config, importer *Importer, host Host) *Relay {
-	r := &Relay{cfg: cfg, host: host, importer: importer, transport: cfg.Transport(), ports: map[string]*exposed{}}
+	local := cfg.Connection
+	local.Datacenter = "" // registrations always go to the agent's own, so certificates must come from there too
+	r := &Relay{cfg: cfg, host: host, importer: importer, transport: local.Transport(), ports: map[string]*exposed{}}
 	r.transport.MaxConnsPerHost = maxRequests
 	r.Publish(source.State{})
 	return r
@@ -236,6 +242,9 @@ func (r *Relay) expose(ctx context.Context, id, address string, in catalog.Insta
 	}
 	name, err := r.importer.consulName(in.Ref(), in.Meta[consul.MetaName])
 	if err != nil || !r.cfg.Import.wants(name) {
+		return nil, err
+	}
+	if err := r.mayRegister(ctx, name); err != nil {
 		return nil, err
 	}
 	to := &target{

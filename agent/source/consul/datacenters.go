@@ -1,10 +1,12 @@
 package consul
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/hashicorp/consul/api"
@@ -70,13 +72,41 @@ func (r *Relay) checkCaller(id spiffe.ID) error {
 	return fmt.Errorf("%s has no identity in Consul: it is not a service of this mesh or of a peer that is a datacenter", id)
 }
 
-// checkSite returns an error if the bridge's Consul agent belongs to a peer's datacenter. Calls would arrive in the wrong site.
+// checkSite returns an error if the bridged datacenter is a peer's. Calls would arrive in the wrong site.
 func (r *Relay) checkSite(datacenter string) error {
 	if _, ok := r.host.Datacenters()[consul.Label(datacenter)]; ok {
-		return fmt.Errorf("the bridge's Consul agent is in datacenter %s, which is a peer of this mesh", datacenter)
+		return fmt.Errorf("the bridge is connected to datacenter %s, which is a peer of this mesh", datacenter)
 	}
 
 	return nil
+}
+
+// checkOffer returns an error if offering mesh instances to an agent in this datacenter would attract another site's calls.
+func (r *Relay) checkOffer(datacenter string) error {
+	if r.cfg.Datacenter != "" && !strings.EqualFold(r.cfg.Datacenter, datacenter) {
+		return fmt.Errorf("the bridge imports datacenter %s, but its Consul agent is in %s", r.cfg.Datacenter, datacenter)
+	}
+
+	return r.checkSite(datacenter)
+}
+
+// mayRegister is checkOffer for a registration. It learns the agent's datacenter from a service's certificate, which needs no
+// further permission. Until then it allows registrations, and connections are still checked.
+func (r *Relay) mayRegister(ctx context.Context, service string) error {
+	if r.cfg.Datacenter == "" && len(r.host.Datacenters()) == 0 {
+		return nil
+	}
+
+	if r.datacenter == "" && time.Since(r.datacenterTried) > recheck {
+		c, _ := r.credentials.get(ctx, service, r.readCredentials) // a later pass retries
+		r.datacenter, r.datacenterTried = c.datacenter, time.Now()
+	}
+
+	if r.datacenter == "" {
+		return nil
+	}
+
+	return r.checkOffer(r.datacenter)
 }
 
 // hasMeshGateway reports whether Consul runs a mesh gateway in this datacenter.

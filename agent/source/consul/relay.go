@@ -171,12 +171,13 @@ func (r *Relay) dialSidecar(ctx context.Context, request proxy.RelayRequest) (ne
 	if err != nil {
 		return nil, err
 	}
-	if err := r.checkSite(c.datacenter); err != nil {
+	datacenter := cmp.Or(r.cfg.Datacenter, c.datacenter)
+	if err := r.checkSite(datacenter); err != nil {
 		return nil, err
 	}
 	config := &tls.Config{
 		MinVersion: tls.VersionTLS12, NextProtos: strings.Fields(request.ALPN),
-		ServerName:           request.Service + ".default." + c.datacenter + ".internal." + c.trustDomain,
+		ServerName:           request.Service + ".default." + datacenter + ".internal." + c.trustDomain,
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &c.leaf, nil },
 		InsecureSkipVerify:   true, //nolint:gosec // VerifyConnection checks the URI instead of a hostname
 		VerifyConnection: func(cs tls.ConnectionState) error {
@@ -246,7 +247,7 @@ type inboundCall struct {
 // admit identifies and authorizes a caller from Consul.
 func (r *Relay) admit(ctx context.Context, c credentials, chain []*x509.Certificate, to target) (inboundCall, error) {
 	id, err := c.verify(chain, x509.ExtKeyUsageClientAuth)
-	if err = cmp.Or(err, r.checkSite(c.datacenter)); err != nil {
+	if err = cmp.Or(err, r.checkOffer(c.datacenter)); err != nil {
 		return inboundCall{}, err
 	}
 	name := id.service

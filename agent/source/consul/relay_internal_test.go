@@ -228,4 +228,8 @@ func TestBridgeRejectsAPeersConsulAgent(t *testing.T) {
 	if r.checkSite("US_East") == nil || r.checkSite("us-west") != nil {
 		t.Error("only the peer's datacenter must be rejected")
 	}
+
+	if r.cfg.Datacenter = "US-West"; r.checkOffer("us-west") != nil || r.checkOffer("eu") == nil {
+		t.Error("only an agent in the imported datacenter may get registrations")
+	}
 }

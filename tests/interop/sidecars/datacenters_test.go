@@ -163,6 +163,7 @@ func TestBridgesBetweenDatacenters(t *testing.T) {
 	dc1.intend("Night_Job", "db", "deny")
 	dc1.intend("*", "api", "allow")
 	dc1.intend("*", "db", "allow")
+	dc1.intend("*", "store", "allow")
 	dc1.intend("*", "old", "allow")
 
 	toDB, fromJob, toFailover, toOld := ct.Port(), ct.Port(), ct.Port(), ct.Port()
@@ -173,7 +174,7 @@ func TestBridgesBetweenDatacenters(t *testing.T) {
 		protocol = "http"
 		upstreams = [
 			{ service = "dc1:db", local_address = %[2]q, local_port = %[3]d },
-			{ service = "db", local_address = %[2]q, local_port = %[5]d },
+			{ service = "store", local_address = %[2]q, local_port = %[5]d },
 			{ service = "old", local_address = %[2]q, local_port = %[6]d },
 		]
 	}
@@ -186,9 +187,13 @@ func TestBridgesBetweenDatacenters(t *testing.T) {
 	callUnderPeerName(dc2, fromWeb)
 
 	// To Consul, directly and then through mesh gateways.
+	_, _, err := dc1.consul.ConfigEntries().Set(&api.ServiceConfigEntry{Kind: api.ServiceDefaults, Name: "store", Protocol: "http"}, nil)
+	ct.Check(t, err)
+	dc1.sidecar("store")
 	dc1.sidecar("db")
 	dc1.mesh.Apply(`export "db" { to = ["dc2"] }
-		intention "dc2:*" "db" { action = "allow" }`)
+		export "store" { to = ["dc2"] }
+		intention "dc2:*" "*" { action = "allow" }`)
 	dc1.rejects(ct.At(toDB), "or of a peer that is a datacenter")
 	dc1.mesh.Apply(`peer "dc2" { datacenter = true }`)
 	arrives(t, ct.At(toDB), "db in dc1")
@@ -197,23 +202,25 @@ func TestBridgesBetweenDatacenters(t *testing.T) {
 		t.Fatal("a call that only Consul denies passed")
 	}
 
-	dc2.mesh.Apply(`service_policy "db" {
+	dc2.mesh.Apply(`service_policy "store" {
 		peer_failover { peers = ["dc1"] }
 	}`)
-	arrives(t, ct.At(toFailover), "db in dc1")
+	arrives(t, ct.At(toFailover), "store in dc1")
 
-	if entries, _, err := dc2.consul.Health().Connect("db", "", false, nil); len(entries) > 0 || err != nil {
+	if entries, _, err := dc2.consul.Health().Connect("store", "", false, nil); len(entries) > 0 || err != nil {
 		t.Fatalf("dc2's bridge registered %d instances of a peer: %v", len(entries), err)
 	}
 
+	dc2.mesh.Apply(`peer "dc1" { datacenter = true }`) // no longer direct
+	ct.Eventually(t, "false", func() string { return fmt.Sprint(ct.Get(ct.At(toDB)) == "db in dc1") })
 	dc1.startGateway()
 	dc2.startGateway()
-	dc2.mesh.Apply(`peer "dc1" { datacenter = true }`)
-	dc1.bridge.Agent.Restart() // closes the open connections
 	arrives(t, ct.At(toDB), "db in dc1")
+	arrives(t, ct.At(toFailover), "store in dc1")
 	closes(t, ct.At(toDB), func() { dc1.mesh.Apply(`peer "dc2" {}`) })
 
 	keepNamesForGateways(dc2)
+	refuseOtherSite(dc2, dc1, token)
 
 	// Without the primary, even after a restart, and for callers that Consul has no certificate for yet.
 	dc1.consul.Stop()
@@ -232,7 +239,7 @@ func callFromConsul(dc1, dc2 *datacenter) (fromWeb string) {
 		entries, _, _ := dc2.consul.Health().Connect("api", "", true, nil)
 		return fmt.Sprint(len(entries))
 	})
-	ct.Eventually(t, "5", func() string {
+	ct.Eventually(t, "6", func() string {
 		replicated, _, _ := dc2.consul.Connect().Intentions(nil)
 		return fmt.Sprint(len(replicated))
 	})
@@ -291,6 +298,26 @@ func (d *datacenter) startGateway() {
 			wan_address = %q
 		}
 	}`, port, ct.At(port))
+}
+
+// refuseOtherSite checks that a bridge of d's mesh registers nothing with an agent in the other datacenter.
+func refuseOtherSite(d, other *datacenter, token string) {
+	t := d.t
+	t.Helper()
+
+	block := fmt.Sprintf(`catalog "consul" {
+		address = %q
+		token_file = %q
+		import { services = ["api"] }
+		connect {}
+	}`, other.consul.Address, ct.File(t, "token", token))
+	misplaced := d.mesh.Join(t, "misplaced", fmt.Sprintf("datacenter = %q", d.name), block, "*")
+	misplaced.Agent.AwaitLog("which is a peer of this mesh")
+
+	ct.Eventually(t, "0 <nil>", func() string {
+		entries, _, err := other.consul.Health().Connect("api", "", false, nil)
+		return fmt.Sprint(len(entries), err)
+	})
 }
 
 // keepNamesForGateways checks that a moved service stays in the list from which Consul's mesh gateways build their routes.
