@@ -53,7 +53,7 @@ func (h *host) status() localapi.Status {
 			i.Identity = spiffe.Service(s.TrustDomain, d.Namespace, d.Name)
 		}
 		s.Instances = append(s.Instances, i)
-		if d.Gateway != nil {
+		if d.Gateway != nil || d.MeshGateway != nil {
 			s.Gateway = true
 			s.GatewayDrained = s.GatewayDrained || h.health(service).Drain || drainedIn(h.view.Snapshot(), i)
 		}

@@ -1,6 +1,9 @@
 package proxy
 
-import "github.com/meshd/meshd/catalog"
+import (
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+)
 
 // Drain tells the proxy to close the sessions that callers have open to a drained instance. A proxy that predates it leaves them open.
 type Drain struct {
@@ -13,8 +16,11 @@ type Drain struct {
 }
 
 // Covers reports whether the drain applies to an inbound.
-func (d Drain) Covers(in *Inbound) bool {
-	return d.Instance == "" || d.Instance == in.InstanceID() && d.Service == catalog.Name{Namespace: in.Service.Namespace, Name: in.Service.Name}
+func (d Drain) Covers(in *Inbound) bool { return d.CoversInstance(in.Service, in.InstanceID()) }
+
+// CoversInstance reports whether the drain applies to an instance on this host.
+func (d Drain) CoversInstance(service spiffe.ID, id string) bool {
+	return d.Instance == "" || d.Instance == id && d.Service == catalog.Name{Namespace: service.Namespace, Name: service.Name}
 }
 
 // InstanceID returns the ID that the instance is registered with, even if the inbound is for one of its roles.

@@ -28,9 +28,11 @@ type Peer struct {
 
 // Link describes how a mesh gateway connects to a peer mesh's gateways.
 type Link struct {
-	// Node is the name of this host.
-	Node string `json:"node"`
-	// Gateway is the identity of the peer mesh's gateways. Dial lists those that accept connections.
+	// Node is the name of this host, and Instance is the ID of its gateway.
+	Node     string `json:"node"`
+	Instance string `json:"instance,omitempty"`
+	// Gateway is the identity of the peer mesh's gateways. Dial lists those that accept connections, so an address
+	// is repeated if several share a load balancer.
 	Gateway spiffe.ID `json:"gateway"`
 	Dial    []string  `json:"dial,omitempty"`
 	// Drained is set if this gateway accepts no new connections.

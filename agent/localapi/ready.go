@@ -82,7 +82,7 @@ func (s Status) notServing() string {
 
 // ServeReady serves a scheduler's health check until ctx ends. A scheduler can't reach an
 // application that listens only on loopback, and must not stop the old version before the
-// mesh uses the new one. A load balancer in front of an ingress gateway uses the same check.
+// mesh uses the new one. A load balancer in front of a gateway uses the same check.
 func (api *Server) ServeReady(ctx context.Context) error {
 	if api.cfg.ReadyAddress == "" {
 		return nil

@@ -49,7 +49,7 @@ type Status struct {
 	Leaves       []leaf.Status              `json:"leaves"`
 	Proxies      []feed.ProxyStatus         `json:"proxies"`
 	Listeners    []proxyhost.ListenerStatus `json:"listeners"`
-	// Gateway is true if the host runs an ingress gateway, and GatewayDrained if one is drained. It still serves its clients.
+	// Gateway is true if the host runs an ingress or mesh gateway, and GatewayDrained if one is drained.
 	Gateway        bool `json:"gateway,omitzero"`
 	GatewayDrained bool `json:"gateway_drained,omitzero"`
 	// Denied are the upstreams that intentions don't allow the local services to call.

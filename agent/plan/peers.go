@@ -136,13 +136,18 @@ func peerEndpoint(service catalog.Name, i peers.Instance, p peers.Port) proxy.En
 // peering returns the routes to all peer meshes, and the services that this host's mesh gateways
 // export to them. It also adds the gateways' listeners.
 func (b *builder) peering(definitions []catalog.Definition) (all []proxy.Peer, exports []proxy.Export) {
-	gateways, byService := map[catalog.Name]bool{}, map[string]proxy.Export{}
+	gateways, byService := map[catalog.Name]string{}, map[string]proxy.Export{}
 	for _, d := range definitions {
-		if d.MeshGateway != nil {
+		if d.MeshGateway == nil {
+			continue
+		}
+
+		gateways[d.Ref()] = d.ID
+		b.exports(d.Ref(), byService)
+
+		if !b.gatewayDrained(d) { // a closed port takes it out of any load balancer
 			name := "relay/" + d.Ref().String() + "/" + d.ID
 			b.listeners[name] = proxy.Listener{Name: name, Kind: proxy.ListenRelay, Address: d.MeshGateway.Address(""), Source: b.identity(d.Ref())}
-			gateways[d.Ref()] = true
-			b.exports(d.Ref(), byService)
 		}
 	}
 	for name := range b.view.Items(view.Peers()) {
@@ -154,14 +159,39 @@ func (b *builder) peering(definitions []catalog.Definition) (all []proxy.Peer, e
 			Name: name, TrustDomain: r.TrustDomain, Gateway: b.identity(r.Near.Service), Gateways: r.Near.Addresses,
 			Epochs: [2]uint32{r.Near.Epoch, r.Far.Epoch}, Draining: r.Draining,
 		}
-		if far := r.Far.Service; gateways[r.Near.Service] {
+		if instance, isGateway := gateways[r.Near.Service]; isGateway {
+			far := r.Far.Service
 			p.Link = &proxy.Link{
-				Node: b.node(), Gateway: spiffe.Service(r.TrustDomain, far.Namespace, far.Name), Dial: r.Far.Addresses, Drained: slices.Contains(r.Drained, b.node()),
+				Node: b.node(), Instance: instance, Drained: slices.Contains(r.Drained, b.node()),
+				Gateway: spiffe.Service(r.TrustDomain, far.Namespace, far.Name), Dial: r.Far.Addresses,
 			}
 		}
 		all = append(all, p)
 	}
 	return all, sorted(byService)
+}
+
+// gatewayDrained reports whether a local mesh gateway has been taken out of service.
+func (b *builder) gatewayDrained(d catalog.Definition) bool {
+	_, nodeDrained := b.view.Get(view.Node(), "drained")
+	_, instanceDrained := b.view.Get(view.Node(), "drained/"+d.Ref().String()+"/"+d.ID)
+	if nodeDrained || instanceDrained {
+		return true
+	}
+
+	// Routes also list gateways that are failing a check. A check of the gateway's own port would never recover if that closed the port.
+	if len(d.Checks) > 0 {
+		return false
+	}
+
+	for peer := range b.view.Items(view.Peers()) {
+		route, ok := b.routeTo(peer)
+		if ok && route.Near.Service == d.Ref() && slices.Contains(route.Drained, b.node()) {
+			return true
+		}
+	}
+
+	return false
 }
 
 func (b *builder) exports(gateway catalog.Name, all map[string]proxy.Export) {

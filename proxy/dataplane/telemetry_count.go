@@ -324,14 +324,28 @@ func (c *routeCounter) count(routing *routeState, class int, took time.Duration)
 	series.Count(class, took)
 }
 
-// emitSessions responds to a flow.Sessions query.
-func (t *connTable) emitSessions(filter *flow.Filter, emit func(flow.Answer) error) error {
-	groups := map[flow.Record]flow.Record{}
+// inboundSessions returns a record for each connection from another proxy that is in use.
+func (t *connTable) inboundSessions() (all []flow.Record) {
 	for _, c := range t.live.All() {
-		key, count, since := c.inboundSessions()
-		if count == 0 || !filter.Between(key.Source, key.Destination) {
+		if record, count, since := c.inboundSessions(); count > 0 {
+			record.Calls, record.Time = count, since
+			all = append(all, record)
+		}
+	}
+	return all
+}
+
+// emitSessions responds to a flow.Sessions query. It merges the records that differ only in Calls and Time.
+func emitSessions(open []flow.Record, filter *flow.Filter, emit func(flow.Answer) error) error {
+	groups := map[flow.Record]flow.Record{}
+	for _, key := range open {
+		if !filter.Between(key.Source, key.Destination) {
 			continue
 		}
+
+		count, since := key.Calls, key.Time
+		key.Calls, key.Time = 0, time.Time{}
+
 		group, found := groups[key]
 		if !found {
 			group = key

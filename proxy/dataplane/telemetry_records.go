@@ -46,7 +46,7 @@ func (p *Plane) Watch(ctx context.Context, q flow.Query, emit func(flow.Answer) 
 		}
 		return nil
 	case flow.Sessions:
-		return p.conns.emitSessions(filter, emit)
+		return emitSessions(append(p.conns.inboundSessions(), p.meshGateway.Sessions()...), filter, emit)
 	case flow.Stacks:
 		return emitStacks(emit)
 	case flow.Unreachable:

@@ -42,17 +42,21 @@ type Caller struct {
 func (c *Caller) Dial(ctx context.Context, d *dial.Dialer, via *proxy.Peer, own ca.ClientOptions, target Target) (*net.TCPConn, error) {
 	own.Accept, own.ALPN = ca.Expect(via.Gateway), []string{alpnCaller}
 	failure := fmt.Errorf("mesh gateway %s has no healthy instances", via.Gateway.Name)
-	for i, address := range c.order(via) {
-		timeout := gatewayTimeout
-		if i == len(via.Gateways)-1 {
-			timeout = OpenTimeout
-		}
-		conn, answer, err := through(ctx, d, address, timeout, own, target)
+	addresses := c.order(via)
+	for i := 0; i < len(addresses); i++ {
+		address := addresses[i]
+		request := message{Target: target, HasAlternative: i < len(via.Gateways)-1}
+
+		conn, answer, err := through(ctx, d, address, own, request)
 		if answer == draining { // its successor owns the port by now
-			conn, answer, err = through(ctx, d, address, timeout, own, target)
+			conn, answer, err = through(ctx, d, address, own, request)
 		}
 		if conn != nil {
 			return conn, nil
+		}
+
+		if answer == referred && len(addresses) == len(via.Gateways) { // wait there after all if the others fail
+			addresses = append(addresses, address)
 		}
 
 		final := answer == notExported || answer == unreachable || errors.Is(err, ca.ErrNoLeaf) || ctx.Err() != nil
@@ -90,7 +94,12 @@ func (c *Caller) order(via *proxy.Peer) []string {
 }
 
 // through requests the target from one gateway. It drops the outer TLS after the response, because all later data is already encrypted.
-func through(ctx context.Context, d *dial.Dialer, address string, timeout time.Duration, own ca.ClientOptions, target Target) (*net.TCPConn, result, error) {
+func through(ctx context.Context, d *dial.Dialer, address string, own ca.ClientOptions, request message) (*net.TCPConn, result, error) {
+	timeout := OpenTimeout
+	if request.HasAlternative {
+		timeout = gatewayTimeout
+	}
+
 	conn, err := d.TCP(ctx, address)
 	if err != nil {
 		return nil, "", err
@@ -100,7 +109,7 @@ func through(ctx context.Context, d *dial.Dialer, address string, timeout time.D
 	_ = conn.SetDeadline(time.Now().Add(timeout))
 	var answer message
 	if err = secure.HandshakeContext(ctx); err == nil {
-		answer, err = ask(secure, message{Target: target}, OpenTimeout+linkTimeout)
+		answer, err = ask(secure, request, OpenTimeout+linkTimeout)
 	} else if errors.Is(err, os.ErrDeadlineExceeded) && !sock.Undelivered(sock.New(conn)) {
 		err = fmt.Errorf("%w: %w", ErrStalled, err)
 	}

@@ -23,7 +23,7 @@ const (
 	shrinkAfter = 30 * time.Second
 	// The bounds of the exponential backoff after a failure.
 	firstPause = 100 * time.Millisecond
-	maxPause   = 3 * time.Second
+	maxPause   = time.Second
 )
 
 // dialer maintains idle links to one address, for connections in both directions. Gateway.mu guards it.

@@ -11,7 +11,7 @@ const MinSpare = minSpare
 
 // UseLink waits for a link and uses it up, as a call would, but without the cost of the caller's handshakes.
 func UseLink(ctx context.Context, g *Gateway, via proxy.Peer) {
-	l, _ := g.open(ctx, g.peer(via.Gateway, via.TrustDomain), Target{TrustDomain: via.TrustDomain})
+	l, _ := g.open(ctx, g.peer(via.Gateway, via.TrustDomain), message{Target: Target{TrustDomain: via.TrustDomain}})
 	if l != nil {
 		close(l.returned)
 	}

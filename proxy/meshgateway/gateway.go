@@ -74,6 +74,11 @@ type peer struct {
 	node        string
 	free        chan *link // idle links offer themselves here, which rotates among the remote gateways
 	waiting     atomic.Int32
+	taken       atomic.Uint64 // how many links have been taken from free
+
+	instance    string        // this gateway's ID
+	closeWithin time.Duration // set while a drain closes sessions
+	takeover    takeover
 
 	closed    bool // it accepts no new links
 	linked    bool // it has had a link
@@ -118,13 +123,13 @@ func (g *Gateway) Apply(cfg proxy.Config, leaf func(spiffe.ID) (*tls.Certificate
 	}
 	for _, spec := range cfg.Peers {
 		if spec.Link != nil {
-			g.update(spec, cfg.Bundle)
+			g.update(spec, cfg.Bundle, cfg.Drains)
 		}
 	}
 	g.wake()
 }
 
-func (g *Gateway) update(spec proxy.Peer, bundle ca.Bundle) {
+func (g *Gateway) update(spec proxy.Peer, bundle ca.Bundle, drains []proxy.Drain) {
 	p := g.peers[spec.TrustDomain]
 	if p == nil {
 		p = &peer{
@@ -137,6 +142,9 @@ func (g *Gateway) update(spec proxy.Peer, bundle ca.Bundle) {
 	for _, address := range spec.Link.Dial {
 		dialers[address] = cmp.Or(p.dialers[address], &dialer{address: address, down: true})
 	}
+	p.instance = spec.Link.Instance
+	p.closeWithin = closeSessionsWithin(spec, drains)
+	p.takeover.update(spec, time.Now())
 	p.dialers, p.closed = dialers, g.draining || spec.Link.Drained
 	p.down = p.down || p.closed // after it reopens, callers use other gateways until it has a link
 	// A root change closes no busy link here: the proxies at each end verify their own certificates.
@@ -207,7 +215,7 @@ func (g *Gateway) sweep(ctx context.Context, p *peer, now time.Time) {
 	}
 	p.cut(func(l *link) bool {
 		if l.busy {
-			return l.lost(now, g.plan.Load(), heard)
+			return l.closeDue(now) || l.lost(now, g.plan.Load(), heard)
 		}
 
 		return now.After(l.until)
@@ -216,6 +224,9 @@ func (g *Gateway) sweep(ctx context.Context, p *peer, now time.Time) {
 	g.metrics.open.WithLabelValues(p.name).Set(float64(busy))
 	g.metrics.roundTrip.WithLabelValues(p.name).Set(p.roundTrip.Seconds())
 	p.gateways = len(heard)
+	if p.takeover.pending(now) {
+		p.redial()
+	}
 	was := p.down
 	if p.down = p.closed || p.silent(now); p.down && !was && !p.closed {
 		p.wakeWaiters()
@@ -293,7 +304,7 @@ func (g *Gateway) Serve(ctx context.Context, own spiffe.ID, socket *sock.Conn, c
 	switch p := g.peer(own, id.TrustDomain); {
 	case err != nil:
 	case cs.NegotiatedProtocol == alpnCaller && id.TrustDomain == own.TrustDomain:
-		g.relay(ctx, g.peer(own, first.Target.TrustDomain), socket, conn, first.Target)
+		g.relay(ctx, g.peer(own, first.Target.TrustDomain), socket, conn, id, first)
 	case cs.NegotiatedProtocol == alpnLink && p != nil && id == p.theirs:
 		l := &link{gateway: g, peer: p, socket: socket, conn: conn, node: first.Node, opens: !first.Opens}
 		_ = l.run(ctx, cs) // the dialing side reports link failures
@@ -301,24 +312,24 @@ func (g *Gateway) Serve(ctx context.Context, own spiffe.ID, socket *sock.Conn, c
 }
 
 // relay forwards a connection from a proxy in this mesh.
-func (g *Gateway) relay(ctx context.Context, p *peer, socket *sock.Conn, conn *tlsrecord.Conn, target Target) {
+func (g *Gateway) relay(ctx context.Context, p *peer, socket *sock.Conn, conn *tlsrecord.Conn, caller spiffe.ID, request message) {
 	if p == nil {
 		_ = send(conn, message{Result: noLink})
 		return
 	}
-	l, outcome := g.openFor(ctx, socket, p, target)
+	l, outcome := g.openFor(ctx, socket, p, request)
 	if l != nil {
 		defer close(l.returned)
 	}
 	g.metrics.connections.WithLabelValues(p.name, "outbound", string(outcome.Result)).Inc()
 	if send(conn, outcome) == nil && outcome.Result == carried {
-		l.splice(socket, Target{})
+		l.splice(socket, caller, Target{})
 	}
 }
 
 // openFor is like open, but stops waiting when the caller disconnects. Most callers give up long before the gateway
 // does. During a shortage, they would otherwise use up the links of the callers that are still waiting.
-func (g *Gateway) openFor(ctx context.Context, caller net.Conn, p *peer, target Target) (*link, message) {
+func (g *Gateway) openFor(ctx context.Context, caller net.Conn, p *peer, request message) (*link, message) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
@@ -330,7 +341,7 @@ func (g *Gateway) openFor(ctx context.Context, caller net.Conn, p *peer, target 
 		cancel()
 	})
 
-	l, outcome := g.open(ctx, p, target)
+	l, outcome := g.open(ctx, p, request)
 	if outcome.Result == noLink && ctx.Err() != nil {
 		outcome = message{Result: abandoned}
 	}
@@ -342,12 +353,15 @@ func (g *Gateway) openFor(ctx context.Context, caller net.Conn, p *peer, target 
 }
 
 // open requests the target on one link after another. Retrying is safe, because none of the caller's data has been read.
-func (g *Gateway) open(ctx context.Context, p *peer, target Target) (*link, message) {
+func (g *Gateway) open(ctx context.Context, p *peer, request message) (*link, message) {
 	ctx, cancel := context.WithTimeout(ctx, OpenTimeout)
 	defer cancel()
 	for first := true; ctx.Err() == nil; first = false {
 		g.mu.Lock()
-		closed, down, giveUp, timeout := p.closed, p.down && p.silent(time.Now()), p.giveUp, linkTimeout
+		now := time.Now()
+		closed, giveUp, timeout := p.closed, p.giveUp, linkTimeout
+		down := p.down && p.silent(now) && !p.takeover.pending(now)
+		referral := p.referralTimer(request)
 		if first && p.gateways > 1 { // otherwise, a short timeout only wastes a busy gateway's links
 			timeout = min(pingInterval+4*p.roundTrip, linkTimeout)
 		}
@@ -357,12 +371,20 @@ func (g *Gateway) open(ctx context.Context, p *peer, target Target) (*link, mess
 		} else if down {
 			break
 		}
-		if l := p.take(ctx, giveUp); l != nil {
-			if outcome, err := l.open(target, timeout); err == nil {
-				return l, outcome
-			}
-			close(l.returned)
+
+		taken := p.taken.Load()
+		l, expired := p.take(ctx, giveUp, referral)
+		if expired && p.taken.Load() == taken {
+			return nil, message{Result: referred}
 		}
+		if l == nil {
+			continue
+		}
+
+		if outcome, err := l.open(request.Target, timeout); err == nil {
+			return l, outcome
+		}
+		close(l.returned)
 	}
 
 	g.mu.Lock()
@@ -371,16 +393,19 @@ func (g *Gateway) open(ctx context.Context, p *peer, target Target) (*link, mess
 	return nil, message{Result: noLink, TimedOut: p.mayRecover()}
 }
 
-// take returns an idle link, or nil. Waiters are served in FIFO order.
-func (p *peer) take(ctx context.Context, giveUp <-chan struct{}) (l *link) {
+// take returns an idle link, or nil and whether referral has expired. Waiters are served in FIFO order.
+func (p *peer) take(ctx context.Context, giveUp <-chan struct{}, referral <-chan time.Time) (l *link, expired bool) {
 	p.waiting.Add(1)
 	defer p.waiting.Add(-1)
 	select {
 	case l = <-p.free:
+		p.taken.Add(1)
+	case <-referral:
+		expired = true
 	case <-giveUp:
 	case <-ctx.Done():
 	}
-	return l
+	return l, expired
 }
 
 // wakeWaiters wakes all goroutines that are waiting for a link. mu must be held.

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/detect"
 	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/sock"
@@ -50,6 +51,7 @@ type link struct {
 	liveness     *liveness.Link
 	inner        *innerConn // nil until the link forwards a connection
 	missingSince time.Time  // see gatewayDown
+	closeAt      time.Time  // see closeDue
 }
 
 // run serves the link. It returns nil if the link was used, or closed by this side.
@@ -227,15 +229,18 @@ func (l *link) deliver(ctx context.Context, target Target) {
 		count(notExported)
 	} else if _, err := conn.Write(hello); err == nil {
 		count(carried)
-		l.splice(sock.New(conn), target)
+		l.splice(sock.New(conn), l.peer.theirs, target)
 	}
 }
 
-// splice copies between the link and a connection inside this mesh, until both directions have ended. target is zero if inner
-// leads to the caller.
-func (l *link) splice(inner *sock.Conn, target Target) {
+// splice copies between the link and a connection inside this mesh, until both directions have ended. source has requested the
+// connection. target is zero if inner leads to the caller.
+func (l *link) splice(inner *sock.Conn, source spiffe.ID, target Target) {
 	l.gateway.mu.Lock()
-	l.inner = &innerConn{liveness: l.gateway.liveness.Watch(inner), address: inner.RemoteAddr().String(), target: target}
+	l.inner = &innerConn{
+		liveness: l.gateway.liveness.Watch(inner), address: inner.RemoteAddr().String(),
+		source: source, target: target, since: time.Now(),
+	}
 	l.gateway.mu.Unlock()
 
 	_, _ = inner.SetDeadline(time.Time{}), l.conn.SetDeadline(time.Time{})

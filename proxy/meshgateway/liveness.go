@@ -3,17 +3,20 @@ package meshgateway
 import (
 	"time"
 
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/internal/liveness"
 )
 
-// rejoinTime is how long a remote gateway may take to have idle links again after an outage.
-const rejoinTime = 2*linkTimeout + maxPause
+// rejoinTime is how long a remote gateway may take to have idle links again after an outage: an attempt that hangs, and a pause.
+const rejoinTime = 3 * linkTimeout
 
 // innerConn is the side of a relayed connection that is inside this mesh.
 type innerConn struct {
 	liveness *liveness.Link
 	address  string
-	target   Target // zero if it leads to the caller
+	source   spiffe.ID // the local caller, or the remote gateway
+	target   Target    // zero if it leads to the caller
+	since    time.Time
 }
 
 // lost applies the rule of package liveness to both sides of a busy link. The proxies at each end can't do that, because their own TCP

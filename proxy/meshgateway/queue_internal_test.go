@@ -27,7 +27,7 @@ func TestDisconnectedCallersLeaveTheQueue(t *testing.T) {
 
 			_ = accepted.SetReadDeadline(time.Now().Add(time.Second)) // left over from reading the request
 			go func() {
-				if _, outcome := gateway.openFor(t.Context(), accepted, withoutLinks, Target{}); outcome.Result == abandoned {
+				if _, outcome := gateway.openFor(t.Context(), accepted, withoutLinks, message{}); outcome.Result == abandoned {
 					counted.Add(1)
 				}
 			}()

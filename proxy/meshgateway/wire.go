@@ -35,6 +35,8 @@ type message struct {
 	Opens bool   `json:"opens,omitzero"`
 
 	Target Target `json:"target,omitzero"`
+	// HasAlternative means that the caller would rather try another gateway than wait for a link. Older gateways ignore it.
+	HasAlternative bool `json:"has_alternative,omitzero"`
 	// Waiting is how many more connections need a link.
 	Waiting int    `json:"waiting,omitzero"`
 	Result  result `json:"result,omitempty"`
@@ -48,6 +50,7 @@ type result string
 const (
 	carried     result = "carried"
 	noLink      result = "no-link"
+	referred    result = "referred" // there is no idle link, and the caller has an alternative
 	draining    result = "draining"
 	notExported result = "not-exported"
 	unreachable result = "unreachable"
@@ -64,7 +67,7 @@ func (m message) err() error {
 
 func (r result) describe() string {
 	switch r {
-	case noLink:
+	case noLink, referred:
 		return "it has no link to the peer mesh's gateways"
 	case draining:
 		return "it is not accepting new connections"

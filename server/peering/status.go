@@ -54,6 +54,8 @@ func noWay(s *state.Snapshot, peer string, r peers.Route) string {
 	switch _, outer, _ := gateways(s, r.Near.Service); {
 	case len(r.Direct) > 0:
 		return ""
+	case r.Near.Count == 0 && len(r.Drained) > 0:
+		return "every instance of " + r.Near.Service.Short() + " is drained or unhealthy"
 	case r.Near.Count == 0:
 		return "no healthy instance of " + r.Near.Service.Short() + " has a mesh_gateway block, and the peer's direct field lists no directly reachable networks"
 	case runningGateways(r.Far) == 0:
