@@ -31,7 +31,7 @@ import (
 type consulImport struct {
 	*cli.App
 	address, datacenter, out, verify, defaultPolicy string
-	files, accept                                   []string
+	files, accept, otherDatacenters                 []string
 	jobs                                            jobSources
 	skipped                                         []nomadjob.Skipped
 }
@@ -55,6 +55,10 @@ difference with its remedy, and exits with code 3. A setting that it doesn't
 know is a difference too. --accept takes the names that you have reviewed, so
 that the command succeeds until a new difference appears.
 
+Import each datacenter separately, into its own mesh. The other datacenters become
+peer meshes: the manifests give their callers the same intentions, and peers.yaml
+declares them.
+
 --jobs and --nomad report whether each Nomad job runs unchanged, what it needs,
 or why it must be changed. With --out, the verdicts are part of the report.
 Without it, Consul isn't read, and the command exits with code 3 if a job is
@@ -72,7 +76,8 @@ NOMAD_VAR_name.`,
 	}
 	f := c.Flags()
 	f.StringVar(&i.address, "http-addr", "", "address of Consul's API")
-	f.StringVar(&i.datacenter, "datacenter", "", "datacenter to read (default: the Consul agent's datacenter)")
+	f.StringVar(&i.datacenter, "datacenter", "", "datacenter to import (default: the one that the Consul agent or the files name)")
+	f.StringSliceVar(&i.otherDatacenters, "other-datacenter", nil, "federated datacenter that neither Consul nor the files name (repeatable)")
 	f.StringArrayVar(&i.files, "files", nil, "directory of config entries, agent configuration files and ACL policies (repeatable)")
 	f.StringVar(&i.out, "out", "", "new or empty directory for the output")
 	f.StringVar(&i.verify, "verify", "", "directory of manifests, or from an earlier --out, to compare with Consul")
@@ -98,8 +103,6 @@ func (i *consulImport) run(ctx context.Context) error {
 		return cli.Usage("specify either --out DIR to convert, or --verify DIR to compare; to check Nomad jobs, use --jobs PATH or --nomad")
 	case slices.Contains(i.files, ""):
 		return cli.Usage("one of the --files values is empty")
-	case len(i.files) > 0 && i.address == "" && i.datacenter != "":
-		return cli.Usage("--files can be combined with --datacenter only together with --http-addr")
 	case i.defaultPolicy != "" && i.defaultPolicy != consulimport.Allow && i.defaultPolicy != consulimport.Deny:
 		return cli.Usage("invalid --default-policy %q: must be allow or deny", i.defaultPolicy)
 	}
@@ -125,6 +128,7 @@ func (i *consulImport) run(ctx context.Context) error {
 	defer i.Progress("Converting the configuration and comparing calls")()
 	in.DefaultPolicy, in.Jobs = intentions.Action(i.defaultPolicy), jobs
 	in.Skipped = i.skipped
+	in.Datacenter, in.OtherDatacenters = cmp.Or(i.datacenter, in.Datacenter), i.otherDatacenters
 	result, err := consulimport.Translate(in)
 	if err != nil {
 		return cli.Usage("%v", err)
@@ -245,6 +249,9 @@ func (i *consulImport) write(ctx context.Context, result *consulimport.Result) e
 	}
 	text = warnings.String() + text
 	value := map[string]any{"notes": append([]consulimport.Note{}, result.Notes...), "verdict": verdict}
+	if result.Datacenter != "" {
+		value["datacenter"] = result.Datacenter
+	}
 	if len(result.Jobs) > 0 {
 		jobs, _, err := i.describeJobs(result.Jobs)
 		if err != nil {

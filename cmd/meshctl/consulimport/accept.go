@@ -53,6 +53,8 @@ type callerGroup struct {
 	size                        int
 	// digest identifies the sources, so that an accepted name doesn't cover one that is added later.
 	digest uint64
+	// peer is the peer mesh that the sources are in, if any.
+	peer string
 }
 
 func nameDigest(name catalog.Name) uint64 {
@@ -63,7 +65,7 @@ func nameDigest(name catalog.Name) uint64 {
 
 // group returns the sources that a representative stands for. named is as in representatives.
 func (p *partition) group(representative, destination catalog.Name, named map[catalog.Name]bool) callerGroup {
-	g := callerGroup{representative, destination, 1, nameDigest(representative)}
+	g := callerGroup{representative: representative, destination: destination, size: 1, digest: nameDigest(representative)}
 	if named[representative] {
 		return g
 	}
@@ -83,13 +85,15 @@ func (p *partition) group(representative, destination catalog.Name, named map[ca
 
 // difference names the calls of a group that differ. evidence must describe all of them, not just an example.
 func (g callerGroup) difference(kind string, evidence []string, text, remedy string) Unknown {
-	callers := g.representative.Short()
+	source := catalog.WithPeer(g.peer, g.representative.Short())
+
+	callers := source
 	if g.size > 1 {
 		callers += fmt.Sprintf(" and %d more", g.size-1)
 	}
 
 	return unknownOf("calls from "+callers+" to "+g.destination.Short(), "", consul.Difference{
-		Kind: kind, Subject: g.representative.Short() + ":" + g.destination.Short(),
+		Kind: kind, Subject: source + ":" + g.destination.Short(),
 		Value: []any{g.digest, slices.Compact(slices.Sorted(slices.Values(evidence)))}, Text: text, Remedy: remedy,
 	})
 }

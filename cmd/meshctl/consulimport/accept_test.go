@@ -53,7 +53,7 @@ func TestAcceptedNameCoversOnlyItsDifference(t *testing.T) {
 		gateway  = `{"Kind": "api-gateway", "Name": "edge", "Listeners": [{"Port": %d}], "ModifyIndex": %d}`
 		route    = `{"Match": {"HTTP": {"PathPrefix": %q}}, "Destination": {"SomethingNew": 1}}`
 		upstream = `{"service": {"name": "web", "connect": {"sidecar_service": {"proxy": {"upstreams": [
-			{"destination_name": "db", "local_bind_port": 9000, "datacenter": %q}]}}}}}`
+			{"destination_name": "db", "local_bind_port": 9000, "destination_partition": %q}]}}}}}`
 		reaped = `{"name": "api", "id": %q, "port": 80,
 			"check": {"ttl": "10s", "deregister_critical_service_after": %q}}`
 		mixed = `{"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": "web", "Action": "allow"}]}
@@ -80,7 +80,7 @@ func TestAcceptedNameCoversOnlyItsDifference(t *testing.T) {
 		{"service", f(defaults, "a", 1, 1), f(defaults, "b", 1, 1), false},
 		{"dropped entry", f(gateway, 80, 1), f(gateway, 81, 1), false},
 		{"route", router(f(route, "/a")), router(f(route, "/a"), f(route, "/b")), false},
-		{"datacenter", f(upstream, "dc2"), f(upstream, "dc3"), false},
+		{"partition", f(upstream, "a"), f(upstream, "b"), false},
 		{"redeployed instance", host("n", f(reaped, "a", "1h")), host("m", f(reaped, "b", "1h")), true},
 		{"deregistration time", host("n", f(reaped, "a", "1h")), host("n", f(reaped, "a", "2h")), false},
 		{"equal instance", mixed, mixed + `{"service": {"name": "api", "id": "c", "port": 82, "connect": {"sidecar_service": {}}}}`, true},

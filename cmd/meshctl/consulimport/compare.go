@@ -19,6 +19,10 @@ type comparison struct {
 	mesh   mesh
 	names  []catalog.Name // sorted
 	now    time.Time
+	// peer is the peer mesh of the callers, or "" for local callers.
+	peer string
+	// exported reports whether Consul lets the callers reach a service at all. If it is nil, they reach every service.
+	exported func(catalog.Name) bool
 }
 
 func (r *Result) compare(specs []any) (*comparison, error) {
@@ -26,10 +30,18 @@ func (r *Result) compare(specs []any) (*comparison, error) {
 	return &comparison{consul: r.rules, mesh: m, names: sortedNames(m.ports), now: time.Now()}, err
 }
 
-const trustDomain = "verify.invalid"
+const trustDomain, peerTrustDomain = "verify.invalid", "peer.verify.invalid"
 
 func identity(service catalog.Name) spiffe.ID {
 	return spiffe.Service(trustDomain, service.Namespace, service.Name)
+}
+
+// callerIdentity returns the identity of a source among the compared callers.
+func (c *comparison) callerIdentity(source catalog.Name) spiffe.ID {
+	if c.peer == "" {
+		return identity(source)
+	}
+	return spiffe.Service(peerTrustDomain, source.Namespace, source.Name)
 }
 
 // policy compiles a destination's mesh intentions for some sources. It also returns their rules, by source pattern.
@@ -47,6 +59,9 @@ func (c *comparison) policy(
 			rules[pattern] = nil
 			for _, to := range covering(destination) {
 				for _, i := range c.mesh.intentions[to][pattern] {
+					if peer, _ := catalog.CutPeer(i.Source); peer != c.peer && !strings.HasPrefix(i.Source, intentions.LabelPrefix) {
+						continue
+					}
 					own, rules[pattern] = append(own, i), append(rules[pattern], i.Rules...)
 				}
 			}
@@ -55,7 +70,12 @@ func (c *comparison) policy(
 			}
 		}
 	}
-	policy, err := intentions.Facts{Labels: labels, ObserveUntil: c.mesh.observed[destination.Namespace]}.Compile(trustDomain, destination, own)
+	facts := intentions.Facts{Labels: labels, ObserveUntil: c.mesh.observed[destination.Namespace]}
+	if c.peer != "" {
+		exported := slices.Contains(c.mesh.exportOf(destination).To, c.peer)
+		facts.Peers = map[string]intentions.Peer{c.peer: {TrustDomain: peerTrustDomain, Exported: exported}}
+	}
+	policy, err := facts.Compile(trustDomain, destination, own)
 	return policy, rules, err
 }
 
@@ -73,9 +93,15 @@ func (c *comparison) decide(destination catalog.Name, sources []catalog.Name, ea
 		for _, port := range c.mesh.ports[destination] {
 			for _, req := range requests {
 				verdict := meshVerdict(policy, intentions.Request{
-					Source: identity(source), Destination: destination, Port: port, Now: c.now, HTTP: req.http(),
+					Source: c.callerIdentity(source), Destination: destination, Port: port, Now: c.now, HTTP: req.http(),
 				})
-				each(Decision{source, destination, port, req, c.consul.decide(theirs, req), verdict})
+				d := Decision{
+					Peer: c.peer, Source: source, Destination: destination, Port: port, Request: req, Consul: Deny, Mesh: verdict,
+				}
+				if c.exported == nil || c.exported(destination) {
+					d.Consul = c.consul.decide(theirs, req)
+				}
+				each(d)
 			}
 		}
 	}

@@ -173,14 +173,17 @@ func (c *caller) trace(router *traffic.Router, req Request) call {
 	return one
 }
 
-// consulOutcome returns false if the call can leave the datacenter.
+// consulOutcome returns the outcome within the datacenter, or false if the call can leave it other than in the mesh.
 func (c *caller) consulOutcome(one call, s scenario) (outcome Outcome, known bool) {
 	for _, leg := range c.legs[one.route] {
 		var receivers []*member
 		service := leg.targets[0].service
 		for _, to := range leg.targets {
-			if to.remote {
+			if to.remote && len(c.remoteDifferences) > 0 {
 				return nil, false
+			}
+			if to.remote {
+				continue
 			}
 			if receivers = s.healthy(c.consulInstances(to)); len(receivers) > 0 {
 				service = to.service

@@ -212,6 +212,10 @@ func (c *outcomeComparison) unmeshedServices() (all []Unknown) {
 	for source, members := range c.model.members {
 		for _, instance := range members {
 			for _, upstream := range instance.upstreams {
+				if upstream.Peer() != "" {
+					continue
+				}
+
 				name := upstream.Ref()
 				if reached[name] == nil {
 					reached[name] = c.calledName(name).services
@@ -221,6 +225,12 @@ func (c *outcomeComparison) unmeshedServices() (all []Unknown) {
 					put(callers, service, source, true)
 				}
 			}
+		}
+	}
+
+	for _, call := range c.model.calls {
+		if local := c.model.federation.local; call.from != local && call.to == local {
+			put(callers, call.destination, call.source, true)
 		}
 	}
 

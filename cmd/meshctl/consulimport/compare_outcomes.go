@@ -118,11 +118,8 @@ func (r *Result) compareOutcomes(base *comparison, sources *partition, specs []a
 			d.Source = source
 			v.Outcomes = append(v.Outcomes, d)
 		}
-		if len(called.remoteTargets) > 0 {
-			c.unknown = append(c.unknown, unknownOf("service "+name.Short(), "", consul.Difference{
-				Kind: "remote-target", Value: slices.Compact(slices.Sorted(slices.Values(called.remoteTargets))),
-				Text: remoteCalls, Remedy: remoteRemedy,
-			}))
+		for _, d := range called.remoteDifferences {
+			c.unknown = append(c.unknown, unknownOf("service "+name.Short(), "", d))
 		}
 	}
 	c.unknown = append(c.unknown, r.notedDifferences()...)
@@ -152,7 +149,8 @@ func (c *outcomeComparison) missingUpstreams() map[catalog.Name]map[catalog.Name
 		for _, instance := range members {
 			for _, theirs := range instance.upstreams {
 				kept := slices.ContainsFunc(c.files[instance.key].Upstreams, func(u catalog.Upstream) bool {
-					return u.LocalPort == theirs.LocalPort && u.Ref() == theirs.Ref() && u.Peer()+u.Subset+u.Instance == ""
+					return u.LocalPort == theirs.LocalPort && u.Ref() == theirs.Ref() && u.Peer() == theirs.Peer() &&
+						u.Subset+u.Instance == ""
 				})
 				if kept || !instance.needsFile {
 					continue
@@ -255,6 +253,8 @@ type calledName struct {
 	results map[string]*OutcomeDifference
 
 	remoteTargets []string
+	// remoteDifferences are the ways in which the calls leave the mesh differently.
+	remoteDifferences []consul.Difference
 }
 
 func (c *outcomeComparison) calledName(name catalog.Name) *calledName {
@@ -279,6 +279,8 @@ func (c *outcomeComparison) calledName(name catalog.Name) *calledName {
 		services[other] = true
 	}
 	called.services = sortedNames(services)
+	called.remoteTargets = distinct(called.remoteTargets)
+	called.remoteDifferences = called.comparePeerFailover()
 	return called
 }
 

@@ -64,9 +64,8 @@ func (t *translator) withDefaultSubset(to target) target {
 	return to
 }
 
-// failoverOf returns a target's failover, as backends for the policy of own. As in Consul, a subset's entry replaces
-// the one for "*", and the failover of a failover target isn't followed.
-func (t *translator) failoverOf(own catalog.Name, from target) (backends []traffic.Backend) {
+// failoverEntries returns a target's failover. As in Consul, a subset's entry replaces the one for "*".
+func (t *translator) failoverEntries(from target) []consul.Object {
 	all := t.lookup(api.ServiceResolver, from.service).Object("Failover")
 
 	key := "*"
@@ -74,31 +73,74 @@ func (t *translator) failoverOf(own catalog.Name, from target) (backends []traff
 		key = from.subset
 	}
 
-	entry := all.Object(key)
-	if !entry.Exists() {
-		return nil
+	if entry := all.Object(key); entry.Exists() {
+		return failoverTargets(entry)
 	}
 
-	targets := entry.Objects("Targets")
-	if len(targets) == 0 {
-		targets = []consul.Object{entry}
+	return nil
+}
+
+// failoverTarget returns the service and subset of one of from's failover entries.
+func (t *translator) failoverTarget(from target, entry consul.Object) target {
+	to := t.target(entry, from.service)
+	if to.service == from.service {
+		to.subset = cmp.Or(to.subset, from.subset)
 	}
 
-	for _, one := range targets {
-		if t.isRemote(one) {
+	return to
+}
+
+// failoverOf returns a target's local failover, as backends for the policy of own. As in Consul, the failover of a
+// failover target isn't followed.
+func (t *translator) failoverOf(own catalog.Name, from target) (backends []traffic.Backend) {
+	for _, entry := range t.failoverEntries(from) {
+		if isLocal, _ := t.federation.locate(entry); !isLocal {
 			continue
 		}
 
-		to := t.target(one, from.service)
-		if to.service == from.service {
-			to.subset = cmp.Or(to.subset, from.subset)
-		}
-
-		to = t.withDefaultSubset(t.resolve(to, one))
+		to := t.withDefaultSubset(t.resolve(t.failoverTarget(from, entry), entry))
 		if b := t.backend(own, to); to != from && !slices.Contains(backends, b) {
 			backends = append(backends, b)
 		}
 	}
 
 	return backends
+}
+
+// peerFailover converts the failover to the same service in other datacenters and cluster peers. The mesh has one list
+// for all subsets, so there is none if those that get calls disagree. Verify reports what isn't converted.
+func (t *translator) peerFailover(route traffic.Route) *traffic.PeerFailover {
+	own := route.Ref()
+
+	var lists [][]string
+
+	for _, from := range failoverSources(consul.NewObject(nil), route) {
+		if from.service == own {
+			lists = append(lists, t.failoverPeers(t.withDefaultSubset(from)))
+		}
+	}
+
+	if lists = slices.CompactFunc(lists, slices.Equal); len(lists) > 1 || len(lists[0]) == 0 {
+		return nil
+	}
+
+	return &traffic.PeerFailover{Peers: lists[0]}
+}
+
+// failoverPeers returns the peer meshes in which a target fails over to itself, in order.
+func (t *translator) failoverPeers(from target) (peers []string) {
+	for _, entry := range t.failoverEntries(from) {
+		_, remote := t.federation.locate(entry)
+		if len(remote) == 0 || t.failoverTarget(from, entry) != from {
+			continue
+		}
+
+		for _, peer := range t.federation.peerMeshes(remote) {
+			if !slices.Contains(peers, peer) {
+				peers = append(peers, peer)
+			}
+		}
+	}
+
+	return peers
 }

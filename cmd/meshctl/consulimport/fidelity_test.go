@@ -22,7 +22,7 @@ func TestTargetsInTheImportedDatacenter(t *testing.T) {
 	)
 	for _, tt := range []struct {
 		agents, resolver      string
-		reachesSpare, dropped bool
+		reachesSpare, differs bool
 	}{
 		{east, redirect, true, false},
 		{east + east, `"Redirect": {"Service": "db", "Datacenter": "east"}`, false, false},
@@ -30,8 +30,6 @@ func TestTargetsInTheImportedDatacenter(t *testing.T) {
 		{east, `"Failover": {"*": {"Service": "spare", "Datacenters": ["east"]}}`, true, false},
 		{east, `"Failover": {"*": {"Service": "spare", "Datacenters": ["east", "west"]}}`, true, true},
 		{east, `"Failover": {"*": {"Service": "spare", "Datacenters": ["west"]}}`, false, true},
-		{east + `{"datacenter": "west"}`, redirect, false, true},
-		{"", redirect, false, true},
 	} {
 		result := imported(t, "allow", tt.agents+`{"Kind": "service-resolver", "Name": "db", `+tt.resolver+`}`)
 		reachesSpare := false
@@ -43,10 +41,10 @@ func TestTargetsInTheImportedDatacenter(t *testing.T) {
 				reachesSpare = slices.Contains(spec.Failover, traffic.Backend{Service: "spare"})
 			}
 		}
-		if reachesSpare != tt.reachesSpare || hasNoteWith(result, "other datacenters") != tt.dropped {
+		if reachesSpare != tt.reachesSpare {
 			t.Errorf("%+v: got %+v, with the notes %+v", tt, result.Resources, result.Notes)
 		}
-		if v := verified(t, result); v.Failed() == v.Match || v.Match == tt.dropped {
+		if v := verified(t, result); v.Failed() == v.Match || v.Match == tt.differs {
 			t.Errorf("%+v: got %+v", tt, v)
 		}
 	}
@@ -69,14 +67,6 @@ func TestRemoteShareOfASplitIsServedLocally(t *testing.T) {
 		t.Errorf("got the destinations %+v", destinations)
 	}
 	if v := verified(t, result); v.Match || !hasNoteWith(result, "goes to the other destinations") {
-		t.Errorf("got %+v, with the notes %+v", v, result.Notes)
-	}
-}
-
-func TestMergedDatacentersAreNotAMatch(t *testing.T) {
-	t.Parallel()
-	result := imported(t, "allow", `{"datacenter": "east"} {"datacenter": "west"}`)
-	if v := verified(t, result); v.Match || !hasNoteWith(result, "were merged") {
 		t.Errorf("got %+v, with the notes %+v", v, result.Notes)
 	}
 }

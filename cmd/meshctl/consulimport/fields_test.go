@@ -414,7 +414,7 @@ func (w fieldWalker) observe(document jsonObject) (seen observation) {
 	}
 
 	if w.root.name != "agent" { // an agent's file has its own
-		in.DefaultPolicy = intentions.Allow
+		in.DefaultPolicy, in.Datacenter = intentions.Allow, "dc1"
 	}
 
 	result, err := consulimport.Translate(in)

@@ -124,7 +124,7 @@ func (t *translator) agentConfig(d document) {
 		return
 	}
 	t.noteDefaults(d.Object)
-	t.noteDatacenter(d.Object)
+	t.agents.read(d.Object)
 	for _, entry := range d.Object.Object("config_entries").Objects("bootstrap") {
 		t.entry(entry)
 	}
@@ -228,7 +228,7 @@ func (t *translator) readHost(h *host) {
 		i.readSidecarChecks(o)
 	}
 	for _, i := range h.instances {
-		i.Definition.Upstreams = i.Datacenters.Resolve(i.Definition.Upstreams, t.datacenter())
+		i.Definition.Upstreams = i.Datacenters.Resolve(i.Definition.Upstreams, t.federation.local)
 	}
 	h.importChecks(byID)
 	h.reportUnaliasedSidecars()
@@ -347,6 +347,14 @@ func (t *translator) namespaces() []string {
 	for key := range t.rules.intentions {
 		all[key.source.Namespace], all[key.destination.Namespace] = true, true
 	}
+	for _, rules := range t.peerRules {
+		for key := range rules {
+			all[key.destination.Namespace] = true
+		}
+	}
+	for name := range t.exportedServices() {
+		all[name.Namespace] = true
+	}
 	delete(all, "*")
 	delete(all, catalog.DefaultNamespace)
 	return slices.Sorted(maps.Keys(all))
@@ -376,7 +384,7 @@ func (t *translator) definition(i *instance, protocol catalog.Protocol) catalog.
 	}
 	d.Meta = i.listedMeta()
 	for n := range d.Upstreams {
-		applyServiceDefaults(t.lookup(api.ServiceDefaults, d.Ref()), d.Namespace, t.name, &d.Upstreams[n])
+		t.federation.applyServiceDefaults(t.lookup(api.ServiceDefaults, d.Ref()), d.Namespace, t.name, &d.Upstreams[n])
 	}
 	return d
 }

@@ -20,7 +20,6 @@ import (
 
 	"github.com/hashicorp/consul/api"
 	"github.com/hashicorp/hcl/hcl/parser"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/meshd/meshd/cmd/meshctl/nomadjob"
 	"github.com/meshd/meshd/intentions"
@@ -46,13 +45,20 @@ type Input struct {
 	Jobs []nomadjob.Job
 	// Skipped lists the files and jobs that get no verdict.
 	Skipped []nomadjob.Skipped
+	// Datacenter is the name of the datacenter to import. If it is empty, the documents can specify it.
+	Datacenter string
+	// OtherDatacenters are federated with it, in addition to those that Consul lists or the documents refer to.
+	OtherDatacenters []string
 
-	// datacenter is the name of the datacenter that was read, if it is known.
-	datacenter string
-	documents  []document
-	notes      []Note
+	// isLive is set if the input comes from a running Consul, and remote then has its other datacenters.
+	isLive    bool
+	remote    map[string]*remoteCatalog
+	documents []document
+	notes     []Note
 	// aclsDisabled is set if a running Consul reports that it has no ACLs.
 	aclsDisabled bool
+	// translatesAddresses is set if its agent has translate_wan_addrs.
+	translatesAddresses bool
 }
 
 // A document is a config entry, an agent's configuration, a service, a policy or a role.
@@ -185,6 +191,8 @@ type fetcher struct {
 	*Input
 	client    *api.Client
 	anonymous bool
+	// target is the datacenter to read instead of the imported one, if any.
+	target string
 }
 
 // Fetch reads one datacenter of a running Consul. Errors of Consul wrap an api.StatusError.
@@ -195,8 +203,11 @@ func Fetch(ctx context.Context, from consul.Connection) (*Input, error) {
 	if err != nil {
 		return nil, err
 	}
-	f := fetcher{&Input{datacenter: from.Datacenter}, client, len(from.Token.Reveal()) == 0 && from.TokenFile == ""}
-	for _, step := range []func(context.Context) error{f.agent, f.entries, f.nodes, f.acls, f.queries} {
+	f := fetcher{
+		Input: &Input{Datacenter: from.Datacenter, isLive: true}, client: client,
+		anonymous: len(from.Token.Reveal()) == 0 && from.TokenFile == "",
+	}
+	for _, step := range []func(context.Context) error{f.agent, f.entries, f.nodes, f.acls, f.queries, f.otherDatacenters} {
 		if err := step(ctx); err != nil {
 			return nil, err
 		}
@@ -207,7 +218,8 @@ func Fetch(ctx context.Context, from consul.Connection) (*Input, error) {
 func (f fetcher) get(ctx context.Context, path string, answer any) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	meta, err := f.client.Raw().Query(path, answer, (&api.QueryOptions{RequireConsistent: true}).WithContext(ctx))
+	options := &api.QueryOptions{RequireConsistent: true, Datacenter: f.target}
+	meta, err := f.client.Raw().Query(path, answer, options.WithContext(ctx))
 	if err == nil && meta.ResultsFilteredByACLs {
 		err = ErrPartial
 	}
@@ -228,7 +240,7 @@ func (f fetcher) agent(ctx context.Context) error {
 	if err := f.get(ctx, "/v1/agent/self", &self); err != nil {
 		return err
 	}
-	f.datacenter = cmp.Or(f.datacenter, consul.NewObject(self).Object("Config").Text("Datacenter"))
+	f.Datacenter = cmp.Or(f.Datacenter, consul.NewObject(self).Object("Config").Text("Datacenter"))
 	config := consul.NewObject(self).Object("DebugConfig")
 	if slices.Contains(config.Keys(), "ACLsEnabled") {
 		f.aclsDisabled = !config.Bool("ACLsEnabled")
@@ -236,6 +248,7 @@ func (f fetcher) agent(ctx context.Context) error {
 		if f.anonymous && config.Bool("ACLsEnabled") && policy != Allow {
 			return ErrPartial
 		}
+		f.translatesAddresses = config.Bool("TranslateWANAddrs")
 		f.add(liveAgent, object{
 			"recursors":  anys(config.Texts("DNSRecursors")),
 			"domain":     config.Text("DNSDomain"),
@@ -280,18 +293,12 @@ func isUnknownKind(text string) bool {
 
 // nodes converts each node's catalog entries into an agent configuration.
 func (f fetcher) nodes(ctx context.Context) error {
-	var nodes []object
-	var checks []liveCheck
-	if err := cmp.Or(f.get(ctx, "/v1/catalog/nodes", &nodes), f.get(ctx, "/v1/health/state/any", &checks)); err != nil {
+	nodes, services, err := f.catalog(ctx)
+	if err != nil {
 		return err
 	}
-	lists := make([]struct{ Services []object }, len(nodes))
-	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(8)
-	for i, n := range nodes {
-		g.Go(func() error { return f.get(ctx, fmt.Sprint("/v1/catalog/node-services/", n["Node"]), &lists[i]) })
-	}
-	if err := g.Wait(); err != nil {
+	var checks []liveCheck
+	if err := f.get(ctx, "/v1/health/state/any", &checks); err != nil {
 		return err
 	}
 	byNode := map[string]map[string][]liveCheck{}
@@ -300,7 +307,7 @@ func (f fetcher) nodes(ctx context.Context) error {
 	}
 	for i, n := range nodes {
 		name := fmt.Sprint(n["Node"])
-		node := &liveNode{name: name, record: n, services: lists[i].Services, checks: byNode[name]}
+		node := &liveNode{name: name, record: n, services: services[i], checks: byNode[name]}
 		f.documents = append(f.documents, node.document())
 	}
 	return nil

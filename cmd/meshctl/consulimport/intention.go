@@ -28,8 +28,8 @@ func (t *translator) intentionsEntry(o consul.Object, destination catalog.Name) 
 		o.Fail("Sources", "missing: specify at least one source")
 	}
 	for _, s := range sources {
-		if s.Has("Peer", "SamenessGroup") || s.Elsewhere("Partition") {
-			s.Drop("", "sources in peers and partitions are not imported: set up peering between the meshes, then specify the source as PEER:SERVICE")
+		if s.Has("SamenessGroup") || s.Elsewhere("Partition") {
+			s.Drop("", "sources in sameness groups and partitions are not imported: set up peering between the meshes, then specify the source as PEER:SERVICE")
 			continue
 		}
 		t.readIntention(s, pair{t.pattern(s, "Name", cmp.Or(s.Text("Namespace"), o.Text("Namespace"))), destination}, o)
@@ -38,8 +38,8 @@ func (t *translator) intentionsEntry(o consul.Object, destination catalog.Name) 
 
 // legacyIntention reads an intention in the format of /v1/connect/intentions.
 func (t *translator) legacyIntention(o consul.Object) {
-	if o.Has("SourcePeer", "SourceSamenessGroup") || o.Elsewhere("SourcePartition") || o.Elsewhere("DestinationPartition") {
-		o.Drop("", "peers and partitions are not imported: see docs/guide/peering.md")
+	if o.Has("SourceSamenessGroup") || o.Elsewhere("SourcePartition") || o.Elsewhere("DestinationPartition") {
+		o.Drop("", "sameness groups and partitions are not imported: see docs/guide/peering.md")
 		return
 	}
 	o.Skip("JWT")
@@ -61,10 +61,17 @@ func (t *translator) readIntention(o consul.Object, key pair, entry consul.Objec
 	case o.Has("Action") || key.destination.Name == "*":
 		o.Fail("Permissions", "cannot be combined with Action or with a wildcard destination")
 	}
-	if earlier := t.rules.intentions[key]; earlier != nil && (!earlier.from.Equal(o) || earlier.jwt != jwt) {
+	rules := t.rules.intentions
+	if peer := cmp.Or(o.Text("Peer"), o.Text("SourcePeer")); peer != "" {
+		if t.peerRules[peer] == nil {
+			t.peerRules[peer] = map[pair]*intention{}
+		}
+		rules = t.peerRules[peer]
+	}
+	if earlier := rules[key]; earlier != nil && (!earlier.from.Equal(o) || earlier.jwt != jwt) {
 		o.Fail("", "duplicate intention from %s to %s, and Consul keeps only one: remove one of them", key.source.Short(), key.destination.Short())
 	}
-	t.rules.intentions[key] = i
+	rules[key] = i
 }
 
 func readAction(o consul.Object) (allow bool) {
@@ -171,33 +178,14 @@ func written(pattern catalog.Name) string {
 // intentions translates each intention without changing its key, since both systems use the same precedence.
 func (t *translator) intentions() {
 	for _, key := range slices.SortedFunc(maps.Keys(t.rules.intentions), pair.compare) {
-		i := t.rules.intentions[key]
-		out := intentions.Intention{Source: written(key.source), Destination: written(key.destination), Reason: oneLine(i.from.Text("Description"))}
-		if out.Rules = t.translatePermissions(i); len(out.Rules) == 0 {
-			out.Action = actionOf(i.allow)
+		t.emitForDatacenters(key.destination, t.translateIntention(key, t.rules.intentions[key]))
+	}
+	for _, peer := range t.federation.clusterPeers {
+		for _, key := range slices.SortedFunc(maps.Keys(t.peerRules[peer]), pair.compare) {
+			out := t.translateIntention(key, t.peerRules[peer][key])
+			out.Source = catalog.WithPeer(peerName(peer), out.Source)
+			t.emit("intention", key.destination, out)
 		}
-		if tokens := t.tokens(i.entry); len(tokens) == 1 && out.Action != intentions.Deny && key.destination.Name != "*" {
-			out.JWT = tokens[0]
-		}
-		doubt := ""
-		if err := out.Validate(); err != nil {
-			doubt = oneLine(err.Error())
-		} else if unknown := i.from.Unread(); len(unknown) > 0 {
-			doubt = strings.Join(unknown, ", ") + " is not recognized"
-		} else if i.jwt && out.JWT == nil && out.Action != intentions.Deny {
-			doubt = "its JWT requirement uses a provider that was not imported, multiple providers, or a wildcard destination"
-		}
-		if doubt != "" {
-			out.Action, out.Rules, out.JWT = intentions.Deny, nil, nil
-			i.from.Change("", "%s → %s was converted to a deny: %s", out.Source, out.Destination, doubt)
-		}
-		if i.from.Has("Meta", "LegacyMeta") {
-			i.from.Drop("Meta", "intentions in the mesh support only a reason, not metadata")
-		}
-		if len(i.permissions) > 0 || out.JWT != nil {
-			t.needHTTP[key.destination] = true
-		}
-		t.emit("intention", key.destination, out)
 	}
 	// Without namespaces, Consul's "*" means "default/*". A broader default would let the mesh's other namespaces bypass a deny for "*".
 	all := catalog.Name{Namespace: catalog.DefaultNamespace, Name: "*"}
@@ -205,9 +193,49 @@ func (t *translator) intentions() {
 		all.Namespace = "*"
 	}
 	if t.rules.allowByDefault && t.rules.find(pair{all, all}) == nil {
-		t.emit("intention", all, intentions.Intention{Source: written(all), Destination: written(all), Action: intentions.Allow, Reason: "Consul's default policy"})
+		t.emitForDatacenters(all, intentions.Intention{Source: written(all), Destination: written(all), Action: intentions.Allow, Reason: "Consul's default policy"})
 		t.Notes = append(t.Notes, Note{Where: "default policy", Effect: Changed, Text: "the default allow policy was converted to a wildcard intention, which also covers services that are already in the mesh"})
 	}
+}
+
+// emitForDatacenters emits an intention, and a copy for the callers in each other datacenter. Consul's intentions apply
+// to all of them, but a source in the mesh never matches a peer unless it names it.
+func (t *translator) emitForDatacenters(destination catalog.Name, i intentions.Intention) {
+	t.emit("intention", destination, i)
+	for _, peer := range t.federation.peerMeshes(t.federation.datacenters) {
+		remote := i
+		remote.Source = catalog.WithPeer(peer, i.Source)
+		t.emit("intention", destination, remote)
+	}
+}
+
+func (t *translator) translateIntention(key pair, i *intention) intentions.Intention {
+	out := intentions.Intention{Source: written(key.source), Destination: written(key.destination), Reason: oneLine(i.from.Text("Description"))}
+	if out.Rules = t.translatePermissions(i); len(out.Rules) == 0 {
+		out.Action = actionOf(i.allow)
+	}
+	if tokens := t.tokens(i.entry); len(tokens) == 1 && out.Action != intentions.Deny && key.destination.Name != "*" {
+		out.JWT = tokens[0]
+	}
+	doubt := ""
+	if err := out.Validate(); err != nil {
+		doubt = oneLine(err.Error())
+	} else if unknown := i.from.Unread(); len(unknown) > 0 {
+		doubt = strings.Join(unknown, ", ") + " is not recognized"
+	} else if i.jwt && out.JWT == nil && out.Action != intentions.Deny {
+		doubt = "its JWT requirement uses a provider that was not imported, multiple providers, or a wildcard destination"
+	}
+	if doubt != "" {
+		out.Action, out.Rules, out.JWT = intentions.Deny, nil, nil
+		i.from.Change("", "%s → %s was converted to a deny: %s", out.Source, out.Destination, doubt)
+	}
+	if i.from.Has("Meta", "LegacyMeta") {
+		i.from.Drop("Meta", "intentions in the mesh support only a reason, not metadata")
+	}
+	if len(i.permissions) > 0 || out.JWT != nil {
+		t.needHTTP[key.destination] = true
+	}
+	return out
 }
 
 func (t *translator) translatePermissions(i *intention) (rules []intentions.Rule) {

@@ -5,17 +5,25 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/hashicorp/consul/api"
+
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
 )
 
 // applyServiceDefaults fills the settings that an upstream lacks from its source's service-defaults entry.
-func applyServiceDefaults(entry consul.Object, namespace string, name consul.Namer, u *catalog.Upstream) {
+func (f federation) applyServiceDefaults(entry consul.Object, namespace string, name consul.Namer, u *catalog.Upstream) {
 	config := entry.Object("UpstreamConfig")
 	overridesLimits := false
 
+	clusterPeer := ""
+	if at := slices.IndexFunc(f.clusterPeers, func(peer string) bool { return peerName(peer) == u.Peer() }); at >= 0 {
+		clusterPeer = f.clusterPeers[at]
+	}
+
 	for _, o := range config.Objects("Overrides") {
-		if !o.Has("Peer") && name(cmp.Or(o.Text("Namespace"), namespace), o.Text("Name")) == u.Ref() {
+		if o.Anew().Text("Peer") == clusterPeer && name(cmp.Or(o.Text("Namespace"), namespace), o.Text("Name")) == u.Ref() {
+			o.Skip("Peer")
 			consul.ReadUpstreamConfig(o, u)
 			overridesLimits = overridesLimits || o.Has("Limits")
 		}
@@ -45,6 +53,8 @@ func (t *translator) convertLimits(protocolOf func(catalog.Name) catalog.Protoco
 // upstreamLimits are Envoy's thresholds for one upstream.
 type upstreamLimits struct {
 	destination catalog.Name
+	// peer is the peer mesh of the destination, if any.
+	peer string
 	// own are in the registration. effective also includes service-defaults.
 	own, effective catalog.Limits
 	// protocol is set if the upstream overrides the destination's.
@@ -52,26 +62,25 @@ type upstreamLimits struct {
 }
 
 // readLimits adds the thresholds in an upstream's config block to an instance.
-func (m *consulModel) readLimits(instance *member, destination catalog.Name, config consul.Object) {
+func (m *consulModel) readLimits(instance *member, u catalog.Upstream, config consul.Object) {
 	source := instance.key.Service
-	u := catalog.Upstream{Service: destination.Short()}
 
 	consul.ReadUpstreamConfig(config, &u)
 	own := u.Limits
 
-	if entry, ok := m.serviceDefaults[source]; ok {
-		applyServiceDefaults(entry.Anew(), source.Namespace, m.names.name, &u)
+	if entry, ok := m.entries[api.ServiceDefaults][source]; ok {
+		m.federation.applyServiceDefaults(entry.Anew(), source.Namespace, m.names.name, &u)
 	}
 
 	instance.limits = append(instance.limits, upstreamLimits{
-		destination: destination, own: own, effective: u.Limits, protocol: consul.ReadProtocol(config),
+		destination: u.Ref(), peer: u.Peer(), own: own, effective: u.Limits, protocol: consul.ReadProtocol(config),
 	})
 }
 
 // limitDifferences returns the upstreams whose limits admit other calls in the mesh, or deliver them differently.
 func (c *outcomeComparison) limitDifferences() (all []Unknown) {
 	type caller struct {
-		node                string
+		node, peer          string
 		source, destination catalog.Name
 	}
 
@@ -80,7 +89,7 @@ func (c *outcomeComparison) limitDifferences() (all []Unknown) {
 	for source, members := range c.model.members {
 		for _, instance := range members {
 			for _, limits := range instance.limits {
-				sidecars[caller{instance.key.Node, source, limits.destination}]++
+				sidecars[caller{instance.key.Node, limits.peer, source, limits.destination}]++
 			}
 		}
 	}
@@ -88,11 +97,12 @@ func (c *outcomeComparison) limitDifferences() (all []Unknown) {
 	for source, members := range c.model.members {
 		for _, instance := range members {
 			for _, limits := range instance.limits {
-				shared := sidecars[caller{instance.key.Node, source, limits.destination}] > 1
+				shared := sidecars[caller{instance.key.Node, limits.peer, source, limits.destination}] > 1
 
 				for _, d := range c.compareLimits(instance, limits, shared) {
-					d.Subject = source.Short() + "/" + limits.destination.Short()
-					all = append(all, unknownOf("service "+source.Short(), "upstream "+limits.destination.Short(), d))
+					destination := catalog.WithPeer(limits.peer, limits.destination.Short())
+					d.Subject = source.Short() + "/" + destination
+					all = append(all, unknownOf("service "+source.Short(), "upstream "+destination, d))
 				}
 			}
 		}
@@ -108,7 +118,11 @@ func (c *outcomeComparison) compareLimits(instance *member, l upstreamLimits, sh
 	port, _ := specs.Service.Port("")
 
 	want := consul.ConvertLimits(l.effective, cmp.Or(l.protocol, port.Protocol))
-	got := c.meshLimits(instance, l, port.Protocol).Lower(specs.Policy.For(port.Name).Limits.Limits)
+	got := c.meshLimits(instance, l, port.Protocol)
+
+	if l.peer == "" {
+		got = got.Lower(specs.Policy.For(port.Name).Limits.Limits)
+	}
 
 	add := func(kind, text, remedy string) {
 		all = append(all, consul.Difference{Kind: kind, Value: []any{l.effective, got}, Text: text, Remedy: remedy})
@@ -138,7 +152,7 @@ func (c *outcomeComparison) compareLimits(instance *member, l upstreamLimits, sh
 			"multiply the limits by the number of instances on the host")
 	}
 
-	if c.hasUncoveredTargets(l.destination, want) {
+	if l.peer == "" && c.hasUncoveredTargets(l.destination, want) {
 		add("routed-limits", "Envoy applies the limits to each subset and service that it routes to, "+
 			"but the mesh applies them only to the called service as a whole",
 			"set the same limits in the service_policy of each other target, or check that its subsets can share them")
@@ -155,7 +169,7 @@ func (c *outcomeComparison) meshLimits(instance *member, l upstreamLimits, proto
 
 	upstreams := c.files[instance.key].Upstreams
 
-	at := slices.IndexFunc(upstreams, func(u catalog.Upstream) bool { return u.Ref() == l.destination })
+	at := slices.IndexFunc(upstreams, func(u catalog.Upstream) bool { return u.Ref() == l.destination && u.Peer() == l.peer })
 	if at < 0 { // missingUpstreams reports it
 		return consul.ConvertLimits(l.effective, protocol)
 	}

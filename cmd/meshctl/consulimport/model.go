@@ -16,7 +16,7 @@ import (
 // A consulModel reproduces where Consul sends calls: its discovery chains and its catalog. It reads the input again,
 // and shares only parsing and naming with the translator, so that a translation bug shows up as a difference.
 type consulModel struct {
-	datacenter string
+	federation federation
 	names      *translator // only maps names
 
 	routers   map[catalog.Name][]modelRoute
@@ -27,7 +27,12 @@ type consulModel struct {
 	// providers are the jwt-provider entries, by name.
 	providers map[string]any
 
-	serviceDefaults map[catalog.Name]consul.Object
+	// entries are the config entries, by kind.
+	entries map[string]map[catalog.Name]consul.Object
+	// calls are the known upstreams in all datacenters.
+	calls []upstreamCall
+	// exports has the cluster peers of each exported service or pattern.
+	exports map[catalog.Name]map[string]bool
 
 	flattened map[catalog.Name][]modelSplit // memoizes splits
 }
@@ -37,6 +42,8 @@ type chainTarget struct {
 	service catalog.Name
 	subset  string
 	remote  bool // in another datacenter, partition or peer
+	// datacenter and clusterPeer are set if a config entry names them. datacenter can be the imported one.
+	datacenter, clusterPeer string
 }
 
 type modelRoute struct {
@@ -66,7 +73,7 @@ type modelResolver struct {
 // newConsulModel reads the documents that t has classified. It must run before t filters the hosts.
 func newConsulModel(t *translator) *consulModel {
 	m := &consulModel{
-		datacenter: t.datacenter(),
+		federation: t.federation,
 		names: &translator{
 			contested: t.contested, spellings: map[string]map[string]bool{}, named: map[catalog.Name]string{},
 		},
@@ -76,13 +83,12 @@ func newConsulModel(t *translator) *consulModel {
 		members:   map[catalog.Name][]*member{},
 		flattened: map[catalog.Name][]modelSplit{},
 
-		serviceDefaults: t.entries[api.ServiceDefaults],
+		exports: map[catalog.Name]map[string]bool{},
+		entries: t.entries,
 	}
-	if len(t.datacenters) > 1 {
-		m.addGap("agents", "datacenter", consul.Difference{
-			Kind: "datacenters", Value: slices.Sorted(slices.Values(t.datacenters)),
-			Text: "several datacenters were merged, and are compared as one", Remedy: "import each datacenter separately",
-		})
+	m.readRemoteCalls(t.remote)
+	for _, entry := range t.entries[api.ExportedServices] {
+		m.readExports(entry.Anew())
 	}
 	for name, entry := range t.entries[api.ServiceRouter] {
 		for _, route := range entry.Anew().Objects("Routes") {
@@ -113,7 +119,7 @@ func newConsulModel(t *translator) *consulModel {
 }
 
 func (m *consulModel) isRemote(datacenter string) bool {
-	return datacenter != "" && datacenter != m.datacenter
+	return datacenter != "" && !strings.EqualFold(datacenter, m.federation.local)
 }
 
 func (m *consulModel) readTarget(own catalog.Name, o consul.Object) chainTarget {
@@ -124,7 +130,8 @@ func (m *consulModel) readTarget(own catalog.Name, o consul.Object) chainTarget 
 	if o.Has("Namespace") {
 		to.service.Namespace = m.names.label("namespace", o.Text("Namespace"))
 	}
-	to.remote = m.isRemote(o.Text("Datacenter")) || o.Has("Peer", "SamenessGroup") || o.Elsewhere("Partition")
+	to.datacenter, to.clusterPeer = strings.ToLower(o.Text("Datacenter")), o.Text("Peer")
+	to.remote = m.isRemote(to.datacenter) || o.Has("Peer", "SamenessGroup") || o.Elsewhere("Partition")
 	return to
 }
 
@@ -189,7 +196,7 @@ func (m *consulModel) readResolver(own catalog.Name, o consul.Object) modelResol
 		}
 		for _, datacenter := range failover.Texts("Datacenters") {
 			to := m.readTarget(own, failover)
-			to.remote = m.isRemote(datacenter)
+			to.datacenter, to.remote = strings.ToLower(datacenter), m.isRemote(datacenter)
 			targets = append(targets, to)
 		}
 		if len(targets) == 0 {
@@ -282,6 +289,7 @@ func (t chainTarget) redirectedTo(next chainTarget) chainTarget {
 		next.subset = cmp.Or(next.subset, t.subset)
 	}
 	next.remote = next.remote || t.remote
+	next.datacenter, next.clusterPeer = cmp.Or(next.datacenter, t.datacenter), cmp.Or(next.clusterPeer, t.clusterPeer)
 	return next
 }
 

@@ -157,19 +157,26 @@ func (m *consulModel) readSidecar(instance *member, sidecar consul.Object) {
 		differ := func(kind, text, remedy string) {
 			m.addGap(where, field, consul.Difference{Kind: kind, Value: valueOf(o, ""), Text: text, Remedy: remedy})
 		}
+		peer := o.Text("DestinationPeer")
+		if peer == "" && m.isRemote(o.Text("Datacenter")) {
+			peer = strings.ToLower(o.Text("Datacenter"))
+		}
+		upstream := catalog.Upstream{Service: name.Short(), LocalPort: o.Port("LocalBindPort")}
+		if peer != "" {
+			upstream.Service = catalog.WithPeer(peerName(peer), upstream.Service)
+		}
+		m.readCall(m.federation.local, own, o)
 		switch {
 		case o.Text("DestinationType") == string(api.UpstreamDestTypePreparedQuery):
 			differ("query-upstream", "the mesh has no prepared queries", "point the upstream at the query's service")
-		case m.isRemote(o.Text("Datacenter")) || o.Has("DestinationPeer") || o.Elsewhere("DestinationPartition"):
-			differ("remote-upstream", remoteCalls, remoteRemedy)
-		case routed && consul.ReadProtocol(o.Object("Config")) == catalog.ProtocolTCP:
+		case o.Elsewhere("DestinationPartition"):
+			differ("remote-upstream", "the mesh has no partitions", "give the partition its own mesh, and peer with it")
+		case routed && peer == "" && consul.ReadProtocol(o.Object("Config")) == catalog.ProtocolTCP:
 			differ("upstream-protocol", "its protocol is tcp, so Consul skips routers and splitters that the mesh applies",
 				"point the upstream at a service without a route")
 		default:
-			m.readLimits(instance, name, o.Object("Config"))
-			instance.upstreams = append(instance.upstreams, catalog.Upstream{
-				Service: name.Short(), LocalPort: o.Port("LocalBindPort"),
-			})
+			m.readLimits(instance, upstream, o.Object("Config"))
+			instance.upstreams = append(instance.upstreams, upstream)
 		}
 	}
 }

@@ -25,15 +25,25 @@ type moveGraph struct {
 	reasons        map[catalog.Name][]string
 }
 
+func newMoveGraph() moveGraph {
+	return moveGraph{map[catalog.Name][]catalog.Name{}, map[catalog.Name][]catalog.Name{}, map[catalog.Name][]string{}}
+}
+
 func (g moveGraph) add(first, then catalog.Name) {
 	g.next[first], g.previous[then] = append(g.next[first], then), append(g.previous[then], first)
 }
 
 // mayCall reports whether Consul allows any call, and whether that depends on the HTTP request.
 func (s ruleSet) mayCall(p pair) (allowed, byRequest bool) {
-	switch i := s.find(p); {
-	case p.source == p.destination:
+	if p.source == p.destination {
 		return false, false
+	}
+	return s.allows(s.find(p))
+}
+
+// allows is like mayCall, for the calls that an intention decides. If i is nil, the default policy does.
+func (s ruleSet) allows(i *intention) (allowed, byRequest bool) {
+	switch {
 	case i == nil:
 		return s.allowByDefault, false
 	case len(i.permissions) == 0:
@@ -57,7 +67,7 @@ func (t *translator) unbridged(name catalog.Name) string {
 
 // constraints treats every call that the intentions allow as a call that is made.
 func (t *translator) constraints() moveGraph {
-	g := moveGraph{map[catalog.Name][]catalog.Name{}, map[catalog.Name][]catalog.Name{}, map[catalog.Name][]string{}}
+	g := newMoveGraph()
 	for key, i := range t.rules.intentions {
 		if len(i.permissions) == 0 {
 			continue
@@ -92,9 +102,8 @@ func (t *translator) constraints() moveGraph {
 	return g
 }
 
-// moveOrder returns the strongly connected components of the constraints (Kosaraju's algorithm), sorted by step.
-func (t *translator) moveOrder() (groups []Group) {
-	g := t.constraints()
+// groups returns the strongly connected components of the constraints (Kosaraju's algorithm), sorted by step.
+func (g moveGraph) groups() (groups []Group) {
 	var visit func(edges map[catalog.Name][]catalog.Name, seen map[catalog.Name]bool, name catalog.Name, finished []catalog.Name) []catalog.Name
 	visit = func(edges map[catalog.Name][]catalog.Name, seen map[catalog.Name]bool, name catalog.Name, finished []catalog.Name) []catalog.Name {
 		if seen[name] {
@@ -136,8 +145,8 @@ func (t *translator) moveOrder() (groups []Group) {
 }
 
 // orderRows returns the report's table of groups.
-func (r *Result) orderRows() (rows [][]string) {
-	for _, g := range r.Order {
+func orderRows(groups []Group) (rows [][]string) {
+	for _, g := range groups {
 		reason := cmp.Or(strings.Join(g.Reasons, "; "), "calls a service of a later step")
 		rows = append(rows, []string{strconv.Itoa(g.Step), strings.Join(g.Services, ", "), reason})
 	}

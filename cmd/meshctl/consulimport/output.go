@@ -65,6 +65,7 @@ func oneLine(text string) string {
 const (
 	ManifestsFolder = "mesh"
 	HostsFolder     = "hosts"
+	PeersFile       = "peers.yaml"
 	ReportFile      = "report.md"
 )
 
@@ -102,11 +103,22 @@ func (r *Result) Files(v Verdict) (map[string][]byte, error) {
 			add(path.Join(HostsFolder, node, "services.d", consul.Label(d.Ref().Short())), document)
 		}
 	}
+	if len(r.Peers) > 0 {
+		file, err := r.peersFile()
+		if err != nil {
+			return nil, err
+		}
+		files[PeersFile] = file
+	}
 	return files, nil
 }
 
 func (r *Result) reportText(v Verdict) []byte {
 	out := fmt.Appendf(nil, "# Import from Consul\n\nCompared with Consul: %s.\n", v.Summary())
+	if r.Datacenter != "" {
+		out = fmt.Appendf(out, "\nDatacenter: %s. Other datacenters: %s.\n", printable(r.Datacenter),
+			cmp.Or(printable(strings.Join(r.federation.datacenters, ", ")), "none"))
+	}
 	table := func(title string, header []string, rows [][]string) {
 		if len(rows) == 0 {
 			return
@@ -152,7 +164,8 @@ func (r *Result) reportText(v Verdict) []byte {
 	table("Dropped authorization", []string{"where", "field", "why", "remedy", "name"}, rows["!"])
 	table("Differences", []string{"where", "field", "why", "remedy", "name"}, rows["?"])
 	table("Accepted differences", []string{"name"}, rows["accepted"])
-	table("Move order", []string{"step", "services that move together", "why"}, r.orderRows())
+	table("Move order", []string{"step", "services that move together", "why"}, orderRows(r.Order))
+	table("Order of datacenters", []string{"step", "datacenters that move together", "why"}, orderRows(r.DatacenterOrder))
 	table("Dropped", []string{"where", "field", "why"}, rows[Dropped])
 	table("Changed", []string{"where", "field", "how"}, rows[Changed])
 	table("Skipped files and jobs", []string{"source", "reason"}, rows["skipped"])

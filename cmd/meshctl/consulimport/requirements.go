@@ -20,6 +20,15 @@ func (r *Result) Requirements() (notes []Note) {
 			"upgrade servers and agents to a version newer than 0.5.0 before you apply the manifests")
 	}
 
+	if slices.ContainsFunc(Specs(r.Resources), needsDatacenterLevel) {
+		add("manifests", "exports of a whole namespace need feature level 9: "+
+			"upgrade servers and agents to a version newer than 0.6.0 before you apply the manifests")
+	}
+
+	if len(r.Peers) > 0 {
+		add(PeersFile, r.peerRequirement())
+	}
+
 	if slices.ContainsFunc(definitions, startsInMaintenance) {
 		add("service files", "some instances start in maintenance, so their hosts need an agent newer than 0.6.0: "+
 			"older agents send them calls")

@@ -18,6 +18,7 @@ func (t *translator) servicePolicy(name catalog.Name, o consul.Object, route tra
 		t.subset(&p, subset, subsets.Object(subset))
 	}
 	t.failover(&p, o, route)
+	p.PeerFailover = t.peerFailover(route)
 	t.skipUnusedTargets(o)
 	balance(o.Object("LoadBalancer"), &p.Settings)
 	p.Zones = map[string]traffic.Zones{"failover": traffic.ZonesPrefer, "none": traffic.ZonesOff}[o.Object("PrioritizeByLocality").Text("Mode")]
@@ -27,7 +28,7 @@ func (t *translator) servicePolicy(name catalog.Name, o consul.Object, route tra
 	if err := p.Validate(); err != nil { // routes may refer to its subsets, so it can't be dropped
 		o.Fail("", "cannot be converted to a service_policy: %s", oneLine(err.Error()))
 	}
-	if len(p.Subsets)+len(p.Failover) > 0 || p.HasRules() || p.Timeouts != (traffic.Timeouts{}) || p.Balance != "" || p.Zones != "" {
+	if len(p.Subsets)+len(p.Failover) > 0 || p.PeerFailover != nil || p.HasRules() || p.Timeouts != (traffic.Timeouts{}) || p.Balance != "" || p.Zones != "" {
 		t.emit("service_policy", name, p)
 	}
 }
@@ -35,23 +36,35 @@ func (t *translator) servicePolicy(name catalog.Name, o consul.Object, route tra
 // skipUnusedTargets marks a resolver's redirect and failover targets as read. Those that no call can reach, such as a
 // redirect behind a splitter, aren't translated, and that changes nothing.
 func (t *translator) skipUnusedTargets(resolver consul.Object) {
+	t.isRemoteRedirect(resolver.Object("Redirect"))
+
+	for _, target := range resolverTargets(resolver) {
+		if target.Has("SamenessGroup") || target.Elsewhere("Partition") {
+			target.Drop("", "partitions and sameness groups are not imported")
+		}
+
+		target.Skip("Service", "ServiceSubset", "Namespace", "Datacenter", "Datacenters", "Peer")
+	}
+}
+
+// resolverTargets returns a resolver's redirect and failover targets.
+func resolverTargets(resolver consul.Object) []consul.Object {
 	targets := []consul.Object{resolver.Object("Redirect")}
 
 	failover := resolver.Object("Failover")
 	for _, subset := range failover.Keys() {
-		entry := failover.Object(subset)
-		if listed := entry.Objects("Targets"); len(listed) > 0 {
-			targets = append(targets, listed...)
-		} else {
-			targets = append(targets, entry)
-		}
+		targets = append(targets, failoverTargets(failover.Object(subset))...)
 	}
 
-	for _, target := range targets {
-		if !t.isRemote(target) {
-			target.Skip("Service", "ServiceSubset", "Namespace")
-		}
+	return targets
+}
+
+func failoverTargets(entry consul.Object) []consul.Object {
+	if listed := entry.Objects("Targets"); len(listed) > 0 {
+		return listed
 	}
+
+	return []consul.Object{entry}
 }
 
 // timeout returns the timeout in field, or nil if it isn't set. In Consul, a negative value disables the timeout.
@@ -62,28 +75,28 @@ func timeout(o consul.Object, field string) *catalog.Duration {
 	return nil
 }
 
-// isRemote reports whether a target is only in other meshes, and records its remote parts as dropped. A target may
-// name the datacenter that is being imported, because Consul replicates config entries to all datacenters.
-func (t *translator) isRemote(o consul.Object) bool {
-	const reason = "other datacenters, peers and partitions are not imported: " +
-		"set up peering and use peer_failover, or join the remote hosts to this mesh in their own zone"
+// locate reports whether a redirect or failover target is in the imported datacenter, and returns the other
+// datacenters or the cluster peer that it is in. A target may name the imported datacenter, because Consul replicates
+// config entries to all of them.
+func (f federation) locate(target consul.Object) (isLocal bool, remote []string) {
+	switch datacenters := targetDatacenters(target); {
+	case target.Has("SamenessGroup") || target.Elsewhere("Partition"):
+		return false, nil
+	case target.Has("Peer"):
+		return false, []string{target.Text("Peer")}
+	default:
+		return len(datacenters) == 0 || slices.Contains(datacenters, f.local), without(datacenters, f.local)
+	}
+}
 
-	datacenters := o.Texts("Datacenters")
-	if o.Has("Datacenter") {
-		datacenters = append(datacenters, o.Text("Datacenter"))
+// isRemoteRedirect reports whether a redirect leaves the mesh, and then records it as dropped.
+func (t *translator) isRemoteRedirect(redirect consul.Object) bool {
+	isLocal, _ := t.federation.locate(redirect)
+	if !isLocal {
+		redirect.Drop("", "a route can't lead to another mesh: name the datacenter or peer in the callers' upstreams")
 	}
 
-	local := len(datacenters) == 0 || slices.Contains(datacenters, t.datacenter())
-	if !local || o.Has("Peer", "SamenessGroup") || o.Elsewhere("Partition") {
-		o.Drop("", reason)
-		return true
-	}
-
-	if len(datacenters) > 1 {
-		o.Drop("Datacenters", reason)
-	}
-
-	return false
+	return !isLocal
 }
 
 func balance(o consul.Object, s *traffic.Settings) {

@@ -24,7 +24,7 @@ func harmlessSettings() []review {
 		{text: "describes the entry to people and tools, and no proxy reads it", settings: `
 			service-defaults.meta proxy-defaults.meta service-router.meta service-splitter.meta service-resolver.meta
 			service-intentions.meta service-intentions.sources.meta service-intentions.sources.legacymeta
-			terminating-gateway.meta mesh.meta intention.meta`},
+			terminating-gateway.meta exported-services.meta mesh.meta intention.meta`},
 		{text: "only identifies the record in Consul", settings: `
 			service.contenthash service.datacenter sidecar.contenthash sidecar.datacenter sidecar.id
 			upstreamconfig.name upstreamconfig.namespace mesh.name mesh.namespace`},
@@ -37,7 +37,7 @@ func harmlessSettings() []review {
 			service-resolver.loadbalancer.leastrequestconfig.choicecount=2
 			proxy-defaults.failoverpolicy.mode=sequential service-resolver.failover.*.policy.mode=sequential
 			agent.domain=consul agent.domain=consul. agent.partition=default agent.enablecentralserviceconfig=true`},
-		{text: "applies only to calls between datacenters, which are reported themselves", settings: `
+		{text: "applies only between datacenters, where the peering replaces it", settings: `
 			meshgateway.mode mesh.peering.peerthroughmeshgateways
 			agent.translatewanaddrs agent.advertiseaddrwan agent.advertiseaddrwanipv4 agent.advertiseaddrwanipv6`},
 		{text: "affects only Envoy's logs, metrics, traces or admin endpoints", settings: `

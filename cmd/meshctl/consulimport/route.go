@@ -83,7 +83,7 @@ func (t *translator) resolve(to target, from consul.Object) target {
 		seen[to] = true
 		resolver := t.lookup(api.ServiceResolver, to.service)
 		next := to
-		if redirect := resolver.Object("Redirect"); redirect.Exists() && !t.isRemote(redirect) {
+		if redirect := resolver.Object("Redirect"); redirect.Exists() && !t.isRemoteRedirect(redirect) {
 			if next = t.target(redirect, to.service); next.service == to.service {
 				next.subset = cmp.Or(next.subset, to.subset)
 			}
@@ -145,7 +145,7 @@ func (t *translator) split(to target, from consul.Object, through []catalog.Name
 // if no other share receives traffic.
 func (t *translator) withoutRemote(shares []share, from consul.Object) []share {
 	local := slices.DeleteFunc(slices.Clone(shares), func(s share) bool {
-		return t.isRemote(t.lookup(api.ServiceResolver, s.service).Object("Redirect"))
+		return t.isRemoteRedirect(t.lookup(api.ServiceResolver, s.service).Object("Redirect"))
 	})
 	if len(local) == len(shares) || !slices.ContainsFunc(local, func(s share) bool { return s.part > 0 }) {
 		return shares

@@ -12,6 +12,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/cmd/meshctl/nomadjob"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/internal/platform/consul"
@@ -24,7 +25,6 @@ type entryKind struct{ name, dropped string }
 func entryKinds() []entryKind {
 	const (
 		gateway = "gateways are not imported: create an ingress gateway as described in docs/guide/ingress.md"
-		peers   = "peers and partitions are not imported: see docs/guide/peering.md"
 		limits  = "applies only to calls to Consul's own servers"
 	)
 	return []entryKind{
@@ -43,8 +43,8 @@ func entryKinds() []entryKind {
 		{api.FileSystemCertificate, gateway},
 		{api.JWTProvider, ""},
 		{api.MeshConfig, ""},
-		{api.ExportedServices, peers},
-		{api.SamenessGroup, peers},
+		{api.ExportedServices, ""},
+		{api.SamenessGroup, "name each peer in intentions, exports and peer_failover: see docs/guide/peering.md"},
 		{api.RateLimitIPConfig, limits},
 		{api.RateLimit, limits},
 	}
@@ -59,6 +59,13 @@ type Result struct {
 	Notes       []Note
 	// Order lists the services that can't move to the mesh independently.
 	Order []Group
+	// Datacenter is the name of the imported datacenter, or "" if the input doesn't depend on it.
+	Datacenter string
+	// DatacenterOrder is like Order, for whole datacenters.
+	DatacenterOrder []Group
+	// Peers replace the other datacenters and the cluster peers. They aren't among the Resources, because applying them
+	// again would overwrite what an operator has added.
+	Peers []peers.Peer
 	// Jobs are the verdicts for the Nomad jobs in the input.
 	Jobs []nomadjob.Verdict
 
@@ -69,15 +76,18 @@ type Result struct {
 	// agentSettings are the changes to agent.hcl that replace settings of Consul's agents.
 	agentSettings []Note
 	rules         ruleSet
-	model         *consulModel
-	services      []catalog.Name
+	// peerRules are the intentions whose sources are in cluster peers, by peer.
+	peerRules  map[string]map[pair]*intention
+	federation federation
+	model      *consulModel
+	services   []catalog.Name
 }
 
 type translator struct {
 	Result
 	documents []document
-	// datacenters are the distinct datacenters that the input's agents belong to.
-	datacenters []string
+	agents    agentDatacenters
+	remote    map[string]*remoteCatalog
 	// spellings groups the Consul names that map to the same label. contested is the first pass's spellings, and is nil during that pass.
 	spellings, contested map[string]map[string]bool
 	named                map[catalog.Name]string // every service that is mentioned, with Consul's name
@@ -101,7 +111,7 @@ func Translate(in *Input) (*Result, error) {
 	// Use two passes, because names can be assigned only after all of them are known.
 	first, _ := translate(in, nil)
 	t, err := translate(in, first.spellings)
-	t.Jobs = nomadjob.Judge(in.Jobs, nomad.Target{Datacenter: t.datacenter()})
+	t.Jobs = nomadjob.Judge(in.Jobs, nomad.Target{Datacenter: t.Datacenter})
 	t.skippedJobs = in.Skipped
 	t.converted = t.Definitions
 	return &t.Result, err
@@ -117,9 +127,7 @@ func newTranslator(in *Input, contested map[string]map[string]bool) *translator 
 		instances: map[catalog.Name][]placement{}, splits: map[splitStep][]share{}, knownNames: map[string]knownNames{},
 		scheduled: map[catalog.Name]bool{}, scheduledProtocols: map[catalog.Name]catalog.Protocol{},
 	}
-	if in.datacenter != "" {
-		t.datacenters = []string{in.datacenter}
-	}
+	t.peerRules = map[string]map[pair]*intention{}
 	nodes := nodeNames(in.documents)
 	for _, d := range in.documents {
 		d.Object = d.Anew()
@@ -132,7 +140,8 @@ func newTranslator(in *Input, contested map[string]map[string]bool) *translator 
 
 func translate(in *Input, contested map[string]map[string]bool) (*translator, error) {
 	t := newTranslator(in, contested)
-	problems := []error{t.defaultPolicy(in.DefaultPolicy)}
+	problems := []error{t.defaultPolicy(in.DefaultPolicy), t.establishFederation(in)}
+	t.Datacenter = t.federation.local
 	if contested != nil {
 		t.model = newConsulModel(t)
 	}
@@ -145,6 +154,8 @@ func translate(in *Input, contested map[string]map[string]bool) (*translator, er
 	t.links()         // after traffic, because it adds to the service policies
 	t.virtualServices()
 	t.writeServices()
+	t.exports()
+	t.Peers = t.declarePeers()
 	t.acls() // last, because a prefix with exceptions expands to the known names
 	t.services = sortedNames(t.named)
 	reported := map[string]bool{}
@@ -157,10 +168,11 @@ func translate(in *Input, contested map[string]map[string]bool) (*translator, er
 		t.report(d)
 	}
 	t.reportNames()
-	t.reportDatacenters()
+	t.reportFederation(in)
 	t.reportCheckRules()
 	if contested != nil {
-		t.Order = t.moveOrder()
+		t.Order = t.constraints().groups()
+		t.orderDatacenters(in.isLive)
 	}
 	return t, errors.Join(problems...)
 }
@@ -271,7 +283,7 @@ func (t *translator) entry(o consul.Object) {
 		o.Drop("", "unknown config entry kind %q", kind)
 	case kinds[at].dropped != "":
 		o.Drop("", "%s: %s", kind, kinds[at].dropped)
-	case o.Elsewhere("Partition"):
+	case o.Elsewhere("Partition"), kind == api.ExportedServices && o.Elsewhere("Name"): // it is named after its partition
 		o.Drop("", "only the default partition is imported")
 	case kind == api.MeshConfig: // nothing is converted, so each of its fields is reported
 	case !o.Has("Name"):
@@ -284,7 +296,7 @@ func (t *translator) entry(o consul.Object) {
 		o.Fail("Name", "wildcards are allowed only in intentions")
 	case kind == api.JWTProvider:
 		t.keep(kind, catalog.Name{Name: t.label(kind, o.Text("Name"))}, o)
-	case kind == api.ProxyDefaults:
+	case kind == api.ProxyDefaults || kind == api.ExportedServices:
 		t.keep(kind, catalog.Name{}, o)
 	default:
 		t.keep(kind, t.name(o.Text("Namespace"), o.Text("Name")), o)

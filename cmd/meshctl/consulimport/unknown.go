@@ -35,8 +35,8 @@ type gap struct {
 }
 
 const (
-	remoteCalls  = "calls to other datacenters, partitions and peers don't reach them in the mesh"
-	remoteRemedy = "set up peering as described in docs/guide/peering.md, or keep the callers on Consul"
+	remoteCalls  = "Consul sends some of its calls to another datacenter, partition or peer in a way that the mesh can't"
+	remoteRemedy = "name the datacenter in the callers' upstreams, or fail over only to the same service and subset"
 )
 
 // unknownOf names a difference. Without a subject of its own, it gets one from where and field.
@@ -103,7 +103,8 @@ func (m *consulModel) readEnvoySettings(service catalog.Name, where string, o co
 
 // unknowns returns the differences other than those between sample calls, sorted.
 func (c *outcomeComparison) unknowns(specs []any) []Unknown {
-	all := slices.Concat([]Unknown{}, c.unknown, c.compareListings(), c.unmeshedServices())
+	all := slices.Concat([]Unknown{}, c.unknown, c.compareListings(), c.unmeshedServices(), c.unlistedServices(),
+		c.remoteRouting())
 
 	for _, g := range c.model.gaps {
 		if g.authorizes != nil && c.hasAuthorizer(*g.authorizes) {
@@ -172,7 +173,7 @@ func runtimeSettings(spec any) (where string, fields map[string]bool) {
 	case traffic.ServicePolicy:
 		return "service_policy " + s.Ref().Short(), map[string]bool{
 			"ext_authz": s.ExtAuthz != nil, "filters": len(s.Filters) > 0, "roles": len(s.Roles) > 0,
-			"peer_failover": len(s.Peers()) > 0,
+			"peer_failover": shiftsEarly(s),
 		}
 	case traffic.Route:
 		return "route " + s.Ref().Short(), map[string]bool{

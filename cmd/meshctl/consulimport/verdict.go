@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	"github.com/meshd/meshd/catalog"
 )
 
 // maxDifferences limits each list of differences, since one wrong wildcard can produce millions. maxCallers limits
@@ -71,7 +73,7 @@ func (v Verdict) Summary() string {
 
 // Row returns the source, destination, request and both decisions as text.
 func (d Decision) Row() []string {
-	return []string{d.Source.Short(), d.Destination.Short(), d.Request.String(), d.Consul, d.Mesh}
+	return []string{catalog.WithPeer(d.Peer, d.Source.Short()), d.Destination.Short(), d.Request.String(), d.Consul, d.Mesh}
 }
 
 // Mark returns "!" for dropped authorization, and otherwise "?".

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/internal/platform/consul"
@@ -122,6 +123,8 @@ func (s ruleSet) decide(i *intention, r Request) string {
 
 // A Decision records how Consul and the mesh each decide one request.
 type Decision struct {
+	// Peer is the peer mesh that the source is in, if any.
+	Peer        string       `json:"peer,omitempty"`
 	Source      catalog.Name `json:"source"`
 	Destination catalog.Name `json:"destination"`
 	Port        string       `json:"port"`
@@ -141,12 +144,33 @@ func (r *Result) Verify(specs []any, accept ...string) (Verdict, error) {
 	if err != nil {
 		return Verdict{}, err
 	}
+	v := Verdict{Differences: []Decision{}, Calls: []Unknown{}}
+	accepted := newAcceptance(accept)
+	sources, err := c.compareDecisions(accepted, &v)
+	if err != nil {
+		return v, err
+	}
+	for _, remote := range r.remoteComparisons(c) {
+		if _, err := remote.compareDecisions(accepted, &v); err != nil {
+			return v, err
+		}
+	}
+	if err := r.compareOutcomes(c, sources, specs, accepted, &v); err != nil {
+		return v, err
+	}
+	v.Unknowns = slices.DeleteFunc(v.Unknowns, func(u Unknown) bool { return accepted.accepts(u.Name) })
+	v.Accepted, v.NotFound = accepted.names(true), accepted.names(false)
+	v.Match = !v.Failed() && len(v.Accepted) == 0
+	return v, nil
+}
+
+// compareDecisions adds the decisions for the comparison's callers to v, and returns how it grouped those callers.
+func (c *comparison) compareDecisions(accepted acceptance, v *Verdict) (*partition, error) {
 	sources, err := c.partition()
 	if err != nil {
-		return Verdict{}, err
+		return nil, err
 	}
-	v := Verdict{Pairs: len(c.names) * len(c.names), Differences: []Decision{}, Calls: []Unknown{}}
-	accepted := newAcceptance(accept)
+	v.Pairs += len(c.names) * len(c.names)
 	for _, destination := range c.names {
 		named := sources.named[destination]
 		weights := sources.representatives(named)
@@ -165,11 +189,10 @@ func (r *Result) Verify(specs []any, accept ...string) (Verdict, error) {
 			}
 		})
 		if err != nil {
-			return v, err
+			return nil, err
 		}
 		for _, source := range sortedNames(different) {
-			difference := sources.group(source, destination, named).difference("decision", evidence[source],
-				"the intentions decide differently", "change the intentions in the mesh directory or in Consul")
+			difference := c.decisionDifference(sources.group(source, destination, named), evidence[source])
 			if v.record(difference, accepted) {
 				v.Different += weights[source]
 			} else {
@@ -181,13 +204,16 @@ func (r *Result) Verify(specs []any, accept ...string) (Verdict, error) {
 			v.Differences = append(v.Differences, d)
 		}
 	}
-	if err := r.compareOutcomes(c, sources, specs, accepted, &v); err != nil {
-		return v, err
+	return sources, nil
+}
+
+func (c *comparison) decisionDifference(callers callerGroup, evidence []string) Unknown {
+	if callers.peer = c.peer; c.peer != "" {
+		return callers.difference("decision", evidence, "the intentions and exports decide differently",
+			"change the exports, or the intentions for "+c.peer+", in the mesh directory or in Consul")
 	}
-	v.Unknowns = slices.DeleteFunc(v.Unknowns, func(u Unknown) bool { return accepted.accepts(u.Name) })
-	v.Accepted, v.NotFound = accepted.names(true), accepted.names(false)
-	v.Match = !v.Failed() && len(v.Accepted) == 0
-	return v, nil
+	return callers.difference("decision", evidence,
+		"the intentions decide differently", "change the intentions in the mesh directory or in Consul")
 }
 
 // Decide calls each for every pair of services and every destination port: once for a connection and, if either system has HTTP
@@ -197,9 +223,11 @@ func (r *Result) Decide(specs []any, each func(Decision)) error {
 	if err != nil {
 		return err
 	}
-	for _, destination := range c.names {
-		if err := c.decide(destination, c.names, each); err != nil {
-			return err
+	for _, callers := range append([]*comparison{c}, r.remoteComparisons(c)...) {
+		for _, destination := range c.names {
+			if err := callers.decide(destination, c.names, each); err != nil {
+				return err
+			}
 		}
 	}
 	return nil
@@ -214,10 +242,14 @@ type mesh struct {
 	ports      map[catalog.Name][]string                                // for every service that either system names
 	labels     map[catalog.Name][]membership                            // by service or pattern
 	observed   map[string]time.Time                                     // by namespace
+	exports    map[catalog.Name]peers.Export                            // by service or pattern
 }
 
 func indexMesh(names []catalog.Name, specs []any) (mesh, error) {
-	m := mesh{map[catalog.Name]map[catalog.Name][]intentions.Intention{}, map[catalog.Name][]string{}, map[catalog.Name][]membership{}, map[string]time.Time{}}
+	m := mesh{
+		intentions: map[catalog.Name]map[catalog.Name][]intentions.Intention{}, ports: map[catalog.Name][]string{},
+		labels: map[catalog.Name][]membership{}, observed: map[string]time.Time{}, exports: map[catalog.Name]peers.Export{},
+	}
 	names = append(slices.Clone(names), catalog.Name{Namespace: catalog.DefaultNamespace, Name: Other})
 	for _, spec := range specs {
 		switch s := spec.(type) {
@@ -244,6 +276,8 @@ func indexMesh(names []catalog.Name, specs []any) (mesh, error) {
 			names = append(append(names, s.Ref()), routeSources(s)...)
 		case traffic.ServicePolicy:
 			names = append(names, s.Ref())
+		case peers.Export:
+			names, m.exports[s.Ref()] = append(names, s.Ref()), s
 		case catalog.Namespace:
 			if s.Observe != nil {
 				m.observed[s.Name] = s.Observe.Until

@@ -105,7 +105,7 @@ func (t *translator) virtualServices() {
 		if !ok {
 			continue
 		}
-		if key, err := i.Key(); err == nil {
+		if key, err := i.Key(); err == nil && key.Peer() == "" { // callers in peer meshes use no routes
 			p := pairOf(key)
 			put(table, p.destination, p.source, &i)
 			positions[p] = at

@@ -93,6 +93,7 @@ func (s *standIn) routes() map[string]func(*http.Request) any {
 		"GET /v1/catalog/node-services/c1": func(*http.Request) any {
 			return api.CatalogNodeServiceList{Node: node, Services: slices.Collect(maps.Values(s.services))}
 		},
+		"GET /v1/catalog/datacenters": fixed(`[]`),
 		"GET /v1/catalog/services": func(*http.Request) any {
 			names := map[string][]string{"consul": nil}
 			for _, one := range s.services {
