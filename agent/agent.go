@@ -260,7 +260,10 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, standby capture.Han
 		Dial:    func(server string) (*grpc.ClientConn, error) { return h.identity.Dial(server) },
 		Servers: func() []string { return h.identity.Servers() },
 		Hello: func() *meshpb.Hello {
-			return &meshpb.Hello{Session: h.session, Version: cfg.Version, FeatureLevel: catalog.FeatureLevel, Address: h.meshAddress(), Proxy: cfg.Proxy.program()}
+			return &meshpb.Hello{
+				Session: h.session, Version: cfg.Version, FeatureLevel: catalog.FeatureLevel, Address: h.meshAddress(),
+				Proxy: cfg.Proxy.program(), Datacenter: reportedDatacenter(cfg),
+			}
 		},
 		Services: func() []catalog.Definition { return h.services.Definitions() },
 		Cloned:   clone.set,

@@ -74,6 +74,7 @@ func (h *host) joinedParts() []part {
 		changes.Follow(h.updateServices, h.egress.moved.Next, h.services.Changed, h.checks.Changed, h.topics.uses.Changed, h.capture.Changed, h.transparent.Changed, h.reregister.Next, h.topics.changed.Next,
 			h.stages.Changed, h.capture.InEffectChanged),
 		changes.Follow(watchExclusions(h), h.view.SettingsChanged),
+		changes.Follow(watchSite(h), h.view.SettingsChanged),
 		changes.Follow(watchFallbackSpecs(h), h.view.SettingsChanged, h.syncer.Changed),
 		changes.Follow(h.topics.watchRemotes(), h.view.SettingsChanged, h.view.DirectoryChanged, h.services.Changed),
 		changes.Follow(watchRelayTopics(h), h.view.DirectoryChanged),

@@ -41,6 +41,7 @@ func (h *host) loadServices() error {
 	h.services = source.NewSet(source.Config{
 		Log: h.log, Dir: h.dir, Sources: h.sources(), HostClaims: h.cfg.claims(),
 		Exclusions: func() map[string]string { return exclusions(h.view.Snapshot()) },
+		Site:       func() source.Site { return siteOf(h.cfg, h.view.Snapshot()) },
 	})
 	h.services.Load()
 	h.commands.Update(h.services.Earlier(h.commands.Name()).Services...) // they aren't persisted anywhere else

@@ -73,6 +73,7 @@ func (h *host) problemsConfig() problems.Config {
 			h.dnsProblems, h.identity.Problems, h.definitionProblems, h.sourceProblems, h.telemetry.Problems, h.captureProblems,
 			h.connectProblems, h.exposed.Problems, deploymentProblems(h.deployments),
 			func() []catalog.Problem { return traefikProblems(h) },
+			func() []catalog.Problem { return datacenterProblems(h.cfg, h.services.Snapshot(), h.view.Snapshot()) },
 			h.discovery.observer.Problems, // last, because servers keep only the first few
 		},
 		Triggers: []changes.Source{

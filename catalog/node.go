@@ -154,6 +154,8 @@ type NodeStatus struct {
 	Problems []Problem `json:"problems,omitempty"`
 	// Proxy is ProgramEnvoy, or empty for mesh-proxy.
 	Proxy string `json:"proxy,omitempty"`
+	// Datacenter is the name that the host's Consul API reports, or empty if the host doesn't serve that API.
+	Datacenter string `json:"datacenter,omitempty"`
 	// ShutDown is when the host announced an orderly shutdown. It is zero for any other host, and is cleared when the agent returns.
 	ShutDown time.Time `json:"shut_down,omitzero"`
 }

@@ -57,6 +57,7 @@ const (
 	ProblemEjected      ProblemCode = "ejected"       // an instance fails far more of this host's requests than others do
 	ProblemTelemetry    ProblemCode = "telemetry"     // spans or metrics are lost
 	ProblemDeployment   ProblemCode = "deployment"    // a Nomad deployment is paused or has failed, or the agent can't stop one
+	ProblemDatacenter   ProblemCode = "datacenter"    // calls for a Consul datacenter fail, or may reach the wrong one
 	ProblemClone        ProblemCode = "clone"         // another host has the same identity; found by the servers
 
 	ProblemCertificateFiles ProblemCode = "certificate_files" // the files can't be written, or the reload command fails

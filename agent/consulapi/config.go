@@ -13,7 +13,7 @@ import (
 type Config struct {
 	// Address is IP:PORT; consul.DefaultAddress when empty.
 	Address string `json:"address,omitempty"`
-	// Datacenter is the name that clients see; "dc1" when empty.
+	// Datacenter is this datacenter's name; clients see "dc1" when it is empty. See source.Site for its effect on upstreams.
 	Datacenter string `json:"datacenter,omitempty"`
 	// DefaultTokenFile contains the token for requests that have none. It is read on every request.
 	DefaultTokenFile string `json:"default_token_file,omitempty"`

@@ -46,6 +46,8 @@ type registration struct {
 	Unserved []string `json:",omitempty"`
 	// SidecarTags is as in consul.Listed.
 	SidecarTags []string `json:",omitempty"`
+	// KeepsDatacenters is false if release 0.6.0 or older, which drops the upstreams' datacenters, stored the registration.
+	KeepsDatacenters bool `json:",omitempty"`
 }
 
 func registrationKey(namespace, id string) string { return namespace + "/" + id }
@@ -61,10 +63,12 @@ func (r *registration) source() source.Service {
 	s.Redirects = redirectsOf(r.Checks)
 	s.Tenancy = r.Tenancy
 	s.EnvoyLimits = true
+	s.Datacenters = r.Datacenters
 	for _, c := range r.Checks {
 		s.Definition.Checks = append(s.Definition.Checks, c.Runs())
 	}
 	s.Registration = &source.Registration{Definition: s.Definition, Sidecar: r.Sidecar}
+	s.Registration.LostDatacenters = !r.KeepsDatacenters && len(r.Definition.Upstreams) > 0
 	return s
 }
 
@@ -180,7 +184,8 @@ func (s *Server) admit(r registration, others map[string]registration) error {
 	if err := r.validate(); err != nil {
 		return err
 	}
-	own, service := r.Definition.Claims(), r.source()
+	service := s.host.Services().Site().Resolve(r.source())
+	own := service.Definition.Claims()
 	for _, other := range s.host.Services().Snapshot().Services {
 		if other.Origin == r.origin() || other.Network.Name() != "" || service.Replaces(other) {
 			continue
@@ -224,7 +229,7 @@ func (s *Server) inForce(r registration) bool {
 	})
 	drains := want.Drain || got.Maintenance != ""
 	return got.Origin == want.Origin && got.Drain == drains && reflect.DeepEqual(got.Registration, want.Registration) &&
-		reflect.DeepEqual(got.Listing, want.Listing) && len(running) == len(r.Checks)
+		maps.Equal(got.Datacenters, want.Datacenters) && reflect.DeepEqual(got.Listing, want.Listing) && len(running) == len(r.Checks)
 }
 
 // await waits for the rest of the agent to apply a change, because clients update a check right after registering it.

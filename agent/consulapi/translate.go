@@ -23,6 +23,7 @@ const maxMetaPairs, maxMetaKey, maxMetaValue = 64, 128, 512
 func readRegistration(o consul.Object, namespace string) registration {
 	r := registration{Service: consul.ReadRegisteredService(o, func(own, name string) catalog.Name { return consul.Name(cmp.Or(own, namespace), name) })}
 	d := &r.Definition
+	r.KeepsDatacenters = true
 	r.Echo = readEcho(o, r.Service)
 	r.SidecarTags = o.Object("Connect").Object("SidecarService").Texts("Tags")
 	// Older agents read these keys instead of the listing.

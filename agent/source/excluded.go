@@ -42,7 +42,7 @@ func compareKeys(a, b Service) int { return cmp.Compare(Key(a.Definition), Key(b
 // Foreign reports whether the instance belongs to a Nomad job outside its service's namespace.
 func (s Service) Foreign() bool { return s.Tenancy.Foreign(s.Definition.Ref()) }
 
-// Refresh merges the sources again. Call it when the result of Config.Exclusions has changed.
+// Refresh merges the sources again. Call it when the result of Config.Exclusions or Config.Site has changed.
 func (s *Set) Refresh() { s.refresh.Announce() }
 
 // excluded returns a function that reports whether the servers currently exclude an instance from the mesh.

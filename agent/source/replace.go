@@ -14,6 +14,8 @@ type Registration struct {
 	Definition catalog.Definition
 	// Sidecar is set if the registration includes its own sidecar.
 	Sidecar bool
+	// LostDatacenters is set if an older agent stored the registration without its upstreams' datacenters.
+	LostDatacenters bool
 }
 
 // marked reports whether s comes from a file that was imported from a live catalog.
@@ -63,10 +65,18 @@ func (s Service) inherit(file catalog.Definition) Service {
 			continue
 		}
 
+		own := &d.Upstreams[at]
+		if own.Ref() != imported.Ref() {
+			continue
+		}
+
 		// The importer takes these from service-defaults, which a registration doesn't repeat.
-		if own := &d.Upstreams[at]; own.Ref() == imported.Ref() {
-			own.Limits = cmp.Or(own.Limits, imported.Limits)
-			own.Timeouts = cmp.Or(own.Timeouts, imported.Timeouts)
+		own.Limits = cmp.Or(own.Limits, imported.Limits)
+		own.Timeouts = cmp.Or(own.Timeouts, imported.Timeouts)
+
+		// The importer knew that this is another datacenter, even if the agent doesn't.
+		if own.Peer() == "" && imported.Peer() == consul.UpstreamPeer(s.Datacenters.Of(*own), "", "") {
+			own.Service = catalog.WithPeer(imported.Peer(), own.Service)
 		}
 	}
 

@@ -39,6 +39,8 @@ type Config struct {
 	HostClaims []catalog.Claim
 	// Exclusions, if not nil, returns the instances that the servers exclude from the mesh, by Key, each with its service's owner.
 	Exclusions func() map[string]string
+	// Site, if not nil, returns what decides where upstreams that specify a datacenter go.
+	Site func() Site
 }
 
 // Status is the status of one source.
@@ -211,7 +213,7 @@ func (s *Set) stateOf(one Source) State {
 // merge builds the next snapshot. origins maps each active instance to its origin.
 func (s *Set) merge(origins map[string]string) {
 	before, next := s.Snapshot(), &Snapshot{}
-	excluded := s.excluded()
+	excluded, site := s.excluded(), s.Site()
 	var all []*candidate
 	for i, one := range s.cfg.Sources {
 		state := s.stateOf(one)
@@ -221,7 +223,7 @@ func (s *Set) merge(origins map[string]string) {
 		})
 		for _, service := range state.Services {
 			s.maintenance.readFile(&service)
-			all = append(all, &candidate{Service: service, source: i})
+			all = append(all, &candidate{Service: site.Resolve(service), source: i})
 		}
 	}
 	all, next.Replaceable = resolveReplacements(all, s.retired)

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/internal/rejection"
 	"github.com/meshd/meshd/proxy"
 )
@@ -85,6 +86,8 @@ type Service struct {
 	Redirects map[string]check.Redirects `json:"redirects,omitempty"`
 	// EnvoyLimits is set if the limits of the definition's upstreams are Envoy's thresholds; see consul.ConvertLimits.
 	EnvoyLimits bool `json:"envoy_limits,omitzero"`
+	// Datacenters are the Consul datacenters that the definition's upstreams specify. The Set applies them; see Site.
+	Datacenters consul.UpstreamDatacenters `json:"datacenters,omitempty"`
 	// Exposed are the HTTP paths that clients outside the mesh may request. They require a Network.
 	Exposed []ExposedPath `json:"exposed,omitempty"`
 	// Transparent, if not nil, captures the connections from Network, which must not be the host's.

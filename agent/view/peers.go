@@ -4,7 +4,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 )
 
-// Peers is the topic for routes to peer meshes.
+// Peers is the topic for routes to peer meshes. A peer that isn't paired has an empty route.
 func Peers() Topic { return Topic{Kind: "peers"} }
 
 // Exports is the topic for the services that a local mesh gateway exposes to peer meshes.

@@ -47,7 +47,11 @@ line. No token is needed if /etc/meshd/agent.hcl names a join rule.`,
 	f.StringVar(&options.Zone, "zone", "", "zone that this host is in")
 	f.BoolVar(&options.Discover, "discover", false, "also report this host's listeners and connections, and propose services for them")
 	f.BoolVar(&options.Nomad, "nomad", false, "also prepare this machine's Nomad client to run Connect jobs")
+	f.StringVar(&options.Datacenter, "datacenter", "", "with --nomad, the name of the Consul datacenter that this host is in")
 	c.RunE = func(c *cobra.Command, _ []string) error {
+		if options.Datacenter != "" && !options.Nomad {
+			return usageError{errors.New("--datacenter requires --nomad")}
+		}
 		read := secretReader(c, "token-file", "join token")
 		return flags.run(c, func(ctx context.Context, m setup.Machine) (*setup.Plan, error) { return m.Join(ctx, options, read) })
 	}

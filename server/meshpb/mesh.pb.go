@@ -1479,11 +1479,12 @@ type Hello struct {
 	Session       string                 `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"` // made anew by every agent process
 	Version       string                 `protobuf:"bytes,2,opt,name=version,proto3" json:"version,omitempty"`
 	FeatureLevel  int32                  `protobuf:"varint,3,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
-	Address       string                 `protobuf:"bytes,4,opt,name=address,proto3" json:"address,omitempty"`    // where this node's mesh port is reached
-	Problems      []byte                 `protobuf:"bytes,5,opt,name=problems,proto3" json:"problems,omitempty"`  // as Problems.list
-	Proxy         string                 `protobuf:"bytes,6,opt,name=proxy,proto3" json:"proxy,omitempty"`        // as catalog.NodeStatus.Proxy
-	Compares      bool                   `protobuf:"varint,7,opt,name=compares,proto3" json:"compares,omitempty"` // the agent compares Content, sets Applied.confirmed, and sends Resync
-	Pauses        bool                   `protobuf:"varint,8,opt,name=pauses,proto3" json:"pauses,omitempty"`     // the agent understands Pause
+	Address       string                 `protobuf:"bytes,4,opt,name=address,proto3" json:"address,omitempty"`       // where this node's mesh port is reached
+	Problems      []byte                 `protobuf:"bytes,5,opt,name=problems,proto3" json:"problems,omitempty"`     // as Problems.list
+	Proxy         string                 `protobuf:"bytes,6,opt,name=proxy,proto3" json:"proxy,omitempty"`           // as catalog.NodeStatus.Proxy
+	Compares      bool                   `protobuf:"varint,7,opt,name=compares,proto3" json:"compares,omitempty"`    // the agent compares Content, sets Applied.confirmed, and sends Resync
+	Pauses        bool                   `protobuf:"varint,8,opt,name=pauses,proto3" json:"pauses,omitempty"`        // the agent understands Pause
+	Datacenter    string                 `protobuf:"bytes,9,opt,name=datacenter,proto3" json:"datacenter,omitempty"` // as catalog.NodeStatus.Datacenter
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1572,6 +1573,13 @@ func (x *Hello) GetPauses() bool {
 		return x.Pauses
 	}
 	return false
+}
+
+func (x *Hello) GetDatacenter() string {
+	if x != nil {
+		return x.Datacenter
+	}
+	return ""
 }
 
 // Resync asks for all topics again: the agent has dropped a batch, or its digest differs
@@ -2764,7 +2772,7 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\bproblems\x18\x05 \x01(\v2\x12.meshd.v1.ProblemsH\x00R\bproblems\x12*\n" +
 	"\x06resync\x18\x06 \x01(\v2\x10.meshd.v1.ResyncH\x00R\x06resync\x12*\n" +
 	"\x06probes\x18\a \x01(\v2\x10.meshd.v1.ProbesH\x00R\x06probesB\t\n" +
-	"\amessage\"\xe0\x01\n" +
+	"\amessage\"\x80\x02\n" +
 	"\x05Hello\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\tR\aversion\x12#\n" +
@@ -2773,7 +2781,10 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\bproblems\x18\x05 \x01(\fR\bproblems\x12\x14\n" +
 	"\x05proxy\x18\x06 \x01(\tR\x05proxy\x12\x1a\n" +
 	"\bcompares\x18\a \x01(\bR\bcompares\x12\x16\n" +
-	"\x06pauses\x18\b \x01(\bR\x06pauses\"0\n" +
+	"\x06pauses\x18\b \x01(\bR\x06pauses\x12\x1e\n" +
+	"\n" +
+	"datacenter\x18\t \x01(\tR\n" +
+	"datacenter\"0\n" +
 	"\x06Resync\x12&\n" +
 	"\x04held\x18\x01 \x01(\v2\x12.meshd.v1.PositionR\x04held\"E\n" +
 	"\aContent\x12\"\n" +

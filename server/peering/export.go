@@ -32,6 +32,7 @@ func atMost[T any](all []T, n int) []T { return all[:min(len(all), n)] }
 func (m *Manager) site(s *state.Snapshot, peer string) state.Site {
 	spec, _ := state.Peers.Get(s, peer)
 	site := state.Site{TrustDomain: m.cfg.TrustDomain, Revoked: atMost(s.RevokedKeys(), maxRevoked), Draining: s.CAStep().Drain}
+	site.FeatureLevel = catalog.FeatureLevel
 	site.Gateways = advertisedGateways(s, spec.Value.GatewayRef())
 	for _, root := range m.cfg.Roots().Roots(m.cfg.TrustDomain) {
 		site.Roots = append(site.Roots, root.Raw)

@@ -91,6 +91,7 @@ func (l *leases) record(ctx context.Context, admit func(state.Reader) error, who
 		status.Value.Address, status.Value.ShutDown = hello.GetAddress(), time.Time{}
 		status.Value.Version = hello.GetVersion()
 		status.Value.FeatureLevel = int(hello.GetFeatureLevel())
+		status.Value.Datacenter = datacenterOf(hello)
 		status.Value.Problems, status.Value.Proxy = problems, ""
 		if hello.GetProxy() == catalog.ProgramEnvoy {
 			status.Value.Proxy = catalog.ProgramEnvoy
@@ -99,6 +100,18 @@ func (l *leases) record(ctx context.Context, admit func(state.Reader) error, who
 	})
 	l.beat(node)
 	return grant{epoch: lease.Epoch, at: at}, err
+}
+
+// datacenterOf returns the datacenter name that an agent reports, or "" if it is invalid.
+func datacenterOf(hello *meshpb.Hello) string {
+	var problems catalog.Problems
+
+	problems.Zone("datacenter", hello.GetDatacenter())
+	if problems.Err() != nil {
+		return ""
+	}
+
+	return hello.GetDatacenter()
 }
 
 func overtaken(node string) error {

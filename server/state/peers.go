@@ -17,7 +17,7 @@ import (
 
 const (
 	peeringLevel    = 4
-	datacenterLevel = 9
+	datacenterLevel = peers.DatacenterLevel
 )
 
 // A Pairing is the trust relationship with a peer mesh. It is created with the first peering token.
@@ -57,6 +57,8 @@ type Site struct {
 	Gateways peers.Gateways `json:"gateways"`
 	// Servers is empty on the side that dials.
 	Servers []string `json:"servers,omitempty"`
+	// FeatureLevel is the sending server's catalog.FeatureLevel. Releases up to 0.6.0 don't send it.
+	FeatureLevel int `json:"feature_level,omitzero"`
 }
 
 // Bundle parses the roots.

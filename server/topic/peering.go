@@ -36,11 +36,15 @@ func newPeerSets(v *view) *peerSets {
 
 func (t *peerSets) fillPeers() {
 	t.routes.refill(t.revision(), func(put func(string, []byte, uint64)) {
-		for name := range state.Pairings.All(t.snapshot) {
-			if route, ok := peering.Route(t.snapshot, name); ok {
-				item := routeItem{Route: route, Returning: peering.ReturningGateways(t.snapshot, route.Near.Service)}
-				put(t.derived(t.routes, name, item))
+		for name := range state.Peers.All(t.snapshot) {
+			route, paired := peering.Route(t.snapshot, name)
+			if !paired { // hosts still need the name, so that calls for that datacenter don't stay local
+				put(t.derived(t.routes, name, struct{}{}))
+				continue
 			}
+
+			item := routeItem{Route: route, Returning: peering.ReturningGateways(t.snapshot, route.Near.Service)}
+			put(t.derived(t.routes, name, item))
 		}
 	})
 }

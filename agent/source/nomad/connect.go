@@ -133,10 +133,12 @@ func (p placement) addProxy(state *source.State, c *connected) (waits bool) {
 func (p placement) review(c *connected) error {
 	var unsupported []string
 	for _, f := range p.group().ReviewService(c.service, nomad.Target{Datacenter: p.connect.Datacenter}) {
-		if f.Severity == nomad.Unsupported {
+		switch f.Severity {
+		case nomad.Unsupported:
 			unsupported = append(unsupported, f.String())
-		} else {
+		case nomad.Differs:
 			c.warn("%s", f)
+		case nomad.Needs: // the agent reports it if it is missing
 		}
 	}
 	if own, mapped := p.group().Consul.Namespace, c.proxy.Service.Namespace; own != "" && consul.Label(own) != mapped {
@@ -240,6 +242,7 @@ func (p placement) sidecar(c *connected, proxy nomad.Proxy, s *source.Service) e
 			return err
 		}
 		d.Upstreams = append(d.Upstreams, upstream)
+		s.Datacenters.Add(upstream, u.Datacenter) // if the local name is only the default, a peer can take it
 		s.EnvoyLimits = s.EnvoyLimits || upstream.Limits != catalog.Limits{}
 	}
 	for _, path := range proxy.ExposedPaths() {
@@ -263,7 +266,10 @@ func (p placement) upstream(c *connected, u nomad.Upstream) (catalog.Upstream, e
 	if !u.Address().IsValid() {
 		return catalog.Upstream{}, fmt.Errorf("upstreams.local_bind_address: %q of upstream %s is not an IP address", u.LocalBindAddress, to.Short())
 	}
-	upstream := catalog.Upstream{Service: to.String(), LocalPort: portNumber(u.LocalBindPort), LocalAddress: u.Address().String()}
+	peer := consul.UpstreamPeer(u.Datacenter, u.DestinationPeer, p.connect.Datacenter)
+	upstream := catalog.Upstream{
+		Service: catalog.WithPeer(peer, to.String()), LocalPort: portNumber(u.LocalBindPort), LocalAddress: u.Address().String(),
+	}
 	// Review reports the other keys.
 	config := consul.NewObject(map[string]any{"limits": u.Config["limits"], "connect_timeout_ms": u.Config["connect_timeout_ms"]})
 	consul.ReadUpstreamConfig(config, &upstream)

@@ -60,7 +60,7 @@ func showConnected(s source.Service) string {
 		words = append(words, fmt.Sprintf("%s=%s:%d/%s", p.Name, d.Address, p.Port, p.Protocol))
 	}
 	for _, u := range d.Upstreams {
-		words = append(words, fmt.Sprintf("%s@%s:%d", u.Ref().Short(), u.LocalAddress, u.LocalPort))
+		words = append(words, fmt.Sprintf("%s@%s:%d", catalog.WithPeer(u.Peer(), u.Ref().Short()), u.LocalAddress, u.LocalPort))
 		if u.Limits.Connections > 0 && s.EnvoyLimits {
 			words = append(words, fmt.Sprint("limit=", u.Limits.Connections))
 		}
@@ -113,7 +113,8 @@ func TestConnectTranslation(t *testing.T) {
 		"served by Consul":    {connectCase{services: sidecarService("", db+`, "DestinationPeer": "east"}]`), unregistered: true}, ""},
 		"no network yet":      {connectCase{services: plain, noNetwork: true, more: `, "ClientStatus": "pending", "TaskStates": null`}, ""},
 		"no network":          {connectCase{services: plain, noNetwork: true}, "!containers block"},
-		"other datacenter":    {connectCase{services: sidecarService("", db+`, "Datacenter": "dc2"}]`)}, "!upstreams.datacenter"},
+		"other datacenter":    {connectCase{services: sidecarService("", db+`, "Datacenter": "dc2"}]`)}, api + " dc2:db-1@127.0.0.1:5432"},
+		"peer":                {connectCase{services: sidecarService("", db+`, "DestinationPeer": "east"}]`)}, api + " east:db-1@127.0.0.1:5432"},
 		"escape hatch":        {connectCase{services: sidecarService("", `"Config": {"envoy_local_cluster_json": "{}"}`)}, "!proxy.config.envoy_local_cluster_json"},
 		"unknown port":        {connectCase{services: sidecarService(`, "PortLabel": "web"`, "")}, "!service.port"},
 		"unknown check port":  {connectCase{services: sidecarService(check(`"Type": "tcp", "PortLabel": "web"`), "")}, "!check.port"},

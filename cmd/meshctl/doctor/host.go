@@ -78,6 +78,8 @@ func alreadyReported(st localapi.Status, p catalog.Problem) bool {
 	switch p.Code {
 	case catalog.ProblemProxyDown, catalog.ProblemMeshPort, catalog.ProblemUpstreamPort, catalog.ProblemRegistration, catalog.ProblemCertificate:
 		return true
+	case catalog.ProblemDatacenter:
+		return p.Kind == problems.PeerUpstreamDenied // it is among the denied upstreams
 	case catalog.ProblemCapture:
 		return p.Kind == "open-at-boot" // it is among the findings
 	case catalog.ProblemBypass:

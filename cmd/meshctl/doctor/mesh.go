@@ -72,6 +72,9 @@ func meshReport(ctx context.Context, api *client.Client) (report, error) {
 	if err := r.adoptions(ctx, api, nodes.Items); err != nil {
 		return r, err
 	}
+	if err := r.datacenters(ctx, api, nodes.Items); err != nil {
+		return r, err
+	}
 	r.danglingReferences(ctx, api)
 	r.addAlerts(r.readAlerts(ctx, api))
 	return r, nil

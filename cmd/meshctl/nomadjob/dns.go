@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/internal/platform/nomad"
 )
 
@@ -46,13 +47,15 @@ func (j *judge) consulName(in, name, kind, scope string) {
 	j.lookup(in, name)
 
 	if strings.Contains(scope, "{") {
-		j.datacenter(in, "."+kind+".consul", scope)
+		j.datacenter(in, "."+kind+".consul", scope, kind)
 		return
 	}
 	for pair := range slices.Chunk(strings.Split(scope, "."), 2) {
 		switch {
 		case len(pair) == 1 || pair[1] == "dc":
-			j.datacenter(in, "."+pair[0]+".consul", pair[0])
+			j.datacenter(in, "."+pair[0]+".consul", pair[0], kind)
+		case pair[1] == "peer" && kind == "virtual":
+			j.needsExport(in, pair[0])
 		case pair[1] != "ns" && pair[0] != "default":
 			j.add(nomad.Unsupported, in, "."+pair[1]+".consul", "Consul's peers and admin partitions are not supported")
 		}
@@ -70,17 +73,29 @@ func (j *judge) lookup(in, name string) {
 	}
 }
 
-// datacenter judges the datacenter that a lookup specifies, if any.
-func (j *judge) datacenter(in, setting, name string) {
+// kindUpstream is the kind of use that is not a lookup.
+const kindUpstream = "upstream"
+
+// datacenter judges the datacenter that a job specifies, if any. kind is kindUpstream, or what a DNS name or a template looks up.
+func (j *judge) datacenter(in, setting, name, kind string) {
 	own := j.target.Datacenter
+	peer := consul.UpstreamPeer(name, "", own)
 
 	switch {
-	case name == "" || strings.EqualFold(name, own) || name == "${attr.consul.datacenter}":
+	case peer == "" || name == "${attr.consul.datacenter}":
 	case strings.Contains(name, "{"):
-		j.add(Unevaluated, in, setting, "the datacenter is a variable, and the agent serves only its own")
+		j.add(Unevaluated, in, setting, "the datacenter is a variable, and any other than the agent's own needs a peer mesh")
 	case own == "":
-		j.add(Unevaluated, in, setting, "specifies a datacenter, and the agent serves only its own: add --datacenter to compare them")
+		j.add(Unevaluated, in, setting, "specifies a datacenter, and any other than the agent's own needs a peer mesh: add --datacenter to compare them")
+	case kind == "virtual":
+		j.needsExport(in, peer)
+	case kind == "service" || kind == "services":
+		j.add(Needs, in, needListing, fmt.Sprintf("finds only the services that peer mesh %s lists for this mesh", peer))
 	default:
-		j.add(nomad.Unsupported, in, setting, fmt.Sprintf("the agent serves only datacenter %q: remove the datacenter from the name", own))
+		j.add(nomad.Unsupported, in, setting, fmt.Sprintf("the agent serves only the nodes of datacenter %q: remove the datacenter from the name", own))
 	}
+}
+
+func (j *judge) needsExport(in, peer string) {
+	j.add(Needs, in, needPeer, fmt.Sprintf("a .virtual.consul name works only if peer mesh %s exports the service and allows the call", peer))
 }

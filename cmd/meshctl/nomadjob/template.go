@@ -161,10 +161,10 @@ func (s *templateScan) call(name string, args []string) string {
 		j.add(Needs, s.in, needKV, "a template reads Consul's KV store: "+keepServers)
 	case "service", "services", "node", "nodes":
 		if len(args) > 0 {
-			s.query(setting, args[0])
+			s.query(name, args[0])
 		}
 	case "datacenters":
-		j.add(nomad.Differs, s.in, setting, "lists only the agent's own datacenter")
+		j.add(nomad.Differs, s.in, setting, "lists only the agent's own datacenter and the peer meshes that list services for it")
 	case "connect":
 		j.add(nomad.Unsupported, s.in, setting, "Connect-native applications other than Traefik cannot call the mesh: use sidecar_service with upstreams instead")
 	case "caLeaf", "caRoots":
@@ -211,9 +211,11 @@ func (s *templateScan) compute(name string, args []string) string {
 }
 
 // query judges a catalog query of the form TAG.NAME?PARAMETERS@DATACENTER~NEAR|FILTER.
-func (s *templateScan) query(setting, query string) {
+func (s *templateScan) query(function, query string) {
+	setting := "template " + function
+
 	if query == "" || len(query) > maxQuery || strings.ContainsAny(query, "%$") {
-		s.judge.add(Unevaluated, s.in, setting, "the query is computed at run time, and fails if it specifies another datacenter or a peer")
+		s.judge.add(Unevaluated, s.in, setting, "the query is computed at run time, and may specify another datacenter or a peer")
 		return
 	}
 
@@ -223,7 +225,7 @@ func (s *templateScan) query(setting, query string) {
 	name, encoded, _ := strings.Cut(query, "?")
 
 	s.judge.lookup(s.in, name)
-	s.judge.datacenter(s.in, setting, datacenter)
+	s.judge.datacenter(s.in, setting, datacenter, function)
 	if near != "" {
 		s.judge.add(nomad.Differs, s.in, setting, "results aren't sorted by round-trip time")
 	}

@@ -17,6 +17,8 @@ const (
 	needNamespaces = "nomad.namespaces"
 	needAPI        = "consul_api.address"
 	needTLS        = "service_policy.tls_origination"
+	needPeer       = "peer"
+	needListing    = "export.list_to"
 	needClients    = "consul_api.connect_clients"
 	needByDefault  = "consul_api.connect_by_default"
 )
@@ -82,9 +84,11 @@ func (j *judge) review(group nomad.Group, service nomad.Service, traefik map[str
 		case f.Setting == nomad.SettingNative:
 			j.native(f, traefik, service)
 		case f.Setting == nomad.SettingDatacenter && (f.HasVariable() || j.target.Datacenter == ""):
-			j.datacenter(in, f.Setting, f.Value)
+			j.datacenter(in, f.Setting, f.Value, kindUpstream)
 		case f.HasVariable():
 			j.add(Unevaluated, in, f.Setting, "depends on a variable that gets its value on the Nomad client")
+		case f.Severity == Needs:
+			j.add(Needs, in, needPeer, f.Text)
 		default:
 			j.add(f.Severity, in, f.Setting, f.Text)
 		}

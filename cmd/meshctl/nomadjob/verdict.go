@@ -22,10 +22,10 @@ const (
 	Unsupported Outcome = "unsupported"
 )
 
-// The severities that the importer adds to those of the agent's review.
+// The severities that only the importer reports.
 const (
 	// Needs marks a feature of the agent that the job depends on. The finding's Setting names it.
-	Needs nomad.Severity = "needs"
+	Needs = nomad.Needs
 	// Unevaluated marks a part of the job that could not be evaluated.
 	Unevaluated nomad.Severity = "not-evaluated"
 )

@@ -32,6 +32,8 @@ type HostOptions struct {
 	Zone      string
 	// Nomad also prepares the machine's Nomad client for Connect jobs.
 	Nomad bool
+	// Datacenter is consul_api.datacenter. It requires Nomad.
+	Datacenter string
 	// Discover also turns on observation, and grants the agent the privileges for traffic capture.
 	Discover bool
 }
@@ -92,7 +94,7 @@ func (m Machine) Join(ctx context.Context, o HostOptions, token func(required bo
 		return nil, err
 	}
 	if o.Nomad {
-		if err := p.prepareNomad(&h); err != nil {
+		if err := p.prepareNomad(&h, o.Datacenter); err != nil {
 			return nil, err
 		}
 	}

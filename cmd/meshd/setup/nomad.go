@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"regexp"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/internal/credential"
 )
@@ -51,12 +52,12 @@ client {
 
 // prepareNomad plans everything that a Nomad client needs for Connect jobs. It doesn't restart
 // Nomad, because that stops the client's tasks unless Nomad's unit has KillMode=process.
-func (p *Plan) prepareNomad(h *localHost) error {
+func (p *Plan) prepareNomad(h *localHost, datacenter string) error {
 	m := p.machine
 	if !m.exists(shimDir + "/consul") {
 		return fmt.Errorf("%s/consul is missing; nothing was changed: install the package, or copy the tarball's nomad directory to %s", shimDir, filepath.Dir(shimDir))
 	}
-	if err := p.addNomadBlocks(h); err != nil {
+	if err := p.addNomadBlocks(h, datacenter); err != nil {
 		return err
 	}
 	cniPath, err := m.cniPath()
@@ -92,7 +93,11 @@ func (p *Plan) update(name, text string) bool {
 }
 
 // addNomadBlocks adds the blocks for Connect jobs that agent.hcl lacks. It never edits a file that the user wrote.
-func (p *Plan) addNomadBlocks(h *localHost) error {
+func (p *Plan) addNomadBlocks(h *localHost, datacenter string) error {
+	if err := checkDatacenter(h, datacenter); err != nil {
+		return err
+	}
+
 	m, blocks := p.machine, ""
 	if h.config.Containers == nil {
 		blocks += "containers {}\n"
@@ -107,7 +112,7 @@ func (p *Plan) addNomadBlocks(h *localHost) error {
 			return fmt.Errorf("%s is missing; nothing was changed: save the API token for Nomad's Consul requests there, with mode 0600; "+
 				"see https://github.com/meshd/meshd/blob/main/docs/reference/nomad-connect.md#set-up-a-client", consulTokenFile)
 		}
-		blocks += fmt.Sprintf("consul_api { default_token_file = %q }\n", consulTokenFile)
+		blocks += consulAPIBlock(datacenter)
 		if h.config.DNS == nil {
 			blocks += "dns {\n  addresses = [\"127.0.0.1:7453\", \"127.0.0.1:8600\"]\n  consul {}\n}\n"
 		}
@@ -124,6 +129,26 @@ func (p *Plan) addNomadBlocks(h *localHost) error {
 	}
 	h.text += blocks
 	return manifest.DecodeConfig(agentFile, []byte(blocks), &h.config)
+}
+
+// checkDatacenter rejects a name that is invalid, or that an existing consul_api block doesn't have.
+func checkDatacenter(h *localHost, name string) error {
+	var problems catalog.Problems
+
+	problems.Zone("--datacenter", name)
+	if err := problems.Err(); err != nil || h.config.ConsulAPI == nil {
+		return err
+	}
+
+	return mismatch(agentFile, []setting{{"consul_api.datacenter", name, h.config.ConsulAPI.Datacenter}})
+}
+
+func consulAPIBlock(datacenter string) string {
+	if datacenter == "" {
+		return fmt.Sprintf("consul_api { default_token_file = %q }\n", consulTokenFile)
+	}
+
+	return fmt.Sprintf("consul_api {\n  datacenter         = %q\n  default_token_file = %q\n}\n", datacenter, consulTokenFile)
 }
 
 // cniPath returns the cni_path in Nomad's own configuration files, or its default.

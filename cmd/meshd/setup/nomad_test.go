@@ -60,6 +60,38 @@ func TestNomadClient(t *testing.T) {
 	}
 }
 
+func TestNomadClientNamesItsDatacenter(t *testing.T) {
+	t.Parallel()
+
+	s := newNomadClient(t)
+	join := func(datacenter string) (*setup.Plan, error) {
+		return s.Join(t.Context(), setup.HostOptions{Nomad: true, Datacenter: datacenter}, s.token(nil))
+	}
+
+	if _, err := join("two words"); err == nil {
+		t.Error("an invalid name was accepted")
+	}
+
+	s.apply(join("dc2"))
+
+	var config agent.Config
+	check.NoError(t, manifest.DecodeConfig("agent.hcl", []byte(s.read("/etc/meshd/agent.hcl")), &config))
+
+	if got := config.ConsulAPI.Datacenter; got != "dc2" {
+		t.Errorf("the datacenter is %q", got)
+	}
+
+	for _, same := range []string{"dc2", ""} {
+		if again := s.apply(join(same)); again.Changed {
+			t.Errorf("a run with %q changes %q", same, again.Changes)
+		}
+	}
+
+	if _, err := join("dc3"); err == nil {
+		t.Error("another name was silently ignored")
+	}
+}
+
 func TestNomadStartsAfterTheMesh(t *testing.T) {
 	t.Parallel()
 

@@ -20,6 +20,8 @@ const (
 	Unsupported Severity = "unsupported"
 	// Differs means that the job runs, but the setting has no effect or a different one.
 	Differs Severity = "differs"
+	// Needs means that the job runs unchanged once something else is set up.
+	Needs Severity = "needs"
 )
 
 // SettingNative is the Setting of the finding for a Connect-native service.
@@ -173,9 +175,6 @@ func (r *review) sidecar(s *SidecarService) {
 
 func (r *review) upstream(u Upstream) {
 	name := u.DestinationName
-	if u.DestinationPeer != "" {
-		r.unsupported("upstreams.destination_peer", "upstream %s is in Consul peer %q, which the mesh cannot reach: move that service first", name, u.DestinationPeer)
-	}
 	if cmp.Or(u.DestinationPartition, "default") != "default" {
 		r.unsupported("upstreams.destination_partition", "upstream %s is in admin partition %q, and partitions are not supported: remove the setting", name, u.DestinationPartition)
 	}
@@ -188,18 +187,29 @@ func (r *review) upstream(u Upstream) {
 	if ip, _ := netip.ParseAddr(u.LocalBindAddress); ip.IsUnspecified() {
 		r.differs("upstreams.local_bind_address", "upstream %s listens on %s instead of %s, so only the group's tasks can use it", name, u.Address(), ip)
 	}
-	switch own := r.target.Datacenter; {
-	case u.Datacenter == "" || u.Datacenter == own:
-	case own == "":
-		r.differs(SettingDatacenter, "upstream %s works only on agents whose consul_api.datacenter is %q", name, u.Datacenter)
-		r.causedBy(u.Datacenter)
-	default:
-		r.unsupported(SettingDatacenter, "upstream %s is in datacenter %q, but this agent is in %q: remove the setting to call this mesh's instances", name, u.Datacenter, own)
-		r.causedBy(u.Datacenter)
-	}
+	r.peer(u)
 	// The destination's protocol applies to every caller, and Consul requires the two to agree.
 	r.config("upstreams.config", u.Config, "protocol", "connect_timeout_ms", "limits")
 	r.limits(u)
+}
+
+// peer reports an upstream whose calls go to a peer mesh.
+func (r *review) peer(u Upstream) {
+	peer := consul.UpstreamPeer(u.Datacenter, u.DestinationPeer, r.target.Datacenter)
+	if peer == "" {
+		return
+	}
+
+	text := fmt.Sprintf("upstream %s works only if peer mesh %s exports it and allows the call", u.DestinationName, peer)
+	if u.DestinationPeer != "" {
+		r.add(Needs, "upstreams.destination_peer", text)
+		r.causedBy(u.DestinationPeer)
+
+		return
+	}
+
+	r.add(Needs, SettingDatacenter, text)
+	r.causedBy(u.Datacenter)
 }
 
 // limits reports a max_connections that queues requests in Envoy. A job rarely says whether the destination uses HTTP.

@@ -34,13 +34,13 @@ func TestReview(t *testing.T) {
 		{proxy(`"TransparentProxy": {"NoDNS": true}`), "", ""},
 		{proxy(`"TransparentProxy": {"UID": "7"}`), "", "differs transparent_proxy.uid"},
 		{upstream(`"Config": {"envoy_cluster_json": "{}"}`), "", "unsupported upstreams.config.envoy_cluster_json"},
-		{upstream(`"DestinationPeer": "east"`), "", "unsupported upstreams.destination_peer"},
+		{upstream(`"DestinationPeer": "east"`), "", "needs upstreams.destination_peer"},
 		{upstream(`"DestinationPartition": "east"`), "", "unsupported upstreams.destination_partition"},
 		{upstream(`"DestinationType": "prepared_query"`), "", "unsupported upstreams.destination_type"},
 		{upstream(`"LocalBindSocketPath": "/alloc/db"`), "", "unsupported upstreams.local_bind_socket_path"},
 		{upstream(`"LocalBindAddress": "0.0.0.0"`), "", "differs upstreams.local_bind_address"},
-		{upstream(`"Datacenter": "dc2"`), "dc1", "unsupported upstreams.datacenter"},
-		{upstream(`"Datacenter": "dc2"`), "", "differs upstreams.datacenter"},
+		{upstream(`"Datacenter": "dc2"`), "dc1", "needs upstreams.datacenter"},
+		{upstream(`"Datacenter": "dc2"`), "", "needs upstreams.datacenter"},
 		{`"Tags": ["a"], "Connect": {"SidecarService": {"Tags": ["b"], "Meta": {"k": "v"}}}`, "", "differs sidecar_service.tags, differs sidecar_service.meta"},
 	} {
 		var job nomad.Job

@@ -1,0 +1,99 @@
+package problems
+
+import (
+	"encoding/json"
+	"slices"
+
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+// PeerUpstreamDenied is the kind of problem for an upstream in another datacenter that can't be called.
+const PeerUpstreamDenied catalog.ProblemKind = "upstream-denied"
+
+// Datacenters returns the reasons why calls for a Consul datacenter fail or may reach the wrong one. reported is the name
+// that the host's Consul API reports, or "" if there is no such API.
+func Datacenters(site source.Site, reported string, services []source.Service, seen *view.Snapshot) []catalog.Problem {
+	var all List
+
+	federated := slices.ContainsFunc(site.Peers, func(peer string) bool { return routeTo(seen, peer).Datacenter })
+
+	switch {
+	case reported == "":
+	case slices.Contains(site.Peers, consul.Label(reported)):
+		all.Add(catalog.ProblemDatacenter, "name-conflict", catalog.SeverityError, "",
+			"a peer mesh has this host's datacenter name %q, so calls and lookups can reach the wrong datacenter"+
+				" → set consul_api.datacenter in agent.hcl to the local name, or rename the peer", reported)
+	case site.Datacenter == "" && federated:
+		all.Add(catalog.ProblemDatacenter, "unnamed", catalog.SeverityWarning, "",
+			"a peer mesh is a datacenter, but this host's datacenter has no name"+
+				" → set consul_api.datacenter in agent.hcl to the local name")
+	}
+
+	for _, s := range services {
+		if federated && s.Registration != nil && s.Registration.LostDatacenters {
+			all.AddAbout(s.Origin, catalog.ProblemDatacenter, "old-registration", catalog.SeverityWarning, s.Definition.Ref().String(),
+				"%s may call local services instead of remote ones: an older agent stored it without its upstreams' datacenters"+
+					" → register the service again", s.Origin)
+		}
+
+		for _, u := range s.Definition.Upstreams {
+			if u.Peer() != "" {
+				addDeniedUpstream(&all, s, u, seen)
+			} else if site.Datacenter == "" {
+				addPresumedLocal(&all, s, u)
+			}
+		}
+	}
+
+	return all
+}
+
+func addPresumedLocal(all *List, s source.Service, u catalog.Upstream) {
+	datacenter, caller := s.Datacenters.Of(u), s.Definition.Ref()
+	if datacenter == "" {
+		return
+	}
+
+	all.AddAbout(datacenter, catalog.ProblemDatacenter, "presumed-local", catalog.SeverityWarning, caller.String(),
+		"calls from %s for datacenter %q go to this mesh: the host's datacenter has no name, and no peer mesh has that one"+
+			" → set consul_api.datacenter in agent.hcl to the local name", caller.Short(), datacenter)
+}
+
+// addDeniedUpstream adds why the servers withhold an upstream, unless it is in a paired mesh that isn't used as a datacenter.
+func addDeniedUpstream(all *List, s source.Service, u catalog.Upstream, seen *view.Snapshot) {
+	route := routeTo(seen, u.Peer())
+	if route.TrustDomain != "" && !route.Datacenter && s.Datacenters.Of(u) == "" {
+		return
+	}
+
+	var denied struct {
+		Reason string `json:"reason"`
+	}
+
+	caller := s.Definition.Ref()
+
+	data, _ := seen.Get(view.UpstreamOf(caller, u), "denied")
+	if json.Unmarshal(data, &denied) != nil {
+		return
+	}
+
+	destination := catalog.WithPeer(u.Peer(), u.Ref().Short())
+	all.AddAbout(destination, catalog.ProblemDatacenter, PeerUpstreamDenied, catalog.SeverityWarning, caller.String(),
+		"calls from %s to %s fail: %s", caller.Short(), destination, denied.Reason)
+}
+
+// routeTo returns the route to a peer mesh, or the zero value if there is none.
+func routeTo(seen *view.Snapshot, peer string) peers.Route {
+	var route peers.Route
+
+	data, _ := seen.Get(view.Peers(), peer)
+	if json.Unmarshal(data, &route) != nil {
+		return peers.Route{}
+	}
+
+	return route
+}
