@@ -102,6 +102,10 @@ func newDNS(h *host) *dns.Server {
 	}
 	if h.consulNames != nil {
 		parts.Consul, parts.Datacenter = h.consulNames, h.cfg.ConsulAPI.WithDefaults().Datacenter
+		parts.DefaultDatacenter = h.cfg.ConsulAPI.Datacenter == ""
+		parts.Remote = func(datacenter string) (dns.ConsulRecords, <-chan struct{}, error) {
+			return h.consulNames.Datacenter(datacenter)
+		}
 	}
 	return dns.New(*h.cfg.DNS, parts)
 }

@@ -330,6 +330,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	discovery = catalogwatch.New(catalogwatch.Config{
 		State: m.state, AuthenticateNode: rpc.NodeAuthenticator(agents), CountCallers: agents.CountCallers,
 		TokenUsed: m.headroom.tokens.Note, Audit: m.audit.Note, NewRequestID: api.NewRequestID, Now: time.Now,
+		ReadListing: m.peering.ReadListing,
 	})
 	front := newSplitter(inner, own, m)
 	m.web.reload(ctx)

@@ -175,6 +175,7 @@ func (m *member) peerHandlers() transport.Handlers {
 		meshpb.Peer_AgentStatus_FullMethodName:     m.serveAgentStatus,
 		meshpb.Peer_MigrationTarget_FullMethodName: m.serveTarget,
 		meshpb.Peer_ReadAudit_FullMethodName:       m.serveAudit,
+		meshpb.Peer_ReadListing_FullMethodName:     m.serveListing,
 		meshpb.Peer_LocalAlerts_FullMethodName:     m.serveLocalAlerts,
 		meshpb.Peer_AlertDuty_FullMethodName:       m.serveAlertDuty,
 		meshpb.Peer_RosterStatus_FullMethodName: func(_ context.Context, request []byte) ([]byte, error) {

@@ -84,6 +84,9 @@ type reading struct {
 // read responds from the caller's mirror: immediately if the mirror's index is greater than the
 // client's, and otherwise when the response changes or the wait expires.
 func (s *Server) read(c *call, render func(listing) any) (any, error) {
+	if c.datacenter != "" {
+		return s.datacenters.read(c, render)
+	}
 	after, wait, cancel, err := c.blocking()
 	if err != nil {
 		return nil, err
@@ -147,10 +150,13 @@ func (s *Server) look(c *call, m *mirror, last reading, tolerance time.Duration,
 		m.mu.RUnlock()
 		return now, err
 	}
-	l := m.list(c, s.cfg.Datacenter)
+	l := m.list(c, cmp.Or(c.datacenter, s.cfg.Datacenter))
 	m.mu.RUnlock()
-	l.viewer = s.host.viewer(c)
-	l.sort(c.query.Get("near"), s.host.Node)
+	self := "" // a node in another datacenter can have this host's name
+	if c.datacenter == "" {
+		l.viewer, self = s.host.viewer(c), s.host.Node
+	}
+	l.sort(c.query.Get("near"), self)
 	now.body, err = json.Marshal(render(l))
 	return now, err
 }

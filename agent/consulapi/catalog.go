@@ -201,7 +201,7 @@ func (s *Server) healthChecks(c *call) (any, error) {
 		_, selected := l.nodes[s.host.Node]
 		carried := slices.ContainsFunc(l.instances, func(i *instance) bool { return i.Node == s.host.Node })
 
-		if c.service().IsZero() && selected && !carried {
+		if c.service().IsZero() && selected && !carried && c.datacenter == "" {
 			rows = append(rows, s.NodeChecks.visible(c)...)
 		}
 

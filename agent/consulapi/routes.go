@@ -30,7 +30,7 @@ func (s *Server) handler() http.Handler {
 		"GET /{$}":                       func(*call) (any, error) { return plain("Consul Agent API of meshd"), nil },
 		"GET /v1/status/leader":          s.leader,
 		"GET /v1/status/peers":           s.peers,
-		"GET /v1/catalog/datacenters":    func(*call) (any, error) { return []string{s.cfg.Datacenter}, nil },
+		"GET /v1/catalog/datacenters":    s.datacenters.list,
 		"GET /v1/agent/connect/ca/roots": s.roots,
 		"POST /v1/acl/login":             workloadLogins{s}.login,
 		"POST /v1/acl/logout":            workloadLogins{s}.logout, // checks the token itself
@@ -121,6 +121,8 @@ type call struct {
 	tagsOnly bool
 	// connect is set if the query is for the instances that serve a name in the mesh.
 	connect bool
+	// datacenter is the other datacenter that the query is for, or "".
+	datacenter string
 }
 
 // plain is a plain-text response body.
@@ -164,14 +166,12 @@ func (c *call) send(body any) {
 	_, _ = c.out.Write(data)
 }
 
-// parse parses the query and rejects requests for anything outside this mesh, such as another datacenter.
+// parse parses the query and rejects requests for anything that this agent doesn't serve.
 func (s *Server) parse(c *call) (err error) {
 	c.query, err = url.ParseQuery(c.URL.RawQuery)
 	switch q := c.query; {
 	case err != nil: // dropping a malformed filter would return everything
 		return fail(http.StatusBadRequest, "Invalid query: %v", err)
-	case cmp.Or(q.Get("dc"), q.Get("datacenter"), s.cfg.Datacenter) != s.cfg.Datacenter:
-		return fail(http.StatusInternalServerError, "No path to datacenter")
 	case cmp.Or(q.Get("partition"), "default") != "default" || q.Get("peer")+q.Get("sameness-group") != "":
 		return fail(http.StatusBadRequest, "this API does not support partitions, peers or sameness groups")
 	case catalog.CheckLabel(c.namespace()) != nil:
@@ -179,7 +179,8 @@ func (s *Server) parse(c *call) (err error) {
 	case q.Has("consistent") && (q.Has("stale") || q.Has("cached")):
 		return fail(http.StatusBadRequest, "?consistent cannot be combined with ?stale or ?cached")
 	}
-	return nil
+	c.datacenter, err = s.datacenters.route(c)
+	return err
 }
 
 func (c *call) namespace() string {

@@ -79,6 +79,7 @@ type Server struct {
 	tasks sync.WaitGroup
 
 	defaultToken *defaultToken
+	datacenters  *datacenters
 
 	writing sync.Mutex // serializes changes to the registrations
 
@@ -97,6 +98,7 @@ func New(cfg Config, host Host) *Server {
 	s := &Server{cfg: cfg.WithDefaults(), host: host, callers: map[[32]byte]*caller{}, lenders: map[string]*caller{}, certificates: map[string]version{}}
 	s.NodeChecks, s.saved = &NodeChecks{host: &s.host}, &savedRights{host: &s.host}
 	s.kv = newKeyValue(s)
+	s.datacenters = newDatacenters(s, cfg.Datacenter != "")
 	s.defaultToken = newDefaultToken(s)
 	return s
 }
@@ -119,6 +121,7 @@ func (s *Server) Run(ctx context.Context) error {
 	s.tasks.Go(func() {
 		for retry.Sleep(ctx, problemAge/4) {
 			s.forgetIdle(callerIdle)
+			s.datacenters.forgetIdle(callerIdle)
 			if state := s.State(); len(state.Problems) > 0 && state.Error == "" {
 				s.publish() // the problem may have expired
 			}

@@ -14,12 +14,17 @@ import (
 	"github.com/meshd/meshd/internal/platform/consul"
 )
 
-// ConsulCatalog is the catalog as Consul's clients on this host see it. *consulapi.Directory implements it. No method blocks.
-type ConsulCatalog interface {
+// ConsulRecords is one datacenter's catalog as Consul's clients on this host see it. No method blocks.
+type ConsulRecords interface {
 	// Targets returns the usable instances of a service, in a slice that the caller owns.
 	Targets(service catalog.Name, captured bool) ([]consul.Target, error)
 	// Node returns the address of a node, or "".
 	Node(name string) (string, error)
+}
+
+// ConsulCatalog is the local datacenter's catalog. *consulapi.Directory implements it.
+type ConsulCatalog interface {
+	ConsulRecords
 	// Changed returns a channel that is closed when a lookup that returned consul.ErrNotLoaded is worth repeating.
 	Changed() <-chan struct{}
 }
@@ -44,37 +49,58 @@ func (s *Server) resolveConsul(q question, domain string) answer {
 	return a
 }
 
-func (s *Server) consulLookup(q question, labels []string, domain string) answer {
-	datacenter := consul.Label(s.host.Datacenter)
-	name, ok := parseConsulName(labels)
-	if name.kind == kindVirtual && name.peer == "" && name.datacenter != datacenter && q.view.Directory().HasPeer(name.datacenter) {
-		name.peer, name.datacenter = name.datacenter, "" // Consul's short form, SERVICE.virtual.PEER
+// locateDatacenter reports whether a label is the name of this datacenter or of another one.
+func (s *Server) locateDatacenter(q question, label string) (local, remote bool) {
+	if label == "" {
+		return true, false
 	}
+
+	label = consul.Label(label)
+	own := label == consul.Label(s.host.Datacenter)
+	if own && !s.host.DefaultDatacenter {
+		return true, false
+	}
+
+	isDatacenter, isPeer := q.view.PeerDatacenters()[label]
+
+	return own && !isPeer, isDatacenter
+}
+
+func (s *Server) consulLookup(q question, labels []string, domain string) answer {
+	name, ok := parseConsulName(labels)
+	if !ok && len(labels) == 1 {
+		name.datacenter = labels[0]
+	}
+
+	local, remote := s.locateDatacenter(q, name.datacenter)
+	if name.kind == kindVirtual && name.peer == "" && !local {
+		name.peer, local = name.datacenter, true // Consul's short form, SERVICE.virtual.PEER
+	}
+
 	switch {
 	case len(labels) == 0 && q.Qtype == wire.TypeSOA:
 		return answer{records: soa(q.Name, absentTTL)}
-	case len(labels) == 0, len(labels) == 1 && consul.Label(labels[0]) == datacenter:
+	case len(labels) <= 1 && !ok && (local || remote):
 		return empty(absentTTL)
 	case !ok:
 		return absent(consulForms)
-	case name.datacenter != "" && consul.Label(name.datacenter) != datacenter:
-		return absent("only the datacenter " + datacenter + " is served: see consul_api.datacenter in agent.hcl")
+	case !local && !remote:
+		return absent("unknown datacenter " + consul.Label(name.datacenter) + ": it is neither consul_api.datacenter in agent.hcl, nor a peer mesh that is a datacenter")
 	case name.peer != "" && name.kind != kindVirtual || cmp.Or(name.partition, "default") != "default":
 		return absent("admin partitions are not supported, and peers support only virtual lookups")
 	case name.subject == "":
 		return empty(absentTTL)
 	}
+
 	switch name.kind {
-	case kindService:
-		return s.consulService(q, name, datacenter+"."+domain)
+	case kindService, kindNode:
+		return s.consulRecords(q, name, remote, domain)
 	case kindVirtual:
 		service := consul.Name(name.namespace, name.subject)
 		if name.peer != "" {
 			return q.imported(name.peer, service)
 		}
 		return s.named(q, true, []string{service.Name, service.Namespace})
-	case kindNode:
-		return s.consulNode(q, consul.Label(name.subject))
 	case kindAddr:
 		return q.literal([]string{name.subject}, consulForms)
 	default:
@@ -82,8 +108,41 @@ func (s *Server) consulLookup(q question, labels []string, domain string) answer
 	}
 }
 
-func (s *Server) consulNode(q question, node string) answer {
-	host, err := s.host.Consul.Node(node)
+// consulRecords answers for a service or a node, from the catalog of its datacenter.
+func (s *Server) consulRecords(q question, name consulName, remote bool, domain string) answer {
+	var records ConsulRecords = s.host.Consul
+	datacenter := consul.Label(s.host.Datacenter)
+
+	if remote {
+		datacenter = consul.Label(name.datacenter)
+
+		found, ready, err := s.host.Remote(datacenter)
+		switch {
+		case errors.Is(err, consul.ErrNotLoaded):
+			a := unknown(err.Error())
+			a.ready = ready
+			return a
+		case err != nil:
+			return failed(wire.ExtendedErrorCodeNoReachableAuthority, "cannot query datacenter "+datacenter+": run meshctl check")
+		}
+
+		records = found
+	}
+
+	if name.kind == kindNode {
+		return q.consulNode(records, consul.Label(name.subject))
+	}
+
+	zone := domain // if a peer mesh has the local datacenter's name, SRV targets must not use it
+	if local, _ := s.locateDatacenter(q, datacenter); local || remote {
+		zone = datacenter + "." + domain
+	}
+
+	return s.consulService(q, records, name, zone)
+}
+
+func (q question) consulNode(records ConsulRecords, node string) answer {
+	host, err := records.Node(node)
 	switch {
 	case err != nil:
 		return unreadable(err)
@@ -95,8 +154,8 @@ func (s *Server) consulNode(q question, node string) answer {
 }
 
 // consulService answers with the instances of a service. The names of SRV targets are below zone.
-func (s *Server) consulService(q question, name consulName, zone string) answer {
-	targets, err := s.host.Consul.Targets(consul.Name(name.namespace, name.subject), s.host.Captured())
+func (s *Server) consulService(q question, records ConsulRecords, name consulName, zone string) answer {
+	targets, err := records.Targets(consul.Name(name.namespace, name.subject), s.host.Captured())
 	if err != nil {
 		return unreadable(err)
 	}

@@ -22,6 +22,8 @@ type answer struct {
 	why *wire.EDNS0_EDE
 	// pending is set if the servers are about to send the missing data.
 	pending bool
+	// ready, if not nil, is closed when that data has arrived.
+	ready <-chan struct{}
 	// foreign is set if the name isn't served here, and may be forwarded. relayed is set if a recursor gave the answer.
 	foreign, relayed bool
 	// alias is the target of a CNAME record in records, if its own records are still missing.

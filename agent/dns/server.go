@@ -28,6 +28,8 @@ import (
 const (
 	// timeout is how long a first query waits for the servers. Stub resolvers wait 5 s.
 	timeout = 2 * time.Second
+	// remoteTimeout replaces it for lookups in other datacenters.
+	remoteTimeout = 1750 * time.Millisecond
 	// maxWaiting limits such queries, and maxStreams limits TCP connections, per address.
 	maxWaiting = 256
 	maxStreams = 128
@@ -69,6 +71,11 @@ type Host struct {
 	// Consul and Datacenter are required if Config.Consul is set.
 	Consul     ConsulCatalog
 	Datacenter string
+	// DefaultDatacenter is set if the operator has not configured that name. A peer mesh can then have it.
+	DefaultDatacenter bool
+	// Remote returns the records of another datacenter. It must not block. Along with consul.ErrNotLoaded, it may return a
+	// channel that is closed when the call is worth repeating.
+	Remote func(datacenter string) (ConsulRecords, <-chan struct{}, error)
 	// Root is the directory that holds etc/resolv.conf. If it is empty, only Config.Recursors are used.
 	Root string
 	// Started is when the agent started. Queries that arrive right afterward wait for its first connection to a server.
@@ -237,7 +244,11 @@ func (d *boundServer) await(ctx context.Context, query *wire.Msg, a answer, from
 	} else if !a.pending {
 		return a
 	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	limit := timeout
+	if a.ready != nil {
+		limit = remoteTimeout
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	for {
 		var loaded <-chan struct{}
@@ -264,6 +275,7 @@ func (d *boundServer) await(ctx context.Context, query *wire.Msg, a answer, from
 		case <-startupOver:
 		case <-changed:
 		case <-loaded:
+		case <-a.ready:
 		case <-lost:
 		case <-ctx.Done():
 		}

@@ -126,6 +126,8 @@ type Status struct {
 	NoWay string `json:"no_way,omitempty"`
 	// Outdated is set if the peer is declared to be a datacenter, but its servers are too old to support that.
 	Outdated bool `json:"outdated,omitzero"`
+	// ListingProblem explains why lookups in a datacenter fail or are incomplete.
+	ListingProblem string `json:"listing_problem,omitempty"`
 	// Warning is set only in the response to a join that raises the cluster's feature level.
 	Warning string `json:"warning,omitempty"`
 }

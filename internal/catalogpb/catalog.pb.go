@@ -140,6 +140,122 @@ func (x *Update) GetTokenRejected() bool {
 	return false
 }
 
+type ListingRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The secret of the client's API token. Without one, the response says only whether the listing is available.
+	Token      []byte `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
+	Datacenter string `protobuf:"bytes,2,opt,name=datacenter,proto3" json:"datacenter,omitempty"`
+	// From the last update that the agent applied, if any.
+	Cursor        string `protobuf:"bytes,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListingRequest) Reset() {
+	*x = ListingRequest{}
+	mi := &file_internal_catalogpb_catalog_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListingRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListingRequest) ProtoMessage() {}
+
+func (x *ListingRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_catalogpb_catalog_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListingRequest.ProtoReflect.Descriptor instead.
+func (*ListingRequest) Descriptor() ([]byte, []int) {
+	return file_internal_catalogpb_catalog_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ListingRequest) GetToken() []byte {
+	if x != nil {
+		return x.Token
+	}
+	return nil
+}
+
+func (x *ListingRequest) GetDatacenter() string {
+	if x != nil {
+		return x.Datacenter
+	}
+	return ""
+}
+
+func (x *ListingRequest) GetCursor() string {
+	if x != nil {
+		return x.Cursor
+	}
+	return ""
+}
+
+type ListingResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// JSON of peers.ListingUpdate.
+	Update []byte `protobuf:"bytes,1,opt,name=update,proto3" json:"update,omitempty"`
+	// The token is unknown, expired or revoked.
+	TokenRejected bool `protobuf:"varint,2,opt,name=token_rejected,json=tokenRejected,proto3" json:"token_rejected,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListingResponse) Reset() {
+	*x = ListingResponse{}
+	mi := &file_internal_catalogpb_catalog_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListingResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListingResponse) ProtoMessage() {}
+
+func (x *ListingResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_catalogpb_catalog_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListingResponse.ProtoReflect.Descriptor instead.
+func (*ListingResponse) Descriptor() ([]byte, []int) {
+	return file_internal_catalogpb_catalog_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ListingResponse) GetUpdate() []byte {
+	if x != nil {
+		return x.Update
+	}
+	return nil
+}
+
+func (x *ListingResponse) GetTokenRejected() bool {
+	if x != nil {
+		return x.TokenRejected
+	}
+	return false
+}
+
 // A Commit completes a batch.
 type Commit struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -157,7 +273,7 @@ type Commit struct {
 
 func (x *Commit) Reset() {
 	*x = Commit{}
-	mi := &file_internal_catalogpb_catalog_proto_msgTypes[2]
+	mi := &file_internal_catalogpb_catalog_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -169,7 +285,7 @@ func (x *Commit) String() string {
 func (*Commit) ProtoMessage() {}
 
 func (x *Commit) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_catalogpb_catalog_proto_msgTypes[2]
+	mi := &file_internal_catalogpb_catalog_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -182,7 +298,7 @@ func (x *Commit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Commit.ProtoReflect.Descriptor instead.
 func (*Commit) Descriptor() ([]byte, []int) {
-	return file_internal_catalogpb_catalog_proto_rawDescGZIP(), []int{2}
+	return file_internal_catalogpb_catalog_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Commit) GetGeneration() string {
@@ -231,7 +347,16 @@ const file_internal_catalogpb_catalog_proto_rawDesc = "" +
 	"\x06Update\x12\x14\n" +
 	"\x05items\x18\x01 \x03(\fR\x05items\x120\n" +
 	"\x06commit\x18\x02 \x01(\v2\x18.meshd.catalog.v1.CommitR\x06commit\x12%\n" +
-	"\x0etoken_rejected\x18\x03 \x01(\bR\rtokenRejected\"\xa8\x01\n" +
+	"\x0etoken_rejected\x18\x03 \x01(\bR\rtokenRejected\"^\n" +
+	"\x0eListingRequest\x12\x14\n" +
+	"\x05token\x18\x01 \x01(\fR\x05token\x12\x1e\n" +
+	"\n" +
+	"datacenter\x18\x02 \x01(\tR\n" +
+	"datacenter\x12\x16\n" +
+	"\x06cursor\x18\x03 \x01(\tR\x06cursor\"P\n" +
+	"\x0fListingResponse\x12\x16\n" +
+	"\x06update\x18\x01 \x01(\fR\x06update\x12%\n" +
+	"\x0etoken_rejected\x18\x02 \x01(\bR\rtokenRejected\"\xa8\x01\n" +
 	"\x06Commit\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x01 \x01(\tR\n" +
@@ -239,9 +364,10 @@ const file_internal_catalogpb_catalog_proto_rawDesc = "" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x12\n" +
 	"\x04full\x18\x03 \x01(\bR\x04full\x12#\n" +
 	"\rtoken_changed\x18\x04 \x01(\bR\ftokenChanged\x12)\n" +
-	"\x10replaced_buckets\x18\x05 \x03(\rR\x0freplacedBuckets2N\n" +
+	"\x10replaced_buckets\x18\x05 \x03(\rR\x0freplacedBuckets2\xa2\x01\n" +
 	"\aCatalog\x12C\n" +
-	"\x05Watch\x12\x1e.meshd.catalog.v1.WatchRequest\x1a\x18.meshd.catalog.v1.Update0\x01B+Z)github.com/meshd/meshd/internal/catalogpbb\x06proto3"
+	"\x05Watch\x12\x1e.meshd.catalog.v1.WatchRequest\x1a\x18.meshd.catalog.v1.Update0\x01\x12R\n" +
+	"\vReadListing\x12 .meshd.catalog.v1.ListingRequest\x1a!.meshd.catalog.v1.ListingResponseB+Z)github.com/meshd/meshd/internal/catalogpbb\x06proto3"
 
 var (
 	file_internal_catalogpb_catalog_proto_rawDescOnce sync.Once
@@ -255,18 +381,22 @@ func file_internal_catalogpb_catalog_proto_rawDescGZIP() []byte {
 	return file_internal_catalogpb_catalog_proto_rawDescData
 }
 
-var file_internal_catalogpb_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
+var file_internal_catalogpb_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_internal_catalogpb_catalog_proto_goTypes = []any{
-	(*WatchRequest)(nil), // 0: meshd.catalog.v1.WatchRequest
-	(*Update)(nil),       // 1: meshd.catalog.v1.Update
-	(*Commit)(nil),       // 2: meshd.catalog.v1.Commit
+	(*WatchRequest)(nil),    // 0: meshd.catalog.v1.WatchRequest
+	(*Update)(nil),          // 1: meshd.catalog.v1.Update
+	(*ListingRequest)(nil),  // 2: meshd.catalog.v1.ListingRequest
+	(*ListingResponse)(nil), // 3: meshd.catalog.v1.ListingResponse
+	(*Commit)(nil),          // 4: meshd.catalog.v1.Commit
 }
 var file_internal_catalogpb_catalog_proto_depIdxs = []int32{
-	2, // 0: meshd.catalog.v1.Update.commit:type_name -> meshd.catalog.v1.Commit
+	4, // 0: meshd.catalog.v1.Update.commit:type_name -> meshd.catalog.v1.Commit
 	0, // 1: meshd.catalog.v1.Catalog.Watch:input_type -> meshd.catalog.v1.WatchRequest
-	1, // 2: meshd.catalog.v1.Catalog.Watch:output_type -> meshd.catalog.v1.Update
-	2, // [2:3] is the sub-list for method output_type
-	1, // [1:2] is the sub-list for method input_type
+	2, // 2: meshd.catalog.v1.Catalog.ReadListing:input_type -> meshd.catalog.v1.ListingRequest
+	1, // 3: meshd.catalog.v1.Catalog.Watch:output_type -> meshd.catalog.v1.Update
+	3, // 4: meshd.catalog.v1.Catalog.ReadListing:output_type -> meshd.catalog.v1.ListingResponse
+	3, // [3:5] is the sub-list for method output_type
+	1, // [1:3] is the sub-list for method input_type
 	1, // [1:1] is the sub-list for extension type_name
 	1, // [1:1] is the sub-list for extension extendee
 	0, // [0:1] is the sub-list for field type_name
@@ -283,7 +413,7 @@ func file_internal_catalogpb_catalog_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_catalogpb_catalog_proto_rawDesc), len(file_internal_catalogpb_catalog_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   3,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

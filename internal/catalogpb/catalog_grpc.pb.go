@@ -19,7 +19,8 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Catalog_Watch_FullMethodName = "/meshd.catalog.v1.Catalog/Watch"
+	Catalog_Watch_FullMethodName       = "/meshd.catalog.v1.Catalog/Watch"
+	Catalog_ReadListing_FullMethodName = "/meshd.catalog.v1.Catalog/ReadListing"
 )
 
 // CatalogClient is the client API for Catalog service.
@@ -31,6 +32,8 @@ type CatalogClient interface {
 	// Watch streams the part of the catalog that a token can read, and then its changes. The node
 	// certificate only selects the quota: it grants no access.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Update], error)
+	// ReadListing returns the part of another datacenter's listing that a token can read. It doesn't block.
+	ReadListing(ctx context.Context, in *ListingRequest, opts ...grpc.CallOption) (*ListingResponse, error)
 }
 
 type catalogClient struct {
@@ -60,6 +63,16 @@ func (c *catalogClient) Watch(ctx context.Context, in *WatchRequest, opts ...grp
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Catalog_WatchClient = grpc.ServerStreamingClient[Update]
 
+func (c *catalogClient) ReadListing(ctx context.Context, in *ListingRequest, opts ...grpc.CallOption) (*ListingResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListingResponse)
+	err := c.cc.Invoke(ctx, Catalog_ReadListing_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // CatalogServer is the server API for Catalog service.
 // All implementations must embed UnimplementedCatalogServer
 // for forward compatibility.
@@ -69,6 +82,8 @@ type CatalogServer interface {
 	// Watch streams the part of the catalog that a token can read, and then its changes. The node
 	// certificate only selects the quota: it grants no access.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[Update]) error
+	// ReadListing returns the part of another datacenter's listing that a token can read. It doesn't block.
+	ReadListing(context.Context, *ListingRequest) (*ListingResponse, error)
 	mustEmbedUnimplementedCatalogServer()
 }
 
@@ -81,6 +96,9 @@ type UnimplementedCatalogServer struct{}
 
 func (UnimplementedCatalogServer) Watch(*WatchRequest, grpc.ServerStreamingServer[Update]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
+}
+func (UnimplementedCatalogServer) ReadListing(context.Context, *ListingRequest) (*ListingResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReadListing not implemented")
 }
 func (UnimplementedCatalogServer) mustEmbedUnimplementedCatalogServer() {}
 func (UnimplementedCatalogServer) testEmbeddedByValue()                 {}
@@ -114,13 +132,36 @@ func _Catalog_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Catalog_WatchServer = grpc.ServerStreamingServer[Update]
 
+func _Catalog_ReadListing_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListingRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CatalogServer).ReadListing(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Catalog_ReadListing_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CatalogServer).ReadListing(ctx, req.(*ListingRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Catalog_ServiceDesc is the grpc.ServiceDesc for Catalog service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
 var Catalog_ServiceDesc = grpc.ServiceDesc{
 	ServiceName: "meshd.catalog.v1.Catalog",
 	HandlerType: (*CatalogServer)(nil),
-	Methods:     []grpc.MethodDesc{},
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "ReadListing",
+			Handler:    _Catalog_ReadListing_Handler,
+		},
+	},
 	Streams: []grpc.StreamDesc{
 		{
 			StreamName:    "Watch",

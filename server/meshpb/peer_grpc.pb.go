@@ -41,6 +41,7 @@ const (
 	Peer_AlertHandovers_FullMethodName  = "/meshd.v1.Peer/AlertHandovers"
 	Peer_PushHandovers_FullMethodName   = "/meshd.v1.Peer/PushHandovers"
 	Peer_PushIncidents_FullMethodName   = "/meshd.v1.Peer/PushIncidents"
+	Peer_ReadListing_FullMethodName     = "/meshd.v1.Peer/ReadListing"
 	Peer_Fleet_FullMethodName           = "/meshd.v1.Peer/Fleet"
 )
 
@@ -96,6 +97,9 @@ type PeerClient interface {
 	PushHandovers(ctx context.Context, in *PeerRequest, opts ...grpc.CallOption) (*PeerResponse, error)
 	// PushIncidents replicates incidents in the same way.
 	PushIncidents(ctx context.Context, in *PeerRequest, opts ...grpc.CallOption) (*PeerResponse, error)
+	// ReadListing reads a datacenter's listing from the server that has its stream:
+	// peers.ListingRequest, peers.ListingUpdate.
+	ReadListing(ctx context.Context, in *PeerRequest, opts ...grpc.CallOption) (*PeerResponse, error)
 	// Fleet carries the calls from AgentStatus to LocalAlerts to and from releases up to
 	// 0.3.0. Add nothing to it; see server/cluster/transport/legacy.go.
 	Fleet(ctx context.Context, in *PeerRequest, opts ...grpc.CallOption) (*PeerResponse, error)
@@ -301,6 +305,16 @@ func (c *peerClient) PushIncidents(ctx context.Context, in *PeerRequest, opts ..
 	return out, nil
 }
 
+func (c *peerClient) ReadListing(ctx context.Context, in *PeerRequest, opts ...grpc.CallOption) (*PeerResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PeerResponse)
+	err := c.cc.Invoke(ctx, Peer_ReadListing_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *peerClient) Fleet(ctx context.Context, in *PeerRequest, opts ...grpc.CallOption) (*PeerResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PeerResponse)
@@ -363,6 +377,9 @@ type PeerServer interface {
 	PushHandovers(context.Context, *PeerRequest) (*PeerResponse, error)
 	// PushIncidents replicates incidents in the same way.
 	PushIncidents(context.Context, *PeerRequest) (*PeerResponse, error)
+	// ReadListing reads a datacenter's listing from the server that has its stream:
+	// peers.ListingRequest, peers.ListingUpdate.
+	ReadListing(context.Context, *PeerRequest) (*PeerResponse, error)
 	// Fleet carries the calls from AgentStatus to LocalAlerts to and from releases up to
 	// 0.3.0. Add nothing to it; see server/cluster/transport/legacy.go.
 	Fleet(context.Context, *PeerRequest) (*PeerResponse, error)
@@ -429,6 +446,9 @@ func (UnimplementedPeerServer) PushHandovers(context.Context, *PeerRequest) (*Pe
 }
 func (UnimplementedPeerServer) PushIncidents(context.Context, *PeerRequest) (*PeerResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method PushIncidents not implemented")
+}
+func (UnimplementedPeerServer) ReadListing(context.Context, *PeerRequest) (*PeerResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReadListing not implemented")
 }
 func (UnimplementedPeerServer) Fleet(context.Context, *PeerRequest) (*PeerResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Fleet not implemented")
@@ -760,6 +780,24 @@ func _Peer_PushIncidents_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Peer_ReadListing_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PeerRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServer).ReadListing(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Peer_ReadListing_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServer).ReadListing(ctx, req.(*PeerRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Peer_Fleet_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(PeerRequest)
 	if err := dec(in); err != nil {
@@ -848,6 +886,10 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "PushIncidents",
 			Handler:    _Peer_PushIncidents_Handler,
+		},
+		{
+			MethodName: "ReadListing",
+			Handler:    _Peer_ReadListing_Handler,
 		},
 		{
 			MethodName: "Fleet",

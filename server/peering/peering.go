@@ -8,19 +8,21 @@ import (
 	"errors"
 	"log/slog"
 	"net"
-	"slices"
 	"sync"
 	"time"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
 
 const (
-	// The backoff between attempts to reach a peer doubles from firstPause to maxPause. A long-lived stream resets it.
+	// redialInterval is the minimum time between attempts to connect to an unreachable peer.
+	redialInterval = time.Second
+	// The backoff between streams that fail doubles from firstPause to maxPause. A long-lived stream resets it.
 	firstPause = 250 * time.Millisecond
 	maxPause   = 8 * time.Second
 	// maxVisits limits the connections per visitor. Each peer connection can buffer a whole uncommitted catalog.
@@ -40,12 +42,19 @@ type Config struct {
 	Age   func() time.Duration
 	Audit func(client.AuditRecord)
 	Log   *slog.Logger
+	// Name is this server's name.
+	Name string
+	// InstanceStatus returns an instance's status as the API reports it.
+	InstanceStatus func(*state.Snapshot, catalog.InstanceKey) client.InstanceStatus
+	// ForwardListing calls ReadLocalListing on another server.
+	ForwardListing func(ctx context.Context, server string, request peers.ListingRequest) (peers.ListingUpdate, error)
 }
 
 // Manager runs all of this mesh's peerings on one server. It is safe for concurrent use.
 type Manager struct {
-	cfg     Config
-	budgets sync.Map // a *rate.Limiter for the writes of each peer
+	cfg      Config
+	budgets  sync.Map // a *rate.Limiter for the writes of each peer
+	listings sync.Map // the *listing of each open stream, by its ID
 
 	mu     sync.Mutex
 	visits map[visitor]int
@@ -151,22 +160,21 @@ func (m *Manager) follow(ctx context.Context, name string, own ca.Hash) {
 		if rec.Value.Own != own {
 			return
 		}
-		w, err := m.dial(ctx, name, rec.Value, rec.Value.Theirs, rec.Value.Site.Servers)
-		if err != nil && len(rec.Value.Joined) > 0 && !slices.Equal(rec.Value.Joined, rec.Value.Site.Servers) {
-			// A peer that has advertised wrong addresses needs a stream to correct them.
-			if old, failed := m.dial(ctx, name, rec.Value, rec.Value.Theirs, rec.Value.Joined); failed == nil {
-				w, err = old, nil
+		dialed := time.Now()
+		// A peer that has advertised wrong addresses needs a stream to correct them.
+		w, err := m.dial(ctx, name, rec.Value, rec.Value.Theirs, rec.Value.Site.Servers, rec.Value.Joined...)
+		if err != nil {
+			if ctx.Err() == nil {
+				before, _ := state.PeerStreams.Get(s, name)
+				m.noteEnd(ctx, name, before.Value.ID, err)
 			}
+			retry.Sleep(ctx, redialInterval-time.Since(dialed))
+			continue
 		}
 		began := time.Now()
-		if err == nil {
-			_ = w.write(frame{}) // no token; the stream finds out if the connection is broken
-			m.stream(ctx, w, name, rec.Value)
-		} else if ctx.Err() == nil {
-			before, _ := state.PeerStreams.Get(s, name)
-			m.noteEnd(ctx, name, before.Value.ID, err)
-		}
-		if time.Since(began) > silenceLimit {
+		_ = w.write(frame{}) // no token; the stream finds out if the connection is broken
+		m.stream(ctx, w, name, rec.Value)
+		if time.Since(began) > heartbeatLimit {
 			backoff.Reset()
 		}
 		backoff.Wait(ctx)

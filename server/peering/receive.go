@@ -83,11 +83,19 @@ func (r *receiver) take(ctx context.Context, f frame) error {
 			r.listed <- r.have
 			r.have = nil
 		}
+	case f.Instance != nil:
+		r.listing.stage(*f.Instance, f.Value)
+	case f.ListingCommit:
+		r.listing.commit()
 	case !f.Service.IsZero():
 		return r.stage(f.Service, f.Value)
 	case f.Commit:
+		r.listing.requireCommit()
 		return r.commit(ctx)
 	case f.Pong > 0:
+		if r.listing.needsRestart() {
+			return errTooLarge
+		}
 		r.roundTrip, r.trusts = max(time.Since(r.began)-f.Pong, 0), f.Trusts
 		return r.note(ctx)
 	}
@@ -193,7 +201,12 @@ func (r *receiver) note(ctx context.Context) error {
 	rec, _ := state.PeerStreams.Get(r.cfg.State.Snapshot(), r.peer)
 	old, now := rec.Value, time.Now().UTC()
 	next := state.PeerStream{ID: r.id, Since: old.Since, Heard: now, RoundTrip: catalog.Duration(r.roundTrip), Trusts: cmp.Or(r.trusts, old.Trusts)}
-	if !r.synced || r.roundTrip == 0 || next.Trusts == old.Trusts && now.Sub(old.Heard).Abs() < heardInterval {
+	if spec, _ := state.Peers.Get(r.cfg.State.Snapshot(), r.peer); spec.Value.Datacenter {
+		next.Listing = r.listing.status(spec.Value.ListedRanges)
+		next.Listing.Server = r.cfg.Name
+	}
+	unchanged := next.Trusts == old.Trusts && next.Listing == old.Listing
+	if !r.synced || r.roundTrip == 0 || unchanged && now.Sub(old.Heard).Abs() < heardInterval {
 		return nil
 	}
 	if old.Heard.IsZero() {

@@ -42,6 +42,11 @@ func Status(s *state.Snapshot, name string, now time.Time) peers.Status {
 			out.Exported++
 		}
 	}
+	if spec, _ := state.Peers.Get(s, name); spec.Value.Datacenter {
+		if cause, remedy := listingProblem(stream.Listing); cause != "" {
+			out.ListingProblem = cause + ": " + remedy
+		}
+	}
 	if p.Complete {
 		for range s.ImportsOf(name) {
 			out.Imported++
@@ -140,6 +145,10 @@ func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 		case status.NoWay != "" && status.Imported > 0:
 			a.Severity, a.Summary = client.FactFail, "no route to peer "+name
 			a.Cause, a.Remedy = status.NoWay, "run a mesh gateway on each side with a wan_address that the other side can reach, or list directly reachable CIDR ranges in the peer's direct field"
+		case status.ListingProblem != "":
+			a.Summary = "lookups in datacenter " + name + " fail or are incomplete"
+			stream, _ := state.PeerStreams.Get(s, name)
+			a.Cause, a.Remedy = listingProblem(stream.Value.Listing)
 		default:
 			continue
 		}

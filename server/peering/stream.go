@@ -24,6 +24,8 @@ import (
 
 const (
 	pingInterval = time.Second
+	// heartbeatInterval is short, so that a peer can tell a lost packet from a cut link within listingLease.
+	heartbeatInterval = 250 * time.Millisecond
 	// sendGap is the minimum time between updates, so that rapid changes are coalesced.
 	sendGap = 50 * time.Millisecond
 	// maxAge is the staleness limit that keeps a server cut off from its own cluster from sending updates on the cluster's behalf.
@@ -52,6 +54,7 @@ type stream struct {
 	established  bool            // the stream is older than reconnectTime; only the sender uses it
 	base         *state.Snapshot // the first in which no other stream can write
 	listed       chan map[catalog.Name]ca.Hash
+	listing      *listing // what the peer lists to this mesh
 	pings        chan time.Duration
 	settledRoots atomic.Pointer[ca.Hash] // the peer's latest roots that have reached the hosts here
 }
@@ -63,7 +66,10 @@ func (m *Manager) stream(ctx context.Context, w *wire, peer string, p state.Pair
 		Manager: m, wire: w, peer: peer, domain: p.Site.TrustDomain, own: p.Own, id: rand.Text(), began: time.Now(),
 		listed: make(chan map[catalog.Name]ca.Hash, 1), pings: make(chan time.Duration, 1),
 	}
+	st.listing = newListing(st.id, w)
+	m.listings.Store(st.id, st.listing)
 	err := st.run(ctx)
+	m.listings.Delete(st.id)
 	if ctx.Err() != nil {
 		err = errors.New("the server that handled the stream has stopped or is no longer the leader")
 	}
@@ -93,7 +99,17 @@ func (st *stream) run(ctx context.Context) error {
 	group.Go(func() error { return st.receive(ctx) }) // it finishes a commit even after the connection breaks
 	group.Go(func() error { return st.send(open) })
 	group.Go(func() error { return st.trackRoots(open) })
+	group.Go(func() error { return st.sendHeartbeats(open) })
 	return group.Wait()
+}
+
+func (st *stream) sendHeartbeats(ctx context.Context) error {
+	for retry.Sleep(ctx, heartbeatInterval) {
+		if st.wire.write(frame{Heartbeat: true}) != nil {
+			break // the receiver reports the cause
+		}
+	}
+	return nil
 }
 
 func (st *stream) budget() *rate.Limiter {
@@ -148,6 +164,8 @@ func (m *Manager) noteEnd(ctx context.Context, peer, id string, cause error) {
 // sender is the outbound half of a stream.
 type sender struct {
 	*stream
+	listings listingSender
+
 	told state.Site
 	has  map[catalog.Name]ca.Hash // what the peer has; nil until it has sent its list
 	at   *state.Snapshot          // of the last update
@@ -155,6 +173,7 @@ type sender struct {
 
 func (st *stream) send(ctx context.Context) error {
 	s := &sender{stream: st}
+	s.listings = listingSender{stream: st, sent: map[catalog.Name]map[catalog.InstanceKey]ca.Hash{}}
 	tick := time.NewTicker(pingInterval)
 	defer tick.Stop()
 	seen := st.base
@@ -215,6 +234,10 @@ func (s *sender) tell(ctx context.Context, at *state.Snapshot) error {
 		if err := s.wire.write(frame{Site: &site}); err != nil {
 			return err
 		}
+	}
+	// The first listing must precede the first commit of exports; see listing.requireCommit.
+	if err := s.listings.send(); err != nil {
+		return err
 	}
 	if s.has == nil {
 		return nil

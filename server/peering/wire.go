@@ -1,6 +1,7 @@
 package peering
 
 import (
+	"cmp"
 	"context"
 	"crypto/ed25519"
 	"crypto/rand"
@@ -17,6 +18,8 @@ import (
 	"net"
 	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"time"
 	"unicode"
 
@@ -35,7 +38,11 @@ const (
 
 	maxFrame     = 192 << 10
 	dialTimeout  = 3 * time.Second
+	dialStagger  = 500 * time.Millisecond
 	silenceLimit = 10 * time.Second
+	// heartbeatLimit replaces silenceLimit once the peer has sent a heartbeat. After a longer cut, a new connection
+	// recovers sooner than TCP's retransmissions.
+	heartbeatLimit = 4 * time.Second
 	// writeTimeout is longer than a peer takes to store the largest catalog.
 	writeTimeout = time.Minute
 )
@@ -52,6 +59,11 @@ type frame struct {
 	Service catalog.Name    `json:"service,omitzero"`
 	Value   json.RawMessage `json:"value,omitempty"`
 	Commit  bool            `json:"commit,omitzero"`
+	// Instance is replaced by Value, a peers.ListedInstance, or deleted if Value is empty. The change takes effect at the
+	// next ListingCommit. Servers up to 0.6.0 ignore both, and Heartbeat.
+	Instance      *catalog.InstanceKey `json:"instance,omitzero"`
+	ListingCommit bool                 `json:"listing_commit,omitzero"`
+	Heartbeat     bool                 `json:"heartbeat,omitzero"`
 	// Ping is echoed as Pong, along with the value for state.PeerStream.Trusts.
 	Ping   time.Duration `json:"ping,omitzero"`
 	Pong   time.Duration `json:"pong,omitzero"`
@@ -64,7 +76,30 @@ type frame struct {
 var errRefused = errors.New("rejected by the other mesh")
 
 // wire is a framed connection. Only one goroutine may read, but any may write.
-type wire struct{ conn *tls.Conn }
+type wire struct {
+	conn       *tls.Conn
+	heartbeats bool                      // the other side sends them; only the reader uses it
+	heard      atomic.Pointer[time.Time] // when data last arrived
+}
+
+// Read implements io.Reader. A large frame on a slow link counts as a sign of life while it arrives.
+func (w *wire) Read(buffer []byte) (int, error) {
+	if w.heartbeats {
+		_ = w.conn.SetReadDeadline(time.Now().Add(heartbeatLimit))
+	}
+
+	n, err := w.conn.Read(buffer)
+	if n > 0 {
+		w.heard.Store(new(time.Now()))
+	}
+
+	return n, err
+}
+
+// silence returns how long ago data last arrived.
+func (w *wire) silence() time.Duration {
+	return time.Since(*cmp.Or(w.heard.Load(), &time.Time{}))
+}
 
 func (w *wire) close() { _ = w.conn.NetConn().Close() }
 
@@ -90,7 +125,9 @@ func (w *wire) refuse(err error) {
 
 func (w *wire) read() (frame, error) {
 	_ = w.conn.SetReadDeadline(time.Now().Add(silenceLimit))
-	return readFrame(w.conn)
+	f, err := readFrame(w)
+	w.heartbeats = w.heartbeats || f.Heartbeat
+	return f, err
 }
 
 func readFrame(r io.Reader) (f frame, err error) {
@@ -127,12 +164,17 @@ func describe(err error) string {
 	if errors.Is(err, io.EOF) {
 		return "the remote side closed the connection"
 	}
+	return printable(err.Error())
+}
+
+// printable shortens text, and removes its control characters.
+func printable(text string) string {
 	return strings.Map(func(r rune) rune {
 		if !unicode.IsPrint(r) {
 			return ' '
 		}
 		return r
-	}, fmt.Sprintf("%.400s", err))
+	}, fmt.Sprintf("%.400s", text))
 }
 
 // newPairing returns a pairing with a new key.
@@ -186,8 +228,8 @@ func (m *Manager) pairingFor(asked string) (string, state.Pairing) {
 	return "", state.Pairing{}
 }
 
-// dial returns a connection to any server that has the key theirs.
-func (m *Manager) dial(ctx context.Context, name string, p state.Pairing, theirs ca.Hash, addresses []string) (*wire, error) {
+// dial returns a connection to any server that has the key theirs. It tries the fallback addresses last.
+func (m *Manager) dial(ctx context.Context, name string, p state.Pairing, theirs ca.Hash, addresses []string, fallback ...string) (*wire, error) {
 	config, err := m.config(p)
 	if err != nil {
 		return nil, err
@@ -200,21 +242,68 @@ func (m *Manager) dial(ctx context.Context, name string, p state.Pairing, theirs
 		return nil
 	}
 	if spec, _ := state.Peers.Get(m.cfg.State.Snapshot(), name); len(spec.Value.Servers) > 0 {
-		addresses = spec.Value.Servers
+		addresses, fallback = spec.Value.Servers, nil
 	}
-	dialer := tls.Dialer{NetDialer: &net.Dialer{Timeout: dialTimeout, Control: netguard.Control}, Config: config}
-	var failures []string
+
+	var order []string
 	for _, i := range mathrand.Perm(len(addresses)) { //nolint:gosec // a reachable server without a leader must not be tried first every time
-		address := addresses[i]
-		conn, err := dialer.DialContext(ctx, "tcp", address)
-		if secure, ok := conn.(*tls.Conn); ok {
-			return &wire{conn: secure}, nil
-		}
-		if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "remote error" {
-			err = errors.New("it does not recognize this peering: the server belongs to a different mesh, or the peer was removed on that side")
-		}
-		failures = append(failures, address+": "+describe(err))
+		order = append(order, addresses[i])
 	}
+	for _, address := range fallback {
+		if !slices.Contains(order, address) {
+			order = append(order, address)
+		}
+	}
+
+	return dialAny(ctx, &tls.Dialer{NetDialer: &net.Dialer{Timeout: dialTimeout, Control: netguard.Control}, Config: config}, order)
+}
+
+// dialAny returns the first connection that succeeds. It starts the attempts in order, and overlaps them, so that a
+// silent address delays the next by only dialStagger.
+func dialAny(ctx context.Context, dialer *tls.Dialer, addresses []string) (*wire, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	var (
+		attempts sync.WaitGroup
+		winner   atomic.Pointer[wire]
+		failures = make([]string, len(addresses))
+	)
+
+	for i, address := range addresses {
+		done := make(chan struct{})
+
+		attempts.Go(func() {
+			defer close(done)
+
+			conn, err := dialer.DialContext(ctx, "tcp", address)
+			if secure, ok := conn.(*tls.Conn); ok {
+				if w := (&wire{conn: secure}); !winner.CompareAndSwap(nil, w) {
+					w.close()
+				}
+				cancel()
+				return
+			}
+
+			if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "remote error" {
+				err = errors.New("it does not recognize this peering: the server belongs to a different mesh, or the peer was removed on that side")
+			}
+			failures[i] = address + ": " + describe(err)
+		})
+
+		select {
+		case <-done:
+		case <-ctx.Done():
+		case <-time.After(dialStagger):
+		}
+	}
+
+	attempts.Wait()
+
+	if w := winner.Load(); w != nil {
+		return w, nil
+	}
+
 	slices.Sort(failures)
 	return nil, fmt.Errorf("cannot connect to any of the peer's servers: %s", strings.Join(failures, "; "))
 }

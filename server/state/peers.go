@@ -80,6 +80,22 @@ type PeerStream struct {
 	Error     string           `json:"error,omitempty"`
 	// Trusts is the hash of this mesh's roots, as the peer has distributed them to its hosts.
 	Trusts ca.Hash `json:"trusts,omitzero"`
+	// Listing is zero unless the peer mesh is a connected datacenter.
+	Listing ListingStatus `json:"listing,omitzero"`
+}
+
+// A ListingStatus describes the instances that a datacenter lists to this mesh.
+type ListingStatus struct {
+	// Server has the stream, and is the only server that has the instances.
+	Server string `json:"server"`
+	// No instance is served if the peer's servers can't list any, or if they list too many.
+	Outdated bool `json:"outdated,omitzero"`
+	TooLarge bool `json:"too_large,omitzero"`
+	// OutOfRange counts the instances with an address outside the peer's listed ranges, and Example is one such address.
+	OutOfRange int    `json:"out_of_range,omitzero"`
+	Example    string `json:"example,omitempty"`
+	// Invalid counts the instances that failed validation.
+	Invalid int `json:"invalid,omitzero"`
 }
 
 // An ImportKey names a service of a peer.

@@ -179,6 +179,6 @@ func peerRow(a *cli.App, i client.Item, spec peers.Peer, st peers.Status) []stri
 	}
 	return []string{
 		i.Name, st.TrustDomain, string(st.State), a.Age(st.Since), roundTrip, strconv.Itoa(st.Imported), strconv.Itoa(st.Exported),
-		fmt.Sprintf(gateways, st.Gateways, st.PeerGateways), cmp.Or(st.Error, st.NoWay), strings.Join(spec.Direct, ","),
+		fmt.Sprintf(gateways, st.Gateways, st.PeerGateways), cmp.Or(st.Error, st.NoWay, st.ListingProblem), strings.Join(spec.Direct, ","),
 	}
 }

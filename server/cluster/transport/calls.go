@@ -75,6 +75,11 @@ func (s *questions) MigrationTarget(ctx context.Context, r *meshpb.PeerRequest) 
 	return s.handle(ctx, meshpb.Peer_MigrationTarget_FullMethodName, r.GetBody())
 }
 
+// ReadListing implements meshpb.PeerServer.
+func (s *questions) ReadListing(ctx context.Context, r *meshpb.PeerRequest) (*meshpb.PeerResponse, error) {
+	return s.handle(ctx, meshpb.Peer_ReadListing_FullMethodName, r.GetBody())
+}
+
 // ReadAudit implements meshpb.PeerServer.
 func (s *questions) ReadAudit(ctx context.Context, r *meshpb.PeerRequest) (*meshpb.PeerResponse, error) {
 	return s.handle(ctx, meshpb.Peer_ReadAudit_FullMethodName, r.GetBody())

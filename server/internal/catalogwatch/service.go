@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/internal/catalogpb"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
@@ -45,6 +46,8 @@ type Config struct {
 	Audit            func(client.AuditRecord)
 	NewRequestID     func() string
 	Now              func() time.Time
+	// ReadListing returns another datacenter's listing, regardless of permissions.
+	ReadListing func(context.Context, peers.ListingRequest) peers.ListingUpdate
 }
 
 // Service implements catalogpb.CatalogServer. It is safe for concurrent use.

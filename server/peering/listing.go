@@ -1,0 +1,352 @@
+package peering
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// listingLease is how long a listing is served after the last data from its datacenter. It outlasts the
+	// retransmission of a lost heartbeat on a slow link.
+	listingLease = 1600 * time.Millisecond
+	// The limits of one datacenter's listing.
+	maxListingInstances = 50_000
+	maxListingBytes     = 32 << 20
+	overflowRetry       = 5 * time.Minute
+	// maxTombstones is how many removals are remembered for readers with a cursor.
+	maxTombstones = 4096
+)
+
+var (
+	errOutdated = errors.New("its servers are too old to list services")
+	errTooLarge = fmt.Errorf("it lists more than %d instances or %d MiB", maxListingInstances, maxListingBytes>>20)
+)
+
+// A listing holds the instances that a peer has listed over one stream. It exists only in memory, because it is never
+// served without that stream. It is safe for concurrent use.
+type listing struct {
+	streamID string
+	wire     *wire
+
+	// Only the stream's receiver uses these.
+	staged      map[catalog.InstanceKey]*listingEntry // until the next commit; nil means delete
+	stagedBytes int
+
+	mu         sync.Mutex
+	entries    map[catalog.InstanceKey]*listingEntry
+	tombstones map[catalog.InstanceKey]uint64 // the version of each removal
+	bytes      int
+	// version is 0 until the first commit. A cursor older than floor gets the whole listing.
+	version, floor uint64
+	problem        error // why nothing can be served
+	overflowed     time.Time
+	ranges         []string
+	prefixes       []netip.Prefix
+}
+
+type listingEntry struct {
+	// received is nil if the instance is invalid. served is also nil if its address isn't allowed. Both are immutable.
+	received, served *peers.ListedInstance
+	// rejected is an address outside the ranges, or "".
+	rejected string
+	size     int
+	version  uint64
+}
+
+func newListing(streamID string, w *wire) *listing {
+	return &listing{
+		streamID:   streamID,
+		wire:       w,
+		staged:     map[catalog.InstanceKey]*listingEntry{},
+		entries:    map[catalog.InstanceKey]*listingEntry{},
+		tombstones: map[catalog.InstanceKey]uint64{},
+	}
+}
+
+// stage buffers a change until its commit. A listing that is too large fails lookups, but doesn't affect calls.
+func (l *listing) stage(key catalog.InstanceKey, value []byte) {
+	var entry *listingEntry
+
+	if value != nil {
+		entry = &listingEntry{}
+		entry.received, entry.size = decodeListed(key, value)
+		entry.size += len(key.String())
+		l.stagedBytes += entry.size
+	} else {
+		l.stagedBytes += len(key.String())
+	}
+
+	l.staged[key] = entry
+
+	if l.stagedBytes > 2*maxListingBytes || len(l.staged) > 2*maxListingInstances {
+		l.resetStaged()
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.overflow()
+	}
+}
+
+func (l *listing) resetStaged() {
+	l.staged, l.stagedBytes = map[catalog.InstanceKey]*listingEntry{}, 0
+}
+
+// overflow discards the listing. It requires l.mu.
+func (l *listing) overflow() {
+	if l.problem == nil {
+		l.overflowed = time.Now()
+	}
+
+	l.problem = errTooLarge
+	clear(l.entries)
+}
+
+// decodeListed returns a valid instance and its size, or nil.
+func decodeListed(key catalog.InstanceKey, value []byte) (*peers.ListedInstance, int) {
+	var listed peers.ListedInstance
+	if json.Unmarshal(value, &listed) != nil || listed.Validate() != nil || listed.Instance.Key() != key {
+		return nil, 0
+	}
+
+	listed.Instance = withoutRouting(listed.Instance)
+	if listed.Node != nil {
+		listed.Node = &catalog.Node{Name: listed.Node.Name, Labels: listed.Node.Labels}
+	}
+
+	encoded, _ := json.Marshal(listed) // it was decoded from JSON
+
+	return &listed, len(encoded)
+}
+
+// commit applies what is staged.
+func (l *listing) commit() {
+	defer l.resetStaged()
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	if l.problem != nil {
+		return
+	}
+
+	l.version++
+
+	for key, entry := range l.staged {
+		if old := l.entries[key]; old != nil {
+			l.bytes -= old.size
+			if old.received != nil {
+				l.tombstones[key] = l.version
+			}
+			delete(l.entries, key)
+		}
+
+		if entry != nil {
+			entry.version = l.version
+			l.filter(entry)
+			l.entries[key] = entry
+			l.bytes += entry.size
+		}
+
+		if entry != nil && entry.served != nil {
+			delete(l.tombstones, key)
+		}
+	}
+
+	if len(l.tombstones) > maxTombstones {
+		clear(l.tombstones)
+		l.floor = l.version
+	}
+
+	if l.bytes > maxListingBytes || len(l.entries) > maxListingInstances {
+		l.overflow()
+	}
+}
+
+// needsRestart reports whether a discarded listing should be requested again, which takes a new stream.
+func (l *listing) needsRestart() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	return !l.overflowed.IsZero() && time.Since(l.overflowed) > overflowRetry
+}
+
+// requireCommit is called when the peer's exports have arrived. A peer that can list services has done so before.
+func (l *listing) requireCommit() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	if l.version == 0 && l.problem == nil {
+		l.problem = errOutdated
+	}
+}
+
+// filter requires l.mu.
+func (l *listing) filter(entry *listingEntry) {
+	if entry.received != nil {
+		filter := addressFilter{ranges: l.prefixes}
+		entry.served = filter.apply(*entry.received)
+		entry.rejected = filter.rejected
+	}
+}
+
+// setRanges applies the peer's listed_ranges. It requires l.mu.
+func (l *listing) setRanges(ranges []string) {
+	if slices.Equal(ranges, l.ranges) {
+		return
+	}
+
+	l.ranges, l.prefixes = ranges, nil
+	for _, text := range ranges {
+		prefix, _ := netip.ParsePrefix(text) // the zero prefix contains nothing
+		l.prefixes = append(l.prefixes, prefix)
+	}
+
+	for _, entry := range l.entries {
+		l.filter(entry)
+	}
+
+	if l.version > 0 {
+		l.version++
+		l.floor = l.version
+	}
+}
+
+// status returns the listing's problems.
+func (l *listing) status(ranges []string) state.ListingStatus {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	l.setRanges(ranges)
+	status := state.ListingStatus{Outdated: errors.Is(l.problem, errOutdated), TooLarge: errors.Is(l.problem, errTooLarge)}
+
+	for _, entry := range l.entries {
+		switch {
+		case entry.received == nil:
+			status.Invalid++
+		case entry.rejected != "":
+			status.OutOfRange++
+			if status.Example == "" || entry.rejected < status.Example {
+				status.Example = entry.rejected
+			}
+		}
+	}
+
+	status.Example = printable(status.Example)
+
+	return status
+}
+
+// read returns the changes since the request's cursor.
+func (l *listing) read(request peers.ListingRequest, ranges []string) (peers.ListingUpdate, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	l.setRanges(ranges)
+	update := peers.ListingUpdate{Lease: listingLease - l.wire.silence()}
+
+	switch {
+	case update.Lease <= 0:
+		return update, errors.New("its servers are not responding")
+	case l.problem != nil:
+		return update, l.problem
+	case l.version == 0:
+		return update, errors.New("its listing has not arrived yet")
+	case request.StatusOnly:
+		return update, nil
+	}
+
+	update.Cursor = l.streamID + "/" + strconv.FormatUint(l.version, 10)
+	if update.Cursor == request.Cursor {
+		return update, nil
+	}
+
+	streamID, number, _ := strings.Cut(request.Cursor, "/")
+	since, _ := strconv.ParseUint(number, 10, 64)
+	update.Full = streamID != l.streamID || since < l.floor
+
+	for key, entry := range l.entries {
+		if entry.served != nil && (update.Full || entry.version > since) {
+			update.Changes = append(update.Changes, peers.ListingChange{Key: key, Value: entry.served})
+		}
+	}
+
+	for key, version := range l.tombstones {
+		if !update.Full && version > since {
+			update.Changes = append(update.Changes, peers.ListingChange{Key: key})
+		}
+	}
+
+	return update, nil
+}
+
+// ReadListing returns what a datacenter lists to this mesh, from whichever server has its stream. The caller must not
+// modify the instances.
+func (m *Manager) ReadListing(ctx context.Context, request peers.ListingRequest) peers.ListingUpdate {
+	stream, _ := state.PeerStreams.Get(m.cfg.State.Snapshot(), request.Peer)
+
+	holder := stream.Value.Listing.Server
+	if _, here := m.listings.Load(stream.Value.ID); here || holder == "" || holder == m.cfg.Name {
+		return m.ReadLocalListing(request)
+	}
+
+	update, err := m.cfg.ForwardListing(ctx, holder, request)
+	if err != nil {
+		return peers.ListingUpdate{Unavailable: fmt.Sprintf("cannot query server %s, which is connected to it: %v", holder, err)}
+	}
+
+	return update
+}
+
+// ReadLocalListing is like ReadListing, but never asks another server.
+func (m *Manager) ReadLocalListing(request peers.ListingRequest) peers.ListingUpdate {
+	snapshot := m.cfg.State.Snapshot()
+
+	spec, _ := state.Peers.Get(snapshot, request.Peer)
+	if !spec.Value.Datacenter {
+		return peers.ListingUpdate{Unavailable: "no peer mesh with this name is a datacenter"}
+	}
+
+	stream, _ := state.PeerStreams.Get(snapshot, request.Peer)
+	stored, _ := m.listings.Load(stream.Value.ID)
+
+	current, ok := stored.(*listing)
+	if !ok {
+		return peers.ListingUpdate{Unavailable: "its servers are unreachable"}
+	}
+
+	update, err := current.read(request, spec.Value.ListedRanges)
+	if err != nil {
+		return peers.ListingUpdate{Unavailable: err.Error()}
+	}
+
+	return update
+}
+
+// listingProblem explains why lookups in a datacenter fail or are incomplete, and what to do. Both are empty if they aren't.
+func listingProblem(status state.ListingStatus) (cause, remedy string) {
+	switch {
+	case status.Outdated:
+		return errOutdated.Error(), "upgrade the peer's servers"
+	case status.TooLarge:
+		return errTooLarge.Error(), "list fewer services in the peer's exports"
+	case status.OutOfRange > 0:
+		return fmt.Sprintf("dropped addresses of %d listed instances, such as %s", status.OutOfRange, status.Example),
+			"add their CIDR ranges to the peer's listed_ranges; hostnames are never served"
+	case status.Invalid > 0:
+		return fmt.Sprintf("dropped %d listed instances that are invalid or too large", status.Invalid),
+			"run the same version in both meshes, and shorten very long tags"
+	default:
+		return "", ""
+	}
+}
