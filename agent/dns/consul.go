@@ -123,7 +123,7 @@ func (s *Server) consulRecords(q question, name consulName, remote bool, domain 
 			a.ready = ready
 			return a
 		case err != nil:
-			return failed(wire.ExtendedErrorCodeNoReachableAuthority, "cannot query datacenter "+datacenter+": run meshctl check")
+			return failed(wire.ExtendedErrorCodeNoReachableAuthority, "datacenter "+datacenter+" is unreachable, or can't list its services")
 		}
 
 		records = found

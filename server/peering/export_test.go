@@ -17,6 +17,35 @@ var (
 	NoLink    = noLink
 )
 
+// SayAndRead is like Say for several batches of frames. It calls read after each, while the stream is open.
+func (m *Manager) SayAndRead(ctx context.Context, peer string, batches [][]Frame, read func(batch int)) error {
+	rec, _ := state.Pairings.Get(m.cfg.State.Snapshot(), peer)
+
+	w, err := m.dial(ctx, peer, rec.Value, rec.Value.Theirs, rec.Value.Site.Servers)
+	if err != nil {
+		return err
+	}
+	defer w.close()
+
+	_ = w.write(Frame{}) // reading tells why it failed
+
+	for i, frames := range batches {
+		for _, f := range append(frames, Frame{Ping: 1}) {
+			_ = w.write(f)
+		}
+
+		for f := (Frame{}); f.Pong != 1; {
+			if f, err = w.read(); err != nil {
+				return err
+			}
+		}
+
+		read(i)
+	}
+
+	return nil
+}
+
 // Say opens a stream, sends frames, and returns once the peer has dealt with all of them, or with its refusal.
 func (m *Manager) Say(ctx context.Context, peer string, frames ...Frame) error {
 	rec, _ := state.Pairings.Get(m.cfg.State.Snapshot(), peer)

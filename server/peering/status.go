@@ -132,6 +132,10 @@ func Denial(s *state.Snapshot, source catalog.Name, key state.ImportKey) string 
 func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 	for name := range state.Peers.All(s) {
 		status := Status(s, name, now)
+		if status.ListingProblem != "" {
+			all = append(all, listingAlert(s, name))
+		}
+
 		a := client.Alert{ID: "peer/" + name, Code: "peer", Severity: client.FactWarn, Command: "meshctl peers"}
 		switch {
 		case status.State == peers.Ended:
@@ -145,16 +149,22 @@ func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 		case status.NoWay != "" && status.Imported > 0:
 			a.Severity, a.Summary = client.FactFail, "no route to peer "+name
 			a.Cause, a.Remedy = status.NoWay, "run a mesh gateway on each side with a wan_address that the other side can reach, or list directly reachable CIDR ranges in the peer's direct field"
-		case status.ListingProblem != "":
-			a.Summary = "lookups in datacenter " + name + " fail or are incomplete"
-			stream, _ := state.PeerStreams.Get(s, name)
-			a.Cause, a.Remedy = listingProblem(stream.Value.Listing)
 		default:
 			continue
 		}
 		all = append(all, a)
 	}
 	return all
+}
+
+func listingAlert(s *state.Snapshot, peer string) client.Alert {
+	stream, _ := state.PeerStreams.Get(s, peer)
+	cause, remedy := listingProblem(stream.Value.Listing)
+
+	return client.Alert{
+		ID: "peer/" + peer + "/listing", Code: "peer", Severity: client.FactWarn, Command: "meshctl peers",
+		Summary: "lookups in datacenter " + peer + " fail or are incomplete", Cause: cause, Remedy: remedy,
+	}
 }
 
 // Collector returns the metrics of the peerings in a state.

@@ -173,12 +173,18 @@ func peerRow(a *cli.App, i client.Item, spec peers.Peer, st peers.Status) []stri
 	if st.State == peers.Connected {
 		roundTrip = fmt.Sprintf("%.1fms", st.RoundTrip)
 	}
+	problem := cmp.Or(st.Error, st.NoWay)
+	if problem != "" && st.ListingProblem != "" {
+		problem += "; "
+	}
+	problem += st.ListingProblem
+
 	gateways := "%d local, %d remote"
 	if !a.Human() {
 		gateways = "%d here, %d there" // scripts parse this value in CSV
 	}
 	return []string{
 		i.Name, st.TrustDomain, string(st.State), a.Age(st.Since), roundTrip, strconv.Itoa(st.Imported), strconv.Itoa(st.Exported),
-		fmt.Sprintf(gateways, st.Gateways, st.PeerGateways), cmp.Or(st.Error, st.NoWay, st.ListingProblem), strings.Join(spec.Direct, ","),
+		fmt.Sprintf(gateways, st.Gateways, st.PeerGateways), problem, strings.Join(spec.Direct, ","),
 	}
 }
