@@ -7,6 +7,8 @@ action_groups:
     - mesh_intention
     - mesh_join_token
     - mesh_node
+    - mesh_peer_join
+    - mesh_peer_token
     - mesh_resource
     - mesh_service
     - mesh_token
@@ -19,6 +21,10 @@ plugin_routing:
     mesh_join_token:
       action_plugin: meshd.mesh.mesh_api
     mesh_node:
+      action_plugin: meshd.mesh.mesh_api
+    mesh_peer_join:
+      action_plugin: meshd.mesh.mesh_api
+    mesh_peer_token:
       action_plugin: meshd.mesh.mesh_api
     mesh_resource:
       action_plugin: meshd.mesh.mesh_api

@@ -96,6 +96,11 @@ def find(api: Client, ref: dict[str, Any]) -> dict[str, Any]:
         raise
 
 
+def is_peered(api: Client, peer: dict[str, Any]) -> bool:
+    """Report whether a peering with the referenced peer is established, even if that mesh is unreachable."""
+    return bool((find(api, peer).get("status") or {}).get("trust_domain"))
+
+
 def knows_kind(api: Client, kind: str) -> bool:
     """Report whether the servers support a kind of resource, which they do if it has a collection."""
     try:
