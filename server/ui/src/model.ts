@@ -136,7 +136,7 @@ export interface GatewayCertificate {
 export type Egress = Item<{ service: string }>;
 
 export type Peer = Item<
-  unknown,
+  { datacenter?: boolean },
   { state: string; error?: string; no_way?: string; round_trip_ms?: number; exported: number; gateways: number; peer_gateways: number }
 >;
 

@@ -53,11 +53,11 @@ export function Peers() {
             size={20}
             empty="No peer meshes."
           >
-            {({ name, status: s }) => (
+            {({ name, spec, status: s }) => (
               <tr key={name}>
                 <td>
                   <Mark tone={s.state === "connected" && !s.no_way ? "ok" : "warn"} />
-                  {name}
+                  {spec.datacenter ? `${name} (datacenter)` : name}
                 </td>
                 <td>{s.state}</td>
                 <td class="n">{s.round_trip_ms && `${s.round_trip_ms.toFixed(1)} ms`}</td>
