@@ -1,6 +1,11 @@
 package peers
 
-import "github.com/meshd/meshd/catalog"
+import (
+	"fmt"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+)
 
 // AllServices is the name of the export that covers every service of its namespace, including future ones.
 const AllServices = "*"
@@ -17,6 +22,23 @@ type Export struct {
 	// ListTo are the peer meshes that can look up the service's instances through Consul's API and DNS names.
 	// A listing grants no calls.
 	ListTo []string `json:"list_to,omitempty"`
+}
+
+// ParseExportName is like catalog.ParseName, but also accepts "*" and "NAMESPACE/*".
+func ParseExportName(text string) (catalog.Name, error) {
+	if text == AllServices {
+		return catalog.Name{Namespace: catalog.DefaultNamespace, Name: AllServices}, nil
+	}
+
+	namespace, all := strings.CutSuffix(text, "/"+AllServices)
+	if !all {
+		return catalog.ParseName(text)
+	}
+
+	if err := catalog.CheckLabel(namespace); err != nil {
+		return catalog.Name{}, fmt.Errorf("%q: namespace: %w", text, err)
+	}
+	return catalog.Name{Namespace: namespace, Name: AllServices}, nil
 }
 
 // Ref returns the name of the service.

@@ -36,6 +36,8 @@ const CredentialRejected = "credential_rejected" //nolint:gosec // an alert code
 const (
 	WarningNodeJoined = "node_joined"
 	WarningRolledBack = "rolled_back"
+	// WarningDatacenters marks a caller whose local decision differs from its decision in another datacenter.
+	WarningDatacenters = "datacenters_differ"
 )
 
 // ListenCheck is the name of the implicit health check that fails while an application isn't listening.

@@ -225,6 +225,8 @@ var routeRows = map[string]string{
 	"DELETE /v1/jwt_providers/{name}": nobody,
 	"GET /v1/intentions/observed":     "shop:SAO",
 	"POST /v1/adoptions/test":         "shop:SAO api:SAO", // the service is in the body
+	"POST /v1/intentions/align":       "shop:SAO api:SAO", // the destination is in the body
+	"GET /v1/intentions/differences":  self,               // see TestDatacenterDifferencesAreScoped
 	"POST /v1/intentions/enforce":     "shop:SAO api:SAO", // the destination is in the body
 
 	"GET /v1/ca/bundle":          public,

@@ -124,6 +124,13 @@ func (a *API) routes() []route {
 		{http.MethodPost, "/v1/intentions/enforce", acl.Write, acl.Intention, some, a.enforce, operation{
 			summary: "Atomically enforce intentions that are in observe mode", body: client.EnforceRequest{}, answer: client.Result{}, errors: conflicts,
 		}},
+		{http.MethodPost, "/v1/intentions/align", acl.Write, acl.Intention, some, datacenterAligner{a}.align, operation{
+			summary: "Give another datacenter's callers the local decisions", body: client.AlignRequest{}, answer: client.Result{}, errors: conflicts,
+		}},
+		// Each difference is visible to callers who may read its destination's intentions.
+		{http.MethodGet, "/v1/intentions/differences", acl.Read, acl.Self, nil, datacenterAligner{a}.differences, operation{
+			summary: "List the callers whose access differs between datacenters", answer: client.IntentionDifferences{},
+		}},
 		{http.MethodPost, "/v1/explain", acl.Read, acl.Intention, some, a.explain, operation{
 			summary: "Explain how the mesh would handle a request", body: client.AccessRequest{}, answer: client.Explanation{},
 			query: append([]parameter{{"now", "Also report recent calls and active alerts, which can take a few seconds", boolean}}, staleness...),

@@ -12,9 +12,14 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-func peerWarnings(tx *state.Tx, k intentions.Key) []string {
+func peerWarnings(tx *state.Tx, k intentions.Key, i intentions.Intention) []string {
 	to := catalog.Name{Namespace: k.DestinationNamespace, Name: k.Destination}
 	if k.Peer() == "" || to.Name == "*" || state.Exported(tx.Peek(), to, k.Peer()) {
+		return nil
+	}
+
+	// A datacenter gets a copy of every deny, in case the service is exported later.
+	if peer, _ := state.Peers.Get(tx.Peek(), k.Peer()); peer.Value.Datacenter && i.Action == intentions.Deny {
 		return nil
 	}
 

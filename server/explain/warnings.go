@@ -15,7 +15,7 @@ import (
 // *catalog.FieldError, for HTTP rules on a port declared as tcp, which is always a mistake.
 func IntentionWarnings(tx *state.Tx, k intentions.Key, i intentions.Intention) (warnings []string, err error) {
 	s := tx.Snapshot()
-	warnings = slices.Concat(i.Warnings(), tokenWarnings(s, k, i), peerWarnings(tx, k))
+	warnings = slices.Concat(i.Warnings(), tokenWarnings(s, k, i), peerWarnings(tx, k, i))
 	if rec, ok := state.Services.Get(s, catalog.Name{Namespace: k.DestinationNamespace, Name: k.Destination}); ok && rec.Err == nil {
 		if err := checkProtocols(rec.Value, i); err != nil {
 			return nil, err

@@ -167,7 +167,8 @@ func readOnly(req *http.Request) bool {
 	switch req.Method + " " + req.URL.Path {
 	case "POST /v1/can-i", "POST /v1/explain", "POST /v1/intentions/check", "POST /v1/intentions/plan", "POST /v1/adoptions/test":
 		return true
-	case "POST /v1/apply", "POST /v1/delete", "POST /v1/intentions/undo", "POST /v1/routes/undo", "POST /v1/intentions/enforce":
+	case "POST /v1/apply", "POST /v1/delete", "POST /v1/intentions/undo", "POST /v1/routes/undo", "POST /v1/intentions/enforce",
+		"POST /v1/intentions/align":
 		if req.GetBody == nil {
 			return false
 		}

@@ -76,6 +76,7 @@ func meshReport(ctx context.Context, api *client.Client) (report, error) {
 		return r, err
 	}
 	r.danglingReferences(ctx, api)
+	r.intentionDifferences(ctx, api)
 	r.addAlerts(r.readAlerts(ctx, api))
 	return r, nil
 }

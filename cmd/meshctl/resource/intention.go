@@ -25,7 +25,9 @@ func IntentionCommand(a *cli.App) *cobra.Command {
 	return cli.Group(&cobra.Command{
 		Use: "intention", Short: "Allow or deny calls between services",
 		Long: `Intentions control which services can call each other. The most specific intention
-for a source and destination applies, and calls that no intention allows are denied.`,
+for a source and destination applies, and calls that no intention allows are denied.
+
+To copy decisions to the callers in another datacenter, use "meshctl intention align".`,
 		Example: `  meshctl intention allow web api
   meshctl intention list --dst api
   meshctl intention check web api GET /v1/jobs`,
@@ -34,7 +36,7 @@ for a source and destination applies, and calls that no intention allows are den
 		writeIntention(a, &intentionFlags{}, intentions.Deny, "Deny calls from a source and close its open connections"),
 		listIntentions(a), deleteIntention(a), traffic.CheckCommand(a),
 		historyCommand(a), undoCommand(a, client.KindIntention, "intentions", (*client.Client).Undo),
-		observeCommand(a), observedCommand(a), enforceCommand(a), suggestCommand(a), planCommand(a),
+		observeCommand(a), observedCommand(a), enforceCommand(a), suggestCommand(a), planCommand(a), alignCommand(a),
 		cli.Reads(&cobra.Command{
 			Hidden: true, // the help of list points to it
 			Use:    "get SRC DST", Short: "Show an intention", Args: cli.Exactly(2, "a source and a destination"),

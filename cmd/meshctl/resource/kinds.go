@@ -61,6 +61,10 @@ func parseRef(a *cli.App, kind client.Kind, names []string) (ref client.Ref, pre
 	if len(kind.Parts()) == 1 {
 		return client.Ref{Kind: kind, Parts: names}, false, nil
 	}
+	if kind == client.KindExport {
+		ref, err = exportRef(a, names[0])
+		return ref, false, err
+	}
 	n, err := a.Name(names[0])
 	return client.Ref{Kind: kind, Parts: []string{n.Namespace, n.Name}}, len(kind.Parts()) > 2, err
 }

@@ -145,6 +145,20 @@ func peerServicesCommand(a *cli.App) *cobra.Command {
 	})
 }
 
+// exportRef parses the name of an export. A bare "*" is the export of the current namespace.
+func exportRef(a *cli.App, text string) (client.Ref, error) {
+	if namespace := a.CurrentNamespace(); namespace != "" && !strings.Contains(text, "/") {
+		text = namespace + "/" + text
+	}
+
+	name, err := peers.ParseExportName(text)
+	if err != nil {
+		return client.Ref{}, cli.Usage("%v", err)
+	}
+
+	return refIn(client.KindExport, name), nil
+}
+
 // importItem presents a peer's service as a local one. While the peer is unreachable, its instances count as stale.
 func importItem(i client.Import) (client.Item, client.ServiceStatus) {
 	status := client.ServiceStatus{Instances: i.Instances, Healthy: i.Healthy, Stale: i.Stale}
@@ -186,5 +200,6 @@ func peerRow(a *cli.App, i client.Item, spec peers.Peer, st peers.Status) []stri
 	return []string{
 		i.Name, st.TrustDomain, string(st.State), a.Age(st.Since), roundTrip, strconv.Itoa(st.Imported), strconv.Itoa(st.Exported),
 		fmt.Sprintf(gateways, st.Gateways, st.PeerGateways), problem, strings.Join(spec.Direct, ","),
+		strconv.FormatBool(spec.Datacenter), strings.Join(spec.ListedRanges, ","),
 	}
 }

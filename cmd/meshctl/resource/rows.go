@@ -24,7 +24,7 @@ type view struct {
 
 // views contains the kinds that don't use defaultView.
 var views = map[client.Kind]view{
-	client.KindPeer:       {[]string{"NAME", "TRUST DOMAIN", "STATE", "SINCE", "ROUND TRIP", "IMPORTED", "EXPORTED", "GATEWAYS", "PROBLEM", "DIRECT"}, 9, rowOf(peerRow)},
+	client.KindPeer:       {[]string{"NAME", "TRUST DOMAIN", "STATE", "SINCE", "ROUND TRIP", "IMPORTED", "EXPORTED", "GATEWAYS", "PROBLEM", "DIRECT", "DATACENTER", "LISTED RANGES"}, 9, rowOf(peerRow)},
 	client.KindFederation: {[]string{"TRUST DOMAIN", "PROFILE", "ROOTS", "JWT KEYS", "UPDATED", "ERROR", "URL"}, 6, rowOf(federationRow)},
 
 	client.KindNamespace: {[]string{"NAME", "OBSERVED UNTIL", "REASON"}, 1, rowOf(namespaceRow)},

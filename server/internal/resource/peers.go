@@ -35,7 +35,7 @@ func peerSpecs() Collection {
 
 func serviceExports() Collection {
 	t := inNamespace(client.KindExport, state.Exports)
-	t.key = exportKey
+	t.key = func(parts []string) (catalog.Name, error) { return peers.ParseExportName(parts[0] + "/" + parts[1]) }
 	t.beforeWrite = func(tx *state.Tx, _ acl.Identity, k catalog.Name, e peers.Export) ([]string, error) {
 		if _, had := state.Exports.Get(tx, k); !had && state.Exports.Pending(tx) >= peers.MaxServices {
 			return nil, &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("a mesh can have at most %d service exports", peers.MaxServices), Next: "delete one first"}
@@ -46,17 +46,4 @@ func serviceExports() Collection {
 		return nil, nil
 	}
 	return t
-}
-
-// exportKey accepts the name of a namespace's export, as well as a service's.
-func exportKey(parts []string) (catalog.Name, error) {
-	namespace, name := parts[0], parts[1]
-	if name != peers.AllServices {
-		return catalog.ParseName(namespace + "/" + name)
-	}
-
-	if err := catalog.CheckLabel(namespace); err != nil {
-		return catalog.Name{}, fmt.Errorf("%q: namespace: %w", namespace+"/"+name, err)
-	}
-	return catalog.Name{Namespace: namespace, Name: name}, nil
 }

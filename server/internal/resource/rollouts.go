@@ -110,13 +110,7 @@ func (t *Transaction) warn(about client.Change, text string) {
 
 // warnRolledBack is like warn, for the warning that a rollout stays rolled back.
 func (t *Transaction) warnRolledBack(about client.Change, text string) {
-	t.warn(about, text)
-
-	if t.result.WarningCodes == nil {
-		t.result.WarningCodes = map[string]string{}
-	}
-	added := t.result.Warnings[len(t.result.Warnings)-1]
-	t.result.WarningCodes[added] = causes.WarningRolledBack
+	t.warnWithCode(causes.WarningRolledBack, fmt.Sprintf("%s %s: %s", about.Kind, about.Name, text))
 }
 
 func (t *Transaction) applyRollout(c client.Change, service catalog.Name) error {

@@ -67,6 +67,7 @@ func (r *Registry) Transact(ctx context.Context, c Caller, note string, dry bool
 			return err
 		}
 		t.reviewEnvoys()
+		warnOfDifferences(t)
 		if err := t.reviewTraffic(); err != nil || !dry {
 			return err
 		}

@@ -1,0 +1,113 @@
+package api_test
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/meshd/meshd/server/client"
+)
+
+const alignPath = "/v1/intentions/align"
+
+func callOf(source, destination, action string) string {
+	return fmt.Sprintf(`intention {"source":%q,"destination":%q,"action":%q}`, source, destination, action)
+}
+
+// newDatacenter returns a mesh as the importer leaves it.
+func newDatacenter(t *testing.T) *tenants {
+	t.Helper()
+
+	m := newTenants(t)
+	m.apply("admin", `service {"name":"api"}`, `service {"name":"web"}`, `service {"name":"batch"}`, `service {"namespace":"a","name":"db"}`,
+		`peer {"name":"dc2","datacenter":true}`, `peer {"name":"partner"}`, `export {"name":"*","to":["dc2","partner"]}`)
+
+	warnings := m.warnings("admin", callOf("*", "api", "allow"), callOf("dc2:*", "api", "allow"), callOf("partner:web", "web", "allow"),
+		callOf("web", "a/db", "deny"), callOf("dc2:web", "a/db", "deny"))
+	if len(warnings) > 0 || len(m.dangling("admin").References) > 0 {
+		t.Fatalf("aligned intentions cause findings: %q, %v", warnings, m.dangling("admin"))
+	}
+
+	return m
+}
+
+func (m *tenants) differences(who string) (found client.IntentionDifferences) {
+	m.t.Helper()
+	m.as(m.t, m.tokens[who], http.MethodGet, "/v1/intentions/differences", "", http.StatusOK, &found)
+
+	return found
+}
+
+func TestDatacenterDifferences(t *testing.T) {
+	t.Parallel()
+	m := newDatacenter(t)
+
+	want := []string{
+		"batch → api is denied, but dc2:batch → api is allowed (to protect dc2's own services, make the same change in that mesh); " +
+			"to copy the local decision: meshctl intention align dc2:batch api",
+		"api → web is allowed, but dc2:api → web is denied; to copy the local decision: meshctl intention align dc2:api web",
+	}
+	if diff := cmp.Diff(want, m.warnings("admin", callOf("api", "web", "allow"), callOf("batch", "api", "deny"))); diff != "" {
+		t.Error(diff)
+	}
+	if got := m.warnings("admin", callOf("web", "api", "deny"), callOf("dc2:web", "api", "deny")); len(got) > 0 {
+		t.Errorf("writing both sides: %q", got)
+	}
+
+	m.as(t, m.tokens["admin"], http.MethodPost, alignPath, `{"source":"dc2:*","destination":"*","dry_run":true}`, http.StatusOK, nil)
+	m.as(t, m.tokens["admin"], http.MethodPost, alignPath, `{"source":"partner:*","destination":"*"}`, http.StatusBadRequest, nil)
+
+	found := m.differences("admin").Differences
+	if len(found) != 2 || found[0].Text != want[0] || !found[0].Open || found[1].Open {
+		t.Fatalf("got %v, want %q", found, want)
+	}
+
+	for _, d := range found {
+		m.as(t, m.tokens["admin"], http.MethodPost, alignPath, fmt.Sprintf(`{"source":%q,"destination":%q}`, d.Source, d.Destination), http.StatusOK, nil)
+	}
+	if left := m.differences("admin").Differences; len(left) > 0 {
+		t.Errorf("after aligning: %v", left)
+	}
+
+	deleted := m.as(t, m.tokens["admin"], http.MethodDelete, "/v1/intentions/default/web/default/api", "", http.StatusOK, nil)
+	if !strings.Contains(deleted, "meshctl intention align dc2:api web") {
+		t.Errorf("deleting only the local allow: %s", deleted)
+	}
+}
+
+func TestDatacenterDifferencesAreScoped(t *testing.T) {
+	t.Parallel()
+	m := newDatacenter(t)
+	m.apply("admin", callOf("batch", "api", "deny"), callOf("batch", "a/db", "allow"))
+
+	if got := m.warnings("admin", `export {"namespace":"a","name":"db","to":["dc2"]}`); len(got) != 1 {
+		t.Errorf("an export that exposes a difference: %q", got)
+	}
+	if found := m.differences("a").Differences; len(found) != 1 || found[0].Destination != "a/db" {
+		t.Errorf("the team sees %v", found)
+	}
+
+	m.as(t, m.tokens["a"], http.MethodPost, alignPath, `{"source":"dc2:batch","destination":"api"}`, http.StatusForbidden, nil)
+	m.as(t, m.tokens["a"], http.MethodPost, alignPath, `{"source":"dc2:batch","destination":"a/db"}`, http.StatusOK, nil)
+}
+
+func TestDatacenterDifferencesAreBounded(t *testing.T) {
+	t.Parallel()
+	m := newDatacenter(t)
+
+	var denies []string
+	for i := range 80 {
+		denies = append(denies, callOf(fmt.Sprintf("job%d", i), "api", "deny"))
+	}
+
+	warnings := strings.Join(m.warnings("admin", denies...), "\n")
+	if strings.Count(warnings, "intention align") != 10 || !strings.Contains(warnings, "70 more") {
+		t.Errorf("warnings: %s", warnings)
+	}
+	if found := m.differences("admin"); len(found.Differences) != 50 || found.Omitted != 30 {
+		t.Errorf("got %d differences and %d omitted", len(found.Differences), found.Omitted)
+	}
+}
