@@ -289,10 +289,12 @@ func (r *intentionsResource) write(ctx context.Context, tree map[string]any, fre
 			return failure(tried, hinted(err, client.CodeNotFound, createFirst))
 		}
 	}
-	if err := r.deleteExcept(ctx, key, listed); err != nil {
+	exposed, err := r.deleteExcept(ctx, key, listed)
+	if err != nil {
 		return failure(tried, err)
 	}
-	return warnings(result.Warnings)
+	others, differences := splitWarnings(result)
+	return append(warnings(others), r.mesh.lastingDifferences(ctx, append(differences, exposed...))...)
 }
 
 // mayTakeOver returns an error if creating the resource would change or delete existing intentions, because no plan has shown that.
@@ -314,11 +316,13 @@ func (r *intentionsResource) mayTakeOver(ctx context.Context, key intentions.Key
 }
 
 // deleteExcept deletes a destination's intentions, except the listed ones and any that another configuration block now manages.
-func (r *intentionsResource) deleteExcept(ctx context.Context, key intentions.Key, listed map[string]map[string]any) error {
+// It returns the servers' warnings about differences between datacenters.
+func (r *intentionsResource) deleteExcept(ctx context.Context, key intentions.Key, listed map[string]map[string]any) ([]string, error) {
+	var differences []string
 	for {
 		found, err := r.stored(ctx, key)
 		if err != nil {
-			return err
+			return nil, err
 		}
 		var others []client.Ref
 		for _, path := range slices.Sorted(maps.Keys(found)) {
@@ -326,29 +330,31 @@ func (r *intentionsResource) deleteExcept(ctx context.Context, key intentions.Ke
 				others = append(others, found[path].Ref)
 			}
 		}
-		done, err := r.deleteAll(ctx, others)
+		result, done, err := r.deleteAll(ctx, others)
 		if done || err != nil {
-			return err
+			return differences, err
 		}
+		_, created := splitWarnings(result)
+		differences = append(differences, created...)
 	}
 }
 
 // deleteAll makes one attempt, and reports whether none is left.
-func (r *intentionsResource) deleteAll(ctx context.Context, refs []client.Ref) (done bool, err error) {
+func (r *intentionsResource) deleteAll(ctx context.Context, refs []client.Ref) (result client.Result, done bool, err error) {
 	held := r.mesh.ledger.hold(refs...)
 	defer held.drop()
 	refs = slices.DeleteFunc(refs, held.written)
 	if len(refs) == 0 {
-		return true, nil
+		return result, true, nil
 	}
-	_, err = ask(ctx, r.mesh, func(api *client.Client) (client.Result, error) {
+	result, err = ask(ctx, r.mesh, func(api *client.Client) (client.Result, error) {
 		return api.DeleteAll(ctx, client.DeleteRequest{Resources: refs})
 	})
 	// A missing intention was deleted by another client, or by an earlier attempt whose response was lost.
 	if client.CodeOf(err) == client.CodeNotFound {
 		err = nil
 	}
-	return false, err
+	return result, false, err
 }
 
 func (r *intentionsResource) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
@@ -411,12 +417,15 @@ func (r *intentionsResource) Delete(ctx context.Context, req resource.DeleteRequ
 	tree, _ := treeOf(req.State.Raw).(map[string]any)
 	destination, _ := tree["destination"].(string)
 	key, err := intentions.ParseKey("*", destination)
+	var differences []string
 	if err == nil {
-		err = r.deleteExcept(ctx, key, nil)
+		differences, err = r.deleteExcept(ctx, key, nil)
 	}
 	if err != nil {
 		resp.Diagnostics.Append(failure("Could not delete the intentions for "+destination, err)...)
+		return
 	}
+	resp.Diagnostics.Append(r.mesh.lastingDifferences(ctx, differences)...)
 }
 
 func (r *intentionsResource) ImportState(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {

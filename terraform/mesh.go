@@ -45,6 +45,7 @@ type mesh struct {
 	ledger   ledger
 	tokens   tokenLedger
 	plan     planLedger
+	drift    differenceWatch
 	who      atomic.Pointer[client.Whoami] // nil until a check needs it
 
 	mu      sync.Mutex

@@ -137,6 +137,18 @@ func (l *planLedger) prerequisites(of []object) (all []object, ok bool) {
 	return all, !l.incomplete && len(all) <= maxPrerequisites
 }
 
+// writes returns the planned writes whose specs are known.
+func (l *planLedger) writes() (all []object) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, e := range l.entries {
+		if e.written != nil && e.written.spec != nil {
+			all = append(all, *e.written)
+		}
+	}
+	return all
+}
+
 // removals returns the resources that the plan deletes so far.
 func (l *planLedger) removals() (all []client.Ref) {
 	l.mu.Lock()

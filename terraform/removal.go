@@ -154,12 +154,13 @@ func (r *review) warnOfLoss(ctx context.Context, o object) {
 // dryRunDelete returns the servers' error for deleting resources, unless the deletions planned so far would resolve it.
 func (m *mesh) dryRunDelete(ctx context.Context, refs []client.Ref) error {
 	try := func(all []client.Ref) error {
-		_, err := peek(ctx, m, func(api *client.Client) (client.Result, error) {
+		result, err := peek(ctx, m, func(api *client.Client) (client.Result, error) {
 			if refs[0].Kind == client.KindNamespace {
 				return deleteNamespace(ctx, api, all, true)
 			}
 			return api.DeleteAll(ctx, client.DeleteRequest{Resources: all, DryRun: true})
 		})
+		m.drift.divert(result)
 		return err
 	}
 	target, err := refs[0], try(refs)

@@ -19,6 +19,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/export/tfshape"
@@ -181,7 +182,11 @@ func (r *kindResource) parseID(id string) (map[string]any, error) {
 		}
 		return nil, fmt.Errorf("expected %s:%s, such as web:api or batch/reports:api", strings.ToUpper(names[0].Name), strings.ToUpper(names[1].Name))
 	default:
-		n, err := catalog.ParseName(id)
+		parse := catalog.ParseName
+		if r.form.Kind == client.KindExport {
+			parse = peers.ParseExportName
+		}
+		n, err := parse(id)
 		if err != nil {
 			return nil, fmt.Errorf("expected NAME or NAMESPACE/NAME: %w", err)
 		}
@@ -225,7 +230,7 @@ func (r *kindResource) add(ctx context.Context, ref client.Ref, tree, full map[s
 	if err != nil {
 		return failure(fmt.Sprintf("Could not create %s %s", r.form.Kind, ref.Name()), hinted(err, client.CodeNotFound, createFirst))
 	}
-	return warnings(result.Warnings)
+	return r.mesh.writeWarnings(ctx, result)
 }
 
 // create writes a new resource. It adopts an existing one if nothing in it would change or be lost, because agents also create services and
@@ -393,7 +398,7 @@ func (r *kindResource) update(ctx context.Context, ref client.Ref, tree map[stri
 	if err != nil {
 		return failure(fmt.Sprintf("Could not update %s %s", r.form.Kind, ref.Name()), hinted(err, client.CodeNotFound, createFirst))
 	}
-	return warnings(result.Warnings)
+	return r.mesh.writeWarnings(ctx, result)
 }
 
 func (r *kindResource) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
@@ -417,7 +422,7 @@ func (r *kindResource) remove(ctx context.Context, o object, wasInUse bool) diag
 		return diag.Diagnostics{keptCredentials(o.String(), "To revoke its key, delete it from the mesh, and apply again.")}
 	}
 	// Resources that still use it may be deleted in the same run.
-	_, err := retryWrite(ctx, r.mesh, client.CodeConflict, dependencyTimeout, func() (client.Result, error) {
+	result, err := retryWrite(ctx, r.mesh, client.CodeConflict, dependencyTimeout, func() (client.Result, error) {
 		held := r.mesh.ledger.hold(o.ref)
 		defer held.drop()
 		if held.written(o.ref) {
@@ -435,7 +440,8 @@ func (r *kindResource) remove(ctx context.Context, o object, wasInUse bool) diag
 	})
 	switch code := client.CodeOf(err); {
 	case err == nil || code == client.CodeNotFound:
-		return nil
+		_, differences := splitWarnings(result)
+		return r.mesh.lastingDifferences(ctx, differences)
 	case code == client.CodeConflict && (wasInUse || r.mesh.hasInstances(ctx, o.ref)):
 		return r.leave(ctx, o, err)
 	default:

@@ -56,6 +56,7 @@ func (m *mesh) review(ctx context.Context, kind client.Kind, c change) *review {
 	}
 	r.checkRemovals(ctx)
 	r.checkWrites(ctx)
+	r.found.Append(m.plannedDifferences(ctx)...)
 	return r
 }
 
@@ -191,7 +192,9 @@ func (m *mesh) dryRunWrite(ctx context.Context, objects []object) ([]string, err
 		for _, o := range all {
 			request.Resources = append(request.Resources, client.Resource{Kind: o.ref.Kind, Spec: o.spec})
 		}
-		return peek(ctx, m, func(api *client.Client) (client.Result, error) { return api.Apply(ctx, request) })
+		result, err := peek(ctx, m, func(api *client.Client) (client.Result, error) { return api.Apply(ctx, request) })
+		result.Warnings = m.drift.divert(result)
+		return result, err
 	}
 	alone, err := try(objects)
 	if err == nil && len(alone.Warnings) == 0 || client.CodeOf(err) == client.CodePermission {

@@ -143,7 +143,7 @@ import {
 				t.Errorf("%s after its export: %s", address, action)
 			}
 		}
-		if len(planned) != 39 { // one for each that the test made but the tokens, and two for mesh_intentions.full
+		if len(planned) != 40 { // one for each that the test made but the tokens, and two for mesh_intentions.full
 			t.Errorf("%d resources were exported: %v", len(planned), planned)
 		}
 	})
@@ -254,6 +254,7 @@ func changeAll(t *testing.T, api *client.Client) {
 		{client.KindPeer, `{"name":"site-c"}`},
 		{client.KindExport, `{"name":"db","to":["other"]}`},
 		{client.KindExport, `{"namespace":"shop","name":"cart","to":["other"]}`},
+		{client.KindExport, `{"namespace":"shop","name":"*","to":["other"]}`},
 		{client.KindLabel, `{"name":"nobody","services":["web"]}`},
 		{client.KindLabel, `{"name":"pci"}`},
 		{client.KindJWTProvider, `{"name":"sso",` + otherIssuer},

@@ -156,6 +156,9 @@ resource "mesh_peer" "full" {
   direct       = ["10.3.0.0/16"]
   advertise    = ["mesh.example.com:7400"]
   servers      = ["mesh.c.example.com:7400"]
+
+  datacenter    = true
+  listed_ranges = ["10.3.0.0/16"]
 }
 resource "mesh_export" "bare" {
   name = "db"
@@ -165,6 +168,12 @@ resource "mesh_export" "full" {
   namespace = mesh_namespace.full.name
   name      = "cart"
   to        = [mesh_peer.bare.name, mesh_peer.full.name]
+  list_to   = [mesh_peer.full.name]
+}
+resource "mesh_export" "listed" {
+  namespace = mesh_namespace.full.name
+  name      = "*"
+  list_to   = [mesh_peer.full.name]
 }
 resource "mesh_federation" "bare" {
   name   = "static.example.org"
