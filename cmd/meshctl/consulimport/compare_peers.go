@@ -79,20 +79,24 @@ func (c *outcomeComparison) unlistedServices() (all []Unknown) {
 // those calls. The mesh applies no routes or service policies to them.
 func (c *outcomeComparison) remoteRouting() (all []Unknown) {
 	m := c.model
-	called := map[catalog.Name]bool{}
+	calledIn := map[catalog.Name][]string{} // the datacenters that upstreams name
 
 	for _, call := range m.calls {
-		crosses := call.from != call.to && (call.from == m.federation.local || call.to == m.federation.local)
-		called[call.destination] = called[call.destination] || crosses
+		if call.from != call.to && (call.from == m.federation.local || call.to == m.federation.local) {
+			calledIn[call.destination] = distinct(calledIn[call.destination], []string{call.to})
+		}
 	}
 
 	for _, name := range c.names {
-		exported := slices.ContainsFunc(m.federation.clusterPeers, func(peer string) bool { return m.isExported(name, peer) })
-		if !called[name] && !exported {
+		if slices.ContainsFunc(m.federation.clusterPeers, func(peer string) bool { return m.isExported(name, peer) }) {
+			calledIn[name] = append(calledIn[name], m.federation.local)
+		}
+
+		if len(calledIn[name]) == 0 {
 			continue
 		}
 
-		if settings := m.chainSettings(name); len(settings) > 0 {
+		if settings := m.chainSettings(name, calledIn[name]); len(settings) > 0 {
 			all = append(all, unknownOf("service "+name.Short(), "", consul.Difference{
 				Kind: "remote-routing", Subject: name.Short(), Value: settings,
 				Text: "Consul applies its " + strings.Join(slices.Sorted(maps.Keys(settings)), ", ") +

@@ -117,6 +117,7 @@ func TestDifferencesAcrossDatacenters(t *testing.T) {
 		{"failover to a cluster peer", apiResolver(`"Failover": {"*": {"Targets": [{"Peer": "p"}]}}`), ""},
 		{"local failover first", apiResolver(`"Failover": {"*": {"Targets": [{"Service": "b"}, {"Datacenter": "dc2"}]}}`), ""},
 		{"failover of all subsets", router + apiResolver(subsets+toDC2), ""},
+		{"failover to the upstream's datacenter", remote + apiResolver(toDC2), ""},
 		{"cluster peer", exported + fromPeer, ""},
 		{"intention without an export", fromPeer, ""},
 
@@ -124,6 +125,7 @@ func TestDifferencesAcrossDatacenters(t *testing.T) {
 		{"remote route", remote + router + apiResolver(subsets+`"Meta": {}`), "remote-routing"},
 		{"remote redirect", remote + apiResolver(`"Redirect": {"Service": "b"}`), "remote-routing"},
 		{"remote subset", remote + apiResolver(subsets+`"DefaultSubset": "a"`), "remote-routing"},
+		{"remote failover", remote + apiResolver(`"Failover": {"*": {"Datacenters": ["dc1", "dc2"]}}`), "remote-routing"},
 		{"exported route", exported + router + apiResolver(subsets+`"Meta": {}`), "remote-routing"},
 		{"redirect", apiResolver(`"Redirect": {"Datacenter": "dc2"}`), "dropped remote-target"},
 		{"another service", apiResolver(`"Failover": {"*": {"Service": "b", "Datacenters": ["dc2"]}}`), "remote-target"},

@@ -70,14 +70,14 @@ func (t chainTarget) peerMesh() string {
 	return ""
 }
 
-// chainSettings returns the parts of a service's config entries that affect every upstream to it, by their names.
-func (m *consulModel) chainSettings(name catalog.Name) map[string]any {
+// chainSettings returns the parts of a service's config entries that affect upstreams to it in some datacenters, by name.
+func (m *consulModel) chainSettings(name catalog.Name, datacenters []string) map[string]any {
 	settings := map[string]any{}
 
 	for kind, fields := range map[string][]string{
 		api.ServiceRouter:   {"Routes"},
 		api.ServiceSplitter: {"Splits"},
-		api.ServiceResolver: {"Redirect", "DefaultSubset", "Failover", "LoadBalancer", "RequestTimeout"},
+		api.ServiceResolver: {"Redirect", "DefaultSubset", "Failover", "LoadBalancer", "ConnectTimeout", "RequestTimeout"},
 	} {
 		entry, exists := m.entries[kind][name]
 		for _, field := range fields {
@@ -87,5 +87,22 @@ func (m *consulModel) chainSettings(name catalog.Name) map[string]any {
 		}
 	}
 
+	if !slices.ContainsFunc(datacenters, func(datacenter string) bool { return m.failsOverFrom(name, datacenter) }) {
+		delete(settings, "Failover")
+	}
+
 	return settings
+}
+
+// failsOverFrom reports whether a service's failover has any target other than the service itself in a datacenter.
+func (m *consulModel) failsOverFrom(name catalog.Name, datacenter string) bool {
+	for _, targets := range m.resolvers[name].failover {
+		for _, to := range targets {
+			if to.service != name || to.subset+to.clusterPeer != "" || cmp.Or(to.datacenter, datacenter) != datacenter {
+				return true
+			}
+		}
+	}
+
+	return false
 }

@@ -93,7 +93,7 @@ func (f federation) locate(target consul.Object) (isLocal bool, remote []string)
 func (t *translator) isRemoteRedirect(redirect consul.Object) bool {
 	isLocal, _ := t.federation.locate(redirect)
 	if !isLocal {
-		redirect.Drop("", "a route can't lead to another mesh: name the datacenter or peer in the callers' upstreams")
+		redirect.Drop("", "a route can't lead to another mesh, so the calls stay in this one or fail: name the datacenter or peer in the callers' upstreams")
 	}
 
 	return !isLocal
