@@ -29,10 +29,7 @@ const (
 	maxTombstones = 4096
 )
 
-var (
-	errOutdated = errors.New("its servers are too old to list services")
-	errTooLarge = fmt.Errorf("it lists more than %d instances or %d MiB", maxListingInstances, maxListingBytes>>20)
-)
+var errTooLarge = fmt.Errorf("it lists more than %d instances or %d MiB", maxListingInstances, maxListingBytes>>20)
 
 // A listing holds the instances that a peer has listed over one stream. It exists only in memory, because it is never
 // served without that stream. It is safe for concurrent use.
@@ -50,8 +47,7 @@ type listing struct {
 	bytes      int
 	// version is 0 until the first commit. A cursor older than floor gets the whole listing.
 	version, floor uint64
-	problem        error // why nothing can be served
-	overflowed     time.Time
+	overflowed     time.Time // when the listing was discarded as too large, or zero
 	ranges         []string
 	prefixes       []netip.Prefix
 }
@@ -104,11 +100,10 @@ func (l *listing) resetStaged() {
 
 // overflow discards the listing. It requires l.mu.
 func (l *listing) overflow() {
-	if l.problem == nil {
+	if l.overflowed.IsZero() {
 		l.overflowed = time.Now()
 	}
 
-	l.problem = errTooLarge
 	clear(l.entries)
 }
 
@@ -136,7 +131,7 @@ func (l *listing) commit() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	if l.problem != nil {
+	if !l.overflowed.IsZero() {
 		return
 	}
 
@@ -181,16 +176,6 @@ func (l *listing) needsRestart() bool {
 	return !l.overflowed.IsZero() && time.Since(l.overflowed) > overflowRetry
 }
 
-// requireCommit is called when the peer's exports have arrived. A peer that can list services has done so before.
-func (l *listing) requireCommit() {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-
-	if l.version == 0 && l.problem == nil {
-		l.problem = errOutdated
-	}
-}
-
 // filter requires l.mu.
 func (l *listing) filter(entry *listingEntry) {
 	if entry.received != nil {
@@ -228,7 +213,7 @@ func (l *listing) status(ranges []string) state.ListingStatus {
 	defer l.mu.Unlock()
 
 	l.setRanges(ranges)
-	status := state.ListingStatus{Outdated: errors.Is(l.problem, errOutdated), TooLarge: errors.Is(l.problem, errTooLarge)}
+	status := state.ListingStatus{TooLarge: !l.overflowed.IsZero()}
 
 	for _, entry := range l.entries {
 		switch {
@@ -258,8 +243,8 @@ func (l *listing) read(request peers.ListingRequest, ranges []string) (peers.Lis
 	switch {
 	case update.Lease <= 0:
 		return update, errors.New("its servers are not responding")
-	case l.problem != nil:
-		return update, l.problem
+	case !l.overflowed.IsZero():
+		return update, errTooLarge
 	case l.version == 0:
 		return update, errors.New("its listing has not arrived yet")
 	case request.StatusOnly:
@@ -317,6 +302,11 @@ func (m *Manager) ReadLocalListing(request peers.ListingRequest) peers.ListingUp
 		return peers.ListingUpdate{Unavailable: "no peer mesh with this name is a datacenter"}
 	}
 
+	pairing, _ := state.Pairings.Get(snapshot, request.Peer)
+	if pairing.Value.Paired() && pairing.Value.Site.FeatureLevel < peers.DatacenterLevel {
+		return peers.ListingUpdate{Unavailable: "its servers are too old to list services"}
+	}
+
 	stream, _ := state.PeerStreams.Get(snapshot, request.Peer)
 	stored, _ := m.listings.Load(stream.Value.ID)
 
@@ -336,8 +326,6 @@ func (m *Manager) ReadLocalListing(request peers.ListingRequest) peers.ListingUp
 // listingProblem explains why lookups in a datacenter fail or are incomplete, and what to do. Both are empty if they aren't.
 func listingProblem(status state.ListingStatus) (cause, remedy string) {
 	switch {
-	case status.Outdated:
-		return errOutdated.Error(), "upgrade the peer's servers"
 	case status.TooLarge:
 		return errTooLarge.Error(), "list fewer services in the peer's exports"
 	case status.OutOfRange > 0:

@@ -90,7 +90,6 @@ func (r *receiver) take(ctx context.Context, f frame) error {
 	case !f.Service.IsZero():
 		return r.stage(f.Service, f.Value)
 	case f.Commit:
-		r.listing.requireCommit()
 		return r.commit(ctx)
 	case f.Pong > 0:
 		if r.listing.needsRestart() {

@@ -235,7 +235,6 @@ func (s *sender) tell(ctx context.Context, at *state.Snapshot) error {
 			return err
 		}
 	}
-	// The first listing must precede the first commit of exports; see listing.requireCommit.
 	if err := s.listings.send(); err != nil {
 		return err
 	}

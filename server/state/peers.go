@@ -88,8 +88,7 @@ type PeerStream struct {
 type ListingStatus struct {
 	// Server has the stream, and is the only server that has the instances.
 	Server string `json:"server"`
-	// No instance is served if the peer's servers can't list any, or if they list too many.
-	Outdated bool `json:"outdated,omitzero"`
+	// TooLarge is set if no instance is served, because there are too many.
 	TooLarge bool `json:"too_large,omitzero"`
 	// OutOfRange counts the instances with an address outside the peer's listed ranges, and Example is one such address.
 	OutOfRange int    `json:"out_of_range,omitzero"`

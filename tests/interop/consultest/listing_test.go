@@ -280,7 +280,8 @@ func TestListingLimits(t *testing.T) {
 	here.becomes(t, "db.service.dc2.consul A", "127.2.0.5")
 	narrow.becomes(t, "api.service.dc2.consul A", "127.2.0.1")
 	narrow.becomes(t, "db.service.dc2.consul A", "NXDOMAIN")
-	narrow.becomes(t, "/v1/catalog/nodes?dc=dc2", "")
+	narrow.becomes(t, "b.node.dc2.consul A", "NXDOMAIN")
+	here.becomes(t, "b.node.dc2.consul A", ct.IP())
 	dc1.Apply(`policy "api" {
 		rules = [{ kinds = ["service", "instance"], namespace = "default", name = "db", verbs = ["read"] }]
 	}`)
@@ -351,5 +352,4 @@ func TestListingWithOlderPeer(t *testing.T) {
 	here.becomes(t, "/v1/health/service/api?dc=dc2", "too old to list services")
 	here.becomes(t, "api.service.dc2.consul A", "SERVFAIL")
 	here.becomes(t, "/v1/catalog/datacenters", "[dc1]")
-	dc1.AwaitOutput("upgrade the peer's servers", "peers")
 }
