@@ -336,7 +336,7 @@ func TestListingOfBridgedServices(t *testing.T) {
 func TestListingWithOlderPeer(t *testing.T) {
 	t.Parallel()
 
-	old := programs.ReleaseOrSkip(t, "0.6.0")
+	old := programs.ReleaseOrSkip(t, "v0.6.0")
 	dc1 := ct.NewMesh(t)
 	dc2 := ct.StartMesh(t, meshtest.Config{TrustDomain: "dc2.test", ServerReleases: []programs.Release{old}})
 	peerMeshes(t, dc1, "dc1", dc2, "dc2")
