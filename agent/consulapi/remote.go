@@ -160,7 +160,7 @@ func (m *mirror) applyListing(update peers.ListingUpdate) {
 	fresh := map[string]*instance{}
 
 	for _, change := range update.Changes {
-		item := instanceItem(change)
+		item := listedInstanceItem(change)
 		instances.items[item.Name] = item
 
 		i, ok := readInstance(item)
@@ -175,7 +175,7 @@ func (m *mirror) applyListing(update peers.ListingUpdate) {
 
 		fresh[item.Name] = i
 		if change.Value.Node != nil {
-			nodes.items[i.Node] = nodeItem(change.Value)
+			nodes.items[i.Node] = listedNodeItem(change.Value)
 		}
 	}
 
@@ -198,8 +198,8 @@ func (m *mirror) applyListing(update peers.ListingUpdate) {
 	clear(m.departed)
 }
 
-// instanceItem returns a change in the form of a local watch.
-func instanceItem(change peers.ListingChange) client.Item {
+// listedInstanceItem returns a change in the form of a local watch.
+func listedInstanceItem(change peers.ListingChange) client.Item {
 	key := change.Key
 	parts := []string{key.Service.Namespace, key.Service.Name, key.Node, key.ID}
 	item := client.Item{Name: key.String(), Ref: client.Ref{Kind: client.KindInstance, Parts: parts}}
@@ -212,8 +212,8 @@ func instanceItem(change peers.ListingChange) client.Item {
 	return item
 }
 
-// nodeItem returns an instance's node in the form of a local watch.
-func nodeItem(listed *peers.ListedInstance) (item client.Item) {
+// listedNodeItem returns an instance's node in the form of a local watch.
+func listedNodeItem(listed *peers.ListedInstance) (item client.Item) {
 	state := client.NodeStatus{NodeStatus: catalog.NodeStatus{Address: listed.Instance.MeshAddress}, State: "connected"}
 	if listed.Stale {
 		state.State = "stale"
