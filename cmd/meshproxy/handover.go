@@ -222,6 +222,10 @@ func (p *process) drain(ctx context.Context, conn *feed.TakeoverConn, finish fun
 			dataplane.AnnounceStop(p.plane)
 			within(d)
 			time.AfterFunc(stopGrace, closeIdle)
+		case request := <-p.client.CloseRequests():
+			p.log.LogAttrs(ctx, slog.LevelWarn, "closing sessions at the agent's request",
+				slog.String("reason", request.Reason), slog.Duration("within", request.Within))
+			within(request.Within)
 		case <-announce.C:
 			if left := p.plane.Left(); left > 0 {
 				p.log.LogAttrs(ctx, slog.LevelWarn, "connections from before the restart are still open and will be closed gradually by the drain deadline",

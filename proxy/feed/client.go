@@ -108,6 +108,7 @@ type Client struct {
 	reportPending   chan struct{} // capacity 1; signals that there is something to report
 	problemsChanged chan struct{} // capacity 1
 	pushBacks       chan PushBack
+	closeRequests   chan CloseSessions // capacity 1
 
 	mu        sync.Mutex
 	state     SetTo // as of Report
@@ -159,7 +160,7 @@ func NewClient(cfg ClientConfig) *Client {
 		cfg: cfg, session: rand.Text(), reportPending: make(chan struct{}, 1), saver: newPlanSaver(cfg.Cache, cfg.Log),
 		keys: map[spiffe.ID]clientKey{}, sockets: map[string]*clientSocket{}, problemsChanged: make(chan struct{}, 1),
 		failed: map[string]string{}, answering: map[uint64]context.CancelFunc{}, pieces: make(chan Answer),
-		pushBacks: make(chan PushBack, maxQueuedPushBacks),
+		pushBacks: make(chan PushBack, maxQueuedPushBacks), closeRequests: make(chan CloseSessions, 1),
 	}
 	c.state.To = cmp.Or(cfg.State, Active)
 	for name, file := range cfg.Sockets {
@@ -346,7 +347,7 @@ func (c *Client) attached(ctx context.Context, conn *conn) {
 	hello := Hello{
 		Proxy: c.cfg.Proxy, Session: c.session, PID: os.Getpid(), Version: c.cfg.Version, FeatureLevel: c.cfg.FeatureLevel,
 		State: c.now(), Parts: map[string]string{}, Keys: map[string]string{}, Applied: c.config.Position,
-		Watches: true, Restarts: true, LargeParts: true, Compact: true, Certificates: c.certificates,
+		Watches: true, Restarts: true, LargeParts: true, Compact: true, Closes: true, Certificates: c.certificates,
 	}
 	for _, p := range c.parts.All() {
 		hello.Parts[p.Key()] = p.Hash
@@ -429,6 +430,8 @@ func (c *Client) frame(ctx context.Context, h Handler, ev event) {
 		}
 	case f.State != nil:
 		h.SetState(f.State.To)
+	case f.Close != nil:
+		c.requestClose(*f.Close)
 	case f.Query != nil:
 		c.query(ctx, f.Query)
 	case f.Shares != nil:

@@ -75,6 +75,8 @@ type Frame struct {
 
 	PushBack *PushBack `json:"push_back,omitempty"` // proxy to agent
 
+	Close *CloseSessions `json:"close,omitempty"` // agent to proxy
+
 	RoleQuery  *proxy.RoleQuery  `json:"role_query,omitempty"`  // proxy to agent, on a one-off connection: see RoleConfig
 	RoleStatus *proxy.RoleStatus `json:"role_status,omitempty"` // the response to the above
 }
@@ -106,6 +108,8 @@ type Hello struct {
 	LargeParts bool `json:"large_parts,omitempty"`
 	// Compact advertises that the proxy understands Plan.Advance and Plan.Groups.
 	Compact bool `json:"compact,omitempty"`
+	// Closes advertises that the proxy understands CloseSessions.
+	Closes bool `json:"closes,omitempty"`
 }
 
 // Applied is the response to a plan, or to the keys and sockets that go with it.

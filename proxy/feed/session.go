@@ -32,6 +32,7 @@ type session struct {
 	stateWanted State
 	largeParts  bool // as in Hello
 	compact     bool // as in Hello
+	closes      bool // as in Hello
 	// parts are the parts that the process has; next are those that it will have if it accepts the plan that was sent.
 	parts, next delta.Parts
 	nextOrigin  Origin // of the plan that was sent
@@ -140,7 +141,7 @@ func (s *Server) admit(c *conn) (*session, error) {
 	sess := &session{
 		conn: c, dirty: make(chan struct{}, 1), stateWanted: h.State, certificatesSent: h.Certificates, certificatesServed: h.Certificates,
 		parts: delta.FromHashes(h.Parts), keys: map[spiffe.ID]string{}, sockets: map[string]uint64{},
-		largeParts: h.LargeParts, compact: h.Compact,
+		largeParts: h.LargeParts, compact: h.Compact, closes: h.Closes,
 		status: ProxyStatus{
 			Proxy: cmp.Or(s.cfg.Proxy, h.Proxy), Session: h.Session, PID: h.PID, UID: uid, Version: h.Version, FeatureLevel: h.FeatureLevel,
 			State: h.State, Since: time.Now(), Applied: h.Applied,
