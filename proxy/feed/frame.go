@@ -177,6 +177,7 @@ type SetTo struct {
 	// Until is when a draining process closes its remaining connections; zero means never. Open is the number remaining.
 	Until time.Time `json:"until,omitzero"`
 	Open  int       `json:"open,omitempty"`
+	Outlook
 }
 
 // Restart asks a proxy process to re-execute its binary and hand over to the new process.

@@ -139,6 +139,7 @@ type ProxyStatus struct {
 	Problems []catalog.Problem `json:"-"`
 	// Until is when a draining process closes its remaining connections; zero means never.
 	Until time.Time `json:"until,omitzero"`
+	Outlook
 	// Sockets are the names of the listening sockets that it was given or offered, sorted.
 	Sockets []string `json:"sockets,omitempty"`
 }

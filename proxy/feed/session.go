@@ -215,6 +215,7 @@ func (s *Server) reported(sess *session, state *SetTo) {
 			slog.String("state", string(state.To)), slog.Int("open", state.Open))
 	}
 	st.State, sess.stateWanted, st.Until = state.To, state.To, state.Until
+	st.Outlook = state.Outlook
 	if state.To == Draining {
 		st.Open = state.Open
 	}
