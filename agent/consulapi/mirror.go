@@ -403,9 +403,14 @@ func (m *mirror) finish(b batch) {
 	}
 }
 
+// readInstance decodes an instance. It returns false if the item isn't one that Consul's clients should see.
 func readInstance(item client.Item) (*instance, bool) {
 	i := &instance{item: item}
 	if json.Unmarshal(item.Spec, &i.Instance) != nil || json.Unmarshal(item.Status, &i.status) != nil {
+		return nil, false
+	}
+
+	if i.ID == consul.CallerID {
 		return nil, false
 	}
 

@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/catalogpb"
+	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
@@ -121,5 +122,19 @@ func TestJournalSavesOnlyChanges(t *testing.T) {
 
 	if len(check.Must(disk.load()))+len(check.Must(disk.dir.Names(segmentSuffix))) != 0 {
 		t.Error("a removed mirror is still on disk")
+	}
+}
+
+func TestBridgeIdentitiesAreNotListed(t *testing.T) {
+	t.Parallel()
+
+	item := instanceItem(1, false)
+	item.Spec = check.Must(json.Marshal(catalog.Instance{Service: "api", Node: "a", ID: consul.CallerID}))
+
+	m := newMirror(new(clock))
+	m.commit([]client.Item{item}, &catalogpb.Commit{})
+
+	if len(m.services) != 0 {
+		t.Errorf("got the services %v, want none", m.services)
 	}
 }

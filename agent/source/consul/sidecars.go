@@ -89,7 +89,7 @@ func (i *Importer) addCallers(state *source.State) {
 	maps.Copy(callers, i.callers)
 	for _, label := range slices.Sorted(maps.Keys(callers)) {
 		ref := consul.Name(i.cfg.Import.Namespace, label)
-		if d := (catalog.Definition{Namespace: ref.Namespace, Name: ref.Name, ID: importedPrefix + "caller"}); !present[ref] && d.Validate() == nil {
+		if d := (catalog.Definition{Namespace: ref.Namespace, Name: ref.Name, ID: consul.CallerID}); !present[ref] && d.Validate() == nil {
 			state.Services = append(state.Services, source.Service{Definition: d, Origin: fmt.Sprintf("Consul service %q", callers[label].name), Guest: true})
 		}
 	}

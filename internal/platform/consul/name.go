@@ -98,3 +98,6 @@ func fit(id string, limit int) string {
 	}
 	return id
 }
+
+// CallerID is the ID of an instance that only gives a bridge a caller's identity. No application runs behind it.
+const CallerID = "consul:caller"
