@@ -26,3 +26,17 @@ func TestWeightsKeepTheirRatio(t *testing.T) {
 		}
 	}
 }
+
+func TestSidecarPortIsNeverListed(t *testing.T) {
+	t.Parallel()
+
+	sidecar := &api.ServiceEntry{Node: &api.Node{Node: "a"}, Service: &api.AgentService{
+		Port:  21000,
+		Proxy: &api.AgentServiceConnectProxyConfig{DestinationServiceID: "api", LocalServicePort: 8080},
+	}}
+
+	listed := new(followed).application(sidecar)
+	if listed.Service.Port != 8080 || sidecar.Service.Port != 21000 {
+		t.Errorf("listed port %d, and the sidecar has port %d: want 8080 and 21000", listed.Service.Port, sidecar.Service.Port)
+	}
+}

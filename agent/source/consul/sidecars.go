@@ -50,14 +50,24 @@ func (i *Importer) addSidecars(state *source.State, name string, f *followed) {
 	}
 }
 
-// application returns the entry of the application behind a sidecar, or else the sidecar's.
+// application returns the entry of the application behind a sidecar. The two are watched separately, so that entry can be
+// missing. The sidecar's then stands in, with the application's port, because its own port accepts only other sidecars.
 func (f *followed) application(sidecar *api.ServiceEntry) *api.ServiceEntry {
 	for _, e := range f.entries {
 		if proxy := sidecar.Service.Proxy; foreign(e) && proxy != nil && e.Node.Node == sidecar.Node.Node && e.Service.ID == proxy.DestinationServiceID {
 			return e
 		}
 	}
-	return sidecar
+
+	if sidecar.Service.Proxy == nil { // a Connect-native application
+		return sidecar
+	}
+
+	standIn := *sidecar
+	standIn.Service = new(*sidecar.Service)
+	standIn.Service.Port = sidecar.Service.Proxy.LocalServicePort
+
+	return &standIn
 }
 
 // listApplication shows an application's own address and tags to the catalog's clients, such as Traefik on a client that has moved.
