@@ -108,7 +108,7 @@ test-%: export FEW_RELEASES := $(if $(FULL),,1)
 # keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
 # e2e and fault each start dozens of processes, so they share a lane. The shorter suites,
 # longest first, go to whichever lane is free, including the linters' once they are done.
-SHORT := $(addprefix test-,race terraform tagged motion nomad databases packages conformance ui day churn reach hybrid differential images traffic consultest)
+SHORT := $(addprefix test-,race terraform tagged motion datacenters nomad databases packages conformance ui day churn reach hybrid differential images traffic consultest)
 LANES = \
 	'0 test-e2e test-fault $(SHORT)' \
 	'0 test test-docs test-ansible $(SHORT)' \
@@ -337,6 +337,10 @@ interop-consul-recent: setup #: the same and the store on Consul 1.18 or later, 
 interop-consul-health: #: the same health scenarios on meshd and on a real Consul
 	@tests/testutil/setup/tools.sh consul
 	FULL=1 $(SUITE) -v -run HealthRules ./tests/interop/consultest
+
+.PHONY: test-datacenters
+test-datacenters: setup setup-stores #: move two federated Consul datacenters under load, and cut the link between them (root)
+	$(SUITE) $(SERIAL) -v ./tests/interop/datacenters
 
 .PHONY: interop-consul-kv
 interop-consul-kv: setup-nomad #: keys and locks with only Consul's servers: Nomad, Patroni, Traefik and the Go SDK (root)

@@ -28,15 +28,20 @@ func (n *Network) Drop(t *testing.T, percent int, from, to *Host) {
 	n.nft(t, faultsTable+"add rule bridge faults forward "+rule+"drop\n")
 }
 
-// Cut parts two groups of hosts, in both directions.
+// Cut drops all packets between two groups of hosts. It takes effect for all of them at once.
 func (n *Network) Cut(t *testing.T, some, others []*Host) {
 	t.Helper()
+
+	const rule = "add rule bridge faults forward ip saddr %s ip daddr %s drop\n"
+
+	var rules strings.Builder
 	for _, a := range some {
 		for _, b := range others {
-			n.Drop(t, 100, a, b)
-			n.Drop(t, 100, b, a)
+			fmt.Fprintf(&rules, rule, a.Address, b.Address)
+			fmt.Fprintf(&rules, rule, b.Address, a.Address)
 		}
 	}
+	n.nft(t, faultsTable+rules.String())
 }
 
 // Heal ends all that Drop and Cut did.

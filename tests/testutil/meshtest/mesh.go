@@ -103,8 +103,14 @@ func Start(t *testing.T, config Config) *Mesh {
 // Partition drops all packets between one machine and the others, until Heal is called. It needs namespaces.
 func (m *Mesh) Partition(one *machines.Host, others ...*machines.Host) {
 	m.t.Helper()
+	m.PartitionGroups([]*machines.Host{one}, others)
+}
+
+// PartitionGroups is like [Mesh.Partition], for two groups of machines.
+func (m *Mesh) PartitionGroups(some, others []*machines.Host) {
+	m.t.Helper()
 	m.requireNamespaces()
-	m.network.Cut(m.t, []*machines.Host{one}, others)
+	m.network.Cut(m.t, some, others)
 }
 
 // Heal removes all partitions.
