@@ -285,7 +285,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, standby capture.Han
 	h.departure, h.prober = h.newDeparture(), reach.New(h.view, cfg.Machine)
 	h.roles = &roleExchange{host: h}
 	h.feed = feed.NewServer(feed.ServerConfig{
-		Log: log, Proxy: cfg.Proxy.ID, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify, Want: h.topics.want,
+		Log: log, Store: dir, Proxy: cfg.Proxy.ID, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify, Want: h.topics.want,
 		Take:  func(b *tracing.Batch) tracing.Receipt { return h.telemetry.TakeSpans(b) },
 		Roles: h.roles.respond,
 		Hold:  func(network string) (synhold.Lease, bool) { return h.leases.Grant(network) },

@@ -256,8 +256,6 @@ func (r *recorder) Apply(_ context.Context, u feed.Update) (feed.Result, error) 
 	return feed.Result{Open: 1}, nil
 }
 
-func (*recorder) SetState(feed.State) {}
-
 func (r *recorder) until(b *bench, what string, fits func(feed.Update) bool) feed.Update {
 	b.t.Helper()
 	ctx := b.deadline()

@@ -16,7 +16,6 @@ import (
 type planless struct{}
 
 func (planless) Apply(context.Context, feed.Update) (feed.Result, error) { return feed.Result{}, nil }
-func (planless) SetState(feed.State)                                     {}
 
 // TestRestartOverTheSocket: the host's operator has a proxy replaced, and is told what came of it.
 func TestRestartOverTheSocket(t *testing.T) {

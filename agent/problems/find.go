@@ -81,6 +81,7 @@ func (r *Reporter) Find() []catalog.Problem {
 	for _, p := range r.cfg.Proxies.Status() {
 		all = append(all, p.Problems...)
 	}
+	all = append(all, r.cfg.Proxies.OldProcessProblems()...)
 	r.addStuckProxies(&all)
 	r.addSilentProxy(&all)
 	r.addRejectedProxy(&all)

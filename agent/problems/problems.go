@@ -54,6 +54,7 @@ type View interface {
 // Proxies are the proxies that are attached to the agent; see feed.Server.
 type Proxies interface {
 	Status() []feed.ProxyStatus
+	OldProcessProblems() []catalog.Problem
 	TurnedAway() (uid uint32, at time.Time)
 }
 

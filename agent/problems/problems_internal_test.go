@@ -41,7 +41,6 @@ type frozenProxy chan struct{}
 func (frozenProxy) Apply(context.Context, feed.Update) (feed.Result, error) {
 	return feed.Result{}, nil
 }
-func (frozenProxy) SetState(feed.State) {}
 
 func (p frozenProxy) Watch(ctx context.Context, _ flow.Query, _ func(flow.Answer) error) error {
 	select {

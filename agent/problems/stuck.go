@@ -49,7 +49,7 @@ func (r *Reporter) probeProxies(ctx context.Context, q flow.Query) (answers []fl
 	asked := time.Now()
 	for range silentQueries {
 		owed := len(slices.DeleteFunc(r.cfg.Proxies.Status(), func(p feed.ProxyStatus) bool {
-			return p.FeatureLevel < probeLevel || p.Program != ""
+			return p.FeatureLevel < probeLevel || p.Program != "" || p.Disconnected
 		}))
 		if answers, err = r.cfg.Ask(ctx, q); err != nil {
 			return nil, err

@@ -34,6 +34,10 @@ func (m *Manager) reportApplied(ctx context.Context) error {
 				}
 			}
 
+			if m.cfg.Feed.HasDisconnected(a.Proxy) {
+				a.Confirmation = view.Confirmation{}
+			}
+
 			confirmed[a.Proxy] = a.Confirmation
 			m.cfg.View.ReportApplied(a)
 		}
@@ -58,10 +62,10 @@ func appliedBy(processes []feed.ProxyStatus) map[string]view.Applied {
 		a.Closed += s.Closed
 		reports[s.Proxy] = a
 	}
-	// A draining process still carries requests, so a change is only enforced once that process has it too.
+	// A change is only enforced once every process has it. A count of zero connections may be outdated, so it exempts no process.
 	for _, s := range processes {
 		a, reported := reports[s.Proxy]
-		if !reported || s.State != feed.Draining || s.Open == 0 {
+		if !reported || s.State == feed.Starting && s.Applied.IsZero() {
 			continue
 		}
 		if s.Origin.Stream != a.Confirmation.Stream || a.Confirmation.Position.After(s.Origin.Position) {

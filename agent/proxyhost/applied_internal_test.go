@@ -16,7 +16,7 @@ func TestDrainingProcessDelaysTheConfirmation(t *testing.T) {
 		at := catalog.Position{Generation: "g", Revision: revision}
 		return feed.ProxyStatus{Proxy: "main", State: state, Applied: at, Open: open, Origin: feed.Origin{Stream: 1, Position: at}}
 	}
-	for open, want := range map[int]uint64{0: 9, 2: 7} {
+	for open, want := range map[int]uint64{0: 7, 2: 7} {
 		got := appliedBy([]feed.ProxyStatus{process(feed.Draining, 7, open), process(feed.Active, 9, 0)})["main"]
 		if got.Confirmation.Position.Revision != want || got.Position.Revision != 9 {
 			t.Errorf("with %d connections left: %+v, want revision %d confirmed", open, got, want)

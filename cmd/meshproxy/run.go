@@ -256,10 +256,3 @@ func (h *handler) Apply(ctx context.Context, u feed.Update) (feed.Result, error)
 	h.appliedOnce.Do(func() { close(h.applied) })
 	return feed.Result{Closed: uint64(applied.Closed), Open: applied.Open}, nil //nolint:gosec // a count
 }
-
-// SetState implements feed.Handler.
-func (h *handler) SetState(to feed.State) {
-	if to == feed.Draining {
-		(*process)(h).end()
-	}
-}

@@ -35,12 +35,10 @@ const (
 	defaultAloneAfter = 250 * time.Millisecond
 )
 
-// A Handler applies plans. Its methods are called from a single goroutine.
+// A Handler applies plans. It is called from a single goroutine.
 type Handler interface {
 	// Apply applies a whole update, or returns an error and changes nothing.
 	Apply(ctx context.Context, u Update) (Result, error)
-	// SetState is called when the agent wants the process active or draining. It must not block.
-	SetState(to State)
 }
 
 // Update is the complete state that a proxy must run, rather than a delta. Updates share memory, so a handler must not modify them.
@@ -349,6 +347,7 @@ func (c *Client) attached(ctx context.Context, conn *conn) {
 		State: c.now(), Parts: map[string]string{}, Keys: map[string]string{}, Applied: c.config.Position,
 		Watches: true, Restarts: true, LargeParts: true, Compact: true, Closes: true, Certificates: c.certificates,
 	}
+	hello.First = c.cfg.State != Starting
 	for _, p := range c.parts.All() {
 		hello.Parts[p.Key()] = p.Hash
 	}
@@ -428,8 +427,6 @@ func (c *Client) frame(ctx context.Context, h Handler, ev event) {
 		if c.running {
 			c.apply(ctx, h, c.config)
 		}
-	case f.State != nil:
-		h.SetState(f.State.To)
 	case f.Close != nil:
 		c.requestClose(*f.Close)
 	case f.Query != nil:

@@ -115,7 +115,6 @@ type handler struct {
 	cookies []map[string]bool // names of usable sockets, per update
 	refuse  error
 	block   chan struct{}
-	states  []feed.State
 	changed chan struct{}
 }
 
@@ -147,13 +146,6 @@ func (h *handler) Apply(ctx context.Context, u feed.Update) (feed.Result, error)
 	h.updates = append(h.updates, u)
 	h.cookies = append(h.cookies, names)
 	return feed.Result{Closed: 1, Open: 7}, nil
-}
-
-func (h *handler) SetState(to feed.State) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.states = append(h.states, to)
-	h.announce()
 }
 
 func (h *handler) announce() {
@@ -420,12 +412,8 @@ func TestTwoProcessesOfOneProxy(t *testing.T) {
 	oldHandler.wait(t, "the plan", at(1))
 	_, newHandler, _ := startProxy(t, a.path, "")
 	newHandler.wait(t, "the plan", at(1))
-	a.SetState("vm-a", old.Session(), feed.Draining)
-	check.Eventually(t, "the old one is told", func() bool {
-		oldHandler.mu.Lock()
-		defer oldHandler.mu.Unlock()
-		return cmp.Equal(oldHandler.states, []feed.State{feed.Draining})
-	})
+	old.Report(feed.SetTo{To: feed.Draining})
+	a.waitStatus(t, "the old one drains", func(s []feed.ProxyStatus) bool { return s[0].State == feed.Draining })
 	check.NoError(t, a.SetPlan("vm-a", s.plan(2, 2)))
 	oldHandler.wait(t, "a draining proxy gets plans", at(2))
 	newHandler.wait(t, "and the new one", at(2))
@@ -436,11 +424,6 @@ func TestTwoProcessesOfOneProxy(t *testing.T) {
 	}
 	stopOld()
 	a.waitStatus(t, "the old one is gone", func(s []feed.ProxyStatus) bool { return len(s) == 1 && s[0].State == feed.Active })
-	newHandler.mu.Lock()
-	defer newHandler.mu.Unlock()
-	if len(newHandler.states) != 0 {
-		t.Errorf("the new one was told %v", newHandler.states)
-	}
 }
 
 func TestAProxyReportsThatItDrains(t *testing.T) {

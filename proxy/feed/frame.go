@@ -110,6 +110,8 @@ type Hello struct {
 	Compact bool `json:"compact,omitempty"`
 	// Closes advertises that the proxy understands CloseSessions.
 	Closes bool `json:"closes,omitempty"`
+	// First is set if the process didn't start through a hot restart.
+	First bool `json:"first,omitempty"`
 }
 
 // Applied is the response to a plan, or to the keys and sockets that go with it.
@@ -171,7 +173,7 @@ type Key struct {
 // Format writes the identity alone, for every verb.
 func (k Key) Format(w fmt.State, _ rune) { _, _ = io.WriteString(w, "key of "+k.ID.String()) }
 
-// SetTo asks a proxy process to change its state, or tells the agent that it did.
+// SetTo reports a process's state to the agent. In the other direction, Draining stops a process without Hello.Closes.
 type SetTo struct {
 	To State `json:"to"`
 	// Until is when a draining process closes its remaining connections; zero means never. Open is the number remaining.

@@ -43,6 +43,8 @@ type ServerConfig struct {
 	// Proxy, if set, is the only proxy ID: every process is assigned to it, whatever ID it reports. Both sides default to the host name,
 	// which may change between their starts, and a process that receives no updates would keep enforcing its last plan.
 	Proxy string
+	// Store, if set, keeps the list of proxy processes, so that a restarted agent waits for those that don't reconnect.
+	Store Store
 	// AllowUID says which users may connect, besides root and our own. nil allows no others.
 	AllowUID func(uid uint32) bool
 	// Identify adds to a proxy's information about a process. If nil, such queries are rejected. It is called concurrently.
@@ -76,6 +78,10 @@ type Server struct {
 	queries  map[uint64]*openQuery
 	restarts map[uint64]*openRestart
 
+	processes map[string]*process // by Hello.Session
+	unsaved   chan struct{}       // capacity 1; signals a change to processes
+	incidents []incident
+
 	rejectedUID uint32
 	rejectedAt  time.Time
 }
@@ -106,7 +112,7 @@ type heldSocket struct {
 	cookie uint64
 }
 
-// ProxyStatus is the state of one connected proxy process.
+// ProxyStatus is the state of one proxy process.
 type ProxyStatus struct {
 	Proxy        string           `json:"proxy"`
 	Session      string           `json:"session"`
@@ -120,6 +126,8 @@ type ProxyStatus struct {
 	Applied      catalog.Position `json:"applied"` // of the plan in force
 	// Program is empty for mesh-proxy. Other proxies report no connection counts; see Guest.
 	Program string `json:"program,omitempty"`
+	// Disconnected is set for an old process that is running, but receives no plans. The other fields are from its last report.
+	Disconnected bool `json:"disconnected,omitempty"`
 	// Current is set if the process runs the latest plan. Positions can't show that, because a host-local change doesn't advance them.
 	Current bool `json:"-"`
 	// Origin is the origin of the current plan. It is zero until the process accepts a plan in this session, and during a Mismatch.
@@ -154,6 +162,9 @@ func NewServer(cfg ServerConfig) *Server {
 		changed:  make(chan struct{}),
 		queries:  map[uint64]*openQuery{},
 		restarts: map[uint64]*openRestart{},
+
+		processes: map[string]*process{},
+		unsaved:   make(chan struct{}, 1),
 	}
 }
 
@@ -163,6 +174,20 @@ func (s *Server) Run(ctx context.Context, l net.Listener) error {
 	g, ctx := errgroup.WithContext(ctx)
 	stop := context.AfterFunc(ctx, func() { _ = l.Close() })
 	defer stop()
+
+	if s.cfg.Store != nil {
+		saved := s.loadProcesses(ctx)
+
+		g.Go(func() error {
+			s.saveProcesses(ctx, saved)
+			return nil
+		})
+	}
+
+	g.Go(func() error {
+		s.watchProcesses(ctx)
+		return nil
+	})
 	g.Go(func() error {
 		for {
 			nc, err := l.Accept()
@@ -188,6 +213,9 @@ func (s *Server) Run(ctx context.Context, l net.Listener) error {
 func (s *Server) Close() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	for _, p := range s.processes {
+		s.untrack(p)
+	}
 	var errs []error
 	for _, w := range s.wanted {
 		w.socketNames = nil
@@ -348,19 +376,7 @@ func (s *Server) Sockets(proxyID string) (map[string]*os.File, error) {
 	return out, nil
 }
 
-// SetState asks one process of a proxy, by its session, to become active or draining. It does nothing if the session is gone.
-func (s *Server) SetState(proxyID, sessionID string, to State) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for sess := range s.sessions {
-		if sess.status.Proxy == proxyID && sess.status.Session == sessionID {
-			sess.stateWanted = to
-			sess.wake()
-		}
-	}
-}
-
-// Status returns the state of every connected process, sorted by proxy and age.
+// Status returns the state of every connected process and every old one, sorted by proxy and age.
 func (s *Server) Status() []ProxyStatus {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -370,8 +386,12 @@ func (s *Server) Status() []ProxyStatus {
 		w := s.want(st.Proxy)
 		st.Wanted, st.Current = w.position, sess.answered == w.planSeq && st.Refused == ""
 		st.Sockets = slices.Clone(w.sortedSockets())
+		if closeBy := sess.process.closeBy; !closeBy.IsZero() && (st.Until.IsZero() || closeBy.Before(st.Until)) {
+			st.Until = closeBy
+		}
 		out = append(out, st)
 	}
+	out = append(out, s.disconnectedStatus()...)
 	out = append(out, s.guestStatus()...)
 	slices.SortFunc(out, func(a, b ProxyStatus) int {
 		return cmp.Or(cmp.Compare(a.Proxy, b.Proxy), a.Since.Compare(b.Since), cmp.Compare(a.Session, b.Session))

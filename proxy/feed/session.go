@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/internal/delta"
+	"github.com/meshd/meshd/proxy/internal/pidfd"
 	"github.com/meshd/meshd/proxy/listen"
 	"github.com/meshd/meshd/proxy/ratelimit"
 )
@@ -28,11 +29,11 @@ type session struct {
 	// dirty has capacity 1, and signals that there may be something to send.
 	dirty chan struct{}
 
-	status      ProxyStatus
-	stateWanted State
-	largeParts  bool // as in Hello
-	compact     bool // as in Hello
-	closes      bool // as in Hello
+	status     ProxyStatus
+	process    *process
+	largeParts bool // as in Hello
+	compact    bool // as in Hello
+	closes     bool // as in Hello
 	// parts are the parts that the process has; next are those that it will have if it accepts the plan that was sent.
 	parts, next delta.Parts
 	nextOrigin  Origin // of the plan that was sent
@@ -46,6 +47,17 @@ type session struct {
 	sockets map[string]uint64 // name to cookie
 	// certificatesSent and certificatesServed are hashes, as in Hello.
 	certificatesSent, certificatesServed string
+
+	// refused is the Seq of the last answered plan if the process refused it, and otherwise 0.
+	refused uint64
+	// keysRefused is why the process couldn't read the last keys. Unlike a refused plan, the next plan doesn't fix that.
+	keysRefused string
+	// heard and answeredPlan are set by any frame and by the response to a plan, until the next check. checked is set after the
+	// first check, and probed while a probe awaits its response.
+	heard, answeredPlan, checked, probed bool
+	// These record the progress of closeOlderRelease.
+	toldToStop, evicted, emptied bool
+	saidBye                      bool
 }
 
 // enqueue queues a frame ahead of any other pending updates. Server.mu must be held.
@@ -75,14 +87,15 @@ func (s *Server) serve(ctx context.Context, uc net.Conn) {
 	}
 	log := s.cfg.Log.With(slog.String("proxy", sess.status.Proxy), slog.String("session", sess.status.Session))
 	log.LogAttrs(ctx, slog.LevelInfo, "proxy attached", slog.Int("pid", sess.status.PID), slog.String("version", sess.status.Version))
-	defer s.forget(sess)
 
-	g, ctx := errgroup.WithContext(ctx)
-	stop := context.AfterFunc(ctx, func() { _ = uc.Close() })
+	g, running := errgroup.WithContext(ctx)
+	stop := context.AfterFunc(running, func() { _ = uc.Close() })
 	defer stop()
 	g.Go(func() error { return s.receive(sess) })
-	g.Go(func() error { return s.send(ctx, sess) })
+	g.Go(func() error { return s.send(running, sess) })
 	err = g.Wait()
+	hungUp := ctx.Err() == nil && !errors.Is(err, os.ErrDeadlineExceeded) && !errors.Is(err, ErrFrame)
+	defer s.forget(sess, hungUp)
 	if errors.Is(err, io.EOF) || errors.Is(err, net.ErrClosed) {
 		err = nil
 	}
@@ -139,7 +152,7 @@ func (s *Server) admit(c *conn) (*session, error) {
 		return nil, fmt.Errorf("accept proxy %s: %w", h.Proxy, err)
 	}
 	sess := &session{
-		conn: c, dirty: make(chan struct{}, 1), stateWanted: h.State, certificatesSent: h.Certificates, certificatesServed: h.Certificates,
+		conn: c, dirty: make(chan struct{}, 1), certificatesSent: h.Certificates, certificatesServed: h.Certificates,
 		parts: delta.FromHashes(h.Parts), keys: map[spiffe.ID]string{}, sockets: map[string]uint64{},
 		largeParts: h.LargeParts, compact: h.Compact, closes: h.Closes,
 		status: ProxyStatus{
@@ -158,16 +171,19 @@ func (s *Server) admit(c *conn) (*session, error) {
 		return nil, fmt.Errorf("%w: %d proxies are already connected", ErrPeer, maxSessions)
 	}
 	s.sessions[sess] = struct{}{}
+	handle, err := pidfd.OfPeer(c.uc, h.PID)
+	s.track(sess, h, handle, err)
 	s.sendOpenQueries(sess)
 	sess.wake()
 	s.announce()
 	return sess, nil
 }
 
-func (s *Server) forget(sess *session) {
+func (s *Server) forget(sess *session, hungUp bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.sessions, sess)
+	s.disconnect(sess, hungUp)
 	s.lostQueries(sess)
 	s.lostRestart(sess)
 	s.announce()
@@ -180,6 +196,7 @@ func (s *Server) receive(sess *session) error {
 		if err != nil {
 			return err
 		}
+		s.heardFrom(sess, f)
 		switch {
 		case f.Applied != nil:
 			s.applied(sess, f.Applied)
@@ -205,6 +222,15 @@ func (s *Server) receive(sess *session) error {
 	}
 }
 
+// heardFrom records that a process is responsive.
+func (s *Server) heardFrom(sess *session, f Frame) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	sess.heard, sess.probed = true, false
+	sess.saidBye = f.Bye != nil
+}
+
 // reported notes a state that the process has chosen itself.
 func (s *Server) reported(sess *session, state *SetTo) {
 	s.mu.Lock()
@@ -213,8 +239,9 @@ func (s *Server) reported(sess *session, state *SetTo) {
 	if st.State != state.To {
 		s.cfg.Log.Info("proxy state changed", slog.String("proxy", st.Proxy), slog.String("session", st.Session), slog.Int("pid", st.PID),
 			slog.String("state", string(state.To)), slog.Int("open", state.Open))
+		s.processesChanged()
 	}
-	st.State, sess.stateWanted, st.Until = state.To, state.To, state.Until
+	st.State, st.Until = state.To, state.Until
 	st.Outlook = state.Outlook
 	if state.To == Draining {
 		st.Open = state.Open
@@ -230,7 +257,10 @@ func (s *Server) applied(sess *session, a *Applied) {
 	st.Problems = a.Problems
 	st.Closed += a.Closed
 	if a.Seq != 0 && a.Seq == sess.sent {
-		sess.answered = a.Seq
+		sess.answered, sess.answeredPlan, sess.refused = a.Seq, true, 0
+		if a.Refused != "" {
+			sess.refused = a.Seq
+		}
 		if a.Refused == "" && sess.accepted(a, s.cfg.Log) {
 			sess.answered = 0
 		}
@@ -239,6 +269,9 @@ func (s *Server) applied(sess *session, a *Applied) {
 	}
 	if a.Refused != "" {
 		st.Refused, st.RefusedPosition = a.Refused, a.RefusedPosition
+	}
+	if a.Refused != "" && a.Seq == 0 && a.RefusedPosition.IsZero() {
+		sess.keysRefused = a.Refused
 	}
 	s.announce()
 }
@@ -312,12 +345,12 @@ func (s *Server) nextFrame(sess *session) (Frame, []*os.File, error) {
 		return f, nil, nil
 	}
 	w := s.want(sess.status.Proxy)
-	if sess.stateWanted != sess.status.State {
-		sess.status.State = sess.stateWanted
-		s.announce()
-		return Frame{State: &SetTo{To: sess.stateWanted}}, nil, nil
+	if sess.evicted {
+		f, err := s.nextEvictionFrame(sess)
+		return f, nil, err
 	}
 	if put := w.missingKeys(sess); len(put) > 0 {
+		sess.keysRefused = ""
 		return Frame{Keys: &Keys{Put: put}}, nil, nil
 	}
 	if frames := w.missingCertificates(sess); len(frames) > 0 {
@@ -344,7 +377,7 @@ func (s *Server) nextFrame(sess *session) (Frame, []*os.File, error) {
 func (s *Server) startPlan(sess *session, w *wanted) Frame {
 	put, drop := sess.parts.Diff(w.parts)
 	if i := slices.IndexFunc(put, func(p proxy.Part) bool { return len(p.JSON) > maxSmallPart }); i >= 0 && !sess.largeParts {
-		sess.answered, sess.status.RefusedPosition = w.planSeq, w.position
+		sess.answered, sess.refused, sess.status.RefusedPosition = w.planSeq, w.planSeq, w.position
 		sess.status.Refused = fmt.Sprintf("part %s exceeds %d MiB, which requires a newer mesh-proxy", put[i].Key(), maxSmallPart>>20)
 		s.announce()
 		return Frame{}

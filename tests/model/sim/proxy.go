@@ -85,8 +85,6 @@ func (h feedHandler) Apply(_ context.Context, update feed.Update) (feed.Result, 
 	return feed.Result{}, nil
 }
 
-func (feedHandler) SetState(feed.State) {}
-
 // Watch responds like an idle proxy.
 func (feedHandler) Watch(ctx context.Context, query flow.Query, _ func(flow.Answer) error) error {
 	if query.Want == flow.Activity {
