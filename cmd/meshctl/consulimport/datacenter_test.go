@@ -146,6 +146,47 @@ func TestDifferencesAcrossDatacenters(t *testing.T) {
 	}
 }
 
+func TestRedirectToAPeerNeverArrivesLocally(t *testing.T) {
+	t.Parallel()
+
+	const (
+		alias  = `{"Kind": "service-resolver", "Name": "alias", "Redirect": {"Service": "api"}}`
+		backup = `{"Kind": "service-resolver", "Name": "db", "Failover": {"*": {"Service": "api"}}}`
+	)
+
+	for _, redirect := range []string{`{"Datacenter": "dc2"}`, `{"Service": "b", "Datacenter": "dc2"}`, `{"Service": "api", "Peer": "p"}`} {
+		result := imported(t, "allow", inDC1+alias+backup+apiResolver(`"Redirect": `+redirect))
+		backends := map[string]traffic.Backend{}
+
+		var api traffic.ServicePolicy
+
+		for _, r := range result.Resources {
+			switch spec := r.Value.(type) {
+			case traffic.Route:
+				backends[spec.Name] = spec.Rules[0].To[0].Backend
+			case traffic.ServicePolicy:
+				if spec.Name == "api" {
+					api = spec
+				}
+
+				for _, rule := range spec.FailoverRules {
+					backends[spec.Name] = rule.To[0]
+				}
+			}
+		}
+
+		for _, name := range []string{"api", "alias", "db"} {
+			if len(api.Subsets[backends[name].Subset]) == 0 {
+				t.Errorf("%s: calls to %s go to %+v, which selects the local api", redirect, name, backends[name])
+			}
+		}
+
+		if got := namedKinds(verified(t, result)); got != "dropped remote-target" {
+			t.Errorf("%s: got the differences %q", redirect, got)
+		}
+	}
+}
+
 func TestDefaultDatacenterNeedsConfirmation(t *testing.T) {
 	t.Parallel()
 

@@ -59,7 +59,7 @@ func TestRemoteShareOfASplitIsServedLocally(t *testing.T) {
 
 	var destinations []traffic.Destination
 	for _, r := range result.Resources {
-		if route, ok := r.Value.(traffic.Route); ok {
+		if route, ok := r.Value.(traffic.Route); ok && route.Name == "api" {
 			destinations = append(destinations, route.Rules[0].To...)
 		}
 	}

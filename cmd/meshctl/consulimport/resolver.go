@@ -8,6 +8,10 @@ import (
 	"github.com/meshd/meshd/internal/platform/consul"
 )
 
+// redirectedSubset is an empty subset that receives the calls for a service that is redirected to a peer mesh.
+// A route can't lead there, and the calls must not reach the local instances instead.
+const redirectedSubset = "redirected-to-peer"
+
 // servicePolicy translates a service resolver, except for its redirect, which becomes part of the routes.
 func (t *translator) servicePolicy(name catalog.Name, o consul.Object, route traffic.Route) {
 	p := traffic.ServicePolicy{Namespace: ownNamespace(name), Name: name.Name}
@@ -16,6 +20,9 @@ func (t *translator) servicePolicy(name catalog.Name, o consul.Object, route tra
 	subsets := o.Object("Subsets")
 	for _, subset := range subsets.Keys() {
 		t.subset(&p, subset, subsets.Object(subset))
+	}
+	if t.federation.redirectsToPeer(o) {
+		p.Subsets[redirectedSubset] = map[string]string{redirectedSubset: "true"}
 	}
 	t.failover(&p, o, route)
 	p.PeerFailover = t.peerFailover(route)
@@ -89,11 +96,23 @@ func (f federation) locate(target consul.Object) (isLocal bool, remote []string)
 	}
 }
 
+// redirectsToPeer reports whether a resolver redirects to another datacenter or a cluster peer.
+func (f federation) redirectsToPeer(resolver consul.Object) bool {
+	isLocal, remote := f.locate(resolver.Object("Redirect"))
+
+	return !isLocal && len(remote) > 0
+}
+
 // isRemoteRedirect reports whether a redirect leaves the mesh, and then records it as dropped.
 func (t *translator) isRemoteRedirect(redirect consul.Object) bool {
-	isLocal, _ := t.federation.locate(redirect)
-	if !isLocal {
-		redirect.Drop("", "a route can't lead to another mesh, so the calls stay in this one or fail: name the datacenter or peer in the callers' upstreams")
+	isLocal, remote := t.federation.locate(redirect)
+
+	switch {
+	case isLocal:
+	case len(remote) > 0:
+		redirect.Drop("", "a route can't lead to another mesh, so the calls fail: name the datacenter or peer in the callers' upstreams")
+	default:
+		redirect.Drop("", "partitions and sameness groups are not imported, so the calls stay in this mesh or fail")
 	}
 
 	return !isLocal

@@ -82,6 +82,9 @@ func (t *translator) resolve(to target, from consul.Object) target {
 	for seen := map[target]bool{}; !seen[to]; {
 		seen[to] = true
 		resolver := t.lookup(api.ServiceResolver, to.service)
+		if t.federation.redirectsToPeer(resolver) {
+			return target{to.service, redirectedSubset}
+		}
 		next := to
 		if redirect := resolver.Object("Redirect"); redirect.Exists() && !t.isRemoteRedirect(redirect) {
 			if next = t.target(redirect, to.service); next.service == to.service {
