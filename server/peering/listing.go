@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"sort"
 	"strconv"
 	"strings"
 	"sync"
@@ -25,8 +26,8 @@ const (
 	maxListingInstances = 50_000
 	maxListingBytes     = 32 << 20
 	overflowRetry       = 5 * time.Minute
-	// maxTombstones is how many removals are remembered for readers with a cursor.
-	maxTombstones = 4096
+	// minHistory is how many changes are remembered for readers with a cursor, in addition to one per instance.
+	minHistory = 4096
 )
 
 var errTooLarge = fmt.Errorf("it lists more than %d instances or %d MiB", maxListingInstances, maxListingBytes>>20)
@@ -41,10 +42,10 @@ type listing struct {
 	staged      map[catalog.InstanceKey]*listingEntry // until the next commit; nil means delete
 	stagedBytes int
 
-	mu         sync.Mutex
-	entries    map[catalog.InstanceKey]*listingEntry
-	tombstones map[catalog.InstanceKey]uint64 // the version of each removal
-	bytes      int
+	mu      sync.Mutex
+	entries map[catalog.InstanceKey]*listingEntry
+	history []listingEdit // every change after floor, oldest first
+	bytes   int
 	// version is 0 until the first commit. A cursor older than floor gets the whole listing.
 	version, floor uint64
 	overflowed     time.Time // when the listing was discarded as too large, or zero
@@ -58,16 +59,29 @@ type listingEntry struct {
 	// rejected is an address outside the ranges, or "".
 	rejected string
 	size     int
-	version  uint64
+}
+
+// A listingEdit records that a commit changed what is served for an instance.
+type listingEdit struct {
+	key     catalog.InstanceKey
+	version uint64
+}
+
+// servedInstance returns nil if there is no entry, or it isn't served.
+func (e *listingEntry) servedInstance() *peers.ListedInstance {
+	if e == nil {
+		return nil
+	}
+
+	return e.served
 }
 
 func newListing(streamID string, w *wire) *listing {
 	return &listing{
-		streamID:   streamID,
-		wire:       w,
-		staged:     map[catalog.InstanceKey]*listingEntry{},
-		entries:    map[catalog.InstanceKey]*listingEntry{},
-		tombstones: map[catalog.InstanceKey]uint64{},
+		streamID: streamID,
+		wire:     w,
+		staged:   map[catalog.InstanceKey]*listingEntry{},
+		entries:  map[catalog.InstanceKey]*listingEntry{},
 	}
 }
 
@@ -105,6 +119,7 @@ func (l *listing) overflow() {
 	}
 
 	clear(l.entries)
+	l.history = nil
 }
 
 // decodeListed returns a valid instance and its size, or nil.
@@ -138,34 +153,38 @@ func (l *listing) commit() {
 	l.version++
 
 	for key, entry := range l.staged {
-		if old := l.entries[key]; old != nil {
+		old := l.entries[key]
+		if old != nil {
 			l.bytes -= old.size
-			if old.received != nil {
-				l.tombstones[key] = l.version
-			}
 			delete(l.entries, key)
 		}
 
 		if entry != nil {
-			entry.version = l.version
 			l.filter(entry)
 			l.entries[key] = entry
 			l.bytes += entry.size
 		}
 
-		if entry != nil && entry.served != nil {
-			delete(l.tombstones, key)
+		if old.servedInstance() != nil || entry.servedInstance() != nil {
+			l.history = append(l.history, listingEdit{key: key, version: l.version})
 		}
 	}
 
-	if len(l.tombstones) > maxTombstones {
-		clear(l.tombstones)
-		l.floor = l.version
+	if len(l.history) > minHistory+len(l.entries) { // keep the newer half, so that active readers need no full update
+		l.floor = l.history[len(l.history)/2].version
+		l.history = slices.Clone(l.editsAfter(l.floor))
 	}
 
 	if l.bytes > maxListingBytes || len(l.entries) > maxListingInstances {
 		l.overflow()
 	}
+}
+
+// editsAfter requires l.mu.
+func (l *listing) editsAfter(version uint64) []listingEdit {
+	first := sort.Search(len(l.history), func(i int) bool { return l.history[i].version > version })
+
+	return l.history[first:]
 }
 
 // needsRestart reports whether a discarded listing should be requested again, which takes a new stream.
@@ -260,19 +279,38 @@ func (l *listing) read(request peers.ListingRequest, ranges []string) (peers.Lis
 	since, _ := strconv.ParseUint(number, 10, 64)
 	update.Full = streamID != l.streamID || since < l.floor
 
-	for key, entry := range l.entries {
-		if entry.served != nil && (update.Full || entry.version > since) {
-			update.Changes = append(update.Changes, peers.ListingChange{Key: key, Value: entry.served})
-		}
-	}
-
-	for key, version := range l.tombstones {
-		if !update.Full && version > since {
-			update.Changes = append(update.Changes, peers.ListingChange{Key: key})
-		}
+	if update.Full {
+		update.Changes = l.everything()
+	} else {
+		update.Changes = l.changesAfter(since)
 	}
 
 	return update, nil
+}
+
+// everything requires l.mu.
+func (l *listing) everything() (all []peers.ListingChange) {
+	for key, entry := range l.entries {
+		if entry.served != nil {
+			all = append(all, peers.ListingChange{Key: key, Value: entry.served})
+		}
+	}
+
+	return all
+}
+
+// changesAfter requires l.mu. Every agent polls it, so it must not scan the whole listing.
+func (l *listing) changesAfter(version uint64) (all []peers.ListingChange) {
+	seen := map[catalog.InstanceKey]bool{}
+
+	for _, edit := range l.editsAfter(version) {
+		if !seen[edit.key] {
+			seen[edit.key] = true
+			all = append(all, peers.ListingChange{Key: edit.key, Value: l.entries[edit.key].servedInstance()})
+		}
+	}
+
+	return all
 }
 
 // ReadListing returns what a datacenter lists to this mesh, from whichever server has its stream. The caller must not
