@@ -94,6 +94,25 @@ func TestDatacenterDifferencesAreScoped(t *testing.T) {
 	m.as(t, m.tokens["a"], http.MethodPost, alignPath, `{"source":"dc2:batch","destination":"a/db"}`, http.StatusOK, nil)
 }
 
+func TestNamespaceExportNeedsTheWholeNamespace(t *testing.T) {
+	t.Parallel()
+	m := newDatacenter(t)
+	m.policy(t, "prefix", rule("export,intention", "default", "api*", "write"))
+	m.tokens["prefix"] = m.grant(t, "prefix", "prefix")
+
+	m.apply("prefix", `export {"name":"api","list_to":["dc2"]}`)
+	m.apply("a", `export {"namespace":"a","name":"*","list_to":["dc2"]}`)
+
+	for _, who := range []string{"prefix", "a"} {
+		for _, export := range []string{`export {"name":"*","list_to":["dc2"]}`, `export {"name":"web","list_to":["dc2"]}`} {
+			m.send(who, http.MethodPost, "/v1/apply", "{"+manifestOf([]string{export})+"}", http.StatusForbidden)
+		}
+
+		m.send(who, http.MethodDelete, "/v1/exports/default/*", "", http.StatusForbidden)
+		m.send(who, http.MethodPost, alignPath, `{"source":"dc2:*","destination":"default/*"}`, http.StatusForbidden)
+	}
+}
+
 func TestDatacenterDifferencesAreBounded(t *testing.T) {
 	t.Parallel()
 	m := newDatacenter(t)
