@@ -78,6 +78,23 @@ func TestDatacenterDifferences(t *testing.T) {
 	}
 }
 
+func TestWarningsAboutOneDestination(t *testing.T) {
+	t.Parallel()
+	m := newDatacenter(t)
+
+	if got := m.warnings("admin", callOf("*", "*", "allow")); len(got) != 1 {
+		t.Errorf("a wildcard destination: %q", got)
+	}
+	if got := m.warnings("admin", callOf("batch", "web", "deny"), callOf("dc2:batch", "web", "deny")); len(got) > 0 {
+		t.Errorf("an older, wider difference is repeated: %q", got)
+	}
+
+	m.apply("admin", callOf("dc2:*", "*", "allow"))
+	if got := m.warnings("admin", callOf("api", "web", "deny")); len(got) != 1 || !strings.Contains(got[0], "dc2:api → web is allowed") {
+		t.Errorf("a deny that the peer's wildcard overrides: %q", got)
+	}
+}
+
 func TestDatacenterDifferencesAreScoped(t *testing.T) {
 	t.Parallel()
 	m := newDatacenter(t)

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/go-json-experiment/json"
@@ -31,11 +32,38 @@ type datacenterView struct {
 	// written holds the resources that a transaction adds to its snapshot.
 	written []Resource
 	now     time.Time
+	// only, if not nil, limits the view to the calls to these services. It requires base, the transaction's snapshot.
+	only map[catalog.Name]bool
+	base *state.Snapshot
+}
+
+// intentions returns the intentions that can apply to the calls in the view.
+func (v datacenterView) intentions() map[intentions.Key]intentions.Intention {
+	if v.only == nil {
+		return current(v, state.Intentions)
+	}
+
+	var keys []intentions.Key
+	for service := range v.only {
+		for key := range v.base.IntentionsFor(service) {
+			keys = append(keys, key)
+		}
+	}
+
+	return currentOf(v, state.Intentions, keys)
+}
+
+func destinationOf(key intentions.Key) catalog.Name {
+	return catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}
 }
 
 // current returns the readable records of a table, including those that a transaction writes.
 func current[K comparable, V interface{ Validate() error }](v datacenterView, table state.Table[K, V]) map[K]V {
-	keys := table.Keys(v.records)
+	return currentOf(v, table, table.Keys(v.records))
+}
+
+// currentOf is like current, but of the stored records it reads only some.
+func currentOf[K comparable, V interface{ Validate() error }](v datacenterView, table state.Table[K, V], keys []K) map[K]V {
 	for _, r := range v.written {
 		if written, ok := r.(*spec[K, V]); ok {
 			keys = append(keys, written.key)
@@ -64,22 +92,12 @@ func (v datacenterView) inputs() map[string]datacenter.Input {
 		return nil
 	}
 
-	shared := datacenter.Input{Intentions: current(v, state.Intentions), Labels: map[string][]string{}, Now: v.now}
+	shared := datacenter.Input{Intentions: v.intentions(), Labels: map[string][]string{}, Now: v.now}
 	for name, label := range current(v, state.Labels) {
 		shared.Labels[name] = label.Services
 	}
 
-	exports, domains := current(v, state.Exports), state.PeerDomains(v.records)
-
-	services := map[catalog.Name]bool{}
-	for service := range exports {
-		services[service] = true
-	}
-	for key := range shared.Intentions {
-		if key.Destination != "*" {
-			services[catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}] = true
-		}
-	}
+	services, domains := v.services(shared.Intentions), state.PeerDomains(v.records)
 
 	all := map[string]datacenter.Input{}
 	for _, name := range names {
@@ -93,6 +111,25 @@ func (v datacenterView) inputs() map[string]datacenter.Input {
 	}
 
 	return all
+}
+
+// services returns the destinations and namespace exports to compare.
+func (v datacenterView) services(all map[intentions.Key]intentions.Intention) map[catalog.Name]bool {
+	if v.only != nil {
+		return v.only
+	}
+
+	services := map[catalog.Name]bool{}
+	for service := range current(v, state.Exports) {
+		services[service] = true
+	}
+	for key := range all {
+		if key.Destination != "*" {
+			services[destinationOf(key)] = true
+		}
+	}
+
+	return services
 }
 
 // differences returns the differences that a caller may read, with the open ones first.
@@ -147,24 +184,50 @@ func (r *Registry) Differences(s *state.Snapshot, c Caller) client.IntentionDiff
 	return found
 }
 
-// warnOfDifferences warns about the differences between datacenters that the transaction creates.
-func warnOfDifferences(t *Transaction) {
+// affectedServices returns the services whose calls may be decided differently after some changes, or nil if any may be.
+func affectedServices(changes []client.Change) map[catalog.Name]bool {
 	relevant := []client.Kind{client.KindIntention, client.KindLabel, client.KindExport, client.KindPeer}
-	if !slices.ContainsFunc(t.result.Changes, func(c client.Change) bool {
-		return c.Change != client.ChangeUnchanged && slices.Contains(relevant, c.Kind)
-	}) {
+	services := map[catalog.Name]bool{}
+
+	for _, change := range changes {
+		if change.Change == client.ChangeUnchanged || !slices.Contains(relevant, change.Kind) {
+			continue
+		}
+		if change.Kind != client.KindIntention {
+			return nil
+		}
+
+		source, destination, _ := strings.Cut(change.Name, " → ")
+
+		key, err := intentions.ParseKey(source, destination)
+		if err != nil || key.Destination == "*" {
+			return nil
+		}
+		services[destinationOf(key)] = true
+	}
+
+	return services
+}
+
+// warnOfDifferences warns about the differences between datacenters that the transaction creates. Writers of intentions
+// take turns, so it compares only the services that they affect.
+func warnOfDifferences(t *Transaction) {
+	only := affectedServices(t.result.Changes)
+	if only != nil && len(only) == 0 {
 		return
 	}
 
-	now := t.registry.cfg.Now()
+	before := datacenterView{records: t.tx.Snapshot(), now: t.registry.cfg.Now(), only: only, base: t.tx.Snapshot()}
+	after := before
+	after.records, after.written = t.tx.Peek(), t.written
 
-	created := datacenterView{records: t.tx.Peek(), written: t.written, now: now}.differences(t.caller)
+	created := after.differences(t.caller)
 	if len(created) == 0 {
 		return
 	}
 
 	known := map[datacenter.Difference]bool{}
-	for _, d := range (datacenterView{records: t.tx.Snapshot(), now: now}).differences(t.caller) {
+	for _, d := range before.differences(t.caller) {
 		known[d] = true
 	}
 	created = slices.DeleteFunc(created, func(d datacenter.Difference) bool { return known[d] })
