@@ -32,6 +32,8 @@ var (
 	drainUnit string
 	//go:embed systemd/meshd-capture.service
 	captureUnit string
+	//go:embed systemd/meshd.needrestart
+	needrestartOverride string
 )
 
 // planner plans the changes of a setup command.
@@ -123,6 +125,8 @@ func thisMachine(timeout time.Duration, progress io.Writer) (setup.Machine, erro
 			"meshd-server.service": serverUnit, "meshd-agent.service": agentUnit, "meshd-pre-shutdown.service": drainUnit, "mesh-proxy.service": proxyunit.Unit,
 			"meshd-capture.service": captureUnit,
 		},
+		NeedrestartOverride: needrestartOverride,
+
 		Progress: func(line string) { _, _ = fmt.Fprintln(progress, line) }, // a closed output must not stop the setup halfway
 	}, errors.Join(selfErr, hostErr)
 }

@@ -54,7 +54,7 @@ done
 gzip -n9 "$stage"/common/man/*
 cp -r cmd/packaging/examples "$stage/common/"
 cp -r cmd/packaging/scripts "$stage/"
-cp LICENSE cmd/*/systemd/*.sysusers cmd/*/systemd/*.tmpfiles cmd/packaging/*.logrotate "$stage/files/"
+cp LICENSE cmd/*/systemd/*.{sysusers,tmpfiles,needrestart} cmd/packaging/*.logrotate "$stage/files/"
 chmod -R u=rwX,go=rX "$stage"
 find "$stage" -exec touch --date="@$epoch" {} +
 
@@ -79,7 +79,7 @@ for arch in ${ARCHS:-amd64 arm64}; do
 	name=meshd_${package_version}_linux_$arch
 	mkdir -p "$stage/$name"
 	cp -r "$stage"/{meshd,mesh-proxy,meshctl,nomad} "$stage"/common/* LICENSE "$stage/$name/"
-	cp cmd/*/systemd/*.{service,sysusers,tmpfiles} "$stage/$name/units/" # for programs in /usr/local/bin
+	cp cmd/*/systemd/*.{service,sysusers,tmpfiles,needrestart} "$stage/$name/units/" # for programs in /usr/local/bin
 	chmod -R u=rwX,go=rX "$stage/$name"
 	tar --sort=name --mtime="@$epoch" --owner=0 --group=0 --numeric-owner -C "$stage" -c "$name" | gzip -n >"$out/$name.tar.gz"
 	cmd/packaging/image/build.sh "$arch" "$package_version" "$stage" "$out/meshd_${package_version}_linux_$arch.oci.tar"

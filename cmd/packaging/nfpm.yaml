@@ -41,6 +41,10 @@ contents:
   - { dst: /etc/meshd/services.d, type: dir, file_info: { mode: 0755 } }
   - { src: "${STAGE}/common/examples/*", dst: /etc/meshd/examples/, type: config|noreplace }
   - { src: "${STAGE}/files/mesh-proxy.logrotate", dst: /etc/logrotate.d/mesh-proxy, type: config|noreplace }
+  # Not marked as configuration, so that removing the package deletes it.
+  - { src: "${STAGE}/files/meshd.needrestart", dst: /etc/needrestart/conf.d/meshd.conf }
+  - { dst: /etc/needrestart, type: dir, file_info: { mode: 0755 }, packager: rpm }
+  - { dst: /etc/needrestart/conf.d, type: dir, file_info: { mode: 0755 }, packager: rpm }
 
 scripts:
   postinstall: ${STAGE}/scripts/postinstall.sh

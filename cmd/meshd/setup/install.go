@@ -102,7 +102,8 @@ func (p *Plan) user(ctx context.Context, name, group, home string) error {
 	return errors.Join(groupErr, userErr)
 }
 
-// units installs the units that systemd doesn't have, along with the programs that they run. It returns the units' current states.
+// units installs the units that systemd doesn't have, along with the programs that they run and the needrestart override.
+// It returns the units' current states.
 func (p *Plan) units(ctx context.Context, names ...string) (map[string]unitState, error) {
 	m, states, unpackaged := p.machine, map[string]unitState{}, false
 	for _, name := range names {
@@ -115,6 +116,9 @@ func (p *Plan) units(ctx context.Context, names ...string) (map[string]unitState
 		}
 		states[name] = state
 		unpackaged = unpackaged || !state.installed || p.journal.find(kindFile, filepath.Join(unitDir, name)) != nil
+	}
+	if err := p.needrestart(); err != nil {
+		return nil, err
 	}
 	if !unpackaged {
 		return states, nil

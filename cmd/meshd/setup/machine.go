@@ -49,6 +49,8 @@ type Machine struct {
 	Programs string
 	// Units maps unit names to the unit files to install if no package provides them.
 	Units map[string]string
+	// NeedrestartOverride is the configuration for needrestart to install if no package provides it.
+	NeedrestartOverride string
 	// Exec runs a system tool and returns its output.
 	Exec func(ctx context.Context, name string, args ...string) (string, error)
 	// Network checks ports and remote servers.

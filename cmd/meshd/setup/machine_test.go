@@ -103,6 +103,8 @@ func (s *standIn) installPackage() {
 		s.write("/usr/lib/systemd/system/"+unit, "packaged")
 	}
 	s.write("/usr/lib/sysusers.d/meshd.conf", "packaged")
+	s.write(needrestartFile, s.NeedrestartOverride)
+	check.NoError(s.t, os.Chmod(s.Root+needrestartFile, 0o644))
 	for _, account := range []string{"passwd meshd", "group meshd", "passwd mesh-proxy", "group mesh"} {
 		s.facts[account] = true
 	}

@@ -203,6 +203,10 @@ func (u *undo) removeFile(e entry) step {
 		u.notef("Keeping %s, because it has changed since it was written.", e.Name)
 		return step{}
 	}
+	if e.Name == needrestartFile && m.hasPackage() {
+		u.notef("Keeping %s, because the installed package needs it.", e.Name)
+		return step{}
+	}
 	if e.Name == keyFile && u.keepsKey() {
 		return step{}
 	}

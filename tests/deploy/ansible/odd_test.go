@@ -151,6 +151,10 @@ func TestJoiningAgain(t *testing.T) {
 		t.Fatalf("with a revoked host: %v\n%s", err, out)
 	}
 
+	// Older packages lack this file, so the roles provide it.
+	const needrestartOverride = "/etc/needrestart/conf.d/meshd.conf"
+	one.Must("test -s " + needrestartOverride + " && rm -r /etc/needrestart")
+
 	// The host returns as a Nomad client. A stand-in plays Nomad's unit, so the health check would fail.
 	one.Must(`mkdir /etc/nomad.d && echo 'client { cni_path = "/usr/lib/cni" }' >/etc/nomad.d/client.hcl &&
 printf '[Service]\nExecStart=/bin/sleep 1h\n' >/etc/systemd/system/nomad.service && systemctl start nomad`)
@@ -162,6 +166,7 @@ printf '[Service]\nExecStart=/bin/sleep 1h\n' >/etc/systemd/system/nomad.service
 		}
 		return ""
 	})
+	one.Must("grep mesh-proxy " + needrestartOverride)
 	const hasShim = `grep -q PATH=/usr/lib/meshd/nomad: /proc/$(systemctl show --value --property MainPID nomad)/environ`
 	one.Must(hasShim + ` && grep '"/usr/lib/meshd/nomad/cni:/usr/lib/cni"' /etc/nomad.d/zz-meshd.hcl`)
 	f.must("ansible --inventory lost.yml one -m include_role -a 'name=meshd.mesh.agent tasks_from=nomad' -e mesh_nomad_client=false")

@@ -29,6 +29,7 @@ func rpm(t *testing.T, first, second string) {
 	const command = "rpm --force-debian --nodeps " // rpm doesn't know what Debian's packages provide
 
 	d.Must(command + "--install /mnt/" + filepath.Base(older))
+	hasOverride(t, d)
 	if out := d.Must("systemctl is-enabled meshd-server meshd-agent mesh-proxy || true"); out != "disabled\ndisabled\ndisabled" {
 		t.Errorf("the package enables services:\n%s", out)
 	}
@@ -55,6 +56,7 @@ systemctl enable --now meshd-server && meshctl token join --node vm --services w
 	}
 
 	d.Must(command + "--erase meshd && test ! -e /usr/bin/meshd && test -e /var/lib/meshd/server && test -e /etc/meshd/server.hcl")
+	d.Must("test ! -e " + overrideFile)
 	if out, err := d.Try("pgrep meshd || pgrep mesh-proxy"); err == nil {
 		t.Errorf("after the removal these run: %s", out)
 	}
@@ -98,6 +100,7 @@ func tarball(t *testing.T, dir string) {
 	d.Share(t, one(t, dir, "meshd_*.tar.gz"), one(t, dir, "SHA256SUMS"))
 	typePage(t, d)
 	d.Must("test -s /mnt/release/examples/server.hcl && systemctl restart meshd-server && meshctl members | grep v1.0.0")
+	hasOverride(t, d)
 	top := d.Path("share", "release")
 	for _, program := range []string{"meshd", "mesh-proxy", "meshctl"} {
 		if got := output(t, filepath.Join(top, program), "--version"); !strings.Contains(got, "v1.0.0") {

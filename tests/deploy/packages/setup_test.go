@@ -100,6 +100,7 @@ func unpackaged(t *testing.T, srv, d *machines.Debian) {
 	if out := d.Must("meshctl members"); !strings.Contains(out, " voter") {
 		t.Errorf("the second server is not a voter:\n%s", out)
 	}
+	hasOverride(t, d)
 	unchanged(t, d, joinServer)
 	unchanged(t, d, joinHost)
 
@@ -166,7 +167,7 @@ func typeStep(t *testing.T, d *machines.Debian, step docs.Step) (printed string)
 
 // inventory lists the files, accounts and units that a setup command could affect.
 func inventory(d *machines.Debian) string {
-	return d.Must(`{ find /etc/mesh* /etc/nomad.d /etc/systemd/system /usr/local/bin /var/lib/mesh* /var/log/mesh* /run/meshd -printf '%p %m %u\n' 2>/dev/null
+	return d.Must(`{ find /etc/mesh* /etc/needrestart /etc/nomad.d /etc/systemd/system /usr/local/bin /var/lib/mesh* /var/log/mesh* /run/meshd -printf '%p %m %u\n' 2>/dev/null
 cat /etc/passwd /etc/group; systemctl list-units --plain --no-legend 'mesh*'; } | sort`)
 }
 

@@ -210,7 +210,7 @@ keep_off() {
 # install_others installs what Debian has no package of.
 install_others() {
 	if [[ " $* " == *' test '* ]]; then
-		fetch_resolvers
+		fetch_packages resolvers systemd-resolved dnsmasq-base unbound
 	fi
 	if [[ " $* " == *' test '* || " $* " == *' bench '* ]]; then
 		install_envoy
@@ -226,6 +226,7 @@ install_others() {
 	fi
 	if [[ " $* " == *' fleet '* ]]; then
 		install_tofu
+		fetch_packages needrestart needrestart
 	fi
 	if [[ " $* " == *' nomad '* ]]; then
 		install_conda nomad 1.11.3
@@ -259,11 +260,11 @@ install_others() {
 	fi
 }
 
-# fetch_resolvers puts Debian's packages of three resolvers into bin/tools. A test unpacks them in
-# a machine of its own: installed here, they would take over /etc/resolv.conf.
-fetch_resolvers() {
+# fetch_packages NAME PACKAGE... downloads Debian packages into bin/tools/NAME, for a test to install on its own
+# machine. Installed here, resolvers would take over /etc/resolv.conf, and needrestart would restart services.
+fetch_packages() {
 	local to
-	to=$(cd "$(dirname "$0")/../../.." && pwd)/bin/tools/resolvers
+	to=$(cd "$(dirname "$0")/../../.." && pwd)/bin/tools/$1
 	if [[ -d $to || $(id -u) != 0 ]] || ! command -v apt-get >/dev/null; then
 		return 0
 	fi
@@ -272,7 +273,7 @@ fetch_resolvers() {
 		cd "$to.part"
 		update_index
 		# With the libraries that they need, as far as those are missing or older here.
-		apt-get --simulate --reinstall --no-install-recommends install systemd-resolved dnsmasq-base unbound |
+		apt-get --simulate --reinstall --no-install-recommends install "${@:2}" |
 			sed -n 's/^Inst \([^ ]*\).*/\1/p' | xargs apt-get -q -o Acquire::Retries=3 -o APT::Sandbox::User=root download
 	) </dev/null >&2
 	mv "$to.part" "$to"

@@ -164,6 +164,11 @@
       ansible.builtin.include_tasks: nomad.yml
       when: mesh_nomad_client | default(none) is not none
 
+    - name: Install the needrestart override
+      ansible.builtin.include_role:
+        name: meshd.mesh.install
+        tasks_from: needrestart
+
     - name: Start mesh-proxy and the agent
       ansible.builtin.systemd:
         name: "{{ item }}"

@@ -82,6 +82,11 @@
     mesh__count: "{{ groups[mesh_servers_group] | length }}"
   register: mesh__config
 
+- name: Install the needrestart override
+  ansible.builtin.include_role:
+    name: meshd.mesh.install
+    tasks_from: needrestart
+
 - name: Start the server
   ansible.builtin.systemd:
     name: meshd-server

@@ -20,7 +20,7 @@
   ansible.builtin.shell:
     cmd: >-
       ls -d /etc/meshd /var/lib/meshd /var/lib/meshd-setup.json /var/lib/mesh-proxy /var/log/mesh-proxy /run/meshd
-      /var/cache/meshd.deb /var/cache/meshd.rpm
+      /var/cache/meshd.deb /var/cache/meshd.rpm /etc/needrestart/conf.d/meshd.conf
       /etc/systemd/system/meshd-*.service.d /etc/systemd/system/mesh-proxy.service.d /etc/systemd/system/*.d/zz-meshd.conf
       /etc/systemd/system/nomad.service.d/meshd.conf /etc/nomad.d/zz-meshd.hcl || true
   register: mesh__files
