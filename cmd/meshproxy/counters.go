@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"math"
 	"slices"
 	"strings"
@@ -21,11 +22,13 @@ import (
 // restarted. Previous processes may still be draining and updating their counters.
 type counters struct {
 	own prometheus.Gatherer
-	// draining is the number of previous processes that are still running.
+	// draining is the number of running processes whose counters are in before.
 	draining atomic.Int64
 
 	mu sync.Mutex
-	// before contains the previous processes' counters. They stay encoded, because decoding takes ten times the memory.
+	// Counters stay encoded, because decoding takes ten times the memory.
+	history counterHistory
+	// before is the sum that a predecessor of 0.6.0 or earlier reports for itself and its own predecessors.
 	before []byte
 }
 
@@ -44,13 +47,28 @@ func (c *counters) Gather() ([]*dto.MetricFamily, error) {
 		return own, err
 	}
 	c.mu.Lock()
-	data := c.before
+	before, exited := c.before, c.history.Exited
+	running := slices.Collect(maps.Values(c.history.Running))
 	c.mu.Unlock()
-	before, err := decodeFamilies(data)
-	if err != nil {
-		return own, err
+
+	sum, runningErr := addEncoded(own, true, running...)
+	sum, beforeErr := addEncoded(sum, c.draining.Load() > 0, before)
+	sum, exitedErr := addEncoded(sum, false, exited)
+
+	return sum, errors.Join(runningErr, beforeErr, exitedErr)
+}
+
+// addEncoded adds the encoded counters of other processes to sum, modifying it.
+func addEncoded(sum []*dto.MetricFamily, alive bool, processes ...[]byte) ([]*dto.MetricFamily, error) {
+	for _, data := range processes {
+		families, err := decodeFamilies(data)
+		if err != nil {
+			return sum, err
+		}
+		sum = addFamilies(sum, families, alive)
 	}
-	return addFamilies(own, before, c.draining.Load() > 0), nil
+
+	return sum, nil
 }
 
 // encode serializes the counters for a successor to add to its own.
@@ -59,6 +77,10 @@ func (c *counters) encode() ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+	return encodeFamilies(families)
+}
+
+func encodeFamilies(families []*dto.MetricFamily) ([]byte, error) {
 	var out bytes.Buffer
 	for _, f := range families {
 		if !counts(f, true) {

@@ -19,6 +19,7 @@ import (
 type config struct {
 	feed, id, state, metrics string
 	drain, handover          time.Duration
+	handoverSet              bool // --restart-drain-timeout was given
 	successor, restart       bool
 	memory                   memoryLimit
 	level                    slog.Level
@@ -51,6 +52,7 @@ func parse(args []string, out io.Writer) (config, error) {
 	if err != nil {
 		return config{}, fmt.Errorf("%w; see mesh-proxy --help", err)
 	}
+	fs.Visit(func(f *flag.Flag) { cfg.handoverSet = cfg.handoverSet || f.Name == "restart-drain-timeout" })
 	for _, warning := range repeatflag.Warnings(fs, args) {
 		_, _ = fmt.Fprintln(out, warning)
 	}

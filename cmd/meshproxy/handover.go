@@ -1,7 +1,6 @@
 package meshproxy
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -19,13 +18,6 @@ const (
 	// startTimeout is how long a successor has to become ready, and serveTimeout is how long it then has to start serving.
 	startTimeout = 30 * time.Second
 	serveTimeout = 5 * time.Second
-	// maxGenerations limits the number of processes that drain concurrently.
-	maxGenerations = 8
-	// idleTimeout is how long idle connections stay open after a handover. A client that has been idle this long usually stays idle
-	// for as long again.
-	idleTimeout = 30 * time.Second
-	// reportInterval is how often a draining process reports its remaining connections and sends its counters.
-	reportInterval = time.Second
 )
 
 var (
@@ -33,6 +25,14 @@ var (
 	errEnding    = errors.New("this process is shutting down")
 	errReplaced  = errors.New("another process has already taken over from this one")
 )
+
+// successor is a process that has taken over from this one.
+type successor struct {
+	conn *feed.TakeoverConn
+	// reporter is nil if the successor can't supervise this process, and unsupervisedCause then says why.
+	reporter          *supervisedReporter
+	unsupervisedCause feed.DeadlineCause
+}
 
 // replaceLater calls replace in a new goroutine, and passes the result to done.
 func (p *process) replaceLater(done func(pid int, err error)) {
@@ -58,41 +58,44 @@ func (p *process) replace() (pid int, err error) {
 	if p.respawner.handedOver.Load() {
 		return 0, errReplaced
 	}
-	if n := p.counters.draining.Load(); n >= maxGenerations {
-		return 0, fmt.Errorf("%d previous processes are still draining: wait for their connections to close, or stop one of the processes", n)
-	}
 
 	p.client.Flush(context.Background()) // without an agent, the successor starts from the cache
 
-	conn, successor, err := p.startSuccessor()
+	conn, started, err := p.startSuccessor()
 	if err != nil {
 		return 0, err
 	}
-	if err := p.handOver(conn); err != nil {
+	next, err := p.handOver(conn)
+	if err != nil {
 		conn.Close()
-		_ = successor.Kill() // it fails if the process is gone
+		_ = started.Kill() // it fails if the process is gone
 		return 0, err
 	}
-	p.log.Info("new process has taken over", slog.Int("pid", successor.Pid))
+	p.log.Info("new process has taken over", slog.Int("pid", started.Pid))
 	p.respawner.handedOver.Store(true)
 	select {
 	case <-p.stop: // this process was told to stop, so the successor must stop too
-		_ = successor.Signal(syscall.SIGTERM) // it fails if the process is gone
+		next.abandon()
+		_ = started.Signal(syscall.SIGTERM) // it fails if the process is gone
 	default:
 		if p.respawner.systemd {
-			p.notify("MAINPID=" + strconv.Itoa(successor.Pid))
+			p.notify("MAINPID=" + strconv.Itoa(started.Pid))
 		}
 		// Clients reconnect as soon as they learn of the drain. If this process accepted one of those connections, it would keep
-		// running until the handover times out.
+		// running for as long as that connection.
 		p.plane.StopAccepting()
-		draining := feed.SetTo{To: feed.Draining, Open: p.plane.Left()} // reported before the caller gets a response
-		if p.cfg.handover > 0 {
-			draining.Until = time.Now().Add(p.cfg.handover)
-		}
-		p.client.Report(draining)
-		p.replaced <- conn
+		p.report(p.replacedStatus()) // before the caller gets a response
+		p.replaced <- next
 	}
-	return successor.Pid, nil
+	return started.Pid, nil
+}
+
+// abandon releases the resources of a handover that isn't followed by a drain.
+func (s successor) abandon() {
+	s.conn.Close()
+	if s.reporter != nil {
+		s.reporter.close()
+	}
 }
 
 // startSuccessor starts a new proxy process and passes it all sockets.
@@ -113,7 +116,7 @@ func (p *process) startSuccessor() (*feed.TakeoverConn, *os.Process, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	successor, err := p.respawner.start(theirs)
+	started, err := p.respawner.start(theirs)
 	_ = theirs.Close()
 	if err != nil {
 		conn.Close()
@@ -121,14 +124,14 @@ func (p *process) startSuccessor() (*feed.TakeoverConn, *os.Process, error) {
 	}
 	if err := errors.Join(conn.WriteSockets(sockets), conn.WriteStage(feed.StageSockets, 0)); err != nil {
 		conn.Close()
-		_ = successor.Kill() // it fails if the process is gone
+		_ = started.Kill() // it fails if the process is gone
 		return nil, nil, fmt.Errorf("the new process exited during startup (see this process's log for its output): %w", err)
 	}
-	return conn, successor, nil
+	return conn, started, nil
 }
 
 // handOver waits until the successor is serving. Until the successor is told to serve, the handover can be aborted without side effects.
-func (p *process) handOver(conn *feed.TakeoverConn) (err error) {
+func (p *process) handOver(conn *feed.TakeoverConn) (next successor, err error) {
 	decided := make(chan struct{})
 	go func() {
 		select {
@@ -137,147 +140,53 @@ func (p *process) handOver(conn *feed.TakeoverConn) (err error) {
 		case <-decided:
 		}
 	}()
-	err = awaitStage(conn, feed.StageReady, startTimeout)
+	ready, err := awaitStage(conn, feed.StageReady, startTimeout)
 	close(decided)
 	if err != nil {
-		return err
+		return next, err
 	}
 
+	next = p.prepareReporting(conn, ready.Supervised)
 	resume := dataplane.PauseHolding(p.plane)
 	defer func() {
 		if err != nil {
 			resume()
+			next.abandon()
 		}
 	}()
 
-	if err := conn.WriteStage(feed.StageServe, 0); err != nil {
-		return fmt.Errorf("the new process exited before it started serving: %w", err)
+	if err := conn.WriteStep(feed.Step{To: feed.StageServe, Supervised: next.reporter != nil}); err != nil {
+		return next, fmt.Errorf("the new process exited before it started serving: %w", err)
 	}
-	return awaitStage(conn, feed.StageServing, serveTimeout)
+	_, err = awaitStage(conn, feed.StageServing, serveTimeout)
+	return next, err
 }
 
-func awaitStage(conn *feed.TakeoverConn, stage feed.Stage, timeout time.Duration) error {
+// prepareReporting chooses how this process will report to its successor. A failure doesn't block the upgrade.
+func (p *process) prepareReporting(conn *feed.TakeoverConn, canSupervise bool) successor {
+	if !canSupervise {
+		return successor{conn: conn, unsupervisedCause: feed.DeadlineDowngrade}
+	}
+
+	reporter, err := listenForSupervisor(p.cfg.state, p.log, p.counters)
+	if err != nil {
+		p.log.Error("old processes cannot keep their sessions; check the --state directory", slog.Any("error", err))
+	}
+
+	return successor{conn: conn, reporter: reporter, unsupervisedCause: feed.DeadlineUnsupervised}
+}
+
+func awaitStage(conn *feed.TakeoverConn, stage feed.Stage, timeout time.Duration) (*feed.Step, error) {
 	by := time.Now().Add(timeout)
 	for {
 		f, _, err := conn.Read(by)
 		switch {
 		case errors.Is(err, os.ErrDeadlineExceeded):
-			return fmt.Errorf("the new process was not %s after %s (see this process's log for its output)", stage, timeout)
+			return nil, fmt.Errorf("the new process was not %s after %s (see this process's log for its output)", stage, timeout)
 		case err != nil:
-			return fmt.Errorf("the new process exited before it was %s (see this process's log for its output): %w", stage, err)
+			return nil, fmt.Errorf("the new process exited before it was %s (see this process's log for its output): %w", stage, err)
 		case f.Is(stage):
-			return nil
+			return f.Step, nil
 		}
 	}
-}
-
-// drain drains connections after a successor has taken over, and keeps sending it counter updates. finish stops the data plane.
-func (p *process) drain(ctx context.Context, conn *feed.TakeoverConn, finish func()) {
-	defer conn.Close()
-	last := p.passCounters(ctx, conn, nil)
-	until, cut := context.WithCancel(ctx)
-	defer cut()
-	idle := idleTimeout
-	if p.cfg.handover > 0 {
-		idle = min(idle, p.cfg.handover-p.cfg.handover/10) // before any connection is closed by force
-	}
-	patient, closeIdle := context.WithTimeout(until, idle)
-	defer closeIdle()
-
-	var deadline time.Time // zero means no deadline
-	end, announce := time.NewTimer(time.Hour), time.NewTimer(time.Hour)
-	end.Stop()
-	announce.Stop()
-	within := func(d time.Duration) { // moves the deadline earlier
-		if at := time.Now().Add(d); deadline.IsZero() || at.Before(deadline) {
-			deadline = at
-			end.Reset(d)
-			announce.Reset(time.Until(p.plane.CloseBy(ctx, at)))
-		}
-	}
-	if p.cfg.handover > 0 {
-		within(p.cfg.handover)
-	}
-	hurry := p.shortenedDrain(until, conn)
-	p.log.LogAttrs(ctx, slog.LevelInfo, "draining", slog.Duration("timeout", p.cfg.handover), slog.Int("open", p.plane.Left()))
-	drained := make(chan dataplane.Drained, 1)
-	go func() {
-		result := p.plane.Drain(until, patient)
-		if p.predecessor != nil {
-			p.predecessor.wait(until)
-		}
-		drained <- result
-	}()
-	tick := time.NewTicker(reportInterval)
-	defer tick.Stop()
-	for {
-		p.client.Report(feed.SetTo{To: feed.Draining, Until: deadline, Open: p.plane.Left()})
-		select {
-		case result := <-drained:
-			finish()
-			p.passCounters(ctx, conn, last)
-			p.log.LogAttrs(ctx, slog.LevelInfo, "drained", slog.Int("open", result.Begun), slog.Int("cut", result.Cut))
-			return
-		case d := <-hurry:
-			dataplane.AnnounceStop(p.plane)
-			within(d)
-			time.AfterFunc(stopGrace, closeIdle)
-		case request := <-p.client.CloseRequests():
-			p.log.LogAttrs(ctx, slog.LevelWarn, "closing sessions at the agent's request",
-				slog.String("reason", request.Reason), slog.Duration("within", request.Within))
-			within(request.Within)
-		case <-announce.C:
-			if left := p.plane.Left(); left > 0 {
-				p.log.LogAttrs(ctx, slog.LevelWarn, "connections from before the restart are still open and will be closed gradually by the drain deadline",
-					slog.Int("open", left), slog.Time("at", deadline))
-			}
-		case <-end.C:
-			cut()
-		case <-tick.C:
-			last = p.passCounters(ctx, conn, last)
-		}
-	}
-}
-
-// shortenedDrain returns a channel that receives the remaining time when a drain must be shortened, either because this process or its
-// successor was told to stop, or because the successor exited.
-func (p *process) shortenedDrain(ctx context.Context, conn *feed.TakeoverConn) <-chan time.Duration {
-	hurry := make(chan time.Duration, 2)
-	go func() {
-		for {
-			f, _, err := conn.Read(time.Time{})
-			if err != nil {
-				return // the successor is gone, or this process is done
-			}
-			if f.Is(feed.StageEnd) {
-				hurry <- f.Step.Within
-				return
-			}
-		}
-	}()
-	go func() {
-		select {
-		case <-ctx.Done():
-		case <-p.stop:
-			hurry <- p.cfg.drain
-		case <-p.respawner.over:
-			hurry <- 0 // the service manager won't start a new process until this one exits
-		}
-	}()
-	return hurry
-}
-
-// passCounters sends the counters to the successor, unless they equal last, which it already has. It returns the encoded counters.
-func (p *process) passCounters(ctx context.Context, conn *feed.TakeoverConn, last []byte) []byte {
-	families, err := p.counters.encode()
-	if err == nil && last != nil && bytes.Equal(families, last) {
-		return last
-	}
-	if err == nil {
-		err = conn.WriteCounters(families, int(p.counters.draining.Load())+1)
-	}
-	if err != nil {
-		p.log.LogAttrs(ctx, slog.LevelDebug, "cannot pass counters to the new process", slog.Any("error", err))
-	}
-	return families
 }

@@ -130,9 +130,16 @@ func (p *process) watchMemory(ctx context.Context) {
 		if max(wanted-goal, goal-wanted) > wanted/32 && gc.setGoal(wanted) { // skip small changes, because each one stops the world
 			goal = wanted
 		}
-		gc.setPercent(gcPercent(used, limit, p.plane.Active()))
 		var wait time.Duration
 		wait, woken = nextMemoryCheck(used, limit, shedding, p.plane.Active())
+		percent := gcPercent(used, limit, p.plane.Active())
+		if p.respawner.handedOver.Load() { // an old process gets no bursts of new connections
+			percent = defaultGCPercent
+			if used < limit/2 {
+				wait = max(wait, farInterval)
+			}
+		}
+		gc.setPercent(percent)
 		timer.Reset(wait)
 	}
 }

@@ -7,36 +7,60 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
+	"sync/atomic"
 	"syscall"
+
+	"github.com/meshd/meshd/proxy/sock"
 )
 
-// followSignals installs the process's signal handlers.
-func (p *process) followSignals() {
+// followSignals installs the process's signal handlers. After forget, they only forward signals, and no longer refer to p.
+func (p *process) followSignals() (forget func()) {
 	signals := make(chan os.Signal, 4)
 	signal.Notify(signals, syscall.SIGTERM, syscall.SIGINT, syscall.SIGHUP, syscall.SIGUSR2)
-	go p.handleSignals(signals)
+
+	target := new(atomic.Pointer[process])
+	target.Store(p)
+	go handleSignals(signals, p.respawner, target)
+
+	return func() { target.Store(nil) }
 }
 
 // handleSignals handles signals. After a handover, the first process forwards them to its successors.
-func (p *process) handleSignals(signals <-chan os.Signal) {
+func handleSignals(signals <-chan os.Signal, r *respawner, target *atomic.Pointer[process]) {
 	told := false
 	for s := range signals {
 		sig, _ := s.(syscall.Signal)
-		p.respawner.signal(sig)
-		switch sig {
-		case syscall.SIGHUP:
-			p.plane.ReopenAccessLog()
-		case syscall.SIGUSR2:
-			p.replaceLater(func(int, error) {})
-		default:
+		r.signal(sig)
+
+		if sig == syscall.SIGTERM || sig == syscall.SIGINT {
 			if told { // a second signal exits immediately
 				signal.Reset(sig)
 				_ = syscall.Kill(os.Getpid(), sig)
 			}
 			told = true
+		}
+
+		switch p := target.Load(); {
+		case p == nil:
+		case sig == syscall.SIGHUP:
+			p.plane.ReopenAccessLog()
+		case sig != syscall.SIGUSR2:
 			p.end()
+		case !r.handedOver.Load():
+			p.replaceLater(func(int, error) {})
 		}
 	}
+}
+
+// peerPID returns the PID of the process that listens at the other end of a Unix socket, or 0 if it is unknown.
+func peerPID(conn net.Conn) (pid int) {
+	sock.Control(conn, func(fd uintptr) {
+		if peer, err := syscall.GetsockoptUcred(int(fd), syscall.SOL_SOCKET, syscall.SO_PEERCRED); err == nil { //nolint:gosec // a descriptor
+			pid = int(peer.Pid)
+		}
+	})
+
+	return pid
 }
 
 // listenRestart opens the restart socket in the state directory, replacing any previous process's socket. On failure it returns

@@ -28,13 +28,17 @@ func (*respawner) wait() int                           { return 0 }
 func listenRestart(context.Context, string, *slog.Logger) net.Listener { return nil }
 
 // followSignals starts a drain on Ctrl-C. A second Ctrl-C exits immediately.
-func (p *process) followSignals() {
+func (p *process) followSignals() (forget func()) {
 	ctx, reset := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, func() {
 		reset()
 		p.end()
 	})
+
+	return func() {}
 }
+
+func peerPID(net.Conn) int { return 0 }
 
 // takeoverFD is never open on Windows.
 const takeoverFD = 3

@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"runtime"
 	"runtime/debug"
 	"sync"
 	"time"
@@ -31,6 +32,7 @@ import (
 // process is the state of a running mesh-proxy.
 type process struct {
 	cfg         config
+	version     string
 	log         *slog.Logger
 	manager     notify.Notifier
 	respawner   *respawner
@@ -39,6 +41,7 @@ type process struct {
 	counters    *counters
 	scrapes     *scrapes
 	threads     threads.Governor
+	supervisor  *supervisor
 	predecessor *predecessor // the process being replaced, or nil if this is the first
 
 	// applied is closed once a plan has been applied, and stop is closed when the process must stop.
@@ -46,8 +49,11 @@ type process struct {
 	appliedOnce, stopOnce sync.Once
 	replacing             sync.Mutex
 	replacements          sync.WaitGroup // goroutines started by replaceLater
-	// replaced receives the connection to the successor once it is serving. Its capacity is 1.
-	replaced chan *feed.TakeoverConn
+	// replaced receives the successor once it is serving. Its capacity is 1.
+	replaced chan successor
+
+	reporting sync.Mutex
+	draining  bool // as last reported; reporting guards it
 }
 
 // run serves until the process is told to stop or a successor takes over, then drains and returns the exit code. stop is closed
@@ -56,13 +62,19 @@ func run(stop <-chan struct{}, cfg config, output *logs.Output, version string, 
 	output.Start()
 
 	p := &process{
-		cfg: cfg, log: output.Logger(cfg.level), manager: notify.New(os.Getenv),
-		applied: make(chan struct{}), stop: make(chan struct{}), replaced: make(chan *feed.TakeoverConn, 1),
+		cfg: cfg, version: version, log: output.Logger(cfg.level), manager: notify.New(os.Getenv),
+		applied: make(chan struct{}), stop: make(chan struct{}), replaced: make(chan successor, 1),
 	}
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	registry.MustRegister(output.DroppedCounter("mesh_log_dropped_total"))
 	p.counters = &counters{own: registry}
+	p.supervisor = &supervisor{
+		cfg: cfg, version: version, log: p.log, counters: p.counters,
+		onFull: func(full bool) {
+			p.report(feed.SetTo{To: feed.Active, Outlook: feed.Outlook{ClosesAtNextUpgrade: full}})
+		},
+	}
 	p.scrapes = &scrapes{address: cfg.metrics, from: p.counters, log: p.log, threads: &p.threads}
 	if p.respawner, err = newRespawner(cfg.successor, os.Args, os.Getenv); err != nil {
 		return 0, err
@@ -101,19 +113,41 @@ func run(stop <-chan struct{}, cfg config, output *logs.Output, version string, 
 		client.Sockets, client.State = p.predecessor.sockets, feed.Starting
 	}
 	p.client = feed.NewClient(client)
-	p.respawner.whenOrphaned(p.end)
+	p.respawner.whenOrphaned(func() {
+		if !p.respawner.handedOver.Load() { // an old process can be adopted instead
+			p.end()
+		}
+	})
 	if stop != nil {
 		go func() {
 			<-stop
 			p.end()
 		}()
 	}
-	p.followSignals()
+	forget := p.followSignals()
 	if err := p.serve(); err != nil && !errors.Is(err, context.Canceled) {
 		return 0, fmt.Errorf("stopped: %w", err)
 	}
+
+	// A first process may wait for months, so nothing may keep its plan or keys in memory.
+	forget()
+	respawner := p.respawner
+	runtime.GC() // the second collection empties the pools
 	debug.FreeOSMemory()
-	return p.respawner.wait(), nil
+	return respawner.wait(), nil
+}
+
+// report sends the process's state to the agent. A draining process never becomes active again.
+func (p *process) report(state feed.SetTo) {
+	p.reporting.Lock()
+	defer p.reporting.Unlock()
+
+	if p.draining && state.To != feed.Draining {
+		return
+	}
+
+	p.draining = state.To == feed.Draining
+	p.client.Report(state)
 }
 
 // end tells the process to drain and exit. It is idempotent.
@@ -132,7 +166,9 @@ func (p *process) serve() error {
 	g, ctx := errgroup.WithContext(context.Background())
 	ctx, finish := context.WithCancel(ctx)
 	defer finish()
-	g.Go(func() error { return p.client.Run(ctx, (*handler)(p)) })
+	feeding, leaveAgent := context.WithCancel(ctx)
+	defer leaveAgent()
+	g.Go(func() error { return p.client.Run(feeding, (*handler)(p)) })
 	g.Go(func() error {
 		defer finish()
 		if p.predecessor != nil {
@@ -140,13 +176,13 @@ func (p *process) serve() error {
 				return err
 			}
 		}
-		return p.live(ctx, g)
+		return p.live(ctx, g, leaveAgent)
 	})
 	return g.Wait()
 }
 
 // live serves, and then drains.
-func (p *process) live(ctx context.Context, g *errgroup.Group) error {
+func (p *process) live(ctx context.Context, g *errgroup.Group, leaveAgent func()) error {
 	carrying, drop := context.WithCancel(ctx)
 	carried := make(chan struct{})
 	g.Go(func() error {
@@ -163,12 +199,15 @@ func (p *process) live(ctx context.Context, g *errgroup.Group) error {
 		p.notify(notify.Ready)
 	} else {
 		metrics = p.scrapes.inherit(ctx, p.predecessor.metrics) // do this first: once active, this process may be asked to hand the socket over
-		p.client.Report(feed.SetTo{To: feed.Active})
+		p.report(feed.SetTo{To: feed.Active})
 		p.respawner.serves()
 		if err := p.predecessor.serving(p.counters); err != nil {
 			p.log.WarnContext(ctx, "previous process is gone; its counters were lost", slog.Any("error", err))
 		}
 		g.Go(func() error { return p.predecessor.follow(p.counters) })
+	}
+	if p.predecessor == nil || p.predecessor.supervised { // otherwise, another process still supervises them
+		p.supervisor.adopt(ctx)
 	}
 	scraped := make(chan struct{})
 	g.Go(func() error {
@@ -190,28 +229,29 @@ func (p *process) live(ctx context.Context, g *errgroup.Group) error {
 		p.watchMemory(ctx)
 		return nil
 	})
-	var successor *feed.TakeoverConn
+	var next successor
 	select {
 	case <-ctx.Done(): // something failed
 		return nil
-	case successor = <-p.replaced:
+	case next = <-p.replaced:
 	case <-p.stop:
 		select {
-		case successor = <-p.replaced: // both happened at the same time
+		case next = <-p.replaced: // both happened at the same time
 		default:
 		}
 	}
-	if successor == nil {
+	if next.conn == nil {
 		p.notify(notify.Stopping)
 		p.drainAndStop(ctx)
 		return nil
 	}
 	retire()
 	<-scraped
-	p.drain(ctx, successor, func() {
+	p.drain(ctx, next, func() {
 		p.replacements.Wait()
 		drop()
 		<-carried
+		leaveAgent()
 	})
 	return nil
 }
@@ -220,7 +260,7 @@ func (p *process) live(ctx context.Context, g *errgroup.Group) error {
 // It is short because no process accepts connections during that time.
 const stopGrace = 200 * time.Millisecond
 
-// drainAndStop drains after the process is told to stop. Predecessors that are still draining stop by the same deadline.
+// drainAndStop drains after the process is told to stop. Old processes stop by the same deadline.
 func (p *process) drainAndStop(ctx context.Context) {
 	p.client.Flush(ctx)
 
@@ -230,15 +270,11 @@ func (p *process) drainAndStop(ctx context.Context) {
 	defer cancel()
 	deadline, _ := until.Deadline()
 	p.log.LogAttrs(ctx, slog.LevelInfo, "draining", slog.Duration("timeout", p.cfg.drain), slog.Int("open", p.plane.Left()))
-	p.client.Report(feed.SetTo{To: feed.Draining, Until: deadline, Open: p.plane.Left()})
-	if p.predecessor != nil {
-		_ = p.predecessor.conn.WriteStage(feed.StageEnd, p.cfg.drain) // it fails if the predecessor is gone
-	}
+	p.report(feed.SetTo{To: feed.Draining, Until: deadline, Open: p.plane.Left(), Outlook: feed.Outlook{DeadlineCause: feed.DeadlineStop}})
+	p.stopOlder(p.cfg.drain)
 	dataplane.AnnounceStop(p.plane)
 	d := p.plane.Drain(until, patient)
-	if p.predecessor != nil {
-		p.predecessor.wait(until)
-	}
+	p.waitForOlder(until)
 	p.log.LogAttrs(ctx, slog.LevelInfo, "drained", slog.Int("open", d.Begun), slog.Int("cut", d.Cut))
 }
 

@@ -18,6 +18,8 @@ type predecessor struct {
 	conn    *feed.TakeoverConn
 	sockets map[string]*os.File
 	metrics *os.File
+	// supervised is set if the predecessor reports through its own socket. Otherwise, it keeps reporting on conn until it exits.
+	supervised bool
 	// part buffers the encoded counters until all of their frames have arrived.
 	part []byte
 	gone chan struct{}
@@ -57,6 +59,9 @@ func (d *predecessor) takeOver(ctx context.Context, p *process) error {
 		if err == nil && !f.Is(feed.StageServe) {
 			err = errors.New("unexpected message")
 		}
+		if err == nil {
+			d.supervised = f.Step.Supervised
+		}
 		told <- err
 	}()
 	applied := p.applied
@@ -64,7 +69,7 @@ func (d *predecessor) takeOver(ctx context.Context, p *process) error {
 		select {
 		case <-applied:
 			applied = nil
-			if err := d.conn.WriteStage(feed.StageReady, 0); err != nil {
+			if err := d.conn.WriteStep(feed.Step{To: feed.StageReady, Supervised: true}); err != nil {
 				return fmt.Errorf("notify the parent process: %w", err)
 			}
 		case err := <-told:
@@ -100,21 +105,31 @@ func (d *predecessor) count(c *counters, by time.Time) (whole bool, err error) {
 	if f.Counters.More {
 		return false, nil
 	}
-	c.set(d.part, f.Counters.Generations)
+	received := d.part
 	d.part = nil
+	if d.supervised {
+		return true, c.inherit(received)
+	}
+	c.set(received, f.Counters.Generations)
 	return true, nil
 }
 
-// follow receives counter updates from the draining predecessor until it exits.
+// follow receives counter updates from an unsupervised predecessor until it exits.
 func (d *predecessor) follow(c *counters) error {
 	defer close(d.gone)
 	defer d.conn.Close()
 	defer c.draining.Store(0)
-	for {
+	for !d.supervised {
 		if _, err := d.count(c, time.Time{}); err != nil {
-			return nil // the predecessor has exited
+			break // the predecessor has exited
 		}
 	}
+	return nil
+}
+
+// stop tells an unsupervised predecessor to exit within the given time. 0.6.0 heeds only the first call.
+func (d *predecessor) stop(within time.Duration) {
+	_ = d.conn.WriteStage(feed.StageEnd, within) // it fails if the predecessor is gone or supervised
 }
 
 // wait waits until the predecessor is gone, or ctx ends.

@@ -157,6 +157,9 @@ func (t *connTable) scheduleClose(ctx context.Context, c *connection, now time.T
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	w := t.shutdownWindow.earlier(c.drainWindow(now, s)).earlier(c.lingerWindow(now))
+	if c.ingress != nil {
+		w = w.earlier(t.ingressWindow)
+	}
 	if w.reason == "" {
 		w = c.expiryWindow(now)
 	}
@@ -221,15 +224,24 @@ func (c *connection) dueToClose(schedule *closeSchedule, now time.Time) bool {
 // remaining time to end by themselves, and are closed gradually in the second. A later deadline than the current one has no effect.
 // Drain calls CloseBy if its context has a deadline.
 func (p *Plane) CloseBy(ctx context.Context, deadline time.Time) (start time.Time) {
+	return shortenWindow(ctx, p, &p.conns.shutdownWindow, deadline)
+}
+
+// CloseIngressBy is like [Plane.CloseBy], but affects only the clients of ingress gateways.
+func CloseIngressBy(ctx context.Context, p *Plane, deadline time.Time) {
+	shortenWindow(ctx, p, &p.conns.ingressWindow, deadline)
+}
+
+func shortenWindow(ctx context.Context, p *Plane, window *closeWindow, deadline time.Time) (start time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	now, t := time.Now(), &p.conns
+	now := time.Now()
 	if !deadline.After(now) { // Drain closes everything at once
 		return now
 	}
-	t.shutdownWindow = t.shutdownWindow.earlier(closeWindow{reason: ReasonDraining, from: now.Add(deadline.Sub(now) / 2), until: deadline})
-	for _, c := range t.live.All() {
-		t.scheduleClose(ctx, c, now, p.plan.current())
+	*window = window.earlier(closeWindow{reason: ReasonDraining, from: now.Add(deadline.Sub(now) / 2), until: deadline})
+	for _, c := range p.conns.live.All() {
+		p.conns.scheduleClose(ctx, c, now, p.plan.current())
 	}
-	return t.shutdownWindow.from
+	return window.from
 }

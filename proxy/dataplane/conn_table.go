@@ -25,6 +25,7 @@ type connTable struct {
 
 	schedule       sweepSchedule // Plane.mu guards it
 	shutdownWindow closeWindow   // set by Plane.CloseBy; Plane.mu guards it
+	ingressWindow  closeWindow   // set by CloseIngressBy; Plane.mu guards it
 	shutdownCuts   cutCount
 }
 

@@ -219,7 +219,7 @@ func applyPlan(ctx context.Context, p *Plane, plan proxy.Config, keys []*ca.Leaf
 	p.meshGateway.Apply(plan, next.certificate, next.limits.Connections)
 	p.outages.review(ctx, next, now) // first, so that the plan's first rejection finds its revision
 	closed := p.replace(ctx, now, before, next)
-	if p.series.Crowded() {
+	if p.series.Crowded() && !p.shutdown.draining.Load() {
 		p.series.Release(now, next.plannedServices())
 	}
 	p.listeners.update(ctx, plan.Listeners, sockets)
@@ -302,7 +302,7 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 	pass.run(ctx)
 	p.telemetry.warnOfLimits(ctx, now)
 	s.eachApp(func(app *appdial.App) { app.Renew(now) })
-	if p.series.Due(now) {
+	if p.series.Due(now) && !p.shutdown.draining.Load() { // the active process adds them to its own, which must not decrease
 		p.series.Release(now, s.plannedServices())
 	}
 	p.shares.Sweep(now)

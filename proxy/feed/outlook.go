@@ -29,6 +29,8 @@ const (
 	DeadlineDowngrade DeadlineCause = "downgrade"
 	// DeadlineUnsupervised means that no active process supervises the process.
 	DeadlineUnsupervised DeadlineCause = "unsupervised"
+	// DeadlineRequested means that the agent sent CloseSessions.
+	DeadlineRequested DeadlineCause = "requested"
 	// DeadlineStop means that the proxy is stopping.
 	DeadlineStop DeadlineCause = "stop"
 )

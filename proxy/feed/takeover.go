@@ -34,6 +34,9 @@ type Step struct {
 	To Stage `json:"to"`
 	// Within goes with StageEnd, in nanoseconds.
 	Within time.Duration `json:"within,omitempty"`
+	// Supervised offers, with StageReady, to supervise all old processes through their own sockets, and accepts with StageServe. The
+	// old process then sends Counters only once, in a format that the two processes define. 0.6.0 and earlier never set it.
+	Supervised bool `json:"supervised,omitempty"`
 }
 
 // Counters holds the accumulated metrics of a process and its predecessors, as length-delimited protobuf metric families. All frames up
@@ -76,8 +79,11 @@ func (c *TakeoverConn) Read(by time.Time) (Frame, []*os.File, error) {
 
 // WriteStage reports this process's stage to the other process. within applies only to StageEnd.
 func (c *TakeoverConn) WriteStage(to Stage, within time.Duration) error {
-	return c.conn.write(Frame{Step: &Step{To: to, Within: within}}, nil)
+	return c.WriteStep(Step{To: to, Within: within})
 }
+
+// WriteStep is like WriteStage, but can set every field.
+func (c *TakeoverConn) WriteStep(step Step) error { return c.conn.write(Frame{Step: &step}, nil) }
 
 // WriteSockets passes sockets by name. The caller retains ownership of them.
 func (c *TakeoverConn) WriteSockets(sockets map[string]*os.File) error {
