@@ -104,7 +104,7 @@ func TestOldProcessesExitInAnyOrder(t *testing.T) {
 	for _, i := range []int{2, 1} {
 		check.NoError(t, old[i].session.Close())
 		awaitExit(t, old[i].pid)
-		check.Equal(t, 4.0, check.Must(w.sessions()))
+		w.countsNow(4)
 	}
 
 	check.NoError(t, syscall.Kill(old[3].pid, syscall.SIGKILL))
@@ -112,7 +112,7 @@ func TestOldProcessesExitInAnyOrder(t *testing.T) {
 
 	last := w.mustRestart()
 	awaitExit(t, active)
-	check.Equal(t, 4.0, check.Must(w.sessions()))
+	w.countsNow(4)
 	check.NoError(t, echo(old[0].session))
 
 	stopProcess(t, last)
@@ -249,4 +249,13 @@ func TestVersionSkewAndDowngradeCloseSessions(t *testing.T) {
 	awaitOutlook(t, srv, replaceWith("v0.9.0"), feed.Outlook{DeadlineCause: feed.DeadlineDowngrade})
 	awaitOutlook(t, srv, newer[0].pid, feed.Outlook{DeadlineCause: feed.DeadlineDowngrade})
 	awaitOutlook(t, srv, v9, feed.Outlook{})
+}
+
+// countsNow is like counts, but doesn't wait.
+func (w *world) countsNow(want float64) {
+	w.t.Helper()
+
+	if got := check.Must(w.sessions()); got != want {
+		w.t.Errorf("%v sessions are counted, want %v", got, want)
+	}
 }

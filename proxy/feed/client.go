@@ -355,7 +355,10 @@ func (c *Client) attached(ctx context.Context, conn *conn) {
 		hello.Keys[id.String()] = k.key.hash()
 	}
 	c.write(ctx, Frame{Hello: &hello})
-	if hello.State == Draining {
+	c.mu.Lock()
+	hasOutlook := c.state.Outlook != Outlook{}
+	c.mu.Unlock()
+	if hello.State == Draining || hasOutlook {
 		c.report(ctx) // the deadline, too
 	}
 	// A restarted agent does not have the sockets that its predecessor passed. They are this process's own until the agent passes them again.
