@@ -6,6 +6,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"syscall"
 	"testing"
 
 	"github.com/meshd/meshd/proxy/feed"
@@ -25,6 +26,7 @@ func TestReleases(t *testing.T) {
 			check.NoError(t, err)
 			releasedReadsNoPolicyMoreOpenly(t, release, old)
 			hotRestartAcrossVersions(t, release, old)
+			downgradeClosesAllNewerProcesses(t, old)
 		})
 	}
 }
@@ -61,4 +63,39 @@ func hotRestartAcrossVersions(t *testing.T, release programs.Release, old []byte
 		check.NoError(t, err)
 		w.counts(float64(i + 2))
 	}
+}
+
+// downgradeClosesAllNewerProcesses replaces today's process with a release that doesn't supervise old processes, and upgrades again.
+func downgradeClosesAllNewerProcesses(t *testing.T, old []byte) {
+	t.Helper()
+
+	today := check.Must(os.ReadFile(binary))
+	w := newWorld(t, echoApp(t))
+	w.program = filepath.Join(w.dir, "mesh-proxy")
+	deploy := func(program []byte) {
+		check.NoError(t, check.WriteProgram(w.program+".new", program))
+		check.NoError(t, os.Rename(w.program+".new", w.program))
+	}
+
+	deploy(today)
+	srv, _ := w.agent()
+	first := w.proxy()
+	w.ready(srv)
+
+	newer, active := w.leaveSessions(first.Process.Pid, 2)
+	deploy(old)
+	last, active := w.leaveSessions(active, 1)
+	for _, process := range append(newer, last...) {
+		awaitOutlook(t, srv, process.pid, feed.Outlook{DeadlineCause: feed.DeadlineDowngrade})
+		check.NoError(t, echo(process.session))
+	}
+	w.counts(3)
+
+	deploy(today)
+	w.leaveSessions(active, 3)
+	w.counts(6)
+
+	check.NoError(t, first.Process.Signal(syscall.SIGTERM))
+	check.NoError(t, first.Wait())
+	check.Eventually(t, "all processes have stopped", func() bool { return len(srv.Status()) == 0 })
 }

@@ -36,7 +36,7 @@ func parse(args []string, out io.Writer) (config, error) {
 	fs.StringVar(&cfg.state, "state", system.ProxyStateDir, "`directory` that stores the last proxy configuration and keys (mode 0700)")
 	fs.StringVar(&cfg.metrics, "metrics", "127.0.0.1:7491", "loopback `address` to serve Prometheus metrics on; empty disables metrics")
 	fs.DurationVar(&cfg.drain, "drain-timeout", 30*time.Second, "how long to let open connections drain after SIGTERM")
-	fs.DurationVar(&cfg.handover, "restart-drain-timeout", 10*time.Minute, "how long to let open connections drain after a new process takes over; 0 means no limit")
+	fs.DurationVar(&cfg.handover, "restart-drain-timeout", 0, "how long to let open connections drain after a new process takes over; 0 means no limit; if unset, only clients of an ingress gateway have a limit, of 10m")
 	fs.BoolVar(&cfg.restart, "restart", false, "gracefully restart the running proxy that uses the --state directory, and wait until the new process is serving")
 	fs.BoolVar(&cfg.successor, "heir", false, "take over from the parent process (for internal use by mesh-proxy)")
 	fs.Func("memory-limit", "reject the heaviest service's new connections and requests as memory use approaches this `size`, such as 256MiB; auto uses the cgroup's limit, off disables it (default auto)", cfg.memory.parse)

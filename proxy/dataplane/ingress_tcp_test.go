@@ -3,14 +3,18 @@ package dataplane_test
 import (
 	"bytes"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"io"
 	"net"
 	"net/netip"
 	"strings"
 	"sync/atomic"
+	"syscall"
 	"testing"
+	"time"
 
+	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/proxy/proxyproto"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
@@ -117,5 +121,21 @@ func TestIngressProbesAreNoRefusals(t *testing.T) {
 	check.Eventually(t, "all connections have ended", func() bool { return e.a.metric("mesh_connections_open", "direction", "outbound") == 0 })
 	if n := e.a.metric("mesh_gateway_refusals_total", "reason", "handshake"); n != 1 {
 		t.Errorf("%v handshakes were refused, want 1", n)
+	}
+}
+
+func TestIngressDeadlineSparesSessionsBetweenServices(t *testing.T) {
+	t.Parallel()
+	e := newEntrance(t, `"listeners": [{"name": "tcp", "port": 1, "protocol": "tcp"}], "sites": [{"name": "a", "listeners": ["tcp"], "service": "api"}]`,
+		serveTCP(t, echo))
+	client := dial(t, e.ports["1"])
+	exchange(t, client, "hello")
+
+	dataplane.CloseIngressBy(t.Context(), e.b.plane, time.Now().Add(time.Millisecond))
+	exchange(t, client, "the destination's proxy has a session between services")
+
+	dataplane.CloseIngressBy(t.Context(), e.a.plane, time.Now().Add(100*time.Millisecond))
+	if _, err := io.ReadAll(client); !errors.Is(err, syscall.ECONNRESET) {
+		t.Errorf("the session ended with %v, want a reset", err)
 	}
 }
