@@ -2,7 +2,6 @@ package main_test
 
 import (
 	"errors"
-	"io"
 	"net"
 	"os"
 	"os/exec"
@@ -11,7 +10,6 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/tests/testutil/check"
@@ -201,10 +199,7 @@ func TestOldProcessWithoutASupervisorExits(t *testing.T) {
 	check.NoError(t, syscall.Kill(active, syscall.SIGKILL))
 	awaitExit(t, active)
 
-	check.NoError(t, old[0].session.SetDeadline(time.Now().Add(time.Minute)))
-	if _, err := io.Copy(io.Discard, old[0].session); !errors.Is(err, syscall.ECONNRESET) {
-		t.Errorf("the session ended with %v, want a reset", err)
-	}
+	awaitReset(t, old[0].session)
 	awaitExit(t, old[0].pid)
 }
 

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto"
 	"crypto/rand"
 	"crypto/x509"
 	"errors"
@@ -134,6 +135,8 @@ type world struct {
 	files                map[string]*os.File
 	plan                 proxy.Config
 	keys                 []*ca.Leaf
+	root                 *x509.Certificate
+	rootKey              crypto.Signer
 }
 
 func newWorld(t *testing.T, app string) *world {
@@ -156,21 +159,8 @@ func newWorld(t *testing.T, app string) *world {
 	check.NoError(t, err)
 	bundle, err := ca.NewBundle(trustDomain, root)
 	check.NoError(t, err)
-	for i, name := range []string{"web", "api"} {
-		key, err := ca.GenerateKey()
-		check.NoError(t, err)
-		der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
-			SerialNumber: big.NewInt(int64(i) + 2), NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(time.Hour),
-			KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
-			URIs: []*url.URL{service(name).URL()},
-		}, root, key.Public(), rootKey)
-		check.NoError(t, err)
-		chain, err := ca.ParseChain([][]byte{der})
-		check.NoError(t, err)
-		leaf, err := ca.NewLeaf(chain, key)
-		check.NoError(t, err)
-		w.keys = append(w.keys, leaf)
-	}
+	w.root, w.rootKey = root, rootKey
+	w.issueKeys(time.Hour)
 	sni := proxy.ServerName("main", "api", "api", "default")
 	w.plan = proxy.Config{
 		Position: catalog.Position{Generation: "g1", Revision: 1}, TrustDomain: trustDomain, Bundle: bundle,
@@ -189,6 +179,27 @@ func newWorld(t *testing.T, app string) *world {
 		}},
 	}
 	return w
+}
+
+// issueKeys replaces the certificates of both services.
+func (w *world) issueKeys(lifetime time.Duration) {
+	w.t.Helper()
+	w.keys = nil
+	for _, name := range []string{"web", "api"} {
+		key, err := ca.GenerateKey()
+		check.NoError(w.t, err)
+		der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
+			SerialNumber: big.NewInt(time.Now().UnixNano()), NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(lifetime),
+			KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
+			URIs: []*url.URL{service(name).URL()},
+		}, w.root, key.Public(), w.rootKey)
+		check.NoError(w.t, err)
+		chain, err := ca.ParseChain([][]byte{der})
+		check.NoError(w.t, err)
+		leaf, err := ca.NewLeaf(chain, key)
+		check.NoError(w.t, err)
+		w.keys = append(w.keys, leaf)
+	}
 }
 
 func service(name string) spiffe.ID { return spiffe.Service(trustDomain, "default", name) }

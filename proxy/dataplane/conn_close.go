@@ -224,7 +224,13 @@ func (c *connection) dueToClose(schedule *closeSchedule, now time.Time) bool {
 // remaining time to end by themselves, and are closed gradually in the second. A later deadline than the current one has no effect.
 // Drain calls CloseBy if its context has a deadline.
 func (p *Plane) CloseBy(ctx context.Context, deadline time.Time) (start time.Time) {
-	return shortenWindow(ctx, p, &p.conns.shutdownWindow, deadline)
+	start = shortenWindow(ctx, p, &p.conns.shutdownWindow, deadline)
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.meshGateway.CloseBetween(p.conns.shutdownWindow.from, p.conns.shutdownWindow.until)
+
+	return start
 }
 
 // CloseIngressBy is like [Plane.CloseBy], but affects only the clients of ingress gateways.

@@ -400,8 +400,8 @@ func (p *Plane) Drain(ctx, idleGrace context.Context) Drained {
 	return out
 }
 
-// Left returns the number of accepted connections that are still open.
-func (p *Plane) Left() int { return int(p.listeners.accepted.Load()) }
+// Left returns the number of connections that a drain waits for: the accepted ones, and a mesh gateway's busy reverse links.
+func (p *Plane) Left() int { return int(p.listeners.accepted.Load()) + p.meshGateway.DialedSessions() }
 
 // Listeners returns duplicates of the sockets of the plan, by listener name. The caller owns them.
 func (p *Plane) Listeners() (map[string]*os.File, error) {

@@ -48,6 +48,8 @@ type Gateway struct {
 	mu       sync.Mutex       // also guards each peer, dialer and link
 	peers    map[string]*peer // by trust domain
 	draining bool
+	// closeFrom and closeUntil are the window of CloseBetween, or zero.
+	closeFrom, closeUntil time.Time
 }
 
 // plan is the part of the proxy's plan that the gateway uses. It is immutable.
@@ -186,8 +188,12 @@ func (g *Gateway) Run(ctx context.Context) {
 		if now.Sub(swept) >= pingInterval {
 			swept = now
 		}
+		pause := firstPause
+		if g.draining { // it dials no more links
+			pause = pingInterval
+		}
 		for _, p := range g.peers {
-			if again = time.After(firstPause); swept.Equal(now) {
+			if again = time.After(pause); swept.Equal(now) {
 				g.sweep(ctx, p, now)
 			}
 			for _, d := range p.dialers {
@@ -215,7 +221,7 @@ func (g *Gateway) sweep(ctx context.Context, p *peer, now time.Time) {
 	}
 	p.cut(func(l *link) bool {
 		if l.busy {
-			return l.closeDue(now) || l.lost(now, g.plan.Load(), heard)
+			return l.closeDue(now) || l.shutdownDue(now) || l.lost(now, g.plan.Load(), heard)
 		}
 
 		return now.After(l.until)

@@ -52,6 +52,7 @@ type link struct {
 	inner        *innerConn // nil until the link forwards a connection
 	missingSince time.Time  // see gatewayDown
 	closeAt      time.Time  // see closeDue
+	shutdownAt   time.Time  // see shutdownDue
 }
 
 // run serves the link. It returns nil if the link was used, or closed by this side.

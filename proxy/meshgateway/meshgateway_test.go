@@ -243,3 +243,19 @@ func TestBurstAndRemoval(t *testing.T) {
 		}
 	}
 }
+
+func TestDrainingGatewayCountsAndClosesItsSessions(t *testing.T) {
+	a, b := newSites(t, 0)
+	conn := check.Must(a.call(t.Context(), check.Must(a.leaf(a.id("web"))), exportedName, exportedName))
+
+	if n := b.DialedSessions(); n != 1 {
+		t.Errorf("the dialing gateway has %d sessions, want 1", n)
+	}
+
+	b.CloseBetween(time.Now(), time.Now().Add(time.Millisecond))
+	b.Drain()
+
+	if _, err := conn.Read(make([]byte, 1)); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
+		t.Fatalf("the connection outlives the deadline: %v", err)
+	}
+}

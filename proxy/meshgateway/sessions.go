@@ -60,3 +60,41 @@ func (l *link) closeDue(now time.Time) bool {
 
 	return !now.Before(l.closeAt)
 }
+
+// DialedSessions returns the number of connections that are relayed on links that the gateway dialed.
+func (g *Gateway) DialedSessions() (n int) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	for _, p := range g.peers {
+		for l := range p.links {
+			if l.busy && l.dialer != nil {
+				n++
+			}
+		}
+	}
+
+	return n
+}
+
+// CloseBetween makes the gateway close each relayed connection at a random time in a window.
+func (g *Gateway) CloseBetween(from, until time.Time) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	g.closeFrom, g.closeUntil = from, until
+}
+
+// shutdownDue reports whether CloseBetween must close a busy link now. Gateway.mu must be held.
+func (l *link) shutdownDue(now time.Time) bool {
+	from, until := l.gateway.closeFrom, l.gateway.closeUntil
+	if !until.After(from) {
+		return false
+	}
+
+	if l.shutdownAt.IsZero() || l.shutdownAt.After(until) {
+		l.shutdownAt = from.Add(rand.N(until.Sub(from))) //nolint:gosec // no secrecy needed
+	}
+
+	return !now.Before(l.shutdownAt)
+}

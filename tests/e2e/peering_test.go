@@ -179,7 +179,17 @@ func peerGateways(t *testing.T, a, b *peerSite) {
 		return ""
 	})
 	only := b.gateways[0]
+	kept := []net.Conn{check.Must(a.app.Dial(peerEcho)), check.Must(b.app.Dial(peerEcho))}
+	for _, session := range kept {
+		exchange(t, session, "before the restart")
+	}
 	only.proxy.Signal(syscall.SIGUSR2)
+	check.Eventually(t, "the old proxy drains", func() bool { return strings.Contains(readFile(t, only.proxy.Log), "msg=draining") })
+	loads[0].more(t, 30)
+	for _, session := range kept {
+		exchange(t, session, "through the old process")
+		check.NoError(t, session.Close())
+	}
 	t.Logf("the only gateway of b handed over to a new proxy in %s", check.Within(t, check.Timeout, "the old proxy has nothing left to carry", func() string {
 		if !regexp.MustCompile(`msg=drained open=\d+ cut=0`).MatchString(readFile(t, only.proxy.Log)) {
 			return "the proxy says: " + tail(only.proxy.Log, 3)
