@@ -157,6 +157,34 @@ func TestStopKillsAnOldProcessThatHangs(t *testing.T) {
 	awaitExit(t, old[1].pid)
 }
 
+func TestStalledOldProcessFindsTheNewestSupervisor(t *testing.T) {
+	w := newWorld(t, echoApp(t))
+	underSystemd(t)
+	srv, _ := w.agent()
+	first := w.proxy()
+	w.ready(srv)
+
+	old, active := w.leaveSessions(first.Process.Pid, 1)
+	w.counts(1)
+	check.NoError(t, syscall.Kill(old[0].pid, syscall.SIGSTOP))
+	for range 4 {
+		replaced := active
+		active = w.mustRestart()
+		awaitExit(t, replaced)
+	}
+
+	check.NoError(t, syscall.Kill(old[0].pid, syscall.SIGCONT))
+	check.NoError(t, echo(old[0].session))
+	w.countsNow(1)
+
+	stopProcess(t, active)
+	awaitExit(t, old[0].pid)
+	w.awaitLog("msg=drained", 6)
+	if log := check.Must(os.ReadFile(filepath.Join(w.dir, "log"))); strings.Contains(string(log), "cause=unsupervised") {
+		t.Error("the old process lost its supervisor")
+	}
+}
+
 // TestOldProcessesAreAdoptedAfterACrash also checks that the new main process doesn't repeat what the crashed one had reported.
 func TestOldProcessesAreAdoptedAfterACrash(t *testing.T) {
 	w := newWorld(t, echoApp(t))

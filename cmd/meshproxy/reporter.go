@@ -100,7 +100,9 @@ type supervisedReporter struct {
 
 	mu         sync.Mutex
 	replacedAt time.Time
-	conn       net.Conn // nil without a supervisor
+	conn       net.Conn    // nil without a supervisor
+	newest     int         // the number of the newest supervisor's connection
+	orphaned   *time.Timer // runs while conn is nil
 	// reported is the last snapshot that any supervisor received, and upToDate is set if the current one has it.
 	reported []byte
 	upToDate bool
@@ -139,12 +141,12 @@ func (r *supervisedReporter) start(ctx context.Context, successor *feed.Takeover
 
 	r.replacedAt, r.reported = time.Now(), own
 
-	orphaned := time.AfterFunc(adoptionTimeout, func() { deliver(ctx, events.orders, unsupervised) })
-	go r.accept(ctx, events, orphaned)
+	r.orphaned = time.AfterFunc(adoptionTimeout, func() { deliver(ctx, events.orders, unsupervised) })
+	go r.accept(ctx, events)
 }
 
-func (r *supervisedReporter) accept(ctx context.Context, events drainEvents, orphaned *time.Timer) {
-	for {
+func (r *supervisedReporter) accept(ctx context.Context, events drainEvents) {
+	for number := 1; ; number++ {
 		conn, err := r.listener.Accept()
 		if errors.Is(err, net.ErrClosed) {
 			return
@@ -154,12 +156,12 @@ func (r *supervisedReporter) accept(ctx context.Context, events drainEvents, orp
 			continue
 		}
 
-		go r.follow(ctx, conn, events, orphaned)
+		go r.follow(ctx, conn, number, events)
 	}
 }
 
-// follow handles one supervisor's messages until it disconnects.
-func (r *supervisedReporter) follow(ctx context.Context, conn net.Conn, events drainEvents, orphaned *time.Timer) {
+// follow handles one supervisor's messages until it disconnects. number is the position of conn in the order of acceptance.
+func (r *supervisedReporter) follow(ctx context.Context, conn net.Conn, number int, events drainEvents) {
 	for decoder := json.NewDecoder(conn); ; {
 		var message supervisorMessage
 		if decoder.Decode(&message) != nil {
@@ -168,7 +170,7 @@ func (r *supervisedReporter) follow(ctx context.Context, conn net.Conn, events d
 
 		switch {
 		case message.Hello != nil:
-			r.attach(conn, message.Hello.HasCounters, orphaned)
+			r.attach(conn, number, message.Hello.HasCounters)
 			wake(r.connected)
 			deliver(ctx, events.activeVersions, message.Hello.Version)
 		case message.Close != nil:
@@ -184,7 +186,7 @@ func (r *supervisedReporter) follow(ctx context.Context, conn net.Conn, events d
 	_ = conn.Close()
 	if r.conn == conn {
 		r.conn = nil
-		orphaned.Reset(adoptionTimeout)
+		r.orphaned.Reset(adoptionTimeout)
 	}
 }
 
@@ -195,19 +197,22 @@ func wake(signal chan<- struct{}) {
 	}
 }
 
-func (r *supervisedReporter) attach(conn net.Conn, hasCounters bool, orphaned *time.Timer) {
+func (r *supervisedReporter) attach(conn net.Conn, number int, hasCounters bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	if r.conn != nil {
-		_ = r.conn.Close()
-	}
 	if !hasCounters {
 		r.lost = r.reported
 	}
+	if number < r.newest { // a process that was stalled finds several supervisors in its accept queue
+		return
+	}
+	if r.conn != nil {
+		_ = r.conn.Close()
+	}
 
-	r.conn, r.upToDate = conn, false
-	orphaned.Stop()
+	r.conn, r.newest, r.upToDate = conn, number, false
+	r.orphaned.Stop()
 }
 
 func (r *supervisedReporter) report(deadline time.Time) { r.send(oldReport{Deadline: deadline}) }
