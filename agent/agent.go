@@ -31,6 +31,7 @@ import (
 	"github.com/meshd/meshd/agent/internal/outage"
 	"github.com/meshd/meshd/agent/internal/stages"
 	"github.com/meshd/meshd/agent/localapi"
+	"github.com/meshd/meshd/agent/oldproxy"
 	"github.com/meshd/meshd/agent/ondemand"
 	"github.com/meshd/meshd/agent/problems"
 	"github.com/meshd/meshd/agent/procnet"
@@ -221,6 +222,7 @@ type host struct {
 	transparent *transparentProxy
 	telemetry   *telemetry.Service
 	problems    *problems.Reporter
+	oldProxies  *oldproxy.Tracker
 	discovery   *discovery
 
 	// Name resolution. Each is nil if it is off.
@@ -305,6 +307,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, standby capture.Han
 	h.exposed = expose.New(log, h.services)
 	h.proxy = proxyhost.New(h.proxyConfig())
 	h.discovery = newDiscovery(h)
+	h.oldProxies = oldproxy.New(oldproxy.Config{Log: log, Version: cfg.Version, Proxies: h.feed, Report: h.view.ReportOldProxies})
 	if h.telemetry, err = telemetry.New(h.telemetryConfig(flows)); err != nil {
 		return nil, err
 	}

@@ -22,6 +22,7 @@ func (h *host) parts(feed, local net.Listener) []part {
 	all := []part{
 		func(ctx context.Context) error { return h.serveProxy(ctx, feed) },
 		func(ctx context.Context) error { return api.Run(ctx, apiListener{Listener: local, access: h.access}) },
+		h.oldProxies.Run,
 		h.telemetry.Run,
 		api.ServeReady,
 		h.services.Run,

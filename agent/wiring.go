@@ -54,7 +54,7 @@ func (h *host) telemetryConfig(flows *flowstore.Store) telemetry.Config {
 	return telemetry.Config{
 		Log: h.log, Node: cfg.NodeName, Zone: cfg.Zone, Version: cfg.Version, Started: h.started, OptedIn: cfg.Discover,
 		Address: address, ProxyMetrics: cfg.Proxy.Metrics, Tracing: cfg.Tracing, Envoy: cfg.Proxy.isEnvoy(),
-		Collector: hostCollector{h}, Flows: flows, Identity: h.identity, Proxies: h.feed, Services: h.services.Snapshot,
+		Collector: hostCollector{h}, Flows: flows, Identity: h.identity, Proxies: h.feed, OldProxies: h.oldProxies, Services: h.services.Snapshot,
 		Discovery: h.discovery.report, TestPaths: h.discovery.testPaths, FindUpstreams: h.discovery.findUpstreams,
 	}
 }
@@ -86,7 +86,7 @@ func (h *host) apiConfig() localapi.Config {
 	return localapi.Config{
 		Log: h.log, Node: h.cfg.NodeName, Envoy: h.cfg.Proxy.isEnvoy(), ReadyAddress: h.cfg.ReadyAddress,
 		Services: h.services, View: h.view, Proxies: h.feed, Planner: h.proxy, Telemetry: h.telemetry, Commands: &h.commands,
-		Capture: observedCapture{h.capture, h.discovery.observer}, Discovery: h.discovery.report,
+		Capture: observedCapture{h.capture, h.discovery.observer}, Discovery: h.discovery.report, OldProxies: h.oldProxies,
 		Status: h.status, TrustDomain: h.identity.TrustDomain, Registration: h.syncer.Status,
 		Settings: func() any { return h.cfg.settings() }, Topics: func() any { return h.topics.viewContent() },
 		ResolveWorkload: h.cfg.resolve, PlanCapture: h.planCapture, PostponeClosing: h.stages.PostponeClosing,

@@ -309,7 +309,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	}
 	handlers = api.New(api.Config{
 		State: m.state, Authority: m.authority, Fleet: fleet{rpc: agents, alone: func() bool { return len(m.peers()) == 0 }}, Ask: agents.Ask,
-		Snapshots: m.snapshots(), CountCallers: agents.CountCallers, Discover: agents.Discover, Nomad: m.config.Nomad,
+		Snapshots: m.snapshots(), CountCallers: agents.CountCallers, Discover: agents.Discover, OldProxies: agents.OldProxies, Nomad: m.config.Nomad,
 		AlertReceivers: len(m.config.Alerts.Webhooks) + len(m.config.Alerts.Alertmanagers),
 
 		Cluster: m, Alerts: m.alerts, Migrate: m.migrate, OIDC: m.alerts.logins.oidc, AnonymousPolicy: m.web.anonymousPolicy,

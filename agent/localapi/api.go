@@ -81,6 +81,8 @@ func (api *Server) Run(ctx context.Context, l net.Listener) error {
 	mux.HandleFunc("POST /v1/agent/leave", ownerOnly("remove the node from the mesh", api.leaveMesh))
 	mux.HandleFunc("POST /v1/agent/pre-shutdown", ownerOnly("drain the host", api.preShutdown))
 	mux.HandleFunc("POST /v1/agent/proxies/{id}/restart", ownerOnly("restart a proxy", api.restartProxy))
+	mux.HandleFunc("GET /v1/agent/old-proxies", api.listOldProxies)
+	mux.HandleFunc("POST /v1/agent/old-proxies/close", ownerOnly("close old proxy processes", api.closeOldProxies))
 	mux.HandleFunc("POST /v1/agent/commands", api.runCommand)
 	mux.HandleFunc("GET /v1/discovery", ownerOnly("list the host's connections", func(w http.ResponseWriter, r *http.Request) {
 		reply(w, http.StatusOK, api.cfg.Discovery(r.Context()))

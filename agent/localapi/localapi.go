@@ -63,8 +63,9 @@ type Capture interface {
 
 // Config configures a Server. Requests call its functions concurrently.
 type Config struct {
-	Log  *slog.Logger
-	Node string
+	Log        *slog.Logger
+	Node       string
+	OldProxies OldProxies
 	// Envoy is set if the proxy is Envoy, which the agent can't restart.
 	Envoy bool
 	// ReadyAddress is where ServeReady listens. Empty disables it.

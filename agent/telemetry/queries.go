@@ -234,6 +234,9 @@ func (s *queryStream) run(ctx context.Context, query []byte, send sendFunc) (err
 	}
 
 	emit := func(a flow.Answer) error { return send(a, false) }
+	if q.Want == flow.OldProxies {
+		return s.owner.answerOldProxies(ctx, q, emit)
+	}
 	if q.Want == flow.Direct && q.Detail != nil {
 		return s.owner.answerPathTest(ctx, *q.Detail, emit)
 	}

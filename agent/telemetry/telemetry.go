@@ -58,10 +58,11 @@ type Config struct {
 	// Collector provides the metrics about the agent's state.
 	Collector prometheus.Collector
 	// Flows stores the traffic history.
-	Flows    *flowstore.Store
-	Identity Identity
-	Proxies  Proxies
-	Services func() *source.Snapshot
+	Flows      *flowstore.Store
+	Identity   Identity
+	Proxies    Proxies
+	OldProxies OldProxies
+	Services   func() *source.Snapshot
 	// Discovery returns the response to a flow.Direct query.
 	Discovery func(context.Context) observation.Report
 	// TestPaths runs this host's probes of a path test.

@@ -19,10 +19,10 @@ import (
 type serverLink struct {
 	*grpc.ClientConn
 
-	address  string
-	sync     syncStream
-	welcome  *meshpb.Welcome
-	problems []byte // as sent in Hello
+	address string
+	sync    syncStream
+	welcome *meshpb.Welcome
+	report  *meshpb.Problems // as sent in Hello
 
 	// cancel ends ctx and all streams. Unary calls continue until the link is withdrawn or closed.
 	ctx    context.Context //nolint:containedctx // the lifetime of the streams
@@ -88,11 +88,12 @@ func (v *View) handshake(ctx context.Context, link *serverLink, wait time.Durati
 	}
 
 	v.mu.Lock()
-	link.problems = v.problems
+	link.report = v.report
 	v.mu.Unlock()
 
 	hello := v.cfg.Hello()
-	hello.Problems, hello.Compares = link.problems, true
+	hello.Problems, hello.Compares = link.report.GetList(), true
+	hello.OldProxies = link.report.GetOldProxies()
 	hello.Pauses = true
 
 	err = link.sync.Send(&meshpb.SyncRequest{Message: &meshpb.SyncRequest_Hello{Hello: hello}})

@@ -52,7 +52,7 @@ func (v *View) serve(ctx context.Context, link *serverLink) (stop func()) {
 
 	var group sync.WaitGroup
 	group.Go(func() {
-		err := v.write(link.ctx, link.sync, state, link.heartbeat(), link.problems)
+		err := v.write(link.ctx, link.sync, state, link.heartbeat(), link.report)
 		if err != nil && !errors.Is(err, io.EOF) { // io.EOF: Recv has the reason
 			link.cancel(err)
 		}
@@ -157,8 +157,8 @@ func (v *View) noteVerdict(now verdict) {
 }
 
 // write sends heartbeats. It also sends the topics, proxy states, host problems and probe results whenever they differ from what was last sent
-// on this stream. reported holds the problems already sent in Hello.
-func (v *View) write(ctx context.Context, s syncStream, state *session, heartbeat time.Duration, reported []byte) error {
+// on this stream. reported is the report already sent in Hello.
+func (v *View) write(ctx context.Context, s syncStream, state *session, heartbeat time.Duration, reported *meshpb.Problems) error {
 	ticker := time.NewTicker(heartbeat)
 	defer ticker.Stop()
 	subscribed, topics, applied := false, []Topic(nil), map[string]Applied{}
@@ -183,9 +183,9 @@ func (v *View) write(ctx context.Context, s syncStream, state *session, heartbea
 				messages = append(messages, a.message())
 			}
 		}
-		if !bytes.Equal(v.problems, reported) {
-			reported = v.problems
-			messages = append(messages, &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Problems{Problems: &meshpb.Problems{List: reported}}})
+		if !bytes.Equal(v.report.GetList(), reported.GetList()) || !bytes.Equal(v.report.GetOldProxies(), reported.GetOldProxies()) {
+			reported = v.report
+			messages = append(messages, &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Problems{Problems: reported}})
 		}
 		if v.probes != probes {
 			probes = v.probes

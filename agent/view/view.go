@@ -133,10 +133,10 @@ type View struct {
 	savedAlive time.Time // the alive that is on disk
 	topics     []Topic
 	applied    map[string]Applied
-	problems   []byte          // JSON; see ReportProblems
-	probes     *meshpb.Probes  // merges the next two fields
-	reachable  map[string]bool // see ReportProbes
-	returned   []string        // see ReportReturned
+	report     *meshpb.Problems // immutable; see ReportProblems and ReportOldProxies
+	probes     *meshpb.Probes   // merges the next two fields
+	reachable  map[string]bool  // see ReportProbes
+	returned   []string         // see ReportReturned
 	connection *Connection
 	links      []*serverLink // see track
 	since      time.Time
@@ -154,6 +154,7 @@ type View struct {
 func New(cfg Config) *View {
 	return &View{
 		cfg: cfg, snapshot: &Snapshot{}, applied: map[string]Applied{}, failures: map[string]string{}, since: time.Now(),
+		report:   &meshpb.Problems{OldProxies: []byte("null")},
 		retryNow: make(chan struct{}, 1), moves: movePacer{interval: moveInterval},
 	}
 }
@@ -244,7 +245,16 @@ func (v *View) HasReportedProxy() bool {
 func (v *View) ReportProblems(problems []byte) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	v.problems = problems
+	v.report = &meshpb.Problems{List: problems, OldProxies: v.report.GetOldProxies()}
+	v.outgoing.Announce()
+}
+
+// ReportOldProxies sends the servers this host's old proxy processes, as a JSON list of catalog.OldProxy. Until the first call, the
+// servers keep the list that they have.
+func (v *View) ReportOldProxies(processes []byte) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	v.report = &meshpb.Problems{List: v.report.GetList(), OldProxies: processes}
 	v.outgoing.Announce()
 }
 

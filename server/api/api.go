@@ -86,6 +86,9 @@ type Config struct {
 	Ask func(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error
 	// Discover fetches what hosts observe outside the mesh. If it is nil, all hosts are silent.
 	Discover func(context.Context, discovery.Query) (map[string]discovery.Response, error)
+	// OldProxies asks nodes for their old proxy processes, which close their sessions unless closeWithin is zero. It omits the nodes
+	// that don't respond. If it is nil, none does.
+	OldProxies func(ctx context.Context, nodes []string, closeWithin time.Duration) (map[string]client.HostProxies, error)
 	// OIDC is the identity provider for user logins, or nil.
 	OIDC *oidc.Provider
 	// Nomad lists the clusters that join rules can name for workload logins. It may be nil.

@@ -15,6 +15,7 @@ func (r route) hasDryRun() bool {
 
 	switch r.pattern {
 	case node + "/drain", node + "/leave", pattern(client.KindInstance) + "/drain", "/v1/held-nodes/release",
+		node + "/old-proxies/close", "/v1/old-proxies/close",
 		rollout + "/pause", rollout + "/resume", rollout + "/promote", rollout + "/undo", "/v1/drills/{namespace}/{name}",
 		peer + "/token", peer + "/join", pattern(client.KindGateway) + "/renew",
 		"/v1/tokens", "/v1/tokens/{accessor}", "/v1/tokens/{accessor}/rotate", "/v1/join-tokens", "/v1/join-tokens/{accessor}", "/v1/logout",

@@ -200,6 +200,19 @@ func (a *API) routes() []route {
 		{http.MethodPost, pattern(client.KindNode) + "/leave", acl.Write, acl.Node, one(node), a.leave, operation{
 			summary: "Remove the instances of an unreachable node", answer: client.Result{}, errors: conflicts, kind: node,
 		}},
+		{http.MethodGet, pattern(client.KindNode) + "/old-proxies", acl.Read, acl.Node, one(node), oldProxyHandler{a}.list, operation{
+			summary: "List the old proxy processes of a node", answer: client.OldProxies{}, errors: absent, kind: node, query: staleness,
+		}},
+		{http.MethodPost, pattern(client.KindNode) + "/old-proxies/close", acl.Write, acl.Node, one(node), oldProxyHandler{a}.closeSessions, operation{
+			summary: "Close the old proxy processes of a node", body: client.CloseOldProxiesRequest{}, answer: client.OldProxies{},
+			errors: absent, kind: node,
+		}},
+		{http.MethodGet, "/v1/old-proxies", acl.Read, acl.Node, some, oldProxyHandler{a}.list, operation{
+			summary: "List the old proxy processes of all nodes", answer: client.OldProxies{}, query: staleness,
+		}},
+		{http.MethodPost, "/v1/old-proxies/close", acl.Write, acl.Operator, nil, oldProxyHandler{a}.closeSessions, operation{
+			summary: "Close the old proxy processes of all nodes", body: client.CloseOldProxiesRequest{}, answer: client.OldProxies{},
+		}},
 		{http.MethodGet, pattern(client.KindInstance) + "/drain", acl.Read, acl.Instance, one(instance), drainReporter{a}.status, operation{
 			summary: "Get the drain status and open sessions of an instance", answer: client.DrainStatus{}, errors: absent, kind: instance,
 			query: []parameter{stale, maxStale},

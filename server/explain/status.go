@@ -32,7 +32,7 @@ func NodeStatus(s *state.Snapshot, node string) client.NodeStatus {
 		}
 		st.Problems = slices.Concat(st.Problems, clones(s, node, lease.Value, time.Now()))
 	} else {
-		st.Problems = nil // outdated
+		st.Problems, st.OldProxies = nil, nil // outdated
 	}
 	st.Problems = slices.Concat(st.Problems, addressProblems(s, node))
 	for range s.InstancesOn(node) {

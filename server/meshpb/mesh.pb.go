@@ -1479,12 +1479,13 @@ type Hello struct {
 	Session       string                 `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"` // made anew by every agent process
 	Version       string                 `protobuf:"bytes,2,opt,name=version,proto3" json:"version,omitempty"`
 	FeatureLevel  int32                  `protobuf:"varint,3,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
-	Address       string                 `protobuf:"bytes,4,opt,name=address,proto3" json:"address,omitempty"`       // where this node's mesh port is reached
-	Problems      []byte                 `protobuf:"bytes,5,opt,name=problems,proto3" json:"problems,omitempty"`     // as Problems.list
-	Proxy         string                 `protobuf:"bytes,6,opt,name=proxy,proto3" json:"proxy,omitempty"`           // as catalog.NodeStatus.Proxy
-	Compares      bool                   `protobuf:"varint,7,opt,name=compares,proto3" json:"compares,omitempty"`    // the agent compares Content, sets Applied.confirmed, and sends Resync
-	Pauses        bool                   `protobuf:"varint,8,opt,name=pauses,proto3" json:"pauses,omitempty"`        // the agent understands Pause
-	Datacenter    string                 `protobuf:"bytes,9,opt,name=datacenter,proto3" json:"datacenter,omitempty"` // as catalog.NodeStatus.Datacenter
+	Address       string                 `protobuf:"bytes,4,opt,name=address,proto3" json:"address,omitempty"`                          // where this node's mesh port is reached
+	Problems      []byte                 `protobuf:"bytes,5,opt,name=problems,proto3" json:"problems,omitempty"`                        // as Problems.list
+	Proxy         string                 `protobuf:"bytes,6,opt,name=proxy,proto3" json:"proxy,omitempty"`                              // as catalog.NodeStatus.Proxy
+	Compares      bool                   `protobuf:"varint,7,opt,name=compares,proto3" json:"compares,omitempty"`                       // the agent compares Content, sets Applied.confirmed, and sends Resync
+	Pauses        bool                   `protobuf:"varint,8,opt,name=pauses,proto3" json:"pauses,omitempty"`                           // the agent understands Pause
+	Datacenter    string                 `protobuf:"bytes,9,opt,name=datacenter,proto3" json:"datacenter,omitempty"`                    // as catalog.NodeStatus.Datacenter
+	OldProxies    []byte                 `protobuf:"bytes,10,opt,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"` // as Problems.old_proxies
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1580,6 +1581,13 @@ func (x *Hello) GetDatacenter() string {
 		return x.Datacenter
 	}
 	return ""
+}
+
+func (x *Hello) GetOldProxies() []byte {
+	if x != nil {
+		return x.OldProxies
+	}
+	return nil
 }
 
 // Resync asks for all topics again: the agent has dropped a batch, or its digest differs
@@ -1936,7 +1944,8 @@ func (x *Match) GetBuckets() []byte {
 //	gateway       ns/service   -            spec, issuers, and under other/NS/SERVICE/ the items of
 //	                                        upstream for each service that the gateway reaches
 //	peers         -            -            PEER: peers.Route, plus "returning": {NODE: "host:port"}, the
-//	                                        local mesh gateways to probe in the same way
+//	                                        local mesh gateways to probe in the same way. It is {} for an
+//	                                        unpaired peer.
 //	import        peer:ns/svc  ns/service   service, denied, import: peers.Service. Upstream and
 //	                                        gateway have them under peer/PEER/NS/SERVICE/.
 //	exports       ns/service   -            NS/SERVICE: peers.Reach, for that mesh gateway
@@ -2098,10 +2107,13 @@ func (x *Applied) GetMismatch() string {
 	return ""
 }
 
-// Problems replaces what the host was said to have broken.
+// Problems replaces the agent's last report on its host.
 type Problems struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	List          []byte                 `protobuf:"bytes,1,opt,name=list,proto3" json:"list,omitempty"` // JSON of a list of catalog.Problem
+	state protoimpl.MessageState `protogen:"open.v1"`
+	List  []byte                 `protobuf:"bytes,1,opt,name=list,proto3" json:"list,omitempty"` // JSON of a list of catalog.Problem
+	// JSON of a list of catalog.OldProxy, without sessions. It is null while an agent that has
+	// just started can't know yet, and empty from agents up to 0.6.0.
+	OldProxies    []byte `protobuf:"bytes,2,opt,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2139,6 +2151,13 @@ func (*Problems) Descriptor() ([]byte, []int) {
 func (x *Problems) GetList() []byte {
 	if x != nil {
 		return x.List
+	}
+	return nil
+}
+
+func (x *Problems) GetOldProxies() []byte {
+	if x != nil {
+		return x.OldProxies
 	}
 	return nil
 }
@@ -2772,7 +2791,7 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\bproblems\x18\x05 \x01(\v2\x12.meshd.v1.ProblemsH\x00R\bproblems\x12*\n" +
 	"\x06resync\x18\x06 \x01(\v2\x10.meshd.v1.ResyncH\x00R\x06resync\x12*\n" +
 	"\x06probes\x18\a \x01(\v2\x10.meshd.v1.ProbesH\x00R\x06probesB\t\n" +
-	"\amessage\"\x80\x02\n" +
+	"\amessage\"\xa1\x02\n" +
 	"\x05Hello\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\tR\aversion\x12#\n" +
@@ -2784,7 +2803,10 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\x06pauses\x18\b \x01(\bR\x06pauses\x12\x1e\n" +
 	"\n" +
 	"datacenter\x18\t \x01(\tR\n" +
-	"datacenter\"0\n" +
+	"datacenter\x12\x1f\n" +
+	"\vold_proxies\x18\n" +
+	" \x01(\fR\n" +
+	"oldProxies\"0\n" +
 	"\x06Resync\x12&\n" +
 	"\x04held\x18\x01 \x01(\v2\x12.meshd.v1.PositionR\x04held\"E\n" +
 	"\aContent\x12\"\n" +
@@ -2816,9 +2838,11 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\x10refused_position\x18\x04 \x01(\v2\x12.meshd.v1.PositionR\x0frefusedPosition\x12\x16\n" +
 	"\x06closed\x18\x05 \x01(\x04R\x06closed\x120\n" +
 	"\tconfirmed\x18\x06 \x01(\v2\x12.meshd.v1.PositionR\tconfirmed\x12\x1a\n" +
-	"\bmismatch\x18\a \x01(\tR\bmismatch\"\x1e\n" +
+	"\bmismatch\x18\a \x01(\tR\bmismatch\"?\n" +
 	"\bProblems\x12\x12\n" +
-	"\x04list\x18\x01 \x01(\fR\x04list\"\xc3\x01\n" +
+	"\x04list\x18\x01 \x01(\fR\x04list\x12\x1f\n" +
+	"\vold_proxies\x18\x02 \x01(\fR\n" +
+	"oldProxies\"\xc3\x01\n" +
 	"\fSyncResponse\x12-\n" +
 	"\awelcome\x18\x01 \x01(\v2\x11.meshd.v1.WelcomeH\x00R\awelcome\x12'\n" +
 	"\x05batch\x18\x02 \x01(\v2\x0f.meshd.v1.BatchH\x00R\x05batch\x12'\n" +

@@ -57,8 +57,8 @@ type claimant struct {
 	caller  caller
 	hello   *meshpb.Hello
 	address string // remote address
-	// problems is the agent's report on its host, in the form of Problems.list.
-	problems []byte
+	// report is the agent's report on its host.
+	report *meshpb.Problems
 	// from is the session that loses the lease to this one, or "" if there is none. before is what the new lease records about that
 	// session. If always is set, the lease may be taken from any session.
 	from, before string
@@ -71,7 +71,7 @@ type claimant struct {
 
 // claimLease decides whether an agent may have the lease of its node.
 func (s *leaseGuard) claimLease(ctx context.Context, c caller, hello *meshpb.Hello) (claimant, error) {
-	who := claimant{caller: c, hello: hello, address: remoteIP(ctx), problems: hello.GetProblems()}
+	who := claimant{caller: c, hello: hello, address: remoteIP(ctx), report: reportOf(hello)}
 	who.moving = len(metadata.ValueFromIncomingContext(ctx, meshpb.MoveHeader)) > 0
 	rec, held := state.Leases.Get(s.state.Snapshot(), c.node)
 	lease := rec.Value

@@ -74,7 +74,7 @@ func (l *leases) recordDeferred(ctx context.Context, f *fleet, failed func(*stre
 			if before := st.lease.Load(); before.deferred != nil && round.Err() == nil {
 				group.Go(func() error {
 					who := *before.deferred
-					who.problems = *st.problems.Load()
+					who.report = st.report.Load()
 					granted, err := l.record(ctx, st.admitted, who)
 					switch {
 					case errors.Is(err, store.ErrDiskFull):

@@ -66,6 +66,7 @@ func (s *registrar) shutDown(ctx context.Context, node string, holds func(state.
 		state.Leases.Delete(tx, node)
 		status, _ := state.NodeStatuses.Get(tx, node)
 		status.Value.ShutDown, status.Value.Problems = time.Now().UTC(), nil
+		status.Value.OldProxies = nil
 		return state.NodeStatuses.Put(tx, node, status.Value)
 	})
 	if err != nil {

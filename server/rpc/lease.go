@@ -69,7 +69,7 @@ type grant struct {
 func (l *leases) record(ctx context.Context, admit func(state.Reader) error, who claimant) (grant, error) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
-	node, hello, problems := who.caller.node, who.hello, readProblems(who.problems)
+	node, hello, problems := who.caller.node, who.hello, readProblems(who.report.GetList())
 	l.beat(node)
 	var lease catalog.Lease
 	at, err := l.state.Update(ctx, func(tx *state.Tx) error {
@@ -88,6 +88,7 @@ func (l *leases) record(ctx context.Context, admit func(state.Reader) error, who
 			return fmt.Errorf("lease of node %s: %w", node, err)
 		}
 		status, _ := state.NodeStatuses.Get(tx, node)
+		status.Value = withOldProxies(assumeOldProxy(status.Value, hello), who.report.GetOldProxies())
 		status.Value.Address, status.Value.ShutDown = hello.GetAddress(), time.Time{}
 		status.Value.Version = hello.GetVersion()
 		status.Value.FeatureLevel = int(hello.GetFeatureLevel())

@@ -99,7 +99,7 @@ func (s *leaseGuard) checkStream(st *stream, at *state.Snapshot) (claim bool) {
 
 // rewriteLease writes the lease of a stream that predates the state's generation.
 func (s *leaseGuard) rewriteLease(ctx context.Context, st *stream) {
-	who := claimant{caller: st.caller, hello: st.hello, address: st.source, problems: *st.problems.Load(), always: true}
+	who := claimant{caller: st.caller, hello: st.hello, address: st.source, report: st.report.Load(), always: true}
 
 	granted, err := s.leases.connect(ctx, st.admitted, who)
 	if err != nil {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
 )
@@ -25,7 +26,7 @@ const (
 	// maxReport is the size limit for a report's JSON.
 	maxReport = 64 << 10
 	// reportBytes is an upper bound on the size of a node's status.
-	reportBytes = 20 << 10
+	reportBytes = 23 << 10
 )
 
 // problemReports buffers agents' reports of host problems until they are written. Only each node's latest report is kept.
@@ -39,18 +40,23 @@ type problemReports struct {
 }
 
 type problemReport struct {
-	session  string
-	problems []byte
+	session string
+	host    *meshpb.Problems
+}
+
+// reportOf returns the report that an agent's Hello includes.
+func reportOf(hello *meshpb.Hello) *meshpb.Problems {
+	return &meshpb.Problems{List: hello.GetProblems(), OldProxies: hello.GetOldProxies()}
 }
 
 func newProblemReports(st *state.State, log *slog.Logger) *problemReports {
 	return &problemReports{state: st, log: log, newest: map[string]problemReport{}, some: make(chan struct{}, 1)}
 }
 
-func (r *problemReports) add(node, session string, problems []byte) {
+func (r *problemReports) add(node, session string, host *meshpb.Problems) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.newest[node] = problemReport{session, problems}
+	r.newest[node] = problemReport{session, host}
 	r.wake()
 }
 
@@ -124,13 +130,13 @@ func (r *problemReports) writeProblems(ctx context.Context, all map[string]probl
 				if !held || !known || status.Err != nil || lease.Value.Session != report.session {
 					continue
 				}
-				problems := readProblems(report.problems)
-				if slices.Equal(problems, status.Value.Problems) {
+				next := withOldProxies(status.Value, report.host.GetOldProxies())
+				next.Problems = readProblems(report.host.GetList())
+				if slices.Equal(next.Problems, status.Value.Problems) && slices.Equal(next.OldProxies, status.Value.OldProxies) {
 					continue
 				}
 
-				status.Value.Problems = problems
-				if err := state.NodeStatuses.Put(tx, node, status.Value); err != nil {
+				if err := state.NodeStatuses.Put(tx, node, next); err != nil {
 					return fmt.Errorf("status of node %s: %w", node, err)
 				}
 			}

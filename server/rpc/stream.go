@@ -24,8 +24,8 @@ type stream struct {
 
 	// heard is when the agent last sent a message.
 	heard atomic.Pointer[time.Time]
-	// problems is the agent's last report on its host.
-	problems atomic.Pointer[[]byte]
+	// report is the agent's last report on its host.
+	report atomic.Pointer[meshpb.Problems]
 	// probes is the agent's last report on the quarantined nodes that it calls, or nil.
 	probes atomic.Pointer[meshpb.Probes]
 	// lease is the latest grant.
@@ -43,10 +43,10 @@ type stream struct {
 
 func newStream(c caller, hello *meshpb.Hello, admitted func(state.Reader) error) *stream {
 	subscriber := topic.NewSubscriber(c.node, hello.GetCompares(), admitted)
-	now, problems := time.Now(), hello.GetProblems()
+	now := time.Now()
 	st := &stream{caller: c, hello: hello, opened: now, admitted: admitted, subscriber: subscriber, agreement: subscriber.Agreement(), done: make(chan struct{})}
 	st.heard.Store(&now)
-	st.problems.Store(&problems)
+	st.report.Store(reportOf(hello))
 	return st
 }
 

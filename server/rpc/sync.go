@@ -165,9 +165,8 @@ func (s *Server) handle(st *stream, m *meshpb.SyncRequest) error {
 		st.agreement.Request(fromWire(m.Resync.GetHeld()))
 		st.subscriber.Wake()
 	case *meshpb.SyncRequest_Problems:
-		problems := m.Problems.GetList()
-		st.problems.Store(&problems)
-		s.reports.add(st.caller.node, st.hello.GetSession(), problems)
+		st.report.Store(m.Problems)
+		s.reports.add(st.caller.node, st.hello.GetSession(), m.Problems)
 	case *meshpb.SyncRequest_Probes:
 		st.probes.Store(m.Probes)
 		s.sightings.record(s.state.Snapshot(), st.caller.node, m.Probes.GetReachable())

@@ -56,7 +56,7 @@ type CADrill struct {
 // The CA's tables. Their kinds sort after "cluster", so a restore already knows which cluster they belong to.
 var (
 	// Trusts replaces Authorities once a cluster has more than its initial built-in CA.
-	Trusts = atLevel(singleton[rotation.Trust]("trust"), CALevel)
+	Trusts = revoking(atLevel(singleton[rotation.Trust]("trust"), CALevel))
 	// NodeAnswers and ServerAnswers record each member's progress on a rotation step, by name.
 	NodeAnswers   = byName[rotation.Answer]("trust-node")
 	ServerAnswers = byName[rotation.Answer]("trust-server")
@@ -67,11 +67,17 @@ var (
 	// Leaves records the certificates issued to hosts, until some time after they expire.
 	Leaves = byLeaf[Leaf]("leaf")
 	// Revocations are kept as long as the leaves that they revoke. A node's revocation is kept until another host is admitted under its name.
-	Revocations = atLevel(byLeaf[Revocation]("revocation"), CALevel)
+	Revocations = revoking(atLevel(byLeaf[Revocation]("revocation"), CALevel))
 )
 
 func singleton[V any](kind Kind) Table[Singleton, V] {
 	return newTable(table[Singleton, V]{kind: kind, encode: encodeSingleton, decode: decodeSingleton, read: lenient[Singleton, V]})
+}
+
+// revoking marks a table whose writes can revoke certificates.
+func revoking[K comparable, V any](t Table[K, V]) Table[K, V] {
+	tableImpl(t).revokes = true
+	return t
 }
 
 func atLevel[K comparable, V any](t Table[K, V], level int) Table[K, V] {

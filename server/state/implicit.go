@@ -37,7 +37,7 @@ func (s *Snapshot) ServerBelow(level int) string {
 	return ""
 }
 
-// MemberBelow returns "server NAME" or "node NAME" for a member that doesn't support a feature level, or "" if all do.
+// MemberBelow describes a server, a node or a proxy process that doesn't support a feature level, or "" if all do.
 func (s *Snapshot) MemberBelow(level int) string {
 	if behind := s.membersBelow(level); len(behind) > 0 {
 		return behind[0]

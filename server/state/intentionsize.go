@@ -140,7 +140,7 @@ func onlyAddsDenies(before, after intentions.Intention) bool {
 func servicesOnOlderHosts(s *Snapshot) []catalog.Name {
 	services := map[catalog.Name]bool{}
 	for node, status := range NodeStatuses.All(s) {
-		if status.Value.FeatureLevel >= largePolicyLevel {
+		if status.Value.LowestLevel() >= largePolicyLevel {
 			continue
 		}
 		for key := range s.InstancesOn(node) {

@@ -25,8 +25,8 @@ func nodeLevel(n catalog.Node) int {
 }
 
 // needLevel raises the cluster's feature level to the level that a write needs, if every member supports it. The level is raised only on
-// demand, so that an upgrade can be rolled back until a new feature is used.
-func (tx *Tx) needLevel(need int, what string) error {
+// demand, so that an upgrade can be rolled back until a new feature is used. Old proxy processes don't hold back a write that revokes.
+func (tx *Tx) needLevel(need int, what string, revokes bool) error {
 	if need <= tx.base.FeatureLevel() {
 		return nil
 	}
@@ -34,12 +34,17 @@ func (tx *Tx) needLevel(need int, what string) error {
 	if cluster.Value.FeatureLevel >= need {
 		return nil // raised by an earlier write in this transaction
 	}
-	behind := tx.base.membersBelow(need)
+	behind := tx.base.programsBelow(need)
 	if !ok || cluster.Err != nil || need > catalog.FeatureLevel {
 		behind = []string{"the servers"}
 	}
 	if err := requireUpgraded(behind, need, what); err != nil {
 		return err
+	}
+	if !revokes {
+		if err := tx.needProxies(need, what); err != nil {
+			return err
+		}
 	}
 	cluster.Value.FeatureLevel = need
 	return Clusters.Put(tx, Singleton{}, cluster.Value)
@@ -60,11 +65,18 @@ func requireUpgraded(behind []string, need int, what string) error {
 		return nil
 	}
 
-	if most := 5; len(behind) > most {
-		behind = append(behind[:most], fmt.Sprintf("%d more", len(behind)-most))
+	return fmt.Errorf("%w: %s needs feature level %d: first upgrade or remove %s", ErrFeatureLevel, what, need, abbreviate(behind))
+}
+
+// abbreviate joins the first few names, and counts the rest.
+func abbreviate(names []string) string {
+	const most = 5
+
+	if len(names) <= most {
+		return strings.Join(names, ", ")
 	}
 
-	return fmt.Errorf("%w: %s needs feature level %d: first upgrade or remove %s", ErrFeatureLevel, what, need, strings.Join(behind, ", "))
+	return fmt.Sprintf("%s, %d more", strings.Join(names[:most], ", "), len(names)-most)
 }
 
 // serversBelow returns the servers that don't support a feature level, except those that were removed.
@@ -77,8 +89,13 @@ func (s *Snapshot) serversBelow(level int) (names []string) {
 	return names
 }
 
-// membersBelow returns the servers and nodes that don't support a feature level, except those that have left.
+// membersBelow describes the servers, agents and proxy processes that don't support a feature level, except those that have left.
 func (s *Snapshot) membersBelow(level int) []string {
+	return append(s.programsBelow(level), s.proxiesBelow(level).obstacles()...)
+}
+
+// programsBelow returns the servers, and the nodes whose agents don't support a feature level, except those that have left.
+func (s *Snapshot) programsBelow(level int) []string {
 	names := s.serversBelow(level)
 	for name, node := range NodeStatuses.All(s) {
 		if _, member := Leases.Get(s, name); member && node.Value.FeatureLevel < level {

@@ -27,9 +27,11 @@ var recordRelease = flag.Bool("record-release", false, "rewrite "+schemaFile+"; 
 // advisoryFields lists the new fields that need no feature level, each with the reason that a released
 // server can safely ignore or drop it. A field that affects access or routing never belongs here.
 var advisoryFields = map[string]string{
-	"node-status.datacenter":           "only meshctl check reads it",
-	"forgotten-node.status.datacenter": "never set",
-	"pairing.site.feature_level":       "only meshctl check reads it",
+	"node-status.datacenter":            "only meshctl check reads it",
+	"forgotten-node.status.datacenter":  "never set",
+	"node-status.old_proxies":           "agents report it again, and an older server blocks newer levels itself",
+	"forgotten-node.status.old_proxies": "never set",
+	"pairing.site.feature_level":        "only meshctl check reads it",
 }
 
 // undoRecords lists the new tables and fields that, with everything in them, only let an operator readmit a host. They need no feature
@@ -165,7 +167,7 @@ func (r schemaRules) check(fields []storedField) map[string]violation {
 		case slices.Contains(r.released, field.path):
 		case !field.optional && slices.Contains(r.released, field.parent):
 			violations[field.path] = alwaysWritten
-		case r.advisory[field.path] != "" || needsNoLevel(field.path):
+		case r.advisory[field.path] != "" || r.advisory[field.parent] != "" || needsNoLevel(field.path):
 			if field.strict {
 				violations[field.path] = notIgnorable
 			}

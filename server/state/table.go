@@ -116,6 +116,8 @@ type table[K comparable, V any] struct {
 	// serversOnly means that a write needs servers that support the level, but doesn't raise the cluster's level. It is for records that
 	// agents never see, and that a downgraded server can safely ignore.
 	serversOnly bool
+	// revokes means that writes don't wait for old proxy processes to support their level.
+	revokes bool
 	// also returns additional index keys that point to the record. It may be nil.
 	also func(K, V) []string
 	// hasQuota gives the table the default quota, unless tableQuotas lists its own.
@@ -237,7 +239,7 @@ func (t *table[K, V]) allowLevel(tx *Tx, key K, value V) error {
 		return tx.needServers(t.level(value), what)
 	}
 
-	return tx.needLevel(t.level(value), what)
+	return tx.needLevel(t.level(value), what, t.revokes)
 }
 
 func (t *table[K, V]) minLevel() int {

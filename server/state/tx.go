@@ -25,6 +25,8 @@ type Tx struct {
 	by   Author // see Sign
 	at   time.Time
 	note string
+
+	postponed *error // not nil during Batch
 }
 
 // tableWrites indexes the writes to one table, so that each of thousands of writes needn't scan all the others.

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/agent/localapi"
+	"github.com/meshd/meshd/agent/oldproxy"
 	"github.com/meshd/meshd/agent/problems"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
@@ -38,6 +39,7 @@ func hostReport(ctx context.Context, host cli.Agent) (report, error) {
 	r.Caveat = new(client.NoEvidence("a local check does not include alerts → meshctl alerts"))
 	r.servers(st)
 	r.proxies(st)
+	r.warnOfUpgrade(st.Node, oldproxy.Describe(st.Proxies, st.Version), "meshctl proxy close-old --local")
 	r.leaves(st)
 	r.services(st)
 	for _, l := range st.Listeners {

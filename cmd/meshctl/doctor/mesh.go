@@ -279,6 +279,7 @@ func (r *report) node(i client.Item) error {
 		return err
 	}
 	r.found(diagnosis.Node(i.Name, n, time.Now()))
+	r.warnOfUpgrade(i.Name, n.OldProxies, shell.Command("meshctl proxy close-old --node %s", i.Name))
 	return nil
 }
 

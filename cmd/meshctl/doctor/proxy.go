@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/agent/localapi"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/server/client"
@@ -22,7 +23,7 @@ import (
 func ProxyCommand(a *cli.App) *cobra.Command {
 	return cli.Group(&cobra.Command{
 		Use: "proxy", Short: "Inspect and restart proxies",
-	}, statusCommand(a), restartCommand(a))
+	}, statusCommand(a), restartCommand(a), closeOldCommand(a))
 }
 
 func statusCommand(a *cli.App) *cobra.Command {
@@ -40,6 +41,9 @@ that proxy. STATE is "ok" or one of these values:
                 "meshctl check" to see the cause.
   behind        The proxy has applied none of its pending changes for 5 seconds.
   unreachable   The proxy's agent is not connected.
+
+OLD PROXIES lists the processes that still carry sessions from before a restart or
+an upgrade. To end them, use "meshctl proxy close-old".
 
 The exit code is 3 if any proxy rejected its configuration or is out of sync.
 
@@ -61,15 +65,27 @@ and the time until those are closed.`,
 	return cli.Reads(c)
 }
 
+// proxyRow is a proxy's status, with the old processes of its host.
+type proxyRow struct {
+	client.ProxyStatus
+
+	OldProxies []catalog.OldProxy `json:"old_proxies,omitempty"`
+}
+
 // showProxies shows the status that proxies have reported to the servers.
 func showProxies(ctx context.Context, a *cli.App, watch bool) error {
 	api, err := a.QueryClient()
 	if err != nil {
 		return err
 	}
-	proxies, err := cli.ShowList(ctx, a, watch, func() ([]client.ProxyStatus, cli.Table, error) {
+	proxies, err := cli.ShowList(ctx, a, watch, func() ([]proxyRow, cli.Table, error) {
 		st, err := api.Status(ctx)
-		t := cli.Table{Columns: []string{"NODE", "PROXY", "STATE", "PLAN", "CLOSED", "REFUSED BECAUSE"}}
+		if err != nil {
+			return nil, cli.Table{}, err
+		}
+
+		old, rows := OldProxiesByNode(ctx, a, api), []proxyRow{}
+		t := cli.Table{Columns: []string{"NODE", "PROXY", "STATE", "PLAN", "CLOSED", "REFUSED BECAUSE", "OLD PROXIES"}}
 		for _, p := range st.Proxies {
 			state := "ok"
 			switch {
@@ -84,11 +100,13 @@ func showProxies(ctx context.Context, a *cli.App, watch bool) error {
 			case !p.Connected:
 				state = "out of touch" // scripts parse this value in CSV
 			}
-			t.Add("proxy/"+p.Node+"/"+p.Proxy, p.Node, p.Proxy, state, strconv.FormatUint(p.Position.Revision, 10), strconv.FormatUint(p.Closed, 10), p.Refused)
+			t.Add("proxy/"+p.Node+"/"+p.Proxy, p.Node, p.Proxy, state, strconv.FormatUint(p.Position.Revision, 10), strconv.FormatUint(p.Closed, 10), p.Refused,
+				SummarizeOldProxies(old[p.Node]))
+			rows = append(rows, proxyRow{p, old[p.Node]})
 		}
-		return st.Proxies, t, err
+		return rows, t, nil
 	})
-	return cli.Verdict(!slices.ContainsFunc(proxies, func(p client.ProxyStatus) bool { return p.Refused != "" || p.Mismatch != "" }), err)
+	return cli.Verdict(!slices.ContainsFunc(proxies, func(p proxyRow) bool { return p.Refused != "" || p.Mismatch != "" }), err)
 }
 
 // showProcesses shows the processes of this host's proxies.

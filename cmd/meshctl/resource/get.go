@@ -115,8 +115,8 @@ version is the value of the "version" metadata key.`,
 	},
 	client.KindNode: {
 		"List and manage nodes",
-		`List nodes, or show one node. Problems that a host reports are listed below the
-table.
+		`List nodes, or show one node. Problems that a host reports, and its old proxy
+processes, are listed below the table.
 
 For maintenance, use "meshctl drain" and "meshctl undrain". To take a host out of
 the mesh permanently, use "meshctl nodes remove".`,
@@ -182,7 +182,7 @@ func (l getFlags) get(ctx context.Context, a *cli.App, kind client.Kind, names [
 			if err != nil {
 				return err
 			}
-			return showItems(a, kind, []client.Item{item})
+			return showItems(a, kind, addSessionCounts(ctx, a, api, []client.Item{item}))
 		}
 		sel, keep = selectionOf(ref)
 	}
@@ -200,7 +200,7 @@ func (l getFlags) get(ctx context.Context, a *cli.App, kind client.Kind, names [
 	if kind == client.KindService && a.Human() {
 		items = append(items, importedServices(ctx, api, sel)...)
 	}
-	return showItems(a, kind, items)
+	return showItems(a, kind, addSessionCounts(ctx, a, api, items))
 }
 
 // notFound returns an error that distinguishes a service without instances from one that doesn't exist.
@@ -273,6 +273,7 @@ func showItems(a *cli.App, kind client.Kind, items []client.Item) error {
 		return err
 	}
 	noteProblems(a, kind, items)
+	noteOldProxies(a, items)
 	return nil
 }
 

@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/cmd/meshctl/doctor"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/internal/availability"
 	"github.com/meshd/meshd/server/client"
@@ -28,7 +29,7 @@ var views = map[client.Kind]view{
 	client.KindFederation: {[]string{"TRUST DOMAIN", "PROFILE", "ROOTS", "JWT KEYS", "UPDATED", "ERROR", "URL"}, 6, rowOf(federationRow)},
 
 	client.KindNamespace: {[]string{"NAME", "OBSERVED UNTIL", "REASON"}, 1, rowOf(namespaceRow)},
-	client.KindNode:      {[]string{"NAME", "STATE", "SINCE", "INSTANCES", "ADDRESS", "MAY RUN", "VERSION"}, 6, rowOf(nodeRow)},
+	client.KindNode:      {[]string{"NAME", "STATE", "SINCE", "INSTANCES", "ADDRESS", "MAY RUN", "VERSION", "OLD PROXIES"}, 6, rowOf(nodeRow)},
 	client.KindService:   {[]string{"NAME", "PORTS", "HEALTHY", "INSTANCES", "STALE"}, 0, rowOf(serviceRow)},
 	client.KindInstance:  {[]string{"SERVICE", "NODE", "ID", "HEALTH", "ADDRESS", "WEIGHT", "ZONE", "PORTS", "EXTERNAL", "TAGS", "CHECKS", "VERSION", "META"}, 5, rowOf(instanceRow)},
 	client.KindIntention: {[]string{"SOURCE", "DESTINATION", "DECISION", "EXPIRES", "REASON", "REVISION"}, 5, rowOf(intentionRow)},
@@ -92,7 +93,10 @@ func nodeRow(a *cli.App, i client.Item, spec catalog.Node, st client.NodeStatus)
 	if st.Drain {
 		st.State += ", drained"
 	}
-	return []string{i.Name, st.State, a.Age(st.Since), strconv.Itoa(st.Instances), st.Address, strings.Join(spec.Services, ","), st.Version}
+	return []string{
+		i.Name, st.State, a.Age(st.Since), strconv.Itoa(st.Instances), st.Address, strings.Join(spec.Services, ","), st.Version,
+		doctor.SummarizeOldProxies(st.OldProxies),
+	}
 }
 
 func serviceRow(a *cli.App, i client.Item, spec catalog.Service, st client.ServiceStatus) []string {

@@ -70,6 +70,9 @@ func (s *Querier) ServeAsk(ctx context.Context, query []byte, emit func(answer [
 	if q.Want == flow.Direct {
 		return s.serveDiscover(ctx, q, emit)
 	}
+	if q.Want == flow.OldProxies {
+		return s.serveOldProxies(ctx, q, emit)
+	}
 	if q.Want == flow.Memory {
 		return s.serveRecall(ctx, q, emit)
 	}

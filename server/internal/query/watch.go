@@ -82,6 +82,8 @@ type pendingQuery struct {
 	recollection *recollection
 	// direct collects the responses to flow.Direct.
 	direct *directReports
+	// oldProxies collects the responses to flow.OldProxies.
+	oldProxies *oldProxyReports
 	// Watchers in pending haven't finished responding, and those in starting haven't started.
 	asked, pending, starting map[*watcher]struct{}
 	problems                 map[string]string // by node
@@ -451,6 +453,9 @@ func (s *Querier) receiveAnswers(w *watcher, wire meshpb.Mesh_WatchServer, admit
 		}
 		if a.direct != nil {
 			a.direct.receive(w, &piece)
+		}
+		if a.oldProxies != nil {
+			a.oldProxies.receive(w.node, &piece)
 		}
 		if a.recollection != nil {
 			s.recollect(snapshot, w.node, a, &piece)

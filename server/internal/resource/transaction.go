@@ -43,7 +43,7 @@ func (r *Registry) Transact(ctx context.Context, c Caller, note string, dry bool
 	pos, err := r.cfg.State.UpdateAtAnySize(ctx, func(tx *state.Tx) error {
 		tx.Sign(author, now, note)
 		t = &Transaction{registry: r, caller: c, tx: tx, result: client.Result{DryRun: dry || state.IsDryRun(ctx), Changes: []client.Change{}, Position: tx.Snapshot().Position()}}
-		if err := fn(t); err != nil {
+		if err := tx.Batch(func() error { return fn(t) }); err != nil {
 			return err
 		}
 		t.names = dangling.After(tx, t.result.Changes, r.cfg.TrustDomain, c.Who)

@@ -15,8 +15,20 @@ export type Host = Item<
     forget_after?: string;
     certificate_expired?: string;
     problems?: { severity: string; text: string }[];
+    old_proxies?: OldProxy[];
   }
 >;
+
+/** A proxy process that has outlived a restart or an upgrade. Only a live query has its sessions. */
+export interface OldProxy {
+  pid: number;
+  version: string;
+  active?: boolean;
+  since?: string;
+  until?: string;
+  closes_at?: string;
+  sessions?: number;
+}
 
 export interface Server {
   name: string;

@@ -12,3 +12,4 @@ mesh_node_forget_after: ""
 mesh_join_token: ""
 mesh_check: true
 mesh_check_timeout: 1m
+mesh_close_old_proxies_within: ""

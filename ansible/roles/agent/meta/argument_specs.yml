@@ -71,6 +71,12 @@ argument_specs:
         type: str
         default: 1m
         description: How long to wait for the host's local checks to pass.
+      mesh_close_old_proxies_within:
+        type: str
+        default: ""
+        description:
+          - A duration, such as C(2m), over which old proxy processes close their sessions. The role then waits until they have exited.
+          - Set it for a security release. By default, sessions stay in the old processes until they end, and the role doesn't wait for them.
       mesh_package:
         type: str
         default: ""

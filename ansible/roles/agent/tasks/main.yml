@@ -228,6 +228,13 @@
       changed_when: false
       when: mesh_check | bool
 
+    - name: Close the sessions of old proxy processes
+      ansible.builtin.command:
+        argv: [meshctl, proxy, close-old, --local, --wait, --within, "{{ mesh_close_old_proxies_within }}", --output, csv]
+      register: mesh__closed
+      changed_when: mesh__closed.stdout_lines | length > 1 # a header, and one line for each process
+      when: mesh_close_old_proxies_within | length > 0
+
   always:
     - name: Remove any leftover join token # the agent deletes it after a successful join
       ansible.builtin.file:

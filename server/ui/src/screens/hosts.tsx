@@ -7,6 +7,7 @@ import type { Instance } from "../model";
 import { HostLink, Leaves, Requires, Status, Tags } from "../parts/admin";
 import { Ago, EdgeLink, Filter, Heading, Loaded, Panel, Rank, ServiceLink, Stat, Table } from "../parts/basics";
 import { CopyAs } from "../parts/copy";
+import { OldProxies, oldProxiesByHost, summarizeOldProxies } from "../parts/oldproxies";
 import { useQuery } from "../query";
 import { item, list, named, path, serviceOf } from "../read";
 import { useParams } from "../route";
@@ -31,6 +32,7 @@ function HostList() {
   const { q = "" } = useParams();
   const query = useQuery(5, list<Host>, "nodes");
   const quarantined = useQuery(10, quarantinedHosts).data;
+  const oldProxies = useQuery(10, oldProxiesByHost).data;
   const hosts = (query.data ?? []).map((host) => ({ ...host, state: hostState(host, quarantined) }));
   type Row = (typeof hosts)[number];
   const severity = (h: Row) => ["fail", "warn", "ok", "idle"].indexOf(h.state[0]);
@@ -101,6 +103,7 @@ function HostList() {
                   <td class="cut">{h.status.version || none}</td>
                   <td class="notes">
                     <Tags of={labelsOf(h)} />
+                    {h.status.old_proxies && <p class="quiet small">{summarizeOldProxies(oldProxies?.[key] ?? h.status.old_proxies)}</p>}
                     <p class="warn small">{h.status.problems?.[0]?.text}</p>
                   </td>
                   <td class="n">{h.status.instances}</td>
@@ -168,6 +171,7 @@ function HostDetails({ host }: { host: Host }) {
           <Panel title="Open sessions">
             <Loaded query={drain}>{(data) => <Sessions {...data} />}</Loaded>
           </Panel>
+          {status.old_proxies && <OldProxies node={name} />}
         </div>
         <Panel title="Details">
           <dl class="pad properties">
