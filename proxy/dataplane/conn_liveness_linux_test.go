@@ -69,6 +69,10 @@ func TestSessionInAnOutage(t *testing.T) {
 		"node recreated at another address": {func(m *mesh) {
 			m.a.plan.Clusters[0].Endpoints[0].Address = "127.0.0.2:1"
 		}, 1},
+		"stale node, in an old process": {func(m *mesh) {
+			m.a.plane.StopAccepting()
+			m.a.plan.Clusters[0].Endpoints[0].Tier = 1
+		}, 1},
 		"stale node":   {func(m *mesh) { m.a.plan.Clusters[0].Endpoints[0].Tier = 1 }, 1},
 		"removed node": {func(m *mesh) { m.a.plan.Clusters[0].Endpoints = nil }, 1},
 		"configured":   {func(m *mesh) { m.a.plan.Limits.UnreachableTimeout = catalog.Duration(5 * time.Minute) }, 1},
