@@ -44,12 +44,12 @@ func startWatchdog(report func()) (done func()) {
 const probeLevel = 4
 
 // probeProxies calls Config.Ask and records whether a proxy fails to respond. Older proxies are
-// exempt, because they may not support the query.
+// exempt, because they may not support the query. So are hung old processes, which the feed ends.
 func (r *Reporter) probeProxies(ctx context.Context, q flow.Query) (answers []flow.Answer, err error) {
 	asked := time.Now()
 	for range silentQueries {
 		owed := len(slices.DeleteFunc(r.cfg.Proxies.Status(), func(p feed.ProxyStatus) bool {
-			return p.FeatureLevel < probeLevel || p.Program != "" || p.Disconnected
+			return p.FeatureLevel < probeLevel || p.Program != "" || p.Unresponsive
 		}))
 		if answers, err = r.cfg.Ask(ctx, q); err != nil {
 			return nil, err

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy/flow"
 )
@@ -246,7 +247,7 @@ func (s *Server) OldProcessProblems() []catalog.Problem {
 				cause = p.killErr.Error()
 			}
 
-			problems = append(problems, p.problem("old-process-stuck", catalog.SeverityError,
+			problems = append(problems, p.problem(causes.ProxyHung, catalog.SeverityError,
 				"may be keeping denied sessions open, and the agent cannot kill it: "+cause+"; kill it, or stop and start mesh-proxy"))
 		}
 	}

@@ -121,7 +121,7 @@ func (s *Server) disconnectedStatus() []ProxyStatus {
 	for _, p := range s.processes {
 		if p.session == nil && s.isOld(p) {
 			status := p.lastStatus
-			status.State, status.Disconnected = Draining, true
+			status.State, status.Disconnected, status.Unresponsive = Draining, true, true
 			status.Wanted, status.Origin = s.want(status.Proxy).position, Origin{}
 			status.Problems = nil
 			all = append(all, status)

@@ -128,6 +128,8 @@ type ProxyStatus struct {
 	Program string `json:"program,omitempty"`
 	// Disconnected is set for an old process that is running, but receives no plans. The other fields are from its last report.
 	Disconnected bool `json:"disconnected,omitempty"`
+	// Unresponsive is set for an old process that the server will kill unless it recovers.
+	Unresponsive bool `json:"-"`
 	// Current is set if the process runs the latest plan. Positions can't show that, because a host-local change doesn't advance them.
 	Current bool `json:"-"`
 	// Origin is the origin of the current plan. It is zero until the process accepts a plan in this session, and during a Mismatch.
@@ -386,6 +388,7 @@ func (s *Server) Status() []ProxyStatus {
 		w := s.want(st.Proxy)
 		st.Wanted, st.Current = w.position, sess.answered == w.planSeq && st.Refused == ""
 		st.Sockets = slices.Clone(w.sortedSockets())
+		st.Unresponsive = sess.process.silentChecks > reconnectChecks
 		if closeBy := sess.process.closeBy; !closeBy.IsZero() && (st.Until.IsZero() || closeBy.Before(st.Until)) {
 			st.Until = closeBy
 		}

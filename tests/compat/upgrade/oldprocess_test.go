@@ -313,6 +313,52 @@ func TestAbsentOrStalledAgentClosesNoSession(t *testing.T) {
 	})
 }
 
+func TestRoutineChangesCloseNoOldSession(t *testing.T) {
+	t.Parallel()
+
+	forEachProxy(t, func(h *sessionHost) {
+		session, _ := h.strandSession()
+
+		h.RunService("api", meshtest.Respond("ok"))
+		h.DefineCaller("web", "api")
+		h.mesh.MeshctlWait("intention", "allow", "web", "api")
+		h.Agent.Restart()
+
+		for range 2 {
+			h.mesh.MeshctlWait("ca", "rotate", "--hold", "0s")
+			check.NoError(h.t, echo(session))
+		}
+
+		h.requireEnforced(session, check.Timeout)
+
+		if log := h.Agent.Output(); strings.Contains(log, "old proxy process") {
+			h.t.Errorf("the agent ended a healthy process:\n%s", log)
+		}
+	})
+}
+
+func TestUnresponsiveOldProcessOfASupervisedProxyIsKilled(t *testing.T) {
+	t.Parallel()
+
+	h := newSessionHost(t, meshtest.HostConfig{})
+
+	h.Proxy.Stop()
+	h.Agent.Stop()
+	h.Configure(meshtest.HostConfig{ProxyHCL: fmt.Sprintf("supervise = true\nstate_dir = %q", h.Machine.Path("proxy"))})
+	h.Agent.Start()
+	h.Agent.AwaitLog("proxy attached")
+
+	session, pid := h.strandSessionInSuccessor()
+	check.NoError(t, syscall.Kill(pid, syscall.SIGSTOP))
+
+	h.requireUnconfirmed()
+	h.requireEnforced(session, killTimeout)
+
+	if log := h.Agent.Output(); strings.Contains(log, "mesh-proxy exited") {
+		t.Errorf("the active process stopped too:\n%s", log)
+	}
+}
+
 func TestOldProcessOutsideTheAgentsPIDNamespaceIsReported(t *testing.T) {
 	t.Parallel()
 
