@@ -89,11 +89,6 @@ func (p *process) finished() bool {
 
 // checkOld ends an old process that isn't enforcing the latest plan. Server.mu is held, here and below.
 func (s *Server) checkOld(ctx context.Context, p *process) {
-	if !p.replaced && s.active(p.status().Proxy) != nil {
-		p.replaced = true
-		s.processesChanged()
-	}
-
 	s.checkResponsive(p)
 	s.checkFailing(ctx, p)
 

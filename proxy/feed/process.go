@@ -210,7 +210,8 @@ func (s *Server) processesToSave() savedProcesses {
 		}
 
 		// Without an ID, the next agent can't see the process exit. So only wait for one that a hot restart has left behind.
-		if saved.ID.PID != 0 || status.State == Draining && p.replaced {
+		p.replaced = p.replaced || status.State == Draining && s.active(status.Proxy) != nil
+		if saved.ID.PID != 0 || p.replaced {
 			list.Processes = append(list.Processes, saved)
 		}
 	}
@@ -249,7 +250,7 @@ func (s *Server) loadProcesses(ctx context.Context) []byte {
 		p.lastStatus.Proxy = cmp.Or(s.cfg.Proxy, p.lastStatus.Proxy)
 
 		p.handle, p.handleErr = pidfd.Open(saved.ID)
-		if !errors.Is(p.handleErr, pidfd.ErrExited) {
+		if p.handle != nil || p.replaced && !errors.Is(p.handleErr, pidfd.ErrExited) {
 			s.processes[saved.Status.Session] = p
 		}
 	}

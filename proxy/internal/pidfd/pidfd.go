@@ -12,6 +12,8 @@ var ErrExited = errors.New("the process has exited")
 type ID struct {
 	// PID is in the caller's PID namespace.
 	PID int `json:"pid"`
+	// Namespace identifies that namespace.
+	Namespace string `json:"namespace"`
 	// Started is the start time, in clock ticks since boot.
 	Started uint64 `json:"started"`
 }

@@ -68,13 +68,19 @@ func ofSocket(socket, claimedPID int) (*Process, error) {
 
 	process := &Process{fd: fd}
 	if stat, err := readStat(pid); err == nil && !process.Exited() {
-		process.id = ID{PID: pid, Started: stat.started}
+		process.id = ID{PID: pid, Namespace: ownNamespace(), Started: stat.started}
 	}
 
 	return process, nil
 }
 
 var errOtherNamespace = errors.New("it is outside the agent's PID namespace")
+
+func ownNamespace() string {
+	name, _ := os.Readlink("/proc/self/ns/pid")
+
+	return name
+}
 
 func hungUp(socket int) bool { return ready(socket, unix.POLLRDHUP) }
 
@@ -87,7 +93,7 @@ func ready(fd int, event int16) bool {
 
 // Open returns the process with an ID from the current boot.
 func Open(id ID) (*Process, error) {
-	if id.PID == 0 {
+	if id.PID == 0 || id.Namespace != ownNamespace() {
 		return nil, errOtherNamespace
 	}
 
