@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/go-json-experiment/json"
@@ -184,12 +183,12 @@ func (r *Registry) Differences(s *state.Snapshot, c Caller) client.IntentionDiff
 	return found
 }
 
-// affectedServices returns the services whose calls may be decided differently after some changes, or nil if any may be.
-func affectedServices(changes []client.Change) map[catalog.Name]bool {
+// affectedServices returns the services whose calls may be decided differently after the transaction, or nil if any may be.
+func (t *Transaction) affectedServices() map[catalog.Name]bool {
 	relevant := []client.Kind{client.KindIntention, client.KindLabel, client.KindExport, client.KindPeer}
 	services := map[catalog.Name]bool{}
 
-	for _, change := range changes {
+	for i, change := range t.result.Changes {
 		if change.Change == client.ChangeUnchanged || !slices.Contains(relevant, change.Kind) {
 			continue
 		}
@@ -197,13 +196,11 @@ func affectedServices(changes []client.Change) map[catalog.Name]bool {
 			return nil
 		}
 
-		source, destination, _ := strings.Cut(change.Name, " → ")
-
-		key, err := intentions.ParseKey(source, destination)
-		if err != nil || key.Destination == "*" {
+		destination, known := t.scopeOfChange(i)
+		if !known || destination.Name == "*" {
 			return nil
 		}
-		services[destinationOf(key)] = true
+		services[catalog.Name{Namespace: destination.Namespace, Name: destination.Name}] = true
 	}
 
 	return services
@@ -212,7 +209,7 @@ func affectedServices(changes []client.Change) map[catalog.Name]bool {
 // warnOfDifferences warns about the differences between datacenters that the transaction creates. Writers of intentions
 // take turns, so it compares only the services that they affect.
 func warnOfDifferences(t *Transaction) {
-	only := affectedServices(t.result.Changes)
+	only := t.affectedServices()
 	if only != nil && len(only) == 0 {
 		return
 	}

@@ -20,10 +20,8 @@ func (t *Transaction) recordEvents(by string) {
 		if changed++; changed > maxApplyEvents {
 			continue
 		}
-		scope, removed := t.removed[i]
-		if t.written[i] != nil {
-			scope = t.written[i].Scope()
-		} else if !removed {
+		scope, known := t.scopeOfChange(i)
+		if !known {
 			scope = t.caller.Scope
 		}
 		e := all

@@ -105,6 +105,16 @@ func (t *Transaction) add(written Resource, change client.Change, warnings ...st
 	t.result.Changes, t.result.Warnings = append(t.result.Changes, change), append(t.result.Warnings, warnings...)
 }
 
+// scopeOfChange returns the scope of the resource that the change at an index wrote or deleted, if there is one.
+func (t *Transaction) scopeOfChange(index int) (acl.Request, bool) {
+	if written := t.written[index]; written != nil {
+		return written.Scope(), true
+	}
+
+	scope, removed := t.removed[index]
+	return scope, removed
+}
+
 // Tx returns the underlying transaction, for records that are not resources. Report changes to them with Record.
 func (t *Transaction) Tx() *state.Tx { return t.tx }
 
