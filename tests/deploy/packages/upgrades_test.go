@@ -19,6 +19,7 @@ const maxOldProcesses = 8
 
 // TestOldProcesses covers the proxy processes that package upgrades leave behind.
 func TestOldProcesses(t *testing.T) {
+	t.Parallel()
 	deb := newPatchableDeb(t)
 
 	for name, test := range map[string]func(*testing.T, *patchableDeb){
