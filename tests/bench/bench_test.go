@@ -112,7 +112,8 @@ func TestEveryRow(t *testing.T) {
 		"h2": http2, "h2-10k": http2, "grpc": http2, "grpc-stream": http2, "h2-slow": "control mesh-proxy nghttpx",
 		"connect": tcp, "connect-cold": tcp, "connect-burst": tcp, "bulk": tcp, "egress": tcp,
 		"realistic": http1, "realistic-50-unpinned": http1, "downloads-equal": direct, "redis": tcp, "first": tcp, "first-burst": tcp,
-		"gateway": gateway, "gateway-h2": gateway, "gateway-connect": gateway, "features": "control limited mesh-proxy routed traced",
+		"gateway": gateway, "gateway-h2": gateway, "gateway-connect": gateway, "gateway-resumed": gateway,
+		"features":               "control limited mesh-proxy routed traced",
 		"downloads-equal-warmup": direct, "idle-host": "control mesh-proxy",
 	}
 	page := filepath.Join(dir, "page.md")
@@ -147,9 +148,9 @@ func TestEveryRow(t *testing.T) {
 // Envoy starts slowly, so it runs in fewer rows. The benchmark itself fails if Envoy doesn't resume TLS sessions.
 func TestEnvoyAndRelease(t *testing.T) {
 	dir, bench, mesh := install(t, "haproxy")
-	_, contenders := measure(t, dir, command(dir, bench, mesh, "-only", "http1,connect,connect-multiplexed,gateway", "-peers", "base,Envoy,Envoy-h2", "-base", programs.Latest().Commit))
+	_, contenders := measure(t, dir, command(dir, bench, mesh, "-only", "http1,connect,connect-multiplexed,gateway-resumed", "-peers", "base,Envoy,Envoy-h2", "-base", programs.Latest().Commit))
 	const all, dedicated, tunneled = "Envoy Envoy-h2 base control mesh-proxy", "Envoy base control mesh-proxy", "Envoy-h2 base control mesh-proxy"
-	if diff := cmp.Diff(map[string]string{"http1": all, "connect": dedicated, "connect-multiplexed": tunneled, "gateway": dedicated}, contenders); diff != "" {
+	if diff := cmp.Diff(map[string]string{"http1": all, "connect": dedicated, "connect-multiplexed": tunneled, "gateway-resumed": dedicated}, contenders); diff != "" {
 		t.Errorf("contenders (-want +got):\n%s", diff)
 	}
 }

@@ -122,7 +122,11 @@ func (f *field) haproxyGateway() error {
 	if err != nil {
 		return err
 	}
-	bind := fmt.Sprintf("  bind fd@4 ssl crt %s ciphersuites %s no-tls-tickets alpn h2,http/1.1\n", f.path(siteFile), cipherSuite)
+	options := "alpn h2,http/1.1"
+	if !f.topology.gatewayTickets {
+		options += " no-tls-tickets"
+	}
+	bind := fmt.Sprintf("  bind fd@4 ssl crt %s ciphersuites %s %s\n", f.path(siteFile), cipherSuite, options)
 	p, err := f.haproxy(callerID, haproxyFrontend("api", bind,
 		"http-request return status 404 unless { req.hdr(host) -i "+peerName+" }",
 		"http-request set-header x-forwarded-for %[src]", "http-request set-header x-forwarded-proto https",
@@ -142,7 +146,7 @@ func (f *field) envoyGateway() error {
 	}
 	file := node{"filename": f.path(siteFile)}
 	socket := envoyFilter("envoy.transport_sockets.tls", envoyTLS+"DownstreamTlsContext", node{
-		"disable_stateless_session_resumption": true,
+		"disable_stateless_session_resumption": !f.topology.gatewayTickets,
 		"common_tls_context": node{
 			"alpn_protocols": []string{http2ALPN, http1ALPN}, "tls_certificates": []node{{"certificate_chain": file, "private_key": file}},
 		},
@@ -168,7 +172,7 @@ const nginxGatewayConfig = `  access_log off;
     listen %[2]s ssl http2;
     server_name %[4]s;
     ssl_protocols TLSv1.3;
-    ssl_session_tickets off;
+    ssl_session_tickets %[7]s;
     ssl_conf_command Ciphersuites %[6]s;
     ssl_certificate %[5]s/site.pem;
     ssl_certificate_key %[5]s/site.pem;
@@ -200,7 +204,12 @@ func (f *field) nginxGateway(ctx context.Context) error {
 	}
 	cpus, _ := f.setting.cpus()
 	main := fmt.Sprintf("worker_processes %d;\nworker_rlimit_nofile 16384;\nevents { worker_connections 8192; }", len(cpus))
-	http := fmt.Sprintf(nginxGatewayConfig, addresses[0], addresses[1], strings.Join(far, ";\n    server "), peerName, f.dir, cipherSuite)
+	tickets := "off"
+	if f.topology.gatewayTickets {
+		tickets = "on"
+	}
+	servers := strings.Join(far, ";\n    server ")
+	http := fmt.Sprintf(nginxGatewayConfig, addresses[0], addresses[1], servers, peerName, f.dir, cipherSuite, tickets)
 	f.note(callerID, main+"\nhttp {\n"+http+"}")
 	pid, err := f.started(rig.StartNginx(f.path(nginxName), main, http, files, func(string) {}))
 	if err != nil {

@@ -26,12 +26,23 @@ type gatewayClient struct {
 	out     load.Result
 }
 
-func newGatewayClient(ctx context.Context, job load.Job) *gatewayClient {
-	c := &gatewayClient{ask: func(t *http.Transport) error { return askGateway(ctx, t, job) }}
+// newGatewayClient returns a client for a job. With resume, each caller first gets a session ticket
+// of its own, and any later request fails unless its connection resumed a TLS session.
+func newGatewayClient(ctx context.Context, job load.Job, resume bool) (client, error) {
+	c := &gatewayClient{ask: func(t *http.Transport) error { return askGateway(ctx, t, job, resume) }}
 	for range job.Connections {
-		c.callers = append(c.callers, slices.Repeat([]*http.Transport{gatewayTransport(job)}, max(1, job.Streams))...)
+		t := gatewayTransport(job)
+		c.callers = append(c.callers, slices.Repeat([]*http.Transport{t}, max(1, job.Streams))...)
+		if !resume {
+			continue
+		}
+
+		t.TLSClientConfig.ClientSessionCache = tls.NewLRUClientSessionCache(1)
+		if err := askGateway(ctx, t, job, false); err != nil {
+			return nil, errors.Join(fmt.Errorf("get a session ticket: %w", err), c.Close())
+		}
 	}
-	return c
+	return c, nil
 }
 
 // Run implements client.
@@ -84,7 +95,7 @@ func gatewayTransport(job load.Job) *http.Transport {
 	return t
 }
 
-func askGateway(ctx context.Context, t *http.Transport, job load.Job) error {
+func askGateway(ctx context.Context, t *http.Transport, job load.Job, wantResumed bool) error {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+peerName+job.Path, nil)
 	if err != nil {
 		return err
@@ -96,6 +107,9 @@ func askGateway(ctx context.Context, t *http.Transport, job load.Job) error {
 	n, err := io.Copy(io.Discard, resp.Body)
 	if err == nil && (resp.StatusCode != http.StatusOK || n != int64(job.Length) || (resp.ProtoMajor == 2) != t.Protocols.HTTP2()) {
 		err = fmt.Errorf("%s %s with %d bytes", resp.Proto, resp.Status, n)
+	}
+	if err == nil && resp.TLS.DidResume != wantResumed {
+		err = fmt.Errorf("TLS session resumed: %t, want %t", resp.TLS.DidResume, wantResumed)
 	}
 	return errors.Join(err, resp.Body.Close())
 }

@@ -125,6 +125,14 @@ func rows() []row {
 			workload: workload{title: "HTTP/2, 100 B", scenario: ingress, job: multiplexed, requests: 256, warmup: 6, rounds: 16, prime: 160},
 		},
 		row{
+			name: "gateway-resumed", extra: true, peers: gateways, section: gatewaySection,
+			workload: workload{
+				title: "new connection, RSA 2048, resumed", scenario: ingress,
+				topology: topology{rsa: true, gatewayTickets: true},
+				job:      fresh, requests: 16, warmup: 3, rounds: 24, prime: 32,
+			},
+		},
+		row{
 			name: "gateway-connect", extra: true, peers: gateways, section: gatewaySection,
 			workload: workload{title: "new connection, P-256", scenario: ingress, job: fresh, requests: 16, warmup: 3, rounds: 24, prime: 32},
 		},

@@ -44,7 +44,8 @@ func (r *report) gatewayTable() harness.Table {
 	return r.cpuTable(gatewaySection, "Ingress gateway",
 		"CPU time of a gateway that terminates TLS 1.3, sets `X-Forwarded-For`, and forwards over mutual TLS. "+
 			"It excludes the second hop. "+
-			"Per-client limits and compression are off, and clients don't resume TLS sessions.")
+			"Per-client limits and compression are off. Clients use X25519, and don't resume TLS sessions unless a row says so. "+
+			"In a *resumed* row, every gateway issues session tickets, and the client verifies that each connection resumed.")
 }
 
 // choose returns the rows that match, and their contenders.

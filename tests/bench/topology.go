@@ -26,6 +26,8 @@ type topology struct {
 	oneInstance bool
 	// rsa gives gateways an RSA certificate instead of P-256.
 	rsa bool
+	// gatewayTickets makes gateways issue session tickets, and requires their clients to resume.
+	gatewayTickets bool
 	// shedLoad tunes HAProxy and Envoy for overload.
 	shedLoad bool
 	// sessions raises their connection limits to allow this many idle sessions.

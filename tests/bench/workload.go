@@ -81,7 +81,8 @@ func (w workload) open(ctx context.Context, l lane) (client, error) {
 	job := w.job
 	job.Address, job.Greet = l.address, l.greet
 	if w.scenario == ingress {
-		return newGatewayClient(ctx, job), nil
+		resume := w.topology.gatewayTickets && job.Reconnect // the connections that fill the pools don't reconnect
+		return newGatewayClient(ctx, job, resume)
 	}
 	if w.topology.firstContact {
 		return &firstContactClient{job: job, unused: l.spares}, nil
