@@ -111,7 +111,9 @@ var (
 	})
 	// Pairings and PeerStreams have the keys of Peers.
 	Pairings    = byName[Pairing]("pairing")
-	PeerStreams = byName[PeerStream]("peer-stream")
+	PeerStreams = newTable(table[string, PeerStream]{
+		kind: "peer-stream", encode: encodeName, decode: decodeName, read: lenient[string, PeerStream], level: streamLevel,
+	})
 	// Imports is read through Snapshot.Import.
 	Imports = newTable(table[ImportKey, peers.Service]{
 		kind: "import", read: lenient[ImportKey, peers.Service],
@@ -128,6 +130,14 @@ func peerLevel(p peers.Peer) int {
 		return datacenterLevel
 	}
 	return peeringLevel
+}
+
+// streamLevel never raises the cluster's level: only a datacenter has a listing, and declaring one has raised it already.
+func streamLevel(s PeerStream) int {
+	if s.Listing != (ListingStatus{}) {
+		return datacenterLevel
+	}
+	return 0
 }
 
 // Import returns a service of a peer whose catalog is complete.
