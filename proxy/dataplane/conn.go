@@ -30,7 +30,7 @@ type connection struct {
 	sessionState
 	httpState
 
-	dormancy  dormancy
+	dormancy  dormancyState
 	telemetry *telemetry
 	source    spiffe.ID // inbound: the peer; outbound: set by follow
 	owner     owner     // the process at the other end of app

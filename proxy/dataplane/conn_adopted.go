@@ -60,15 +60,15 @@ func (s *snapshot) isAdopted(listener string, address netip.AddrPort) bool {
 	return d != nil && d.adopted[address]
 }
 
-// serve serves a connection that was accepted without holding its SYN.
-func (h adoptedHandler) serve(ctx context.Context, call adoptedCall) {
+// serve serves a connection that was accepted without holding its SYN. The result is for afterSession, and may be nil.
+func (h adoptedHandler) serve(ctx context.Context, call adoptedCall) *connection {
 	if isDiscarded(call.client) {
 		sock.Reset(call.client)
-		return
+		return nil
 	}
 
 	c := h.open(ctx, call)
-	defer h.close(c)
+	defer c.afterSession(func() { h.close(c) })
 
 	route := c.routeOf(h.p.plan.current())
 	mayBeHTTP := route != nil && (route.http || route.auto) // its requests get an error response instead
@@ -78,10 +78,13 @@ func (h adoptedHandler) serve(ctx context.Context, call adoptedCall) {
 		h.p.telemetry.refuse(ctx, c, reason)
 		sock.Reset(call.client)
 
-		return
+		return c
 	}
 
+	c.movable = true
 	h.p.serveRegistered(ctx, c)
+
+	return c
 }
 
 // isDiscarded reports whether a client has reset its connection without sending anything, as health checks do. If its SYN was held, the

@@ -179,7 +179,7 @@ func (t *connTable) scheduleClose(ctx context.Context, c *connection, now time.T
 
 // tryClose closes a connection if this is a good moment or the last one, and otherwise sets its timer again.
 func (t *connTable) tryClose(ctx context.Context, c *connection, schedule *closeSchedule) {
-	if !t.live.Has(c) || !c.dueToClose(schedule, time.Now()) {
+	if !t.live.Has(&c.dormancy.entry) || !c.dueToClose(schedule, time.Now()) {
 		return
 	}
 	reason := schedule.window.reason

@@ -2,59 +2,72 @@ package dataplane
 
 import (
 	"cmp"
-	"sync/atomic"
+	"sync"
 	"time"
 
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/dormancy"
+	"github.com/meshd/meshd/proxy/internal/liveness"
 )
 
 const (
 	// dormantAfter is how long a connection must be unused before sweeps skip it. It must not be less than refusalGrace.
 	dormantAfter = refusalGrace
-	// maxDormancy is the longest time between two visits to a connection.
-	maxDormancy = 20 * time.Second
+	// maxHTTPDormancy is the longest time between two visits to an HTTP connection.
+	maxHTTPDormancy = 20 * time.Second
 )
 
-// dormancy lets sweeps skip an idle connection for which no time-based rule is about to apply.
-type dormancy struct {
-	// until is in Unix nanoseconds, because certificates expire by the wall clock. connection.mu guards writes.
-	until atomic.Int64
-	// awaitsServer is set if the client may be waiting for a response. Only sweeps use it.
-	awaitsServer bool
+// dormancyState lets sweeps skip an idle connection for which no time-based rule is about to apply.
+type dormancyState struct {
+	entry dormancy.Entry[*connection]
+
+	// Only sweeps use the remaining fields.
+	awaitsServer  bool // the client may be waiting for a response
+	moveRequested bool
+	slowKeepAlive bool
 }
 
 // wake makes the next sweep visit the connection.
-func (d *dormancy) wake() {
-	if d.until.Load() != 0 {
-		d.until.Store(0)
-	}
+func (c *connection) wake() { c.dormancy.entry.Wake() }
+
+func (c *connection) halfClosed() bool {
+	return c.usage.ClientEnded.Load() || c.usage.ServerEnded.Load()
 }
 
-// dormant reports whether a sweep may skip the connection. It takes no lock.
-func (c *connection) dormant(now time.Time) bool {
-	if now.UnixNano() >= c.dormancy.until.Load() || c.usage.ClientEnded.Load() || c.usage.ServerEnded.Load() {
-		return false
-	}
-
+// unused reports whether a connection has been without data for dormantAfter, and isn't half-closed. It takes no lock.
+func (c *connection) unused(now time.Time) bool {
 	idle, _ := c.lastWrite(now)
 
-	return idle > dormantAfter
+	return idle > dormantAfter && !c.halfClosed()
 }
 
-// scheduleVisit decides how long sweeps skip a connection that has just been visited.
-func (c *connection) scheduleVisit(now time.Time, s *snapshot, renewing bool) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-
-	idle, clientWroteLast := c.lastWrite(now)
-	recentlyUsed := idle <= dormantAfter || now.Sub(c.lastRequest) <= dormantAfter
-	if recentlyUsed || renewing || c.inTransitionLocked() || c.requestsNeedSweepsLocked(s) {
-		c.dormancy.wake()
+// moveIfUnused moves an idle TCP session to fresh goroutines, once. That frees the stacks that its setup has enlarged.
+func (c *connection) moveIfUnused(now time.Time, tasks *sync.WaitGroup) {
+	if c.dormancy.moveRequested || !c.usage.Open.Load() || c.movableSession == nil || !c.unused(now) {
 		return
 	}
 
+	c.dormancy.moveRequested = true
+	c.movableSession.Move(tasks)
+}
+
+// scheduleVisit decides how long sweeps skip a connection that has just been visited.
+func (w *connSweep) scheduleVisit(c *connection) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	recentlyUsed := !c.unused(w.now) || w.now.Sub(c.lastRequest) <= dormantAfter
+	if recentlyUsed || c.inTransitionLocked() || c.requestsNeedSweepsLocked(w.plan) {
+		return
+	}
+
+	idle, clientWroteLast := c.lastWrite(w.now)
 	c.dormancy.awaitsServer = clientWroteLast || c.requests != nil
-	c.dormancy.until.Store(now.Add(c.untilNextRuleLocked(now, s, idle)).UnixNano())
+
+	wait := c.untilNextRuleLocked(w.now, w.plan, w.nodes, idle)
+	if wait > 0 {
+		w.conns.live.Sleep(&c.dormancy.entry, w.now.Add(wait), func() bool { return c.unused(w.now) })
+	}
 }
 
 // inTransitionLocked reports whether the connection is still being set up, or is in a grace period. c.mu must be held.
@@ -86,8 +99,12 @@ func (c *connection) requestsNeedSweepsLocked(s *snapshot) bool {
 
 // untilNextRuleLocked returns how long no time-based rule can apply to a connection that stays idle. The result may be negative.
 // Intentions expire for all connections at once; see nextPolicyExpiry. c.mu must be held.
-func (c *connection) untilNextRuleLocked(now time.Time, s *snapshot, idle time.Duration) time.Duration {
-	wait := maxDormancy
+func (c *connection) untilNextRuleLocked(now time.Time, s *snapshot, nodes *nodeStates, idle time.Duration) time.Duration {
+	wait := liveness.MaxSessionPoll
+	if c.http != nil || !c.spliced {
+		wait = maxHTTPDormancy
+	}
+
 	if limit := cmp.Or(c.idle, s.limits.StreamIdle); limit > 0 && c.http == nil {
 		wait = min(wait, limit-idle)
 	}
@@ -102,7 +119,12 @@ func (c *connection) untilNextRuleLocked(now time.Time, s *snapshot, idle time.D
 	}
 
 	if c.direction == flow.Inbound && !auth.Multiplexed { // other links have their own table
-		wait = min(wait, auth.Liveness.SkippableFor(time.Now()))
+		skippable := auth.Liveness.SkippableFor(time.Now())
+		if c.http == nil && c.spliced {
+			skippable = auth.Liveness.SessionSkippableFor(time.Now(), nodes.acceptedPolicy(auth))
+		}
+
+		wait = min(wait, skippable)
 	}
 
 	return min(wait, auth.Proof().FirstExpiry().Sub(now)-closeLead-sweepInterval)

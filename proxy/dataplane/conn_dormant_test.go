@@ -18,12 +18,17 @@ func (h *host) awaitDormant(at time.Time) {
 	})
 }
 
+func (h *host) awaitMoved() {
+	h.t.Helper()
+	check.Eventually(h.t, "the session has moved", func() bool { return dataplane.MovedSessions(h.plane) == 1 })
+}
+
 func TestDormantSessionIsClosedOnTime(t *testing.T) {
 	t.Parallel()
 
 	const lifetime = 20 * time.Minute
 
-	for _, rule := range []string{"deny", "intention expiry", "certificate expiry", "idle timeout", "maximum age"} {
+	for _, rule := range []string{"deny", "intention expiry", "certificate expiry", "idle timeout", "maximum age", "drain"} {
 		t.Run(rule, func(t *testing.T) {
 			t.Parallel()
 
@@ -53,12 +58,18 @@ func TestDormantSessionIsClosedOnTime(t *testing.T) {
 			c := dial(t, m.upstream)
 			exchange(t, c, "once")
 			enforcer.awaitDormant(start.Add(lifetime / 2))
+			enforcer.awaitMoved()
 			dataplane.Sweep(t.Context(), enforcer.plane, start.Add(lifetime-2*time.Second))
 
-			if rule == "deny" {
+			switch rule {
+			case "deny":
 				m.intend(deny())
 				m.b.apply()
-			} else {
+			case "drain":
+				m.b.plane.StopAccepting()
+				same(t, "connections left", m.b.plane.Left(), 1)
+				m.b.plane.CloseBy(t.Context(), time.Now().Add(time.Second))
+			default:
 				enforcer.later(lifetime + time.Second)
 			}
 

@@ -19,20 +19,23 @@ func (h adoptedHandler) startHeld(ctx context.Context, l *listener, call *synhol
 	go func() {
 		growStack()
 
-		defer h.p.listeners.release(permit)
+		done := func() { h.p.listeners.release(permit) }
 
 		if h.p.intake.full(ctx, l, waitq.Lane{Listener: l.name, Dialed: call.Dialed}) {
 			accepted := call.Finish() // without a response, the client sends its SYN again
 			if accepted == nil {
+				done()
 				return
 			}
 		}
 
 		lacking := h.p.listeners.charge(ctx, l, permit)
 		if lacking == "" {
-			h.serveHeld(context.WithValue(ctx, permitKey{}, permit), l.name, call)
+			h.serveHeld(context.WithValue(ctx, permitKey{}, permit), l.name, call, done)
 			return
 		}
+
+		defer done()
 
 		h.p.shares.Reporter.Report(lacking, permit.User, "")
 		h.p.telemetry.metrics.Refused.WithLabelValues(string(flow.Outbound), string(ReasonOverload)).Inc()
@@ -44,8 +47,8 @@ func (h adoptedHandler) startHeld(ctx context.Context, l *listener, call *synhol
 	}()
 }
 
-// serveHeld decides how a client's connect() ends, and serves its connection if it succeeds.
-func (h adoptedHandler) serveHeld(ctx context.Context, listener string, call *synhold.Call) {
+// serveHeld decides how a client's connect() ends, and serves its connection if it succeeds. It then calls done.
+func (h adoptedHandler) serveHeld(ctx context.Context, listener string, call *synhold.Call, done func()) {
 	c := h.answerHeld(ctx, listener, call)
 
 	accepted := call.Finish()
@@ -53,6 +56,8 @@ func (h adoptedHandler) serveHeld(ctx context.Context, listener string, call *sy
 		if c != nil {
 			h.close(c)
 		}
+
+		done()
 
 		return
 	}
@@ -63,10 +68,11 @@ func (h adoptedHandler) serveHeld(ctx context.Context, listener string, call *sy
 	if c != nil {
 		// The client may have given up, and another connection may have its port.
 		if to, err := client.OriginalDestination(); err == nil && to == call.Dialed {
-			defer h.close(c)
-
+			c.movable = true
 			c.adopted.attach(c, client)
 			h.p.serveRegistered(ctx, c)
+			c.afterSession(func() { h.close(c) })
+			c.afterSession(done)
 
 			return
 		}
@@ -74,7 +80,7 @@ func (h adoptedHandler) serveHeld(ctx context.Context, listener string, call *sy
 		h.close(c)
 	}
 
-	h.p.serveCaptured(ctx, client, listener)
+	h.p.serveCaptured(ctx, client, listener, done)
 }
 
 // answerHeld makes one attempt to reach the application for each SYN, as the client does without the mesh. It returns the connection if

@@ -28,7 +28,7 @@ type httpState struct {
 }
 
 func (c *connection) addRequestLocked(r *request, start time.Time) {
-	c.dormancy.wake()
+	c.wake()
 	if r.after = c.requests; r.after != nil {
 		r.after.before = r
 	}
@@ -38,7 +38,7 @@ func (c *connection) addRequestLocked(r *request, start time.Time) {
 }
 
 func (c *connection) removeRequestLocked(r *request) {
-	c.dormancy.wake()
+	c.wake()
 	if r.before != nil {
 		r.before.after = r.after
 	} else {

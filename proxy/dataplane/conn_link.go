@@ -92,6 +92,12 @@ func (p *Plane) serveKeptLink(ctx context.Context, l *inboundLink, begun *snapsh
 		p.log.LogAttrs(ctx, slog.LevelDebug, "link closed before its first session", slog.String("source", l.source.String()), slog.Any("error", err))
 		p.listeners.release(permit)
 	}
+
+	p.serveKeptSessions(ctx, l, session, begun, permit)
+}
+
+// serveKeptSessions serves session, which may be nil, and those that follow it. It then closes the link.
+func (p *Plane) serveKeptSessions(ctx context.Context, l *inboundLink, session *meshlink.Session, begun *snapshot, permit *share.Permit) {
 	for session != nil {
 		open := session.Opened()
 		alpn := link.TCP
@@ -108,13 +114,35 @@ func (p *Plane) serveKeptLink(ctx context.Context, l *inboundLink, begun *snapsh
 		} else if p.serveInbound(ctx, c, begun, l.socket, alpn, done); c.tunneled {
 			return // an HTTP server has taken over the session, and its link
 		}
-		c.hold(0, nil) // a review that still has c must not reset the next session
-		if !session.Release(link.DoneTimeout) {
+		if c.movableSession != nil && c.movableSession.Moved() {
+			p.resumeKeptLink(ctx, l, c, session)
+			return
+		}
+		if !c.releaseKept(session) {
 			return
 		}
 		session, begun, permit = p.nextSession(ctx, l)
 	}
 	l.auth.Frames.Close()
+}
+
+// resumeKeptLink continues serveKeptSessions on a new goroutine, after a session that has moved has ended.
+func (p *Plane) resumeKeptLink(ctx context.Context, l *inboundLink, c *connection, moved *meshlink.Session) {
+	resume := func() {
+		if c.releaseKept(moved) {
+			session, begun, permit := p.nextSession(ctx, l)
+			p.serveKeptSessions(ctx, l, session, begun, permit)
+		}
+	}
+
+	c.afterSession(func() { p.tasks.Go(resume) })
+}
+
+// releaseKept ends the connection's session, and reports whether its link is ready for another one.
+func (c *connection) releaseKept(session *meshlink.Session) bool {
+	c.hold(0, nil) // a review that still has c must not reset the next session
+
+	return session.Release(link.DoneTimeout)
 }
 
 // nextSession waits for the caller to reuse an idle link, and returns a nil session if the link must be closed instead. Closing it

@@ -27,10 +27,11 @@ func (c *connection) lost(now time.Time, nodes *nodeStates) bool {
 		dialed = peer.Dialed()
 	}
 
-	return dialed != nil && nodes.dialedLost(now, dialed)
+	// The sweep has already checked the dialed links that are due.
+	return dialed != nil && dialed.Liveness.Silent() && nodes.dialedLost(now, dialed)
 }
 
-// nodeStates looks up which remote nodes a plan considers stale or removed. It builds its index only if a link is silent.
+// nodeStates looks up which remote nodes a plan considers stale or removed. It builds its index on first use.
 type nodeStates struct {
 	config   *proxy.Config
 	clusters map[string]bool
@@ -42,14 +43,14 @@ type nodeStates struct {
 type nodeAddress struct{ node, address string }
 
 func (n *nodeStates) acceptedLost(now time.Time, auth *link.Auth) bool {
-	if !auth.Liveness.Check(now) {
-		return false
-	}
+	return auth.Liveness.Check(now) && auth.Liveness.Lost(now, n.acceptedPolicy(auth))
+}
 
-	return auth.Liveness.Lost(now, liveness.Policy{
+func (n *nodeStates) acceptedPolicy(auth *link.Auth) liveness.Policy {
+	return liveness.Policy{
 		Timeout:  n.config.Limits.UnreachableTimeout.Std(),
 		NodeDown: slices.Contains(n.config.StaleCallers, auth.Proof().Key),
-	})
+	}
 }
 
 func (n *nodeStates) dialedLost(now time.Time, d *link.Conn) bool {
@@ -57,20 +58,26 @@ func (n *nodeStates) dialedLost(now time.Time, d *link.Conn) bool {
 		return false
 	}
 
-	address := d.RemoteAddr().String()
-	down, known := n.nextHopDown(d, address)
+	policy := n.dialedPolicy(d)
+	policy.Address = d.RemoteAddr().String()
 
-	return d.Liveness.Lost(now, liveness.Policy{
+	return d.Liveness.Lost(now, policy)
+}
+
+// dialedPolicy leaves out Policy.Address, which only a silent link needs.
+func (n *nodeStates) dialedPolicy(d *link.Conn) liveness.Policy {
+	down, known := n.nextHopDown(d)
+
+	return liveness.Policy{
 		Timeout:     n.config.Limits.UnreachableTimeout.Std(),
 		NodeDown:    down,
 		NodeUnknown: !known,
-		Address:     address,
 		Datagrams:   d.Datagrams,
-	})
+	}
 }
 
 // nextHopDown reports whether the node at the other end of a link's TCP connection is stale, removed or replaced.
-func (n *nodeStates) nextHopDown(d *link.Conn, address string) (down, known bool) {
+func (n *nodeStates) nextHopDown(d *link.Conn) (down, known bool) {
 	target := d.Endpoint
 	if target == nil {
 		return false, false
@@ -78,7 +85,7 @@ func (n *nodeStates) nextHopDown(d *link.Conn, address string) (down, known bool
 
 	if d.ViaGateway {
 		peer := n.config.Peer(target.Service.TrustDomain)
-		return peer == nil || !slices.Contains(peer.Gateways, address), true
+		return peer == nil || !slices.Contains(peer.Gateways, d.RemoteAddr().String()), true
 	}
 
 	if n.up == nil {

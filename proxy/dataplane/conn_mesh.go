@@ -125,15 +125,16 @@ func (p *Plane) serveInbound(ctx context.Context, c *connection, begun *snapshot
 	case in.Protocol == catalog.ProtocolUDP:
 		p.udp.serveLink(ctx, c, conn, in.app)
 	default:
+		c.movable = true
 		p.serveSession(ctx, c, in, nc, conn, alpn)
 	}
-	leave()
+	c.afterSession(leave)
 }
 
 // serveSession proxies an admitted TCP session to the application. conn is TLS over nc.
 func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRoute, nc *sock.Conn, conn sock.Duplex, alpn string) {
 	filtered, stop, reason := c.filterSession(ctx, in)
-	defer stop()
+	defer c.afterSession(stop)
 	if reason != "" {
 		p.telemetry.refuse(ctx, c, reason)
 		c.reject(alpn, reason)
@@ -177,8 +178,7 @@ func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRout
 		owner.filter(&s.Up, conn, &filtered.FromCaller)
 		owner.filter(&s.Down, server, &filtered.FromService)
 	}
-	owner.start()
-	owner.end(s.Run(&p.tasks))
+	owner.run(p, s)
 }
 
 // completeHandshake lets the application accept a tentative session once its client has connected. If the client never does, as in a

@@ -22,6 +22,10 @@ type sessionState struct {
 	zone             *metrics.ZoneBytes
 	bulk             *multiplex.BulkMeter // nil unless it is an outbound TCP session
 	rejectedRemotely bool                 // by the destination's proxy, which has already counted it
+
+	// movable is set if every function that serves the connection cleans up through afterSession, and may thus return early.
+	movable        bool
+	movableSession *splice.Session // nil unless movable is set
 }
 
 // lastWrite is splice.Usage.LastWrite as of now.
@@ -29,17 +33,37 @@ func (c *connection) lastWrite(now time.Time) (idle time.Duration, byClient bool
 	return c.usage.LastWrite(now.Sub(c.started))
 }
 
+// afterSession takes the place of a deferred call in a function that may serve a TCP session. It calls cleanup now, or, if the session
+// has moved to other goroutines, when it has ended. Either way, cleanups run once and in order. c may be nil.
+func (c *connection) afterSession(cleanup func()) {
+	if c == nil || c.movableSession == nil {
+		cleanup()
+		return
+	}
+
+	c.movableSession.After(cleanup)
+}
+
 // sessionOwner connects a TCP session to its connection's telemetry and share.
 type sessionOwner struct{ *connection }
 
-// splice proxies the session until it ends.
+// splice proxies the session until it ends or moves.
 func (c sessionOwner) splice(p *Plane, client, server sock.Duplex) {
-	c.start()
-	c.end(splice.New(c, &c.usage, &p.pipes, client, server).Run(&p.tasks))
+	c.run(p, splice.New(c, &c.usage, &p.pipes, client, server))
+}
+
+func (c sessionOwner) run(p *Plane, s *splice.Session) {
+	c.start(s)
+	s.Run(&p.tasks)
+	c.afterSession(func() { c.end(s) })
 }
 
 // start records that the session has started forwarding.
-func (c sessionOwner) start() {
+func (c sessionOwner) start(s *splice.Session) {
+	if c.movable {
+		c.movableSession = s
+	}
+
 	c.mu.Lock()
 	c.spliced = true
 	c.mu.Unlock()
@@ -48,8 +72,10 @@ func (c sessionOwner) start() {
 	c.telemetry.sessionOpened(c.connection)
 }
 
-// end records that both sides have been closed.
-func (c sessionOwner) end(broken bool) {
+// end closes both sides, and records that.
+func (c sessionOwner) end(s *splice.Session) {
+	broken := s.Close()
+
 	c.mu.Lock()
 	reason := c.reason
 	c.mu.Unlock()
@@ -67,6 +93,7 @@ func (c sessionOwner) Count(fromClient bool, n int64) {
 	if fromClient {
 		c.edge.BytesSent.Add(float64(n))
 		c.usage.ClientWrote(age, n)
+		c.wake()
 		c.zone.Add(n, 0)
 		history.Sent(n)
 		return
@@ -77,8 +104,12 @@ func (c sessionOwner) Count(fromClient bool, n int64) {
 		c.edge.ResponseTimes.Observe(took)
 		history.Response(took)
 	}
+	c.wake()
 	history.Received(n)
 }
+
+// HalfClosed implements splice.Owner.
+func (c sessionOwner) HalfClosed() { c.wake() }
 
 // SavesMemory implements splice.Owner.
 func (c sessionOwner) SavesMemory() bool { return c.permit.SavesMemory() }

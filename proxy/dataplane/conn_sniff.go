@@ -284,7 +284,7 @@ func (s *sniffedConn) settleLate(ctx context.Context, as outcome) outcome {
 // race dials the upstream while the client is silent. Whichever side sends first determines the protocol.
 func (s *sniffedConn) race(ctx context.Context) {
 	dialing, cancel := context.WithCancel(ctx)
-	defer cancel()
+	defer s.conn.afterSession(cancel)
 	s.ready, s.over = make(chan struct{}), make(chan struct{})
 	s.plane.tasks.Go(func() {
 		defer close(s.over)
@@ -313,12 +313,14 @@ func (s *sniffedConn) race(ctx context.Context) {
 		sock.Reset(s.client)
 		return
 	}
-	defer s.done()
+	defer s.conn.afterSession(s.done)
 	owner := sessionOwner{s.conn}
-	owner.start()
+	owner.start(s.session)
 	s.session.Up.Run()
 	<-s.over
-	owner.end(s.session.Close())
+
+	session := s.session // a moved session must not keep s in memory
+	owner.afterSession(func() { owner.end(session) })
 }
 
 // closeServer gracefully closes the upstream connection after the client turns out to use HTTP.

@@ -3,6 +3,7 @@ package dataplane
 import (
 	"context"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/meshd/meshd/proxy"
@@ -20,29 +21,45 @@ type sweepSchedule struct {
 	last          time.Time // by the wall clock
 	nextFull      time.Time
 	nextIdleLinks time.Time
+
+	plan  *snapshot // that nodes describes
+	nodes *nodeStates
 }
 
 // connSweep is one pass of time-based checks over the connections and links that aren't dormant.
 type connSweep struct {
 	conns *connTable
 	held  *pacing.Mutex
+	tasks *sync.WaitGroup
 	now   time.Time
 	plan  *snapshot
-	nodes nodeStates
+	nodes *nodeStates
 	full  bool // nothing is skipped
 }
 
-func (w *connSweep) run(ctx context.Context) {
+// run performs the sweep. planned is the agent's plan that w.plan was compiled from.
+func (w *connSweep) run(ctx context.Context, planned *proxy.Config) {
 	schedule := &w.conns.schedule
 	w.full = !w.now.Before(schedule.nextFull) || w.now.Before(schedule.last)
 	schedule.last = w.now.Round(0)
 
+	// An Updater changes endpoints without a review.
+	planChanged := schedule.plan != w.plan
+	if planChanged {
+		schedule.plan, schedule.nodes = w.plan, &nodeStates{config: planned}
+	}
+
+	w.nodes = schedule.nodes
+
 	if w.full {
 		schedule.nextFull = nextPolicyExpiry(w.now, w.plan.config.Policies)
+		w.conns.dialed.WakeAll()
+	} else if planChanged {
+		w.wakeLinksToDownNodes()
 	}
 
 	// A host probe can finish at any moment. Judging the links first ensures that the sessions of a lost link are lost too.
-	dialed := w.conns.dialed.Select(func(d *link.Conn) bool { return w.full || d.Liveness.SkippableFor(w.now) == 0 })
+	dialed := w.conns.dialed.Due(w.now)
 	lostDialed := w.lostAmong(slices.Concat(dialed, w.conns.external.All()))
 	lostAccepted := slices.DeleteFunc(w.conns.multiplexedLinks.All(), func(l *multiplexedLink) bool {
 		return !w.nodes.acceptedLost(w.now, l.auth)
@@ -71,6 +88,14 @@ func (w *connSweep) run(ctx context.Context) {
 	}
 }
 
+func (w *connSweep) wakeLinksToDownNodes() {
+	for d := range pacing.Each(w.conns.dialed.All(), w.held) {
+		if down, _ := w.nodes.nextHopDown(d); down {
+			d.Wake()
+		}
+	}
+}
+
 func (w *connSweep) lostAmong(links []*link.Conn) (lost []*link.Conn) {
 	for d := range pacing.Each(links, w.held) {
 		if w.nodes.dialedLost(w.now, d) {
@@ -85,26 +110,42 @@ func (w *connSweep) visitConnections(ctx context.Context) {
 	nearLimit := w.plan.clustersNearLimit()
 	renewals := renewalRound{now: w.now, trust: w.plan.trust()}
 
-	due := w.conns.live.Select(func(c *connection) bool {
-		return w.full || !c.dormant(w.now) || len(nearLimit) > 0 && c.dormancy.awaitsServer
-	})
+	if w.full {
+		w.conns.live.WakeAll()
+	} else if len(nearLimit) > 0 {
+		w.wakeWaitingClients()
+	}
 
-	for c := range pacing.Each(due, w.held) {
-		if !w.conns.live.Has(c) { // it ended during a pause
+	for c := range pacing.Each(w.conns.live.Due(w.now), w.held) {
+		if !w.conns.live.Has(&c.dormancy.entry) { // it ended during a pause
 			continue
 		}
 
 		w.conns.reviewConnection(ctx, c, w.now, w.plan, false, nil)
 
 		auth := c.pollLink()
-		renewing := c.direction == flow.Inbound && renewals.offer(auth)
-
-		if c.lost(w.now, &w.nodes) {
+		if c.lost(w.now, w.nodes) { // before the offer, which a silent link must not get
 			c.abort(ctx, ReasonLost)
 		}
 
+		renewing := c.direction == flow.Inbound && renewals.offer(auth)
+
 		c.reclaim(ctx, w.now, nearLimit)
-		c.scheduleVisit(w.now, w.plan, renewing)
+		c.adjustKeepAlive(w.now)
+		c.moveIfUnused(w.now, w.tasks)
+
+		if !renewing {
+			w.scheduleVisit(c)
+		}
+	}
+}
+
+// wakeWaitingClients wakes the connections that closeIfAbandoned may close when room is urgently needed.
+func (w *connSweep) wakeWaitingClients() {
+	for _, c := range w.conns.live.All() {
+		if c.dormancy.awaitsServer {
+			c.wake()
+		}
 	}
 }
 
@@ -117,7 +158,24 @@ func (w *connSweep) visitDialed(links []*link.Conn) {
 		if !d.Pooled() && renewals.offer(d.Auth) {
 			d.Liveness.Wake()
 		}
+
+		w.scheduleDialed(d)
 	}
+}
+
+// scheduleDialed decides how long sweeps skip a link that has just been visited.
+func (w *connSweep) scheduleDialed(d *link.Conn) {
+	wait := d.Liveness.SkippableFor(w.now)
+	if wait == 0 {
+		return
+	}
+
+	inSession := d.InSession()
+	if inSession && !d.Auth.Proof().Expired(w.now) { // see reviewDialed
+		wait = d.Liveness.SessionSkippableFor(w.now, w.nodes.dialedPolicy(d))
+	}
+
+	d.Sleep(w.now, w.now.Add(wait), inSession)
 }
 
 // nextPolicyExpiry returns when the next intention or observe mode expires, or an hour from now if that is sooner.

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/dormancy"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/syncset"
 	"github.com/meshd/meshd/proxy/sock"
@@ -16,9 +17,9 @@ import (
 type connTable struct {
 	telemetry *telemetry
 
-	live     syncset.Set[*connection] // accepted connections, and UDP links
-	dialed   link.Registry            // to other proxies, including pooled connections
-	external link.Registry            // to hosts outside the mesh
+	live     dormancy.Table[*connection] // accepted connections, and UDP links
+	dialed   link.Registry               // to other proxies, including pooled connections
+	external link.Registry               // to hosts outside the mesh
 
 	idleLinks        syncset.Ordered[*inboundLink] // accepted TCP links that are between sessions
 	multiplexedLinks syncset.Set[*multiplexedLink] // accepted links whose channels are in live
@@ -38,12 +39,12 @@ func (t *connTable) newConnection(direction flow.Direction) *connection {
 
 // enter puts a connection in the table. From then on, a change of plan finds it.
 func (t *connTable) enter(c *connection) {
-	t.live.Add(c)
+	t.live.Add(&c.dormancy.entry, c)
 	t.telemetry.metrics.Open[c.direction].Inc()
 }
 
 func (t *connTable) leave(c *connection) {
-	t.live.Remove(c)
+	t.live.Remove(&c.dormancy.entry)
 	t.telemetry.metrics.Open[c.direction].Dec()
 }
 

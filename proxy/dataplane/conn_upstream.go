@@ -12,19 +12,22 @@ import (
 )
 
 // serveUpstream serves one connection of a local application.
-func (p *Plane) serveUpstream(ctx context.Context, nc *sock.Conn, listener string) {
-	p.serveRequested(ctx, nc, listener, nil)
+func (p *Plane) serveUpstream(ctx context.Context, nc *sock.Conn, listener string, done func()) {
+	p.serveRequested(ctx, nc, listener, nil).afterSession(done)
 }
 
-// serveRequested is serveUpstream for any key of snapshot.upstreams, which the client chose by asking for requested.
-func (p *Plane) serveRequested(ctx context.Context, nc *sock.Conn, key string, requested *target) {
+// serveRequested is serveUpstream for any key of snapshot.upstreams, which the client chose by asking for requested. It returns
+// the connection for afterSession.
+func (p *Plane) serveRequested(ctx context.Context, nc *sock.Conn, key string, requested *target) *connection {
 	c := p.conns.newConnection(flow.Outbound)
 	c.listener, c.app, c.requested = key, nc, requested
-	c.permit = permitOf(ctx)
+	c.permit, c.movable = permitOf(ctx), true
 	c.hold(0, nc)
 	p.conns.enter(c)
-	defer p.conns.leave(c)
 	p.serveRegistered(ctx, c)
+	c.afterSession(func() { p.conns.leave(c) })
+
+	return c
 }
 
 // serveRegistered is serveUpstream for a connection that is in the table.
@@ -66,7 +69,7 @@ func (p *Plane) serveTCP(ctx context.Context, c *connection, nc *sock.Conn, rout
 		sock.Reset(nc)
 		return
 	}
-	defer done()
+	defer c.afterSession(done)
 	c.hold(1, server)
 	sessionOwner{c}.splice(p, nc, server)
 }
@@ -107,12 +110,13 @@ const (
 
 // serveCaptured serves a connection redirected by the kernel. Only the kernel's rules can give it the listener's Via as its source.
 // The original destination alone proves nothing: the kernel may still have the entry of an earlier connection with the same ports.
-func (p *Plane) serveCaptured(ctx context.Context, nc *sock.Conn, listener string) {
+func (p *Plane) serveCaptured(ctx context.Context, nc *sock.Conn, listener string, done func()) {
 	reason := ReasonNotCaptured
 	to, err := nc.OriginalDestination()
 	if d := p.plan.current().directories[listener]; err == nil && d != nil && addrPort(nc.RemoteAddr()).Addr() == d.via {
 		if d.egress.Takes(to) {
 			p.serveCapturedOutside(ctx, nc, listener, to)
+			done()
 			return
 		}
 		var key string
@@ -121,10 +125,10 @@ func (p *Plane) serveCaptured(ctx context.Context, nc *sock.Conn, listener strin
 		case err != nil:
 			reason = ReasonDestination
 		case p.plan.current().isAdopted(listener, to):
-			adoptedHandler{p}.serve(ctx, adoptedCall{listener: listener, key: key, address: to, client: nc})
+			adoptedHandler{p}.serve(ctx, adoptedCall{listener: listener, key: key, address: to, client: nc}).afterSession(done)
 			return
 		default:
-			p.serveRequested(ctx, nc, key, &target{address: to})
+			p.serveRequested(ctx, nc, key, &target{address: to}).afterSession(done)
 			return
 		}
 	}
@@ -132,6 +136,7 @@ func (p *Plane) serveCaptured(ctx context.Context, nc *sock.Conn, listener strin
 	p.log.LogAttrs(ctx, slog.LevelDebug, "connection rejected", slog.String("listener", listener), slog.String("address", to.String()),
 		slog.String("reason", string(reason)), slog.Any("error", err))
 	sock.Reset(nc)
+	done()
 }
 
 // uncaptured reports whether c was captured but capture has since been turned off for its caller. The connection would hang without

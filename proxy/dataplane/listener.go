@@ -52,10 +52,10 @@ func (p *Plane) listenerKinds() map[proxy.ListenerKind]listenerKind {
 		proxy.ListenRelay:    {flow.Inbound, blocking(p, (*Plane).serveRelay)},
 		proxy.ListenMesh:     {flow.Inbound, p.serveMesh},
 		proxy.ListenGateway:  {flow.Outbound, blocking(p, (*Plane).serveIngress)},
-		proxy.ListenUpstream: {flow.Outbound, blocking(p, (*Plane).serveUpstream)},
+		proxy.ListenUpstream: {flow.Outbound, p.serveUpstream},
 		proxy.ListenForward:  {flow.Outbound, blocking(p, (*Plane).serveForward)},
-		proxy.ListenGuarded:  {flow.Outbound, blocking(p, (*Plane).serveUpstream)},
-		proxy.ListenCaptured: {flow.Outbound, blocking(p, (*Plane).serveCaptured)},
+		proxy.ListenGuarded:  {flow.Outbound, p.serveUpstream},
+		proxy.ListenCaptured: {flow.Outbound, p.serveCaptured},
 	}
 }
 

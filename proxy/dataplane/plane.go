@@ -298,8 +298,8 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	s := p.plan.current()
-	pass := connSweep{conns: &p.conns, held: &p.mu, now: now, plan: s, nodes: nodeStates{config: &p.planned}}
-	pass.run(ctx)
+	pass := connSweep{conns: &p.conns, held: &p.mu, tasks: &p.tasks, now: now, plan: s}
+	pass.run(ctx, &p.planned)
 	p.telemetry.warnOfLimits(ctx, now)
 	s.eachApp(func(app *appdial.App) { app.Renew(now) })
 	if p.series.Due(now) && !p.shutdown.draining.Load() { // the active process adds them to its own, which must not decrease

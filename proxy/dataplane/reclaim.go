@@ -246,7 +246,7 @@ func (c *connection) yield() {
 		return
 	}
 
-	c.dormancy.wake()
+	c.wake()
 	c.permit.Shrink(0)
 	c.permit.SetYielded(true)
 	retire(c.http)

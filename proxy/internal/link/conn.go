@@ -4,8 +4,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/meshd/meshd/proxy/internal/dormancy"
 	"github.com/meshd/meshd/proxy/internal/liveness"
-	"github.com/meshd/meshd/proxy/internal/syncset"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -18,15 +18,31 @@ type Conn struct {
 	ViaGateway bool      // the TCP connection ends at a mesh gateway
 	Datagrams  bool      // it is a UDP link
 
-	registry  *Registry
-	turn      *computeTurn  // nil except during the handshake
-	counted   bool          // in Endpoint.requestLinks
-	handshake time.Duration // how long the TLS handshake took, which is at least a round trip
-	idle      atomic.Bool
+	registry    *Registry
+	entry       dormancy.Entry[*Conn]
+	forSessions bool          // it was dialed for a TCP session
+	turn        *computeTurn  // nil except during the handshake
+	counted     bool          // in Endpoint.requestLinks
+	handshake   time.Duration // how long the TLS handshake took, which is at least a round trip
+	idle        atomic.Bool
 }
 
 // Pooled reports whether the connection is a kept link between two sessions.
 func (d *Conn) Pooled() bool { return d.idle.Load() }
+
+// InSession reports whether the link carries one TCP session, and therefore gets no new work.
+func (d *Conn) InSession() bool { return d.forSessions && !d.Auth.Multiplexed && !d.Pooled() }
+
+// Sleep leaves an idle link out of Registry.Due until the given time, a write, or its return to the pool. inSession is the result of
+// InSession on which that time was based.
+func (d *Conn) Sleep(now, until time.Time, inSession bool) {
+	d.registry.Sleep(&d.entry, until, func() bool {
+		return d.Liveness.SkippableFor(now) > 0 && d.InSession() == inSession
+	})
+}
+
+// Wake undoes Sleep.
+func (d *Conn) Wake() { d.entry.Wake() }
 
 // ReportsReady implements l7.ReadyReporter. It is part of the link protocol, which Envoy and older proxies don't negotiate.
 func (d *Conn) ReportsReady() bool { return d.Auth.Renewable() }
@@ -42,7 +58,7 @@ func (d *Conn) Cut(reason string) {
 
 // Close closes the connection, and removes it from its registry.
 func (d *Conn) Close() error {
-	if d.registry.Remove(d) && d.counted {
+	if d.registry.Remove(&d.entry) && d.counted {
 		d.Endpoint.requestLinks.Add(-1)
 	}
 
@@ -63,12 +79,14 @@ func (d *Conn) Suspect() bool { return d.Liveness.Suspect() }
 func (d *Conn) Write(p []byte) (int, error) {
 	d.turn.release()
 	d.Liveness.Sending()
+	d.Wake()
 	return d.Conn.Write(p)
 }
 
 // Writev is like sock.Conn.Writev.
 func (d *Conn) Writev(p, q, r []byte) (int64, error) {
 	d.Liveness.Sending()
+	d.Wake()
 	return d.Conn.Writev(p, q, r)
 }
 
@@ -100,13 +118,13 @@ func (d *Conn) noteRead(n int, err error) (int, error) {
 }
 
 // Registry is a set of open connections.
-type Registry = syncset.Set[*Conn]
+type Registry = dormancy.Table[*Conn]
 
 // NewExternal registers a connection to an external host, so that the liveness rule applies to it.
 func NewExternal(r *Registry, socket *sock.Conn, monitor *liveness.Monitor) *Conn {
 	path := liveness.Path{Destination: socket.RemoteAddr().String()}
 	d := &Conn{Conn: socket, Liveness: monitor.WatchDialed(socket, path), registry: r}
-	r.Add(d)
+	r.Add(&d.entry, d)
 
 	return d
 }

@@ -187,6 +187,7 @@ func (e *Endpoint) newConn(tc *net.TCPConn, alpn string, viaGateway bool) *Conn 
 	d := &Conn{Conn: sock.New(tc), registry: m.Dialed, Endpoint: e, ViaGateway: viaGateway, Datagrams: alpn == UDP}
 	d.Liveness = m.Liveness.WatchDialed(d.Conn, path)
 	d.Liveness.SharedResponses = alpn == HTTP2
+	d.forSessions = alpn == TCP || alpn == TCPReceipt
 
 	roundTrip := max(d.AckState().RTT, 1)
 	e.Distant.Store(viaGateway || m.distant(roundTrip))
@@ -331,7 +332,7 @@ func (e *Endpoint) register(d *Conn, alpn string) error {
 		e.requestLinks.Add(1)
 	}
 
-	d.registry.Add(d)
+	d.registry.Add(&d.entry, d)
 
 	proof := d.Auth.Proof()
 	e.expires.Store(min(proof.Until.Unix(), cmp.Or(e.expires.Load(), proof.Until.Unix())))

@@ -74,6 +74,7 @@ func (p *keptPool) put(d *Conn) bool {
 		return false
 	}
 	d.idle.Store(true)
+	d.Wake() // pooled links are polled more often
 	d.Endpoint.manager.idle.Add(d)
 	if p.idle = append(p.idle, idleLink{d, time.Now().Add(IdleTimeout)}); p.timer == nil {
 		p.timer = time.AfterFunc(IdleTimeout, func() { p.expire(time.Now()) })

@@ -1,11 +1,15 @@
 package liveness
 
 import (
+	"math/rand/v2"
 	"time"
 
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/sock"
 )
+
+// MaxSessionPoll is the longest time between two polls of a link that carries one idle session.
+const MaxSessionPoll = 2 * time.Minute
 
 // SkippableFor returns how long Check may be skipped, provided that nothing is written without a call to Sending. It is 0 unless the
 // link is idle and healthy. It takes no lock.
@@ -15,6 +19,17 @@ func (l *Link) SkippableFor(now time.Time) time.Duration {
 	}
 
 	return max(time.Duration(l.idleUntil.Load()-l.monitor.clock(now)), 0)
+}
+
+// SessionSkippableFor is SkippableFor for a link that gets no new work, because it carries one session. Its silence has no effect for
+// hours, unless the policy has a Timeout or NodeDown. The result no longer applies once either is set.
+func (l *Link) SessionSkippableFor(now time.Time, policy Policy) time.Duration {
+	wait := l.SkippableFor(now)
+	if wait == 0 || policy.NodeDown || policy.Timeout != 0 {
+		return wait
+	}
+
+	return MaxSessionPoll - rand.N(MaxSessionPoll/2) //nolint:gosec // it only spreads load
 }
 
 // Wake makes SkippableFor return 0 until the next poll.

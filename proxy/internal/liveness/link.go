@@ -234,7 +234,7 @@ func (l *Link) Lost(now time.Time, policy Policy) bool {
 		return true
 	}
 
-	l.extendKernelTimeouts(policy.Timeout)
+	l.extendKernelTimeouts(policy.Timeout, silence)
 
 	return false
 }
@@ -288,9 +288,9 @@ func (l *Link) failedAlone(clock int64, silence time.Duration, address string) b
 }
 
 // extendKernelTimeouts keeps the kernel from giving up before the rule does. configured is Policy.Timeout. l.mu must be held.
-func (l *Link) extendKernelTimeouts(configured time.Duration) {
-	// spentProbes is more than the keepalive probes that the kernel has sent by now.
-	const spentProbes = 17
+func (l *Link) extendKernelTimeouts(configured, silence time.Duration) {
+	// earlyProbes is more than the keepalive probes that the kernel sends within DownTimeout.
+	const earlyProbes = 17
 
 	timeout := cmp.Or(configured, defaultTimeout)
 	if l.extended == timeout {
@@ -300,6 +300,8 @@ func (l *Link) extendKernelTimeouts(configured time.Duration) {
 	l.extended = timeout
 
 	keepAlive := dial.KeepAlive()
+	noticedLateBy := min(silence-DownTimeout, MaxSessionPoll)
+	spentProbes := earlyProbes + int(noticedLateBy/keepAlive.Interval)
 	keepAlive.Interval = max(keepAlive.Interval, timeout/time.Duration(keepAlive.Count-spentProbes))
 	l.socket.SetKeepAlive(keepAlive)
 

@@ -50,7 +50,8 @@ type Pump struct {
 	toRecords            bool         // dst is a recordStream
 	filtered             bool
 
-	busy bool // the last read was large
+	busy        bool // the last read was large
+	interrupted bool // Move has set a deadline that no read has reported yet; mover.mu guards it
 	// wasReset is set if a write to src failed with a reset. The kernel reports a reset only once, so a later read sees a plain EOF.
 	wasReset atomic.Bool
 	writing  sync.Mutex // held from the start of a write to dst until its error has been noted
@@ -117,6 +118,9 @@ func (p *Pump) PutBuffer() {
 func (p *Pump) copy() error {
 	for {
 		n, err := p.read()
+		if n == 0 && p.takeInterrupt(err) {
+			return errInterrupted
+		}
 		if first := p.First; first != nil {
 			p.First = nil
 			if !first(n, err) {
@@ -139,6 +143,8 @@ func (p *Pump) copy() error {
 		}
 		switch {
 		case err == nil:
+		case p.takeInterrupt(err):
+			return errInterrupted
 		case Ended(err) && p.closedCleanly():
 			return wrapWriteError(p.forwardEnd())
 		default:
@@ -149,13 +155,21 @@ func (p *Pump) copy() error {
 
 // forwardEnd half-closes dst, and records that in the Usage.
 func (p *Pump) forwardEnd() error {
+	s := p.session
+	s.pin() // the Owner may set deadlines on a half-closed session
+
 	if p.up {
-		defer p.session.usage.ClientEnded.Store(true)
+		defer s.noteEnd(&s.usage.ClientEnded)
 	} else {
-		p.session.usage.ServerEnded.Store(true)
+		s.noteEnd(&s.usage.ServerEnded)
 	}
 
 	return p.dst.CloseWrite()
+}
+
+func (s *Session) noteEnd(ended *atomic.Bool) {
+	ended.Store(true)
+	s.owner.HalfClosed()
 }
 
 // bulk splices data without copying, if both sides are plain sockets, until reads become small.

@@ -19,6 +19,8 @@ const finalWriteTimeout = time.Second
 type Owner interface {
 	// Count records n bytes of data. It must not block.
 	Count(fromClient bool, n int64)
+	// HalfClosed is called after Usage.ClientEnded or Usage.ServerEnded has been set.
+	HalfClosed()
 	// SavesMemory reports whether the next read should use a small buffer.
 	SavesMemory() bool
 	// Interrupt unblocks any filters after both sides have been reset.
@@ -43,9 +45,10 @@ type Session struct {
 	pipes    *sock.Pipes
 	broken   atomic.Bool
 	halfDone atomic.Bool // one pump has stopped copying
+	mover    mover
 }
 
-// New returns a session that hasn't started. Either call Run, or run both pumps and then call Close.
+// New returns a session that hasn't started. Call Run or run both pumps, and then call Close through After.
 func New(owner Owner, usage *Usage, pipes *sock.Pipes, client, server sock.Duplex) *Session {
 	s := &Session{owner: owner, usage: usage, pipes: pipes}
 	s.Up.init(s, client, server, &s.Down)
@@ -57,8 +60,8 @@ func New(owner Owner, usage *Usage, pipes *sock.Pipes, client, server sock.Duple
 // Server returns the side that was dialed.
 func (s *Session) Server() sock.Duplex { return s.Up.dst }
 
-// Run proxies the session until it ends, and reports whether it broke. It adds one goroutine to tasks.
-func (s *Session) Run(tasks *sync.WaitGroup) (broken bool) {
+// Run proxies the session until it ends or moves. It adds one goroutine to tasks.
+func (s *Session) Run(tasks *sync.WaitGroup) {
 	done := make(chan struct{})
 	tasks.Go(func() {
 		defer close(done)
@@ -66,15 +69,19 @@ func (s *Session) Run(tasks *sync.WaitGroup) (broken bool) {
 	})
 	s.Down.Run()
 	<-done
-
-	return s.Close()
 }
 
-// Run copies one direction until it ends. After a half-close from a link, it returns when the other direction ends.
+// Run copies one direction until it ends or moves. After a half-close from a link, it returns when the other direction ends.
 func (p *Pump) Run() {
 	s := p.session
 
 	err := p.copy()
+	if errors.Is(err, errInterrupted) {
+		p.restart()
+		return
+	}
+
+	s.pin()
 	p.handleResult(err)
 
 	switch last := s.halfDone.Swap(true); {
@@ -146,7 +153,7 @@ func (s *Session) abort() {
 	s.owner.Interrupt()
 }
 
-// Close closes both sides after both pumps have returned, and reports whether the session broke.
+// Close closes both sides after both pumps have ended, and reports whether the session broke.
 func (s *Session) Close() (broken bool) {
 	broken = s.broken.Load()
 	if broken {

@@ -17,6 +17,7 @@ type fakeOwner struct{}
 
 func (fakeOwner) Count(bool, int64) {}
 func (fakeOwner) SavesMemory() bool { return false }
+func (fakeOwner) HalfClosed()       {}
 func (fakeOwner) Interrupt()        {}
 func (fakeOwner) FindCause()        {}
 
@@ -72,7 +73,10 @@ func TestResetThatAWriteConsumesIsNoNormalEnd(t *testing.T) {
 		finishWrite()
 	}}
 
-	broken := splice.New(fakeOwner{}, new(splice.Usage), nil, client, server).Run(new(sync.WaitGroup))
+	session := splice.New(fakeOwner{}, new(splice.Usage), nil, client, server)
+	session.Run(new(sync.WaitGroup))
+
+	broken := session.Close()
 	if !broken || ended.Load() {
 		t.Errorf("broken is %v, and the server saw a normal end: %v", broken, ended.Load())
 	}

@@ -54,18 +54,3 @@ func (s *Set[T]) All() []T {
 	defer s.mu.Unlock()
 	return slices.Collect(maps.Keys(s.items))
 }
-
-// Select returns the items that match. It calls match with the set locked, so match must not block.
-func (s *Set[T]) Select(match func(T) bool) []T {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-
-	var selected []T
-	for item := range s.items {
-		if match(item) {
-			selected = append(selected, item)
-		}
-	}
-
-	return selected
-}
