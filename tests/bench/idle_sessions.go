@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os/exec"
+	"slices"
 	"time"
 
 	"github.com/meshd/meshd/tests/bench/harness"
@@ -16,14 +18,20 @@ const (
 	probeRequests = 5500
 	// peerIdleFor replaces -idle-for for the proxies that have no garbage collection to wait for.
 	peerIdleFor = 2 * time.Second
+
+	// holdCommand makes this program keep its inherited sockets open until its input ends.
+	holdCommand = "hold-sockets"
 )
 
-// sampleIdleSessions measures one contender at a time, because one's periodic work would delay another's calls.
+// sampleIdleSessions measures latency one contender at a time, because one's periodic work would delay another's calls. CPU time and
+// memory take much longer to measure, so the contenders then idle together.
 func (b *bench) sampleIdleSessions(ctx context.Context, contenders []contender, result *rowResult) error {
 	s := b.options.stage(b.dir)
 	s.topology.sessions = b.options.IdleConns
 
 	taken := sample{Results: map[string]measurement{}}
+
+	var working []contender
 	for _, c := range contenders {
 		if c.name == controlName || ctx.Err() != nil {
 			continue
@@ -34,7 +42,7 @@ func (b *bench) sampleIdleSessions(ctx context.Context, contenders []contender, 
 			if err != nil {
 				return err
 			}
-			measured, err := b.measureIdleSessions(ctx, f.lanes[0], f.lanes[1])
+			measured, err := b.probeNextToIdleSessions(ctx, f.lanes[0], f.lanes[1])
 			if err != nil {
 				return err
 			}
@@ -50,15 +58,42 @@ func (b *bench) sampleIdleSessions(ctx context.Context, contenders []contender, 
 		})
 		if err != nil {
 			result.fail(c.name, err)
+			continue
 		}
+
+		working = append(working, c)
+	}
+
+	err := s.withSeparateBackends(ctx, working, nil, func(lanes []lane) error {
+		return b.measureIdleCost(ctx, lanes, taken.Results)
+	})
+	if err != nil {
+		return err
 	}
 
 	result.Samples = append(result.Samples, taken)
 	return nil
 }
 
-// measureIdleSessions holds sessions open on one lane, and sends calls on another lane of the same proxies.
-func (b *bench) measureIdleSessions(ctx context.Context, calls, sessions lane) (_ measurement, err error) {
+// withSeparateBackends starts the contenders, and calls use with their TCP lanes appended to started. A shared backend would run out of
+// file descriptors.
+func (s stage) withSeparateBackends(ctx context.Context, contenders []contender, started []lane, use func([]lane) error) error {
+	if len(contenders) == 0 {
+		return use(started)
+	}
+
+	// Otherwise, the processes would inherit the client's CPUs from the enclosing call.
+	proxies, ends := s.options.setting.cpus()
+
+	return harness.Confined(slices.Concat(proxies, ends), func() error {
+		return s.withProxies(ctx, contenders[:1], []scenario{mutual, stream}, func(f *field) error {
+			return s.withSeparateBackends(ctx, contenders[1:], append(started, f.lanes[1]), use)
+		})
+	})
+}
+
+// probeNextToIdleSessions holds sessions open on one lane, and sends calls on another lane of the same proxies.
+func (b *bench) probeNextToIdleSessions(ctx context.Context, calls, sessions lane) (_ measurement, err error) {
 	probe := workload{job: get1(load.SmallPath, load.SmallLength, 16), requests: probeRequests / 20, rounds: 20, prime: 24}
 	probe.job.Rate = probeRate
 	if b.options.smoke {
@@ -70,23 +105,18 @@ func (b *bench) measureIdleSessions(ctx context.Context, calls, sessions lane) (
 		return measurement{}, err
 	}
 
-	job := get1(load.SmallPath, load.SmallLength, 16)
-	job.Address, job.Reconnect, job.Hold = sessions.address, true, true
-	holder, err := job.Open()
+	release, err := b.holdIdleSessions(sessions)
 	if err != nil {
 		return measurement{}, err
 	}
-	defer func() { err = errors.Join(err, holder.Close()) }()
+	defer func() { err = errors.Join(err, release()) }()
 
-	// The handshakes aren't measured, and take half the time on two CPUs.
-	proxies, ends := b.options.setting.cpus()
-	far := sessions.parts[1].pids[0]
-	if err := errors.Join(harness.Pin(far, ends), holder.Run(b.options.IdleConns), harness.Pin(far, proxies)); err != nil {
-		return measurement{}, fmt.Errorf("open the idle sessions: %w", err)
+	settle := b.options.IdleFor
+	if !isMesh(sessions.name) {
+		settle = min(settle, peerIdleFor)
 	}
 
-	percent, err := b.idleCPU(ctx, sessions)
-	if err != nil {
+	if _, err := cpuAfter(ctx, settle, nil); err != nil {
 		return measurement{}, err
 	}
 	crowded, err := probe.measure(ctx, []lane{calls}, nil)
@@ -94,41 +124,112 @@ func (b *bench) measureIdleSessions(ctx context.Context, calls, sessions lane) (
 		return measurement{}, err
 	}
 
-	sockets, err := callerSockets([]lane{sessions})
+	measured := crowded[calls.name]
+	measured.P99Alone = alone[calls.name].P99
+	return measured, b.checkIdleSessions(sessions)
+}
+
+// measureIdleCost holds sessions open on all lanes, and stores each lane's percentage of a core and its final memory in results.
+func (b *bench) measureIdleCost(ctx context.Context, lanes []lane, results map[string]measurement) (err error) {
+	for _, l := range lanes {
+		release, failed := b.holdIdleSessions(l)
+		if failed != nil {
+			return blame(l.name, failed)
+		}
+		defer func() { err = errors.Join(err, release()) }()
+	}
+
+	before, err := cpuAfter(ctx, b.options.IdleFor, lanes)
 	if err != nil {
-		return measurement{}, err
+		return err
+	}
+
+	start := time.Now()
+	after, err := cpuAfter(ctx, b.options.IdleWindow, lanes)
+	if err != nil {
+		return err
+	}
+
+	window := time.Since(start)
+	for i, l := range lanes {
+		memory, err := load.MemoryOf(l.pids())
+		if err := errors.Join(err, b.checkIdleSessions(l)); err != nil {
+			return blame(l.name, err)
+		}
+
+		measured := results[l.name]
+		measured.CPU, measured.Memory = 100*(after[i]-before[i]).Seconds()/window.Seconds(), memory.Private
+		results[l.name] = measured
+	}
+
+	return nil
+}
+
+// holdIdleSessions opens sessions, and passes them to a child process, because this one can't hold those of all contenders.
+func (b *bench) holdIdleSessions(l lane) (release func() error, err error) {
+	job := get1(load.SmallPath, load.SmallLength, 16)
+	job.Address, job.Reconnect, job.Hold = l.address, true, true
+	opener, err := job.Open()
+	if err != nil {
+		return nil, err
+	}
+
+	// The handshakes aren't measured, and take half the time on two CPUs.
+	proxies, ends := b.options.setting.cpus()
+	far := l.parts[1].pids[0]
+	if err := errors.Join(harness.Pin(far, ends), opener.Run(b.options.IdleConns), harness.Pin(far, proxies)); err != nil {
+		return nil, errors.Join(fmt.Errorf("open the idle sessions: %w", err), opener.Close())
+	}
+
+	holder := exec.Command(b.options.self, holdCommand)
+	holder.ExtraFiles = opener.TakeHeld()
+
+	input, err := holder.StdinPipe()
+	if err == nil {
+		err = holder.Start()
+	}
+
+	for _, socket := range holder.ExtraFiles {
+		_ = socket.Close() // the holder has its own descriptors
+	}
+
+	if err != nil {
+		return nil, errors.Join(fmt.Errorf("pass on the idle sessions: %w", err), opener.Close())
+	}
+
+	return func() error { return errors.Join(opener.Close(), input.Close(), holder.Wait()) }, nil
+}
+
+// checkIdleSessions fails if a lane's proxies have closed any of the idle sessions.
+func (b *bench) checkIdleSessions(l lane) error {
+	sockets, err := callerSockets([]lane{l})
+	if err != nil {
+		return err
 	}
 	if len(sockets) < b.options.IdleConns {
-		return measurement{}, fmt.Errorf("the proxy closed idle sessions: only %d sockets are left", len(sockets))
+		return fmt.Errorf("the proxy closed idle sessions: only %d sockets are left", len(sockets))
 	}
 
-	measured := crowded[calls.name]
-	measured.CPU, measured.P99Alone = percent, alone[calls.name].P99
-	return measured, nil
+	return nil
 }
 
-// idleCPU lets a lane's proxies settle, and returns the percentage of a core that they use afterward.
-func (b *bench) idleCPU(ctx context.Context, l lane) (float64, error) {
-	settle := b.options.IdleFor
-	if !isMesh(l.name) {
-		settle = min(settle, peerIdleFor)
-	}
-
-	before, err := cpuAfter(ctx, settle, l)
-	if err != nil {
-		return 0, err
-	}
-	start := time.Now()
-	after, err := cpuAfter(ctx, b.options.IdleWindow, l)
-	return 100 * (after - before).Seconds() / time.Since(start).Seconds(), err
-}
-
-// cpuAfter waits, and then reads the CPU clocks of a lane's proxies.
-func cpuAfter(ctx context.Context, wait time.Duration, l lane) (time.Duration, error) {
+// cpuAfter waits, and then reads the CPU clocks of each lane's proxies.
+func cpuAfter(ctx context.Context, wait time.Duration, lanes []lane) ([]time.Duration, error) {
 	select {
 	case <-ctx.Done():
-		return 0, ctx.Err()
+		return nil, ctx.Err()
 	case <-time.After(wait):
-		return load.CPU(l.pids())
 	}
+
+	clocks := make([]time.Duration, len(lanes))
+	for i, l := range lanes {
+		used, err := load.CPU(l.pids())
+		if err != nil {
+			return nil, blame(l.name, err)
+		}
+
+		clocks[i] = used
+	}
+
+	return clocks, nil
 }

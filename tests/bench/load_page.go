@@ -64,10 +64,11 @@ func (r *report) loadMethod() []string {
 		fmt.Sprintf("**Bursts** open all their connections, fetch 100 B on each, close them, and recur after at least "+
 			"%s. The first isn't measured: see [TCP](benchmarks.md#tcp) for a first burst. "+
 			"**Resets** come from a client that sets `SO_LINGER` to 0. Both call one instance.", burstPause),
-		fmt.Sprintf("**Idle sessions** have each carried one request. CPU usage is measured for %s, after a wait of "+
-			"%s for mesh-proxy's garbage collection, or %s for HAProxy and Envoy. It excludes the kernel's keepalive "+
-			"timers. The other calls are %d HTTP requests at %d per second. The contenders run one at a time.",
-			r.Parameters.IdleWindow, r.Parameters.IdleFor, peerIdleFor, probeRequests, probeRate),
+		fmt.Sprintf("**Idle sessions** have each carried one request. All contenders idle at the same time. After %s, "+
+			"their CPU usage is measured for %s, and then their memory. CPU usage excludes the kernel's keepalive timers. "+
+			"Latency is measured separately, one contender at a time, with %d HTTP requests at %d per second. "+
+			"They start after %s for mesh-proxy's garbage collection, or %s for HAProxy and Envoy.",
+			r.Parameters.IdleFor, r.Parameters.IdleWindow, probeRequests, probeRate, r.Parameters.IdleFor, peerIdleFor),
 		fmt.Sprintf("**Capture:** Each contender has a real server and two hosts with agents, in network namespaces "+
 			"on a bridge. The adopted services run on the destination host. Up to %d are enforced, including the one "+
 			"that is called, and the rest are closed. Requests fetch 100 B on 16 connections at full load. A pool "+

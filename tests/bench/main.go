@@ -9,6 +9,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"io"
 	"os"
 	"strconv"
 
@@ -40,6 +41,8 @@ func realMain() int {
 	switch args := os.Args[1:]; {
 	case len(args) == 2 && args[0] == backendCommand:
 		err = serveBackend(args[1])
+	case len(args) == 1 && args[0] == holdCommand:
+		_, err = io.Copy(io.Discard, os.Stdin)
 	case len(args) == 1 && args[0] == spikeCommand:
 		err = harness.ServeJob(context.Background(), os.Stdin, os.Stdout, load.Spike.Run)
 	case len(args) > 0 && args[0] == guardCommand:

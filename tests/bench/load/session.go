@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"time"
 )
 
@@ -126,3 +127,15 @@ func (s *Session) Take() Result {
 
 // Close closes the connections.
 func (s *Session) Close() error { return s.c.close() }
+
+// TakeHeld hands over the sockets that Job.Hold has kept open. The caller must close them.
+func (s *Session) TakeHeld() []*os.File {
+	var files []*os.File
+	for _, fd := range s.c.held {
+		files = append(files, os.NewFile(uintptr(fd), "held socket"))
+	}
+
+	s.c.held = nil
+
+	return files
+}
