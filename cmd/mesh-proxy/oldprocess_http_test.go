@@ -59,7 +59,8 @@ func TestStreamsStayAndRequestsMove(t *testing.T) {
 			client := &http.Client{Transport: &http.Transport{Protocols: &protocols}}
 			t.Cleanup(client.CloseIdleConnections)
 			get := func() {
-				response := check.Must(client.Get("http://" + w.upstream))
+				response, err := client.Get("http://" + w.upstream)
+				check.NoError(t, err)
 				check.Must(io.Copy(io.Discard, response.Body))
 				check.NoError(t, response.Body.Close())
 				if response.StatusCode != http.StatusOK {
@@ -99,7 +100,8 @@ func openStream(t *testing.T, client *http.Client, url string, upgrade bool) (io
 		request.Header = http.Header{"Connection": {"Upgrade"}, "Upgrade": {"websocket"}}
 	}
 
-	response := check.Must(client.Do(request))
+	response, err := client.Do(request)
+	check.NoError(t, err)
 	t.Cleanup(func() { _ = response.Body.Close() })
 
 	if upgraded, ok := response.Body.(io.WriteCloser); ok {

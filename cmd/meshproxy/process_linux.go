@@ -55,7 +55,7 @@ func handleSignals(signals <-chan os.Signal, r *respawner, target *atomic.Pointe
 // peerPID returns the PID of the process that listens at the other end of a Unix socket, or 0 if it is unknown.
 func peerPID(conn net.Conn) (pid int) {
 	sock.Control(conn, func(fd uintptr) {
-		if peer, err := syscall.GetsockoptUcred(int(fd), syscall.SOL_SOCKET, syscall.SO_PEERCRED); err == nil { //nolint:gosec // a descriptor
+		if peer, err := syscall.GetsockoptUcred(int(fd), syscall.SOL_SOCKET, syscall.SO_PEERCRED); err == nil {
 			pid = int(peer.Pid)
 		}
 	})

@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy/feed"
 )
 
@@ -152,7 +153,9 @@ func (r *supervisedReporter) accept(ctx context.Context, events drainEvents) {
 			return
 		}
 		if err != nil { // out of file descriptors
-			time.Sleep(reportInterval)
+			if !retry.Sleep(ctx, reportInterval) {
+				return
+			}
 			continue
 		}
 
@@ -228,7 +231,8 @@ func (r *supervisedReporter) send(report oldReport) {
 	report.ReplacedAt = r.replacedAt
 
 	current, err := r.counters.encode()
-	if err == nil && !(r.upToDate && bytes.Equal(current, r.reported)) {
+	unchanged := r.upToDate && bytes.Equal(current, r.reported)
+	if err == nil && !unchanged {
 		report.Counters, err = subtractCounters(current, r.lost)
 	}
 	if err != nil {

@@ -17,8 +17,8 @@ import (
 )
 
 // input parses intentions of the form "SOURCE DESTINATION TERMS [FLAG]". TERMS is an action, or the one method that is allowed.
-func input(t testing.TB, lines ...string) datacenter.Input {
-	t.Helper()
+func input(tb testing.TB, lines ...string) datacenter.Input {
+	tb.Helper()
 
 	in := datacenter.Input{
 		Peer: "dc2", TrustDomain: "dc2.test", Now: time.Unix(1_800_000_000, 0),
@@ -48,7 +48,7 @@ func input(t testing.TB, lines ...string) datacenter.Input {
 
 		key, err := i.Key()
 		if err != nil {
-			t.Fatal(err)
+			tb.Fatal(err)
 		}
 		in.Intentions[key] = i
 	}

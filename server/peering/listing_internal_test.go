@@ -56,7 +56,7 @@ func (r *listingReader) refresh(l *listing) {
 func TestListingCursorsOfAnyAge(t *testing.T) {
 	t.Parallel()
 
-	l, random := liveListing(), rand.New(rand.NewPCG(1, 2)) //nolint:gosec // repeatable
+	l, random := liveListing(), rand.New(rand.NewPCG(1, 2))
 	addresses := []string{"", "10.2.0.1", "10.2.0.2", "10.9.0.1", "not an address"}
 	readers := map[int]*listingReader{1: {}, 7: {}, 100: {}, 700: {}} // by the commits between refreshes
 

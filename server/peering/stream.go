@@ -99,17 +99,19 @@ func (st *stream) run(ctx context.Context) error {
 	group.Go(func() error { return st.receive(ctx) }) // it finishes a commit even after the connection breaks
 	group.Go(func() error { return st.send(open) })
 	group.Go(func() error { return st.trackRoots(open) })
-	group.Go(func() error { return st.sendHeartbeats(open) })
+	group.Go(func() error {
+		st.sendHeartbeats(open)
+		return nil
+	})
 	return group.Wait()
 }
 
-func (st *stream) sendHeartbeats(ctx context.Context) error {
+func (st *stream) sendHeartbeats(ctx context.Context) {
 	for retry.Sleep(ctx, heartbeatInterval) {
 		if st.wire.write(frame{Heartbeat: true}) != nil {
-			break // the receiver reports the cause
+			return // the receiver reports the cause
 		}
 	}
-	return nil
 }
 
 func (st *stream) budget() *rate.Limiter {

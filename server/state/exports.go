@@ -11,10 +11,7 @@ import (
 const EgressOwner = "egress"
 
 // Exports holds the exports of services and of whole namespaces. ExportOf combines the two.
-var Exports = newTable(table[catalog.Name, peers.Export]{
-	kind: "export", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, peers.Export],
-	level: exportLevel, hasQuota: true,
-})
+var Exports = namespacedKind("export", exportLevel)
 
 func exportLevel(e peers.Export) int {
 	if e.Name == peers.AllServices || len(e.ListTo) > 0 {

@@ -187,11 +187,11 @@ func namedKind[V any](kind Kind, level int, name func(V) string) Table[string, V
 	return newTable(table[string, V]{kind: kind, encode: encodeName, decode: decodeName, read: named(name), level: func(V) int { return level }})
 }
 
-// namespacedKind returns the table of a resource kind that is in namespaces and needs a feature level.
+// namespacedKind returns the table of a resource kind that is in namespaces. level returns the feature level that a spec needs.
 // Each namespace has a quota for it: see tableQuotas.
-func namespacedKind[V any](kind Kind, level int) Table[catalog.Name, V] {
+func namespacedKind[V any](kind Kind, level func(V) int) Table[catalog.Name, V] {
 	return newTable(table[catalog.Name, V]{
-		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V], level: func(V) int { return level }, hasQuota: true,
+		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V], level: level, hasQuota: true,
 	})
 }
 

@@ -25,7 +25,7 @@ func TestDrainedMeshGatewayFailsChecksAndKeepsSessions(t *testing.T) {
 	westHost := west.Join("vm-west", meshtest.HostConfig{})
 
 	port := ports.Free(t)
-	address := fmt.Sprintf("%s:%d", eastHost.Machine.Address, port)
+	address := net.JoinHostPort(fmt.Sprint(eastHost.Machine.Address), fmt.Sprint(port))
 	eastHost.DefineService("mesh-gateway", fmt.Sprintf("id = \"one\"\nmesh_gateway {\nport = %d\nwan_address = %q\n}", port, address))
 	westHost.DefineService("mesh-gateway", fmt.Sprintf("mesh_gateway { port = %d }", ports.Free(t)))
 	westHost.DefineService("api", fmt.Sprintf("port = %d\nprotocol = \"tcp\"", westHost.Serve(meshtest.Respond("west"))))

@@ -56,11 +56,11 @@ func joinForLookups(t *testing.T, m *ct.Mesh, name, inAPI, policy string) lookup
 	return lookupSite{api: m.Join(t, name, inAPI, config, "*").API, dns: dns, token: token}
 }
 
-func peerMeshes(t *testing.T, a *ct.Mesh, nameOfA string, b *ct.Mesh, nameOfB string) {
+func peerMeshes(t *testing.T, dc1, dc2 *ct.Mesh) {
 	t.Helper()
 
-	token := b.Meshctl("peer", "token", nameOfA)
-	a.Meshctl("peer", "join", nameOfB, "--token-file", ct.File(t, "peering", token))
+	token := dc2.Meshctl("peer", "token", "dc1")
+	dc1.Meshctl("peer", "join", "dc2", "--token-file", ct.File(t, "peering", token))
 }
 
 // ask summarizes the response to "NAME TYPE" or to a path. It keeps the fields that clients use.
@@ -162,7 +162,7 @@ func TestListingsMatchConsul(t *testing.T) {
 	consul2, _ := startFederatedConsul(t, "dc2", "b", wan)
 
 	dc1, dc2 := ct.NewMesh(t), ct.StartMesh(t, meshtest.Config{TrustDomain: "dc2.test"})
-	peerMeshes(t, dc1, "dc1", dc2, "dc2")
+	peerMeshes(t, dc1, dc2)
 	dc1.Apply(fmt.Sprintf(listingPeer, `"127.0.0.0/8"`))
 	dc2.Apply(`export "*" { list_to = ["dc1"] }`)
 	mesh1 := joinForLookups(t, dc1, "a", `datacenter = "dc1"`, "admin")
@@ -229,7 +229,7 @@ func TestListingLimits(t *testing.T) {
 	t.Parallel()
 
 	dc1, dc2 := ct.NewMesh(t), ct.StartMesh(t, meshtest.Config{TrustDomain: "dc2.test"})
-	peerMeshes(t, dc1, "dc1", dc2, "dc2")
+	peerMeshes(t, dc1, dc2)
 	dc1.Apply(`policy "api" {
 		rules = [{ kinds = ["service", "instance"], namespace = "default", name = "api", verbs = ["read"] }]
 	}`)
@@ -321,7 +321,7 @@ func TestListingOfBridgedServices(t *testing.T) {
 	ct.Check(t, consul.Agent().ServiceRegister(service))
 
 	dc1, dc2 := ct.NewMesh(t), ct.StartMesh(t, meshtest.Config{TrustDomain: "dc2.test"})
-	peerMeshes(t, dc1, "dc1", dc2, "dc2")
+	peerMeshes(t, dc1, dc2)
 	dc1.Apply(fmt.Sprintf(listingPeer, `"127.0.0.0/8"`))
 	dc2.Apply(`export "*" { list_to = ["dc1"] }`)
 	dc2.Join(t, "bridge", "", fmt.Sprintf("catalog {\n consul {\n address = %q\n import { services = [\"api\"] }\n }\n}", consul.Address), "*")
@@ -339,7 +339,7 @@ func TestListingWithOlderPeer(t *testing.T) {
 	old := programs.ReleaseOrSkip(t, "v0.6.0")
 	dc1 := ct.NewMesh(t)
 	dc2 := ct.StartMesh(t, meshtest.Config{TrustDomain: "dc2.test", ServerReleases: []programs.Release{old}})
-	peerMeshes(t, dc1, "dc1", dc2, "dc2")
+	peerMeshes(t, dc1, dc2)
 	dc1.Apply(fmt.Sprintf(listingPeer, `"127.0.0.0/8"`) + "\n" + `export "web" {
 		to      = ["dc2"]
 		list_to = ["dc2"]
