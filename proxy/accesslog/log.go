@@ -27,6 +27,8 @@ const (
 	// stopTimeout is how long the function that Start returns waits for the last lines. It is half of the second that an
 	// exiting process may wait for its logs.
 	stopTimeout = 500 * time.Millisecond
+	// idleTime is how long a file stays open without a line. Otherwise, a quiet process would keep a rotated file's disk space in use.
+	idleTime = time.Minute
 	// reportInterval is how often a lasting failure is logged. Logging also reconnects standard output to a restarted journald.
 	reportInterval = time.Minute
 )
@@ -126,6 +128,8 @@ func (l *Log) Start() (stop func()) {
 				case <-time.After(gatherTime):
 				case <-ending:
 				}
+			case <-w.idle():
+				w.closeFile()
 			case <-ending:
 				running = false
 			}
@@ -150,6 +154,16 @@ type writer struct {
 	refused  time.Time // time of the last failure to open the file
 	reported time.Time // when a failure was last logged
 	failing  bool
+	regular  bool // file is a regular file other than standard output
+}
+
+// idle returns a channel that receives after idleTime, or nil unless a regular file is open. Closing a FIFO would stop its reader.
+func (w *writer) idle() <-chan time.Time {
+	if w.file == nil || !w.regular {
+		return nil
+	}
+
+	return time.After(idleTime)
 }
 
 // flush writes the buffered lines.
@@ -212,7 +226,7 @@ func (w *writer) open(target string, now time.Time) error {
 	case w.file != nil:
 		return nil
 	case target == proxy.AccessLogStdout:
-		w.file, w.path = os.Stdout, target
+		w.file, w.path, w.regular = os.Stdout, target, false
 		return nil
 	case now.Sub(w.refused) < checkInterval:
 		return errRefused
@@ -224,14 +238,23 @@ func (w *writer) open(target string, now time.Time) error {
 		return err
 	}
 	w.file, w.path, w.checked = f, target, now
+
+	info, err := f.Stat()
+	w.regular = err == nil && info.Mode().IsRegular()
+
 	return nil
 }
 
 func (w *writer) close() {
+	w.closeFile()
+	w.path = ""
+}
+
+func (w *writer) closeFile() {
 	if w.file != nil && w.file != os.Stdout {
 		if err := w.file.Close(); err != nil && !w.failing {
 			w.log.Warn("cannot close the access log cleanly", slog.Any("error", err))
 		}
 	}
-	w.file, w.path = nil, ""
+	w.file = nil
 }
