@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"sync/atomic"
 
 	"github.com/meshd/meshd/internal/statefile"
 	"github.com/meshd/meshd/internal/system"
@@ -34,11 +35,15 @@ var (
 // 0600. A wider mode is an error and isn't repaired, because other users may have read the keys. Files are replaced as a whole: a crash leaves
 // the old file or the new one. One process uses a directory at a time.
 type DiskCache struct {
-	dir string
+	dir      string
+	released atomic.Bool
 }
 
 // NewDiskCache returns the cache in a directory. CheckMode makes the directory.
 func NewDiskCache(dir string) *DiskCache { return &DiskCache{dir: dir} }
+
+// Release hands the directory over to a successor process. Later saves do nothing.
+func (d *DiskCache) Release() { d.released.Store(true) }
 
 // CheckMode makes the directory if there is none, and checks that only the owner can use it and its files. Errors about that wrap ErrMode.
 func (d *DiskCache) CheckMode() error {
@@ -86,6 +91,10 @@ func (d *DiskCache) SaveKeys(keys []Key) error { return save(d, keysFile, keys) 
 func (d *DiskCache) path(name string) string { return filepath.Join(d.dir, name) }
 
 func save[T any](d *DiskCache, name string, content []T) error {
+	if d.released.Load() {
+		return nil
+	}
+
 	body, err := json.Marshal(content)
 	if err != nil {
 		return fmt.Errorf("save %s: %w", d.path(name), err)

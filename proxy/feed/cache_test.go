@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/proxy/internal/roles"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -80,5 +81,19 @@ func TestDiskCacheModes(t *testing.T) {
 	check.NoError(t, err)
 	if len(entries) != 2 {
 		t.Errorf("saving left files behind: %v", entries)
+	}
+}
+
+func TestOldProcessKeepsItsSuccessorsRoles(t *testing.T) {
+	dir := t.TempDir()
+	old := feed.NewDiskCache(dir)
+	old.Release()
+
+	successor := feed.RoleConfig(nil, "", feed.NewDiskCache(dir)).Store
+	check.NoError(t, successor.Save([]roles.Record{{Source: spiffe.Service(trustDomain, "default", "web"), Service: spiffe.Service(trustDomain, "default", "db")}}))
+	check.NoError(t, feed.RoleConfig(nil, "", old).Store.Save(nil))
+
+	if records := check.Must(successor.Load()); len(records) != 1 {
+		t.Errorf("loaded %d records, want the successor's one", len(records))
 	}
 }
