@@ -37,7 +37,6 @@ type drainer struct {
 	// stopWaiting ends the wait for the processes that report through this one.
 	stopWaiting func()
 	stopping    bool
-	empty       bool
 }
 
 // replacedStatus returns the state of a process that has just been replaced.
@@ -88,6 +87,7 @@ func (p *process) drain(ctx context.Context, next successor, stopServing func())
 		defer close(done)
 
 		result := p.plane.Drain(open, patient)
+		p.drained.Store(true)
 		drained <- result
 		stopServing()
 		p.log.LogAttrs(ctx, slog.LevelInfo, "drained", slog.Int("open", result.Begun), slog.Int("cut", result.Cut))
@@ -144,8 +144,7 @@ func (d *drainer) run(ctx context.Context, drained <-chan dataplane.Drained, don
 			continue
 		case <-done:
 			return
-		case <-drained:
-			d.empty = true
+		case <-drained: // report it immediately
 		case <-d.announce.C:
 			d.announceClose(ctx)
 		case order := <-d.events.orders:
@@ -170,7 +169,7 @@ func (d *drainer) run(ctx context.Context, drained <-chan dataplane.Drained, don
 
 func (d *drainer) reportCounters() {
 	deadline := d.status.Until
-	if d.empty { // it doesn't count toward the process limit
+	if d.drained.Load() { // it doesn't count toward the process limit
 		deadline = time.Now()
 	}
 
@@ -192,7 +191,7 @@ func (d *drainer) closeWithin(ctx context.Context, timeout time.Duration, cause 
 }
 
 func (d *drainer) obey(ctx context.Context, order closeOrder) {
-	if d.closeWithin(ctx, order.Within, order.Cause) && order.Cause != feed.DeadlineStop && !d.empty {
+	if d.closeWithin(ctx, order.Within, order.Cause) && order.Cause != feed.DeadlineStop && !d.drained.Load() {
 		d.log.LogAttrs(ctx, slog.LevelWarn, "this old process will close its sessions gradually",
 			slog.String("cause", string(order.Cause)), slog.Int("open", d.plane.Left()), slog.Time("by", d.status.Until))
 	}
@@ -223,7 +222,7 @@ func (d *drainer) compareVersions(ctx context.Context, version string) {
 	case behind > 1:
 		d.obey(ctx, closeOrder{Cause: feed.DeadlineVersionSkew, Within: defaultDeadline})
 	case d.status.Until.IsZero():
-		if behind == 1 && !d.status.ClosesAtNextMinor && !d.empty {
+		if behind == 1 && !d.status.ClosesAtNextMinor && !d.drained.Load() {
 			d.log.LogAttrs(ctx, slog.LevelWarn, "this old process is one minor version behind; the next minor upgrade will gradually close its sessions",
 				slog.String("version", d.version), slog.String("active", version), slog.Int("open", d.plane.Left()))
 		}

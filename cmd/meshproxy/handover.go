@@ -73,6 +73,7 @@ func (p *process) replace() (pid int, err error) {
 	}
 	p.log.Info("new process has taken over", slog.Int("pid", started.Pid))
 	p.respawner.handedOver.Store(true)
+	p.cache.Release()
 	select {
 	case <-p.stop: // this process was told to stop, so the successor must stop too
 		next.abandon()
@@ -168,7 +169,7 @@ func (p *process) prepareReporting(conn *feed.TakeoverConn, canSupervise bool) s
 		return successor{conn: conn, unsupervisedCause: feed.DeadlineDowngrade}
 	}
 
-	reporter, err := listenForSupervisor(p.cfg.state, p.log, p.counters)
+	reporter, err := p.listenForSupervisor()
 	if err != nil {
 		p.log.Error("old processes cannot keep their sessions; check the --state directory", slog.Any("error", err))
 	}

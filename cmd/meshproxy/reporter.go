@@ -3,7 +3,6 @@ package meshproxy
 import (
 	"bytes"
 	"context"
-	"crypto/rand"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -96,6 +95,8 @@ type supervisedReporter struct {
 	listener net.Listener
 	log      *slog.Logger
 	counters *counters
+	chained  func() bool // see oldReport.Chained
+	drained  func() bool // see oldReport.Drained
 	// connected is signaled after each hello, and recorded when the final report is acknowledged. Their capacity is 1.
 	connected, recorded chan struct{}
 
@@ -112,17 +113,17 @@ type supervisedReporter struct {
 }
 
 // listenForSupervisor creates the socket through which later processes find this one.
-func listenForSupervisor(state string, log *slog.Logger, c *counters) (*supervisedReporter, error) {
-	name := oldSocketPrefix + rand.Text()[:8]
+func (p *process) listenForSupervisor() (*supervisedReporter, error) {
+	name := oldSocketPrefix + p.client.Tag()
 
 	var lc net.ListenConfig
-	listener, err := lc.Listen(context.Background(), "unix", filepath.Join(state, name))
+	listener, err := lc.Listen(context.Background(), "unix", filepath.Join(p.cfg.state, name))
 	if err != nil {
 		return nil, fmt.Errorf("listen for the new process: %w", err)
 	}
 
 	return &supervisedReporter{
-		name: name, listener: listener, log: log, counters: c,
+		name: name, listener: listener, log: p.log, counters: p.counters, chained: p.chained, drained: p.drained.Load,
 		connected: make(chan struct{}, 1), recorded: make(chan struct{}, 1),
 	}, nil
 }
@@ -229,6 +230,7 @@ func (r *supervisedReporter) send(report oldReport) {
 	}
 
 	report.ReplacedAt = r.replacedAt
+	report.Chained, report.Drained = r.chained(), r.drained()
 
 	current, err := r.counters.encode()
 	unchanged := r.upToDate && bytes.Equal(current, r.reported)

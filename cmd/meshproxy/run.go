@@ -11,6 +11,7 @@ import (
 	"runtime"
 	"runtime/debug"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -38,6 +39,7 @@ type process struct {
 	respawner   *respawner
 	plane       *dataplane.Plane
 	client      *feed.Client
+	cache       *feed.DiskCache
 	counters    *counters
 	scrapes     *scrapes
 	threads     threads.Governor
@@ -51,6 +53,8 @@ type process struct {
 	replacements          sync.WaitGroup // goroutines started by replaceLater
 	// replaced receives the successor once it is serving. Its capacity is 1.
 	replaced chan successor
+	// drained is set once a replaced process has no connections left.
+	drained atomic.Bool
 
 	reporting sync.Mutex
 	draining  bool // as last reported; reporting guards it
@@ -71,9 +75,7 @@ func run(stop <-chan struct{}, cfg config, output *logs.Output, version string, 
 	p.counters = &counters{own: registry}
 	p.supervisor = &supervisor{
 		cfg: cfg, version: version, log: p.log, counters: p.counters,
-		onFull: func(full bool) {
-			p.report(feed.SetTo{To: feed.Active, Outlook: feed.Outlook{ClosesAtNextUpgrade: full}})
-		},
+		chained: p.chained, report: p.report,
 	}
 	p.scrapes = &scrapes{address: cfg.metrics, from: p.counters, log: p.log, threads: &p.threads}
 	if p.respawner, err = newRespawner(cfg.successor, os.Args, os.Getenv); err != nil {
@@ -81,6 +83,7 @@ func run(stop <-chan struct{}, cfg config, output *logs.Output, version string, 
 	}
 	certificates := new(certstore.Store)
 	cache := feed.NewDiskCache(cfg.state)
+	p.cache = cache
 	p.plane = dataplane.New(dataplane.Config{
 		Deliver: feed.Deliver(cfg.feed),
 		Log:     p.log, Registerer: registry, StateDir: cfg.state, Certificates: certificates,
@@ -204,7 +207,12 @@ func (p *process) live(ctx context.Context, g *errgroup.Group, leaveAgent func()
 		if err := p.predecessor.serving(p.counters); err != nil {
 			p.log.WarnContext(ctx, "previous process is gone; its counters were lost", slog.Any("error", err))
 		}
-		g.Go(func() error { return p.predecessor.follow(p.counters) })
+		g.Go(func() error {
+			if !p.predecessor.supervised {
+				defer p.supervisor.predecessorExited()
+			}
+			return p.predecessor.follow(p.counters)
+		})
 	}
 	if p.predecessor == nil || p.predecessor.supervised { // otherwise, another process still supervises them
 		p.supervisor.adopt(ctx)

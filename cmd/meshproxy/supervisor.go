@@ -5,9 +5,11 @@ import (
 	"encoding/json"
 	"errors"
 	"log/slog"
+	"maps"
 	"net"
 	"os"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"strings"
 	"sync"
@@ -32,14 +34,18 @@ type supervisor struct {
 	version  string
 	log      *slog.Logger
 	counters *counters
-	// onFull is called, with mu held, when the next upgrade starts or ceases to exceed the process limit.
-	onFull func(full bool)
+	// chained reports whether an unsupervised predecessor is running.
+	chained func() bool
+	// report sends this process's state to the agent. It is called with mu held.
+	report func(feed.SetTo)
 
 	readers sync.WaitGroup
 
 	mu        sync.Mutex
 	processes map[string]*oldProcess // by socket name
 	full      bool
+	missed    bool // an old process may exist that couldn't be adopted
+	reported  feed.SetTo
 	released  bool // another process supervises them now
 }
 
@@ -49,6 +55,7 @@ type oldProcess struct {
 	pid  int
 	// replacedAt is zero until the first report, and deadline is zero if there is none.
 	replacedAt, deadline time.Time
+	chained, drained     bool // as in oldReport
 }
 
 func (o *oldProcess) send(message supervisorMessage) {
@@ -70,6 +77,7 @@ func (s *supervisor) adopt(ctx context.Context) {
 
 	entries, err := os.ReadDir(s.cfg.state)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		s.missed = true
 		s.log.WarnContext(ctx, "cannot look for old processes; they will close their sessions", slog.Any("error", err))
 	}
 
@@ -85,6 +93,8 @@ func (s *supervisor) adopt(ctx context.Context) {
 			s.counters.processExited(name)
 		}
 	}
+
+	s.publish()
 }
 
 // connect starts supervising one process. s.mu must be held.
@@ -96,6 +106,8 @@ func (s *supervisor) connect(ctx context.Context, name string) {
 	if err != nil {
 		if errors.Is(err, syscall.ECONNREFUSED) { // the process was killed
 			_ = os.Remove(path)
+		} else if !errors.Is(err, os.ErrNotExist) {
+			s.missed = true
 		}
 		return
 	}
@@ -132,6 +144,7 @@ func (s *supervisor) follow(name string, old *oldProcess) {
 	if !s.released {
 		s.counters.processExited(name)
 		s.enforceLimit()
+		s.publish()
 	}
 }
 
@@ -148,6 +161,7 @@ func (s *supervisor) record(name string, old *oldProcess, report oldReport) {
 	}
 
 	old.replacedAt = report.ReplacedAt
+	old.chained, old.drained = report.Chained, report.Drained
 	if !report.Deadline.IsZero() {
 		old.deadline = report.Deadline
 	}
@@ -157,6 +171,44 @@ func (s *supervisor) record(name string, old *oldProcess, report oldReport) {
 	}
 
 	s.enforceLimit()
+	s.publish()
+}
+
+// predecessorExited handles the exit of an unsupervised predecessor.
+func (s *supervisor) predecessorExited() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	s.publish()
+}
+
+// publish reports the outlook and the roster to the agent, if they have changed. s.mu must be held.
+func (s *supervisor) publish() {
+	state := feed.SetTo{To: feed.Active, Roster: s.roster(), Outlook: feed.Outlook{ClosesAtNextUpgrade: s.full}}
+	if !reflect.DeepEqual(state, s.reported) {
+		s.reported = state
+		s.report(state)
+	}
+}
+
+// roster lists the old processes. s.mu must be held.
+func (s *supervisor) roster() *feed.Roster {
+	roster := feed.Roster{Complete: !s.missed && !s.chained()}
+
+	for _, name := range slices.Sorted(maps.Keys(s.processes)) {
+		old, tag := s.processes[name], strings.TrimPrefix(name, oldSocketPrefix)
+		if old.chained || old.replacedAt.IsZero() {
+			roster.Complete = false
+		}
+
+		if old.drained {
+			roster.Drained = append(roster.Drained, tag)
+		} else {
+			roster.Draining = append(roster.Draining, tag)
+		}
+	}
+
+	return &roster
 }
 
 // enforceLimit closes the processes beyond feed.MaxOldProcesses. Those that were replaced last have the youngest sessions, which are
@@ -193,7 +245,6 @@ func (s *supervisor) enforceLimit() {
 	}
 
 	s.full = full
-	s.onFull(full)
 	if full {
 		s.log.Warn("the limit of old processes is reached; the next upgrade or restart will gradually close this process's sessions",
 			slog.Int("limit", feed.MaxOldProcesses))

@@ -127,6 +127,20 @@ func (d *predecessor) follow(c *counters) error {
 	return nil
 }
 
+// chained reports whether this process has an unsupervised predecessor that is still running.
+func (p *process) chained() bool {
+	if p.predecessor == nil || p.predecessor.supervised {
+		return false
+	}
+
+	select {
+	case <-p.predecessor.gone:
+		return false
+	default:
+		return true
+	}
+}
+
 // stop tells an unsupervised predecessor to exit within the given time. 0.6.0 heeds only the first call.
 func (d *predecessor) stop(within time.Duration) {
 	_ = d.conn.WriteStage(feed.StageEnd, within) // it fails if the predecessor is gone or supervised

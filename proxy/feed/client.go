@@ -356,9 +356,9 @@ func (c *Client) attached(ctx context.Context, conn *conn) {
 	}
 	c.write(ctx, Frame{Hello: &hello})
 	c.mu.Lock()
-	hasOutlook := c.state.Outlook != Outlook{}
+	hasDetails := c.state.Outlook != Outlook{} || c.state.Roster != nil
 	c.mu.Unlock()
-	if hello.State == Draining || hasOutlook {
+	if hello.State == Draining || hasDetails {
 		c.report(ctx) // the deadline, too
 	}
 	// A restarted agent does not have the sockets that its predecessor passed. They are this process's own until the agent passes them again.

@@ -63,7 +63,7 @@ func (s *Server) checkProcesses(ctx context.Context) (checked bool) {
 
 	for _, p := range s.processes {
 		switch {
-		case p.session == nil && p.finished():
+		case p.session == nil && (p.finished() || s.knownToBeDrained(p)):
 			s.untrack(p)
 		case s.isOld(p):
 			s.checkOld(ctx, p)

@@ -179,6 +179,8 @@ type SetTo struct {
 	// Until is when a draining process closes its remaining connections; zero means never. Open is the number remaining.
 	Until time.Time `json:"until,omitzero"`
 	Open  int       `json:"open,omitempty"`
+	// Roster is only set by an active process.
+	Roster *Roster `json:"roster,omitempty"`
 	Outlook
 }
 

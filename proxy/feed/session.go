@@ -31,9 +31,10 @@ type session struct {
 
 	status     ProxyStatus
 	process    *process
-	largeParts bool // as in Hello
-	compact    bool // as in Hello
-	closes     bool // as in Hello
+	roster     *Roster // as in SetTo
+	largeParts bool    // as in Hello
+	compact    bool    // as in Hello
+	closes     bool    // as in Hello
 	// parts are the parts that the process has; next are those that it will have if it accepts the plan that was sent.
 	parts, next delta.Parts
 	nextOrigin  Origin // of the plan that was sent
@@ -243,6 +244,7 @@ func (s *Server) reported(sess *session, state *SetTo) {
 	}
 	st.State, st.Until = state.To, state.Until
 	st.Outlook = state.Outlook
+	sess.roster = state.Roster
 	if state.To == Draining {
 		st.Open = state.Open
 	}
