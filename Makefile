@@ -427,7 +427,7 @@ bench: ## compare mesh-proxy with its latest release, HAProxy and Envoy (BENCH='
 	exec bin/bench $(BENCH)
 
 .PHONY: bench-load
-bench-load: #: overload, bursts, idle sessions, capture and the gateway, in 18 minutes (root, idle machine)
+bench-load: #: overload, bursts, idle sessions, capture and the gateway, in 22 minutes (root, idle machine)
 	$(MAKE) bench BENCH="load $(BENCH_LOAD)"
 
 .PHONY: bench-nomad

@@ -10,7 +10,7 @@ import (
 )
 
 const loadUsage = "```sh\n" +
-	"make bench-load                                  # 18 minutes; regenerates this page\n" +
+	"make bench-load                                  # 22 minutes; regenerates this page\n" +
 	"make bench-load BENCH_LOAD='-only resets -json=' # one row, without saving it\n" +
 	"make bench-load BENCH_LOAD='-only overload -update docs/benchmarks-load.md' # replaces one table\n" +
 	"```\n\n" +

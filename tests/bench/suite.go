@@ -32,7 +32,7 @@ func (s suite) defaults() suiteDefaults {
 	if s == loadSuite {
 		return suiteDefaults{
 			json: "bin/bench-load.json", page: "docs/benchmarks-load.md",
-			total: 17*time.Minute + 30*time.Second, idleWindow: 150 * time.Second, idleConns: 8000,
+			total: 21*time.Minute + 30*time.Second, idleWindow: 150 * time.Second, idleConns: 8000,
 		}
 	}
 
