@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"errors"
 	"io"
 	"log/slog"
 	"net"
@@ -21,6 +22,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/internal/floating"
 	"github.com/meshd/meshd/proxy/internal/link"
+	"github.com/meshd/meshd/proxy/internal/resume"
 	"github.com/meshd/meshd/proxy/internal/roles"
 	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/l7"
@@ -35,7 +37,8 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 	accepted := time.Now()
 	begun := p.plan.current()
 	conn, cs, err := p.meshPort.handshakeWithProxy(ctx, nc, begun)
-	if readiness.IsProbe(cs.ServerName) || cs.NegotiatedProtocol == link.Subflow { // closing is the response, and isn't a failed call
+	declined := cs.NegotiatedProtocol == link.Subflow || errors.Is(err, resume.ErrDeclined)
+	if declined || readiness.IsProbe(cs.ServerName) { // closing is the response, and isn't a failed call
 		_ = nc.Close()
 		done()
 		return
@@ -297,9 +300,14 @@ func (p *Plane) serveRelay(ctx context.Context, nc *sock.Conn, listener string) 
 	p.meshGateway.Serve(ctx, own, nc, conn, cs)
 }
 
+// ticketBudget is the memory for session tickets, in bytes. It fits about 2,500.
+const ticketBudget = 4 << 20
+
 // meshPort runs the server side of TLS handshakes with other proxies, and limits how many compute at once.
 type meshPort struct {
 	configs    map[link.Multiplexing]*tls.Config
+	plan       *activePlan
+	tickets    *resume.Issuer
 	handshakes *handshake.Limiter
 	timeout    time.Duration
 }
@@ -321,7 +329,10 @@ func newMeshPort(plan *activePlan, limits Limits) meshPort {
 		configs[mode].NextProtos = append(mode.Accepted(), floating.ALPN, roles.ALPN)
 	}
 
-	return meshPort{configs: configs, handshakes: handshake.NewLimiter(limits.Handshakes), timeout: limits.HandshakeTimeout}
+	return meshPort{
+		configs: configs, plan: plan, tickets: resume.NewIssuer(link.MaxAge, ticketBudget),
+		handshakes: handshake.NewLimiter(limits.Handshakes), timeout: limits.HandshakeTimeout,
+	}
 }
 
 // multiplexing returns what a port accepts on multiplexed links. in is nil for an unknown port.
@@ -347,9 +358,11 @@ func (m *meshPort) configFor(s *snapshot) *tls.Config {
 			chosen = chosen.Clone()
 			chosen.NextProtos = route.protocols()
 			chosen.GetCertificate = route.certificate
+
+			return chosen, nil
 		}
 
-		return chosen, nil
+		return m.tickets.Configure(chosen, hello, m.plan.current().trustEpoch), nil
 	}
 
 	return config

@@ -21,11 +21,11 @@ func Accept(t Transport, config *tls.Config) (Session, tls.ConnectionState, erro
 	var s secrets
 	config = s.capture(config)
 	ahead := &readAheadConn{Transport: t}
-	records := &recordConn{Transport: ahead}
+	records := &recordConn{Transport: ahead, keepsWritten: true}
 	conn := tls.Server(records, config)
 	err := conn.Handshake() //nolint:noctx // see above
-	state, written := conn.ConnectionState(), ahead.written
-	if ahead.written, ahead.done = nil, true; err != nil {
+	state, written := conn.ConnectionState(), records.takeWritten()
+	if err != nil {
 		return nil, state, err
 	}
 	if state.Version != tls.VersionTLS13 {
@@ -73,13 +73,11 @@ func (k *trafficKeys) skipOwn(written []byte) {
 	}
 }
 
-// readAheadConn reads a client's flight with one system call, and keeps what the handshake writes.
+// readAheadConn reads a client's flight with one system call.
 type readAheadConn struct {
 	Transport
-	unread  []byte
-	written []byte
-	done    bool
-	buf     [2000]byte // for a ClientHello with a post-quantum key
+	unread []byte
+	buf    [2000]byte // for a ClientHello with a post-quantum key
 }
 
 // Read implements [net.Conn].
@@ -97,14 +95,6 @@ func (c *readAheadConn) Read(p []byte) (int, error) {
 	n := copy(p, c.unread)
 	c.unread = c.unread[n:]
 	return n, nil
-}
-
-// Write implements [net.Conn].
-func (c *readAheadConn) Write(p []byte) (int, error) {
-	if !c.done {
-		c.written = append(c.written, p...)
-	}
-	return c.Transport.Write(p)
 }
 
 // tls12Conn is a TLS 1.2 session. It keeps its buffers while idle.

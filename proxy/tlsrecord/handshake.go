@@ -27,32 +27,44 @@ type Transport interface {
 
 // Server performs a server-side TLS handshake on t, blocking until it finishes or ctx is done. After an error, the caller
 // must close t. The state from crypto/tls is returned even on error; the Conn retains none of it.
+// Session tickets are disabled, unless GetConfigForClient enables them.
 func Server(ctx context.Context, t Transport, config *tls.Config) (*Conn, tls.ConnectionState, error) {
-	state, s, err := handshake(ctx, t, config, tls.Server)
+	var s secrets
+	config = s.capture(config)
+	config.SessionTicketsDisabled = true
+	records := &recordConn{Transport: t, keepsWritten: true}
+	state, err := handshake(ctx, tls.Server(records, config))
 	if err != nil {
 		return nil, state, err
 	}
 	c, err := newConn(t, state, false, s.client, s.server)
-	return c, state, err
+	if err != nil {
+		return nil, state, err
+	}
+	c.out.keys.skipOwn(records.takeWritten())
+	return c, state, nil
 }
 
-// Client is the client-side counterpart of [Server].
+// Client is the client-side counterpart of [Server]. It discards session tickets, unless the session cache is a [TicketReceiver].
 func Client(ctx context.Context, t Transport, config *tls.Config) (*Conn, tls.ConnectionState, error) {
-	state, s, err := handshake(ctx, t, config, tls.Client)
+	var s secrets
+	records := &recordConn{Transport: t}
+	conn := tls.Client(records, s.capture(config))
+	state, err := handshake(ctx, conn)
 	if err != nil {
 		return nil, state, err
 	}
 	c, err := newConn(t, state, true, s.server, s.client)
-	return c, state, err
+	if err != nil {
+		return nil, state, err
+	}
+	if receiver, ok := config.ClientSessionCache.(TicketReceiver); ok && receiver.ExpectsTicket(&state) {
+		c.in.ticketDecoder = &ticketDecoder{conn: conn, records: records}
+	}
+	return c, state, nil
 }
 
-func handshake(
-	ctx context.Context, t Transport, config *tls.Config, side func(net.Conn, *tls.Config) *tls.Conn,
-) (tls.ConnectionState, *secrets, error) {
-	s := &secrets{}
-	config = s.capture(config)
-	config.SessionTicketsDisabled = true // a ticket would be a record that crypto/tls counts and we do not
-	conn := side(&recordConn{Transport: t}, config)
+func handshake(ctx context.Context, conn *tls.Conn) (tls.ConnectionState, error) {
 	// The handshake grows the stack to several times what a connection needs later. A separate goroutine's stack is freed when it exits.
 	done := make(chan error, 1)
 	go func() {
@@ -60,7 +72,7 @@ func handshake(
 		done <- conn.HandshakeContext(ctx)
 	}()
 	err := <-done
-	return conn.ConnectionState(), s, err
+	return conn.ConnectionState(), err
 }
 
 // growStack gives a new goroutine the 32 KiB stack that ML-KEM needs. Otherwise, the stack doubles four times deep inside the handshake,
@@ -80,6 +92,24 @@ type recordConn struct {
 	header [headerSize]byte
 	got    int // header bytes read
 	left   int // payload bytes remaining
+
+	keepsWritten bool
+	written      []byte // see skipOwn
+}
+
+// Write implements [net.Conn].
+func (c *recordConn) Write(p []byte) (int, error) {
+	if c.keepsWritten {
+		c.written = append(c.written, p...)
+	}
+	return c.Transport.Write(p)
+}
+
+// takeWritten returns what the handshake has written, and stops keeping it.
+func (c *recordConn) takeWritten() []byte {
+	written := c.written
+	c.written, c.keepsWritten = nil, false
+	return written
 }
 
 // Read implements [net.Conn].

@@ -1,6 +1,7 @@
 package tlsrecord
 
 import (
+	"bytes"
 	"crypto/tls"
 	"encoding/binary"
 	"errors"
@@ -14,7 +15,7 @@ import (
 const (
 	// maxEmpty limits consecutive records without data, such as empty records and key updates, as in crypto/tls.
 	maxEmpty = 16
-	// maxMessage is the longest handshake message that is assembled: a ticket, which we don't use.
+	// maxMessage is the longest handshake message that is assembled: a ticket.
 	maxMessage = 1 << 16
 )
 
@@ -34,6 +35,8 @@ type input struct {
 	err      error        // the final read error, or ErrBoundary; io.EOF after close_notify
 
 	updateRequested bool // the remote side requested a key update
+
+	ticketDecoder *ticketDecoder // nil unless the next record may be a ticket to keep
 }
 
 // Read reads the available data, blocking until there is some. It returns io.EOF only after
@@ -271,6 +274,12 @@ func (in *input) next(p []byte) (int, error) {
 		return 0, &refusal{alertRecordOverflow, fmt.Sprintf("record is too large (%d bytes, maximum %d)", size, maxPayload)}
 	}
 	payload := b.B[b.R+headerSize:][:size]
+	decoder := in.ticketDecoder
+	var encrypted []byte
+	if decoder != nil {
+		in.ticketDecoder = nil
+		encrypted = bytes.Clone(b.Unread()[:headerSize+size])
+	}
 	b.R += headerSize + size
 	to := payload[:0]
 	direct := len(p) >= size-tagSize
@@ -297,6 +306,8 @@ func (in *input) next(p []byte) (int, error) {
 		}
 		in.plain = inner[:end]
 		return 0, nil
+	case decoder != nil && inner[end] == typeHandshake && inner[0] == messageTicket:
+		decoder.decode(encrypted)
 	}
 	return 0, in.handleControl(inner[end], inner[:end])
 }
@@ -342,7 +353,7 @@ func (in *input) handleMessages(content []byte) error {
 		message := in.message[:size]
 		in.message = in.message[size:]
 		switch {
-		case message[0] == messageTicket && in.isClient: // sessions are never resumed
+		case message[0] == messageTicket && in.isClient: // see ticketDecoder
 		case message[0] == messageKeyUpdate && size == messageHeader+1 && message[messageHeader] <= 1 && len(in.message) == 0:
 			if err := in.keys.update(); err != nil {
 				return err

@@ -31,9 +31,9 @@ func (r *report) tables() []harness.Table {
 				"- *Warm* connections follow others that have just closed.\n"+
 				"- *Cold* connections and *bursts* are measured once a link exists. "+
 				fmt.Sprintf("First, the client opens %d connections one by one (%d per instance on average), and sends one request on each. ", linkWarmup, linkWarmup/endpoints)+
-				"These and all later connections stay open, so no link is idle. HAProxy and Envoy resume TLS sessions.\n"+
+				"These and all later connections stay open, so no link is idle. Every proxy therefore starts with a TLS session ticket, and resumes sessions.\n"+
 				"- The *very first connection* and the burst with *no link* go to a service that the running proxy has never called, "+
-				"so they start without a link or a TLS session."),
+				"so they start without a link or a ticket. Later connections of that burst may resume."),
 		r.latencyTable(),
 		r.gatewayTable(),
 		r.featureTable(), r.memoryTable(), r.idleHostTable(), r.outlierTable(),

@@ -22,6 +22,7 @@ type Conn struct {
 	entry       dormancy.Entry[*Conn]
 	forSessions bool          // it was dialed for a TCP session
 	turn        *computeTurn  // nil except during the handshake
+	ticketUse   ticketUse     // what its handshake does about tickets
 	counted     bool          // in Endpoint.requestLinks
 	handshake   time.Duration // how long the TLS handshake took, which is at least a round trip
 	idle        atomic.Bool

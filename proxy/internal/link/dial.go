@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/internal/liveness"
+	"github.com/meshd/meshd/proxy/internal/resume"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/meshgateway"
 	"github.com/meshd/meshd/proxy/meshlink"
@@ -116,12 +117,32 @@ func outOfTime(ctx context.Context) bool {
 }
 
 func (e *Endpoint) dialDirect(ctx context.Context, alpn string) (Stream, error) {
+	if !e.resumes(alpn) {
+		return e.dialOnce(ctx, alpn, noTicket)
+	}
+
+	stream, err := e.dialOnce(ctx, alpn, offerTicket)
+	if errors.Is(err, resume.ErrDeclined) {
+		return e.dialOnce(ctx, alpn, requestTicket)
+	}
+
+	return stream, err
+}
+
+func (e *Endpoint) dialOnce(ctx context.Context, alpn string, use ticketUse) (Stream, error) {
 	tc, err := e.connect(ctx)
 	if err != nil {
 		return nil, err
 	}
 
-	return e.secure(ctx, e.newConn(tc, alpn, false), alpn, nil)
+	d := e.newConn(tc, alpn, false)
+	d.ticketUse = use
+
+	if use == offerTicket && !e.Distant.Load() { // on a long path, waiting costs more than a full handshake
+		e.tickets.AwaitTrial(ctx)
+	}
+
+	return e.secure(ctx, d, alpn, nil)
 }
 
 // connect opens a TCP connection to the endpoint.
@@ -266,9 +287,9 @@ func (e *Endpoint) handshake(ctx context.Context, d *Conn, offered []string) (ne
 	ctx, cancel := context.WithTimeout(ctx, m.HandshakeTimeout)
 	defer cancel()
 
-	conn, state, err := e.runTLS(ctx, d, ca.ClientConfig(ca.ClientOptions{
+	conn, state, err := e.runTLSWithTickets(ctx, d, ca.ClientConfig(ca.ClientOptions{
 		Leaf: e.Certificate, Bundle: m.bundle, Accept: ca.Expect(e.Service), ServerName: e.ServerName, ALPN: offered,
-	}))
+	}), trust.Epoch)
 	if !e.Relayed { // through a mesh gateway, only the first hop is known to be connected
 		err = markHandshakeTimeout(err, start, m.HandshakeTimeout)
 	}

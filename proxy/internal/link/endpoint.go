@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/internal/resume"
 	"github.com/meshd/meshd/proxy/internal/waitq"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/meshgateway"
@@ -55,6 +56,7 @@ type Endpoint struct {
 	Distant atomic.Bool
 
 	manager      *Manager
+	tickets      resume.Cache
 	kept         keptPool
 	awaitingKept waitq.Queue
 	sessions     *multiplex.Group // nil unless the service has opted in

@@ -3,6 +3,8 @@ package link
 import (
 	"runtime"
 	"slices"
+
+	"github.com/meshd/meshd/proxy/internal/resume"
 )
 
 // The ALPN protocols that say what a stream carries. The destination does no protocol detection.
@@ -34,12 +36,12 @@ const (
 	reserving = "mesh-link-mux-reserve"
 )
 
-// Only proxies up to 0.4.0 dial these ALPN protocols.
+// Only proxies up to 0.4.0 open links with these ALPN protocols.
 const (
 	// shared is Multiplexed with fixed windows for requests.
 	shared = "mesh-link-shared-http/1.1"
 	// Subflow asks for an additional connection for a multiplexed link. Closing it declines, without the alarm of a failed handshake.
-	Subflow = "mesh-link-subflow"
+	Subflow = resume.Subflow
 )
 
 // canMultiplex is set on the platforms that report packet loss and acknowledgments.
