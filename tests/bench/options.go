@@ -97,7 +97,7 @@ func parse(args []string, out io.Writer) (o options, err error) {
 	fs.DurationVar(&o.total, "total", 0, "how long the whole run takes at most (default "+defaults.total.String()+")")
 	fs.BoolVar(&o.smoke, "smoke", false, "only check that the rows work, with so little traffic that the figures mean nothing; other flags win")
 	fs.IntVar(&o.IdleConns, "idle-connections", defaults.idleConns, "idle connections whose cost is measured")
-	fs.DurationVar(&o.IdleFor, "idle-for", 25*time.Second, "how long processes are idle before their memory or CPU usage is measured")
+	fs.DurationVar(&o.IdleFor, "idle-for", defaults.idleFor, "how long processes are idle before their memory or CPU usage is measured")
 	fs.DurationVar(&o.IdleWindow, "idle-window", defaults.idleWindow, "how long idle CPU usage is measured")
 	fs.IntVar(&o.Rate, "rps", 1000, "requests per second to slow or failing instances")
 	fs.DurationVar(&o.TroubledFor, "outlier-window", 3*time.Second, "length of one measurement with slow or failing instances")

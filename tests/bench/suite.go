@@ -26,6 +26,7 @@ type suiteDefaults struct {
 	json, page        string
 	total, idleWindow time.Duration
 	idleConns         int
+	idleFor           time.Duration
 }
 
 func (s suite) defaults() suiteDefaults {
@@ -33,12 +34,14 @@ func (s suite) defaults() suiteDefaults {
 		return suiteDefaults{
 			json: "bin/bench-load.json", page: "docs/benchmarks-load.md",
 			total: 21*time.Minute + 30*time.Second, idleWindow: 150 * time.Second, idleConns: 8000,
+			idleFor: 35 * time.Second, // mesh-proxy collects for the last time about 25 s after the sessions go idle
 		}
 	}
 
 	return suiteDefaults{
 		json: "bin/bench.json", page: "docs/benchmarks.md",
 		total: 45 * time.Minute, idleWindow: 2 * time.Minute, idleConns: 1000,
+		idleFor: 25 * time.Second,
 	}
 }
 
