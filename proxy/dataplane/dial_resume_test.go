@@ -231,3 +231,18 @@ func TestLinksForRequestsUseNoTickets(t *testing.T) {
 	})
 	same(t, "handshake", hellos[0], "plain")
 }
+
+func TestResumedLinkProvesRenewedCertificates(t *testing.T) {
+	m := newTicketMesh(t, catalog.ProtocolTCP, serveTCP(t, echo))
+	m.issue(m.ca, firstLife)
+	m.hold(t, "request")
+
+	resumed := dial(t, m.upstream)
+	exchange(t, resumed, "before")
+	same(t, "handshakes", strings.Join(m.takeHellos(), " "), "offer")
+
+	m.renew(m.ca)
+	m.a.later(pastFirst)
+	m.b.later(pastFirst)
+	same(t, "echo", exchange(t, resumed, "after"), "after")
+}

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"net"
 	"runtime"
+	"syscall"
 
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -32,7 +33,7 @@ func Server(ctx context.Context, t Transport, config *tls.Config) (*Conn, tls.Co
 	var s secrets
 	config = s.capture(config)
 	config.SessionTicketsDisabled = true
-	records := &recordConn{Transport: t, keepsWritten: true}
+	records := &recordConn{Transport: t, keepsWritten: true, readsAfterReset: true}
 	state, err := handshake(ctx, tls.Server(records, config))
 	if err != nil {
 		return nil, state, err
@@ -95,14 +96,22 @@ type recordConn struct {
 
 	keepsWritten bool
 	written      []byte // see skipOwn
+	// readsAfterReset lets a server's handshake continue if a reset fails a write after its first flight, which is normally a ticket.
+	// The client may have sent data before the reset, and counts that as delivered.
+	readsAfterReset bool
 }
 
 // Write implements [net.Conn].
 func (c *recordConn) Write(p []byte) (int, error) {
+	optional := c.readsAfterReset && len(c.written) > 0
 	if c.keepsWritten {
 		c.written = append(c.written, p...)
 	}
-	return c.Transport.Write(p)
+	n, err := c.Transport.Write(p)
+	if optional && (errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)) {
+		return len(p), nil // reads fail once they have returned that data
+	}
+	return n, err
 }
 
 // takeWritten returns what the handshake has written, and stops keeping it.
