@@ -22,7 +22,7 @@ type sweepSchedule struct {
 	nextFull      time.Time
 	nextIdleLinks time.Time
 
-	plan  *snapshot // that nodes describes
+	plan  <-chan struct{} // snapshot.replaced of the plan that nodes describes; a new revision alone keeps it
 	nodes *nodeStates
 }
 
@@ -44,9 +44,9 @@ func (w *connSweep) run(ctx context.Context, planned *proxy.Config) {
 	schedule.last = w.now.Round(0)
 
 	// An Updater changes endpoints without a review.
-	planChanged := schedule.plan != w.plan
+	planChanged := schedule.plan != w.plan.replaced
 	if planChanged {
-		schedule.plan, schedule.nodes = w.plan, &nodeStates{config: planned}
+		schedule.plan, schedule.nodes = w.plan.replaced, &nodeStates{config: planned}
 	}
 
 	w.nodes = schedule.nodes
@@ -88,8 +88,13 @@ func (w *connSweep) run(ctx context.Context, planned *proxy.Config) {
 	}
 }
 
+// wakeLinksToDownNodes ends the slow polling of the links to stale or removed nodes.
 func (w *connSweep) wakeLinksToDownNodes() {
 	for d := range pacing.Each(w.conns.dialed.All(), w.held) {
+		if !d.InSession() { // it is never polled slowly, and looking up its node could index the whole plan
+			continue
+		}
+
 		if down, _ := w.nodes.nextHopDown(d); down {
 			d.Wake()
 		}

@@ -40,3 +40,15 @@ func ApplicationSocket(p *Plane) net.Conn { return p.conns.live.All()[0].loopbac
 
 // Connections returns the size of the connection table.
 func Connections(p *Plane) int { return p.conns.live.Len() }
+
+// NodeIndex returns a value that identifies the sweeps' index of remote nodes, or nil if they haven't built one for the current plan.
+func NodeIndex(p *Plane) any {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	if nodes := p.conns.schedule.nodes; nodes != nil && nodes.up != nil {
+		return nodes
+	}
+
+	return nil
+}
