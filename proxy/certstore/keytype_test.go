@@ -62,8 +62,8 @@ func servedCertificate(t *testing.T, pairs []tlscert.Pair, config *tls.Config) s
 	check.NoError(t, store.Set([]tlscert.Bundle{{Gateway: edge, Pairs: pairs}}))
 
 	clientSide, serverSide := net.Pipe()
-	defer clientSide.Close()
-	defer serverSide.Close()
+	defer func() { _ = clientSide.Close() }()
+	defer func() { _ = serverSide.Close() }()
 
 	server := tls.Server(serverSide, &tls.Config{
 		GetCertificate: func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) { return store.Certificate(edge, hello) },
