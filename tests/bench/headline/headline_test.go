@@ -186,7 +186,7 @@ func TestKinds(t *testing.T) {
 		failure = "## Slow and failing instances\n| failure | proxy | success rate | p99, ms |\n" +
 			"| novel | mesh-proxy | 1 % | 900 |\n| novel | round-robin | 100 % | 1 |\n| novel | Rival | 99 % | 10 |"
 		idle = "## Idle sessions\n| proxy | share of a core | memory | p99 with |\n" +
-			"| mesh-proxy | 90% | 80 MiB | 70 ms |\n| Rival | 1% | 1 MiB | 1 ms |"
+			"| mesh-proxy | 90% | 80 MiB | 70 ms |\n| Rival | 0% | 1 MiB | 1 ms |"
 		overload = "## Overload\n| bottleneck | proxy | capacity | goodput | recovery |\n" +
 			"| novel | mesh-proxy | 9/s | 1/s | over 20 s |\n| novel | control | 9/s | 1/s | over 20 s |\n" +
 			"| novel | Rival | 9/s | 90/s | 0 s |"
@@ -196,7 +196,7 @@ func TestKinds(t *testing.T) {
 
 	for table, want := range map[string]string{
 		failure:  "- Slow or failing instances: success rate 1% vs. 99%, latency 90.0× (Rival)",
-		idle:     "- Thousands of idle TCP sessions: CPU 90.0×, memory 80.0×, latency 70.0× (Rival)",
+		idle:     "- Thousands of idle TCP sessions: CPU 90% vs. 0%, memory 80.0×, latency 70.0× (Rival)",
 		overload: "- Overload: goodput 1/s vs. 90/s, recovery over 20 s vs. 0 s (Rival)",
 		cold:     "- Cold TCP connections and first bursts: CPU 90.0× (Rival)",
 	} {

@@ -56,7 +56,7 @@ func writeLosses(out *strings.Builder, losses []loss) {
 	}
 
 	if len(items) > 0 {
-		out.WriteString("mesh-proxy loses these workloads. Each figure is its worst result against the winner:\n\n")
+		out.WriteString("mesh-proxy loses these workloads. Each figure is its worst against the winner:\n\n")
 		out.WriteString(strings.Join(items, "") + "\n")
 	}
 	if len(inconclusive) > 0 {
