@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Prints the version of this source, as cmd/internal/release defines it.
 #
-#   version.sh            such as v0.6.0 or v0.7.0-dev.20270105022927-gd05605fd
+#   version.sh            such as v0.7.0 or v0.8.0-dev.20270105022927-gd05605fd
 #   version.sh commit     the commit, or nothing if it is unknown
 #   version.sh epoch      the commit's time in seconds, or else the changelog's
 set -euo pipefail

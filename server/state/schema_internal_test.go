@@ -26,13 +26,7 @@ var recordRelease = flag.Bool("record-release", false, "rewrite "+schemaFile+"; 
 
 // advisoryFields lists the new fields that need no feature level, each with the reason that a released
 // server can safely ignore or drop it. A field that affects access or routing never belongs here.
-var advisoryFields = map[string]string{
-	"node-status.datacenter":            "only meshctl check reads it",
-	"forgotten-node.status.datacenter":  "never set",
-	"node-status.old_proxies":           "agents report it again, and an older server blocks newer levels itself",
-	"forgotten-node.status.old_proxies": "never set",
-	"pairing.site.feature_level":        "only meshctl check reads it",
-}
+var advisoryFields = map[string]string{}
 
 // undoRecords lists the new tables and fields that, with everything in them, only let an operator readmit a host. They need no feature
 // level, because a server that ignores or drops them keeps the host out.

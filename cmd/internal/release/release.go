@@ -1,7 +1,7 @@
 // Package release reports the version of the running binary.
 //
 // A clean build of a release's tag has that version. Any other build has a version such as
-// v0.7.0-dev.20270105022927-gd05605fd: [Development], the commit's time in UTC, and the commit. Unlike a count of
+// v0.8.0-dev.20270105022927-gd05605fd: [Development], the commit's time in UTC, and the commit. Unlike a count of
 // commits, the time also orders the builds of shallow clones and source archives.
 // cmd/packaging/version.sh computes the same version for make.
 package release
@@ -18,7 +18,7 @@ import (
 )
 
 // Development is the version of unreleased source. It must sort after every release in CHANGELOG.md.
-const Development = "v0.7.0-dev"
+const Development = "v0.8.0-dev"
 
 const timeLayout = "20060102150405"
 

@@ -31,7 +31,7 @@ all:
     ansible_user: root # or a user who can run sudo
 
     # A .deb or .rpm file. The Terraform provider's archive must be in the same directory.
-    mesh_package: ~/meshd/bin/package/meshd_0.7.0-1_amd64.deb
+    mesh_package: ~/meshd/bin/package/meshd_0.8.0-1_amd64.deb
     mesh_trust_domain: mesh.example.com # can't be changed later
     mesh_server_settings: {} # anything else for server.hcl, such as oidc or alerts
 

@@ -28,11 +28,11 @@ import (
 
 const root = "../../.."
 
-// releasedKinds are those of version 0.6.0, whose feature level is releasedLevel.
+// releasedKinds are those of version 0.7.0, whose feature level is releasedLevel.
 const (
 	releasedKinds = "namespace node service instance egress peer export label jwt_provider intention service_policy route rollout gateway " +
 		"adoption set policy role join_rule federation"
-	releasedLevel = 8
+	releasedLevel = 9
 )
 
 func TestEveryKindIsComplete(t *testing.T) {

@@ -13,7 +13,7 @@ import (
 )
 
 // DebVersion is the version of the package that is built from this checkout.
-const DebVersion = "v0.7.0"
+const DebVersion = "v0.8.0"
 
 // Deb returns the path of meshd's Debian package. It builds the package, unless MESHD_DEB names one.
 func Deb(t *testing.T) string {

@@ -28,6 +28,7 @@ func Releases() []Release {
 		{Version: "v0.4.0", Commit: "d1824e2bd78ac317b817eaa1dca94a3094020902"},
 		{Version: "v0.5.0", Commit: "4e90f349016b2eade8436b146e56ba3028313726"},
 		{Version: "v0.6.0", Commit: "41094b06bc0fd13e73862e98d656605f1120b2e4"},
+		{Version: "v0.7.0", Commit: "8582e1b5d0d9cd3a2862d6c57aaf982b6a7c2d97"},
 	}
 }
 
