@@ -5,14 +5,15 @@
 #   record.sh PROGRAMS testdata/VERSION.tar.gz
 #
 # If the release has a new kind or feature level, use it here or in testdata/mesh.yaml first.
+# 0.1.0 lacks most features, so it skips the functions that use them, and has its own manifest.
 set -euo pipefail
 programs=$(realpath "${1:?usage: record.sh PROGRAMS ARCHIVE}") archive=$(realpath -m "${2:?usage: record.sh PROGRAMS ARCHIVE}")
 if [[ ${3:-} != --isolated ]]; then
-	exec unshare --net --uts --pid --fork --kill-child --mount-proc "$0" "$programs" "$archive" --isolated
+	exec unshare --net --uts --cgroup --pid --fork --kill-child --mount-proc "$0" "$programs" "$archive" --isolated
 fi
 ip link set lo up
 hostname recorder
-manifest=$(realpath "$(dirname "$0")/testdata/mesh.yaml")
+testdata=$(realpath "$(dirname "$0")/testdata")
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
@@ -28,8 +29,8 @@ await() {
 	"$@"
 }
 
-server() { # server NAME TRUST_DOMAIN ADDRESS
-	printf 'name = "s1"\ntrust_domain = "%s"\ndata_dir = "%s"\nbind = "%s"\nalerts { for = "0s" }\n' "$2" "$work/$1" "$3" >"$1.hcl"
+server() { # server NAME TRUST_DOMAIN ADDRESS [SETTING...]
+	printf '%s\n' 'name = "s1"' "trust_domain = \"$2\"" "data_dir = \"$work/$1\"" "bind = \"$3\"" "${@:4}" >"$1.hcl"
 	meshd server --config "$work/$1.hcl" --log-level error &
 	await meshctl --addr "unix://$work/$1/admin.sock" get namespaces
 }
@@ -37,7 +38,7 @@ other() { meshctl --addr "unix://$work/other/admin.sock" "$@"; }
 get() { curl --silent --show-error --fail --unix-socket server/admin.sock "http://mesh/v1/$1"; }
 has() { get "$1" | grep "$2"; } # has PATH PATTERN
 
-agent() { # agent DIRECTORY NODE ADDRESS JOIN_SETTINGS
+agent() { # agent DIRECTORY NODE ADDRESS JOIN_SETTINGS [BLOCK]
 	cat >"$1.hcl" <<-EOF
 		node_name    = "$2"
 		advertise    = "$3"
@@ -53,65 +54,123 @@ agent() { # agent DIRECTORY NODE ADDRESS JOIN_SETTINGS
 		  socket = "$work/$1-proxy.sock"
 		  user   = "root"
 		}
+		${5:-}
 	EOF
 	meshd agent --config "$work/$1.hcl" --log-level error &
 }
+
+certify() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 36500 -subj "/CN=$1" -keyout "$1.key" -out "$1.pem" "${@:2}"; }
 
 stop() {
 	kill "$1"
 	wait "$1"
 }
 
-server other other.test 127.37.0.2
-other_pid=$!
-server server mesh.test 127.37.0.1
-server_pid=$!
-
-# Resources. The other mesh connects to this one, so a server that opens the state dials nothing.
-meshctl apply --set base -f "$manifest"
-certify() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 36500 -subj "/CN=$1" -keyout "$1.key" -out "$1.pem" "${@:2}"; }
-certify fleet
-jq -n --arg pem "$(other ca roots)" --rawfile fleet fleet.pem '[
-	{kind: "federation", name: "partner.test", bundle: $pem},
-	{kind: "join_rule", name: "fleet", x509: {ca_pem: $fleet}, match: {dns: "*.example.com"}, node: "{host}", services: ["web"],
-		takeover: true, forget_after: "30m"},
-	{kind: "join_rule", name: "batch", x509: {ca_pem: $fleet}, match: {dns: "*.example.com"}, node: "{host}", services: ["worker"]}
-]' >trust.json
-meshctl apply -f trust.json
-meshctl peer token site-b >peer.token
-other peer join site-a --token-file peer.token
-meshctl token create --role watchers --description ci >expected/ci.token
-meshctl token join --node vm-unused --services web >/dev/null
-meshctl token join --name-prefix web- --services web --max-uses 500 --ttl 30d --forget-after 30m --takeover >/dev/null
+# The other mesh connects to this one, so a server that opens the state dials nothing.
+create_resources() {
+	server other other.test 127.37.0.2
+	other_pid=$!
+	meshctl apply --set base -f "$testdata/mesh.yaml"
+	certify fleet
+	jq -n --arg pem "$(other ca roots)" --rawfile fleet fleet.pem '[
+		{kind: "federation", name: "partner.test", bundle: $pem},
+		{kind: "join_rule", name: "fleet", x509: {ca_pem: $fleet}, match: {dns: "*.example.com"}, node: "{host}", services: ["web"],
+			takeover: true, forget_after: "30m"},
+		{kind: "join_rule", name: "batch", x509: {ca_pem: $fleet}, match: {dns: "*.example.com"}, node: "{host}", services: ["worker"]}
+	]' >trust.json
+	meshctl apply -f trust.json
+	meshctl peer token site-b >peer.token
+	other peer join site-a --token-file peer.token
+	meshctl token join --name-prefix web- --services web --max-uses 500 --ttl 30d --forget-after 30m --takeover >/dev/null
+}
 
 # After a rotation, the stored secrets need the second key, and the audit log needs both.
-meshctl operator keygen new.key
-cat new.key >>server/cluster.key
-await meshctl operator key rotate
+rotate_cluster_key() {
+	meshctl operator keygen new.key
+	cat new.key >>server/cluster.key
+	await meshctl operator key rotate
+}
 
 # A host that a join rule admits, and that then shuts down.
-certify vm-offline -CA fleet.pem -CAkey fleet.key -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:vm-offline.example.com
-printf 'service "worker" {\n  port = 8080\n  protocol = "tcp"\n}\n' >offline.d/worker.hcl
-agent offline vm-offline 127.37.0.4 "rule = \"batch\"
-	roots = \"$(meshd server fingerprint --config "$work/server.hcl")\"
-	certificate_file = \"$work/vm-offline.pem\"
-	key_file = \"$work/vm-offline.key\""
-await has instances vm-offline
-meshd pre-shutdown --force --socket "$work/offline.sock"
-stop $!
+shut_down_host() {
+	certify vm-offline -CA fleet.pem -CAkey fleet.key -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:vm-offline.example.com
+	printf 'service "worker" {\n  port = 8080\n  protocol = "tcp"\n}\n' >offline.d/worker.hcl
+	agent offline vm-offline 127.37.0.4 "rule = \"batch\"
+		roots = \"$(meshd server fingerprint --config "$work/server.hcl")\"
+		certificate_file = \"$work/vm-offline.pem\"
+		key_file = \"$work/vm-offline.key\""
+	await has instances vm-offline
+	meshd pre-shutdown --force --socket "$work/offline.sock"
+	stop $!
+}
 
 # A host whose node is pruned.
-echo 'node "vm-pruned" { services = ["worker"] }' | meshctl apply --set hosts -f -
-meshctl token join --node vm-pruned >pruned.token
-cp offline.d/worker.hcl pruned.d
-agent pruned vm-pruned 127.37.0.5 "token_file = \"$work/pruned.token\""
-await has instances vm-pruned
-stop $!
-echo 'node "vm-spare" {}' | meshctl apply --set hosts --prune -f -
+prune_host() {
+	echo 'node "vm-pruned" { services = ["worker"] }' | meshctl apply --set hosts -f -
+	meshctl token join --node vm-pruned >pruned.token
+	cp offline.d/worker.hcl pruned.d
+	agent pruned vm-pruned 127.37.0.5 "token_file = \"$work/pruned.token\""
+	await has instances vm-pruned
+	stop $!
+	echo 'node "vm-spare" {}' | meshctl apply --set hosts --prune -f -
+}
+
+# An acknowledged incident, and a silence.
+acknowledge_incident() {
+	await has nodes no_such_setting
+	await has incidents node_never_joined
+	incident=$(get incidents | jq -r 'first(.incidents[] | select(.cause.code == "node_never_joined")).id')
+	meshctl alerts ack "$incident" --for 30d --comment "on order"
+	meshctl alerts silence --service shop/cart --for 30d --comment "migration"
+	get "incidents/$incident" >expected/incident.json
+}
+
+consul() { curl --silent --show-error --fail --noproxy '*' -H "X-Consul-Token: $(<server/admin.token)" -X PUT -d "$2" "http://127.0.0.1:8500/v1/agent/$1"; }
+
+register_through_consul_api() {
+	await consul service/register '{"Name": "billing", "ID": "billing-1", "Port": 8081, "Tags": ["v1"], "Check": {"TTL": "1h"}, "Connect": {"SidecarService":
+		{"Proxy": {"Upstreams": [{"DestinationName": "api", "Datacenter": "site-b", "LocalBindPort": 9192}]}}}}'
+	consul check/register '{"Name": "memory", "TTL": "1h", "Status": "passing"}'
+	await has instances billing
+}
+
+capture_traffic() {
+	printf 'service "cron" {\n  workload { user = "nobody" }\n}\n' >agent.d/cron.hcl
+	await has instances cron
+	await meshctl capture on --confirm 0s --agent-socket "$work/agent.sock"
+}
+
+# The same state in etcd. Keys with a lease belong to a running server, so none are left.
+copy_to_etcd() {
+	etcd --data-dir etcd-data --listen-client-urls http://127.0.0.1:2379 --advertise-client-urls http://127.0.0.1:2379 2>/dev/null &
+	await etcdctl endpoint health
+	server external mesh.test 127.37.0.6 "cluster_key_file = \"$work/server/cluster.key\"" "bootstrap_token_file = \"$work/server/admin.token\"" \
+		'store "etcd" { endpoints = ["http://127.0.0.1:2379"] }'
+	meshctl --addr "unix://$work/external/admin.sock" snapshot restore snapshot --yes
+	stop $!
+	etcdctl get --prefix meshd/ -w json | jq -c '[.kvs[] | select(.lease == null) | {key, value}]' >expected/etcd.json
+}
+
+if [[ $(meshd --version) == *v0.1.0 ]]; then
+	full=false
+	server server mesh.test 127.37.0.1
+	server_pid=$!
+	meshctl apply --set base -f "$testdata/mesh-0.1.0.yaml"
+else
+	full=true consul_api='consul_api { datacenter = "site-a" }'
+	server server mesh.test 127.37.0.1 'alerts { for = "0s" }'
+	server_pid=$!
+	create_resources
+	rotate_cluster_key
+	shut_down_host
+	prune_host
+fi
+meshctl token create --role watchers --description ci >expected/ci.token
+meshctl token join --node vm-unused --services web >/dev/null
 
 # A host on which web calls api. The proxy's metrics endpoint stands in for api.
 # The invalid file makes the host report a problem.
-meshctl token join --node vm-a --services web,api >join.token
+meshctl token join --node vm-a --services web,api,billing,cron >join.token
 echo 'service "broken" { no_such_setting = true }' >agent.d/broken.hcl
 cat >agent.d/all.hcl <<-EOF
 	service "web" {
@@ -123,19 +182,17 @@ cat >agent.d/all.hcl <<-EOF
 	  meta     = { version = "v1" }
 	}
 EOF
-agent agent vm-a 127.37.0.3 "token_file = \"$work/join.token\""
+agent agent vm-a 127.37.0.3 "token_file = \"$work/join.token\"" "${consul_api:-}"
 agent_pid=$!
 mesh-proxy --feed "$work/agent-proxy.sock" --state "$work/proxy" --log-level error --drain-timeout 1s &
 proxy_pid=$!
 await curl --silent --show-error --fail --noproxy '*' http://127.0.0.1:9191/metrics
 
-# An acknowledged incident, and a silence.
-await has nodes no_such_setting
-await has incidents node_never_joined
-incident=$(get incidents | jq -r 'first(.incidents[] | select(.cause.code == "node_never_joined")).id')
-meshctl alerts ack "$incident" --for 30d --comment "on order"
-meshctl alerts silence --service shop/cart --for 30d --comment "migration"
-get "incidents/$incident" >expected/incident.json
+if $full; then
+	register_through_consul_api
+	capture_traffic
+	acknowledge_incident
+fi
 
 # What the release itself reports is what later versions must report.
 for kind in $(meshctl __complete get '' 2>/dev/null | grep -o '^[a-z_]*'); do
@@ -143,8 +200,11 @@ for kind in $(meshctl __complete get '' 2>/dev/null | grep -o '^[a-z_]*'); do
 done
 meshctl ca roots >expected/roots.pem
 meshctl snapshot save snapshot
-for pid in "$proxy_pid" "$agent_pid" "$other_pid" "$server_pid"; do
+for pid in "$proxy_pid" "$agent_pid" ${other_pid:+"$other_pid"} "$server_pid"; do
 	stop "$pid"
 done
 meshctl audit verify server/audit --cluster-key server/cluster.key -o json >expected/audit.json
+if $full; then
+	copy_to_etcd
+fi
 tar --exclude='*.sock' --sort=name --owner=0 --group=0 --numeric-owner -c agent expected proxy server snapshot | gzip -n9 >"$archive"

@@ -43,28 +43,28 @@ type recording struct {
 }
 
 var recordings = map[string]recording{
+	"v0.1.0": {kinds: kindsSinceLevel1, level: 1},
 	"v0.2.0": {kinds: kindsSinceLevel4, level: 4},
 	"v0.3.0": {kinds: kindsSinceLevel4, level: 5},
 	"v0.4.0": {kinds: kindsSinceLevel6, level: 6},
 	"v0.5.0": {kinds: kindsSinceLevel6, level: 7},
 	"v0.6.0": {kinds: kindsSinceLevel6, level: 8},
+	"v0.7.0": {kinds: kindsSinceLevel6, level: 9},
 }
 
-var kindsSinceLevel4 = []client.Kind{
-	"namespace", "node", "service", "instance", "egress", "peer", "export", "label", "jwt_provider", "intention",
-	"service_policy", "route", "rollout", "gateway", "set", "policy", "role", "join_rule", "federation",
-}
+var kindsSinceLevel1 = []client.Kind{"namespace", "node", "service", "instance", "intention", "set", "policy", "role"}
+
+var kindsSinceLevel4 = slices.Concat(kindsSinceLevel1, []client.Kind{
+	"egress", "peer", "export", "label", "jwt_provider", "service_policy", "route", "rollout", "gateway", "join_rule", "federation",
+})
 
 var kindsSinceLevel6 = slices.Concat(kindsSinceLevel4, []client.Kind{"adoption"})
 
 func TestReleasedState(t *testing.T) {
 	t.Parallel()
 
-	// The first release has no archive, because CI runs its programs: see TestUpgrade in tests/compat/skew.
-	for _, release := range programs.Releases()[1:] {
-		if _, ok := recordings[release.Version]; !ok {
-			t.Errorf("%s has no archive: run record.sh", release.Version)
-		}
+	if _, ok := recordings[programs.Latest().Version]; !ok {
+		t.Errorf("%s has no archive: run record.sh", programs.Latest().Version)
 	}
 
 	for version, recorded := range recordings {
@@ -77,7 +77,7 @@ func TestReleasedState(t *testing.T) {
 					rejuvenateIncidents(t, dir)
 				}
 
-				api := serve(t, filepath.Join(dir, "server"), key)
+				api := serve(t, filepath.Join(dir, "server"), key, server.Stores{})
 				checkServer(t, api, dir, recorded.kinds)
 				checkLevel(t, api, recorded.level)
 				if recorded.level >= 6 {
@@ -86,7 +86,7 @@ func TestReleasedState(t *testing.T) {
 			})
 			t.Run("audit log", func(t *testing.T) { checkAudit(t, dir, key) })
 			t.Run("snapshot", func(t *testing.T) {
-				api := serve(t, filepath.Join(dir, "new"), key)
+				api := serve(t, filepath.Join(dir, "new"), key, server.Stores{})
 				_, err := api.RestoreSnapshot(t.Context(), bytes.NewReader(read(t, dir, "snapshot")))
 				check.NoError(t, err)
 				checkServer(t, api, dir, recorded.kinds)
@@ -97,6 +97,10 @@ func TestReleasedState(t *testing.T) {
 			}
 			t.Run("agent", func(t *testing.T) { checkAgent(t, dir) })
 			t.Run("proxy", func(t *testing.T) { checkProxy(t, dir) })
+			if recorded.level >= 9 {
+				t.Run("Consul API", func(t *testing.T) { checkConsulRegistrations(t, dir) })
+				t.Run("capture", func(t *testing.T) { checkCaptureRules(t, dir) })
+			}
 		})
 	}
 }
@@ -149,8 +153,11 @@ func checkServer(t *testing.T, api testServer, dir string, kinds []client.Kind) 
 		if err != nil {
 			return err.Error()
 		}
-		if me.Token == nil || me.Token.Description != "ci" || me.Peers["site-b"] != "other.test" {
-			t.Errorf("whoami: %+v; want the token ci and the peer site-b", me)
+		if me.Token == nil || me.Token.Description != "ci" {
+			t.Errorf("whoami: %+v; want the token ci", me)
+		}
+		if slices.Contains(kinds, client.KindPeer) && me.Peers["site-b"] != "other.test" {
+			t.Errorf("whoami: %+v; want the peer site-b", me)
 		}
 		return ""
 	})
@@ -232,7 +239,7 @@ type testServer struct {
 }
 
 // serve runs a server until the test ends.
-func serve(t *testing.T, dir, keyFile string) testServer {
+func serve(t *testing.T, dir, keyFile string, store server.Stores) testServer {
 	t.Helper()
 	check.NoError(t, os.MkdirAll(dir, 0o700))
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -241,6 +248,7 @@ func serve(t *testing.T, dir, keyFile string) testServer {
 	check.NoError(t, err)
 	s, err := server.New(server.Config{
 		DataDir: dir, ClusterKeyFile: keyFile, TrustDomain: "mesh.test", Name: "s1", Advertise: "127.0.0.1", Listener: listener, PeerListener: peerListener,
+		Store: store,
 	}, slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelWarn})))
 	check.NoError(t, err)
 	ctx, cancel := context.WithCancel(context.WithoutCancel(t.Context()))

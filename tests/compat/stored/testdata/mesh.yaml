@@ -31,11 +31,18 @@ proxy: http://127.0.0.1:3128
 kind: peer
 name: site-b
 trust_domain: other.test
+datacenter: true
+listed_ranges: [192.0.2.0/24]
 ---
 kind: export
 namespace: shop
 name: cart
 to: [site-b]
+---
+kind: export
+namespace: shop
+name: "*"
+list_to: [site-b]
 ---
 kind: label
 name: pci
@@ -127,6 +134,15 @@ kind: join_rule
 name: nomad-workloads
 nomad: {cluster: prod, audience: consul.io}
 login: {namespaces: [default]}
+---
+kind: join_rule
+name: pipeline
+jwt:
+  issuer: https://ci.example.com
+  audience: mesh.test
+  jwks: '{"keys":[{"kty":"OKP","crv":"Ed25519","x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}'
+match: {repository_id: "74", ref: refs/heads/main}
+login: {policies: [deployer]}
 ---
 kind: policy
 name: deployer
