@@ -100,9 +100,6 @@ FAULT_PKGS := ./tests/fault $(addprefix ./tests/fault/,cluster disk faultfs hist
 CONSUL_PKGS := $(addprefix ./tests/interop/,consultest consul sidecars)
 # The store's tests on the real Consul 1.8.7, which needs the smaller transactions of the fault tag.
 CONSUL_STORE_SUITE := $(SUITE) -tags integration,fault -parallel 8 ./tests/fault/stores -run RealConsul
-# Each release takes minutes to build, so CI and the suites' small sizes build only the first and the latest.
-ci: export FEW_RELEASES := 1
-test-%: export FEW_RELEASES := $(if $(FULL),,1)
 
 # The lanes of `make ci`: a niceness, then targets that run in order. Two lanes of tests
 # keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
@@ -210,7 +207,7 @@ prebuild: build
 	@tests/testutil/setup/lanes.sh '0 programs' '0 prebuild-tests'
 prebuild-tests:
 	$(FAST) go list -tags integration -test -export -f '' ./... >/dev/null
-# Some suites have no network, so they can't download the modules of older releases and of pebble.
+# Some suites have no network, so they can't download the modules of the latest release and of pebble.
 programs:
 	$(FAST) go run ./tests/testutil/programs/prebuild
 	$(FAST) go -C tests/interop/pebble tool -n pebble >/dev/null

@@ -27,7 +27,7 @@ jobs:
           go-version: "1.26"
       - run: make test
 
-  # Lint and the integration suites. They need root, and build earlier releases from the history.
+  # Lint and the integration suites. They need root, and build the latest release from the history.
   ci:
     runs-on: ubuntu-24.04
     timeout-minutes: 90

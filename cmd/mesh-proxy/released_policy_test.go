@@ -10,12 +10,11 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/tests/testutil/check"
-	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
 // releasedReadsNoPolicyMoreOpenly feeds today's policies to a released program. It applies each, is not disturbed by what is observed,
 // and denies what it doesn't know.
-func releasedReadsNoPolicyMoreOpenly(t *testing.T, release programs.Release, program []byte) {
+func releasedReadsNoPolicyMoreOpenly(t *testing.T, program []byte) {
 	t.Helper()
 	w := newWorld(t, echoApp(t))
 	w.program = filepath.Join(w.dir, "mesh-proxy")
@@ -25,7 +24,6 @@ func releasedReadsNoPolicyMoreOpenly(t *testing.T, release programs.Release, pro
 	one := func(source string, action intentions.Action, mode intentions.Mode) []intentions.Intention {
 		return []intentions.Intention{{Source: source, Destination: "api", Action: action, Mode: mode}}
 	}
-	knowsObserve := release.Version != "v0.1.0"
 	withToken := one("web", "allow", "")
 	withToken[0].JWT = &intentions.JWTMatch{Provider: "sso", Audiences: []string{"api"}}
 	for _, c := range []struct {
@@ -39,7 +37,7 @@ func releasedReadsNoPolicyMoreOpenly(t *testing.T, release programs.Release, pro
 		}, false},
 		{"an observed allow", proxy.Policy{Observed: one("web", "allow", "observe")}, false},
 		{"a token", proxy.Policy{Intentions: withToken}, false},
-		{"an observed namespace", proxy.Policy{Facts: intentions.Facts{ObserveUntil: time.Now().Add(time.Hour)}}, knowsObserve},
+		{"an observed namespace", proxy.Policy{Facts: intentions.Facts{ObserveUntil: time.Now().Add(time.Hour)}}, true},
 		{"a plain allow again", proxy.Policy{Intentions: one("web", "allow", "")}, true},
 	} {
 		c.policy.Service = w.plan.Policies[0].Service

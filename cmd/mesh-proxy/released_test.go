@@ -14,21 +14,16 @@ import (
 	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
-// TestReleases runs the mesh-proxy of each selected release with today's agent and today's mesh-proxy.
-func TestReleases(t *testing.T) {
+// TestLatestRelease runs the released mesh-proxy with today's agent and today's mesh-proxy.
+func TestLatestRelease(t *testing.T) {
 	t.Parallel()
-	for _, release := range programs.SelectedReleases() {
-		t.Run(release.Version, func(t *testing.T) {
-			t.Parallel()
-			dir := t.TempDir()
-			check.NoError(t, release.Install(dir, programs.MeshProxy))
-			old, err := os.ReadFile(filepath.Join(dir, "mesh-proxy"))
-			check.NoError(t, err)
-			releasedReadsNoPolicyMoreOpenly(t, release, old)
-			hotRestartAcrossVersions(t, release, old)
-			downgradeClosesAllNewerProcesses(t, old)
-		})
-	}
+	release, dir := programs.Latest(), t.TempDir()
+	check.NoError(t, release.Install(dir, programs.MeshProxy))
+	old, err := os.ReadFile(filepath.Join(dir, "mesh-proxy"))
+	check.NoError(t, err)
+	releasedReadsNoPolicyMoreOpenly(t, old)
+	hotRestartAcrossVersions(t, release, old)
+	downgradeClosesAllNewerProcesses(t, old)
 }
 
 // hotRestartAcrossVersions hands over from a released mesh-proxy to today's, and back. Sessions and counters survive.
@@ -65,7 +60,7 @@ func hotRestartAcrossVersions(t *testing.T, release programs.Release, old []byte
 	}
 }
 
-// downgradeClosesAllNewerProcesses replaces today's process with a release that doesn't supervise old processes, and upgrades again.
+// downgradeClosesAllNewerProcesses replaces today's process with the release's, and upgrades again.
 func downgradeClosesAllNewerProcesses(t *testing.T, old []byte) {
 	t.Helper()
 

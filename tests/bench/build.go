@@ -63,7 +63,7 @@ func (o *options) install(ctx context.Context, dir string) error {
 
 // builds returns the builds by contender. The control runs mesh-proxy's.
 func (o *options) builds() map[string]*build {
-	return map[string]*build{meshName: &o.mesh, baseName: &o.base, referenceName: &o.reference}
+	return map[string]*build{meshName: &o.mesh, baseName: &o.base}
 }
 
 // findRelease resolves a revision. Builds are cached by commit, so a name that can move, such as HEAD, must not be used for them.
@@ -77,10 +77,8 @@ func findRelease(ctx context.Context, revision string) (programs.Release, error)
 		return programs.Release{}, fmt.Errorf("find the commit %s (in a shallow clone, run git fetch --unshallow): %w", revision, err)
 	}
 	commit := strings.TrimSpace(string(out))
-	for _, r := range programs.Releases() {
-		if r.Commit == commit {
-			return r, nil // the upgrade tests share this build, and check its version
-		}
+	if latest := programs.Latest(); latest.Commit == commit {
+		return latest, nil // the upgrade tests share this build, and check its version
 	}
 	return programs.Release{Version: commit, Commit: commit}, nil
 }

@@ -18,9 +18,6 @@ const (
 	baseName = "base"
 	// uncapturedName is the build under test with capture off, in the capture rows.
 	uncapturedName = "uncaptured"
-	// referenceName is an older release, which set the bar for cold connections and idle hosts.
-	referenceName    = "reference"
-	referenceVersion = "v0.3.0"
 	// haproxyName carries HTTP/1.1 between the hops as it is, and haproxyH2Name converts it to HTTP/2.
 	haproxyName   = "HAProxy"
 	haproxyH2Name = "HAProxy-h2"
@@ -35,7 +32,7 @@ const (
 // columns returns the names of all contenders, in the order of the report.
 func columns() []string {
 	return []string{
-		directName, meshName, controlName, baseName, referenceName, routedName, tracedName, limitedName, uncapturedName,
+		directName, meshName, controlName, baseName, routedName, tracedName, limitedName, uncapturedName,
 		haproxyName, haproxyH2Name, envoyName, envoyH2Name, nghttpxName, nginxName, ztunnelName,
 	}
 }
@@ -43,7 +40,7 @@ func columns() []string {
 // isMesh reports whether a contender is a build of mesh-proxy.
 func isMesh(name string) bool {
 	return slices.Contains([]string{
-		meshName, controlName, baseName, referenceName, routedName, tracedName, limitedName, uncapturedName,
+		meshName, controlName, baseName, routedName, tracedName, limitedName, uncapturedName,
 	}, name)
 }
 
@@ -61,7 +58,6 @@ func (o options) contenders(others ...string) []contender {
 		meshContender(meshName, o.mesh.proxy, unchanged),
 		meshContender(controlName, o.mesh.proxy, unchanged),
 		meshContender(baseName, o.base.proxy, unchanged),
-		meshContender(referenceName, o.reference.proxy, unchanged),
 		meshContender(routedName, o.mesh.proxy, addRoutes),
 		meshContender(tracedName, o.mesh.proxy, addTracing),
 		meshContender(limitedName, o.mesh.proxy, addLimits),

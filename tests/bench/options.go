@@ -29,8 +29,8 @@ type parameters struct {
 
 // options are the values of the flags.
 type options struct {
-	self                  string
-	mesh, base, reference build
+	self       string
+	mesh, base build
 	// The paths of the other programs. They are empty if a program is missing or not needed.
 	haproxy, envoy, nghttpx, ztunnel, benchServer string
 
@@ -83,7 +83,6 @@ func parse(args []string, out io.Writer) (o options, err error) {
 	fs.SetOutput(out)
 	fs.StringVar(&o.mesh.source, "mesh-proxy", "bin/mesh-proxy", "the mesh-proxy to measure: a `path or commit`")
 	fs.StringVar(&o.base.source, "base", programs.Latest().Commit, "the mesh-proxy to compare it with: a `path or commit`")
-	fs.StringVar(&o.reference.source, "reference", programs.MustRelease(referenceVersion).Commit, "an older mesh-proxy for connect-cold and idle-host: a `path or commit`")
 	fs.StringVar(&o.haproxy, "haproxy", "", "`path` of HAProxy (default the one in bin/tools, or else in PATH)")
 	fs.StringVar(&o.envoy, "envoy", "", "`path` of Envoy (default the one in bin/tools, or else in PATH)")
 	fs.StringVar(&o.ztunnel, "ztunnel", "", "`path` of a ztunnel that supports FAKE_CA, to include it in the TCP rows (needs root)")
@@ -137,10 +136,6 @@ func parse(args []string, out io.Writer) (o options, err error) {
 	}
 	if err := o.validateUpdate(); err != nil {
 		return o, err
-	}
-
-	if !o.measures(func(r row) bool { return slices.Contains(r.peers, referenceName) }) {
-		o.leave("", referenceName) // saves its build
 	}
 
 	if o.suite == loadSuite {

@@ -10,7 +10,7 @@ import (
 // method explains how the figures are measured.
 func (r *report) method() []string {
 	out := []string{
-		"**Contenders:** *base* and *reference* are the releases that are listed at the top. *control* is a second copy of mesh-proxy, so its distance from 1 shows the benchmark's own error. " +
+		"**Contenders:** *base* is the release that is listed at the top. *control* is a second copy of mesh-proxy, so its distance from 1 shows the benchmark's own error. " +
 			"*HAProxy* and *Envoy* use the application's protocol between the hops. *HAProxy-h2* and *Envoy-h2* convert HTTP/1.1 to HTTP/2 there, " +
 			"and Envoy-h2 also tunnels TCP through HTTP/2 `CONNECT`. A dash means that a contender wasn't measured in that row.",
 		"**Turns:** Because a machine's speed drifts, the contenders do the same work in random order, in turns of 10 to 50 ms (longer with HTTP/1.1 at full load, at a fixed rate and in bursts). " +

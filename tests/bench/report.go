@@ -35,10 +35,8 @@ func newReport(ctx context.Context, o options) *report {
 	r.Suite = o.suite
 	r.Machine = fmt.Sprintf("%s, %s, %s", harness.CPUs(), harness.FirstLine(ctx, "uname", "-sr"), o.setting)
 	r.Versions = []string{harness.FirstLine(ctx, o.mesh.proxy, "--version") + ", " + runtime.Version()}
-	for _, name := range []string{baseName, referenceName} {
-		if o.takes(name) {
-			r.Versions = append(r.Versions, name+": "+harness.FirstLine(ctx, o.builds()[name].proxy, "--version"))
-		}
+	if o.takes(baseName) {
+		r.Versions = append(r.Versions, baseName+": "+harness.FirstLine(ctx, o.base.proxy, "--version"))
 	}
 	for _, p := range []struct {
 		takes         bool

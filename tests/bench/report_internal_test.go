@@ -58,7 +58,7 @@ func TestPage(t *testing.T) {
 		"| next to two downloads | ratio of p99 | ",
 		"| next to two downloads | ratio of download GB/s | – | – | 1.000 (1.000 to 1.000) | **0.833 (0.833 to 0.833)** | ",
 		"| burst of 100 with no link | ratio of p90 | ",
-		"| reference | 7 | 0.000% | 30.000% | 30.000% | 1.000 (1.000 to 1.000) |\n",
+		"| base | 7 | 0.000% | 36.000% | 36.000% | 0.833 (0.833 to 0.833) |\n",
 		"| bulk transfer | 7 | 0.03 s/GB | ",
 		"| HTTP/1.1 at 1,000 requests/s | added median | 0.00 | 0.20 | 0.20 | 0.24 | 0.40 | ",
 		"| HTTP/1.1 at 1,000 requests/s | ratio of added medians | – | – | 1.000 (1.000 to 1.000) | 0.833 (0.833 to 0.833) | 0.500 (0.500 to 0.500) | ",

@@ -147,7 +147,7 @@ func rows() []row {
 			name: "features", peers: []string{routedName, tracedName, limitedName}, section: featureSection,
 			workload: workload{title: "HTTP/1.1, 100 B", scenario: mutual, job: small, requests: 192, warmup: 3, rounds: 24, prime: 96},
 		},
-		row{name: idleHostRow, peers: []string{baseName, referenceName}, key: true, section: idleSection})
+		row{name: idleHostRow, peers: []string{baseName}, key: true, section: idleSection})
 }
 
 func get1(path string, length, connections int) load.Job {
@@ -243,7 +243,7 @@ func tcpRows() []row {
 			workload: workload{title: "new connection, warm", scenario: stream, job: warm, requests: 16, warmup: 16, rounds: 12},
 		},
 		{
-			name: "connect-cold", key: true, peers: append([]string{referenceName}, peers...), section: tcpSection,
+			name: "connect-cold", key: true, peers: peers, section: tcpSection,
 			workload: workload{title: "new connection, cold", scenario: stream, job: cold, requests: 4, held: linkWarmup, rounds: 32},
 		},
 		{

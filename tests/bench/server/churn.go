@@ -57,7 +57,7 @@ type churnOptions struct {
 
 func (o *churnOptions) addFlags(fs *flag.FlagSet) {
 	const baseUsage = "`directory` with the meshd and mesh-proxy that change-cost, latency and fleet compare with, or none " +
-		"(default: the latest release, and " + scanBaseVersion + " for fleet)"
+		"(default: the latest release)"
 	fs.StringVar(&o.base, "base", "", baseUsage)
 	fs.IntVar(&o.callers, "change-services", 20, "services on the measured host in change-cost and latency")
 	fs.IntVar(&o.rounds, "change-rounds", 4, "rounds of change-cost and latency")

@@ -108,7 +108,7 @@ func (f *field) measureBusyFleets(ctx context.Context, r *report, _ []*cluster) 
 	}
 
 	if f.options.churn.base != noBase {
-		base, err := f.baseProgram(ctx, programs.MustRelease(scanBaseVersion))
+		base, err := f.baseProgram(ctx, programs.Latest())
 		if err != nil {
 			return err
 		}

@@ -18,33 +18,27 @@ import (
 // TestFlagsStay checks that every released command and flag still exists, so that scripts keep working.
 func TestFlagsStay(t *testing.T) {
 	t.Parallel()
-	currentHelp := map[string]string{} // most commands are in every release
-	for _, release := range programs.SelectedReleases() {
-		older := offered(t, cluster.ReleasePrograms(release))
-		n := len(older)
-		for _, command := range slices.Sorted(maps.Keys(older)) {
-			n += len(older[command])
-			// Ask for each command by name, because the overview doesn't list all of them.
-			text, ok := currentHelp[command]
-			if !ok {
-				text = help(t, cluster.Programs(), command)
-				currentHelp[command] = text
-			}
-			if !describes(text, command) {
-				t.Errorf("removed since %s: %s", release.Version, command)
-				continue
-			}
-			newer := flagsIn(text)
-			for _, flag := range older[command] {
-				if !slices.Contains(newer, flag) {
-					t.Errorf("removed since %s: %s --%s", release.Version, command, flag)
-				}
+	version := programs.Latest().Version
+	older := offered(t, cluster.ReleasePrograms())
+	n := len(older)
+	for _, command := range slices.Sorted(maps.Keys(older)) {
+		n += len(older[command])
+		// Ask for each command by name, because the overview doesn't list all of them.
+		text := help(t, cluster.Programs(), command)
+		if !describes(text, command) {
+			t.Errorf("removed since %s: %s", version, command)
+			continue
+		}
+		newer := flagsIn(text)
+		for _, flag := range older[command] {
+			if !slices.Contains(newer, flag) {
+				t.Errorf("removed since %s: %s --%s", version, command, flag)
 			}
 		}
-		t.Logf("%s has %d commands and flags", release.Version, n)
-		if n < 500 {
-			t.Errorf("%s has only %d commands and flags: its help was misread", release.Version, n)
-		}
+	}
+	t.Logf("%s has %d commands and flags", version, n)
+	if n < 500 {
+		t.Errorf("%s has only %d commands and flags: its help was misread", version, n)
 	}
 }
 

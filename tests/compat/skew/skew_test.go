@@ -1,6 +1,6 @@
 //go:build integration
 
-// Package skew_test runs the programs of this tree together with those of each release.
+// Package skew_test runs the programs of this tree together with those of the latest release.
 package skew_test
 
 import (
@@ -15,11 +15,10 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/fault/cluster"
 	"github.com/meshd/meshd/tests/testutil/check"
-	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
 func TestMain(m *testing.M) {
-	os.Exit(cluster.MainWithReleases(m)) //nolint:forbidigo // TestMain is the main of a test
+	os.Exit(cluster.MainWithRelease(m)) //nolint:forbidigo // TestMain is the main of a test
 }
 
 // fleet is all that is upgraded, under load.
@@ -32,17 +31,11 @@ type fleet struct {
 	changes int // made by awaitPropagation
 }
 
-// TestUpgrade upgrades a mesh from each selected release in the order of docs/operations/upgrade.md,
+// TestUpgrade upgrades a mesh from the latest release in the order of docs/operations/upgrade.md,
 // and downgrades it again, while clients write and requests pass through two proxies.
 // No mix of versions loses a write or a request.
 func TestUpgrade(t *testing.T) {
-	for _, release := range programs.SelectedReleases() {
-		t.Run(release.Version, func(t *testing.T) { upgrade(t, cluster.ReleasePrograms(release), cluster.Programs()) })
-	}
-}
-
-func upgrade(t *testing.T, older, newer string) {
-	t.Helper()
+	older, newer := cluster.ReleasePrograms(), cluster.Programs()
 	cluster.ParallelRow(t, func(r *cluster.Run) {
 		f := &fleet{Run: r, cluster: cluster.New(r.T, cluster.Plan{Servers: 3, Prepare: func(s *cluster.Server) { s.Process.UsePrograms(older) }})}
 		f.mesh = f.cluster.Mesh(older)

@@ -35,17 +35,15 @@ type sessionHost struct {
 	upstream string
 }
 
-// forEachProxy runs a test with the checkout's proxy, and with the last one that can't close its sessions on request.
+// forEachProxy runs a test with the checkout's proxy, and with the latest release's.
 func forEachProxy(t *testing.T, test func(*sessionHost)) {
 	t.Helper()
 
-	for name, release := range map[string]programs.Release{"checkout": meshtest.Checkout(), "v0.6.0": programs.MustRelease("v0.6.0")} {
-		if release == meshtest.Checkout() || release.Selected() {
-			t.Run(name, func(t *testing.T) {
-				t.Parallel()
-				test(newSessionHost(t, meshtest.HostConfig{Proxy: release}))
-			})
-		}
+	for name, release := range map[string]programs.Release{"checkout": meshtest.Checkout(), "release": programs.Latest()} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			test(newSessionHost(t, meshtest.HostConfig{Proxy: release}))
+		})
 	}
 }
 

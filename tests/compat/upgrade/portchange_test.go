@@ -12,11 +12,10 @@ import (
 	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
-// TestDowngradeDuringPortChange downgrades the server to 0.2.0 while an instance has another name for its service's default port.
+// TestDowngradeDuringPortChange downgrades the server while an instance has another name for its service's default port.
 func TestDowngradeDuringPortChange(t *testing.T) {
 	t.Parallel()
 
-	release := programs.ReleaseOrSkip(t, "v0.2.0")
 	m := meshtest.Start(t, meshtest.Config{})
 	m.Apply("service \"api\" {\n port \"old\" { protocol = \"http\" }\n}")
 	m.Meshctl("intention", "allow", "web", "api")
@@ -32,7 +31,7 @@ func TestDowngradeDuringPortChange(t *testing.T) {
 	client := host.Client(&http.Transport{DisableKeepAlives: true})
 	meshtest.AwaitResponse(t, client, url, hello)
 
-	m.Servers[0].Upgrade(release)
+	m.Servers[0].Upgrade(programs.Latest())
 
 	// The older server must learn of changes in health, which also proves that the agent has reconnected.
 	define(ports.Free(t))

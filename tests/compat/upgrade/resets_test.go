@@ -20,20 +20,17 @@ import (
 )
 
 // TestResetsAcrossReleases checks that truncated data never looks complete and never reaches the next session,
-// whichever proxy lacks reset frames.
+// whichever proxy is older.
 func TestResetsAcrossReleases(t *testing.T) {
 	t.Parallel()
 
 	m := meshtest.Start(t, meshtest.Config{})
-	hosts := map[string]*meshtest.Host{"new": m.Join("vm-b", meshtest.HostConfig{})}
-	pairs := []string{"new-new"}
-
-	if release := programs.MustRelease("v0.5.0"); release.Selected() {
-		hosts["old"] = m.Join("vm-a", meshtest.HostConfig{Proxy: release})
-		pairs = append(pairs, "old-new", "new-old")
+	hosts := map[string]*meshtest.Host{
+		"old": m.Join("vm-a", meshtest.HostConfig{Proxy: programs.Latest()}),
+		"new": m.Join("vm-b", meshtest.HostConfig{}),
 	}
 
-	for _, pair := range pairs {
+	for _, pair := range []string{"new-new", "old-new", "new-old"} {
 		caller, destination, _ := strings.Cut(pair, "-")
 		web, api := "web-"+pair, "api-"+pair
 

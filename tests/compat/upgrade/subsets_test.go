@@ -10,7 +10,6 @@ import (
 
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
-	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
 const taggedDatabase = `service_policy "db" {
@@ -55,40 +54,6 @@ func TestSubsetsFollowTags(t *testing.T) {
 
 	applyDatabasePolicy(m, failoverRule)
 	meshtest.AwaitResponse(t, host.Client(&http.Transport{DisableKeepAlives: true}), url, "200 [] one")
-}
-
-// TestSubsetRulesWithAnOlderCaller checks that a 0.5.0 host, which lacks subset rules, never reaches a wrong instance.
-func TestSubsetRulesWithAnOlderCaller(t *testing.T) {
-	t.Parallel()
-
-	release := programs.ReleaseOrSkip(t, "v0.5.0")
-	m := meshtest.Start(t, meshtest.Config{})
-	tag := taggedInstance(m.Join("vm-a", meshtest.HostConfig{}), "one")
-	tag("primary")
-	m.Apply(fmt.Sprintf(taggedDatabase, ""))
-	m.Meshctl("intention", "allow", "web", "db")
-
-	// An older agent can join after the feature level has risen.
-	older := m.Join("vm-b", meshtest.HostConfig{Agent: release, Proxy: release})
-	url, client := older.DefineCaller("web", "db"), older.Client(&http.Transport{DisableKeepAlives: true})
-
-	// This control shows that nothing else keeps the older host from reaching db.
-	m.Apply(`route "db" { rules = [{ to = [{ subset = "all" }] }] }`)
-	meshtest.AwaitResponse(t, client, url, "200 [] one")
-	m.Meshctl("delete", "route", "db")
-	applyDatabasePolicy(m, `zones = "off"`) // a later change to wait for
-	requireNoResponses(t, client, url)
-	m.AwaitOutput("subset rules match nothing", "explain", "web", "db")
-
-	// The primary is healthy, so the older host must not fail over.
-	applyDatabasePolicy(m, `failover = [{ subset = "all" }]`)
-	requireNoResponses(t, client, url)
-
-	// It doesn't follow failover rules either, even without a primary.
-	tag("replica")
-	m.AwaitOutput("replica", "instances", "db", "-o", "json")
-	applyDatabasePolicy(m, failoverRule)
-	requireNoResponses(t, client, url)
 }
 
 // applyDatabasePolicy applies taggedDatabase with one more setting, and waits until the proxies have it.

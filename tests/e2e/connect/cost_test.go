@@ -23,7 +23,7 @@ type contender struct {
 	cpu, latency []time.Duration
 }
 
-// TestCost reports what holding SYNs costs, next to the last release without it. CPU time covers the agents and proxies of both hosts.
+// TestCost reports what a call to an adopted address costs, next to the latest release. CPU time covers the agents and proxies of both hosts.
 func TestCost(t *testing.T) {
 	if !check.Full() {
 		t.Skip("a benchmark: run make bench-connect")
@@ -32,14 +32,14 @@ func TestCost(t *testing.T) {
 	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{})
 	r.awaitHolding()
 
-	older := r.addCaller("c", meshtest.HostConfig{Proxy: programs.MustRelease(withoutHolding)})
+	older := r.addCaller("c", meshtest.HostConfig{Proxy: programs.Latest()})
 	r.awaitMesh(older)
 
 	for _, port := range []int{tcpPort, httpPort} {
 		for _, keepAlive := range []bool{false, true} {
 			contenders := []*contender{
 				{name: "direct", client: r.as(outsider)},
-				{name: "0.4.0 caller", client: client{host: older, user: allowedUser}},
+				{name: "released", client: client{host: older, user: allowedUser}},
 				{name: "held", client: r.as(allowedUser)},
 			}
 

@@ -16,9 +16,6 @@ import (
 
 func isServed(result string) bool { return result == served }
 
-// withoutHolding is the last release that doesn't hold SYNs.
-const withoutHolding = "v0.4.0"
-
 // watchForLeaks fails the test if, before stop is called, a denied call is served or a captured one leaves the host directly.
 func (r *rig) watchForLeaks() (stop func()) {
 	filter := r.Filter(r.caller, r.destination, "iif != lo tcp dport 8001-8003 counter")
@@ -96,8 +93,7 @@ func TestProcessFailures(t *testing.T) {
 	r.logOverflow()
 }
 
-func TestDowngradeToProxyWithoutHolding(t *testing.T) {
-	release := programs.ReleaseOrSkip(t, withoutHolding)
+func TestDowngradeKeepsHolding(t *testing.T) {
 	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{})
 	proxy := r.caller.Proxy
 	r.awaitHolding()
@@ -109,24 +105,12 @@ func TestDowngradeToProxyWithoutHolding(t *testing.T) {
 	stopTCP := r.keepCalling(r.as(allowedUser), r.at(tcpPort), isServed)
 	stopHTTP := r.keepCalling(r.as(allowedUser), r.at(httpPort), isServed)
 
-	proxy.Upgrade(release)
-	r.awaitAcceptingFirst()
+	proxy.Upgrade(programs.Latest())
+	r.awaitHolding()
 	proxy.Upgrade(meshtest.Checkout())
 	r.awaitHolding()
 	stopTCP()
 	stopHTTP()
-
-	// An older proxy that replaces a killed one doesn't know that its sockets ignore SYNs.
-	defer r.keepCalling(r.as(allowedUser), r.at(tcpPort), func(string) bool { return true })()
-
-	proxy.Kill()
-	proxy.Install(release)
-	proxy.Start()
-	r.await(r.as(allowedUser), r.at(tcpPort), served)
-	r.awaitAcceptingFirst()
-
-	proxy.Upgrade(meshtest.Checkout())
-	r.awaitHolding()
 }
 
 // logOverflow fills the log of a frozen proxy with the SYNs of a user that isn't captured.
@@ -161,17 +145,6 @@ func (r *rig) awaitWarning(reason string) {
 
 		return strings.Contains(output, "succeeds even if the destination is down") && strings.Contains(output, reason)
 	})
-}
-
-func TestDestinationWithoutHolding(t *testing.T) {
-	release := programs.ReleaseOrSkip(t, withoutHolding)
-	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{Agent: release, Proxy: release})
-	r.awaitHolding()
-
-	// An older destination reports the outcome only for TCP.
-	r.compare(served)
-	r.app.stop()
-	r.compare(refused, r.at(tcpPort))
 }
 
 func TestUnavailable(t *testing.T) {

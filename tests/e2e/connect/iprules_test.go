@@ -60,23 +60,12 @@ func TestOtherProgramsIPRules(t *testing.T) {
 	check.Eventually(t, "the alert ends", func() bool { return !alerted() })
 	shell("ip rule delete pref 748")
 
-	// 0.5.0 adds its rules at their fixed priorities, and keeps the moved ones.
-	release := programs.MustRelease("v0.5.0")
-	downgrade := func() {
+	stopCalling := r.keepCalling(r.as(allowedUser), r.at(tcpPort), isServed)
+	for _, release := range []programs.Release{programs.Latest(), meshtest.Checkout()} {
 		host.Agent.Upgrade(release)
-		check.Eventually(t, "0.5.0 adds its rules", func() bool { return strings.Contains(ipRules(), "\n746:") })
-		r.expect(r.as(allowedUser), r.at(tcpPort), served)
-	}
-
-	if release.Selected() {
-		stopCalling := r.keepCalling(r.as(allowedUser), r.at(tcpPort), isServed)
-		downgrade()
-		host.Agent.Upgrade(meshtest.Checkout())
 		awaitMoved()
-		downgrade()
-		stopCalling()
 	}
-
+	stopCalling()
 	stopWatching()
 
 	host.Meshctl("capture", "off")

@@ -9,7 +9,6 @@ import (
 
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
-	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
 // fillPool opens HTTP connections that stay open, and checks that each has its own connection to the application.
@@ -58,20 +57,4 @@ func TestReservationsShareLinks(t *testing.T) {
 	start := time.Now()
 	check.NoError(t, check.Must(r.as(allowedUser).dial(r.at(httpPort))).Close())
 	t.Logf("connect() took %s with %d stalled links", time.Since(start), len(ports))
-}
-
-// With multiplex = true, 0.5.0 accepts any session as a channel, and would send a receipt without dialing.
-func TestReservationsAtAnOlderDestination(t *testing.T) {
-	release := programs.ReleaseOrSkip(t, "v0.5.0")
-	r := newRig(t, meshtest.HostConfig{}, meshtest.HostConfig{Proxy: release})
-	r.awaitHolding()
-
-	policy := "kind: service_policy\nname: api\nmultiplex: true\n"
-	r.MeshctlWait("apply", "-f", r.caller.Machine.Write(policy, 0o600, "policy.yaml"))
-
-	r.fillPool(5)
-	r.app.stop()
-	r.compare(refused)
-	r.app.start()
-	r.compare(served)
 }

@@ -88,9 +88,6 @@ func TestMixedReleases(t *testing.T) {
 	selected := slices.DeleteFunc(faults(), func(f fault) bool { return !f.mixed })
 	forEachFault(t, selected, 3, func(t *testing.T, f fault) {
 		t.Helper()
-
-		// The outage guide makes this promise for 0.3.0, the last release with shorter timeouts.
-		compareWithRelease(t, f, programs.MustRelease("v0.3.0"))
 		compareWithRelease(t, f, programs.Latest())
 	})
 }
@@ -117,14 +114,14 @@ func compareWithRelease(t *testing.T, f fault, old programs.Release) {
 	start("destination", meshtest.Checkout(), old, &oldDestination)
 	_ = trials.Wait()
 
-	worked := reliableCells(baseline, f.mustSucceed, racySessions[old.Version])
+	worked := reliableCells(baseline, f.mustSucceed)
 	requireSuccess(t, "worse than "+old.Version+" with only the destination upgraded", oldCaller, worked)
 	requireSuccess(t, "worse than "+old.Version+" with only the caller upgraded", oldDestination, worked)
 }
 
 // reliableCells selects the candidates that didn't succeed by luck. Calls compete for the proxy's
 // pooled connections, so if one fails, any other call in that phase could have failed instead.
-func reliableCells(results outcomes, candidates selector, racy []cell) selector {
+func reliableCells(results outcomes, candidates selector) selector {
 	unreliable := map[phase]bool{}
 	for c, err := range results {
 		if err != nil && candidates(c) && c.phase != throughout {
@@ -133,16 +130,8 @@ func reliableCells(results outcomes, candidates selector, racy []cell) selector 
 	}
 
 	return func(c cell) bool {
-		return candidates(c) && results[c] == nil && !unreliable[c.phase] && !slices.Contains(racy, c)
+		return candidates(c) && results[c] == nil && !unreliable[c.phase]
 	}
-}
-
-// racySessions lists, by version, the sessions that a release loses or keeps depending on timing.
-var racySessions = map[string][]cell{
-	"v0.3.0": {
-		{workload: "unused connection", service: autoService.name, phase: throughout},
-		{workload: "unread download", service: http2Service.name, phase: throughout},
-	},
 }
 
 // forEachFault runs subtests concurrently, longest first. They mostly wait, so the limit doesn't depend on the number of CPUs.

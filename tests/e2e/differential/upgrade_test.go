@@ -7,8 +7,6 @@ import (
 	"fmt"
 	"io"
 	"math"
-	"regexp"
-	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -20,15 +18,13 @@ import (
 	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
-// subflowRelease multiplexes TCP sessions by default, and adds TCP connections, called subflows, to a backlogged link.
-var subflowRelease = programs.MustRelease("v0.4.0")
-
-// TestUpgradeWithSubflows upgrades a whole mesh and downgrades it again, under all workloads and with busy multiplexed sessions.
-func TestUpgradeWithSubflows(t *testing.T) {
+// TestUpgradeUnderLoad upgrades a whole mesh and downgrades it again, under all workloads and with busy multiplexed sessions.
+func TestUpgradeUnderLoad(t *testing.T) {
 	skipUnlessFull(t)
 
-	host := meshtest.HostConfig{Agent: subflowRelease, Proxy: subflowRelease}
-	old := siteConfig{server: subflowRelease, caller: host, destination: host}
+	release := programs.Latest()
+	host := meshtest.HostConfig{Agent: release, Proxy: release}
+	old := siteConfig{server: release, caller: host, destination: host}
 	orders := []fault{
 		{name: "caller first", site: old, duration: 3 * time.Second, inject: upgradeAndDowngrade(callerHost, destinationHost)},
 		{name: "destination first", site: old, duration: 3 * time.Second, inject: upgradeAndDowngrade(destinationHost, callerHost)},
@@ -48,20 +44,14 @@ func TestUpgradeWithSubflows(t *testing.T) {
 
 func upgradeAndDowngrade(first, second func(*trial) *meshtest.Host) injector {
 	return func(tr *trial) func() {
-		pool := tr.openMultiplexedSessions(tcpService)
-		links := tr.links()
-		finishUploads := tr.startBackloggedUploads(pool)
-
-		// No session starts in the meantime, so only subflows can be new connections that carry bulk.
-		check.Eventually(tr.t, "subflows carry the uploads", func() bool { return slices.ContainsFunc(without(tr.links(), links), tr.sentBulk) })
-		tr.t.Logf("the links have %d subflows", len(without(tr.links(), links)))
+		finishUploads := tr.startBackloggedUploads(tr.openMultiplexedSessions(tcpMuxService))
 
 		server := tr.Servers[0].Process
 		tr.switchRelease(meshtest.Checkout(), server, first(tr).Agent, second(tr).Agent, first(tr).Proxy, second(tr).Proxy)
 		finishUploads()
 
 		finishUploads = tr.startBackloggedUploads(tr.openMultiplexedSessions(tcpMuxService))
-		tr.switchRelease(subflowRelease, first(tr).Proxy, second(tr).Proxy, first(tr).Agent, second(tr).Agent, server)
+		tr.switchRelease(programs.Latest(), first(tr).Proxy, second(tr).Proxy, first(tr).Agent, second(tr).Agent, server)
 		return finishUploads
 	}
 }
@@ -81,40 +71,6 @@ func (tr *trial) switchRelease(release programs.Release, processes ...*meshtest.
 			tr.await(during)
 		}
 	}
-}
-
-// TestCallerWithSubflows checks how a current destination treats a caller that multiplexes by default, and asks for subflows.
-func TestCallerWithSubflows(t *testing.T) {
-	skipUnlessFull(t)
-
-	config := siteConfig{caller: meshtest.HostConfig{Agent: subflowRelease, Proxy: subflowRelease}}
-
-	t.Run("default", func(t *testing.T) {
-		const keptLinks = 2 // at most, from the calls that startSite makes
-
-		if _, links := startSite(t, config).openSessions(tcpService); links < poolSize-keptLinks {
-			t.Errorf("%d sessions use %d new links, want a link for each", poolSize, links)
-		}
-	})
-
-	t.Run("opted in", func(t *testing.T) {
-		// The caller releases a refused subflow within 11 s, and that frame queues behind the uploads.
-		const releaseDelay = 14 * time.Second
-
-		s := startSite(t, config)
-		pool := s.openMultiplexedSessions(tcpMuxService)
-		links := s.links()
-
-		dials := s.Filter(s.caller, s.destination, "tcp flags == syn counter")
-		finishUploads := s.startBackloggedUploads(pool)
-		check.Eventually(t, "the caller dials a subflow", dials.Matched)
-		<-time.After(releaseDelay)
-
-		if slices.ContainsFunc(without(s.links(), links), s.sentBulk) {
-			t.Error("the destination accepted a subflow")
-		}
-		finishUploads()
-	})
 }
 
 // openSessions opens a pool of TCP sessions through the mesh, and counts the links that this adds.
@@ -181,12 +137,4 @@ func (u *endlessUpload) Read(p []byte) (int, error) {
 	n, err := u.data.Read(p)
 	u.size.Add(int64(n))
 	return n, err
-}
-
-var bulkAcknowledged = regexp.MustCompile(`bytes_acked:\d{6}`)
-
-// sentBulk reports whether the link from one of the caller's ports has delivered at least 100 kB.
-func (s *site) sentBulk(port uint16) bool {
-	filter := fmt.Sprintf("sport = %d and dst %s", port, s.destination.MeshAddress())
-	return bulkAcknowledged.MatchString(s.caller.Run("ss", "-Htin", filter))
 }

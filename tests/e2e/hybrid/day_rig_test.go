@@ -24,8 +24,8 @@ import (
 )
 
 const (
-	// firstRelease is the directory with the programs of the oldest release.
-	firstRelease = "/run/first-release"
+	// latestRelease is the directory with the programs of the latest release.
+	latestRelease = "/run/latest-release"
 	// written has all that anybody writes to /etc and /var during the day.
 	written = "/run/written"
 )
@@ -62,7 +62,7 @@ type day struct {
 // newDay makes the machines and starts their applications. None of them has seen meshd.
 func newDay(t *testing.T) *day {
 	t.Helper()
-	check.NoError(t, programs.Releases()[0].Install(firstRelease, programs.Meshd, programs.MeshProxy, programs.Meshctl))
+	check.NoError(t, programs.Latest().Install(latestRelease, programs.Meshd, programs.MeshProxy, programs.Meshctl))
 	pebble, err := exec.Command("go", "-C", "../../interop/pebble", "tool", "-n", "pebble").Output()
 	check.NoError(t, err)
 	for _, dir := range []string{"/etc", "/var"} { // in the test's own mount namespace
@@ -130,13 +130,13 @@ func newSite(t *testing.T, network *machines.Network, name string) *site {
 	return s
 }
 
-// machine has programs of its own, at first those of the first release, and its own folder for temporary files.
+// machine has programs of its own, at first those of the latest release, and its own folder for temporary files.
 func (s *site) machine(name string) *host {
 	h := s.host(name)
 	h.programs = "/run/programs/" + name
 	h.Env = append(h.Env, "PATH="+h.programs+":"+bin+":"+os.Getenv("PATH")+":/usr/sbin:/sbin", "TMPDIR="+h.Path("tmp"))
 	h.must("mkdir -p -m 1777 tmp; mkdir -p %s", h.programs)
-	h.install(firstRelease)
+	h.install(latestRelease)
 	return h
 }
 

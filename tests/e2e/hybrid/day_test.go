@@ -23,7 +23,7 @@ func TestDay(t *testing.T) {
 	defer d.printTable()
 	withoutMesh := d.survey()
 
-	d.during("two meshes of the first release start", d.start)
+	d.during("two meshes of the latest release start", d.start)
 	d.during("the servers are upgraded", d.upgradeServers)
 	d.during("agents and proxies are upgraded", d.upgradeHosts)
 	plainMesh := d.survey()

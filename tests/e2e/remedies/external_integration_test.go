@@ -14,7 +14,6 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -38,28 +37,23 @@ func TestExternalScenarios(t *testing.T) {
 
 func externalSteps() map[string]step {
 	return map[string]step{
-		"use-release": {2, (*scenario).useRelease}, "standin-clouds": {0, (*scenario).standInClouds},
+		"use-release": {1, (*scenario).useRelease}, "standin-clouds": {0, (*scenario).standInClouds},
 		"standin-pod": {0, (*scenario).standInPod}, "standin-task": {0, (*scenario).standInTask}, "standin-sso": {0, (*scenario).standInSSO},
 		"standin-verifier": {0, (*scenario).standInVerifier}, "standin-mtls": {1, (*scenario).standInMutualTLS},
 	}
 }
 
-// useRelease puts programs of a release into old/, at the front of the PATH: use-release VERSION PACKAGE...
+// useRelease puts programs of the latest release into old/, at the front of the PATH: use-release PACKAGE...
 // To upgrade one, link it to the checkout's program in $current.
 func (s *scenario) useRelease(args []string) {
-	releases := programs.Releases()
-	i := slices.IndexFunc(releases, func(r programs.Release) bool { return r.Version == args[0] })
-	if i < 0 {
-		s.Fatalf("unknown release %s", args[0])
-	}
 	if s.Getenv("current") == "" {
 		s.Setenv("current", filepath.SplitList(s.Getenv("PATH"))[0])
 		s.Setenv("PATH", s.MkAbs("old")+":"+s.Getenv("PATH"))
 	}
-	for _, pkg := range args[1:] { // don't write through the link of an earlier upgrade
+	for _, pkg := range args { // don't write through the link of an earlier upgrade
 		s.Check(os.RemoveAll(s.MkAbs("old/" + filepath.Base(pkg))))
 	}
-	s.Check(releases[i].Install(s.MkAbs("old"), args[1:]...))
+	s.Check(programs.Latest().Install(s.MkAbs("old"), args...))
 }
 
 // standInClouds serves the metadata of instance "vm" at $metadata, and puts the join rule blocks in $aws, $gcp and $azure.

@@ -42,11 +42,11 @@ func Main(m *testing.M, packages ...string) int {
 	})
 }
 
-// MainWithReleases is Main for a package that also runs the programs of the selected releases.
+// MainWithRelease is Main for a package that also runs the programs of the latest release.
 // See [ReleasePrograms].
-func MainWithReleases(m *testing.M) int {
+func MainWithRelease(m *testing.M) int {
 	flag.Parse()
-	return run(m, installReleases)
+	return run(m, installRelease)
 }
 
 // Program returns the path of a program that was built from this tree.

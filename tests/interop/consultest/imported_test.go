@@ -71,14 +71,12 @@ func TestImportedServicesRegisterAgain(t *testing.T) {
 	ct.Check(t, admin.Agent().ServiceDeregister("pg/db1")) // it never registered with this agent
 	expect("pg", "")
 
-	// 0.5.0 reads the files and keeps the registrations. It doesn't know that pg is retired, but keeps that record.
-	if release := programs.MustRelease("v0.5.0"); release.Selected() {
-		h.Agent.Stop()
-		h.Agent.Install(release)
-		h.StartAgent()
-		expect("pg", "pg pg/db1 [primary]")
-		expect(orders.Name, "Order_Service orders/1 [replica]")
-	}
+	// A downgrade keeps the registrations, and the record that pg is retired.
+	h.Agent.Stop()
+	h.Agent.Install(programs.Latest())
+	h.StartAgent()
+	expect("pg", "")
+	expect(orders.Name, "Order_Service orders/1 [replica]")
 
 	h.Agent.Stop()
 	h.Agent.Install(meshtest.Checkout())

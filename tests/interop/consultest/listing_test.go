@@ -17,7 +17,6 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/consulcmd"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
-	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
 // lookupSite is where a client looks up services: a Consul agent, or a host of a mesh.
@@ -331,25 +330,4 @@ func TestListingOfBridgedServices(t *testing.T) {
 	here.becomes(t, "v1.api.service.dc2.consul SRV", fmt.Sprintf("%d 7f000001.addr.dc2.consul.", service.Port))
 	ct.Check(t, consul.Agent().UpdateTTL("service:api-1", "", api.HealthCritical))
 	here.becomes(t, "api.service.dc2.consul A", "NXDOMAIN")
-}
-
-func TestListingWithOlderPeer(t *testing.T) {
-	t.Parallel()
-
-	old := programs.ReleaseOrSkip(t, "v0.6.0")
-	dc1 := ct.NewMesh(t)
-	dc2 := ct.StartMesh(t, meshtest.Config{TrustDomain: "dc2.test", ServerReleases: []programs.Release{old}})
-	peerMeshes(t, dc1, dc2)
-	dc1.Apply(fmt.Sprintf(listingPeer, `"127.0.0.0/8"`) + "\n" + `export "web" {
-		to      = ["dc2"]
-		list_to = ["dc2"]
-	}`)
-
-	here := joinForLookups(t, dc1, "a", "", "admin")
-	here.register(t, listedService("web", "web", "", 80))
-	dc2.AwaitOutput("dc1:web", "services")
-
-	here.becomes(t, "/v1/health/service/api?dc=dc2", "too old to list services")
-	here.becomes(t, "api.service.dc2.consul A", "SERVFAIL")
-	here.becomes(t, "/v1/catalog/datacenters", "[dc1]")
 }

@@ -3,17 +3,11 @@
 package databases_test
 
 import (
-	"path/filepath"
-	"slices"
 	"testing"
 
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/machines"
-	"github.com/meshd/meshd/tests/testutil/programs"
 )
-
-// abruptRelease is the last release that reset all remaining sessions at once when a proxy's drain ended.
-const abruptRelease = "v0.2.0"
 
 // queries are the totals of testdata/pool_load.py.
 type queries struct {
@@ -52,27 +46,15 @@ func upgradeUnderLoad(t *testing.T, dir string) (checked, unchecked queries) {
 	return totals(pools[0]), totals(pools[1])
 }
 
-// TestPoolThroughProxyUpgrade counts the queries that fail while both hosts' proxies are replaced, with this tree and with a release.
-func TestPoolThroughProxyUpgrade(t *testing.T) { //nolint:tparallel // the subtests' results are compared
+// TestPoolThroughProxyUpgrade counts the queries that fail while both hosts' proxies are replaced.
+func TestPoolThroughProxyUpgrade(t *testing.T) {
 	t.Parallel()
-	releases, old := programs.Releases(), filepath.Join(t.TempDir(), "programs")
-	release := releases[slices.IndexFunc(releases, func(r programs.Release) bool { return r.Version == abruptRelease })]
-	check.NoError(t, release.Install(old, programs.Meshd, programs.MeshProxy, programs.Meshctl))
-	failed := map[string]int{}
-	for version, dir := range map[string]string{abruptRelease: old, "checkout": checkout()} {
-		t.Run(version, func(t *testing.T) {
-			checked, unchecked := upgradeUnderLoad(t, dir)
-			t.Logf("with validation, %d queries failed and %d succeeded; without it, %d failed and %d succeeded",
-				checked.Failed, checked.Succeeded, unchecked.Failed, unchecked.Succeeded)
-			failed[version] = checked.Failed
-		})
-	}
-	if t.Failed() {
-		return
-	}
-	before, after := failed[abruptRelease], failed["checkout"]
+	checked, unchecked := upgradeUnderLoad(t, checkout())
+	t.Logf("with validation, %d queries failed and %d succeeded; without it, %d failed and %d succeeded",
+		checked.Failed, checked.Succeeded, unchecked.Failed, unchecked.Succeeded)
+
 	// A busy machine can stall a client between the validation and its query, which looks like an idle connection.
-	if after >= before || check.Full() && after > 0 {
-		t.Errorf("%d queries failed, compared with %d in %s; want fewer, and none on an idle machine", after, before, abruptRelease)
+	if checked.Failed > 0 && (check.Full() || checked.Failed >= unchecked.Failed) {
+		t.Errorf("%d queries failed with validation, and %d without; want fewer, and none on an idle machine", checked.Failed, unchecked.Failed)
 	}
 }

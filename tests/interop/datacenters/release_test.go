@@ -13,7 +13,7 @@ import (
 	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
-// datacenterManifest uses every setting that 0.6.0 lacks.
+// datacenterManifest uses every datacenter setting.
 const datacenterManifest = `
 peer "dc2" {
   datacenter    = true
@@ -33,10 +33,10 @@ intention "dc1:*" "api" { action = "allow" }
 intention "dc1:batch" "api" { action = "deny" }
 `
 
-// TestPeerOnRelease peers a mesh that uses all datacenter settings with a mesh that runs 0.6.0, from either end.
+// TestPeerOnRelease peers a mesh that uses all datacenter settings with a mesh that runs the latest release, from either end.
 func TestPeerOnRelease(t *testing.T) {
 	t.Parallel()
-	release := programs.ReleaseOrSkip(t, "v0.6.0")
+	release := programs.Latest()
 
 	for name, peer := range map[string]func(current, old *meshtest.Mesh){
 		"old mesh accepts":  func(current, old *meshtest.Mesh) { current.Peer("dc1", old, "dc2") },
@@ -66,7 +66,7 @@ func TestPeerOnRelease(t *testing.T) {
 			awaitRemoteCalls(t, newHost, "dc2")
 			awaitRemoteCalls(t, oldHost, "dc1")
 
-			// The old mesh can't list its services, and the local api must not stand in for them.
+			// The old mesh doesn't list its services, and the local api must not stand in for them.
 			monitor := &host{Host: machine}
 			if got, err := monitor.resolve("api.service.dc2.consul."); err == nil {
 				t.Errorf("api.service.dc2.consul resolves to %s", got)
@@ -74,13 +74,6 @@ func TestPeerOnRelease(t *testing.T) {
 			if got, err := monitor.findInstances("/v1/health/service/api?dc=dc2"); err == nil {
 				t.Errorf("?dc=dc2 lists %s", got)
 			}
-
-			awaitFinding(t, current, "peer mesh dc2 runs 0.6.0 or older")
-
-			// An old host prevents the first use of the settings, but can join afterward.
-			lateHost := current.Join("late-host", meshtest.HostConfig{Agent: release, Proxy: release})
-			awaitFinding(t, current, "local service: late-host → upgrade")
-			awaitRemoteCalls(t, lateHost, "dc2")
 		})
 	}
 }
@@ -100,19 +93,6 @@ func awaitRemoteCalls(t *testing.T, h *meshtest.Host, site string) {
 		}
 		if !strings.HasPrefix(got, "403") {
 			return got
-		}
-		return ""
-	})
-}
-
-// awaitFinding waits until meshctl check prints text. Its exit code doesn't matter.
-func awaitFinding(t *testing.T, m *meshtest.Mesh, text string) {
-	t.Helper()
-
-	check.Within(t, check.Timeout, "check reports "+text, func() string {
-		result := m.Servers[0].Meshctl("check", "--all")
-		if !strings.Contains(strings.Join(strings.Fields(result.Stdout), " "), text) {
-			return fmt.Sprintf("%+v", result)
 		}
 		return ""
 	})

@@ -1,4 +1,4 @@
-// Prebuild builds the programs of the checkout and of the selected releases into bin/tests.
+// Prebuild builds the programs of the checkout and of the latest release into bin/tests.
 // Suites that run without a network can't download the modules of a release themselves.
 package main
 
@@ -23,9 +23,5 @@ func prebuild() error {
 		return err
 	}
 	mesh := []string{programs.Meshd, programs.MeshProxy, programs.Meshctl}
-	errs := []error{programs.Install(dir, mesh...)}
-	for _, release := range programs.SelectedReleases() {
-		errs = append(errs, release.Install(dir, mesh...))
-	}
-	return errors.Join(append(errs, os.RemoveAll(dir))...)
+	return errors.Join(programs.Install(dir, mesh...), programs.Latest().Install(dir, mesh...), os.RemoveAll(dir))
 }
