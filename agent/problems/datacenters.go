@@ -2,6 +2,7 @@ package problems
 
 import (
 	"encoding/json"
+	"fmt"
 	"slices"
 
 	"github.com/meshd/meshd/agent/source"
@@ -42,9 +43,7 @@ func Datacenters(site source.Site, reported string, services []source.Service, s
 
 		for _, u := range s.Definition.Upstreams {
 			if u.Peer() != "" {
-				addDeniedUpstream(&all, s, u, seen)
-			} else if site.Datacenter == "" {
-				addPresumedLocal(&all, s, u)
+				addDeniedUpstream(&all, site, s, u, seen)
 			}
 		}
 	}
@@ -52,19 +51,8 @@ func Datacenters(site source.Site, reported string, services []source.Service, s
 	return all
 }
 
-func addPresumedLocal(all *List, s source.Service, u catalog.Upstream) {
-	datacenter, caller := s.Datacenters.Of(u), s.Definition.Ref()
-	if datacenter == "" {
-		return
-	}
-
-	all.AddAbout(datacenter, catalog.ProblemDatacenter, "presumed-local", catalog.SeverityWarning, caller.String(),
-		"calls from %s for datacenter %q go to this mesh: the host's datacenter has no name, and no peer mesh has that one"+
-			" → set consul_api.datacenter in agent.hcl to the local name", caller.Short(), datacenter)
-}
-
 // addDeniedUpstream adds why the servers withhold an upstream, unless it is in a paired mesh that isn't used as a datacenter.
-func addDeniedUpstream(all *List, s source.Service, u catalog.Upstream, seen *view.Snapshot) {
+func addDeniedUpstream(all *List, site source.Site, s source.Service, u catalog.Upstream, seen *view.Snapshot) {
 	route := routeTo(seen, u.Peer())
 	if route.TrustDomain != "" && !route.Datacenter && s.Datacenters.Of(u) == "" {
 		return
@@ -81,9 +69,15 @@ func addDeniedUpstream(all *List, s source.Service, u catalog.Upstream, seen *vi
 		return
 	}
 
+	// The name may be that of a single site whose hosts have never been told.
+	reason := denied.Reason
+	if datacenter := s.Datacenters.Of(u); datacenter != "" && site.Datacenter == "" && !slices.Contains(site.Peers, u.Peer()) {
+		reason += fmt.Sprintf("; if %s is this datacenter, set consul_api.datacenter = %q in agent.hcl", datacenter, datacenter)
+	}
+
 	destination := catalog.WithPeer(u.Peer(), u.Ref().Short())
 	all.AddAbout(destination, catalog.ProblemDatacenter, PeerUpstreamDenied, catalog.SeverityWarning, caller.String(),
-		"calls from %s to %s fail: %s", caller.Short(), destination, denied.Reason)
+		"calls from %s to %s fail: %s", caller.Short(), destination, reason)
 }
 
 // routeTo returns the route to a peer mesh, or the zero value if there is none.

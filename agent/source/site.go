@@ -3,7 +3,6 @@ package source
 import (
 	"slices"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
 )
 
@@ -23,22 +22,19 @@ func (s Site) Resolve(service Service) Service {
 		return service
 	}
 
-	upstreams := slices.Clone(service.Definition.Upstreams)
-	for i, u := range upstreams {
-		datacenter := service.Datacenters.Of(u)
-		if u.Peer() == "" && !s.presumesLocal(datacenter) {
-			upstreams[i].Service = catalog.WithPeer(consul.UpstreamPeer(datacenter, "", s.Datacenter), u.Service)
-		}
-	}
-
-	service.Definition.Upstreams = upstreams
+	service.Definition.Upstreams = service.Datacenters.Resolve(service.Definition.Upstreams, s.localName())
 
 	return service
 }
 
-// presumesLocal reports whether a name may be the one of a single site that has never configured it.
-func (s Site) presumesLocal(datacenter string) bool {
-	return s.Datacenter == "" && s.PeersKnown && !slices.Contains(s.Peers, consul.Label(datacenter))
+// localName returns the datacenter name that means this mesh, or "" if no name does. An unnamed site has Consul's default
+// name, unless a peer has that name or may have it.
+func (s Site) localName() string {
+	if s.Datacenter == "" && s.PeersKnown && !slices.Contains(s.Peers, consul.DefaultDatacenter) {
+		return consul.DefaultDatacenter
+	}
+
+	return s.Datacenter
 }
 
 // Site returns the current result of Config.Site.

@@ -10,6 +10,9 @@ import (
 	"github.com/meshd/meshd/catalog"
 )
 
+// DefaultDatacenter is the name of a datacenter whose operator has not configured one.
+const DefaultDatacenter = "dc1"
+
 // UpstreamPeer returns the peer mesh that serves an upstream with the given datacenter and destination_peer, or "" for
 // this mesh. local is this datacenter's name. If it is empty, every named datacenter is another one.
 //
