@@ -495,6 +495,7 @@ func TestRolloutWaits(t *testing.T) {
 		t.Errorf("of the callers: %+v", r)
 	}
 	w.do(t, http.MethodGet, "/v1/rollout?generation=g&revision=7&callers_of=A", "", http.StatusBadRequest, nil)
+	w.do(t, http.MethodGet, "/v1/rollout?generation=g&revision=7", "", http.StatusBadRequest, nil)
 }
 
 func TestHeldNodesAreReleased(t *testing.T) {

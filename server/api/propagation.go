@@ -33,6 +33,9 @@ func (a *API) propagation(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	if len(services)+len(called) == 0 {
+		return nil, apierr.BadField("service", "missing: name the services to wait for with service or callers_of")
+	}
 	pos := catalog.Position{Generation: q.Get("generation"), Revision: revision}
 	ctx, cancel := context.WithTimeout(c.Context(), min(wait, maxWait))
 	defer cancel()

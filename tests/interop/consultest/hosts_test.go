@@ -291,7 +291,7 @@ func (m *targetMesh) agentInstances() []localapi.Instance {
 
 // awaitProxy waits until the proxy has applied a position.
 func (m *targetMesh) awaitProxy(all []*movedCluster, position catalog.Position) {
-	var callers []catalog.Name // without services, WaitRollout waits for no proxy
+	var callers []catalog.Name
 	for _, c := range all {
 		callers = append(callers, defaultName(c.callers[0].name))
 	}
