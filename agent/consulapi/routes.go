@@ -172,7 +172,7 @@ func (s *Server) parse(c *call) (err error) {
 	switch q := c.query; {
 	case err != nil: // dropping a malformed filter would return everything
 		return fail(http.StatusBadRequest, "Invalid query: %v", err)
-	case cmp.Or(q.Get("partition"), "default") != "default" || q.Get("peer")+q.Get("sameness-group") != "":
+	case cmp.Or(q.Get("partition"), c.Header.Get("X-Consul-Partition"), "default") != "default" || q.Get("peer")+q.Get("sameness-group") != "":
 		return fail(http.StatusBadRequest, "this API does not support partitions, peers or sameness groups")
 	case catalog.CheckLabel(c.namespace()) != nil:
 		return fail(http.StatusBadRequest, "Invalid namespace %q: specify a single namespace", c.namespace())

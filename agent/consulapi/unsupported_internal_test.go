@@ -61,3 +61,17 @@ func TestUnsupportedEndpoints(t *testing.T) {
 		}
 	}
 }
+
+func TestOtherPartitionsAreRejected(t *testing.T) {
+	t.Parallel()
+
+	request := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/v1/catalog/services", nil)
+	request.Header.Set("X-Consul-Partition", "other")
+
+	got := httptest.NewRecorder()
+	new(Server).handler().ServeHTTP(got, request)
+
+	if got.Code != http.StatusBadRequest {
+		t.Errorf("got %d %s, want 400", got.Code, got.Body)
+	}
+}
