@@ -88,6 +88,8 @@ func (b *builder) port(r records, source, destination catalog.Name, port string)
 	switch {
 	case isDenied:
 		c.Denied, c.Observed = reason(denied), observedIntentions(denied)
+	case b.unreadable[r]: // without its route and policy, calls would reach instances that they exclude
+		c.Denied = "this host's agent cannot parse the service's route or service policy"
 	case !b.view.Has(r.topic):
 		b.waiting(name, "waiting for the servers to send %s", destination)
 	case specs.Service.Name == "":

@@ -111,7 +111,8 @@ func newBuilder(g *graph, in Inputs) *builder {
 		in: in, graph: g, view: g.view, listeners: map[string]proxy.Listener{}, inbounds: map[string]proxy.Inbound{},
 		clusters: map[string]proxy.Cluster{}, policies: map[catalog.Name]proxy.Policy{},
 		bound: map[string]string{}, read: map[records]traffic.Specs{}, called: map[string]bool{},
-		gateways: map[string]proxy.Gateway{}, members: map[string]memberSource{}, aliases: map[catalog.Name][]portAlias{},
+		unreadable: map[records]bool{},
+		gateways:   map[string]proxy.Gateway{}, members: map[string]memberSource{}, aliases: map[catalog.Name][]portAlias{},
 	}
 }
 
@@ -203,8 +204,10 @@ type builder struct {
 	policies  map[catalog.Name]proxy.Policy
 	bound     map[string]string // address → listener
 	read      map[records]traffic.Specs
-	called    map[string]bool // the clusters that an upstream names
-	problems  []Problem
+	// unreadable marks the services in read whose route or policy can't be parsed.
+	unreadable map[records]bool
+	called     map[string]bool // the clusters that an upstream names
+	problems   []Problem
 }
 
 func (b *builder) problem(where, format string, args ...any) {

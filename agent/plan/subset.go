@@ -27,6 +27,13 @@ func nonMembers(specs traffic.Specs, port catalog.ServicePort, instances []catal
 		return nil
 	}
 
+	// Open sessions stay on a version that a rollout has retired.
+	if specs.Shift != nil {
+		shift := *specs.Shift
+		shift.Retired = nil
+		specs.Shift = &shift
+	}
+
 	membership := specs.Membership(port.Name)
 	outside := map[string][]string{}
 

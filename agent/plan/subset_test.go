@@ -52,3 +52,17 @@ func TestDeniedDestinationHasNoFailoverRule(t *testing.T) {
 		}
 	}
 }
+
+func TestUnreadableRoutingFailsCalls(t *testing.T) {
+	t.Parallel()
+
+	for _, item := range []string{"route", "policy"} {
+		items := databaseItems(t, "a primary")
+		items[item] = []byte(`{"name":"db","from_a_later_release":true}`)
+
+		config, _ := databasePlan(t, items, catalog.Upstream{})
+		if cluster := config.Clusters[0]; cluster.Denied == "" || len(cluster.Endpoints) > 0 {
+			t.Errorf("unreadable %s: calls go to %+v", item, cluster.Endpoints)
+		}
+	}
+}

@@ -53,6 +53,7 @@ func (b *builder) specs(r records) traffic.Specs {
 	s, problems := memo(b, "specs", r, readSpecs)
 	b.problems = append(b.problems, problems...)
 	b.read[r] = s
+	b.unreadable[r] = len(problems) > 0
 
 	return s
 }
@@ -83,7 +84,7 @@ func spec[T interface{ Validate() error }](b *builder, r records, key string) T 
 		err = v.Validate()
 	}
 	if err != nil {
-		b.problem("traffic "+r.topic.Name, "ignoring %s: cannot parse it; this agent may be older than the servers: %v", r.prefix+key, err)
+		b.problem("traffic "+r.topic.Name, "cannot parse %s, so this host cannot call the service; this agent may be older than the servers: %v", r.prefix+key, err)
 		return none
 	}
 	return v
@@ -94,7 +95,7 @@ func overlay[T any](b *builder, r records, key string) *T {
 	var v *T
 	if data, ok := r.get(key); ok {
 		if err := json.Unmarshal(data, &v); err != nil {
-			b.problem("traffic "+r.topic.Name, "ignoring %s: cannot parse it: %v", r.prefix+key, err)
+			b.problem("traffic "+r.topic.Name, "cannot parse %s, so this host cannot call the service: %v", r.prefix+key, err)
 			return nil
 		}
 	}

@@ -1,7 +1,6 @@
 package plan_test
 
 import (
-	"strings"
 	"testing"
 
 	"github.com/meshd/meshd/agent/plan"
@@ -10,7 +9,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
-// TestTraffic covers what tests/model/routes does not: limits, callers, the callee's side, and other versions.
+// TestTraffic covers what tests/model/routes does not: limits, callers, the callee's side, and older proxies.
 func TestTraffic(t *testing.T) {
 	t.Parallel()
 	web, api := catalog.Name{Namespace: "default", Name: "web"}, catalog.Name{Namespace: "default", Name: "api"}
@@ -23,12 +22,11 @@ func TestTraffic(t *testing.T) {
 			view.Upstream(web, api): {
 				"service": []byte(`{"name":"api","ports":[{"name":"http"}]}`),
 				"policy":  []byte(`{"name":"api","limits":{"requests":10,"pending":10}}`),
-				"route":   []byte(`{"name":"api","rules":[{"match":{"of_a_newer_version":true}}]}`),
 				"callers": []byte(`{"count":8,"zones":{"a":0.25,"b":0.75}}`),
 			},
 		}),
 	})
-	if len(problems) != 1 || !strings.Contains(problems[0].What, "route: cannot parse it") {
+	if len(problems) > 0 {
 		t.Errorf("problems: %v", problems)
 	}
 	parts, err := proxy.Split(built)

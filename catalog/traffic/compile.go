@@ -132,6 +132,7 @@ func (c *compiler) action(i int, rule *Rule) {
 		for _, subset := range slices.Sorted(maps.Keys(c.plan.Settings.Subsets)) {
 			a.overrides[subset] = c.choice(a, Backend{Subset: subset})
 		}
+		a.overrides[UndefinedSubset] = c.choice(a, Backend{Subset: UndefinedSubset})
 	}
 }
 

@@ -1,6 +1,7 @@
 package traffic
 
 import (
+	"cmp"
 	"math"
 	"net/netip"
 	"slices"
@@ -12,6 +13,9 @@ import (
 
 // OverrideHeader picks subsets for one request: "api=v2, shop/billing=canary".
 const OverrideHeader = "mesh-route"
+
+// UndefinedSubset is the destination of a request whose OverrideHeader names a subset that doesn't exist. It never has instances.
+const UndefinedSubset = "@undefined"
 
 // MaxWeight is the highest weight of a destination.
 const MaxWeight = 1_000_000
@@ -86,9 +90,10 @@ func (r *Router) route(req *Request, health Health) (*Choice, Reason) {
 	if a.Redirect != nil {
 		return a.Split[0], ByRedirect
 	}
-	if req.Override != "" {
-		if c := a.overrides[r.overridden(req.Override)]; c != nil {
-			return c, ByOverride // even without instances: a test of v2 must not pass on v1
+	if req.Override != "" && a.overrides != nil {
+		if subset := r.overridden(req.Override); subset != "" {
+			// The subset may be empty or undefined: a test of v2 must not pass on v1.
+			return cmp.Or(a.overrides[subset], a.overrides[UndefinedSubset]), ByOverride
 		}
 	}
 	if len(a.Split) == 1 && len(a.failover)+len(a.Split[0].standbys) == 0 {

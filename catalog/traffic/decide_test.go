@@ -219,3 +219,16 @@ func FuzzDecide(f *testing.F) {
 		}
 	})
 }
+
+func TestUnknownOverrideGoesNowhere(t *testing.T) {
+	t.Parallel()
+
+	r := compile(t, specs(t, "", ""))
+
+	for header, want := range map[string]string{"api=v2": "v2", "api=v22": traffic.UndefinedSubset, "pay=v22": ""} {
+		choice, _ := r.Decide(&traffic.Request{Method: "GET", Path: "/", Override: header}, empty(0))
+		if got := r.Targets[choice.Target].Subset; got != want {
+			t.Errorf("%s: goes to subset %q, want %q", header, got, want)
+		}
+	}
+}

@@ -35,6 +35,9 @@ type Rollout struct {
 	Every catalog.Duration `json:"every,omitzero"`
 	// Guards are thresholds in the format that ParseGuard accepts.
 	Guards []string `json:"guards,omitempty"`
+	// AllowTCP accepts that, for TCP and UDP traffic, the guards see only failed connections. Without it, a rollout that
+	// can't see failed requests is rejected or rolled back.
+	AllowTCP bool `json:"allow_tcp,omitzero"`
 	// MinRequests is the number of attempts that the new version must receive in each step.
 	MinRequests int `json:"min_requests,omitzero"`
 	// ReadyWithin is how long the first step waits for a healthy instance of the new version.
@@ -57,7 +60,7 @@ func (r Rollout) WithDefaults() Rollout {
 	inherit(&r.Every, catalog.Duration(10*time.Minute))
 	inheritList(&r.Guards, []string{"errors<1%"})
 	inherit(&r.MinRequests, 50)
-	inherit(&r.ReadyWithin, catalog.Duration(10*time.Second))
+	inherit(&r.ReadyWithin, catalog.Duration(15*time.Minute))
 	return r
 }
 

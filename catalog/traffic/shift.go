@@ -28,11 +28,13 @@ func (o Overlay) of(source catalog.Name) Overlay {
 // destination.
 type Shift struct {
 	To Version `json:"to"`
-	// From are the old versions; empty means all except To. Other versions receive traffic only as a last resort. If To replaced
-	// nothing, it is its own old version.
+	// From are the old versions; empty means all except To. Other versions, unless Retired, receive traffic only as a last resort.
+	// If To replaced nothing, it is its own old version.
 	From []Version `json:"from,omitempty"`
 	// Past are versions from earlier rollouts. Traffic that a route still sends to them follows the rollout instead.
 	Past []Version `json:"past,omitempty"`
+	// Retired are the versions that lost a finished rollout. They receive no traffic through the Shift, even as a last resort.
+	Retired []Version `json:"retired,omitempty"`
 	// Percent is the share of To.
 	Percent float64  `json:"percent"`
 	Sticky  Key      `json:"sticky,omitzero"`
@@ -49,6 +51,16 @@ const (
 // IsOld reports whether an instance with this metadata belongs to an old version.
 func (s *Shift) IsOld(meta map[string]string) bool {
 	return !s.To.Has(meta) && (len(s.From) == 0 || slices.ContainsFunc(s.From, func(v Version) bool { return v.Has(meta) }))
+}
+
+// IsRetired reports whether an instance with this metadata belongs to a retired version. An instance that matches To
+// belongs to no other version.
+func (s *Shift) IsRetired(meta map[string]string) bool {
+	if s.To.Has(meta) {
+		return slices.ContainsFunc(s.Retired, s.To.Equal)
+	}
+
+	return slices.ContainsFunc(s.Retired, func(v Version) bool { return v.Has(meta) })
 }
 
 // Old describes the old versions for display.
@@ -87,7 +99,8 @@ func (s *Shift) rest(subset map[string]string) Version {
 }
 
 // Subsets returns a function that maps an instance's metadata to its sorted subsets on a port: the policy's subsets, and the
-// subsets that a Shift derives from them. It omits those that subset rules define: use Membership.
+// subsets that a Shift derives from them. A retired instance is in no derived subset. The function omits the subsets that
+// subset rules define: use Membership.
 func (s Specs) Subsets(port string) func(meta map[string]string) []string {
 	settings, shift := s.Policy.For(port), s.Shift
 	if shift == nil {
@@ -99,6 +112,9 @@ func (s Specs) Subsets(port string) func(meta map[string]string) []string {
 	}
 	return func(meta map[string]string) []string {
 		names := settings.SubsetsOf(meta)
+		if shift.IsRetired(meta) {
+			return names
+		}
 		for name, rest := range rests {
 			if !rest.Has(meta) {
 				continue
@@ -203,7 +219,7 @@ func (f *fork) draw(req *Request, source uint64) (isNew, sticky bool) {
 	return hits(&f.percent, mix(point^f.seed)), sticky
 }
 
-// side returns the choice for a version, or a fallback if it is unusable: any version is better than none.
+// side returns the choice for a version, or a fallback if it is unusable. None of them contains a retired version; see Subsets.
 func (f *fork) side(isNew bool, health Health) (c *Choice, spilled bool) {
 	first, second := f.old, f.new
 	if isNew {

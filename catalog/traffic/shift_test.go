@@ -51,8 +51,8 @@ func TestShift(t *testing.T) {
 		{"the route is a rollout behind", `default_subset = "v0"`, "", "v1", "v0", "v0 v1 v2", 25, "v1 75, v2 25"},
 		{"new is empty", "", `{ strict = true }`, "v1", "", "v1 v3", 100, "v1 100"},
 		{"both are gone", "", "", "v1", "", "v3", 100, "v3 100"},
-		{"failover before a returned version", `failover = [{ subset = "v0" }]`, "", "v1", "", "v0 v2", 0, "v0 100"},
-		{"a returned version before none", "", "", "v1", "", "v2", 0, "v2 100"},
+		{"failover before a version without a share", `failover = [{ subset = "v0" }]`, "", "v1", "", "v0 v2", 0, "v0 100"},
+		{"a waiting rollout's version before none", "", "", "v1", "", "v2", 0, "v2 100"},
 		{"by the route of another service", "", `{ to = [{ service = "pay" }] }`, "v1", "", "v1 v2", 25, "v1 75, v2 25"},
 	} {
 		var s traffic.Specs
@@ -91,6 +91,25 @@ func TestShift(t *testing.T) {
 		}
 		if strings.Join(got, ", ") != c.want || !maps.EqualFunc(drawn, told, func(a, b float64) bool { return math.Abs(a-b) < 1 }) {
 			t.Errorf("%s: told %v, drawn %v, want %s", c.name, told, drawn, c.want)
+		}
+	}
+}
+
+func TestRetiredVersionsAreOnlyInNamedSubsets(t *testing.T) {
+	t.Parallel()
+
+	var s traffic.Specs
+	s.Policy.Subsets = map[string]map[string]string{"v1": {"version": "v1"}}
+	s.Shift = &traffic.Shift{To: traffic.Version{"build": "7"}, From: versions("v1"), Retired: versions("v1"), Percent: 100}
+
+	for _, c := range []struct{ version, build, want string }{
+		{"v1", "6", "v1"},
+		{"v1", "7", "@any @new v1 v1@any v1@new"},
+		{"v3", "8", "@any v1@any"},
+	} {
+		got := strings.Join(s.Subsets("http")(map[string]string{"version": c.version, "build": c.build}), " ")
+		if got != c.want {
+			t.Errorf("version %s, build %s: in subsets %q, want %q", c.version, c.build, got, c.want)
 		}
 	}
 }

@@ -150,7 +150,7 @@ func fact(s *state.Snapshot, a client.Alert) finding {
 		f.explains = []condition{is(proxyOverloaded, a.Service)}
 	case "role_conflict", diagnosis.CodeServiceChanging:
 		f.explains = []condition{is(serviceDown, a.Service)}
-	case "drill", "authorizer", explain.CodeProtocolMismatch:
+	case "drill", "rollout_retired", "authorizer", explain.CodeProtocolMismatch:
 		f.explains = []condition{is(misrouted, a.Service)}
 	case "denied":
 		f.explains = []condition{{callsDenied, a.Source, a.Service}}

@@ -271,6 +271,9 @@ func (e *explanation) whyEmpty(t traffic.Target) string {
 	if !e.mayCall(t.Service) {
 		return e.whyDenied(t.Service)
 	}
+	if t.Subset == traffic.UndefinedSubset {
+		return traffic.OverrideHeader + " names a subset that the service policy does not define"
+	}
 	return cmp.Or(e.whyRoleIsEmpty(t), e.whyRuleIsEmpty(t), "it has no healthy instance")
 }
 

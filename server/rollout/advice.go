@@ -9,6 +9,7 @@ import (
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/explain"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -28,6 +29,15 @@ func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 	}
 	for service, rec := range state.Progresses.All(s) {
 		p := rec.Value
+		if version, command := explain.OnlyRetired(s, service); command != "" {
+			all = append(all, client.Alert{
+				ID: "rollout_retired/" + service.String(), Code: "rollout_retired", Service: service.String(), Severity: client.FactFail,
+				Summary: fmt.Sprintf("only a retired version of %s is healthy, and it receives no calls", service.Short()),
+				Cause:   fmt.Sprintf("a rollout retired %s, and no other version has a healthy instance", version),
+				Remedy:  "restore the current version, or send the calls to the retired one", Command: command,
+			})
+		}
+
 		about := fmt.Sprintf("the rollout of %s to %s", service.Short(), p.To)
 		switch age := now.Sub(p.Since); {
 		case p.State == traffic.Held && age >= heldAlert:
@@ -41,9 +51,14 @@ func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 				Remedy: "fix the new version and resume the rollout, or roll out a different version", Command: "meshctl rollout status %s",
 			})
 		case p.State.Over():
-			if serving, idle := idleness(p, Instances(s, service)); idle > serving {
+			if serving, unknown := idleness(p, Instances(s, service)); unknown > serving {
+				summary := fmt.Sprintf("%s sends traffic to %d instances while %d instances of other versions are idle", about, serving, unknown)
+				if serving == 0 {
+					summary = fmt.Sprintf("%s has no healthy instance, so traffic goes to %d instances of other versions", about, unknown)
+				}
+
 				add(service, client.Alert{
-					Code: "rollout_outdated", Summary: fmt.Sprintf("%s sends traffic to %d instances while %d instances of other versions are idle", about, serving, idle),
+					Code: "rollout_outdated", Summary: summary,
 					Cause: "a version was deployed without a rollout", Remedy: "roll out that version, or delete the rollout", Command: "meshctl rollout status %s",
 				})
 			}
@@ -68,7 +83,8 @@ func idleness(p state.Progress, instances []Instance) (serving, idle int) {
 		serves = p.To.Has
 	}
 	return s.census(serves).healthy, s.census(func(meta map[string]string) bool {
-		return !p.To.Has(meta) && !p.IsOld(meta) && !slices.ContainsFunc(p.Past, func(v traffic.Version) bool { return v.Has(meta) })
+		return !p.To.Has(meta) && !p.IsOld(meta) && !p.IsRetired(meta) &&
+			!slices.ContainsFunc(p.Past, func(v traffic.Version) bool { return v.Has(meta) })
 	}).healthy
 }
 
@@ -96,8 +112,11 @@ func (m *Machine) Review(specs traffic.Specs, instances []Instance) traffic.Find
 	for _, i := range specs.Unpinned() {
 		odd.Add("except", "rule %d of the route (%s) will also shift to %s; to exclude the rule, name it and list the name here", i+1, &specs.Route.Rules[i], m.To)
 	}
-	if limit := GuardLimit(specs.Service); limit != "" {
-		odd.Add("guards", "%s", limit)
+	// A rollout that is done needs no guards, and one that release 0.7.0 started keeps its rules until it restarts.
+	if m.State == traffic.Returned || m.MustSeeErrors && m.State != traffic.Done {
+		if problem := m.blindPorts(specs.Service.Ports); problem != "" {
+			wrong.Add("guards", "%s", problem)
+		}
 	}
 	if m.State == traffic.Returned {
 		odd.Add("to", "%s", m.StaysReturned())

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
@@ -26,7 +27,54 @@ const (
 	minLatencyDelta = time.Millisecond
 	// builtinGuard catches a version that rejects most of the requests that the old one accepts, such as a build without its routes.
 	builtinGuard = "4xx<old+50%"
+	// builtinErrorsGuard applies unless the spec has its own guard for errors. A version that fails fast passes any other guard.
+	builtinErrorsGuard = "errors<old+1%"
 )
+
+// cannotSeeErrors ends the explanation of why a rollout of TCP traffic doesn't run.
+const cannotSeeErrors = `so the guards cannot see failed requests: if the service speaks HTTP, set protocol = "http" in its definition ` +
+	`(in proxy.config for Consul Connect); otherwise, add --allow-tcp or allow_tcp = true to guard only its connections`
+
+// blindPorts explains why the rollout can't start on a service with these ports, or returns "" if it can.
+func (m *Machine) blindPorts(ports []catalog.ServicePort) string {
+	opaque := describeOpaquePorts(ports)
+	if m.Spec.AllowTCP || opaque == "" {
+		return ""
+	}
+
+	return "the service has " + opaque + ", " + cannotSeeErrors
+}
+
+// seesOnlyConnections reports whether most calls are connections that the operator hasn't accepted as evidence. A few, such
+// as a TCP probe of an auto port, don't count against the requests next to them.
+func (m *Machine) seesOnlyConnections() bool {
+	if !m.MustSeeErrors || m.Spec.AllowTCP {
+		return false
+	}
+
+	calls, connections := m.NewFigures.Requests, m.NewFigures.Connections
+	if calls < m.least() {
+		calls += m.OldFigures.Requests
+		connections += m.OldFigures.Connections
+	}
+
+	return 2*connections > calls
+}
+
+// guards returns the guards that the new version must meet.
+func (m *Machine) guards() []string {
+	if !m.MustSeeErrors || slices.ContainsFunc(m.Spec.Guards, checksErrors) {
+		return m.Spec.Guards
+	}
+
+	return append(slices.Clone(m.Spec.Guards), builtinErrorsGuard)
+}
+
+func checksErrors(text string) bool {
+	guard, err := traffic.ParseGuard(text)
+
+	return err == nil && guard.Quantile == 0 && !guard.ClientErrors
+}
 
 // A Window holds the request statistics of the old and new versions over the same period.
 type Window struct {
@@ -65,7 +113,7 @@ func (m *Machine) judge(windows []Window) {
 		} else if v, failed := m.checkBuiltin(w); failed {
 			verdicts = append(verdicts, v)
 		}
-		for _, text := range m.Spec.Guards {
+		for _, text := range m.guards() {
 			verdicts = append(verdicts, w.verdict(text, m.Requests >= m.least()))
 		}
 		failed := slices.ContainsFunc(verdicts, func(v traffic.Verdict) bool { return v.Result == traffic.Fail })

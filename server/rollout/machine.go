@@ -43,10 +43,13 @@ type Machine struct {
 
 // An Instance is a service instance that has ports and can therefore receive traffic.
 type Instance struct {
-	Meta map[string]string
-	Tags []string
+	Node, ID string
+	Meta     map[string]string
+	Tags     []string
 	// Healthy is the instance's last known health. Stale reports whether its host is unreachable.
 	Healthy, Stale bool
+	// Draining reports whether an operator or a platform has taken the instance out of use.
+	Draining bool
 	// Ejected reports whether most callers have ejected the instance.
 	Ejected bool
 }
@@ -55,6 +58,10 @@ type Instance struct {
 type Observation struct {
 	Now       time.Time
 	Instances []Instance
+	// Ports are the service's declared ports.
+	Ports []catalog.ServicePort
+	// Rebooting reports whether a node's instances may be missing only because it has shut down. It may be nil.
+	Rebooting func(node string) bool
 	// By is the acting user, if any. The remaining fields are for Tick.
 	By string
 	// Elapsed is the time since this leader's last check.
@@ -105,7 +112,16 @@ func (m *Machine) Apply(spec traffic.Rollout, before traffic.Specs, s Observatio
 	}
 	m.Sticky, m.Except = spec.Sticky, spec.Except
 	m.number()
+	switch {
+	case another:
+		m.reinstate(append(slices.Clone(m.From), m.To)...)
+	case named && m.State.Over():
+		m.retireLosers(s)
+	case named:
+		m.reinstate(m.From...)
+	}
 	if another {
+		m.MustSeeErrors = true
 		m.forget()
 		if settled {
 			m.move(s, traffic.Done, 100, "the new version already receives all traffic")
@@ -134,6 +150,11 @@ func (m *Machine) move(s Observation, to traffic.Phase, percent float64, reason 
 	m.Extended = 0
 	m.number()
 	m.enter(s, to, reason)
+
+	m.LosersRetired = false
+	if to.Over() {
+		m.retireLosers(s)
+	}
 }
 
 // number computes the step number from the current share, since the steps may have changed after the share was reached.
@@ -181,9 +202,22 @@ func (m *Machine) giveUp(s Observation, reason string) {
 		reason = fmt.Sprintf("at %v%%: %s", m.Percent, reason)
 	}
 	if s.census(m.IsOld).healthy == 0 {
-		reason += "; the old version has no healthy instance, so traffic goes to any remaining instance"
+		reason += "; the old version has no healthy instance, so calls fail unless another version serves them"
 	}
 	m.move(s, traffic.Returned, 0, reason)
+}
+
+// rollBack is an automatic rollback. If only the new version can serve, retiring it would turn some failed calls into an
+// outage, so the rollout goes on hold instead.
+func (m *Machine) rollBack(s Observation, reason string) {
+	others := s.census(func(meta map[string]string) bool { return !m.To.Has(meta) && !m.IsRetired(meta) })
+
+	switch {
+	case others.healthy > 0 || s.census(m.To.Has).healthy == 0:
+		m.giveUp(s, reason)
+	case m.State != traffic.Paused:
+		m.hold(s, reason+"; cannot roll back, because the old version has no healthy instance")
+	}
 }
 
 func (m *Machine) hold(s Observation, reason string) {
@@ -201,6 +235,7 @@ func (m *Machine) clearHold(s Observation) {
 
 // Tick evaluates the traffic that callers observed. It advances by at most one step.
 func (m *Machine) Tick(s Observation) {
+	m.trackInstances(s)
 	if m.State.Over() {
 		return
 	}
@@ -222,11 +257,11 @@ func (m *Machine) Tick(s Observation) {
 	}
 	switch failed := m.verdict(traffic.Fail); {
 	case failed != "":
-		m.giveUp(s, failed)
+		m.rollBack(s, failed)
 	case m.Empty.Std() >= emptyGrace:
 		m.giveUp(s, "the new version has no healthy instance")
 	case fresh.mostlyEjected() && !old.mostlyEjected():
-		m.giveUp(s, fmt.Sprintf("callers have ejected %d of the %d new instances", fresh.ejected, fresh.healthy))
+		m.rollBack(s, fmt.Sprintf("callers have ejected %d of the %d new instances", fresh.ejected, fresh.healthy))
 	case m.State != traffic.Paused && fresh.healthy > 0:
 		m.proceed(s, elapsed, fresh)
 	}
@@ -276,6 +311,8 @@ func (m *Machine) proceed(s Observation, elapsed catalog.Duration, fresh census)
 
 	m.Watched = min(m.Watched+elapsed, m.Spec.Every)
 	switch unclear := m.verdict(traffic.Unclear); {
+	case m.seesOnlyConnections() && (m.Requests >= m.least() || m.Watched >= m.Spec.Every):
+		m.rollBack(s, "most calls are TCP connections, "+cannotSeeErrors)
 	case m.Watched < m.Spec.Every:
 		m.clearHold(s)
 	case m.Requests < m.least():
@@ -357,7 +394,16 @@ func (m *Machine) resume(s Observation, reason string) (refusal string) {
 		return "it is on hold, not paused (" + m.Reason + "): it continues automatically, or you can promote it"
 	case m.State == traffic.Paused && m.Percent > 0:
 		m.enter(s, traffic.Running, reason)
-	case m.State == traffic.Paused, m.State == traffic.Returned:
+	case m.State == traffic.Paused:
+		m.forget()
+		m.start(s, reason)
+	case m.State == traffic.Returned:
+		if problem := m.blindPorts(s.Ports); problem != "" {
+			return problem
+		}
+
+		m.MustSeeErrors = true
+		m.reinstate(m.To)
 		m.forget()
 		m.start(s, reason)
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"reflect"
 	"slices"
 	"strings"
 	"sync"
@@ -78,11 +79,24 @@ func (r *Runner) Run(ctx context.Context) error {
 			})
 		}
 	}
+	var previous *state.Snapshot
+	var swept time.Time
 	for retry.Sleep(ctx, scanInterval) {
 		s := r.cfg.State.Snapshot()
+
+		// Finished rollouts need attention when the state changes. A periodic sweep retries failed writes.
+		sweep := time.Since(swept) >= saveInterval
+		if sweep {
+			swept = time.Now()
+		}
+
 		for service, rec := range state.Progresses.All(s) {
-			if m := (Machine{Progress: rec.Value}); rec.Err == nil && m.active() {
+			switch m := (Machine{Progress: rec.Value}); {
+			case rec.Err != nil:
+			case m.active():
 				start(state.Progresses.Path(service), func() { (&driver{Runner: r, service: service}).run(ctx) })
+			case m.tracksInstances() && (s != previous || sweep):
+				start(state.Progresses.Path(service), func() { (&driver{Runner: r, service: service}).trackFinished(ctx) })
 			}
 		}
 		for service, rec := range state.Drills.All(s) {
@@ -90,6 +104,7 @@ func (r *Runner) Run(ctx context.Context) error {
 				start(state.Drills.Path(service), func() { r.countDrills(ctx, service) })
 			}
 		}
+		previous = s
 	}
 	return nil
 }
@@ -208,6 +223,23 @@ func (d *driver) run(ctx context.Context) {
 	}
 }
 
+// trackFinished updates the retired versions of a finished rollout.
+func (d *driver) trackFinished(ctx context.Context) {
+	s, now := d.cfg.State.Snapshot(), time.Now()
+
+	before, ok := Load(s, d.service)
+	if !ok {
+		return
+	}
+
+	d.machine, d.stored = before, d.records(s)
+	d.machine.trackInstances(Observation{Now: now, Instances: Instances(s, d.service), Rebooting: rebooting(s, now)})
+
+	if !reflect.DeepEqual(d.machine.Progress, before.Progress) {
+		d.save(ctx)
+	}
+}
+
 // save stores the machine, unless the records have changed. If it fails, they are read again.
 func (d *driver) save(ctx context.Context) bool {
 	var written []byte
@@ -274,6 +306,7 @@ func (d *driver) look(ctx context.Context) (observed Observation) {
 		return e != nil && 2*len(e.By) >= d.cfg.CountCallers(d.service)
 	})
 	observed.Now = time.Now()
+	observed.Rebooting = rebooting(s, observed.Now)
 	observed.Elapsed, d.looked, d.metas = observed.Now.Sub(d.looked).Truncate(time.Millisecond), observed.Now, metas
 	return observed
 }

@@ -157,6 +157,38 @@ func TestRunner(t *testing.T) {
 	}
 }
 
+func TestLeaderTracksRetiredVersions(t *testing.T) {
+	t.Parallel()
+
+	synctest.Test(t, func(t *testing.T) {
+		l := newLeader(t, func(*leader, *flow.Report) {})
+		l.change(func(m *rollout.Machine, s rollout.Observation) error {
+			return m.Apply(decode[traffic.Rollout](`to = { version = "v2" }; every = "5s"`), traffic.Specs{}, s)
+		})
+		<-time.After(time.Minute)
+
+		remove := func(version string) {
+			l.write(func(tx *state.Tx) error {
+				state.Instances.Delete(tx, catalog.InstanceKey{Service: api, Node: version, ID: version})
+				return nil
+			})
+			<-time.After(time.Second)
+		}
+
+		remove("v2")
+		alerts := rollout.Alerts(l.Snapshot(), time.Now())
+		if len(alerts) != 1 || alerts[0].Code != "rollout_retired" || alerts[0].Command != "meshctl rollout rollback api" {
+			t.Errorf("with only v1 left running, the alerts are %+v", alerts)
+		}
+
+		remove("v1")
+		l.deploy("api", "v1")
+		if shift, _ := state.Shifts.Get(l.Snapshot(), api); len(shift.Value.Retired) > 0 {
+			t.Errorf("after v1 is deployed again, callers still avoid %v", shift.Value.Retired)
+		}
+	})
+}
+
 // TestDrillCountsEachSecondOnce, also while a host keeps it waiting.
 func TestDrillCountsEachSecondOnce(t *testing.T) {
 	t.Parallel()

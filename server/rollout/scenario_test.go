@@ -82,20 +82,43 @@ func decode[T any](body string) (v T) {
 	return check.Must(v, err)
 }
 
+// parseInstance parses VERSION[-ID][:CONDITION]. The ID defaults to the version.
+func parseInstance(text string) rollout.Instance {
+	name, condition, _ := strings.Cut(text, ":")
+	version, id, named := strings.Cut(name, "-")
+	if !named {
+		id = version
+	}
+
+	meta := map[string]string{"version": version}
+	if condition == "updated" {
+		meta["nomad_job_version"] = "2"
+	}
+
+	return rollout.Instance{
+		ID: id, Meta: meta, Healthy: condition != "down" && condition != "draining",
+		Stale: condition == "stale", Draining: condition == "draining", Ejected: condition == "ejected",
+	}
+}
+
 // do runs a command, and returns what it has caused.
 func (w *world) do(line string) (out []string) {
 	var err error
 	command, rest, _ := strings.Cut(line, " ")
 	args, told, user := strings.Fields(rest), w.Newest(), w.observed
-	user.By = "ann"
+	user.By, user.Ports = "ann", w.specs.Service.Ports
 	switch command {
 	case "instances":
 		w.observed.Instances = nil
 		for _, arg := range args {
-			version, how, _ := strings.Cut(arg, ":")
-			w.observed.Instances = append(w.observed.Instances,
-				rollout.Instance{Meta: map[string]string{"version": version}, Healthy: how != "down", Stale: how == "stale", Ejected: how == "ejected"})
+			w.observed.Instances = append(w.observed.Instances, parseInstance(arg))
 		}
+	case "rebooting":
+		w.observed.Rebooting = func(string) bool { return rest == "yes" }
+	case "downgrade": // release 0.7.0 drops these fields when it saves a rollout
+		w.MustSeeErrors, w.LosersRetired, w.Retired, w.Standbys = false, false, nil, nil
+	case "retired":
+		out = append(out, fmt.Sprint(w.Retired))
 	case "old", "new":
 		percent := func(text string) float64 { return check.Must(strconv.ParseFloat(strings.TrimSuffix(text, "%"), 64)) }
 		args = append(args, "0%")
@@ -119,8 +142,14 @@ func (w *world) do(line string) (out []string) {
 		w.specs.Policy = decode[traffic.ServicePolicy](`subsets = { v0 = { version = "v0" }, v1 = { version = "v1" }, v2 = { version = "v2" } }`)
 		w.specs.Route = decode[traffic.Route]("rules = [" + rest + "]")
 	case "apply":
+		before := w.Machine
 		if err = w.Apply(decode[traffic.Rollout](fmt.Sprintf("to = { version = %q };%s", args[0], strings.Join(args[1:], " "))), w.specs, user); err == nil {
-			for _, f := range w.Review(w.specs, user.Instances).Warnings {
+			found := w.Review(w.specs, user.Instances)
+			if len(found.Errors) > 0 {
+				w.Machine = before
+				return []string{"error: " + found.Errors[0].Error()}
+			}
+			for _, f := range found.Warnings {
 				out = append(out, "warning: "+f.Error())
 			}
 		}

@@ -15,15 +15,18 @@ import (
 func Status(p state.Progress, service catalog.Service) traffic.RolloutStatus {
 	status := p.RolloutStatus
 	status.Verdict = overallVerdict(status)
-	status.GuardLimit = GuardLimit(service)
+
+	if opaque := describeOpaquePorts(service.Ports); opaque != "" {
+		status.GuardLimit = "on " + opaque + ", guards see only failed connections, not failed requests"
+	}
 
 	// An auto port forwards anything but plaintext HTTP as a connection, and a port's protocol may have changed since the rollout.
 	if status.GuardLimit == "" && status.NewFigures.Connections > 0 {
 		status.GuardLimit = "some calls were forwarded as TCP, where guards see only failed connections, not failed requests"
 	}
 
-	// A version that fails fast passes any latency guard.
-	unguarded := len(status.Guards) > 0 && !slices.ContainsFunc(status.Guards, checksErrors)
+	// Only a rollout that release 0.7.0 started can lack a guard for errors.
+	unguarded := len(status.Guards) > 0 && !slices.ContainsFunc(status.Guards, func(v traffic.Verdict) bool { return checksErrors(v.Guard) })
 	if unguarded && failing(status.NewFigures) {
 		status.Verdict = client.VerdictBad
 
@@ -43,35 +46,22 @@ func failing(figures traffic.Figures) bool {
 	return figures.Errors > strayFailures && 100*figures.Errors >= figures.Requests
 }
 
-func checksErrors(evaluated traffic.Verdict) bool {
-	guard, err := traffic.ParseGuard(evaluated.Guard)
-
-	return err == nil && guard.Quantile == 0 && !guard.ClientErrors
-}
-
 func describeUnguardedErrors(old, canary traffic.Figures) string {
 	return fmt.Sprintf(`%d of %d calls to the new version failed (old version: %d of %d), but the rollout has no errors guard, such as "errors<old+1%%"`,
 		canary.Errors, canary.Requests, old.Errors, old.Requests)
 }
 
-// GuardLimit describes what guards can't see on a service's tcp and udp ports. It returns "" if there are none.
-func GuardLimit(service catalog.Service) string {
-	var ports []string
-	var remedy string
+// describeOpaquePorts lists the tcp and udp ports. It returns "" if there are none.
+func describeOpaquePorts(ports []catalog.ServicePort) string {
+	var opaque []string
 
-	for _, port := range service.Ports {
+	for _, port := range ports {
 		if port.Protocol.Opaque() {
-			ports = append(ports, fmt.Sprintf("%s port %q", port.Protocol, port.Name))
+			opaque = append(opaque, fmt.Sprintf("%s port %q", port.Protocol, port.Name))
 		}
-		if port.Protocol == catalog.ProtocolTCP {
-			remedy = `; if a port serves HTTP, set protocol = "http" in the service definition`
-		}
-	}
-	if len(ports) == 0 {
-		return ""
 	}
 
-	return fmt.Sprintf("on %s, guards see only failed connections, not failed requests%s", strings.Join(ports, " and "), remedy)
+	return strings.Join(opaque, " and ")
 }
 
 func overallVerdict(status traffic.RolloutStatus) string {

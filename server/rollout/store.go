@@ -11,6 +11,9 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
+// bootGrace is how long a node that has just connected gets to register its instances again.
+const bootGrace = 5 * time.Second
+
 // Load returns a service's rollout, and false if there is none or it is unreadable.
 func Load(r state.Reader, service catalog.Name) (Machine, bool) {
 	spec, written := state.Rollouts.Get(r, service)
@@ -30,6 +33,19 @@ func Save(tx *state.Tx, m Machine) error {
 	return cmp.Or(state.Progresses.Put(tx, m.Spec.Ref(), m.Progress), state.Shifts.Put(tx, m.Spec.Ref(), shift))
 }
 
+// rebooting returns a function for Observation.Rebooting.
+func rebooting(s *state.Snapshot, now time.Time) func(node string) bool {
+	return func(node string) bool {
+		if _, exists := state.Nodes.Get(s, node); !exists {
+			return false
+		}
+
+		lease, connected := state.Leases.Get(s, node)
+
+		return !connected || lease.Value.Lost || lease.Value.Goodbye || now.Sub(lease.Value.Since) < bootGrace
+	}
+}
+
 // Instances returns a service's instances, without checking for ejections.
 func Instances(s *state.Snapshot, service catalog.Name) []Instance {
 	return instances(s, service, func(catalog.InstanceKey) bool { return false })
@@ -40,8 +56,8 @@ func instances(s *state.Snapshot, service catalog.Name, ejected func(catalog.Ins
 		if st := explain.InstanceStatus(s, key); len(rec.Value.Ports) > 0 {
 			healthy := availability.StateOf(st).Routable() && !s.Defunct(key.Node, time.Now())
 			all = append(all, Instance{
-				Meta: rec.Value.Meta, Tags: rec.Value.ListedTags(),
-				Healthy: healthy, Stale: st.Stale, Ejected: ejected(key),
+				Node: key.Node, ID: key.ID, Meta: rec.Value.Meta, Tags: rec.Value.ListedTags(),
+				Healthy: healthy, Stale: st.Stale, Draining: st.Drain, Ejected: ejected(key),
 			})
 		}
 	}

@@ -18,7 +18,7 @@ const (
 // successor returns the shift for the rollout to Spec.To that follows the current one. If that version already has all the traffic, it is
 // its own old version.
 func (m *Machine) successor(specs traffic.Specs, s Observation) traffic.Shift {
-	next := traffic.Shift{To: m.Spec.To}
+	next := traffic.Shift{To: m.Spec.To, Retired: m.Retired}
 	var earlier []traffic.Version
 	if specs.Overlay = (traffic.Overlay{}); m.State != "" {
 		settled := m.Shift

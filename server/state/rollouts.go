@@ -35,6 +35,29 @@ type Progress struct {
 	Extended catalog.Duration `json:"extended,omitzero"`
 	// Told is the number of the last transition that was announced.
 	Told uint64 `json:"told,omitzero"`
+	// MustSeeErrors means that the rollout can't pass without checking for failed requests. It is false for a rollout that
+	// release 0.7.0 started, which keeps its rules.
+	MustSeeErrors bool `json:"must_see_errors,omitzero"`
+	// LosersRetired means that Retired reflects the rollout's outcome. It is false until the rollout finishes, and if release
+	// 0.7.0 finished it.
+	LosersRetired bool `json:"losers_retired,omitzero"`
+	// Standbys are the former stable versions that are still running.
+	Standbys []Standby `json:"standbys,omitempty"`
+}
+
+// A Standby is a former stable version, with the instances that it had when it was replaced. They distinguish a version
+// that was left running from one that is deployed again.
+type Standby struct {
+	Version   traffic.Version   `json:"version"`
+	Instances []StandbyInstance `json:"instances"`
+}
+
+// A StandbyInstance is an instance of a Standby.
+type StandbyInstance struct {
+	Node string `json:"node"`
+	ID   string `json:"id"`
+	// Meta is a digest of the instance's metadata.
+	Meta string `json:"meta"`
 }
 
 // A Shift includes its rollout's phase, so that TrafficEdits records every phase change.

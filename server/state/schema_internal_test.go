@@ -36,8 +36,14 @@ var undoRecords = []string{"pruned-node", "node-identity.grant", "forgotten-node
 // level. They hold no operator's decision, and a server that ignores them treats clones as its release always has.
 var cloneRecords = []string{"node-identity.clones", "forgotten-node.identity.clones", "node-identity.holder", "forgotten-node.identity.holder"}
 
+// rolloutRecords lists the fields that make rollouts stricter. A server that ignores them runs rollouts as its release always has.
+var rolloutRecords = []string{
+	"rollout.allow_tcp", "shift.retired", "rollout-progress.retired", "rollout-progress.standbys",
+	"rollout-progress.losers_retired", "rollout-progress.must_see_errors",
+}
+
 func needsNoLevel(path string) bool {
-	return slices.ContainsFunc(slices.Concat(undoRecords, cloneRecords), func(root string) bool { return path == root || strings.HasPrefix(path, root+".") })
+	return slices.ContainsFunc(slices.Concat(undoRecords, cloneRecords, rolloutRecords), func(root string) bool { return path == root || strings.HasPrefix(path, root+".") })
 }
 
 // TestNewFieldsAreGated checks that the servers can't store anything that the latest release doesn't

@@ -236,7 +236,8 @@ func TestRolloutReturns(t *testing.T) {
 	stops := map[string]func() map[string]int{}
 	for _, service := range m.services {
 		guard := map[bool]string{false: "errors<1%,p99<2s", true: "errors<1%"}[service == "tcp" || service == "hangs"]
-		m.meshctl(0, "rollout", service, "--to", "version=v2", "--steps", "25,100", "--every", "10m", "--guard", guard)
+		m.meshctl(0, "rollout", service, "--to", "version=v2", "--steps", "25,100", "--every", "10m", "--guard", guard,
+			"--ready-within", "10s", fmt.Sprint("--allow-tcp=", service == "tcp"))
 		stops[service] = m.load(service, check.Size(25, 40))
 	}
 	m.await("errors", func(st specs.RolloutStatus) bool { return st.Requests > 0 })

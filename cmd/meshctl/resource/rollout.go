@@ -90,7 +90,8 @@ func startRolloutCommand(a *cli.App, name string) *cobra.Command {
 		Long: `Start a canary release: shift a service's traffic in steps to the instances of a
 new version. If the new version violates a guard and performs worse than the old
 one, or has no instances, the rollout rolls back automatically (state "returned").
-The servers run the rollout, so you can close your terminal.
+The servers run the rollout, so you can close your terminal. Start it before you
+deploy the new version, so that the version gets only its share of the traffic.
 
 A version is a list of instance metadata, KEY=VALUE[,KEY=VALUE...]. A single word
 is the name of a subset or, if no such subset exists, the value of the "version"
@@ -121,8 +122,9 @@ if the rollout completes, 3 if it rolls back, 7 if another rollout replaces it, 
 	flags.StringSliceVar(&f.steps, "steps", nil, "percentage of traffic for the new version at each step (default 1,5,25,100)")
 	cli.DurationVar(c, &f.Every, "every", "how long to evaluate each step (default 10m)")
 	flags.StringSliceVar(&f.Guards, "guard", nil, `conditions that the new version must meet, such as "errors<1%,p99<300ms,p50<old*1.5" (default "errors<1%")`)
+	flags.BoolVar(&f.AllowTCP, "allow-tcp", false, "accept that guards see only failed connections, not failed requests, for TCP and UDP traffic")
 	flags.IntVar(&f.MinRequests, "min-requests", 0, "minimum number of requests to the new version in each step (default 50)")
-	cli.DurationVar(c, &f.ReadyWithin, "ready-within", "how long to wait for the new version's first healthy instance (default 10s)")
+	cli.DurationVar(c, &f.ReadyWithin, "ready-within", "how long to wait for the new version's first healthy instance (default 15m)")
 	flags.StringVar(&f.sticky, "sticky", "", "pin each user to one version by header=NAME, cookie=NAME, jwt_claim=NAME, query=NAME, path, or source")
 	flags.StringSliceVar(&f.Except, "except", nil, "names of route rules to exclude from the rollout")
 	f.flags(c)
@@ -225,6 +227,13 @@ func (f *rolloutFlags) start(ctx context.Context, a *cli.App, api *client.Client
 	maps.DeleteFunc(result.WarningCodes, func(warning, _ string) bool { return !slices.Contains(result.Warnings, warning) })
 	if a.DryRun {
 		if again {
+			// The servers have reviewed a changed spec. With an unchanged one, only the restart can be rejected.
+			if slices.ContainsFunc(result.Changes, func(c client.Change) bool { return c.Change == client.ChangeUnchanged }) {
+				if _, err := api.Steer(ctx, service, client.RolloutResume, client.SteerRequest{}); err != nil && !cli.Unchecked(err) {
+					return err
+				}
+			}
+
 			a.Note("the rollout was rolled back, so this command would restart it")
 			for i := range result.Changes {
 				result.Changes[i].Change = client.ChangeUpdated

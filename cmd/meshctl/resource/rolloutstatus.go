@@ -63,6 +63,9 @@ func (r rolloutItem) show(a *cli.App) error {
 	if r.Step > 0 && !r.State.Over() {
 		terminal.Fprintf(&text, "step %d of %d: evaluated for %s of %s\n", r.Step, r.Steps, catalog.Duration(r.Watched.Std().Truncate(time.Second)), r.spec.Every)
 	}
+	for _, version := range r.Retired {
+		terminal.Fprintf(&text, "%s is retired, and receives no traffic even as a fallback\n", version)
+	}
 	if len(r.Guards) > 0 {
 		if err := a.WriteTable(&text, r.versionTable()); err != nil {
 			return err

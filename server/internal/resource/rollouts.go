@@ -38,7 +38,11 @@ func rollouts() Collection {
 func (t *Transaction) author() string { return cmp.Or(t.caller.Who.Title, t.caller.Who.String()) }
 
 func (t *Transaction) observation(service catalog.Name) rollout.Observation {
-	return rollout.Observation{Now: t.registry.cfg.Now(), By: t.author(), Instances: rollout.Instances(t.tx.Snapshot(), service)}
+	declared, _ := state.Services.Get(t.tx, service) // a concurrent change to its ports must repeat the transaction
+
+	return rollout.Observation{
+		Now: t.registry.cfg.Now(), By: t.author(), Instances: rollout.Instances(t.tx.Snapshot(), service), Ports: declared.Value.Ports,
+	}
 }
 
 // asConflict converts a rejection to a conflict error. next is the meshctl command to suggest for the service.
@@ -92,12 +96,6 @@ func (t *Transaction) followRollouts() error {
 			}
 		case c.After != nil && m.State == traffic.Returned:
 			t.warnRolledBack(c, "to: "+m.StaysReturned())
-
-			// meshctl restarts such a rollout next.
-			declared, _ := state.Services.Get(t.tx.Peek(), service)
-			if limit := rollout.GuardLimit(declared.Value); limit != "" {
-				t.warn(c, "guards: "+limit)
-			}
 		}
 	}
 	return nil
@@ -119,7 +117,6 @@ func (t *Transaction) applyRollout(c client.Change, service catalog.Name) error 
 	if had && !m.State.Over() && !m.To.Equal(spec.Value.To) {
 		t.warn(c, fmt.Sprintf("to: this abandons the rollout to %s, which was at %v%%", m.To, m.Percent))
 	}
-	state.Services.Get(t.tx, service) // a concurrent change to its ports must repeat the review
 	observed := t.observation(service)
 	if err := m.Apply(spec.Value, state.Specs(t.tx.Snapshot())(service), observed); err != nil {
 		return asConflict(err, client.KindRollout, service, "instances")

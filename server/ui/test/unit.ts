@@ -188,6 +188,12 @@ test("a new rollout keeps the previous settings, but not the previous versions",
   });
 });
 
+test("a rollout of TCP traffic shows the flag that allows it", () => {
+  const { spec, command } = rolloutSpec("shop/db", { ...rolloutDraft({ allow_tcp: true }), to: "v2" });
+  assert.equal(spec.allow_tcp, true);
+  assert.match(command ?? "", / --allow-tcp$/);
+});
+
 test("every form of an intention's source has a URL", () => {
   const sources = {
     web: "default web",

@@ -188,7 +188,8 @@ func (m *site) checkMesh() {
 // checkRollouts starts a canary release of every service. The control starts last, so the others have been evaluated when it passes.
 func (m *site) checkRollouts() {
 	for _, s := range slices.Backward(m.services) {
-		output := m.output("rollout", s.name, "--to", "version=v2", "--steps", "50,100", "--every", "1h", "--guard", "errors<1%", "--min-requests", "20")
+		output := m.output("rollout", s.name, "--to", "version=v2", "--steps", "50,100", "--every", "1h", "--guard", "errors<1%", "--min-requests", "20",
+			"--allow-tcp")
 
 		if s.protocol == "tcp" && !strings.Contains(output, "connections") {
 			m.t.Errorf("the rollout of %s doesn't say what its guard can't see:\n%s", s.name, output)

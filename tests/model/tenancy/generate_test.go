@@ -160,7 +160,7 @@ func (g generator) resources() map[client.Kind]func() resource {
 		client.KindServicePolicy: g.servicePolicy,
 		client.KindRoute:         g.route,
 		client.KindRollout: func() resource {
-			return g.owner().in(client.KindRollout, "api", fmt.Sprintf(`"to":{"version":%q},"steps":[10,50,100],"every":"1h"`, g.pick("v1", "v2")))
+			return g.owner().in(client.KindRollout, "api", fmt.Sprintf(`"to":{"version":%q},"steps":[10,50,100],"every":"1h","allow_tcp":true`, g.pick("v1", "v2")))
 		},
 		client.KindAdoption: func() resource {
 			return g.owner().in(client.KindAdoption, "api", fmt.Sprintf(`"stage":%q%s`, g.pick("seen", "closed"),

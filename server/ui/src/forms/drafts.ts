@@ -70,17 +70,19 @@ export interface RolloutSpec {
   steps?: number[];
   every?: string;
   guards?: string[];
+  allow_tcp?: boolean;
   min_requests?: number;
 }
 
 /** Starts from the previous rollout's settings, except for its versions. */
 export function rolloutDraft(previous: Partial<RolloutSpec> = {}) {
-  const { namespace: _namespace, name: _name, to: _to, from: _from, steps, every, guards, min_requests, ...kept } = previous;
+  const { namespace: _namespace, name: _name, to: _to, from: _from, steps, every, guards, allow_tcp, min_requests, ...kept } = previous;
   return {
     to: "",
     steps: (steps ?? [1, 5, 25, 100]).join(", "),
     every: every ?? "10m",
     guards: guards?.join(", ") ?? "",
+    allowTCP: allow_tcp ?? false,
     minRequests: String(min_requests || 50),
     kept,
   };
@@ -100,7 +102,7 @@ export function rolloutSpec(service: string, d: ReturnType<typeof rolloutDraft>)
   const [guards, min_requests] = [nonEmpty(commaSeparated(d.guards)), Number(d.minRequests)];
   const flags = { to: Object.entries(to).map((pair) => pair.join("=")), steps, every, guard: guards, "min-requests": min_requests };
   return {
-    spec: { namespace, name, to, steps, every, guards, min_requests, ...d.kept },
-    command: Object.keys(d.kept).length ? undefined : meshctl(["rollout", "start", service], flags),
+    spec: { namespace, name, to, steps, every, guards, ...(d.allowTCP && { allow_tcp: true }), min_requests, ...d.kept },
+    command: Object.keys(d.kept).length ? undefined : meshctl(["rollout", "start", service], { ...flags, "allow-tcp": d.allowTCP }),
   };
 }

@@ -12,7 +12,7 @@ import { latest } from "../write";
 import { ActionForm } from "./action";
 import { hasMetadata, healthyInstances } from "./capacity";
 import { rolloutDraft, rolloutSpec } from "./drafts";
-import { Acknowledge, Kept, Text, useDraft } from "./fields";
+import { Acknowledge, Checkbox, Kept, Text, useDraft } from "./fields";
 import { ResourceForm, Snapshot } from "./resource";
 
 export function StartRollout({ service }: { service?: string }) {
@@ -73,9 +73,9 @@ function Fields({ service, stored, ...outcome }: { service: string; stored: Roll
     const impact = (
       <>
         {instances?.some((i) => hasMetadata(i, spec.to)) === false && (
-          <Acknowledge>
-            No healthy instance has {pairs(spec.to)}, so the rollout rolls back unless one starts in time. Start it anyway.
-          </Acknowledge>
+          <p class="notice">
+            No healthy instance has {pairs(spec.to)} yet. The rollout waits for you to deploy it, for 15 minutes by default.
+          </p>
         )}
         {stored && !["done", "returned"].includes(stored.status.state) && (
           <Acknowledge>Abandon the rollout to {pairs(stored.spec.to)}, which is still in progress.</Acknowledge>
@@ -108,6 +108,7 @@ function Fields({ service, stored, ...outcome }: { service: string; stored: Roll
         placeholder="The default guards, which watch the error rate"
         {...bind("guards")}
       />
+      <Checkbox {...bind("allowTCP")}>Allow TCP traffic, for which guards see only failed connections, not failed requests</Checkbox>
       <Kept fields={draft.kept} />
     </ResourceForm>
   );

@@ -277,6 +277,7 @@ resource "mesh_rollout" "full" {
   steps        = [0.1, 25, 100]
   every        = "600s"
   guards       = ["p99<300ms", "errors<1%"]
+  allow_tcp    = true
   min_requests = 200
   ready_within = "5m"
   sticky       = { cookie = "session" }

@@ -126,8 +126,12 @@ func (m Mesh) candidates(r Request, rule Object) []Way {
 	}
 	policy := m.layers("api", r.Port)
 	if asked := override.FindStringSubmatch(r.Header.Get("Mesh-Route")); asked != nil && own &&
-		namesWeb(get[[]string](m.Route, "override_from")) && first[Object](policy, "subsets", asked[1]) != nil {
-		return []Way{m.way(r, rule, Object{"subset": asked[1]})}
+		namesWeb(get[[]string](m.Route, "override_from")) {
+		w := m.way(r, rule, Object{"subset": asked[1]})
+		if first[Object](policy, "subsets", asked[1]) == nil {
+			w.Subset, w.Instances = "@undefined", ""
+		}
+		return []Way{w}
 	}
 	if get[bool](rule, "strict") {
 		return all
