@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/proxy/filter"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/floating"
 	"github.com/meshd/meshd/proxy/internal/roles"
 	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/synhold"
@@ -42,6 +43,8 @@ type Config struct {
 	PushBack func(listener string, dialed netip.AddrPort)
 	// Roles is the result of feed.RoleConfig. If it is zero, the roles of local instances count as frozen.
 	Roles roles.Config
+	// Floating is the result of feed.FloatingStore. It may be nil.
+	Floating floating.Store
 	// Deliver hands spans to the agent; required for plans with tracing.
 	Deliver tracing.Deliver
 	// Certificates holds the certificates that ingress gateways present. It may be nil.

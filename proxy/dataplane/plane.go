@@ -135,7 +135,7 @@ func New(cfg Config) *Plane {
 	if cfg.WatchCPU {
 		p.shares.CPU = share.CPUWatch{Log: p.log, Delays: share.SchedulerDelays}
 	}
-	p.floating = newFloatingAddressWatches(p, problems.newPart())
+	p.floating = newFloatingAddressWatches(p, cfg.Floating, problems.newPart())
 	p.parents.publish = problems.newPart()
 
 	p.intake = intake{

@@ -26,9 +26,9 @@ type floatingAddressWatches struct {
 	responder floating.Responder
 }
 
-func newFloatingAddressWatches(p *Plane, warn func([]catalog.Problem)) *floatingAddressWatches {
+func newFloatingAddressWatches(p *Plane, store floating.Store, warn func([]catalog.Problem)) *floatingAddressWatches {
 	w := &floatingAddressWatches{plan: &p.plan, dialer: p.dialer, handshakeTimeout: p.limits.HandshakeTimeout}
-	w.tracker = floating.Config{Log: p.log, Dial: w.dial, Warn: warn}.NewTracker()
+	w.tracker = floating.Config{Log: p.log, Dial: w.dial, Warn: warn, Store: store}.NewTracker()
 	w.responder.Follow = floating.FollowHost
 
 	return w

@@ -87,7 +87,7 @@ func (r *report) floatingAddresses(
 				reported[ip] = true
 				service := adoption.Ref().Short()
 				r.add(client.FactWarn, "address %s of %s is not recorded as floating, "+
-					"so a restarted proxy would send its calls to node %s even if no host has it "+
+					"so a proxy that has never seen it on a host would send its calls to node %s even if no host has it "+
 					"(if it never moves, add it to that node's addresses instead) → %s",
 					ip, service, entry.Node, shell.Command("meshctl adopt %s --floating %s", service, ip.String()))
 			}

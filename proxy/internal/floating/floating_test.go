@@ -65,6 +65,7 @@ func (c hostConn) Write(p []byte) (int, error) {
 // rig is a caller, and the hosts a, b and c. The adoption records a.
 type rig struct {
 	t       *testing.T
+	config  floating.Config
 	tracker *floating.Tracker
 	a, b, c *host
 	warning atomic.Pointer[[]catalog.Problem]
@@ -112,11 +113,13 @@ func simulate(t *testing.T, run func(*rig)) {
 		}
 
 		r.warning.Store(new([]catalog.Problem))
-		r.tracker = floating.Config{
+		r.config = floating.Config{
 			Log: slog.New(slog.DiscardHandler), Dial: dial, Warn: func(problems []catalog.Problem) { r.warning.Store(&problems) },
-		}.NewTracker()
+			Store: &memoryStore{},
+		}
+		r.tracker = r.config.NewTracker()
 
-		defer r.tracker.Close()
+		defer func() { r.tracker.Close() }()
 
 		r.plan("a", "b", "c")
 		run(r)

@@ -47,7 +47,7 @@ type serviceAddress struct {
 	ip      netip.Addr
 }
 
-// Config configures a Tracker. All fields are required.
+// Config configures a Tracker. All fields but Store are required.
 type Config struct {
 	Log *slog.Logger
 	// Dial opens a connection that has negotiated ALPN with an instance that has proved the service's identity. It returns
@@ -55,6 +55,8 @@ type Config struct {
 	Dial func(context.Context, Key, Instance) (net.Conn, error)
 	// Warn receives the current warnings whenever they change. It must not block.
 	Warn func([]catalog.Problem)
+	// Store keeps the addresses that are known to float. If it is nil, the next process doesn't know them.
+	Store Store
 }
 
 // Tracker follows the floating addresses that a proxy's callers use. Without calls, it has no connections or timers. It is safe for
@@ -69,6 +71,10 @@ type Tracker struct {
 	trustEpoch uint64
 	warnings   []catalog.Problem
 	closed     bool
+
+	saved  map[Record]bool // what the store is known to contain
+	saving bool
+	called bool // Acquire has been called
 }
 
 // group is the state of a Group. Tracker.mu guards it.
@@ -86,7 +92,7 @@ type group struct {
 
 // NewTracker returns a Tracker without groups.
 func (cfg Config) NewTracker() *Tracker {
-	return &Tracker{cfg: cfg, evidence: map[serviceAddress]*evidence{}}
+	return &Tracker{cfg: cfg, evidence: map[serviceAddress]*evidence{}, saved: map[Record]bool{}}
 }
 
 // Update replaces the groups. A new trustEpoch reopens the watches, so that their certificates are verified again.
@@ -94,10 +100,15 @@ func (t *Tracker) Update(planned map[Key]Group, trustEpoch uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
+	if t.groups == nil {
+		t.restore()
+	}
+
 	before, trustChanged := t.groups, trustEpoch != t.trustEpoch
 	t.groups, t.trustEpoch = make(map[Key]*group, len(planned)), trustEpoch
 
 	t.updateEvidence(planned)
+	t.saveSoon()
 
 	for key, plan := range planned {
 		g := before[key]
@@ -192,6 +203,12 @@ func (g *group) setAddresses(recorded map[netip.Addr]Instance, known map[service
 func (t *Tracker) Acquire(ctx context.Context, key Key, ip netip.Addr) (*Lease, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
+	// In a reload, the previous process keeps serving, and learning, after this one has got its first plan.
+	if !t.called {
+		t.called = true
+		t.restore()
+	}
 
 	for ctx.Err() == nil {
 		g := t.groups[key]
@@ -386,6 +403,7 @@ func (t *Tracker) evaluate(g *group) {
 
 	g.timer.Reset(next.Sub(now))
 	g.decided.Announce()
+	t.saveSoon()
 
 	if doubtChanged {
 		t.publishWarnings()

@@ -55,13 +55,14 @@ func (a *address) warning(service catalog.Name) catalog.Problem {
 }
 
 func (a *address) vacancyText(service catalog.Name) string {
-	otherwise := "restart the proxy on this node"
-	if a.evidence.declared {
-		otherwise = "run " + shell.Command("meshctl adopt %s --not-floating %s", service.Short(), a.ip.String())
+	// Proxies forget the claims when the record is cleared, so an unrecorded address has to be recorded first.
+	otherwise := shell.Command("meshctl adopt %s --not-floating %s", service.Short(), a.ip.String())
+	if !a.evidence.declared {
+		otherwise = shell.Command("meshctl adopt %s --floating %s", service.Short(), a.ip.String()) + ", and then " + otherwise
 	}
 
 	return fmt.Sprintf("calls to %s at the floating address %s fail: no reachable instance has it → "+
-		"bring it up on a host with an accepted instance and a running proxy; only if it is now a NAT address, %s",
+		"bring it up on a host with an accepted instance and a running proxy; only if it is now a NAT address, run %s",
 		service.Short(), a.ip, otherwise)
 }
 
