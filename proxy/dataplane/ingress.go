@@ -10,7 +10,6 @@ import (
 	"io"
 	"log/slog"
 	"net/netip"
-	"slices"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -419,19 +418,6 @@ func negotiatePostgres(nc *sock.Conn) (sslRequest bool, err error) {
 		}
 	}
 	return false, errPostgresGSS
-}
-
-// offerPostgres makes a TLS listener select alpnPostgres for the clients that offer it. Listing it in NextProtos would reject
-// every client that offers only other protocols.
-func offerPostgres(config *tls.Config) {
-	postgres := config.Clone()
-	postgres.NextProtos = []string{alpnPostgres}
-	config.GetConfigForClient = func(hello *tls.ClientHelloInfo) (chosen *tls.Config, err error) {
-		if slices.Contains(hello.SupportedProtos, alpnPostgres) {
-			chosen = postgres
-		}
-		return chosen, nil
-	}
 }
 
 // replaySSLRequest repeats a passthrough client's SSLRequest to the database, which then expects the client's TLS handshake.

@@ -260,10 +260,6 @@ func (s *ingressShared) tlsConfig(name catalog.Name, l *ingress.Listener, ticket
 			tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, tls.TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, tls.TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
 			tls.TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, tls.TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384, tls.TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
 		},
-		GetCertificate: func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
-			return s.certificates.Certificate(name, hello)
-		},
-		WrapSession: tickets.EncryptTicket, UnwrapSession: tickets.DecryptTicket,
 
 		DynamicRecordSizingDisabled: true,
 	}
@@ -273,8 +269,25 @@ func (s *ingressShared) tlsConfig(name catalog.Name, l *ingress.Listener, ticket
 	if l.Protocol == gateway.HTTPS { // the others don't know what their applications speak
 		config.NextProtos = []string{link.HTTP2, link.HTTP1, "http/1.0", certstore.ALPN}
 	}
-	if l.Protocol == gateway.TLS {
-		offerPostgres(config)
+
+	config.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+		chosen := config.Clone()
+
+		// Offering it to every client would reject those that offer only other protocols.
+		if l.Protocol == gateway.TLS && slices.Contains(hello.SupportedProtos, alpnPostgres) {
+			chosen.NextProtos = []string{alpnPostgres}
+		}
+
+		cert, err := s.certificates.Certificate(name, hello)
+		if err != nil { // fail at the usual step, once the version and the protocol have been checked
+			chosen.SessionTicketsDisabled = true
+			chosen.GetCertificate = func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return nil, err }
+		} else {
+			useCertificate(chosen, cert, tickets)
+		}
+
+		return chosen, nil
 	}
+
 	return config
 }
