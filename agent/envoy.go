@@ -15,7 +15,7 @@ import (
 // XDS holds the entry points of package proxy/xds. The main package passes them in, so that binaries
 // that only talk to an agent do not link Envoy's API.
 type XDS struct {
-	Envoy     func(context.Context, net.Listener, *feed.Server, *slog.Logger) error
+	Envoy     func(ctx context.Context, l net.Listener, from *feed.Server, meshAddress func() string, log *slog.Logger) error
 	Proxyless func(grpc.ServiceRegistrar, *feed.Server, func(context.Context) (spiffe.ID, error), *slog.Logger)
 }
 
@@ -44,7 +44,7 @@ func (p Proxy) program() string {
 // serveProxy serves the proxy's socket until ctx is done, using the configured proxy's protocol.
 func (h *host) serveProxy(ctx context.Context, l net.Listener) error {
 	if h.cfg.Proxy.isEnvoy() {
-		return h.xds.Envoy(ctx, l, h.feed, h.log)
+		return h.xds.Envoy(ctx, l, h.feed, h.meshAddress, h.log)
 	}
 	return h.feed.Run(ctx, l)
 }

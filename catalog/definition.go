@@ -296,7 +296,7 @@ func (d Definition) validatePorts(p *Problems) {
 	case len(d.Ports) > 0 && d.Upgrade:
 		p.Add("upgrade", "applies only to a single port: set upgrade in each entry of ports")
 	case len(d.Ports) > 0 && !d.Delivery.isZero():
-		p.Add("ports", "accept_upgrades, forwarded, proxy_protocol and preserve_caller_address apply only to a single port: set them in each entry of ports")
+		p.Add("ports", "accept_upgrades, forwarded, ingress_from_localhost, proxy_protocol and preserve_caller_address apply only to a single port: set them in each entry of ports")
 	default:
 		p.protocol("protocol", d.Protocol)
 		p.upgrade("upgrade", d.Upgrade, d.Protocol)

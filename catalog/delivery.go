@@ -24,6 +24,9 @@ type Delivery struct {
 	// PreserveCallerAddress makes connections to a ProtocolTCP port come from the address of the calling host, as observed by
 	// the proxy. It requires traffic capture and an application that listens on a loopback address.
 	PreserveCallerAddress bool `json:"preserve_caller_address,omitzero"`
+	// IngressFromLocalhost makes the calls of an ingress gateway's clients come from localhost, like calls from services. By default,
+	// they come from an address that isn't loopback, because many applications trust localhost.
+	IngressFromLocalhost bool `json:"ingress_from_localhost,omitzero"`
 }
 
 // Forwarded selects the HTTP headers that pass the calling host's address to the application. The zero value
@@ -39,7 +42,8 @@ const (
 )
 
 func (d Delivery) isZero() bool {
-	return len(d.AcceptUpgrades) == 0 && d.Forwarded == "" && !d.ProxyProtocol && !d.ProxyProtocolSource && !d.PreserveCallerAddress
+	return len(d.AcceptUpgrades) == 0 && d.Forwarded == "" && !d.ProxyProtocol && !d.ProxyProtocolSource && !d.PreserveCallerAddress &&
+		!d.IngressFromLocalhost
 }
 
 // PreservesCallerAddress reports whether any of the definition's ports has Delivery.PreserveCallerAddress.
@@ -93,6 +97,12 @@ func (p *Problems) delivery(path string, d Delivery, of Protocol) {
 	}
 	if d.PreserveCallerAddress && d.ProxyProtocol {
 		p.Add(path+"preserve_caller_address", "cannot be combined with proxy_protocol, which also passes the caller's address: remove one of them")
+	}
+	if d.IngressFromLocalhost && d.PreserveCallerAddress {
+		p.Add(path+"ingress_from_localhost", "cannot be combined with preserve_caller_address, which never connects from localhost: remove one of them")
+	}
+	if d.IngressFromLocalhost && of == ProtocolUDP {
+		p.Add(path+"ingress_from_localhost", "does not apply to udp ports, which ingress gateways cannot call: remove the field")
 	}
 	if d.ProxyProtocol && of != ProtocolTCP {
 		p.Add(path+"proxy_protocol", "applies only to tcp ports, but this port's protocol is %s: HTTP applications get the caller's address in X-Forwarded-For", of)

@@ -127,7 +127,7 @@ func (r *reader) read(value string) {
 		"metrics.path":       func() { r.metrics().Path = value },
 		"metrics.port":       func() { r.metrics().Port = r.port(value) },
 	}
-	table["preserve_caller_address"], table["proxy_protocol"] = later, later
+	table["preserve_caller_address"], table["proxy_protocol"], table["ingress_from_localhost"] = later, later, later
 	for kind := range r.check.Addresses() {
 		table["check."+string(kind)] = func() { r.flag(value) }
 	}

@@ -11,6 +11,7 @@ import (
 
 // callerAddress applies the labels that pass the caller's address to the application. It runs once all ports are known.
 func (r *reader) callerAddress(l Labels) {
+	r.ingressFromLocalhost(l)
 	for _, d := range r.selectPorts(l, "proxy_protocol") {
 		d.ProxyProtocol = true
 	}
@@ -26,6 +27,47 @@ func (r *reader) callerAddress(l Labels) {
 		r.fail("requires a loopback address, but the application's address is %s: add %saddress=%s, and have the application listen there too",
 			address, Prefix, catalog.DefaultAddress)
 	}
+}
+
+// ingressFromLocalhost applies the label of that name. Its value is true for all ports but UDP ports, or a list of port names.
+func (r *reader) ingressFromLocalhost(l Labels) {
+	r.key = "ingress_from_localhost"
+
+	value, present := l[r.key]
+	if !present || l.Off(r.key) {
+		return
+	}
+
+	d := &r.Definition
+	if all, _ := strconv.ParseBool(value); all {
+		if d.Port == 0 && len(d.Ports) == 0 {
+			r.fail("has no effect on a service without a port: remove the label")
+		}
+
+		d.IngressFromLocalhost = len(d.Ports) == 0
+		for i := range d.Ports {
+			d.Ports[i].IngressFromLocalhost = d.Ports[i].Protocol != catalog.ProtocolUDP
+		}
+
+		return
+	}
+
+	for name := range strings.SplitSeq(value, ",") {
+		if port := r.namedPort(strings.TrimSpace(name)); port != nil {
+			port.IngressFromLocalhost = true
+		}
+	}
+}
+
+// namedPort returns a port that the current label lists. If there is none, it records a problem and returns nil.
+func (r *reader) namedPort(name string) *catalog.DefinitionPort {
+	i := slices.IndexFunc(r.Definition.Ports, func(p catalog.DefinitionPort) bool { return p.Name == name })
+	if i < 0 {
+		r.fail("invalid value %q: must be true, false, or the name of a port that is set with %sport.NAME", name, Prefix)
+		return nil
+	}
+
+	return &r.Definition.Ports[i]
 }
 
 // selectPorts returns the settings of the TCP ports that a label selects. Its value is true for all of them, or a list of port names.
@@ -51,14 +93,12 @@ func (r *reader) selectPorts(l Labels, key string) (selected []*catalog.Delivery
 		return selected
 	}
 	for name := range strings.SplitSeq(value, ",") {
-		name = strings.TrimSpace(name)
-		switch i := slices.IndexFunc(d.Ports, func(p catalog.DefinitionPort) bool { return p.Name == name }); {
-		case i < 0:
-			r.fail("invalid value %q: must be true, false, or the name of a port that is set with %sport.NAME", name, Prefix)
-		case d.Ports[i].Protocol != catalog.ProtocolTCP:
-			r.fail("applies only to tcp ports: set %sport.%s=%d/tcp", Prefix, name, d.Ports[i].Port)
+		switch port := r.namedPort(strings.TrimSpace(name)); {
+		case port == nil:
+		case port.Protocol != catalog.ProtocolTCP:
+			r.fail("applies only to tcp ports: set %sport.%s=%d/tcp", Prefix, port.Name, port.Port)
 		default:
-			selected = append(selected, &d.Ports[i].Delivery)
+			selected = append(selected, &port.Delivery)
 		}
 	}
 	return selected

@@ -40,6 +40,40 @@ func TestCallerAddressLabels(t *testing.T) {
 	}
 }
 
+func TestIngressFromLocalhostLabel(t *testing.T) {
+	const ports = "port.a=1/http port.b=2/tcp port.c=3/udp default_port=a ingress_from_localhost="
+
+	for labels, want := range map[string]string{
+		"port=80":                              "",
+		"port=80 ingress_from_localhost=false": "",
+		"port=80 ingress_from_localhost=true":  catalog.DefaultPort,
+		ports + "true":                         "ab",
+		ports + "b":                            "b",
+	} {
+		s, err := apply(labels)
+
+		var got string
+		for _, port := range s.Definition.WithDefaults().Ports {
+			if port.IngressFromLocalhost {
+				got += port.Name
+			}
+		}
+
+		if got != want || err != nil {
+			t.Errorf("%s: enabled on %q, %v, want %q", labels, got, err, want)
+		}
+	}
+
+	for _, labels := range []string{
+		ports + "c", ports + "d", ports, "ingress_from_localhost=true",
+		"port=80 protocol=tcp preserve_caller_address=true ingress_from_localhost=true",
+	} {
+		if _, err := apply(labels); err == nil {
+			t.Errorf("%s: no error", labels)
+		}
+	}
+}
+
 func TestPreservedAddressNeedsTheHostsLoopback(t *testing.T) {
 	labels := source.Labels{"port": "5432", "protocol": "tcp", "preserve_caller_address": "true"}
 	bridged := source.Service{Definition: catalog.Definition{Name: "db"}, Network: netns.Namespace{Inode: 7}}

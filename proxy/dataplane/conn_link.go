@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/tls"
 	"log/slog"
+	"net/netip"
 	"sync/atomic"
 	"time"
 
@@ -66,6 +67,9 @@ func (l *inboundLink) newConnection(t *connTable, permit *share.Permit, accepted
 	c.consul = l.consul
 	c.source, c.sourceKey, c.name, c.stream = l.source, ratelimit.SourceKey(l.source), l.name, accepted
 	c.origin = appdial.Origin{Remote: addrPort(l.socket.RemoteAddr()).Addr(), Local: addrPort(l.socket.LocalAddr()).Addr()}
+	if l.consul != nil {
+		c.origin.Relayed = netip.IPv6Loopback() // Traefik is an ingress gateway too, but doesn't relay its client's address
+	}
 	return c
 }
 

@@ -45,8 +45,8 @@ func (s *snapshot) eachApp(visit func(*appdial.App)) {
 // dialApp connects a TCP session to an inbound's target. greeting is sent first. The connection implements sock.Duplex.
 // If the caller's address can't be preserved, the reason is recorded in c.cause.
 func (c *connection) dialApp(ctx context.Context, d *appdial.Dialer, in *inboundRoute, greeting []byte) (conn net.Conn, err error) {
-	if local := in.localhostApp(c.origin); local != nil {
-		return d.Dial(ctx, local, 0, greeting)
+	if app := in.appFor(c, c.origin); app != nil {
+		return d.Dial(ctx, app, 0, greeting)
 	}
 
 	switch app := in.app; {
@@ -65,6 +65,22 @@ func (c *connection) dialApp(ctx context.Context, d *appdial.Dialer, in *inbound
 	return conn, err
 }
 
+// appFor returns the target for a call that the application must not see like other calls to the port, or nil.
+func (in *inboundRoute) appFor(c *connection, from appdial.Origin) *appdial.App {
+	switch app := in.app; {
+	case !from.ViaIngress():
+		return in.localhostApp(from)
+	case app.Relay != nil:
+		return nil
+	case in.IngressFromLocalhost, in.ProxyProtocol: // applications usually accept a PROXY header only from localhost
+		return app
+	case in.PreserveCallerAddress, app.Callers != nil && !app.Callers.Source(from, isRelay(c, in)).IsLoopback():
+		return nil // the application sees the caller's address, or a placeholder
+	default:
+		return app.ForIngress(from.Local)
+	}
+}
+
 // stagedSource chooses the source address for a request to a staged port, or for a TCP session if r is nil.
 func (in *inboundRoute) stagedSource(c *connection, from appdial.Origin, r *request) appdial.Source {
 	source := in.app.Callers.Source(from, isRelay(c, in))
@@ -77,11 +93,16 @@ func (in *inboundRoute) stagedSource(c *connection, from appdial.Origin, r *requ
 
 // upstream returns the application's pool for a request, and whether its responses block (HTTP/1).
 func (in *inboundRoute) upstream(r *request) (up l7.Upstream, blocks bool) {
+	from := r.conn.origin
+	if len(r.ex.Mesh.Client) > 0 {
+		from.Relayed = appdial.ParseRelayed(view(r.ex.Mesh.Client))
+	}
+
 	ps := in.app.Pools()
-	if local := in.localhostApp(r.conn.origin); local != nil {
-		ps = local.Pools()
+	if app := in.appFor(r.conn, from); app != nil {
+		ps = app.Pools()
 	} else if in.app.Callers != nil {
-		ps = stagedPools(r)
+		ps = stagedPools(r, from)
 	}
 
 	if len(r.ex.Mesh.Ticket) > 0 {
@@ -107,12 +128,7 @@ func (in *inboundRoute) appVersion(caller httpVersion) httpVersion {
 }
 
 // stagedPools returns the connections for the caller of a request to a staged port.
-func stagedPools(r *request) *httppool.Pools {
-	from := r.conn.origin
-	if len(r.ex.Mesh.Client) > 0 {
-		from.Relayed = appdial.ParseRelayed(view(r.ex.Mesh.Client))
-	}
-
+func stagedPools(r *request, from appdial.Origin) *httppool.Pools {
 	if len(r.ex.Mesh.Dialed) > 0 {
 		from.Dialed, _ = netip.ParseAddrPort(view(r.ex.Mesh.Dialed)) // an invalid address counts as none
 	}
@@ -127,7 +143,12 @@ func isRelay(c *connection, in *inboundRoute) bool {
 
 // proxyHeaderSource returns the source address for the PROXY header of a session that arrived on link.
 func proxyHeaderSource(c *connection, in *inboundRoute, socket net.Conn) netip.AddrPort {
-	return netip.AddrPortFrom(c.origin.TrustedAddress(isRelay(c, in)), addrPort(socket.RemoteAddr()).Port())
+	source := c.origin.ShownAddress(isRelay(c, in))
+	if in.IngressFromLocalhost {
+		source = c.origin.TrustedAddress(isRelay(c, in))
+	}
+
+	return netip.AddrPortFrom(source, addrPort(socket.RemoteAddr()).Port())
 }
 
 // relayClient adds a gateway client's address to a request. The client's own mesh headers are already gone.

@@ -40,6 +40,7 @@ type endpointKey struct {
 	lastResort bool
 
 	multiplexing link.Multiplexing
+	ingress      bool // source is an ingress gateway
 }
 
 // peerPath describes the path to an endpoint in a peer mesh. When it changes, pools switch to new connections, which moves traffic off
@@ -179,6 +180,7 @@ func (m *meshDialer) linkTarget(s *snapshot, e *endpoint) link.Target {
 	target := link.Target{
 		Source: key.source, Service: key.service, Cluster: key.Cluster, Node: key.Node, Address: key.address, ServerName: key.serverName,
 		Leaf: s.leaves[key.source], Dialer: m.dialer, DefaultTimeout: key.connect == m.dialer.Timeout, Relayed: key.relayed,
+		Ingress: key.ingress,
 	}
 
 	if !target.DefaultTimeout {

@@ -5,6 +5,7 @@ import (
 	"iter"
 	"maps"
 	"reflect"
+	"slices"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -181,6 +182,7 @@ func (c *routeCompiler) buildBalancer(cl *proxy.Cluster, of balancerVersion) *ba
 		upgrade: cl.Upgrade, service: cl.Service, source: of.source, serial: of.serial, roots: s.remainingRoots.Hash(cl.Service.TrustDomain),
 		limits: s.config.Limits, connect: of.connect, lastResort: of.lastResort,
 		multiplexing: link.Multiplexing{Requests: !cl.NoMultiplex, Sessions: cl.MultiplexSessions},
+		ingress:      slices.ContainsFunc(s.config.Gateways, func(g proxy.Gateway) bool { return g.Source == of.source }),
 	}
 
 	for _, ep := range cl.Endpoints {

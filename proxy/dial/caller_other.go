@@ -8,12 +8,11 @@ import (
 	"github.com/meshd/meshd/internal/system"
 )
 
-func deferPort(_, _ string, _ syscall.RawConn) error {
-	return system.NeedsLinux("preserve_caller_address")
-}
+// deferPort does nothing: on these systems, bind always chooses the source port.
+func deferPort(_, _ string, _ syscall.RawConn) error { return nil }
 
-func bindToLoopback(network, address string, raw syscall.RawConn) error {
-	return deferPort(network, address, raw)
+func bindToLoopback(_, _ string, _ syscall.RawConn) error {
+	return system.NeedsLinux("preserve_caller_address")
 }
 
 func delayACK(uintptr) {}

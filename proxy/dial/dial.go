@@ -70,6 +70,13 @@ func (d *Dialer) TCP(ctx context.Context, address string) (*net.TCPConn, error) 
 }
 
 func (d *Dialer) dialIP(ctx context.Context, address string) (*net.TCPConn, error) {
+	to, _ := netip.ParseAddrPort(address) // the dialer reports an invalid address
+	if sources, ok := avoidsLocalhost(ctx, to.Addr()); ok {
+		if source := RemoteSource(to.Addr(), sources); source.IsValid() {
+			return d.From(ctx, source, to)
+		}
+	}
+
 	return d.dialWith(ctx, net.Dialer{}, address)
 }
 

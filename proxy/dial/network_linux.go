@@ -63,6 +63,12 @@ func (n *Network) dial(ctx context.Context, to netip.AddrPort) (*net.TCPConn, er
 		// Not %w: it must not look like the application's refusal.
 		return nil, errors.New("create a socket in the application's network namespace: " + err.Error())
 	}
+	if _, ok := avoidsLocalhost(ctx, to.Addr()); ok {
+		if err := bindRemoteSource(fd, to.Addr()); err != nil {
+			_ = unix.Close(fd)
+			return nil, err
+		}
+	}
 	if isTentative(ctx) {
 		delayACK(uintptr(fd))
 	}
@@ -90,6 +96,51 @@ func (n *Network) dial(ctx context.Context, to netip.AddrPort) (*net.TCPConn, er
 	}
 	_ = conn.SetKeepAliveConfig(KeepAlive()) // it fails if the connection is gone already
 	return conn, nil
+}
+
+// bindRemoteSource binds a socket to the address that RemoteSource chooses among those of the socket's own namespace.
+func bindRemoteSource(fd int, to netip.Addr) error {
+	addresses, err := namespaceAddresses(fd)
+	if err != nil {
+		return err
+	}
+
+	source := RemoteSource(to, addresses)
+	if !source.IsValid() {
+		return nil
+	}
+
+	if err := unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_BIND_ADDRESS_NO_PORT, 1); err != nil {
+		return os.NewSyscallError("setsockopt", err)
+	}
+
+	return os.NewSyscallError("bind", unix.Bind(fd, sockaddr(netip.AddrPortFrom(source, 0))))
+}
+
+// namespaceAddresses returns the first IPv4 addresses of a socket's network namespace. See netdevice(7), which has no such call for IPv6.
+func namespaceAddresses(fd int) ([]netip.Addr, error) {
+	var entries [32]unix.Ifreq
+
+	list := struct {
+		size  int32
+		first *unix.Ifreq
+	}{int32(unsafe.Sizeof(entries)), &entries[0]}
+
+	_, _, errno := unix.Syscall(unix.SYS_IOCTL, uintptr(fd), unix.SIOCGIFCONF, uintptr(unsafe.Pointer(&list))) //nolint:gosec // x/sys has no such call
+	if errno != 0 {
+		return nil, os.NewSyscallError("ioctl", errno)
+	}
+
+	var addresses []netip.Addr
+
+	for i := range int(list.size) / int(unsafe.Sizeof(entries[0])) {
+		ip, _ := entries[i].Inet4Addr() // the list has no other family
+		if address, ok := netip.AddrFromSlice(ip); ok {
+			addresses = append(addresses, address)
+		}
+	}
+
+	return addresses, nil
 }
 
 // connected waits for the end of a handshake.

@@ -20,7 +20,7 @@ proxy.Config            Position! Bundle! Leaving TrustDomain Zone Listeners Inb
 proxy.Limits            Connections HeadBytes LineBytes Fields AllowUnderscore ResponseTimeout IdleTimeout UnreachableTimeout HTTP2!
 proxy.Listener          Name Kind Address SocketMode Source! Cluster Destinations! Via! Egress! Workloads! Network
 proxy.Inbound           ServerName Service! Instance Port Protocol Local Network Delivery Staged Dialed! Localhost! AddressRelays! Outside! Egress Role! ConsulName NoMultiplex MultiplexSessions
-catalog.Delivery        AcceptUpgrades Forwarded ProxyProtocol ProxyProtocolSource PreserveCallerAddress
+catalog.Delivery        AcceptUpgrades Forwarded ProxyProtocol ProxyProtocolSource PreserveCallerAddress IngressFromLocalhost
 proxy.Policy            Service! Intentions Observed! Facts Traffic Admission Unreadable
 intentions.Facts        Labels Issuers! ObserveUntil! Peers
 intentions.Peer         TrustDomain Exported

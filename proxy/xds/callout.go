@@ -78,7 +78,7 @@ func (t *translator) remote(in proxy.Inbound, r traffic.Remote, usual time.Durat
 		t.remoteService(name, proxy.Listener{Source: in.Service, Cluster: called})
 	} else {
 		name = "ask/" + r.Address
-		t.application(name, proxy.Inbound{Local: r.Address}).TypedExtensionProtocolOptions = t.protocolOptions(wireHTTP2, nil)
+		t.application(name, entrance{Inbound: proxy.Inbound{Local: r.Address}}).TypedExtensionProtocolOptions = t.protocolOptions(wireHTTP2, nil)
 	}
 	return &corepb.GrpcService{
 		TargetSpecifier: &corepb.GrpcService_EnvoyGrpc_{EnvoyGrpc: &corepb.GrpcService_EnvoyGrpc{ClusterName: name, Authority: authority}},

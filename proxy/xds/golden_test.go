@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"flag"
 	"maps"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -86,7 +87,9 @@ func TestGolden(t *testing.T) {
 				got = render(t, check.Must(xds.TranslateGRPC(plan, service("web"))))
 			} else {
 				leaves := []*ca.Leaf{own.leaf(service("api")), own.leaf(service("web"))}
-				got += render(t, check.Must(xds.Translate(xds.Input{Plan: plan, Leaves: leaves, Now: time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)})).Resources)
+				got += render(t, check.Must(xds.Translate(xds.Input{
+					Plan: plan, Leaves: leaves, Now: time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC), Addresses: []netip.Addr{netip.MustParseAddr("10.0.0.5")},
+				})).Resources)
 			}
 			golden := strings.TrimSuffix(file, "json") + "golden"
 			if *update && os.WriteFile(golden, []byte(got), 0o644) != nil {

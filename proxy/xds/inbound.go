@@ -3,6 +3,7 @@ package xds
 import (
 	"cmp"
 	"math"
+	"net/netip"
 	"regexp"
 	"slices"
 	"time"
@@ -36,6 +37,7 @@ import (
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/envoy"
 	"github.com/meshd/meshd/proxy/l7"
 )
@@ -53,7 +55,46 @@ const (
 	earlyBytes = 64 << 10
 )
 
-// meshListener adds a listener with one filter chain per port and accepted protocol (HTTP or TCP). SNI and ALPN select the chain; the
+// entrance is a port as one kind of caller reaches it. Each entrance has its own filter chains and connections to the application.
+type entrance struct {
+	proxy.Inbound
+	ingress bool // the callers are ingress gateways
+}
+
+// entrancesOf returns a port's entrances. Gateways have their own if the application sees other callers as localhost. That doesn't
+// depend on the port's settings, because the gateways' open connections would stay on the wrong chain after a change.
+func entrancesOf(in proxy.Inbound) []entrance {
+	if app, _ := netip.ParseAddrPort(in.Local); dial.IsLocalhost(app.Addr()) {
+		return []entrance{{Inbound: in}, {Inbound: in, ingress: true}}
+	}
+
+	return []entrance{{Inbound: in}}
+}
+
+// name returns the name of the entrance's resources for HTTP or TCP.
+func (e entrance) name(protocol string) string {
+	if e.ingress {
+		return "ingress/" + protocol + "/" + e.ServerName
+	}
+
+	return "in/" + protocol + "/" + e.ServerName
+}
+
+// selectors returns the offered ALPN protocols that select the entrance's chain for the protocols in alpn.
+func (e entrance) selectors(alpn []string) []string {
+	if !e.ingress {
+		return alpn
+	}
+
+	selectors := make([]string, len(alpn))
+	for i, protocol := range alpn {
+		selectors[i] = ingressSelector + protocol
+	}
+
+	return selectors
+}
+
+// meshListener adds a listener with one filter chain per entrance and accepted protocol (HTTP or TCP). SNI and ALPN select the chain; the
 // handshake fails if none matches.
 func (t *translator) meshListener(l proxy.Listener) {
 	out := t.listener(meshPort, l)
@@ -72,9 +113,11 @@ func (t *translator) meshListener(l proxy.Listener) {
 			t.check(err)
 		}
 		asked := callouts{spec.Admission.For(in.Port).ExtAuthz, spec.Traffic[in.Port].RateLimitService}
-		out.FilterChains = append(out.FilterChains, t.requestChain(in, t.accessOf(policy, in.Port, true), spec.Traffic[in.Port], asked))
-		if w := wireOf(in.Protocol); (w == wireAuto || w == wireTCP) && asked.authorizer == nil {
-			out.FilterChains = append(out.FilterChains, t.sessionChain(in, t.accessOf(policy, in.Port, false)))
+		for _, port := range entrancesOf(in) {
+			out.FilterChains = append(out.FilterChains, t.requestChain(port, t.accessOf(policy, in.Port, true), spec.Traffic[in.Port], asked))
+			if w := wireOf(in.Protocol); (w == wireAuto || w == wireTCP) && asked.authorizer == nil {
+				out.FilterChains = append(out.FilterChains, t.sessionChain(port, t.accessOf(policy, in.Port, false)))
+			}
 		}
 	}
 	if len(out.GetFilterChains()) > 0 {
@@ -95,7 +138,7 @@ func (t *translator) listener(name string, l proxy.Listener) *listenerpb.Listene
 	return out
 }
 
-func (t *translator) chain(name string, in proxy.Inbound, a access, alpn []string, filters ...*listenerpb.Filter) *listenerpb.FilterChain {
+func (t *translator) chain(name string, in entrance, a access, alpn []string, filters ...*listenerpb.Filter) *listenerpb.FilterChain {
 	t.out.access[name] = a
 	if len(t.plan.Bundle.Revoked()) > 0 { // Envoy can't reject a key by its hash, so it asks the agent
 		filters = slices.Insert(filters, 0, t.networkFilter("revoked-keys", &authzpb.ExtAuthz{
@@ -108,12 +151,12 @@ func (t *translator) chain(name string, in proxy.Inbound, a access, alpn []strin
 	}
 	return &listenerpb.FilterChain{
 		Name: name, Filters: filters, TransportSocket: t.serverTLS(in.Service, alpn), TransportSocketConnectTimeout: durationpb.New(handshakeTimeout),
-		FilterChainMatch: &listenerpb.FilterChainMatch{ServerNames: []string{in.ServerName}, TransportProtocol: "tls", ApplicationProtocols: alpn},
+		FilterChainMatch: &listenerpb.FilterChainMatch{ServerNames: []string{in.ServerName}, TransportProtocol: "tls", ApplicationProtocols: in.selectors(alpn)},
 	}
 }
 
-func (t *translator) requestChain(in proxy.Inbound, a access, callee traffic.Callee, asked callouts) *listenerpb.FilterChain {
-	name, alpn, w := "in/http/"+in.ServerName, []string{alpnHTTP2, alpnHTTP1}, wireOf(in.Protocol)
+func (t *translator) requestChain(in entrance, a access, callee traffic.Callee, asked callouts) *listenerpb.FilterChain {
+	name, alpn, w := in.name("http"), []string{alpnHTTP2, alpnHTTP1}, wireOf(in.Protocol)
 	switch w {
 	case wireHTTP2:
 		alpn = alpn[:1]
@@ -123,14 +166,14 @@ func (t *translator) requestChain(in proxy.Inbound, a access, callee traffic.Cal
 	}
 	app := t.application(name, in)
 	app.TypedExtensionProtocolOptions = t.protocolOptions(w, nil)
-	t.out.Resources.add(Routes, name, t.delivery(name, in, asked))
+	t.out.Resources.add(Routes, name, t.delivery(name, in.Inbound, asked))
 
 	policy := &hcmpb.HttpFilter{Name: name, ConfigType: &hcmpb.HttpFilter_ConfigDiscovery{ConfigDiscovery: t.discovered(name, &httprbacpb.RBAC{Rules: a.rbac()})}}
 	m := t.manager(name, []*mutationpb.HeaderMutation{
 		removeFields(oneOf(lookalikes("x-forwarded-for")...)),
 		change(setField(fieldPeer, "%DOWNSTREAM_PEER_URI_SAN%")), change(setField(fieldPeerEnd, "%DOWNSTREAM_PEER_CERT_V_END%")),
 	}, t.admission(), policy)
-	m.HttpFilters = append(append(m.HttpFilters, t.calloutFilters(in, asked)...), t.inboundRouter())
+	m.HttpFilters = append(append(m.HttpFilters, t.calloutFilters(in.Inbound, asked)...), t.inboundRouter())
 	m.UpgradeConfigs = upgrades(append([]string{catalog.UpgradeWebSocket}, in.AcceptUpgrades...)...)
 	m.CommonHttpProtocolOptions.MaxConnectionDuration = unlessOff(cmp.Or(callee.MaxConnectionAge, traffic.Defaults().MaxConnectionAge).Std())
 	m.StreamErrorOnInvalidHttpMessage = wrapperspb.Bool(true) // a connection carries requests from many clients
@@ -216,8 +259,8 @@ func (t *translator) delivery(name string, in proxy.Inbound, asked callouts) *ro
 
 // sessionChain authorizes a connection at the end of the handshake by selecting its cluster. Envoy's RBAC filter would wait for the caller's
 // first byte, and forward the application's data in the meantime.
-func (t *translator) sessionChain(in proxy.Inbound, a access) *listenerpb.FilterChain {
-	name := "in/tcp/" + in.ServerName
+func (t *translator) sessionChain(in entrance, a access) *listenerpb.FilterChain {
+	name := in.name("tcp")
 	app := t.application(name, in)
 	if in.ProxyProtocol {
 		app.TransportSocket = t.transport("upstream_proxy_protocol", &proxyprotopb.ProxyProtocolUpstreamTransport{
@@ -247,7 +290,7 @@ func (t *translator) sessionChain(in proxy.Inbound, a access) *listenerpb.Filter
 }
 
 // application adds the cluster for a local port. Limits are enforced on the caller's side.
-func (t *translator) application(name string, in proxy.Inbound) *clusterpb.Cluster {
+func (t *translator) application(name string, in entrance) *clusterpb.Cluster {
 	all := count(math.MaxInt32)
 	c := &clusterpb.Cluster{
 		Name: name, ConnectTimeout: durationpb.New(time.Second),
@@ -255,6 +298,12 @@ func (t *translator) application(name string, in proxy.Inbound) *clusterpb.Clust
 			LbEndpoints: []*endpointpb.LbEndpoint{{HostIdentifier: &endpointpb.LbEndpoint_Endpoint{Endpoint: &endpointpb.Endpoint{Address: t.address(in.Local)}}}},
 		}}},
 		CircuitBreakers: &clusterpb.CircuitBreakers{Thresholds: []*clusterpb.CircuitBreakers_Thresholds{{MaxConnections: all, MaxPendingRequests: all, MaxRequests: all}}},
+	}
+	if in.ingress && !in.IngressFromLocalhost && !in.ProxyProtocol {
+		app, _ := netip.ParseAddrPort(in.Local) // Reduce has removed the ports with a hostname
+		if source := dial.RemoteSource(app.Addr(), t.in.Addresses); source.IsValid() {
+			c.UpstreamBindConfig = &corepb.BindConfig{SourceAddress: t.address(netip.AddrPortFrom(source, 0).String()).GetSocketAddress()}
+		}
 	}
 	t.out.Resources.add(Clusters, name, c)
 	return c

@@ -122,7 +122,7 @@ func (r *rig) startAgent() {
 	l, done := check.Must(net.Listen("unix", r.socket)), make(chan struct{})
 	go func() {
 		defer close(done)
-		if err := xds.Serve(ctx, l, r.feed, log); err != nil {
+		if err := xds.Serve(ctx, l, r.feed, func() string { return "" }, log); err != nil {
 			r.t.Error(err)
 		}
 	}()
@@ -177,7 +177,7 @@ type caller struct {
 	in *bufio.Reader
 }
 
-func (r *rig) dial(cert *tls.Certificate, port, alpn string) caller {
+func (r *rig) dial(cert *tls.Certificate, port string, alpn ...string) caller {
 	r.t.Helper()
 	var raw net.Conn
 	check.Eventually(r.t, "the mesh port is open", func() bool {
@@ -189,7 +189,7 @@ func (r *rig) dial(cert *tls.Certificate, port, alpn string) caller {
 	bundle := r.plan.Bundle
 	c := tls.Client(raw, ca.ClientConfig(ca.ClientOptions{
 		Leaf: func() (*tls.Certificate, error) { return cert, nil }, Bundle: func() ca.Bundle { return bundle }, Accept: ca.Expect(service("api")),
-		ServerName: proxy.ServerName(port, "api", "api", "default"), ALPN: []string{alpn},
+		ServerName: proxy.ServerName(port, "api", "api", "default"), ALPN: alpn,
 	}))
 	_ = c.SetDeadline(time.Now().Add(patience))
 	return caller{c, bufio.NewReader(c)}

@@ -9,8 +9,11 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/netip"
 	"net/url"
 	"os"
+	"slices"
+	"time"
 
 	corepb "github.com/envoyproxy/go-control-plane/envoy/config/core/v3"
 	authpb "github.com/envoyproxy/go-control-plane/envoy/service/auth/v3"
@@ -32,11 +35,15 @@ import (
 // maxRequest is large enough for the versions of all resources in a large plan.
 const maxRequest = 16 << 20
 
+// addressPoll is how often a session checks whether the host's addresses have changed.
+const addressPoll = 10 * time.Second
+
 // Serve delivers a feed's plans and keys to the Envoys that connect to l, a Unix socket, and reports their responses to the feed. It admits
-// the same users as the feed. It blocks until ctx is done and then returns nil; Envoy keeps its last configuration.
-func Serve(ctx context.Context, l net.Listener, from *feed.Server, log *slog.Logger) error {
+// the same users as the feed. It blocks until ctx is done and then returns nil; Envoy keeps its last configuration. meshAddress returns the
+// host's current mesh address as host:port.
+func Serve(ctx context.Context, l net.Listener, from *feed.Server, meshAddress func() string, log *slog.Logger) error {
 	_, err := os.Stat("/proc/net/if_inet6")
-	s := &server{feed: from, log: log, ipv4Only: err != nil}
+	s := &server{feed: from, log: log, ipv4Only: err != nil, meshAddress: meshAddress}
 	rpc := grpc.NewServer(grpc.Creds(users{insecure.NewCredentials(), s}), grpc.MaxRecvMsgSize(maxRequest), grpc.WaitForHandlers(true))
 	discoverypb.RegisterAggregatedDiscoveryServiceServer(rpc, s)
 	authpb.RegisterAuthorizationServer(rpc, s)
@@ -55,6 +62,32 @@ type server struct {
 	feed     *feed.Server
 	log      *slog.Logger
 	ipv4Only bool
+
+	meshAddress func() string
+}
+
+// addresses returns the value of Input.Addresses. The mesh address is omitted unless an interface has it, as behind NAT.
+func (s *server) addresses() ([]netip.Addr, error) {
+	found, err := net.InterfaceAddrs()
+	if err != nil {
+		return nil, fmt.Errorf("list this host's addresses: %w", err)
+	}
+
+	mesh, _ := netip.ParseAddrPort(s.meshAddress()) // a hostname matches nothing
+
+	var addresses []netip.Addr
+
+	for _, one := range found {
+		switch prefix, err := netip.ParsePrefix(one.String()); {
+		case err != nil:
+		case prefix.Addr() == mesh.Addr():
+			addresses = slices.Insert(addresses, 0, prefix.Addr())
+		default:
+			addresses = append(addresses, prefix.Addr())
+		}
+	}
+
+	return addresses, nil
 }
 
 // users authenticates clients by their socket credentials instead of a handshake.

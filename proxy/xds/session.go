@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
@@ -42,6 +43,8 @@ type session struct {
 	refused  string    // why the target isn't applied: a rejection by Envoy or a translation error
 	retry    time.Time // when to offer it again
 	logged   string
+
+	addresses []netip.Addr // those that the target was translated with
 }
 
 // A watch tracks Envoy's subscription to one resource type, and the versions that it holds.
@@ -62,6 +65,9 @@ func newSession(s *server, guest *feed.Guest, log *slog.Logger, send func(*disco
 }
 
 func (s *session) run(ctx context.Context, first *discoverypb.DeltaDiscoveryRequest, requests <-chan *discoverypb.DeltaDiscoveryRequest) error {
+	poll := time.NewTicker(addressPoll)
+	defer poll.Stop()
+
 	s.take(ctx, first)
 	for {
 		changed := s.server.feed.Changed()
@@ -80,6 +86,11 @@ func (s *session) run(ctx context.Context, first *discoverypb.DeltaDiscoveryRequ
 			s.take(ctx, r)
 		case <-changed:
 		case <-due:
+		case <-poll.C:
+			// Envoy connects from one of the host's addresses, which fails once the host has lost it.
+			if addresses, err := s.server.addresses(); err == nil && !slices.Equal(addresses, s.addresses) {
+				s.until = time.Now()
+			}
 		}
 	}
 }
@@ -172,10 +183,15 @@ func (s *session) step() error {
 
 // updateTarget translates the current delivery and makes it the target.
 func (s *session) updateTarget() error {
-	out, err := Translate(Input{Plan: s.delivery.Plan, Leaves: s.delivery.Leaves, Now: time.Now(), IPv4Only: s.server.ipv4Only})
+	addresses, err := s.server.addresses()
 	if err != nil {
 		return err
 	}
+	out, err := Translate(Input{Plan: s.delivery.Plan, Leaves: s.delivery.Leaves, Now: time.Now(), IPv4Only: s.server.ipv4Only, Addresses: addresses})
+	if err != nil {
+		return err
+	}
+	s.addresses = addresses
 	s.until, s.access, s.mesh = out.Until, out.access, out.Resources[Listeners][meshPort]
 	s.target = map[Type]map[string]*discoverypb.Resource{}
 	for t, all := range out.Resources {

@@ -19,6 +19,9 @@ const (
 	alpnTCP   = "mesh-tcp"
 )
 
+// ingressSelector is the prefix of the ALPN protocol that an ingress gateway offers first. It selects a filter chain, and is never negotiated.
+const ingressSelector = "mesh-ingress/"
+
 // certificateProvider is the name of the certificate provider in a gRPC client's bootstrap.
 const certificateProvider = "meshd"
 

@@ -54,6 +54,8 @@ type Input struct {
 	Now time.Time
 	// IPv4Only indicates that the host has no IPv6, so wildcard listeners must not use it.
 	IPv4Only bool
+	// Addresses are the host's IP addresses, starting with its mesh address. Calls from ingress gateways reach applications from one of them.
+	Addresses []netip.Addr
 }
 
 // Translation is a plan converted to Envoy resources.

@@ -74,6 +74,9 @@ type App struct {
 	outside  *outside // nil for an application of this host
 	// connect, if not nil, is called instead of dialing Local.
 	connect func(context.Context) (*net.TCPConn, error)
+
+	ingress *ingressApps   // nil unless connections to Local may come from localhost
+	source  *ingressSource // nil unless this is a result of ForIngress
 }
 
 // namedAge is how long connections to a host name are reused. Otherwise, under steady traffic, they would never close and never
@@ -99,6 +102,8 @@ func (a *App) Renew(now time.Time) {
 		a.Callers.sweep(now)
 	}
 
+	a.ingress.each(func(app *App) { app.Renew(now) })
+
 	if a.newPools != nil && now.Sub(a.renewed) >= namedAge {
 		a.renewed = now
 		a.pools.Swap(a.newPools()).Retire()
@@ -111,6 +116,7 @@ func (a *App) Retire() {
 		a.Callers.retire()
 	}
 
+	a.ingress.retire()
 	a.Pools().Retire()
 	if a.Relay != nil {
 		a.Relay.retire()
@@ -120,9 +126,10 @@ func (a *App) Retire() {
 // Pools returns the current pools.
 func (a *App) Pools() *httppool.Pools { return a.pools.Load() }
 
-// EachPool calls visit for Pools, and for the pools in Callers.
+// EachPool calls visit for Pools, for the pools in Callers, and for those of ForIngress.
 func (a *App) EachPool(visit func(*httppool.Pools)) {
 	visit(a.Pools())
+	a.ingress.each(func(app *App) { visit(app.Pools()) })
 	if a.Callers != nil {
 		a.Callers.each(visit)
 	}
@@ -156,13 +163,23 @@ func (d *Dialer) NewApp(in proxy.Inbound, key Key, seeds [2]string, cfg http2.Po
 		app.connect = func(ctx context.Context) (*net.TCPConn, error) { return d.dialEither(ctx, in.Local, key.fallback) }
 	}
 
-	_, _, named := dial.SplitHost(in.Local)
+	host, _, named := dial.SplitHost(in.Local)
 	cfg.ConnectTimeout = d.TCP.Timeout + d.Slack
 	if named || in.Outside != nil && in.Outside.TLS != nil {
 		cfg.ConnectTimeout = max(d.TCP.Timeout, dial.HostTimeout)
 	}
 
 	d.initPools(app, named, cfg, in.Protocol)
+
+	if address, _ := netip.ParseAddr(host); named || dial.IsLocalhost(address) {
+		app.ingress = &ingressApps{byLink: map[netip.Addr]*App{}, build: func(link netip.Addr) *App {
+			variant := &App{Local: app.Local, Seeds: seeds, outside: app.outside, source: &ingressSource{link: link}}
+			d.initPools(variant, named, cfg, in.Protocol)
+
+			return variant
+		}}
+	}
+
 	if key.staged.Address.IsValid() {
 		app.Callers = d.newCallerPools(key.staged, cfg, in.Protocol)
 		if in.Dialed != nil {
@@ -179,7 +196,11 @@ func (d *Dialer) Dial(ctx context.Context, app *App, v httppool.Version, greetin
 	if err := d.resolve(ctx, app); err != nil {
 		return nil, err
 	}
-	tc, err := d.connect(ctx, app)
+	connect := d.connect
+	if app.source != nil {
+		connect = d.connectForIngress
+	}
+	tc, err := connect(ctx, app)
 	if err != nil {
 		return nil, err // not a nil *net.TCPConn
 	}

@@ -28,7 +28,7 @@ type dialedPort struct {
 // source chooses both addresses for a call. It reports false if the call goes to the port's defined loopback address.
 func (p *dialedPort) source(from Origin, designated bool) (Source, bool) {
 	caller := from.TrustedAddress(designated)
-	sameHost := caller == from.Remote && (caller.IsLoopback() && !from.Relayed.IsValid() || p.host.has(caller, false))
+	sameHost := caller == from.Remote && (caller.IsLoopback() && !from.ViaIngress() || p.host.has(caller, false))
 
 	destination := p.destination(from, caller, sameHost)
 	selector, hasRules := p.Selectors[destination]

@@ -40,6 +40,19 @@ type Origin struct {
 	Dialed netip.AddrPort
 }
 
+// ViaIngress reports whether the call is from a client of an ingress gateway. The claim needs no proof, because it can only reduce trust.
+func (o Origin) ViaIngress() bool { return o.Relayed.IsValid() }
+
+// ShownAddress is TrustedAddress, except that a gateway's client gets a placeholder instead of a loopback address.
+func (o Origin) ShownAddress(designated bool) netip.Addr {
+	address := o.TrustedAddress(designated)
+	if o.ViaIngress() && address.IsLoopback() {
+		return placeholderFor(address)
+	}
+
+	return address
+}
+
 // TrustedAddress returns the caller's address. designated is set if the caller may relay its clients' addresses.
 func (o Origin) TrustedAddress(designated bool) netip.Addr {
 	switch {
@@ -63,6 +76,9 @@ type Source struct {
 	// Swapped is set if the connection needs the kernel's rules.
 	Swapped bool
 }
+
+// IsLoopback reports whether the application sees a loopback address.
+func (s Source) IsLoopback() bool { return s.shown.IsLoopback() }
 
 // entrance returns the address that the kernel's rules translate into the application's.
 func (s Source) entrance() netip.AddrPort {
@@ -120,7 +136,7 @@ func (p stagedPort) Source(from Origin, designated bool) Source {
 	}
 
 	// A gateway's clients aren't local, even if the gateway is.
-	isLocalhost := caller.IsLoopback() && !from.Relayed.IsValid()
+	isLocalhost := caller.IsLoopback() && !from.ViaIngress()
 	usable := shown.IsValid() && shown.Is4() == app.Is4() && (isLocalhost || !shown.IsLoopback())
 	if !usable {
 		shown = p.placeholder()
@@ -164,7 +180,7 @@ var errNotLoopback = errors.New("preserve_caller_address requires an application
 // DialAs connects to an application so that it sees the caller's address. It never falls back to the proxy's address, because
 // applications often trust localhost.
 func (d *Dialer) DialAs(ctx context.Context, from Origin, in *proxy.Inbound) (net.Conn, error) {
-	caller := from.Remote
+	caller := from.ShownAddress(false)
 	app, _ := netip.ParseAddrPort(in.Local) // a hostname gives the zero value
 	app = netip.AddrPortFrom(app.Addr().Unmap().WithZone(""), app.Port())
 	switch {

@@ -239,6 +239,10 @@ func (e *Endpoint) secure(ctx context.Context, d *Conn, alpn string, seat *multi
 		offered = slices.Insert(offered, 0, multiplexedProtocol(alpn))
 	}
 
+	if e.Ingress {
+		offered = slices.Insert(offered, 0, ingressSelector(alpn))
+	}
+
 	opened := time.Now() // without frames, the handshake opens the session
 
 	negotiated, err := e.handshake(ctx, d, offered)

@@ -36,6 +36,8 @@ type Target struct {
 	DefaultTimeout bool
 	// Relayed is set if the instance can be reached only through mesh gateways.
 	Relayed bool
+	// Ingress is set if Source is an ingress gateway.
+	Ingress bool
 
 	// Multiplexing requires Bulk and InFlight; see multiplex.GroupConfig.
 	Multiplexing Multiplexing

@@ -88,6 +88,16 @@ func multiplexedProtocol(alpn string) string {
 	return Multiplexed
 }
 
+// ingressSelector returns what an ingress gateway offers first in order to get alpn. It is never negotiated. Envoy reads no frames, and
+// chooses its filter chain by the first offer that it knows, so this is how it recognizes a gateway.
+func ingressSelector(alpn string) string {
+	if IsSession(alpn) {
+		alpn = TCP
+	}
+
+	return "mesh-ingress/" + alpn
+}
+
 // offeredProtocols returns what a caller offers in order to get alpn on a dedicated link, in order of preference.
 func offeredProtocols(alpn string) []string {
 	switch alpn {

@@ -93,7 +93,7 @@ func TestAdoptedServicesSeeTheirCallers(t *testing.T) {
 		})
 	}
 
-	expect("without a stage", "127.0.0.1", "127.0.0.1", "Active")
+	expect("without a stage", "127.0.0.1", hostIP, "403")
 	if status := host.Meshctl("check", "--local"); !strings.Contains(status, "reach site from localhost") {
 		t.Errorf("no warning about the service that listens on the network:\n%s", status)
 	}
