@@ -10,10 +10,11 @@ func ExpectsBody(method []byte) bool {
 	}
 }
 
-// Repeatable reports whether method is idempotent (RFC 9110 section 9.2.2).
+// Repeatable reports whether a request with this method can be sent again although it may have been processed. RFC 9110 calls PUT
+// and DELETE idempotent too, but many applications' handlers aren't, so repeating those takes a retry policy.
 func Repeatable(method []byte) bool {
 	switch string(method) {
-	case "GET", "HEAD", "OPTIONS", "PUT", "DELETE", "TRACE":
+	case "GET", "HEAD", "OPTIONS":
 		return true
 	default:
 		return false

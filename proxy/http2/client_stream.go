@@ -476,7 +476,7 @@ func (x *clientStream) streamEnded(err *l7.Error, complete bool) {
 	wake(w)
 }
 
-// mayRetry reports whether the request can be retried. It can if the remote side did not process it, or if it is idempotent
+// mayRetry reports whether the request can be retried. It can if the remote side did not process it, or if it is http1.Repeatable
 // and a previously working connection broke before the first response byte. Both locks must be held.
 func (x *clientStream) mayRetry(err *l7.Error) bool {
 	if x.ex == nil || x.closed || x.hasHead || x.interimCount > 0 || x.attempts+1 >= maxAttempts || x.body.incomplete {

@@ -359,7 +359,7 @@ func (r *clientRequest) appendHead(out []byte) []byte {
 }
 
 // safeToRetry reports whether this is the one case in which a retry is safe: a reused connection closed
-// before the first response byte, and the request is idempotent and has no body.
+// before the first response byte, and the request is repeatable.
 func (r *clientRequest) safeToRetry(err error) bool { return r.closedOnReuse(err) && r.repeatable() }
 
 // closedOnReuse reports whether err means that the server closed a reused connection before the first response byte.

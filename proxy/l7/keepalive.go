@@ -30,7 +30,7 @@ func (r *clientRequest) popIdle() *sock.DeadlineConn {
 	return nil
 }
 
-// repeatable reports whether the request is idempotent and has no body.
+// repeatable reports whether the request is a GET, HEAD or OPTIONS without a body.
 func (r *clientRequest) repeatable() bool {
 	// An upgrade's Body is the data after the switch, none of which has been read yet.
 	noBody := r.ex.Body == nil || r.ex.Upgrade != "" && len(r.ex.UpgradeBody) == 0

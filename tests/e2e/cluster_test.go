@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -108,6 +109,7 @@ type member struct {
 	cluster      *cluster
 	agentConfig  string
 	agent, proxy *meshtest.Process
+	dropped      atomic.Int32 // requests that an application of member.side processed without responding
 }
 
 // join makes a host, gives it a token for the services and starts its daemons.

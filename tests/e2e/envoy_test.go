@@ -78,6 +78,10 @@ func (m *member) side(instance string, port int, healthy *health.Server) (blocks
 			m.T.Cleanup(srv.Stop)
 		default:
 			srv := &http.Server{Protocols: &http.Protocols{}, Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if r.URL.Path == "/drop" {
+					m.dropped.Add(1)
+					panic(http.ErrAbortHandler)
+				}
 				_, _ = fmt.Fprintln(w, instance, r.Proto, r.RequestURI, r.Header["Mesh-Source"], r.Header["Mesh-Mirror"], r.Header["X-Step"])
 			})}
 			srv.Protocols.SetHTTP1(true)
@@ -152,6 +156,13 @@ func (p *sides) carries(t *testing.T, from *member, source, destination string) 
 	for flag, want := range map[string]string{"--http1.1": "HTTP/1.1", "--http2-prior-knowledge": "HTTP/2.0"} {
 		if code, _, body := from.curl(flag, "http://127.0.0.1:9183/"); !strings.Contains(body, want+" / [default/"+source+"]") {
 			t.Errorf("an auto port with %s: %s %s", flag, code, body)
+		}
+	}
+	for _, method := range []string{http.MethodPut, http.MethodDelete} {
+		from.answers("200", "http://127.0.0.1:9180/") // leaves connections to reuse
+		code, _, _ := from.curl("-X", method, "http://127.0.0.1:9180/drop")
+		if runs := p.left.dropped.Swap(0) + p.right.dropped.Swap(0); code != "502" || runs != 1 {
+			t.Errorf("a dropped %s got %s after %d runs, want 502 after one", method, code, runs)
 		}
 	}
 	p.applyText(fmt.Sprintf(`route %q { rules = [{ match = { path = "/a" } }] }`, destination), "--wait")
