@@ -9,7 +9,6 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/internal/link"
 )
@@ -24,13 +23,8 @@ const consulDrainDelay = time.Second
 // consulRoute is a service's local instances under one proxy.Inbound.ConsulName.
 type consulRoute struct {
 	service spiffe.ID
-	leaf    *ca.ConsulLeaf // nil if there is none
-	ports   []consulPort   // never empty
-}
-
-type consulPort struct {
-	*inboundRoute
-	declaredTCP bool // inboundRoute.Protocol doesn't distinguish tcp from auto
+	leaf    *ca.ConsulLeaf  // nil if there is none
+	ports   []*inboundRoute // never empty
 }
 
 // consulCaller is the state of a connection that used a consulRoute.
@@ -61,7 +55,7 @@ func compileConsulRoutes(s *snapshot) map[string]*consulRoute {
 			ambiguous = append(ambiguous, in.ConsulName)
 		}
 
-		route.ports = append(route.ports, consulPort{s.inbounds[in.ServerName], in.Protocol == catalog.ProtocolTCP})
+		route.ports = append(route.ports, s.inbounds[in.ServerName])
 	}
 
 	for _, name := range ambiguous {
@@ -100,7 +94,7 @@ func (r *consulRoute) certificate(*tls.ClientHelloInfo) (*tls.Certificate, error
 
 // protocols returns the ALPN protocols in order of preference. Traefik always offers h2, whatever the application supports.
 func (r *consulRoute) protocols() []string {
-	if slices.ContainsFunc(r.ports, func(port consulPort) bool { return port.appVersion(v1) == v1 }) {
+	if slices.ContainsFunc(r.ports, func(port *inboundRoute) bool { return port.appVersion(v1) == v1 }) {
 		return []string{link.HTTP1, link.HTTP2}
 	}
 
@@ -135,11 +129,11 @@ func resolveConsulName(cs *tls.ConnectionState, begun, current *snapshot) *consu
 
 // defaultProtocol returns the protocol of a client without ALPN, which is either a TCP router or an HTTP upgrade such as WebSocket.
 // Only a port that is declared as TCP, and that has no HTTP rules for the caller, gets bytes that the proxy hasn't parsed.
-func (p consulPort) defaultProtocol(source spiffe.ID) string {
-	decision := p.policy.Decide(intentions.Request{Source: source, Destination: p.destination, Port: p.Port, Now: time.Now()})
-	refusal, _ := p.refusesSession()
+func (in *inboundRoute) defaultProtocol(source spiffe.ID) string {
+	decision := in.policy.Decide(intentions.Request{Source: source, Destination: in.destination, Port: in.Port, Now: time.Now()})
+	refusal, _ := in.refusesSession()
 
-	if p.declaredTCP && decision.Reason != intentions.ReasonNotHTTP && refusal == "" {
+	if in.declaredTCP && decision.Reason != intentions.ReasonNotHTTP && refusal == "" {
 		return link.TCP
 	}
 
@@ -154,7 +148,7 @@ func reviewConsulCaller(c *connection, s *snapshot) {
 	}
 
 	route := s.consulRoute(c.consul.name)
-	if route != nil && slices.ContainsFunc(route.ports, func(port consulPort) bool { return port.ServerName == c.name }) {
+	if route != nil && slices.ContainsFunc(route.ports, func(port *inboundRoute) bool { return port.ServerName == c.name }) {
 		return
 	}
 

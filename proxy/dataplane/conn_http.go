@@ -17,6 +17,7 @@ type httpState struct {
 	caller     callerAddress // of HTTP from the mesh; made for the first request
 	callerOnce sync.Once     // a request with admission checks reaches this on its own goroutine
 	tunneled   bool          // inbound: a TCP session that is served as HTTP; set before http
+	detected   bool          // tunneled by a sessionInspector, after it started as TCP
 
 	// reviewState.mu guards the remaining fields.
 	shared      bool // HTTP/2: many requests run at a time, and each can be cut alone
@@ -136,8 +137,8 @@ func (p *Plane) newHTTPConn(c *connection, v httpVersion, nc net.Conn, info l7.C
 	if c.tunneled {
 		servers = &s.tunneled
 	}
-	if c.consul != nil {
-		servers = &s.consul
+	if c.consul != nil || c.detected {
+		servers = &s.direct
 	}
 	if c.ingress != nil {
 		servers = &c.ingress.servers

@@ -115,7 +115,7 @@ func (p *Plane) serveKeptSessions(ctx context.Context, l *inboundLink, session *
 		if open.Ticket != 0 {
 			reservationHandler{p}.serve(ctx, c, begun, open.Ticket)
 			done()
-		} else if p.serveInbound(ctx, c, begun, l.socket, alpn, done); c.tunneled {
+		} else if p.serveInbound(ctx, c, begun, l.socket, alpn, done); c.movableSession == nil && c.tunneled {
 			return // an HTTP server has taken over the session, and its link
 		}
 		if c.movableSession != nil && c.movableSession.Moved() {
@@ -146,7 +146,13 @@ func (p *Plane) resumeKeptLink(ctx context.Context, l *inboundLink, c *connectio
 func (c *connection) releaseKept(session *meshlink.Session) bool {
 	c.hold(0, nil) // a review that still has c must not reset the next session
 
-	return session.Release(link.DoneTimeout)
+	ready := session.Release(link.DoneTimeout)
+	if ready && c.detected { // an HTTP server has had the link, and may not be done with it
+		c.stream.Auth().Frames.Close()
+		return false
+	}
+
+	return ready
 }
 
 // nextSession waits for the caller to reuse an idle link, and returns a nil session if the link must be closed instead. Closing it

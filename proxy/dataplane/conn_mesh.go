@@ -115,11 +115,7 @@ func (p *Plane) serveInbound(ctx context.Context, c *connection, begun *snapshot
 		if c.tunneled = link.IsSession(alpn); c.tunneled {
 			client, v = acceptTunneled(conn, alpn, v)
 		}
-		p.goServeHTTP(ctx, c, v, client, l7.ConnInfo{
-			OpaquePaths: true,
-			Public:      c.consul != nil, // Traefik passes errors on to its clients
-			Source:      c.source, ForwardedClientCert: l7.ForwardedClientCert(in.Service, c.source), Scheme: "http", Authority: in.Local, User: c,
-		}, leave)
+		p.goServeHTTP(ctx, c, v, client, c.inboundInfo(in), leave)
 		return
 	case c.permit.Refused() != nil:
 		c.refuseSession(ctx, alpn, c.permit.Refused())
@@ -132,6 +128,15 @@ func (p *Plane) serveInbound(ctx context.Context, c *connection, begun *snapshot
 		p.serveSession(ctx, c, in, nc, conn, alpn)
 	}
 	c.afterSession(leave)
+}
+
+// inboundInfo describes an inbound connection to its HTTP server.
+func (c *connection) inboundInfo(in *inboundRoute) l7.ConnInfo {
+	return l7.ConnInfo{
+		OpaquePaths: true,
+		Public:      c.consul != nil || c.detected, // Traefik and a gateway's TCP listeners pass errors on to their clients
+		Source:      c.source, ForwardedClientCert: l7.ForwardedClientCert(in.Service, c.source), Scheme: "http", Authority: in.Local, User: c,
+	}
 }
 
 // serveSession proxies an admitted TCP session to the application. conn is TLS over nc.
@@ -181,7 +186,11 @@ func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRout
 		owner.filter(&s.Up, conn, &filtered.FromCaller)
 		owner.filter(&s.Down, server, &filtered.FromService)
 	}
-	owner.run(p, s)
+	if in.declaredTCP || in.Outside != nil { // these applications can't rely on identity headers
+		owner.run(p, s)
+		return
+	}
+	p.runInspected(ctx, c, in, s, filtered == nil)
 }
 
 // completeHandshake lets the application accept a tentative session once its client has connected. If the client never does, as in a
@@ -273,7 +282,7 @@ func (p *Plane) admit(ctx context.Context, c *connection, begun *snapshot, alpn 
 		c.mu.Lock()
 		c.admitted, c.isHTTP, c.inbound, c.passed = true, v != 0, in, in.admission
 		if c.isHTTP {
-			c.maxAge = jitter(cmp.Or(in.traffic.MaxConnectionAge, traffic.Defaults().MaxConnectionAge).Std())
+			c.maxAge = in.httpMaxAge()
 		}
 		c.mu.Unlock()
 		if s == p.plan.current() {
@@ -281,6 +290,11 @@ func (p *Plane) admit(ctx context.Context, c *connection, begun *snapshot, alpn 
 			return in, v, ""
 		}
 	}
+}
+
+// httpMaxAge returns the age at which to retire a new HTTP connection.
+func (in *inboundRoute) httpMaxAge() time.Duration {
+	return jitter(cmp.Or(in.traffic.MaxConnectionAge, traffic.Defaults().MaxConnectionAge).Std())
 }
 
 // serveRelay serves one connection to the port of a mesh gateway.

@@ -74,8 +74,11 @@ func (c sessionOwner) start(s *splice.Session) {
 
 // end closes both sides, and records that.
 func (c sessionOwner) end(s *splice.Session) {
-	broken := s.Close()
+	c.recordEnd(s.Close())
+}
 
+// recordEnd records that the session has stopped forwarding.
+func (c sessionOwner) recordEnd(broken bool) {
 	c.mu.Lock()
 	reason := c.reason
 	c.mu.Unlock()

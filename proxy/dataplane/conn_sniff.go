@@ -21,7 +21,7 @@ const (
 	// clients that send first have done so by then, which avoids a wasted connection.
 	headStart = 10 * time.Millisecond
 	// sniffTimeout limits the wait for the rest of an HTTP-like prefix, for a silent client on a port where others used HTTP,
-	// and for a client whose upstream is unreachable.
+	// and for a client whose upstream is unreachable. The destination checks such a client's session; see sessionInspector.
 	sniffTimeout = 2 * time.Second
 	// probeInterval is how often a silent client on an HTTP port makes the proxy recheck the port's protocol.
 	probeInterval = 10 * time.Second
@@ -377,14 +377,17 @@ func (s *sniffedConn) openServer(ctx context.Context) {
 	s.conn.hold(1, server)
 	s.session = splice.New(sessionOwner{s.conn}, &s.conn.usage, &s.plane.pipes, s.client, server)
 	s.done = done
-	s.session.Down.First = func(n int, err error) bool {
+	s.session.Down.Inspect = func(data []byte, err error) splice.Verdict {
 		var is outcome
-		if n > 0 || splice.Ended(err) {
+		if len(data) > 0 || splice.Ended(err) {
 			is = s.settle(serverFirst)
 		} else { // It was cut, perhaps by a policy that wants HTTP. That says nothing about what the client will speak.
 			is = s.settleLate(ctx, serverFirst)
 		}
-		return is != speaksHTTP && is != isLeaving
+		if is == speaksHTTP || is == isLeaving {
+			return splice.Stop
+		}
+		return splice.Accept
 	}
 	close(s.ready)
 	s.session.Down.Run()

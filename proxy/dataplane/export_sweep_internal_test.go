@@ -52,3 +52,12 @@ func NodeIndex(p *Plane) any {
 
 	return nil
 }
+
+// SessionBytes returns how much the clients of the open TCP sessions have sent.
+func SessionBytes(p *Plane) (sent int64) {
+	for _, c := range p.conns.live.All() {
+		sent += c.usage.Sent.Load()
+	}
+
+	return sent
+}

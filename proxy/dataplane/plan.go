@@ -35,7 +35,7 @@ type snapshot struct {
 	outbound       servers   // of new connections
 	inbound        servers
 	tunneled       servers // see tunneledHandler
-	consul         servers // see consulCaller
+	direct         servers // for clients that aren't proxies; see consulCaller and sessionInspector
 	ingress        ingressPlan
 	egressHosts    *appdial.Hosts
 	leaves         map[spiffe.ID]*ca.Leaf
@@ -84,6 +84,7 @@ type inboundRoute struct {
 	egressHosts *appdial.Hosts // of egress
 	leaf        *ca.Leaf       // nil if there is none
 	former      formerProtocols
+	declaredTCP bool // Protocol doesn't distinguish tcp from auto
 
 	localhost map[netip.Addr]*appdial.App // replaces app, by the address of the link
 }
@@ -162,7 +163,7 @@ func (p *Plane) newSnapshot(cfg proxy.Config, before *snapshot) *snapshot {
 	s.priorities, s.roleHolders = map[priorityKey]*balance.Priority{}, map[string]map[string][]string{}
 	if before != nil && before.config.Limits == cfg.Limits {
 		s.limits, s.outbound, s.inbound, s.tunneled = before.limits, before.outbound, before.inbound, before.tunneled
-		s.consul, s.appPools = before.consul, before.appPools
+		s.direct, s.appPools = before.direct, before.appPools
 		return s
 	}
 	s.limits = p.limits.with(cfg.Limits)
@@ -172,7 +173,7 @@ func (p *Plane) newSnapshot(cfg proxy.Config, before *snapshot) *snapshot {
 
 	withoutMeshFields := func(v httpVersion) l7.Handler { return tunneledHandler{inboundHandler{p, v}} }
 	s.tunneled = p.newServers(s.limits, flow.Inbound, true, withoutMeshFields)
-	s.consul = p.newServers(s.limits, flow.Inbound, false, withoutMeshFields)
+	s.direct = p.newServers(s.limits, flow.Inbound, false, withoutMeshFields)
 
 	return s
 }
@@ -223,7 +224,8 @@ func (p *Plane) compile(cfg proxy.Config, leaves []*ca.Leaf, before *snapshot, m
 }
 
 func (s *snapshot) compileInbound(before *snapshot, apps *appdial.Dialer, in proxy.Inbound) *inboundRoute {
-	if in.Protocol == catalog.ProtocolTCP {
+	declaredTCP := in.Protocol == catalog.ProtocolTCP
+	if declaredTCP {
 		// The local definition may still say TCP after the service and its callers have switched to HTTP. Then authorize each request.
 		in.Protocol = catalog.ProtocolAuto
 	}
@@ -235,7 +237,7 @@ func (s *snapshot) compileInbound(before *snapshot, apps *appdial.Dialer, in pro
 	return &inboundRoute{
 		Inbound: in, destination: name, policy: s.policies[name].compiled, app: app, leaf: s.leaves[in.Service],
 		traffic: s.policies[name].spec.Traffic[in.Port], former: before.inbounds[in.ServerName].remember(),
-		localhost: s.compileLocalhost(before, apps, in),
+		localhost: s.compileLocalhost(before, apps, in), declaredTCP: declaredTCP,
 	}
 }
 

@@ -36,10 +36,25 @@ type inlineReader interface {
 	ReadOrForward(f multiplex.Forwarder) (int, error)
 }
 
+// A Verdict says what a pump does with the result of a read. See Pump.Inspect.
+type Verdict uint8
+
+// The verdicts.
+const (
+	// Stop ends the pump without forwarding anything more. It neither closes a side nor breaks the session.
+	Stop Verdict = iota
+	// Accept forwards the result, and all later ones without inspection.
+	Accept
+	// Continue forwards the result, and inspects the next one too.
+	Continue
+	// Discard drops the data, and inspects the next result.
+	Discard
+)
+
 // Pump copies one direction of a session.
 type Pump struct {
-	// First, if set before Run, receives the result of the first read and reports whether to forward it.
-	First func(n int, err error) bool
+	// Inspect, if set before Run, receives the result of each read before it is forwarded. It must not retain data.
+	Inspect func(data []byte, err error) Verdict
 
 	session              *Session
 	back                 *Pump // the opposite direction
@@ -76,7 +91,7 @@ func (p *Pump) Filter(src sock.Duplex) {
 }
 
 var (
-	// errNotNeeded means that First reported false.
+	// errNotNeeded means that Inspect returned Stop.
 	errNotNeeded = errors.New("this direction of the connection is no longer needed")
 	// errWriteFailed is wrapped if a pump can't write.
 	errWriteFailed = errors.New("the remote side stopped accepting data")
@@ -121,12 +136,9 @@ func (p *Pump) copy() error {
 		if n == 0 && p.takeInterrupt(err) {
 			return errInterrupted
 		}
-		if first := p.First; first != nil {
-			p.First = nil
-			if !first(n, err) {
-				if n > 0 {
-					p.PutBuffer()
-				}
+		if p.Inspect != nil {
+			var verdict Verdict
+			if n, verdict = p.inspect(n, err); verdict == Stop {
 				return errNotNeeded
 			}
 		}
@@ -138,7 +150,7 @@ func (p *Pump) copy() error {
 				return wrapWriteError(failed)
 			}
 		}
-		if n >= bulkSize && err == nil {
+		if n >= bulkSize && err == nil && p.Inspect == nil {
 			err = p.bulk()
 		}
 		switch {
@@ -151,6 +163,26 @@ func (p *Pump) copy() error {
 			return err
 		}
 	}
+}
+
+// inspect passes the result of a read to Inspect, and returns how many of its bytes to forward.
+func (p *Pump) inspect(n int, err error) (int, Verdict) {
+	var data []byte
+	if n > 0 {
+		data = p.buf.B[:n]
+	}
+
+	verdict := p.Inspect(data, err)
+	if verdict == Accept {
+		p.Inspect = nil
+	}
+
+	if n > 0 && (verdict == Stop || verdict == Discard) {
+		p.PutBuffer()
+		return 0, verdict
+	}
+
+	return n, verdict
 }
 
 // forwardEnd half-closes dst, and records that in the Usage.
@@ -219,7 +251,7 @@ type leftover struct {
 
 // read waits for data from src. Forward may handle any number of messages in the meantime.
 func (p *Pump) read() (int, error) {
-	if p.inline != nil && p.First == nil {
+	if p.inline != nil && p.Inspect == nil {
 		return p.inline.ReadOrForward(p)
 	}
 
