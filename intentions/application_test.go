@@ -114,11 +114,14 @@ func smallPolicies() []smallPolicy {
 	under := func(prefix, p string) bool { return strings.HasPrefix(p, prefix) }
 	return []smallPolicy{
 		{[]intentions.Rule{{Action: a, PathPrefix: "/a/"}}, func(p string) bool { return under("/a/", p) }},
-		{[]intentions.Rule{{Action: d, PathPrefix: "/b"}, {Action: a}}, func(p string) bool { return !under("/b", p) }},
-		{[]intentions.Rule{{Action: d, Path: "/a/b"}, {Action: a}}, func(p string) bool { return p != "/a/b" }},
+		{[]intentions.Rule{{Action: d, PathPrefix: "/b"}, {Action: a}}, func(p string) bool { return !under("/b", strings.ToLower(p)) }},
+		{
+			[]intentions.Rule{{Action: d, Path: "/a/b"}, {Action: a}},
+			func(p string) bool { return !strings.EqualFold(strings.TrimSuffix(p, "/"), "/a/b") },
+		},
 		{
 			[]intentions.Rule{{Action: d, PathPrefix: "/a/b"}, {Action: a, PathPrefix: "/a"}},
-			func(p string) bool { return under("/a", p) && !under("/a/b", p) },
+			func(p string) bool { return under("/a", p) && !under("/a/b", strings.ToLower(p)) },
 		},
 		{
 			[]intentions.Rule{{Action: a, Path: "/a/b"}, {Action: a, PathRegex: "/b/[ab]+"}},
@@ -153,7 +156,7 @@ func checkApplications(t *testing.T, target string) {
 // TestNoApplicationSeesWhatIsDenied goes through paths of what matters.
 func TestNoApplicationSeesWhatIsDenied(t *testing.T) {
 	t.Parallel()
-	tokens := []string{"a", "b", "/", "/", "%2F", "%2f", "..", ".", "%2e", "%2E%2E", ";", "%3B", "/a", "/b", "/..", "/../", "//", "%61", "%62"}
+	tokens := []string{"a", "b", "/", "/", "%2F", "%2f", "..", ".", "%2e", "%2E%2E", ";", "%3B", "/a", "/b", "/..", "/../", "//", "%61", "%62", "B"}
 	random := rand.New(rand.NewPCG(1, 2))
 	for range 2000 {
 		target := "/"

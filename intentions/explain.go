@@ -26,6 +26,8 @@ type RuleResult struct {
 	Matched bool
 	// Why names the first condition that failed; empty for a match.
 	Why string
+	// Note says why a deny rule matched a request that it doesn't spell out, such as "/Admin" for "/admin". It is otherwise empty.
+	Note string
 }
 
 // String returns one line, such as
@@ -46,6 +48,9 @@ func (e Explanation) String() string {
 		return head + verdict
 	case ReasonRule:
 		if n := len(e.Rules); n > 0 {
+			if note := e.Rules[n-1].Note; note != "" {
+				verdict = ": " + note + verdict
+			}
 			return fmt.Sprintf("%s, rule %d of %d %q%s", head, n, total, e.Rules[n-1].Rule, verdict)
 		}
 		return head + verdict
@@ -109,6 +114,9 @@ func (p *Policy) Explain(r Request) Explanation {
 		result := RuleResult{Index: i, Rule: spec, Matched: i == d.Rule, Why: why(spec, failed, r.HTTP)}
 		if failed == condNone && !result.Matched {
 			result.Why = "the token does not match"
+		}
+		if result.Matched {
+			result.Note = lenientMatchNote(spec, r.HTTP)
 		}
 		if x.Rules = append(x.Rules, result); result.Matched {
 			break

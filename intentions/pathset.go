@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"unicode/utf8"
 )
 
 // A PathSet is a set of paths that require an additional check. Like a deny rule, it also matches every path
@@ -37,11 +36,9 @@ func NewPathSet(paths, except []string) (*PathSet, error) {
 		if err != nil {
 			return nil, err
 		}
-		m := pathMatch{kind: matchExact, text: path, loose: loosenFold(path)}
+		m := pathMatch{kind: matchExact, text: path, loose: looseText(path)}
 		if prefix {
 			m.kind = matchPrefix
-		} else {
-			m.loose = strings.TrimSuffix(m.loose, "/")
 		}
 		if i < len(paths) {
 			s.paths = append(s.paths, m)
@@ -50,15 +47,6 @@ func NewPathSet(paths, except []string) (*PathSet, error) {
 		}
 	}
 	return s, nil
-}
-
-// loosenFold returns a path as a lenient, case-insensitive application would interpret it. It uppercases first, because some
-// applications fold "ſ" and "ı" that way.
-func loosenFold(path string) string {
-	if path = LoosePath(path); strings.ContainsFunc(path, func(r rune) bool { return r >= utf8.RuneSelf }) {
-		path = strings.ToUpper(path)
-	}
-	return strings.ToLower(path)
 }
 
 // Has reports whether any interpretation of a path is in the set, ignoring case and a trailing slash. Exceptions get no such
@@ -81,16 +69,8 @@ func (s *PathSet) has(r reading) bool {
 	if len(s.paths) == 0 {
 		return true
 	}
-	loose := loosenFold(r.path)
-	return slices.ContainsFunc(s.paths, func(m pathMatch) bool {
-		if m.matches(r.path) || m.matches(r.literal) {
-			return true
-		}
-		if m.kind == matchExact {
-			return strings.TrimSuffix(loose, "/") == m.loose
-		}
-		return strings.HasPrefix(loose, m.loose) || loose == strings.TrimSuffix(m.loose, "/")
-	})
+	var loose loosePath
+	return slices.ContainsFunc(s.paths, func(m pathMatch) bool { return m.matchesLeniently(r.path, &loose) || m.resembles(r.literal, m.text) })
 }
 
 // OnePath returns the path that all applications agree on, or false if the path is ambiguous. It takes the same arguments as PathSet.Has.

@@ -5,6 +5,7 @@ import (
 	"regexp/syntax"
 	"runtime"
 	"sync"
+	"unicode"
 	"weak"
 
 	"github.com/meshd/meshd/internal/regex"
@@ -46,19 +47,29 @@ func newPattern(parsed *syntax.Regexp, re *regexp.Regexp) *pattern {
 	return p
 }
 
-// patterns maps the text of each pattern in use to a weak pointer to it. An intention for a whole
+// patterns maps the patternKey of each pattern in use to a weak pointer to it. An intention for a whole
 // namespace is part of many policies, and a route of many callers' plans; private copies would multiply
 // its memory and compete for the CPU cache.
 var patterns sync.Map
 
+type patternKey struct {
+	text       string
+	ignoreCase bool // see regex.Expr.IgnoreCase
+}
+
 // compileRegex compiles an RE2 expression that must match an entire string.
-func compileRegex(text string) (*pattern, error) {
-	entry, _ := patterns.Load(text)
+func compileRegex(text string) (*pattern, error) { return compilePattern(patternKey{text: text}) }
+
+func compilePattern(key patternKey) (*pattern, error) {
+	entry, _ := patterns.Load(key)
 	known, _ := entry.(weak.Pointer[pattern])
 	if p := known.Value(); p != nil {
 		return p, nil
 	}
-	parsed, err := regex.Parse(text)
+	parsed, err := regex.Parse(key.text)
+	if err == nil && key.ignoreCase {
+		parsed, err = parsed.IgnoreCase()
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -69,8 +80,8 @@ func compileRegex(text string) (*pattern, error) {
 	p := newPattern(parsed.Tree.Simplify(), re)
 	p.groups = parsed.Tree.MaxCap()
 	known = weak.Make(p)
-	patterns.Store(text, known)
-	runtime.AddCleanup(p, func(text string) { patterns.CompareAndDelete(text, known) }, text)
+	patterns.Store(key, known)
+	runtime.AddCleanup(p, func(key patternKey) { patterns.CompareAndDelete(key, known) }, key)
 	return p, nil
 }
 
@@ -147,11 +158,15 @@ func appendRuns(row []run, e *syntax.Regexp) ([]run, bool) {
 
 func appendLiteral(row []run, e *syntax.Regexp) ([]run, bool) {
 	for _, c := range e.Rune {
-		if c >= 0x80 || e.Flags&syntax.FoldCase != 0 {
+		if c >= 0x80 {
 			return nil, false
 		}
 		var r run
 		r.add(c, c)
+		if e.Flags&syntax.FoldCase != 0 && unicode.IsLetter(c) {
+			const caseBit = 'a' - 'A'
+			r.add(c^caseBit, c^caseBit)
+		}
 		row = append(row, r)
 	}
 	return row, true

@@ -46,13 +46,13 @@ func TestReadings(t *testing.T) {
 		{under("/ok/"), "/ok/..%2Fadmin", "/admin"},
 		{under("/ok/"), "/ok/x%2F..%2F..%2Fadmin", "/admin"},
 		{under("/ok/"), "/admin/../ok/x", "/admin/../ok/x"},
-		{under("/ok/"), "/ok/a%2Fb/../../x", "/x"},       // resolved before it is decoded
-		{under("/ok/"), "/ok//../x", "/x"},               // merged before it is resolved
-		{under("/ok/"), "/ok/;a/../x", "/x"},             // without parameters the segment is empty
-		{under("/ok/"), "/ok/%3Ba/../x", "/x"},           //
-		{under("/ok/"), "/ok/..", "/"},                   //
-		{all(intentions.Rule{Path: "/a"}), "/a/.", "/a"}, // as a file system has it
-		{all(intentions.Rule{Path: "/a"}), "/a/b/..", "/a"},
+		{under("/ok/"), "/ok/a%2Fb/../../x", "/x"}, // resolved before it is decoded
+		{under("/ok/"), "/ok//../x", "/x"},         // merged before it is resolved
+		{under("/ok/"), "/ok/;a/../x", "/x"},       // without parameters the segment is empty
+		{under("/ok/"), "/ok/%3Ba/../x", "/x"},     //
+		{under("/ok/"), "/ok/..", "/"},             //
+		{all(intentions.Rule{Path: "/a"}), "/a/.", "/a/"},
+		{all(intentions.Rule{Path: "/a"}), "/a/b/..", "/a/"},
 		{all(intentions.Rule{PathPrefix: "/admin"}), "/x%2F..%2Fadmin", "/admin"},
 		{all(intentions.Rule{PathPrefix: "/admin"}), "/%2Fadmin", "/admin"},
 		{all(intentions.Rule{PathPrefix: "/a/b"}), "/a%2Fb", "/a/b"},

@@ -132,10 +132,14 @@ func refOne(i intentions.Intention, r intentions.Request) refAnswer {
 
 func refRule(rule intentions.Rule, h intentions.HTTPRequest) bool {
 	deny := rule.Action == "deny"
-	if len(rule.Methods) > 0 && !strings.Contains(","+strings.Join(rule.Methods, ",")+",", ","+h.Method+",") {
+	listed, method := ","+strings.Join(rule.Methods, ",")+",", h.Method
+	if deny {
+		listed, method = strings.Replace(listed, ",GET,", ",GET,HEAD,", 1), strings.ToUpper(method)
+	}
+	if len(rule.Methods) > 0 && !strings.Contains(listed, ","+method+",") {
 		return false
 	}
-	if !refPath(rule, h.Path, false) && (!deny || !refPath(rule, refLoose(h.Path), true)) {
+	if !refPath(rule, h.Path, false) && (!deny || !refDeniedPath(rule, h.Path, false) && !refDeniedPath(rule, refLoose(h.Path), true)) {
 		return false
 	}
 	headers, _ := h.Headers.(headerMap)
@@ -145,6 +149,18 @@ func refRule(rule intentions.Rule, h intentions.HTTPRequest) bool {
 		}
 	}
 	return refToken(rule.JWT, h, deny)
+}
+
+// refDeniedPath is refPath without regard to letter case and a trailing slash.
+func refDeniedPath(rule intentions.Rule, path string, loose bool) bool {
+	spellings := []string{path, strings.TrimSuffix(path, "/")}
+	if rule.PathRegex != "" {
+		rule.PathRegex = "(?i)" + rule.PathRegex // no generated expression has a class for only one case
+	} else {
+		rule.Path, rule.PathPrefix = strings.ToLower(rule.Path), strings.ToLower(rule.PathPrefix)
+		spellings = []string{strings.ToLower(spellings[0]), strings.ToLower(spellings[1]), strings.ToLower(spellings[1]) + "/"}
+	}
+	return slices.ContainsFunc(spellings, func(p string) bool { return refPath(rule, p, loose) })
 }
 
 func refPath(rule intentions.Rule, path string, loose bool) bool {
@@ -254,6 +270,7 @@ var (
 	paths = []string{
 		"/", "/v1", "/v1/", "/v1/a", "/v1/admin", "/v1/admin;x", "/v1/admin;x/y", "/v1;p/admin", "/v1%3Bp/admin", "/v1/a%20b",
 		"/v1/a:b", "/v1/a%3Ab", "/v10", "/v1/%C3%A9", "/;/v1", "/v1/%2541", "/v1/a@b", "/v1/a%40b",
+		"/V1", "/v1/Admin", "/v1/admin/", "/v1/ADMIN;X", "/v1/%C3%89",
 	}
 	regexes = []string{"/v1/.*", "/v[0-9]+", "/v1|/v1/a", "/v1/admin", `/v1/\w+`, "(?i)/V1", "/v1/a b", ".*;.*", "x|/v1|y"}
 	values  = []string{"", "batch", "batch-1", "web", "1-batch"}

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"fmt"
 	"regexp"
-	"slices"
 	"strings"
 	"unsafe"
 )
@@ -66,7 +65,7 @@ func compileRule(r Rule) (rule, error) {
 	case r.PathPrefix != "":
 		c.path = pathMatch{kind: matchPrefix, text: r.PathPrefix, loose: looseText(r.PathPrefix)}
 	case r.PathRegex != "":
-		re, err := compileRegex(r.PathRegex)
+		re, err := compilePattern(patternKey{text: r.PathRegex, ignoreCase: r.Action == Deny})
 		if err != nil {
 			return rule{}, err
 		}
@@ -101,7 +100,7 @@ func compileHeader(h HeaderMatch) (m headerMatch, err error) {
 // mismatch returns the first condition of the rule that the request fails, or
 // condNone.
 func (r *rule) mismatch(h *HTTPRequest, loose *loosePath) condition {
-	if len(r.methods) > 0 && !slices.Contains(r.methods, h.Method) {
+	if !matchesMethod(r.action, r.methods, h.Method) {
 		return condMethod
 	}
 	if !r.matchesPath(h, loose) {
@@ -123,11 +122,10 @@ func (r *rule) matchesPath(h *HTTPRequest, loose *loosePath) bool {
 	if h.Path == OpaquePath {
 		return true // it might match; see entry.decide
 	}
-	strict := r.path.matches(h.Path)
 	if r.action == Deny {
-		return strict || h.reading != nil && r.path.matches(h.reading.literal) || r.path.matchesLoosely(h.Path, loose)
+		return r.path.matchesLeniently(h.Path, loose) || h.reading != nil && r.path.resembles(h.reading.literal, r.path.text)
 	}
-	return strict && (h.reading == nil || !h.reading.encoded || r.path.kind == matchAny || r.path.kind == matchPrefix)
+	return r.path.matches(h.Path) && (h.reading == nil || !h.reading.encoded || r.path.kind == matchAny || r.path.kind == matchPrefix)
 }
 
 func (m *pathMatch) matches(path string) bool {
@@ -142,29 +140,6 @@ func (m *pathMatch) matches(path string) bool {
 		return true
 	default:
 		return false
-	}
-}
-
-// matchesLoosely reports whether m matches the path as a lenient application might interpret it.
-func (m *pathMatch) matchesLoosely(path string, loose *loosePath) bool {
-	if m.kind != matchRegex && m.loose == "" {
-		return false
-	}
-	if !isLoose(path) && m.loose == m.text {
-		return false
-	}
-	l := loose.of(path)
-	switch m.kind {
-	case matchExact:
-		return l == m.loose
-	case matchPrefix:
-		return strings.HasPrefix(l, m.loose)
-	case matchRegex:
-		return m.re.match(l)
-	case matchAny, matchSuffix:
-		return true
-	default:
-		return true
 	}
 }
 

@@ -5,7 +5,6 @@ import (
 	"slices"
 	"strings"
 	"unicode"
-	"unicode/utf8"
 
 	"github.com/meshd/meshd/intentions"
 )
@@ -103,29 +102,10 @@ func (l *lenientRule) resembles(path string) bool {
 		trimmed, slash := strings.CutSuffix(path, "/")
 		return slash && l.foldedRegex(trimmed) || (l.upperRegex || hasUpper(path)) && l.foldedRegex(path)
 	}
-	want, slash := strings.CutSuffix(cmp.Or(l.decoded.Path, l.decoded.PathPrefix), "/")
-	rest, ok := cutPrefixFold(path, want)
-	if l.decoded.Path != "" {
-		return ok && (rest == "" || rest == "/")
-	}
-	return ok && (!slash || rest == "" || rest[0] == '/')
+	return intentions.ResemblesPath(path, cmp.Or(l.decoded.Path, l.decoded.PathPrefix), l.decoded.Path == "")
 }
 
+// hasUpper uppercases first, because some applications fold "ſ" and "ı" that way.
 func hasUpper(s string) bool {
-	return strings.ContainsFunc(s, func(r rune) bool { return foldRune(r) != r })
-}
-
-// foldRune uppercases first, because some applications fold "ſ" and "ı" that way.
-func foldRune(r rune) rune { return unicode.ToLower(unicode.ToUpper(r)) }
-
-// cutPrefixFold is strings.CutPrefix, ignoring case.
-func cutPrefixFold(s, prefix string) (rest string, ok bool) {
-	for _, want := range prefix {
-		got, size := utf8.DecodeRuneInString(s)
-		if size == 0 || got != want && foldRune(got) != foldRune(want) {
-			return "", false
-		}
-		s = s[size:]
-	}
-	return s, true
+	return strings.ContainsFunc(s, func(r rune) bool { return unicode.ToLower(unicode.ToUpper(r)) != r })
 }

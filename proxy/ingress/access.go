@@ -3,7 +3,6 @@ package ingress
 import (
 	"cmp"
 	"net/netip"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -73,12 +72,7 @@ func exemptPaths(a *gateway.Access) (rules []intentions.Rule) {
 		rules = append(rules, intentions.Rule{Action: intentions.Allow, PathPrefix: prefix})
 	}
 	for _, prefix := range a.Paths {
-		// Express and ASP.NET ignore case and trailing slashes.
-		pattern := regexp.QuoteMeta(prefix) + ".*"
-		if folder, ok := strings.CutSuffix(prefix, "/"); ok {
-			pattern = regexp.QuoteMeta(folder) + "(/.*)?"
-		}
-		rules = append(rules, intentions.Rule{Action: intentions.Deny, PathPrefix: prefix}, intentions.Rule{Action: intentions.Deny, PathRegex: "(?is)" + pattern})
+		rules = append(rules, intentions.Rule{Action: intentions.Deny, PathPrefix: prefix})
 	}
 	if len(a.Paths) > 0 {
 		rules = append(rules, intentions.Rule{Action: intentions.Allow})

@@ -65,8 +65,12 @@ func header(name string, value *matcherpb.StringMatcher) *routepb.HeaderMatcher 
 
 // expression rewrites a user's regular expression into a form that Envoy is certain to accept and that is equivalent for ASCII. It removes
 // group names and Unicode classes, which compile to such large programs that Envoy could reject the policy and keep the previous one.
-func (t *translator) expression(text string) *syntax.Regexp {
+// It first applies any changes, in order.
+func (t *translator) expression(text string, changes ...func(*userregex.Expr) (*userregex.Expr, error)) *syntax.Regexp {
 	parsed, err := userregex.Parse(text)
+	for i := 0; err == nil && i < len(changes); i++ {
+		parsed, err = changes[i](parsed)
+	}
 	if t.check(err); err != nil {
 		return &syntax.Regexp{Op: syntax.OpNoMatch}
 	}

@@ -52,6 +52,7 @@ func (d dice) condition() intentions.HeaderMatch {
 func (d dice) rule() intentions.Rule {
 	r := pick(d,
 		intentions.Rule{}, intentions.Rule{PathPrefix: "/"}, intentions.Rule{PathPrefix: "/pub/"}, intentions.Rule{PathPrefix: "/admin"}, intentions.Rule{Path: "/admin"},
+		intentions.Rule{Path: "/Pub/"}, intentions.Rule{PathRegex: `^/[a-z]dmin$`},
 		intentions.Rule{Path: "/a:b"}, intentions.Rule{PathPrefix: "/a%3Ab"}, intentions.Rule{PathRegex: `/(?P<n>pub|a:b)(/[^/]*)?`},
 	)
 	r.Action, r.Methods = pick(d, intentions.Allow, intentions.Allow, intentions.Deny), pick(d, nil, nil, []string{"GET"}, []string{"POST", "PUT"})
@@ -103,7 +104,8 @@ type request struct {
 
 func (d dice) request() request {
 	r := request{
-		method: pick(d, "GET", "POST"), path: pick(d, "/", "/pub/x", "/pub/", "/admin", "/admin/.x", "/a:b", "/pub/...", "/x"), host: pick(d, "api", "admin.example"),
+		path:   pick(d, "/", "/pub/x", "/pub/", "/admin", "/admin/.x", "/a:b", "/pub/...", "/x", "/Admin", "/admin/", "/PUB", "/A:b/"),
+		method: pick(d, "GET", "POST", "HEAD"), host: pick(d, "api", "admin.example"),
 		fields: pick(d, nil, [][2]string{{"user-agent", "ops"}}, [][2]string{{"user-agent", "dev1"}}), plain: d.oneIn(3),
 	}
 	if r.plain {
@@ -114,7 +116,7 @@ func (d dice) request() request {
 		for r.path == "" || !d.oneIn(3) {
 			r.path += pick(d, "/", "/", "/", "/", "//", "/%2F") + pick(d, "pub", "pub", "admin", "a:b", "..", ".", "%2e%2E", "a%3Ab", "a%3ab", "%61dmin", "admin;x", ";x", "..;x",
 				"%5C", `\`, "%00", "%0A", "%252e", "%C3%A4", "%C0%AE", "%FF", "ä", "%2", "a%20b", "a%2Fb", "[x]",
-				"a%5cb", "..%5C", "%5C%2e", "a..", ".%20")
+				"a%5cb", "..%5C", "%5C%2e", "a..", ".%20", "ADMIN", "adm%C4%B1n")
 		}
 	}
 	if d.oneIn(4) {

@@ -2,6 +2,7 @@ package xds
 
 import (
 	"cmp"
+	"net/http"
 	"net/url"
 	"regexp"
 	"slices"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	userregex "github.com/meshd/meshd/internal/regex"
 	"github.com/meshd/meshd/proxy/envoy"
 )
 
@@ -122,7 +124,7 @@ func (t *translator) branchesOf(i intentions.Intention) (all []branch) {
 func (t *translator) rule(r intentions.Rule) (conditions []*rbacpb.Permission, premise branch, whole bool) {
 	deny, whole := r.Action == intentions.Deny, r.JWT == nil
 	if len(r.Methods) > 0 {
-		conditions = append(conditions, has(":method", regex(oneOf(r.Methods...))))
+		conditions = append(conditions, has(":method", regex(methodExpression(r))))
 	}
 	if condition := t.pathCondition(r); condition != nil {
 		conditions, premise.needs = append(conditions, condition), append(premise.needs, path(regex(plainPath)))
@@ -145,30 +147,65 @@ func (t *translator) rule(r intentions.Rule) (conditions []*rbacpb.Permission, p
 	return conditions, premise, whole
 }
 
+// methodExpression returns a regular expression that is equivalent to r.MatchesMethod.
+func methodExpression(r intentions.Rule) string {
+	if r.Action != intentions.Deny {
+		return oneOf(r.Methods...)
+	}
+	methods := r.Methods
+	if r.MatchesMethod(http.MethodHead) && !slices.Contains(methods, http.MethodHead) {
+		methods = append(slices.Clip(methods), http.MethodHead)
+	}
+	return "(?i)" + oneOf(methods...)
+}
+
 // pathCondition returns a rule's condition on plain paths, or nil if the rule applies to all paths.
 func (t *translator) pathCondition(r intentions.Rule) *rbacpb.Permission {
-	text, compare := cmp.Or(r.Path, r.PathPrefix), prefix
-	if r.Path != "" {
-		compare = exact
-	}
-	var strict *rbacpb.Permission
 	switch {
-	case r.PathRegex != "":
-		strict = path(regex(t.expression(r.PathRegex).String()))
-	case text == "" || r.PathPrefix == "/":
+	case r.Path+r.PathPrefix+r.PathRegex == "" || r.PathPrefix == "/":
 		return nil
+	case r.Action == intentions.Deny:
+		return t.deniedPaths(r)
+	case r.PathRegex != "":
+		return path(regex(t.expression(r.PathRegex).String()))
+	case r.Path != "":
+		return path(exact(r.Path))
 	default:
-		strict = path(compare(text))
+		return path(prefix(r.PathPrefix))
 	}
-	// A deny also covers the decoded path, which matters only if a byte of the rule's text can appear encoded.
-	if r.Action != intentions.Deny || r.PathRegex == "" && !strings.ContainsAny(text, "%!$&'()*+,;=:@") {
-		return strict
+}
+
+// deniedPaths is pathCondition for a deny rule, which ignores letter case and a trailing slash, and also covers the decoded path.
+func (t *translator) deniedPaths(r intentions.Rule) *rbacpb.Permission {
+	encoded := path(regex(`.*%.*`)) // Envoy can't decode it
+	if r.PathRegex != "" {
+		lenient := t.expression(r.PathRegex, (*userregex.Expr).IgnoreCase, (*userregex.Expr).IgnoreTrailingSlash)
+		return anyOf(path(regex(lenient.String())), encoded)
 	}
-	ways := []*rbacpb.Permission{strict, path(regex(`.*%.*`))}
-	if decoded, err := url.PathUnescape(text); err == nil && decoded != text {
-		ways = append(ways, path(compare(decoded)))
+
+	text := cmp.Or(r.Path, r.PathPrefix)
+	decoded, err := url.PathUnescape(text)
+	t.check(err)
+
+	stem, hasSlash := strings.CutSuffix(decoded, "/")
+	rest := `.*`
+	if r.Path != "" {
+		rest = `/?`
+	} else if hasSlash {
+		rest = `(?:/.*)?`
 	}
-	return anyOf(ways...)
+
+	condition := path(regex(anyCase(stem) + rest))
+	if strings.ContainsAny(text, "%!$&'()*+,;=:@") { // only these can appear encoded in a plain path
+		return anyOf(condition, encoded)
+	}
+	return condition
+}
+
+// anyCase returns a regular expression for text in any letter case. That includes the four non-ASCII letters that fold to ASCII.
+func anyCase(text string) string {
+	folded := regexp.QuoteMeta(strings.ToLower(strings.ToUpper(text)))
+	return "(?i)" + strings.NewReplacer("i", "(?:i|%C4%B[01])", "k", "(?:k|%E2%84%AA)", "s", "(?:s|%C5%BF)").Replace(folded)
 }
 
 func (t *translator) headerCondition(h intentions.HeaderMatch, deny bool) (condition *rbacpb.Permission, premise branch) {

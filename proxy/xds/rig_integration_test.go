@@ -14,6 +14,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -200,7 +201,8 @@ func (c caller) ask(head string) (status int, fields http.Header, body string) {
 	if _, err := io.WriteString(c, head+"\r\n"); err != nil {
 		return 0, nil, ""
 	}
-	response, err := http.ReadResponse(c.in, nil)
+	method, _, _ := strings.Cut(head, " ")
+	response, err := http.ReadResponse(c.in, &http.Request{Method: method})
 	if err != nil {
 		return 0, nil, ""
 	}

@@ -119,6 +119,11 @@ func TestPlan(t *testing.T) {
 		{"GET /u/7", allow, `"rules": [{"action": "allow", "path_regex": "^/u/\\w+$"}]`, "nothing"},
 		{"GET /u/7", allow, `"rules": [{"action": "allow", "path_regex": "/u/\\d{1,5}"}]`, "unsure: template"},
 		{"GET /u/7", allow, `"rules": [{"action": "deny", "path": "/u/admin"}, {"action": "allow"}]`, "nothing"},
+		{"GET /Admin/users", allow, `"rules": [{"action": "deny", "path_prefix": "/admin"}, {"action": "allow"}]`, "breaks: rule 1"},
+		{"GET /admin", allow, `"rules": [{"action": "deny", "path_prefix": "/admin/"}, {"action": "allow"}]`, "breaks: rule 1"},
+		{"GET /stop/", allow, `"rules": [{"action": "deny", "path": "/Stop"}, {"action": "allow"}]`, "breaks: rule 1"},
+		{"GET /U/7/", allow, `"rules": [{"action": "deny", "path_regex": "^/u/\\d+$"}, {"action": "allow"}]`, "breaks: rule 1"},
+		{"HEAD /a", allow, `"rules": [{"action": "deny", "methods": ["GET"]}, {"action": "allow"}]`, "breaks: rule 1"},
 		{"GET /u/x@y", allow, `"rules": [{"action": "allow", "path_regex": "/u/.*a.{30}"}]`, "unsure: template"},
 		{"GET /a", allow, allow + `, "ports": ["admin"]`, "breaks: does not cover port http"},
 		{"GET /a", allow, allow + `, "expires": "2001-01-01T00:00:00Z"`, "breaks: no intention"},
@@ -158,10 +163,10 @@ func TestAgainstTheRealPolicy(t *testing.T) {
 		for {
 			path := ""
 			for range 1 + random.IntN(4) {
-				path += "/" + pick("a a a b b 7 42  . .. a;x ;x a%2Fb .%2F %61 %2e%2E x@y a.b a:b $a é 0b9f6a52-7c1e-4d3a-9f10-5a2e8c7d6b41")
+				path += "/" + pick("a a a A b b B 7 42  . .. a;x ;x a%2Fb .%2F %61 %2e%2E x@y a.b a:b $a é 0b9f6a52-7c1e-4d3a-9f10-5a2e8c7d6b41")
 			}
 			if _, _, err := intentions.ReadPath(path); err == nil {
-				return pick("GET GET GET POST POST POST get") + " " + path
+				return pick("GET GET GET HEAD POST POST POST get") + " " + path
 			}
 		}
 	}

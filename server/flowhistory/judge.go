@@ -155,7 +155,7 @@ func (j *judge) firstMatch(rules []intentions.Rule, c *flow.Call) ruling {
 
 // matches returns how many of a call's requests a rule matches. If the result is some, it also returns what the record lacks.
 func (j *judge) matches(r *intentions.Rule, c *flow.Call) (extent, string) {
-	method := extentOf(len(r.Methods) == 0 || slices.Contains(r.Methods, c.Method))
+	method := extentOf(r.MatchesMethod(c.Method))
 	if c.Method == tally.Any {
 		method = max(method, some)
 	}

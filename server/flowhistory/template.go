@@ -56,18 +56,24 @@ func ruleFor(template string) intentions.Rule {
 }
 
 // paths matches rules against templates, and caches the results. The zero value is ready to use.
-type paths struct{ known map[[2]string]extent }
+type paths struct{ known map[comparison]extent }
+
+// A comparison is a regular expression and the template that it is matched against.
+type comparison struct {
+	expr, template string
+	lenient        bool // letter case and a trailing slash are ignored, as in a deny rule
+}
 
 // match returns how many of a template's paths satisfy a rule's path condition.
 func (p *paths) match(r *intentions.Rule, template string) extent {
+	if r.Action == intentions.Deny {
+		return p.matchDeny(r, template)
+	}
 	fixed, _, open := strings.Cut(template, "{")
 	expr := r.PathRegex
 	if expr == "" {
 		text := r.Path + r.PathPrefix
 		switch {
-		case r.Action == intentions.Deny && strings.Contains(text, "%"): // it also covers its decoded form
-			before, _, _ := strings.Cut(text, "%")
-			return min(some, p.match(&intentions.Rule{PathPrefix: before}, template))
 		case r.Path == "" && strings.HasPrefix(fixed, text):
 			return all
 		case !open:
@@ -79,18 +85,56 @@ func (p *paths) match(r *intentions.Rule, template string) extent {
 			expr += ".*"
 		}
 	}
-	key := [2]string{expr, template}
-	result, ok := p.known[key]
+	result := p.compare(comparison{expr: expr, template: template})
+	if r.PathPrefix == "" && strings.HasSuffix(template, tally.Rest) {
+		return min(result, some) // the rest may have encoded slashes
+	}
+	return result
+}
+
+// matchDeny is match for a deny rule, which ignores letter case and a trailing slash.
+func (p *paths) matchDeny(r *intentions.Rule, template string) extent {
+	if r.PathRegex != "" {
+		return p.compare(comparison{expr: r.PathRegex, template: template, lenient: true})
+	}
+
+	text := strings.ToLower(r.Path + r.PathPrefix)
+	if before, _, encoded := strings.Cut(text, "%"); encoded { // it also covers its decoded form
+		return min(some, p.matchDeny(&intentions.Rule{PathPrefix: before}, template))
+	}
+
+	stem, hasSlash := strings.CutSuffix(text, "/")
+	fixed, _, open := strings.Cut(strings.ToLower(template), "{")
+
+	switch {
+	case r.Path == "" && strings.HasPrefix(fixed, text):
+		return all
+	case !open:
+		return extentOf(strings.TrimSuffix(fixed, "/") == stem)
+	case !strings.HasPrefix(stem+"/", fixed):
+		return none
+	}
+
+	expr := regexp.QuoteMeta(stem)
+	if r.Path == "" && hasSlash {
+		expr += "(/.*)?"
+	} else if r.Path == "" {
+		expr += ".*"
+	}
+
+	return p.compare(comparison{expr: expr, template: template, lenient: true})
+}
+
+// compare is matchTemplate with a cache.
+func (p *paths) compare(c comparison) extent {
+	result, ok := p.known[c]
 	if !ok {
 		const most = 10_000
 		if p.known == nil || len(p.known) >= most {
-			p.known = map[[2]string]extent{}
+			p.known = map[comparison]extent{}
 		}
-		result = matchTemplate(expr, template)
-		p.known[key] = result
-	}
-	if r.Action == intentions.Allow && r.PathPrefix == "" && strings.HasSuffix(template, tally.Rest) {
-		return min(result, some) // the rest may have encoded slashes
+		result = matchTemplate(c)
+		p.known[c] = result
 	}
 	return result
 }
@@ -107,15 +151,21 @@ type automaton struct {
 	work   int
 }
 
-func matchTemplate(expr, template string) extent {
-	parsed, err := regex.ParseTransient(expr) // it may be a quoted path, which can be longer than an expression
+func matchTemplate(c comparison) extent {
+	parsed, err := regex.ParseTransient(c.expr) // it may be a quoted path, which can be longer than an expression
+	if err == nil && c.lenient {
+		parsed, err = parsed.IgnoreCase()
+	}
+	if err == nil && c.lenient {
+		parsed, err = parsed.IgnoreTrailingSlash()
+	}
 	if err != nil {
 		return some
 	}
 	prog := parsed.Program()
 	a := automaton{prog: prog, at: syntax.EmptyBeginText | syntax.EmptyBeginLine}
 	a.states = map[string][]uint32{"": {uint32(prog.Start)}} //nolint:gosec // an index
-	for _, segment := range strings.Split(template, "/")[1:] {
+	for _, segment := range strings.Split(c.template, "/")[1:] {
 		a.read("/")
 		a.segment(segment)
 		if _, dead := a.states[""]; dead && len(a.states) == 1 {

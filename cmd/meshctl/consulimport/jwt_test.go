@@ -18,7 +18,7 @@ func TestJWT(t *testing.T) {
 	)
 	for _, c := range []struct{ provider, entry, want, differ string }{
 		{"", whole, "with a " + token + ": allow", ""},
-		{"", part, "allow * /admin* [" + token + "]; deny * /admin*; allow * /*; else deny", ""},
+		{"", part, "allow * /admin* [" + token + "]; deny * /admin*; allow * /*; else deny", "web api"},
 		{`"Forwarding": {"HeaderName": "user"},`, whole, "deny", "web api"},
 		{`"Locations": [{"Cookie": {"Name": "t"}}],`, whole, "deny", "web api"},
 		{`"Algorithms": ["RS256"],`, whole, "deny", "web api"},

@@ -74,6 +74,12 @@ func combinations(rules []intentions.Rule) (all []Request) {
 	together := map[string]string{}
 	for _, r := range rules {
 		methods, paths = append(methods, r.Methods...), append(paths, around(r.Path+r.PathPrefix, r.PathRegex)...)
+		if slices.Contains(r.Methods, "GET") {
+			methods = append(methods, "HEAD")
+		}
+		if sample := around(r.Path+r.PathPrefix, r.PathRegex)[0]; !strings.HasSuffix(sample, "/") {
+			paths = append(paths, sample+"/") // around has the opposite case
+		}
 		met := matchingHeaders(r.Headers)
 		maps.Copy(together, met)
 		try(met)
