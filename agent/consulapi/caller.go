@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
+	"crypto/subtle"
 	"encoding/json"
 	"errors"
 	"net/http"
@@ -51,6 +52,8 @@ type caller struct {
 
 	// receivedKeys maps the spiffe.ID of each service whose private key the token has received to the ca.Hash of the latest one.
 	receivedKeys sync.Map
+	// wasDefault is set once the token has asked for a key as the default token. Running templates keep a token that has been replaced.
+	wasDefault atomic.Bool
 
 	dialing sync.Mutex
 	api     *client.Client
@@ -73,12 +76,15 @@ func (s *Server) authenticated(h handler) handler {
 		if err != nil {
 			return nil, err
 		}
+		if err := s.nomadAccess.checkWrite(c); err != nil {
+			return nil, err
+		}
 		if c.who = s.enter(token); c.who == nil {
 			return nil, errTooManyTokens
 		}
 		defer s.leave(c.who)
 		if err := c.who.confirmOrCached(c.Context()); err != nil {
-			if errors.Is(err, errToken) && c.sentToken() == "" {
+			if errors.Is(err, errToken) && s.usesDefaultToken(c) {
 				s.defaultToken.mesh.Check()
 			}
 			return nil, err
@@ -111,6 +117,19 @@ func (s *Server) tokenOf(c *call) (string, error) {
 		return "", denied("the default token applies only to requests for localhost or an IP address, not %q", host)
 	}
 	return consul.ReadToken(s.cfg.DefaultTokenFile)
+}
+
+// usesDefaultToken reports whether a request has no token, or sends the default token itself, as Nomad does.
+func (s *Server) usesDefaultToken(c *call) bool {
+	sent, _ := splitToken(c.sentToken())
+	if sent == "" || s.cfg.DefaultTokenFile == "" {
+		return sent == ""
+	}
+
+	both, _ := consul.ReadToken(s.cfg.DefaultTokenFile) // an unreadable file matches no token
+	own, _ := splitToken(both)
+
+	return subtle.ConstantTimeCompare([]byte(sent), []byte(own)) == 1
 }
 
 func (s *Server) enter(token string) *caller {

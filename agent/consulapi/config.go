@@ -15,7 +15,8 @@ type Config struct {
 	Address string `json:"address,omitempty"`
 	// Datacenter is this datacenter's name; clients see "dc1" when it is empty. See source.Site for its effect on upstreams.
 	Datacenter string `json:"datacenter,omitempty"`
-	// DefaultTokenFile contains the token for requests that have none. It is read on every request.
+	// DefaultTokenFile contains the token for requests that have none. It is read on every request. On a Nomad client,
+	// such requests can only read, and this token gets no private keys.
 	DefaultTokenFile string `json:"default_token_file,omitempty"`
 	// CertificateFile and KeyFile enable HTTPS. They are read for each connection.
 	CertificateFile string `json:"certificate_file,omitempty"`

@@ -12,7 +12,7 @@ import (
 )
 
 // defaultToken monitors both parts of the token in default_token_file. Clients such as Nomad see only a 403 when it
-// is rejected, and don't know that the agent supplied it.
+// is rejected, and don't say which file it came from.
 type defaultToken struct {
 	server       *Server
 	mesh, consul *rejection.Monitor
@@ -45,12 +45,17 @@ func (d *defaultToken) probeMesh(ctx context.Context) error {
 		return err
 	}
 
+	var restart string
+	if d.server.nomadAccess != nil {
+		restart = ", and restart Nomad, which reads that file when it starts"
+	}
+
 	return &rejection.Error{
 		Err:     err,
 		Summary: "the servers rejected the API token in consul_api.default_token_file",
 		Reason:  "it is expired, revoked or unknown, so Nomad and other Consul clients get 403",
 		Remedy: fmt.Sprintf("save the output of meshctl token create --policy POLICY in %s, "+
-			"with the old token's access policy, such as nomad-clients", file),
+			"with the old token's access policy, such as nomad-clients", file) + restart,
 	}
 }
 

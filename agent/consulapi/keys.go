@@ -16,6 +16,10 @@ import (
 
 // authorizeKey returns an error unless the caller may have the private key of a service's current leaf, which may be nil.
 func authorizeKey(s *Server, c *call, service catalog.Name, leaf *ca.Leaf) error {
+	if err := s.nomadAccess.checkKey(c); err != nil {
+		return err
+	}
+
 	// Without the servers, a token only gets the key that it already got. That reveals nothing new, and lets Traefik restart.
 	err := c.who.confirm(c.Context(), time.Now(), timeout)
 	offline := err != nil

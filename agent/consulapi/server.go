@@ -79,6 +79,7 @@ type Server struct {
 	tasks sync.WaitGroup
 
 	defaultToken *defaultToken
+	nomadAccess  *nomadAccess // nil unless the host is a Nomad client
 	datacenters  *datacenters
 
 	writing sync.Mutex // serializes changes to the registrations
@@ -100,6 +101,7 @@ func New(cfg Config, host Host) *Server {
 	s.kv = newKeyValue(s)
 	s.datacenters = newDatacenters(s, cfg.Datacenter != "")
 	s.defaultToken = newDefaultToken(s)
+	s.nomadAccess = newNomadAccess(s)
 	return s
 }
 
@@ -134,6 +136,7 @@ func (s *Server) Run(ctx context.Context) error {
 			s.Fail(fmt.Errorf("%w; stop the Consul agent on this host, or set consul_api.address", err))
 		}
 	}
+	s.nomadAccess.close()
 	saver.Wait() // it needs the mirrors, which end next
 	s.mu.Lock()
 	s.stopped = true
@@ -154,19 +157,25 @@ func (s *Server) serve(ctx context.Context) error {
 		return err
 	}
 	s.publish()
-	if l = netutil.LimitListener(l, maxConnections); s.cfg.CertificateFile != "" {
+	if l = limitConnections(l); s.cfg.CertificateFile != "" {
 		if _, err := s.certificate(nil); err != nil {
 			s.host.Log.ErrorContext(ctx, "cannot load the Consul API certificate", slog.Any("error", err))
 		}
 		l = tls.NewListener(l, &tls.Config{MinVersion: tls.VersionTLS12, GetCertificate: s.certificate})
 	}
-	server := &http.Server{
-		Handler: s.handler(), ReadHeaderTimeout: ioTimeout, IdleTimeout: 5 * time.Minute, MaxHeaderBytes: 64 << 10, //nolint:contextcheck // the mirror of a token outlives the request that starts it
-		ErrorLog: slog.NewLogLogger(s.host.Log.Handler(), slog.LevelDebug),
-	}
+	server := s.newHTTPServer(s.handler()) //nolint:contextcheck // the mirror of a token outlives the request that starts it
 	defer context.AfterFunc(ctx, func() { _ = server.Close() })()
 	defer server.Close() //nolint:errcheck // its listener is closed already
 	return server.Serve(l)
+}
+
+func limitConnections(l net.Listener) net.Listener { return netutil.LimitListener(l, maxConnections) }
+
+func (s *Server) newHTTPServer(handler http.Handler) *http.Server {
+	return &http.Server{
+		Handler: handler, ReadHeaderTimeout: ioTimeout, IdleTimeout: 5 * time.Minute, MaxHeaderBytes: 64 << 10,
+		ErrorLog: slog.NewLogLogger(s.host.Log.Handler(), slog.LevelDebug),
+	}
 }
 
 func (s *Server) certificate(*tls.ClientHelloInfo) (*tls.Certificate, error) {

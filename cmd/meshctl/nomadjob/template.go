@@ -169,7 +169,7 @@ func (s *templateScan) call(name string, args []string) string {
 		j.add(nomad.Unsupported, s.in, setting, "Connect-native applications other than Traefik cannot call the mesh: use sidecar_service with upstreams instead")
 	case "caLeaf", "caRoots":
 		if name == "caLeaf" {
-			j.add(Needs, s.in, needClients, "a template gets a service's key only if this setting lists the service")
+			j.add(Needs, s.in, needClients, "a template gets a service's key only with a workload identity, and if this setting lists the service")
 		}
 		j.add(Unevaluated, s.in, setting, "returns the mesh's certificates, whose identities differ from Consul's: test how the application uses them")
 	case "peerings", "partitions", "exportedServices", "importedServices":

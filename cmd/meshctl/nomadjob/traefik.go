@@ -26,7 +26,7 @@ func groupEnables(group nomad.Group, option *regexp.Regexp) bool {
 // traefik judges a task's text as Traefik's configuration.
 func (j *judge) traefik(in, text string) {
 	if enables(text, connectAware) {
-		j.add(Needs, in, needClients, "Traefik's connectAware mode gets its certificate only if this setting lists its serviceName")
+		j.add(Needs, in, needClients, "Traefik's connectAware mode gets its certificate only with a token of its own, and if this setting lists its serviceName")
 		j.add(nomad.Differs, in, "connectAware", "works only with the built-in CA, and with destinations whose hosts run mesh-proxy")
 	}
 	if enables(text, connectByDefault) {

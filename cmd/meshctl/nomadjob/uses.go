@@ -25,7 +25,7 @@ const (
 
 const (
 	keepServers = "keep Consul's servers and set consul_api.kv, or move the data to Nomad variables"
-	callsAPI    = "appears to call Consul's HTTP API: the agent must listen at that address, and support the endpoints that the task uses"
+	callsAPI    = "appears to call Consul's HTTP API: the agent must listen at that address, and support the endpoints that the task uses; a task that writes needs a token of its own"
 )
 
 var (

@@ -94,7 +94,7 @@ func (m Machine) Join(ctx context.Context, o HostOptions, token func(required bo
 		return nil, err
 	}
 	if o.Nomad {
-		if err := p.prepareNomad(&h, o.Datacenter); err != nil {
+		if err := p.prepareNomad(ctx, &h, o.Datacenter); err != nil {
 			return nil, err
 		}
 	}

@@ -58,6 +58,9 @@ type standIn struct {
 	// clustered gives the server a second voter. removed is set once the server is removed, which fails if removalFails is set.
 	clustered, removed, removalFails bool
 
+	// nomadUser is the user in Nomad's unit.
+	nomadUser string
+
 	discovery discoveryState
 }
 
@@ -139,6 +142,8 @@ func (s *standIn) exec(_ context.Context, tool string, args ...string) (string, 
 		return "", exitCode(2)
 	case tool == "journalctl":
 		return "meshd: the join token has expired", nil
+	case args[0] == "show" && args[1] == "--property=User":
+		return "User=" + s.nomadUser, nil
 	case args[0] == "show":
 		pick := func(is bool, yes, no string) string { return map[bool]string{true: yes, false: no}[is] }
 		return pick(s.has("/etc/systemd/system/"+name) || s.has("/usr/lib/systemd/system/"+name), "LoadState=loaded", "LoadState=not-found") +

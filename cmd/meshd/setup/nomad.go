@@ -3,9 +3,12 @@
 package setup
 
 import (
+	"context"
 	"fmt"
+	"os"
 	"path/filepath"
 	"regexp"
+	"strings"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
@@ -34,6 +37,11 @@ After=meshd-agent.service mesh-proxy.service
 [Service]
 Environment=PATH=` + shimDir + `:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 `
+	// nomadTokenText follows nomadDropInText. Nomad would copy a token from its consul block into the directory of every sidecar task.
+	nomadTokenText = `
+# Nomad's token for the Consul API. Requests without a token can only read.
+Environment="CONSUL_HTTP_TOKEN_FILE=%s"
+`
 
 	// nomadFile is named to sort last, because Nomad's later files override earlier ones.
 	nomadFile = "/etc/nomad.d/zz-meshd.hcl"
@@ -52,7 +60,7 @@ client {
 
 // prepareNomad plans everything that a Nomad client needs for Connect jobs. It doesn't restart
 // Nomad, because that stops the client's tasks unless Nomad's unit has KillMode=process.
-func (p *Plan) prepareNomad(h *localHost, datacenter string) error {
+func (p *Plan) prepareNomad(ctx context.Context, h *localHost, datacenter string) error {
 	m := p.machine
 	if !m.exists(shimDir + "/consul") {
 		return fmt.Errorf("%s/consul is missing; nothing was changed: install the package, or copy the tarball's nomad directory to %s", shimDir, filepath.Dir(shimDir))
@@ -68,8 +76,12 @@ func (p *Plan) prepareNomad(h *localHost, datacenter string) error {
 		return err
 	}
 	h.newDropIn = p.update(agentDropIn, agentDropInText)
-	newPath := !m.exists(nomadDropIn) // an older drop-in lacks only the start order, which needs no restart
-	unitChanged := p.update(nomadDropIn, nomadDropInText)
+	tokenText, err := p.giveNomadToken(ctx, h.config.ConsulAPI.DefaultTokenFile)
+	if err != nil {
+		return err
+	}
+	newPath := !m.exists(nomadDropIn) // an older drop-in lacks only the start order or the token, which need no restart
+	unitChanged := p.update(nomadDropIn, nomadDropInText+tokenText)
 	if h.newDropIn || unitChanged {
 		p.reloadSystemd()
 	}
@@ -77,6 +89,40 @@ func (p *Plan) prepareNomad(h *localHost, datacenter string) error {
 		p.notef(restartNomad)
 	}
 	return nil
+}
+
+// giveNomadToken plans to make the default token's file private to Nomad's user, and returns the lines that pass it to Nomad's unit.
+func (p *Plan) giveNomadToken(ctx context.Context, name string) (string, error) {
+	if name == "" {
+		return "", nil
+	}
+
+	path := p.machine.path(name)
+
+	info, err := os.Stat(path)
+	if err != nil { // Nomad wouldn't start
+		return "", errNoConsulToken(name)
+	}
+
+	if info.Mode().Perm()&0o077 != 0 {
+		p.steps = append(p.steps, step{
+			text: "set the mode of " + name + " to 0600",
+			do:   func(context.Context) error { return os.Chmod(path, 0o600) },
+		})
+	}
+
+	// Clients run as root, but Nomad's servers usually don't.
+	user, err := p.machine.Exec(ctx, "systemctl", "show", "--property=User", "nomad.service")
+	if user, ok := strings.CutPrefix(strings.TrimSpace(user), "User="); ok && user != "" && user != "root" {
+		err = p.handOver(ctx, name, user, 0)
+	}
+
+	return fmt.Sprintf(nomadTokenText, name), err
+}
+
+func errNoConsulToken(name string) error {
+	return fmt.Errorf("%s is missing; nothing was changed: save the API token for Nomad's Consul requests there, with mode 0600; "+
+		"see https://github.com/meshd/meshd/blob/main/docs/reference/nomad-connect.md#set-up-a-client", name)
 }
 
 // update plans to write a file, unless it is current or somebody else's. It reports whether the file will change.
@@ -108,10 +154,6 @@ func (p *Plan) addNomadBlocks(h *localHost, datacenter string) error {
 		blocks += "nomad {}\n"
 	}
 	if h.config.ConsulAPI == nil {
-		if !m.exists(consulTokenFile) {
-			return fmt.Errorf("%s is missing; nothing was changed: save the API token for Nomad's Consul requests there, with mode 0600; "+
-				"see https://github.com/meshd/meshd/blob/main/docs/reference/nomad-connect.md#set-up-a-client", consulTokenFile)
-		}
 		blocks += consulAPIBlock(datacenter)
 		if h.config.DNS == nil {
 			blocks += "dns {\n  addresses = [\"127.0.0.1:7453\", \"127.0.0.1:8600\"]\n  consul {}\n}\n"

@@ -104,6 +104,9 @@ func TestNomadStartsAfterTheMesh(t *testing.T) {
 	}
 
 	template := string(check.Must(os.ReadFile("../../../ansible/roles/agent/templates/meshd.conf.j2")))
+	template = strings.NewReplacer(
+		"{% if mesh__consul_token %}\n", "", "{% endif %}\n", "", "{{ mesh__consul_token }}", "/etc/meshd/consul-api.token",
+	).Replace(template)
 	if template != dropIn {
 		t.Errorf("the Ansible role writes a different drop-in:\n%s", template)
 	}
@@ -113,6 +116,28 @@ func TestNomadStartsAfterTheMesh(t *testing.T) {
 		if strings.Contains(string(check.Must(os.ReadFile(unit))), "nomad.service") {
 			t.Errorf("%s refers to Nomad's unit", unit)
 		}
+	}
+}
+
+func TestNomadGetsItsToken(t *testing.T) {
+	t.Parallel()
+
+	const tokenFile = "/etc/meshd/consul-api.token"
+
+	s := newNomadClient(t)
+	check.NoError(t, os.Chmod(s.Root+tokenFile, 0o644))
+	s.apply(s.joinNomad())
+
+	if got := s.read("/etc/systemd/system/nomad.service.d/meshd.conf"); !strings.Contains(got, "CONSUL_HTTP_TOKEN_FILE="+tokenFile) {
+		t.Errorf("Nomad's unit doesn't name the token's file:\n%s", got)
+	}
+	if mode := check.Must(os.Stat(s.Root + tokenFile)).Mode().Perm(); mode != 0o600 {
+		t.Errorf("the token's file has mode %o", mode)
+	}
+
+	s.nomadUser = "nomad"
+	if changes := check.Must(s.joinNomad()).Preview().Changes; !slices.Contains(changes, "change the owner of "+tokenFile+" to nomad") {
+		t.Errorf("Nomad's user can't read the token after the changes %q", changes)
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"net"
 	"os"
 	"path/filepath"
@@ -127,7 +128,7 @@ func (p *Plan) installServer(ctx context.Context, s localServer, newKey ca.Secre
 	if !newKey.IsZero() {
 		p.file(keyFile, newKey.Reveal(), 0o600, serverUser)
 	} else if s.config.ClusterKeyFile == keyFile && !units[serverUnit].running {
-		if err := p.handOver(ctx, keyFile); err != nil {
+		if err := p.handOver(ctx, keyFile, serverUser, 0o044); err != nil {
 			return err
 		}
 	}
@@ -146,19 +147,19 @@ func (p *Plan) installServer(ctx context.Context, s localServer, newKey ca.Secre
 	return nil
 }
 
-// handOver makes the server's user the owner of a file that only its current owner can read.
-func (p *Plan) handOver(ctx context.Context, name string) error {
+// handOver makes a user the owner of a file, unless its mode has one of the shared bits, which let that user read it already.
+func (p *Plan) handOver(ctx context.Context, name, user string, shared fs.FileMode) error {
 	m := p.machine
 	info, err := os.Stat(m.path(name))
 	if err != nil {
 		return err
 	}
 	uid, _, _ := system.Owner(info)
-	owner, _, err := m.account(ctx, "passwd", serverUser)
-	readable := strings.HasPrefix(owner, strconv.Itoa(uid)+":") || info.Mode().Perm()&0o044 != 0
-	p.ensure(entry{Kind: kindOwner, Name: name, Owner: ownerOf(info)}, readable, "change the owner of "+name+" to "+serverUser,
+	owner, _, err := m.account(ctx, "passwd", user)
+	readable := strings.HasPrefix(owner, strconv.Itoa(uid)+":") || info.Mode().Perm()&shared != 0
+	p.ensure(entry{Kind: kindOwner, Name: name, Owner: ownerOf(info)}, readable, "change the owner of "+name+" to "+user,
 		func(ctx context.Context) error {
-			owner, _, err := m.account(ctx, "passwd", serverUser)
+			owner, _, err := m.account(ctx, "passwd", user)
 			if err != nil {
 				return err
 			}

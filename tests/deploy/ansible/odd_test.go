@@ -169,6 +169,7 @@ printf '[Service]\nExecStart=/bin/sleep 1h\n' >/etc/systemd/system/nomad.service
 	one.Must("grep mesh-proxy " + needrestartOverride)
 	const hasShim = `grep -q PATH=/usr/lib/meshd/nomad: /proc/$(systemctl show --value --property MainPID nomad)/environ`
 	one.Must(hasShim + ` && grep '"/usr/lib/meshd/nomad/cni:/usr/lib/cni"' /etc/nomad.d/zz-meshd.hcl`)
+	one.Must(`grep -q CONSUL_HTTP_TOKEN_FILE=/etc/meshd/consul-api.token /proc/$(systemctl show --value --property MainPID nomad)/environ`)
 	f.must("ansible --inventory lost.yml one -m include_role -a 'name=meshd.mesh.agent tasks_from=nomad' -e mesh_nomad_client=false")
 	one.Must("! " + hasShim + " && systemctl is-active nomad && test ! -e /etc/nomad.d/zz-meshd.hcl")
 }

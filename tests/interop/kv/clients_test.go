@@ -57,6 +57,7 @@ func TestNomadTemplates(t *testing.T) {
 	c.put("bank/pin", "1234")
 
 	h := c.host("one", "nomad {}")
+	h.ConsulTokenFile = h.Path("mesh.token")
 	c.RawExecClient(h)
 	c.Submit(templateJob)
 	const task = "/run/n.*/alloc/*/app"

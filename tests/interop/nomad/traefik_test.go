@@ -49,6 +49,7 @@ const traefikJob = `job %[1]q {
     }
     task "traefik" {
       driver = "docker"
+      consul {}
       config {
         image = "traefik:1"
         args = [
@@ -62,6 +63,14 @@ const traefikJob = `job %[1]q {
   }
 }`
 
+// importTraefik creates the image traefik:1.
+func importTraefik(client *nomadrig.Host) {
+	client.T.Helper()
+
+	// Some builds are position-independent, and need the dynamic loader.
+	client.Must(`cp %s traefik && tar -ch traefik /lib*/ld-linux* | docker import - traefik:1`, check.Must(nomadrig.Program("traefik")))
+}
+
 // startTraefikJobs runs two Traefiks in bridge mode. One is Connect-native and uses Nomad's socket to the Consul API. The other has
 // a sidecar and uses the host's address.
 func startTraefikJobs(t *testing.T) (*nomadrig.Cluster, *nomadrig.Host) {
@@ -72,8 +81,7 @@ func startTraefikJobs(t *testing.T) (*nomadrig.Cluster, *nomadrig.Host) {
 
 	client := c.Client("one", "", "")
 
-	// Some builds are position-independent, and need the dynamic loader.
-	client.Must(`cp %s traefik && tar -ch traefik /lib*/ld-linux* | docker import - traefik:1`, check.Must(nomadrig.Program("traefik")))
+	importTraefik(client)
 
 	const settings = `address = "0.0.0.0:8500"\nplain_text = true\nconnect_clients = ["native", "proxied"]`
 
@@ -105,7 +113,7 @@ func TestFullTraefik(t *testing.T) {
 		c.WaitFor("shop 200", call(port))
 	}
 
-	const leafURL = "127.0.0.1:8500/v1/agent/connect/ca/leaf/"
+	leafURL := fmt.Sprintf("-H 'X-Consul-Token: %s' 127.0.0.1:8500/v1/agent/connect/ca/leaf/", c.Must("meshctl token create --policy nomad-clients"))
 	client.WaitFor("only its own workload token", "curl -s "+leafURL+"shop")
 
 	t.Log("revocation")

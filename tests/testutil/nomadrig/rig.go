@@ -73,6 +73,8 @@ type Cluster struct {
 	*Host
 	// ConsulAPI is added to the consul_api block of the clients that are added later.
 	ConsulAPI string
+	// Release, if set, is the agent and proxy of the hosts that are added later. Their Nomad has no token, as after 0.7.0's setup.
+	Release programs.Release
 
 	network *machines.Network
 	mesh    *meshtest.Mesh
@@ -86,6 +88,8 @@ type Host struct {
 	// Server, Agent and Nomad are the daemons, if the host runs them.
 	Server, Agent *meshtest.Process
 	Nomad         *machines.Process
+	// ConsulTokenFile has the token that Nomad gets at its next start. Empty means none.
+	ConsulTokenFile string
 }
 
 // Must runs a shell script that must succeed, and returns its output.
@@ -183,12 +187,22 @@ func (c *Cluster) NewHost(t *testing.T, name string) *Host {
 func (c *Cluster) Join(h *Host, agentHCL string) {
 	h.T.Helper()
 
+	isRelease := c.Release != programs.Release{} // its proxy must outlive the agent's upgrade
+
 	host := c.mesh.AddHost(h.Host, meshtest.HostConfig{
 		Autodetect: true,
 		AgentHCL:   "group = \"root\"\n" + agentHCL,
-		ProxyHCL:   fmt.Sprintf("supervise = true\nuser = \"root\"\nstate_dir = %q", h.Path("proxy")),
+		ProxyHCL:   fmt.Sprintf("supervise = %t\nuser = \"root\"\nstate_dir = %q", !isRelease, h.Path("proxy")),
 	})
 	h.Write(c.Must("meshctl token join --node %s --services '*'", h.Name), 0o600, "join.token")
+
+	if isRelease {
+		const dir = "/run/release"
+		check.NoError(h.T, c.Release.Install(dir, programs.Meshd, programs.MeshProxy))
+		host.Agent.UsePrograms(dir)
+		host.Proxy.UsePrograms(dir)
+		host.Proxy.Launch()
+	}
 
 	h.Agent = host.Agent
 	h.StartAgent()
@@ -208,6 +222,9 @@ func (c *Cluster) Client(name, agentHCL, nomadHCL string) *Host {
 	h := c.NewHost(c.T, name)
 	h.startDocker()
 	token := h.Write(c.Must("meshctl token create --policy nomad-clients"), 0o600, "consul.token")
+	if c.Release == (programs.Release{}) {
+		h.ConsulTokenFile = token
+	}
 	var nomadToken string
 	if c.acls {
 		nomadHCL = enableACLs + nomadHCL
@@ -265,7 +282,8 @@ advertise {
 
 // StartNomad starts the host's Nomad with its existing nomad.hcl and data, for example after the test has stopped it.
 func (h *Host) StartNomad() {
-	h.Nomad = h.Start("nomad", "sh", "-c", `PATH=$0:$PATH exec nomad agent -config nomad.hcl`, h.Path("shim"))
+	h.Nomad = h.Start("nomad", "sh", "-c", `PATH=$0:$PATH CONSUL_HTTP_TOKEN_FILE=$1 exec nomad agent -config nomad.hcl`,
+		h.Path("shim"), h.ConsulTokenFile)
 }
 
 func (h *Host) startDocker() {

@@ -65,7 +65,7 @@ argument_specs:
         type: bool
         description: >-
           Prepares the host's Nomad client to run Consul Connect jobs, and restarts Nomad if its settings change. Also creates the
-          Consul API's default token unless its file exists, and makes C(*) the default of C(mesh_node_services).
+          Consul API's default token unless its file exists, passes it to Nomad, and makes C(*) the default of C(mesh_node_services).
           C(false) removes Nomad's settings. If this is not set, the role leaves Nomad alone.
       mesh_check:
         type: bool

@@ -55,6 +55,23 @@
         owner: root
         mode: "0600"
       no_log: true
+      register: mesh__consul_token_saved
+
+- name: Give the token to Nomad's user alone
+  when: mesh__consul_token_file.stat.exists | default(false) or mesh__consul_token_saved is changed
+  block:
+    - name: Find the user of Nomad's unit # noqa: command-instead-of-module
+      ansible.builtin.command:
+        argv: [systemctl, show, --value, --property=User, nomad.service]
+      register: mesh__nomad_user
+      check_mode: false
+      changed_when: false
+
+    - name: Set the token's owner and mode
+      ansible.builtin.file:
+        path: "{{ mesh__consul_token }}"
+        owner: "{{ mesh__nomad_user.stdout | default('root', true) }}"
+        mode: "0600"
 
 - name: Configure Nomad for Connect jobs
   when: mesh_nomad_client | bool
@@ -112,11 +129,11 @@
     daemon_reload: true
   when: mesh__nomad_written is changed or mesh__nomad_removed is changed
 
-# A change to the start order alone needs no restart.
+# Nomad reads its token when it starts. A change to the unit's start order or token file alone needs no restart.
 - name: Restart Nomad if it is running # noqa: no-handler
   ansible.builtin.shell:
     cmd: if systemctl is-active --quiet nomad; then systemctl restart nomad; fi # noqa: command-instead-of-module
   changed_when: true
   when: >-
-    mesh__nomad_removed is changed or
+    mesh__nomad_removed is changed or mesh__consul_token_saved is changed or
     (mesh__nomad_written is changed and (mesh__nomad_written.results[0] is changed or mesh__nomad_shim.rc != 0))

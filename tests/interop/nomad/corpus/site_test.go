@@ -149,11 +149,14 @@ func (s *site) shareFiles() {
 	check.NoError(s.T, err)
 
 	// conda-forge's build needs the dynamic loader, which the image lacks.
+	// Traefik needs a token of its own to get its key.
+	token := s.Must("meshctl token create --policy nomad-clients")
+
 	s.Must(`cd %s && chmod 1777 . && cp %q traefik.program
 		loader=$(head -c 8192 traefik.program | grep -aoE '/lib[0-9]*/ld-linux[-.a-z0-9]+' || true)
 		[ -z "$loader" ] || cp "$loader" loader
-		printf '#!/bin/sh\nexec %%s "$0.program" "$@" >>"%[1]s/$NOMAD_ALLOC_ID.log" 2>&1\n' "${loader:+$PWD/loader}" >traefik
-		chmod +x traefik`, sharedDir, program)
+		printf '#!/bin/sh\nCONSUL_HTTP_TOKEN=%[3]s exec %%s "$0.program" "$@" >>"%[1]s/$NOMAD_ALLOC_ID.log" 2>&1\n' "${loader:+$PWD/loader}" >traefik
+		chmod +x traefik`, sharedDir, program, token)
 	check.NoError(s.T, os.WriteFile(middlewaresFile, []byte(toJSON(middlewares(s.jobs))), 0o644))
 }
 
