@@ -37,22 +37,31 @@ var consulSecret = regexp.MustCompile(`^[[:xdigit:]]{8}(-[[:xdigit:]]{4}){3}-[[:
 // splitToken returns the parts of MESHD_TOKEN:CONSUL_TOKEN. Any other token is returned as the first part.
 func splitToken(token string) (mesh, consul string) {
 	if strings.HasPrefix(token, tokenPrefix) {
-		token, consul, _ = strings.Cut(token, tokenSeparator)
+		mesh, consul, _ = strings.Cut(token, tokenSeparator)
+		return mesh, consul
 	}
-	return token, consul
+
+	// A secret that an operator chose can contain the separator, so only Consul's own format marks a second part.
+	at := strings.LastIndex(token, tokenSeparator)
+	if at >= minSecret && consulSecret.MatchString(token[at+1:]) {
+		return token[:at], token[at+1:]
+	}
+
+	return token, ""
 }
 
 // keyValue serves KV, session and transaction requests. It decides which token Consul sees.
 type keyValue struct {
 	server *Server
 	consul *consulkv.Forwarder // nil without consul_api.kv
+	known  consulTokens
 
 	mu       sync.Mutex
 	reported map[string]time.Time // by problem
 }
 
 func newKeyValue(s *Server) *keyValue {
-	k := &keyValue{server: s, reported: map[string]time.Time{}}
+	k := &keyValue{server: s, known: consulTokens{host: &s.host}, reported: map[string]time.Time{}}
 	if s.cfg.KV != nil {
 		k.consul = consulkv.New(*s.cfg.KV, consulkv.Host{
 			Log: s.host.Log, Dir: s.host.Dir, Node: s.host.Node, Checks: k.checks, ChecksChanged: s.host.Checks.Changed, Report: k.report,
@@ -64,52 +73,75 @@ func newKeyValue(s *Server) *keyValue {
 
 func (k *keyValue) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	c := &call{Request: req, query: req.URL.Query()}
-	token, err := k.consulToken(req.Context(), c)
+	token, verified, err := k.consulToken(req.Context(), c)
 	if err != nil {
 		f := failureOf(err)
 		http.Error(w, f.text, f.status)
 		return
 	}
-	if k.consul.Serve(w, req, token) != http.StatusForbidden {
-		return
-	}
-	if token != "" && c.sentToken() == "" {
+
+	switch status := k.consul.Serve(w, req, token); {
+	case verified && (status == http.StatusOK || status == http.StatusNotFound):
+		k.known.add(token)
+	case status != http.StatusForbidden:
+	case token != "" && k.server.usesDefaultToken(c):
 		k.server.defaultToken.consul.Check() // the token may only lack access to this key
-	} else if token == "" && c.sentToken() != "" {
+	case token == "" && c.sentToken() != "":
 		k.report(noTokenProblem)
 	}
 }
 
-// consulToken returns the token to send to Consul, which is never a meshd token.
-func (k *keyValue) consulToken(ctx context.Context, c *call) (string, error) {
+// consulToken returns the token to send to Consul, which is never a meshd token. verified is set if the servers had to confirm that.
+func (k *keyValue) consulToken(ctx context.Context, c *call) (token string, verified bool, err error) {
 	if k.consul == nil {
 		k.report(noKVProblem)
-		return "", fail(http.StatusNotImplemented, "meshd has no KV store or sessions: set consul_api.kv in agent.hcl to forward these requests to Consul")
+		return "", false, fail(http.StatusNotImplemented, "meshd has no KV store or sessions: set consul_api.kv in agent.hcl to forward these requests to Consul")
 	}
-	token := c.sentToken()
-	if token == "" {
-		token, _ = k.server.tokenOf(c) // without a default token, the request is anonymous
-		_, token = splitToken(token)
-	} else if strings.HasPrefix(token, tokenPrefix) {
-		_, token = splitToken(token)
+
+	whole, err := k.server.tokenOf(c)
+	if err != nil && c.sentToken() != "" {
+		return "", false, err
 	}
+
+	first, token := splitToken(whole) // without a default token, the request is anonymous
+	switch {
+	case consulSecret.MatchString(token): // the client has marked it as Consul's
+		return token, false, nil
+	case token != "":
+	case c.sentToken() == "" || strings.Contains(first, tokenSeparator): // either side of the separator could be a meshd secret
+		return "", false, nil
+	default:
+		token = first
+	}
+
 	switch {
 	case strings.Contains(token, tokenPrefix):
-		return "", nil
-	case len(token) < minSecret || consulSecret.MatchString(token):
-		return token, nil
+		return "", false, nil
+	case len(token) < minSecret || k.known.has(token):
+		return token, false, nil
 	}
-	// An operator chose this secret, and only the servers know whether it is theirs.
-	who := k.server.enter(token)
+
+	if isMesh, err := k.isMeshSecret(ctx, token); isMesh || err != nil {
+		return "", false, err
+	}
+
+	return token, true, nil
+}
+
+// isMeshSecret asks the servers whether a secret is theirs. An operator can choose any secret, including a UUID.
+func (k *keyValue) isMeshSecret(ctx context.Context, secret string) (bool, error) {
+	who := k.server.enter(secret)
 	if who == nil {
-		return "", errTooManyTokens
+		return false, errTooManyTokens
 	}
 	defer k.server.leave(who)
+
 	err := who.confirmOrCached(ctx)
 	if errors.Is(err, errToken) {
-		return token, nil
+		return false, nil
 	}
-	return "", err
+
+	return err == nil, err
 }
 
 // addConsulToken returns the secret for a workload that has logged in. A task also logs in to Consul, so that its templates can read the
