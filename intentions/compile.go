@@ -79,16 +79,30 @@ type compiler struct {
 func (c *compiler) add(key Key, i Intention) error {
 	err := i.ValidateStored()
 	if part, ok := i.Enforced(); ok && err == nil {
-		err = c.addEntry(key, part)
+		err = c.addPhases(key, part)
 	}
 	if part, ok := i.Observed(); ok && err == nil {
-		err = c.addEntry(key, part)
+		err = c.addEntry(key, part, time.Time{})
 	}
 	return err
 }
 
-func (c *compiler) addEntry(key Key, i Intention) (err error) {
-	e := &entry{key: key, rank: key.Rank(), action: i.Action, ports: i.Ports, spec: i, onlyDenies: i.onlyDenies()}
+// addPhases adds an entry for each phase of an intention, which starts when the previous one expires.
+func (c *compiler) addPhases(key Key, i Intention) error {
+	var starts time.Time
+	for _, phase := range i.Phases() {
+		if err := c.addEntry(key, phase, starts); err != nil {
+			return err
+		}
+		if phase.Expires != nil {
+			starts = *phase.Expires
+		}
+	}
+	return nil
+}
+
+func (c *compiler) addEntry(key Key, i Intention, starts time.Time) (err error) {
+	e := &entry{key: key, rank: key.Rank(), action: i.Action, ports: i.Ports, starts: starts, spec: i, onlyDenies: i.onlyDenies()}
 	var open bool
 	if e.domain, open = c.facts.domain(key); !open {
 		return nil

@@ -64,15 +64,12 @@ func (p *Policy) Grants(port string, now time.Time) map[Class][]Grant {
 func grants(chain []*entry, port string, now time.Time) (all []Grant) {
 	var from time.Time
 	for {
-		chain = slices.DeleteFunc(slices.Clone(chain), func(e *entry) bool { return e.expired(now) })
-		if len(chain) == 0 {
+		top := topRank(chain, now)
+		if len(top) == 0 {
 			return all
 		}
 		g, open := Grant{From: from}, true
-		for _, e := range chain {
-			if e.rank < chain[0].rank {
-				break
-			}
+		for _, e := range top {
 			g.By = append(g.By, e.spec)
 			open = open && e.mayAllow() && (len(e.ports) == 0 || slices.Contains(e.ports, port))
 			if !e.expires.IsZero() && (g.Until.IsZero() || e.expires.Before(g.Until)) {

@@ -53,6 +53,9 @@ type Intention struct {
 	Mode Mode `json:"mode,omitempty"`
 	// Observe is a proposed change that is observed while the intention itself remains enforced.
 	Observe *Trial `json:"observe,omitempty"`
+	// Temporary is access that overrides the fields above for a limited time, in order of expiry. The first entry that hasn't
+	// expired applies. After the last one, the intention's own settings apply again.
+	Temporary []Temporary `json:"temporary,omitempty"`
 }
 
 // RouteOnlyPort is a port name that, by convention, no service has. An intention that allows only this port lets its
@@ -145,14 +148,19 @@ func (i Intention) validate(fresh bool) error {
 	}
 	i.validateTerms(&p, fresh)
 	i.validateObserve(&p, fresh)
+	i.validateTemporary(&p, fresh)
 	checkText(&p, "reason", i.Reason, maxReason)
-	if i.Expires != nil && (i.Expires.Year() < 1970 || i.Expires.Year() > 9999) {
-		p.Add("expires", "%s is out of range: use a timestamp such as \"2030-01-31T18:00:00Z\"", i.Expires.Format(time.RFC3339))
-	}
+	checkExpiry(&p, i.Expires)
 	return p.Err()
 }
 
-// validateTerms checks the fields that an Intention shares with a Trial.
+func checkExpiry(p *catalog.Problems, expires *time.Time) {
+	if expires != nil && (expires.Year() < 1970 || expires.Year() > 9999) {
+		p.Add("expires", "%s is out of range: use a timestamp such as \"2030-01-31T18:00:00Z\"", expires.Format(time.RFC3339))
+	}
+}
+
+// validateTerms checks the fields that an Intention shares with a Trial and a Temporary.
 func (i Intention) validateTerms(p *catalog.Problems, fresh bool) {
 	switch {
 	case i.Action == "" && len(i.Rules) == 0:
@@ -348,7 +356,8 @@ func checkText(p *catalog.Problems, at, s string, limit int) {
 	}
 }
 
-// Summary describes the intention in one line: its action or its rules in order, the ports, the JWT condition, and any observed part.
+// Summary describes the intention in one line: its action or its rules in order, the ports, the JWT condition, any observed part,
+// and any temporary access.
 func (i Intention) Summary() string {
 	text := string(i.Action)
 	if len(i.Rules) > 0 {
@@ -369,6 +378,9 @@ func (i Intention) Summary() string {
 	}
 	if i.Mode == ModeObserve {
 		text = "observe mode: " + text
+	}
+	for _, phase := range slices.Backward(i.Phases()[:len(i.Temporary)]) {
+		text = phase.Summary() + ", until " + phase.Expires.UTC().Format(time.RFC3339) + "; then " + text
 	}
 	return text
 }

@@ -30,8 +30,10 @@ type Trial struct {
 	JWT    *JWTMatch `json:"jwt,omitempty"`
 }
 
+// with returns the intention after a trial is enforced. That ends any temporary access, which would otherwise override a new deny.
 func (i Intention) with(t Trial) Intention {
-	i.Action, i.Rules, i.Ports, i.JWT, i.Observe = t.Action, t.Rules, t.Ports, t.JWT, nil
+	i.Action, i.Rules, i.Ports, i.JWT = t.Action, t.Rules, t.Ports, t.JWT
+	i.Observe, i.Temporary = nil, nil
 	return i
 }
 

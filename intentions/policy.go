@@ -149,13 +149,14 @@ type (
 	namespaceKey struct{ trustDomain, namespace string }
 )
 
-// An entry is one compiled intention.
+// An entry is one compiled phase of an intention.
 type entry struct {
 	key     Key
 	rank    int
 	action  Action
 	rules   []rule
 	ports   []string
+	starts  time.Time   // when the previous phase expires; zero for the first
 	expires time.Time   // zero: never
 	token   *tokenMatch // nil if no token is required
 	spec    Intention
@@ -258,7 +259,7 @@ func (p *Policy) decideOne(r *Request) (*entry, Decision) {
 		if decider != nil && e.rank < decider.rank {
 			break
 		}
-		if e.expired(r.Now) {
+		if !e.active(r.Now) {
 			if none.Reason == ReasonNoIntention {
 				none = Decision{Rule: -1, Reason: ReasonExpired, Key: e.key}
 			}
@@ -285,7 +286,37 @@ func (p *Policy) lenient(source *spiffe.ID) bool {
 	return !p.facts.ObserveUntil.IsZero() && source.TrustDomain == p.trustDomain
 }
 
-func (e *entry) expired(now time.Time) bool { return !e.expires.IsZero() && !now.Before(e.expires) }
+// active reports whether an entry applies at a time.
+func (e *entry) active(now time.Time) bool {
+	return (e.expires.IsZero() || now.Before(e.expires)) && (e.starts.IsZero() || !now.Before(e.starts))
+}
+
+// Deciders returns the intentions that decide the calls from a source at a time, each as the phase that applies then. There
+// are several if they tie, and a call must satisfy all of them. The source's name or namespace can be "*", which stands for
+// the services that no narrower intention names.
+func (p *Policy) Deciders(source spiffe.ID, now time.Time) []Intention {
+	if p == nil {
+		return nil
+	}
+	var all []Intention
+	for _, e := range topRank(p.chain(source), now) {
+		all = append(all, e.spec)
+	}
+	return all
+}
+
+// topRank returns the most specific entries of a chain that are active at a time.
+func topRank(chain []*entry, now time.Time) (top []*entry) {
+	for _, e := range chain {
+		if len(top) > 0 && e.rank < top[0].rank {
+			break
+		}
+		if e.active(now) {
+			top = append(top, e)
+		}
+	}
+	return top
+}
 
 // decide returns the decision of one entry that covers the request's source and destination.
 func (e *entry) decide(r *Request) Decision {
@@ -368,10 +399,10 @@ func (p *Policy) MayAllow(source spiffe.ID) bool {
 		}
 		rank := chain[:n] // more than one is a tie, in which a deny wins
 		chain = chain[n:]
-		if slices.ContainsFunc(rank, func(e *entry) bool { return e.expires.IsZero() && !e.mayAllow() }) {
+		if slices.ContainsFunc(rank, func(e *entry) bool { return e.starts.IsZero() && e.expires.IsZero() && !e.mayAllow() }) {
 			return false
 		}
-		if slices.ContainsFunc(rank, (*entry).mayAllow) {
+		if slices.ContainsFunc(rank, (*entry).mayAllow) { // this includes the temporary access before any later phase
 			return true
 		}
 		// All of them deny, and all of them expire: then the next rank decides.

@@ -102,6 +102,9 @@ func (i Intention) Providers() (names []string) {
 	if i.Observe != nil {
 		names = append(names, i.with(*i.Observe).Providers()...)
 	}
+	for _, t := range i.Temporary {
+		names = append(names, Intention{Rules: t.Rules, JWT: t.JWT}.Providers()...)
+	}
 	slices.Sort(names)
 	return slices.Compact(names)
 }

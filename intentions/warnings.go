@@ -51,6 +51,21 @@ func (i Intention) Warnings() []string {
 	return out
 }
 
+// Bypass returns a rule of the intention that allows, without a token, all the requests for which one of the given allow rules
+// requires a token.
+func (i Intention) Bypass(guarded []Rule) (Rule, bool) {
+	for _, guard := range guarded {
+		if guard.Action != Allow || guard.JWT == nil {
+			continue
+		}
+		first := slices.IndexFunc(i.Rules, func(r Rule) bool { return r.covers(guard) })
+		if first >= 0 && i.Rules[first].Action == Allow {
+			return i.Rules[first], true
+		}
+	}
+	return Rule{}, false
+}
+
 // onlyDenies reports whether the intention has rules, but no allow rule.
 func (i Intention) onlyDenies() bool {
 	return len(i.Rules) > 0 && !slices.ContainsFunc(i.Rules, func(r Rule) bool { return r.Action == Allow })

@@ -46,6 +46,11 @@ func (f fleet) Propagation(at catalog.Position, services []catalog.Name) (client
 		for _, node := range r.Sighted {
 			out.Mismatched = append(out.Mismatched, "node "+node+": its host has booted and receives calls, but hasn't reconnected yet")
 		}
+		out.Pending = append(append(out.Pending, r.Pending...), r.Sighted...)
+		for _, host := range r.Rejected {
+			out.Pending = append(out.Pending, host.Node)
+		}
+		out.Uncertain = out.Uncertain || r.Uncertain
 		out.Closed += r.Closed
 		for _, p := range r.Refusals {
 			out.Refused = append(out.Refused, fmt.Sprintf("proxy %s on node %s: %s", p.ID, p.Node, p.Refused))
@@ -54,6 +59,8 @@ func (f fleet) Propagation(at catalog.Position, services []catalog.Name) (client
 			out.Mismatched = append(out.Mismatched, fmt.Sprintf("proxy %s on node %s: %s", p.ID, p.Node, p.Mismatch))
 		}
 	}
+	slices.Sort(out.Pending)
+	out.Pending = slices.Compact(out.Pending)
 	slices.Sort(out.Mismatched)
 	out.Mismatched = slices.Compact(out.Mismatched) // a proxy can serve several of the services
 	if pending > manyPending {

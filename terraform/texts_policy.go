@@ -27,6 +27,11 @@ func policyTexts(known map[string]string) map[string]string {
 		"intention.observe": "A proposed change to evaluate in observe mode while the current intention stays in effect. " +
 			"It replaces `action`, `rules`, `ports` and `jwt` as a group.",
 
+		"intention.temporary": "Temporary access that overrides `action`, `rules`, `ports` and `jwt` as a group, in order of expiry. " +
+			"The first entry that has not expired applies. After the last one, the intention's own settings apply again.",
+		"intention.temporary.reason":  known["intention.reason"],
+		"intention.temporary.expires": "The time at which this access ends, such as `2030-01-31T18:00:00Z`.",
+
 		"intention.jwt":       "Requires a valid end-user JSON Web Token (JWT) on every request.",
 		"intention.rules.jwt": "A condition on the end user's JWT. A deny rule also matches requests that have no valid token.",
 
@@ -64,6 +69,7 @@ func policyTexts(known map[string]string) map[string]string {
 		for _, field := range []string{"action", "rules", "ports", "jwt"} {
 			if rest, ok := strings.CutPrefix(path, "intention."+field); ok {
 				all["intention.observe."+field+rest] = text
+				all["intention.temporary."+field+rest] = text
 			}
 		}
 	}

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"maps"
 	"reflect"
-	"slices"
 	"time"
 
 	"github.com/meshd/meshd/agent/view"
@@ -79,7 +78,7 @@ func AuthorizeRemote(s *view.Snapshot, trustDomain string, call RemoteCall, now 
 		return fmt.Errorf("%s is not exported to %s, or no intention allows %s", call.Destination.Short(), call.Peer, caller)
 	case decision.Reason != intentions.ReasonNotHTTP || !compiled.MayAllow(remote.Source):
 		return fmt.Errorf("the intention %s denies %s", decision.Key, caller)
-	case sameConditions(policy, decision, compiled.Decide(local)):
+	case sameConditions(compiled.Explain(remote), compiled.Explain(local)):
 		return nil // the destination's proxy applies them to the local name
 	default:
 		return fmt.Errorf("the bridge cannot enforce the intention %s: its HTTP rules differ from the local caller's", decision.Key)
@@ -102,20 +101,10 @@ func assumeExported(facts intentions.Facts, peer string) (_ intentions.Facts, tr
 }
 
 // sameConditions reports whether the intentions behind two decisions treat every HTTP request alike.
-func sameConditions(policy proxy.Policy, a, b intentions.Decision) bool {
-	conditions := func(d intentions.Decision) []any {
-		at := slices.IndexFunc(policy.Intentions, func(i intentions.Intention) bool {
-			key, _ := i.Key() // the policy compiled
-			return key == d.Key
-		})
-		if at < 0 || d.Reason != intentions.ReasonNotHTTP {
-			return nil
-		}
-
-		i := policy.Intentions[at]
-
-		return []any{i.Action, i.Rules, i.JWT}
+func sameConditions(a, b intentions.Explanation) bool {
+	conditions := func(e intentions.Explanation) []any {
+		return []any{e.Decision.Reason, e.Intention.Action, e.Intention.Rules, e.Intention.JWT}
 	}
 
-	return conditions(a) != nil && reflect.DeepEqual(conditions(a), conditions(b))
+	return reflect.DeepEqual(conditions(a), conditions(b))
 }

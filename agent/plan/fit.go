@@ -68,7 +68,7 @@ func denyLargest(all []intentions.Intention, excess int) (sources []string, fits
 
 	replacements := make([]replacement, len(all))
 	for i, one := range all {
-		deny := intentions.Intention{Source: one.Source, Destination: one.Destination, Action: intentions.Deny, Expires: one.Expires}
+		deny := intentions.Intention{Source: one.Source, Destination: one.Destination, Action: intentions.Deny, Expires: one.End()}
 		replacements[i] = replacement{index: i, saves: encodedSize(one) - encodedSize(deny), deny: deny}
 	}
 	slices.SortStableFunc(replacements, func(a, b replacement) int { return cmp.Compare(b.saves, a.saves) })

@@ -140,9 +140,10 @@ func parameterValues() map[string][]string {
 // queriesOf returns a route's query strings, and the parameters that have no entry in values.
 func queriesOf(pattern string, operation apiOperation, values map[string][]string) (queries, missing []string) {
 	required := map[string]url.Values{
-		"/v1/rollout": {"revision": {"1"}, "service": {"api"}},
-		"/v1/search":  {"q": {"e"}},
-		"/v1/top":     {"interval": {"500ms"}},
+		"/v1/rollout":                {"revision": {"1"}, "service": {"api"}},
+		"/v1/intentions/enforcement": {"revision": {"1"}, "source": {"shop/web"}, "destination": {"shop/*"}},
+		"/v1/search":                 {"q": {"e"}},
+		"/v1/top":                    {"interval": {"500ms"}},
 	}[pattern]
 
 	queries = []string{required.Encode()}

@@ -19,15 +19,15 @@ type Edit struct {
 }
 
 // Align returns the edits that give the peer's callers the local decisions, for every call that scope covers. They must be applied
-// atomically, because a copied wildcard can depend on a copied deny. It fails if no single intention can express a local decision.
+// atomically, because a copied wildcard can depend on a copied restriction. It fails if no single intention can express a local decision.
 func Align(in Input, scope intentions.Key) ([]Edit, error) {
 	a := aligner{comparison: newComparison(in), scope: pairOf(scope), edits: map[intentions.Key]Edit{}}
 
-	for _, at := range a.moments() {
+	for _, m := range a.moments() {
 		// An edit affects only narrower pairs, so this ends after a few rounds.
-		for pending := a.pending(at); len(pending) > 0; pending = a.pending(at) {
+		for pending := a.pending(m); len(pending) > 0; pending = a.pending(m) {
 			for _, p := range pending {
-				if err := a.align(p, at); err != nil {
+				if err := a.align(p, m.at); err != nil {
 					return nil, err
 				}
 			}
@@ -45,10 +45,10 @@ type aligner struct {
 }
 
 // pending returns the parts of the differences that are in scope, widest first.
-func (a *aligner) pending(at time.Time) (all []pair) {
-	for _, p := range a.differing(at) {
+func (a *aligner) pending(m moment) (all []pair) {
+	for _, p := range a.differing(m) {
 		p = p.intersect(a.scope)
-		if covers(a.scope.source, p.source) && covers(a.scope.destination, p.destination) && a.differs(p, at) {
+		if covers(a.scope.source, p.source) && covers(a.scope.destination, p.destination) && a.differs(p, m.at) {
 			all = append(all, p)
 		}
 	}
@@ -59,27 +59,28 @@ func (a *aligner) pending(at time.Time) (all []pair) {
 
 // align removes the remote intention for p, and copies the local decision unless that is enough.
 func (a *aligner) align(p pair, at time.Time) error {
-	local := a.local.decide(p, at)
-	if a.remote.decide(p, at).terms == local.terms {
+	local := a.local(p, at)
+	aligned := func() bool { return a.remote(p, at).terms == local.terms }
+
+	if aligned() {
 		return nil
 	}
 
-	key := a.remoteKey(p)
+	key := a.Peer.key(p)
 	if len(local.by) > 1 {
 		return fmt.Errorf("cannot align %s, because the local caller must satisfy both %s and %s", key, local.by[0].key, local.by[1].key)
 	}
 
-	for _, e := range a.remote.named[p] {
-		delete(a.edits, e.key)
-		if _, stored := a.Intentions[e.key]; stored {
-			a.edits[e.key] = Edit{Key: e.key}
-		}
+	a.remove(key)
+	if a.Peer.TrustDomain != "" {
+		bySPIFFEID := key
+		bySPIFFEID.SourceTrustDomain = a.Peer.TrustDomain
+		a.remove(bySPIFFEID)
 	}
-	delete(a.remote.named, p)
 
-	// A local intention for this very pair is always copied, so that both sides keep the same structure.
-	hasOwn := len(local.by) > 0 && local.scope == p
-	if !hasOwn && a.remote.decide(p, at).terms == local.terms {
+	// A local allow for this very pair is always copied, so that both sides keep the same structure. A deny extends without a copy.
+	hasOwn := local.outcome() != Denied && local.scope == p
+	if !hasOwn && aligned() {
 		return nil
 	}
 
@@ -94,7 +95,20 @@ func (a *aligner) align(p pair, at time.Time) error {
 	copied.Source, copied.Destination = key.SourceString(), key.DestinationString()
 	edit.Intention = &copied
 	a.edits[key] = edit
-	a.remote.named[p] = []*entry{newEntry(key, copied)}
+	a.set(key, &copied)
+
+	if !aligned() {
+		return fmt.Errorf("cannot align %s, because a local deny takes precedence over it", key)
+	}
 
 	return nil
+}
+
+func (a *aligner) remove(key intentions.Key) {
+	a.set(key, nil)
+	delete(a.edits, key)
+
+	if stored, ok := a.Intentions[key]; ok && stored.Mode != intentions.ModeObserve {
+		a.edits[key] = Edit{Key: key}
+	}
 }

@@ -1,6 +1,7 @@
-// Package datacenter compares the decisions for local callers with the decisions for the same callers in a peer mesh that is a datacenter.
+// Package datacenter relates the decisions for local callers to the decisions for the same callers in a peer mesh that is a datacenter.
 //
-// In Consul, an intention applies to callers from every datacenter. Here, each datacenter's callers need their own copy, which can drift.
+// In Consul, an intention applies to callers from every datacenter. Here, only a deny extends to them; see Peer.Denies. For anything
+// else, each datacenter's callers need their own copy, which can drift, so this package also compares the two.
 // Only enforced intentions count. Conditions are compared as written, so two rule lists with the same effect may still differ.
 package datacenter
 
@@ -16,8 +17,7 @@ import (
 
 // Input is what a comparison with one peer mesh depends on.
 type Input struct {
-	// Peer is the peer's name. TrustDomain is its trust domain, or empty if the meshes aren't peered yet.
-	Peer, TrustDomain string
+	Peer Peer
 	// Intentions holds all of the mesh's intentions. Keys must be relative to its trust domain; see intentions.Key.In.
 	Intentions map[intentions.Key]intentions.Intention
 	// Labels maps each service label to its services.
@@ -43,7 +43,7 @@ type Difference struct {
 	// Key names the peer's caller and the destination. An intention with this key need not exist.
 	Key           intentions.Key
 	Local, Remote Outcome
-	// AfterExpiry means that the decisions agree now, and differ once temporary intentions have expired.
+	// AfterExpiry means that the decisions agree now, and differ once a temporary intention has expired.
 	AfterExpiry bool
 }
 
@@ -64,13 +64,13 @@ func Differences(in Input) []Difference {
 	c := newComparison(in)
 	found := map[pair]Difference{}
 
-	for _, at := range c.moments() {
-		for _, p := range c.differing(at) {
+	for _, m := range c.moments() {
+		for _, p := range c.differing(m) {
 			found[p] = Difference{
-				Key:         c.remoteKey(p),
-				Local:       c.local.decide(p, at).outcome(),
-				Remote:      c.remote.decide(p, at).outcome(),
-				AfterExpiry: at.After(in.Now),
+				Key:         c.Peer.key(p),
+				Local:       c.local(p, m.at).outcome(),
+				Remote:      c.remote(p, m.at).outcome(),
+				AfterExpiry: m.at.After(in.Now),
 			}
 		}
 	}
@@ -83,69 +83,115 @@ func Differences(in Input) []Difference {
 	return all
 }
 
-// A comparison holds the indexed intentions of both sides.
+// A comparison decides calls for both sides, with the code that the proxies use.
 type comparison struct {
 	Input
-	local, remote side
-	// lastExpiry is when the last temporary intention expires.
-	lastExpiry time.Time
+	facts intentions.Facts
+	// members holds the services of each label that an intention uses.
+	members map[string]map[catalog.Name]bool
+	// byDestination holds the enforced intentions of both sides.
+	byDestination map[catalog.Name]map[intentions.Key]intentions.Intention
+	policies      map[catalog.Name]*intentions.Policy
 }
 
 func newComparison(in Input) *comparison {
-	c := &comparison{Input: in, local: newSide(), remote: newSide()}
+	c := &comparison{
+		Input: in,
+		facts: intentions.Facts{
+			Labels: map[string][]string{},
+			Peers:  map[string]intentions.Peer{in.Peer.Name: {TrustDomain: remoteDomain, Exported: true}},
+		},
+		members:       map[string]map[catalog.Name]bool{},
+		byDestination: map[catalog.Name]map[intentions.Key]intentions.Intention{},
+		policies:      map[catalog.Name]*intentions.Policy{},
+	}
 
 	for key, intention := range in.Intentions {
-		enforced, ok := intention.Enforced()
-		if !ok {
-			continue
+		if enforced, ok := intention.Enforced(); ok && (key.SourceTrustDomain == "" || in.Peer.names(key)) {
+			c.set(key, &enforced)
 		}
 
-		e := newEntry(key, enforced)
-		if e.expires.After(c.lastExpiry) {
-			c.lastExpiry = e.expires
-		}
-
-		switch p := pairOf(key); {
-		case key.Label() != "":
-			for _, service := range in.Labels[key.Label()] {
-				if member, err := intentions.ParseKey(service, "*"); err == nil { // labels are validated
-					p.source = pairOf(member).source
-					c.local.labeled[p] = append(c.local.labeled[p], e)
-				}
+		if label := key.Label(); label != "" && c.members[label] == nil {
+			c.facts.Labels[label], c.members[label] = in.Labels[label], map[catalog.Name]bool{}
+			for _, service := range sourcesOf(key, in.Labels) {
+				c.members[label][service] = true
 			}
-		case key.SourceTrustDomain == "":
-			c.local.named[p] = append(c.local.named[p], e)
-		case key.Peer() == in.Peer || key.SourceTrustDomain == in.TrustDomain:
-			c.remote.named[p] = append(c.remote.named[p], e)
 		}
 	}
 
 	return c
 }
 
-// moments returns the times at which to compare. The present comes last, so that it takes precedence.
-func (c *comparison) moments() []time.Time {
-	if c.lastExpiry.After(c.Now) {
-		return []time.Time{c.lastExpiry, c.Now}
+// set adds or replaces an intention, or removes it if i is nil.
+func (c *comparison) set(key intentions.Key, i *intentions.Intention) {
+	destination := pairOf(key).destination
+	if destination.Name == wildcard {
+		clear(c.policies)
+	}
+	delete(c.policies, destination)
+
+	if i == nil {
+		delete(c.byDestination[destination], key)
+		return
 	}
 
-	return []time.Time{c.Now}
+	// Spell each source so that it doesn't depend on the real trust domains.
+	respelled := *i
+	respelled.Source = key.SourceString()
+	if key.SourceTrustDomain != "" {
+		respelled.Source = c.Peer.key(pairOf(key)).SourceString()
+	}
+
+	if c.byDestination[destination] == nil {
+		c.byDestination[destination] = map[intentions.Key]intentions.Intention{}
+	}
+	c.byDestination[destination][key] = respelled
+}
+
+// A moment is a time at which the decisions for a destination may change.
+type moment struct {
+	at          time.Time
+	destination catalog.Name
+}
+
+// moments returns the present and every later expiry, latest first, so that the earliest difference takes precedence.
+func (c *comparison) moments() []moment {
+	all := []moment{{c.Now, everything()}}
+
+	for destination, written := range c.byDestination {
+		for _, intention := range written {
+			for _, phase := range intention.Phases() {
+				if phase.Expires != nil && phase.Expires.After(c.Now) {
+					all = append(all, moment{phase.Expires.UTC(), destination})
+				}
+			}
+		}
+	}
+	slices.SortFunc(all, func(a, b moment) int { return cmp.Or(b.at.Compare(a.at), a.destination.Compare(b.destination)) })
+
+	return slices.Compact(all)
 }
 
 // differing returns the pairs at which a difference starts. It may repeat a pair.
-func (c *comparison) differing(at time.Time) []pair {
-	return slices.DeleteFunc(c.candidates(at), func(p pair) bool { return !c.differs(p, at) || c.origin(p, at) != p })
+func (c *comparison) differing(m moment) []pair {
+	return slices.DeleteFunc(c.candidates(m), func(p pair) bool { return !c.differs(p, m.at) || c.origin(p, m.at) != p })
 }
 
 // candidates returns the pairs at which a difference can start: each intention's pair, and the intersections of two intentions.
-func (c *comparison) candidates(at time.Time) []pair {
+func (c *comparison) candidates(m moment) []pair {
 	sources := map[catalog.Name][]catalog.Name{}
 	var written []pair
 
-	for _, index := range []map[pair][]*entry{c.local.named, c.local.labeled, c.remote.named} {
-		for p := range index {
-			sources[p.destination] = append(sources[p.destination], p.source)
-			written = append(written, p)
+	for destination, byKey := range c.byDestination {
+		if !covers(m.destination, destination) && !covers(destination, m.destination) {
+			continue
+		}
+
+		for key := range byKey {
+			for _, source := range sourcesOf(key, c.Labels) {
+				sources[destination] = append(sources[destination], source)
+				written = append(written, pair{source, destination})
+			}
 		}
 	}
 
@@ -153,7 +199,7 @@ func (c *comparison) candidates(at time.Time) []pair {
 
 	for _, p := range written {
 		// A wildcard source that both sides have hides the intentions for wider destinations.
-		if p.source.Name != wildcard || c.local.decide(p, at).scope == c.remote.decide(p, at).scope {
+		if p.source.Name != wildcard || c.local(p, m.at).scope == c.remote(p, m.at).scope {
 			continue
 		}
 
@@ -171,12 +217,12 @@ func (c *comparison) candidates(at time.Time) []pair {
 
 // origin returns the widest pair that the same intentions decide as p.
 func (c *comparison) origin(p pair, at time.Time) pair {
-	return c.local.decide(p, at).scope.intersect(c.remote.decide(p, at).scope)
+	return c.local(p, at).scope.intersect(c.remote(p, at).scope)
 }
 
 // differs reports whether the decisions for p differ, and apply to an exported service.
 func (c *comparison) differs(p pair, at time.Time) bool {
-	local, remote := c.local.decide(p, at), c.remote.decide(p, at)
+	local, remote := c.local(p, at), c.remote(p, at)
 	if local.terms == remote.terms {
 		return false
 	}
@@ -192,19 +238,12 @@ func (c *comparison) differs(p pair, at time.Time) bool {
 		}
 
 		call := pair{p.source, service}
-		if c.local.decide(call, at).scope == local.scope && c.remote.decide(call, at).scope == remote.scope {
+		if c.local(call, at).scope == local.scope && c.remote(call, at).scope == remote.scope {
 			return true
 		}
 	}
 
 	return false
-}
-
-func (c *comparison) remoteKey(p pair) intentions.Key {
-	return intentions.Key{
-		DestinationNamespace: p.destination.Namespace, Destination: p.destination.Name,
-		SourceTrustDomain: c.Peer + ":", SourceNamespace: p.source.Namespace, Source: p.source.Name,
-	}
 }
 
 func widestFirst(a, b pair) int {

@@ -21,7 +21,7 @@ func input(tb testing.TB, lines ...string) datacenter.Input {
 	tb.Helper()
 
 	in := datacenter.Input{
-		Peer: "dc2", TrustDomain: "dc2.test", Now: time.Unix(1_800_000_000, 0),
+		Peer: datacenter.Peer{Name: "dc2", TrustDomain: "dc2.test"}, Now: time.Unix(1_800_000_000, 0),
 		Intentions: map[intentions.Key]intentions.Intention{},
 		Labels:     map[string][]string{"pci": {"web", "shop/*"}, "jobs": {"web", "batch"}},
 		Exported: map[catalog.Name]bool{
@@ -44,6 +44,10 @@ func input(tb testing.TB, lines ...string) datacenter.Input {
 			i.Expires = new(in.Now.Add(-time.Hour))
 		case "temporary":
 			i.Expires = new(in.Now.Add(time.Hour))
+		case "lasting":
+			i.Expires = new(in.Now.Add(30 * 24 * time.Hour))
+		case "suspended":
+			i.Temporary = []intentions.Temporary{{Action: intentions.Allow, Expires: in.Now.Add(time.Hour)}}
 		}
 
 		key, err := i.Key()
@@ -75,11 +79,15 @@ func align(t *testing.T, in datacenter.Input, scope intentions.Key) {
 func TestDifferences(t *testing.T) {
 	for _, row := range []struct{ name, intentions, want string }{
 		{"copies", "* api allow; dc2:* api allow; batch api deny; dc2:batch api deny", ""},
-		{"local deny", "* api allow; dc2:* api allow; batch api deny", "dc2:batch → api denied allowed"},
+		{"local deny", "* api allow; dc2:* api allow; batch api deny", ""},
+		{"deny against a copied allow", "dc2:* api allow; * api allow; dc2:batch api allow; batch api deny", "dc2:batch → api denied allowed"},
+		{"local rules", "* api allow; dc2:* api allow; batch api GET", "dc2:batch → api restricted allowed"},
+		{"different expiries", "web api allow temporary; dc2:web api allow lasting", "dc2:web → api denied allowed later"},
+		{"temporary access", "* api allow; dc2:* api allow; batch api deny suspended", "dc2:batch → api allowed denied"},
 		{"deleted allow", "dc2:web api allow", "dc2:web → api denied allowed"},
 		{"deny by default", "batch api deny", ""},
 		{"wildcard with an exception", "* api allow; batch api deny", "dc2:* → api allowed denied"},
-		{"intersection", "* api deny; batch * allow; dc2:batch * allow", "dc2:batch → api denied allowed"},
+		{"intersection", "* api deny; batch * allow; dc2:batch * allow", ""},
 		{"not exported", "dc2:web db allow; dc2:web shop/egress allow", ""},
 		{"exported namespace", "dc2:web shop/new allow", "dc2:web → shop/new denied allowed"},
 		{"wildcard destination", "dc2:web * allow", "dc2:web → * denied allowed"},
@@ -124,24 +132,100 @@ func TestAlignRejectsCombinedConditions(t *testing.T) {
 	}
 }
 
-// mismatches returns the calls for which the compiled policies treat the two meshes differently.
-func mismatches(t *testing.T, in datacenter.Input) (calls []string) {
+// compile returns a destination's policy as the servers build it.
+func compile(t *testing.T, in datacenter.Input, destination catalog.Name) *intentions.Policy {
 	t.Helper()
 
 	var all []intentions.Intention
-	for _, i := range in.Intentions {
-		all = append(all, i)
+	for key, i := range in.Intentions {
+		if key.CoversDestination(destination) {
+			all = append(all, i)
+		}
+	}
+	for _, deny := range in.Peer.Denies("dc1.test", in.Labels, all) {
+		all = append(all, deny.Intention)
 	}
 
 	facts := intentions.Facts{Labels: in.Labels, Peers: map[string]intentions.Peer{"dc2": {TrustDomain: "dc2.test", Exported: true}}}
 
+	policy, err := facts.Compile("dc1.test", destination, all)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	return policy
+}
+
+func TestDeniesExtend(t *testing.T) {
+	// Each row says whether dc2:web may call api now, and after the temporary intentions have expired.
+	for _, row := range []struct {
+		name, intentions string
+		noTemporary      bool
+		now, later       bool
+	}{
+		{name: "more specific source", intentions: "dc2:* api allow; web api deny"},
+		{name: "more specific destination", intentions: "dc2:web * allow; * api deny"},
+		{name: "label", intentions: "dc2:default/* api allow; label:jobs api deny"},
+		{name: "SPIFFE ID", intentions: "spiffe://dc2.test/* api allow; web api deny"},
+		{name: "equally specific", intentions: "dc2:* api allow; dc2:web api allow; web api deny", now: true, later: true},
+		{name: "less specific", intentions: "dc2:* api allow; web * deny", now: true, later: true},
+		{name: "label is less specific", intentions: "dc2:* api allow; dc2:web api allow; label:jobs api deny", now: true, later: true},
+		{name: "other caller", intentions: "dc2:* api allow; batch api deny", now: true, later: true},
+		{name: "default deny", intentions: "dc2:* api allow", now: true, later: true},
+		{name: "rules", intentions: "dc2:* api allow; web api POST", now: true, later: true},
+		{name: "allow", intentions: "web api allow"},
+		{name: "observed deny", intentions: "dc2:* api allow; web api deny observed", now: true, later: true},
+		{name: "observed exception", intentions: "dc2:* api allow; dc2:web api allow observed; web api deny"},
+		{name: "expiring deny", intentions: "dc2:* api allow; web api deny temporary", later: true},
+		{name: "local temporary access", intentions: "dc2:* api allow; web api deny suspended"},
+		{name: "temporary exception", intentions: "dc2:* api allow; dc2:web api allow temporary; web api deny", now: true},
+		{name: "temporary exception with rules", intentions: "dc2:* api allow; dc2:web api POST temporary; web api deny"},
+		{name: "exception with older proxies", intentions: "dc2:* api allow; dc2:web api allow temporary; web api deny", noTemporary: true},
+	} {
+		t.Run(row.name, func(t *testing.T) {
+			in := input(t, strings.Split(row.intentions, "; ")...)
+			in.Peer.NoTemporary = row.noTemporary
+
+			api := catalog.Name{Namespace: "default", Name: "api"}
+			policy := compile(t, in, api)
+
+			for at, want := range map[time.Time]bool{in.Now: row.now, in.Now.Add(2 * time.Hour): row.later} {
+				got := policy.Decide(intentions.Request{
+					Source: spiffe.Service("dc2.test", "default", "web"), Destination: api, Now: at,
+					HTTP: &intentions.HTTPRequest{Method: "GET", Path: "/"},
+				})
+				if got.Allowed != want {
+					t.Errorf("after %s: %s", at.Sub(in.Now), got)
+				}
+			}
+		})
+	}
+}
+
+func TestAlignDoesNotCopyDenies(t *testing.T) {
+	in := input(t, "* api allow", "batch api deny", "web api deny", "dc2:web api allow")
+
+	scope, _ := intentions.ParseKey("dc2:*", "api")
+	align(t, in, scope)
+
+	for key := range in.Intentions {
+		if key.Peer() != "" && key != scope {
+			t.Errorf("%s is stored, although the local deny covers it", key)
+		}
+	}
+	if left := mismatches(t, in); len(left) > 0 {
+		t.Errorf("these calls differ: %q", left)
+	}
+}
+
+// mismatches returns the calls for which the compiled policies treat the two meshes differently.
+func mismatches(t *testing.T, in datacenter.Input) (calls []string) {
+	t.Helper()
+
 	for _, to := range []string{"api", "shop/cart", "shop/new"} {
 		destination, _ := catalog.ParseName(to)
 
-		policy, err := facts.Compile("dc1.test", destination, all)
-		if err != nil {
-			t.Fatal(err)
-		}
+		policy := compile(t, in, destination)
 
 		for _, from := range []string{"web", "batch", "new", "shop/cart", "shop/new", "new/new"} {
 			source, _ := catalog.ParseName(from)

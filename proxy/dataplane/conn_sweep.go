@@ -196,7 +196,12 @@ func nextPolicyExpiry(now time.Time, policies []proxy.Policy) time.Time {
 		consider(&policies[i].Facts.ObserveUntil)
 
 		for j := range policies[i].Intentions {
-			consider(policies[i].Intentions[j].Expires)
+			intention := &policies[i].Intentions[j]
+			consider(intention.Expires)
+
+			for k := range intention.Temporary {
+				consider(&intention.Temporary[k].Expires)
+			}
 		}
 	}
 

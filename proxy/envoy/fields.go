@@ -24,7 +24,8 @@ catalog.Delivery        AcceptUpgrades Forwarded ProxyProtocol ProxyProtocolSour
 proxy.Policy            Service! Intentions Observed! Facts Traffic Admission Unreadable
 intentions.Facts        Labels Issuers! ObserveUntil! Peers
 intentions.Peer         TrustDomain Exported
-intentions.Intention    Source Destination Action Rules Ports Reason Expires! JWT! Mode Observe!
+intentions.Intention    Source Destination Action Rules Ports Reason Expires! JWT! Mode Observe! Temporary
+intentions.Temporary    Action Rules Ports JWT! Reason Expires!
 intentions.Rule         Action Methods Path PathPrefix PathRegex Headers Upgrades JWT!
 intentions.HeaderMatch  Name Present Exact Prefix Suffix Regex Invert
 traffic.Callee          Follow OverrideFrom MaxConnectionAge RateLimits! Rules! RateLimitService

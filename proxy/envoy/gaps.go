@@ -34,6 +34,17 @@ func IntentionGaps(i intentions.Intention) (gaps []string) {
 	if !decides {
 		return []string{"Envoy doesn't record what an intention in observe mode would do"}
 	}
+	for _, phase := range i.Phases() {
+		for _, gap := range phaseGaps(phase) {
+			if !slices.Contains(gaps, gap) {
+				gaps = append(gaps, gap)
+			}
+		}
+	}
+	return gaps
+}
+
+func phaseGaps(i intentions.Intention) (gaps []string) {
 	if i.JWT != nil {
 		return []string{"Envoy doesn't validate JWTs, so it denies all of these calls"}
 	}

@@ -3,6 +3,7 @@ package alert
 import (
 	"fmt"
 	"iter"
+	"slices"
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
@@ -23,10 +24,11 @@ const minNotice, maxNotice = 10 * time.Minute, 24 * time.Hour
 func expiringIntentions(s *state.Snapshot, trustDomain string, changes changeLog, used iter.Seq2[spiffe.ID, spiffe.ID], now time.Time) (f diagnosis.Findings) {
 	soon := map[intentions.Key]intentions.Intention{}
 	for key, one := range state.Intentions.All(s) {
-		if end := one.Value.Expires; end != nil && end.After(now) && one.Value.Action != intentions.Deny {
+		current := one.Value.At(now)
+		if end := current.Expires; end != nil && end.After(now) && current.Action != intentions.Deny {
 			written, _ := changes.find(destinationOf(key), time.Time{}, *end, func(e client.TimelineEvent) bool { return e.Revision == one.Revision })
 			if end.Sub(now) <= min(max(end.Sub(written.Time)/4, minNotice), maxNotice) {
-				soon[key] = one.Value
+				soon[key] = current
 			}
 		}
 	}
@@ -52,10 +54,14 @@ func expiringIntentions(s *state.Snapshot, trustDomain string, changes changeLog
 			continue // a broader intention takes over
 		}
 		delete(soon, key)
+		cause := "its calls will be denied from "
+		if slices.ContainsFunc(policies[to].Deciders(source, req.Now), func(i intentions.Intention) bool { return !i.DeniesAll() }) {
+			cause = "other HTTP rules or ports will apply to its calls from "
+		}
 		f.Add(client.Alert{
 			Code: diagnosis.CodeIntentionExpiring, Severity: client.FactWarn, Service: destinationOf(key),
 			Summary: fmt.Sprintf("intention %s is in use and expires in %s", key, catalog.Duration(one.Expires.Sub(now).Round(time.Second))),
-			Cause:   "its calls will be denied from " + one.Expires.UTC().Format(time.RFC3339),
+			Cause:   cause + one.Expires.UTC().Format(time.RFC3339),
 			Remedy:  "if the calls are still needed, extend it",
 			Command: shell.Command("meshctl intention allow %s %s --add --for 24h", one.Source, one.Destination),
 		}, key.String())

@@ -224,10 +224,11 @@ var routeRows = map[string]string{
 	"PUT /v1/jwt_providers/{name}":    nobody,
 	"DELETE /v1/jwt_providers/{name}": nobody,
 	"GET /v1/intentions/observed":     "shop:SAO",
-	"POST /v1/adoptions/test":         "shop:SAO api:SAO", // the service is in the body
-	"POST /v1/intentions/align":       "shop:SAO api:SAO", // the destination is in the body
-	"GET /v1/intentions/differences":  self,               // see TestDatacenterDifferencesAreScoped
-	"POST /v1/intentions/enforce":     "shop:SAO api:SAO", // the destination is in the body
+	"POST /v1/adoptions/test":         "shop:SAO api:SAO",            // the service is in the body
+	"POST /v1/intentions/align":       "shop:SAO api:SAO",            // the destination is in the body
+	"GET /v1/intentions/differences":  self,                          // see TestDatacenterDifferencesAreScoped
+	"GET /v1/intentions/enforcement":  readers + " shop:SAO api:SAO", // the destination is in the query
+	"POST /v1/intentions/enforce":     "shop:SAO api:SAO",            // the destination is in the body
 
 	"GET /v1/ca/bundle":          public,
 	"GET /v1/outside":            "shop:SAO",

@@ -17,6 +17,10 @@ func callOf(source, destination, action string) string {
 	return fmt.Sprintf(`intention {"source":%q,"destination":%q,"action":%q}`, source, destination, action)
 }
 
+func readOnly(source, destination string) string {
+	return fmt.Sprintf(`intention {"source":%q,"destination":%q,"rules":[{"action":"allow","methods":["GET"]}]}`, source, destination)
+}
+
 // newDatacenter returns a mesh as the importer leaves it.
 func newDatacenter(t *testing.T) *tenants {
 	t.Helper()
@@ -46,15 +50,18 @@ func TestDatacenterDifferences(t *testing.T) {
 	m := newDatacenter(t)
 
 	want := []string{
-		"batch → api is denied, but dc2:batch → api is allowed (to protect dc2's own services, make the same change in that mesh); " +
+		"batch → api is restricted, but dc2:batch → api is allowed (to protect dc2's own services, make the same change in that mesh); " +
 			"to copy the local decision: meshctl intention align dc2:batch api",
 		"api → web is allowed, but dc2:api → web is denied; to copy the local decision: meshctl intention align dc2:api web",
 	}
-	if diff := cmp.Diff(want, m.warnings("admin", callOf("api", "web", "allow"), callOf("batch", "api", "deny"))); diff != "" {
+	if diff := cmp.Diff(want, m.warnings("admin", callOf("api", "web", "allow"), readOnly("batch", "api"))); diff != "" {
 		t.Error(diff)
 	}
-	if got := m.warnings("admin", callOf("web", "api", "deny"), callOf("dc2:web", "api", "deny")); len(got) > 0 {
+	if got := m.warnings("admin", readOnly("web", "api"), readOnly("dc2:web", "api")); len(got) > 0 {
 		t.Errorf("writing both sides: %q", got)
+	}
+	if got := m.warnings("admin", callOf("api", "api", "deny")); len(got) > 0 {
+		t.Errorf("a deny that extends to the datacenter: %q", got)
 	}
 
 	m.as(t, m.tokens["admin"], http.MethodPost, alignPath, `{"source":"dc2:*","destination":"*","dry_run":true}`, http.StatusOK, nil)
@@ -90,15 +97,15 @@ func TestWarningsAboutOneDestination(t *testing.T) {
 	}
 
 	m.apply("admin", callOf("dc2:*", "*", "allow"))
-	if got := m.warnings("admin", callOf("api", "web", "deny")); len(got) != 1 || !strings.Contains(got[0], "dc2:api → web is allowed") {
-		t.Errorf("a deny that the peer's wildcard overrides: %q", got)
+	if got := m.warnings("admin", readOnly("api", "web")); len(got) != 1 || !strings.Contains(got[0], "dc2:api → web is allowed") {
+		t.Errorf("a restriction that the peer's wildcard doesn't have: %q", got)
 	}
 }
 
 func TestDatacenterDifferencesAreScoped(t *testing.T) {
 	t.Parallel()
 	m := newDatacenter(t)
-	m.apply("admin", callOf("batch", "api", "deny"), callOf("batch", "a/db", "allow"))
+	m.apply("admin", readOnly("batch", "api"), callOf("batch", "a/db", "allow"))
 
 	if got := m.warnings("admin", `export {"namespace":"a","name":"db","to":["dc2"]}`); len(got) != 1 {
 		t.Errorf("an export that exposes a difference: %q", got)
@@ -134,12 +141,12 @@ func TestDatacenterDifferencesAreBounded(t *testing.T) {
 	t.Parallel()
 	m := newDatacenter(t)
 
-	var denies []string
+	var restricted []string
 	for i := range 80 {
-		denies = append(denies, callOf(fmt.Sprintf("job%d", i), "api", "deny"))
+		restricted = append(restricted, readOnly(fmt.Sprintf("job%d", i), "api"))
 	}
 
-	warnings := strings.Join(m.warnings("admin", denies...), "\n")
+	warnings := strings.Join(m.warnings("admin", restricted...), "\n")
 	if strings.Count(warnings, "intention align") != 10 || !strings.Contains(warnings, "70 more") {
 		t.Errorf("warnings: %s", warnings)
 	}

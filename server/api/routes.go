@@ -127,6 +127,16 @@ func (a *API) routes() []route {
 		{http.MethodPost, "/v1/intentions/align", acl.Write, acl.Intention, some, datacenterAligner{a}.align, operation{
 			summary: "Give another datacenter's callers the local decisions", body: client.AlignRequest{}, answer: client.Result{}, errors: conflicts,
 		}},
+		{http.MethodGet, "/v1/intentions/enforcement", acl.Read, acl.Intention, some, a.enforcement, operation{
+			summary: "Wait until a deny is enforced, and list the intentions that still admit its source", answer: client.Enforcement{},
+			query: []parameter{
+				{"source", "The source of the intention", text},
+				{"destination", "The destination of the intention", text},
+				{"generation", "The store generation that the revision belongs to", text},
+				{"revision", "The revision to wait for", integer(0, 0)},
+				{"wait", "How long to wait, such as 30s (maximum 60s)", text},
+			},
+		}},
 		// Each difference is visible to callers who may read its destination's intentions.
 		{http.MethodGet, "/v1/intentions/differences", acl.Read, acl.Self, nil, datacenterAligner{a}.differences, operation{
 			summary: "List the callers whose access differs between datacenters", answer: client.IntentionDifferences{},

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"reflect"
+	"slices"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
@@ -139,6 +140,10 @@ func intentionForm() *Form {
 		if i.Expires != nil {
 			utc := i.Expires.UTC()
 			i.Expires = &utc
+		}
+		i.Temporary = slices.Clone(i.Temporary)
+		for n := range i.Temporary {
+			i.Temporary[n].Expires = i.Temporary[n].Expires.UTC()
 		}
 		return i, IntentionRef(key).Parts
 	})

@@ -343,6 +343,10 @@ type Rollout struct {
 	Mismatched []string `json:"mismatched,omitempty"`
 	// Unasked lists the servers that have agents connected but couldn't be queried. The status of those agents' proxies is unknown.
 	Unasked []string `json:"unasked,omitempty"`
+	// Pending lists the nodes that haven't applied the position, except those whose certificates have expired. Uncertain means that
+	// the servers started too recently to know whether there are more. Both are for the servers' own use; see Enforcement.
+	Pending   []string `json:"-"`
+	Uncertain bool     `json:"-"`
 	// Warnings name the hosts that Done doesn't cover, because they have shut down and may have booted without reaching the servers.
 	Warnings []string `json:"warnings,omitempty"`
 }

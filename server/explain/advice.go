@@ -64,13 +64,15 @@ func (q *Question) allowCommand(access client.Access) string {
 	key = key.In(q.TrustDomain)
 	var old intentions.Intention
 	if rec, ok := state.Intentions.Get(q.State, key); ok {
-		if old = rec.Value; rec.Err != nil {
+		if old = rec.Value.At(q.Now); rec.Err != nil {
 			return ""
 		}
 		byHand := fmt.Sprintf("edit intention %s manually (%s)", key, shell.Command("meshctl intention get %s %s", source, destination))
 		switch {
 		case old.Mode == intentions.ModeObserve:
 			return byHand + ": it is in observe mode"
+		case len(rec.Value.Temporary) > 0 && len(old.Rules) == 0 && conditional(rec.Value):
+			return byHand + ": replacing it would discard what applies after its temporary access"
 		case q.expired(old) && conditional(old):
 			return cmp.Or(q.renewal(key, old), byHand+": it has expired, and its conditions would not allow this request")
 		case access.Reason == string(intentions.ReasonRule) && len(old.Rules) > 0:
@@ -85,8 +87,8 @@ func (q *Question) allowCommand(access client.Access) string {
 		default:
 			cmd += " --replace"
 		}
-	} else if wider := (intentions.Intention{}); access.Intention != nil && json.Unmarshal(access.Intention.Spec, &wider) == nil && q.hides(wider) != "" {
-		return "edit intention " + access.Intention.Name + " manually: a separate intention for these two services would " + q.hides(wider)
+	} else if wider := (intentions.Intention{}); access.Intention != nil && json.Unmarshal(access.Intention.Spec, &wider) == nil && q.hides(wider.At(q.Now)) != "" {
+		return "edit intention " + access.Intention.Name + " manually: a separate intention for these two services would " + q.hides(wider.At(q.Now))
 	}
 	if len(old.Rules) == 0 && len(want.Ports) > 0 {
 		cmd += " --port " + shell.Quote(strings.Join(want.Ports, ","))

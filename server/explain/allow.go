@@ -67,5 +67,5 @@ func (q *Question) hides(wider intentions.Intention) string {
 }
 
 func (q *Question) expired(i intentions.Intention) bool {
-	return i.Expires != nil && !q.Now.Before(*i.Expires)
+	return i.Expired(q.Now)
 }

@@ -51,6 +51,7 @@ func (e *explanation) addEnvoys(q *Question) {
 	var decider intentions.Intention
 	var partly []string
 	if item := e.Access.Intention; item != nil && json.Unmarshal(item.Spec, &decider) == nil {
+		decider = decider.At(q.Now)
 		partly = envoy.IntentionGaps(decider)
 		if enforced, decides := decider.Enforced(); decides && len(partly) > 0 && !q.passesEnvoy(enforced) {
 			closed, partly = append(closed, partly...), nil

@@ -105,10 +105,39 @@ func (q *Question) Decide() client.Access {
 		out.Text = fmt.Sprintf("intention %s is evaluated per request: specify a method and a path; its rules: %s", d.Key, ruleList(x.Intention))
 	}
 	key := d.Key.In(q.TrustDomain)
+	if local, ok := q.extendedFrom(x); ok {
+		key, out.Text = local, fmt.Sprintf("intention %s, which also covers the callers in datacenter %s → deny", local, key.Peer())
+	}
 	if rec, ok := state.Intentions.Get(q.State, key); ok {
 		out.Intention = &client.Item{Kind: client.KindIntention, Name: key.String(), Ref: client.IntentionRef(key), Revision: rec.Revision, Spec: rec.Raw}
+		if all := rec.Value.Temporary; len(all) > 0 && key == d.Key.In(q.TrustDomain) && q.Now.Before(all[len(all)-1].Expires) {
+			out.Text += " (temporary, until " + rec.Value.At(q.Now).Expires.UTC().Format(time.RFC3339) + ")"
+		}
 	}
 	return out
+}
+
+// extendedFrom returns the key of the local deny behind a decision, if the caller is in a datacenter that the deny extends to.
+func (q *Question) extendedFrom(x intentions.Explanation) (intentions.Key, bool) {
+	key := x.Decision.Key
+	if key.Peer() == "" || x.Intention.Action != intentions.Deny {
+		return key, false
+	}
+
+	var all []intentions.Intention
+	for stored, rec := range q.State.IntentionsFor(q.Destination) {
+		if stored == key && rec.Value.Mode != intentions.ModeObserve && !rec.Value.Expired(q.Now) && rec.Value.At(q.Now).Action == intentions.Deny {
+			return key, false
+		}
+		all = append(all, rec.Value)
+	}
+
+	for _, deny := range q.State.ExtendedDenies(q.TrustDomain, state.FactsOf(q.State, q.Destination, all...), all) {
+		if deny.Key == key && !deny.Intention.Expired(q.Now) {
+			return deny.From, true
+		}
+	}
+	return key, false
 }
 
 // servesHTTP reports whether the port carries HTTP requests, in which case a Question without a request is incomplete.

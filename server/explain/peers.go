@@ -18,7 +18,7 @@ func peerWarnings(tx *state.Tx, k intentions.Key, i intentions.Intention) []stri
 		return nil
 	}
 
-	// A datacenter gets a copy of every deny, in case the service is exported later.
+	// The importer gives a datacenter a copy of every deny, in case the service is exported later.
 	if peer, _ := state.Peers.Get(tx.Peek(), k.Peer()); peer.Value.Datacenter && i.Action == intentions.Deny {
 		return nil
 	}

@@ -93,7 +93,7 @@ func tokenWarnings(s *state.Snapshot, k intentions.Key, i intentions.Intention) 
 	if state.JWTProviders.Len(s) == 0 || i.Mode == intentions.ModeObserve || i.Action == intentions.Deny || demands(i) {
 		return nil
 	}
-	if old, _ := state.Intentions.Get(s, k); demands(old.Value) {
+	if old, _ := state.Intentions.Get(s, k); demands(old.Value.At(time.Now())) {
 		return []string{fmt.Sprintf("intention %s no longer requires a JWT", k)}
 	}
 	for other, rec := range s.IntentionsFor(catalog.Name{Namespace: k.DestinationNamespace, Name: k.Destination}) {

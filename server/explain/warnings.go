@@ -15,7 +15,7 @@ import (
 // *catalog.FieldError, for HTTP rules on a port declared as tcp, which is always a mistake.
 func IntentionWarnings(tx *state.Tx, k intentions.Key, i intentions.Intention) (warnings []string, err error) {
 	s := tx.Snapshot()
-	warnings = slices.Concat(i.Warnings(), tokenWarnings(s, k, i), peerWarnings(tx, k, i))
+	warnings = slices.Concat(i.Warnings(), tokenWarnings(s, k, i.At(time.Now())), peerWarnings(tx, k, i))
 	if rec, ok := state.Services.Get(s, catalog.Name{Namespace: k.DestinationNamespace, Name: k.Destination}); ok && rec.Err == nil {
 		if err := checkProtocols(rec.Value, i); err != nil {
 			return nil, err
@@ -27,8 +27,15 @@ func IntentionWarnings(tx *state.Tx, k intentions.Key, i intentions.Intention) (
 				return nil, p.Err()
 			}
 		}
+		for n, phase := range i.Phases()[:len(i.Temporary)] {
+			if err := checkProtocols(rec.Value, phase); err != nil {
+				var p catalog.Problems
+				p.Under(fmt.Sprintf("temporary[%d]", n), err)
+				return nil, p.Err()
+			}
+		}
 	}
-	if i.Expires != nil && i.Expires.Before(time.Now()) {
+	if i.Expired(time.Now()) {
 		warnings = append(warnings, "the intention has already expired and has no effect")
 	}
 	return warnings, nil
@@ -74,7 +81,7 @@ func TrafficWarnings(tx *state.Tx, service catalog.Name, others []catalog.Name) 
 		var lacking []string
 		labels := labelsTo(tx, other)
 		for key, rec := range tx.Snapshot().IntentionsFor(service) {
-			if key.SourceTrustDomain == "" && rec.Value.Action != intentions.Deny && rec.Value.Mode != intentions.ModeObserve && !admits(tx, labels, key, other) {
+			if key.SourceTrustDomain == "" && rec.Value.At(time.Now()).Action != intentions.Deny && rec.Value.Mode != intentions.ModeObserve && !admits(tx, labels, key, other) {
 				lacking = append(lacking, key.SourceString())
 			}
 		}
@@ -124,7 +131,7 @@ func admits(tx *state.Tx, labels []intentions.Label, from intentions.Key, to cat
 		for _, s := range sources {
 			key := intentions.Key{DestinationNamespace: d[0], Destination: d[1], SourceNamespace: s[0], Source: s[1]}
 			if rec, ok := state.Intentions.Get(tx.Peek(), key); ok && rec.Value.Mode != intentions.ModeObserve {
-				return rec.Value.Action != intentions.Deny
+				return rec.Value.At(time.Now()).Action != intentions.Deny
 			}
 		}
 	}

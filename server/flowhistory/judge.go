@@ -52,31 +52,15 @@ func (j *judge) termsOf(p pair) terms {
 		if j.change != nil {
 			j.change(to, j.specs)
 		}
-		j.policy = j.compile(slices.Collect(maps.Values(j.specs))...)
+		// The policy is nil, which denies everything, in the same cases as it would be for a proxy.
+		j.policy, _ = j.state.CompilePolicy(j.trustDomain, to, slices.Collect(maps.Values(j.specs)))
 	}
-	request := intentions.Request{Source: p.source, Destination: j.destination, Now: j.now}
-	decides := func(d intentions.Decision) bool { return !d.Key.IsZero() && d.Reason != intentions.ReasonExpired }
-	d := j.policy.Decide(request)
-	switch {
-	case !decides(d):
-		return terms{lenient: d.Allowed}
-	case d.Key.Label() == "" && d.Key.SourceTrustDomain == "":
-		return terms{deciders: []intentions.Intention{j.specs[d.Key]}}
-	}
-	var t terms
-	for key, spec := range j.specs {
-		if key.Rank() == d.Key.Rank() && decides(j.compile(spec).Decide(request)) {
-			t.deciders = append(t.deciders, spec)
-		}
+	t := terms{deciders: j.policy.Deciders(p.source, j.now)}
+	if len(t.deciders) == 0 {
+		t.lenient = j.policy.Decide(intentions.Request{Source: p.source, Destination: j.destination, Now: j.now}).Allowed
 	}
 	slices.SortFunc(t.deciders, func(a, b intentions.Intention) int { return cmp.Compare(a.Source, b.Source) })
 	return t
-}
-
-// compile returns nil, which denies everything, in the same cases as it would for a proxy.
-func (j *judge) compile(specs ...intentions.Intention) *intentions.Policy {
-	policy, _ := j.state.CompilePolicy(j.trustDomain, j.destination, specs)
-	return policy
 }
 
 // ruling is the outcome of evaluating a call.

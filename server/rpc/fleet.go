@@ -51,6 +51,8 @@ type Propagation struct {
 	// Applied counts the proxies that have reached the position, and Refused those that rejected it or a later plan. Offline counts those
 	// that haven't reached it and whose agents aren't connected to this server.
 	Applied, Refused, Offline int
+	// Pending are the nodes with an instance whose proxies haven't all reached the position, except for defunct nodes.
+	Pending []string
 	// Refusals are the proxies that Refused counts.
 	Refusals []Proxy
 	// Mismatches are the proxies with a Mismatch. Applied doesn't count them.

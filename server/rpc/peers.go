@@ -333,6 +333,9 @@ func (f Fleet) Propagation(services []catalog.Name, nodesOf func(catalog.Name) [
 			if !known {
 				n = NodePropagation{Proxies: 1, Offline: 1}
 			}
+			if n.Applied < n.Proxies {
+				r.Pending = append(r.Pending, node)
+			}
 			r.Proxies += n.Proxies
 			r.Applied += n.Applied
 			r.Refused += n.Refused
@@ -367,6 +370,9 @@ func (s *Server) askPropagation(ctx context.Context, req PropagationRequest) (al
 	f := s.AskFleet(ctx, FleetRequest{Propagation: &req, Rejected: !req.Inbound})
 	snapshot := s.state.Snapshot()
 	all = f.Propagation(req.Services, func(service catalog.Name) []string { return slices.Sorted(maps.Keys(state.NodesOf(snapshot, service))) })
+	for i := range all {
+		all[i].Pending = slices.DeleteFunc(all[i].Pending, func(node string) bool { return snapshot.Defunct(node, time.Now()) })
+	}
 	s.countRejected(all, f)
 	countSighted(all, f, snapshot, s.sightings.servingSince(s.started))
 	return all, f.Unasked

@@ -40,6 +40,7 @@ func TestMergedPropagation(t *testing.T) {
 	got := f.Propagation([]catalog.Name{name("web")}, func(catalog.Name) []string { return []string{"a", "b", "c", "d"} })
 	want := []rpc.Propagation{{
 		Service: name("web"), Proxies: 6, Applied: 3, Refused: 1, Offline: 2, Closed: 5, Refusals: []rpc.Proxy{refusing},
+		Pending: []string{"b", "c", "d"},
 	}}
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Errorf("(-want +got):\n%s", diff)

@@ -396,7 +396,10 @@ func TestPropagation(t *testing.T) {
 		api.Service, web.Service = names[0], names[1]
 		got, _ := c.rpc.Propagation(t.Context(), at, names)
 		for i := range got {
-			got[i].Refusals = nil
+			if pending := len(got[i].Pending) > 0; pending != (got[i].Applied < got[i].Proxies) {
+				t.Errorf("%s: pending nodes of %s: %q", name, got[i].Service, got[i].Pending)
+			}
+			got[i].Refusals, got[i].Pending = nil, nil
 		}
 		if diff := cmp.Diff([]rpc.Propagation{api, web}, got); diff != "" {
 			t.Errorf("%s (-want +got):\n%s", name, diff)

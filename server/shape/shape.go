@@ -177,8 +177,10 @@ func (i instance) defines(name string) bool {
 func (sh Shape) pinned(port string) bool {
 	name := sh.Spec.Ref()
 	for _, rec := range sh.snapshot.IntentionsFor(name) {
-		if slices.Contains(rec.Value.Ports, port) {
-			return true
+		for _, phase := range rec.Value.Phases() {
+			if slices.Contains(phase.Ports, port) {
+				return true
+			}
 		}
 	}
 	policy, _ := state.ServicePolicies.Get(sh.snapshot, name)

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"slices"
 	"strings"
 	"time"
 
@@ -46,7 +47,13 @@ type FetchedKey struct {
 	Withdrawn time.Time `json:"withdrawn,omitzero"`
 }
 
+// temporaryLevel is the feature level of an intention's temporary access.
+const temporaryLevel = 10
+
 func intentionLevel(i intentions.Intention) int {
+	if len(i.Temporary) > 0 {
+		return temporaryLevel
+	}
 	if peer, _ := catalog.CutPeer(i.Source); peer != "" {
 		return peeringLevel
 	}
@@ -104,5 +111,12 @@ func JWTIssuer(r Reader, name string) intentions.Issuer {
 
 // CompilePolicy is like Policy, but compiles the given intentions instead of the stored ones.
 func (s *Snapshot) CompilePolicy(trustDomain string, destination catalog.Name, all []intentions.Intention) (*intentions.Policy, error) {
-	return FactsOf(s, destination, all...).Compile(trustDomain, destination, all)
+	facts := FactsOf(s, destination, all...)
+
+	all = slices.Clip(all)
+	for _, deny := range s.ExtendedDenies(trustDomain, facts, all) {
+		all = append(all, deny.Intention)
+	}
+
+	return facts.Compile(trustDomain, destination, all)
 }

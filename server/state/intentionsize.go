@@ -122,16 +122,20 @@ func intentionGrowthOf(tx *Tx) map[catalog.Name]intentionGrowth {
 }
 
 func isPlainDeny(i intentions.Intention) bool {
-	return i.Action == intentions.Deny && i.JWT == nil && i.Observe == nil
+	return i.Action == intentions.Deny && i.JWT == nil && i.Observe == nil && len(i.Temporary) == 0
 }
 
 // onlyAddsDenies reports whether an intention allows nothing, or has gained rules but none that allow.
 func onlyAddsDenies(before, after intentions.Intention) bool {
 	allowRules := func(i intentions.Intention) []intentions.Rule {
-		if i.Action == intentions.Allow {
-			return []intentions.Rule{{Action: intentions.Allow}}
+		var rules []intentions.Rule
+		for _, phase := range i.Phases() {
+			if phase.Action == intentions.Allow {
+				rules = append(rules, intentions.Rule{Action: intentions.Allow})
+			}
+			rules = append(rules, phase.Rules...)
 		}
-		return slices.DeleteFunc(slices.Clone(i.Rules), func(r intentions.Rule) bool { return r.Action == intentions.Deny })
+		return slices.DeleteFunc(rules, func(r intentions.Rule) bool { return r.Action == intentions.Deny })
 	}
 
 	return allowsNothing(&after) || len(after.Rules) > len(before.Rules) && reflect.DeepEqual(allowRules(before), allowRules(after))

@@ -112,6 +112,7 @@ func (tx *Tx) withdrawsAccess() bool {
 
 		switch {
 		case existed && exists && bytes.Equal(before.Raw, after.Raw):
+		case exists && len(after.Value.Temporary) > 0: // it grants access, even if a deny follows
 		case exists && hasDeny(after.Value):
 			return true
 		case !existed || allowsNothing(&before.Value):

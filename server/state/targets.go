@@ -50,6 +50,9 @@ func (r renamer) walk(key, spec any) {
 		if v.Observe != nil {
 			r.tokens(v.Observe.JWT, v.Observe.Rules)
 		}
+		for _, t := range v.Temporary {
+			r.tokens(t.JWT, t.Rules)
+		}
 	case *intentions.Label:
 		r.services(v.Services)
 	case *catalog.Node:

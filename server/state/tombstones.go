@@ -237,13 +237,13 @@ func dropAliases(spec any) {
 
 // restricts reports whether an intention denies anything.
 func restricts(i intentions.Intention) bool {
-	return i.Action != intentions.Allow || len(i.Ports) > 0 || i.JWT != nil
+	return slices.ContainsFunc(i.Phases(), func(phase intentions.Intention) bool { return !phase.AllowsAll() })
 }
 
 // denyOf returns the intention that replaces one whose source was deleted.
 func denyOf(i intentions.Intention, deleted Target) intentions.Intention {
 	return intentions.Intention{
-		Source: i.Source, Destination: i.Destination, Action: intentions.Deny, Expires: i.Expires, Mode: i.Mode, Reason: deleted.String() + " was deleted",
+		Source: i.Source, Destination: i.Destination, Action: intentions.Deny, Expires: i.End(), Mode: i.Mode, Reason: deleted.String() + " was deleted",
 	}
 }
 

@@ -83,7 +83,7 @@ func allowsNothing(i *intentions.Intention) bool {
 		}
 		return action != intentions.Allow
 	}
-	return denies(i.Action, i.Rules) && (i.Observe == nil || denies(i.Observe.Action, i.Observe.Rules))
+	return len(i.Temporary) == 0 && denies(i.Action, i.Rules) && (i.Observe == nil || denies(i.Observe.Action, i.Observe.Rules))
 }
 
 func (d *usageDelta) applyTo(txn *iradix.Txn[any]) {

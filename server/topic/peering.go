@@ -6,6 +6,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/intentions/datacenter"
 	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/state"
 )
@@ -28,10 +29,12 @@ type peerSets struct {
 	imports map[state.ImportKey]*itemset
 	exports map[catalog.Name]*itemset // by gateway
 	domains map[string]string         // the trust domains that the policies were compiled with
+	// datacenters are the peers that the policies extend local denies to.
+	datacenters []datacenter.Peer
 }
 
 func newPeerSets(v *view) *peerSets {
-	return &peerSets{v, newItemset(), map[state.ImportKey]*itemset{}, map[catalog.Name]*itemset{}, state.PeerDomains(v.snapshot)}
+	return &peerSets{v, newItemset(), map[state.ImportKey]*itemset{}, map[catalog.Name]*itemset{}, state.PeerDomains(v.snapshot), v.snapshot.Datacenters()}
 }
 
 func (t *peerSets) fillPeers() {
@@ -107,8 +110,9 @@ func (t *Hub) fillPeering() {
 	for gateway := range t.peering.exports {
 		t.peering.fillExports(gateway)
 	}
-	if domains := state.PeerDomains(t.snapshot); !maps.Equal(domains, t.peering.domains) {
-		t.peering.domains = domains
+	domains, datacenters := state.PeerDomains(t.snapshot), t.snapshot.Datacenters()
+	if !maps.Equal(domains, t.peering.domains) || !slices.Equal(datacenters, t.peering.datacenters) {
+		t.peering.domains, t.peering.datacenters = domains, datacenters
 		t.touchIntention(intentions.Key{}, false)
 	}
 }
@@ -124,7 +128,8 @@ func (t *Hub) touchPeering(changes []state.Change) {
 		} else if name, ok := state.ExportChange(c); ok {
 			t.touchIntention(intentions.Key{DestinationNamespace: name.Namespace, Destination: name.Name}, true)
 		}
-		all = all || c.Kind == state.Peers.Kind() || c.Kind == state.Pairings.Kind()
+		all = all || c.Kind == state.Peers.Kind() || c.Kind == state.Pairings.Kind() ||
+			c.Kind == state.Clusters.Kind() && len(t.peering.datacenters) > 0 // extended denies depend on the feature level
 	}
 	if all {
 		t.fillPeering()

@@ -39,8 +39,7 @@ func newPolicySets(v *view) *policySets {
 	}
 }
 
-func (t *policySets) putFacts(destination catalog.Name, all []intentions.Intention, put func(string, []byte, uint64)) {
-	facts := state.FactsOf(t.snapshot, destination, all...)
+func (t *policySets) putFacts(destination catalog.Name, facts intentions.Facts, put func(string, []byte, uint64)) {
 	if facts.IsZero() {
 		return
 	}
@@ -106,7 +105,12 @@ func (t *policySets) fillIntentions(destination catalog.Name) {
 			put(state.FormatIntentionKey(key), rec.Raw, rec.Revision)
 			all = append(all, rec.Value)
 		}
-		t.putFacts(destination, all, put)
+		facts := state.FactsOf(t.snapshot, destination, all...)
+		for _, deny := range t.snapshot.ExtendedDenies(t.trustDomain, facts, all) {
+			key := "datacenter/" + state.FormatIntentionKey(deny.From) + "/" + state.FormatIntentionKey(deny.Key)
+			put(t.derived(t.intentions[destination], key, deny.Intention))
+		}
+		t.putFacts(destination, facts, put)
 		t.putAdmission(destination, put)
 		for p := range t.snapshot.UnreadableIntentions(destination) {
 			put("unreadable/"+p.Key, unreadable, p.Revision)

@@ -66,6 +66,13 @@ options:
       - A proposed change to evaluate in observe mode while the current intention stays in effect.
       - Requires C(action) or C(rules), and can also set C(ports) and C(jwt).
     type: dict
+  temporary:
+    description:
+      - Temporary access that overrides the intention, in order of expiry. The first entry that has not expired applies.
+        After the last one, the intention's own settings apply again.
+      - Each entry requires C(expires), and C(action) or C(rules). It can also set C(ports), C(jwt) and C(reason).
+    type: list
+    elements: dict
   state:
     description: Whether the intention should exist.
     type: str
@@ -121,7 +128,7 @@ from ansible_collections.meshd.mesh.plugins.module_utils.resources import (
     without_empty,
 )
 
-FIELDS = ("source", "destination", "action", "rules", "ports", "reason", "expires", "jwt", "mode", "observe")
+FIELDS = ("source", "destination", "action", "rules", "ports", "reason", "expires", "jwt", "mode", "observe", "temporary")
 
 
 def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
@@ -156,6 +163,7 @@ def main() -> None:
             "jwt": {"type": "dict"},
             "mode": {"type": "str", "choices": ["enforce", "observe"]},
             "observe": {"type": "dict"},
+            "temporary": {"type": "list", "elements": "dict"},
             "state": {"type": "str", "choices": ["present", "absent"], "default": "present"},
             **CONNECTION_OPTIONS,
         },

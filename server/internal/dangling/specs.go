@@ -2,6 +2,7 @@ package dangling
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
@@ -175,6 +176,10 @@ func (r *review) intention(intention intentions.Intention) {
 
 	if intention.Observe != nil {
 		r.ports("observe.ports", destination, intention.Observe.Ports)
+	}
+
+	for n, temporary := range intention.Temporary {
+		r.ports(fmt.Sprintf("temporary[%d].ports", n), destination, temporary.Ports)
 	}
 }
 

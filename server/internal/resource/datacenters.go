@@ -96,12 +96,12 @@ func (v datacenterView) inputs() map[string]datacenter.Input {
 		shared.Labels[name] = label.Services
 	}
 
-	services, domains := v.services(shared.Intentions), state.PeerDomains(v.records)
+	services := v.services(shared.Intentions)
 
 	all := map[string]datacenter.Input{}
 	for _, name := range names {
 		in := shared
-		in.Peer, in.TrustDomain, in.Exported = name, domains[name], map[catalog.Name]bool{}
+		in.Peer, in.Exported = state.Datacenter(v.records, name), map[catalog.Name]bool{}
 
 		for service := range services {
 			in.Exported[service] = state.Exported(v.records, service, name)

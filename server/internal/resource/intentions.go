@@ -105,6 +105,9 @@ func (t *Transaction) reviewIntentions() error {
 		case isIntention && c.Change != client.ChangeUnchanged:
 			old, had := state.Intentions.Get(t.tx.Snapshot(), written.key)
 			err = t.checkReferences(written.key, written.value)
+			if err == nil && written.key.SourceTrustDomain != "" && written.value.Expires != nil && !written.value.DeniesAll() {
+				err = t.tx.RequireLevelForException(t.registry.cfg.TrustDomain, written.key, all())
+			}
 			// An undo is meant to allow what was allowed before.
 			if err == nil && had && old.Value.Mode != intentions.ModeObserve && written.value.Mode == intentions.ModeObserve && !t.undoing {
 				err = t.checkSwitchToObserve(written.key, old.Value, all())
@@ -178,9 +181,9 @@ func (t *Transaction) checkSwitchToObserve(key intentions.Key, old intentions.In
 	const instead = "keep it enforced and test the change alongside it, with observe = { … } or meshctl intention allow SRC DST --observe"
 	now := t.registry.cfg.Now()
 	var openers []string
-	if live(old, now) && (old.Action != intentions.Allow || len(old.Ports) > 0 || old.JWT != nil) {
+	if !old.Expired(now) && (!old.AllowsAll() || !old.At(now).AllowsAll()) {
 		for other, i := range all {
-			if i.Mode != intentions.ModeObserve && i.Action != intentions.Deny && live(i, now) && other.Rank() <= key.Rank() &&
+			if i.Mode != intentions.ModeObserve && i.At(now).Action != intentions.Deny && !i.Expired(now) && other.Rank() <= key.Rank() &&
 				state.Facts(t.tx.Peek(), key.DestinationNamespace, old, i).Overlap(key, other) {
 				openers = append(openers, t.nameIntention(other))
 			}
@@ -197,14 +200,10 @@ func (t *Transaction) checkSwitchToObserve(key intentions.Key, old intentions.In
 			Message: fmt.Sprintf("intention %s is enforced; with mode = \"observe\", %s could allow calls that it currently denies; nothing was changed", key, slices.Max(openers)),
 		}
 	}
-	if old.Action != intentions.Deny && live(old, now) {
+	if old.At(now).Action != intentions.Deny && !old.Expired(now) {
 		t.result.Warnings = append(t.result.Warnings, fmt.Sprintf("intention %s is no longer enforced, so calls that depended on it are now denied; alternatively, %s", key, instead))
 	}
 	return nil
-}
-
-func live(i intentions.Intention, now time.Time) bool {
-	return i.Expires == nil || now.Before(*i.Expires)
 }
 
 // Enforce switches the observed intentions that a request selects to enforced. asked is the request's parsed source and destination.

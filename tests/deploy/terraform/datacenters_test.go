@@ -35,7 +35,7 @@ resource "mesh_intention" %[1]q {
 
 func TestDatacenterDifferences(t *testing.T) {
 	w := newWorkspace(t, cluster.New(t, cluster.Plan{Servers: 1}))
-	w.write("peer.tf", datacenter+intentionBlocks("allow", "*", "dc2:*"))
+	w.write("peer.tf", datacenter+intentionBlocks("deny", "*"))
 
 	// More pairs than Terraform has parallel slots.
 	var pairs []string
@@ -44,9 +44,9 @@ func TestDatacenterDifferences(t *testing.T) {
 	}
 
 	for _, step := range []struct {
-		name   string
-		denied []string
-		warns  bool
+		name    string
+		allowed []string
+		warns   bool
 	}{
 		{"first apply", []string{"web", "dc2:web"}, false},
 		{"create both sides", append([]string{"web", "dc2:web"}, pairs...), false},
@@ -55,7 +55,7 @@ func TestDatacenterDifferences(t *testing.T) {
 		{"create the other side", []string{"web", "dc2:web", "batch", "dc2:batch"}, false},
 		{"delete one side", []string{"web", "dc2:web", "batch"}, true},
 	} {
-		w.write("deny.tf", intentionBlocks("deny", step.denied...))
+		w.write("allow.tf", intentionBlocks("allow", step.allowed...))
 
 		for _, args := range [][]string{{"plan", "-out=plan.bin"}, {"apply", "plan.bin"}} {
 			out := strings.Join(strings.Fields(w.must(args...)), " ")

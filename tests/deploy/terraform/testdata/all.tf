@@ -69,6 +69,16 @@ resource "mesh_intention" "full" {
   ]
 }
 
+resource "mesh_intention" "temporary" {
+  source      = "migration"
+  destination = "api"
+  action      = "deny"
+  temporary = [
+    { action = "allow", ports = ["http"], reason = "OPS-78", expires = "2099-01-31T18:00:00+02:00" },
+    { rules = [{ action = "allow", methods = ["GET"] }], expires = "2099-02-28T18:00:00Z" },
+  ]
+}
+
 resource "mesh_intention" "observed" {
   source      = "label:${mesh_label.full.name}"
   destination = "api"

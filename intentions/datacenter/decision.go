@@ -2,10 +2,12 @@ package datacenter
 
 import (
 	"encoding/json"
+	"maps"
 	"slices"
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 )
@@ -43,7 +45,7 @@ func patterns(name catalog.Name) []catalog.Name {
 
 func covers(pattern, name catalog.Name) bool { return slices.Contains(patterns(name), pattern) }
 
-// An entry is an enforced intention.
+// An entry is the phase of an intention that takes part in a decision.
 type entry struct {
 	key     intentions.Key
 	expires time.Time // zero: never
@@ -51,18 +53,17 @@ type entry struct {
 	terms string
 }
 
-func newEntry(key intentions.Key, i intentions.Intention) *entry {
-	e := &entry{key: key}
+func newEntry(i intentions.Intention) *entry {
+	e := &entry{}
+	e.key, _ = i.Key() // it compiled
 	if i.Expires != nil {
 		e.expires = *i.Expires
 	}
 
-	allows := func(r intentions.Rule) bool { return r.Action == intentions.Allow }
-
 	switch {
-	case i.Action != intentions.Allow && !slices.ContainsFunc(i.Rules, allows):
+	case i.DeniesAll():
 		e.terms = string(Denied)
-	case i.Action == intentions.Allow && len(i.Ports) == 0 && i.JWT == nil:
+	case i.AllowsAll():
 		e.terms = string(Allowed)
 	default:
 		conditions := intentions.Trial{Rules: i.Rules, Ports: slices.Sorted(slices.Values(i.Ports)), JWT: i.JWT}
@@ -91,50 +92,67 @@ func (d decision) outcome() Outcome {
 	return Restricted
 }
 
-// A side indexes the intentions for the callers of one mesh.
-type side struct {
-	named map[pair][]*entry
-	// labeled lists the intentions for a label under each of the label's services.
-	labeled map[pair][]*entry
-}
+// Policies are compiled for these trust domains, because the meshes may not be peered yet.
+const (
+	localDomain  = "local.invalid"
+	remoteDomain = "remote.invalid"
+)
 
-func newSide() side { return side{named: map[pair][]*entry{}, labeled: map[pair][]*entry{}} }
-
-// decide follows the precedence of intentions.Key.Rank.
-func (s side) decide(p pair, at time.Time) decision {
-	sources := patterns(p.source)
-
-	for _, destination := range patterns(p.destination) {
-		for _, source := range sources {
-			scope := pair{source, destination}
-
-			if source.Name == wildcard && source.Namespace != wildcard { // labels outrank a namespace
-				member := pair{p.source, destination}
-				if own := live(s.labeled[member], at); len(own) > 0 {
-					return combine(member, append(own, live(s.labeled[scope], at)...))
-				}
-				if shared := live(s.labeled[scope], at); len(shared) > 0 {
-					return combine(scope, shared)
-				}
-			}
-
-			if entries := live(s.named[scope], at); len(entries) > 0 {
-				return combine(scope, entries)
-			}
-		}
+// policy returns the compiled intentions for a destination, which can be a wildcard.
+func (c *comparison) policy(destination catalog.Name) *intentions.Policy {
+	if policy, ok := c.policies[destination]; ok {
+		return policy
 	}
 
-	return decision{terms: string(Denied), scope: pair{everything(), everything()}}
-}
-
-func live(entries []*entry, at time.Time) (found []*entry) {
-	for _, e := range entries {
-		if e.expires.IsZero() || at.Before(e.expires) {
-			found = append(found, e)
-		}
+	var all []intentions.Intention
+	for _, pattern := range patterns(destination) {
+		all = slices.AppendSeq(all, maps.Values(c.byDestination[pattern]))
+	}
+	for _, deny := range c.Peer.Denies(localDomain, c.facts.Labels, all) {
+		all = append(all, deny.Intention)
 	}
 
-	return found
+	// Only the intentions that cover the whole wildcard were selected, so any service in it will do.
+	service := destination
+	if service.Namespace == wildcard {
+		service.Namespace = "any"
+	}
+	if service.Name == wildcard {
+		service.Name = "any"
+	}
+
+	c.policies[destination], _ = c.facts.Compile(localDomain, service, all) // a nil policy denies, as on a proxy
+
+	return c.policies[destination]
+}
+
+func (c *comparison) local(p pair, at time.Time) decision  { return c.decide(localDomain, p, at) }
+func (c *comparison) remote(p pair, at time.Time) decision { return c.decide(remoteDomain, p, at) }
+
+// decide returns the decision for the callers in one trust domain.
+func (c *comparison) decide(domain string, p pair, at time.Time) decision {
+	scope := pair{everything(), everything()}
+
+	var entries []*entry
+	for _, i := range c.policy(p.destination).Deciders(spiffe.Service(domain, p.source.Namespace, p.source.Name), at) {
+		e := newEntry(i)
+		entries = append(entries, e)
+
+		shared := pairOf(e.key)
+		if label := e.key.Label(); label != "" {
+			shared.source = p.source
+			if !c.members[label][p.source] {
+				shared.source.Name = wildcard
+			}
+		}
+		scope = scope.intersect(shared)
+	}
+
+	if len(entries) == 0 {
+		return decision{terms: string(Denied), scope: scope}
+	}
+
+	return combine(scope, entries)
 }
 
 // combine returns the decision of equally specific intentions, without those that don't affect it. It reuses the slice.
