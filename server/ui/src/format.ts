@@ -189,6 +189,7 @@ export const gist = (i?: Intention) =>
         i.mode,
         i.observe && "pending change in observe mode",
         i.expires && `until ${clock(i.expires)}`,
+        i.temporary?.length && `temporary access until ${clock(i.temporary[i.temporary.length - 1]?.expires ?? "")}`,
       ]
         .filter(Boolean)
         .join(" · ")

@@ -188,6 +188,12 @@ export interface Intention {
   mode?: string;
   jwt?: unknown;
   observe?: unknown;
+  temporary?: Temporary[];
+}
+
+/** Access that overrides an intention until it expires. */
+export interface Temporary extends Pick<Intention, "action" | "rules" | "ports" | "jwt" | "reason"> {
+  expires: string;
 }
 
 export interface Call {

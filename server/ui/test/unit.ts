@@ -9,7 +9,7 @@ import { eventParser } from "../src/events";
 import { failureTolerance, type Server } from "../src/fleet";
 import { dependencies, importTone, percent, rolloutState, serviceTone, short } from "../src/format";
 import { intentionDraft, intentionSpec, rolloutDraft, rolloutSpec } from "../src/forms/drafts";
-import { type Grant, grantLabel, grants, outlasts } from "../src/grant";
+import { type Grant, grants, keepingPrevious } from "../src/grant";
 import type { Flow, Import, Intention, Rule, Service, TapRecord } from "../src/model";
 import { identity, intentionSide, spell } from "../src/names";
 import { append, emptyLog, maxRecords } from "../src/tap/log";
@@ -31,17 +31,43 @@ function offered(reason: string, decider?: Intention, own?: Intention, path = "/
 test("without an intention, or with an expired one, both ways are temporary", () => {
   for (const old of [undefined, { ...pair, rules: [get], expires: "2029-01-01T00:00:00Z" }]) {
     assert.deepEqual(offered("expired", old, old), [
-      { scope: "request", spec: { ...pair, rules: [added], expires }, effect: "create" },
-      { scope: "all", spec: { ...pair, action: "allow", expires }, effect: "create" },
+      { scope: "request", spec: { ...pair, rules: [added], expires } },
+      { scope: "all", spec: { ...pair, action: "allow", expires } },
     ]);
   }
 });
 
-test("an intention keeps all that it has, and gets no expiry", () => {
-  const own: Intention = { ...pair, rules: [get, { action: "deny" }], ports: ["http"], reason: "OPS-1", jwt: { a: 1 }, observe: { b: 2 } };
+test("an intention stays as it is, and gets temporary access", () => {
+  const kept = { ports: ["http"], jwt: { a: 1 } };
+  const own: Intention = { ...pair, ...kept, rules: [get, { action: "deny" }], reason: "OPS-1", observe: { b: 2 } };
   const [request, all] = offered("rule", own, own);
-  assert.deepEqual(request?.spec, { ...own, rules: [get, added, { action: "deny" }] });
-  assert.deepEqual([request?.effect, all?.effect, all?.spec.jwt, all?.spec.observe], ["add", "replace", own.jwt, own.observe]);
+  assert.deepEqual(request?.spec, { ...own, temporary: [{ ...kept, rules: [get, added, { action: "deny" }], expires }] });
+  assert.deepEqual(all?.spec, { ...own, temporary: [{ action: "allow", jwt: own.jwt, expires }] });
+});
+
+test("earlier temporary access is neither extended nor cut short", () => {
+  const put: Rule = { action: "allow", methods: ["PUT"] };
+  const [soon, late] = ["2030-01-01T01:00:00Z", "2030-01-01T09:00:00Z"];
+  const until = (end: string) => {
+    const own: Intention = { ...pair, action: "deny", temporary: [{ rules: [put], expires: end }] };
+    return offered("no-rule-matched", own, own)[0]?.spec.temporary;
+  };
+  assert.deepEqual(until(soon), [
+    { rules: [put, added], expires: soon },
+    { rules: [added], expires },
+  ]);
+  assert.deepEqual(until(late), [
+    { rules: [put, added], expires },
+    { rules: [put], expires: late },
+  ]);
+});
+
+test("an edit with an expiry is temporary only if it adds access", () => {
+  const stored: Intention = { ...pair, rules: [get] };
+  assert.equal(keepingPrevious({ ...pair, action: "allow", expires }, stored).temporary?.[0]?.action, "allow");
+  for (const edited of [{ ...stored, expires }, { ...pair, action: "deny", expires } as const, { ...pair, action: "allow" } as const]) {
+    assert.equal(keepingPrevious(edited, stored), edited);
+  }
 });
 
 test("what a wildcard allows and demands goes on", () => {
@@ -54,29 +80,9 @@ test("what a wildcard allows and demands goes on", () => {
   });
 });
 
-test("an observed intention is not put in force, and not replaced unasked", () => {
-  const ways = offered("no-intention", undefined, { ...pair, mode: "observe", rules: [get] });
-  assert.deepEqual(
-    ways.map((g) => [g.effect, g.spec.rules]),
-    [
-      ["replace", [added]],
-      ["replace", undefined],
-    ],
-  );
-});
-
-test("only a pair without an intention is promised 2 h", () => {
-  const rules = { ...pair, rules: [get] };
-  const cases: [string, Intention | undefined, RegExp][] = [
-    ["no-intention", undefined, /^Allow for 2 h,Allow for 2 h$/],
-    ["expired", { ...rules, expires: "2030-01-01T00:00:00Z" }, /^Allow for 2 h,Allow for 2 h$/],
-    ["no-rule-matched", rules, /^Allow permanently,Replace intention$/],
-    ["no-rule-matched", { ...rules, expires }, /^Allow until .*,Replace intention$/],
-    ["not-http", rules, /^Replace intention$/],
-    ["port-not-covered", { ...pair, action: "allow", ports: ["admin"] }, /^Replace intention$/],
-    ["no-intention", { ...rules, mode: "observe" }, /^Replace intention,Replace intention$/],
-  ];
-  for (const [reason, own, want] of cases) assert.match(offered(reason, own, own).map(grantLabel).join(), want);
+test("an observed intention is still only observed", () => {
+  const [request] = offered("no-intention", undefined, { ...pair, mode: "observe", rules: [get] });
+  assert.deepEqual(request?.spec, { ...pair, rules: [added], observe: { rules: [get] }, expires });
 });
 
 test("odd requests", () => {
@@ -129,14 +135,6 @@ test("one failure in a million is neither none nor all", () => {
     [0, 1, 999_999, 1e6].map((n) => percent(n, 1e6)),
     ["0%", "<0.01%", "99.9%", "100%"],
   );
-});
-
-test("a rule that stays for more than 2 h is known as such", () => {
-  const lasting = (end?: string) => {
-    const own = { ...pair, rules: [get], expires: end };
-    return offered("no-rule-matched", own, own).filter((g) => outlasts(g, expires)).length;
-  };
-  assert.deepEqual([undefined, "2031-01-01T00:00:00Z", "2030-01-01T03:00:00+02:00"].map(lasting), [1, 1, 0]);
 });
 
 test("no report loses its gaps beside another", () => {

@@ -85,31 +85,24 @@ async function existingIntention(page: Page) {
   await sees(page, "<img src=x onerror=alert(1)>");
   await inspect(page, "edge");
 
-  const original = stored();
-  await button(page, "Allow permanently…").click();
+  await button(page, "Allow for 2 h…").click();
   await sees(page, "The effect on 1 call is unknown");
-  await page.getByLabel("Reason").press("Enter"); // in a hurry, and without the tick
-  await page.getByLabel("Add the rule permanently").check();
   await page.getByLabel("Every call").check();
-  await button(page, "Replace intention").click(); // without the tick
   await inspect(page, "replace");
-  assert.equal(stored(), original);
 
   shell("meshctl intention allow web api --add --http 'HEAD /'"); // a colleague is quicker
   const changed = stored();
   await page.getByLabel("Only DELETE").check();
-  await page.getByLabel("Add the rule permanently").check();
-  await button(page, "Allow permanently").click();
-  await sees(page, "read the resource again");
+  await button(page, "Allow for 2 h").click();
+  await sees(page, "changed after the preview was loaded");
   assert.equal(stored(), changed);
 
   await page.keyboard.press("Escape");
-  await button(page, "Allow permanently…").click();
-  await page.getByLabel("Add the rule permanently").check();
-  await button(page, "Allow permanently").click();
+  await button(page, "Allow for 2 h…").click();
+  await button(page, "Allow for 2 h").click();
   await sees(page, "All proxies have applied the change");
   assert.deepEqual([await stage("DELETE 9001/v1/orders/17"), await stage("GET 9001/v1/orders/1")], ["200", "200"]);
-  assert.doesNotMatch(stored(), /expires/);
+  assert.match(stored(), /temporary/);
   await page.reload();
   await button(page, "Undo…").click();
   await button(page, "Undo 1 change").click();

@@ -35,7 +35,8 @@ const ruleSpec = (r: RuleDraft): Rule => ({
 /** A new rule requires a path, so that an unfinished one can't allow every request. */
 export const newRule = (): RuleDraft => ({ ...ruleDraft({ action: "allow" }), match: "path_prefix" });
 
-export const intentionDraft = ({ source, destination, action, rules, ports, reason, expires, ...kept }: Intention) => ({
+/** Drops temporary access, which would override the edit. */
+export const intentionDraft = ({ source, destination, action, rules, ports, reason, expires, temporary: _, ...kept }: Intention) => ({
   source,
   destination,
   action: action || ("rules" as const),

@@ -3,6 +3,7 @@ import { useRef } from "preact/hooks";
 import { now, request } from "../api";
 import { meshctl } from "../commands";
 import { clock, edgeName } from "../format";
+import { keepingPrevious } from "../grant";
 import type { Intention, Item } from "../model";
 import { intentionSide } from "../names";
 import { Opener } from "../parts/basics";
@@ -80,7 +81,7 @@ function Fields({
   const side = { required: true, readOnly: !!stored, suggestions: services };
   const expires = stored?.spec.expires;
   const propose = () => {
-    const spec = intentionSpec(draft, now());
+    const spec = keepingPrevious(intentionSpec(draft, now()), stored?.spec);
     return { kind: "intention", address: intentionPath(spec), stored, spec, impact: <Effects of={{ intentions: [spec] }} /> };
   };
   return (
@@ -106,6 +107,9 @@ function Fields({
         <Text label="Reason" placeholder="Optional, such as a ticket" {...bind("reason")} />
       </div>
       {stored?.spec.mode === "observe" && <p class="notice warn">This intention is in observe mode, so it isn't enforced.</p>}
+      {stored?.spec.temporary?.some((t) => Date.parse(t.expires) > now()) && (
+        <p class="notice warn">Saving ends this intention's temporary access.</p>
+      )}
       <Kept fields={draft.kept} />
     </ResourceForm>
   );

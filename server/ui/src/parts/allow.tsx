@@ -1,7 +1,7 @@
 import { useState } from "preact/hooks";
 import { ApiError, now, request } from "../api";
-import { callName, edgeName, gist, iso } from "../format";
-import { type Grant, grantLabel, grants, grantTerm, outlasts, temporaryLabel, unexpired } from "../grant";
+import { callName, edgeName, iso } from "../format";
+import { grants, phases } from "../grant";
 import type { Access, Call } from "../model";
 import { peerOf } from "../names";
 import { useAction, useQuery } from "../query";
@@ -37,30 +37,20 @@ async function situation(asked: Pair) {
   const own = await storedIntention(asked);
   const address = intentionPath(own?.spec ?? asked);
   const { call, access } = await meant(asked);
-  const expires = inTwoHours();
-  const ways = grants({ call, access, own: own?.spec, now: now(), expires });
+  const loaded = now();
+  const ways = grants({ call, access, own: own?.spec, now: loaded, expires: inTwoHours() });
   const spec = ways.at(-1)?.spec;
   const manager = own && spec && (await dryRun("apply", { resources: [{ kind: "intention", spec }] })).changes[0]?.managed_by;
-  return { call, own, address, access, expires, ways, manager };
-}
-
-/** Returns the label of the dialog's default choice, if it has one. */
-async function offer(asked: Pair): Promise<string | undefined> {
-  const own = unexpired((await storedIntention(asked))?.spec, now());
-  if (!own) return temporaryLabel;
-
-  const [first] = grants({ ...(await meant(asked)), own, now: now(), expires: inTwoHours() });
-  return first && grantLabel(first);
+  return { call, own, address, access, loaded, ways, manager };
 }
 
 /** Rejects a grant that is out of date in a way that the revision of the pair's intention doesn't reveal. */
-async function checkCurrent({ effect, spec }: Grant, call: Pair, { intention: previewed }: Access): Promise<void> {
+async function checkCurrent(call: Pair, { intention: previewed }: Access, loaded: number): Promise<void> {
   const outdated = (why: string) =>
     new ApiError("conflict", `${why} Your change was not saved.`, "Close and reopen this dialog to review the latest version.");
 
-  if (effect === "add") {
-    if (!unexpired(spec, now())) throw outdated("The intention expired after the preview was loaded.");
-    return;
+  if (phases(previewed?.spec, now()).length !== phases(previewed?.spec, loaded).length) {
+    throw outdated("The intention expired after the preview was loaded.");
   }
 
   const { intention } = (await decide(call, call)).access;
@@ -76,14 +66,8 @@ interface AllowProps {
 
 export function Allow({ call, disabled }: AllowProps) {
   if (peerOf(call.destination) || !may("write", "intention", call.destination)) return null;
-  return <AllowButton call={call} disabled={disabled} />;
-}
-
-function AllowButton({ call, disabled }: AllowProps) {
-  const { data, error } = useQuery(10, async (asked?: Pair) => asked && offer(asked), disabled ? undefined : call);
-  const label = error || !data ? "Allow" : data; // promises no duration while the intention is unknown
   return (
-    <Opener look="primary" text={`${label}…`} title={`Allow ${edgeName(call)}`} disabled={disabled}>
+    <Opener look="primary" text="Allow for 2 h…" title={`Allow ${edgeName(call)}`} disabled={disabled}>
       {(close) => <Prepare call={call} close={close} />}
     </Opener>
   );
@@ -98,7 +82,7 @@ function Decide({
   own,
   address,
   access,
-  expires,
+  loaded,
   ways,
   manager,
   close,
@@ -112,15 +96,13 @@ function Decide({
       </p>
     );
   }
-  const replaces = way.effect === "replace";
-  const lasting = outlasts(way, expires);
   const save = async (reason?: string) => {
-    await checkCurrent(way, call, access);
+    await checkCurrent(call, access, loaded);
 
-    const end = way.effect === "add" ? way.spec.expires : inTwoHours(); // the dialog may have been open for a while
-    const body = { ...way.spec, expires: end, reason: [way.spec.reason, reason].filter(Boolean).join("; ") || undefined };
-    const result = await compareAndSet(address, own, body);
-    await announce(`Allowed ${edgeName(call)} ${grantTerm(way)}.`, result);
+    // The dialog may have been open for a while.
+    const current = grants({ call, access, own: own?.spec, now: now(), expires: inTwoHours(), reason: reason || undefined });
+    const result = await compareAndSet(address, own, (current.find((g) => g.scope === way.scope) ?? way).spec);
+    await announce(`Allowed ${edgeName(call)} for 2 h.`, result);
     close();
   };
   return (
@@ -138,12 +120,12 @@ function Decide({
                   Only <code>{callName(call)}</code>
                 </>
               )}
-              , {grantTerm(g)}
+              , for 2 h
             </span>
           </label>
         ))}
       </fieldset>
-      {way.scope === "all" && !replaces && access.intention && access.intention.name !== own?.name && (
+      {way.scope === "all" && access.intention && (
         <p class="notice warn">
           While this exception is active, intention {access.intention.name} and its deny rules will not apply to these two services.
         </p>
@@ -155,26 +137,6 @@ function Decide({
       )}
       <Difference before={own?.spec} after={way.spec} />
       <Effects of={{ intentions: [way.spec] }} />
-      {/* The keys keep a tick for one risk from counting for the other. */}
-      {lasting && (
-        <label key="lasting" class="check notice fail">
-          <input type="checkbox" required />
-          <span>
-            <strong>Add the rule {grantTerm(way)}.</strong> These services already have an intention ({gist(own?.spec)}), and individual
-            rules cannot expire. To remove the rule, undo this change.
-          </span>
-        </label>
-      )}
-      {replaces && (
-        <label key="destroys" class="check notice fail">
-          <input type="checkbox" required />
-          <span>
-            Replace the existing intention ({gist(own?.spec)}). <strong>It will not be restored after 2 h.</strong> Once the exception
-            expires, either a wildcard intention applies, which may allow more calls permanently, or all calls are denied. To restore the
-            original intention, undo this change.
-          </span>
-        </label>
-      )}
       <Problem error={error} />
       <div class="tools end">
         <input
@@ -186,8 +148,8 @@ function Decide({
           autocomplete="off"
         />
         <CopyAs name={`intention ${edgeName(call)}`} resources={[{ kind: "intention", spec: way.spec }]} />
-        <Button look={replaces || lasting ? "danger" : "primary"} disabled={busy}>
-          {grantLabel(way)}
+        <Button look="primary" disabled={busy}>
+          Allow for 2 h
         </Button>
       </div>
     </Form>

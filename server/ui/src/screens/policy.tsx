@@ -3,6 +3,7 @@ import { useState } from "preact/hooks";
 import { ApiError, now, request } from "../api";
 import { count, edgeName, gist, ruleGist } from "../format";
 import { DeleteIntention, EditIntention, NewIntention } from "../forms/intention";
+import { phases } from "../grant";
 import type { Intention, Item, Resource } from "../model";
 import { isService, peerOf } from "../names";
 import {
@@ -67,7 +68,7 @@ const Intentions = ({ rows, empty }: { rows: Resource<Intention>[]; empty: strin
           <td>
             <span class={`badge ${{ allow: "ok", deny: "fail", rules: "" }[r.spec.action ?? "rules"]}`}>{decision}</span>{" "}
             {conditions.join(" · ")}
-            {Date.parse(r.spec.expires ?? "") <= now() && <span class="warn"> · expired</span>}
+            {Date.parse(r.spec.expires ?? "") <= now() && !phases(r.spec, now()).length && <span class="warn"> · expired</span>}
           </td>
           <td class="wide">
             {r.spec.rules?.slice(0, maxRules).map((rule) => (
@@ -110,7 +111,7 @@ function Existing() {
       <Loaded query={query}>
         {(all) => (
           <Intentions
-            rows={all.filter((i) => mentions(i, q.toLowerCase()) && (!temporary || i.spec.expires))}
+            rows={all.filter((i) => mentions(i, q.toLowerCase()) && (!temporary || i.spec.expires || i.spec.temporary))}
             empty={
               all.length
                 ? "No matching intentions."
