@@ -220,7 +220,7 @@ func TestServersDie(t *testing.T) {
 	t.Logf("a proxy alone, from its own disk: served again after %s", took.Round(time.Millisecond))
 	s.api.startAgent()
 	s.startServer()
-	s.meshctl(0, "intention", "deny", "web", "api", "--replace")
+	s.meshctl(0, "intention", "deny", "web", "api", "--replace", "--wait=false")
 	s.web.answers("403", hello)
 }
 

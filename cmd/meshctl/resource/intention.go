@@ -58,6 +58,8 @@ type intentionFlags struct {
 	observe      bool
 	token        tokenFlags
 	wait         waiter
+	// skipWait is set for --wait=false, which a deny doesn't default to.
+	skipWait bool
 }
 
 func writeIntention(a *cli.App, f *intentionFlags, action intentions.Action, short string) *cobra.Command {
@@ -78,19 +80,27 @@ difference, changes nothing, and exits with code 7. Use --replace to overwrite i
 or --add to add rules. With --add, the ports, expiry, and reason stay the same
 unless you specify new values. If nothing differs, the command prints "unchanged".
 
+` + actionHelp(action) + `
+
 To renew an expired intention, repeat the command that created it. Without --for,
 it no longer expires.`,
 		Example: fmt.Sprintf("  meshctl intention %s web api\n  meshctl intention %s web api --http \"GET,HEAD /v1/*\" --for 2h --reason OPS-77", action, action),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := cli.NotEmpty(cmd, "port", "for"); err != nil && f.observe { // without --observe, only warn: scripts pass empty values
+			if err := cli.NotEmpty(cmd, "port", "for"); err != nil {
 				return err
+			}
+			if action == intentions.Deny && !f.observe && !f.wait.on {
+				f.skipWait = cmd.Flags().Changed("wait")
+				if !cmd.Flags().Changed("timeout") {
+					f.wait.limit = confirmTime
+				}
 			}
 			return f.write(cmd.Context(), a, action, args[0], args[1])
 		},
 	}
 	c.Flags().StringArrayVar(&f.http, "http", nil, `HTTP rule in the form "METHODS PATH" (repeatable)`)
 	c.Flags().StringSliceVar(&f.ports, "port", nil, "destination port name (repeatable; default: all ports); with deny, requires --http")
-	cli.DurationVar(c, &f.life, "for", "expire the intention after this duration")
+	cli.DurationVar(c, &f.life, "for", "make the change temporary, for this duration")
 	c.Flags().StringVar(&f.reason, "reason", "", "reason for the intention, shown to other operators")
 	c.Flags().BoolVar(&f.add, "add", false, "add the rules to an existing intention: deny rules first, allow rules last")
 	c.Flags().BoolVar(&f.replace, "replace", false, "replace an existing intention")
@@ -100,7 +110,26 @@ it no longer expires.`,
 	}
 	f.token.flags(c)
 	f.wait.flags(c)
+	if action == intentions.Deny {
+		c.Flags().Lookup("wait").Usage = "wait up to --timeout instead of 5s, and fail if another intention still admits SRC; set to false to skip waiting"
+	}
 	return a.Writes(c)
+}
+
+// actionHelp returns the part of the help that differs between allow and deny.
+func actionHelp(action intentions.Action) string {
+	if action == intentions.Allow {
+		return `With --for, access that the command adds is temporary: when it expires, what applied
+before applies again. If the command adds no access, --for sets the time at which
+the existing access ends. To move that time, use --add --for without rules.`
+	}
+
+	return `The command stores the deny, and then waits up to 5 seconds for the hosts that
+enforce it. It exits with code 8 if any of them has not confirmed. If SRC is a
+single service, it also lists the intentions that still admit that service, and
+with --wait, exits with code 3 if there are any.
+
+When a deny with --for expires, the access that it replaced is not restored.`
 }
 
 func (f *intentionFlags) write(ctx context.Context, a *cli.App, action intentions.Action, source, destination string) error {
@@ -108,7 +137,7 @@ func (f *intentionFlags) write(ctx context.Context, a *cli.App, action intention
 	if err != nil {
 		return err
 	}
-	next, err := f.intention(action, a.Qualify(source), a.Qualify(destination))
+	asked, err := f.intention(action, a.Qualify(source), a.Qualify(destination))
 	if err != nil {
 		return err
 	}
@@ -116,60 +145,107 @@ func (f *intentionFlags) write(ctx context.Context, a *cli.App, action intention
 	if err != nil {
 		return err
 	}
-	ref, revision := client.IntentionRef(key), uint64(0)
+
+	ref := client.IntentionRef(key)
+	planned := plannedIntention{next: asked}
+
 	item, err := api.Get(ctx, ref)
 	switch {
 	case err == nil:
-		revision = item.Revision
 		old, err := storedIntention(item)
 		if err != nil {
 			return err
 		}
-		done, err := f.combine(&next, old)
-		if err != nil {
+		if planned, err = f.plan(asked, old, func() bool { return broaderMayAllow(ctx, api, key) }); err != nil {
 			return err
-		}
-		if !done && !f.observe && old.Observe != nil {
-			a.Note("the observed change is still pending, and will replace this intention when you enforce it")
-		}
-		if expired(old) && next.Expires == nil {
-			a.Note("the intention had expired, and will now have no expiry; use --for and --replace to make it temporary")
-		}
-		if note := f.expiryNote(old); note != "" && !done {
-			a.Note("%s", note)
-		}
-		if done {
-			return f.wait.unchanged(ctx, a, api, keyServices(key), item)
 		}
 	case client.CodeOf(err) == client.CodePermission: // write access implies read access, so let the write report the missing permission
 	case client.CodeOf(err) != client.CodeNotFound:
 		return err
 	}
-	spec, err := json.Marshal(next)
-	if err != nil {
-		return err
-	}
+
 	if !f.observe {
-		impact.Warn(ctx, a, api, "", impact.Write{Ref: ref, Spec: spec})
+		if err := checkEffective(asked, planned.next); err != nil {
+			return err
+		}
 	}
-	return f.wait.change(ctx, a, api, keyServices(key), func() (client.Result, error) { return put(ctx, a, api, ref, spec, revision) })
+
+	spec, notes := item.Spec, planned.notes
+	if !planned.unchanged {
+		if spec, err = json.Marshal(planned.next); err != nil {
+			return err
+		}
+	}
+	if !planned.unchanged && !f.observe {
+		for _, warning := range impact.Warnings(ctx, a, api, "", impact.Write{Ref: ref, Spec: spec}) {
+			notes = append(notes, "warning: "+warning)
+		}
+	}
+	store := func() (client.Result, error) { return put(ctx, a, api, ref, spec, item.Revision) }
+
+	if action == intentions.Deny && !f.observe { // even an unchanged deny is checked, because the command may be a retry
+		check := denyCheck{app: a, api: api, key: key, byRules: len(f.http) > 0, notes: notes, wait: f.wait, skipWait: f.skipWait}
+		return cmp.Or(check.run(ctx, store), planned.shortfall)
+	}
+
+	for _, note := range notes {
+		a.Note("%s", note)
+	}
+	if planned.unchanged {
+		return f.wait.unchanged(ctx, a, api, keyServices(key), item)
+	}
+
+	return f.wait.change(ctx, a, api, keyServices(key), store)
 }
 
-// expiryNote explains what --for does to an intention that is in force, where it could be mistaken for a temporary
-// change. It returns "" if there is nothing to explain.
-func (f *intentionFlags) expiryNote(old intentions.Intention) string {
-	_, enforced := old.Enforced()
+// A plannedIntention is the result of applying a command to the stored intention.
+type plannedIntention struct {
+	next      intentions.Intention
+	unchanged bool
+	notes     []string
+	// shortfall is returned once next is stored, if that does less than the command asked for.
+	shortfall error
+}
 
-	switch {
-	case f.life == 0 || !enforced || expired(old):
-		return ""
-	case f.replace:
-		return "the previous intention will not be restored when this one expires"
-	case len(f.http) > 0 || old.Expires == nil:
-		return "the new expiry applies to the whole intention, including what it already allowed or denied"
-	default:
-		return ""
+// plan applies the intention that the flags describe to the stored one. For uncovers, see edit.
+func (f *intentionFlags) plan(asked, old intentions.Intention, uncovers func() bool) (plannedIntention, error) {
+	p := plannedIntention{next: asked}
+	enforced, inForce := old.Enforced()
+
+	var err error
+	if inForce && !f.observe && !expired(old) {
+		e := newEdit(f, asked, enforced, uncovers)
+		p.next, err = e.apply()
+		p.unchanged, p.notes, p.shortfall = equalIntentions(p.next, e.stored), e.notes, e.shortfall
+		p.next.Observe = old.Observe
+	} else {
+		p.unchanged, err = f.combine(&p.next, old)
 	}
+
+	if !p.unchanged && !f.observe && old.Observe != nil {
+		p.notes = append(p.notes, "the observed change is still pending, and will replace this intention when you enforce it")
+	}
+	if expired(old) && p.next.Expires == nil {
+		p.notes = append(p.notes, "the intention had expired, and will now have no expiry; use --for and --replace to make it temporary")
+	}
+
+	return p, err
+}
+
+// checkEffective rejects the rules of a command that would leave open what they are meant to restrict.
+func checkEffective(asked, next intentions.Intention) error {
+	for _, rule := range asked.Rules {
+		if below, ok := strings.CutSuffix(rule.PathRegex, "/*"); ok && rule.Action == intentions.Deny {
+			return cli.Usage("invalid --http: in a regular expression, \"/*\" matches only slashes, so the paths below %s would not be denied: use \"/.*\"", below)
+		}
+	}
+
+	if open, ok := next.At(time.Now()).Bypass(asked.Rules); ok {
+		return cli.Fail(cli.ExitConflict, "the JWT requirement would have no effect, because the rule %q allows the same requests without a token; "+
+			"nothing was changed\n  → use --replace instead of --add", open)
+	}
+
+	return nil
 }
 
 // intention returns the intention that the flags describe.
@@ -204,10 +280,12 @@ func (f *intentionFlags) intention(action intentions.Action, source, destination
 	return i, nil
 }
 
-// merge combines the intention from the flags with the stored one, and reports whether nothing is left to do. Without --add or
-// --replace, it won't modify an existing intention, which the user may not know about.
+// merge combines the intention from the flags with one that is observed or has expired, and reports whether nothing is left to do.
+// Without --add or --replace, it won't modify an existing intention, which the user may not know about.
 func (f *intentionFlags) merge(next *intentions.Intention, old intentions.Intention) (done bool, err error) {
-	if f.add && f.life > 0 && next.Action == intentions.Allow && old.Action != intentions.Deny && f.ports == nil && next.JWT == nil && !f.observe {
+	old.Temporary = nil // it has expired too, or belongs to the enforced intention
+
+	if f.add && f.life > 0 && next.AllowsAll() && old.Action != intentions.Deny && !f.observe {
 		old.Expires, old.Reason = next.Expires, cmp.Or(next.Reason, old.Reason) // without new rules, --add only moves the expiry
 		*next = old
 		return false, nil
@@ -220,27 +298,18 @@ func (f *intentionFlags) merge(next *intentions.Intention, old intentions.Intent
 		}
 	}
 	if f.add {
-		if len(next.Rules) == 0 {
+		switch {
+		case len(next.Rules) == 0:
 			return false, cli.Usage("--add requires at least one --http rule")
-		}
-		if len(old.Rules) == 0 {
-			return false, cli.Fail(cli.ExitConflict, "cannot add rules to intention %s → %s, which applies %s to every request: use --replace to replace it with rules", old.Source, old.Destination, old.Action)
-		}
-		if expired(old) && next.Expires == nil {
+		case len(old.Rules) == 0:
+			return false, cannotAddRules(old)
+		case expired(old) && asked.DeniesAll():
+			return false, cli.Fail(cli.ExitConflict, "intention %s → %s has expired, and adding a deny rule must not renew its allow rules: use --replace instead of --add", old.Source, old.Destination)
+		case expired(old) && next.Expires == nil:
 			return false, cli.Fail(cli.ExitConflict, "intention %s → %s has expired, so added rules would have no effect: use --for to renew all of its rules, or --replace instead of --add", old.Source, old.Destination)
 		}
-		fresh := slices.DeleteFunc(next.Rules, func(r intentions.Rule) bool {
-			return slices.ContainsFunc(old.Rules, func(o intentions.Rule) bool { return reflect.DeepEqual(o, r) })
-		})
-		if len(fresh) > 0 && fresh[0].Action == intentions.Deny {
-			next.Rules = append(fresh, old.Rules...)
-		} else {
-			next.Rules = append(slices.Clone(old.Rules), fresh...)
-		}
-		next.JWT = old.JWT
-		if f.ports == nil {
-			next.Ports = old.Ports
-		}
+		added := withRules(old, asked)
+		next.Rules, next.Ports, next.JWT = added.Rules, added.Ports, added.JWT
 		return equalIntentions(*next, old), nil
 	}
 	if equalIntentions(*next, old) {
@@ -252,15 +321,23 @@ func (f *intentionFlags) merge(next *intentions.Intention, old intentions.Intent
 	if f.replace || expired(old) && equalIntentions(*next, renewed) {
 		return false, nil
 	}
+	return false, conflict(old, asked)
+}
+
+func cannotAddRules(old intentions.Intention) error {
+	return cli.Fail(cli.ExitConflict, "cannot add rules to intention %s → %s, which applies %s to every request: use --replace to replace it with rules", old.Source, old.Destination, old.Action)
+}
+
+func conflict(old, asked intentions.Intention) error {
 	hint := "--replace to replace it"
-	if len(next.Rules) > 0 && len(old.Rules) > 0 {
+	if len(asked.Rules) > 0 && len(old.At(time.Now()).Rules) > 0 {
 		hint = "--add to add the rules, or --replace to replace it"
 	}
-	return false, cli.Fail(cli.ExitConflict, "intention %s → %s already exists with different settings; nothing was changed\n  - %s\n  + %s\n  → retry with %s",
+	return cli.Fail(cli.ExitConflict, "intention %s → %s already exists with different settings; nothing was changed\n  - %s\n  + %s\n  → retry with %s",
 		old.Source, old.Destination, describe(old), describe(asked), hint)
 }
 
-func expired(i intentions.Intention) bool { return i.Expires != nil && !time.Now().Before(*i.Expires) }
+func expired(i intentions.Intention) bool { return i.Expired(time.Now()) }
 
 // describe returns a complete one-line description of an intention.
 func describe(i intentions.Intention) string {
@@ -278,7 +355,7 @@ func describe(i intentions.Intention) string {
 func equalIntentions(a, b intentions.Intention) bool {
 	sameEnd := (a.Expires == nil) == (b.Expires == nil) && (a.Expires == nil || a.Expires.Equal(*b.Expires))
 	return a.Action == b.Action && sameEnd && a.Reason == b.Reason && slices.Equal(a.Ports, b.Ports) &&
-		a.Mode == b.Mode && reflect.DeepEqual(a.JWT, b.JWT) &&
+		a.Mode == b.Mode && reflect.DeepEqual(a.JWT, b.JWT) && reflect.DeepEqual(a.Temporary, b.Temporary) &&
 		slices.EqualFunc(a.Rules, b.Rules, func(x, y intentions.Rule) bool { return reflect.DeepEqual(x, y) })
 }
 

@@ -48,6 +48,7 @@ func (f *intentionFlags) combine(next *intentions.Intention, old intentions.Inte
 	}
 	reason := cmp.Or(next.Reason, old.Reason)
 	next.Reason, next.Expires = old.Reason, old.Expires
+	enforced.Temporary = nil
 	enforced.Mode = intentions.ModeObserve // so that the two can be compared
 	switch {
 	case observing:

@@ -173,8 +173,18 @@ func excerpt(a *cli.App, output string) string {
 }
 
 func intentionRow(a *cli.App, i client.Item, spec intentions.Intention, _ noStatus) []string {
-	over := spec.Expires != nil && time.Now().After(*spec.Expires)
-	return []string{spec.Source, spec.Destination, spec.Summary(), a.Expiry(spec.Expires, over), spec.Reason, strconv.FormatUint(i.Revision, 10)}
+	// Show the phase that applies now, and the ones that follow it.
+	now := time.Now()
+	spec.Temporary = slices.DeleteFunc(spec.Temporary, func(t intentions.Temporary) bool { return !now.Before(t.Expires) })
+	current := spec.At(now)
+
+	decision := current.Summary()
+	if len(spec.Temporary) > 0 {
+		spec.Temporary = spec.Temporary[1:]
+		decision += "; then " + spec.Summary()
+	}
+
+	return []string{spec.Source, spec.Destination, decision, a.Expiry(current.Expires, current.Expired(now)), current.Reason, strconv.FormatUint(i.Revision, 10)}
 }
 
 // setSpec is the record that the servers store for a set.

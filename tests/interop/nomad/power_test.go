@@ -111,7 +111,7 @@ func TestFullPowerLoss(t *testing.T) {
 	waitForPublishedJobs(c, client)
 
 	t.Log("Intentions still apply.")
-	c.Must("meshctl intention deny api api --replace")
+	c.Must("meshctl intention deny api api --replace --wait=false")
 	client.WaitFor("[wget: ", inJob("api", "0", "wget -qO- api.virtual.consul"))
 	c.Must("meshctl intention allow api api --replace")
 

@@ -3,6 +3,7 @@ package impact
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"maps"
 	"reflect"
 	"slices"
@@ -30,8 +31,15 @@ type Write struct {
 // Warn prints the live callers that the writes would cut off. If prune names a set, its other members count as deleted.
 // The check is advisory, so it never fails.
 func Warn(ctx context.Context, app *cli.App, api *client.Client, prune string, writes ...Write) {
+	for _, warning := range Warnings(ctx, app, api, prune, writes...) {
+		app.Note("warning: %s", warning)
+	}
+}
+
+// Warnings is like Warn, but returns the warnings, so that they can be printed after the write.
+func Warnings(ctx context.Context, app *cli.App, api *client.Client, prune string, writes ...Write) []string {
 	if prune == "" && !slices.ContainsFunc(writes, Write.mayRestrict) {
-		return
+		return nil
 	}
 
 	budget := writeBudget
@@ -44,25 +52,22 @@ func Warn(ctx context.Context, app *cli.App, api *client.Client, prune string, w
 
 	who, err := api.Whoami(limited)
 	if err != nil {
-		return // the write reports why the servers can't be used
+		return nil // the write reports why the servers can't be used
 	}
 
 	p := &prediction{api: api, rules: who.Rules, trustDomain: who.TrustDomain, stored: config{}, warnings: map[string]string{}}
 	err = p.run(limited, prune, writes)
 
 	warnings := slices.Compact(slices.Sorted(maps.Values(p.warnings)))
-	for i, warning := range warnings {
-		if i == maxWarnings && !app.DryRun {
-			app.Note("warning: this change affects %d more callers", len(warnings)-i)
-			break
-		}
-
-		app.Note("warning: %s", warning)
+	if more := len(warnings) - maxWarnings; more > 0 && !app.DryRun {
+		warnings = append(warnings[:maxWarnings], fmt.Sprintf("this change affects %d more callers", more))
 	}
 
 	if err != nil && limited.Err() != nil && ctx.Err() == nil {
-		app.Note("warning: could not check within %s whether this change cuts live callers", budget)
+		warnings = append(warnings, fmt.Sprintf("could not check within %s whether this change cuts live callers", budget))
 	}
+
+	return warnings
 }
 
 // mayRestrict reports whether a write could make any call fail.
@@ -72,10 +77,9 @@ func (w Write) mayRestrict() bool {
 	}
 
 	intention := decode[intentions.Intention](w.Spec)
-	expired := intention.Expires != nil && intention.Expires.Before(time.Now())
+	now := time.Now()
 
-	return intention.Action != intentions.Allow || len(intention.Ports) > 0 || intention.JWT != nil ||
-		intention.Mode == intentions.ModeObserve || expired
+	return !intention.At(now).AllowsAll() || intention.Mode == intentions.ModeObserve || intention.Expired(now)
 }
 
 // differs reports whether a write changes anything about a stored spec that matters to callers.
