@@ -69,14 +69,15 @@ func addDeniedUpstream(all *List, site source.Site, s source.Service, u catalog.
 		return
 	}
 
-	// The name may be that of a single site whose hosts have never been told.
-	reason := denied.Reason
+	// The name may be that of a single site that has never configured it.
+	kind, reason := PeerUpstreamDenied, denied.Reason
 	if datacenter := s.Datacenters.Of(u); datacenter != "" && site.Datacenter == "" && !slices.Contains(site.Peers, u.Peer()) {
+		kind = "unknown-datacenter"
 		reason += fmt.Sprintf("; if %s is this datacenter, set consul_api.datacenter = %q in agent.hcl", datacenter, datacenter)
 	}
 
 	destination := catalog.WithPeer(u.Peer(), u.Ref().Short())
-	all.AddAbout(destination, catalog.ProblemDatacenter, PeerUpstreamDenied, catalog.SeverityWarning, caller.String(),
+	all.AddAbout(destination, catalog.ProblemDatacenter, kind, catalog.SeverityWarning, caller.String(),
 		"calls from %s to %s fail: %s", caller.Short(), destination, reason)
 }
 

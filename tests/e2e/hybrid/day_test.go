@@ -306,7 +306,7 @@ func (d *day) killProxy() {
 // canary starts the next version of api in a container, after its rollout so that it gets only its share.
 func (d *day) canary(flags string) {
 	d.release++
-	d.east.ctl("rollout api --to version=%d --steps 25,100 --every 2s --min-requests 10 --ready-within 1m", d.release)
+	d.east.ctl("rollout api --to version=%d --steps 25,100 --every 2s --min-requests 10 --ready-within 1m --allow-tcp", d.release)
 	d.docker.must("docker run -d --name api-%[1]d -l mesh.service=api -l mesh.meta.version=%[1]d -l mesh.protect=true -l mesh.default_port=http "+
 		"-l mesh.port.http=8080/http -l mesh.port.grpc=8081/grpc -l mesh.port.tcp=8082/tcp app:1 app serve -name api-%[1]d %s", d.release, flags)
 }
