@@ -29,8 +29,10 @@ const (
 
 // inspection is the part of GET /containers/ID/json that all engines agree on.
 type inspection struct {
-	ID    string
-	Name  string
+	ID   string
+	Name string
+	// Image is the ID of the image, or empty if the container has none.
+	Image string
 	State struct {
 		Status    string
 		Pid       int
@@ -93,6 +95,8 @@ type container struct {
 	lost     error // why its process can't be found
 	services []source.Service
 	problems []string
+	// image is nil if the image hasn't been read.
+	image *imageConfig
 }
 
 // locate finds the container's network and cgroups, and reports whether it is running.
@@ -102,7 +106,7 @@ func (c *container) locate() (runs bool) {
 	if pid <= 0 || c.ID == "" || !slices.Contains([]string{"running", "paused", "stopping"}, c.State.Status) {
 		return false
 	}
-	c.group.Labels, c.group.Address, c.group.Published = c.Config.Labels, c.address(), c.published()
+	c.group.Address, c.group.Published = c.address(), c.published()
 	c.group.Sandbox = c.sandbox()
 	c.group.Network, c.lost = netns.At(procnet.Path(pid, "ns/net"))
 	for _, group := range procnet.Cgroups(pid) {
@@ -131,8 +135,8 @@ func (c *container) mounted() bool {
 	return false
 }
 
-// define reads the container's labels.
-func (c *container) define(cfg Config, engine Engine) {
+// baseService returns what the engine knows about the container's services.
+func (c *container) baseService() source.Service {
 	base := source.Service{
 		Definition: catalog.Definition{Name: c.defaultName(), ID: c.group.Container},
 		Origin:     "container " + c.group.Container, Network: c.group.Network, Cgroups: c.group.Cgroups, Checks: c.health(), Published: c.group.Published,
@@ -141,6 +145,22 @@ func (c *container) define(cfg Config, engine Engine) {
 	if c.group.Network.Name() == "" {
 		base.Workload = &proxy.Workload{Cgroups: c.group.Cgroups}
 	}
+
+	return base
+}
+
+// define reads the labels that the container's operator set.
+func (c *container) define(cfg Config, engine Engine) {
+	defer func() { c.Config.Env = nil }() // it may contain secrets
+
+	registers := c.dropInherited(cfg)
+	c.group.Labels = c.Config.Labels
+
+	if !registers {
+		return
+	}
+
+	base := c.baseService()
 	for _, labels := range c.labels(cfg) {
 		switch s, err := labels.Apply(base, nil); {
 		case err != nil:
@@ -153,7 +173,6 @@ func (c *container) define(cfg Config, engine Engine) {
 			c.services = append(c.services, s)
 		}
 	}
-	c.Config.Env = nil // it may contain secrets
 }
 
 // isOneOff reports whether "docker compose run" started the container, with another command but a service's labels.

@@ -57,7 +57,7 @@ func (c *container) registrator() (all []source.Labels) {
 	}
 	ports, byPort := c.exposed(), map[string]source.Labels{}
 	read := func(key, value string, label bool) {
-		key, ours := strings.CutPrefix(key, "SERVICE_")
+		key, ours := strings.CutPrefix(key, registratorPrefix)
 		port, rest, _ := strings.Cut(key, "_")
 		if strings.Trim(port, "0123456789") != "" {
 			port, rest = "", key

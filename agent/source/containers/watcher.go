@@ -226,7 +226,7 @@ func (w *Watcher) inspect(ctx context.Context, api source.API, id string, busy m
 	}
 	described := known && failed == nil // even a container that has exited names the services that crashed
 	if described {
-		c.define(w.cfg, w.engine)
+		w.define(ctx, api, c)
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -244,6 +244,24 @@ func (w *Watcher) inspect(ctx context.Context, api source.API, id string, busy m
 	delete(busy, id)
 	w.wake.Announce()
 	return nil
+}
+
+// define reads a container's image, and then its labels.
+func (w *Watcher) define(ctx context.Context, api source.API, c *container) {
+	var known *imageConfig
+
+	w.mu.Lock()
+	if before := w.running[c.ID]; before != nil {
+		known = before.image
+	}
+	w.mu.Unlock()
+
+	if err := c.readImage(ctx, api, known); err != nil {
+		c.defineWithoutImage(w.cfg, w.uninspected(c.ID, err), err)
+		return
+	}
+
+	c.define(w.cfg, w.engine)
 }
 
 // uninspected returns a container that this process has never been able to inspect. It keeps what the previous process knew, so

@@ -82,7 +82,7 @@ func (e *engine) api(name, dockerFlags, appFlags string) {
 
 // readOnly serves what the usual proxies before an engine's socket allow.
 func (e *engine) readOnly(address string) {
-	allowed := regexp.MustCompile(`^GET (/v[0-9.]+)?/(_ping|version|events|containers/([0-9a-f]+/)?json)$`)
+	allowed := regexp.MustCompile(`^GET (/v[0-9.]+)?/(_ping|version|events|containers/([0-9a-f]+/)?json|images/(sha256:)?[0-9a-f]+/json)$`)
 	e.relay(address, func() (net.Conn, error) { return net.Dial("unix", e.dir+"/engine.sock") }, func(r *http.Request) {
 		if !allowed.MatchString(r.Method + " " + r.URL.Path) {
 			e.T.Errorf("the agent asks the engine for %s %s", r.Method, r.URL)
