@@ -28,7 +28,7 @@ func readyInstances(h *host, services *source.Snapshot) map[string]bool {
 	}
 
 	seen := h.view.Snapshot()
-	nodeChecks := h.nodeChecks.States()
+	nodeChecks := consulapi.NodeStates(h.checks, h.nodeChecks)
 	ready := map[string]bool{}
 
 	for _, service := range services.Services {

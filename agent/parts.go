@@ -76,7 +76,7 @@ func (h *host) joinedParts() []part {
 		h.identity.Run,
 		h.syncer.Run,
 		h.outage.Run,
-		changes.Follow(h.updateServices, h.egress.moved.Next, h.services.Changed, h.checks.Changed, h.topics.uses.Changed, h.capture.Changed, h.transparent.Changed, h.reregister.Next, h.topics.changed.Next,
+		changes.Follow(h.updateServices, h.egress.moved.Next, h.registry.Changed, h.services.Changed, h.checks.Changed, h.topics.uses.Changed, h.capture.Changed, h.transparent.Changed, h.reregister.Next, h.topics.changed.Next,
 			h.stages.Changed, h.capture.InEffectChanged),
 		changes.Follow(watchExclusions(h), h.view.SettingsChanged),
 		changes.Follow(watchSite(h), h.view.SettingsChanged),

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/agent/check"
+	"github.com/meshd/meshd/agent/consulapi"
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/registry"
@@ -32,7 +33,7 @@ func (h *host) updateServices(ctx context.Context) {
 	services := h.services.Snapshot()
 	h.updateChecks(ctx, services.WithExcluded())
 	services = h.departure.withStopped(withRoles(services, h.checks))
-	nodeChecks := h.nodeChecks.States()
+	nodeChecks := consulapi.NodeStates(h.checks, h.nodeChecks)
 	fallback := findFallbackSpecs(h)
 	registrations, err := registry.Registrations(h.withListings(h.proxy.AnnouncedPorts(h.withProxies(services.WithExcluded().Services))), h.cfg.NodeName, h.cfg.Zone, h.meshAddress(), func(s source.Service) catalog.InstanceStatus {
 		status := registeredStatus(h.health(s), nodeChecks)
@@ -83,6 +84,9 @@ func (h *host) updateChecks(ctx context.Context, services *source.Snapshot) {
 				ports[key] = append(ports[key], netip.AddrPortFrom(address, p.Port))
 			}
 		}
+	}
+	if nodeChecks := h.registry.NodeChecks(); len(nodeChecks) > 0 {
+		checks[consulapi.FileNodeChecks], redirects[consulapi.FileNodeChecks] = nodeChecks, registry.Redirects(nodeChecks)
 	}
 	h.checks.Place(networks)
 	h.checks.Vouch(vouched)

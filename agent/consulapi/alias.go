@@ -44,7 +44,7 @@ func reportChecks(ctx context.Context, s *Server) {
 		for _, one := range s.registered() {
 			r.report(s.host.Checks, source.Key(one.Definition), one.Definition.Ref().Namespace, one.Checks)
 		}
-		checks, _ := s.NodeChecks.all()
+		checks, _ := s.NodeChecks.registered()
 		r.report(s.NodeChecks.group, nodeKey, catalog.DefaultNamespace, checks)
 		timer.Reset(r.next)
 	}, due.Next, s.Changed, s.host.Services().Changed, s.host.Checks.Changed, s.NodeChecks.group.Changed)(ctx)

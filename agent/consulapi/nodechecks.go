@@ -29,6 +29,9 @@ const (
 	maxNodeChecks  = 64
 	// nodeKey is the node's name in its check.Group.
 	nodeKey = "node"
+	// FileNodeChecks is the name, in the host's check.Group, of the node checks from service files. They run there,
+	// because they must also apply on a host without this API.
+	FileNodeChecks = "node"
 	// nodeCheckPrefix marks a node check in an instance's status. The instance's own checks can't have a slash in their names.
 	nodeCheckPrefix = "node/"
 )
@@ -118,8 +121,13 @@ func (n *NodeChecks) run(ctx context.Context) {
 	}, n.group.Changed)(ctx)
 }
 
-// all returns the checks and their states, in the same order.
-func (n *NodeChecks) all() ([]consul.Check, []check.State) {
+// registered returns the checks that were registered through the API and their states, in the same order. A nil
+// NodeChecks has none.
+func (n *NodeChecks) registered() ([]consul.Check, []check.State) {
+	if n == nil {
+		return nil, nil
+	}
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if len(n.checks) == 0 {
@@ -128,12 +136,25 @@ func (n *NodeChecks) all() ([]consul.Check, []check.State) {
 	return n.checks, n.group.States(nodeKey)
 }
 
-// States returns the states to add to the status of each instance. A nil NodeChecks has none.
-func (n *NodeChecks) States() (all []catalog.CheckState) {
-	if n == nil {
-		return nil
+// all is like registered, but includes the checks from service files.
+func (n *NodeChecks) all() ([]consul.Check, []check.State) { return withFileChecks(n.host.Checks, n) }
+
+// withFileChecks returns the node checks in n, which may be nil, followed by those in the host's group.
+func withFileChecks(host *check.Group, n *NodeChecks) ([]consul.Check, []check.State) {
+	checks, states := n.registered()
+	checks = slices.Clip(checks)
+
+	for _, state := range host.States(FileNodeChecks) {
+		checks = append(checks, consul.Check{ID: state.Name, Name: state.Name, Type: string(state.Kind)})
+		states = append(states, state)
 	}
-	checks, states := n.all()
+
+	return checks, states
+}
+
+// NodeStates returns the states to add to the status of each instance. n is nil on a host without this API.
+func NodeStates(host *check.Group, n *NodeChecks) (all []catalog.CheckState) {
+	checks, states := withFileChecks(host, n)
 	for i, state := range states {
 		state.Name = fmt.Sprintf("%s%.128s", nodeCheckPrefix, checks[i].ID)
 		if checks[i].Type == maintenanceType {
@@ -168,7 +189,7 @@ func mayFailNode(c *call) error {
 }
 
 func (n *NodeChecks) find(id string) (consul.Check, bool) {
-	checks, _ := n.all()
+	checks, _ := n.registered()
 	at := slices.IndexFunc(checks, func(c consul.Check) bool { return c.ID == id })
 	if at < 0 {
 		return consul.Check{}, false
@@ -209,12 +230,30 @@ func (n *NodeChecks) report(c *call, own consul.Check, health catalog.Health, ou
 	if err := n.group.Report(nodeKey, own.Check.Name, health, output); err != nil {
 		return fail(http.StatusBadRequest, "%v", err)
 	}
+	if name := n.nameInFiles(own.ID); name != "" { // the application has registered an imported check again
+		_ = n.host.Checks.Report(FileNodeChecks, name, health, output) // it may be of another type
+	}
 	return nil
 }
 
-// reportImported records the result of an imported TTL node check, which has a copy in each service file.
+// nameInFiles returns the name of the node check in a service file that has an ID, or "".
+func (n *NodeChecks) nameInFiles(id string) string {
+	for _, state := range n.host.Checks.States(FileNodeChecks) {
+		if state.Name == id || state.Name == consul.CheckName(id) {
+			return state.Name
+		}
+	}
+
+	return ""
+}
+
+// reportImported records the result of a TTL node check from a service file, and of the copies that release 0.7.0
+// imported into each service.
 func (n *NodeChecks) reportImported(c *call, id string, health catalog.Health, output string) error {
 	copies := map[string]string{} // names by instance
+	if name := n.nameInFiles(id); name != "" {
+		copies[FileNodeChecks] = name
+	}
 	for _, s := range n.host.Services().Snapshot().Services {
 		name := consul.NodeCheckName(id, s.Definition)
 		if s.Lasting && slices.ContainsFunc(s.Definition.Checks, func(k catalog.Check) bool { return k.Name == name }) {

@@ -55,7 +55,7 @@ type Host struct {
 	Plan func() proxy.Config
 	// Captured reports whether the host captures traffic.
 	Captured func() bool
-	// Reregister is called when the result of NodeChecks.States has changed.
+	// Reregister is called when the result of NodeStates has changed.
 	Reregister func()
 	// Bound, if set, is called after each attempt to open the port, even a failed one.
 	Bound func()

@@ -1,6 +1,7 @@
 package registry
 
 import (
+	"fmt"
 	"log/slog"
 	"maps"
 	"reflect"
@@ -135,5 +136,29 @@ func (r *Registry) conflict(names []string, chosen map[string]version, running m
 			}
 		}
 	}
+	return r.nodeCheckConflict(names, chosen)
+}
+
+// nodeCheckConflict is like conflict for two files that define the same node check. A file that already runs it keeps it.
+func (r *Registry) nodeCheckConflict(names []string, chosen map[string]version) (loser, problem string) {
+	owners := map[string]string{}
+
+	for _, name := range names {
+		for _, c := range chosen[name].nodeChecks {
+			winner, taken := owners[c.Name]
+			if !taken {
+				owners[c.Name] = name
+				continue
+			}
+
+			loser = name
+			if slices.ContainsFunc(r.files[name].running.nodeChecks, func(own catalog.Check) bool { return own.Name == c.Name }) {
+				winner, loser = loser, winner
+			}
+
+			return loser, fmt.Sprintf("%s: node check %q is also defined in %s: rename one of them", loser, c.Name, winner)
+		}
+	}
+
 	return "", ""
 }

@@ -13,14 +13,17 @@ import (
 	"github.com/meshd/meshd/internal/system"
 )
 
-// checkPrivileged returns an error if a version uses the agent's privileges, to run commands or write files, and an
-// unprivileged user could have written it.
+// checkPrivileged returns an error if a version uses the agent's privileges, to run commands, write files or check the
+// node, and an unprivileged user could have written it.
 func checkPrivileged(path string, v version) error {
 	var what string
 	switch {
 	case slices.ContainsFunc(v.definitions, func(d catalog.Definition) bool { return d.Certificate != nil }):
 		what = "certificate: only root can configure certificate files and reload commands"
-	case !slices.ContainsFunc(v.definitions, source.RunsCommands):
+	case len(v.nodeChecks) > 0 && system.Linux:
+		// A node check can take every instance out of service, and can reach protected ports.
+		what = "node_check: only root can configure node checks"
+	case !slices.ContainsFunc(v.definitions, source.RunsCommands) && !source.RunsCommands(catalog.Definition{Checks: v.nodeChecks}):
 		return nil
 	case !system.Linux:
 		return fmt.Errorf("%w: remove it", system.NeedsLinux("a command check"))

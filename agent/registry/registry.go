@@ -80,6 +80,8 @@ type Registry struct {
 	files    map[string]*file
 	readErr  string // why the directory can't be read
 	services []source.Service
+	// nodeChecks are sorted by name.
+	nodeChecks []catalog.Check
 	// found is the directory's content as last read. stable is set if reading the same content again would change nothing.
 	found  map[string]version
 	stable bool
@@ -103,6 +105,7 @@ type version struct {
 	stamp       stamp
 	data        []byte
 	definitions []catalog.Definition
+	nodeChecks  []catalog.Check
 	warnings    []string
 	err         error
 }
@@ -145,8 +148,10 @@ func (r *Registry) Load() error {
 	}
 	for name, content := range kept {
 		// Don't use parse, which also rejects conflicts within a file: older agents accepted such files, and they must stay in effect.
-		if all, err := manifest.Definitions(name, content); err == nil {
-			r.files[name] = &file{running: version{exists: true, data: content, definitions: all}}
+		if parsed, err := manifest.ReadServiceFile(name, content); err == nil {
+			r.files[name] = &file{running: version{
+				exists: true, data: content, definitions: parsed.Definitions, nodeChecks: parsed.NodeChecks,
+			}}
 		}
 	}
 	r.scan(time.Now(), 0)
@@ -164,7 +169,15 @@ func (r *Registry) State() source.State {
 	return source.State{Known: true, Services: r.services}
 }
 
-// Changed returns a channel that is closed when State or Files changes. Call it before reading them.
+// NodeChecks returns the checks that apply to every instance on the host. The result must not be modified.
+func (r *Registry) NodeChecks() []catalog.Check {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	return r.nodeChecks
+}
+
+// Changed returns a channel that is closed when State, NodeChecks or Files changes. Call it before reading them.
 func (r *Registry) Changed() <-chan struct{} { return r.changed.Next() }
 
 // Files returns the state of every file, sorted by name, and the error from reading the directory itself, if any.
@@ -320,9 +333,12 @@ func removes(before, after version) bool {
 	return false
 }
 
-// parts names the instances, ports and upstreams of a version.
+// parts names the instances, ports, upstreams and node checks of a version.
 func parts(v version) map[string]bool {
 	all := map[string]bool{}
+	for _, c := range v.nodeChecks {
+		all["node check "+c.Name] = true
+	}
 	for _, d := range v.definitions {
 		d = d.WithDefaults()
 		all[source.Key(d)] = true
@@ -382,24 +398,26 @@ func read(path, name string, last version, now time.Time) version {
 	}
 	v.stamp = current
 	if err := checkPrivileged(path, v); err != nil {
-		v.definitions, v.err = nil, fmt.Errorf("%s: %w", name, err)
+		v.definitions, v.nodeChecks, v.err = nil, nil, fmt.Errorf("%s: %w", name, err)
 	}
 	return v
 }
 
 func parse(name string, data []byte) version {
-	all, err := manifest.Definitions(name, data)
+	parsed, err := manifest.ReadServiceFile(name, data)
 	if err == nil {
-		err = new(manifest.HostClaims).Add(name, data, all)
+		err = new(manifest.HostClaims).Add(name, data, parsed.Definitions)
 	}
 	var warnings []string
 	if err == nil {
 		warnings, err = manifest.CheckDefinitionLimits(name, data)
 	}
 	if err != nil {
-		all = nil
+		parsed = manifest.ServiceFile{}
 	}
-	return version{exists: true, data: data, definitions: all, warnings: warnings, err: err}
+	return version{
+		exists: true, data: data, definitions: parsed.Definitions, nodeChecks: parsed.NodeChecks, warnings: warnings, err: err,
+	}
 }
 
 // describe returns a string that changes whenever the active versions or the reported problems do.
@@ -415,7 +433,9 @@ func (r *Registry) describe() string {
 // publish collects the active definitions.
 func (r *Registry) publish() {
 	var all []source.Service
+	var nodeChecks []catalog.Check
 	for name, f := range r.files {
+		nodeChecks = append(nodeChecks, f.running.nodeChecks...)
 		for _, d := range f.running.definitions {
 			all = append(all, fileService(name, d))
 		}
@@ -423,7 +443,8 @@ func (r *Registry) publish() {
 	slices.SortFunc(all, func(a, b source.Service) int {
 		return strings.Compare(source.Key(a.Definition), source.Key(b.Definition))
 	})
-	r.services = all
+	slices.SortFunc(nodeChecks, func(a, b catalog.Check) int { return strings.Compare(a.Name, b.Name) })
+	r.services, r.nodeChecks = all, nodeChecks
 }
 
 // save writes the active versions to disk for the next process.

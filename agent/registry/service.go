@@ -9,19 +9,24 @@ import (
 
 // fileService returns the service that a definition in a file declares.
 func fileService(file string, d catalog.Definition) source.Service {
-	s := source.Service{Definition: d, Origin: file, Lasting: true, Listing: consul.FileListing(d)}
+	return source.Service{
+		Definition: d, Origin: file, Lasting: true, Listing: consul.FileListing(d), Redirects: Redirects(d.Checks),
+	}
+}
 
-	for _, c := range d.Checks {
+// Redirects returns the checks from a file that follow redirects, by name. It is nil if there are none.
+func Redirects(checks []catalog.Check) (all map[string]check.Redirects) {
+	for _, c := range checks {
 		if !c.FollowRedirects {
 			continue
 		}
 
-		if s.Redirects == nil {
-			s.Redirects = map[string]check.Redirects{}
+		if all == nil {
+			all = map[string]check.Redirects{}
 		}
 
-		s.Redirects[c.Name] = check.Redirects{TLSServerName: c.TLSServerName, TLSSkipVerify: c.TLSSkipVerify}
+		all[c.Name] = check.Redirects{TLSServerName: c.TLSServerName, TLSSkipVerify: c.TLSSkipVerify}
 	}
 
-	return s
+	return all
 }

@@ -13,6 +13,7 @@ type Block struct {
 // definitionBlocks are the blocks of services.d.
 func definitionBlocks() map[string]Block {
 	return map[string]Block{
+		NodeCheckKind: {Labels: []string{"name"}},
 		serviceKind: {Labels: []string{"name"}, Inside: map[string]Block{
 			"port":     {Labels: []string{"name"}, List: "ports"},
 			"check":    {Labels: []string{"name"}, List: "checks"},

@@ -86,18 +86,36 @@ func Load(filename string, data []byte, kinds []Kind) ([]Resource, error) {
 	return all, nil
 }
 
-// serviceKind is the only kind allowed in service files.
-const serviceKind = "service"
+// The kinds in service files.
+const (
+	serviceKind = "service"
+	// NodeCheckKind is a health check that applies to every instance on the host.
+	NodeCheckKind = "node_check"
+)
 
-// Definitions reads, decodes and validates a service file, in file order. In YAML and JSON, the kind may be omitted, since it
-// can only be service. Two definitions with the same service and ID are an error. On error, it reports all problems found (see
-// Errors) and returns no definitions.
+// A ServiceFile is the content of a file in services.d, in file order.
+type ServiceFile struct {
+	Definitions []catalog.Definition
+	NodeChecks  []catalog.Check
+}
+
+// Definitions is like ReadServiceFile, but returns only the service definitions.
 func Definitions(filename string, data []byte) ([]catalog.Definition, error) {
+	file, err := ReadServiceFile(filename, data)
+	return file.Definitions, err
+}
+
+// ReadServiceFile reads, decodes and validates a service file. In YAML and JSON, the kind defaults to service. Two
+// definitions with the same service and ID are an error. On error, it reports all problems found (see Errors) and
+// returns an empty file.
+func ReadServiceFile(filename string, data []byte) (ServiceFile, error) {
 	docs, err := parse(filename, data, definitionBlocks(), serviceKind)
 	if err != nil {
-		return nil, err
+		return ServiceFile{}, err
 	}
 	p := &problems{file: filename}
+	nodeChecks := decodeNodeChecks(p, ofKind(docs, NodeCheckKind))
+	docs = ofKind(docs, serviceKind)
 	var all []catalog.Definition
 	for i := range docs {
 		docs[i].canonicalize(reflect.TypeFor[catalog.Definition]())
@@ -115,9 +133,32 @@ func Definitions(filename string, data []byte) ([]catalog.Definition, error) {
 		all = append(all, d)
 	}
 	if err := p.err(); err != nil {
-		return nil, err
+		return ServiceFile{}, err
 	}
-	return all, nil
+	return ServiceFile{Definitions: all, NodeChecks: nodeChecks}, nil
+}
+
+func ofKind(docs []document, kind string) []document {
+	return slices.DeleteFunc(slices.Clone(docs), func(d document) bool { return d.kind != kind })
+}
+
+func decodeNodeChecks(p *problems, docs []document) (all []catalog.Check) {
+	for i := range docs {
+		docs[i].canonicalize(reflect.TypeFor[catalog.Check]())
+
+		c := decodeAs[catalog.Check](p, &docs[i])
+		if c.Role != "" {
+			p.add(docs[i].lineOf("role"), "role", "only a service's own check can determine its role")
+		}
+
+		if n := slices.IndexFunc(all, func(other catalog.Check) bool { return other.Name == c.Name }); n >= 0 {
+			p.add(docs[i].line, "name", "node check %q is also defined on line %d: rename one of them", c.Name, docs[n].line)
+		}
+
+		all = append(all, c)
+	}
+
+	return all
 }
 
 // DecodeConfig strictly decodes a configuration file into the struct that into points to, whose existing values act as

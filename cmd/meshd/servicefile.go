@@ -6,10 +6,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/cmd/meshd/setup"
 )
 
@@ -47,6 +49,9 @@ func (s *serviceFlags) parse(c *cobra.Command, args []string) (service setup.Ser
 		if err != nil {
 			return service, err
 		}
+		if service.Name.Namespace == catalog.DefaultNamespace {
+			u.Service = strings.TrimPrefix(u.Service, catalog.DefaultNamespace+"/")
+		}
 		service.Upstreams = append(service.Upstreams, u)
 	}
 	return service, nil
@@ -80,6 +85,9 @@ For health checks and other settings, edit the file.`,
 		for i, u := range service.Upstreams {
 			if u.LocalPort == 0 {
 				return usageError{fmt.Errorf("upstream %q needs a local port, as in api=9191", s.upstreams[i])}
+			}
+			if err := manifest.CheckUpstreamNamespace(service.Name, u); err != nil {
+				return usageError{fmt.Errorf("upstream %w", err)}
 			}
 		}
 		return flags.run(c, func(ctx context.Context, m setup.Machine) (*setup.Plan, error) { return m.AddService(ctx, service) })

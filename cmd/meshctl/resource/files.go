@@ -63,10 +63,11 @@ func definitionCheck(ctx context.Context, a *cli.App) func(name string, data []b
 	hosts := map[string]*manifest.HostClaims{}
 	conflicts := map[string]*capture.Conflicts{}
 	return func(name string, data []byte) (int, error) {
-		definitions, err := manifest.Definitions(name, data)
+		file, err := manifest.ReadServiceFile(name, data)
 		if err != nil {
 			return 0, err
 		}
+		definitions := file.Definitions
 		warnings, err := manifest.CheckDefinitionLimits(name, data)
 		if err != nil {
 			return 0, err
@@ -82,7 +83,10 @@ func definitionCheck(ctx context.Context, a *cli.App) func(name string, data []b
 				a.Note("warning: %s: %s", name, warning)
 			}
 		}
-		return len(definitions), hosts[folder].Add(name, data, definitions)
+		return len(definitions) + len(file.NodeChecks), errors.Join(
+			hosts[folder].Add(name, data, definitions), hosts[folder].AddNodeChecks(name, file.NodeChecks),
+			manifest.CheckUpstreamNamespaces(name, data, definitions),
+		)
 	}
 }
 

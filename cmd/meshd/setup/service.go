@@ -37,7 +37,6 @@ func ParseUpstream(text string) (catalog.Upstream, error) {
 	var u catalog.Upstream
 	target, local, hasLocal := strings.Cut(text, "=")
 	u.Service, u.Port, _ = strings.Cut(target, ".")
-	u.Service = strings.TrimPrefix(u.Service, catalog.DefaultNamespace+"/")
 	port, err := strconv.ParseUint(local, 10, 16)
 	if u.Service == "" || hasLocal && (err != nil || port == 0) {
 		return u, fmt.Errorf("invalid upstream %q: expected SERVICE=LOCAL_PORT, such as api=9191", text)
@@ -77,7 +76,7 @@ func (s Service) text() string {
 // matches returns a function that reports whether an upstream is the one that pattern names. A zero local port matches any.
 func matches(pattern catalog.Upstream) func(catalog.Upstream) bool {
 	return func(u catalog.Upstream) bool {
-		return strings.TrimPrefix(u.Service, catalog.DefaultNamespace+"/") == pattern.Service && u.Port == pattern.Port &&
+		return u.Ref() == pattern.Ref() && u.Peer() == pattern.Peer() && u.Port == pattern.Port &&
 			(pattern.LocalPort == 0 || u.LocalPort == pattern.LocalPort)
 	}
 }
