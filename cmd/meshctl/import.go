@@ -55,6 +55,11 @@ difference with its remedy, and exits with code 3. A setting that it doesn't
 know is a difference too. --accept takes the names that you have reviewed, so
 that the command succeeds until a new difference appears.
 
+The import fails closed. A service whose authorizer isn't converted is denied, and
+a split's share for another datacenter fails. If any other difference could admit
+more callers or send calls elsewhere, --out writes nothing, and exits with code 3
+until you accept it.
+
 Import each datacenter separately, into its own mesh. The other datacenters become
 peer meshes: the manifests give their callers the same intentions, and peers.yaml
 declares them.
@@ -127,7 +132,7 @@ func (i *consulImport) run(ctx context.Context) error {
 	}
 	defer i.Progress("Converting the configuration and comparing calls")()
 	in.DefaultPolicy, in.Jobs = intentions.Action(i.defaultPolicy), jobs
-	in.Skipped = i.skipped
+	in.Skipped, in.Accept = i.skipped, i.accept
 	in.Datacenter, in.OtherDatacenters = cmp.Or(i.datacenter, in.Datacenter), i.otherDatacenters
 	result, err := consulimport.Translate(in)
 	if err != nil {
@@ -219,6 +224,9 @@ func (i *consulImport) write(ctx context.Context, result *consulimport.Result) e
 	if err != nil {
 		return err
 	}
+	if len(verdict.Unsafe()) > 0 {
+		return i.refuse(verdict)
+	}
 	requirements := result.Requirements()
 	result.Notes = slices.Concat(requirements, result.Notes)
 	files, err := result.Files(verdict)
@@ -263,6 +271,16 @@ func (i *consulImport) write(ctx context.Context, result *consulimport.Result) e
 	return i.ShowText(text, table, value)
 }
 
+// refuse shows the differences that keep the output from being written.
+func (i *consulImport) refuse(verdict consulimport.Verdict) error {
+	if err := i.showVerdict(verdict, verdict.Unsafe()); err != nil {
+		return err
+	}
+
+	return cli.Fail(cli.ExitDenied, "nothing was written, because %d difference(s) could admit other callers or send calls elsewhere",
+		len(verdict.Unsafe()))
+}
+
 // writeDirectory writes all files to an empty directory, or none of them, because a partial set of intentions could allow more than the full set.
 func writeDirectory(ctx context.Context, folder string, files map[string][]byte) error {
 	if err := os.MkdirAll(folder, 0o750); err != nil { // health check headers may contain secrets
@@ -300,7 +318,7 @@ func (i *consulImport) compare(result *consulimport.Result) error {
 	if info, err := os.Stat(hostsFolder); err == nil && info.IsDir() || errors.Is(err, fs.ErrPermission) {
 		hosts, err := os.ReadDir(hostsFolder)
 		if err == nil {
-			result.Definitions, err = i.readServiceFiles(hosts)
+			err = i.readServiceFiles(hosts, result)
 		}
 		if err != nil {
 			return cli.Usage("%v", err)
@@ -310,12 +328,12 @@ func (i *consulImport) compare(result *consulimport.Result) error {
 	if err != nil {
 		return err
 	}
-	return cli.Verdict(!verdict.Failed(), i.showVerdict(verdict))
+	return cli.Verdict(!verdict.Failed(), i.showVerdict(verdict, verdict.Named()))
 }
 
-// readServiceFiles returns the definitions in the hosts' directories, by node.
-func (i *consulImport) readServiceFiles(hosts []fs.DirEntry) (map[string][]catalog.Definition, error) {
-	byNode := map[string][]catalog.Definition{}
+// readServiceFiles replaces the definitions and node checks in result with those in the hosts' directories.
+func (i *consulImport) readServiceFiles(hosts []fs.DirEntry, result *consulimport.Result) error {
+	result.Definitions, result.NodeChecks = map[string][]catalog.Definition{}, map[string][]catalog.Check{}
 	for _, host := range hosts {
 		if host.Type().IsRegular() {
 			continue
@@ -323,7 +341,7 @@ func (i *consulImport) readServiceFiles(hosts []fs.DirEntry) (map[string][]catal
 		folder := filepath.Join(i.verify, consulimport.HostsFolder, host.Name(), "services.d")
 		files, err := os.ReadDir(folder)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return nil, err
+			return err
 		}
 		for _, file := range files {
 			if file.IsDir() || !manifest.ShouldRead(file.Name()) {
@@ -332,19 +350,22 @@ func (i *consulImport) readServiceFiles(hosts []fs.DirEntry) (map[string][]catal
 			path := filepath.Join(folder, file.Name())
 			data, err := manifest.ReadFile(path)
 			if err != nil {
-				return nil, err
+				return err
 			}
-			definitions, err := manifest.Definitions(path, data)
+			parsed, err := manifest.ReadServiceFile(path, data)
 			if err != nil {
-				return nil, err
+				return err
 			}
-			byNode[host.Name()] = append(byNode[host.Name()], definitions...)
+			node := host.Name()
+			result.Definitions[node] = append(result.Definitions[node], parsed.Definitions...)
+			result.NodeChecks[node] = append(result.NodeChecks[node], parsed.NodeChecks...)
 		}
 	}
-	return byNode, nil
+	return nil
 }
 
-func (i *consulImport) showVerdict(verdict consulimport.Verdict) error {
+// showVerdict prints a verdict, with the details of the given differences.
+func (i *consulImport) showVerdict(verdict consulimport.Verdict, differences []consulimport.Unknown) error {
 	table := cli.Table{Columns: []string{"SOURCE", "DESTINATION", "REQUEST", "CONSUL", "MESH"}}
 	add := func(row []string) { table.Add(row[0]+" "+row[1], row...) }
 	for _, d := range verdict.Differences {
@@ -360,7 +381,7 @@ func (i *consulImport) showVerdict(verdict consulimport.Verdict) error {
 			return err
 		}
 	}
-	for _, u := range verdict.Named() {
+	for _, u := range differences {
 		lines := []string{u.Mark() + " " + u.String(), "  remedy: " + u.Remedy, "  name:   " + u.Name}
 		for _, line := range lines {
 			fmt.Fprintln(&text, line)

@@ -212,7 +212,7 @@ func (p placement) connectService(c *connected) (source.Service, error) {
 	return s, nil
 }
 
-// describeConnected sets the instance's tags, metadata and weight.
+// describeConnected sets the instance's tags and metadata. As in Consul, the service's weights don't affect mesh calls.
 func (p placement) describeConnected(c *connected, d *catalog.Definition) {
 	p.describe(d, c.member)
 	maps.DeleteFunc(d.Meta, func(key, _ string) bool { return strings.HasPrefix(key, consul.MetaPrefix) })
@@ -221,9 +221,6 @@ func (p placement) describeConnected(c *connected, d *catalog.Definition) {
 		markers[consul.MetaName] = c.Name
 	}
 	d.Meta = consul.FitMeta(markers, d.Meta)
-	if d.Weight = min(max(c.Weights.Passing, 0), catalog.MaxWeight); d.Weight < c.Weights.Passing {
-		c.warn("service.weights: reduced from %d to the maximum weight of %d", c.Weights.Passing, d.Weight)
-	}
 }
 
 // sidecar sets the instance's port, upstreams and exposed paths.
@@ -271,7 +268,10 @@ func (p placement) upstream(c *connected, u nomad.Upstream) (catalog.Upstream, e
 		Service: catalog.WithPeer(peer, to.String()), LocalPort: portNumber(u.LocalBindPort), LocalAddress: u.Address().String(),
 	}
 	// Review reports the other keys.
-	config := consul.NewObject(map[string]any{"limits": u.Config["limits"], "connect_timeout_ms": u.Config["connect_timeout_ms"]})
+	all := consul.NewObject(u.Config)
+	config := consul.NewObject(map[string]any{
+		"limits": all.Setting("limits").Value(), "connect_timeout_ms": all.Setting("connect_timeout_ms").Value(),
+	})
 	consul.ReadUpstreamConfig(config, &upstream)
 	if err := config.Err(); err != nil {
 		return upstream, fmt.Errorf("upstreams.config of upstream %s: %w", to.Short(), err)

@@ -12,6 +12,7 @@ import (
 	healthcheck "github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/internal/platform/nomad"
 )
 
@@ -25,7 +26,9 @@ func (p placement) connectChecks(c *connected, s *source.Service) (all []catalog
 		kind, label := strings.ToLower(own.Type), cmp.Or(own.PortLabel, c.PortLabel)
 		name := names.Next(own.Name, kind == "script")
 		if kind == "script" {
-			all = append(all, catalog.Check{Name: name, TTL: catalog.Duration(own.Interval + scriptSlack)})
+			all = append(all, catalog.Check{
+				Name: name, TTL: catalog.Duration(own.Interval + scriptSlack), InitialStatus: initialStatus(own),
+			})
 			continue
 		}
 		if strings.HasPrefix(label, "connect-") && kind == "tcp" {
@@ -38,7 +41,8 @@ func (p placement) connectChecks(c *connected, s *source.Service) (all []catalog
 		check := catalog.Check{
 			Name: name, Interval: max(catalog.Duration(own.Interval), catalog.MinCheckInterval), Timeout: catalog.Duration(own.Timeout),
 			SuccessBeforePassing: own.SuccessBeforePassing, FailuresBeforeCritical: own.FailuresBeforeCritical,
-			FailuresBeforeWarning: min(own.FailuresBeforeWarning, max(1, own.FailuresBeforeCritical)),
+			FailuresBeforeWarning: consul.WarningThreshold(own.FailuresBeforeWarning, own.FailuresBeforeCritical),
+			InitialStatus:         initialStatus(own),
 		}
 		switch kind {
 		case "tcp":
@@ -61,9 +65,18 @@ func (p placement) connectChecks(c *connected, s *source.Service) (all []catalog
 			check.TLSServerName = own.TLSServerName
 			check.TLSSkipVerify = own.TLSSkipVerify || check.TLSServerName == ""
 		}
-		all = append(all, check)
+		all = append(all, consul.WithUserAgent(check))
 	}
 	return all, nil
+}
+
+// initialStatus returns the status of a check until its first result, or "" for the default.
+func initialStatus(own nomad.Check) catalog.Health {
+	if status := catalog.Health(own.InitialStatus); status.Usable() {
+		return status
+	}
+
+	return ""
 }
 
 func (p placement) httpCheck(own nomad.Check, target string, check *catalog.Check) {

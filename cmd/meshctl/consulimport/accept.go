@@ -104,7 +104,7 @@ func (v *Verdict) record(d Unknown, accepted acceptance) bool {
 		return false
 	}
 
-	if len(v.Calls) < 2*maxDifferences {
+	if len(v.Calls) < 2*maxDifferences || d.Unsafe {
 		v.Calls = append(v.Calls, d)
 	}
 

@@ -3,17 +3,12 @@ package consulimport
 import (
 	"cmp"
 	"fmt"
-	"maps"
-	"net/http"
 	"slices"
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
 )
-
-// consulUserAgent is what Consul's HTTP checks send. Applications use it to exempt them from logins and rate limits.
-const consulUserAgent = "Consul Health Check"
 
 // hostChecks is what a host's documents say about checks, apart from their definitions.
 type hostChecks struct {
@@ -54,6 +49,7 @@ type checkSet struct {
 // importChecks adds the checks to the definitions of a host's instances. byID has the instances by their Consul IDs.
 func (h *host) importChecks(byID map[string]*instance) {
 	node := h.readStandaloneChecks(byID)
+	h.nodeChecks = node.checks
 
 	own := map[*instance]checkSet{}
 	for _, i := range h.instances {
@@ -67,22 +63,16 @@ func (h *host) importChecks(byID map[string]*instance) {
 		aliased := h.aliasedChecks(i, byID, own)
 		d.Checks = slices.Concat(own[i].checks, aliased.checks)
 
-		for _, c := range node.checks {
-			c.Name = consul.NodeCheckName(c.Name, *d)
-			d.Checks = append(d.Checks, c)
-		}
-
 		// If a check is missing, the mesh's port check may be all that keeps a dead instance out of DNS.
 		d.ConsulHealth = !own[i].incomplete && !aliased.incomplete && !node.incomplete
 	}
 }
 
-// readStandaloneChecks gives the checks outside service blocks to their instances. It returns the node checks, which
-// are named by their IDs.
+// readStandaloneChecks gives the checks outside service blocks to their instances. It returns the node checks.
 func (h *host) readStandaloneChecks(byID map[string]*instance) (node checkSet) {
 	for _, o := range h.checks {
 		name, service := cmp.Or(o.Text("Name"), o.Text("ID")), o.Text("ServiceID")
-		if len(h.instances) == 0 || service != "" && byID[service] == nil {
+		if service != "" && byID[service] == nil {
 			o.Drop("", "check %q applies to no imported service on its host", name)
 			continue
 		}
@@ -103,18 +93,13 @@ func (h *host) readStandaloneChecks(byID map[string]*instance) (node checkSet) {
 			continue
 		}
 
-		converted.Name = c.ID
-		node.checks = slices.DeleteFunc(node.checks, func(earlier catalog.Check) bool { return earlier.Name == c.ID })
-		node.checks = append(node.checks, converted)
-		o.Change("", "node check %q runs once for each imported service on its host, "+
-			"and doesn't affect Nomad jobs or services that register themselves", name)
-
-		if h.nomadClient {
-			o.Differ("", consul.Difference{
-				Kind: "node-check", Text: fmt.Sprintf("node check %q doesn't affect the host's Nomad jobs", name),
-				Remedy: "register the check through the Consul API",
-			})
+		if consul.IsCheckName(c.ID) {
+			converted.Name = c.ID
+		} else {
+			o.Change("", "check %q is listed as %q", c.ID, converted.Name)
 		}
+
+		node.checks = append(node.checks, converted)
 	}
 
 	return node
@@ -123,6 +108,13 @@ func (h *host) readStandaloneChecks(byID map[string]*instance) (node checkSet) {
 // ownChecks converts an instance's checks other than aliases.
 func (h *host) ownChecks(i *instance) checkSet {
 	set := checkSet{incomplete: !h.knowsChecks(i)}
+	if set.incomplete && h.live == nil && !i.from.Has("Kind") {
+		i.from.Differ("", consul.Difference{
+			Kind: "unknown-checks", Value: i.ID,
+			Text:   "a saved API response has no health checks, so the instance could get calls while it is unhealthy",
+			Remedy: "import the service's definition instead",
+		})
+	}
 
 	for _, c := range i.Checks {
 		if c.DeregisterAfter != 0 {
@@ -214,9 +206,7 @@ func (h *hostChecks) convert(c consul.Check, o consul.Object, field string) (_ c
 		k.InitialStatus = c.Status
 	}
 
-	if k.HTTP != "" {
-		k.Header = withUserAgent(k.Header)
-	}
+	k = consul.WithUserAgent(k)
 
 	if k.HTTP != "" && !c.DisableRedirects {
 		k.FollowRedirects = true
@@ -259,19 +249,6 @@ func (h *hostChecks) convert(c consul.Check, o consul.Object, field string) (_ c
 	o.Change(field, "check %q has a malformed target, so it became a TTL check that stays critical: fix %s, and import again", c.ID, invalid)
 
 	return catalog.Check{Name: k.Name, TTL: catalog.Duration(consul.ReportedTTL)}, true
-}
-
-func withUserAgent(header map[string][]string) map[string][]string {
-	for name := range header {
-		if http.CanonicalHeaderKey(name) == "User-Agent" {
-			return header
-		}
-	}
-
-	all := map[string][]string{"User-Agent": {consulUserAgent}}
-	maps.Copy(all, header)
-
-	return all
 }
 
 // reportCheckRules notes the differences that many checks share.

@@ -1,11 +1,8 @@
 package consulimport
 
 import (
-	"cmp"
 	"fmt"
-	"net/url"
 	"slices"
-	"strconv"
 
 	"github.com/meshd/meshd/internal/platform/consul"
 )
@@ -19,14 +16,12 @@ const (
 // readSidecarChecks gives an instance the checks of its sidecar that probe the application. Any other check could
 // depend on Envoy, such as one of its admin port, and would fail forever after the move.
 func (i *instance) readSidecarChecks(sidecar consul.Object) {
-	checks := slices.Concat(sidecar.Objects("Checks"), sidecar.Objects("Check"))
-
-	for n, o := range checks {
-		port := checkedPort(o)
+	for n, o := range consul.ConfiguredChecks(sidecar) {
+		port := consul.CheckedPort(o)
 
 		switch {
 		case port != 0 && port == i.Definition.Port:
-			c := consul.ReadCheck(o, fmt.Sprintf("service:%s-sidecar-proxy:%d", i.ID, n+1))
+			c := consul.ReadCheck(o, consul.SidecarCheckID(i.ID, n))
 			i.Checks = append(i.Checks, c)
 			i.movedChecks++
 			o.Differ("", consul.Difference{
@@ -86,23 +81,4 @@ func isSidecarPort(sidecar consul.Object, port uint16) bool {
 	}
 
 	return port >= minSidecarPort && port <= maxSidecarPort
-}
-
-// checkedPort returns the port that a check connects to, or 0 if it has none.
-func checkedPort(o consul.Object) uint16 {
-	address := cmp.Or(o.Text("TCP"), o.Text("UDP"), o.Text("GRPC"), o.Text("H2PING"))
-
-	target, err := url.Parse(cmp.Or(o.Text("HTTP"), "//"+address))
-	if err != nil {
-		return 0
-	}
-
-	defaultPort := map[string]string{"http": "80", "https": "443"}[target.Scheme]
-
-	port, err := strconv.ParseUint(cmp.Or(target.Port(), defaultPort), 10, 16)
-	if err != nil {
-		return 0
-	}
-
-	return uint16(port)
 }

@@ -21,6 +21,8 @@ type caller struct {
 	rules []intentions.Rule
 	// evidence is as in OutcomeDifference.
 	evidence []string
+	// unsafe is as in OutcomeDifference.
+	unsafe bool
 }
 
 // compare returns a call from source whose outcome differs, or nil.
@@ -56,7 +58,7 @@ func (n *calledName) compare(source catalog.Name) (*OutcomeDifference, error) {
 		n.results[kind] = cmp.Or(n.results[kind], c.comparePort(router, port, requests))
 	}
 	if d := n.results[kind]; d != nil {
-		d.evidence = c.evidence
+		d.evidence, d.unsafe = c.evidence, c.unsafe
 	}
 	return n.results[kind], nil
 }
@@ -136,6 +138,7 @@ func (c *caller) comparePort(router *traffic.Router, port string, requests []Req
 				found, today = d, !s.examples
 			}
 			differs[key] = true
+			c.unsafe = c.unsafe || ours.exceeds(theirs)
 			c.evidence = append(c.evidence, fmt.Sprintln(port, req, s.failed, theirs.beyond(ours), ours.beyond(theirs)))
 		}
 	}

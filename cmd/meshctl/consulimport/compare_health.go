@@ -41,6 +41,22 @@ func (r *Result) compareHealth(files map[catalog.InstanceKey]catalog.Definition)
 	return all
 }
 
+// compareNodeChecks returns the nodes whose files have other node checks than an import would give them now.
+func (r *Result) compareNodeChecks() (all []Unknown) {
+	for node, want := range r.convertedNodeChecks {
+		// The files may have more, to replace the checks that were dropped.
+		theirs, ours, same := compareChecks(catalog.Definition{Checks: want}, catalog.Definition{Checks: r.NodeChecks[node]})
+		if !same {
+			all = append(all, unknownOf("node "+node, "checks", consul.Difference{
+				Kind: "node-checks", Subject: node, Value: []any{theirs, ours},
+				Text: "its files have other node checks than Consul", Remedy: "import again",
+			}))
+		}
+	}
+
+	return all
+}
+
 // compareChecks reports whether a file has the checks that were converted. If some could not be, the file may have more.
 func compareChecks(want, file catalog.Definition) (theirs, ours map[string]string, same bool) {
 	theirs, ours = encodeChecks(want), encodeChecks(file)

@@ -77,7 +77,7 @@ func (r *Result) compareOutcomes(base *comparison, sources *partition, specs []a
 		}
 	}
 
-	c.unknown = r.compareHealth(c.files)
+	c.unknown = append(r.compareHealth(c.files), r.compareNodeChecks()...)
 	missing := c.missingUpstreams()
 	v.Outcomes = []OutcomeDifference{}
 	for _, name := range c.names {
@@ -107,6 +107,8 @@ func (r *Result) compareOutcomes(base *comparison, sources *partition, specs []a
 			difference := sources.group(source, name, named).difference("outcome", evidence,
 				"they reach other instances, or succeed on only one side",
 				"correct the route, service_policy, intentions or service files, or import again")
+			difference.Unsafe = different[source].unsafe
+
 			if v.record(difference, accepted) {
 				v.DifferentOutcomes += weights[source]
 			} else {

@@ -102,6 +102,9 @@ func (c *outcomeComparison) remoteRouting() (all []Unknown) {
 				Text: "Consul applies its " + strings.Join(slices.Sorted(maps.Keys(settings)), ", ") +
 					" to calls from other datacenters and peers, but the mesh doesn't",
 				Remedy: "check that those callers can do without, or point their upstreams at a service that has none",
+				Unsafe: slices.ContainsFunc([]string{"Routes", "Splits", "Redirect", "DefaultSubset"}, func(field string) bool {
+					return settings[field] != nil
+				}),
 			}))
 		}
 	}
@@ -166,7 +169,7 @@ func (n *calledName) compareLeg(l leg, isSplit bool, settings traffic.Settings) 
 		d.Remedy = "remove the splitter, or check that its callers can do without this failover"
 	case misorder:
 		d.Kind, d.Text = "failover-order", "Consul tries another datacenter before a local target, but the mesh tries local targets first"
-		d.Remedy = "list the local targets first in the service-resolver"
+		d.Remedy, d.Unsafe = "list the local targets first in the service-resolver", true
 	case !slices.Equal(want, got):
 		d.Kind = "peer-failover"
 		d.Text = "fails over to " + peerList(want) + " in Consul, but to " + peerList(got) + " in the mesh"

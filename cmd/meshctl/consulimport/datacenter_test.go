@@ -118,7 +118,7 @@ func TestDifferencesAcrossDatacenters(t *testing.T) {
 		{"local failover first", apiResolver(`"Failover": {"*": {"Targets": [{"Service": "b"}, {"Datacenter": "dc2"}]}}`), ""},
 		{"failover of all subsets", router + apiResolver(subsets+toDC2), ""},
 		{"failover to the upstream's datacenter", remote + apiResolver(toDC2), ""},
-		{"cluster peer", exported + fromPeer, ""},
+		{"cluster peer", exported + fromPeer, "peer-lookup"},
 		{"intention without an export", fromPeer, ""},
 
 		{"remote split", remote + splitter + apiResolver(subsets+`"Meta": {}`), "remote-routing"},
@@ -126,7 +126,7 @@ func TestDifferencesAcrossDatacenters(t *testing.T) {
 		{"remote redirect", remote + apiResolver(`"Redirect": {"Service": "b"}`), "remote-routing"},
 		{"remote subset", remote + apiResolver(subsets+`"DefaultSubset": "a"`), "remote-routing"},
 		{"remote failover", remote + apiResolver(`"Failover": {"*": {"Datacenters": ["dc1", "dc2"]}}`), "remote-routing"},
-		{"exported route", exported + router + apiResolver(subsets+`"Meta": {}`), "remote-routing"},
+		{"exported route", exported + router + apiResolver(subsets+`"Meta": {}`), "peer-lookup remote-routing"},
 		{"redirect", apiResolver(`"Redirect": {"Datacenter": "dc2"}`), "dropped remote-target"},
 		{"another service", apiResolver(`"Failover": {"*": {"Service": "b", "Datacenters": ["dc2"]}}`), "remote-target"},
 		{"another subset", apiResolver(subsets + `"Failover": {"*": {"ServiceSubset": "b", "Datacenters": ["dc2"]}}`), "remote-target"},

@@ -20,7 +20,9 @@ const (
 // differenceNote returns a note that prevents a match until a user accepts it. Append it to the notes of the Input or
 // the Result. Code that has a consul.Object calls its Differ method instead.
 func differenceNote(where, field string, d consul.Difference) Note {
-	return Note{Effect: Changed, Where: where, Field: field, Text: d.Text, Difference: d.Name(), Remedy: d.Remedy}
+	return Note{
+		Effect: Changed, Where: where, Field: field, Text: d.Text, Difference: d.Name(), Remedy: d.Remedy, unsafe: d.Unsafe,
+	}
 }
 
 // droppedNote is like differenceNote, for a part of the input that has no effect in the mesh.
@@ -39,8 +41,10 @@ func skippedFile(path, where string) Note {
 		return Note{Effect: Dropped, Where: where, Text: text, Harmless: true}
 	}
 
+	contents := fileText(path)
+
 	return droppedNote(where, "", consul.Difference{
-		Kind: "skipped-file", Subject: where, Value: fileText(path), Text: text,
+		Kind: "skipped-file", Subject: where, Value: contents, Text: text, Unsafe: callSettings.MatchString(contents),
 		Remedy: "if it has Consul settings, convert it to HCL or JSON; otherwise, move it out of the directory",
 	})
 }
@@ -65,7 +69,7 @@ func (r *Result) notedDifferences() (all []Unknown) {
 		if n.Difference != "" {
 			all = append(all, Unknown{
 				Name: n.Difference, Where: n.Where, Field: n.Field, Text: n.Text, Remedy: n.Remedy,
-				DroppedAuthorization: n.authorizes,
+				DroppedAuthorization: n.authorizes, Unsafe: n.unsafe,
 			})
 		}
 	}
@@ -106,6 +110,7 @@ func (t *translator) report(d document) {
 		default:
 			t.Notes = append(t.Notes, droppedNote(d.where, s.Path(), at.complete(s, consul.Difference{
 				Kind: "dropped", Text: cmp.Or(r.text, unknownText), Remedy: cmp.Or(r.remedy, unknownRemedy),
+				Unsafe: r.unsafe || !reviewed && decidesCalls(at.path),
 			})))
 		}
 	}
@@ -139,7 +144,7 @@ func (d document) convertNote(n consul.Note) Note {
 	}
 
 	note := droppedNote(d.where, n.Field, at.complete(n.Setting, consul.Difference{
-		Kind: "dropped", Text: n.Text, Remedy: cmp.Or(r.remedy, rebuildRemedy),
+		Kind: "dropped", Text: n.Text, Remedy: cmp.Or(r.remedy, rebuildRemedy), Unsafe: n.Unsafe,
 	}))
 	note.authorizes = d.Has("apiVersion") && d.Anew().Text("Kind") == "ServiceIntentions"
 
@@ -173,9 +178,8 @@ func isModeled(path string, s consul.Setting) bool {
 	case key == "envoyextensions":
 		return slices.Contains([]string{"service-defaults", "proxy-defaults", "sidecar.proxy"}, parentPath(path))
 	default:
-		isHatch := func(hatch string) bool { return canonicalKey(hatch) == key }
 		inConfig := parentPath(path) == "config" || parentPath(path) == "upstreamconfig"
 
-		return inConfig && slices.ContainsFunc(escapeHatches(), isHatch)
+		return inConfig && consul.IsEscapeHatch(key)
 	}
 }

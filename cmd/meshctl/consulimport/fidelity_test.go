@@ -50,27 +50,6 @@ func TestTargetsInTheImportedDatacenter(t *testing.T) {
 	}
 }
 
-func TestRemoteShareOfASplitIsServedLocally(t *testing.T) {
-	t.Parallel()
-	result := imported(t, "allow", `{"datacenter": "east"}
-		{"Kind": "service-resolver", "Name": "far", "Redirect": {"Service": "api", "Datacenter": "west"}}
-		{"Kind": "service-splitter", "Name": "api",
-			"Splits": [{"Weight": 90, "Service": "near"}, {"Weight": 10, "Service": "far"}]}`)
-
-	var destinations []traffic.Destination
-	for _, r := range result.Resources {
-		if route, ok := r.Value.(traffic.Route); ok && route.Name == "api" {
-			destinations = append(destinations, route.Rules[0].To...)
-		}
-	}
-	if len(destinations) != 1 || destinations[0].Service != "near" {
-		t.Errorf("got the destinations %+v", destinations)
-	}
-	if v := verified(t, result); v.Match || !hasNoteWith(result, "goes to the other destinations") {
-		t.Errorf("got %+v, with the notes %+v", v, result.Notes)
-	}
-}
-
 func TestSidecarChecksOfTheApplicationAreKept(t *testing.T) {
 	t.Parallel()
 	layouts := []string{

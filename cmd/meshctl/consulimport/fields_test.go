@@ -403,8 +403,8 @@ func (w fieldWalker) reason(path, typed string) string {
 type observation struct {
 	err error
 	// output is the manifests, service files and agent settings, and reviewed are the notes about harmless settings.
-	output                string
-	differences, reviewed []string
+	output                        string
+	differences, unsafe, reviewed []string
 }
 
 func (w fieldWalker) observe(document jsonObject) (seen observation) {
@@ -427,13 +427,17 @@ func (w fieldWalker) observe(document jsonObject) (seen observation) {
 		seen.differences = append(seen.differences, d.Name)
 	}
 
+	for _, d := range verdict.Unsafe() {
+		seen.unsafe = append(seen.unsafe, d.Name)
+	}
+
 	for _, n := range result.Notes {
 		if n.Harmless {
 			seen.reviewed = append(seen.reviewed, n.Field+"\n"+strings.TrimPrefix(n.Text, "not translated: "))
 		}
 	}
 
-	seen.output = encoded(w.t, []any{consulimport.Specs(result.Resources), result.Definitions, result.Requirements()})
+	seen.output = encoded(w.t, []any{consulimport.Specs(result.Resources), result.Definitions, result.NodeChecks, result.Requirements()})
 
 	return seen
 }
@@ -456,7 +460,10 @@ func (w fieldWalker) classify(without, with jsonObject) string {
 	}
 	difference, note := added(before.differences, after.differences), added(before.reviewed, after.reviewed)
 
-	switch {
+	switch unsafe := added(before.unsafe, after.unsafe); {
+	case unsafe != "":
+		kind, _, _ := strings.Cut(unsafe, ":")
+		return "prevents the output (" + kind + ")"
 	case difference != "":
 		kind, _, _ := strings.Cut(difference, ":")
 		return "prevents a match (" + kind + ")"

@@ -21,6 +21,7 @@ type host struct {
 	// services and checks come from the agent's configuration. registered are the services that came through its API.
 	services, checks, registered []consul.Object
 	instances                    []*instance
+	nodeChecks                   []catalog.Check
 	checkSettings                hostChecks
 	recursors                    []string
 	// nomadServices are the services of Nomad's own agent.
@@ -97,15 +98,6 @@ func (i *instance) listedNumbers() map[string]string {
 	return markers
 }
 
-// addSidecar records a sidecar, if it exists, and takes its weight. In Consul, that decides the instance's share of
-// mesh calls, and isn't inherited from the service.
-func (i *instance) addSidecar(sidecar consul.Object) {
-	if sidecar.Exists() {
-		i.sidecars = append(i.sidecars, sidecar)
-		i.Definition.Weight = consul.ReadWeight(sidecar.Object("Weights"))
-	}
-}
-
 // A placement is an instance together with its node.
 type placement struct {
 	*instance
@@ -155,10 +147,19 @@ func (t *translator) readHosts() {
 	byName := map[string]*host{}
 	for _, folder := range slices.Sorted(maps.Keys(t.hosts)) {
 		h := t.hosts[folder]
-		if t.readHost(h); len(h.instances) == 0 && !h.runsNomad() {
+		t.readHost(h)
+
+		hasServices := len(h.instances) > 0 || h.runsNomad()
+		if !hasServices && len(h.nodeChecks) == 0 {
 			continue
 		}
+
 		name := t.label("node", cmp.Or(h.name, hostOf(folder), "host"))
+		t.addNodeChecks(name, h.nodeChecks)
+
+		if !hasServices { // its services may register themselves
+			continue
+		}
 		if h.name == "" && len(h.instances) > 0 {
 			h.instances[0].from.Change("", "no file in its directory sets node_name, so the node is named %s", name)
 		}
@@ -174,6 +175,14 @@ func (t *translator) readHosts() {
 		for _, i := range h.instances {
 			t.instances[i.Definition.Ref()] = append(t.instances[i.Definition.Ref()], placement{i, node})
 		}
+	}
+}
+
+// addNodeChecks adds checks to a node. As in Consul, each replaces an earlier one with the same ID.
+func (t *translator) addNodeChecks(node string, checks []catalog.Check) {
+	for _, c := range checks {
+		others := slices.DeleteFunc(t.NodeChecks[node], func(earlier catalog.Check) bool { return earlier.Name == c.Name })
+		t.NodeChecks[node] = append(others, c)
 	}
 }
 
@@ -208,7 +217,9 @@ func (t *translator) readHost(h *host) {
 		}
 	}
 	for _, i := range h.instances {
-		i.addSidecar(i.from.Object("Connect").Object("SidecarService"))
+		if sidecar := i.from.Object("Connect").Object("SidecarService"); sidecar.Exists() {
+			i.sidecars = append(i.sidecars, sidecar)
+		}
 	}
 	for _, o := range proxies {
 		proxy := o.Object("Proxy")
@@ -223,8 +234,8 @@ func (t *translator) readHost(h *host) {
 			i.Definition.Meta, i.Definition.Tags = o.Map("Meta"), o.Texts("Tags")
 		}
 		o.Skip("Name", "Service", "Port", "Address", "Check", "Checks", "Tags", "Meta")
-		i.ReadProxy(proxy, t.name)
-		i.addSidecar(o)
+		i.ReadSidecar(o, t.name)
+		i.sidecars = append(i.sidecars, o)
 		i.readSidecarChecks(o)
 	}
 	for _, i := range h.instances {
@@ -385,6 +396,10 @@ func (t *translator) definition(i *instance, protocol catalog.Protocol) catalog.
 	d.Meta = i.listedMeta()
 	for n := range d.Upstreams {
 		t.federation.applyServiceDefaults(t.lookup(api.ServiceDefaults, d.Ref()), d.Namespace, t.name, &d.Upstreams[n])
+
+		if u := &d.Upstreams[n]; d.Namespace != "" { // a bare name would look like one in the service's own namespace
+			u.Service = catalog.WithPeer(u.Peer(), u.Ref().String())
+		}
 	}
 	return d
 }

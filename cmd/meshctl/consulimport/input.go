@@ -1,8 +1,8 @@
 // Package consulimport converts a Consul configuration, read from a running cluster or from files, into
 // manifests and service files. It reports every setting that it changes or drops.
 //
-// The result never allows anything that Consul denies: if part of an intention or ACL policy cannot be
-// converted, the importer grants less access. Verify checks this against a model of Consul's authorization.
+// The import fails closed: what cannot be converted becomes a deny or a destination without instances. Where that
+// isn't possible, Verify, which compares the result with a model of Consul, marks the difference as unsafe.
 package consulimport
 
 import (
@@ -49,6 +49,8 @@ type Input struct {
 	Datacenter string
 	// OtherDatacenters are federated with it, in addition to those that Consul lists or the documents refer to.
 	OtherDatacenters []string
+	// Accept has the names of the differences that a user has accepted. Translate doesn't fail closed for those.
+	Accept []string
 
 	// isLive is set if the input comes from a running Consul, and remote then has its other datacenters.
 	isLive    bool
@@ -160,7 +162,8 @@ func (in *Input) readFile(path, where string) error {
 	if err == nil && !slices.ContainsFunc(objects, func(o consul.Object) bool { return len(o.Keys()) > 0 }) {
 		in.notes = append(in.notes, droppedNote(where, "", consul.Difference{
 			Kind: "empty-file", Subject: where,
-			Text: "contains no settings", Remedy: "check whether the command that generated it failed, or remove it",
+			Unsafe: strings.TrimSpace(fileText(path)) == "", // a failed export of intentions leaves such a file
+			Text:   "contains no settings", Remedy: "check whether the command that generated it failed, or remove it",
 		}))
 		return nil
 	}

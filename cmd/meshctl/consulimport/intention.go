@@ -29,7 +29,7 @@ func (t *translator) intentionsEntry(o consul.Object, destination catalog.Name) 
 	}
 	for _, s := range sources {
 		if s.Has("SamenessGroup") || s.Elsewhere("Partition") {
-			s.Drop("", "sources in sameness groups and partitions are not imported: set up peering between the meshes, then specify the source as PEER:SERVICE")
+			dropSource(s, "sources in sameness groups and partitions are not imported: set up peering between the meshes, then specify the source as PEER:SERVICE")
 			continue
 		}
 		t.readIntention(s, pair{t.pattern(s, "Name", cmp.Or(s.Text("Namespace"), o.Text("Namespace"))), destination}, o)
@@ -39,7 +39,7 @@ func (t *translator) intentionsEntry(o consul.Object, destination catalog.Name) 
 // legacyIntention reads an intention in the format of /v1/connect/intentions.
 func (t *translator) legacyIntention(o consul.Object) {
 	if o.Has("SourceSamenessGroup") || o.Elsewhere("SourcePartition") || o.Elsewhere("DestinationPartition") {
-		o.Drop("", "sameness groups and partitions are not imported: see docs/guide/peering.md")
+		dropSource(o, "sameness groups and partitions are not imported: see docs/guide/peering.md")
 		return
 	}
 	o.Skip("JWT")

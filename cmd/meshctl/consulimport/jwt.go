@@ -78,7 +78,11 @@ func (t *translator) tokens(o consul.Object) (all []*intentions.JWTMatch) {
 		}
 		for _, claim := range provider.Objects("VerifyClaims") {
 			m.Claims = append(m.Claims, intentions.ClaimMatch{Name: strings.Join(claim.Texts("Path"), "."), Exact: claim.Text("Value")})
-			o.Change("JWT", "a claim also matches if it is a list or scope that contains the value")
+			o.Differ("JWT", consul.Difference{
+				Kind: "jwt-claim", Text: "a claim also matches if it is a list or scope that contains the value",
+				Remedy: "check that the provider issues this claim as a single value, or that such tokens should be allowed",
+				Unsafe: true,
+			})
 		}
 		all = append(all, m)
 	}

@@ -23,7 +23,7 @@ func (t *translator) links() {
 			switch {
 			case link.Text("CAFile") == "":
 			case name.Name == "*":
-				link.Drop("CAFile", "calls would be sent in plaintext: set tls_origination in the service_policy of each service")
+				link.DropUnsafe("CAFile", "calls would be sent in plaintext: set tls_origination in the service_policy of each service")
 			default:
 				t.originateTLS(name, link)
 			}

@@ -33,7 +33,10 @@ func (in *Input) AddFiles(files *Input) {
 		}
 	}
 
-	in.notes = append(in.notes, files.notes...)
+	for _, note := range files.notes {
+		note.unsafe = false // an unread file hides nothing, because the config entries come from Consul
+		in.notes = append(in.notes, note)
+	}
 	hosts := newTranslator(files, nil).hosts
 	read := map[string]bool{}
 

@@ -62,6 +62,10 @@ func describeHealth(result *consulimport.Result) string {
 	var all []string
 
 	d := result.Definitions["vm1"][0]
+	for _, c := range result.NodeChecks["vm1"] {
+		all = append(all, "node:"+c.Name+"="+string(c.Kind()))
+	}
+
 	for _, c := range d.Checks {
 		all = append(all, strings.TrimSpace(fmt.Sprint(c.Name, "=", c.Kind(), " ", c.InitialStatus)))
 	}
@@ -118,7 +122,7 @@ func TestLiveHealth(t *testing.T) {
 		{"missing node check", []string{row("", "disk", "critical", reason)}, "", "maintenance, missing-check"},
 		{"in the catalog", []string{row("api", "x", "passing", defined)}, "", "x=http"},
 		{"failing in the catalog", []string{row("api", "x", "critical", defined)}, "", "x=http"},
-		{"node check in the catalog", []string{row("", "x", "critical", defined)}, "", "node:x:api=http"},
+		{"node check in the catalog", []string{row("", "x", "critical", defined)}, "", "node:x=http"},
 		{
 			"script in the catalog",
 			[]string{row("api", "x", "passing", `"Definition": {"Args": ["/bin/true"], "ScriptArgs": ["/bin/true"]}`)},

@@ -155,7 +155,10 @@ func (m *consulModel) readSidecar(instance *member, sidecar consul.Object) {
 		name := m.names.name(cmp.Or(o.Text("DestinationNamespace"), own.Namespace), o.Text("DestinationName"))
 		routed := len(m.routers[name])+len(m.splitters[name]) > 0
 		differ := func(kind, text, remedy string) {
-			m.addGap(where, field, consul.Difference{Kind: kind, Value: valueOf(o, ""), Text: text, Remedy: remedy})
+			m.addGap(where, field, consul.Difference{
+				Kind: kind, Value: valueOf(o, ""), Text: text, Remedy: remedy,
+				Unsafe: kind == "upstream-protocol", // the other upstreams get no listener
+			})
 		}
 		peer := o.Text("DestinationPeer")
 		if peer == "" && m.isRemote(o.Text("Datacenter")) {

@@ -54,9 +54,37 @@ func (o Outcome) add(percent float64, decision string, service catalog.Name, ins
 	return append(o, d)
 }
 
+// rounding is the tolerance in percentage points, because Consul rounds the weights of each nested splitter.
+const rounding = 0.05
+
+// exceeds reports whether o offers an instance more of the calls than other does.
+func (o Outcome) exceeds(other Outcome) bool {
+	theirs := other.shares()
+
+	for instance, percent := range o.shares() {
+		if theirs[instance] == 0 && percent > 0 || percent > theirs[instance]+rounding {
+			return true
+		}
+	}
+
+	return false
+}
+
+// shares returns the percentage of the calls that each instance is a candidate for.
+func (o Outcome) shares() map[string]float64 {
+	shares := map[string]float64{}
+
+	for _, d := range o {
+		for _, instance := range d.Instances {
+			shares[instance] += d.Percent
+		}
+	}
+
+	return shares
+}
+
 // within reports whether other has all of o's successful calls. It ignores why the rest fail.
 func (o Outcome) within(other Outcome) bool {
-	const rounding = 0.05 // percentage points: Consul rounds the weights of each nested splitter
 	for _, d := range o {
 		percent := 0.0
 		if at := slices.IndexFunc(other, d.sameAs); at >= 0 {
@@ -140,6 +168,8 @@ type OutcomeDifference struct {
 
 	// evidence describes every call of this source that differs.
 	evidence []string
+	// unsafe is set if, for any of those calls, the mesh's outcome exceeds Consul's.
+	unsafe bool
 }
 
 // Row returns the source, destination, request and both outcomes as text.

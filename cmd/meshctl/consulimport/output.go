@@ -35,6 +35,8 @@ type Note struct {
 
 	// authorizes is as Unknown.DroppedAuthorization.
 	authorizes bool
+	// unsafe is as consul.Difference.Unsafe.
+	unsafe bool
 }
 
 func (t *translator) reportNames() {
@@ -67,6 +69,8 @@ const (
 	HostsFolder     = "hosts"
 	PeersFile       = "peers.yaml"
 	ReportFile      = "report.md"
+	// NodeChecksFile is in a host's services.d, and has no extension. No service's file can have an underscore.
+	NodeChecksFile = "node_checks"
 )
 
 // Specs returns the values of resources.
@@ -103,6 +107,17 @@ func (r *Result) Files(v Verdict) (map[string][]byte, error) {
 			add(path.Join(HostsFolder, node, "services.d", consul.Label(d.Ref().Short())), document)
 		}
 	}
+	for node, checks := range r.NodeChecks {
+		for _, c := range checks {
+			document, err := manifest.Resource{Kind: manifest.NodeCheckKind, Name: c.Name, Value: c}.YAML()
+			if err != nil {
+				return nil, err
+			}
+
+			add(path.Join(HostsFolder, node, "services.d", NodeChecksFile), document)
+		}
+	}
+
 	if len(r.Peers) > 0 {
 		file, err := r.peersFile()
 		if err != nil {

@@ -35,7 +35,10 @@ func (t *translator) exportedServices() map[catalog.Name][]string {
 				}
 
 				consumers[name] = distinct(consumers[name], []string{peer})
-				service.Change("", "the peer can call it, but can't look it up through Consul's API or DNS")
+				service.Differ("", consul.Difference{
+					Kind: "peer-lookup", Text: "the peer can call it, but can't look it up through Consul's API or DNS",
+					Remedy: "check that the peer's clients reach it through upstreams",
+				})
 			}
 		}
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/meshd/meshd/internal/platform/consul"
 )
 
-// redirectedSubset is an empty subset that receives the calls for a service that is redirected to a peer mesh.
+// redirectedSubset is an empty subset that receives the calls for a service that is redirected out of the mesh.
 // A route can't lead there, and the calls must not reach the local instances instead.
 const redirectedSubset = "redirected-to-peer"
 
@@ -21,7 +21,7 @@ func (t *translator) servicePolicy(name catalog.Name, o consul.Object, route tra
 	for _, subset := range subsets.Keys() {
 		t.subset(&p, subset, subsets.Object(subset))
 	}
-	if t.federation.redirectsToPeer(o) {
+	if t.federation.redirectsAway(o) {
 		p.Subsets[redirectedSubset] = map[string]string{redirectedSubset: "true"}
 	}
 	t.failover(&p, o, route)
@@ -43,7 +43,7 @@ func (t *translator) servicePolicy(name catalog.Name, o consul.Object, route tra
 // skipUnusedTargets marks a resolver's redirect and failover targets as read. Those that no call can reach, such as a
 // redirect behind a splitter, aren't translated, and that changes nothing.
 func (t *translator) skipUnusedTargets(resolver consul.Object) {
-	t.isRemoteRedirect(resolver.Object("Redirect"))
+	t.dropRemoteRedirect(resolver)
 
 	for _, target := range resolverTargets(resolver) {
 		if target.Has("SamenessGroup") || target.Elsewhere("Partition") {
@@ -96,26 +96,23 @@ func (f federation) locate(target consul.Object) (isLocal bool, remote []string)
 	}
 }
 
-// redirectsToPeer reports whether a resolver redirects to another datacenter or a cluster peer.
-func (f federation) redirectsToPeer(resolver consul.Object) bool {
-	isLocal, remote := f.locate(resolver.Object("Redirect"))
-
-	return !isLocal && len(remote) > 0
+// redirectsAway reports whether a resolver redirects to another datacenter, cluster peer, partition or sameness group.
+func (f federation) redirectsAway(resolver consul.Object) bool {
+	isLocal, _ := f.locate(resolver.Object("Redirect"))
+	return !isLocal
 }
 
-// isRemoteRedirect reports whether a redirect leaves the mesh, and then records it as dropped.
-func (t *translator) isRemoteRedirect(redirect consul.Object) bool {
-	isLocal, remote := t.federation.locate(redirect)
+// dropRemoteRedirect records a resolver's redirect as dropped if it leaves the mesh.
+func (t *translator) dropRemoteRedirect(resolver consul.Object) {
+	redirect := resolver.Object("Redirect")
 
-	switch {
+	switch isLocal, remote := t.federation.locate(redirect); {
 	case isLocal:
 	case len(remote) > 0:
 		redirect.Drop("", "a route can't lead to another mesh, so the calls fail: name the datacenter or peer in the callers' upstreams")
 	default:
-		redirect.Drop("", "partitions and sameness groups are not imported, so the calls stay in this mesh or fail")
+		redirect.Drop("", "partitions and sameness groups are not imported, so the calls fail")
 	}
-
-	return !isLocal
 }
 
 func balance(o consul.Object, s *traffic.Settings) {

@@ -14,6 +14,8 @@ type review struct {
 	settings string
 	// text says why the settings can't change an outcome or, if there is a remedy, what they change.
 	text, remedy string
+	// unsafe is as consul.Difference.Unsafe.
+	unsafe bool
 }
 
 func (r review) isHarmless() bool { return r.remedy == "" }
@@ -129,6 +131,7 @@ func unconvertedSettings() []review {
 			settings: `service-defaults.mode proxy-defaults.mode sidecar.proxy.mode mesh.transparentproxy`,
 			text:     "transparent proxying is not imported, so calls without an upstream bypass the mesh",
 			remedy:   "set up traffic capture as described in docs/guide/capture.md",
+			unsafe:   true,
 		},
 		{
 			settings: `service-defaults.mutualtlsmode proxy-defaults.mutualtlsmode`,
@@ -171,6 +174,7 @@ func unconvertedSettings() []review {
 			settings: `service-splitter.splits.requestheaders service-splitter.splits.responseheaders`,
 			text:     "the header changes of a split are not imported",
 			remedy:   "change the headers in the route's rule, for all of its destinations",
+			unsafe:   true,
 		},
 		{
 			settings: `proxy-defaults.prioritizebylocality`,

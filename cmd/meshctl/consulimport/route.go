@@ -45,7 +45,7 @@ func (t *translator) traffic() {
 		add := func(o consul.Object, rule traffic.Rule) {
 			rule.Strict = len(rule.To) > 1 // Consul doesn't give an empty destination's share to the others
 			if route.Rules = append(route.Rules, rule); route.Validate() != nil {
-				o.Drop("", "cannot be converted to a route: %s", oneLine(route.Validate().Error()))
+				o.DropUnsafe("", "cannot be converted to a route: %s", oneLine(route.Validate().Error()))
 				route.Rules = route.Rules[:len(route.Rules)-1]
 			}
 		}
@@ -82,11 +82,11 @@ func (t *translator) resolve(to target, from consul.Object) target {
 	for seen := map[target]bool{}; !seen[to]; {
 		seen[to] = true
 		resolver := t.lookup(api.ServiceResolver, to.service)
-		if t.federation.redirectsToPeer(resolver) {
+		if t.federation.redirectsAway(resolver) {
 			return target{to.service, redirectedSubset}
 		}
 		next := to
-		if redirect := resolver.Object("Redirect"); redirect.Exists() && !t.isRemoteRedirect(redirect) {
+		if redirect := resolver.Object("Redirect"); redirect.Exists() {
 			if next = t.target(redirect, to.service); next.service == to.service {
 				next.subset = cmp.Or(next.subset, to.subset)
 			}
@@ -144,22 +144,9 @@ func (t *translator) split(to target, from consul.Object, through []catalog.Name
 	return all
 }
 
-// withoutRemote removes the shares that are redirected to another mesh, because their calls would fail. It keeps them
-// if no other share receives traffic.
-func (t *translator) withoutRemote(shares []share, from consul.Object) []share {
-	local := slices.DeleteFunc(slices.Clone(shares), func(s share) bool {
-		return t.isRemoteRedirect(t.lookup(api.ServiceResolver, s.service).Object("Redirect"))
-	})
-	if len(local) == len(shares) || !slices.ContainsFunc(local, func(s share) bool { return s.part > 0 }) {
-		return shares
-	}
-	from.Change("", "the share of another datacenter, peer or partition goes to the other destinations")
-	return local
-}
-
 // destinations returns a route's weighted destinations, or nil if all traffic goes to the service itself.
 func (t *translator) destinations(own catalog.Name, to target, from consul.Object) (all []traffic.Destination) {
-	shares, scale := t.withoutRemote(t.split(to, from, nil), from), 100.0
+	shares, scale := t.failRemoteShares(own, t.split(to, from, nil)), 100.0
 	if slices.ContainsFunc(shares, func(s share) bool { return math.Abs(s.part*100-math.Round(s.part*100)) > 0.004 }) {
 		scale = 10_000 // Consul's own resolution
 	}
@@ -278,6 +265,10 @@ func headerChange(o consul.Object) *traffic.HeaderChange {
 					Text:   name + " was dropped, because its value contains an Envoy variable",
 					Remedy: "set a fixed value in the route, or let the application set the header",
 				})
+				if _, replaces := h.Set[name]; replaces { // otherwise, the sender could choose the value
+					h.Remove = append(h.Remove, name)
+				}
+
 				delete(values, name)
 			}
 		}

@@ -56,7 +56,9 @@ type Result struct {
 	Resources []manifest.Resource
 	// Definitions contains valid service definitions, keyed by node.
 	Definitions map[string][]catalog.Definition
-	Notes       []Note
+	// NodeChecks are the checks that apply to every instance of a node, keyed by node.
+	NodeChecks map[string][]catalog.Check
+	Notes      []Note
 	// Order lists the services that can't move to the mesh independently.
 	Order []Group
 	// Datacenter is the name of the imported datacenter, or "" if the input doesn't depend on it.
@@ -71,6 +73,12 @@ type Result struct {
 
 	// converted are the Definitions before a caller replaces them with files to verify.
 	converted map[string][]catalog.Definition
+	// convertedNodeChecks are the NodeChecks, likewise.
+	convertedNodeChecks map[string][]catalog.Check
+	// closed describes the calls that fail because a setting can't be converted. choices are the names that a user
+	// accepted to avoid that.
+	closed  []Note
+	choices []string
 
 	skippedJobs []nomadjob.Skipped
 	// agentSettings are the changes to agent.hcl that replace settings of Consul's agents.
@@ -86,6 +94,7 @@ type Result struct {
 type translator struct {
 	Result
 	documents []document
+	accept    []string
 	agents    agentDatacenters
 	remote    map[string]*remoteCatalog
 	// spellings groups the Consul names that map to the same label. contested is the first pass's spellings, and is nil during that pass.
@@ -113,7 +122,7 @@ func Translate(in *Input) (*Result, error) {
 	t, err := translate(in, first.spellings)
 	t.Jobs = nomadjob.Judge(in.Jobs, nomad.Target{Datacenter: t.Datacenter})
 	t.skippedJobs = in.Skipped
-	t.converted = t.Definitions
+	t.converted, t.convertedNodeChecks = t.Definitions, t.NodeChecks
 	return &t.Result, err
 }
 
@@ -128,6 +137,7 @@ func newTranslator(in *Input, contested map[string]map[string]bool) *translator 
 		scheduled: map[catalog.Name]bool{}, scheduledProtocols: map[catalog.Name]catalog.Protocol{},
 	}
 	t.peerRules = map[string]map[pair]*intention{}
+	t.NodeChecks, t.accept = map[string][]catalog.Check{}, in.Accept
 	nodes := nodeNames(in.documents)
 	for _, d := range in.documents {
 		d.Object = d.Anew()
@@ -152,6 +162,7 @@ func translate(in *Input, contested map[string]map[string]bool) (*translator, er
 	t.traffic()       // before services, because it determines which ones need HTTP
 	t.intentions()    // likewise
 	t.links()         // after traffic, because it adds to the service policies
+	t.denyUnguarded() // before virtual services, which follow the intentions of their targets
 	t.virtualServices()
 	t.writeServices()
 	t.exports()
@@ -232,7 +243,7 @@ func (t *translator) sort(d document) (class string) {
 	skipBookkeeping(d.Object)
 	switch {
 	case d.Has("apiVersion"):
-		d.Drop("", "Kubernetes resources are not read: use --http-addr to import from the running Consul cluster")
+		d.DropUnsafe("", "Kubernetes resources are not read: use --http-addr to import from the running Consul cluster")
 	case d.Has("Job", "TaskGroups"):
 		d.Drop("", "this is a Nomad job: check it with --jobs")
 	case d.Has("AccessorID", "SecretID"):
@@ -280,7 +291,7 @@ func (t *translator) entry(o consul.Object) {
 	case at < 0 && o.Has("Sources"): // skipping it could lose a deny
 		o.Fail("Kind", "%q: did you mean %q?", kind, api.ServiceIntentions)
 	case at < 0:
-		o.Drop("", "unknown config entry kind %q", kind)
+		o.DropUnsafe("", "unknown config entry kind %q", kind)
 	case kinds[at].dropped != "":
 		o.Drop("", "%s: %s", kind, kinds[at].dropped)
 	case o.Elsewhere("Partition"), kind == api.ExportedServices && o.Elsewhere("Name"): // it is named after its partition

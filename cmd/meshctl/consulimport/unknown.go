@@ -23,6 +23,8 @@ type Unknown struct {
 	Remedy string `json:"remedy"`
 	// DroppedAuthorization is true if the setting authorizes calls in Consul, and nothing replaces it in the mesh.
 	DroppedAuthorization bool `json:"dropped_authorization"`
+	// Unsafe is as consul.Difference.Unsafe.
+	Unsafe bool `json:"unsafe,omitzero"`
 }
 
 // A gap is an Unknown in Consul's configuration.
@@ -43,7 +45,7 @@ const (
 func unknownOf(where, field string, d consul.Difference) Unknown {
 	d.Subject = cmp.Or(d.Subject, strings.Join(strings.Fields(where+" "+field), "/"))
 
-	return Unknown{Name: d.Name(), Where: where, Field: field, Text: d.Text, Remedy: d.Remedy}
+	return Unknown{Name: d.Name(), Where: where, Field: field, Text: d.Text, Remedy: d.Remedy, Unsafe: d.Unsafe}
 }
 
 func (m *consulModel) addGap(where, field string, d consul.Difference) {
@@ -53,49 +55,58 @@ func (m *consulModel) addGap(where, field string, d consul.Difference) {
 // authorizationFilter matches the names of Envoy's filters that authorize calls.
 var authorizationFilter = regexp.MustCompile(`ext_authz|rbac|jwt_authn|oauth2|basic_auth|api_key_auth`)
 
-// escapeHatches returns the settings that replace parts of the configuration that Consul generates for Envoy.
-func escapeHatches() []string {
-	return []string{
-		"envoy_public_listener_json", "envoy_listener_json", "envoy_cluster_json", "envoy_local_cluster_json",
-		"envoy_bootstrap_json_tpl", "envoy_extra_static_listeners_json",
-	}
-}
-
 // readEnvoySettings records the extensions and escape hatches in a config entry or in a sidecar's proxy block.
 func (m *consulModel) readEnvoySettings(service catalog.Name, where string, o consul.Object) {
-	add := func(field, what string, value any, authorizes bool) {
+	// Only the calls that a service receives can be denied, so any other setting is unsafe.
+	add := func(field, what string, value any, authorizes, inbound bool) {
 		g := gap{Unknown: unknownOf(where, field, consul.Difference{
 			Kind: "envoy", Value: value, Text: what + " was dropped, and may deny or reroute calls", Remedy: rebuildRemedy,
+			Unsafe: true,
 		})}
+
 		if authorizes {
 			g.Unknown = unknownOf(where, field, consul.Difference{
-				Kind: "authorization", Value: value, Text: what + " was dropped, so the mesh allows the calls that it denies",
+				Kind: "authorization", Value: value, Text: what + " authorizes calls, and nothing replaces it in the mesh",
 				Remedy: "add an external authorizer as described in docs/reference/authorizers.md",
+				Unsafe: !inbound,
 			})
 			g.replaced = unknownOf(where, field, consul.Difference{
 				Kind: "authorizer", Value: value,
 				Text:   "the mesh has an external authorizer instead, but their decisions are not compared",
 				Remedy: "test that it denies the same calls",
 			})
-			g.DroppedAuthorization, g.authorizes = true, &service
+			g.DroppedAuthorization = true
 		}
+
+		if authorizes && inbound {
+			g.authorizes = &service
+		}
+
 		m.gaps = append(m.gaps, g)
 	}
+
 	for _, extension := range o.Objects("EnvoyExtensions") {
-		if name := extension.Text("Name"); name != api.BuiltinOTELAccessLoggingExtension {
-			add("EnvoyExtensions", "the extension "+oneLine(name), valueOf(extension, ""), name == api.BuiltinExtAuthzExtension)
+		name := extension.Text("Name")
+		if name == api.BuiltinOTELAccessLoggingExtension {
+			continue
 		}
+
+		inbound := cmp.Or(extension.Object("Arguments").Text("ListenerType"), "inbound") == "inbound"
+		add("EnvoyExtensions", "the extension "+oneLine(name), valueOf(extension, ""), name == api.BuiltinExtAuthzExtension, inbound)
 	}
 
 	upstreams := o.Object("UpstreamConfig")
 	configs := append(upstreams.Objects("Overrides"), upstreams.Object("Defaults"), o.Object("Config"))
+
 	for _, upstream := range o.Objects("Upstreams") {
 		configs = append(configs, upstream.Object("Config"))
 	}
+
 	for _, config := range configs {
-		for _, hatch := range escapeHatches() {
+		for _, hatch := range consul.EscapeHatches() {
 			if config.Has(hatch) {
-				add(hatch, "the escape hatch", valueOf(config, ""), authorizationFilter.MatchString(config.Text(hatch)))
+				authorizes := authorizationFilter.MatchString(config.Text(hatch))
+				add(hatch, "the escape hatch", valueOf(config, ""), authorizes, hatch == consul.PublicListenerHatch)
 			}
 		}
 	}

@@ -41,6 +41,11 @@ func (v Verdict) Failed() bool { return v.Different+v.DifferentOutcomes+len(v.Un
 // Named returns the differences that weren't accepted.
 func (v Verdict) Named() []Unknown { return slices.Concat(v.Calls, v.Unknowns) }
 
+// Unsafe returns the differences that weren't accepted, and that could admit other callers or send calls elsewhere.
+func (v Verdict) Unsafe() []Unknown {
+	return slices.DeleteFunc(v.Named(), func(u Unknown) bool { return !u.Unsafe })
+}
+
 func (v Verdict) droppedAuthorization() (count int) {
 	for _, u := range v.Unknowns {
 		if u.DroppedAuthorization {

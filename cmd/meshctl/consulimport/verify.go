@@ -146,6 +146,10 @@ func (r *Result) Verify(specs []any, accept ...string) (Verdict, error) {
 	}
 	v := Verdict{Differences: []Decision{}, Calls: []Unknown{}}
 	accepted := newAcceptance(accept)
+
+	for _, name := range r.choices {
+		accepted.accepts(name)
+	}
 	sources, err := c.compareDecisions(accepted, &v)
 	if err != nil {
 		return v, err
@@ -175,12 +179,14 @@ func (c *comparison) compareDecisions(accepted acceptance, v *Verdict) (*partiti
 		named := sources.named[destination]
 		weights := sources.representatives(named)
 		different, evidence := map[catalog.Name]Decision{}, map[catalog.Name][]string{}
+		allowsMore := map[catalog.Name]bool{}
 		err := c.decide(destination, sortedNames(weights), func(d Decision) {
 			v.Requests += weights[d.Source]
 			if d.Consul == d.Mesh {
 				return
 			}
 			evidence[d.Source] = append(evidence[d.Source], fmt.Sprintln(d.Port, d.Request, d.Consul, d.Mesh))
+			allowsMore[d.Source] = allowsMore[d.Source] || d.Consul == Deny || d.Mesh == Allow
 			switch earlier, seen := different[d.Source]; {
 			case !seen:
 				different[d.Source] = d
@@ -193,6 +199,8 @@ func (c *comparison) compareDecisions(accepted acceptance, v *Verdict) (*partiti
 		}
 		for _, source := range sortedNames(different) {
 			difference := c.decisionDifference(sources.group(source, destination, named), evidence[source])
+			difference.Unsafe = allowsMore[source]
+
 			if v.record(difference, accepted) {
 				v.Different += weights[source]
 			} else {

@@ -55,7 +55,6 @@ func TestNoFalseAssurance(t *testing.T) {
 			{withSidecar(`check {; type = "tcp"; interval = "100ms";}`, ""), "check.interval"},
 			{withSidecar(`check {; type = "http"; header { A = ["b"] };}`, ""), "redirect"},
 			{withSidecar(`check {; type = "http"; protocol = "https";}`, ""), "doesn't verify"},
-			{withSidecar(`check {; type = "tcp"; initial_status = "passing";}`, ""), "check.initial_status"},
 			{withSidecar("", `expose {; path { local_path_port = 9102 };}`), "Envoy's metrics"},
 		},
 		nomadjob.NeedsSetup: {

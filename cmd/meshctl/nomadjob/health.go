@@ -53,7 +53,7 @@ func (j *judge) health(in string, service nomad.Service, extra serviceExtra) {
 		j.check(in, check)
 		j.search(in, extra.Checks[i].Command, extra.Checks[i].Args)
 		if service.Proxied() {
-			j.connectCheck(in, check, extra.Checks[i].InitialStatus)
+			j.connectCheck(in, check)
 		}
 	}
 }
@@ -76,11 +76,7 @@ func (j *judge) check(in string, check nomad.Check) {
 }
 
 // connectCheck reports the differences of a check that the agent runs inside the allocation.
-func (j *judge) connectCheck(in string, check nomad.Check, initialStatus string) {
-	if cmp.Or(initialStatus, "critical") != "critical" {
-		j.add(nomad.Differs, in, "check.initial_status", "has no effect: a Connect service gets no calls until its checks pass")
-	}
-
+func (j *judge) connectCheck(in string, check nomad.Check) {
 	usesTLS := check.GRPCUseTLS || strings.EqualFold(check.Protocol, "https")
 	if usesTLS && !check.TLSSkipVerify && check.TLSServerName == "" {
 		j.add(nomad.Differs, in, "check.tls_server_name", "is empty, so the check doesn't verify the application's certificate")

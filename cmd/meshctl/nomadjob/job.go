@@ -106,8 +106,8 @@ type serviceExtra struct {
 	Kind, Cluster string
 	Identity      *struct{}
 	Checks        []struct {
-		Command, InitialStatus string
-		Args                   []any
+		Command string
+		Args    []any
 	}
 }
 

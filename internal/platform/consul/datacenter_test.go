@@ -25,7 +25,7 @@ func TestUpstreamsInOtherDatacentersGoToPeers(t *testing.T) {
 		}
 
 		var s consul.Service
-		s.ReadProxy(consul.NewObject(map[string]any{"upstreams": []any{upstream}}), consul.Name)
+		s.ReadSidecar(consul.NewObject(map[string]any{"proxy": map[string]any{"upstreams": []any{upstream}}}), consul.Name)
 
 		got := s.Datacenters.Resolve(s.Definition.Upstreams, test.local)
 		if len(got) != 1 || got[0].Service != test.want {

@@ -19,6 +19,7 @@ func (s *Service) readDestination(proxy Object, name Namer) {
 			Kind: "second-sidecar", Subject: s.ID + "/" + destination,
 			Text:   "another sidecar already serves this instance as " + s.ServedName() + ", and an instance has one identity",
 			Remedy: "add a service file for " + destination + ", and move this sidecar's upstreams to it",
+			Unsafe: true,
 		})
 
 		return

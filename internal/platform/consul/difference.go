@@ -20,6 +20,9 @@ type Difference struct {
 	Value any
 	// Text says what differs, and Remedy what a user can do about it. Neither may quote a secret.
 	Text, Remedy string
+	// Unsafe is set if the mesh could admit other callers, or send calls to other destinations, than Consul does.
+	// The importer then writes no output until a user accepts the difference.
+	Unsafe bool
 }
 
 // Name returns the name by which a user accepts the difference, such as "missing-check:vm-1/web-1/http@5d41402a". It

@@ -87,7 +87,12 @@ func InstanceID(id string) string { return fit(id, maxID) }
 // CheckName returns the mesh's form of a check ID. Distinct IDs never collide.
 func CheckName(id string) string { return fit(id, maxName) }
 
-// NodeCheckName returns the name of an imported node check's copy in the service file of an instance.
+// IsCheckName reports whether a check in a service file can have a name.
+func IsCheckName(name string) bool {
+	return catalog.Check{Name: name, TTL: catalog.MinCheckInterval}.Validate() == nil
+}
+
+// NodeCheckName returns the name of a node check's copy in a service file that release 0.7.0 imported.
 func NodeCheckName(id string, d catalog.Definition) string {
 	return CheckName("node:" + id + ":" + d.InstanceID())
 }

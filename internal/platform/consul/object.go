@@ -46,6 +46,8 @@ type Note struct {
 	Setting Setting
 	// Difference is nil unless the note comes from Differ.
 	Difference *Difference
+	// Unsafe is set if the note comes from DropUnsafe.
+	Unsafe bool
 }
 
 type noteKey struct{ field, text, difference string }
@@ -75,10 +77,21 @@ func (o Object) Change(name, format string, args ...any) {
 // Drop notes that a field, or the object if name is empty, has no effect in the mesh. That prevents an import from
 // matching, unless the field is on the importer's reviewed list.
 func (o Object) Drop(name, format string, args ...any) {
+	o.drop(name, Note{Text: fmt.Sprintf(format, args...)})
+}
+
+// DropUnsafe is like Drop for a setting whose loss is unsafe, as defined by Difference.Unsafe.
+func (o Object) DropUnsafe(name, format string, args ...any) {
+	o.drop(name, Note{Text: fmt.Sprintf(format, args...), Unsafe: true})
+}
+
+func (o Object) drop(name string, n Note) {
 	if o.Skip(name); name == "" {
 		o.Skip(o.Keys()...)
 	}
-	o.note(name, Note{Dropped: true, Text: fmt.Sprintf(format, args...)})
+
+	n.Dropped = true
+	o.note(name, n)
 }
 
 func (o Object) note(name string, n Note) {
@@ -141,14 +154,19 @@ func (o Object) at(key string) string {
 	return o.path + "." + key
 }
 
+// SameKey reports whether two keys name the same field, such as LocalBindPort and local_bind_port.
+func SameKey(a, b string) bool {
+	return strings.EqualFold(strings.ReplaceAll(a, "_", ""), strings.ReplaceAll(b, "_", ""))
+}
+
 // spelling returns the document's spelling of a field name. Any second spelling remains unread.
 func (o Object) spelling(name string) string {
 	if _, exact := o.fields[name]; exact {
 		return name
 	}
-	found, bare := "", strings.ReplaceAll(name, "_", "")
+	found := ""
 	for key := range o.fields {
-		if key > found && strings.EqualFold(strings.ReplaceAll(key, "_", ""), bare) {
+		if key > found && SameKey(key, name) {
 			found = key
 		}
 	}

@@ -1,6 +1,7 @@
 package consul
 
 import (
+	"maps"
 	"net"
 	"net/netip"
 	"net/url"
@@ -23,7 +24,26 @@ func (c Check) Runs() catalog.Check {
 	if c.UDP != nil {
 		return *c.UDP
 	}
-	return c.Check
+	return WithUserAgent(c.Check)
+}
+
+// userAgent is what Consul's HTTP checks send. Applications use it to exempt them from logins and rate limits.
+const userAgent = "Consul Health Check"
+
+// WithUserAgent returns a check that sends Consul's User-Agent header, if it is an HTTP check without one of its own.
+func WithUserAgent(k catalog.Check) catalog.Check {
+	for name := range k.Header {
+		if strings.EqualFold(name, "User-Agent") {
+			return k
+		}
+	}
+
+	if k.HTTP != "" {
+		k.Header = maps.Collect(maps.All(k.Header))
+		k.Header["User-Agent"] = []string{userAgent}
+	}
+
+	return k
 }
 
 // Listed returns the check as it was registered.
@@ -57,6 +77,15 @@ func ReadRegisteredService(o Object, name Namer) Service {
 		o.Change("Address", "is neither a hostname nor a unicast address, so the service cannot be called through the mesh")
 		d.Address, d.External, d.Port, d.Ports = "", "", 0, nil
 	}
+	sidecar := o.Object("Connect").Object("SidecarService")
+	rejectEnvoySettings(sidecar.Object("Proxy"))
+
+	for n, c := range ConfiguredChecks(sidecar) {
+		if port := CheckedPort(c); port != 0 && port == d.Port { // any other check could depend on Envoy
+			s.Checks = append(s.Checks, ReadRegisteredCheck(c, SidecarCheckID(s.ID, n)))
+		}
+	}
+
 	s.Checks = UniqueChecks(s.Checks)
 	return s
 }

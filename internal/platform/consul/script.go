@@ -41,7 +41,11 @@ func ReadConfiguredCheck(o Object, id string) Check {
 		c.Check.Command, c.Check.User = args, scriptUser
 		readSchedule(withoutNegatives(o), &c.Check)
 		c.Check.Timeout = cmp.Or(c.Check.Timeout, scriptTimeout)
-		o.Change("Args", "converted to a command check that runs as user %s with a clean environment: review the command and the user, and install the file as root", scriptUser)
+		o.Differ("Args", Difference{
+			Kind:   "script-check",
+			Text:   "converted to a command check that runs as user " + scriptUser + " with a clean environment",
+			Remedy: "review the command and the user, and install the file as root",
+		})
 	}
 	return c
 }

@@ -111,7 +111,7 @@ func readService(o Object, name Namer, readCheck func(o Object, id string) Check
 	for _, p := range o.Objects("Ports") {
 		d.Port, d.Ports = 0, append(d.Ports, catalog.DefinitionPort{Name: Label(p.Text("Name")), Port: p.Port("Port"), Default: p.Bool("Default")})
 	}
-	d.Weight = ReadWeight(o.Object("Weights"))
+	d.Weight = readWeight(o.Object("Weights"))
 	s.listenAt(s.Address)
 	for id, c := range CheckIDs(s.ID, checks) {
 		s.Checks = append(s.Checks, readCheck(c, id))
@@ -119,14 +119,14 @@ func readService(o Object, name Namer, readCheck func(o Object, id string) Check
 	connect := o.Object("Connect")
 	if sidecar := connect.Object("SidecarService"); sidecar.Exists() {
 		sidecar.Skip("Port", "Address", "Check", "Checks") // these describe Envoy, which the host's proxy replaces
-		s.ReadProxy(sidecar.Object("Proxy"), name)
+		s.ReadSidecar(sidecar, name)
 	}
 	s.Native = connect.Bool("Native")
 	return s
 }
 
-// ReadWeight returns the weight in the mesh for a Weights block.
-func ReadWeight(o Object) int {
+// readWeight returns the weight in the mesh for a Weights block.
+func readWeight(o Object) int {
 	weight := o.Int("Passing")
 	if o.Int("Warning") != weight {
 		o.Change("Warning", "mesh calls ignore warning weights")
@@ -153,9 +153,11 @@ func (s *Service) listenAt(address string) {
 	}
 }
 
-// ReadProxy applies the proxy block of the service's sidecar.
-func (s *Service) ReadProxy(o Object, name Namer) {
-	d := &s.Definition
+// ReadSidecar applies the definition of the service's sidecar.
+func (s *Service) ReadSidecar(sidecar Object, name Namer) {
+	d, o := &s.Definition, sidecar.Object("Proxy")
+	// In Consul, the sidecar's weight decides the instance's share of mesh calls, and isn't inherited from the service.
+	d.Weight = readWeight(sidecar.Object("Weights"))
 	s.readDestination(o, name)
 	s.Sidecar = true
 	o.Skip("DestinationServiceID")
@@ -165,7 +167,7 @@ func (s *Service) ReadProxy(o Object, name Namer) {
 	s.listenAt(o.Text("LocalServiceAddress"))
 	d.Protocol = ReadProtocol(o.Object("Config"))
 	for _, one := range o.Objects("Upstreams") {
-		if one.Text("DestinationType") == "prepared_query" || one.Elsewhere("DestinationPartition") {
+		if cmp.Or(one.Text("DestinationType"), "service") != "service" || one.Elsewhere("DestinationPartition") {
 			one.Drop("", "upstreams to prepared queries and partitions are not supported: no listener is created for %s", one.Text("DestinationName"))
 			continue
 		}
@@ -177,7 +179,9 @@ func (s *Service) ReadProxy(o Object, name Namer) {
 			LocalPort: one.Port("LocalBindPort"), LocalAddress: one.Text("LocalBindAddress"), Port: one.Text("DestinationPort"),
 			LocalSocket: one.Text("LocalBindSocketPath"), LocalSocketMode: one.Text("LocalBindSocketMode"),
 		}
-		if ip, _ := netip.ParseAddr(u.LocalAddress); ip.IsUnspecified() {
+		if strings.EqualFold(u.LocalAddress, "localhost") {
+			u.LocalAddress = ""
+		} else if ip, _ := netip.ParseAddr(u.LocalAddress); ip.IsUnspecified() {
 			u.LocalAddress = ""
 			one.Differ("LocalBindAddress", Difference{
 				Kind: "upstream-address", Text: "changed to 127.0.0.1",
@@ -293,7 +297,11 @@ func withoutNegatives(o Object) Object {
 func readSchedule(o Object, k *catalog.Check) {
 	k.Interval, k.Timeout, k.SuccessBeforePassing = atLeastASecond(o, "Interval"), o.Duration("Timeout"), o.Int("SuccessBeforePassing")
 	k.FailuresBeforeWarning, k.FailuresBeforeCritical = o.Int("FailuresBeforeWarning"), o.Int("FailuresBeforeCritical")
+	k.FailuresBeforeWarning = WarningThreshold(k.FailuresBeforeWarning, k.FailuresBeforeCritical)
 }
+
+// WarningThreshold returns a valid failures_before_warning. A check that is already critical never changes to warning.
+func WarningThreshold(warning, critical int) int { return min(warning, max(1, critical)) }
 
 // readAddresses reads the host:port of a check. Consul names that field after the kind, as the mesh does.
 func readAddresses(o Object, k *catalog.Check) {
@@ -318,11 +326,18 @@ func readAddresses(o Object, k *catalog.Check) {
 
 func atLeastASecond(o Object, name string) catalog.Duration {
 	d := o.Duration(name)
-	if d > 0 && d < catalog.MinCheckInterval {
-		d = catalog.MinCheckInterval
-		o.Change(name, "raised to the minimum of %s", d)
+	if d <= 0 || d >= catalog.MinCheckInterval {
+		return d
 	}
-	return d
+
+	text := "raised to the minimum of " + catalog.MinCheckInterval.String()
+	if name == "TTL" {
+		o.Differ(name, Difference{Kind: "check-ttl", Text: text, Remedy: "use at least that value in Consul too"})
+	} else { // Consul has the same minimum interval
+		o.Change(name, "%s", text)
+	}
+
+	return catalog.MinCheckInterval
 }
 
 func readRequest(o Object, k *catalog.Check) {

@@ -40,7 +40,7 @@ func (seen CheckNames) Next(name string, script bool) string {
 		name = base + " (" + strconv.Itoa(seen[base]) + ")"
 	}
 	seen[name]++
-	if (catalog.Check{Name: name, TTL: catalog.MinCheckInterval}).Validate() != nil {
+	if !consul.IsCheckName(name) {
 		return consul.CheckName("check:" + name)
 	}
 	return name

@@ -86,7 +86,7 @@ func (s Service) Proxied() bool { return s.Connect.SidecarService != nil || s.Co
 
 // Check is a service's check block.
 type Check struct {
-	Name, Type, PortLabel, AddressMode, OnUpdate                        string
+	Name, Type, PortLabel, AddressMode, OnUpdate, InitialStatus         string
 	Protocol, Path, Method, Body                                        string
 	Header                                                              map[string][]string
 	GRPCService, TLSServerName                                          string

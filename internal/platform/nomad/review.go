@@ -225,7 +225,7 @@ func (r *review) limits(u Upstream) {
 }
 
 func (r *review) protocol(setting string, config map[string]any) {
-	if p, set := config["protocol"]; set && !slices.Contains([]string{"", "tcp", "http", "http2", "grpc"}, strings.ToLower(fmt.Sprint(p))) {
+	if p := consul.NewObject(config).Setting("protocol").Value(); p != nil && !slices.Contains([]string{"", "tcp", "http", "http2", "grpc"}, strings.ToLower(fmt.Sprint(p))) {
 		r.unsupported(setting, "invalid protocol %q: must be tcp, http, http2 or grpc", fmt.Sprint(p))
 		r.causedBy(fmt.Sprint(p))
 	}
@@ -235,12 +235,12 @@ func (r *review) protocol(setting string, config map[string]any) {
 func (r *review) config(block string, config map[string]any, supported ...string) {
 	for _, key := range slices.Sorted(maps.Keys(config)) {
 		switch setting, name := block+"."+key, strings.ToLower(key); {
-		case slices.Contains(supported, name):
+		case slices.ContainsFunc(supported, func(known string) bool { return consul.SameKey(known, key) }):
 		case strings.Contains(name, "tracing"):
 			r.differs(setting, "has no effect: configure tracing in agent.hcl")
 		case strings.Contains(name, "stats") || strings.Contains(name, "prometheus"):
 			r.differs(setting, "has no effect, so the job loses Envoy's metrics: scrape the host's metrics endpoint instead")
-		case strings.HasPrefix(name, "envoy_") && (strings.HasSuffix(name, "_json") || strings.HasSuffix(name, "_tpl")):
+		case consul.IsEscapeHatch(key), strings.HasPrefix(name, "envoy_") && (strings.HasSuffix(name, "_json") || strings.HasSuffix(name, "_tpl")):
 			r.unsupported(setting, "Envoy escape hatches are not supported, because no Envoy runs: remove the setting")
 		case strings.HasSuffix(name, "timeout_ms") || name == "passive_health_check" || name == "max_inbound_connections":
 			r.differs(setting, "has no effect: remove it, and configure timeouts, limits and outlier ejection in the destination's service_policy")

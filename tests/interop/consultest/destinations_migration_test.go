@@ -62,7 +62,7 @@ func startMigration(t *testing.T, seeds []uint64) *migration {
 	}
 
 	var result struct{ Notes []consulimport.Note }
-	printed := m.mesh.Meshctl("import", "consul", "--http-addr", m.consulAddress, "--out", m.output, "-o", "json")
+	printed := m.mesh.Import(t, "import", "consul", "--http-addr", m.consulAddress, "--out", m.output)
 	ct.Check(t, json.Unmarshal([]byte(printed), &result))
 	m.report = result.Notes
 

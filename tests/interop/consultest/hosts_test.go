@@ -115,7 +115,7 @@ func moveHosts(t *testing.T, seeds []uint64) (all []*movedCluster) {
 	return all
 }
 
-// importCluster runs a cluster in Consul, records how Consul treats it, and imports it without accepting any difference.
+// importCluster runs a cluster in Consul, records how Consul treats it, imports it, and verifies it without accepting any difference.
 func (m *targetMesh) importCluster(consul *referenceConsul, generated *cluster) *movedCluster {
 	c := &movedCluster{cluster: generated, output: m.t.TempDir(), expected: map[phase]expectation{}}
 
@@ -135,7 +135,7 @@ func (m *targetMesh) importCluster(consul *referenceConsul, generated *cluster) 
 		fromAPI:   {"--http-addr", consul.address},
 		fromBoth:  {"--http-addr", consul.address, "--files", filepath.Join(files, "c1")},
 	}[c.source])
-	m.mesh.Meshctl(append(command, "--out", c.output)...)
+	m.mesh.Import(m.t, append(command, "--out", c.output)...)
 
 	result := m.mesh.Server.Meshctl(append(command, "--verify", c.output, "-o", "json")...)
 

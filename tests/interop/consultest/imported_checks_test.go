@@ -51,8 +51,14 @@ func TestImportedChecks(t *testing.T) {
 
 		var documents []string
 
-		for _, d := range check.Must(consulimport.Translate(in)).Definitions["c1"] {
+		result := check.Must(consulimport.Translate(in))
+
+		for _, d := range result.Definitions["c1"] {
 			documents = append(documents, string(check.Must(manifest.YAML(d))))
+		}
+
+		for _, c := range result.NodeChecks["c1"] {
+			documents = append(documents, string(check.Must(manifest.Resource{Kind: manifest.NodeCheckKind, Value: c}.YAML())))
 		}
 
 		ownUser := fmt.Sprintf(`user: "%d"`, os.Getuid())
@@ -203,7 +209,13 @@ func (s *checkScenario) verify() {
 	s.awaitText("/v1/health/checks/ttl", `"service:ttl:2"`)
 	s.awaitText("/v1/agent/health/service/id/unchecked?format=text", api.HealthPassing)
 
+	// A node check also covers a service that registers itself.
+	ct.Check(s.t, s.client.Agent().ServiceRegister(&api.AgentServiceRegistration{Name: "dynamic"}))
+	s.await("dynamic", api.HealthPassing)
+	s.awaitText("/v1/agent/checks", `"disk"`)
+
 	s.put("check/fail/disk")
+	s.await("dynamic", api.HealthCritical)
 	s.await("unchecked", api.HealthCritical)
 	s.await("ttl", api.HealthCritical)
 	s.put("check/pass/disk")

@@ -4,12 +4,14 @@ import (
 	"encoding/json"
 	"fmt"
 	"os/exec"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/hashicorp/consul/api"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/cmd/meshctl/consulimport"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/testutil/machines"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
@@ -57,6 +59,30 @@ func (m *Mesh) Ctl(args ...string) (string, error) {
 		err = fmt.Errorf("meshctl %v: %w\n%s", args, err, out)
 	}
 	return string(out), err
+}
+
+// Import runs an import command with --out, and accepts the differences for which it refuses to write the output. It
+// returns the JSON that the command printed.
+func (m *Mesh) Import(t *testing.T, command ...string) string {
+	t.Helper()
+
+	command = slices.Concat(command, []string{"-o", "json"})
+
+	result := m.Server.Meshctl(command...)
+	if result.Code == 0 {
+		return result.Stdout
+	}
+
+	var verdict consulimport.Verdict
+	if err := json.Unmarshal([]byte(result.Stdout), &verdict); err != nil {
+		t.Fatalf("meshctl %v: exit code %d\n%s", command, result.Code, result.Stderr)
+	}
+
+	for _, difference := range verdict.Unsafe() {
+		command = append(command, "--accept", difference.Name)
+	}
+
+	return m.Meshctl(command...)
 }
 
 // Token returns a new one.

@@ -130,8 +130,7 @@ func TestServersTakeEveryImport(t *testing.T) {
 	for _, s := range ct.Samples(t, "../../../cmd/meshctl/consulimport/testdata") {
 		files, _, _ := s.Import(t)
 		out := t.TempDir()
-		_, err := m.Ctl("import", "consul", "--files", files, "--default-policy", s.Facts["default"], "--out", out)
-		ct.Check(t, err)
+		m.Import(t, "import", "consul", "--files", files, "--default-policy", s.Facts["default"], "--out", out)
 		if _, err := m.Ctl("apply", "-f", out+"/mesh", "--set", "consul", "--dry-run"); err != nil {
 			t.Errorf("%s: %v", s.Name, err)
 		}

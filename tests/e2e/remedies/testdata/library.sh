@@ -62,7 +62,7 @@ connect_job() { job "service {; name = \"web\"; port = 80; connect {; $1; }; }";
 
 # verify_check FIELDS [FLAG...] imports a Consul service with one check, and verifies the result.
 verify_check() {
-	printf '{"service": {"name": "api", "port": 80, "check": {"interval": "5s", %s}}}' "$1" >checked.json
+	printf '{"node_name": "n", "service": {"name": "api", "port": 80, "check": {"interval": "5s", %s}}}' "$1" >checked.json
 	shift
 	rm -rf checked
 	meshctl import consul --files checked.json --default-policy deny --out checked >/dev/null
