@@ -75,7 +75,9 @@ func (h *standInHost) restart() {
 		Admission: func(source.Service) source.Admission { return h.admission }, States: func(source.Service) []check.State { return h.states },
 	})
 	n.Load()
-	h.server = New(Config{}, Host{Nomad: n, Services: func() *source.Set { return source.NewSet(source.Config{}) }})
+	h.server = New(Config{}, Host{
+		Nomad: n, Checks: check.New(check.Config{}), Services: func() *source.Set { return source.NewSet(source.Config{}) },
+	})
 }
 
 // as returns a handler for requests whose token may write one mesh namespace.

@@ -109,7 +109,7 @@ func CheckDefinitionLimits(filename string, data []byte) (warnings []string, err
 		return nil, err
 	}
 	p := &problems{file: filename}
-	for _, d := range docs {
+	for _, d := range ofKind(docs, serviceKind) {
 		d.json = d.root.without("meta").without("checks").appendJSON(nil) // their keys are user-defined
 		warnings = append(warnings, d.checkLimits(p, Limits{Refused: []string{"workload", "workload.*", "egress_ports", "upstreams.subset", "upstreams.instance"}, Warned: []string{"tls", "tls.*"}})...)
 	}

@@ -106,8 +106,8 @@ func (c *container) dropInherited(cfg Config) bool {
 		effect = "it is not registered, because its service name or namespace may come from its image"
 	}
 
-	c.problems = append(c.problems, fmt.Sprintf("container %s: %s: give it the label %s=true to use the image's labels, or %[3]s=false to ignore them",
-		c.group.Container, effect, imageLabels))
+	c.problems = append(c.problems, fmt.Sprintf("container %s: %s: set its label meshd.image_labels to true to use the image's labels, or to false to ignore them",
+		c.group.Container, effect))
 
 	return !ambiguous
 }

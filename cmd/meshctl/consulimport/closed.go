@@ -53,7 +53,7 @@ func (t *translator) failsClosed(name, where, effect, alternative string) bool {
 		return false
 	}
 
-	note := Note{Effect: Changed, Where: where, Text: fmt.Sprintf("%s: to %s, import again with --accept %s", effect, alternative, name)}
+	note := Note{Effect: Changed, Where: where, Text: fmt.Sprintf("%s: to %s, repeat the import with --accept %s", effect, alternative, name)}
 	if !slices.Contains(t.closed, note) {
 		t.closed = append(t.closed, note)
 	}
