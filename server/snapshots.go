@@ -162,7 +162,10 @@ func (s snapshots) restore(ctx context.Context, r io.Reader, by string, options 
 
 	request := restore.Request{Saved: state.Load(contents.Pairs), Taken: contents.Header.Created, RevokeLater: options.RevokeLaterHosts, By: by}
 
-	var restored client.Restored
+	var (
+		restored client.Restored
+		after    *state.Snapshot
+	)
 
 	// A concurrent write may be a revocation, so a restore never overwrites one.
 	err = s.state.Exclusively(ctx, func(live *state.Snapshot) (err error) {
@@ -170,19 +173,28 @@ func (s snapshots) restore(ctx context.Context, r io.Reader, by string, options 
 		request.Live = live
 
 		policy := backup.Policy{DryRun: options.DryRun, From: store.Position(live.Position())}
-		restored, err = s.attemptRestore(ctx, contents, request, policy)
+		restored, after, err = s.attemptRestore(ctx, contents, request, policy)
 
 		return err
 	})
+	if err != nil {
+		return client.Restored{}, err
+	}
 
-	return restored, err
+	// This compiles every policy twice, so it must not run while writes are paused.
+	restored.Reopened = restore.Reopened(request.Live, after, s.trustDomain, request.Now)
+
+	return restored, nil
 }
 
-// attemptRestore completes a policy for the live state of a request, and restores the snapshot with it.
-func (s snapshots) attemptRestore(ctx context.Context, contents backup.Contents, request restore.Request, policy backup.Policy) (client.Restored, error) {
+// attemptRestore completes a policy for the live state of a request, and restores the snapshot with it. It also
+// returns the restored state, before the changes to its hosts.
+func (s snapshots) attemptRestore(
+	ctx context.Context, contents backup.Contents, request restore.Request, policy backup.Policy,
+) (client.Restored, *state.Snapshot, error) {
 	keys, err := s.keys.NewRestore(request.Live)
 	if err != nil {
-		return client.Restored{}, fmt.Errorf("restore: %w", err)
+		return client.Restored{}, nil, fmt.Errorf("restore: %w", err)
 	}
 
 	keys.Header(contents.Header)
@@ -190,7 +202,10 @@ func (s snapshots) attemptRestore(ctx context.Context, contents backup.Contents,
 	seen := &restoreCheck{authority: s.authority, trustDomain: s.trustDomain, now: request.Live, following: map[string]bool{}}
 	seen.keepRollouts(catalog.DefaultNamespace)
 
-	var report restore.Report
+	var (
+		report restore.Report
+		after  *state.Snapshot
+	)
 
 	policy.Check = func(pair store.Pair) error { return cmp.Or(keys.Check(pair), seen.check(pair)) }
 	policy.Keep = seen.keep
@@ -198,6 +213,7 @@ func (s snapshots) attemptRestore(ctx context.Context, contents backup.Contents,
 		return state.Amend(pairs, func(tx *state.Tx) (err error) {
 			state.WritePauses.Delete(tx, state.RestorePause) // the snapshot may have been saved during another restore
 
+			after = tx.Snapshot()
 			report, err = restore.Hosts(tx, request)
 
 			change := state.LevelChange{From: request.Live.FeatureLevel(), To: tx.FeatureLevel()}
@@ -214,7 +230,7 @@ func (s snapshots) attemptRestore(ctx context.Context, contents backup.Contents,
 
 	done, err := backup.Restore(ctx, contents, s.engine, policy)
 	if err != nil {
-		return client.Restored{}, err
+		return client.Restored{}, nil, err
 	}
 
 	out := client.Restored{
@@ -230,7 +246,7 @@ func (s snapshots) attemptRestore(ctx context.Context, contents backup.Contents,
 			out.Changes = append(out.Changes, client.RecordChange(c))
 		}
 	}
-	return out, nil
+	return out, after, nil
 }
 
 // restoreCheck rejects snapshots that this cluster could not run from.

@@ -21,8 +21,31 @@ type Restored struct {
 	// Hosts lists the hosts that are in only one of the two states, by node name.
 	Hosts    []RestoredHost `json:"hosts,omitempty"`
 	Warnings []string       `json:"warnings,omitempty"`
+	// Reopened lists the denied calls that the restore allows again. Servers up to 0.7.0 omit it.
+	Reopened *ReopenedCalls `json:"reopened,omitempty"`
 	// DryRun means that nothing was changed, so Position equals Before.
 	DryRun bool `json:"dry_run,omitempty"`
+}
+
+// ReopenedCalls lists the calls that are denied before a restore, and allowed after it.
+type ReopenedCalls struct {
+	Calls []ReopenedCall `json:"calls"`
+	// Omitted counts the calls that didn't fit in the response.
+	Omitted int `json:"omitted,omitzero"`
+}
+
+// ReopenedCall describes the access that a restore gives to a source.
+type ReopenedCall struct {
+	// Source is written as in an intention. A wildcard stands for the callers that no narrower intention names.
+	Source      string `json:"source"`
+	Destination string `json:"destination"`
+	// Ports is empty unless the access is limited to these ports.
+	Ports []string `json:"ports,omitempty"`
+	// Conditional means that the source already has some access, but the restore changes or removes the HTTP rules or
+	// JWT conditions that limit it.
+	Conditional bool `json:"conditional,omitzero"`
+	// From is zero unless the two states differ only from that time on, because an intention expires.
+	From time.Time `json:"from,omitzero"`
 }
 
 // RestoredHost describes the effect of a restore on one host.

@@ -1,4 +1,5 @@
-// Package restore decides which hosts belong to the mesh after a snapshot is restored. See docs/adr/0075-undo-prune-and-restore.md.
+// Package restore decides which hosts belong to the mesh after a snapshot is restored, and reports the calls that it reopens.
+// See docs/adr/0075-undo-prune-and-restore.md.
 package restore
 
 import (

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"slices"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
@@ -55,7 +56,7 @@ func dryRunRestore(ctx context.Context, a *cli.App, api *client.Client, file *os
 
 	changes := []cli.Change{{Kind: "snapshot", Name: path, Change: "restored", Detail: detail}}
 
-	return a.ShowDryRun(append(changes, hostChanges(preview.Hosts)...)...)
+	return a.ShowDryRun(slices.Concat(changes, hostChanges(preview.Hosts), reopenedChanges(preview.Reopened))...)
 }
 
 func dryRunKeygen(a *cli.App, path string) error {

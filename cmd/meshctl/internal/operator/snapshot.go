@@ -176,7 +176,9 @@ A host that joined after the snapshot is kept if its join token, join rule or no
 is in the snapshot. A dry run lists the kept, dropped and returning hosts. After a
 break-in, use --revoke-later-hosts.
 
-Unless you pass --yes, you must confirm by typing the trust domain.`,
+A restore also undoes later denies. The confirmation and a dry run list the calls
+that it allows again. Unless you pass --yes, you must confirm by typing the trust
+domain.`,
 		Example: "  meshctl snapshot restore mesh.snapshot --dry-run\n  meshctl snapshot restore mesh.snapshot",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return restoreSnapshot(cmd.Context(), a, args[0], yes, client.RestoreOptions{DryRun: a.DryRun, RevokeLaterHosts: revokeLater})
@@ -208,7 +210,9 @@ func restoreSnapshot(ctx context.Context, a *cli.App, path string, yes bool, opt
 		return dryRunRestore(ctx, a, api, file, report.Header, options)
 	}
 	if !yes {
-		if err := confirmRestore(ctx, a, api, path, report.Header); err != nil {
+		// A second reader leaves the file's offset for the restore itself.
+		upload := io.NewSectionReader(file, 0, report.Bytes)
+		if err := confirmRestore(ctx, a, api, path, upload, report.Header, options); err != nil {
 			return err
 		}
 	}
@@ -222,6 +226,7 @@ func restoreSnapshot(ctx context.Context, a *cli.App, path string, yes bool, opt
 	for _, host := range hostChanges(done.Hosts) {
 		a.Note("host %s: %s (%s)", host.Name, host.Change, host.Detail)
 	}
+	noteReopened(a, "calls that were denied and are allowed again:", done.Reopened)
 	t := cli.Table{Columns: []string{"KIND", "ADDED", "CHANGED", "REMOVED"}}
 	for _, c := range done.Changes {
 		t.Add(c.Kind, c.Kind, strconv.Itoa(c.Added), strconv.Itoa(c.Changed), strconv.Itoa(c.Removed))
@@ -253,6 +258,10 @@ func sendSnapshot(ctx context.Context, a *cli.App, api *client.Client, file io.R
 		return done, nil
 	}
 
+	if err == nil && done.Reopened == nil {
+		a.Warn([]string{"the server is too old to list the denied calls that a restore allows again"})
+	}
+
 	a.Warn(done.Warnings)
 
 	return done, err
@@ -274,6 +283,55 @@ func hostChanges(hosts []client.RestoredHost) []cli.Change {
 	return changes
 }
 
+// reopenedChanges describes the calls that a restore allows again.
+func reopenedChanges(reopened *client.ReopenedCalls) []cli.Change {
+	if reopened == nil {
+		return nil
+	}
+
+	var changes []cli.Change
+
+	for _, call := range reopened.Calls {
+		var details []string
+		if len(call.Ports) > 0 {
+			details = append(details, "on ports "+strings.Join(call.Ports, ", "))
+		}
+
+		if call.Conditional {
+			details = append(details, "its HTTP rules or JWT conditions differ, and may allow more requests")
+		}
+
+		if !call.From.IsZero() {
+			details = append(details, "from "+call.From.Local().Format(cli.Clock))
+		}
+
+		name := call.Source + " → " + call.Destination
+		changes = append(changes, cli.Change{Kind: "call", Name: name, Change: "reopened", Detail: strings.Join(details, "; ")})
+	}
+
+	if reopened.Omitted > 0 {
+		changes = append(changes, cli.Change{Kind: "call", Name: fmt.Sprintf("%d more", reopened.Omitted), Change: "reopened"})
+	}
+
+	return changes
+}
+
+// noteReopened prints the calls that a restore allows again under a heading, if there are any.
+func noteReopened(a *cli.App, heading string, reopened *client.ReopenedCalls) {
+	changes := reopenedChanges(reopened)
+	if len(changes) > 0 {
+		a.Note("%s", heading)
+	}
+
+	for _, change := range changes {
+		if change.Detail == "" {
+			a.Note("  %s", change.Name)
+		} else {
+			a.Note("  %s (%s)", change.Name, change.Detail)
+		}
+	}
+}
+
 // restoreTarget returns the status of the servers, or an error if the snapshot belongs to another mesh.
 func restoreTarget(ctx context.Context, api *client.Client, path string, h backup.Header) (client.Status, error) {
 	status, err := api.Status(ctx)
@@ -283,12 +341,24 @@ func restoreTarget(ctx context.Context, api *client.Client, path string, h backu
 	return status, err
 }
 
-// confirmRestore prompts for the trust domain of the mesh whose state will be replaced.
-func confirmRestore(ctx context.Context, a *cli.App, api *client.Client, path string, h backup.Header) error {
+// confirmRestore lists the calls that a restore would reopen, and prompts for the mesh's trust domain.
+func confirmRestore(
+	ctx context.Context, a *cli.App, api *client.Client, path string, file io.Reader, h backup.Header, options client.RestoreOptions,
+) error {
 	status, err := restoreTarget(ctx, api, path, h)
 	if err != nil {
 		return err
 	}
+
+	options.DryRun = true
+
+	preview, err := sendSnapshot(ctx, a, api, file, options)
+	if err != nil {
+		return err
+	}
+
+	noteReopened(a, "These calls are denied now, and the restore allows them again:", preview.Reopened)
+
 	if _, err := fmt.Fprintf(a.Err, `%s was taken %s, at revision %d.
 Restoring it replaces the entire state of %s, which is now at revision %d.
 Type the trust domain to continue: `,
