@@ -183,14 +183,22 @@ func TestDeletingATokenRevokesWhatItIssued(t *testing.T) {
 	for range store.MaxKeys {
 		last = child(middle)
 	}
-	certain(l.admin.DeleteToken(t.Context(), middle.Token.Accessor, false))
+	keep := client.DeleteTokenOptions{KeepChildren: true}
+	certain(l.admin.DeleteTokenWith(t.Context(), middle.Token.Accessor, keep))
 	invite := func(by client.NewToken, node string) issued {
 		return l.invite(l.as(by.Secret), client.JoinTokenRequest{Node: node})
 	}
 	own, indirect, unrelated := invite(stolen, "a"), invite(last, "b"), invite(bystander, "c")
 	certain(l.as(stolen.Secret).PeerToken(t.Context(), "site-b", client.PeerTokenRequest{Advertise: []string{l.server.Address()}}))
 
-	gone := certain(l.admin.DeleteTokenWith(t.Context(), stolen.Token.Accessor, client.DeleteTokenOptions{}))
+	// The caller must choose, even if only indirect descendants are left.
+	_, err := l.admin.DeleteToken(t.Context(), stolen.Token.Accessor, true)
+	l.want(err, client.CodeConflict, "--keep-children")
+	_, err = l.admin.DeleteTokenWith(t.Context(), stolen.Token.Accessor, client.DeleteTokenOptions{Cascade: true, KeepChildren: true})
+	l.want(err, client.CodeInvalid, "")
+	l.works(stolen.Secret, true)
+
+	gone := certain(l.admin.DeleteTokenWith(t.Context(), stolen.Token.Accessor, keep))
 	if r := gone.Revoked; r.JoinTokens != 1 || r.PeeringTokens != 1 || !strings.Contains(strings.Join(gone.Warnings, ""), "--cascade") {
 		t.Errorf("revoked %+v, warnings %q", r, gone.Warnings)
 	}
@@ -212,7 +220,7 @@ func TestDeletingATokenRevokesWhatItIssued(t *testing.T) {
 	bootstrap := certain(l.as(adminToken(t, l.server.dir)).Whoami(t.Context())).Token.Accessor
 	certain(l.admin.DeleteToken(t.Context(), bootstrap, false))
 	child(bystander)
-	_, err := l.admin.DeleteTokenWith(t.Context(), bystander.Token.Accessor, client.DeleteTokenOptions{Cascade: true})
+	_, err = l.admin.DeleteTokenWith(t.Context(), bystander.Token.Accessor, client.DeleteTokenOptions{Cascade: true})
 	l.want(err, client.CodeConflict, "last token with full access")
 	l.works(bystander.Secret, true)
 }

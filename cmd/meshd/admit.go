@@ -62,7 +62,7 @@ uses it to rejoin. Revoked nodes are rejected.`,
 		},
 	}
 	f := c.Flags()
-	f.StringSliceVar(&a.request.Services, "services", nil, "services that the node is allowed to run")
+	f.StringSliceVar(&a.request.Services, "services", nil, "services that a new node is allowed to run")
 	f.StringVar(&a.file, "token-file", agent.DefaultTokenFile, "file to write the join token to")
 	f.DurationVar(&a.timeout, "timeout", admitTimeout, "how long to wait for the server")
 	return c
@@ -111,6 +111,10 @@ func (a admission) ask(ctx context.Context, sockets []string) (client.JoinToken,
 	api, err := client.New(client.Config{Address: "unix://" + sockets[found]})
 	if err != nil {
 		return client.JoinToken{}, err
+	}
+	// This command runs at every start, so it must keep working after an operator has changed the node's services.
+	if _, err := api.Get(ctx, client.Ref{Kind: client.KindNode, Parts: []string{a.request.Node}}); err == nil {
+		a.request.Services = nil
 	}
 	token, err := api.JoinToken(ctx, a.request)
 	if err != nil || !token.NodeRevoked {

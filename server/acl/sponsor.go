@@ -56,3 +56,14 @@ func WriteServices(pattern string) Request {
 	}
 	return what
 }
+
+// NotGranted returns the first of a node's service patterns that allows a service that granted doesn't, or "".
+func NotGranted(granted, patterns []string) string {
+	for _, p := range patterns {
+		service, _ := catalog.ParseName(p) // a name with a wildcard never satisfies MayRun
+		if !slices.Contains(granted, "*") && !slices.Contains(granted, p) && !(catalog.Node{Services: granted}).MayRun(service) {
+			return p
+		}
+	}
+	return ""
+}

@@ -27,6 +27,7 @@ type tokenDeletion struct {
 	call           *call
 	accessor       string
 	force, cascade bool
+	keepChildren   bool
 	now            time.Time
 	revoked        client.RevokedWithToken
 	// creator is the creatorName of the token, or "" if it no longer existed.
@@ -41,6 +42,12 @@ func (a *API) deleteToken(c *call) (any, error) {
 	}
 	if d.cascade, err = boolParameter(c.URL.Query(), "cascade"); err != nil {
 		return nil, err
+	}
+	if d.keepChildren, err = boolParameter(c.URL.Query(), "keep_children"); err != nil {
+		return nil, err
+	}
+	if d.cascade && d.keepChildren {
+		return nil, apierr.BadField("keep_children", "cannot be combined with cascade")
 	}
 	if _, err := a.cfg.State.Fresh(c.Context()); err != nil { // the commit doesn't check which secrets the token has
 		return nil, err
@@ -109,6 +116,9 @@ func (d *tokenDeletion) deleteOwn(tx *state.Tx) (client.Token, error) {
 	if admin != nil && !spared && !d.force {
 		return shown, last(*admin)
 	}
+	if err := d.requireChoice(tx.Snapshot()); err != nil {
+		return shown, err
+	}
 	for hash, rec := range records(tx, d.accessor) {
 		if err := revokeSecret(tx, hash, rec, d.now, d.call.URL.Query().Get("handover")); err != nil {
 			return shown, err
@@ -168,12 +178,43 @@ func (d *tokenDeletion) revokeSome(tx *state.Tx) (batch client.RevokedWithToken,
 	return batch, err
 }
 
+// requireChoice refuses to delete a token that has valid descendants, unless the caller said what happens to them.
+// Neither default is safe: they may belong to a thief, or to every Nomad client.
+func (d *tokenDeletion) requireChoice(s *state.Snapshot) error {
+	if d.cascade || d.keepChildren {
+		return nil
+	}
+
+	children := d.descendants(s)
+	if len(children) == 0 {
+		return nil
+	}
+
+	return &client.Error{
+		Code: client.CodeConflict,
+		Message: fmt.Sprintf("token %s was not deleted, because it created tokens that are still valid: %s",
+			d.accessor, apierr.SomeOf(children)),
+		Next: fmt.Sprintf("if its secret has leaked, run %s; to keep those tokens, run %s",
+			d.cascadeCommand(), shell.Command("meshctl token delete %s --keep-children", d.accessor)),
+	}
+}
+
 // survivors warns about API tokens that descend from the deleted one and are still valid.
 func (d *tokenDeletion) survivors(s *state.Snapshot) []string {
+	left := d.descendants(s)
+	if len(left) == 0 {
+		return nil
+	}
+	return []string{fmt.Sprintf("tokens created by this token are still valid: %s. If its secret has leaked, run %s",
+		apierr.SomeOf(left), d.cascadeCommand())}
+}
+
+// descendants returns the sorted labels of the valid API tokens that the token created, directly or indirectly.
+func (d *tokenDeletion) descendants(s *state.Snapshot) []string {
 	family := lineage(s, d.accessor)
 	left := map[string]bool{}
 	for _, rec := range state.Tokens.All(s) {
-		if t := rec.Value; family[t.Accessor] && !t.Expired(d.now) {
+		if t := rec.Value; family[t.Accessor] && t.Accessor != d.accessor && !t.Expired(d.now) {
 			label := t.Accessor
 			if d.call.may(acl.Read, acl.Tokens, resource.NamedScope(t.Accessor)) {
 				label = t.Label()
@@ -181,11 +222,7 @@ func (d *tokenDeletion) survivors(s *state.Snapshot) []string {
 			left[label] = true
 		}
 	}
-	if len(left) == 0 {
-		return nil
-	}
-	return []string{fmt.Sprintf("tokens created by this token are still valid: %s. If its secret has leaked, run %s",
-		apierr.SomeOf(slices.Sorted(maps.Keys(left))), d.cascadeCommand())}
+	return slices.Sorted(maps.Keys(left))
 }
 
 // fromOtherLogin reports whether the deleted login's user created a join token, in a login that the caller could delete too.

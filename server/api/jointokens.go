@@ -53,7 +53,7 @@ func (a *API) createJoinToken(c *call) (any, error) {
 	pos, err := a.cfg.State.Update(c.Context(), func(tx *state.Tx) error {
 		// An existing node record, not the token, determines what the node may run.
 		if node, ok := state.Nodes.Get(tx, req.Node); ok {
-			if err := resource.MayGive(c.who, node.Value.Services); err != nil {
+			if err := cmp.Or(resource.MayGive(c.who, node.Value.Services), refuseWiderNode(node.Value, req.Services)); err != nil {
 				return err
 			}
 		}
@@ -76,6 +76,25 @@ func (a *API) createJoinToken(c *call) (any, error) {
 		Token: text, Expires: rec.Expires, Accessor: rec.Accessor, NodeRevoked: state.NodeRevoked(s, req.Node),
 		Warnings: warnings, WarningCodes: codes,
 	}, nil
+}
+
+// refuseWiderNode rejects a token whose host could run a service that the request doesn't list.
+func refuseWiderNode(node catalog.Node, requested []string) error {
+	if len(requested) == 0 {
+		return nil
+	}
+
+	extra := acl.NotGranted(requested, node.Services)
+	if extra == "" {
+		return nil
+	}
+
+	return &client.Error{
+		Code:    client.CodeConflict,
+		Message: fmt.Sprintf("node %s already exists and is allowed to run %s, which the token's services don't include", node.Name, extra),
+		Next: fmt.Sprintf("run %s first, or omit the services to keep the node as it is",
+			shell.Command("meshctl nodes deny %s %s", node.Name, extra)),
+	}
 }
 
 // newJoinToken returns the record and the secret for a valid request.

@@ -311,6 +311,7 @@ func (a *API) routes() []route {
 			query: []parameter{
 				{"force", "Delete the token even if it is the last one with full access", boolean},
 				{"cascade", "Also delete the tokens that it created, directly or indirectly", boolean},
+				{"keep_children", "Keep the tokens that it created. If any are valid, either this or cascade is required", boolean},
 				{"handover", "A random value that lets the caller reuse the secret for a new token", text},
 			},
 		}},

@@ -283,7 +283,7 @@ func TestLastAdmin(t *testing.T) {
 	w.do(t, http.MethodDelete, "/v1/tokens/"+other.Token.Accessor, "", http.StatusOK, nil)
 	w.do(t, http.MethodDelete, "/v1/tokens/"+record.Accessor, "", http.StatusOK, nil) // expired: it is no admin any more
 	w.do(t, http.MethodPost, "/v1/tokens", `{"policies":["all"]}`, http.StatusOK, &other)
-	w.do(t, http.MethodDelete, own, "", http.StatusOK, nil)
+	w.do(t, http.MethodDelete, own+"?keep_children=true", "", http.StatusOK, nil)
 	w.as(t, other.Secret, http.MethodDelete, "/v1/tokens/"+other.Token.Accessor, "", http.StatusConflict, nil)
 	w.as(t, other.Secret, http.MethodDelete, "/v1/tokens/"+other.Token.Accessor+"?force=true", "", http.StatusOK, nil)
 	status, body := call(t, http.MethodPost, w.local+"/v1/tokens", "", `{"policies":["admin"]}`)

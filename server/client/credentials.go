@@ -95,6 +95,8 @@ type DeleteTokenOptions struct {
 	Force bool
 	// Cascade also deletes the tokens that this token created, directly or through others. It works after the token itself was deleted, too.
 	Cascade bool
+	// KeepChildren keeps those tokens. If any are valid, the deletion fails unless this or Cascade is set.
+	KeepChildren bool
 	// Handover is for clients that replace a token by deleting it and creating another with the same secret. It is a random
 	// value that the client keeps only in memory. Passing it to CreateTokenWith allows the secret to be used again.
 	Handover string
@@ -122,7 +124,7 @@ type RevokedWithToken struct {
 // DeleteTokenWith is DeleteToken with more options and a fuller response.
 func (c *Client) DeleteTokenWith(ctx context.Context, accessor string, options DeleteTokenOptions) (DeletedToken, error) {
 	query := url.Values{}
-	for name, set := range map[string]bool{"force": options.Force, "cascade": options.Cascade} {
+	for name, set := range map[string]bool{"force": options.Force, "cascade": options.Cascade, "keep_children": options.KeepChildren} {
 		if set {
 			query.Set(name, "true")
 		}

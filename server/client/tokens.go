@@ -148,7 +148,8 @@ func (c *Client) RotateToken(ctx context.Context, accessor string, req RotateReq
 	return do[NewToken](ctx, c, http.MethodPost, "/v1/tokens/"+url.PathEscape(accessor)+"/rotate", req)
 }
 
-// DeleteToken revokes a token immediately. Deleting the last token with full access requires force.
+// DeleteToken revokes a token immediately. Deleting the last token with full access requires force. It fails if the token has
+// created tokens that are still valid: see DeleteTokenWith.
 func (c *Client) DeleteToken(ctx context.Context, accessor string, force bool) (Token, error) {
 	return do[Token](ctx, c, http.MethodDelete, tokenPath(accessor, force), nil)
 }

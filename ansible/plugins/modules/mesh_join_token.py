@@ -46,7 +46,7 @@ options:
   services:
     description:
       - The services that the node is allowed to run, such as C(web), C(ns/web) or C(ns/*). An existing node keeps its
-        current services.
+        current services, and the task fails if it is allowed to run others.
     type: list
     elements: str
     default: []

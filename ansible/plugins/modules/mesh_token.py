@@ -53,6 +53,12 @@ options:
     description: Whether to allow deleting or modifying the last token that has full permissions.
     type: bool
     default: false
+  children:
+    description:
+      - What happens to the tokens that a deleted token created. Use C(delete) if its secret has leaked.
+      - If you omit this and any of them is still valid, the task fails.
+    type: str
+    choices: [delete, keep]
   state:
     description: Whether the token should exist.
     type: str
@@ -195,7 +201,13 @@ def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
     before = shown(token) if token else None
     if options["state"] == "absent":
         if token and not module.check_mode:
-            api.call("DELETE", path + force)
+            flags = {
+                "force": options["force"],
+                "cascade": options["children"] == "delete",
+                "keep_children": options["children"] == "keep",
+            }
+            query = "&".join(f"{flag}=true" for flag, chosen in flags.items() if chosen)
+            api.call("DELETE", f"{path}?{query}" if query else path)
         return {"changed": bool(token), "diff": difference(name, before, None), **prediction(module, api, before, None)}
 
     given = without_empty({name: options[name] for name in ("description", "policies", "roles")})
@@ -248,6 +260,7 @@ def main() -> None:
             "policies": {"type": "list", "elements": "str"},
             "roles": {"type": "list", "elements": "str"},
             "ttl": {"type": "str"},
+            "children": {"type": "str", "choices": ["delete", "keep"]},
             "grace": {"type": "str"},
             "force": {"type": "bool", "default": False},
             "state": {"type": "str", "choices": ["present", "absent"], "default": "present"},

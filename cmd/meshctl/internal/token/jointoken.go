@@ -30,7 +30,7 @@ requires --max-uses, --ttl and --services.
 
 --services lists the services that the node may register, receive traffic for and
 obtain certificates for. The default is none. If the node already exists, it keeps
-its current list.
+its current list, and the command fails if that allows more than --services.
 
 --forget-after makes the nodes ephemeral: a node is removed when its host shuts down,
 or has been unreachable for that long. A host that is still running rejoins by itself.`,

@@ -291,9 +291,12 @@ func tokenDeleteCommand(a *cli.App) *cobra.Command {
 		Long: `Revoke an API token immediately, close its watches, and revoke the unused join and
 peering tokens that it created. Its secret cannot be used again.
 
-API tokens that it created stay valid. If the secret has leaked, add --cascade, which
-also works after the token was deleted. Deleting the last token with full permissions
-requires --force, and leaves a server's admin socket as the only administrative access.`,
+If it created API tokens that are still valid, the command fails until you choose
+--cascade or --keep-children. Use --cascade if the secret has leaked. It also works
+after the token was deleted.
+
+Deleting the last token with full permissions requires --force, and leaves a server's
+admin socket as the only administrative access.`,
 		Example: "  meshctl token delete 1f0c6a41d5b92e83\n  meshctl token delete 1f0c6a41d5b92e83 --cascade --dry-run",
 		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
 			gone, err := api.DeleteTokenWith(ctx, args[0], options)
@@ -312,6 +315,8 @@ requires --force, and leaves a server's admin socket as the only administrative 
 	}
 	c.Flags().BoolVar(&options.Force, "force", false, "delete the token even if it is the last one with full permissions")
 	c.Flags().BoolVar(&options.Cascade, "cascade", false, "also delete the tokens that it created, directly or indirectly")
+	c.Flags().BoolVar(&options.KeepChildren, "keep-children", false, "keep the tokens that it created")
+	c.MarkFlagsMutuallyExclusive("cascade", "keep-children")
 	return c
 }
 

@@ -102,8 +102,13 @@ export const RevokeToken = ({ token }: { token: Token }) =>
 
 function Revoke({ token, close }: { token: Token; close: () => void }) {
   const [cascade, setCascade] = useState(false);
+  const [keep, setKeep] = useState(false);
+  const choose = (revokeChildren: boolean, keepChildren: boolean) => {
+    setCascade(revokeChildren);
+    setKeep(keepChildren);
+  };
   const revoke = async () => {
-    const address = withQuery(path("tokens", token.accessor), { cascade });
+    const address = withQuery(path("tokens", token.accessor), { cascade, keep_children: keep });
     notify(`Revoked ${tokenName(token)}.`, await request(address, { method: "DELETE", writes: true }));
     close();
   };
@@ -111,7 +116,7 @@ function Revoke({ token, close }: { token: Token; close: () => void }) {
     <ActionForm
       verb="Revoke token"
       danger
-      equivalent={{ meshctl: meshctl(["token", "delete", token.accessor], { cascade }) }}
+      equivalent={{ meshctl: meshctl(["token", "delete", token.accessor], { cascade, "keep-children": keep }) }}
       submit={revoke}
     >
       <p>The token stops working immediately, along with the unused join and peering tokens that it created. You can't undo this.</p>
@@ -126,8 +131,12 @@ function Revoke({ token, close }: { token: Token; close: () => void }) {
           <strong>You are logged in with this token.</strong> Revoke it and log out.
         </Acknowledge>
       )}
-      <Checkbox value={cascade} set={setCascade}>
+      <p>If it created API tokens that are still valid, choose what happens to them.</p>
+      <Checkbox value={cascade} set={(on) => choose(on, false)}>
         Also revoke the API tokens that it created. Do this if its secret has leaked.
+      </Checkbox>
+      <Checkbox value={keep} set={(on) => choose(false, on)}>
+        Keep the API tokens that it created.
       </Checkbox>
     </ActionForm>
   );
