@@ -104,7 +104,7 @@ func (r *joinToken) Schema(_ context.Context, _ ephemeral.SchemaRequest, resp *e
 			"node": schema.StringAttribute{Optional: true, MarkdownDescription: "The host's node name. Required for a single-use token."},
 			"services": schema.SetAttribute{
 				ElementType: types.StringType, Optional: true,
-				MarkdownDescription: "The services that the host is allowed to run, in the same format as in `mesh_node`. An existing node keeps its current services. " +
+				MarkdownDescription: "The services that the host is allowed to run, in the same format as in `mesh_node`. An existing node keeps its current services, and must not be allowed to run others. " +
 					"Required for a reusable token.",
 			},
 			"ttl": schema.StringAttribute{

@@ -79,7 +79,7 @@ func (h *held) written(ref client.Ref) bool { return h.entries[ref.Path()].writt
 type tokenLedger struct {
 	mu   sync.Mutex
 	made map[string]bool // by accessor
-	// run is a value that lets this run reuse the secret of a token that it deleted, as Terraform does to replace a token or rename its block.
+	// run is a value that lets this run reuse the secret of a token that it deleted, as Terraform does to renew an expired token or rename its block.
 	// It is never stored, so the secret is revoked for any later run.
 	run string
 }

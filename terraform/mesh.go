@@ -113,6 +113,16 @@ func (m *mesh) client(refused *client.Client) (*client.Client, error) {
 	if m.api != nil && token == m.token {
 		return m.api, nil
 	}
+	api, err := s.newClient(token)
+	if err != nil {
+		return nil, err
+	}
+	m.api, m.token = api, token
+	return api, nil
+}
+
+// newClient returns an API client that authenticates with a token.
+func (s settings) newClient(token string) (*client.Client, error) {
 	if s.address == "" {
 		return nil, errors.New("no server address is configured: set address in the provider configuration, or set MESH_ADDR")
 	}
@@ -129,12 +139,24 @@ func (m *mesh) client(refused *client.Client) (*client.Client, error) {
 
 		return nil, errors.New("no CA roots to verify the servers with: set ca_pem or ca_file in the provider configuration, or set MESH_CACERT; to print the roots, run meshctl ca roots")
 	}
-	api, err := client.New(client.Config{Address: s.address, Token: ca.NewSecret([]byte(token)), Roots: roots, UserAgent: "terraform-provider-mesh"})
-	if err != nil {
-		return nil, err
+	return client.New(client.Config{Address: s.address, Token: ca.NewSecret([]byte(token)), Roots: roots, UserAgent: "terraform-provider-mesh"})
+}
+
+// ownerOf returns the accessor of the API token that has a secret, or "" if there is none or the servers can't be asked.
+func (m *mesh) ownerOf(ctx context.Context, secret string) string {
+	who, err := peek(ctx, m, func(*client.Client) (client.Whoami, error) {
+		api, err := m.settings.newClient(secret)
+		if err != nil {
+			return client.Whoami{}, err
+		}
+
+		return api.Whoami(ctx)
+	})
+	if err != nil || who.Token == nil {
+		return ""
 	}
-	m.api, m.token = api, token
-	return api, nil
+
+	return who.Token.Accessor
 }
 
 // answered records whether a server responded, and reports whether to retry. All calls share one deadline, so that a thousand resources don't

@@ -138,7 +138,7 @@ func (r *review) warnOfLoss(ctx context.Context, o object) {
 	switch o.ref.Kind {
 	case client.KindNode:
 		if status, _ := statusOf[client.NodeStatus](ctx, r.mesh, o.ref); status.State == "connected" {
-			r.found.AddWarning("A connected host will be removed from the mesh", fmt.Sprintf("Deleting %s revokes its host's key and deregisters its instances (%d). "+
+			r.found.AddWarning("A connected host will be removed from the mesh", fmt.Sprintf("Deleting %s revokes its host's key and certificates, closes its connections, and deregisters its instances (%d). "+
 				"Creating the node again does not restore the key. If the host should stay, check the node's name.", o, status.Instances))
 		}
 	case client.KindPeer:

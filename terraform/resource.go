@@ -410,16 +410,20 @@ func (r *kindResource) Delete(ctx context.Context, req resource.DeleteRequest, r
 	}
 	inUse, found := req.Private.GetKey(ctx, inUseKey)
 	resp.Diagnostics.Append(found...)
-	resp.Diagnostics.Append(r.remove(ctx, object{ref: ref, full: full}, len(inUse) > 0)...)
+	removed, found := req.Private.GetKey(ctx, removedKey)
+	resp.Diagnostics.Append(found...)
+	o := object{ref: ref, full: full}
+	if len(removed) == 0 && r.holdsCredentials() && r.mesh.ledger.written(ref) && r.mesh.lossOf(ctx, o) != "" {
+		resp.Diagnostics.Append(keptCredentials(o.String(), "To revoke its key, delete it from the mesh, and apply again."))
+		return
+	}
+	resp.Diagnostics.Append(r.remove(ctx, o, len(inUse) > 0)...)
 }
 
 // remove deletes a resource. wasInUse is set if the plan found instances in it, and therefore promised not to fail on its contents.
 func (r *kindResource) remove(ctx context.Context, o object, wasInUse bool) diag.Diagnostics {
 	if isDefaultNamespace(o.ref) {
 		return nil
-	}
-	if r.holdsCredentials() && r.mesh.ledger.written(o.ref) {
-		return diag.Diagnostics{keptCredentials(o.String(), "To revoke its key, delete it from the mesh, and apply again.")}
 	}
 	// Resources that still use it may be deleted in the same run.
 	result, err := retryWrite(ctx, r.mesh, client.CodeConflict, dependencyTimeout, func() (client.Result, error) {

@@ -17,6 +17,10 @@ import (
 // inUseKey marks, in the private state of a planned deletion, a namespace or service that had instances at plan time.
 const inUseKey = "in_use"
 
+// removedKey marks, in the private state of a planned deletion, a node or peer mesh whose block was removed rather than
+// replaced.
+const removedKey = "removed"
+
 // ModifyPlan plans the configured values, but keeps the prior value wherever the two are equivalent. It then reviews the change.
 func (r *kindResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	prior, planned := req.State.Raw, req.Config.Raw
@@ -53,6 +57,9 @@ func (r *kindResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRe
 	resp.Diagnostics.Append(review.found...)
 	if review.inUse && req.Plan.Raw.IsNull() {
 		resp.Diagnostics.Append(resp.Private.SetKey(ctx, inUseKey, []byte("true"))...)
+	}
+	if r.holdsCredentials() && req.Plan.Raw.IsNull() && len(c.before) == 1 && !r.mesh.ledger.written(c.before[0].ref) {
+		resp.Diagnostics.Append(resp.Private.SetKey(ctx, removedKey, []byte("true"))...)
 	}
 }
 

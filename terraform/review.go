@@ -122,9 +122,9 @@ Otherwise, run "terraform state rm OLD_ADDRESS" or add a removed block with dest
 const deposedAdvice = `If a replacement with create_before_destroy was interrupted, "terraform show" lists a deposed object. ` +
 	`Run "terraform state rm ADDRESS" for that block, and apply again. Nothing is deleted from the mesh.`
 
-// keptCredentials is the warning for a replacement that revoked nothing, although that may have been its purpose.
+// keptCredentials is the error for a replacement that revoked nothing, although that may have been its purpose.
 func keptCredentials(what, remedy string) diag.Diagnostic {
-	return diag.NewWarningDiagnostic("The credentials of "+what+" were not revoked",
+	return diag.NewErrorDiagnostic("The credentials of "+what+" were not revoked",
 		"Terraform created its replacement first, as it does with create_before_destroy, and both are the same resource in the mesh. "+remedy)
 }
 

@@ -58,7 +58,7 @@ func (r *tokenResource) Schema(_ context.Context, _ resource.SchemaRequest, resp
 			"expires": schema.StringAttribute{Computed: true, MarkdownDescription: "When the token expires."},
 			"secret_wo": schema.StringAttribute{
 				Required: true, WriteOnly: true, Sensitive: true, MarkdownDescription: "The token's secret: 32 to 256 random printable characters with no spaces. " +
-					"After the token is deleted, destroyed or rotated, later runs cannot reuse the secret.",
+					"After the token is deleted, destroyed or rotated, later runs cannot reuse the secret. `-replace` requires a new one.",
 			},
 			"secret_wo_version": schema.Int64Attribute{
 				Optional: true, MarkdownDescription: "Change this number to rotate the secret to the current value of `secret_wo`. The old secret stops working.",
@@ -111,17 +111,34 @@ func names(ctx context.Context, set types.Set, all *diag.Diagnostics) []string {
 // while the servers remember it.
 const expiredKey = "expired"
 
+// Terraform doesn't tell a provider why it replaces a resource, so a plan passes that on in the private state.
+const (
+	// reusableKey marks a deleted token whose secret the same run may use again. Its block was removed or renamed, or
+	// the provider itself required the replacement.
+	reusableKey = "reusable"
+	// keptKey holds the accessor of a token that the provider planned to keep. If Terraform then plans the block again
+	// without its state, the user has asked for a replacement.
+	keptKey = "kept"
+)
+
 // ModifyPlan reviews the change, and plans a new expiry time when the TTL changes.
 func (r *tokenResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	if r.mesh != nil {
 		resp.Diagnostics.Append(r.review(ctx, req)...)
 	}
-	if req.Plan.Raw.IsNull() || req.State.Raw.IsNull() {
+	if req.State.Raw.IsNull() {
 		return
 	}
 	var plan, state tokenModel
-	resp.Diagnostics.Append(req.Plan.Get(ctx, &plan)...)
 	resp.Diagnostics.Append(req.State.Get(ctx, &state)...)
+	if req.Plan.Raw.IsNull() {
+		// With create_before_destroy, the apply also plans the deletion of a token that it has just replaced.
+		if r.mesh != nil && !r.mesh.tokens.written(state.Accessor.ValueString()) {
+			resp.Diagnostics.Append(resp.Private.SetKey(ctx, reusableKey, []byte("true"))...)
+		}
+		return
+	}
+	resp.Diagnostics.Append(req.Plan.Get(ctx, &plan)...)
 	expired, problems := req.Private.GetKey(ctx, expiredKey)
 	resp.Diagnostics.Append(problems...)
 	// An expiring token can't be changed into one that never expires.
@@ -129,8 +146,11 @@ func (r *tokenResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanR
 		plan.ID, plan.Accessor, plan.Expires = types.StringUnknown(), types.StringUnknown(), types.StringUnknown()
 		resp.Diagnostics.Append(resp.Plan.Set(ctx, &plan)...)
 		resp.RequiresReplace = append(resp.RequiresReplace, path.Root("accessor"))
+		resp.Diagnostics.Append(resp.Private.SetKey(ctx, keptKey, nil)...)
+		resp.Diagnostics.Append(resp.Private.SetKey(ctx, reusableKey, []byte("true"))...)
 		return
 	}
+	resp.Diagnostics.Append(resp.Private.SetKey(ctx, keptKey, []byte(strconv.Quote(state.Accessor.ValueString())))...)
 	plan.ID, plan.Accessor = state.ID, state.Accessor
 	if plan.TTL.Equal(state.TTL) {
 		plan.Expires = state.Expires
@@ -261,10 +281,16 @@ func (r *tokenResource) Delete(ctx context.Context, req resource.DeleteRequest, 
 	if resp.Diagnostics.HasError() {
 		return
 	}
-	if accessor := state.Accessor.ValueString(); r.mesh.tokens.written(accessor) {
-		resp.Diagnostics.Append(keptCredentials("token "+accessor, "It keeps its secret and expiry time. To get a new token, replace it with a different secret_wo."))
+	reusable, problems := req.Private.GetKey(ctx, reusableKey)
+	resp.Diagnostics.Append(problems...)
+	if accessor := state.Accessor.ValueString(); len(reusable) == 0 && r.mesh.tokens.written(accessor) {
+		resp.Diagnostics.Append(keptCredentials("token "+accessor, "It keeps its secret and expiry time. Give the block a new secret_wo, delete the token from the mesh, and apply again."))
+		return
 	}
 	err := r.mesh.tokens.delete(state.Accessor.ValueString(), func(handover string) error {
+		if len(reusable) == 0 {
+			handover = ""
+		}
 		_, err := ask(ctx, r.mesh, func(api *client.Client) (client.DeletedToken, error) {
 			return api.DeleteTokenWith(ctx, state.Accessor.ValueString(), client.DeleteTokenOptions{Handover: handover})
 		})

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strconv"
 	"strings"
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
@@ -78,6 +79,9 @@ func (r *tokenResource) review(ctx context.Context, req resource.ModifyPlanReque
 	if creates || rotates {
 		all.Append(checkSecret(config.Secret)...)
 	}
+	if creates {
+		all.Append(r.reviewReplacement(ctx, req, config.Secret)...)
+	}
 	if !creates && r.mesh.plan.keepToken(state.Accessor.ValueString()) {
 		all.Append(tokenStillManaged(state.Accessor.ValueString()))
 	}
@@ -95,6 +99,24 @@ func (r *tokenResource) review(ctx context.Context, req resource.ModifyPlanReque
 	if !config.Roles.Equal(state.Roles) {
 		all.Append(r.reviewGrants(ctx, client.KindRole, config.Roles)...)
 	}
+	return all
+}
+
+// reviewReplacement rejects a requested replacement that would give the new token the old one's secret. If the plan
+// can't tell, the apply revokes the secret, and then fails to create the token.
+func (r *tokenResource) reviewReplacement(ctx context.Context, req resource.ModifyPlanRequest, secret types.String) diag.Diagnostics {
+	quoted, all := req.Private.GetKey(ctx, keptKey)
+
+	replaced, err := strconv.Unquote(string(quoted))
+	if err != nil || secret.IsUnknown() {
+		return all
+	}
+
+	if r.mesh.ownerOf(ctx, credential.Clean(secret.ValueString())) == replaced {
+		all.AddAttributeError(path.Root("secret_wo"), "The replacement has the same secret as token "+replaced,
+			"Replacing a token revokes its secret, so the new token needs a different one. Change secret_wo, and plan again.")
+	}
+
 	return all
 }
 

@@ -176,7 +176,7 @@ func testCreateBeforeDestroy(t *testing.T, c *cluster.Cluster) {
 
 	const blocks = " mesh_node.x mesh_namespace.x mesh_intentions.x mesh_token.x"
 
-	replace := apply + strings.ReplaceAll(blocks, " ", " -replace=")
+	replace := apply + " -replace=mesh_node.x -replace=mesh_namespace.x -replace=mesh_intentions.x"
 	working := strings.Replace(inheritedLifecycle, "COMMAND", "true", 1)
 
 	w := newWorkspace(t, c)
@@ -185,11 +185,21 @@ func testCreateBeforeDestroy(t *testing.T, c *cluster.Cluster) {
 
 	token := w.ids()["mesh_token.x"]
 
-	w.says(0, replace, "node replaced were not revoked", "token "+token+" were not revoked")
+	w.says(1, apply+" -replace=mesh_token.x", "The replacement has the same secret")
+	w.says(0, replace) // the node has no credentials to revoke
 	w.unchanged("after the replacement")
+
+	// A replacement that would leave a node's credentials valid fails, until the node is deleted from the mesh.
+	api := c.Servers[0].API()
+	check.Must(api.JoinToken(t.Context(), client.JoinTokenRequest{Node: "replaced"}))
+	w.says(1, apply+" -replace=mesh_node.x", "node replaced were not revoked")
+	check.Must(api.Delete(t.Context(), client.Ref{Kind: client.KindNode, Parts: []string{"replaced"}}, client.AnyRevision))
+	w.says(0, apply)
+	w.unchanged("after the node was deleted and created again")
 
 	// The VM fails, so the old objects stay in the state.
 	w.write("main.tf", strings.Replace(inheritedLifecycle, "COMMAND", "false", 1))
+	w.says(0, "taint mesh_token.x")
 	w.says(1, replace+" -replace=terraform_data.vm", "provisioner error")
 
 	w.write("main.tf", working)

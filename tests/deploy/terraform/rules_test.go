@@ -183,19 +183,29 @@ resource "mesh_intentions" "y" {
 			t.Errorf("the secret did not change in place: %s, was %s", w.ids(), id)
 		}
 
-		// Only the run that deletes a token can reuse its secret.
-		if out := w.must("apply", "-auto-approve", "-replace=mesh_token.ci"); !works(second) || !strings.Contains(out, "same secret") {
-			t.Errorf("after a replacement, want the secret to work, and a warning:\n%s", out)
+		// A requested replacement never keeps the secret valid.
+		w.says(1, "plan -replace=mesh_token.ci", "The replacement has the same secret")
+		if !works(second) {
+			t.Error("a failed plan revoked the secret")
+		}
+		w.write("main.tf", token("admin", first+"-replaced", 2))
+		w.must("apply", "-auto-approve", "-replace=mesh_token.ci")
+		if works(second) || !works(first+"-replaced") {
+			t.Error("after a replacement, want only the new secret to work")
 		}
 		refused := func(secret, after string) {
 			if out, code := w.try("apply", "-auto-approve"); code == 0 || works(secret) || !strings.Contains(out, "generate a new secret") {
 				t.Errorf("after %s, apply exits with %d:\n%s", after, code, out)
 			}
 		}
+		w.must("taint", "mesh_token.ci") // the plan can't detect this replacement
+		refused(first+"-replaced", "a taint")
+		w.write("main.tf", token("admin", second+"-deleted", 2))
+		w.must("apply", "-auto-approve")
 		if _, err := api.DeleteToken(t.Context(), w.ids()["mesh_token.ci"], false); err != nil {
 			t.Fatal(err)
 		}
-		refused(second, "a deletion outside Terraform")
+		refused(second+"-deleted", "a deletion outside Terraform")
 		w.write("main.tf", token("admin", second+"-new", 3))
 		w.must("apply", "-auto-approve")
 		w.must("destroy", "-auto-approve")
