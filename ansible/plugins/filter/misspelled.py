@@ -10,7 +10,7 @@ short_description: Find misspelled role variables
 version_added: "1.0.0"
 author: The meshd authors (@meshd)
 description:
-  - Returns a warning for each name that is similar to one of the roles' variables. For internal use by the roles.
+  - Returns a message for each name that is similar to one of the roles' variables. For internal use by the roles.
 options:
   _input:
     description: Variable names.
@@ -20,13 +20,13 @@ options:
 """
 
 EXAMPLES = r"""
-# ["WARNING: the roles ignore mesh_servcies. Did you mean mesh_services?"]
-warnings: "{{ ['mesh_servcies'] | meshd.mesh.misspelled }}"
+# ["The roles have no variable mesh_servcies. Did you mean mesh_services?"]
+problems: "{{ ['mesh_servcies'] | meshd.mesh.misspelled }}"
 """
 
 RETURN = r"""
 _value:
-  description: The warnings.
+  description: The messages.
   type: list
   elements: str
 """
@@ -43,14 +43,14 @@ OTHERS = ["mesh_address", "mesh_state", "mesh_labels", "mesh_agent_version", "me
 
 
 def misspelled(names: list[str]) -> list[str]:
-    """Return a warning for each name that resembles a variable without being one."""
+    """Return a message for each name that resembles a variable without being one."""
     known = list(OTHERS)
     for spec in Path(__file__).parents[2].glob("roles/*/meta/argument_specs.yml"):
         known += re.findall(r"^ +(mesh_\w+):$", spec.read_text(encoding="utf-8"), re.MULTILINE)
     # The shared prefix would make short names look alike.
     stems = [name.removeprefix(PREFIX) for name in known]
     return [
-        f"WARNING: the roles ignore {name}. Did you mean {PREFIX}{near}?"
+        f"The roles have no variable {name}. Did you mean {PREFIX}{near}?"
         for name in sorted(names)
         if name not in known and not name.startswith(PREFIX + "_")
         for near in difflib.get_close_matches(name.partition("_")[2], stems, n=1, cutoff=0.85)

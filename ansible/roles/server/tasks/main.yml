@@ -1,7 +1,7 @@
 ---
-- name: Warn about misspelled variables
-  ansible.builtin.debug:
-    msg: "{{ mesh__misspelled }}"
+- name: Fail if a variable is misspelled
+  ansible.builtin.fail:
+    msg: "{{ mesh__misspelled | join(' ') }} Correct the name, or rename the variable if it is your own."
   vars:
     mesh__misspelled: "{{ query('ansible.builtin.varnames', '^mesh') | meshd.mesh.misspelled }}"
   when: mesh__misspelled | length > 0

@@ -112,6 +112,15 @@ class Modules(unittest.TestCase):
         self.assertTrue(run("token", description="ci", secret=second, policies=["read-onyl"])["failed"])
         self.assertFalse(self.succeeds("token", description="ci", secret=first)["changed"], "the secret was rotated")
 
+    def test_token_with_children(self) -> None:
+        for choice in "keep", "delete":
+            parent = self.succeeds("token", description="parent", policies=["admin"])["secret"]
+            child = f"child to {choice}"
+            self.succeeds("token", description=child, policies=["read-only"], token=parent)
+            self.fails("still valid", "token", description="parent", state="absent")
+            self.succeeds("token", description="parent", state="absent", children=choice)
+            self.assertEqual(self.succeeds("token", description=child, state="absent")["changed"], choice == "keep")
+
     def test_join_token(self) -> None:
         group = {"name_prefix": "web-", "max_uses": 5, "ttl": "30d", "services": ["web", "default/*"]}
         mistakes: list[tuple[str, dict[str, Any]]] = [
@@ -374,7 +383,7 @@ class Plugins(unittest.TestCase):
         found = load("filter.misspelled").misspelled(
             ["mesh_servcies", "mesh_services", "mesh_servers", "mesh__name", "mesh_team"]
         )
-        self.assertEqual(found, ["WARNING: the roles ignore mesh_servcies. Did you mean mesh_services?"])
+        self.assertEqual(found, ["The roles have no variable mesh_servcies. Did you mean mesh_services?"])
         uncovered = load("filter.uncovered").uncovered
         self.assertEqual(uncovered(["web", "api", "a/web", "b/x"], ["default/web", "b/*"]), ["api", "a/web"])
         self.assertEqual(uncovered(["web", "b/x"], ["*"]), [])
