@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/internal/retry"
@@ -76,8 +77,8 @@ func revokeCommand(a *cli.App) *cobra.Command {
 	return cli.Group(&cobra.Command{
 		Use: "revoke", Short: "Revoke certificates and close their connections",
 		Long: `Revoke a node or a single certificate. Every proxy then rejects the certificates and
-closes their connections. Both subcommands exit with code 8 if a connected proxy has
-not confirmed the revocation within 5 seconds.`,
+closes their connections. Both subcommands exit with code 8 if a proxy has not
+confirmed the revocation within 5 seconds, or if its host is disconnected.`,
 	},
 		takes(&req.Node, &cobra.Command{
 			Use: "node NAME", Short: "Revoke a compromised node and all of its certificates", Args: cli.Exactly(1, "the name of a node"),
@@ -114,10 +115,7 @@ func confirm(ctx context.Context, a *cli.App, api *client.Client, at catalog.Pos
 		switch {
 		case len(behind[true]) == 0:
 			a.Note("proxies enforcing the revocation: %d (after %s)", applied, time.Since(began).Round(time.Millisecond))
-			if away := behind[false]; len(away) > 0 {
-				a.Warn([]string{"these nodes will apply the revocation when they reconnect: " + strings.Join(away, ", ")})
-			}
-			return nil
+			return confirmDisconnected(ctx, api, behind[false])
 		case time.Since(began) > confirmTime:
 			return cli.Fail(cli.ExitUnknown, "the revocation is stored, but the proxies on %s have not applied it\n  → meshctl proxy status", strings.Join(behind[true], ", "))
 		}
@@ -125,4 +123,35 @@ func confirm(ctx context.Context, a *cli.App, api *client.Client, at catalog.Pos
 			return ctx.Err()
 		}
 	}
+}
+
+// confirmDisconnected fails if any of the disconnected nodes can still accept calls, because it doesn't know about the
+// revocation.
+func confirmDisconnected(ctx context.Context, api *client.Client, nodes []string) error {
+	if len(nodes) == 0 {
+		return nil
+	}
+
+	all, err := api.Certificates(ctx, "")
+	if err != nil {
+		return cli.Fail(cli.ExitUnknown, "the revocation is stored, but meshctl cannot check which proxies have applied it: %v", err)
+	}
+
+	serving := map[string]bool{}
+
+	for _, certificate := range all.Certificates {
+		id, err := spiffe.Parse(certificate.ID)
+		if err == nil && id.Kind == spiffe.KindService && !certificate.Revoked {
+			serving[certificate.Node] = true
+		}
+	}
+
+	nodes = slices.DeleteFunc(slices.Compact(nodes), func(node string) bool { return !serving[node] })
+	if len(nodes) == 0 {
+		return nil
+	}
+
+	return cli.Fail(cli.ExitUnknown,
+		"the revocation is stored, but these nodes are disconnected, and accept the revoked certificates until they reconnect: %s",
+		strings.Join(nodes, ", "))
 }
