@@ -113,7 +113,7 @@ func rejectionAlert(snapshot *state.Snapshot, host rpc.RejectedHost, now time.Ti
 			shell.Command("meshctl ca revoke node %s", host.Node)
 	}
 
-	alert.Cause += ", so its proxy keeps its old intentions until its certificates expire"
+	alert.Cause += ", so its proxy gets no updates"
 
 	if now.Sub(host.Since) > decommissionTime {
 		alert.Severity = client.FactFail

@@ -125,6 +125,9 @@ func (m *Manager) Establish(ctx context.Context) error {
 
 	identity, err = m.joinWhileExpired(ctx)
 	if err == nil {
+		// Saved certificates may be on record under another node, whose deletion would revoke them.
+		m.leaves.RenewServices()
+
 		return m.adopt(ctx, identity, m.leaves.Replace)
 	}
 	if !m.validAgain() {

@@ -36,6 +36,14 @@ func EnvoyTraffic(s *state.Snapshot, service catalog.Name, r traffic.Route, p tr
 	)
 }
 
+// EnvoyRevocation warns about the effect that any revocation has on the hosts that run Envoy.
+func EnvoyRevocation(s *state.Snapshot) []string {
+	const effect = "revoking certificates makes Envoy close its connections, and until they expire, " +
+		"TCP clients that wait for the server to speak first (MySQL, SMTP) get no response"
+
+	return onEnvoys(s, []string{effect}, nil)
+}
+
 // addEnvoys explains what the destination's Envoy proxies reject even though the intentions allow it. q is as for addAdmission.
 func (e *explanation) addEnvoys(q *Question) {
 	specs := state.Specs(q.State)(q.Destination)

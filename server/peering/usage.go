@@ -40,6 +40,11 @@ func Usage(s *state.Snapshot) []capacity.Usage {
 	return all
 }
 
+// TruncatesRevocations reports whether the mesh has a peer, and more revoked keys than it can send.
+func TruncatesRevocations(s *state.Snapshot) bool {
+	return len(state.PeerDomains(s)) > 0 && len(s.RevokedKeys()) > maxRevoked
+}
+
 func exportUsage(s *state.Snapshot) []capacity.Usage {
 	var all []capacity.Usage
 	for _, service := range s.ExportedServices() {

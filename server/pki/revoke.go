@@ -56,7 +56,7 @@ func (p PKI) Revoke(ctx context.Context, by string, req client.RevokeRequest) (c
 		} else if err == nil {
 			err = revokeHost(tx, req.Node, r)
 		}
-		if before, again := state.Revocations.Get(tx, key); err != nil || again && len(before.Value.Joined) == len(r.Joined) {
+		if before, again := state.Revocations.Get(tx, key); err != nil || again && !before.Value.NodeDeleted && len(before.Value.Joined) == len(r.Joined) {
 			return err
 		}
 		if err := CheckRevocationLimit(s, len(s.RevokedBy(key, r))); err != nil {

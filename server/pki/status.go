@@ -60,7 +60,7 @@ func (p PKI) Status(s *state.Snapshot) (client.CAStatus, error) {
 		out.Notes = append(out.Notes, "the request from meshctl ca csr is pending: complete it with meshctl ca rotate --certificate FILE")
 	}
 	for key, rec := range state.Revocations.All(s) {
-		if leaf, ok := state.Leaves.Get(s, key); ok || key.Key.IsZero() {
+		if leaf, ok := state.Leaves.Get(s, key); ok && !rec.Value.NodeDeleted || key.Key.IsZero() {
 			r := rec.Value
 			out.Revocations = append(out.Revocations, client.Revocation{Node: key.Node, Serial: leaf.Value.Serial, Time: r.Time, By: r.By, Reason: r.Reason})
 		}

@@ -61,7 +61,14 @@ func (s *issuer) issue(ctx context.Context, c caller, req ca.SignRequest) ([][]b
 		ID: req.ID, Serial: chain[0].SerialNumber.Text(16), Signed: time.Now().UTC(), Expires: chain[0].NotAfter, Joined: identity.Value.Since,
 	}}
 	// A read-only store must not stop renewals. It can't accept revocations either.
-	if err = s.recordLeaf(ctx, one); errors.Is(err, store.ErrDiskFull) || errors.Is(err, store.ErrExternal) {
+	_, err = s.state.Update(ctx, func(tx *state.Tx) error {
+		// A deletion revokes only the leaves that were recorded before it.
+		if _, exists := state.Nodes.Get(tx, c.node); !exists {
+			return s.auth.admit(tx, c)
+		}
+		return recordLeaf(tx, one)
+	})
+	if errors.Is(err, store.ErrDiskFull) || errors.Is(err, store.ErrExternal) {
 		select {
 		case s.unrecorded <- one:
 			err = nil
@@ -74,23 +81,20 @@ func (s *issuer) issue(ctx context.Context, c caller, req ca.SignRequest) ([][]b
 	return chain.DER(), nil
 }
 
-func (s *issuer) recordLeaf(ctx context.Context, one *issued) error {
-	_, err := s.state.Update(ctx, func(tx *state.Tx) error {
-		leaf := one.leaf
-		if before, again := state.Leaves.Get(tx, one.key); again { // a second certificate must not undo the key's revocation
-			leaf.Joined = before.Value.Joined
-			if before.Value.Expires.After(leaf.Expires) {
-				leaf.Expires = before.Value.Expires
-			}
+func recordLeaf(tx *state.Tx, one *issued) error {
+	leaf := one.leaf
+	if before, again := state.Leaves.Get(tx, one.key); again { // a second certificate must not undo the key's revocation
+		leaf.Joined = before.Value.Joined
+		if before.Value.Expires.After(leaf.Expires) {
+			leaf.Expires = before.Value.Expires
 		}
-		if leaf.ID.Kind == spiffe.KindNode {
-			if err := recordExpiry(tx, one.key.Node, leaf); err != nil {
-				return err
-			}
+	}
+	if leaf.ID.Kind == spiffe.KindNode {
+		if err := recordExpiry(tx, one.key.Node, leaf); err != nil {
+			return err
 		}
-		return state.Leaves.Put(tx, one.key, leaf)
-	})
-	return err
+	}
+	return state.Leaves.Put(tx, one.key, leaf)
 }
 
 // recordExpiry notes when a host's node certificate expires, so that the servers can report it after the leaf's record is gone.
@@ -110,7 +114,10 @@ func (s *issuer) recordLate(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case one := <-s.unrecorded:
-			for s.recordLeaf(ctx, one) != nil {
+			for {
+				if _, err := s.state.Update(ctx, func(tx *state.Tx) error { return recordLeaf(tx, one) }); err == nil {
+					break
+				}
 				select {
 				case <-ctx.Done():
 					s.log.WarnContext(ctx, "some certificates were signed but not recorded, so they cannot be revoked", slog.Int("count", 1+len(s.unrecorded)))

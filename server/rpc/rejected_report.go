@@ -156,9 +156,7 @@ func awaitsRegistration(snapshot *state.Snapshot, contact rejection, service cat
 
 // usableService returns the service of a recorded certificate, and whether other proxies still accept it.
 func usableService(snapshot *state.Snapshot, key state.LeafKey, leaf state.Leaf) (catalog.Name, bool) {
-	_, revoked := state.Revocations.Get(snapshot, key)
-	revoked = revoked || snapshot.HostRevoked(key.Node, leaf.Joined)
-	usable := leaf.ID.Kind == spiffe.KindService && time.Now().Before(leaf.Expires) && !revoked
+	usable := leaf.ID.Kind == spiffe.KindService && time.Now().Before(leaf.Expires) && !snapshot.LeafRevoked(key, leaf)
 
 	return catalog.Name{Namespace: leaf.ID.Namespace, Name: leaf.ID.Name}, usable
 }

@@ -151,11 +151,11 @@ func countSighted(progress []Propagation, f Fleet, snapshot *state.Snapshot, ser
 
 // canStillServe reports whether an offline instance has a valid certificate, with which it could accept calls without the servers.
 func canStillServe(snapshot *state.Snapshot, key catalog.InstanceKey) bool {
-	for _, record := range snapshot.LeavesOf(key.Node) {
+	for leafKey, record := range snapshot.LeavesOf(key.Node) {
 		leaf := record.Value
 		service := catalog.Name{Namespace: leaf.ID.Namespace, Name: leaf.ID.Name}
 
-		if service == key.Service && time.Now().Before(leaf.Expires) && !snapshot.HostRevoked(key.Node, leaf.Joined) {
+		if service == key.Service && time.Now().Before(leaf.Expires) && !snapshot.LeafRevoked(leafKey, leaf) {
 			return true
 		}
 	}

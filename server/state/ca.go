@@ -41,6 +41,8 @@ type Revocation struct {
 	Reason string      `json:"reason,omitempty"`
 	// Readmitted says that an operator has since admitted another host under the name.
 	Readmitted bool `json:"readmitted,omitempty"`
+	// NodeDeleted says that the leaf was revoked because its node was deleted.
+	NodeDeleted bool `json:"node_deleted,omitzero"`
 }
 
 // Covers reports whether the host that joined at a time is revoked.
@@ -117,14 +119,28 @@ func (s *Snapshot) RevokedBy(key LeafKey, r Revocation) (keys ca.Keys) {
 	return keys
 }
 
-// RevokedKeys returns all keys that verifiers must refuse.
+// LeafRevoked reports whether a recorded leaf is revoked, by itself or with its host.
+func (s *Snapshot) LeafRevoked(key LeafKey, leaf Leaf) bool {
+	return s.Has(Revocations.Path(key)) || s.HostRevoked(key.Node, leaf.Joined)
+}
+
+// RevokedKeys returns all keys that verifiers must refuse. The keys of deleted nodes come last, so that they never
+// displace an operator's revocation from a truncated list.
 func (s *Snapshot) RevokedKeys() ca.Keys {
 	trust, _ := Trusts.Get(s, Singleton{})
 	keys := trust.Value.Withdrawn()
+
+	var deleted ca.Keys
+
 	for key, r := range Revocations.All(s) {
-		keys = append(keys, s.RevokedBy(key, r.Value)...)
+		if r.Value.NodeDeleted {
+			deleted = append(deleted, s.RevokedBy(key, r.Value)...)
+		} else {
+			keys = append(keys, s.RevokedBy(key, r.Value)...)
+		}
 	}
-	return keys
+
+	return append(keys, deleted...)
 }
 
 // NodeRevoked reports whether a node was revoked, and no host has joined under its name since.

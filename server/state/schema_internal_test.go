@@ -26,7 +26,9 @@ var recordRelease = flag.Bool("record-release", false, "rewrite "+schemaFile+"; 
 
 // advisoryFields lists the new fields that need no feature level, each with the reason that a released
 // server can safely ignore or drop it. A field that affects access or routing never belongs here.
-var advisoryFields = map[string]string{}
+var advisoryFields = map[string]string{
+	"revocation.node_deleted": "an older server enforces the revocation without it; it only orders and filters lists",
+}
 
 // undoRecords lists the new tables and fields that, with everything in them, only let an operator readmit a host. They need no feature
 // level, because a server that ignores or drops them keeps the host out.

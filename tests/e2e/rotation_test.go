@@ -229,12 +229,12 @@ func TestRevocation(t *testing.T) {
 	others := sessions(1, check.Size(200, 5000))
 	snapshot := m.server.Path("before.snapshot")
 	m.meshctl(0, "snapshot", "save", snapshot)
-	revoke := func(req client.RevokeRequest, leaf *ca.Leaf, own []net.Conn, hosts ...int) {
+	revoke := func(what string, action func(), leaf *ca.Leaf, own []net.Conn, hosts ...int) {
 		if n := m.accepting(leaf, hosts...); n != len(hosts) {
 			t.Fatalf("before: %d hosts accept the leaf", n)
 		}
 		began := time.Now()
-		caMust(m.api().Revoke(t.Context(), req))
+		action()
 		caWantCut(t, own...)
 		cut := time.Since(began)
 		check.Within(t, check.Timeout, "every host refuses it", func() string { return strings.Repeat("accepted ", m.accepting(leaf, hosts...)) })
@@ -244,20 +244,21 @@ func TestRevocation(t *testing.T) {
 				t.Fatalf("another session: %v", err)
 			}
 		}
-		t.Logf("%s: %d connections cut after %s, refused by %d hosts after %s, %d others untouched", req.Reason, len(own), cut, len(hosts), refused, len(others))
+		t.Logf("%s: %d connections cut after %s, refused by %d hosts after %s, %d others untouched", what, len(own), cut, len(hosts), refused, len(others))
 	}
 	victim := m.hosts[0]
 	leaf := caCopy(victim, "web-0")
 	serial := leaf.Chain()[0].SerialNumber.Text(16)
 	caSays(t, m.meshctl(0, "ca", "leaves", "--node", victim.Name), serial)
-	revoke(client.RevokeRequest{Serial: serial, Reason: "a leaf"}, leaf, sessions(0, 20), 0, 1, 2)
+	revokeLeaf := func() { caMust(m.api().Revoke(t.Context(), client.RevokeRequest{Serial: serial})) }
+	revoke("a leaf", revokeLeaf, leaf, sessions(0, 20), 0, 1, 2)
 	m.carries() // with a new one
 	caSays(t, m.meshctl(0, "ca", "revoke", "leaf", "00"+strings.ToUpper(serial)), "proxies enforcing the revocation: 3")
 	caSays(t, m.meshctl(4, "ca", "revoke", "leaf", "abc"), "no unexpired certificate")
 
 	leaf, both := caCopy(victim, "web-0"), append(sessions(0, 20), sessions(2, 20)...)
-	m.meshctl(0, "delete", "node", victim.Name)
-	revoke(client.RevokeRequest{Node: victim.Name, Reason: "a deleted node"}, leaf, both, 1, 2)
+	revoke("a deleted node", func() { m.meshctl(0, "delete", "node", victim.Name) }, leaf, both, 1, 2)
+	caMust(m.api().Revoke(t.Context(), client.RevokeRequest{Node: victim.Name}))
 	m.meshctl(0, "snapshot", "restore", snapshot, "--yes") // the node is back, and stays revoked
 	m.await("the servers refuse the host", func(client.CAStatus) bool { return strings.Contains(tail(victim.agent.Log, 20), "was revoked") })
 	m.readmit(victim)

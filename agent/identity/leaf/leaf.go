@@ -278,6 +278,20 @@ func (m *Manager) Renew(id spiffe.ID) {
 	}
 }
 
+// RenewServices makes Run replace the leaves of all services now. They stay in use until they are replaced.
+func (m *Manager) RenewServices() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	for id, e := range m.entries {
+		if id.Kind == spiffe.KindService {
+			e.renewAt = time.Now()
+		}
+	}
+
+	m.wake.Announce()
+}
+
 // Leaf returns the valid leaf of an identity, nil if there is none.
 func (m *Manager) Leaf(id spiffe.ID) *ca.Leaf {
 	m.mu.Lock()

@@ -204,6 +204,27 @@ func TestRenewedAtHalfLife(t *testing.T) {
 	})
 }
 
+func TestRenewServicesReplacesSavedLeaves(t *testing.T) {
+	t.Parallel()
+
+	b := newBench(t)
+	b.bubble(func() {
+		m, stop := b.open(true, node, web)
+		defer stop()
+
+		synctest.Wait()
+
+		oldNode, oldWeb := m.Leaf(node), m.Leaf(web)
+
+		m.RenewServices()
+		synctest.Wait()
+
+		if m.Leaf(node) != oldNode || m.Leaf(web).PublicKey().Equal(oldWeb.PublicKey()) {
+			t.Error("want a new key for the service, and the same leaf for the node")
+		}
+	})
+}
+
 func TestRestartWithoutServers(t *testing.T) {
 	t.Parallel()
 	b := newBench(t)

@@ -26,9 +26,10 @@ func NodesCommand(a *cli.App) *cobra.Command {
 func nodeRemoveCommand(a *cli.App) *cobra.Command {
 	return a.Writes(&cobra.Command{
 		Use: "remove NODE...", Short: "Remove nodes from the mesh permanently", Args: cobra.MinimumNArgs(1),
-		Long: `Remove nodes from the mesh, along with their instances and unused join tokens. Use
-this to decommission a host, after draining it. The host has to join again before it
-can run services. This command is equivalent to "meshctl delete node".
+		Long: `Remove nodes from the mesh, along with their instances and unused join tokens, and
+revoke their service certificates. Use this to decommission a host, after draining it.
+Its connections are closed, and it has to join again before it can make or receive
+calls. This command is equivalent to "meshctl delete node".
 
 Other situations call for a different command:
 
@@ -36,9 +37,8 @@ Other situations call for a different command:
   meshctl nodes leave NODE      The host is off and may return. Deregister its
                                 instances, but keep the node.
   meshctl nodes release         Most nodes went down at once and are quarantined.
-  meshctl ca revoke node NODE   The host is compromised. Removing it is not enough:
-                                its service certificates stay valid until they
-                                expire, and a join rule can admit it again.`,
+  meshctl ca revoke node NODE   The host is compromised. Removing it is not enough,
+                                because a join rule or a restore can admit it again.`,
 		Example:           "  meshctl nodes remove vm-017 --dry-run\n  meshctl nodes remove vm-017 vm-018",
 		ValidArgsFunction: cli.Complete(0, a.NamesOf(client.KindNode)),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -264,7 +264,7 @@ func SweepForgotten(ctx context.Context, st *state.State, now time.Time, limit i
 			doomed = append(doomed, t)
 			continue
 		}
-		group := accountOf(rec.Value.Identity)
+		group := rec.Value.Identity.Account()
 		groups[group], kept = append(groups[group], t), kept+1
 	}
 	for _, group := range groups {
@@ -292,16 +292,4 @@ func SweepForgotten(ctx context.Context, st *state.State, now time.Time, limit i
 		}
 	}
 	return nil
-}
-
-// accountOf returns who a host's use of shared limits is charged to: the team that admitted it, or else its join rule or token.
-func accountOf(host state.NodeIdentity) string {
-	switch {
-	case host.Sponsor == nil:
-		return host.Origin.String()
-	case host.Sponsor.Team == "":
-		return host.Sponsor.Name
-	default:
-		return "team:" + host.Sponsor.Team
-	}
 }

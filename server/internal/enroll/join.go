@@ -217,7 +217,7 @@ func claimName(tx *state.Tx, n joinRequest, token acl.JoinToken) (takeover bool,
 	old, _ := state.HostOf(tx, n.node)
 	successor := token.Takeover && old.Origin.Same(originOf(token))
 	status, joined := state.NodeStatuses.Get(tx, n.node)
-	switch extra := notGranted(token.Services, node.Value.Services); {
+	switch extra := acl.NotGranted(token.Services, node.Value.Services); {
 	case token.Replace || n.returning(tx):
 	case exists && joined && successor && state.JoinCreated(tx, n.node):
 		return true, takeOver(tx, n, old)

@@ -1,23 +1,14 @@
 package enroll
 
 import (
-	"slices"
 	"time"
 
 	"google.golang.org/grpc/codes"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/internal/rpcerr"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
-)
-
-// Every host receives the list of revoked keys, so its size is limited. Takeovers may fill only half of it, which leaves room for operators,
-// and one team's takeovers only a part of that. An administrator's group may be the whole fleet, so it only has to leave one team's share free.
-const (
-	maxTakeoverKeys     = 10000
-	maxTeamTakeoverKeys = 2000
 )
 
 // takeOver revokes the certificates of a stale node's host, and clears what that host left behind. The caller has checked that the new
@@ -72,37 +63,15 @@ func groupQuarantined(s *state.Snapshot, group state.Origin) bool {
 func revokePredecessor(tx *state.Tx, n joinRequest, old state.NodeIdentity) (bool, error) {
 	s, key := tx.Snapshot(), state.TakeoverKey(n.node)
 	before, _ := state.Revocations.Get(tx, key)
-	r := state.Revocation{Joined: []time.Time{old.Since}, Time: n.now, By: accountOf(old), Reason: "a recreated host took over the name"}
+	r := state.Revocation{Joined: []time.Time{old.Since}, Time: n.now, By: old.Account(), Reason: "a recreated host took over the name"}
 	added := len(s.RevokedBy(key, r))
 	for _, leaf := range s.LeavesOf(n.node) { // earlier hosts stay listed only while they have certificates
 		if joined := leaf.Value.Joined; before.Value.Covers(joined) && !r.Covers(joined) {
 			r.Joined = append(r.Joined, joined)
 		}
 	}
-	all, own := added, added
-	for k, rec := range state.Revocations.All(s) {
-		keys := len(s.RevokedBy(k, rec.Value))
-		if all += keys; rec.Value.By == r.By {
-			own += keys
-		}
-	}
-	limit := maxTeamTakeoverKeys
-	if old.Sponsor == nil {
-		limit = maxTakeoverKeys - maxTeamTakeoverKeys
-	}
-	if all > maxTakeoverKeys || own > limit {
+	if !s.RevocationBudget().Reserve(old, added) {
 		return false, nil
 	}
 	return true, state.Revocations.Put(tx, key, r)
-}
-
-// notGranted returns the first of the patterns that allows a service that granted doesn't, or "".
-func notGranted(granted, patterns []string) string {
-	for _, p := range patterns {
-		service, _ := catalog.ParseName(p) // a name with a wildcard never satisfies MayRun
-		if !slices.Contains(granted, "*") && !slices.Contains(granted, p) && !(catalog.Node{Services: granted}).MayRun(service) {
-			return p
-		}
-	}
-	return ""
 }

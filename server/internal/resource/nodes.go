@@ -25,7 +25,8 @@ func survivingTokenWarning(s *state.Snapshot, node string) []string {
 	return nil
 }
 
-// revokeWithNode makes deleting a node revoke any credentials that could readmit its host. That also works for a forgotten or pruned node.
+// revokeWithNode makes deleting a node revoke any credentials that could readmit its host. That also works for a forgotten or pruned node,
+// and for a deleted one whose certificates are still valid. Transaction.revokeDeleted revokes those.
 func revokeWithNode(t *table[string, catalog.Node]) {
 	t.beforeRemove = func(tx *state.Tx, name string) error {
 		state.RevokeJoinTokens(tx, tx.Snapshot().PendingJoinTokens(name, time.Now()))
@@ -36,7 +37,7 @@ func revokeWithNode(t *table[string, catalog.Node]) {
 	t.removeHidden = func(tx *state.Tx, name string) (bool, error) {
 		_, forgotten := state.ForgottenNodes.Get(tx, name)
 		_, pruned := state.PrunedNodes.Get(tx, name)
-		if !forgotten && !pruned {
+		if !forgotten && !pruned && len(unrevokedLeaves(tx.Snapshot(), name)) == 0 {
 			return false, nil
 		}
 		return true, t.beforeRemove(tx, name)

@@ -28,6 +28,8 @@ type Transaction struct {
 	// removed holds the scope of each deleted resource, by the index of its change.
 	removed map[int]acl.Request
 	undoing bool
+	// deletion holds the deleted nodes, whose certificates must be revoked.
+	deletion nodeDeletion
 	// refuseConnected forbids pruning a node whose host is connected.
 	refuseConnected bool
 }
@@ -66,6 +68,9 @@ func (r *Registry) Transact(ctx context.Context, c Caller, note string, dry bool
 		if err := t.reviewQuotas(); err != nil {
 			return err
 		}
+		if err := t.revokeDeleted(); err != nil {
+			return err
+		}
 		t.reviewEnvoys()
 		warnOfDifferences(t)
 		if err := t.reviewTraffic(); err != nil || !dry {
@@ -82,6 +87,9 @@ func (r *Registry) Transact(ctx context.Context, c Caller, note string, dry bool
 	t.result.Position = pos
 	t.addRevisions(r.cfg.State.Snapshot())
 	t.recordEvents(author.String())
+	if err := t.finishRevoking(ctx); err != nil {
+		return client.Result{}, err
+	}
 	return t.result, nil
 }
 
@@ -158,6 +166,9 @@ func (t *Transaction) remove(k Collection, ref client.Ref, revision uint64) erro
 		change.ManagedBy = t.managedBy(ref)
 		t.forgetManager(ref)
 		t.add(nil, change, warnings...)
+		if ref.Kind == client.KindNode {
+			t.deletion.add(t.tx.Snapshot(), ref.Parts[0])
+		}
 	}
 	return err
 }

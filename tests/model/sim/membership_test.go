@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/model/sim"
@@ -87,19 +88,34 @@ func (w *world) revokeLeaf(n *node) {
 func (w *world) deleteNode(n *node) {
 	w.Logf("delete node %s", n.name)
 
+	leaves := serviceLeaves(n)
+
 	// An attempt with an unknown outcome may have deleted it already.
 	request := client.DeleteRequest{Resources: []client.Ref{{Kind: client.KindNode, Parts: []string{n.name}}}}
 	send(w, (*client.Client).DeleteAll, request, client.CodeNotFound)
 
+	w.revokedLeaves = append(w.revokedLeaves, leaves...)
 	n.exists = false
 	w.expel(n)
+}
+
+// serviceLeaves returns the certificates that a node's proxy is using.
+func serviceLeaves(n *node) []*ca.Leaf {
+	if n.host == nil {
+		return nil
+	}
+
+	return slices.Clone(n.host.Proxy.Plan().Leaves)
 }
 
 func (w *world) pruneNode(n *node) {
 	w.Logf("add node %s to a set, and prune it", n.name)
 	w.applyNodeSet(n, resource(client.KindNode, n.spec()))
+
+	leaves := serviceLeaves(n)
 	w.applyNodeSet(n)
 
+	w.revokedLeaves = append(w.revokedLeaves, leaves...)
 	n.pruned = n.host
 	n.exists = false
 	w.expel(n)

@@ -49,19 +49,40 @@ func (w *world) requireWait(service string, timeout time.Duration, want bool) {
 	}
 }
 
-// deleteRunningNode deletes the node of a connected host, which must then keep changes to its service from being confirmed.
+// deleteRunningNode deletes the node of a connected host, which must then be reported.
 func (w *world) deleteRunningNode(n *node) {
-	w.converge()
+	rejected := w.servingHost(n)
 
-	rejected := n.host
-	w.require("plans converge", convergenceLimit, func() error {
-		plan := rejected.Proxy.Plan()
+	w.deleteNode(n)
+	w.requireRejectionAlert(rejected.Host, true)
+}
+
+// replaceRunningHost gives a connected host's name to another, which then shuts down. The first host keeps its
+// certificates, so changes to its service can't be confirmed.
+func (w *world) replaceRunningHost(n *node) {
+	rejected := w.servingHost(n)
+
+	successor := w.boot(n, w.joinToken(n, true))
+	w.require("a new host joins", convergenceLimit, func() error {
+		plan := successor.Proxy.Plan()
 		return plan.Verify(plan.Leaf(n.service))
 	})
 
-	w.deleteNode(n)
+	successor.Shutdown()
+	w.expel(n)
 	w.requireWait(n.service, time.Second, false)
 	w.requireRejectionAlert(rejected.Host, true)
+}
+
+// servingHost returns a node's host, once it has a valid certificate for its service.
+func (w *world) servingHost(n *node) *host {
+	w.converge()
+	w.require("plans converge", convergenceLimit, func() error {
+		plan := n.host.Proxy.Plan()
+		return plan.Verify(plan.Leaf(n.service))
+	})
+
+	return n.host
 }
 
 // startClone starts a copy of a node's host, and waits until it has been rejected.
@@ -113,7 +134,7 @@ func TestRejectedHostFailsWait(t *testing.T) {
 			time.Sleep(5 * time.Second)
 		}
 
-		w.deleteRunningNode(apiNode)
+		w.replaceRunningHost(apiNode)
 		w.Network.Partition(api.Net, w.Servers[0].Net)
 		w.Network.Partition(api.Net, w.Servers[1].Net)
 		w.requireWait("api", 12*time.Second, false)
@@ -141,11 +162,11 @@ func TestRejectedHostFailsWait(t *testing.T) {
 		w.requireRejectionAlert(db.Host, true)
 		w.requireWait("db", time.Second, true)
 
-		w.Logf("scaling in fails nothing")
+		w.Logf("so is a deleted one")
 		w.deleteNode(webNode)
 		w.requireRejectionAlert(web.Host, true)
+		w.requireWait("web", time.Second, true)
 		web.PowerOff()
-		w.requireWait("web", rejectionLimit, true)
 		w.requireRejectionAlert(web.Host, false)
 	})
 }

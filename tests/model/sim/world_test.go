@@ -40,7 +40,7 @@ type world struct {
 	outsiders  []*host
 	intentions map[sim.Route]intentions.Action
 	snapshots  []snapshot
-	// revokedLeaves are the certificates that were revoked individually.
+	// revokedLeaves are the certificates that were revoked individually, or by deleting their node.
 	revokedLeaves []*ca.Leaf
 	// generations lists the store's generations so far. Each restore adds one.
 	generations []string
