@@ -208,7 +208,9 @@ func (s tokenSite) checkTokenlessJob(checkedPort string) {
 		s.T.Errorf("a request without a token registered a service: %s", services)
 	}
 
-	const findToken = `grep -rlFf consul.token -D skip nomad-data/alloc/; docker inspect $(docker ps -aq) | grep -oFf consul.token | sed 's/.*/a container/'`
+	// Files and containers can disappear during the search.
+	const findToken = `grep -rslFf consul.token -D skip nomad-data/alloc/
+		docker inspect $(docker ps -aq) 2>/dev/null | grep -oFf consul.token | sed 's/.*/a container/'`
 	if found := s.client.Output(findToken); found != "" {
 		s.T.Errorf("Nomad's token is in:\n%s", found)
 	}
