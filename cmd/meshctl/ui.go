@@ -28,6 +28,9 @@ Exits with code 4 if the server has no web UI.`,
 			if err := hasUI(ctx, api); err != nil {
 				return err
 			}
+			if err := a.ProtectOutput(); err != nil { // the link is a credential
+				return err
+			}
 			gateway, err := ui.Listen(ctx, port, api)
 			if err != nil {
 				return fmt.Errorf("%w\n  → choose another --port", err)

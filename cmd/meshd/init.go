@@ -12,6 +12,8 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshd/setup"
+	"github.com/meshd/meshd/internal/system"
+	"github.com/meshd/meshd/internal/terminal"
 )
 
 func initCommand() *cobra.Command {
@@ -42,6 +44,11 @@ is missing.`,
 		nodes, err := parseHosts(hosts)
 		if err != nil {
 			return usageError{err}
+		}
+		if len(nodes) > 0 && !flags.dryRun { // the output contains their join tokens
+			if err := system.ProtectOutput(terminal.Raw(c.OutOrStdout())); err != nil {
+				return err
+			}
 		}
 		return flags.run(c, func(ctx context.Context, m setup.Machine) (*setup.Plan, error) { return m.Init(ctx, options, nodes) })
 	}

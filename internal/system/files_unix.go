@@ -87,3 +87,13 @@ func Room(dir string) (int64, error) {
 	err := unix.Statfs(dir, &room)
 	return int64(room.Bavail) * int64(room.Bsize), err //nolint:gosec,unconvert // a size, whose type differs between systems
 }
+
+// restrict makes an open regular file private if everyone has access to it. A file that is shared only with a group stays that way,
+// because someone chose that group, often for the program that reads the file.
+func restrict(f *os.File, info fs.FileInfo) error {
+	if info.Mode().Perm()&0o007 == 0 {
+		return nil
+	}
+
+	return f.Chmod(info.Mode() &^ 0o077)
+}

@@ -216,3 +216,30 @@ func Room(dir string) (int64, error) {
 	err = windows.GetDiskFreeSpaceEx(wide, &free, nil, nil)
 	return int64(free), err
 }
+
+// restrict makes an open regular file private if others have access to it. It goes by the file's path, because a shell's handle lacks
+// the right to change the ACL.
+func restrict(f *os.File, info fs.FileInfo) error {
+	buffer := make([]uint16, windows.MAX_LONG_PATH)
+	if _, err := windows.GetFinalPathNameByHandle(windows.Handle(f.Fd()), &buffer[0], windows.MAX_LONG_PATH, 0); err != nil {
+		return err
+	}
+
+	path := windows.UTF16ToString(buffer)
+	if Perm(path, info)&0o077 == 0 {
+		return nil
+	}
+
+	attributes, err := private("")
+	if err != nil {
+		return err
+	}
+
+	list, _, err := attributes.SecurityDescriptor.DACL()
+	if err != nil {
+		return err
+	}
+
+	return windows.SetNamedSecurityInfo(path, windows.SE_FILE_OBJECT,
+		windows.DACL_SECURITY_INFORMATION|windows.PROTECTED_DACL_SECURITY_INFORMATION, nil, nil, list, nil)
+}

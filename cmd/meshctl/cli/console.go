@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/term"
 
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/internal/terminal"
 )
 
@@ -48,6 +49,16 @@ func (a *App) attach(stdout, stderr io.Writer, width func(io.Writer) int) {
 	if width(stderr) > 0 && !dumb {
 		c.progress = progress{out: stderr, width: func() int { return width(stderr) }}
 	}
+}
+
+// ProtectOutput makes standard output private if it is a regular file. A command that prints a secret calls it before it creates one.
+func (a *App) ProtectOutput() error {
+	w, ok := a.Out.(*consoleWriter)
+	if !ok || a.DryRun {
+		return nil
+	}
+
+	return system.ProtectOutput(w.out)
 }
 
 func (c *console) mark(color Color) string { return "<" + c.secret + string(color) + ">" }

@@ -37,6 +37,9 @@ Run this command in the mesh whose servers are reachable from the other mesh, th
 run "meshctl peers join" in the other mesh.`,
 		Example: `  meshctl peers token site-b --advertise mesh.a.example.com:7400 > site-b.token`,
 		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
+			if err := a.ProtectOutput(); err != nil {
+				return err
+			}
 			token, err := api.PeerToken(ctx, args[0], req)
 			if cli.Unchecked(err) {
 				return legacyPeerToken(ctx, a, api, args[0], req)

@@ -45,6 +45,9 @@ Store the key separately from your snapshots.`,
 			}
 			defer a.Progress("Saving the snapshot")()
 			if args[0] == "-" {
+				if err := a.ProtectOutput(); err != nil {
+					return err
+				}
 				_, err := api.SaveSnapshot(cmd.Context(), terminal.Raw(a.Out))
 				return err
 			}
@@ -190,6 +193,10 @@ domain.`,
 }
 
 func restoreSnapshot(ctx context.Context, a *cli.App, path string, yes bool, options client.RestoreOptions) error {
+	api, err := a.Client()
+	if err != nil {
+		return err
+	}
 	file, err := os.Open(path) //nolint:gosec // the user supplies the path
 	if err != nil {
 		return cli.Usage("%v", err)
@@ -200,10 +207,6 @@ func restoreSnapshot(ctx context.Context, a *cli.App, path string, yes bool, opt
 		return fmt.Errorf("%s: %w; nothing was changed", path, err)
 	}
 	if _, err := file.Seek(0, io.SeekStart); err != nil {
-		return err
-	}
-	api, err := a.Client()
-	if err != nil {
 		return err
 	}
 	if a.DryRun {

@@ -47,6 +47,9 @@ or has been unreachable for that long. A host that is still running rejoins by i
 			if err != nil {
 				return err
 			}
+			if err := a.ProtectOutput(); err != nil {
+				return err
+			}
 			token, err := api.JoinToken(cmd.Context(), req)
 			if cli.Unchecked(err) {
 				return legacyJoinToken(cmd.Context(), a, api, req)

@@ -45,6 +45,10 @@ func logInPipeline(ctx context.Context, a *cli.App, rule string) error {
 			"GitHub Actions requires the permission id-token: write, and GitLab requires id_tokens")
 	}
 
+	if err := a.ProtectOutput(); err != nil {
+		return err
+	}
+
 	made, err := client.LogInWorkload(ctx, config, client.WorkloadLogin{Rule: rule, JWT: jwt})
 	if a.DryRun {
 		return a.FinishDryRun(err, cli.Change{

@@ -199,6 +199,12 @@ func newToken(
 	if *secret, err = ownSecret(a, secretFile); err != nil {
 		return err
 	}
+	printsSecret := secretFile == "" || !a.Human() // otherwise, the user already has it
+	if printsSecret {
+		if err := a.ProtectOutput(); err != nil {
+			return err
+		}
+	}
 	made, err := call(api)
 	if cli.Unchecked(err) {
 		if err := acl.CheckSecret(*secret); err != nil && *secret != "" {
@@ -213,8 +219,8 @@ func newToken(
 		return err
 	}
 	a.Note("%s", tokenText(made.Token))
-	if secretFile != "" && a.Human() {
-		return nil // the user already has the secret
+	if !printsSecret {
+		return nil
 	}
 	return showSecret(a, made.Secret, made)
 }
