@@ -106,8 +106,6 @@ func (i *consulImport) run(ctx context.Context) error {
 		return cli.Usage("add --out DIR to convert Consul's configuration, or omit Consul's flags to check only the jobs")
 	case !onlyJobs && (i.out == "") == (i.verify == ""):
 		return cli.Usage("specify either --out DIR to convert, or --verify DIR to compare; to check Nomad jobs, use --jobs PATH or --nomad")
-	case slices.Contains(i.files, ""):
-		return cli.Usage("one of the --files values is empty")
 	case i.defaultPolicy != "" && i.defaultPolicy != consulimport.Allow && i.defaultPolicy != consulimport.Deny:
 		return cli.Usage("invalid --default-policy %q: must be allow or deny", i.defaultPolicy)
 	}

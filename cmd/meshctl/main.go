@@ -37,8 +37,9 @@ func run(ctx context.Context, args []string) int {
 	root := rootCommand(a) //nolint:contextcheck // each command gets ctx from ExecuteContext below
 	acceptQualifiedNames(root, "")
 	root.SetArgs(args)
-	for _, warning := range cobraflag.RepeatWarnings(root, args) {
-		a.Note("%s", warning)
+	if err := cobraflag.RejectRepeats(root, args); err != nil {
+		a.Note("meshctl: %v", err)
+		return cli.ExitUsage
 	}
 	abandoned, err := a.Interrupts.Run(ctx, func() error { return root.ExecuteContext(a.Intercept(ctx)) })
 	a.StopProgress()

@@ -13,7 +13,7 @@ func TestRepeatedFlagsAreKeptOrReported(t *testing.T) {
 	flagtest.CheckRepeats(t, newTree())
 }
 
-func TestHarmlessRepeatsCauseNoWarning(t *testing.T) {
+func TestHarmlessRepeatsAreAccepted(t *testing.T) {
 	t.Parallel()
 
 	for _, line := range []string{
@@ -23,8 +23,8 @@ func TestHarmlessRepeatsCauseNoWarning(t *testing.T) {
 		"token join --node a -- --node b",
 		"token join --node a --node b --unknown",
 	} {
-		if warnings := cobraflag.RepeatWarnings(newTree(), strings.Fields(line)); warnings != nil {
-			t.Errorf("%s: %q", line, warnings)
+		if err := cobraflag.RejectRepeats(newTree(), strings.Fields(line)); err != nil {
+			t.Errorf("%s: %v", line, err)
 		}
 	}
 }

@@ -30,8 +30,8 @@ func rootCommand(a *cli.App) *cobra.Command {
 
 On a server, it uses the local admin socket. On any other machine, run
 "meshctl login" first, or set MESH_ADDR, MESH_CACERT and MESH_TOKEN. Every command
-that changes something accepts --dry-run. If you repeat a flag that takes one
-value, the last value wins, with a warning unless the flag is global.
+that changes something accepts --dry-run. An empty flag, a repeated flag that
+takes one value, and a global flag that the command can't use are errors.
 
 Exit codes: 0 success or allowed, 1 error, 2 invalid usage or file, 3 denied or
 check failed, 4 not found, 5 permission denied, 6 unreachable or no leader,
@@ -59,6 +59,7 @@ check failed, 4 not found, 5 permission denied, 6 unreachable or no leader,
 	root.SetOut(a.Out)
 	root.SetErr(a.Err)
 	a.Flags(root)
+	root.PersistentPreRunE = func(c *cobra.Command, args []string) error { return checkFlags(a, c, args) }
 	completions(a, root)
 	addCompletionCommand(root)
 	return root
@@ -158,8 +159,9 @@ func versionCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "version", Short: "Print the version of meshctl", Args: cli.NoArgs, Example: "  meshctl version",
 		RunE: func(*cobra.Command, []string) error {
-			_, err := fmt.Fprintln(a.Out, "meshctl", a.Version)
-			return err
+			t := cli.Table{Columns: []string{"VERSION"}}
+			t.Add(a.Version, a.Version)
+			return a.ShowText("meshctl "+a.Version+"\n", t, map[string]string{"version": a.Version})
 		},
 	}
 }

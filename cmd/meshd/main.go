@@ -10,6 +10,7 @@ import (
 	"io/fs"
 	"os"
 	"os/signal"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -58,10 +59,10 @@ func run(ctx context.Context, args []string) int {
 
 	root := rootCommand(output) //nolint:contextcheck // each command gets ctx from ExecuteContext below
 	root.SetArgs(args)
-	for _, warning := range cobraflag.RepeatWarnings(root, args) {
-		fmt.Fprintln(os.Stderr, warning)
+	err := checkRepeats(root, args)
+	if err == nil {
+		err = root.ExecuteContext(ctx)
 	}
-	err := root.ExecuteContext(ctx)
 	if err == nil {
 		return 0
 	}
@@ -76,6 +77,21 @@ func run(ctx context.Context, args []string) int {
 		return notify.BadConfig(os.Getenv, exitError)
 	}
 	return exitError
+}
+
+// checkRepeats rejects a repeated flag of a setup command. A daemon only warns, because it must keep starting from its existing unit.
+func checkRepeats(root *cobra.Command, args []string) error {
+	if len(args) > 0 && slices.Contains([]string{"init", "join", "service"}, args[0]) {
+		if err := cobraflag.RejectRepeats(root, args); err != nil {
+			return usageError{err}
+		}
+	}
+
+	for _, warning := range cobraflag.RepeatWarnings(root, args) {
+		fmt.Fprintln(os.Stderr, warning)
+	}
+
+	return nil
 }
 
 func rootCommand(output *logs.Output) *cobra.Command {

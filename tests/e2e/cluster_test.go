@@ -5,6 +5,7 @@ package e2e_test
 import (
 	"fmt"
 	"os"
+	"path/filepath"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -96,7 +97,7 @@ func (c *cluster) admin() string { return c.daemon.AdminAddress() }
 // meshctl runs a command on the server and demands an exit code.
 func (c *cluster) meshctl(code int, args ...string) result {
 	c.t.Helper()
-	r := c.server.Run("meshctl", append([]string{"--addr", c.admin()}, args...)...)
+	r := c.server.Run("env", append([]string{"MESH_ADDR=" + c.admin(), filepath.Join(bin, "meshctl")}, args...)...)
 	if r.Code != code {
 		c.t.Fatalf("meshctl %s: exit %d, want %d\n%s%s", strings.Join(args, " "), r.Code, code, r.Stdout, r.Stderr)
 	}

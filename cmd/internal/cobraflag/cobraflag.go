@@ -17,12 +17,19 @@ type List interface {
 	GetSlice() []string
 }
 
-// RepeatWarnings returns a line for each flag that loses a value in args, and doesn't set any flags. Global flags are
-// exempt, because shell aliases preset them. It returns nil if args can't be parsed.
-func RepeatWarnings(root *cobra.Command, args []string) []string {
+// RejectRepeats returns an error if a flag loses a value in args.
+func RejectRepeats(root *cobra.Command, args []string) error { return track(root, args).Err() }
+
+// RepeatWarnings returns a line for each flag that loses a value in args. It is for daemons, whose units and containers override a flag
+// by appending it.
+func RepeatWarnings(root *cobra.Command, args []string) []string { return track(root, args).Warnings() }
+
+// track records the single-value flags in args without setting them. Global flags are exempt, because shell aliases preset them. It
+// records nothing if args can't be parsed.
+func track(root *cobra.Command, args []string) *repeatflag.Tracker {
 	command, rest, err := root.Find(args)
 	if err != nil || command.DisableFlagParsing {
-		return nil
+		return new(repeatflag.Tracker)
 	}
 
 	command.InheritedFlags() // adds the parents' flags to command.Flags
@@ -44,8 +51,8 @@ func RepeatWarnings(root *cobra.Command, args []string) []string {
 		return nil
 	})
 	if err != nil {
-		return nil
+		return new(repeatflag.Tracker)
 	}
 
-	return tracker.Warnings()
+	return &tracker
 }

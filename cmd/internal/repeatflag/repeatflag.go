@@ -3,6 +3,7 @@ package repeatflag
 
 import (
 	"flag"
+	"fmt"
 	"io"
 	"slices"
 )
@@ -25,6 +26,15 @@ func (t *Tracker) Record(name, value string) {
 	}
 
 	t.values[name] = value
+}
+
+// Err returns an error about the first flag that lost a value, or nil. It never quotes a value, which could be a secret.
+func (t *Tracker) Err() error {
+	if len(t.overridden) == 0 {
+		return nil
+	}
+
+	return fmt.Errorf("--%s was given more than once, but takes one value: remove all but one", t.overridden[0])
 }
 
 // Warnings returns a line for each flag that lost a value. It never quotes a value, which could be a secret.

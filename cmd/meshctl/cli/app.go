@@ -12,7 +12,6 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
@@ -55,19 +54,18 @@ func (a *App) Flags(root *cobra.Command) {
 	f.StringVarP(&a.Namespace, "namespace", "n", "", "namespace for unqualified names (MESH_NAMESPACE)")
 	f.StringVarP(&a.Format, "output", "o", "table", "output format: table, wide, json, yaml, csv or name")
 	decimalFlags(root)
-	root.PersistentPreRun = func(c *cobra.Command, _ []string) { c.Flags().Visit(a.warnIfEmpty) }
 	root.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
 		return Usage("%v%s; see %s --help", err, nearFlag(c, err.Error()), c.CommandPath())
 	})
 }
 
-// warnIfEmpty warns about a flag with an empty value, as from an unset shell variable. Such a flag can make the command target
-// the wrong mesh or allow more than intended.
-func (a *App) warnIfEmpty(f *pflag.Flag) {
-	harmless := slices.Contains([]string{"reason", "description", "grace", "hold", "timeout", "confirm"}, f.Name)
-	if value := f.Value.String(); !harmless && (value == "" || value == "[]") { // a zero duration is also formatted as ""
-		a.Note("warning: --%s is empty or 0; check for an unset shell variable", f.Name)
+// RejectNamespace returns an error if -n was given. reason says why the command can't use it.
+func (a *App) RejectNamespace(reason string) error {
+	if a.Namespace == "" {
+		return nil
 	}
+
+	return Usage("--namespace does not apply, because %s: remove the flag", reason)
 }
 
 // Query returns a RunE function that checks -o, creates a client and calls body.
@@ -181,17 +179,6 @@ func Exclusive(c *cobra.Command, flags ...string) {
 		}
 		return nil
 	}
-}
-
-// NotEmpty rejects flags that are set to "" or 0, as by an unset shell variable. They would select the default, which is often
-// "all" or "forever".
-func NotEmpty(c *cobra.Command, flags ...string) error {
-	for _, name := range flags {
-		if given := c.Flags().Lookup(name); given.Changed && slices.Contains([]string{"", "0", "[]"}, given.Value.String()) {
-			return Usage("--%s is empty or 0: specify a value, or omit the flag to use the default", name)
-		}
-	}
-	return nil
 }
 
 // CommandName returns a command's path without the binary name, which already prefixes every message.

@@ -22,10 +22,27 @@ func (a *App) address() (string, error) {
 	return a.first(a.Address, "MESH_ADDR", one.Address), err
 }
 
+// HasConnectionFlags reports whether any flag says how to connect to the servers.
+func (a *App) HasConnectionFlags() bool { return a.Address+a.CACert+a.TokenFile+a.ContextName != "" }
+
+// rejectCredentials returns an error if the flags specify a token or roots, which the admin socket would ignore.
+func (a *App) rejectCredentials() error {
+	if a.TokenFile == "" && a.CACert == "" {
+		return nil
+	}
+
+	flag := "--token-file"
+	if a.TokenFile == "" {
+		flag = "--ca-cert"
+	}
+
+	return Usage("%s does not apply to a server's admin socket, which grants full access: add --addr HOST, or remove the flag", flag)
+}
+
 // HasAddress reports whether the flags, environment or context specify a server.
 func (a *App) HasAddress() (bool, error) {
 	address, err := a.address()
-	return address != "", err
+	return address != "" || a.HasConnectionFlags(), err
 }
 
 // Client returns a client for the servers specified by the flags, environment or context, or else for the local server.
@@ -36,8 +53,10 @@ func (a *App) Client() (*client.Client, error) {
 	}
 	cfg := client.Config{Address: address}
 	local := strings.HasPrefix(address, "unix://")
-	if a.TokenFile != "" && (address == "" || local) {
-		a.Note("warning: --token-file is ignored without --addr HOST: a server's admin socket grants full access")
+	if address == "" || local {
+		if err := a.rejectCredentials(); err != nil {
+			return nil, err
+		}
 	}
 	if address == "" {
 		return a.localClient()
@@ -63,6 +82,11 @@ func (a *App) AnonymousConfig() (client.Config, error) {
 	}
 	if address == "" {
 		return client.Config{}, Usage("no server was specified: set --addr or MESH_ADDR")
+	}
+	if strings.HasPrefix(address, "unix://") {
+		if err := a.rejectCredentials(); err != nil {
+			return client.Config{}, err
+		}
 	}
 	text, err := a.rootsPEM()
 	if err != nil {

@@ -224,6 +224,14 @@ func logIn(a *App, cmd *cobra.Command, address, name, fingerprint string, sso oi
 	if sso.wanted() && strings.HasPrefix(address, "unix://") {
 		return Usage("the admin socket does not require a login: use --oidc with a server's network address")
 	}
+	if strings.HasPrefix(address, "unix://") {
+		if err := a.rejectCredentials(); err != nil {
+			return err
+		}
+	}
+	if sso.wanted() && a.TokenFile != "" {
+		return Usage("--token-file does not apply to an OIDC login, which obtains its own token: remove the flag")
+	}
 	all, err := a.readContexts()
 	if err != nil {
 		return err

@@ -58,10 +58,6 @@ hosts' processes, and exits with code 8. Running it again is safe.`,
   meshctl proxy close-old --node vm-017 --dry-run
   sudo meshctl proxy close-old --local`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if err := cli.NotEmpty(cmd, "node"); err != nil {
-				return err
-			}
-
 			return run.execute(cmd.Context())
 		},
 	}

@@ -61,6 +61,9 @@ func debug(ctx context.Context, a *cli.App, out string, host cli.Agent) error {
 
 	_, noAgent := os.Stat(host.Socket)
 	api, noServer := a.Client()
+	if cli.ExitCode(noServer) == cli.ExitUsage && a.HasConnectionFlags() {
+		return noServer
+	}
 	if noAgent != nil && noServer != nil {
 		return cli.Fail(cli.ExitUnreachable, "cannot collect a support bundle: no agent found at %s, and %v", host.Socket, noServer)
 	}
@@ -92,6 +95,9 @@ func debug(ctx context.Context, a *cli.App, out string, host cli.Agent) error {
 		return a.ShowDryRun(cli.Change{Kind: "file", Name: out, Change: "written", Detail: detail})
 	}
 	if out == "-" {
+		if err := a.ProtectOutput(); err != nil {
+			return err
+		}
 		_, err := terminal.Raw(a.Out).Write(buffer.Bytes())
 		return err
 	}
@@ -99,8 +105,9 @@ func debug(ctx context.Context, a *cli.App, out string, host cli.Agent) error {
 		return err
 	}
 	a.Note("collected %d files (%d KiB) and skipped %d; see skipped.txt in the bundle", b.count, (buffer.Len()+1023)>>10, len(b.skipped))
-	_, err := fmt.Fprintln(a.Out, out)
-	return err
+	t := cli.Table{Columns: []string{"FILE"}}
+	t.Add(out, out)
+	return a.ShowText(out+"\n", t, map[string]string{"file": out})
 }
 
 // A bundle is a support bundle under construction.

@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/server/client"
 )
@@ -178,8 +179,10 @@ mesh-proxy" has the same effect.`,
 			if err := host.Call(cmd.Context(), http.MethodPost, "/v1/agent/proxies/"+url.PathEscape(id)+"/restart", &done); err != nil {
 				return err
 			}
-			_, err := fmt.Fprintf(a.Out, "proxy %s was restarted and process %d is serving; to watch the old process drain, run meshctl proxy status --local\n", done.Proxy, done.PID)
-			return err
+			t := cli.Table{Columns: []string{"PROXY", "PID"}}
+			t.Add(done.Proxy, done.Proxy, fmt.Sprint(done.PID))
+			text := terminal.Sprintf("proxy %s was restarted and process %d is serving; to watch the old process drain, run meshctl proxy status --local\n", done.Proxy, done.PID)
+			return a.ShowText(text, t, done)
 		},
 		ValidArgsFunction: cli.Complete(1, func(ctx context.Context) ([]string, error) { return proxyIDs(ctx, host) }),
 	}

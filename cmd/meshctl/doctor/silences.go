@@ -31,9 +31,6 @@ You need write permission on the alert's service or node.`,
 	}
 
 	c.RunE = a.Query(func(ctx context.Context, api *client.Client, args []string) error {
-		if err := cli.NotEmpty(c, "for"); err != nil {
-			return err
-		}
 		if err := req.Validate(); err != nil {
 			return cli.Usage("invalid acknowledgment: %v", err)
 		}

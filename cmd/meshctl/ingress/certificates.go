@@ -116,6 +116,9 @@ func show(ctx context.Context, a *cli.App, api *client.Client, gateway catalog.N
 			return err
 		}
 		all := slices.DeleteFunc(answer.Certificates, func(c client.GatewayCertificate) bool {
+			if namespace := a.CurrentNamespace(); gateway.IsZero() && namespace != "" {
+				return !strings.HasPrefix(c.Gateway, namespace+"/")
+			}
 			return !gateway.IsZero() && c.Gateway != gateway.String() || name != "" && c.Name != name
 		})
 		if len(all) == 0 && !gateway.IsZero() {

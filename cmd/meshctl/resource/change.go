@@ -71,8 +71,9 @@ func (w *waiter) change(ctx context.Context, a *cli.App, api *client.Client, ser
 // after a timeout. Writing the stored spec again changes nothing, and returns the position to wait for.
 func (w *waiter) unchanged(ctx context.Context, a *cli.App, api *client.Client, services []catalog.Name, item client.Item) error {
 	if !w.on && !a.DryRun {
-		_, err := fmt.Fprintf(a.Out, "%s %s: unchanged\n", item.Kind, item.Name)
-		return err
+		return showResult(a, client.Result{Changes: []client.Change{{
+			Kind: item.Kind, Name: item.Name, Change: client.ChangeUnchanged, Revision: item.Revision, Before: item.Spec, After: item.Spec,
+		}}})
 	}
 	return w.change(ctx, a, api, services, func() (client.Result, error) { return put(ctx, a, api, item.Ref, item.Spec, item.Revision) })
 }

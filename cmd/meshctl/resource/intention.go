@@ -86,9 +86,6 @@ To renew an expired intention, repeat the command that created it. Without --for
 it no longer expires.`,
 		Example: fmt.Sprintf("  meshctl intention %s web api\n  meshctl intention %s web api --http \"GET,HEAD /v1/*\" --for 2h --reason OPS-77", action, action),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := cli.NotEmpty(cmd, "port", "for"); err != nil {
-				return err
-			}
 			if action == intentions.Deny && !f.observe && !f.wait.on {
 				f.skipWait = cmd.Flags().Changed("wait")
 				if !cmd.Flags().Changed("timeout") {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -15,6 +16,7 @@ import (
 	"github.com/meshd/meshd/cmd/internal/departure"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -233,9 +235,10 @@ func leaveLocally(ctx context.Context, a *cli.App, host cli.Agent) error {
 		return err
 	}
 
-	_, err = fmt.Fprintf(a.Out, "node %s has left and its agent is stopping; instances deregistered: %d\n", left.Node, left.Instances)
+	t := cli.Table{Columns: []string{"NODE", "INSTANCES"}}
+	t.Add("node/"+left.Node, left.Node, strconv.Itoa(left.Instances))
 
-	return err
+	return a.ShowText(terminal.Sprintf("node %s has left and its agent is stopping; instances deregistered: %d\n", left.Node, left.Instances), t, left)
 }
 
 func releaseCommand(a *cli.App) *cobra.Command {
@@ -263,12 +266,15 @@ are down, run this command to mark them as unreachable.`,
 			if err != nil {
 				return err
 			}
-			if len(released.Nodes) == 0 {
+			if len(released.Nodes) == 0 && a.Human() {
 				a.Note("no nodes are quarantined")
 				return nil
 			}
-			_, err = fmt.Fprintf(a.Out, "released: %s\n", strings.Join(released.Nodes, ", "))
-			return err
+			t := cli.Table{Columns: []string{"NODE"}}
+			for _, node := range released.Nodes {
+				t.Add("node/"+node, node)
+			}
+			return a.ShowText(terminal.Sprintf("released: %s\n", strings.Join(released.Nodes, ", ")), t, released)
 		},
 	})
 }

@@ -108,8 +108,8 @@ if the rollout completes, 3 if it rolls back, 7 if another rollout replaces it, 
   meshctl rollout rollback api`,
 	}
 	c.RunE = onService(a, func(ctx context.Context, api *client.Client, service catalog.Name) error {
-		if err := cli.NotEmpty(c, "steps", "every", "guard", "min-requests", "ready-within", "from"); err != nil {
-			return err
+		if c.Flags().Changed("min-requests") && f.MinRequests == 0 {
+			return cli.Usage("--min-requests is 0: specify a value, or omit the flag to use the default")
 		}
 		if err := f.read(ctx, api, service); err != nil {
 			return err

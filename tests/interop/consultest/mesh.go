@@ -54,7 +54,9 @@ func (m *Mesh) StartServer() {
 
 // Ctl runs meshctl in the test's directory and environment, and returns all that it printed.
 func (m *Mesh) Ctl(args ...string) (string, error) {
-	out, err := exec.Command(m.meshctl, append([]string{"--addr", m.Server.AdminAddress()}, args...)...).CombinedOutput()
+	cmd := exec.Command(m.meshctl, args...)
+	cmd.Env = append(cmd.Environ(), "MESH_ADDR="+m.Server.AdminAddress())
+	out, err := cmd.CombinedOutput()
 	if err != nil {
 		err = fmt.Errorf("meshctl %v: %w\n%s", args, err, out)
 	}

@@ -57,5 +57,5 @@ func (h *Host) Meshctl(args ...string) string {
 // Meshctl runs the checkout's meshctl as an admin on this server. The command may fail.
 func (s *Server) Meshctl(args ...string) machines.Result {
 	s.Machine.T.Helper()
-	return s.Machine.Run(s.mesh.meshctl(), append([]string{"--addr", s.AdminAddress()}, args...)...)
+	return s.Machine.Run("env", append([]string{"MESH_ADDR=" + s.AdminAddress(), s.mesh.meshctl()}, args...)...)
 }

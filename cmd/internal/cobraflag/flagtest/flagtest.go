@@ -12,7 +12,7 @@ import (
 	"github.com/meshd/meshd/cmd/internal/cobraflag"
 )
 
-// CheckRepeats repeats every flag of every command. Each must keep both values, cause a warning, or be global.
+// CheckRepeats repeats every flag of every command. Each must keep both values, be reported, or be global.
 func CheckRepeats(t *testing.T, root *cobra.Command) {
 	t.Helper()
 

@@ -98,9 +98,6 @@ func Command(app *cli.App) *cobra.Command {
 }
 
 func (o *options) parse(app *cli.App, command *cobra.Command, args []string) error {
-	if err := cli.NotEmpty(command, "to", "keep-open"); err != nil {
-		return err
-	}
 	if err := o.checkFloating(args); err != nil {
 		return err
 	}

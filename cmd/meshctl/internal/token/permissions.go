@@ -23,10 +23,12 @@ output names the rule that allows it, or the rule that is missing. Without NAME,
 the check covers all resources of the kind. Exits with code 0 for yes and 3 for no.`,
 		Example: "  meshctl can-i write intention default/api\n  meshctl can-i read nodes\n  meshctl can-i write service shop/cart --token-accessor 1f0c6a41d5b92e83",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := a.CheckFormat(); err != nil {
-				return err
-			}
 			req := client.CanRequest{Verb: args[0], Kind: policyKind(args[1]), Accessor: accessor}
+			if namespaced, _ := catalog.ScopeOfKind(req.Kind); !namespaced {
+				if err := a.RejectNamespace(args[1] + " has no namespace"); err != nil {
+					return err
+				}
+			}
 			if len(args) == 3 {
 				req.Namespace, req.Name = object(a, req.Kind, args[2])
 			} else if namespaced, _ := catalog.ScopeOfKind(req.Kind); namespaced {
