@@ -347,8 +347,7 @@ func (c Config) claims() []catalog.Claim {
 
 // ValidateJSON rejects a null list of services. An empty list means none, whereas null would mean all.
 func (Config) ValidateJSON(raw []byte) error {
-	_, err := manifest.Limits{Refused: []string{"engines.services", "import.services"}}.Check(raw)
-	return err
+	return manifest.Limits{Refused: []string{"engines.services", "import.services"}, EmptyListIsNone: true}.Check(raw)
 }
 
 func (c Config) validateReady(p *catalog.Problems) {

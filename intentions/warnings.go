@@ -14,34 +14,8 @@ func (i Intention) Warnings() []string {
 	if i.onlyDenies() {
 		out = append(out, "there are no allow rules, so everything is denied: add a final rule { action = \"allow\" } to allow all other requests, or use action = \"deny\"")
 	}
-	for n, r := range i.Rules {
-		at := fmt.Sprintf("rule %d %q", n+1, r)
-		for _, v := range []string{r.Path, r.PathPrefix} {
-			if strings.Contains(v, "*") {
-				out = append(out, fmt.Sprintf("%s is unlikely to match: %s", at, wildcardHint(v, r.PathPrefix != "")))
-			}
-		}
-		if below, ok := strings.CutSuffix(r.PathRegex, "/*"); ok {
-			out = append(out, fmt.Sprintf("%s: in a regular expression, \"/*\" matches any number of slashes; to match subpaths, use path_regex = %q", at, below+"/.*"))
-		}
-		if slices.ContainsFunc(r.Headers, missesHosts) {
-			out = append(out, at+" may not match the intended hosts: hosts are compared in lowercase and without a trailing dot, so write the expression that way")
-		}
-		for _, h := range r.Headers {
-			if why := hostMistake(h, r.Action == Deny); why != "" {
-				out = append(out, at+" may not match the intended hosts: "+why)
-			}
-		}
-		earlier := slices.IndexFunc(i.Rules[:n], func(e Rule) bool { return e.covers(r) })
-		if earlier >= 0 && (i.Rules[earlier].Action != r.Action || r.JWT != nil) {
-			out = append(out, fmt.Sprintf("%s is never reached, because rule %d %q matches the same requests first: move it before that rule", at, earlier+1, i.Rules[earlier]))
-		}
-		if r.JWT == nil || r.Action != Allow {
-			continue
-		}
-		if later := n + slices.IndexFunc(i.Rules[n:], func(l Rule) bool { return l.covers(r) }); later > n && i.Rules[later].Action == Allow {
-			out = append(out, fmt.Sprintf("%s protects nothing, because rule %d %q allows the same requests without that token: add a deny rule between them", at, later+1, i.Rules[later]))
-		}
+	for _, m := range i.ruleMistakes() {
+		out = append(out, m.text)
 	}
 	if i.Observe != nil {
 		for _, text := range i.with(*i.Observe).Warnings() {
@@ -64,6 +38,90 @@ func (i Intention) Bypass(guarded []Rule) (Rule, bool) {
 		}
 	}
 	return Rule{}, false
+}
+
+// Loopholes returns the Warnings about rules that let through requests that they are meant to stop.
+func (i Intention) Loopholes() []string {
+	var out []string
+
+	for _, m := range i.ruleMistakes() {
+		if m.allowsMore {
+			out = append(out, m.text)
+		}
+	}
+
+	if i.Observe != nil { // enforcing it would open the loophole
+		for _, text := range i.with(*i.Observe).Loopholes() {
+			out = append(out, "observe: "+text)
+		}
+	}
+
+	return out
+}
+
+// WithoutBypassed removes the deny and JWT rules whose requests an earlier rule allows, which changes no decision.
+func WithoutBypassed(rules []Rule) []Rule {
+	var kept []Rule
+
+	for _, r := range rules {
+		first := slices.IndexFunc(kept, func(earlier Rule) bool { return earlier.covers(r) })
+		if bypassed := first >= 0 && kept[first].Action == Allow && (r.Action == Deny || r.JWT != nil); !bypassed {
+			kept = append(kept, r)
+		}
+	}
+
+	return kept
+}
+
+// A ruleMistake describes a rule that doesn't do what it appears to.
+type ruleMistake struct {
+	text       string
+	allowsMore bool
+}
+
+func (i Intention) ruleMistakes() (found []ruleMistake) {
+	add := func(allowsMore bool, format string, args ...any) {
+		found = append(found, ruleMistake{fmt.Sprintf(format, args...), allowsMore})
+	}
+
+	for n, r := range i.Rules {
+		at := fmt.Sprintf("rule %d %q", n+1, r)
+
+		// A request that a deny rule misses is still denied, unless a later rule allows it.
+		missOpens := r.Action == Deny && slices.ContainsFunc(i.Rules[n:], func(later Rule) bool { return later.Action == Allow })
+
+		for _, v := range []string{r.Path, r.PathPrefix} {
+			if strings.Contains(v, "*") {
+				add(missOpens, "%s is unlikely to match: %s", at, wildcardHint(v, r.PathPrefix != ""))
+			}
+		}
+		if below, ok := strings.CutSuffix(r.PathRegex, "/*"); ok {
+			add(missOpens, "%s: in a regular expression, \"/*\" matches any number of slashes; to match subpaths, use path_regex = %q", at, below+"/.*")
+		}
+		if slices.ContainsFunc(r.Headers, missesHosts) {
+			add(missOpens, "%s may not match the intended hosts: hosts are compared in lowercase and without a trailing dot, so write the expression that way", at)
+		}
+		for _, h := range r.Headers {
+			if why := hostMistake(h, r.Action == Deny); why != "" {
+				add(missOpens && !h.Invert || r.Action == Allow && h.Invert, "%s may not match the intended hosts: %s", at, why)
+			}
+		}
+
+		earlier := slices.IndexFunc(i.Rules[:n], func(e Rule) bool { return e.covers(r) })
+		if earlier >= 0 && (i.Rules[earlier].Action != r.Action || r.JWT != nil) {
+			add(i.Rules[earlier].Action == Allow,
+				"%s is never reached, because rule %d %q matches the same requests first: move it before that rule", at, earlier+1, i.Rules[earlier])
+		}
+
+		if r.JWT == nil || r.Action != Allow {
+			continue
+		}
+		if later := n + slices.IndexFunc(i.Rules[n:], func(l Rule) bool { return l.covers(r) }); later > n && i.Rules[later].Action == Allow {
+			add(true, "%s protects nothing, because rule %d %q allows the same requests without that token: add a deny rule between them", at, later+1, i.Rules[later])
+		}
+	}
+
+	return found
 }
 
 // onlyDenies reports whether the intention has rules, but no allow rule.

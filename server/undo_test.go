@@ -53,7 +53,7 @@ func (s undoSite) applySet(api *client.Client, set, node string, services ...str
 		nodes = append(nodes, catalog.Node{Name: node, Services: services})
 	}
 
-	request := client.ApplyRequest{Set: set, Prune: true}
+	request := client.ApplyRequest{Set: set, Prune: true, PruneConnected: true}
 	for _, n := range nodes {
 		request.Resources = append(request.Resources, client.Resource{Kind: client.KindNode, Spec: certain(json.Marshal(n))})
 	}

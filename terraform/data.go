@@ -187,7 +187,9 @@ func (l *listing) Read(ctx context.Context, req datasource.ReadRequest, resp *da
 	for name, value := range labels {
 		selection.Labels = append(selection.Labels, fmt.Sprintf("%s=%v", name, value))
 	}
-	resp.Diagnostics.Append(emptyFilters(req.Config.Raw)...)
+	if resp.Diagnostics.Append(emptyFilters(req.Config.Raw)...); resp.Diagnostics.HasError() {
+		return
+	}
 	found, err := l.list(ctx, l.mesh, selection)
 	if err == nil {
 		tree[l.name] = found
@@ -198,19 +200,19 @@ func (l *listing) Read(ctx context.Context, req datasource.ReadRequest, resp *da
 	}
 }
 
-// emptyFilters warns about filters that match everything, which usually come from an unset variable.
+// emptyFilters rejects filters that would match everything, which usually come from an unset variable.
 func emptyFilters(config tftypes.Value) (all diag.Diagnostics) {
-	const summary, detail = "Empty filter", "This filter is empty, so it does not limit the results. Set a value, or remove the filter."
+	const summary, detail = "Empty filter", "This filter is empty, so it would not limit the results. Set a value, or remove the filter."
 	fields := fieldsOf(config)
 	for _, name := range []string{"namespace", "prefix"} {
 		if v, has := fields[name]; has && treeOf(v) == any("") {
-			all.AddAttributeWarning(path.Root(name), summary, detail)
+			all.AddAttributeError(path.Root(name), summary, detail)
 		}
 	}
 	if labels, has := fields["labels"]; has {
 		for name, v := range fieldsOf(labels) {
 			if v.IsNull() {
-				all.AddAttributeWarning(path.Root("labels").AtMapKey(name), summary, detail)
+				all.AddAttributeError(path.Root("labels").AtMapKey(name), summary, detail)
 			}
 		}
 	}

@@ -18,7 +18,6 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
@@ -99,12 +98,7 @@ func (r *kindResource) check(tree map[string]any) diag.Diagnostics {
 	if err == nil {
 		err = r.form.Validate(spec)
 	}
-	all := problems(r.attributes, tree, err)
-	empty, _ := manifest.LimitsOf(string(r.form.Kind)).Check(spec) // the plan reports the errors, which apply only to a resource that changes
-	for _, f := range empty {
-		all.AddAttributeWarning(pathOf(r.attributes, tree, f.Field), "Empty value", f.Error())
-	}
-	return all
+	return problems(r.attributes, tree, err)
 }
 
 // full returns tree with all defaults filled in, and a reference to the resource, whose name tree must contain.

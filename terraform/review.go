@@ -145,7 +145,7 @@ func (r *review) checkWrites(ctx context.Context) {
 		return
 	}
 	for _, o := range r.written {
-		if _, err := manifest.LimitsOf(string(o.ref.Kind)).Check(o.spec); err != nil {
+		if err := manifest.LimitsOf(string(o.ref.Kind)).Check(o.spec); err != nil {
 			r.found.AddError("Invalid "+o.String(), err.Error())
 			return
 		}

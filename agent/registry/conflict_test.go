@@ -138,6 +138,34 @@ func TestWhatRanTogetherStays(t *testing.T) {
 	}
 }
 
+// An earlier version accepted empty limits. A file that it ran stays in effect, and a new one is rejected.
+func TestEmptyLimitsSurviveAnUpgrade(t *testing.T) {
+	t.Parallel()
+
+	const existing = "{name: db, port: 5432, tls: null, egress_ports: []}"
+
+	f := newFolder(t)
+	f.write("db.yaml", existing)
+	f.write("new.yaml", "{name: new, port: 8080, tls: null}")
+
+	saved, err := json.Marshal(map[string][]byte{"db.yaml": []byte(existing)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := f.state.Write("services.json", saved); err != nil {
+		t.Fatal(err)
+	}
+
+	for restart := range 2 {
+		r := f.open(0)
+		r.Scan(time.Now())
+
+		if s := show(r); !cmp.Equal(s.running, []string{"default/db/db"}) || len(s.problems) != 1 { // only new.yaml is rejected
+			t.Errorf("start %d: %+v", restart, s)
+		}
+	}
+}
+
 // TestRemovalSettles: an editor that removes a file and writes it anew takes nothing
 // down, nor does half a file that happens to be valid.
 func TestRemovalSettles(t *testing.T) {

@@ -294,6 +294,7 @@ func (r *Registry) scan(now time.Time, settle time.Duration) time.Duration {
 			f = &file{}
 			r.files[name] = f
 		}
+		newest = excuseEmptyLimits(name, f.running, newest)
 		candidates[name], f.settling = newest, false
 		if newest.equal(f.running) || newest.err == nil && !removes(f.running, newest) {
 			f.waiting, f.since = version{}, time.Time{}
@@ -408,15 +409,14 @@ func parse(name string, data []byte) version {
 	if err == nil {
 		err = new(manifest.HostClaims).Add(name, data, parsed.Definitions)
 	}
-	var warnings []string
 	if err == nil {
-		warnings, err = manifest.CheckDefinitionLimits(name, data)
+		err = manifest.CheckDefinitionLimits(name, data)
 	}
 	if err != nil {
 		parsed = manifest.ServiceFile{}
 	}
 	return version{
-		exists: true, data: data, definitions: parsed.Definitions, nodeChecks: parsed.NodeChecks, warnings: warnings, err: err,
+		exists: true, data: data, definitions: parsed.Definitions, nodeChecks: parsed.NodeChecks, err: err,
 	}
 }
 

@@ -52,8 +52,7 @@ func rename(name string) string {
 	return Mistyped(name)
 }
 
-// Mistyped returns the correct name of a file whose extension has a typo, or "". Directories with such files have always been
-// accepted, so there it is only a warning.
+// Mistyped returns the correct name of a file whose extension has a typo, or "".
 func Mistyped(name string) string {
 	ext := filepath.Ext(name)
 	switch stem := strings.TrimSuffix(name, ext); strings.ToLower(ext) {

@@ -38,9 +38,8 @@ type Resource struct {
 	Value any
 	// JSON is the resource as written in the file, without the kind, and with canonical ports and protocols.
 	JSON []byte
-	// Warnings report the resource's empty Limits fields, as the servers also do.
-	Warnings []string
 
+	kind Kind
 	file string
 	doc  *document
 }
@@ -68,7 +67,7 @@ func Load(filename string, data []byte, kinds []Kind) ([]Resource, error) {
 		d, before := &docs[i], len(p.errs)
 		d.canonicalize(byName[d.kind].of) // before a guard inspects it
 		value, name := byName[d.kind].decode(p, d)
-		warnings := d.checkLimits(p, LimitsOf(d.kind))
+		d.checkLimits(p, LimitsOf(d.kind))
 		if len(p.errs) > before {
 			continue
 		}
@@ -78,7 +77,7 @@ func Load(filename string, data []byte, kinds []Kind) ([]Resource, error) {
 			continue
 		}
 		first[id] = d.line
-		all = append(all, Resource{Kind: d.kind, Name: name, Value: value, JSON: d.json, Warnings: warnings, file: filename, doc: d})
+		all = append(all, Resource{Kind: d.kind, Name: name, Value: value, JSON: d.json, kind: byName[d.kind], file: filename, doc: d})
 	}
 	if err := p.err(); err != nil {
 		return nil, err

@@ -252,12 +252,6 @@ func (c *checker) descriptorEntry(at string, e DescriptorEntry) {
 func (v *reviewer) admission(p ServicePolicy) {
 	if z := p.ExtAuthz; z != nil {
 		v.remote("ext_authz", z.Remote)
-		for i, path := range z.Paths {
-			// In a gateway's access rules, the same path would also cover everything under it.
-			if path != "/" && strings.HasSuffix(path, "/") {
-				v.warnings.Add(index("ext_authz.paths", i), "%q matches only this exact path, so requests for paths under it skip the authorizer: use %q to include them", path, path+"*")
-			}
-		}
 		for _, port := range v.namedPorts("ext_authz.ports", z.Ports) {
 			if port.Protocol.Opaque() {
 				v.warnings.Add("ext_authz", "port %s is declared as %s, and non-HTTP traffic is denied: list only the HTTP ports in ports", port.Name, port.Protocol)

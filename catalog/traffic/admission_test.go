@@ -71,11 +71,10 @@ func TestAdmissionIsReviewed(t *testing.T) {
 	}
 }
 
-func TestAuthorizerForOneFolderIsWarnedOf(t *testing.T) {
+func TestAuthorizerPathThatLooksLikeAPrefix(t *testing.T) {
 	t.Parallel()
-	api := traffic.Specs{Service: catalog.Service{Name: "api", Ports: []catalog.ServicePort{{Name: "main", Protocol: catalog.ProtocolHTTP}}}}
 	policy := policyWith(t, "api", `"ext_authz":{"address":"127.0.0.1:1","paths":["/","/login","/a/*","/admin/"]}`)
-	found := policy.Review(func(catalog.Name) traffic.Specs { return api }).Warnings
+	found := catalog.FieldErrors(policy.CheckAuthorizedPaths())
 	if len(found) != 1 || !strings.Contains(found[0].Error(), `use "/admin/*"`) {
 		t.Errorf("%v", found)
 	}

@@ -102,9 +102,6 @@ func (r Route) Review(lookup func(catalog.Name) Specs) Findings {
 	v := reviewer{own: r.Ref(), lookup: lookup}
 	for i := range r.Rules {
 		at, rule := index("rules", i), &r.Rules[i]
-		if first := slices.IndexFunc(r.Rules[:i], func(o Rule) bool { return o.shadows(rule) }); first >= 0 {
-			v.warnings.Add(at, "is never reached, because rules[%d] matches the same requests first: move it before that rule, or remove it", first)
-		}
 		sum := 0
 		for _, d := range rule.To {
 			sum += d.weight()

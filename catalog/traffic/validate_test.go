@@ -95,14 +95,18 @@ func TestReview(t *testing.T) {
 		{`retry = { attempts = 2 }`, `{}`, "", "retry.attempts"},
 		{`failover = [{ subset = "v4" }]`, `{}`, "failover[0].subset", ""},
 		{"", `{ to = [{ subset = "v1", weight = 95 }, { subset = "v2", weight = 10 }] }`, "", "rules[0].to"},
-		{"", `{ match = { path_prefix = "/a" } }, { match = { path = "/a/b", methods = ["GET"] } }`, "", "rules[1]"},
+		{"", `{ match = { path_prefix = "/a" } }, { match = { path = "/a/b", methods = ["GET"] } }`, "rules[1]", ""},
 		{"", `{ match = { path_prefix = "/a/b" } }, { match = { path_prefix = "/a" } }, {}`, "", ""},
-		{"", `{ match = { sources = ["shop/*"] } }, { match = { sources = ["shop/a"] } }, { match = { sources = ["*"] } }`, "", "rules[1]"},
+		{"", `{ match = { sources = ["shop/*"] } }, { match = { sources = ["shop/a"] } }, { match = { sources = ["*"] } }`, "rules[1]", ""},
 	} {
 		s := specs(t, row.policy, row.rules)
 		s.Service = service
 		lookup := func(n catalog.Name) traffic.Specs { return map[catalog.Name]traffic.Specs{name("api"): s}[n] }
 		policy, route := s.Policy.Review(lookup), s.Route.Review(lookup)
+		route.Errors = append(route.Errors, catalog.FieldErrors(traffic.CheckReachable(s.Route.Rules))...)
+		if err := traffic.CheckReachable(traffic.Reachable(s.Route.Rules)); err != nil {
+			t.Errorf("%+v: Reachable kept a rule: %v", row, err)
+		}
 		if fields(policy.Errors)+fields(route.Errors) != row.errors || fields(policy.Warnings)+fields(route.Warnings) != row.warnings {
 			t.Errorf("%+v: got %v and %v", row, policy, route)
 		}

@@ -13,10 +13,10 @@ import (
 
 func preconditionOf(c *call) (resource.Precondition, error) {
 	p := resource.Precondition{Match: entityTags(c.Header["If-Match"]), NoneMatch: entityTags(c.Header["If-None-Match"])}
-	text := c.URL.Query().Get("revision")
-	if text == "" {
+	if !c.URL.Query().Has("revision") { // an empty one is an error, or an unset variable would make the write unconditional
 		return p, nil
 	}
+	text := c.URL.Query().Get("revision")
 	var err error
 	if p.Revision, err = strconv.ParseUint(text, 10, 64); err != nil {
 		return p, apierr.BadField("revision", "%q is not a valid revision", text)

@@ -35,8 +35,10 @@ func routedWorld(t *testing.T, protocol, spec string) *world {
 	w.do(t, "PUT", "/v1/service_policies/default/orders", subsets, http.StatusOK, nil)
 	if strings.HasPrefix(spec, `"failover"`) {
 		w.do(t, "PUT", "/v1/service_policies/default/legacy", `{"name":"legacy",`+spec+`}`, http.StatusOK, nil)
-	} else {
-		w.do(t, "PUT", "/v1/routes/default/legacy", `{"name":"legacy","rules":[`+spec+`]}`, http.StatusOK, nil)
+	} else { // written directly, because the API rejects the unreachable rules that stored routes can have
+		w.update(t, func(tx *state.Tx) error {
+			return state.Routes.PutRaw(tx, catalog.Name{Namespace: "default", Name: "legacy"}, []byte(`{"name":"legacy","rules":[`+spec+`]}`))
+		})
 	}
 
 	w.update(t, func(tx *state.Tx) error {

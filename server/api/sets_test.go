@@ -158,3 +158,26 @@ func TestLargeSet(t *testing.T) {
 		t.Errorf("%d tokens: a rewrite has lost what it was not about", n)
 	}
 }
+
+func TestPruneRefusesConnectedHosts(t *testing.T) {
+	t.Parallel()
+
+	w := newWorld(t)
+	w.applySet(t, "hosts", false, http.StatusOK, "vm-a", "vm-b")
+
+	if _, err := w.state.Update(t.Context(), func(tx *state.Tx) error { return state.Leases.Put(tx, "vm-a", catalog.Lease{}) }); err != nil {
+		t.Fatal(err)
+	}
+
+	const prune = `"set":"hosts","prune":true,"resources":[{"kind":"node","spec":{"name":"vm-b"}}]}`
+
+	w.do(t, http.MethodPost, "/v1/apply", `{`+prune, http.StatusConflict, nil)
+	w.do(t, http.MethodPost, "/v1/apply", `{"dry_run":true,`+prune, http.StatusConflict, nil)
+	w.do(t, http.MethodPost, "/v1/apply", `{"prune_connected":true,"refuse_connected":true,`+prune, http.StatusConflict, nil)
+	w.do(t, http.MethodPost, "/v1/delete", `{"prune":true,"resources":[{"kind":"set","parts":["hosts"]}]}`, http.StatusConflict, nil)
+	w.do(t, http.MethodDelete, "/v1/sets/hosts?prune=true", "", http.StatusConflict, nil)
+	w.do(t, http.MethodGet, "/v1/nodes/vm-a", "", http.StatusOK, nil)
+
+	w.do(t, http.MethodPost, "/v1/apply", `{"prune_connected":true,`+prune, http.StatusOK, nil)
+	w.do(t, http.MethodGet, "/v1/nodes/vm-a", "", http.StatusNotFound, nil)
+}

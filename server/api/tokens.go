@@ -2,6 +2,7 @@ package api
 
 import (
 	"cmp"
+	"encoding/json"
 	"fmt"
 	"iter"
 	"slices"
@@ -109,11 +110,27 @@ func (a *API) noToken(c *call, r state.Reader) error {
 	return e
 }
 
+// writtenTokenRequest is a token request that is also checked as it was written.
+type writtenTokenRequest client.TokenRequest
+
+// ValidateJSON rejects a ttl of null or 0, as from an unset variable, which would create a token that never expires.
+func (r writtenTokenRequest) ValidateJSON(raw []byte) error {
+	var written struct {
+		TTL json.RawMessage `json:"ttl"`
+	}
+	if json.Unmarshal(raw, &written) == nil && len(written.TTL) > 0 && r.TTL == 0 {
+		return &catalog.FieldError{Field: "ttl", Problem: "is empty or 0, which is the same as omitting it: set a value, or remove the field"}
+	}
+
+	return nil
+}
+
 func (a *API) createToken(c *call) (any, error) {
-	req, err := body[client.TokenRequest](c, "token")
+	written, err := body[writtenTokenRequest](c, "token")
 	if err != nil {
 		return nil, err
 	}
+	req := client.TokenRequest(written)
 	now := a.cfg.Now().UTC()
 	t, secret := acl.NewToken("", req.Description, now)
 	secret, hash, err := secretOf(req.Secret, secret)

@@ -204,7 +204,9 @@ func (c *Client) Apply(ctx context.Context, req ApplyRequest) (Result, error) {
 	if req.Set != "" || len(req.Resources) > manyResources {
 		timeout = max(timeout, longTimeout)
 	}
-	return doWithin[Result](ctx, c, timeout, http.MethodPost, "/v1/apply", req)
+	return sendPrune(req.Prune, &req.PruneConnected, &req.RefuseConnected, func() (Result, error) {
+		return doWithin[Result](ctx, c, timeout, http.MethodPost, "/v1/apply", req)
+	})
 }
 
 // Put writes one resource if it is still at the given revision. Revision 0 requires that the resource does not exist, and
@@ -218,7 +220,8 @@ func (c *Client) Delete(ctx context.Context, ref Ref, revision uint64) (Result, 
 	return do[Result](ctx, c, http.MethodDelete, withRevision(ref.Path(), revision), nil)
 }
 
-// DeleteSet deletes a set. If prune is true, it also deletes the resources in the set.
+// DeleteSet deletes a set. If prune is true, it also deletes the resources in the set. To prune nodes whose hosts are connected,
+// use DeleteAll.
 func (c *Client) DeleteSet(ctx context.Context, name string, prune bool) (Result, error) {
 	path := Ref{Kind: KindSet, Parts: []string{name}}.Path()
 	if prune {

@@ -187,8 +187,10 @@ type ApplyRequest struct {
 	Set string `json:"set,omitempty"`
 	// Prune deletes the members of the set that aren't in Resources.
 	Prune bool `json:"prune,omitempty"`
-	// RefuseConnected makes the request fail with CodeConflict if it would prune a node whose host is connected. Servers up to 0.3.0
-	// reject it with CodeInvalid.
+	// PruneConnected lets Prune delete nodes whose hosts are connected, which locks those hosts out. Without it, such a request
+	// fails with CodeConflict.
+	PruneConnected bool `json:"prune_connected,omitempty"`
+	// RefuseConnected overrides PruneConnected. Client sets it for every other prune, because 0.7.0 servers refuse only on request.
 	RefuseConnected bool `json:"refuse_connected,omitempty"`
 }
 

@@ -39,7 +39,7 @@ def run(
     if secret:
         module.no_log_values.add(secret)
     if module.params["addr"] is not None and not "".join(module.params["addr"]).strip(" ,") or is_null("addr"):
-        module.warn("addr is empty, so the task uses MESH_ADDR or the local server: set a value or use omit")
+        module.fail_json(msg="addr is empty, which could select another mesh: set a value or use omit", code="invalid")
     try:
         api = connect(module.params)
         result = work(module, api)
@@ -113,16 +113,14 @@ def knows_kind(api: Client, kind: str) -> bool:
     return True
 
 
-def check_namespace(module: AnsibleModule, kind: str, spec: dict[str, Any]) -> None:
+def check_namespace(kind: str, spec: dict[str, Any]) -> None:
     """Keep an empty or misspelled namespace from selecting the resource of that name in the default namespace."""
     if kind not in NAMESPACED or spec.get("namespace"):
         return
     for field in difflib.get_close_matches("namespace", [str(name) for name in spec], n=1, cutoff=0.8):
         problem = "an empty namespace" if field == "namespace" else f"an unknown field {field}"
         message = f"{kind} {spec.get('name')} has {problem}, so it refers to the default namespace: set namespace"
-        if module.params["state"] == "absent":
-            raise MeshError("invalid", message)
-        module.warn(message)
+        raise MeshError("invalid", message)
 
 
 def without_empty(options: dict[str, Any]) -> dict[str, Any]:
@@ -152,6 +150,17 @@ def difference(name: str, before: Any, after: Any) -> dict[str, str]:
     return {"before_header": name, "after_header": name, "before": text(before), "after": text(after)}
 
 
+def send_apply(api: Client, body: dict[str, Any], timeout: float) -> dict[str, Any]:
+    """Send an apply request. Servers of 0.7.0 reject prune_connected, and prune connected hosts without it."""
+    try:
+        return api.call("POST", "/v1/apply", body, timeout=timeout, repeat=True)
+    except MeshError as err:
+        if err.code != "invalid" or "prune_connected" not in body:
+            raise
+    without = {name: value for name, value in body.items() if name != "prune_connected"}
+    return api.call("POST", "/v1/apply", without, timeout=timeout, repeat=True)
+
+
 def apply(
     module: AnsibleModule, api: Client, resources: list[dict[str, Any]], set_name: str = "", prune: bool = False
 ) -> dict[str, Any]:
@@ -159,11 +168,11 @@ def apply(
     body: dict[str, Any] = {"resources": resources, "dry_run": bool(module.check_mode)}
     if set_name:
         body.update(set=set_name, prune=prune)
-    if prune and module.params.get("refuse_connected"):
-        body["refuse_connected"] = True  # older servers don't know the field
+    if prune:
+        body["refuse_connected" if module.params["refuse_connected"] else "prune_connected"] = True
     timeout = LONG_TIMEOUT if set_name or len(resources) > MANY_RESOURCES else 0
     try:
-        done = api.call("POST", "/v1/apply", body, timeout=timeout, repeat=True)
+        done = send_apply(api, body, timeout)
     except MeshError as err:
         if not module.check_mode or err.code not in DEPENDENT:
             raise

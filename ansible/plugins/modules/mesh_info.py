@@ -104,7 +104,7 @@ def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
         if module.params[name] and kind not in COLLECTIONS:
             raise MeshError("invalid", f"{kind} cannot be filtered by {name}: remove the option, and filter the result")
         if module.params[name] in ("", []) or is_null(name):
-            module.warn(f"{name} is empty, so it does not filter the results: set a value or use omit")
+            raise MeshError("invalid", f"{name} is empty, so it would not filter the results: set a value or use omit")
     check_labels(module.params["labels"] or [])
     if kind in COLLECTIONS:
         found = list_resources(module, api)

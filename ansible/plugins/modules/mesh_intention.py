@@ -138,14 +138,10 @@ def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
         del spec["mode"]  # as meshctl intention enforce leaves it, and as older servers know it
     if module.params["state"] == "absent":
         return delete(module, api, [ref_of("intention", spec)])
-    if is_null("mode"):
-        module.warn("mode is null, so the intention is enforced: set a value or use omit")
-    for name in ("jwt", "ports", "expires"):
-        if is_null(name):
-            problem = f"{name} is null, which would remove the restriction: set a value or use omit"
-            if name == "jwt":
-                raise MeshError("invalid", problem)
-            module.warn(problem)
+    for name in ("jwt", "ports", "expires", "mode"):
+        if is_null(name) or module.params[name] in ("", []):
+            value = "null" if is_null(name) else "empty"
+            raise MeshError("invalid", f"{name} is {value}, which could allow more calls: set a value or use omit")
     return apply(module, api, [{"kind": "intention", "spec": spec}])
 
 

@@ -48,9 +48,9 @@ options:
   refuse_connected:
     description:
       - With I(prune=true), whether to fail without changing anything if a node to be pruned has a connected host.
-      - Requires servers newer than 0.3.0.
+      - Set this to C(false) to lock such hosts out.
     type: bool
-    default: false
+    default: true
 """
 
 EXAMPLES = r"""
@@ -122,7 +122,7 @@ def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
     """Write or delete the resources."""
     resources = [as_resource(item) for item in module.params["resources"]]
     for one in resources:
-        check_namespace(module, one["kind"], one["spec"])
+        check_namespace(one["kind"], one["spec"])
     if module.params["state"] == "absent":
         return delete(module, api, [ref_of(one["kind"], one["spec"]) for one in resources])
     return apply(module, api, resources, module.params["set"] or "", module.params["prune"])
@@ -136,7 +136,7 @@ def main() -> None:
             "state": {"type": "str", "choices": ["present", "absent"], "default": "present"},
             "set": {"type": "str"},
             "prune": {"type": "bool", "default": False},
-            "refuse_connected": {"type": "bool", "default": False},
+            "refuse_connected": {"type": "bool", "default": True},
             **CONNECTION_OPTIONS,
         },
         required_if=[("prune", True, ("set",))],

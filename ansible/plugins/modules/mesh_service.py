@@ -92,7 +92,7 @@ from ansible_collections.meshd.mesh.plugins.module_utils.resources import (
 def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
     """Write or delete the service."""
     spec = without_empty({name: module.params[name] for name in ("name", "namespace", "ports", "owner")})
-    check_namespace(module, "service", module.params)
+    check_namespace("service", module.params)
     ref = ref_of("service", spec)
     service = find(api, ref)
     if module.params["state"] == "absent":

@@ -217,9 +217,9 @@ def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
     after = {**wish, "secret": "(new secret)"} if new_secret else wish
     result = {"changed": changed, "diff": difference(name, before, after), **prediction(module, api, before, after)}
     if not token and (secret == "" or is_null("secret")):
-        module.warn("secret is empty, so the servers generate one: set a value or use omit")
+        raise MeshError("invalid", "secret is empty, so the servers would generate one: set a value or use omit")
     if not token and is_null("ttl"):
-        module.warn("ttl is null, so the token gets no expiry of its own: set a value or use omit")
+        raise MeshError("invalid", "ttl is null, so the token would get no expiry of its own: set a value or use omit")
     # A real run needs this only before a rotation, which can't be undone if the update then fails.
     if changed and (module.check_mode or new_secret and wish != shown(token)):
         check_grants(module, api, wish)

@@ -223,7 +223,7 @@ func (t *translator) name(namespace, service string) catalog.Name {
 }
 
 func (t *translator) emit(kind string, name catalog.Name, spec any) {
-	t.Resources = append(t.Resources, manifest.Resource{Kind: kind, Name: strings.TrimPrefix(name.Short(), "/"), Value: spec})
+	t.Resources = append(t.Resources, manifest.Resource{Kind: kind, Name: strings.TrimPrefix(name.Short(), "/"), Value: withoutUnreachable(spec)})
 }
 
 // ownNamespace returns n's namespace, or "" for the default namespace, which users normally omit.

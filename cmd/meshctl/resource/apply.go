@@ -22,15 +22,17 @@ func ApplyCommand(a *cli.App) *cobra.Command {
 either all resources are written, or none are.
 
 PATH is a file, a directory (read recursively), or - for standard input.
-In a directory, empty files and misspelled extensions such as .ymal produce a
-warning.
+An empty file, or a misspelled extension such as .ymal, is an error.
+
+With -n, unqualified names in the files are in that namespace. Without it, they are
+in "default", or an error if MESH_NAMESPACE or the context selects another namespace.
 
 By default, apply does not delete resources that you removed from your files. To
 track them, name a set with --set. Apply then warns about resources that are no
-longer in the files, and --prune deletes them. This includes resources from files
-that were empty or skipped, so run "meshctl diff" first.
+longer in the files, and --prune deletes them.
 
-Pruning a node locks out its host. To undo that, apply the node to the same set
+Pruning a node locks out its host, so the exit code is 7 if that host is connected,
+unless you add --prune-connected. To undo a prune, apply the node to the same set
 again within 24 hours.
 
 A resource can belong to only one set. If it already belongs to another, nothing
@@ -40,12 +42,15 @@ while other clients write continuously; it is safe to retry.`,
   meshctl apply -f intentions/ --dry-run
   meshctl apply -f shop/ --set shop --prune --wait`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			resources, err := load(a, paths)
+			resources, err := load(a, paths, req.Prune)
 			if err != nil {
 				return err
 			}
 			api, err := a.Client()
 			if err != nil {
+				return err
+			}
+			if err := checkPrunedNamespaces(cmd.Context(), api, req, resources); err != nil {
 				return err
 			}
 			req.Resources, req.DryRun = specs(resources), a.DryRun
@@ -59,7 +64,7 @@ while other clients write continuously; it is safe to retry.`,
 	}
 	fileFlag(c, &paths)
 	setFlags(c, &req)
-	refuseConnectedFlag(c, &req.RefuseConnected)
+	connectedFlags(c, &req.PruneConnected)
 	w.flags(c)
 	return a.Writes(c)
 }
@@ -70,8 +75,12 @@ func setFlags(c *cobra.Command, req *client.ApplyRequest) {
 	c.Flags().BoolVar(&req.Prune, "prune", false, "delete members of the set that are no longer in the files")
 }
 
-func refuseConnectedFlag(c *cobra.Command, value *bool) {
-	c.Flags().BoolVar(value, "refuse-connected", false, "exit with code 7 instead of pruning a node whose host is connected")
+// connectedFlags defines the flags that say whether a prune may lock out connected hosts.
+func connectedFlags(c *cobra.Command, pruneConnected *bool) {
+	c.Flags().BoolVar(pruneConnected, "prune-connected", false, "let --prune delete nodes whose hosts are connected, which locks those hosts out")
+	c.Flags().Bool("refuse-connected", false, "refuse to prune a node whose host is connected, which is the default")
+	c.Flags().Lookup("refuse-connected").Hidden = true // scripts still pass it
+	cli.Exclusive(c, "prune-connected", "refuse-connected")
 }
 
 // specs converts manifest resources to their API form.

@@ -2,7 +2,6 @@ package resource
 
 import (
 	"context"
-	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -19,7 +18,8 @@ func DeleteCommand(a *cli.App) *cobra.Command {
 		Use: "delete KIND NAME...", Short: "Delete resources by name or from files",
 		Long: `Delete resources by kind and name, or delete the resources defined in the files
 specified with -f. The change is atomic: either all resources are deleted, or none
-are. An intention is identified by its source and destination.
+are. An intention is identified by its source and destination. Names in files are
+read as "meshctl apply" reads them.
 
 Deleting a set keeps its resources unless you add --prune.`,
 		Example: `  meshctl delete intention web api
@@ -36,7 +36,7 @@ Deleting a set keeps its resources unless you add --prune.`,
 	}
 	fileFlag(c, &paths)
 	c.Flags().BoolVar(&req.Prune, "prune", false, "when deleting a set, also delete its resources")
-	refuseConnectedFlag(c, &req.RefuseConnected)
+	connectedFlags(c, &req.PruneConnected)
 	return a.Writes(c)
 }
 
@@ -46,8 +46,8 @@ func deleteResources(ctx context.Context, a *cli.App, req client.DeleteRequest) 
 	if req.Prune && one.Kind != client.KindSet {
 		return cli.Usage("--prune applies only to sets")
 	}
-	if req.RefuseConnected && !req.Prune {
-		return cli.Usage("--refuse-connected applies only to a prune")
+	if req.PruneConnected && !req.Prune {
+		return cli.Usage("--prune-connected applies only to a prune")
 	}
 	api, err := a.Client()
 	if err != nil {
@@ -57,10 +57,10 @@ func deleteResources(ctx context.Context, a *cli.App, req client.DeleteRequest) 
 	req.DryRun = a.DryRun
 	var result client.Result
 	switch { // a single resource uses the endpoint that all server versions support
-	case len(req.Resources) > 1 || req.DryRun || req.RefuseConnected:
+	case len(req.Resources) > 1 || req.DryRun || req.Prune:
 		result, err = api.DeleteAll(ctx, req)
 	case one.Kind == client.KindSet:
-		result, err = api.DeleteSet(ctx, one.Parts[0], req.Prune)
+		result, err = api.DeleteSet(ctx, one.Parts[0], false)
 	default:
 		result, err = api.Delete(ctx, one, client.AnyRevision)
 	}
@@ -85,6 +85,9 @@ func toDelete(a *cli.App, args, paths []string) ([]client.Ref, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := checkNamespaced(a, kind); err != nil {
+		return nil, err
+	}
 	names, each := args[1:], 1
 	if kind == client.KindIntention {
 		each = 2
@@ -105,13 +108,13 @@ func toDelete(a *cli.App, args, paths []string) ([]client.Ref, error) {
 
 // refsOf returns references to the resources in the files.
 func refsOf(a *cli.App, paths []string) ([]client.Ref, error) {
-	resources, err := load(a, paths)
+	resources, err := load(a, paths, false)
 	if err != nil {
 		return nil, err
 	}
-	refs, forms := make([]client.Ref, len(resources)), client.Forms()
+	refs := make([]client.Ref, len(resources))
 	for i, r := range resources {
-		refs[i] = forms[slices.IndexFunc(forms, func(f client.Form) bool { return string(f.Kind) == r.Kind })].Ref(r.Value)
+		refs[i] = refOfManifest(r)
 	}
 	return refs, nil
 }

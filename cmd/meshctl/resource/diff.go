@@ -24,21 +24,20 @@ func DiffCommand(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "diff -f PATH", Short: "Preview the changes that apply would make", Args: cli.Exactly(0, "no arguments (use -f PATH)"),
 		Long: `Compare manifest files with the resources on the servers and show the differences
-field by field. Nothing is changed. Use the same -f, --set, and --prune flags as
-for "meshctl apply".`,
+field by field. Nothing is changed. Use the same flags as for "meshctl apply".`,
 		Example: `  meshctl diff -f mesh.hcl
   meshctl diff -f shop/ --set shop --prune
   meshctl diff -f intentions/ --detailed-exitcode`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if err := a.CheckFormat(); err != nil {
-				return err
-			}
-			resources, err := load(a, paths)
+			resources, err := load(a, paths, req.Prune)
 			if err != nil {
 				return err
 			}
 			api, err := a.Client()
 			if err != nil {
+				return err
+			}
+			if err := checkPrunedNamespaces(cmd.Context(), api, req, resources); err != nil {
 				return err
 			}
 			req.Resources = specs(resources)
@@ -52,6 +51,7 @@ for "meshctl apply".`,
 	}
 	fileFlag(c, &paths)
 	setFlags(c, &req)
+	connectedFlags(c, &req.PruneConnected)
 	c.Flags().BoolVar(&detailed, "detailed-exitcode", false, "exit with code 3 if there are differences")
 	return cli.Reads(c)
 }

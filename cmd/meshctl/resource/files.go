@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -30,17 +31,7 @@ service files instead, treating the files in each directory as one host's.`,
 		Example: `  meshctl validate -f mesh.hcl
   meshctl validate --services -f /etc/meshd/services.d`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			what, listed, check := "resource", isManifest, func(name string, data []byte) (int, error) {
-				resources, err := manifest.Load(name, data, Kinds())
-				for _, r := range resources {
-					a.Warn(r.Warnings)
-				}
-				return len(resources), err
-			}
-			if services {
-				what, listed, check = "service definition", manifest.ShouldRead, definitionCheck(cmd.Context(), a)
-			}
-			n, err := eachFile(a, paths, listed, check)
+			what, n, err := validateFiles(cmd.Context(), a, paths, services)
 			if err != nil {
 				return err
 			}
@@ -49,13 +40,29 @@ service files instead, treating the files in each directory as one host's.`,
 			} else {
 				what += "s are"
 			}
-			_, err = fmt.Fprintf(a.Out, "%d %s valid\n", n, what)
-			return err
+			t := cli.Table{Columns: []string{"VALID"}, Rows: [][]string{{strconv.Itoa(n)}}}
+			return a.ShowText(fmt.Sprintf("%d %s valid\n", n, what), t, map[string]int{"valid": n})
 		},
 	}
 	fileFlag(c, &paths)
 	c.Flags().BoolVar(&services, "services", false, "validate service files, such as those in an agent's services.d")
 	return cli.Reads(c)
+}
+
+// validateFiles validates manifests or service files, and returns what they define and how many.
+func validateFiles(ctx context.Context, a *cli.App, paths []string, services bool) (what string, n int, err error) {
+	if !services {
+		resources, err := load(a, paths, false)
+		return "resource", len(resources), err
+	}
+
+	if err := a.RejectNamespace("agents read service files as they are written"); err != nil {
+		return "", 0, err
+	}
+
+	n, err = eachFile(a, paths, manifest.ShouldRead, definitionCheck(ctx, a))
+
+	return "service definition", n, err
 }
 
 // definitionCheck returns a function that validates service files as an agent does. Files in the same directory are treated as one host's.
@@ -68,11 +75,9 @@ func definitionCheck(ctx context.Context, a *cli.App) func(name string, data []b
 			return 0, err
 		}
 		definitions := file.Definitions
-		warnings, err := manifest.CheckDefinitionLimits(name, data)
-		if err != nil {
+		if err := manifest.CheckDefinitionLimits(name, data); err != nil {
 			return 0, err
 		}
-		a.Warn(warnings)
 		folder := filepath.Dir(name)
 		if hosts[folder] == nil {
 			hosts[folder] = &manifest.HostClaims{}
@@ -95,17 +100,6 @@ func fileFlag(c *cobra.Command, paths *[]string) {
 	_ = c.MarkFlagFilename("filename", "hcl", "yaml", "yml", "json") // the flag was just defined
 }
 
-// load reads and validates all resources in the given files and directories.
-func load(a *cli.App, paths []string) ([]manifest.Resource, error) {
-	var all []manifest.Resource
-	_, err := eachFile(a, paths, isManifest, func(name string, data []byte) (int, error) {
-		more, err := manifest.Load(name, data, Kinds())
-		all = append(all, more...)
-		return len(more), err
-	})
-	return all, err
-}
-
 // isManifest reports whether a file in a directory should be read. Other files may belong to other tools.
 func isManifest(path string) bool {
 	return slices.Contains([]string{".hcl", ".yaml", ".yml", ".json"}, strings.ToLower(filepath.Ext(path)))
@@ -117,7 +111,7 @@ func eachFile(a *cli.App, paths []string, listed func(string) bool, check func(n
 	if len(paths) == 0 {
 		return 0, cli.Usage("no input specified: use -f FILE, -f DIRECTORY, or -f - for standard input")
 	}
-	files, err := expand(a, paths, listed)
+	files, err := expand(paths, listed)
 	if err != nil {
 		return 0, cli.Usage("%v", err)
 	}
@@ -133,7 +127,8 @@ func eachFile(a *cli.App, paths []string, listed func(string) bool, check func(n
 			return 0, cli.Usage("%v", err)
 		}
 		if len(files) > 1 && len(bytes.TrimSpace(data)) == 0 {
-			a.Note("warning: %s is empty", name)
+			problems = append(problems, &manifest.Error{File: name, Problem: "is empty: restore the file, or remove it"})
+			continue
 		}
 		n, err := check(name, data)
 		total += n
@@ -172,7 +167,7 @@ func read(a *cli.App, file string) (name string, data []byte, err error) {
 }
 
 // expand replaces each directory with the manifests in it, sorted by name.
-func expand(a *cli.App, paths []string, listed func(string) bool) ([]string, error) {
+func expand(paths []string, listed func(string) bool) ([]string, error) {
 	var files []string
 	for _, p := range paths {
 		if info, err := os.Stat(p); p == "-" || err == nil && !info.IsDir() {
@@ -181,6 +176,7 @@ func expand(a *cli.App, paths []string, listed func(string) bool) ([]string, err
 		} else if err != nil {
 			return nil, err
 		}
+		before := len(files)
 		// The trailing slash makes WalkDir follow p if it is a symlink.
 		err := filepath.WalkDir(p+string(filepath.Separator), func(path string, d fs.DirEntry, err error) error {
 			switch {
@@ -188,12 +184,15 @@ func expand(a *cli.App, paths []string, listed func(string) bool) ([]string, err
 			case listed(path) && manifest.Mistyped(path) == "":
 				files = append(files, path)
 			case manifest.ShouldRead(path) && filepath.Ext(path) != ".conf": // other tools use .conf files
-				a.Note("warning: skipping %s: manifest file names must end in .hcl, .yaml, or .json", path)
+				return fmt.Errorf("%s would be skipped, because its name doesn't end in .hcl, .yaml or .json: rename the file, or remove it", path)
 			}
 			return err
 		})
 		if err != nil {
 			return nil, err
+		}
+		if len(files) == before {
+			return nil, fmt.Errorf("no definitions found in %s", p)
 		}
 	}
 	return files, nil

@@ -1,9 +1,11 @@
 package resource
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
+	"reflect"
 	"slices"
 	"strings"
 	"time"
@@ -75,6 +77,9 @@ KIND is one of the following, in singular or plural form:
 			if args[0] == "members" || args[0] == "member" {
 				if len(args) > 1 {
 					return cli.Usage("get members does not accept a name, got %q", args[1])
+				}
+				if err := a.RejectNamespace("members have no namespace"); err != nil {
+					return err
 				}
 				return doctor.Members(cmd.Context(), a, l.watch)
 			}
@@ -149,6 +154,14 @@ func CollectionCommand(a *cli.App, kind client.Kind, sub ...*cobra.Command) *cob
 }
 
 func (l getFlags) get(ctx context.Context, a *cli.App, kind client.Kind, names []string) error {
+	if err := checkNamespaced(a, kind); err != nil {
+		return err
+	}
+	if l.all {
+		if err := a.RejectNamespace("-A lists all namespaces"); err != nil {
+			return err
+		}
+	}
 	api, err := a.QueryClient()
 	if err != nil {
 		return err
@@ -280,6 +293,7 @@ func showItems(a *cli.App, kind client.Kind, items []client.Item) error {
 // showManifests prints resources as manifests that apply accepts. Instances and sets use the same format, although apply rejects them.
 func showManifests(a *cli.App, items []client.Item) error {
 	for n, i := range items {
+		i.Spec = portableSpec(a, i.Kind, i.Spec)
 		text, err := manifestYAML(i)
 		if err != nil {
 			return fmt.Errorf("cannot decode %s %s with this version of meshctl: %w", i.Kind, i.Name, err)
@@ -294,22 +308,29 @@ func showManifests(a *cli.App, items []client.Item) error {
 	return nil
 }
 
+// manifestYAML formats a stored resource without validating it, because an earlier version may have accepted what this one rejects.
 func manifestYAML(i client.Item) ([]byte, error) {
+	for _, form := range client.Forms() {
+		if form.Kind != i.Kind {
+			continue
+		}
+
+		spec := reflect.New(form.Type).Interface()
+		decoder := json.NewDecoder(bytes.NewReader(i.Spec))
+		decoder.DisallowUnknownFields() // the manifest would lack them
+		if err := decoder.Decode(spec); err != nil {
+			return nil, err
+		}
+
+		return manifest.Resource{Kind: string(i.Kind), Value: spec}.YAML()
+	}
+
 	var spec map[string]any
 	if err := json.Unmarshal(i.Spec, &spec); err != nil {
 		return nil, err
 	}
+
 	spec["kind"] = i.Kind
-	if i.Kind == client.KindInstance || i.Kind == client.KindSet {
-		return manifest.YAML(spec)
-	}
-	text, err := json.Marshal(spec)
-	if err != nil {
-		return nil, err
-	}
-	resources, err := manifest.Load("stored.json", text, Kinds())
-	if err != nil {
-		return nil, err
-	}
-	return resources[0].YAML()
+
+	return manifest.YAML(spec)
 }

@@ -76,3 +76,12 @@ func intentionKey(a *cli.App, source, destination string) (intentions.Key, error
 	}
 	return key, nil
 }
+
+// checkNamespaced rejects -n for a kind whose resources aren't in a namespace.
+func checkNamespaced(a *cli.App, kind client.Kind) error {
+	if len(kind.Parts()) > 1 {
+		return nil
+	}
+
+	return a.RejectNamespace(kind.Collection() + " have no namespace")
+}

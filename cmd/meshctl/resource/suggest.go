@@ -2,6 +2,7 @@ package resource
 
 import (
 	"cmp"
+	"context"
 	"encoding/json"
 	"fmt"
 	"slices"
@@ -11,7 +12,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/cmd/meshctl/traffic"
 	"github.com/meshd/meshd/intentions"
@@ -74,7 +74,8 @@ func showSuggestion(a *cli.App, s client.Suggestion) error {
 		if err != nil {
 			return err
 		}
-		document, err := manifest.Resource{Kind: string(client.KindIntention), Value: &i}.YAML()
+		spec = portableSpec(a, client.KindIntention, spec)
+		document, err := manifestYAML(client.Item{Kind: client.KindIntention, Spec: spec})
 		if err != nil {
 			return err
 		}
@@ -124,7 +125,7 @@ Requires the service:tap and intention:read permissions on the destinations.`,
   meshctl intention plan -f intentions.hcl --only
   meshctl intention plan --delete web,api`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			req, err := f.request(a)
+			req, err := f.request(cmd.Context(), a)
 			if err != nil {
 				return err
 			}
@@ -149,7 +150,7 @@ Requires the service:tap and intention:read permissions on the destinations.`,
 	return cli.Reads(c)
 }
 
-func (f *planFlags) request(a *cli.App) (req client.PlanRequest, err error) {
+func (f *planFlags) request(ctx context.Context, a *cli.App) (req client.PlanRequest, err error) {
 	if req.Only = f.only; f.set.Prune {
 		if req.Prune = f.set.Set; req.Prune == "" {
 			return req, cli.Usage("--prune requires --set NAME")
@@ -168,8 +169,15 @@ func (f *planFlags) request(a *cli.App) (req client.PlanRequest, err error) {
 	if len(f.paths) == 0 && len(f.deleted) > 0 {
 		return req, nil
 	}
-	resources, err := load(a, f.paths)
+	resources, err := load(a, f.paths, f.set.Prune || f.only)
 	if err != nil {
+		return req, err
+	}
+	api, err := a.Client()
+	if err != nil {
+		return req, err
+	}
+	if err := checkPrunedNamespaces(ctx, api, f.set, resources); err != nil {
 		return req, err
 	}
 	var others []string

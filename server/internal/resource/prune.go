@@ -11,7 +11,7 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// reviewConnected warns about a prune that disconnects hosts or, if the request asked for that, rejects it.
+// reviewConnected rejects a prune that would lock out connected hosts, unless the request allows that.
 func (t *Transaction) reviewConnected(set string, members []client.Ref) error {
 	var connected []string
 
@@ -30,11 +30,11 @@ func (t *Transaction) reviewConnected(set string, members []client.Ref) error {
 		return nil
 	}
 
-	if t.refuseConnected {
+	if !t.pruneConnected {
 		return &client.Error{
 			Code:    client.CodeConflict,
 			Message: "cannot prune nodes whose hosts are connected: " + apierr.SomeOf(connected),
-			Next:    "nothing was changed; keep these nodes in the set, or stop their hosts first",
+			Next:    "nothing was changed; keep these nodes in the set, stop their hosts first, or lock them out with --prune-connected",
 		}
 	}
 

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/apierr"
@@ -30,8 +29,8 @@ type Transaction struct {
 	undoing bool
 	// deletion holds the deleted nodes, whose certificates must be revoked.
 	deletion nodeDeletion
-	// refuseConnected forbids pruning a node whose host is connected.
-	refuseConnected bool
+	// pruneConnected allows pruning a node whose host is connected.
+	pruneConnected bool
 }
 
 // errDryRun ends a transaction that must not be committed.
@@ -143,12 +142,10 @@ func (t *Transaction) Put(r Resource, demand Precondition) error {
 			return err
 		}
 	}
-	empty, err := manifest.LimitsOf(string(change.Kind)).Check(change.After)
-	if err != nil && !same && !t.undoing { // current or previously stored specs were already accepted
-		return apierr.Invalid(fmt.Sprintf("%s %s", change.Kind, change.Name), err)
-	}
-	for _, field := range empty {
-		warnings = append(warnings, fmt.Sprintf("%s %s: %v", change.Kind, change.Name, field))
+	if !same && !t.undoing { // current or previously stored specs were already accepted
+		if err := checkEffective(r, change); err != nil {
+			return apierr.Invalid(fmt.Sprintf("%s %s", change.Kind, change.Name), err)
+		}
 	}
 	change.ManagedBy = t.managedBy(r.Ref())
 	t.add(r, change, warnings...)
@@ -187,7 +184,7 @@ func (t *Transaction) Delete(k Collection, ref client.Ref, demand Precondition) 
 // DeleteAll deletes the resources and sets that a request lists. The request must already be validated and authorized.
 func (t *Transaction) DeleteAll(req client.DeleteRequest) error {
 	t.registry.sortForRemoval(req.Resources)
-	t.refuseConnected = req.RefuseConnected
+	t.pruneConnected = req.PruneConnected && !req.RefuseConnected
 	for _, ref := range req.Resources {
 		var err error
 		if ref.Kind == client.KindSet {

@@ -15,7 +15,7 @@ import (
 // applyNodeSet applies a node's own set with --prune. The set also keeps a namespace, so that it is never empty.
 func (w *world) applyNodeSet(n *node, resources ...client.Resource) {
 	resources = append(resources, resource(client.KindNamespace, map[string]string{"name": n.name}))
-	send(w, (*client.Client).Apply, client.ApplyRequest{Set: n.name, Prune: true, Resources: resources})
+	send(w, (*client.Client).Apply, client.ApplyRequest{Set: n.name, Prune: true, PruneConnected: true, Resources: resources})
 }
 
 // undoPrune applies a pruned node again. Its host must return, unless the node was deleted for good first.
@@ -66,6 +66,7 @@ func TestUndoPrune(t *testing.T) {
 		w.applyNodeSet(web, resource(client.KindNode, web.spec()))
 
 		request := client.ApplyRequest{Set: web.name, Prune: true, Resources: []client.Resource{resource(client.KindNode, api.spec())}, DryRun: true}
+		request.PruneConnected = true
 
 		warnings := strings.Join(send(w, (*client.Client).Apply, request).Warnings, "\n")
 		if !strings.Contains(warnings, "connected hosts") {
@@ -73,7 +74,7 @@ func TestUndoPrune(t *testing.T) {
 		}
 
 		request.DryRun = false
-		request.RefuseConnected = true
+		request.PruneConnected = false
 
 		if _, err := w.Servers[0].API.Apply(w.Context(), request); client.CodeOf(err) != client.CodeConflict {
 			t.Fatalf("pruning a connected host: %v, want a conflict", err)

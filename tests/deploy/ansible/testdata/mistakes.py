@@ -97,7 +97,16 @@ class Modules(unittest.TestCase):
     def test_filters_are_never_dropped(self) -> None:
         self.fails("empty entry", "info", kind="nodes", labels=[""])
         self.fails("cannot be filtered", "info", kind="tokens", prefix="ci-")
-        self.assertIn("prefix is empty", self.succeeds("info", kind="nodes", prefix="")["warnings"][0])
+        self.fails("prefix is empty", "info", kind="nodes", prefix="")
+
+    def test_empty_values_change_nothing(self) -> None:
+        pair = {"source": "unset", "destination": "api"}
+        self.fails("ports is empty", "intention", action="allow", ports=[], **pair)
+        self.fails("expires is null", "intention", action="allow", expires=None, **pair)
+        self.fails("methods: is empty", "intention", rules=[{"action": "allow", "methods": []}], **pair)
+        self.fails("addr is empty", "intention", action="allow", addr="", **pair)
+        self.fails("empty namespace", "service", namespace="", name="unset")
+        self.fails("ttl is null", "token", description="unset", policies=["admin"], ttl=None)
 
     def test_token(self) -> None:
         first, second = "a1b2c3d4-efghijklmnopqrstuvwxyz-56789", "z9y8x7w6-vutsrqponmlkjihgfedcba-54321"
