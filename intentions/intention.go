@@ -70,12 +70,12 @@ func (i Intention) RouteOnly() bool { return len(i.Ports) == 1 && i.Ports[0] == 
 //
 // At most one of Path, PathPrefix and PathRegex is set. Each is compared byte for byte with the normalized
 // path, without the query string. A deny rule also matches the path as a lenient application might interpret
-// it, with percent-encoding decoded once and path parameters (";x" to the end of a segment) removed. For
-// example, a deny rule for "/admin" matches "/admin;x", and one for "/a:b" matches "/a%3Ab", but an allow
-// rule does not.
+// it: with percent-encoding decoded once, with path parameters (";x" to the end of a segment) removed, and
+// ignoring letter case and a trailing slash. For example, a deny rule for "/admin" matches "/Admin/" and
+// "/admin;x", and one for "/a:b" matches "/a%3Ab", but an allow rule does not.
 type Rule struct {
 	Action Action `json:"action"`
-	// Methods lists the methods; none means any. HEAD is not implied by GET.
+	// Methods lists the methods; none means any. In a deny rule, letter case is ignored, and GET includes HEAD.
 	Methods []string `json:"methods,omitempty"`
 	// Path is the whole path.
 	Path string `json:"path,omitempty"`

@@ -64,3 +64,14 @@ func TestOnlyDenyRulesMatchLeniently(t *testing.T) {
 		expect(tt.neither, false, false)
 	}
 }
+
+func TestRuleBehindALenientDenyIsUnreachable(t *testing.T) {
+	t.Parallel()
+
+	deny := intentions.Rule{Action: intentions.Deny, Methods: []string{"GET"}, PathPrefix: "/admin/"}
+	allow := intentions.Rule{Action: intentions.Allow, Methods: []string{"HEAD"}, Path: "/Admin"}
+
+	if warnings := rules(deny, allow).Warnings(); len(warnings) != 1 || !strings.Contains(warnings[0], "is never reached") {
+		t.Errorf("got the warnings %q", warnings)
+	}
+}

@@ -134,10 +134,13 @@ func (r Rule) covers(o Rule) bool {
 	if len(r.Headers) > 0 || r.JWT != nil {
 		return false
 	}
-	if len(r.Methods) > 0 && (len(o.Methods) == 0 || slices.ContainsFunc(o.Methods, func(m string) bool { return !slices.Contains(r.Methods, m) })) {
+	if len(r.Methods) > 0 && (len(o.Methods) == 0 || slices.ContainsFunc(o.Methods, func(m string) bool { return !r.MatchesMethod(m) })) {
 		return false
 	}
 	switch {
+	case r.Action == Deny && o.Path != "":
+		compiled, err := compileRule(r)
+		return err == nil && compiled.path.resembles(o.Path, compiled.path.text)
 	case r.Path != "":
 		return r.Path == o.Path
 	case r.PathRegex != "":

@@ -229,6 +229,7 @@ func (t *translator) translateIntention(key pair, i *intention) intentions.Inten
 		out.Action, out.Rules, out.JWT = intentions.Deny, nil, nil
 		i.from.Change("", "%s → %s was converted to a deny: %s", out.Source, out.Destination, doubt)
 	}
+	t.noteWiderDeny(i, out.Rules)
 	if i.from.Has("Meta", "LegacyMeta") {
 		i.from.Drop("Meta", "intentions in the mesh support only a reason, not metadata")
 	}
