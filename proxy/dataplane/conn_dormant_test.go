@@ -6,6 +6,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
@@ -28,7 +29,7 @@ func TestDormantSessionIsClosedOnTime(t *testing.T) {
 
 	const lifetime = 20 * time.Minute
 
-	for _, rule := range []string{"deny", "intention expiry", "certificate expiry", "idle timeout", "maximum age", "drain"} {
+	for _, rule := range []string{"deny", "intention expiry", "temporary access", "certificate expiry", "idle timeout", "maximum age", "drain"} {
 		t.Run(rule, func(t *testing.T) {
 			t.Parallel()
 
@@ -38,6 +39,9 @@ func TestDormantSessionIsClosedOnTime(t *testing.T) {
 			switch rule {
 			case "intention expiry":
 				setup.intention.Expires = new(start.Add(lifetime))
+			case "temporary access":
+				setup.intention.Action = intentions.Deny
+				setup.intention.Temporary = []intentions.Temporary{{Action: intentions.Allow, Expires: start.Add(lifetime)}}
 			case "idle timeout":
 				setup.limits.StreamIdle = lifetime
 			}

@@ -102,16 +102,21 @@ func TestEnvoyEndsIntentionsAndCertificatesAlone(t *testing.T) {
 	r := newRig(t)
 	r.enforce()
 	web, batch, cron := r.own.cert(service("web")), r.own.cert(service("batch")), r.own.cert(spiffe.Service(domain, "ops", "cron"))
+	job := r.own.cert(spiffe.Service(domain, "ops", "job"))
 	// A loaded machine may be too slow for the time before the end: then there is another round.
 	for term := 2 * time.Second; ; term *= 2 {
 		end := time.Now().Add(term)
 		ending, lifted := allow("web"), intentions.Intention{Source: "ops/cron", Destination: "api", Action: intentions.Deny, Expires: &end}
 		ending.Expires, r.plan.Policies[0].Facts.ObserveUntil = &end, end
-		r.enforce(ending, lifted, allow("ops/*"))
+		suspended := intentions.Intention{
+			Source: "ops/job", Destination: "api", Action: intentions.Deny, Temporary: []intentions.Temporary{{Action: intentions.Allow, Expires: end}},
+		}
+		r.enforce(ending, lifted, suspended, allow("ops/*"))
 		r.stop()
 		kept := r.dial(r.own.sign(end, spiffe.Service(domain, "ops", "short").String()), "web", "http/1.1")
 		right := kept.get() == http.StatusOK && r.dial(web, "web", "http/1.1").get() == http.StatusOK && r.dial(web, "raw", "mesh-tcp").hears("", greeting) &&
-			r.dial(batch, "raw", "mesh-tcp").hears("", greeting) && r.dial(cron, "web", "http/1.1").get() == http.StatusForbidden
+			r.dial(batch, "raw", "mesh-tcp").hears("", greeting) && r.dial(cron, "web", "http/1.1").get() == http.StatusForbidden &&
+			r.dial(job, "web", "http/1.1").get() == http.StatusOK
 		if !right && time.Until(end) < time.Second && term < patience {
 			r.startAgent()
 			continue
@@ -122,6 +127,9 @@ func TestEnvoyEndsIntentionsAndCertificatesAlone(t *testing.T) {
 		<-time.After(time.Until(end))
 		if r.passes(web) || r.passes(batch) || !r.passes(cron) {
 			t.Errorf("after the end, with no agent: web passes: %v, an observed namespace: %v, a lifted deny: %v", r.passes(web), r.passes(batch), r.passes(cron))
+		}
+		if r.passes(job) {
+			t.Error("after its temporary access, the wildcard admits a caller that was denied")
 		}
 		if status := kept.get(); status != http.StatusForbidden {
 			t.Errorf("a request on a connection whose certificate has ended: %d", status)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"reflect"
 	"slices"
@@ -178,7 +179,10 @@ func (f *intentionFlags) write(ctx context.Context, a *cli.App, action intention
 			notes = append(notes, "warning: "+warning)
 		}
 	}
-	store := func() (client.Result, error) { return put(ctx, a, api, ref, spec, item.Revision) }
+	store := func() (client.Result, error) {
+		result, err := put(ctx, a, api, ref, spec, item.Revision)
+		return result, explainTemporary(err)
+	}
 
 	if action == intentions.Deny && !f.observe { // even an unchanged deny is checked, because the command may be a retry
 		check := denyCheck{app: a, api: api, key: key, byRules: len(f.http) > 0, notes: notes, wait: f.wait, skipWait: f.skipWait}
@@ -193,6 +197,17 @@ func (f *intentionFlags) write(ctx context.Context, a *cli.App, action intention
 	}
 
 	return f.wait.change(ctx, a, api, keyServices(key), store)
+}
+
+// explainTemporary replaces an error about the temporary field, which the user never typed, and a 0.7.0 server doesn't know.
+func explainTemporary(err error) error {
+	rejected, ok := errors.AsType[*client.Error](err)
+	if !ok || len(rejected.Fields) != 1 || rejected.Fields[0].Field != "temporary" {
+		return err
+	}
+
+	return cli.Fail(cli.ExitConflict, "cannot store temporary access for this intention, because the server rejected it (%s); nothing was changed\n"+
+		"  → if the server runs version 0.7.0, upgrade it first", rejected.Fields[0].Problem)
 }
 
 // A plannedIntention is the result of applying a command to the stored intention.

@@ -166,7 +166,7 @@ func (e *edit) moveExpiry() (intentions.Intention, error) {
 	case !temporary && len(e.lapsed) > 0:
 		if !own.DeniesAll() { // it could mean renewing that access, or ending the rest
 			return e.stored, cli.Fail(cli.ExitConflict, "the temporary access of intention %s → %s has expired; nothing was changed\n"+
-				"  → to grant it again, use --for with the same flags as before", own.Source, own.Destination)
+				"  → to grant it again, use --replace, or specify its rules with --http", own.Source, own.Destination)
 		}
 		next = intentions.Intention{Source: own.Source, Destination: own.Destination, Temporary: e.lapsed[len(e.lapsed)-1:]}.Phases()[0]
 	case !temporary && own.DeniesAll():
