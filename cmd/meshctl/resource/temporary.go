@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
-	"fmt"
 	"reflect"
 	"slices"
 	"time"
@@ -50,9 +49,7 @@ func newEdit(f *intentionFlags, asked, stored intentions.Intention, uncovers fun
 	return e
 }
 
-func (e *edit) note(format string, args ...any) {
-	e.notes = append(e.notes, fmt.Sprintf(format, args...))
-}
+func (e *edit) note(text string) { e.notes = append(e.notes, text) }
 
 // own returns the stored intention without its temporary access.
 func (e *edit) own() intentions.Intention {
@@ -235,10 +232,10 @@ func (e *edit) addTemporaryRules() (intentions.Intention, error) {
 			end = *phase.Expires
 		}
 
-		switch {
-		case phase.Action == intentions.Deny:
+		switch phase.Action {
+		case intentions.Deny:
 			grant(alone, end)
-		case phase.Action == intentions.Allow:
+		case intentions.Allow:
 			grant(phase, end)
 		default:
 			grant(withRules(phase, e.asked), end)

@@ -67,15 +67,9 @@ resource "mesh_intention" "full" {
       ]
     },
   ]
-}
-
-resource "mesh_intention" "temporary" {
-  source      = "migration"
-  destination = "api"
-  action      = "deny"
   temporary = [
-    { action = "allow", ports = ["http"], reason = "OPS-78", expires = "2099-01-31T18:00:00+02:00" },
-    { rules = [{ action = "allow", methods = ["GET"] }], expires = "2099-02-28T18:00:00Z" },
+    { action = "allow", ports = ["http"], reason = "OPS-78", expires = "2098-01-31T18:00:00+02:00" },
+    { rules = [{ action = "allow", methods = ["GET"] }], expires = "2098-02-28T18:00:00Z" },
   ]
 }
 
