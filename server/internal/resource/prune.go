@@ -34,7 +34,7 @@ func (t *Transaction) reviewConnected(set string, members []client.Ref) error {
 		return &client.Error{
 			Code:    client.CodeConflict,
 			Message: "cannot prune nodes whose hosts are connected: " + apierr.SomeOf(connected),
-			Next:    "nothing was changed; keep these nodes in the set, stop their hosts first, or lock them out with --prune-connected",
+			Next:    "nothing was changed; keep these nodes in the set, stop their hosts first, or use --prune-connected to lock them out (in Ansible, refuse_connected: false)",
 		}
 	}
 
