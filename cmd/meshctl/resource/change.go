@@ -96,8 +96,8 @@ func (w *waiter) wait(ctx context.Context, a *cli.App, api *client.Client, pos c
 		return nil
 	}
 	defer a.Progress("Waiting for proxies to apply revision %d", pos.Revision)()
-	var r client.Rollout
-	for end := time.Now().Add(w.limit); ; {
+	r := client.Rollout{Done: true} // a node without instances has no callers to wait for
+	for end := time.Now().Add(w.limit); len(s.services) > 0; {
 		var err error
 		ask := api.WaitRollout
 		if s.callers {

@@ -322,7 +322,7 @@ admin socket as the only administrative access.`,
 	c.Flags().BoolVar(&options.Force, "force", false, "delete the token even if it is the last one with full permissions")
 	c.Flags().BoolVar(&options.Cascade, "cascade", false, "also delete the tokens that it created, directly or indirectly")
 	c.Flags().BoolVar(&options.KeepChildren, "keep-children", false, "keep the tokens that it created")
-	c.MarkFlagsMutuallyExclusive("cascade", "keep-children")
+	cli.Exclusive(c, "cascade", "keep-children")
 	return c
 }
 
