@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	// consulTokensFile lists the hashes in consulTokens.
-	consulTokensFile = "consul-api-kv-tokens.json"
+	// knownHashesFile lists the hashes in consulTokens.
+	knownHashesFile = "consul-api-kv-tokens.json"
 	// maxConsulTokens limits that list. The oldest token is dropped, and verified again at its next use.
 	maxConsulTokens = 1024
 )
@@ -35,7 +35,7 @@ func hashOf(token string) string {
 }
 
 func (t *consulTokens) load() {
-	data, err := t.host.Dir.Read(consulTokensFile)
+	data, err := t.host.Dir.Read(knownHashesFile)
 	if err == nil {
 		err = json.Unmarshal(data, &t.hashes)
 	}
@@ -68,7 +68,7 @@ func (t *consulTokens) add(token string) {
 	t.hashes = t.hashes[max(0, len(t.hashes)-maxConsulTokens):]
 
 	data, _ := json.Marshal(t.hashes) // strings always encode
-	if err := t.host.Dir.Write(consulTokensFile, data); err != nil {
+	if err := t.host.Dir.Write(knownHashesFile, data); err != nil {
 		t.host.Log.Error("cannot save the hashes of Consul tokens to disk", slog.Any("error", err))
 	}
 }

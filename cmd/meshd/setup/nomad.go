@@ -37,8 +37,8 @@ After=meshd-agent.service mesh-proxy.service
 [Service]
 Environment=PATH=` + shimDir + `:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 `
-	// nomadTokenText follows nomadDropInText. Nomad would copy a token from its consul block into the directory of every sidecar task.
-	nomadTokenText = `
+	// nomadEnvironmentText follows nomadDropInText. Nomad would copy a token from its consul block into the directory of every sidecar task.
+	nomadEnvironmentText = `
 # Nomad's token for the Consul API. Requests without a token can only read.
 Environment="CONSUL_HTTP_TOKEN_FILE=%s"
 `
@@ -117,7 +117,7 @@ func (p *Plan) giveNomadToken(ctx context.Context, name string) (string, error) 
 		err = p.handOver(ctx, name, user, 0)
 	}
 
-	return fmt.Sprintf(nomadTokenText, name), err
+	return fmt.Sprintf(nomadEnvironmentText, name), err
 }
 
 func errNoConsulToken(name string) error {
