@@ -134,7 +134,7 @@ func smallPolicies() []smallPolicy {
 func checkApplications(t *testing.T, target string) {
 	t.Helper()
 	for i, small := range smallPolicies() {
-		r, err := asked(t, "GET", target, nil)
+		r, err := asked(t, "GET", target)
 		if err != nil {
 			return // refused
 		}

@@ -44,7 +44,7 @@ func TestOnlyDenyRulesMatchLeniently(t *testing.T) {
 					continue
 				}
 
-				r := check.Must(asked(t, method, path, nil))
+				r := check.Must(asked(t, method, path))
 				if got := allow.Decide(r).Allowed; got != allowMatches {
 					t.Errorf("allow %s, %s: matched = %t", tt.rule, request, got)
 				}

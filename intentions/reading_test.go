@@ -9,11 +9,11 @@ import (
 )
 
 // asked is a request for a path as it is forwarded.
-func asked(tb testing.TB, method, path string, headers intentions.HeaderLookup) (intentions.Request, error) {
+func asked(tb testing.TB, method, path string) (intentions.Request, error) {
 	tb.Helper()
 	first, readings, err := intentions.ReadPath(path)
 	r := httpRequest(method, first, nil)
-	r.HTTP.Readings, r.HTTP.Headers = readings, headers
+	r.HTTP.Readings = readings
 	return r, err
 }
 
@@ -68,7 +68,7 @@ func TestReadings(t *testing.T) {
 		{[]intentions.Rule{{Action: a, PathRegex: "/.*"}}, "/a%2Fb", "/a/b"},
 		{[]intentions.Rule{{Action: a, Path: "/a/b"}}, "/a%2Fb", "/a/b"},
 	} {
-		r, err := asked(t, "GET", tc.path, nil)
+		r, err := asked(t, "GET", tc.path)
 		if err != nil {
 			t.Errorf("%s: %v", tc.path, err)
 			continue
@@ -99,7 +99,7 @@ func TestSlashesInFront(t *testing.T) {
 		{rules(intentions.Rule{Action: intentions.Allow, PathPrefix: "/v1/"}), "////v1//jobs", 3},
 		{rules(intentions.Rule{Action: intentions.Allow, PathPrefix: "/v1/"}), "/v1//jobs", 0},
 	} {
-		r, err := asked(t, "GET", tc.path, nil)
+		r, err := asked(t, "GET", tc.path)
 		if err != nil {
 			t.Fatal(err)
 		}
