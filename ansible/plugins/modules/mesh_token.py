@@ -189,6 +189,23 @@ def prediction(module: AnsibleModule, api: Client, before: Any, after: Any) -> d
     return {"_predicted": as_predictions(api, [change])}
 
 
+def delete_token(module: AnsibleModule, api: Client, accessor: str) -> None:
+    """Delete a token. In check mode, warn about a conflict, which an earlier task may resolve."""
+    children = module.params["children"]
+    flags = {"force": module.params["force"], "cascade": children == "delete", "keep_children": children == "keep"}
+    query = "&".join(f"{flag}=true" for flag, chosen in flags.items() if chosen)
+    path = "tokens/" + quote(accessor, safe="") + (f"?{query}" if query else "")
+    if not module.check_mode:
+        api.call("DELETE", "/v1/" + path)
+        return
+    try:
+        api.call("DELETE", "/v1/dry-run/" + path)
+    except MeshError as err:
+        # Other errors say nothing about the real run: check mode may use a read-only token.
+        if err.code == "conflict":
+            module.warn(f"this task will fail unless an earlier task resolves this conflict: {err}")
+
+
 def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
     """Write or delete the token."""
     options = module.params
@@ -200,14 +217,8 @@ def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
     force = "?force=true" if options["force"] else ""
     before = shown(token) if token else None
     if options["state"] == "absent":
-        if token and not module.check_mode:
-            flags = {
-                "force": options["force"],
-                "cascade": options["children"] == "delete",
-                "keep_children": options["children"] == "keep",
-            }
-            query = "&".join(f"{flag}=true" for flag, chosen in flags.items() if chosen)
-            api.call("DELETE", f"{path}?{query}" if query else path)
+        if token:
+            delete_token(module, api, token["accessor"])
         return {"changed": bool(token), "diff": difference(name, before, None), **prediction(module, api, before, None)}
 
     given = without_empty({name: options[name] for name in ("description", "policies", "roles")})

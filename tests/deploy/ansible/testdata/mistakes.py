@@ -5,12 +5,14 @@ The modules run in this process, because starting Ansible for each case would ta
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import importlib
 import io
 import itertools
 import json
 import os
+import ssl
 import subprocess
 import tempfile
 import unittest
@@ -122,11 +124,18 @@ class Modules(unittest.TestCase):
         self.assertFalse(self.succeeds("token", description="ci", secret=first)["changed"], "the secret was rotated")
 
     def test_token_with_children(self) -> None:
+        roots = tempfile.NamedTemporaryFile("w")
+        self.addCleanup(roots.close)
+        (root,) = self.succeeds("info", kind="roots")["found"][0]["mesh.example.com"]
+        roots.write(ssl.DER_cert_to_PEM_cert(base64.b64decode(root)))
+        roots.flush()
         for choice in "keep", "delete":
             parent = self.succeeds("token", description="parent", policies=["admin"])["secret"]
+            as_parent: dict[str, Any] = {"addr": ["127.0.0.1:7400"], "ca_cert": roots.name, "token": parent}
             child = f"child to {choice}"
-            self.succeeds("token", description=child, policies=["read-only"], token=parent)
-            self.fails("still valid", "token", description="parent", state="absent")
+            self.succeeds("token", description=child, policies=["read-only"], **as_parent)
+            self.assertIn("still valid", run("token", True, description="parent", state="absent")["warnings"][0])
+            self.assertIn("still valid", run("token", description="parent", state="absent")["msg"])
             self.succeeds("token", description="parent", state="absent", children=choice)
             self.assertEqual(self.succeeds("token", description=child, state="absent")["changed"], choice == "keep")
 
