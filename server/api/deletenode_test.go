@@ -89,23 +89,30 @@ func TestDeletingANodeRevokesItsCertificates(t *testing.T) {
 	t.Parallel()
 
 	ref := client.Ref{Kind: client.KindNode, Parts: []string{"old"}}
-	deleteOne := func(t *testing.T, w *world) { w.do(t, http.MethodDelete, "/v1/nodes/old", "", http.StatusOK, nil) }
+	deleteOne := func(t *testing.T, w *world) {
+		t.Helper()
+		w.do(t, http.MethodDelete, "/v1/nodes/old", "", http.StatusOK, nil)
+	}
 
 	for name, remove := range map[string]func(*testing.T, *world){
 		"delete": deleteOne,
 		"delete many": func(t *testing.T, w *world) {
+			t.Helper()
 			check.Must(w.client(t).DeleteAll(t.Context(), client.DeleteRequest{Resources: []client.Ref{ref}}))
 		},
 		"prune": func(t *testing.T, w *world) {
+			t.Helper()
 			w.applySet(t, "fleet", true, http.StatusOK, "anchor", "old")
 			w.applySet(t, "fleet", true, http.StatusOK, "anchor")
 		},
 		"forgotten first": func(t *testing.T, w *world) {
+			t.Helper()
 			w.update(t, func(tx *state.Tx) error { return tx.ForgetNode("old", time.Now()) })
 			w.wantRevoked(t)
 			deleteOne(t, w)
 		},
 		"deleted by an older server first": func(t *testing.T, w *world) {
+			t.Helper()
 			w.update(t, func(tx *state.Tx) error { state.Nodes.Delete(tx, "old"); return nil })
 			deleteOne(t, w)
 		},
