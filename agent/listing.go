@@ -29,10 +29,8 @@ func (h *host) withListings(services []source.Service) []source.Service {
 	return services
 }
 
-// registeredStatus returns an instance's status as it is sent to the servers, with the checks of its node.
-func registeredStatus(status catalog.InstanceStatus, nodeChecks []catalog.CheckState) catalog.InstanceStatus {
-	status.Checks = slices.Concat(status.Checks, nodeChecks)
-	status.Health = catalog.WorstHealth(status.Checks)
+// registeredStatus returns an instance's status as it is sent to the servers. It modifies the checks.
+func registeredStatus(status catalog.InstanceStatus) catalog.InstanceStatus {
 	for i, c := range status.Checks {
 		if limit := maxStatusOutput / len(status.Checks); len(c.Output) > limit {
 			status.Checks[i].Output = strings.ToValidUTF8(c.Output[:limit], "")

@@ -28,12 +28,11 @@ func readyInstances(h *host, services *source.Snapshot) map[string]bool {
 	}
 
 	seen := h.view.Snapshot()
-	nodeChecks := consulapi.NodeStates(h.checks, h.nodeChecks)
 	ready := map[string]bool{}
 
 	for _, service := range services.Services {
 		d := service.Definition.WithDefaults()
-		status := registeredStatus(h.health(service), nodeChecks)
+		status := h.health(service)
 		drained := status.Drain || drainedIn(seen, localapi.Instance{Service: d.Ref().String(), ID: d.ID})
 
 		// A new instance has no check results at first, which would count as passing.

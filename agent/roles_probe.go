@@ -4,7 +4,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/meshd/meshd/agent/consulapi"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
@@ -53,7 +52,7 @@ func (x *roleExchange) localRole(service source.Service) proxy.LocalRole {
 		local.Role = d.Meta[catalog.MetaRole]
 	}
 
-	health := h.proxy.AnnouncedHealth(d, registeredStatus(h.health(service), consulapi.NodeStates(h.checks, h.nodeChecks)))
+	health := h.proxy.AnnouncedHealth(d, h.health(service))
 	local.Healthy = health.Health.Usable() && !health.Drain
 
 	if local.Role != "" && !x.offline() && h.syncer.Status().Current {

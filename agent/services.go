@@ -33,10 +33,9 @@ func (h *host) updateServices(ctx context.Context) {
 	services := h.services.Snapshot()
 	h.updateChecks(ctx, services.WithExcluded())
 	services = h.departure.withStopped(withRoles(services, h.checks))
-	nodeChecks := consulapi.NodeStates(h.checks, h.nodeChecks)
 	fallback := findFallbackSpecs(h)
 	registrations, err := registry.Registrations(h.withListings(h.proxy.AnnouncedPorts(h.withProxies(services.WithExcluded().Services))), h.cfg.NodeName, h.cfg.Zone, h.meshAddress(), func(s source.Service) catalog.InstanceStatus {
-		status := registeredStatus(h.health(s), nodeChecks)
+		status := registeredStatus(h.health(s))
 		if services.IsExcluded(s) {
 			return status // it doesn't wait for the proxy, which never serves it
 		}
@@ -105,15 +104,18 @@ func hopGuard(h *host) func(string, check.Hop) error {
 	}
 }
 
-// health returns the status of an instance, derived from its checks.
+// health returns the status of an instance, derived from its checks and its node's.
 func (h *host) health(service source.Service) catalog.InstanceStatus {
 	s := catalog.InstanceStatus{Drain: service.Drain || h.departure.draining.Load()}
-	for _, state := range h.healthStates(service) {
+	for _, state := range append(h.healthStates(service), h.nodeStates()...) {
 		s.Checks = append(s.Checks, state.CheckState())
 	}
 	s.Health = catalog.WorstHealth(s.Checks)
 	return s
 }
+
+// nodeStates returns the states of the checks that apply to every instance on the host.
+func (h *host) nodeStates() []check.State { return consulapi.NodeStates(h.checks, h.nodeChecks) }
 
 // healthStates returns the states of the checks that determine an instance's health, rather than its role.
 func (h *host) healthStates(s source.Service) []check.State {

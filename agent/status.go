@@ -48,7 +48,8 @@ func (h *host) status() localapi.Status {
 		d := service.Definition.WithDefaults()
 		i := localapi.Instance{
 			Service: d.Ref().String(), ID: d.ID, Address: d.Host(), Ports: d.Ports,
-			Health: h.health(service).Health, Checks: h.checkStates(service), Origin: service.Origin, Drain: service.Drain,
+			Health: h.health(service).Health, Checks: append(h.checkStates(service), h.nodeStates()...),
+			Origin: service.Origin, Drain: service.Drain,
 		}
 		if s.TrustDomain != "" {
 			i.Identity = spiffe.Service(s.TrustDomain, d.Namespace, d.Name)

@@ -153,14 +153,14 @@ func withFileChecks(host *check.Group, n *NodeChecks) ([]consul.Check, []check.S
 }
 
 // NodeStates returns the states to add to the status of each instance. n is nil on a host without this API.
-func NodeStates(host *check.Group, n *NodeChecks) (all []catalog.CheckState) {
+func NodeStates(host *check.Group, n *NodeChecks) (all []check.State) {
 	checks, states := withFileChecks(host, n)
 	for i, state := range states {
 		state.Name = fmt.Sprintf("%s%.128s", nodeCheckPrefix, checks[i].ID)
 		if checks[i].Type == maintenanceType {
 			state.Reason = fmt.Sprintf("%.1000s", checks[i].Notes) // the reason can change while the status stays critical
 		}
-		all = append(all, state.CheckState())
+		all = append(all, state)
 	}
 	return all
 }

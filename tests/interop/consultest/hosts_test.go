@@ -100,19 +100,40 @@ func moveHosts(t *testing.T, seeds []uint64) (all []*movedCluster) {
 	}
 	consul.stop()
 
-	for _, c := range all {
-		c.enter(t, imported)
-	}
-	target.join(all)
+	// A node check affects every service on its host, so its cluster can't share one.
+	var sharing []*movedCluster
 
-	for _, at := range []phase{imported, changed} {
-		for _, c := range all {
-			c.enter(t, at)
+	for _, c := range all {
+		if c.nodeCheck == nil {
+			sharing = append(sharing, c)
+			continue
 		}
-		target.compare(all, at)
+
+		t.Run(fmt.Sprint("seed ", c.seed), func(t *testing.T) {
+			(&targetMesh{t: t, mesh: ct.NewMesh(t)}).run([]*movedCluster{c})
+		})
+	}
+
+	if len(sharing) > 0 {
+		target.run(sharing)
 	}
 
 	return all
+}
+
+// run moves imported clusters to the mesh, and compares them with Consul in each phase.
+func (m *targetMesh) run(all []*movedCluster) {
+	for _, c := range all {
+		c.enter(m.t, imported)
+	}
+	m.join(all)
+
+	for _, at := range []phase{imported, changed} {
+		for _, c := range all {
+			c.enter(m.t, at)
+		}
+		m.compare(all, at)
+	}
 }
 
 // importCluster runs a cluster in Consul, records how Consul treats it, imports it, and verifies it without accepting any difference.
