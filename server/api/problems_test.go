@@ -217,7 +217,7 @@ func TestExplainKnowsThatEnvoyTakesNoToken(t *testing.T) {
 	for terms, onEnvoy := range map[string]bool{
 		`"action":"allow",` + token:                                                                             false,
 		`"rules":[{"action":"allow",` + token + `}]`:                                                            false,
-		`"rules":[{"action":"allow",` + token + `},` + allow + `]`:                                              true,
+		`"rules":[{"action":"allow",` + token + `},{"action":"allow","methods":["GET"]}]`:                       true,
 		`"rules":[{"action":"allow","methods":["OPTIONS"]},{"action":"allow",` + token + `}]`:                   false,
 		`"rules":[{"action":"deny","headers":[{"name":"x-request-id","exact":"1"}]},` + allow + `]`:             false,
 		`"rules":[{"action":"deny","path":"/x","headers":[{"name":"x-request-id","exact":"1"}]},` + allow + `]`: true,
