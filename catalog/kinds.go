@@ -17,6 +17,7 @@ import "slices"
 // Level 7 has the preserve_dialed_address setting of adoptions.
 // Level 8 has the floating_ips setting of adoptions, and the subset_rules and failover_rules of service policies.
 // Level 9 has peers that are datacenters, namespace exports and listings, and pipeline logins.
+// Level 10 has temporary access in intentions, and expiring exceptions to a deny that covers a datacenter.
 const FeatureLevel = 10
 
 // A scope is the set of fields by which a policy rule selects the resources of a kind.
