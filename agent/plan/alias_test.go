@@ -65,6 +65,34 @@ func TestAliasSharesRateLimits(t *testing.T) {
 	}
 }
 
+// TestAutoPortOfTCPService checks that declaring a service as tcp turns off HTTP detection for instances that set no protocol.
+func TestAutoPortOfTCPService(t *testing.T) {
+	d := catalog.Definition{Name: "api", Ports: []catalog.DefinitionPort{
+		{Name: "web", Port: 8080, Default: true}, {Name: "admin", Port: 8081}, {Name: "rest", Port: 8082, Protocol: catalog.ProtocolHTTP},
+	}}
+
+	for ports, want := range map[string]string{
+		`{"name":"web","protocol":"tcp","was":"auto","default":true},{"name":"admin"}`:      "admin=auto rest=http web=tcp",
+		`{"name":"web","protocol":"http","default":true},{"name":"admin","protocol":"tcp"}`: "admin=tcp rest=http web=auto",
+		`{"name":"old","protocol":"tcp","default":true},{"name":"rest","protocol":"tcp"}`:   "admin=auto old=tcp rest=http web=tcp",
+	} {
+		seen := view.NewSnapshot(catalog.Position{Generation: "g", Revision: 1}, map[view.Topic]map[string][]byte{
+			view.Traffic(d.Ref()): {"declared": []byte(`{"name":"api","ports":[` + ports + `]}`)},
+		})
+		config, _ := plan.Build(plan.Inputs{TrustDomain: "mesh.example.com", Bundle: bundle(t), MeshListen: ":7443", Definitions: []catalog.Definition{d}, View: seen})
+
+		var served []string
+		for _, in := range config.Inbounds {
+			served = append(served, in.Port+"="+string(in.Protocol))
+		}
+
+		slices.Sort(served)
+		if got := strings.Join(served, " "); got != want {
+			t.Errorf("with the ports %s: got %s, want %s", ports, got, want)
+		}
+	}
+}
+
 // TestAbsentService checks that callers keep the protocol of a service that was removed with its last instance, and report it.
 func TestAbsentService(t *testing.T) {
 	web := catalog.Definition{Name: "web", Upstreams: []catalog.Upstream{{Service: "api", LocalPort: 9191}}}

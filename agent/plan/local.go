@@ -48,7 +48,7 @@ func (b *builder) inbound(d catalog.Definition) {
 		multiplex := multiplexSetting(b, ref)
 		name := proxy.ServerName(p.Name, d.ID, ref.Name, ref.Namespace)
 		in := proxy.Inbound{
-			ServerName: name, Service: b.identity(ref), Instance: d.ID, Port: p.Name, Protocol: p.Protocol,
+			ServerName: name, Service: b.identity(ref), Instance: d.ID, Port: p.Name, Protocol: b.servedProtocol(d, p),
 			Local: join(d.Host(), p.Port), Outside: outside(d, p.Port), Delivery: p.Delivery, Network: b.place(d).Network, Egress: b.place(d).Egress,
 			NoMultiplex: disabled(multiplex), MultiplexSessions: enabled(multiplex),
 		}
@@ -72,6 +72,26 @@ func (b *builder) inbound(d catalog.Definition) {
 	if _, done := b.policies[ref]; len(d.Ports) > 0 && !done {
 		b.policies[ref] = b.policy(ref)
 	}
+}
+
+// servedProtocol returns the protocol of a local instance's port. An auto port is tcp if its service says so: callers then send HTTP
+// as TCP too, and the proxy must not detect it.
+func (b *builder) servedProtocol(d catalog.Definition, p catalog.DefinitionPort) catalog.Protocol {
+	if p.Protocol != catalog.ProtocolAuto {
+		return p.Protocol
+	}
+
+	name := p.Name
+	service, _ := memo(b, "declared", d.Ref(), readDeclared)
+	if _, known := service.Port(name); !known && p.Default {
+		name = "" // the default port is being renamed
+	}
+
+	if declared, _ := service.Port(name); declared.Protocol == catalog.ProtocolTCP {
+		return catalog.ProtocolTCP
+	}
+
+	return p.Protocol
 }
 
 // outside returns how to connect to a port of an external destination, or nil for a local application.
