@@ -3,11 +3,13 @@
 package setup
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
@@ -58,6 +60,12 @@ client {
 	restartNomad = "Restart Nomad to apply its new settings: sudo systemctl restart nomad"
 )
 
+// These patterns capture a setting's value in HCL or JSON, outside comments.
+var (
+	cniPathSetting  = regexp.MustCompile(`(?m)^(?:[^#/\n]|/[^/\n])*?\bcni_path"?\s*[=:]\s*"([^"\n]+)"`)
+	denylistSetting = regexp.MustCompile(`(?m)^(?:[^#/\n]|/[^/\n])*?\benv\.(?:deny|black)list"?\s*[=:]\s*"([^"\n]*)"`)
+)
+
 // prepareNomad plans everything that a Nomad client needs for Connect jobs. It doesn't restart
 // Nomad, because that stops the client's tasks unless Nomad's unit has KillMode=process.
 func (p *Plan) prepareNomad(ctx context.Context, h *localHost, datacenter string) error {
@@ -92,6 +100,7 @@ func (p *Plan) prepareNomad(ctx context.Context, h *localHost, datacenter string
 }
 
 // giveNomadToken plans to make the default token's file private to Nomad's user, and returns the lines that pass it to Nomad's unit.
+// It returns none if they would break Nomad's tasks.
 func (p *Plan) giveNomadToken(ctx context.Context, name string) (string, error) {
 	if name == "" {
 		return "", nil
@@ -112,12 +121,49 @@ func (p *Plan) giveNomadToken(ctx context.Context, name string) (string, error) 
 	}
 
 	// Clients run as root, but Nomad's servers usually don't.
-	user, err := p.machine.Exec(ctx, "systemctl", "show", "--property=User", "nomad.service")
-	if user, ok := strings.CutPrefix(strings.TrimSpace(user), "User="); ok && user != "" && user != "root" {
-		err = p.handOver(ctx, name, user, 0)
+	property, err := p.machine.Exec(ctx, "systemctl", "show", "--property=User", "nomad.service")
+	if err != nil {
+		return "", err
 	}
 
-	return fmt.Sprintf(nomadEnvironmentText, name), err
+	user, hasUser := strings.CutPrefix(strings.TrimSpace(property), "User=")
+	isRoot := !hasUser || user == "" || user == "root"
+
+	if !isRoot {
+		if err := p.handOver(ctx, name, user, 0); err != nil {
+			return "", err
+		}
+	}
+
+	// The agent recognizes Nomad's process if it runs as one of these users, so Nomad can do without the token.
+	if isRoot || user == "nomad" {
+		if inherit, err := p.machine.tasksInheritTokenFile(ctx); inherit || err != nil {
+			return "", err
+		}
+	}
+
+	return fmt.Sprintf(nomadEnvironmentText, name), nil
+}
+
+// tasksInheritTokenFile reports whether Nomad is known to pass CONSUL_HTTP_TOKEN_FILE on to exec and raw_exec tasks. Their Consul clients
+// would prefer that file to their own token, and fail to read it. The setup doesn't write env.denylist, which would override the operator's.
+func (m Machine) tasksInheritTokenFile(ctx context.Context) (bool, error) {
+	limited, cancel := context.WithTimeout(ctx, versionTimeout)
+	defer cancel()
+
+	output, _ := m.Exec(limited, "nomad", "--version") // it may be missing, or have another name
+
+	version := versionPattern.FindString(output)
+	if version == "" {
+		return false, nil
+	}
+
+	denylist, isSet, err := m.nomadSetting(denylistSetting)
+	if isSet {
+		return !slices.Contains(strings.Split(denylist, ","), "CONSUL_HTTP_TOKEN_FILE"), err
+	}
+
+	return slices.Compare(parseVersion(version), parseVersion("1.9.4")) < 0, err // that release added it to the default list
 }
 
 func errNoConsulToken(name string) error {
@@ -195,8 +241,14 @@ func consulAPIBlock(datacenter string) string {
 
 // cniPath returns the cni_path in Nomad's own configuration files, or its default.
 func (m Machine) cniPath() (string, error) {
-	dir, path := filepath.Dir(nomadFile), "/opt/cni/bin:/usr/libexec/cni"
-	setting := regexp.MustCompile(`(?m)^(?:[^#/\n]|/[^/\n])*?\bcni_path"?\s*[=:]\s*"([^"\n]+)"`)
+	path, _, err := m.nomadSetting(cniPathSetting)
+
+	return cmp.Or(path, "/opt/cni/bin:/usr/libexec/cni"), err
+}
+
+// nomadSetting returns the value that a pattern captures in the last of Nomad's own configuration files that it matches.
+func (m Machine) nomadSetting(setting *regexp.Regexp) (value string, isSet bool, err error) {
+	dir := filepath.Dir(nomadFile)
 	names, err := m.list(dir)
 	for _, name := range names {
 		if ext := filepath.Ext(name); ext != ".hcl" && ext != ".json" || name == filepath.Base(nomadFile) {
@@ -204,11 +256,11 @@ func (m Machine) cniPath() (string, error) {
 		}
 		text, err := credential.ReadFile(m.path(filepath.Join(dir, name)))
 		if err != nil {
-			return "", fmt.Errorf("read Nomad's configuration: %w", err)
+			return "", false, fmt.Errorf("read Nomad's configuration: %w", err)
 		}
 		if match := setting.FindSubmatch(text); match != nil {
-			path = string(match[1])
+			value, isSet = string(match[1]), true
 		}
 	}
-	return path, err
+	return value, isSet, err
 }

@@ -3,6 +3,7 @@
 package setup_test
 
 import (
+	"context"
 	"os"
 	"slices"
 	"strings"
@@ -105,7 +106,7 @@ func TestNomadStartsAfterTheMesh(t *testing.T) {
 
 	template := string(check.Must(os.ReadFile("../../../ansible/roles/agent/templates/meshd.conf.j2")))
 	template = strings.NewReplacer(
-		"{% if mesh__consul_token %}\n", "", "{% endif %}\n", "", "{{ mesh__consul_token }}", "/etc/meshd/consul-api.token",
+		"{% if mesh__consul_token and not mesh__nomad_tokenless | bool %}\n", "", "{% endif %}\n", "", "{{ mesh__consul_token }}", "/etc/meshd/consul-api.token",
 	).Replace(template)
 	if template != dropIn {
 		t.Errorf("the Ansible role writes a different drop-in:\n%s", template)
@@ -138,6 +139,40 @@ func TestNomadGetsItsToken(t *testing.T) {
 	s.nomadUser = "nomad"
 	if changes := check.Must(s.joinNomad()).Preview().Changes; !slices.Contains(changes, "change the owner of "+tokenFile+" to nomad") {
 		t.Errorf("Nomad's user can't read the token after the changes %q", changes)
+	}
+}
+
+func TestTasksDoNotInheritTheTokenFile(t *testing.T) {
+	t.Parallel()
+
+	for _, row := range []struct {
+		version, user, option string
+		getsToken             bool
+	}{
+		{"1.7.7", "", "", false},
+		{"1.9.3+ent", "nomad", "", false},
+		{"1.9.4", "", "", true},
+		{"1.11.3", "", `# "env.denylist" = "SECRET"`, true},
+		{"1.11.3", "", `"env.denylist" = "SECRET"`, false},
+		{"1.11.3", "", `"env.blacklist" = ""`, false},
+		{"1.7.7", "", `"env.denylist" = "SECRET,CONSUL_HTTP_TOKEN_FILE"`, true},
+		{"1.7.7", "scheduler", "", true}, // the agent wouldn't recognize it
+	} {
+		s := newNomadClient(t)
+		s.nomadUser, s.facts["passwd "+row.user] = row.user, true
+		s.write("/etc/nomad.d/client.hcl", "client {\n  options {\n    "+row.option+"\n  }\n}\n")
+		s.Exec = func(ctx context.Context, program string, args ...string) (string, error) {
+			if program == "nomad" {
+				return "Nomad v" + row.version, nil
+			}
+
+			return s.exec(ctx, program, args...)
+		}
+		s.apply(s.joinNomad())
+
+		if got := s.read("/etc/systemd/system/nomad.service.d/meshd.conf"); strings.Contains(got, "CONSUL_HTTP_TOKEN_FILE") != row.getsToken {
+			t.Errorf("%+v: the drop-in is:\n%s", row, got)
+		}
 	}
 }
 

@@ -100,6 +100,31 @@
       changed_when: false
       failed_when: mesh__cni_paths.rc > 1 and not ansible_check_mode
 
+    - name: Find Nomad's own env.denylist
+      ansible.builtin.command:
+        argv:
+          - grep
+          - --dereference-recursive
+          - --include=*.hcl
+          - --include=*.json
+          - --exclude-dir=/etc/nomad.d/*
+          - --only-matching
+          - --perl-regexp
+          - '^(?:[^#/]|/[^/])*?\benv\.(?:deny|black)list"?\s*[=:]\s*\K"[^"]*"'
+          - /etc/nomad.d
+      register: mesh__denylists
+      check_mode: false
+      changed_when: false
+      failed_when: mesh__denylists.rc > 1 and not ansible_check_mode
+
+    - name: Find Nomad's version
+      ansible.builtin.command:
+        argv: [nomad, --version]
+      register: mesh__nomad_program
+      check_mode: false
+      changed_when: false
+      failed_when: false # it may be missing, or have another name
+
     - name: Check whether Nomad's unit already has the shim
       ansible.builtin.command:
         argv: [grep, --quiet, "^Environment=PATH=/usr/lib/meshd/nomad:", "{{ mesh__nomad_files | last }}"]

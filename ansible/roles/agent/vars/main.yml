@@ -71,4 +71,10 @@ mesh__nomad_settings:
   consul_api: {default_token_file: /etc/meshd/consul-api.token}
   dns: {addresses: ["127.0.0.1:7453", "127.0.0.1:8600"], consul: {}}
 mesh__consul_token: "{{ mesh__agent_settings.consul_api.default_token_file | default('', true) }}"
+# Nomad gets no token if its tasks would inherit CONSUL_HTTP_TOKEN_FILE, and the agent recognizes its process instead.
+mesh__nomad_tokenless: >-
+  {{ mesh__nomad_version | length > 0 and mesh__nomad_user.stdout | default('root', true) in ['root', 'nomad'] and
+  ('CONSUL_HTTP_TOKEN_FILE' not in (mesh__denylists.stdout_lines | sort(case_sensitive=true) | last).split('"')[1].split(',')
+  if mesh__denylists.stdout_lines | length > 0 else mesh__nomad_version[0] is version('1.9.4', '<')) }}
+mesh__nomad_version: "{{ mesh__nomad_program.stdout | default('') | regex_findall('[0-9]+[.][0-9]+[.][0-9]+') }}"
 mesh__nomad_files: [/etc/nomad.d/zz-meshd.hcl, /etc/systemd/system/nomad.service.d/meshd.conf]
