@@ -2,6 +2,7 @@ package containers
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"net/url"
@@ -39,7 +40,14 @@ func (c *container) readImage(ctx context.Context, api source.API, known *imageC
 	var image struct{ Config imageConfig }
 
 	if c.Image != "" && (len(c.Config.Labels) > 0 || slices.ContainsFunc(c.Config.Env, isRegistrator)) {
-		if _, err := get(ctx, api, "/images/"+url.PathEscape(c.Image)+"/json", &image); err != nil {
+		_, err := get(ctx, api, "/images/"+url.PathEscape(c.Image)+"/json", &image)
+		if errors.Is(err, source.ErrNotFound) {
+			if rebuilt, found := rebuiltImage(ctx, api, c.ID); found {
+				image.Config, err = rebuilt, nil
+			}
+		}
+
+		if err != nil {
 			return err
 		}
 	}
@@ -48,6 +56,34 @@ func (c *container) readImage(ctx context.Context, api source.API, known *imageC
 	c.image = &image.Config
 
 	return nil
+}
+
+// rebuiltImage returns the image that a container's tag names now, if it has the same manifest as the container's. With Docker's containerd
+// image store, rebuilding unchanged content gives the image a new ID and drops the old one, and Compose doesn't recreate its containers.
+func rebuiltImage(ctx context.Context, api source.API, id string) (config imageConfig, found bool) {
+	api.URL, _, _ = strings.Cut(api.URL, "/v1.") // the negotiated version is too old to have manifests
+
+	var inspected struct {
+		Config                  struct{ Image string }
+		ImageManifestDescriptor struct{ Digest string }
+	}
+
+	_, err := get(ctx, api, "/containers/"+url.PathEscape(id)+"/json", &inspected)
+	if err != nil || inspected.ImageManifestDescriptor.Digest == "" {
+		return imageConfig{}, false
+	}
+
+	var image struct {
+		Config    imageConfig
+		Manifests []struct{ ID string }
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+
+	_, err = api.Get(ctx, "/images/"+url.PathEscape(inspected.Config.Image)+"/json", url.Values{"manifests": {"1"}}, &image)
+
+	return image.Config, err == nil && slices.Contains(image.Manifests, struct{ ID string }{inspected.ImageManifestDescriptor.Digest})
 }
 
 func isRegistrator(setting string) bool { return strings.HasPrefix(setting, registratorPrefix) }
@@ -83,7 +119,7 @@ func (c *container) dropInherited(cfg Config) bool {
 		return true
 	}
 
-	before := c.labels(cfg)
+	before, nameBefore := c.labels(cfg), c.defaultName()
 	protects := c.Config.Labels[source.Prefix+"protect"]
 	c.Config.Labels, c.Config.Env = c.ownLabels(), c.ownVariables()
 
@@ -93,7 +129,9 @@ func (c *container) dropInherited(cfg Config) bool {
 	}
 
 	after := c.labels(cfg)
-	if decided || reflect.DeepEqual(before, after) {
+	renamed := len(after) > 0 && after[0]["service"] == "" && c.defaultName() != nameBefore // by losing Compose's label
+
+	if decided || reflect.DeepEqual(before, after) && !renamed {
 		return true
 	}
 

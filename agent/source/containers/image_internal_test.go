@@ -51,6 +51,7 @@ func inspectedWithImage(t *testing.T, image, own []string, earlier source.State)
 	defer engine.Close()
 
 	w := &Watcher{cfg: Config{Registrator: true, Traefik: true}, earlier: func(string) source.State { return earlier }}
+	w.images = map[string]*imageConfig{}
 	w.define(t.Context(), source.API{URL: engine.URL, Transport: &http.Transport{DisableKeepAlives: true}}, c)
 
 	return c
@@ -104,7 +105,7 @@ func TestInheritedLabelsDoNotCount(t *testing.T) {
 		{"Registrator's variable", "env SERVICE_NAME=billing", "env OTHER=x", "problem"},
 		{"own variable", "env OTHER=x", "env SERVICE_NAME=web", "web:80"},
 		{"Traefik", "traefik.http.services.billing.loadbalancer.server.port=80", "other=x", "problem"},
-		{"built by Compose", compose, "mesh.port=80", "box:80"},
+		{"built by Compose", compose, "mesh.port=80", "box:80 problem"},
 		{"run by Compose", compose, "mesh.port=80, com.docker.compose.oneoff=False", "api:80"},
 	} {
 		c := inspectedWithImage(t, strings.Split(tt.image, ", "), strings.Split(tt.own, ", "), source.State{})
@@ -120,6 +121,44 @@ func TestWorkloadsSelectOnlyOwnLabels(t *testing.T) {
 	c := inspectedWithImage(t, []string{"app=billing"}, []string{"team=a"}, source.State{})
 	if want := map[string]string{"team": "a"}; !maps.Equal(c.group.Labels, want) {
 		t.Errorf("labels = %v, want %v", c.group.Labels, want)
+	}
+}
+
+func TestImageThatARebuildDropped(t *testing.T) {
+	t.Parallel()
+
+	w := &Watcher{images: map[string]*imageConfig{}}
+
+	// start starts a container whose tag now names an image with the given manifest.
+	start := func(manifest string) string {
+		engine := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			switch r.URL.RequestURI() {
+			case "/containers/abc123/json":
+				_, _ = fmt.Fprint(w, `{"Config": {"Image": "shop-web"}, "ImageManifestDescriptor": {"digest": "sha256:same"}}`)
+			case "/images/shop-web/json?manifests=1":
+				_, _ = fmt.Fprintf(w, `{"Config": {"Labels": {"mesh.upstream.db": "5432"}}, "Manifests": [{"ID": %q}]}`, manifest)
+			default:
+				w.WriteHeader(http.StatusNotFound)
+			}
+		}))
+		defer engine.Close()
+
+		c := &container{}
+		c.ID, c.Image, c.group.Container = "abc123", "sha256:01", "box"
+		c.Config.Labels = map[string]string{"mesh.service": "web", "mesh.port": "80", "mesh.upstream.db": "5432"}
+		w.define(t.Context(), source.API{URL: engine.URL + "/v1.41", Transport: &http.Transport{DisableKeepAlives: true}}, c)
+
+		return describeServices(c)
+	}
+
+	for _, step := range []struct{ name, manifest, want string }{
+		{"other content", "sha256:other", "problem"},
+		{"the same content", "sha256:same", "web:80 problem"},
+		{"a restart after the next rebuild", "sha256:other", "web:80 problem"},
+	} {
+		if got := start(step.manifest); got != step.want {
+			t.Errorf("%s: got %q, want %q", step.name, got, step.want)
+		}
 	}
 }
 

@@ -50,6 +50,8 @@ type Watcher struct {
 	signals map[string][]signal   // signals that containers received recently
 	unread  map[string]bool       // containers that have changed
 	crashes crashLog
+	// images has each container's image, by container ID. It includes stopped containers, whose image may be gone when they restart.
+	images map[string]*imageConfig
 }
 
 // signal is an event that may mean that a container is stopping.
@@ -67,6 +69,7 @@ func New(cfg Config, earlier func(name string) source.State) (all []source.Sourc
 		all = append(all, &Watcher{
 			cfg: cfg, engine: e, earlier: earlier,
 			running: map[string]*container{}, signals: map[string][]signal{}, unread: map[string]bool{},
+			images: map[string]*imageConfig{},
 		})
 	}
 	return all
@@ -233,6 +236,9 @@ func (w *Watcher) inspect(ctx context.Context, api source.API, id string, busy m
 	if described {
 		w.crashes.identify(c)
 	}
+	if errors.Is(failed, source.ErrNotFound) {
+		delete(w.images, id)
+	}
 	switch {
 	case runs:
 		w.running[id] = c
@@ -248,18 +254,18 @@ func (w *Watcher) inspect(ctx context.Context, api source.API, id string, busy m
 
 // define reads a container's image, and then its labels.
 func (w *Watcher) define(ctx context.Context, api source.API, c *container) {
-	var known *imageConfig
-
 	w.mu.Lock()
-	if before := w.running[c.ID]; before != nil {
-		known = before.image
-	}
+	known := w.images[c.ID]
 	w.mu.Unlock()
 
 	if err := c.readImage(ctx, api, known); err != nil {
 		c.defineWithoutImage(w.cfg, w.uninspected(c.ID, err), err)
 		return
 	}
+
+	w.mu.Lock()
+	w.images[c.ID] = c.image
+	w.mu.Unlock()
 
 	c.define(w.cfg, w.engine)
 }
