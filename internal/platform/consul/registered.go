@@ -80,8 +80,9 @@ func ReadRegisteredService(o Object, name Namer) Service {
 	sidecar := o.Object("Connect").Object("SidecarService")
 	rejectEnvoySettings(sidecar.Object("Proxy"))
 
+	// Any check but one of the application could depend on Envoy, which can have the same port on another address.
 	for n, c := range ConfiguredChecks(sidecar) {
-		if port := CheckedPort(c); port != 0 && port == d.Port { // any other check could depend on Envoy
+		if port := CheckedPort(c); port != 0 && port == d.Port && int(port) != sidecar.Integer("Port") {
 			s.Checks = append(s.Checks, ReadRegisteredCheck(c, SidecarCheckID(s.ID, n)))
 		}
 	}
