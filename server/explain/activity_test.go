@@ -80,6 +80,22 @@ func TestActivity(t *testing.T) {
 	}
 }
 
+func TestSuggestedUpstreamIsUnambiguous(t *testing.T) {
+	t.Parallel()
+
+	seen := explain.Observations{Upstreams: map[string][]observation.UpstreamResult{"vm-a": {{Missing: true, Origin: observation.OriginFile}}}}
+	api := flow.Service(spiffe.Service("t.mesh", "default", "api"))
+
+	for namespace, want := range map[string]string{"default": `add upstream "api"`, "shop": `add upstream "default/api"`} {
+		request := intentions.Request{Source: spiffe.Service("t.mesh", namespace, "web"), Destination: api}
+		question := explain.Question{State: state.Load(nil), TrustDomain: "t.mesh", Request: request}
+
+		if got := fmt.Sprint(question.Scope("http", nil).Activity(seen).Facts); !strings.Contains(got, want) {
+			t.Errorf("a caller in %s: got %s, want %s", namespace, got, want)
+		}
+	}
+}
+
 func TestStoppedTrafficIsNoEvidence(t *testing.T) {
 	t.Parallel()
 

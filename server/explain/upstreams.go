@@ -55,6 +55,12 @@ func (a *activity) addUpstreams(byNode map[string][]observation.UpstreamResult) 
 	q := a.scope.question
 	destination := catalog.WithPeer(q.Peer, q.Destination.Short())
 	summary := q.source() + " has no upstream for " + destination
+
+	// Outside the default namespace, meshctl validate rejects a service file's upstream that has no namespace.
+	if caller, _ := q.caller(); origin == observation.OriginFile && caller.Namespace != catalog.DefaultNamespace {
+		destination = catalog.WithPeer(q.Peer, q.Destination.String())
+	}
+
 	remedy := upstreamRemedy(origin, destination)
 
 	if origin != observation.OriginGateway && q.Peer == "" && isEgress(q.State, q.Destination) {
