@@ -58,7 +58,7 @@ func mayBeEmpty(c *cobra.Command, flag string) bool {
 	case "reason", "description", "comment", "grace", "hold", "timeout", "confirm":
 		return true
 	case "policy", "role":
-		return cli.CommandName(c) == "token update" // removes them from the token
+		return isUnder(c, "token update") // removes them from the token
 	default:
 		return false
 	}

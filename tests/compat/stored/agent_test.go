@@ -9,6 +9,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/meshd/meshd/agent/capture"
+	agentcheck "github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/consulapi"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/tests/testutil/check"
@@ -18,8 +19,9 @@ import (
 func checkConsulRegistrations(t *testing.T, dir string) {
 	t.Helper()
 
+	log := slog.New(slog.NewTextHandler(t.Output(), nil))
 	api := consulapi.New(consulapi.Config{}, consulapi.Host{
-		Log: slog.New(slog.NewTextHandler(t.Output(), nil)),
+		Log: log,
 		Dir: check.Must(statedir.Open(filepath.Join(dir, "agent"))),
 	})
 	api.Load()
@@ -33,7 +35,7 @@ func checkConsulRegistrations(t *testing.T, dir string) {
 		t.Errorf("the registration is %+v, want billing with a check, and an upstream in another datacenter", billing)
 	}
 
-	if states := api.NodeChecks.States(); len(states) != 1 {
+	if states := consulapi.NodeStates(agentcheck.New(agentcheck.Config{Log: log}), api.NodeChecks); len(states) != 1 {
 		t.Errorf("the node checks are %+v, want one", states)
 	}
 }
