@@ -190,6 +190,8 @@ func (st *stream) export(s *state.Snapshot, name catalog.Name) []byte {
 func Touched(s *state.Snapshot, changes []state.Change) map[catalog.Name]bool {
 	names := map[catalog.Name]bool{}
 	exported := sync.OnceValue(s.ExportedServices)
+	// Local denies extend to a datacenter's callers, so an export's Callers also depend on them, their labels and the feature level.
+	extends := sync.OnceValue(func() bool { return len(s.Datacenters()) > 0 })
 	for _, c := range changes {
 		if node, ok := MembershipChange(c); ok {
 			for _, key := range state.OfflineOn(s, node) {
@@ -209,11 +211,15 @@ func Touched(s *state.Snapshot, changes []state.Change) map[catalog.Name]bool {
 			for key := range s.InstancesOn(node) {
 				names[key.Service] = true
 			}
-		} else if key, ok := state.Intentions.Key(c); ok && key.SourceTrustDomain != "" {
+		} else if key, ok := state.Intentions.Key(c); ok && (key.SourceTrustDomain != "" || extends()) {
 			for _, name := range exported() {
 				if key.CoversDestination(name) {
 					names[name] = true
 				}
+			}
+		} else if c.Kind == state.Peers.Kind() || (c.Kind == state.Labels.Kind() || c.Kind == state.Clusters.Kind()) && extends() {
+			for _, name := range exported() {
+				names[name] = true
 			}
 		}
 	}
