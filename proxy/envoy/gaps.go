@@ -111,7 +111,7 @@ func RouteGaps(rules []traffic.Rule, overrides bool) (gaps []string) {
 		}
 	}
 	if overrides {
-		gaps = append(gaps, "Envoy ignores override_from")
+		gaps = append(gaps, "Envoy doesn't support override_from, so it denies requests whose mesh-route header names this service")
 	}
 	return gaps
 }

@@ -3,6 +3,7 @@
 package xds_test
 
 import (
+	"io"
 	"net/http"
 	"slices"
 	"strconv"
@@ -13,11 +14,13 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/envoytest"
+	"github.com/meshd/meshd/tests/testutil/ports"
 )
 
 func TestEnvoyProvesIdentities(t *testing.T) {
@@ -202,6 +205,45 @@ func TestEnvoyTakesResponsesUpToTheLimits(t *testing.T) {
 	for _, request := range []string{"GET /?count=150&size=1", "GET /?count=10&size=10000"} {
 		if status, _, body := r.dial(r.own.cert(service("web")), "web", "http/1.1").ask(request + " HTTP/1.1\r\nHost: api\r\n"); status != http.StatusOK {
 			t.Errorf("%s: %d %s", request, status, body)
+		}
+	}
+}
+
+func TestEnvoyDeniesSubsetOverrides(t *testing.T) {
+	t.Parallel()
+	r, address := newRig(t), ports.Address(t)
+	r.plan.Clusters = []proxy.Cluster{{
+		Name: "api", Service: service("api"), Port: "web", Protocol: catalog.ProtocolHTTP, Traffic: traffic.Plan{Override: true},
+		Endpoints: []proxy.Endpoint{{Instance: "api", Node: "test", Address: r.plan.Listeners[0].Address, ServerName: r.plan.Inbounds[0].ServerName}},
+	}}
+	r.plan.Listeners = append(r.plan.Listeners, proxy.Listener{Name: "upstream", Kind: proxy.ListenUpstream, Address: address, Source: service("api"), Cluster: "api"})
+	r.enforce(allow("api"))
+
+	call := func(override string) (status int, seen string) {
+		request := check.Must(http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+address, nil))
+		if request.Close = true; override != "" {
+			request.Header.Set("Mesh-Route", override)
+		}
+
+		response, err := http.DefaultClient.Do(request)
+		if err != nil {
+			return 0, err.Error()
+		}
+		defer response.Body.Close() //nolint:errcheck // read to its end
+
+		return response.StatusCode, string(check.Must(io.ReadAll(response.Body)))
+	}
+	check.Eventually(t, "a request without the header passes", func() bool {
+		status, _ := call("")
+		return status == http.StatusOK
+	})
+
+	for override, want := range map[string]int{
+		"api=v2": http.StatusForbidden, "db=v1, default/api = v2": http.StatusForbidden,
+		"db=v2": http.StatusOK, "shop/api=v2": http.StatusOK, "api=, db=v2": http.StatusOK,
+	} {
+		if status, seen := call(override); status != want || strings.Contains(seen, override) {
+			t.Errorf("%q: got status %d, want %d: %s", override, status, want, seen)
 		}
 	}
 }

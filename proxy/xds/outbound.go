@@ -4,15 +4,18 @@ import (
 	"slices"
 	"time"
 
+	mutationpb "github.com/envoyproxy/go-control-plane/envoy/config/common/mutation_rules/v3"
 	listenerpb "github.com/envoyproxy/go-control-plane/envoy/config/listener/v3"
 	routerpb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/http/router/v3"
 	inspectorpb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/listener/http_inspector/v3"
 	tcppb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/network/tcp_proxy/v3"
+	earlypb "github.com/envoyproxy/go-control-plane/envoy/extensions/http/early_header_mutation/header_mutation/v3"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/l7"
 )
 
 const (
@@ -20,6 +23,8 @@ const (
 	detectTimeout = 250 * time.Millisecond
 	// connectAttempts is how many instances are tried for a call that has not reached any.
 	connectAttempts = 3
+	// fieldSavedRoute holds a copy of the mesh-route header, which Envoy strips before it routes the request.
+	fieldSavedRoute = "x-mesh-route"
 )
 
 // upstreamListener adds the listener for one upstream of a local service.
@@ -48,6 +53,10 @@ func (u *upstream) requests(name string) *listenerpb.FilterChain {
 	u.out.Resources.add(Routes, name, u.routes(name))
 	m := u.manager(name, nil, u.httpFilter("router", &routerpb.Router{SuppressEnvoyHeaders: true}))
 	m.HttpProtocolOptions.AcceptHttp_10, m.HttpProtocolOptions.DefaultHostForHttp_10 = true, u.called.Service.Name
+	if u.called.Traffic.Override {
+		saved := &earlypb.HeaderMutation{Mutations: []*mutationpb.HeaderMutation{change(setField(fieldSavedRoute, "%REQ("+l7.FieldRoute+")%"))}}
+		m.EarlyHeaderMutationExtensions = slices.Insert(m.EarlyHeaderMutationExtensions, 0, u.extension("save-route", saved))
+	}
 	m.UpgradeConfigs = upgrades(catalog.UpgradeWebSocket)
 	return &listenerpb.FilterChain{Name: "http", Filters: []*listenerpb.Filter{u.networkFilter("http", m)}}
 }

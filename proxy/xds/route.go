@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy/envoy"
 	"github.com/meshd/meshd/proxy/l7"
@@ -61,12 +62,38 @@ func (u *upstream) routes(name string) *routepb.RouteConfiguration {
 		paths := &routepb.RouteMatch_SafeRegex{SafeRegex: &matcherpb.RegexMatcher{Regex: encodedBackslash}}
 		routes = append(routes, refuse(&routepb.RouteMatch{PathSpecifier: paths}, l7.BadRequest, why))
 	}
+	if u.called.Traffic.Override {
+		routes = append(routes, u.refuseOverride())
+	}
 	for _, a := range u.router.Actions {
 		routes = append(routes, u.routesOf(a)...)
 	}
 	out := routeTable(name, routes...)
 	out.ResponseHeadersToRemove = []string{l7.FieldDelivered, l7.FieldRetried}
+	if u.called.Traffic.Override && !u.proxyless {
+		out.RequestHeadersToRemove = []string{fieldSavedRoute}
+	}
 	return out
+}
+
+// refuseOverride returns a route that rejects a request whose mesh-route header selects a subset of the called service.
+// Otherwise, a test of one version could pass on another.
+func (u *upstream) refuseOverride() *routepb.Route {
+	service := u.called.Service
+	names := []string{service.Namespace + "/" + service.Name}
+	if service.Namespace == catalog.DefaultNamespace {
+		names = append(names, service.Name)
+	}
+
+	field := fieldSavedRoute
+	if u.proxyless {
+		field = l7.FieldRoute
+	}
+
+	match := everything()
+	match.Headers = []*routepb.HeaderMatcher{header(field, regex(`(?:.*,)?\s*(?:`+oneOf(names...)+`)\s*=\s*[^,\s].*`))}
+
+	return refuse(match, l7.Denied, "selecting a subset with mesh-route requires mesh-proxy")
 }
 
 // routesOf returns an action's routes, starting with those for retryable requests.
