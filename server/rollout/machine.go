@@ -207,13 +207,16 @@ func (m *Machine) giveUp(s Observation, reason string) {
 	m.move(s, traffic.Returned, 0, reason)
 }
 
-// rollBack is an automatic rollback. If only the new version can serve, retiring it would turn some failed calls into an
-// outage, so the rollout goes on hold instead.
-func (m *Machine) rollBack(s Observation, reason string) {
-	others := s.census(func(meta map[string]string) bool { return !m.To.Has(meta) && !m.IsRetired(meta) })
+// canRollBack reports whether another version can take the calls. If not, retiring the new version would cause an outage, or
+// prolong one after that version has recovered.
+func (m *Machine) canRollBack(s Observation) bool {
+	return s.census(func(meta map[string]string) bool { return !m.To.Has(meta) && !m.IsRetired(meta) }).healthy > 0
+}
 
+// rollBack is an automatic rollback. If no other version can serve, the rollout goes on hold instead.
+func (m *Machine) rollBack(s Observation, reason string) {
 	switch {
-	case others.healthy > 0 || s.census(m.To.Has).healthy == 0:
+	case m.canRollBack(s):
 		m.giveUp(s, reason)
 	case m.State != traffic.Paused:
 		m.hold(s, reason+"; cannot roll back, because the old version has no healthy instance")
@@ -252,14 +255,14 @@ func (m *Machine) Tick(s Observation) {
 		m.await(s, elapsed, old, fresh)
 		return
 	}
-	if fresh.healthy == 0 {
+	if fresh.healthy == 0 && m.canRollBack(s) {
 		m.Empty += elapsed
 	}
 	switch failed := m.verdict(traffic.Fail); {
 	case failed != "":
 		m.rollBack(s, failed)
-	case m.Empty.Std() >= emptyGrace:
-		m.giveUp(s, "the new version has no healthy instance")
+	case m.Empty.Std() >= emptyGrace, fresh.healthy == 0 && !m.canRollBack(s):
+		m.rollBack(s, "the new version has no healthy instance")
 	case fresh.mostlyEjected() && !old.mostlyEjected():
 		m.rollBack(s, fmt.Sprintf("callers have ejected %d of the %d new instances", fresh.ejected, fresh.healthy))
 	case m.State != traffic.Paused && fresh.healthy > 0:

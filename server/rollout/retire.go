@@ -10,6 +10,9 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
+// metaJobVersion is the metadata key that holds the job version of a Nomad allocation.
+const metaJobVersion = "nomad_job_version"
+
 // retireLosers keeps traffic away from every version that a finished rollout has decided against.
 func (m *Machine) retireLosers(s Observation) {
 	m.LosersRetired = true
@@ -73,9 +76,17 @@ func (m *Machine) retireStandby(v traffic.Version, s Observation) {
 	standby := state.Standby{Version: v}
 	for _, i := range m.instancesOf(v, s) {
 		standby.Instances = append(standby.Instances, state.StandbyInstance{Node: i.Node, ID: i.ID, Meta: digest(i.Meta)})
+
+		if job := i.Meta[metaJobVersion]; job != "" && !slices.Contains(standby.JobVersions, job) {
+			standby.JobVersions = append(standby.JobVersions, job)
+		}
 	}
 
 	if len(standby.Instances) > 0 {
+		if len(m.Standbys) >= maxVersions {
+			m.forgetRetired(m.Standbys[0].Version.Equal)
+		}
+
 		m.retire(v)
 		m.Standbys = append(slices.Clone(m.Standbys), standby)
 	}
@@ -147,7 +158,14 @@ func (m *Machine) trackStandby(standby state.Standby, s Observation) {
 		}
 	}
 
-	if len(kept) == 0 || len(current) > 0 {
+	// Nomad keeps the job version when it reschedules an allocation, and changes it for a revert. The replacement may only
+	// appear after the last instance is gone, so the record of a job's standby outlasts its instances.
+	deployed := len(kept) == 0 && len(standby.JobVersions) == 0
+	for _, i := range current {
+		deployed = deployed || !slices.Contains(standby.JobVersions, i.Meta[metaJobVersion])
+	}
+
+	if deployed {
 		m.forgetRetired(version.Equal)
 		return
 	}
@@ -160,13 +178,15 @@ func (m *Machine) trackStandby(standby state.Standby, s Observation) {
 	}
 
 	// Reverting a Nomad job updates the surviving allocations in place, but so does any other change to the job. It is a
-	// revert only for as long as no other version is deployed.
+	// revert only for as long as no other version is deployed. The same goes for a new allocation with a known job version,
+	// because a purged job starts counting again.
+	updated = updated || len(current) > 0
 	replaced := slices.ContainsFunc(s.Instances, func(i Instance) bool {
 		return !i.Draining && !m.IsRetired(i.Meta) && (m.To.Has(i.Meta) || !version.Has(i.Meta))
 	})
 
 	switch retired := slices.ContainsFunc(m.Retired, version.Equal); {
-	case updated && !replaced:
+	case updated && !replaced, len(kept)+len(current) == 0:
 		m.Retired = slices.DeleteFunc(slices.Clone(m.Retired), version.Equal)
 	case !retired:
 		m.retire(version)

@@ -93,6 +93,8 @@ func parseInstance(text string) rollout.Instance {
 	meta := map[string]string{"version": version}
 	if condition == "updated" {
 		meta["nomad_job_version"] = "2"
+	} else if job, ok := strings.CutPrefix(condition, "job"); ok {
+		meta["nomad_job_version"] = job
 	}
 
 	return rollout.Instance{

@@ -41,7 +41,7 @@ type Progress struct {
 	// LosersRetired means that Retired reflects the rollout's outcome. It is false until the rollout finishes, and if release
 	// 0.7.0 finished it.
 	LosersRetired bool `json:"losers_retired,omitzero"`
-	// Standbys are the former stable versions that are still running.
+	// Standbys are the former stable versions that are still running, or that Nomad may reschedule.
 	Standbys []Standby `json:"standbys,omitempty"`
 }
 
@@ -50,6 +50,8 @@ type Progress struct {
 type Standby struct {
 	Version   traffic.Version   `json:"version"`
 	Instances []StandbyInstance `json:"instances"`
+	// JobVersions are the Nomad job versions of those instances, if Nomad runs them.
+	JobVersions []string `json:"job_versions,omitempty"`
 }
 
 // A StandbyInstance is an instance of a Standby.
