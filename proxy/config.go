@@ -35,6 +35,8 @@ type Config struct {
 	Drains []Drain `json:"drains,omitempty"`
 	// StaleCallers lists the certificate keys of callers whose nodes are stale. Their connections are reset sooner if they go silent.
 	StaleCallers []ca.Hash `json:"stale_callers,omitempty"`
+	// RevokedCallers names the owners of the revoked keys in Bundle, as far as they are known. It is set only for Envoy.
+	RevokedCallers []RevokedCaller `json:"revoked_callers,omitempty"`
 	// SwappedPorts lists the applications, as in Inbound.Local, for which the kernel has the rules that preserve callers' addresses.
 	SwappedPorts []string `json:"swapped_ports,omitempty"`
 	// Roles is nil unless the host runs or calls a service with instance roles.

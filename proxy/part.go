@@ -72,6 +72,8 @@ type planPart struct {
 	Drains      []Drain          `json:"drains,omitempty"`
 	Roles       *HostRoles       `json:"roles,omitempty"`
 
+	RevokedCallers []RevokedCaller `json:"revoked_callers,omitempty"`
+
 	StaleCallers []ca.Hash `json:"stale_callers,omitempty"`
 	SwappedPorts []string  `json:"swapped_ports,omitempty"`
 	RouteMetrics bool      `json:"route_metrics,omitzero"`
@@ -101,6 +103,7 @@ func Split(c Config) ([]Part, error) {
 	}
 	head.Leaving, head.Peers, head.Drains = c.Leaving, c.Peers, c.Drains
 	head.StaleCallers = c.StaleCallers
+	head.RevokedCallers = c.RevokedCallers
 	head.SwappedPorts = c.SwappedPorts
 	head.Roles = c.Roles
 	head.RouteMetrics = c.RouteMetrics
@@ -191,6 +194,7 @@ func Assemble(parts []Part) (Config, error) {
 	}
 	c.Leaving, c.Peers, c.Drains = head.Leaving, head.Peers, head.Drains
 	c.StaleCallers = head.StaleCallers
+	c.RevokedCallers = head.RevokedCallers
 	c.SwappedPorts = head.SwappedPorts
 	c.Roles = head.Roles
 	for i, p := range c.Policies {

@@ -50,7 +50,7 @@ func TestIncrementalEqualsFullRebuild(t *testing.T) {
 	// The planner only copies these fields, or doesn't set them.
 	covered := fieldCoverage{
 		"Config.Leaving": true, "Config.AccessLog": true, "Config.Tracing": true, "Config.Limits": true, "Policy.Unreadable": true,
-		"Config.RouteMetrics": true,
+		"Config.RouteMetrics": true, "Config.RevokedCallers": true,
 	}
 
 	for seed := range histories {

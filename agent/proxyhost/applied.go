@@ -4,10 +4,12 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"slices"
 
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 )
 
@@ -96,4 +98,30 @@ func (r *revokedKeys) addTo(bundle ca.Bundle, seen *view.Snapshot) ca.Bundle {
 		return bundle
 	}
 	return bundle.Revoke(r.keys...)
+}
+
+// revokedCallers returns the known owners of a bundle's revoked keys. before is the previous result.
+func revokedCallers(bundle ca.Bundle, seen *view.Snapshot, before []proxy.RevokedCaller) []proxy.RevokedCaller {
+	if len(bundle.Revoked()) == 0 {
+		return nil
+	}
+
+	var callers []proxy.RevokedCaller
+	if data, ok := seen.Get(view.CA(), "revoked-callers"); ok && json.Unmarshal(data, &callers) != nil {
+		return nil // Envoy then checks every key on every port
+	}
+
+	// An expired key leaves the bundle a moment after it leaves the view. Without an owner, it would drain every port.
+	current := new(revokedKeys).addTo(ca.Bundle{}, seen)
+
+	for _, caller := range before {
+		caller.Keys = slices.DeleteFunc(slices.Clone(caller.Keys), func(key ca.Hash) bool {
+			return current.IsRevoked(key) || !bundle.IsRevoked(key)
+		})
+		if len(caller.Keys) > 0 {
+			callers = append(callers, caller)
+		}
+	}
+
+	return callers
 }

@@ -2,12 +2,15 @@ package proxyhost
 
 import (
 	"encoding/json"
+	"slices"
 	"testing"
 
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 func TestDrainingProcessDelaysTheConfirmation(t *testing.T) {
@@ -37,5 +40,34 @@ func TestPlanHasTheRevocationsOfItsPosition(t *testing.T) {
 		if got := revoked.addTo(ca.Bundle{}, seen).IsRevoked(key); got != (keys != nil) {
 			t.Errorf("the view revokes %v, and the plan's bundle has the key: %t", keys, got)
 		}
+	}
+}
+
+func TestRevokedKeyKeepsItsOwnerUntilItLeavesTheBundle(t *testing.T) {
+	t.Parallel()
+
+	keys := ca.Keys{{1}}
+	bundle := ca.Bundle{}.Revoke(keys...)
+	revoked := check.Must(json.Marshal(keys))
+	owners := check.Must(json.Marshal([]proxy.RevokedCaller{{TrustDomain: "peer", Keys: keys}}))
+	viewOf := func(items map[string][]byte) *view.Snapshot {
+		return view.NewSnapshot(catalog.Position{}, map[view.Topic]map[string][]byte{view.CA(): items})
+	}
+
+	deleted := revokedCallers(bundle, viewOf(map[string][]byte{"revoked": revoked, "revoked-callers": owners}), nil)
+	if len(deleted) != 1 || !slices.Equal(deleted[0].Keys, keys) {
+		t.Fatalf("got %v, want the view's owner", deleted)
+	}
+
+	if got := revokedCallers(bundle, viewOf(nil), deleted); len(got) != 1 {
+		t.Errorf("while only the bundle has the key: got %v, want its owner", got)
+	}
+
+	if got := revokedCallers(ca.Bundle{}.Revoke(ca.Hash{2}), viewOf(nil), deleted); len(got) != 0 {
+		t.Errorf("after the key has left the bundle: got %v", got)
+	}
+
+	if got := revokedCallers(bundle, viewOf(map[string][]byte{"revoked": revoked}), deleted); len(got) != 0 {
+		t.Errorf("after the servers have withdrawn the owner: got %v", got)
 	}
 }

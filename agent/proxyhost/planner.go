@@ -39,6 +39,8 @@ type planner struct {
 	sockets sockets
 	step    ca.Step
 	revoked revokedKeys
+	// revokedCallers is the value of proxy.Config.RevokedCallers.
+	revokedCallers []proxy.RevokedCaller
 	// proxyless is the time since which no proxy has been accepting connections, or zero if one is.
 	proxyless time.Time
 	// suspended is set while the plan is empty because of Config.Suspended.
@@ -94,6 +96,9 @@ func (p *planner) readInputs(services *source.Snapshot) {
 	in.TrustDomain, in.Bundle = m.cfg.Identity.TrustDomain(), m.cfg.Identity.ProxyRoots()
 	in.Definitions, in.View = services.Definitions, m.cfg.View.Snapshot()
 	in.Bundle = p.revoked.addTo(in.Bundle, in.View)
+	if m.cfg.Envoy { // the view was read after the roots, so it knows the owners of their keys too
+		p.revokedCallers = revokedCallers(in.Bundle, in.View, p.revokedCallers)
+	}
 	in.Places, in.Uses = m.cfg.Places(services), m.cfg.Uses(services)
 	in.Captured, in.Listing = m.captured(), m.cfg.Listing(in.View)
 	if m.cfg.Dialed != nil { // first, so that a selector's port is always among the swapped ones
@@ -121,6 +126,7 @@ func (p *planner) readInputs(services *source.Snapshot) {
 func (p *planner) makePlan(ctx context.Context) {
 	m := p.m
 	config, problems := p.builder.Build(p.inputs)
+	config.RevokedCallers = p.revokedCallers
 	p.finished = p.finish(config)
 	problems = slices.Concat(problems, p.finished.oversized, p.finished.gaps)
 

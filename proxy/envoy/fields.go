@@ -16,7 +16,7 @@ import (
 var accounted = sync.OnceValue(func() map[string][]string {
 	table := map[string][]string{}
 	for line := range strings.Lines(`
-proxy.Config            Position! Bundle! Leaving TrustDomain Zone Listeners Inbounds Gateways! Clusters Policies Drains! StaleCallers! SwappedPorts Roles! Egress! AccessLog Peers! Exports! Tracing! RouteMetrics Limits
+proxy.Config            Position! Bundle! Leaving TrustDomain Zone Listeners Inbounds Gateways! Clusters Policies Drains! StaleCallers! RevokedCallers! SwappedPorts Roles! Egress! AccessLog Peers! Exports! Tracing! RouteMetrics Limits
 proxy.Limits            Connections HeadBytes LineBytes Fields AllowUnderscore ResponseTimeout IdleTimeout UnreachableTimeout HTTP2!
 proxy.Listener          Name Kind Address SocketMode Source! Cluster Destinations! Via! Egress! Workloads! Network
 proxy.Inbound           ServerName Service! Instance Port Protocol Local Network Delivery Staged Dialed! Localhost! AddressRelays! Outside! Egress Role! ConsulName NoMultiplex MultiplexSessions

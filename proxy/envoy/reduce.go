@@ -33,7 +33,7 @@ func Reduce(c proxy.Config) (proxy.Config, []Gap) {
 		out.Policies = append(out.Policies, r.policy(p))
 	}
 	out.Inbounds = slices.DeleteFunc(slices.Clone(c.Inbounds), func(in proxy.Inbound) bool { return !r.inbound(in) })
-	if len(out.Inbounds) > 0 && len(c.Bundle.Revoked()) > 0 {
+	if len(out.Inbounds) > 0 && len(c.RevokedKeysExcept(func(caller proxy.RevokedCaller) bool { return len(caller.Serials) > 0 })) > 0 {
 		r.add("plan", "while a key is revoked, Envoy accepts connections only if the agent is running, and TCP clients that wait for the server to speak first (MySQL, SMTP) get no response")
 	}
 	out.Listeners = slices.DeleteFunc(slices.Clone(c.Listeners), func(l proxy.Listener) bool { return !r.listener(l) })

@@ -14,6 +14,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy"
 )
 
 // Headers in which Envoy passes details of the caller's certificate to its own policy. They are never forwarded.
@@ -29,6 +30,8 @@ const maxExpression = 100_000
 type access struct {
 	bundle  ca.Bundle
 	classes map[intentions.Class][]permit
+	// revoked has the revoked keys whose owners the classes may admit, sorted. The others are denied anyway.
+	revoked ca.Keys
 }
 
 // A permit is a permission that a caller class holds for a period of time.
@@ -60,6 +63,7 @@ func (t *translator) accessOf(policy *intentions.Policy, port string, http bool)
 			}
 		}
 	}
+	a.revoked = t.plan.RevokedKeysExcept(func(caller proxy.RevokedCaller) bool { return !a.mayAdmit(caller) })
 	return a
 }
 
@@ -83,7 +87,8 @@ func (a access) covers(before access, now time.Time) bool {
 			}
 		}
 	}
-	if slices.ContainsFunc(a.bundle.Revoked(), func(key ca.Hash) bool { return !before.bundle.IsRevoked(key) }) {
+	checked := ca.Bundle{}.Revoke(before.revoked...)
+	if slices.ContainsFunc(a.revoked, func(key ca.Hash) bool { return !checked.IsRevoked(key) }) {
 		return false
 	}
 	for _, class := range slices.AppendSeq(slices.Collect(maps.Keys(a.classes)), maps.Keys(before.classes)) {
@@ -102,7 +107,7 @@ func (p permit) holds(now time.Time) bool {
 
 // fingerprint returns a digest of a that is stable across processes.
 func (a access) fingerprint() string {
-	text := fmt.Append(nil, a.bundle.Revoked())
+	text := fmt.Append(nil, a.revoked)
 	for _, domain := range a.bundle.TrustDomains() {
 		text = fmt.Append(text, a.bundle.Hash(domain))
 	}
@@ -241,8 +246,11 @@ func (a access) connections() (string, bool) {
 		}
 	}
 	text := peer + ".contains('/svc/') && (" + strings.Join(ways, " || ") + ")"
-	return text, len(text) < maxExpression-1000 // leave room for cluster names
+	return text, fits(text)
 }
+
+// fits reports whether an expression leaves room for the cluster names that it selects.
+func fits(expression string) bool { return len(expression) < maxExpression-1000 }
 
 func stamp(at time.Time) string { return at.UTC().Format(time.RFC3339Nano) }
 

@@ -7,6 +7,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"math/big"
 	"net/url"
 	"time"
 
@@ -38,9 +39,14 @@ func newAuthority(name string) authority {
 }
 
 func (a authority) sign(until time.Time, ids ...string) *tls.Certificate {
+	return a.signSerial(nil, until, ids...)
+}
+
+// signSerial is like sign, with a given serial number. nil selects a random one.
+func (a authority) signSerial(serial *big.Int, until time.Time, ids ...string) *tls.Certificate {
 	key := check.Must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 	cert := &x509.Certificate{
-		NotBefore: a.root.NotBefore, NotAfter: until, KeyUsage: x509.KeyUsageDigitalSignature, BasicConstraintsValid: true,
+		SerialNumber: serial, NotBefore: a.root.NotBefore, NotAfter: until, KeyUsage: x509.KeyUsageDigitalSignature, BasicConstraintsValid: true,
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth},
 	}
 	for _, id := range ids {

@@ -140,7 +140,7 @@ func (t *translator) listener(name string, l proxy.Listener) *listenerpb.Listene
 
 func (t *translator) chain(name string, in entrance, a access, alpn []string, filters ...*listenerpb.Filter) *listenerpb.FilterChain {
 	t.out.access[name] = a
-	if len(t.plan.Bundle.Revoked()) > 0 { // Envoy can't reject a key by its hash, so it asks the agent
+	if len(a.revoked) > 0 { // Envoy can't reject a key by its hash, so it asks the agent
 		filters = slices.Insert(filters, 0, t.networkFilter("revoked-keys", &authzpb.ExtAuthz{
 			StatPrefix: "revoked_keys", IncludePeerCertificate: true,
 			GrpcService: &corepb.GrpcService{
@@ -271,22 +271,36 @@ func (t *translator) sessionChain(in entrance, a access) *listenerpb.FilterChain
 	if !ok {
 		allowed, a.classes = "false", nil
 	}
-	policy := &listenerpb.Filter{Name: name, ConfigType: &listenerpb.Filter_ConfigDiscovery{ConfigDiscovery: t.discovered(name, &setstatepb.Config{
-		OnDownstreamTlsHandshake: []*statepb.FilterStateValue{{
-			Key: &statepb.FilterStateValue_ObjectKey{ObjectKey: "envoy.tcp_proxy.cluster"},
-			Value: &statepb.FilterStateValue_FormatString{FormatString: &corepb.SubstitutionFormatString{Format: &corepb.SubstitutionFormatString_TextFormatSource{
-				TextFormatSource: inline([]byte("%CEL(" + allowed + " ? '" + name + "' : '" + nowhere + "')%")),
-			}}},
-		}},
-	})}}
 	session := &tcppb.TcpProxy{
 		StatPrefix: name, ClusterSpecifier: &tcppb.TcpProxy_Cluster{Cluster: nowhere}, IdleTimeout: durationpb.New(t.plan.Limits.IdleTimeout.Or(0)),
 		UpstreamConnectMode: tcppb.UpstreamConnectMode_ON_DOWNSTREAM_TLS_HANDSHAKE, MaxEarlyDataBytes: count(earlyBytes),
 	}
-	if len(t.plan.Bundle.Revoked()) > 0 { // the agent is consulted on the first byte; no data may flow until then
-		session.UpstreamConnectMode = tcppb.UpstreamConnectMode_ON_DOWNSTREAM_DATA
+	var state []*statepb.FilterStateValue
+	if len(a.revoked) > 0 {
+		revoked, known := t.revokedCertificates(a)
+		if unrevoked := "!(" + revoked + ") && " + allowed; known && fits(unrevoked) {
+			serial := filterState(serialState, "%DOWNSTREAM_PEER_SERIAL%")
+			serial.FactoryKey = "envoy.string"
+			allowed, state = unrevoked, append(state, serial)
+		} else { // the agent is consulted on the first byte; no data may flow until then
+			session.UpstreamConnectMode = tcppb.UpstreamConnectMode_ON_DOWNSTREAM_DATA
+		}
 	}
+	state = append(state, filterState("envoy.tcp_proxy.cluster", "%CEL("+allowed+" ? '"+name+"' : '"+nowhere+"')%"))
+	policy := &listenerpb.Filter{Name: name, ConfigType: &listenerpb.Filter_ConfigDiscovery{
+		ConfigDiscovery: t.discovered(name, &setstatepb.Config{OnDownstreamTlsHandshake: state}),
+	}}
 	return t.chain(name, in, a, []string{alpnTCP}, policy, t.networkFilter("tcp", session))
+}
+
+// filterState sets a key of a connection's filter state to the result of a format string.
+func filterState(key, format string) *statepb.FilterStateValue {
+	return &statepb.FilterStateValue{
+		Key: &statepb.FilterStateValue_ObjectKey{ObjectKey: key},
+		Value: &statepb.FilterStateValue_FormatString{FormatString: &corepb.SubstitutionFormatString{
+			Format: &corepb.SubstitutionFormatString_TextFormatSource{TextFormatSource: inline([]byte(format))},
+		}},
+	}
 }
 
 // application adds the cluster for a local port. Limits are enforced on the caller's side.

@@ -36,10 +36,9 @@ func EnvoyTraffic(s *state.Snapshot, service catalog.Name, r traffic.Route, p tr
 	)
 }
 
-// EnvoyRevocation warns about the effect that any revocation has on the hosts that run Envoy.
+// EnvoyRevocation warns about the effect that revoking a deleted node's certificates has on the hosts that run Envoy.
 func EnvoyRevocation(s *state.Snapshot) []string {
-	const effect = "revoking certificates makes Envoy close its connections, and until they expire, " +
-		"TCP clients that wait for the server to speak first (MySQL, SMTP) get no response"
+	const effect = "Envoy closes all connections to the ports that the deleted nodes' services may call"
 
 	return onEnvoys(s, []string{effect}, nil)
 }

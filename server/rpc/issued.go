@@ -85,6 +85,7 @@ func recordLeaf(tx *state.Tx, one *issued) error {
 	leaf := one.leaf
 	if before, again := state.Leaves.Get(tx, one.key); again { // a second certificate must not undo the key's revocation
 		leaf.Joined = before.Value.Joined
+		leaf.Reissued = before.Value.Reissued || before.Value.Serial != leaf.Serial
 		if before.Value.Expires.After(leaf.Expires) {
 			leaf.Expires = before.Value.Expires
 		}

@@ -30,6 +30,8 @@ type Leaf struct {
 	Expires time.Time `json:"expires"`
 	// Joined is NodeIdentity.Since. It distinguishes hosts that have used the same node name.
 	Joined time.Time `json:"joined"`
+	// Reissued says that the key has an earlier certificate too, whose ID and serial number are no longer on record.
+	Reissued bool `json:"reissued,omitzero"`
 }
 
 // Revocation revokes the leaf certificate with its key. With the zero Key, it revokes hosts and all their leaves, including leaves recorded

@@ -27,6 +27,7 @@ var recordRelease = flag.Bool("record-release", false, "rewrite "+schemaFile+"; 
 // advisoryFields lists the new fields that need no feature level, each with the reason that a released
 // server can safely ignore or drop it. A field that affects access or routing never belongs here.
 var advisoryFields = map[string]string{
+	"leaf.reissued":           "an older server never lets Envoy check a certificate by its identity or serial number",
 	"revocation.node_deleted": "an older server enforces the revocation without it; it only orders and filters lists",
 }
 

@@ -99,6 +99,9 @@ func (t *trustSets) touchCA(changes []state.Change) {
 // maxRevoked is the number of keys that fit in one item. An agent closes its stream if an item exceeds 1 MiB.
 const maxRevoked = 24_000
 
+// maxRevokedCallerBytes limits the item that names the owners of revoked keys. Without it, Envoy checks every key on every port.
+const maxRevokedCallerBytes = 256 << 10
+
 func (t *trustSets) fillCA() {
 	items := map[string]any{}
 	if step := t.snapshot.CAStep(); step.ID != "" {
@@ -112,6 +115,11 @@ func (t *trustSets) fillCA() {
 	revoked := t.snapshot.RevokedKeys()
 	if revoked = append(revoked, t.snapshot.RevokedByPeers(maxRevoked-len(revoked))...); len(revoked) > 0 {
 		items["revoked"] = revoked
+	}
+	if callers := t.snapshot.RevokedCallers(); len(callers) > 0 {
+		if raw, err := json.Marshal(callers); err == nil && len(raw) <= maxRevokedCallerBytes {
+			items["revoked-callers"] = json.RawMessage(raw)
+		}
 	}
 	t.ca.refill(t.revision(), func(put func(string, []byte, uint64)) {
 		for key, value := range items {
