@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -39,5 +40,52 @@ func TestRestoreKeepsFetchedKeys(t *testing.T) {
 	id.Store(0)
 	if code := call(t, i.local(), http.MethodPut, "http://x/v1/snapshot", "", snapshot, nil); code != http.StatusOK || !slices.Equal(keys(), []string{"2"}) {
 		t.Errorf("status %d, keys %v", code, keys())
+	}
+}
+
+func TestIssuerWithdrawsItsOnlyKey(t *testing.T) {
+	t.Parallel()
+
+	const (
+		url = "http://x/v1/jwt_providers/sso"
+		key = `{"keys":[{"kid":"1","kty":"OKP","crv":"Ed25519","x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"`
+	)
+
+	var document atomic.Value
+
+	document.Store("")
+
+	issuer := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = fmt.Fprint(w, document.Load()) }))
+	defer issuer.Close()
+
+	i := mustRun(t, server.Config{DataDir: privateDir(t)})
+	call(t, i.local(), http.MethodPut, url, "",
+		fmt.Sprintf(`{"name":"sso","issuer":"sso","refresh":"1s","key_grace":"0s","jwks_url":%q,"ca_pem":%q}`, issuer.URL, ca.Chain{issuer.Certificate()}.PEM()), nil)
+
+	hasStatus := func(keys int, failing bool) bool {
+		var item struct{ Status client.JWTProviderStatus }
+		call(t, i.local(), http.MethodGet, url, "", "", &item)
+
+		return len(item.Status.Keys) == keys && (item.Status.Error != "") == failing
+	}
+
+	for published, want := range map[string]int{`{"keys":[]}`: 0, key + `,"use":"enc"}]}`: 0, `{"keys":null}`: 1, `{"keys":[7]}`: 1} {
+		document.Store(key + "}]}")
+		check.Eventually(t, "the key is fetched", func() bool { return hasStatus(1, false) })
+
+		snapshot := i.snapshot(t)
+
+		document.Store(published)
+		check.Eventually(t, fmt.Sprintf("%s leaves %d keys", published, want), func() bool { return hasStatus(want, true) })
+
+		if want > 0 {
+			continue
+		}
+
+		document.Store("") // so that no fetch corrects the restore
+
+		if code := call(t, i.local(), http.MethodPut, "http://x/v1/snapshot", "", snapshot, nil); code != http.StatusOK || !hasStatus(0, true) {
+			t.Errorf("after %s, a restore returned %d or brought the key back", published, code)
+		}
 	}
 }

@@ -333,7 +333,7 @@ func (c *restoreCheck) check(pair store.Pair) error {
 	if name, ok := strings.CutPrefix(pair.Key, string(state.ProviderKeys.Kind())+"/"); ok {
 		now, _ := state.ProviderKeys.Get(c.now, name)
 		then, _ := state.ProviderKeys.Read(name, pair.Value)
-		c.following[pair.Key] = then.Issuer == now.Value.Issuer && len(now.Value.Keys) > 0
+		c.following[pair.Key] = then.Issuer == now.Value.Issuer // even without keys: the issuer may have withdrawn them all
 	}
 	switch pair.Key {
 	case state.Clusters.Path(state.Singleton{}):

@@ -48,6 +48,9 @@ type published struct {
 	Secret     any      `json:"k"`
 }
 
+// ErrNoKeys means that a key set is well formed, but is empty or has only keys for other purposes than signing.
+var ErrNoKeys = errors.New("no signing keys found")
+
 // ParseKeys returns the signature verification keys in a JSON Web Key Set, and fails if there are none. Errors never quote the
 // document, which may come from any URL.
 func ParseKeys(document []byte) ([]Key, error) {
@@ -60,19 +63,23 @@ func ParseKeys(document []byte) ([]Key, error) {
 			return nil, errors.New("the document is the issuer's discovery configuration, not a key set: use the URL in its jwks_uri field")
 		}
 		if err == nil && set.Keys != nil {
-			return nil, errors.New("the key set is empty")
+			return nil, fmt.Errorf("the key set is empty: %w", ErrNoKeys)
 		}
 		return nil, errors.New(`not a JSON Web Key Set: expected {"keys": [...]}`)
 	}
 	var keys []Key
-	unusable := errors.New("no signing keys found")
+	unusable := ErrNoKeys
 	for n, raw := range set.Keys {
 		var one published
 		err := json.Unmarshal(raw, &one)
 		if one.Private != nil || one.Secret != nil {
 			return nil, fmt.Errorf("keys[%d] is a private key or shared secret, which would let anyone who reads it forge tokens: use public keys", n)
 		}
-		if err != nil || one.Use != "" && one.Use != "sig" || len(one.Operations) > 0 && !slices.Contains(one.Operations, "verify") {
+		if err != nil {
+			unusable = fmt.Errorf("keys[%d] is not a JSON Web Key", n)
+			continue
+		}
+		if one.Use != "" && one.Use != "sig" || len(one.Operations) > 0 && !slices.Contains(one.Operations, "verify") {
 			continue
 		}
 		if _, err := one.parse(); err != nil {

@@ -6,6 +6,7 @@ package jwks
 import (
 	"bytes"
 	"context"
+	"errors"
 	"log/slog"
 	"slices"
 	"sync"
@@ -97,8 +98,10 @@ func (r *refresher) refresh(ctx context.Context) time.Duration {
 	if ctx.Err() != nil {
 		return 0
 	}
+	// A set without keys withdraws the old ones. It is still reported as a failure, because every token will be rejected.
+	fetched := err == nil || errors.Is(err, jwt.ErrNoKeys)
 	if r.note(err, time.Now()) {
-		r.log.WarnContext(ctx, "failed to fetch JWT keys; keeping the current ones", slog.Any("error", err))
+		r.log.WarnContext(ctx, "failed to fetch JWT keys", slog.Any("error", err), slog.Bool("keeping_current_keys", !fetched))
 	}
 	var next state.FetchedKeys
 	_, err = r.state.Update(ctx, func(tx *state.Tx) error {
@@ -106,7 +109,7 @@ func (r *refresher) refresh(ctx context.Context) time.Duration {
 			return nil
 		}
 		old, _ := state.ProviderKeys.Get(tx, r.provider.Name)
-		next = r.merge(old.Value, keys, time.Now().UTC())
+		next = r.merge(old.Value, keys, fetched, time.Now().UTC())
 		return state.ProviderKeys.Put(tx, r.provider.Name, next)
 	})
 	if err != nil && ctx.Err() == nil {
@@ -119,7 +122,8 @@ func (r *refresher) refresh(ctx context.Context) time.Duration {
 }
 
 // merge combines the stored keys with the published ones. It preserves the order of known keys, because some issuers shuffle them.
-func (r *refresher) merge(old state.FetchedKeys, published []jwt.Key, now time.Time) state.FetchedKeys {
+// fetched is false if the published keys are unknown.
+func (r *refresher) merge(old state.FetchedKeys, published []jwt.Key, fetched bool, now time.Time) state.FetchedKeys {
 	next := state.FetchedKeys{Issuer: r.provider.Issuer, Error: r.failure}
 	if old.Issuer != next.Issuer {
 		old = state.FetchedKeys{}
@@ -139,7 +143,7 @@ func (r *refresher) merge(old state.FetchedKeys, published []jwt.Key, now time.T
 		switch {
 		case slices.Contains(published, k.Key):
 			k.Withdrawn = time.Time{}
-		case r.failure == "" && k.Withdrawn.IsZero():
+		case fetched && k.Withdrawn.IsZero():
 			k.Withdrawn = now
 		}
 		if !k.Withdrawn.IsZero() {

@@ -35,7 +35,7 @@ func TestRotation(t *testing.T) {
 		for _, id := range step.published {
 			keys, r.failure = append(keys, jwt.Key{ID: string(id)}), ""
 		}
-		stored = r.merge(stored, keys, time.Unix(60*step.minute, 0))
+		stored = r.merge(stored, keys, len(keys) > 0, time.Unix(60*step.minute, 0))
 		var got strings.Builder
 		for _, k := range stored.Keys {
 			got.WriteString(k.Key.ID)
