@@ -128,7 +128,7 @@ func resolveConsulName(cs *tls.ConnectionState, begun, current *snapshot) *consu
 }
 
 // defaultProtocol returns the protocol of a client without ALPN, which is either a TCP router or an HTTP upgrade such as WebSocket.
-// Only a port that is declared as TCP, and that has no HTTP rules for the caller, gets bytes that the proxy hasn't parsed.
+// Only a port that is declared as TCP, and that has no HTTP rules for the caller, gets a TCP session, which serveSession inspects.
 func (in *inboundRoute) defaultProtocol(source spiffe.ID) string {
 	decision := in.policy.Decide(intentions.Request{Source: source, Destination: in.destination, Port: in.Port, Now: time.Now()})
 	refusal, _ := in.refusesSession()

@@ -111,6 +111,24 @@ func TestConsulNameCarriesTCP(t *testing.T) {
 	}
 }
 
+func TestConsulNameChecksHeadersOfUpgrades(t *testing.T) {
+	app := serveHTTP(t, func(w http.ResponseWriter, r *http.Request) {
+		_, _ = io.WriteString(w, strings.Join(r.Header.Values("Mesh-Source"), ","))
+
+		if strings.Contains(strings.Join(r.Header.Values("X-Forwarded-Client-Cert"), ","), "forged") {
+			t.Error("the application received the client's x-forwarded-client-cert")
+		}
+	})
+	m := newConsulMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{app}, intention: allow()})
+
+	conn := check.Must(m.dialAsTraefik())
+	defer func() { _ = conn.Close() }()
+
+	wantSource(t, conn, "GET / HTTP/1.1\r\nHost: api\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"+
+		"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: MDEyMzQ1Njc4OWFiY2RlZg==\r\n"+
+		"Mesh-Source: default/admin\r\nX-Forwarded-Client-Cert: forged\r\n\r\n", "default/web")
+}
+
 func TestConsulNameFollowsInstances(t *testing.T) {
 	var apps []string
 	for _, name := range []string{"a", "b"} {

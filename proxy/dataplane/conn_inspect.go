@@ -27,7 +27,7 @@ type sessionInspector struct {
 	takenOver   bool
 }
 
-// runInspected is sessionOwner.run for an inbound session to an auto port.
+// runInspected is sessionOwner.run for an inbound session to an auto port, or from Traefik.
 func (p *Plane) runInspected(ctx context.Context, c *connection, in *inboundRoute, s *splice.Session, mayReplay bool) {
 	inspector := &sessionInspector{conn: c, app: s.Server(), mayReplay: mayReplay}
 	s.Up.Inspect = func(data []byte, _ error) splice.Verdict { return inspector.fromClient(ctx, data) }

@@ -186,7 +186,10 @@ func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRout
 		owner.filter(&s.Up, conn, &filtered.FromCaller)
 		owner.filter(&s.Down, server, &filtered.FromService)
 	}
-	if in.declaredTCP || in.Outside != nil { // these applications can't rely on identity headers
+	// Traefik sends an HTTP upgrade as a session, to an application that gets identity headers with its other requests. Serving
+	// that as HTTP would lose the PROXY header, the caller's address, or the data that a filter has read.
+	mayBeUpgrade := c.consul != nil && !in.ProxyProtocol && !in.PreserveCallerAddress && filtered == nil
+	if in.declaredTCP && !mayBeUpgrade || in.Outside != nil { // these applications can't rely on identity headers
 		owner.run(p, s)
 		return
 	}

@@ -103,6 +103,8 @@ func (in *inboundRoute) upstream(r *request) (up l7.Upstream, blocks bool) {
 		ps = app.Pools()
 	} else if in.app.Callers != nil {
 		ps = stagedPools(r, from)
+	} else if in.PreserveCallerAddress && from.ViaIngress() { // only sessions have the caller's address
+		ps = in.app.ForIngress(from.Local).Pools()
 	}
 
 	if len(r.ex.Mesh.Ticket) > 0 {

@@ -193,6 +193,12 @@ func TestTraefikClientsAreNotLocalhost(t *testing.T) {
 		t.Errorf("a request came from %s", client)
 	}
 
+	web.changePort(func(in *proxy.Inbound) { in.Protocol, in.PreserveCallerAddress = catalog.ProtocolTCP, true })
+
+	if client := get(t, web.traefikClient(t, "http/1.1"), http.MethodGet, "http://api/", "").body; isLocalhost(client) {
+		t.Errorf("with preserve_caller_address, a request came from %s", client)
+	}
+
 	db := newConsulMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{serveClientReport(t)}, intention: allow()})
 
 	conn := check.Must(db.dialAsTraefik())
