@@ -53,6 +53,7 @@ type request struct {
 	local   localResponse
 	trace   trace
 	ingress *ingressRequest // nil until it is first used at a gateway
+	public  *publicResponse // nil until it is first used for a reverse proxy
 	scratch []byte          // memory for changes of the head; it is only appended to
 
 	// mu is for Cancel, which any goroutine may call.
@@ -151,6 +152,9 @@ func (r *request) end() {
 func (r *request) free() {
 	if r.ingress.inUse() {
 		r.ingress.end()
+	}
+	if r.public != nil && r.public.edge.Site != nil {
+		r.public.edge.End()
 	}
 	r.subject, r.conn, r.slashes = subject{}, nil, 0
 	r.progress, r.scratch, r.refused, r.cut, r.canceled = progress{}, r.scratch[:0], false, false, l7.None

@@ -7,10 +7,18 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/l7"
 )
+
+// BeginRelayed is Begin for a request that a reverse proxy other than a gateway has accepted. Only Head, Next, Trailers and End may
+// follow, and they do nothing but hide the mesh's details.
+func (r *Request) BeginRelayed(ex *l7.Exchange) { r.ex, r.Site = ex, relayedSite }
+
+// relayedSite has no settings. Its name is the realm of a challenge.
+var relayedSite = &Site{Site: &gateway.Site{Name: "default"}}
 
 // Head returns the final head for the client, and selects the body's coding. It does not modify from.
 func (r *Request) Head(from *l7.ResponseHead) *l7.ResponseHead {

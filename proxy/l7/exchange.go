@@ -142,6 +142,8 @@ type Exchange struct {
 	Mesh MeshFields
 	// Undelivered makes a response from Fail report that the application did not receive the request. The handler may set it.
 	Undelivered bool
+	// Public is ConnInfo.Public for this request alone. The handler may set it.
+	Public bool
 	// Conn describes the client's connection.
 	Conn *ConnInfo
 	// Client, if not nil, reports without blocking whether the client has disconnected.

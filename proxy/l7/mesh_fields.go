@@ -21,7 +21,8 @@ const (
 	FieldWait = "mesh-wait"
 	// FieldWaitFor is FieldWait for short waits. Both can hold a limit in the format of grpc-timeout, but 0.4.0 ignores it in FieldWait.
 	FieldWaitFor = "mesh-wait-for"
-	// FieldClient is the IP address on the socket of an ingress gateway's client.
+	// FieldClient is the IP address on the socket of an ingress gateway's client. A reverse proxy sets it to any value to mark a
+	// request from outside the mesh.
 	FieldClient = "mesh-client"
 	// FieldDialed is the adopted address that the client connected to.
 	FieldDialed = "mesh-dialed"

@@ -27,7 +27,7 @@ func AppendPublicError(dst []byte, status int, id []byte) []byte {
 	return append(append(append(dst, " (id:"...), id...), ')')
 }
 
-func (ex *Exchange) isPublic() bool { return ex.Conn != nil && ex.Conn.Public }
+func (ex *Exchange) isPublic() bool { return ex.Public || ex.Conn != nil && ex.Conn.Public }
 
 // hideMeshDetails replaces the mesh's fields with FieldPublicErrorID.
 func (r *errorResponse) hideMeshDetails() {

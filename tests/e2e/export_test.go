@@ -103,6 +103,7 @@ func exportApplications(t *testing.T, m *member) *health.Server {
 	t.Helper()
 	web, rpc, healthy := http.NewServeMux(), grpc.NewServer(), health.NewServer()
 	web.Handle("/socket", websocket.Handler(func(conn *websocket.Conn) { _, _ = conn.Write([]byte("greeting")) }))
+	web.HandleFunc("/client", func(w http.ResponseWriter, r *http.Request) { _, _ = w.Write([]byte("from " + r.RemoteAddr)) })
 	web.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		head, _ := httputil.DumpRequest(r, false)
 		_, _ = w.Write(head)
@@ -130,6 +131,12 @@ func exportCheck(t *testing.T, from *host, address, cert string, healthy *health
 			if !strings.Contains(head, want) || strings.Contains(head, "forged") {
 				t.Errorf("%s %s: want %q and nothing forged:\n%s", address, version, want, head)
 			}
+		}
+	}
+	for _, header := range []string{"Accept: */*", "Mesh-Client: 127.0.0.1", "Mesh-Client;", "Connection: mesh-client", "Connection: upgrade, mesh-client"} {
+		_, _, client := from.curl(append(to, "--http1.1", "-H", header, "https://shop.example.com/client")...)
+		if !strings.HasPrefix(client, "from ") || strings.HasPrefix(client, "from 127.") {
+			t.Errorf("%s with %q: got %q, want a client that isn't localhost", address, header, client)
 		}
 	}
 	r := from.Run("curl", append(to, "-si", "--max-time", "10", "--http1.1", "-H", "Connection: Upgrade", "-H", "Upgrade: websocket", "-H", "Origin: https://shop.example.com",
