@@ -69,10 +69,10 @@ func TestJoinWithinTheRightsOfItsSponsor(t *testing.T) {
 	a.ok(prove("vm-1"))
 }
 
-func TestNullTokenCondition(t *testing.T) {
+func TestNullConditions(t *testing.T) {
 	t.Parallel()
 	i := mustRun(t, server.Config{DataDir: privateDir(t)})
-	for field, want := range map[string]int{"jwt": http.StatusBadRequest, "ports": http.StatusOK} {
+	for field, want := range map[string]int{"jwt": http.StatusBadRequest, "ports": http.StatusBadRequest, "reason": http.StatusOK} {
 		body := `{"source":"web","destination":"api","action":"allow","` + field + `":null}`
 		if code := call(t, i.local(), http.MethodPut, "http://x/v1/intentions/default/api/default/web", "", body, nil); code != want {
 			t.Errorf("%s: status %d, want %d", field, code, want)
