@@ -138,7 +138,10 @@ type egressRig struct {
 
 func (r *egressRig) rule(name, service, more string) {
 	r.t.Helper()
-	r.meshctl(0, "apply", "-f", r.server.Write(fmt.Sprintf("egress %q {\n service = %q\n gateways = [%s]\n %s\n}\n", name, service, r.gateways, more), 0o644, "egress.hcl"))
+	if r.gateways != "" {
+		more += fmt.Sprintf("\n gateways = [%s]", r.gateways)
+	}
+	r.meshctl(0, "apply", "-f", r.server.Write(fmt.Sprintf("egress %q {\n service = %q\n %s\n}\n", name, service, more), 0o644, "egress.hcl"))
 }
 
 func (r *egressRig) until(pattern string, text func() string) {

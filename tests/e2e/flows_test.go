@@ -137,9 +137,9 @@ func TestFlowMemory(t *testing.T) {
 	}
 	counted := func(when string) {
 		t.Helper()
-		for _, from := range [][]string{nil, {"--local", "--agent-socket", s.web.Path("agent.sock")}, {"--local", "--agent-socket", s.api.Path("agent.sock")}} {
+		for _, from := range [][]string{{"--addr", s.admin()}, {"--local", "--agent-socket", s.web.Path("agent.sock")}, {"--local", "--agent-socket", s.api.Path("agent.sock")}} {
 			check.Within(t, check.Timeout, fmt.Sprint(when, from), func() string {
-				r := s.server.Run("meshctl", append([]string{"--addr", s.admin(), "flows", "-o", "json"}, from...)...)
+				r := s.server.Run("meshctl", append([]string{"flows", "-o", "json"}, from...)...)
 				var report flow.Report
 				if json.Unmarshal([]byte(r.Stdout), &report) != nil || len(report.Silent) > 0 ||
 					!slices.ContainsFunc(report.Flows, func(f flow.Flow) bool { return f.Path == "/items/{n}" && f.Requests == sent }) {

@@ -19,6 +19,7 @@ import (
 	"testing"
 	"time"
 
+	routing "github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/model/routes/reference"
 	"github.com/meshd/meshd/tests/testutil/check"
@@ -181,6 +182,7 @@ func TestRoutesAgree(t *testing.T) {
 		dice := reference.NewDice(seed)
 		mesh := dice.Mesh()
 		mesh.Instances = m.instances
+		mesh.Route["rules"] = reachableRules(t, mesh.Route["rules"])
 		mesh.Route["kind"], mesh.Policies["api"]["kind"], mesh.Policies["pay"]["kind"] = "route", "service_policy", "service_policy"
 		intention := reference.Object{"kind": "intention", "source": "web", "destination": "pay", "action": map[bool]string{false: "allow", true: "deny"}[mesh.PayDenied]}
 		manifest, err := json.Marshal([]reference.Object{mesh.Route, mesh.Policies["api"], mesh.Policies["pay"], intention})
@@ -208,6 +210,26 @@ func TestRoutesAgree(t *testing.T) {
 		}
 	}
 	t.Logf("%d requests under %d routes agree", total, meshes)
+}
+
+// reachableRules drops the rules that the servers would reject as unreachable, and renumbers the others.
+func reachableRules(t *testing.T, generated any) (kept []reference.Object) {
+	t.Helper()
+
+	objects, _ := generated.([]reference.Object)
+	var rules []routing.Rule
+	for _, object := range objects {
+		var rule routing.Rule
+		check.NoError(t, json.Unmarshal(check.Must(json.Marshal(object)), &rule))
+		if routing.CheckReachable(append(rules, rule)) != nil {
+			continue
+		}
+
+		object["response_headers"] = reference.Object{"set": reference.Object{"x-rule": strconv.Itoa(len(kept))}}
+		rules, kept = append(rules, rule), append(kept, object)
+	}
+
+	return kept
 }
 
 func answerFits(want reference.Decision, rule, answer string) bool {

@@ -150,7 +150,7 @@ def difference(name: str, before: Any, after: Any) -> dict[str, str]:
     return {"before_header": name, "after_header": name, "before": text(before), "after": text(after)}
 
 
-def send_apply(api: Client, body: dict[str, Any], timeout: float) -> dict[str, Any]:
+def send_apply(api: Client, body: dict[str, Any], timeout: int) -> dict[str, Any]:
     """Send an apply request. Servers of 0.7.0 reject prune_connected, and prune connected hosts without it."""
     try:
         return api.call("POST", "/v1/apply", body, timeout=timeout, repeat=True)

@@ -128,7 +128,19 @@ from ansible_collections.meshd.mesh.plugins.module_utils.resources import (
     without_empty,
 )
 
-FIELDS = ("source", "destination", "action", "rules", "ports", "reason", "expires", "jwt", "mode", "observe", "temporary")
+FIELDS = (
+    "source",
+    "destination",
+    "action",
+    "rules",
+    "ports",
+    "reason",
+    "expires",
+    "jwt",
+    "mode",
+    "observe",
+    "temporary",
+)
 
 
 def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
