@@ -79,7 +79,6 @@ func setFlags(c *cobra.Command, req *client.ApplyRequest) {
 func connectedFlags(c *cobra.Command, pruneConnected *bool) {
 	c.Flags().BoolVar(pruneConnected, "prune-connected", false, "let --prune delete nodes whose hosts are connected, which locks those hosts out")
 	c.Flags().Bool("refuse-connected", false, "refuse to prune a node whose host is connected, which is the default")
-	c.Flags().Lookup("refuse-connected").Hidden = true // scripts still pass it
 	cli.Exclusive(c, "prune-connected", "refuse-connected")
 }
 
