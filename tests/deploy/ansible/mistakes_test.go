@@ -83,7 +83,7 @@ func (f *fleet) testRoleMistakes(t *testing.T) {
 		"app-2.namespace": "namespace billing, which does not exist",
 		"app-2.unset":     "Did you mean mesh_services?",
 	} {
-		if fails := host != "app-2.unset"; !strings.Contains(out, want) || fails != (got[host].failed > 0) {
+		if !strings.Contains(out, want) || got[host].failed == 0 {
 			t.Errorf("%s: %+v, want a message with %q", host, got[host], want)
 		}
 	}
