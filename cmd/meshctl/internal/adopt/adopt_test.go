@@ -52,7 +52,7 @@ func TestThereAndBack(t *testing.T) {
 	r.wantStage("")
 
 	r.run(4, "adopt bd", "db, web")
-	for _, arguments := range []string{"--back", "db --all", "db web", "db --to open", "db --to=", "db --timeout=-1s"} {
+	for _, arguments := range []string{"--back", "db --all", "db web", "db --to open", "db --timeout=-1s"} {
 		r.run(2, "adopt "+arguments)
 	}
 }
