@@ -53,6 +53,8 @@ intention "*" "db" { action = "allow" }
 intention "*" "api" { action = "allow" }
 `
 
+const forgedIP = "192.0.2.66"
+
 func TestAdoptedServicesSeeTheirCallers(t *testing.T) {
 	m := meshtest.Start(t, meshtest.Config{Namespaces: true})
 	caller := m.Join("a", meshtest.HostConfig{})
@@ -76,14 +78,16 @@ func TestAdoptedServicesSeeTheirCallers(t *testing.T) {
 	onlyHTTP2.SetUnencryptedHTTP2(true)
 	http1, http2 := caller.Client(&http.Transport{}), caller.Client(&http.Transport{Protocols: onlyHTTP2})
 
+	var claimed string // the address that the mesh callers claim for their client
+
 	expect := func(when, meshCaller, gatewayClient, statusPage string) {
 		t.Helper()
 
 		want := fmt.Sprintln(meshCaller, meshCaller, meshCaller, gatewayClient, gatewayClient, statusPage)
 		check.Retry(t, when, func() error {
 			got := fmt.Sprintln(
-				callOnce(caller, dbAddress), get(http1, siteURL), get(http2, apiURL),
-				callOnce(caller, hostIP+":8081"), get(http1, gatewayURL), strings.Fields(get(http1, gatewayURL+"/status"))[0],
+				callOnce(caller, dbAddress), get(http1, siteURL, claimed), get(http2, apiURL, claimed),
+				callOnce(caller, hostIP+":8081"), get(http1, gatewayURL, forgedIP), strings.Fields(get(http1, gatewayURL+"/status", forgedIP))[0],
 			)
 			if got != want {
 				return fmt.Errorf("got %q, want %q", got, want)
@@ -98,6 +102,12 @@ func TestAdoptedServicesSeeTheirCallers(t *testing.T) {
 		t.Errorf("no warning about the service that listens on the network:\n%s", status)
 	}
 
+	// A caller can mark its request as public, but can't choose the address.
+	claimed = forgedIP
+	if got := get(http1, siteURL, claimed); got != hostIP {
+		t.Errorf("a marked request comes from %s, want %s", got, hostIP)
+	}
+
 	unstaged := openSession(t, caller, dbAddress)
 
 	adopt(m, `[]`)
@@ -109,7 +119,7 @@ func TestAdoptedServicesSeeTheirCallers(t *testing.T) {
 	adopt(m, `["edge"]`)
 	expect("behind a designated gateway", callerIP, callerIP, "403")
 
-	if got := get(host.Client(&http.Transport{}), "http://127.0.0.1:8080"); got != hostIP {
+	if got := get(host.Client(&http.Transport{}), "http://127.0.0.1:8080", forgedIP); got != hostIP {
 		t.Errorf("the gateway's loopback client appears as %s, want %s", got, hostIP)
 	}
 
@@ -213,11 +223,13 @@ func serveLines(listener net.Listener) {
 }
 
 // get sends a request with forged addresses, and returns the body, or else the status or the error.
-func get(client *http.Client, url string) string {
+func get(client *http.Client, url, claimed string) string {
 	request := check.Must(http.NewRequest(http.MethodGet, url, nil))
 	request.Host = "site.example.com"
-	request.Header.Set("Mesh-Client", "192.0.2.66")
-	request.Header.Set("X-Forwarded-For", "192.0.2.66")
+	request.Header.Set("X-Forwarded-For", forgedIP)
+	if claimed != "" {
+		request.Header.Set("Mesh-Client", claimed)
+	}
 
 	response, err := client.Do(request)
 	if err != nil {
