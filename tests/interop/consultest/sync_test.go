@@ -130,7 +130,11 @@ func TestServersTakeEveryImport(t *testing.T) {
 	for _, s := range ct.Samples(t, "../../../cmd/meshctl/consulimport/testdata") {
 		files, _, _ := s.Import(t)
 		out := t.TempDir()
-		m.Import(t, "import", "consul", "--files", files, "--default-policy", s.Facts["default"], "--out", out)
+		args := []string{"import", "consul", "--files", files, "--out", out}
+		if policy := s.Facts["default"]; policy != "" {
+			args = append(args, "--default-policy", policy)
+		}
+		m.Import(t, args...)
 		if _, err := m.Ctl("apply", "-f", out+"/mesh", "--set", "consul", "--dry-run"); err != nil {
 			t.Errorf("%s: %v", s.Name, err)
 		}
