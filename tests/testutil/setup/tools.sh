@@ -241,6 +241,8 @@ install_others() {
 	fi
 	if [[ " $* " == *' consul '* ]]; then
 		[[ -n ${CONSUL:-} ]] || install_consul
+	fi
+	if [[ " $* " == *' nomad '* || " $* " == *' consul '* ]]; then
 		install_conda traefik 3.7.1
 	fi
 	if [[ " $* " == *' reboot '* ]]; then
