@@ -230,7 +230,7 @@ func TestGatewayOffersItsSelectorFirst(t *testing.T) {
 
 		if protocol == catalog.ProtocolTCP {
 			e.configure(tcpSite)
-			dial(t, e.ports["1"])
+			wantRefused(t, e.ports["1"])
 		} else {
 			e.configure(shopSite(""))
 			e.expect(e.browser(1, 0), "GET /", "^50")
