@@ -23,7 +23,7 @@ import (
 
 	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/check"
-	"github.com/meshd/meshd/agent/consulapi"
+	"github.com/meshd/meshd/agent/consul/consulapi"
 	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/expose"
 	"github.com/meshd/meshd/agent/identity"

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/agent"
-	"github.com/meshd/meshd/agent/consulapi"
+	"github.com/meshd/meshd/agent/consul/consulapi"
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/ports"
 )

@@ -14,7 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/meshd/meshd/agent/capture"
-	"github.com/meshd/meshd/agent/consulapi"
+	"github.com/meshd/meshd/agent/consul/consulapi"
 	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/identity/join"
 	"github.com/meshd/meshd/agent/identity/workloadapi"

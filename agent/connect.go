@@ -1,7 +1,7 @@
 package agent
 
 import (
-	"github.com/meshd/meshd/agent/consulapi"
+	"github.com/meshd/meshd/agent/consul/consulapi"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/source/nomad"

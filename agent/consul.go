@@ -4,11 +4,11 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/meshd/meshd/agent/consulapi"
+	"github.com/meshd/meshd/agent/consul"
+	"github.com/meshd/meshd/agent/consul/consulapi"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/source"
-	"github.com/meshd/meshd/agent/source/consul"
 	"github.com/meshd/meshd/agent/source/kube"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/system"

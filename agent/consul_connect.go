@@ -11,9 +11,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/agent/consul"
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/plan"
-	"github.com/meshd/meshd/agent/source/consul"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"

@@ -15,7 +15,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/meshd/meshd/agent/consulapi"
+	"github.com/meshd/meshd/agent/consul/consulapi"
 	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/problems"

@@ -1,7 +1,7 @@
 package agent
 
 import (
-	"github.com/meshd/meshd/agent/consulapi"
+	"github.com/meshd/meshd/agent/consul/consulapi"
 	"github.com/meshd/meshd/agent/internal/outage"
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/source"

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/agent/check"
-	"github.com/meshd/meshd/agent/consulapi"
+	"github.com/meshd/meshd/agent/consul/consulapi"
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/registry"

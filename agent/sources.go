@@ -3,7 +3,7 @@ package agent
 import (
 	"strings"
 
-	"github.com/meshd/meshd/agent/consulapi"
+	"github.com/meshd/meshd/agent/consul/consulapi"
 	"github.com/meshd/meshd/agent/problems"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/source/containers"

@@ -10,7 +10,7 @@ import (
 
 	"github.com/meshd/meshd/agent/capture"
 	agentcheck "github.com/meshd/meshd/agent/check"
-	"github.com/meshd/meshd/agent/consulapi"
+	"github.com/meshd/meshd/agent/consul/consulapi"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/tests/testutil/check"
 )

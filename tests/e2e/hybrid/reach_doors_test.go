@@ -116,8 +116,8 @@ func (w *world) networkDoors() []*door {
 func (w *world) localDoors() []*door {
 	forward := socket(knock.HTTP, "tcp", "127.0.0.1:3128")
 	forward.URL, forward.Proxy = "http://"+w.outside.Address, true
-	consul := append(routesIn("agent/consulapi/*.go"), "GET /v1/kv/{key}", "PUT /v1/session/create", "PUT /v1/txn")  // these are prefixes there
-	consul = slices.DeleteFunc(consul, func(route string) bool { return route == "GET /v1/agent/service/register" }) // only says that it needs PUT
+	consul := append(routesIn("agent/consul/consulapi/*.go"), "GET /v1/kv/{key}", "PUT /v1/session/create", "PUT /v1/txn") // these are prefixes there
+	consul = slices.DeleteFunc(consul, func(route string) bool { return route == "GET /v1/agent/service/register" })       // only says that it needs PUT
 	xds := &discoverypb.AggregatedDiscoveryService_ServiceDesc
 	all := []*door{
 		{name: "7490 (loopback)", Knock: socket(knock.API, "tcp", "127.0.0.1:7490"), routes: routesIn("agent/telemetry/metrics.go")},

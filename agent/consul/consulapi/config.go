@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"net/netip"
 
-	"github.com/meshd/meshd/agent/consulkv"
+	"github.com/meshd/meshd/agent/consul/consulkv"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
 )

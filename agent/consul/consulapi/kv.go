@@ -12,7 +12,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/meshd/meshd/agent/consulkv"
+	"github.com/meshd/meshd/agent/consul/consulkv"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 )

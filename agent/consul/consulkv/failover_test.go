@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/meshd/meshd/agent/consulkv"
+	"github.com/meshd/meshd/agent/consul/consulkv"
 	"github.com/meshd/meshd/internal/platform/consul"
 )
 

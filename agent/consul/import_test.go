@@ -6,7 +6,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/meshd/meshd/agent/source/consul"
+	"github.com/meshd/meshd/agent/consul"
 	platform "github.com/meshd/meshd/internal/platform/consul"
 	ct "github.com/meshd/meshd/tests/interop/consultest"
 )
