@@ -20,6 +20,10 @@ import "slices"
 // Level 10 has temporary access in intentions, and expiring exceptions to a deny that covers a datacenter.
 const FeatureLevel = 10
 
+// MinFeatureLevel is the FeatureLevel of the previous release, 0.7.0. Agents, proxies, servers and peer meshes that report a lower
+// level are refused.
+const MinFeatureLevel = 9
+
 // A scope is the set of fields by which a policy rule selects the resources of a kind.
 type scope uint8
 
