@@ -15,7 +15,7 @@ import (
 // lastHopTimeout allows for several attempts, although a handshake on the loopback interface is immediate.
 const lastHopTimeout = 1500 * time.Millisecond
 
-// testPaths runs this host's probes of a path test. Nothing on the host depends on their results. See ADR 0102.
+// testPaths runs this host's probes of a path test. Nothing on the host depends on their results. See agent/internal/stages/DESIGN.md.
 func (d *discovery) testPaths(ctx context.Context, test observation.PathTest) observation.PathResults {
 	ctx, cancel := context.WithTimeout(ctx, observation.PathTestTimeout)
 	defer cancel()

@@ -3,7 +3,7 @@ package proxy
 import "net/netip"
 
 // A LocalhostRoute leads a caller on the same host to an application at the loopback address that it dialed. The caller's link goes to
-// the mesh port at Link, which other hosts can't reach, so they can't select the route. See ADR 0100.
+// the mesh port at Link, which other hosts can't reach, so they can't select the route. See agent/internal/stages/DESIGN.md.
 type LocalhostRoute struct {
 	// Link is a loopback address that nothing else uses.
 	Link netip.Addr `json:"link"`

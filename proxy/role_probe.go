@@ -6,7 +6,7 @@ import (
 	"github.com/meshd/meshd/catalog/traffic"
 )
 
-// HostRoles lets a proxy send and respond to role probes, which find a role's holder without the servers. See ADR 0073.
+// HostRoles lets a proxy send and respond to role probes, which find a role's holder without the servers. See proxy/internal/roles/DESIGN.md.
 type HostRoles struct {
 	// Node is this host's node name.
 	Node string `json:"node"`

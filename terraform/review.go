@@ -28,7 +28,7 @@ type change struct {
 
 // A review checks one block's change against the rest of the plan and against the mesh, so that a mistake stops the run before anything is
 // changed. It reports an error only if the outcome can't depend on a block that hasn't been planned yet, and a warning otherwise.
-// See docs/adr/0042-terraform-checks-its-plan.md.
+// See DESIGN.md.
 type review struct {
 	change
 	mesh  *mesh

@@ -9,7 +9,7 @@ import (
 	"github.com/meshd/meshd/proxy/synhold"
 )
 
-// The rules in this file let the proxy hold the SYNs of connections to adopted addresses (ADR 0097). They change nothing unless a
+// The rules in this file let the proxy hold the SYNs of connections to adopted addresses. They change nothing unless a
 // listener has opted in, so they never depend on the state of the proxy or the agent.
 
 const (

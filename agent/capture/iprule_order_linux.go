@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// This file keeps capture's IP rules ahead of other programs' rules for the same packets. See ADR 0110.
+// This file keeps capture's IP rules ahead of other programs' rules for the same packets. See DESIGN.md.
 
 // ruleRanks is the number of priorities that the rules take up once they have moved.
 const ruleRanks = 3

@@ -16,7 +16,7 @@ import (
 	"github.com/meshd/meshd/proxy/dial"
 )
 
-// This file tests the proxy's connections to an application without reaching the application. See ADR 0102.
+// This file tests the proxy's connections to an application without reaching the application. See agent/internal/stages/DESIGN.md.
 
 const probeTableName = "meshd_pathtest"
 

@@ -13,7 +13,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
-// This file decides which ports see the addresses that their callers dialed. See ADR 0099.
+// This file decides which ports see the addresses that their callers dialed. See DESIGN.md.
 
 // DialedPort is an adopted port that preserve_dialed_address affects, or would affect.
 type DialedPort struct {

@@ -9,7 +9,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
-// This file has the rules that let the proxy connect to an application's real address as a remote caller. See ADR 0099.
+// This file has the rules that let the proxy connect to an application's real address as a remote caller. See DESIGN.md.
 
 const (
 	// SwapMark is the packet mark of swapped connections to real addresses. The application's sockets inherit it.

@@ -27,7 +27,7 @@ func transientErrnos() []syscall.Errno {
 }
 
 // IsTransient reports whether a query of the host timed out, was killed or ran out of resources. Such an error says nothing about
-// what the host has or supports, so the caller must not cache it or choose a fallback (ADR 0103).
+// what the host has or supports, so the caller must not cache it or choose a fallback.
 func IsTransient(err error) bool {
 	matches := func(errno syscall.Errno) bool { return errors.Is(err, errno) }
 

@@ -12,7 +12,7 @@
 // A check cannot be abused to read resources that only this host can reach. It records no text
 // from another origin, rejects cloud metadata addresses after name resolution, connects only to the addresses
 // that it has validated, and stores at most 4 KiB of a response. Command checks are the exception, so
-// the caller must accept them only from root; see ADR 0041.
+// the caller must accept them only from root.
 package check
 
 import (

@@ -68,7 +68,7 @@ type Host struct {
 	Revoked func([]*x509.Certificate) bool
 }
 
-// Relay carries calls between the mesh and Consul's sidecars under the caller's own identity (ADR 0056). It is a source only to
+// Relay carries calls between the mesh and Consul's sidecars under the caller's own identity. It is a source only to
 // report its problems.
 type Relay struct {
 	source.Latest

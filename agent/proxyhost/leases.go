@@ -25,7 +25,7 @@ var (
 	errUnused  = errors.New("mesh-proxy is an older version")
 )
 
-// Leases lets the proxy hold the SYNs of connections to adopted addresses (ADR 0097). It is safe for concurrent use.
+// Leases lets the proxy hold the SYNs of connections to adopted addresses. It is safe for concurrent use.
 type Leases struct {
 	log     *slog.Logger
 	feed    *feed.Server

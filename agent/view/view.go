@@ -296,7 +296,7 @@ func (v *View) Age() (time.Duration, bool) {
 
 // Run maintains a stream to a randomly chosen server until ctx is done. If the stream is lost or rejected, Run tries another
 // server after a short random delay, and backs off once it has tried them all. It later returns to the server that it
-// prefers (ADR 0115). It always returns nil. Call it only once.
+// prefers. It always returns nil. Call it only once.
 func (v *View) Run(ctx context.Context) error {
 	var background sync.WaitGroup
 	defer background.Wait()
@@ -340,7 +340,7 @@ func (v *View) follow(ctx context.Context, link *serverLink) *serverLink {
 }
 
 // failOver returns a replacement for a link that has failed with err, or nil if the link recovers first or ctx is done.
-// A silent link stays open in the meantime, because all servers may be frozen (ADR 0113).
+// A silent link stays open in the meantime, because all servers may be frozen.
 func (v *View) failOver(ctx context.Context, link *serverLink, err error) *serverLink {
 	if errors.Is(err, errRenewed) || errors.Is(err, errRestored) || errors.Is(err, errCaughtUp) {
 		v.servers.Restart() // this server is healthy

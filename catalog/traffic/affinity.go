@@ -16,7 +16,7 @@ const (
 	renewalsPerTTL = 10
 )
 
-// An Affinity is the content of the cookie that the proxy sets for a Key with a TTL, or next to a session cookie (ADR 0064). Proxies of
+// An Affinity is the content of the cookie that the proxy sets for a Key with a TTL, or next to a session cookie. Proxies of
 // all versions must agree on its format.
 type Affinity struct {
 	// Key is random. It selects the version, and the instance if Instance is unavailable.

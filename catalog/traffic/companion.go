@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// A session cookie's companion holds the session's Affinity (ADR 0064). Its name extends the session cookie's at both ends, because some
+// A session cookie's companion holds the session's Affinity. Its name extends the session cookie's at both ends, because some
 // applications match cookie names by prefix or suffix.
 const companionPrefix, companionSuffix = "mesh-", "-route"
 

@@ -8,7 +8,7 @@ import (
 )
 
 // A Role is a subset that the mesh enforces: the instances whose metadata has catalog.MetaRole set to Name. It never includes stale
-// instances, and an instance's proxy accepts calls for the role only while the instance has it. See ADR 0046.
+// instances, and an instance's proxy accepts calls for the role only while the instance has it. See proxy/internal/roles/DESIGN.md.
 type Role struct {
 	Name string `json:"name"`
 	// Exclusive means that no instance holds the role while several claim it.

@@ -9,7 +9,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 )
 
-// A SubsetRule defines a subset, on every port, by its instances' tags and metadata. See ADR 0117.
+// A SubsetRule defines a subset, on every port, by its instances' tags and metadata. See DESIGN.md.
 type SubsetRule struct {
 	Name string `json:"name"`
 	Selector

@@ -1,6 +1,6 @@
 // Command consul-cni is the CNI plugin that Nomad runs for a group with a transparent_proxy block. It closes the allocation's TCP ports
 // before any task starts, without the agent, and points its name server at the agent's listener. The agent captures outbound
-// connections later. See docs/adr/0057-transparent-proxy.md.
+// connections later. See agent/capture/DESIGN.md.
 package main
 
 import (

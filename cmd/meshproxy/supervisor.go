@@ -28,7 +28,7 @@ const (
 )
 
 // supervisor is the active process's end of the connections to all old processes. It collects their counters, limits their number,
-// and stops them. See ADR 0122.
+// and stops them. See proxy/feed/DESIGN.md.
 type supervisor struct {
 	cfg      config
 	version  string

@@ -98,7 +98,7 @@ type Outbound struct {
 	Lost Lost `json:"lost,omitzero"`
 }
 
-// Lost counts the captured connections that a filter on the caller's host kept from reaching its proxy. See ADR 0111.
+// Lost counts the captured connections that a filter on the caller's host kept from reaching its proxy. See agent/internal/observe/DESIGN.md.
 type Lost struct {
 	// Connections is cumulative since the agent started.
 	Connections uint64 `json:"connections"`

@@ -14,7 +14,7 @@ const (
 	PathTestTimeout = 7 * time.Second
 )
 
-// A PathTest asks hosts to try the connections that mesh calls to a service would need. See ADR 0102.
+// A PathTest asks hosts to try the connections that mesh calls to a service would need. See agent/internal/stages/DESIGN.md.
 type PathTest struct {
 	Service catalog.Name `json:"service"`
 	// PreserveDialedAddress is the value that the adoption's setting will have.

@@ -1,6 +1,6 @@
 // Package readiness defines the TLS server names through which callers learn an instance's health while the servers are down.
 //
-// A proxy presents a certificate for such a name only while the instance is healthy and not drained. See docs/adr/0074-readiness-probes.md.
+// A proxy presents a certificate for such a name only while the instance is healthy and not drained. See agent/internal/outage/DESIGN.md.
 package readiness
 
 import (

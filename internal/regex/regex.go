@@ -1,6 +1,9 @@
 // Package regex parses and compiles all user-supplied regular expressions. A few bytes of RE2 can
 // expand to megabytes, so it estimates the cost of an expression before compiling it.
-// docs/adr/0035-bounds-and-fair-shares.md explains the limits.
+//
+// Limits on length and instruction count aren't enough: for an anchored expression, Go builds a one-pass matcher that copies the
+// character class into every instruction, so `\pL{900}` would use 13 MB. The package uses that matcher only when it is small. Limits on
+// estimated memory apply only to new writes, because an agent that rejected a stored resource would interrupt its traffic.
 package regex
 
 import (

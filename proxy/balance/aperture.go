@@ -26,7 +26,7 @@ const (
 	busyRecheck = time.Minute
 )
 
-// An aperture makes a quiet caller of a large group reuse its random draws, and therefore its connections (ADR 0091). It supplies
+// An aperture makes a quiet caller of a large group reuse its random draws, and therefore its connections. It supplies
 // only the first candidate of a pick. Each slot is an ordinary weighted draw, so every candidate's expected share is unchanged.
 type aperture struct {
 	busyAt atomic.Int64 // Unix nanoseconds: when the caller was last found to be busy

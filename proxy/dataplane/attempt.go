@@ -54,7 +54,7 @@ const (
 )
 
 // next decides what a call does when it starts, has missed an instance, or has waited. TCP sessions and requests only carry out the
-// result (ADR 0096).
+// result.
 func (w *routeState) next(o attemptOutcome, now time.Time) (_ action, wait time.Duration) {
 	switch {
 	case o.miss == missNone && o.stalled: // the outage has turned out to be a stall

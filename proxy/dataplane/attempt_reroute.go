@@ -17,7 +17,7 @@ import (
 	"github.com/meshd/meshd/proxy/l7"
 )
 
-// A call whose connection attempt has timed out has reached no application (ADR 0010), so it can move to the route of
+// A call whose connection attempt has timed out has reached no application, so it can move to the route of
 // a newer plan. It keeps its deadlines and its source.
 
 // longAttempt is how long a connection attempt runs before a change to its cluster may interrupt it.

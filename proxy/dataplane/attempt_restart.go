@@ -10,7 +10,7 @@ import (
 )
 
 // A restarted application accepts connections before its health reaches the callers. So a call to a destination without endpoints tries
-// the instances in proxy.Cluster.LastResort. If they refuse it, it fails as if they didn't exist (ADR 0067).
+// the instances in proxy.Cluster.LastResort. If they refuse it, it fails as if they didn't exist.
 
 const (
 	// trialInterval is the time between two trials, for each instance that refused the last one.

@@ -7,7 +7,7 @@ import (
 )
 
 // A TCP client may have sent its data and closed, and would then never learn that its session failed. So a session keeps
-// waiting while either proxy is merely slow or paused, as it would in a slow server's backlog (ADR 0112).
+// waiting while either proxy is merely slow or paused, as it would in a slow server's backlog.
 
 func (e *endpoint) stalled() bool { return e.links.Attempts.Stalled() }
 

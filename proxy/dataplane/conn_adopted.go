@@ -20,7 +20,7 @@ import (
 )
 
 // A connection to an adopted address reaches the application before anything is read from its client, so that the client's connect()
-// can end the same way. See ADR 0097.
+// can end the same way. See proxy/synhold/DESIGN.md.
 
 // adoptedHandler serves the connections of local applications to adopted addresses.
 type adoptedHandler struct{ p *Plane }

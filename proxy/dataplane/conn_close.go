@@ -11,7 +11,7 @@ import (
 	"github.com/meshd/meshd/proxy/sock"
 )
 
-// These constants shape the gradual close of sessions that are still allowed. See ADR 0049.
+// These constants shape the gradual close of sessions that are still allowed. See DESIGN.md.
 const (
 	// longPause is the silence after which a session is most likely idle in a pool. It exceeds the idle time after which pools validate
 	// a connection before they use it, which is half a second in HikariCP and a second in pgx.

@@ -13,7 +13,7 @@ import (
 	"github.com/meshd/meshd/proxy/internal/link"
 )
 
-// This file serves Traefik, which calls the mesh port as it would call a Consul sidecar (ADR 0088). Its SNI names a service rather than
+// This file serves Traefik, which calls the mesh port as it would call a Consul sidecar. Its SNI names a service rather than
 // an instance, it relays the headers of untrusted clients, and it doesn't retry.
 
 // consulDrainDelay is how long a connection to an instance that has left its consulRoute can end cleanly with its next response.

@@ -13,7 +13,7 @@ import (
 	"github.com/meshd/meshd/proxy/sock"
 )
 
-// multiplexedLink is an inbound link that carries many HTTP/1.1 connections or TCP sessions at once (ADRs 0048 and 0090). Every channel
+// multiplexedLink is an inbound link that carries many HTTP/1.1 connections or TCP sessions at once. Every channel
 // is a connection in the table, so policy changes treat it like any other. The link itself only has to stay authenticated.
 type multiplexedLink struct {
 	*inboundLink

@@ -40,7 +40,7 @@ const (
 )
 
 // intake paces the start of outbound connections, and pushes back on their senders when too many are waiting. It drops
-// no TCP session (ADR 0112).
+// no TCP session.
 type intake struct {
 	log     *slog.Logger
 	plan    *activePlan

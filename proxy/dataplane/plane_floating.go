@@ -16,7 +16,7 @@ import (
 
 var errNoCandidate = errors.New("the instance was removed from the proxy configuration")
 
-// floatingAddressWatches are both sides of the watches that find the holders of floating addresses. See ADR 0098.
+// floatingAddressWatches are both sides of the watches that find the holders of floating addresses. See proxy/internal/floating/DESIGN.md.
 type floatingAddressWatches struct {
 	plan             *activePlan
 	dialer           *dial.Dialer

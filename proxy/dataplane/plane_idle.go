@@ -15,7 +15,7 @@ import (
 // counts of the last connection.
 const idleAfter = 3
 
-// activity tracks whether the plane is active or idle, so that periodic work can pause. See ADR 0044. Create it with newActivity.
+// activity tracks whether the plane is active or idle, so that periodic work can pause. See agent/DESIGN.md. Create it with newActivity.
 type activity struct {
 	touched atomic.Bool // since the last sweep
 

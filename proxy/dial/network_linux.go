@@ -29,7 +29,7 @@ const (
 // enter it. A socket stays in the namespace that it was made in, and so do those that it
 // accepts. So two idle sockets from there, the seeds, make any number of others: one
 // connects to the other, and connect(2) with AF_UNSPEC turns all three into idle sockets
-// again. See docs/adr/0008-network-namespaces.md.
+// again. See DESIGN.md.
 //
 // It is safe for concurrent use, also by several processes that have the same seeds.
 type Network struct {

@@ -24,7 +24,7 @@ const StatusProxyAuth = 407
 // StatusUnauthorized is tinyproxy's status for a wrong password.
 const StatusUnauthorized = 401
 
-// Parent is an HTTP proxy through which a rule's calls leave (ADR 0065). It is safe for concurrent use. Its errors contain neither
+// Parent is an HTTP proxy through which a rule's calls leave. It is safe for concurrent use. Its errors contain neither
 // credentials nor text from the parent proxy, so they can be shown to callers.
 type Parent struct {
 	Target

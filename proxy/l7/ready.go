@@ -3,7 +3,7 @@ package l7
 import "time"
 
 // A proxy can replay only the start of a request body. Before it sends more, it waits for the destination's proxy to report that it has
-// a connection to the application (ADR 0010). HTTP/2 needs no such signal, because the first WINDOW_UPDATE serves as one.
+// a connection to the application. HTTP/2 needs no such signal, because the first WINDOW_UPDATE serves as one.
 const (
 	// StatusReady is the status of the interim response to FieldReady. It precedes all of the application's responses.
 	StatusReady = 102

@@ -1,6 +1,6 @@
 // Package meshlink implements the control protocol of a link, which is a mutual TLS connection between two proxies. The protocol
-// lets a link carry one TCP session after another (ADR 0045), and lets either side prove a renewed certificate without
-// reconnecting (ADR 0043). Its messages are frames of package tlsrecord, so data passes through a link unchanged.
+// lets a link carry one TCP session after another, and lets either side prove a renewed certificate without
+// reconnecting. Its messages are frames of package tlsrecord, so data passes through a link unchanged.
 //
 // The package makes no trust or policy decisions. DESIGN.md specifies the frames.
 package meshlink

@@ -1,6 +1,6 @@
 // Package multiplex carries many byte streams, called channels, over one link between two proxies. It combines the data that
-// channels write at about the same time into one system call, which makes small HTTP/1.1 exchanges cheaper on a busy proxy (ADR 0048).
-// It also saves new TCP sessions and requests a handshake (ADR 0090).
+// channels write at about the same time into one system call, which makes small HTTP/1.1 exchanges cheaper on a busy proxy.
+// It also saves new TCP sessions and requests a handshake.
 //
 // A channel behaves like a TCP connection. The package knows nothing about HTTP, and makes no trust or policy decisions. DESIGN.md
 // specifies the frames.

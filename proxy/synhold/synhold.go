@@ -2,7 +2,7 @@
 //
 // The kernel's rules log the connection's SYN and set its TTL to 1, and the proxy's listener ignores packets with that TTL. A [Gate] in
 // the proxy reads the log. Once the outcome is known, a [Responder] in the agent sends the SYN again, or resets it. If anything fails,
-// the listener stops ignoring SYNs, and the client's next retransmission is accepted as usual. See ADR 0097.
+// the listener stops ignoring SYNs, and the client's next retransmission is accepted as usual. See DESIGN.md.
 package synhold
 
 import "os"

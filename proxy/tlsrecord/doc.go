@@ -2,5 +2,5 @@
 //
 // crypto/tls performs the handshake, including all verification. This package then takes over the traffic keys, because crypto/tls
 // allocates for every record and retains its buffers and handshake state for the life of the connection. A [Conn] doesn't allocate for
-// data, and holds no buffer while idle. See docs/adr/0005 for the rationale.
+// data, and holds no buffer while idle. See proxy/DESIGN.md for the rationale.
 package tlsrecord

@@ -13,7 +13,7 @@ import (
 )
 
 // An export marks what has shut down with special values instead of new fields, so that older servers can store it. See
-// docs/adr/0074-readiness-probes.md.
+// agent/internal/outage/DESIGN.md.
 const (
 	// tierReturning marks an instance whose host has shut down. Agents ignore an unknown tier.
 	tierReturning = catalog.TierServing + 1

@@ -12,7 +12,8 @@ import (
 // stampPrefix distinguishes a host stamp from a value that an external CA's template has put in the same attribute.
 const stampPrefix = "meshd-host-"
 
-// hostStamp returns the value that marks all node certificates of one host. A renewal keeps it, and a join changes it. See ADR 0075.
+// hostStamp returns the value that marks all node certificates of one host. A renewal keeps it, and a join changes it.
+// See server/internal/restore/DESIGN.md.
 func hostStamp(host state.NodeIdentity) string {
 	return stampPrefix + strconv.FormatInt(host.Since.UnixNano(), 10)
 }

@@ -12,7 +12,7 @@ import (
 )
 
 // A lease ends when its host shuts down, so proven clones are also recorded with the node's identity. That keeps them out while the original
-// is away, until a host joins under the name again. See ADRs 0076 and 0107.
+// is away, until a host joins under the name again. See DESIGN.md.
 const (
 	// maxClones limits the clones that are recorded for one node.
 	maxClones = 16

@@ -55,7 +55,7 @@ func (r *storeReport) disputesOutage(limit time.Duration) bool {
 }
 
 // pauseDetector finds out whether the other servers have lost the store too. It covers one outage.
-// See docs/adr/0113-store-pauses.md.
+// See DESIGN.md.
 type pauseDetector struct {
 	config   Config
 	started  time.Time

@@ -1,6 +1,6 @@
 // Package shape reconciles a service's ports and protocols with what its instances register, which differs while the service changes. It
 // decides what callers use in the meantime, and maintains implicit services, which only their instances have created.
-// docs/adr/0039-services-change-while-they-run.md explains the rules.
+// DESIGN.md explains the rules.
 package shape
 
 import (

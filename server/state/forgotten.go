@@ -34,7 +34,7 @@ func (o Origin) String() string {
 }
 
 // A ForgottenNode is the tombstone of an ephemeral node. It holds what is needed to restore the node if its host reconnects, or to revoke
-// that host. See docs/adr/0038-ephemeral-nodes.md.
+// that host. See server/internal/enroll/DESIGN.md.
 type ForgottenNode struct {
 	// Node is the deleted record. It is zero if the record was kept, because a user manages it.
 	Node     catalog.Node       `json:"node,omitzero"`

@@ -7,7 +7,7 @@ import (
 )
 
 // ServiceOwners has a record for each service that a Nomad job has registered. It outlives the owner's instances, so that no other team
-// takes over during a restart. It needs no feature level: see docs/adr/0086-service-ownership.md.
+// takes over during a restart. It needs no feature level: see server/shape/DESIGN.md.
 var ServiceOwners = newTable(table[catalog.Name, ServiceOwner]{
 	kind: "service-owner", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, ServiceOwner],
 })

@@ -9,7 +9,7 @@ import (
 // PruneGrace is how long a set can undo the pruning of a node.
 const PruneGrace = 24 * time.Hour
 
-// A PrunedNode records the host of a node that a set has pruned. It admits no host by itself. See docs/adr/0075-undo-prune-and-restore.md.
+// A PrunedNode records the host of a node that a set has pruned. It admits no host by itself. See server/internal/restore/DESIGN.md.
 type PrunedNode struct {
 	Set  string    `json:"set"`
 	Time time.Time `json:"time"`

@@ -13,7 +13,7 @@ import (
 const indexOffline = "\x00offline"
 
 // An OfflineInstance is an instance that was removed because its host shut down. It gets no traffic, and no API lists it. Callers probe
-// it when they lose the servers. See docs/adr/0074-readiness-probes.md.
+// it when they lose the servers. See agent/internal/outage/DESIGN.md.
 type OfflineInstance struct {
 	// Instance is the catalog.Instance, exactly as it was registered.
 	Instance json.RawMessage `json:"instance"`

@@ -1,5 +1,5 @@
 // Package vip assigns a virtual IP address to each service that has ports, to its subsets, and to imported services. An address is not
-// reassigned until 72 hours after its last use. docs/adr/0020-dns-and-virtual-addresses.md explains how this survives a restore.
+// reassigned until 72 hours after its last use. agent/dns/DESIGN.md explains how this survives a restore.
 package vip
 
 import (

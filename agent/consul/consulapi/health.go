@@ -15,7 +15,7 @@ import (
 const listenCheck, reachCheck, proxyCheck = "listening", "reachable", "mesh-proxy"
 
 // isRegistration reports whether the instance is a Consul registration, belongs to a Connect job, or has consul_health.
-// Consul's health rules then apply: see docs/adr/0087-consul-health-rules.md.
+// Consul's health rules then apply: see DESIGN.md.
 func (i *instance) isRegistration() bool { return i.listed.ID != "" }
 
 // isGateway reports whether the instance belongs to a gateway job, whose port the proxy serves.

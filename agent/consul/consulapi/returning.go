@@ -19,7 +19,7 @@ const (
 	departureTime = time.Minute
 )
 
-// Probes provides the results of readiness probes. See docs/adr/0074-readiness-probes.md.
+// Probes provides the results of readiness probes. See agent/internal/outage/DESIGN.md.
 type Probes interface {
 	// Ready returns a function that reports whether an instance has passed its probes, or nil if no instance has.
 	Ready() func(catalog.Instance) bool

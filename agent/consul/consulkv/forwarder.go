@@ -1,5 +1,5 @@
 // Package consulkv forwards KV, session and transaction requests to Consul, and does for sessions what the host's Consul agent did: it gives
-// them a node, and ends them when the host dies or one of their checks fails. See docs/adr/0058-kv-and-sessions.md.
+// them a node, and ends them when the host dies or one of their checks fails. See agent/consul/DESIGN.md.
 package consulkv
 
 import (

@@ -1,5 +1,5 @@
 // Package clockskew compares a host's clock with its server's, so that an operator can correct it before certificates
-// are rejected. See ADR 0127.
+// are rejected. See agent/DESIGN.md.
 package clockskew
 
 import (

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// This file finds the captured connections that never reach the proxy. See ADR 0111.
+// This file finds the captured connections that never reach the proxy. See DESIGN.md.
 
 const (
 	// deliveryTimeout is how long a captured SYN has to reach the proxy's port. It covers one retransmission.

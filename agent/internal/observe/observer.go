@@ -1,6 +1,6 @@
 // Package observe records the listeners on a host and the TCP connections that bypass the mesh, and warns about them.
 //
-// An nftables table logs the headers of each SYN, FIN and reset, and sock_diag lists the open sockets. See ADR 0081.
+// An nftables table logs the headers of each SYN, FIN and reset, and sock_diag lists the open sockets. See DESIGN.md.
 package observe
 
 import (

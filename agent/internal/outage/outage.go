@@ -1,7 +1,7 @@
 // Package outage finds the instances that come back while a host has no servers.
 //
 // The host's view is frozen then, so it would never learn that a machine has booted or that a health check passes again. A Monitor asks
-// those instances' proxies instead, and shows the ready ones in the view. See docs/adr/0074-readiness-probes.md.
+// those instances' proxies instead, and shows the ready ones in the view. See DESIGN.md.
 package outage
 
 import (

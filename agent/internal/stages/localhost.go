@@ -10,7 +10,7 @@ import (
 )
 
 // localhost returns the state of the loopback addresses of the host's own ports. The proxy learns them at the enforced stage, so the
-// kernel can redirect them in the transaction that closes the port. See ADR 0100.
+// kernel can redirect them in the transaction that closes the port. See DESIGN.md.
 func (st *step) localhost(before []Redirect, next State) (all []Redirect) {
 	has := func(address netip.AddrPort) func(Redirect) bool {
 		return func(r Redirect) bool { return r.Address == address }

@@ -1,5 +1,5 @@
 // Package stages applies adoption stages on one host, in an order that cuts no call. The proxy learns an address before the kernel
-// redirects it, and keeps it after the kernel has stopped. See docs/adr/0082-adoption-stages.md.
+// redirects it, and keeps it after the kernel has stopped. See DESIGN.md.
 package stages
 
 import (

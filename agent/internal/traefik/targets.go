@@ -1,5 +1,5 @@
 // Package traefik lets Traefik's connectAware mode call a host's services. It selects the instances that have opted in, and renews the
-// certificates that Traefik expects of them. See ADR 0088.
+// certificates that Traefik expects of them. See agent/consul/DESIGN.md.
 package traefik
 
 import (

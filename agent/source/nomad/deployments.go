@@ -49,7 +49,7 @@ type Mesh struct {
 }
 
 // Deployments makes Nomad's deployments follow the mesh's verdict on this client's allocations. It pauses a deployment while a new
-// instance isn't ready, and fails it if the instance is refused or stays unhealthy. See ADR 0052.
+// instance isn't ready, and fails it if the instance is refused or stays unhealthy. See DESIGN.md.
 type Deployments struct {
 	mesh     Mesh
 	watcher  *Watcher

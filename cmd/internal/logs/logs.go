@@ -1,5 +1,5 @@
 // Package logs writes a process's log as text lines, with level prefixes when the output goes to the
-// systemd journal. A daemon keeps running whatever happens to the reader of its log (ADR 0105).
+// systemd journal. A daemon keeps running whatever happens to the reader of its log. See DESIGN.md.
 package logs
 
 import (

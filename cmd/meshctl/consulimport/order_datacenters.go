@@ -9,8 +9,8 @@ import (
 	"github.com/meshd/meshd/internal/platform/consul"
 )
 
-// The bridge can't admit a caller that is still on Consul to a moved service whose intention has HTTP permissions
-// (ADR 0056). So the caller's datacenter must move before the service's.
+// The bridge can't admit a caller that is still on Consul to a moved service whose intention has HTTP permissions,
+// so the caller's datacenter must move before the service's.
 
 // datacenterNode returns a datacenter's key in a moveGraph.
 func datacenterNode(name string) catalog.Name {

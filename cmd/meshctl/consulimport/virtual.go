@@ -11,7 +11,7 @@ import (
 )
 
 // Consul checks intentions only at the instance that receives a call. The mesh also needs one for the name that was
-// called, so the callers of a virtual service, which has no instances, get route-only intentions. See ADR 0119.
+// called, so the callers of a virtual service, which has no instances, get route-only intentions. See DESIGN.md.
 
 // An intentionTable indexes the translated intentions by destination and source.
 type intentionTable map[catalog.Name]map[catalog.Name]*intentions.Intention

@@ -8,7 +8,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
-// This file chooses the addresses of connections to a port whose adoption sets preserve_dialed_address. See ADR 0099.
+// This file chooses the addresses of connections to a port whose adoption sets preserve_dialed_address. See agent/capture/DESIGN.md.
 
 // hostNetwork answers questions about this host's addresses.
 type hostNetwork interface {

@@ -20,7 +20,7 @@ import (
 	"github.com/meshd/meshd/proxy/sock"
 )
 
-// This file chooses the address that an application with an adoption stage sees. See ADR 0083.
+// This file chooses the address that an application with an adoption stage sees. See proxy/dial/DESIGN.md.
 
 // Placeholders replace an address that the application can't or mustn't see. No access rule is likely to allow them.
 var (
@@ -334,7 +334,7 @@ func (p *CallerPools) retire() {
 }
 
 // SwapWatch notices that capture was turned off while no agent could send a new plan. It relies only on the kernel's routing rules,
-// which callers can't influence. See ADR 0083. The zero value is ready to use.
+// which callers can't influence. See proxy/dial/DESIGN.md. The zero value is ready to use.
 type SwapWatch struct {
 	Detached atomic.Bool // the plan may be outdated
 }

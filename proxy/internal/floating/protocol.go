@@ -1,6 +1,6 @@
 // Package floating finds the instance that holds an adopted address, such as one that keepalived moves between hosts. A caller's
 // Tracker keeps a watch on every instance that could hold it, and the Responder on each instance's host reports changes as they happen.
-// Neither needs the servers or an agent. ADR 0098 has the reasons.
+// Neither needs the servers or an agent. DESIGN.md has the reasons.
 //
 // A watch is a mutual TLS connection that has negotiated ALPN. The caller sends one line with the IP addresses that it asks about,
 // separated by spaces. The destination sends a line with those that its host has: at once, after every change, and after every ping. A

@@ -17,7 +17,7 @@ import (
 )
 
 // Auth is the authentication state of one link, which all of its streams share. It starts with the handshake's certificates, and
-// follows renewals (ADR 0043). A nil *Auth represents a plaintext connection. The exported fields are read-only.
+// follows renewals. A nil *Auth represents a plaintext connection. The exported fields are read-only.
 type Auth struct {
 	TLS        *tlsrecord.Conn
 	Frames     *meshlink.Link // nil if the other proxy doesn't support frames

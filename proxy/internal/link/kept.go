@@ -12,7 +12,7 @@ import (
 	"github.com/meshd/meshd/proxy/sock"
 )
 
-// The caller's limits on kept links (ADR 0045).
+// The caller's limits on kept links.
 const (
 	// MaxIdle is the size of one endpoint's pool.
 	MaxIdle = 1024

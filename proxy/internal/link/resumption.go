@@ -8,7 +8,7 @@ import (
 	"github.com/meshd/meshd/proxy/tlsrecord"
 )
 
-// ticketUse says what a new link's handshake does about session tickets (ADR 0123).
+// ticketUse says what a new link's handshake does about session tickets.
 type ticketUse int
 
 const (

@@ -1,5 +1,5 @@
 // Package liveness decides what happens to a connection whose remote side stops responding. Every kind of link follows the same
-// rule (ADR 0067):
+// rule, which DESIGN.md explains:
 //
 //   - A link that goes unacknowledged for max(1 s, 4 × RTT) is suspect, and gets no new work until its writes are acknowledged.
 //   - Its existing work ends after 30 s of silence if the remote node is stale or removed, and otherwise when plain TCP would give up.

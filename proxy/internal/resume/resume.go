@@ -1,4 +1,4 @@
-// Package resume lets links between proxies resume TLS 1.3 sessions (ADR 0123).
+// Package resume lets links between proxies resume TLS 1.3 sessions. DESIGN.md has the security argument.
 //
 // A destination's [Issuer] gives out a ticket after a full handshake with the hybrid key exchange. The caller's [Cache] offers it with
 // plain P-256 until it expires. A handshake that offers a ticket either resumes or carries no data.

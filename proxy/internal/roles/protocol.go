@@ -1,5 +1,5 @@
 // Package roles finds the holders of instance roles when the servers can't. A caller's Tracker probes every instance of a service over
-// mutual TLS, ranks their claims, and rewrites the plan's endpoints. The Tracker on each instance's host responds. ADR 0073 has the
+// mutual TLS, ranks their claims, and rewrites the plan's endpoints. The Tracker on each instance's host responds. DESIGN.md has the
 // safety argument.
 //
 // A probe is one byte on a connection that has negotiated ALPN. The response is a Claim, as one line of JSON.

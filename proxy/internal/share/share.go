@@ -1,5 +1,5 @@
 // Package share divides a proxy's resources among the services that use it. It decides whose work to refuse when a resource runs low, and
-// reports those refusals. It forwards no data itself. See ADR 0068.
+// reports those refusals. It forwards no data itself. See DESIGN.md.
 package share
 
 import (

@@ -1,6 +1,6 @@
 // Package waitq queues the calls that wait for CPU time, for a link, or for their turn to open one.
 //
-// A queue never drops a TCP connection. Listeners bound it by pushing back on the sender instead. See ADR 0112.
+// A queue never drops a TCP connection. Listeners bound it by pushing back on the sender instead. See DESIGN.md.
 package waitq
 
 import (

@@ -11,7 +11,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 )
 
-// A PathTester has hosts test the paths to a service, one hop at a time. See ADR 0102.
+// A PathTester has hosts test the paths to a service, one hop at a time. See agent/internal/stages/DESIGN.md.
 type PathTester struct {
 	// Resolve returns the registered instance at the end of a path, or the reason that the path can't be tested.
 	Resolve  func(client.CallPath) (instance catalog.Instance, reason string)

@@ -1,7 +1,7 @@
 // Package incident records alerts over time, groups them into incidents for each reader, and applies acknowledgments and silences.
 //
 // A record covers one occurrence of one alert. Records are replicated through a journal instead of the store, so they work without a
-// quorum. Only acknowledgments and silences are stored. See docs/adr/0093-incidents.md.
+// quorum. Only acknowledgments and silences are stored. See server/alert/DESIGN.md.
 package incident
 
 import (

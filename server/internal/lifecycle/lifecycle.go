@@ -1,5 +1,5 @@
 // Package lifecycle is the state machine that decides when an alert fires and resolves. It has no clock and does no I/O, and its state is
-// plain data, so any server can take the next step. See docs/adr/0101-alert-lifecycle.md.
+// plain data, so any server can take the next step. See server/alert/DESIGN.md.
 package lifecycle
 
 import (

@@ -1,5 +1,5 @@
 // Package ownership decides which namespace's Nomad jobs can run a service, and excludes the other jobs' instances from the mesh.
-// docs/adr/0086-service-ownership.md explains the rules.
+// server/shape/DESIGN.md explains the rules.
 package ownership
 
 import (

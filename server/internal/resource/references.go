@@ -17,7 +17,7 @@ import (
 
 // A referenceReview applies the rule on references to one transaction: a reference belongs to the
 // resource that had the name when it was written, and only blocks that resource's own writers.
-// See docs/adr/0034-references.md.
+// See server/state/DESIGN.md.
 type referenceReview struct {
 	*Transaction
 	before           *state.Snapshot

@@ -1,5 +1,5 @@
 // Package restore decides which hosts belong to the mesh after a snapshot is restored, and reports the calls that it reopens.
-// See docs/adr/0075-undo-prune-and-restore.md.
+// See DESIGN.md.
 package restore
 
 import (

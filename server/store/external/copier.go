@@ -23,7 +23,7 @@ const (
 
 // copier is one server's part in copying a restored state to a new generation. The restored generation would reuse
 // revisions that agents and API clients have already seen, for different changes. The server that holds the stage
-// copies, and the others wait for as long as it makes progress (ADR 0114).
+// copies, and the others wait for as long as it makes progress.
 type copier struct {
 	engine   *Engine
 	restored string         // the generation to copy

@@ -73,7 +73,7 @@ func TestFleetChurn(t *testing.T) {
 		})
 		t.Logf("%s: descriptors: %+v, with a limit of %d others", p.Name, descriptors(t, p), limits[i])
 	}
-	// The mesh port stays open for the connections of departed services (ADR 0040).
+	// The mesh port stays open for the connections of departed services.
 	if left := s.status(); len(left.Instances) > 0 || len(left.Listeners) != 1 || left.Listeners[0].Name != "mesh" {
 		t.Errorf("left: %+v %+v", left.Listeners, left.Instances)
 	}

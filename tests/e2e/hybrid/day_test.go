@@ -61,7 +61,7 @@ func TestDay(t *testing.T) {
 		t.Errorf("the feature level is %d with all features and %d without them, want it raised and unchanged", level, remaining)
 	}
 
-	// A host keeps the mesh port open for the connections of a departed service (ADR 0040). The Docker host does so only if
+	// A host keeps the mesh port open for the connections of a departed service. The Docker host does so only if
 	// its agent saw the last container leave before it was restarted without container discovery.
 	d.compare("with all features off", append(plainMesh, "edge: socket: tcp *:7443"), "docker: socket: tcp *:7443")
 	d.during("undo: the hosts leave, and the servers stop", d.leave)

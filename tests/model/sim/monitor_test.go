@@ -68,7 +68,7 @@ func (c cutoff) excludes(position catalog.Position) bool {
 		return false
 	}
 
-	generation := strings.TrimSuffix(position.Generation, "-rewind") // see ADR 0032
+	generation := strings.TrimSuffix(position.Generation, "-rewind") // see server/rpc/DESIGN.md
 	if generation == c.position.Generation {
 		return position.Revision > c.position.Revision
 	}

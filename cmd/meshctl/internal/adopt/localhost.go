@@ -9,7 +9,7 @@ import (
 )
 
 // Callers at localhost enter the mesh only when their port closes. Their intentions are proposed along with the others, but closing
-// doesn't wait for their direct connections, because it doesn't cut them. See ADR 0100.
+// doesn't wait for their direct connections, because it doesn't cut them. See agent/internal/stages/DESIGN.md.
 
 // closingCaptures reports whether a call at localhost will need an intention once the service is closed.
 func (s *step) closingCaptures(m *mesh, call client.DirectCall) bool {

@@ -31,7 +31,7 @@ type testedPath struct {
 
 func (p testedPath) blocks() bool { return p.Used && p.Verdict == client.VerdictBad }
 
-// testPaths tests the paths that a step sends calls over, and refuses the step if one that is in use fails. See ADR 0102.
+// testPaths tests the paths that a step sends calls over, and refuses the step if one that is in use fails. See agent/internal/stages/DESIGN.md.
 func (r *runner) testPaths(ctx context.Context, s *step) error {
 	if s.backward() || !s.tightens() {
 		return nil

@@ -13,7 +13,7 @@ import (
 )
 
 // lostCalls counts the connections that have failed to reach their callers' own proxies since a step started.
-// No proxy records those, so they come from discovery. See ADR 0111.
+// No proxy records those, so they come from discovery. See agent/internal/observe/DESIGN.md.
 type lostCalls struct {
 	started time.Time
 	// reported holds the hosts' latest cumulative counts, and added holds their growth for allowed callers.
