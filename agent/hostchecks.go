@@ -114,7 +114,7 @@ func dnsWarning(kind catalog.ProblemKind, prefix string, result dns.TestResult) 
 		Code: catalog.ProblemDNS, Kind: kind, Severity: catalog.SeverityWarning, Text: prefix + result.Failure,
 	}
 	if result.MayBeIntended {
-		problem.Subject = "never-worked" // the servers raise no alert for it
+		problem.Subject, problem.Advisory = "never-worked", true // the host may not use what was tested
 	}
 
 	return problem

@@ -68,7 +68,7 @@ type CheckState struct {
 	Output string    `json:"output,omitempty"`
 	Since  time.Time `json:"since"`
 	// Code optionally identifies why the check is failing. The implicit listening check reports "stopped" once the application has
-	// stopped listening, and "never" before it has started. Agents up to 0.4.0 send no code.
+	// stopped listening, and "never" before it has started.
 	Code string `json:"code,omitempty"`
 }
 

@@ -14,12 +14,14 @@ import (
 type Problem struct {
 	// Code is the machine-readable type. Newer agents can send codes that are not listed below.
 	Code ProblemCode `json:"code"`
-	// Kind distinguishes the problems that share a Code. Agents up to 0.3.0 don't send it.
+	// Kind distinguishes the problems that share a Code.
 	Kind ProblemKind `json:"kind,omitempty"`
 	// Subject distinguishes the problems that share a Kind, for example by naming a file, a listener or an upstream.
 	Subject string `json:"subject,omitempty"`
 	// Severity is how serious the problem is. Unknown values are treated as errors.
 	Severity Severity `json:"severity"`
+	// Advisory means that the problem raises no alert. Commands such as check and explain still show it.
+	Advisory bool `json:"advisory,omitzero"`
 	// Service is the affected service as "namespace/name", or empty if the whole host is affected.
 	Service string `json:"service,omitempty"`
 	// Node is the other node involved, if any.
@@ -81,8 +83,8 @@ func (p Problem) Concerns(service Name) bool {
 	return p.Service == service.String() || p.Service == "" && p.Severity == SeverityDown
 }
 
-// Ejects reports whether the problem says that its host has ejected an instance. Older
-// agents name only the instance's node.
+// Ejects reports whether the problem says that its host has ejected an instance. A problem without an Instance
+// covers all of the service's instances on its Node.
 func (p Problem) Ejects(service Name, node, instance string) bool {
 	return (p.Code == ProblemEjected || p.Code == ProblemUnreachable) &&
 		p.Service == service.String() && p.Node == node && (p.Instance == "" || p.Instance == instance)

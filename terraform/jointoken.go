@@ -76,7 +76,7 @@ func (f *joinTokenFields) create(ctx context.Context, m *mesh, request client.Jo
 	f.Token, f.Accessor, f.Expires = types.StringValue(made.Token), types.StringValue(made.Accessor), types.StringValue(made.Expires.UTC().Format(time.RFC3339))
 	// Every run creates a single-use token, so it's normal that the host has already joined.
 	return warnings(slices.DeleteFunc(made.Warnings, func(text string) bool {
-		return causes.WarningCode(made.WarningCodes, text) == causes.WarningNodeJoined
+		return made.WarningCodes[text] == causes.WarningNodeJoined
 	}))
 }
 

@@ -157,7 +157,7 @@ func (g *Group) newPorts(instance string, addresses []netip.AddrPort, udp bool) 
 
 	for _, saved := range g.earlier[instance] {
 		if saved.Phase == "" {
-			saved.Phase, saved.Addresses = causes.SavedListenPhase(saved.Output, text), text
+			saved.Phase, saved.Addresses = savedListenPhase(saved.Output, text), text
 		}
 		if saved.Kind == KindListen && saved.Addresses == text && saved.Phase != causes.NeverListened {
 			p.state = saved
@@ -166,6 +166,23 @@ func (g *Group) newPorts(instance string, addresses []netip.AddrPort, udp bool) 
 	}
 
 	return p
+}
+
+// savedListenPhase returns the phase of a check whose saved state has only its output, as releases up to 0.3.0 wrote it.
+// It returns NeverListened if the output is about other addresses. Never reword these phrases.
+func savedListenPhase(output, addresses string) causes.ListenPhase {
+	switch output {
+	case "listens at " + addresses, "listening on " + addresses:
+		return causes.Listening
+	case "takes connections at " + addresses, "accepting connections on " + addresses,
+		"UDP at " + addresses + " is not on this host, so only a check can tell whether it listens",
+		"UDP address " + addresses + " is not on this host, so only a health check can verify that it is listening":
+		return causes.Unlisted
+	case "nobody listens at " + addresses + " any more", "no longer listening on " + addresses:
+		return causes.StoppedListening
+	default:
+		return causes.NeverListened
+	}
 }
 
 // watchPorts tracks which applications are listening until ctx is done.

@@ -126,7 +126,7 @@ func (h *history) declareUpstream(name, other string) {
 		h.declare(copies, "instance/"+node+"/x",
 			instance("a", "primary", 81), tagged, instance("b", "replica", 82), instance("a", "replica", 81))
 		h.declare(copies, "status/"+node+"/x", `{"health":"passing"}`, `{"health":"warning"}`, `{"health":"passing","drain":true}`,
-			`{"health":"critical","checks":[{"name":"`+causes.ListenCheck+`","health":"critical","output":"no longer listening on :81"}]}`)
+			`{"health":"critical","checks":[{"name":"`+causes.ListenCheck+`","health":"critical","code":"stopped"}]}`)
 		h.declare(copies, "lease/"+node, "", "{}", `{"lost":true}`, `{"quarantined":"2026-01-01T00:00:00Z"}`)
 		h.declare(only(view.Listed()), "node/"+node, "", "", `["10.0.0.1"]`)
 		h.declare(only(view.Listed()), "default/"+name+"/"+node+"/x",

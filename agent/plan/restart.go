@@ -44,5 +44,5 @@ func mayBeRestarting(e catalog.Endpoint) bool {
 
 	failing := slices.DeleteFunc(slices.Clone(e.Status.Checks), func(c catalog.CheckState) bool { return c.Health.Usable() })
 
-	return len(failing) == 1 && causes.ReportsStoppedListening(failing[0])
+	return len(failing) == 1 && failing[0].Name == causes.ListenCheck && causes.ListenPhase(failing[0].Code) == causes.StoppedListening
 }

@@ -11,7 +11,7 @@ import (
 func TestLastResortHasOnlyStoppedApplications(t *testing.T) {
 	t.Parallel()
 
-	const stopped = `{"name":"listening","health":"critical","output":"no longer listening on 127.0.0.1:5432"}`
+	const stopped = `{"name":"listening","health":"critical","code":"stopped","output":"no longer listening on 127.0.0.1:5432"}`
 
 	status := func(checks string) string { return `{"health":"critical","checks":[` + checks + `]}` }
 

@@ -191,7 +191,7 @@ func ejectionProblem(e flow.Endpoint) catalog.Problem {
 	p := catalog.Problem{Service: e.Service.String(), Node: e.Node, Instance: e.Instance, Reason: e.Reason}
 	if e.Reason == "" || e.Reason == string(balance.ConnectFailed) {
 		p.Code, p.Severity = catalog.ProblemUnreachable, catalog.SeverityError
-		p.Kind = catalog.ProblemKind(causes.Failure(e.Failure, e.Cause))
+		p.Kind = catalog.ProblemKind(cmp.Or(e.Failure, flow.FailureOther))
 		p.Text = fmt.Sprintf("%s on node %s is unreachable at %s: %s", e.Service.Short(), e.Node, e.Address, cmp.Or(e.Cause, "no connection"))
 		if e.Failure == flow.FailureHandshake {
 			p.Text = fmt.Sprintf("%s on node %s is ejected: %s", e.Service.Short(), e.Node, e.Cause)

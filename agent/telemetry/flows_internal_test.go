@@ -32,7 +32,7 @@ func (p *idleProxy) Ask(ctx context.Context, q flow.Query, deliver func(flow.Ans
 	case q.Want == flow.Batches:
 		p.pulls.Add(1)
 	case p.older.Load():
-		last.Error = "invalid query: unknown query type"
+		last.Error, last.ErrorCode = "invalid query: unknown query type", flow.ErrorInvalidQuery
 	default:
 		select {
 		case <-p.active:

@@ -23,7 +23,7 @@ func LimitAdvice(limit flow.Limit) string {
 		return fmt.Sprintf("override the default limit on %s (%d) in a service policy for %s, or reduce the load", limit.Name, limit.Value, service)
 	case flow.LimitOfProxy:
 		return "reduce the load or add instances: no circuit breaker limit was reached"
-	default: // an older proxy doesn't say
+	default:
 		return "if the calls hit the upstream's limit, raise it where it is set: in the service policy or the upstream, whichever is lower"
 	}
 }

@@ -1,5 +1,5 @@
-// Package causes defines the machine-readable causes that components act on, and classifies errors into them. Messages are for people:
-// only legacy.go reads them, on behalf of the releases that sent nothing else.
+// Package causes defines the machine-readable causes that components act on, and classifies errors into them. Messages are for people,
+// and no component reads them.
 package causes
 
 import (
@@ -32,7 +32,7 @@ const GatewayRejecting catalog.ProblemCode = "gateway_rejecting"
 // CertificateRejected is the kind of GatewayRejecting in which clients reject a certificate that has changed.
 const CertificateRejected catalog.ProblemKind = "certificate"
 
-// GatewayWarning is the problem of an ingress gateway that has reason for doubt, but no proof. It raises no alert.
+// GatewayWarning is the problem of an ingress gateway that has reason for doubt, but no proof. It is always an advisory.
 const GatewayWarning catalog.ProblemCode = "gateway_warning"
 
 // The kinds of GatewayWarning.
@@ -124,6 +124,19 @@ func OfQuery(err error) flow.ErrorCode {
 		return flow.ErrorInvalidQuery
 	case errors.Is(err, ErrProxyTimeout):
 		return flow.ErrorProxyTimeout
+	default:
+		return flow.ErrorOther
+	}
+}
+
+// QueryCode returns the code of a query error that an agent or a proxy reported, or "" if text is empty. An unknown code
+// becomes flow.ErrorOther.
+func QueryCode(code flow.ErrorCode, text string) flow.ErrorCode {
+	switch {
+	case text == "":
+		return ""
+	case code == flow.ErrorInvalidQuery, code == flow.ErrorProxyTimeout:
+		return code
 	default:
 		return flow.ErrorOther
 	}

@@ -50,3 +50,11 @@ func TestQueryCodeSurvivesARelay(t *testing.T) {
 		}
 	}
 }
+
+func TestUnknownQueryCodeIsOther(t *testing.T) {
+	for _, code := range []flow.ErrorCode{"", "new_code"} {
+		if got := causes.QueryCode(code, "invalid query"); got != flow.ErrorOther {
+			t.Errorf("code %q: got %q, want %q", code, got, flow.ErrorOther)
+		}
+	}
+}

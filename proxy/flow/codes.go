@@ -1,6 +1,6 @@
 package flow
 
-// A Failure is the machine-readable cause of a failed connection. Proxies up to 0.3.0 don't send it.
+// A Failure is the machine-readable cause of a failed connection.
 type Failure string
 
 // Connection failures. Treat unknown values as FailureOther.
@@ -14,7 +14,7 @@ const (
 	FailureOther       Failure = "other"
 )
 
-// An ErrorCode is the machine-readable cause of a failed query. Agents and proxies up to 0.3.0 don't send it.
+// An ErrorCode is the machine-readable cause of a failed query.
 type ErrorCode string
 
 // Error codes. Treat unknown values as ErrorOther.

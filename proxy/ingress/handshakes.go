@@ -194,7 +194,7 @@ func (w *certificateWatch) suspectProblem(service catalog.Name) catalog.Problem 
 	p := w.Probation
 
 	problem := catalog.Problem{
-		Code: causes.GatewayWarning, Kind: causes.CertificateSuspect, Subject: w.culprit(),
+		Code: causes.GatewayWarning, Kind: causes.CertificateSuspect, Subject: w.culprit(), Advisory: true,
 		Service: service.String(), Severity: catalog.SeverityWarning,
 		Text: fmt.Sprintf("certificate %s of gateway %s %s → %s",
 			w.culprit(), service.Short(), p.change.cause, p.change.remedy),

@@ -8,7 +8,6 @@ import (
 	"sync"
 
 	"github.com/meshd/meshd/catalog/gateway"
-	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/l7"
 )
@@ -172,7 +171,7 @@ func (r *Request) Trailers(from l7.Body) http1.Fields {
 // headers are stripped from trailers in transit, so only the message identifies the source.
 func (r *Request) hideMeshTrailers(trailers http1.Fields) http1.Fields {
 	message, _ := trailers.Value("grpc-message", 0)
-	if !strings.HasSuffix(view(message), l7.TrailerMark) && !causes.IsOldProxyTrailer(view(message)) {
+	if !strings.HasSuffix(view(message), l7.TrailerMark) {
 		return trailers
 	}
 	status, _ := trailers.Value("grpc-status", 0)

@@ -165,7 +165,7 @@ func (p *pace) problem(service catalog.Name, site string, step time.Duration) ca
 	since := p.SilentSince.UTC().Format(time.RFC3339)
 
 	return catalog.Problem{
-		Code: causes.GatewayWarning, Kind: causes.SiteSilent, Subject: site,
+		Code: causes.GatewayWarning, Kind: causes.SiteSilent, Subject: site, Advisory: true,
 		Service: service.String(), Severity: catalog.SeverityWarning,
 		Text: fmt.Sprintf(format, site, service.Short(), since, p.usual()/step.Minutes()),
 	}

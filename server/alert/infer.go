@@ -293,7 +293,7 @@ func (in *inference) diagnoseErrors(e *edge, own verdict, since time.Time) verdi
 		case reason == "no-healthy-instance":
 			in.blameChange(s, since, e.seen.failing(), "fail", "no healthy instance matches them", is(serviceDown, s.key))
 			v.dueTo = append(v.dueTo, is(misrouted, s.key))
-		case reason == "connect-failed" && e.lost() && networkError(causes.Failure(e.failure.Failure, e.failure.Cause)) != "":
+		case reason == "connect-failed" && e.lost() && networkError(e.failure.Failure) != "":
 			v.dueTo = append(in.lostCalls(e, e.seen.failing()), v.dueTo...)
 		}
 	default:

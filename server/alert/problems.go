@@ -44,17 +44,11 @@ func (in *inference) starvedProxies(services ...*service) (all []condition) {
 	return all
 }
 
-// isOpenPort reports whether a problem says only that ports could be reached outside the mesh. That is common in a healthy mesh, so
-// check and explain show it, but it raises no alert until a caller is seen.
-func isOpenPort(p catalog.Problem) bool {
-	return p.Code == catalog.ProblemBypass && p.Kind == "port-open"
-}
-
 // hostFindings returns the findings for a node's own problems. It adds the upstreams that the node reports as missing to missing.
 func hostFindings(s *state.Snapshot, node string, problems []catalog.Problem, missing map[catalog.Name]bool) (all []finding) {
 	for i, alert := range diagnosis.Problems(node, problems) {
 		f := fact(s, alert)
-		problem := causes.Problem(problems[i])
+		problem := problems[i]
 
 		switch {
 		case problem.Code == "proxy_capacity" && problem.Kind == "cpu":
@@ -146,5 +140,5 @@ func connectFailure(p catalog.Problem) flow.Failure {
 		return ""
 	}
 
-	return flow.Failure(causes.Problem(p).Kind)
+	return flow.Failure(p.Kind)
 }

@@ -50,8 +50,6 @@ type simulation struct {
 	waiting map[[2]string]flow.Waiting
 	// reworded, if not empty, replaces the text of everything that hosts report.
 	reworded string
-	// untyped makes hosts send only text, like those of 0.3.0.
-	untyped bool
 	// hosts is the simulation itself, unless a randomMesh replaces it.
 	hosts alert.Hosts
 }
@@ -118,10 +116,6 @@ func put[K comparable, V any](s *simulation, table state.Table[K, V], key K, val
 // report replaces a node's problems with one problem.
 func (s *simulation) report(node string, p catalog.Problem) {
 	p.Text = cmp.Or(s.reworded, p.Text)
-	if s.untyped && p.Code != catalog.ProblemProxyDown && p.Code != "proxy_overloaded" && p.Code != "proxy_capacity" { // whose ID would be a fingerprint
-		p.Kind, p.Subject = "", ""
-	}
-
 	put(s, state.NodeStatuses, node, catalog.NodeStatus{Problems: []catalog.Problem{p}})
 }
 
@@ -255,9 +249,9 @@ func outcome(to string, took time.Duration, failed bool) (v tally.Value) {
 }
 
 func (s *simulation) reject(from, to string, f fault) {
-	r := flow.Record{Time: time.Now(), Node: "vm-" + from, Source: id(from), Destination: id(to), Verdict: flow.Failed, Reason: f.reason, Cause: f.cause}
-	if !s.untyped {
-		r.Cause, r.Failure = cmp.Or(s.reworded, f.cause), cmp.Or(failures[f.cause], flow.FailureOther)
+	r := flow.Record{
+		Time: time.Now(), Node: "vm-" + from, Source: id(from), Destination: id(to), Verdict: flow.Failed, Reason: f.reason,
+		Cause: cmp.Or(s.reworded, f.cause), Failure: cmp.Or(failures[f.cause], flow.FailureOther),
 	}
 
 	v, sides := outcome(to, f.transit, true), []tally.Side{tally.Unsent}

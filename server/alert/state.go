@@ -31,7 +31,6 @@ func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) 
 		node := explain.NodeStatus(s, name)
 		// Every caller reports the same instance, and an unreachable node's last report may be outdated.
 		own := slices.DeleteFunc(slices.Clone(node.Problems), func(p catalog.Problem) bool { return aboutAnother(p) || node.State == "stale" })
-		own = slices.DeleteFunc(own, isOpenPort)
 		own = slices.DeleteFunc(own, causes.IsAdvisory)
 		for _, p := range own {
 			if gateway, err := catalog.ParseName(p.Service); err == nil && isGatewayOutage(p) && s.Runs(name, gateway) {

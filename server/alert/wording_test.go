@@ -26,14 +26,9 @@ func TestGroupingIgnoresWording(t *testing.T) {
 				t.Fatal("the scenario raises no alerts")
 			}
 
-			for variant, configure := range map[string]func(*simulation){
-				"reworded":  func(s *simulation) { s.reworded = misleading },
-				"text only": func(s *simulation) { s.untyped = true },
-			} {
-				diff := cmp.Diff(want, groupsOverTime(t, scenario.script, configure))
-				if diff != "" {
-					t.Errorf("%s (-want +got):\n%s", variant, diff)
-				}
+			got := groupsOverTime(t, scenario.script, func(s *simulation) { s.reworded = misleading })
+			if diff := cmp.Diff(want, got); diff != "" {
+				t.Errorf("(-want +got):\n%s", diff)
 			}
 		})
 	}
@@ -80,4 +75,38 @@ func TestAlertIDsNameKindAndSubject(t *testing.T) {
 			t.Error(diff)
 		}
 	})
+}
+
+// Releases up to 0.3.0 stored problems without a kind.
+func TestProblemsWithoutAKindAreShown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newSimulation(t)
+		put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{Problems: []catalog.Problem{
+			{Code: catalog.ProblemDefinition, Text: "one"},
+			{Code: catalog.ProblemDefinition, Text: "two"},
+		}})
+
+		var got []string
+		for _, alert := range s.monitor().Alerts(t.Context()) {
+			got = append(got, alert.ID+" "+alert.Summary)
+		}
+
+		want := []string{"definition/vm-db node vm-db: one", "definition/vm-db/2 node vm-db: two"}
+		if diff := cmp.Diff(want, got); diff != "" {
+			t.Error(diff)
+		}
+	})
+}
+
+func TestAdvisoryRaisesNoAlert(t *testing.T) {
+	for advisory, want := range map[bool]int{false: 1, true: 0} {
+		synctest.Test(t, func(t *testing.T) {
+			s := newSimulation(t)
+			s.report("vm-db", catalog.Problem{Code: "new_code", Kind: "new-kind", Severity: catalog.SeverityWarning, Advisory: advisory})
+
+			if alerts := s.monitor().Alerts(t.Context()); len(alerts) != want {
+				t.Errorf("advisory=%t: got %+v, want %d alerts", advisory, alerts, want)
+			}
+		})
+	}
 }

@@ -46,7 +46,7 @@ type Member struct {
 	Strangers []string `json:"strangers,omitempty"`
 	// Broken lists problems that don't stop the server from serving, such as a failed snapshot or a full disk.
 	Broken []string `json:"broken,omitempty"`
-	// BrokenKinds maps the entries of Broken to their machine-readable kinds. Servers up to 0.3.0 don't send it.
+	// BrokenKinds maps the entries of Broken to their machine-readable kinds.
 	BrokenKinds map[string]string `json:"broken_kinds,omitempty"`
 	// ClockOK reports whether the server's clock is known to be within a minute of the other servers' median.
 	ClockOK bool `json:"clock_ok,omitempty"`

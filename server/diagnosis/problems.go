@@ -12,7 +12,6 @@ import (
 // Problems returns one alert for each of a node's problems, in the same order.
 func Problems(node string, problems []catalog.Problem) (f Findings) {
 	for _, p := range problems {
-		p = causes.Problem(p)
 		alert := client.Alert{Code: string(p.Code), Severity: CheckMark(p), Node: node, Service: p.Service}
 		f.addProblem(alert, "node "+node, p.Text, p.Node, p.Instance, string(p.Kind), p.Subject)
 		if p.Code == causes.GatewayRejecting {

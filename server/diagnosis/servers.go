@@ -5,7 +5,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
@@ -15,11 +14,8 @@ func Servers(asked string, members []client.Member) (f Findings) {
 	led := slices.ContainsFunc(members, func(m client.Member) bool { return m.Leader })
 	for _, m := range members {
 		for _, text := range m.Broken {
-			kind, ok := m.BrokenKinds[text]
-			if !ok {
-				kind = causes.Fingerprint(text)
-			}
-			f.addProblem(client.Alert{Code: "server_broken", Severity: client.FactFail, Server: m.Name}, "server "+m.Name, text, kind)
+			alert := client.Alert{Code: "server_broken", Severity: client.FactFail, Server: m.Name}
+			f.addProblem(alert, "server "+m.Name, text, m.BrokenKinds[text])
 		}
 		if m.ClockWarning != "" {
 			warning := client.Alert{Code: CodeClock, Severity: client.FactWarn, Server: m.Name}

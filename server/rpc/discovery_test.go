@@ -25,7 +25,7 @@ func TestDiscoverAcrossServers(t *testing.T) {
 		for node, answer := range map[string]flow.Answer{
 			"opted-in": {Done: true, Detail: encode(t, observation.Report{Discovering: true})},
 			"plain":    {Done: true, Detail: encode(t, observation.Report{})},
-			"old":      {Done: true, Error: `invalid query: unknown query type "direct"`},
+			"old":      {Done: true, Error: `invalid query: unknown query type "direct"`, ErrorCode: flow.ErrorInvalidQuery},
 			"frozen":   {},
 		} {
 			leaf := remote.join(node, "web")

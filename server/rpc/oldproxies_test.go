@@ -82,7 +82,7 @@ func TestOldProxiesAcrossServers(t *testing.T) {
 
 		for node, answer := range map[string]flow.Answer{
 			"new":    {Done: true, Detail: encode(t, []catalog.OldProxy{{PID: 7}})},
-			"old":    {Done: true, Error: `invalid query: unknown query type "old-proxies"`},
+			"old":    {Done: true, Error: `invalid query: unknown query type "old-proxies"`, ErrorCode: flow.ErrorInvalidQuery},
 			"frozen": {},
 		} {
 			leaf := remote.join(node, "web")

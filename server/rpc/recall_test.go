@@ -66,7 +66,7 @@ func TestRecallTakesOnlyWhatIsAHostsOwn(t *testing.T) {
 			})
 		})
 		go b.remember(func(tally.Question) flow.Answer {
-			return flow.Answer{Done: true, Error: `invalid query: nothing is known of "memory"`}
+			return flow.Answer{Done: true, Error: `invalid query: nothing is known of "memory"`, ErrorCode: flow.ErrorInvalidQuery}
 		})
 		report := c.report(t, flow.Window{}, func(r flow.Report) bool {
 			return len(r.Silent) == 1 && strings.HasPrefix(r.Silent[0], "vm-b: its agent is too old to record traffic history")

@@ -29,6 +29,9 @@ var recordRelease = flag.Bool("record-release", false, "rewrite "+schemaFile+"; 
 var advisoryFields = map[string]string{
 	"leaf.reissued":           "an older server never lets Envoy check a certificate by its identity or serial number",
 	"revocation.node_deleted": "an older server enforces the revocation without it; it only orders and filters lists",
+
+	"node-status.problems.advisory":           "it only suppresses an alert, and 0.7.0 recognizes its advisories without it",
+	"forgotten-node.status.problems.advisory": "a copy of node-status.problems.advisory",
 }
 
 // undoRecords lists the new tables and fields that, with everything in them, only let an operator readmit a host. They need no feature

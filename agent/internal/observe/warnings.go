@@ -114,7 +114,7 @@ func (w *warnings) problems(h *host, calls *history, now time.Time) []catalog.Pr
 			called = append(called, about("direct-callers",
 				"has callers outside the mesh: they connect from "+callers+", and intentions don't apply to them"))
 		case port.protection == nil && !port.directExpected && h.isOpen(number):
-			open = append(open, about("port-open",
+			open = append(open, about(portOpen,
 				"is reachable from outside the mesh: it listens on the network, and intentions don't apply to direct connections"))
 		}
 	}
@@ -126,11 +126,17 @@ func (w *warnings) problems(h *host, calls *history, now time.Time) []catalog.Pr
 
 	summary := fmt.Sprintf("%d more ports are open to, or called from, outside the mesh", len(all)-maxWarnings+1)
 
-	return append(all[:maxWarnings-1], warning("port-open", summary))
+	return append(all[:maxWarnings-1], warning(portOpen, summary))
 }
 
+// portOpen is the kind of warning about a port that can be reached from outside the mesh, but has no such callers.
+const portOpen catalog.ProblemKind = "port-open"
+
 func warning(kind catalog.ProblemKind, text string) catalog.Problem {
-	return catalog.Problem{Code: catalog.ProblemBypass, Kind: kind, Severity: catalog.SeverityWarning, Text: text}
+	return catalog.Problem{
+		Code: catalog.ProblemBypass, Kind: kind, Severity: catalog.SeverityWarning, Text: text,
+		Advisory: kind == portOpen, // open ports are common in a healthy mesh, so only a caller raises an alert
+	}
 }
 
 // liveCallers returns the current direct callers of each tracked port.

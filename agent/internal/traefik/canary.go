@@ -33,6 +33,7 @@ func (t Target) CanaryProblems() []catalog.Problem {
 		return []catalog.Problem{{
 			Code: catalog.ProblemPlan, Kind: "traefik-canary", Severity: catalog.SeverityWarning,
 			Service: service.String(), Text: text,
+			Advisory: true, // it lasts only for a deploy, and fails no call
 		}}
 	}
 

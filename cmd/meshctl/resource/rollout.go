@@ -222,7 +222,7 @@ func (f *rolloutFlags) start(ctx context.Context, a *cli.App, api *client.Client
 	}
 	again := before.State == traffic.Returned && before.To.Equal(f.To)
 	result.Warnings = slices.DeleteFunc(result.Warnings, func(warning string) bool {
-		return again && causes.WarningCode(result.WarningCodes, warning) == causes.WarningRolledBack
+		return again && result.WarningCodes[warning] == causes.WarningRolledBack
 	})
 	maps.DeleteFunc(result.WarningCodes, func(warning, _ string) bool { return !slices.Contains(result.Warnings, warning) })
 	if a.DryRun {

@@ -35,6 +35,6 @@ type Status struct {
 	Strangers []string `json:"strangers,omitempty"`
 	// Broken lists problems that don't stop the server from serving.
 	Broken []string `json:"broken,omitempty"`
-	// BrokenKinds maps the entries of Broken to their machine-readable kinds. Servers up to 0.3.0 don't send it.
+	// BrokenKinds maps the entries of Broken to their machine-readable kinds.
 	BrokenKinds map[string]string `json:"broken_kinds,omitempty"`
 }

@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"maps"
 
-	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
 )
@@ -103,11 +102,8 @@ func (r relayed) addTo(all *Recalled, sink tally.Sink) {
 		one.Truncated = rows >= tally.MaxRows
 	}
 
-	for node, remark := range one.Answered {
-		remark.MissingCode = causes.QueryCode(remark.MissingCode, remark.Missing)
-		all.Answered[node] = remark
-	}
-	maps.Copy(all.Late, causes.LateHosts(one.Late, one.Failed))
+	maps.Copy(all.Answered, one.Answered)
+	maps.Copy(all.Late, one.Late)
 	maps.Copy(all.Failed, one.Failed)
 	all.Spared = append(all.Spared, one.Spared...)
 	all.Truncated = all.Truncated || one.Truncated

@@ -38,7 +38,7 @@ func TestNoCodeReadsMessages(t *testing.T) {
 	used := readWordingExceptions(t)
 	for _, f := range tree.Files {
 		isTestCode := f.Test || strings.HasPrefix(f.Path, "tests/") || strings.Contains(f.Path, "test/")
-		if isTestCode || f.Generated || f.Path == "internal/causes/legacy.go" {
+		if isTestCode || f.Generated {
 			continue
 		}
 
