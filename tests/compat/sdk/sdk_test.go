@@ -11,7 +11,6 @@ import (
 	"net"
 	"os"
 	"path/filepath"
-	"reflect"
 	"slices"
 	"testing"
 	"time"
@@ -21,31 +20,6 @@ import (
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/client"
 )
-
-// A tag is how a field was called outside of Go.
-type tag struct {
-	in          reflect.Type
-	field, text string
-}
-
-func checkTags(t *testing.T, tags []tag) {
-	t.Helper()
-	for _, was := range tags {
-		if f, ok := was.in.FieldByName(was.field); !ok || string(f.Tag) != was.text {
-			t.Errorf("%s.%s has the tag %s, in the release %s", was.in, was.field, f.Tag, was.text)
-		}
-	}
-}
-
-// checkConstants takes whether each constant has the value of the release.
-func checkConstants(t *testing.T, same map[string]bool) {
-	t.Helper()
-	for name, ok := range same {
-		if !ok {
-			t.Errorf("%s has another value than in the release", name)
-		}
-	}
-}
 
 // serve runs a server and returns the address of its admin socket.
 func serve(t *testing.T) string {
