@@ -52,10 +52,9 @@ type Adoption struct {
 	// the service's namespace.
 	Gateways []string `json:"gateways,omitempty"`
 	// PreserveDialedAddress makes proxies connect to the application at the entry of Addresses that the caller dialed, instead of the
-	// address in the service's definition. It needs feature level 7.
+	// address in the service's definition.
 	PreserveDialedAddress bool `json:"preserve_dialed_address,omitzero"`
 	// FloatingIPs are the IP addresses in Addresses that move between hosts. Calls to one fail while no instance has it.
-	// It needs feature level 8.
 	FloatingIPs []string `json:"floating_ips,omitempty"`
 }
 
@@ -119,17 +118,16 @@ func (Adoption) Descriptions() map[string]string {
 		"namespace": "The namespace of the service.",
 		"stage": "`seen` reports direct calls. `routed` sends captured callers through the mesh if an intention matches. " +
 			"`enforced` sends all captured callers through the mesh. `closed` also refuses direct connections.",
-		"addresses":          "The real addresses that callers use. Redirecting an address requires `write` access to all services.",
-		"addresses.address":  "The IP address and port, such as `10.0.1.17:3306`.",
-		"addresses.node":     "The node that runs the instance.",
-		"addresses.instance": "The ID of the instance. Defaults to the name of the service.",
-		"addresses.port":     "The name of the service's port. Defaults to the default port.",
-		"open_ports":         "The names of the ports that accept direct connections even at the `closed` stage.",
-		"gateways":           "The ingress gateways that may pass their clients' addresses to the service.",
-		"preserve_dialed_address": "Whether the application sees the address that the caller dialed, instead of localhost. " +
-			"Requires feature level 7.",
+		"addresses":               "The real addresses that callers use. Redirecting an address requires `write` access to all services.",
+		"addresses.address":       "The IP address and port, such as `10.0.1.17:3306`.",
+		"addresses.node":          "The node that runs the instance.",
+		"addresses.instance":      "The ID of the instance. Defaults to the name of the service.",
+		"addresses.port":          "The name of the service's port. Defaults to the default port.",
+		"open_ports":              "The names of the ports that accept direct connections even at the `closed` stage.",
+		"gateways":                "The ingress gateways that may pass their clients' addresses to the service.",
+		"preserve_dialed_address": "Whether the application sees the address that the caller dialed, instead of localhost.",
 		"floating_ips": "The IP addresses in `addresses` that move between hosts. " +
-			"Calls to one fail while no instance has it. Requires feature level 8.",
+			"Calls to one fail while no instance has it.",
 	}
 }
 

@@ -9,19 +9,11 @@ import "slices"
 // (NodeStatus.FeatureLevel). Stored data is parsed leniently, so an older member tolerates a newer field; the level keeps it
 // from ignoring one that matters.
 //
-// Level 2 has routes and service policies. Level 3 has rotation and revocation in the CA,
-// observed intentions and their further conditions, rollouts, drills and rate limits.
-// Level 4 has virtual addresses, capture, UDP, gateways, egress and peers.
-// Level 5 has rotation of the cluster key, and namespace quotas.
-// Level 6 has adoption stages, alert silences and acknowledgments, and the multiplex and aperture settings of service policies.
-// Level 7 has the preserve_dialed_address setting of adoptions.
-// Level 8 has the floating_ips setting of adoptions, and the subset_rules and failover_rules of service policies.
-// Level 9 has peers that are datacenters, namespace exports and listings, and pipeline logins.
 // Level 10 has temporary access in intentions, and expiring exceptions to a deny that covers a datacenter.
 const FeatureLevel = 10
 
 // MinFeatureLevel is the FeatureLevel of the previous release, 0.7.0. Agents, proxies, servers and peer meshes that report a lower
-// level are refused.
+// level are refused. It is also the level of a new cluster, and of any cluster whose stored level is lower.
 const MinFeatureLevel = 9
 
 // A scope is the set of fields by which a policy rule selects the resources of a kind.

@@ -156,7 +156,7 @@ type NodeStatus struct {
 	Proxy string `json:"proxy,omitempty"`
 	// Datacenter is the name that the host's Consul API reports, or empty if the host doesn't serve that API.
 	Datacenter string `json:"datacenter,omitempty"`
-	// OldProxies are the proxy processes that outlived a restart or an upgrade. Agents up to 0.6.0 don't report them.
+	// OldProxies are the proxy processes that outlived a restart or an upgrade.
 	OldProxies []OldProxy `json:"old_proxies,omitempty"`
 	// ShutDown is when the host announced an orderly shutdown. It is zero for any other host, and is cleared when the agent returns.
 	ShutDown time.Time `json:"shut_down,omitzero"`

@@ -37,7 +37,6 @@ func (p Protocol) SameTransport(o Protocol) bool { return (p == ProtocolUDP) == 
 
 // Corrects reports whether instances that still declare the old port can serve callers that use p's protocol. Hosts can handle
 // requests on a port declared for connections, but not the reverse, unless the change undoes an earlier correction.
-// Servers below feature level 5 support no other change to a running service.
 func (p ServicePort) Corrects(old ServicePort) bool {
 	was := old.Protocol.OrAuto()
 	switch {
@@ -143,7 +142,7 @@ func (s Service) Port(name string) (ServicePort, bool) {
 // Agrees compares the mesh-wide spec s with other, the spec implied by an agent's definition. It returns an error for the first
 // field that differs, which wraps ErrMismatch and includes both values. Defaults are filled in and port order is ignored. A
 // port's protocol from before a correction also matches. Owner is ignored because definitions don't have one, and so is an
-// Upgrade that only s has, because older agents can't set it.
+// Upgrade that only s has, because a definition may omit it.
 func (s Service) Agrees(other Service) error {
 	a, b := s.WithDefaults(), other.WithDefaults()
 	if a.Ref() != b.Ref() {

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/system"
@@ -19,6 +20,9 @@ import (
 
 // migratedLevel is the feature level that a migration leaves in the old store, so that no version can start from it.
 const migratedLevel = math.MaxInt32
+
+// minLevelRetry is the pause after a failed write of the minimum feature level.
+const minLevelRetry = 250 * time.Millisecond
 
 // levelFile returns the path of the local copy of the cluster's feature level, which Check reads instead of the store. With Raft, the
 // file is in the store's directory, so it is deleted with the state.
@@ -62,8 +66,30 @@ func checkLevel(config Config) error {
 	return nil
 }
 
-// followLevel keeps levelFile up to date until ctx is done, and then updates it one last time. It also logs each increase, because a
-// host's service definition can cause one without an API response that could report it.
+// keepMinLevel raises the stored feature level to catalog.MinFeatureLevel whenever it is lower, until ctx is done. That happens on the
+// first start, and after a server of the previous release has restored an old snapshot.
+func keepMinLevel(ctx context.Context, st *state.State, log *slog.Logger) error {
+	for {
+		snapshot := st.Snapshot()
+
+		var retry <-chan time.Time
+		if cluster, _ := state.Clusters.Get(snapshot, state.Singleton{}); cluster.Value.FeatureLevel < catalog.MinFeatureLevel {
+			if _, err := st.Update(ctx, (*state.Tx).StoreMinLevel); err != nil {
+				log.DebugContext(ctx, "cannot store the minimum feature level; retrying", slog.Any("error", err))
+				retry = time.After(minLevelRetry)
+			}
+		}
+
+		select {
+		case <-st.ChangedIn(snapshot, state.Clusters.Kind()):
+		case <-retry:
+		case <-ctx.Done():
+			return nil
+		}
+	}
+}
+
+// followLevel keeps levelFile up to date until ctx is done, and then updates it one last time. It also logs each increase.
 func followLevel(ctx context.Context, config Config, engine *migrate.Switch, st *state.State, log *slog.Logger) error {
 	previous := st.Snapshot().FeatureLevel()
 

@@ -28,7 +28,7 @@ func TestFeatureLevelChanges(t *testing.T) {
 		var response map[string]any
 		code := call(t, s.local(), http.MethodPost, "http://x/v1/"+path, "", body, &response)
 
-		warnings := fmt.Sprint(response["warnings"], response["warning"])
+		warnings := fmt.Sprint(response["warnings"])
 		if code != http.StatusOK || strings.Contains(warnings, "feature level from "+change) != (change != "") {
 			t.Fatalf("%s: got %d %v, want the level change %q", path, code, response, change)
 		}
@@ -47,29 +47,25 @@ func TestFeatureLevelChanges(t *testing.T) {
 	}
 
 	const quota = `"resources": [{"kind": "namespace", "spec": {"name": "shop", "quota": {"services": 5}}}]`
-	const reusable = `{"name_prefix": "web-", "services": ["web"], "max_uses": 2, "ttl": "1h"}`
+	const temporary = `"resources": [{"kind": "intention", "spec": {"source": "web", "destination": "api", "action": "deny",
+		"temporary": [{"action": "allow", "expires": "2099-01-01T00:00:00Z"}]}}]`
 
-	check.Must(s.join(t, "vm-b", s.joinToken(t, "vm-b", `"api"`)))
+	post("apply", "{"+quota+"}", "")
+	post("apply", `{"dry_run": true, `+temporary+"}", "9 to 10")
+	recorded("9")
 
-	post("dry-run/ca/rotate", "{}", "1 to 3")
-	post("dry-run/ca/revoke", `{"node": "vm-b"}`, "1 to 3")
-	post("dry-run/peers/b/token", `{"advertise": ["127.0.0.1:1"]}`, "1 to 4")
-	post("dry-run/join-tokens", reusable, "1 to 5")
-	post("apply", `{"dry_run": true, `+quota+"}", "1 to 5")
-	recorded("1")
-
-	post("apply", "{"+quota+"}", "1 to 5")
-	post("join-tokens", reusable, "")
-	recorded("5")
+	post("apply", "{"+temporary+"}", "9 to 10")
+	post("apply", "{"+temporary+"}", "")
+	recorded("10")
 
 	raised := s.snapshot(t)
 
 	post("snapshot/restore", initial, "")
-	recorded("1")
+	recorded("9")
 
-	post("snapshot/restore?dry_run=true", raised, "1 to 5")
-	post("snapshot/restore", raised, "1 to 5")
-	recorded("5")
+	post("snapshot/restore?dry_run=true", raised, "9 to 10")
+	post("snapshot/restore", raised, "9 to 10")
+	recorded("10")
 }
 
 func TestCheckOfFeatureLevel(t *testing.T) {

@@ -38,6 +38,7 @@ func (m *member) parts(address string, front *splitter, admin net.Listener, hand
 			return vip.Announce(ctx, m.state, m.config.VirtualAddresses, m.config.TrustDomain, agents.AddressesAsked(), m.log)
 		},
 		m.noteHome,
+		func(ctx context.Context) error { return keepMinLevel(ctx, m.state, m.log) },
 		func(ctx context.Context) error { return followLevel(ctx, m.config, m.engine, m.state, m.log) },
 		m.rescue,
 		m.remember,

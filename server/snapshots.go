@@ -213,6 +213,10 @@ func (s snapshots) attemptRestore(
 		return state.Amend(pairs, func(tx *state.Tx) (err error) {
 			state.WritePauses.Delete(tx, state.RestorePause) // the snapshot may have been saved during another restore
 
+			if err := tx.StoreMinLevel(); err != nil {
+				return err
+			}
+
 			after = tx.Snapshot()
 			report, err = restore.Hosts(tx, request)
 
@@ -257,8 +261,7 @@ type restoreCheck struct {
 
 	now *state.Snapshot // the state that is replaced
 	// Properties of the snapshot, set by check:
-	same   bool // it was taken from this cluster
-	level  int
+	same   bool   // it was taken from this cluster
 	serial uint64 // serial of its trust record
 	// following holds the keys of current records that are kept based on what check has seen: the snapshot's namespaces, tokens, federations,
 	// and issuers.
@@ -278,11 +281,6 @@ func (c *restoreCheck) keep(key string) bool {
 		return c.same
 	case state.Federations.Kind(): // a federation replaced by a peering would stop its stream and stay trusted after its removal
 		return c.same && slices.Contains(slices.Collect(maps.Values(state.PeerDomains(c.now))), name)
-	case state.Clusters.Kind():
-		if c.same && c.level < c.now.FeatureLevel() && state.Peers.Len(c.now) > 0 {
-			return true
-		}
-		return c.same && c.level < state.CALevel && (rotated || state.Revocations.Len(c.now)+state.Rollouts.Len(c.now)+state.Drills.Len(c.now) > 0)
 	case state.Rollouts.Kind(), state.Progresses.Kind(), state.Shifts.Kind():
 		return c.same && c.following[key]
 	case state.FetchedBundles.Kind(), state.ProviderKeys.Kind(): // the publisher may have withdrawn the snapshot's roots or keys
@@ -352,7 +350,7 @@ func (c *restoreCheck) check(pair store.Pair) error {
 
 func (c *restoreCheck) cluster(pair store.Pair) error {
 	cluster, err := state.Clusters.Read(state.Singleton{}, pair.Value)
-	c.same, c.level = cluster.ID() == c.now.ClusterID(), cluster.FeatureLevel
+	c.same = cluster.ID() == c.now.ClusterID()
 	switch own := c.trustDomain; {
 	case err != nil:
 		return fmt.Errorf("%w: %w", backup.ErrForeign, err)

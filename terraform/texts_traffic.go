@@ -20,7 +20,7 @@ func trafficTexts(intention map[string]string) map[string]string {
 		policy + ".roles.keep_sessions": "Whether an instance's sessions stay open when it loses the role. By default, they are closed.",
 
 		policy + ".subset_rules": "Subsets that select instances by tags and metadata, keyed by name. " +
-			"An instance must meet all of a rule's conditions. Requires feature level 8.",
+			"An instance must meet all of a rule's conditions.",
 		policy + ".subset_rules.any_of": "Alternative sets of conditions, of which an instance must meet at least one.",
 		policy + ".subset_rules.keep_sessions": "Whether TCP sessions stay open when their instance leaves the subset. " +
 			"By default, they are closed.",
@@ -97,7 +97,7 @@ func settingTexts() map[string]string {
 		"subsets":                      "Named groups of instances, each selected by a set of `meta` values.",
 		"default_subset":               "The subset to use when none is specified. Defaults to all instances.",
 		"failover":                     "Fallback targets, tried in order when none of a request's destinations has an available instance.",
-		"failover_rules":               "Fallback targets for individual destinations. Requires feature level 8.",
+		"failover_rules":               "Fallback targets for individual destinations.",
 		"failover_rules.from":          "The destination that the rule applies to. Defaults to the service itself.",
 		"failover_rules.to":            "The targets to try, in order, while `from` has no available instance.",
 		"timeouts":                     "Timeouts, specified as durations such as `2s`. A value of `0s` disables the timeout.",

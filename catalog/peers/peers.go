@@ -18,9 +18,6 @@ const DefaultGateway = "mesh-gateway"
 // MaxAddresses bounds each list of servers or gateways.
 const MaxAddresses = 16
 
-// DatacenterLevel is the feature level that servers and agents need to treat peers as Consul datacenters.
-const DatacenterLevel = 9
-
 const maxRanges = 64
 
 // serverPort is where servers listen by default.
@@ -124,8 +121,6 @@ type Status struct {
 	PeerGateways int `json:"peer_gateways"`
 	// NoWay explains why there is no route to the peer mesh, as far as the servers know.
 	NoWay string `json:"no_way,omitempty"`
-	// Outdated is set if the peer is declared to be a datacenter, but its servers are too old to support that.
-	Outdated bool `json:"outdated,omitzero"`
 	// ListingProblem explains why lookups in a datacenter fail or are incomplete.
 	ListingProblem string `json:"listing_problem,omitempty"`
 	// Warning is set only in the response to a join that raises the cluster's feature level.

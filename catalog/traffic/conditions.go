@@ -28,7 +28,6 @@ type Match struct {
 // matcher.mismatch is derived from it. Its functions are called only for an m that sets the field.
 type matchField struct {
 	key         string // the JSON name
-	level       int    // the first catalog.FeatureLevel whose agents know the field
 	description string // for Terraform; empty if an intentions.Rule has the same field
 	onCaller    bool   // it tests the caller instead of the request, so it also applies to TCP
 
@@ -45,55 +44,55 @@ type matchField struct {
 // matchFields has one entry for each field of Match, in the order in which they are validated and displayed.
 var matchFields = []matchField{
 	{
-		key: "methods", level: 2,
+		key:    "methods",
 		isSet:  func(m *Match) bool { return len(m.Methods) > 0 },
 		text:   func(m *Match) string { return strings.Join(m.Methods, ",") },
 		covers: func(m, o *Match) bool { return covers(m.Methods, o.Methods, slices.Contains) },
 	},
 	{
-		key: "hosts", level: 2, description: "Hostnames to match, such as `shop.example.com` or `*.example.com`.",
+		key: "hosts", description: "Hostnames to match, such as `shop.example.com` or `*.example.com`.",
 		isSet:    func(m *Match) bool { return len(m.Hosts) > 0 },
 		text:     func(m *Match) string { return strings.Join(m.Hosts, ",") },
 		covers:   func(m, o *Match) bool { return covers(m.Hosts, o.Hosts, hasHost) },
 		validate: validateHosts,
 	},
 	{
-		key: "path", level: 2,
+		key:      "path",
 		isSet:    func(m *Match) bool { return m.Path != "" },
 		text:     func(m *Match) string { return m.Path },
 		covers:   func(m, o *Match) bool { return m.Path == o.Path },
 		pathRule: func(m *Match, r intentions.Rule) intentions.Rule { r.Path = m.Path; return r },
 	},
 	{
-		key: "path_prefix", level: 2,
+		key:      "path_prefix",
 		isSet:    func(m *Match) bool { return m.PathPrefix != "" },
 		text:     func(m *Match) string { return m.PathPrefix + "*" },
 		covers:   func(m, o *Match) bool { return strings.HasPrefix(cmp.Or(o.Path, o.PathPrefix, "/"), m.PathPrefix) },
 		pathRule: func(m *Match, r intentions.Rule) intentions.Rule { r.PathPrefix = m.PathPrefix; return r },
 	},
 	{
-		key: "path_regex", level: 2,
+		key:      "path_regex",
 		isSet:    func(m *Match) bool { return m.PathRegex != "" },
 		text:     func(m *Match) string { return "~" + m.PathRegex },
 		covers:   func(m, o *Match) bool { return m.PathRegex == o.PathRegex },
 		pathRule: func(m *Match, r intentions.Rule) intentions.Rule { r.PathRegex = m.PathRegex; return r },
 	},
 	{
-		key: "headers", level: 2,
+		key:      "headers",
 		isSet:    func(m *Match) bool { return len(m.Headers) > 0 },
 		text:     func(m *Match) string { return bracketed("", m.Headers) },
 		covers:   func(m, o *Match) bool { return containsAll(o.Headers, m.Headers) },
 		validate: validateHeaders,
 	},
 	{
-		key: "query", level: 2, description: "Conditions on query parameters. All of them must match.",
+		key: "query", description: "Conditions on query parameters. All of them must match.",
 		isSet:    func(m *Match) bool { return len(m.Query) > 0 },
 		text:     func(m *Match) string { return bracketed("?", m.Query) },
 		covers:   func(m, o *Match) bool { return containsAll(o.Query, m.Query) },
 		validate: validateQuery,
 	},
 	{
-		key: "sources", level: 2, description: "Callers to match: `web`, `ns/web`, `ns/*` or `*`.", onCaller: true,
+		key: "sources", description: "Callers to match: `web`, `ns/web`, `ns/*` or `*`.", onCaller: true,
 		isSet:    func(m *Match) bool { return len(m.Sources) > 0 },
 		text:     func(m *Match) string { return with("from ", strings.Join(m.Sources, ","), "") },
 		covers:   func(m, o *Match) bool { return covers(m.Sources, o.Sources, coversSource) },

@@ -25,17 +25,6 @@ type Key struct {
 	TTL *catalog.Duration `json:"ttl,omitempty"`
 }
 
-// affinityLevel is the feature level of Key.Path, Key.Query and Key.TTL.
-const affinityLevel = 5
-
-// Level returns the feature level that the key needs, or 0 if every level supports it.
-func (k Key) Level() int {
-	if k.Path || k.Query != "" || k.TTL != nil {
-		return affinityLevel
-	}
-	return 0
-}
-
 // Describe returns the key as a phrase, such as "the x-user header". It returns "" for the zero Key.
 func (k Key) Describe() string {
 	switch {

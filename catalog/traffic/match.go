@@ -40,19 +40,6 @@ func (m *Match) PathRule() (rule intentions.Rule, ok bool) {
 	return rule, ok
 }
 
-// MatchLevel returns the feature level that the conditions of the rules and their capture groups need, or 0 if they have none.
-func MatchLevel(rules []Rule) (level int) {
-	for i := range rules {
-		if rules[i].UsesGroups() {
-			level = max(level, groupsLevel)
-		}
-		for f := range rules[i].Match.fields {
-			level = max(level, f.level)
-		}
-	}
-	return level
-}
-
 // MatchDescriptions maps the JSON name of each field of Match to its description for users. The
 // description is empty for a field that means the same as in an intentions.Rule.
 func MatchDescriptions() map[string]string {

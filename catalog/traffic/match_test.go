@@ -3,12 +3,10 @@ package traffic_test
 import (
 	"os"
 	"reflect"
-	"slices"
 	"strings"
 	"testing"
 	"time"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 )
 
@@ -44,24 +42,13 @@ func TestEveryConditionCounts(t *testing.T) {
 
 func TestEveryConditionIsDeclared(t *testing.T) {
 	t.Parallel()
-	// Agents up to lastOriginalLevel know only these conditions. Never add to the list.
-	const lastOriginalLevel = 5
-	original := []string{"hosts", "path", "path_prefix", "path_regex", "methods", "headers", "query", "sources"}
 	manual, err := os.ReadFile("../../docs/reference/traffic.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	eachField[traffic.Match](t, unmet, func(key, value string) {
+	eachField[traffic.Match](t, unmet, func(key, _ string) {
 		if _, ok := traffic.MatchDescriptions()[key]; !ok {
 			t.Errorf("%s: add it to matchFields in conditions.go", key)
-		}
-		switch level := traffic.MatchLevel(specs(t, "", "{}, { match = { "+key+" = "+value+" } }").Route.Rules); {
-		case slices.Contains(original, key):
-			if level != 2 {
-				t.Errorf("%s: needs feature level %d, want 2 like routes", key, level)
-			}
-		case level <= lastOriginalLevel || level > catalog.FeatureLevel:
-			t.Errorf("%s: needs feature level %d; give it a new level, and raise catalog.FeatureLevel to that", key, level)
 		}
 		if !strings.Contains(string(manual), "`"+key+"`") {
 			t.Errorf("%s: describe it in docs/reference/traffic.md", key)

@@ -42,7 +42,7 @@ type RolloutStatus struct {
 	NewFigures Figures   `json:"new"`
 	Guards     []Verdict `json:"guards,omitempty"`
 	// Verdict is "good", "bad" or "no-evidence", and GuardLimit describes any failures that the guards can't see. Servers derive both
-	// when the status is read. Servers up to 0.4.0 omit them.
+	// when the status is read.
 	Verdict    string `json:"verdict,omitempty"`
 	GuardLimit string `json:"guard_limit,omitempty"`
 	// Log lists the most recent transitions, oldest first.
@@ -70,7 +70,7 @@ type Verdict struct {
 	Result Result `json:"result"`
 	// Text describes the metrics of both versions.
 	Text string `json:"text"`
-	// Verdict is "good", "bad" or "no-evidence". A guard that passes is good only if it saw requests succeed. Servers up to 0.4.0 omit it.
+	// Verdict is "good", "bad" or "no-evidence". A guard that passes is good only if it saw requests succeed.
 	Verdict string `json:"verdict,omitempty"`
 }
 

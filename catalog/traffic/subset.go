@@ -159,7 +159,7 @@ func (m Membership) Serving(e catalog.Endpoint) []string {
 	return m.byMeta(meta)
 }
 
-// HasRules reports whether the policy has subset rules or failover rules, which need feature level 8.
+// HasRules reports whether the policy has subset rules or failover rules.
 func (p ServicePolicy) HasRules() bool {
 	onPort := func(port PortSettings) bool { return len(port.FailoverRules) > 0 }
 

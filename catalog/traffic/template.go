@@ -8,9 +8,6 @@ import (
 	"github.com/meshd/meshd/internal/regex"
 )
 
-// groupsLevel is the first feature level whose proxies substitute capture groups.
-const groupsLevel = 5
-
 // A pathTemplate is the new path of a rewrite or redirect that refers to capture groups.
 type pathTemplate struct {
 	text string

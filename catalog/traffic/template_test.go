@@ -53,10 +53,10 @@ func TestMissingCaptureGroup(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), "rules[0].redirect.path") {
 		t.Errorf("a new rule: %v", err)
 	}
-	for template, level := range map[string]int{"/$1": 5, "/$2": 2} { // a stored rule keeps its literal text
+	for template, usesGroups := range map[string]bool{"/$1": true, "/$2": false} { // a stored rule keeps its literal text
 		stored := traffic.Route{Name: "api", Rules: []traffic.Rule{{Match: traffic.Match{PathRegex: "/(a)"}, Rewrite: &traffic.Rewrite{Path: template}}}}
-		if got, err := traffic.MatchLevel(stored.Rules), stored.Validate(); got != level || err != nil {
-			t.Errorf("%s: level %d, want %d; %v", template, got, level, err)
+		if got, err := stored.Rules[0].UsesGroups(), stored.Validate(); got != usesGroups || err != nil {
+			t.Errorf("%s: UsesGroups() = %t, want %t; %v", template, got, usesGroups, err)
 		}
 	}
 }

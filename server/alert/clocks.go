@@ -27,11 +27,9 @@ func suspectServerClocks(s *state.Snapshot) (all []finding) {
 			continue
 		}
 
-		status, _ := state.NodeStatuses.Get(s, node)
-		if status.Value.FeatureLevel >= diagnosis.HostChecksLevel {
-			connected[lease.Value.Server]++
-		}
+		connected[lease.Value.Server]++
 
+		status, _ := state.NodeStatuses.Get(s, node)
 		for _, p := range status.Value.Problems {
 			if p.Code != diagnosis.CodeClock || p.Subject != lease.Value.Server {
 				continue

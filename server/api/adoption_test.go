@@ -78,38 +78,29 @@ func TestAdoptionChecks(t *testing.T) {
 			t.Errorf("%s: %d %s, want %d and %q", row.name, status, text, row.status, row.want)
 		}
 	}
-
-	level := w.state.Snapshot().FeatureLevel()
-	if level != 6 {
-		t.Errorf("the feature level is %d, want 6", level)
-	}
 }
 
 func TestFloatingIPs(t *testing.T) {
 	t.Parallel()
 
 	w := newWorld(t)
-	w.update(t, func(tx *state.Tx) error {
-		return state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: trustDomain, FeatureLevel: 6})
-	})
 
 	for _, row := range []struct {
-		ips, want     string
-		status, level int
+		ips, want string
+		status    int
 	}{
-		{``, "", http.StatusOK, 6},
-		{`"10.0.0.2:3306"`, "invalid IP address", http.StatusBadRequest, 6},
-		{`"10.0.0.3"`, "is not among", http.StatusBadRequest, 6},
-		{`"10.0.0.2","10.0.0.2"`, "listed twice", http.StatusBadRequest, 6},
-		{`"10.0.0.2"`, "", http.StatusOK, 8},
-		{``, "no longer lists 10.0.0.2", http.StatusOK, 8},
+		{``, "", http.StatusOK},
+		{`"10.0.0.2:3306"`, "invalid IP address", http.StatusBadRequest},
+		{`"10.0.0.3"`, "is not among", http.StatusBadRequest},
+		{`"10.0.0.2","10.0.0.2"`, "listed twice", http.StatusBadRequest},
+		{`"10.0.0.2"`, "", http.StatusOK},
+		{``, "no longer lists 10.0.0.2", http.StatusOK},
 	} {
 		spec := strings.TrimSuffix(adoptionAt("db", "routed", "10.0.0.2:3306"), "}") + `,"floating_ips":[` + row.ips + "]}"
 
 		status, text := call(t, http.MethodPut, w.url+"/v1/adoptions/default/db", w.token, spec)
-		level := w.state.Snapshot().FeatureLevel()
-		if status != row.status || !strings.Contains(text, row.want) || level != row.level {
-			t.Errorf("got %d %s at level %d, want %+v", status, text, level, row)
+		if status != row.status || !strings.Contains(text, row.want) {
+			t.Errorf("got %d %s, want %+v", status, text, row)
 		}
 	}
 }

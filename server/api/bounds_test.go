@@ -87,9 +87,6 @@ func TestQuotas(t *testing.T) {
 	}
 	w.as(t, team, http.MethodPut, namespace, `{"name":"shop"}`, http.StatusOK, nil)
 	w.as(t, team, http.MethodPost, "/v1/apply", set("a", "b", "c"), http.StatusOK, nil)
-	if level := w.state.Snapshot().FeatureLevel(); level != 1 {
-		t.Errorf("default quotas raised the feature level to %d", level)
-	}
 	const limited = `{"name":"shop","quota":{"services":1,"intentions":1,"regex_mib":0}}`
 	for n, step := range []struct {
 		token, method, path, body string
@@ -122,9 +119,6 @@ func TestQuotas(t *testing.T) {
 		if status, text := call(t, step.method, w.url+step.path, step.token, step.body); status != step.status || !strings.Contains(text, step.says) {
 			t.Fatalf("step %d: %d %s, want %d %q", n, status, text, step.status, step.says)
 		}
-	}
-	if level := w.state.Snapshot().FeatureLevel(); level != 5 {
-		t.Errorf("with a quota, the feature level is %d", level)
 	}
 }
 

@@ -41,7 +41,7 @@ func newRevocationWorld(t *testing.T) *world {
 
 	w := newWorld(t)
 	w.update(t, func(tx *state.Tx) error {
-		return state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: trustDomain, FeatureLevel: state.CALevel})
+		return state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: trustDomain, FeatureLevel: catalog.MinFeatureLevel})
 	})
 
 	return w

@@ -9,7 +9,6 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/incident"
 	"github.com/meshd/meshd/server/internal/lifecycle"
@@ -300,41 +299,6 @@ func TestSilencesAreBoundedAndCleanedUp(t *testing.T) {
 	}
 
 	w.request(t, "shop", http.MethodPost, "/v1/silences", another, http.StatusOK)
-}
-
-func TestMarksNeedAllServersUpgraded(t *testing.T) {
-	t.Parallel()
-	w := newIncidentWorld(t)
-
-	w.update(t, func(tx *state.Tx) error {
-		return state.Servers.Put(tx, "older", state.Server{ID: "older", FeatureLevel: 5})
-	})
-
-	for _, got := range []string{
-		w.request(t, "admin", http.MethodPost, "/v1/silences", `{"alert": "db", "duration": "1h"}`, http.StatusConflict),
-		w.request(t, "admin", http.MethodPut, "/v1/incidents/"+w.id+"/acknowledgment", "", http.StatusConflict),
-	} {
-		if !strings.Contains(got, "feature level 6") || !strings.Contains(got, "server older") {
-			t.Errorf("got %s", got)
-		}
-	}
-}
-
-func TestMarksLeaveTheFeatureLevelAlone(t *testing.T) {
-	t.Parallel()
-	w := newIncidentWorld(t)
-
-	w.update(t, func(tx *state.Tx) error {
-		check.NoError(t, state.Leases.Put(tx, "older", catalog.Lease{}))
-		return state.NodeStatuses.Put(tx, "older", catalog.NodeStatus{FeatureLevel: 5})
-	})
-
-	w.request(t, "admin", http.MethodPost, "/v1/silences", `{"alert": "db", "duration": "1h"}`, http.StatusOK)
-	w.request(t, "admin", http.MethodPut, "/v1/incidents/"+w.id+"/acknowledgment", "", http.StatusOK)
-
-	if got := w.state.Snapshot().FeatureLevel(); got != 1 {
-		t.Errorf("the feature level is %d, want 1", got)
-	}
 }
 
 func TestMarksAreAudited(t *testing.T) {

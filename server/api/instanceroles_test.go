@@ -18,9 +18,6 @@ func TestExplainAndAlertOnExclusiveRole(t *testing.T) {
 	w.do(t, "PUT", "/v1/services/default/web", `{"name":"web"}`, http.StatusOK, nil)
 	w.do(t, "PUT", "/v1/intentions/default/api/default/web", `{"source":"web","destination":"api","action":"allow"}`, http.StatusOK, nil)
 	w.do(t, "PUT", apiPolicy, `{"name":"api","default_subset":"primary","roles":[{"name":"primary","exclusive":true}]}`, http.StatusOK, nil)
-	if level := w.state.Snapshot().FeatureLevel(); level != 5 {
-		t.Errorf("the feature level is %d, want 5", level)
-	}
 	for _, step := range []struct {
 		node   string
 		lost   bool

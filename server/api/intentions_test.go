@@ -3,13 +3,10 @@ package api_test
 import (
 	"fmt"
 	"net/http"
-	"strings"
 	"testing"
 	"time"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/state"
 )
 
 func openNamespace(name string) string {
@@ -46,27 +43,4 @@ func TestEnforceCanBeUndone(t *testing.T) {
 	if !access.Allowed || access.Observed.Intention != "web → api" {
 		t.Errorf("after the undo: %+v", access)
 	}
-}
-
-func TestPolicyWaitsForOlderAgents(t *testing.T) {
-	t.Parallel()
-	w := newWorld(t).found(t)
-	w.update(t, func(tx *state.Tx) error { return state.Leases.Put(tx, "old", catalog.Lease{}) })
-	w.update(t, func(tx *state.Tx) error {
-		return state.NodeStatuses.Put(tx, "old", catalog.NodeStatus{FeatureLevel: 2})
-	})
-	const pair, token = `"intention","spec":{"source":"web","destination":"api",`, `"jwt":{"provider":"sso","audiences":["api"]}`
-	for _, resource := range []string{
-		pair + `"action":"allow","mode":"observe"}`,
-		pair + `"action":"deny","observe":{"action":"allow"}}`,
-		pair + `"action":"allow",` + token + `}`,
-		pair + `"rules":[{"action":"allow",` + token + `}]}`,
-		`"label","spec":{"name":"pci"}`,
-		`"namespace","spec":` + openNamespace("shop"),
-	} {
-		if text := w.as(t, w.token, http.MethodPost, "/v1/apply", `{"resources":[{"kind":`+resource+`}]}`, http.StatusConflict, nil); !strings.Contains(text, "node old") {
-			t.Errorf("%s: %s", resource, text)
-		}
-	}
-	w.intend(t, "web", "allow")
 }

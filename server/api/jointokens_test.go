@@ -68,13 +68,10 @@ func (w *world) addHost(t *testing.T, accessor, node string, expires time.Time, 
 func TestReusableJoinTokenListsItsNodes(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
-	w.update(t, func(tx *state.Tx) error {
-		return state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: trustDomain, FeatureLevel: 4})
-	})
 	var token client.JoinToken
 	w.do(t, http.MethodPost, "/v1/join-tokens", `{"name_prefix":"web-","services":["web"],"max_uses":5,"ttl":"30d","forget_after":"5m"}`, http.StatusOK, &token)
-	if level := w.state.Snapshot().FeatureLevel(); level != 5 || time.Until(token.Expires) < 29*24*time.Hour {
-		t.Errorf("feature level %d, expiry %v", level, token.Expires)
+	if time.Until(token.Expires) < 29*24*time.Hour {
+		t.Errorf("expiry %v", token.Expires)
 	}
 	for _, node := range []string{"web-1", "web-2", "web-3"} {
 		w.addHost(t, token.Accessor, node, time.Time{}, "web")

@@ -1,7 +1,6 @@
 package api
 
 import (
-	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -21,37 +20,21 @@ func (r route) warnOfLevel() func(*call) (any, error) {
 	}
 }
 
-// withLevelWarning adds the warning to a response. It must handle the response of every route that can raise the level.
+// withLevelWarning adds the warning to a response. It must handle the response of every route that can raise the level, except a
+// restore, which adds its own warning.
 func withLevelWarning(response any, warning string) any {
-	withCode := func(codes map[string]string) map[string]string {
-		if codes == nil {
-			codes = map[string]string{}
-		}
-		codes[warning] = client.WarningFeatureLevel
-
-		return codes
-	}
-
-	switch out := response.(type) {
-	case client.Result:
-		// It goes first, because the web UI shows only the first few warnings.
-		out.Warnings = append([]string{warning}, out.Warnings...)
-		out.WarningCodes = withCode(out.WarningCodes)
-		return out
-	case client.JoinToken:
-		out.Warnings = append(out.Warnings, warning)
-		out.WarningCodes = withCode(out.WarningCodes)
-		return out
-	case client.Revoked:
-		out.Warnings = append(out.Warnings, warning)
-		return out
-	case client.CAStatus:
-		out.Warnings = append(out.Warnings, warning)
-		return out
-	case peers.Status:
-		out.Warning = warning
-		return out
-	default:
+	out, ok := response.(client.Result)
+	if !ok {
 		return response
 	}
+
+	// It goes first, because the web UI shows only the first few warnings.
+	out.Warnings = append([]string{warning}, out.Warnings...)
+
+	if out.WarningCodes == nil {
+		out.WarningCodes = map[string]string{}
+	}
+	out.WarningCodes[warning] = client.WarningFeatureLevel
+
+	return out
 }

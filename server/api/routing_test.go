@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
 
@@ -84,7 +85,7 @@ func TestRouteRacesWithItsSubset(t *testing.T) {
 	}
 }
 
-func TestFirstPolicyRaisesTheLevel(t *testing.T) {
+func TestNewFeatureWaitsForAllMembers(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t).found(t)
 	members := func(level int) {
@@ -94,16 +95,28 @@ func TestFirstPolicyRaisesTheLevel(t *testing.T) {
 				state.NodeStatuses.Put(tx, "vm-a", catalog.NodeStatus{FeatureLevel: level}), state.NodeStatuses.Put(tx, "left", catalog.NodeStatus{FeatureLevel: 1}))
 		})
 	}
+
+	// Records of members that have not reconnected since an early release block no feature of the previous release.
 	members(1)
-	if body := w.as(t, w.token, "PUT", apiPolicy, `{"name":"api"}`, http.StatusConflict, nil); !strings.Contains(body, "server s2, node vm-a") {
-		t.Errorf("the refusal does not say whom to upgrade: %s", body)
+	if body := w.as(t, w.token, "PUT", apiPolicy, `{"name":"api"}`, http.StatusOK, nil); strings.Contains(body, "feature level") {
+		t.Errorf("a released feature causes a warning: %s", body)
 	}
-	members(2)
-	w.do(t, "POST", "/v1/apply", `{"dry_run":true,"resources":[{"kind":"service_policy","spec":{"name":"api"}}]}`, http.StatusOK, nil)
+
+	expires := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
+	resources := `"resources":[{"kind":"intention","spec":{"source":"web","destination":"api","action":"deny",` +
+		`"temporary":[{"action":"allow","expires":"` + expires + `"}]}}]`
+
+	members(catalog.MinFeatureLevel)
+	if body := w.as(t, w.token, "POST", "/v1/apply", "{"+resources+"}", http.StatusConflict, nil); !strings.Contains(body, "server s2, node vm-a") {
+		t.Errorf("the error does not name the members to upgrade: %s", body)
+	}
+
+	members(catalog.FeatureLevel)
+	w.do(t, "POST", "/v1/apply", `{"dry_run":true,`+resources+"}", http.StatusOK, nil)
 	before := w.state.Snapshot().FeatureLevel()
-	w.do(t, "PUT", apiPolicy, `{"name":"api"}`, http.StatusOK, nil)
-	if after := w.state.Snapshot().FeatureLevel(); before != 1 || after != 2 {
-		t.Errorf("the level went from %d to %d, want 1 to 2", before, after)
+	w.do(t, "POST", "/v1/apply", "{"+resources+"}", http.StatusOK, nil)
+	if after := w.state.Snapshot().FeatureLevel(); before != 9 || after != 10 {
+		t.Errorf("the level went from %d to %d, want 9 to 10", before, after)
 	}
 }
 

@@ -26,9 +26,6 @@ const (
 	CodeStale             = "stale"
 )
 
-// HostChecksLevel is the feature level of agents and servers that report client.HostChecks.
-const HostChecksLevel = 9
-
 // Findings is a list of check results: alerts, and passed checks with the severity client.FactOK.
 type Findings []client.Alert
 

@@ -148,7 +148,6 @@ func (e *explanation) addRouting(r *routing) *Question {
 	a := choices[0].Action
 	e.Routing = &client.Routing{Rule: a.Index}
 	e.addRule(r, a)
-	e.addOlderCallers(r)
 	if a.Redirect != nil {
 		e.Routing.Redirect = e.location(a, r)
 		e.fact(client.FactOK, "the caller's proxy responds with %d, location %s", a.Redirect.Code(), e.Routing.Redirect)
@@ -218,12 +217,6 @@ func (e *explanation) addRule(r *routing, a *traffic.Action) {
 	}
 	if r.request.Override != "" && !r.plan.Override {
 		e.fact(client.FactWarn, "%s is ignored: override_from in route %s does not include %s", traffic.OverrideHeader, name, e.source())
-	}
-	for key := range e.State.InstancesOf(r.plan.Source) {
-		if node, ok := state.NodeStatuses.Get(e.State, key.Node); ok && node.Value.FeatureLevel < state.TrafficLevel {
-			e.fact(client.FactWarn, "node %s runs version %s, which ignores routes and service policies: upgrade it", key.Node, node.Value.Version)
-			break
-		}
 	}
 }
 

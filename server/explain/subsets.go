@@ -7,7 +7,6 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
-	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -27,25 +26,4 @@ func (q *Question) whyRuleIsEmpty(t traffic.Target) string {
 	}
 
 	return ""
-}
-
-// addOlderCallers warns if a caller's agent can't evaluate the subset rules or failover rules that apply to its calls.
-func (e *explanation) addOlderCallers(r *routing) {
-	hasRules := func(service catalog.Name) bool { return state.Specs(e.State)(service).Policy.HasRules() }
-	targetHasRules := func(t traffic.Target) bool { return hasRules(t.Service) }
-
-	if !hasRules(e.Destination) && !slices.ContainsFunc(r.Targets, targetHasRules) {
-		return
-	}
-
-	for key := range e.State.InstancesOf(r.plan.Source) {
-		node, ok := state.NodeStatuses.Get(e.State, key.Node)
-		if ok && node.Value.FeatureLevel < state.PolicyRulesLevel {
-			e.fact(client.FactWarn,
-				"node %s runs version %s, for which subset rules match nothing and failover is off: upgrade it",
-				key.Node, node.Value.Version)
-
-			return
-		}
-	}
 }

@@ -84,8 +84,6 @@ func checkRotation(record state.Keyring, req client.RotateKeyRequest, reports []
 	const place = "append the key to cluster_key_file on every server"
 	for _, r := range reports {
 		switch {
-		case r.tooOld:
-			refuse("upgrade all servers first", "server %s: %s", r.Name, r.Problem)
 		case !r.Responded && slices.Contains(req.SkipServers, r.Name):
 		case !r.Responded:
 			refuse("start the server, or rotate without it with --skip-server NAME", "server %s is unreachable (%s)", r.Name, r.Problem)

@@ -3,7 +3,6 @@ package keyring
 import (
 	"context"
 	"encoding/json"
-	"fmt"
 	"maps"
 	"slices"
 	"sync"
@@ -14,8 +13,6 @@ import (
 )
 
 const (
-	// featureLevel is the first feature level that supports key rotation.
-	featureLevel = 5
 	// askTimeout is how long a server has to report its keys.
 	askTimeout = 3 * time.Second
 	// settleTime is how long calls between servers have to move off connections authenticated only with the old key.
@@ -31,8 +28,6 @@ type report struct {
 	// Serial is the serial of the record that the server follows. Settled reports whether it has followed it for settleTime.
 	Serial  uint64 `json:"serial"`
 	Settled bool   `json:"settled"`
-
-	tooOld bool
 }
 
 func (r *Ring) report() report {
@@ -93,7 +88,7 @@ func ask(ctx context.Context, name string, peer Peer) (r report) {
 		return failed
 	}
 	if json.Unmarshal(response, &r) != nil || !r.Responded {
-		failed.Problem, failed.tooOld = fmt.Sprintf("its version is too old: key rotation needs feature level %d", featureLevel), true
+		failed.Problem = "its response is invalid"
 		return failed
 	}
 	r.Name = name

@@ -340,11 +340,6 @@ func (m *Manager) ReadLocalListing(request peers.ListingRequest) peers.ListingUp
 		return peers.ListingUpdate{Unavailable: "no peer mesh with this name is a datacenter"}
 	}
 
-	pairing, _ := state.Pairings.Get(snapshot, request.Peer)
-	if pairing.Value.Paired() && pairing.Value.Site.FeatureLevel < peers.DatacenterLevel {
-		return peers.ListingUpdate{Unavailable: "its servers are too old to list services"}
-	}
-
 	stream, _ := state.PeerStreams.Get(snapshot, request.Peer)
 	stored, _ := m.listings.Load(stream.Value.ID)
 

@@ -74,8 +74,8 @@ func TestNamespaceExport(t *testing.T) {
 	export := peers.Export{Namespace: "shop", Name: peers.AllServices, ListTo: []string{"other"}}
 	change(api, func(tx *state.Tx) error { return state.Exports.Put(tx, everything, export) })
 	expect("only listed")
-	if snapshot := m.state.Snapshot(); !state.Listed(snapshot, api, "other") || snapshot.FeatureLevel() != 9 {
-		t.Errorf("api isn't listed, or the feature level is %d instead of 9", snapshot.FeatureLevel())
+	if !state.Listed(m.state.Snapshot(), api, "other") {
+		t.Error("api isn't listed")
 	}
 
 	export.To, export.ListTo = export.ListTo, nil

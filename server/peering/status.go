@@ -24,7 +24,6 @@ func Status(s *state.Snapshot, name string, now time.Time) peers.Status {
 	p, stream := pairing.Value, rec.Value
 	route, paired := Route(s, name)
 	out := peers.Status{TrustDomain: route.TrustDomain, Since: stream.Since, Error: stream.Error, Gateways: route.Near.Count, PeerGateways: runningGateways(route.Far)}
-	out.Outdated = paired && route.Datacenter && p.Site.FeatureLevel < peers.DatacenterLevel
 	switch {
 	case !p.Ended.IsZero():
 		out.State, out.Since = peers.Ended, p.Ended

@@ -20,7 +20,7 @@ import (
 func TestARotationWaitsOnlyWhileAHostCouldServe(t *testing.T) {
 	for _, shutDown := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			p, waits := earlier(t, 0, state.CALevel), 10*time.Minute
+			p, waits := leadCluster(t, 0), 10*time.Minute
 			check.Must(p.State.Update(t.Context(), func(tx *state.Tx) error {
 				leaf := state.Leaf{ID: spiffe.Service(td, "default", "web"), Expires: time.Now().Add(10 * time.Minute)}
 				err := state.Leaves.Put(tx, state.LeafKey{Node: "vm", Key: ca.Hash{1}}, leaf)
@@ -47,7 +47,7 @@ func TestARotationWaitsOnlyWhileAHostCouldServe(t *testing.T) {
 func TestRotationWithoutCrossSignatureWaitsForForgottenHosts(t *testing.T) {
 	for _, crossSigned := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			p, until := earlier(t, 0, state.CALevel), time.Now().Add(5*time.Hour)
+			p, until := leadCluster(t, 0), time.Now().Add(5*time.Hour)
 			check.Must(p.State.Update(t.Context(), func(tx *state.Tx) error {
 				return state.ForgottenNodes.Put(tx, "silent", state.ForgottenNode{MayServeUntil: until})
 			}))

@@ -34,9 +34,6 @@ func (p PKI) Drill(ctx context.Context, req client.CADrillRequest) (client.CADri
 		return client.CADrill{}, refusal(client.CodeConflict, "see meshctl ca status", "%v", rotation.ErrRunning)
 	}
 	f := findings{Passed: true}
-	for _, old := range s.TooOld(state.CALevel) {
-		f.add(client.FactFail, "%s is too old for a rotation: upgrade it", old)
-	}
 	next := t.Signer
 	rotate := client.CARotateRequest{Provider: req.Provider, Certificate: req.Certificate}
 	if t.Signer.Provider == provider.Offline && req == (client.CADrillRequest{}) {

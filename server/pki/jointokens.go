@@ -20,7 +20,7 @@ import (
 const maxListedTokens = 20
 
 // RootStates returns a function that reports how root rotations affect a join token. The function returns "" for a token that is unaffected,
-// can no longer be used anyway, or was created by an older server.
+// can no longer be used anyway, or was stored without its roots.
 func RootStates(s *state.Snapshot, now time.Time) func(acl.JoinToken) client.JoinTokenRootState {
 	trust, _ := state.Trusts.Get(s, state.Singleton{})
 	if trust.Err != nil || trust.Value.Serial == 0 { // the root was never rotated

@@ -34,7 +34,7 @@ func rootState(p pki.PKI, token acl.JoinToken) client.JoinTokenRootState {
 
 func TestJoinTokenIsReportedBeforeARotationBreaksIt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := earlier(t, 0, catalog.FeatureLevel)
+		p := leadCluster(t, 0)
 		token := addReusableToken(t, p, "old")
 		for n, want := range []client.JoinTokenRootState{"", "", "", "", "", client.JoinTokenRootRetiring, client.JoinTokenRootRetired} {
 			check.Must(p.Rotate(t.Context(), "", client.CARotateRequest{}))
@@ -56,7 +56,7 @@ func TestJoinTokenIsReportedBeforeARotationBreaksIt(t *testing.T) {
 func TestReusableTokenHoldsARotationUntilItIsReplaced(t *testing.T) {
 	for _, override := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			p := earlier(t, 0, catalog.FeatureLevel)
+			p := leadCluster(t, 0)
 			old := addReusableToken(t, p, "old")
 			check.Must(p.Rotate(t.Context(), "", client.CARotateRequest{NoCrossSign: true}))
 			replacement := addReusableToken(t, p, "new")

@@ -27,8 +27,8 @@ const (
 	day = 24 * time.Hour
 )
 
-// earlier leads a cluster as earlier versions store it, with a CA of an age and a node vm of a feature level.
-func earlier(t *testing.T, age time.Duration, level int) pki.PKI {
+// leadCluster leads a cluster that has the node vm and its initial CA, which is of the given age.
+func leadCluster(t *testing.T, age time.Duration) pki.PKI {
 	t.Helper()
 	log := slog.New(slog.DiscardHandler)
 	p := pki.PKI{
@@ -39,39 +39,30 @@ func earlier(t *testing.T, age time.Duration, level int) pki.PKI {
 	first := check.Must(json.Marshal(check.Must(builtin.Create(p.Factory.Key, td, time.Now().Add(-age)))))
 	check.Must(p.State.Update(t.Context(), func(tx *state.Tx) error {
 		return errors.Join(
-			state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: td, FeatureLevel: 1}), state.Authorities.PutRaw(tx, "builtin", first),
+			state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: td, FeatureLevel: catalog.MinFeatureLevel}), state.Authorities.PutRaw(tx, "builtin", first),
 			state.Nodes.Put(tx, "vm", catalog.Node{Name: "vm"}), state.Leases.Put(tx, "vm", catalog.Lease{}),
-			state.NodeStatuses.Put(tx, "vm", catalog.NodeStatus{FeatureLevel: level}), state.NodeIdentities.Put(tx, "vm", state.NodeIdentity{Since: time.Now()}),
+			state.NodeStatuses.Put(tx, "vm", catalog.NodeStatus{FeatureLevel: catalog.FeatureLevel}), state.NodeIdentities.Put(tx, "vm", state.NodeIdentity{Since: time.Now()}),
 		)
 	}))
 	go func() { _ = p.Lead(t.Context()) }()
 	return p
 }
 
-func TestAnUpgradeCanBeTakenBack(t *testing.T) {
+func TestInitialCARenewsItsIntermediate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := earlier(t, 182*day, 2)
+		p := leadCluster(t, 182*day)
 		before := check.Must(p.Status(p.State.Snapshot())).Roots[0]
-		if _, err := p.Rotate(t.Context(), "", client.CARotateRequest{}); !errors.Is(err, state.ErrFeatureLevel) {
-			t.Errorf("a rotation with an old host: %v", err)
-		}
-		if drill := check.Must(p.Drill(t.Context(), client.CADrillRequest{})); drill.Passed || !strings.Contains(drill.Facts[0].Text, "node vm is too old") {
-			t.Errorf("%+v", drill)
-		}
 		<-time.After(2 * day)
 		s := p.State.Snapshot()
 		if now := check.Must(p.Status(s)).Roots[0]; now.Fingerprint != before.Fingerprint || !now.IssuerExpires.After(before.IssuerExpires) {
 			t.Errorf("the intermediate was not renewed: %+v", now)
-		}
-		if s.FeatureLevel() != 1 || state.Authorities.Len(s) != 1 || state.Trusts.Len(s)+state.CADrills.Len(s) != 0 {
-			t.Error("the state is not as an earlier version needs it")
 		}
 	})
 }
 
 func TestARevocationLastsAsLongAsItsLeaves(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := earlier(t, 0, state.CALevel)
+		p := leadCluster(t, 0)
 		if done := check.Must(p.Revoke(t.Context(), "", client.RevokeRequest{Node: "vm"})); len(done.Warnings) != 1 {
 			t.Errorf("no word of unrecorded leaves: %+v", done)
 		}
@@ -90,7 +81,7 @@ func TestARevocationLastsAsLongAsItsLeaves(t *testing.T) {
 
 func TestDeletingARevokedNodeDoesNotReopenItsName(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := earlier(t, 0, state.CALevel)
+		p := leadCluster(t, 0)
 		check.Must(p.Revoke(t.Context(), "", client.RevokeRequest{Node: "vm"}))
 		for _, readmitted := range []bool{false, true} {
 			check.Must(p.State.Update(t.Context(), func(tx *state.Tx) error {
@@ -110,7 +101,7 @@ func TestDeletingARevokedNodeDoesNotReopenItsName(t *testing.T) {
 
 func TestAlerts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := earlier(t, 0, state.CALevel)
+		p := leadCluster(t, 0)
 		check.Must(p.Rotate(t.Context(), "", client.CARotateRequest{}))
 		for later, want := range map[time.Duration]string{
 			0: "", time.Hour: "rotation_stuck", 300 * day: "rotation_stuck ca_expiring/intermediate", 3500 * day: "rotation_stuck ca_expiring/root",

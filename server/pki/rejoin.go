@@ -55,7 +55,7 @@ func reusableTokenWarning(s *state.Snapshot, node string) []string {
 func revokeProof(tx *state.Tx, node string, r state.Revocation) error {
 	host, _ := state.LastHostOf(tx, node)
 	attested := host.Attested
-	for hash, rec := range tx.Snapshot().JoinTokensOf(node) { // the node may be deleted, or an older server may have admitted it
+	for hash, rec := range tx.Snapshot().JoinTokensOf(node) { // the node may be deleted, or its identity may lack the hash
 		if t := rec.Value; attested == "" && t.Machine != "" && t.Used != nil && t.Used.Equal(r.Joined[len(r.Joined)-1]) {
 			attested = hash
 		}

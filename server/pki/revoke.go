@@ -81,9 +81,6 @@ func (p PKI) Revoke(ctx context.Context, by string, req client.RevokeRequest) (c
 	if req.Node != "" {
 		out.Warnings = append(p.unrecorded(s, req.Node), reusableTokenWarning(fresh, req.Node)...)
 	}
-	if old := s.TooOld(state.CALevel); len(old) > 0 {
-		out.Warnings = append(out.Warnings, "upgrade these members, which are too old to enforce the revocation: "+strings.Join(old, ", "))
-	}
 	return out, nil
 }
 

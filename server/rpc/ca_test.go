@@ -54,7 +54,7 @@ func TestCallersInARotation(t *testing.T) {
 		} {
 			c.update(func(tx *state.Tx) error {
 				r := rotation.Rotation{Phase: rotation.Removing, Options: rotation.Options{Emergency: row.emergency}}
-				return errors.Join(state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: state.CALevel}),
+				return errors.Join(state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: catalog.MinFeatureLevel}),
 					state.Trusts.Put(tx, state.Singleton{}, rotation.Trust{Serial: 1, Rotation: r}))
 			})
 			_, err := c.rpc.Acknowledge(as(t.Context(), row.leaf), &meshpb.AcknowledgeRequest{})

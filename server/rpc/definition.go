@@ -39,8 +39,8 @@ func admitDefinitions(tx *state.Tx, chunk []registration) []error {
 	return out
 }
 
-// updateRejected keeps the health of a stored instance current while its new definition is rejected, as it is when a server is downgraded
-// during a port change. If the host serves none of the stored ports anymore, the instance is removed.
+// updateRejected keeps the health of a stored instance current while its new definition is rejected. If the host serves none of the
+// stored ports anymore, the instance is removed.
 func updateRejected(tx *state.Tx, r registration) error {
 	stored, ok := state.Instances.Get(tx, r.key)
 	if !ok {

@@ -16,7 +16,10 @@ func TestRejectedInstanceDoesNotStayPassing(t *testing.T) {
 		key := api.Instance("vm-a", "").Key()
 
 		register(t, host, definition(t, "vm-a", api, catalog.HealthPassing))
-		c.update(func(tx *state.Tx) error { return state.Servers.Put(tx, "s2", state.Server{ID: "s2", FeatureLevel: 4}) })
+
+		// The definition of a service that belongs to an egress rule can't change.
+		rule := catalog.Egress{Name: "api.example.com", Service: "api"}
+		c.update(func(tx *state.Tx) error { return state.Egresses.Put(tx, rule.Name, rule) })
 
 		api.Protocol = catalog.ProtocolGRPC
 		refusals := register(t, host, definition(t, "vm-a", api, catalog.HealthCritical)).GetRefusals()

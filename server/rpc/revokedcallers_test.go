@@ -38,7 +38,7 @@ func TestRevokedCallersOmitKeysWithOtherCertificates(t *testing.T) {
 			deleted := state.Revocation{NodeDeleted: true}
 
 			return errors.Join(
-				state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: state.CALevel}),
+				state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: catalog.MinFeatureLevel}),
 				state.Revocations.Put(tx, state.LeafKey{Node: "vm-a", Key: ca.KeyOf(once)}, deleted),
 				state.Revocations.Put(tx, state.LeafKey{Node: "vm-a", Key: ca.KeyOf(twice)}, deleted),
 			)

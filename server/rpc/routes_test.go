@@ -22,9 +22,6 @@ const (
 // routeOld sends the requests for the service old to another one.
 func (c *cluster) routeOld(to string) catalog.Position {
 	return c.update(func(tx *state.Tx) error {
-		if err := state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: state.TrafficLevel}); err != nil {
-			return err
-		}
 		return state.Routes.PutRaw(tx, name("old"), []byte(`{"name":"old","rules":[{"to":[{"service":"`+to+`"}]}]}`))
 	})
 }

@@ -102,8 +102,8 @@ func (sh Shape) standIn(i instance) string {
 	return i.ports[at].Name
 }
 
-// checks reports whether an instance's host applies a check to one of its ports. An older agent ignores the service's name for
-// the default port, and so does an agent whose instance has no room for an alias.
+// checks reports whether an instance's host applies a check to one of its ports. The host ignores the service's name for the
+// default port if the instance has no room for an alias.
 func (sh Shape) checks(c portCheck, i instance, port string) bool {
 	if c.ports.Has(port) {
 		return true
@@ -111,8 +111,7 @@ func (sh Shape) checks(c portCheck, i instance, port string) bool {
 	if sh.standIn(i) != port || !c.ports.Has(defaultOf(sh.Spec.Ports).Name) {
 		return false
 	}
-	status, _ := state.NodeStatuses.Get(sh.snapshot, i.node)
-	return status.Value.FeatureLevel >= Level && (len(i.ports) < maxPorts || slices.ContainsFunc(i.ports, func(p catalog.InstancePort) bool { return p.Alias }))
+	return len(i.ports) < maxPorts || slices.ContainsFunc(i.ports, func(p catalog.InstancePort) bool { return p.Alias })
 }
 
 // uncheckedDefaults returns the names of the default port that skip a check, although it applies to another of the port's names.

@@ -5,7 +5,6 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/server/state"
 )
 
 // maxPorts is the number of ports that a valid service can have. Agents ignore a service that isn't valid.
@@ -87,11 +86,10 @@ func (sh Shape) effectiveDefault() string {
 }
 
 // enforcedAs reports whether calls to a port that stands in for the default port are subject to all of the default port's
-// policies. An older agent applies policies only under the name in its own definition.
+// policies.
 func (sh Shape) enforcedAs(name, usual string) bool {
 	return !sh.pinned(usual) || !slices.ContainsFunc(sh.instances, func(i instance) bool {
-		status, _ := state.NodeStatuses.Get(sh.snapshot, i.node)
-		return i.defines(name) && (status.Value.FeatureLevel < Level || i.defines(usual) || i.defaultName() != name)
+		return i.defines(name) && (i.defines(usual) || i.defaultName() != name)
 	})
 }
 
@@ -109,7 +107,7 @@ func protocolsOf(ports []catalog.InstancePort) (all []catalog.Protocol) {
 func notHTTP(p catalog.Protocol) bool { return !p.HTTP() }
 
 // callersUse returns the protocol for the callers of a port whose instances declare the given protocols. It is HTTP whenever the
-// port's own protocol is. An older caller uses it for every instance, so it is the one that all of them accept, if there is one.
+// port's own protocol is. It is the one that all of them accept, if there is one.
 func callersUse(port catalog.ServicePort, declared []catalog.Protocol) catalog.Protocol {
 	own := port.Protocol
 	same := slices.DeleteFunc(slices.Clone(declared), func(p catalog.Protocol) bool { return !p.SameTransport(own) })

@@ -77,9 +77,6 @@ func (f *follower) note(s *state.Snapshot, changes []state.Change) {
 }
 
 func (f *follower) round(ctx context.Context) {
-	if f.state.Snapshot().ServerBelow(Level) != "" {
-		return // a user may declare a service through that server without leaving a trace
-	}
 	for name, emptySince := range f.unsettled {
 		s := f.state.Snapshot()
 		empty, overdue := !hasInstances(s, name), !emptySince.IsZero() && time.Since(emptySince) >= EmptyGrace

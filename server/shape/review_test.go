@@ -2,11 +2,11 @@ package shape_test
 
 import (
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/server/shape"
 	"github.com/meshd/meshd/server/state"
@@ -24,14 +24,6 @@ func authorizing(ports string) traffic.ServicePolicy {
 
 func (c cluster) authorize(ports string) {
 	c.update(func(tx *state.Tx) error { return state.ServicePolicies.Put(tx, api(), authorizing(ports)) })
-}
-
-func (c cluster) setAgentLevel(node string, older bool) {
-	status := catalog.NodeStatus{FeatureLevel: shape.Level}
-	if older {
-		status.FeatureLevel = 4
-	}
-	c.update(func(tx *state.Tx) error { return state.NodeStatuses.Put(tx, node, status) })
 }
 
 // review returns the reasons for which the API would reject a write of the service and its policy.
@@ -59,30 +51,25 @@ func TestAuthorizerSurvivesChanges(t *testing.T) {
 	const two, one, old = "web:http admin:http", "web:http", "old:http"
 	for name, tc := range map[string]struct {
 		service, policy, host string
-		older                 bool
 		newService, newPolicy string
 		want                  string
 	}{
-		"a port that only a host has":       {one, "web", two, false, one, "web admin", ""},
-		"a typo":                            {one, "web", two, false, one, "web admn", `has no port "admn"`},
-		"removed from the service":          {two, "web admin", two, false, one, "web admin", ""},
-		"removed from both":                 {two, "web admin", two, false, one, "web", "port admin would skip"},
-		"removed from the policy later":     {one, "web admin", two, false, one, "web", "port admin would skip"},
-		"removed with its authorizer":       {two, "admin", two, false, one, "-", "port admin would skip"},
-		"removed from the host first":       {two, "web admin", one, false, one, "web", ""},
-		"left out of a new list":            {one, "*", two, false, one, "web", "port admin would skip"},
-		"exempted":                          {two, "web admin", two, false, two, "web", ""},
-		"the authorizer is turned off":      {one, "web admin", two, false, one, "-", ""},
-		"renamed":                           {old, "old", old, false, one, "web", ""},
-		"renamed, older agent":              {old, "old", old, true, one, "web", "port old would skip"},
-		"renamed, older agent, both listed": {old, "old", old, true, one, "old web", ""},
-		"renamed only in the service":       {old, "old", old, false, one, "old", "port web would skip"},
-		"renamed only in the policy":        {old, "old", one, false, old, "web", "port old would skip"},
-		"new authorizer, older agent":       {one, "-", old, true, one, "web", "port old would skip"},
+		"a port that only a host has":   {one, "web", two, one, "web admin", ""},
+		"a typo":                        {one, "web", two, one, "web admn", `has no port "admn"`},
+		"removed from the service":      {two, "web admin", two, one, "web admin", ""},
+		"removed from both":             {two, "web admin", two, one, "web", "port admin would skip"},
+		"removed from the policy later": {one, "web admin", two, one, "web", "port admin would skip"},
+		"removed with its authorizer":   {two, "admin", two, one, "-", "port admin would skip"},
+		"removed from the host first":   {two, "web admin", one, one, "web", ""},
+		"left out of a new list":        {one, "*", two, one, "web", "port admin would skip"},
+		"exempted":                      {two, "web admin", two, two, "web", ""},
+		"the authorizer is turned off":  {one, "web admin", two, one, "-", ""},
+		"renamed":                       {old, "old", old, one, "web", ""},
+		"renamed only in the service":   {old, "old", old, one, "old", "port web would skip"},
+		"renamed only in the policy":    {old, "old", one, old, "web", "port old would skip"},
 	} {
 		inCluster(t, name, func(c cluster) {
 			c.declare(tc.service)
-			c.setAgentLevel("a", tc.older)
 			c.run("a", tc.host)
 			c.authorize(tc.policy)
 			if got := c.review(tc.newService, tc.newPolicy); !strings.Contains(got, tc.want) || tc.want == "" && got != "" {
@@ -90,17 +77,18 @@ func TestAuthorizerSurvivesChanges(t *testing.T) {
 			}
 		})
 	}
-	inCluster(t, "renamed on an older host first", func(c cluster) {
+	inCluster(t, "renamed on a host that has no room for an alias", func(c cluster) {
 		c.declare(old)
 		c.authorize("old")
-		c.setAgentLevel("a", false)
-		c.setAgentLevel("b", true)
 		c.run("a", one)
-		if err := c.tryToRun("b", one); err == nil || !strings.Contains(err.Error(), "port web would skip the authorizer") {
+
+		full := one
+		for i := range 63 {
+			full += fmt.Sprintf(" p%d:tcp", i)
+		}
+		if err := c.tryToRun("b", full); err == nil || !strings.Contains(err.Error(), "port web would skip the authorizer") {
 			c.Errorf("an instance that would skip the authorizer: %v", err)
 		}
-		c.authorize("old web")
-		c.run("b", one)
 	})
 }
 

@@ -10,9 +10,6 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// Level is the feature level of servers and agents that support changes to a running service.
-const Level = 5
-
 // A Shape is a service together with the ports of its instances, as of one snapshot.
 type Shape struct {
 	// Spec is the stored service with its defaults filled in. For an absent service, it is the last one that was stored. Its name is
@@ -69,8 +66,7 @@ func Equal(a, b catalog.Service) bool {
 	return a.Ref() == b.Ref() && a.Owner == b.Owner && slices.Equal(a.Ports, b.Ports)
 }
 
-// complete fills in the ports of an instance that an older server has stored. That server only accepted instances that matched the
-// service.
+// complete fills in the ports of an instance that was stored without their protocols. Such an instance matches its service.
 func (sh Shape) complete(ports []catalog.InstancePort) []catalog.InstancePort {
 	if !slices.ContainsFunc(ports, func(p catalog.InstancePort) bool { return p.Protocol == "" }) {
 		return ports

@@ -58,7 +58,7 @@ func inCluster(t *testing.T, name string, test func(c cluster)) {
 			go c.state.Run(t.Context()) //nolint:errcheck // it ends with the test
 			c.update(func(tx *state.Tx) error {
 				check.NoError(t, state.Namespaces.Put(tx, catalog.DefaultNamespace, catalog.Namespace{Name: catalog.DefaultNamespace}))
-				return state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: 4})
+				return state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: catalog.MinFeatureLevel})
 			})
 			go shape.Lead(t.Context(), c.state, log) //nolint:errcheck // always nil
 			test(c)
@@ -265,38 +265,11 @@ func TestRemoval(t *testing.T) {
 		<-time.After(shape.EmptyGrace)
 		c.want("absent", "web:http")
 	})
-	inCluster(t, "written through an older server", func(c cluster) {
+	inCluster(t, "stored service that differs from its implicit record", func(c cluster) {
 		c.run("a", "web:http")
 		c.update(func(tx *state.Tx) error { return state.Services.Put(tx, api(), definition("web:grpc").Service()) })
 		c.stop("a")
 		<-time.After(time.Hour)
 		c.want("web:grpc", "web:grpc")
-	})
-}
-
-func TestOlderMembers(t *testing.T) {
-	inCluster(t, "server", func(c cluster) {
-		c.update(func(tx *state.Tx) error { return state.Servers.Put(tx, "s2", state.Server{ID: "s2", FeatureLevel: 4}) })
-		c.run("a", "web:http")
-		if err := c.tryToRun("b", "web:grpc"); err == nil || !strings.Contains(err.Error(), "first upgrade server s2") {
-			c.Errorf("a differing instance: %v", err)
-		}
-		if shape.IsImplicit(c.state.Snapshot(), api()) {
-			c.Error("the service is implicit, although s2 couldn't declare it")
-		}
-	})
-	inCluster(t, "agent", func(c cluster) {
-		c.update(func(tx *state.Tx) error {
-			check.NoError(c, state.Leases.Put(tx, "old", catalog.Lease{}))
-			return state.NodeStatuses.Put(tx, "old", catalog.NodeStatus{FeatureLevel: 4})
-		})
-		c.run("a", "web:tcp")
-		c.run("b", "web:http stats:udp")
-		if err := c.tryToRun("b", "web:udp"); err == nil || !strings.Contains(err.Error(), "first upgrade node old") {
-			c.Errorf("an instance with another transport: %v", err)
-		}
-		if level := c.state.Snapshot().FeatureLevel(); level != 4 {
-			c.Errorf("the feature level was raised to %d", level)
-		}
 	})
 }

@@ -27,9 +27,6 @@ func Create(tx *state.Tx, defined catalog.Service, raw []byte) error {
 		state.Services.Delete(tx, name)
 		return err
 	}
-	if !absent && tx.Snapshot().ServerBelow(Level) != "" {
-		return nil // an older server couldn't record that a user has declared the service
-	}
 	memory.Value.Removed = time.Time{}
 	return state.ImplicitServices.Put(tx, name, memory.Value)
 }
@@ -41,24 +38,13 @@ func Admit(tx *state.Tx, node string, service, defined catalog.Service) error {
 	if differs == nil {
 		return nil
 	}
-	s := tx.Snapshot()
 	if tx.HasEgress(service.Ref(), "") {
 		return fmt.Errorf("%w: this service belongs to an egress rule, so choose another name", differs)
-	}
-	if older := s.ServerBelow(Level); older != "" {
-		return fmt.Errorf("%w: to change a running service, first upgrade server %s", differs, older)
-	}
-	for _, p := range defined.Ports {
-		if known, ok := service.Port(p.Name); ok && !known.Protocol.SameTransport(p.Protocol) {
-			if older := s.MemberBelow(Level); older != "" {
-				return fmt.Errorf("%w: to switch a port between TCP and UDP, give it a new name, or first upgrade %s", differs, older)
-			}
-		}
 	}
 	if err := admitRename(tx, node, service, defined); err != nil {
 		return fmt.Errorf("%w: %w", differs, err)
 	}
-	return tx.NeedLevelOf(defined)
+	return nil
 }
 
 // Declare records that a user has written a service, which from then on neither follows its instances nor is removed with them.

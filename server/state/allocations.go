@@ -2,8 +2,6 @@ package state
 
 import (
 	"strings"
-
-	"github.com/meshd/meshd/catalog"
 )
 
 // Allocation.Cluster starts with OfKubernetes for a pod, and is OfECS for a task. No Nomad cluster can have such a name, so a server that
@@ -24,18 +22,4 @@ func (a Allocation) Platform() (name, what string) {
 	default:
 		return "nomad:" + a.Cluster, "allocation"
 	}
-}
-
-// joinRuleLevel is the feature level of a join rule.
-func joinRuleLevel(r catalog.JoinRule) int {
-	if r.Login != nil && (r.JWT != nil || len(r.Login.Policies) > 0) {
-		return 9
-	}
-	if r.Takeover || r.ForgetAfter != 0 || r.Login != nil {
-		return 5
-	}
-	if r.Kubernetes != nil || r.ECS != nil {
-		return 4
-	}
-	return 1
 }

@@ -12,9 +12,6 @@ import (
 	"github.com/meshd/meshd/server/pki/rotation"
 )
 
-// CALevel is the feature level of rotations, revocations and authorities other than the builtin one.
-const CALevel = 3
-
 // LeafKey names a key that was certified for a node or one of its services.
 type LeafKey struct {
 	Node string
@@ -60,7 +57,7 @@ type CADrill struct {
 // The CA's tables. Their kinds sort after "cluster", so a restore already knows which cluster they belong to.
 var (
 	// Trusts replaces Authorities once a cluster has more than its initial built-in CA.
-	Trusts = revoking(atLevel(singleton[rotation.Trust]("trust"), CALevel))
+	Trusts = singleton[rotation.Trust]("trust")
 	// NodeAnswers and ServerAnswers record each member's progress on a rotation step, by name.
 	NodeAnswers   = byName[rotation.Answer]("trust-node")
 	ServerAnswers = byName[rotation.Answer]("trust-server")
@@ -71,22 +68,11 @@ var (
 	// Leaves records the certificates issued to hosts, until some time after they expire.
 	Leaves = byLeaf[Leaf]("leaf")
 	// Revocations are kept as long as the leaves that they revoke. A node's revocation is kept until another host is admitted under its name.
-	Revocations = revoking(atLevel(byLeaf[Revocation]("revocation"), CALevel))
+	Revocations = byLeaf[Revocation]("revocation")
 )
 
 func singleton[V any](kind Kind) Table[Singleton, V] {
 	return newTable(table[Singleton, V]{kind: kind, encode: encodeSingleton, decode: decodeSingleton, read: lenient[Singleton, V]})
-}
-
-// revoking marks a table whose writes can revoke certificates.
-func revoking[K comparable, V any](t Table[K, V]) Table[K, V] {
-	tableImpl(t).revokes = true
-	return t
-}
-
-func atLevel[K comparable, V any](t Table[K, V], level int) Table[K, V] {
-	tableImpl(t).level = func(V) int { return level }
-	return t
 }
 
 func byLeaf[V any](kind Kind) Table[LeafKey, V] {
@@ -179,6 +165,3 @@ func (s *Snapshot) CAStep() ca.Step {
 
 // Has reports whether there is a record under a key of the store.
 func (s *Snapshot) Has(path string) bool { return s.lookup(path) != nil }
-
-// TooOld returns the names of the members that don't support a feature level.
-func (s *Snapshot) TooOld(level int) []string { return s.membersBelow(level) }

@@ -27,7 +27,7 @@ type Holder struct {
 	PreviousUntil time.Time `json:"previous_until,omitzero"`
 }
 
-// HolderOf returns a node's holder. Only Advertised is set if an older server, which doesn't record holders, admitted that machine.
+// HolderOf returns a node's holder. Only Advertised is set if that machine has no holder record.
 func HolderOf(r Reader, node string) Holder {
 	identity, _ := NodeIdentities.Get(r, node)
 	status, _ := NodeStatuses.Get(r, node)

@@ -26,27 +26,13 @@ type RevokedProof struct {
 	Time time.Time `json:"time"`
 }
 
-// The tombstones need no feature level, because a revocation must never wait for an upgrade. An older server ignores them.
+// The tombstones of revoked credentials.
 var (
 	// RevokedSecrets uses the same keys as Tokens.
 	RevokedSecrets = byName[RevokedSecret]("revoked-secret")
 	// RevokedProofs is keyed by NodeIdentity.Attested.
 	RevokedProofs = byName[RevokedProof]("revoked-proof")
 )
-
-func tokens() Table[string, acl.Token] {
-	t := byName[acl.Token]("token")
-	tableImpl(t).level = func(token acl.Token) int {
-		if token.Pipeline != nil || token.FromPipeline {
-			return 9
-		}
-		if token.Workload != nil {
-			return 5
-		}
-		return 1
-	}
-	return t
-}
 
 func joinTokens() Table[string, acl.JoinToken] {
 	t := byName[acl.JoinToken]("join-token")
@@ -55,12 +41,6 @@ func joinTokens() Table[string, acl.JoinToken] {
 			return nil // it belongs to no node, and is not revoked with one
 		}
 		return []string{joinPath(indexJoinToken, token.Node, hash)}
-	}
-	tableImpl(t).level = func(token acl.JoinToken) int {
-		if token.Reusable() || token.ForgetAfter != 0 {
-			return 5
-		}
-		return 1
 	}
 	return t
 }
@@ -80,7 +60,7 @@ func (s *Snapshot) PendingJoinTokens(node string, now time.Time) (hashes []strin
 	return hashes
 }
 
-// RevokeJoinTokens deletes join tokens, and returns how many it found. Unlike a mark on the record, a deletion is honored by older servers too.
+// RevokeJoinTokens deletes join tokens, and returns how many it found.
 func RevokeJoinTokens(tx *Tx, hashes []string) (n int) {
 	for _, hash := range hashes {
 		if rec, ok := JoinTokens.Get(tx, hash); ok && rec.Value.Used == nil {
@@ -91,7 +71,7 @@ func RevokeJoinTokens(tx *Tx, hashes []string) (n int) {
 	return n
 }
 
-// ValidToken returns the API token that has a secret, unless the secret was revoked. An older server may have stored such a secret again.
+// ValidToken returns the API token that has a secret, unless the secret was revoked. Stored data can have both a token and its tombstone.
 func ValidToken(r Reader, hash string) (acl.Token, bool) {
 	rec, ok := Tokens.Get(r, hash)
 	ok = ok && rec.Err == nil && !RevokedByRule(r, rec.Value)

@@ -12,8 +12,7 @@ type Drain struct {
 	By     string    `json:"by"`
 	Since  time.Time `json:"since"`
 	Reason string    `json:"reason,omitempty"`
-	// CloseSessionsWithin, if not 0, is how long open sessions may last. It needs no feature level: if an older member ignores it,
-	// the sessions stay open, and the drain status shows that.
+	// CloseSessionsWithin, if not 0, is how long open sessions may last.
 	CloseSessionsWithin catalog.Duration `json:"close_sessions_within,omitzero"`
 }
 

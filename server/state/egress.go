@@ -2,19 +2,8 @@ package state
 
 import "github.com/meshd/meshd/catalog"
 
-// The feature levels of egress rules, and of their proxy field.
-const egressLevel, parentProxyLevel = 4, 5
-
 // Egresses are the rules for names outside the mesh, by their pattern.
-var Egresses = newTable(table[string, catalog.Egress]{
-	kind: "egress", encode: encodeName, decode: decodeName, read: named(func(e catalog.Egress) string { return e.Name }),
-	level: func(e catalog.Egress) int {
-		if e.Proxy != "" {
-			return parentProxyLevel
-		}
-		return egressLevel
-	},
-})
+var Egresses = namedKind("egress", catalog.MinFeatureLevel, func(e catalog.Egress) string { return e.Name })
 
 // egressChanges counts the changes to each service's egress rules. Every writer updates it and HasEgress reads it, so two transactions that
 // depend on each other's rules can't both commit.

@@ -11,14 +11,7 @@ import (
 const EgressOwner = "egress"
 
 // Exports holds the exports of services and of whole namespaces. ExportOf combines the two.
-var Exports = namespacedKind("export", exportLevel)
-
-func exportLevel(e peers.Export) int {
-	if e.Name == peers.AllServices || len(e.ListTo) > 0 {
-		return datacenterLevel
-	}
-	return peeringLevel
-}
+var Exports = namespacedKind[peers.Export]("export", nil)
 
 // ExportOf returns the union of a service's export and its namespace's. The service doesn't have to exist.
 func ExportOf(r Reader, service catalog.Name) peers.Export {

@@ -61,7 +61,7 @@ func (tx *Tx) RequireLevelForException(trustDomain string, key intentions.Key, a
 			sameCalls.SourceTrustDomain = deny.Key.SourceTrustDomain
 
 			if deny.Key == sameCalls && len(deny.Intention.Temporary) > 0 {
-				return tx.needLevel(temporaryLevel, "a temporary exception to intention "+deny.From.String(), false)
+				return tx.needLevel(temporaryLevel, "a temporary exception to intention "+deny.From.String())
 			}
 		}
 	}

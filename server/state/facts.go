@@ -10,26 +10,13 @@ import (
 	"github.com/meshd/meshd/intentions/jwt"
 )
 
-// policyLevel is the feature level of observe mode, service labels and JWTs.
-const policyLevel = 3
-
 // The tables for the resources that intentions refer to, by name.
 var (
-	Labels       = namedKind("label", policyLevel, func(l intentions.Label) string { return l.Name })
-	JWTProviders = newTable(table[string, intentions.JWTProvider]{
-		kind: "jwt-provider", encode: encodeName, decode: decodeName, read: named(func(p intentions.JWTProvider) string { return p.Name }), level: providerLevel,
-	})
+	Labels       = namedKind("label", catalog.MinFeatureLevel, func(l intentions.Label) string { return l.Name })
+	JWTProviders = namedKind("jwt-provider", catalog.MinFeatureLevel, func(p intentions.JWTProvider) string { return p.Name })
 	// ProviderKeys has a record for each JWT provider with a URL.
 	ProviderKeys = byName[FetchedKeys]("jwt-provider-keys")
 )
-
-func providerLevel(p intentions.JWTProvider) int {
-	const tokenLocationLevel = 5
-	if p.Cookie != "" || p.Query != "" {
-		return tokenLocationLevel
-	}
-	return policyLevel
-}
 
 // FetchedKeys is the key set fetched from a JWT provider's URL. It is written only when it changes.
 type FetchedKeys struct {
@@ -54,23 +41,8 @@ func intentionLevel(i intentions.Intention) int {
 	if len(i.Temporary) > 0 {
 		return temporaryLevel
 	}
-	if peer, _ := catalog.CutPeer(i.Source); peer != "" {
-		return peeringLevel
-	}
-	if i.Mode != "" || i.Observe != nil || len(i.Providers()) > 0 || strings.HasPrefix(i.Source, intentions.LabelPrefix) {
-		return policyLevel
-	}
-	return 1
-}
 
-func namespaceLevel(n catalog.Namespace) int {
-	if n.Quota != nil {
-		return quotaLevel
-	}
-	if n.Observe != nil {
-		return policyLevel
-	}
-	return 1
+	return catalog.MinFeatureLevel
 }
 
 // Facts returns the data that a namespace's intentions depend on. A missing label has no services. An unreadable label is omitted, so that the

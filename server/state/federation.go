@@ -6,8 +6,6 @@ import (
 	"github.com/meshd/meshd/catalog"
 )
 
-const federationLevel = 3
-
 // FetchedBundle is the last response from a federated trust domain's bundle endpoint.
 type FetchedBundle struct {
 	// Bundle is the last valid response, which changed at Updated, or "" if there was none.
@@ -30,10 +28,9 @@ type JWTKey struct {
 // The tables for the contents of SPIFFE bundles other than the mesh's own roots.
 var (
 	// Federations, by trust domain.
-	Federations = namedKind("federation", federationLevel, func(f catalog.Federation) string { return f.Name })
+	Federations = namedKind("federation", catalog.MinFeatureLevel, func(f catalog.Federation) string { return f.Name })
 	// FetchedBundles, under the keys of Federations.
 	FetchedBundles = byName[FetchedBundle]("fetched-bundle")
-	// JWTKeys has one record, which lists the oldest key first. Deleting it revokes all JWT-SVIDs, and the leader generates new keys. It needs
-	// no feature level, because older servers don't sign JWT-SVIDs.
+	// JWTKeys has one record, which lists the oldest key first. Deleting it revokes all JWT-SVIDs, and the leader generates new keys.
 	JWTKeys = singleton[[]JWTKey]("jwt-keys")
 )

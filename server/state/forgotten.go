@@ -67,8 +67,7 @@ type ForgetTimer struct {
 	Elapsed catalog.Duration `json:"elapsed"`
 }
 
-// These tables are keyed by node. They need no feature level of their own: ECS tasks use timers at any level, and losing a timer is harmless.
-// All other nodes become ephemeral only through a rule or token that needs level 5.
+// These tables are keyed by node.
 var (
 	ForgottenNodes = byName[ForgottenNode]("forgotten-node")
 	ForgetTimers   = byName[ForgetTimer]("forget-timer")

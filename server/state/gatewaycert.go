@@ -63,7 +63,7 @@ type FailedOrders struct {
 	RetryAt time.Time `json:"retry_at,omitzero"`
 }
 
-// The tables for gateway certificates. They need no feature level, because creating a gateway has already raised it.
+// The tables for gateway certificates.
 var (
 	// ACMEAccounts, by issuer and a hash of the gateway.
 	ACMEAccounts = byName[ACMEAccount]("acme-account")

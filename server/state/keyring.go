@@ -39,5 +39,5 @@ func (k Keyring) Retire(keys ...RetiredKey) Keyring {
 }
 
 // Keyrings has one record once the cluster key has rotated. Its key sorts directly before the key in Clusters, which a restore
-// relies on. It doesn't raise the feature level: agents are not involved, and a rotation checks the servers' levels itself.
+// relies on.
 var Keyrings = singleton[Keyring]("cluster-keyring")

@@ -2,31 +2,16 @@ package state
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
 )
 
-// groupsLevel is the feature level of a policy or role: an older server would give the groups no rights.
-func groupsLevel(groups []string) int {
-	if len(groups) > 0 {
-		return 3
-	}
-	return 1
-}
-
-// nodeLevel returns the feature level of a node. With an older server, calls to the node's addresses would bypass the mesh.
-func nodeLevel(n catalog.Node) int {
-	if len(n.Addresses) > 0 {
-		return 4
-	}
-	return 1
-}
-
 // needLevel raises the cluster's feature level to the level that a write needs, if every member supports it. The level is raised only on
-// demand, so that an upgrade can be rolled back until a new feature is used. Old proxy processes don't hold back a write that revokes.
-func (tx *Tx) needLevel(need int, what string, revokes bool) error {
+// demand, so that an upgrade can be rolled back until a new feature is used.
+func (tx *Tx) needLevel(need int, what string) error {
 	if need <= tx.base.FeatureLevel() {
 		return nil
 	}
@@ -38,34 +23,14 @@ func (tx *Tx) needLevel(need int, what string, revokes bool) error {
 	if !ok || cluster.Err != nil || need > catalog.FeatureLevel {
 		behind = []string{"the servers"}
 	}
-	if err := requireUpgraded(behind, need, what); err != nil {
-		return err
+	if len(behind) > 0 {
+		return fmt.Errorf("%w: %s needs feature level %d: first upgrade or remove %s", ErrFeatureLevel, what, need, abbreviate(behind))
 	}
-	if !revokes {
-		if err := tx.needProxies(need, what); err != nil {
-			return err
-		}
+	if err := tx.needProxies(need, what); err != nil {
+		return err
 	}
 	cluster.Value.FeatureLevel = need
 	return Clusters.Put(tx, Singleton{}, cluster.Value)
-}
-
-// needServers requires every server to support a feature level, without raising the cluster's level.
-func (tx *Tx) needServers(need int, what string) error {
-	if need <= tx.base.FeatureLevel() {
-		return nil
-	}
-
-	return requireUpgraded(tx.base.serversBelow(need), need, what)
-}
-
-// requireUpgraded returns an error that names the members that are behind, if there are any.
-func requireUpgraded(behind []string, need int, what string) error {
-	if len(behind) == 0 {
-		return nil
-	}
-
-	return fmt.Errorf("%w: %s needs feature level %d: first upgrade or remove %s", ErrFeatureLevel, what, need, abbreviate(behind))
 }
 
 // abbreviate joins the first few names, and counts the rest.
@@ -79,24 +44,13 @@ func abbreviate(names []string) string {
 	return fmt.Sprintf("%s, %d more", strings.Join(names[:most], ", "), len(names)-most)
 }
 
-// serversBelow returns the servers that don't support a feature level, except those that were removed.
-func (s *Snapshot) serversBelow(level int) (names []string) {
+// programsBelow returns the servers, and the nodes whose agents don't support a feature level, except those that have left.
+func (s *Snapshot) programsBelow(level int) (names []string) {
 	for name, server := range Servers.All(s) {
 		if server.Err != nil || server.Value.ID != "" && server.Value.FeatureLevel < level {
 			names = append(names, "server "+name)
 		}
 	}
-	return names
-}
-
-// membersBelow describes the servers, agents and proxy processes that don't support a feature level, except those that have left.
-func (s *Snapshot) membersBelow(level int) []string {
-	return append(s.programsBelow(level), s.proxiesBelow(level).obstacles()...)
-}
-
-// programsBelow returns the servers, and the nodes whose agents don't support a feature level, except those that have left.
-func (s *Snapshot) programsBelow(level int) []string {
-	names := s.serversBelow(level)
 	for name, node := range NodeStatuses.All(s) {
 		if _, member := Leases.Get(s, name); member && node.Value.FeatureLevel < level {
 			names = append(names, "node "+name)
@@ -109,7 +63,23 @@ func (s *Snapshot) programsBelow(level int) []string {
 func (tx *Tx) FeatureLevel() int {
 	cluster, _ := Clusters.Get(tx.Peek(), Singleton{})
 
-	return max(1, cluster.Value.FeatureLevel)
+	return max(catalog.MinFeatureLevel, cluster.Value.FeatureLevel)
+}
+
+// StoreMinLevel raises a stored feature level that is below catalog.MinFeatureLevel. No write is checked against the levels up to
+// that one, so the releases that lack any of them must refuse to open the state. The reported level doesn't change.
+func (tx *Tx) StoreMinLevel() error {
+	cluster, ok := Clusters.Get(tx, Singleton{})
+	if !ok || cluster.Err != nil {
+		return errors.New("the cluster record is missing or unreadable")
+	}
+	if cluster.Value.FeatureLevel >= catalog.MinFeatureLevel {
+		return nil
+	}
+
+	cluster.Value.FeatureLevel = catalog.MinFeatureLevel
+
+	return Clusters.Put(tx, Singleton{}, cluster.Value)
 }
 
 // A LevelChange is the cluster's feature level before and after a write.

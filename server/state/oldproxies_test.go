@@ -4,6 +4,7 @@ import (
 	"errors"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
@@ -25,7 +26,11 @@ func TestOldProxiesHoldBackOnlyRoutineChanges(t *testing.T) {
 		}
 	}
 	routine := func(tx *state.Tx) error {
-		return state.Nodes.Put(tx, "n", catalog.Node{Name: "n", Addresses: []string{"10.0.0.1"}})
+		access := []intentions.Temporary{{Action: intentions.Allow, Expires: time.Now().Add(time.Hour)}}
+
+		return state.Intentions.Put(tx, key("default/ops"), intentions.Intention{
+			Source: "default/ops", Destination: "default/db", Action: intentions.Deny, Temporary: access,
+		})
 	}
 	removeAllow := func(tx *state.Tx) error {
 		state.Intentions.Delete(tx, key("default/web"))
@@ -58,8 +63,6 @@ func TestOldProxiesHoldBackOnlyRoutineChanges(t *testing.T) {
 		"unreachable host":      {lost: true, write: routine, remedy: "meshctl delete node a"},
 		"departed host":         {left: true, write: routine},
 		"revocation":            {write: revoke},
-		"allow for a peer":      {write: batch(intention("dc2:default/web", intentions.Allow)), remedy: closeOld},
-		"deny for a peer":       {write: batch(intention("dc2:default/web", intentions.Deny))},
 		"batch with a deny":     {write: batch(routine, intention("default/web", intentions.Deny))},
 		"batch with a deletion": {write: batch(routine, removeAllow)},
 		"unchanged deny":        {write: batch(routine, intention("default/bad", intentions.Deny)), remedy: closeOld},
@@ -70,10 +73,10 @@ func TestOldProxiesHoldBackOnlyRoutineChanges(t *testing.T) {
 			s, _ := start(t)
 			update(t, s, func(tx *state.Tx) error {
 				status := catalog.NodeStatus{
-					FeatureLevel: catalog.FeatureLevel, OldProxies: []catalog.OldProxy{{PID: 7, FeatureLevel: 1, Active: test.active}},
+					FeatureLevel: catalog.FeatureLevel, OldProxies: []catalog.OldProxy{{PID: 7, FeatureLevel: catalog.MinFeatureLevel, Active: test.active}},
 				}
 				err := errors.Join(
-					state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: 1}), state.NodeStatuses.Put(tx, "a", status),
+					state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: catalog.MinFeatureLevel}), state.NodeStatuses.Put(tx, "a", status),
 					intention("default/web", intentions.Allow)(tx), intention("default/bad", intentions.Deny)(tx),
 				)
 				if test.left {
@@ -81,10 +84,6 @@ func TestOldProxiesHoldBackOnlyRoutineChanges(t *testing.T) {
 				}
 				return errors.Join(err, state.Leases.Put(tx, "a", catalog.Lease{Lost: test.lost}))
 			})
-
-			if below := s.Snapshot().MemberBelow(2); (below == "") != test.left {
-				t.Errorf("MemberBelow = %q", below)
-			}
 
 			_, err := s.Update(t.Context(), test.write)
 			switch {

@@ -7,7 +7,7 @@ import (
 )
 
 // ServiceOwners has a record for each service that a Nomad job has registered. It outlives the owner's instances, so that no other team
-// takes over during a restart. It needs no feature level: see server/shape/DESIGN.md.
+// takes over during a restart.
 var ServiceOwners = newTable(table[catalog.Name, ServiceOwner]{
 	kind: "service-owner", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, ServiceOwner],
 })

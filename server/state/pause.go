@@ -15,7 +15,7 @@ const (
 	RestorePause = "restore"
 	// pauseLimit ends a pause whose server has crashed.
 	pauseLimit = 15 * time.Second
-	// exclusiveAttempts allows for writes that were in flight when a pause started, and for writes by older servers.
+	// exclusiveAttempts allows for writes that were in flight when a pause started.
 	exclusiveAttempts = 10
 )
 
@@ -24,7 +24,7 @@ type WritePause struct {
 	Since time.Time `json:"since"`
 }
 
-// WritePauses needs no feature level: an older server ignores it and keeps writing, which can only make the restore fail.
+// WritePauses holds the current pauses, by name.
 var WritePauses = byName[WritePause]("write-pause")
 
 // Exclusively calls replace with the current state. replace must replace the whole store with one that has no WritePause, or fail with
@@ -57,7 +57,7 @@ func (s *State) Exclusively(ctx context.Context, replace func(*Snapshot) error) 
 		}
 	}
 
-	return fmt.Errorf("nothing was restored, because an older server or another restore keeps writing: %w", ErrContention)
+	return fmt.Errorf("nothing was restored, because another server or restore keeps writing: %w", ErrContention)
 }
 
 // resumeWrites ends the pause of a restore that failed or was canceled.

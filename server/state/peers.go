@@ -15,11 +15,6 @@ import (
 	"github.com/meshd/meshd/intentions"
 )
 
-const (
-	peeringLevel    = 4
-	datacenterLevel = peers.DatacenterLevel
-)
-
 // A Pairing is the trust relationship with a peer mesh. It is created with the first peering token.
 type Pairing struct {
 	// Key authenticates this side to the peer's servers, and is wrapped with the cluster key. Own and Theirs are public key hashes.
@@ -105,15 +100,10 @@ type ImportKey struct {
 
 // The tables for peering.
 var (
-	Peers = newTable(table[string, peers.Peer]{
-		kind: "peer", encode: encodeName, decode: decodeName, level: peerLevel,
-		read: named(func(p peers.Peer) string { return p.Name }),
-	})
+	Peers = namedKind("peer", catalog.MinFeatureLevel, func(p peers.Peer) string { return p.Name })
 	// Pairings and PeerStreams have the keys of Peers.
 	Pairings    = byName[Pairing]("pairing")
-	PeerStreams = newTable(table[string, PeerStream]{
-		kind: "peer-stream", encode: encodeName, decode: decodeName, read: lenient[string, PeerStream], level: streamLevel,
-	})
+	PeerStreams = byName[PeerStream]("peer-stream")
 	// Imports is read through Snapshot.Import.
 	Imports = newTable(table[ImportKey, peers.Service]{
 		kind: "import", read: lenient[ImportKey, peers.Service],
@@ -124,21 +114,6 @@ var (
 		},
 	})
 )
-
-func peerLevel(p peers.Peer) int {
-	if p.Datacenter || len(p.ListedRanges) > 0 {
-		return datacenterLevel
-	}
-	return peeringLevel
-}
-
-// streamLevel never raises the cluster's level: only a datacenter has a listing, and declaring one has raised it already.
-func streamLevel(s PeerStream) int {
-	if s.Listing != (ListingStatus{}) {
-		return datacenterLevel
-	}
-	return 0
-}
 
 // Import returns a service of a peer whose catalog is complete.
 func (s *Snapshot) Import(key ImportKey) (Record[peers.Service], bool) {

@@ -9,10 +9,7 @@ type PipelineEpoch struct {
 }
 
 // PipelineEpochs is keyed by the join rule's name.
-var PipelineEpochs = newTable(table[string, PipelineEpoch]{
-	kind: "pipeline-epoch", encode: encodeName, decode: decodeName, read: lenient[string, PipelineEpoch],
-	level: func(PipelineEpoch) int { return 9 },
-})
+var PipelineEpochs = byName[PipelineEpoch]("pipeline-epoch")
 
 // RevokedByRule reports whether a token is a pipeline's login whose join rule has been changed or deleted.
 func RevokedByRule(r Reader, token acl.Token) bool {

@@ -21,7 +21,7 @@ type PrunedNode struct {
 	Host ForgottenNode `json:"host"`
 }
 
-// PrunedNodes is keyed by node. It needs no feature level: an older server ignores it, and treats the nodes as deleted.
+// PrunedNodes is keyed by node.
 var PrunedNodes = byName[PrunedNode]("pruned-node")
 
 // Expired reports whether it is too late to undo the prune.
@@ -67,8 +67,8 @@ func hostTombstone(s *Snapshot, name string, now time.Time) ForgottenNode {
 	return tombstone
 }
 
-// UndoablePrune returns the record of a pruned node, unless it has expired, or its host was revoked or replaced. Older servers do those
-// things without deleting the record.
+// UndoablePrune returns the record of a pruned node, unless it has expired, or its host was revoked or replaced. Stored data can still have
+// a record of such a host.
 func UndoablePrune(s *Snapshot, name string, now time.Time) (PrunedNode, bool) {
 	record, ok := PrunedNodes.Get(s, name)
 	if !ok || record.Err != nil || record.Value.Expired(now) {

@@ -10,9 +10,6 @@ import (
 	"github.com/meshd/meshd/catalog"
 )
 
-// quotaLevel is the feature level of an explicit quota: an older server would not enforce it.
-const quotaLevel = 5
-
 // ErrQuota is wrapped when a write would take a namespace over a quota, or further over it.
 var ErrQuota = errors.New("quota exceeded")
 
@@ -56,7 +53,7 @@ func withDefaultQuotas(all []anyTable, quotas map[Kind]*quota) map[Kind]*quota {
 }
 
 // quotaClaims has a counter for each namespace. Transactions that grow under a quota increment it, so two
-// of them can't both take the last slot. Older servers ignore it, so it needs no feature level.
+// of them can't both take the last slot.
 var quotaClaims = byName[uint64]("quota-claims")
 
 // CheckQuotas returns an error that wraps ErrQuota if the pending writes increase a namespace's usage beyond its quota. Only the net effect

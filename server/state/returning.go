@@ -24,7 +24,7 @@ type OfflineInstance struct {
 	Until time.Time `json:"until"`
 }
 
-// OfflineInstances needs no feature level. An older server ignores it, and its callers then wait for the hosts to register again.
+// OfflineInstances uses the same keys as Instances.
 var OfflineInstances = newTable(table[catalog.InstanceKey, OfflineInstance]{
 	kind: "offline-instance", encode: encodeInstance, decode: decodeInstance, read: lenient[catalog.InstanceKey, OfflineInstance],
 	also: func(k catalog.InstanceKey, _ OfflineInstance) []string {

@@ -8,9 +8,6 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 )
 
-// rolloutLevel is the feature level of rollouts and drills.
-const rolloutLevel = 3
-
 // The tables for rollouts and fault drills, by service. Agents receive only Shifts and Injections, so new statistics don't change any plan.
 var (
 	Rollouts   = rolloutTable[traffic.Rollout]("rollout")
@@ -92,7 +89,6 @@ type Tally struct {
 func rolloutTable[V any](kind Kind) Table[catalog.Name, V] {
 	return newTable(table[catalog.Name, V]{
 		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V],
-		level: func(v V) int { return max(rolloutLevel, hashKeysLevel(v)) },
 	})
 }
 

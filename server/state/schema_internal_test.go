@@ -85,6 +85,8 @@ func TestNewFieldsAreGated(t *testing.T) {
 func TestSchemaRulesCatchMistakes(t *testing.T) {
 	t.Parallel()
 
+	const released = catalog.MinFeatureLevel
+
 	type rule struct {
 		Gated   time.Time `json:"gated,omitzero"`
 		Ungated bool      `json:"ungated,omitzero"`
@@ -99,14 +101,14 @@ func TestSchemaRulesCatchMistakes(t *testing.T) {
 	records := tableImpl(byName[record]("record"))
 	records.level = func(r record) int {
 		if r.Future != 0 {
-			return 7
+			return released + 2
 		}
 		for _, rules := range r.Rules {
 			if !rules[0].Gated.IsZero() {
-				return 6
+				return released + 1
 			}
 		}
-		return 5
+		return released
 	}
 
 	type grant struct {
@@ -116,14 +118,14 @@ func TestSchemaRulesCatchMistakes(t *testing.T) {
 
 	rules := schemaRules{
 		released:      []string{"record", "record.name", "record.rules", "record.gone", "grant"},
-		releasedLevel: 5,
-		currentLevel:  6,
+		releasedLevel: released,
+		currentLevel:  released + 1,
 		advisory:      map[string]string{"record.hint": "only displayed", "grant.hint": "only displayed"},
 	}
 	got := rules.check(slices.Concat(
 		records.fields(),
-		tableImpl(namedKind("grant", 1, noName)).fields(),
-		tableImpl(namedKind("gated-kind", 6, noName)).fields(),
+		tableImpl(namedKind("grant", released, noName)).fields(),
+		tableImpl(namedKind("gated-kind", released+1, noName)).fields(),
 		tableImpl(byName[string]("ungated-kind")).fields(),
 	))
 
@@ -207,8 +209,8 @@ func (t *table[K, V]) fields() []storedField {
 	fields := []storedField{{path: string(t.kind), level: t.minLevel}}
 	for _, field := range jsonFields(reflect.TypeFor[V](), string(t.kind), nil) {
 		level := func() int {
-			if t.level == nil || t.serversOnly {
-				return 1
+			if t.level == nil {
+				return catalog.MinFeatureLevel
 			}
 			var record V
 			setField(reflect.ValueOf(&record).Elem(), field.index)

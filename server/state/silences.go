@@ -6,10 +6,6 @@ import (
 	"github.com/meshd/meshd/catalog"
 )
 
-// alertMarkLevel is the feature level that all servers must support before a silence or acknowledgment is written, because an older leader
-// would ignore it. After a downgrade, that only causes extra notifications, so the cluster's level stays as it is.
-const alertMarkLevel = 6
-
 // An AlertMark holds what silences and acknowledgments have in common.
 type AlertMark struct {
 	By      string    `json:"by"`
@@ -42,14 +38,7 @@ type Acknowledgment struct {
 
 var (
 	// Silences holds the silences, by ID.
-	Silences = alertMarks[Silence]("silence")
+	Silences = byName[Silence]("silence")
 	// Acknowledgments holds the acknowledgments, by a digest of the alert's ID.
-	Acknowledgments = alertMarks[Acknowledgment]("acknowledgment")
+	Acknowledgments = byName[Acknowledgment]("acknowledgment")
 )
-
-func alertMarks[V any](kind Kind) Table[string, V] {
-	marks := atLevel(byName[V](kind), alertMarkLevel)
-	tableImpl(marks).serversOnly = true
-
-	return marks
-}

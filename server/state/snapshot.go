@@ -86,12 +86,11 @@ func (s *Snapshot) Runs(node string, service catalog.Name) bool {
 	return false
 }
 
-// FeatureLevel returns the highest level that the cluster has used, or 1 if none is recorded.
+// FeatureLevel returns the highest level that the cluster has used. It is never less than catalog.MinFeatureLevel.
 func (s *Snapshot) FeatureLevel() int {
-	if c, ok := Clusters.Get(s, Singleton{}); ok && c.Err == nil {
-		return max(1, c.Value.FeatureLevel)
-	}
-	return 1
+	cluster, _ := Clusters.Get(s, Singleton{})
+
+	return max(catalog.MinFeatureLevel, cluster.Value.FeatureLevel)
 }
 
 // ClusterID returns the cluster's ID, or "" if there is no cluster record.

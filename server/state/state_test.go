@@ -226,14 +226,21 @@ func TestExpect(t *testing.T) {
 func TestFeatureLevel(t *testing.T) {
 	t.Parallel()
 	s, _ := start(t)
-	if got := s.Snapshot().FeatureLevel(); got != 1 {
-		t.Errorf("a cluster without a record is at level %d, want 1", got)
+	if got := s.Snapshot().FeatureLevel(); got != catalog.MinFeatureLevel {
+		t.Errorf("a cluster without a record is at level %d, want the minimum", got)
 	}
-	update(t, s, func(tx *state.Tx) error {
-		return state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: "mesh.test", FeatureLevel: 3})
-	})
-	if got := s.Snapshot().FeatureLevel(); got != 3 {
-		t.Errorf("level %d, want 3", got)
+	for stored, want := range map[int]int{3: catalog.MinFeatureLevel, catalog.FeatureLevel: catalog.FeatureLevel} {
+		update(t, s, func(tx *state.Tx) error {
+			return state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: "mesh.test", FeatureLevel: stored})
+		})
+		if got := s.Snapshot().FeatureLevel(); got != want {
+			t.Errorf("stored level %d is reported as %d, want %d", stored, got, want)
+		}
+
+		update(t, s, (*state.Tx).StoreMinLevel)
+		if got, _ := state.Clusters.Get(s.Snapshot(), state.Singleton{}); got.Value.FeatureLevel != want {
+			t.Errorf("StoreMinLevel changed level %d to %d, want %d", stored, got.Value.FeatureLevel, want)
+		}
 	}
 	// A node with labels is of a level that no build knows yet.
 	nodes := state.WithLevel(state.Nodes, func(n catalog.Node) int { return 3 + catalog.FeatureLevel*len(n.Labels) })

@@ -7,6 +7,8 @@ import (
 	"iter"
 	"net/url"
 	"strings"
+
+	"github.com/meshd/meshd/catalog"
 )
 
 // Kind is the name of a table, and the first segment of its keys in the store.
@@ -111,13 +113,8 @@ type table[K comparable, V any] struct {
 	decode func([]string) (K, error)
 	read   func(K, []byte) (V, error)
 	// level is the feature level that a cluster must have before a record of
-	// this value may be written; nil is level 1.
+	// this value may be written; nil means catalog.MinFeatureLevel.
 	level func(V) int
-	// serversOnly means that a write needs servers that support the level, but doesn't raise the cluster's level. It is for records that
-	// agents never see, and that a downgraded server can safely ignore.
-	serversOnly bool
-	// revokes means that writes don't wait for old proxy processes to support their level.
-	revokes bool
 	// also returns additional index keys that point to the record. It may be nil.
 	also func(K, V) []string
 	// hasQuota gives the table the default quota, unless tableQuotas lists its own.
@@ -234,17 +231,12 @@ func (t *table[K, V]) allowLevel(tx *Tx, key K, value V) error {
 		return nil
 	}
 
-	what := string(t.kind) + " " + t.name(key)
-	if t.serversOnly {
-		return tx.needServers(t.level(value), what)
-	}
-
-	return tx.needLevel(t.level(value), what, t.revokes)
+	return tx.needLevel(t.level(value), string(t.kind)+" "+t.name(key))
 }
 
 func (t *table[K, V]) minLevel() int {
 	if t.level == nil {
-		return 1
+		return catalog.MinFeatureLevel
 	}
 	var empty V
 	return t.level(empty)

@@ -52,9 +52,9 @@ type NodeIdentity struct {
 	Sponsor *acl.Sponsor `json:"sponsor,omitempty"`
 	// Attested is a hash of the machine identity or host key that a join rule admitted, if it had one.
 	Attested string `json:"attested,omitempty"`
-	// Origin is the join rule or token that admitted the host. It is zero if an older server did.
+	// Origin is the join rule or token that admitted the host. It is zero if that was not recorded.
 	Origin Origin `json:"origin,omitzero"`
-	// Grant is nil unless a join rule admitted the host. An older server doesn't record it.
+	// Grant is nil unless a join rule admitted the host, and that was recorded.
 	Grant *RuleGrant `json:"grant,omitempty"`
 	// Expires is when the host's last node certificate expires. See Snapshot.CertificateExpiry.
 	Expires time.Time `json:"expires,omitzero"`
@@ -74,16 +74,14 @@ type Allocation struct {
 // The tables. Records that users declare or agents register are stored as written. The servers generate the rest.
 var (
 	// Namespaces, by name.
-	Namespaces = newTable(table[string, catalog.Namespace]{
-		kind: "namespace", encode: encodeName, decode: decodeName, read: lenient[string, catalog.Namespace], level: namespaceLevel,
-	})
+	Namespaces = byName[catalog.Namespace]("namespace")
 	// Nodes holds each node's permissions, by name.
 	Nodes = newTable(table[string, catalog.Node]{
-		kind: "node", encode: encodeName, decode: decodeName, read: lenient[string, catalog.Node], level: nodeLevel, also: listedKeys,
+		kind: "node", encode: encodeName, decode: decodeName, read: lenient[string, catalog.Node], also: listedKeys,
 	})
 	// Services, by namespace and name.
 	Services = newTable(table[catalog.Name, catalog.Service]{
-		kind: "service", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, catalog.Service], level: serviceLevel,
+		kind: "service", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, catalog.Service],
 	})
 	// Instances, by service, node and ID. See also Snapshot.InstancesOf and
 	// InstancesOn.
@@ -117,7 +115,7 @@ var (
 	// Leases, by node.
 	Leases = byName[catalog.Lease]("lease")
 	// Tokens, by acl.Hash of their secret.
-	Tokens = tokens()
+	Tokens = byName[acl.Token]("token")
 	// JoinTokens, by acl.Hash of their secret.
 	JoinTokens = joinTokens()
 	// Authorities holds the first builtin CA of a cluster, under "builtin"; see
@@ -136,7 +134,7 @@ var (
 			return []string{joinPath(indexSet, append([]string{v.Set}, encodeMember(m)...)...)}
 		},
 	})
-	// Managers maps resources to the provisioning tool that wrote them. It needs no feature level, because it is only used for warnings.
+	// Managers maps resources to the provisioning tool that wrote them. It is only used for warnings.
 	Managers = newTable(table[Member, Manager]{kind: "manager", encode: encodeMember, decode: decodeMember, read: lenient[Member, Manager]})
 	// NodeDrains holds the nodes that an operator has drained. See also
 	// Snapshot.Drained.
@@ -153,25 +151,13 @@ var (
 	// Servers holds the members of the cluster, by name.
 	Servers = byName[Server]("server")
 	// Policies holds the access policies, by name. Built-in policies are not stored. See also Snapshot.Access.
-	Policies = newTable(table[string, catalog.Policy]{
-		kind: "policy", encode: encodeName, decode: decodeName,
-		read:  named(func(p catalog.Policy) string { return p.Name }),
-		level: func(p catalog.Policy) int { return groupsLevel(p.Groups) },
-	})
+	Policies = namedKind("policy", catalog.MinFeatureLevel, func(p catalog.Policy) string { return p.Name })
 	// Roles holds lists of policies, by name.
-	Roles = newTable(table[string, catalog.Role]{
-		kind: "role", encode: encodeName, decode: decodeName,
-		read:  named(func(r catalog.Role) string { return r.Name }),
-		level: func(r catalog.Role) int { return groupsLevel(r.Groups) },
-	})
-	// JoinRuleSponsors has the last writers of JoinRules that could not write all services. It needs
-	// no feature level: an older server admits hosts as it always did.
+	Roles = namedKind("role", catalog.MinFeatureLevel, func(r catalog.Role) string { return r.Name })
+	// JoinRuleSponsors has the last writers of JoinRules that could not write all services.
 	JoinRuleSponsors = byName[acl.Sponsor]("join-rule-sponsor")
 	// JoinRules says which hosts are admitted without a join token, by name.
-	JoinRules = newTable(table[string, catalog.JoinRule]{
-		kind: "join-rule", encode: encodeName, decode: decodeName,
-		read: named(func(r catalog.JoinRule) string { return r.Name }), level: joinRuleLevel,
-	})
+	JoinRules = namedKind("join-rule", catalog.MinFeatureLevel, func(r catalog.JoinRule) string { return r.Name })
 )
 
 // SentAlerts has the alerts that are open at each receiver.
@@ -182,13 +168,13 @@ func byName[V any](kind Kind) Table[string, V] {
 	return newTable(table[string, V]{kind: kind, encode: encodeName, decode: decodeName, read: lenient[string, V]})
 }
 
-// namedKind returns the table of a resource kind that has no namespace and needs a feature level.
+// namedKind returns the table of a resource kind that has no namespace. level is the feature level that its records need.
 func namedKind[V any](kind Kind, level int, name func(V) string) Table[string, V] {
 	return newTable(table[string, V]{kind: kind, encode: encodeName, decode: decodeName, read: named(name), level: func(V) int { return level }})
 }
 
-// namespacedKind returns the table of a resource kind that is in namespaces. level returns the feature level that a spec needs.
-// Each namespace has a quota for it: see tableQuotas.
+// namespacedKind returns the table of a resource kind that is in namespaces. level returns the feature level that a spec needs,
+// and may be nil. Each namespace has a quota for it: see tableQuotas.
 func namespacedKind[V any](kind Kind, level func(V) int) Table[catalog.Name, V] {
 	return newTable(table[catalog.Name, V]{
 		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V], level: level, hasQuota: true,

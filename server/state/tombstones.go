@@ -37,8 +37,7 @@ type TombstoneKey struct {
 	Number int
 }
 
-// Tombstones needs no feature level, because a delete must not wait for an upgrade. An older server
-// ignores the table, and resolves references by name alone.
+// Tombstones holds the deleted resources that others still refer to.
 var Tombstones = newTable(table[TombstoneKey, Tombstone]{
 	kind: "tombstone", read: lenient[TombstoneKey, Tombstone],
 	encode: func(k TombstoneKey) []string { return []string{string(k.Kind), k.Name, strconv.Itoa(k.Number)} },

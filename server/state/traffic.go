@@ -8,27 +8,6 @@ import (
 	"github.com/meshd/meshd/catalog/traffic"
 )
 
-// TrafficLevel is the feature level of routes and service policies.
-const TrafficLevel = 2
-
-// rateLimitLevel is the feature level of the rate_limit field.
-const rateLimitLevel = 3
-
-// originationLevel is the feature level of tls_origination.
-const originationLevel = 5
-
-// connectionsLevel is the feature level of multiplex and aperture.
-const connectionsLevel = 6
-
-// admissionLevel is the feature level of ext_authz, rate_limit_service and filters.
-const admissionLevel = 4
-
-// roleLevel is the feature level of instance roles.
-const roleLevel = 5
-
-// PolicyRulesLevel is the feature level of subset_rules and failover_rules.
-const PolicyRulesLevel = 8
-
 const indexSenders = "\x00to-"
 
 // The tables for traffic settings, by service name.
@@ -56,16 +35,11 @@ func ParseTrafficKey(key string) (Kind, catalog.Name, error) {
 
 type trafficSpec interface {
 	Others() []catalog.Name
-	RateLimits() []traffic.ScopedLimit
 }
 
 func trafficTable[V trafficSpec](kind Kind) Table[catalog.Name, V] {
 	return newTable(table[catalog.Name, V]{
 		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V],
-		level: func(v V) int {
-			route, _ := any(v).(traffic.Route)
-			return max(settingsLevel(v), hashKeysLevel(v), traffic.MatchLevel(route.Rules))
-		},
 		also: func(own catalog.Name, v V) (keys []string) {
 			policy, _ := any(v).(traffic.ServicePolicy)
 			for _, to := range policy.WithAsked(v.Others()) {
@@ -74,28 +48,6 @@ func trafficTable[V trafficSpec](kind Kind) Table[catalog.Name, V] {
 			return keys
 		},
 	})
-}
-
-// settingsLevel returns the feature level that a spec needs, apart from the conditions of its rules.
-func settingsLevel(spec trafficSpec) int {
-	switch policy, _ := spec.(traffic.ServicePolicy); {
-	case policy.HasRules():
-		return PolicyRulesLevel
-	case policy.Multiplex != nil || policy.Aperture != nil:
-		return connectionsLevel
-	case policy.TLSOrigination != nil:
-		return originationLevel
-	case len(policy.Roles) > 0:
-		return roleLevel
-	case len(policy.Peers()) > 0:
-		return peeringLevel
-	case len(policy.Remotes())+len(policy.Filters) > 0:
-		return admissionLevel
-	case len(spec.RateLimits()) > 0:
-		return rateLimitLevel
-	default:
-		return TrafficLevel
-	}
 }
 
 // Specs returns a function that looks up a service's traffic settings in r.

@@ -3,13 +3,12 @@ package state
 import (
 	"cmp"
 	"net/netip"
-	"slices"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
 )
 
-// The tables for virtual addresses. They need no feature level: an older server preserves them without reading them, and they grant no access.
+// The tables for virtual addresses.
 var (
 	// WantedRanges holds the ranges that a server was last started with. No service gets an address until this record exists.
 	WantedRanges = newTable(table[Singleton, catalog.VirtualRanges]{
@@ -44,7 +43,7 @@ type AddressPool struct {
 
 // VirtualAddress records the owner of a virtual address.
 type VirtualAddress struct {
-	// Service is zero if Selection or Import is set. An older server then treats the address as taken, and never as the whole service's.
+	// Service is zero if Selection or Import is set.
 	Service   catalog.Name `json:"service,omitzero"`
 	Selection AddressOwner `json:"selection,omitzero"`
 	Import    AddressOwner `json:"import,omitzero"`
@@ -83,12 +82,4 @@ func (o AddressOwner) Record() VirtualAddress {
 // Owner returns what the address leads to. It is zero for an unreadable record.
 func (a VirtualAddress) Owner() AddressOwner {
 	return cmp.Or(a.Import, a.Selection, AddressOwner{Service: a.Service})
-}
-
-// serviceLevel returns 4 for a service with a UDP port, which older agents can't read.
-func serviceLevel(s catalog.Service) int {
-	if slices.ContainsFunc(s.Ports, func(p catalog.ServicePort) bool { return p.Protocol == catalog.ProtocolUDP }) {
-		return 4
-	}
-	return 1
 }

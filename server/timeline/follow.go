@@ -110,7 +110,7 @@ func registration(key catalog.InstanceKey, was, is *catalog.Instance) client.Tim
 }
 
 func (s step) health(key catalog.InstanceKey, was, is *catalog.InstanceStatus) client.TimelineEvent {
-	if was != nil && is != nil && s.platformSawExit(key.Node, was, is) {
+	if was != nil && is != nil && platformSawExit(was, is) {
 		e := About(client.TimelineHealth, key, "is draining")
 		e.Instance, e.Health, e.Drained = key.ID, is.Health, true
 
@@ -132,15 +132,11 @@ func (s step) health(key catalog.InstanceKey, was, is *catalog.InstanceStatus) c
 	return e
 }
 
-// platformSawExit reports whether a critical instance has started to drain on a host that reports its crashes. A health
-// check can notice an exit before the platform does.
-func (s step) platformSawExit(node string, was, is *catalog.InstanceStatus) bool {
-	const crashReportsLevel = 9
-
-	host, _ := state.NodeStatuses.Get(s.after, node)
+// platformSawExit reports whether a critical instance has started to drain. A health check can notice an exit before the platform does.
+func platformSawExit(was, is *catalog.InstanceStatus) bool {
 	critical := was.Health == catalog.HealthCritical && is.Health == catalog.HealthCritical
 
-	return critical && is.Drain && !was.Drain && host.Value.FeatureLevel >= crashReportsLevel
+	return critical && is.Drain && !was.Drain
 }
 
 func contact(node string, was, is *catalog.Lease) client.TimelineEvent {

@@ -183,9 +183,6 @@ func TestStable(t *testing.T) {
 				t.Errorf("%s: the addresses have changed", what)
 			}
 		}
-		if level := c.state.Snapshot().FeatureLevel(); level != 1 {
-			t.Errorf("the feature level is %d", level)
-		}
 	})
 }
 

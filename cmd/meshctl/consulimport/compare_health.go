@@ -1,6 +1,7 @@
 package consulimport
 
 import (
+	"cmp"
 	"encoding/json"
 	"maps"
 
@@ -82,4 +83,11 @@ func encodeChecks(d catalog.Definition) map[string]string {
 	}
 
 	return all
+}
+
+func isReplaceable(d catalog.Definition) bool { return d.Meta[consul.MetaReplaceable] == "true" }
+
+func startsInMaintenance(d catalog.Definition) bool {
+	reason := cmp.Or(d.Meta[consul.MetaMaintenance], d.Meta[consul.MetaNodeMaintenance])
+	return reason != "" && reason != consul.MaintenanceEnded
 }

@@ -84,7 +84,7 @@ func TestSingleSiteGetsNoPeers(t *testing.T) {
 	notes := fmt.Sprint(result.Requirements())
 	namesSetting := strings.Contains(notes, `set datacenter = "dc1" in the consul_api block`)
 
-	if len(result.Peers) > 0 || !namesSetting || strings.Contains(notes, "feature level") || !verified(t, result).Match {
+	if len(result.Peers) > 0 || !namesSetting || !verified(t, result).Match {
 		t.Errorf("got the peers %+v, and the requirements %+v", result.Peers, notes)
 	}
 }

@@ -15,8 +15,7 @@ import (
 func (t *translator) failover(p *traffic.ServicePolicy, resolver consul.Object, route traffic.Route) {
 	own := p.Ref()
 
-	// The plain list needs no feature level 8, and is exact if the service has only one destination. An older agent
-	// would skip another service's subset in it, if a subset rule defines that subset.
+	// The plain list is simpler than failover rules, and is exact if the service has only one destination.
 	if len(route.Rules) == 0 && slices.Equal(resolver.Object("Failover").Keys(), []string{"*"}) {
 		backends := t.failoverOf(own, t.withDefaultSubset(target{service: own}))
 		if !slices.ContainsFunc(backends, func(b traffic.Backend) bool { return b.Service != "" && b.Subset != "" }) {

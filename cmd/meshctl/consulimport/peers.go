@@ -186,9 +186,3 @@ func (r *Result) peerRequirement() string {
 
 	return text
 }
-
-// needsDatacenterLevel reports whether an export covers a namespace or allows listing.
-func needsDatacenterLevel(spec any) bool {
-	export, ok := spec.(peers.Export)
-	return ok && (export.Name == peers.AllServices || len(export.ListTo) > 0)
-}

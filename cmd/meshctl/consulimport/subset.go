@@ -18,7 +18,7 @@ import (
 const maxAlternatives = 32
 
 // subset adds a resolver's subset to a policy. It uses a subset rule only if metadata values aren't enough, because
-// rules raise the cluster's feature level.
+// plain subsets are easier to read.
 func (t *translator) subset(p *traffic.ServicePolicy, name string, o consul.Object) {
 	if o.Bool("OnlyPassing") {
 		o.Drop("OnlyPassing", "instances with warning status also receive traffic")

@@ -2,18 +2,13 @@ package doctor
 
 import (
 	"encoding/json"
-	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
 )
-
-// maxListedNodes is how many nodes a line of the report names.
-const maxListedNodes = 5
 
 // localHostChecks adds the checks of this host's clock and DNS that have passed. Failures are among its problems.
 func (r *report) localHostChecks(st localapi.Status) {
@@ -32,7 +27,7 @@ func (r *report) localHostChecks(st localapi.Status) {
 	}
 }
 
-// nodeHostChecks is like localHostChecks for the connected nodes, and names those that are too old to run the checks.
+// nodeHostChecks is like localHostChecks for the connected nodes.
 func (r *report) nodeHostChecks(nodes []client.Item, st client.Status) error {
 	passed := map[string]client.HostChecks{}
 
@@ -42,32 +37,15 @@ func (r *report) nodeHostChecks(nodes []client.Item, st client.Status) error {
 		}
 	}
 
-	oldServers := slices.ContainsFunc(st.Members, func(m client.Member) bool {
-		return m.FeatureLevel < diagnosis.HostChecksLevel
-	})
-
-	var unchecked []string
-
 	for _, item := range nodes {
 		var node client.NodeStatus
 		if err := json.Unmarshal(item.Status, &node); err != nil {
 			return err
 		}
 
-		_, reports := passed[item.Name]
-
-		switch {
-		case node.State != "connected":
-		case !reports && (oldServers || node.FeatureLevel < diagnosis.HostChecksLevel):
-			unchecked = append(unchecked, item.Name)
-		default:
+		if node.State == "connected" {
 			r.hostChecks("node "+item.Name+": ", passed[item.Name], node.Problems)
 		}
-	}
-
-	if len(unchecked) > 0 {
-		r.addUnobserved(client.FactWarn,
-			"the clock and DNS were not checked on nodes whose agent or server is too old: %s", listNodes(unchecked))
 	}
 
 	return nil
@@ -105,12 +83,4 @@ func (r *report) serverClocks(members []client.Member) {
 	if len(members) > 1 && !unconfirmed {
 		r.add(client.FactOK, "the servers' clocks are within a minute of their median")
 	}
-}
-
-func listNodes(names []string) string {
-	if len(names) <= maxListedNodes {
-		return strings.Join(names, ", ")
-	}
-
-	return fmt.Sprintf("%s and %d more", strings.Join(names[:maxListedNodes], ", "), len(names)-maxListedNodes)
 }

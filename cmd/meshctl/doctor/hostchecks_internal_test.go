@@ -13,20 +13,15 @@ import (
 func TestHostChecksNeedEvidence(t *testing.T) {
 	t.Parallel()
 
-	const current, previous = catalog.FeatureLevel, 8
-
 	for _, test := range []struct {
-		agent, server int
-		passed        client.HostChecks
-		want          string
+		passed client.HostChecks
+		want   string
 	}{
-		{current, current, client.HostChecks{Clock: true}, "✓ node a: the clock is within"},
-		{current, current, client.HostChecks{MeshNames: true}, "✓ node a: applications can resolve"},
-		{current, current, client.HostChecks{}, "? node a: the clock has not been compared"},
-		{previous, current, client.HostChecks{}, "? the clock and DNS were not checked"},
-		{current, previous, client.HostChecks{}, "? the clock and DNS were not checked"},
+		{client.HostChecks{Clock: true}, "✓ node a: the clock is within"},
+		{client.HostChecks{MeshNames: true}, "✓ node a: applications can resolve"},
+		{client.HostChecks{}, "? node a: the clock has not been compared"},
 	} {
-		node := client.NodeStatus{State: "connected", NodeStatus: catalog.NodeStatus{FeatureLevel: test.agent}}
+		node := client.NodeStatus{State: "connected"}
 		status, err := json.Marshal(node)
 		if err != nil {
 			t.Fatal(err)
@@ -34,7 +29,6 @@ func TestHostChecksNeedEvidence(t *testing.T) {
 
 		var r report
 		err = r.nodeHostChecks([]client.Item{{Name: "a", Status: status}}, client.Status{
-			Members: []client.Member{{FeatureLevel: test.server}},
 			Proxies: []client.ProxyStatus{{Node: "a", Connected: true, HostChecks: test.passed}},
 		})
 		if err != nil {

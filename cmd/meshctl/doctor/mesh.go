@@ -78,7 +78,7 @@ func meshReport(ctx context.Context, api *client.Client) (report, error) {
 	if err := r.adoptions(ctx, api, nodes.Items); err != nil {
 		return r, err
 	}
-	if err := r.datacenters(ctx, api, nodes.Items); err != nil {
+	if err := r.datacenters(nodes.Items); err != nil {
 		return r, err
 	}
 	r.danglingReferences(ctx, api)

@@ -11,28 +11,14 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// reviewService checks a write to a service. Its instances may differ from it, unless an older server would reject them.
+// reviewService checks a write to a service. Its instances may differ from it.
 func reviewService(tx *state.Tx, who acl.Identity, k catalog.Name, s catalog.Service) ([]string, error) {
 	if err := exists(tx, who, "namespace", k.Namespace); err != nil {
 		return nil, err
 	}
 	old, ok := state.Services.Get(tx, k)
-	node := nodeRunning(tx, k)
-	if !ok || old.Err != nil || node == "" {
+	if !ok || old.Err != nil || nodeRunning(tx, k) == "" {
 		return explain.GatewayWarnings(tx.Peek(), s), nil //nolint:nilerr // a write may replace an unreadable record
-	}
-	corrected := s.WithDefaults()
-	for i, port := range corrected.Ports {
-		corrected.Ports[i].Upgrade = false // the HTTP version between proxies may change at any time
-		if was, ok := old.Value.Port(port.Name); ok && port.Corrects(was) {
-			corrected.Ports[i].Protocol = was.Protocol
-		}
-	}
-	if older := tx.Snapshot().ServerBelow(shape.Level); older != "" && old.Value.Agrees(corrected) != nil {
-		return nil, &client.Error{
-			Code: client.CodeConflict, Message: fmt.Sprintf("service %s has instances (node %s), and server %s is too old to change the ports of a running service", k.Short(), node, older),
-			Next: "upgrade that server first",
-		}
 	}
 	return explain.ServiceWarnings(tx, s), nil
 }
@@ -55,7 +41,7 @@ func releaseService(tx *state.Tx, k catalog.Name) (done bool, warnings []string,
 		shape.Declare(tx, k)
 		shape.ForgetOwner(tx, k)
 		return true, nil, nil
-	case !exists || implicit || node == "" || rec.Err != nil || tx.HasEgress(k, "") || tx.Snapshot().ServerBelow(shape.Level) != "":
+	case !exists || implicit || node == "" || rec.Err != nil || tx.HasEgress(k, ""):
 		return false, nil, nil //nolint:nilerr // an unreadable record is simply deleted
 	}
 	warning := fmt.Sprintf("service %s is no longer declared, but still runs on node %s: it will be removed after its last instance", k.Short(), node)

@@ -82,7 +82,6 @@ func (r *review) keepProofs(name string) error {
 			continue
 		}
 
-		record.Value.ForgetAfter = 0 // irrelevant once used, and may need a higher feature level than the snapshot's
 		if err := state.JoinTokens.Put(r.tx, hash, record.Value); err != nil {
 			return err
 		}

@@ -40,9 +40,10 @@ func TestReleasedStateInEtcd(t *testing.T) {
 	}
 
 	store := server.Stores{Etcd: &server.Store{Endpoints: []string{url}}}
-	api := serve(t, filepath.Join(dir, "new"), filepath.Join(dir, "server", "cluster.key"), store)
+	key := filepath.Join(dir, "server", "cluster.key")
+	api := serve(t, filepath.Join(dir, "new"), key, store)
 	checkServer(t, api, dir, recordings[version].kinds)
-	checkLevel(t, api, recordings[version].level)
+	checkLevel(t, api, key)
 }
 
 // startEtcd runs etcd until the test ends, and returns its URL.

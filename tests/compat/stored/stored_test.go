@@ -10,6 +10,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
@@ -31,7 +32,9 @@ import (
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/audit"
+	"github.com/meshd/meshd/server/backup"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/programs"
 )
@@ -39,7 +42,7 @@ import (
 // recording describes the archive of a release.
 type recording struct {
 	kinds []client.Kind // what the release's client.Kinds returned
-	level int           // the cluster's feature level
+	level int           // the feature level that the release stored
 }
 
 var recordings = map[string]recording{
@@ -79,7 +82,7 @@ func TestReleasedState(t *testing.T) {
 
 				api := serve(t, filepath.Join(dir, "server"), key, server.Stores{})
 				checkServer(t, api, dir, recorded.kinds)
-				checkLevel(t, api, recorded.level)
+				checkLevel(t, api, key)
 				if recorded.level >= 6 {
 					checkIncident(t, api, dir)
 				}
@@ -90,7 +93,7 @@ func TestReleasedState(t *testing.T) {
 				_, err := api.RestoreSnapshot(t.Context(), bytes.NewReader(read(t, dir, "snapshot")))
 				check.NoError(t, err)
 				checkServer(t, api, dir, recorded.kinds)
-				checkLevel(t, api, recorded.level)
+				checkLevel(t, api, key)
 			})
 			if recorded.level >= 6 {
 				t.Run("internal records", func(t *testing.T) { checkInternalRecords(t, dir, key) })
@@ -163,14 +166,32 @@ func checkServer(t *testing.T, api testServer, dir string, kinds []client.Kind) 
 	})
 }
 
-// checkLevel checks that opening the state didn't raise its feature level, which would prevent a downgrade.
-func checkLevel(t *testing.T, api testServer, want int) {
+// checkLevel checks that opening the state raised its stored feature level to the minimum, so that earlier releases refuse it, but no
+// further, which would prevent a downgrade.
+func checkLevel(t *testing.T, api testServer, keyFile string) {
 	t.Helper()
-	status, err := api.Status(t.Context())
+
+	keys, err := ca.ReadClusterKeys(keyFile)
 	check.NoError(t, err)
-	if status.FeatureLevel != want {
-		t.Errorf("the feature level is %d, want %d", status.FeatureLevel, want)
-	}
+
+	check.Retry(t, "the minimum feature level is stored", func() error {
+		var saved bytes.Buffer
+		if _, err := api.SaveSnapshot(t.Context(), &saved); err != nil {
+			return err
+		}
+
+		contents, err := backup.Read(&saved, backup.Cluster{TrustDomain: "mesh.test", Key: keys[0], OtherKeys: keys[1:]})
+		if err != nil {
+			return err
+		}
+
+		cluster, _ := state.Clusters.Get(state.Load(contents.Pairs), state.Singleton{})
+		if cluster.Value.FeatureLevel != catalog.MinFeatureLevel {
+			return fmt.Errorf("the stored level is %d, want %d", cluster.Value.FeatureLevel, catalog.MinFeatureLevel)
+		}
+
+		return nil
+	})
 }
 
 // checkAudit verifies the release's records and those that this version appended, as one signed chain.

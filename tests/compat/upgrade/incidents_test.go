@@ -7,6 +7,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
@@ -33,7 +34,7 @@ func TestIncidentsWithAnOlderServer(t *testing.T) {
 	if other := awaitIncident(t, m.Servers[2]); other != id {
 		t.Errorf("the servers have the incidents %s and %s", id, other)
 	}
-	checkLevel(t, m, "with an incident", 1)
+	checkLevel(t, m, "with an incident", catalog.MinFeatureLevel)
 
 	older.Upgrade(meshtest.Checkout())
 	m.AwaitCluster()
@@ -46,7 +47,7 @@ func TestIncidentsWithAnOlderServer(t *testing.T) {
 	m.Meshctl("alerts", "silence", "--service", "db", "--for", "1h", "--comment", "planned")
 	older.Upgrade(release)
 	m.AwaitCluster()
-	checkLevel(t, m, "after a silence and a downgrade", 1)
+	checkLevel(t, m, "after a silence and a downgrade", catalog.MinFeatureLevel)
 
 	older.Upgrade(meshtest.Checkout())
 	m.AwaitCluster()

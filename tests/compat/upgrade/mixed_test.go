@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
 	"github.com/meshd/meshd/tests/testutil/programs"
@@ -65,7 +66,7 @@ func TestHalfUpgradedMesh(t *testing.T) {
 
 	setIntention("allow")
 	meshtest.AwaitResponse(t, client, url, hello)
-	checkLevel(t, m, "after the upgrade", 1)
+	checkLevel(t, m, "after the upgrade", catalog.MinFeatureLevel)
 }
 
 // awaitVersions waits until the first server, one host's agent and another host's proxy all report a version.

@@ -3,7 +3,6 @@
 package hybrid_test
 
 import (
-	"encoding/json"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -49,17 +48,10 @@ func TestDay(t *testing.T) {
 	d.healthy()
 	d.surveySees(withoutMesh, "front: nftables", "front: rule", "front: route", "front: socket", "front: process", "front: file", "shop: nftables", "cron: socket")
 
-	level := d.east.featureLevel()
-
 	d.during("undo: ingress, egress and the bridge", d.doorsOff)
 	d.during("undo: the rollout and the peering", func() { d.rolloutOff(); d.peeringOff() })
 	d.during("undo: capture, DNS, containers and Nomad", func() { d.captureOff(); d.platformsOff() })
 	d.healthy()
-
-	remaining := d.east.featureLevel()
-	if level <= 1 || remaining != level {
-		t.Errorf("the feature level is %d with all features and %d without them, want it raised and unchanged", level, remaining)
-	}
 
 	// A host keeps the mesh port open for the connections of a departed service. The Docker host does so only if
 	// its agent saw the last container leave before it was restarted without container discovery.
@@ -94,21 +86,6 @@ const (
 func (d *day) sites() []*site { return []*site{d.east, d.west} }
 
 func (d *day) hosts() []*host { return slices.Concat(d.east.hosts, d.west.hosts) }
-
-// featureLevel returns the cluster's feature level.
-func (s *site) featureLevel() int {
-	s.t.Helper()
-
-	var status struct {
-		FeatureLevel int `json:"feature_level"`
-	}
-
-	check.Retry(s.t, "the server reports its status", func() error {
-		return json.Unmarshal([]byte(s.server.output("curl -sf --unix-socket server.sock server/v1/status")()), &status)
-	})
-
-	return status.FeatureLevel
-}
 
 // healthy: nothing is left for an operator to do.
 func (d *day) healthy() {

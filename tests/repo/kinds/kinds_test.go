@@ -32,7 +32,7 @@ const root = "../../.."
 const (
 	releasedKinds = "namespace node service instance egress peer export label jwt_provider intention service_policy route rollout gateway " +
 		"adoption set policy role join_rule federation"
-	releasedLevel = 9
+	releasedLevel = catalog.MinFeatureLevel
 )
 
 func TestEveryKindIsComplete(t *testing.T) {

@@ -1,56 +1,29 @@
 package adopt
 
 import (
-	"context"
 	"net/netip"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 )
 
-// proposeDialed adds preserve_dialed_address to a step, if the cluster supports it. A new adoption gets it in its first step, so that
-// the destinations are ready before any caller is redirected.
-func (r *runner) proposeDialed(ctx context.Context, s *step) error {
+// proposeDialed adds preserve_dialed_address to a step. A new adoption gets it in its first step, so that the destinations are ready
+// before any caller is redirected.
+func (r *runner) proposeDialed(s *step) {
 	if s.backward() || s.closing() || s.after.PreserveDialedAddress {
-		return nil
+		return
 	}
 
-	// The setting changes what a routed application sees and rules out a downgrade, so a repeated command must not add it.
+	// The setting changes what a routed application sees, so a repeated command must not add it.
 	if s.From.AtLeast(catalog.StageRouted) && !r.preserveDialed {
-		return nil
+		return
 	}
 
-	probe := s.before.value
-	if s.From == "" {
-		probe = s.after
+	s.PreserveDialedAddress, s.after.PreserveDialedAddress = true, true
+
+	if s.From == "" && !r.mesh.preservesDialed() {
+		s.warnf("Hosts of adopted services turn on the sysctl net.ipv4.tcp_fwmark_accept")
 	}
-
-	probe.PreserveDialedAddress = true
-
-	spec, err := s.before.updated(probe)
-	if err != nil {
-		return err
-	}
-
-	// Older servers reject the field as invalid, and newer ones report a conflict until all nodes are upgraded.
-	_, err = r.validate(ctx, []write{{ref: refOf(client.KindAdoption, s.Service), spec: spec}})
-
-	switch code := client.CodeOf(err); {
-	case err == nil:
-		s.PreserveDialedAddress, s.after.PreserveDialedAddress = true, true
-
-		if s.From == "" && !r.mesh.preservesDialed() {
-			s.warnf("Hosts of adopted services turn on the sysctl net.ipv4.tcp_fwmark_accept")
-		}
-	case code == client.CodePermission: // the step's other changes, if any, report it
-	case code != client.CodeInvalid && code != client.CodeConflict:
-		return err
-	case s.To != catalog.StageSeen:
-		s.warnf("Mesh calls will arrive at localhost instead of the dialed address, which can expose a localhost-only site: " +
-			"upgrade all servers and nodes first")
-	}
-
-	return nil
 }
 
 // preservesDialed reports whether any adoption has preserve_dialed_address.
@@ -111,6 +84,6 @@ func (s *step) reviewFamilies(m *mesh, node string, port client.DiscoveredPort, 
 func (p *printer) dialed(s *step) {
 	if s.changesDialed() {
 		p.line(" + setting    preserve_dialed_address: the application will see the dialed address instead of localhost")
-		p.line("              This needs feature level 7, which rules out a downgrade to 0.4.0, and the sysctl net.ipv4.tcp_fwmark_accept")
+		p.line("              This needs the sysctl net.ipv4.tcp_fwmark_accept")
 	}
 }

@@ -30,7 +30,7 @@ func TestNewAdoptionPreservesDialedAddresses(t *testing.T) {
 	t.Parallel()
 	r := newRig(t)
 
-	r.run(0, "adopt db --to seen", "feature level 7", "tcp_fwmark_accept")
+	r.run(0, "adopt db --to seen", "tcp_fwmark_accept")
 	r.wantDialed(true)
 
 	r.supportDialed(client.DialedSupport{NoCallerAddress: "no sysctl"})
@@ -53,7 +53,7 @@ func TestExistingAdoptionChangesOnlyAfterApproval(t *testing.T) {
 
 	r.run(0, "adopt db --back", "~+ setting")
 	r.run(0, "adopt db --to routed --yes", "already routed")
-	r.run(0, "adopt db --to routed --preserve-dialed-address --dry-run", "+ setting", "feature level 7", "~real address")
+	r.run(0, "adopt db --to routed --preserve-dialed-address --dry-run", "+ setting", "tcp_fwmark_accept", "~real address")
 	r.run(3, "adopt db --to routed --preserve-dialed-address", "not approved", "--preserve-dialed-address --yes")
 	r.wantDialed(false)
 

@@ -93,7 +93,7 @@ func (r *runner) updateFloating(ctx context.Context) error {
 func (s *step) changesFloating() bool { return len(s.Floating)+len(s.NotFloating) > 0 }
 
 // planFloating adds the requested changes of floating_ips to a step, and proposes the new addresses that could float.
-func (r *runner) planFloating(ctx context.Context, s *step) error {
+func (r *runner) planFloating(s *step) error {
 	for _, ip := range slices.Concat(r.floating, r.notFloating) {
 		if !s.after.HasIP(ip) {
 			return cli.Fail(cli.ExitNotFound, "%s is not an adopted address of %s", ip, s.Service.Short())
@@ -110,40 +110,10 @@ func (r *runner) planFloating(ctx context.Context, s *step) error {
 		}
 	}
 
-	requested, withoutProposals := len(s.Floating) > 0, s.after.FloatingIPs
-
-	// The record rules out a downgrade, so repeating a command for a service that is already routed must not add it.
+	// The record changes where calls go, so repeating a command for a service that is already routed must not add it.
 	if s.From == catalog.StageSeen {
 		s.proposeFloating(r.mesh, r.notFloating)
 	}
-	if len(s.Floating) == 0 {
-		return nil
-	}
-
-	spec, err := s.adoptionSpec()
-	if err != nil {
-		return err
-	}
-
-	// Older servers reject the field as invalid, and newer ones report a conflict until all nodes are upgraded.
-	_, err = r.validate(ctx, []write{{ref: refOf(client.KindAdoption, s.Service), spec: spec}})
-
-	switch code := client.CodeOf(err); {
-	case err == nil, code == client.CodePermission: // the step reports that after its preview
-		return nil
-	case code != client.CodeInvalid && code != client.CodeConflict:
-		return err
-	case requested:
-		return fmt.Errorf("cannot record %s as floating, which needs servers and nodes newer than 0.5.0: %w",
-			s.Floating[0], err)
-	}
-
-	for _, ip := range s.Floating {
-		s.warnf("%s can't be recorded as floating until all servers and nodes are upgraded: "+
-			"while no host has it, calls may reach its former holder", ip)
-	}
-
-	s.Floating, s.after.FloatingIPs = nil, withoutProposals
 
 	return nil
 }
@@ -235,7 +205,6 @@ func (p *printer) floating(s *step) {
 		p.line(" + floating   %s: calls go to the host that has it on an interface, and fail while none does", ip)
 	}
 	if len(s.Floating) > 0 {
-		p.line("              This needs feature level 8, which rules out a downgrade to 0.5.0")
 		p.line("              For an address that never moves, use --not-floating IP")
 	}
 

@@ -69,7 +69,7 @@ func TestNewAdoptionProposesFloatingAddresses(t *testing.T) {
 	r.run(0, "adopt db --to routed --dry-run", "~floating")
 
 	r.addStandby()
-	r.run(0, "adopt db --to routed --dry-run", "+ floating   192.0.2.2", "feature level 8")
+	r.run(0, "adopt db --to routed --dry-run", "+ floating   192.0.2.2")
 	r.run(0, "adopt db --to routed --not-floating 192.0.2.2 --dry-run", "~+ floating")
 
 	r.edit(func() { r.discovery.Workloads[0].Ports[0].Shared = []netip.AddrPort{r.discovery.Calls[0].To} })
@@ -85,7 +85,7 @@ func TestSecondNetworkIsNotRecordedAsFloating(t *testing.T) {
 		standby := r.discovery.Workloads[len(r.discovery.Workloads)-1]
 		standby.Ports[0].Addresses = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.4:3306")}
 	})
-	r.run(0, "adopt db --to routed --dry-run", "~+ floating", "~feature level 8", "can't tell", "add --floating IP")
+	r.run(0, "adopt db --to routed --dry-run", "~+ floating", "can't tell", "add --floating IP")
 	r.run(0, "adopt db --to routed --floating 192.0.2.4 --dry-run", "+ floating   192.0.2.4", "~+ floating   192.0.2.2")
 }
 

@@ -113,7 +113,7 @@ func (r *runner) plan(ctx context.Context, service catalog.Name, to catalog.Stag
 		s.reviewHosts(r.mesh)
 		s.reviewShared(r.mesh)
 
-		return s, r.planFloating(ctx, s)
+		return s, r.planFloating(s)
 	}
 
 	for _, port := range r.openPorts[service] {
@@ -122,9 +122,7 @@ func (r *runner) plan(ctx context.Context, service catalog.Name, to catalog.Stag
 		}
 	}
 
-	if err := r.proposeDialed(ctx, s); err != nil {
-		return nil, err
-	}
+	r.proposeDialed(s)
 
 	if !s.backward() && !to.AtLeast(catalog.StageRouted) {
 		return s, nil
@@ -135,7 +133,7 @@ func (r *runner) plan(ctx context.Context, service catalog.Name, to catalog.Stag
 	if propose {
 		s.proposeAddresses(r.mesh)
 
-		if err := r.planFloating(ctx, s); err != nil {
+		if err := r.planFloating(s); err != nil {
 			return nil, err
 		}
 	}

@@ -46,9 +46,6 @@ func (r *runner) take(ctx context.Context, service catalog.Name, from, to catalo
 	if s.backward() {
 		r.findRegainedAccess(ctx, s)
 	}
-	if s.From == "" {
-		r.warnOfLevel(ctx, s, writes)
-	}
 
 	r.report.Steps = append(r.report.Steps, s)
 	r.out.preview(s)
@@ -167,17 +164,6 @@ func (r *runner) validate(ctx context.Context, writes []write) (client.Result, e
 	}
 
 	return r.api.Apply(ctx, request)
-}
-
-// warnOfLevel adds a warning to the preview if the step would raise the cluster's feature level.
-func (r *runner) warnOfLevel(ctx context.Context, s *step, writes []write) {
-	result, _ := r.validate(ctx, writes) // the step reports errors after its preview
-
-	for warning, code := range result.WarningCodes {
-		if code == client.WarningFeatureLevel {
-			s.warnf("%s", warning)
-		}
-	}
 }
 
 func (r *runner) approve(ctx context.Context, question string) error {
