@@ -80,7 +80,6 @@ func (h *host) joinedParts() []part {
 			h.stages.Changed, h.capture.InEffectChanged),
 		changes.Follow(watchExclusions(h), h.view.SettingsChanged),
 		changes.Follow(watchSite(h), h.view.SettingsChanged),
-		changes.Follow(watchFallbackSpecs(h), h.view.SettingsChanged, h.syncer.Changed),
 		changes.Follow(h.topics.watchRemotes(), h.view.SettingsChanged, h.view.DirectoryChanged, h.services.Changed),
 		changes.Follow(watchRelayTopics(h), h.view.DirectoryChanged),
 		h.proxy.Run,

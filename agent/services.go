@@ -33,7 +33,6 @@ func (h *host) updateServices(ctx context.Context) {
 	services := h.services.Snapshot()
 	h.updateChecks(ctx, services.WithExcluded())
 	services = h.departure.withStopped(withRoles(services, h.checks))
-	fallback := findFallbackSpecs(h)
 	registrations, err := registry.Registrations(h.withListings(h.proxy.AnnouncedPorts(h.withProxies(services.WithExcluded().Services))), h.cfg.NodeName, h.cfg.Zone, h.meshAddress(), func(s source.Service) catalog.InstanceStatus {
 		status := registeredStatus(h.health(s))
 		if services.IsExcluded(s) {
@@ -45,13 +44,12 @@ func (h *host) updateServices(ctx context.Context) {
 	if err != nil {
 		h.log.ErrorContext(ctx, "cannot register services", slog.Any("error", err))
 	} else {
-		registry.Conform(registrations, fallback)
 		h.syncer.Set(registrations, services.Crashes...)
 	}
 	h.identity.Want(services.Definitions)
 	targets, _ := traefikTargets(h, services)
 	h.identity.Traefik().Want(targets)
-	topics := h.topics.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.topics.egressTopics(), h.topics.remoteTopics(), relayTopics(h), fallback.topics(), plan.DepartedTopics(services.DepartedServices())), view.CA(), view.Peers()), services)
+	topics := h.topics.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.topics.egressTopics(), h.topics.remoteTopics(), relayTopics(h), plan.DepartedTopics(services.DepartedServices())), view.CA(), view.Peers()), services)
 	h.view.Subscribe(h.departure.withHeldTopics(topics))
 }
 

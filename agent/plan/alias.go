@@ -18,10 +18,6 @@ const maxPorts = 64
 // Declared returns the mesh-wide spec of a local service that has ports, or the zero value if it is unknown.
 func Declared(name catalog.Name, seen View) (service catalog.Service) {
 	data, ok := seen.Get(view.Traffic(name), itemDeclared)
-	if !ok {
-		data, ok = seen.Get(FallbackTopic(name), "service")
-	}
-
 	if !ok || json.Unmarshal(data, &service) != nil {
 		return catalog.Service{}
 	}
@@ -30,15 +26,6 @@ func Declared(name catalog.Name, seen View) (service catalog.Service) {
 
 // itemDeclared is the key of the service's spec in its traffic topic.
 const itemDeclared = "declared"
-
-// NeedsFallback reports whether the server has sent a local service's traffic topic without its spec, as servers before 0.3.0 do.
-func NeedsFallback(name catalog.Name, seen View) bool {
-	_, sent := seen.Get(view.Traffic(name), itemDeclared)
-	return !sent && seen.Has(view.Traffic(name))
-}
-
-// FallbackTopic returns a topic in which every server sends a local service's spec, whatever the intentions are.
-func FallbackTopic(name catalog.Name) view.Topic { return view.Upstream(name, name) }
 
 // Alias returns a second name for an instance's default port, or "" if it needs none. While the default port is being renamed, each
 // instance also serves it under the service's name for it, so that callers reach old and new instances alike.
