@@ -137,11 +137,9 @@ func (s *Server) look(c *call, m *mirror, last reading, tolerance time.Duration,
 	m.mu.RLock()
 	now := reading{index: m.indexOf(c.service()), body: last.body}
 	var err error
-	for _, w := range m.watches {
-		if w.err == nil {
-			continue
-		}
-		if now.lost = w.lost; !w.loaded || time.Since(w.lost) >= tolerance {
+	if w := m.watch; w.err != nil {
+		now.lost = w.lost
+		if !w.loaded || time.Since(w.lost) >= tolerance {
 			err = w.err
 		}
 	}

@@ -186,20 +186,19 @@ func (c *caller) end(cause error) {
 	}
 }
 
-// client returns a client for the server that the agent is connected to, and a channel that is closed when that server
-// changes. A server without a quorum disconnects its agents, but would leave a watch open and silent.
-func (c *caller) client() (api *client.Client, over <-chan struct{}, err error) {
+// client returns a client for the server that the agent is connected to.
+func (c *caller) client() (api *client.Client, err error) {
 	c.dialing.Lock()
 	defer c.dialing.Unlock()
 	connection, over := c.host.View.Connection()
 	if connection == nil {
-		return nil, over, errNoServer
+		return nil, errNoServer
 	}
 	if c.api == nil || c.over != over {
 		c.over = over
 		c.api, err = client.New(client.Config{Address: connection.Server, Token: c.token, Roots: c.host.Roots(), Timeout: timeout})
 	}
-	return c.api, over, err
+	return c.api, err
 }
 
 // confirm ensures that the rights were fetched from the servers after since.
@@ -209,7 +208,7 @@ func (c *caller) confirm(ctx context.Context, since time.Time, wait time.Duratio
 	if r := c.rights.Load(); r != nil && r.asked.After(since) {
 		return nil
 	}
-	servers, _, err := c.client()
+	servers, err := c.client()
 	if err != nil || c.failed.After(since) { // queued requests don't each wait for another timeout
 		return errNoServer
 	}

@@ -75,7 +75,7 @@ func protocolMismatches(c *call, g *nomad.IngressGateway, name catalog.Name) (al
 		if !slices.ContainsFunc(spec.Sites, func(s gateway.Site) bool { return s.Service == to.String() && len(s.Hosts) > 0 }) {
 			continue
 		}
-		servers, _, err := c.who.client()
+		servers, err := c.who.client()
 		if err != nil {
 			return all
 		}
@@ -94,7 +94,7 @@ func protocolMismatches(c *call, g *nomad.IngressGateway, name catalog.Name) (al
 // storeLink makes the mesh call a service with TLS, with the caller's permissions. It doesn't add the setting to an existing service
 // policy, because the next apply of that policy's file would silently remove it again.
 func storeLink(c *call, service catalog.Name, serverName string) error {
-	servers, _, err := c.who.client()
+	servers, err := c.who.client()
 	if err != nil {
 		return err
 	}

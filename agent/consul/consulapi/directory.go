@@ -3,12 +3,11 @@ package consulapi
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"math"
 	"net/http"
-	"slices"
 	"sync"
-	"sync/atomic"
 
 	"github.com/hashicorp/consul/api"
 
@@ -27,9 +26,6 @@ type Directory struct {
 	want    sync.Once
 	changed changes.Signal
 
-	hasNamesFile bool                       // used only by Run
-	saved        atomic.Pointer[savedNames] // an older agent's names, until a server responds
-
 	mu     sync.Mutex
 	mirror *mirror // nil until it is loaded
 	err    error   // what is wrong with the token
@@ -38,6 +34,21 @@ type Directory struct {
 // NewDirectory returns a Directory that reads the catalog with the token in a file. It shares its mirror with API clients that use the same token.
 func NewDirectory(s *Server, tokenFile string) *Directory {
 	return &Directory{server: s, tokenFile: tokenFile, wanted: make(chan struct{})}
+}
+
+// LoadDirectory is like NewDirectory, but resumes the watch at once if the previous process saved the token's mirror.
+// That keeps the saved mirror up to date even if this process gets no lookups.
+func LoadDirectory(s *Server, tokenFile string) *Directory {
+	d := NewDirectory(s, tokenFile)
+
+	token, _ := consul.ReadToken(tokenFile) // Run reports an unreadable file
+	secret, _ := splitToken(token)
+
+	if allMirrors(s)[sha256.Sum256([]byte(secret))] != nil {
+		d.want.Do(func() { close(d.wanted) })
+	}
+
+	return d
 }
 
 // Run keeps the directory up to date, from its first lookup until ctx is done.
@@ -57,7 +68,6 @@ func (d *Directory) Run(ctx context.Context) error {
 		}
 		if failureOf(err) != errNoServer { // without a server, the previous token's mirror is the best there is
 			d.set(nil, err)
-			d.discardSaved()
 		}
 		select {
 		case <-ctx.Done():
@@ -90,7 +100,6 @@ func (d *Directory) follow(ctx context.Context) error {
 		loading := m.any.Next()
 		if m.loaded() {
 			d.set(m, nil)
-			d.discardSaved()
 			loading = nil
 		}
 		select {
@@ -111,19 +120,13 @@ func (d *Directory) follow(ctx context.Context) error {
 func (m *mirror) loaded() bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	for _, w := range m.watches {
-		if !w.loaded {
-			return false
-		}
-	}
-	return true
+	return m.watch.loaded
 }
 
 func (d *Directory) set(m *mirror, err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.mirror, d.err = m, err
-	d.saved.Store(nil)
 	d.changed.Announce()
 }
 
@@ -152,11 +155,6 @@ func (d *Directory) current() (*mirror, error) {
 
 // Node returns the address of a node, or "" if the token sees no such node.
 func (d *Directory) Node(name string) (string, error) {
-	saved := d.saved.Load()
-	if saved != nil {
-		return saved.Nodes[name], nil
-	}
-
 	m, err := d.current()
 	if err != nil {
 		return "", err
@@ -169,15 +167,6 @@ func (d *Directory) Node(name string) (string, error) {
 // Targets returns the instances of a service that have an address, and no critical check in health/service. captured has the
 // same meaning as in catalog.Instance.Locate.
 func (d *Directory) Targets(name catalog.Name, captured bool) ([]consul.Target, error) {
-	saved := d.saved.Load()
-
-	switch {
-	case saved != nil && captured:
-		return slices.Clone(saved.Captured[name.String()]), nil
-	case saved != nil:
-		return slices.Clone(saved.Direct[name.String()]), nil
-	}
-
 	m, err := d.current()
 	if err != nil {
 		return nil, err

@@ -70,7 +70,7 @@ func (l workloadLogins) revoke(c *call) (any, error) {
 	if c.who.workload() == nil {
 		return nil, denied("the token was not created by a login")
 	}
-	servers, _, err := c.who.client()
+	servers, err := c.who.client()
 	if err != nil {
 		return nil, err
 	}

@@ -110,7 +110,7 @@ func awaitMaintenance(ctx context.Context, services *source.Set, key string, ena
 }
 
 // maintenance enables or disables the node's maintenance mode. As in Consul, that is a node check
-// that never passes. It is stored like a broken check, which older agents also keep critical.
+// that never passes. It is stored like a broken check.
 func (n *NodeChecks) maintenance(c *call) (any, error) {
 	reason, err := maintenanceReason(c)
 	if err != nil {

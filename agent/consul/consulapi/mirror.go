@@ -18,7 +18,6 @@ import (
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/internal/platform/consul"
-	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -32,7 +31,7 @@ type mirror struct {
 	// agent returns the instance that stands for this agent. It is nil while the mirror is dormant.
 	agent func() *instance
 
-	// inventory is nil unless the catalog service provided the content. Only run uses it.
+	// inventory is nil until a server has sent the catalog. Only run uses it.
 	inventory *inventory
 
 	// A query for one service waits on a shard, so that changes to other services wake few queries.
@@ -56,7 +55,7 @@ type mirror struct {
 	// index is the index of the last change. gone is the index reported for services without instances.
 	index, gone uint64
 	position    catalog.Position // of the instances
-	watches     map[client.Kind]watch
+	watch       watch
 	// version changes whenever the saved copy becomes outdated.
 	version uint64
 	// unsavedInstances and unsavedNodes hold the item names that changed since the last save.
@@ -79,11 +78,11 @@ func newMirror(clock *clock) *mirror {
 		applications:     map[*instance]struct{}{},
 		unsavedInstances: map[string]catalog.Name{}, unsavedNodes: map[string]bool{},
 		services: map[catalog.Name]*service{}, nodes: map[string]node{}, records: map[string]nodeRecord{}, departed: map[string]departure{},
-		watches: map[client.Kind]watch{client.KindInstance: {err: errNoServer}, client.KindNode: {err: errNoServer}},
+		watch: watch{err: errNoServer},
 	}
 }
 
-// watch is the state of one of a mirror's watches.
+// watch is the state of a mirror's watch.
 type watch struct {
 	loaded bool
 	saved  bool  // the previous process's data is available, for use if no server responds
@@ -207,86 +206,11 @@ type batch struct {
 	position catalog.Position
 }
 
-type applier func(context.Context, *client.Client, batch) error
-
-// follow watches one kind through the HTTP API, for servers that lack the catalog service.
-func (m *mirror) follow(ctx context.Context, kind client.Kind, apply applier) {
-	backoff := retry.Backoff{Min: 100 * time.Millisecond, Max: 4 * time.Second, Jitter: retry.Spread}
-	for ctx.Err() == nil {
-		began := time.Now()
-		servers, over, err := m.who.client()
-		if err == nil {
-			err = m.stream(ctx, servers, over, kind, apply)
-		}
-		switch client.CodeOf(err) {
-		case client.CodeUnauthorized:
-			m.who.invalidate()
-			m.stop(errToken)
-		case client.CodePermission: // as in Consul, resources that the token can't read appear not to exist
-			m.mark(kind, apply(ctx, servers, batch{reset: true}))
-			m.awaitRight(ctx, kind)
-		default:
-			m.mark(kind, err)
-		}
-		if time.Since(began) > time.Minute {
-			backoff.Reset()
-		}
-		select {
-		case <-ctx.Done():
-		case <-over:
-		case <-time.After(backoff.Next()):
-		}
-	}
-}
-
-// awaitRight waits until the token has a rule for kind. Retrying the watch instead would fill the audit log with denials.
-func (m *mirror) awaitRight(ctx context.Context, kind client.Kind) {
-	for retry.Sleep(ctx, 5*time.Second) && m.who.confirmOrCached(ctx) == nil {
-		if r := m.who.rights.Load(); r == nil || slices.ContainsFunc(r.Rules, func(rule catalog.PolicyRule) bool {
-			return slices.Contains(rule.Kinds, string(kind)) || slices.Contains(rule.Kinds, "*")
-		}) {
-			return
-		}
-	}
-}
-
-func (m *mirror) stream(ctx context.Context, servers *client.Client, over <-chan struct{}, kind client.Kind, apply applier) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	go func() {
-		select {
-		case <-over:
-			cancel()
-		case <-ctx.Done():
-		}
-	}()
-	b := batch{items: map[string]client.Item{}}
-	for event, err := range servers.Watch(ctx, kind, client.Selection{}) {
-		if err != nil {
-			return err
-		}
-		switch event.Type {
-		case client.EventReset:
-			b = batch{reset: true, items: map[string]client.Item{}}
-		case client.EventPut, client.EventDelete:
-			b.items[event.Item.Name] = event.Item
-		case client.EventPosition:
-			b.position = event.Position
-			if err := apply(ctx, servers, b); err != nil {
-				return err
-			}
-			m.mark(kind, nil)
-			b = batch{items: map[string]client.Item{}}
-		}
-	}
-	return errNoServer
-}
-
-// mark records whether a watch is up to date, and wakes all queries if that has changed.
-func (m *mirror) mark(kind client.Kind, err error) {
+// mark records whether the watch is up to date, and wakes all queries if that has changed.
+func (m *mirror) mark(err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	w := m.watches[kind]
+	w := &m.watch
 	changed := (w.err == nil) != (err == nil)
 	if changed {
 		w.lost = time.Now()
@@ -300,7 +224,6 @@ func (m *mirror) mark(kind client.Kind, err error) {
 		m.any.Announce()
 	}
 	w.err = err
-	m.watches[kind] = w
 }
 
 // signal returns the change signal for a service, or for the whole catalog if name is zero.
@@ -338,19 +261,6 @@ func decodeInstances(b batch) map[string]*instance {
 		}
 	}
 	return fresh
-}
-
-func (m *mirror) applyInstances(ctx context.Context, servers *client.Client, b batch) error {
-	fresh := decodeInstances(b)
-	if err := findDefaultPorts(ctx, servers, fresh); err != nil {
-		return err
-	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-
-	m.storeInstances(fresh, b)
-
-	return nil
 }
 
 // storeInstances stores the fresh instances, and removes the ones that b deletes. It requires m.mu.
@@ -426,39 +336,6 @@ func serviceOf(item client.Item) catalog.Name {
 	return catalog.Name{}
 }
 
-// findDefaultPorts picks the single port that Consul clients see. Only the service resource says which
-// of several ports is the default, so a token that can't read it gets the first port.
-func findDefaultPorts(ctx context.Context, servers *client.Client, all map[string]*instance) error {
-	several := map[catalog.Name][]*instance{}
-	var sel client.Selection
-	for _, i := range all {
-		if len(i.Ports) > 0 {
-			i.port = i.Ports[0]
-		}
-		if len(i.Ports) > 1 {
-			several[i.Ref()], sel.Prefix = append(several[i.Ref()], i), i.Service
-		}
-	}
-	if len(several) == 0 {
-		return nil
-	} else if len(several) > 1 {
-		sel.Prefix = ""
-	}
-	list, err := servers.List(ctx, client.KindService, sel)
-	if err != nil && client.CodeOf(err) != client.CodePermission {
-		return err
-	}
-	for _, item := range list.Items {
-		var spec catalog.Service
-		_ = json.Unmarshal(item.Spec, &spec) // on error, it has no default port
-		port, _ := spec.Port("")
-		for _, i := range several[spec.Ref()] {
-			i.selectPort(port.Name)
-		}
-	}
-	return nil
-}
-
 // selectPort sets the port that Consul clients see. The instance must have at least one port.
 func (i *instance) selectPort(defaultPort string) {
 	at := slices.IndexFunc(i.Ports, func(p catalog.InstancePort) bool { return p.Name == defaultPort })
@@ -467,15 +344,6 @@ func (i *instance) selectPort(defaultPort string) {
 	}
 
 	i.port = i.Ports[max(0, at)]
-}
-
-func (m *mirror) applyNodes(_ context.Context, _ *client.Client, b batch) error {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-
-	m.storeNodes(b)
-
-	return nil
 }
 
 // storeNodes requires m.mu.
@@ -535,7 +403,7 @@ func (m *mirror) catchUp(ctx context.Context, name catalog.Name) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for {
-		servers, _, err := m.who.client()
+		servers, err := m.who.client()
 		if err != nil {
 			return err
 		}

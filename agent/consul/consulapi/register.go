@@ -97,7 +97,7 @@ func (s *Server) logChanges(c *call, o consul.Object, id string) {
 // adoptPorts copies the protocols from the central service, as Consul does from service-defaults, unless the
 // registration specifies one. fallback applies if neither does.
 func adoptPorts(c *call, d *catalog.Definition, fallback catalog.Protocol) error {
-	servers, _, err := c.who.client()
+	servers, err := c.who.client()
 	if err != nil {
 		return err
 	}
@@ -135,7 +135,7 @@ func adoptPorts(c *call, d *catalog.Definition, fallback catalog.Protocol) error
 func (s *Server) settle(c *call, r registration, present bool) {
 	ctx, cancel := context.WithTimeout(c.Context(), settleTimeout)
 	defer cancel()
-	servers, _, err := c.who.client()
+	servers, err := c.who.client()
 	if err != nil {
 		return
 	}

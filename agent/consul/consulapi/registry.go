@@ -102,6 +102,8 @@ func (r *registration) removeCheck(id string) {
 
 // Load restores the previous process's registrations. Call it before Run.
 func (s *Server) Load() {
+	_ = s.host.Dir.Remove("consul-names.json") // an obsolete cache, which is harmless if it stays
+
 	var kept map[string]registration
 	data, err := s.host.Dir.Read(registrationsFile)
 	if err == nil {
@@ -111,7 +113,7 @@ func (s *Server) Load() {
 		kept = nil
 		s.host.Log.Error("ignoring the saved Consul API registrations; applications must register again", slog.Any("error", err))
 	}
-	// Earlier versions opened the upstreams of Nomad's sidecars on the host.
+	// A stored file may list Nomad's sidecars, whose upstreams must not be opened on the host.
 	maps.DeleteFunc(kept, func(_ string, r registration) bool { return r.Sidecar && isNomadID(r.ID) })
 	for key, r := range kept {
 		r.Tenancy = s.host.NomadConfig.Tenancy(r.Tenancy.NomadNamespace) // nomad.namespaces may have changed

@@ -8,9 +8,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/internal/catalogpb"
@@ -42,7 +39,7 @@ type remoteMirror struct {
 
 func newRemoteMirror(host *Host, clock *clock, datacenter string) *remoteMirror {
 	m := newMirror(clock)
-	clear(m.watches)
+	m.watch = watch{loaded: true} // the lease says whether it is up to date
 
 	return &remoteMirror{host: host, datacenter: datacenter, mirror: m}
 }
@@ -125,8 +122,6 @@ func (r *remoteMirror) fetch(who *caller, cursor string) (update peers.ListingUp
 	response, err := catalogpb.NewCatalogClient(connection.Conn).ReadListing(ctx, request)
 
 	switch {
-	case status.Code(err) == codes.Unimplemented:
-		return update, r.unreachable("this mesh's servers are too old to query it: upgrade them")
 	case err != nil:
 		return update, r.unreachable("this mesh's servers did not respond")
 	case response.GetTokenRejected():

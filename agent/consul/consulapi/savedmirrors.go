@@ -89,9 +89,7 @@ func (saved savedMirror) mirror(clock *clock) *mirror {
 		}
 	}
 
-	for kind := range m.watches {
-		m.watches[kind] = watch{err: errNoServer, lost: saved.Current, saved: true}
-	}
+	m.watch = watch{err: errNoServer, lost: saved.Current, saved: true}
 
 	for name, n := range saved.Nodes {
 		if n == nil {
@@ -176,13 +174,7 @@ func (m *mirror) hasCatalog() bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 
-	for _, w := range m.watches {
-		if !w.loaded && !w.saved {
-			return false
-		}
-	}
-
-	return true
+	return m.watch.loaded || m.watch.saved
 }
 
 // takeUnsaved returns what changed since the last call, or everything if full is set.
@@ -201,10 +193,8 @@ func (m *mirror) takeUnsaved(full bool) savedMirror {
 		Records:   map[string]*nodeRecord{},
 	}
 
-	for _, w := range m.watches {
-		if w.err != nil && w.lost.Before(saved.Current) {
-			saved.Current = w.lost
-		}
+	if m.watch.err != nil && m.watch.lost.Before(saved.Current) {
+		saved.Current = m.watch.lost
 	}
 
 	for name := range m.unsavedNodes {

@@ -190,7 +190,7 @@ func checkKeyOwner(s *Server, c *call, service catalog.Name) error {
 
 // admitted asks the servers whether an instance is in the mesh. The agent's own view lags behind a new registration.
 func admitted(s *Server, c *call, one source.Service) bool {
-	servers, _, err := c.who.client()
+	servers, err := c.who.client()
 	if err != nil {
 		return false
 	}

@@ -26,7 +26,7 @@ func readRegistration(o consul.Object, namespace string) registration {
 	r.KeepsDatacenters = true
 	r.Echo = readEcho(o, r.Service)
 	r.SidecarTags = o.Object("Connect").Object("SidecarService").Texts("Tags")
-	// Older agents read these keys instead of the listing.
+	// The mesh reads these keys from registrations and from imported service files alike.
 	markers := map[string]string{consul.MetaID: r.ID, consul.MetaAddress: r.Address}
 	if r.ServedName() != d.Name {
 		markers[consul.MetaName] = r.ServedName()

@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -19,8 +18,6 @@ import (
 	"github.com/meshd/meshd/server/client"
 )
 
-var errNoCatalogService = errors.New("the server is too old to stream the catalog to agents")
-
 // run keeps the mirror up to date over the agent's connection, until ctx is done or the token is rejected.
 func (m *mirror) run(ctx context.Context) {
 	backoff := retry.Backoff{Min: 100 * time.Millisecond, Max: 4 * time.Second, Jitter: retry.Spread}
@@ -32,7 +29,7 @@ func (m *mirror) run(ctx context.Context) {
 		if connection != nil {
 			m.followServer(ctx, connection.Conn, reconnected)
 		} else {
-			m.markAll(errNoServer)
+			m.mark(errNoServer)
 		}
 
 		if time.Since(started) > time.Minute {
@@ -61,31 +58,14 @@ func (m *mirror) followServer(ctx context.Context, conn grpc.ClientConnInterface
 	}()
 
 	err := m.receive(ctx, conn)
-
-	switch {
-	case errors.Is(err, errToken):
+	if errors.Is(err, errToken) {
 		m.who.invalidate()
 		m.stop(errToken)
 
 		return
-	case errors.Is(err, errNoCatalogService):
-		m.inventory = nil
-
-		var watches sync.WaitGroup
-
-		watches.Go(func() { m.follow(ctx, client.KindInstance, m.applyInstances) })
-		watches.Go(func() { m.follow(ctx, client.KindNode, m.applyNodes) })
-		watches.Wait()
-
-		err = errNoServer
 	}
 
-	m.markAll(err)
-}
-
-func (m *mirror) markAll(err error) {
-	m.mark(client.KindInstance, err)
-	m.mark(client.KindNode, err)
+	m.mark(err)
 }
 
 // receive applies the batches of one stream. It always returns an error.
@@ -141,21 +121,18 @@ func (m *mirror) receive(ctx context.Context, conn grpc.ClientConnInterface) err
 		}
 
 		m.commit(append(deletions, items...), commit)
-		m.markAll(nil)
+		m.mark(nil)
 
 		items, sums = nil, nil
 	}
 }
 
 func watchError(err error) error {
-	switch status.Code(err) {
-	case codes.Unimplemented:
-		return errNoCatalogService
-	case codes.ResourceExhausted:
+	if status.Code(err) == codes.ResourceExhausted {
 		return fmt.Errorf("watch the catalog: %w", err)
-	default: // a rejected node says nothing about the token
-		return errNoServer
 	}
+
+	return errNoServer // a rejected node says nothing about the token
 }
 
 // commit applies a batch. A later item replaces an earlier one with the same name.
