@@ -280,8 +280,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, standby capture.Han
 			Log: log, Dir: dir, TokenFile: cfg.Join.TokenFile, AwaitToken: cfg.AwaitToken, Proof: cfg.Join.proof(),
 			Node: cfg.NodeName, Servers: cfg.Servers, Dialer: cfg.Machine, Version: cfg.Version, FeatureLevel: catalog.FeatureLevel,
 		},
-		ServicesChanged: func() <-chan struct{} { return h.services.Changed() },
-		Registering:     func() bool { return !h.syncer.Status().Current },
+		Registering: func() bool { return !h.syncer.Status().Current },
 	})
 	h.topics = &subscriptions{view: h.view, uses: ondemand.Load(dir, log), dns: cfg.DNS != nil}
 	h.capture = capture.Open(capture.Agent{Log: log, Dir: dir, Inputs: h.captureInputs, Await: h.awaitCaptured, Handover: standby})

@@ -13,8 +13,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/agent/source"
@@ -216,9 +214,9 @@ func (d *departure) goodbye(ctx context.Context, client meshpb.MeshClient, shutd
 	return err
 }
 
-// report logs a failed goodbye, unless the server is too old to support it.
+// report logs a failed goodbye.
 func (d *departure) report(ctx context.Context, err error) {
-	if err != nil && status.Code(err) != codes.Unimplemented {
+	if err != nil {
 		d.log.WarnContext(ctx, "cannot tell the servers that this agent is stopping; they will notice when its lease expires", slog.Any("error", err))
 	}
 }

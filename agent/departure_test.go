@@ -31,11 +31,11 @@ func TestDeparture(t *testing.T) {
 		drains         bool
 		left           int // registrations
 	}{
-		"restart":                     {left: 1},
-		"restart with a hung server":  {server: "hung", left: 1},
-		"shutdown":                    {shutdown: true, drains: true},
-		"shutdown with the hook":      {hook: true, drains: true},
-		"shutdown with an old server": {shutdown: true, server: "old", drains: true, left: 1},
+		"restart":                        {left: 1},
+		"restart with a hung server":     {server: "hung", left: 1},
+		"shutdown":                       {shutdown: true, drains: true},
+		"shutdown with the hook":         {hook: true, drains: true},
+		"shutdown with a failing server": {shutdown: true, server: "failing", drains: true, left: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -60,8 +60,8 @@ func TestDeparture(t *testing.T) {
 				switch row.server {
 				case "hung":
 					<-stopped
-				case "old":
-					return status.Error(codes.Unimplemented, "unknown method")
+				case "failing":
+					return status.Error(codes.Internal, "cannot record the goodbye")
 				}
 				return nil
 			}

@@ -271,12 +271,7 @@ func (h *host) dnsProblems() []catalog.Problem {
 	}
 	directory := h.view.Snapshot().Directory()
 	ranges, ok := directory.Ranges()
-	if !ok {
-		all.Add(catalog.ProblemDNS, "servers-outdated", catalog.SeverityError, "",
-			"mesh names do not resolve because the servers are not sending virtual addresses: upgrade all servers")
-		return all
-	}
-	if status := h.syncer.Status(); !status.Current || len(status.Refusals) > 0 {
+	if status := h.syncer.Status(); !ok || !status.Current || len(status.Refusals) > 0 {
 		return all
 	}
 	for _, d := range h.services.Definitions() {

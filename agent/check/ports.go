@@ -83,7 +83,7 @@ func (p *ports) describe(phase causes.ListenPhase) {
 	case phase == causes.Unlisted:
 		output = "accepting connections on " + addresses
 	case phase == causes.StoppedListening:
-		health, output = catalog.HealthCritical, "no longer listening on "+addresses // agents up to 0.4.0 match this text
+		health, output = catalog.HealthCritical, "no longer listening on "+addresses
 	default:
 		health, output = catalog.HealthCritical, "not listening on "+addresses+" yet"
 	}

@@ -17,7 +17,7 @@ const (
 	// forms is the hint returned for a malformed name.
 	forms = "expected SERVICE[.NAMESPACE].virtual.mesh or SERVICE[.NAMESPACE].service.mesh"
 	// noNames explains a failed lookup on a host without the directory.
-	noNames = "no service names received from the servers yet; older servers do not send them"
+	noNames = "no service names received from the servers yet"
 )
 
 // TTLs, in seconds.

@@ -1,7 +1,6 @@
 package identity
 
 import (
-	"context"
 	"fmt"
 	"slices"
 	"time"
@@ -39,28 +38,13 @@ func (m *Manager) withoutDNSNames() (all []catalog.Name) {
 	return all
 }
 
-// renewWithoutDNSNames returns a function that renews leaves issued by servers that didn't add DNS names yet.
-// It tries only once, because an external CA may never add them.
-func (m *Manager) renewWithoutDNSNames() func(context.Context) {
-	var asked []catalog.Name
-	return func(context.Context) {
-		now := m.withoutDNSNames()
-		for _, service := range now {
-			if !slices.Contains(asked, service) {
-				m.leaves.Renew(spiffe.Service(m.TrustDomain(), service.Namespace, service.Name))
-			}
-		}
-		asked = now
-	}
-}
-
 // Problems returns what is wrong with the certificate files of services.
 func (m *Manager) Problems() []catalog.Problem {
 	all := slices.Clone(m.certificates.Problems())
 	for _, service := range m.withoutDNSNames() {
 		all = append(all, catalog.Problem{
 			Code: catalog.ProblemCertificateFiles, Kind: "no-dns-names", Severity: catalog.SeverityWarning, Service: service.String(),
-			Text: fmt.Sprintf("the certificate file for %s has no DNS names: upgrade the servers, and allow the CA to sign names under service.mesh and virtual.mesh", service.Short()),
+			Text: fmt.Sprintf("the certificate file for %s has no DNS names: allow the CA to sign names under service.mesh and virtual.mesh", service.Short()),
 		})
 	}
 	return all

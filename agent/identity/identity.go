@@ -64,8 +64,6 @@ type Config struct {
 	Rejoin bool
 	View   View
 	Files  Files
-	// ServicesChanged signals a change of the host's services.
-	ServicesChanged changes.Source
 	// Registering reports whether a registration is still on its way to the servers.
 	Registering func() bool
 }
@@ -173,7 +171,6 @@ func (m *Manager) Run(ctx context.Context) error {
 		m.leaves.Run,
 		m.traefik.Run,
 		m.certificates.Run,
-		changes.Follow(m.renewWithoutDNSNames(), m.cfg.ServicesChanged, m.leaves.Changed),
 		changes.Follow(m.updateRoots, m.cfg.View.Changed, m.rotation.retry.Next),
 		m.acknowledge,
 		changes.Follow(m.reconnectOnNewLeaf(), m.leaves.Changed),

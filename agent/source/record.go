@@ -10,8 +10,7 @@ import (
 	"github.com/meshd/meshd/agent/statedir"
 )
 
-// A record is a value that survives reboots in a file of its own. It isn't part of keptFile, which older agents
-// rewrite without the fields that they don't know.
+// A record is a value that survives reboots in a file of its own.
 type record[T any] struct {
 	dir  statedir.Dir
 	file string

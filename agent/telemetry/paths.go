@@ -9,7 +9,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 )
 
-// answerPathTest answers a flow.Direct query whose detail is a path test. Older agents ignore the detail, and report no results.
+// answerPathTest answers a flow.Direct query whose detail is a path test.
 func (svc *Service) answerPathTest(ctx context.Context, detail json.RawMessage, emit func(flow.Answer) error) error {
 	var test observation.PathTest
 	if err := json.Unmarshal(detail, &test); err != nil {

@@ -224,17 +224,13 @@ func (v *View) nextHeartbeat() *meshpb.Heartbeat {
 	return beat
 }
 
-// noteServerTime passes on the time in a heartbeat response, which older servers omit.
+// noteServerTime passes on the time in a heartbeat response. A server reports it once it has received a heartbeat.
 func (v *View) noteServerTime(link *serverLink, alive *meshpb.Alive) {
-	if v.cfg.ServerTime == nil {
+	if v.cfg.ServerTime == nil || alive.GetHeartbeatSentMs() == 0 {
 		return
 	}
 
-	var sent, serverTime time.Time
-	if alive.GetHeartbeatSentMs() != 0 {
-		sent, serverTime = time.UnixMilli(alive.GetHeartbeatSentMs()), time.UnixMilli(alive.GetServerTimeMs())
-	}
-
+	sent, serverTime := time.UnixMilli(alive.GetHeartbeatSentMs()), time.UnixMilli(alive.GetServerTimeMs())
 	v.cfg.ServerTime(link.welcome.GetServer(), sent, serverTime)
 }
 

@@ -54,7 +54,7 @@ type Config struct {
 	// Heartbeat, if set, returns the next heartbeat. The View adds the time. It must not block.
 	Heartbeat func() *meshpb.Heartbeat
 	// ServerTime, if set, is called with a time that a server read from its clock after this host's clock showed sent,
-	// and before the call. Both are zero if the server doesn't report its time. It must not block.
+	// and before the call. It must not block.
 	ServerTime func(server string, sent, serverTime time.Time)
 	// Services, if set, returns the host's services.
 	Services func() []catalog.Definition

@@ -425,8 +425,6 @@ func cause(cfg Config, handshake, err error) error {
 		meshpb.ReasonIssuer:       ErrIssuer,
 	}[reason]
 	switch {
-	case cfg.Proof != nil && reason == meshpb.ReasonTokenUnknown:
-		return fmt.Errorf("%w: it is too old to support join rules: upgrade it", ErrRefused)
 	case known:
 		return fmt.Errorf("%w: %s", kind, message)
 	case reason == "", reason == meshpb.ReasonTooMany, reason == meshpb.ReasonStore, reason == meshpb.ReasonStopping, reason == meshpb.ReasonNoQuorum:

@@ -268,16 +268,6 @@ func (m *Manager) Review() {
 	m.wake.Announce()
 }
 
-// Renew makes Run replace the leaf of an identity now.
-func (m *Manager) Renew(id spiffe.ID) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if e := m.entries[id]; e != nil {
-		e.renewAt = time.Now()
-		m.wake.Announce()
-	}
-}
-
 // RenewServices makes Run replace the leaves of all services now. They stay in use until they are replaced.
 func (m *Manager) RenewServices() {
 	m.mu.Lock()

@@ -124,8 +124,6 @@ func (t *tokens) sign(ctx context.Context, service *serviceTokens, key string, r
 	case codes.PermissionDenied:
 		clear(service.kept)
 		return "", status.Error(codes.PermissionDenied, refusal.Message())
-	case codes.Unimplemented:
-		return "", status.Error(codes.Unavailable, "this host's server is too old to sign JWT-SVIDs: upgrade it")
 	default:
 		return "", status.Errorf(codes.Unavailable, "the server did not issue a JWT-SVID: %s", refusal.Message())
 	}

@@ -33,19 +33,11 @@ type Monitor struct {
 
 // Observe records that a server's clock showed serverTime at some moment between sent and now on the host's clock.
 // That bounds the skew from both sides. Delay anywhere only widens the bounds, so it can't be mistaken for skew.
-//
-// serverTime is zero for a server that is too old to report it. That withdraws a warning, which no later measurement
-// could clear.
 func (m *Monitor) Observe(server string, sent, serverTime time.Time) {
 	now := time.Now()
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
-
-	if serverTime.IsZero() {
-		m.skew, m.confirmed = 0, time.Time{}
-		return
-	}
 
 	least, most := sent.Sub(serverTime), now.Sub(serverTime)
 	if least > most {

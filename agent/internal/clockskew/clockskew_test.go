@@ -58,14 +58,3 @@ func TestMonitor(t *testing.T) {
 		})
 	}
 }
-
-func TestOldServerWithdrawsTheWarning(t *testing.T) {
-	var monitor clockskew.Monitor
-
-	monitor.Observe("new", time.Now(), time.Now().Add(time.Hour))
-	monitor.Observe("old", time.Time{}, time.Time{})
-
-	if problems := monitor.Problems(); len(problems) > 0 || monitor.Passed() {
-		t.Errorf("got %+v and passed=%t, want neither a warning nor a pass", problems, monitor.Passed())
-	}
-}

@@ -184,7 +184,7 @@ func TestCrawlerLeavesRoomForOtherCalls(t *testing.T) {
 		t.Errorf("got the summaries %+v", report.Summaries)
 	}
 
-	// An older server ignores the summaries, so it must still see an overflow.
+	// The summaries cover the overflow, so the report is complete.
 	if !report.Overflowed || report.Incomplete() {
 		t.Errorf("overflowed %t, incomplete %t", report.Overflowed, report.Incomplete())
 	}

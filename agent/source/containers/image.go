@@ -15,8 +15,7 @@ import (
 )
 
 const (
-	// imageLabels is the label by which an operator decides whether the image's labels count. It lacks source.Prefix,
-	// so that it can be set before an upgrade: older agents reject the mesh labels that they don't know.
+	// imageLabels is the label by which an operator decides whether the image's labels count.
 	imageLabels = "meshd.image_labels"
 	// registratorPrefix starts Registrator's labels and environment variables.
 	registratorPrefix = "SERVICE_"

@@ -24,7 +24,7 @@ type header struct {
 	Marks tally.Marks `json:"marks"`
 	// From is the tier's from field.
 	From int64 `json:"from,omitempty"`
-	// TCPTable is in the header so that an older agent can still read the file after a downgrade.
+	// TCPTable holds the TCP sessions. The other counts follow the header.
 	TCPTable []byte `json:"tcp_table,omitempty"`
 }
 

@@ -12,7 +12,7 @@ import (
 )
 
 // recentFile carries the in-memory tiers across a restart. It is complete only until the next Save, after which the proxies discard
-// their copies of newer batches. The leading dot makes that Save delete it, even in an older agent.
+// their copies of newer batches. The leading dot makes that Save delete it.
 const recentFile = ".recent"
 
 type savedTier struct {

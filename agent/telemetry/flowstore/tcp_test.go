@@ -40,7 +40,7 @@ func TestTCPCountsSurviveRestarts(t *testing.T) {
 	if len(flows) != 1 || flows[0].Sent != 2*seconds || flows[0].Received != 3*seconds || flows[0].ResponseTimes.Count() != seconds || inexact != "" {
 		t.Errorf("got %+v, %q", flows, inexact)
 	}
-	// An older agent reads what follows the header line.
+	// The other counts follow the header line.
 	files, err := filepath.Glob(filepath.Join(h.dir, "*.counts"))
 	if h.must(err); len(files) == 0 {
 		t.Fatal("nothing was saved")
