@@ -56,20 +56,23 @@ func (a access) api(c system.Peer) bool {
 	return err == nil && slices.Contains(groups, strconv.Itoa(a.gid))
 }
 
-// apiListener closes connections of processes that may not use the local API.
-type apiListener struct {
+// relay reports whether a process may connect to the Consul bridge's relay.
+func (a access) relay(c system.Peer) bool { return localapi.IsOwner(c) || a.proxy(c.UID) }
+
+// guardedListener closes the connections of processes that it doesn't allow.
+type guardedListener struct {
 	net.Listener
-	access access
+	allows func(system.Peer) bool
 }
 
 // Accept implements net.Listener.
-func (l apiListener) Accept() (net.Conn, error) {
+func (l guardedListener) Accept() (net.Conn, error) {
 	for {
 		c, err := l.Listener.Accept()
 		if err != nil {
 			return nil, err
 		}
-		if peer, err := system.PeerOf(c); err == nil && l.access.api(peer) {
+		if peer, err := system.PeerOf(c); err == nil && l.allows(peer) {
 			return c, nil
 		}
 		_ = c.Close()

@@ -1,8 +1,9 @@
 package agent
 
 import (
-	"errors"
-	"slices"
+	"context"
+	"net"
+	"reflect"
 
 	"github.com/meshd/meshd/agent/consul"
 	"github.com/meshd/meshd/agent/consul/consulapi"
@@ -10,10 +11,14 @@ import (
 	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/source/kube"
+	"github.com/meshd/meshd/agent/source/nomad"
+	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy"
 )
+
+// This file connects the packages under agent/consul to the rest of the agent.
 
 // Catalog is the catalog block in agent.hcl. It lists the external catalogs that this host bridges to
 // the mesh.
@@ -37,7 +42,7 @@ func (c Config) validateConsul(p *catalog.Problems) {
 	}
 }
 
-// consulSources returns the enabled Consul sources. The import comes last, because other hosts can write to Consul.
+// consulSources returns the enabled Consul sources. The bridge comes last, because other hosts can write to Consul.
 func (h *host) consulSources() (all []source.Source) {
 	if h.cfg.ConsulAPI != nil {
 		api := consulapi.New(*h.cfg.ConsulAPI, consulapi.Host{
@@ -54,43 +59,87 @@ func (h *host) consulSources() (all []source.Source) {
 		h.consulNames, h.nodeChecks = h.cfg.consulDirectory(api), api.NodeChecks
 	}
 	if bridge := h.cfg.Catalog.Consul; bridge != nil {
-		cfg := *bridge
-		if cfg.Connect != nil {
-			cfg.Connect = &consul.Connect{Socket: h.cfg.Proxy.Socket + ".consul"}
-		}
-		importer := consul.NewImporter(cfg, h.meshAddress)
-		all = append(all, consul.NewExporter(cfg, h.cfg.NodeName, bridgeProxy{h}), importer)
-		if cfg.Connect != nil {
-			all = append(all, consul.NewRelay(cfg, importer, relayHost(h, cfg.Connect.Socket)))
-		}
+		socket := h.cfg.Proxy.Socket + ".consul"
+		all = append(all, consul.Sources(*bridge, consul.Agent{
+			Log: h.log, Node: h.cfg.NodeName, View: h.view, Identity: h.identity, Feed: h.feed, MeshAddress: h.meshAddress,
+			Planner:     func() *proxyhost.Manager { return h.proxy },
+			RelaySocket: socket,
+			Listen: func(ctx context.Context) (net.Listener, error) {
+				l, err := listenLocal(ctx, socket, h.access.gid)
+				return guardedListener{Listener: l, allows: h.access.relay}, err
+			},
+		})...)
 	}
 	return all
 }
 
-// bridgeProxy implements consul.Proxy.
-type bridgeProxy struct{ h *host }
-
-func (b bridgeProxy) Changed() <-chan struct{} { return b.h.feed.Changed() }
-
-func (b bridgeProxy) Behind(from catalog.Name, u catalog.Upstream) ([]proxy.Cluster, error) {
-	name, config := plan.ListenerName(from, u, ""), b.h.proxy.State().Config
-	at := slices.IndexFunc(config.Listeners, func(l proxy.Listener) bool { return l.Name == name })
-	switch {
-	case len(b.h.feed.Status()) == 0:
-		return nil, errors.New("mesh-proxy is not running on the bridge host")
-	case at < 0 || !slices.ContainsFunc(b.h.proxy.Listeners(), func(l proxyhost.ListenerStatus) bool { return l.Name == name && (l.Open || l.Held) }):
-		return nil, errors.New("the port is not open on the bridge host: run meshctl check")
-	}
-	names := []string{config.Listeners[at].Cluster}
-	for _, c := range config.Clusters {
-		if c.Name != names[0] {
-			continue
-		}
-		if router, err := c.Router(); err == nil {
-			for _, target := range router.Targets {
-				names = append(names, c.ClusterOf(target))
-			}
+// watchRelayTopics returns a function that updates the subscriptions when the mesh's services change.
+func watchRelayTopics(h *host) func(context.Context) {
+	var known *view.Directory
+	return func(context.Context) {
+		if now, bridge := h.view.Snapshot().Directory(), h.cfg.Catalog.Consul; now != known && bridge != nil && bridge.Connect != nil {
+			known = now
+			h.topics.changed.Announce()
 		}
 	}
-	return slices.DeleteFunc(slices.Clone(config.Clusters), func(c proxy.Cluster) bool { return !slices.Contains(names, c.Name) }), nil
+}
+
+// reportedDatacenter returns the name that the host's Consul API reports, or "" if there is no such API.
+func reportedDatacenter(cfg Config) string {
+	if cfg.ConsulAPI == nil {
+		return ""
+	}
+
+	return cfg.ConsulAPI.WithDefaults().Datacenter
+}
+
+func siteOf(cfg Config, seen *view.Snapshot) source.Site {
+	datacenter := ""
+	if cfg.ConsulAPI != nil {
+		datacenter = cfg.ConsulAPI.Datacenter
+	}
+
+	return consul.Site(datacenter, seen)
+}
+
+// watchSite returns a function that resolves the upstreams' datacenters again when the peers change.
+func watchSite(h *host) func(context.Context) {
+	var known source.Site
+
+	return func(context.Context) {
+		if current := h.services.Site(); !reflect.DeepEqual(current, known) {
+			known = current
+			h.services.Refresh()
+		}
+	}
+}
+
+func datacenterProblems(cfg Config, services *source.Snapshot, seen *view.Snapshot) []catalog.Problem {
+	return consul.DatacenterProblems(siteOf(cfg, seen), reportedDatacenter(cfg), services.Services, seen)
+}
+
+// connectConfig links the Nomad source to the Consul API, which together run stock Connect jobs. It restores Nomad's registrations.
+func (h *host) connectConfig() nomad.Connect {
+	if h.cfg.ConsulAPI == nil {
+		return nomad.Connect{}
+	}
+	h.sidecars = consulapi.NewNomad(consulapi.NomadHost{
+		Log: h.log, Dir: h.dir, Admission: h.admission, States: h.healthStates, DNS: h.cfg.allocationDNS(),
+		Services:    func() *source.Snapshot { return h.services.Snapshot() },
+		Allocations: func() consulapi.Allocations { return h.nomad },
+	})
+	h.sidecars.Load()
+	return nomad.Connect{
+		Datacenter: h.cfg.ConsulAPI.WithDefaults().Datacenter, Registered: h.sidecars.Registered, RegisteredChanged: h.sidecars.Changed,
+		ServesDNS: h.cfg.allocationDNS().IsValid(),
+		Declared:  func(name catalog.Name) catalog.Service { return plan.Declared(name, h.view.Snapshot()) }, DeclaredChanged: h.view.SettingsChanged,
+	}
+}
+
+// connectProblems reports the settings of Connect jobs that have no effect or a different one.
+func (h *host) connectProblems() []catalog.Problem {
+	if h.nomad == nil {
+		return nil
+	}
+	return append(h.nomad.ConnectProblems(), linkProblems(h.services.Snapshot().Services, h.view.Snapshot())...)
 }

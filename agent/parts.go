@@ -22,7 +22,9 @@ func (h *host) parts(feed, local net.Listener) []part {
 	api := localapi.New(h.apiConfig())
 	all := []part{
 		func(ctx context.Context) error { return h.serveProxy(ctx, feed) },
-		func(ctx context.Context) error { return api.Run(ctx, apiListener{Listener: local, access: h.access}) },
+		func(ctx context.Context) error {
+			return api.Run(ctx, guardedListener{Listener: local, allows: h.access.api})
+		},
 		h.oldProxies.Run,
 		h.telemetry.Run,
 		api.ServeReady,

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/agent/check"
+	"github.com/meshd/meshd/agent/consul"
 	"github.com/meshd/meshd/agent/consul/consulapi"
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/plan"
@@ -49,7 +50,7 @@ func (h *host) updateServices(ctx context.Context) {
 	h.identity.Want(services.Definitions)
 	targets, _ := traefikTargets(h, services)
 	h.identity.Traefik().Want(targets)
-	topics := h.topics.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.topics.egressTopics(), h.topics.remoteTopics(), relayTopics(h), plan.DepartedTopics(services.DepartedServices())), view.CA(), view.Peers()), services)
+	topics := h.topics.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.topics.egressTopics(), h.topics.remoteTopics(), consul.RelayTopics(h.cfg.Catalog.Consul, h.view.Snapshot()), plan.DepartedTopics(services.DepartedServices())), view.CA(), view.Peers()), services)
 	h.view.Subscribe(h.departure.withHeldTopics(topics))
 }
 

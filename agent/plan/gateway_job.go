@@ -9,7 +9,6 @@ import (
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/gateway"
-	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -94,7 +93,7 @@ func (b *builder) withWildcard(own catalog.Name, in *source.Ingress) gateway.Gat
 			return slices.ContainsFunc(in.Spec.Sites, func(s gateway.Site) bool { return s.Service == to.String() && slices.Contains(s.Listeners, listener) })
 		})
 		if len(listeners) > 0 {
-			spec.Sites = append(spec.Sites, gateway.Site{Name: consul.Label("any-" + to.Name), Hosts: []string{host}, Listeners: listeners, Service: to.String()})
+			spec.Sites = append(spec.Sites, gateway.Site{Name: source.WildcardSite(to), Hosts: []string{host}, Listeners: listeners, Service: to.String()})
 		}
 	}
 	if err := spec.Validate(); err != nil {

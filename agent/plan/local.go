@@ -8,7 +8,7 @@ import (
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/internal/platform/envoylimits"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -133,7 +133,7 @@ func (b *builder) upstream(d catalog.Definition, u catalog.Upstream) {
 	source, destination, place := d.Ref(), u.Ref(), b.place(d)
 	if place.EnvoyLimits && u.Limits != (catalog.Limits{}) {
 		port, _ := b.specs(records{view: b.view, topic: view.UpstreamOf(source, u)}).Service.Port(u.Port)
-		u.Limits = consul.ConvertLimits(u.Limits, port.Protocol)
+		u.Limits = envoylimits.Convert(u.Limits, port.Protocol)
 	}
 	listener := proxy.Listener{
 		Name: ListenerName(source, u, place.Network), Kind: proxy.ListenUpstream,

@@ -83,11 +83,7 @@ func localhostCluster(b *builder, cluster proxy.Cluster, adopted AdoptedAddress)
 // ConnectionPolicy returns the policy of a local service if its intentions alone decide who may connect. Otherwise it returns nil,
 // which denies every caller. The result depends only on the view.Intentions topic.
 func ConnectionPolicy(seen *view.Snapshot, trustDomain string, service catalog.Name) *intentions.Policy {
-	in := Inputs{TrustDomain: trustDomain, View: seen}
-	g := newGraph(in)
-	g.view.advance(in)
-
-	spec := valueOf[proxy.Policy](nodeFor(g, "policy", service, readPolicy)) // the plan reports its problems
+	spec := ServicePolicy(seen, trustDomain, service)
 	if spec.Admission.ExtAuthz != nil || len(spec.Admission.Filters) > 0 {
 		return nil
 	}

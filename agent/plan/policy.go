@@ -27,6 +27,15 @@ func (b *builder) policy(ref catalog.Name) proxy.Policy {
 	return p
 }
 
+// ServicePolicy returns the policy of one local service without building a plan. It ignores problems, which the plan reports.
+func ServicePolicy(seen *view.Snapshot, trustDomain string, service catalog.Name) proxy.Policy {
+	in := Inputs{TrustDomain: trustDomain, View: seen}
+	g := newGraph(in)
+	g.view.advance(in)
+
+	return valueOf[proxy.Policy](nodeFor(g, "policy", service, readPolicy))
+}
+
 // policySettings is like readPolicy, but omits what layout.policy fills in.
 func policySettings(b *builder, ref catalog.Name) proxy.Policy {
 	p, problems := memo(b, "policy", ref, readPolicy)

@@ -10,7 +10,6 @@ import (
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/observation"
-	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -64,7 +63,7 @@ func upstreamAddress(u catalog.Upstream) string {
 // needsNoUpstream reports whether an instance chooses its destinations call by call, or connects without the proxy.
 func needsNoUpstream(config proxy.Config, s source.Service) bool {
 	d := s.Definition
-	native := d.Certificate != nil || d.Meta[consul.MetaNative] == "true"
+	native := d.Certificate != nil || s.ConnectNative()
 	wildcard := s.Ingress != nil && len(s.Ingress.Wildcard) > 0
 
 	captured := slices.ContainsFunc(config.Listeners, func(l proxy.Listener) bool {
@@ -86,7 +85,7 @@ func originOf(s source.Service) observation.Origin {
 		return observation.OriginFile
 	case s.Guest:
 		return ""
-	case inNomad && s.Definition.Meta[consul.MetaID] != "":
+	case inNomad && s.HasConsulID():
 		return observation.OriginNomadConnect
 	case inNomad:
 		return observation.OriginNomadTags

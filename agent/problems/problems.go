@@ -127,6 +127,9 @@ func (r *Reporter) Reported() []catalog.Problem {
 	return slices.Clone(r.reported)
 }
 
+// PeerUpstreamDenied is the kind of problem for an upstream in another datacenter that can't be called.
+const PeerUpstreamDenied catalog.ProblemKind = "upstream-denied"
+
 // List collects problems.
 type List []catalog.Problem
 

@@ -86,7 +86,7 @@ type Service struct {
 	Checks []catalog.CheckState `json:"checks,omitempty"`
 	// Redirects lists the definition's HTTP checks that follow redirects, by name.
 	Redirects map[string]check.Redirects `json:"redirects,omitempty"`
-	// EnvoyLimits is set if the limits of the definition's upstreams are Envoy's thresholds; see consul.ConvertLimits.
+	// EnvoyLimits is set if the limits of the definition's upstreams are Envoy's thresholds; see envoylimits.Convert.
 	EnvoyLimits bool `json:"envoy_limits,omitzero"`
 	// Datacenters are the Consul datacenters that the definition's upstreams specify. The Set applies them; see Site.
 	Datacenters consul.UpstreamDatacenters `json:"datacenters,omitempty"`
@@ -143,6 +143,15 @@ type Ingress struct {
 	// Created is when the instance was created, in Unix nanoseconds. If two instances need the same port, the older one keeps it.
 	Created int64 `json:"created"`
 }
+
+// WildcardSite returns the name of the site at which Ingress.Wildcard serves a service.
+func WildcardSite(service catalog.Name) string { return consul.Label("any-" + service.Name) }
+
+// ConnectNative reports whether the application does its own mutual TLS, as a Connect-native service.
+func (s Service) ConnectNative() bool { return s.Definition.Meta[consul.MetaNative] == "true" }
+
+// HasConsulID reports whether the instance came from a Consul registration.
+func (s Service) HasConsulID() bool { return s.Definition.Meta[consul.MetaID] != "" }
 
 // Admission says whether the mesh has accepted an instance, regardless of its health. The zero value means that it has.
 type Admission struct {

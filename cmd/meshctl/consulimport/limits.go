@@ -9,6 +9,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/internal/platform/envoylimits"
 )
 
 // applyServiceDefaults fills the settings that an upstream lacks from its source's service-defaults entry.
@@ -43,7 +44,7 @@ func (t *translator) convertLimits(protocolOf func(catalog.Name) catalog.Protoco
 		for _, d := range definitions {
 			for n, u := range d.Upstreams {
 				if u.Limits != (catalog.Limits{}) {
-					d.Upstreams[n].Limits = consul.ConvertLimits(u.Limits, protocolOf(u.Ref()))
+					d.Upstreams[n].Limits = envoylimits.Convert(u.Limits, protocolOf(u.Ref()))
 				}
 			}
 		}
@@ -117,7 +118,7 @@ func (c *outcomeComparison) compareLimits(instance *member, l upstreamLimits, sh
 	specs := c.specs[l.destination]
 	port, _ := specs.Service.Port("")
 
-	want := consul.ConvertLimits(l.effective, cmp.Or(l.protocol, port.Protocol))
+	want := envoylimits.Convert(l.effective, cmp.Or(l.protocol, port.Protocol))
 	got := c.meshLimits(instance, l, port.Protocol)
 
 	if l.peer == "" {
@@ -140,7 +141,7 @@ func (c *outcomeComparison) compareLimits(instance *member, l upstreamLimits, sh
 		return nil
 	}
 
-	if consul.QueuesRequests(l.effective, port.Protocol) {
+	if envoylimits.QueuesRequests(l.effective, port.Protocol) {
 		add("queued-requests",
 			fmt.Sprintf("Envoy sends %d requests at a time and queues the rest, but the mesh sends up to %d at once",
 				l.effective.Connections, want.Requests),
@@ -164,14 +165,14 @@ func (c *outcomeComparison) compareLimits(instance *member, l upstreamLimits, sh
 // meshLimits returns the limits that an instance's upstream has in the mesh.
 func (c *outcomeComparison) meshLimits(instance *member, l upstreamLimits, protocol catalog.Protocol) catalog.Limits {
 	if !instance.needsFile { // the agent converts the job's limits, and has no service-defaults
-		return consul.ConvertLimits(l.own, protocol)
+		return envoylimits.Convert(l.own, protocol)
 	}
 
 	upstreams := c.files[instance.key].Upstreams
 
 	at := slices.IndexFunc(upstreams, func(u catalog.Upstream) bool { return u.Ref() == l.destination && u.Peer() == l.peer })
 	if at < 0 { // missingUpstreams reports it
-		return consul.ConvertLimits(l.effective, protocol)
+		return envoylimits.Convert(l.effective, protocol)
 	}
 
 	return upstreams[at].Limits

@@ -218,7 +218,7 @@ func SetProtocol(d *catalog.Definition, p catalog.Protocol) {
 }
 
 // ReadUpstreamConfig fills the settings that an upstream does not have yet. The limits are Envoy's thresholds, which
-// need ConvertLimits.
+// need envoylimits.Convert.
 func ReadUpstreamConfig(o Object, u *catalog.Upstream) {
 	limits := o.Object("Limits")
 	u.Limits.Connections = cmp.Or(u.Limits.Connections, limits.Int("MaxConnections"))

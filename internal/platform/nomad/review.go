@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/internal/platform/envoylimits"
 )
 
 // Severity is how a job setting affects whether the job runs unchanged.
@@ -219,7 +220,7 @@ func (r *review) limits(u Upstream) {
 	config := consul.NewObject(u.Config)
 	consul.ReadUpstreamConfig(config, &converted)
 
-	if consul.QueuesRequests(converted.Limits, cmp.Or(consul.ReadProtocol(config), catalog.ProtocolHTTP)) {
+	if envoylimits.QueuesRequests(converted.Limits, cmp.Or(consul.ReadProtocol(config), catalog.ProtocolHTTP)) {
 		r.differs("upstreams.config.limits", "if %s uses HTTP/1.1, requests over max_connections are sent at once instead of queued", u.DestinationName)
 	}
 }

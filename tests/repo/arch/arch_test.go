@@ -93,6 +93,7 @@ func listWith(lines ...string) string {
 // TestCheck plants one fault at a time into a sound module.
 func TestCheck(t *testing.T) {
 	t.Parallel()
+	bothConsuls := "import (\n\t\"example.com/m/agent/consul\"\n\tplatform \"example.com/m/internal/platform/consul\"\n)\n"
 	long := "// Package store keeps.\npackage store\n" + strings.Repeat("\n", arch.MaxLines-1)
 	tests := map[string]struct {
 		files map[string]string
@@ -140,6 +141,24 @@ func TestCheck(t *testing.T) {
 				"tests/repo/arch/imports.txt": listWith("server/api: server"),
 			},
 			want: []string{"server/api imports server: a part does not know the machine that it is built into"},
+		},
+		"Consul outside its home": {
+			files: map[string]string{
+				"agent/consul/consul.go":             "// Package consul bridges.\npackage consul\n\nimport \"example.com/m/internal/platform/consul\"\n",
+				"internal/platform/consul/consul.go": "// Package consul reads.\npackage consul\n",
+				"agent/plan/plan.go":                 "// Package plan builds.\npackage plan\n\n" + bothConsuls,
+				"proxy/l7/l7.go":                     "// Package l7 serves.\npackage l7\n\n" + bothConsuls,
+				"tests/repo/arch/imports.txt": listWith(
+					"agent/consul: internal/platform/consul", "internal/platform/consul:",
+					"agent/plan: agent/consul internal/platform/consul", "proxy/l7: agent/consul internal/platform/consul",
+				),
+			},
+			want: []string{
+				"agent/plan imports agent/consul: only the agent's root package imports agent/consul",
+				"agent/plan imports internal/platform/consul: Consul's packages stay out of the data path and the planner",
+				"proxy/l7 imports agent/consul: only the agent's root package imports agent/consul",
+				"proxy/l7 imports internal/platform/consul: Consul's packages stay out of the data path and the planner",
+			},
 		},
 		"agent that knows the server": {
 			files: map[string]string{

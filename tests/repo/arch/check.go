@@ -93,6 +93,10 @@ func forbidden(name, dep string) string {
 	switch {
 	case within(dep, "tests") && !within(name, "tests"):
 		return "nobody imports tests"
+	case within(dep, "agent/consul") && name != "agent" && !within(name, "agent/consul") && !within(name, "tests"):
+		return "only the agent's root package imports agent/consul"
+	case dep == "internal/platform/consul" && (within(name, "proxy") || within(name, "agent/plan")):
+		return "Consul's packages stay out of the data path and the planner"
 	case within(name, "internal/platform"):
 		if !within(dep, "internal") && !within(dep, "catalog") && !within(dep, "ca") {
 			return "clients of other systems import only shared code, catalog and ca"

@@ -1,13 +1,13 @@
-package consul_test
+package envoylimits_test
 
 import (
 	"testing"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/internal/platform/envoylimits"
 )
 
-func TestConvertLimits(t *testing.T) {
+func TestConvert(t *testing.T) {
 	t.Parallel()
 
 	type limits = catalog.Limits
@@ -30,9 +30,9 @@ func TestConvertLimits(t *testing.T) {
 		{catalog.ProtocolHTTP2, limits{Connections: 2}, limits{}, false},
 		{catalog.ProtocolTCP, limits{Connections: 2, Pending: 3}, limits{Connections: 2, Pending: 3}, false},
 	} {
-		got := consul.ConvertLimits(row.envoy, row.protocol)
-		again := consul.ConvertLimits(got, row.protocol)
-		queues := consul.QueuesRequests(row.envoy, row.protocol)
+		got := envoylimits.Convert(row.envoy, row.protocol)
+		again := envoylimits.Convert(got, row.protocol)
+		queues := envoylimits.QueuesRequests(row.envoy, row.protocol)
 
 		if got != row.want || again != got || queues != row.queues {
 			t.Errorf("%+v: got %+v, then %+v, and queues = %t", row, got, again, queues)

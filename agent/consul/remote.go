@@ -1,21 +1,22 @@
-package plan
+package consul
 
 import (
 	"encoding/json"
 	"fmt"
 	"maps"
 	"reflect"
+	"sync"
 	"time"
 
+	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
-	"github.com/meshd/meshd/proxy"
 )
 
-// Datacenters returns the trust domains of the peer meshes that are declared to be datacenters, by peer.
-func Datacenters(s *view.Snapshot) map[string]string {
+// datacenterDomains returns the trust domains of the peer meshes that are declared to be datacenters, by peer.
+func datacenterDomains(s *view.Snapshot) map[string]string {
 	domains := map[string]string{}
 	for peer, data := range s.Items(view.Peers()) {
 		// Of a peers.Route, decode only these fields, so that a problem with another one can't relax authorization.
@@ -31,27 +32,24 @@ func Datacenters(s *view.Snapshot) map[string]string {
 	return domains
 }
 
-// RemoteCall is a connection from another datacenter that enters this mesh through a bridge, under a local name.
-type RemoteCall struct {
+// remoteCall is a connection from another datacenter that enters this mesh through a bridge, under a local name.
+type remoteCall struct {
 	// Peer is the name that intentions use for the caller's datacenter.
 	Peer                string
 	Source, Destination catalog.Name
 	Port                string
 }
 
-// AuthorizeRemote applies the intentions for PEER:SOURCE, which the destination's proxy can't do. If the peer is a declared
+// decideRemote applies the intentions for PEER:SOURCE, which the destination's proxy can't do. If the peer is a declared
 // datacenter, they must allow the call as they would over the peering. Otherwise they only must not deny it.
-func AuthorizeRemote(s *view.Snapshot, trustDomain string, call RemoteCall, now time.Time) error {
-	g := newGraph(Inputs{TrustDomain: trustDomain})
-	g.view.advance(Inputs{View: s})
-
-	policy := valueOf[proxy.Policy](nodeFor(g, "policy", call.Destination, readPolicy))
+func decideRemote(s *view.Snapshot, trustDomain string, call remoteCall, now time.Time) error {
+	policy := plan.ServicePolicy(s, trustDomain, call.Destination)
 	unknown := len(policy.Intentions) == 0 && policy.Facts.IsZero() // also if the servers withhold them
 	if unknown || !s.Has(view.Peers()) {
 		return fmt.Errorf("the bridge has no intentions for %s", call.Destination.Short())
 	}
 
-	domain, declared := Datacenters(s)[call.Peer]
+	domain, declared := datacenterDomains(s)[call.Peer]
 	if !declared {
 		policy.Facts, domain = assumeExported(policy.Facts, call.Peer)
 	}
@@ -107,4 +105,46 @@ func sameConditions(a, b intentions.Explanation) bool {
 	}
 
 	return reflect.DeepEqual(conditions(a), conditions(b))
+}
+
+// remoteDecisions answers a bridge's questions about other datacenters. Every open connection repeats its question after a
+// change, so the results are cached for each snapshot.
+type remoteDecisions struct {
+	view        *view.View
+	trustDomain func() string
+
+	mu       sync.Mutex
+	snapshot *view.Snapshot
+	since    time.Time
+	domains  map[string]string
+	results  map[remoteCall]error
+}
+
+// refresh drops outdated results. Intentions expire, so none lasts longer than a second. mu is held.
+func (d *remoteDecisions) refresh() {
+	if now := d.view.Snapshot(); now != d.snapshot || time.Since(d.since) > time.Second {
+		d.snapshot, d.since = now, time.Now()
+		d.domains, d.results = datacenterDomains(now), map[remoteCall]error{}
+	}
+}
+
+func (d *remoteDecisions) datacenters() map[string]string {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.refresh()
+
+	return d.domains
+}
+
+func (d *remoteDecisions) authorize(peer string, caller, service catalog.Name, port string) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.refresh()
+
+	call := remoteCall{Peer: peer, Source: caller, Destination: service, Port: port}
+	if _, done := d.results[call]; !done {
+		d.results[call] = decideRemote(d.snapshot, d.trustDomain(), call, time.Now())
+	}
+
+	return d.results[call]
 }

@@ -1,10 +1,11 @@
-package problems
+package consul
 
 import (
 	"encoding/json"
 	"fmt"
 	"slices"
 
+	"github.com/meshd/meshd/agent/problems"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
@@ -12,13 +13,20 @@ import (
 	"github.com/meshd/meshd/internal/platform/consul"
 )
 
-// PeerUpstreamDenied is the kind of problem for an upstream in another datacenter that can't be called.
-const PeerUpstreamDenied catalog.ProblemKind = "upstream-denied"
+// Site returns what a host knows about datacenter names. datacenter is the configured name of its own, or "".
+func Site(datacenter string, seen *view.Snapshot) source.Site {
+	site := source.Site{Datacenter: datacenter, PeersKnown: seen.Has(view.Peers())}
+	for name := range seen.Items(view.Peers()) {
+		site.Peers = append(site.Peers, name)
+	}
 
-// Datacenters returns the reasons why calls for a Consul datacenter fail or may reach the wrong one. reported is the name
-// that the host's Consul API reports, or "" if there is no such API.
-func Datacenters(site source.Site, reported string, services []source.Service, seen *view.Snapshot) []catalog.Problem {
-	var all List
+	return site
+}
+
+// DatacenterProblems returns the reasons why calls for a Consul datacenter fail or may reach the wrong one. reported is the
+// name that the host's Consul API reports, or "" if there is no such API.
+func DatacenterProblems(site source.Site, reported string, services []source.Service, seen *view.Snapshot) []catalog.Problem {
+	var all problems.List
 
 	federated := slices.ContainsFunc(site.Peers, func(peer string) bool { return routeTo(seen, peer).Datacenter })
 
@@ -52,7 +60,7 @@ func Datacenters(site source.Site, reported string, services []source.Service, s
 }
 
 // addDeniedUpstream adds why the servers withhold an upstream, unless it is in a paired mesh that isn't used as a datacenter.
-func addDeniedUpstream(all *List, site source.Site, s source.Service, u catalog.Upstream, seen *view.Snapshot) {
+func addDeniedUpstream(all *problems.List, site source.Site, s source.Service, u catalog.Upstream, seen *view.Snapshot) {
 	route := routeTo(seen, u.Peer())
 	if route.TrustDomain != "" && !route.Datacenter && s.Datacenters.Of(u) == "" {
 		return
@@ -70,7 +78,7 @@ func addDeniedUpstream(all *List, site source.Site, s source.Service, u catalog.
 	}
 
 	// The name may be that of a single site that has never configured it.
-	kind, reason := PeerUpstreamDenied, denied.Reason
+	kind, reason := problems.PeerUpstreamDenied, denied.Reason
 	if datacenter := s.Datacenters.Of(u); datacenter != "" && site.Datacenter == "" && !slices.Contains(site.Peers, u.Peer()) {
 		kind = "unknown-datacenter"
 		reason += fmt.Sprintf("; if %s is this datacenter, set consul_api.datacenter = %q in agent.hcl", datacenter, datacenter)

@@ -1,4 +1,4 @@
-package plan_test
+package consul
 
 import (
 	"encoding/json"
@@ -7,7 +7,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/peers"
@@ -15,7 +14,7 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-func TestAuthorizeRemote(t *testing.T) {
+func TestDecideRemote(t *testing.T) {
 	const (
 		allow  = `"action": "allow"`
 		deny   = `"action": "deny"`
@@ -49,7 +48,7 @@ func TestAuthorizeRemote(t *testing.T) {
 		"unknown conditions": {peer: "declared", intentions: sources{"dc1:web": allow + `, "future": 1`}, want: "denies"},
 	}
 
-	call := plan.RemoteCall{
+	call := remoteCall{
 		Peer: "dc1", Port: "default",
 		Source: check.Must(catalog.ParseName("web")), Destination: check.Must(catalog.ParseName("api")),
 	}
@@ -67,7 +66,7 @@ func TestAuthorizeRemote(t *testing.T) {
 		}
 
 		topics := map[view.Topic]map[string][]byte{view.Peers(): routes, view.Intentions(call.Destination): items}
-		err := plan.AuthorizeRemote(view.NewSnapshot(catalog.Position{}, topics), "dc2.test", call, time.Now())
+		err := decideRemote(view.NewSnapshot(catalog.Position{}, topics), "dc2.test", call, time.Now())
 
 		if (err == nil) != (test.want == "") || !strings.Contains(fmt.Sprint(err), test.want) {
 			t.Errorf("%s: got %v, want %q", name, err, test.want)

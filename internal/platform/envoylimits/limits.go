@@ -1,4 +1,5 @@
-package consul
+// Package envoylimits converts Envoy's circuit breaker thresholds into the mesh's limits.
+package envoylimits
 
 import (
 	"cmp"
@@ -13,12 +14,12 @@ const (
 	maxLimit = 1_000_000
 )
 
-// ConvertLimits returns the limits that admit as many concurrent calls as Envoy does with an upstream's thresholds.
+// Convert returns the limits that admit as many concurrent calls as Envoy does with an upstream's thresholds.
 // protocol is the destination's. Converting the result again doesn't change it.
 //
 // The mesh rejects a request that exceeds any limit. Envoy queues HTTP/1.1 requests that exceed max_connections, up
 // to max_pending_requests, and sends HTTP/2 requests over connections that are already open.
-func ConvertLimits(envoy catalog.Limits, protocol catalog.Protocol) catalog.Limits {
+func Convert(envoy catalog.Limits, protocol catalog.Protocol) catalog.Limits {
 	switch {
 	case !protocol.HTTP():
 		return envoy
