@@ -227,16 +227,16 @@ type host struct {
 	hostChecks  hostChecks
 
 	// Name resolution. Each is nil if it is off.
-	dns         *dns.Server
-	consulNames *consulapi.Directory
+	dns          *dns.Server
+	dnsListeners *dns.Listeners
+	consulNames  *consulapi.Directory
 	// consulAPI is nil without a consul_api block.
 	consulAPI *consulapi.Server
 	// nodeChecks is nil without a consul_api block.
 	nodeChecks *consulapi.NodeChecks
 
-	mu        sync.Mutex // guards the fields below; never held during a call to a part
-	address   string     // advertised address of the mesh port
-	dnsErrors []catalog.Problem
+	mu      sync.Mutex // guards address; never held during a call to a part
+	address string     // advertised address of the mesh port
 }
 
 // newHost builds the parts and loads the previous process's state. Function literals defer access to
@@ -306,7 +306,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, standby capture.Han
 	h.stages = loadStages(h)
 	h.topics.stages = h.stages
 	h.outage = loadOutageMonitor(h)
-	h.dns = newDNS(h)
+	h.dns, h.dnsListeners = newDNS(h)
 	h.exposed = expose.New(log, h.services)
 	h.proxy = proxyhost.New(h.proxyConfig())
 	h.discovery = newDiscovery(h)

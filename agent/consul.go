@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"net"
 	"reflect"
@@ -42,6 +43,14 @@ func (c Config) validateConsul(p *catalog.Problems) {
 	}
 }
 
+// consulTokenFile returns the file with the token for Consul's names, or "" if they are off or have no token.
+func (c Config) consulTokenFile() string {
+	if c.DNS == nil || c.DNS.Consul == nil || c.ConsulAPI == nil {
+		return ""
+	}
+	return cmp.Or(c.DNS.Consul.TokenFile, c.ConsulAPI.DefaultTokenFile)
+}
+
 // consulSources returns the enabled Consul sources. The bridge comes last, because other hosts can write to Consul.
 func (h *host) consulSources() (all []source.Source) {
 	if h.cfg.ConsulAPI != nil {
@@ -56,7 +65,10 @@ func (h *host) consulSources() (all []source.Source) {
 		api.Load()
 		h.consulAPI = api
 		all = append(all, api)
-		h.consulNames, h.nodeChecks = h.cfg.consulDirectory(api), api.NodeChecks
+		h.nodeChecks = api.NodeChecks
+		if file := h.cfg.consulTokenFile(); file != "" {
+			h.consulNames = consulapi.LoadDirectory(api, file)
+		}
 	}
 	if bridge := h.cfg.Catalog.Consul; bridge != nil {
 		socket := h.cfg.Proxy.Socket + ".consul"

@@ -21,7 +21,7 @@ type hostChecks struct {
 
 	mu         sync.Mutex
 	meshNames  dns.TestResult
-	forwarding map[*dnsListener]dns.TestResult
+	forwarding map[*dns.Listener]dns.TestResult
 }
 
 // resolverPart returns the part that tests the host's resolver.
@@ -39,7 +39,7 @@ func (c *hostChecks) resolverPart(cfg *dns.Config) part {
 }
 
 // setForwarding records a listener's result. The zero result removes the listener.
-func (c *hostChecks) setForwarding(listener *dnsListener, result dns.TestResult) {
+func (c *hostChecks) setForwarding(listener *dns.Listener, result dns.TestResult) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -49,7 +49,7 @@ func (c *hostChecks) setForwarding(listener *dnsListener, result dns.TestResult)
 	}
 
 	if c.forwarding == nil {
-		c.forwarding = map[*dnsListener]dns.TestResult{}
+		c.forwarding = map[*dns.Listener]dns.TestResult{}
 	}
 
 	c.forwarding[listener] = result
@@ -93,7 +93,7 @@ func (c *hostChecks) warnings() []catalog.Problem {
 
 	for listener, result := range c.forwarding {
 		if result.Failure != "" {
-			prefix := "cannot forward DNS queries for " + listener.place.Load().origin + ": "
+			prefix := "cannot forward DNS queries for " + listener.Origin() + ": "
 			failing = append(failing, dnsWarning("forwarding", prefix, result))
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"errors"
+	"fmt"
 	"math"
 	"net/http"
 	"sync"
@@ -138,6 +139,23 @@ func (d *Directory) Err() error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.err
+}
+
+// Problems reports a token that can't be used.
+func (d *Directory) Problems() []catalog.Problem {
+	err := d.Err()
+	if err == nil {
+		return nil
+	}
+
+	text := fmt.Sprintf("Consul's DNS names do not resolve with the token in %s: %v → save the output of meshctl token create --policy read-only in that file",
+		d.tokenFile, err)
+	if d.tokenFile == d.server.cfg.DefaultTokenFile { // a read-only token would break registrations
+		text = fmt.Sprintf("Consul's DNS names do not resolve with the token in %s: %v → replace the Consul API's default token in that file",
+			d.tokenFile, err)
+	}
+
+	return []catalog.Problem{{Code: catalog.ProblemDNS, Kind: "consul-token", Severity: catalog.SeverityError, Text: text}}
 }
 
 func (d *Directory) current() (*mirror, error) {

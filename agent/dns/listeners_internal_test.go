@@ -1,16 +1,15 @@
-package agent
+package dns
 
 import (
 	"testing"
 
-	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 )
 
-func TestDNSLeavesPublishedPortFree(t *testing.T) {
-	cfg := dns.Config{}.WithDefaults()
+func TestListenersLeavePublishedPortFree(t *testing.T) {
+	cfg := Config{}.WithDefaults()
 	network := netns.Namespace{Inode: 7}
 
 	for published, want := range map[string]bool{
@@ -23,9 +22,9 @@ func TestDNSLeavesPublishedPortFree(t *testing.T) {
 			Network:    network,
 			Published:  map[string]string{published: "10.0.0.1:53"},
 		}
-		places := dnsPlaces(cfg, &source.Snapshot{Services: []source.Service{service}})
+		places := listenPlaces(cfg, &source.Snapshot{Services: []source.Service{service}})
 
-		_, listens := places[dnsAddress{network.Name(), cfg.ContainerAddress}]
+		_, listens := places[listenAddress{network.Name(), cfg.ContainerAddress}]
 		if listens != want {
 			t.Errorf("with port %s published, listening in the container is %t, want %t", published, listens, want)
 		}
