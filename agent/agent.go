@@ -257,7 +257,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, standby capture.Han
 		return nil, err
 	}
 	h.registry = registry.New(registry.Config{Log: log, Folder: cfg.ServicesDir, Dir: dir, HostClaims: cfg.claims(), PollOnly: cfg.Machine != nil})
-	h.checks = check.New(checksOn(cfg.Machine, check.Config{Log: log, Earlier: h.loadVerdicts(), GuardHop: hopGuard(h)}))
+	h.checks = check.New(checksOn(cfg.Machine, check.Config{Log: log, Earlier: check.LoadStates(dir, log), GuardHop: hopGuard(h)}))
 	h.view = view.New(view.Config{
 		Log: log, Dir: dir,
 		Dial:    func(server string) (*grpc.ClientConn, error) { return h.identity.Dial(server) },

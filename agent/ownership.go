@@ -6,10 +6,7 @@ import (
 	"maps"
 	"strings"
 
-	"github.com/meshd/meshd/agent/problems"
-	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
-	"github.com/meshd/meshd/catalog"
 )
 
 // exclusions returns the instances that the servers have excluded from the mesh, by source.Key. Each value is the namespace that owns
@@ -44,39 +41,4 @@ func watchExclusions(h *host) func(context.Context) {
 			h.syncer.Retry()
 		}
 	}
-}
-
-// exclusionProblems reports the jobs whose service names belong to another namespace. They are warnings that name no affected service,
-// so that one team's job can't make another team's service look broken.
-func exclusionProblems(services *source.Snapshot, owners map[string]string) problems.List {
-	var all problems.List
-
-	reported := map[string]bool{}
-
-	for _, s := range services.Excluded {
-		name, job := s.Definition.Ref(), s.Tenancy.NomadNamespace
-		owner, excluded := owners[source.Key(s.Definition)]
-
-		subject := job + "/" + name.Name
-		if !excluded || reported[subject] {
-			continue
-		}
-
-		reported[subject] = true
-
-		if job == catalog.UnknownNamespace {
-			all.AddAbout(name.String(), catalog.ProblemDefinition, "job-unidentified", catalog.SeverityError, "",
-				"%s gets no mesh calls or keys, because service %s belongs to namespace %s and Nomad doesn't list the allocation: "+
-					"check that the agent can reach Nomad and read the job", s.Origin, name, owner)
-
-			continue
-		}
-
-		all.AddAbout(subject, catalog.ProblemDefinition, "name-conflict", catalog.SeverityWarning, "",
-			"name conflict: a job in Nomad namespace %s gets no mesh calls or keys for service %s, which belongs to a file or job of "+
-				"namespace %s (%s): rename the job's service, or change nomad.namespaces in agent.hcl to map both to one namespace",
-			job, name, owner, s.Origin)
-	}
-
-	return all
 }

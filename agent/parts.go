@@ -41,7 +41,7 @@ func (h *host) parts(feed, local net.Listener) []part {
 		changes.PollWhile(captureInterval, 0, h.pollCapture, h.capture.Changed),
 		changes.Follow(h.transparent.follow, h.stages.Changed, h.services.Changed, h.view.SettingsChanged, h.view.ListingChanged),
 		changes.PollWhile(captureInterval, 0, h.transparent.Update, h.transparent.Changed),
-		changes.Follow(h.saveVerdicts(), h.checks.Changed),
+		changes.Follow(h.checks.SaveStates(h.dir, h.log), h.checks.Changed),
 	}
 	if h.cfg.Machine == nil {
 		all = append(all, h.reloadOnHangup)

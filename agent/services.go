@@ -3,9 +3,6 @@ package agent
 import (
 	"bytes"
 	"context"
-	"encoding/json"
-	"errors"
-	"io/fs"
 	"log/slog"
 	"net/netip"
 	"os"
@@ -24,9 +21,6 @@ import (
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 )
-
-// verdictsFile stores health check results for the next process.
-const verdictsFile = "checks.json"
 
 // updateServices applies the current definitions: it runs their checks and requests their
 // registrations, certificates and topics from the servers.
@@ -146,35 +140,6 @@ func (h *host) retryRefused() func(context.Context) {
 			h.syncer.Retry()
 			h.identity.Leaves().Retry()
 		}
-	}
-}
-
-// loadVerdicts returns the health check results saved by the previous process.
-func (h *host) loadVerdicts() map[string][]check.State {
-	data, err := h.dir.Read(verdictsFile)
-	var earlier map[string][]check.State
-	if err == nil {
-		err = json.Unmarshal(data, &earlier)
-	}
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		h.log.Error("ignoring the saved health check results; instances are critical until checked", slog.Any("error", err))
-	}
-	return earlier
-}
-
-// saveVerdicts returns a function that saves health check results for the next process. It logs only
-// the first of consecutive failures.
-func (h *host) saveVerdicts() func(context.Context) {
-	failed := false
-	return func(ctx context.Context) {
-		data, err := json.Marshal(h.checks.All())
-		if err == nil {
-			err = h.dir.Write(verdictsFile, data)
-		}
-		if err != nil && !failed {
-			h.log.ErrorContext(ctx, "cannot save health check results to disk", slog.Any("error", err))
-		}
-		failed = err != nil
 	}
 }
 

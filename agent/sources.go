@@ -1,8 +1,6 @@
 package agent
 
 import (
-	"strings"
-
 	"github.com/meshd/meshd/agent/consul/consulapi"
 	"github.com/meshd/meshd/agent/problems"
 	"github.com/meshd/meshd/agent/source"
@@ -50,43 +48,9 @@ func (h *host) loadServices() error {
 
 // sourceProblems reports unavailable sources, rejected credentials, and workloads that could not be added to the mesh.
 func (h *host) sourceProblems() []catalog.Problem {
-	var all problems.List
-	for _, s := range h.services.Snapshot().Sources {
-		if s.Rejection != "" {
-			all.AddAbout(s.Name, catalog.ProblemDefinition, "credential-rejected", catalog.SeverityError, "", "%s", s.Rejection)
-		} else if s.Error != "" {
-			all.AddAbout(s.Name, catalog.ProblemDefinition, "source-down", catalog.SeverityError, "",
-				"source %s is not responding, so its last known instances remain registered: %s", s.Name, s.Error)
-		}
-		for _, problem := range s.Problems {
-			all.AddAbout(s.Name, catalog.ProblemDefinition, "workload-rejected", catalog.SeverityError, "", "%s", problem)
-		}
-	}
+	all := problems.Sources(h.services.Snapshot())
 	if h.consulAPI != nil {
 		all = append(all, consulapi.CredentialProblems(h.consulAPI)...)
 	}
-	return append(all, exclusionProblems(h.services.Snapshot(), exclusions(h.view.Snapshot()))...)
-}
-
-// definitionProblems reports service files whose latest version is not in effect.
-func (h *host) definitionProblems() []catalog.Problem {
-	var all problems.List
-	files, folder := h.registry.Faulty()
-	if folder != "" {
-		all.Add(catalog.ProblemDefinition, "directory-unreadable", catalog.SeverityError, "",
-			"cannot read the services directory: %s", folder)
-	}
-	for _, f := range files {
-		service := ""
-		if len(f.Services) == 1 {
-			service = f.Services[0][:strings.LastIndexByte(f.Services[0], '/')]
-		}
-		for _, w := range f.Warnings {
-			all.AddAbout(f.Name, catalog.ProblemDefinition, "file-warning", catalog.SeverityWarning, service, "%s", w)
-		}
-		for _, p := range f.Problems {
-			all.AddAbout(f.Name, catalog.ProblemDefinition, "file-rejected", catalog.SeverityError, service, "%s", p)
-		}
-	}
-	return all
+	return append(all, problems.Exclusions(h.services.Snapshot(), exclusions(h.view.Snapshot()))...)
 }

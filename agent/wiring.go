@@ -70,7 +70,9 @@ func (h *host) problemsConfig() problems.Config {
 		View: h.view, Proxies: h.feed, Planner: h.proxy, Ask: h.telemetry.Ask,
 		Definitions: h.services.Definitions, Registration: h.syncer.Status, FaultyLeaves: h.identity.Leaves().Faulty,
 		Others: []func() []catalog.Problem{
-			h.dnsProblems, h.identity.Problems, h.definitionProblems, h.sourceProblems, h.telemetry.Problems, h.captureProblems,
+			h.dnsProblems, h.identity.Problems,
+			func() []catalog.Problem { return problems.Files(h.registry) },
+			h.sourceProblems, h.telemetry.Problems, h.captureProblems,
 			h.connectProblems, h.exposed.Problems, deploymentProblems(h.deployments), h.hostChecks.warnings,
 			func() []catalog.Problem { return traefikProblems(h) },
 			func() []catalog.Problem { return datacenterProblems(h.cfg, h.services.Snapshot(), h.view.Snapshot()) },
