@@ -2,11 +2,13 @@ package server
 
 import (
 	"cmp"
+	"context"
 	"log/slog"
 	"path/filepath"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/audit"
+	"github.com/meshd/meshd/server/meshpb"
 )
 
 // Audit is the audit block of server.hcl.
@@ -29,14 +31,23 @@ func (c Audit) validate(p *catalog.Problems) {
 	}
 }
 
-// auditLog is this server's audit log.
-type auditLog struct{ *audit.Log }
-
 func auditDir(config Config) string { return filepath.Join(config.DataDir, "audit") }
 
 // newAuditLog returns the log in the server's state directory. It gets its key from the keyring.
-func newAuditLog(config Config, server string, log *slog.Logger) auditLog {
-	return auditLog{audit.New(audit.Config{
+func newAuditLog(config Config, server string, log *slog.Logger) *audit.Log {
+	return audit.New(audit.Config{
 		Dir: auditDir(config), Server: server, FileBytes: int64(config.Audit.FileMiB) << 20, Files: config.Audit.Retain,
-	}, log)}
+	}, log)
+}
+
+func (m *member) clusterAudit() audit.Cluster {
+	return audit.Cluster{Local: m.audit, Peers: func() map[string]audit.Peer {
+		all := map[string]audit.Peer{}
+		for _, p := range m.peers() {
+			all[p.Name] = func(ctx context.Context, query []byte) ([]byte, error) {
+				return p.Call(ctx, meshpb.Peer_ReadAudit_FullMethodName, query)
+			}
+		}
+		return all
+	}}
 }

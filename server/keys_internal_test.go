@@ -90,7 +90,7 @@ func TestRotationRewrapsEverySecret(t *testing.T) {
 		peers := map[string]keyring.Peer{}
 		rotator := keyring.Rotator{Ring: ring, State: st, Log: log, Peers: func() map[string]keyring.Peer { return peers }, Snapshot: func(context.Context) error { return nil }}
 		go func() { _ = st.Run(t.Context()) }()
-		go func() { _ = keyring.NewFollower(ring, st, newAuditLog(config, "one", log).Log, log).Run(t.Context()) }()
+		go func() { _ = keyring.NewFollower(ring, st, newAuditLog(config, "one", log), log).Run(t.Context()) }()
 		secrets := storeSecrets(t, st, ring)
 		synctest.Wait()
 		first, _ := os.ReadFile(config.keyFile())

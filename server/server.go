@@ -19,6 +19,7 @@ import (
 
 	"github.com/meshd/meshd/internal/catalogpb"
 	"github.com/meshd/meshd/server/api"
+	"github.com/meshd/meshd/server/audit"
 	"github.com/meshd/meshd/server/backup"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/cluster"
@@ -171,7 +172,7 @@ func (s *Server) run(ctx context.Context) error {
 	m.keeper = m.newKeeper(m.engine)
 	m.jwts = jwtsvid.Issuer{State: m.state, Key: m.keys, Log: s.log}
 	m.audit = newAuditLog(s.config, name, s.log)
-	m.keyFollower = keyring.NewFollower(m.keys, m.state, m.audit.Log, s.log)
+	m.keyFollower = keyring.NewFollower(m.keys, m.state, m.audit, s.log)
 
 	// Stop the store after everything that writes to it.
 	backCtx, stopBack := context.WithCancel(context.WithoutCancel(ctx))
@@ -245,7 +246,7 @@ type member struct {
 	keeper    *backup.Keeper
 	jwts      jwtsvid.Issuer
 	peering   *peering.Manager
-	audit     auditLog
+	audit     *audit.Log
 	web       *web
 	agents    atomic.Pointer[rpc.Server] // nil until the server serves
 	flows     *flowhistory.Memory        // set before agents
@@ -287,7 +288,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	m.pki = m.newPKI(own)
 	m.peering = m.newPeering()
 	agentConfig := rpc.Config{Server: m.name, TrustDomain: m.config.TrustDomain, Advertise: []string{address}, Leads: m.leading, Peers: m.peers}
-	agentConfig.Nomad, agentConfig.Retired = m.config.Nomad, agentCalls{m.audit}.retired
+	agentConfig.Nomad, agentConfig.Retired = m.config.Nomad, m.audit.NodeRetired
 	agentConfig.Kubernetes, agentConfig.ECS = m.config.Kubernetes, m.config.ECS
 	agentConfig.Alive, agentConfig.Quorum = m.alive, m.contact
 	agentConfig.Members = func() []rpc.Member { return m.servers().Known() }
@@ -321,7 +322,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 		Observe:   requests.observe,
 		TokenUsed: m.headroom.tokens.Note,
 		Flows:     m.flows, Timeline: m.timeline, Incidents: m.alerts.incidents,
-		Audit: m.audit.Note, Reserve: m.audit.Reserve, AuditLog: clusterAudit{m},
+		Audit: m.audit.Note, Reserve: m.audit.Reserve, AuditLog: m.clusterAudit(),
 		Settings:  m.config.settings(),
 		Log:       m.log,
 		Info:      client.Status{Server: m.name, Version: m.config.Version, TrustDomain: m.config.TrustDomain, Started: m.begun},
@@ -414,7 +415,7 @@ func (m *member) serveGRPC(ctx context.Context, listener net.Listener, agents *r
 		grpc.StaticStreamWindowSize(meshpb.Window), grpc.StaticConnWindowSize(meshpb.Window),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: keepaliveTime, Timeout: keepaliveTimeout}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: keepaliveMinTime, PermitWithoutStream: true}),
-		grpc.UnaryInterceptor(agentCalls{m.audit}.unary),
+		grpc.UnaryInterceptor(m.audit.InterceptAgents),
 	)
 	agents.Attach(server)
 	catalogpb.RegisterCatalogServer(server, discovery)

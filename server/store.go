@@ -174,7 +174,7 @@ func (m *member) peerHandlers() transport.Handlers {
 	return transport.Handlers{
 		meshpb.Peer_AgentStatus_FullMethodName:     m.serveAgentStatus,
 		meshpb.Peer_MigrationTarget_FullMethodName: m.serveTarget,
-		meshpb.Peer_ReadAudit_FullMethodName:       m.serveAudit,
+		meshpb.Peer_ReadAudit_FullMethodName:       m.audit.Serve,
 		meshpb.Peer_ReadListing_FullMethodName:     m.serveListing,
 		meshpb.Peer_LocalAlerts_FullMethodName:     m.serveLocalAlerts,
 		meshpb.Peer_AlertDuty_FullMethodName:       m.serveAlertDuty,

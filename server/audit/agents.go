@@ -1,4 +1,4 @@
-package server
+package audit
 
 import (
 	"context"
@@ -21,23 +21,20 @@ import (
 	"github.com/meshd/meshd/server/meshpb"
 )
 
-// agentCalls audits the agent calls with lasting effects: joining, certificate signing, and leaving. Registrations are recorded in the
-// catalog's history instead.
-type agentCalls struct{ audit auditLog }
-
-// unary is a grpc.UnaryServerInterceptor.
-func (a agentCalls) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-	what, ok := a.describe(ctx, req)
+// InterceptAgents is a grpc.UnaryServerInterceptor that audits the agent calls with lasting effects: joining, certificate signing, and
+// leaving. Registrations are recorded in the catalog's history instead.
+func (l *Log) InterceptAgents(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+	what, ok := describeCall(ctx, req)
 	if !ok {
 		return next(ctx, req)
 	}
-	keep, err := a.audit.Reserve()
+	keep, err := l.Reserve()
 	if err != nil {
 		// Keep signing, or a failed audit disk would take down the mesh. These records are counted as suppressed.
 		if what.Resource != string(acl.Sign) {
 			return nil, meshpb.Refuse(codes.Unavailable, meshpb.ReasonStore, err.Error(), time.Now())
 		}
-		keep = a.audit.Note
+		keep = l.Note
 	}
 	what.Time, what.Method, what.Route = time.Now().UTC(), "gRPC", info.FullMethod
 	answer, err := next(ctx, req)
@@ -58,11 +55,11 @@ func (a agentCalls) unary(ctx context.Context, req any, info *grpc.UnaryServerIn
 	return answer, err
 }
 
-// retired records a change that the servers made to a node on behalf of its platform, join rule or join token; see rpc.Config.Retired.
-func (a agentCalls) retired(platform, node, change string, revision uint64) {
-	keep, err := a.audit.Reserve()
+// NodeRetired records a change that the servers made to a node on behalf of its platform, join rule or join token; see rpc.Config.Retired.
+func (l *Log) NodeRetired(platform, node, change string, revision uint64) {
+	keep, err := l.Reserve()
 	if err != nil {
-		keep = a.audit.Note // counts the record
+		keep = l.Note // counts the record
 	}
 	keep(client.AuditRecord{
 		Time: time.Now().UTC(), Who: platform, Verb: string(acl.Write), Resource: string(client.KindNode), Name: node, Outcome: client.AuditAllowed,
@@ -70,9 +67,9 @@ func (a agentCalls) retired(platform, node, change string, revision uint64) {
 	})
 }
 
-// describe returns the audit record for a call, or false if the call isn't audited. Invalid names are omitted, because they could contain
+// describeCall returns the audit record for a call, or false if the call isn't audited. Invalid names are omitted, because they could contain
 // anything.
-func (a agentCalls) describe(ctx context.Context, req any) (client.AuditRecord, bool) {
+func describeCall(ctx context.Context, req any) (client.AuditRecord, bool) {
 	rec := client.AuditRecord{Who: "anonymous", Verb: string(acl.Write)}
 	if p, ok := peer.FromContext(ctx); ok {
 		rec.Who, rec.Remote = agentOf(p)

@@ -1,4 +1,4 @@
-package server
+package audit
 
 import (
 	"cmp"
@@ -10,50 +10,53 @@ import (
 	"sync"
 	"time"
 
-	"github.com/meshd/meshd/server/api"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/meshpb"
 )
 
 const (
-	// auditTimeout is how long another server may take to read its log.
-	auditTimeout = 5 * time.Second
-	// auditPoll is how often Follow asks for new records.
-	auditPoll = time.Second
-	// maxRemoteAudit limits the records in one response from another server.
-	maxRemoteAudit = 2000
+	// peerTimeout is how long another server may take to read its log.
+	peerTimeout = 5 * time.Second
+	// followInterval is how often Follow asks for new records.
+	followInterval = time.Second
+	// maxRemoteRecords limits the records in one response from another server.
+	maxRemoteRecords = 2000
 )
 
-// clusterAudit reads the audit logs of all servers.
-type clusterAudit struct{ *member }
+// A Peer sends an encoded query to another server's Log.Serve, and returns the response.
+type Peer func(ctx context.Context, query []byte) ([]byte, error)
 
-var _ api.AuditLog = clusterAudit{}
+// Cluster reads the audit logs of all servers.
+type Cluster struct {
+	Local *Log
+	// Peers returns the other servers, by name.
+	Peers func() map[string]Peer
+}
 
-// auditPart is a part of one server's log.
-type auditPart struct {
+// logPart is a part of one server's log.
+type logPart struct {
 	Records []client.AuditRecord `json:"records"`
 	// Last is the number of the newest record, even if it does not match the query.
 	Last uint64 `json:"last"`
 }
 
-// auditReader reads the log of one server.
-type auditReader func(context.Context, client.AuditQuery) (auditPart, error)
+// partReader reads the log of one server.
+type partReader func(context.Context, client.AuditQuery) (logPart, error)
 
 // part reads this server's log.
-func (l auditLog) part(ctx context.Context, q client.AuditQuery) (auditPart, error) {
+func (l *Log) part(ctx context.Context, q client.AuditQuery) (logPart, error) {
 	last := l.Stats().Seq // before the read, which may return more
-	records, err := l.Log.Read(ctx, q)
-	return auditPart{Records: records, Last: last}, err
+	records, err := l.Read(ctx, q)
+	return logPart{Records: records, Last: last}, err
 }
 
-// serveAudit handles the ReadAudit RPC.
-func (m *member) serveAudit(ctx context.Context, request []byte) ([]byte, error) {
+// Serve responds to a query from another server's Cluster.
+func (l *Log) Serve(ctx context.Context, request []byte) ([]byte, error) {
 	var query client.AuditQuery
 	if err := json.Unmarshal(request, &query); err != nil {
 		return nil, fmt.Errorf("decode the audit query: %w", err)
 	}
 
-	part, err := m.audit.part(ctx, query)
+	part, err := l.part(ctx, query)
 	if err != nil {
 		return nil, err
 	}
@@ -62,23 +65,23 @@ func (m *member) serveAudit(ctx context.Context, request []byte) ([]byte, error)
 }
 
 // readers returns a reader for each server, by name. If only is not empty, it returns just that server's reader.
-func (a clusterAudit) readers(only string) (map[string]auditReader, error) {
-	all := map[string]auditReader{a.name: a.audit.part}
-	for _, p := range a.peers() {
-		all[p.Name] = func(ctx context.Context, q client.AuditQuery) (part auditPart, err error) {
-			ctx, cancel := context.WithTimeout(ctx, auditTimeout)
+func (c Cluster) readers(only string) (map[string]partReader, error) {
+	all := map[string]partReader{c.Local.config.Server: c.Local.part}
+	for name, call := range c.Peers() {
+		all[name] = func(ctx context.Context, q client.AuditQuery) (part logPart, err error) {
+			ctx, cancel := context.WithTimeout(ctx, peerTimeout)
 			defer cancel()
-			q.Limit = min(q.Limit, maxRemoteAudit)
+			q.Limit = min(q.Limit, maxRemoteRecords)
 			query, err := json.Marshal(&q)
 			if err != nil {
-				return part, fmt.Errorf("query server %s: %w", p.Name, err)
+				return part, fmt.Errorf("query server %s: %w", name, err)
 			}
-			answer, err := p.Call(ctx, meshpb.Peer_ReadAudit_FullMethodName, query)
+			answer, err := call(ctx, query)
 			if err != nil {
 				return part, err
 			}
 			if err := json.Unmarshal(answer, &part); err != nil {
-				return part, fmt.Errorf("read the response from server %s: %w", p.Name, err)
+				return part, fmt.Errorf("read the response from server %s: %w", name, err)
 			}
 			return part, nil
 		}
@@ -92,12 +95,12 @@ func (a clusterAudit) readers(only string) (map[string]auditReader, error) {
 			Code: client.CodeNotFound, Message: fmt.Sprintf("server %q does not exist", only), Next: fmt.Sprintf("known servers: %v", slices.Sorted(maps.Keys(all))),
 		}
 	}
-	return map[string]auditReader{only: one}, nil
+	return map[string]partReader{only: one}, nil
 }
 
 // gather reads all logs concurrently, each starting after its sequence number in after, which it updates.
-func (a clusterAudit) gather(ctx context.Context, q client.AuditQuery, after map[string]uint64) (client.AuditLog, error) {
-	readers, err := a.readers(q.Server)
+func (c Cluster) gather(ctx context.Context, q client.AuditQuery, after map[string]uint64) (client.AuditLog, error) {
+	readers, err := c.readers(q.Server)
 	if err != nil {
 		return client.AuditLog{}, err
 	}
@@ -122,7 +125,7 @@ func (a clusterAudit) gather(ctx context.Context, q client.AuditQuery, after map
 			if n := len(part.Records); n > 0 {
 				newest = part.Records[n-1].Seq
 			}
-			if q.After == 0 || len(part.Records) < min(q.Limit, maxRemoteAudit) { // nothing was left out
+			if q.After == 0 || len(part.Records) < min(q.Limit, maxRemoteRecords) { // nothing was left out
 				newest = max(newest, part.Last)
 			}
 			after[name] = newest
@@ -140,36 +143,36 @@ func (a clusterAudit) gather(ctx context.Context, q client.AuditQuery, after map
 }
 
 // Read implements api.AuditLog.
-func (a clusterAudit) Read(ctx context.Context, q client.AuditQuery) (client.AuditLog, error) {
+func (c Cluster) Read(ctx context.Context, q client.AuditQuery) (client.AuditLog, error) {
 	if q.After > 0 && q.Server == "" {
 		return client.AuditLog{}, &client.Error{Code: client.CodeInvalid, Message: "after requires server, because each server numbers its own audit records"}
 	}
-	q.Limit = cmp.Or(q.Limit, defaultAudit)
-	out, err := a.gather(ctx, q, map[string]uint64{})
+	q.Limit = cmp.Or(q.Limit, defaultRecords)
+	out, err := c.gather(ctx, q, map[string]uint64{})
 	if q.After == 0 {
 		out.Records = out.Records[max(0, len(out.Records)-q.Limit):]
 	}
 	return out, err
 }
 
-// defaultAudit is how many records are returned by default.
-const defaultAudit = 100
+// defaultRecords is how many records are returned by default.
+const defaultRecords = 100
 
 // Follow implements api.AuditLog.
-func (a clusterAudit) Follow(ctx context.Context, q client.AuditQuery, emit func(client.AuditLog) error) error {
-	q.Limit = cmp.Or(q.Limit, defaultAudit)
+func (c Cluster) Follow(ctx context.Context, q client.AuditQuery, emit func(client.AuditLog) error) error {
+	q.Limit = cmp.Or(q.Limit, defaultRecords)
 	after := map[string]uint64{}
-	tick := time.NewTicker(auditPoll)
+	tick := time.NewTicker(followInterval)
 	defer tick.Stop()
 	var silent []string
 	for first := true; ; first = false {
-		out, err := a.gather(ctx, q, after)
+		out, err := c.gather(ctx, q, after)
 		if err != nil {
 			return err
 		}
 		if first {
 			out.Records = out.Records[max(0, len(out.Records)-q.Limit):]
-			q.Limit = maxRemoteAudit // from now on, all records
+			q.Limit = maxRemoteRecords // from now on, all records
 		}
 		now := out.Silent
 		if slices.Equal(now, silent) {
