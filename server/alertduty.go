@@ -117,7 +117,7 @@ func (a *alerts) serveDuty(ctx context.Context, leader bool) {
 	a.term.Store(&lifecycle.Term{Started: time.Now(), Leader: leader})
 	defer a.term.Store(nil)
 
-	memory := alertMemory{alerts: a, leader: leader}
+	memory := notify.ClusterMemory{State: a.m.state, Incidents: a.incidents, Handovers: a.handovers, LinkTo: a.linkTo, Leader: leader}
 	if leader {
 		a.notifier.Run(ctx, a.notifiableAsLeader, memory)
 	} else {

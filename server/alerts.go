@@ -71,7 +71,8 @@ func startupTime(hold time.Duration) time.Duration {
 func newAlerts(m *member) *alerts {
 	a := &alerts{m: m, notifier: notify.NewNotifier(m.config.Alerts, m.config.TrustDomain, m.log), duty: make(chan struct{}, 1)}
 	a.logins = newLoginCredentials(m.config)
-	a.incidents = incident.NewLog(filepath.Join(m.config.DataDir, "incidents.jsonl"), a.teamOfNode, m.log)
+	teamOf := func(node string) string { return notify.TeamOf(m.state.Snapshot(), node) }
+	a.incidents = incident.NewLog(filepath.Join(m.config.DataDir, "incidents.jsonl"), teamOf, m.log)
 	a.handovers = incident.NewHandovers(filepath.Join(m.config.DataDir, "alert-handovers.jsonl"), m.name, m.log)
 
 	hold := m.config.Alerts.HoldTime()
