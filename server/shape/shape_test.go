@@ -179,7 +179,7 @@ func TestImplicitServiceFollows(t *testing.T) {
 		c.run("a", "default:http")
 		c.intend("default")
 		c.run("a", "web:http")
-		c.want("default:http", "default:http web:http") // this agent's level is unknown, so it may not enforce the policy on web
+		c.want("default:http", "web:http default:http") // the host enforces the policy under both names
 		c.intend()
 		c.want("web:http", "web:http")
 	})
