@@ -10,6 +10,10 @@
 #   apt/             suite stable, component main
 #   rpm/             all architectures
 #   SHA256SUMS.asc   the packages that this script has added
+#
+# Signing is a separate step, so that build.sh never sees a key and stays reproducible. nfpm's own signing would need
+# the private key in a file. The signed list of packages keeps a later run from signing one that was planted on the
+# web server. The indexes don't expire, so that server can still withhold an upgrade.
 set -euo pipefail
 shopt -s nullglob
 umask 022

@@ -10,6 +10,8 @@
   register: mesh__namespace_lookups
 
 # Without the health check, a later play can still create the namespace.
+# Skipping the health check instead would let a move to a missing namespace take down every host. Creating namespaces is
+# opt-in, because it also creates misspelled ones.
 - name: Fail if a service's namespace does not exist
   ansible.builtin.fail:
     msg: >-

@@ -1,5 +1,7 @@
 ---
 # The last step of a rolling update. It also runs if nothing changed, so that a rerun stops at the same unhealthy host.
+# It waits for the servers' view, because right after a restart, `meshctl check --local` sees the old process's results,
+# and a container that has exited leaves no instance that could fail.
 - name: Find a server and the node
   ansible.builtin.import_tasks: lookup.yml
 
