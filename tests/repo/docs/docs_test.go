@@ -115,11 +115,36 @@ func TestFileSnippets(t *testing.T) {
 	}
 }
 
-// TestLinks follows every relative link of every page.
+// designPages returns the DESIGN.md files next to the code, relative to the root.
+func designPages(t *testing.T, root fs.FS) []string {
+	t.Helper()
+
+	var all []string
+	err := fs.WalkDir(root, ".", func(name string, d fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+
+		switch d.Name() {
+		case ".git", "bin", "node_modules":
+			if d.IsDir() {
+				return fs.SkipDir
+			}
+		case "DESIGN.md":
+			all = append(all, name)
+		}
+		return nil
+	})
+	check.NoError(t, err)
+
+	return all
+}
+
+// TestLinks follows every relative link of the manual and the design pages.
 func TestLinks(t *testing.T) {
 	t.Parallel()
 	root := os.DirFS("../../..")
-	for _, page := range pages(t, root) {
+	for _, page := range append(pages(t, root), designPages(t, root)...) {
 		problems, err := docs.BrokenLinks(root, page)
 		if err != nil {
 			t.Error(err)
