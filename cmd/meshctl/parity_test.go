@@ -15,6 +15,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/rogpeppe/go-internal/testscript"
 
+	"github.com/meshd/meshd/internal/intercept"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
@@ -57,7 +58,7 @@ func both(ts *testscript.TestScript, neg bool, args []string) {
 	})
 
 	same("whether the dry run reports a change", outcome == "changes" || outcome == "acts", predicted)
-	same("whether the route lacks a dry run", false, strings.Contains(dryErrors, "too old"))
+	same("whether the route lacks a dry run", false, strings.Contains(dryErrors, intercept.ErrNoDryRun.Error()))
 
 	exits(ts, false, command)
 	same("the warnings differ (-dry +real)", warningLine.FindAllString(dryErrors, -1), warningLine.FindAllString(ts.ReadFile("stderr"), -1))

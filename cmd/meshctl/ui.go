@@ -62,7 +62,7 @@ func hasUI(ctx context.Context, api *client.Client) error {
 	}
 	_ = resp.Body.Close() // only the status matters
 	if resp.StatusCode != http.StatusOK {
-		return cli.Fail(cli.ExitNotFound, "the server has no web UI\n  → upgrade it, or remove enabled = false from the ui block of its server.hcl")
+		return cli.Fail(cli.ExitNotFound, "the server has no web UI\n  → remove enabled = false from the ui block of its server.hcl")
 	}
 	return nil
 }

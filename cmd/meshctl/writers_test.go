@@ -29,6 +29,7 @@ func TestWriters(t *testing.T) {
 	// The other scripts start meshctl hundreds of times, so make test runs them only with LONG=1.
 	sample := []string{
 		"testdata/writers/hosts.txtar", "testdata/writers/resources.txtar", "testdata/writers/roles.txtar",
+		"testdata/writers/no-dry-run.txtar",
 	}
 	all := check.Must(filepath.Glob("testdata/writers/*.txtar"))
 
@@ -85,8 +86,8 @@ func dumpResources(ts *testscript.TestScript) (lines []string) {
 }
 
 // overlay stands in for state that only a running agent creates: overlay SOCKET DIRECTORY. It responds to GET /v1/PATH
-// with DIRECTORY/PATH.json if that exists, and records a write to the agent as a file. Like a server up to 0.4.0, it has no dry-run
-// routes. It forwards all other requests to the real server.
+// with DIRECTORY/PATH.json if that exists, and records a write to the agent as a file. If DIRECTORY/no-dry-run exists, it has no
+// dry-run routes. It forwards all other requests to the real server.
 func overlay(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 2 {
 		ts.Fatalf("usage: overlay SOCKET DIRECTORY")
@@ -97,7 +98,7 @@ func overlay(ts *testscript.TestScript, neg bool, args []string) {
 		return (&net.Dialer{}).DialContext(ctx, "unix", server)
 	}}
 	srv := &http.Server{ReadHeaderTimeout: time.Minute, Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if strings.HasPrefix(r.URL.Path, "/v1/dry-run/") {
+		if _, err := os.Stat(filepath.Join(dir, "no-dry-run")); err == nil && strings.HasPrefix(r.URL.Path, "/v1/dry-run/") {
 			http.NotFound(w, r)
 			return
 		}

@@ -47,7 +47,7 @@ const (
 	defaultTimeout = 10 * time.Second
 	defaultPort    = "7400"
 	maxResponse    = 64 << 20
-	userAgent      = "meshd-client" // servers recognize older clients by Go's default User-Agent
+	userAgent      = "meshd-client"
 )
 
 // Client is a client for the meshd HTTP API. It is safe for concurrent use.

@@ -106,7 +106,7 @@ type DeleteTokenOptions struct {
 type DeletedToken struct {
 	Token
 
-	// Revoked lists the credentials revoked along with the token. Older servers omit it.
+	// Revoked lists the credentials revoked along with the token.
 	Revoked *RevokedWithToken `json:"revoked,omitempty"`
 	// Warnings lists the tokens that the deleted token created and that are still valid.
 	Warnings []string `json:"warnings,omitempty"`

@@ -25,7 +25,7 @@ type IntentionDifferences struct {
 }
 
 // IntentionDifferences returns the differences between local callers and the callers in other datacenters. It covers only destinations
-// whose intentions the caller may read. Servers up to 0.6.0 respond with CodeNotFound.
+// whose intentions the caller may read.
 func (c *Client) IntentionDifferences(ctx context.Context) (IntentionDifferences, error) {
 	return do[IntentionDifferences](ctx, c, http.MethodGet, "/v1/intentions/differences", nil)
 }

@@ -26,6 +26,8 @@ func (c *Client) DeleteAll(ctx context.Context, req DeleteRequest) (Result, erro
 
 // sendPrune sends a request that may prune, and adjusts its two fields about connected hosts so that 0.7.0 servers treat those
 // hosts as newer servers do.
+//
+// Only for 0.7.0: the next release can drop this.
 func sendPrune(prune bool, pruneConnected, refuseConnected *bool, send func() (Result, error)) (Result, error) {
 	*pruneConnected = prune && *pruneConnected && !*refuseConnected
 	*refuseConnected = prune && !*pruneConnected

@@ -17,7 +17,7 @@ type Discovery struct {
 	Coverage  Coverage             `json:"coverage"`
 	// Ignored are the connection attempts that don't come from working callers. They aren't in Calls or Coverage.
 	Ignored []IgnoredCall `json:"ignored,omitempty"`
-	// Lost are the captured calls that never reached a proxy. Agents and servers up to 0.5.0 don't report them.
+	// Lost are the captured calls that never reached a proxy.
 	Lost []LostCall `json:"lost,omitempty"`
 }
 
@@ -118,7 +118,7 @@ type DirectCall struct {
 	Idle catalog.Duration `json:"idle,omitzero"`
 	// Routed is set if the caller's new connections to this address now go through the mesh.
 	Routed bool `json:"routed,omitzero"`
-	// Connected is set if a host saw one of the connections succeed. Older agents and servers never set it.
+	// Connected is set if a host saw one of the connections succeed.
 	Connected bool `json:"connected,omitzero"`
 }
 

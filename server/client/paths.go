@@ -61,7 +61,6 @@ type TestedPath struct {
 }
 
 // TestPaths asks the hosts whether mesh calls could travel the given paths. It changes nothing.
-// Servers up to 0.4.0 return an error.
 func (c *Client) TestPaths(ctx context.Context, req PathTestRequest) (PathTest, error) {
 	return doWithin[PathTest](ctx, c, max(c.timeout, pathTestTimeout), http.MethodPost, "/v1/adoptions/test", req)
 }

@@ -27,7 +27,6 @@ type DanglingReferences struct {
 }
 
 // DanglingReferences returns the names that refer to nothing. It covers only resources and targets that the caller may read.
-// Servers up to 0.4.0 respond with CodeNotFound.
 func (c *Client) DanglingReferences(ctx context.Context) (DanglingReferences, error) {
 	return do[DanglingReferences](ctx, c, http.MethodGet, "/v1/references/dangling", nil)
 }

@@ -21,7 +21,7 @@ type Restored struct {
 	// Hosts lists the hosts that are in only one of the two states, by node name.
 	Hosts    []RestoredHost `json:"hosts,omitempty"`
 	Warnings []string       `json:"warnings,omitempty"`
-	// Reopened lists the denied calls that the restore allows again. Servers up to 0.7.0 omit it.
+	// Reopened lists the denied calls that the restore allows again. 0.7.0 servers omit it.
 	Reopened *ReopenedCalls `json:"reopened,omitempty"`
 	// DryRun means that nothing was changed, so Position equals Before.
 	DryRun bool `json:"dry_run,omitempty"`
@@ -110,21 +110,16 @@ func (c *Client) RestoreSnapshot(ctx context.Context, r io.Reader) (Restored, er
 	return c.RestoreSnapshotWith(ctx, r, RestoreOptions{})
 }
 
-// RestoreSnapshotWith is RestoreSnapshot with options. If any is set, servers up to 0.3.0 change nothing and return CodeNotFound.
+// RestoreSnapshotWith is RestoreSnapshot with options.
 func (c *Client) RestoreSnapshotWith(ctx context.Context, r io.Reader, options RestoreOptions) (Restored, error) {
-	method, path := http.MethodPut, "/v1/snapshot"
-	if options != (RestoreOptions{}) {
-		// Older servers would ignore the parameters on the route that they know.
-		method = http.MethodPost
-		path = fmt.Sprintf("/v1/snapshot/restore?dry_run=%t&revoke_later_hosts=%t", options.DryRun, options.RevokeLaterHosts)
-	}
+	path := fmt.Sprintf("/v1/snapshot/restore?dry_run=%t&revoke_later_hosts=%t", options.DryRun, options.RevokeLaterHosts)
 
 	var out Restored
 
-	resp, err := c.send(ctx, method, path, "application/octet-stream", r)
+	resp, err := c.send(ctx, http.MethodPost, path, "application/octet-stream", r)
 	if err != nil {
 		return out, err
 	}
 
-	return out, c.read(resp, method, path, &out)
+	return out, c.read(resp, http.MethodPost, path, &out)
 }

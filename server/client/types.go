@@ -258,8 +258,7 @@ type AccessRequest struct {
 	Method  string              `json:"method,omitempty"`
 	Path    string              `json:"path,omitempty"`
 	Headers map[string][]string `json:"headers,omitempty"`
-	// WithActivity makes Client.Explain set Explanation.Activity, which can take a few seconds. It is sent in the URL, where servers up
-	// to 0.4.0 ignore it.
+	// WithActivity makes Client.Explain set Explanation.Activity, which can take a few seconds. It is sent in the URL.
 	WithActivity bool `json:"-"`
 }
 
@@ -291,8 +290,8 @@ const (
 type Fact struct {
 	Mark string `json:"mark"`
 	Text string `json:"text"`
-	// Verdict is VerdictNoEvidence if nothing was observed that confirms or refutes the fact. Mark is then only a fallback for older
-	// clients. If Verdict is empty, Mark decides.
+	// Verdict is VerdictNoEvidence if nothing was observed that confirms or refutes the fact. Mark is then only a fallback for
+	// clients that ignore Verdict. If Verdict is empty, Mark decides.
 	Verdict string `json:"verdict,omitempty"`
 }
 
@@ -407,7 +406,7 @@ type ProxyStatus struct {
 }
 
 // HostChecks lists the checks of its environment that a host currently passes. False doesn't imply a failure, which
-// the node reports as a problem: the check may not apply or have a result yet. Agents up to 0.6.0 run none.
+// the node reports as a problem: the check may not apply or have a result yet.
 type HostChecks struct {
 	// Clock means that the host's clock is within a minute of its server's.
 	Clock bool `json:"clock,omitzero"`

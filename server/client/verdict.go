@@ -10,7 +10,7 @@ const (
 	VerdictNoEvidence = "no-evidence"
 )
 
-// NoEvidence returns a fact about something that wasn't observed. Older clients show it as a warning.
+// NoEvidence returns a fact about something that wasn't observed. A client that ignores Verdict shows it as a warning.
 func NoEvidence(text string) Fact {
 	return Fact{Mark: FactWarn, Verdict: VerdictNoEvidence, Text: text}
 }

@@ -18,7 +18,7 @@ type Workload struct {
 	// Rule is the join rule that issued the token.
 	Rule       string `json:"rule"`
 	Allocation string `json:"allocation"`
-	// NomadNamespace is the namespace of the allocation's job. Older servers omit it.
+	// NomadNamespace is the namespace of the allocation's job.
 	NomadNamespace string `json:"nomad_namespace,omitempty"`
 	// Service is the service that the token can write, or empty for a task's token.
 	Service string `json:"service,omitempty"`

@@ -61,9 +61,6 @@ to "meshctl ca rotate --certificate". Until then, the command prints the same re
 			request, err := api.CARequest(ctx)
 			if a.DryRun {
 				would := cli.Change{Kind: "csr", Change: "created", Detail: "the servers would create a key for the intermediate CA, or reuse the pending key"}
-				if cli.Unchecked(err) {
-					return legacyChange(ctx, a, api, would)
-				}
 				return a.FinishDryRun(err, would)
 			}
 			if err == nil {

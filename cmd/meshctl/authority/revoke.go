@@ -54,9 +54,6 @@ func revokeCommand(a *cli.App) *cobra.Command {
 		c.RunE = a.Query(func(ctx context.Context, api *client.Client, args []string) error {
 			*name = strings.TrimPrefix(args[0], c.Name()+"/")
 			revoked, err := api.Revoke(ctx, req)
-			if cli.Unchecked(err) {
-				return legacyRevoke(ctx, a, api, req)
-			}
 			a.Warn(revoked.Warnings)
 			if a.DryRun {
 				return a.FinishDryRun(err, revocationChanges(req, revoked)...)

@@ -77,9 +77,6 @@ back with "meshctl ca abort". A dry run does not contact the new provider.`,
 			req.Hold = &hold
 		}
 		st, err := api.RotateCA(ctx, req)
-		if cli.Unchecked(err) {
-			return legacyRotate(ctx, a, api, req)
-		}
 		a.Warn(st.Warnings)
 		if st.Unverified != "" {
 			return cli.ShowUnverifiedDryRun(a, st.Unverified, rotationChange(ctx, api))
@@ -109,9 +106,6 @@ func abortCommand(a *cli.App) *cobra.Command {
 		Example: "  meshctl ca abort --wait",
 		RunE: a.Query(func(ctx context.Context, api *client.Client, _ []string) error {
 			st, err := api.AbortRotation(ctx)
-			if cli.Unchecked(err) {
-				return legacyAbort(ctx, a, api)
-			}
 			if a.DryRun {
 				return a.FinishDryRun(err, abortChange(ctx, api))
 			}
@@ -141,9 +135,6 @@ real rotation would get stuck.`,
 			}
 			defer a.Progress("Rehearsing the rotation")()
 			drill, err := api.DrillCA(ctx, client.CADrillRequest{Provider: to.provider, Certificate: certificate})
-			if cli.Unchecked(err) {
-				return legacyDrill(ctx, a, api, to.provider)
-			}
 			if a.DryRun && (err != nil || drill.Passed) {
 				return finishDrillDryRun(a, drill, err)
 			}

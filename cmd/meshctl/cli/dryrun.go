@@ -3,7 +3,6 @@ package cli
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"net/http"
 	"os"
@@ -113,10 +112,6 @@ func Require(ctx context.Context, api *client.Client, permission client.CanReque
 func WriteTo(kind acl.Resource, name string) client.CanRequest {
 	return client.CanRequest{Verb: catalog.VerbWrite, Kind: string(kind), Name: name}
 }
-
-// Unchecked reports whether the error from a write means that the server is too old to perform its dry run. Commands that existed
-// in 0.4.0 then fall back to their dryrun_legacy.go.
-func Unchecked(err error) bool { return errors.Is(err, intercept.ErrNoDryRun) }
 
 // FinishDryRun returns the error from a write's dry run, or prints the changes.
 func (a *App) FinishDryRun(err error, changes ...Change) error {

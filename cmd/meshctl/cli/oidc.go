@@ -215,9 +215,6 @@ func LogoutCommand(a *App) *cobra.Command {
 			if err == nil && one.Token != "" {
 				_, err = api.Logout(cmd.Context())
 			}
-			if Unchecked(err) {
-				err = legacyLogout(cmd.Context(), a, api)
-			}
 			if err != nil && !hasCode(err, client.CodeUnauthorized) { // unauthorized means that the session already ended
 				return err
 			}

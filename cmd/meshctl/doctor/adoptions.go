@@ -12,7 +12,7 @@ import (
 // adoptions reports the adoptions that lack preserve_dialed_address, or the record of a floating address.
 func (r *report) adoptions(ctx context.Context, api *client.Client, nodes []client.Item) error {
 	all, err := api.List(ctx, client.KindAdoption, client.Selection{})
-	if code := client.CodeOf(err); code == client.CodePermission || code == client.CodeNotFound { // older servers have no adoptions
+	if client.CodeOf(err) == client.CodePermission {
 		return nil
 	}
 	if err != nil {

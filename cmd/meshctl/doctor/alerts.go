@@ -90,9 +90,6 @@ func testAlerts(ctx context.Context, a *cli.App) error {
 	all, err := api.TestAlerts(ctx)
 	if a.DryRun {
 		would := cli.Change{Kind: "alert", Name: "test", Change: "sent", Detail: "Every receiver in server.hcl would receive a test alert."}
-		if cli.Unchecked(err) {
-			return legacyTestAlerts(ctx, a, api, would)
-		}
 		return a.FinishDryRun(err, would)
 	}
 	if err != nil {

@@ -52,8 +52,8 @@ Choose the hosts with one of these flags:
   --node    One node. Requires write access to the node.
   --all     All nodes. Requires operator write access.
 
-If a host is unreachable or its agent is too old, the command still closes the other
-hosts' processes, and exits with code 8. Running it again is safe.`,
+If a host is unreachable, the command still closes the other hosts' processes, and
+exits with code 8. Running it again is safe.`,
 		Example: `  meshctl proxy close-old --all --within 10m --wait
   meshctl proxy close-old --node vm-017 --dry-run
   sudo meshctl proxy close-old --local`,
@@ -119,7 +119,7 @@ func (c *closeOld) execute(ctx context.Context) error {
 	}
 
 	if len(failed) > 0 {
-		return cli.Fail(cli.ExitUnknown, "old proxy processes may keep running on %s: start or upgrade the agent there, and try again", nameHosts(failed))
+		return cli.Fail(cli.ExitUnknown, "old proxy processes may keep running on %s: start the agent there, and try again", nameHosts(failed))
 	}
 
 	return nil
@@ -128,12 +128,7 @@ func (c *closeOld) execute(ctx context.Context) error {
 // request asks the selected hosts to close their old processes, or only lists those in a dry run.
 func (c *closeOld) request(ctx context.Context) (client.OldProxies, error) {
 	if !c.local {
-		result, err := c.api.CloseOldProxies(ctx, c.node, client.CloseOldProxiesRequest{Within: catalog.Duration(c.within)})
-		if cli.Unchecked(err) || c.all && client.CodeOf(err) == client.CodeNotFound {
-			err = cli.Fail(cli.ExitError, "the server is too old to close old proxy processes: upgrade the servers")
-		}
-
-		return result, err
+		return c.api.CloseOldProxies(ctx, c.node, client.CloseOldProxiesRequest{Within: catalog.Duration(c.within)})
 	}
 
 	method, path := http.MethodPost, "/v1/agent/old-proxies/close?within="+c.within.String()
@@ -144,9 +139,6 @@ func (c *closeOld) request(ctx context.Context) (client.OldProxies, error) {
 	var host client.HostProxies
 
 	err := c.host.Call(ctx, method, path, &host)
-	if cli.ExitCode(err) == cli.ExitNotFound {
-		err = cli.Fail(cli.ExitUnknown, "the agent is too old to close old proxy processes: upgrade it")
-	}
 
 	return client.OldProxies{Hosts: []client.HostProxies{host}, DryRun: c.app.DryRun}, err
 }

@@ -9,9 +9,6 @@ import (
 // intentionDifferences warns about callers whose access depends on their datacenter.
 func (r *report) intentionDifferences(ctx context.Context, api *client.Client) {
 	found, err := api.IntentionDifferences(ctx)
-	if client.CodeOf(err) == client.CodeNotFound { // servers of that age can't have datacenters
-		return
-	}
 	if err != nil {
 		r.addUnobserved(client.FactWarn, "cannot compare intentions across datacenters: %v", err)
 		return

@@ -10,11 +10,10 @@ import (
 	"github.com/meshd/meshd/server/client"
 )
 
-// OldProxiesByNode returns the old proxy processes of all hosts that the caller can read. It returns none if the servers are too old
-// to know, and warns about any other failure.
+// OldProxiesByNode returns the old proxy processes of all hosts that the caller can read. It warns if the query fails.
 func OldProxiesByNode(ctx context.Context, a *cli.App, api *client.Client) map[string][]catalog.OldProxy {
 	all, err := api.OldProxies(ctx, "")
-	if code := client.CodeOf(err); err != nil && code != client.CodeNotFound && code != client.CodePermission {
+	if err != nil && client.CodeOf(err) != client.CodePermission {
 		a.Note("warning: cannot query the old proxy processes: %v", err)
 	}
 

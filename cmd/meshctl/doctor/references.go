@@ -9,10 +9,6 @@ import (
 // danglingReferences warns about probable typos. A name that may just not be deployed yet is no problem, so only --verbose lists it.
 func (r *report) danglingReferences(ctx context.Context, api *client.Client) {
 	found, err := api.DanglingReferences(ctx)
-	if client.CodeOf(err) == client.CodeNotFound {
-		r.addUnobserved(client.FactOK, "the server is too old to check for dangling references")
-		return
-	}
 	if err != nil {
 		r.addUnobserved(client.FactWarn, "cannot check for dangling references: %v", err)
 		return

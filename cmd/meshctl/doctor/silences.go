@@ -72,9 +72,6 @@ func changeAcknowledgment(ctx context.Context, a *cli.App, api *client.Client, i
 	}
 
 	changed, err := write(alert.Incident)
-	if cli.Unchecked(err) {
-		return legacyAcknowledgment(ctx, a, api, id, change)
-	}
 	if a.DryRun {
 		return a.FinishDryRun(err, cli.Change{Kind: "alert", Name: alert.ID, Change: change})
 	}
@@ -169,7 +166,6 @@ other teams are still notified about their own services.`,
 }
 
 func silence(ctx context.Context, a *cli.App, api *client.Client, req client.SilenceRequest) error {
-	id := req.Alert
 	if req.Alert != "" {
 		alert, err := findAlert(ctx, api, req.Alert)
 
@@ -182,9 +178,6 @@ func silence(ctx context.Context, a *cli.App, api *client.Client, req client.Sil
 	}
 
 	created, err := api.Silence(ctx, req)
-	if cli.Unchecked(err) {
-		return legacySilence(ctx, a, api, id, req)
-	}
 	if a.DryRun {
 		return a.FinishDryRun(err, silenceChange(req))
 	}
@@ -232,9 +225,6 @@ func unsilenceCommand(a *cli.App) *cobra.Command {
 		Example: `  meshctl alerts unsilence 9f2c41d07ab3e568`,
 		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
 			deleted, err := api.Unsilence(ctx, args[0])
-			if cli.Unchecked(err) {
-				return legacyUnsilence(ctx, a, api, args[0])
-			}
 			if a.DryRun {
 				return a.FinishDryRun(err, cli.Change{Kind: "silence", Name: args[0], Change: "deleted"})
 			}

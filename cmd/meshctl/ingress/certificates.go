@@ -66,9 +66,6 @@ for the backoff after a failure. Each order counts against the issuer's rate lim
 				return err
 			}
 			result, err := api.RenewGatewayCertificate(ctx, gateway, args[1])
-			if cli.Unchecked(err) {
-				return legacyRenewal(ctx, a, api, gateway, args[1])
-			}
 			if a.DryRun {
 				all, _ := api.GatewayCertificates(ctx) // only for the detail
 				would := renewalChange(gateway, args[1], all.Certificates)

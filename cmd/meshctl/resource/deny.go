@@ -128,6 +128,8 @@ func (d denyCheck) awaitCallers(ctx context.Context, result client.Result, befor
 }
 
 // awaitOnOlderServer waits for all affected proxies, because a 0.7.0 server can't report which hosts enforce a deny.
+//
+// Only for 0.7.0: the next release can drop this.
 func (d denyCheck) awaitOnOlderServer(ctx context.Context, result client.Result, before baseline) error {
 	if d.key.Destination == "*" && d.key.Source != "*" {
 		d.app.Note("warning: the deny is stored, but the server is too old to report whether more specific intentions still allow calls")

@@ -73,9 +73,6 @@ drained as long as its node is drained.`,
 	return drainOrUndrain(a, c, &w, func(ctx context.Context, api *client.Client, ref client.Ref) error {
 		if a.DryRun {
 			result, err := api.Undrain(ctx, ref)
-			if cli.Unchecked(err) {
-				return legacyDrain(ctx, a, api, ref, client.ChangeUndrained)
-			}
 			return finishDryRun(a, result, err, cli.Change{Kind: string(ref.Kind), Change: client.ChangeUndrained})
 		}
 		_, err := changeDrain(ctx, a, api, ref, &w, func() (client.Result, error) {

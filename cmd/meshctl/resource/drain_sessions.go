@@ -2,7 +2,6 @@ package resource
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
@@ -22,9 +21,6 @@ const (
 	// maxSessionLines limits the session groups that are printed.
 	maxSessionLines = 10
 )
-
-// errOldServer means that the server predates the drain status.
-var errOldServer = errors.New("the server is too old to report sessions")
 
 // sessionFlags holds the flags of drain that concern open sessions.
 type sessionFlags struct{ wait, close bool }
@@ -60,11 +56,9 @@ func (f *sessionFlags) follow(ctx context.Context, a *cli.App, api *client.Clien
 	}
 	defer a.Progress("Waiting for sessions to close")()
 	for first := true; ; first = false {
-		status, err := drainStatus(ctx, api, ref)
+		status, err := api.DrainStatus(ctx, ref)
 		switch code := client.CodeOf(err); {
 		case err == nil:
-		case errors.Is(err, errOldServer):
-			return cli.Fail(cli.ExitUnknown, "the drain is stored, but %v: upgrade the servers", err)
 		case code == client.CodeUnreachable || code == client.CodeUnavailable:
 			status.Incomplete = err.Error()
 		default:
@@ -106,18 +100,10 @@ func (f *sessionFlags) timedOut(ref client.Ref, status *client.DrainStatus, limi
 	return cli.Fail(cli.ExitUnknown, "sessions are still open after %s, and the drain stays in effect\n  → %s", limit, shell.Command(template, values...))
 }
 
-func drainStatus(ctx context.Context, api *client.Client, ref client.Ref) (client.DrainStatus, error) {
-	status, err := api.DrainStatus(ctx, ref)
-	if client.CodeOf(err) == client.CodeMethod {
-		err = errOldServer
-	}
-	return status, err
-}
-
 // showSessions prints the open sessions, and reports whether there are any. If verbose is set, it also prints that there are none, or
 // why that is unknown. It never fails, because the drain itself has succeeded.
 func showSessions(ctx context.Context, a *cli.App, api *client.Client, ref client.Ref, verbose bool) bool {
-	status, err := drainStatus(ctx, api, ref)
+	status, err := api.DrainStatus(ctx, ref)
 	if err != nil {
 		status.Incomplete = err.Error()
 	}

@@ -46,9 +46,6 @@ drill, compared with the minute before it and with the previous drill.`,
 		Example: `  meshctl drill stop api`,
 		RunE: onService(a, func(ctx context.Context, api *client.Client, service catalog.Name) error {
 			result, err := api.StopDrill(ctx, service)
-			if cli.Unchecked(err) {
-				return legacyDrill(ctx, a, api, service, nil)
-			}
 			if a.DryRun {
 				return finishDryRun(a, result, err, cli.Change{Kind: "drill", Change: "stopped"})
 			}
@@ -94,9 +91,6 @@ is an HTTP or gRPC status and defaults to 503.`,
 			drill.From[i] = a.Qualify(strings.TrimSpace(source))
 		}
 		result, err := api.StartDrill(ctx, service, drill)
-		if cli.Unchecked(err) {
-			return legacyDrill(ctx, a, api, service, &drill)
-		}
 		if a.DryRun {
 			detail := fmt.Sprintf("Requests from %s would be subjected to the fault %q.", cmp.Or(strings.Join(drill.From, ", "), "all callers"), drill.Fault)
 			return finishDryRun(a, result, err, cli.Change{Kind: "drill", Change: "started", Detail: detail})

@@ -47,9 +47,6 @@ func finishDryRun(a *cli.App, result client.Result, err error, would cli.Change)
 // previewSteer performs the dry run of an action on a rollout.
 func previewSteer(ctx context.Context, a *cli.App, api *client.Client, service catalog.Name, action client.RolloutAction, req client.SteerRequest) error {
 	result, steerErr := api.Steer(ctx, service, action, req)
-	if cli.Unchecked(steerErr) {
-		return legacySteer(ctx, a, api, service, action, req.Full)
-	}
 	if steerErr != nil {
 		return steerErr
 	}
@@ -94,10 +91,6 @@ func peerTokenChange(ctx context.Context, api *client.Client, name string) cli.C
 
 // previewRelease prints the dry run of releasing quarantined nodes.
 func previewRelease(ctx context.Context, a *cli.App, api *client.Client, nodes []string, err error) error {
-	if cli.Unchecked(err) {
-		return legacyRelease(ctx, a, api)
-	}
-
 	var changes []cli.Change
 	for _, node := range nodes {
 		changes = append(changes, cli.Change{Kind: string(client.KindNode), Name: node, Change: "released"})
@@ -109,9 +102,6 @@ func previewRelease(ctx context.Context, a *cli.App, api *client.Client, nodes [
 // previewDrain performs the dry run of a drain.
 func previewDrain(ctx context.Context, a *cli.App, api *client.Client, ref client.Ref, req client.DrainRequest) error {
 	result, err := api.Drain(ctx, ref, req)
-	if cli.Unchecked(err) {
-		return legacyDrain(ctx, a, api, ref, client.ChangeDrained)
-	}
 
 	changes := changesOf(result)
 	for i, change := range changes {

@@ -143,12 +143,6 @@ func exportNamespace(ctx context.Context, api *client.Client, name string, to *e
 	return to.Add(client.Resource{Kind: client.KindNamespace, Spec: item.Spec})
 }
 
-// coreKinds are the kinds that an export requires of a server. An older server may lack any other kind.
-var coreKinds = []client.Kind{
-	client.KindNamespace, client.KindNode, client.KindService, client.KindLabel, client.KindJWTProvider, client.KindIntention,
-	client.KindPolicy, client.KindRole, client.KindJoinRule, client.KindFederation,
-}
-
 // exportKind adds the resources of a kind that users can write. With -n, these are only the namespace's own:
 // the team that imports them will also destroy them.
 func exportKind(ctx context.Context, a *cli.App, api *client.Client, form client.Form, to *export.Terraform) error {
@@ -161,9 +155,6 @@ func exportKind(ctx context.Context, a *cli.App, api *client.Client, form client
 	}
 	sel := client.Selection{Namespace: a.Namespace}
 	found, err := api.List(ctx, form.Kind, sel)
-	if !slices.Contains(coreKinds, form.Kind) && client.CodeOf(err) == client.CodeNotFound {
-		return nil // older servers don't support this kind
-	}
 	if err != nil {
 		return err
 	}

@@ -116,10 +116,6 @@ func keepsPorts(change client.Change) bool {
 
 // isListenerFailure reports whether a gateway's port failed to open, or was omitted because the mesh uses it for something else.
 func isListenerFailure(problem catalog.Problem) bool {
-	if problem.Kind == "" { // agents up to 0.3.0 don't identify the listener
-		return problem.Code == catalog.ProblemUpstreamPort
-	}
-
 	aboutPort := problem.Code == catalog.ProblemUpstreamPort || problem.Code == catalog.ProblemPlan
 	return aboutPort && strings.HasPrefix(problem.Subject, "gateway/")
 }

@@ -69,7 +69,6 @@ func TestGatewayWait(t *testing.T) {
 		"deleted":     {change: client.ChangeDeleted, first: taken, later: taken},
 		"upstream":    {change: client.ChangeCreated, later: strings.Replace(taken, "gateway/", "upstream/", 1)},
 		"omitted":     {change: client.ChangeCreated, later: strings.Replace(taken, "upstream_port", "plan", 1), fails: true},
-		"older agent": {change: client.ChangeCreated, later: `{"on": "vm", "code": "upstream_port"}`, fails: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

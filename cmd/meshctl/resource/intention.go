@@ -200,6 +200,8 @@ func (f *intentionFlags) write(ctx context.Context, a *cli.App, action intention
 }
 
 // explainTemporary replaces an error about the temporary field, which the user never typed, and a 0.7.0 server doesn't know.
+//
+// Only for 0.7.0: the next release can drop this.
 func explainTemporary(err error) error {
 	rejected, ok := errors.AsType[*client.Error](err)
 	if !ok || len(rejected.Fields) != 1 || rejected.Fields[0].Field != "temporary" {

@@ -187,9 +187,6 @@ off. To take a host out permanently, use "meshctl nodes remove".`,
 				return err
 			}
 			result, err := api.Leave(cmd.Context(), args[0])
-			if cli.Unchecked(err) {
-				return legacyLeave(cmd.Context(), a, api, args[0])
-			}
 			if a.DryRun {
 				a.Warn(result.Warnings)
 				return a.FinishDryRun(err, changesOf(result)...)

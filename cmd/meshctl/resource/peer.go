@@ -41,9 +41,6 @@ run "meshctl peers join" in the other mesh.`,
 				return err
 			}
 			token, err := api.PeerToken(ctx, args[0], req)
-			if cli.Unchecked(err) {
-				return legacyPeerToken(ctx, a, api, args[0], req)
-			}
 			a.Warn(token.Warnings)
 			if a.DryRun {
 				return a.FinishDryRun(err, peerTokenChange(ctx, api, args[0]))
@@ -85,9 +82,6 @@ A dry run checks the token's format, but does not contact the other mesh.`,
 			}
 			defer a.Progress("Connecting to peer %s", args[0])()
 			status, err := api.JoinPeer(ctx, args[0], client.PeerJoinRequest{Token: token})
-			if cli.Unchecked(err) {
-				return legacyPeerJoin(ctx, a, api, args[0], token)
-			}
 			if status.Warning != "" {
 				a.Warn([]string{status.Warning})
 			}
@@ -175,7 +169,7 @@ func importItem(i client.Import) (client.Item, client.ServiceStatus) {
 
 // importedServices returns the rows that peers add to a table of services.
 func importedServices(ctx context.Context, api *client.Client, sel client.Selection) (items []client.Item) {
-	imports, _ := api.Imports(ctx) // older servers don't support imports
+	imports, _ := api.Imports(ctx) // the table is still useful without them
 	for _, i := range imports.Items {
 		if name := i.Service.Ref(); cmp.Or(sel.Namespace, name.Namespace) == name.Namespace && strings.HasPrefix(name.Name, sel.Prefix) {
 			item, _ := importItem(i)

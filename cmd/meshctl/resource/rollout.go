@@ -229,7 +229,7 @@ func (f *rolloutFlags) start(ctx context.Context, a *cli.App, api *client.Client
 		if again {
 			// The servers have reviewed a changed spec. With an unchanged one, only the restart can be rejected.
 			if slices.ContainsFunc(result.Changes, func(c client.Change) bool { return c.Change == client.ChangeUnchanged }) {
-				if _, err := api.Steer(ctx, service, client.RolloutResume, client.SteerRequest{}); err != nil && !cli.Unchecked(err) {
+				if _, err := api.Steer(ctx, service, client.RolloutResume, client.SteerRequest{}); err != nil {
 					return err
 				}
 			}

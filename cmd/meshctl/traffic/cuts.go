@@ -23,8 +23,8 @@ func cutTable(names cli.Peers, report flow.Report, exact bool) cli.Table {
 	return t
 }
 
-// noteCuts prints the reasons of the cuts in a window, which the other views don't show. It ignores errors, because older servers
-// don't have the view.
+// noteCuts prints the reasons of the cuts in a window, which the other views don't show. It ignores errors, because the note
+// is only a hint.
 func noteCuts(ctx context.Context, a *cli.App, query func(context.Context, flow.Window) (flow.Report, error), w flow.Window) {
 	w.By, w.Limit = flow.ByCut, 0
 	report, err := query(ctx, w)

@@ -52,9 +52,7 @@ func (r *flowsResult) addDirect(ctx context.Context, o *observer, w flow.Window)
 
 	found, err := o.api.Discovery(ctx, cmp.Or(w.Destination, w.Source), client.OnlyOptedIn())
 	if err != nil {
-		if client.CodeOf(err) != client.CodeNotFound { // older servers lack the route
-			o.app.Note("calls outside the mesh are unknown: %s", cli.FirstLine(err))
-		}
+		o.app.Note("calls outside the mesh are unknown: %s", cli.FirstLine(err))
 		return
 	}
 

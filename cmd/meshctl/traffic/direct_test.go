@@ -13,7 +13,7 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-// runFlows runs meshctl flows against a server with the given discovery response. If that is empty, the server lacks the route.
+// runFlows runs meshctl flows against a server with the given discovery response.
 func runFlows(t *testing.T, discovery, format string) (stdout, stderr string) {
 	t.Helper()
 
@@ -25,7 +25,7 @@ func runFlows(t *testing.T, discovery, format string) (stdout, stderr string) {
 		switch {
 		case r.URL.Path == "/v1/flows":
 			_, _ = io.WriteString(w, `{"flows":[]}`)
-		case r.URL.String() == "/v1/discovery?opted_in=true" && discovery != "":
+		case r.URL.String() == "/v1/discovery?opted_in=true":
 			_, _ = io.WriteString(w, discovery)
 		default:
 			http.Error(w, `{"error":{"code":"not_found","message":"no such route"}}`, http.StatusNotFound)
@@ -64,12 +64,11 @@ func TestDirectFlows(t *testing.T) {
 			}
 		}
 
-		oldOut, oldErr := runFlows(t, "", format)
 		plainOut, plainErr := runFlows(t, `{"hosts":[],"calls":[]}`, format)
-		if oldOut != plainOut || oldErr != plainErr || strings.Contains(oldOut+oldErr, "outside") {
-			t.Errorf("%s: an older server gives %q, and a mesh without discovery %q", format, oldOut+oldErr, plainOut+plainErr)
+		if strings.Contains(plainOut+plainErr, "outside") {
+			t.Errorf("%s: a mesh without discovery gives %q", format, plainOut+plainErr)
 		}
-		if format == "csv" && stdout != oldOut {
+		if format == "csv" && stdout != plainOut {
 			t.Errorf("direct calls changed the CSV output to %q", stdout)
 		}
 	}

@@ -146,10 +146,6 @@ responds, root and members of the mesh group can query this host's agent instead
 			if err != nil {
 				return err
 			}
-			if e.Activity == nil {
-				const summary = "the server is too old to report recent calls and alerts"
-				e.Activity = &client.Activity{Verdict: client.VerdictNoEvidence, Summary: summary, Facts: []client.Fact{client.NoEvidence(summary)}}
-			}
 			return showExplanation(a, e)
 		},
 	}

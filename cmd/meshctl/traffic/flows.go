@@ -12,7 +12,6 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/proxy/flow/tally"
 )
 
 // period holds the --since and --until flags.
@@ -160,17 +159,12 @@ func (f *observerFlags) report(ctx context.Context, a *cli.App, w flow.Window, p
 		report.Report, err = o.api.Flows(ctx, w)
 	}
 	if err != nil {
-		noteOldResponder(a, w, err)
 		return report, err
 	}
 	if withDirect && !w.FiltersRequests() { // nothing is known about the requests in direct connections
 		report.addDirect(ctx, o, w)
 	}
 	report.sites = <-sites
-	if a.Human() && w.Step == 0 {
-		addActiveTimes(&report.Report)
-		addActiveTimes(&report.sites)
-	}
 	NoteCoverage(a, report.Coverage)
 	if w.By == flow.ByCall && !w.FiltersRequests() && a.Human() {
 		noteCuts(ctx, a, o.api.Flows, w)
@@ -245,15 +239,6 @@ func tcpCells(f *flow.Flow, exact bool) []string {
 		open = strconv.FormatUint(f.Open, 10)
 	}
 	return []string{open, size(f.Sent), size(f.Received), responseTime(f.ResponseP50), responseTime(f.ResponseP99)}
-}
-
-// addActiveTimes sets the ActiveSeconds that servers and agents up to 0.6.0 omit.
-func addActiveTimes(report *flow.Report) {
-	for i := range report.Flows {
-		if f := &report.Flows[i]; f.ActiveSeconds == 0 {
-			f.ActiveSeconds = tally.ActiveTime(report, f.First).Seconds()
-		}
-	}
 }
 
 // rateCell formats a flow's rate over the time that it has data for or, with exact set, as for CSV, over the whole window.

@@ -6,9 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/server/client"
 )
 
 // defineRequestFilters adds the flags that select requests. They have the same names as the flags of tap.
@@ -16,14 +14,6 @@ func defineRequestFilters(c *cobra.Command, w *flow.Window) {
 	c.Flags().StringVar(&w.Status, "status", "", "filter by status code (401) or class (5xx)")
 	c.Flags().StringVar(&w.Method, "method", "", "filter by HTTP method")
 	c.Flags().StringVar(&w.Path, "path", "", "filter by a prefix of the path template, such as /users/{n}")
-}
-
-// noteOldResponder explains why a window that passed validation here was rejected as invalid.
-func noteOldResponder(a *cli.App, w flow.Window, err error) {
-	isNew := w.FiltersRequests() || w.By == flow.ByEndpoint || w.By == flow.ByStatus
-	if isNew && client.CodeOf(err) == client.CodeInvalid {
-		a.Note("servers and agents up to 0.3.0 can't filter or group by endpoint or status code")
-	}
 }
 
 // statusText returns a flow's status code, or its class if the code is unknown.

@@ -58,8 +58,8 @@ func siteResult(s flow.SiteResult) string {
 	}
 }
 
-// siteResults returns the ingress gateways' results in a window. It ignores errors, because older servers and agents
-// don't have the view.
+// siteResults returns the ingress gateways' results in a window. It ignores errors, because the results only accompany
+// another report.
 func siteResults(ctx context.Context, api *client.Client, w flow.Window) flow.Report {
 	w.By, w.Limit, w.Step = flow.BySite, 0, 0
 	report, _ := api.Flows(ctx, w)

@@ -18,7 +18,7 @@ const tcpCaveat = "on tcp ports, the mesh sees only connections, not the errors 
 
 var waitingColumns = []string{"WAITING", "OLDEST"}
 
-// waitingCells returns the cells for waitingColumns. They are empty instead of 0, because older proxies don't report waiting requests.
+// waitingCells returns the cells for waitingColumns. They are empty instead of 0, because Envoy doesn't report waiting requests.
 func waitingCells(w flow.Waiting) []string {
 	if w.Count == 0 {
 		return []string{"", ""}

@@ -27,7 +27,7 @@ func TestThereAndBack(t *testing.T) {
 	r.run(4, "intention get web db")
 
 	r.input = "y\n"
-	r.run(0, "adopt db", "db is routed", "? Watched for 1ms: no evidence", "? No evidence for web on a → 192.0.2.2:3306: the servers run an older version")
+	r.run(0, "adopt db", "db is routed", "? Watched for 1ms: no evidence", "? No evidence for web on a → 192.0.2.2:3306: ")
 	r.run(0, "adopt db --to routed", "already routed")
 
 	r.addCall(endpoint("cron", "a"))

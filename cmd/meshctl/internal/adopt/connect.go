@@ -15,14 +15,13 @@ func (s *step) reviewConnectModes(m *mesh) {
 
 	for _, call := range s.calls {
 		host := m.host(call.Source.Node)
-		if call.after == impact.Meshed && call.Source.Node != "" && (host.Connect != "" || host.Unknown == "") {
+		if call.after == impact.Meshed && call.Source.Node != "" {
 			mode := observation.ConnectMode(host.Connect)
 			nodes[mode] = append(nodes[mode], host.Node)
 		}
 	}
 
 	for mode, reason := range map[observation.ConnectMode]string{
-		"":                              "the agent or the servers run an older version",
 		observation.ConnectUnprivileged: "the agent lacks CAP_NET_RAW, which accepting its services again grants",
 		observation.ConnectUnavailable:  "the host cannot hold connections, and reports why as a problem",
 	} {
@@ -30,18 +29,5 @@ func (s *step) reviewConnectModes(m *mesh) {
 			s.warnf("On %s, connect() succeeds even if %s is down, which defeats health checks and failover: %s",
 				summarize(sortedSet(nodes[mode])), s.Service.Short(), reason)
 		}
-	}
-}
-
-// reviewOlderDestinations warns about the service's hosts whose proxies accept an HTTP connection before the application has.
-func (s *step) reviewOlderDestinations(m *mesh) {
-	older := filter(m.nodesOf(s.Service), func(node string) bool {
-		host := m.host(node)
-		return host.Connect == "" && host.Unknown == ""
-	})
-
-	if len(older) > 0 && !s.backward() {
-		s.warnf("connect() to any HTTP port on %s succeeds even if %s is down: the agent or the servers run an older version",
-			summarize(sortedSet(older)), s.Service.Short())
 	}
 }

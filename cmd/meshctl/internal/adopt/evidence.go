@@ -36,6 +36,6 @@ func (s *step) reviewEvidence(m *mesh) {
 		s.warnf("Left out, because their connections look like port scans: %s", summarize(scanners))
 	}
 	if len(unverified) > 0 {
-		s.warnf("Counted as callers, although an older meshd version couldn't tell whether their connections succeeded: %s", summarize(unverified))
+		s.warnf("Counted as callers, although their hosts couldn't tell whether their connections succeeded: %s", summarize(unverified))
 	}
 }

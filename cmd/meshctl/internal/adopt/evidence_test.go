@@ -10,11 +10,11 @@ func TestPreviewNamesIgnoredAndUnverifiedCallers(t *testing.T) {
 	t.Parallel()
 	r := newRig(t)
 
-	older := callFrom(endpoint("cron", "a"))
-	older.Connected = false
+	unverified := callFrom(endpoint("cron", "a"))
+	unverified.Connected = false
 
 	r.edit(func() {
-		r.discovery.Calls = append(r.discovery.Calls, older)
+		r.discovery.Calls = append(r.discovery.Calls, unverified)
 		r.discovery.Ignored = []client.IgnoredCall{
 			{DirectCall: callFrom(endpoint("staging", "a")), Reason: client.IgnoredFailed},
 			{DirectCall: callFrom(client.DirectEndpoint{}), Reason: client.IgnoredScan},

@@ -8,7 +8,6 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -45,9 +44,6 @@ func isSilent(host client.DiscoveryHost) bool { return host.Unknown == "silent" 
 
 func loadMesh(ctx context.Context, api *client.Client) (*mesh, error) {
 	discovery, err := discover(ctx, api, "")
-	if client.CodeOf(err) == client.CodeNotFound {
-		return nil, cli.Fail(cli.ExitError, "the servers do not support adoption: upgrade them first")
-	}
 	if err != nil {
 		return nil, err
 	}

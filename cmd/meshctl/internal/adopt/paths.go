@@ -147,8 +147,8 @@ func (r *runner) testBatch(ctx context.Context, s *step, paths []testedPath) {
 
 	response, err := r.api.TestPaths(ctx, request)
 
-	reason := "the servers run an older version"
-	if err != nil && client.CodeOf(err) != client.CodeNotFound {
+	reason := "the servers returned no result"
+	if err != nil {
 		reason = err.Error()
 	}
 

@@ -153,7 +153,6 @@ func (r *runner) plan(ctx context.Context, service catalog.Name, to catalog.Stag
 	s.reviewHosts(r.mesh)
 	s.reviewPorts(r.mesh)
 	s.reviewConnectModes(r.mesh)
-	s.reviewOlderDestinations(r.mesh)
 	s.reviewFloating(r.mesh)
 	s.reviewShared(r.mesh)
 

@@ -51,7 +51,7 @@ type rig struct {
 	written       bool
 	// attempts are the connection attempts after that write.
 	attempts []flow.Flow
-	// pathResults holds the result of the paths to each node. If it is nil, the servers are too old to test paths.
+	// pathResults holds the result of the paths to each node. If it is nil, the test of the paths fails.
 	pathResults map[string]client.TestedPath
 	// otherInstances are listed after db's instance on node b.
 	otherInstances []client.Item

@@ -50,7 +50,7 @@ func (r *runner) reviewTools(ctx context.Context, s *step) error {
 			continue
 		}
 
-		// An older agent doesn't report whether the user has an identity, and a second one would disable both.
+		// Without a report of the users, it's unknown whether this one has an identity, and a second one would disable both.
 		if len(workload.Users) == 0 && !slices.Contains([]string{"", "root", "0"}, workload.User) {
 			s.warnf("Tools that run as %s on %s may be refused: see %q in the adoption guide",
 				workload.User, workload.Node, "Let an administrator in")

@@ -90,7 +90,7 @@ func (p *prediction) may(verb string, kind client.Kind) bool {
 	return grant.Any(p.rules, string(kind), func(g grant.Grant) bool { return g.HasVerb(verb) })
 }
 
-// load reads the kinds that are still missing. A kind is empty if the token can't read it, or the servers are too old for it.
+// load reads the kinds that are still missing. A kind is empty if the token can't read it.
 func (p *prediction) load(ctx context.Context, kinds ...client.Kind) error {
 	for _, kind := range kinds {
 		if p.stored[kind] != nil {
@@ -103,7 +103,7 @@ func (p *prediction) load(ctx context.Context, kinds ...client.Kind) error {
 		}
 
 		list, err := p.api.List(ctx, kind, client.Selection{})
-		if err != nil && client.CodeOf(err) != client.CodeNotFound {
+		if err != nil {
 			return err
 		}
 

@@ -116,9 +116,6 @@ func rotateKey(ctx context.Context, a *cli.App, api *client.Client, req client.R
 	}
 	if a.DryRun {
 		status, err := api.RotateClusterKey(ctx, req)
-		if cli.Unchecked(err) {
-			return legacyRotateKey(ctx, a, api, req, before)
-		}
 		warnOfSkipped(a, status)
 		return finishDryRun(a, err, before.Active == req.Key,
 			cli.Change{Kind: "key", Name: req.Key, Change: "activated"}, cli.Change{Kind: "key", Name: before.Active, Change: "retired"})

@@ -32,9 +32,6 @@ is interrupted, run it again.`,
 			}
 			defer a.Progress("Moving the state to %s", to)()
 			done, err := api.Migrate(cmd.Context(), to)
-			if cli.Unchecked(err) {
-				return legacyMigrate(cmd.Context(), a, api, to)
-			}
 			if a.DryRun {
 				would := cli.Change{Kind: "store", Name: done.From, Change: "migrated", Detail: "the state would move to " + to}
 				return finishDryRun(a, err, done.From == to, would)

@@ -104,9 +104,6 @@ possible. A leader that shuts down transfers leadership automatically.`,
 				return err
 			}
 			done, err := api.Transfer(cmd.Context(), strings.Join(args, ""))
-			if cli.Unchecked(err) {
-				return legacyTransfer(cmd.Context(), a, api, strings.Join(args, ""))
-			}
 			if a.DryRun {
 				failure := raftError(cmd.Context(), a, api, err)
 				unchanged := done.Leader != "" || err != nil && failure == nil // it already leads, or the servers don't use Raft
@@ -142,9 +139,6 @@ when they recover.`,
 				return err
 			}
 			gone, err := api.RemoveServer(cmd.Context(), args[0])
-			if cli.Unchecked(err) {
-				return legacyRemoveServer(cmd.Context(), a, api, args[0])
-			}
 			if a.DryRun {
 				failure := raftError(cmd.Context(), a, api, err)
 				would := cli.Change{Kind: "member", Name: cmp.Or(gone.Name, args[0]), Change: "removed", Detail: "it could not rejoin with its existing data"}

@@ -241,26 +241,11 @@ func restoreSnapshot(ctx context.Context, a *cli.App, path string, yes bool, opt
 	return a.Show(t, done)
 }
 
-// sendSnapshot requests a restore, and prints its warnings. If the server is too old for a plain dry run, the result is empty.
+// sendSnapshot requests a restore, and prints its warnings.
 func sendSnapshot(ctx context.Context, a *cli.App, api *client.Client, file io.Reader, options client.RestoreOptions) (client.Restored, error) {
 	done, err := api.RestoreSnapshotWith(ctx, file, options)
 
-	code := client.CodeOf(err)
-	if code == client.CodeUnknown && options != (client.RestoreOptions{}) {
-		// An older server may reset the connection in the middle of a large upload, so ask it again with an empty one.
-		_, probeErr := api.RestoreSnapshotWith(ctx, nil, client.RestoreOptions{DryRun: true})
-		code = client.CodeOf(probeErr)
-	}
-
-	if code == client.CodeNotFound && options.RevokeLaterHosts {
-		return done, cli.Fail(cli.ExitConflict, "the server is too old to revoke later hosts, so nothing was changed: upgrade the servers first")
-	}
-
-	if code == client.CodeNotFound && options.DryRun {
-		a.Warn([]string{"the server is too old to list the affected hosts, and it rejects all new nodes that joined after the snapshot"})
-		return done, nil
-	}
-
+	// Only for 0.7.0: the next release can drop this.
 	if err == nil && done.Reopened == nil {
 		a.Warn([]string{"the server is too old to list the denied calls that a restore allows again"})
 	}

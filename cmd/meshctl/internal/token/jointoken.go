@@ -51,9 +51,6 @@ or has been unreachable for that long. A host that is still running rejoins by i
 				return err
 			}
 			token, err := api.JoinToken(cmd.Context(), req)
-			if cli.Unchecked(err) {
-				return legacyJoinToken(cmd.Context(), a, api, req)
-			}
 			if a.DryRun {
 				a.Warn(token.Warnings)
 				return a.FinishDryRun(err, joinTokenChange(req))
@@ -264,9 +261,6 @@ func revokeJoinTokens(ctx context.Context, a *cli.App, api *client.Client, acces
 	for _, accessor := range accessors {
 		accessor = strings.TrimPrefix(accessor, "join-token/")
 		t, err := api.RevokeJoinToken(ctx, accessor)
-		if cli.Unchecked(err) {
-			return legacyRevokeJoinTokens(ctx, a, api, accessors)
-		}
 		switch {
 		case err == nil && a.DryRun:
 			would = append(would, cli.Change{Kind: "join-token", Name: t.Accessor, Change: "revoked", Detail: "for node " + joinTokenNames(t)})

@@ -13,7 +13,6 @@ import (
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/internal/terminal"
-	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -88,7 +87,6 @@ permissions or a later expiry than the token that creates it.`,
 			}
 			would := cli.Change{Kind: "token", Name: req.Description, Change: client.ChangeCreated, Detail: grantsText(req.Policies, req.Roles, req.TTL)}
 			return newToken(a, secretFile, &req.Secret, would,
-				func(api *client.Client) error { return legacyCreateToken(cmd.Context(), a, api, req) },
 				func(api *client.Client) (client.NewToken, error) { return createToken(cmd.Context(), a, api, req) })
 		},
 	}
@@ -139,9 +137,6 @@ and any fields that you don't specify are unchanged.`,
 				to.Description = was.Description
 			}
 			is, err := api.UpdateToken(cmd.Context(), args[0], to, force)
-			if cli.Unchecked(err) {
-				return legacyUpdateToken(cmd.Context(), a, api, was, to)
-			}
 			if a.DryRun {
 				would := cli.Change{Kind: "token", Name: args[0], Change: client.ChangeUpdated, Detail: grantsText(to.Policies, to.Roles, to.TTL)}
 				return a.FinishDryRun(err, would)
@@ -176,9 +171,6 @@ thing on standard output. The old secret stops working immediately, or after the
 				would.Detail = "the old secret would remain valid for " + req.Grace.Std().String()
 			}
 			return newToken(a, secretFile, &req.Secret, would,
-				func(api *client.Client) error {
-					return legacyRotateToken(cmd.Context(), a, api, args[0], req.Grace.Std())
-				},
 				func(api *client.Client) (client.NewToken, error) { return api.RotateToken(cmd.Context(), args[0], req) })
 		},
 	}
@@ -188,10 +180,7 @@ thing on standard output. The old secret stops working immediately, or after the
 }
 
 // newToken prints the token that call returns or, in a dry run, the change. It first reads secretFile, if any, into the request's secret.
-// legacy is the dry run for a server that has none.
-func newToken(
-	a *cli.App, secretFile string, secret *string, would cli.Change, legacy func(*client.Client) error, call func(*client.Client) (client.NewToken, error),
-) error {
+func newToken(a *cli.App, secretFile string, secret *string, would cli.Change, call func(*client.Client) (client.NewToken, error)) error {
 	api, err := a.QueryClient()
 	if err != nil {
 		return err
@@ -206,12 +195,6 @@ func newToken(
 		}
 	}
 	made, err := call(api)
-	if cli.Unchecked(err) {
-		if err := acl.CheckSecret(*secret); err != nil && *secret != "" {
-			return cli.Usage("--secret-file: %v", err)
-		}
-		return legacy(api)
-	}
 	if a.DryRun {
 		return a.FinishDryRun(err, would)
 	}
@@ -306,9 +289,6 @@ admin socket as the only administrative access.`,
 		Example: "  meshctl token delete 1f0c6a41d5b92e83\n  meshctl token delete 1f0c6a41d5b92e83 --cascade --dry-run",
 		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
 			gone, err := api.DeleteTokenWith(ctx, args[0], options)
-			if cli.Unchecked(err) {
-				return legacyDeleteToken(ctx, a, api, args[0], options)
-			}
 			a.Warn(gone.Warnings)
 			if a.DryRun {
 				return a.FinishDryRun(err, deletionChanges(args[0], gone, options)...)
