@@ -39,7 +39,15 @@ from typing import Any, Callable
 PREFIX = "mesh_"
 
 # These are not role arguments. The server role reads the first from each host, and the inventory plugin sets the rest.
-OTHERS = ["mesh_address", "mesh_state", "mesh_labels", "mesh_agent_version", "mesh_drained", "mesh_instances"]
+OTHERS = [
+    "mesh_address",
+    "mesh_state",
+    "mesh_labels",
+    "mesh_agent_version",
+    "mesh_drained",
+    "mesh_instances",
+    "mesh_allowed_services",
+]
 
 
 def misspelled(names: list[str]) -> list[str]:

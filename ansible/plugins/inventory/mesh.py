@@ -14,8 +14,7 @@ description:
   - Groups hosts by service (C(service_web)), namespace (C(namespace_batch)), label (C(label_rack_r1)) and
     state (C(state_connected)). Characters that are not valid in group names are replaced with C(_).
   - Sets the host variables C(mesh_node_name), C(mesh_state), C(mesh_labels), C(mesh_agent_version), C(mesh_drained),
-    C(mesh_instances) (the instances on the node) and C(mesh_node_services) (the services it is allowed to run).
-    C(mesh_version) is an alias for C(mesh_agent_version).
+    C(mesh_instances) (the instances on the node) and C(mesh_allowed_services) (the services it is allowed to run).
   - Fails instead of returning an empty inventory if the servers are unreachable or the token cannot read nodes.
   - Fails instead of returning every node if an option is misspelled or a label is empty.
 extends_documentation_fragment:
@@ -126,15 +125,15 @@ class InventoryModule(BaseInventoryPlugin, Constructable, Cacheable):  # type: i
         """Add a node and its groups."""
         host, spec, status = node["name"], node["spec"], node["status"]
         labels = spec.get("labels") or {}
+        # Host variables override group variables, so only the node's name may share a name with a role's variable.
         variables = {
             "mesh_node_name": host,
             "mesh_state": status["state"],
             "mesh_labels": labels,
-            "mesh_version": status.get("version", ""),
             "mesh_agent_version": status.get("version", ""),
             "mesh_drained": bool(status.get("drain")),
             "mesh_instances": instances,
-            "mesh_node_services": spec.get("services") or [],
+            "mesh_allowed_services": spec.get("services") or [],
         }
         address = status.get("address", "").rpartition(":")[0].strip("[]")
         if address:

@@ -55,8 +55,6 @@
   when:
     - mesh_package | length == 0
     - mesh_version | length > 0
-    # The inventory plugin sets mesh_version to the version that is already running.
-    - mesh_version != mesh_agent_version | default('')
     # In check mode, a new repository isn't there yet.
     - not (ansible_check_mode and (mesh__repository_added | default({}) is changed or mesh__key_copied | default({}) is changed))
   environment: # with su, root inherits the user's PATH, which lacks tools that dpkg needs

@@ -12,6 +12,7 @@ import io
 import itertools
 import json
 import os
+import re
 import ssl
 import subprocess
 import tempfile
@@ -419,6 +420,28 @@ class Plugins(unittest.TestCase):
             )
             self.assertNotEqual(done.returncode, 0)
             self.assertIn(text, " ".join(done.stderr.split()))
+
+    def test_inventory_overrides_no_role_variable(self) -> None:
+        """A host variable of the plugin would silently override the same variable in group_vars."""
+        self.assertNotIn("failed", run("node", name="listed-1", services=["web"]))
+        self.addCleanup(run, "node", name="listed-1", state="absent")
+        path = Path(self.enterContext(tempfile.TemporaryDirectory()), "prod.mesh.yml")
+        path.write_text("plugin: meshd.mesh.mesh\nstates: [connected, stale, left, unknown]\n")
+        listed = subprocess.check_output(
+            ["/usr/bin/ansible-inventory", "--host", "listed-1", "--inventory", path],
+            stdin=subprocess.DEVNULL,
+            env={**os.environ, "LC_ALL": "C.UTF-8"},
+        )
+        variables = json.loads(listed)
+        self.assertEqual(variables["mesh_allowed_services"], ["web"])
+
+        misspelled = load("filter.misspelled")
+        used = set()
+        for file in Path(misspelled.__file__).parents[2].glob("roles/**/*.yml"):
+            used.update(re.findall(r"\bmesh_\w+", file.read_text()))
+        # The agent role must use the name that the node already has.
+        self.assertEqual(used & set(variables), {"mesh_node_name"})
+        self.assertEqual(set(variables) - set(misspelled.OTHERS), {"mesh_node_name"})
 
 
 if __name__ == "__main__":
