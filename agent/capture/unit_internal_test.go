@@ -1,13 +1,11 @@
 package capture
 
 import (
-	"os"
 	"runtime"
 	"strings"
 	"testing"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 func TestUnitSettings(t *testing.T) {
@@ -101,13 +99,5 @@ func TestUnitsAreOrderedAfterTheProxyWithoutACycle(t *testing.T) {
 		if got := strings.Contains(UnitDropInFor(shown), "After=mesh-proxy.service"); got != want {
 			t.Errorf("%q: ordered after the proxy = %t, want %t", shown, got, want)
 		}
-	}
-}
-
-func TestAnsibleShipsTheUnitDropIn(t *testing.T) {
-	const path = "../../ansible/roles/agent/files/zz-meshd.conf"
-
-	if string(check.Must(os.ReadFile(path))) != UnitDropIn {
-		t.Errorf("%s must contain:\n%s", path, UnitDropIn)
 	}
 }

@@ -38,11 +38,9 @@ def follow_sessions(module: AnsibleModule, api: Client, path: str, result: dict[
     wait = close or module.params["wait_sessions"]
     try:
         status = api.call("GET", path)
-    except MeshError as err:
+    except MeshError:
         if not wait:
             return  # the drain itself has succeeded
-        if err.code == "method_not_allowed":
-            raise MeshError(err.code, "the server is too old to report sessions: upgrade the servers") from err
         raise
     if close and (status["open_sessions"] or not status.get("close_sessions_within")):
         result["changed"] = True
@@ -88,13 +86,7 @@ def wait_for_removed_services(module: AnsibleModule, api: Client, path: str) -> 
     last_used = time.monotonic()
     deadline = last_used + module.params["sessions_timeout"]
     while time.monotonic() - last_used < LATE_CALLS:
-        try:
-            status = api.call("GET", path)
-        except MeshError as err:
-            if err.code != "method_not_allowed":
-                raise
-            module.warn("the server is too old to report sessions, so requests to removed services may be cut")
-            return
+        status = api.call("GET", path)
         # A destination is spiffe://DOMAIN/ns/NAMESPACE/svc/NAME.
         called = ["/".join(session["destination"].split("/")[-3::2]) for session in status["sessions"]]
         in_use = uncovered(sorted({*status["services"], *called}), module.params["services"])

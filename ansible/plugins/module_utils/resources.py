@@ -152,6 +152,7 @@ def difference(name: str, before: Any, after: Any) -> dict[str, str]:
 
 def send_apply(api: Client, body: dict[str, Any], timeout: int) -> dict[str, Any]:
     """Send an apply request. Servers of 0.7.0 reject prune_connected, and prune connected hosts without it."""
+    # Only for 0.7.0: the next release can drop this.
     try:
         return api.call("POST", "/v1/apply", body, timeout=timeout, repeat=True)
     except MeshError as err:

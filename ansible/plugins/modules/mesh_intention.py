@@ -147,7 +147,7 @@ def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
     """Write or delete the intention."""
     spec = without_empty({name: module.params[name] for name in FIELDS})
     if spec.get("mode") == "enforce":
-        del spec["mode"]  # as meshctl intention enforce leaves it, and as older servers know it
+        del spec["mode"]  # as meshctl intention enforce leaves it
     if module.params["state"] == "absent":
         return delete(module, api, [ref_of("intention", spec)])
     for name in ("jwt", "ports", "expires", "mode"):

@@ -151,7 +151,6 @@ def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
     if module.check_mode:
         predict(module.params)
         return {"changed": True}
-    # Older servers reject the fields that they don't know, even if they are empty.
     body = {name: module.params[name] for name in FIELDS if module.params[name]}
     # Retrying is safe: a token whose response was lost can never be used.
     made = api.call("POST", "/v1/join-tokens", body, repeat=True)

@@ -151,7 +151,7 @@ func TestJoiningAgain(t *testing.T) {
 		t.Fatalf("with a revoked host: %v\n%s", err, out)
 	}
 
-	// Older packages lack this file, so the roles provide it.
+	// A manual installation lacks this file, so the roles provide it.
 	const needrestartOverride = "/etc/needrestart/conf.d/meshd.conf"
 	one.Must("test -s " + needrestartOverride + " && rm -r /etc/needrestart")
 

@@ -1,5 +1,5 @@
 ---
-# Current packages include this file, but an older package or a manual installation may not.
+# The packages include this file, but a manual installation may not.
 - name: Keep needrestart from restarting the proxy and the server
   ansible.builtin.copy:
     src: meshd.conf
