@@ -131,7 +131,7 @@ export const factTone = (fact: Fact): Tone => (fact.verdict ? verdictTone(fact.v
 /** A correct configuration is green only while calls are observed to succeed. */
 export const configurationTone = (tone: Tone, { now }: Explanation): Tone => (tone === "ok" && now?.verdict !== "good" ? "unknown" : tone);
 
-/** Older hosts record only the class of a status, such as 5xx. */
+/** Some stored flows have only the class of a status, such as 5xx. */
 export const statusName = (f: Flow) => (f.status ? String(f.status) : f.class ? `${f.class}xx` : "No response");
 
 const outcomeTones = { success: "ok", error: "fail", "client-error": "warn", denied: "warn", limited: "warn" } as const;

@@ -13,7 +13,7 @@ export interface Whoami {
 /** "unknown" means that there is no evidence either way, and "idle" that nothing is expected, as of a drained instance. */
 export type Tone = "ok" | "warn" | "fail" | "unknown" | "idle";
 
-/** Servers up to 0.4.0 send no verdicts, which counts as no evidence. */
+/** A missing verdict counts as no evidence. */
 export type Verdict = "good" | "bad" | "no-evidence";
 
 export interface Alert {

@@ -1,5 +1,5 @@
 // Loading and listing the calls that bypass the mesh.
-import { orNull, type Parameters, request, withQuery } from "../api";
+import { type Parameters, request, withQuery } from "../api";
 import { duration, number } from "../format";
 import type { DirectCall } from "../model";
 import { Mark, Table } from "../parts/basics";
@@ -15,8 +15,8 @@ export async function discover(params: Parameters): Promise<Discovery> {
 }
 
 async function fromOptedInHosts(service?: string) {
-  const found = await orNull(discover({ service, opted_in: true })); // older servers lack the route
-  return found?.hosts.length ? found : null;
+  const found = await discover({ service, opted_in: true });
+  return found.hosts.length ? found : null;
 }
 
 /** Polls the hosts that have discovery turned on. The data is null if there are none. */

@@ -35,8 +35,7 @@ export function VersionCharts({ rollout }: { rollout: Rollout }) {
       <div class="charts">
         <Loaded query={query}>
           {({ total, instances, byInstance }) => {
-            // An older server ignores the step.
-            if (!instances.length || !byInstance.step) return <TrafficCharts report={total} changes={changes} />;
+            if (!instances.length) return <TrafficCharts report={total} changes={changes} />;
             const steps = stepsOf(total).filter((s) => s.time >= Date.parse(byInstance.since));
             const versions = versionSteps(steps, byInstance.flows, instances, rollout);
             const axis = { changes, times: steps.map(endOf) };
