@@ -28,8 +28,7 @@ func TestWriters(t *testing.T) {
 
 	// The other scripts start meshctl hundreds of times, so make test runs them only with LONG=1.
 	sample := []string{
-		"testdata/writers/hosts.txtar", "testdata/writers/resources.txtar", "testdata/writers/roles.txtar",
-		"testdata/writers/no-dry-run.txtar",
+		"testdata/writers/hosts.txtar", "testdata/writers/resources.txtar", "testdata/writers/no-dry-run.txtar",
 	}
 	all := check.Must(filepath.Glob("testdata/writers/*.txtar"))
 

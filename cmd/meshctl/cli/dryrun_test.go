@@ -47,7 +47,7 @@ func TestDryRunBlocksWrites(t *testing.T) {
 	server.Close()
 	want := []string{
 		"GET /v1/status", "POST /v1/can-i", "POST /v1/apply", "GET /v1/agent/status",
-		"POST /v1/dry-run/apply", "DELETE /v1/dry-run/operator/raft/servers/..%2F..%2F..%2F..%2Ftokens%2F1", "PUT /v1/dry-run/snapshot",
+		"POST /v1/dry-run/apply", "DELETE /v1/dry-run/operator/raft/servers/..%2F..%2F..%2F..%2Ftokens%2F1", "POST /v1/dry-run/snapshot/restore",
 	}
 	if diff := cmp.Diff(want, received); diff != "" {
 		t.Error(diff)
