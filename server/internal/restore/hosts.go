@@ -1,4 +1,5 @@
-// Package restore decides which hosts belong to the mesh after a snapshot is restored, and reports the calls that it reopens.
+// Package restore saves and restores snapshots. It decides which records and hosts outlast a restore, and reports the calls that it
+// reopens.
 // See DESIGN.md.
 package restore
 

@@ -1,4 +1,4 @@
-package server
+package restore
 
 import (
 	"errors"
@@ -25,7 +25,7 @@ func TestRestoreKeepsWhatWasGivenOut(t *testing.T) {
 		}
 		for _, key := range []string{state.JWTKeys.Path(one), state.CARequests.Path(one), state.SentAlerts.Path("pager"), state.Federations.Path("b.example")} {
 			for _, same := range []bool{true, false} {
-				if c := (restoreCheck{now: st.Snapshot(), same: same}); c.keep(key) != same || key < state.Clusters.Path(one) {
+				if c := (snapshotCheck{now: st.Snapshot(), same: same}); c.keep(key) != same || key < state.Clusters.Path(one) {
 					t.Errorf("%s, the same cluster: %t", key, same)
 				}
 			}
