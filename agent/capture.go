@@ -81,7 +81,7 @@ func (h *host) awaitCaptured(ctx context.Context) error {
 		if err := h.capture.Objection(); err != nil {
 			return err
 		}
-		err := errors.New("no virtual addresses received from the servers; all servers must run this version → meshctl check")
+		err := errors.New("no virtual addresses received from the servers → meshctl check")
 		if !h.capture.Active() || len(h.capture.Rules()) > 0 {
 			err = h.proxy.ServesCaptured()
 		}
@@ -120,27 +120,8 @@ func (h *host) captureProblems() []catalog.Problem {
 			"connect() to an adopted address succeeds even if the destination is down, which defeats health checks and failover: %s", holdAdvice(gap))
 	}
 
-	for _, s := range h.services.Snapshot().Services {
-		d := s.Definition
-		if s.Transparent != nil {
-			continue
-		}
-		if len(d.EgressPorts) > 0 && status.Mode == capture.Off {
-			all.Add(catalog.ProblemCapture, "egress-ports-ignored", catalog.SeverityError, d.Ref().String(),
-				"egress_ports has no effect for %s because traffic capture is off on this host → meshctl capture on", d.Ref().Short())
-		}
-		if d.PreservesCallerAddress() && status.Mode == capture.Off {
-			all.Add(catalog.ProblemCapture, "caller-address-lost", catalog.SeverityError, d.Ref().String(),
-				"%s rejects remote callers because preserve_caller_address requires traffic capture, which is off on this host → meshctl capture on", d.Ref().Short())
-		}
-		if adoption, ok := h.view.Snapshot().Adoption(d.Ref()); ok && d.Adoptable && status.Mode == capture.Off && adoption.Stage != catalog.StageSeen {
-			all.Add(catalog.ProblemCapture, "unprotected", catalog.SeverityError, d.Ref().String(),
-				"the %s stage has no effect for %s because traffic capture is off on this host → meshctl capture on", adoption.Stage, d.Ref().Short())
-		}
-		if d.Protect && status.Mode == capture.Off {
-			all.Add(catalog.ProblemCapture, "unprotected", catalog.SeverityError, d.Ref().String(),
-				"%s is not protected because traffic capture is off on this host → meshctl capture on", d.Ref().Short())
-		}
+	if status.Mode == capture.Off {
+		all = append(all, problems.CaptureOff(h.services.Snapshot().Services, h.view.Snapshot())...)
 	}
 	return all
 }
@@ -152,19 +133,4 @@ func holdAdvice(gap error) string {
 	}
 
 	return gap.Error()
-}
-
-// unprotected returns the services that have at least one port on which protection is not enforced.
-func (h *host) unprotected(services []source.Service) []source.Service {
-	closed := h.capture.Status().Protected
-	return slices.DeleteFunc(slices.Clone(services), func(s source.Service) bool {
-		return !slices.ContainsFunc(s.Definition.WithDefaults().Ports, func(port catalog.DefinitionPort) bool {
-			if s.Transparent != nil && port.Protocol != catalog.ProtocolUDP {
-				return !s.Definition.Protect && slices.Contains(s.Transparent.OpenPorts, port.Port)
-			}
-			return !slices.ContainsFunc(closed, func(p capture.PortStatus) bool {
-				return p.Network.Name() == s.Network.Name() && p.Port == port.Port && p.Permissive.Before(time.Now())
-			})
-		})
-	})
 }

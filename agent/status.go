@@ -63,7 +63,7 @@ func (h *host) status() localapi.Status {
 	if s.TrustDomain != "" {
 		s.Recent = slices.DeleteFunc(catalog.TrimProblems(h.problems.Find()), func(p catalog.Problem) bool { return slices.Contains(s.Broken, p) })
 	}
-	s.Findings = slices.Concat(exposed(h.unprotected(services.Services)), h.capture.Status().Findings)
+	s.Findings = slices.Concat(exposed(h.capture.Status().Unprotected(services.Services)), h.capture.Status().Findings)
 	s.Findings = append(s.Findings, callerAddressFindings(h, services.Services)...)
 	return s
 }

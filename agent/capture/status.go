@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/agent/netns"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
 )
 
 // Status is the state of capture on a host.
@@ -123,4 +125,18 @@ func (m *Manager) Count(ctx context.Context) Status {
 		s.Protected[i].Bypasses = read[p.Network][p.counter()]
 	}
 	return s
+}
+
+// Unprotected returns the services that have at least one port on which protection is not enforced.
+func (s Status) Unprotected(services []source.Service) []source.Service {
+	return slices.DeleteFunc(slices.Clone(services), func(service source.Service) bool {
+		return !slices.ContainsFunc(service.Definition.WithDefaults().Ports, func(port catalog.DefinitionPort) bool {
+			if service.Transparent != nil && port.Protocol != catalog.ProtocolUDP {
+				return !service.Definition.Protect && slices.Contains(service.Transparent.OpenPorts, port.Port)
+			}
+			return !slices.ContainsFunc(s.Protected, func(p PortStatus) bool {
+				return p.Network.Name() == service.Network.Name() && p.Port == port.Port && p.Permissive.Before(time.Now())
+			})
+		})
+	})
 }

@@ -5,6 +5,7 @@ import (
 
 	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 )
 
@@ -80,5 +81,33 @@ func Exclusions(services *source.Snapshot, owners map[string]string) []catalog.P
 			job, name, owner, s.Origin)
 	}
 
+	return all
+}
+
+// CaptureOff reports the settings of services that need traffic capture, for a host on which it is off.
+func CaptureOff(services []source.Service, seen *view.Snapshot) []catalog.Problem {
+	var all List
+	for _, s := range services {
+		d := s.Definition
+		if s.Transparent != nil {
+			continue
+		}
+		if len(d.EgressPorts) > 0 {
+			all.Add(catalog.ProblemCapture, "egress-ports-ignored", catalog.SeverityError, d.Ref().String(),
+				"egress_ports has no effect for %s because traffic capture is off on this host → meshctl capture on", d.Ref().Short())
+		}
+		if d.PreservesCallerAddress() {
+			all.Add(catalog.ProblemCapture, "caller-address-lost", catalog.SeverityError, d.Ref().String(),
+				"%s rejects remote callers because preserve_caller_address requires traffic capture, which is off on this host → meshctl capture on", d.Ref().Short())
+		}
+		if adoption, ok := seen.Adoption(d.Ref()); ok && d.Adoptable && adoption.Stage != catalog.StageSeen {
+			all.Add(catalog.ProblemCapture, "unprotected", catalog.SeverityError, d.Ref().String(),
+				"the %s stage has no effect for %s because traffic capture is off on this host → meshctl capture on", adoption.Stage, d.Ref().Short())
+		}
+		if d.Protect {
+			all.Add(catalog.ProblemCapture, "unprotected", catalog.SeverityError, d.Ref().String(),
+				"%s is not protected because traffic capture is off on this host → meshctl capture on", d.Ref().Short())
+		}
+	}
 	return all
 }
