@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/meshd/meshd/internal/netlink"
 	"github.com/meshd/meshd/internal/retry"
 )
 
@@ -28,18 +29,14 @@ func (w *ipRuleWatch) start(ctx context.Context) {
 		return
 	}
 
-	fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, unix.NETLINK_ROUTE)
+	const groups = 1<<(unix.RTNLGRP_IPV4_RULE-1) | 1<<(unix.RTNLGRP_IPV6_RULE-1)
+
+	socket, err := netlink.OpenFile(unix.NETLINK_ROUTE, groups)
 	if err != nil {
 		return
 	}
 
-	const groups = 1<<(unix.RTNLGRP_IPV4_RULE-1) | 1<<(unix.RTNLGRP_IPV6_RULE-1)
-	if unix.Bind(fd, &unix.SockaddrNetlink{Family: unix.AF_NETLINK, Groups: groups}) != nil {
-		_ = unix.Close(fd)
-		return
-	}
-
-	w.socket = os.NewFile(uintptr(fd), "ip-rules")
+	w.socket = socket
 	w.changed = make(chan struct{}, 1)
 
 	w.reader.Go(func() {

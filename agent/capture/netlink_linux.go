@@ -12,6 +12,8 @@ import (
 
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/internal/netlink"
 )
 
 // tableAttribute is the attribute that names the table, in every kind of nftables message.
@@ -43,7 +45,7 @@ func parseAttributes(data []byte) (attributes, error) {
 
 func (a attributes) encode() (data []byte) {
 	for _, kind := range slices.Sorted(maps.Keys(a)) {
-		data = append(data, nl.NewRtAttr(int(kind), a[kind]).Serialize()...)
+		data = append(data, netlink.Encode(kind, a[kind]...)...)
 	}
 
 	return data
@@ -118,19 +120,7 @@ func hasTable(name string) bool {
 }
 
 // openNetfilterSocket opens a socket that can own tables in the calling thread's network.
-func openNetfilterSocket() (*os.File, error) {
-	fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_RAW|unix.SOCK_CLOEXEC, unix.NETLINK_NETFILTER)
-	if err != nil {
-		return nil, fmt.Errorf("open a netfilter socket: %w", err)
-	}
-
-	if err := unix.Bind(fd, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}); err != nil {
-		_ = unix.Close(fd)
-		return nil, fmt.Errorf("bind a netfilter socket: %w", err)
-	}
-
-	return os.NewFile(uintptr(fd), "netfilter"), nil
-}
+func openNetfilterSocket() (*os.File, error) { return netlink.OpenFile(unix.NETLINK_NETFILTER, 0) }
 
 func isNetfilterSocket(file *os.File) bool {
 	var domain, protocol int
@@ -166,8 +156,8 @@ type transaction struct {
 	messages   []byte
 }
 
-func (t *transaction) add(command int, object attributes) {
-	flags := unix.NLM_F_CREATE | unix.NLM_F_APPEND
+func (t *transaction) add(command uint16, object attributes) {
+	flags := uint16(unix.NLM_F_CREATE | unix.NLM_F_APPEND)
 	if command == unix.NFT_MSG_DELTABLE {
 		flags = 0
 	}
@@ -176,12 +166,10 @@ func (t *transaction) add(command int, object attributes) {
 	t.messages = append(t.messages, encodeMessage(unix.NFNL_SUBSYS_NFTABLES<<8|command, flags, object)...)
 }
 
-func encodeMessage(kind, flags int, object attributes) []byte {
-	request := nl.NewNetlinkRequest(kind, flags)
-	request.AddRawData([]byte{unix.NFPROTO_INET, unix.NFNETLINK_V0, 0, unix.NFNL_SUBSYS_NFTABLES})
-	request.AddRawData(object.encode())
+func encodeMessage(kind, flags uint16, object attributes) []byte {
+	header := []byte{unix.NFPROTO_INET, unix.NFNETLINK_V0, 0, unix.NFNL_SUBSYS_NFTABLES}
 
-	return request.Serialize()
+	return netlink.AppendRequest(nil, kind, flags, append(header, object.encode()...))
 }
 
 func (t *transaction) commit(socket *os.File) error {

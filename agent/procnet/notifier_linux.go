@@ -5,6 +5,8 @@ import (
 	"sync/atomic"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/internal/netlink"
 )
 
 // tcpDestroyGroups selects SKNLGRP_INET_TCP_DESTROY (1) and SKNLGRP_INET6_TCP_DESTROY (3) from include/uapi/linux/sock_diag.h.
@@ -60,15 +62,11 @@ func (n *Notifier) subscribed() bool {
 }
 
 func (n *Notifier) subscribe() error {
-	fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, n.protocol)
+	socket, err := netlink.OpenFile(n.protocol, n.groups)
 	if err != nil {
 		return err
 	}
-	if err := unix.Bind(fd, &unix.SockaddrNetlink{Family: unix.AF_NETLINK, Groups: n.groups}); err != nil {
-		_ = unix.Close(fd)
-		return err
-	}
-	socket, fired := os.NewFile(uintptr(fd), "netlink"), make(chan struct{})
+	fired := make(chan struct{})
 	n.socket, n.fired = socket, fired
 	go func() {
 		defer close(fired)

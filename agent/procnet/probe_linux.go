@@ -6,6 +6,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/meshd/meshd/internal/netlink"
 	"github.com/meshd/meshd/internal/sockdiag"
 )
 
@@ -27,7 +28,7 @@ type Probe struct {
 // Scan, because the kernel may reject the query, and omits sockets that are bound to a device.
 func (p *Probe) AllListen(addresses []netip.AddrPort) bool {
 	if !p.open {
-		fd, err := sockdiag.Open()
+		fd, err := netlink.Open(unix.NETLINK_SOCK_DIAG)
 		if err != nil {
 			return false
 		}
@@ -57,9 +58,7 @@ func (p *Probe) ask(addresses []netip.AddrPort) bool {
 			return false
 		}
 
-		listening := false
-		_, err = sockdiag.Parse(p.answer[:n], func(s sockdiag.Socket) { listening = s.State == sockdiag.Listening })
-		if err != nil || !listening {
+		if socket, ok := sockdiag.ParseLookup(p.answer[:n]); !ok || socket.State != sockdiag.Listening {
 			return false
 		}
 	}

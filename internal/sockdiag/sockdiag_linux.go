@@ -1,6 +1,7 @@
 package sockdiag
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -8,6 +9,8 @@ import (
 	"net/netip"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/internal/netlink"
 )
 
 // Constants from include/uapi/linux/inet_diag.h.
@@ -19,23 +22,14 @@ const (
 	retransmitTimer = 1
 )
 
-const (
-	// ResponseSize is enough for the response to one lookup.
-	ResponseSize = 512
-	// dumpSize is the size of the largest datagram of a dump.
-	dumpSize = 32 << 10
-)
+// ResponseSize is enough for the response to one lookup.
+const ResponseSize = 512
 
 var errMalformed = errors.New("unexpected response from the kernel")
 
-// Open returns a nonblocking netlink socket. Reads never have to wait, because the kernel responds during the system calls.
-func Open() (fd int, err error) {
-	return unix.Socket(unix.AF_NETLINK, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, unix.NETLINK_SOCK_DIAG)
-}
-
 // Dump calls visit for each IPv4 and IPv6 socket of an IP protocol that is in one of the states. It needs no privileges.
 func Dump(protocol byte, states States, visit func(Socket)) error {
-	buffer := make([]byte, dumpSize)
+	buffer := make([]byte, netlink.MaxDatagram)
 
 	for _, family := range []byte{unix.AF_INET, unix.AF_INET6} {
 		dump := request{kind: unix.SOCK_DIAG_BY_FAMILY, flags: unix.NLM_F_DUMP, family: family, protocol: protocol, states: states}
@@ -58,7 +52,16 @@ func Lookup(local, remote netip.AddrPort) (found Socket, err error) {
 
 // AppendLookup appends the request of Lookup, for a caller that sends several at once. remote may be zero.
 func AppendLookup(b []byte, local, remote netip.AddrPort) []byte {
-	return lookupRequest(local, remote).appendTo(b)
+	body := lookupRequest(local, remote).body()
+
+	return netlink.AppendRequest(b, unix.SOCK_DIAG_BY_FAMILY, 0, body[:])
+}
+
+// ParseLookup parses the response to one request of AppendLookup. It returns false if the response describes no socket.
+func ParseLookup(datagram []byte) (found Socket, ok bool) {
+	_ = netlink.Parse(datagram, func(kind uint16, body []byte) { found, ok = parseSocket(kind, body) })
+
+	return found, ok
 }
 
 // Reset aborts a TCP socket from Dump, unless it is already gone. It needs CAP_NET_ADMIN, and a kernel with CONFIG_INET_DIAG_DESTROY.
@@ -96,81 +99,45 @@ func lookupRequest(local, remote netip.AddrPort) request {
 	return r
 }
 
-func (r request) appendTo(b []byte) []byte {
-	var message [unix.SizeofNlMsghdr + requestSize]byte
-	binary.NativeEndian.PutUint32(message[0:], uint32(len(message)))
-	binary.NativeEndian.PutUint16(message[4:], r.kind)
-	binary.NativeEndian.PutUint16(message[6:], unix.NLM_F_REQUEST|r.flags)
-
-	body := message[unix.SizeofNlMsghdr:]
+func (r request) body() (body [requestSize]byte) {
 	body[0], body[1] = r.family, r.protocol
 	binary.NativeEndian.PutUint32(body[4:], uint32(r.states))
 	copy(body[8:], r.id[:])
 
-	return append(b, message[:]...)
+	return body
 }
 
 // send sends the request on a new socket, and calls visit for each socket in the response.
 func (r request) send(buffer []byte, visit func(Socket)) error {
-	fd, err := Open()
+	fd, err := netlink.Open(unix.NETLINK_SOCK_DIAG)
 	if err != nil {
-		return fmt.Errorf("open a sock_diag socket: %w", err)
+		return err
 	}
 	defer unix.Close(fd) //nolint:errcheck // it has no buffered data
 
-	if _, err := unix.Write(fd, r.appendTo(buffer[:0])); err != nil {
-		return fmt.Errorf("send a sock_diag request: %w", err)
+	var malformed error
+
+	body := r.body()
+	err = netlink.Request(fd, buffer, r.kind, r.flags, body[:], func(kind uint16, message []byte) {
+		if socket, ok := parseSocket(kind, message); ok {
+			visit(socket)
+		} else {
+			malformed = errMalformed
+		}
+	})
+	if err := cmp.Or(err, malformed); err != nil {
+		return fmt.Errorf("sock_diag: %w", err)
 	}
 
-	for {
-		n, err := unix.Read(fd, buffer)
-		if err != nil {
-			return fmt.Errorf("read a sock_diag response: %w", err)
-		}
-
-		done, err := Parse(buffer[:n], visit)
-		if err != nil {
-			return fmt.Errorf("sock_diag: %w", err)
-		}
-
-		if done || r.flags != unix.NLM_F_DUMP {
-			return nil
-		}
-	}
+	return nil
 }
 
-// Parse calls visit for each socket in one datagram of a response, and reports whether the datagram ends a dump.
-func Parse(datagram []byte, visit func(Socket)) (done bool, err error) {
-	for len(datagram) >= unix.SizeofNlMsghdr {
-		size, kind := int(binary.NativeEndian.Uint32(datagram)), binary.NativeEndian.Uint16(datagram[4:])
-		if size < unix.SizeofNlMsghdr || size > len(datagram) {
-			break
-		}
-
-		switch body := datagram[unix.SizeofNlMsghdr:size]; {
-		case (kind == unix.NLMSG_DONE || kind == unix.NLMSG_ERROR) && len(body) >= 4:
-			if code := -binary.NativeEndian.Uint32(body); code != 0 {
-				return false, unix.Errno(code)
-			}
-
-			return true, nil
-		case kind == unix.SOCK_DIAG_BY_FAMILY && len(body) >= messageSize:
-			visit(parseSocket(body))
-		default:
-			return false, fmt.Errorf("%w: message of type %d with %d bytes", errMalformed, kind, len(body))
-		}
-
-		datagram = skip(datagram, size)
-		if len(datagram) == 0 {
-			return false, nil
-		}
+// parseSocket parses a struct inet_diag_msg and its attributes. It returns false for any other message.
+func parseSocket(kind uint16, message []byte) (Socket, bool) {
+	if kind != unix.SOCK_DIAG_BY_FAMILY || len(message) < messageSize {
+		return Socket{}, false
 	}
 
-	return false, fmt.Errorf("%w: truncated message", errMalformed)
-}
-
-// parseSocket parses a struct inet_diag_msg and its attributes.
-func parseSocket(message []byte) Socket {
 	family := message[0]
 	s := Socket{
 		Local:          parseAddress(family, message[8:], message[4:]),
@@ -187,23 +154,16 @@ func parseSocket(message []byte) Socket {
 		s.Retransmits = message[3]
 	}
 
-	for rest := message[messageSize:]; len(rest) >= unix.SizeofNlAttr; {
-		size, kind := int(binary.NativeEndian.Uint16(rest)), binary.NativeEndian.Uint16(rest[2:])
-		if size < unix.SizeofNlAttr || size > len(rest) {
-			break
-		}
-
-		switch value := rest[unix.SizeofNlAttr:size]; {
+	for kind, value := range netlink.Attributes(message, messageSize) {
+		switch {
 		case kind == attributeMark && len(value) == 4:
 			s.Mark = binary.NativeEndian.Uint32(value)
 		case kind == attributeCgroup && len(value) == 8:
 			s.Cgroup = binary.NativeEndian.Uint64(value)
 		}
-
-		rest = skip(rest, size)
 	}
 
-	return s
+	return s, true
 }
 
 func parseAddress(family byte, ip, port []byte) netip.AddrPort {
@@ -213,11 +173,4 @@ func parseAddress(family byte, ip, port []byte) netip.AddrPort {
 	}
 
 	return netip.AddrPortFrom(address, binary.BigEndian.Uint16(port))
-}
-
-// skip returns what follows a message or an attribute, and its padding.
-func skip(b []byte, size int) []byte {
-	padded := (size + unix.NLA_ALIGNTO - 1) &^ (unix.NLA_ALIGNTO - 1)
-
-	return b[min(padded, len(b)):]
 }

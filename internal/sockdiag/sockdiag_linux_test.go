@@ -7,7 +7,6 @@ import (
 	"net"
 	"net/netip"
 	"os"
-	"strings"
 	"testing"
 
 	"golang.org/x/sys/unix"
@@ -33,28 +32,26 @@ func listenerAt(family byte, ip string) []byte {
 	return message(unix.SOCK_DIAG_BY_FAMILY, body)
 }
 
-func TestParse(t *testing.T) {
+func TestParseLookup(t *testing.T) {
 	t.Parallel()
 
-	for want, datagram := range map[string][]byte{
-		"127.0.0.1:8080":  listenerAt(unix.AF_INET, "127.0.0.1"),
-		"[::9]:8080 done": append(listenerAt(unix.AF_INET6, "::9"), message(unix.NLMSG_DONE, make([]byte, 4))...),
-		"no such file":    message(unix.NLMSG_ERROR, binary.NativeEndian.AppendUint32(nil, 1<<32-2)),
-		"type 77":         message(77, nil),
-		"truncated":       listenerAt(unix.AF_INET, "127.0.0.1")[:40],
+	for name, tc := range map[string]struct {
+		datagram []byte
+		want     string
+	}{
+		"IPv4":         {listenerAt(unix.AF_INET, "127.0.0.1"), "127.0.0.1:8080"},
+		"IPv6":         {listenerAt(unix.AF_INET6, "::9"), "[::9]:8080"},
+		"not found":    {message(unix.NLMSG_ERROR, binary.NativeEndian.AppendUint32(nil, 1<<32-2)), ""},
+		"unknown type": {message(77, nil), ""},
+		"truncated":    {listenerAt(unix.AF_INET, "127.0.0.1")[:40], ""},
 	} {
 		var got string
-
-		done, err := sockdiag.Parse(datagram, func(s sockdiag.Socket) { got += s.Local.String() })
-		if done {
-			got += " done"
-		}
-		if err != nil {
-			got = err.Error()
+		if socket, ok := sockdiag.ParseLookup(tc.datagram); ok {
+			got = socket.Local.String()
 		}
 
-		if !strings.Contains(got, want) {
-			t.Errorf("got %q, want %q", got, want)
+		if got != tc.want {
+			t.Errorf("%s: got %q, want %q", name, got, tc.want)
 		}
 	}
 }
@@ -87,12 +84,12 @@ func TestKernelReportsAConnection(t *testing.T) {
 	}
 }
 
-func FuzzParse(f *testing.F) {
+func FuzzParseLookup(f *testing.F) {
 	f.Add(listenerAt(unix.AF_INET, "127.0.0.1"))
 
 	f.Fuzz(func(t *testing.T, datagram []byte) {
-		if done, err := sockdiag.Parse(datagram, func(sockdiag.Socket) {}); done && err != nil {
-			t.Errorf("the dump is complete despite the error %v", err)
+		if socket, ok := sockdiag.ParseLookup(datagram); ok != socket.Local.IsValid() {
+			t.Errorf("got the address %v and ok = %v", socket.Local, ok)
 		}
 	})
 }

@@ -5,10 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/internal/netlink"
 )
 
 // The parts of linux/netfilter/nfnetlink_log.h that the log needs.
@@ -23,17 +26,17 @@ const (
 	attributePayload = 9
 	attributePrefix  = 10
 
-	// headersSize is the size of the netlink and netfilter headers.
-	headersSize = unix.SizeofNlMsghdr + 4
+	// headerSize is the size of the netfilter header, which precedes the attributes.
+	headerSize = 4
 	// maxDatagram is far more than one message needs.
 	maxDatagram = 8 << 10
 )
 
 // openLog returns a socket that receives each message of LogGroup immediately.
 func openLog() (*os.File, error) {
-	fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, unix.NETLINK_NETFILTER)
+	fd, err := netlink.Open(unix.NETLINK_NETFILTER)
 	if err != nil {
-		return nil, fmt.Errorf("open a netlink socket: %w", err)
+		return nil, err
 	}
 
 	enlarge(fd, unix.SO_RCVBUFFORCE, unix.SO_RCVBUF)
@@ -47,38 +50,15 @@ func openLog() (*os.File, error) {
 }
 
 func bindLog(fd int) error {
-	request := make([]byte, headersSize)
-	request = appendAttribute(request, configCommand, commandBind)
-	request = appendAttribute(request, configMode, 0, 0, 0, maxSegmentSize, modeCopyPacket, 0)
-	request = appendAttribute(request, configThreshold, 0, 0, 0, 1)
+	body := slices.Concat(
+		binary.BigEndian.AppendUint16([]byte{unix.AF_UNSPEC, unix.NFNETLINK_V0}, LogGroup),
+		netlink.Encode(configCommand, commandBind),
+		netlink.Encode(configMode, 0, 0, 0, maxSegmentSize, modeCopyPacket, 0),
+		netlink.Encode(configThreshold, 0, 0, 0, 1),
+	)
 
-	binary.NativeEndian.PutUint32(request, uint32(len(request))) //nolint:gosec // a few bytes
-	binary.NativeEndian.PutUint16(request[4:], messageConfig)
-	binary.NativeEndian.PutUint16(request[6:], unix.NLM_F_REQUEST|unix.NLM_F_ACK)
-	binary.BigEndian.PutUint16(request[headersSize-2:], LogGroup)
-
-	if err := unix.Sendto(fd, request, 0, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}); err != nil {
-		return err
-	}
-
-	// The kernel has responded during the call, possibly after logging some packets.
-	response := make([]byte, maxDatagram)
-
-	for {
-		if _, err := unix.Read(fd, response); err != nil {
-			return err
-		}
-
-		if binary.NativeEndian.Uint16(response[4:]) != unix.NLMSG_ERROR {
-			continue
-		}
-
-		if code := -binary.NativeEndian.Uint32(response[unix.SizeofNlMsghdr:]); code != 0 {
-			return unix.Errno(code)
-		}
-
-		return nil
-	}
+	// Some packets may be logged before the acknowledgment.
+	return netlink.Request(fd, make([]byte, maxDatagram), messageConfig, unix.NLM_F_ACK, body, func(uint16, []byte) {})
 }
 
 // duplicate returns another descriptor for the log.
@@ -195,49 +175,12 @@ func (r *logReader) readAll(fd int) error {
 	}
 }
 
-// parseLog calls logged for each packet in a datagram.
+// parseLog calls logged for each packet in a datagram, and ignores everything else.
 func parseLog(datagram []byte, logged func(prefix string, packet []byte)) {
-	for len(datagram) >= headersSize {
-		size := int(binary.NativeEndian.Uint32(datagram))
-		if size < headersSize || size > len(datagram) {
-			return
+	_ = netlink.Parse(datagram, func(kind uint16, body []byte) {
+		if kind == messagePacket {
+			prefix := netlink.Attribute(body, headerSize, attributePrefix)
+			logged(unix.ByteSliceToString(prefix), netlink.Attribute(body, headerSize, attributePayload))
 		}
-
-		if binary.NativeEndian.Uint16(datagram[4:]) == messagePacket {
-			logged(parseLogAttributes(datagram[headersSize:size]))
-		}
-
-		datagram = datagram[min(aligned(size), len(datagram)):]
-	}
+	})
 }
-
-func parseLogAttributes(attributes []byte) (prefix string, packet []byte) {
-	for len(attributes) > unix.SizeofNlAttr {
-		size := int(binary.NativeEndian.Uint16(attributes))
-		if size < unix.SizeofNlAttr || size > len(attributes) {
-			break
-		}
-
-		switch value := attributes[unix.SizeofNlAttr:size]; binary.NativeEndian.Uint16(attributes[2:]) {
-		case attributePrefix:
-			prefix = unix.ByteSliceToString(value)
-		case attributePayload:
-			packet = value
-		}
-
-		attributes = attributes[min(aligned(size), len(attributes)):]
-	}
-
-	return prefix, packet
-}
-
-// appendAttribute appends a netlink attribute.
-func appendAttribute(b []byte, kind uint16, value ...byte) []byte {
-	b = binary.NativeEndian.AppendUint16(b, uint16(unix.SizeofNlAttr+len(value))) //nolint:gosec // a few bytes
-	b = binary.NativeEndian.AppendUint16(b, kind)
-	b = append(b, value...)
-
-	return append(b, make([]byte, aligned(len(value))-len(value))...)
-}
-
-func aligned(size int) int { return (size + unix.NLA_ALIGNTO - 1) &^ (unix.NLA_ALIGNTO - 1) }

@@ -6,9 +6,11 @@ import (
 	"bytes"
 	"io"
 	"net/netip"
+	"slices"
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/internal/netlink"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -85,11 +87,9 @@ func (l idleListeners) Start(call *Call) bool {
 }
 
 func logMessage(prefix string, syn segment) []byte {
-	message := appendAttribute(make([]byte, headersSize), attributePrefix, prefix[0], 0)
-	message = appendAttribute(message, attributePayload, syn.packet()...)
-	message[0], message[5] = byte(len(message)), messagePacket>>8
+	body := slices.Concat(make([]byte, headerSize), netlink.Encode(attributePrefix, prefix[0], 0), netlink.Encode(attributePayload, syn.packet()...))
 
-	return message
+	return netlink.AppendRequest(nil, messagePacket, 0, body)
 }
 
 // After a restart, the next lease holds the client's next SYN. After a stall, the client would wait for nothing.
@@ -152,7 +152,7 @@ func FuzzParseLog(f *testing.F) {
 
 	f.Fuzz(func(t *testing.T, datagram []byte) {
 		parseLog(datagram, func(prefix string, packet []byte) {
-			if len(prefix)+len(packet)+headersSize > len(datagram) {
+			if len(prefix)+len(packet)+headerSize > len(datagram) {
 				t.Errorf("a datagram of %d bytes has the prefix %q and a packet of %d bytes", len(datagram), prefix, len(packet))
 			}
 		})

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/agent/capture"
+	"github.com/meshd/meshd/internal/netlink"
 )
 
 // Constants from include/uapi/linux/netfilter/nfnetlink_log.h.
@@ -48,17 +49,20 @@ type probe struct {
 	group   uint16
 	queue   queue
 	cgroups *cgroupIndex
-	tracker *netlinkSocket // for conntrack
 	notify  func()
 
-	reading sync.Mutex // guards log
-	log     *netlinkSocket
-	events  *eventFile
+	tracker       int // the socket for conntrack
+	trackerBuffer [netlink.MaxDatagram]byte
+
+	log       int // the socket for NFLOG
+	events    *eventFile
+	reading   sync.Mutex // guards logBuffer, and keeps the messages in order
+	logBuffer [netlink.MaxDatagram]byte
 }
 
 // openProbe subscribes to an NFLOG group. It calls notify after it has added to the queue.
 func openProbe(notify func()) (*probe, error) {
-	log, err := openNetlink(unix.NETLINK_NETFILTER)
+	log, err := netlink.Open(unix.NETLINK_NETFILTER)
 	if err != nil {
 		return nil, err
 	}
@@ -67,35 +71,35 @@ func openProbe(notify func()) (*probe, error) {
 
 	err = p.bind()
 	if err == nil {
-		p.tracker, err = openNetlink(unix.NETLINK_NETFILTER)
+		p.tracker, err = netlink.Open(unix.NETLINK_NETFILTER)
 	}
 	if err != nil {
-		log.close()
+		_ = unix.Close(log)
 		return nil, err
 	}
 
 	p.cgroups = watchCgroups(capture.CgroupRoot())
-	p.events = watchFile(log.fd, p.drain)
+	p.events = watchFile(log, p.drain)
 
 	return p, nil
 }
 
 func (p *probe) bind() error {
-	if unix.SetsockoptInt(p.log.fd, unix.SOL_SOCKET, unix.SO_RCVBUFFORCE, receiveBuffer) != nil { // as in a user namespace
-		_ = unix.SetsockoptInt(p.log.fd, unix.SOL_SOCKET, unix.SO_RCVBUF, receiveBuffer)
+	if unix.SetsockoptInt(p.log, unix.SOL_SOCKET, unix.SO_RCVBUFFORCE, receiveBuffer) != nil { // as in a user namespace
+		_ = unix.SetsockoptInt(p.log, unix.SOL_SOCKET, unix.SO_RCVBUF, receiveBuffer)
 	}
 
 	for p.group = firstLogGroup; p.group <= lastLogGroup; p.group++ {
 		body := slices.Concat(
 			binary.BigEndian.AppendUint16([]byte{unix.AF_UNSPEC, unix.NFNETLINK_V0}, p.group),
-			encodeAttribute(logConfigCommand, logCommandBind),
-			encodeAttribute(logConfigMode, 0, 0, 0, copiedBytes, logCopyPacket, 0),
-			encodeAttribute(logConfigBufferSize, nl.BEUint32Attr(batchBytes)...),
-			encodeAttribute(logConfigThreshold, nl.BEUint32Attr(batchBytes)...), // never reached: the buffer fills first
-			encodeAttribute(logConfigTimeout, nl.BEUint32Attr(uint32(batchDelay/(10*time.Millisecond)))...),
+			netlink.Encode(logConfigCommand, logCommandBind),
+			netlink.Encode(logConfigMode, 0, 0, 0, copiedBytes, logCopyPacket, 0),
+			netlink.Encode(logConfigBufferSize, nl.BEUint32Attr(batchBytes)...),
+			netlink.Encode(logConfigThreshold, nl.BEUint32Attr(batchBytes)...), // never reached: the buffer fills first
+			netlink.Encode(logConfigTimeout, nl.BEUint32Attr(uint32(batchDelay/(10*time.Millisecond)))...),
 		)
 
-		err := p.log.request(logConfigMessage, unix.NLM_F_ACK, body, func([]byte) {})
+		err := netlink.Request(p.log, p.logBuffer[:], logConfigMessage, unix.NLM_F_ACK, body, func(uint16, []byte) {})
 		if err == nil {
 			return nil
 		}
@@ -111,7 +115,7 @@ func (p *probe) bind() error {
 func (p *probe) close() {
 	p.events.close()
 	p.cgroups.close()
-	p.tracker.close()
+	_ = unix.Close(p.tracker)
 }
 
 // readLog queues everything that the kernel has sent. It is safe for concurrent use, even after close.
@@ -122,16 +126,18 @@ func (p *probe) drain() {
 	defer p.reading.Unlock()
 
 	for {
-		messages, err := p.log.receive()
+		n, err := unix.Read(p.log, p.logBuffer[:])
 		if errors.Is(err, unix.EAGAIN) {
 			return
 		}
 
-		now := time.Now()
-		for _, message := range messages {
-			if message.Header.Type == logPacketMessage {
-				p.queue.add(parseLogMessage(message.Data, now))
-			}
+		if err == nil {
+			now := time.Now()
+			err = netlink.Parse(p.logBuffer[:n], func(kind uint16, message []byte) {
+				if kind == logPacketMessage {
+					p.queue.add(parseLogMessage(message, now))
+				}
+			})
 		}
 
 		if err != nil {
@@ -152,7 +158,7 @@ func parseLogMessage(message []byte, now time.Time) attempt {
 	valid := false
 
 	var mark uint32
-	for kind, value := range attributes(message, nl.SizeofNfgenmsg) {
+	for kind, value := range netlink.Attributes(message, nl.SizeofNfgenmsg) {
 		switch {
 		case kind == logPrefix && len(value) > 0:
 			parsed.hook = hook(value[0])

@@ -11,11 +11,14 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/agent/capture"
+	"github.com/meshd/meshd/internal/netlink"
 	"github.com/meshd/meshd/internal/sockdiag"
 )
 
 // trackedLiberally is IP_CT_TCP_FLAG_BE_LIBERAL, which conntrack sets on a connection whose handshake it missed.
 const trackedLiberally = 0x08
+
+const conntrackGetMessage = unix.NFNL_SUBSYS_CTNETLINK<<8 | nl.IPCTNL_MSG_CT_GET
 
 // maxSockets bounds the memory of one scan.
 const maxSockets = 1 << 18
@@ -73,38 +76,38 @@ func (p *probe) conntrack(f flow) (tracked trackedFlow, ok bool) {
 		family, source, destination = unix.AF_INET6, nl.CTA_IP_V6_SRC, nl.CTA_IP_V6_DST
 	}
 
-	nest := func(kind int, children ...[]byte) []byte {
-		return encodeAttribute(kind|unix.NLA_F_NESTED, slices.Concat(children...)...)
+	nest := func(kind uint16, children ...[]byte) []byte {
+		return netlink.Encode(kind|unix.NLA_F_NESTED, slices.Concat(children...)...)
 	}
 
 	tuple := nest(nl.CTA_TUPLE_ORIG,
 		nest(nl.CTA_TUPLE_IP,
-			encodeAttribute(int(source), f.from.Addr().AsSlice()...),
-			encodeAttribute(int(destination), f.to.Addr().AsSlice()...),
+			netlink.Encode(source, f.from.Addr().AsSlice()...),
+			netlink.Encode(destination, f.to.Addr().AsSlice()...),
 		),
 		nest(nl.CTA_TUPLE_PROTO,
-			encodeAttribute(nl.CTA_PROTO_NUM, unix.IPPROTO_TCP),
-			encodeAttribute(nl.CTA_PROTO_SRC_PORT, nl.BEUint16Attr(f.from.Port())...),
-			encodeAttribute(nl.CTA_PROTO_DST_PORT, nl.BEUint16Attr(f.to.Port())...),
+			netlink.Encode(nl.CTA_PROTO_NUM, unix.IPPROTO_TCP),
+			netlink.Encode(nl.CTA_PROTO_SRC_PORT, nl.BEUint16Attr(f.from.Port())...),
+			netlink.Encode(nl.CTA_PROTO_DST_PORT, nl.BEUint16Attr(f.to.Port())...),
 		),
 	)
 
 	parse := func(tuple []byte) flow {
-		addresses, ports := attribute(tuple, 0, nl.CTA_TUPLE_IP), attribute(tuple, 0, nl.CTA_TUPLE_PROTO)
+		addresses, ports := netlink.Attribute(tuple, 0, nl.CTA_TUPLE_IP), netlink.Attribute(tuple, 0, nl.CTA_TUPLE_PROTO)
 
 		return flow{
-			from: parseAddress(attribute(addresses, 0, source), attribute(ports, 0, nl.CTA_PROTO_SRC_PORT)),
-			to:   parseAddress(attribute(addresses, 0, destination), attribute(ports, 0, nl.CTA_PROTO_DST_PORT)),
+			from: parseAddress(netlink.Attribute(addresses, 0, source), netlink.Attribute(ports, 0, nl.CTA_PROTO_SRC_PORT)),
+			to:   parseAddress(netlink.Attribute(addresses, 0, destination), netlink.Attribute(ports, 0, nl.CTA_PROTO_DST_PORT)),
 		}
 	}
 
 	body := append([]byte{family, unix.NFNETLINK_V0, 0, 0}, tuple...)
-	err := p.tracker.request(unix.NFNL_SUBSYS_CTNETLINK<<8|nl.IPCTNL_MSG_CT_GET, unix.NLM_F_ACK, body, func(message []byte) {
-		tracked.original = parse(attribute(message, nl.SizeofNfgenmsg, nl.CTA_TUPLE_ORIG))
-		tracked.reply = parse(attribute(message, nl.SizeofNfgenmsg, nl.CTA_TUPLE_REPLY))
+	err := netlink.Request(p.tracker, p.trackerBuffer[:], conntrackGetMessage, unix.NLM_F_ACK, body, func(_ uint16, message []byte) {
+		tracked.original = parse(netlink.Attribute(message, nl.SizeofNfgenmsg, nl.CTA_TUPLE_ORIG))
+		tracked.reply = parse(netlink.Attribute(message, nl.SizeofNfgenmsg, nl.CTA_TUPLE_REPLY))
 
-		tcp := attribute(attribute(message, nl.SizeofNfgenmsg, nl.CTA_PROTOINFO), 0, nl.CTA_PROTOINFO_TCP)
-		flags := attribute(tcp, 0, nl.CTA_PROTOINFO_TCP_FLAGS_ORIGINAL)
+		tcp := netlink.Attribute(netlink.Attribute(message, nl.SizeofNfgenmsg, nl.CTA_PROTOINFO), 0, nl.CTA_PROTOINFO_TCP)
+		flags := netlink.Attribute(tcp, 0, nl.CTA_PROTOINFO_TCP_FLAGS_ORIGINAL)
 		tracked.midstream = len(flags) > 0 && flags[0]&trackedLiberally != 0
 	})
 
