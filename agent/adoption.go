@@ -71,7 +71,7 @@ func adoptedInstances(h *host) (all []observation.Instance) {
 			instance.Ports = append(instance.Ports, observation.Port{
 				Name: port.Name, Port: port.Port, Closed: refusesDirect(status, s, port), Dialed: dialedSupport(h, s, port),
 				Excluded: inEffect.Port(def, port.Name).Excluded, NoCallerAddress: callerAddressGap(h, s, port),
-				Localhost: workingLocalhostAddresses(h, s, port),
+				Localhost: localhostAddresses(h.services.Snapshot(), s, port),
 			})
 		}
 

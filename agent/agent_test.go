@@ -276,13 +276,11 @@ func (r *recorder) until(b *bench, what string, fits func(feed.Update) bool) fee
 }
 
 // proxy starts a recorder that is fed.
-func (b *bench) proxy() (r *recorder, stop func()) { return b.proxyAt(catalog.FeatureLevel) }
-
-func (b *bench) proxyAt(level int) (r *recorder, stop func()) {
+func (b *bench) proxy() (r *recorder, stop func()) {
 	b.t.Helper()
 	r = &recorder{changed: make(chan struct{})}
 	c := feed.NewClient(feed.ClientConfig{
-		Socket: b.cfg.Proxy.Socket, Proxy: "p1", Version: "test", FeatureLevel: level, Log: slog.New(slog.DiscardHandler),
+		Socket: b.cfg.Proxy.Socket, Proxy: "p1", Version: "test", Log: slog.New(slog.DiscardHandler),
 		Cache: feed.NewDiskCache(filepath.Join(b.dir, "proxy")),
 	})
 	ctx, cancel := context.WithCancel(b.t.Context())

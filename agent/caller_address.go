@@ -14,19 +14,7 @@ import (
 	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/proxy"
-	"github.com/meshd/meshd/proxy/feed"
 )
-
-// These are the feature levels of proxies that support proxy.Inbound.Staged and proxy.Inbound.Dialed.
-const (
-	stagedAddressLevel = 6
-	dialedAddressLevel = 7
-)
-
-// hasProxyBelow reports whether a proxy below a feature level is accepting connections.
-func hasProxyBelow(h *host, level int) bool {
-	return slices.ContainsFunc(h.feed.Status(), func(p feed.ProxyStatus) bool { return p.State == feed.Active && p.FeatureLevel < level })
-}
 
 // dialedRules returns the ports that preserve_dialed_address affects, and their rules.
 func dialedRules(h *host) capture.DialedRules {
@@ -57,8 +45,6 @@ func dialedSupport(h *host, s source.Service, port catalog.DefinitionPort) *obse
 	switch {
 	case h.cfg.Proxy.isEnvoy():
 		obstacle = "its host runs Envoy"
-	case hasProxyBelow(h, dialedAddressLevel):
-		obstacle = "its host runs an older mesh-proxy"
 	case dialed.KeepsCaller:
 		obstacle = dialed.Obstacle
 	case dialed.Obstacle != "":
@@ -98,8 +84,6 @@ func definedAddressGap(h *host, s source.Service, port catalog.DefinitionPort) s
 		return obstacle
 	case h.cfg.Proxy.isEnvoy():
 		return "its host runs Envoy, so callers appear as localhost"
-	case hasProxyBelow(h, stagedAddressLevel) && !port.PreserveCallerAddress:
-		return "its host runs an older mesh-proxy, so callers appear as localhost"
 	case meshAddress.IsValid() && meshAddress.Addr().Is4() != app.Addr().Is4():
 		return "its address and the host's mesh address are in different IP families, so callers appear as a placeholder address"
 	case !h.capture.Active():

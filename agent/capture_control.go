@@ -26,8 +26,6 @@ func (h *host) turnCaptureOn(ctx context.Context, trial time.Duration) error {
 		return errors.New("this host has not joined a mesh → meshctl check --local")
 	case !h.awaitProxy():
 		return errors.New("mesh-proxy is not connected to the agent → systemctl status mesh-proxy")
-	case h.proxy.OlderProxy():
-		return errors.New("an older mesh-proxy is still running: upgrade it, run meshctl proxy restart, and wait for the old process to drain → meshctl proxy status --local")
 	default:
 		return h.capture.On(ctx, trial)
 	}

@@ -15,9 +15,6 @@ import (
 	"github.com/meshd/meshd/intentions"
 )
 
-// localhostRoutesLevel is the feature level of proxies that support proxy.Inbound.Localhost.
-const localhostRoutesLevel = 7
-
 // localhostAddresses returns the loopback addresses at which a port's callers are captured once it is closed.
 func localhostAddresses(services *source.Snapshot, s source.Service, port catalog.DefinitionPort) (all []netip.AddrPort) {
 	for _, address := range plan.LocalhostAddresses() {
@@ -49,20 +46,6 @@ func localhostCandidates(h *host) (all []plan.AdoptedAddress) {
 	}
 
 	return all
-}
-
-// workingLocalhostAddresses returns the localhostAddresses that a preview may rely on.
-func workingLocalhostAddresses(h *host, s source.Service, port catalog.DefinitionPort) []netip.AddrPort {
-	if !proxyServesLocalhost(h, s.Definition) {
-		return nil
-	}
-
-	return localhostAddresses(h.services.Snapshot(), s, port)
-}
-
-// proxyServesLocalhost reports whether calls at localhost stay there. An older proxy delivers them at the definition's address.
-func proxyServesLocalhost(h *host, def catalog.Definition) bool {
-	return !hasProxyBelow(h, localhostRoutesLevel) || def.WithDefaults().Address == catalog.DefaultAddress
 }
 
 // localPolicies evaluates the intentions of the host's own services for the capture rules, which are derived every second. The zero

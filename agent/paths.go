@@ -67,8 +67,6 @@ func (d *discovery) testLastHops(
 		switch {
 		case h.cfg.Proxy.isEnvoy():
 			results[index] = observation.ProbeResult{Reason: "the host runs Envoy"}
-		case hasProxyBelow(h, dialedAddressLevel):
-			results[index] = observation.ProbeResult{Reason: "the host runs an older mesh-proxy"}
 		case err != nil:
 			results[index] = observation.ProbeResult{Reason: err.Error()}
 		default:

@@ -17,7 +17,7 @@ func proposeServices(h *host, report observation.Report) []observation.Proposal 
 	})
 
 	for i, p := range proposals {
-		if p.Container == "" && len(p.Ports) > 0 && proxyServesLocalhost(h, p.Definition()) {
+		if p.Container == "" && len(p.Ports) > 0 {
 			proposals[i].Localhost = plan.LocalhostAddresses()
 		}
 	}

@@ -1,18 +1,12 @@
 package agent
 
 import (
-	"slices"
-
 	"github.com/meshd/meshd/agent/internal/traefik"
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/proxy/feed"
 )
-
-// traefikLevel is the feature level of proxies that accept Traefik's server names.
-const traefikLevel = 6
 
 // traefikTargets returns the services that Traefik can call on this host, and problems for the others that have opted in.
 func traefikTargets(h *host, services *source.Snapshot) ([]traefik.Target, []catalog.Problem) {
@@ -61,11 +55,8 @@ func placesWithTraefik(h *host, services *source.Snapshot) map[string]plan.Place
 // traefikProblems reports the services that have opted in, but that Traefik can't call as their tags intend.
 func traefikProblems(h *host) []catalog.Problem {
 	targets, problems := traefikTargets(h, h.services.Snapshot())
-	older := slices.ContainsFunc(h.feed.Status(), func(s feed.ProxyStatus) bool {
-		return s.FeatureLevel < traefikLevel && s.State == feed.Active
-	})
 
-	if older || h.cfg.Proxy.isEnvoy() {
+	if h.cfg.Proxy.isEnvoy() {
 		const cause = "this host's proxy does not support it → run a mesh-proxy that is as new as the agent"
 
 		for _, target := range targets {

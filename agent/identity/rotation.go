@@ -26,8 +26,6 @@ const (
 	// stepRepeat is the minimum time between two reports of the same unfinished step.
 	stepRepeat  = 15 * time.Second
 	stepTimeout = 10 * time.Second
-	// rotationLevel is the feature level from which proxies count the connections that use a root being retired.
-	rotationLevel = 3
 )
 
 // rotation is the host's state in a rotation of the root CA.
@@ -188,8 +186,6 @@ func (m *Manager) unfinished(step ca.Step, p Proxy) string {
 	proxies, connections := 0, 0
 	for _, s := range p.Status() {
 		switch {
-		case s.FeatureLevel < rotationLevel:
-			return "its mesh-proxy is too old: upgrade it and run meshctl proxy restart on that host"
 		case s.Refused != "":
 			return "its mesh-proxy rejected the configuration: " + s.Refused
 		case !s.Current:

@@ -231,7 +231,6 @@ func (h *history) changeHost() {
 		func() { in.Offline = !in.Offline },
 		func() { in.Zone = pick(h, "", "a", "b") },
 		func() { in.Bundle = in.Bundle.Revoke(ca.Hash{byte(h.revision)}) },
-		func() { in.OlderProxy, in.NoCallerAddress, in.NoParentProxy = h.rarely(), h.rarely(), h.rarely() },
 		func() { h.missing = pick(h, pick(h, h.variables...).copies...).topic },
 	)()
 }

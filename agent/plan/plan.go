@@ -57,16 +57,10 @@ type Inputs struct {
 	Routed []catalog.Name
 	// Offline is set while the agent has no connection to a server.
 	Offline bool
-	// OlderProxy is set if a proxy below feature level 4 receives the plan.
-	OlderProxy bool
-	// NoCallerAddress is set if the proxy that accepts connections doesn't support preserve_caller_address.
-	NoCallerAddress bool
 	// SwappedPorts is as in proxy.Config.
 	SwappedPorts []string
 	// Dialed has the values of proxy.Inbound.Dialed, by server name.
 	Dialed map[string]*proxy.DialedAddresses
-	// NoParentProxy is set if that proxy doesn't support the proxy field of egress rules.
-	NoParentProxy bool
 	// Places describe where the instances run, keyed by "namespace/service/id".
 	Places map[string]Place
 	// Departed are the services that recently lost their last port on this host.
@@ -164,15 +158,6 @@ func layOut(b *builder) proxy.Config {
 	}
 	config.SwappedPorts = in.SwappedPorts
 	config.Roles = hostRoles(b, config)
-	if in.OlderProxy {
-		b.withoutLevel4(&config)
-	}
-	if in.NoParentProxy {
-		b.withoutParentProxies(&config)
-	}
-	if in.NoCallerAddress {
-		b.withoutCallerAddress(&config)
-	}
 	keepDeparted(b, &config)
 	return config
 }

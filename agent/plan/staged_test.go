@@ -8,14 +8,14 @@ import (
 	"github.com/meshd/meshd/catalog"
 )
 
-func TestStagedPortsNeedConsentAndSurviveOlderProxies(t *testing.T) {
+func TestStagedPortsNeedConsent(t *testing.T) {
 	t.Parallel()
 
 	for _, adoptable := range []bool{false, true} {
 		db := catalog.Definition{Name: "db", Port: 5432, Adoptable: adoptable}
 
 		config, _ := plan.Build(plan.Inputs{
-			TrustDomain: "mesh.test", Definitions: []catalog.Definition{db}, OlderProxy: true, NoCallerAddress: true,
+			TrustDomain: "mesh.test", Definitions: []catalog.Definition{db},
 			View: view.NewSnapshot(catalog.Position{}, map[view.Topic]map[string][]byte{
 				view.Traffic(db.Ref()): {"adoption": []byte(`{"name":"db","stage":"seen","gateways":["edge"]}`)},
 			}),

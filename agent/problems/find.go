@@ -20,7 +20,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 )
 
-// findUnreachable asks the proxies which instances they have ejected. A proxy that is too old to support the query doesn't respond.
+// findUnreachable asks the proxies which instances they have ejected.
 func (r *Reporter) findUnreachable(ctx context.Context) {
 	answers, err := r.probeProxies(ctx, flow.Query{Want: flow.Unreachable})
 	if err != nil {

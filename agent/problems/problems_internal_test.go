@@ -63,7 +63,7 @@ func TestSilentProxy(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	client := feed.NewClient(feed.ClientConfig{Socket: path, Proxy: "p", Log: log, Watcher: frozen, FeatureLevel: catalog.FeatureLevel})
+	client := feed.NewClient(feed.ClientConfig{Socket: path, Proxy: "p", Log: log, Watcher: frozen})
 	attached := server.Changed()
 	var running sync.WaitGroup
 	t.Cleanup(running.Wait)

@@ -40,16 +40,13 @@ func startWatchdog(report func()) (done func()) {
 	}
 }
 
-// probeLevel is the first feature level whose proxies respond to every query.
-const probeLevel = 4
-
-// probeProxies calls Config.Ask and records whether a proxy fails to respond. Older proxies are
-// exempt, because they may not support the query. So are hung old processes, which the feed ends.
+// probeProxies calls Config.Ask and records whether a proxy fails to respond. Envoy is exempt, because it gets no queries. So are hung
+// old processes, which the feed ends.
 func (r *Reporter) probeProxies(ctx context.Context, q flow.Query) (answers []flow.Answer, err error) {
 	asked := time.Now()
 	for range silentQueries {
 		owed := len(slices.DeleteFunc(r.cfg.Proxies.Status(), func(p feed.ProxyStatus) bool {
-			return p.FeatureLevel < probeLevel || p.Program != "" || p.Unresponsive
+			return p.Program != "" || p.Unresponsive
 		}))
 		if answers, err = r.cfg.Ask(ctx, q); err != nil {
 			return nil, err

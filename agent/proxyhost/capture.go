@@ -12,9 +12,6 @@ import (
 	"github.com/meshd/meshd/proxy/feed"
 )
 
-// captureLevel is the feature level of proxies that support captured listeners.
-const captureLevel = 4
-
 // captured returns the callers that need listeners.
 func (m *Manager) captured() (all []plan.Captured) {
 	for _, r := range m.cfg.CaptureRules() {

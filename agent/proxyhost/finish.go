@@ -7,13 +7,13 @@ import (
 
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/feed"
 )
 
 // finished is a plan that was adapted to the host's proxy, with what it was made from.
 type finished struct {
-	built     proxy.Config
-	partLimit int
-	ready     map[string]bool
+	built proxy.Config
+	ready map[string]bool
 
 	config          proxy.Config
 	oversized, gaps []plan.Problem
@@ -24,20 +24,19 @@ type finished struct {
 // finish adapts a built plan to the host's proxy. It repeats only the steps whose inputs differ from the previous plan's.
 func (p *planner) finish(built proxy.Config) finished {
 	before := p.finished
-	sameLimit := p.partLimit == before.partLimit
 	sameReady := maps.Equal(p.ready, before.ready)
 
-	if sameLimit && sameReady && sameContent(built, before.built) {
+	if sameReady && sameContent(built, before.built) {
 		before.config.Position = built.Position
 		return before
 	}
 
-	next := finished{built: built, partLimit: p.partLimit, ready: p.ready, config: built}
+	next := finished{built: built, ready: p.ready, config: built}
 
-	if sameLimit && identical(built.Policies, before.built.Policies) {
+	if identical(built.Policies, before.built.Policies) {
 		next.config.Policies, next.oversized = before.config.Policies, before.oversized
 	} else {
-		next.oversized = plan.FitPolicies(&next.config, p.inputs.View, p.partLimit)
+		next.oversized = plan.FitPolicies(&next.config, p.inputs.View, feed.MaxPart)
 	}
 
 	next.gaps = p.m.envoyGaps(next.config)

@@ -22,7 +22,7 @@ const leaseGrace = 10 * time.Second
 
 var (
 	errNoRules = errors.New("the kernel lacks nft_log or nfnetlink_log, or does not let this network's rules change packets")
-	errUnused  = errors.New("mesh-proxy is an older version")
+	errUnused  = errors.New("mesh-proxy has not asked to hold them")
 )
 
 // Leases lets the proxy hold the SYNs of connections to adopted addresses. It is safe for concurrent use.

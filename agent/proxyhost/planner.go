@@ -28,8 +28,6 @@ const (
 	// startTimeout is how long a new workload's first connections wait for its certificate and endpoints.
 	// After that, they get an error with the reason.
 	startTimeout = 5 * time.Second
-	// callerAddressLevel is the feature level of proxies that support preserve_caller_address.
-	callerAddressLevel = 5
 )
 
 // planner builds the plan for the host's proxy and sends it, along with the certificates and sockets.
@@ -67,7 +65,6 @@ type planner struct {
 	logged            []plan.Problem
 	leaves            []*ca.Leaf
 	passed            map[string]*os.File
-	partLimit         int // that the plan was made for
 }
 
 // makePlanUnlessSuspended is like makePlan, but gives a suspended proxy an empty plan. That closes its listeners and connections, and
@@ -109,16 +106,11 @@ func (p *planner) readInputs(services *source.Snapshot) {
 		state := m.cfg.Stages.State()
 		in.Adopted, in.Routed = state.Addresses(), state.RoutedServices()
 	}
-	in.OlderProxy = m.OlderProxy()
 	in.Offline = m.cfg.Offline != nil && m.cfg.Offline()
-	// A draining proxy doesn't count, because it accepts no connections.
-	in.NoCallerAddress = slices.ContainsFunc(m.cfg.Feed.Status(), func(s feed.ProxyStatus) bool { return s.FeatureLevel < callerAddressLevel && s.State == feed.Active })
-	in.NoParentProxy = in.NoCallerAddress // they have the same feature level
-	if !m.cfg.Envoy {                     // Envoy drains a removed instance's connections by itself
+	if !m.cfg.Envoy { // Envoy drains a removed instance's connections by itself
 		in.Departed = services.DepartedServices()
 	}
 	p.inputs = in
-	p.partLimit = m.cfg.Feed.PartLimit()
 	p.ready = m.cfg.Ready(services)
 }
 
@@ -150,12 +142,6 @@ func (p *planner) makePlan(ctx context.Context) {
 		p.logged = problems
 	}
 	m.state.Position, m.state.Problems = config.Position, problems
-}
-
-// OlderProxy reports whether a proxy below feature level 4 has connections. A proxy that is only attempting a
-// takeover doesn't count: the takeover fails, and the features that it lacks keep working.
-func (m *Manager) OlderProxy() bool {
-	return slices.ContainsFunc(m.cfg.Feed.Status(), func(p feed.ProxyStatus) bool { return p.FeatureLevel < captureLevel && p.State != feed.Starting })
 }
 
 // refuse records why the latest plan is not in effect; an empty cause means that it is. The Manager's mutex must be held.

@@ -11,7 +11,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 
 	"github.com/prometheus/client_golang/prometheus"
 	dto "github.com/prometheus/client_model/go"
@@ -22,22 +21,10 @@ import (
 // restarted. Previous processes may still be draining and updating their counters.
 type counters struct {
 	own prometheus.Gatherer
-	// draining is the number of running processes whose counters are in before.
-	draining atomic.Int64
 
 	mu sync.Mutex
 	// Counters stay encoded, because decoding takes ten times the memory.
 	history counterHistory
-	// before is the sum that a predecessor of 0.6.0 or earlier reports for itself and its own predecessors.
-	before []byte
-}
-
-// set records the previous processes' current counters, and how many of those processes are still running.
-func (c *counters) set(families []byte, draining int) {
-	c.draining.Store(int64(draining))
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.before = families
 }
 
 // Gather implements prometheus.Gatherer.
@@ -47,15 +34,14 @@ func (c *counters) Gather() ([]*dto.MetricFamily, error) {
 		return own, err
 	}
 	c.mu.Lock()
-	before, exited := c.before, c.history.Exited
+	exited := c.history.Exited
 	running := slices.Collect(maps.Values(c.history.Running))
 	c.mu.Unlock()
 
 	sum, runningErr := addEncoded(own, true, running...)
-	sum, beforeErr := addEncoded(sum, c.draining.Load() > 0, before)
 	sum, exitedErr := addEncoded(sum, false, exited)
 
-	return sum, errors.Join(runningErr, beforeErr, exitedErr)
+	return sum, errors.Join(runningErr, exitedErr)
 }
 
 // addEncoded adds the encoded counters of other processes to sum, modifying it.

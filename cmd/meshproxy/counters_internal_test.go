@@ -62,7 +62,7 @@ func TestCountersGoOn(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		to.set(data, int(from.draining.Load())+1)
+		to.setProcess("previous", data)
 	}
 	pass(first, second)
 	// New counters replace those before.
@@ -92,15 +92,12 @@ process_ticks_total 2
 	if diff := cmp.Diff(families, told(t, second)); diff != "" {
 		t.Error(diff)
 	}
-	second.draining.Store(0)
+	second.processExited("previous")
 	if diff := cmp.Diff(strings.Replace(families, "open 9", "open 2", 1), told(t, second)); diff != "" {
 		t.Errorf("the first process is gone:\n%s", diff)
 	}
 	// Another version may have other buckets, to which the old counts can't be added.
 	pass(second, third)
-	if third.draining.Load() != 1 {
-		t.Errorf("%d earlier processes", third.draining.Load())
-	}
 	const other = `# HELP mesh_request_duration_seconds Seconds.
 # TYPE mesh_request_duration_seconds histogram
 mesh_request_duration_seconds_bucket{le="1"} 1
@@ -129,7 +126,7 @@ func FuzzCounters(f *testing.F) {
 	f.Add([]byte{5, 1})
 	f.Fuzz(func(t *testing.T, data []byte) {
 		c := counting([]float64{1}, 1, map[string]float64{"2xx": 1})
-		c.set(data, 1)
+		c.setProcess("previous", data)
 		families, err := c.Gather()
 		if err == nil {
 			_, err = c.encode()

@@ -5,6 +5,8 @@ import (
 	"log/slog"
 	"time"
 
+	"golang.org/x/mod/semver"
+
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/proxy/feed"
 )
@@ -34,9 +36,7 @@ type drainer struct {
 	// end fires at the deadline, and announce when the gradual close starts.
 	end, announce *time.Timer
 	closeIdle     func()
-	// stopWaiting ends the wait for the processes that report through this one.
-	stopWaiting func()
-	stopping    bool
+	stopping      bool
 }
 
 // replacedStatus returns the state of a process that has just been replaced.
@@ -55,8 +55,6 @@ func (p *process) drain(ctx context.Context, next successor, stopServing func())
 	defer stopListening()
 	open, cut := context.WithCancel(ctx)
 	defer cut()
-	waiting, stopWaiting := context.WithCancel(ctx)
-	defer stopWaiting()
 
 	idle := idleTimeout
 	if p.cfg.handover > 0 {
@@ -66,8 +64,8 @@ func (p *process) drain(ctx context.Context, next successor, stopServing func())
 	defer closeIdle()
 
 	d := &drainer{
-		process: p, events: newDrainEvents(), skew: versionSkew{own: parseVersion(p.version)},
-		status: feed.SetTo{To: feed.Draining}, closeIdle: closeIdle, stopWaiting: stopWaiting,
+		process: p, events: newDrainEvents(), skew: versionSkew{own: canonicalVersion(p.version)},
+		status: feed.SetTo{To: feed.Draining}, closeIdle: closeIdle,
 		end: time.AfterFunc(time.Hour, cut), announce: time.NewTimer(time.Hour),
 	}
 	d.end.Stop()
@@ -80,7 +78,10 @@ func (p *process) drain(ctx context.Context, next successor, stopServing func())
 	if !p.cfg.handoverSet {
 		dataplane.CloseIngressBy(ctx, p.plane, time.Now().Add(defaultDeadline))
 	}
-	d.connect(listening, next)
+
+	p.supervisor.release()
+	next.reporter.start(listening, next.conn, d.events, unsupervisedOrder(p.cfg.drain))
+	d.reporter = reportInBackground(next.reporter)
 
 	drained, done := make(chan dataplane.Drained), make(chan struct{})
 	go func() {
@@ -91,7 +92,6 @@ func (p *process) drain(ctx context.Context, next successor, stopServing func())
 		drained <- result
 		stopServing()
 		p.log.LogAttrs(ctx, slog.LevelInfo, "drained", slog.Int("open", result.Begun), slog.Int("cut", result.Cut))
-		p.waitForOlder(waiting)
 	}()
 
 	d.run(ctx, drained, done)
@@ -104,25 +104,6 @@ func (p *process) drain(ctx context.Context, next successor, stopServing func())
 
 	// Once the serving process has exited, no process can record the report, and waiting would only delay the restart.
 	d.reporter.finish(timeout, p.respawner.over)
-}
-
-// connect starts reporting to the successor.
-func (d *drainer) connect(ctx context.Context, next successor) {
-	if next.reporter != nil {
-		d.supervisor.release()
-		next.reporter.start(ctx, next.conn, d.events, unsupervisedOrder(d.cfg.drain))
-		d.reporter = reportInBackground(next.reporter)
-
-		return
-	}
-
-	chain := &chainReporter{successor: next.conn, log: d.log, counters: d.counters}
-	go chain.follow(ctx, d.events, d.cfg.drain)
-	d.reporter = reportInBackground(chain)
-
-	order := closeOrder{Cause: next.unsupervisedCause, Within: defaultDeadline}
-	d.supervisor.closeAll(order)
-	d.obey(ctx, order)
 }
 
 // run handles events until done is closed.
@@ -204,22 +185,16 @@ func (d *drainer) obey(ctx context.Context, order closeOrder) {
 
 	d.stopping = true
 	dataplane.AnnounceStop(d.plane)
-	d.stopOlder(order.Within)
 	time.AfterFunc(stopGrace, d.closeIdle)
-	time.AfterFunc(order.Within, d.stopWaiting)
 }
 
 // compareVersions applies the rules for a new active version.
 func (d *drainer) compareVersions(ctx context.Context, version string) {
-	active := parseVersion(version)
+	active := canonicalVersion(version)
 	behind := d.skew.minorsBehind(active)
 
-	if behind > 0 && d.predecessor != nil { // one that reports through this process is a minor version older still
-		d.predecessor.stop(d.cfg.drain)
-	}
-
 	switch {
-	case active.olderThan(d.skew.own):
+	case semver.Compare(active, d.skew.own) < 0:
 		d.obey(ctx, closeOrder{Cause: feed.DeadlineDowngrade, Within: defaultDeadline})
 	case behind > 1:
 		d.obey(ctx, closeOrder{Cause: feed.DeadlineVersionSkew, Within: defaultDeadline})
@@ -236,22 +211,5 @@ func (d *drainer) announceClose(ctx context.Context) {
 	if left := d.plane.Left(); left > 0 {
 		d.log.LogAttrs(ctx, slog.LevelWarn, "connections from before the restart are still open and will be closed gradually by the drain deadline",
 			slog.Int("open", left), slog.Time("at", d.status.Until))
-	}
-}
-
-// stopOlder stops the processes that report to this one.
-func (p *process) stopOlder(within time.Duration) {
-	p.supervisor.closeAll(stopOrder(within))
-	if p.predecessor != nil {
-		p.predecessor.stop(within)
-	}
-}
-
-// waitForOlder waits until the processes that report to this one have exited, or ctx is done. An old process has any only if its
-// predecessor or successor is from 0.6.0 or earlier.
-func (p *process) waitForOlder(ctx context.Context) {
-	p.supervisor.wait(ctx)
-	if p.predecessor != nil {
-		p.predecessor.wait(ctx)
 	}
 }

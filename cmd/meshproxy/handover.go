@@ -24,14 +24,14 @@ var (
 	errReplacing = errors.New("a restart is already in progress: wait for it to finish")
 	errEnding    = errors.New("this process is shutting down")
 	errReplaced  = errors.New("another process has already taken over from this one")
+
+	errOldSuccessor = errors.New("the installed mesh-proxy is older than 0.7.0, so it cannot take over: install 0.7.0 or later")
 )
 
 // successor is a process that has taken over from this one.
 type successor struct {
-	conn *feed.TakeoverConn
-	// reporter is nil if the successor can't supervise this process, and unsupervisedCause then says why.
-	reporter          *supervisedReporter
-	unsupervisedCause feed.DeadlineCause
+	conn     *feed.TakeoverConn
+	reporter *supervisedReporter
 }
 
 // replaceLater calls replace in a new goroutine, and passes the result to done.
@@ -94,9 +94,7 @@ func (p *process) replace() (pid int, err error) {
 // abandon releases the resources of a handover that isn't followed by a drain.
 func (s successor) abandon() {
 	s.conn.Close()
-	if s.reporter != nil {
-		s.reporter.close()
-	}
+	s.reporter.close()
 }
 
 // startSuccessor starts a new proxy process and passes it all sockets.
@@ -123,7 +121,7 @@ func (p *process) startSuccessor() (*feed.TakeoverConn, *os.Process, error) {
 		conn.Close()
 		return nil, nil, err
 	}
-	if err := errors.Join(conn.WriteSockets(sockets), conn.WriteStage(feed.StageSockets, 0)); err != nil {
+	if err := errors.Join(conn.WriteSockets(sockets), conn.WriteStage(feed.StageSockets)); err != nil {
 		conn.Close()
 		_ = started.Kill() // it fails if the process is gone
 		return nil, nil, fmt.Errorf("the new process exited during startup (see this process's log for its output): %w", err)
@@ -147,7 +145,16 @@ func (p *process) handOver(conn *feed.TakeoverConn) (next successor, err error) 
 		return next, err
 	}
 
-	next = p.prepareReporting(conn, ready.Supervised)
+	if !ready.Supervised {
+		return next, errOldSuccessor
+	}
+
+	reporter, err := p.listenForSupervisor()
+	if err != nil {
+		return next, err
+	}
+
+	next = successor{conn: conn, reporter: reporter}
 	resume := dataplane.PauseHolding(p.plane)
 	defer func() {
 		if err != nil {
@@ -156,25 +163,11 @@ func (p *process) handOver(conn *feed.TakeoverConn) (next successor, err error) 
 		}
 	}()
 
-	if err := conn.WriteStep(feed.Step{To: feed.StageServe, Supervised: next.reporter != nil}); err != nil {
+	if err := conn.WriteStage(feed.StageServe); err != nil {
 		return next, fmt.Errorf("the new process exited before it started serving: %w", err)
 	}
 	_, err = awaitStage(conn, feed.StageServing, serveTimeout)
 	return next, err
-}
-
-// prepareReporting chooses how this process will report to its successor. A failure doesn't block the upgrade.
-func (p *process) prepareReporting(conn *feed.TakeoverConn, canSupervise bool) successor {
-	if !canSupervise {
-		return successor{conn: conn, unsupervisedCause: feed.DeadlineDowngrade}
-	}
-
-	reporter, err := p.listenForSupervisor()
-	if err != nil {
-		p.log.Error("old processes cannot keep their sessions; check the --state directory", slog.Any("error", err))
-	}
-
-	return successor{conn: conn, reporter: reporter, unsupervisedCause: feed.DeadlineUnsupervised}
 }
 
 func awaitStage(conn *feed.TakeoverConn, stage feed.Stage, timeout time.Duration) (*feed.Step, error) {

@@ -23,22 +23,13 @@ const (
 	finalReportTimeout = 10 * time.Second
 )
 
-// A reporter sends an old process's counters to the active process. Only one goroutine may use it. Its methods block while the
-// active process hangs.
-type reporter interface {
-	// report sends the current state. deadline is zero if there is none.
-	report(deadline time.Time)
-	// finish sends the final counters and disconnects.
-	finish()
-}
-
-// backgroundReporter runs a reporter on its own goroutine, so that an active process that hangs can't delay a drain.
+// backgroundReporter runs a supervisedReporter on its own goroutine, so that an active process that hangs can't delay a drain.
 type backgroundReporter struct {
 	deadlines chan time.Time // capacity 1
 	finished  chan struct{}
 }
 
-func reportInBackground(r reporter) backgroundReporter {
+func reportInBackground(r *supervisedReporter) backgroundReporter {
 	b := backgroundReporter{deadlines: make(chan time.Time, 1), finished: make(chan struct{})}
 	go func() {
 		defer close(b.finished)
@@ -90,13 +81,13 @@ func deliver[T any](ctx context.Context, to chan<- T, event T) {
 	}
 }
 
-// supervisedReporter is an old process's end of the connection to whichever process is active.
+// supervisedReporter is an old process's end of the connection to whichever process is active. Its reports block while the active
+// process hangs.
 type supervisedReporter struct {
 	name     string
 	listener net.Listener
 	log      *slog.Logger
 	counters *counters
-	chained  func() bool // see oldReport.Chained
 	drained  func() bool // see oldReport.Drained
 	// connected is signaled after each hello, and recorded when the final report is acknowledged. Their capacity is 1.
 	connected, recorded chan struct{}
@@ -120,11 +111,11 @@ func (p *process) listenForSupervisor() (*supervisedReporter, error) {
 	var lc net.ListenConfig
 	listener, err := lc.Listen(context.Background(), "unix", filepath.Join(p.cfg.state, name))
 	if err != nil {
-		return nil, fmt.Errorf("listen for the new process: %w", err)
+		return nil, fmt.Errorf("cannot create the socket through which the new process supervises this one: %w", err)
 	}
 
 	return &supervisedReporter{
-		name: name, listener: listener, log: p.log, counters: p.counters, chained: p.chained, drained: p.drained.Load,
+		name: name, listener: listener, log: p.log, counters: p.counters, drained: p.drained.Load,
 		connected: make(chan struct{}, 1), recorded: make(chan struct{}, 1),
 	}, nil
 }
@@ -136,7 +127,7 @@ func (r *supervisedReporter) start(ctx context.Context, successor *feed.Takeover
 
 	history, own, err := r.counters.handOver(r.name)
 	if err == nil {
-		err = successor.WriteCounters(history, 0)
+		err = successor.WriteCounters(history)
 	}
 	if err != nil {
 		r.log.WarnContext(ctx, "cannot pass counters to the new process", slog.Any("error", err))
@@ -220,6 +211,7 @@ func (r *supervisedReporter) attach(conn net.Conn, number int, hasCounters bool)
 	r.orphaned.Stop()
 }
 
+// report sends the current state. deadline is zero if there is none.
 func (r *supervisedReporter) report(deadline time.Time) { r.send(oldReport{Deadline: deadline}) }
 
 func (r *supervisedReporter) send(report oldReport) {
@@ -231,7 +223,7 @@ func (r *supervisedReporter) send(report oldReport) {
 	}
 
 	report.ReplacedAt = r.replacedAt
-	report.Chained, report.Drained = r.chained(), r.drained()
+	report.Drained = r.drained()
 
 	current, err := r.counters.encode()
 	unchanged := r.upToDate && bytes.Equal(current, r.reported)
@@ -248,6 +240,7 @@ func (r *supervisedReporter) send(report oldReport) {
 	}
 }
 
+// finish sends the final counters and disconnects.
 func (r *supervisedReporter) finish() {
 	defer r.close()
 

@@ -73,10 +73,7 @@ func run(stop <-chan struct{}, cfg config, output *logs.Output, version string, 
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	registry.MustRegister(output.DroppedCounter("mesh_log_dropped_total"))
 	p.counters = &counters{own: registry}
-	p.supervisor = &supervisor{
-		cfg: cfg, version: version, log: p.log, counters: p.counters,
-		chained: p.chained, report: p.report,
-	}
+	p.supervisor = &supervisor{cfg: cfg, version: version, log: p.log, counters: p.counters, report: p.report}
 	p.scrapes = &scrapes{address: cfg.metrics, from: p.counters, log: p.log, threads: &p.threads}
 	if p.respawner, err = newRespawner(cfg.successor, os.Args, os.Getenv); err != nil {
 		return 0, err
@@ -106,7 +103,7 @@ func run(stop <-chan struct{}, cfg config, output *logs.Output, version string, 
 		return 0, err
 	}
 	client := feed.ClientConfig{
-		Socket: cfg.feed, Proxy: cfg.id, Version: version, FeatureLevel: catalog.FeatureLevel, Log: p.log,
+		Socket: cfg.feed, Proxy: cfg.id, Version: version, Log: p.log,
 		Cache: cache, Watcher: p.plane, Restart: p.replaceLater, Leaving: p.plane.Leaving, RateLimits: p.plane.RateLimits(),
 		Certificates: certificates, Following: p.plane.SetFollowing,
 	}
@@ -208,16 +205,8 @@ func (p *process) live(ctx context.Context, g *errgroup.Group, leaveAgent func()
 		if err := p.predecessor.serving(p.counters); err != nil {
 			p.log.WarnContext(ctx, "previous process is gone; its counters were lost", slog.Any("error", err))
 		}
-		g.Go(func() error {
-			if !p.predecessor.supervised {
-				defer p.supervisor.predecessorExited()
-			}
-			return p.predecessor.follow(p.counters)
-		})
 	}
-	if p.predecessor == nil || p.predecessor.supervised { // otherwise, another process still supervises them
-		p.supervisor.adopt(ctx)
-	}
+	p.supervisor.adopt(ctx)
 	scraped := make(chan struct{})
 	g.Go(func() error {
 		defer close(scraped)
@@ -280,10 +269,10 @@ func (p *process) drainAndStop(ctx context.Context) {
 	deadline, _ := until.Deadline()
 	p.log.LogAttrs(ctx, slog.LevelInfo, "draining", slog.Duration("timeout", p.cfg.drain), slog.Int("open", p.plane.Left()))
 	p.report(feed.SetTo{To: feed.Draining, Until: deadline, Open: p.plane.Left(), Outlook: feed.Outlook{DeadlineCause: feed.DeadlineStop}})
-	p.stopOlder(p.cfg.drain)
+	p.supervisor.closeAll(stopOrder(p.cfg.drain))
 	dataplane.AnnounceStop(p.plane)
 	d := p.plane.Drain(until, patient)
-	p.waitForOlder(until)
+	p.supervisor.wait(until)
 	p.log.LogAttrs(ctx, slog.LevelInfo, "drained", slog.Int("open", d.Begun), slog.Int("cut", d.Cut))
 }
 

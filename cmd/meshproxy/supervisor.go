@@ -34,8 +34,6 @@ type supervisor struct {
 	version  string
 	log      *slog.Logger
 	counters *counters
-	// chained reports whether an unsupervised predecessor is running.
-	chained func() bool
 	// report sends this process's state to the agent. It is called with mu held.
 	report func(feed.SetTo)
 
@@ -55,7 +53,7 @@ type oldProcess struct {
 	pid  int
 	// replacedAt is zero until the first report, and deadline is zero if there is none.
 	replacedAt, deadline time.Time
-	chained, drained     bool // as in oldReport
+	drained              bool // as in oldReport
 }
 
 func (o *oldProcess) send(message supervisorMessage) {
@@ -161,7 +159,7 @@ func (s *supervisor) record(name string, old *oldProcess, report oldReport) {
 	}
 
 	old.replacedAt = report.ReplacedAt
-	old.chained, old.drained = report.Chained, report.Drained
+	old.drained = report.Drained
 	if !report.Deadline.IsZero() {
 		old.deadline = report.Deadline
 	}
@@ -171,14 +169,6 @@ func (s *supervisor) record(name string, old *oldProcess, report oldReport) {
 	}
 
 	s.enforceLimit()
-	s.publish()
-}
-
-// predecessorExited handles the exit of an unsupervised predecessor.
-func (s *supervisor) predecessorExited() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-
 	s.publish()
 }
 
@@ -193,11 +183,11 @@ func (s *supervisor) publish() {
 
 // roster lists the old processes. s.mu must be held.
 func (s *supervisor) roster() *feed.Roster {
-	roster := feed.Roster{Complete: !s.missed && !s.chained()}
+	roster := feed.Roster{Complete: !s.missed}
 
 	for _, name := range slices.Sorted(maps.Keys(s.processes)) {
 		old, tag := s.processes[name], strings.TrimPrefix(name, oldSocketPrefix)
-		if old.chained || old.replacedAt.IsZero() {
+		if old.replacedAt.IsZero() {
 			roster.Complete = false
 		}
 

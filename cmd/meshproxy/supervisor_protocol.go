@@ -53,8 +53,6 @@ type oldReport struct {
 	Deadline   time.Time `json:"deadline,omitzero"`
 	// Counters replaces the process's previous counters. It is nil if they are unchanged.
 	Counters []byte `json:"counters"`
-	// Chained is set while an unsupervised predecessor, which the active process can't see, is running.
-	Chained bool `json:"chained,omitempty"`
 	// Drained is set once the process has no connections left.
 	Drained bool `json:"drained,omitempty"`
 	// Final means that the process exits once the report is acknowledged.

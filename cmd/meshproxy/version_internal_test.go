@@ -1,6 +1,10 @@
 package meshproxy
 
-import "testing"
+import (
+	"testing"
+
+	"golang.org/x/mod/semver"
+)
 
 func TestVersionOrder(t *testing.T) {
 	ascending := []string{
@@ -10,7 +14,7 @@ func TestVersionOrder(t *testing.T) {
 
 	for i, a := range ascending {
 		for j, b := range ascending {
-			if got := parseVersion(a).olderThan(parseVersion(b)); got != (i < j) {
+			if got := semver.Compare(canonicalVersion(a), canonicalVersion(b)) < 0; got != (i < j) {
 				t.Errorf("%s is older than %s: got %v", a, b, got)
 			}
 		}
@@ -25,6 +29,7 @@ func TestMinorsBehind(t *testing.T) {
 	}{
 		{"v0.7.0-dev", []string{"v0.7.0-rc.1", "v0.7.3"}, 0},
 		{"devel", []string{"devel"}, 0},
+		{"devel", []string{"1234567"}, 0},
 		{"v0.7.0", []string{"v0.8.0-rc.1", "v0.8.2"}, 1},
 		{"v0.7.0", []string{"v0.8.0", "v0.9.0-dev"}, 2},
 		{"v0.7.0", []string{"v0.9.0"}, 2},
@@ -33,11 +38,11 @@ func TestMinorsBehind(t *testing.T) {
 		{"v0.9.0", []string{"v1.1.0"}, 2},
 		{"v0.7.0", []string{"v0.8.0", "v0.7.0"}, 0},
 	} {
-		skew := versionSkew{own: parseVersion(row.own)}
+		skew := versionSkew{own: canonicalVersion(row.own)}
 
 		got := 0
 		for _, active := range row.upgrades {
-			got = skew.minorsBehind(parseVersion(active))
+			got = skew.minorsBehind(canonicalVersion(active))
 		}
 
 		if got != row.want {

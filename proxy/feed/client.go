@@ -70,9 +70,8 @@ type ClientConfig struct {
 	Dialer system.Dialer
 	// Proxy is the ID of this proxy. Required.
 	Proxy string
-	// Version and FeatureLevel are reported to the agent.
-	Version      string
-	FeatureLevel int
+	// Version is reported to the agent.
+	Version string
 	// Log is required.
 	Log *slog.Logger
 	// Watcher serves the agent's queries. It may be nil.
@@ -134,8 +133,6 @@ type Client struct {
 	// certificates is the hash of the certificates in use. arriving collects the frames of the next set.
 	certificates string
 	arriving     []tlscert.Bundle
-	// agentPushesBack is Plan.PushBack of the current session.
-	agentPushesBack bool
 }
 
 type clientKey struct {
@@ -272,7 +269,7 @@ func (c *Client) loop(ctx context.Context, h Handler, events <-chan event) error
 		case <-c.problemsChanged:
 			c.answer(ctx, Applied{Open: c.lastApplied.Open})
 		case request := <-c.pushBacks:
-			c.sendPushBack(ctx, request)
+			c.write(ctx, Frame{PushBack: &request})
 		case <-alone.C:
 			c.bootFromCache(ctx, h)
 		case <-c.pollDue(ticker):
@@ -341,11 +338,10 @@ func (c *Client) readSession(ctx context.Context, events chan<- event) error {
 // attached sends the Hello to the agent.
 func (c *Client) attached(ctx context.Context, conn *conn) {
 	c.conn, c.pending, c.arriving = conn, nil, nil
-	c.agentPushesBack = false
 	hello := Hello{
-		Proxy: c.cfg.Proxy, Session: c.session, PID: os.Getpid(), Version: c.cfg.Version, FeatureLevel: c.cfg.FeatureLevel,
+		Proxy: c.cfg.Proxy, Session: c.session, PID: os.Getpid(), Version: c.cfg.Version, FeatureLevel: catalog.FeatureLevel,
 		State: c.now(), Parts: map[string]string{}, Keys: map[string]string{}, Applied: c.config.Position,
-		Watches: true, Restarts: true, LargeParts: true, Compact: true, Closes: true, Certificates: c.certificates,
+		Certificates: c.certificates,
 	}
 	hello.First = c.cfg.State != Starting
 	for _, p := range c.parts.All() {

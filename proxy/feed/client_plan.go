@@ -33,7 +33,6 @@ func (u Update) RevisionOnly() bool { return u.Change.Scope == delta.RevisionOnl
 func (c *Client) plan(ctx context.Context, h Handler, p *Plan) {
 	if c.pending == nil || c.pending.seq != p.Seq {
 		c.pending = &pendingPlan{parts: c.parts, seq: p.Seq}
-		c.agentPushesBack = p.PushBack
 	}
 
 	c.pending.add(p)

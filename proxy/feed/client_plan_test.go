@@ -55,31 +55,29 @@ func releasedDigest(config proxy.Config) string {
 	return base64.RawURLEncoding.EncodeToString(sum[:])
 }
 
-func TestCompactFramesAreNegotiated(t *testing.T) {
+func TestPlanFramesAreCompact(t *testing.T) {
 	type shape struct{ put, groups int }
 
-	for compact, want := range map[bool][]shape{true: {{3, 1}, {0, 0}, {0, 1}}, false: {{6, 0}, {1, 0}, {4, 0}}} {
-		var frame, digest atomic.Value
+	var frame, digest atomic.Value
 
-		s, a := newSigner(t), startAgent(t, socketPath(t))
-		startProxy(t, relay(t, a.path, func(f *feed.Frame) {
-			switch {
-			case f.Hello != nil:
-				f.Hello.Compact = f.Hello.Compact && compact
-			case f.Plan != nil:
-				frame.Store(shape{len(f.Plan.Put), len(f.Plan.Groups)})
-			case f.Applied != nil:
-				digest.Store(f.Applied.Digest)
-			}
-		}), "")
+	s, a := newSigner(t), startAgent(t, socketPath(t))
+	startProxy(t, relay(t, a.path, func(f *feed.Frame) {
+		switch {
+		case f.Plan != nil:
+			frame.Store(shape{len(f.Plan.Put), len(f.Plan.Groups)})
+		case f.Applied != nil:
+			digest.Store(f.Applied.Digest)
+		}
+	}), "")
 
-		for i, endpoints := range []int{3, 3, 2} {
-			config := s.planWithEndpoints(uint64(i+1), endpoints)
-			a.deliver(t, config)
+	want := []shape{{3, 1}, {0, 0}, {0, 1}}
 
-			if frame.Load() != want[i] || digest.Load() != releasedDigest(config) {
-				t.Errorf("compact %v, plan %d: got %v and %v, want %v and %v", compact, i, frame.Load(), digest.Load(), want[i], releasedDigest(config))
-			}
+	for i, endpoints := range []int{3, 3, 2} {
+		config := s.planWithEndpoints(uint64(i+1), endpoints)
+		a.deliver(t, config)
+
+		if frame.Load() != want[i] || digest.Load() != releasedDigest(config) {
+			t.Errorf("plan %d: got %v and %v, want %v and %v", i, frame.Load(), digest.Load(), want[i], releasedDigest(config))
 		}
 	}
 }

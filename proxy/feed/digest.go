@@ -17,12 +17,12 @@ type Origin struct {
 	Position catalog.Position
 }
 
-// accepted records that the process has accepted the plan that was sent, and compares what it runs with that plan. An older proxy sends
-// no digest, and is trusted. It reports whether the plan has to be sent again at once. Server.mu is held.
+// accepted records that the process has accepted the plan that was sent, and compares what it runs with that plan.
+// It reports whether the plan has to be sent again at once. Server.mu is held.
 func (s *session) accepted(a *Applied, log *slog.Logger) (again bool) {
 	st := &s.status
 	st.Refused, st.RefusedPosition = "", a.RefusedPosition
-	if a.Digest == "" || a.Digest == s.next.Digest() {
+	if a.Digest == s.next.Digest() {
 		s.parts, st.Origin, st.Mismatch = s.next, s.nextOrigin, ""
 		return false
 	}

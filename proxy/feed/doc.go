@@ -17,6 +17,6 @@
 // # Wire format
 //
 // A frame consists of a length (4 bytes, big-endian, at most MaxFrame) followed by a JSON object with exactly one member; see Frame.
-// Only a plan with one large part may be longer; see Hello.LargeParts.
+// Only a plan with one large part may be longer; see MaxPart.
 // Unknown members are ignored. File descriptors are attached to the "sockets" frame that lists them, in the same order.
 package feed

@@ -92,12 +92,8 @@ func (s *Server) checkOld(ctx context.Context, p *process) {
 	s.checkResponsive(p)
 	s.checkFailing(ctx, p)
 
-	if !p.closeBy.IsZero() {
-		p.closeOlderRelease()
-
-		if !time.Now().Before(p.closeBy) {
-			p.overdueChecks++
-		}
+	if !p.closeBy.IsZero() && !time.Now().Before(p.closeBy) {
+		p.overdueChecks++
 	}
 
 	switch {
@@ -130,7 +126,7 @@ func (s *Server) checkResponsive(p *process) {
 	if !sess.heard && !sess.probed {
 		s.seq++
 		sess.probed = true
-		sess.enqueue(Frame{Query: &Query{ID: s.seq, Query: flow.Query{Want: flow.Unreachable}}}) // every release responds to this
+		sess.enqueue(Frame{Query: &Query{ID: s.seq, Query: flow.Query{Want: flow.Unreachable}}})
 	}
 
 	sess.heard, sess.answeredPlan, sess.checked = false, false, true
@@ -146,10 +142,15 @@ func (s *session) failure() string {
 	return cmp.Or(s.status.Refused, mismatch, s.keysRefused)
 }
 
-// checkFailing closes the sessions of a process that can't apply a plan, unless the active process can't either.
+// checkFailing closes the sessions of a process that gets no plans, or that can't apply one although the active process can.
 func (s *Server) checkFailing(ctx context.Context, p *process) {
 	sess := p.session
 	if sess == nil {
+		return
+	}
+
+	if sess.refusal != nil {
+		s.closeWithin(ctx, p, failedCloseTime, "it is older than 0.7.0, so it gets no updates")
 		return
 	}
 

@@ -239,7 +239,7 @@ func socketPath(t *testing.T) string {
 // startProxy attaches a client with a cache directory, none if it is empty.
 func startProxy(t *testing.T, path, cache string) (*feed.Client, *handler, func()) {
 	t.Helper()
-	cfg := feed.ClientConfig{Socket: path, Proxy: "vm-a", Version: "v1", FeatureLevel: 3, Log: slog.New(slog.DiscardHandler)}
+	cfg := feed.ClientConfig{Socket: path, Proxy: "vm-a", Version: "v1", Log: slog.New(slog.DiscardHandler)}
 	if cache != "" {
 		cfg.Cache = feed.NewDiskCache(cache)
 	}
@@ -289,7 +289,7 @@ func TestPlanKeysAndSocketsArrive(t *testing.T) {
 	}
 	status := a.waitStatus(t, "the plan is applied", func(s []feed.ProxyStatus) bool { return len(s) == 1 && s[0].Applied == s[0].Wanted })
 	want := feed.ProxyStatus{
-		Proxy: "vm-a", Version: "v1", FeatureLevel: 3, State: feed.Active, PID: os.Getpid(), UID: uint32(os.Getuid()),
+		Proxy: "vm-a", Version: "v1", State: feed.Active, PID: os.Getpid(), UID: uint32(os.Getuid()),
 		Wanted: u.Config.Position, Applied: u.Config.Position, Current: true, Closed: 1, Open: 7, Sockets: []string{"mesh"},
 	}
 	got := status[0]
@@ -383,7 +383,7 @@ func TestAPlanLargerThanAFrame(t *testing.T) {
 	}
 }
 
-// One large part must not freeze a host's configuration. An older proxy can't read it, but keeps its session.
+// One large part must not freeze a host's configuration.
 func TestPartLargerThanAFrame(t *testing.T) {
 	s, a := newSigner(t), startAgent(t, socketPath(t))
 	large := s.plan(1, 1)
@@ -393,16 +393,6 @@ func TestPartLargerThanAFrame(t *testing.T) {
 	if got := len(current.wait(t, "the large plan", at(1)).Config.Clusters[0].Denied); got != feed.MaxFrame {
 		t.Errorf("got %d bytes, want %d", got, feed.MaxFrame)
 	}
-	_, older, _ := startProxy(t, relay(t, a.path, func(f *feed.Frame) {
-		if f.Hello != nil {
-			f.Hello.LargeParts = false
-		}
-	}), "")
-	a.waitStatus(t, "the older proxy's refusal", func(all []feed.ProxyStatus) bool {
-		return len(all) == 2 && strings.Contains(all[0].Refused+all[1].Refused, "newer mesh-proxy")
-	})
-	check.NoError(t, a.SetPlan("vm-a", s.plan(2, 1)))
-	older.wait(t, "a smaller plan", at(2))
 }
 
 func TestTwoProcessesOfOneProxy(t *testing.T) {

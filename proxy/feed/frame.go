@@ -22,11 +22,10 @@ const (
 	MaxFrame = 4 << 20
 	// maxPayload is how much content the sender puts into one frame. It leaves room below MaxFrame for what JSON adds.
 	maxPayload = 1 << 20
-	// maxPlanFrame replaces MaxFrame for plans to a proxy with Hello.LargeParts. A part can't be split, and one of them holds all of a
-	// service's intentions.
-	maxPlanFrame = maxPart + maxPayload
-	// maxPart is the longest JSON of one part that can be sent, and maxSmallPart the longest that every proxy accepts.
-	maxPart, maxSmallPart = 128 << 20, MaxFrame - maxPayload
+	// maxPlanFrame replaces MaxFrame for plans. A part can't be split, and one of them holds all of a service's intentions.
+	maxPlanFrame = MaxPart + maxPayload
+	// MaxPart is the longest JSON of one part of a plan, in bytes.
+	MaxPart = 128 << 20
 	// maxDescriptors is how many descriptors the sender puts on one frame; Linux allows 253 (SCM_MAX_FD).
 	maxDescriptors = 64
 	// headerSize is the length before a frame's JSON.
@@ -54,7 +53,7 @@ type Frame struct {
 	Bye       *Bye             `json:"bye,omitempty"`       // proxy to agent, last
 	Plan      *Plan            `json:"plan,omitempty"`      // agent to proxy
 	Keys      *Keys            `json:"keys,omitempty"`      // agent to proxy
-	State     *SetTo           `json:"state,omitempty"`     // both ways
+	State     *SetTo           `json:"state,omitempty"`     // proxy to agent
 	Sockets   *Sockets         `json:"sockets,omitempty"`   // both ways, with descriptors
 	Query     *Query           `json:"query,omitempty"`     // agent to proxy
 	Answer    *Answer          `json:"answer,omitempty"`    // proxy to agent
@@ -100,16 +99,6 @@ type Hello struct {
 	Certificates string `json:"certificates,omitempty"`
 	// Applied is the position of the plan in force.
 	Applied catalog.Position `json:"applied"`
-	// Watches and Restarts advertise that the proxy serves queries and can replace itself. Every released version does, but the agent
-	// still checks them.
-	Watches  bool `json:"watches,omitempty"`
-	Restarts bool `json:"restarts,omitempty"`
-	// LargeParts advertises that the proxy accepts plan frames above MaxFrame.
-	LargeParts bool `json:"large_parts,omitempty"`
-	// Compact advertises that the proxy understands Plan.Advance and Plan.Groups.
-	Compact bool `json:"compact,omitempty"`
-	// Closes advertises that the proxy understands CloseSessions.
-	Closes bool `json:"closes,omitempty"`
 	// First is set if the process didn't start through a hot restart.
 	First bool `json:"first,omitempty"`
 }
@@ -120,7 +109,7 @@ type Applied struct {
 	Seq uint64 `json:"seq,omitempty"`
 	// Position is the position of the current plan.
 	Position catalog.Position `json:"position"`
-	// Digest is a hash over the parts of the plan in force. Older proxies send none.
+	// Digest is a hash over the parts of the plan in force.
 	Digest string `json:"digest,omitempty"`
 	// Refused, if not empty, is why the proxy did not accept the plan of RefusedPosition.
 	Refused         string           `json:"refused,omitempty"`
@@ -131,7 +120,7 @@ type Applied struct {
 	Open int `json:"open"`
 	// Leaving is how many of them depend on the plan's Leaving root.
 	Leaving int `json:"leaving,omitempty"`
-	// Problems are the process's current resource shortages. Older agents ignore them.
+	// Problems are the process's current resource shortages.
 	Problems []catalog.Problem `json:"problems,omitempty"`
 }
 
@@ -145,14 +134,12 @@ type Plan struct {
 	Put      []proxy.Part     `json:"put,omitempty"`
 	Drop     []string         `json:"drop,omitempty"`
 	More     bool             `json:"more,omitempty"`
-	// Whole, in the first frame, drops all parts that the proxy has. It is only sent to proxies that report a Digest.
+	// Whole, in the first frame, drops all parts that the proxy has.
 	Whole bool `json:"whole,omitempty"`
 	// Advance, in the first frame, writes Position into the proxy's part of kind proxy.PartPlan, which is otherwise unchanged.
 	Advance bool `json:"advance,omitempty"`
 	// Groups are more parts to put.
 	Groups []*delta.Group `json:"groups,omitempty"`
-	// PushBack, in the first frame, advertises that the agent accepts PushBack frames for the rest of the session.
-	PushBack bool `json:"push_back,omitempty"`
 }
 
 // Keys is a change of the leaf certificates that the proxy has.
@@ -166,14 +153,14 @@ type Key struct {
 	ID    spiffe.ID `json:"id"`
 	Chain [][]byte  `json:"chain"` // DER, leaf first
 	Key   []byte    `json:"key"`   // PKCS #8
-	// Consul has the certificates of ca.Leaf.Consul, under the same ID. Older proxies ignore them.
+	// Consul has the certificates of ca.Leaf.Consul, under the same ID.
 	Consul []Key `json:"consul,omitempty"`
 }
 
 // Format writes the identity alone, for every verb.
 func (k Key) Format(w fmt.State, _ rune) { _, _ = io.WriteString(w, "key of "+k.ID.String()) }
 
-// SetTo reports a process's state to the agent. In the other direction, Draining stops a process without Hello.Closes.
+// SetTo reports a process's state to the agent.
 type SetTo struct {
 	To State `json:"to"`
 	// Until is when a draining process closes its remaining connections; zero means never. Open is the number remaining.
@@ -222,7 +209,7 @@ func AppendFrame(dst []byte, f Frame) ([]byte, error) {
 	if err := f.valid(); err != nil {
 		return dst, err
 	}
-	data, err := json.Marshal(f)
+	data, err := json.Marshal(withCapabilities(f))
 	if err != nil {
 		return dst, fmt.Errorf("%w: encode JSON: %w", ErrFrame, err)
 	}

@@ -3,7 +3,7 @@ package feed
 // MaxOldProcesses is the number of old processes that can keep their sessions indefinitely.
 const MaxOldProcesses = 8
 
-// Outlook says why a process is closing its sessions, or which upgrade would close them. Processes of 0.6.0 and earlier report none.
+// Outlook says why a process is closing its sessions, or which upgrade would close them.
 type Outlook struct {
 	// DeadlineCause is why an old process has a deadline. It is empty if the process has none.
 	DeadlineCause DeadlineCause `json:"deadline_cause,omitempty"`

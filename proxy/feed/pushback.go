@@ -1,7 +1,6 @@
 package feed
 
 import (
-	"context"
 	"net/netip"
 )
 
@@ -9,23 +8,16 @@ import (
 const maxQueuedPushBacks = 256
 
 // PushBack asks the agent to drop new SYNs to one dialed address of a captured listener, for about a second. There is no response.
-// A proxy sends it only after Plan.PushBack, because an older agent would end the session.
 type PushBack struct {
 	Listener string         `json:"listener"`
 	Dialed   netip.AddrPort `json:"dialed"`
 }
 
-// PushBack sends a PushBack to the agent. It doesn't block, and may be called from any goroutine. The request is lost if no agent that
-// supports it is attached, or if too many are waiting.
+// PushBack sends a PushBack to the agent. It doesn't block, and may be called from any goroutine. The request is lost if no agent is
+// attached, or if too many are waiting.
 func (c *Client) PushBack(listener string, dialed netip.AddrPort) {
 	select {
 	case c.pushBacks <- PushBack{Listener: listener, Dialed: dialed}:
 	default:
-	}
-}
-
-func (c *Client) sendPushBack(ctx context.Context, request PushBack) {
-	if c.agentPushesBack {
-		c.write(ctx, Frame{PushBack: &request})
 	}
 }

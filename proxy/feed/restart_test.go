@@ -129,7 +129,7 @@ func TestTakeoverConn(t *testing.T) {
 	families := bytes.Repeat([]byte("counter "), 500_000)
 	go func() {
 		defer other.Close()
-		if err := errors.Join(other.WriteSockets(sockets), other.WriteStage(feed.StageSockets, 0), other.WriteCounters(families, 3)); err != nil {
+		if err := errors.Join(other.WriteSockets(sockets), other.WriteStage(feed.StageSockets), other.WriteCounters(families)); err != nil {
 			t.Error(err)
 		}
 	}()
@@ -150,7 +150,7 @@ func TestTakeoverConn(t *testing.T) {
 		}
 		if c := f.Counters; c != nil {
 			got = append(got, c.Families...)
-			if !c.More && c.Generations == 3 {
+			if !c.More {
 				whole++
 			}
 		}

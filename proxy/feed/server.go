@@ -57,7 +57,7 @@ type ServerConfig struct {
 	Roles func(proxy.RoleQuery) proxy.RoleStatus
 	// Hold grants a lease for a network, which the Server then owns. If nil, such queries are rejected. It is called concurrently.
 	Hold func(network string) (lease synhold.Lease, granted bool)
-	// PushBack handles a PushBack, whose fields it must validate. If nil, proxies send none. It is called concurrently, and must not block.
+	// PushBack handles a PushBack, whose fields it must validate. If nil, they are ignored. It is called concurrently, and must not block.
 	PushBack func(listener string, dialed netip.AddrPort)
 }
 
@@ -103,8 +103,9 @@ type wanted struct {
 }
 
 type heldKey struct {
-	key  Key
-	hash string
+	key      Key
+	hash     string
+	notAfter time.Time
 }
 
 type heldSocket struct {
@@ -137,6 +138,7 @@ type ProxyStatus struct {
 	// Mismatch, if not empty, is why the process doesn't run the plan that it has accepted.
 	Mismatch string `json:"mismatch,omitempty"`
 	// Refused, if not empty, is why it did not accept the plan of RefusedPosition. The next plan that it accepts clears it.
+	// It is also set for a process that is too old to be sent a plan.
 	Refused         string           `json:"refused,omitempty"`
 	RefusedPosition catalog.Position `json:"refused_position,omitzero"`
 	// Closed counts the connections and streams that plan changes have closed in this session.
@@ -266,8 +268,8 @@ func (s *Server) publish(proxyID string, parts delta.Parts, position catalog.Pos
 
 	changed, _ := w.parts.Diff(parts)
 	for _, p := range changed {
-		if len(p.JSON) > maxPart {
-			return fmt.Errorf("configure proxy %s: part %s is too large (%d bytes, maximum %d)", proxyID, p.Key(), len(p.JSON), maxPart)
+		if len(p.JSON) > MaxPart {
+			return fmt.Errorf("configure proxy %s: part %s is too large (%d bytes, maximum %d)", proxyID, p.Key(), len(p.JSON), MaxPart)
 		}
 	}
 
@@ -278,19 +280,6 @@ func (s *Server) publish(proxyID string, parts delta.Parts, position catalog.Pos
 	return nil
 }
 
-// PartLimit returns the size in bytes of the largest plan part that all connected proxy processes accept.
-func (s *Server) PartLimit() int {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-
-	for sess := range s.sessions {
-		if !sess.largeParts {
-			return maxSmallPart
-		}
-	}
-	return maxPart
-}
-
 // SetKeys replaces the proxy's leaf certificates, one per identity.
 func (s *Server) SetKeys(proxyID string, leaves []*ca.Leaf) error {
 	keys := make(map[spiffe.ID]heldKey, len(leaves))
@@ -299,12 +288,17 @@ func (s *Server) SetKeys(proxyID string, leaves []*ca.Leaf) error {
 		if err != nil {
 			return fmt.Errorf("set keys for proxy %s: %w", proxyID, err)
 		}
-		keys[k.ID] = heldKey{key: k, hash: k.hash()}
+		keys[k.ID] = heldKey{key: k, hash: k.hash(), notAfter: leaf.NotAfter()}
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	w := s.want(proxyID)
 	w.keys, w.keysSet, w.delivery = keys, true, nil
+	for sess := range s.sessions {
+		if sess.refusal != nil && sess.status.Proxy == proxyID {
+			sess.refusal.noteExpiries(sess.keys, keys)
+		}
+	}
 	s.wake(proxyID)
 	s.announce()
 	return nil
@@ -386,6 +380,9 @@ func (s *Server) Status() []ProxyStatus {
 	for sess := range s.sessions {
 		st := sess.status
 		w := s.want(st.Proxy)
+		if sess.refusal != nil {
+			st.Refused, st.RefusedPosition = sess.refusal.message(st.Version), w.position
+		}
 		st.Wanted, st.Current = w.position, sess.answered == w.planSeq && st.Refused == ""
 		st.Sockets = slices.Clone(w.sortedSockets())
 		st.Unresponsive = sess.process.silentChecks > reconnectChecks

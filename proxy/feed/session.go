@@ -29,12 +29,10 @@ type session struct {
 	// dirty has capacity 1, and signals that there may be something to send.
 	dirty chan struct{}
 
-	status     ProxyStatus
-	process    *process
-	roster     *Roster // as in SetTo
-	largeParts bool    // as in Hello
-	compact    bool    // as in Hello
-	closes     bool    // as in Hello
+	status  ProxyStatus
+	process *process
+	roster  *Roster  // as in SetTo
+	refusal *refusal // nil unless the process is too old
 	// parts are the parts that the process has; next are those that it will have if it accepts the plan that was sent.
 	parts, next delta.Parts
 	nextOrigin  Origin // of the plan that was sent
@@ -56,9 +54,7 @@ type session struct {
 	// heard and answeredPlan are set by any frame and by the response to a plan, until the next check. checked is set after the
 	// first check, and probed while a probe awaits its response.
 	heard, answeredPlan, checked, probed bool
-	// These record the progress of closeOlderRelease.
-	toldToStop, evicted, emptied bool
-	saidBye                      bool
+	saidBye                              bool
 }
 
 // enqueue queues a frame ahead of any other pending updates. Server.mu must be held.
@@ -88,6 +84,9 @@ func (s *Server) serve(ctx context.Context, uc net.Conn) {
 	}
 	log := s.cfg.Log.With(slog.String("proxy", sess.status.Proxy), slog.String("session", sess.status.Session))
 	log.LogAttrs(ctx, slog.LevelInfo, "proxy attached", slog.Int("pid", sess.status.PID), slog.String("version", sess.status.Version))
+	if sess.refusal != nil {
+		log.LogAttrs(ctx, slog.LevelError, "refusing to configure a proxy that is older than 0.7.0", slog.Int("pid", sess.status.PID))
+	}
 
 	g, running := errgroup.WithContext(ctx)
 	stop := context.AfterFunc(running, func() { _ = uc.Close() })
@@ -155,7 +154,7 @@ func (s *Server) admit(c *conn) (*session, error) {
 	sess := &session{
 		conn: c, dirty: make(chan struct{}, 1), certificatesSent: h.Certificates, certificatesServed: h.Certificates,
 		parts: delta.FromHashes(h.Parts), keys: map[spiffe.ID]string{}, sockets: map[string]uint64{},
-		largeParts: h.LargeParts, compact: h.Compact, closes: h.Closes,
+		refusal: refusalFor(h),
 		status: ProxyStatus{
 			Proxy: cmp.Or(s.cfg.Proxy, h.Proxy), Session: h.Session, PID: h.PID, UID: uid, Version: h.Version, FeatureLevel: h.FeatureLevel,
 			State: h.State, Since: time.Now(), Applied: h.Applied,
@@ -172,6 +171,9 @@ func (s *Server) admit(c *conn) (*session, error) {
 		return nil, fmt.Errorf("%w: %d proxies are already connected", ErrPeer, maxSessions)
 	}
 	s.sessions[sess] = struct{}{}
+	if sess.refusal != nil {
+		sess.refusal.noteExpiries(sess.keys, s.want(sess.status.Proxy).keys)
+	}
 	handle, err := pidfd.OfPeer(c.uc, h.PID)
 	s.track(sess, h, handle, err)
 	s.sendOpenQueries(sess)
@@ -213,8 +215,10 @@ func (s *Server) receive(sess *session) error {
 			s.shared(sess, f.Shares)
 		case f.Restarted != nil:
 			s.restarted(sess, f.Restarted)
-		case f.PushBack != nil && s.cfg.PushBack != nil:
-			s.cfg.PushBack(f.PushBack.Listener, f.PushBack.Dialed)
+		case f.PushBack != nil:
+			if s.cfg.PushBack != nil {
+				s.cfg.PushBack(f.PushBack.Listener, f.PushBack.Dialed)
+			}
 		case f.Bye != nil:
 			return io.EOF
 		default:
@@ -347,9 +351,8 @@ func (s *Server) nextFrame(sess *session) (Frame, []*os.File, error) {
 		return f, nil, nil
 	}
 	w := s.want(sess.status.Proxy)
-	if sess.evicted {
-		f, err := s.nextEvictionFrame(sess)
-		return f, nil, err
+	if sess.refusal != nil { // after a restart, it needs the sockets to serve its cached plan
+		return w.missingSockets(sess)
 	}
 	if put := w.missingKeys(sess); len(put) > 0 {
 		sess.keysRefused = ""
@@ -359,14 +362,14 @@ func (s *Server) nextFrame(sess *session) (Frame, []*os.File, error) {
 		sess.queue = frames[1:]
 		return frames[0], nil, nil
 	}
-	if names, files, err := w.missingSockets(sess); err != nil || len(names) > 0 {
-		return Frame{Sockets: &Sockets{Names: names}}, files, err
+	if f, files, err := w.missingSockets(sess); err != nil || f.Sockets != nil {
+		return f, files, err
 	}
 	if w.planSeq == 0 || sess.sent != 0 {
 		return Frame{}, nil, nil
 	}
 	if w.planSeq != sess.answered {
-		return s.startPlan(sess, w), nil, nil
+		return w.startPlan(sess), nil, nil
 	}
 	if sess.status.Refused != "" {
 		return Frame{}, nil, nil // the plan in force still uses what surplus would drop
@@ -374,24 +377,16 @@ func (s *Server) nextFrame(sess *session) (Frame, []*os.File, error) {
 	return w.surplus(sess), nil, nil
 }
 
-// startPlan makes the frames of the newest plan, returns the first, and queues the others. If the process couldn't read them, it
-// records a refusal and returns the zero Frame.
-func (s *Server) startPlan(sess *session, w *wanted) Frame {
+// startPlan makes the frames of the newest plan, returns the first, and queues the others.
+func (w *wanted) startPlan(sess *session) Frame {
 	put, drop := sess.parts.Diff(w.parts)
-	if i := slices.IndexFunc(put, func(p proxy.Part) bool { return len(p.JSON) > maxSmallPart }); i >= 0 && !sess.largeParts {
-		sess.answered, sess.refused, sess.status.RefusedPosition = w.planSeq, w.planSeq, w.position
-		sess.status.Refused = fmt.Sprintf("part %s exceeds %d MiB, which requires a newer mesh-proxy", put[i].Key(), maxSmallPart>>20)
-		s.announce()
-		return Frame{}
-	}
 	sess.sent, sess.nextOrigin = w.planSeq, w.origin
 	sess.next = w.parts
 	var frames []Frame
 	size := 0
 	plan := &Plan{Seq: w.planSeq, Position: w.position, Drop: drop, Whole: sess.status.Mismatch != ""}
-	plan.PushBack = s.cfg.PushBack != nil
 
-	compact := sess.compact && !plan.Whole
+	compact := !plan.Whole
 	if _, ok := sess.parts.Advances(w.parts); ok && compact {
 		plan.Advance = true
 		put = slices.DeleteFunc(put, func(p proxy.Part) bool { return p.Kind == proxy.PartPlan })
@@ -437,7 +432,8 @@ func (w *wanted) missingKeys(sess *session) []Key {
 	return put
 }
 
-func (w *wanted) missingSockets(sess *session) (names []string, files []*os.File, err error) {
+// missingSockets returns a frame with sockets that the process lacks, or the zero Frame.
+func (w *wanted) missingSockets(sess *session) (Frame, []*os.File, error) {
 	var missing []string
 
 	for name, held := range w.passed {
@@ -446,22 +442,26 @@ func (w *wanted) missingSockets(sess *session) (names []string, files []*os.File
 		}
 	}
 
+	if len(missing) == 0 {
+		return Frame{}, nil, nil
+	}
+
 	slices.Sort(missing)
+	missing = missing[:min(len(missing), maxDescriptors)]
+
+	var files []*os.File
 
 	for _, name := range missing {
 		held := w.passed[name]
 		dup, err := listen.Duplicate(held.file)
 		if err != nil {
 			closeFiles(files)
-			return nil, nil, err
+			return Frame{}, nil, err
 		}
 		sess.sockets[name] = held.cookie
-		names, files = append(names, name), append(files, dup)
-		if len(names) == maxDescriptors {
-			break
-		}
+		files = append(files, dup)
 	}
-	return names, files, nil
+	return Frame{Sockets: &Sockets{Names: missing}}, files, nil
 }
 
 // surplus returns a frame that removes keys or sockets that the current plan doesn't need, or the zero Frame.

@@ -12,8 +12,6 @@ import (
 )
 
 const (
-	// sharesLevel is the lowest feature level that supports the Shares frame.
-	sharesLevel = 3
 	// sharesFile has the shares for a process that starts without an agent, or on a host that reaches no server.
 	sharesFile = "shares"
 	// saveSharesEvery bounds the writes: shares change several times a second.
@@ -47,7 +45,7 @@ func (s *Server) sendShares(ctx context.Context, proxyID string, shares *Shares)
 	answer := make(chan []ratelimit.Usage, 1)
 	s.mu.Lock()
 	sess := s.active(proxyID)
-	ready := sess != nil && sess.status.FeatureLevel >= sharesLevel && sess.usage == nil // don't pile up frames for a hung process
+	ready := sess != nil && sess.refusal == nil && sess.usage == nil // don't pile up frames for a hung process
 	if ready {
 		sess.usage = answer
 		sess.enqueue(Frame{Shares: shares})

@@ -25,27 +25,21 @@ const (
 	StageServe Stage = "serve"
 	// StageServing: the new process accepts connections. The old one stops accepting, and drains.
 	StageServing Stage = "serving"
-	// StageEnd asks the old process to exit within Step.Within, because the new one was told to stop.
-	StageEnd Stage = "end"
 )
 
 // Step reports this process's stage to the other process.
 type Step struct {
 	To Stage `json:"to"`
-	// Within goes with StageEnd, in nanoseconds.
-	Within time.Duration `json:"within,omitempty"`
-	// Supervised offers, with StageReady, to supervise all old processes through their own sockets, and accepts with StageServe. The
-	// old process then sends Counters only once, in a format that the two processes define. 0.6.0 and earlier never set it.
+	// Supervised is set by every version that supervises old processes through their own sockets. Both sides abort the handover
+	// without it. 0.7.0 would instead close its sessions within ten minutes.
 	Supervised bool `json:"supervised,omitempty"`
 }
 
-// Counters holds the accumulated metrics of a process and its predecessors, as length-delimited protobuf metric families. All frames up
-// to the first one without More form a single set, which replaces the previous set.
+// Counters holds the accumulated metrics of a process and its predecessors, in a format that the two processes define. The old process
+// sends them once, in all frames up to the first one without More.
 type Counters struct {
 	Families []byte `json:"families,omitempty"`
 	More     bool   `json:"more,omitempty"`
-	// Generations is the number of draining processes: this one and its predecessors.
-	Generations int `json:"generations"`
 }
 
 // NewTakeoverConn returns a connection for an inherited end of the socket pair. It takes ownership of f.
@@ -77,13 +71,10 @@ func (c *TakeoverConn) Read(by time.Time) (Frame, []*os.File, error) {
 	return f, files, err
 }
 
-// WriteStage reports this process's stage to the other process. within applies only to StageEnd.
-func (c *TakeoverConn) WriteStage(to Stage, within time.Duration) error {
-	return c.WriteStep(Step{To: to, Within: within})
+// WriteStage reports this process's stage to the other process.
+func (c *TakeoverConn) WriteStage(to Stage) error {
+	return c.conn.write(Frame{Step: &Step{To: to, Supervised: true}}, nil)
 }
-
-// WriteStep is like WriteStage, but can set every field.
-func (c *TakeoverConn) WriteStep(step Step) error { return c.conn.write(Frame{Step: &step}, nil) }
 
 // WriteSockets passes sockets by name. The caller retains ownership of them.
 func (c *TakeoverConn) WriteSockets(sockets map[string]*os.File) error {
@@ -91,12 +82,12 @@ func (c *TakeoverConn) WriteSockets(sockets map[string]*os.File) error {
 }
 
 // WriteCounters sends the accumulated metrics, split across frames as needed.
-func (c *TakeoverConn) WriteCounters(families []byte, generations int) error {
+func (c *TakeoverConn) WriteCounters(families []byte) error {
 	for more := true; more; {
 		part := families[:min(len(families), maxPayload)]
 		families = families[len(part):]
 		more = len(families) > 0
-		if err := c.conn.write(Frame{Counters: &Counters{Families: part, More: more, Generations: generations}}, nil); err != nil {
+		if err := c.conn.write(Frame{Counters: &Counters{Families: part, More: more}}, nil); err != nil {
 			return err
 		}
 	}

@@ -16,9 +16,6 @@ import (
 const (
 	maxServiceIntentions  = 32 << 20
 	maxWildcardIntentions = 4 << 20
-	// maxOlderHostIntentions includes wildcards, and applies on nodes below largePolicyLevel, whose proxies accept 3 MiB.
-	maxOlderHostIntentions = 2 << 20
-	largePolicyLevel       = 5
 )
 
 // ErrIntentionSize is wrapped when a write would make a destination's intentions too large for its hosts.
@@ -79,19 +76,6 @@ func (tx *Tx) CheckIntentionSizes() error {
 			return err
 		}
 	}
-
-	for _, service := range servicesOnOlderHosts(tx.base) {
-		namespace := catalog.Name{Namespace: service.Namespace, Name: anyName}
-		everything := catalog.Name{Namespace: anyName, Name: anyName}
-		size := sizeOf(service) + sizeOf(namespace) + sizeOf(everything)
-
-		for _, destination := range []catalog.Name{service, namespace, everything} {
-			g, grows := limited[destination]
-			if err := g.check(service, size, maxOlderHostIntentions); grows && err != nil {
-				return fmt.Errorf("%w while one of its hosts runs 0.2.0 or earlier", err)
-			}
-		}
-	}
 	return nil
 }
 
@@ -139,18 +123,4 @@ func onlyAddsDenies(before, after intentions.Intention) bool {
 	}
 
 	return allowsNothing(&after) || len(after.Rules) > len(before.Rules) && reflect.DeepEqual(allowRules(before), allowRules(after))
-}
-
-func servicesOnOlderHosts(s *Snapshot) []catalog.Name {
-	services := map[catalog.Name]bool{}
-	for node, status := range NodeStatuses.All(s) {
-		if status.Value.LowestLevel() >= largePolicyLevel {
-			continue
-		}
-		for key := range s.InstancesOn(node) {
-			services[key.Service] = true
-		}
-	}
-
-	return slices.SortedFunc(maps.Keys(services), catalog.Name.Compare)
 }

@@ -7,7 +7,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/state"
 )
@@ -22,20 +21,15 @@ func TestIntentionSizes(t *testing.T) {
 	t.Parallel()
 	s, _ := start(t)
 
-	// An older server has stored slightly more than the limits allow.
-	for destination, count := range map[string]int{"api": 22, "current": 22, "shop/*": 43} {
-		for i := range count {
-			source := fmt.Sprint("web-", i)
-			update(t, s, func(tx *state.Tx) error {
-				return state.Intentions.Put(tx, key(t, source, destination), bulky(source, destination, 50))
-			})
-		}
+	// Concurrent writers have stored slightly more than the limits allow.
+	for i := range 43 {
+		source := fmt.Sprint("web-", i)
+		update(t, s, func(tx *state.Tx) error {
+			return state.Intentions.Put(tx, key(t, source, "shop/*"), bulky(source, "shop/*", 50))
+		})
 	}
-	update(t, s, func(tx *state.Tx) error {
-		return errors.Join(put(tx, instance("vm-a", "api", "1")), state.NodeStatuses.Put(tx, "vm-a", catalog.NodeStatus{FeatureLevel: 4}))
-	})
 
-	narrowed := bulky("web-0", "api", 50)
+	narrowed := bulky("web-0", "shop/*", 50)
 	narrowed.Rules = slices.Insert(narrowed.Rules, 0, intentions.Rule{Action: intentions.Deny, Path: "/admin"})
 
 	for name, tt := range map[string]struct {
@@ -43,19 +37,17 @@ func TestIntentionSizes(t *testing.T) {
 		delete string
 		want   error
 	}{
-		"allow on an older host":    {put: allow("new", "api"), want: state.ErrIntentionSize},
-		"wildcard on an older host": {put: allow("new", "*"), want: state.ErrIntentionSize},
-		"full wildcard":             {put: allow("new", "shop/*"), want: state.ErrIntentionSize},
-		"no older host":             {put: allow("new", "current")},
-		"deny":                      {put: intentions.Intention{Source: "new", Destination: "api", Action: intentions.Deny}},
-		"deny rule":                 {put: narrowed},
-		"shrink":                    {put: bulky("web-0", "api", 49)},
-		"replace":                   {put: allow("new", "api"), delete: "web-0"},
+		"full wildcard":       {put: allow("new", "shop/*"), want: state.ErrIntentionSize},
+		"another destination": {put: allow("new", "shop/cart")},
+		"deny":                {put: intentions.Intention{Source: "new", Destination: "shop/*", Action: intentions.Deny}},
+		"deny rule":           {put: narrowed},
+		"shrink":              {put: bulky("web-0", "shop/*", 49)},
+		"replace":             {put: allow("new", "shop/*"), delete: "web-0"},
 	} {
 		rollback := errors.New("rollback")
 		_, err := s.Update(t.Context(), func(tx *state.Tx) error {
 			if tt.delete != "" {
-				state.Intentions.Delete(tx, key(t, tt.delete, "api"))
+				state.Intentions.Delete(tx, key(t, tt.delete, "shop/*"))
 			}
 			if err := state.Intentions.Put(tx, key(t, tt.put.Source, tt.put.Destination), tt.put); err != nil {
 				return err

@@ -15,7 +15,7 @@ import (
 )
 
 // unprovenCount is the length of unproven.txt. It may only decrease.
-const unprovenCount = 10
+const unprovenCount = 5
 
 var inventory = sync.OnceValue(func() []remedies.Suggestion { return check.Must(remedies.Scan(os.DirFS("../../.."))) })
 

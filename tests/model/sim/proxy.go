@@ -5,7 +5,6 @@ import (
 	"sync/atomic"
 
 	"github.com/meshd/meshd/agent"
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/flow"
 )
@@ -40,14 +39,14 @@ func (p *Proxy) start() {
 	p.roles = p.newRoleTracker()
 	handler := feedHandler{p}
 	feedClient := feed.NewClient(feed.ClientConfig{
-		Socket:       host.config.Proxy.Socket,
-		Dialer:       host.Net,
-		Proxy:        host.config.Proxy.ID,
-		FeatureLevel: catalog.FeatureLevel,
-		Log:          host.mesh.history.logger(host.String() + " proxy"),
-		Watcher:      handler,
-		Following:    p.roles.SetFollowing,
-		Cache:        feed.NewDiskCache(host.config.Proxy.StateDir),
+		Socket: host.config.Proxy.Socket,
+		Dialer: host.Net,
+		Proxy:  host.config.Proxy.ID,
+
+		Log:       host.mesh.history.logger(host.String() + " proxy"),
+		Watcher:   handler,
+		Following: p.roles.SetFollowing,
+		Cache:     feed.NewDiskCache(host.config.Proxy.StateDir),
 	})
 
 	p.process = startProcess(func(ctx context.Context) {
