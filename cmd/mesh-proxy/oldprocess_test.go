@@ -141,6 +141,46 @@ func TestProcessLimitClosesTheYoungestSessions(t *testing.T) {
 	awaitOutlook(t, srv, active, feed.Outlook{})
 }
 
+// systemd waits only for the main process, so that one must exit last.
+func TestStopOutlastsOldProcesses(t *testing.T) {
+	w := newWorld(t, echoApp(t))
+	underSystemd(t)
+	srv, _ := w.agent()
+	first := w.proxy()
+	w.ready(srv)
+
+	old, active := w.leaveSessions(first.Process.Pid, 4)
+	check.NoError(t, syscall.Kill(active, syscall.SIGTERM))
+	check.Must(syscall.Wait4(active, nil, 0, nil))
+
+	for _, process := range old {
+		if exited, err := syscall.Wait4(process.pid, nil, syscall.WNOHANG, nil); exited == 0 && err == nil {
+			t.Errorf("old process %d is still running", process.pid)
+		}
+	}
+}
+
+func TestRestartFailsWithoutASupervisionSocket(t *testing.T) {
+	w := newWorld(t, echoApp(t))
+	srv, _ := w.agent()
+	first := w.proxy()
+	w.ready(srv)
+	session := check.Must(w.talk())
+
+	occupied := filepath.Join(w.state, "old-"+srv.Status()[0].Session[:8])
+	check.NoError(t, os.Mkdir(occupied, 0o700))
+
+	if _, problem := w.restart(); !strings.Contains(problem, "cannot create the socket") {
+		t.Errorf("the restart reported %q", problem)
+	}
+	w.settled(srv, first.Process.Pid)
+	check.NoError(t, echo(session))
+
+	check.NoError(t, os.Remove(occupied))
+	w.mustRestart()
+	check.NoError(t, echo(session))
+}
+
 func TestStopKillsAnOldProcessThatHangs(t *testing.T) {
 	w := newWorld(t, echoApp(t))
 	underSystemd(t)

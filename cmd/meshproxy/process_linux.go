@@ -2,6 +2,7 @@ package meshproxy
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"net"
 	"os"
@@ -9,6 +10,9 @@ import (
 	"path/filepath"
 	"sync/atomic"
 	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -61,6 +65,29 @@ func peerPID(conn net.Conn) (pid int) {
 	})
 
 	return pid
+}
+
+// awaitExit waits until a process has exited, or the timeout has passed. It doesn't wait for the first process outside systemd, which
+// is this process's parent, and exits last.
+func awaitExit(pid int, timeout time.Duration) {
+	if pid == os.Getppid() {
+		return
+	}
+
+	fd, err := unix.PidfdOpen(pid, 0)
+	if err != nil { // it is gone, or runs in another PID namespace
+		return
+	}
+	defer func() { _ = unix.Close(fd) }()
+
+	exit := []unix.PollFd{{Fd: int32(fd), Events: unix.POLLIN}} //nolint:gosec // a descriptor
+
+	for deadline := time.Now().Add(timeout); ; {
+		_, err := unix.Poll(exit, int(max(time.Until(deadline), 0).Milliseconds()))
+		if !errors.Is(err, unix.EINTR) {
+			return
+		}
+	}
 }
 
 // listenRestart opens the restart socket in the state directory, replacing any previous process's socket. On failure it returns

@@ -9,6 +9,7 @@ import (
 	"os/signal"
 	"sync/atomic"
 	"syscall"
+	"time"
 )
 
 // respawner never starts a process on Windows, because feed.NewTakeoverPair fails first.
@@ -39,6 +40,8 @@ func (p *process) followSignals() (forget func()) {
 }
 
 func peerPID(net.Conn) int { return 0 }
+
+func awaitExit(int, time.Duration) {}
 
 // takeoverFD is never open on Windows.
 const takeoverFD = 3

@@ -37,7 +37,8 @@ type supervisor struct {
 	// report sends this process's state to the agent. It is called with mu held.
 	report func(feed.SetTo)
 
-	readers sync.WaitGroup
+	// readers follow the connected processes, and exiting waits for those that have disconnected.
+	readers, exiting sync.WaitGroup
 
 	mu        sync.Mutex
 	processes map[string]*oldProcess // by socket name
@@ -140,6 +141,7 @@ func (s *supervisor) follow(name string, old *oldProcess) {
 
 	delete(s.processes, name)
 	if !s.released {
+		s.exiting.Go(func() { awaitExit(old.pid, exitGrace) })
 		s.counters.processExited(name)
 		s.enforceLimit()
 		s.publish()
@@ -264,11 +266,13 @@ func (s *supervisor) release() {
 }
 
 // wait blocks until all old processes have exited. It kills any that remain exitGrace after ctx is done.
+// The service manager waits only for the active process, so a disconnect isn't enough: an old process still flushes its logs after that.
 func (s *supervisor) wait(ctx context.Context) {
 	exited := make(chan struct{})
 	go func() {
 		defer close(exited)
 		s.readers.Wait()
+		s.exiting.Wait()
 	}()
 
 	select {
@@ -279,8 +283,14 @@ func (s *supervisor) wait(ctx context.Context) {
 
 	select {
 	case <-exited:
+		return
 	case <-time.After(exitGrace):
 		s.killAll()
+	}
+
+	select {
+	case <-exited:
+	case <-time.After(exitGrace):
 	}
 }
 
