@@ -32,8 +32,7 @@ type Destination struct {
 	Floating bool `json:"floating,omitzero"`
 	// Selector, if set, is the label that selects the cluster when it precedes the service's name. Instance is then set, too.
 	Selector string `json:"selector,omitempty"`
-	// Peer is the peer mesh that has the cluster's service, if any. Instance is then set, too, so that an older proxy doesn't mistake
-	// the service for a local one of the same name.
+	// Peer is the peer mesh that has the cluster's service, if any. Instance is then set, too.
 	Peer string `json:"peer,omitempty"`
 	// Adopted is set for an address of an adoption. Connecting to it should succeed or fail as it would without the mesh.
 	Adopted bool `json:"adopted,omitzero"`

@@ -19,8 +19,7 @@ type Limits struct {
 	LineBytes int `json:"line_bytes,omitzero"`
 	// Fields bounds the number of fields of a head.
 	Fields int `json:"fields,omitzero"`
-	// AllowUnderscore has no effect in this version, which always allows underscores in
-	// header names. An older mesh-proxy rejects them unless it is set.
+	// AllowUnderscore has no effect: underscores in header names are always allowed.
 	AllowUnderscore bool `json:"allow_underscore,omitzero"`
 	// ResponseTimeout is how long a request may be idle in both directions before
 	// its response starts. Only the calling host's limit applies, so that there is

@@ -31,8 +31,7 @@ const (
 	PartInbound  PartKind = "inbound"
 	PartCluster  PartKind = "cluster"
 	PartPolicy   PartKind = "policy"
-	// PartRevoked holds the bundle's revoked keys, if any. It is a separate kind so that an older proxy rejects the plan instead of
-	// appearing to enforce it.
+	// PartRevoked holds the bundle's revoked keys, if any.
 	PartRevoked PartKind = "revoked"
 )
 
@@ -77,9 +76,9 @@ type planPart struct {
 	StaleCallers []ca.Hash `json:"stale_callers,omitempty"`
 	SwappedPorts []string  `json:"swapped_ports,omitempty"`
 	RouteMetrics bool      `json:"route_metrics,omitzero"`
-	// Callees holds the Traffic of each Policy. In the policy's own part, it would make an older proxy deny everything.
+	// Callees holds the Traffic of each Policy.
 	Callees map[catalog.Name]map[string]traffic.Callee `json:"callees,omitempty"`
-	// Observing is here for the same reason.
+	// Observing holds what each Policy only observes.
 	Observing map[catalog.Name]observing `json:"observing,omitempty"`
 }
 
@@ -160,7 +159,7 @@ func SortParts(parts []Part) {
 }
 
 // Assemble builds a plan from its parts, with lists sorted by name. The input is untrusted: a part is rejected if its hash, kind or name is
-// wrong, or if it is duplicated or unparsable. Unknown fields are ignored, so that a newer agent can feed an older proxy.
+// wrong, or if it is duplicated or unparsable. Unknown fields are ignored, so that a newer agent can feed the previous release's proxy.
 // Policies are the exception: an unknown member may deny something, so the policy becomes one that denies everything (see
 // Policy.Unreadable). Errors wrap ErrPart. Call Validate on the result.
 func Assemble(parts []Part) (Config, error) {

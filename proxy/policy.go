@@ -42,14 +42,13 @@ func RemoteCluster(service catalog.Name, r traffic.Remote) (string, bool) {
 	return ClusterName(service, to, r.Port), ok
 }
 
-// observing is the part of a Policy that an older proxy can ignore without allowing more traffic.
+// observing is the part of a Policy that enforces nothing. It is stored in the plan's own part.
 type observing struct {
 	Intentions []intentions.Intention `json:"intentions,omitempty"`
 	Facts      intentions.Facts       `json:"facts,omitzero"`
 }
 
-// takeObserving moves that part out of the policy. It does nothing if an enforced intention needs the facts, because they make an older
-// proxy deny everything. A label without its facts would make it reject the plan and keep the previous one.
+// takeObserving moves that part out of the policy. It does nothing if an enforced intention needs the facts.
 func (p *Policy) takeObserving() (o observing, ok bool) {
 	if len(p.Observed) == 0 && p.Facts.IsZero() || len(p.Facts.Peers) > 0 || slices.ContainsFunc(p.Intentions, func(i intentions.Intention) bool {
 		return strings.HasPrefix(i.Source, intentions.LabelPrefix) || len(i.Providers()) > 0

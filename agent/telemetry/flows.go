@@ -151,7 +151,7 @@ func (svc *Service) Recall(ctx context.Context, q tally.Question) (table tally.T
 }
 
 // answerMemory answers a flow.Memory query in a single message, so that a server never receives a partial result.
-func (svc *Service) answerMemory(ctx context.Context, query flow.Query, send sendFunc) error {
+func (svc *Service) answerMemory(ctx context.Context, query flow.Query, emit func(flow.Answer) error) error {
 	q, err := tally.DetailOf[tally.Question](query)
 	if err != nil {
 		return err
@@ -162,7 +162,7 @@ func (svc *Service) answerMemory(ctx context.Context, query flow.Query, send sen
 	}
 	answer := flow.Answer{Table: table.Encode(), TCPTable: table.EncodeTCP(), Detail: tally.Detail(remark), Done: true}
 
-	return send(answer, q.Binary)
+	return emit(answer)
 }
 
 // answerDirect answers a flow.Direct query in a single message.

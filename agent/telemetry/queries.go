@@ -193,8 +193,8 @@ func (s *queryStream) receive(ctx context.Context, m *meshpb.WatchQuery) {
 	s.tasks.Go(func() {
 		defer cancel()
 		done := false
-		send := func(a flow.Answer, inBinary bool) error {
-			err := s.answer(id, a, inBinary)
+		send := func(a flow.Answer) error {
+			err := s.answer(id, a)
 			done = a.Done && err == nil
 			return err
 		}
@@ -203,7 +203,7 @@ func (s *queryStream) receive(ctx context.Context, m *meshpb.WatchQuery) {
 			last.Error, last.ErrorCode = err.Error(), causes.OfQuery(err)
 		}
 		if !done {
-			_ = send(last, false) // fails only if the stream has ended
+			_ = send(last) // fails only if the stream has ended
 		}
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -211,11 +211,8 @@ func (s *queryStream) receive(ctx context.Context, m *meshpb.WatchQuery) {
 	})
 }
 
-// A sendFunc sends part of a response to a server; see tally.EncodeAnswer.
-type sendFunc func(a flow.Answer, inBinary bool) error
-
 // run answers one query.
-func (s *queryStream) run(ctx context.Context, query []byte, send sendFunc) (err error) {
+func (s *queryStream) run(ctx context.Context, query []byte, emit func(flow.Answer) error) (err error) {
 	var q flow.Query
 	if err := json.Unmarshal(query, &q); err != nil {
 		return fmt.Errorf("cannot parse the query: %w", err)
@@ -230,10 +227,8 @@ func (s *queryStream) run(ctx context.Context, query []byte, send sendFunc) (err
 		}
 	}()
 	if q.Want == flow.Memory {
-		return s.owner.answerMemory(ctx, q, send)
+		return s.owner.answerMemory(ctx, q, emit)
 	}
-
-	emit := func(a flow.Answer) error { return send(a, false) }
 	if q.Want == flow.OldProxies {
 		return s.owner.answerOldProxies(ctx, q, emit)
 	}
@@ -247,8 +242,8 @@ func (s *queryStream) run(ctx context.Context, query []byte, send sendFunc) (err
 }
 
 // answer sends part of a result. It blocks while the server isn't reading, which delays only other answers.
-func (s *queryStream) answer(id uint64, a flow.Answer, inBinary bool) error {
-	data, err := tally.EncodeAnswer(a, inBinary)
+func (s *queryStream) answer(id uint64, a flow.Answer) error {
+	data, err := tally.EncodeAnswer(a)
 	if err != nil {
 		return err
 	}

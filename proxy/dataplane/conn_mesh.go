@@ -37,8 +37,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 	accepted := time.Now()
 	begun := p.plan.current()
 	conn, cs, err := p.meshPort.handshakeWithProxy(ctx, nc, begun)
-	declined := cs.NegotiatedProtocol == link.Subflow || errors.Is(err, resume.ErrDeclined)
-	if declined || readiness.IsProbe(cs.ServerName) { // closing is the response, and isn't a failed call
+	if errors.Is(err, resume.ErrDeclined) || readiness.IsProbe(cs.ServerName) { // closing is the response, and isn't a failed call
 		_ = nc.Close()
 		done()
 		return
@@ -77,12 +76,12 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 		done()
 		return
 	}
-	if link.BaseProtocol(cs.NegotiatedProtocol) == link.Kept {
+	if cs.NegotiatedProtocol == link.Kept {
 		p.serveKeptLink(ctx, l, begun, permit)
 		return
 	}
 	if l.auth.Multiplexed {
-		p.serveMultiplexedLink(ctx, l, cs.NegotiatedProtocol, done)
+		p.serveMultiplexedLink(ctx, l, done)
 		return
 	}
 	p.serveInbound(ctx, l.newConnection(&p.conns, permit, l.auth.Stream()), begun, nc, link.Carried(cs.NegotiatedProtocol), done)

@@ -172,7 +172,7 @@ func TestMovesRaceWithTraffic(t *testing.T) {
 			switch kind {
 			case "multiplexed":
 				m.multiplexSessions()
-			case "dedicated": // crypto/tls stands in for an older proxy or Envoy
+			case "dedicated": // crypto/tls stands in for Envoy
 				connect = func() halfCloser { return tls.Client(dial(t, m.port), m.callerConfig("mesh-tcp")) }
 			}
 

@@ -23,14 +23,14 @@ type multiplexedLink struct {
 
 // serveMultiplexedLink serves a multiplexed link until it closes, and then calls done. A drain therefore waits until the last response has
 // been written.
-func (p *Plane) serveMultiplexedLink(ctx context.Context, inbound *inboundLink, alpn string, done func()) {
+func (p *Plane) serveMultiplexedLink(ctx context.Context, inbound *inboundLink, done func()) {
 	defer done()
 	l := &multiplexedLink{inboundLink: inbound}
 	if in := p.plan.current().inbounds[l.name]; in != nil {
 		l.maxAge = jitter(cmp.Or(in.traffic.MaxConnectionAge, traffic.Defaults().MaxConnectionAge).Std())
 	}
 
-	l.channels = l.auth.Demultiplex(l.socket, alpn, func(c *multiplex.Channel) {
+	l.channels = l.auth.Demultiplex(l.socket, func(c *multiplex.Channel) {
 		p.tasks.Go(func() {
 			growStack()
 			p.serveChannel(ctx, l, c)

@@ -218,8 +218,8 @@ func TestChannelsLeaveRoomForConnections(t *testing.T) {
 	same(t, "refused connections", m.b.metric("mesh_connections_refused_total"), 0)
 }
 
-// TestOlderProxyGetsNoMultiplexedLink uses crypto/tls and net/http as a stand-in for an older proxy or Envoy.
-func TestOlderProxyGetsNoMultiplexedLink(t *testing.T) {
+// TestEnvoyGetsNoMultiplexedLink uses crypto/tls and net/http as a stand-in for Envoy.
+func TestEnvoyGetsNoMultiplexedLink(t *testing.T) {
 	m := newSharedMesh(t)
 	var offers atomic.Int32
 	listener := check.Must(tls.Listen("tcp", "127.0.0.1:0", &tls.Config{
@@ -231,9 +231,9 @@ func TestOlderProxyGetsNoMultiplexedLink(t *testing.T) {
 			return m.b.keys[0].TLS(), nil
 		},
 	}))
-	older := &http.Server{Handler: http.HandlerFunc(repeats)}
-	go func() { _ = older.Serve(listener) }()
-	t.Cleanup(func() { _ = older.Close() })
+	envoy := &http.Server{Handler: http.HandlerFunc(repeats)}
+	go func() { _ = envoy.Serve(listener) }()
+	t.Cleanup(func() { _ = envoy.Close() })
 	m.a.plan.Clusters[0].Endpoints[0].Address = listener.Addr().String()
 	m.a.apply()
 	check.Eventually(t, "the caller has tried to share", func() bool { return !m.echo(t, "served", nil) && offers.Load() > 0 })

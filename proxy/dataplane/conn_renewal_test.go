@@ -50,7 +50,7 @@ func (m *mesh) callerConfig(alpn ...string) *tls.Config {
 	}
 }
 
-// dialDirectly connects to the mesh port with crypto/tls, which fails on any frame. It stands in for an older proxy or Envoy.
+// dialDirectly connects to the mesh port with crypto/tls, which fails on any frame. It stands in for Envoy.
 func (m *mesh) dialDirectly(t *testing.T, alpn ...string) *tls.Conn {
 	t.Helper()
 	return tls.Client(dial(t, m.port), m.callerConfig(alpn...))
@@ -274,7 +274,7 @@ func TestRenewedCertificateIsVerifiedLikeAHandshake(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{serveTCP(t, echo)}, intention: allow()})
 			m.a.keys = []*ca.Leaf{m.ca.leaf(t, service("web"), firstLife)}
-			conn, state, err := tlsrecord.Client(t.Context(), sock.New(dial(t, m.port)), m.callerConfig("mesh-link-tcp"))
+			conn, state, err := tlsrecord.Client(t.Context(), sock.New(dial(t, m.port)), m.callerConfig("mesh-link-tcp/2"))
 			check.NoError(t, err)
 			link := check.Must(meshlink.New(conn, &state, meshlink.Config{Role: meshlink.Caller, Sessions: true, Trust: credulous{}}))
 			session := link.Open(meshlink.Open{})
@@ -297,13 +297,13 @@ func TestRenewedCertificateIsVerifiedLikeAHandshake(t *testing.T) {
 	}
 }
 
-// olderProtocols returns the ALPN protocols for TCP of proxies that have no frames.
-func olderProtocols() map[string][]string {
-	return map[string][]string{"6755569": {"mesh-tcp-receipt", "mesh-tcp"}, "Envoy": {"mesh-tcp"}}
+// unframedProtocols returns the ALPN protocols for TCP of proxies that have no frames.
+func unframedProtocols() map[string][]string {
+	return map[string][]string{"with a receipt": {"mesh-tcp-receipt", "mesh-tcp"}, "Envoy": {"mesh-tcp"}}
 }
 
-func TestOlderCallerGetsNoFrames(t *testing.T) {
-	for name, alpn := range olderProtocols() {
+func TestUnframedCallerGetsNoFrames(t *testing.T) {
+	for name, alpn := range unframedProtocols() {
 		m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{serveTCP(t, echo)}, intention: allow()})
 		m.issue(m.ca, firstLife)
 		c := m.dialDirectly(t, alpn...)
@@ -320,14 +320,14 @@ func TestOlderCallerGetsNoFrames(t *testing.T) {
 	}
 }
 
-// TestOlderDestinationGetsNoFrames uses crypto/tls as a stand-in for the other proxy.
-func TestOlderDestinationGetsNoFrames(t *testing.T) {
-	for name, alpn := range olderProtocols() {
+// TestUnframedDestinationGetsNoFrames uses crypto/tls as a stand-in for the other proxy.
+func TestUnframedDestinationGetsNoFrames(t *testing.T) {
+	for name, alpn := range unframedProtocols() {
 		m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{serveTCP(t, echo), serveTCP(t, echo)}, intention: allow()})
 		config := &tls.Config{
 			Certificates: []tls.Certificate{*m.b.keys[0].TLS()}, NextProtos: alpn, ClientAuth: tls.RequireAnyClientCert, MinVersion: tls.VersionTLS13,
 		}
-		older := serveTCP(t, func(raw *net.TCPConn) {
+		unframed := serveTCP(t, func(raw *net.TCPConn) {
 			c := tls.Server(raw, config)
 			if c.Handshake() == nil && c.ConnectionState().NegotiatedProtocol == "mesh-tcp-receipt" {
 				_, _ = c.Write([]byte{1})
@@ -337,7 +337,7 @@ func TestOlderDestinationGetsNoFrames(t *testing.T) {
 			}
 		})
 		for i := range 2 {
-			m.a.plan.Clusters[0].Endpoints[i].Address = older
+			m.a.plan.Clusters[0].Endpoints[i].Address = unframed
 		}
 		m.a.apply()
 		for range 3 {

@@ -222,7 +222,7 @@ type swapUse struct {
 
 // noteSwap records that a request depends on the rules, or a TCP session if r is nil.
 func (c *reviewState) noteSwap(in *inboundRoute, r *request) {
-	if in.PreserveCallerAddress { // older agents load its rules without listing them
+	if in.PreserveCallerAddress { // this setting's rules don't depend on an adoption stage
 		return
 	}
 

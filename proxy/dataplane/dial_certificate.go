@@ -15,7 +15,7 @@ import (
 // aren't authenticated, so they affect only the text of the caller's error.
 const (
 	alertExpired      tls.AlertError = 45
-	alertInternal     tls.AlertError = 80 // older proxies send this for all three causes
+	alertInternal     tls.AlertError = 80 // crypto/tls sends this if no cause is given
 	alertUnobtainable tls.AlertError = 111
 	alertUnknownName  tls.AlertError = 112
 )

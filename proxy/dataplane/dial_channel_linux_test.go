@@ -244,7 +244,7 @@ func TestChannelsOutliveRenewalAndDrain(t *testing.T) {
 	same(t, "links", dataplane.MultiplexedLinks(m.b.plane), 0)
 }
 
-func TestOlderProxyCostsOneHandshakePerSession(t *testing.T) {
+func TestEnvoyCostsOneHandshakePerSession(t *testing.T) {
 	m := newChannelMesh(t, serveTCP(t, echo))
 
 	var handshakes atomic.Int32

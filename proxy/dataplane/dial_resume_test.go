@@ -176,8 +176,8 @@ func TestHandshakeThatDoesNotResumeCarriesNoData(t *testing.T) {
 		accepted   []string
 		negotiated string
 	}{
-		"like 0.6.0": {link.Multiplexing{}.Accepted(), link.Subflow},
-		"like Envoy": {[]string{link.TCP}, link.TCP},
+		"with frames": {link.Multiplexing{}.Accepted(), link.Kept},
+		"like Envoy":  {[]string{link.TCP}, link.TCP},
 	} {
 		t.Run(name, func(t *testing.T) {
 			m := newResumingMesh(t)

@@ -203,7 +203,7 @@ func TestRemovedRootClosesLiveConnections(t *testing.T) {
 		h.plan.Bundle = both
 		h.apply()
 	}
-	old := m.dialDirectly(t, "mesh-tcp") // an older proxy, which can't prove a new certificate
+	old := m.dialDirectly(t, "mesh-tcp") // like Envoy, which can't prove a new certificate
 	exchange(t, old, "by the old root")
 	m.a.keys = []*ca.Leaf{next.leaf(t, service("web"), time.Hour)}
 	m.b.keys = []*ca.Leaf{next.leaf(t, service("api"), time.Hour)}

@@ -263,7 +263,7 @@ func (l *listener) claimed(nc net.Conn) bool {
 }
 
 // PauseHolding makes the listeners accept connections to adopted addresses at once, until resume is called. Call it before another
-// process starts accepting on them: that process may be older, and would never see a held SYN.
+// process starts accepting on them: that process would never see a SYN that this one holds.
 func PauseHolding(p *Plane) (resume func()) {
 	p.holds.change(func() { p.holds.paused = true })
 

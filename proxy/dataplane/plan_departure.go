@@ -120,7 +120,7 @@ func (c *connection) survivesRemoval(now time.Time, s *snapshot, name string) bo
 		c.inbound, d.used = d.route, now
 		return now.Sub(d.since) < proxy.LingerTime
 	}
-	// An older agent drops the policy along with the service's last instance, so the proxy would miss a new deny.
+	// The connection has outlived its port, but a new deny must still reach it.
 	if known, ok := s.policies[c.inbound.destination]; ok && known.compiled != c.inbound.policy {
 		in := *c.inbound
 		in.policy = known.compiled

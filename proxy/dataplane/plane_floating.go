@@ -11,7 +11,6 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/internal/floating"
-	"github.com/meshd/meshd/proxy/internal/roles"
 )
 
 var errNoCandidate = errors.New("the instance was removed from the proxy configuration")
@@ -49,11 +48,10 @@ func (w *floatingAddressWatches) dial(ctx context.Context, group floating.Key, i
 		return nil, err
 	}
 
-	// An older proxy picks the role protocol, so that it doesn't report a failed handshake.
 	conn := tls.Client(socket, ca.ClientConfig(ca.ClientOptions{
 		Leaf:   func() (*tls.Certificate, error) { return w.plan.Certificate(group.Source, nil) },
 		Bundle: w.plan.bundle, Accept: ca.Expect(group.Service),
-		ServerName: endpoint.ServerName, ALPN: []string{floating.ALPN, roles.ALPN},
+		ServerName: endpoint.ServerName, ALPN: []string{floating.ALPN},
 	}))
 
 	err = conn.HandshakeContext(ctx)

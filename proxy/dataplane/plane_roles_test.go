@@ -65,7 +65,7 @@ func TestProbeNeedsAuthenticatedClaim(t *testing.T) {
 		"another node has the address": func(m *mesh) { m.b.plan.Roles = &proxy.HostRoles{Node: "vm-c"} },
 		"another service responds":     func(m *mesh) { m.a.plan.Clusters[0].Service = service("db") },
 		"the caller is denied":         func(m *mesh) { m.intend(deny()) },
-		"the agent is older":           func(m *mesh) { m.b.plan.Roles = nil },
+		"the plan has no roles":        func(m *mesh) { m.b.plan.Roles = nil },
 	} {
 		t.Run(name, func(t *testing.T) {
 			m := newStalePrimary(t)

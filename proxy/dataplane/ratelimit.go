@@ -220,7 +220,7 @@ func (s *callStage) nameRules() {
 			head.Fields.Add(bytesOf(l7.FieldRule), bytesOf(other.Name))
 		}
 	}
-	if w.to.Action.RateLimit != nil { // last, because an older proxy reads only the last field
+	if w.to.Action.RateLimit != nil {
 		head.Fields.Add(bytesOf(l7.FieldRule), bytesOf(w.to.Action.Name))
 	}
 }

@@ -69,7 +69,7 @@ func (a *attempt) noteMark(f http1.Field) (remove bool) {
 	case http1.EqualFold(f.Name, l7.FieldError):
 		a.far, a.reason = true, l7.ParseReason(view(f.Value))
 		a.status = max(a.status, a.reason.Status())
-		// These are safe to retry even without the header: the proxy is older, or a repeatable request hit a closing keep-alive connection.
+		// These are safe to retry even without the header, as when a repeatable request hit a closing keep-alive connection.
 		a.undelivered = a.undelivered || a.reason == l7.ConnectFailed || a.reason == l7.NoRoute
 	case http1.EqualFold(f.Name, l7.FieldDelivered):
 		a.confirmedUndelivered = string(f.Value) == "0"

@@ -32,7 +32,7 @@ func (h inboundHandler) Handle(ex *l7.Exchange) l7.Response {
 	r := h.p.begin(c, ex, h.v)
 	in := r.ask(h.p)
 	if in == nil {
-		// With this reason, older proxies try another instance, too.
+		// With this reason, the caller's proxy tries another instance.
 		return r.refuse(&l7.Error{Reason: l7.ConnectFailed, Detail: "the instance was removed", Err: errUnknownName})
 	}
 	r.edge, r.target = c.edge, in.Service

@@ -113,12 +113,7 @@ func (s *callStage) waitField() http1.Field {
 	from := len(r.scratch)
 	r.scratch = appendTimeout(r.scratch, limit)
 
-	name := l7.FieldWaitFor
-	if limit >= kernelConnectTimeout { // 0.4.0 knows only this field, and then waits that long
-		name = l7.FieldWait
-	}
-
-	return http1.Field{Name: bytesOf(name), Value: r.scratch[from:], ID: http1.MeshHeader}
+	return http1.Field{Name: bytesOf(l7.FieldWait), Value: r.scratch[from:], ID: http1.MeshHeader}
 }
 
 // Head implements l7.Response.

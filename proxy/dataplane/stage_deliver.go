@@ -32,7 +32,7 @@ func (r *request) toApp(in *inboundRoute) l7.Response {
 		}
 		r.needs |= more
 	}
-	r.takeID() // an older proxy passes one on
+	r.takeID() // the caller's proxy may have passed one on
 	if in.calls {
 		r.needs |= withBaggage
 	}

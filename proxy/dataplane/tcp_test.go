@@ -99,7 +99,7 @@ func TestDenyCutsLiveTCP(t *testing.T) {
 			m.a.plan.Clusters[0].Denied, m.a.plan.Clusters[0].Endpoints = "denied", nil
 			return m.a.apply()
 		},
-		"the instance is gone, and an older agent drops its policy": func(m *mesh) dataplane.Applied {
+		"the instance is gone, and so is its policy": func(m *mesh) dataplane.Applied {
 			m.b.plan.Inbounds, m.b.plan.Policies = nil, nil
 			return m.b.apply()
 		},

@@ -24,7 +24,7 @@ type Answer struct {
 	// Detail is the response to a Batches or Memory query. Table holds the counts.
 	Detail json.RawMessage `json:"detail,omitempty"`
 	Table  []byte          `json:"table,omitempty"`
-	// TCPTable holds the TCP counts, which older versions ignore. In the response to a Batches query, it holds the open sessions.
+	// TCPTable holds the TCP counts. In the response to a Batches query, it holds the open sessions.
 	TCPTable []byte `json:"tcp_table,omitempty"`
 	// Waiting holds the waiting requests in the response to a Batches query.
 	Waiting []WaitingGroup `json:"waiting,omitempty"`
@@ -45,12 +45,12 @@ type Answer struct {
 
 // Endpoint is an ejected instance.
 type Endpoint struct {
-	Service catalog.Name `json:"service"`
-	Node    string       `json:"node"`
-	Address string       `json:"address"`
-	// Instance and Reason (a balance.Reason) are empty for older proxies.
-	Instance string `json:"instance,omitempty"`
-	Reason   string `json:"reason,omitempty"`
+	Service  catalog.Name `json:"service"`
+	Node     string       `json:"node"`
+	Address  string       `json:"address"`
+	Instance string       `json:"instance,omitempty"`
+	// Reason is a balance.Reason.
+	Reason string `json:"reason,omitempty"`
 	// Cause describes the last failure that counted toward the ejection.
 	Cause string `json:"cause,omitempty"`
 	// Failure classifies Cause if Reason is "connect-failed".

@@ -48,7 +48,7 @@ const (
 	// agent's traffic history. Package tally defines the Detail for both.
 	Batches Want = "batches"
 	Memory  Want = "memory"
-	// Activity returns nothing, and completes once the proxy has traffic, which it may already have. Older proxies reject it immediately.
+	// Activity returns nothing, and completes once the proxy has traffic, which it may already have.
 	Activity Want = "activity"
 	// Sessions returns records that each aggregate one caller's open sessions to one port of a local instance. Calls is their number,
 	// and Time is the start of the oldest.

@@ -110,7 +110,7 @@ type Record struct {
 	Cause string `json:"cause,omitempty"`
 	// Failure classifies Cause if Reason is "connect-failed".
 	Failure Failure `json:"failure,omitempty"`
-	// Limit identifies the limit if Reason is "overload". Proxies up to 0.3.0 don't send it.
+	// Limit identifies the limit if Reason is "overload".
 	Limit Limit `json:"limit,omitzero"`
 	// Decision is the reason for the authorization decision, Intention is the deciding intention, and Rule is the index of the matching rule.
 	Decision  string `json:"decision,omitempty"`

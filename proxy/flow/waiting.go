@@ -22,8 +22,7 @@ const (
 	minStuck = 3
 )
 
-// Waiting describes the fully sent HTTP and gRPC requests that are waiting for their response headers right now. Proxies up to 0.4.0
-// don't report them.
+// Waiting describes the fully sent HTTP and gRPC requests that are waiting for their response headers right now.
 type Waiting struct {
 	// Count includes long polls, so it doesn't indicate a problem by itself.
 	Count uint64 `json:"count"`

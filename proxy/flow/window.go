@@ -222,7 +222,7 @@ type Flow struct {
 	// Class is the status / 100; 0 without a response.
 	Class int `json:"class,omitempty"`
 	// Status is the HTTP status code, or the equivalent of a gRPC status. ByStatus sets it, and so does ByCall with a status filter.
-	// It is 0 without a response, and for requests of which only the Class was recorded, as hosts up to 0.3.0 do.
+	// It is 0 without a response, and for requests of which only the Class was recorded.
 	Status   int    `json:"status,omitempty"`
 	Node     string `json:"node,omitempty"`
 	Instance string `json:"instance,omitempty"`
@@ -233,7 +233,7 @@ type Flow struct {
 	// Rate is Calls per second, over the whole window.
 	Rate float64 `json:"rate"`
 	// ActiveSeconds is the part of the window that the flow has data for, from its first call to the window's end.
-	// It is 0 for the steps of a time series, and from servers up to 0.6.0.
+	// It is 0 for the steps of a time series.
 	ActiveSeconds float64 `json:"active_seconds,omitempty"`
 	// The latency quantiles are in milliseconds, and nil if Latency is empty.
 	P50 *float64 `json:"p50_ms,omitempty"`
@@ -246,7 +246,7 @@ type Flow struct {
 	Responses uint64 `json:"tcp_responses,omitempty"`
 	// Waiting is set only if the window ends now, and not for ByTime, ByStatus or ByCut.
 	Waiting Waiting `json:"waiting,omitzero"`
-	// Verdict and Evidence are the results of Assess. They are empty for ByCut, and from servers up to 0.4.0.
+	// Verdict and Evidence are the results of Assess. They are empty for ByCut.
 	Verdict  Assessment `json:"verdict,omitempty"`
 	Evidence string     `json:"evidence,omitempty"`
 	// First and Last are the first and last use in the window. For an edge or a call, they are the first and last use known to the servers.

@@ -18,8 +18,9 @@ const (
 	// FieldReady requests a [StatusReady] response once the destination's proxy has a connection to the application.
 	FieldReady = "mesh-ready"
 	// FieldWait marks a request that has no other instance to go to, and should wait if the application's accept queue is full.
+	// It can hold a limit in the format of grpc-timeout.
 	FieldWait = "mesh-wait"
-	// FieldWaitFor is FieldWait for short waits. Both can hold a limit in the format of grpc-timeout, but 0.4.0 ignores it in FieldWait.
+	// FieldWaitFor is the name under which 0.7.0 sends FieldWait for short waits. The next release can stop reading it.
 	FieldWaitFor = "mesh-wait-for"
 	// FieldClient is the IP address on the socket of an ingress gateway's client. A reverse proxy sets it to any value to mark a
 	// request from outside the mesh.

@@ -35,12 +35,12 @@ type message struct {
 	Opens bool   `json:"opens,omitzero"`
 
 	Target Target `json:"target,omitzero"`
-	// HasAlternative means that the caller would rather try another gateway than wait for a link. Older gateways ignore it.
+	// HasAlternative means that the caller would rather try another gateway than wait for a link.
 	HasAlternative bool `json:"has_alternative,omitzero"`
 	// Waiting is how many more connections need a link.
 	Waiting int    `json:"waiting,omitzero"`
 	Result  result `json:"result,omitempty"`
-	// TimedOut means that the next hop was silent, as opposed to refusing the connection. Older gateways never set it.
+	// TimedOut means that the next hop was silent, as opposed to refusing the connection.
 	TimedOut bool `json:"timed_out,omitzero"`
 }
 

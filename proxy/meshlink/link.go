@@ -35,9 +35,9 @@ const (
 	frameOpen = 0x01
 	frameEnd  = 0x02
 	frameDone = 0x03
-	// frameReserve is frameOpen with a ticket. Proxies up to 0.4.0 close the link, without dialing the application or counting a failure.
+	// frameReserve is frameOpen with a ticket.
 	frameReserve = 0x04
-	frameReset   = 0x05 // requires Config.Resets
+	frameReset   = 0x05
 
 	frameOffer     = 0x10
 	frameChallenge = 0x11
@@ -71,8 +71,6 @@ type Config struct {
 	Role Role
 	// Sessions is set if the link carries TCP sessions. Otherwise, its owner uses the tlsrecord.Conn directly.
 	Sessions bool
-	// Resets is set if both sides have negotiated reset frames. It requires Sessions.
-	Resets bool
 	// Trust is required.
 	Trust Trust
 }
@@ -84,7 +82,6 @@ type Link struct {
 	exporter [exporterSize]byte // unique to this TLS connection
 	role     Role
 	sessions bool
-	resets   bool
 
 	// Only the reading goroutine uses these fields.
 	boundary       sessionFrame // the frame that reads have stopped at
@@ -103,7 +100,7 @@ func New(conn *tlsrecord.Conn, state *tls.ConnectionState, cfg Config) (*Link, e
 	}
 	l := &Link{
 		conn: conn, trust: cfg.Trust, exporter: [exporterSize]byte(exporter),
-		role: cfg.Role, sessions: cfg.Sessions, resets: cfg.Resets,
+		role: cfg.Role, sessions: cfg.Sessions,
 	}
 	conn.EnableFrames((*frameHandler)(l))
 	return l, nil
@@ -126,8 +123,7 @@ type frameHandler Link
 func (h *frameHandler) HandleFrame(frame []byte) error {
 	l := (*Link)(h)
 	switch kind := frame[0]; {
-	case kind >= frameOpen && kind <= frameReserve && l.sessions && len(frame) >= 2,
-		kind == frameReset && l.resets && len(frame) >= 2:
+	case kind >= frameOpen && kind <= frameReset && l.sessions && len(frame) >= 2:
 		l.boundary = parseSessionFrame(frame)
 		return tlsrecord.ErrBoundary
 	case kind >= frameOffer && kind <= frameVerdict:

@@ -47,8 +47,6 @@ type side struct {
 	conn   *tlsrecord.Conn
 	state  tls.ConnectionState
 
-	withoutResets bool
-
 	refuses  error // returned by PeerRenewed
 	peer     chan ca.Chain
 	own      chan *ca.Leaf
@@ -99,7 +97,7 @@ func connect(tb testing.TB) (caller, destination *side) {
 
 // link makes s a well-behaved side of a link for TCP sessions.
 func (s *side) link(role meshlink.Role) *meshlink.Link {
-	config := meshlink.Config{Role: role, Sessions: true, Resets: !s.withoutResets, Trust: s}
+	config := meshlink.Config{Role: role, Sessions: true, Trust: s}
 
 	return check.Must(meshlink.New(s.conn, &s.state, config))
 }

@@ -20,9 +20,6 @@ const (
 // ErrReset means that either side has reset the session. The data that was read before it may be incomplete.
 var ErrReset = errors.New("the session was reset")
 
-// Resets reports whether both sides support reset frames.
-func (l *Link) Resets() bool { return l.resets }
-
 // Abort ends the session abnormally. It interrupts a read at once and a write within a second, and never blocks.
 // Call Close after they have returned, which sends the reset frame. If the link can't be kept, Abort resets it.
 func (s *Session) Abort() {
@@ -31,7 +28,7 @@ func (s *Session) Abort() {
 	}
 
 	conn := s.link.conn
-	if !s.link.resets || s.failed.Load() || conn.Cause() != nil {
+	if s.failed.Load() || conn.Cause() != nil {
 		sock.Reset(conn)
 		return
 	}

@@ -117,17 +117,3 @@ func TestUnansweredResetClosesTheLink(t *testing.T) {
 		t.Error("the link is reusable")
 	}
 }
-
-func TestResetFramesMustBeNegotiated(t *testing.T) {
-	for _, sendsFrame := range []bool{false, true} {
-		a, b := connect(t)
-		a.withoutResets, b.withoutResets = !sendsFrame, true
-		near := a.link(meshlink.Caller).Open(meshlink.Open{})
-		far := check.Must(b.link(meshlink.Destination).Accept(soon()))
-		abort(near)
-
-		if _, err := io.ReadAll(far); err == nil || errors.Is(err, meshlink.ErrProtocol) != sendsFrame {
-			t.Errorf("with a frame: %v: got %v", sendsFrame, err)
-		}
-	}
-}

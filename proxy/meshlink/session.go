@@ -170,7 +170,7 @@ func (s *Session) readError(err error) error {
 	}
 
 	l.conn.Resume()
-	l.resetMayFollow = l.resets && kind == frameEnd && !done
+	l.resetMayFollow = kind == frameEnd && !done
 	s.done.Store(done)
 	s.gotReset.Store(kind == frameReset)
 	s.gotEnd.Store(true) // last, because Poll may read from now on

@@ -24,8 +24,6 @@ const (
 	frameGoAway  = 0x08
 	frameSession = 0x09
 	frameRefund  = 0x0a
-	// frameRelease is how a 0.4.0 caller gives up on a subflow. This version accepts no subflows, and only echoes the frame.
-	frameRelease = 0x0d
 
 	// A receiver ignores unknown kinds from firstOptional on, and skips as many bytes as their value says.
 	firstOptional = 0x80

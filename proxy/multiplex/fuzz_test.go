@@ -88,7 +88,7 @@ func addSeeds(f *testing.F, start ...[]byte) {
 		{frame(session, 17, 5, "\x03sixteen bytes..."), frame(data, 1, 5, "x"), frame(session, 2, 6, "\x02?"), frame(session, 0, 7, "")},
 		{frame(session, headerSize, 5, string(frame(end, 0, 1, ""))), frame(session, 1, 5, "\x00")},
 		{frame(credit, 4<<20, 1, ""), frame(refund, 0, 1, ""), frame(refund, 1, 2, "")},
-		{frame(0x81, 0, 9, ""), frame(release, 0, 1, ""), frame(0x0c, 0, 1, ""), frame(0x0b, 9, 1, "")},
+		{frame(0x81, 0, 9, ""), frame(0x0d, 0, 1, ""), frame(0x0c, 0, 1, ""), frame(0x0b, 9, 1, "")},
 		{frame(goAway, 1, 0, ""), frame(data, 9, 2, "cut")},
 	} {
 		for _, size := range []uint8{0, headerSize - 1, 255} {
@@ -100,26 +100,12 @@ func addSeeds(f *testing.F, start ...[]byte) {
 // FuzzDestination sends arbitrary bytes to the destination's side of a link.
 func FuzzDestination(f *testing.F) {
 	addSeeds(f, frame(open, 0, 1, ""), frame(open, 0, 2, ""))
-	fuzzDestination(f, func(conn multiplex.Conn, accept func(*multiplex.Channel)) *multiplex.Link {
-		return multiplex.NewLink(conn, nil, accept)
-	})
-}
-
-// FuzzMultiplexedDestination is FuzzDestination for a link that carries sessions.
-func FuzzMultiplexedDestination(f *testing.F) {
 	addSeeds(f, frame(session, 1, 1, "\x01"), frame(open, 0, 2, ""))
-	fuzzDestination(f, func(conn multiplex.Conn, accept func(*multiplex.Channel)) *multiplex.Link {
-		return multiplex.NewLink(conn, &sock.MemoryBudget{}, accept)
-	})
-}
-
-func fuzzDestination(f *testing.F, newLink func(multiplex.Conn, func(*multiplex.Channel)) *multiplex.Link) {
-	f.Helper()
 	f.Fuzz(func(t *testing.T, input []byte, size uint8) {
 		synctest.Test(t, func(t *testing.T) {
 			near, far := newWires()
 			var channels []*received
-			l := newLink(far, func(c *multiplex.Channel) {
+			l := multiplex.NewLink(far, &sock.MemoryBudget{}, func(c *multiplex.Channel) {
 				r := &received{}
 				channels = append(channels, r)
 				go func() {

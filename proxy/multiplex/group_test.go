@@ -8,7 +8,6 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
-	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -185,9 +184,9 @@ func TestGroupPauses(t *testing.T) {
 		cause func(*group)
 		pause time.Duration
 	}{
-		"bulk":           {func(g *group) { g.bulk.Note(256 << 10); g.bulk.Note(256 << 10) }, time.Minute},
-		"an older proxy": {func(g *group) { g.Reserve().Leave(multiplex.ErrUnsupported) }, 5 * time.Minute},
-		"a dead link":    {func(g *group) { g.Flush() }, time.Second},
+		"bulk":        {func(g *group) { g.bulk.Note(256 << 10); g.bulk.Note(256 << 10) }, time.Minute},
+		"no support":  {func(g *group) { g.Reserve().Leave(multiplex.ErrUnsupported) }, 5 * time.Minute},
+		"a dead link": {func(g *group) { g.Flush() }, time.Second},
 		"a refusal": {func(g *group) {
 			_, destination := g.request(multiplex.Purpose{Session: true})
 			_ = destination.Close()
@@ -449,31 +448,6 @@ func TestQuietLinkGetsNoRequests(t *testing.T) {
 		first, second := p.TakeIdle(), p.TakeIdle()
 		if first == nil || second == nil {
 			t.Error("a link that was merely idle is avoided")
-		}
-	})
-}
-
-// Callers up to 0.4.0 end a shared link on a refund or a large window, and need an echo to close a refused subflow.
-func TestFramesForOlderCallers(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		near, far := newWires()
-		link := multiplex.NewLink(far, nil, func(c *multiplex.Channel) {
-			go func() { _, _ = c.Read(make([]byte, window)) }()
-		})
-		go func() { _ = link.Run() }()
-
-		body := frame(data, window, 1, strings.Repeat("x", window))
-		for _, input := range [][]byte{frame(open, 0, 1, ""), frame(credit, 4*window, 1, ""), body, frame(release, 0, 7, "")} {
-			check.Must(near.Write(input))
-			synctest.Wait()
-		}
-
-		time.AfterFunc(time.Minute, func() { _ = near.Close() })
-		got, _ := io.ReadAll(near)
-
-		want := slices.Concat(frame(ready, 0, 1, ""), frame(credit, window, 1, ""), frame(release, 0, 7, ""))
-		if !bytes.Equal(got, want) {
-			t.Errorf("the destination sent %x, want %x", got, want)
 		}
 	})
 }

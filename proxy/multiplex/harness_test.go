@@ -27,7 +27,6 @@ const (
 	goAway
 	session
 	refund
-	release = 0x0d
 
 	headerSize = 8
 	window     = 64 << 10

@@ -84,8 +84,6 @@ type Link struct {
 // NewLink returns the destination's side of a link, which takes ownership of conn. It calls accept for each channel that the caller
 // opens. accept must neither block nor use the channel itself, but pass it to a goroutine that eventually closes it. The first read
 // or write tells the caller that the channel is ready, and closing it before that refuses it.
-//
-// With a nil budget, the link neither grows windows nor refunds credit, which the shared links of older callers don't allow.
 func NewLink(conn Conn, budget *sock.MemoryBudget, accept func(*Channel)) *Link {
 	l := &Link{conn: conn, accept: accept, loss: lossMeter{next: sock.Nanotime()}, channels: map[uint32]*Channel{}}
 	l.pending.L = &l.mu

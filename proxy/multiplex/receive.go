@@ -140,8 +140,6 @@ func (l *Link) handle(h header) error {
 	switch {
 	case h.kind >= firstOptional:
 		l.in.left = h.value
-	case h.kind == frameRelease && l.caller == nil:
-		l.send(h)
 	case h.kind == frameOpen && l.caller == nil && h.channel > l.lastID:
 		l.handleOpen(h.channel, Purpose{})
 	case h.kind == frameSession && l.caller == nil && h.channel > l.lastID:

@@ -21,10 +21,10 @@ const (
 // windows sizes the windows of a multiplexed link's channels. The link's lock guards it.
 type windows struct {
 	link    *Link
-	budget  *sock.MemoryBudget // nil if windows are fixed
-	largest int                // for this path
-	growth  int                // the total beyond initialWindow
-	grown   int                // the channels that have a part of growth
+	budget  *sock.MemoryBudget
+	largest int // for this path
+	growth  int // the total beyond initialWindow
+	grown   int // the channels that have a part of growth
 
 	refundTimer *time.Timer // nil unless a channel may have more than its initial credit
 }
@@ -48,7 +48,7 @@ func (w *windows) noteRead(c *Channel, n int) {
 	}
 
 	c.transferred = 0
-	if w.budget != nil && (c.purpose.Session || c.run > MaxSmall) {
+	if c.purpose.Session || c.run > MaxSmall {
 		w.resize(c)
 	}
 
@@ -111,7 +111,7 @@ func (w *windows) receiveRefund(c *Channel, amount int) bool {
 // scheduleRefund makes sure that c's additional credit is returned if it goes unused. Otherwise, the idle sessions of a pool would
 // keep the remote side's budget forever.
 func (w *windows) scheduleRefund(c *Channel) {
-	if w.budget != nil && c.credit > initialWindow && w.refundTimer == nil {
+	if c.credit > initialWindow && w.refundTimer == nil {
 		w.refundTimer = time.AfterFunc(refundInterval, w.refund)
 	}
 }

@@ -36,9 +36,8 @@ type Usage struct {
 	Held   float64 `json:"held,omitempty"`
 	Demand float64 `json:"demand,omitempty"`
 	// Keys holds the demand for the busiest keys.
-	Keys map[uint64]float64 `json:"keys,omitempty"`
-	// Counts is empty if the host's agent or proxy is 0.3.0 or older.
-	Counts []Count `json:"counts,omitempty"`
+	Keys   map[uint64]float64 `json:"keys,omitempty"`
+	Counts []Count            `json:"counts,omitempty"`
 }
 
 // A Grant is the response to a host's report.

@@ -20,9 +20,9 @@ const (
 	requestBlocked = 'b'
 	// noticeStopping takes the place of a confirmation, and asks the Gate to finish its calls and end the lease.
 	noticeStopping = 's'
-	// noticeStalled precedes noticeStopping if the Gate has fallen behind. An older Gate reads it as a confirmation.
+	// noticeStalled precedes noticeStopping if the Gate has fallen behind.
 	noticeStalled = 'p'
-	// noticeBlocked replaces the last confirmation if the firewall rejected the SYN. An older Gate reads it as one.
+	// noticeBlocked replaces the last confirmation if the firewall rejected the SYN.
 	noticeBlocked = 'x'
 )
 

@@ -32,8 +32,6 @@ import (
 // as hosts. Each service calls the next two, and each caller spreads its calls over three instances.
 type fleet struct {
 	hosts, perHost int
-	// oldAgents respond only in JSON, like those of 0.5.0.
-	oldAgents bool
 	// disturb, if set, returns the share of failed calls and the extra latency of a row.
 	disturb func(k *tally.Key, end time.Time) (float64, time.Duration)
 	// delay, if set, runs before a server reads a host's response.
@@ -202,7 +200,7 @@ func (a *fleetAgent) respond(wire []byte) []byte {
 	if a.cache[key] == nil {
 		a.fleet.generated.Add(1)
 		answer := flow.Answer{Table: a.traffic(q), Detail: tally.Detail(tally.Remark{}), Done: true}
-		a.cache[key] = check.Must(tally.EncodeAnswer(answer, q.Binary && !a.fleet.oldAgents))
+		a.cache[key] = check.Must(tally.EncodeAnswer(answer))
 	}
 	a.cache[string(wire)] = a.cache[key]
 

@@ -25,7 +25,7 @@ latency/default/service-8 (root): service service-8 is slow: its median latency 
 	for _, servers := range []int{1, 2, 3} {
 		synctest.Test(t, func(t *testing.T) {
 			start := time.Now()
-			f := &fleet{hosts: 15, perHost: 3, oldAgents: servers == 2}
+			f := &fleet{hosts: 15, perHost: 3}
 			f.disturb = func(k *tally.Key, end time.Time) (float64, time.Duration) {
 				switch name := k.Destination.Name; {
 				case name == "service-1" && k.Path == "/cart" && end.After(start.Add(-2*time.Minute)):

@@ -13,18 +13,16 @@ import (
 // tables, and the other fields as JSON.
 const binaryMarker = 0
 
-// EncodeAnswer encodes a response as JSON, or in binary if the question asked for that; see Question.Binary.
-func EncodeAnswer(a flow.Answer, inBinary bool) ([]byte, error) {
+// EncodeAnswer encodes a response in binary if it has a table, and otherwise as JSON.
+func EncodeAnswer(a flow.Answer) ([]byte, error) {
 	table, tcpTable := a.Table, a.TCPTable
-	if inBinary {
-		a.Table, a.TCPTable = nil, nil
-	}
+	a.Table, a.TCPTable = nil, nil
 
 	text, err := json.Marshal(a)
 	if err != nil {
 		return nil, fmt.Errorf("encode a response: %w", err)
 	}
-	if !inBinary {
+	if len(table) == 0 && len(tcpTable) == 0 {
 		return text, nil
 	}
 

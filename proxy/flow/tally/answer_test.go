@@ -18,17 +18,16 @@ func FuzzDecodeAnswer(f *testing.F) {
 		_, _ = tally.DecodeAnswer(data) // it must not panic
 
 		want := flow.Answer{Table: data, TCPTable: data[len(data)/2:], Done: true}
-		for _, inBinary := range []bool{false, true} {
-			wire, err := tally.EncodeAnswer(want, inBinary)
-			if err != nil || json.Valid(wire) == inBinary {
-				t.Fatalf("binary=%t: got %q, %v", inBinary, wire, err)
-			}
 
-			got, err := tally.DecodeAnswer(wire)
-			same := bytes.Equal(got.Table, want.Table) && bytes.Equal(got.TCPTable, want.TCPTable)
-			if err != nil || !got.Done || !same {
-				t.Errorf("binary=%t: got %+v, %v; want %+v", inBinary, got, err, want)
-			}
+		wire, err := tally.EncodeAnswer(want)
+		if err != nil || json.Valid(wire) != (len(data) == 0) {
+			t.Fatalf("got %q, %v", wire, err)
+		}
+
+		got, err := tally.DecodeAnswer(wire)
+		same := bytes.Equal(got.Table, want.Table) && bytes.Equal(got.TCPTable, want.TCPTable)
+		if err != nil || !got.Done || !same {
+			t.Errorf("got %+v, %v; want %+v", got, err, want)
 		}
 	})
 }

@@ -13,7 +13,7 @@ import (
 // strings, those strings, a mask of its nonzero numbers, those numbers, and the bins of its sketch. A string is either
 // the index of an earlier string, or the next index followed by a length and the bytes.
 //
-// TCP counts are in tables of their own, which start with tcpVersion. Older versions couldn't skip additional numbers in a row.
+// TCP counts are in tables of their own, which start with tcpVersion.
 // They do ignore the high bits of a mask, so that is where a row's status code goes. They read such a row as its class.
 const (
 	version, tcpVersion = 1, 2

@@ -6,8 +6,8 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 )
 
-// A row for cuts has the side Ejection and a reason of the form cut/REPORTED_BY/BY/REASON, and counts them as Sessions. A side of its
-// own would make older agents and servers reject the whole table, whereas they keep ejections out of all traffic counts.
+// A row for cuts has the side Ejection and a reason of the form cut/REPORTED_BY/BY/REASON, and counts them as Sessions.
+// That side keeps it out of all traffic counts.
 const cutPrefix = "cut/"
 
 // CutReason returns the Reason of the row that counts a cut.

@@ -31,26 +31,23 @@ type Question struct {
 	Services []catalog.Name `json:"services"`
 	// TCP also requests the TCP counts. It adds rows without calls for sessions that were opened before the window.
 	TCP bool `json:"tcp,omitempty"`
-	// Waiting also requests the waiting requests; see WantsWaiting. Hosts and servers up to 0.4.0 ignore it.
+	// Waiting also requests the waiting requests; see WantsWaiting.
 	Waiting bool `json:"waiting,omitempty"`
 	// Cuts adds the rows of flow.ByCut to those of another view.
 	Cuts bool `json:"cuts,omitempty"`
-	// ClientErrors keeps the rows of class 4 separate in every view, because the encoding has no field for their count. Older servers
-	// don't set it, and wouldn't merge the rows.
+	// ClientErrors keeps the rows of class 4 separate in every view, because the encoding has no field for their count.
 	ClientErrors bool `json:"client_errors,omitempty"`
-	// ResponseTimes omits the durations that aren't response times; see the function of that name. Hosts up to 0.4.0 ignore it.
+	// ResponseTimes omits the durations that aren't response times; see the function of that name.
 	ResponseTimes bool `json:"response_times,omitempty"`
-	// Statuses keeps the status codes of flow.ByCall separate. Hosts and servers up to 0.3.0 ignore it, and report only classes.
+	// Statuses keeps the status codes of flow.ByCall separate.
 	Statuses bool `json:"statuses,omitempty"`
-	// Group, if set, is the view of a report that filters or groups requests. By is then flow.ByCall, which hosts of every version can
-	// provide, and Report applies the filters. Newer hosts leave out the details that the report doesn't need.
-	// For flow.BySite, By is flow.ByCut, under which older hosts return those rows.
+	// Group, if set, is the view of a report that filters or groups requests. By is then flow.ByCall, and Report applies
+	// the filters. Hosts leave out the details that the report doesn't need.
+	// For flow.BySite, By is flow.ByCut, under which hosts return those rows.
 	Group flow.View `json:"group,omitempty"`
-	// MaxRows, if set, is how many rows another server may return, in any number of messages. Hosts ignore it, and so do
-	// servers up to 0.5.0, which send and read only one message.
+	// MaxRows is how many rows another server may return, in any number of messages. Hosts ignore it.
 	MaxRows int `json:"max_rows,omitempty"`
-	// Binary allows a response whose tables aren't in base64; see EncodeAnswer. Hosts and servers up to 0.5.0 ignore it,
-	// and those servers don't pass it on.
+	// Binary keeps 0.7.0 from encoding the tables of its response in base64. Nothing else reads it, so the next release can drop it.
 	Binary bool `json:"binary,omitempty"`
 }
 

@@ -30,7 +30,7 @@ func (v *tcpVolume) add(c *flow.TCPCounts) {
 }
 
 // tcpSide returns the side whose TCP counts to use. It prefers the destination, whose response times exclude the network. The callers
-// win if they saw clearly more, which means that some instances are in another mesh, are gone, or have an older proxy.
+// win if they saw clearly more, which means that some instances are in another mesh, are gone, or use Envoy.
 func (w pairCounts) tcpSide() Side {
 	c, d := w.callers, w.destination
 	if !w.sessionsRejected && (c.bytes > d.bytes+d.bytes/10 || d.bytes == 0 && c.open > d.open) {
@@ -161,7 +161,7 @@ func (q Question) Report(t Table, waiting ...flow.WaitingGroup) flow.Report {
 	switch {
 	case q.Group == flow.BySite:
 		t = t.sites().once(q.By)
-	case q.By == flow.ByCut: // an older agent doesn't know the view, and responds with other rows
+	case q.By == flow.ByCut:
 		t = t.cuts().once(q.By)
 	case q.Group != "":
 		t, r.Inexact = q.groupRequests(t)

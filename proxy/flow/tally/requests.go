@@ -163,7 +163,7 @@ func (q Question) groupRequests(calls Table) (groups Table, caveats []string) {
 	}
 
 	if withoutStatus > 0 {
-		caveats = append(caveats, fmt.Sprintf("the status filter: it omits %d requests that were recorded only as %dxx, as on hosts up to 0.3.0",
+		caveats = append(caveats, fmt.Sprintf("the status filter: it omits %d requests that were recorded only as %dxx",
 			withoutStatus, filter.low/100))
 	}
 

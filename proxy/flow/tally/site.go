@@ -7,8 +7,7 @@ import (
 )
 
 // A row for an ingress gateway's results has the side Ejection, the gateway as its source, the site as its Instance,
-// and the rejection after one of these prefixes as its reason. Releases up to 0.5.0 take it for a malformed cut, which
-// they store and relay, but never show or count.
+// and the rejection after one of these prefixes as its reason.
 const (
 	sitePrefix       = cutPrefix + "site/"
 	regressionPrefix = sitePrefix + "regression/"

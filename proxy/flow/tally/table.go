@@ -126,7 +126,7 @@ type Batch struct {
 	// Time is when counting started, in Unix seconds.
 	Time  int64  `json:"time"`
 	Table []byte `json:"table"`
-	// TCPTable holds the traffic inside TCP sessions. Older agents ignore it.
+	// TCPTable holds the traffic inside TCP sessions.
 	TCPTable []byte `json:"tcp_table,omitempty"`
 }
 

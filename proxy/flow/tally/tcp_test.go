@@ -11,7 +11,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow/tally"
 )
 
-// Older agents and servers read the main table, so TCP counts must not change it.
+// TCP counts must not change the main table, which has a fixed number of columns.
 func TestTCPCountsAreInTheirOwnTable(t *testing.T) {
 	counts := flow.Counts{Sessions: 1}
 	plain, with := tally.Table{{}: {Counts: counts}}, tally.Table{{}: {Counts: counts, TCP: flow.TCPCounts{Open: 1, Sent: 2}}}

@@ -29,8 +29,8 @@ type host struct {
 	responder floating.Responder
 	changed   changes.Signal
 
-	holds, dead, old, denies atomic.Bool
-	dials, watches           atomic.Int32
+	holds, dead, envoy, denies atomic.Bool
+	dials, watches             atomic.Int32
 }
 
 func (h *host) set(holds bool) {
@@ -96,7 +96,7 @@ func simulate(t *testing.T, run func(*rig)) {
 			switch {
 			case h.dead.Load():
 				return nil, errors.New("no route to host")
-			case h.old.Load():
+			case h.envoy.Load():
 				return nil, floating.ErrUnsupported
 			}
 
@@ -420,10 +420,10 @@ func TestRecordChangesDuringAVacancy(t *testing.T) {
 	})
 }
 
-func TestRecordKeepsOlderAndSilentHolders(t *testing.T) {
+func TestRecordKeepsEnvoyAndSilentHolders(t *testing.T) {
 	simulate(t, func(r *rig) {
 		r.declare(true)
-		r.a.old.Store(true)
+		r.a.envoy.Store(true)
 		r.call("a", 0)
 
 		r.b.set(true)
@@ -504,9 +504,9 @@ func TestRecordedInstanceIsRemoved(t *testing.T) {
 	})
 }
 
-func TestOlderRecordedInstance(t *testing.T) {
+func TestRecordedInstanceOnEnvoy(t *testing.T) {
 	simulate(t, func(r *rig) {
-		r.a.old.Store(true)
+		r.a.envoy.Store(true)
 		r.call("a", 0)
 		r.wantWarning("")
 

@@ -51,7 +51,7 @@ type serviceAddress struct {
 type Config struct {
 	Log *slog.Logger
 	// Dial opens a connection that has negotiated ALPN with an instance that has proved the service's identity. It returns
-	// ErrUnsupported for an older proxy.
+	// ErrUnsupported for Envoy.
 	Dial func(context.Context, Key, Instance) (net.Conn, error)
 	// Warn receives the current warnings whenever they change. It must not block.
 	Warn func([]catalog.Problem)

@@ -22,7 +22,7 @@ const (
 	unsupportedPause = 15 * time.Second
 )
 
-// ErrUnsupported means that an instance's proxy predates address watches.
+// ErrUnsupported means that an instance's proxy, such as Envoy, doesn't serve address watches.
 var ErrUnsupported = errors.New("the remote proxy does not support address watches")
 
 var errSilent = errors.New("the remote proxy did not respond in time")

@@ -276,7 +276,7 @@ func (a *Attempts) MayProbe() bool {
 
 func (a *Attempts) hasWaiters() bool { return a.patientUntil.after(0) }
 
-// IsLocalFailure reports whether connecting failed because of this host, an overloaded or older proxy, a denial or a caller that
+// IsLocalFailure reports whether connecting failed because of this host, an overloaded proxy, a missing feature, a denial or a caller that
 // gave up, and not because of the endpoint.
 func IsLocalFailure(err error) bool {
 	return errors.Is(err, context.Canceled) || errors.Is(err, ca.ErrNoLeaf) || errors.Is(err, ErrOverflow) || sock.Exhausted(err) ||

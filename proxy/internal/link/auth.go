@@ -54,7 +54,7 @@ func (m *Manager) NewAuth(h Handshake, watched *liveness.Link) (*Auth, error) {
 	negotiated := h.State.NegotiatedProtocol
 	a := &Auth{
 		TLS: h.Conn, Liveness: watched, Opened: time.Now(), TrustEpoch: h.TrustEpoch,
-		Multiplexed: negotiated == Multiplexed || negotiated == reserving || negotiated == shared,
+		Multiplexed: negotiated == Multiplexed || negotiated == reserving,
 		manager:     m, newest: newProof(h.State.PeerCertificates, h.Own, usage),
 	}
 
@@ -64,9 +64,7 @@ func (m *Manager) NewAuth(h Handshake, watched *liveness.Link) (*Auth, error) {
 
 	var err error
 
-	a.Frames, err = meshlink.New(h.Conn, h.State, meshlink.Config{
-		Role: h.Role, Sessions: BaseProtocol(negotiated) == Kept, Resets: negotiated == keptWithResets, Trust: a,
-	})
+	a.Frames, err = meshlink.New(h.Conn, h.State, meshlink.Config{Role: h.Role, Sessions: negotiated == Kept, Trust: a})
 	if err == nil {
 		a.Frames.PromiseQuickAcks()
 	}

@@ -45,7 +45,7 @@ func (d *Conn) Sleep(now, until time.Time, inSession bool) {
 // Wake undoes Sleep.
 func (d *Conn) Wake() { d.entry.Wake() }
 
-// ReportsReady implements l7.ReadyReporter. It is part of the link protocol, which Envoy and older proxies don't negotiate.
+// ReportsReady implements l7.ReadyReporter. It is part of the link protocol, which Envoy doesn't negotiate.
 func (d *Conn) ReportsReady() bool { return d.Auth.Renewable() }
 
 // AnnounceCut is like Auth.AnnounceCut.

@@ -313,7 +313,7 @@ func (e *Endpoint) handshake(ctx context.Context, d *Conn, offered []string) (ne
 	d.handshake = time.Since(start)
 	d.Auth, err = m.NewAuth(Handshake{Conn: conn, State: &state, Role: meshlink.Caller, Own: own, TrustEpoch: trust.Epoch}, d.Liveness)
 
-	return BaseProtocol(state.NegotiatedProtocol), err
+	return state.NegotiatedProtocol, err
 }
 
 // runTLS is tlsrecord.Client within the process's ComputeSlots.

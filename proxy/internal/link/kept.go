@@ -16,9 +16,6 @@ import (
 const (
 	// MaxIdle is the size of one endpoint's pool.
 	MaxIdle = 1024
-	// maxIdleToOlderProxy replaces MaxIdle for destinations up to 0.5.0. When they are full, they close their newest
-	// links, so a few large pools would make all other callers pay for handshakes.
-	maxIdleToOlderProxy = 64
 	// maxIdleTotal limits the memory of all pools together, however many descriptors the process has.
 	maxIdleTotal = 4096
 	// IdleTimeout is how long a caller keeps an idle link. It covers a job that runs every two minutes.
@@ -65,12 +62,7 @@ func (p *keptPool) put(d *Conn) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	limit := MaxIdle
-	if !d.Auth.Frames.Resets() {
-		limit = maxIdleToOlderProxy
-	}
-
-	if p.retired || len(p.idle) >= limit {
+	if p.retired || len(p.idle) >= MaxIdle {
 		return false
 	}
 	d.idle.Store(true)

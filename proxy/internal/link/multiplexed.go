@@ -21,7 +21,7 @@ const (
 )
 
 var (
-	errDeclined = fmt.Errorf("%w: it is turned off there, or the host runs Envoy, Windows or an older mesh-proxy", multiplex.ErrUnsupported)
+	errDeclined = fmt.Errorf("%w: it is turned off there, or the host runs Envoy or Windows", multiplex.ErrUnsupported)
 	errDistant  = fmt.Errorf("%w: the round trip is too long", multiplex.ErrUnsupported)
 )
 
@@ -60,13 +60,8 @@ func (t transport) stalled(c *multiplex.Channel) bool {
 }
 
 // Demultiplex returns the destination's side of a multiplexed link that runs on socket. See multiplex.NewLink for accept.
-func (a *Auth) Demultiplex(socket *sock.Conn, negotiated string, accept func(*multiplex.Channel)) *multiplex.Link {
-	budget := &a.manager.Windows
-	if negotiated == shared {
-		budget = nil
-	}
-
-	return multiplex.NewLink(transport{Conn: a.TLS, socket: socket}, budget, accept)
+func (a *Auth) Demultiplex(socket *sock.Conn, accept func(*multiplex.Channel)) *multiplex.Link {
+	return multiplex.NewLink(transport{Conn: a.TLS, socket: socket}, &a.manager.Windows, accept)
 }
 
 func (e *Endpoint) newGroup(sessions bool) *multiplex.Group {

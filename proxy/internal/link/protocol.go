@@ -3,8 +3,6 @@ package link
 import (
 	"runtime"
 	"slices"
-
-	"github.com/meshd/meshd/proxy/internal/resume"
 )
 
 // The ALPN protocols that say what a stream carries. The destination does no protocol detection.
@@ -20,28 +18,17 @@ const (
 // Reservation stands for a session with a meshlink.Open.Ticket, where a protocol is expected. It is never negotiated.
 const Reservation = "reservation"
 
-// These ALPN protocols add the frames of package meshlink. Callers offer them first, and older proxies and Envoy ignore them.
+// These ALPN protocols add the frames of package meshlink. Callers offer them first, and Envoy ignores them.
 const (
 	// Kept carries one TCP session after another.
-	Kept = "mesh-link-tcp"
-	// keptWithResets is Kept with reset frames, which proxies up to 0.5.0 lack.
-	keptWithResets = "mesh-link-tcp/2"
+	Kept = "mesh-link-tcp/2"
 	// Multiplexed carries the channels of package multiplex.
 	Multiplexed = "mesh-link-mux"
 	framedHTTP1 = "mesh-link-http/1.1"
 	framedHTTP2 = "mesh-link-h2"
 	framedUDP   = "mesh-link-udp"
-	// reserving is Multiplexed at a destination that serves reservations as channels. Proxies up to 0.5.0 would ignore
-	// the ticket, and could send a receipt without connecting to the application.
+	// reserving is Multiplexed for reservations, which have links of their own.
 	reserving = "mesh-link-mux-reserve"
-)
-
-// Only proxies up to 0.4.0 open links with these ALPN protocols.
-const (
-	// shared is Multiplexed with fixed windows for requests.
-	shared = "mesh-link-shared-http/1.1"
-	// Subflow asks for an additional connection for a multiplexed link. Closing it declines, without the alarm of a failed handshake.
-	Subflow = resume.Subflow
 )
 
 // canMultiplex is set on the platforms that report packet loss and acknowledgments.
@@ -55,25 +42,16 @@ type Multiplexing struct {
 // Accepted returns a destination's ALPN protocols in order of preference. A caller offers a multiplexed link along with the dedicated
 // one that it would need instead, so this order decides which it gets.
 func (m Multiplexing) Accepted() []string {
-	first, last := []string{shared, Subflow, framedHTTP2, framedUDP}, []string{HTTP2, HTTP1, TCPReceipt, TCP, UDP}
+	first, last := []string{framedHTTP2, framedUDP}, []string{HTTP2, HTTP1, TCPReceipt, TCP, UDP}
 
 	switch {
 	case !canMultiplex || !m.Requests:
-		return slices.Concat(first, []string{framedHTTP1, keptWithResets, Kept}, last)
+		return slices.Concat(first, []string{framedHTTP1, Kept}, last)
 	case m.Sessions:
-		return slices.Concat(first, []string{reserving, Multiplexed, framedHTTP1, keptWithResets, Kept}, last)
+		return slices.Concat(first, []string{reserving, Multiplexed, framedHTTP1, Kept}, last)
 	default:
-		return slices.Concat(first, []string{reserving, keptWithResets, Kept, Multiplexed, framedHTTP1}, last)
+		return slices.Concat(first, []string{reserving, Kept, Multiplexed, framedHTTP1}, last)
 	}
-}
-
-// BaseProtocol returns Kept for any version of it, and other protocols unchanged.
-func BaseProtocol(negotiated string) string {
-	if negotiated == keptWithResets {
-		return Kept
-	}
-
-	return negotiated
 }
 
 // IsSession reports whether a stream with this protocol is a TCP session.
@@ -108,18 +86,18 @@ func offeredProtocols(alpn string) []string {
 	case UDP:
 		return []string{framedUDP, alpn}
 	case TCPReceipt:
-		return []string{keptWithResets, Kept, alpn, TCP} // the oldest proxies and Envoy send no receipt
+		return []string{Kept, alpn, TCP} // Envoy sends no receipt
 	case Reservation:
-		return []string{keptWithResets, Kept, HTTP2, HTTP1} // so that Envoy sees an unused connection, and not a failed handshake
+		return []string{Kept, HTTP2, HTTP1} // so that Envoy sees an unused connection, and not a failed handshake
 	default:
-		return []string{keptWithResets, Kept, alpn}
+		return []string{Kept, alpn}
 	}
 }
 
 // Carried returns the protocol of the data on a dedicated link. It differs from the negotiated one if the link has frames.
 func Carried(negotiated string) string {
 	switch negotiated {
-	case Kept, keptWithResets:
+	case Kept:
 		return TCP
 	case framedHTTP1:
 		return HTTP1

@@ -39,7 +39,7 @@ var (
 	// ErrDenied means that the destination's proxy didn't admit a session to an adopted address. Other sessions just see a broken
 	// connection, as they would without receipts.
 	ErrDenied = errors.New("the destination's proxy rejected the connection")
-	// ErrNoReservations means that an endpoint runs Envoy or an older proxy.
+	// ErrNoReservations means that an endpoint runs Envoy.
 	ErrNoReservations = errors.New("the destination's proxy doesn't support reservations")
 
 	errNoReceipt = errors.New("no receipt")

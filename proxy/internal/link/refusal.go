@@ -11,7 +11,7 @@ import (
 // resettable returns the session of a stream whose link can outlast a reset, or nil.
 func resettable(stream Stream) *meshlink.Session {
 	kept, ok := stream.(*keptSession)
-	if !ok || !kept.auth.Frames.Resets() {
+	if !ok {
 		return nil
 	}
 

@@ -11,7 +11,7 @@ const confirmation = 1
 
 // Tentative is the caller's side of a session with meshlink.Open.Tentative. The zero value needs no confirmation.
 type Tentative struct {
-	// Unconfirmed is set while the destination is waiting for Confirm. Older proxies never are.
+	// Unconfirmed is set while the destination is waiting for Confirm.
 	Unconfirmed bool
 }
 

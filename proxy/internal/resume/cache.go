@@ -74,7 +74,7 @@ func (c *Cache) Offer(config *tls.Config, binding Binding) *Offer {
 	config.SessionTicketsDisabled = false
 	config.ClientSessionCache = offer
 	config.CurvePreferences = []tls.CurveID{tls.CurveP256}
-	config.NextProtos = append(slices.Clip(config.NextProtos), resumeProtocol, Subflow)
+	config.NextProtos = append(slices.Clip(config.NextProtos), resumeProtocol)
 
 	return offer
 }

@@ -42,10 +42,6 @@ func (i *Issuer) Configure(base *tls.Config, hello *tls.ClientHelloInfo, trustEp
 	config.WrapSession = h.issue
 	config.UnwrapSession = h.redeem
 
-	if resuming {
-		config.NextProtos = slices.DeleteFunc(slices.Clone(base.NextProtos), func(name string) bool { return name == Subflow })
-	}
-
 	return config
 }
 

@@ -16,14 +16,12 @@ import (
 // ErrDeclined means that a handshake offered a ticket, but didn't resume. It is not a failure: the caller dials again without one.
 var ErrDeclined = errors.New("the session ticket was declined")
 
-// A caller adds these ALPN protocols to its own. No destination selects the first two.
+// A caller adds these ALPN protocols to its own. No destination selects them.
 const (
 	// requestProtocol asks for a ticket.
 	requestProtocol = "mesh-ticket"
 	// resumeProtocol marks a handshake that must fail unless it resumes.
 	resumeProtocol = "mesh-resume"
-	// Subflow accompanies resumeProtocol. mesh-proxy 0.6.0 prefers it, and then closes the connection without reporting a failure.
-	Subflow = "mesh-link-subflow"
 )
 
 // handleSize is the size of a ticket, which is a random handle to state in the destination's memory.

@@ -55,7 +55,7 @@ func (d *destination) serve(t *testing.T, socket *net.TCPConn) error {
 
 	base := ca.ServerConfig(ca.ServerOptions{
 		Leaf: func(string) (*tls.Certificate, error) { return d.own, nil },
-		ALPN: []string{resume.Subflow, "mesh-link-tcp"},
+		ALPN: []string{"mesh-link-tcp/2"},
 	})
 	base.VerifyConnection = nil
 
@@ -111,7 +111,7 @@ func (c *caller) connect(t *testing.T, d *destination) string {
 	go func() { served <- d.serve(t, check.Must(listener.AcceptTCP())) }()
 
 	config := &tls.Config{
-		ServerName: c.binding.ServerName, NextProtos: []string{"mesh-link-tcp"},
+		ServerName: c.binding.ServerName, NextProtos: []string{"mesh-link-tcp/2"},
 		Certificates: []tls.Certificate{*c.binding.Own}, InsecureSkipVerify: true,
 	}
 
@@ -134,7 +134,7 @@ func (c *caller) connect(t *testing.T, d *destination) string {
 	// The data follows the ticket, so it decrypts only if both sides have counted that record.
 	check.Must(io.ReadFull(conn, make([]byte, len("hello"))))
 
-	if state.DidResume != (offer != nil) || state.NegotiatedProtocol != "mesh-link-tcp" {
+	if state.DidResume != (offer != nil) || state.NegotiatedProtocol != "mesh-link-tcp/2" {
 		t.Fatalf("offered a ticket: %v, resumed: %v, protocol %q", offer != nil, state.DidResume, state.NegotiatedProtocol)
 	}
 
@@ -235,7 +235,7 @@ func TestClassicalHandshakeEarnsNoTicket(t *testing.T) {
 	}
 	c.want(t, d, full, full)
 
-	if receiver.ExpectsTicket(&tls.ConnectionState{CurveID: tls.X25519, NegotiatedProtocol: "mesh-link-tcp"}) {
+	if receiver.ExpectsTicket(&tls.ConnectionState{CurveID: tls.X25519, NegotiatedProtocol: "mesh-link-tcp/2"}) {
 		t.Error("the caller accepts a ticket after a classical key exchange")
 	}
 }

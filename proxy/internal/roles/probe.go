@@ -13,7 +13,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
-// maxRejectedPause is the longest pause between probes of a proxy that rejects the handshake, as older versions do.
+// maxRejectedPause is the longest pause between probes of a proxy that rejects the handshake.
 const maxRejectedPause = 15 * time.Second
 
 var (

@@ -117,7 +117,7 @@ func (t *Tracker) agentStatus(ctx context.Context, plan *hostPlan) proxy.RoleSta
 }
 
 func (t *Tracker) askAgent(ctx context.Context) (status proxy.RoleStatus, ok bool) {
-	if t.cfg.AskAgent == nil || t.plan.Load().Roles == nil { // an older agent would log the query as an error
+	if t.cfg.AskAgent == nil || t.plan.Load().Roles == nil {
 		return proxy.RoleStatus{}, false
 	}
 

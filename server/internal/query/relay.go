@@ -31,7 +31,7 @@ func (s *Querier) serveRecall(ctx context.Context, query flow.Query, emit func([
 	var tcp tally.TCPEncoder
 	flush := func(detail []byte) error {
 		chunk := flow.Answer{Detail: detail, Table: table.Take(), TCPTable: tcp.Take(), Done: detail != nil}
-		raw, err := tally.EncodeAnswer(chunk, q.Binary)
+		raw, err := tally.EncodeAnswer(chunk)
 		if err != nil {
 			return err
 		}
