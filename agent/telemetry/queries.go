@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/internal/hostcommand"
 	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy/flow"
@@ -211,7 +212,7 @@ func (s *queryStream) receive(ctx context.Context, m *meshpb.WatchQuery) {
 	})
 }
 
-// run answers one query.
+// run answers one query, or performs one command.
 func (s *queryStream) run(ctx context.Context, query []byte, emit func(flow.Answer) error) (err error) {
 	var q flow.Query
 	if err := json.Unmarshal(query, &q); err != nil {
@@ -226,11 +227,11 @@ func (s *queryStream) run(ctx context.Context, query []byte, emit func(flow.Answ
 			err = fmt.Errorf("%w: %w", errTooManyQueries, fair.ErrPreempted)
 		}
 	}()
+	if command, ok := hostcommand.Decode(query); ok {
+		return s.owner.runCommand(ctx, command, emit)
+	}
 	if q.Want == flow.Memory {
 		return s.owner.answerMemory(ctx, q, emit)
-	}
-	if q.Want == flow.OldProxies {
-		return s.owner.answerOldProxies(ctx, q, emit)
 	}
 	if q.Want == flow.Direct && q.Detail != nil {
 		return s.owner.answerPathTest(ctx, *q.Detail, emit)

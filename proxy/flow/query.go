@@ -55,15 +55,7 @@ const (
 	Sessions Want = "sessions"
 	// Direct returns, as Detail, the listeners and connections that an agent observes outside the mesh.
 	Direct Want = "direct"
-	// OldProxies returns, as Detail, an agent's list of catalog.OldProxy. The query's Detail is an OldProxiesDetail.
-	OldProxies Want = "old-proxies"
 )
-
-// OldProxiesDetail is the Detail of an OldProxies query.
-type OldProxiesDetail struct {
-	// CloseWithin, if not zero, makes the old processes close their sessions within that time.
-	CloseWithin catalog.Duration `json:"close_within,omitzero"`
-}
 
 // Query selects the traffic to report. Zero fields match everything.
 type Query struct {
@@ -192,7 +184,7 @@ func (q Query) Filter() (*Filter, error) {
 	f.observed = q.Observed
 	var err error
 	switch q.Want {
-	case Records, Edges, Stacks, Unreachable, Outside, Batches, Memory, Activity, Sessions, Direct, OldProxies:
+	case Records, Edges, Stacks, Unreachable, Outside, Batches, Memory, Activity, Sessions, Direct:
 	case Denials:
 		f.denied = true
 	case Find:

@@ -847,7 +847,7 @@ func (x *StatusResponse) GetStatus() []byte {
 
 type AskRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Query         []byte                 `protobuf:"bytes,1,opt,name=query,proto3" json:"query,omitempty"` // JSON of flow.Query
+	Query         []byte                 `protobuf:"bytes,1,opt,name=query,proto3" json:"query,omitempty"` // JSON of flow.Query, or a message of package hostcommand
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/internal/hostcommand"
 	"github.com/meshd/meshd/proxy/flow"
 )
 
@@ -67,11 +68,11 @@ func (s *Querier) ServeAsk(ctx context.Context, query []byte, emit func(answer [
 	}
 	q := asked.Query
 	ctx = fair.WithOwner(ctx, q.Owner)
+	if command, ok := hostcommand.Decode(query); ok {
+		return s.serveOldProxies(ctx, command, emit)
+	}
 	if q.Want == flow.Direct {
 		return s.serveDiscover(ctx, q, emit)
-	}
-	if q.Want == flow.OldProxies {
-		return s.serveOldProxies(ctx, q, emit)
 	}
 	if q.Want == flow.Memory {
 		return s.serveRecall(ctx, q, emit)

@@ -11,18 +11,13 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/internal/hostcommand"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
 
-// oldProxiesRelay is the Detail of a flow.OldProxies query between servers.
-type oldProxiesRelay struct {
-	Nodes []string `json:"nodes"`
-	flow.OldProxiesDetail
-}
-
-// oldProxyReports collects the responses to a flow.OldProxies query. It is safe for concurrent use.
+// oldProxyReports collects the responses to a command. It is safe for concurrent use.
 type oldProxyReports struct {
 	mu     sync.Mutex
 	byNode map[string]client.HostProxies
@@ -66,7 +61,11 @@ func (r *oldProxyReports) result() map[string]client.HostProxies {
 // OldProxies asks nodes on all servers for their old proxy processes. Unless closeWithin is zero, the processes also close their
 // sessions within that time. The result omits the nodes that didn't respond.
 func (s *Querier) OldProxies(ctx context.Context, nodes []string, closeWithin time.Duration) (map[string]client.HostProxies, error) {
-	detail := flow.OldProxiesDetail{CloseWithin: catalog.Duration(closeWithin)}
+	command := hostcommand.Command{Action: hostcommand.ListOldProxies}
+	if closeWithin > 0 {
+		command = hostcommand.Command{Action: hostcommand.CloseOldProxies, Within: catalog.Duration(closeWithin)}
+	}
+
 	snapshot := s.config.State.Snapshot()
 
 	byServer := map[string][]string{}
@@ -83,26 +82,25 @@ func (s *Querier) OldProxies(ctx context.Context, nodes []string, closeWithin ti
 	var group sync.WaitGroup
 	for _, peer := range s.config.Peers() {
 		if theirs := byServer[peer.Name]; len(theirs) > 0 {
-			group.Go(func() { all.askPeer(relayed, peer, oldProxiesRelay{theirs, detail}) })
+			group.Go(func() { all.askPeer(relayed, peer, command, theirs) })
 		}
 	}
 
-	err := s.askOldProxies(ctx, oldProxiesRelay{byServer[s.config.Server], detail}, all)
+	local := command
+	local.Nodes = byServer[s.config.Server]
+
+	err := s.askOldProxies(ctx, local, all)
 	group.Wait()
 
 	return all.result(), err
 }
 
 // askPeer adds the responses of another server's nodes. It adds none if that server fails or is too old.
-func (r *oldProxyReports) askPeer(ctx context.Context, peer Peer, request oldProxiesRelay) {
-	detail, _ := json.Marshal(request) // marshaling strings can't fail
+func (r *oldProxyReports) askPeer(ctx context.Context, peer Peer, command hostcommand.Command, nodes []string) {
+	command.Nodes = nodes
+	message := hostcommand.Encode(command, fair.OwnerOf(ctx))
 
-	query, err := json.Marshal(flow.Query{Want: flow.OldProxies, Detail: new(json.RawMessage(detail)), Owner: fair.OwnerOf(ctx)})
-	if err != nil {
-		return
-	}
-
-	_ = peer.Ask(ctx, query, func(data []byte) error { // the caller reports the missing nodes
+	_ = peer.Ask(ctx, message, func(data []byte) error { // the caller reports the missing nodes
 		var host client.HostProxies
 		if err := json.Unmarshal(data, &host); err != nil {
 			return fmt.Errorf("cannot decode a response: %w", err)
@@ -115,14 +113,9 @@ func (r *oldProxyReports) askPeer(ctx context.Context, peer Peer, request oldPro
 }
 
 // serveOldProxies handles another server's OldProxies, with one message for each node.
-func (s *Querier) serveOldProxies(ctx context.Context, query flow.Query, emit func([]byte) error) error {
-	var request oldProxiesRelay
-	if query.Detail == nil || json.Unmarshal(*query.Detail, &request) != nil {
-		return fmt.Errorf("%w: cannot decode the selection of hosts", flow.ErrQuery)
-	}
-
+func (s *Querier) serveOldProxies(ctx context.Context, command hostcommand.Command, emit func([]byte) error) error {
 	reports := newOldProxyReports()
-	if err := s.askOldProxies(ctx, request, reports); err != nil {
+	if err := s.askOldProxies(ctx, command, reports); err != nil {
 		return err
 	}
 
@@ -139,23 +132,19 @@ func (s *Querier) serveOldProxies(ctx context.Context, query flow.Query, emit fu
 	return nil
 }
 
-// askOldProxies queries nodes that are connected to this server.
-func (s *Querier) askOldProxies(ctx context.Context, request oldProxiesRelay, into *oldProxyReports) error {
-	if len(request.Nodes) == 0 {
+// askOldProxies sends a command to its nodes that are connected to this server.
+func (s *Querier) askOldProxies(ctx context.Context, command hostcommand.Command, into *oldProxyReports) error {
+	if len(command.Nodes) == 0 {
 		return nil
 	}
 
 	nodes := map[string]bool{}
-	for _, node := range request.Nodes {
+	for _, node := range command.Nodes {
 		nodes[node] = true
 	}
+	command.Nodes = nil
 
-	detail, _ := json.Marshal(request.OldProxiesDetail) // marshaling a duration can't fail
-
-	pending, err := newPendingQuery(ctx, flow.Query{Want: flow.OldProxies, Detail: new(json.RawMessage(detail))})
-	if err != nil {
-		return err
-	}
+	pending := newPendingMessage(flow.Query{}, &flow.Filter{}, hostcommand.Encode(command, fair.OwnerOf(ctx)))
 	pending.oldProxies = into
 
 	ctx, release, err := s.watchers.slots.Acquire(ctx)

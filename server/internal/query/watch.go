@@ -82,7 +82,7 @@ type pendingQuery struct {
 	recollection *recollection
 	// direct collects the responses to flow.Direct.
 	direct *directReports
-	// oldProxies collects the responses to flow.OldProxies.
+	// oldProxies collects the responses to a hostcommand.Command.
 	oldProxies *oldProxyReports
 	// Watchers in pending haven't finished responding, and those in starting haven't started.
 	asked, pending, starting map[*watcher]struct{}
@@ -216,11 +216,16 @@ func newPendingQuery(ctx context.Context, q flow.Query) (*pendingQuery, error) {
 	if err != nil {
 		return nil, fmt.Errorf("query the hosts: %w", err)
 	}
+	return newPendingMessage(q, filter, wire), nil
+}
+
+// newPendingMessage returns the state for sending wire to hosts. q and filter select the records of their responses.
+func newPendingMessage(q flow.Query, filter *flow.Filter, wire []byte) *pendingQuery {
 	return &pendingQuery{
 		query: q, filter: filter, wire: wire, box: flow.NewMailbox(q), problems: map[string]string{},
 		asked: map[*watcher]struct{}{}, pending: map[*watcher]struct{}{}, starting: map[*watcher]struct{}{},
 		begun: make(chan struct{}), done: make(chan struct{}), found: make(chan struct{}),
-	}, nil
+	}
 }
 
 // begin sends a query to nodes, and returns the ID to pass to finish.

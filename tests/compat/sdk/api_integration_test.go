@@ -38,6 +38,9 @@ var allowedBreaks = map[string]string{
 	"catalog/peers.Status.Outdated": "every supported release can be a datacenter",
 	"catalog/traffic.Key.Level":     "every supported release knows all keys",
 	"catalog/traffic.MatchLevel":    "every supported release knows all conditions",
+
+	"proxy/flow.OldProxies":       "a traffic query must not carry a command; use Client.OldProxies",
+	"proxy/flow.OldProxiesDetail": "a traffic query must not carry a command; use Client.CloseOldProxies",
 }
 
 // TestSDKIsCompatibleWithLatestRelease checks that a program that was written for the latest release still compiles, and

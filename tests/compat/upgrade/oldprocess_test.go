@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
@@ -50,8 +51,13 @@ func forEachProxy(t *testing.T, test func(*sessionHost)) {
 func newSessionHost(t *testing.T, config meshtest.HostConfig) *sessionHost {
 	t.Helper()
 
-	mesh := meshtest.Start(t, meshtest.Config{})
-	h := &sessionHost{Host: mesh.Join("vm-a", config), t: t, mesh: mesh}
+	return joinSessionHost(t, meshtest.Start(t, meshtest.Config{}), "vm-a", config)
+}
+
+func joinSessionHost(t *testing.T, mesh *meshtest.Mesh, name string, config meshtest.HostConfig) *sessionHost {
+	t.Helper()
+
+	h := &sessionHost{Host: mesh.Join(name, config), t: t, mesh: mesh}
 
 	db := h.Machine.Listen("127.0.0.1:0")
 	go serveConnections(db, func(conn net.Conn) { _, _ = io.Copy(conn, conn) })
@@ -251,6 +257,25 @@ func TestOldProcessThatRefusesAPlanClosesItsSessions(t *testing.T) {
 		h.requireEnforced(session, check.Timeout)
 		h.Agent.AwaitLog("cannot apply the latest configuration")
 	})
+}
+
+func TestUnsupportedProxyFailsWaitAndRaisesAnAlert(t *testing.T) {
+	t.Parallel()
+
+	h := newSessionHost(t, meshtest.HostConfig{})
+	h.Proxy.Stop()
+
+	standIn := check.Must(net.Dial("unix", h.Machine.Path("proxy.sock")))
+	hello := feed.Hello{Proxy: "vm-a", Session: "stand-in", Version: "v0.6.0", FeatureLevel: catalog.MinFeatureLevel - 1, State: feed.Active}
+	check.Must(standIn.Write(check.Must(feed.AppendFrame(nil, feed.Frame{Hello: &hello}))))
+
+	h.awaitAlert("mesh-proxy v0.6.0 is too old for its agent")
+	h.requireUnconfirmed()
+
+	check.NoError(t, standIn.Close())
+	h.Proxy.Start()
+	h.mesh.MeshctlWait("intention", "allow", "app", "db", "--replace")
+	h.openSession()
 }
 
 func TestUnresponsiveOldProcessIsKilledAfterAnAgentRestart(t *testing.T) {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/hostcommand"
 	"github.com/meshd/meshd/proxy/flow"
 )
 
@@ -16,20 +17,18 @@ type OldProxies interface {
 	Close(ctx context.Context, within time.Duration, requester string) ([]catalog.OldProxy, error)
 }
 
-// answerOldProxies responds to a server's flow.OldProxies query.
-func (svc *Service) answerOldProxies(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error {
-	var detail flow.OldProxiesDetail
-	if q.Detail == nil || json.Unmarshal(*q.Detail, &detail) != nil {
-		return fmt.Errorf("%w: cannot decode its detail", flow.ErrQuery)
-	}
-
+// runCommand performs a server's command, and responds in a single message.
+func (svc *Service) runCommand(ctx context.Context, command hostcommand.Command, emit func(flow.Answer) error) error {
 	var processes []catalog.OldProxy
 	var err error
 
-	if within := detail.CloseWithin.Std(); within > 0 {
-		processes, err = svc.cfg.OldProxies.Close(ctx, within, "the servers")
-	} else {
+	switch command.Action {
+	case hostcommand.ListOldProxies:
 		processes, err = svc.cfg.OldProxies.List(ctx)
+	case hostcommand.CloseOldProxies:
+		processes, err = svc.cfg.OldProxies.Close(ctx, command.Within.Std(), "the servers")
+	default:
+		err = fmt.Errorf("%w: unknown command %q", flow.ErrQuery, command.Action)
 	}
 	if err != nil {
 		return err
