@@ -289,7 +289,7 @@ func TestPlanKeysAndSocketsArrive(t *testing.T) {
 	}
 	status := a.waitStatus(t, "the plan is applied", func(s []feed.ProxyStatus) bool { return len(s) == 1 && s[0].Applied == s[0].Wanted })
 	want := feed.ProxyStatus{
-		Proxy: "vm-a", Version: "v1", State: feed.Active, PID: os.Getpid(), UID: uint32(os.Getuid()),
+		Proxy: "vm-a", Version: "v1", FeatureLevel: catalog.FeatureLevel, State: feed.Active, PID: os.Getpid(), UID: uint32(os.Getuid()),
 		Wanted: u.Config.Position, Applied: u.Config.Position, Current: true, Closed: 1, Open: 7, Sockets: []string{"mesh"},
 	}
 	got := status[0]
