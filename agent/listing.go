@@ -4,11 +4,11 @@ import (
 	"encoding/json"
 	"net/netip"
 	"slices"
-	"strings"
 
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/abbrev"
 )
 
 // maxStatusOutput limits the output of all of an instance's checks together, because its status must fit in one store transaction.
@@ -32,9 +32,7 @@ func (h *host) withListings(services []source.Service) []source.Service {
 // registeredStatus returns an instance's status as it is sent to the servers. It modifies the checks.
 func registeredStatus(status catalog.InstanceStatus) catalog.InstanceStatus {
 	for i, c := range status.Checks {
-		if limit := maxStatusOutput / len(status.Checks); len(c.Output) > limit {
-			status.Checks[i].Output = strings.ToValidUTF8(c.Output[:limit], "")
-		}
+		status.Checks[i].Output = abbrev.Text(c.Output, maxStatusOutput/len(status.Checks))
 	}
 	return status
 }

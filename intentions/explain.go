@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/intentions/jwt"
+	"github.com/meshd/meshd/internal/abbrev"
 )
 
 // An Explanation is an authorization decision with the details needed to explain it to a user.
@@ -160,11 +161,7 @@ func (d Decision) Detail() string {
 	}
 	if d.Read != "" {
 		const shown = 256
-		read := d.Read
-		if len(read) > shown {
-			read = read[:shown] + "…"
-		}
-		text += ": an application might interpret the path as " + read
+		text += ": an application might interpret the path as " + abbrev.Text(d.Read, shown)
 	}
 	return text
 }

@@ -7,6 +7,8 @@ import (
 	"strconv"
 	"strings"
 	"unicode/utf8"
+
+	"github.com/meshd/meshd/internal/abbrev"
 )
 
 // ErrTarget is wrapped by the errors of NormalizeTarget, NormalizePath and NormalizeHost. The request must be rejected with status 400.
@@ -368,10 +370,7 @@ type badTarget struct {
 
 func targetError(text string, at int, problem string) error {
 	const shown = 128
-	if len(text) > shown {
-		text = text[:shown] + "…"
-	}
-	return &badTarget{text: text, at: at, problem: problem}
+	return &badTarget{text: abbrev.Text(text, shown), at: at, problem: problem}
 }
 
 // Error returns the input, the byte offset and the problem.

@@ -4,10 +4,10 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/server/api"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/rpc"
@@ -87,12 +87,7 @@ func describeShutDown(progress []rpc.Propagation) []string {
 	}
 
 	slices.Sort(nodes)
-	nodes = slices.Compact(nodes)
-
-	names := strings.Join(nodes[:min(len(nodes), maxNamed)], ", ")
-	if len(nodes) > maxNamed {
-		names += fmt.Sprintf(" and %d more", len(nodes)-maxNamed)
-	}
+	names := abbrev.List(slices.Compact(nodes), maxNamed)
 
 	return []string{
 		"the change is not confirmed on nodes that have shut down: " + names +

@@ -3,9 +3,9 @@ package check
 import (
 	"strings"
 	"time"
-	"unicode/utf8"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/causes"
 )
 
@@ -123,12 +123,5 @@ func clip(s string) string {
 		}
 		return -1
 	}, s)
-	if len(s) <= MaxOutput {
-		return s
-	}
-	cut := MaxOutput
-	for !utf8.RuneStart(s[cut]) {
-		cut--
-	}
-	return s[:cut]
+	return abbrev.Text(s, MaxOutput)
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -124,13 +125,10 @@ func readSelectors(b *builder, service catalog.Name) []string {
 func available(names []string) string {
 	const most = 5
 	slices.Sort(names)
-	switch {
-	case len(names) == 0:
+	if len(names) == 0 {
 		return ""
-	case len(names) > most:
-		names = append(names[:most], "...")
 	}
-	return " (available: " + strings.Join(names, ", ") + ")"
+	return " (available: " + abbrev.List(names, most) + ")"
 }
 
 // selectedDestinations returns a destination for each subset and instance of a service that has virtual addresses of its own, and adds

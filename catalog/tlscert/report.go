@@ -8,6 +8,7 @@ import (
 	"unicode"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/abbrev"
 )
 
 const (
@@ -92,5 +93,5 @@ func ErrorText(text string) string { return line(text, maxError) }
 
 func line(text string, limit int) string {
 	text = strings.Join(strings.FieldsFunc(text, func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) }), " ")
-	return strings.ToValidUTF8(text[:min(len(text), limit)], "")
+	return abbrev.Text(strings.ToValidUTF8(text, ""), limit)
 }

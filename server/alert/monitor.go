@@ -13,6 +13,7 @@ import (
 	"time"
 	"unicode"
 
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -191,9 +192,7 @@ func (m *Monitor) states(term lifecycle.Term, now time.Time) lifecycle.Table {
 func complete(a client.Alert) client.Alert {
 	for _, text := range []*string{&a.Summary, &a.Cause, &a.Remedy} {
 		*text = strings.Join(strings.FieldsFunc(*text, func(r rune) bool { return unicode.IsSpace(r) || unicode.IsControl(r) }), " ")
-		if len(*text) > maxText {
-			*text = strings.ToValidUTF8((*text)[:maxText], "") + "…"
-		}
+		*text = abbrev.Text(*text, maxText)
 	}
 	switch {
 	case a.Command != "":

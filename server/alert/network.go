@@ -6,10 +6,10 @@ import (
 	"maps"
 	"net"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
@@ -231,10 +231,7 @@ func (in *inference) blockedPort(node string, links []link) {
 func someOf(names []string) string {
 	const listed = 3
 	slices.Sort(names)
-	if names = slices.Compact(names); len(names) > listed {
-		return fmt.Sprintf("%s and %d more", strings.Join(names[:listed], ", "), len(names)-listed)
-	}
-	return strings.Join(names, ", ")
+	return abbrev.List(slices.Compact(names), listed)
 }
 
 // slowLinks reports each edge that loses time between the proxies under the node that the most such edges share.

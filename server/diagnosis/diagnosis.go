@@ -11,6 +11,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
@@ -112,12 +113,8 @@ func HeldText(held []string) string {
 	if len(held) == 0 {
 		return "no nodes are quarantined"
 	}
-	names := strings.Join(held[:min(len(held), maxHeldNames)], ", ")
-	if len(held) > maxHeldNames {
-		names += fmt.Sprintf(" and %d more", len(held)-maxHeldNames)
-	}
 	return fmt.Sprintf("%d nodes (more than half) stopped responding at the same time and are quarantined: %s. Their instances stay in use until the nodes reconnect or their callers confirm that they are down.\n"+
-		"If you are sure that they are down, run: meshctl node release", len(held), names)
+		"If you are sure that they are down, run: meshctl node release", len(held), abbrev.List(held, maxHeldNames))
 }
 
 // Held reports the quarantined nodes, which aren't declared lost because too many are silent.

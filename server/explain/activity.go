@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
@@ -223,7 +224,7 @@ func (a *activity) addCalls(seen Observations) {
 	a.addWaiting(total.Waiting)
 
 	if silent := seen.Calls.Silent; len(silent) > 0 {
-		a.addUnknown("some calls may be missing", firstFew(silent))
+		a.addUnknown("some calls may be missing", abbrev.List(silent, maxNamed))
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/proxy/envoy"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
@@ -115,11 +116,8 @@ func onEnvoys(s *state.Snapshot, gaps []string, concerned func(catalog.Name) boo
 	if len(nodes) == 0 {
 		return nil
 	}
-	if len(nodes) > most {
-		nodes = append(nodes[:most], fmt.Sprintf("and %d more", len(nodes)-most))
-	}
 	for _, gap := range gaps {
-		warnings = append(warnings, fmt.Sprintf("%s (on %s)", gap, strings.Join(nodes, ", ")))
+		warnings = append(warnings, fmt.Sprintf("%s (on %s)", gap, abbrev.List(nodes, most)))
 	}
 	return warnings
 }

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -92,7 +93,7 @@ func (e *explanation) addOtherTarget(r *routing, a *traffic.Action, index int) (
 		if i := slices.IndexFunc(admitted.Facts, func(f client.Fact) bool { return f.Mark == client.FactFail }); i >= 0 {
 			text = admitted.Facts[i].Text
 		} else {
-			result, text = client.FactOK, firstFew(r.instances[index])
+			result, text = client.FactOK, abbrev.List(r.instances[index], maxNamed)
 		}
 	}
 

@@ -6,6 +6,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
@@ -49,7 +50,7 @@ func (e *explanation) addRoles() {
 	for _, role := range specs.Policy.Roles {
 		target := traffic.Target{Service: e.Destination, Port: specs.PortName(e.Port), Subset: role.Name}
 		if holders := e.instancesOf(target); len(holders) > 0 {
-			e.fact(client.FactOK, "role %s: %s", role.Name, firstFew(holders))
+			e.fact(client.FactOK, "role %s: %s", role.Name, abbrev.List(holders, maxNamed))
 		} else if len(role.Claims(endpointsOf(e.State, e.Destination)).Stale) > 0 {
 			e.fact(client.FactWarn, "role %s has no confirmed, healthy holder: %s", role.Name, e.whyEmpty(target))
 		} else {
@@ -88,13 +89,5 @@ func instanceList(keys []catalog.InstanceKey) string {
 	for i, key := range keys {
 		names[i] = key.Node + "/" + key.ID
 	}
-	return firstFew(names)
-}
-
-// firstFew lists up to maxNamed names, and counts the rest.
-func firstFew(names []string) string {
-	if len(names) > maxNamed {
-		return fmt.Sprintf("%s and %d more", strings.Join(names[:maxNamed], ", "), len(names)-maxNamed)
-	}
-	return strings.Join(names, ", ")
+	return abbrev.List(names, maxNamed)
 }

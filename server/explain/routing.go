@@ -10,12 +10,13 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/availability"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
 
-// maxNamed is the maximum number of instances that a fact lists.
+// maxNamed is the maximum number of names that a fact lists.
 const maxNamed = 5
 
 // A routing is the router of the caller's proxy, together with the request being explained.
@@ -231,7 +232,7 @@ func (e *explanation) addWays(r *routing) {
 			e.fact(client.FactFail, "%s: %s", head, e.whyEmpty(w.Target))
 			e.addExclusion(client.FactWarn, w.Service)
 		} else {
-			e.fact(client.FactOK, "%s: %s", head, firstFew(w.Instances))
+			e.fact(client.FactOK, "%s: %s", head, abbrev.List(w.Instances, maxNamed))
 		}
 		if text := settingsText(w, r.request.Method); i == len(ways)-1 || text != settingsText(ways[i+1], r.request.Method) {
 			e.fact(client.FactOK, "%s", text)

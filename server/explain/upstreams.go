@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/server/client"
@@ -68,7 +69,7 @@ func (a *activity) addUpstreams(byNode map[string][]observation.UpstreamResult) 
 	}
 
 	if !everywhere { // the instances may have different jobs
-		a.add(client.FactWarn, fmt.Sprintf("%s on %s → %s", summary, firstFew(slices.Compact(lacking)), remedy))
+		a.add(client.FactWarn, fmt.Sprintf("%s on %s → %s", summary, abbrev.List(slices.Compact(lacking), maxNamed), remedy))
 		return
 	}
 
@@ -94,7 +95,7 @@ func (s Scope) listenerHint(byNode map[string][]observation.UpstreamResult) stri
 	slices.Sort(listeners)
 
 	return fmt.Sprintf(" → if %s is calling, check that it connects to its upstream at %s",
-		s.question.source(), firstFew(slices.Compact(listeners)))
+		s.question.source(), abbrev.List(slices.Compact(listeners), maxNamed))
 }
 
 func isEgress(s *state.Snapshot, service catalog.Name) bool {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -85,12 +86,10 @@ func TrafficWarnings(tx *state.Tx, service catalog.Name, others []catalog.Name) 
 				lacking = append(lacking, key.SourceString())
 			}
 		}
-		if most := 10; len(lacking) > most {
-			lacking = append(lacking[:most], fmt.Sprintf("and %d more", len(lacking)-most))
-		}
 		if len(lacking) > 0 {
+			const most = 10
 			p.Add("", "intentions do not allow %s to call %s, so those requests will not be routed to it: %s",
-				strings.Join(lacking, ", "), other.Short(), AllowCommand(tx.Peek(), lacking[0], other.Short()))
+				abbrev.List(lacking, most), other.Short(), AllowCommand(tx.Peek(), lacking[0], other.Short()))
 		}
 	}
 	return catalog.FieldErrors(p.Err())

@@ -4,9 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/abbrev"
 )
 
 // needLevel raises the cluster's feature level to the level that a write needs, if every member supports it. The level is raised only on
@@ -37,11 +37,7 @@ func (tx *Tx) needLevel(need int, what string) error {
 func abbreviate(names []string) string {
 	const most = 5
 
-	if len(names) <= most {
-		return strings.Join(names, ", ")
-	}
-
-	return fmt.Sprintf("%s, %d more", strings.Join(names[:most], ", "), len(names)-most)
+	return abbrev.List(names, most)
 }
 
 // programsBelow returns the servers, and the nodes whose agents don't support a feature level, except those that have left.

@@ -14,6 +14,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/journal"
@@ -74,7 +75,7 @@ func (t *Timeline) record(e client.TimelineEvent, text []byte) {
 	if e.Time.IsZero() {
 		e.Time = now
 	}
-	e.Time, e.Summary = e.Time.UTC(), strings.ToValidUTF8(e.Summary[:min(len(e.Summary), maxSummary)], "")
+	e.Time, e.Summary = e.Time.UTC(), abbrev.Text(strings.ToValidUTF8(e.Summary, ""), maxSummary)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if known := t.byID[e.ID]; known != nil && !e.Time.Before(known.Time) || now.Sub(e.Time) > Kept || !e.Time.After(t.floor[shareOf(&e)]) {

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/abbrev"
 )
 
 // The results of a Delivery, in addition to Allow, AllowWithJWT and Deny.
@@ -140,10 +141,7 @@ func (o Outcome) beyond(other Outcome) string {
 
 func shortList(items []string) string {
 	const most = 3
-	if len(items) > most {
-		return fmt.Sprintf("%s and %d more", strings.Join(items[:most], ", "), len(items)-most)
-	}
-	return strings.Join(items, ", ")
+	return abbrev.List(items, most)
 }
 
 func labels(instances []*member) []string {

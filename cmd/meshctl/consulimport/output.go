@@ -10,6 +10,7 @@ import (
 	"unicode"
 
 	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/platform/consul"
 )
 
@@ -57,10 +58,7 @@ func printable(text string) string {
 // oneLine sanitizes and truncates text for use as a description.
 func oneLine(text string) string {
 	const limit = 256
-	if text = printable(text); len(text) > limit {
-		return strings.ToValidUTF8(text[:limit-len("…")], "") + "…"
-	}
-	return text
+	return abbrev.Text(printable(text), limit)
 }
 
 // Paths within the output directory.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
@@ -119,7 +120,7 @@ func (c *closeOld) execute(ctx context.Context) error {
 	}
 
 	if len(failed) > 0 {
-		return cli.Fail(cli.ExitUnknown, "old proxy processes may keep running on %s: start the agent there, and try again", nameHosts(failed))
+		return cli.Fail(cli.ExitUnknown, "old proxy processes may keep running on %s: start the agent there, and try again", abbrev.List(failed, maxNamedHosts))
 	}
 
 	return nil
@@ -213,7 +214,7 @@ func (c *closeOld) awaitExit(ctx context.Context, hosts []client.HostProxies) er
 
 	if len(unconfirmed) > 0 {
 		return cli.Fail(cli.ExitUnknown, "cannot confirm after %s that the old proxy processes on %s have exited; the request stays in effect",
-			limit, nameHosts(unconfirmed))
+			limit, abbrev.List(unconfirmed, maxNamedHosts))
 	}
 
 	c.app.Note("the processes have exited, %.1f s", time.Since(start).Seconds())
@@ -260,12 +261,3 @@ func closingOn(host client.HostProxies) []catalog.OldProxy {
 }
 
 func isActive(p catalog.OldProxy) bool { return p.Active }
-
-func nameHosts(nodes []string) string {
-	names := strings.Join(nodes[:min(len(nodes), maxNamedHosts)], ", ")
-	if more := len(nodes) - maxNamedHosts; more > 0 {
-		names += " and " + strconv.Itoa(more) + " more"
-	}
-
-	return names
-}

@@ -2,11 +2,11 @@ package doctor
 
 import (
 	"encoding/json"
-	"fmt"
 	"maps"
 	"slices"
 	"strings"
 
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -42,14 +42,7 @@ func describeNames(byName map[string][]string) string {
 	var parts []string
 
 	for _, name := range slices.Sorted(maps.Keys(byName)) {
-		nodes := byName[name]
-
-		part := name + " on " + strings.Join(nodes[:min(len(nodes), maxNodesPerName)], ", ")
-		if more := len(nodes) - maxNodesPerName; more > 0 {
-			part += fmt.Sprintf(" and %d more", more)
-		}
-
-		parts = append(parts, part)
+		parts = append(parts, name+" on "+abbrev.List(byName[name], maxNodesPerName))
 	}
 
 	return strings.Join(parts, "; ")

@@ -3,12 +3,12 @@ package resource
 import (
 	"context"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
@@ -74,7 +74,7 @@ func (d denyCheck) run(ctx context.Context, write func() (client.Result, error))
 
 	if !status.Done && !d.skipWait {
 		return cli.Fail(cli.ExitUnknown, "the deny is stored, but calls may continue, because it is not confirmed by %s\n  → meshctl proxy status",
-			strings.Join(firstListed(status.Unconfirmed), ", "))
+			abbrev.List(status.Unconfirmed, maxListed))
 	}
 
 	return nil

@@ -6,12 +6,12 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -183,10 +183,7 @@ func noteUnknownHosts(a *cli.App, hosts []client.DiscoveryHost) {
 		}
 	}
 
-	if len(names) > maxUnknownHosts {
-		names = append(names[:maxUnknownHosts], fmt.Sprintf("and %d more", len(names)-maxUnknownHosts))
-	}
 	if len(names) > 0 {
-		a.Note("calls outside the mesh are unknown on %s", strings.Join(names, ", "))
+		a.Note("calls outside the mesh are unknown on %s", abbrev.List(names, maxUnknownHosts))
 	}
 }

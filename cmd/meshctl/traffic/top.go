@@ -17,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
@@ -281,10 +282,7 @@ func ejectionLines(names cli.Peers, rows []boardRow) (lines []string) {
 			if lines == nil {
 				lines = []string{"\n"}
 			}
-			hosts := strings.Join(e.By[:min(len(e.By), namedHosts)], ", ")
-			if len(e.By) > namedHosts {
-				hosts += ", …"
-			}
+			hosts := abbrev.List(e.By, namedHosts)
 			lines = append(lines, terminal.Line(fmt.Sprintf("%s: %s on %s is ejected (%s) by %d of %d hosts running %s: %s",
 				names.Short(e.Destination, ""), e.Instance, e.Node, e.Reason, len(e.By), e.Callers, names.Short(e.Source, ""), hosts))+"\n")
 		}

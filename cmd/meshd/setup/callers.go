@@ -8,11 +8,11 @@ import (
 	"net/http"
 	"net/netip"
 	"slices"
-	"strings"
 
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/observation"
 )
 
@@ -39,10 +39,8 @@ func (m Machine) warnOfCallers(ctx context.Context, p *Plan, f serviceFile, s Se
 	var subject string
 
 	switch {
-	case len(callers) > maxNamedCallers:
-		subject = fmt.Sprintf("has live callers at %s and %d more addresses", strings.Join(callers[:maxNamedCallers], ", "), len(callers)-maxNamedCallers)
 	case len(callers) > 0:
-		subject = "has live callers at " + strings.Join(callers, ", ")
+		subject = "has live callers at " + abbrev.List(callers, maxNamedCallers)
 	case (!report.Discovering || report.Incomplete()) && isListening(status.NodeRecord.IPs(), s.Port):
 		subject = "is in use, and its short connections are not observed"
 	default:

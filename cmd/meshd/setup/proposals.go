@@ -8,13 +8,13 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/observation"
 )
 
@@ -185,11 +185,7 @@ func detailLine(label string, values []string) string {
 	}
 
 	slices.Sort(values)
-	values = slices.Compact(values)
-	if len(values) > maxShown {
-		values = append(values[:maxShown], "and "+strconv.Itoa(len(values)-maxShown)+" more")
-	}
-	return "    " + label + " " + strings.Join(values, ", ") + "\n"
+	return "    " + label + " " + abbrev.List(slices.Compact(values), maxShown) + "\n"
 }
 
 func hasPort(d catalog.Definition, port uint16) bool {

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/discover"
 )
 
@@ -60,10 +61,8 @@ func isHost(host string) bool {
 
 // truncate shortens text from another server for use in logs and errors.
 func truncate(s string) string {
-	if len(s) > 100 {
-		return s[:100] + "…"
-	}
-	return s
+	const limit = 100
+	return abbrev.Text(s, limit)
 }
 
 // CheckJoin validates a retry_join entry.

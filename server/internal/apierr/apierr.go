@@ -5,9 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
@@ -74,11 +74,7 @@ func Invalid(what string, err error) *client.Error {
 // SomeOf lists the first few names and counts the others.
 func SomeOf(names []string) string {
 	const most = 5
-	text := strings.Join(names[:min(len(names), most)], ", ")
-	if len(names) > most {
-		text += fmt.Sprintf(" and %d more", len(names)-most)
-	}
-	return text
+	return abbrev.List(names, most)
 }
 
 // NotFound reports a missing resource, and suggests the most similar name in have.

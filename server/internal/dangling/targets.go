@@ -1,6 +1,7 @@
 package dangling
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strconv"
@@ -8,6 +9,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/shape"
 	"github.com/meshd/meshd/server/state"
@@ -231,12 +233,5 @@ func element(field string, i int) string {
 func list(names []string) string {
 	const most = 8
 
-	switch {
-	case len(names) == 0:
-		return "none"
-	case len(names) > most:
-		return fmt.Sprintf("%s and %d more", strings.Join(names[:most], ", "), len(names)-most)
-	default:
-		return strings.Join(names, ", ")
-	}
+	return cmp.Or(abbrev.List(names, most), "none")
 }

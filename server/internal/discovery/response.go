@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/internal/terminal"
 )
@@ -189,7 +190,7 @@ func cleanAddress(address *netip.AddrPort) bool {
 }
 
 func cleanText(text string) string {
-	text = strings.ToValidUTF8(text[:min(len(text), maxText)], "")
+	text = abbrev.Text(strings.ToValidUTF8(text, ""), maxText)
 
 	return strings.Map(func(r rune) rune {
 		if terminal.Unsafe(r) {

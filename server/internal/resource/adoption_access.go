@@ -7,6 +7,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -60,9 +61,6 @@ func deniedSources(s *state.Snapshot, service catalog.Name) string {
 	}
 
 	slices.Sort(sources)
-	if len(sources) > maxNamedSources {
-		sources = append(sources[:maxNamedSources], fmt.Sprintf("and %d more", len(sources)-maxNamedSources))
-	}
 
-	return " (" + strings.Join(sources, ", ") + ")"
+	return " (" + abbrev.List(sources, maxNamedSources) + ")"
 }

@@ -2,6 +2,7 @@ package adopt
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -13,6 +14,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
@@ -217,16 +219,7 @@ func count[N int | uint64](n N, noun string) string {
 
 // summarize returns a sorted, comma-separated list of bounded length.
 func summarize(items []string) string {
-	items = sortedSet(items)
-
-	switch {
-	case len(items) == 0:
-		return "none"
-	case len(items) > maxListed:
-		return fmt.Sprintf("%s and %d more", strings.Join(items[:maxListed], ", "), len(items)-maxListed)
-	default:
-		return strings.Join(items, ", ")
-	}
+	return cmp.Or(abbrev.List(sortedSet(items), maxListed), "none")
 }
 
 func portNumbers(ports []client.DiscoveredPort) (numbers []string) {
