@@ -1,31 +1,11 @@
 package observe
 
-// cacheGeneration is the number of recent keys that a cache is sure to keep. It holds at most twice as many.
-const cacheGeneration = 8192
+import "github.com/hashicorp/golang-lru/v2/simplelru"
 
-// cache is a bounded map that forgets its oldest entries. The zero value is empty.
-type cache[K comparable, V any] struct {
-	recent, older map[K]V
-}
+// cacheSize is the number of recently used keys that a cache keeps.
+const cacheSize = 8192
 
-func (c *cache[K, V]) get(key K) (V, bool) {
-	value, ok := c.recent[key]
-	if !ok {
-		value, ok = c.older[key]
-	}
-
-	return value, ok
-}
-
-func (c *cache[K, V]) put(key K, value V) {
-	if c.recent == nil || len(c.recent) >= cacheGeneration {
-		c.older, c.recent = c.recent, map[K]V{}
-	}
-
-	c.recent[key] = value
-}
-
-func (c *cache[K, V]) remove(key K) {
-	delete(c.recent, key)
-	delete(c.older, key)
+func newCache[K comparable, V any]() *simplelru.LRU[K, V] {
+	cache, _ := simplelru.NewLRU[K, V](cacheSize, nil) // it fails only if the size isn't positive
+	return cache
 }

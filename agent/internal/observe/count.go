@@ -92,7 +92,7 @@ func (o *Observer) countLogged() {
 		o.recorder.firstHops.noteGap(time.Now())
 	}
 
-	hopsChanged := o.recorder.firstHops.decide(&o.probe.queue, now)
+	hopsChanged := o.recorder.firstHops.decide(o.probe.queue, now)
 	if o.recorder.newCaller || hopsChanged {
 		o.newCaller.Announce()
 	}

@@ -20,7 +20,7 @@ func TestOnlyUndeliveredSYNsAreLost(t *testing.T) {
 		"pushed back":            {[]hook{hookPushedBack, hookPushedBack}, 0},
 		"log overflows":          {[]hook{hookTranslated, hookOverflow}, 0},
 	} {
-		var log queue
+		log := newQueue()
 
 		now := time.Now()
 		log.add(attempt{hook: hookOutput, flow: flow{to: netip.MustParseAddrPort("10.0.0.2:80")}, at: now})
@@ -34,11 +34,11 @@ func TestOnlyUndeliveredSYNsAreLost(t *testing.T) {
 			hops.noteGap(now)
 		}
 
-		if hops.decide(&log, now.Add(time.Second)) {
+		if hops.decide(log, now.Add(time.Second)) {
 			t.Errorf("%s: blocked before the first retransmission", name)
 		}
 
-		hops.decide(&log, now.Add(deliveryTimeout))
+		hops.decide(log, now.Add(deliveryTimeout))
 		if got := hops.blocked[firstHop{}].lastSeen; got != tc.want {
 			t.Errorf("%s: blocked after hook %q, want %q", name, got, tc.want)
 		}

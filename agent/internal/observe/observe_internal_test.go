@@ -110,7 +110,7 @@ func TestPublicSourcesHaveTheirOwnQuota(t *testing.T) {
 }
 
 func TestQueueIgnoresRetransmissionsAndReportsLoss(t *testing.T) {
-	var q queue
+	q := newQueue()
 	q.add(attempt{hook: hookInput})
 	q.add(attempt{hook: hookInput})
 

@@ -47,7 +47,7 @@ const (
 // probe is the set of kernel interfaces that observation keeps open.
 type probe struct {
 	group   uint16
-	queue   queue
+	queue   *queue
 	cgroups *cgroupIndex
 	notify  func()
 
@@ -67,7 +67,7 @@ func openProbe(notify func()) (*probe, error) {
 		return nil, err
 	}
 
-	p := &probe{log: log, notify: notify}
+	p := &probe{log: log, notify: notify, queue: newQueue()}
 
 	err = p.bind()
 	if err == nil {

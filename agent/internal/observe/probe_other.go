@@ -7,7 +7,7 @@ import "github.com/meshd/meshd/internal/system"
 // probe can't be opened on this operating system.
 type probe struct {
 	group   uint16
-	queue   queue
+	queue   *queue
 	cgroups interface {
 		cgroupPaths
 		update()

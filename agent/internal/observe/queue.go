@@ -4,6 +4,8 @@ import (
 	"net/netip"
 	"sync"
 	"time"
+
+	"github.com/hashicorp/golang-lru/v2/simplelru"
 )
 
 const (
@@ -33,16 +35,20 @@ type synID struct {
 	sequence uint32
 }
 
-// queue holds logged packets until they are counted. The zero value is empty. It is safe for concurrent use.
+// queue holds logged packets until they are counted. It is safe for concurrent use.
 type queue struct {
 	mu      sync.Mutex
 	pending []attempt
 	taken   int // how many attempts have left pending
 	// positions maps a SYN to its position, counted from the first packet ever queued.
-	positions cache[synID, int]
+	positions *simplelru.LRU[synID, int]
 	// undelivered maps a redirected SYN's sequence number, which NAT preserves, to the last hook that it passed.
-	undelivered cache[uint32, hook]
+	undelivered *simplelru.LRU[uint32, hook]
 	lost        bool
+}
+
+func newQueue() *queue {
+	return &queue{positions: newCache[synID, int](), undelivered: newCache[uint32, hook]()}
 }
 
 func (q *queue) add(a attempt) {
@@ -59,20 +65,20 @@ func (q *queue) add(a attempt) {
 		q.addTranslated(a)
 	case a.hook == hookPushedBack:
 		q.addTranslated(a)
-		q.undelivered.remove(a.sequence) // no firewall is to blame
+		q.undelivered.Remove(a.sequence) // no firewall is to blame
 	case a.hook == hookSent || a.hook == hookLooped:
-		if _, traced := q.undelivered.get(a.sequence); traced {
-			q.undelivered.put(a.sequence, a.hook)
+		if _, traced := q.undelivered.Get(a.sequence); traced {
+			q.undelivered.Add(a.sequence, a.hook)
 		}
 	case a.hook == hookDelivered:
-		q.undelivered.remove(a.sequence)
+		q.undelivered.Remove(a.sequence)
 	case a.hook == hookOverflow || len(q.pending) >= maxQueued:
 		q.lost = true
 	case a.hook == hookAccepted:
 		q.pending = append(q.pending, a)
 	default:
-		if _, seen := q.positions.get(a.id()); !seen {
-			q.positions.put(a.id(), q.taken+len(q.pending))
+		if _, seen := q.positions.Get(a.id()); !seen {
+			q.positions.Add(a.id(), q.taken+len(q.pending))
 			q.pending = append(q.pending, a)
 		}
 	}
@@ -80,7 +86,7 @@ func (q *queue) add(a attempt) {
 
 // addTranslated records a queued SYN's destination after NAT. mu must be held.
 func (q *queue) addTranslated(a attempt) {
-	position, seen := q.positions.get(a.id())
+	position, seen := q.positions.Get(a.id())
 	if !seen || position < q.taken {
 		return
 	}
@@ -88,7 +94,7 @@ func (q *queue) addTranslated(a attempt) {
 	// A held SYN is retransmitted although it was delivered.
 	syn := &q.pending[position-q.taken]
 	if !syn.redirected.IsValid() && syn.to != a.to {
-		q.undelivered.put(a.sequence, hookTranslated)
+		q.undelivered.Add(a.sequence, hookTranslated)
 	}
 
 	syn.redirected = a.to
@@ -99,7 +105,7 @@ func (q *queue) progressOf(sequence uint32) (lastSeen hook, undelivered bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 
-	return q.undelivered.get(sequence)
+	return q.undelivered.Get(sequence)
 }
 
 func (a attempt) id() synID {

@@ -3,6 +3,8 @@ package observe
 import (
 	"time"
 
+	"github.com/hashicorp/golang-lru/v2/simplelru"
+
 	"github.com/meshd/meshd/internal/observation"
 )
 
@@ -13,7 +15,7 @@ const maxUndecided = 32768
 type recorder struct {
 	history *history
 
-	connections cache[flow, *connection]
+	connections *simplelru.LRU[flow, *connection]
 	undecided   []*connection // in the order of their SYN-ACKs
 	scans       scanDetector
 	firstHops   firstHops
@@ -24,7 +26,12 @@ type recorder struct {
 }
 
 func newRecorder() *recorder {
-	return &recorder{history: newHistory(), firstHops: firstHops{blocked: map[firstHop]blockage{}}}
+	return &recorder{
+		history:     newHistory(),
+		connections: newCache[flow, *connection](),
+		scans:       scanDetector{misses: newCache[call, missedPorts](), probes: newCache[call, probeSeries]()},
+		firstHops:   firstHops{blocked: map[firstHop]blockage{}},
+	}
 }
 
 // add records one packet. Packets must be added in the order in which they were logged.
@@ -42,7 +49,7 @@ func (r *recorder) add(h *host, packet attempt) {
 }
 
 func (r *recorder) addSYN(h *host, syn attempt) {
-	r.connections.remove(syn.flow) // an earlier connection with the same ports
+	r.connections.Remove(syn.flow) // an earlier connection with the same ports
 
 	c, ok := h.classify(syn)
 	if !ok {
@@ -77,7 +84,7 @@ func (r *recorder) addSYN(h *host, syn attempt) {
 		return
 	}
 
-	r.connections.put(syn.flow, &connection{call: c, counted: counts != nil, client: sender{start: syn.sequence + 1}})
+	r.connections.Add(syn.flow, &connection{call: c, counted: counts != nil, client: sender{start: syn.sequence + 1}})
 	if !c.Inbound && !h.isLocal(c.Destination.Addr()) {
 		r.scans.addMiss(c, syn.at)
 	}
@@ -105,7 +112,7 @@ func (r *recorder) count(c call, at time.Time) *usage {
 }
 
 func (r *recorder) addSYNACK(packet attempt) {
-	conn, ok := r.connections.get(packet.reversed())
+	conn, ok := r.connections.Get(packet.reversed())
 	if !ok || !conn.addSYNACK(packet.segment, packet.at) {
 		return
 	}
@@ -114,7 +121,7 @@ func (r *recorder) addSYNACK(packet attempt) {
 
 	if !conn.counted && r.count(conn.call, packet.at) == nil {
 		r.history.summarize(conn.call, packet.at)
-		r.connections.remove(packet.reversed())
+		r.connections.Remove(packet.reversed())
 
 		return
 	}
@@ -128,9 +135,9 @@ func (r *recorder) addSYNACK(packet attempt) {
 }
 
 func (r *recorder) addClose(packet attempt) {
-	conn, fromClient := r.connections.get(packet.flow)
+	conn, fromClient := r.connections.Get(packet.flow)
 	if !fromClient {
-		conn, _ = r.connections.get(packet.reversed())
+		conn, _ = r.connections.Get(packet.reversed())
 	}
 
 	if conn == nil || conn.accepted.IsZero() {

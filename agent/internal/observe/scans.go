@@ -4,6 +4,8 @@ import (
 	"net/netip"
 	"slices"
 	"time"
+
+	"github.com/hashicorp/golang-lru/v2/simplelru"
 )
 
 const (
@@ -21,11 +23,11 @@ const (
 )
 
 // scanDetector distinguishes port scans from TCP health checks, whose individual connections look the same. A scan tries many
-// ports, or doesn't come back soon. The zero value is ready to use.
+// ports, or doesn't come back soon.
 type scanDetector struct {
 	// misses is keyed by a call without its port.
-	misses cache[call, missedPorts]
-	probes cache[call, probeSeries]
+	misses *simplelru.LRU[call, missedPorts]
+	probes *simplelru.LRU[call, probeSeries]
 }
 
 // missedPorts are the latest ports of one host that haven't accepted a caller's connection.
@@ -46,7 +48,7 @@ func (c call) withoutPort() call {
 
 // addMiss records a connection that the port hasn't accepted, or not yet.
 func (d *scanDetector) addMiss(c call, at time.Time) {
-	missed, _ := d.misses.get(c.withoutPort())
+	missed, _ := d.misses.Get(c.withoutPort())
 	if at.Sub(missed.last) > scanWindow {
 		missed.ports = nil
 	}
@@ -61,21 +63,21 @@ func (d *scanDetector) addMiss(c call, at time.Time) {
 
 	missed.ports = append(missed.ports, c.Destination.Port())
 	missed.last = at
-	d.misses.put(c.withoutPort(), missed)
+	d.misses.Add(c.withoutPort(), missed)
 }
 
 // removeMiss undoes addMiss.
 func (d *scanDetector) removeMiss(c call) {
-	missed, ok := d.misses.get(c.withoutPort())
+	missed, ok := d.misses.Get(c.withoutPort())
 	if ok {
 		missed.ports = slices.DeleteFunc(missed.ports, func(port uint16) bool { return port == c.Destination.Port() })
-		d.misses.put(c.withoutPort(), missed)
+		d.misses.Add(c.withoutPort(), missed)
 	}
 }
 
 // isScanning reports whether a call's caller is scanning its destination's host.
 func (d *scanDetector) isScanning(c call, now time.Time) bool {
-	missed, _ := d.misses.get(c.withoutPort())
+	missed, _ := d.misses.Get(c.withoutPort())
 	return len(missed.ports) >= scanPorts && now.Sub(missed.last) <= scanWindow
 }
 
@@ -86,13 +88,13 @@ func (d *scanDetector) addProbe(c call, at time.Time) bool {
 	if d.isScanning(c, at) {
 		needed = suspectHealthCheckProbes
 
-		if missed, _ := d.misses.get(c.withoutPort()); len(missed.ports) >= maxScanPorts-1 { // removeMiss has removed this port
-			d.probes.remove(c)
+		if missed, _ := d.misses.Get(c.withoutPort()); len(missed.ports) >= maxScanPorts-1 { // removeMiss has removed this port
+			d.probes.Remove(c)
 			return false
 		}
 	}
 
-	series, _ := d.probes.get(c)
+	series, _ := d.probes.Get(c)
 
 	pause := at.Sub(series.last)
 	if pause < minProbeInterval {
@@ -104,7 +106,7 @@ func (d *scanDetector) addProbe(c call, at time.Time) bool {
 
 	series.count++
 	series.last = at
-	d.probes.put(c, series)
+	d.probes.Add(c, series)
 
 	return series.count >= needed
 }
