@@ -37,9 +37,7 @@ func agentCommand(output *logs.Output) *cobra.Command {
 			a.GovernThreads(threads.NarrowWhileIdle)
 			if notify.Managed(os.Getenv) {
 				a.DetectShutdown(notify.MachineStopping)
-			}
-			if manager := notify.New(os.Getenv); notify.Managed(os.Getenv) {
-				a.KeepSockets(manager.Kept(os.Getenv), manager.Keep)
+				a.KeepSockets(notify.Kept(), notify.Keep)
 			}
 			return agentService{a}, nil
 		},

@@ -133,9 +133,8 @@ func (d daemon[C]) run(ctx context.Context, config C) error {
 	if err != nil {
 		return err
 	}
-	manager := notify.New(os.Getenv)
 	tell := func(states ...string) {
-		if err := manager.Send(states...); err != nil {
+		if err := notify.Send(states...); err != nil {
 			log.WarnContext(ctx, "cannot notify the service manager", slog.Any("error", err))
 		}
 	}
@@ -163,7 +162,7 @@ func (d daemon[C]) run(ctx context.Context, config C) error {
 		}
 		return nil
 	})
-	group.Go(func() error { return manager.Watch(ctx, s.Alive) })
+	group.Go(func() error { return notify.Watch(ctx, s.Alive) })
 	group.Go(func() error {
 		hangups := make(chan os.Signal, 1)
 		signal.Notify(hangups, syscall.SIGHUP)

@@ -35,7 +35,6 @@ type process struct {
 	cfg         config
 	version     string
 	log         *slog.Logger
-	manager     notify.Notifier
 	respawner   *respawner
 	plane       *dataplane.Plane
 	client      *feed.Client
@@ -66,7 +65,7 @@ func run(stop <-chan struct{}, cfg config, output *logs.Output, version string, 
 	output.Start()
 
 	p := &process{
-		cfg: cfg, version: version, log: output.Logger(cfg.level), manager: notify.New(os.Getenv),
+		cfg: cfg, version: version, log: output.Logger(cfg.level),
 		applied: make(chan struct{}), stop: make(chan struct{}), replaced: make(chan successor, 1),
 	}
 	registry := prometheus.NewRegistry()
@@ -156,7 +155,7 @@ func (p *process) end() { p.stopOnce.Do(func() { close(p.stop) }) }
 
 // notify sends a state change to the service manager.
 func (p *process) notify(state string) {
-	if err := p.manager.Send(state); err != nil {
+	if err := notify.Send(state); err != nil {
 		p.log.Warn("cannot notify the service manager", slog.Any("error", err))
 	}
 }
@@ -214,7 +213,7 @@ func (p *process) live(ctx context.Context, g *errgroup.Group, leaveAgent func()
 	})
 	g.Go(func() error { return serveRestart(serving, restarts, p.replace) })
 	// The proxy is healthy as long as this goroutine runs, because it keeps serving without an agent.
-	g.Go(func() error { return p.manager.Watch(serving, func(context.Context) error { return nil }) })
+	g.Go(func() error { return notify.Watch(serving, func(context.Context) error { return nil }) })
 	g.Go(func() error {
 		p.threads.Run(ctx)
 		return nil

@@ -5,18 +5,18 @@ package notify
 import (
 	"context"
 	"fmt"
-	"net"
 	"os"
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/coreos/go-systemd/v22/daemon"
 )
 
 // States that a service manager recognizes.
 const (
-	Ready    = "READY=1"
-	Stopping = "STOPPING=1"
-	watchdog = "WATCHDOG=1"
+	Ready    = daemon.SdNotifyReady
+	Stopping = daemon.SdNotifyStopping
 )
 
 const socketVariable = "NOTIFY_SOCKET"
@@ -26,6 +26,9 @@ const AgentService = "meshd-agent"
 
 // Status returns a notification with a human-readable status line.
 func Status(text string) string { return "STATUS=" + strings.ReplaceAll(text, "\n", " ") }
+
+// Reloading returns the state that announces a configuration reload. Send Ready when the reload is done.
+func Reloading() string { return daemon.SdNotifyReloading + "\n" + daemon.SdNotifyMonotonicUsec() }
 
 // Managed reports whether this process was started directly by a service manager that expects notifications. The environment
 // alone isn't enough: children inherit it, and a container's first process may have its runtime's. systemd before version 248
@@ -51,57 +54,33 @@ func BadConfig(env func(string) string, usage int) int {
 	return usage
 }
 
-// Notifier sends notifications to a service manager. The zero value sends nothing.
-type Notifier struct {
-	socket string
-	every  time.Duration
-}
-
-// New reads the service manager's socket and watchdog interval from the environment.
-func New(env func(string) string) Notifier {
-	n := Notifier{socket: env(socketVariable)}
-	if usec, err := strconv.ParseInt(env("WATCHDOG_USEC"), 10, 64); err == nil && usec > 0 {
-		n.every = time.Duration(usec) * time.Microsecond / 3
-	}
-	return n
-}
-
 // Send sends states in one message. It does nothing without a service manager. An error means that the message could not be delivered.
-func (n Notifier) Send(states ...string) error {
-	if n.socket == "" {
-		return nil
-	}
-	address := n.socket
-	if name, abstract := strings.CutPrefix(address, "@"); abstract {
-		address = "\x00" + name
-	}
-	conn, err := net.DialUnix("unixgram", nil, &net.UnixAddr{Net: "unixgram", Name: address})
-	if err != nil {
-		return fmt.Errorf("notify the service manager: %w", err)
-	}
-	defer func() { _ = conn.Close() }() // the datagram has already been sent
-	if _, err := conn.Write([]byte(strings.Join(states, "\n"))); err != nil {
+func Send(states ...string) error {
+	if _, err := daemon.SdNotify(false, strings.Join(states, "\n")); err != nil {
 		return fmt.Errorf("notify the service manager: %w", err)
 	}
 	return nil
 }
 
 // Watch sends watchdog notifications until ctx is done. It skips a notification unless alive returns nil within the interval.
-func (n Notifier) Watch(ctx context.Context, alive func(context.Context) error) error {
-	if n.every <= 0 || n.socket == "" {
+func Watch(ctx context.Context, alive func(context.Context) error) error {
+	// daemon.SdWatchdogEnabled would turn the watchdog off after a hot restart, because WATCHDOG_PID names the first process.
+	usec, _ := strconv.ParseInt(os.Getenv("WATCHDOG_USEC"), 10, 64) // 0 if there is no watchdog
+	every := time.Duration(usec) * time.Microsecond / 3
+	if every <= 0 || os.Getenv(socketVariable) == "" {
 		return nil
 	}
-	tick := time.NewTicker(n.every)
+	tick := time.NewTicker(every)
 	defer tick.Stop()
 	for {
-		check, cancel := context.WithTimeout(ctx, n.every)
+		check, cancel := context.WithTimeout(ctx, every)
 		err := alive(check)
 		cancel()
 		if err == nil {
-			err = n.Send(watchdog)
+			err = Send(daemon.SdNotifyWatchdog)
 		}
 		if err != nil && ctx.Err() == nil {
-			_ = n.Send(Status("not responding: " + err.Error())) // the manager will notice the missed notification anyway
+			_ = Send(Status("not responding: " + err.Error())) // the manager will notice the missed notification anyway
 		}
 		select {
 		case <-ctx.Done():

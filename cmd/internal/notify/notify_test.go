@@ -15,16 +15,18 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-// manager listens as a service manager does, and returns its environment.
-func manager(t *testing.T, name string) (*net.UnixConn, func(string) string) {
+// manager listens as a service manager does, and sets the environment that it would pass.
+func manager(t *testing.T, name string) *net.UnixConn {
 	t.Helper()
 	conn, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Net: "unixgram", Name: strings.Replace(name, "@", "\x00", 1)})
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = conn.Close() })
-	env := map[string]string{"NOTIFY_SOCKET": name, "WATCHDOG_USEC": "30000"}
-	return conn, func(key string) string { return env[key] }
+	t.Setenv("NOTIFY_SOCKET", name)
+	t.Setenv("WATCHDOG_USEC", "30000")
+	t.Setenv("WATCHDOG_PID", strconv.Itoa(os.Getppid())) // as after a hot restart
+	return conn
 }
 
 func receive(t *testing.T, conn *net.UnixConn) string {
@@ -41,29 +43,27 @@ func receive(t *testing.T, conn *net.UnixConn) string {
 }
 
 func TestSend(t *testing.T) {
-	t.Parallel()
 	for _, name := range []string{filepath.Join(t.TempDir(), "notify"), "@meshd-notify-test"} {
-		conn, env := manager(t, name)
-		n := notify.New(env)
-		if err := n.Send(notify.Ready, notify.Status("serving\nwell")); err != nil {
+		conn := manager(t, name)
+		if err := notify.Send(notify.Ready, notify.Status("serving\nwell")); err != nil {
 			t.Fatal(err)
 		}
 		if got := receive(t, conn); got != "READY=1\nSTATUS=serving well" {
 			t.Errorf("%s: %q", name, got)
 		}
-		if err := n.Send(notify.Reloading()); err != nil {
+		if err := notify.Send(notify.Reloading()); err != nil {
 			t.Fatal(err)
 		}
-		if got := receive(t, conn); !strings.HasPrefix(got, "RELOADING=1\nMONOTONIC_USEC=") || strings.HasSuffix(got, "=0") {
+		if got := receive(t, conn); !strings.HasPrefix(got, "RELOADING=1\nMONOTONIC_USEC=") || strings.HasSuffix(got, "=0\n") {
 			t.Errorf("%s: %q", name, got)
 		}
 	}
-	none := notify.New(func(string) string { return "" })
-	if err := errors.Join(none.Send(notify.Ready), none.Watch(t.Context(), nil)); err != nil {
+	t.Setenv("NOTIFY_SOCKET", "")
+	if err := errors.Join(notify.Send(notify.Ready), notify.Watch(t.Context(), nil)); err != nil {
 		t.Error(err)
 	}
-	gone := notify.New(func(string) string { return "/nowhere/notify" })
-	if err := gone.Send(notify.Stopping); err == nil {
+	t.Setenv("NOTIFY_SOCKET", filepath.Join(t.TempDir(), "gone"))
+	if err := notify.Send(notify.Stopping); err == nil {
 		t.Error("nobody listens, and there is no error")
 	}
 }
@@ -91,15 +91,14 @@ func TestBadConfig(t *testing.T) {
 
 // The manager hears nothing while the process does not answer itself.
 func TestWatch(t *testing.T) {
-	t.Parallel()
-	conn, env := manager(t, filepath.Join(t.TempDir(), "notify"))
+	conn := manager(t, filepath.Join(t.TempDir(), "notify"))
 	ctx, cancel := context.WithCancel(t.Context())
 	healthy := make(chan error, 100)
 	healthy <- nil
 	healthy <- errors.New("stuck")
 	done := make(chan error, 1)
 	go func() {
-		done <- notify.New(env).Watch(ctx, func(ctx context.Context) error {
+		done <- notify.Watch(ctx, func(ctx context.Context) error {
 			select {
 			case err := <-healthy:
 				return err

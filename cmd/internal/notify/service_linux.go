@@ -2,12 +2,9 @@ package notify
 
 import (
 	"context"
-	"fmt"
 	"os/exec"
 	"strings"
 	"time"
-
-	"golang.org/x/sys/unix"
 )
 
 // AsService calls run and returns its exit code. systemd stops the process with a signal, so stop is nil.
@@ -24,13 +21,6 @@ func MachineStopping(ctx context.Context) bool {
 	query.Env = []string{}     // systemctl would otherwise send its exit status to NOTIFY_SOCKET
 	state, _ := query.Output() // it fails in every state except "running"
 	return strings.TrimSpace(string(state)) == "stopping"
-}
-
-// Reloading returns the state that announces a configuration reload. Send Ready when the reload is done.
-func Reloading() string {
-	var now unix.Timespec
-	_ = unix.ClockGettime(unix.CLOCK_MONOTONIC, &now) // this clock is always available
-	return fmt.Sprintf("RELOADING=1\nMONOTONIC_USEC=%d", now.Nano()/int64(time.Microsecond))
 }
 
 // isService reports whether this is a Windows service, so it is always false here.

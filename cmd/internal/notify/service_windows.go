@@ -125,11 +125,8 @@ func logToEvents(source string) (flush func()) {
 	}
 }
 
-// Reloading returns the reload state, which only systemd uses.
-func Reloading() string { return "RELOADING=1" }
-
 // Keep does nothing: the service manager holds no sockets.
-func (Notifier) Keep(syscall.Conn) error { return nil }
+func Keep(syscall.Conn) error { return nil }
 
 // Kept returns no sockets.
-func (Notifier) Kept(func(string) string) []*os.File { return nil }
+func Kept() []*os.File { return nil }

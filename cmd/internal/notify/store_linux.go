@@ -18,8 +18,9 @@ const (
 )
 
 // Keep asks the manager to store a socket for the next process. The unit must set FileDescriptorStoreMax.
-func (n Notifier) Keep(socket syscall.Conn) error {
-	if n.socket == "" {
+func Keep(socket syscall.Conn) error {
+	address := os.Getenv(socketVariable)
+	if address == "" {
 		return nil
 	}
 	raw, err := socket.SyscallConn()
@@ -31,23 +32,23 @@ func (n Notifier) Keep(socket syscall.Conn) error {
 		return fmt.Errorf("pass a socket to the service manager: %w", err)
 	}
 	closed := raw.Control(func(fd uintptr) {
-		err = unix.Sendmsg(sender, []byte("FDSTORE=1\nFDNAME="+storedName), unix.UnixRights(int(fd)), &unix.SockaddrUnix{Name: n.socket}, 0)
+		err = unix.Sendmsg(sender, []byte("FDSTORE=1\nFDNAME="+storedName), unix.UnixRights(int(fd)), &unix.SockaddrUnix{Name: address}, 0)
 	})
 	return errors.Join(closed, err, unix.Close(sender))
 }
 
 // Kept returns the sockets that the previous process passed to Keep, and removes them from the manager's store. Call it once,
 // before starting any child process.
-func (n Notifier) Kept(env func(string) string) (all []*os.File) {
-	if env("LISTEN_PID") != strconv.Itoa(os.Getpid()) {
+func Kept() (all []*os.File) {
+	if os.Getenv("LISTEN_PID") != strconv.Itoa(os.Getpid()) {
 		return nil
 	}
-	for i, name := range strings.Split(env("LISTEN_FDNAMES"), ":") {
+	for i, name := range strings.Split(os.Getenv("LISTEN_FDNAMES"), ":") {
 		if name == storedName {
 			unix.CloseOnExec(firstStored + i)
 			all = append(all, os.NewFile(uintptr(firstStored+i), name))
 		}
 	}
-	_ = n.Send("FDSTOREREMOVE=1", "FDNAME="+storedName) // otherwise the manager holds them until the unit stops
+	_ = Send("FDSTOREREMOVE=1", "FDNAME="+storedName) // otherwise the manager holds them until the unit stops
 	return all
 }
