@@ -167,7 +167,7 @@ func checkPEM(text string) error {
 		return fmt.Errorf("has %d bytes, but at most %d are allowed", len(text), maxPEM)
 	}
 	found := false
-	for block, rest := pem.Decode(credential.Decode([]byte(text))); block != nil; block, rest = pem.Decode(rest) {
+	for block, rest := pem.Decode(credential.InlinePEM(text)); block != nil; block, rest = pem.Decode(rest) {
 		if block.Type != "CERTIFICATE" {
 			return fmt.Errorf("contains a %s block: include only certificates, because anyone who can read the resource can see them", block.Type)
 		}

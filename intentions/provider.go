@@ -102,7 +102,7 @@ func (j JWTProvider) validateURL(p *catalog.Problems) {
 	if u, err := url.Parse(j.JWKSURL); err != nil || u.Scheme != "https" || u.Hostname() == "" || u.User != nil {
 		p.Add("jwks_url", "must be an https:// URL without credentials: over plain HTTP, an attacker on the network could substitute other keys")
 	}
-	if j.CAPEM != "" && (len(j.CAPEM) > maxDocument || strings.Contains(j.CAPEM, "PRIVATE KEY") || !credential.AddRoots(x509.NewCertPool(), []byte(j.CAPEM))) {
+	if j.CAPEM != "" && (len(j.CAPEM) > maxDocument || strings.Contains(j.CAPEM, "PRIVATE KEY") || !credential.AddRoots(x509.NewCertPool(), j.CAPEM)) {
 		p.Add("ca_pem", "must contain PEM-encoded certificates (at most %d bytes) and no private key", maxDocument)
 	}
 	j = j.WithDefaults()

@@ -80,7 +80,7 @@ func (r *Relay) readCredentials(ctx context.Context, service string) (c credenti
 	c.roots, c.trustDomain = x509.NewCertPool(), roots.TrustDomain
 	for _, root := range roots.Roots {
 		if root != nil {
-			credential.AddRoots(c.roots, []byte(root.RootCertPEM))
+			credential.AddRoots(c.roots, root.RootCertPEM)
 		}
 	}
 	leaf, _, err := r.client.Agent().ConnectCALeaf(service, q)

@@ -11,6 +11,7 @@ import (
 	"net/url"
 	"strings"
 
+	"github.com/meshd/meshd/internal/httpfetch"
 	"github.com/meshd/meshd/internal/rejection"
 )
 
@@ -99,7 +100,7 @@ func (a API) Get(ctx context.Context, path string, query url.Values, answer any)
 		return nil, err
 	}
 	defer resp.Body.Close() //nolint:errcheck // read-only
-	data, err := io.ReadAll(io.LimitReader(resp.Body, maxAnswer))
+	data, err := httpfetch.ReadBody(resp, maxAnswer)
 	if err == nil && answer != nil {
 		err = json.Unmarshal(data, answer)
 	}

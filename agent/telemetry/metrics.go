@@ -24,6 +24,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/httpfetch"
 	"github.com/meshd/meshd/internal/retry"
 )
 
@@ -190,19 +191,16 @@ func fetch(ctx context.Context, client *http.Client, url string, header http.Hea
 		return "", "", err
 	}
 	defer func() { _ = res.Body.Close() }()
-	var body strings.Builder
-	_, err = io.Copy(&body, io.LimitReader(res.Body, scrape.MaxSize+1))
+	body, err := httpfetch.ReadBody(res, scrape.MaxSize)
 	switch kind := res.Header.Get("Content-Type"); {
 	case err != nil:
-		return "", "", err
+		return "", "", fmt.Errorf("%s: %w", url, err)
 	case res.StatusCode != http.StatusOK:
 		return "", "", fmt.Errorf("%s returned %s", url, res.Status)
-	case body.Len() > scrape.MaxSize:
-		return "", "", fmt.Errorf("%s returned more than %d bytes", url, scrape.MaxSize)
 	case scrape.IsOpenMetrics(kind):
-		return body.String(), scrape.OpenMetrics, nil
+		return string(body), scrape.OpenMetrics, nil
 	case strings.HasPrefix(kind, "text/plain; version=0.0.4"):
-		return body.String(), scrape.Text, nil
+		return string(body), scrape.Text, nil
 	default:
 		return "", "", fmt.Errorf("%s returned content type %q instead of metrics", url, kind)
 	}

@@ -9,7 +9,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"net"
 	"net/http"
@@ -20,6 +19,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/pemfile"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/httpfetch"
 )
 
 // Limits on calls to a CA. When a whole fleet renews at the same time, requests queue here rather than at the CA.
@@ -116,7 +116,7 @@ func (c *Client) exchange(ctx context.Context, path string, header http.Header, 
 	resp, err := transport.RoundTrip(req)
 	if err == nil {
 		defer resp.Body.Close() //nolint:errcheck // it was only read
-		if data, err = io.ReadAll(io.LimitReader(resp.Body, maxAnswer)); err == nil {
+		if data, err = httpfetch.ReadBody(resp, maxAnswer); err == nil {
 			return resp.StatusCode, data, nil
 		}
 	}

@@ -3,10 +3,8 @@
 package pemfile
 
 import (
-	"bytes"
 	"crypto"
 	"crypto/x509"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -102,25 +100,12 @@ func readSecret(path string, checkMode modeCheck) (string, error) {
 	return secret, nil
 }
 
-func blocks(data []byte) ([]*pem.Block, error) {
-	rest := credential.Decode(data)
-	var all []*pem.Block
-	for range bytes.Count(rest, []byte("-----BEGIN ")) {
-		var block *pem.Block
-		if block, rest = pem.Decode(rest); block == nil {
-			return nil, errors.New("a PEM block is corrupt or truncated")
-		}
-		all = append(all, block)
-	}
-	return all, nil
-}
-
 // ParseCertificates parses one or more PEM or DER certificates. It skips other PEM blocks.
 func ParseCertificates(data []byte) ([]*x509.Certificate, error) {
 	if certs, err := x509.ParseCertificates(data); err == nil && len(certs) > 0 {
 		return certs, nil
 	}
-	all, err := blocks(data)
+	all, err := credential.PEMBlocks(data)
 	if err != nil {
 		return nil, err
 	}
@@ -173,7 +158,7 @@ func Key(path string) (crypto.Signer, error) {
 	if err != nil {
 		return nil, err
 	}
-	all, err := blocks(data)
+	all, err := credential.PEMBlocks(data)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}

@@ -5,6 +5,9 @@ import (
 	"path/filepath"
 	"strings"
 	"unicode/utf8"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/inputfile"
 )
 
 type format uint8
@@ -55,19 +58,23 @@ func rename(name string) string {
 // Mistyped returns the correct name of a file whose extension has a typo, or "".
 func Mistyped(name string) string {
 	ext := filepath.Ext(name)
-	switch stem := strings.TrimSuffix(name, ext); strings.ToLower(ext) {
-	case ".ymal", ".yalm", ".yam", ".yamll", ".ayml", ".ylm", ".yaml ", ".yml ":
-		return stem + ".yaml"
-	case ".hlc", ".chl", ".hc", ".hcll", ".hcl ":
-		return stem + ".hcl"
-	case ".jsno", ".josn", ".jsn", ".jso", ".jason", ".json ":
-		return stem + ".json"
-	default:
+	typed := strings.ToLower(strings.TrimPrefix(ext, "."))
+
+	right := catalog.Closest(typed, []string{"yaml", "yml", "hcl", "json"})
+	if right == "" || right == typed {
 		return ""
 	}
+
+	// Other formats are just as close. They lack the first letter (.xml, .ml), replace one (.hql) or add a suffix (.jsonl).
+	foreign := strings.Trim(typed, right+" ")
+	if !strings.Contains(typed, right[:1]) || foreign != "" && (len(typed) == len(right) || strings.HasPrefix(typed, right)) {
+		return ""
+	}
+
+	return strings.TrimSuffix(name, ext) + "." + right
 }
 
-// formatOf returns the format of the file, and its text without a byte order mark. It
+// formatOf returns the format of the file, and its text in UTF-8. It
 // is formatNone, with a problem recorded, if the file can't be read.
 func formatOf(p *problems, data []byte) (format, []byte) {
 	if len(data) > MaxSize {
@@ -83,10 +90,10 @@ func formatOf(p *problems, data []byte) (format, []byte) {
 		}
 		return formatNone, nil
 	}
-	data = bytes.TrimPrefix(data, []byte("\ufeff"))
+	data = inputfile.Text(data)
 	switch {
-	case isUTF16(data):
-		p.add(0, "", "the file is encoded as UTF-16: save it as UTF-8")
+	case bytes.IndexByte(data, 0) >= 0:
+		p.add(0, "", "the file contains zero bytes, as UTF-16 without a byte order mark does: save it as UTF-8")
 		return formatNone, nil
 	case !utf8.Valid(data):
 		good := 0
@@ -97,9 +104,4 @@ func formatOf(p *problems, data []byte) (format, []byte) {
 		return formatNone, nil
 	}
 	return f, data
-}
-
-// isUTF16 reports whether data starts like UTF-16: with a byte order mark, or with an ASCII character next to a zero byte.
-func isUTF16(data []byte) bool {
-	return len(data) > 1 && (data[0] == 0xff && data[1] == 0xfe || data[0] == 0xfe && data[1] == 0xff || (data[0] == 0) != (data[1] == 0))
 }

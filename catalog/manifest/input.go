@@ -12,22 +12,22 @@ var (
 	configLimit   = inputfile.Limit{Bytes: MaxSize, Advice: "check that it is a configuration file"}
 )
 
-// Read returns the text of a manifest or a service file. If it exceeds MaxSize, the error matches ErrInvalid.
+// Read returns the text of a manifest or a service file, in UTF-8. If it exceeds MaxSize, the error matches ErrInvalid.
 func Read(r io.Reader) ([]byte, error) {
 	data, err := manifestLimit.Read(r)
-	return data, invalidIfTooLarge(err)
+	return inputfile.Text(data), invalidIfTooLarge(err)
 }
 
 // ReadFile is like Read for the file at path.
 func ReadFile(path string) ([]byte, error) {
 	data, err := manifestLimit.ReadFile(path)
-	return data, invalidIfTooLarge(err)
+	return inputfile.Text(data), invalidIfTooLarge(err)
 }
 
 // ReadConfigFile is like ReadFile for a configuration file, which can't be split.
 func ReadConfigFile(path string) ([]byte, error) {
 	data, err := configLimit.ReadFile(path)
-	return data, invalidIfTooLarge(err)
+	return inputfile.Text(data), invalidIfTooLarge(err)
 }
 
 func invalidIfTooLarge(err error) error {

@@ -73,9 +73,9 @@ func TestAsSaved(t *testing.T) {
 			"byte order mark":     {"web." + ext, "\ufeff" + text, ""},
 			"lines of Windows":    {"web." + ext, strings.ReplaceAll(text, "\n", "\r\n"), ""},
 			"name of Windows":     {"WEB." + strings.ToUpper(ext), text, ""},
-			"UTF-16":              {"web." + ext, utf16With(binary.LittleEndian, "\ufeff"+text), ": the file is encoded as UTF-16: save it as UTF-8"},
-			"UTF-16, big endian":  {"web." + ext, utf16With(binary.BigEndian, "\ufeff"+text), ": the file is encoded as UTF-16: save it as UTF-8"},
-			"UTF-16 without mark": {"web." + ext, utf16With(binary.LittleEndian, text), ": the file is encoded as UTF-16: save it as UTF-8"},
+			"UTF-16":              {"web." + ext, utf16With(binary.LittleEndian, "\ufeff"+strings.ReplaceAll(text, "\n", "\r\n")), ""},
+			"UTF-16, big endian":  {"web." + ext, utf16With(binary.BigEndian, "\ufeff"+strings.ReplaceAll(text, "\n", "\r\n")), ""},
+			"UTF-16 without mark": {"web." + ext, utf16With(binary.LittleEndian, text), "as UTF-16 without a byte order mark does: save it as UTF-8"},
 			"Latin-1":             {"web." + ext, strings.Replace(text, "80", "80\n\xe9", 1), "is not valid UTF-8: save it as UTF-8"},
 			"hidden ending":       {"web." + ext + ".txt", text, ": the file extension determines the format: rename it to web." + ext},
 			"mistyped ending":     {"web.ymal", text, "rename it to web.yaml"},
@@ -99,6 +99,27 @@ func TestAsSaved(t *testing.T) {
 	for _, name := range []string{"README.txt", "web.hcl.bak", "web.hcl~", "web.yaml.rpmsave", "web.json.dpkg-old", ".conf", "web"} {
 		if manifest.ShouldRead(name) {
 			t.Errorf("%s is listed", name)
+		}
+	}
+}
+
+func TestMistyped(t *testing.T) {
+	t.Parallel()
+
+	for right, extensions := range map[string][]string{
+		"web.yaml": {"ymal", "yalm", "yam", "yamll", "ayml", "yaml ", "YMAL"},
+		"web.yml":  {"ylm", "yml "},
+		"web.hcl":  {"hlc", "chl", "hc", "hcll", "hcl "},
+		"web.json": {"jsno", "josn", "jsn", "jso", "jason", "json "},
+		"": {
+			"yaml", "yml", "HCL", "json", "", "xml", "toml", "html", "haml", "xaml", "eml", "ml", "tcl", "acl", "cl", "hql",
+			"h", "js", "bson", "jsonl", "jsonc", "json5", "hcl2", "hcl~", "yml~",
+		},
+	} {
+		for _, extension := range extensions {
+			if got := manifest.Mistyped("web." + extension); got != right {
+				t.Errorf("Mistyped(%q) = %q, want %q", "web."+extension, got, right)
+			}
 		}
 	}
 }

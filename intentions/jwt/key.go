@@ -16,6 +16,8 @@ import (
 	"math/big"
 	"slices"
 	"strings"
+
+	"github.com/meshd/meshd/internal/inputfile"
 )
 
 // MaxKeys is how many keys an issuer may publish.
@@ -58,7 +60,7 @@ func ParseKeys(document []byte) ([]Key, error) {
 		Keys []json.RawMessage `json:"keys"`
 		URL  string            `json:"jwks_uri"`
 	}
-	if err := json.Unmarshal(bytes.TrimPrefix(document, []byte("\ufeff")), &set); err != nil || len(set.Keys) == 0 {
+	if err := json.Unmarshal(inputfile.Text(document), &set); err != nil || len(set.Keys) == 0 {
 		if set.URL != "" {
 			return nil, errors.New("the document is the issuer's discovery configuration, not a key set: use the URL in its jwks_uri field")
 		}

@@ -31,17 +31,13 @@ func wide(order binary.AppendByteOrder, text string) string {
 func saved(text string) map[string]string {
 	crlf := strings.ReplaceAll(text+"\n", "\n", "\r\n")
 	return map[string]string{
-		"plain":                 text,
-		"UTF-8 with BOM":        "\ufeff" + crlf,
-		"CR":                    strings.ReplaceAll(text+"\n", "\n", "\r"),
-		"whitespace":            "\n  " + strings.ReplaceAll(text, "\n", " \t\n  ") + "\u00a0\n\n",
-		"Ctrl-Z":                crlf + "\x1a",
-		"UTF-16LE":              wide(binary.LittleEndian, "\ufeff"+crlf),
-		"UTF-16BE":              wide(binary.BigEndian, "\ufeff"+crlf),
-		"UTF-16LE without BOM":  wide(binary.LittleEndian, crlf),
-		"UTF-16BE without BOM":  wide(binary.BigEndian, crlf),
-		"UTF-16 and a newline":  wide(binary.LittleEndian, "\ufeff"+text) + "\n",
-		"UTF-16 through $(cat)": "\xff\xfe" + crlf,
+		"plain":          text,
+		"UTF-8 with BOM": "\ufeff" + crlf,
+		"final newline":  text + "\n",
+		"CRLF":           crlf,
+		"whitespace":     "\n" + strings.ReplaceAll(text, "\n", " \t\n") + " \n\n",
+		"UTF-16LE":       wide(binary.LittleEndian, "\ufeff"+crlf),
+		"UTF-16BE":       wide(binary.BigEndian, "\ufeff"+crlf),
 	}
 }
 
@@ -73,6 +69,11 @@ func TestToken(t *testing.T) {
 	for form, text := range saved("") {
 		if got, err := credential.Token(write(t, text)); !errors.Is(err, credential.ErrEmpty) {
 			t.Errorf("empty, %s: %q, %v", form, got, err)
+		}
+	}
+	for _, order := range []binary.AppendByteOrder{binary.LittleEndian, binary.BigEndian} {
+		if _, err := credential.Token(write(t, wide(order, want))); err == nil || !strings.Contains(err.Error(), "save it as UTF-8") {
+			t.Errorf("UTF-16 without a byte order mark, %s: %v", order, err)
 		}
 	}
 	if _, err := credential.Token(filepath.Join(t.TempDir(), "none")); !errors.Is(err, fs.ErrNotExist) {
@@ -111,11 +112,12 @@ func TestCertificates(t *testing.T) {
 		if err != nil || !bytes.Equal(pair.Certificate[0], first.Raw) {
 			t.Errorf("key pair, %s: %v", form, err)
 		}
-		for other, appended := range saved(secondPEM) {
-			if pool, err := credential.Roots(write(t, text+appended)); err != nil || !pool.Equal(both) {
-				t.Errorf("roots, %s followed by %s: not both, %v", form, other, err)
-			}
+		if pool, err := credential.Roots(write(t, saved(firstPEM + "\n" + secondPEM)[form])); err != nil || !pool.Equal(both) {
+			t.Errorf("roots, %s: not both, %v", form, err)
 		}
+	}
+	if pair, err := credential.KeyPair(write(t, string(first.Raw)), write(t, key)); err != nil || !bytes.Equal(pair.Certificate[0], first.Raw) {
+		t.Errorf("key pair with a DER certificate: %v", err)
 	}
 	if pool, err := credential.Roots(write(t, string(first.Raw)+string(second.Raw))); err != nil || !pool.Equal(both) {
 		t.Errorf("roots in DER: not both, %v", err)
@@ -128,6 +130,47 @@ func TestCertificates(t *testing.T) {
 	encrypted := strings.ReplaceAll(key[:40]+key[50:], "PRIVATE", "ENCRYPTED PRIVATE")
 	if _, err := credential.KeyPair(write(t, firstPEM), write(t, encrypted)); err == nil || !strings.Contains(err.Error(), "openssl pkey") {
 		t.Errorf("encrypted key: %v", err)
+	}
+}
+
+// A bundle is either read whole or rejected, however its parts were saved.
+func TestNoCertificateIsSkipped(t *testing.T) {
+	t.Parallel()
+
+	first, firstPEM, key := issue(t)
+	second, secondPEM, _ := issue(t)
+	both := x509.NewCertPool()
+	both.AddCert(first)
+	both.AddCert(second)
+
+	forms := func(text string) map[string]string {
+		all := saved(text)
+		all["indented"] = "  " + strings.ReplaceAll(text, "\n", "\n  ") + "\n"
+		all["CR"] = strings.ReplaceAll(text+"\n", "\n", "\r")
+		all["Ctrl-Z"] = text + "\r\n\x1a"
+		all["UTF-16 without BOM"] = wide(binary.LittleEndian, text+"\r\n")
+		return all
+	}
+
+	for form, head := range forms(firstPEM) {
+		for other, tail := range forms(secondPEM) {
+			if pool, err := credential.Roots(write(t, head+tail)); err == nil && !pool.Equal(both) {
+				t.Errorf("roots, %s followed by %s: a certificate is missing", form, other)
+			}
+			if pair, err := credential.ParseKeyPair([]byte(head+tail), []byte(key)); err == nil && len(pair.Certificate) != 2 {
+				t.Errorf("chain, %s followed by %s: a certificate is missing", form, other)
+			}
+
+			// Stored resources have such fields.
+			if !credential.InlineRoots(head + tail).Equal(both) {
+				t.Errorf("ca_pem, %s followed by %s: a certificate is missing", form, other)
+			}
+		}
+	}
+
+	_, err := credential.Roots(write(t, firstPEM+"\n"+forms(secondPEM)["indented"]))
+	if err == nil || !strings.Contains(err.Error(), "no indentation") {
+		t.Errorf("an indented certificate: %v", err)
 	}
 }
 

@@ -34,12 +34,21 @@ func Get(ctx context.Context, transport http.RoundTripper, url string, header ht
 	if resp.StatusCode != http.StatusOK {
 		return nil, nil, &StatusError{Code: resp.StatusCode, Status: resp.Status}
 	}
-	body, err := io.ReadAll(io.LimitReader(resp.Body, limit+1))
+	body, err := ReadBody(resp, limit)
 	if err != nil {
 		return nil, nil, fmt.Errorf("read the response: %w", err)
 	}
-	if int64(len(body)) > limit {
-		return nil, nil, fmt.Errorf("the response is larger than %d bytes", limit)
-	}
 	return body, resp.Header, nil
+}
+
+// ReadBody returns the body of a response, and fails if it has more than limit bytes. The caller closes the body.
+func ReadBody(resp *http.Response, limit int64) ([]byte, error) {
+	body, err := io.ReadAll(io.LimitReader(resp.Body, limit+1))
+	if err != nil {
+		return nil, err
+	}
+	if int64(len(body)) > limit {
+		return nil, fmt.Errorf("the body is larger than %d bytes", limit)
+	}
+	return body, nil
 }

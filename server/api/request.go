@@ -6,6 +6,7 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"unicode/utf8"
 
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/server/client"
@@ -56,6 +57,9 @@ func readBody(c *call) ([]byte, error) {
 	}
 	if err != nil {
 		return nil, &client.Error{Code: client.CodeInvalid, Message: "cannot read the request body: " + err.Error()}
+	}
+	if !utf8.Valid(data) { // the manifest decoder would accept UTF-16, but bodies are inspected and stored as they are
+		return nil, &client.Error{Code: client.CodeInvalid, Message: "the request body is not valid UTF-8", Next: "send JSON in UTF-8"}
 	}
 	return data, nil
 }

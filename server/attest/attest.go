@@ -81,7 +81,7 @@ func (c *Checker) Certificate(rule catalog.X509Proof, chain [][]byte, b ca.HostP
 		return Verified{}, fmt.Errorf("invalid host certificate: %w", err)
 	}
 	options := x509.VerifyOptions{Roots: x509.NewCertPool(), Intermediates: x509.NewCertPool(), CurrentTime: c.now(), KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}}
-	if !credential.AddRoots(options.Roots, []byte(rule.CAPEM)) {
+	if !credential.AddRoots(options.Roots, rule.CAPEM) {
 		return Verified{}, errors.New("the rule has no valid root certificate")
 	}
 	for _, der := range chain[1:] {

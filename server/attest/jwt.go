@@ -5,14 +5,12 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
-	"crypto/tls"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
 	"math"
-	"net/http"
 	"slices"
 	"strconv"
 	"strings"
@@ -31,7 +29,6 @@ const (
 	keepKeys = 10 * time.Minute
 	// askAgain is the minimum interval between refetches caused by a token that matches none of the keys.
 	askAgain = 10 * time.Second
-	maxKeys  = 1 << 20
 	maxDepth = 4
 )
 
@@ -222,13 +219,9 @@ func (s source) fetch(ctx context.Context) (keys jose.JSONWebKeySet, err error) 
 		defer cancel()
 		err = s.cluster.Get(ctx, "/openid/v1/jwks", (*json.RawMessage)(&data))
 	case s.url == "":
-		data, _, err = s.nomad.get(ctx, "/.well-known/jwks.json", maxKeys)
+		data, _, err = s.nomad.get(ctx, "/.well-known/jwks.json", httpfetch.MaxJWKS)
 	default:
-		config := &tls.Config{MinVersion: tls.VersionTLS12}
-		if s.roots != "" {
-			config.RootCAs = poolOf(certificatesOf(s.roots))
-		}
-		data, _, err = get(ctx, s.url, httpfetch.Transport{TLS: config}, http.Header{}, maxKeys)
+		data, err = httpfetch.JWKS(ctx, s.url, s.roots)
 	}
 	if err != nil {
 		return keys, err

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
+	"golang.org/x/sync/singleflight"
 )
 
 // keepFailure is how long a failed fetch is reported again instead of being retried.
@@ -14,16 +15,9 @@ const keepFailure = time.Second
 // keyFetches shares the fetches of a JWKS URL between requests. Otherwise, unauthenticated clients could make the
 // server exceed a public issuer's rate limit, and then keep it there. The zero value is ready to use.
 type keyFetches struct {
-	mu     sync.Mutex
-	latest map[source]*keyFetch
-}
-
-// A keyFetch is one request for an issuer's keys. Its other fields are set before done is closed.
-type keyFetch struct {
-	done     chan struct{}
-	keys     jose.JSONWebKeySet
-	err      error
-	finished time.Time
+	inFlight singleflight.Group
+	// failures maps a source to the error of its last fetch, for keepFailure.
+	failures sync.Map
 }
 
 // fetch returns a source's current keys.
@@ -32,45 +26,27 @@ func (f *keyFetches) fetch(ctx context.Context, from source) (jose.JSONWebKeySet
 		return from.fetch(ctx)
 	}
 
-	shared, isNew := f.join(from)
-	if isNew { // a client that disconnects must not fail the others; the fetch has its own timeout
-		shared.keys, shared.err = from.fetch(context.WithoutCancel(ctx))
-		shared.finished = time.Now()
-		close(shared.done)
-	}
+	shared := f.inFlight.DoChan(from.url+"\n"+from.roots, func() (any, error) {
+		last, _ := f.failures.Load(from)
+		if err, failed := last.(error); failed {
+			return nil, err
+		}
+
+		// A client that disconnects must not fail the others. The fetch has its own timeout.
+		keys, err := from.fetch(context.WithoutCancel(ctx))
+		if err != nil {
+			f.failures.Store(from, err)
+			time.AfterFunc(keepFailure, func() { f.failures.Delete(from) })
+		}
+
+		return keys, err
+	})
 
 	select {
-	case <-shared.done:
-		return shared.keys, shared.err
+	case result := <-shared:
+		keys, _ := result.Val.(jose.JSONWebKeySet) // there are none after a failure
+		return keys, result.Err
 	case <-ctx.Done():
 		return jose.JSONWebKeySet{}, ctx.Err()
-	}
-}
-
-// join returns the fetch to wait for, and whether the caller must perform it.
-func (f *keyFetches) join(from source) (shared *keyFetch, isNew bool) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-
-	if latest := f.latest[from]; latest != nil && latest.isReusable() {
-		return latest, false
-	}
-
-	if f.latest == nil {
-		f.latest = map[source]*keyFetch{}
-	}
-
-	f.latest[from] = &keyFetch{done: make(chan struct{})}
-
-	return f.latest[from], true
-}
-
-// isReusable reports whether the fetch is in progress, or has just failed.
-func (k *keyFetch) isReusable() bool {
-	select {
-	case <-k.done:
-		return k.err != nil && time.Since(k.finished) < keepFailure
-	default:
-		return true
 	}
 }

@@ -87,7 +87,7 @@ func skipValue(data []byte, depth int) (rest []byte, ok bool) {
 // certificatesOf returns the certificates in the PEM of a valid rule.
 func certificatesOf(text string) []*x509.Certificate {
 	var all []*x509.Certificate
-	for block, rest := pem.Decode(credential.Decode([]byte(text))); block != nil; block, rest = pem.Decode(rest) {
+	for block, rest := pem.Decode(credential.InlinePEM(text)); block != nil; block, rest = pem.Decode(rest) {
 		if cert, err := x509.ParseCertificate(block.Bytes); err == nil {
 			all = append(all, cert)
 		}

@@ -3,9 +3,10 @@ package client
 import (
 	"context"
 	"fmt"
-	"io"
 	"net/http"
 	"net/url"
+
+	"github.com/meshd/meshd/internal/httpfetch"
 )
 
 // DebugParts returns the parts of a support bundle that a server produces.
@@ -28,7 +29,7 @@ func (c *Client) raw(ctx context.Context, path string) ([]byte, error) {
 		return nil, err
 	}
 	defer resp.Body.Close() //nolint:errcheck // read to its end below
-	data, err := io.ReadAll(io.LimitReader(resp.Body, maxResponse))
+	data, err := httpfetch.ReadBody(resp, maxResponse)
 	if err != nil {
 		return nil, fmt.Errorf("GET %s: %w", path, err)
 	}

@@ -6,7 +6,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"path"
 	"time"
@@ -46,7 +45,7 @@ func fetch(ctx context.Context, r state.Reader, f catalog.Federation) ([]byte, e
 	if resp.StatusCode != http.StatusOK {
 		return nil, fmt.Errorf("the endpoint returned HTTP status %d", resp.StatusCode)
 	}
-	data, err := io.ReadAll(io.LimitReader(resp.Body, svid.MaxBundle+1))
+	data, err := httpfetch.ReadBody(resp, svid.MaxBundle)
 	if err != nil {
 		return nil, fmt.Errorf("read the endpoint's response: %w", err)
 	}
@@ -67,12 +66,7 @@ func checkRedirect(next *http.Request, before []*http.Request) error {
 
 func endpointTLS(r state.Reader, f catalog.Federation) (*tls.Config, error) {
 	if f.Profile == catalog.ProfileWeb {
-		config := &tls.Config{MinVersion: tls.VersionTLS12}
-		if f.CAPEM != "" {
-			config.RootCAs = x509.NewCertPool()
-			credential.AddRoots(config.RootCAs, []byte(f.CAPEM))
-		}
-		return config, nil
+		return &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: credential.InlineRoots(f.CAPEM)}, nil
 	}
 	domain, err := spiffeid.TrustDomainFromString(f.EndpointDomain())
 	if err != nil {

@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -50,11 +49,7 @@ func (p *Provider) discover(ctx context.Context) (*endpoints, error) {
 	if err != nil {
 		return nil, unavailable(err)
 	}
-	trust := &tls.Config{MinVersion: tls.VersionTLS12}
-	if roots != nil {
-		trust.RootCAs = x509.NewCertPool()
-		credential.AddRoots(trust.RootCAs, roots)
-	}
+	trust := &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: credential.InlineRoots(string(roots))}
 	e := &endpoints{roots: roots, fetched: time.Now(), transport: httpfetch.Transport{TLS: trust}}
 	if err := e.get(ctx, strings.TrimSuffix(p.config.Issuer, "/")+discoveryPath, "", e); err != nil {
 		return nil, unavailable(err)
@@ -105,7 +100,7 @@ func (e *endpoints) send(req *http.Request) ([]byte, error) {
 		return nil, err
 	}
 	defer resp.Body.Close() //nolint:errcheck // it was only read
-	body, err := io.ReadAll(io.LimitReader(resp.Body, maxAnswer))
+	body, err := httpfetch.ReadBody(resp, maxAnswer)
 	if resp.StatusCode != http.StatusOK {
 		refused := &refusal{status: resp.StatusCode}
 		_ = json.Unmarshal(body, refused) // otherwise, the status is all that is known

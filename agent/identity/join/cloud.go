@@ -6,13 +6,13 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"net/url"
 	"strings"
 	"time"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/httpfetch"
 )
 
 // The clouds whose metadata services can attest a host.
@@ -76,15 +76,15 @@ func (p *Proof) metadata(ctx context.Context, method, path, header, value string
 		return "", fmt.Errorf("%s: %w", req.URL.Host, err)
 	}
 	defer resp.Body.Close() //nolint:errcheck // everything needed has been read
-	data, err := io.ReadAll(io.LimitReader(resp.Body, maxDocument+1))
+	data, err := httpfetch.ReadBody(resp, maxDocument)
 	text := strings.TrimSpace(string(data))
 	switch {
 	case err != nil:
 		return "", fmt.Errorf("%s: %w", req.URL.Path, err)
 	case resp.StatusCode != http.StatusOK:
 		return "", fmt.Errorf("%s: HTTP status %s", req.URL.Path, resp.Status)
-	case text == "" || len(data) > maxDocument:
-		return "", fmt.Errorf("%s: the response is empty or larger than %d bytes", req.URL.Path, maxDocument)
+	case text == "":
+		return "", fmt.Errorf("%s: the response is empty", req.URL.Path)
 	}
 	return text, nil
 }

@@ -9,6 +9,7 @@ request, including the token, is sent.
 
 from __future__ import annotations
 
+import codecs
 import http.client
 import json
 import os
@@ -42,10 +43,6 @@ CERTIFICATE = re.compile(
     r"(?:Trust domain: (\S+)\s+)?(-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----)", re.DOTALL
 )
 SERVER_IDENTITY = re.compile(r"spiffe://([a-z0-9.-]+)/server/[^/]+")
-
-# The tokens and certificates of the mesh are ASCII, so dropping these bytes decodes UTF-16 in either byte order.
-MARKS_AND_ZEROS = re.compile(b"\xef\xbb\xbf|\xff\xfe|\xfe\xff|\x00")
-BLANK = " \t\r\n\v\f\x1a\u00a0\u200b"
 
 
 class MeshError(Exception):
@@ -119,17 +116,26 @@ def uris(certificate: dict[str, Any]) -> list[str]:
     return [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
 
 
-def clean(value: str | bytes) -> str:
-    """Decode a token or PEM like internal/credential: accept a byte order mark, UTF-16, CRLF and indentation."""
-    data = value.encode("utf-8", "surrogateescape") if isinstance(value, str) else value
-    text = MARKS_AND_ZEROS.sub(b"", data).decode("utf-8", "surrogateescape")
-    return "\n".join(line.strip(BLANK) for line in text.splitlines()).strip(BLANK)
+def decode(data: bytes) -> str:
+    """Return the content of a text file, which is UTF-8 unless a byte order mark says that it is UTF-16."""
+    codec = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+    return data.decode(codec).replace("\r\n", "\n")
+
+
+def clean(value: str) -> str:
+    """Return a value without a byte order mark and surrounding whitespace."""
+    return value.lstrip("\ufeff").strip()
 
 
 def read_credential(path: str) -> str:
     """Return the cleaned content of a file with a token or certificates."""
     with open(path, "rb") as file:
-        return clean(file.read())
+        data = file.read()
+    text = decode(data)
+    # Text in another encoding that was appended to UTF-16 decodes to unrelated characters, which would hide a block.
+    if "\0" in text or text.count("-----BEGIN ") < data.replace(b"\0", b"").count(b"-----BEGIN "):
+        raise ValueError(f"{path} is binary, mixes encodings, or is UTF-16 without a byte order mark: save it as UTF-8")
+    return clean(text)
 
 
 def getenv(name: str) -> str:

@@ -9,6 +9,8 @@ import re
 from collections import deque
 from typing import Any
 
+from ansible_collections.meshd.mesh.plugins.module_utils.api import decode
+
 # Only the group is a token. The alternatives before it are comments.
 TOKEN = re.compile(
     r"""\#.*|//.*|/\*[\s\S]*?\*/|("(?:\\.|[^"\\\n])*"|<<-?(\w+)\n[\s\S]*?^[ \t]*\2$|[\w.+-]+|\n|\S)""", re.MULTILINE
@@ -43,8 +45,8 @@ def literal(value: Any) -> str:
 def read(path: str) -> str:
     """Return the content of a file, or an empty string if it doesn't exist."""
     try:
-        with open(path, encoding="utf-8") as file:
-            return file.read()
+        with open(path, "rb") as file:
+            return decode(file.read())
     except FileNotFoundError:
         return ""
 
@@ -70,7 +72,7 @@ def scan(text: str) -> list[tuple[str, str]]:
             found.append((".".join(blocks), ""))
         elif token == "}":
             del blocks[-1:]
-        elif token not in ("\n", ",", "\ufeff"):
+        elif token not in ("\n", ","):
             names.append(token.strip('"'))
             continue
         names = []

@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net"
 	"net/http"
 	"os"
@@ -18,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/localapi"
+	"github.com/meshd/meshd/internal/httpfetch"
 	"github.com/meshd/meshd/internal/intercept"
 	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/internal/terminal"
@@ -93,7 +93,7 @@ func (a *Agent) raw(ctx context.Context, method, path string, body []byte) ([]by
 		return nil, Fail(ExitUnreachable, "the agent is not responding: %v\n  → check systemctl status meshd-agent", err)
 	}
 	defer resp.Body.Close() //nolint:errcheck // the body is fully read
-	data, err := io.ReadAll(io.LimitReader(resp.Body, maxResponse))
+	data, err := httpfetch.ReadBody(resp, maxResponse)
 	if err != nil {
 		return nil, fmt.Errorf("read the agent's response: %w", err)
 	}

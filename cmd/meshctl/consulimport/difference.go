@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/meshd/meshd/internal/inputfile"
 	"github.com/meshd/meshd/internal/platform/consul"
 )
 
@@ -54,7 +55,7 @@ func skippedFile(path, where string) Note {
 func fileText(path string) string {
 	contents, _ := fileLimit.ReadRegularFile(path)
 
-	return strings.ReplaceAll(strings.TrimPrefix(string(contents), "\ufeff"), "\r\n", "\n")
+	return strings.ReplaceAll(string(inputfile.Text(contents)), "\r\n", "\n")
 }
 
 // notedDifferences returns the differences that were found while the input was read and converted.

@@ -13,7 +13,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/internal/inputfile"
 	"github.com/meshd/meshd/internal/platform/nomad"
 )
@@ -114,7 +113,7 @@ type serviceExtra struct {
 func readFile(path string) ([]byte, error) {
 	limit := inputfile.Limit{Bytes: maxJSON, Advice: "check that it belongs to a Nomad job"}
 	data, err := limit.ReadRegularFile(path)
-	return credential.Decode(data), err
+	return inputfile.Text(data), err
 }
 
 func unknownJob(where, reason string, err error) Job {

@@ -147,7 +147,7 @@ func eachFile(a *cli.App, paths []string, listed func(string) bool, check func(n
 
 // hclStart matches input that starts, after any # comments, with an HCL comment, block or attribute. A YAML or JSON manifest
 // can't, because its first word is quoted or followed by a colon.
-var hclStart = regexp.MustCompile(`^\x{feff}?(\s|#.*\n)*(//|/\*|\w[\w \t-]*["{=])`)
+var hclStart = regexp.MustCompile(`^(\s|#.*\n)*(//|/\*|\w[\w \t-]*["{=])`)
 
 // stdinName returns a file name for standard input whose extension selects the format. JSON is read as YAML.
 func stdinName(data []byte) string {

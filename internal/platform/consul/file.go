@@ -13,8 +13,8 @@ import (
 	"github.com/hashicorp/hcl/hcl/parser"
 	"github.com/hashicorp/hcl/hcl/scanner"
 	"github.com/hashicorp/hcl/hcl/token"
-	"golang.org/x/text/encoding/unicode"
-	"golang.org/x/text/transform"
+
+	"github.com/meshd/meshd/internal/inputfile"
 )
 
 // maxDepth bounds the nesting of blocks, lists and labels. Real files stay below 20, and the
@@ -23,8 +23,8 @@ const maxDepth = 64
 
 // Parse reads HCL 1, or JSON: an object, a list of objects, or several of these in a row.
 func Parse(data []byte) ([]Object, error) {
-	data, _, err := transform.Bytes(unicode.BOMOverride(transform.Nop), data) // PowerShell writes UTF-16
-	if err != nil || !utf8.Valid(data) || bytes.IndexByte(data, 0) >= 0 {
+	data = inputfile.Text(data)
+	if !utf8.Valid(data) || bytes.IndexByte(data, 0) >= 0 {
 		return nil, errors.New("invalid encoding: save the file as UTF-8")
 	}
 	data = bytes.ReplaceAll(bytes.ReplaceAll(data, []byte("\r\n"), []byte("\n")), []byte("\r"), []byte("\n"))

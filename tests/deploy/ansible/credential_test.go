@@ -5,6 +5,8 @@ package ansible_test
 import (
 	"os/exec"
 	"testing"
+
+	"github.com/meshd/meshd/server/attest/attesttest"
 )
 
 // readsCredentials needs nothing of Ansible.
@@ -13,23 +15,41 @@ import os, sys
 sys.path.insert(0, "../../../ansible/plugins/module_utils")
 import api
 path = os.path.join(sys.argv[1], "file")
-def save(text, encoding):
+def save(data):
     with open(path, "wb") as file:
-        file.write(text.encode(encoding))
+        file.write(data)
     return path
-for encoding in "utf-8", "utf-16-le", "utf-16-be":
-    for mark in "", "\ufeff":
-        assert api.find_token({"token_file": save(mark + "abc \r\n\r\n", encoding)}) == "abc", encoding
-        assert api.read_credential(save(mark + "  -----BEGIN\r\n  AAAA\r\n", encoding)) == "-----BEGIN\nAAAA", encoding
-os.environb[b"MESH_TOKEN_FILE"] = save("abc", "utf-16").encode() + b"\r"
-for value in b"", b"abc\r", b"\xef\xbb\xbfabc", b"\xff\xfeabc\r":
+def rejected(read, *args):
+    try:
+        read(*args)
+    except api.MeshError as err:
+        return err.code == "config"
+    return False
+def domains(data):
+    return sorted(api.load_roots(save(data)))
+first, second = (f"Trust domain: {name}\n{pem}" for name, pem in zip("ab", sys.argv[2:]))
+for encoding, mark in ("utf-8", ""), ("utf-8", "\ufeff"), ("utf-16-le", "\ufeff"), ("utf-16-be", "\ufeff"):
+    assert api.find_token({"token_file": save((mark + "abc \r\n\r\n").encode(encoding))}) == "abc", encoding
+    assert domains((mark + first + second).replace("\n", "\r\n").encode(encoding)) == ["a", "b"], encoding
+for data in "abc".encode("utf-16-le"), "abc".encode("utf-16-be"), b"abc\x1a", "abc".encode("utf-16") + b"\n":
+    assert rejected(api.find_token, {"token_file": save(data)}), data
+for data in (
+    first.encode() + second.encode("utf-16-le"),
+    first.encode("utf-16") + second.encode(),
+    first.encode("utf-16") + second.encode() + b"\n",
+    (first + second.replace("\n", "\n  ")).encode(),
+):
+    assert rejected(domains, data), data
+os.environb[b"MESH_TOKEN_FILE"] = save("abc".encode("utf-16")).encode() + b"\r"
+for value in b"", b"abc\r", b"\xef\xbb\xbfabc":
     os.environb[b"MESH_TOKEN"] = value
     assert api.find_token({}) == "abc", value
 `
 
 func TestModulesReadCredentialsFromWindows(t *testing.T) {
 	t.Parallel()
-	if out, err := exec.CommandContext(t.Context(), "python3", "-B", "-c", readsCredentials, t.TempDir()).CombinedOutput(); err != nil {
+	first, second := attesttest.NewSigner("first", nil).PEM(), attesttest.NewSigner("second", nil).PEM()
+	if out, err := exec.CommandContext(t.Context(), "python3", "-B", "-c", readsCredentials, t.TempDir(), first, second).CombinedOutput(); err != nil {
 		t.Errorf("%v\n%s", err, out)
 	}
 }
