@@ -12,6 +12,7 @@ import (
 
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/intentions/jwt"
+	"github.com/meshd/meshd/internal/httpfetch"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -77,7 +78,7 @@ func TestBadAnswers(t *testing.T) {
 		case "/moved":
 			http.Redirect(w, r, "/CANARY", http.StatusFound)
 		case "/huge":
-			_, _ = w.Write(make([]byte, 2*maxDocument))
+			_, _ = w.Write(make([]byte, 2*httpfetch.MaxJWKS))
 		case "/broken":
 			http.Error(w, "CANARY", http.StatusBadGateway)
 		default:
