@@ -70,13 +70,22 @@ func appliedBy(processes []feed.ProxyStatus) map[string]view.Applied {
 		if !reported || s.State == feed.Starting && s.Applied.IsZero() {
 			continue
 		}
-		if s.Origin.Stream != a.Confirmation.Stream || a.Confirmation.Position.After(s.Origin.Position) {
+		if isBehind(s.Origin, a.Confirmation) {
 			a.Confirmation = view.Confirmation(s.Origin)
 		}
 		a.Mismatch = cmp.Or(a.Mismatch, s.Mismatch)
 		reports[s.Proxy] = a
 	}
 	return reports
+}
+
+// isBehind reports whether a process's plan predates a confirmation. The zero origin predates every other.
+func isBehind(origin feed.Origin, confirmed view.Confirmation) bool {
+	if origin.Stream != confirmed.Stream {
+		return origin.Stream < confirmed.Stream
+	}
+
+	return confirmed.Position.After(origin.Position)
 }
 
 // revokedKeys caches a view's revoked keys. The host's roots also receive them, but only after a disk

@@ -27,6 +27,23 @@ func TestDrainingProcessDelaysTheConfirmation(t *testing.T) {
 	}
 }
 
+func TestProcessWithoutThePlanBlocksTheConfirmationInAnyOrder(t *testing.T) {
+	t.Parallel()
+
+	at := catalog.Position{Generation: "g", Revision: 9}
+	active := feed.ProxyStatus{Proxy: "main", State: feed.Active, Applied: at, Origin: feed.Origin{Stream: 2, Position: at}}
+
+	for _, origin := range []feed.Origin{{}, {Stream: 1, Position: at}} {
+		old := feed.ProxyStatus{Proxy: "main", State: feed.Draining, Applied: at, Origin: origin}
+
+		for _, processes := range [][]feed.ProxyStatus{{old, active}, {active, old}} {
+			if got := appliedBy(processes)["main"].Confirmation; got != view.Confirmation(origin) {
+				t.Errorf("with the %s process first: confirmed %+v, want %+v", processes[0].State, got, origin)
+			}
+		}
+	}
+}
+
 func TestPlanHasTheRevocationsOfItsPosition(t *testing.T) {
 	t.Parallel()
 	key := ca.Hash{1}

@@ -70,7 +70,7 @@ func whileUnserved(ctx context.Context, proxies proxyWatcher, reject func(since 
 
 // accepting reports whether a process accepts connections. One that has no plan doesn't, so a crash loop can't extend the grace period.
 func accepting(p feed.ProxyStatus) bool {
-	return p.State == feed.Active && (p.Current || p.Applied != catalog.Position{})
+	return p.State == feed.Active && (p.Current || p.KeepsCachedPlan || p.Applied != catalog.Position{})
 }
 
 // resetQueues resets the queued connections of all stream listeners, and returns how many there were.

@@ -46,6 +46,7 @@ func TestConnectionsQueueOnlyForTheGracePeriod(t *testing.T) {
 			{"a restart", nil, restartGrace - time.Second, 0},
 			{"a proxy that has no plan", []feed.ProxyStatus{{State: feed.Active}}, time.Second, 1},
 			{"only a draining proxy", []feed.ProxyStatus{{State: feed.Draining, Current: true}}, 3 * rejectInterval, 3},
+			{"a proxy that is too old, and serves its cached plan", []feed.ProxyStatus{{State: feed.Active, KeepsCachedPlan: true}}, time.Hour, 0},
 			{"recovery", serving, time.Hour, 0},
 		} {
 			proxies.status.Store(&step.status)

@@ -81,6 +81,10 @@ func TestUnsupportedProxyIsRefused(t *testing.T) {
 				t.Errorf("got %+v, want an active process that is refused at the latest position", status)
 			}
 
+			if !status.KeepsCachedPlan {
+				t.Error("the process does not count as serving its cached plan")
+			}
+
 			for _, want := range []string{"0.7.0 or later", test.phrase + leaf.NotAfter().UTC().Format(time.RFC3339)} {
 				if !strings.Contains(status.Refused, want) {
 					t.Errorf("%q lacks %q", status.Refused, want)

@@ -133,6 +133,9 @@ type ProxyStatus struct {
 	Unresponsive bool `json:"-"`
 	// Current is set if the process runs the latest plan. Positions can't show that, because a host-local change doesn't advance them.
 	Current bool `json:"-"`
+	// KeepsCachedPlan is set for a process that is too old to be sent a plan, but has certificates and so a plan of its own. Applied is
+	// zero if it attached before it loaded that plan.
+	KeepsCachedPlan bool `json:"-"`
 	// Origin is the origin of the current plan. It is zero until the process accepts a plan in this session, and during a Mismatch.
 	Origin Origin `json:"-"`
 	// Mismatch, if not empty, is why the process doesn't run the plan that it has accepted.
@@ -382,6 +385,7 @@ func (s *Server) Status() []ProxyStatus {
 		w := s.want(st.Proxy)
 		if sess.refusal != nil {
 			st.Refused, st.RefusedPosition = sess.refusal.message(st.Version), w.position
+			st.KeepsCachedPlan = len(sess.keys) > 0
 		}
 		st.Wanted, st.Current = w.position, sess.answered == w.planSeq && st.Refused == ""
 		st.Sockets = slices.Clone(w.sortedSockets())
