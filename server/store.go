@@ -174,10 +174,12 @@ func (m *member) peerHandlers() transport.Handlers {
 	return transport.Handlers{
 		meshpb.Peer_AgentStatus_FullMethodName:     m.serveAgentStatus,
 		meshpb.Peer_MigrationTarget_FullMethodName: m.serveTarget,
-		meshpb.Peer_ReadAudit_FullMethodName:       m.audit.Serve,
 		meshpb.Peer_ReadListing_FullMethodName:     m.serveListing,
 		meshpb.Peer_LocalAlerts_FullMethodName:     m.serveLocalAlerts,
 		meshpb.Peer_AlertDuty_FullMethodName:       m.serveAlertDuty,
+		meshpb.Peer_ReadAudit_FullMethodName: func(ctx context.Context, query []byte) ([]byte, error) {
+			return m.audit.Serve(ctx, query)
+		},
 		meshpb.Peer_RosterStatus_FullMethodName: func(_ context.Context, request []byte) ([]byte, error) {
 			return cluster.ServeRosterStatus(m.rosters, request)
 		},
