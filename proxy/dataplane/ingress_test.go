@@ -428,7 +428,7 @@ func TestIngressCompression(t *testing.T) {
 		{"GET /|Accept-Encoding: gzip;q=0.0", "!gzip", "Vary: Accept-Encoding"},
 		{"GET /small" + takes, "!gzip"},
 		{"GET /|Range: bytes=0-1500" + takes, "^206", "!gzip"},
-		{`GET /|If-None-Match: W/"v1"` + takes, "^304", `ETag: W/"v1"`, "!Vary"}, // a cache keeps the one that it has
+		{`GET /|If-None-Match: W/"v1"` + takes, "^304", `ETag: "v1"`, "!Vary"}, // a cache keeps the one that it has
 		{`GET /?Vary=Cookie|If-None-Match: "v1"`, "^304", `ETag: "v1"`, "Vary: Cookie", "Vary: Origin", "Vary: Accept-Encoding"},
 		{"GET /?Content-Type=image/png" + takes, "!gzip"},
 		{"GET /?Content-Encoding=br" + takes, "!gzip"},

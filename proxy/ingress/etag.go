@@ -70,13 +70,11 @@ func (r *Request) tagNotModified() {
 		return
 	}
 
-	// Gateways up to 0.3.0 made the tag weak instead.
-	for _, candidate := range [...][]byte{r.gzipTag(tag), r.join("W/", tag)} {
-		for _, cached := range r.cachedTags {
-			if strings.Contains(cached, view(candidate)) {
-				r.head.Fields.Set(bytesOf("ETag"), candidate)
-				return
-			}
+	compressed := r.gzipTag(tag)
+	for _, cached := range r.cachedTags {
+		if strings.Contains(cached, view(compressed)) {
+			r.head.Fields.Set(bytesOf("ETag"), compressed)
+			return
 		}
 	}
 }
