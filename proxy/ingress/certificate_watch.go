@@ -209,7 +209,7 @@ func (p *probation) isRejected(now time.Time) bool {
 	continues := p.LastFailed.Sub(p.FirstAccepted) >= confirmTime || p.Rejected && p.change.risk == flawed
 
 	return p.change.risk != routine && unusual && continues && 100*p.Failed >= p.Accepted &&
-		silence < min(max(3*usualPause, minSilence), maxSilence)
+		silence < recoveryTime(usualPause)
 }
 
 // isOutage reports whether clients reject the certificate, and the gateway has evidence of its own that explains why.

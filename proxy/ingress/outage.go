@@ -13,7 +13,7 @@ import (
 const (
 	// confirmTime is how long a change has to show that its site still works.
 	confirmTime = 10 * time.Second
-	// A partial outage ends after three of its longest pauses between rejections, within these bounds.
+	// minSilence and maxSilence are the bounds of recoveryTime.
 	minSilence, maxSilence = 2 * time.Minute, time.Hour
 	// portInUse is how recently a port must have served a call for its closing to be an outage.
 	portInUse = time.Hour
@@ -22,6 +22,11 @@ const (
 	// portClosed is the cause of an outage whose clients can't connect, so the gateway never sees them.
 	portClosed = "port-closed"
 )
+
+// recoveryTime returns how long failures must have stopped for a partial outage to end, given the pauses between them.
+func recoveryTime(pause time.Duration) time.Duration {
+	return min(max(3*pause, minSilence), maxSilence)
+}
 
 // An Outage is a period in which a gateway rejects calls that one of its sites used to serve. Its JSON is for Restore.
 type Outage struct {
@@ -187,7 +192,7 @@ func (o *Outage) review(g *Gateway, certificates Certificates, now time.Time) bo
 		o.Confirmed = o.Confirmed || now.Sub(o.Since) >= confirmTime
 		return silence < Retention
 	case o.Confirmed:
-		return silence < min(max(3*o.longestPause, minSilence), maxSilence)
+		return silence < recoveryTime(o.longestPause)
 	default:
 		persists := o.returning > 1 && o.last.Sub(o.Since) >= confirmTime && silence < confirmTime
 		o.Confirmed = persists && !o.trimsExcess(g)
