@@ -6,6 +6,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/internal/trafficstop"
 )
 
 const (
@@ -62,26 +63,18 @@ func hasStopped(history []flow.Flow, silence time.Duration) bool {
 	steps := slices.DeleteFunc(slices.Clone(history), func(step flow.Flow) bool { return step.Calls() == 0 })
 	slices.SortFunc(steps, func(a, b flow.Flow) int { return a.First.Compare(b.First) })
 
-	var (
-		start, end time.Time // of the latest run of calls
-		calls      uint64
-		pauses     int
-	)
+	run := trafficstop.Run{
+		Rule: trafficstop.Rule{MinCalls: leastSteadyCalls, MinDuration: leastSteadyTime, MaxGap: silence / missedCalls},
+	}
+	pauses := 0
 
 	for i := range steps {
-		gap := steps[i].First.Sub(end)
-		if gap > silence/missedCalls {
-			start, calls = steps[i].First, 0
-		}
-		if i > 0 && gap > silence-leastSilence/2 {
+		if i > 0 && steps[i].First.Sub(run.End) > silence-leastSilence/2 {
 			pauses++
 		}
 
-		calls += steps[i].Calls()
-		if steps[i].Last.After(end) {
-			end = steps[i].Last
-		}
+		run.Add(trafficstop.Step{Start: steps[i].First, End: steps[i].Last, Calls: steps[i].Calls()})
 	}
 
-	return pauses < leastPauses && calls >= leastSteadyCalls && end.Sub(start) >= leastSteadyTime
+	return run.Steady() && pauses < leastPauses
 }
