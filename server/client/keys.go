@@ -47,7 +47,7 @@ type ClusterKey struct {
 // ServerKeys is what one server reports about its keys.
 type ServerKeys struct {
 	Name string `json:"name"`
-	// Responded is false for a server that is unreachable or too old. Only Name and Problem are set then.
+	// Responded is false for a server that is unreachable. Only Name and Problem are set then.
 	Responded bool   `json:"responded"`
 	Problem   string `json:"problem,omitempty"`
 	// Active is the key that the server uses. File lists the keys in its key file, and New those that a rotation can activate.

@@ -102,7 +102,7 @@ func (r row) asExtra() row {
 }
 
 // linkWarmup is how many open connections precede cold connections and bursts.
-// mesh-proxy 0.4.0 gives the first 8 connections to each instance a link each.
+// With multiplexing, each of the first 8 connections to an instance gets its own link.
 const linkWarmup = 8 * endpoints
 
 // rows returns the rows that take samples, in the order of the report.

@@ -3,6 +3,7 @@ package doctor
 import (
 	"context"
 
+	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -10,7 +11,7 @@ import (
 func (r *report) intentionDifferences(ctx context.Context, api *client.Client) {
 	found, err := api.IntentionDifferences(ctx)
 	if err != nil {
-		r.addUnobserved(client.FactWarn, "cannot compare intentions across datacenters: %v", err)
+		r.addUnobserved(client.FactWarn, "cannot compare intentions across datacenters: %s", cli.FirstLine(err))
 		return
 	}
 

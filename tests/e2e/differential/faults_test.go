@@ -134,7 +134,7 @@ var networkFaults = []fault{
 	{name: "small MTU", duration: 3 * time.Second, inject: shrinkMTU},
 	{name: "delay 280ms", duration: 6 * time.Second, inject: delay(280 * time.Millisecond)},
 	{
-		// A busy machine adds to the delay, and 0.3.0 would then fail calls after its default connect timeout.
+		// A busy machine adds to the delay, which could then exceed the default connect timeout.
 		name: "delay 50ms", duration: 3 * time.Second, inject: delay(50 * time.Millisecond), mixed: true,
 		site: patientSite,
 	},

@@ -8,7 +8,7 @@ import (
 
 // Release is a published version of meshd.
 type Release struct {
-	// Version is what the release's programs report, such as "v0.1.0".
+	// Version is what the release's programs report, such as "v0.7.0".
 	Version string
 	Commit  string
 }
