@@ -15,8 +15,39 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
+// hostArchives returns the archives that hold Consul API registrations, capture rules and the contents of etcd, by release.
+// 0.1.0 had none of these.
+func hostArchives() map[string]string {
+	archives := map[string]string{}
+
+	for version, recorded := range recordings {
+		switch {
+		case recorded.level >= 9:
+			archives[version] = filepath.Join("testdata", version+".tar.gz")
+		case recorded.level > 1:
+			archives[version] = filepath.Join("testdata", version+"-supplement.tar.gz")
+		}
+	}
+
+	return archives
+}
+
+func TestReleasedHostState(t *testing.T) {
+	t.Parallel()
+
+	for version, archive := range hostArchives() {
+		t.Run(version, func(t *testing.T) {
+			t.Parallel()
+
+			dir := extract(t, archive)
+			checkConsulRegistrations(t, dir, recordings[version].level)
+			checkCaptureRules(t, dir)
+		})
+	}
+}
+
 // checkConsulRegistrations loads the service and the node check that were registered through the Consul API.
-func checkConsulRegistrations(t *testing.T, dir string) {
+func checkConsulRegistrations(t *testing.T, dir string, level int) {
 	t.Helper()
 
 	log := slog.New(slog.NewTextHandler(t.Output(), nil))
@@ -31,11 +62,17 @@ func checkConsulRegistrations(t *testing.T, dir string) {
 		t.Fatalf("the registrations are %+v, want one", services)
 	}
 	billing := services[0]
-	if billing.Definition.Name != "billing" || len(billing.Definition.Checks) != 1 || len(billing.Definition.Upstreams) != 1 || len(billing.Datacenters) != 1 {
-		t.Errorf("the registration is %+v, want billing with a check, and an upstream in another datacenter", billing)
+	if billing.Definition.Name != "billing" || len(billing.Definition.Checks) != 1 || len(billing.Definition.Upstreams) != 1 {
+		t.Errorf("the registration is %+v, want billing with a check and an upstream", billing)
 	}
 
-	if states := consulapi.NodeStates(agentcheck.New(agentcheck.Config{Log: log}), api.NodeChecks); len(states) != 1 {
+	// Releases before 0.7.0 didn't store an upstream's datacenter.
+	if stored := level >= 9; (len(billing.Datacenters) == 1) != stored || billing.Registration.LostDatacenters == stored {
+		t.Errorf("the datacenters are %v, and LostDatacenters is %v", billing.Datacenters, billing.Registration.LostDatacenters)
+	}
+
+	// 0.2.0 had no node checks.
+	if states := consulapi.NodeStates(agentcheck.New(agentcheck.Config{Log: log}), api.NodeChecks); level > 4 && len(states) != 1 {
 		t.Errorf("the node checks are %+v, want one", states)
 	}
 }

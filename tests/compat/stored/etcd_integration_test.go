@@ -7,23 +7,34 @@ import (
 	"fmt"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
 	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/ports"
-	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
-// TestReleasedStateInEtcd starts a new server on a real etcd that holds the keys that the latest release wrote.
+// TestReleasedStateInEtcd starts a new server on a real etcd that holds the keys that a release wrote.
 func TestReleasedStateInEtcd(t *testing.T) {
 	t.Parallel()
 
-	version := programs.Latest().Version
-	dir := extract(t, filepath.Join("testdata", version+".tar.gz"))
+	for version, archive := range hostArchives() {
+		kinds := recordings[version].kinds
+		if strings.HasSuffix(archive, "-supplement.tar.gz") {
+			kinds = kindsSinceLevel1
+		}
+
+		t.Run(version, func(t *testing.T) { checkEtcd(t, extract(t, archive), kinds) })
+	}
+}
+
+func checkEtcd(t *testing.T, dir string, kinds []client.Kind) {
+	t.Helper()
 
 	var pairs []struct{ Key, Value []byte }
 	check.NoError(t, json.Unmarshal(read(t, dir, "expected", "etcd.json"), &pairs))
@@ -42,7 +53,7 @@ func TestReleasedStateInEtcd(t *testing.T) {
 	store := server.Stores{Etcd: &server.Store{Endpoints: []string{url}}}
 	key := filepath.Join(dir, "server", "cluster.key")
 	api := serve(t, filepath.Join(dir, "new"), key, store)
-	checkServer(t, api, dir, recordings[version].kinds)
+	checkServer(t, api, dir, kinds)
 	checkLevel(t, api, key)
 }
 

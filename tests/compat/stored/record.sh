@@ -6,6 +6,8 @@
 #
 # If the release has a new kind or feature level, use it here or in testdata/mesh.yaml first.
 # 0.1.0 lacks most features, so it skips the functions that use them, and has its own manifest.
+# VERSION-supplement.tar.gz uses that manifest too, and holds what the archives of 0.2.0 to 0.6.0 lack:
+# Consul API registrations, capture rules and the contents of etcd.
 set -euo pipefail
 programs=$(realpath "${1:?usage: record.sh PROGRAMS ARCHIVE}") archive=$(realpath -m "${2:?usage: record.sh PROGRAMS ARCHIVE}")
 if [[ ${3:-} != --isolated ]]; then
@@ -130,7 +132,9 @@ consul() { curl --silent --show-error --fail --noproxy '*' -H "X-Consul-Token: $
 register_through_consul_api() {
 	await consul service/register '{"Name": "billing", "ID": "billing-1", "Port": 8081, "Tags": ["v1"], "Check": {"TTL": "1h"}, "Connect": {"SidecarService":
 		{"Proxy": {"Upstreams": [{"DestinationName": "api", "Datacenter": "site-b", "LocalBindPort": 9192}]}}}}'
-	consul check/register '{"Name": "memory", "TTL": "1h", "Status": "passing"}'
+	if [[ $(meshd --version) != *v0.2.0 ]]; then # which has no node checks
+		consul check/register '{"Name": "memory", "TTL": "1h", "Status": "passing"}'
+	fi
 	await has instances billing
 }
 
@@ -151,8 +155,12 @@ copy_to_etcd() {
 	etcdctl get --prefix meshd/ -w json | jq -c '[.kvs[] | select(.lease == null) | {key, value}]' >expected/etcd.json
 }
 
-if [[ $(meshd --version) == *v0.1.0 ]]; then
-	full=false
+full=false supplement=false contents=(agent expected proxy server snapshot)
+if [[ $archive == *-supplement.tar.gz ]]; then
+	supplement=true consul_api='consul_api { datacenter = "site-a" }'
+fi
+
+if $supplement || [[ $(meshd --version) == *v0.1.0 ]]; then
 	server server mesh.test 127.37.0.1
 	server_pid=$!
 	meshctl apply --set base -f "$testdata/mesh-0.1.0.yaml"
@@ -188,9 +196,11 @@ mesh-proxy --feed "$work/agent-proxy.sock" --state "$work/proxy" --log-level err
 proxy_pid=$!
 await curl --silent --show-error --fail --noproxy '*' http://127.0.0.1:9191/metrics
 
-if $full; then
+if $full || $supplement; then
 	register_through_consul_api
 	capture_traffic
+fi
+if $full; then
 	acknowledge_incident
 fi
 
@@ -204,7 +214,10 @@ for pid in "$proxy_pid" "$agent_pid" ${other_pid:+"$other_pid"} "$server_pid"; d
 	stop "$pid"
 done
 meshctl audit verify server/audit --cluster-key server/cluster.key -o json >expected/audit.json
-if $full; then
+if $full || $supplement; then
 	copy_to_etcd
 fi
-tar --exclude='*.sock' --sort=name --owner=0 --group=0 --numeric-owner -c agent expected proxy server snapshot | gzip -n9 >"$archive"
+if $supplement; then
+	contents=(agent/consul-api*.json agent/capture.json expected server/cluster.key)
+fi
+tar --exclude='*.sock' --sort=name --owner=0 --group=0 --numeric-owner -c "${contents[@]}" | gzip -n9 >"$archive"

@@ -100,10 +100,6 @@ func TestReleasedState(t *testing.T) {
 			}
 			t.Run("agent", func(t *testing.T) { checkAgent(t, dir) })
 			t.Run("proxy", func(t *testing.T) { checkProxy(t, dir) })
-			if recorded.level >= 9 {
-				t.Run("Consul API", func(t *testing.T) { checkConsulRegistrations(t, dir) })
-				t.Run("capture", func(t *testing.T) { checkCaptureRules(t, dir) })
-			}
 		})
 	}
 }
@@ -306,6 +302,7 @@ func extract(t *testing.T, archive string) string {
 			check.NoError(t, os.Mkdir(path, 0o700))
 			continue
 		}
+		check.NoError(t, os.MkdirAll(filepath.Dir(path), 0o700))
 		file, err := os.OpenFile(path, os.O_CREATE|os.O_WRONLY, 0o600)
 		check.NoError(t, err)
 		check.NoError(t, errors.Join(copySparse(file, files, header.Size), file.Close()))

@@ -1,4 +1,4 @@
-# What record.sh applies to 0.1.0.
+# What record.sh applies to 0.1.0, and for the supplements.
 kind: namespace
 name: shop
 ---
