@@ -231,7 +231,6 @@ func (a *API) Handler(local bool) http.Handler {
 	}
 	mux.HandleFunc("/", func(w http.ResponseWriter, req *http.Request) {
 		a.refuse(w, &client.Error{
-			// Up to 0.3.0, the Ansible collection distinguishes this from a missing resource by the prefix "no route".
 			Code: client.CodeNotFound, Message: fmt.Sprintf("no route for %s %s", req.Method, req.URL.Path), Next: "see docs/reference/api.md",
 		})
 	})

@@ -76,9 +76,6 @@ func (a *API) put(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := a.rejectLossyAdd(c, raw, demand); err != nil {
-		return nil, err
-	}
 	return a.write(c, []resource.Resource{r}, demand, false)
 }
 
