@@ -5,6 +5,7 @@ package problems
 import (
 	"context"
 	"crypto/rand"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -23,7 +24,6 @@ import (
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/flow"
@@ -213,7 +213,7 @@ func (r *Reporter) send(ctx context.Context, lasting []catalog.Problem) {
 	if same {
 		return
 	}
-	data, err := causes.EncodeReport(lasting)
+	data, err := json.Marshal(lasting)
 	if err != nil {
 		r.cfg.Log.ErrorContext(ctx, "cannot report this host's problems to the servers", slog.Any("error", err))
 		return

@@ -2,14 +2,12 @@ package causes
 
 import (
 	"encoding/json"
-	"slices"
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
 )
 
-// advisoryPrefix marks the codes of advisories between agents and servers. Servers up to 0.6.0 alert on every problem
-// that they don't know, but discard one whose code has a colon.
+// advisoryPrefix precedes the code of an advisory from a 0.7.0 agent. The next release can drop it.
 const advisoryPrefix = "advisory:"
 
 // IsAdvisory reports whether a problem is one that check shows, but that raises no alert.
@@ -34,18 +32,6 @@ func isUnmarkedAdvisory(p catalog.Problem) bool {
 	default:
 		return false
 	}
-}
-
-// EncodeReport returns a host's problems in the form that its agent sends to the servers.
-func EncodeReport(problems []catalog.Problem) ([]byte, error) {
-	problems = slices.Clone(problems)
-	for i, p := range problems {
-		if IsAdvisory(p) {
-			problems[i].Code = advisoryPrefix + p.Code
-		}
-	}
-
-	return json.Marshal(problems)
 }
 
 // DecodeReport returns the valid problems in an agent's report. An unreadable report has none.

@@ -10,23 +10,20 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-func TestOlderServersDiscardAdvisories(t *testing.T) {
+func TestDecodeReportStripsTheAdvisoryPrefix(t *testing.T) {
 	t.Parallel()
-	problems := []catalog.Problem{
+
+	want := []catalog.Problem{
 		{Code: catalog.ProblemDisk, Severity: catalog.SeverityError},
 		{Code: causes.GatewayWarning, Kind: causes.SiteSilent, Severity: catalog.SeverityWarning},
-		{Code: catalog.ProblemPlan, Kind: "traefik-canary", Severity: catalog.SeverityWarning},
-	}
-	report := check.Must(causes.EncodeReport(problems))
-
-	if got := causes.DecodeReport(report); !slices.Equal(got, problems) {
-		t.Errorf("a server reads %+v, want %+v", got, problems)
 	}
 
-	// This is how servers up to 0.6.0 read a report.
-	var older []catalog.Problem
-	check.NoError(t, json.Unmarshal(report, &older))
-	if got := catalog.TrimProblems(older); !slices.Equal(got, problems[:1]) {
-		t.Errorf("an older server reads %+v, want only the disk problem", got)
+	for _, prefix := range []catalog.ProblemCode{"", "advisory:"} {
+		sent := slices.Clone(want)
+		sent[1].Code = prefix + sent[1].Code
+
+		if got := causes.DecodeReport(check.Must(json.Marshal(sent))); !slices.Equal(got, want) {
+			t.Errorf("prefix %q: got %+v, want %+v", prefix, got, want)
+		}
 	}
 }
