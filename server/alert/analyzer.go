@@ -190,7 +190,6 @@ func (a *analyzer) survey(ctx context.Context, past *recollection, now time.Time
 	v, restarted := a.query(ctx, past, now)
 	v.missed.truncated = v.missed.truncated || a.trends.truncated.Load()
 	graph := newCallGraph(v, a.mesh.TrustDomain)
-	confirmLosses(ctx, a.mesh.Hosts(), graph, time.Now())
 	findSlowGroups(ctx, a.mesh.Hosts(), graph, a.mesh.State(), v.start, now)
 
 	s, events, in := a.mesh.State(), a.events(now), &a.latest

@@ -46,7 +46,7 @@ func (in *inference) ejections() {
 	slices.SortFunc(services, catalog.Name.Compare)
 	for _, name := range slices.Compact(services) {
 		for key := range in.state.InstancesOf(name) {
-			// Older agents name only the node.
+			// A report without an instance applies to the whole node.
 			if by := slices.Concat(reports[key], reports[catalog.InstanceKey{Service: name, Node: key.Node}]); len(by) > 0 {
 				in.ejection(key, by)
 			}

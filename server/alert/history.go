@@ -127,7 +127,7 @@ type step struct {
 	// first is the time of the first call.
 	first int64
 	outcomes
-	// statuses counts the 4xx and 5xx responses by status code. Hosts up to 0.3.0 don't report them.
+	// statuses counts the 4xx and 5xx responses by status code.
 	statuses map[uint16]uint64
 }
 

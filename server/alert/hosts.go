@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
@@ -203,27 +202,6 @@ func (v *surveyor) refreshBaselines(ctx context.Context, hosts Hosts, s *state.S
 	}
 	if group.Wait(); changed {
 		v.usual = mergeBaselines(v.periods)
-	}
-}
-
-// confirmLosses checks whether requests that seem lost are in progress at their destination. Hosts up to 0.4.0 report no waiting
-// requests, but do list an empty row for each endpoint that has some.
-func confirmLosses(ctx context.Context, hosts Hosts, g *callGraph, now time.Time) {
-	q := tally.Ask(flow.Window{By: flow.ByCall, Since: now.Add(-RecentWindow)}, now)
-	for _, s := range g.services {
-		if s.http && len(q.Services) < maxSuspects && slices.ContainsFunc(s.callers, func(e *edge) bool { return e.stalled() && e.lost() }) {
-			q.Services = append(q.Services, s.name)
-		}
-	}
-	if len(q.Services) == 0 {
-		return
-	}
-
-	got, _ := hosts.Recall(ctx, q) // on error, it still has the hosts that responded
-	for k, v := range got.Table {
-		if e := g.edges[pair{k.Source, k.Destination}]; e != nil && k.Side == tally.Received && k.Method != "" && k.Upgrade == "" && v.Calls() == 0 {
-			e.open = true
-		}
 	}
 }
 

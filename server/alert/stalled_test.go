@@ -47,17 +47,3 @@ func TestStalledRequests(t *testing.T) {
 		})
 	}
 }
-
-// Hosts up to 0.4.0 report requests in progress only as empty rows.
-func TestHangOnAnOlderHost(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		events := script{0: set("db", fault{unseen: true, cancelAfter: 2 * time.Second})}
-		for second := range 40 {
-			events[second+1] = func(s *simulation) { s.count("orders", "db", 0, tally.Value{}, tally.Received) }
-		}
-
-		if got, want := newSimulation(t).cluster().recorded(events, -60, 40), "latency/db"; got != want {
-			t.Errorf("got the incidents %q, want %q", got, want)
-		}
-	})
-}
