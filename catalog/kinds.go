@@ -16,6 +16,12 @@ const FeatureLevel = 10
 // level are refused. It is also the level of a new cluster, and of any cluster whose stored level is lower.
 const MinFeatureLevel = 9
 
+// MinVersion is the release whose feature level is MinFeatureLevel.
+const MinVersion = "0.7.0"
+
+// UpgradeAdvice ends the message that refuses a member below MinFeatureLevel.
+const UpgradeAdvice = "upgrade it to " + MinVersion + " first, one minor version at a time; see docs/operations/upgrade.md"
+
 // A scope is the set of fields by which a policy rule selects the resources of a kind.
 type scope uint8
 

@@ -29,7 +29,7 @@ const (
 	markCleanupInterval = time.Minute
 )
 
-// A dutyStatus is the response to the AlertDuty RPC. Older servers lack that call, and so are ignored.
+// A dutyStatus is the response to the AlertDuty RPC.
 type dutyStatus struct {
 	HasLeader bool `json:"has_leader,omitempty"`
 }

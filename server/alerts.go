@@ -127,7 +127,7 @@ func (a *alerts) own(ctx context.Context, now time.Time) []client.Alert {
 	all = append(all, a.m.headroom.alerts(a.m.name, a.m.config.DataDir, a.m.state.Snapshot(), now)...)
 	all = append(all, a.logins.alerts(a.m.name)...)
 	if a.m.leading() {
-		all = slices.Concat(all, a.notifier.Failures(ctx, now), alert.InShares(a.m.agents.Load().StrandedShares()))
+		all = slices.Concat(all, a.notifier.Failures(ctx, now), alert.InShares(a.m.agents.Load().StrandedShares()), a.ofRefusedServers())
 	}
 	return all
 }

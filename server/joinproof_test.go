@@ -89,7 +89,7 @@ func (a *admissions) show(platform, node string, d document) (*ca.Leaf, error) {
 	a.ok(err)
 	challenge, err := ca.NewChallenge(a.roots(a.t).Hash(trustDomain), csr)
 	a.ok(err)
-	req := &meshpb.JoinRequest{Rule: platform, Node: node, Csr: csr}
+	req := &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Rule: platform, Node: node, Csr: csr}
 	if text := d(challenge); platform == "nomad" || platform == "kubernetes" {
 		req.Jwt = text
 	} else if text != "" {

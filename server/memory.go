@@ -33,7 +33,7 @@ func (m *member) remember(ctx context.Context) error {
 	return group.Wait()
 }
 
-// timelinePeers returns the other servers by name. The timeline is replicated through Ask, as in earlier releases.
+// timelinePeers returns the other servers by name. The timeline is replicated through Ask.
 func (m *member) timelinePeers() map[string]journal.Peer {
 	peers := map[string]journal.Peer{}
 	for _, p := range m.peers() {

@@ -26,7 +26,7 @@ func (m *member) migrate(ctx context.Context, to string) (client.Migrated, error
 	if _, err := m.generationIn(ctx, to); err != nil {
 		return out, notReady(m.name, to, err)
 	}
-	// This record makes versions without migration support fail to start instead of bootstrapping a new cluster.
+	// This record makes a server that ignores the migration fail to start instead of bootstrapping a new cluster.
 	gone, err := json.Marshal(state.Cluster{TrustDomain: m.config.TrustDomain, FeatureLevel: migratedLevel})
 	if err != nil {
 		return out, fmt.Errorf("prepare the migration: %w", err)
@@ -86,11 +86,10 @@ func (m *member) confirm(ctx context.Context, to, generation string) error {
 		reply, err := other.Call(asking, meshpb.Peer_MigrationTarget_FullMethodName, question)
 		cancel()
 		var answer targetStatus
-		switch {
-		case err != nil:
-		case json.Unmarshal(reply, &answer) != nil || answer.Generation == "":
-			err = errors.New("its version is too old")
-		case answer.Generation != generation:
+		if err == nil {
+			err = json.Unmarshal(reply, &answer)
+		}
+		if err == nil && answer.Generation != generation {
 			err = fmt.Errorf("it is connected to a different store than %s: compare their configurations", m.name)
 		}
 		if err != nil {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -68,6 +69,10 @@ func refusedJoinAlert(hosts []enroll.Refusal) client.Alert {
 	}
 
 	switch first.Reason {
+	case meshpb.ReasonTooOld:
+		alert.Summary = who + " could not join"
+		alert.Cause = "its agent runs version " + first.Version + ", which is too old"
+		alert.Remedy = "install " + catalog.MinVersion + " or later on the host and in its machine image; its token or join rule is still valid"
 	case meshpb.ReasonTokenUsed:
 		alert.Cause = "the token has no uses left"
 	case meshpb.ReasonTokenExpired:
@@ -95,6 +100,11 @@ func rejectionAlert(snapshot *state.Snapshot, host rpc.RejectedHost, now time.Ti
 	}
 
 	switch host.Reason {
+	case meshpb.ReasonTooOld:
+		alert.Severity = client.FactFail
+		alert.Cause = fmt.Sprintf("its agent runs version %s, which is too old, so it gets no updates or certificates; %s", host.Version, describeExpiry(host))
+		alert.Remedy = catalog.UpgradeAdvice
+		return alert
 	case meshpb.ReasonNodeRevoked:
 		alert.Cause = "it was revoked, but is still running"
 		return alert
@@ -122,11 +132,42 @@ func rejectionAlert(snapshot *state.Snapshot, host rpc.RejectedHost, now time.Ti
 	return alert
 }
 
+// describeExpiry says when a host that can't renew its certificates stops working.
+func describeExpiry(host rpc.RejectedHost) string {
+	services := "the expiry of its service certificates is unknown"
+	if !host.ServicesExpire.IsZero() {
+		services = "its first service certificate is valid until " + host.ServicesExpire.UTC().Format(time.RFC3339) + " at the latest"
+	}
+
+	return services + ", and its node certificate is valid until " + host.NodeExpires.UTC().Format(time.RFC3339)
+}
+
+// ofRefusedServers reports the servers that are too old to join. Members are reported by ofServers.
+func (a *alerts) ofRefusedServers() (all []client.Alert) {
+	if a.m.cluster == nil || a.m.cluster.Peer() == nil {
+		return nil
+	}
+
+	for _, refused := range a.m.cluster.Peer().Refused() {
+		if !slices.ContainsFunc(a.m.peers(), func(member rpc.Peer) bool { return member.Name == refused.Name }) {
+			all = append(all, diagnosis.OldServer(refused.Name, refused.Version)...)
+		}
+	}
+
+	return all
+}
+
 // describeRejected explains why hosts haven't applied a change.
 func describeRejected(hosts []rpc.RejectedHost) (lines []string) {
 	for _, host := range hosts[:min(len(hosts), maxNamedRejections)] {
-		problem := "was readmitted, but hasn't reconnected yet"
-		if host.Reason != "" {
+		var problem string
+
+		switch host.Reason {
+		case "":
+			problem = "was readmitted, but hasn't reconnected yet"
+		case meshpb.ReasonTooOld:
+			problem = fmt.Sprintf("runs version %s, which is too old, and keeps its old configuration until it is upgraded", host.Version)
+		default:
 			problem = fmt.Sprintf("is rejected with %s, and keeps its old configuration until it is readmitted, stopped or revoked", host.Reason)
 		}
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/attest/attesttest"
 	"github.com/meshd/meshd/server/client"
@@ -36,7 +37,7 @@ func TestProofsAfterRotationAndRevocation(t *testing.T) {
 		challenge, err := ca.NewChallenge(pin, req.CSR)
 		a.ok(err)
 		shown := &meshpb.InstanceDocument{Cloud: "gcp", Document: []byte(clouds.GCP.JWT(attesttest.GCPClaims("a", challenge.Audience(), at)))}
-		_, err = a.hosts.Join(t.Context(), &meshpb.JoinRequest{Rule: "gcp", Node: "gcp-a", Csr: req.CSR, Instance: shown})
+		_, err = a.hosts.Join(t.Context(), &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Rule: "gcp", Node: "gcp-a", Csr: req.CSR, Instance: shown})
 		return err
 	}
 	a.ok(join(time.Now().Add(-5 * time.Second)))

@@ -360,6 +360,11 @@ func (m *member) await(ctx context.Context, inner net.Listener) error {
 	case <-ctx.Done():
 		return nil
 	}
+	if roster, ok := m.servers().(*cluster.Roster); ok {
+		if err := roster.CheckVersions(ctx); err != nil {
+			return err
+		}
+	}
 	if err := m.awaitCluster(ctx); err != nil {
 		return err
 	}

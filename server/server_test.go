@@ -175,7 +175,7 @@ func (i *instance) join(tb testing.TB, node string, secret []byte) (*ca.Leaf, er
 	if err != nil {
 		tb.Fatal(err)
 	}
-	res, err := meshpb.NewMeshClient(conn).Join(tb.Context(), &meshpb.JoinRequest{Secret: secret, Csr: csr, Node: node})
+	res, err := meshpb.NewMeshClient(conn).Join(tb.Context(), &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Secret: secret, Csr: csr, Node: node})
 	if err != nil {
 		return nil, err
 	}

@@ -96,6 +96,8 @@ func (s *Server) receive(gs grpc.BidiStreamingServer[meshpb.SyncRequest, meshpb.
 			}
 		case *meshpb.SyncRequest_Subscribe:
 			s.subscribe(st, m.Subscribe)
+		case *meshpb.SyncRequest_Resync:
+			s.resync(st, m.Resync)
 		case *meshpb.SyncRequest_Applied:
 			s.applied[m.Applied.GetProxy()] = m.Applied
 		case *meshpb.SyncRequest_Problems:
@@ -115,18 +117,40 @@ func (s *Server) subscribe(st *stream, m *meshpb.Subscribe) {
 		t := view.TopicOf(wire)
 		topics = append(topics, t)
 		wanted[t] = true
-		items, held := s.topics[t]
-		if st.wanted[t] || !held {
-			continue
-		}
-		b.Reset_ = append(b.Reset_, wire)
-		for _, key := range slices.Sorted(maps.Keys(items)) {
-			b.Items = append(b.Items, wireItem(t, key, items[key], s.revision))
+		if !st.wanted[t] {
+			s.addTopic(b, t)
 		}
 	}
 	st.wanted = wanted
 	s.subscriptions = append(s.subscriptions, topics)
 	st.push(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Batch{Batch: b}})
+}
+
+// resync sends all of the stream's topics again, unless the agent is still ahead.
+func (s *Server) resync(st *stream, m *meshpb.Resync) {
+	if m.GetHeld().GetRevision() > s.revision {
+		return
+	}
+
+	b := &meshpb.Batch{Position: s.position()}
+	for t := range st.wanted {
+		s.addTopic(b, t)
+	}
+
+	st.push(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Batch{Batch: b}})
+}
+
+// addTopic adds a topic's full contents to a batch, if the server has the topic.
+func (s *Server) addTopic(b *meshpb.Batch, t view.Topic) {
+	items, held := s.topics[t]
+	if !held {
+		return
+	}
+
+	b.Reset_ = append(b.Reset_, t.Wire())
+	for _, key := range slices.Sorted(maps.Keys(items)) {
+		b.Items = append(b.Items, wireItem(t, key, items[key], s.revision))
+	}
 }
 
 func wireItem(t view.Topic, key string, data []byte, revision uint64) *meshpb.Item {

@@ -7,8 +7,8 @@ import (
 	"github.com/meshd/meshd/catalog/traffic"
 )
 
-// itemFullPolicy is the key of a service policy that has subset rules or failover rules. The item "policy" then has
-// a reduced version for older agents.
+// itemFullPolicy is the key of a service policy that has subset rules or failover rules. A 0.7.0 server leaves those
+// out of the item "policy".
 const itemFullPolicy = "full-policy"
 
 // readServicePolicy returns the most complete version of a service's policy that this agent can read.

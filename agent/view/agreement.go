@@ -1,17 +1,12 @@
 package view
 
 import (
-	"errors"
-
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
 // mismatchView is reported while the digest of the topics differs from the server's.
 const mismatchView = "its agent is out of sync with the servers"
-
-// errCaughtUp ends a stream to an older server, which ignores a request for a resync, once a new stream would succeed.
-var errCaughtUp = errors.New("the server has caught up with this host; reconnecting to resync")
 
 // A Confirmation records that the content of a Snapshot was equal to a server's. The zero value confirms nothing.
 type Confirmation struct {
@@ -25,17 +20,13 @@ type Confirmation struct {
 func (s *Snapshot) Confirmation() Confirmation { return s.confirmation }
 
 // compare checks the live topics of next against the server's digest, and records the result in next. s.mu is held.
-func (s *session) compare(next *Snapshot, at catalog.Position, want *meshpb.Content) error {
-	s.compared = s.compared || want != nil
+func (s *session) compare(next *Snapshot, at catalog.Position, want *meshpb.Content) {
 	if len(s.dropped) > 0 {
 		next.confirmation = Confirmation{}
-		if !s.compared && !next.position.After(at) {
-			return errCaughtUp
-		}
-		return nil
+		return
 	}
 	if want == nil || want.GetSubscription() != s.subscriptions {
-		return nil // the server is older, or hasn't seen the newest Subscribe yet
+		return // the server is rewinding this host, or hasn't seen the newest Subscribe yet
 	}
 	var have uint64
 	for t := range s.live {
@@ -45,20 +36,18 @@ func (s *session) compare(next *Snapshot, at catalog.Position, want *meshpb.Cont
 	if s.differs = have != want.GetDigest(); s.differs {
 		next.confirmation = Confirmation{}
 	}
-	return nil
 }
 
 // verdict summarizes whether the host's content is in sync with the server.
 type verdict struct {
-	dropped  bool // a batch was older than what the host holds
-	differs  bool // the digests differ
-	compared bool // the server sends digests
+	dropped bool // a batch was older than what the host holds
+	differs bool // the digests differ
 }
 
 func (s *session) verdict() verdict {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return verdict{dropped: len(s.dropped) > 0, differs: s.differs, compared: s.compared}
+	return verdict{dropped: len(s.dropped) > 0, differs: s.differs}
 }
 
 func (v verdict) needsResync() bool { return v.dropped || v.differs }
@@ -70,9 +59,6 @@ func (v verdict) qualify(a Applied, stream uint64) Applied {
 	}
 	if v.differs {
 		a.Mismatch = mismatchView
-	}
-	if v.dropped && !v.compared {
-		a.Position = catalog.Position{} // an older server would count the proxy as up to date
 	}
 	return a
 }

@@ -54,7 +54,7 @@ func newDirectory(items map[string][]byte) *Directory {
 	return d
 }
 
-// renewDirectory rebuilds the directory after the topic changes. An older or just-restored server sends an empty topic, in
+// renewDirectory rebuilds the directory after the topic changes. A just-restored server sends an empty topic, in
 // which case the previous addresses are kept.
 func (s *Snapshot) renewDirectory() {
 	if d := newDirectory(s.topics[Addresses()].items); d != nil {

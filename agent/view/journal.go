@@ -18,7 +18,7 @@ const (
 	// journalFile holds the endpoint changes since cacheFile was written. Each line is a checksum, a space, and a cache value
 	// with only the changed items. An item without JSON was deleted.
 	journalFile = "view.journal"
-	// checkpointDelay is how long a change may be only in the journal, which older versions don't read.
+	// checkpointDelay is how long a change may be only in the journal.
 	checkpointDelay = 5 * time.Minute
 	// minJournalLimit is the size to which the journal may grow even if cacheFile is smaller.
 	minJournalLimit = 64 << 10

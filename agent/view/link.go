@@ -92,9 +92,8 @@ func (v *View) handshake(ctx context.Context, link *serverLink, wait time.Durati
 	v.mu.Unlock()
 
 	hello := v.cfg.Hello()
-	hello.Problems, hello.Compares = link.report.GetList(), true
-	hello.OldProxies = link.report.GetOldProxies()
-	hello.Pauses = true
+	hello.Problems, hello.OldProxies = link.report.GetList(), link.report.GetOldProxies()
+	hello.Compares, hello.Pauses = true, true // only 0.7.0 reads them, so the next release can drop them
 
 	err = link.sync.Send(&meshpb.SyncRequest{Message: &meshpb.SyncRequest_Hello{Hello: hello}})
 	if err != nil && !errors.Is(err, io.EOF) { // io.EOF: Recv has the reason

@@ -33,8 +33,8 @@ type session struct {
 	// dropped are the live topics that the server sent at an older position than the host already has. Their updates are ignored
 	// until the server resets them again.
 	dropped map[Topic]bool
-	// compared and differs are as in verdict.
-	compared, differs bool
+	// differs is as in verdict.
+	differs bool
 
 	resumption resumption
 	// settled is the last heartbeat response that was processed in full, with the resulting snapshot.
@@ -168,7 +168,8 @@ func (s *session) batch(now *Snapshot, b *meshpb.Batch) (next *Snapshot, changed
 		next.renewDirectory()
 	}
 	s.advanceLive(next, at)
-	return next, len(fresh) > 0, s.compare(next, at, b.GetContent())
+	s.compare(next, at, b.GetContent())
+	return next, len(fresh) > 0, nil
 }
 
 // shareIfEqual reuses the previous items of a topic if a reset has changed nothing, and reports whether it did. A reconnection then causes
@@ -188,7 +189,7 @@ func (s *Snapshot) shareIfEqual(previous *Snapshot, topic Topic) bool {
 // alive returns the snapshot after a heartbeat response, and whether any item changed. Once the server confirms the latest
 // subscription, it has sent everything that this host is entitled to, so other topics are dropped. The roots and server
 // addresses are kept, because the host can't reconnect without them.
-func (s *session) alive(now *Snapshot, a *meshpb.Alive) (next *Snapshot, changed bool, err error) {
+func (s *session) alive(now *Snapshot, a *meshpb.Alive) (next *Snapshot, changed bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.alives++
@@ -197,13 +198,14 @@ func (s *session) alive(now *Snapshot, a *meshpb.Alive) (next *Snapshot, changed
 	// Snapshots are immutable, so the same inputs would give the same result.
 	inputs := aliveInputs{snapshot: now, at: at, digest: a.GetContent().GetDigest(), subscription: a.GetContent().GetSubscription()}
 	if inputs == s.settled && inputs.subscription == s.subscriptions {
-		return now, false, nil
+		return now, false
 	}
 
 	next = now.copyAt(at)
 	s.advanceLive(next, at)
-	if err := s.compare(next, at, a.GetContent()); err != nil || s.alives <= s.unconfirmed {
-		return next, false, err
+	s.compare(next, at, a.GetContent())
+	if s.alives <= s.unconfirmed {
+		return next, false
 	}
 	s.resumption = resumption{} // no offer is outstanding, and the remaining content is about to be dropped
 	before := len(next.topics)
@@ -213,7 +215,7 @@ func (s *session) alive(now *Snapshot, a *meshpb.Alive) (next *Snapshot, changed
 	}
 	s.settled = inputs
 	s.settled.snapshot = next
-	return next, len(next.topics) < before || next.directory != now.directory, nil
+	return next, len(next.topics) < before || next.directory != now.directory
 }
 
 // advanceLive moves the topics that this stream keeps up to date to a newer

@@ -4,7 +4,6 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/server/meshpb"
-	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 func TestRepeatedHeartbeatResponse(t *testing.T) {
@@ -12,11 +11,10 @@ func TestRepeatedHeartbeatResponse(t *testing.T) {
 	state.subscribe(nil)
 
 	respond := func(now *Snapshot, revision, digest uint64) *Snapshot {
-		next, _, err := state.alive(now, &meshpb.Alive{
+		next, _ := state.alive(now, &meshpb.Alive{
 			Position: &meshpb.Position{Generation: "g", Revision: revision},
 			Content:  &meshpb.Content{Subscription: 1, Digest: digest},
 		})
-		check.NoError(t, err)
 
 		return next
 	}

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -43,7 +44,7 @@ func (v *View) serve(ctx context.Context, link *serverLink) (stop func()) {
 	mayResume := !v.resyncing && !v.violated
 	v.mu.Unlock()
 
-	if mayResume && link.welcome.GetResumes() {
+	if mayResume {
 		state.resumption = newResumption(v.Reported())
 	}
 
@@ -86,7 +87,7 @@ func awaitConnection(ctx context.Context, conn *grpc.ClientConn) error {
 // read applies the server's messages until the stream ends.
 func (v *View) read(link *serverLink, state *session) error {
 	generation, known := "", (*verdict)(nil)
-	paused := false
+	paused, warned := false, false
 	for {
 		m, err := link.sync.Recv()
 		if err != nil {
@@ -104,11 +105,14 @@ func (v *View) read(link *serverLink, state *session) error {
 				return errRestored
 			}
 		case *meshpb.SyncResponse_Alive:
-			v.noteServerTime(link, m.Alive)
-			next, changed, err := state.alive(v.Reported(), m.Alive)
-			if err != nil {
-				return err
+			// The agent stays connected, because even an old server delivers denies and certificates.
+			if !warned && isFromOldServer(m.Alive) {
+				warned = true
+				v.cfg.Log.Error("the server is too old for this agent, so some features may fail",
+					slog.String("server", link.address), slog.String("advice", catalog.UpgradeAdvice))
 			}
+			v.noteServerTime(link, m.Alive)
+			next, changed := state.alive(v.Reported(), m.Alive)
 			confirmed := time.Now()
 			if paused || state.verdict().needsResync() {
 				confirmed = time.Time{} // the policy ages until it is repaired, or the store is back
@@ -232,6 +236,12 @@ func (v *View) noteServerTime(link *serverLink, alive *meshpb.Alive) {
 
 	sent, serverTime := time.UnixMilli(alive.GetHeartbeatSentMs()), time.UnixMilli(alive.GetServerTimeMs())
 	v.cfg.ServerTime(link.welcome.GetServer(), sent, serverTime)
+}
+
+// isFromOldServer reports whether a heartbeat response is from a server before catalog.MinVersion. Servers don't send their feature level,
+// but only those send a digest without their time.
+func isFromOldServer(alive *meshpb.Alive) bool {
+	return alive.GetContent() != nil && alive.GetServerTimeMs() == 0
 }
 
 func (a Applied) message() *meshpb.SyncRequest {

@@ -342,7 +342,7 @@ func (v *View) follow(ctx context.Context, link *serverLink) *serverLink {
 // failOver returns a replacement for a link that has failed with err, or nil if the link recovers first or ctx is done.
 // A silent link stays open in the meantime, because all servers may be frozen.
 func (v *View) failOver(ctx context.Context, link *serverLink, err error) *serverLink {
-	if errors.Is(err, errRenewed) || errors.Is(err, errRestored) || errors.Is(err, errCaughtUp) {
+	if errors.Is(err, errRenewed) || errors.Is(err, errRestored) {
 		v.servers.Restart() // this server is healthy
 	} else {
 		v.recordFailure(link.address, err)
@@ -401,7 +401,7 @@ func (v *View) search(ctx context.Context, lost string, lostErr error) *serverLi
 		if reason, _ := meshpb.ReasonOf(err); reason == meshpb.ReasonNoQuorum {
 			leaderless = server
 		}
-		if remaining := wait - time.Since(started); remaining > 0 { // the server is down, or too old to wait
+		if remaining := wait - time.Since(started); remaining > 0 { // the server is down
 			v.backOff(ctx, &backoff, remaining)
 		}
 	}

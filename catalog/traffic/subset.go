@@ -166,24 +166,6 @@ func (p ServicePolicy) HasRules() bool {
 	return len(p.SubsetRules)+len(p.FailoverRules) > 0 || slices.ContainsFunc(p.Ports, onPort)
 }
 
-// WithoutRules returns the policy for an agent below feature level 8. The subsets that rules define are empty in it.
-// It has no failover, because such an agent would fail over while the right destination is healthy.
-func (p ServicePolicy) WithoutRules() ServicePolicy {
-	if !p.HasRules() {
-		return p
-	}
-
-	p.Settings = p.base().WithoutFailover()
-	p.SubsetRules = nil
-	p.Ports = slices.Clone(p.Ports)
-
-	for i, port := range p.Ports {
-		p.Ports[i].Settings = port.WithoutFailover()
-	}
-
-	return p
-}
-
 func (c *checker) subsetRules(p ServicePolicy) {
 	if len(p.SubsetRules) == 0 {
 		return

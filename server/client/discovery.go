@@ -35,7 +35,7 @@ type DiscoveryHost struct {
 	Node string `json:"node"`
 	// Observed is how long the host has been observing.
 	Observed catalog.Duration `json:"observed,omitzero"`
-	// Unknown is why the observations are incomplete, if they are: "silent", "unsupported", "disabled", "failed", "overflow" or "conflict".
+	// Unknown is why the observations are incomplete, if they are: "silent", "disabled", "failed", "overflow" or "conflict".
 	Unknown string `json:"unknown,omitempty"`
 	// Connect is "held" if connect() to an adopted address ends there as it would without the mesh. Otherwise, it is "unprivileged",
 	// "unavailable", or empty if that isn't known.

@@ -31,7 +31,6 @@ type HostFailure string
 // The host failures.
 const (
 	HostUnreachable HostFailure = "unreachable"
-	HostUnsupported HostFailure = "unsupported" // the agent is too old
 	HostFailed      HostFailure = "failed"
 )
 

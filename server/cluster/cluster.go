@@ -21,6 +21,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/meshpb"
@@ -163,7 +164,7 @@ func (c *Cluster) Run(ctx context.Context) error {
 		group.Go(func() error {
 			return c.peer.Run(ctx, c.Engine, transport.Local{
 				Cluster: func() string { return c.State.Snapshot().ClusterID() },
-				Status:  c.status, Ask: c.config.Ask, Handlers: handlers, Refuse: c.refuse,
+				Status:  c.status, Ask: c.config.Ask, Handlers: handlers, Refuse: c.refuse, MayBeOld: c.mayBeOld,
 			})
 		})
 	}
@@ -306,4 +307,10 @@ func (c *Cluster) refuse(name, id string) error {
 		return nil
 	}
 	return fmt.Errorf("an operator removed %s from the cluster: to rejoin it as a new server, stop it, move the store directory out of its data_dir, and start it again", name)
+}
+
+// mayBeOld reports whether a server has yet to announce a supported feature level.
+func (c *Cluster) mayBeOld(name string) bool {
+	record, _ := state.Servers.Get(c.State.Snapshot(), name)
+	return record.Value.FeatureLevel < catalog.MinFeatureLevel
 }

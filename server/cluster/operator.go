@@ -173,7 +173,7 @@ func (c *Cluster) confirmRemoval(ctx context.Context, id string) bool {
 
 // change has the leader apply a change. Its errors come from explain.
 func (c *Cluster) change(ctx context.Context, change memberChange) error {
-	if state.IsDryRun(ctx) { // never forwarded, because an older leader would make the change
+	if state.IsDryRun(ctx) { // never forwarded, because the leader would make the change
 		_, err := c.checkChange(ctx, change)
 		return c.explain(err)
 	}

@@ -129,6 +129,24 @@ func (r *Roster) Members(ctx context.Context, ask bool) []client.Member {
 	return out
 }
 
+// CheckVersions returns a *transport.TooOldError if a registered server responds, and is too old to share the store with this one.
+func (r *Roster) CheckVersions(ctx context.Context) error {
+	isOld := func(m client.Member) bool { return m.Name != r.config.Name && m.FeatureLevel < catalog.MinFeatureLevel }
+
+	// The records only decide whether to ask, which takes time if a server is down.
+	if !slices.ContainsFunc(r.Members(ctx, false), isOld) {
+		return nil
+	}
+
+	for _, m := range r.Members(ctx, true) {
+		if m.Problem == "" && isOld(m) {
+			return &transport.TooOldError{Name: m.Name, Version: m.Version}
+		}
+	}
+
+	return nil
+}
+
 // ServeRosterStatus handles the RosterStatus RPC for the roster that the request names. The transport's Status call can't be used, because
 // Raft handles it when running for a migration.
 func ServeRosterStatus(rosters []*Roster, request []byte) ([]byte, error) {

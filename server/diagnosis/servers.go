@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
@@ -13,6 +14,10 @@ import (
 func Servers(asked string, members []client.Member) (f Findings) {
 	led := slices.ContainsFunc(members, func(m client.Member) bool { return m.Leader })
 	for _, m := range members {
+		if m.Problem == "" && m.FeatureLevel > 0 && m.FeatureLevel < catalog.MinFeatureLevel {
+			f = append(f, OldServer(m.Name, m.Version)...) // its other problems follow from this one
+			continue
+		}
 		for _, text := range m.Broken {
 			alert := client.Alert{Code: "server_broken", Severity: client.FactFail, Server: m.Name}
 			f.addProblem(alert, "server "+m.Name, text, m.BrokenKinds[text])
@@ -40,6 +45,16 @@ func Servers(asked string, members []client.Member) (f Findings) {
 			Remedy: "start enough servers to restore quorum; if they are permanently lost, see meshd server recover --help",
 		})
 	}
+	return f
+}
+
+// OldServer reports a server that the cluster refuses because of its version.
+func OldServer(name, version string) (f Findings) {
+	f.Add(client.Alert{
+		Code: "server_broken", Severity: client.FactFail, Server: name,
+		Summary: "the cluster refuses server " + name, Cause: "it runs version " + version + ", which is too old", Remedy: catalog.UpgradeAdvice,
+	}, "version")
+
 	return f
 }
 

@@ -7,7 +7,7 @@ package meshpb
 // http.Handler.
 const ServerName = "grpc.meshd"
 
-// MaxMessage is the largest message, in bytes, that servers, and agents up to 0.3.0, accept. A Batch can be larger, because it is
+// MaxMessage is the largest message, in bytes, that servers accept. A Batch can be larger, because it is
 // a single message so that it can be applied atomically. An agent must raise gRPC's 4 MiB limit (grpc.MaxCallRecvMsgSize).
 const MaxMessage = 64 << 20
 

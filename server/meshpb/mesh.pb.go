@@ -749,7 +749,7 @@ type RegisterRequest struct {
 	Registrations []*Registration        `protobuf:"bytes,1,rep,name=registrations,proto3" json:"registrations,omitempty"`
 	// session is that of the Hello of the stream. A session that does not hold the
 	// node's lease registers nothing: the node has left since, or another agent has
-	// connected. Not checked when empty, as from agents before it was there.
+	// connected. Agents always send it. It is not checked when empty.
 	Session string `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
 	// crashes lists the node's recent crashes. An agent repeats them, and a server records each one once.
 	Crashes       []*Crash `protobuf:"bytes,3,rep,name=crashes,proto3" json:"crashes,omitempty"`
@@ -1560,8 +1560,8 @@ type Hello struct {
 	Address       string                 `protobuf:"bytes,4,opt,name=address,proto3" json:"address,omitempty"`                          // where this node's mesh port is reached
 	Problems      []byte                 `protobuf:"bytes,5,opt,name=problems,proto3" json:"problems,omitempty"`                        // as Problems.list
 	Proxy         string                 `protobuf:"bytes,6,opt,name=proxy,proto3" json:"proxy,omitempty"`                              // as catalog.NodeStatus.Proxy
-	Compares      bool                   `protobuf:"varint,7,opt,name=compares,proto3" json:"compares,omitempty"`                       // the agent compares Content, sets Applied.confirmed, and sends Resync
-	Pauses        bool                   `protobuf:"varint,8,opt,name=pauses,proto3" json:"pauses,omitempty"`                           // the agent understands Pause
+	Compares      bool                   `protobuf:"varint,7,opt,name=compares,proto3" json:"compares,omitempty"`                       // always set, for 0.7.0
+	Pauses        bool                   `protobuf:"varint,8,opt,name=pauses,proto3" json:"pauses,omitempty"`                           // always set, for 0.7.0
 	Datacenter    string                 `protobuf:"bytes,9,opt,name=datacenter,proto3" json:"datacenter,omitempty"`                    // as catalog.NodeStatus.Datacenter
 	OldProxies    []byte                 `protobuf:"bytes,10,opt,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"` // as Problems.old_proxies
 	unknownFields protoimpl.UnknownFields
@@ -1767,7 +1767,7 @@ func (x *Content) GetDigest() uint64 {
 	return 0
 }
 
-// Heartbeat renews the node's lease. Agents up to 0.6.0 leave it empty.
+// Heartbeat renews the node's lease.
 type Heartbeat struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	SentMs int64                  `protobuf:"varint,1,opt,name=sent_ms,json=sentMs,proto3" json:"sent_ms,omitempty"` // Unix time on the agent's clock
@@ -2224,7 +2224,7 @@ type Problems struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	List  []byte                 `protobuf:"bytes,1,opt,name=list,proto3" json:"list,omitempty"` // JSON of a list of catalog.Problem
 	// JSON of a list of catalog.OldProxy, without sessions. It is null while an agent that has
-	// just started can't know yet, and empty from agents up to 0.6.0.
+	// just started can't know yet.
 	OldProxies    []byte `protobuf:"bytes,2,opt,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2439,7 +2439,7 @@ type Welcome struct {
 	Server        string                 `protobuf:"bytes,1,opt,name=server,proto3" json:"server,omitempty"`
 	HeartbeatMs   int64                  `protobuf:"varint,2,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"` // send a heartbeat this often
 	LeaseMs       int64                  `protobuf:"varint,3,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`             // silence for this long makes the node stale
-	Resumes       bool                   `protobuf:"varint,4,opt,name=resumes,proto3" json:"resumes,omitempty"`                            // the server reads Subscribe.offers
+	Resumes       bool                   `protobuf:"varint,4,opt,name=resumes,proto3" json:"resumes,omitempty"`                            // always set, for 0.7.0
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2508,7 +2508,7 @@ type Batch struct {
 	Position      *Position              `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
 	Reset_        []*Topic               `protobuf:"bytes,2,rep,name=reset,proto3" json:"reset,omitempty"` // what is held of these topics goes before items are applied
 	Items         []*Item                `protobuf:"bytes,3,rep,name=items,proto3" json:"items,omitempty"`
-	Content       *Content               `protobuf:"bytes,4,opt,name=content,proto3" json:"content,omitempty"` // only for agents that compare it
+	Content       *Content               `protobuf:"bytes,4,opt,name=content,proto3" json:"content,omitempty"`
 	Matches       []*Match               `protobuf:"bytes,5,rep,name=matches,proto3" json:"matches,omitempty"` // exceptions to reset; only in a topic's first batch
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2652,9 +2652,9 @@ func (x *Item) GetRevision() uint64 {
 type Alive struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Position *Position              `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
-	Content  *Content               `protobuf:"bytes,2,opt,name=content,proto3" json:"content,omitempty"` // only for agents that compare it
+	Content  *Content               `protobuf:"bytes,2,opt,name=content,proto3" json:"content,omitempty"` // absent in a rewind
 	// The latest Heartbeat.sent_ms, and the Unix time on the server's clock at some moment after
-	// that heartbeat arrived. Servers up to 0.6.0 send neither.
+	// that heartbeat arrived.
 	HeartbeatSentMs int64 `protobuf:"varint,3,opt,name=heartbeat_sent_ms,json=heartbeatSentMs,proto3" json:"heartbeat_sent_ms,omitempty"`
 	ServerTimeMs    int64 `protobuf:"varint,4,opt,name=server_time_ms,json=serverTimeMs,proto3" json:"server_time_ms,omitempty"`
 	unknownFields   protoimpl.UnknownFields

@@ -1087,7 +1087,7 @@ const file_server_meshpb_peer_proto_rawDesc = "" +
 	"\vPeerRequest\x12\x12\n" +
 	"\x04body\x18\x01 \x01(\fR\x04body\"\"\n" +
 	"\fPeerResponse\x12\x12\n" +
-	"\x04body\x18\x01 \x01(\fR\x04body2\xde\t\n" +
+	"\x04body\x18\x01 \x01(\fR\x04body2\xa6\t\n" +
 	"\x04Peer\x12>\n" +
 	"\aForward\x12\x18.meshd.v1.ForwardRequest\x1a\x19.meshd.v1.ForwardResponse\x12B\n" +
 	"\n" +
@@ -1108,8 +1108,7 @@ const file_server_meshpb_peer_proto_rawDesc = "" +
 	"\x0eAlertHandovers\x12\x15.meshd.v1.PeerRequest\x1a\x16.meshd.v1.PeerResponse\x12>\n" +
 	"\rPushHandovers\x12\x15.meshd.v1.PeerRequest\x1a\x16.meshd.v1.PeerResponse\x12>\n" +
 	"\rPushIncidents\x12\x15.meshd.v1.PeerRequest\x1a\x16.meshd.v1.PeerResponse\x12<\n" +
-	"\vReadListing\x12\x15.meshd.v1.PeerRequest\x1a\x16.meshd.v1.PeerResponse\x126\n" +
-	"\x05Fleet\x12\x15.meshd.v1.PeerRequest\x1a\x16.meshd.v1.PeerResponseB&Z$github.com/meshd/meshd/server/meshpbb\x06proto3"
+	"\vReadListing\x12\x15.meshd.v1.PeerRequest\x1a\x16.meshd.v1.PeerResponseB&Z$github.com/meshd/meshd/server/meshpbb\x06proto3"
 
 var (
 	file_server_meshpb_peer_proto_rawDescOnce sync.Once
@@ -1168,29 +1167,27 @@ var file_server_meshpb_peer_proto_depIdxs = []int32{
 	16, // 20: meshd.v1.Peer.PushHandovers:input_type -> meshd.v1.PeerRequest
 	16, // 21: meshd.v1.Peer.PushIncidents:input_type -> meshd.v1.PeerRequest
 	16, // 22: meshd.v1.Peer.ReadListing:input_type -> meshd.v1.PeerRequest
-	16, // 23: meshd.v1.Peer.Fleet:input_type -> meshd.v1.PeerRequest
-	1,  // 24: meshd.v1.Peer.Forward:output_type -> meshd.v1.ForwardResponse
-	4,  // 25: meshd.v1.Peer.ForwardAll:output_type -> meshd.v1.ForwardAnswers
-	7,  // 26: meshd.v1.Peer.Hello:output_type -> meshd.v1.Introduction
-	9,  // 27: meshd.v1.Peer.Promise:output_type -> meshd.v1.PromiseResponse
-	11, // 28: meshd.v1.Peer.Join:output_type -> meshd.v1.PeerJoinResponse
-	13, // 29: meshd.v1.Peer.Status:output_type -> meshd.v1.StatusResponse
-	15, // 30: meshd.v1.Peer.Ask:output_type -> meshd.v1.AskResponse
-	17, // 31: meshd.v1.Peer.AgentStatus:output_type -> meshd.v1.PeerResponse
-	17, // 32: meshd.v1.Peer.ChangeMember:output_type -> meshd.v1.PeerResponse
-	17, // 33: meshd.v1.Peer.RosterStatus:output_type -> meshd.v1.PeerResponse
-	17, // 34: meshd.v1.Peer.MigrationTarget:output_type -> meshd.v1.PeerResponse
-	17, // 35: meshd.v1.Peer.ReadAudit:output_type -> meshd.v1.PeerResponse
-	17, // 36: meshd.v1.Peer.ClusterKeys:output_type -> meshd.v1.PeerResponse
-	17, // 37: meshd.v1.Peer.LocalAlerts:output_type -> meshd.v1.PeerResponse
-	17, // 38: meshd.v1.Peer.AlertDuty:output_type -> meshd.v1.PeerResponse
-	17, // 39: meshd.v1.Peer.AlertHandovers:output_type -> meshd.v1.PeerResponse
-	17, // 40: meshd.v1.Peer.PushHandovers:output_type -> meshd.v1.PeerResponse
-	17, // 41: meshd.v1.Peer.PushIncidents:output_type -> meshd.v1.PeerResponse
-	17, // 42: meshd.v1.Peer.ReadListing:output_type -> meshd.v1.PeerResponse
-	17, // 43: meshd.v1.Peer.Fleet:output_type -> meshd.v1.PeerResponse
-	24, // [24:44] is the sub-list for method output_type
-	4,  // [4:24] is the sub-list for method input_type
+	1,  // 23: meshd.v1.Peer.Forward:output_type -> meshd.v1.ForwardResponse
+	4,  // 24: meshd.v1.Peer.ForwardAll:output_type -> meshd.v1.ForwardAnswers
+	7,  // 25: meshd.v1.Peer.Hello:output_type -> meshd.v1.Introduction
+	9,  // 26: meshd.v1.Peer.Promise:output_type -> meshd.v1.PromiseResponse
+	11, // 27: meshd.v1.Peer.Join:output_type -> meshd.v1.PeerJoinResponse
+	13, // 28: meshd.v1.Peer.Status:output_type -> meshd.v1.StatusResponse
+	15, // 29: meshd.v1.Peer.Ask:output_type -> meshd.v1.AskResponse
+	17, // 30: meshd.v1.Peer.AgentStatus:output_type -> meshd.v1.PeerResponse
+	17, // 31: meshd.v1.Peer.ChangeMember:output_type -> meshd.v1.PeerResponse
+	17, // 32: meshd.v1.Peer.RosterStatus:output_type -> meshd.v1.PeerResponse
+	17, // 33: meshd.v1.Peer.MigrationTarget:output_type -> meshd.v1.PeerResponse
+	17, // 34: meshd.v1.Peer.ReadAudit:output_type -> meshd.v1.PeerResponse
+	17, // 35: meshd.v1.Peer.ClusterKeys:output_type -> meshd.v1.PeerResponse
+	17, // 36: meshd.v1.Peer.LocalAlerts:output_type -> meshd.v1.PeerResponse
+	17, // 37: meshd.v1.Peer.AlertDuty:output_type -> meshd.v1.PeerResponse
+	17, // 38: meshd.v1.Peer.AlertHandovers:output_type -> meshd.v1.PeerResponse
+	17, // 39: meshd.v1.Peer.PushHandovers:output_type -> meshd.v1.PeerResponse
+	17, // 40: meshd.v1.Peer.PushIncidents:output_type -> meshd.v1.PeerResponse
+	17, // 41: meshd.v1.Peer.ReadListing:output_type -> meshd.v1.PeerResponse
+	23, // [23:42] is the sub-list for method output_type
+	4,  // [4:23] is the sub-list for method input_type
 	4,  // [4:4] is the sub-list for extension type_name
 	4,  // [4:4] is the sub-list for extension extendee
 	0,  // [0:4] is the sub-list for field type_name

@@ -42,7 +42,6 @@ const (
 	Peer_PushHandovers_FullMethodName   = "/meshd.v1.Peer/PushHandovers"
 	Peer_PushIncidents_FullMethodName   = "/meshd.v1.Peer/PushIncidents"
 	Peer_ReadListing_FullMethodName     = "/meshd.v1.Peer/ReadListing"
-	Peer_Fleet_FullMethodName           = "/meshd.v1.Peer/Fleet"
 )
 
 // PeerClient is the client API for Peer service.
@@ -57,7 +56,7 @@ type PeerClient interface {
 	Forward(ctx context.Context, in *ForwardRequest, opts ...grpc.CallOption) (*ForwardResponse, error)
 	// ForwardAll is Forward for many requests, which are served at the same time.
 	// Its first answer is empty and comes at once. The caller sends nothing before
-	// that, as older servers lack this call.
+	// that, so a stream that fails to open has lost no request.
 	ForwardAll(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ForwardCalls, ForwardAnswers], error)
 	// Hello tells each of the two who the other is, and whom it knows.
 	Hello(ctx context.Context, in *Introduction, opts ...grpc.CallOption) (*Introduction, error)
@@ -100,9 +99,6 @@ type PeerClient interface {
 	// ReadListing reads a datacenter's listing from the server that has its stream:
 	// peers.ListingRequest, peers.ListingUpdate.
 	ReadListing(ctx context.Context, in *PeerRequest, opts ...grpc.CallOption) (*PeerResponse, error)
-	// Fleet carries the calls from AgentStatus to LocalAlerts to and from releases up to
-	// 0.3.0. Add nothing to it; see server/cluster/transport/legacy.go.
-	Fleet(ctx context.Context, in *PeerRequest, opts ...grpc.CallOption) (*PeerResponse, error)
 }
 
 type peerClient struct {
@@ -315,16 +311,6 @@ func (c *peerClient) ReadListing(ctx context.Context, in *PeerRequest, opts ...g
 	return out, nil
 }
 
-func (c *peerClient) Fleet(ctx context.Context, in *PeerRequest, opts ...grpc.CallOption) (*PeerResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(PeerResponse)
-	err := c.cc.Invoke(ctx, Peer_Fleet_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // PeerServer is the server API for Peer service.
 // All implementations must embed UnimplementedPeerServer
 // for forward compatibility.
@@ -337,7 +323,7 @@ type PeerServer interface {
 	Forward(context.Context, *ForwardRequest) (*ForwardResponse, error)
 	// ForwardAll is Forward for many requests, which are served at the same time.
 	// Its first answer is empty and comes at once. The caller sends nothing before
-	// that, as older servers lack this call.
+	// that, so a stream that fails to open has lost no request.
 	ForwardAll(grpc.BidiStreamingServer[ForwardCalls, ForwardAnswers]) error
 	// Hello tells each of the two who the other is, and whom it knows.
 	Hello(context.Context, *Introduction) (*Introduction, error)
@@ -380,9 +366,6 @@ type PeerServer interface {
 	// ReadListing reads a datacenter's listing from the server that has its stream:
 	// peers.ListingRequest, peers.ListingUpdate.
 	ReadListing(context.Context, *PeerRequest) (*PeerResponse, error)
-	// Fleet carries the calls from AgentStatus to LocalAlerts to and from releases up to
-	// 0.3.0. Add nothing to it; see server/cluster/transport/legacy.go.
-	Fleet(context.Context, *PeerRequest) (*PeerResponse, error)
 	mustEmbedUnimplementedPeerServer()
 }
 
@@ -449,9 +432,6 @@ func (UnimplementedPeerServer) PushIncidents(context.Context, *PeerRequest) (*Pe
 }
 func (UnimplementedPeerServer) ReadListing(context.Context, *PeerRequest) (*PeerResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReadListing not implemented")
-}
-func (UnimplementedPeerServer) Fleet(context.Context, *PeerRequest) (*PeerResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Fleet not implemented")
 }
 func (UnimplementedPeerServer) mustEmbedUnimplementedPeerServer() {}
 func (UnimplementedPeerServer) testEmbeddedByValue()              {}
@@ -798,24 +778,6 @@ func _Peer_ReadListing_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Peer_Fleet_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(PeerRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PeerServer).Fleet(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Peer_Fleet_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServer).Fleet(ctx, req.(*PeerRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // Peer_ServiceDesc is the grpc.ServiceDesc for Peer service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -890,10 +852,6 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReadListing",
 			Handler:    _Peer_ReadListing_Handler,
-		},
-		{
-			MethodName: "Fleet",
-			Handler:    _Peer_Fleet_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -24,12 +24,13 @@ const (
 	ReasonProof        Reason = "PROOF_REFUSED"    // the host's proof doesn't satisfy its join rule
 	ReasonIssuer       Reason = "ISSUER_AWAY"      // the keys needed to verify the proof are currently unavailable
 
-	ReasonNoIdentity    Reason = "NO_IDENTITY"   // no node certificate was presented
-	ReasonNodeUnknown   Reason = "NODE_UNKNOWN"  // the node's record was deleted
-	ReasonNodeReplaced  Reason = "NODE_REPLACED" // another machine has taken over the name
-	ReasonNodeRevoked   Reason = "NODE_REVOKED"  // an operator has revoked the host's certificates
-	ReasonNodeCloned    Reason = "NODE_CLONED"   // another host with the same identity connected first
-	ReasonNotPermitted  Reason = "NOT_PERMITTED" // the node's record does not allow the service
+	ReasonTooOld        Reason = "VERSION_TOO_OLD" // the agent's feature level is too low; also applies to Join
+	ReasonNoIdentity    Reason = "NO_IDENTITY"     // no node certificate was presented
+	ReasonNodeUnknown   Reason = "NODE_UNKNOWN"    // the node's record was deleted
+	ReasonNodeReplaced  Reason = "NODE_REPLACED"   // another machine has taken over the name
+	ReasonNodeRevoked   Reason = "NODE_REVOKED"    // an operator has revoked the host's certificates
+	ReasonNodeCloned    Reason = "NODE_CLONED"     // another host with the same identity connected first
+	ReasonNotPermitted  Reason = "NOT_PERMITTED"   // the node's record does not allow the service
 	ReasonNotRegistered Reason = "NOT_REGISTERED"
 	ReasonBadRequest    Reason = "BAD_REQUEST"
 	ReasonTooMany       Reason = "TOO_MANY" // slow down

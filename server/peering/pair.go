@@ -33,6 +33,12 @@ const (
 	maxRevoked   = 2048
 )
 
+// errTooOld refuses a peer mesh below catalog.MinFeatureLevel. Such a mesh doesn't send its version. Both meshes show the message.
+var errTooOld = &client.Error{
+	Code:    client.CodeConflict,
+	Message: "the older mesh runs a version before " + catalog.MinVersion + ", which is too old for the other mesh: " + catalog.UpgradeAdvice,
+}
+
 func refusal(code client.Code, next, format string, args ...any) error {
 	return &client.Error{Code: code, Message: fmt.Sprintf(format, args...), Next: next}
 }
@@ -255,9 +261,12 @@ func (m *Manager) pair(tx *state.Tx, name string, p state.Pairing) error {
 	)
 }
 
-// checkSite rejects a peer that could assert identities that aren't its own.
+// checkSite rejects a peer that is too old, or that could assert identities that aren't its own.
 func (m *Manager) checkSite(r state.Reader, name string, site state.Site) error {
 	refuse := func(format string, args ...any) error { return refusal(client.CodeConflict, "", format, args...) }
+	if site.FeatureLevel < catalog.MinFeatureLevel {
+		return errTooOld
+	}
 	domain := site.TrustDomain
 	if len(slices.Concat(site.Roots...)) > maxRootBytes || len(site.Revoked) > maxRevoked {
 		return refuse("a peer mesh may send at most %d bytes of roots and %d revoked keys", maxRootBytes, maxRevoked)

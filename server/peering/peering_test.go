@@ -189,7 +189,9 @@ func TestWhatAPeerSays(t *testing.T) {
 	commit, renamed := peering.Frame{Commit: true}, service("x", instance)
 	renamed.Service.Name = "y"
 	site := func(domain string, root []byte) []peering.Frame {
-		return []peering.Frame{{Site: &state.Site{TrustDomain: domain, Roots: [][]byte{root}, Gateways: peers.Gateways{Service: peers.Peer{}.GatewayRef()}}}}
+		return []peering.Frame{{Site: &state.Site{
+			TrustDomain: domain, FeatureLevel: catalog.FeatureLevel, Roots: [][]byte{root}, Gateways: peers.Gateways{Service: peers.Peer{}.GatewayRef()},
+		}}}
 	}
 	var many []peering.Frame
 	for i := range peers.MaxServices + 1 {
@@ -229,6 +231,31 @@ func TestWhatAPeerSays(t *testing.T) {
 			t.Fatal("the catalog of a former peer stays")
 		}
 	}
+}
+
+// A site without a feature level is a stand-in for a mesh that runs 0.6.0.
+func TestOldPeerIsRefusedUntilItIsUpgraded(t *testing.T) {
+	t.Parallel()
+
+	a, b := newMesh(t, "a", nil), newMesh(t, "b", nil)
+	b.join(a.token("other", 0), "")
+
+	site := state.Site{TrustDomain: "b", Roots: [][]byte{b.root.Raw}, Gateways: peers.Gateways{Service: peers.Peer{}.GatewayRef()}}
+	frames := []peering.Frame{{Site: &site}, service("api", ""), {Commit: true}}
+	alerted := func() bool {
+		alerts := peering.Alerts(a.state.Snapshot(), time.Now())
+		return len(alerts) == 1 && alerts[0].Remedy == catalog.UpgradeAdvice
+	}
+
+	if err := b.Say(t.Context(), "other", frames[0]); err == nil || !strings.Contains(err.Error(), catalog.UpgradeAdvice) {
+		t.Fatalf("got %v, want a refusal with the upgrade path", err)
+	}
+
+	check.Eventually(t, "the alert about the old peer", alerted)
+
+	site.FeatureLevel = catalog.MinFeatureLevel
+	check.NoError(t, b.Say(t.Context(), "other", frames...))
+	check.Eventually(t, "the alert to resolve", func() bool { return !alerted() && a.imports() == 1 })
 }
 
 func FuzzFrame(f *testing.F) {

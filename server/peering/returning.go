@@ -12,7 +12,7 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// An export marks what has shut down with special values instead of new fields, so that older servers can store it. See
+// An export marks what has shut down with special values of existing fields. See
 // agent/internal/outage/DESIGN.md.
 const (
 	// tierReturning marks an instance whose host has shut down. Agents ignore an unknown tier.

@@ -135,10 +135,15 @@ func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 			all = append(all, listingAlert(s, name))
 		}
 
+		stream, _ := state.PeerStreams.Get(s, name)
+
 		a := client.Alert{ID: "peer/" + name, Code: "peer", Severity: client.FactWarn, Command: "meshctl peers"}
 		switch {
 		case status.State == peers.Ended:
 			a.Summary, a.Since, a.Remedy = "peer "+name+" has ended the peering", status.Since, "remove the peer from this mesh as well, or reestablish the peering with a new token"
+		case status.State == peers.Unreachable && stream.Value.TooOld:
+			a.Summary, a.Since = "this mesh refuses peer "+name+"; its last known catalog remains in use", status.Since
+			a.Cause, a.Remedy = "its servers run a version before "+catalog.MinVersion+", which is too old", catalog.UpgradeAdvice
 		case status.State == peers.Unreachable && now.Sub(status.Since) > alertAfter:
 			a.Summary, a.Since = "the servers of peer "+name+" are unreachable; its last known catalog remains in use", status.Since
 			// A mesh that has removed this one no longer has the key with which it could prove that.

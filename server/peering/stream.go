@@ -152,7 +152,7 @@ func (m *Manager) noteEnd(ctx context.Context, peer, id string, cause error) {
 		if !ok || rec.Value.ID != id {
 			return nil
 		}
-		next := state.PeerStream{Since: rec.Value.Since, Trusts: rec.Value.Trusts, Error: describe(cause)}
+		next := state.PeerStream{Since: rec.Value.Since, Trusts: rec.Value.Trusts, Error: describe(cause), TooOld: errors.Is(cause, errTooOld)}
 		if news = rec.Value.Error == ""; news {
 			next.Since = time.Now().UTC()
 		}

@@ -60,7 +60,7 @@ type frame struct {
 	Value   json.RawMessage `json:"value,omitempty"`
 	Commit  bool            `json:"commit,omitzero"`
 	// Instance is replaced by Value, a peers.ListedInstance, or deleted if Value is empty. The change takes effect at the
-	// next ListingCommit. Servers up to 0.6.0 ignore both, and Heartbeat.
+	// next ListingCommit.
 	Instance      *catalog.InstanceKey `json:"instance,omitzero"`
 	ListingCommit bool                 `json:"listing_commit,omitzero"`
 	Heartbeat     bool                 `json:"heartbeat,omitzero"`

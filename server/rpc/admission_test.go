@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/store"
@@ -32,7 +33,7 @@ func (c *cluster) knock(node string) (s *session, welcomed chan struct{}) {
 	welcomed = make(chan struct{})
 	go func() {
 		select {
-		case s.up <- &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Hello{Hello: &meshpb.Hello{Session: "s"}}}:
+		case s.up <- &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Hello{Hello: &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: "s"}}}:
 		case <-ctx.Done():
 			return
 		}

@@ -22,7 +22,7 @@ import (
 func (c *cluster) firstLeaf(t *testing.T) *ca.Leaf {
 	t.Helper()
 	who := newIdentity(t)
-	res, err := c.rpc.Join(t.Context(), &meshpb.JoinRequest{Secret: c.token("vm-a", false, "web"), Csr: who.csr, Node: "vm-a"})
+	res, err := c.rpc.Join(t.Context(), &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Secret: c.token("vm-a", false, "web"), Csr: who.csr, Node: "vm-a"})
 	if err != nil {
 		t.Fatal(err)
 	}

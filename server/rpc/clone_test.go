@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
@@ -28,7 +29,7 @@ func at(ctx context.Context, leaf *ca.Leaf, ip string) context.Context {
 func (c *several) insist(ctx context.Context, leaf *ca.Leaf, session, ip string, news func(error)) {
 	for i := 0; ctx.Err() == nil; i++ {
 		server := c.servers[[]string{"s1", "s2", "s3"}[i%3]]
-		s, err := server.tryPipe(at(ctx, leaf, ip), &meshpb.Hello{Session: session, Address: ip + ":7443"})
+		s, err := server.tryPipe(at(ctx, leaf, ip), &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: session, Address: ip + ":7443"})
 		if ctx.Err() != nil {
 			return
 		}
@@ -49,7 +50,7 @@ func TestCloneIsKeptOut(t *testing.T) {
 		leaf := c.servers["s1"].join("vm-a", "web")
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		original, err := c.servers["s1"].tryPipe(at(ctx, leaf, "10.0.0.5"), &meshpb.Hello{Session: "original", Address: "10.0.0.5:7443"})
+		original, err := c.servers["s1"].tryPipe(at(ctx, leaf, "10.0.0.5"), &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: "original", Address: "10.0.0.5:7443"})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -175,11 +176,11 @@ func TestCloneTakesOver(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		original := s1.dialPipe(leaf, "original")
 		original.beat(ctx)
-		if _, err := s1.tryPipe(as(ctx, leaf), &meshpb.Hello{Session: "clone"}); err == nil {
+		if _, err := s1.tryPipe(as(ctx, leaf), &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: "clone"}); err == nil {
 			t.Fatal("the clone is in")
 		}
 		who := newIdentity(t)
-		joined, err := s1.rpc.Join(ctx, &meshpb.JoinRequest{Secret: s1.token("vm-a", true), Csr: who.csr, Node: "vm-a"})
+		joined, err := s1.rpc.Join(ctx, &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Secret: s1.token("vm-a", true), Csr: who.csr, Node: "vm-a"})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -188,7 +189,7 @@ func TestCloneTakesOver(t *testing.T) {
 		if reason, _ := meshpb.ReasonOf(<-original.done); reason != meshpb.ReasonNodeReplaced && reason != meshpb.ReasonSuperseded {
 			t.Errorf("the original's stream ended by %q", reason)
 		}
-		if _, err := s1.tryPipe(as(ctx, leaf), &meshpb.Hello{Session: "original"}); err == nil {
+		if _, err := s1.tryPipe(as(ctx, leaf), &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: "original"}); err == nil {
 			t.Error("the original is in again")
 		}
 		if rec, _ := state.Leases.Get(s1.state.Snapshot(), "vm-a"); rec.Value.Session != "clone" {
@@ -218,7 +219,7 @@ func TestCloneIsRecognizedByItsAddresses(t *testing.T) {
 			cluster3(t, func(t *testing.T, c *several) { //nolint:thelper // the body of the test
 				leaf := c.servers["s1"].join("vm-a", "web")
 				isRejected := func(session, source, advertised string) bool {
-					pipe, err := c.servers["s2"].tryPipe(at(t.Context(), leaf, source), &meshpb.Hello{Session: session, Address: advertised})
+					pipe, err := c.servers["s2"].tryPipe(at(t.Context(), leaf, source), &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: session, Address: advertised})
 					if err == nil {
 						pipe.hangUp()
 					}
@@ -228,7 +229,7 @@ func TestCloneIsRecognizedByItsAddresses(t *testing.T) {
 					return err != nil
 				}
 
-				original, err := c.servers["s1"].tryPipe(at(t.Context(), leaf, "10.0.0.5"), &meshpb.Hello{Session: "original", Address: "10.0.0.5:7443"})
+				original, err := c.servers["s1"].tryPipe(at(t.Context(), leaf, "10.0.0.5"), &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: "original", Address: "10.0.0.5:7443"})
 				if err != nil {
 					t.Fatal(err)
 				}

@@ -67,7 +67,7 @@ func TestAFullStoreAdmitsNoRevokedNode(t *testing.T) {
 			return state.Revocations.Put(tx, state.LeafKey{Node: "vm-a"}, state.Revocation{Joined: []time.Time{identity.Value.Since}})
 		})
 		engine.full.Store(true)
-		_, connecting := c.tryPipe(as(t.Context(), own), &meshpb.Hello{Session: "restarted"})
+		_, connecting := c.tryPipe(as(t.Context(), own), &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: "restarted"})
 		_, renewing := c.rpc.Sign(as(t.Context(), own), &meshpb.SignRequest{Id: own.ID().String(), Csr: newIdentity(t).csr})
 		for _, err := range []error{connecting, renewing} {
 			if reason, _ := meshpb.ReasonOf(err); reason != meshpb.ReasonNodeRevoked {

@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"encoding/json"
 	"fmt"
 	"slices"
 
@@ -59,31 +58,19 @@ func updateRejected(tx *state.Tx, r registration) error {
 	return nil
 }
 
-// storedInstance returns the JSON to store for a registration's instance. An older agent sends the protocols only as part of the
-// service, so they are copied to the instance's ports. Everything else is stored as it was sent.
-func storedInstance(r registration) ([]byte, error) {
-	ports, complete := slices.Clone(r.instance.Ports), true
-	for i, p := range ports {
-		defined, ok := r.service.Port(p.Name)
+// checkPorts returns an error if an instance's ports contradict the definition that was sent with it.
+func checkPorts(r registration) error {
+	for _, p := range r.instance.Ports {
+		defined, _ := r.service.Port(p.Name)
+		isAliased := func(o catalog.InstancePort) bool { return o.Default && !o.Alias && o.Protocol == p.Protocol }
+
 		switch {
-		case p.Protocol == "" && ok:
-			ports[i].Protocol, ports[i].Default, ports[i].Upgrade, complete = defined.Protocol, defined.Default, defined.Upgrade, false
-		case p.Protocol != "" && !p.Alias && p.Protocol != defined.Protocol:
-			return nil, fmt.Errorf("port %s is %s, which differs from the definition that was sent with it", p.Name, p.Protocol)
-		case p.Alias && !slices.ContainsFunc(ports, func(o catalog.InstancePort) bool { return o.Default && !o.Alias && o.Protocol == p.Protocol }):
-			return nil, fmt.Errorf("port %s is an alias, but differs from the default port", p.Name)
+		case !p.Alias && p.Protocol != defined.Protocol:
+			return fmt.Errorf("port %s is %q, which differs from the definition that was sent with it", p.Name, p.Protocol)
+		case p.Alias && !slices.ContainsFunc(r.instance.Ports, isAliased):
+			return fmt.Errorf("port %s is an alias, but differs from the default port", p.Name)
 		}
 	}
-	if complete {
-		return r.raw.GetInstance(), nil
-	}
-	var fields map[string]json.RawMessage
-	err := json.Unmarshal(r.raw.GetInstance(), &fields)
-	if err != nil {
-		return nil, err
-	}
-	if fields["ports"], err = json.Marshal(ports); err != nil {
-		return nil, err
-	}
-	return json.Marshal(fields)
+
+	return nil
 }

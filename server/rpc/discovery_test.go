@@ -25,7 +25,7 @@ func TestDiscoverAcrossServers(t *testing.T) {
 		for node, answer := range map[string]flow.Answer{
 			"opted-in": {Done: true, Detail: encode(t, observation.Report{Discovering: true})},
 			"plain":    {Done: true, Detail: encode(t, observation.Report{})},
-			"old":      {Done: true, Error: `invalid query: unknown query type "direct"`, ErrorCode: flow.ErrorInvalidQuery},
+			"broken":   {Done: true, Error: "no memory"},
 			"frozen":   {},
 		} {
 			leaf := remote.join(node, "web")
@@ -66,7 +66,7 @@ func TestDiscoverAcrossServers(t *testing.T) {
 			t.Error("the query waited for a host that hasn't opted in")
 		}
 
-		expect(discovery.Query{}, map[string]string{"opted-in": "", "plain": "disabled", "old": "unsupported", "frozen": "silent"})
+		expect(discovery.Query{}, map[string]string{"opted-in": "", "plain": "disabled", "broken": "failed", "frozen": "silent"})
 
 		c.deaf("s2")
 		expect(discovery.Query{Nodes: []string{"opted-in"}}, map[string]string{"opted-in": "silent"})

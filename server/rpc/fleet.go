@@ -57,7 +57,7 @@ type Propagation struct {
 	Refusals []Proxy
 	// Mismatches are the proxies with a Mismatch. Applied doesn't count them.
 	Mismatches []Proxy
-	// Rejected are the hosts that still run the service, although the catalog no longer lists them. Each counts as one offline proxy.
+	// Rejected are the hosts that still run the service, but get no updates. Each counts as one offline proxy.
 	Rejected []RejectedHost
 	// Sighted are the nodes that callers use, although they haven't reconnected since a shutdown. Each counts as one offline proxy.
 	Sighted []string
@@ -225,7 +225,6 @@ func (s *Server) Proxies() []Proxy {
 	for _, m := range s.fleet.nodes {
 		for _, r := range m.proxies {
 			p := r.proxy
-			_, p.Mismatch = r.enforced()
 			if m.stream != nil {
 				p.Connected, p.Epoch, p.Behind = true, m.stream.lease.Load().epoch, m.stream.agreement.Stalled()
 				p.HostChecks = m.stream.hostChecks()
@@ -276,9 +275,8 @@ func (m *member) count(at, through catalog.Position) NodePropagation {
 		return n
 	}
 	for _, r := range m.proxies {
-		p := r.proxy
-		enforced, mismatch := r.enforced()
-		if p.Mismatch = mismatch; mismatch != "" {
+		p, enforced := r.proxy, r.confirmed
+		if p.Mismatch != "" {
 			n.Mismatches = append(n.Mismatches, p)
 		}
 		n.Proxies++

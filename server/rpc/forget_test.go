@@ -64,7 +64,7 @@ func withSecret(secret []byte) credential {
 func (c *cluster) enroll(node string, credentials ...credential) (*ca.Leaf, meshpb.Reason) {
 	c.tb.Helper()
 	who := newIdentity(c.tb)
-	req := &meshpb.JoinRequest{Csr: who.csr, Node: node}
+	req := &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Csr: who.csr, Node: node}
 	for _, add := range credentials {
 		add(req)
 	}
@@ -97,7 +97,7 @@ func (c *cluster) rejected(want meshpb.Reason, node string, credentials ...crede
 func (c *cluster) visit(leaf *ca.Leaf) meshpb.Reason {
 	c.tb.Helper()
 	ctx := as(context.Background(), leaf)
-	s, err := c.tryPipe(ctx, &meshpb.Hello{Session: "s", Address: "10.0.0.1:7443"})
+	s, err := c.tryPipe(ctx, &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: "s", Address: "10.0.0.1:7443"})
 	if err != nil {
 		reason, _ := meshpb.ReasonOf(err)
 		return reason

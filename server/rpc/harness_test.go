@@ -251,7 +251,7 @@ func (c *cluster) token(node string, replace bool, services ...string) []byte {
 func (c *cluster) join(node string, services ...string) *ca.Leaf {
 	c.tb.Helper()
 	who := newIdentity(c.tb)
-	res, err := c.rpc.Join(context.Background(), &meshpb.JoinRequest{Secret: c.token(node, false, services...), Csr: who.csr, Node: node, Version: "test"})
+	res, err := c.rpc.Join(context.Background(), &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Secret: c.token(node, false, services...), Csr: who.csr, Node: node, Version: "test"})
 	if err != nil {
 		c.tb.Fatalf("Join: %v", err)
 	}

@@ -3,7 +3,6 @@ package rpc
 import "github.com/meshd/meshd/server/state"
 
 // recordHolder stores the claimant's addresses, so that messages about a clone can name both machines.
-// It also clears any previous holder that 0.5.0 recorded, which a 0.5.0 server would readmit.
 func recordHolder(tx *state.Tx, who claimant) error {
 	node := who.caller.node
 	holder := state.Holder{Source: who.address, Advertised: who.hello.GetAddress()}

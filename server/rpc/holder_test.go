@@ -35,7 +35,6 @@ func TestRejectedHostIsNeverReadmitted(t *testing.T) {
 		"a copied advertised address": "+o1@5 shutdown +c1@5/9 -o2@5 shutdown 1m -o3@5 +c2@5/9",
 		"identical addresses":         "+o1@5 shutdown +c1@5 -o2@5 shutdown 1m -o2@5",
 		"the servers lose quorum":     copyFirst + "shutdown outage -o2@5 1m -o2@5",
-		"0.5.0 recorded a claim":      copyFirst + "claim crash 1m -o2@5 +c1@9 unclaimed",
 		"revoked":                     copyFirst + "shutdown revoke 1m -o2@5",
 		"replaced":                    copyFirst + "shutdown replace 1m -o2@5",
 	} {
@@ -97,18 +96,6 @@ func (s *cloneScenario) step(step string) {
 		wait(time.Minute)
 		s.partition(false, "s1", "s2", "s3")
 		s.lead("s2")
-	case "claim":
-		server.update(func(tx *state.Tx) error {
-			identity, _ := state.NodeIdentities.Get(tx, "vm-a")
-			identity.Value.Holder.Previous = identity.Value.Clones[0].Location
-			identity.Value.Holder.PreviousUntil = time.Now()
-
-			return state.NodeIdentities.Put(tx, "vm-a", identity.Value)
-		})
-	case "unclaimed":
-		if holder := state.HolderOf(server.state.Snapshot(), "vm-a"); holder.Previous != "" {
-			s.t.Errorf("got holder %+v, want no previous holder", holder)
-		}
 	case "revoke":
 		server.update(func(tx *state.Tx) error {
 			return state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: trustDomain, FeatureLevel: catalog.FeatureLevel})
@@ -140,7 +127,7 @@ func (s *cloneScenario) connect(session, addresses string, wantAccepted bool) {
 	advertised, source, _ := strings.Cut(addresses, "/")
 	ctx, cancel := context.WithCancel(at(s.t.Context(), s.leaf, "10.0.0."+cmp.Or(source, advertised)))
 
-	stream, err := server.tryPipe(ctx, &meshpb.Hello{Session: session, Address: "10.0.0." + advertised + ":7443"})
+	stream, err := server.tryPipe(ctx, &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: session, Address: "10.0.0." + advertised + ":7443"})
 	if err != nil {
 		cancel()
 

@@ -28,7 +28,7 @@ func TestJoin(t *testing.T) {
 	client := c.dial(nil)
 	secret := c.token("vm-a", false, "web", "batch/*")
 	who := newIdentity(t)
-	request := &meshpb.JoinRequest{Secret: secret, Csr: who.csr, Node: "vm-a", Version: "1.2", FeatureLevel: 1}
+	request := &meshpb.JoinRequest{Secret: secret, Csr: who.csr, Node: "vm-a", Version: "1.2", FeatureLevel: catalog.FeatureLevel}
 	res, err := client.Join(t.Context(), request)
 	if err != nil {
 		t.Fatal(err)
@@ -80,7 +80,7 @@ func TestJoinRefused(t *testing.T) {
 		return secret
 	}
 	used := c.token("vm-b", false)
-	if _, err := client.Join(t.Context(), &meshpb.JoinRequest{Secret: used, Csr: newIdentity(t).csr, Node: "vm-b"}); err != nil {
+	if _, err := client.Join(t.Context(), &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Secret: used, Csr: newIdentity(t).csr, Node: "vm-b"}); err != nil {
 		t.Fatal(err)
 	}
 	past := time.Now().Add(-time.Second)
@@ -106,7 +106,7 @@ func TestJoinRefused(t *testing.T) {
 		{"replaced", "vm-taken", c.token("vm-taken", true), csr, codes.OK, ""},
 		{"planned", "vm-planned", c.token("vm-planned", false, "payments"), csr, codes.OK, ""},
 	} {
-		_, err := client.Join(t.Context(), &meshpb.JoinRequest{Secret: row.secret, Csr: row.csr, Node: row.node})
+		_, err := client.Join(t.Context(), &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Secret: row.secret, Csr: row.csr, Node: row.node})
 		reason, at := meshpb.ReasonOf(err)
 		if status.Code(err) != row.code || reason != row.reason {
 			t.Errorf("%s: %v (%s), want %v (%s)", row.name, err, reason, row.code, row.reason)
@@ -129,7 +129,7 @@ func TestJoinReplace(t *testing.T) {
 	before := c.dial(c.join("vm-a", "web"))
 	register(t, before, definition(t, "vm-a", web(""), catalog.HealthPassing))
 	who := newIdentity(t)
-	res, err := c.rpc.Join(t.Context(), &meshpb.JoinRequest{Secret: c.token("vm-a", true, "web"), Csr: who.csr, Node: "vm-a"})
+	res, err := c.rpc.Join(t.Context(), &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Secret: c.token("vm-a", true, "web"), Csr: who.csr, Node: "vm-a"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -162,7 +162,7 @@ func TestJoinRace(t *testing.T) {
 		for side := range 2 {
 			group.Go(func() {
 				<-gate
-				_, err := client.Join(context.Background(), &meshpb.JoinRequest{Secret: secret, Csr: identities[2*race+side].csr, Node: node})
+				_, err := client.Join(context.Background(), &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Secret: secret, Csr: identities[2*race+side].csr, Node: node})
 				reason, _ := meshpb.ReasonOf(err)
 				switch {
 				case err == nil:

@@ -60,8 +60,7 @@ func isKnownClone(r state.Reader, who claimant) bool {
 	})
 }
 
-// recordClone remembers a claimant that connected while the node's agent was alive. holder is that agent's location, or "" if its server is
-// too old to report it.
+// recordClone remembers a claimant that connected while the node's agent was alive. holder is that agent's location.
 func (s *leaseGuard) recordClone(ctx context.Context, who claimant, holder string) {
 	node := who.caller.node
 
@@ -74,9 +73,7 @@ func (s *leaseGuard) recordClone(ctx context.Context, who claimant, holder strin
 		}
 
 		clone := who.asClone()
-		status, _ := state.NodeStatuses.Get(tx, node)
-
-		if holder == clone.Location || holder == "" && status.Value.Address == who.hello.GetAddress() {
+		if holder == clone.Location {
 			clone.Location = "" // it would lock out the original
 		}
 

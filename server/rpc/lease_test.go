@@ -73,7 +73,7 @@ func as(ctx context.Context, leaf *ca.Leaf) context.Context {
 
 // dialPipe opens a stream and says hello. Nobody reads from it yet.
 func (c *cluster) dialPipe(leaf *ca.Leaf, name string) *session {
-	s, err := c.tryPipe(as(context.Background(), leaf), &meshpb.Hello{Session: name})
+	s, err := c.tryPipe(as(context.Background(), leaf), &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: name})
 	if err != nil {
 		c.tb.Fatalf("instead of a welcome: %v", err)
 	}
@@ -498,7 +498,7 @@ func TestRenewedAndReplacedHosts(t *testing.T) {
 		replaced := renew(first)
 		wait(time.Hour)
 		who := newIdentity(t)
-		res, err := c.rpc.Join(t.Context(), &meshpb.JoinRequest{Secret: c.token("vm-a", true, "web"), Csr: who.csr, Node: "vm-a"})
+		res, err := c.rpc.Join(t.Context(), &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Secret: c.token("vm-a", true, "web"), Csr: who.csr, Node: "vm-a"})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -509,7 +509,7 @@ func TestRenewedAndReplacedHosts(t *testing.T) {
 		wait(time.Hour)
 		renewed := renew(renew(who.leaf(t, res.GetChain())))
 		successor := newIdentity(t)
-		res, err = c.rpc.Join(t.Context(), &meshpb.JoinRequest{Secret: c.token("vm-a", true, "web"), Csr: successor.csr, Node: "vm-a"})
+		res, err = c.rpc.Join(t.Context(), &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Secret: c.token("vm-a", true, "web"), Csr: successor.csr, Node: "vm-a"})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -554,7 +554,7 @@ func TestLaterHostOfARestoredNode(t *testing.T) {
 		first, _ := state.NodeIdentities.Get(c.state.Snapshot(), "vm-a")
 		wait(time.Hour)
 		who := newIdentity(t)
-		res, err := c.rpc.Join(t.Context(), &meshpb.JoinRequest{Secret: c.token("vm-a", true, "web"), Csr: who.csr, Node: "vm-a"})
+		res, err := c.rpc.Join(t.Context(), &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Secret: c.token("vm-a", true, "web"), Csr: who.csr, Node: "vm-a"})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -9,11 +9,6 @@ import (
 
 // withOldProxies returns a node's status with the processes of a report, which is in the form of Problems.old_proxies.
 func withOldProxies(status catalog.NodeStatus, report []byte) catalog.NodeStatus {
-	if len(report) == 0 { // the agent is too old to report
-		status.OldProxies = nil
-		return status
-	}
-
 	var all []catalog.OldProxy
 	if len(report) > maxReport || json.Unmarshal(report, &all) != nil || all == nil {
 		return status // unknown, so the last report stands

@@ -51,7 +51,7 @@ func TestOldProxiesCountUntilTheAgentKnows(t *testing.T) {
 			return status.Revision
 		}
 
-		connect(level-1, "")
+		connect(level-1, "[]")
 		connect(level, "null")
 		expect("after an upgrade", level-1)
 
@@ -82,7 +82,7 @@ func TestOldProxiesAcrossServers(t *testing.T) {
 
 		for node, answer := range map[string]flow.Answer{
 			"new":    {Done: true, Detail: encode(t, []catalog.OldProxy{{PID: 7}})},
-			"old":    {Done: true, Error: `invalid query: unknown query type "old-proxies"`, ErrorCode: flow.ErrorInvalidQuery},
+			"broken": {Done: true, Error: "no memory"},
 			"frozen": {},
 		} {
 			leaf := remote.join(node, "web")
@@ -94,11 +94,11 @@ func TestOldProxiesAcrossServers(t *testing.T) {
 		wait(time.Second)
 
 		got := map[string]client.HostFailure{}
-		for node, host := range check.Must(c.servers["s1"].rpc.OldProxies(t.Context(), []string{"new", "old", "frozen"}, time.Minute)) {
+		for node, host := range check.Must(c.servers["s1"].rpc.OldProxies(t.Context(), []string{"new", "broken", "frozen"}, time.Minute)) {
 			got[node] = host.Failure
 		}
 
-		if diff := cmp.Diff(map[string]client.HostFailure{"new": "", "old": client.HostUnsupported}, got); diff != "" {
+		if diff := cmp.Diff(map[string]client.HostFailure{"new": "", "broken": client.HostFailed}, got); diff != "" {
 			t.Errorf("failures (-want +got):\n%s", diff)
 		}
 

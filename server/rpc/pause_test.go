@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/grpc/metadata"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/tests/testutil/check"
@@ -36,7 +37,7 @@ type pausableAgent struct {
 }
 
 func (c *several) pausableAgent() *pausableAgent {
-	hello := &meshpb.Hello{Session: "a", Pauses: true}
+	hello := &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: "a"}
 	agent := &pausableAgent{session: check.Must(c.servers["s1"].tryPipe(as(c.t.Context(), c.nodes(1)[0]), hello))}
 
 	go func() {
@@ -180,23 +181,19 @@ func TestPauseEnds(t *testing.T) {
 	}
 }
 
-func TestOlderAndNewAgentsDuringAPause(t *testing.T) {
+func TestNewAgentsDuringAPause(t *testing.T) {
 	t.Parallel()
 	cluster3(t, func(t *testing.T, c *several) { //nolint:thelper // the body of the test
 		c.members.Store("s1", []rpc.Member{{Peer: c.peer("s1", "s1")}})
 
 		server, leaf := c.servers["s1"], c.nodes(1)[0]
-		older := server.dialPipe(leaf, "a")
 		c.setStore(false, "s1")
-
-		if reason := reasonOf(<-older.done); reason != meshpb.ReasonNoQuorum {
-			t.Errorf("an agent that doesn't understand pauses was shed with %q", reason)
-		}
+		wait(5 * time.Second)
 
 		connect := func(header string) (time.Duration, error) {
 			ctx := metadata.NewIncomingContext(as(t.Context(), leaf), metadata.Pairs(meshpb.WaitHeader, header))
 			started := time.Now()
-			_, err := server.tryPipe(ctx, &meshpb.Hello{Session: "a"})
+			_, err := server.tryPipe(ctx, &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: "a"})
 
 			return time.Since(started), err
 		}

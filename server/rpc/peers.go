@@ -87,7 +87,9 @@ type FleetReply struct {
 	// Location identifies the machine of an agent that is alive; see locationOf.
 	Location string         `json:"location,omitempty"`
 	Rejected []RejectedHost `json:"rejected,omitempty"`
-	// RefusedJoins accompanies Rejected, except in a reply about propagation.
+	// TooOld and RefusedJoins accompany Rejected, except in a reply about propagation. TooOld is separate because 0.7.0 would report
+	// those hosts as deleted, so the next release can merge the two.
+	TooOld       []RejectedHost   `json:"too_old,omitempty"`
 	RefusedJoins []enroll.Refusal `json:"refused_joins,omitempty"`
 	// Starting means that Rejected may be incomplete, because the server has just started.
 	Starting bool `json:"starting,omitempty"`
@@ -95,10 +97,9 @@ type FleetReply struct {
 	// server has just started or regained a quorum.
 	Sighted    map[catalog.Name][]string `json:"sighted,omitempty"`
 	Recovering bool                      `json:"recovering,omitempty"`
-	// UnknownUpstreams is keyed by caller. Servers up to 0.4.0 don't send it.
+	// UnknownUpstreams is keyed by caller.
 	UnknownUpstreams map[catalog.Name][]catalog.Name `json:"unknown_upstreams,omitempty"`
-	// LacksStore responds to StoreContact: neither the server nor any that it can reach has the store. Servers up to
-	// 0.5.0 don't send it, and in 0.6.0 it covers only the server itself.
+	// LacksStore responds to StoreContact: neither the server nor any that it can reach has the store.
 	LacksStore bool `json:"lacks_store,omitempty"`
 	// SeesStore replaces LacksStore if the server lacks the store, but can reach one that may have it.
 	SeesStore bool `json:"sees_store,omitempty"`
@@ -147,7 +148,7 @@ func (s *Server) localFleet(req FleetRequest) FleetReply {
 		out.Sighted = s.sightings.nodes(req.Propagation.Services)
 		out.Recovering = s.auth.isolated.Load() || time.Since(s.sightings.servingSince(s.started)) < s.config.Lease
 	} else if req.Rejected {
-		out.Rejected = s.rejected.retrying()
+		out.Rejected, out.TooOld = s.rejected.retrying()
 		out.RefusedJoins = s.joiner.Refusals.Recent()
 	}
 	for _, destination := range req.Callers {

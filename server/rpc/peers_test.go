@@ -113,8 +113,9 @@ func TestPropagationOverSeveralServers(t *testing.T) {
 		}}}
 		at := c.servers["s1"].intention("web", "api", intentions.Allow)
 		report := func(s *session, at catalog.Position) {
+			position := &meshpb.Position{Generation: at.Generation, Revision: at.Revision}
 			s.up <- &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Applied{Applied: &meshpb.Applied{
-				Proxy: "p", Position: &meshpb.Position{Generation: at.Generation, Revision: at.Revision}, Closed: 2,
+				Proxy: "p", Position: position, Confirmed: position, Closed: 2,
 			}}}
 			wait(0)
 		}

@@ -39,7 +39,7 @@ func TestProblemsOfHosts(t *testing.T) {
 		leaf := c.nodes(1)[0]
 		disk := catalog.Problem{Code: catalog.ProblemDisk, Severity: catalog.SeverityError, Text: "no space left\non device"}
 		down := catalog.Problem{Code: catalog.ProblemProxyDown, Severity: catalog.SeverityDown, Text: "no mesh-proxy"}
-		s, err := c.servers["s1"].tryPipe(as(t.Context(), leaf), &meshpb.Hello{Session: "a", Problems: encode(t, []catalog.Problem{disk})})
+		s, err := c.servers["s1"].tryPipe(as(t.Context(), leaf), &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: "a", Problems: encode(t, []catalog.Problem{disk})})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -164,7 +164,7 @@ func TestProblemKinds(t *testing.T) {
 
 		levelBefore := c.servers["s2"].state.Snapshot().FeatureLevel()
 
-		_, err := c.servers["s1"].tryPipe(as(t.Context(), c.nodes(1)[0]), &meshpb.Hello{Session: "a", Problems: encode(t, sent)})
+		_, err := c.servers["s1"].tryPipe(as(t.Context(), c.nodes(1)[0]), &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: "a", Problems: encode(t, sent)})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -138,7 +138,7 @@ func TestJoinByJWT(t *testing.T) {
 
 	who := newIdentity(t)
 	request := func(jwt, node, rule string, csr []byte) error {
-		_, err := client.Join(t.Context(), &meshpb.JoinRequest{Rule: rule, Jwt: jwt, Csr: csr, Node: node})
+		_, err := client.Join(t.Context(), &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Rule: rule, Jwt: jwt, Csr: csr, Node: node})
 		return err
 	}
 	first := i.good(nil)
@@ -275,7 +275,7 @@ func TestJoinByCertificate(t *testing.T) {
 	show := func(cert []byte, key crypto.Signer, node string, change func(*ca.HostProof, *meshpb.JoinRequest)) error {
 		who := newIdentity(t)
 		signed := ca.HostProof{Rule: "fleet", Node: node, Roots: roots, CSR: who.csr, Time: time.Now()}
-		req := &meshpb.JoinRequest{Rule: "fleet", Csr: who.csr, Node: node}
+		req := &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Rule: "fleet", Csr: who.csr, Node: node}
 		if change != nil {
 			change(&signed, req)
 		}

@@ -121,11 +121,6 @@ func (s *Server) enterMode(ctx context.Context, mode servingMode, away time.Dura
 			slog.Duration("for", away))
 
 		for _, st := range s.fleet.streams() {
-			// An older agent would assume that its state is current, and wouldn't start its readiness probes.
-			if !st.hello.GetPauses() {
-				st.end(s.auth.noQuorum())
-			}
-
 			st.subscriber.Wake()
 		}
 	case modeIsolated:
@@ -177,7 +172,7 @@ func (s *Server) awaitQuorum(ctx context.Context) {
 // announcePause notifies a stream's agent if a pause has started or ended since the last call.
 func (s *Server) announcePause(st *stream, wire syncStream) error {
 	paused := s.auth.isolated.Load()
-	if paused == st.paused || !st.hello.GetPauses() {
+	if paused == st.paused {
 		return nil
 	}
 

@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/grpc/metadata"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
@@ -39,7 +40,7 @@ func TestRebalancingOnlyTransfersALiveLease(t *testing.T) {
 
 				ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(meshpb.MoveHeader, "true"))
 
-				_, err := c.tryPipe(ctx, &meshpb.Hello{Session: "agent"})
+				_, err := c.tryPipe(ctx, &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: "agent"})
 				if (err == nil) != test.accepted {
 					t.Errorf("got error %v, want accepted = %t", err, test.accepted)
 				}

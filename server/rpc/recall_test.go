@@ -66,10 +66,10 @@ func TestRecallTakesOnlyWhatIsAHostsOwn(t *testing.T) {
 			})
 		})
 		go b.remember(func(tally.Question) flow.Answer {
-			return flow.Answer{Done: true, Error: `invalid query: nothing is known of "memory"`, ErrorCode: flow.ErrorInvalidQuery}
+			return flow.Answer{Done: true, Error: "no memory"}
 		})
 		report := c.report(t, flow.Window{}, func(r flow.Report) bool {
-			return len(r.Silent) == 1 && strings.HasPrefix(r.Silent[0], "vm-b: its agent is too old to record traffic history")
+			return len(r.Silent) == 1 && strings.HasPrefix(r.Silent[0], "vm-b: no memory")
 		})
 		if len(report.Flows) != 1 || report.Flows[0].Requests != 1 || report.Flows[0].Sent != 7 || len(report.Inexact) != 1 {
 			t.Errorf("%+v", report)

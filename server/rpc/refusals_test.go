@@ -9,6 +9,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
@@ -30,7 +31,7 @@ func TestRefusedJoins(t *testing.T) {
 		refuse := func(node string, secret []byte) *meshpb.JoinRequest {
 			t.Helper()
 
-			request := &meshpb.JoinRequest{Secret: secret, Csr: newIdentity(t).csr, Node: node}
+			request := &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Secret: secret, Csr: newIdentity(t).csr, Node: node}
 			if _, err := c.rpc.Join(ctx, request); err == nil {
 				t.Fatalf("%s joined", node)
 			}

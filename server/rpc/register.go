@@ -113,7 +113,7 @@ func (s *registrar) Register(ctx context.Context, req *meshpb.RegisterRequest) (
 // effect. If r is a transaction, it then depends on the lease.
 func (s *registrar) holds(r state.Reader, node, session string) error {
 	if session == "" {
-		return nil // an older agent that sends no session
+		return nil // a client that has no stream
 	}
 	switch lease, ok := state.Leases.Get(r, node); {
 	case deferredFor(s.streamOf(node), session, lease.Value):
@@ -175,12 +175,10 @@ func parseRegistration(node string, raw *meshpb.Registration) (registration, err
 	if r.service.Ref() != r.instance.Ref() {
 		return r, fmt.Errorf("an instance of %s was sent with the definition of service %s", r.instance.Ref(), r.service.Ref())
 	}
-	stored, err := storedInstance(r)
-	if err != nil {
+	if err := checkPorts(r); err != nil {
 		return r, fmt.Errorf("instance: %w", err)
 	}
-	r.raw = &meshpb.Registration{Service: raw.GetService(), Instance: stored, Status: raw.GetStatus()}
-	if size := len(stored) + len(raw.GetService()) + len(raw.GetStatus()); size > chunkBytes {
+	if size := len(raw.GetInstance()) + len(raw.GetService()) + len(raw.GetStatus()); size > chunkBytes {
 		return r, fmt.Errorf("the registration is %d bytes, the limit is %d: shorten meta, tags or check output", size, chunkBytes)
 	}
 	return r, nil

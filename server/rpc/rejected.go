@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/server/internal/rpcerr"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
 )
@@ -41,6 +42,8 @@ type rejection struct {
 	retried bool
 	// running is the host's meshpb.ServicesHeader, or nil if it sent none.
 	running *string
+	// oldVersion is the agent's version if that is too old, and otherwise empty.
+	oldVersion string
 }
 
 // rejections tracks the hosts that this server rejects. It writes nothing to the store, because a rejected host must not cause writes.
@@ -64,15 +67,15 @@ func rejectionReason(err error) meshpb.Reason {
 	reason, _ := meshpb.ReasonOf(err)
 
 	switch reason {
-	case meshpb.ReasonNodeUnknown, meshpb.ReasonNodeReplaced, meshpb.ReasonNodeRevoked, meshpb.ReasonNodeCloned:
+	case meshpb.ReasonNodeUnknown, meshpb.ReasonNodeReplaced, meshpb.ReasonNodeRevoked, meshpb.ReasonNodeCloned, meshpb.ReasonTooOld:
 		return reason
 	default:
 		return ""
 	}
 }
 
-// refused records a Sync call that failed with err.
-func (r *rejections) refused(ctx context.Context, err error) {
+// refused records a Sync call that failed with err. hello is nil if it failed before that message.
+func (r *rejections) refused(ctx context.Context, err error, hello *meshpb.Hello) {
 	chain, id, unidentified := peerIdentity(ctx)
 	reason, _ := meshpb.ReasonOf(err)
 
@@ -80,7 +83,10 @@ func (r *rejections) refused(ctx context.Context, err error) {
 		return
 	}
 
-	c := caller{node: id.Name, key: ca.KeyOf(chain[0]).String(), signed: chain[0].NotBefore.Add(ca.Backdate), stamp: stampOf(chain[0])}
+	c := caller{
+		node: id.Name, key: ca.KeyOf(chain[0]).String(), until: chain[0].NotAfter, signed: chain[0].NotBefore.Add(ca.Backdate),
+		stamp: stampOf(chain[0]),
+	}
 	attempt := rejection{hostID: r.identify(c), caller: c, address: remoteIP(ctx), last: time.Now(), retried: true}
 	attempt.clone = reason == meshpb.ReasonNodeCloned
 
@@ -91,6 +97,13 @@ func (r *rejections) refused(ctx context.Context, err error) {
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
+	switch {
+	case reason == meshpb.ReasonTooOld:
+		attempt.oldVersion = rpcerr.Version(hello.GetVersion())
+	case hello == nil:
+		attempt.oldVersion = r.hosts[attempt.hostID].oldVersion
+	}
 
 	// Without a quorum, the server can't reject a new host, but it can see that a known one is still running.
 	if rejectionReason(err) != "" || r.hosts[attempt.hostID].caller.key == c.key {

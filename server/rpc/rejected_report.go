@@ -3,6 +3,7 @@ package rpc
 import (
 	"cmp"
 	"context"
+	"maps"
 	"net"
 	"slices"
 	"strings"
@@ -26,6 +27,13 @@ type RejectedHost struct {
 	Since  time.Time     `json:"since"`
 	// Services lists which services of a PropagationRequest the host runs.
 	Services []catalog.Name `json:"services,omitempty"`
+
+	// The remaining fields are set only for meshpb.ReasonTooOld.
+	Version string `json:"version,omitempty"`
+	// NodeExpires is when the node certificate that the host presented expires.
+	NodeExpires time.Time `json:"node_expires,omitzero"`
+	// ServicesExpire is the latest time by which the first of its services loses its certificate, or zero if none is on record.
+	ServicesExpire time.Time `json:"services_expire,omitzero"`
 }
 
 // compareHosts orders hosts by node and address. Behind NAT, a clone can share both with a replaced host,
@@ -46,7 +54,7 @@ func compareHosts(a, b RejectedHost) int {
 func (f Fleet) RejectedHosts() []RejectedHost {
 	var all []RejectedHost
 	for _, reply := range f.Replies {
-		all = append(all, reply.Rejected...)
+		all = slices.Concat(all, reply.Rejected, reply.TooOld)
 	}
 
 	slices.SortFunc(all, func(a, b RejectedHost) int {
@@ -67,21 +75,26 @@ func (f Fleet) RejectedHosts() []RejectedHost {
 	return merged
 }
 
-// retrying returns the hosts that keep trying to connect, and are still rejected.
-func (r *rejections) retrying() (hosts []RejectedHost) {
+// retrying returns the hosts that keep trying to connect, and are still rejected: for their identity, or for their version.
+func (r *rejections) retrying() (hosts, tooOld []RejectedHost) {
 	contacts, snapshot := r.recent()
 
 	for _, contact := range contacts {
 		host := r.describe(snapshot, contact)
-		if contact.retried && host.Reason != "" {
+
+		switch {
+		case !contact.retried || host.Reason == "":
+		case host.Reason == meshpb.ReasonTooOld:
+			tooOld = append(tooOld, host)
+		default:
 			hosts = append(hosts, host)
 		}
 	}
 
-	return hosts
+	return hosts, tooOld
 }
 
-// running returns the hosts that run any of the services with an outdated configuration, and that the catalog doesn't list.
+// running returns the hosts that run any of the services with an outdated configuration, and that the catalog may not list.
 func (r *rejections) running(services []catalog.Name) (hosts []RejectedHost) {
 	contacts, snapshot := r.recent()
 
@@ -124,6 +137,13 @@ func (r *rejections) describe(snapshot *state.Snapshot, contact rejection) Rejec
 		if reason == "" && (!held || lease.Value.Lost) {
 			host.Reason = meshpb.ReasonNodeCloned
 		}
+	case reason == "" && contact.oldVersion != "":
+		// With a live lease, the host has been upgraded, or a server of the previous release has accepted it.
+		lease, held := state.Leases.Get(snapshot, contact.node)
+		if !held || lease.Value.Lost || !lease.Value.Quarantined.IsZero() {
+			host.Reason, host.Version = meshpb.ReasonTooOld, contact.oldVersion
+			host.NodeExpires, host.ServicesExpire = contact.caller.until, firstExpiry(snapshot, contact)
+		}
 	case reason == "" || hasRejoined(snapshot, contact):
 	case snapshot.HostRevoked(contact.node, contact.joined):
 		host.Reason = meshpb.ReasonNodeRevoked
@@ -134,6 +154,26 @@ func (r *rejections) describe(snapshot *state.Snapshot, contact rejection) Rejec
 	}
 
 	return host
+}
+
+// firstExpiry returns the value of RejectedHost.ServicesExpire. It is an upper bound, because the host may have missed its newest certificates.
+func firstExpiry(snapshot *state.Snapshot, contact rejection) time.Time {
+	newest := map[catalog.Name]time.Time{}
+
+	for _, leaf := range snapshot.LeavesOf(contact.node) {
+		id := leaf.Value.ID
+		service := catalog.Name{Namespace: id.Namespace, Name: id.Name}
+
+		if id.Kind == spiffe.KindService && snapshot.Runs(contact.node, service) && leaf.Value.Expires.After(newest[service]) {
+			newest[service] = leaf.Value.Expires
+		}
+	}
+
+	if len(newest) == 0 {
+		return time.Time{}
+	}
+
+	return slices.MinFunc(slices.Collect(maps.Values(newest)), time.Time.Compare)
 }
 
 // hasRejoined reports whether the node has connected from a host's address since that host was last rejected.
@@ -176,10 +216,16 @@ func (s *Server) countRejected(progress []Propagation, f Fleet) {
 		service.Uncertain = unheard[service.Service]
 
 		for _, host := range hosts {
-			if slices.Contains(host.Services, service.Service) {
+			if !slices.Contains(host.Services, service.Service) {
+				continue
+			}
+
+			service.Rejected = append(service.Rejected, host)
+
+			// A host that is too old keeps its instances, so it may have been counted already.
+			if host.Reason != meshpb.ReasonTooOld || !s.state.Snapshot().Runs(host.Node, service.Service) {
 				service.Proxies++
 				service.Offline++
-				service.Rejected = append(service.Rejected, host)
 			}
 		}
 	}

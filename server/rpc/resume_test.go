@@ -338,12 +338,7 @@ func TestResumeFallsBackToEverything(t *testing.T) {
 		}}
 	}
 	hosts := map[string]*resumingHost{
-		"older agent": {editRequest: func(m *meshpb.Subscribe) { m.Offers, m.Generation = nil, "" }},
-		"older server": {editResponse: func(m *meshpb.SyncResponse) {
-			if m.GetWelcome() != nil {
-				m.GetWelcome().Resumes = false
-			}
-		}},
+		"no offers": {editRequest: func(m *meshpb.Subscribe) { m.Offers, m.Generation = nil, "" }},
 		"match without an offer": {editResponse: func(m *meshpb.SyncResponse) {
 			for _, match := range m.GetBatch().GetMatches() {
 				match.Prefix = "other/default/unknown/"

@@ -36,25 +36,19 @@ type resyncer struct {
 // applied records a proxy's status. It returns false if the node has too many proxies.
 func (r resyncer) applied(st *stream, a *meshpb.Applied) bool {
 	now := r.state.Snapshot().Position()
-	one := report{via: st.agreement, confirmed: fromWire(a.GetConfirmed()), proxy: Proxy{
+	one := report{confirmed: fromWire(a.GetConfirmed()), proxy: Proxy{
 		Node: st.caller.node, ID: a.GetProxy(), Position: fromWire(a.GetPosition()), Refused: a.GetRefused(),
 		RefusedPosition: fromWire(a.GetRefusedPosition()), Closed: a.GetClosed(), Reported: time.Now(),
 	}}
 	switch mismatch := a.GetMismatch(); {
-	case !st.agreement.Compares():
-		if st.agreement.Infer(one.proxy.Position, now) {
-			r.topics.Resend(st.subscriber)
-		}
-		st.subscriber.Wake()
 	case mismatch != "":
 		one.proxy.Mismatch = strings.ToValidUTF8(mismatch[:min(len(mismatch), maxMismatch)], "")
 	case one.confirmed.After(now), one.confirmed.IsZero() && one.proxy.Position.After(now):
 		one.proxy.Mismatch = topic.MismatchAhead
 	}
-	if st.agreement.Compares() {
-		st.agreement.Progressed(one.confirmed)
-	} else {
-		st.agreement.Progressed(one.proxy.Position)
+	st.agreement.Progressed(one.confirmed)
+	if one.proxy.Mismatch != "" {
+		one.confirmed = catalog.Position{}
 	}
 	return r.fleet.applied(one)
 }
@@ -104,7 +98,7 @@ func (r resyncer) fresh(ctx context.Context) (catalog.Position, error) {
 	}
 }
 
-// rewind moves a host back to the current state. Agents of every version reject lower revisions within a generation, but accept any
+// rewind moves a host back to the current state. Agents reject lower revisions within a generation, but accept any
 // revision of another one. So the host gets all its topics under a generation that exists for this one batch, and then reconnects.
 func (r resyncer) rewind(st *stream, wire syncStream) error {
 	// The first batch makes all subscribed topics live. An Alive then has the agent drop the others, which a rewind wouldn't reach.
@@ -131,19 +125,8 @@ func (r resyncer) rewind(st *stream, wire syncStream) error {
 
 // report is the last Applied of a proxy.
 type report struct {
-	proxy     Proxy
+	proxy Proxy
+	// confirmed is the position up to which the proxy is known to enforce the servers' content. It is zero while that is unknown, or
+	// the proxy has a Mismatch.
 	confirmed catalog.Position
-	via       *topic.Agreement // from the stream that delivered the report
-}
-
-// enforced returns the position up to which the proxy is known to enforce the servers' content, or the reason why it doesn't. Both are
-// zero while that is unknown.
-func (r report) enforced() (at catalog.Position, mismatch string) {
-	switch {
-	case !r.via.Compares():
-		return r.via.Vouch(r.proxy.Position)
-	case r.proxy.Mismatch != "":
-		return catalog.Position{}, r.proxy.Mismatch
-	}
-	return r.confirmed, ""
 }

@@ -74,7 +74,7 @@ func (h *host) run(t *testing.T, c *cluster, leaf *ca.Leaf, topics ...view.Topic
 		Log:     slog.New(slog.DiscardHandler),
 		Dir:     h.dir,
 		Servers: func() []string { return []string{h.server.Load().address} },
-		Hello:   func() *meshpb.Hello { return &meshpb.Hello{Session: "s"} },
+		Hello:   func() *meshpb.Hello { return &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: "s"} },
 		Dial: func(string) (*grpc.ClientConn, error) {
 			return grpc.NewClient("passthrough:///"+h.server.Load().address, grpc.WithTransportCredentials(credentials.NewTLS(config)), grpc.WithStreamInterceptor(hook))
 		},
@@ -211,9 +211,9 @@ func (c *cluster) churn(n int) (at catalog.Position) {
 	return at
 }
 
-// An agent without digests is not counted while it is ahead, and gets its topics under another generation, which it accepts. That happens
+// An agent is not counted while it is ahead, and gets its topics under another generation, which it accepts. That happens
 // once per lease period, however often it claims to be ahead, and no other host notices.
-func TestOlderAgentAheadOfTheStore(t *testing.T) {
+func TestAgentAheadOfTheStore(t *testing.T) {
 	t.Parallel()
 	c, leaf := startAPI(t)
 	bystander := c.connect(c.join("vm-c", "db"), "s", topicIntentions("db"))
@@ -223,6 +223,8 @@ func TestOlderAgentAheadOfTheStore(t *testing.T) {
 		a := c.connect(leaf, "s", topicIntentions("api"))
 		a.reach(deny)
 		a.applied(future)
+		held := &meshpb.Position{Generation: future.Generation, Revision: future.Revision}
+		a.send(&meshpb.SyncRequest{Message: &meshpb.SyncRequest_Resync{Resync: &meshpb.Resync{Held: held}}})
 		return a
 	}
 	a := connect()
@@ -239,37 +241,16 @@ func TestOlderAgentAheadOfTheStore(t *testing.T) {
 		}
 	}
 	future.Revision++
-	a = connect()
+	connect()
 	if r := c.awaitPropagation(deny, mismatched(future)); r.Done() {
 		t.Errorf("a host that is ahead counts: %+v", r)
 	}
 	overtaken := c.churn(40)
-	a.reach(overtaken)
-	a.applied(overtaken)
-	if r := c.awaitPropagation(deny, mismatched(overtaken)); r.Done() {
+	if r := c.awaitPropagation(deny, mismatched(future)); r.Done() {
 		t.Errorf("a host that has dropped a batch counts once the revisions have caught up: %+v", r)
 	}
 	if bystander.reach(overtaken); bystander.resets != 1 || overtaken.Generation != deny.Generation {
 		t.Errorf("another host got %d resets, and the store is at %v", bystander.resets, overtaken)
-	}
-}
-
-// An older agent whose proxy reports late may have dropped its first batch, which the server can no longer tell.
-func TestOlderAgentReportsLate(t *testing.T) {
-	t.Parallel()
-	c, leaf := startAPI(t)
-	a := c.connect(leaf, "s", topicIntentions("api"))
-	for a.resets == 0 {
-		if err := a.next(); err != nil {
-			t.Fatal(err)
-		}
-	}
-	at := c.churn(2)
-	a.reach(at)
-	a.applied(at)
-	c.awaitPropagation(at, rpc.Propagation.Done)
-	if a.reach(c.churn(1)); a.resets != 2 {
-		t.Errorf("the topic was sent %d times, want 2", a.resets)
 	}
 }
 
@@ -343,7 +324,7 @@ func TestStalledProxyIsBehind(t *testing.T) {
 		s.up <- &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Subscribe{Subscribe: &meshpb.Subscribe{Topics: []*meshpb.Topic{topicIntentions("api")}}}}
 		behindAfter := func(at catalog.Position, d time.Duration) bool {
 			position := &meshpb.Position{Generation: at.Generation, Revision: at.Revision}
-			s.up <- &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Applied{Applied: &meshpb.Applied{Proxy: "main", Position: position}}}
+			s.up <- &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Applied{Applied: &meshpb.Applied{Proxy: "main", Position: position, Confirmed: position}}}
 			wait(d)
 			return c.rpc.Proxies()[0].Behind
 		}

@@ -38,7 +38,7 @@ func (a *agent) await(t *testing.T, topic, key, text string) {
 
 func (a *agent) applied(at catalog.Position) {
 	position := &meshpb.Position{Generation: at.Generation, Revision: at.Revision}
-	a.send(&meshpb.SyncRequest{Message: &meshpb.SyncRequest_Applied{Applied: &meshpb.Applied{Proxy: "main", Position: position}}})
+	a.send(&meshpb.SyncRequest{Message: &meshpb.SyncRequest_Applied{Applied: &meshpb.Applied{Proxy: "main", Position: position, Confirmed: position}}})
 }
 
 // startRouted returns the agents of web, which calls old, and of api.

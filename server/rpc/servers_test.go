@@ -5,6 +5,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
@@ -40,7 +41,7 @@ func TestAgentsAreToldOfTheServers(t *testing.T) {
 	look("one has moved", "10.0.0.1:7400", "10.0.0.3:7400")
 
 	who := newIdentity(t)
-	res, err := c.rpc.Join(t.Context(), &meshpb.JoinRequest{Secret: c.token("vm-b", false), Csr: who.csr, Node: "vm-b"})
+	res, err := c.rpc.Join(t.Context(), &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Secret: c.token("vm-b", false), Csr: who.csr, Node: "vm-b"})
 	if err != nil {
 		t.Fatal(err)
 	}

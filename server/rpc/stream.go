@@ -45,7 +45,7 @@ type stream struct {
 }
 
 func newStream(c caller, hello *meshpb.Hello, admitted func(state.Reader) error) *stream {
-	subscriber := topic.NewSubscriber(c.node, hello.GetCompares(), admitted)
+	subscriber := topic.NewSubscriber(c.node, admitted)
 	now := time.Now()
 	st := &stream{caller: c, hello: hello, opened: now, admitted: admitted, subscriber: subscriber, agreement: subscriber.Agreement(), done: make(chan struct{})}
 	st.heard.Store(&now)

@@ -25,7 +25,7 @@ func (s *Server) Sync(wire syncStream) error {
 	s.awaitQuorum(ctx)
 	c, err := s.auth.authenticateSync(ctx)
 	if err != nil {
-		s.rejected.refused(ctx, err)
+		s.rejected.refused(ctx, err, nil)
 		return err
 	}
 	// The receiving goroutine exits when the stream closes, after this function returns.
@@ -50,9 +50,13 @@ func (s *Server) Sync(wire syncStream) error {
 	if err != nil {
 		return err
 	}
+	if err := rpcerr.CheckAgent(hello.GetVersion(), hello.GetFeatureLevel()); err != nil {
+		s.rejected.refused(ctx, err, hello)
+		return err
+	}
 	who, err := s.guard.claimLease(ctx, c, hello)
 	if err != nil {
-		s.rejected.refused(ctx, err)
+		s.rejected.refused(ctx, err, hello)
 		return err
 	}
 	leave, ok := s.admission.enter(ctx)
@@ -87,7 +91,8 @@ func (s *Server) Sync(wire syncStream) error {
 	defer s.topics.Close(st.subscriber)
 	st.subscriber.MarkAll() // what changed while the stream was being opened
 	welcome := &meshpb.Welcome{
-		Server: s.config.Server, HeartbeatMs: s.config.Heartbeat.Milliseconds(), LeaseMs: s.config.Lease.Milliseconds(), Resumes: true,
+		Server: s.config.Server, HeartbeatMs: s.config.Heartbeat.Milliseconds(), LeaseMs: s.config.Lease.Milliseconds(),
+		Resumes: true, // only 0.7.0 reads it, so the next release can drop it
 	}
 	if err := wire.Send(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Welcome{Welcome: welcome}}); err != nil {
 		return err
@@ -205,9 +210,6 @@ func (s *Server) send(st *stream, wire syncStream, synced func()) error {
 		err = sendUpdate(wire, next, func() {
 			if next.Batch != nil {
 				s.topics.Delivered(st.subscriber)
-			}
-			if next.Recount {
-				s.fleet.changed.Announce()
 			}
 			if subscribed {
 				synced()

@@ -56,7 +56,7 @@ func (a *agent) send(m *meshpb.SyncRequest) {
 
 func (a *agent) hello(session string) {
 	a.tb.Helper()
-	a.send(&meshpb.SyncRequest{Message: &meshpb.SyncRequest_Hello{Hello: &meshpb.Hello{Session: session, Version: "test", Address: "10.0.0.9"}}})
+	a.send(&meshpb.SyncRequest{Message: &meshpb.SyncRequest_Hello{Hello: &meshpb.Hello{FeatureLevel: catalog.FeatureLevel, Session: session, Version: "test", Address: "10.0.0.9"}}})
 	m, err := a.stream.Recv()
 	if err != nil || m.GetWelcome() == nil {
 		a.tb.Fatalf("instead of a welcome: %v, %v", m, err)
@@ -327,7 +327,7 @@ func TestSyncEnds(t *testing.T) {
 			c.update(func(tx *state.Tx) error { state.Nodes.Delete(tx, node); return nil })
 		}, meshpb.ReasonNodeUnknown},
 		{"the name was taken", func(node string, _ *ca.Leaf, _ *agent) {
-			_, err := c.rpc.Join(context.Background(), &meshpb.JoinRequest{Secret: c.token(node, true), Csr: newIdentity(t).csr, Node: node})
+			_, err := c.rpc.Join(context.Background(), &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Secret: c.token(node, true), Csr: newIdentity(t).csr, Node: node})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -377,8 +377,9 @@ func TestPropagation(t *testing.T) {
 	b.reach(at)
 	names := []catalog.Name{{Namespace: "default", Name: "api"}, {Namespace: "default", Name: "web"}}
 	report := func(who *agent, applied, refusedAt catalog.Position, refused string, closed uint64) {
+		position := &meshpb.Position{Generation: applied.Generation, Revision: applied.Revision}
 		who.send(&meshpb.SyncRequest{Message: &meshpb.SyncRequest_Applied{Applied: &meshpb.Applied{
-			Proxy: "main", Position: &meshpb.Position{Generation: applied.Generation, Revision: applied.Revision},
+			Proxy: "main", Position: position, Confirmed: position,
 			Refused: refused, RefusedPosition: &meshpb.Position{Generation: refusedAt.Generation, Revision: refusedAt.Revision}, Closed: closed,
 		}}})
 		for {

@@ -22,9 +22,6 @@ type Holder struct {
 	// Source is the IP address that the servers saw, and Advertised is the mesh address that the agent reported.
 	Source     string `json:"source,omitempty"`
 	Advertised string `json:"advertised,omitempty"`
-	// Previous and PreviousUntil identify the host that a 0.5.0 server would readmit. Later servers only clear them.
-	Previous      string    `json:"previous,omitempty"`
-	PreviousUntil time.Time `json:"previous_until,omitzero"`
 }
 
 // HolderOf returns a node's holder. Only Advertised is set if that machine has no holder record.

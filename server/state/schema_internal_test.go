@@ -28,6 +28,7 @@ var recordRelease = flag.Bool("record-release", false, "rewrite "+schemaFile+"; 
 // server can safely ignore or drop it. A field that affects access or routing never belongs here.
 var advisoryFields = map[string]string{
 	"leaf.reissued":           "an older server never lets Envoy check a certificate by its identity or serial number",
+	"peer-stream.too_old":     "an older server reports the peer as unreachable, with the stream's error",
 	"revocation.node_deleted": "an older server enforces the revocation without it; it only orders and filters lists",
 
 	"node-status.problems.advisory":           "it only suppresses an alert, and 0.7.0 recognizes its advisories without it",

@@ -14,8 +14,6 @@ type Update struct {
 	At    catalog.Position
 	Batch *meshpb.Batch
 	Alive *meshpb.Alive
-	// Recount is set if the node may now count as up to date without another report.
-	Recount bool
 }
 
 // batcher builds the batches of subscribers, and decides what each of them may see. It changes no set, so Hub.mu is held for reading.
@@ -44,7 +42,7 @@ func (t *Hub) Collect(st *Subscriber) (next Update, err error) {
 	if owed := st.agreement.owesDigest(); len(dirty) > 0 || owed {
 		if out := t.batcher.batch(st, dirty); len(out.GetReset_()) > 0 || len(out.GetItems()) > 0 || owed {
 			out.Content, next.Batch = st.content(), out
-			next.Recount = st.agreement.batched(next.At)
+			st.agreement.batched(next.At)
 		}
 	}
 	if alive {

@@ -35,7 +35,7 @@ func (t *listings) listedSet() *itemset {
 
 func listedItem(k catalog.InstanceKey) string { return k.Service.String() + "/" + k.Node + "/" + k.ID }
 
-// claimItem returns the key for a node's addresses. It has two segments, and older agents skip keys with fewer than four.
+// claimItem returns the key for a node's addresses. It has two segments, and an instance's key has four.
 func claimItem(node string) string { return "node/" + node }
 
 func (t *listings) fillListed() {
@@ -115,7 +115,7 @@ func (t *listings) claim(node string) (raw []byte, revision uint64) {
 }
 
 // listing returns the addresses of an instance by the name of their TCP port, or nil. The
-// instance's binding is one more key, after "@" and without addresses, which older agents ignore.
+// instance's binding is one more key, after "@" and without addresses.
 func (t *listings) listing(key catalog.InstanceKey) (raw []byte, revision uint64) {
 	captured := t.snapshot.CapturedPorts(key)
 	if len(captured) == 0 {

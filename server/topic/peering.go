@@ -17,7 +17,7 @@ const (
 	topicImport  = "import"
 	topicExports = "exports"
 	itemImport   = "import"
-	// itemFallback replaces itemImport on a host that has lost the servers. Older agents ignore it.
+	// itemFallback replaces itemImport on a host that has lost the servers.
 	itemFallback = "import:fallback"
 )
 

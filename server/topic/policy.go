@@ -14,8 +14,7 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// itemFacts is the key of the intentions.Facts, if any, in the intentions topic. An older agent treats it as an unreadable intention, and
-// denies everything.
+// itemFacts is the key of the intentions.Facts, if any, in the intentions topic.
 const itemFacts = "facts"
 
 // policySets holds intentions and egress rules, and caches the compiled policies. Hub.mu guards it.
@@ -64,8 +63,8 @@ func marshalAggregate(value any) []byte {
 	}
 }
 
-// itemAdmission is the key of the traffic.Admission, if any, in the intentions topic. An older agent ignores a service policy that it can't
-// read, but this item makes it deny everything.
+// itemAdmission is the key of the traffic.Admission, if any, in the intentions topic. It is there so that an
+// agent that can't read it denies everything.
 const itemAdmission = "admission"
 
 func (t *policySets) putAdmission(destination catalog.Name, put func(string, []byte, uint64)) {

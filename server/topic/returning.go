@@ -16,7 +16,7 @@ type routeItem struct {
 }
 
 // returningItem is the key, in the upstream topic, of an instance that callers may probe when they lose the servers. Its value is a
-// catalog.Instance. Older agents ignore it.
+// catalog.Instance.
 func returningItem(k catalog.InstanceKey) string { return "returning/" + k.Node + "/" + k.ID }
 
 // returning returns an instance's returningItem, with nil JSON if it has none.

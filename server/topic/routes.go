@@ -28,7 +28,7 @@ func (t *serviceSets) trafficItems(name catalog.Name, sync func(key string, json
 	policy, revision := state.ServicePolicies.Effective(s, name)
 	route, _ := state.Routes.Get(s, name)
 	status, _ := state.RouteStatuses.Get(s, name)
-	policy, full := splitRules(policy)
+	full := withRules(policy)
 	policy, roles := splitRoles(policy)
 	policy, connections := splitConnections(policy)
 	sync(itemPolicy, policy, revision)
@@ -39,23 +39,18 @@ func (t *serviceSets) trafficItems(name catalog.Name, sync func(key string, json
 	sync(itemRouteStatus, status.Raw, status.Revision)
 }
 
-// splitRules returns a policy that agents below feature level 8 can read, and the full policy if that is different.
-func splitRules(raw []byte) (policy, full []byte) {
+// withRules returns a policy if it has subset rules or failover rules, and otherwise nil. A 0.7.0 agent looks for subset rules only in
+// itemFullPolicy while it has no server, so the next release can drop that item.
+func withRules(raw []byte) []byte {
 	var p traffic.ServicePolicy
-	if !bytes.Contains(raw, []byte(`_rules"`)) || json.Unmarshal(raw, &p) != nil {
-		return raw, nil
+	if !bytes.Contains(raw, []byte(`_rules"`)) || json.Unmarshal(raw, &p) != nil || !p.HasRules() {
+		return nil
 	}
 
-	policy, _ = json.Marshal(p.WithoutRules()) // values that were just decoded can be encoded
-	if !p.HasRules() {
-		return policy, nil // an older agent would reject even an empty list
-	}
-
-	return policy, raw
+	return raw
 }
 
-// splitRoles moves a service policy's roles, if it has any, to an item of their own, and leaves ordinary subsets in their place. An older
-// agent that joins later would otherwise ignore the whole policy, and send a primary's calls to every instance.
+// splitRoles moves a service policy's roles, if it has any, to an item of their own, and leaves ordinary subsets in their place.
 func splitRoles(raw []byte) (policy, roles []byte) {
 	var p traffic.ServicePolicy
 	if !bytes.Contains(raw, []byte(`"roles"`)) || json.Unmarshal(raw, &p) != nil || len(p.Roles) == 0 {
@@ -66,7 +61,7 @@ func splitRoles(raw []byte) (policy, roles []byte) {
 	return policy, roles
 }
 
-// splitConnections moves a service policy's multiplex and aperture settings to an item of their own, for the same reason as splitRoles.
+// splitConnections moves a service policy's multiplex and aperture settings to an item of their own.
 func splitConnections(raw []byte) (policy, connections []byte) {
 	var fields map[string]json.RawMessage
 	if len(raw) == 0 || json.Unmarshal(raw, &fields) != nil {

@@ -29,7 +29,7 @@ func (t *Hub) Subscribe(st *Subscriber, request *meshpb.Subscribe) error {
 		offers = nil
 	}
 
-	st.agreement.subscribed(len(wanted))
+	st.agreement.subscribed()
 	for key, sub := range st.subs {
 		if wanted[key] == nil {
 			t.release(sub)
@@ -179,7 +179,6 @@ func (t *Hub) Resend(st *Subscriber) {
 	for _, sub := range st.subs {
 		sub.resend()
 	}
-	st.agreement.resetting(len(st.subs))
 	st.MarkAll()
 }
 

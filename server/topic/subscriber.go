@@ -36,11 +36,11 @@ type Subscriber struct {
 	work chan struct{}
 }
 
-// NewSubscriber returns a subscriber without topics. compares says whether the agent compares digests. admitted returns an error
+// NewSubscriber returns a subscriber without topics. admitted returns an error
 // once the node may no longer be served, and Hub.Collect passes that error on.
-func NewSubscriber(node string, compares bool, admitted func(state.Reader) error) *Subscriber {
+func NewSubscriber(node string, admitted func(state.Reader) error) *Subscriber {
 	return &Subscriber{
-		node: node, admitted: admitted, agreement: Agreement{compares: compares},
+		node: node, admitted: admitted,
 		subs:  make(map[topicKey]*subscription),
 		dirty: make(map[*subscription]struct{}), spare: make(map[*subscription]struct{}),
 		work: make(chan struct{}, 1),

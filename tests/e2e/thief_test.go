@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
@@ -103,7 +104,7 @@ func TestStolenNodeKey(t *testing.T) {
 	}
 	// The thief uses the host's own address. At any other, the servers would remember it as a clone.
 	hello := func(session string) *meshpb.SyncRequest {
-		greeting := &meshpb.Hello{Session: session, FeatureLevel: 1, Address: s.web.Address + ":7443"}
+		greeting := &meshpb.Hello{Session: session, FeatureLevel: catalog.FeatureLevel, Address: s.web.Address + ":7443"}
 		return &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Hello{Hello: greeting}}
 	}
 	// While the agent lives, who has its key gets no lease beside it.

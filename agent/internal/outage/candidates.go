@@ -117,13 +117,19 @@ func (c candidate) restore(reported *view.Snapshot, edits view.Edits) {
 
 // hasSubsetRules reports whether the service's subsets may follow tags, which a restart can change like a role.
 func (c candidate) hasSubsetRules(reported *view.Snapshot) bool {
-	var policy struct {
-		SubsetRules []json.RawMessage `json:"subset_rules"`
+	// A 0.7.0 server sends the rules only in the second item.
+	for _, item := range []string{"policy", "full-policy"} {
+		var policy struct {
+			SubsetRules []json.RawMessage `json:"subset_rules"`
+		}
+
+		raw, _ := reported.Get(c.topic, c.prefix+item)
+		if json.Unmarshal(raw, &policy) == nil && len(policy.SubsetRules) > 0 {
+			return true
+		}
 	}
 
-	raw, _ := reported.Get(c.topic, c.prefix+"full-policy")
-
-	return json.Unmarshal(raw, &policy) == nil && len(policy.SubsetRules) > 0
+	return false
 }
 
 // freezeRole keeps a role or tag from before the shutdown from competing with a successor's. If the service has roles,

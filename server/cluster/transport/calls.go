@@ -3,7 +3,6 @@ package transport
 import (
 	"context"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -13,27 +12,16 @@ import (
 // Handlers maps the full name of a meshpb.Peer method that takes a PeerRequest to the function that serves it.
 type Handlers map[string]func(ctx context.Context, request []byte) (response []byte, err error)
 
-// Call calls a meshpb.Peer method that takes a PeerRequest, by its full name. It fails if the other server is too old to have the method,
-// unless legacy.go has a fallback for it.
+// Call calls a meshpb.Peer method that takes a PeerRequest, by its full name.
 func (p *Peer) Call(ctx context.Context, s Server, method string, request []byte) ([]byte, error) {
 	c, err := p.connect(ctx, s)
 	if err != nil {
 		return nil, err
 	}
 
-	return invoke(ctx, c.conn, method, request)
-}
-
-func invoke(ctx context.Context, conn *grpc.ClientConn, method string, request []byte) ([]byte, error) {
 	var response meshpb.PeerResponse
-	err := conn.Invoke(ctx, method, &meshpb.PeerRequest{Body: request}, &response)
 
-	// Handlers never return Unimplemented, so the request hasn't been processed and is safe to resend.
-	if status.Code(err) == codes.Unimplemented {
-		if query, released := encodeFleet(method, request); released {
-			err = conn.Invoke(ctx, meshpb.Peer_Fleet_FullMethodName, &meshpb.PeerRequest{Body: query}, &response)
-		}
-	}
+	err = c.conn.Invoke(ctx, method, &meshpb.PeerRequest{Body: request}, &response)
 	if err != nil {
 		return nil, callError(ctx, err)
 	}

@@ -65,6 +65,9 @@ func (p *Peer) hello(ctx context.Context, to Member, own *meshpb.Introduction) (
 	if err := checkIntroduction(reply, id.Name); err != nil {
 		return nil, err
 	}
+	if err := p.checkVersion(ctx, id.Name, to); err != nil {
+		return nil, err
+	}
 	return reply, nil
 }
 
@@ -120,7 +123,7 @@ func (p *Peer) statusOf(ctx context.Context, s Server) (found Status, err error)
 	if err != nil {
 		return found, callError(ctx, err)
 	}
-	if reply.GetId() != s.ID {
+	if s.ID != "" && reply.GetId() != s.ID {
 		return found, fmt.Errorf("%w: found %s at the address of %s", ErrOtherServer, truncate(reply.GetId()), s.ID)
 	}
 	if err := json.Unmarshal(reply.GetStatus(), &found); err != nil {

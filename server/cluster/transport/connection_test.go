@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/builtin"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/store"
@@ -201,7 +202,9 @@ func TestQuestions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		local := func(name string) transport.Local {
 			return transport.Local{
-				Status: func() transport.Status { return transport.Status{Version: name, Agents: 3} },
+				Status: func() transport.Status {
+					return transport.Status{Version: name, FeatureLevel: catalog.FeatureLevel, Agents: 3}
+				},
 				Ask: func(ctx context.Context, query []byte, emit func([]byte) error) error {
 					for i := range 3 {
 						if err := emit(fmt.Appendf(nil, "%s %s %d", name, query, i)); err != nil {

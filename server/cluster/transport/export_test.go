@@ -117,9 +117,6 @@ func ForwardOn(conn *grpc.ClientConn) func(context.Context, []byte) (reply []byt
 	return (&connection{conn: conn, client: meshpb.NewPeerClient(conn)}).forward
 }
 
-// Invoke is Peer.Call on a given connection.
-var Invoke = invoke
-
 // ServiceOf returns the gRPC service of a server that has only the given handlers.
 func ServiceOf(handlers Handlers) meshpb.PeerServer {
 	return &questions{local: Local{Handlers: handlers}}

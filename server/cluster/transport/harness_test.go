@@ -16,6 +16,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
@@ -273,7 +274,10 @@ func complete(l transport.Local) transport.Local {
 		l.Cluster = func() string { return "" }
 	}
 	if l.Status == nil {
-		l.Status = func() transport.Status { return transport.Status{} }
+		l.Status = func() transport.Status { return transport.Status{FeatureLevel: catalog.FeatureLevel} }
+	}
+	if l.MayBeOld == nil {
+		l.MayBeOld = func(string) bool { return false }
 	}
 	if l.Refuse == nil {
 		l.Refuse = func(string, string) error { return nil }

@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	// linePause is the delay between a line closing and the next attempt to open one. Older servers reject every attempt.
+	// linePause is the delay between a line closing and the next attempt to open one.
 	linePause = time.Second
 	// lineBytes is the message size at which no more requests are added.
 	lineBytes = 256 << 10

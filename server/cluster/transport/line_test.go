@@ -109,15 +109,15 @@ func TestLineEnds(t *testing.T) {
 	})
 }
 
-// older is a stand-in for a server that has only the call Forward.
-type older struct{ meshpb.UnimplementedPeerServer }
+// lineless is a stand-in for a server that has only the call Forward.
+type lineless struct{ meshpb.UnimplementedPeerServer }
 
-func (older) Forward(_ context.Context, r *meshpb.ForwardRequest) (*meshpb.ForwardResponse, error) {
+func (lineless) Forward(_ context.Context, r *meshpb.ForwardRequest) (*meshpb.ForwardResponse, error) {
 	return &meshpb.ForwardResponse{Reply: r.GetRequest()}, nil
 }
 
-func TestForwardToOlderServer(t *testing.T) {
-	forward := transport.ForwardOn(connectTo(t, older{}))
+func TestForwardWithoutALine(t *testing.T) {
+	forward := transport.ForwardOn(connectTo(t, lineless{}))
 	for i := range 100 {
 		if reply, _, err := forward(t.Context(), []byte{byte(i)}); err != nil || !bytes.Equal(reply, []byte{byte(i)}) {
 			t.Fatalf("request %d: %v, %v", i, reply, err)

@@ -138,6 +138,12 @@ func (l *listener) handshake(ctx context.Context, conn net.Conn) {
 	}
 	deliver := l.grpc.Deliver
 	if state.NegotiatedProtocol == ca.ALPNRaft {
+		id, _ := ca.PeerID(state) // the handshake has verified it
+		if err := l.streams.check(ctx, id.Name); err != nil {
+			refuseRaft(entry, err)
+			_ = entry.Close() // refused
+			return
+		}
 		deliver = l.streams.deliver
 	}
 	// The key may have been retired during the handshake. From here on, followKeys finds the connection.

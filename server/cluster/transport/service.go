@@ -229,6 +229,9 @@ func (s *service) admit(ctx context.Context, joining Member) (*meshpb.PeerJoinRe
 	// The server must respond at its address with its identity. That shows that it owns the name, and that no member still uses the
 	// address.
 	found, err := s.peer.hello(ctx, joining, s.introduction())
+	if tooOld, ok := errors.AsType[*TooOldError](err); ok {
+		return refuse("%v", tooOld)
+	}
 	if err != nil {
 		return refuse("the leader, %s, can't reach it at %s: %v", s.peer.cfg.ID, joining.Address, err)
 	}

@@ -18,7 +18,7 @@ type Status struct {
 	FeatureLevel int    `json:"feature_level"`
 	// Started is when the server's process started.
 	Started time.Time `json:"started"`
-	// Now is the time on the server's clock. Older servers omit it.
+	// Now is the time on the server's clock.
 	Now time.Time `json:"now,omitzero"`
 	// Agents is the number of connected agents.
 	Agents int `json:"agents"`

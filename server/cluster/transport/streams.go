@@ -23,7 +23,9 @@ type raftStreams struct {
 	admission *ca.Admission
 	address   streamAddr
 	moved     func(id string) string // the address that a server reported for itself, or ""
-	accepted  chan net.Conn
+	// check returns an error if the named server may not take part in Raft.
+	check    func(ctx context.Context, name string) error
+	accepted chan net.Conn
 
 	mu     sync.Mutex
 	open   map[*raftStream]struct{}
@@ -31,10 +33,12 @@ type raftStreams struct {
 	cancel context.CancelFunc
 }
 
-func newRaftStreams(dialer system.Dialer, admission *ca.Admission, advertise string, moved func(id string) string) *raftStreams {
+func newRaftStreams(
+	dialer system.Dialer, admission *ca.Admission, advertise string, moved func(id string) string, check func(context.Context, string) error,
+) *raftStreams {
 	ctx, cancel := context.WithCancel(context.Background())
 	return &raftStreams{
-		dialer: dialer, admission: admission, address: streamAddr(advertise), moved: moved, accepted: make(chan net.Conn),
+		dialer: dialer, admission: admission, address: streamAddr(advertise), moved: moved, check: check, accepted: make(chan net.Conn),
 		open: map[*raftStream]struct{}{}, ctx: ctx, cancel: cancel,
 	}
 }
@@ -120,6 +124,9 @@ func (s *raftStreams) dial(id, address string) (net.Conn, error) {
 	}
 	if err = added.checkGreeting(id); err == nil && !s.admission.Admits(conn.ConnectionState()) {
 		err = errKeyRetired
+	}
+	if err == nil {
+		err = s.check(s.ctx, raftstore.Name(id))
 	}
 	if err != nil {
 		_ = added.Close() // unusable

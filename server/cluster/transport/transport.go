@@ -105,6 +105,8 @@ type Local struct {
 	// Refuse returns an error if a server may not join because it was deliberately removed. Only the leader calls it. A rejected server
 	// that still has its state then calls Cluster.Removed.
 	Refuse func(name, id string) error
+	// MayBeOld reports whether a member must be asked for its feature level before a Raft connection with it is used.
+	MayBeOld func(name string) bool
 }
 
 // Peer is this server's end of the cluster transport: it serves the cluster port and connects to the other servers.
@@ -116,6 +118,7 @@ type Peer struct {
 	pool      *pool
 	known     *knownPeers
 	strangers *strangers
+	refusals  refusals
 	running   atomic.Pointer[running]
 }
 
@@ -136,7 +139,8 @@ func New(cfg Config, log *slog.Logger) (*Peer, error) {
 	}
 
 	p := &Peer{cfg: cfg, log: log, pool: newPool(cfg.Dialer, cfg.Admission), known: newKnownPeers(), strangers: newStrangers()}
-	p.streams = newRaftStreams(cfg.Dialer, cfg.Admission, cfg.Advertise, func(id string) string { return p.known.addressOf(id, time.Now()) })
+	moved := func(id string) string { return p.known.addressOf(id, time.Now()) }
+	p.streams = newRaftStreams(cfg.Dialer, cfg.Admission, cfg.Advertise, moved, p.checkMember)
 	p.transport = sync.OnceValue(func() raft.Transport { return newTransport(p.streams) })
 	return p, nil
 }
@@ -215,6 +219,7 @@ func (p *Peer) serve(ctx context.Context, svc meshpb.PeerServer, keep func(conte
 	l := newListener(p.cfg.Listener, p.cfg.Admission, p.cfg.ID, p.streams, p.log)
 	server := grpc.NewServer(
 		grpc.Creds(tlsmux.Credentials{}),
+		grpc.UnaryInterceptor(p.refuseOldCaller),
 		grpc.MaxRecvMsgSize(meshpb.MaxMessage),
 		grpc.MaxSendMsgSize(meshpb.MaxMessage),
 		grpc.MaxConcurrentStreams(maxStreams),

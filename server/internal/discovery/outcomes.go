@@ -16,7 +16,7 @@ func outcomeOf(source client.DirectEndpoint, usage observation.Usage) observatio
 	return usage.Outcome
 }
 
-// compareOutcomes fills in the outcomes that an older agent left empty, if its destination's record settles them. It reports
+// compareOutcomes fills in the outcomes that a caller's host left empty, if its destination's record settles them. It reports
 // whether the destination saw a working caller that none of the known callers can be.
 func compareOutcomes(record observation.Inbound, callers []*observedCall) (unexplained bool) {
 	var attempts uint64

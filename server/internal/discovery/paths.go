@@ -141,8 +141,7 @@ func (r *probeRound) responded(node string) bool {
 func (r *probeRound) result(path int) observation.ProbeResult {
 	index := r.byPath[path]
 	node := r.test.Probes[index].Node
-	response := r.responses[node]
-	result, reported := response.Report.Paths[index]
+	result, reported := r.responses[node].Report.Paths[index]
 
 	switch {
 	case reported:
@@ -150,10 +149,8 @@ func (r *probeRound) result(path int) observation.ProbeResult {
 		result.Link = observation.Link{From: cleanIP(result.Link.From), To: cleanIP(result.Link.To)}
 	case !r.responded(node):
 		result.Reason = "node " + node + " is not responding"
-	case response.Unknown == Failed:
-		result.Reason = "node " + node + " could not run the test"
 	default:
-		result.Reason = "node " + node + " or its server runs an older version"
+		result.Reason = "node " + node + " could not run the test"
 	}
 
 	return result

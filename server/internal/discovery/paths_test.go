@@ -21,7 +21,7 @@ func TestPathVerdicts(t *testing.T) {
 	passed := reporting(observation.ProbeResult{Passed: true})
 	failed := reporting(observation.ProbeResult{Failed: true, Reason: "timed\x1bout"})
 	unsure := reporting(observation.ProbeResult{Reason: "Envoy"})
-	older, silent := discovery.Response{}, discovery.Response{Unknown: discovery.Silent}
+	noResult, silent := discovery.Response{}, discovery.Response{Unknown: discovery.Silent}
 
 	for _, tc := range []struct {
 		caller, destination discovery.Response
@@ -32,8 +32,8 @@ func TestPathVerdicts(t *testing.T) {
 		{passed, failed, "192.0.2.2:80", "bad/application/timed?out"},
 		{failed, silent, "192.0.2.2:80", "no-evidence/mesh-port/node b is not responding"},
 		{unsure, passed, "192.0.2.2:80", "no-evidence/mesh-port/Envoy"},
-		{older, passed, "192.0.2.2:80", "no-evidence/mesh-port/node a or its server runs an older version"},
-		{passed, older, "192.0.2.2:80", "no-evidence/application/node b or its server runs an older version"},
+		{noResult, passed, "192.0.2.2:80", "no-evidence/mesh-port/node a could not run the test"},
+		{passed, noResult, "192.0.2.2:80", "no-evidence/application/node b could not run the test"},
 		{passed, passed, "192.0.2.2:22", "no-evidence/mesh-port/the instance has no port 22"},
 	} {
 		tester := discovery.PathTester{

@@ -16,12 +16,11 @@ import (
 
 // The values of client.DiscoveryHost.Unknown.
 const (
-	Silent      = "silent"
-	Unsupported = "unsupported"
-	Disabled    = "disabled"
-	Failed      = "failed"
-	Overflow    = "overflow"
-	Conflict    = "conflict"
+	Silent   = "silent"
+	Disabled = "disabled"
+	Failed   = "failed"
+	Overflow = "overflow"
+	Conflict = "conflict"
 )
 
 const (

@@ -86,11 +86,14 @@ func (s *Joiner) Join(ctx context.Context, req *meshpb.JoinRequest, address stri
 	}
 	var result joinResult
 	at, err := s.state.Update(ctx, func(tx *state.Tx) (err error) {
-		result, err = s.consume(tx, n)
-		return err
+		if result, err = s.consume(tx, n); err != nil {
+			return err
+		}
+		// This comes last so that only a host with a valid credential raises an alert. It aborts the transaction.
+		return rpcerr.CheckAgent(req.GetVersion(), req.GetFeatureLevel())
 	})
 	if err != nil {
-		s.Refusals.record(n, address, err)
+		s.Refusals.record(n, result.origin, address, err)
 		return nil, rpcerr.FromStore(s.log, err, "join node "+n.node)
 	}
 	s.finish(ctx, n.node, result, at.Revision)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/internal/rpcerr"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
 )
@@ -33,9 +34,9 @@ const (
 	pausePerToken = 200 * time.Microsecond
 )
 
-// A Refusal is a host's latest failed attempt to join with a token that this mesh issued.
+// A Refusal is a host's latest failed attempt to join with a token that this mesh issued, or with any valid credential if it is too old.
 type Refusal struct {
-	// Token is the join token's accessor.
+	// Token is the join token's accessor. For a host that is too old and has no token, it is another ID of its credential.
 	Token string `json:"token"`
 	// Name is the node name that the host asked for.
 	Name string `json:"name"`
@@ -43,6 +44,8 @@ type Refusal struct {
 	Node    string        `json:"node,omitempty"`
 	Address string        `json:"address"`
 	Reason  meshpb.Reason `json:"reason"`
+	// Version is the agent's version if Reason is meshpb.ReasonTooOld.
+	Version string `json:"version,omitempty"`
 	// Since is the time of the host's first attempt.
 	Since time.Time `json:"since"`
 
@@ -127,7 +130,7 @@ func (r *Refusals) rememberTokens(snapshot *state.Snapshot, now time.Time) int {
 }
 
 // record notes that a join failed with err, unless the failure is temporary or the mesh didn't issue the token.
-func (r *Refusals) record(join joinRequest, address string, err error) {
+func (r *Refusals) record(join joinRequest, origin state.Origin, address string, err error) {
 	final := []codes.Code{codes.PermissionDenied, codes.Unauthenticated, codes.AlreadyExists, codes.FailedPrecondition}
 	if !slices.Contains(final, status.Code(err)) {
 		return
@@ -144,12 +147,21 @@ func (r *Refusals) record(join joinRequest, address string, err error) {
 		token, issued = summarizeToken(record.Value), true
 	}
 
-	if !issued {
-		return
-	}
-
 	reason, _ := meshpb.ReasonOf(err)
-	if !stored && join.now.After(token.expires) {
+	version := ""
+
+	switch {
+	case reason == meshpb.ReasonTooOld:
+		version = rpcerr.Version(join.req.GetVersion())
+		if !issued {
+			token = issuedToken{accessor: "node:" + join.node} // it has presented its previous key
+		}
+		if origin.Rule != "" {
+			token.accessor = origin.String()
+		}
+	case !issued:
+		return
+	case !stored && join.now.After(token.expires):
 		reason = meshpb.ReasonTokenExpired
 	}
 
@@ -160,7 +172,7 @@ func (r *Refusals) record(join joinRequest, address string, err error) {
 
 	owner, _ := state.NodeIdentities.Get(snapshot, join.node)
 	r.add(Refusal{
-		Token: token.accessor, Name: join.node, Node: node, Address: address, Reason: reason, Since: join.now,
+		Token: token.accessor, Name: join.node, Node: node, Address: address, Reason: reason, Version: version, Since: join.now,
 		last: join.now, key: join.key, owner: owner.Value.Since,
 	})
 }
@@ -223,7 +235,12 @@ func (r *Refusals) Recent() []Refusal {
 		node, admitted := nodeByKey[refusal.key]
 		renamed := admitted && node != refusal.Name
 
-		return joined || renamed
+		// A host that was too old to rejoin still has its node, until it is upgraded or deleted.
+		lease, _ := state.Leases.Get(snapshot, refusal.Name)
+		reconnected := !lease.Value.Lost && lease.Value.Since.After(refusal.last)
+		deleted := !taken && !refusal.owner.IsZero()
+
+		return joined || renamed || refusal.Reason == meshpb.ReasonTooOld && (reconnected || deleted)
 	})
 
 	return slices.Concat(slices.Collect(maps.Values(r.byToken))...)

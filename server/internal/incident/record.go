@@ -38,7 +38,7 @@ type record struct {
 	First time.Time `json:"first"`
 	Last  time.Time `json:"last"`
 	Ended bool      `json:"ended,omitempty"`
-	// Steady repeats the start of the hold time for 0.4.0, which drops State.
+	// Steady repeats the start of the hold time. It is read only from a stored record that has no State.
 	Steady time.Time       `json:"steady"`
 	State  lifecycle.State `json:"state,omitzero"`
 	// Cause is the ID of the root cause's record.

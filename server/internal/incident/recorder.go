@@ -30,7 +30,7 @@ func (l *Log) States(now time.Time) lifecycle.Table {
 		}
 
 		s := e.State
-		if s.Updated.IsZero() { // 0.4.0 wrote the record; the next step derives the phase from these times
+		if s.Updated.IsZero() { // the stored record has no State; the next step derives the phase from these times
 			s.Updated = e.Last
 			s.Progress = lifecycle.Progress{Phase: lifecycle.Pending, Active: !e.Ended, Steady: e.Steady, Last: e.Last}
 			s.Failure = s.Progress

@@ -174,7 +174,7 @@ func (j *Journal) send(ctx context.Context, f *follower, peer Peer) {
 
 	for more := j.used.Load(); more; {
 		var next []Entry
-		if f.up { // a server that is down, or runs an older version, gets only an empty message
+		if f.up { // a server that is down gets only an empty message
 			next = j.config.After(f.sent)
 			next = next[:min(len(next), maxMessage)]
 		}

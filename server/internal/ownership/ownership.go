@@ -63,7 +63,7 @@ func MayWrite(s *state.Snapshot, service catalog.Name, nomadNamespace, allocatio
 	// Only agents know nomad.namespaces, so the job's instances have to show that it maps to the owner.
 	for _, rec := range s.InstancesOf(service) {
 		sameTeam := rec.Value.Tenancy.NomadNamespace == nomadNamespace
-		if rec.Value.Tenancy.NomadNamespace == "" { // older agents report no tenancy
+		if rec.Value.Tenancy.NomadNamespace == "" { // the agent reports no tenancy
 			sameTeam = strings.HasPrefix(consulID(rec.Value), nomad.ServicePrefix+allocation+"-")
 		}
 
@@ -80,7 +80,7 @@ func consulID(instance catalog.Instance) string {
 }
 
 // namespaceOf returns the namespace on whose behalf an instance runs. It returns "" for a job whose agent doesn't report one, because
-// that agent is older, doesn't watch Nomad, or imported the instance from Consul. Such an instance is neither an owner nor excluded.
+// that agent doesn't watch Nomad, or imported the instance from Consul. Such an instance is neither an owner nor excluded.
 func namespaceOf(instance catalog.Instance) string {
 	if instance.Tenancy.Namespace != "" {
 		return instance.Tenancy.Namespace

@@ -11,7 +11,6 @@ import (
 
 	"google.golang.org/grpc/metadata"
 
-	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/proxy/flow"
@@ -52,8 +51,6 @@ func (r *directReports) receive(from *watcher, piece *flow.Answer) {
 		response.Report, response.Unknown = discovery.Decode(piece.Detail, r.hosts)
 	case !piece.Done:
 		return
-	case causes.QueryCode(piece.ErrorCode, piece.Error) == flow.ErrorInvalidQuery:
-		response.Unknown = discovery.Unsupported
 	default:
 		response.Unknown = discovery.Failed
 	}
@@ -109,7 +106,7 @@ func (s *Querier) Discover(ctx context.Context, q discovery.Query) (map[string]d
 	return all.result(), err
 }
 
-// askPeer adds the responses of another server's nodes. They are silent if that server fails or is too old.
+// askPeer adds the responses of another server's nodes. They are silent if that server fails.
 func (r *directReports) askPeer(ctx context.Context, peer Peer, query []byte, nodes []string) {
 	err := peer.Ask(ctx, query, func(data []byte) error {
 		var response discovery.Response

@@ -60,7 +60,7 @@ func WithElasticTimeout(parent context.Context, timeout time.Duration) (context.
 type peerQuery struct {
 	flow.Query
 
-	// Elastic asks the server to finish its backlog, and to send backlogNotice meanwhile. Servers up to 0.5.0 ignore it.
+	// Elastic asks the server to finish its backlog, and to send backlogNotice meanwhile.
 	Elastic bool `json:"elastic,omitempty"`
 }
 

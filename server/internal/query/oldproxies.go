@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/internal/hostcommand"
 	"github.com/meshd/meshd/proxy/flow"
@@ -42,8 +41,6 @@ func (r *oldProxyReports) receive(node string, piece *flow.Answer) {
 		return
 	case piece.Error == "" && json.Unmarshal(piece.Detail, &host.Processes) == nil:
 		host.Processes = catalog.TrimOldProxies(host.Processes)
-	case causes.QueryCode(piece.ErrorCode, piece.Error) == flow.ErrorInvalidQuery:
-		host.Failure, host.Error = client.HostUnsupported, "its agent is too old to report or close old proxy processes"
 	default:
 		host.Failure, host.Error = client.HostFailed, "its agent failed: "+short(piece.Error)
 	}
@@ -95,7 +92,7 @@ func (s *Querier) OldProxies(ctx context.Context, nodes []string, closeWithin ti
 	return all.result(), err
 }
 
-// askPeer adds the responses of another server's nodes. It adds none if that server fails or is too old.
+// askPeer adds the responses of another server's nodes. It adds none if that server fails.
 func (r *oldProxyReports) askPeer(ctx context.Context, peer Peer, command hostcommand.Command, nodes []string) {
 	command.Nodes = nodes
 	message := hostcommand.Encode(command, fair.OwnerOf(ctx))

@@ -254,9 +254,6 @@ func (s *Querier) recollect(snapshot *state.Snapshot, node string, a *pendingQue
 	var remark tally.Remark
 	if json.Unmarshal(piece.Detail, &remark) != nil {
 		r.sum.Failed[node] = short(piece.Error)
-		if causes.QueryCode(piece.ErrorCode, piece.Error) == flow.ErrorInvalidQuery {
-			r.sum.Failed[node] = "its agent is too old to record traffic history"
-		}
 		return
 	}
 	mine := s.witnesses(snapshot, node)

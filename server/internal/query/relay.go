@@ -96,12 +96,6 @@ func (r relayed) addTo(all *Recalled, sink tally.Sink) {
 		}
 	}
 
-	if !last.Done { // servers up to 0.5.0 don't report that they have dropped rows
-		rows := 0
-		_ = tally.Scan(last.Table, func(*tally.Key, *tally.Value) { rows++ }) // it was just read without an error
-		one.Truncated = rows >= tally.MaxRows
-	}
-
 	maps.Copy(all.Answered, one.Answered)
 	maps.Copy(all.Late, one.Late)
 	maps.Copy(all.Failed, one.Failed)

@@ -18,7 +18,6 @@ import (
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
@@ -491,7 +490,7 @@ func (w *watchers) answered(one *watcher, a *pendingQuery, piece flow.Answer) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if piece.Error != "" {
-		a.problems[one.node] = describeFailure(a.query, &piece)
+		a.problems[one.node] = short(piece.Error)
 		if a.reported && a.query.Lasting() { // as when the host preempts a tap, which must not look like no traffic
 			a.putHosts()
 		}
@@ -556,14 +555,5 @@ func (s *Querier) filterAnswer(snapshot *state.Snapshot, w *watcher, a *pendingQ
 	return refused
 }
 
-// timedOut is the reason reported for a host that didn't respond in time. Servers up to 0.3.0 match on this text.
+// timedOut is the reason reported for a host that didn't respond in time.
 const timedOut = "no answer"
-
-// describeFailure explains why a host failed to answer a query.
-func describeFailure(q flow.Query, piece *flow.Answer) string {
-	if q.Want == flow.Sessions && causes.QueryCode(piece.ErrorCode, piece.Error) == flow.ErrorInvalidQuery {
-		return "its agent or proxy is too old to report or close sessions"
-	}
-
-	return short(piece.Error)
-}

@@ -2,6 +2,7 @@
 package rpcerr
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,7 +12,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/shell"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
@@ -48,4 +51,20 @@ func Revoked(node string) error {
 	return Refuse(codes.PermissionDenied, meshpb.ReasonNodeRevoked,
 		"node %s was revoked: a host can join under this name only with a token from %s",
 		node, shell.Command("meshctl token join --node %s --replace", node))
+}
+
+// CheckAgent returns an error if the feature level in an agent's Hello or join request is too low. Old agents don't know the reason, so
+// they keep their identity and state.
+func CheckAgent(version string, level int32) error {
+	if level >= catalog.MinFeatureLevel {
+		return nil
+	}
+
+	return Refuse(codes.FailedPrecondition, meshpb.ReasonTooOld,
+		"this agent runs version %s, which is too old for the servers: %s", Version(version), catalog.UpgradeAdvice)
+}
+
+// Version returns the version that an agent claims, in a form that is safe to print.
+func Version(claimed string) string {
+	return cmp.Or(terminal.Line(fmt.Sprintf("%.64s", claimed)), "unknown")
 }

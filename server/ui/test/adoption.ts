@@ -123,7 +123,7 @@ async function stageForm(page: Page) {
 
   store("enforced");
   const discovery = application(true);
-  discovery.hosts.push({ node: "old", unknown: "unsupported" });
+  discovery.hosts.push({ node: "old", unknown: "failed" });
   for (const user of ["root", "ann"]) {
     discovery.calls.push({ source: { node: "db", user }, destination: discovery.workloads[2] ?? {}, to: "127.0.0.1:3306", connections: 1 });
   }
@@ -139,7 +139,7 @@ async function stageForm(page: Page) {
   responses.discovery = discovery;
   await choose(page, "closed");
   assert.deepEqual(await brokenCallers(page), ["wiki", "backup", markup, "user ann"]);
-  await sees(page, "Callers are unknown on old (unsupported).");
+  await sees(page, "Callers are unknown on old (failed).");
   assert.equal(await page.locator("dialog input:invalid").count(), 2, "both warnings must be acknowledged");
   await review(page, "stage-review");
 }

@@ -37,17 +37,16 @@ func (c countingConn) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// withoutResumption is a stream on which the server appears unable to resume subscriptions.
+// withoutResumption is a stream on which the agent offers none of the content that it holds.
 type withoutResumption struct{ grpc.ClientStream }
 
-// RecvMsg implements grpc.ClientStream.
-func (s withoutResumption) RecvMsg(m any) error {
-	err := s.ClientStream.RecvMsg(m)
-	if response, ok := m.(*meshpb.SyncResponse); ok && response.GetWelcome() != nil {
-		response.GetWelcome().Resumes = false
+// SendMsg implements grpc.ClientStream.
+func (s withoutResumption) SendMsg(m any) error {
+	if request, ok := m.(*meshpb.SyncRequest); ok && request.GetSubscribe() != nil {
+		request.GetSubscribe().Offers = nil
 	}
 
-	return err
+	return s.ClientStream.SendMsg(m)
 }
 
 // SetResumption decides whether later streams resume their subscriptions, which is the default.

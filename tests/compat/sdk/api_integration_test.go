@@ -34,6 +34,9 @@ var allowedBreaks = map[string]string{
 	"server/client.NewPathClient":          "deprecated in 0.7.0; use Client.TestPaths",
 	"server/client.ListDanglingReferences": "deprecated in 0.7.0; use Client.DanglingReferences",
 
+	"catalog/traffic.ServicePolicy.WithoutRules": "every supported release reads subset rules and failover rules",
+	"server/client.HostUnsupported":              "every supported release can close old proxy processes",
+
 	"catalog/peers.DatacenterLevel": "every supported release has this level",
 	"catalog/peers.Status.Outdated": "every supported release can be a datacenter",
 	"catalog/traffic.Key.Level":     "every supported release knows all keys",

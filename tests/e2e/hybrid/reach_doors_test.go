@@ -214,7 +214,7 @@ func grpcRequest() func(*visitor, string) []byte {
 	csr := need(ca.NewCSR(need(ca.GenerateKey())))
 	return func(v *visitor, route string) []byte {
 		return need(proto.Marshal(map[string]proto.Message{
-			meshpb.Mesh_Join_FullMethodName:                           &meshpb.JoinRequest{Node: "new", Csr: csr, Secret: v.secret},
+			meshpb.Mesh_Join_FullMethodName:                           &meshpb.JoinRequest{FeatureLevel: catalog.FeatureLevel, Node: "new", Csr: csr, Secret: v.secret},
 			meshpb.Peer_Promise_FullMethodName:                        &meshpb.PromiseRequest{Founder: secondServer},
 			workload.SpiffeWorkloadAPI_FetchJWTSVID_FullMethodName:    &workload.JWTSVIDRequest{Audience: []string{"api"}},
 			workload.SpiffeWorkloadAPI_ValidateJWTSVID_FullMethodName: &workload.ValidateJWTSVIDRequest{Audience: "api", Svid: "none"},
@@ -225,7 +225,7 @@ func grpcRequest() func(*visitor, string) []byte {
 // peeringRequest makes first frames. One without a secret claims to be of a peer that is paired.
 func peeringRequest() func(*visitor, string) []byte {
 	root := need(need(agenttest.NewAuthority()).Bundle()).Roots(agenttest.TrustDomain)[0]
-	site := state.Site{TrustDomain: "third.example.com", Roots: [][]byte{root.Raw}}
+	site := state.Site{TrustDomain: "third.example.com", FeatureLevel: catalog.FeatureLevel, Roots: [][]byte{root.Raw}}
 	site.Gateways.Service = catalog.Name{Namespace: "default", Name: "mesh-gateway"}
 	return func(v *visitor, _ string) []byte {
 		text := need(json.Marshal(map[string]any{"secret": v.secret, "site": site}))

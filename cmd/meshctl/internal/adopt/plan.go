@@ -359,7 +359,7 @@ func (s *step) reviewHosts(m *mesh) {
 
 	// These hosts didn't report their addresses.
 	hosts := filter(m.Hosts, func(host client.DiscoveryHost) bool {
-		return unidentified && (isSilent(host) || host.Unknown == "unsupported") && !slices.Contains(nodes, host.Node)
+		return unidentified && isSilent(host) && !slices.Contains(nodes, host.Node)
 	})
 	for _, node := range sortedSet(nodes) {
 		hosts = append(hosts, m.host(node))

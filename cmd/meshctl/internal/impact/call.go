@@ -203,12 +203,11 @@ func Activity(call client.DirectCall) string {
 // Gap explains why a host's observations are incomplete.
 func Gap(host client.DiscoveryHost) string {
 	reasons := map[string]string{
-		"silent":      "is not responding",
-		"unsupported": "runs an agent that cannot observe connections",
-		"disabled":    "has discovery turned off",
-		"failed":      "failed to observe connections",
-		"overflow":    "saw more connections than it can track",
-		"conflict":    "reports another node's address",
+		"silent":   "is not responding",
+		"disabled": "has discovery turned off",
+		"failed":   "failed to observe connections",
+		"overflow": "saw more connections than it can track",
+		"conflict": "reports another node's address",
 	}
 
 	return "node " + cmp.Or(host.Node, "(hidden)") + " " + cmp.Or(reasons[host.Unknown], "has no report that you can read")
