@@ -7,7 +7,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
-// itemRoles is the key of a service policy's roles. They are separate from the policy, which older agents couldn't read otherwise.
+// itemRoles is the key of a service policy's roles. They are an item of their own, next to the policy.
 const itemRoles = "roles"
 
 // EnforcesRole reports whether a local instance has a role that its service's policy declares. It then registers its ports under
