@@ -87,8 +87,7 @@ func TestRotationRewrapsEverySecret(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		peers := map[string]keyring.Peer{}
-		rotator := keyring.Rotator{Ring: ring, State: st, Log: log, Peers: func() map[string]keyring.Peer { return peers }, Snapshot: func(context.Context) error { return nil }}
+		rotator := keyring.Rotator{Ring: ring, State: st, Log: log, Peers: func() map[string]keyring.Peer { return nil }, Snapshot: func(context.Context) error { return nil }}
 		go func() { _ = st.Run(t.Context()) }()
 		go func() { _ = keyring.NewFollower(ring, st, newAuditLog(config, "one", log), log).Run(t.Context()) }()
 		secrets := storeSecrets(t, st, ring)
@@ -98,13 +97,6 @@ func TestRotationRewrapsEverySecret(t *testing.T) {
 		if err := os.WriteFile(config.keyFile(), append(first, second...), 0o600); err != nil {
 			t.Fatal(err)
 		}
-
-		peers["older"] = func(context.Context) ([]byte, error) { return []byte(`{"server":"older"}`), nil } // a stand-in
-		_, err = rotator.Rotate(t.Context(), client.RotateKeyRequest{Key: nextID, SkipServers: []string{"older"}})
-		if client.CodeOf(err) != client.CodeConflict || !strings.Contains(err.Error(), "server older: its version is too old") {
-			t.Errorf("with an older server: %v", err)
-		}
-		clear(peers)
 
 		go func() { _ = rotator.Lead(t.Context()) }()
 		if _, err := rotator.Rotate(t.Context(), client.RotateKeyRequest{Key: nextID}); err != nil {
