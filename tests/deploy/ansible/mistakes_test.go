@@ -56,6 +56,7 @@ const mistakenInventory = `mistakes:
     lost: {ansible_host: THREE, mesh_servers_group: mesh_sevrers}
     renamed: {ansible_host: TWO}
     app-2.narrow: {ansible_host: TWO, mesh_services: [{name: app, port: 8080}], mesh_node_services: [ap]}
+    app-2.nomad: {ansible_host: TWO, mesh_services: [{name: app, port: 8080}], mesh_nomad_client: true, mesh_allowed_services: [jobs]}
     app-2.field: {ansible_host: TWO, mesh_services: [{name: other, prot: 8080}], mesh_agent_settings: {zone: a}}
     app-2.namespace: {ansible_host: TWO, mesh_services: [{name: ledger, namespace: billing, port: 8080}]}
     app-2.unset: {ansible_host: TWO, mesh_servcies: []}
@@ -79,6 +80,7 @@ func (f *fleet) testRoleMistakes(t *testing.T) {
 		"lost":            "no group named mesh_sevrers",
 		"renamed":         "This host joined the mesh as app-2",
 		"app-2.narrow":    "mesh_node_services allows only ap.",
+		"app-2.nomad":     "mesh_node_services allows only jobs.",
 		"app-2.field":     "ansible.hcl:3: prot: no such field",
 		"app-2.namespace": "namespace billing, which does not exist",
 		"app-2.unset":     "Did you mean mesh_services?",

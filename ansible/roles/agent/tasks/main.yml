@@ -11,7 +11,7 @@
 
 - name: Allow a Nomad client to run any job's services, unless they are already restricted
   ansible.builtin.set_fact:
-    mesh_node_services: ["*"]
+    mesh_node_services: "{{ mesh_allowed_services | default(['*'], true) }}" # the inventory plugin reports the restriction
   when:
     - mesh_nomad_client | default(false, true) | bool and mesh_node_services is not defined
     - mesh_services is defined or mesh__record.spec.services | default([]) | length == 0
