@@ -487,8 +487,8 @@ func TestOutputIsClipped(t *testing.T) {
 	rows := []struct{ in, want string }{
 		{"a\x00b\x1b[31mc\nd\te\u0085f", "ab[31mc\nd\tef"},
 		{"bad \xff utf-8", "bad \uFFFD utf-8"},
-		{strings.Repeat("ä", check.MaxOutput), strings.Repeat("ä", check.MaxOutput/2)},
-		{"x" + strings.Repeat("ä", check.MaxOutput), "x" + strings.Repeat("ä", check.MaxOutput/2-1)},
+		{strings.Repeat("ä", check.MaxOutput), strings.Repeat("ä", check.MaxOutput/2-2) + "…"},
+		{"x" + strings.Repeat("ä", check.MaxOutput), "x" + strings.Repeat("ä", check.MaxOutput/2-2) + "…"},
 	}
 	for _, row := range rows {
 		if err := g.Report(web, "beat", catalog.HealthPassing, row.in); err != nil {

@@ -45,7 +45,7 @@ func TestCommand(t *testing.T) {
 		{script("exit 2"), catalog.HealthCritical, "exit status 2$"},
 		{script("kill -9 $$"), catalog.HealthCritical, "signal: killed$"},
 		{script("id -u; id -g; pwd"), catalog.HealthPassing, "\n" + account.Uid + "\n" + account.Gid + "\n/$"},
-		{script("head -c 1000000 /dev/zero | tr '\\0' x"), catalog.HealthPassing, "\n" + strings.Repeat("x", 4000) + "x{1,96}$"},
+		{script("head -c 1000000 /dev/zero | tr '\\0' x"), catalog.HealthPassing, "\n" + strings.Repeat("x", 4000) + "x{1,93}…$"},
 		{program(account.Uid, "/usr/bin/env"), catalog.HealthPassing, "0\nPATH=.*\nHOME=.*\nUSER=.*\nLOGNAME=.*$"},
 		{program(account.Uid, "/bin/echo", "$HOME; *"), catalog.HealthPassing, `\n\$HOME; \*$`},
 		{program("no-such-user", "/bin/true"), catalog.HealthCritical, "cannot find user no-such-user"},

@@ -108,7 +108,9 @@ func TestFilesAsPeopleSaveThem(t *testing.T) {
 	cert, key, root := text(p.Intermediate.CertFile), text(p.Intermediate.KeyFile), text(p.Root.CertFile)
 	for i, row := range []struct{ certs, key, want string }{
 		{"\ufeff" + strings.ReplaceAll(cert+root, "\n", "\r\n"), "\ufeff" + key, ""},
-		{strings.TrimSpace(root) + cert, strings.ReplaceAll(key, "\n", "\n  "), ""},
+		{root + cert, key, ""},
+		{strings.TrimSpace(root) + cert, key, "alone on its line"},
+		{cert + root, strings.ReplaceAll(key, "\n", "\n  "), "no indentation"},
 		{"Bag Attributes\n" + key + cert + root + "# end\n", cert + key, ""},
 		{string(p.Intermediate.Cert.Raw) + string(p.Root.Cert.Raw), key, ""},
 		{cert, key, "does not chain to a root"},

@@ -9,7 +9,7 @@ import re
 from collections import deque
 from typing import Any
 
-from ansible_collections.meshd.mesh.plugins.module_utils.api import decode
+from .api import decode
 
 # Only the group is a token. The alternatives before it are comments.
 TOKEN = re.compile(
