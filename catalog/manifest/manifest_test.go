@@ -96,6 +96,14 @@ func TestAsSaved(t *testing.T) {
 			}
 		}
 	}
+	for _, text := range []string{"\ufeffport = 80\r\n", utf16With(binary.LittleEndian, "\ufeffport = 80\r\n")} {
+		var config struct {
+			Port int `json:"port"`
+		}
+		if err := manifest.DecodeConfig("agent.hcl", []byte(text), &config); err != nil || config.Port != 80 {
+			t.Errorf("configuration %q: %+v, %v", text, config, err)
+		}
+	}
 	for _, name := range []string{"README.txt", "web.hcl.bak", "web.hcl~", "web.yaml.rpmsave", "web.json.dpkg-old", ".conf", "web"} {
 		if manifest.ShouldRead(name) {
 			t.Errorf("%s is listed", name)

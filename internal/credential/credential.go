@@ -26,7 +26,7 @@ var sizeLimit = inputfile.Limit{Bytes: maxSize, Advice: "check that it is the ri
 // ErrEmpty is wrapped when a file contains only whitespace.
 var ErrEmpty = errors.New("is empty")
 
-var errEncoding = errors.New("the data is binary, mixes encodings, or is UTF-16 without a byte order mark: save it as UTF-8 text")
+var errEncoding = errors.New("the text has control characters, mixes encodings, or is UTF-16 without a byte order mark: save it as plain UTF-8")
 
 // decode returns text as UTF-8, and DER certificates unchanged. It rejects everything else, because a parser would
 // silently skip the part that it can't read.
@@ -40,6 +40,11 @@ func decode(data []byte) ([]byte, error) {
 	// Text in another encoding that was appended to UTF-16 decodes to unrelated characters, which would hide a PEM block.
 	blocks := bytes.Count(bytes.ReplaceAll(data, []byte{0}, nil), []byte(pemBegin))
 	if bytes.IndexByte(text, 0) >= 0 || bytes.Count(text, []byte(pemBegin)) < blocks {
+		return nil, errEncoding
+	}
+
+	// A Ctrl-Z from Windows' copy command, or half of a UTF-16 character, would become part of a token or password.
+	if blocks == 0 && (bytes.HasSuffix(text, []byte("\x1a")) || bytes.HasSuffix(text, []byte("\ufffd"))) {
 		return nil, errEncoding
 	}
 

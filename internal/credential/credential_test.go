@@ -71,9 +71,14 @@ func TestToken(t *testing.T) {
 			t.Errorf("empty, %s: %q, %v", form, got, err)
 		}
 	}
-	for _, order := range []binary.AppendByteOrder{binary.LittleEndian, binary.BigEndian} {
-		if _, err := credential.Token(write(t, wide(order, want))); err == nil || !strings.Contains(err.Error(), "save it as UTF-8") {
-			t.Errorf("UTF-16 without a byte order mark, %s: %v", order, err)
+	for form, text := range map[string]string{
+		"UTF-16LE without BOM": wide(binary.LittleEndian, want),
+		"UTF-16BE without BOM": wide(binary.BigEndian, want),
+		"UTF-16 and a newline": wide(binary.LittleEndian, "\ufeff"+want) + "\n",
+		"Ctrl-Z":               want + "\r\n\x1a",
+	} {
+		if _, err := credential.Token(write(t, text)); err == nil || !strings.Contains(err.Error(), "save it as plain UTF-8") {
+			t.Errorf("%s: %v", form, err)
 		}
 	}
 	if _, err := credential.Token(filepath.Join(t.TempDir(), "none")); !errors.Is(err, fs.ErrNotExist) {

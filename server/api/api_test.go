@@ -294,6 +294,7 @@ func TestBadInput(t *testing.T) {
 		{"namespace in use", "PUT", "/v1/services/batch/x", `{"namespace":"batch","name":"x"}`, 200, "created"},
 		{"delete it", "DELETE", "/v1/namespaces/batch", ``, 409, "batch/x"},
 		{"instances are the agents'", "DELETE", "/v1/instances/default/db/vm-a/db", ``, 400, "services.d"},
+		{"UTF-16", "PUT", "/v1/services/default/db", "\xff\xfe{\x00}\x00", 400, "not valid UTF-8"},
 		{"name typo", "GET", "/v1/services/default/dd", ``, 404, "did you mean db?"},
 		{"a peer's intention", "GET", "/v1/intentions/batch/x/batch/web?trust_domain=b:", ``, 404, "b:batch/web → batch/x does not exist"},
 		{"no such route", "GET", "/v1/servces", ``, 404, "no route"},
