@@ -3,13 +3,11 @@ package alert_test
 import (
 	"testing"
 	"testing/synctest"
-	"time"
 
 	"github.com/google/go-cmp/cmp"
 	"github.com/google/go-cmp/cmp/cmpopts"
 
 	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/proxy/flow/tally"
 )
 
 // There is no traffic history here, as after a deadlock that has outlasted it.
