@@ -49,6 +49,13 @@ var rolloutRecords = []string{
 	"rollout-progress.losers_retired", "rollout-progress.must_see_errors",
 }
 
+// droppedFields lists the released fields that were removed, because the latest release neither sets nor reads them.
+var droppedFields = []string{".holder.previous", ".holder.previous_until"}
+
+func isDropped(path string) bool {
+	return slices.ContainsFunc(droppedFields, func(suffix string) bool { return strings.HasSuffix(path, suffix) })
+}
+
 func needsNoLevel(path string) bool {
 	return slices.ContainsFunc(slices.Concat(undoRecords, cloneRecords, rolloutRecords), func(root string) bool { return path == root || strings.HasPrefix(path, root+".") })
 }
@@ -73,7 +80,8 @@ func TestNewFieldsAreGated(t *testing.T) {
 	}
 
 	header, paths, _ := strings.Cut(string(check.Must(os.ReadFile(schemaFile))), "\n")
-	rules := schemaRules{released: strings.Fields(paths), currentLevel: catalog.FeatureLevel, advisory: advisoryFields}
+	released := slices.DeleteFunc(strings.Fields(paths), isDropped)
+	rules := schemaRules{released: released, currentLevel: catalog.FeatureLevel, advisory: advisoryFields}
 	_, err := fmt.Sscanf(header, schemaHeader, &rules.releasedLevel)
 	check.NoError(t, err)
 
