@@ -199,7 +199,7 @@ func TestAssembleRefuses(t *testing.T) {
 	}
 }
 
-// An older proxy must not allow what a newer policy denies.
+// A proxy must not allow what a later release's policy denies.
 func TestAPolicyThatIsNotUnderstoodDenies(t *testing.T) {
 	parts, err := proxy.Split(plan())
 	if err != nil {

@@ -13,9 +13,8 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
-// TestPolicyForOlderProxies, which deny everything if a policy's part has a member that they don't know:
-// observing adds none, and what they would misread does.
-func TestPolicyForOlderProxies(t *testing.T) {
+// A policy's own part has only what enforcement needs.
+func TestObservingIsOutsideThePolicyPart(t *testing.T) {
 	t.Parallel()
 	for source, want := range map[string]string{
 		"web":       `{"service":"default/api","intentions":[{"source":"web","destination":"api","action":"deny"}]}`,

@@ -38,7 +38,7 @@ func TestAdmission(t *testing.T) {
 	if !slices.ContainsFunc(parts, func(p proxy.Part) bool {
 		return p.Kind == proxy.PartPolicy && strings.Contains(string(p.JSON), "ext_authz")
 	}) {
-		t.Error("the authorizer is not in the part that an older proxy reads strictly")
+		t.Error("the authorizer is not in the part that the proxy reads strictly")
 	}
 	for _, unreadable := range []string{`{"ext_authz":{"service":"opa","of_a_newer_version":1}}`, `{"ext_authz":{}}`, `"unreadable"`} {
 		if built, problems := plan.Build(inputs(unreadable)); len(built.Policies[0].Intentions) > 0 || len(problems) != 1 {

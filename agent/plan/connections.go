@@ -6,8 +6,7 @@ import (
 	"github.com/meshd/meshd/catalog/traffic"
 )
 
-// itemConnections is the key of a service policy's multiplex and aperture settings. They are separate from the policy, which older
-// agents couldn't read otherwise.
+// itemConnections is the key of a service policy's multiplex and aperture settings.
 const itemConnections = "connections"
 
 // readConnections adds the settings in itemConnections to a policy.

@@ -9,7 +9,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
-// TestTraffic covers what tests/model/routes does not: limits, callers, the callee's side, and older proxies.
+// TestTraffic covers what tests/model/routes does not: limits, callers and the callee's side.
 func TestTraffic(t *testing.T) {
 	t.Parallel()
 	web, api := catalog.Name{Namespace: "default", Name: "web"}, catalog.Name{Namespace: "default", Name: "api"}
@@ -35,7 +35,7 @@ func TestTraffic(t *testing.T) {
 	}
 	for _, p := range parts {
 		if p.Kind == proxy.PartPolicy && string(p.JSON) != `{"service":"default/web","intentions":[]}` {
-			t.Errorf("an older proxy would deny everything by %s", p.JSON)
+			t.Errorf("the policy's own part has the callee's settings: %s", p.JSON)
 		}
 	}
 	config, err := proxy.Assemble(parts)

@@ -19,7 +19,7 @@ import (
 type idleProxy struct {
 	active  chan struct{}
 	changed changes.Signal
-	older   atomic.Bool // it doesn't support flow.Activity
+	rejects atomic.Bool // it doesn't support flow.Activity
 	pulls   atomic.Int32
 }
 
@@ -31,7 +31,7 @@ func (p *idleProxy) Ask(ctx context.Context, q flow.Query, deliver func(flow.Ans
 	switch {
 	case q.Want == flow.Batches:
 		p.pulls.Add(1)
-	case p.older.Load():
+	case p.rejects.Load():
 		last.Error, last.ErrorCode = "invalid query: unknown query type", flow.ErrorInvalidQuery
 	default:
 		select {
@@ -49,8 +49,8 @@ func TestCountsOfIdleProxy(t *testing.T) {
 	t.Parallel()
 	for name, wake := range map[string]func(*idleProxy){
 		"traffic starts": func(p *idleProxy) { close(p.active) },
-		"an older proxy attaches": func(p *idleProxy) {
-			p.older.Store(true)
+		"a proxy that rejects the query attaches": func(p *idleProxy) {
+			p.rejects.Store(true)
 			p.changed.Announce()
 		},
 	} {

@@ -75,7 +75,7 @@ func wantAlive(t *testing.T, pool []*net.TCPConn) {
 }
 
 func TestSessionsGetDedicatedLinksByDefault(t *testing.T) {
-	// A 0.4.0 caller offers a multiplexed link without an opt-in.
+	// A caller with an outdated plan offers a multiplexed link, although the destination has no opt-in.
 	for _, callerOffers := range []bool{false, true} {
 		m := newLinkMesh(t, slowMachine, serveTCP(t, echo))
 		dataplane.AssumeShortPaths(m.a.plane)

@@ -51,7 +51,7 @@ type Edge struct {
 	Ejected []Endpoint `json:"ejected,omitempty"`
 	// Waiting describes the requests that have no response yet.
 	Waiting Waiting `json:"waiting,omitzero"`
-	// Outcomes is nil for older proxies.
+	// Outcomes is optional. Without it, percentiles are estimated from Durations and ResponseTimes.
 	Outcomes *EdgeOutcomes `json:"outcomes,omitempty"`
 }
 

@@ -10,7 +10,7 @@ import (
 )
 
 // RateTable converts counter samples to rates. Like the traffic history, it counts each request once, as its caller saw it after all
-// retries. If the callers' samples are incomplete or come from older proxies, it uses the destination's samples, plus the requests
+// retries. If the callers' samples are incomplete or have no Edge.Outcomes, it uses the destination's samples, plus the requests
 // that callers did not forward. It is not safe for concurrent use. The zero value is ready to use.
 type RateTable struct {
 	processes map[string]*process
@@ -105,7 +105,7 @@ type rates struct {
 // histogram holds the rate of durations in each Prometheus bucket, and in each of the much narrower bins of a Sketch.
 type histogram struct {
 	buckets, bins []float64
-	coarse        bool // bins is incomplete, because an older proxy contributed
+	coarse        bool // bins is incomplete, because an edge had no Outcomes
 }
 
 func (h *histogram) add(o histogram) {
@@ -206,7 +206,7 @@ func (s *sides) once() rates {
 		sum.clientErrors = s.caller.clientErrors
 		sum.denied, sum.limited = max(sum.denied, s.caller.endedDenied), s.caller.endedLimited
 	}
-	if sum.responseTimes.buckets == nil { // an older proxy doesn't measure them
+	if sum.responseTimes.buckets == nil { // the destination has measured none
 		sum.responseTimes = s.caller.responseTimes
 	}
 

@@ -114,7 +114,7 @@ func TestRateTableResponseTimes(t *testing.T) {
 		want        float64
 	}{
 		"the destination's, in the last interval":  {[]uint64{0, 500, 0}, []uint64{10, 500, 0}, 1},
-		"the caller's if the destination is older": {nil, nil, 51},
+		"the caller's if the destination has none": {nil, nil, 51},
 	} {
 		var b flow.RateTable
 		for _, s := range []flow.Sample{
@@ -141,8 +141,8 @@ func steady(direction flow.Direction, n, failed uint64, took time.Duration) flow
 
 func TestRateTablePrefersCallers(t *testing.T) {
 	caller := steady(flow.Outbound, 100, 0, 90*time.Millisecond)
-	older := caller
-	older.Outcomes = nil
+	plain := caller
+	plain.Outcomes = nil
 	for name, row := range map[string]struct {
 		caller             flow.Edge
 		received, failed   uint64
@@ -151,7 +151,7 @@ func TestRateTablePrefersCallers(t *testing.T) {
 		"retries hide errors":          {caller, 200, 100, 100, 1, 90},
 		"a destination doesn't report": {caller, 50, 0, 100, 1, 90},
 		"a caller doesn't report":      {caller, 200, 0, 200, 1, 11},
-		"the caller's proxy is older":  {older, 200, 100, 200, 0.5, 11},
+		"the caller has no outcomes":   {plain, 200, 100, 200, 0.5, 11},
 	} {
 		var b flow.RateTable
 		for _, s := range []flow.Sample{

@@ -193,7 +193,7 @@ func TestWindowsStayNarrow(t *testing.T) {
 	}{
 		"on a LAN":                       {rtt: time.Millisecond, caller: new(sock.MemoryBudget)},
 		"without memory":                 {rtt: far, caller: new(sock.MemoryBudget), limit: 1},
-		"for an older proxy":             {rtt: far},
+		"for a caller without a budget":  {rtt: far},
 		"for a body that may be retried": {rtt: far, caller: new(sock.MemoryBudget), hasAlternative: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {

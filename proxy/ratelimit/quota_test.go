@@ -105,11 +105,11 @@ func TestQuotaFallsBackToShares(t *testing.T) {
 		fault func(*fleet)
 		want  int
 	}{
-		"no leader":               {traffic.RateLimit{PerSource: r}, func(f *fleet) { f.ledger = nil }, 10},
-		"new leader":              {traffic.RateLimit{PerSource: r}, func(f *fleet) { f.ledger = new(ratelimit.Ledger) }, 30},
-		"key, unreachable host":   {traffic.RateLimit{PerSource: r}, func(f *fleet) { f.hosts[1].cut = true }, 30},
-		"total, unreachable host": {traffic.RateLimit{Total: r}, func(f *fleet) { f.hosts[1].cut = true }, 10},
-		"total, older host":       {traffic.RateLimit{Total: r}, func(f *fleet) { f.hosts[1].old = true }, 10},
+		"no leader":                  {traffic.RateLimit{PerSource: r}, func(f *fleet) { f.ledger = nil }, 10},
+		"new leader":                 {traffic.RateLimit{PerSource: r}, func(f *fleet) { f.ledger = new(ratelimit.Ledger) }, 30},
+		"key, unreachable host":      {traffic.RateLimit{PerSource: r}, func(f *fleet) { f.hosts[1].cut = true }, 30},
+		"total, unreachable host":    {traffic.RateLimit{Total: r}, func(f *fleet) { f.hosts[1].cut = true }, 10},
+		"total, host without counts": {traffic.RateLimit{Total: r}, func(f *fleet) { f.hosts[1].old = true }, 10},
 	} {
 		f := newFleet(t, 3, c.spec)
 		f.wait(4 * time.Second)

@@ -50,7 +50,7 @@ func newFleet(t *testing.T, hosts int, spec traffic.RateLimit) *fleet {
 	return f
 }
 
-// withoutCounts makes the hosts rely on their shares alone, as they do under an older leader.
+// withoutCounts makes the hosts rely on their shares alone.
 func (f *fleet) withoutCounts() *fleet {
 	for _, h := range f.hosts {
 		h.old = true

@@ -121,7 +121,6 @@ func TestFiltersReportOverflowRows(t *testing.T) {
 	}
 }
 
-// Servers up to 0.3.0 don't ask for status codes, and wouldn't merge the rows.
 func TestStatusCodesAreSentOnlyOnRequest(t *testing.T) {
 	got, _ := reportOf(t, flow.Window{By: flow.ByCall}, false, []requestRow{{tally.Sent, "GET", "/", 401, 1}, {tally.Sent, "GET", "/", 404, 1}})
 	if diff := cmp.Diff([]string{"GET / 4/0: 2"}, got); diff != "" {

@@ -48,7 +48,7 @@ func TestDialedSource(t *testing.T) {
 		"not local":             {dialed: "10.0.0.9:80", want: "10.0.0.1 → 10.0.0.2"},
 		"another port":          {dialed: "10.0.0.3:22", want: "10.0.0.1 → 10.0.0.2"},
 		"loopback":              {dialed: "127.0.0.1:80", listed: "127.0.0.1 10.0.0.3", want: "10.0.0.1 → 10.0.0.3"},
-		"older caller":          {listed: "10.0.0.9 10.0.0.3", want: "10.0.0.1 → 10.0.0.3"},
+		"no dialed address":     {listed: "10.0.0.9 10.0.0.3", want: "10.0.0.1 → 10.0.0.3"},
 		"none is local":         {listed: "10.0.0.9", want: "10.0.0.1 → 10.0.0.2"},
 		"not listed yet":        {dialed: "10.0.0.3:80", listed: " ", want: "10.0.0.1 → 10.0.0.2"},
 		"not routed":            {listed: " ", want: "10.0.0.1 → 127.0.0.1"},

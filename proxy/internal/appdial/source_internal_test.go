@@ -21,7 +21,7 @@ func TestStagedSource(t *testing.T) {
 		"remote caller":              {remote: remote, local: local, want: remote},
 		"caller on loopback":         {remote: localhost, local: localhost, want: localhost},
 		"designated gateway":         {remote: remote, local: local, relayed: client, designated: true, want: client},
-		"older designated gateway":   {remote: remote, local: local, designated: true, want: remote},
+		"gateway without an address": {remote: remote, local: local, designated: true, want: remote},
 		"undesignated gateway":       {remote: local, local: local, relayed: client, want: local},
 		"gateway on loopback":        {remote: localhost, local: localhost, relayed: client, want: "192.0.0.8"},
 		"loopback client":            {remote: remote, local: local, relayed: "127.0.0.2", designated: true, want: remote},

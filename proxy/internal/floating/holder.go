@@ -199,7 +199,7 @@ func (a *address) decideVacancy(ms members, now time.Time) (lost []*Lease) {
 	if a.evidence.floats() {
 		lost = a.leasesOn(func(instance Instance) bool { return ms[instance].disclaims(a.ip) })
 
-		// An older proxy can't claim the address, so it may well have it.
+		// Envoy can't claim the address, so it may well have it.
 		if recorded == nil || !recorded.unsupported {
 			return a.vacate(ms, lost, now)
 		}
