@@ -109,10 +109,12 @@ func forbidden(name, dep string) string {
 		return ""
 	case name == "internal/observation" && dep == "catalog":
 		return "" // its reports name services and stages
+	case name == "internal/hostcommand" && dep == "catalog":
+		return "" // its durations are encoded like the API's
 	case name == "internal/grant" && dep == "catalog", name == "internal/availability" && (within(dep, "catalog") || dep == "server/client"):
 		return "" // rules about the SDK's types that aren't part of the SDK
 	case within(name, "internal") && (!within(dep, "internal") || within(dep, "internal/platform") ||
-		slices.Contains([]string{"internal/availability", "internal/causes", "internal/grant", "internal/observation"}, dep)):
+		slices.Contains([]string{"internal/availability", "internal/causes", "internal/grant", "internal/hostcommand", "internal/observation"}, dep)):
 		return "shared code imports only other shared code"
 	case within(name, "agent") && within(dep, "server") && dep != "server/meshpb" && dep != "server/client":
 		return "agent and server meet only through server/meshpb and server/client"
