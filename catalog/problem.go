@@ -102,8 +102,7 @@ func (s NodeStatus) Down(service Name) (Problem, bool) {
 
 // Limits of what one node may report.
 const (
-	// MaxProblems is the most problems that a node's status holds.
-	MaxProblems    = 16
+	maxProblems    = 16
 	maxProblemText = 400
 	maxProblemName = 63
 	// maxProblemSubject fits any "namespace/name".
@@ -113,7 +112,7 @@ const (
 // TrimProblems sanitizes the problems that an agent reported. It drops malformed ones, sorts the rest by severity, and
 // truncates the list to fit a record. Each namespace gets a fair share.
 func TrimProblems(all []Problem) []Problem {
-	out := make([]Problem, 0, min(len(all), MaxProblems))
+	out := make([]Problem, 0, min(len(all), maxProblems))
 	for _, p := range all {
 		if CheckLabel(strings.ReplaceAll(string(p.Code), "_", "-")) != nil {
 			continue
@@ -142,7 +141,7 @@ func TrimProblems(all []Problem) []Problem {
 		}
 	}
 	slices.SortStableFunc(out, func(a, b Problem) int { return a.Severity.Compare(b.Severity) })
-	out, _ = fair.Keep(out, MaxProblems, func(p Problem) string { return fair.Namespace(p.Service) })
+	out, _ = fair.Keep(out, maxProblems, func(p Problem) string { return fair.Namespace(p.Service) })
 	return slices.Clip(out)
 }
 

@@ -27,7 +27,6 @@ import (
 	"github.com/meshd/meshd/server/flowhistory"
 	"github.com/meshd/meshd/server/internal/catalogwatch"
 	"github.com/meshd/meshd/server/internal/signer"
-	"github.com/meshd/meshd/server/internal/trafficstop"
 	"github.com/meshd/meshd/server/jwks"
 	"github.com/meshd/meshd/server/jwtsvid"
 	"github.com/meshd/meshd/server/keyring"
@@ -388,7 +387,6 @@ func (m *member) lead(ctx context.Context) error {
 		group.Go(func() error { return m.peering.Lead(ctx) })
 		group.Go(func() error { return federation.Refresh(ctx, m.state, m.log) })
 		group.Go(func() error { return m.alerts.lead(ctx) })
-		group.Go(func() error { return trafficstop.WatchSites(ctx, m.state, m.agents.Load(), m.log) })
 		group.Go(func() error { return vip.Lead(ctx, m.state, m.log) })
 		group.Go(func() error { return shape.Lead(ctx, m.state, m.log) })
 		group.Go(func() error { return m.keeper.Run(ctx) })

@@ -37,8 +37,7 @@ const GatewayWarning catalog.ProblemCode = "gateway_warning"
 
 // The kinds of GatewayWarning.
 const (
-	// SiteSilent means that the steady traffic of the site in the problem's subject has stopped. The leader adds it
-	// to the node's problems, and keeps what the next leader needs in its reason.
+	// SiteSilent means that the steady traffic of the site in the problem's subject has stopped.
 	SiteSilent catalog.ProblemKind = "site-silent"
 	// CertificateSuspect means that clients reject the certificate in the problem's subject, or probably will.
 	CertificateSuspect catalog.ProblemKind = "certificate-suspect"

@@ -268,7 +268,7 @@ func (p *Plane) serveIngressTCP(ctx context.Context, c *connection, client sock.
 	}
 	server, done, reason := p.meshDialer.connect(withRelayedClient(ctx, in), c, route)
 	if reason != "" {
-		p.ingress.acceptedBy(l, site, c.sessionResult(refusalVerdict(reason)), true).Session()
+		p.ingress.acceptedBy(l, site, c.sessionResult(refusalVerdict(reason))).Session()
 		p.telemetry.refuse(ctx, c, reason)
 		sock.Reset(client)
 		return
@@ -281,14 +281,14 @@ func (p *Plane) serveIngressTCP(ctx context.Context, c *connection, client sock.
 	if in.sslRequest && in.protocol == gateway.Passthrough {
 		if err := replaySSLRequest(server, p.ingress.timeout); err != nil {
 			c.cause, c.dialErr = err.Error(), err
-			p.ingress.acceptedBy(l, site, c.sessionResult(flow.Failed), true).Session()
+			p.ingress.acceptedBy(l, site, c.sessionResult(flow.Failed)).Session()
 			p.telemetry.refuse(ctx, c, ReasonConnect)
 			sock.Reset(server)
 			sock.Reset(client)
 			return
 		}
 	}
-	p.ingress.acceptedBy(l, site, c.sessionResult(flow.Passed), true).Session()
+	p.ingress.acceptedBy(l, site, c.sessionResult(flow.Passed)).Session()
 	l.SessionOpened(site, &in.peer, c.serverName, p.ingress.certificates)
 	sessionOwner{c}.splice(p, client, server)
 }

@@ -21,8 +21,11 @@ func (g *ingressGateway) siteLink(name string) meter.Link {
 }
 
 // acceptedBy returns the counter for the calls that a site has admitted, and that ended with a result.
-// routed is set if they reached one of its rules.
-func (s *ingressShared) acceptedBy(l *ingressListener, site *ingress.Site, result flow.Result, routed bool) *meter.Counter {
+func (s *ingressShared) acceptedBy(l *ingressListener, site *ingress.Site, result flow.Result) *meter.Counter {
+	if outcome := result.Outcome(); outcome == flow.OutcomeError || result.Session && outcome.Rejected() {
+		l.ServiceFailed(site)
+	}
+
 	results := l.of.sites[site.ID].results
 
 	edge := results.Load()
@@ -31,9 +34,6 @@ func (s *ingressShared) acceptedBy(l *ingressListener, site *ingress.Site, resul
 	}
 
 	o := meter.Outcome{Side: tally.Ejection, Reason: tally.SiteAccepted, Decision: result.Verdict, Class: result.Class}
-	if !routed {
-		o.Method = tally.SiteUnrouted
-	}
 
 	return edge.Counter(&o)
 }
@@ -53,7 +53,7 @@ func (s *ingressShared) countRequest(rec *l7.Record) {
 
 	r.completeStatus(rec)
 	result := s.telemetry.flows.requestResult(flow.Outbound, rec, r)
-	s.acceptedBy(in.listener, in.edge.Site, result, in.routed).Request(rec.Duration)
+	s.acceptedBy(in.listener, in.edge.Site, result).Request(rec.Duration)
 }
 
 // countMalformed counts a request that the HTTP server rejected before it called the handler.

@@ -25,8 +25,8 @@ import (
 	"github.com/meshd/meshd/tests/testutil/webpki"
 )
 
-// counts returns all that the gateway's proxy has counted.
-func (e *entrance) counts() tally.Table {
+// results returns the number of calls for each result of the gateway.
+func (e *entrance) results() map[flow.SiteResult]uint64 {
 	table := tally.Table{}
 	pull := flow.Query{Want: flow.Batches, Detail: new(tally.Detail(tally.Pull{}))}
 	e.must(e.a.plane.Watch(e.t.Context(), pull, func(a flow.Answer) error {
@@ -35,13 +35,8 @@ func (e *entrance) counts() tally.Table {
 		return tally.Scan(b.Table, table.Add)
 	}))
 
-	return table
-}
-
-// results returns the number of calls for each result of the gateway.
-func (e *entrance) results() map[flow.SiteResult]uint64 {
 	calls := map[flow.SiteResult]uint64{}
-	for _, f := range tally.Ask(flow.Window{By: flow.BySite}, time.Now()).Report(e.counts()).Flows {
+	for _, f := range tally.Ask(flow.Window{By: flow.BySite}, time.Now()).Report(table).Flows {
 		calls[f.Site] += f.Calls()
 	}
 
@@ -95,27 +90,6 @@ func servesOrders(w http.ResponseWriter, r *http.Request) {
 	_, _ = io.Copy(io.Discard, r.Body)
 	if !strings.HasPrefix(r.URL.Path, "/orders/") {
 		http.NotFound(w, r)
-	}
-}
-
-func TestSiteSeriesOmitsRedirectsToHTTPS(t *testing.T) {
-	t.Parallel()
-	e := newEntrance(t, shopSite(""), l7test.App(t, servesOrders))
-	e.visit(t, "GET http://shop.example.com/orders/1")
-	e.visit(t, "GET /orders/1")
-
-	now := time.Now()
-	selected := check.Must(tally.AskSiteSeries(now.Add(-time.Minute), now, now, time.Second).Selector())
-
-	var inSeries uint64
-	for k, v := range e.counts() {
-		if selected(&k, v) {
-			inSeries += v.Calls()
-		}
-	}
-
-	if accepted := e.results()[flow.SiteResult{Name: "shop"}]; accepted != 2 || inSeries != 1 {
-		t.Errorf("the site accepted %d calls, and its time series has %d; want 2 and 1", accepted, inSeries)
 	}
 }
 

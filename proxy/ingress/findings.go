@@ -29,22 +29,23 @@ func (g *Gateway) Findings(service catalog.Name, confirmed []Outage, certs Certi
 	}
 
 	g.handshakes.review(g, certs, lostCertificate, now, &f)
+	g.history.reviewTraffic(g, now, &f)
 
 	return f
 }
 
-// Baselines are the certificates that a gateway's clients have accepted. Their JSON lets the next process notice what
-// changed during a restart. They hold no keys or client addresses.
+// Baselines are the certificates that a gateway's clients have accepted, and its sites' usual traffic. Their JSON
+// lets the next process notice what changed during a restart. They hold no keys or client addresses.
 type Baselines struct {
-	Certificates []certificateWatch `json:"certificates,omitempty"`
+	Certificates []certificateWatch     `json:"certificates,omitempty"`
+	Traffic      map[string]siteTraffic `json:"traffic,omitempty"`
 }
 
 // Baselines returns a copy of the gateway's baselines.
 func (g *Gateway) Baselines() Baselines {
-	g.handshakes.mu.Lock()
-	defer g.handshakes.mu.Unlock()
+	b := Baselines{Traffic: map[string]siteTraffic{}}
 
-	var b Baselines
+	g.handshakes.mu.Lock()
 	for _, w := range g.handshakes.watches {
 		saved := *w
 		if w.Probation != nil {
@@ -52,6 +53,13 @@ func (g *Gateway) Baselines() Baselines {
 		}
 		b.Certificates = append(b.Certificates, saved)
 	}
+	g.handshakes.mu.Unlock()
+
+	g.history.mu.Lock()
+	for site, t := range g.history.traffic {
+		b.Traffic[site] = *t
+	}
+	g.history.mu.Unlock()
 
 	return b
 }
@@ -59,10 +67,15 @@ func (g *Gateway) Baselines() Baselines {
 // RestoreBaselines continues from an earlier process's baselines.
 func (g *Gateway) RestoreBaselines(b Baselines) {
 	g.handshakes.mu.Lock()
-	defer g.handshakes.mu.Unlock()
-
 	for _, w := range b.Certificates {
 		w.compare()
 		g.handshakes.add(&w)
 	}
+	g.handshakes.mu.Unlock()
+
+	g.history.mu.Lock()
+	for site, t := range b.Traffic {
+		*g.history.trafficOf(site) = t
+	}
+	g.history.mu.Unlock()
 }

@@ -25,6 +25,7 @@ const (
 	outage  = "certificate:error"
 	partial = "certificate:warning"
 	suspect = "certificate-suspect:warning"
+	silent  = "site-silent:warning"
 	// The clients.
 	visitor, monitor, scanner = 1, 2, 3
 )
@@ -360,6 +361,40 @@ func TestScannerRejectsASelfSignedDefault(t *testing.T) {
 	s.want(0)
 }
 
+// visit sends calls at a rate for some seconds.
+func (s *httpsSite) visit(perSecond, seconds int) {
+	s.repeat(seconds, func() {
+		for range perSecond {
+			s.succeed(visitor)
+		}
+	})
+}
+
+func TestEndOfABurstIsNoStop(t *testing.T) {
+	t.Parallel()
+	s := newHTTPSSite(t)
+
+	s.visit(1, 1800)
+	s.visit(30, 120)
+	s.visit(1, 120)
+	s.want(0)
+
+	s.visit(0, 80)
+	s.want(0, silent)
+}
+
+func TestRestartAtNight(t *testing.T) {
+	t.Parallel()
+	s := newHTTPSSite(t)
+
+	for _, perSecond := range []int{27, 9, 3, 1} {
+		s.visit(perSecond, 100)
+	}
+	s.restart()
+	s.visit(1, 100)
+	s.want(0)
+}
+
 func TestServerNamesDoNotAddWatches(t *testing.T) {
 	t.Parallel()
 	s := newHTTPSSite(t)
@@ -375,4 +410,48 @@ func TestServerNamesDoNotAddWatches(t *testing.T) {
 	if got := s.gateway.Baselines().Certificates; len(got) != 3 {
 		t.Errorf("want watches for the hostname, the wildcard and the default certificate: %+v", got)
 	}
+}
+
+func TestSteadyTrafficStops(t *testing.T) {
+	t.Parallel()
+	s := newHTTPSSite(t)
+	visits := func() {
+		for range 5 {
+			s.succeed(visitor)
+		}
+	}
+
+	s.repeat(30, visits)
+	s.want(10 * time.Minute)
+
+	s.repeat(60, visits)
+	s.repeat(90, func() { s.gateway.Listeners[0].ServiceFailed(s.gateway.Sites[0]) })
+	s.repeat(60, visits)
+	s.repeat(50, func() {})
+	s.want(0)
+
+	s.restart()
+	for range 10 {
+		s.succeed(scanner)
+		s.repeat(10, func() { s.fail(scanner) })
+	}
+	s.want(0, silent)
+
+	s.repeat(20, visits)
+	s.want(0)
+	s.repeat(20, func() {})
+	s.want(time.Hour, silent)
+	s.want(ingress.Retention)
+}
+
+func TestQuietSiteHasLongerToStop(t *testing.T) {
+	t.Parallel()
+	s := newHTTPSSite(t)
+
+	for range 60 {
+		s.succeed(visitor)
+		s.want(time.Minute)
+	}
+	s.want(25 * time.Minute)
+	s.want(10*time.Minute, silent)
 }

@@ -25,6 +25,7 @@ type version struct {
 	issuers  []intentions.Issuer
 
 	served    atomic.Uint64
+	failed    atomic.Uint64             // by the service, since the last review
 	successes atomic.Pointer[successes] // nil until the first one
 
 	// history.mu guards these fields.
@@ -41,6 +42,7 @@ type history struct {
 	mu      sync.Mutex
 	active  *Gateway
 	outages []*Outage
+	traffic map[string]*siteTraffic // by site
 }
 
 func (h *history) all() []*version {
@@ -111,7 +113,11 @@ func (g *Gateway) Review(revision uint64, certificates Certificates, now time.Ti
 
 	expired := false
 	for _, v := range h.all() {
-		if served := v.served.Load(); served != v.reviewed {
+		served := v.served.Load()
+		if calls := served - v.reviewed + v.failed.Swap(0); calls > 0 {
+			h.trafficOf(v.site.Name).add(calls)
+		}
+		if served != v.reviewed {
 			v.reviewed, v.lastServed = served, now
 		}
 		expired = expired || v.expired(now)

@@ -127,6 +127,9 @@ func (l *Listener) SessionOpened(site *Site, p *Peer, serverName string, certifi
 	l.succeeded(site, serverName, "", p.key, certificates)
 }
 
+// ServiceFailed records an admitted call that the site's service has failed. It shows that clients still arrive.
+func (l *Listener) ServiceFailed(site *Site) { l.versions[site.ID].failed.Add(1) }
+
 func (l *Listener) succeeded(site *Site, host, path string, client clientKey, certificates Certificates) {
 	v := l.versions[site.ID]
 	if v.successes.Load() == nil {

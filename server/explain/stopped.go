@@ -6,7 +6,6 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/server/internal/trafficstop"
 )
 
 const (
@@ -63,18 +62,26 @@ func hasStopped(history []flow.Flow, silence time.Duration) bool {
 	steps := slices.DeleteFunc(slices.Clone(history), func(step flow.Flow) bool { return step.Calls() == 0 })
 	slices.SortFunc(steps, func(a, b flow.Flow) int { return a.First.Compare(b.First) })
 
-	run := trafficstop.Run{
-		Rule: trafficstop.Rule{MinCalls: leastSteadyCalls, MinDuration: leastSteadyTime, MaxGap: silence / missedCalls},
-	}
-	pauses := 0
+	var (
+		start, end time.Time // of the latest run of calls
+		calls      uint64
+		pauses     int
+	)
 
 	for i := range steps {
-		if i > 0 && steps[i].First.Sub(run.End) > silence-leastSilence/2 {
+		gap := steps[i].First.Sub(end)
+		if gap > silence/missedCalls {
+			start, calls = steps[i].First, 0
+		}
+		if i > 0 && gap > silence-leastSilence/2 {
 			pauses++
 		}
 
-		run.Add(trafficstop.Step{Start: steps[i].First, End: steps[i].Last, Calls: steps[i].Calls()})
+		calls += steps[i].Calls()
+		if steps[i].Last.After(end) {
+			end = steps[i].Last
+		}
 	}
 
-	return run.Steady() && pauses < leastPauses
+	return pauses < leastPauses && calls >= leastSteadyCalls && end.Sub(start) >= leastSteadyTime
 }

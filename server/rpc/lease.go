@@ -93,7 +93,7 @@ func (l *leases) record(ctx context.Context, admit func(state.Reader) error, who
 		status.Value.Version = hello.GetVersion()
 		status.Value.FeatureLevel = int(hello.GetFeatureLevel())
 		status.Value.Datacenter = datacenterOf(hello)
-		status.Value.Problems, status.Value.Proxy = withReport(status.Value.Problems, problems), ""
+		status.Value.Problems, status.Value.Proxy = problems, ""
 		if hello.GetProxy() == catalog.ProgramEnvoy {
 			status.Value.Proxy = catalog.ProgramEnvoy
 		}

@@ -92,11 +92,6 @@ func readProblems(raw []byte) []catalog.Problem {
 	return causes.DecodeReport(raw)
 }
 
-// withReport replaces a node's stored problems with those that its agent reports, and keeps the leader's warnings.
-func withReport(stored, reported []catalog.Problem) []catalog.Problem {
-	return causes.WithSilentSites(reported, causes.SilentSites(stored))
-}
-
 // followProblems writes host problems to the nodes' records, until ctx is done.
 func (r *problemReports) followProblems(ctx context.Context) error {
 	gap := time.NewTimer(0)
@@ -135,7 +130,7 @@ func (r *problemReports) writeProblems(ctx context.Context, all map[string]probl
 					continue
 				}
 				next := withOldProxies(status.Value, report.host.GetOldProxies())
-				next.Problems = withReport(next.Problems, readProblems(report.host.GetList()))
+				next.Problems = readProblems(report.host.GetList())
 				if slices.Equal(next.Problems, status.Value.Problems) && slices.Equal(next.OldProxies, status.Value.OldProxies) {
 					continue
 				}

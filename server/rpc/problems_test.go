@@ -10,7 +10,6 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
 )
@@ -76,44 +75,6 @@ func TestProblemsOfHosts(t *testing.T) {
 			t.Errorf("of an agent that tells none: %v", got)
 		}
 		again.hangUp()
-	})
-}
-
-func TestReportsKeepTheLeadersWarnings(t *testing.T) {
-	t.Parallel()
-	cluster3(t, func(t *testing.T, c *several) { //nolint:thelper // the body of the test
-		leaf := c.nodes(1)[0]
-		own := catalog.Problem{
-			Code: causes.GatewayWarning, Kind: causes.SiteSilent, Service: "default/edge", Subject: "shop",
-			Severity: catalog.SeverityWarning,
-		}
-		leaders := own
-		leaders.Reason = "1800000000/10/50"
-
-		want := func(after string, codes ...catalog.ProblemCode) {
-			t.Helper()
-			wait(time.Second)
-			if diff := cmp.Diff(codes, c.problems("vm-0")); diff != "" {
-				t.Errorf("after %s: %s", after, diff)
-			}
-		}
-
-		_, err := c.servers["s1"].state.Update(t.Context(), func(tx *state.Tx) error {
-			return state.NodeStatuses.Put(tx, "vm-0", catalog.NodeStatus{Problems: []catalog.Problem{leaders}})
-		})
-		if err != nil {
-			t.Fatal(err)
-		}
-
-		s := c.servers["s1"].dialPipe(leaf, "a")
-		defer s.hangUp()
-		want("a Hello", causes.GatewayWarning)
-
-		s.complain(t, catalog.Problem{Code: catalog.ProblemDisk})
-		want("a report", catalog.ProblemDisk, causes.GatewayWarning)
-
-		s.complain(t, own)
-		want("a 0.7.0 gateway's own warning", causes.GatewayWarning)
 	})
 }
 

@@ -45,7 +45,7 @@ func (t Table) cuts() Table {
 // selectsSide reports whether a row is of the kind that the question's view shows.
 func (q Question) selectsSide(k *Key) bool {
 	if wanted := q.Group == flow.BySite; wanted || k.IsSite() {
-		return wanted && k.IsSite() && (q.Step == 0 || k.Method != SiteUnrouted)
+		return wanted && k.IsSite()
 	}
 	if k.IsCut() {
 		return (q.By == flow.ByCut || q.Cuts) && (!q.Callers || k.Own() == k.Source)

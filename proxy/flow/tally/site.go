@@ -2,9 +2,7 @@ package tally
 
 import (
 	"strings"
-	"time"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
 )
 
@@ -17,17 +15,6 @@ const (
 
 // SiteAccepted is the Reason of the rows that count the calls that an ingress gateway accepted.
 const SiteAccepted = sitePrefix
-
-// SiteUnrouted is the Method of the accepted calls that reached none of a site's rules: redirects to HTTPS, and CORS
-// preflights. They go on while the site itself is unreachable, so a time series omits them.
-const SiteUnrouted = "unrouted"
-
-// AskSiteSeries returns the question for a time series of each site's results. since and until are multiples of step.
-func AskSiteSeries(since, until, now time.Time, step time.Duration) Question {
-	window := flow.Window{By: flow.ByCut, Since: since.UTC(), Until: until.UTC(), Step: catalog.Duration(step)}
-
-	return Question{Window: window, Now: now.UTC(), Group: flow.BySite, ClientErrors: true}
-}
 
 // SiteRejected returns the Reason of the row that counts an ingress gateway's rejections.
 func SiteRejected(rejection string, regression bool) string {
