@@ -104,10 +104,10 @@ func (r *responder) serve(ctx context.Context, host *member, edges []edge) error
 	}
 }
 
-func (r *responder) respond(query []byte, edges []edge) (answer flow.Answer, inBinary bool) {
+func (r *responder) respond(query []byte, edges []edge) flow.Answer {
 	p := r.patternFor(query)
 	if p == nil {
-		return flow.Answer{Done: true}, false
+		return flow.Answer{Done: true}
 	}
 
 	table, rows := p.encode(edges)
@@ -120,7 +120,7 @@ func (r *responder) respond(query []byte, edges []edge) (answer flow.Answer, inB
 		r.fleet.surveys.Add(1)
 	}
 
-	return flow.Answer{Table: table, Detail: tally.Detail(tally.Remark{}), Done: true}, p.question.Binary
+	return flow.Answer{Table: table, Detail: tally.Detail(tally.Remark{}), Done: true}
 }
 
 // patternFor returns nil for a query that isn't about traffic counts.
