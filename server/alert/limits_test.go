@@ -29,7 +29,7 @@ func (f *fleet) limitRows(maxRows int, selects func(tally.Question) bool) (messa
 			return f.servers[1].ServeAsk(ctx, wire, emit)
 		}
 
-		asked.Detail.MaxRows, asked.Detail.Binary = maxRows, maxRows > 0
+		asked.Detail.MaxRows = maxRows
 
 		return f.servers[1].ServeAsk(ctx, check.Must(json.Marshal(asked.Detail.Query())), func(raw []byte) error {
 			*messages++
@@ -54,17 +54,14 @@ func TestRelayLosesNoRows(t *testing.T) {
 			check.NoError(t, tally.Scan(agent.traffic(q), want.Add))
 		}
 
-		// Servers up to 0.5.0 set no limit, and read only one message.
-		for _, maxRows := range []int{0, tally.MaxRows} {
-			messages := f.limitRows(maxRows, func(tally.Question) bool { return true })
+		messages := f.limitRows(tally.MaxRows, func(tally.Question) bool { return true })
 
-			got := check.Must(f.servers[0].Recall(t.Context(), q))
-			if !reflect.DeepEqual(want, got.Table) || got.Truncated || len(got.Answered) != f.hosts {
-				t.Errorf("limit %d: the %d rows differ from the hosts' %d", maxRows, len(got.Table), len(want))
-			}
-			if (*messages == 1) != (maxRows == 0) {
-				t.Errorf("limit %d: got %d messages", maxRows, *messages)
-			}
+		got := check.Must(f.servers[0].Recall(t.Context(), q))
+		if !reflect.DeepEqual(want, got.Table) || got.Truncated || len(got.Answered) != f.hosts {
+			t.Errorf("the %d rows differ from the hosts' %d", len(got.Table), len(want))
+		}
+		if *messages < 2 {
+			t.Errorf("got %d messages, want several", *messages)
 		}
 	})
 }

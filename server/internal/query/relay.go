@@ -43,7 +43,7 @@ func (s *Querier) serveRecall(ctx context.Context, query flow.Query, emit func([
 		table.Add(k, v)
 		tcp.Add(k, v)
 
-		if q.MaxRows > 0 && table.Len()+tcp.Len() >= chunkSize {
+		if table.Len()+tcp.Len() >= chunkSize {
 			if err := flush(nil); err != nil {
 				return err
 			}
