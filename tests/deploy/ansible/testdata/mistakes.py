@@ -439,8 +439,8 @@ class Plugins(unittest.TestCase):
         used = set()
         for file in Path(misspelled.__file__).parents[2].glob("roles/**/*.yml"):
             used.update(re.findall(r"\bmesh_\w+", file.read_text()))
-        # The agent role must use the name that the node already has.
-        self.assertEqual(used & set(variables), {"mesh_node_name"})
+        # The agent role must keep the node's name, and a Nomad client's restriction, which is only a default.
+        self.assertEqual(used & set(variables), {"mesh_node_name", "mesh_allowed_services"})
         self.assertEqual(set(variables) - set(misspelled.OTHERS), {"mesh_node_name"})
 
 
