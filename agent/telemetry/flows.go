@@ -3,7 +3,6 @@ package telemetry
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"log/slog"
 	"sync"
 	"time"
@@ -106,8 +105,6 @@ func (svc *Service) pullCounts(ctx context.Context, want tally.Pull) (live inPro
 	for _, a := range answers {
 		var batch tally.Batch
 		switch {
-		case causes.QueryCode(a.ErrorCode, a.Error) == flow.ErrorInvalidQuery:
-			missing = errors.New("its mesh-proxy is too old to record flows")
 		case a.Error != "":
 			missing = causes.AnswerError(&a)
 		case a.Detail != nil && json.Unmarshal(a.Detail, &batch) == nil:
