@@ -44,7 +44,8 @@ func (m *Manager) Problems() []catalog.Problem {
 	for _, service := range m.withoutDNSNames() {
 		all = append(all, catalog.Problem{
 			Code: catalog.ProblemCertificateFiles, Kind: "no-dns-names", Severity: catalog.SeverityWarning, Service: service.String(),
-			Text: fmt.Sprintf("the certificate file for %s has no DNS names: allow the CA to sign names under service.mesh and virtual.mesh", service.Short()),
+			Text: fmt.Sprintf("the certificate file for %s has no DNS names: allow the CA to sign names under service.mesh and virtual.mesh, "+
+				"and the next renewal will add them", service.Short()),
 		})
 	}
 	return all
