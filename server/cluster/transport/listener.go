@@ -140,8 +140,11 @@ func (l *listener) handshake(ctx context.Context, conn net.Conn) {
 	if state.NegotiatedProtocol == ca.ALPNRaft {
 		id, _ := ca.PeerID(state) // the handshake has verified it
 		if err := l.streams.check(ctx, id.Name); err != nil {
-			refuseRaft(entry, err)
-			_ = entry.Close() // refused
+			// After a timeout, the other server must dial again instead of reusing this connection.
+			if tooOld, ok := errors.AsType[*TooOldError](err); ok {
+				refuseRaft(entry, tooOld)
+			}
+			_ = entry.Close() // refused, or too late
 			return
 		}
 		deliver = l.streams.deliver

@@ -160,7 +160,7 @@ func (p *Peer) refuseOldCaller(ctx context.Context, request any, _ *grpc.UnarySe
 
 // refuseRaft responds to the RPCs on a Raft connection with an error, which the other server logs. The connection stays open for a while,
 // because Raft would reuse it after an error, and then log only that it was closed.
-func refuseRaft(conn net.Conn, err error) {
+func refuseRaft(conn net.Conn, err *TooOldError) {
 	// A response is two MessagePack values: the error as a string, and the result.
 	const str16, emptyMap = 0xda, 0x80
 

@@ -104,3 +104,33 @@ func TestRaftRefusesAnOldMember(t *testing.T) {
 		})
 	})
 }
+
+func TestSlowStartIsNotARefusal(t *testing.T) {
+	t.Parallel()
+
+	synctest.Test(t, func(t *testing.T) {
+		w, key := newWorld(t), ca.GenerateClusterKey()
+		leader := start(t, w, setup{name: "srv-1", key: key, expect: 1})
+		leader.awaitMember(t)
+		leader.respondToRaft(t, &raft.RequestVoteResponse{})
+
+		loaded := make(chan struct{})
+		slow := start(t, w, setup{name: "srv-2", key: key, join: []string{leader.address}, reading: loaded})
+
+		requestVote := func() error {
+			return leader.Transport().RequestVote(
+				raft.ServerID(slow.id), raft.ServerAddress(slow.address), &raft.RequestVoteRequest{}, &raft.RequestVoteResponse{})
+		}
+
+		if requestVote() == nil {
+			t.Fatal("a server voted before it had loaded its state")
+		}
+
+		close(loaded)
+		slow.respondToRaft(t, &raft.RequestVoteResponse{Granted: true})
+
+		if err := requestVote(); err != nil {
+			t.Errorf("got %v after the state was loaded, want a vote", err)
+		}
+	})
+}
