@@ -65,7 +65,7 @@ func newSigner(tb testing.TB) *signer {
 	return &signer{key: b, root: root, priv: key}
 }
 
-func (s *signer) leaf(tb testing.TB, name string) *ca.Leaf {
+func (s *signer) webLeaf(tb testing.TB) *ca.Leaf {
 	tb.Helper()
 	key, err := ca.GenerateKey()
 	if err != nil {
@@ -78,7 +78,7 @@ func (s *signer) leaf(tb testing.TB, name string) *ca.Leaf {
 	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
 		SerialNumber: serial, NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(time.Hour),
 		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
-		URIs: []*url.URL{spiffe.Service(trustDomain, "default", name).URL()},
+		URIs: []*url.URL{spiffe.Service(trustDomain, "default", "web").URL()},
 	}, s.root, key.Public(), s.priv)
 	if err != nil {
 		tb.Fatal(err)
@@ -267,7 +267,7 @@ func (a *agent) waitStatus(t *testing.T, what string, ok func([]feed.ProxyStatus
 
 func TestPlanKeysAndSocketsArrive(t *testing.T) {
 	s, a := newSigner(t), startAgent(t, socketPath(t))
-	leaf := s.leaf(t, "web")
+	leaf := s.webLeaf(t)
 	check.NoError(t, a.SetKeys("vm-a", []*ca.Leaf{leaf}))
 	l, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	check.NoError(t, err)
@@ -429,7 +429,7 @@ func TestAgentRestart(t *testing.T) {
 	s, path := newSigner(t), socketPath(t)
 	first := startAgent(t, path)
 	check.NoError(t, first.SetPlan("vm-a", s.plan(1, 1)))
-	check.NoError(t, first.SetKeys("vm-a", []*ca.Leaf{s.leaf(t, "web")}))
+	check.NoError(t, first.SetKeys("vm-a", []*ca.Leaf{s.webLeaf(t)}))
 	l, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: int(ports.Free(t))})
 	check.NoError(t, err)
 	file, err := l.File()
@@ -472,7 +472,7 @@ func TestAgentRestart(t *testing.T) {
 func TestBootAloneAndAttachLater(t *testing.T) {
 	s, path, dir := newSigner(t), socketPath(t), filepath.Join(t.TempDir(), "state")
 	a := startAgent(t, path)
-	leaf := s.leaf(t, "web")
+	leaf := s.webLeaf(t)
 	check.NoError(t, a.SetKeys("vm-a", []*ca.Leaf{leaf}))
 	check.NoError(t, a.SetPlan("vm-a", s.plan(5, 3)))
 	_, h, stop := startProxy(t, path, dir)

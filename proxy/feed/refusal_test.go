@@ -48,7 +48,7 @@ func TestUnsupportedProxyIsRefused(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			s, a, cache := newSigner(t), startAgent(t, socketPath(t)), t.TempDir()+"/state"
-			leaf := s.leaf(t, "web")
+			leaf := s.webLeaf(t)
 			check.NoError(t, a.SetKeys("vm-a", []*ca.Leaf{leaf}))
 			check.NoError(t, a.SetPlan("vm-a", s.plan(1, 0)))
 
@@ -58,7 +58,7 @@ func TestUnsupportedProxyIsRefused(t *testing.T) {
 			a.waitStatus(t, "the proxy is gone", func(all []feed.ProxyStatus) bool { return len(all) == 0 })
 
 			if test.renewed {
-				leaf = s.leaf(t, "web")
+				leaf = s.webLeaf(t)
 				check.NoError(t, a.SetKeys("vm-a", []*ca.Leaf{leaf}))
 			}
 
@@ -66,7 +66,7 @@ func TestUnsupportedProxyIsRefused(t *testing.T) {
 			a.waitStatus(t, "the proxy attaches", func(all []feed.ProxyStatus) bool { return len(all) == 1 })
 
 			plan := s.plan(2, 1)
-			check.NoError(t, a.SetKeys("vm-a", []*ca.Leaf{s.leaf(t, "web")}))
+			check.NoError(t, a.SetKeys("vm-a", []*ca.Leaf{s.webLeaf(t)}))
 			check.NoError(t, a.SetPlan("vm-a", plan))
 
 			for range 2 { // the first query can overtake an update

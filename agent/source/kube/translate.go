@@ -75,8 +75,8 @@ func (t translation) instances(parts []kube.EndpointSlice) (all []source.Service
 }
 
 // labels returns the annotations and the Kubernetes ports that they select, by label key. Each port's number is replaced
-// by that key, which instance resolves per endpoint. Without a port label, only the first port is used: a mesh
-// service's ports are fixed, so adding a port in Kubernetes must not change them.
+// by that key, which instance resolves per endpoint. Without a port label, only the first port is used, so that
+// adding a port in Kubernetes doesn't expose it in the mesh.
 func (t translation) labels() (source.Labels, map[string]kube.ServicePort, error) {
 	labels, spec := source.AnnotationsOf(t.service.Metadata.Annotations), t.service.Spec
 	switch {

@@ -90,7 +90,7 @@ func peerTokenChange(ctx context.Context, api *client.Client, name string) cli.C
 }
 
 // previewRelease prints the dry run of releasing quarantined nodes.
-func previewRelease(ctx context.Context, a *cli.App, api *client.Client, nodes []string, err error) error {
+func previewRelease(a *cli.App, nodes []string, err error) error {
 	var changes []cli.Change
 	for _, node := range nodes {
 		changes = append(changes, cli.Change{Kind: string(client.KindNode), Name: node, Change: "released"})

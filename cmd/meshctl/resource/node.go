@@ -258,7 +258,7 @@ are down, run this command to mark them as unreachable.`,
 			}
 			released, err := api.ReleaseNodes(cmd.Context())
 			if a.DryRun {
-				return previewRelease(cmd.Context(), a, api, released.Nodes, err)
+				return previewRelease(a, released.Nodes, err)
 			}
 			if err != nil {
 				return err

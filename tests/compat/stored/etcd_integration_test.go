@@ -29,7 +29,10 @@ func TestReleasedStateInEtcd(t *testing.T) {
 			kinds = kindsSinceLevel1
 		}
 
-		t.Run(version, func(t *testing.T) { checkEtcd(t, extract(t, archive), kinds) })
+		t.Run(version, func(t *testing.T) {
+			t.Parallel()
+			checkEtcd(t, extract(t, archive), kinds)
+		})
 	}
 }
 
