@@ -15,7 +15,6 @@ import (
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/internal/credential"
-	"github.com/meshd/meshd/internal/inputfile"
 )
 
 // Limits on untrusted bundles: far more than any rotation needs, but low enough that a hostile bundle is cheap to process.
@@ -124,10 +123,10 @@ const domainLine = "Trust domain: "
 // the line that PEM writes above an external CA's root, or else from its URI SAN (spiffe://<trust domain>), which roots created
 // by meshd have. Errors wrap ErrBundle.
 func ParseRootsPEM(data []byte) (Bundle, error) {
-	if _, err := credential.PEMBlocks(data); err != nil {
+	data, err := credential.PEMText(data)
+	if err != nil {
 		return Bundle{}, fmt.Errorf("%w: %w", ErrBundle, err)
 	}
-	data = inputfile.Text(data)
 	certs, err := parsePEM(data)
 	if err != nil {
 		return Bundle{}, fmt.Errorf("%w: %w", ErrBundle, err)

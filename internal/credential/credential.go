@@ -48,7 +48,8 @@ func decode(data []byte) ([]byte, error) {
 		return nil, errEncoding
 	}
 
-	return text, nil
+	// A shell's $(cat FILE) strips only the LF of a final CRLF, and encoding/pem would reject the END marker before the CR.
+	return bytes.TrimSuffix(text, []byte("\r")), nil
 }
 
 // Clean returns a token or password decoded, and without the whitespace around it.

@@ -35,6 +35,7 @@ func saved(text string) map[string]string {
 		"UTF-8 with BOM": "\ufeff" + crlf,
 		"final newline":  text + "\n",
 		"CRLF":           crlf,
+		"CRLF via $()":   strings.TrimSuffix(crlf, "\n"),
 		"whitespace":     "\n" + strings.ReplaceAll(text, "\n", " \t\n") + " \n\n",
 		"UTF-16LE":       wide(binary.LittleEndian, "\ufeff"+crlf),
 		"UTF-16BE":       wide(binary.BigEndian, "\ufeff"+crlf),

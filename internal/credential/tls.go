@@ -37,12 +37,20 @@ func PEMBlocks(data []byte) ([]*pem.Block, error) {
 	return blocks, nil
 }
 
+// PEMText returns the content of a PEM file in the form that encoding/pem reads. It fails if PEMBlocks does.
+func PEMText(data []byte) ([]byte, error) {
+	if _, err := PEMBlocks(data); err != nil {
+		return nil, err
+	}
+
+	return decode(data)
+}
+
 // certificatesPEM returns certificates as PEM, converting from DER if needed, which is what Windows exports by default.
 func certificatesPEM(data []byte) ([]byte, error) {
 	certs, err := x509.ParseCertificates(data)
 	if err != nil {
-		_, err := PEMBlocks(data)
-		return inputfile.Text(data), err
+		return PEMText(data)
 	}
 	var text []byte
 	for _, cert := range certs {
@@ -102,14 +110,14 @@ func Roots(path string) (*x509.CertPool, error) {
 
 // ParseKeyPair returns a certificate chain, in PEM or DER, with its private key in PEM.
 func ParseKeyPair(chain, key []byte) (tls.Certificate, error) {
-	key = inputfile.Text(key)
-	if bytes.Contains(key, []byte("BEGIN ENCRYPTED")) || bytes.Contains(key, []byte("DEK-Info:")) {
+	if text := inputfile.Text(key); bytes.Contains(text, []byte("BEGIN ENCRYPTED")) || bytes.Contains(text, []byte("DEK-Info:")) {
 		return tls.Certificate{}, errors.New("the private key is encrypted: decrypt it with openssl pkey")
 	}
-	if _, err := PEMBlocks(key); err != nil {
+	key, err := PEMText(key)
+	if err != nil {
 		return tls.Certificate{}, fmt.Errorf("read the private key: %w", err)
 	}
-	chain, err := certificatesPEM(chain)
+	chain, err = certificatesPEM(chain)
 	if err != nil {
 		return tls.Certificate{}, fmt.Errorf("read the certificate chain: %w", err)
 	}

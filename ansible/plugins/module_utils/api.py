@@ -116,10 +116,10 @@ def uris(certificate: dict[str, Any]) -> list[str]:
     return [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
 
 
-def decode(data: bytes) -> str:
+def decode(data: bytes, errors: str = "strict") -> str:
     """Return the content of a text file, which is UTF-8 unless a byte order mark says that it is UTF-16."""
     codec = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-    return data.decode(codec).replace("\r\n", "\n")
+    return data.decode(codec, errors).replace("\r\n", "\n")
 
 
 def clean(value: str) -> str:
@@ -131,7 +131,7 @@ def read_credential(path: str) -> str:
     """Return the cleaned content of a file with a token or certificates."""
     with open(path, "rb") as file:
         data = file.read()
-    text = decode(data)
+    text = decode(data, "surrogateescape")  # openssl pkcs12 writes the names above PEM blocks in Latin-1
     # Text in another encoding that was appended to UTF-16 decodes to unrelated characters, which would hide a block.
     if "\0" in text or text.count("-----BEGIN ") < data.replace(b"\0", b"").count(b"-----BEGIN "):
         raise ValueError(f"{path} is binary, mixes encodings, or is UTF-16 without a byte order mark: save it as UTF-8")

@@ -31,6 +31,7 @@ first, second = (f"Trust domain: {name}\n{pem}" for name, pem in zip("ab", sys.a
 for encoding, mark in ("utf-8", ""), ("utf-8", "\ufeff"), ("utf-16-le", "\ufeff"), ("utf-16-be", "\ufeff"):
     assert api.find_token({"token_file": save((mark + "abc \r\n\r\n").encode(encoding))}) == "abc", encoding
     assert domains((mark + first + second).replace("\n", "\r\n").encode(encoding)) == ["a", "b"], encoding
+assert domains(("friendlyName: B\xfcro\n" + first).encode("latin-1")) == ["a"]
 for data in "abc".encode("utf-16-le"), "abc".encode("utf-16-be"), b"abc\x1a", "abc".encode("utf-16") + b"\n":
     assert rejected(api.find_token, {"token_file": save(data)}), data
 for data in (
