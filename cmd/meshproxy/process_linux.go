@@ -75,7 +75,7 @@ func awaitExit(pid int, timeout time.Duration) {
 	}
 
 	fd, err := unix.PidfdOpen(pid, 0)
-	if err != nil { // it is gone, or runs in another PID namespace
+	if err != nil { // it is gone, it runs in another PID namespace, or the kernel predates Linux 5.3
 		return
 	}
 	defer func() { _ = unix.Close(fd) }()

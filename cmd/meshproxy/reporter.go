@@ -111,7 +111,8 @@ func (p *process) listenForSupervisor() (*supervisedReporter, error) {
 	var lc net.ListenConfig
 	listener, err := lc.Listen(context.Background(), "unix", filepath.Join(p.cfg.state, name))
 	if err != nil {
-		return nil, fmt.Errorf("cannot create the socket through which the new process supervises this one: %w", err)
+		return nil, fmt.Errorf("cannot create the socket through which the new process supervises this one: %w; "+
+			"the state directory must be writable, with a path of at most 94 bytes", err)
 	}
 
 	return &supervisedReporter{
