@@ -57,7 +57,7 @@ func traefikProblems(h *host) []catalog.Problem {
 	targets, problems := traefikTargets(h, h.services.Snapshot())
 
 	if h.cfg.Proxy.isEnvoy() {
-		const cause = "this host's proxy does not support it → run a mesh-proxy that is as new as the agent"
+		const cause = "this host runs Envoy, which does not support it → switch the host to mesh-proxy"
 
 		for _, target := range targets {
 			problems = append(problems, traefik.Unreachable(traefik.ServiceOf(target.ID), "traefik-proxy", cause))
