@@ -26,7 +26,7 @@ func (h *host) status() localapi.Status {
 		Server: h.view.Status(), Registration: h.syncer.Status(), Leaves: h.identity.Leaves().Status(), Proxies: h.feed.Status(), Listeners: h.proxy.Listeners(),
 		ProxyProgram: h.cfg.Proxy.program(), ProxySocket: h.cfg.Proxy.Socket, JoinError: h.identity.JoinError(), NodeExpired: h.identity.Expired(),
 	}
-	s.HostChecks = new(h.hostChecks.passed())
+	s.HostChecks = h.hostChecks.passed()
 	s.Address, s.Broken = h.meshAddress(), h.problems.Reported()
 	if record, _ := h.view.Snapshot().Get(view.Node(), "spec"); json.Unmarshal(record, &s.NodeRecord) != nil {
 		s.NodeRecord = nil

@@ -68,8 +68,8 @@ type Status struct {
 	Broken []catalog.Problem `json:"broken,omitempty"`
 	// Recent are problems that have not yet lasted long enough to be reported.
 	Recent []catalog.Problem `json:"recent,omitempty"`
-	// HostChecks is nil in the status of an agent up to 0.6.0.
-	HostChecks *client.HostChecks `json:"host_checks,omitempty"`
+	// HostChecks are the checks of the clock and DNS that this host passes.
+	HostChecks client.HostChecks `json:"host_checks"`
 	// Findings are what an operator should change on this host.
 	Findings []string `json:"findings,omitempty"`
 }

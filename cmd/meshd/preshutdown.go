@@ -67,6 +67,6 @@ func preShutdown(ctx context.Context, socket string) (string, error) {
 	var failure struct {
 		Error string `json:"error"`
 	}
-	_ = json.NewDecoder(resp.Body).Decode(&failure) // an older agent responds with plain text
-	return "", errors.New(cmp.Or(failure.Error, "the agent responded with "+resp.Status+": restart it if it was just upgraded"))
+	_ = json.NewDecoder(resp.Body).Decode(&failure) // the status is reported if there is no message
+	return "", errors.New(cmp.Or(failure.Error, "the agent responded with "+resp.Status))
 }

@@ -132,14 +132,7 @@ func (c *Client) DeleteTokenWith(ctx context.Context, accessor string, options D
 	if options.Handover != "" {
 		query.Set("handover", options.Handover)
 	}
-	out, err := do[DeletedToken](ctx, c, http.MethodDelete, tokenPath(accessor, false)+"?"+query.Encode(), nil)
-	if err == nil && options.Cascade && out.Revoked == nil {
-		err = &Error{
-			Code: CodeConflict, Message: "token " + accessor + " was deleted, but the tokens that it created were not: this server version does not support cascading deletes",
-			Next: "delete them individually; meshctl token list -o wide shows who created each token",
-		}
-	}
-	return out, err
+	return do[DeletedToken](ctx, c, http.MethodDelete, tokenPath(accessor, false)+"?"+query.Encode(), nil)
 }
 
 // CreateTokenWith is CreateToken for a secret that DeleteTokenWith may have released with the same DeleteTokenOptions.Handover.

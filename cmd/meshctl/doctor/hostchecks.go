@@ -12,12 +12,7 @@ import (
 
 // localHostChecks adds the checks of this host's clock and DNS that have passed. Failures are among its problems.
 func (r *report) localHostChecks(st localapi.Status) {
-	if st.HostChecks == nil {
-		r.addUnobserved(client.FactWarn, "the clock and DNS were not checked, because the agent is too old")
-		return
-	}
-
-	r.hostChecks("", *st.HostChecks, slices.Concat(st.Broken, st.Recent))
+	r.hostChecks("", st.HostChecks, slices.Concat(st.Broken, st.Recent))
 
 	// The agent has already confirmed these, so they needn't wait until the servers get them.
 	for _, p := range st.Recent {

@@ -43,14 +43,14 @@ func TestHostChecksNeedEvidence(t *testing.T) {
 	}
 }
 
-func TestOldLocalAgentGetsNoCheckMark(t *testing.T) {
+func TestLocalHostChecksNeedEvidence(t *testing.T) {
 	t.Parallel()
 
 	var r report
 	r.localHostChecks(localapi.Status{})
 
-	if r.verdict() != client.VerdictNoEvidence || r.Failed {
-		t.Errorf("got %q", r.text(true))
+	if text := r.text(true); !strings.Contains(text, "? the clock has not been compared") || strings.Contains(text, "✓") || r.Failed {
+		t.Errorf("got %q", text)
 	}
 }
 

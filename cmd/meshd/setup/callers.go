@@ -32,7 +32,7 @@ func (m Machine) warnOfCallers(ctx context.Context, p *Plan, f serviceFile, s Se
 	}
 
 	var report observation.Report
-	_ = m.callAgent(ctx, f.config, http.MethodGet, "/v1/discovery", &report) // older agents don't observe
+	_ = m.callAgent(ctx, f.config, http.MethodGet, "/v1/discovery", &report) // without a report, the port counts as unobserved
 
 	callers := directCallers(report, status.NodeRecord.IPs(), s.Port)
 

@@ -15,7 +15,7 @@ import (
 )
 
 // unprovenCount is the length of unproven.txt. It may only decrease.
-const unprovenCount = 4
+const unprovenCount = 3
 
 var inventory = sync.OnceValue(func() []remedies.Suggestion { return check.Must(remedies.Scan(os.DirFS("../../.."))) })
 
