@@ -35,9 +35,6 @@ const (
 	DefaultRemoveDeadAfter = 10 * time.Minute
 )
 
-// ProviderBuiltin is the built-in certificate authority, which has no external dependencies.
-const ProviderBuiltin = provider.Builtin
-
 // Config is the server configuration, read from server.hcl. Only trust_domain is required.
 type Config struct {
 	// TrustDomain is the cluster's trust domain. It can never be changed.

@@ -56,7 +56,7 @@ func deleteResources(ctx context.Context, a *cli.App, req client.DeleteRequest) 
 	warnOfDelete(ctx, a, api, req)
 	req.DryRun = a.DryRun
 	var result client.Result
-	switch { // a single resource uses the endpoint that all server versions support
+	switch {
 	case len(req.Resources) > 1 || req.DryRun || req.Prune:
 		result, err = api.DeleteAll(ctx, req)
 	case one.Kind == client.KindSet:
