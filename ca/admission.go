@@ -58,7 +58,7 @@ type Admission struct {
 
 // AdmissionKeys lists the cluster keys that an Admission uses.
 type AdmissionKeys struct {
-	// Present are the keys that this server proves possession of. Servers that predate key rotation check only the first.
+	// Present are the keys that this server proves possession of.
 	Present []ClusterKey
 	// Accept are the keys that admit other servers.
 	Accept []ClusterKey

@@ -81,8 +81,8 @@ func ServerConfig(o ServerOptions) *tls.Config {
 	return config
 }
 
-// pinProtocol, followed by the pin, is the last application protocol that a pinned client offers. No server selects it. The server
-// name can't carry the pin, because older servers use it to choose between gRPC and HTTP.
+// pinProtocol, followed by the pin, is the last application protocol that a pinned client offers. No server selects it: it only
+// tells the server which roots the client trusts.
 const pinProtocol = "mesh-roots/"
 
 func (o ServerOptions) pinned(hello *tls.ClientHelloInfo) *tls.Certificate {

@@ -36,7 +36,7 @@ type Cluster struct {
 	Limits    catalog.Limits `json:"limits,omitzero"`
 	Endpoints []Endpoint     `json:"endpoints,omitempty"`
 	// Traffic is the destination's service policy and route. Each of its Others is also a cluster;
-	// see ClusterOf. A proxy that predates this field treats all Endpoints equally.
+	// see ClusterOf.
 	Traffic traffic.Plan `json:"traffic,omitzero"`
 	// SubsetZoneWeights has the ZoneWeight of each subset.
 	SubsetZoneWeights map[string]int `json:"subset_zone_weights,omitempty"`
@@ -115,7 +115,7 @@ type Endpoint struct {
 	// which case Address is unused. The Node of any endpoint in a peer mesh is "PEER:NODE".
 	Relayed bool `json:"relayed,omitzero"`
 	// Protocol is set if the instance must be called with a different protocol than the cluster's, because the service is
-	// changing. The cluster's protocol is the best choice for a proxy that predates this field.
+	// changing.
 	Protocol catalog.Protocol `json:"protocol,omitempty"`
 }
 

@@ -74,8 +74,7 @@ const (
 	// proxy that can't identify processes rejects the plan, as it does for any unknown kind.
 	ListenGuarded ListenerKind = "guarded"
 	// ListenSeed accepts no connections. It is one of two idle sockets that a proxy uses to dial in
-	// another network namespace; see Inbound.Seeds. A proxy that doesn't know this kind rejects
-	// the plan rather than dial the same address in its own namespace.
+	// another network namespace; see Inbound.Seeds.
 	ListenSeed ListenerKind = "seed"
 )
 
@@ -137,8 +136,6 @@ type Inbound struct {
 	// Network is the network namespace of Local, as in Listener.
 	Network string `json:"network,omitempty"`
 	// Delivery controls how requests and connections are passed to the application.
-	// A proxy that predates it allows only WebSocket upgrades, and doesn't
-	// identify the caller.
 	catalog.Delivery
 	// Staged is set if an adoption stage applies. The application then sees its callers' addresses if it is in Config.SwappedPorts,
 	// and otherwise this host's address.
@@ -147,7 +144,7 @@ type Inbound struct {
 	Dialed *DialedAddresses `json:"dialed,omitempty"`
 	// AddressRelays lists the ingress gateways whose clients' addresses are preserved instead of their own.
 	AddressRelays []spiffe.ID `json:"address_relays,omitempty"`
-	// Localhost has the routes for callers on this host that dialed a loopback address. A proxy that predates it delivers their calls at Local.
+	// Localhost has the routes for callers on this host that dialed a loopback address.
 	Localhost []LocalhostRoute `json:"localhost,omitempty"`
 	// Outside is not nil if Local is a destination outside the mesh, rather than
 	// an application of this host.
@@ -198,7 +195,7 @@ type Outside struct {
 	Authority string `json:"authority"`
 	// TLS, if not nil, protects the connection.
 	TLS *OutsideTLS `json:"tls,omitempty"`
-	// Relay, if not nil, is used instead of Local. Local is then the sidecar's port, which rejects a proxy that predates this field.
+	// Relay, if not nil, is used instead of Local. Local is then the sidecar's port.
 	Relay *Relay `json:"relay,omitempty"`
 }
 

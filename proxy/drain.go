@@ -5,7 +5,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 )
 
-// Drain tells the proxy to close the sessions that callers have open to a drained instance. A proxy that predates it leaves them open.
+// Drain tells the proxy to close the sessions that callers have open to a drained instance.
 type Drain struct {
 	// Service and Instance identify the instance. If Instance is empty, the drain applies to all instances on the host.
 	Service  catalog.Name `json:"service,omitzero"`

@@ -17,7 +17,7 @@ type Policy struct {
 	Observed   []intentions.Intention `json:"observed,omitempty"`
 	Facts      intentions.Facts       `json:"facts,omitzero"`
 	// Admission holds the checks that traffic must pass after the intentions. A proxy that can't run all of a port's checks denies its
-	// traffic. One that predates this field treats the policy as Unreadable.
+	// traffic.
 	Admission traffic.Admission `json:"admission,omitzero"`
 	// Traffic holds, by port, the service policy and route settings that the service's own proxy enforces.
 	Traffic map[string]traffic.Callee `json:"traffic,omitempty"`

@@ -2,8 +2,8 @@ package proxy
 
 import "github.com/meshd/meshd/catalog"
 
-// InboundRole marks an Inbound as the second name of a port, which exists only while the instance has a role. Such an Inbound is complete
-// without this field, so a proxy that predates roles also stops accepting the name, and closes its sessions, when it leaves the plan.
+// InboundRole marks an Inbound as the second name of a port, which exists only while the instance has a role. When the Inbound leaves
+// the plan, the proxy stops accepting the name, and closes its sessions.
 type InboundRole struct {
 	Name string `json:"name"`
 	// Instance and ServerName are the values in the port's own Inbound.

@@ -7,7 +7,7 @@ import (
 	"github.com/meshd/meshd/server/meshpb"
 )
 
-// TestDirectoryOutlivesAnEmptyTopic: an older server sends the topic without items.
+// A just-restored server sends the topic without items.
 func TestDirectoryOutlivesAnEmptyTopic(t *testing.T) {
 	t.Parallel()
 	s, now, topic := newSession(1), &Snapshot{}, Addresses().Wire()

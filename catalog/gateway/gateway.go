@@ -102,7 +102,7 @@ type Site struct {
 const AnyHost = "*"
 
 // AnyIngressDomain is a host suffix that stands for Consul's default host pattern: "api" + AnyIngressDomain matches api.ingress.*,
-// unless another host or wildcard does. It is a name in a reserved domain, so that a proxy that predates it still accepts the spec.
+// unless another host or wildcard does. It is in a reserved domain, so it can't collide with a real hostname.
 const AnyIngressDomain = ".ingress.invalid"
 
 // On reports whether the site is served on a listener.

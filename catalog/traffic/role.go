@@ -89,7 +89,7 @@ func (all Roles) Resolve(instances []catalog.Endpoint) []catalog.Endpoint {
 	return resolved
 }
 
-// WithoutRoles returns the policy with ordinary subsets instead of its roles, which is the form that every version of the agent can read.
+// WithoutRoles returns the policy with ordinary subsets instead of its roles. Servers send the roles to agents separately.
 func (p ServicePolicy) WithoutRoles() ServicePolicy {
 	p.Settings = ServicePolicy{Settings: p.Settings, Roles: p.Roles}.base()
 	p.Roles = nil

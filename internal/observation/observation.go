@@ -20,9 +20,9 @@ type Report struct {
 	Observed time.Duration `json:"observed,omitzero"`
 	// Overflowed is set if a limit made the host drop observations.
 	Overflowed bool `json:"overflowed,omitzero"`
-	// OnlySummarized is set if Summaries account for all that was dropped. Servers that ignore them rely on Overflowed alone.
+	// OnlySummarized is set if Summaries account for all that was dropped.
 	OnlySummarized bool `json:"only_summarized,omitzero"`
-	// Connect is empty if the agent is too old to know.
+	// Connect is how the host handles connection attempts to adopted services.
 	Connect ConnectMode `json:"connect,omitempty"`
 	// Addresses are the host's own, without loopback.
 	Addresses []netip.Addr `json:"addresses,omitempty"`

@@ -20,7 +20,7 @@ type PathTest struct {
 	// PreserveDialedAddress is the value that the adoption's setting will have.
 	PreserveDialedAddress bool    `json:"preserve_dialed_address,omitzero"`
 	Probes                []Probe `json:"probes"`
-	// Upstream, if set, replaces the probes. Agents and servers up to 0.5.0 ignore it, and return no results.
+	// Upstream, if set, replaces the probes.
 	Upstream *UpstreamTest `json:"upstream,omitempty"`
 }
 

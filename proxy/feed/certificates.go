@@ -50,7 +50,7 @@ func (s *Server) ServesCertificates(proxyID string) bool {
 	return sess != nil && hash != "" && sess.certificatesServed == hash && sess.certificatesSent == hash
 }
 
-// missingCertificates returns the certificate frames that a session still needs. A process too old to support them gets none.
+// missingCertificates returns the certificate frames that a session still needs. A process that accepts no certificates gets none.
 func (w *wanted) missingCertificates(sess *session) (frames []Frame) {
 	set := w.certificates
 	if set.hash == "" || sess.certificatesSent == "" || sess.certificatesSent == set.hash {

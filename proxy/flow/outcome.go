@@ -90,7 +90,7 @@ func (f *Flow) Failures() uint64 {
 	return f.Errors
 }
 
-// Result returns how the recorded call ended. It works for the records of every proxy version.
+// Result returns how the recorded call ended.
 func (r *Record) Result() Result {
 	status := r.Status
 	if equivalent, known := httpStatusOfName(r.GRPC); known {

@@ -69,7 +69,7 @@ func NewOutbox(deliver Deliver) *Outbox {
 	return &Outbox{deliver: deliver, spans: make(chan *Span, maxQueued), wake: make(chan struct{}, 1), failures: map[spiffe.ID]int{}}
 }
 
-// Switch sets whether the plan enables tracing. While it is off nothing is delivered, because the agent may be too old to accept batches.
+// Switch sets whether the plan enables tracing. While it is off, nothing is delivered.
 func (o *Outbox) Switch(on bool) {
 	if o.on.Swap(on) != on {
 		o.nudge()

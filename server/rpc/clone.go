@@ -40,7 +40,7 @@ const (
 type liveness string
 
 const (
-	livenessUnknown liveness = ""       // the server didn't respond, or doesn't support the request
+	livenessUnknown liveness = ""       // the server didn't respond
 	livenessAway    liveness = "away"   // the agent has no stream
 	livenessSilent  liveness = "silent" // the agent has a stream but sends nothing
 	livenessAlive   liveness = "alive"

@@ -26,7 +26,6 @@ func TestRolesAreSentAsSubsets(t *testing.T) {
 	})
 }
 
-// An older agent would ignore a whole policy that has these settings.
 func TestConnectionSettingsAreSentSeparately(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

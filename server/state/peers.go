@@ -52,7 +52,7 @@ type Site struct {
 	Gateways peers.Gateways `json:"gateways"`
 	// Servers is empty on the side that dials.
 	Servers []string `json:"servers,omitempty"`
-	// FeatureLevel is the sending server's catalog.FeatureLevel. Releases up to 0.6.0 don't send it.
+	// FeatureLevel is the sending server's catalog.FeatureLevel. It is 0 in old stored records, and from a peer that is too old.
 	FeatureLevel int `json:"feature_level,omitzero"`
 }
 

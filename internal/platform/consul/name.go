@@ -26,8 +26,8 @@ const (
 	MetaApplication = MetaPrefix + "application"
 )
 
-// Instance meta keys for services that were imported from a live catalog. Their value is "true". They aren't fields
-// of a service file, because older agents reject unknown fields.
+// Instance meta keys for services that were imported from a live catalog. Their value is "true". The importer
+// writes them to service files.
 const (
 	// MetaReplaceable lets a registration with the same name and ID replace a service from a file.
 	MetaReplaceable = MetaPrefix + "replaceable"

@@ -54,7 +54,7 @@ type Check struct {
 	Alias *Alias `json:",omitempty"`
 	// Broken is why a check that Consul accepts can never pass.
 	Broken string `json:",omitempty"`
-	// UDP is separate from Check, because an older agent that loads the registration doesn't know UDP checks.
+	// UDP is the definition of a UDP check.
 	UDP *catalog.Check `json:",omitempty"`
 }
 

@@ -28,7 +28,7 @@ func hosts(region string) (all []string) {
 	return all
 }
 
-// defaultHost returns the host that Call.Signature covers. Older agents and servers use it in every partition.
+// defaultHost returns the host that Call.Signature covers. Call.Signatures covers the region's other hosts.
 func (c Call) defaultHost() string {
 	if strings.HasPrefix(c.Region, "cn-") {
 		return "sts." + c.Region + ".amazonaws.com.cn"

@@ -41,21 +41,14 @@ func TestSignsTheConfiguredHost(t *testing.T) {
 		fips      = "c9a5b13adda86b1a5e92f31e5bb868e764802ef377176636d4b2939e516f4165"
 	)
 	role := sts.Credentials{AccessKeyID: "ASIAEXAMPLE", SecretAccessKey: "example/secret+key", Token: "example/token+=="}
-	for _, row := range []struct {
-		endpoint, host, signature string
-		olderAgent                bool
-	}{
-		{"sts-fips.us-east-1.amazonaws.com", "sts-fips.us-east-1.amazonaws.com", fips, false},
-		{"vpce-1.sts-fips.us-east-1.vpce.amazonaws.com", "sts-fips.us-east-1.amazonaws.com", fips, false},
-		{"vpce-1.sts.eu-west-1.vpce.amazonaws.com", "sts.eu-west-1.amazonaws.com", standard, false},
-		{"STS.eu-west-1.api.aws:443", "sts.eu-west-1.api.aws", "a300c178bb34761db7ff647f635c57b452bb10c004c63339b484bcc98ede727d", false},
-		{"sts.eusc-de-east-1.amazonaws.eu", "sts.eusc-de-east-1.amazonaws.eu", "b5e95da21bbced517231aba9ceb0b283f9753f640ffb20984225aaf3cdbf3f4c", false},
-		{"sts.eu-west-1.api.aws", "sts.eu-west-1.amazonaws.com", standard, true},
+	for _, row := range []struct{ endpoint, host, signature string }{
+		{"sts-fips.us-east-1.amazonaws.com", "sts-fips.us-east-1.amazonaws.com", fips},
+		{"vpce-1.sts-fips.us-east-1.vpce.amazonaws.com", "sts-fips.us-east-1.amazonaws.com", fips},
+		{"vpce-1.sts.eu-west-1.vpce.amazonaws.com", "sts.eu-west-1.amazonaws.com", standard},
+		{"STS.eu-west-1.api.aws:443", "sts.eu-west-1.api.aws", "a300c178bb34761db7ff647f635c57b452bb10c004c63339b484bcc98ede727d"},
+		{"sts.eusc-de-east-1.amazonaws.eu", "sts.eusc-de-east-1.amazonaws.eu", "b5e95da21bbced517231aba9ceb0b283f9753f640ffb20984225aaf3cdbf3f4c"},
 	} {
 		call := sts.Sign(role, strings.Split(row.host, ".")[1], challenge, time.Date(2030, 1, 31, 23, 59, 59, 0, time.UTC))
-		if row.olderAgent {
-			call.Signatures = nil
-		}
 		req, err := call.Request(t.Context(), "https://"+row.endpoint, challenge)
 		if err != nil {
 			t.Fatal(err)

@@ -250,7 +250,7 @@ func (o *outbox) selected(all []client.Alert) (out []client.Alert) {
 	return slices.DeleteFunc(out, func(a client.Alert) bool { return !o.wants(a.Code, a.Severity) })
 }
 
-// storable returns a copy of the alerts that is small enough to store, and has only the fields that every release knows.
+// storable returns a copy of the alerts that is small enough to store.
 func storable(all []client.Alert) []client.Alert {
 	all = slices.Clone(all)
 	for i := range all {

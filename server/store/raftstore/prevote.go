@@ -152,8 +152,8 @@ func (t *transport) pauseCampaign(request *raft.RequestPreVoteRequest, pause tim
 
 // servePreVote passes another member's request to Raft, unless it is the former leader and the others haven't had their turn.
 //
-// Raft would let a leader that stepped down run again before its followers time out. The server with the shortest timeout, such as one
-// of an older release, would then keep losing and regaining leadership.
+// Raft would let a leader that stepped down run again before its followers time out. The server with the shortest timeout
+// would then keep losing and regaining leadership.
 func (t *transport) servePreVote(rpc raft.RPC, request *raft.RequestPreVoteRequest) {
 	r := t.raft.Load()
 
