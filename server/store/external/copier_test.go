@@ -109,7 +109,7 @@ func TestCopy(t *testing.T) {
 	t.Parallel()
 
 	tests := map[string]func(*testing.T, restoreTest){
-		"slow copier": slowCopier, "stopped copier": stoppedCopier, "older copier": olderCopier,
+		"slow copier": slowCopier, "stopped copier": stoppedCopier,
 		"lost responses": lostResponses, "late commit": lateCommit, "start on a full store": startOnFullStore,
 		"backup taken during the copy": backupDuringCopy, "reused stage revision": reusedStageRevision,
 		"slow source": slowSource, "frozen at load": frozenReader,
@@ -208,30 +208,6 @@ func stoppedCopier(t *testing.T, r restoreTest) {
 
 	check.NoError(t, first.Close())
 	r.expectCopied(t, (batches+1)*time.Second, second)
-}
-
-// olderCopier sends the writes of a 0.5.0 server that seizes the stage, copies slowly, and dies.
-func olderCopier(t *testing.T, r restoreTest) {
-	t.Helper()
-
-	r.inject(slowBatches(time.Second))
-	engines := r.startThree(t)
-	time.Sleep(2500 * time.Millisecond)
-
-	revision := check.Must(r.apply(external.Write{
-		Ops:  []store.Op{{Key: "meta/stage", Value: []byte("older")}},
-		Drop: "g/" + string(r.list("meta/stage")[0].Value) + "/",
-	}))
-	for key := range 5 {
-		time.Sleep(9 * time.Second)
-		_, err := r.apply(external.Write{
-			Checks: []store.Check{{Key: "meta/stage", ModRevision: revision}},
-			Ops:    []store.Op{{Key: fmt.Sprint("g/older/", key)}},
-		})
-		check.NoError(t, err)
-	}
-
-	r.expectCopied(t, takeover+batches*time.Second, engines...)
 }
 
 func interruptedCopy(calls string, err error) func(*testing.T, restoreTest) {

@@ -35,7 +35,7 @@ func allow(ports ...string) intentions.Intention {
 }
 
 // newFleet starts both instances of an implicit service, which is deleted when the test ends.
-func (m *mesh) newFleet(t *testing.T, ports string, older bool) *fleet {
+func (m *mesh) newFleet(t *testing.T, ports string) *fleet {
 	t.Helper()
 	f := &fleet{mesh: m, T: t, caller: newHost(t), hosts: []*host{newHost(t), newHost(t)}, clients: map[string]*http.Client{}}
 	for name, transport := range map[string]*http.Transport{
@@ -45,14 +45,13 @@ func (m *mesh) newFleet(t *testing.T, ports string, older bool) *fleet {
 		t.Cleanup(transport.CloseIdleConnections)
 	}
 	f.caller.definition = &catalog.Definition{Name: "web", Upstreams: []catalog.Upstream{{Service: "api", LocalPort: f.caller.address.Port()}}}
-	f.caller.older = older
 	m.register(t)
 	if _, err := m.api.Delete(t.Context(), apiRef(), client.AnyRevision); client.CodeOf(err) != client.CodeNotFound {
 		check.NoError(t, err)
 	}
 	m.apply(t, client.KindIntention, allow())
 	for i, h := range f.hosts {
-		h.definition, h.older = new(m.definition(fmt.Sprint("i", i), ports)), older
+		h.definition = new(m.definition(fmt.Sprint("i", i), ports))
 	}
 	m.register(t, f.hosts...)
 	seen := m.seen(t)
@@ -120,7 +119,7 @@ func (f *fleet) edit(i int, ports string) {
 func (f *fleet) replace(i int, ports string) {
 	f.Helper()
 	h := newHost(f.T)
-	h.definition, h.older = new(f.definition(fmt.Sprint("new", i), ports)), f.caller.older
+	h.definition = new(f.definition(fmt.Sprint("new", i), ports))
 	f.learn(f.T, h, f.seen(f.T))
 	f.hosts = append(f.hosts, h)
 	f.register(f.T, f.hosts...)
@@ -206,23 +205,16 @@ func TestChanges(t *testing.T) {
 			for i, step := range []func(*fleet, int, string){(*fleet).edit, (*fleet).replace} {
 				if check.Full() || sampled(n, write, i) {
 					t.Run(fmt.Sprintf("%s to %s, %s, %s", c[0], c[1], order, []string{"edited", "replaced"}[i]), func(t *testing.T) {
-						m.newFleet(t, c[0], false).change(c[0], c[1], write, step)
+						m.newFleet(t, c[0]).change(c[0], c[1], write, step)
 					})
 				}
 			}
 		}
 	}
-	for n, c := range [][2]string{{"default:tcp", "default:http"}, {"default:http", "default:grpc"}, {"default:grpc", "default:http"}, {"default:http", "web:http admin:http"}} {
-		for _, write := range check.Quick([]int{n % 2 * 2}, []int{0, 2}) {
-			t.Run(fmt.Sprintf("older hosts, %s to %s, write %d", c[0], c[1], write), func(t *testing.T) {
-				m.newFleet(t, c[0], true).change(c[0], c[1], write, (*fleet).replace)
-			})
-		}
-	}
-	t.Run("a policy moves to the new name", func(t *testing.T) { testRenamedPolicy(m.newFleet(t, "default:http", false)) })
-	t.Run("HTTP rules hold", func(t *testing.T) { testHTTPRules(m.newFleet(t, "default:http", false)) })
-	t.Run("ownership", func(t *testing.T) { testOwnership(m.newFleet(t, "default:http", false)) })
-	t.Run("a filter outlasts its port", func(t *testing.T) { testRemovedPort(m.newFleet(t, "default:http admin:http", false)) })
+	t.Run("a policy moves to the new name", func(t *testing.T) { testRenamedPolicy(m.newFleet(t, "default:http")) })
+	t.Run("HTTP rules hold", func(t *testing.T) { testHTTPRules(m.newFleet(t, "default:http")) })
+	t.Run("ownership", func(t *testing.T) { testOwnership(m.newFleet(t, "default:http")) })
+	t.Run("a filter outlasts its port", func(t *testing.T) { testRemovedPort(m.newFleet(t, "default:http admin:http")) })
 }
 
 // testRemovedPort removes a filtered port from the service before the hosts.

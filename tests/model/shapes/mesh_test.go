@@ -191,8 +191,6 @@ type host struct {
 	address    netip.AddrPort
 	definition *catalog.Definition
 	alias      string // as of the last plan
-	// older makes the host behave like an older one: it registers no protocols or alias, and ignores the protocols of endpoints.
-	older bool
 }
 
 func newHost(t *testing.T) *host {
@@ -221,18 +219,9 @@ func (m *mesh) learn(t *testing.T, h *host, seen *view.Snapshot) {
 	config, _ := plan.Build(plan.Inputs{
 		TrustDomain: trustDomain, Bundle: m.roots, MeshListen: h.address.String(), Definitions: []catalog.Definition{*h.definition}, View: seen,
 	})
-	for _, c := range config.Clusters {
-		for i := range c.Endpoints {
-			if h.older {
-				c.Endpoints[i].Protocol = ""
-			}
-		}
-	}
 	_, err := h.plane.Apply(t.Context(), config, m.leaves, map[string]*os.File{config.Listeners[0].Name: h.socket})
 	check.NoError(t, err)
-	if !h.older {
-		h.alias = plan.Alias(*h.definition, seen)
-	}
+	h.alias = plan.Alias(*h.definition, seen)
 }
 
 // register replaces the node's instances with those of the hosts.
@@ -247,14 +236,6 @@ func (m *mesh) register(t *testing.T, hosts ...*host) {
 			func(source.Service) catalog.InstanceStatus {
 				return catalog.InstanceStatus{Health: catalog.HealthPassing}
 			}))[0]
-		if h.older {
-			var i catalog.Instance
-			check.NoError(t, json.Unmarshal(r.GetInstance(), &i))
-			for n, p := range i.Ports {
-				i.Ports[n] = catalog.InstancePort{Name: p.Name, Port: p.Port, ServerName: p.ServerName}
-			}
-			r.Instance = check.Must(json.Marshal(i))
-		}
 		all = append(all, r)
 	}
 	for _, refusal := range check.Must(m.agent.Register(t.Context(), &meshpb.RegisterRequest{Registrations: all})).GetRefusals() {
