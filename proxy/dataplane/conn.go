@@ -57,6 +57,7 @@ type connIdentity struct {
 	sourceKey uint64 // of the peer, for rate limits
 	started   time.Time
 	app       *sock.Conn // outbound: the application's side
+	public    bool       // outbound: a reverse proxy has marked it as a visitor's
 	permit    *share.Permit
 	origin    appdial.Origin // inbound
 	ingress   *ingressConn   // nil except for clients of an ingress gateway

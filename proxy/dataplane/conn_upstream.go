@@ -22,6 +22,7 @@ func (p *Plane) serveRequested(ctx context.Context, nc *sock.Conn, key string, r
 	c := p.conns.newConnection(flow.Outbound)
 	c.listener, c.app, c.requested = key, nc, requested
 	c.permit, c.movable = permitOf(ctx), true
+	c.public = requested == nil && isPublicSource(addrPort(nc.RemoteAddr()).Addr())
 	c.hold(0, nc)
 	p.conns.enter(c)
 	p.serveRegistered(ctx, c)

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"math/rand/v2"
 	"net"
+	"net/netip"
 	"slices"
 	"time"
 
@@ -39,6 +40,10 @@ func (m *meshDialer) connect(ctx context.Context, c *connection, route *upstream
 
 		c.adopted.cancelReservation() // a single-threaded server would wait for its request instead of accepting the session
 		ctx = link.WithOpen(c.adopted.tentative.With(ctx), meshlink.Open{Dialed: c.requested.address, Tentative: c.adopted.isHeld})
+	}
+
+	if c.public {
+		ctx = link.WithOpen(ctx, meshlink.Open{Client: netip.IPv6Loopback()}) // as for unknownClient
 	}
 
 	f := &upstreamSide{dialer: m, conn: c, routeState: routeState{route: route, now: time.Now(), asked: traffic.Request{Random: random()}}}

@@ -77,7 +77,7 @@ type outboundHandler struct {
 // Handle implements l7.Handler.
 func (h outboundHandler) Handle(ex *l7.Exchange) l7.Response {
 	c, _ := ex.Conn.User.(*connection) // as serveUpstreamHTTP has set it
-	ex.Public = len(ex.Mesh.Client) > 0
+	ex.Public = c.public || len(ex.Mesh.Client) > 0
 	if c.forwarder != nil {
 		return c.forwarder.handle(ex, h.v)
 	}

@@ -1,6 +1,8 @@
 package dataplane
 
 import (
+	"net/netip"
+
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/ingress"
 	"github.com/meshd/meshd/proxy/l7"
@@ -9,6 +11,10 @@ import (
 // unknownClient is the value of l7.FieldClient for a reverse proxy's request. A destination never takes a loopback address for the
 // client's, so an application can mark a request as public, but can't choose its address.
 const unknownClient = "::1"
+
+// isPublicSource reports whether a connection to an upstream port comes from the address with which a reverse proxy marks a
+// visitor's TCP session, which has no headers.
+func isPublicSource(source netip.Addr) bool { return source == netip.AddrFrom4([4]byte{127, 0, 0, 8}) }
 
 // publicResponse wraps a request that a reverse proxy has marked with l7.FieldClient, and is reused with it. Like a gateway, it hides
 // the details of the errors that other proxies return.

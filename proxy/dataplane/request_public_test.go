@@ -2,6 +2,7 @@ package dataplane_test
 
 import (
 	"io"
+	"net"
 	"net/http"
 	"regexp"
 	"strings"
@@ -27,6 +28,35 @@ func (m *mesh) callMarked(t *testing.T, client *http.Client, path, marker string
 	defer func() { _ = response.Body.Close() }()
 
 	return response.Header, string(check.Must(io.ReadAll(response.Body)))
+}
+
+func TestReverseProxySessionsAreNotLocalhost(t *testing.T) {
+	t.Parallel()
+
+	marking := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 8)}}
+
+	for _, protocol := range []catalog.Protocol{catalog.ProtocolTCP, catalog.ProtocolAuto} {
+		m := newMesh(t, options{protocol: protocol, apps: []string{serveClientReport(t)}, intention: allow()})
+
+		conn := check.Must(marking.DialContext(t.Context(), "tcp", m.upstream))
+		t.Cleanup(func() { _ = conn.Close() })
+
+		if from := readLine(t, conn); isLocalhost(from) {
+			t.Errorf("%s: a marked session came from %s", protocol, from)
+		}
+
+		if from := readLine(t, dial(t, m.upstream)); !isLocalhost(from) {
+			t.Errorf("%s: the next session came from %s, want localhost", protocol, from)
+		}
+	}
+
+	// A reverse proxy in TCP mode can't add a header to the requests that it forwards.
+	m := newMesh(t, options{protocol: catalog.ProtocolAuto, apps: []string{l7test.App(t, reportsClient)}, intention: allow()})
+	client := &http.Client{Transport: &http.Transport{DialContext: marking.DialContext, DisableKeepAlives: true}}
+
+	if from := get(t, client, http.MethodGet, "http://"+m.upstream+"/", "").body; isLocalhost(from) {
+		t.Errorf("a request on a marked connection came from %s", from)
+	}
 }
 
 func TestReverseProxyClientsAreNotLocalhost(t *testing.T) {

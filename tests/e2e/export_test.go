@@ -77,7 +77,8 @@ func checkReverseProxies(t *testing.T, traefik string) {
 	sites := []string{"front", "--cert", cert, "--host", "*.example.com=web", "--host", "rpc.example.com=rpc", "--listen"}
 	nginx := m.Write("daemon off; user root; pid nginx.pid; events {} http { access_log off;\n"+
 		export(0, append(append([]string{"nginx"}, sites...), "8441")...)+"}", 0o600, "nginx.conf")
-	haproxy := m.Write(export(0, append(append([]string{"haproxy"}, sites...), m.Address+":8442")...), 0o600, "haproxy.cfg")
+	const tcpFrontend = "\nfrontend db\n  bind :8444\n  timeout client 1m\n  default_backend mesh_default_front_default_db_main\n"
+	haproxy := m.Write(export(0, append(append([]string{"haproxy"}, sites...), m.Address+":8442")...)+tcpFrontend, 0o600, "haproxy.cfg")
 	programs := map[string][]string{
 		"8441": {"/usr/sbin/nginx", "-c", nginx, "-p", m.Dir, "-e", "stderr"},
 		"8442": {"/usr/sbin/haproxy", "-dW", "-n", "100", "-f", haproxy}, // a warning ends it
@@ -97,6 +98,11 @@ func checkReverseProxies(t *testing.T, traefik string) {
 		exportCheck(t, c.server, m.Address+":"+port, cert, healthy)
 		t.Logf("%s carries HTTP/1.1, HTTP/2, WebSocket and gRPC", filepath.Base(command[0]))
 	}
+
+	c.server.answers("200", "http://"+m.Address+":8444/")
+	if _, _, from := c.server.curl("http://" + m.Address + ":8444/"); !strings.HasPrefix(from, m.Address+":") {
+		t.Errorf("a visitor of HAProxy's TCP backend came from %q, want %s", from, m.Address)
+	}
 }
 
 func exportApplications(t *testing.T, m *member) *health.Server {
@@ -113,6 +119,11 @@ func exportApplications(t *testing.T, m *member) *health.Server {
 	forWeb, forRPC := m.Listen("127.0.0.1:8080"), m.Listen("127.0.0.1:8081")
 	go func() { _ = http.Serve(forWeb, web) }()
 	go func() { _ = rpc.Serve(forRPC) }()
+
+	forDB := m.Listen("127.0.0.1:8082")
+	reportClient := func(w http.ResponseWriter, r *http.Request) { _, _ = fmt.Fprint(w, r.RemoteAddr) }
+	go func() { _ = http.Serve(forDB, http.HandlerFunc(reportClient)) }()
+
 	for i, s := range [][2]string{{"web", "http"}, {"rpc", "grpc"}, {"db", "tcp"}} {
 		m.define(s[0]+".hcl", fmt.Sprintf("service %q {\n  port \"main\" {\n    port = %d\n    protocol = %q\n  }\n}\n", s[0], 8080+i, s[1]))
 		m.cluster.meshctl(0, "intention", "allow", "front", s[0])

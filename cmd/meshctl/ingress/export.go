@@ -47,6 +47,13 @@ type backend struct {
 	Unix, TCP, GRPC bool
 }
 
+// Unmarkable reports whether the mesh would take a backend's visitors for localhost. A TCP session is marked by an IPv4 source address.
+func (b backend) Unmarkable() bool {
+	address, _ := netip.ParseAddrPort(b.Address) // a path leaves it zero
+
+	return b.TCP && !address.Addr().Is4()
+}
+
 // A site routes a hostname, which may start with "*.", to a backend.
 type site struct {
 	Host    string
