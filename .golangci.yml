@@ -73,7 +73,6 @@ linters:
             - "$gostd"
             - "github.com/meshd/meshd/catalog"
             - "github.com/meshd/meshd/internal"
-            - "github.com/go-json-experiment/json"
             - "github.com/hashicorp/hcl/v2"
             - "github.com/zclconf/go-cty"
             - "go.yaml.in/yaml/v3"

@@ -27,12 +27,12 @@ FAST := GOGC=400 GOMEMLIMIT=4GiB
 # For code that is compiled only to be checked, and never runs: skip the optimizer.
 UNOPTIMIZED := GOFLAGS="-trimpath -buildvcs=false '-gcflags=all=-N -l -dwarf=false' $(TOOLEXEC)"
 
-GOLANGCI_LINT      := v2.15.0
-GOVULNCHECK        := v1.9.0
+GOLANGCI_LINT      := v2.16.0
+GOVULNCHECK        := v1.11.0
 PROTOC_GEN_GO      := v1.36.12
 PROTOC_GEN_GO_GRPC := v1.6.2
-NFPM               := v2.48.0
-CYCLONEDX_GOMOD    := v1.9.0
+NFPM               := v2.49.2
+CYCLONEDX_GOMOD    := v1.10.0
 ACTIONLINT         := v1.7.12
 GALAXY_IMPORTER    := 0.4.44
 TFPLUGINDOCS       := v0.25.0

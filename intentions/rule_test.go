@@ -2,12 +2,12 @@ package intentions_test
 
 import (
 	"encoding/json"
+	strict "encoding/json/v2"
 	"errors"
 	"strings"
 	"testing"
 	"time"
 
-	strict "github.com/go-json-experiment/json"
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/meshd/meshd/catalog"

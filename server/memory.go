@@ -2,9 +2,9 @@ package server
 
 import (
 	"context"
+	"encoding/json/v2"
 	"path/filepath"
 
-	"github.com/go-json-experiment/json"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/meshd/meshd/server/flowhistory"

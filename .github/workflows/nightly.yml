@@ -22,7 +22,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache: false # it would contain a stale copy of the corpus
       # Each run continues from the previous run's corpus. Cache entries are immutable, so each needs a new key.
       - uses: actions/cache/restore@v4
@@ -51,7 +51,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
       - name: Run 500 new seeds
         run: make sim SEEDS=500 SEED=$((GITHUB_RUN_NUMBER * 500))
       - if: failure()
@@ -65,7 +65,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: golang:1.26-bookworm
+      image: golang:1.27-bookworm
       options: --privileged --init --cgroupns=host --volume /tmp
     steps:
       - uses: actions/checkout@v5
@@ -109,7 +109,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache: false # root has its own cache
       - uses: mamba-org/setup-micromamba@v2
         with:

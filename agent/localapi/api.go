@@ -3,6 +3,7 @@ package localapi
 import (
 	"context"
 	"encoding/json"
+	strict "encoding/json/v2"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -12,8 +13,6 @@ import (
 	"os"
 	"strings"
 	"time"
-
-	strict "github.com/go-json-experiment/json"
 
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/identity"

@@ -1,11 +1,10 @@
 package localapi
 
 import (
+	strict "encoding/json/v2"
 	"net/http"
 	"net/netip"
 	"time"
-
-	strict "github.com/go-json-experiment/json"
 
 	"github.com/meshd/meshd/catalog"
 )

@@ -2,11 +2,10 @@ package localapi
 
 import (
 	"context"
+	strict "encoding/json/v2"
 	"errors"
 	"net/http"
 	"time"
-
-	strict "github.com/go-json-experiment/json"
 
 	"github.com/meshd/meshd/catalog"
 )

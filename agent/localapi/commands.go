@@ -3,6 +3,7 @@ package localapi
 import (
 	"cmp"
 	"context"
+	strict "encoding/json/v2"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -13,8 +14,6 @@ import (
 	"strconv"
 	"sync"
 	"time"
-
-	strict "github.com/go-json-experiment/json"
 
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/procnet"

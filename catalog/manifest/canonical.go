@@ -1,12 +1,11 @@
 package manifest
 
 import (
+	"encoding/json/jsontext"
 	"reflect"
 	"regexp"
 	"strconv"
 	"strings"
-
-	"github.com/go-json-experiment/json/jsontext"
 )
 
 var decimalDigits = regexp.MustCompile(`^[0-9]+$`)

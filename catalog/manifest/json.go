@@ -2,11 +2,10 @@ package manifest
 
 import (
 	"bytes"
+	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"io"
-
-	"github.com/go-json-experiment/json/jsontext"
 )
 
 // A jsonReader turns one JSON file into nodes.

@@ -1,10 +1,9 @@
 package manifest
 
 import (
+	"encoding/json/jsontext"
 	"strconv"
 	"strings"
-
-	"github.com/go-json-experiment/json/jsontext"
 )
 
 // A nodeKind is the JSON type of a node.

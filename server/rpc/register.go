@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	strict "encoding/json/v2"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -13,7 +14,6 @@ import (
 	"strings"
 	"time"
 
-	strict "github.com/go-json-experiment/json"
 	"google.golang.org/grpc/codes"
 
 	"github.com/meshd/meshd/catalog"

@@ -4,12 +4,11 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
+	"encoding/json/jsontext"
+	strict "encoding/json/v2"
 	"errors"
 	"fmt"
 	"time"
-
-	strict "github.com/go-json-experiment/json"
-	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"

@@ -3,10 +3,9 @@ package timeline
 import (
 	"bytes"
 	"context"
+	"encoding/json/v2"
 	"errors"
 	"fmt"
-
-	"github.com/go-json-experiment/json"
 
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/journal"

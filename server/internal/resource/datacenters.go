@@ -1,12 +1,11 @@
 package resource
 
 import (
+	"encoding/json/v2"
 	"fmt"
 	"maps"
 	"slices"
 	"time"
-
-	"github.com/go-json-experiment/json"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"

@@ -2,12 +2,11 @@ package resource
 
 import (
 	"bytes"
+	"encoding/json/v2"
 	"fmt"
 	"slices"
 	"strings"
 	"time"
-
-	"github.com/go-json-experiment/json"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"

@@ -1,7 +1,7 @@
 // Let's Encrypt's ACME server for tests, in a module of its own so that meshd does not depend on it.
 module github.com/meshd/meshd/tests/interop/pebble
 
-go 1.26.0
+go 1.27.0
 
 tool github.com/letsencrypt/pebble/v2/cmd/pebble
 

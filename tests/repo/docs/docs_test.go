@@ -1,6 +1,7 @@
 package docs_test
 
 import (
+	"encoding/json/jsontext"
 	"errors"
 	"go/format"
 	"io/fs"
@@ -8,7 +9,6 @@ import (
 	"path"
 	"testing"
 
-	"github.com/go-json-experiment/json/jsontext"
 	"github.com/hashicorp/hcl/v2"
 	"github.com/hashicorp/hcl/v2/hclsyntax"
 	"go.yaml.in/yaml/v3"

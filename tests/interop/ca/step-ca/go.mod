@@ -1,6 +1,6 @@
 module github.com/meshd/meshd/tests/interop/ca/step-ca
 
-go 1.26.0
+go 1.27.0
 
 require github.com/smallstep/certificates v0.30.2
 
