@@ -34,18 +34,21 @@ PROTOC_GEN_GO_GRPC := v1.6.2
 NFPM               := v2.48.0
 CYCLONEDX_GOMOD    := v1.10.0
 ACTIONLINT         := v1.7.12
-GALAXY_IMPORTER    := 0.4.44
+GALAXY_IMPORTER    := 0.4.45
 TFPLUGINDOCS       := v0.25.0
-RUFF               := 0.17.8
+RUFF               := 0.17.9
 MYPY               := 2.5.0
-ANSIBLE_CORE       := 2.19.15
-ANSIBLE_LINT       := 26.11.0
-ZENSICAL           := 0.1.6
+ANSIBLE_CORE       := 2.22.1
+ANSIBLE_LINT       := 27.1.0
+ZENSICAL           := 0.1.9
 MERMAID            := 12.4.0
 KUBERNETES_VERSION := 1.34.3
 TOOLS := bin/tools
+# The Python of the development tools. Their folder carries its version, so that a new version reinstalls them.
+PYTHON   := python$(shell cat .python-version)
+PY_TOOLS := $(TOOLS)/$(PYTHON)
 # A current Ansible. Distributions have older ones.
-ANSIBLE := $(TOOLS)/ansible-$(ANSIBLE_CORE)-$(ANSIBLE_LINT)
+ANSIBLE := $(PY_TOOLS)/ansible-$(ANSIBLE_CORE)-$(ANSIBLE_LINT)
 # The tools and libraries of the web UI. Only its checks need them.
 NODE_MODULES := server/ui/node_modules/.package-lock.json
 
@@ -468,15 +471,21 @@ lint-shell:
 	@tests/testutil/setup/tools.sh lint
 	shellcheck .ci/run $$(git ls-files '*.sh' ':!terraform/examples')
 
-lint-python: $(TOOLS)/ruff-$(RUFF) $(TOOLS)/mypy-$(MYPY)
-	$(TOOLS)/ruff-$(RUFF)/bin/ruff check --select E,F,I,B,UP,ANN --line-length 120 $$(git ls-files '*.py')
-	$(TOOLS)/ruff-$(RUFF)/bin/ruff format --check --line-length 120 $$(git ls-files '*.py')
-	$(TOOLS)/mypy-$(MYPY)/bin/python -m mypy --strict --ignore-missing-imports $$(git ls-files '*.py' ':!ansible')
+# The scripts that must run on an older Python. ruff.toml gives the reasons.
+OLDER_SCRIPTS := 'tests/*/testdata/*.py' 'docs/*.py'
+TYPE_CHECK := $(abspath $(PY_TOOLS)/mypy-$(MYPY))/bin/python -m mypy --strict --ignore-missing-imports
+lint-python: $(PY_TOOLS)/ruff-$(RUFF) $(PY_TOOLS)/mypy-$(MYPY)
+	$(PY_TOOLS)/ruff-$(RUFF)/bin/ruff check $$(git ls-files '*.py')
+	$(PY_TOOLS)/ruff-$(RUFF)/bin/ruff format --check $$(git ls-files '*.py')
+	$(TYPE_CHECK) $$(git ls-files '*.py' ':!ansible' $(addprefix :!,$(OLDER_SCRIPTS)))
+	$(TYPE_CHECK) ansible/build.py
+	$(TYPE_CHECK) --python-version 3.11 $$(git ls-files $(OLDER_SCRIPTS))
 
 # ansible-lint starts Ansible once per playbook, so it needs a bytecode cache.
-lint-ansible: $(TOOLS)/mypy-$(MYPY) $(ANSIBLE)
+# The collection supports Python 3.9, but the oldest version that mypy can check is 3.10.
+lint-ansible: $(PY_TOOLS)/mypy-$(MYPY) $(ANSIBLE)
 	@mkdir -p $(COLLECTION) && ln -sfn $(CURDIR)/ansible $(COLLECTION)/mesh
-	cd bin/lint && $(CURDIR)/$(TOOLS)/mypy-$(MYPY)/bin/python -m mypy --strict --ignore-missing-imports -p ansible_collections.meshd.mesh
+	cd bin/lint && $(TYPE_CHECK) --python-version 3.10 -p ansible_collections.meshd.mesh.plugins
 	cd $(COLLECTION)/mesh && PATH=$(CURDIR)/$(ANSIBLE)/bin:$$PATH ANSIBLE_COLLECTIONS_PATH=$(CURDIR)/bin/lint PYTHONWARNINGS=ignore \
 		PYTHONDONTWRITEBYTECODE= PYTHONPYCACHEPREFIX=$(CURDIR)/bin/lint/bytecode ansible-lint --offline
 
@@ -487,26 +496,21 @@ $(NODE_MODULES): server/ui/package-lock.json
 # Python and Ansible find a collection by the folders that it is in.
 COLLECTION := bin/lint/ansible_collections/meshd
 
-# Prefer the distribution's Python if it's recent enough. It's built with profile-guided optimization, unlike
-# the default builds of pyenv and similar tools, and Ansible is limited by the interpreter's speed. The recipes' shell
-# runs this check, because tools.sh may have to install ensurepip first.
-PYTHON = $$(/usr/bin/python3 -c 'import ensurepip, sys; assert sys.version_info >= (3, 11); print(sys.executable)' 2>/dev/null || echo python3)
+# $(call venv,PACKAGES) installs packages from PyPI into the target, which is a virtual environment.
+define venv
+@$(PYTHON) -c 'import ensurepip' || { echo 'setup: missing: $(PYTHON); install it with its venv module, for example with pyenv or uv' >&2; exit 3; }
+@rm -rf $@.tmp
+$(PYTHON) -m venv $@.tmp
+$@.tmp/bin/pip install --quiet --disable-pip-version-check --no-compile $(1)
+@sed -i 's|$@.tmp|$@|g' $$(grep -lI '$@.tmp' $@.tmp/bin/*)
+@mv $@.tmp $@
+endef
 
-# Python's tools come from PyPI, each into a folder of its own.
-$(TOOLS)/ruff-$(RUFF) $(TOOLS)/mypy-$(MYPY) $(TOOLS)/zensical-$(ZENSICAL):
-	@tests/testutil/setup/tools.sh lint
-	@rm -rf $@.tmp
-	$(PYTHON) -m venv $@.tmp
-	$@.tmp/bin/pip install --quiet --disable-pip-version-check --no-compile $(subst -,==,$(@F))
-	@mv $@.tmp $@
+$(PY_TOOLS)/ruff-$(RUFF) $(PY_TOOLS)/mypy-$(MYPY) $(PY_TOOLS)/zensical-$(ZENSICAL):
+	$(call venv,$(subst -,==,$(@F)))
 
 $(ANSIBLE):
-	@tests/testutil/setup/tools.sh lint
-	@rm -rf $@.tmp
-	$(PYTHON) -m venv $@.tmp
-	$@.tmp/bin/pip install --quiet --disable-pip-version-check --no-compile ansible-core==$(ANSIBLE_CORE) ansible-lint==$(ANSIBLE_LINT)
-	@sed -i 's|$@.tmp|$@|g' $$(grep -lI '$@.tmp' $@.tmp/bin/*)
-	@mv $@.tmp $@
+	$(call venv,ansible-core==$(ANSIBLE_CORE) ansible-lint==$(ANSIBLE_LINT))
 
 .PHONY: fmt
 fmt: $(TOOLS)/golangci-lint-$(GOLANGCI_LINT) ## format the code as lint wants it
@@ -574,7 +578,7 @@ lint-workflows: $(TOOLS)/actionlint-$(ACTIONLINT)
 
 # The importer is what Galaxy runs on an upload. It exits with 0 after a warning, so its log is checked.
 # Its own run of ansible-lint would repeat lint's.
-GALAXY := $(TOOLS)/galaxy-importer-$(GALAXY_IMPORTER)
+GALAXY := $(PY_TOOLS)/galaxy-importer-$(GALAXY_IMPORTER)
 .PHONY: lint-galaxy
 lint-galaxy: $(GALAXY)
 	@rm -rf bin/galaxy
@@ -583,12 +587,7 @@ lint-galaxy: $(GALAXY)
 	! grep -E '^(WARNING|ERROR)' bin/galaxy/log
 
 $(GALAXY):
-	@tests/testutil/setup/tools.sh lint
-	@rm -rf $@.tmp
-	$(PYTHON) -m venv $@.tmp
-	$@.tmp/bin/pip install --quiet --disable-pip-version-check --no-compile galaxy-importer==$(GALAXY_IMPORTER) ansible-core==$(ANSIBLE_CORE)
-	@sed -i 's|$@.tmp|$@|g' $$(grep -lI '$@.tmp' $@.tmp/bin/*)
-	@mv $@.tmp $@
+	$(call venv,galaxy-importer==$(GALAXY_IMPORTER) ansible-core==$(ANSIBLE_CORE))
 
 .PHONY: test-packages
 test-packages: setup-fleet $(PACKAGERS) #: install, upgrade and remove the packages on a Debian with systemd (root)
@@ -646,7 +645,7 @@ test-images test-terraform test-ansible test-traffic test-consultest test-ui tes
 	$(SUITE) $(wildcard ./tests/*/$*)
 
 .PHONY: site
-site: $(TOOLS)/zensical-$(ZENSICAL) $(TOOLS)/mermaid-$(MERMAID).js ## build the manual as a searchable site into bin/site
+site: $(PY_TOOLS)/zensical-$(ZENSICAL) $(TOOLS)/mermaid-$(MERMAID).js ## build the manual as a searchable site into bin/site
 	@rm -rf bin/site
 	$</bin/python cmd/packaging/site/build.py --mermaid $(word 2,$^) --ref '$(SITE_REF)' bin/site
 

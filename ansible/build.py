@@ -6,8 +6,6 @@
 The same files give the same bytes. SOURCE_DATE_EPOCH sets their time.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io
@@ -77,7 +75,7 @@ def contents() -> dict[str, bytes | None]:
 
 def build(version: str, folder: Path) -> Path:
     """Write the tarball, and return its path."""
-    info = {**metadata((ROOT / "galaxy.yml").read_text(encoding="utf-8")), "version": semver(version)}
+    info = {**metadata((ROOT / "galaxy.yml").read_text()), "version": semver(version)}
     info["license_file"] = None
     files = contents()
     listed = json.dumps({"files": [entry(*row) for row in files.items()], "format": 1}, indent=1).encode()

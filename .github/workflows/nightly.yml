@@ -111,6 +111,9 @@ jobs:
         with:
           go-version: "1.27"
           cache: false # root has its own cache
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

@@ -27,6 +27,9 @@ jobs:
           go-version: "1.27"
           check-latest: true
           cache: false # a release uses nothing that another run wrote
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: make vuln
       - run: sudo tests/testutil/setup/tools.sh package sign
       - id: gpg

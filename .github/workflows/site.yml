@@ -26,6 +26,9 @@ jobs:
           ref: main
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - name: Build main and the releases that have a site
         run: |
           make site

@@ -40,6 +40,9 @@ jobs:
         with:
           go-version: "1.27"
           cache: false # root has its own cache
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - uses: hashicorp/setup-terraform@v3
         with:
           terraform_version: 1.11.4

@@ -6,7 +6,6 @@ The navigation comes from the headings and lists of docs/README.md.
 
 import argparse
 import json
-import os
 import re
 import shutil
 import subprocess
@@ -26,7 +25,7 @@ LIST_MARKER = re.compile(r"([-*]|\d+\.) ")
 INDEX_HEADING = re.compile(r"(##+) (.+)")
 INDEX_ITEM = re.compile(r"- \[(.+?)\]\((.+?)\)")
 
-Navigation = list[dict[str, "str | Navigation"]]
+type Navigation = list[dict[str, str | Navigation]]
 
 
 def rewrite_links(page: Path, ref: str) -> str:
@@ -45,7 +44,7 @@ def rewrite_links(page: Path, ref: str) -> str:
         view = "tree" if target.is_dir() else "blob"
         return f"]({REPOSITORY}/{view}/{ref}/{target.relative_to(ROOT)}{match['anchor'] or ''})"
 
-    return CODE_OR_LINK.sub(rewrite, page.read_text(encoding="utf-8"))
+    return CODE_OR_LINK.sub(rewrite, page.read_text())
 
 
 def convert_dialect(text: str) -> str:
@@ -95,20 +94,20 @@ def navigation(index: str) -> Navigation:
 def stage(directory: Path, mermaid: Path, ref: str) -> None:
     """Writes the pages, Mermaid and Zensical's settings to directory."""
     docs = directory / "docs"
-    shutil.copytree(DOCS, docs)
-    shutil.copy(mermaid, docs / "mermaid.js")
+    DOCS.copy(docs)
+    mermaid.copy(docs / "mermaid.js")
 
     for page in DOCS.rglob("*.md"):
         text = convert_dialect(rewrite_links(page, ref))
         if "```mermaid" in text:
             # Unless Mermaid is already loaded, the theme fetches it from a CDN.
-            script = os.path.relpath(DOCS / "mermaid.js", page.parent)
+            script = (DOCS / "mermaid.js").relative_to(page.parent, walk_up=True)
             text += f'\n<script src="{script}"></script>\n'
-        (docs / page.relative_to(DOCS)).write_text(text, encoding="utf-8")
+        (docs / page.relative_to(DOCS)).write_text(text)
 
-    settings = (HERE / "zensical.yml").read_text(encoding="utf-8")
+    settings = (HERE / "zensical.yml").read_text()
     nav = navigation(rewrite_links(DOCS / "README.md", ref))
-    (directory / "zensical.yml").write_text(f"{settings}\nnav: {json.dumps(nav)}\n", encoding="utf-8")
+    (directory / "zensical.yml").write_text(f"{settings}\nnav: {json.dumps(nav)}\n")
 
 
 def main() -> None:

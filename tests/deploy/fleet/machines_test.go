@@ -113,7 +113,8 @@ func (f *fleet) buildPackages() {
 	const packages = "~/meshd/bin/package"
 	root := check.Must(programs.Root())
 	version := programs.DebVersion[1:]
-	f.must(fmt.Sprintf("mkdir -p %[1]s && %[2]q/ansible/build.py %[3]s %[1]s", packages, root, version))
+	// The workstation's PATH may have only the distribution's Python, which is too old for the build scripts.
+	f.must(fmt.Sprintf("cd %q && PATH=%q ansible/build.py %s %s", root, os.Getenv("PATH"), version, packages))
 
 	if built := os.Getenv("MESHD_PACKAGES"); built != "" {
 		f.must(fmt.Sprintf("cp %[1]q/*.deb %[1]q/*.zip %[2]s", built, packages))

@@ -146,7 +146,6 @@ windows x86_64-w64-mingw32-gcc gcc-mingw-w64-x86-64-win32
 gen   protoc   protobuf-compiler
 lint  npm      npm
 lint  shellcheck         shellcheck
-lint  python3:ensurepip  python3-venv
 '
 
 # nginx, haproxy and ip live in sbin, which a user's PATH often leaves out; initdb
