@@ -25,7 +25,7 @@
 - name: Trust the key and add the repository
   vars:
     mesh__uses_apt: "{{ ansible_facts.pkg_mgr == 'apt' }}"
-    mesh__key_directory: "{{ '/etc/apt/keyrings' if mesh__uses_apt | bool else '/etc/pki/rpm-gpg' }}"
+    mesh__key_directory: "{{ '/etc/apt/keyrings' if ansible_facts.pkg_mgr == 'apt' else '/etc/pki/rpm-gpg' }}"
     mesh__url: "{{ mesh_repository | regex_replace('/+$', '') }}"
   block:
     - name: Create the directory for the key
