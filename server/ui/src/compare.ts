@@ -43,7 +43,7 @@ export function diff(before: string, after: string): [" " | "-" | "+", string][]
     }
   }
   const lines: ReturnType<typeof diff> = [];
-  for (let i = 0, j = 0; i < a.length || j < b.length; ) {
+  for (let i = 0, j = 0; i < a.length || j < b.length;) {
     if (x[i] === y[j]) {
       lines.push([" ", b[j++] ?? ""]);
       i++;

@@ -52,7 +52,7 @@ function install(timeout: number): void {
 
   /** Waits until every response is rendered, and its effects have run without causing another request. */
   async function settle(): Promise<void> {
-    for (let seen = -1; seen < requested.length; ) {
+    for (let seen = -1; seen < requested.length;) {
       seen = requested.length;
       await Promise.all(recordings.values());
       await sleep(0);

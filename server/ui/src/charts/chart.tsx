@@ -90,7 +90,7 @@ function isolatedPoints(plot: uPlot, series: number): number[] {
 export function Chart(props: ChartProps) {
   const { title, unit, series, times, changes = [], range: [from, to] = [times[0] ?? 0, times.at(-1) ?? 0] } = props;
   const host = useRef<HTMLDivElement>(null);
-  const plot = useRef<uPlot>();
+  const plot = useRef<uPlot>(undefined);
   const [cursor, setCursor] = useState<number>();
   const appearance = [useStore(theme), useStore(prefersDark), ...series.map((s) => s.color)].join();
 

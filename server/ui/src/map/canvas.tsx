@@ -54,6 +54,9 @@ function related(graph: Graph, id?: string): Set<string> | undefined {
   return new Set([...nodes, ...edges].map((item) => item.id));
 }
 
+/** Returns a CSS length. Preact adds no unit to numbers, and browsers ignore a length without one. */
+const px = (length: number) => `${length}px`;
+
 const Arrowheads = () => (
   <defs>
     {Object.keys(lineStyles).map((style) => (
@@ -131,7 +134,7 @@ export function Canvas({ graph, layout, focus }: { graph: Graph; layout: Layout;
                 type="button"
                 key={node.id}
                 class="map-node"
-                style={{ left: x, top: y, width: layout.node.width, minHeight: layout.node.height }}
+                style={{ left: px(x), top: px(y), width: px(layout.node.width), minHeight: px(layout.node.height) }}
                 title={`${name} ${short(node.id)}`}
                 data-id={node.id}
                 data-kind={node.kind}
@@ -157,7 +160,7 @@ export function Canvas({ graph, layout, focus }: { graph: Graph; layout: Layout;
                 type="button"
                 key={id}
                 class="map-label"
-                style={{ left: label.x, top: label.y }}
+                style={{ left: px(label.x), top: px(label.y) }}
                 title={`${short(from)} → ${short(to)}`}
                 data-id={id}
                 data-line={lineStyle(flow)}

@@ -102,7 +102,7 @@ function arrange(whole: Graph, focus: string) {
 
 /** Keeps one layout across refreshes, until the user asks for a new one or the graph has more than doubled. */
 function useArrangement(whole: Graph, focus: string) {
-  const kept = useRef<ReturnType<typeof arrange>>();
+  const kept = useRef<ReturnType<typeof arrange>>(undefined);
   const [requests, setRequests] = useState(0);
   const arrangement = useMemo(() => {
     kept.current ??= arrange(whole, focus);

@@ -5,8 +5,7 @@ import { build } from "esbuild";
 
 /** Returns the license of every runtime dependency, including indirect ones. */
 function licenses() {
-  /** @type {{packages: Record<string, {version: string, dev?: boolean}>}} */
-  const { packages } = JSON.parse(readFileSync("package-lock.json", "utf8"));
+  const packages: Record<string, { version: string; dev?: boolean }> = JSON.parse(readFileSync("package-lock.json", "utf8")).packages;
   const notices = Object.entries(packages)
     .filter(([dir, { dev }]) => dir && !dev)
     .map(([dir, { version }]) => `${dir.replace(/.*node_modules\//, "")} ${version}\n\n${readFileSync(`${dir}/LICENSE`, "utf8").trim()}\n`);
