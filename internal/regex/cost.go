@@ -28,6 +28,9 @@ const (
 	onePassStepBytes = 80
 	onePassRuneBytes = 8
 	maxOnePass       = 96 << 10
+	// A table of more than largeTable runes, such as the one for \pL, grows in steps that leave spare capacity.
+	largeTable           = 1024
+	largeTableSpareBytes = 2
 )
 
 // Cost estimates how many bytes an expression takes once Whole or Anywhere has compiled it. Its own
@@ -132,7 +135,12 @@ func onePassBytes(program *syntax.Prog) int {
 	total := 0
 	visited := make([]int, len(program.Inst))
 	for start := range program.Inst {
-		total += onePassStepBytes + onePassRuneBytes*nextRunes(program, start, visited, start+1)
+		runes := nextRunes(program, start, visited, start+1)
+
+		total += onePassStepBytes + onePassRuneBytes*runes
+		if runes > largeTable {
+			total += largeTableSpareBytes * runes
+		}
 	}
 	return total
 }

@@ -41,7 +41,7 @@ func TestCostCoversMemory(t *testing.T) {
 		optional.WriteString(string(0x100+2*r) + "?")
 	}
 	for _, text := range []string{
-		`/v1/(users|orders)/[0-9a-f-]{36}`, `/r/\pL{900}`, `\pL{1,400}`, `(\pL|\pN){300}`, `\pL+(-\pL+)*`, `a{1000}b{990}`, `(?i)[a-z]{1,400}`,
+		`/v1/(users|orders)/[0-9a-f-]{36}`, `/r/\pL{900}`, `\pL{1,400}`, `(\pL|\pN){300}`, `\pL+`, `\pL+(-\pL+)*`, `a{1000}b{990}`, `(?i)[a-z]{1,400}`,
 		optional.String(), strings.Repeat(`\pL`, 50), strings.Repeat("[ab]", 250), strings.Repeat("(a)", 300), strings.Repeat("a.", 500),
 	} {
 		kept := make([]*regexp.Regexp, 16)
