@@ -129,7 +129,7 @@ func flagRows(t *testing.T, programs docs.Programs, command string) docs.Rows {
 	}
 
 	rows := docs.Rows{}
-	entry := regexp.MustCompile(`(?m)^ +(?:-\w, )?--?([a-z][a-z-]+)(?: \S+)?\s{2,}(.+?)(?: \(default(?: "?(.+?)"?|: (.+))\))?$`)
+	entry := regexp.MustCompile(`(?m)^ +(?:-\w, )?--?([a-z][a-z-]+)(?:[ []\S+)?\s{2,}(.+?)(?: \(default(?: "?(.+?)"?|: (.+))\))?$`)
 
 	for _, match := range entry.FindAllStringSubmatch(string(help), -1) {
 		name, usage, literalDefault, describedDefault := match[1], match[2], match[3], match[4]
