@@ -100,7 +100,10 @@ func (f *fleet) write(name, text string) {
 	}
 }
 
-// try runs a command on the controller.
+// deprecation matches one of Ansible's deprecation warnings, with the lines that give its origin.
+var deprecation = regexp.MustCompile(`\[DEPRECATION WARNING\].*(\n.+){0,2}`)
+
+// try runs a command on the controller. A deprecation warning fails the test.
 func (f *fleet) try(command string) (string, error) {
 	f.t.Helper()
 	ctx, cancel := context.WithTimeout(f.t.Context(), playTime)
@@ -114,6 +117,9 @@ func (f *fleet) try(command string) (string, error) {
 	begun := time.Now()
 	out, err := cmd.CombinedOutput()
 	f.t.Logf("%5.1fs  %s", time.Since(begun).Seconds(), command)
+	for _, warning := range deprecation.FindAll(out, -1) {
+		f.t.Errorf("%s: %s", command, warning)
+	}
 	return string(out), err
 }
 
