@@ -199,7 +199,7 @@ setup-nomad:
 setup-stores:
 	@tests/testutil/setup/tools.sh test stores
 # Lanes must not install the same thing at once, so this installs all that they share.
-CI_SETS := test fleet sign nomad stores patroni lint gen
+CI_SETS := test fleet sign nomad stores patroni node lint gen
 setup-ci:
 	@tests/testutil/setup/tools.sh $(CI_SETS)
 	@$(MAKE) --no-print-directory $(ANSIBLE) $(NODE_MODULES)
@@ -298,9 +298,6 @@ bench-fault: setup-stores #: the fault tests at full size, with their timing tar
 bench-restore: setup-stores #: how long one and three servers need to recover from an etcd restore; for a quiet machine
 	FULL=1 $(SUITE) -v -run TestRestoreTime ./tests/fault/stores
 
-# tools.sh installs Rust here if the machine has no recent version.
-interop interop-identity: export PATH := $(abspath $(TOOLS)/rust/bin):$(PATH)
-
 .PHONY: interop
 interop: #: clients and servers in Rust, Java and Python, built from their registries (idle machine)
 	@tests/testutil/setup/tools.sh languages
@@ -308,7 +305,7 @@ interop: #: clients and servers in Rust, Java and Python, built from their regis
 
 .PHONY: interop-identity
 interop-identity: $(TOOLS)/step-ca #: step-ca, Vault, TLS stacks, OIDC and SPIFFE clients (root)
-	@tests/testutil/setup/tools.sh test languages identity
+	@tests/testutil/setup/tools.sh test languages node identity
 	$(SUITE) -v -p 1 ./tests/interop/ca ./tests/interop/workload
 	$(SUITE) -v -run '^TestRealStepCA$$' ./tests/e2e
 
@@ -490,7 +487,7 @@ lint-ansible: $(PY_TOOLS)/mypy-$(MYPY) $(ANSIBLE)
 		PYTHONDONTWRITEBYTECODE= PYTHONPYCACHEPREFIX=$(CURDIR)/bin/lint/bytecode ansible-lint --offline
 
 $(NODE_MODULES): server/ui/package-lock.json
-	@tests/testutil/setup/tools.sh lint
+	@tests/testutil/setup/tools.sh node
 	cd server/ui && npm ci --no-audit --no-fund
 
 # Python and Ansible find a collection by the folders that it is in.

@@ -114,9 +114,25 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 25
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      # Under sudo, rustup has no toolchain, so the PATH gets the toolchain's own directory.
+      - name: Install Rust and Maven
+        if: startsWith(matrix.arguments, 'interop ') || startsWith(matrix.arguments, 'interop-identity ')
+        run: |
+          rustup toolchain install 1.100 --profile minimal
+          dirname "$(rustup which --toolchain 1.100 cargo)" >>"$GITHUB_PATH"
+          cd "$RUNNER_TEMP"
+          mvn -B -q dependency:unpack -Dartifact=org.apache.maven:apache-maven:3.10.3:tar.gz:bin -DoutputDirectory="$PWD"
+          echo "$PWD/apache-maven-3.10.3/bin" >>"$GITHUB_PATH"
       # The runner's own builds change without notice. Without them, make installs Ubuntu's packages.
       - name: Remove the runner's Ansible and Podman
         run: sudo rm -f /opt/pipx_bin/ansible* /usr/local/bin/podman

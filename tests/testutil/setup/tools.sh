@@ -12,7 +12,7 @@
 set -euo pipefail
 
 known_sets=(test fleet firewall nomad reboot consul stores prometheus patroni databases adoption vm celery
-	languages identity otel versions package sign bench windows gen lint)
+	languages node identity otel versions package sign bench windows gen lint)
 
 # One row per program: set, command, package. A command is looked up, not its
 # package: a copy from elsewhere is as good as Debian's. (pydoc3 stands for a
@@ -116,11 +116,8 @@ celery python3:celery      python3-celery
 celery python3:redis       python3-redis
 languages gcc              build-essential
 languages curl             curl
-languages javac            default-jdk-headless
-languages mvn              maven
 languages python3:ensurepip python3-venv
 identity gnutls-cli        gnutls-bin
-identity npm               npm
 otel  python3:ensurepip    python3-venv
 package zip    zip
 package pydoc3 python3
@@ -221,9 +218,6 @@ install_others() {
 	fi
 	if [[ " $* " == *' bench '* || " $* " == *' otel '* ]]; then
 		install_haproxy3
-	fi
-	if [[ " $* " == *' languages '* ]]; then
-		install_rust
 	fi
 	if [[ " $* " == *' identity '* ]]; then
 		install_conda vault 2.0.1
@@ -442,20 +436,32 @@ install_conda() {
 	micromamba create -y -q --always-copy -p "$to" -c conda-forge "$1=$2" </dev/null >&2
 }
 
-# install_rust puts Rust into bin/tools, unless the machine has a version that can build the locked
-# crates. Debian 12's is too old, and under sudo, rustup's cargo is in the PATH but has no toolchain.
-install_rust() {
-	local to minor=95
-	to=$(cd "$(dirname "$0")/../../.." && pwd)/bin/tools/rust
-	if [[ $(PATH=$to/bin:$PATH cargo --version 2>/dev/null) =~ ^cargo\ 1\.([0-9]+) ]] && ((BASH_REMATCH[1] >= minor)); then
-		return 0
+# require_version NAME MINIMUM COMMAND fails unless COMMAND --version reports MINIMUM or later.
+require_version() {
+	local found=''
+	if [[ $("$3" --version 2>/dev/null) =~ [0-9]+(\.[0-9]+)* ]]; then
+		found=${BASH_REMATCH[0]}
 	fi
-	if ! command -v micromamba >/dev/null; then
-		echo "setup: missing: cargo; install micromamba, or Rust 1.$minor or later" >&2
+	if [[ -z $found ]]; then
+		echo "setup: missing: $3; install $1 $2 or later, and put it in the PATH" >&2
 		return 3
 	fi
-	echo "setup: installing Rust 1.$minor" >&2
-	micromamba create -y -q -p "$to" -c conda-forge "rust=1.$minor" </dev/null >&2
+	if ! printf '%s\n' "$2" "$found" | sort --check=quiet --version-sort; then
+		echo "setup: $(command -v "$3") is too old: it has version $found; install $1 $2 or later, and put it first in the PATH" >&2
+		return 3
+	fi
+}
+
+# require_toolchains SET... checks the toolchains that this script doesn't install, because Debian's are too old.
+require_toolchains() {
+	if [[ " $* " == *' node '* ]]; then
+		require_version Node.js 26 node
+	fi
+	if [[ " $* " == *' languages '* ]]; then
+		require_version Rust 1.100 cargo
+		require_version Java 25 javac
+		require_version Maven 3.10 mvn
+	fi
 }
 
 # install_cni puts CNI plugins into bin/tools. Debian's are too old to restore a network after a reboot.
@@ -537,6 +543,7 @@ main() {
 			sets+=("$set")
 		fi
 	done
+	require_toolchains "${sets[@]}"
 	for set in "${sets[@]}"; do
 		rows+=$(missing "$set")$'\n'
 	done
