@@ -76,7 +76,7 @@ const kafkaService = `service "kafka" {
     key    = "%[1]s/kafka.pem"
     ca     = "%[1]s/ca.pem"
     reload = <<-END
-      test ! -e %[1]s/started || %[2]s kafka.admin.ConfigCommand --bootstrap-server 127.0.0.1:9092 --broker 1 --alter \
+      test ! -e %[1]s/started || %[2]s org.apache.kafka.tools.ConfigCommand --bootstrap-server 127.0.0.1:9092 --broker 1 --alter \
         --add-config listener.name.ssl.ssl.keystore.location=%[1]s/kafka.pem,listener.name.ssl.ssl.truststore.location=%[1]s/ca.pem
     END
   }
