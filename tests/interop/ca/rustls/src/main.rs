@@ -1,6 +1,6 @@
 //! Shakes hands with 127.0.0.1 and verifies it: interop-rustls PORT NAME ROOTS
 
-use rustls::pki_types::{pem::PemObject, CertificateDer};
+use rustls::pki_types::{CertificateDer, pem::PemObject};
 use std::{error::Error, net::TcpStream, sync::Arc};
 
 fn main() -> Result<(), Box<dyn Error>> {
