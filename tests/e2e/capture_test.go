@@ -10,6 +10,7 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -202,13 +203,14 @@ setpriv --reuid postgres "$4/initdb" --no-sync --auth=trust --locale=C -D "$3"`,
 	captureHas(t, r.ctl("capture", "on", "--confirm", "0s"), "capture is on", "web user 61001 captured", "cron user 61002 captured", "exit 0")
 	r.virtual("db")
 
+	java := check.Must(exec.LookPath("java")) // from the same JDK as javac; the users' PATH may have an older one
 	programs := []struct {
 		denied, allowed string
 		command         []string
 	}{
 		{"403", "far sees <web>", []string{"curl", "-4", "-fsS", captureURL}},
 		{"403", "far sees <web>", []string{"curl", "-6", "-fsS", captureURL}},
-		{"403", "far sees <web>", []string{"java", "-XX:-UsePerfData", "-cp", r.public, "Call", captureURL}},
+		{"403", "far sees <web>", []string{java, "-XX:-UsePerfData", "-cp", r.public, "Call", captureURL}},
 		{"403", "far sees <web>", []string{"python3", "-c", "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read())", captureURL}},
 		{"port 5432 failed", "forty-two", []string{"psql", "-XAt", "-h", "db.virtual.mesh", "-U", "postgres", "-c", "select 'forty' || '-two'"}},
 	}
