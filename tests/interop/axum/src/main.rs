@@ -1,6 +1,6 @@
 // An application of axum with its defaults, which leave Nagle's algorithm on. It tells its address, and answers with as many
 // bytes as the path says.
-use axum::{body::Bytes, extract::Path, routing::get, Router};
+use axum::{Router, body::Bytes, extract::Path, routing::get};
 
 #[tokio::main]
 async fn main() {
