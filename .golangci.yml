@@ -37,6 +37,9 @@ linters:
     - unused
     - usetesting
   settings:
+    modernize:
+      disable:
+        - embedlit # naming an embedded struct in a literal shows where its fields belong
     # A pattern starts at this file's folder. `**/catalog/**/*.go` would miss
     # the files directly in catalog/; `catalog/**` does not.
     depguard:

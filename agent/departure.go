@@ -147,7 +147,7 @@ func (d *departure) drain(ctx context.Context) error {
 	}
 	d.log.InfoContext(ctx, "the machine is shutting down; draining its instances")
 	d.servers = slices.Clone(d.view.Snapshot().AnnouncedServers())
-	rand.Shuffle(len(d.servers), func(i, j int) { d.servers[i], d.servers[j] = d.servers[j], d.servers[i] }) //nolint:gosec // it spreads load
+	rand.Shuffle(len(d.servers), func(i, j int) { d.servers[i], d.servers[j] = d.servers[j], d.servers[i] })
 	d.running.CompareAndSwap(nil, d.services())
 	d.draining.Store(true)
 	d.view.RetryNow() // after an outage, the backoff can be longer than announceTimeout

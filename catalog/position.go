@@ -28,13 +28,13 @@ func (p Position) String() string { return p.Generation + ":" + strconv.FormatUi
 
 // ParsePosition parses the output of Position.String.
 func ParsePosition(s string) (Position, error) {
-	i := strings.LastIndexByte(s, ':')
-	if i < 0 {
+	generation, revision, ok := strings.CutLast(s, ":")
+	if !ok {
 		return Position{}, fmt.Errorf("invalid position %q: expected GENERATION:REVISION", s)
 	}
-	rev, err := strconv.ParseUint(s[i+1:], 10, 64)
+	rev, err := strconv.ParseUint(revision, 10, 64)
 	if err != nil {
 		return Position{}, fmt.Errorf("position %q: the revision after \":\" must be a number", s)
 	}
-	return Position{Generation: s[:i], Revision: rev}, nil
+	return Position{Generation: generation, Revision: rev}, nil
 }

@@ -185,15 +185,14 @@ func index(list string, i int) string { return list + "[" + strconv.Itoa(i) + "]
 
 // splitAddress cuts host:port, with brackets around an IPv6 host.
 func splitAddress(address string) (host string, port uint16, err error) {
-	i := strings.LastIndexByte(address, ':')
-	if i < 0 {
+	host, digits, ok := strings.CutLast(address, ":")
+	if !ok {
 		return "", 0, fmt.Errorf("invalid address %q: expected host:port", address)
 	}
-	n, err := strconv.ParseUint(address[i+1:], 10, 16)
+	n, err := strconv.ParseUint(digits, 10, 16)
 	if err != nil {
 		return "", 0, fmt.Errorf("%q: the port must be a number no greater than 65535", address)
 	}
-	host = address[:i]
 	if inner, ok := strings.CutPrefix(host, "["); ok {
 		host, ok = strings.CutSuffix(inner, "]")
 		if !ok || !strings.Contains(host, ":") || !isIP(host) {

@@ -168,8 +168,8 @@ func (r *kindResource) parseID(id string) (map[string]any, error) {
 		return map[string]any{names[0].Name: id}, nil
 	case len(r.form.Labels) > 1:
 		// A source may have colons, a destination has none.
-		if i := strings.LastIndexByte(id, ':'); i >= 0 {
-			return map[string]any{names[0].Name: id[:i], names[1].Name: id[i+1:]}, nil
+		if source, destination, ok := strings.CutLast(id, ":"); ok {
+			return map[string]any{names[0].Name: source, names[1].Name: destination}, nil
 		}
 		if parts := strings.Split(id, "/"); len(parts) == 3 {
 			return map[string]any{names[0].Name: parts[0] + "/" + parts[1], names[1].Name: parts[0] + "/" + parts[2]}, nil

@@ -167,7 +167,7 @@ func (s *Server) consulService(q question, records ConsulRecords, name consulNam
 		a.authority = soa(apex, healthTTL)
 		return a
 	}
-	rand.Shuffle(len(targets), func(i, j int) { targets[i], targets[j] = targets[j], targets[i] }) //nolint:gosec // it spreads load
+	rand.Shuffle(len(targets), func(i, j int) { targets[i], targets[j] = targets[j], targets[i] })
 	if targets = targets[:min(len(targets), maxInstances)]; q.Qtype == wire.TypeSRV {
 		return q.consulLocations(targets, zone)
 	}

@@ -113,7 +113,7 @@ func (s *Server) targetsOf(found *plan.Found, port, group string, virtual netip.
 		}
 		all = append(all, target{at, uint16(max(i.Weight, 1))}) //nolint:gosec // at most catalog.MaxWeight
 	}
-	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] }) //nolint:gosec // it spreads load
+	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	return all[:min(len(all), maxInstances)]
 }
 

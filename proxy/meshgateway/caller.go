@@ -80,7 +80,7 @@ func isTimeout(err error) bool {
 
 func (c *Caller) order(via *proxy.Peer) []string {
 	all := slices.Clone(via.Gateways)
-	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] }) //nolint:gosec // for load balancing, not security
+	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.failed == nil {

@@ -40,7 +40,7 @@ func TestActivityRespectsPermissions(t *testing.T) {
 		{"rules", "?now=true", false, `"verdict":"no-evidence","summary":"recent calls are unknown"`, "cart is slow"},
 	} {
 		tapped := make(chan struct{}, 1)
-		w.fleet.ask.Store(new(func(context.Context, flow.Query, func(flow.Answer) error) error { //nolint:unparam // the signature is fixed
+		w.fleet.ask.Store(new(func(context.Context, flow.Query, func(flow.Answer) error) error {
 			tapped <- struct{}{}
 			return nil
 		}))

@@ -51,10 +51,10 @@ func (p *Plan) dirs(names ...string) error {
 		}
 		p.ensure(entry{Kind: kindDir, Name: name}, present, "create directory "+name, func(context.Context) error {
 			const mode = 0o755
-			if err := os.Mkdir(path, mode); err != nil {
+			if err := os.Mkdir(path, mode); err != nil { //nolint:gosec // other users must reach the files in it
 				return err
 			}
-			return os.Chmod(path, mode) // the umask must not apply
+			return os.Chmod(path, mode) //nolint:gosec // the umask must not apply
 		})
 	}
 	return nil

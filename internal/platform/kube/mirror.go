@@ -49,7 +49,7 @@ func (c Collection) Path() string {
 func (c Collection) query(pairs ...string) url.Values {
 	query := url.Values{}
 	pairs = append(pairs, "labelSelector", c.Labels, "fieldSelector", c.Fields)
-	for i := 0; i < len(pairs); i += 2 {
+	for i := 0; i+1 < len(pairs); i += 2 {
 		if pairs[i+1] != "" {
 			query.Set(pairs[i], pairs[i+1])
 		}

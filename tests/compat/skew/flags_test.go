@@ -51,11 +51,10 @@ var (
 // describes reports whether a help text is for the given command, by its name or by an alias.
 // An unknown command prints its parent's help instead.
 func describes(text, command string) bool {
-	i := strings.LastIndex(command, " ")
-	if i < 0 {
+	parent, name, ok := strings.CutLast(command, " ")
+	if !ok {
 		return true // the binary itself
 	}
-	parent, name := command[:i], command[i+1:]
 	usage := regexp.MustCompile(`Usage:\n  ` + regexp.QuoteMeta(parent) + ` ([a-z][a-z0-9-]*)\s`).FindStringSubmatch(text)
 	if usage == nil {
 		return false
