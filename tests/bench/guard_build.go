@@ -10,7 +10,10 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
+	"slices"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/tests/testutil/programs"
 )
 
@@ -32,13 +35,53 @@ func (g *guard) build(ctx context.Context, dir string) error {
 		control:   meshContender(controlName, old, twoEndpoints),
 		candidate: meshContender("checkout", current, twoEndpoints),
 	}
-	if err := release.Install(filepath.Dir(old), programs.MeshProxy); err != nil {
+	if err := buildBaseline(ctx, release, old); err != nil {
 		return err
 	}
 	if g.plant > 0 {
 		return buildPlanted(ctx, root, current, g.plant/100)
 	}
 	return programs.Install(dir, programs.MeshProxy)
+}
+
+// buildBaseline builds a commit's mesh-proxy with the checkout's feature level, because the feed refuses the level of an old commit.
+// The guard's plans use no newer feature.
+func buildBaseline(ctx context.Context, release programs.Release, to string) error {
+	source := filepath.Join(filepath.Dir(to), "source")
+	if err := os.MkdirAll(source, 0o700); err != nil {
+		return err
+	}
+
+	if err := release.Extract(source); err != nil {
+		return err
+	}
+
+	kindsFile := filepath.Join(source, "catalog", "kinds.go")
+
+	kinds, err := os.ReadFile(kindsFile)
+	if err != nil {
+		return err
+	}
+
+	level := fmt.Appendf(nil, "const FeatureLevel = %d", catalog.FeatureLevel)
+	if err := os.WriteFile(kindsFile, regexp.MustCompile(`const FeatureLevel = \d+`).ReplaceAll(kinds, level), 0o600); err != nil {
+		return err
+	}
+
+	return buildProxy(ctx, source, to)
+}
+
+// buildProxy builds the mesh-proxy of a source tree, with the flags of package programs and any others.
+func buildProxy(ctx context.Context, source, to string, flags ...string) error {
+	args := slices.Concat([]string{"build", "-buildvcs=false", "-ldflags", "-s -w", "-o", to}, flags, []string{"./" + programs.MeshProxy})
+
+	cmd := exec.CommandContext(ctx, "go", args...)
+	cmd.Dir = source
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("build mesh-proxy in %s: %w\n%s", source, err, out)
+	}
+
+	return nil
 }
 
 // The slowdown goes into a function that both proxies call for every request, in both protocols.
@@ -73,16 +116,11 @@ func plantOverlay(root, dir string, share float64) (string, error) {
 	)
 }
 
-// buildPlanted builds the checkout's mesh-proxy with the flags of package programs, and with a slowdown.
+// buildPlanted builds the checkout's mesh-proxy with a slowdown.
 func buildPlanted(ctx context.Context, root, to string, share float64) error {
 	overlay, err := plantOverlay(root, filepath.Dir(to), share)
 	if err != nil {
 		return err
 	}
-	cmd := exec.CommandContext(ctx, "go", "build", "-buildvcs=false", "-ldflags", "-s -w", "-overlay", overlay, "-o", to, "./"+programs.MeshProxy)
-	cmd.Dir = root
-	if out, err := cmd.CombinedOutput(); err != nil {
-		return fmt.Errorf("build mesh-proxy with the slowdown: %w\n%s", err, out)
-	}
-	return nil
+	return buildProxy(ctx, root, to, "-overlay", overlay)
 }
