@@ -92,7 +92,6 @@ type listener struct {
 	source  atomic.Pointer[spiffe.ID] // the service that owns it; zero for the mesh port
 	permits share.Listener
 	queue   acceptQueue
-	drain   drainMeter
 	gate    atomic.Pointer[synhold.Gate] // the latest one that held its SYNs, or nil
 
 	nextScan time.Time // see reclaimer.closeAbandonedOf
@@ -239,14 +238,8 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 	}
 	overload := ls.metrics.Refused.WithLabelValues(string(l.direction), string(ReasonOverload))
 
-	var spared net.Conn // accepted by turnAway
-
 	for {
-		nc, err := spared, error(nil)
-		if spared = nil; nc == nil {
-			nc, err = l.ln.Accept()
-		}
-
+		nc, err := l.ln.Accept()
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
@@ -267,9 +260,8 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 		stream, _ := nc.(sock.Stream) // TCP and unix sockets are streams
 		client := sock.New(stream)
 
-		if l.direction == flow.Outbound && ls.intake.pushBack(ctx, l, client) {
-			spared = ls.turnAway(l, client)
-			continue
+		if l.direction == flow.Outbound {
+			ls.intake.pushBack(ctx, l, client)
 		}
 
 		p := ls.reserve(l)
@@ -297,11 +289,7 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 			continue
 		}
 
-		ls.intake.start(l, client, p, serve, func() {
-			ls.countShed(l, laneOf(l, client), 1)
-			sock.Reset(nc)
-			done()
-		})
+		ls.intake.start(l, client, p, serve)
 	}
 }
 

@@ -40,7 +40,7 @@ const (
 )
 
 // intake paces the start of outbound connections, and pushes back on their senders when too many are waiting. It drops
-// no TCP session.
+// no connection.
 type intake struct {
 	log     *slog.Logger
 	plan    *activePlan
@@ -53,19 +53,15 @@ type intake struct {
 	heldOff sync.Map // the lanes for which keepHoldingOff is running
 }
 
-// start runs serve on a new goroutine when it is the client's turn. If an HTTP client times out first, it may call shed instead.
-func (in *intake) start(l *listener, client *sock.Conn, permit *share.Permit, serve, shed func()) {
+// start runs serve on a new goroutine when it is the client's turn.
+func (in *intake) start(l *listener, client *sock.Conn, permit *share.Permit, serve func()) {
 	// The lobby bounds refused connections, and they must not delay the others.
 	if permit.Refused() != nil || in.pacer.Admit() {
 		go serve()
 		return
 	}
 
-	lane := laneOf(l, client)
-	waiter := &waitq.Waiter{Client: waitq.Socket{Conn: client}, Backlog: &in.backlog, Lane: lane}
-	waiter.IsHTTP = func() bool { return in.plan.current().carriesHTTP(lane, client) }
-
-	in.pacer.Enqueue(waiter, serve, shed)
+	in.pacer.Enqueue(&waitq.Waiter{Client: waitq.Socket{Conn: client}, Backlog: &in.backlog, Lane: laneOf(l, client)}, serve)
 }
 
 func laneOf(l *listener, client *sock.Conn) waitq.Lane {
@@ -93,11 +89,11 @@ func (in *intake) backlogOf(c *connection) (*waitq.Backlog, waitq.Lane) {
 }
 
 // pushBack slows down the sender of a connection that was just accepted, if its lane is full. It blocks for as long as the
-// listener must not accept, and returns true if the client must be turned away. Only the listener's accept loop may call it.
-func (in *intake) pushBack(ctx context.Context, l *listener, client *sock.Conn) (shed bool) {
+// listener must not accept. Only the listener's accept loop may call it.
+func (in *intake) pushBack(ctx context.Context, l *listener, client *sock.Conn) {
 	if in.backlog.Total() == 0 && !l.queue.recentlyFull() {
 		l.queue.restore(l.ln)
-		return false
+		return
 	}
 
 	lane := laneOf(l, client)
@@ -107,20 +103,10 @@ func (in *intake) pushBack(ctx context.Context, l *listener, client *sock.Conn) 
 
 	defer l.queue.blocked.Store(false)
 
-	for l.open(ctx) {
-		if in.mustShed(l, lane, client) {
-			return true
-		}
-
-		if !in.mustWait(ctx, l, lane) {
-			break
-		}
-
+	for l.open(ctx) && in.mustWait(ctx, l, lane) {
 		l.queue.blocked.Store(true)
 		retry.Sleep(ctx, roomPoll)
 	}
-
-	return false
 }
 
 // mustWait reports whether the listener must stop accepting, and applies the other means of pushing back.

@@ -49,11 +49,6 @@ func (r *clientRequest) waiter() *waitq.Waiter {
 	socket := client.conn.Socket()
 	if _, isChannel := socket.(*multiplex.Channel); !isChannel {
 		waiter.Client = waitq.Socket{Conn: socket}
-
-		// A Unix socket doesn't show whether its client was silent before it closed.
-		if socket.LocalAddr().Network() == "tcp" {
-			waiter.IsHTTP = func() bool { return true }
-		}
 	}
 
 	// A connection counts only once, so that busy keep-alive connections can't keep new ones out.

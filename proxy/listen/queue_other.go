@@ -12,6 +12,3 @@ func ResetQueue(*os.File) int { return 0 }
 
 // SetBacklog does nothing, because a listener's backlog is fixed on this system.
 func SetBacklog(net.Listener, int) {}
-
-// TurnAway does nothing on this system.
-func TurnAway(net.Listener, []byte) (count int, closed net.Conn) { return 0, nil }

@@ -18,10 +18,8 @@ type Backlog struct {
 	total atomic.Int32
 
 	mu     sync.Mutex
-	byLane map[Lane]laneCount
+	byLane map[Lane]int
 }
-
-type laneCount struct{ waiting, ended int }
 
 // Total returns the number of waiting connections in all lanes. It takes no lock.
 func (b *Backlog) Total() int { return int(b.total.Load()) }
@@ -31,15 +29,7 @@ func (b *Backlog) Len(lane Lane) int {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
-	return b.byLane[lane].waiting
-}
-
-// Ended returns how many of a lane's waits have ended since it was last empty.
-func (b *Backlog) Ended(lane Lane) int {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-
-	return b.byLane[lane].ended
+	return b.byLane[lane]
 }
 
 // add changes a lane's count. b may be nil.
@@ -52,21 +42,13 @@ func (b *Backlog) add(lane Lane, delta int32) {
 	defer b.mu.Unlock()
 
 	if b.byLane == nil {
-		b.byLane = map[Lane]laneCount{}
+		b.byLane = map[Lane]int{}
 	}
 
 	b.total.Add(delta)
 
-	count := b.byLane[lane]
-	count.waiting += int(delta)
-
-	if delta < 0 {
-		count.ended++
-	}
-
-	if count.waiting == 0 {
+	b.byLane[lane] += int(delta)
+	if b.byLane[lane] == 0 {
 		delete(b.byLane, lane)
-	} else {
-		b.byLane[lane] = count
 	}
 }

@@ -47,8 +47,8 @@ func (p *Pacer) Admit() bool {
 	return !p.pacing && p.burstSize <= minBatch
 }
 
-// Enqueue runs serve on a new goroutine when it is the waiter's turn, or calls shed, which must not block.
-func (p *Pacer) Enqueue(waiter *Waiter, serve, shed func()) {
+// Enqueue runs serve on a new goroutine when it is the waiter's turn.
+func (p *Pacer) Enqueue(waiter *Waiter, serve func()) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
@@ -63,14 +63,10 @@ func (p *Pacer) Enqueue(waiter *Waiter, serve, shed func()) {
 	}
 
 	waiter.startWait()
-	p.queues[lane].join(waiter, func(wasShed bool) {
+	p.queues[lane].join(waiter, func() {
 		waiter.endWait()
 
-		if wasShed {
-			shed()
-		} else {
-			go serve()
-		}
+		go serve()
 	})
 
 	if !p.pacing {

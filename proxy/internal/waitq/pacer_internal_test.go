@@ -18,10 +18,10 @@ func TestLanesTakeTurns(t *testing.T) {
 
 	pending.Add(flood + 1)
 	for range flood {
-		pacer.Enqueue(&Waiter{Backlog: &backlog, Lane: busy}, pending.Done, nil)
+		pacer.Enqueue(&Waiter{Backlog: &backlog, Lane: busy}, pending.Done)
 	}
 
-	pacer.Enqueue(&Waiter{Backlog: &backlog, Lane: quiet}, pending.Done, nil)
+	pacer.Enqueue(&Waiter{Backlog: &backlog, Lane: quiet}, pending.Done)
 	pacer.startBatch(2)
 
 	if backlog.Len(busy) != flood-1 || backlog.Len(quiet) != 0 {
@@ -47,7 +47,7 @@ func TestBatchesGrowWithOtherWork(t *testing.T) {
 
 		pending.Add(connections)
 		for range connections {
-			pacer.Enqueue(&Waiter{}, pending.Done, nil)
+			pacer.Enqueue(&Waiter{}, pending.Done)
 		}
 
 		pacer.drain()

@@ -172,43 +172,29 @@ func TestFixedPoolIsServedInTurn(t *testing.T) {
 	}
 }
 
-func TestOnlyStaleRequestsAreShed(t *testing.T) {
-	for name, test := range map[string]struct {
-		http                     bool
-		lastData, closed, queued time.Duration
-		alone                    bool
-		want                     error
-	}{
-		"request that timed out": {http: true, closed: 3 * time.Second, queued: 5 * time.Second, want: waitq.ErrShed},
-		"session that timed out": {closed: 3 * time.Second, queued: time.Hour},
-		"still waiting":          {http: true, closed: forever, queued: time.Hour},
-		"sent and closed":        {http: true, closed: time.Millisecond, queued: time.Hour},
-		"sent slowly and closed": {http: true, lastData: 3 * time.Second, closed: 3 * time.Second, queued: time.Hour},
-		"short wait":             {http: true, closed: 3 * time.Second, queued: 4 * time.Second},
-		"no other call":          {http: true, closed: 3 * time.Second, queued: time.Hour, alone: true},
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			var queue waitq.Queue
+func TestCallIsServedAfterItsClientHasGivenUp(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var queue waitq.Queue
 
-			client := scriptedClient{lastData: time.Now().Add(test.lastData), closedAt: time.Now().Add(test.closed)}
-			waiter := &waitq.Waiter{Client: client, IsHTTP: func() bool { return test.http }}
+		waiter := &waitq.Waiter{Client: scriptedClient{lastData: time.Now(), closedAt: time.Now().Add(3 * time.Second)}}
 
-			result := make(chan error)
-			go func() { result <- queue.Join(waiter).Await(t.Context(), waitq.Call{Waiter: waiter}) }()
-			time.Sleep(test.queued)
+		result := make(chan error)
+		go func() { result <- queue.Join(waiter).Await(t.Context(), waitq.Call{Waiter: waiter}) }()
+		time.Sleep(time.Hour)
 
-			if !test.alone {
-				queue.Join(nil)
-			}
+		newer := queue.Join(nil)
+		queue.Serve()
 
-			queue.Serve()
-			queue.Serve()
+		if !newer.Leave() {
+			t.Error("the abandoned call was served first")
+		}
 
-			if err := <-result; !errors.Is(err, test.want) {
-				t.Errorf("%s: got %v, want %v", name, err, test.want)
-			}
-		})
-	}
+		queue.Serve()
+
+		if err := <-result; err != nil {
+			t.Errorf("the abandoned call failed: %v", err)
+		}
+	})
 }
 
 func TestCallKeepsItsSeniorityInAnotherQueue(t *testing.T) {

@@ -50,8 +50,6 @@ func (s Socket) Silence() (sinceData, sincePacket time.Duration, ok bool) {
 type Waiter struct {
 	// Client carries only this call. It may be nil.
 	Client Client
-	// IsHTTP reports whether the call is an HTTP request, which may be shed. It runs under a queue's lock, and may be nil.
-	IsHTTP func() bool
 	// Backlog counts the call in Lane while it waits. It may be nil.
 	Backlog *Backlog
 	Lane    Lane
