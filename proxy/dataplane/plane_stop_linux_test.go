@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"context"
+	"errors"
 	"io"
 	"net"
 	"net/http"
@@ -73,40 +74,59 @@ type exitRig struct {
 	local, remote *net.TCPConn
 }
 
-// forEachExitRig runs a test on both ends of both kinds of session.
-func forEachExitRig(t *testing.T, test func(*testing.T, exitRig)) {
+// newExitRig opens a session. If relay is not nil, the link between the hosts goes through it.
+func newExitRig(t *testing.T, kind, side string, relay *pausingRelay) exitRig {
+	t.Helper()
+
+	accepted := make(chan *net.TCPConn, 1)
+	app := serveTCP(t, func(c *net.TCPConn) {
+		accepted <- c
+		<-t.Context().Done()
+	})
+
+	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{app}, intention: allow(), limits: slowMachine})
+	if relay != nil {
+		relay.insert(t, m)
+	}
+	if kind == "channel" {
+		m.multiplexSessions()
+	}
+
+	client := dial(t, m.upstream)
+	server := <-accepted
+	if kind == "channel" {
+		m.wantChannels(t, 1)
+	}
+
+	if side == "caller" {
+		return exitRig{host: m.a, other: m.b, local: client, remote: server}
+	}
+
+	return exitRig{host: m.b, other: m.a, local: server, remote: client}
+}
+
+// forEachSessionEnd runs a test on both ends of both kinds of session.
+func forEachSessionEnd(t *testing.T, test func(t *testing.T, kind, side string)) {
 	t.Helper()
 
 	for _, kind := range []string{"link", "channel"} {
 		for _, side := range []string{"caller", "destination"} {
 			t.Run(kind+"/"+side, func(t *testing.T) {
 				t.Parallel()
-
-				accepted := make(chan *net.TCPConn, 1)
-				app := serveTCP(t, func(c *net.TCPConn) {
-					accepted <- c
-					<-t.Context().Done()
-				})
-
-				m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{app}, intention: allow(), limits: slowMachine})
-				if kind == "channel" {
-					m.multiplexSessions()
-				}
-
-				client := dial(t, m.upstream)
-				server := <-accepted
-				if kind == "channel" {
-					m.wantChannels(t, 1)
-				}
-
-				if side == "caller" {
-					test(t, exitRig{host: m.a, other: m.b, local: client, remote: server})
-				} else {
-					test(t, exitRig{host: m.b, other: m.a, local: server, remote: client})
-				}
+				test(t, kind, side)
 			})
 		}
 	}
+}
+
+// forEachExitRig is forEachSessionEnd for hosts that are connected directly.
+func forEachExitRig(t *testing.T, test func(*testing.T, exitRig)) {
+	t.Helper()
+
+	forEachSessionEnd(t, func(t *testing.T, kind, side string) {
+		t.Helper()
+		test(t, newExitRig(t, kind, side, nil))
+	})
 }
 
 func TestStopDoesNotWaitForThePeerOfAnExitedApplication(t *testing.T) {
@@ -132,26 +152,24 @@ func TestStopDoesNotWaitForThePeerOfAnExitedApplication(t *testing.T) {
 func TestStopDeliversWhatAnExitedApplicationSent(t *testing.T) {
 	t.Parallel()
 
-	forEachExitRig(t, func(t *testing.T, r exitRig) {
+	forEachSessionEnd(t, func(t *testing.T, kind, side string) {
 		t.Helper()
 
-		// The application writes until every buffer on the path is full.
-		var sent int
-		for err := error(nil); err == nil; {
-			check.NoError(t, r.local.SetWriteDeadline(time.Now().Add(100*time.Millisecond)))
+		relay := newPausingRelay()
+		r := newExitRig(t, kind, side, relay)
 
-			var n int
-			n, err = r.local.Write(make([]byte, 64<<10))
-			sent += n
-		}
+		// This fits in the stopping host's buffers, and can't all leave them until the relay resumes.
+		const size = 2 * relayCapacity
+		check.Must(r.local.Write(make([]byte, size)))
 		check.NoError(t, r.local.Close())
 
 		stopped := r.host.startStop(t)
 		wantDraining(t, stopped)
+		close(relay.resume)
 
 		received, err := io.Copy(io.Discard, r.remote)
 		check.NoError(t, err)
-		same(t, "bytes received", int(received), sent)
+		same(t, "bytes received", received, size)
 		wantStopped(t, stopped)
 	})
 }
@@ -238,7 +256,7 @@ func TestStopDoesNotWaitForIdleHTTPLinks(t *testing.T) {
 func TestStopWaitsForResponsesInTheKernel(t *testing.T) {
 	t.Parallel()
 
-	// The response fits in the destination's send buffer, but the caller's host can't take all of it until the client reads.
+	// The response fits in the destination's send buffer, but can't all leave it until the relay resumes.
 	body := bytes.Repeat([]byte("x"), 1<<20)
 	written := make(chan struct{})
 	app := serveHTTP(t, func(w http.ResponseWriter, _ *http.Request) {
@@ -248,9 +266,8 @@ func TestStopWaitsForResponsesInTheKernel(t *testing.T) {
 	})
 	m := newMesh(t, options{protocol: catalog.ProtocolHTTP, apps: []string{app}, intention: allow(), limits: slowMachine})
 
-	paused := newPausableRelay(t, m.port)
-	m.a.plan.Clusters[0].Endpoints[0].Address = paused.address
-	m.a.apply()
+	relay := newPausingRelay()
+	relay.insert(t, m)
 
 	response, err := client(t).Get("http://" + m.upstream)
 	check.NoError(t, err)
@@ -259,7 +276,7 @@ func TestStopWaitsForResponsesInTheKernel(t *testing.T) {
 
 	stopped := m.b.startStop(t)
 	wantDraining(t, stopped)
-	close(paused.resume)
+	close(relay.resume)
 
 	got, err := io.ReadAll(response.Body)
 	check.NoError(t, err)
@@ -267,32 +284,57 @@ func TestStopWaitsForResponsesInTheKernel(t *testing.T) {
 	wantStopped(t, stopped)
 }
 
-// pausableRelay forwards only the start of what a server sends, until resume is closed.
-type pausableRelay struct {
-	address string
-	resume  chan struct{}
+const (
+	relayPauseAfter = 64 << 10
+	relayReadBuffer = 64 << 10
+	// relayCapacity is the most that a paused relay acknowledges in each direction. Linux doubles the requested buffer size.
+	relayCapacity = relayPauseAfter + 2*relayReadBuffer
+)
+
+// pausingRelay forwards only the first relayPauseAfter bytes in each direction, until resume is closed. It creates backpressure
+// at a known size. An application that doesn't read can't do that, because the buffers on the path to it grow by megabytes.
+type pausingRelay struct {
+	resume chan struct{}
 }
 
-func newPausableRelay(t *testing.T, server string) *pausableRelay {
+func newPausingRelay() *pausingRelay {
+	return &pausingRelay{resume: make(chan struct{})}
+}
+
+// insert routes the caller's new links through the relay.
+func (r *pausingRelay) insert(t *testing.T, m *mesh) {
 	t.Helper()
 
-	r := &pausableRelay{resume: make(chan struct{})}
-	r.address = serveTCP(t, func(near *net.TCPConn) {
-		far, err := net.Dial("tcp", server)
+	destination := check.Must(net.ResolveTCPAddr("tcp", m.port))
+	m.a.plan.Clusters[0].Endpoints[0].Address = serveTCP(t, func(near *net.TCPConn) {
+		far, err := net.DialTCP("tcp", nil, destination)
 		if err != nil {
-			return
+			return // the caller reports the failure
 		}
 		defer func() { _ = far.Close() }()
 
-		go func() { _, _ = io.Copy(far, near) }()
-		_, _ = io.CopyN(near, far, 64<<10)
-
-		select {
-		case <-r.resume:
-			_, _ = io.Copy(near, far)
-		case <-t.Context().Done():
+		// An explicit size turns off the kernel's autotuning.
+		if err := errors.Join(near.SetReadBuffer(relayReadBuffer), far.SetReadBuffer(relayReadBuffer)); err != nil {
+			t.Error(err)
 		}
-	})
 
-	return r
+		go r.forward(t.Context(), far, near)
+		go r.forward(t.Context(), near, far)
+		<-t.Context().Done() // an earlier close could discard data that hasn't been sent yet
+	})
+	m.a.apply()
+}
+
+func (r *pausingRelay) forward(ctx context.Context, dst, src *net.TCPConn) {
+	defer func() { _ = dst.CloseWrite() }()
+
+	if _, err := io.CopyN(dst, src, relayPauseAfter); err != nil {
+		return
+	}
+
+	select {
+	case <-r.resume:
+		_, _ = io.Copy(dst, src)
+	case <-ctx.Done():
+	}
 }
