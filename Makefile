@@ -377,13 +377,16 @@ soak-edges: setup #: the tests of capture, DNS, gateways and peers at their full
 test-docs: setup #: parse or run every snippet of the documentation
 	$(SUITE) ./tests/repo/docs/...
 
-# The programs that tests run are built without cgo, so they come from the cache.
+# The programs that tests run are built without cgo and GOEXPERIMENT, so they come from the cache.
 # The detector crashes if two threads fire timers of one synctest bubble at once (golang/go#78156),
 # hence -cpu 1. It looks for missing synchronization, so it doesn't need parallel execution.
 # The standard library's curve and lattice arithmetic isn't instrumented: it works on local values and
 # immutable keys, and instrumenting it more than doubles the time of every TLS handshake.
+# Uninstrumented code would call the size-specialized allocators, which don't notify the detector. It would then report
+# races between a new object and the previous one at that address, hence GOEXPERIMENT.
 NO_RACE := $(foreach p,bigmod edwards25519 mlkem nistec,'-gcflags=crypto/internal/fips140/$(p)/...=-race=false -d=checkptr=0 -dwarf=false')
-RACE := CGO_ENABLED=1 go test -race $(NO_RACE) -cpu 1 -parallel 2 -p $(JOBS) -exec 'env CGO_ENABLED=0' -timeout 30m
+RACE := CGO_ENABLED=1 GOEXPERIMENT=nosizespecializedmalloc go test -race $(NO_RACE) -cpu 1 -parallel 2 -p $(JOBS) \
+	-exec 'env -u GOEXPERIMENT CGO_ENABLED=0' -timeout 30m
 # Instrumented code can't meet timing targets, so this ignores FULL=1.
 .PHONY: race
 race: setup programs ## every package but the suites under the race detector (root)
