@@ -42,7 +42,7 @@ type respawner struct {
 	over       chan struct{} // closed when the serving process has exited
 	mu         sync.Mutex
 	pids       map[int]bool // successors that are believed to be running
-	codes      map[int]int  // exit codes of the successors that have exited
+	codes      map[int]int  // the last exit code of each PID, because an exit can be seen before its process is known to serve
 	serving    int          // PID of the serving process, or 0 if it is this one
 	code       int          // its exit code
 	ending     bool         // a termination signal was forwarded
@@ -170,16 +170,33 @@ func (r *respawner) listen() {
 		if _, err := io.ReadFull(r.successors, pid[:]); err != nil {
 			return
 		}
-		r.mu.Lock()
-		r.serving = int(binary.BigEndian.Uint32(pid[:]))
-		if _, gone := r.codes[r.serving]; !gone && !r.pids[r.serving] { // another successor started it
-			if r.pids[r.serving] = true; r.ending {
-				_ = syscall.Kill(r.serving, syscall.SIGTERM) // its PID wasn't known when the signal arrived
-			}
-		}
-		r.check()
-		r.mu.Unlock()
+		r.setServing(int(binary.BigEndian.Uint32(pid[:])))
 	}
+}
+
+// setServing records that a successor is serving. It may already have exited.
+func (r *respawner) setServing(pid int) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	r.serving = pid
+	if isChild(pid) {
+		delete(r.codes, pid) // an earlier process with the same PID left it
+	}
+
+	if _, gone := r.codes[pid]; !gone && !r.pids[pid] { // another successor started it
+		r.pids[pid] = true
+		if r.ending {
+			_ = syscall.Kill(pid, syscall.SIGTERM) // its PID wasn't known when the signal arrived
+		}
+	}
+
+	r.check()
+}
+
+// isChild reports whether pid is a child of this process that hasn't been reaped.
+func isChild(pid int) bool {
+	return unix.Waitid(unix.P_PID, pid, new(unix.Siginfo), unix.WEXITED|unix.WNOHANG|unix.WNOWAIT, nil) == nil
 }
 
 // check closes over if the serving process has exited. The caller must hold r.mu.
