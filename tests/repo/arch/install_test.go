@@ -36,3 +36,19 @@ func TestInstallHidesNoOtherProgram(t *testing.T) {
 		}
 	}
 }
+
+// TestUnitsSurviveAnOOMKill checks that systemd won't stop a whole unit because the kernel killed one of its processes.
+func TestUnitsSurviveAnOOMKill(t *testing.T) {
+	t.Parallel()
+
+	units := check.Must(filepath.Glob("../../../cmd/*/systemd/*.service"))
+	if len(units) == 0 {
+		t.Fatal("found no units")
+	}
+
+	for _, unit := range units {
+		if !strings.Contains(string(check.Must(os.ReadFile(unit))), "\nOOMPolicy=continue\n") {
+			t.Errorf("%s does not set OOMPolicy=continue", filepath.Base(unit))
+		}
+	}
+}
