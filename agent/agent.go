@@ -216,6 +216,7 @@ type host struct {
 	feed        *feed.Server
 	proxy       *proxyhost.Manager
 	leases      *proxyhost.Leases
+	losses      proxyhost.Losses
 	capture     *capture.Manager
 	stages      *stages.Tracker
 	policies    localPolicies
@@ -296,6 +297,8 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, standby capture.Han
 		Hold:  func(network string) (synhold.Lease, bool) { return h.leases.Grant(network) },
 
 		PushBack: proxyhost.NewPushback(log, h.transparent.captureRules).Handle,
+		Lost:     h.losses.Add,
+		HungUp:   h.losses.HungUp,
 	})
 	h.leases = proxyhost.NewLeases(log, h.feed, cfg.Proxy.ID, h.transparent.captureRules)
 	if err := errors.Join(h.view.Load(), h.loadServices(), h.identity.Leaves().Load()); err != nil {

@@ -20,7 +20,7 @@ import (
 func (h *host) proxyConfig() proxyhost.Config {
 	cfg, leaves := h.cfg, h.identity.Leaves()
 	return proxyhost.Config{
-		Log: h.log, Dir: h.dir, ID: cfg.Proxy.ID, Envoy: cfg.Proxy.isEnvoy(), Feed: h.feed, GatewaysDir: cfg.GatewaysDir,
+		Log: h.log, Dir: h.dir, ID: cfg.Proxy.ID, Envoy: cfg.Proxy.isEnvoy(), Feed: h.feed, Lost: h.losses.Add, GatewaysDir: cfg.GatewaysDir,
 		Settings: plan.Inputs{
 			Zone: cfg.Zone, MeshListen: cfg.meshListen(), AccessLog: cfg.Proxy.AccessLog, Limits: cfg.Proxy.Limits, Tracing: cfg.Tracing.Plan(),
 			RouteMetrics: cfg.Metrics.RouteLabel,
@@ -70,6 +70,7 @@ func (h *host) problemsConfig() problems.Config {
 		View: h.view, Proxies: h.feed, Planner: h.proxy, Ask: h.telemetry.Ask,
 		Definitions: h.services.Definitions, Registration: h.syncer.Status, FaultyLeaves: h.identity.Leaves().Faulty,
 		Others: []func() []catalog.Problem{
+			func() []catalog.Problem { return h.losses.Problems(h.feed.Status()) },
 			h.dnsProblems, h.identity.Problems,
 			func() []catalog.Problem { return problems.Files(h.registry) },
 			h.sourceProblems, h.telemetry.Problems, h.captureProblems,
@@ -79,7 +80,7 @@ func (h *host) problemsConfig() problems.Config {
 			h.discovery.observer.Problems, // last, because servers keep only the first few
 		},
 		Triggers: []changes.Source{
-			h.proxy.Planned, h.syncer.Changed, h.registry.Changed, h.discovery.observer.ProblemsChanged,
+			h.proxy.Planned, h.syncer.Changed, h.registry.Changed, h.discovery.observer.ProblemsChanged, h.losses.Changed,
 		},
 	}
 }

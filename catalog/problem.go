@@ -60,6 +60,7 @@ const (
 	ProblemTelemetry    ProblemCode = "telemetry"     // spans or metrics are lost
 	ProblemDeployment   ProblemCode = "deployment"    // a Nomad deployment is paused or has failed, or the agent can't stop one
 	ProblemDatacenter   ProblemCode = "datacenter"    // calls for a Consul datacenter fail, or may reach the wrong one
+	ProblemDataLost     ProblemCode = "data_lost"     // data that the proxy accepted may not have been delivered
 	ProblemClone        ProblemCode = "clone"         // another host has the same identity; found by the servers
 
 	ProblemCertificateFiles ProblemCode = "certificate_files" // the files can't be written, or the reload command fails

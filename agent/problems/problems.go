@@ -187,6 +187,9 @@ func (a *problemAges) lasting(found []catalog.Problem, now time.Time) []catalog.
 		if p.Code == catalog.ProblemBypass {
 			key.Text = "" // naming another caller must not withdraw the warning
 		}
+		if p.Code == catalog.ProblemDataLost {
+			key.Text = "" // its count grows
+		}
 		if p.Kind == "first-hop-blocked" {
 			key.Text, key.Severity = "", "" // a rollback changes both, just when the operator needs the finding
 		}

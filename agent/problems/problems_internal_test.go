@@ -135,3 +135,19 @@ func TestTakenPortStaysReported(t *testing.T) {
 		}
 	}
 }
+
+func TestGrowingLossStaysReported(t *testing.T) {
+	t.Parallel()
+
+	var ages problemAges
+
+	for second := range 6 {
+		var found List
+		found.Add(catalog.ProblemDataLost, "undelivered", catalog.SeverityWarning, "default/job", "%d connections were lost", second)
+
+		got := ages.lasting(found, time.Unix(int64(second), 0))
+		if want := time.Duration(second)*time.Second >= problemAge; want != (len(got) == 1) {
+			t.Errorf("after %d s: %v", second, got)
+		}
+	}
+}

@@ -35,7 +35,7 @@ func (m *Manager) swappedPorts() []string {
 }
 
 // servedListeners returns the listeners that need a socket, and whether the result may soon change without a signal.
-// Connections queue while a proxy restarts. If the proxy stays down, captured connections are refused.
+// Connections queue while a proxy restarts. If it has crashed, or stays down after an orderly stop, captured connections are refused.
 func (p *planner) servedListeners() (listeners []proxy.Listener, unsettled bool) {
 	for _, r := range p.m.cfg.CaptureRules() {
 		if _, known := p.sockets.networks[r.Network.Name()]; !known {
@@ -49,10 +49,16 @@ func (p *planner) servedListeners() (listeners []proxy.Listener, unsettled bool)
 	if p.proxyless.IsZero() {
 		p.proxyless = time.Now()
 	}
-	if time.Since(p.proxyless) < SocketRetry {
+	if time.Since(p.proxyless) < SocketRetry || p.m.outage.awaitsStart(p.m.cfg.Feed) {
 		return p.config.Listeners, true
 	}
-	return slices.DeleteFunc(slices.Clone(p.config.Listeners), func(l proxy.Listener) bool { return l.Via.IsValid() }), false
+	captured := func(l proxy.Listener) bool { return l.Via.IsValid() }
+	for _, l := range p.config.Listeners {
+		if f := p.passed[l.Name]; f != nil && captured(l) {
+			p.m.resetQueue(p.config, l, f) // closing the socket would discard its queue without a count
+		}
+	}
+	return slices.DeleteFunc(slices.Clone(p.config.Listeners), captured), false
 }
 
 // ServesCaptured returns why the proxy does not serve exactly the captured callers yet, or nil.

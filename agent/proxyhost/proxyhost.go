@@ -52,6 +52,8 @@ type Config struct {
 	ID    string
 	Envoy bool
 	Feed  *feed.Server
+	// Lost receives the queued connections that were reset because the proxy stayed down.
+	Lost func(proxy.Loss)
 	// Metrics is the address of mesh-proxy's metrics endpoint.
 	Metrics string
 	// NoSockets is set on a simulated host, whose proxy carries no traffic and needs no listening sockets.
@@ -111,6 +113,7 @@ type State struct {
 type Manager struct {
 	cfg     Config
 	planned changes.Signal
+	outage  outage
 
 	mu       sync.Mutex
 	state    State

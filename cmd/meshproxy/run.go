@@ -89,6 +89,7 @@ func run(stop <-chan struct{}, cfg config, output *logs.Output, version string, 
 		Limits:   dataplane.Limits{Connections: dataplane.DefaultConnections(cfg.memory.bytes())},
 		WatchCPU: true,
 		Problems: func(problems []catalog.Problem) { p.client.ReportProblems(problems) },
+		Lost:     func(loss proxy.Loss) { p.client.ReportLoss(loss) },
 		PushBack: func(listener string, dialed netip.AddrPort) { p.client.PushBack(listener, dialed) },
 		Identify: func(caller proxy.Process, patient bool) (proxy.Process, error) {
 			return feed.Identify(context.Background(), cfg.feed, caller, patient)
@@ -240,6 +241,8 @@ func (p *process) live(ctx context.Context, g *errgroup.Group, leaveAgent func()
 	if next.conn == nil {
 		p.notify(notify.Stopping)
 		p.drainAndStop(ctx)
+		drop()
+		<-carried // the sessions that were cut must report their losses before the process leaves the agent
 		return nil
 	}
 	retire()

@@ -53,6 +53,8 @@ type Config struct {
 	Filters []filter.Type
 	// Problems receives the current resource shortages and warnings whenever they change. It must not block, and may be nil.
 	Problems func([]catalog.Problem)
+	// Lost receives each loss of accepted data. It must not block, and may be nil.
+	Lost func(proxy.Loss)
 	// WatchCPU adds a warning while the process is short of CPU time. Set it if the plane has the process to itself.
 	WatchCPU bool
 }

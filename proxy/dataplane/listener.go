@@ -176,6 +176,10 @@ func (ls *listeners) discardBacklog(ctx context.Context, l *listener) {
 	ls.metrics.Refused.WithLabelValues(string(l.direction), string(ReasonRemoved)).Add(float64(count))
 	ls.log.LogAttrs(ctx, slog.LevelWarn, "removed a listener with waiting connections; data that their clients have sent is lost",
 		slog.String("listener", l.name), slog.Int("count", count))
+
+	if l.direction == flow.Outbound { // other proxies see the reset
+		ls.telemetry.reportLoss(proxy.Loss{Source: *l.source.Load(), Listener: l.name, Reason: string(ReasonRemoved), Count: count})
+	}
 }
 
 func newListener(want proxy.Listener, kind listenerKind, file *os.File, cookie uint64) (*listener, error) {

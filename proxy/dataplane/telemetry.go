@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/accesslog"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/meter"
@@ -35,13 +36,14 @@ type telemetry struct {
 	outbox   *tracing.Outbox
 	flows    flowCounter
 	routes   routeCounter
+	lost     func(proxy.Loss)
 	session  string // identifies this process in samples
 }
 
 func newTelemetry(cfg Config, plan *activePlan) telemetry {
 	session := rand.Text()
 	return telemetry{
-		log: cfg.Log, plan: plan, session: session,
+		log: cfg.Log, plan: plan, session: session, lost: cfg.Lost,
 		metrics:  metrics.New(cfg.Registerer, plan.age),
 		traffic:  metrics.NewTraffic(cfg.Registerer),
 		callouts: metrics.NewCallouts(cfg.Registerer),

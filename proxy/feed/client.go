@@ -111,6 +111,7 @@ type Client struct {
 	state     SetTo // as of Report
 	restarted []Restarted
 	problems  []catalog.Problem
+	newLosses lossCounts
 
 	// Only the goroutine of Run uses these fields.
 	parts       delta.Parts // of the plan in force
@@ -121,6 +122,8 @@ type Client struct {
 	alone       bool
 	lastApplied Applied // the last answer
 	shares      savedShares
+	// unsentLosses are logged, and wait for an agent.
+	unsentLosses lossCounts
 	// cached is the plan loaded from disk. It is cleared once a plan is applied.
 	cached  []proxy.Part
 	pending *pendingPlan
@@ -155,7 +158,7 @@ func NewClient(cfg ClientConfig) *Client {
 		cfg: cfg, session: rand.Text(), reportPending: make(chan struct{}, 1), saver: newPlanSaver(cfg.Cache, cfg.Log),
 		keys: map[spiffe.ID]clientKey{}, sockets: map[string]*clientSocket{}, problemsChanged: make(chan struct{}, 1),
 		failed: map[string]string{}, answering: map[uint64]context.CancelFunc{}, pieces: make(chan Answer),
-		pushBacks: make(chan PushBack, maxQueuedPushBacks), closeRequests: make(chan CloseSessions, 1),
+		pushBacks: make(chan PushBack, maxQueuedPushBacks), closeRequests: make(chan CloseSessions, 1), unsentLosses: lossCounts{},
 	}
 	c.state.To = cmp.Or(cfg.State, Active)
 	for name, file := range cfg.Sockets {
@@ -215,7 +218,7 @@ func (c *Client) wake() {
 	}
 }
 
-// report sends the agent the pending results of Report and Restart.
+// report sends the agent the pending results of Report, ReportLoss and Restart.
 func (c *Client) report(ctx context.Context) {
 	c.mu.Lock()
 	state, restarted := c.state, c.restarted
@@ -225,6 +228,7 @@ func (c *Client) report(ctx context.Context) {
 		// Another process now accepts on these sockets. If none does, new connections must be refused rather than left hanging.
 		c.closeSockets()
 	}
+	state.Lost = c.takeLosses(ctx)
 	c.write(ctx, Frame{State: &state})
 	for _, r := range restarted {
 		c.write(ctx, Frame{Restarted: &r})
@@ -354,7 +358,7 @@ func (c *Client) attached(ctx context.Context, conn *conn) {
 	c.mu.Lock()
 	hasDetails := c.state.Outlook != Outlook{} || c.state.Roster != nil
 	c.mu.Unlock()
-	if hello.State == Draining || hasDetails {
+	if hello.State == Draining || hasDetails || len(c.unsentLosses) > 0 {
 		c.report(ctx) // the deadline, too
 	}
 	// A restarted agent does not have the sockets that its predecessor passed. They are this process's own until the agent passes them again.

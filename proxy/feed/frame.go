@@ -168,6 +168,8 @@ type SetTo struct {
 	Open  int       `json:"open,omitempty"`
 	// Roster is only set by an active process.
 	Roster *Roster `json:"roster,omitempty"`
+	// Lost are the losses since the previous report. The Client sets it.
+	Lost []proxy.Loss `json:"lost,omitempty"`
 	Outlook
 }
 

@@ -59,6 +59,10 @@ type ServerConfig struct {
 	Hold func(network string) (lease synhold.Lease, granted bool)
 	// PushBack handles a PushBack, whose fields it must validate. If nil, they are ignored. It is called concurrently, and must not block.
 	PushBack func(listener string, dialed netip.AddrPort)
+	// Lost receives the losses that proxies report. HungUp receives the last status of a process that closed its session without a
+	// Bye, as when it crashes. Both may be nil, are called concurrently, and must not block or call the Server.
+	Lost   func(proxy.Loss)
+	HungUp func(ProxyStatus)
 }
 
 // Server is the agent's end of the feed. Its methods are safe for concurrent use. Only Run, Restart and Ask block on proxies.
@@ -81,6 +85,7 @@ type Server struct {
 	processes map[string]*process // by Hello.Session
 	unsaved   chan struct{}       // capacity 1; signals a change to processes
 	incidents []incident
+	stopped   bool // see Stopped
 
 	rejectedUID uint32
 	rejectedAt  time.Time
@@ -412,6 +417,13 @@ func (w *wanted) sortedSockets() []string {
 	}
 
 	return w.socketNames
+}
+
+// Stopped reports whether the last active process was told to stop, as opposed to having crashed, and no other has served since.
+func (s *Server) Stopped() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.stopped
 }
 
 // Changed returns a channel that is closed when Status may have changed since the call.

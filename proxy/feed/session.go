@@ -10,6 +10,7 @@ import (
 	"net"
 	"os"
 	"slices"
+	"syscall"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -186,6 +187,9 @@ func (s *Server) forget(sess *session, hungUp bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.sessions, sess)
+	if hungUp && !sess.saidBye && sess.process.session == sess && s.cfg.HungUp != nil {
+		s.cfg.HungUp(sess.status)
+	}
 	s.disconnect(sess, hungUp)
 	s.lostQueries(sess)
 	s.lostRestart(sess)
@@ -246,9 +250,17 @@ func (s *Server) reported(sess *session, state *SetTo) {
 			slog.String("state", string(state.To)), slog.Int("open", state.Open))
 		s.processesChanged()
 	}
+	if st.State == Active && state.DeadlineCause == DeadlineStop {
+		s.stopped = true
+	}
 	st.State, st.Until = state.To, state.Until
 	st.Outlook = state.Outlook
 	sess.roster = state.Roster
+	for _, loss := range state.Lost {
+		if s.cfg.Lost != nil {
+			s.cfg.Lost(loss)
+		}
+	}
 	if state.To == Draining {
 		st.Open = state.Open
 	}
@@ -261,6 +273,9 @@ func (s *Server) applied(sess *session, a *Applied) {
 	st := &sess.status
 	st.Applied, st.Open, st.Leaving = a.Position, a.Open, a.Leaving
 	st.Problems = a.Problems
+	if st.State == Active && !a.Position.IsZero() {
+		s.stopped = false
+	}
 	st.Closed += a.Closed
 	if a.Seq != 0 && a.Seq == sess.sent {
 		sess.answered, sess.answeredPlan, sess.refused = a.Seq, true, 0
@@ -332,6 +347,9 @@ func (s *Server) send(ctx context.Context, sess *session) error {
 			}
 			err = sess.conn.write(f, files)
 			closeFiles(files)
+			if errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET) {
+				return nil // the process has closed its end, but receive must still read its last frames
+			}
 			if err != nil {
 				return err
 			}

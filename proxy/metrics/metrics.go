@@ -45,6 +45,7 @@ type Metrics struct {
 	HandshakeErrors *prometheus.CounterVec
 	Refused         *prometheus.CounterVec
 	Cut             *prometheus.CounterVec
+	Lost            *prometheus.CounterVec
 	Proofs          *prometheus.CounterVec
 	Detected        *prometheus.CounterVec
 	Memory          Memory
@@ -95,6 +96,8 @@ func New(r prometheus.Registerer, planAge func() float64) *Metrics {
 		HandshakeErrors: vec("mesh_handshake_errors_total", "Failed TLS handshakes on the mesh port.", "reason"),
 		Refused:         vec("mesh_connections_refused_total", "Connections rejected before any data was forwarded.", "direction", "reason"),
 		Cut:             vec("mesh_connections_cut_total", "Established connections closed by the proxy.", "direction", "reason"),
+		Lost: vec("mesh_lost_sessions_total", "TCP sessions that the caller's proxy could not deliver after their clients had sent data and closed.",
+			"source", "destination", "reason"),
 		Proofs: vec("mesh_certificate_proofs_total", "Renewed certificates that other proxies presented on open connections, by result.",
 			"result"),
 		Detected: vec("mesh_protocol_detections_total", "Application connections to ports without a declared protocol, by detected protocol.",

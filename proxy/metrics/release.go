@@ -61,7 +61,7 @@ func (r *Releaser) Release(now time.Time, plan Planned) {
 	m := r.Metrics
 
 	vectors := append([]*prometheus.MetricVec{
-		m.observed.MetricVec, m.Ejections.MetricVec, m.Panics.MetricVec, m.Unreachable.MetricVec, m.Overflows.MetricVec,
+		m.observed.MetricVec, m.Ejections.MetricVec, m.Panics.MetricVec, m.Unreachable.MetricVec, m.Overflows.MetricVec, m.Lost.MetricVec,
 	}, r.Others...)
 
 	// Listing the series first ensures that a new pair's edge is found too.

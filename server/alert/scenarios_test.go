@@ -117,6 +117,16 @@ var scenarios = map[string]struct {
 		},
 		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
 	}, "proxy_down/vm-db/detached", chain},
+	"crashed proxy that may have lost data": {script{
+		0: set("db", fault{reason: "connect-failed", cause: "connection refused"}),
+		4: func(s *simulation) {
+			put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{Problems: []catalog.Problem{
+				{Code: catalog.ProblemProxyDown, Kind: "detached", Severity: catalog.SeverityDown, Text: "no"},
+				{Code: catalog.ProblemDataLost, Kind: "crash", Severity: catalog.SeverityWarning, Text: "lost"},
+			}})
+		},
+		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
+	}, "proxy_down/vm-db/detached", chain},
 	"proxy that is short of CPU": {script{
 		0: set("db", fault{transit: time.Second}),
 		4: func(s *simulation) {

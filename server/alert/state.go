@@ -139,7 +139,7 @@ func fact(s *state.Snapshot, a client.Alert) finding {
 				f.explains = append(f.explains, is(nodeDown, node))
 			}
 		}
-	case string(catalog.ProblemPlan):
+	case string(catalog.ProblemPlan), string(catalog.ProblemDataLost):
 		f.dueTo = []condition{is(nodeDown, a.Node)}
 	case string(catalog.ProblemCertificate):
 		f.explains = []condition{is(cannotCall, a.Service), {noCertificate, a.Service, a.Node}}

@@ -85,6 +85,9 @@ func (w *watcher) result() verdict {
 func (w *watcher) judge(alerts []client.Alert) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	if w.expected != nil { // the warning about a killed proxy's data outlasts the repair
+		alerts = slices.DeleteFunc(alerts, func(a client.Alert) bool { return a.Code == "data_lost" && a.Node == w.expected.node })
+	}
 	elapsed, v := time.Since(w.start), &w.verdict
 	right := func(a client.Alert) bool { return w.expected != nil && a.CausedBy == "" && w.expected.matches(a) }
 	v.active, v.named = len(alerts), len(alerts) > 0 && right(alerts[0])
