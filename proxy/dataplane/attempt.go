@@ -15,9 +15,7 @@ type miss uint8
 const (
 	missNone        miss = iota // the call is starting, or has finished a wait
 	missRefused                 // the instance's proxy said so, which is cheap
-	missBacklog                 // the same for a TCP session, after the application didn't accept it in time
 	missUnreachable             // no connection to the instance's proxy could be made
-	missStarved                 // a TCP session ran out of time while it waited for this proxy
 	missOther
 )
 
@@ -30,60 +28,37 @@ type attemptOutcome struct {
 	timeout   error // set if connecting has timed out
 	responded bool  // the instance's proxy has refused the call, and counted it
 
-	// These are set only for a TCP session.
-	patient    bool // no connect timeout limits its wait for a slow proxy
-	stalled    bool // it is patient, and a proxy of its destination is reachable but slow to respond
-	waitedLong bool // it was rejected after a long wait, so its route may be out of date
-
 	// These limit what may follow.
 	call        movableCall
 	plan        *snapshot
 	deadline    time.Time // zero means none
 	stayOnRoute bool      // the call may neither fail over nor start over
-	clientLeft  bool      // no client is waiting for it
+	clientLeft  bool      // no client is waiting for a response
 }
 
 // An action is what a call does next.
 type action uint8
 
 const (
-	actionTry   action = iota // pick an instance, and connect by routeState.connectBy
-	actionQueue               // open the session to the same instance without a receipt, so that its proxy waits for the application
-	actionWait                // report missNone after the returned duration
-	actionFail                // with the last attempt's error
+	actionTry  action = iota // pick an instance, and connect by routeState.connectBy
+	actionWait               // report missNone after the returned duration
+	actionFail               // with the last attempt's error
 )
 
-// next decides what a call does when it starts, has missed an instance, or has waited. TCP sessions and requests only carry out the
-// result.
+// next decides what a call does when it starts, has missed an instance, or has waited. A request carries out the result. For a
+// TCP session, package delivery has the last word on waiting and failing.
 func (w *routeState) next(o attemptOutcome, now time.Time) (_ action, wait time.Duration) {
 	switch {
-	case o.miss == missNone && o.stalled: // the outage has turned out to be a stall
-		defer w.forgetOutage()
-		return w.startOver(o, now)
 	case o.miss == missNone && w.outage.paused():
 		return w.resumeAfterOutage(o, now)
 	case o.miss == missNone:
 		return w.awaitTrial(o, now)
-	case o.miss == missStarved:
-		return w.repeatAttempt(o, now)
-	case o.miss == missBacklog && w.lastChance() && w.to.patience == 0:
-		return actionQueue, 0
 	case w.inTrial():
 		w.continueTrial(o.responded)
 		return actionTry, 0
 	}
 
 	w.now = now
-	if o.stalled || w.sawStall {
-		return w.outlastStall(o, now)
-	}
-
-	if o.waitedLong && w.outage == nil {
-		if moved, _ := w.followPlanAfterWait(o, now); moved && len(w.refused) < len(w.to.endpoints) {
-			return actionTry, 0
-		}
-	}
-
 	w.noteMiss(o)
 
 	switch moved, ready := w.followPlan(o, now); {
@@ -109,7 +84,7 @@ func (w *routeState) lastChance() bool {
 // instances all reject it is treated as empty, so if mayLeave is set, the route is evaluated again without it.
 func (w *routeState) tryNextInstance(how miss, mayLeave bool) bool {
 	w.refused = append(w.refused, w.tried[len(w.tried)-1])
-	if how != missRefused && how != missBacklog {
+	if how != missRefused {
 		w.costly++
 	}
 	if len(w.refused) < min(len(w.to.endpoints), maxRefusals) && w.costly < w.to.attempts {

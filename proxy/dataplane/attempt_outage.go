@@ -85,14 +85,13 @@ func (o *outageWait) paused() bool { return o != nil && o.pausing }
 func (w *routeState) noteMiss(o attemptOutcome) {
 	w.firstAttempt = earlier(w.firstAttempt, o.began)
 
-	explicit := w.to.patience > 0
-	if o.timeout == nil && (o.miss != missBacklog || !explicit) {
+	if o.timeout == nil {
 		return
 	}
 
 	if w.outage == nil {
 		until := w.firstAttempt.Add(cmp.Or(w.to.patience, defaultPatience))
-		w.outage = &outageWait{until: until, lease: until, explicit: explicit}
+		w.outage = &outageWait{until: until, lease: until, explicit: w.to.patience > 0}
 	}
 
 	outage := w.outage

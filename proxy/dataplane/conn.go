@@ -13,8 +13,10 @@ import (
 	"github.com/meshd/meshd/proxy/flow/meter"
 	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/proxy/internal/appdial"
+	"github.com/meshd/meshd/proxy/internal/delivery"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/share"
+	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/metrics"
@@ -89,6 +91,23 @@ func (c *connection) follow(route *upstreamRoute) {
 	c.edge = c.telemetry.edge(flow.Outbound, route.source, route.cluster.Service)
 }
 
+// clientConn returns the client's side, or nil if it has yet to connect.
+func (c *connection) clientConn() net.Conn {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	return c.sides[0]
+}
+
+// closedWithoutData reports whether a client has closed before it sent anything. After data, a FIN may be a half-close.
+func closedWithoutData(fd uintptr) bool {
+	if !sock.ClosedByPeer(fd) {
+		return false
+	}
+	n, _ := sock.Look(fd, make([]byte, 1))
+	return n <= 0
+}
+
 // clientLeft applies a test to the client's socket. It also returns true if the proxy has closed that socket, or if there is none,
 // as in a call to an authorizer.
 func (c *connection) clientLeft(closed func(fd uintptr) bool) bool {
@@ -114,7 +133,14 @@ func (c *connection) abort(ctx context.Context, reason Reason) bool {
 		return false
 	}
 	c.cut, c.reason = true, reason
+	allowed := reason != ReasonPolicyChanged && refusalVerdict(reason) != flow.Denied
+	if allowed && c.strandsDataLocked() { // before the announcement, which is in transit too
+		c.losesData.Store(true)
+	}
 	c.announceCutLocked(reason) // first: resetting either side makes the pumps reset the other
+	if allowed && c.usage.ClientEnded.Load() && splice.PlainSocket(c.sides[1]) != nil {
+		_ = c.sides[1].Close() // an application that got the whole stream gets no reset, so it can still process it
+	}
 	if c.stopFilters != nil {
 		c.stopFilters()
 	}
@@ -129,6 +155,18 @@ func (c *connection) abort(ctx context.Context, reason Reason) bool {
 	c.telemetry.metrics.Cut.WithLabelValues(string(c.direction), string(reason)).Inc()
 	c.telemetry.log.LogAttrs(ctx, slog.LevelDebug, "connection closed by the proxy", c.attrs(reason)...)
 	return true
+}
+
+// strandsDataLocked reports whether the client of an outbound session has closed, and left data on this host. c.mu must be held.
+func (c *connection) strandsDataLocked() bool {
+	if c.direction != flow.Outbound || c.http != nil || c.sides[0] == nil {
+		return false
+	}
+
+	client := delivery.Conn{Conn: c.sides[0]}.State()
+	inTransit := c.usage.Sent.Load() > 0 && c.sides[1] != nil && c.stream != nil && c.stream.Undelivered()
+
+	return client.Closed && !client.Reading && (client.Unread || inTransit)
 }
 
 // attrs describes the connection in the log.

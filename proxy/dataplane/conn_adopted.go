@@ -212,13 +212,10 @@ func (h adoptedHandler) dialReservation(ctx context.Context, c *connection, e *e
 		began := time.Now()
 		stream, err := h.p.meshDialer.dialEndpoint(ctx, e, link.Reservation)
 
-		starved := link.IsStarved(err) || onlyWaited(err) && e.responsive()
-		slowProxy := e.timedOutWhileAlive(err, began) || link.IsTimeout(err) && e.stalled()
-
 		// After a change, the client's next SYN starts over with the current route.
 		outdated := !c.routeOf(h.p.plan.current()).leadsTo(e) || time.Since(c.started) >= kernelConnectTimeout
 
-		if !starved && !slowProxy || outdated || !c.adopted.held() || ctx.Err() != nil {
+		if !e.slow(err, began) || outdated || !c.adopted.held() || ctx.Err() != nil {
 			return stream, err
 		}
 	}

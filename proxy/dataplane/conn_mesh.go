@@ -167,7 +167,9 @@ func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRout
 		}
 
 		p.log.LogAttrs(ctx, slog.LevelDebug, "cannot connect to the application", slog.String("address", in.Local), slog.Any("error", err))
-		p.telemetry.refuse(ctx, c, ReasonConnect)
+		if alpn != link.TCPReceipt || !dialTimedOut(err) { // otherwise, the caller waits, and counts the session if it gives up
+			p.telemetry.refuse(ctx, c, ReasonConnect)
+		}
 		c.rejectAfterDial(alpn, err)
 		return
 	}
@@ -214,7 +216,7 @@ func completeHandshake(session, app sock.Duplex) bool {
 
 // rejectAfterDial rejects an inbound stream because connecting to the application failed. A refusal keeps the link.
 func (c *connection) rejectAfterDial(alpn string, err error) {
-	if link.IsTimeout(err) || sock.Exhausted(err) || !link.RefuseAndKeep(c.stream, alpn == link.TCPReceipt) {
+	if sock.Exhausted(err) || !link.RefuseAndKeep(c.stream, alpn == link.TCPReceipt) {
 		c.reject(alpn, ReasonConnect)
 	}
 }

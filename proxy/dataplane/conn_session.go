@@ -1,12 +1,15 @@
 package dataplane
 
 import (
+	"context"
+	"sync/atomic"
 	"time"
 
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/meter"
 	"github.com/meshd/meshd/proxy/internal/pacing"
 	"github.com/meshd/meshd/proxy/internal/splice"
+	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/multiplex"
 	"github.com/meshd/meshd/proxy/sock"
@@ -22,6 +25,9 @@ type sessionState struct {
 	zone             *metrics.ZoneBytes
 	bulk             *multiplex.BulkMeter // nil unless it is an outbound TCP session
 	rejectedRemotely bool                 // by the destination's proxy, which has already counted it
+
+	// losesData is set if the proxy is giving up on data whose client has closed. Any goroutine may set it.
+	losesData atomic.Bool
 
 	// movable is set if every function that serves the connection cleans up through afterSession, and may thus return early.
 	movable        bool
@@ -85,8 +91,23 @@ func (c sessionOwner) recordEnd(broken bool) {
 	if reason == "" && broken {
 		reason = ReasonReset
 	}
+	if c.losesData.Load() || reason == ReasonReset && c.linkFailedAfterClose() {
+		c.telemetry.dataLost(context.Background(), c.connection, reason)
+	}
 	c.usage.Open.Store(false)
 	c.telemetry.sessionEnded(c.connection, c.usage.Sent.Load(), c.usage.Received.Load(), reason)
+}
+
+// linkFailedAfterClose reports whether a broken session has lost its link after its client had closed, without any sign that the
+// application got the data.
+func (c sessionOwner) linkFailedAfterClose() bool {
+	if c.direction != flow.Outbound || c.stream == nil || !c.usage.ClientEnded.Load() || c.usage.Received.Load() > 0 {
+		return false
+	}
+
+	session, ok := c.stream.Conn().(*meshlink.Session)
+
+	return ok && c.usage.Sent.Load() > 0 && !c.usage.ServerEnded.Load() && !session.WasReset() && c.stream.Cut() == nil
 }
 
 // Count implements splice.Owner.

@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/detect"
+	"github.com/meshd/meshd/proxy/internal/delivery"
 	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -309,8 +310,7 @@ func (s *sniffedConn) race(ctx context.Context) {
 	}
 	if s.reason != "" {
 		<-s.over
-		s.plane.telemetry.refuse(ctx, s.conn, s.reason)
-		sock.Reset(s.client)
+		s.fail(ctx)
 		return
 	}
 	defer s.conn.afterSession(s.done)
@@ -321,6 +321,18 @@ func (s *sniffedConn) race(ctx context.Context) {
 
 	session := s.session // a moved session must not keep s in memory
 	owner.afterSession(func() { owner.end(session) })
+}
+
+// fail rejects a session whose upstream couldn't be opened. If its client was silent then, and has now sent its data and closed, the
+// session starts over instead.
+func (s *sniffedConn) fail(ctx context.Context) {
+	if !s.conn.losesData.Load() && delivery.NewClient(delivery.Conn{Conn: s.client}).Settle(ctx) == delivery.OneWay {
+		s.plane.serveTCP(ctx, s.conn, s.client, s.route)
+		return
+	}
+
+	s.plane.telemetry.refuse(ctx, s.conn, s.reason)
+	sock.Reset(s.client)
 }
 
 // closeServer gracefully closes the upstream connection after the client turns out to use HTTP.

@@ -7,6 +7,7 @@ import (
 
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/delivery"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -37,6 +38,7 @@ func (p *Plane) serveRegistered(ctx context.Context, c *connection) {
 	route, reason := p.route(c)
 	switch {
 	case reason != "":
+		c.losesData.Store(delivery.NewClient(delivery.Conn{Conn: nc}).Sender().Unaware())
 		p.telemetry.refuse(ctx, c, reason)
 		sock.Reset(nc)
 	case route.auto:

@@ -171,14 +171,18 @@ func withRelayedClient(ctx context.Context, in *ingressConn) context.Context {
 }
 
 // An application whose accept queue is full drops connection attempts, and a direct client keeps trying until its kernel gives up. The
-// destination's proxy does the same if the caller has no other instance to try. Otherwise, it reports the first timeout.
+// destination's proxy does the same for a request that has no other instance to try, and for a caller that can't read receipts.
+// Otherwise, it reports the first timeout.
+
+func dialTimedOut(err error) bool {
+	failure, ok := errors.AsType[*net.OpError](err)
+
+	return ok && failure.Op == "dial" && failure.Timeout()
+}
 
 // mayAcceptLater reports whether to repeat a connection attempt that failed with err, for a call that waits until a deadline.
 func mayAcceptLater(err error, deadline time.Time) bool {
-	failure, ok := errors.AsType[*net.OpError](err)
-	timedOut := ok && failure.Op == "dial" && failure.Timeout()
-
-	return timedOut && time.Now().Before(deadline)
+	return dialTimedOut(err) && time.Now().Before(deadline)
 }
 
 // waitsForApp reports whether a request that failed with err should be handed to the application's pool again.
@@ -197,8 +201,8 @@ func (s *deliverStage) waitsForApp(err error) bool {
 	return mayAcceptLater(err, r.ex.Record.Start.Add(limit)) && !r.isCanceled() && !r.ex.Client.Gone()
 }
 
-// awaitApp is dialApp, repeated while the application's accept queue is full and the caller is still connected. A caller that
-// asked for a receipt wants to try elsewhere instead.
+// awaitApp is dialApp, repeated while the application's accept queue is full and the caller is still connected. Only callers
+// that ask for no receipt, such as Envoy, need that.
 func (c *connection) awaitApp(ctx context.Context, d *appdial.Dialer, in *inboundRoute, alpn string, greeting []byte) (net.Conn, error) {
 	for {
 		app, err := c.dialApp(ctx, d, in, greeting)

@@ -14,6 +14,7 @@ import (
 // The TLS alerts (RFC 8446, section 6; RFC 6066, section 9) with which a proxy explains why it has no certificate to present. They
 // aren't authenticated, so they affect only the text of the caller's error.
 const (
+	alertBad          tls.AlertError = 42 // it rejects the caller's certificate
 	alertExpired      tls.AlertError = 45
 	alertInternal     tls.AlertError = 80 // crypto/tls sends this if no cause is given
 	alertUnobtainable tls.AlertError = 111
@@ -117,6 +118,9 @@ func certificateCause(e *endpoint, err error) string {
 		return ""
 	}
 }
+
+// rejectsIdentity reports whether a handshake has failed because either side's certificate may have been revoked.
+func rejectsIdentity(err error) bool { return errors.Is(err, ca.ErrRevoked) || received(err, alertBad) }
 
 // received reports whether a handshake failed with an alert from the remote side. crypto/tls exposes only the alert's text.
 func received(err error, alert tls.AlertError) bool {

@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/delivery"
 	"github.com/meshd/meshd/proxy/internal/httppool"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/liveness"
@@ -74,6 +75,26 @@ func (e *endpoint) stale(now time.Time) bool {
 	return (e.HTTP1 != nil || e.HTTP2 != nil) && e.links.ExpiresBefore(now.Add(renewMargin)) && now.Sub(e.made) > renewPause
 }
 
+func (e *endpoint) stalled() bool { return e.links.Attempts.Stalled() }
+
+// slow reports whether an attempt that started at began has failed only because one of the proxies is paused or short of CPU time.
+func (e *endpoint) slow(err error, began time.Time) bool {
+	if link.IsStarved(err) || onlyWaited(err) && e.responsive() {
+		return true
+	}
+
+	return link.IsTimeout(err) && (e.stalled() || e.links.Attempts.ConnectedWithin(min(time.Since(began), e.links.SetupTimeout())))
+}
+
+// onlyWaited reports whether an attempt ran out of time on this host, before the instance had a chance to respond.
+func onlyWaited(err error) bool {
+	if errors.Is(err, link.ErrOverflow) {
+		return link.IsTimeout(err) && !errors.Is(err, errClusterChanged)
+	}
+
+	return link.IsStarved(err)
+}
+
 // retire closes the endpoint's idle connections now, and the others when they become idle.
 func (e *endpoint) retire() {
 	e.Retire()
@@ -89,6 +110,8 @@ type meshDialer struct {
 	telemetry *telemetry
 	roles     *roles.Tracker
 	intake    *intake
+	shutdown  *shutdownPhase
+	lines     delivery.Lines
 }
 
 // dialEndpoint connects to an endpoint with the ALPN protocol alpn, and records the result.

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
-	"net"
 	"net/netip"
 	"slices"
 	"time"
@@ -13,6 +12,8 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/internal/causes"
+	"github.com/meshd/meshd/internal/retry"
+	"github.com/meshd/meshd/proxy/internal/delivery"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/waitq"
 	"github.com/meshd/meshd/proxy/l7"
@@ -20,15 +21,23 @@ import (
 	"github.com/meshd/meshd/proxy/sock"
 )
 
-// upstreamSide is the upstream side of a TCP session: its dial state, and the resources it holds until the session ends.
+// upstreamSide is the upstream side of a TCP session: its attempts, and the resources it holds until the session ends. It
+// implements delivery.Route.
 type upstreamSide struct {
 	routeState
-	dialer   *meshDialer
-	conn     *connection
-	load     *load
+	dialer *meshDialer
+	conn   *connection
+	client *delivery.Client // nil once it is connected
+	waiter *waitq.Waiter    // likewise
+	load   *load
+
+	// These describe the latest attempt. reason is set if it failed without an instance to dial.
 	endpoint *endpoint
+	index    int
 	opened   link.Stream
-	waiter   *waitq.Waiter // nil once it is connected
+	err      error
+	reason   Reason
+	obstacle delivery.Obstacle // of the latest round of attempts
 }
 
 // connect opens the upstream side of a TCP session. Call done when the session is over.
@@ -46,46 +55,121 @@ func (m *meshDialer) connect(ctx context.Context, c *connection, route *upstream
 		ctx = link.WithOpen(ctx, meshlink.Open{Client: netip.IPv6Loopback()}) // as for unknownClient
 	}
 
-	f := &upstreamSide{dialer: m, conn: c, routeState: routeState{route: route, now: time.Now(), asked: traffic.Request{Random: random()}}}
-	if c.ingress != nil {
-		f.asked.Client = c.ingress.peer.Address.Addr()
+	f := m.newUpstreamSide(c, route)
+	session := delivery.Session{Client: f.client, Route: f, Lines: &m.lines, Waiter: f.waiter, Stopping: &m.shutdown.stopping}
+
+	verdict := session.Open(ctx)
+	if verdict == delivery.Lose {
+		c.losesData.Store(true)
 	}
-	for _, step := range [...]func(context.Context) Reason{
-		f.choose, // first: the others need the destination
-		f.admit,  // before a connection is made: the limits exist to protect the instances
-		f.dial,   // last: it tries one instance after the other, which is safe until the client's first byte is read
-	} {
-		if reason := step(ctx); reason != "" {
-			f.release()
-			return nil, nil, reason
-		}
+
+	if verdict != delivery.Deliver {
+		defer f.release()
+		return nil, nil, f.giveUp(ctx)
 	}
+
+	f.established()
+	c.recheckRole(ctx, m.plan)
+
 	return f.opened.Conn(), f.release, ""
 }
 
-func (f *upstreamSide) choose(context.Context) Reason {
-	switch f.decide(); {
-	case f.why == traffic.ByRedirect:
-		return ReasonProtocol
-	case f.to.cluster.Denied != "":
-		return ReasonDenied
-	default:
-		return ""
+func (m *meshDialer) newUpstreamSide(c *connection, route *upstreamRoute) *upstreamSide {
+	f := &upstreamSide{dialer: m, conn: c, waiter: &waitq.Waiter{}}
+	f.routeState = routeState{route: route, now: time.Now(), asked: traffic.Request{Random: random()}}
+	f.waiter.Backlog, f.waiter.Lane = m.intake.backlogOf(c)
+
+	if c.ingress != nil {
+		f.asked.Client = c.ingress.peer.Address.Addr()
+	}
+
+	var socket delivery.Socket
+	if client := c.clientConn(); client != nil { // otherwise, it is still in connect()
+		socket, f.waiter.Client = delivery.Conn{Conn: client}, waitq.Socket{Conn: client}
+	}
+
+	f.client = delivery.NewClient(socket)
+
+	return f
+}
+
+// Destination implements delivery.Route.
+func (f *upstreamSide) Destination() delivery.Destination {
+	if f.to == nil {
+		f.decide()
+	}
+
+	return delivery.Destination{Listener: f.conn.listener, Source: f.route.source.String(), Cluster: f.to.cluster.Name, Subset: f.to.subset}
+}
+
+// Try implements delivery.Route.
+func (f *upstreamSide) Try(ctx context.Context) delivery.Attempt {
+	var pause time.Duration
+
+	if f.outage.paused() || f.startRound() {
+		pause = f.dial(ctx)
+	}
+
+	if pause == 0 {
+		f.endOutage()
+	}
+
+	return delivery.Attempt{
+		Obstacle: f.obstacle, Pause: pause, Limited: f.to.patience > 0,
+		Roles: f.to.cluster.Roles != nil || f.conn.adopted != nil && f.conn.adopted.lease != nil,
 	}
 }
 
-func (f *upstreamSide) admit(context.Context) Reason {
-	refusal := f.conn.permit.Refused()
-	if refusal != nil {
-		f.conn.cause = refusal.Error()
-		return ReasonOverload
+// startRound routes the session by the current plan, and makes all instances available to it. It reports whether the session
+// may be sent to them.
+func (f *upstreamSide) startRound() bool {
+	c, route := f.conn, f.route
+
+	// Like an open session, a waiting one outlives its upstream, for example if a batch job has sent its data and exited.
+	if f.to != nil {
+		route = cmp.Or(f.routeIn(f.dialer.plan.current()), route)
 	}
 
-	if over := f.to.breaker.takeSession(); over != "" {
-		return f.overloaded(f.to.overflowed(over))
+	f.releaseLimits()
+	f.reason, f.obstacle = "", delivery.Final
+	c.endpoint, c.cause, c.dialErr, c.rejectedRemotely = "", "", nil, false
+
+	if route.source != f.route.source {
+		f.reason = ReasonConnect
+		return false
 	}
+
+	if route.cluster.Name != f.route.cluster.Name {
+		c.follow(route)
+	}
+
+	changed := route != f.route
+	f.routeState = routeState{route: route, now: time.Now(), asked: f.asked}
+	f.decide()
+
+	switch refusal := c.permit.Refused(); {
+	case f.why == traffic.ByRedirect, changed && route.http && f.to.sessions == nil:
+		f.reason = ReasonProtocol
+	case f.to.cluster.Denied != "":
+		f.reason = ReasonDenied
+	case refusal != nil:
+		f.reason, c.cause = ReasonOverload, refusal.Error()
+	default:
+		f.obstacle = delivery.Outage
+		f.admit()
+	}
+
+	return f.reason == ""
+}
+
+// admit applies the circuit breaker before a connection is made, because its limits exist to protect the instances.
+func (f *upstreamSide) admit() {
+	if over := f.to.breaker.takeSession(); over != "" {
+		f.reason = f.overloaded(f.to.overflowed(over))
+		return
+	}
+
 	f.load = f.to.breaker.load
-	return ""
 }
 
 // overloaded records which limit rejected the session.
@@ -95,104 +179,69 @@ func (f *upstreamSide) overloaded(failure *l7.Error) Reason {
 	return ReasonOverload
 }
 
-// dial carries out the decisions of routeState.next.
-func (f *upstreamSide) dial(ctx context.Context) Reason {
-	var (
-		e       *endpoint
-		index   int
-		err     error
-		outcome attemptOutcome
-	)
+// dial tries instances for as long as routeState.next has one, and sets f.obstacle to the least one that it has met. It returns
+// how long next would wait then.
+func (f *upstreamSide) dial(ctx context.Context) (pause time.Duration) {
+	var outcome attemptOutcome
 
-	for {
-		f.limit(&outcome)
+	if f.outage.paused() && f.outage.endpoint != nil && f.outage.endpoint.stalled() {
+		f.obstacle = delivery.Slow
+	}
+
+	for least := delivery.Final; ; {
+		outcome.call, outcome.plan = f, f.dialer.plan.current()
+		outcome.clientLeft = (outcome.timeout != nil || f.outage != nil) && f.client.Sender() != delivery.Connected
+
 		wasTrial := f.inTrial()
 		next, wait := f.next(outcome, time.Now())
 
-		if outcome.miss != missNone && next != actionQueue {
-			f.missed(ctx, e, err, wasTrial)
-
-			if next != actionFail && !wasTrial && !onlyWaited(err) {
-				f.count(f.conn.telemetry.traffic.Retries, retryUndelivered)
-			}
+		if outcome.miss != missNone {
+			f.missed(ctx, wasTrial, next)
 		}
 
-		switch next {
-		case actionFail:
-			return f.failure(e, err)
-		case actionWait:
-			select {
-			case <-ctx.Done():
-				return ReasonConnect
-			case <-time.After(wait):
-			}
-
+		switch {
+		case next == actionFail:
+			return 0
+		case next == actionWait && f.outage.paused():
+			return wait
+		case next == actionWait && retry.Sleep(ctx, wait): // for another call's trial
 			outcome = attemptOutcome{}
-
 			continue
-		case actionQueue:
-			f.now = time.Now()
-			f.opened, err = e.links.DialDedicated(ctx, link.TCP)
-		case actionTry:
-			f.now, f.to = time.Now(), cmp.Or(f.to.sessions, f.to)
+		case !f.dialNext(ctx):
+			f.dialer.roles.Suspect(f.route.source, f.to.cluster.Service)
+			f.reason = ReasonNoInstance
 
-			e, index = f.pick(true)
-			if e == nil {
-				f.dialer.roles.Suspect(f.route.source, f.to.cluster.Service)
-				return ReasonNoInstance
-			}
-
-			f.opened, err = f.dialInstance(ctx, e)
+			return 0
 		}
 
-		if err == nil {
-			f.established(e, index)
-			f.conn.recheckRole(ctx, f.dialer.plan)
+		obstacle := f.classify()
+		least = min(least, obstacle)
+		f.obstacle = least
 
-			return ""
+		if obstacle == delivery.None {
+			return 0
 		}
 
-		outcome = f.outcomeOf(e, err)
-
-		// The kernel of a client that is still in connect() repeats the attempt, but that would cost it its place in the queue.
-		leftToKernel := f.conn.adopted.held() && outcome.miss != missStarved && !outcome.stalled
-		if outcome.miss == missNone || ctx.Err() != nil || leftToKernel {
-			f.missed(ctx, e, err, false)
-			return f.failure(e, err)
+		if ctx.Err() != nil || !f.othersMayHelp(obstacle) {
+			f.missed(ctx, false, actionFail)
+			return 0
 		}
+
+		outcome = f.outcomeOf(obstacle)
 	}
 }
 
-// limit adds what restricts the session's next step to an outcome.
-func (f *upstreamSide) limit(outcome *attemptOutcome) {
-	outcome.call, outcome.plan = f, f.dialer.plan.current()
-	if (outcome.miss != missNone || f.outage != nil) && !f.conn.adopted.held() {
-		outcome.clientLeft = f.conn.clientLeft(closedWithoutData)
-	}
+// dialNext makes one attempt at the next instance, and reports whether there was one.
+func (f *upstreamSide) dialNext(ctx context.Context) bool {
+	f.now, f.to = time.Now(), cmp.Or(f.to.sessions, f.to)
 
-	if outcome.miss == missNone && f.outage.paused() && f.outage.endpoint != nil {
-		outcome.stalled = f.outage.endpoint.stalled() && !f.outage.stranded && f.patient()
-	}
-}
-
-// closedWithoutData reports whether a client has closed before it sent anything. After data, a FIN may be a half-close.
-func closedWithoutData(fd uintptr) bool {
-	if !sock.ClosedByPeer(fd) {
+	e, index := f.pick(true)
+	if e == nil {
 		return false
 	}
-	n, _ := sock.Look(fd, make([]byte, 1))
-	return n <= 0
-}
 
-func (f *upstreamSide) dialInstance(ctx context.Context, e *endpoint) (link.Stream, error) {
-	f.conn.endpoint = e.key.Instance
+	f.endpoint, f.index, f.conn.endpoint = e, index, e.key.Instance
 	f.conn.adopted.extendTimeout(e)
-
-	// A receipt costs a round trip. Without one, the destination's proxy decides how long to wait at a full backlog.
-	alpn := link.TCP
-	if f.hasAlternative() || f.inTrial() || f.to.patience > 0 || f.conn.adopted != nil {
-		alpn = link.TCPReceipt
-	}
 
 	if deadline := f.connectBy(e); !deadline.IsZero() {
 		limited, cancel := context.WithDeadline(ctx, deadline)
@@ -201,104 +250,108 @@ func (f *upstreamSide) dialInstance(ctx context.Context, e *endpoint) (link.Stre
 		ctx = limited
 	}
 
-	if f.waiter == nil {
-		f.waiter = f.newWaiter()
-	}
+	ctx = waitq.WithCall(ctx, waitq.Call{Left: f.clientReset, Waiter: f.waiter})
+	f.opened, f.err = f.dialer.dialEndpoint(ctx, e, link.TCPReceipt)
 
-	call := waitq.Call{Left: f.clientReset, Waiter: f.waiter}
-
-	return f.dialer.dialEndpoint(waitq.WithCall(ctx, call), e, alpn)
-}
-
-func (f *upstreamSide) newWaiter() *waitq.Waiter {
-	waiter := &waitq.Waiter{}
-	waiter.Backlog, waiter.Lane = f.dialer.intake.backlogOf(f.conn)
-
-	if client := f.clientConn(); client != nil { // otherwise, it is still in connect()
-		waiter.Client = waitq.Socket{Conn: client}
-	}
-
-	return waiter
-}
-
-func (f *upstreamSide) clientConn() net.Conn {
-	f.conn.mu.Lock()
-	defer f.conn.mu.Unlock()
-
-	return f.conn.sides[0]
-}
-
-// patient reports whether the session waits for a slow proxy without a time limit. A client that has closed may be unable to see a
-// failure, so its connect timeout doesn't apply.
-func (f *upstreamSide) patient() bool {
-	if f.to.patience == 0 {
-		return true
-	}
-
-	client := f.clientConn()
-
-	return client != nil && waitq.Socket{Conn: client}.Closed()
+	return true
 }
 
 // clientReset reports whether the client can receive nothing more, and has left nothing to deliver. A FIN may be a half-close.
 func (f *upstreamSide) clientReset() bool {
-	client := f.clientConn()
-
-	return client != nil && sock.Poll(client).HungUp && f.conn.clientLeft(closedWithoutData)
+	return sock.Poll(f.conn.clientConn()).HungUp && f.client.Sender() == delivery.Gone
 }
 
-// outcomeOf classifies a failed attempt. It returns the zero value if the cause is on this host, so that no other attempt would help.
-func (f *upstreamSide) outcomeOf(e *endpoint, err error) attemptOutcome {
+// classify returns the obstacle of the latest attempt.
+func (f *upstreamSide) classify() delivery.Obstacle {
+	switch err := f.err; {
+	case err == nil:
+		return delivery.None
+	case f.endpoint.slow(err, f.now), link.IsTimeout(err) && slices.ContainsFunc(f.to.endpoints, (*endpoint).stalled):
+		return delivery.Slow
+	case f.conn.adopted.held(): // the client's kernel repeats the attempt; only a slow proxy is worth keeping its place for
+		return delivery.Final
+	case errors.Is(err, waitq.ErrClientLeft), errors.Is(err, link.ErrDenied), errors.Is(err, ca.ErrNoLeaf), rejectsIdentity(err):
+		return delivery.Final
+	case errors.Is(err, link.ErrAppSilent):
+		return delivery.Backlog
+	default:
+		return delivery.Outage
+	}
+}
+
+// othersMayHelp reports whether the latest attempt has failed because of its instance, or needs routeState.next to apply a
+// connect timeout.
+func (f *upstreamSide) othersMayHelp(obstacle delivery.Obstacle) bool {
+	switch err := f.err; {
+	case obstacle == delivery.Final:
+		return rejectsIdentity(err) && !f.conn.adopted.held()
+	case obstacle == delivery.Slow && onlyWaited(err):
+		return f.to.patience > 0
+	case link.IsTimeout(err):
+		return true
+	default:
+		return !errors.Is(err, link.ErrOverflow) && (!f.inTrial() || !link.IsLocalFailure(err))
+	}
+}
+
+// outcomeOf describes the latest attempt, which has failed, for routeState.next.
+func (f *upstreamSide) outcomeOf(obstacle delivery.Obstacle) attemptOutcome {
+	e, err := f.endpoint, f.err
 	outcome := attemptOutcome{miss: missUnreachable, endpoint: e, began: f.now, responded: errors.Is(err, link.ErrAppUnavailable)}
 
-	switch {
-	case errors.Is(err, waitq.ErrClientLeft):
-		return attemptOutcome{}
-	case link.IsStarved(err), onlyWaited(err) && e.responsive():
-		outcome.miss = missStarved
-	case link.IsTimeout(err):
-		outcome.timeout = err
-
-		if f.to.patience == 0 { // the time in a queue wasn't part of the outage
-			outcome.began = later(f.now, time.Now().Add(-e.links.SetupTimeout()))
-		}
-	case errors.Is(err, link.ErrOverflow), errors.Is(err, ca.ErrNoLeaf), errors.Is(err, link.ErrDenied), f.inTrial() && link.IsLocalFailure(err):
-		return attemptOutcome{}
-	case errors.Is(err, link.ErrAppSilent):
-		outcome.miss = missBacklog
-	case outcome.responded:
+	if outcome.responded {
 		outcome.miss = missRefused
 	}
 
-	outcome.waitedLong = outcome.timeout == nil && time.Since(f.now) >= longAttempt
-	outcome.patient = f.patient()
-	slowProxy := e.timedOutWhileAlive(err, f.now) || slices.ContainsFunc(f.to.endpoints, (*endpoint).stalled)
-	outcome.stalled = outcome.patient && outcome.timeout != nil && slowProxy
+	switch {
+	case obstacle >= delivery.Outage && !link.IsTimeout(err):
+	case f.to.patience > 0: // it limits every wait
+		outcome.timeout = err
+	case obstacle == delivery.Outage: // the time in a queue wasn't part of it
+		outcome.timeout, outcome.began = err, later(f.now, time.Now().Add(-e.links.SetupTimeout()))
+	}
 
 	return outcome
 }
 
-// onlyWaited reports whether an attempt ran out of time on this host, before the instance had a chance to respond.
-func onlyWaited(err error) bool {
-	if errors.Is(err, link.ErrOverflow) {
-		return link.IsTimeout(err) && !errors.Is(err, errClusterChanged)
-	}
-
-	return link.IsStarved(err)
-}
-
-// missed records a failed attempt. A stopped instance is expected to fail, so a trial isn't counted.
-func (f *upstreamSide) missed(ctx context.Context, e *endpoint, err error, wasTrial bool) {
-	c := f.conn
+// missed records a failed attempt, given what follows it. A stopped instance is expected to fail, so a trial isn't counted.
+func (f *upstreamSide) missed(ctx context.Context, wasTrial bool, next action) {
+	c, e := f.conn, f.endpoint
 	e.state.End()
 
-	if wasTrial {
+	switch {
+	case wasTrial:
 		c.endpoint, c.rejectedRemotely = "", f.trial.responded
 		return
+	case errors.Is(f.err, link.ErrAppSilent) && next != actionTry: // waiting at a full backlog isn't a failure; see giveUp
+		return
+	case next != actionFail && !onlyWaited(f.err):
+		f.count(c.telemetry.traffic.Retries, retryUndelivered)
 	}
 
-	c.telemetry.flows.countDial(c, e, err)
-	c.telemetry.endpointFailed(ctx, e, err)
+	c.telemetry.flows.countDial(c, e, f.err)
+	c.telemetry.endpointFailed(ctx, e, f.err)
+}
+
+// giveUp records why the session isn't delivered.
+func (f *upstreamSide) giveUp(ctx context.Context) Reason {
+	c := f.conn
+
+	switch {
+	case f.opened != nil:
+		sock.Reset(f.opened.Conn())
+		return ReasonClientGone
+	case f.reason != "":
+		return f.reason
+	case f.err == nil: // it has only waited
+		return ReasonConnect
+	case errors.Is(f.err, link.ErrAppSilent):
+		c.telemetry.flows.countDial(c, f.endpoint, f.err)
+		c.telemetry.endpointFailed(ctx, f.endpoint, f.err)
+		c.rejectedRemotely = false // see serveSession
+	}
+
+	return f.failure(f.endpoint, f.err)
 }
 
 // failure records why the session can't be opened, given its last attempt.
@@ -314,6 +367,8 @@ func (f *upstreamSide) failure(e *endpoint, err error) Reason {
 		return ReasonClientGone
 	case errors.Is(err, link.ErrDenied):
 		c.cause, c.dialErr = link.ErrDenied.Error(), err
+	case errors.Is(err, link.ErrAppSilent):
+		c.cause = link.ErrAppSilent.Error()
 	case errors.Is(err, link.ErrOverflow) && !link.IsTimeout(err):
 		return f.overloaded(f.to.dialOverflowed(err))
 	case errors.Is(err, ca.ErrNoLeaf):
@@ -331,10 +386,9 @@ func (f *upstreamSide) failure(e *endpoint, err error) Reason {
 	return ReasonConnect
 }
 
-func (f *upstreamSide) established(e *endpoint, index int) {
-	c := f.conn
-	c.telemetry.flows.countDial(c, e, nil)
-	f.endpoint = e
+func (f *upstreamSide) established() {
+	c, index := f.conn, f.index
+	c.telemetry.flows.countDial(c, f.endpoint, nil)
 	f.endOutage()
 	f.to.pool.SessionOpened(index)
 	f.credit(&c.subject)
@@ -343,27 +397,35 @@ func (f *upstreamSide) established(e *endpoint, index int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.stream = f.opened
+	if !c.cut {
+		c.losesData.Store(false) // a connection to an adopted address can get a second chance
+	}
 	c.idle, c.role.holder = f.to.idle, f.endpoint
 	// Apply a maximum age only if it was set explicitly: an idle session may hold a lock or a subscription.
 	if age := f.to.cluster.Traffic.Settings.MaxConnectionAge; age != nil {
 		c.maxAge = jitter(age.Std())
 	}
-	f.waiter = nil
+	f.client, f.waiter = nil, nil
 	f.routeState = routeState{} // a session must not keep its plan in memory
 }
 
 func (f *upstreamSide) release() {
-	f.endOutage()
+	f.releaseLimits()
 
-	if f.endpoint != nil {
-		f.endpoint.state.End()
-	}
-	if f.load != nil {
-		f.load.sessions.Add(-1)
-	}
 	if f.opened != nil { // last, because it may wait for the destination
+		f.endpoint.state.End()
 		f.conn.hold(1, nil) // a review that still has the connection must not reset the link's next session
 		f.opened.Release()
+	}
+}
+
+// releaseLimits gives up the session's places at the circuit breaker and among its upstream's waiting calls.
+func (f *upstreamSide) releaseLimits() {
+	f.endOutage()
+
+	if f.load != nil {
+		f.load.sessions.Add(-1)
+		f.load = nil
 	}
 }
 

@@ -39,3 +39,6 @@ func AnySilent(p *Plane) bool {
 
 	return false
 }
+
+// Waiting returns how many connections count toward backpressure.
+func Waiting(p *Plane) int { return p.intake.backlog.Total() }

@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/proxy/datagram"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/delivery"
 	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/listen"
 	"github.com/meshd/meshd/proxy/metrics"
@@ -88,6 +89,7 @@ type listener struct {
 	name    string
 	kind    proxy.ListenerKind
 	cookie  uint64
+	opened  time.Time
 	ln      net.Listener              // TCP or, for an upstream, unix
 	source  atomic.Pointer[spiffe.ID] // the service that owns it; zero for the mesh port
 	permits share.Listener
@@ -192,7 +194,7 @@ func newListener(want proxy.Listener, kind listenerKind, file *os.File, cookie u
 		return nil, fmt.Errorf("listen on %s: the socket is bound to %s", want.Address, ln.Addr())
 	}
 
-	l := &listener{listenerKind: kind, name: want.Name, kind: want.Kind, cookie: cookie, ln: ln}
+	l := &listener{listenerKind: kind, name: want.Name, kind: want.Kind, cookie: cookie, ln: ln, opened: time.Now()}
 	l.permits = share.Listener{
 		Name: want.Name, Inbound: kind.direction == flow.Inbound, Mesh: want.Kind == proxy.ListenMesh,
 		Unmeasured: want.Kind == proxy.ListenRelay, // a mesh gateway's connections aren't in the table
@@ -241,6 +243,7 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 		return
 	}
 	overload := ls.metrics.Refused.WithLabelValues(string(l.direction), string(ReasonOverload))
+	inherited := l.direction == flow.Outbound // the socket's queue may have filled while no process was serving it
 
 	for {
 		nc, err := l.ln.Accept()
@@ -268,6 +271,11 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 			ls.intake.pushBack(ctx, l, client)
 		}
 
+		if inherited = inherited && l.predates(client); inherited && (delivery.Conn{Conn: client}).State().Abandoned() {
+			ls.discardAbandoned(l, client)
+			continue
+		}
+
 		p := ls.reserve(l)
 		done := func() { ls.release(p) }
 
@@ -281,10 +289,7 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 		serve := func() {
 			growStack()
 
-			// Clients of gateways keep the slower keep-alive probes of package net: a phone may be unreachable for a while.
-			if tc, ok := nc.(*net.TCPConn); ok && l.kind != proxy.ListenGateway {
-				_ = tc.SetKeepAliveConfig(dial.KeepAlive()) // it fails if the connection is gone already
-			}
+			l.keepAlive(nc)
 			l.serve(context.WithValue(ctx, permitKey{}, p), client, l.name, done)
 		}
 
@@ -295,6 +300,37 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 
 		ls.intake.start(l, client, p, serve)
 	}
+}
+
+// predates reports whether a connection was established before this process had the listener.
+func (l *listener) predates(client *sock.Conn) bool {
+	return client.AckState().SinceSent > time.Since(l.opened)
+}
+
+// discardAbandoned drops a call whose client timed out while no process was running. It has probably retried, so the call must not run.
+func (ls *listeners) discardAbandoned(l *listener, client *sock.Conn) {
+	sock.Reset(client)
+	ls.metrics.Refused.WithLabelValues(string(l.direction), string(ReasonClientGone)).Inc()
+	ls.telemetry.reportLoss(proxy.Loss{Source: *l.source.Load(), Listener: l.name, Reason: string(ReasonClientGone), Count: 1})
+}
+
+// keepAlive starts the keepalive probes of an accepted connection. Setting the idle time first makes it count from now. A connection
+// that has been queued would otherwise be probed at once, and the reply would hide when its client closed.
+func (l *listener) keepAlive(nc net.Conn) {
+	tc, ok := nc.(*net.TCPConn)
+	if !ok {
+		return
+	}
+
+	config := dial.KeepAlive()
+	if l.kind == proxy.ListenGateway {
+		config = net.KeepAliveConfig{Enable: true} // the slower defaults, because a phone may be unreachable for a while
+	}
+
+	// These fail if the connection is gone already.
+	_ = tc.SetKeepAlivePeriod(config.Idle)
+	config.Idle = -1
+	_ = tc.SetKeepAliveConfig(config)
 }
 
 func (ls *listeners) acceptFailed(ctx context.Context, l *listener, err error) {

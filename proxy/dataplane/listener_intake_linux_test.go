@@ -7,10 +7,12 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
 	"github.com/meshd/meshd/proxy/dataplane"
+	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -42,18 +44,33 @@ func (c *collector) await(t *testing.T, messages int) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 
-		return len(c.received) == messages
+		return len(c.received) >= messages
 	})
+
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	same(t, "different messages", len(c.received), messages)
+
+	for text, copies := range c.received {
+		same(t, "copies of "+text, copies, 1)
+	}
 }
 
 func sendAndClose(t *testing.T, address string, messages int) {
 	t.Helper()
 
 	for number := range messages {
-		conn := dial(t, address)
-		check.Must(io.WriteString(conn, strconv.Itoa(number)))
-		check.NoError(t, conn.Close())
+		closeWith(t, dial(t, address), strconv.Itoa(number))
 	}
+}
+
+// closeWith sends a message along with the FIN, even if a busy machine delays the close.
+func closeWith(t *testing.T, conn net.Conn, message string) {
+	t.Helper()
+
+	sock.Control(conn, func(fd uintptr) { check.NoError(t, syscall.Sendto(int(fd), []byte(message), syscall.MSG_MORE, nil)) })
+	check.NoError(t, conn.Close())
 }
 
 // newPausedMesh returns a mesh whose links are acknowledged but get no response, until silenced is reset.
@@ -79,7 +96,7 @@ func (m *linkMesh) awaitAttempts(t *testing.T) {
 
 	for range 2 {
 		before := m.links.Load()
-		check.Eventually(t, "the sessions try again", func() bool { return m.links.Load() >= before+4 })
+		check.Eventually(t, "the sessions try again", func() bool { return m.links.Load() > before })
 	}
 }
 

@@ -168,6 +168,7 @@ func New(cfg Config) *Plane {
 	}
 	p.meshDialer = meshDialer{
 		links: &p.links, dialer: p.dialer, http2: &p.http2, plan: &p.plan, telemetry: t, roles: p.roles, intake: &p.intake,
+		shutdown: &p.shutdown,
 	}
 	p.appDialer = appdial.Dialer{
 		Log: p.log, TCP: p.dialer, External: &p.conns.external, Liveness: p.liveness,

@@ -11,7 +11,6 @@ import (
 	"github.com/meshd/meshd/proxy/internal/appdial"
 	"github.com/meshd/meshd/proxy/internal/httppool"
 	"github.com/meshd/meshd/proxy/internal/share"
-	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -313,7 +312,7 @@ func (c *connection) closeIfAbandoned(ctx context.Context, now time.Time, urgent
 	waiting := halfClosed || clientWroteLast
 
 	c.mu.Lock()
-	client, server := c.sides[0], c.sides[1]
+	client := c.sides[0]
 	if c.requests != nil && !c.shared {
 		silence, waiting = c.requests.ex.SilentFor(), true
 	}
@@ -329,12 +328,6 @@ func (c *connection) closeIfAbandoned(ctx context.Context, now time.Time, urgent
 	}
 
 	lostData = c.usage.Open.Load() && c.undeliveredToServer()
-
-	// An application that got the whole stream gets no reset, so it can still process it.
-	if halfClosed && splice.PlainSocket(server) != nil {
-		c.hold(1, nil)
-		defer func() { _ = server.Close() }()
-	}
 
 	c.abort(ctx, ReasonClientGone)
 	c.permit.Release() // a claim may be waiting

@@ -33,7 +33,6 @@ type routeState struct {
 	firstAttempt time.Time     // zero until an attempt has missed
 	outage       *outageWait   // nil unless a connection attempt has timed out
 	trial        *restartTrial // nil unless the call has tried stopped instances
-	sawStall     bool          // see attemptOutcome.stalled; it covers one round of attempts
 }
 
 // reset drops every reference, but keeps the memory.

@@ -93,6 +93,10 @@ func (t *telemetry) refuse(ctx context.Context, c *connection, reason Reason) {
 	t.metrics.Refused.WithLabelValues(string(c.direction), string(reason)).Inc()
 	t.log.LogAttrs(ctx, slog.LevelDebug, "connection rejected", c.attrs(reason)...)
 	t.connectionRefused(c, reason)
+
+	if c.losesData.Load() && refusalVerdict(reason) != flow.Denied {
+		t.dataLost(ctx, c, reason)
+	}
 }
 
 func (t *telemetry) refuseHandshake(ctx context.Context, nc *sock.Conn, accepted time.Time, err error, serverName string) {

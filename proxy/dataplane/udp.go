@@ -49,7 +49,7 @@ type udpShared struct {
 
 	budget     datagram.Budget
 	flows      atomic.Int64 // to applications
-	deliveries sync.Map     // *delivery by the name of its listener
+	deliveries sync.Map     // *udpDelivery by the name of its listener
 }
 
 func (u *udpShared) drop(direction flow.Direction, reason Reason, n int) {

@@ -37,7 +37,7 @@ type downlink struct {
 	datagramLink
 	app *appdial.App
 	to  netip.AddrPort
-	via *delivery // nil in the proxy's own network
+	via *udpDelivery // nil in the proxy's own network
 
 	mu    sync.Mutex
 	flows *datagram.Flows[uint32, appFlow]
@@ -77,10 +77,10 @@ func (u *udpShared) serveLink(ctx context.Context, c *connection, conn sock.Dupl
 }
 
 // locate returns the application's addresses, IPv4 first. With UDP, there is no way to tell which of them work.
-func (l *downlink) locate(ctx context.Context) (all []netip.AddrPort, via *delivery, err error) {
+func (l *downlink) locate(ctx context.Context) (all []netip.AddrPort, via *udpDelivery, err error) {
 	if name := l.app.Seeds[0]; name != "" {
 		found, _ := l.udp.deliveries.Load(name)
-		if via, _ = found.(*delivery); via == nil {
+		if via, _ = found.(*udpDelivery); via == nil {
 			return nil, nil, appdial.ErrNoSeeds
 		}
 	}
@@ -187,15 +187,15 @@ func (l *downlink) answer(id uint32, payload []byte) {
 	}
 }
 
-// delivery is the proxy's only UDP socket in another network namespace, where it can't create more.
+// udpDelivery is the proxy's only UDP socket in another network namespace, where it can't create more.
 // Each flow sends from its own loopback address, which identifies its replies.
-type delivery struct {
+type udpDelivery struct {
 	socket  *datagram.Socket
 	answers sync.Map // func([]byte) by the flow's address with the application's port
 }
 
 func (u *udpShared) serveDelivery(name string, socket *datagram.Socket) {
-	d := &delivery{socket: socket}
+	d := &udpDelivery{socket: socket}
 	u.deliveries.Store(name, d)
 	stop := sweeping(func(time.Time) { u.drop(flow.Inbound, ReasonSocketFull, socket.Overflows()) })
 	socket.Receive(func(path datagram.Path, payload []byte) {
@@ -214,7 +214,7 @@ func (u *udpShared) serveDelivery(name string, socket *datagram.Socket) {
 }
 
 // open picks a random address in 127.128.0.0/10. With a counter, the proxy's successor would reuse the same addresses.
-func (d *delivery) open(to netip.AddrPort, answer func([]byte)) appFlow {
+func (d *udpDelivery) open(to netip.AddrPort, answer func([]byte)) appFlow {
 	for {
 		var ip [4]byte
 		binary.BigEndian.PutUint32(ip[:], 0x7f800000|uint32(random()&(1<<22-1)))

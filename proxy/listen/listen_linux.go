@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"reflect"
 	"strings"
 	"syscall"
 
@@ -61,8 +62,19 @@ func Open(ctx context.Context, l proxy.Listener) (*os.File, error) {
 	return file, nil
 }
 
-// Listener returns a net.Listener for a file from Open. The caller still owns the file.
-func Listener(f *os.File) (net.Listener, error) { return net.FileListener(f) }
+// Listener returns a net.Listener for a file from Open. The caller still owns the file. Accepted connections have no keepalive probes.
+func Listener(f *os.File) (net.Listener, error) {
+	ln, err := net.FileListener(f)
+
+	// FileListener takes no net.ListenConfig, and the default one probes a connection that has been queued as soon as it is accepted.
+	if tcp, ok := ln.(*net.TCPListener); ok {
+		if config := reflect.ValueOf(tcp).Elem().FieldByName("lc"); config.IsValid() && config.Type() == reflect.TypeFor[net.ListenConfig]() {
+			(*net.ListenConfig)(config.Addr().UnsafePointer()).KeepAlive = -1
+		}
+	}
+
+	return ln, err
+}
 
 // seed returns an idle TCP socket in the same family as address.
 func seed(address string) (*os.File, error) {

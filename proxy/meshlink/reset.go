@@ -38,6 +38,9 @@ func (s *Session) Abort() {
 	_ = conn.SetWriteDeadline(time.Now().Add(resetWriteTimeout))
 }
 
+// WasReset reports whether the remote side has sent a reset frame.
+func (s *Session) WasReset() bool { return s.gotReset.Load() }
+
 // sendReset sends the reset frame of an aborted session, unless it has been sent.
 func (s *Session) sendReset() error {
 	if s.sentReset.Swap(true) {

@@ -17,6 +17,8 @@ type AckState struct {
 	Probes int
 	// SinceAck and SinceData are the times since an acknowledgment and data last arrived.
 	SinceAck, SinceData time.Duration
+	// SinceSent is the time since data was last sent, or else since the connection was established.
+	SinceSent time.Duration
 	// Segments counts received packets, including the remote side's keepalive probes. It wraps around.
 	Segments uint32
 	// RTT is the smoothed round-trip time.

@@ -23,6 +23,7 @@ func (c *Conn) AckState() AckState {
 		Probes:      int(info.Probes),
 		SinceAck:    time.Duration(info.Last_ack_recv) * time.Millisecond,
 		SinceData:   time.Duration(info.Last_data_recv) * time.Millisecond,
+		SinceSent:   time.Duration(info.Last_data_sent) * time.Millisecond,
 		Segments:    info.Segs_in,
 		RTT:         time.Duration(info.Rtt) * time.Microsecond,
 	}

@@ -31,6 +31,18 @@ func (c *Conn) Peer() (peer Peer, err error) {
 	return peer, nil
 }
 
+// PeerOpen reports whether a process still has the other end of a TCP connection open. That isn't known if it is on
+// another host, in another network namespace or behind NAT.
+func (c *Conn) PeerOpen() (known, open bool) {
+	remote, _ := c.RemoteAddr().(*net.TCPAddr)
+	local, _ := c.LocalAddr().(*net.TCPAddr)
+
+	socket, err := sockdiag.Lookup(remote.AddrPort(), local.AddrPort())
+	known = err == nil && socket.State != sockdiag.Listening
+
+	return known, known && socket.Inode != 0
+}
+
 // ownerOf returns the owner of the socket whose local address is from and whose remote address is to.
 func ownerOf(from, to netip.AddrPort) (Peer, error) {
 	socket, err := sockdiag.Lookup(from, to)

@@ -125,6 +125,9 @@ func (*Conn) OriginalDestination() (netip.AddrPort, error) {
 // Peer always fails, so a listener restricted to one workload rejects every caller.
 func (*Conn) Peer() (Peer, error) { return Peer{}, system.NeedsLinux("identifying a caller") }
 
+// PeerOpen reports that it isn't known whether the other end of a connection is open.
+func (*Conn) PeerOpen() (known, open bool) { return false, false }
+
 // Cgroups finds no control groups.
 type Cgroups struct{}
 

@@ -208,7 +208,7 @@ func (e *Endpoint) newConn(tc *net.TCPConn, alpn string, viaGateway bool) *Conn 
 	d := &Conn{Conn: sock.New(tc), registry: m.Dialed, Endpoint: e, ViaGateway: viaGateway, Datagrams: alpn == UDP}
 	d.Liveness = m.Liveness.WatchDialed(d.Conn, path)
 	d.Liveness.SharedResponses = alpn == HTTP2
-	d.forSessions = alpn == TCP || alpn == TCPReceipt
+	d.forSessions = IsSession(alpn)
 
 	roundTrip := max(d.AckState().RTT, 1)
 	e.Distant.Store(viaGateway || m.distant(roundTrip))
@@ -262,13 +262,13 @@ func (e *Endpoint) secure(ctx context.Context, d *Conn, alpn string, seat *multi
 		return nil, e.declineReservations()
 	}
 
-	stream, receipt := d.Auth.Stream(), negotiated == TCPReceipt
+	stream = d.Auth.Stream()
 	if negotiated == Kept {
-		receipt, opened = alpn != TCP, time.Now()
-		stream = d.Auth.SessionStream(d.Auth.Frames.Open(openOf(ctx, receipt)))
+		opened = time.Now()
+		stream = d.Auth.SessionStream(d.Auth.Frames.Open(openOf(ctx, true)))
 	}
 
-	if receipt {
+	if negotiated == Kept || negotiated == TCPReceipt {
 		err := e.awaitReceipt(ctx, stream, opened)
 		if alpn == Reservation && errors.Is(err, errNoReceipt) && ctx.Err() == nil {
 			return nil, e.declineReservations()

@@ -87,10 +87,8 @@ func offeredProtocols(alpn string) []string {
 		return []string{framedUDP, alpn}
 	case TCPReceipt:
 		return []string{Kept, alpn, TCP} // Envoy sends no receipt
-	case Reservation:
-		return []string{Kept, HTTP2, HTTP1} // so that Envoy sees an unused connection, and not a failed handshake
-	default:
-		return []string{Kept, alpn}
+	default: // a reservation; Envoy then sees an unused connection, and not a failed handshake
+		return []string{Kept, HTTP2, HTTP1}
 	}
 }
 

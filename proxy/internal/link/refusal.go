@@ -38,7 +38,7 @@ func RefuseAndKeep(stream Stream, withReceipt bool) bool {
 
 // survivesRefusal reports whether the link of a stream may be kept after its receipt resulted in err.
 func survivesRefusal(stream Stream, err error) bool {
-	return errors.Is(err, ErrAppUnavailable) && !errors.Is(err, ErrAppSilent) && resettable(stream) != nil
+	return errors.Is(err, ErrAppUnavailable) && resettable(stream) != nil
 }
 
 // releaseRefused keeps the link of a refused session, unless the destination closes it. That takes a round trip, for

@@ -46,8 +46,8 @@ func (c Call) needsOwnLink() bool { return c.NeedsOwnLink != nil && c.NeedsOwnLi
 
 // Await blocks until the ticket is served, or the call no longer needs it. After an error, call Leave.
 func (t *Ticket) Await(ctx context.Context, call Call) error {
-	call.Waiter.startWait()
-	defer call.Waiter.endWait()
+	call.Waiter.StartWait()
+	defer call.Waiter.EndWait()
 
 	if call.Freed != nil && !call.needsOwnLink() {
 		if err := t.awaitReuse(ctx, call); err != nil {

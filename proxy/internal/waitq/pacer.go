@@ -62,9 +62,9 @@ func (p *Pacer) Enqueue(waiter *Waiter, serve func()) {
 		p.turns = append(p.turns, lane)
 	}
 
-	waiter.startWait()
+	waiter.StartWait()
 	p.queues[lane].join(waiter, func() {
-		waiter.endWait()
+		waiter.EndWait()
 
 		go serve()
 	})

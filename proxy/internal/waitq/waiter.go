@@ -73,8 +73,8 @@ func (w *Waiter) firstWait(now time.Time) time.Time {
 	return w.since
 }
 
-// startWait starts one of the call's waits, which endWait ends. w may be nil.
-func (w *Waiter) startWait() {
+// StartWait starts one of the call's waits, which EndWait ends. w may be nil.
+func (w *Waiter) StartWait() {
 	if w == nil {
 		return
 	}
@@ -87,7 +87,7 @@ func (w *Waiter) startWait() {
 	}
 }
 
-func (w *Waiter) endWait() {
+func (w *Waiter) EndWait() {
 	if w == nil {
 		return
 	}
