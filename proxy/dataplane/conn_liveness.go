@@ -6,6 +6,7 @@ import (
 
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/delivery"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/sock"
@@ -14,6 +15,10 @@ import (
 // lost reports whether a link that the connection depends on is lost, by the rule of package liveness. Connections with applications
 // and the clients of ingress gateways are left to the kernel.
 func (c *connection) lost(now time.Time, nodes *nodeStates) bool {
+	if c.messageInTransit(now) {
+		return false
+	}
+
 	c.mu.Lock()
 	peer, server := c.authLocked(), c.sides[1]
 	c.mu.Unlock()
@@ -29,6 +34,21 @@ func (c *connection) lost(now time.Time, nodes *nodeStates) bool {
 
 	// The sweep has already checked the dialed links that are due.
 	return dialed != nil && dialed.Liveness.Silent() && nodes.dialedLost(now, dialed)
+}
+
+// messageInTransit reports whether a session may be carrying a one-way message: its client has closed without a response, or the
+// destination has yet to get any data. A reset would free no client, so it waits as long as a held session does.
+func (c *connection) messageInTransit(now time.Time) bool {
+	silence, _ := c.lastWrite(now)
+	if !c.usage.Open.Load() || c.usage.Received.Load() > 0 || silence >= delivery.Patience {
+		return false
+	}
+
+	if c.direction == flow.Inbound {
+		return c.usage.Sent.Load() == 0
+	}
+
+	return c.usage.ClientEnded.Load()
 }
 
 // nodeStates looks up which remote nodes a plan considers stale or removed. It builds its index on first use.

@@ -284,3 +284,30 @@ func TestDatagramsMoveFromALostLink(t *testing.T) {
 	m.a.awaitSilentLink()
 	same(t, "the first reply", exchange(t, c, "withheld"), "withheld")
 }
+
+func TestMessageInTransitOutlastsAStaleNode(t *testing.T) {
+	t.Parallel()
+
+	var app collector
+
+	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{serveTCP(t, app.serve)}, intention: allow(), limits: slowMachine})
+	dataplane.FailHostProbes(m.a.plane)
+	m.a.plan.Clusters[0].Endpoints[0].Tier = 1
+	m.a.apply()
+
+	client := dial(t, m.upstream)
+	check.Eventually(t, "the session is open", func() bool { return m.a.metric("mesh_tcp_connections_total") == 1 })
+
+	restore := m.b.dropLinkPackets()
+	closeWith(t, client, "message")
+	m.a.awaitSilentLink()
+
+	for range 20 { // the result of a host probe takes effect in a later sweep
+		m.a.later(time.Minute)
+		time.Sleep(10 * time.Millisecond)
+	}
+
+	restore()
+	app.await(t, 1)
+	same(t, "cut sessions", m.a.metric("mesh_connections_cut_total"), 0)
+}

@@ -65,6 +65,12 @@ func (w *connSweep) run(ctx context.Context, planned *proxy.Config) {
 		return !w.nodes.acceptedLost(w.now, l.auth)
 	})
 
+	if len(lostDialed)+len(lostAccepted) > 0 {
+		spared := w.linksWithMessages()
+		lostDialed = slices.DeleteFunc(lostDialed, func(d *link.Conn) bool { return spared[d.Auth] })
+		lostAccepted = slices.DeleteFunc(lostAccepted, func(l *multiplexedLink) bool { return spared[l.auth] })
+	}
+
 	// Sessions come first, so that each is closed with a reason before its link is.
 	w.full = w.full || len(lostDialed)+len(lostAccepted) > 0
 	w.visitConnections(ctx)
@@ -109,6 +115,19 @@ func (w *connSweep) lostAmong(links []*link.Conn) (lost []*link.Conn) {
 	}
 
 	return lost
+}
+
+// linksWithMessages returns the links of the sessions for which messageInTransit holds.
+func (w *connSweep) linksWithMessages() map[*link.Auth]bool {
+	links := map[*link.Auth]bool{}
+
+	for _, c := range w.conns.live.All() {
+		if c.messageInTransit(w.now) && c.auth() != nil {
+			links[c.auth()] = true
+		}
+	}
+
+	return links
 }
 
 func (w *connSweep) visitConnections(ctx context.Context) {
