@@ -17,8 +17,8 @@ import (
 const (
 	// restartGrace is how long connections can queue on the agent's sockets while no proxy is accepting them.
 	restartGrace = 10 * time.Second
-	// stopGrace replaces restartGrace after an orderly stop, and starts when the last process exits. It covers a minute of downtime
-	// and the next process's startup.
+	// stopGrace replaces restartGrace for applications after an orderly stop, and starts when the last process exits. It covers a
+	// minute of downtime and the next process's startup.
 	stopGrace = time.Minute + restartGrace
 	// maxGrace bounds the wait during a long drain. It is about as long as a direct connect() keeps trying.
 	maxGrace = 2 * time.Minute
@@ -89,8 +89,8 @@ func (m *Manager) rejectUnserved(ctx context.Context) error {
 		return nil // the proxy opens its own sockets, which close when it exits
 	}
 	var logged time.Time
-	m.outage.whileUnserved(ctx, m.cfg.Feed, func(since time.Time) {
-		if m.resetQueues(ctx) > 0 && !logged.Equal(since) {
+	m.outage.whileUnserved(ctx, m.cfg.Feed, func(since time.Time, keepClients bool) {
+		if m.resetQueues(ctx, keepClients) > 0 && !logged.Equal(since) {
 			logged = since
 			m.cfg.Log.ErrorContext(ctx, "mesh-proxy is not running; resetting new connections until it starts", slog.Time("since", since))
 		}
@@ -98,19 +98,22 @@ func (m *Manager) rejectUnserved(ctx context.Context) error {
 	return nil
 }
 
-// whileUnserved calls reject every rejectInterval once an outage's grace period is over, with the start of the outage. It runs no
-// timer while a proxy is serving.
-func (o *outage) whileUnserved(ctx context.Context, proxies proxyWatcher, reject func(since time.Time)) {
+// whileUnserved calls reject every rejectInterval once an outage has lasted for restartGrace, with the start of the outage.
+// keepClients is true until its grace period ends. It runs no timer while a proxy is serving.
+func (o *outage) whileUnserved(ctx context.Context, proxies proxyWatcher, reject func(since time.Time, keepClients bool)) {
 	var next time.Time
 	for ctx.Err() == nil {
 		changed := proxies.Changed()
 		var due <-chan time.Time
 		if since, graceEnd := o.update(proxies); !since.IsZero() {
-			if now := time.Now(); !now.Before(graceEnd) && !now.Before(next) {
-				reject(since)
+			if first := since.Add(restartGrace); next.Before(first) {
+				next = first
+			}
+			if now := time.Now(); !now.Before(next) {
+				reject(since, now.Before(graceEnd))
 				next = now.Add(rejectInterval)
 			}
-			due = time.After(max(time.Until(graceEnd), time.Until(next)))
+			due = time.After(time.Until(next))
 		}
 		select {
 		case <-ctx.Done():
@@ -125,8 +128,9 @@ func accepting(p feed.ProxyStatus) bool {
 	return p.State == feed.Active && (p.Current || p.KeepsCachedPlan || p.Applied != catalog.Position{})
 }
 
-// resetQueues resets the queued connections of all stream listeners, and returns how many there were.
-func (m *Manager) resetQueues(ctx context.Context) (count int) {
+// resetQueues resets the queued connections of all stream listeners, and returns how many there were. With keepClients, it resets
+// only the connections of other proxies.
+func (m *Manager) resetQueues(ctx context.Context, keepClients bool) (count int) {
 	sockets, err := m.cfg.Feed.Sockets(m.cfg.ID)
 	if err != nil {
 		m.cfg.Log.ErrorContext(ctx, "cannot reset the connections that are waiting for mesh-proxy", slog.Any("error", err))
@@ -134,7 +138,7 @@ func (m *Manager) resetQueues(ctx context.Context) (count int) {
 	}
 	config := m.State().Config
 	for _, l := range config.Listeners {
-		if f := sockets[l.Name]; f != nil {
+		if f := sockets[l.Name]; f != nil && (!keepClients || servesProxies(l)) {
 			count += m.resetQueue(config, l, f)
 		}
 	}
@@ -142,6 +146,12 @@ func (m *Manager) resetQueues(ctx context.Context) (count int) {
 		_ = f.Close()
 	}
 	return count
+}
+
+// servesProxies reports whether a listener's clients are other proxies. They send no data before their handshake, and still own their
+// sessions, so a reset loses nothing and lets them fail over.
+func servesProxies(l proxy.Listener) bool {
+	return l.Kind == proxy.ListenMesh || l.Kind == proxy.ListenRelay
 }
 
 // resetQueue resets the queued connections of one of config's listeners, and returns how many there were. They count as lost unless
@@ -152,7 +162,7 @@ func (m *Manager) resetQueue(config proxy.Config, l proxy.Listener, socket *os.F
 	}
 
 	count := listen.ResetQueue(socket)
-	if count == 0 || l.Kind == proxy.ListenMesh || l.Kind == proxy.ListenRelay { // other proxies wait for a handshake
+	if count == 0 || servesProxies(l) {
 		return count
 	}
 

@@ -1,6 +1,7 @@
 package proxyhost
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -39,7 +40,7 @@ func TestConnectionsQueueOnlyForTheGracePeriod(t *testing.T) {
 		var proxies fakeProxies
 		var rejections atomic.Int32
 		proxies.status.Store(new([]feed.ProxyStatus))
-		go new(outage).whileUnserved(t.Context(), &proxies, func(time.Time) { rejections.Add(1) })
+		go new(outage).whileUnserved(t.Context(), &proxies, func(time.Time, bool) { rejections.Add(1) })
 		serving := []feed.ProxyStatus{{State: feed.Active, Current: true}}
 		for _, step := range []struct {
 			name   string
@@ -106,10 +107,21 @@ func TestConnectionsQueueThroughAnOrderlyStop(t *testing.T) {
 				}
 
 				ctx, rejected := context.WithCancel(t.Context())
-				o.whileUnserved(ctx, &proxies, func(time.Time) { rejected() })
+				var first time.Duration
+
+				o.whileUnserved(ctx, &proxies, func(_ time.Time, keepClients bool) {
+					first = cmp.Or(first, time.Since(start))
+					if !keepClients {
+						rejected()
+					}
+				})
+
+				if first != restartGrace {
+					t.Errorf("other proxies were first reset after %s, want %s", first, restartGrace)
+				}
 
 				if got := time.Since(start); got != test.want {
-					t.Errorf("the queues were first reset after %s, want %s", got, test.want)
+					t.Errorf("clients were first reset after %s, want %s", got, test.want)
 				}
 
 				if o.awaitsStart(&proxies) {
@@ -161,7 +173,11 @@ func TestQueuedConnectionsAreReset(t *testing.T) {
 			for range 2 { // the socket keeps listening
 				lost = nil
 				c := check.Must(net.Dial("tcp", listener.Addr().String()))
-				check.Eventually(t, "the connection is reset", func() bool { return m.resetQueues(t.Context()) > 0 })
+				isProxy := test.kind == proxy.ListenMesh
+				if !isProxy && m.resetQueues(t.Context(), true) > 0 {
+					t.Fatal("a client was reset during the grace period")
+				}
+				check.Eventually(t, "the connection is reset", func() bool { return m.resetQueues(t.Context(), isProxy) > 0 })
 				check.NoError(t, c.SetDeadline(time.Now().Add(check.Timeout)))
 				if _, err := c.Read(make([]byte, 1)); !errors.Is(err, syscall.ECONNRESET) {
 					t.Errorf("got %v, want a reset", err)
