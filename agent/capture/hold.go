@@ -25,6 +25,8 @@ func (d *derivation) addHeld(listed []netip.AddrPort) {
 			continue
 		}
 
+		r.InProxy = d.Stages.InProxy
+
 		held := slices.Clone(d.Stages.Enforced)
 		for _, routed := range r.Routed {
 			held = append(held, routed...)
@@ -43,15 +45,20 @@ func (d *derivation) addHeld(listed []netip.AddrPort) {
 
 func (r Rules) holds() bool { return len(r.Held) > 0 && len(r.Callers) > 0 && !r.NoHold }
 
+// admitsResent reports whether the agent may have to send a held SYN again.
+func (r Rules) admitsResent() bool { return r.holds() || r.InProxy && !r.NoHold }
+
 // logDialed writes the rules for SYNs that haven't been translated yet.
 func (s *script) logDialed() {
-	if !s.holds() {
-		return
+	// The agent sends a SYN in its translated form. Connection tracking already has an entry for it, which the reply uses.
+	// Without this rule, the SYN would be refused as a direct connection to a caller's port.
+	if s.admitsResent() {
+		s.rule("meta mark %#x %s tcp dport %s notrack accept", synhold.Mark, opens, s.ports)
 	}
 
-	// The agent sends a SYN in its translated form. Connection tracking already has an entry for it, which the reply uses.
-	s.rule("meta mark %#x %s tcp dport %s notrack accept", synhold.Mark, opens, s.ports)
-	s.destinations("", s.Held, logStatement(synhold.PrefixDialed))
+	if s.holds() {
+		s.destinations("", s.Held, logStatement(synhold.PrefixDialed))
+	}
 }
 
 // jumpToHold writes the rules for packets on their way into a listener. Resets reveal the clients that never complete their handshakes.

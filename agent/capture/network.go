@@ -162,7 +162,7 @@ func (n *network) load(ctx context.Context, begin string, r Rules, trial time.Du
 			r.OneWay = true
 		case err != nil && !r.CgroupPaths && lacksFeature(ctx, hashProbe):
 			r.CgroupPaths = true
-		case err != nil && r.holds() && lacksFeature(ctx, holdProbe):
+		case err != nil && r.admitsResent() && lacksFeature(ctx, holdProbe):
 			r.NoHold = true
 		default:
 			n.noHold = r.NoHold

@@ -20,6 +20,8 @@ type Rules struct {
 	Routed map[catalog.Name][]netip.AddrPort `json:"routed,omitempty"`
 	// Held are the adopted addresses among these, whose SYNs the proxy can hold.
 	Held []netip.AddrPort `json:"held,omitempty"`
+	// InProxy is as in Stages. The proxy may then still hold the SYNs of an address that has left Held.
+	InProxy bool `json:"in_proxy,omitzero"`
 	// Callers are tried in order.
 	Callers []Caller `json:"callers,omitempty"`
 	// Refused are callers without an identity or a port. The calls that would be captured are

@@ -18,6 +18,8 @@ type Stages struct {
 	// Enforced addresses are redirected for all callers, and Routed addresses for one service.
 	Enforced []netip.AddrPort
 	Routed   map[catalog.Name][]netip.AddrPort
+	// InProxy is set while the proxy has adopted addresses, which it keeps after the kernel has stopped redirecting them.
+	InProxy bool
 	// Dialed has the addresses of this host's services whose adoptions set preserve_dialed_address.
 	Dialed map[catalog.Name][]catalog.AdoptedAddress
 	// Localhost are redirected in the host's network, if their ports are closed.

@@ -79,3 +79,21 @@ func TestOnlyAdoptedAddressesAreHeld(t *testing.T) {
 		t.Errorf("want only %s held:\n%s", adopted, rules)
 	}
 }
+
+// A rollback can remove the last adopted address while the proxy is holding a SYN for it.
+func TestAgentSYNsPassUntilTheProxyForgetsItsAddresses(t *testing.T) {
+	t.Parallel()
+
+	for _, inProxy := range []bool{true, false} {
+		in := capture.Inputs{
+			Services: &source.Snapshot{Services: []source.Service{{Definition: ofUser("web", "1000")}}},
+			Ranges:   catalog.VirtualRanges{}.WithDefaults("mesh"),
+			Stages:   capture.Stages{InProxy: inProxy},
+		}
+
+		rules := check.Must(capture.Preview(t.Context(), in, nil)).Rules
+		if strings.Contains(rules, "notrack accept") != inProxy || strings.Contains(rules, "ttl set") {
+			t.Errorf("want no SYN held, and the agent's SYNs admitted: %t\n%s", inProxy, rules)
+		}
+	}
+}

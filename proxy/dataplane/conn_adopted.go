@@ -60,6 +60,24 @@ func (s *snapshot) isAdopted(listener string, address netip.AddrPort) bool {
 	return d != nil && d.adopted[address]
 }
 
+// renamedRoute returns the route that an adopted address has in s under another key, or nil. A rollback changes the key, which must not
+// fail a client that is still connecting.
+func (c *connection) renamedRoute(s *snapshot) *upstreamRoute {
+	d := s.directories[c.directoryName()]
+	if c.adopted == nil || d == nil {
+		return nil
+	}
+
+	// The address's own route leads to the recorded instance, which may be a standby.
+	if lease := c.adopted.lease; lease != nil && lease.Instance != (floating.Instance{}) {
+		return c.routeAt(s, d.holderKey(c))
+	}
+
+	key, _ := d.find(*c.requested)
+
+	return c.routeAt(s, key)
+}
+
 // serve serves a connection that was accepted without holding its SYN. The result is for afterSession, and may be nil.
 func (h adoptedHandler) serve(ctx context.Context, call adoptedCall) *connection {
 	if isDiscarded(call.client) {

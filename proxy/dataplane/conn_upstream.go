@@ -1,6 +1,7 @@
 package dataplane
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"strings"
@@ -85,7 +86,7 @@ func (p *Plane) route(c *connection) (*upstreamRoute, Reason) {
 		route := c.routeOf(s)
 		if route == nil {
 			s = p.plan.awaitRepoint(c.listener)
-			route = c.routeOf(s)
+			route = cmp.Or(c.routeOf(s), c.renamedRoute(s))
 		}
 		switch {
 		case route == nil:

@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/proxy/synhold"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -159,6 +160,9 @@ func TestAdoptionStages(t *testing.T) {
 		t.Error("a direct connection survived closing")
 	}
 
+	// Callers stay in the mesh during a rollback only if the port is registered as closed, which --wait doesn't cover.
+	captureSays(t, `"closed"`, func() string { return r.meshctl(0, "get", "instances", "-o", "json").Stdout })
+
 	// Deleting the adoption goes back by all stages at once.
 	stopPooled := r.keepCalling(pooled)
 	defer stopPooled()
@@ -167,4 +171,8 @@ func TestAdoptionStages(t *testing.T) {
 	captureSays(t, direct, cron)
 	captureSays(t, direct, pooled)
 	check.NoError(t, echoOnce(session))
+
+	if log := readFile(t, r.near.agent.Log); strings.Contains(log, synhold.ErrBlocked.Error()) {
+		t.Error("a stage's rules rejected a SYN that the proxy had held")
+	}
 }

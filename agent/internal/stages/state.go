@@ -194,12 +194,12 @@ func (st *step) elapsed(deadline *time.Time, wait time.Duration) bool {
 
 // Kernel returns what the state requires of the capture rules.
 func (s State) Kernel() capture.Stages {
-	if len(s.Local)+len(s.Redirects)+len(s.Dialed) == 0 {
+	if len(s.Local)+len(s.Redirects)+len(s.Localhost)+len(s.Dialed) == 0 {
 		return capture.Stages{}
 	}
 
 	kernel := capture.Stages{Local: map[catalog.Name]capture.LocalStage{}, Routed: map[catalog.Name][]netip.AddrPort{}}
-	kernel.Dialed = s.Dialed
+	kernel.Dialed, kernel.InProxy = s.Dialed, len(s.Redirects)+len(s.Localhost) > 0
 
 	for service, local := range s.Local {
 		kernel.Local[service] = local.LocalStage

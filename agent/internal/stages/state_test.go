@@ -115,8 +115,16 @@ func TestProxyIsFirstAndLast(t *testing.T) {
 	h.wait(time.Minute)
 	h.expect("after that", "released")
 
+	if !h.state.Kernel().InProxy {
+		t.Error("the kernel would refuse the SYNs that the proxy still holds")
+	}
+
 	h.wait(time.Hour)
 	h.expect("an hour later", "unknown")
+
+	if h.state.Kernel().InProxy {
+		t.Error("the kernel keeps a rule for an address that the proxy has forgotten")
+	}
 }
 
 func TestClosedStandbyHoldsOnlyAFloatingAddress(t *testing.T) {
