@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/netip"
 	"sync"
+	"syscall"
 	"time"
 )
 
@@ -84,7 +85,10 @@ func (d *Dialer) dialIP(ctx context.Context, address string) (*net.TCPConn, erro
 func (d *Dialer) dialWith(ctx context.Context, dialer net.Dialer, address string) (*net.TCPConn, error) {
 	dialer.KeepAliveConfig = KeepAlive()
 	if isTentative(ctx) {
-		makeTentative(&dialer)
+		addControl(&dialer, func(fd uintptr) error {
+			delayACK(fd)
+			return nil
+		})
 	}
 
 	return d.try(ctx, func(timeout time.Duration) (*net.TCPConn, error) {
@@ -100,6 +104,25 @@ func (d *Dialer) dialWith(ctx context.Context, dialer net.Dialer, address string
 		}
 		return conn, nil
 	})
+}
+
+// addControl makes a dialer call f with its socket, after the functions that it already has.
+func addControl(dialer *net.Dialer, f func(fd uintptr) error) {
+	control := dialer.Control
+
+	dialer.Control = func(network, address string, raw syscall.RawConn) (err error) {
+		if control != nil {
+			if err := control(network, address, raw); err != nil {
+				return err
+			}
+		}
+
+		if closed := raw.Control(func(fd uintptr) { err = f(fd) }); closed != nil {
+			return closed
+		}
+
+		return err
+	}
 }
 
 // In connects to an address in another network namespace.

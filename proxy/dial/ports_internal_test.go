@@ -10,6 +10,8 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 func TestPortSettings(t *testing.T) {
@@ -90,5 +92,42 @@ func TestRecycledPortReplacesTimeWait(t *testing.T) {
 		_ = server.Close()
 		_, _ = io.Copy(io.Discard, client)
 		_ = client.Close()
+	}
+}
+
+func TestLocalDialConnectsEarly(t *testing.T) {
+	t.Parallel()
+
+	listener := check.Must(net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}))
+	t.Cleanup(func() { _ = listener.Close() })
+	check.NoError(t, listener.SetDeadline(time.Now().Add(check.Timeout)))
+
+	to := netip.MustParseAddrPort(listener.Addr().String())
+
+	for wantSource, dialer := range map[string]net.Dialer{
+		"127.0.0.1":   {},
+		"127.59.10.2": {LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 59, 10, 2)}, Control: deferPort},
+		"127.59.10.3": *withSourcePort(net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 59, 10, 3)}}, 61998),
+	} {
+		early := connectEarly(dialer, to)
+
+		// This blocks unless the application has the connection before package net connects.
+		addControl(early, func(uintptr) error {
+			server, err := listener.Accept()
+			if err == nil {
+				t.Cleanup(func() { _ = server.Close() })
+			}
+
+			return err
+		})
+
+		conn, err := early.DialContext(t.Context(), "tcp", to.String())
+		check.NoError(t, err)
+
+		if got := netip.MustParseAddrPort(conn.LocalAddr().String()).Addr().String(); got != wantSource {
+			t.Errorf("the connection came from %s, want %s", got, wantSource)
+		}
+
+		_ = conn.Close()
 	}
 }

@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"os"
 	"sync"
-	"syscall"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -51,18 +51,14 @@ func (p *sourcePorts) dial(ctx context.Context, dialer net.Dialer, address strin
 
 	if p.countDial(to, time.Now()) {
 		for range recycleTries {
-			conn, err := withSourcePort(dialer, p.nextRecycled(to)).DialContext(ctx, "tcp", address)
+			conn, err := connectEarly(*withSourcePort(dialer, p.nextRecycled(to)), to).DialContext(ctx, "tcp", address)
 			if !errors.Is(err, unix.EADDRINUSE) && !errors.Is(err, unix.EADDRNOTAVAIL) && !errors.Is(err, unix.EACCES) {
 				return conn, err
 			}
 		}
 	}
 
-	if to.Addr().IsLoopback() && dialer.LocalAddr == nil {
-		connectEarly(&dialer, to)
-	}
-
-	conn, err := dialer.DialContext(ctx, "tcp", address)
+	conn, err := connectEarly(dialer, to).DialContext(ctx, "tcp", address)
 	if errors.Is(err, unix.EADDRNOTAVAIL) && hasSourceAddress(to) {
 		return nil, fmt.Errorf("%w: %w", ErrNoPorts, err)
 	}
@@ -70,25 +66,33 @@ func (p *sourcePorts) dial(ctx context.Context, dialer net.Dialer, address strin
 	return conn, err
 }
 
-// connectEarly starts connecting before package net does. On the loopback interface, that usually completes the handshake, and
-// the dialer's own call then succeeds without waiting for a poll. Under overload, that wait can outlast the timeout, and the
-// process would spend its time on abandoning connections that the application has accepted.
-func connectEarly(dialer *net.Dialer, to netip.AddrPort) {
-	var address unix.Sockaddr = &unix.SockaddrInet6{Addr: to.Addr().As16(), Port: int(to.Port())}
-	if ip := to.Addr().Unmap(); ip.Is4() {
-		address = &unix.SockaddrInet4{Addr: ip.As4(), Port: int(to.Port())}
+// connectEarly returns a copy of dialer that starts connecting to a local application before package net does. That usually completes
+// the handshake, and the dialer's own call then succeeds without waiting for a poll. Under overload, that wait can outlast the timeout,
+// and the process would spend its time on abandoning connections that the application has accepted.
+func connectEarly(dialer net.Dialer, to netip.AddrPort) *net.Dialer {
+	chosen, _ := dialer.LocalAddr.(*net.TCPAddr)
+	source := chosen.AddrPort()
+
+	// Only dials to local applications have a source address. Their destination can be the caller's address; see AsCaller.
+	local := source.IsValid() || chosen == nil && to.Addr().IsLoopback()
+	if !local || to.Addr().Zone() != "" {
+		return &dialer
 	}
 
-	control := dialer.Control
-	dialer.Control = func(network, target string, raw syscall.RawConn) error {
-		if control != nil {
-			if err := control(network, target, raw); err != nil {
-				return err
+	dialer.LocalAddr = nil // package net binds after Control, which is too late
+	addControl(&dialer, func(fd uintptr) error {
+		if source.IsValid() {
+			if err := unix.Bind(int(fd), sockaddr(source)); err != nil {
+				return os.NewSyscallError("bind", err)
 			}
 		}
 
-		return raw.Control(func(fd uintptr) { _ = unix.Connect(int(fd), address) }) // the dialer's call reports any error
-	}
+		_ = unix.Connect(int(fd), sockaddr(to)) // the dialer's call reports any error
+
+		return nil
+	})
+
+	return &dialer
 }
 
 // countDial counts a connection, and reports whether its destination has used up its share of the ports.
@@ -147,17 +151,10 @@ func withSourcePort(dialer net.Dialer, port uint16) *net.Dialer {
 		source.IP = chosen.IP
 	}
 
-	control := dialer.Control
 	dialer.LocalAddr = source
-	dialer.Control = func(network, address string, raw syscall.RawConn) error {
-		if control != nil {
-			if err := control(network, address, raw); err != nil {
-				return err
-			}
-		}
-
-		return setOption(raw, func(fd int) error { return unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEADDR, 1) })
-	}
+	addControl(&dialer, func(fd uintptr) error {
+		return os.NewSyscallError("setsockopt", unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 1))
+	})
 
 	return &dialer
 }

@@ -2,8 +2,6 @@ package dial
 
 import (
 	"context"
-	"net"
-	"syscall"
 	"time"
 )
 
@@ -19,15 +17,3 @@ func Tentatively(ctx context.Context) context.Context {
 }
 
 func isTentative(ctx context.Context) bool { return ctx.Value(tentativeKey{}) != nil }
-
-func makeTentative(dialer *net.Dialer) {
-	control := dialer.Control
-
-	dialer.Control = func(network, address string, raw syscall.RawConn) error {
-		if err := raw.Control(delayACK); err != nil || control == nil {
-			return err
-		}
-
-		return control(network, address, raw)
-	}
-}
