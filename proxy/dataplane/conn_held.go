@@ -86,35 +86,33 @@ func (h adoptedHandler) serveHeld(ctx context.Context, listener string, call *sy
 // answerHeld makes one attempt to reach the application for each SYN, as the client does without the mesh. It returns the connection if
 // one succeeds.
 func (h adoptedHandler) answerHeld(ctx context.Context, listener string, call *synhold.Call) *connection {
-	for retransmitted := false; ; retransmitted = true {
+	var failed *connection
+
+	for attempt := range call.Attempts(ctx) {
 		key, err := h.p.onDemand.await(ctx, listener, target{address: call.Dialed})
 		if err != nil || !h.p.plan.current().isAdopted(listener, call.Dialed) {
 			call.Accept(ctx) // the rules are ahead of the plan, or behind it
 			return nil
 		}
 
-		attempt, done := call.WhileWaiting(ctx)
-		c := h.open(attempt, adoptedCall{listener: listener, key: key, address: call.Dialed, retransmitted: retransmitted})
-		silent := c.adopted.silent() || attempt.Err() != nil
-		done()
-
+		c := h.open(attempt, adoptedCall{listener: listener, key: key, address: call.Dialed, retransmitted: failed != nil})
 		if c.adopted.reason == "" {
 			call.Accept(ctx)
 			return c
 		}
 
 		h.close(c)
+		failed = c
 
-		if !silent {
+		if !c.adopted.silent() && attempt.Err() == nil {
 			call.Refuse()
-		} else if call.AwaitRetransmission(ctx) {
-			continue
+			break
 		}
-
-		h.p.telemetry.refuse(ctx, c, c.adopted.reason)
-
-		return nil
 	}
+
+	h.p.telemetry.refuse(ctx, failed, failed.adopted.reason)
+
+	return nil
 }
 
 // silent reports whether a direct connection attempt would have had no response.

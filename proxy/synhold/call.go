@@ -2,6 +2,7 @@ package synhold
 
 import (
 	"context"
+	"iter"
 	"net"
 	"net/netip"
 	"time"
@@ -11,6 +12,8 @@ const (
 	// retransmitTimeout is how long a client may be silent before it is assumed to have given up. It covers the first retransmissions,
 	// after 1 and 2 s. Later, it grows with the client's backoff.
 	retransmitTimeout = 2500 * time.Millisecond
+	// maxSYNInterval is the longest that Linux waits between two SYNs (TCP_RTO_MAX).
+	maxSYNInterval = 2 * time.Minute
 	// claimTimeout is how long an accepted call waits for its connection. It covers one retransmission, in case the agent has failed.
 	claimTimeout = 1500 * time.Millisecond
 	// blockedAfter is the time after which a retransmission proves that an accepted SYN was lost, because they can't have crossed.
@@ -25,74 +28,81 @@ type Call struct {
 	gate          *Gate
 	syn           segment
 	retransmitted chan struct{} // capacity 1
-	settled       chan struct{} // closed once the listener has accepted the connection, or the client has given up
+	settled       chan struct{} // closed once the listener has accepted the connection, or the call has ended without one
 
 	// Gate.mu guards these fields.
 	client     *net.TCPConn
-	giveUp     *time.Timer // cancels the context of WhileWaiting; nil if there is none
+	cancel     context.CancelFunc // ends the attempts; nil until they start
+	timer      *time.Timer        // calls expire
 	acceptedAt time.Time
 	lastSYN    time.Time
-	nextSYNBy  time.Time // when a client that is still waiting will have retransmitted
+	patience   time.Duration // how long after lastSYN the next one is overdue
 	isSettled  bool
 }
 
-func newCall(g *Gate, syn segment, dialed netip.AddrPort) *Call {
+// newCallLocked adds a call to a Gate. lastSYN is when the client sent its previous SYN, or the current time if that is unknown.
+func newCallLocked(g *Gate, syn segment, dialed netip.AddrPort, lastSYN time.Time) *Call {
 	c := &Call{
-		Listener: syn.to, Dialed: dialed, gate: g, syn: syn, lastSYN: time.Now(),
+		Listener: syn.to, Dialed: dialed, gate: g, syn: syn, lastSYN: lastSYN,
 		retransmitted: make(chan struct{}, 1), settled: make(chan struct{}),
 	}
-
-	if earlier := g.unanswered[syn.seq%recentSYNs]; earlier.seq == syn.seq && !earlier.at.IsZero() {
-		c.lastSYN = earlier.at
-		c.noteSYNLocked()
-	}
+	c.timer = time.AfterFunc(retransmitTimeout, c.expire)
+	c.noteSYNLocked()
+	g.calls[endpoints{syn.from, syn.to}] = c
 
 	return c
 }
 
-// noteSYNLocked follows the client's backoff, whose intervals double.
+// noteSYNLocked follows the client's backoff. Its intervals double, and a quarter more allows for late timers.
 func (c *Call) noteSYNLocked() {
-	now := time.Now()
-	nextInterval := 2 * now.Sub(c.lastSYN)
-	c.lastSYN, c.nextSYNBy = now, now.Add(nextInterval+nextInterval/4)
+	nextInterval := 2 * time.Since(c.lastSYN)
+	c.lastSYN, c.patience = time.Now(), min(max(retransmitTimeout, nextInterval+nextInterval/4), maxSYNInterval)
+	c.timer.Reset(c.patience)
 }
 
-// patienceLocked returns how long the client may now be silent before it is assumed to have given up.
-func (c *Call) patienceLocked() time.Duration { return max(retransmitTimeout, time.Until(c.nextSYNBy)) }
-
-// WhileWaiting returns a context for one attempt. It is canceled once the client has stopped retransmitting, because a busy proxy would
-// otherwise spend its time on handshakes for clients that have given up.
-func (c *Call) WhileWaiting(parent context.Context) (_ context.Context, done func()) {
-	ctx, cancel := context.WithCancel(parent)
-
-	giveUp := time.AfterFunc(retransmitTimeout, func() {
-		c.gate.mu.Lock()
-		defer c.gate.mu.Unlock()
-
-		if c.client != nil {
-			return
-		}
-
-		cancel()
-
-		select {
-		case <-c.retransmitted: // too old to justify another attempt
-		default:
-		}
-	})
-
+// expire ends the call once the next SYN is overdue. The Gate remembers the call for longer: if it has missed the client's earlier SYNs,
+// only the next one reveals how far the client has backed off.
+func (c *Call) expire() {
 	c.gate.mu.Lock()
-	c.giveUp = giveUp
-	giveUp.Reset(c.patienceLocked())
-	c.gate.mu.Unlock()
+	defer c.gate.mu.Unlock()
 
-	return ctx, func() {
+	switch silence := time.Since(c.lastSYN); {
+	case silence >= maxSYNInterval:
+		c.forgetLocked()
+	case silence >= c.patience: // otherwise, a SYN has just reset the timer
+		c.timer.Reset(maxSYNInterval - silence)
+
+		if c.acceptedAt.IsZero() {
+			c.settleLocked()
+		}
+	}
+}
+
+// Attempts yields once for the first SYN, and again whenever the client has sent another. The context is canceled once the next SYN is
+// overdue, because a busy proxy would otherwise spend its time on handshakes for clients that have given up.
+func (c *Call) Attempts(parent context.Context) iter.Seq[context.Context] {
+	return func(yield func(context.Context) bool) {
+		ctx, cancel := context.WithCancel(parent)
+		defer cancel()
+
 		c.gate.mu.Lock()
-		c.giveUp = nil
+		c.cancel = cancel
+		if c.isSettled && c.client == nil {
+			cancel()
+		}
 		c.gate.mu.Unlock()
 
-		giveUp.Stop()
-		cancel()
+		for yield(ctx) && ctx.Err() == nil {
+			select {
+			case <-c.retransmitted:
+				continue
+			case <-c.settled:
+			case <-c.gate.stopping:
+			case <-ctx.Done():
+			}
+
+			return
+		}
 	}
 }
 
@@ -126,22 +136,8 @@ func (c *Call) respond(kind byte) {
 	if kind == requestAccept {
 		c.acceptedAt = time.Now()
 	} else {
-		c.settleLocked() // the client may reuse its port at once
+		c.forgetLocked() // the client may reuse its port at once
 	}
-}
-
-// AwaitRetransmission reports whether the client is still trying. It returns immediately if it has sent another SYN since the last call.
-func (c *Call) AwaitRetransmission(ctx context.Context) bool {
-	select {
-	case <-c.retransmitted:
-		return true
-	case <-c.settled:
-	case <-c.gate.stopping:
-	case <-time.After(retransmitTimeout):
-	case <-ctx.Done():
-	}
-
-	return false
 }
 
 // Finish ends the call, and returns its connection if the listener has accepted it. That can happen without Accept, if the listener has
@@ -150,16 +146,11 @@ func (c *Call) Finish() *net.TCPConn {
 	c.gate.mu.Lock()
 	defer c.gate.mu.Unlock()
 
-	if !c.isSettled && c.acceptedAt.IsZero() {
-		c.gate.unanswered[c.syn.seq%recentSYNs] = unansweredSYN{seq: c.syn.seq, at: c.lastSYN}
-	}
-
 	c.settleLocked()
 
 	return c.client
 }
 
-// settleLocked removes the call from its Gate.
 func (c *Call) settleLocked() {
 	if c.isSettled {
 		return
@@ -167,18 +158,26 @@ func (c *Call) settleLocked() {
 
 	c.isSettled = true
 	close(c.settled)
-	delete(c.gate.calls, endpoints{c.syn.from, c.syn.to})
-	c.gate.signalIfIdleLocked()
+
+	if c.cancel != nil && c.client == nil {
+		c.cancel()
+	}
+}
+
+// forgetLocked settles the call, and removes it from its Gate.
+func (c *Call) forgetLocked() {
+	c.settleLocked()
+	c.timer.Stop()
+
+	if key := (endpoints{c.syn.from, c.syn.to}); c.gate.calls[key] == c {
+		delete(c.gate.calls, key)
+	}
 }
 
 func (c *Call) retransmittedLocked() {
 	g := c.gate
 
 	c.noteSYNLocked()
-
-	if c.giveUp != nil {
-		c.giveUp.Reset(c.patienceLocked())
-	}
 
 	switch {
 	case c.acceptedAt.IsZero():

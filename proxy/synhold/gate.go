@@ -3,6 +3,7 @@ package synhold
 import (
 	"context"
 	"errors"
+	"maps"
 	"net"
 	"net/netip"
 	"sync"
@@ -17,8 +18,9 @@ const (
 	overflowPause = 5 * time.Second
 	// finishTimeout is how long a Gate that is stopping waits for the calls in progress.
 	finishTimeout = 500 * time.Millisecond
-	// recentSYNs is the number of SYNs that can wait for their second log message, which normally follows immediately.
-	recentSYNs = 1024
+	// recentSYNs is how many SYNs can wait for their second log message. If many retransmission timers fire together, all of their first
+	// messages come first.
+	recentSYNs = 4096
 )
 
 var errAgentGone = errors.New("the agent has ended the lease")
@@ -34,19 +36,9 @@ type Listeners interface {
 // endpoints identifies a captured connection as its listener sees it.
 type endpoints struct{ from, to netip.AddrPort }
 
-// dialedSYN is what the log says about a SYN before NAT. Only its sequence number survives the translation for certain.
-type dialedSYN struct {
-	seq     uint32
-	address netip.AddrPort
-	// paired is set by the message after NAT. A standby table logs everything again, and those copies are ignored.
-	paired bool
-}
-
-// unansweredSYN lets a later call know how far its client has backed off.
-type unansweredSYN struct {
-	seq uint32
-	at  time.Time
-}
+// dialedSYNs has the destinations of SYNs before NAT, by sequence number, because only that survives the translation for certain. The
+// message after NAT sets an entry to zero. A standby table logs everything again, and those copies are ignored.
+type dialedSYNs map[uint32]netip.AddrPort
 
 // Gate is the proxy's side of a Lease. It is safe for concurrent use.
 type Gate struct {
@@ -54,12 +46,10 @@ type Gate struct {
 	listeners Listeners
 	stopping  chan struct{}
 
-	mu         sync.Mutex
-	dialed     [recentSYNs]dialedSYN     // by sequence number
-	unanswered [recentSYNs]unansweredSYN // likewise
-	calls      map[endpoints]*Call
-	idle       chan struct{} // if not nil, it is closed when calls is empty
-	fail       context.CancelCauseFunc
+	mu                  sync.Mutex
+	dialed, olderDialed dialedSYNs
+	calls               map[endpoints]*Call // includes the settled ones whose clients may send another SYN
+	fail                context.CancelCauseFunc
 
 	// The listeners hold SYNs unless there is a reason not to.
 	holding, stopped, overflowed, agentSlow bool
@@ -75,7 +65,7 @@ type Gate struct {
 
 // NewGate returns a Gate that owns lease.
 func NewGate(lease Lease, listeners Listeners) *Gate {
-	return &Gate{lease: lease, listeners: listeners, stopping: make(chan struct{}), calls: map[endpoints]*Call{}}
+	return &Gate{lease: lease, listeners: listeners, stopping: make(chan struct{}), dialed: dialedSYNs{}, calls: map[endpoints]*Call{}}
 }
 
 // Run holds SYNs until ctx is done, the agent stops or the lease fails, and returns the failure, if any. From then on, the listeners accept first and no
@@ -162,16 +152,18 @@ func (g *Gate) overflow() {
 }
 
 func (g *Gate) awaitCalls() {
-	idle := make(chan struct{})
-
 	g.mu.Lock()
-	g.idle = idle
-	g.signalIfIdleLocked()
+	calls := maps.Clone(g.calls)
 	g.mu.Unlock()
 
-	select {
-	case <-idle:
-	case <-time.After(finishTimeout):
+	timeout := time.After(finishTimeout)
+
+	for _, call := range calls {
+		select {
+		case <-call.settled:
+		case <-timeout:
+			return
+		}
 	}
 }
 
@@ -186,17 +178,12 @@ func (g *Gate) releaseIfStalled() bool {
 	}
 
 	for _, call := range g.calls {
-		g.requestLocked(requestAccept, call.syn)
+		if !call.isSettled {
+			g.requestLocked(requestAccept, call.syn)
+		}
 	}
 
 	return true
-}
-
-func (g *Gate) signalIfIdleLocked() {
-	if g.idle != nil && len(g.calls) == 0 {
-		close(g.idle)
-		g.idle = nil
-	}
 }
 
 // logged handles one message of the kernel's log.
@@ -209,43 +196,53 @@ func (g *Gate) logged(prefix string, packet []byte) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
-	recent := &g.dialed[s.seq%recentSYNs]
+	dialed, known := g.dialed[s.seq]
+	if !known {
+		dialed, known = g.olderDialed[s.seq]
+	}
 
 	switch {
 	case prefix == PrefixDialed:
-		*recent = dialedSYN{seq: s.seq, address: s.to}
+		if len(g.dialed) >= recentSYNs {
+			g.dialed, g.olderDialed = dialedSYNs{}, g.dialed
+		}
+
+		g.dialed[s.seq] = s.to
 	case s.flags&flagRST != 0:
 		if call := g.calls[endpoints{s.from, s.to}]; call != nil && s.seq == call.syn.seq+1 {
-			call.settleLocked()
+			call.forgetLocked()
 		}
-	case recent.seq != s.seq || !recent.address.IsValid():
+	case !known:
 		g.requestLocked(requestAccept, s)
-	case !recent.paired:
-		recent.paired = true
-		g.heldLocked(s, recent.address)
+	case dialed.IsValid():
+		g.dialed[s.seq] = netip.AddrPort{}
+		g.heldLocked(s, dialed)
 	}
 }
 
 // heldLocked handles a SYN that is new or was retransmitted.
 func (g *Gate) heldLocked(syn segment, dialed netip.AddrPort) {
-	key := endpoints{syn.from, syn.to}
-	earlier := g.calls[key]
+	earlier := g.calls[endpoints{syn.from, syn.to}]
+	sameClient := earlier != nil && earlier.syn.seq == syn.seq
 
 	switch {
 	case g.stopped:
 		g.requestLocked(requestAccept, syn)
 	case !g.holding: // the listener has accepted it
-	case earlier != nil && earlier.syn.seq == syn.seq:
+	case sameClient && !earlier.isSettled:
 		earlier.retransmittedLocked()
 	default:
-		if earlier != nil {
-			earlier.settleLocked()
+		lastSYN := time.Now()
+		if sameClient {
+			lastSYN = earlier.lastSYN
 		}
 
-		call := newCall(g, syn, dialed)
-		if g.listeners.Start(call) {
-			g.calls[key] = call
-		} else {
+		if earlier != nil {
+			earlier.forgetLocked()
+		}
+
+		if call := newCallLocked(g, syn, dialed, lastSYN); !g.listeners.Start(call) {
+			call.forgetLocked()
 			g.requestLocked(requestAccept, syn)
 		}
 	}
@@ -307,7 +304,7 @@ func (g *Gate) Claim(nc *net.TCPConn) bool {
 	defer g.mu.Unlock()
 
 	call := g.calls[key]
-	if call == nil {
+	if call == nil || call.isSettled {
 		return false
 	}
 
@@ -318,7 +315,7 @@ func (g *Gate) Claim(nc *net.TCPConn) bool {
 
 	g.lastClaim = time.Now()
 	call.client = nc
-	call.settleLocked()
+	call.forgetLocked()
 
 	return true
 }

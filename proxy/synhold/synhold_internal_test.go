@@ -61,7 +61,7 @@ func TestGateFailsBeforeItReportsALostSYN(t *testing.T) {
 	gate := NewGate(Lease{Agent: proxy}, nil)
 	gate.fail = func(error) { trySend(proxy, []byte{failed}) }
 
-	call := newCall(gate, capturedSYN("250.0.0.0:40000", "127.0.0.1:15001"), netip.AddrPort{})
+	call := newCallLocked(gate, capturedSYN("250.0.0.0:40000", "127.0.0.1:15001"), netip.AddrPort{}, time.Now())
 	call.acceptedAt = time.Now().Add(-2 * blockedAfter)
 	call.retransmittedLocked()
 
