@@ -149,7 +149,7 @@ func (l *Losses) Problems(processes []feed.ProxyStatus) (problems []catalog.Prob
 func (t *lossTotal) describe() catalog.Problem {
 	problem := catalog.Problem{Code: catalog.ProblemDataLost, Kind: "undelivered", Severity: catalog.SeverityWarning}
 
-	route := "of other services"
+	route := "from other services"
 	if !t.source.IsZero() {
 		source := catalog.Name{Namespace: t.source.Namespace, Name: t.source.Name}
 		problem.Service, route = source.String(), "from "+source.Short()

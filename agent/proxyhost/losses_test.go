@@ -68,7 +68,7 @@ func TestLossesOfManyPairsShareAProblem(t *testing.T) {
 	}
 
 	got := losses.Problems(nil)
-	if len(got) != 9 || !strings.HasPrefix(got[8].Text, "92 connections of other services") {
+	if len(got) != 9 || !strings.HasPrefix(got[8].Text, "92 connections from other services") {
 		t.Errorf("got %v, want 8 pairs and the sum of the others", got)
 	}
 }

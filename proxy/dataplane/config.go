@@ -38,6 +38,8 @@ type Config struct {
 	Want func(context.Context, proxy.Want) error
 	// Lease requests the right to hold SYNs in a network, like feed.RequestLease. If nil, listeners always accept first.
 	Lease func(ctx context.Context, network string) (synhold.Lease, error)
+	// Successor is set if the process takes over its sockets from a running one.
+	Successor bool
 	// PushBack asks the agent to drop new SYNs to one dialed address of the named captured listener for about a second, like
 	// feed.Client.PushBack. Repeat the call to extend that. It never blocks, is safe for concurrent use, may lose a request, and may be nil.
 	PushBack func(listener string, dialed netip.AddrPort)

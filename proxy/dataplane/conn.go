@@ -133,7 +133,7 @@ func (c *connection) abort(ctx context.Context, reason Reason) bool {
 		return false
 	}
 	c.cut, c.reason = true, reason
-	allowed := reason != ReasonPolicyChanged && refusalVerdict(reason) != flow.Denied
+	allowed := !reason.denies()
 	if allowed && c.strandsDataLocked() { // before the announcement, which is in transit too
 		c.losesData.Store(true)
 	}
@@ -166,7 +166,7 @@ func (c *connection) strandsDataLocked() bool {
 	client := delivery.Conn{Conn: c.sides[0]}.State()
 	inTransit := c.usage.Sent.Load() > 0 && c.sides[1] != nil && c.stream != nil && c.stream.Undelivered()
 
-	return client.Closed && !client.Reading && (client.Unread || inTransit)
+	return client.Closed && !client.Reading && !client.HTTP && (client.Unread || inTransit)
 }
 
 // attrs describes the connection in the log.

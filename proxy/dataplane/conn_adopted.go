@@ -92,7 +92,7 @@ func (h adoptedHandler) serve(ctx context.Context, call adoptedCall) *connection
 	mayBeHTTP := route != nil && (route.http || route.auto) // its requests get an error response instead
 
 	// Requests to a vacant address would follow the route to the recorded instance.
-	if reason := c.adopted.reason; reason == ReasonAddressVacant || reason != "" && !mayBeHTTP {
+	if reason := c.adopted.reason; reason == ReasonAddressVacant || reason != "" && !mayBeHTTP || c.losesData.Load() {
 		h.p.telemetry.refuse(ctx, c, reason)
 		sock.Reset(call.client)
 

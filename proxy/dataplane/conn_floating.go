@@ -48,6 +48,7 @@ func (h adoptedHandler) openAtHolder(ctx context.Context, call adoptedCall, grou
 
 		// A silent holder may be about to be replaced. A held client waits for that by itself, but an accepted one would get a reset.
 		keepTrying := call.client != nil && c.adopted.silent() && time.Now().Before(giveUpAt) && !c.clientLeft(closedWithoutData)
+		keepTrying = keepTrying && !c.losesData.Load()
 		if keepTrying {
 			retry.Sleep(attempt, outagePoll)
 		}

@@ -216,7 +216,10 @@ func completeHandshake(session, app sock.Duplex) bool {
 
 // rejectAfterDial rejects an inbound stream because connecting to the application failed. A refusal keeps the link.
 func (c *connection) rejectAfterDial(alpn string, err error) {
-	if sock.Exhausted(err) || !link.RefuseAndKeep(c.stream, alpn == link.TCPReceipt) {
+	switch withReceipt := alpn == link.TCPReceipt; {
+	case withReceipt && !dialTimedOut(err) && time.Since(c.started) >= slowTrial:
+		link.RefuseSlowly(c.stream)
+	case sock.Exhausted(err) || !link.RefuseAndKeep(c.stream, withReceipt):
 		c.reject(alpn, ReasonConnect)
 	}
 }

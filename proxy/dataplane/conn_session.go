@@ -1,7 +1,6 @@
 package dataplane
 
 import (
-	"context"
 	"sync/atomic"
 	"time"
 
@@ -11,7 +10,6 @@ import (
 	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/metrics"
-	"github.com/meshd/meshd/proxy/multiplex"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -23,8 +21,8 @@ type sessionState struct {
 	endpoint, node   string    // the instance; node is set only if it is outbound
 	subset           string
 	zone             *metrics.ZoneBytes
-	bulk             *multiplex.BulkMeter // nil unless it is an outbound TCP session
-	rejectedRemotely bool                 // by the destination's proxy, which has already counted it
+	upstream         *load // nil unless it is an outbound TCP session
+	rejectedRemotely bool  // by the destination's proxy, which has already counted it
 
 	// losesData is set if the proxy is giving up on data whose client has closed. Any goroutine may set it.
 	losesData atomic.Bool
@@ -92,7 +90,7 @@ func (c sessionOwner) recordEnd(broken bool) {
 		reason = ReasonReset
 	}
 	if c.losesData.Load() || reason == ReasonReset && c.linkFailedAfterClose() {
-		c.telemetry.dataLost(context.Background(), c.connection, reason)
+		c.telemetry.dataLost(c.connection, reason)
 	}
 	c.usage.Open.Store(false)
 	c.telemetry.sessionEnded(c.connection, c.usage.Sent.Load(), c.usage.Received.Load(), reason)
@@ -105,15 +103,30 @@ func (c sessionOwner) linkFailedAfterClose() bool {
 		return false
 	}
 
-	session, ok := c.stream.Conn().(*meshlink.Session)
+	if c.usage.Sent.Load() == 0 || c.usage.ServerEnded.Load() {
+		return false
+	}
 
-	return ok && c.usage.Sent.Load() > 0 && !c.usage.ServerEnded.Load() && !session.WasReset() && c.stream.Cut() == nil
+	if cut := c.stream.Cut(); cut != nil {
+		reason := knownCutReason(cut)
+		return !reason.denies() && reason != ReasonClientGone
+	}
+
+	session, ok := c.stream.Conn().(*meshlink.Session) // other streams don't tell an application's reset from a broken link
+
+	return ok && !session.WasReset()
 }
 
 // Count implements splice.Owner.
 func (c sessionOwner) Count(fromClient bool, n int64) {
 	age, history := time.Since(c.started), c.telemetry.flows.trafficOf(c.connection)
-	c.bulk.Note(n)
+	if c.upstream != nil {
+		c.upstream.bulk.Note(n)
+
+		if !fromClient && !c.upstream.responded.Load() {
+			c.upstream.responded.Store(true)
+		}
+	}
 	if fromClient {
 		c.edge.BytesSent.Add(float64(n))
 		c.usage.ClientWrote(age, n)

@@ -39,7 +39,7 @@ func (p *Plane) serveRegistered(ctx context.Context, c *connection) {
 	route, reason := p.route(c)
 	switch {
 	case reason != "":
-		c.losesData.Store(delivery.NewClient(delivery.Conn{Conn: nc}).Sender().Unaware())
+		c.losesData.CompareAndSwap(false, delivery.NewClient(delivery.Conn{Conn: nc}).Sender().Unaware())
 		p.telemetry.refuse(ctx, c, reason)
 		sock.Reset(nc)
 	case route.auto:

@@ -178,6 +178,23 @@ func abandon(t *testing.T, address string, timeout time.Duration) {
 	check.NoError(t, client.Close())
 }
 
+func TestLingeringSenderWaitsForAnApplicationThatNeverResponds(t *testing.T) {
+	t.Parallel()
+
+	m, app := newCollectorMesh(t, catalog.ProtocolTCP)
+	sendAndClose(t, m.upstream, 1)
+	app.await(t, 1)
+	check.Eventually(t, "the session has ended", func() bool { return m.a.plane.Left() == 0 })
+
+	end := obstacles["full backlog"](t, m)
+	abandon(t, m.upstream, 50*time.Millisecond)
+	abandon(t, m.upstream, 60*time.Millisecond)
+	m.awaitHeld(t, 2)
+
+	end()
+	app.await(t, 3)
+}
+
 func TestQueueOfAStoppedProxy(t *testing.T) {
 	t.Parallel()
 
@@ -236,6 +253,20 @@ func TestHoldEnds(t *testing.T) {
 			same(t, "held until the bound", time.Since(start) >= 2*time.Minute, false)
 		})
 	}
+}
+
+func TestHeldSessionsLeaveTheCircuitBreakerToOthers(t *testing.T) {
+	t.Parallel()
+
+	m, app := newCollectorMesh(t, catalog.ProtocolTCP)
+	m.editCluster(func(c *proxy.Cluster) { c.Limits.Connections = 2 })
+	end := obstacles["full backlog"](t, m)
+
+	sendAndClose(t, m.upstream, heldMessages)
+	m.awaitHeld(t, heldMessages)
+
+	end()
+	app.await(t, heldMessages)
 }
 
 func TestWaitingAtAFullBacklogIsNoFailure(t *testing.T) {

@@ -110,14 +110,19 @@ func (f *upstreamSide) Try(ctx context.Context) delivery.Attempt {
 		pause = f.dial(ctx)
 	}
 
-	if pause == 0 {
-		f.endOutage()
-	}
-
-	return delivery.Attempt{
+	attempt := delivery.Attempt{
 		Obstacle: f.obstacle, Pause: pause, Limited: f.to.patience > 0,
 		Roles: f.to.cluster.Roles != nil || f.conn.adopted != nil && f.conn.adopted.lease != nil,
+		Mute:  f.load != nil && f.load.endedSilently.Load() && !f.load.responded.Load(),
 	}
+
+	if f.obstacle == delivery.None {
+		attempt.Late = f.endpoint.key.connect > longAttempt && time.Since(f.now) > longAttempt
+	} else if pause == 0 {
+		f.releaseLimits()
+	}
+
+	return attempt
 }
 
 // startRound routes the session by the current plan, and makes all instances available to it. It reports whether the session
@@ -130,7 +135,6 @@ func (f *upstreamSide) startRound() bool {
 		route = cmp.Or(f.routeIn(f.dialer.plan.current()), route)
 	}
 
-	f.releaseLimits()
 	f.reason, f.obstacle = "", delivery.Final
 	c.endpoint, c.cause, c.dialErr, c.rejectedRemotely = "", "", nil, false
 
@@ -143,12 +147,12 @@ func (f *upstreamSide) startRound() bool {
 		c.follow(route)
 	}
 
-	changed := route != f.route
+	turnedHTTP := route.http && !f.route.http
 	f.routeState = routeState{route: route, now: time.Now(), asked: f.asked}
 	f.decide()
 
 	switch refusal := c.permit.Refused(); {
-	case f.why == traffic.ByRedirect, changed && route.http && f.to.sessions == nil:
+	case f.why == traffic.ByRedirect, turnedHTTP && f.to.sessions == nil:
 		f.reason = ReasonProtocol
 	case f.to.cluster.Denied != "":
 		f.reason = ReasonDenied
@@ -392,14 +396,11 @@ func (f *upstreamSide) established() {
 	f.endOutage()
 	f.to.pool.SessionOpened(index)
 	f.credit(&c.subject)
-	c.bulk = &f.to.breaker.bulk
+	c.upstream = f.to.breaker.load
 	c.zone, c.subset, c.port, c.node = f.to.zones[index], f.to.subset, f.to.cluster.Port, f.endpoint.key.Node
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.stream = f.opened
-	if !c.cut {
-		c.losesData.Store(false) // a connection to an adopted address can get a second chance
-	}
 	c.idle, c.role.holder = f.to.idle, f.endpoint
 	// Apply a maximum age only if it was set explicitly: an idle session may hold a lock or a subscription.
 	if age := f.to.cluster.Traffic.Settings.MaxConnectionAge; age != nil {
@@ -410,6 +411,10 @@ func (f *upstreamSide) established() {
 }
 
 func (f *upstreamSide) release() {
+	if usage := &f.conn.usage; f.opened != nil && usage.Sent.Load() > 0 && usage.Received.Load() == 0 && usage.ServerEnded.Load() {
+		f.load.endedSilently.Store(true)
+	}
+
 	f.releaseLimits()
 
 	if f.opened != nil { // last, because it may wait for the destination

@@ -70,6 +70,7 @@ type listeners struct {
 	reclaimer *reclaimer
 	activity  *activity
 	intake    *intake
+	successor bool // see Config.Successor
 	kinds     map[proxy.ListenerKind]listenerKind
 	receive   func(context.Context, *listener, *datagram.Socket) // serves a UDP listener until it is closed
 
@@ -243,7 +244,7 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 		return
 	}
 	overload := ls.metrics.Refused.WithLabelValues(string(l.direction), string(ReasonOverload))
-	inherited := l.direction == flow.Outbound // the socket's queue may have filled while no process was serving it
+	inherited := l.direction == flow.Outbound && !ls.successor // the socket's queue may have filled while no process was serving it
 
 	for {
 		nc, err := l.ln.Accept()
@@ -271,8 +272,8 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 			ls.intake.pushBack(ctx, l, client)
 		}
 
-		if inherited = inherited && l.predates(client); inherited && (delivery.Conn{Conn: client}).State().Abandoned() {
-			ls.discardAbandoned(l, client)
+		inherited = inherited && l.predates(client)
+		if inherited && ls.discardAbandoned(l, client) {
 			continue
 		}
 
@@ -307,11 +308,21 @@ func (l *listener) predates(client *sock.Conn) bool {
 	return client.AckState().SinceSent > time.Since(l.opened)
 }
 
-// discardAbandoned drops a call whose client timed out while no process was running. It has probably retried, so the call must not run.
-func (ls *listeners) discardAbandoned(l *listener, client *sock.Conn) {
+// discardAbandoned drops a call if its client timed out while no process was running. It has probably retried, so the call must not run.
+func (ls *listeners) discardAbandoned(l *listener, client *sock.Conn) (dropped bool) {
+	state := delivery.Conn{Conn: client}.State()
+	if !state.Abandoned() {
+		return false
+	}
+
 	sock.Reset(client)
 	ls.metrics.Refused.WithLabelValues(string(l.direction), string(ReasonClientGone)).Inc()
-	ls.telemetry.reportLoss(proxy.Loss{Source: *l.source.Load(), Listener: l.name, Reason: string(ReasonClientGone), Count: 1})
+
+	if !state.HTTP {
+		ls.telemetry.reportLoss(proxy.Loss{Source: *l.source.Load(), Listener: l.name, Reason: string(ReasonClientGone), Count: 1})
+	}
+
+	return true
 }
 
 // keepAlive starts the keepalive probes of an accepted connection. Setting the idle time first makes it count from now. A connection

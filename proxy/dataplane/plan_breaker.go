@@ -38,6 +38,8 @@ type load struct {
 	budget                      balance.Budget
 	bulk                        multiplex.BulkMeter
 	waiters                     waitSlots
+	// responded is set once a TCP session has had data from the application, and endedSilently once one has ended without any.
+	responded, endedSilently atomic.Bool
 	// unshared is set once requests have also counted as connections.
 	unshared atomic.Bool
 	// nearLimit maps each limit that has reached 80% to the time this was logged, or to nil if it hasn't been logged yet.

@@ -145,6 +145,7 @@ func New(cfg Config) *Plane {
 	p.listeners = listeners{
 		log: p.log, metrics: t.metrics, plan: &p.plan, shares: p.shares, reclaimer: &p.reclaimer, activity: p.activity,
 		telemetry: t, intake: &p.intake, kinds: p.listenerKinds(), receive: p.receive, byName: map[string]*listener{},
+		successor: cfg.Successor,
 	}
 	p.holds = holds{log: p.log, lease: cfg.Lease, serve: adoptedHandler{p}.startHeld, networks: map[string]*networkHold{}}
 	p.meshPort = newMeshPort(&p.plan, p.limits)

@@ -51,6 +51,11 @@ const (
 	ReasonOther            Reason = "other"
 )
 
+// denies reports whether r closes a connection that is no longer allowed.
+func (r Reason) denies() bool {
+	return r == ReasonPolicyChanged || r == ReasonUntrusted || r == ReasonRevoked
+}
+
 // errUnknownName means that a server name picks no instance.
 var errUnknownName = errors.New("no instance on this host has this server name")
 

@@ -94,8 +94,8 @@ func (t *telemetry) refuse(ctx context.Context, c *connection, reason Reason) {
 	t.log.LogAttrs(ctx, slog.LevelDebug, "connection rejected", c.attrs(reason)...)
 	t.connectionRefused(c, reason)
 
-	if c.losesData.Load() && refusalVerdict(reason) != flow.Denied {
-		t.dataLost(ctx, c, reason)
+	if c.losesData.Load() && c.sessionResult(refusalVerdict(reason)).Verdict != flow.Denied {
+		t.dataLost(c, reason)
 	}
 }
 

@@ -27,7 +27,7 @@ func TestLostDataIsCountedAndReported(t *testing.T) {
 
 	c := &connection{source: spiffe.Service("t.mesh", "default", "job")}
 	c.target = spiffe.Service("t.mesh", "default", "collector")
-	telemetry.dataLost(t.Context(), c, ReasonConnect)
+	telemetry.dataLost(c, ReasonConnect)
 
 	want := []proxy.Loss{{Source: c.source, Destination: c.target, Reason: "connect-failed", Count: 1}}
 	if !slices.Equal(reported, want) {

@@ -330,7 +330,7 @@ func (t *telemetry) sessionOpened(c *connection) {
 func (t *telemetry) sessionEnded(c *connection, sent, received int64, reason Reason) {
 	c.edge.Open.Add(-1)
 	// A denial counts only on the host that enforced it, so check for one before adopting the other proxy's reason.
-	denied := reason == ReasonPolicyChanged || reason == ReasonUntrusted || reason == ReasonRevoked
+	denied := reason.denies()
 	closed := t.flows.sessionCut(c, reason)
 	reason = cmp.Or(Reason(closed.Reason), reason)
 	t.logConnection(c, sent, received, reason, closed)

@@ -32,12 +32,22 @@ func (c *Conn) Peer() (peer Peer, err error) {
 }
 
 // PeerOpen reports whether a process still has the other end of a TCP connection open. That isn't known if it is on
-// another host, in another network namespace or behind NAT.
+// another host or in another network namespace.
 func (c *Conn) PeerOpen() (known, open bool) {
 	remote, _ := c.RemoteAddr().(*net.TCPAddr)
 	local, _ := c.LocalAddr().(*net.TCPAddr)
+	from, to := remote.AddrPort(), local.AddrPort()
 
-	socket, err := sockdiag.Lookup(remote.AddrPort(), local.AddrPort())
+	// Capture replaces both addresses, but keeps the client's port. Routing to what it dialed yields its own address again.
+	if dialed, err := c.OriginalDestination(); err == nil && dialed.Port() != to.Port() {
+		if routed, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(dialed)); err == nil {
+			source, _ := routed.LocalAddr().(*net.UDPAddr)
+			from, to = netip.AddrPortFrom(source.AddrPort().Addr(), from.Port()), dialed
+			_ = routed.Close() // it has sent nothing
+		}
+	}
+
+	socket, err := sockdiag.Lookup(from, to)
 	known = err == nil && socket.State != sockdiag.Listening
 
 	return known, known && socket.Inode != 0

@@ -27,6 +27,8 @@ const (
 	// GaveUp has closed after it waited for a response, and may have retried elsewhere. A one-way sender that lingers
 	// before it closes looks the same.
 	GaveUp
+	// Requester has closed after it sent an HTTP request. Without a response, it can't assume that the request has arrived.
+	Requester
 	// Gone has left nothing to deliver.
 	Gone
 )
@@ -40,7 +42,7 @@ type Client struct {
 	since  time.Time
 
 	mu     sync.Mutex
-	closed Sender // OneWay or GaveUp, once that is known; later packets would hide when it closed
+	closed Sender // the kind of client that has closed, once that is known; later packets would hide when it closed
 	waited bool   // it was seen to wait for a response, and its socket won't show that
 }
 
@@ -87,7 +89,9 @@ func (c *Client) inspect() (_ Sender, active bool) {
 		c.waited = c.waited || (state.Reading || !state.Timed) && age >= closeWindow
 
 		return Connected, state.SinceData < closeWindow
-	case c.waited || state.Reset || state.HTTP || state.Lingered >= closeWindow:
+	case state.HTTP:
+		c.closed = Requester
+	case c.waited || state.Reset || state.Lingered >= closeWindow:
 		c.closed = GaveUp
 	default:
 		c.closed = OneWay

@@ -49,56 +49,58 @@ type blockage struct {
 	// since is when the series started to meet obstacles that would delay or fail a direct connect(). It is zero unless
 	// the latest attempt did.
 	since time.Time
+	// interrupted is set if any attempt has met one.
+	interrupted bool
 }
 
 // after returns the blockage after one more attempt.
 func (b blockage) after(attempt Attempt) blockage {
 	if attempt.Obstacle != Backlog && attempt.Obstacle != Outage {
-		return blockage{Attempt: attempt}
+		return blockage{Attempt: attempt, interrupted: b.interrupted || attempt.Late}
 	}
 
-	return blockage{Attempt: attempt, since: cmp.Or(b.since, time.Now())}
+	return blockage{Attempt: attempt, since: cmp.Or(b.since, time.Now()), interrupted: true}
 }
 
 // situation is everything that a verdict depends on.
 type situation struct {
-	Attempt
+	blockage
 
-	sender Sender
-	// interrupted is set once the session has been blocked, and blockedFor is for how long it is now.
-	interrupted bool
-	blockedFor  time.Duration
-	stopping    bool
+	sender     Sender
+	blockedFor time.Duration
+	// noWaitForOutage is set if holding would delay a stop, or if backpressure can't bound it.
+	noWaitForOutage bool
 }
 
-// decide is the only place where a session that has yet to reach its application is given up. DESIGN.md has the reasons.
+// decide says whether a session is delivered, waits or is given up. DESIGN.md has the reasons.
 func decide(s situation) Verdict {
+	giveUp := Fail
+	if s.sender.Unaware() {
+		giveUp = Lose
+	}
+
+	abandoned := s.sender == Requester || s.sender == GaveUp && !s.Mute
+	hopeless := s.Obstacle == Final || s.blockedFor >= Patience
+
 	switch {
-	case s.sender == GaveUp && s.interrupted:
-		return Lose
+	case abandoned && s.interrupted:
+		return giveUp
 	case s.Obstacle == None:
 		return Deliver
 	case s.sender == Gone:
-		return Fail
+		return giveUp
+	case s.sender == Connected && (s.Limited || s.Obstacle == Outage):
+		hopeless = s.Pause <= 0
+	case s.sender != Connected && s.Obstacle != Slow:
+		hopeless = hopeless || s.Roles || s.Obstacle == Outage && s.noWaitForOutage
 	}
 
-	hopeless := s.Obstacle == Final || s.blockedFor >= Patience
-
-	if s.sender == Connected {
-		if s.Limited || s.Obstacle == Outage {
-			hopeless = s.Pause <= 0
-		}
-
-		if hopeless {
-			return Fail
-		}
-
+	switch {
+	case hopeless:
+		return giveUp
+	case s.sender == Connected:
 		return again
+	default:
+		return hold
 	}
-
-	if hopeless || s.Obstacle == Outage && (s.Roles || s.stopping) {
-		return Lose
-	}
-
-	return hold
 }

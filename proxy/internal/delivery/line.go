@@ -112,7 +112,8 @@ func (p *place) record(attempt Attempt) {
 
 	switch l := p.line; attempt.Obstacle {
 	case None: // only the line's own pace holds up the others now
-		l.latest, l.turns = blockage{Attempt: Attempt{Obstacle: Slow}}, min(l.turns+1, maxTurns)
+		attempt.Obstacle = Slow
+		l.latest, l.turns = l.latest.after(attempt), min(l.turns+1, maxTurns)
 	case Final: // it may apply to this session alone
 	default:
 		l.latest, l.turns = l.latest.after(attempt), 1

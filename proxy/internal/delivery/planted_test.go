@@ -19,13 +19,13 @@ func TestRandomFaultsCatchPlantedBugs(t *testing.T) {
 
 	for name, bug := range map[string]struct{ file, right, wrong, symptom string }{
 		"an abandoned request is held": {
-			"decide.go", "s.sender == GaveUp && s.interrupted", "false", "it ran after its client had given up",
+			"decide.go", "abandoned && s.interrupted", "abandoned && false", "it ran after its client had given up",
 		},
 		"a refusal overtakes the close": {
 			"session.go", "decide(now) == Fail", "false", "it failed, but its client can't see that",
 		},
 		"a role's call is held": {
-			"decide.go", "s.Roles || s.stopping", "s.stopping", "it reached a role after an outage",
+			"decide.go", "hopeless || s.Roles", "hopeless", "it reached a role after an outage",
 		},
 		"each attempt restarts the bound": {
 			"decide.go", "cmp.Or(b.since, time.Now())", "cmp.Or(time.Now(), b.since)", "it was held beyond the bound",

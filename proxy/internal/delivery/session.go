@@ -15,7 +15,7 @@ import (
 // retryInterval is the least time between the starts of a session's attempts, unless the route sets the pause.
 const retryInterval = 250 * time.Millisecond
 
-// Route is the way to a session's application. Only the session's goroutine calls it.
+// Route connects a session to its application. Only the session's goroutine calls it.
 type Route interface {
 	// Try offers the session to its instances under the current configuration, until one accepts it or none is left. It
 	// reads nothing from the client, so an attempt can always be repeated.
@@ -33,6 +33,10 @@ type Attempt struct {
 	Limited bool
 	// Roles is set if the destination's instances can take over from each other, as a database's do.
 	Roles bool
+	// Mute is set if the destination is known never to respond, so that no client can have waited for it to.
+	Mute bool
+	// Late is set if the attempt has succeeded, but took long enough to have outlasted an outage.
+	Late bool
 }
 
 // Session is a TCP session that has yet to reach its application. Set the exported fields before Open.
@@ -40,14 +44,13 @@ type Session struct {
 	Client *Client
 	Route  Route
 	Lines  *Lines
-	// Waiter counts the session toward its listener's backpressure while it is in a line. It may be nil.
+	// Waiter counts the session toward its listener's backpressure while it is in a line.
 	Waiter *waitq.Waiter
 	// Stopping is set once the process is stopping without a successor.
 	Stopping *atomic.Bool
 
-	latest      blockage
-	interrupted bool   // see situation
-	place       *place // nil until it is held
+	latest blockage
+	place  *place // nil until it is held
 }
 
 // Open tries the route until the session can be delivered, or must be given up. In the latter case, the route's last
@@ -58,7 +61,7 @@ func (s *Session) Open(ctx context.Context) Verdict {
 
 	// A new sender would otherwise overtake those that are waiting, or repeat their attempts.
 	verdict := again
-	if s.Lines.inUse(s.Route) && s.Client.Settle(ctx) == OneWay {
+	if s.Lines.inUse(s.Route) && s.Client.Settle(ctx).Unaware() {
 		s.latest.Obstacle = Slow
 		verdict = s.awaitTurn(ctx)
 	}
@@ -86,11 +89,10 @@ func (s *Session) try(ctx context.Context) Verdict {
 		s.place.record(attempt)
 	}
 
-	if attempt.Obstacle == None && !s.interrupted { // the client makes no difference, and inspecting it costs system calls
+	s.latest = s.latest.after(attempt)
+	if attempt.Obstacle == None && !s.latest.interrupted { // the client makes no difference, and inspecting it costs system calls
 		return Deliver
 	}
-
-	s.latest = s.latest.after(attempt)
 
 	return s.review(ctx)
 }
@@ -104,22 +106,22 @@ func (s *Session) awaitTurn(ctx context.Context) Verdict {
 	}
 
 	s.Waiter.StartWait()
-	s.latest = s.place.await(ctx)
+	latest := s.place.await(ctx)
 	s.Waiter.EndWait()
+
+	latest.interrupted = latest.interrupted || s.latest.interrupted
+	s.latest = latest
 
 	return s.review(ctx)
 }
 
 // review asks decide about the session as it is now.
 func (s *Session) review(ctx context.Context) Verdict {
-	now := situation{Attempt: s.latest.Attempt, sender: s.Client.Sender(), stopping: s.Stopping.Load()}
+	now := situation{blockage: s.latest, sender: s.Client.Sender(), noWaitForOutage: s.Stopping.Load() || s.Waiter.Backlog == nil}
 
 	if !s.latest.since.IsZero() {
-		s.interrupted = true
 		now.blockedFor = min(time.Since(s.latest.since), time.Since(s.Client.since))
 	}
-
-	now.interrupted = s.interrupted
 
 	if ctx.Err() != nil && now.Obstacle != None {
 		now.Attempt = Attempt{Obstacle: Final}

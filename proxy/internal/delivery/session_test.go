@@ -50,12 +50,11 @@ func (c *call) judge(verdict delivery.Verdict) string {
 	gone := age >= c.closes
 
 	accepted := slices.Index(c.attempts, delivery.None)
-	metOutage := slices.Contains(c.attempts, delivery.Outage)
-	blocked := metOutage || slices.Contains(c.attempts, delivery.Backlog)
+	blocked := slices.Contains(c.attempts, delivery.Outage) || slices.Contains(c.attempts, delivery.Backlog)
 
 	// These are the bounds and hazards that may force a loss.
 	excused := w.stopping.Load() || w.overlaps(c.start, now, func(p period) bool {
-		return p.fault == denied || isOutage(p) && (w.roles || p.until.Sub(p.from) > time.Minute && age >= delivery.Patience)
+		return p.fault == denied || w.roles && p.fault == slowApp || isOutage(p) && (w.roles || p.until.Sub(p.from) > time.Minute && age >= delivery.Patience)
 	})
 	current := w.at(now)
 
@@ -78,7 +77,7 @@ func (c *call) judge(verdict delivery.Verdict) string {
 		return "it was delivered without a receipt"
 	case gone && blocked && (c.kind == impatient || c.kind == halfClosing):
 		return "it ran after its client had given up"
-	case gone && metOutage && w.roles && c.kind == oneWay:
+	case gone && blocked && w.roles && c.kind == oneWay:
 		return "it reached a role after an outage"
 	default:
 		return ""

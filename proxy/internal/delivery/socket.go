@@ -26,7 +26,9 @@ type State struct {
 }
 
 // Abandoned reports whether the client has left data, waited for a response, and then closed.
-func (s State) Abandoned() bool { return s.Unread && !s.Reading && s.Lingered >= closeWindow }
+func (s State) Abandoned() bool {
+	return s.Closed && s.Unread && !s.Reading && s.Lingered >= closeWindow
+}
 
 // Conn implements Socket for an accepted connection. A keepalive probe hides when the client closed, so it must be
 // inspected before the first one.
@@ -43,7 +45,7 @@ func (c Conn) State() State {
 		n, _ := sock.Look(fd, start[:])
 		protocol := detect.Of(start[:max(n, 0)])
 
-		state.Unread = n > 0 && protocol != detect.TLS // a ClientHello is of no use by itself
+		state.Unread = n > 0 && protocol != detect.TLS && !isCloseNotify(start[:n]) // a ClientHello is of no use by itself
 		state.HTTP, large = protocol.HTTP(), n == len(start)
 	})
 
@@ -71,4 +73,11 @@ func (c Conn) State() State {
 	}
 
 	return state
+}
+
+// isCloseNotify reports whether data is a TLS record that has room for no more than an alert.
+func isCloseNotify(data []byte) bool {
+	const alert, encrypted, version, maxLength = 21, 23, 3, 31
+
+	return len(data) > 1 && len(data) <= maxLength && (data[0] == alert || data[0] == encrypted) && data[1] == version
 }

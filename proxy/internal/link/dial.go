@@ -55,8 +55,8 @@ func (e *Endpoint) Certificate() (*tls.Certificate, error) {
 	return e.manager.Plan.Certificate(e.Source, e.Leaf)
 }
 
-// DialDedicated opens a stream on a new link: directly if possible, and otherwise through mesh gateways. It bypasses Attempts.
-func (e *Endpoint) DialDedicated(ctx context.Context, alpn string) (Stream, error) {
+// dialDedicated opens a stream on a new link: directly if possible, and otherwise through mesh gateways.
+func (e *Endpoint) dialDedicated(ctx context.Context, alpn string) (Stream, error) {
 	if err := e.awaitCompute(ctx); err != nil {
 		return nil, err
 	}

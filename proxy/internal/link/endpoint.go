@@ -203,7 +203,7 @@ func (e *Endpoint) choose(ctx context.Context, alpn string) (Stream, error) {
 		}
 	}
 
-	return e.DialDedicated(ctx, alpn)
+	return e.dialDedicated(ctx, alpn)
 }
 
 // claimRequestLink counts a dial if there are too few dedicated HTTP/1.1 links, and reports whether it did.

@@ -74,7 +74,7 @@ func (e *Endpoint) readReceipt(ctx context.Context, stream Stream, opened time.T
 		return fmt.Errorf("%w: %w", errNoReceipt, err)
 	case n == 0:
 		return err
-	case receipt[0] == ReceiptRefused && time.Since(opened) >= e.manager.AppTimeout:
+	case receipt[0] == ReceiptRefused && time.Since(opened) >= e.manager.AppTimeout && !hasData(stream):
 		return ErrAppSilent
 	case receipt[0] == ReceiptRefused:
 		return ErrAppUnavailable
@@ -87,6 +87,20 @@ func (e *Endpoint) readReceipt(ctx context.Context, stream Stream, opened time.T
 
 		return nil
 	}
+}
+
+// hasData reports whether a byte follows a refusal; see RefuseSlowly. Otherwise, the end of the stream follows at once.
+func hasData(stream Stream) bool {
+	n, _ := stream.Conn().Read(make([]byte, 1))
+
+	return n > 0
+}
+
+// RefuseSlowly ends an inbound session whose application has failed, but took as long to do so as a full accept queue would. A second
+// byte tells the caller not to wait for it.
+func RefuseSlowly(stream Stream) {
+	_, _ = stream.Conn().Write([]byte{ReceiptRefused}) // a disconnected caller doesn't need it
+	stream.Reject(ReceiptRefused)
 }
 
 // declineReservations remembers that the endpoint didn't understand a reservation, and returns ErrNoReservations.
