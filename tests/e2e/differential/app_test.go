@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/net/netutil"
@@ -26,12 +27,15 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-// appArgument makes the test binary run the application instead of the tests.
+// appArgument makes the test binary run the application instead of the tests. The path of its inbox follows.
 const appArgument = "application"
 
 // inOrderVariable makes the application serve the job services with a few workers, while other clients wait in the accept queue.
 // Otherwise, Go's scheduler lets calls overtake each other when the application is short of CPU time.
 const inOrderVariable = "SERVE_JOBS_IN_ORDER"
+
+// slowAcceptTime is how long a slow collector takes for each connection. The mesh's senders alone are about twice as fast.
+const slowAcceptTime = 300 * time.Millisecond
 
 // wire is the protocol that a client and the application speak.
 type wire int
@@ -71,8 +75,11 @@ var (
 		tcpService, http1Service, http2Service, grpcService, udpService, autoService, upgradedService, tcpMuxService, http1MuxService,
 	}
 
+	// collectorService receives only numbered messages, so a site defines it in addition to the services of the other workloads.
+	collectorService = service{"collector", 8010, wireTCP, `protocol = "tcp"`}
+	siteServices     = slices.Concat(services, []service{collectorService})
+
 	// overloadServices replace the others in TestOverload.
-	collectorService     = service{"collector", 8010, wireTCP, `protocol = "tcp"`}
 	autoCollectorService = service{"auto-collector", 8011, wireTCP, `protocol = "auto"`}
 	tcpJobService        = service{"tcp-jobs", 8012, wireTCP, `protocol = "tcp"`}
 	httpJobService       = service{"http-jobs", 8013, wireHTTP1, `protocol = "http"`}
@@ -88,15 +95,17 @@ type app struct {
 	// Write-locking these stops the application from accepting connections, or from reading requests.
 	accepting, reading sync.RWMutex
 
-	listeners []*net.TCPListener
+	slowCollector atomic.Bool
+
+	listeners map[service]*net.TCPListener
 	idleConns sync.Map // the keys are the *net.TCPConn between two HTTP/1.1 requests
 	polls     sync.Map // from the ID of a long poll to its chan struct{}
 	inbox     inbox
 }
 
 // runApp serves until the process is killed.
-func runApp() {
-	a := &app{}
+func runApp(inboxPath string) {
+	a := &app{listeners: map[service]*net.TCPListener{}, inbox: openInbox(inboxPath)}
 	for _, s := range slices.Concat(services, overloadServices) {
 		a.start(s)
 	}
@@ -115,9 +124,12 @@ func (a *app) start(s service) {
 	config := net.ListenConfig{KeepAlive: -1}
 	config.SetMultipathTCP(false)
 	socket, _ := check.Must(config.Listen(context.Background(), "tcp4", address)).(*net.TCPListener)
-	a.listeners = append(a.listeners, socket)
+	a.listeners[s] = socket
 
 	var listener net.Listener = gatedListener{socket, &a.accepting}
+	if s == collectorService {
+		listener = slowListener{listener, &a.slowCollector}
+	}
 	if os.Getenv(inOrderVariable) != "" && (s == tcpJobService || s == httpJobService) {
 		listener = netutil.LimitListener(listener, 8)
 	}
@@ -232,10 +244,14 @@ func (a *app) closeIdle(reset bool) error {
 	return err
 }
 
-// setBacklog resizes the accept queues.
-func (a *app) setBacklog(size int) error {
+// setBacklog resizes the accept queues of some services.
+func (a *app) setBacklog(size int, selected ...service) error {
 	var all error
-	for _, listener := range a.listeners {
+	for s, listener := range a.listeners {
+		if !slices.Contains(selected, s) {
+			continue
+		}
+
 		err := check.Must(listener.SyscallConn()).Control(func(fd uintptr) {
 			all = errors.Join(all, unix.Listen(int(fd), size))
 		})
@@ -263,6 +279,19 @@ func (l gatedListener) Accept() (net.Conn, error) {
 	l.gate.RLock()
 	defer l.gate.RUnlock()
 	return conn, err
+}
+
+// slowListener takes slowAcceptTime for each connection while slow is set.
+type slowListener struct {
+	net.Listener
+	slow *atomic.Bool
+}
+
+func (l slowListener) Accept() (net.Conn, error) {
+	if l.slow.Load() {
+		time.Sleep(slowAcceptTime)
+	}
+	return l.Listener.Accept()
 }
 
 // gatedReader holds back data while its gate is write-locked.

@@ -28,8 +28,8 @@ const roundsPerFault = 3
 var startups = make(chan struct{}, 2)
 
 func TestMain(m *testing.M) {
-	if len(os.Args) == 2 && os.Args[1] == appArgument {
-		runApp()
+	if len(os.Args) == 3 && os.Args[1] == appArgument {
+		runApp(os.Args[2])
 	}
 	if len(os.Args) == 3 && os.Args[1] == senderArgument {
 		runSenders(os.Args[2])
@@ -96,6 +96,9 @@ func TestMixedReleases(t *testing.T) {
 func compareWithRelease(t *testing.T, f fault, old programs.Release) {
 	t.Helper()
 
+	// A release may drop one-way messages, or run abandoned requests, but it must not duplicate either.
+	f.loses, f.runsLate = lossUntilHealed, true
+
 	var trials errgroup.Group
 	start := func(name string, caller, destination programs.Release, results *outcomes) {
 		mixed := f
@@ -154,10 +157,11 @@ func forEachFault(t *testing.T, selected []fault, limit int, test func(*testing.
 type trial struct {
 	*site
 	direct, mesh         *traffic
+	messages             []*messageRoute
 	injectedAt, healedAt time.Time
 }
 
-// runTrial runs the workloads through a fault, and checks the direct results.
+// runTrial runs the workloads through a fault, and checks the direct results and the numbered messages.
 func runTrial(t *testing.T, f fault) *trial {
 	t.Helper()
 
@@ -172,6 +176,7 @@ func runTrial(t *testing.T, f fault) *trial {
 	tr.injectedAt = time.Now()
 	heal := f.inject(tr)
 	markInjected()
+	tr.signalSenders(injectedSignal)
 
 	rounds := time.Tick(f.duration / roundsPerFault)
 	now := onset
@@ -181,9 +186,11 @@ func runTrial(t *testing.T, f fault) *trial {
 		<-rounds
 	}
 
+	lastedUntil := monotonicNow()
 	heal()
 	tr.healedAt = time.Now()
 	markHealed()
+	tr.signalSenders(healedSignal)
 	tr.startCalls(after)
 
 	// TCP backs off, so the next retransmission can take as long as the fault did.
@@ -194,10 +201,11 @@ func runTrial(t *testing.T, f fault) *trial {
 		lastDirect.finished.Sub(tr.healedAt).Seconds(), lastMesh.finished.Sub(tr.healedAt).Seconds(), lastMesh.cell)
 
 	requireSuccess(t, "direct traffic failed, which the fault's row doesn't expect", tr.direct.outcomes(), f.worksDirectly)
+	tr.checkMessages(f, lastedUntil)
 	return tr
 }
 
-// startTrial returns once all sessions are established, and a round of calls has filled the pools.
+// startTrial returns once all sessions are established, a round of calls has filled the pools, and numbered messages are arriving.
 func startTrial(t *testing.T, f fault, injected, healed <-chan struct{}) *trial {
 	t.Helper()
 
@@ -215,6 +223,7 @@ func startTrial(t *testing.T, f fault, injected, healed <-chan struct{}) *trial 
 
 	tr.startCalls(before)
 	tr.await(before)
+	tr.startMessages(f)
 	return tr
 }
 

@@ -17,6 +17,10 @@ type fault struct {
 	// breaks selects the cells that can fail without the mesh, too. All others must succeed directly.
 	// Declaring them keeps a lucky direct call from deciding the verdict.
 	breaks selector
+	// loses describes the one-way messages that the mesh may lose. All others must arrive exactly once.
+	loses loss
+	// runsLate means that the fault pauses or slows down a request's path without blocking it, so an abandoned request can run late.
+	runsLate bool
 
 	site siteConfig
 	// workloads run in addition to the common ones.
@@ -27,7 +31,7 @@ type fault struct {
 	retransmits bool
 	// stallsMesh means that the fault stops a proxy, so only the mesh's calls have to wait for its end.
 	stallsMesh bool
-	// random means that chance decides which calls are slow, so medians are compared instead of the slowest calls.
+	// random means that chance decides which calls are slow, so medians are compared instead of the slowest calls. It implies runsLate.
 	random bool
 }
 
@@ -40,13 +44,17 @@ func (f fault) mustSucceed(c cell) bool {
 	return f.worksDirectly(c) && !exceptions[f.name].cells.has(c)
 }
 
+const restartReason = "a stopping proxy serves no new calls, and closes its connections at the drain deadline"
+
 // exceptions are the only accepted differences, by the name of the fault.
 var exceptions = map[string]struct {
 	cells  selector
 	reason string
 }{
-	"caller proxy crashes":      {withPools(in(throughout)), "a proxy's connections end with its process"},
-	"destination proxy crashes": {in(throughout, onset), "a proxy's connections end with its process"},
+	"caller proxy crashes":       {withPools(in(throughout)), "a proxy's connections end with its process"},
+	"destination proxy crashes":  {in(throughout, onset), "a proxy's connections end with its process"},
+	"caller proxy restarts":      {withPools(in(throughout, onset, during)), restartReason},
+	"destination proxy restarts": {in(throughout, onset, during), restartReason},
 	"host isolated 50s": {
 		in(throughout, onset, during),
 		"work ends after 30 s of silence if the servers have lost the node too",
@@ -90,10 +98,10 @@ var networkFaults = []fault{
 	{name: "outage 3s", site: patientSite, duration: 3 * time.Second, inject: filterBoth(dropAll), mixed: true, retransmits: true},
 	{name: "outage 15s", site: patientSite, duration: 15 * time.Second, inject: filterBoth(dropAll), short: true, retransmits: true},
 	{name: "outage 45s", site: patientSite, duration: 45 * time.Second, inject: filterBoth(dropAll), mixed: true, retransmits: true},
-	// The kernel sends its last SYN after about a minute.
+	// The kernel sends its last SYN after about a minute, and a proxy holds messages for two.
 	{
 		name: "outage 120s", site: patientSite, duration: 120 * time.Second,
-		inject: filterBoth(dropAll), breaks: withPools(in(onset, during)),
+		inject: filterBoth(dropAll), breaks: withPools(in(onset, during)), loses: loss{senders: []phase{before, during}},
 	},
 	{
 		name: "outage with full buffers", site: patientSite, duration: 15 * time.Second,
@@ -122,10 +130,13 @@ var networkFaults = []fault{
 		name: "random loss", duration: 15 * time.Second,
 		inject: filterBoth("numgen random mod 100 < 10 counter drop"), site: siteConfig{reno: true}, retransmits: true, random: true,
 	},
-	{name: "firewall forgets flows", duration: 15 * time.Second, inject: forgetFlows("drop"), breaks: withPools(in(throughout))},
+	{
+		name: "firewall forgets flows", duration: 15 * time.Second,
+		inject: forgetFlows("drop"), breaks: withPools(in(throughout)), loses: lossInFlight,
+	},
 	{
 		name: "firewall resets flows", duration: 6 * time.Second,
-		inject: forgetFlows("reject with tcp reset"), breaks: withPools(in(throughout)),
+		inject: forgetFlows("reject with tcp reset"), breaks: withPools(in(throughout)), loses: lossInFlight,
 	},
 	{
 		name: "firewall rejects packets", duration: 6 * time.Second,
@@ -139,7 +150,7 @@ var networkFaults = []fault{
 		site: patientSite,
 	},
 	// This round trip exceeds the default connect timeout.
-	{name: "delay 1200ms", site: patientSite, duration: 9 * time.Second, inject: delay(1200 * time.Millisecond)},
+	{name: "delay 1200ms", site: patientSite, duration: 9 * time.Second, inject: delay(1200 * time.Millisecond), runsLate: true},
 	{
 		name: "congestion", duration: 9 * time.Second,
 		inject: throttle("2mbit"), site: siteConfig{reno: true}, retransmits: true, random: true,
@@ -151,15 +162,30 @@ var hostFaults = []fault{
 	{name: "agents killed", duration: 3 * time.Second, inject: killAgents, short: true, mixed: true},
 	{name: "agents restarted", duration: 3 * time.Second, inject: stopAgents},
 	{name: "proxies hot restarted", duration: 3 * time.Second, inject: hotRestartProxies},
-	{name: "caller proxy crashes", duration: 3 * time.Second, inject: crashProxy(callerHost), stallsMesh: true},
-	{name: "destination proxy crashes", duration: 3 * time.Second, inject: crashProxy(destinationHost), stallsMesh: true},
-	{name: "host isolated 50s", duration: 50 * time.Second, inject: isolateDestination},
+	{name: "caller proxy crashes", duration: 3 * time.Second, inject: crashProxy(callerHost), stallsMesh: true, loses: lossUntilHealed},
+	{
+		name: "destination proxy crashes", duration: 3 * time.Second,
+		inject: crashProxy(destinationHost), stallsMesh: true, loses: lossUntilHealed,
+	},
+	// These last until the drain deadline of 30 s.
+	{
+		name: "caller proxy restarts", site: siteConfig{allowExits: true}, duration: 24 * time.Second,
+		inject: restartProxy(callerHost), stallsMesh: true,
+	},
+	{
+		name: "destination proxy restarts", site: siteConfig{allowExits: true}, duration: 24 * time.Second,
+		inject: restartProxy(destinationHost), stallsMesh: true,
+	},
+	{name: "host isolated 50s", duration: 50 * time.Second, inject: isolateDestination, loses: loss{senders: []phase{before}}},
 	{
 		name: "machine paused", site: patientSite, duration: 15 * time.Second,
 		inject: together(isolateDestination, freezeMesh(destinationHost), pauseApp),
 	},
-	{name: "destination frozen", site: patientSite, duration: 45 * time.Second, inject: together(freezeMesh(destinationHost), pauseApp)},
-	{name: "caller frozen", duration: 45 * time.Second, inject: freezeMesh(callerHost), stallsMesh: true},
+	{
+		name: "destination frozen", site: patientSite, duration: 45 * time.Second,
+		inject: together(freezeMesh(destinationHost), pauseApp), runsLate: true,
+	},
+	{name: "caller frozen", duration: 45 * time.Second, inject: freezeMesh(callerHost), stallsMesh: true, runsLate: true},
 	{name: "firewall reload", duration: 3 * time.Second, inject: reloadFirewalls, site: siteConfig{captured: true}},
 	{
 		name: "few ports", duration: 6 * time.Second, inject: limitPorts, site: siteConfig{onHostAddress: true},
@@ -180,12 +206,16 @@ var hostFaults = []fault{
 }
 
 var applicationFaults = []fault{
-	{name: "app restarts", duration: 3 * time.Second, inject: restartApp, breaks: withPools(in(throughout, onset, during))},
-	{name: "app paused 12s", duration: 12 * time.Second, inject: pauseApp, short: true},
-	{name: "app paused 45s", duration: 45 * time.Second, inject: pauseApp},
+	{
+		name: "app restarts", duration: 6 * time.Second,
+		inject: restartApp, breaks: withPools(in(throughout, onset, during)), loses: lossInFlight,
+	},
+	{name: "app paused 12s", duration: 12 * time.Second, inject: pauseApp, runsLate: true, short: true},
+	{name: "app paused 45s", duration: 45 * time.Second, inject: pauseApp, runsLate: true},
 	{name: "app accepts slowly", duration: 9 * time.Second, inject: stopAccepting},
 	{name: "app accepts patient callers slowly", site: patientSite, duration: 9 * time.Second, inject: stopAccepting},
-	{name: "app reads slowly", duration: 45 * time.Second, inject: stopReading, workloads: backlogWorkloads, mixed: true},
+	{name: "app collects slowly", duration: 15 * time.Second, inject: slowDownCollector},
+	{name: "app reads slowly", duration: 45 * time.Second, inject: stopReading, workloads: backlogWorkloads, runsLate: true, mixed: true},
 	{name: "app closes idle connections", duration: 3 * time.Second, inject: closeIdle("fin"), breaks: withPools(nil)},
 	{name: "app resets idle connections", duration: 3 * time.Second, inject: closeIdle("reset"), breaks: withPools(nil)},
 	{name: "app sends GOAWAY", duration: 3 * time.Second, inject: sendGoAway},

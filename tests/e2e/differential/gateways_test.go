@@ -23,13 +23,16 @@ var (
 
 var gatewayFaults = []fault{
 	{name: "ingress outage 15s", site: ingressSite, duration: 15 * time.Second, inject: filterBoth(dropAll)},
-	{name: "ingress app paused", site: siteConfig{build: buildIngress}, duration: 12 * time.Second, inject: pauseApp},
+	{name: "ingress app paused", site: siteConfig{build: buildIngress}, duration: 12 * time.Second, inject: pauseApp, runsLate: true},
 	{name: "egress outage 6s", site: egressSite, duration: 6 * time.Second, inject: cutOffGateways(destinationHost)},
 	{name: "egress caller cut off", site: egressSite, duration: 9 * time.Second, inject: cutOffGateways(callerHost)},
 	{name: "peer outage 12s", site: peerSite, duration: 12 * time.Second, inject: filterBoth(dropAll)},
 	{name: "peer outage 45s", site: peerSite, duration: 45 * time.Second, inject: filterBoth(dropAll)},
 	{name: "peer outage in handshakes", site: peerSite, duration: 9 * time.Second, inject: dropInHandshakes},
-	{name: "peer gateway frozen", site: peerSite, duration: 9 * time.Second, inject: freezeMesh(destinationHost), stallsMesh: true},
+	{
+		name: "peer gateway frozen", site: peerSite, duration: 9 * time.Second,
+		inject: freezeMesh(destinationHost), stallsMesh: true, runsLate: true,
+	},
 	{name: "peer caller cut off", site: dedicatedPeerSite, duration: 9 * time.Second, inject: cutOffGateways(callerHost)},
 	{name: "peer destination cut off", site: dedicatedPeerSite, duration: 9 * time.Second, inject: cutOffGateways(destinationHost)},
 }
@@ -61,12 +64,12 @@ func buildIngress(s *site) {
 	var gateway strings.Builder
 	gateway.WriteString("per_client { exempt = [\"127.0.0.1\"] }\n")
 
-	for _, to := range services {
+	for _, to := range siteServices {
 		protocol, hosts := "http", `["app"]`
 		switch to {
 		case udpService:
 			continue
-		case tcpService, tcpMuxService:
+		case tcpService, tcpMuxService, collectorService:
 			protocol, hosts = "tcp", "[]"
 		}
 
@@ -105,7 +108,7 @@ func buildPeers(s *site, dedicated bool) {
 	remote.DefineService("mesh-gateway", fmt.Sprintf(`mesh_gateway { wan_address = "%s:7444" }`, remote.Machine.Address))
 
 	var exports, upstreams strings.Builder
-	for _, to := range services {
+	for _, to := range siteServices {
 		fmt.Fprintf(&exports, "export %q { to = [\"home\"] }\n", to.name)
 		upstreams.WriteString(s.upstreamBlock("far:", to))
 	}
@@ -121,7 +124,7 @@ func (s *site) startDestination(mesh *meshtest.Mesh) {
 }
 
 func defineServices(host *meshtest.Host, settings string) {
-	for _, service := range services {
+	for _, service := range siteServices {
 		host.DefineService(service.name, fmt.Sprintf("port = %d\n%s\n%s", service.port, service.settings, settings))
 	}
 }
@@ -134,7 +137,7 @@ func (s *site) upstreamBlock(prefix string, to service) string {
 	}
 
 	timeouts := ""
-	if s.config.patient && to.wire != wireUDP {
+	if s.config.patient && to.wire != wireUDP && to != collectorService {
 		timeouts = patientTimeouts
 	}
 	return fmt.Sprintf("upstream %q {\nlocal_port = %d\nprotocol = %q\n%s\n}\n", prefix+to.name, to.port, protocol, timeouts)

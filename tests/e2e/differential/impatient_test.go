@@ -162,7 +162,7 @@ func (c impatientClient) awaitFailures(calls []*timedCall) []time.Duration {
 
 // sumMetric returns the total of a proxy's counter over all its labels.
 func sumMetric(host *meshtest.Host, name string) (sum int) {
-	for line := range strings.Lines(meshtest.Get(host.Client(&http.Transport{}), host.MetricsURL)) {
+	for line := range strings.Lines(meshtest.Get(host.Client(&http.Transport{DisableKeepAlives: true}), host.MetricsURL)) {
 		if strings.HasPrefix(line, name) {
 			fields := strings.Fields(line)
 			sum += check.Must(strconv.Atoi(fields[len(fields)-1]))

@@ -3,78 +3,74 @@
 package differential_test
 
 import (
-	"context"
-	"encoding/json"
 	"fmt"
-	"io"
-	"net/http"
+	"os"
 	"strconv"
 	"strings"
-	"sync"
+	"time"
 
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-// arrivals counts how often each message of a workload has arrived, by its number.
-type arrivals map[int]int
+// arrivals has the monotonic times at which each message of a workload has arrived, by its number.
+type arrivals map[int][]int64
 
-// inbox is the application's record of numbered messages.
+// inbox is the application's record of numbered messages. It is a file, so that it survives a restart of the application.
 type inbox struct {
-	mu         sync.Mutex
-	total      int
-	byWorkload map[string]arrivals
+	file *os.File
 }
 
-// record counts a message, which is written as WORKLOAD/NUMBER.
-func (in *inbox) record(message string) error {
-	workload, digits, _ := strings.Cut(message, "/")
-	number, err := strconv.Atoi(digits)
-	if err != nil {
-		return fmt.Errorf("parse the message %q: %w", message, err)
+func openInbox(path string) inbox {
+	return inbox{file: check.Must(os.OpenFile(path, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600))}
+}
+
+// record notes the arrival of a message, which is written as WORKLOAD/NUMBER.
+func (in inbox) record(message string) error {
+	_, err := fmt.Fprintf(in.file, "%s/%d\n", message, monotonicNow())
+	return err
+}
+
+func (s *site) inboxPath() string { return s.destination.Machine.Path("inbox") }
+
+func (s *site) readInbox() string { return string(check.Must(os.ReadFile(s.inboxPath()))) }
+
+func (s *site) countMessages() int { return strings.Count(s.readInbox(), "\n") }
+
+// listMessages returns the arrivals by workload.
+func (s *site) listMessages() map[string]arrivals {
+	byWorkload := map[string]arrivals{}
+	for line := range strings.Lines(s.readInbox()) {
+		line, complete := strings.CutSuffix(line, "\n")
+		if !complete {
+			break // the application is still writing it
+		}
+
+		fields := strings.Split(line, "/")
+		if len(fields) != 3 {
+			s.t.Fatalf("the application received a corrupted message: %q", line)
+		}
+
+		workload, number := fields[0], check.Must(strconv.Atoi(fields[1]))
+		if byWorkload[workload] == nil {
+			byWorkload[workload] = arrivals{}
+		}
+		byWorkload[workload][number] = append(byWorkload[workload][number], check.Must(strconv.ParseInt(fields[2], 10, 64)))
 	}
-
-	in.mu.Lock()
-	defer in.mu.Unlock()
-
-	if in.byWorkload == nil {
-		in.byWorkload = map[string]arrivals{}
-	}
-	if in.byWorkload[workload] == nil {
-		in.byWorkload[workload] = arrivals{}
-	}
-	in.byWorkload[workload][number]++
-	in.total++
-	return nil
-}
-
-func (in *inbox) count() int {
-	in.mu.Lock()
-	defer in.mu.Unlock()
-	return in.total
-}
-
-func (in *inbox) list(output io.Writer) error {
-	in.mu.Lock()
-	defer in.mu.Unlock()
-	return json.NewEncoder(output).Encode(in.byWorkload)
-}
-
-func (s *site) countMessages() (count int) {
-	s.query("count-messages", &count)
-	return count
-}
-
-func (s *site) listMessages() (byWorkload map[string]arrivals) {
-	s.query("list-messages", &byWorkload)
 	return byWorkload
 }
 
-// query runs an operation of the application, and decodes its JSON output.
-func (s *site) query(operation string, result any) {
-	ctx, cancel := context.WithTimeout(s.t.Context(), check.Timeout)
-	defer cancel()
+// awaitMessages returns once complete accepts the arrivals, or messages have stopped arriving after a fault of the given duration.
+func (s *site) awaitMessages(fault time.Duration, complete func(map[string]arrivals) bool) {
+	// TCP backs off, so the next retransmission can take as long as the fault did.
+	patience := fault + 30*time.Second
 
-	output, err := s.controlClient(ctx).call(ctx, operation, http.NoBody)
-	check.NoError(s.t, err)
-	check.NoError(s.t, json.Unmarshal([]byte(output), result))
+	count, lastArrival := 0, time.Now()
+	for ticks := time.Tick(250 * time.Millisecond); time.Since(lastArrival) < patience; <-ticks {
+		if complete(s.listMessages()) {
+			return
+		}
+		if current := s.countMessages(); current != count {
+			count, lastArrival = current, time.Now()
+		}
+	}
 }

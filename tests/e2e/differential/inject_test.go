@@ -184,6 +184,23 @@ func crashProxy(host func(*trial) *meshtest.Host) injector {
 	}
 }
 
+// restartProxy stops a proxy and starts it again, as systemctl restart does. The idle sessions keep it draining until its deadline.
+func restartProxy(host func(*trial) *meshtest.Host) injector {
+	return func(tr *trial) func() {
+		proxy := host(tr).Proxy
+		proxy.Signal(syscall.SIGTERM)
+
+		return func() {
+			tr.prove("idle sessions delay the exit", proxy.Running())
+			check.Eventually(tr.t, "the proxy exits", func() bool { return !proxy.Running() })
+			check.NoError(tr.t, proxy.Err())
+
+			proxy.Start()
+			tr.awaitServices()
+		}
+	}
+}
+
 // freezeMesh suspends a host's agent and proxy, as heavy swapping does. The kernel keeps running.
 func freezeMesh(host func(*trial) *meshtest.Host) injector {
 	return func(tr *trial) func() {
@@ -272,7 +289,7 @@ func restartApp(tr *trial) func() {
 		tr.prove("direct requests fail", tr.direct.firstRequest() != nil)
 
 		// Waiting for each change of health keeps a late report from reaching into the next phase.
-		for _, to := range services {
+		for _, to := range siteServices {
 			tr.AwaitOutput("critical", "instances", to.name)
 		}
 		tr.startApp()
@@ -290,14 +307,36 @@ func pauseApp(tr *trial) func() {
 }
 
 func stopAccepting(tr *trial) func() {
+	heal := tr.overflowBacklog("stop-accepting", "resume-accepting")
+
+	// A request that still found room in a queue would run late on either route.
+	for _, to := range messageServices {
+		via := tr.directRoute(to)
+		via.connectTimeout = 200 * time.Millisecond
+
+		check.Eventually(tr.t, "the accept queue of "+to.name+" is full", func() bool {
+			_, err := via.dial(tr.t.Context(), to)
+			return err != nil
+		})
+	}
+	return heal
+}
+
+// slowDownCollector keeps the collector working, but more slowly than its messages arrive.
+func slowDownCollector(tr *trial) func() {
+	return tr.overflowBacklog("slow-down-collector", "speed-up-collector")
+}
+
+// overflowBacklog runs the operations that start and end an overflow of the application's accept queues.
+func (tr *trial) overflowBacklog(start, end string) (heal func()) {
 	// With SYN cookies, the kernel can reset a direct connection that meets a full queue.
 	tr.destination.Run("sysctl", "-w", "net.ipv4.tcp_syncookies=0")
-	tr.control("stop-accepting")
+	tr.control(start)
 
 	return func() {
 		const counter = "TcpExtListenOverflows" // nstat prints it only if it isn't zero
 		tr.prove("an accept queue overflows", strings.Contains(tr.destination.Run("nstat", "-as", counter), counter))
-		tr.control("resume-accepting")
+		tr.control(end)
 	}
 }
 

@@ -51,10 +51,6 @@ func (a *app) operate(operation, peer string, input io.Reader, output io.Writer)
 		err = a.runCommands(peer, input, output)
 	case "record":
 		err = a.inbox.record(argument)
-	case "count-messages":
-		_, err = fmt.Fprint(output, a.inbox.count())
-	case "list-messages":
-		err = a.inbox.list(output)
 	case "reset":
 		err = errors.New("the client asked for a reset")
 	default:
@@ -85,10 +81,16 @@ func (a *app) control(name, argument string) error {
 		a.reading.Unlock()
 	case "stop-accepting":
 		a.accepting.Lock()
-		return a.setBacklog(1)
+		return a.setBacklog(1, siteServices...)
 	case "resume-accepting":
 		defer a.accepting.Unlock()
-		return a.setBacklog(unix.SOMAXCONN)
+		return a.setBacklog(unix.SOMAXCONN, siteServices...)
+	case "slow-down-collector":
+		a.slowCollector.Store(true)
+		return a.setBacklog(1, collectorService)
+	case "speed-up-collector":
+		a.slowCollector.Store(false)
+		return a.setBacklog(unix.SOMAXCONN, collectorService)
 	case "close-idle":
 		return a.closeIdle(argument == "reset")
 	default:

@@ -3,10 +3,8 @@
 package differential_test
 
 import (
-	"fmt"
 	"maps"
 	"slices"
-	"strings"
 	"sync"
 	"syscall"
 	"testing"
@@ -39,27 +37,27 @@ type overload struct {
 func overloads() []overload {
 	// Together, these fit into one accept queue of 4,096, which all services share if the caller's traffic is captured.
 	mixed := []messageWorkload{
-		{name: "steady one-way sender", to: collectorService, early: true, send: sendSteadily(1000)},
-		{name: "one-way burst", to: collectorService, send: sendAtOnce(2500, 0)},
-		{name: "lingering senders", to: collectorService, send: sendAtOnce(200, 3*time.Second)},
-		{name: "one-way burst to an auto port", to: autoCollectorService, send: sendAtOnce(100, 0)},
-		{name: "lingering senders to an auto port", to: autoCollectorService, send: sendAtOnce(100, 3*time.Second)},
-		{name: "established sender", to: collectorService, early: true, send: stayConnected},
-		{name: "new sender that stays connected", to: collectorService, send: stayConnected},
-		{name: "TCP pool", to: tcpJobService, send: fixedPool(30)},
-		{name: "HTTP pool", to: httpJobService, send: fixedPool(30)},
+		{name: "steady one-way sender", to: collectorService, starts: before, send: sendSteadily(1000)},
+		{name: "one-way burst", to: collectorService, starts: during, send: sendAtOnce(2500, 0)},
+		{name: "lingering senders", to: collectorService, starts: during, send: sendAtOnce(200, 3*time.Second)},
+		{name: "one-way burst to an auto port", to: autoCollectorService, starts: during, send: sendAtOnce(100, 0)},
+		{name: "lingering senders to an auto port", to: autoCollectorService, starts: during, send: sendAtOnce(100, 3*time.Second)},
+		{name: "established sender", to: collectorService, starts: before, send: stayConnected},
+		{name: "new sender that stays connected", to: collectorService, starts: during, send: stayConnected},
+		{name: "TCP pool", to: tcpJobService, starts: during, send: fixedPool(30)},
+		{name: "HTTP pool", to: httpJobService, starts: during, send: fixedPool(30)},
 	}
 
 	// This exceeds both the accept queue and a caller's share of 20,000 file descriptors, so the sender has to be pushed back.
 	flood := []messageWorkload{
-		{name: "steady one-way sender", to: collectorService, early: true, send: sendSteadily(9000)},
-		{name: "TCP pool", to: tcpJobService, send: fixedPool(30)},
+		{name: "steady one-way sender", to: collectorService, starts: before, send: sendSteadily(9000)},
+		{name: "TCP pool", to: tcpJobService, starts: during, send: fixedPool(30)},
 	}
 
 	pools := []messageWorkload{
-		{name: "established sender", to: collectorService, early: true, send: stayConnected},
-		{name: "TCP pool", to: tcpJobService, send: fixedPool(300)},
-		{name: "HTTP pool", to: httpJobService, send: fixedPool(300)},
+		{name: "established sender", to: collectorService, starts: before, send: stayConnected},
+		{name: "TCP pool", to: tcpJobService, starts: during, send: fixedPool(300)},
+		{name: "HTTP pool", to: httpJobService, starts: during, send: fixedPool(300)},
 	}
 
 	templates := []overload{
@@ -128,7 +126,7 @@ func (o overload) run(t *testing.T, kind addressKind) {
 	t.Helper()
 
 	s, routes := kind.startSite(t)
-	tr := &overloadTrial{site: s, overload: o, senders: s.startSenders(o, routes)}
+	tr := &overloadTrial{site: s, overload: o, senders: s.startSenders(senderJob{Label: "overload", Overload: o.name}, routes)}
 	check.Eventually(t, "the first messages arrive", func() bool { return s.countMessages() >= warmupMessages })
 
 	bottleneck := s.app
@@ -144,17 +142,19 @@ func (o overload) run(t *testing.T, kind addressKind) {
 	healedAt := time.Now()
 
 	reports := tr.senders.awaitReports(t)
-	tr.awaitMessages(reports)
+	s.awaitMessages(o.duration, func(received map[string]arrivals) bool {
+		return !slices.ContainsFunc(o.workloads, func(w messageWorkload) bool {
+			silent, _ := reports[w.name].lost(tr.senders.arrivalsOf(w, received))
+			return len(silent) > 0
+		})
+	})
+
 	received := s.listMessages()
 	t.Logf("%d messages arrived, ending %.1f s after the fault", s.countMessages(), time.Since(healedAt).Seconds())
 
 	for _, w := range o.workloads {
-		report := reports[w.name]
-		if len(report.Rejected) > 0 {
-			t.Logf("%s: %d of %d requests got a 503", w.name, len(report.Rejected), report.Sent)
-		}
-		for _, problem := range report.problems(received[w.name]) {
-			t.Errorf("%s (%s): %s", w.name, kind.name, problem)
+		for _, problem := range reports[w.name].problems(w, tr.senders.arrivalsOf(w, received)) {
+			t.Errorf("%s: %s", kind.name, problem)
 		}
 	}
 
@@ -177,7 +177,7 @@ func (tr *overloadTrial) pauseProcess(process *machines.Process) {
 
 	received := tr.listMessages()
 	for _, w := range tr.workloads {
-		if !w.early && len(received[w.name]) > 0 {
+		if w.starts != before && len(tr.senders.arrivalsOf(w, received)) > 0 {
 			tr.t.Errorf("the fault had no effect: %s bypassed the paused proxy", w.name)
 		}
 	}
@@ -195,69 +195,19 @@ func (tr *overloadTrial) throttleProcess(process *machines.Process) {
 	}
 }
 
-// awaitMessages returns once the application has everything that was sent without an error, or messages have stopped arriving.
-func (tr *overloadTrial) awaitMessages(reports map[string]*sendReport) {
-	// TCP backs off, so the next retransmission can take as long as the fault did.
-	patience := tr.duration + 30*time.Second
-
-	count, lastArrival := 0, time.Now()
-	for ticks := time.Tick(250 * time.Millisecond); time.Since(lastArrival) < patience; <-ticks {
-		current := tr.countMessages()
-		if current == count {
-			continue
-		}
-		count, lastArrival = current, time.Now()
-
-		received := tr.listMessages()
-		missing := 0
-		for name, report := range reports {
-			silent, _ := report.lost(received[name])
-			missing += len(silent)
-		}
-		if missing == 0 {
-			return
-		}
-	}
-}
-
-// lost returns the numbers of the missing messages whose sender saw no error, and of those whose sender did.
-func (r *sendReport) lost(received arrivals) (silent, noticed []int) {
-	for number := range r.Sent {
-		switch {
-		case received[number] > 0 || r.Rejected[number]:
-		case r.Errors[number] == "":
-			silent = append(silent, number)
-		default:
-			noticed = append(noticed, number)
-		}
-	}
-	return silent, noticed
-}
-
-// problems describes everything that went wrong with a workload.
-func (r *sendReport) problems(received arrivals) (problems []string) {
-	add := func(what string, numbers []int) {
-		if len(numbers) == 0 {
-			return
-		}
-
-		first, last := slices.Min(numbers), slices.Max(numbers)
-		problem := fmt.Sprintf("%d of %d messages %s (between #%d and #%d) %s", len(numbers), r.Sent, what, first, last, r.Errors[first])
-		problems = append(problems, strings.TrimSpace(problem))
+// problems describes everything that went wrong with a workload of an overload.
+func (r *sendReport) problems(w messageWorkload, received arrivals) []string {
+	if len(received) == 0 && len(r.Errors) == 0 {
+		return []string{w.name + ": no message arrived"}
 	}
 
 	silent, noticed := r.lost(received)
-	add("were lost, and the sender saw no error", silent)
-	add("were lost, and the sender saw an error", noticed)
+	failed := slices.DeleteFunc(slices.Collect(maps.Keys(r.Errors)), func(number int) bool { return len(received[number]) == 0 })
 
-	failed := slices.Collect(maps.Keys(r.Errors))
-	add("arrived, but the sender saw an error", slices.DeleteFunc(failed, func(number int) bool { return received[number] == 0 }))
-
-	arrived := slices.Collect(maps.Keys(received))
-	add("arrived more than once", slices.DeleteFunc(arrived, func(number int) bool { return received[number] == 1 }))
-
-	if len(received) == 0 {
-		problems = append(problems, "no message arrived")
-	}
-	return problems
+	return slices.Concat(
+		r.describe(w, "were lost, and the sender saw no error", silent),
+		r.describe(w, "were lost, and the sender saw an error", noticed),
+		r.describe(w, "arrived, but the sender saw an error", failed),
+		r.describe(w, "arrived more than once", received.duplicates()),
+	)
 }

@@ -22,12 +22,14 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/machines"
 )
 
 const (
-	// senderArgument makes the test binary run the senders of an overload. In their own process, they have
+	// senderArgument makes the test binary run the senders of numbered messages. In their own process, they have
 	// their own descriptor limit, and don't need a thread for each connection attempt.
 	senderArgument = "senders"
 
@@ -47,49 +49,74 @@ const (
 	maxPoolRounds = 4
 )
 
-var errRejected = errors.New("status 503")
+var errAbandoned = errors.New("the client timed out and closed its connection")
 
 // messageWorkload is a kind of client that sends numbered messages.
 type messageWorkload struct {
 	name string
 	to   service
-	// early workloads start before the fault, and the others start with it.
-	early bool
-	send  func(*sender)
+	// starts is before, during or after.
+	starts phase
+	// abandons means that the clients give up on requests, which then don't have to arrive.
+	abandons bool
+	send     func(*sender)
 }
 
 // senderJob is the argument of the senders' process.
 type senderJob struct {
+	// Label distinguishes the senders of one site, in file names and in the inbox.
+	Label string
+	// Overload names the overload whose workloads run. Without one, faultMessages run at Interval.
 	Overload string
+	Interval time.Duration
 	// Addresses has the host and port for each service name.
 	Addresses  map[string]string
 	User       int
 	ReportFile string
 }
 
+// overload returns the job's workloads as an overload.
+func (job senderJob) overload() overload {
+	all := overloads()
+	if i := slices.IndexFunc(all, func(o overload) bool { return o.name == job.Overload }); i >= 0 {
+		return all[i]
+	}
+	return overload{workloads: faultMessages(job.Interval)}
+}
+
+// inboxName is the name under which the application records a workload's messages.
+func inboxName(label string, w messageWorkload) string { return label + " " + w.name }
+
 // sendReport is what a workload's senders have seen. Messages are numbered from zero.
 type sendReport struct {
 	Sent   int
 	Errors map[int]string
-	// Rejected has the HTTP requests that got a 503, which an overloaded proxy is allowed to send.
-	Rejected map[int]bool
+	// FailedAt has the monotonic time of each error.
+	FailedAt map[int]int64
 }
 
 // senderProcess is the test's handle on the senders.
 type senderProcess struct {
 	*machines.Process
-	reportFile string
+	label, reportFile string
+	workloads         []messageWorkload
 }
 
-func (s *site) startSenders(o overload, routes map[service]route) *senderProcess {
-	job := senderJob{Overload: o.name, Addresses: map[string]string{}, ReportFile: s.caller.Machine.Path("senders.json")}
+func (s *site) startSenders(job senderJob, routes map[service]route) *senderProcess {
+	name := job.Label + "-senders"
+	job.ReportFile = s.caller.Machine.Path(name + ".json")
+	job.Addresses = map[string]string{}
 	for to, via := range routes {
 		job.Addresses[to.name] = fmt.Sprint(via.address, ":", to.port)
 		job.User = via.user
 	}
 
-	process := s.caller.Machine.Start("senders", check.Must(os.Executable()), senderArgument, string(check.Must(json.Marshal(job))))
-	return &senderProcess{Process: process, reportFile: job.ReportFile}
+	process := s.caller.Machine.Start(name, check.Must(os.Executable()), senderArgument, string(check.Must(json.Marshal(job))))
+	return &senderProcess{Process: process, label: job.Label, reportFile: job.ReportFile, workloads: job.overload().workloads}
+}
+
+func (p *senderProcess) arrivalsOf(w messageWorkload, received map[string]arrivals) arrivals {
+	return received[inboxName(p.label, w)]
 }
 
 // awaitReports returns the reports by workload, once everything is sent.
@@ -123,8 +150,7 @@ func runSenders(argument string) {
 	// Changing the user clears the signal that ends this process with the test, so it needs its own limit.
 	time.AfterFunc(2*senderLifetime, func() { panic("the test didn't stop the senders") })
 
-	all := overloads()
-	selected := all[slices.IndexFunc(all, func(o overload) bool { return o.name == job.Overload })]
+	selected := job.overload()
 	injected, healed := closedOnSignal(injectedSignal), closedOnSignal(healedSignal)
 	dialer := net.Dialer{KeepAlive: -1, Deadline: time.Now().Add(senderLifetime)}
 
@@ -142,13 +168,16 @@ func runSenders(argument string) {
 	for _, w := range selected.workloads {
 		s := &sender{
 			workload: w, address: job.Addresses[w.to.name], dialer: dialer, injected: injected, healed: healed, resumedAt: &resumedAt,
-			report: sendReport{Errors: map[int]string{}, Rejected: map[int]bool{}},
+			label: job.Label, report: sendReport{Errors: map[int]string{}, FailedAt: map[int]int64{}},
 		}
 		reports[w.name] = &s.report
 
 		running.Go(func() {
-			if !w.early {
+			if w.starts != before {
 				<-injected
+			}
+			if w.starts == after {
+				<-healed
 			}
 			w.send(s)
 		})
@@ -169,6 +198,7 @@ func closedOnSignal(which os.Signal) <-chan struct{} {
 // sender is the environment of a messageWorkload.
 type sender struct {
 	workload messageWorkload
+	label    string
 	address  string
 	dialer   net.Dialer
 	// injected and healed are closed when the fault has started, and when it has ended.
@@ -187,16 +217,15 @@ func (s *sender) send(deliver func(operation string) error) {
 	s.report.Sent++
 	s.mu.Unlock()
 
-	err := deliver(fmt.Sprintf("record/%s/%d", s.workload.name, number))
+	err := deliver(fmt.Sprintf("record/%s/%d", inboxName(s.label, s.workload), number))
+	if err == nil {
+		return
+	}
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	switch {
-	case errors.Is(err, errRejected):
-		s.report.Rejected[number] = true
-	case err != nil:
-		s.report.Errors[number] = err.Error()
-	}
+	s.report.Errors[number] = err.Error()
+	s.report.FailedAt[number] = monotonicNow()
 }
 
 func (s *sender) dial() (net.Conn, error) {
@@ -215,10 +244,60 @@ func (s *sender) sendOneWay(linger time.Duration) {
 			return err
 		}
 
+		if linger == 0 {
+			cork(conn)
+		}
+
 		_, err = fmt.Fprintf(conn, "commands\n%s\n", operation)
 		time.Sleep(linger)
 		return errors.Join(err, conn.Close())
 	})
+}
+
+// cork makes the kernel send a short message together with the FIN. Otherwise, a sender that is descheduled before it closes
+// would look like a client that gave up waiting for a response.
+func cork(conn net.Conn) {
+	tcp, _ := conn.(*net.TCPConn)
+	_ = check.Must(tcp.SyscallConn()).Control(func(fd uintptr) {
+		_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_CORK, 1) // this can't fail on an open TCP socket
+	})
+}
+
+// sendUntilInjected sends one-way messages until the fault has started, so that it can catch one in flight.
+func sendUntilInjected(interval time.Duration) func(*sender) {
+	return func(s *sender) { repeatUntil(s.injected, interval, func() { s.sendOneWay(0) }) }
+}
+
+// sendUntilHealed sends one-way messages until the fault has ended.
+func sendUntilHealed(interval time.Duration) func(*sender) {
+	return func(s *sender) { repeatUntil(s.healed, interval, func() { s.sendOneWay(0) }) }
+}
+
+// abandonRequests sends requests with short timeouts until the fault has ended, as a Redis or Memcached client does.
+func abandonRequests(interval time.Duration) func(*sender) {
+	timeouts := []time.Duration{20 * time.Millisecond, 50 * time.Millisecond, 100 * time.Millisecond, 200 * time.Millisecond}
+
+	return func(s *sender) {
+		s.dialer.Timeout = slices.Max(timeouts)
+
+		sent := 0
+		repeatUntil(s.healed, interval, func() {
+			s.send(func(operation string) error { return s.callWithin(timeouts[sent%len(timeouts)], operation) })
+			sent++
+		})
+	}
+}
+
+// repeatUntil calls step at least once, and then after each interval until stop is closed.
+func repeatUntil(stop <-chan struct{}, interval time.Duration, step func()) {
+	for {
+		step()
+		select {
+		case <-stop:
+			return
+		case <-time.After(interval):
+		}
+	}
 }
 
 // sendSteadily sends one message after another, at 1,000 per second. The count starts with the fault.
@@ -303,37 +382,51 @@ func fixedPool(workers int64) func(*sender) {
 }
 
 // call runs an operation on a new connection, and waits for the response.
-func (s *sender) call(operation string) error {
+func (s *sender) call(operation string) error { return s.callWithin(senderLifetime, operation) }
+
+// callWithin is like call, but returns errAbandoned if the response takes longer than timeout.
+func (s *sender) callWithin(timeout time.Duration, operation string) error {
 	conn, err := s.dial()
 	if err != nil {
 		return err
 	}
 	defer conn.Close() //nolint:errcheck // the response decides the outcome
 
-	if s.workload.to.wire == wireTCP {
-		if _, err := fmt.Fprintf(conn, "commands\n%s\necho\n", operation); err != nil {
-			return err
-		}
-		return expectNext(conn, greeting)
-	}
-
-	request := &http.Request{Method: http.MethodPost, URL: &url.URL{Host: "app", Path: "/" + operation}}
-	if err := request.Write(conn); err != nil {
-		return err
-	}
-
-	response, err := http.ReadResponse(bufio.NewReader(conn), request)
+	readResponse, err := s.writeRequest(conn, operation)
 	if err != nil {
 		return err
 	}
-	defer response.Body.Close() //nolint:errcheck // only the status matters
 
-	switch response.StatusCode {
-	case http.StatusOK:
-		return nil
-	case http.StatusServiceUnavailable:
-		return errRejected
-	default:
-		return fmt.Errorf("status %d, mesh-error %q", response.StatusCode, response.Header.Get("Mesh-Error"))
+	// The timeout starts after the write, so that a slow client never looks like a one-way sender.
+	if err := conn.SetReadDeadline(time.Now().Add(min(timeout, time.Until(s.dialer.Deadline)))); err != nil {
+		return err
 	}
+
+	err = readResponse()
+	if errors.Is(err, os.ErrDeadlineExceeded) {
+		return errAbandoned
+	}
+	return err
+}
+
+// writeRequest sends an operation in the service's protocol, and returns the function that checks its response.
+func (s *sender) writeRequest(conn net.Conn, operation string) (readResponse func() error, err error) {
+	if s.workload.to.wire == wireTCP {
+		_, err := fmt.Fprintf(conn, "commands\n%s\necho\n", operation)
+		return func() error { return expectNext(conn, greeting) }, err
+	}
+
+	request := &http.Request{Method: http.MethodPost, URL: &url.URL{Host: "app", Path: "/" + operation}}
+	return func() error {
+		response, err := http.ReadResponse(bufio.NewReader(conn), request)
+		if err != nil {
+			return err
+		}
+		defer response.Body.Close() //nolint:errcheck // only the status matters
+
+		if response.StatusCode != http.StatusOK {
+			return fmt.Errorf("status %d, mesh-error %q", response.StatusCode, response.Header.Get("Mesh-Error"))
+		}
+		return nil
+	}, request.Write(conn)
 }

@@ -40,6 +40,8 @@ type siteConfig struct {
 	peered bool
 	// onHostAddress makes the destination's proxy reach the application at the host's address, instead of loopback.
 	onHostAddress bool
+	// allowExits lets a process exit without the test waiting for it.
+	allowExits bool
 	// reno replaces the machine's congestion control. After heavy loss, BBR can throttle any connection for minutes.
 	reno bool
 }
@@ -69,7 +71,7 @@ func startSite(t *testing.T, config siteConfig) *site {
 		config.destination.ProxyWrapper = wrapper
 	}
 
-	mesh := meshtest.Start(t, meshtest.Config{Namespaces: true, ServerReleases: []programs.Release{config.server}})
+	mesh := meshtest.Start(t, meshtest.Config{Namespaces: true, AllowExits: config.allowExits, ServerReleases: []programs.Release{config.server}})
 	s := &site{Mesh: mesh, t: t, config: config}
 	s.applyPolicies()
 
@@ -89,7 +91,7 @@ func startSite(t *testing.T, config siteConfig) *site {
 	s.startApp()
 
 	s.Meshctl("intention", "allow", "*", "*")
-	for _, service := range services {
+	for _, service := range siteServices {
 		settings := fmt.Sprintf("port = %d\n%s\n", service.port, service.settings)
 		if config.onHostAddress {
 			settings += fmt.Sprintf("address = %q", s.destination.Machine.Address)
@@ -144,7 +146,7 @@ func (s *site) upstreams() route { return route{from: s.caller.Machine, address:
 
 // defineCaller defines a service that has an upstream for each service at the route's address.
 func (s *site) defineCaller(name string, upstreams route) {
-	s.caller.DefineService(name, upstreamBlocks(services, upstreams))
+	s.caller.DefineService(name, upstreamBlocks(siteServices, upstreams))
 }
 
 func upstreamBlocks(selected []service, upstreams route) string {
@@ -169,7 +171,7 @@ func (s *site) enableCapture() {
 }
 
 func (s *site) awaitServices() {
-	for _, service := range services {
+	for _, service := range siteServices {
 		s.awaitService(s.meshRoute(service), service)
 	}
 }
@@ -194,7 +196,7 @@ func (s *site) awaitService(via route, to service) {
 }
 
 func (s *site) startApp() {
-	s.app = s.destination.Machine.Start("app", check.Must(os.Executable()), appArgument)
+	s.app = s.destination.Machine.Start("app", check.Must(os.Executable()), appArgument, s.inboxPath())
 	s.control("peer")
 }
 

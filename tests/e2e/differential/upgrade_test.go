@@ -38,6 +38,8 @@ func TestUpgradeUnderLoad(t *testing.T) {
 
 	forEachFault(t, orders, len(orders), func(t *testing.T, f fault) {
 		t.Helper()
+
+		f.runsLate = true // requests queue behind the uploads on both routes
 		requireSuccess(t, "only the mesh failed", runTrial(t, f).mesh.outcomes(), mustSucceed)
 	})
 }
