@@ -3,6 +3,7 @@
 package differential_test
 
 import (
+	"context"
 	"maps"
 	"slices"
 	"sync"
@@ -32,6 +33,9 @@ type overload struct {
 	// short includes the overload in the short form.
 	short bool
 }
+
+func callerBottleneck(s *site) *meshtest.Host      { return s.caller }
+func destinationBottleneck(s *site) *meshtest.Host { return s.destination }
 
 // overloads lists the cases, longest first.
 func overloads() []overload {
@@ -73,11 +77,11 @@ func overloads() []overload {
 		caller, destination := template, template
 
 		caller.name = "overload caller " + template.name
-		caller.bottleneck = func(s *site) *meshtest.Host { return s.caller }
+		caller.bottleneck = callerBottleneck
 		caller.short = false
 
 		destination.name = "overload destination " + template.name
-		destination.bottleneck = func(s *site) *meshtest.Host { return s.destination }
+		destination.bottleneck = destinationBottleneck
 
 		all = append(all, caller, destination)
 	}
@@ -183,14 +187,22 @@ func (tr *overloadTrial) pauseProcess(process *machines.Process) {
 	}
 }
 
-// throttleProcess lets a process run for 5% of the time, as a CPU quota does.
 func (tr *overloadTrial) throttleProcess(process *machines.Process) {
 	tr.senders.Kill(injectedSignal)
 
-	for end := time.Now().Add(tr.duration); time.Now().Before(end); {
-		check.NoError(tr.t, syscall.Kill(-process.PID(), syscall.SIGSTOP))
+	ctx, cancel := context.WithTimeout(tr.t.Context(), tr.duration)
+	defer cancel()
+	throttleUntil(tr.t, process, ctx.Done())
+}
+
+// throttleUntil lets a process run for 5% of the time, as a CPU quota does.
+func throttleUntil(t *testing.T, process *machines.Process, stop <-chan struct{}) {
+	t.Helper()
+
+	for !isClosed(stop) {
+		check.NoError(t, syscall.Kill(-process.PID(), syscall.SIGSTOP))
 		time.Sleep(95 * time.Millisecond)
-		process.Thaw(tr.t)
+		process.Thaw(t)
 		time.Sleep(5 * time.Millisecond)
 	}
 }
