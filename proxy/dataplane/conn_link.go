@@ -31,13 +31,14 @@ const (
 // inboundLink is an authenticated connection on the mesh port. Its identities are immutable, so every session that it carries has the
 // same caller and the same instance.
 type inboundLink struct {
-	socket   *sock.Conn
-	auth     *link.Auth
-	source   spiffe.ID
-	name     string // the server name
-	listener string
-	user     share.User
-	consul   *consulCaller // nil unless the caller used a Consul name
+	socket    *sock.Conn
+	auth      *link.Auth
+	source    spiffe.ID
+	name      string // the server name
+	listener  string
+	inherited bool // see share.Permit
+	user      share.User
+	consul    *consulCaller // nil unless the caller used a Consul name
 
 	idleAtAge atomic.Int64 // of a kept link: its age when its last session ended
 }
@@ -207,6 +208,8 @@ func (ls *listeners) readmit(ctx context.Context, from *inboundLink) *share.Perm
 
 	p := ls.reserve(l)
 	ls.mu.RUnlock()
+
+	p.Inherited = from.inherited && time.Since(from.auth.Opened) < time.Second // later streams haven't waited for the link
 
 	if p.Acquire(ctx, from.user) != "" {
 		ls.release(p)

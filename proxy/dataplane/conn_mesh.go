@@ -43,7 +43,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 		return
 	}
 
-	l := &inboundLink{socket: nc, listener: listener}
+	l := &inboundLink{socket: nc, listener: listener, inherited: permitOf(ctx).Inherited}
 	if err == nil {
 		l.consul = resolveConsulName(&cs, begun, p.plan.current())
 		err = l.authenticate(&p.links, conn, &cs, begun, p.plan.current())
@@ -179,7 +179,11 @@ func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRout
 	case c.tentative && !completeHandshake(conn, server):
 		return
 	case !c.tentative && alpn == link.TCPReceipt:
-		_, _ = conn.Write([]byte{link.ReceiptAccepted}) // the session finds out if the connection is broken
+		receipt := byte(link.ReceiptAccepted)
+		if c.permit.Inherited {
+			receipt = link.ReceiptRestarted
+		}
+		_, _ = conn.Write([]byte{receipt}) // the session finds out if the connection is broken
 	}
 	owner := sessionOwner{c}
 	s := splice.New(owner, &c.usage, &p.pipes, conn, server)

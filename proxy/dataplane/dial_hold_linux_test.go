@@ -212,7 +212,31 @@ func TestQueueOfAStoppedProxy(t *testing.T) {
 	m.a.apply()
 
 	app.await(t, heldMessages)
-	same(t, "dropped requests", m.a.metric("mesh_connections_refused_total", "reason", "client-gone"), 1)
+	same(t, "dropped requests", m.a.metric(lostSessions, "reason", "client-gone"), 1)
+}
+
+func TestQueueOfAStoppedDestination(t *testing.T) {
+	t.Parallel()
+
+	m, app := newCollectorMesh(t, catalog.ProtocolTCP)
+	dataplane.SetHandshakeTimeout(m.a.plane, time.Minute)
+
+	listener := m.b.plan.Listeners[0]
+	listener.Name = "queued"
+	listener.Address = m.b.socket(listener.Name)
+	m.editCluster(func(c *proxy.Cluster) { c.Endpoints[0].Address = listener.Address })
+
+	abandon(t, m.upstream, 50*time.Millisecond)
+	sendAndClose(t, m.upstream, 1)
+	check.Eventually(t, "the destination seems to be paused", func() bool {
+		return dataplane.PendingDials(m.a.plane) == 2 && dataplane.AnyStalled(m.a.plane)
+	})
+
+	m.b.plan.Listeners = []proxy.Listener{listener}
+	m.b.apply()
+
+	check.Eventually(t, "the request counts as lost", func() bool { return m.a.metric(lostSessions) == 1 })
+	app.await(t, 1)
 }
 
 func TestHoldEnds(t *testing.T) {

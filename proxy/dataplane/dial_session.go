@@ -27,8 +27,7 @@ type upstreamSide struct {
 	routeState
 	dialer *meshDialer
 	conn   *connection
-	client *delivery.Client // nil once it is connected
-	waiter *waitq.Waiter    // likewise
+	owner  *delivery.Session // nil once it is connected
 	load   *load
 
 	// These describe the latest attempt. reason is set if it failed without an instance to dial.
@@ -56,9 +55,8 @@ func (m *meshDialer) connect(ctx context.Context, c *connection, route *upstream
 	}
 
 	f := m.newUpstreamSide(c, route)
-	session := delivery.Session{Client: f.client, Route: f, Lines: &m.lines, Waiter: f.waiter, Stopping: &m.shutdown.stopping}
 
-	verdict := session.Open(ctx)
+	verdict := f.owner.Open(ctx)
 	if verdict == delivery.Lose {
 		c.losesData.Store(true)
 	}
@@ -75,20 +73,20 @@ func (m *meshDialer) connect(ctx context.Context, c *connection, route *upstream
 }
 
 func (m *meshDialer) newUpstreamSide(c *connection, route *upstreamRoute) *upstreamSide {
-	f := &upstreamSide{dialer: m, conn: c, waiter: &waitq.Waiter{}}
-	f.routeState = routeState{route: route, now: time.Now(), asked: traffic.Request{Random: random()}}
-	f.waiter.Backlog, f.waiter.Lane = m.intake.backlogOf(c)
+	waiter := &waitq.Waiter{}
+	waiter.Backlog, waiter.Lane = m.intake.backlogOf(c)
 
+	f := &upstreamSide{dialer: m, conn: c, routeState: routeState{route: route, now: time.Now(), asked: traffic.Request{Random: random()}}}
 	if c.ingress != nil {
 		f.asked.Client = c.ingress.peer.Address.Addr()
 	}
 
 	var socket delivery.Socket
 	if client := c.clientConn(); client != nil { // otherwise, it is still in connect()
-		socket, f.waiter.Client = delivery.Conn{Conn: client}, waitq.Socket{Conn: client}
+		socket, waiter.Client = delivery.Conn{Conn: client}, waitq.Socket{Conn: client}
 	}
 
-	f.client = delivery.NewClient(socket)
+	f.owner = &delivery.Session{Client: delivery.NewClient(socket), Route: f, Lines: &m.lines, Waiter: waiter, Stopping: &m.shutdown.stopping}
 
 	return f
 }
@@ -117,12 +115,23 @@ func (f *upstreamSide) Try(ctx context.Context) delivery.Attempt {
 	}
 
 	if f.obstacle == delivery.None {
-		attempt.Late = f.endpoint.key.connect > longAttempt && time.Since(f.now) > longAttempt
+		attempt.Interrupted = f.outlastedOutage()
 	} else if pause == 0 {
 		f.releaseLimits()
 	}
 
 	return attempt
+}
+
+// outlastedOutage reports whether the session has just been opened although the network was down, or the destination's proxy wasn't running.
+func (f *upstreamSide) outlastedOutage() bool {
+	if time.Since(f.now) > longAttempt {
+		if path, _ := f.opened.Auth().Dialed().PathStats(); path.Lost > 0 {
+			return true
+		}
+	}
+
+	return f.endpoint.links.RestartedWithin(time.Since(f.conn.started))
 }
 
 // startRound routes the session by the current plan, and makes all instances available to it. It reports whether the session
@@ -194,7 +203,7 @@ func (f *upstreamSide) dial(ctx context.Context) (pause time.Duration) {
 
 	for least := delivery.Final; ; {
 		outcome.call, outcome.plan = f, f.dialer.plan.current()
-		outcome.clientLeft = (outcome.timeout != nil || f.outage != nil) && f.client.Sender() != delivery.Connected
+		outcome.clientLeft = (outcome.timeout != nil || f.outage != nil) && f.owner.Client.Sender() != delivery.Connected
 
 		wasTrial := f.inTrial()
 		next, wait := f.next(outcome, time.Now())
@@ -254,7 +263,7 @@ func (f *upstreamSide) dialNext(ctx context.Context) bool {
 		ctx = limited
 	}
 
-	ctx = waitq.WithCall(ctx, waitq.Call{Left: f.clientReset, Waiter: f.waiter})
+	ctx = waitq.WithCall(ctx, waitq.Call{Left: f.clientReset, Waiter: f.owner.Waiter})
 	f.opened, f.err = f.dialer.dialEndpoint(ctx, e, link.TCPReceipt)
 
 	return true
@@ -262,7 +271,7 @@ func (f *upstreamSide) dialNext(ctx context.Context) bool {
 
 // clientReset reports whether the client can receive nothing more, and has left nothing to deliver. A FIN may be a half-close.
 func (f *upstreamSide) clientReset() bool {
-	return sock.Poll(f.conn.clientConn()).HungUp && f.client.Sender() == delivery.Gone
+	return sock.Poll(f.conn.clientConn()).HungUp && f.owner.Client.Sender() == delivery.Gone
 }
 
 // classify returns the obstacle of the latest attempt.
@@ -343,7 +352,7 @@ func (f *upstreamSide) giveUp(ctx context.Context) Reason {
 
 	switch {
 	case f.opened != nil:
-		sock.Reset(f.opened.Conn())
+		endAndAwaitEnd(f.opened.Conn()) // which keeps the link
 		return ReasonClientGone
 	case f.reason != "":
 		return f.reason
@@ -406,7 +415,7 @@ func (f *upstreamSide) established() {
 	if age := f.to.cluster.Traffic.Settings.MaxConnectionAge; age != nil {
 		c.maxAge = jitter(age.Std())
 	}
-	f.client, f.waiter = nil, nil
+	f.owner = nil
 	f.routeState = routeState{} // a session must not keep its plan in memory
 }
 

@@ -1,6 +1,10 @@
 package dataplane
 
-import "github.com/meshd/meshd/proxy/internal/link"
+import (
+	"slices"
+
+	"github.com/meshd/meshd/proxy/internal/link"
+)
 
 // StarveHandshakes leaves no slot for outgoing handshakes, as a stand-in for a lack of CPU time. Call it while no dial is in progress,
 // and then apply a plan.
@@ -42,3 +46,8 @@ func AnySilent(p *Plane) bool {
 
 // Waiting returns how many connections count toward backpressure.
 func Waiting(p *Plane) int { return p.intake.backlog.Total() }
+
+// AnyStalled reports whether any endpoint's proxy seems to be paused.
+func AnyStalled(p *Plane) bool {
+	return slices.ContainsFunc(slices.Collect(p.plan.current().allEndpoints()), (*endpoint).stalled)
+}

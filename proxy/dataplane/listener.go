@@ -181,7 +181,7 @@ func (ls *listeners) discardBacklog(ctx context.Context, l *listener) {
 		slog.String("listener", l.name), slog.Int("count", count))
 
 	if l.direction == flow.Outbound { // other proxies see the reset
-		ls.telemetry.reportLoss(proxy.Loss{Source: *l.source.Load(), Listener: l.name, Reason: string(ReasonRemoved), Count: count})
+		ls.telemetry.queueLost(l, ReasonRemoved, count)
 	}
 }
 
@@ -244,7 +244,7 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 		return
 	}
 	overload := ls.metrics.Refused.WithLabelValues(string(l.direction), string(ReasonOverload))
-	inherited := l.direction == flow.Outbound && !ls.successor // the socket's queue may have filled while no process was serving it
+	inherited := !ls.successor // the socket's queue may have filled while no process was serving it
 
 	for {
 		nc, err := l.ln.Accept()
@@ -273,11 +273,12 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 		}
 
 		inherited = inherited && l.predates(client)
-		if inherited && ls.discardAbandoned(l, client) {
+		if inherited && l.direction == flow.Outbound && ls.discardAbandoned(l, client) {
 			continue
 		}
 
 		p := ls.reserve(l)
+		p.Inherited = inherited
 		done := func() { ls.release(p) }
 
 		if !ls.admit(ctx, l, p, nc) {
@@ -319,7 +320,7 @@ func (ls *listeners) discardAbandoned(l *listener, client *sock.Conn) (dropped b
 	ls.metrics.Refused.WithLabelValues(string(l.direction), string(ReasonClientGone)).Inc()
 
 	if !state.HTTP {
-		ls.telemetry.reportLoss(proxy.Loss{Source: *l.source.Load(), Listener: l.name, Reason: string(ReasonClientGone), Count: 1})
+		ls.telemetry.queueLost(l, ReasonClientGone, 1)
 	}
 
 	return true

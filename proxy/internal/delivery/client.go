@@ -27,8 +27,6 @@ const (
 	// GaveUp has closed after it waited for a response, and may have retried elsewhere. A one-way sender that lingers
 	// before it closes looks the same.
 	GaveUp
-	// Requester has closed after it sent an HTTP request. Without a response, it can't assume that the request has arrived.
-	Requester
 	// Gone has left nothing to deliver.
 	Gone
 )
@@ -43,7 +41,8 @@ type Client struct {
 
 	mu     sync.Mutex
 	closed Sender // the kind of client that has closed, once that is known; later packets would hide when it closed
-	waited bool   // it was seen to wait for a response, and its socket won't show that
+	http   bool
+	waited bool // it was seen to wait for a response, and its socket won't show that
 }
 
 // NewClient returns the client of a session that starts now. socket is nil if the client is still in connect().
@@ -77,6 +76,8 @@ func (c *Client) inspect() (_ Sender, active bool) {
 	defer c.mu.Unlock()
 
 	state, age := c.socket.State(), time.Since(c.since)
+	c.http = state.HTTP
+
 	if !state.Timed { // assume that it wrote at once, and has only just closed
 		state.SinceData, state.Lingered = age, age-closeWindow
 	}
@@ -89,8 +90,6 @@ func (c *Client) inspect() (_ Sender, active bool) {
 		c.waited = c.waited || (state.Reading || !state.Timed) && age >= closeWindow
 
 		return Connected, state.SinceData < closeWindow
-	case state.HTTP:
-		c.closed = Requester
 	case c.waited || state.Reset || state.Lingered >= closeWindow:
 		c.closed = GaveUp
 	default:
@@ -98,6 +97,14 @@ func (c *Client) inspect() (_ Sender, active bool) {
 	}
 
 	return c.closed, false
+}
+
+// sentHTTP reports whether the client was last seen to have sent an HTTP request.
+func (c *Client) sentHTTP() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	return c.http
 }
 
 // watch inspects the client as soon as a one-way sender would have closed, unless the timer is stopped first. By the

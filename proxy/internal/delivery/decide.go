@@ -49,17 +49,23 @@ type blockage struct {
 	// since is when the series started to meet obstacles that would delay or fail a direct connect(). It is zero unless
 	// the latest attempt did.
 	since time.Time
-	// interrupted is set if any attempt has met one.
-	interrupted bool
+	// metBacklog and metOutage are set if any attempt has.
+	metBacklog, metOutage bool
 }
 
 // after returns the blockage after one more attempt.
 func (b blockage) after(attempt Attempt) blockage {
-	if attempt.Obstacle != Backlog && attempt.Obstacle != Outage {
-		return blockage{Attempt: attempt, interrupted: b.interrupted || attempt.Late}
+	b.Attempt = attempt
+	b.metBacklog = b.metBacklog || attempt.Obstacle == Backlog
+	b.metOutage = b.metOutage || attempt.Obstacle == Outage || attempt.Interrupted
+
+	if attempt.Obstacle == Backlog || attempt.Obstacle == Outage {
+		b.since = cmp.Or(b.since, time.Now())
+	} else {
+		b.since = time.Time{}
 	}
 
-	return blockage{Attempt: attempt, since: cmp.Or(b.since, time.Now()), interrupted: true}
+	return b
 }
 
 // situation is everything that a verdict depends on.
@@ -67,23 +73,32 @@ type situation struct {
 	blockage
 
 	sender     Sender
+	http       bool
 	blockedFor time.Duration
 	// noWaitForOutage is set if holding would delay a stop, or if backpressure can't bound it.
 	noWaitForOutage bool
 }
 
+// mustNotRun reports whether the client may have retried elsewhere by now.
+func (s situation) mustNotRun() bool {
+	if s.sender == GaveUp {
+		return s.metOutage || s.metBacklog && !s.Mute
+	}
+
+	return s.sender == OneWay && s.http && s.metOutage
+}
+
 // decide says whether a session is delivered, waits or is given up. DESIGN.md has the reasons.
 func decide(s situation) Verdict {
 	giveUp := Fail
-	if s.sender.Unaware() {
+	if s.sender == OneWay || s.sender == GaveUp && !s.http { // an HTTP client knows that it has had no response
 		giveUp = Lose
 	}
 
-	abandoned := s.sender == Requester || s.sender == GaveUp && !s.Mute
 	hopeless := s.Obstacle == Final || s.blockedFor >= Patience
 
 	switch {
-	case abandoned && s.interrupted:
+	case s.mustNotRun():
 		return giveUp
 	case s.Obstacle == None:
 		return Deliver

@@ -19,7 +19,7 @@ func TestRandomFaultsCatchPlantedBugs(t *testing.T) {
 
 	for name, bug := range map[string]struct{ file, right, wrong, symptom string }{
 		"an abandoned request is held": {
-			"decide.go", "abandoned && s.interrupted", "abandoned && false", "it ran after its client had given up",
+			"decide.go", "return s.metOutage || ", "return ", "it ran after its client had given up",
 		},
 		"a refusal overtakes the close": {
 			"session.go", "decide(now) == Fail", "false", "it failed, but its client can't see that",

@@ -33,10 +33,10 @@ type Attempt struct {
 	Limited bool
 	// Roles is set if the destination's instances can take over from each other, as a database's do.
 	Roles bool
-	// Mute is set if the destination is known never to respond, so that no client can have waited for it to.
+	// Mute is set if the application has finished sessions, but never sent a byte. Its clients can't have waited for a response.
 	Mute bool
-	// Late is set if the attempt has succeeded, but took long enough to have outlasted an outage.
-	Late bool
+	// Interrupted is set if the attempt has succeeded, but only after it has outlasted an outage.
+	Interrupted bool
 }
 
 // Session is a TCP session that has yet to reach its application. Set the exported fields before Open.
@@ -90,7 +90,7 @@ func (s *Session) try(ctx context.Context) Verdict {
 	}
 
 	s.latest = s.latest.after(attempt)
-	if attempt.Obstacle == None && !s.latest.interrupted { // the client makes no difference, and inspecting it costs system calls
+	if attempt.Obstacle == None && !s.latest.metBacklog && !s.latest.metOutage { // inspecting the client costs system calls
 		return Deliver
 	}
 
@@ -109,7 +109,8 @@ func (s *Session) awaitTurn(ctx context.Context) Verdict {
 	latest := s.place.await(ctx)
 	s.Waiter.EndWait()
 
-	latest.interrupted = latest.interrupted || s.latest.interrupted
+	latest.metBacklog = latest.metBacklog || s.latest.metBacklog
+	latest.metOutage = latest.metOutage || s.latest.metOutage
 	s.latest = latest
 
 	return s.review(ctx)
@@ -117,7 +118,10 @@ func (s *Session) awaitTurn(ctx context.Context) Verdict {
 
 // review asks decide about the session as it is now.
 func (s *Session) review(ctx context.Context) Verdict {
-	now := situation{blockage: s.latest, sender: s.Client.Sender(), noWaitForOutage: s.Stopping.Load() || s.Waiter.Backlog == nil}
+	now := situation{
+		blockage: s.latest, sender: s.Client.Sender(), http: s.Client.sentHTTP(),
+		noWaitForOutage: s.Stopping.Load() || s.Waiter.Backlog == nil,
+	}
 
 	if !s.latest.since.IsZero() {
 		now.blockedFor = min(time.Since(s.latest.since), time.Since(s.Client.since))
@@ -129,7 +133,7 @@ func (s *Session) review(ctx context.Context) Verdict {
 
 	// A refusal is faster than a one-way sender, which wouldn't notice a reset between its write and its close.
 	if decide(now) == Fail {
-		now.sender = s.Client.Settle(ctx)
+		now.sender, now.http = s.Client.Settle(ctx), s.Client.sentHTTP()
 	}
 
 	return decide(now)

@@ -58,7 +58,6 @@ func TestSendersOnRealSockets(t *testing.T) {
 		"times out after 20 ms":  {waitAndClose(20 * time.Millisecond), delivery.GaveUp},
 		"times out after 50 ms":  {waitAndClose(50 * time.Millisecond), delivery.GaveUp},
 		"times out after 200 ms": {waitAndClose(200 * time.Millisecond), delivery.GaveUp},
-		"sends an HTTP request":  {sendAndClose("POST /order HTTP/1.1\r\n\r\n"), delivery.Requester},
 		"ends a TLS session":     {sendAndClose("\x17\x03\x03\x00\x13" + strings.Repeat("x", 19)), delivery.Gone},
 		"closes without data":    {func(c sock.Stream) { _ = c.Close() }, delivery.Gone},
 		"half-closes": {func(c sock.Stream) {

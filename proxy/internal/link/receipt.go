@@ -20,6 +20,8 @@ const (
 	ReceiptDenied   = 2 // as every other instance would do
 	// ReceiptTentative is ReceiptAccepted for a session that the caller must confirm. Only callers that offer that get it.
 	ReceiptTentative = 3
+	// ReceiptRestarted is ReceiptAccepted on a link that was queued before the destination's proxy started.
+	ReceiptRestarted = 4
 )
 
 // ReceiptTimeout exceeds the time that the destination's proxy may need to connect, even to an external host over TLS.
@@ -80,6 +82,9 @@ func (e *Endpoint) readReceipt(ctx context.Context, stream Stream, opened time.T
 		return ErrAppUnavailable
 	case receipt[0] == ReceiptDenied && openOf(ctx, true).Dialed.IsValid():
 		return ErrDenied
+	case receipt[0] == ReceiptRestarted:
+		e.restartedAt.set(0)
+		return nil
 	default:
 		if tentative, ok := ctx.Value(tentativeKey{}).(*Tentative); ok {
 			tentative.Unconfirmed = receipt[0] == ReceiptTentative
@@ -88,6 +93,9 @@ func (e *Endpoint) readReceipt(ctx context.Context, stream Stream, opened time.T
 		return nil
 	}
 }
+
+// RestartedWithin reports whether a session has outlasted a restart of the endpoint's proxy within the last d.
+func (e *Endpoint) RestartedWithin(d time.Duration) bool { return e.restartedAt.after(-d) }
 
 // hasData reports whether a byte follows a refusal; see RefuseSlowly. Otherwise, the end of the stream follows at once.
 func hasData(stream Stream) bool {

@@ -26,6 +26,8 @@ type Listener struct {
 type Permit struct {
 	shares   *Manager
 	Listener *Listener
+	// Inherited is set if the connection was queued before this process served its listener.
+	Inherited bool
 
 	// These fields don't change once the connection has been admitted or refused.
 	User    User

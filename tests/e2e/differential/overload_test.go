@@ -156,8 +156,11 @@ func (o overload) run(t *testing.T, kind addressKind) {
 	received := s.listMessages()
 	t.Logf("%d messages arrived, ending %.1f s after the fault", s.countMessages(), time.Since(healedAt).Seconds())
 
+	// After a handshake has timed out, HTTP requests fail as they do in an outage, so that they don't tie up their clients' workers.
+	mayBeUnreachable := s.Mesh != nil && o.bottleneck(s) == s.destination && !o.throttled && o.duration > time.Second
+
 	for _, w := range o.workloads {
-		for _, problem := range reports[w.name].problems(w, tr.senders.arrivalsOf(w, received)) {
+		for _, problem := range reports[w.name].problems(w, tr.senders.arrivalsOf(w, received), mayBeUnreachable) {
 			t.Errorf("%s: %s", kind.name, problem)
 		}
 	}
@@ -208,12 +211,13 @@ func throttleUntil(t *testing.T, process *machines.Process, stop <-chan struct{}
 }
 
 // problems describes everything that went wrong with a workload of an overload.
-func (r *sendReport) problems(w messageWorkload, received arrivals) []string {
+func (r *sendReport) problems(w messageWorkload, received arrivals, mayBeUnreachable bool) []string {
 	if len(received) == 0 && len(r.Errors) == 0 {
 		return []string{w.name + ": no message arrived"}
 	}
 
 	silent, noticed := r.lost(received)
+	noticed = slices.DeleteFunc(noticed, func(number int) bool { return mayBeUnreachable && r.Errors[number] == errUnreachable.Error() })
 	failed := slices.DeleteFunc(slices.Collect(maps.Keys(r.Errors)), func(number int) bool { return len(received[number]) == 0 })
 
 	return slices.Concat(

@@ -49,7 +49,10 @@ const (
 	maxPoolRounds = 4
 )
 
-var errAbandoned = errors.New("the client timed out and closed its connection")
+var (
+	errAbandoned   = errors.New("the client timed out and closed its connection")
+	errUnreachable = errors.New("the proxy could not connect to the destination")
+)
 
 // messageWorkload is a kind of client that sends numbered messages.
 type messageWorkload struct {
@@ -423,6 +426,10 @@ func (s *sender) writeRequest(conn net.Conn, operation string) (readResponse fun
 			return err
 		}
 		defer response.Body.Close() //nolint:errcheck // only the status matters
+
+		if response.Header.Get("Mesh-Error") == "connect-failed" {
+			return errUnreachable
+		}
 
 		if response.StatusCode != http.StatusOK {
 			return fmt.Errorf("status %d, mesh-error %q", response.StatusCode, response.Header.Get("Mesh-Error"))
