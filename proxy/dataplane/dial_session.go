@@ -115,23 +115,12 @@ func (f *upstreamSide) Try(ctx context.Context) delivery.Attempt {
 	}
 
 	if f.obstacle == delivery.None {
-		attempt.Interrupted = f.outlastedOutage()
+		attempt.Interrupted = f.endpoint.links.Attempts.InterruptedWithin(time.Since(f.conn.started))
 	} else if pause == 0 {
 		f.releaseLimits()
 	}
 
 	return attempt
-}
-
-// outlastedOutage reports whether the session has just been opened although the network was down, or the destination's proxy wasn't running.
-func (f *upstreamSide) outlastedOutage() bool {
-	if time.Since(f.now) > longAttempt {
-		if path, _ := f.opened.Auth().Dialed().PathStats(); path.Lost > 0 {
-			return true
-		}
-	}
-
-	return f.endpoint.links.RestartedWithin(time.Since(f.conn.started))
 }
 
 // startRound routes the session by the current plan, and makes all instances available to it. It reports whether the session

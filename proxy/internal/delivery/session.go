@@ -35,7 +35,7 @@ type Attempt struct {
 	Roles bool
 	// Mute is set if the application has finished sessions, but never sent a byte. Its clients can't have waited for a response.
 	Mute bool
-	// Interrupted is set if the attempt has succeeded, but only after it has outlasted an outage.
+	// Interrupted is set if the attempt has succeeded, but an outage has delayed it.
 	Interrupted bool
 }
 

@@ -44,7 +44,7 @@ type Attempts struct {
 	watchdog *time.Timer // nil unless calls have queued since its last check
 
 	silentSince, silentUntil, patientUntil, connectedAt moment
-	stalledUntil                                        moment
+	stalledUntil, interruptedAt                         moment
 	lastTimeout                                         atomic.Pointer[error]
 }
 
@@ -260,6 +260,10 @@ func (a *Attempts) LastTimeout() error {
 
 // ConnectedWithin reports whether an attempt has succeeded within the last d.
 func (a *Attempts) ConnectedWithin(d time.Duration) bool { return a.connectedAt.after(-d) }
+
+// InterruptedWithin reports whether an attempt that ended within the last d has shown an outage, which it may have outlasted: it needed
+// several retransmissions, or the endpoint's proxy wasn't running.
+func (a *Attempts) InterruptedWithin(d time.Duration) bool { return a.interruptedAt.after(-d) }
 
 // ExtendTimeout gives the next attempts more time.
 func (a *Attempts) ExtendTimeout() { a.patientUntil.set(patientConnectTimeout) }

@@ -34,6 +34,10 @@ const (
 	relayRetryInterval = time.Second
 	// lateTimeout is the delay in noticing a connect timeout that shows that this process was paused.
 	lateTimeout = time.Second
+	// A link's setup has met an outage, and not just lost a packet, if connecting took outageConnectTime, or the rest needed
+	// outageResends retransmissions.
+	outageConnectTime = 1500 * time.Millisecond
+	outageResends     = 3
 )
 
 type openKey struct{}
@@ -154,6 +158,13 @@ func (e *Endpoint) connect(ctx context.Context) (*net.TCPConn, error) {
 		return nil, errStarved
 	}
 
+	// The kernel's clock excludes a pause of this process. A paused destination with a full queue drops SYNs too.
+	if took := time.Since(start); err == nil && took > outageConnectTime && !e.Attempts.Stalled() {
+		if took-sock.New(tc).AckState().SinceAck > outageConnectTime {
+			e.Attempts.interruptedAt.set(0)
+		}
+	}
+
 	return tc, err
 }
 
@@ -220,7 +231,13 @@ func (e *Endpoint) newConn(tc *net.TCPConn, alpn string, viaGateway bool) *Conn 
 // secure turns a new connection into a link, and returns its first stream. If seat isn't nil, the link may be multiplexed, in which
 // case only the stream's Auth may be used.
 func (e *Endpoint) secure(ctx context.Context, d *Conn, alpn string, seat *multiplex.Seat) (stream Stream, err error) {
+	start := time.Now()
+
 	defer func() {
+		if time.Since(start) > time.Second && d.AckState().Resent >= outageResends {
+			e.Attempts.interruptedAt.set(0)
+		}
+
 		if err == nil {
 			return
 		}
@@ -243,7 +260,7 @@ func (e *Endpoint) secure(ctx context.Context, d *Conn, alpn string, seat *multi
 		offered = slices.Insert(offered, 0, ingressSelector(alpn))
 	}
 
-	opened := time.Now() // without frames, the handshake opens the session
+	opened := start // without frames, the handshake opens the session
 
 	negotiated, err := e.handshake(ctx, d, offered)
 	if err != nil {

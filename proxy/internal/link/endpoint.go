@@ -71,7 +71,6 @@ type Endpoint struct {
 	viaGatewayUntil atomic.Int64
 	// declinesUntil is the time until which the instance is assumed not to support reservations.
 	declinesUntil moment
-	restartedAt   moment
 }
 
 // NewEndpoint returns an Endpoint without links.

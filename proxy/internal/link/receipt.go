@@ -83,7 +83,7 @@ func (e *Endpoint) readReceipt(ctx context.Context, stream Stream, opened time.T
 	case receipt[0] == ReceiptDenied && openOf(ctx, true).Dialed.IsValid():
 		return ErrDenied
 	case receipt[0] == ReceiptRestarted:
-		e.restartedAt.set(0)
+		e.Attempts.interruptedAt.set(0)
 		return nil
 	default:
 		if tentative, ok := ctx.Value(tentativeKey{}).(*Tentative); ok {
@@ -93,9 +93,6 @@ func (e *Endpoint) readReceipt(ctx context.Context, stream Stream, opened time.T
 		return nil
 	}
 }
-
-// RestartedWithin reports whether a session has outlasted a restart of the endpoint's proxy within the last d.
-func (e *Endpoint) RestartedWithin(d time.Duration) bool { return e.restartedAt.after(-d) }
 
 // hasData reports whether a byte follows a refusal; see RefuseSlowly. Otherwise, the end of the stream follows at once.
 func hasData(stream Stream) bool {
