@@ -14,7 +14,6 @@ import (
 )
 
 const (
-	forever = 24 * time.Hour
 	// serviceInterval gives the simulated server a capacity of 100 calls per second.
 	serviceInterval = 10 * time.Millisecond
 	responseTime    = 200 * time.Millisecond

@@ -87,6 +87,7 @@ func (w *Waiter) StartWait() {
 	}
 }
 
+// EndWait ends the wait that StartWait has started. w may be nil.
 func (w *Waiter) EndWait() {
 	if w == nil {
 		return
