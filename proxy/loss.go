@@ -8,6 +8,8 @@ type Loss struct {
 	// Destination is zero if it is unknown. Listener then names the listener in whose queue the connections waited.
 	Destination spiffe.ID `json:"destination,omitzero"`
 	Listener    string    `json:"listener,omitempty"`
-	Reason      string    `json:"reason"`
-	Count       int       `json:"count"`
+	// Peer names the destination's mesh, unless that is this one.
+	Peer   string `json:"peer,omitempty"`
+	Reason string `json:"reason"`
+	Count  int    `json:"count"`
 }

@@ -36,7 +36,7 @@ type Losses struct {
 // lossPair identifies a caller and its destination, as in proxy.Loss. The zero value stands for all pairs beyond maxLossPairs.
 type lossPair struct {
 	source, destination spiffe.ID
-	listener            string
+	listener, peer      string
 }
 
 type lossTotal struct {
@@ -64,7 +64,7 @@ func (l *Losses) Add(loss proxy.Loss) {
 
 	l.expire()
 
-	total := l.totalOf(lossPair{loss.Source, loss.Destination, loss.Listener})
+	total := l.totalOf(lossPair{loss.Source, loss.Destination, loss.Listener, loss.Peer})
 	total.count += loss.Count
 	total.last = time.Now()
 
@@ -157,7 +157,7 @@ func (t *lossTotal) describe() catalog.Problem {
 
 	switch {
 	case !t.destination.IsZero():
-		problem.Subject = destinationName(t.source, t.destination)
+		problem.Subject = t.destinationName()
 		route += " to " + problem.Subject
 	case t.listener != "":
 		problem.Subject = t.listener
@@ -175,11 +175,12 @@ func (t *lossTotal) describe() catalog.Problem {
 	return problem
 }
 
-// destinationName returns a service's short name, or the SPIFFE ID of anything but a service in the caller's own mesh.
-func destinationName(source, destination spiffe.ID) string {
-	if destination.Kind != spiffe.KindService || destination.TrustDomain != source.TrustDomain {
-		return destination.String()
+// destinationName returns a service's name as users write it, or the SPIFFE ID of anything else.
+func (p lossPair) destinationName() string {
+	to := p.destination
+	if to.Kind != spiffe.KindService || to.TrustDomain != p.source.TrustDomain && p.peer == "" {
+		return to.String()
 	}
 
-	return catalog.Name{Namespace: destination.Namespace, Name: destination.Name}.Short()
+	return catalog.WithPeer(p.peer, catalog.Name{Namespace: to.Namespace, Name: to.Name}.Short())
 }

@@ -105,3 +105,18 @@ func TestACrashMayLoseData(t *testing.T) {
 		}
 	}
 }
+
+func TestLossNamesAPeersServiceAsUsersDo(t *testing.T) {
+	t.Parallel()
+
+	var losses proxyhost.Losses
+
+	losses.Add(proxy.Loss{
+		Source: spiffe.Service("t.mesh", "default", "job"), Destination: spiffe.Service("east.mesh", "default", "syslog"),
+		Peer: "east", Reason: "connect-failed", Count: 1,
+	})
+
+	if got := losses.Problems(nil); len(got) != 1 || got[0].Subject != "east:syslog" {
+		t.Errorf("got %+v", got)
+	}
+}

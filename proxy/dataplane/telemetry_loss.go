@@ -24,6 +24,10 @@ func (t *telemetry) reportLoss(loss proxy.Loss) {
 
 	t.metrics.Lost.WithLabelValues(t.metrics.SourceLabel(loss.Source), t.metrics.SourceLabel(loss.Destination), loss.Reason).Add(float64(loss.Count))
 
+	if peer := t.plan.current().config.Peer(loss.Destination.TrustDomain); peer != nil {
+		loss.Peer = peer.Name
+	}
+
 	if t.lost != nil {
 		t.lost(loss)
 	}

@@ -23,6 +23,7 @@ func TestLostDataIsCountedAndReported(t *testing.T) {
 		Log: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry(),
 		Lost: func(loss proxy.Loss) { reported = append(reported, loss) },
 	}, &activePlan{})
+	telemetry.plan.snapshot.Store(&snapshot{})
 	telemetry.metrics.PlanApplied("t.mesh", 1, time.Now(), nil)
 
 	c := &connection{source: spiffe.Service("t.mesh", "default", "job")}
