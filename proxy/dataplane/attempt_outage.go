@@ -189,7 +189,7 @@ func (w *routeState) connectBy(e *endpoint) time.Time {
 	switch {
 	case w.outage.bounded():
 		return w.outage.until
-	case w.to.patience == 0 && w.route.waiters.inUse(w.now) && e.links.Attempts.Silent():
+	case w.to.patience == 0 && e.links.Attempts.Silent() && (w.route.waiters.inUse(w.now) || e.links.Attempts.HasProbe()):
 		return w.now.Add(e.setupAllowance()) // the waiting calls give a slow path or handshake more time
 	default:
 		return time.Time{}

@@ -245,7 +245,9 @@ func (f *upstreamSide) dialNext(ctx context.Context) bool {
 	f.endpoint, f.index, f.conn.endpoint = e, index, e.key.Instance
 	f.conn.adopted.extendTimeout(e)
 
-	if deadline := f.connectBy(e); !deadline.IsZero() {
+	if e.links.Attempts.Silent() && f.owner.Held() { // the path may only be slow
+		e.links.Attempts.Probe()
+	} else if deadline := f.connectBy(e); !deadline.IsZero() {
 		limited, cancel := context.WithDeadline(ctx, deadline)
 		defer cancel()
 

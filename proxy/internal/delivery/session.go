@@ -83,6 +83,9 @@ func (s *Session) Open(ctx context.Context) Verdict {
 	return verdict
 }
 
+// Held reports whether the session is in a line. Only Route.Try may call it.
+func (s *Session) Held() bool { return s.place != nil }
+
 func (s *Session) try(ctx context.Context) Verdict {
 	attempt := s.Route.Try(ctx)
 	if s.place != nil {

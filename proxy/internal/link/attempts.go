@@ -44,7 +44,7 @@ type Attempts struct {
 	watchdog *time.Timer // nil unless calls have queued since its last check
 
 	silentSince, silentUntil, patientUntil, connectedAt moment
-	stalledUntil, interruptedAt                         moment
+	stalledUntil, interruptedAt, probedUntil            moment
 	lastTimeout                                         atomic.Pointer[error]
 }
 
@@ -267,6 +267,15 @@ func (a *Attempts) InterruptedWithin(d time.Duration) bool { return a.interrupte
 
 // ExtendTimeout gives the next attempts more time.
 func (a *Attempts) ExtendTimeout() { a.patientUntil.set(patientConnectTimeout) }
+
+// Probe is ExtendTimeout for a held session. Calls that can't wait should keep their own timeout while HasProbe is true.
+func (a *Attempts) Probe() {
+	a.ExtendTimeout()
+	a.probedUntil.set(patientConnectTimeout)
+}
+
+// HasProbe reports whether a call to Probe is in effect.
+func (a *Attempts) HasProbe() bool { return a.probedUntil.after(0) }
 
 // MayProbe records that a call is waiting for the endpoint, and reports whether it should make another attempt now.
 func (a *Attempts) MayProbe() bool {

@@ -173,6 +173,8 @@ func (e *Endpoint) dialRelayed(ctx context.Context, via *proxy.Peer, alpn string
 	own := ca.ClientOptions{Leaf: e.Certificate, Bundle: e.manager.bundle}
 	target := meshgateway.Target{TrustDomain: via.TrustDomain, Node: node, ServerName: e.ServerName}
 
+	start := time.Now()
+
 	tc, err := e.manager.gateways.Dial(ctx, e.currentDialer(), via, own, target)
 	if errors.Is(err, meshgateway.ErrStalled) {
 		e.Attempts.noteStall(2 * meshgateway.OpenTimeout) // until the next attempt has timed out
@@ -181,6 +183,10 @@ func (e *Endpoint) dialRelayed(ctx context.Context, via *proxy.Peer, alpn string
 	if err != nil {
 		e.viaGatewayUntil.Store(0)
 		return nil, err
+	}
+
+	if time.Since(start) > outageConnectTime+time.Second && !e.Attempts.Stalled() { // this includes the handshakes with the gateways
+		e.Attempts.interruptedAt.set(0)
 	}
 
 	return e.secure(ctx, e.newConn(tc, alpn, true), alpn, nil)
