@@ -34,7 +34,7 @@ const (
 	Deliver Verdict = iota
 	// Fail resets a client that can see that, or has left nothing.
 	Fail
-	// Lose discards data that the client believes it has sent. It must be reported.
+	// Lose discards data that the client assumes it has sent. It must be reported.
 	Lose
 
 	again // the client waits by itself, as it would in connect()
