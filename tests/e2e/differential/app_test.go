@@ -24,7 +24,6 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"github.com/meshd/meshd/tests/bench/load"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -84,8 +83,7 @@ var (
 	autoCollectorService = service{"auto-collector", 8011, wireTCP, `protocol = "auto"`}
 	tcpJobService        = service{"tcp-jobs", 8012, wireTCP, `protocol = "tcp"`}
 	httpJobService       = service{"http-jobs", 8013, wireHTTP1, `protocol = "http"`}
-	tcpWebService        = service{"tcp-web", 8014, wireHTTP1, `protocol = "tcp"`}
-	overloadServices     = []service{collectorService, autoCollectorService, tcpJobService, httpJobService, tcpWebService}
+	overloadServices     = []service{collectorService, autoCollectorService, tcpJobService, httpJobService}
 
 	// controlService is how the test controls the application. It isn't part of the mesh.
 	controlService = service{name: "control", port: 8000, wire: wireHTTP1}
@@ -179,11 +177,6 @@ func (a *app) serveTCP(conn net.Conn) {
 
 // serveHTTP runs the operation that the path names. It aborts the response if that fails.
 func (a *app) serveHTTP(w http.ResponseWriter, r *http.Request) {
-	if r.URL.Path == load.SmallPath {
-		_, _ = w.Write(make([]byte, load.SmallLength)) // a spike's client needs a Content-Length, which flushing would prevent
-		return
-	}
-
 	operation := strings.TrimPrefix(r.URL.Path, "/")
 	switch operation {
 	case "websocket":

@@ -34,12 +34,6 @@ func TestMain(m *testing.M) {
 	if len(os.Args) == 3 && os.Args[1] == senderArgument {
 		runSenders(os.Args[2])
 	}
-	if len(os.Args) == 2 && os.Args[1] == spikeArgument {
-		if err := serveSpike(); err != nil {
-			panic(err)
-		}
-		return
-	}
 	if len(os.Args) > 2 && os.Args[1] == oldKernelArgument {
 		panic(execOnOldKernel(os.Args[2:]))
 	}

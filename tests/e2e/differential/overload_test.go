@@ -3,7 +3,6 @@
 package differential_test
 
 import (
-	"context"
 	"maps"
 	"slices"
 	"sync"
@@ -33,9 +32,6 @@ type overload struct {
 	// short includes the overload in the short form.
 	short bool
 }
-
-func callerBottleneck(s *site) *meshtest.Host      { return s.caller }
-func destinationBottleneck(s *site) *meshtest.Host { return s.destination }
 
 // overloads lists the cases, longest first.
 func overloads() []overload {
@@ -77,11 +73,11 @@ func overloads() []overload {
 		caller, destination := template, template
 
 		caller.name = "overload caller " + template.name
-		caller.bottleneck = callerBottleneck
+		caller.bottleneck = func(s *site) *meshtest.Host { return s.caller }
 		caller.short = false
 
 		destination.name = "overload destination " + template.name
-		destination.bottleneck = destinationBottleneck
+		destination.bottleneck = func(s *site) *meshtest.Host { return s.destination }
 
 		all = append(all, caller, destination)
 	}
@@ -190,22 +186,14 @@ func (tr *overloadTrial) pauseProcess(process *machines.Process) {
 	}
 }
 
+// throttleProcess lets a process run for 5% of the time, as a CPU quota does.
 func (tr *overloadTrial) throttleProcess(process *machines.Process) {
 	tr.senders.Kill(injectedSignal)
 
-	ctx, cancel := context.WithTimeout(tr.t.Context(), tr.duration)
-	defer cancel()
-	throttleUntil(tr.t, process, ctx.Done())
-}
-
-// throttleUntil lets a process run for 5% of the time, as a CPU quota does.
-func throttleUntil(t *testing.T, process *machines.Process, stop <-chan struct{}) {
-	t.Helper()
-
-	for !isClosed(stop) {
-		check.NoError(t, syscall.Kill(-process.PID(), syscall.SIGSTOP))
+	for end := time.Now().Add(tr.duration); time.Now().Before(end); {
+		check.NoError(tr.t, syscall.Kill(-process.PID(), syscall.SIGSTOP))
 		time.Sleep(95 * time.Millisecond)
-		process.Thaw(t)
+		process.Thaw(tr.t)
 		time.Sleep(5 * time.Millisecond)
 	}
 }
