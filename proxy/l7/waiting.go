@@ -49,6 +49,9 @@ func (r *clientRequest) waiter() *waitq.Waiter {
 	socket := client.conn.Socket()
 	if _, isChannel := socket.(*multiplex.Channel); !isChannel {
 		waiter.Client = waitq.Socket{Conn: socket}
+
+		// A Unix socket doesn't show whether its client was silent before it closed.
+		waiter.IsHTTP = socket.LocalAddr().Network() == "tcp"
 	}
 
 	// A connection counts only once, so that busy keep-alive connections can't keep new ones out.

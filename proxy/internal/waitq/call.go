@@ -13,6 +13,9 @@ var (
 	ErrCanceled   = fmt.Errorf("the call was still queued: %w", context.Canceled)
 )
 
+// ErrShed means that a request's client seems to have timed out, and other calls are waiting.
+var ErrShed = errors.New("too many calls are waiting")
+
 // Call describes what else can end a call's wait for a new link. With the zero value, nothing can.
 type Call struct {
 	// Freed is served once for each link that becomes idle. Reuse then reports whether the call can have one. Both may be nil.
@@ -68,6 +71,8 @@ func (t *Ticket) Await(ctx context.Context, call Call) error {
 	}
 
 	switch {
+	case t.shed:
+		return ErrShed
 	case !t.served:
 		return context.DeadlineExceeded
 	case call.left():
@@ -96,6 +101,10 @@ func (t *Ticket) awaitReuse(ctx context.Context, call Call) error {
 			offer.decline()
 
 			return nil
+		}
+
+		if offer.shed {
+			return ErrShed
 		}
 
 		if call.left() {

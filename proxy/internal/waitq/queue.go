@@ -1,6 +1,6 @@
 // Package waitq queues the calls that wait for CPU time, for a link, or for their turn to open one.
 //
-// A queue never drops a call. Listeners bound it by pushing back on the sender instead. See DESIGN.md.
+// A queue never drops a TCP connection. Listeners bound it by pushing back on the sender instead. See DESIGN.md.
 package waitq
 
 import (
@@ -13,6 +13,8 @@ import (
 const (
 	// abandonedEvery is how often a call whose client seems to have given up is served although others are waiting.
 	abandonedEvery = 16
+	// staleAge is how long such a call must have waited before it can be shed.
+	staleAge = 5 * time.Second
 	// promptShare is the part of its wait for which a client must have stayed open to be among the most patient ones.
 	promptShare = 0.8
 )
@@ -52,6 +54,7 @@ type Ticket struct {
 	line   *line // nil once it has left the queue
 	index  int
 	served bool
+	shed   bool
 }
 
 // Len returns the number of waiting tickets.
@@ -107,11 +110,22 @@ func (q *Queue) serve() bool {
 	return true
 }
 
-// setAsideAbandoned finds the oldest calls whose clients have given up.
+// setAsideAbandoned finds the oldest calls whose clients have given up, and sheds the stale HTTP requests among them.
 func (q *Queue) setAsideAbandoned() {
 	for oldest := q.oldest(); oldest != nil && oldest.waiter.checkGaveUp(); oldest = q.oldest() {
 		q.measureReach(oldest)
 		oldest.moveTo(&q.abandoned)
+	}
+
+	// If no other call is waiting, shedding would help none.
+	for q.oldest() != nil && len(q.abandoned) > 0 {
+		first := q.abandoned[0]
+		if time.Since(first.since) < staleAge || !first.waiter.IsHTTP {
+			return
+		}
+
+		first.shed = true
+		q.remove(first)
 	}
 }
 

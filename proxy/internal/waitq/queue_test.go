@@ -14,6 +14,7 @@ import (
 )
 
 const (
+	forever = 24 * time.Hour
 	// serviceInterval gives the simulated server a capacity of 100 calls per second.
 	serviceInterval = 10 * time.Millisecond
 	responseTime    = 200 * time.Millisecond
@@ -171,29 +172,43 @@ func TestFixedPoolIsServedInTurn(t *testing.T) {
 	}
 }
 
-func TestCallIsServedAfterItsClientHasGivenUp(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var queue waitq.Queue
+func TestOnlyStaleRequestsAreShed(t *testing.T) {
+	for name, test := range map[string]struct {
+		http                     bool
+		lastData, closed, queued time.Duration
+		alone                    bool
+		want                     error
+	}{
+		"request that timed out": {http: true, closed: 3 * time.Second, queued: 5 * time.Second, want: waitq.ErrShed},
+		"session that timed out": {closed: 3 * time.Second, queued: time.Hour},
+		"still waiting":          {http: true, closed: forever, queued: time.Hour},
+		"sent and closed":        {http: true, closed: time.Millisecond, queued: time.Hour},
+		"sent slowly and closed": {http: true, lastData: 3 * time.Second, closed: 3 * time.Second, queued: time.Hour},
+		"short wait":             {http: true, closed: 3 * time.Second, queued: 4 * time.Second},
+		"no other call":          {http: true, closed: 3 * time.Second, queued: time.Hour, alone: true},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var queue waitq.Queue
 
-		waiter := &waitq.Waiter{Client: scriptedClient{lastData: time.Now(), closedAt: time.Now().Add(3 * time.Second)}}
+			client := scriptedClient{lastData: time.Now().Add(test.lastData), closedAt: time.Now().Add(test.closed)}
+			waiter := &waitq.Waiter{Client: client, IsHTTP: test.http}
 
-		result := make(chan error)
-		go func() { result <- queue.Join(waiter).Await(t.Context(), waitq.Call{Waiter: waiter}) }()
-		time.Sleep(time.Hour)
+			result := make(chan error)
+			go func() { result <- queue.Join(waiter).Await(t.Context(), waitq.Call{Waiter: waiter}) }()
+			time.Sleep(test.queued)
 
-		newer := queue.Join(nil)
-		queue.Serve()
+			if !test.alone {
+				queue.Join(nil)
+			}
 
-		if !newer.Leave() {
-			t.Error("the abandoned call was served first")
-		}
+			queue.Serve()
+			queue.Serve()
 
-		queue.Serve()
-
-		if err := <-result; err != nil {
-			t.Errorf("the abandoned call failed: %v", err)
-		}
-	})
+			if err := <-result; !errors.Is(err, test.want) {
+				t.Errorf("%s: got %v, want %v", name, err, test.want)
+			}
+		})
+	}
 }
 
 func TestCallKeepsItsSeniorityInAnotherQueue(t *testing.T) {

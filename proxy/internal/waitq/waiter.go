@@ -50,6 +50,8 @@ func (s Socket) Silence() (sinceData, sincePacket time.Duration, ok bool) {
 type Waiter struct {
 	// Client carries only this call. It may be nil.
 	Client Client
+	// IsHTTP is set for a request, which is dropped once its client has timed out. It must not be set for Pacer.Enqueue.
+	IsHTTP bool
 	// Backlog counts the call in Lane while it waits. It may be nil.
 	Backlog *Backlog
 	Lane    Lane
