@@ -85,10 +85,14 @@ func (c Cluster) Router() (*traffic.Router, error) {
 
 // ClusterOf returns the name of the cluster that has the endpoints of a target of Router.
 func (c Cluster) ClusterOf(t traffic.Target) string {
-	if t.Service == c.destination() && t.Port == c.Port {
+	switch name := ClusterName(c.Traffic.Source, t.Service, t.Port); {
+	case t.Peer != "": // it has the settings of the port that was called, so other routes can't share it
+		return name + "#via/" + c.destination().String() + ":" + c.Port + "@" + t.Peer
+	case t.Service == c.destination() && t.Port == c.Port:
 		return c.Name
+	default:
+		return name
 	}
-	return ClusterName(c.Traffic.Source, t.Service, t.Port)
 }
 
 // Endpoint is a port of an instance that other proxies can reach. The pair of Node and Instance is unique within a cluster, and is the

@@ -30,13 +30,20 @@ func (b *builder) clusterFrom(r records, source, destination catalog.Name, u cat
 		c.Traffic = traffic.NewPlan(source, destination, port, func(n catalog.Name) traffic.Specs {
 			specs := b.specs(r.about(n))
 			_, specs.Denied = r.about(n).get("denied")
+			if n == destination {
+				specs.Imports = b.imports(r, specs.Route)
+			}
 			return specs
 		})
 		if !c.Traffic.Source.IsZero() {
 			c.Traffic.Node = b.node()
 		}
 		b.peerFailover(&c, r, destination)
+		b.peerDestinations(&c, r)
 		for _, o := range c.Traffic.Others {
+			if o.Peer != "" {
+				continue
+			}
 			if name := proxy.ClusterName(source, o.Service, o.Port); b.called[name] && !b.ofGateway(source, name) && !b.view.Has(view.Upstream(source, o.Service)) {
 				delete(b.clusters, name) // a new upstream that is still waiting for its topic must not empty the cluster
 			}
@@ -92,6 +99,8 @@ func (b *builder) port(r records, source, destination catalog.Name, port string)
 		c.Denied = "this host's agent cannot parse the service's route or service policy"
 	case !b.view.Has(r.topic):
 		b.waiting(name, "waiting for the servers to send %s", destination)
+	case specs.Service.Name == "" && len(specs.Route.Imports())+len(specs.Policy.Peers()) > 0:
+		// It has only ever run in peer meshes, whose clusters report their own problems.
 	case specs.Service.Name == "":
 		b.problems = append(b.problems, missingUpstream(name, destination, "service %s does not exist: it has not been registered"))
 	case absent && specs.Route.Name == "" && len(specs.Policy.Others())+len(specs.Policy.Peers()) == 0: // otherwise, its calls may go elsewhere

@@ -2,6 +2,7 @@ package gateway
 
 import (
 	"slices"
+	"strings"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
@@ -17,10 +18,7 @@ func (g Gateway) Imports() (all []catalog.Upstream) {
 	return all
 }
 
-func inPeer(b traffic.Backend) bool {
-	peer, _ := catalog.CutPeer(b.Service)
-	return peer != ""
-}
+func inPeer(b traffic.Backend) bool { return b.Peer() != "" }
 
 // peerBackends checks a rule's use of peer meshes, and then strips their names so that the rule can be validated like a route's.
 func (c *checker) peerBackends(at string, r *traffic.Rule) {
@@ -29,7 +27,7 @@ func (c *checker) peerBackends(at string, r *traffic.Rule) {
 		r.Mirror = nil
 	}
 	for i := range r.To {
-		if _, service := catalog.CutPeer(r.To[i].Service); service != "" {
+		if _, service := catalog.CutPeer(r.To[i].Service); service != "" && !strings.Contains(service, ":") {
 			r.To[i].Service = service
 		}
 	}

@@ -21,7 +21,7 @@ func (p Plan) Behind(front *Rule, service catalog.Name, subset string) Plan {
 		s := front.settings().over(r.settings())
 		r.Timeouts, r.Retry, r.Balance, r.HashOn = s.Timeouts, s.Retry, s.Balance, s.HashOn
 		r.Mirror, r.Strict = cmp.Or(front.Mirror, r.Mirror), front.Strict || r.Strict
-		if subset != "" && !slices.ContainsFunc(r.To, func(d Destination) bool { return d.service(service) != service || d.Port != "" }) {
+		if subset != "" && !slices.ContainsFunc(r.To, func(d Destination) bool { return !d.isOwn(service) || d.Port != "" }) {
 			r.To = []Destination{{Backend: Backend{Subset: subset}}}
 		}
 	}

@@ -29,10 +29,15 @@ type Router struct {
 
 // A Target is a group of instances on one service port: a subset, or all instances if Subset is empty.
 type Target struct {
+	// Peer is the peer mesh that runs Service. It is empty for this mesh.
+	Peer    string       `json:"peer,omitempty"`
 	Service catalog.Name `json:"service"`
 	Port    string       `json:"port"`
 	Subset  string       `json:"subset,omitempty"`
 }
+
+// Ref returns the target's service.
+func (t Target) Ref() Ref { return Ref{Peer: t.Peer, Service: t.Service} }
 
 // An Action is a compiled routing rule.
 type Action struct {
@@ -110,7 +115,7 @@ func (c *compiler) action(i int, rule *Rule) {
 			a.Split = append(a.Split, choice)
 			t := c.router.Targets[choice.Target]
 			choice.standbys = c.standbys(a, c.failoverFrom(t), choice.Weight)
-			own = own || t.Service == c.router.service && t.Port == c.port
+			own = own || c.isCalled(t)
 		}
 	}
 	if len(a.Split) == 0 {
@@ -136,11 +141,16 @@ func (c *compiler) action(i int, rule *Rule) {
 	}
 }
 
+// isCalled reports whether a target is on the port that was called.
+func (c *compiler) isCalled(t Target) bool {
+	return t.Ref() == Ref{Service: c.router.service} && t.Port == c.port
+}
+
 func (c *compiler) choice(a *Action, b Backend) *Choice {
 	r := c.router
 	target, settings, ok := c.plan.find(r.service, c.port, b)
 	if !ok {
-		c.Add("others", "port %q of %s is missing", b.Port, b.service(r.service))
+		c.Add("others", "port %q of %s is missing", b.Port, b.ref(r.service))
 	}
 	if !slices.Contains(r.Targets, target) {
 		r.Targets = append(r.Targets, target)
@@ -149,13 +159,16 @@ func (c *compiler) choice(a *Action, b Backend) *Choice {
 	s.Retry.Attempts = c.plan.Retry.Lower(catalog.Retry{Attempts: s.Retry.Attempts}).Attempts
 	// The port that was called is not in the seed: a user gets the same version on all ports.
 	seed := target.Service.String() + "/" + target.Subset
-	if target.Service != r.service || target.Port != c.port {
+	if target.Peer != "" {
+		seed = splitName(b.Service).String() + "/" + target.Subset // includes the peer mesh
+	}
+	if !c.isCalled(target) {
 		seed += ":" + target.Port
 	}
 	choice := &Choice{
 		Action: a, ID: len(r.Choices), Target: slices.Index(r.Targets, target),
 		Timeouts: s.Timeouts.values().Lower(c.plan.Timeouts), Retries: compileRetry(s.Retry),
-		Balance: s.Balance, hashOn: s.HashOn.folded(), seed: hash(seed), Drill: c.plan.overlay(r.service, target.Service).Drill,
+		Balance: s.Balance, hashOn: s.HashOn.folded(), seed: hash(seed), Drill: c.plan.overlay(r.service, target.Ref()).Drill,
 	}
 	r.Choices = append(r.Choices, choice)
 	return choice

@@ -19,6 +19,17 @@ type Specs struct {
 	Overlay
 	// Denied is true if the service denies all calls from the source of the plan that is being built.
 	Denied bool
+	// Imports has what peer meshes share about the services in Route.Imports. It lacks those that aren't exported.
+	Imports map[Ref]Specs
+}
+
+// resolve returns the specs of a service that the route or policy in s names.
+func (s Specs) resolve(ref Ref, lookup func(catalog.Name) Specs) Specs {
+	if ref.Peer != "" {
+		return s.Imports[ref]
+	}
+
+	return lookup(ref.Service)
 }
 
 // RouteStatus is the state that the servers record when a route is written.
@@ -52,6 +63,8 @@ type Plan struct {
 
 // An Other is a service port that receives traffic instead of the port that was called.
 type Other struct {
+	// Peer is the peer mesh that runs Service. It is empty for this mesh.
+	Peer    string       `json:"peer,omitempty"`
 	Service catalog.Name `json:"service"`
 	Port    string       `json:"port"`
 	// Default is true if Port is the service's default port.
@@ -59,6 +72,12 @@ type Other struct {
 	Settings Settings `json:"settings,omitzero"`
 	Overlay
 }
+
+// Ref returns the service.
+func (o Other) Ref() Ref { return Ref{Peer: o.Peer, Service: o.Service} }
+
+// Target returns the target for all instances on the port.
+func (o Other) Target() Target { return Target{Peer: o.Peer, Service: o.Service, Port: o.Port} }
 
 // NewPlan returns the plan for calls from source to a port of service.
 func NewPlan(source, service catalog.Name, port string, lookup func(catalog.Name) Specs) Plan {
@@ -71,7 +90,7 @@ func NewPlan(source, service catalog.Name, port string, lookup func(catalog.Name
 		Override: own.Route.OverrideFrom.Has(source), Overlay: own.of(source),
 	}
 	// A denied caller sees no instances, which must not count as an outage: it would use a standby all the time.
-	denied := func(rule FailoverRule) bool { return lookup(rule.From.service(service)).Denied }
+	denied := func(rule FailoverRule) bool { return lookup(rule.From.ref(service).Service).Denied }
 	p.Settings.FailoverRules = slices.DeleteFunc(slices.Clone(p.Settings.FailoverRules), denied)
 	if len(p.Settings.FailoverRules) == 0 {
 		p.Settings.FailoverRules = nil // as after a round trip through JSON
@@ -80,10 +99,13 @@ func NewPlan(source, service catalog.Name, port string, lookup func(catalog.Name
 		if _, _, known := p.find(service, port, b); known {
 			return
 		}
-		o := Other{Service: b.service(service)}
-		specs := lookup(o.Service)
-		o.Port, o.Overlay = specs.PortName(b.Port), specs.of(source)
+		ref := b.ref(service)
+		specs := own.resolve(ref, lookup)
+		o := Other{Peer: ref.Peer, Service: ref.Service, Port: specs.PortName(b.portFrom(service, port)), Overlay: specs.of(source)}
 		o.Default, o.Settings = o.Port == specs.PortName(""), specs.Policy.For(o.Port)
+		if o.Peer != "" {
+			o.Settings = p.Settings.inPeer(o.Settings)
+		}
 		p.Others = append(p.Others, o)
 	}
 	for _, rule := range p.rulesFor(port) {
@@ -117,16 +139,16 @@ func (p *Plan) rulesFor(port string) iter.Seq2[int, *Rule] {
 
 // find resolves a backend to its target and settings, within the plan for a service's port.
 func (p *Plan) find(service catalog.Name, port string, b Backend) (Target, Settings, bool) {
-	name := b.service(service)
-	if name == service && cmp.Or(b.Port, port) == port {
-		return Target{service, port, cmp.Or(b.Subset, p.Settings.DefaultSubset)}, p.Settings, true
+	ref, wanted := b.ref(service), b.portFrom(service, port)
+	if b.isOwn(service) && wanted == port {
+		return Target{Service: service, Port: port, Subset: cmp.Or(b.Subset, p.Settings.DefaultSubset)}, p.Settings, true
 	}
-	i := slices.IndexFunc(p.Others, func(o Other) bool { return o.Service == name && (o.Port == b.Port || b.Port == "" && o.Default) })
+	i := slices.IndexFunc(p.Others, func(o Other) bool { return o.Ref() == ref && (o.Port == wanted || wanted == "" && o.Default) })
 	if i < 0 {
 		return Target{}, Settings{}, false
 	}
 	o := p.Others[i]
-	return Target{name, o.Port, cmp.Or(b.Subset, o.Settings.DefaultSubset)}, o.Settings, true
+	return Target{Peer: o.Peer, Service: o.Service, Port: o.Port, Subset: cmp.Or(b.Subset, o.Settings.DefaultSubset)}, o.Settings, true
 }
 
 // backends yields each backend in the rule, with its field path.

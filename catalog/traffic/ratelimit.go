@@ -168,7 +168,7 @@ func (c *checker) ruleLimit(at string, own catalog.Name, r *Rule) {
 	case r.RateLimit == nil:
 	case r.Name == "":
 		c.Add(at+"rate_limit", `requires a named rule, because hosts share the limit by rule name: add a name, such as name = "search"`)
-	case r.Redirect != nil || slices.ContainsFunc(r.To, func(d Destination) bool { return d.service(own) != own }):
+	case r.Redirect != nil || slices.ContainsFunc(r.To, func(d Destination) bool { return !d.isOwn(own) }):
 		c.Add(at+"rate_limit", "counts only requests that reach %s, but this rule sends them elsewhere: set the limit on the service that receives them", own.Short())
 	}
 }

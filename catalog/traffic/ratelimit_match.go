@@ -69,7 +69,7 @@ func CompileLimits(service catalog.Name, port string, rules []Rule) (*LimitMatch
 			m.transforms = append(m.transforms, newTransform(a, actions[:i]))
 		}
 
-		if a.Mirror != nil && a.Mirror.service(service) == service {
+		if a.Mirror != nil && a.Mirror.isOwn(service) {
 			m.mirrors = append(m.mirrors, a.Rule)
 		}
 	}
@@ -83,7 +83,7 @@ func CompileLimits(service catalog.Name, port string, rules []Rule) (*LimitMatch
 // sendsTo reports whether the rule can send a request to a port of its own service.
 func (r *Rule) sendsTo(service catalog.Name, port string) bool {
 	return r.Redirect == nil && slices.ContainsFunc(r.destinations(), func(d Destination) bool {
-		return d.weight() > 0 && d.service(service) == service && (d.Port == port || d.Port == "" && r.isFor(port))
+		return d.weight() > 0 && d.isOwn(service) && (d.Port == port || d.Port == "" && r.isFor(port))
 	})
 }
 

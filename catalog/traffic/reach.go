@@ -23,17 +23,15 @@ type Branch struct {
 func Branches(service catalog.Name, port catalog.ServicePort, lookup func(catalog.Name) Specs) (all []Branch) {
 	own := lookup(service)
 	resolve := func(b Backend) Target {
-		t := Target{Service: b.service(service), Port: port.Name, Subset: b.Subset}
-		specs := lookup(t.Service)
-		if t.Service != service || b.Port != "" {
-			t.Port = specs.PortName(b.Port)
-		}
+		ref := b.ref(service)
+		specs := own.resolve(ref, lookup)
+		t := Target{Peer: ref.Peer, Service: ref.Service, Port: specs.PortName(b.portFrom(service, port.Name)), Subset: b.Subset}
 		if t.Subset == "" {
 			t.Subset = specs.Policy.For(t.Port).DefaultSubset
 		}
 		return t
 	}
-	isOwn := func(t Target) bool { return t.Service == service && t.Port == port.Name }
+	isOwn := func(t Target) bool { return t.Ref() == Ref{Service: service} && t.Port == port.Name }
 
 	standbys := func(t Target) (targets []Target) {
 		rules := own.Policy.For(port.Name).FailoverRules

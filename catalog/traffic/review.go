@@ -18,7 +18,7 @@ type reviewer struct {
 	lookup           func(catalog.Name) Specs
 }
 
-// Others returns the other services that the route sends or mirrors to, sorted.
+// Others returns the other local services that the route sends or mirrors to, sorted.
 func (r Route) Others() []catalog.Name { return others(r.Ref(), r.allBackends()) }
 
 // Others returns the other services that the policy fails over to, sorted.
@@ -58,7 +58,7 @@ func (p ServicePolicy) allBackends() (all []Backend) {
 
 func backendPorts(own catalog.Name, backends []Backend, service catalog.Name) (ports []string) {
 	for _, b := range backends {
-		if b.Port != "" && b.service(own) == service {
+		if b.Port != "" && b.ref(own) == (Ref{Service: service}) {
 			ports = append(ports, b.Port)
 		}
 	}
@@ -67,8 +67,8 @@ func backendPorts(own catalog.Name, backends []Backend, service catalog.Name) (p
 
 func others(own catalog.Name, backends []Backend) (names []catalog.Name) {
 	for _, b := range backends {
-		if name := b.service(own); name != own {
-			names = append(names, name)
+		if ref := b.ref(own); ref.Peer == "" && ref.Service != own {
+			names = append(names, ref.Service)
 		}
 	}
 	slices.SortFunc(names, catalog.Name.Compare)
@@ -173,7 +173,11 @@ func (v *reviewer) port(at string, service catalog.Name, name string) catalog.Se
 
 // backend checks that a backend can accept traffic sent to the called port, and returns its settings.
 func (v *reviewer) backend(at, called string, b Backend) Settings {
-	service := b.service(v.own)
+	if b.Peer() != "" {
+		return v.peerBackend(at, called, b)
+	}
+
+	service := b.ref(v.own).Service
 	specs := v.lookup(service)
 	if service != v.own && specs.Service.Name == "" {
 		v.errors.Add(at+".service", "service %s does not exist: a destination must be registered, or declared in a manifest", service.Short())
@@ -183,7 +187,7 @@ func (v *reviewer) backend(at, called string, b Backend) Settings {
 	if service != v.own || b.Port != "" {
 		from, _ := v.lookup(v.own).Service.Port(called)
 		to := v.port(at+".port", service, b.Port)
-		if port = specs.PortName(b.Port); from.Name != "" && to.Name != "" && from.Protocol != to.Protocol && (from.Protocol.Opaque() || to.Protocol.Opaque()) {
+		if port = specs.PortName(b.Port); from.Name != "" && to.Name != "" && !Compatible(from.Protocol, to.Protocol) {
 			opaque := from.Protocol
 			if !opaque.Opaque() {
 				opaque = to.Protocol
@@ -195,6 +199,11 @@ func (v *reviewer) backend(at, called string, b Backend) Settings {
 	settings := specs.Policy.For(port)
 	v.errors.subset(at+".subset", service, b.Subset, settings)
 	return settings
+}
+
+// Compatible reports whether the calls to a port with one protocol can be sent to a port with the other.
+func Compatible(called, to catalog.Protocol) bool {
+	return called == to || !called.Opaque() && !to.Opaque()
 }
 
 // tries warns about retries that can't happen, but only in a block that sets one of the fields involved.

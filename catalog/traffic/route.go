@@ -92,21 +92,42 @@ func splitName(s string) catalog.Name {
 
 // A Backend selects a group of instances. The zero value is the service and port that were called.
 type Backend struct {
-	// Service is "service" (in catalog.DefaultNamespace) or "namespace/service". The route
-	// and the failover of another service are not followed, so there are no loops.
+	// Service is "service" (in catalog.DefaultNamespace) or "namespace/service". A rule's destination can be in a peer
+	// mesh: "peer:service". The route and the failover of another service are not followed, so there are no loops.
 	Service string `json:"service,omitempty"`
-	// Port, when empty, is the one that was called, or the default port of another service.
+	// Port, when empty, is the one that was called, or the default port of a service with another name.
 	Port string `json:"port,omitempty"`
 	// Subset, when empty, is the default subset.
 	Subset string `json:"subset,omitempty"`
 }
 
-// service returns the backend's service, which defaults to own, the service whose route or policy contains it.
-func (b Backend) service(own catalog.Name) catalog.Name {
+// Peer returns the peer mesh that the backend is in, or "" for this mesh.
+func (b Backend) Peer() string {
+	peer, _ := catalog.CutPeer(b.Service)
+	return peer
+}
+
+// ref returns the backend's service, which defaults to own, the service whose route or policy contains it.
+func (b Backend) ref(own catalog.Name) Ref {
 	if b.Service == "" {
-		return own
+		return Ref{Service: own}
 	}
-	return splitName(b.Service)
+
+	peer, service := catalog.CutPeer(b.Service)
+
+	return Ref{Peer: peer, Service: splitName(service)}
+}
+
+// isOwn reports whether the backend is in own, the local service whose route or policy contains it.
+func (b Backend) isOwn(own catalog.Name) bool { return b.ref(own) == Ref{Service: own} }
+
+// portFrom returns the backend's port for calls to a port of own. An empty result means the default port.
+func (b Backend) portFrom(own catalog.Name, called string) string {
+	if b.ref(own).Service == own {
+		return cmp.Or(b.Port, called)
+	}
+
+	return b.Port
 }
 
 // A Destination is a backend with its weight in a traffic split.

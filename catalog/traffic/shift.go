@@ -135,7 +135,7 @@ func (s Specs) Subsets(port string) func(meta map[string]string) []string {
 func (s Specs) Unpinned() (rules []int) {
 	for i := range s.Route.Rules {
 		r := &s.Route.Rules[i]
-		if len(r.To) != 1 || !r.Conditional() || r.To[0].service(s.Route.Ref()) != s.Route.Ref() || slices.Contains(s.Shift.Except, r.Name) {
+		if len(r.To) != 1 || !r.Conditional() || !r.To[0].isOwn(s.Route.Ref()) || slices.Contains(s.Shift.Except, r.Name) {
 			continue
 		}
 		if subset := s.Policy.base().Subsets[r.To[0].Subset]; s.Shift.concerns(subset) && !s.Shift.To.Has(subset) && len(s.Shift.rest(subset)) < len(subset) {
@@ -159,9 +159,9 @@ type fork struct {
 // fork returns the version split for a rule's destination or, if standby is set, a failover. It returns nil if no Shift applies.
 func (c *compiler) fork(a *Action, b Backend, standby bool) *fork {
 	target, settings, _ := c.plan.find(c.router.service, c.port, b)
-	s, subset := c.plan.overlay(c.router.service, target.Service).Shift, settings.Subsets[target.Subset]
+	s, subset := c.plan.overlay(c.router.service, target.Ref()).Shift, settings.Subsets[target.Subset]
 	switch {
-	case s == nil || !s.concerns(subset), target.Service == c.router.service && slices.Contains(s.Except, a.Name):
+	case s == nil || !s.concerns(subset), b.isOwn(c.router.service) && slices.Contains(s.Except, a.Name):
 		return nil
 	case standby && b.Subset != "" && len(s.rest(subset)) < len(subset):
 		return nil // the failover names a specific version
@@ -185,7 +185,7 @@ func (c *compiler) oldCounterpart(a *Action, target Target, s *Shift) (Target, b
 	for _, d := range a.To {
 		t, settings, _ := c.plan.find(c.router.service, c.port, d.Backend)
 		subset := settings.Subsets[t.Subset]
-		if d.weight() > 0 && t.Service == target.Service && t.Port == target.Port &&
+		if d.weight() > 0 && t.Ref() == target.Ref() && t.Port == target.Port &&
 			s.concerns(subset) && !s.To.Has(subset) && s.rest(subset).Equal(s.rest(settings.Subsets[target.Subset])) {
 			return t, true
 		}
@@ -194,8 +194,8 @@ func (c *compiler) oldCounterpart(a *Action, target Target, s *Shift) (Target, b
 }
 
 // overlay returns the Overlay of service within the plan for own.
-func (p *Plan) overlay(own, service catalog.Name) Overlay {
-	if i := slices.IndexFunc(p.Others, func(o Other) bool { return o.Service == service }); i >= 0 && service != own {
+func (p *Plan) overlay(own catalog.Name, service Ref) Overlay {
+	if i := slices.IndexFunc(p.Others, func(o Other) bool { return o.Ref() == service }); i >= 0 && service != (Ref{Service: own}) {
 		return p.Others[i].Overlay
 	}
 	return p.Overlay

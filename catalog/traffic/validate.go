@@ -148,7 +148,9 @@ func (c *checker) backend(at string, b Backend, another bool) {
 	if another && b == (Backend{}) {
 		c.Add(at, "is empty: specify a subset, a service or a port")
 	}
-	if b.Service != "" {
+	if _, ok := b.withoutPeer(); ok {
+		c.Add(at+".service", "%s is in a peer mesh, which only the destinations in a rule's \"to\" can be: to fail over to a peer mesh, use peer_failover", b.Service)
+	} else if b.Service != "" {
 		_, err := catalog.ParseName(b.Service)
 		c.Under(at+".service", err)
 	}

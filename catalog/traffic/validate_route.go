@@ -83,12 +83,14 @@ func (c *checker) split(at string, own catalog.Name, to []Destination) {
 	seen := map[Target]bool{}
 	for i, d := range to {
 		at := index(at, i)
-		c.backend(at, d.Backend, false)
+		local, _ := d.withoutPeer()
+		c.backend(at, local, false)
 		c.between(at+".weight", d.weight(), 0, MaxWeight)
 		if d.Weight == nil && len(to) > 1 {
 			c.Add(at+".weight", "missing: each destination needs a weight when there is more than one")
 		}
-		t := Target{d.service(own), d.Port, d.Subset}
+		ref := d.ref(own)
+		t := Target{Peer: ref.Peer, Service: ref.Service, Port: d.Port, Subset: d.Subset}
 		if seen[t] {
 			c.Add(at, "is listed twice: merge the entries and add up their weights")
 		}

@@ -193,12 +193,12 @@ func (c *routeCompiler) ingressGateway(spec proxy.Gateway) (g *ingressGateway, e
 		if err != nil {
 			return nil, err
 		}
-		plain[traffic.Target{Service: ingress.BackendName(u), Port: u.Port}] = &ingressBackend{upstreamRoute: route}
+		plain[traffic.Target{Peer: u.Peer(), Service: u.Ref(), Port: u.Port}] = &ingressBackend{upstreamRoute: route}
 	}
 	g.services = map[string]spiffe.ID{}
 	for _, of := range g.edge.Sites {
-		service := ingress.BackendName(catalog.Upstream{Service: of.Service})
-		if to := plain[traffic.Target{Service: service, Port: of.Port}]; to != nil {
+		u := catalog.Upstream{Service: of.Service}
+		if to := plain[traffic.Target{Peer: u.Peer(), Service: u.Ref(), Port: of.Port}]; to != nil {
 			g.services[of.Name] = to.cluster.Service
 		}
 		site := ingressSite{choices: make([]*ingressBackend, len(of.Router.Choices)), targets: make([]*ingressBackend, len(of.Router.Targets))}
@@ -223,7 +223,7 @@ func (c *routeCompiler) ingressGateway(spec proxy.Gateway) (g *ingressGateway, e
 func (c *routeCompiler) ingressBackend(plain map[traffic.Target]*ingressBackend, router *traffic.Router, choice *traffic.Choice) (*ingressBackend, error) {
 	find := func(choice *traffic.Choice) *ingressBackend {
 		t := router.Targets[choice.Target]
-		return plain[traffic.Target{Service: t.Service, Port: t.Port}]
+		return plain[traffic.Target{Peer: t.Peer, Service: t.Service, Port: t.Port}]
 	}
 	to, rule, subset := find(choice), *choice.Action.Rule, router.Targets[choice.Target].Subset
 	if subset == "" && rule.OnlyPicks() {

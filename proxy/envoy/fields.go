@@ -39,7 +39,7 @@ proxy.Cluster           Name Service! Port Protocol Upgrade Denied Observed! Zon
 proxy.Endpoint          Instance Node Address ServerName Tier Zone Weight Subsets Relayed Protocol
 traffic.Plan            Source! Node Settings Rules RouteStatus! Overlay Override Unrouted Others Timeouts! Retry!
 traffic.Overlay         Shift! Drill!
-traffic.Other           Service! Port Default Settings Overlay
+traffic.Other           Peer Service! Port Default Settings Overlay
 traffic.Settings        Subsets DefaultSubset Failover FailoverRules Timeouts! Retry! RetryBudget! Limits! Ejection! RateLimit! PeerFailover! Balance HashOn! Zones SlowStart MaxConnectionAge Deadline
 traffic.Rule            Name Ports Match To Sticky! Strict Rewrite Redirect RequestHeaders ResponseHeaders Timeouts! Retry! Balance HashOn! Mirror! Fault! RateLimit!
 traffic.Match           Hosts Path PathPrefix PathRegex Methods Headers Query Sources

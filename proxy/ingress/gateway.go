@@ -80,7 +80,7 @@ func New(spec gateway.Gateway, issuers map[string]intentions.Issuer, before *Gat
 	g.name, g.byName = spec.Ref(), map[string]*Site{}
 	var others []traffic.Other
 	for _, u := range spec.Upstreams() {
-		others = append(others, traffic.Other{Service: BackendName(u), Port: u.Port})
+		others = append(others, traffic.Other{Peer: u.Peer(), Service: u.Ref(), Port: u.Port})
 	}
 	for i := range spec.Sites {
 		s := newSite(&spec, i)
@@ -107,15 +107,6 @@ func New(spec gateway.Gateway, issuers map[string]intentions.Issuer, before *Gat
 		g.Listeners = append(g.Listeners, l)
 	}
 	return g, nil
-}
-
-// BackendName returns the name that a site's Router uses for an upstream's service. It keeps a peer mesh's prefix, which distinguishes
-// an imported service from a local one of the same name.
-func BackendName(u catalog.Upstream) catalog.Name {
-	if namespace, name, ok := strings.Cut(u.Service, "/"); ok {
-		return catalog.Name{Namespace: namespace, Name: name}
-	}
-	return catalog.Name{Namespace: catalog.DefaultNamespace, Name: u.Service}
 }
 
 func newSite(spec *gateway.Gateway, i int) *Site {

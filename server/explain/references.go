@@ -17,7 +17,7 @@ const CodeReference = "reference"
 // apply to the new owner of the name. The other kinds are lists that grant access. There, an edit of one
 // entry must not revive another, and removing a broken entry first does no harm.
 func RebindsOnChange(kind state.Kind) bool {
-	return slices.Contains([]state.Kind{state.Intentions.Kind(), state.ServicePolicies.Kind(), state.Gateways.Kind()}, kind)
+	return slices.Contains([]state.Kind{state.Intentions.Kind(), state.ServicePolicies.Kind(), state.Routes.Kind(), state.Gateways.Kind()}, kind)
 }
 
 // NeedsTarget reports whether a reference can only be written while its target exists. Other references may be written

@@ -111,7 +111,7 @@ func (r reach) by(port string, rule traffic.Rule) (found []traffic.Version) {
 	for n, t := range router.Targets {
 		membership := specs.Membership(t.Port)
 		for _, i := range r.instances {
-			if i.Healthy && t.Service == r.service && membership.Has(catalog.Instance{Meta: i.Meta, Tags: i.Tags}, t.Subset) {
+			if i.Healthy && t.Peer == "" && t.Service == r.service && membership.Has(catalog.Instance{Meta: i.Meta, Tags: i.Tags}, t.Subset) {
 				in[n] = append(in[n], versionOf(i.Meta, r.to))
 			}
 		}

@@ -27,7 +27,7 @@ func (r Referrer) String() string { return r.Kind.Public() + " " + r.Name }
 
 // Resource returns the kind that access policies name to allow access to the record.
 func (r Referrer) Resource() string {
-	if r.Kind == ServicePolicies.Kind() || r.Kind == Adoptions.Kind() {
+	if r.Kind == ServicePolicies.Kind() || r.Kind == Routes.Kind() || r.Kind == Adoptions.Kind() {
 		return string(Services.Kind())
 	}
 	return r.Kind.Public()
@@ -41,7 +41,7 @@ var ForeignReferences = byName[[]Target]("foreign-references")
 func referringKinds() []Kind {
 	return []Kind{
 		Intentions.Kind(), Labels.Kind(), Nodes.Kind(), ForgottenNodes.Kind(), JoinTokens.Kind(), JoinRules.Kind(), Policies.Kind(), Roles.Kind(),
-		Exports.Kind(), ServicePolicies.Kind(), Gateways.Kind(), Adoptions.Kind(),
+		Exports.Kind(), ServicePolicies.Kind(), Routes.Kind(), Gateways.Kind(), Adoptions.Kind(),
 	}
 }
 

@@ -39,7 +39,7 @@ func (k Kind) Public() string { return strings.ReplaceAll(string(k), "-", "_") }
 type renamer func(Target) string
 
 // walk visits all references of a spec, given as a pointer. This is the complete list of
-// references between resources, except for the services in routes and failover lists: those
+// references between resources, except for the local services in routes and failover lists: those
 // require write access to the service, and prevent its deletion.
 func (r renamer) walk(key, spec any) {
 	switch v := spec.(type) {
@@ -79,6 +79,8 @@ func (r renamer) walk(key, spec any) {
 		r.names(TargetPeer, v.ListTo)
 	case *traffic.ServicePolicy:
 		r.servicePolicy(v)
+	case *traffic.Route:
+		r.route(v)
 	case *catalog.Adoption:
 		r.services(v.Gateways)
 	case *gateway.Gateway:
@@ -175,6 +177,16 @@ func (r renamer) backend(name *string) {
 		r.service(name)
 	} else if r.name(TargetPeer, &to); to != peer {
 		*name = catalog.WithPeer(to, service)
+	}
+}
+
+func (r renamer) route(route *traffic.Route) {
+	for _, rule := range route.Rules {
+		for i, d := range rule.To {
+			if d.Peer() != "" {
+				r.backend(&rule.To[i].Service)
+			}
+		}
 	}
 }
 

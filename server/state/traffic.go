@@ -12,8 +12,8 @@ const indexSenders = "\x00to-"
 
 // The tables for traffic settings, by service name.
 var (
-	ServicePolicies = trafficTable[traffic.ServicePolicy]("service-policy")
-	Routes          = trafficTable[traffic.Route]("route")
+	ServicePolicies = trafficTable[traffic.ServicePolicy]("service-policy", nil)
+	Routes          = trafficTable[traffic.Route]("route", routeLevel)
 	// RouteStatuses has a record for each route that injects a fault.
 	RouteStatuses = newTable(table[catalog.Name, traffic.RouteStatus]{
 		kind: "route-status", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, traffic.RouteStatus],
@@ -37,9 +37,20 @@ type trafficSpec interface {
 	Others() []catalog.Name
 }
 
-func trafficTable[V trafficSpec](kind Kind) Table[catalog.Name, V] {
+// peerRouteLevel is the feature level of a route to a peer mesh, which older agents can't parse.
+const peerRouteLevel = 10
+
+func routeLevel(r traffic.Route) int {
+	if len(r.Imports()) > 0 {
+		return peerRouteLevel
+	}
+
+	return catalog.MinFeatureLevel
+}
+
+func trafficTable[V trafficSpec](kind Kind, level func(V) int) Table[catalog.Name, V] {
 	return newTable(table[catalog.Name, V]{
-		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V],
+		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V], level: level,
 		also: func(own catalog.Name, v V) (keys []string) {
 			policy, _ := any(v).(traffic.ServicePolicy)
 			for _, to := range policy.WithAsked(v.Others()) {
@@ -57,8 +68,29 @@ func Specs(r Reader) func(catalog.Name) traffic.Specs {
 		policy, _ := ServicePolicies.Get(r, name)
 		route, _ := Routes.Get(r, name)
 		status, _ := RouteStatuses.Get(r, name)
-		return traffic.Specs{Service: service.Value, Policy: policy.Value, Route: route.Value, Status: status.Value, Overlay: overlayOf(r, name)}
+		return traffic.Specs{
+			Service: service.Value, Policy: policy.Value, Route: route.Value, Status: status.Value, Overlay: overlayOf(r, name),
+			Imports: importsOf(r.snapshot(), route.Value),
+		}
 	}
+}
+
+// importsOf returns the value of traffic.Specs.Imports. It reads a snapshot, so that a peer mesh's changes never make a transaction conflict.
+func importsOf(s *Snapshot, route traffic.Route) (all map[traffic.Ref]traffic.Specs) {
+	for _, ref := range route.Imports() {
+		rec, ok := s.Import(ImportKey{Peer: ref.Peer, Service: ref.Service})
+		if !ok {
+			continue
+		}
+
+		if all == nil {
+			all = map[traffic.Ref]traffic.Specs{}
+		}
+
+		all[ref] = rec.Value.Specs()
+	}
+
+	return all
 }
 
 // SendersTo returns the other services whose route or policy names this one, sorted.

@@ -155,7 +155,8 @@ func (t *Hub) touchPeering(changes []state.Change) {
 	}
 }
 
-// withPeers returns keys for the local services, which have no Peer, and for the peer mesh services that the called ones fail over to.
+// withPeers returns keys for the local services, which have no Peer, and for the peer mesh services that the called ones route or
+// fail over to.
 func withPeers(in routing, local []catalog.Name, called ...catalog.Name) (all []state.ImportKey) {
 	for _, name := range local {
 		all = append(all, state.ImportKey{Service: name})
@@ -164,6 +165,14 @@ func withPeers(in routing, local []catalog.Name, called ...catalog.Name) (all []
 		policy, _ := state.ServicePolicies.Get(in(name), name)
 		for _, peer := range policy.Value.Peers() {
 			all = append(all, state.ImportKey{Peer: peer, Service: name})
+		}
+	}
+	for _, name := range called {
+		route, _ := state.Routes.Get(in(name), name)
+		for _, ref := range route.Value.Imports() {
+			if key := (state.ImportKey{Peer: ref.Peer, Service: ref.Service}); !slices.Contains(all, key) {
+				all = append(all, key)
+			}
 		}
 	}
 	return all

@@ -26,7 +26,7 @@ const (
 func (t *serviceSets) trafficItems(name catalog.Name, sync func(key string, json []byte, revision uint64)) {
 	s := t.routed(name)
 	policy, revision := state.ServicePolicies.Effective(s, name)
-	route, _ := state.Routes.Get(s, name)
+	route, routeRevision := state.Routes.Effective(s, name)
 	status, _ := state.RouteStatuses.Get(s, name)
 	full := withRules(policy)
 	policy, roles := splitRoles(policy)
@@ -35,7 +35,7 @@ func (t *serviceSets) trafficItems(name catalog.Name, sync func(key string, json
 	sync(itemFullPolicy, full, revision)
 	sync(itemConnections, connections, revision)
 	sync(itemRoles, roles, revision)
-	sync(itemRoute, route.Raw, route.Revision)
+	sync(itemRoute, route, routeRevision)
 	sync(itemRouteStatus, status.Raw, status.Revision)
 }
 

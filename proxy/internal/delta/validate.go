@@ -55,7 +55,7 @@ func (d *difference) excerpt(config *proxy.Config) proxy.Config {
 		}
 
 		for _, other := range cluster.Traffic.Others {
-			referenced[proxy.ClusterName(cluster.Traffic.Source, other.Service, other.Port)] = true
+			referenced[cluster.ClusterOf(other.Target())] = true
 		}
 
 		id := identify(cluster.Endpoints)

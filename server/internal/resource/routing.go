@@ -47,9 +47,29 @@ func trafficKind[V trafficSpec](kind client.Kind, stored state.Table[catalog.Nam
 				return nil, fmt.Errorf("%s %s sends requests to %s using its callers' identities: %w", kind, k.Short(), to.Short(), err)
 			}
 		}
+		if route, ok := any(v).(traffic.Route); ok {
+			return nil, authorizeImports(who, route)
+		}
 		return nil, nil
 	}
 	return t
+}
+
+// authorizeImports checks that the writer of a route may send its callers to peer meshes. A service's owner may move it, as with
+// peer_failover. No local permission covers a remote service with another name, except the one for the whole peer mesh.
+func authorizeImports(who acl.Identity, route traffic.Route) error {
+	for _, to := range route.Imports() {
+		if to.Service == route.Ref() {
+			continue
+		}
+
+		request := acl.Request{Verb: acl.Write, Resource: ACLResource(client.KindPeer), Name: to.Peer}
+		if err := acl.Authorize(who, request); err != nil {
+			return fmt.Errorf("route %s sends requests to %s using its callers' identities: %w", route.Ref().Short(), to, err)
+		}
+	}
+
+	return nil
 }
 
 // reviewTraffic rejects a transaction that leaves a route or service policy with a dangling reference, records when faults end, and starts
