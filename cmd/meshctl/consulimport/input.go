@@ -61,6 +61,8 @@ type Input struct {
 	aclsDisabled bool
 	// translatesAddresses is set if its agent has translate_wan_addrs.
 	translatesAddresses bool
+	// agentDatacenter is that agent's own datacenter, which may differ from the imported one.
+	agentDatacenter string
 }
 
 // A document is a config entry, an agent's configuration, a service, a policy or a role.
@@ -219,6 +221,12 @@ func Fetch(ctx context.Context, from consul.Connection) (*Input, error) {
 }
 
 func (f fetcher) get(ctx context.Context, path string, answer any) error {
+	_, err := f.query(ctx, path, answer)
+	return err
+}
+
+// query is like get, but also returns the response's metadata.
+func (f fetcher) query(ctx context.Context, path string, answer any) (*api.QueryMeta, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	options := &api.QueryOptions{RequireConsistent: true, Datacenter: f.target}
@@ -227,9 +235,9 @@ func (f fetcher) get(ctx context.Context, path string, answer any) error {
 		err = ErrPartial
 	}
 	if err != nil {
-		return fmt.Errorf("read %s from Consul: %w", path, err)
+		return nil, fmt.Errorf("read %s from Consul: %w", path, err)
 	}
-	return nil
+	return meta, nil
 }
 
 func (f fetcher) add(where string, fields object) {
@@ -243,7 +251,8 @@ func (f fetcher) agent(ctx context.Context) error {
 	if err := f.get(ctx, "/v1/agent/self", &self); err != nil {
 		return err
 	}
-	f.Datacenter = cmp.Or(f.Datacenter, consul.NewObject(self).Object("Config").Text("Datacenter"))
+	f.agentDatacenter = consul.NewObject(self).Object("Config").Text("Datacenter")
+	f.Datacenter = cmp.Or(f.Datacenter, f.agentDatacenter)
 	config := consul.NewObject(self).Object("DebugConfig")
 	if slices.Contains(config.Keys(), "ACLsEnabled") {
 		f.aclsDisabled = !config.Bool("ACLsEnabled")
@@ -296,9 +305,13 @@ func isUnknownKind(text string) bool {
 
 // nodes converts each node's catalog entries into an agent configuration.
 func (f fetcher) nodes(ctx context.Context) error {
-	nodes, services, err := f.catalog(ctx)
+	nodes, services, hidden, err := f.catalog(ctx)
 	if err != nil {
 		return err
+	}
+	if len(hidden) > 0 {
+		return fmt.Errorf("the Consul agent is in %s and translates addresses, which hides the local ones of %s: import %s through one of its own agents",
+			f.agentDatacenter, oneLine(shortList(hidden)), f.Datacenter)
 	}
 	var checks []liveCheck
 	if err := f.get(ctx, "/v1/health/state/any", &checks); err != nil {

@@ -94,12 +94,26 @@ func (t *translator) declarePeers() (all []peers.Peer) {
 		peer := peers.Peer{Name: peerName(name), Datacenter: slices.Contains(f.datacenters, name)}
 		if remote := t.remote[name]; remote != nil {
 			peer.ListedRanges = t.listedRanges(name, remote.addresses)
+			t.reportHiddenAddresses(name, remote.hidden)
 		}
 
 		all = append(all, peer)
 	}
 
 	return all
+}
+
+// reportHiddenAddresses names the nodes and services whose addresses a datacenter's listed_ranges may not cover.
+func (t *translator) reportHiddenAddresses(datacenter string, hidden []string) {
+	if len(hidden) == 0 {
+		return
+	}
+
+	t.Notes = append(t.Notes, differenceNote("datacenter "+datacenter, "", consul.Difference{
+		Kind: "wan-addresses", Subject: datacenter, Value: hidden,
+		Text:   "Consul shows only the WAN addresses of " + oneLine(shortList(hidden)) + ", so lookups may not return them",
+		Remedy: "check that the ranges in " + PeersFile + " cover their local addresses",
+	}))
 }
 
 // maxListedRanges is the most that a peer resource accepts.
