@@ -9,6 +9,9 @@ import (
 // maxChecks bounds the health checks of a listed instance, including its node's.
 const maxChecks = 512
 
+// PartialListingLevel is the feature level from which agents and peer meshes understand that a listing can withhold services.
+const PartialListingLevel = 10
+
 // A ListedInstance is what a datacenter shares about an instance for discovery. See Export.ListTo.
 type ListedInstance struct {
 	Instance catalog.Instance       `json:"instance"`
@@ -51,6 +54,8 @@ type ListingRequest struct {
 	Cursor string `json:"cursor,omitempty"`
 	// StatusOnly asks only whether the listing is available.
 	StatusOnly bool `json:"status_only,omitzero"`
+	// Partial is set if the reader understands ListingUpdate.Withheld. Otherwise, a listing that withholds a service is unavailable.
+	Partial bool `json:"partial,omitzero"`
 }
 
 // A ListingUpdate is the response to a ListingRequest.
@@ -63,4 +68,6 @@ type ListingUpdate struct {
 	// Full is set if Changes replaces everything that the reader has.
 	Full    bool            `json:"full,omitzero"`
 	Changes []ListingChange `json:"changes,omitempty"`
+	// Withheld has all services whose instances are unknown, because they would exceed the limits of a listing.
+	Withheld []catalog.Name `json:"withheld,omitempty"`
 }

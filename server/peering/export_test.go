@@ -2,7 +2,11 @@ package peering
 
 import (
 	"context"
+	"errors"
+	"io"
+	"math"
 	"slices"
+	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/state"
@@ -30,7 +34,7 @@ func (m *Manager) SayAndRead(ctx context.Context, peer string, batches [][]Frame
 	_ = w.write(Frame{}) // reading tells why it failed
 
 	for i, frames := range batches {
-		for _, f := range append(frames, Frame{Ping: 1}) {
+		for _, f := range append(frames, Frame{Pong: math.MaxInt64}, Frame{Ping: 1}) {
 			_ = w.write(f)
 		}
 
@@ -57,10 +61,48 @@ func (m *Manager) Say(ctx context.Context, peer string, frames ...Frame) error {
 	for _, f := range slices.Concat([]Frame{{}}, frames, []Frame{{Ping: 1}}) {
 		_ = w.write(f) // reading tells why it failed
 	}
-	for {
-		if f, err := w.read(); err != nil || f.Pong == 1 {
+	for f := (Frame{}); f.Pong != 1; {
+		if f, err = w.read(); err != nil {
 			return err
 		}
+	}
+
+	// The peer closes the connection after it has stored everything.
+	for err = w.conn.CloseWrite(); err == nil; {
+		_, err = w.read()
+	}
+	if errors.Is(err, io.EOF) {
+		return nil
+	}
+	return err
+}
+
+// A Conn is a stream on which a test plays the peer.
+type Conn struct{ wire *wire }
+
+// Open opens a stream to a peer.
+func (m *Manager) Open(ctx context.Context, peer string) (Conn, error) {
+	rec, _ := state.Pairings.Get(m.cfg.State.Snapshot(), peer)
+
+	w, err := m.dial(ctx, peer, rec.Value, rec.Value.Theirs, rec.Value.Site.Servers)
+	if err != nil {
+		return Conn{}, err
+	}
+
+	context.AfterFunc(ctx, w.close)
+
+	return Conn{w}, w.write(Frame{})
+}
+
+func (c Conn) Write(frames ...Frame) error { return c.wire.writeAll(frames) }
+
+func (c Conn) Read() (Frame, error) { return c.wire.read() }
+
+// ExhaustBudget makes the next writes for a peer wait.
+func (m *Manager) ExhaustBudget(peer string, wait time.Duration) {
+	budget := (&stream{Manager: m, peer: peer}).budget()
+	for delay := time.Duration(0); delay < wait; {
+		delay = budget.Reserve().Delay()
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 	"sort"
@@ -22,6 +23,9 @@ const (
 	// listingLease is how long a listing is served after the last data from its datacenter. It outlasts the
 	// retransmission of a lost heartbeat on a slow link.
 	listingLease = 1600 * time.Millisecond
+	// maxListingLag is the oldest that a served listing can be. Data can keep arriving while it falls further behind, so
+	// this is measured from the last ping that the datacenter has responded to. It allows for a loss in each direction.
+	maxListingLag = 3 * time.Second
 	// The limits of one datacenter's listing.
 	maxListingInstances = 50_000
 	maxListingBytes     = 32 << 20
@@ -37,15 +41,18 @@ var errTooLarge = fmt.Errorf("it lists more than %d instances or %d MiB", maxLis
 type listing struct {
 	streamID string
 	wire     *wire
+	progress *progress
 
 	// Only the stream's receiver uses these.
-	staged      map[catalog.InstanceKey]*listingEntry // until the next commit; nil means delete
-	stagedBytes int
+	staged         map[catalog.InstanceKey]*listingEntry // until the next commit; nil means delete
+	stagedBytes    int
+	stagedWithheld map[catalog.Name]bool // false means relisted
 
-	mu      sync.Mutex
-	entries map[catalog.InstanceKey]*listingEntry
-	history []listingEdit // every change after floor, oldest first
-	bytes   int
+	mu       sync.Mutex
+	entries  map[catalog.InstanceKey]*listingEntry
+	withheld map[catalog.Name]bool // the services that the peer omits because of the limits
+	history  []listingEdit         // every change after floor, oldest first
+	bytes    int
 	// version is 0 until the first commit. A cursor older than floor gets the whole listing.
 	version, floor uint64
 	overflowed     time.Time // when the listing was discarded as too large, or zero
@@ -76,13 +83,17 @@ func (e *listingEntry) servedInstance() *peers.ListedInstance {
 	return e.served
 }
 
-func newListing(streamID string, w *wire) *listing {
-	return &listing{
+func newListing(streamID string, w *wire, p *progress) *listing {
+	l := &listing{
 		streamID: streamID,
 		wire:     w,
-		staged:   map[catalog.InstanceKey]*listingEntry{},
+		progress: p,
 		entries:  map[catalog.InstanceKey]*listingEntry{},
+		withheld: map[catalog.Name]bool{},
 	}
+	l.resetStaged()
+
+	return l
 }
 
 // stage buffers a change until its commit. A listing that is too large fails lookups, but doesn't affect calls.
@@ -99,8 +110,17 @@ func (l *listing) stage(key catalog.InstanceKey, value []byte) {
 	}
 
 	l.staged[key] = entry
+	l.limitStaged()
+}
 
-	if l.stagedBytes > 2*maxListingBytes || len(l.staged) > 2*maxListingInstances {
+// stageWithheld buffers the news that a service is withheld, or is no longer.
+func (l *listing) stageWithheld(service catalog.Name, withheld bool) {
+	l.stagedWithheld[service] = withheld
+	l.limitStaged()
+}
+
+func (l *listing) limitStaged() {
+	if l.stagedBytes > 2*maxListingBytes || len(l.staged) > 2*maxListingInstances || len(l.stagedWithheld) > 2*peers.MaxServices {
 		l.resetStaged()
 		l.mu.Lock()
 		defer l.mu.Unlock()
@@ -110,6 +130,7 @@ func (l *listing) stage(key catalog.InstanceKey, value []byte) {
 
 func (l *listing) resetStaged() {
 	l.staged, l.stagedBytes = map[catalog.InstanceKey]*listingEntry{}, 0
+	l.stagedWithheld = map[catalog.Name]bool{}
 }
 
 // overflow discards the listing. It requires l.mu.
@@ -119,6 +140,7 @@ func (l *listing) overflow() {
 	}
 
 	clear(l.entries)
+	clear(l.withheld)
 	l.history = nil
 }
 
@@ -151,6 +173,7 @@ func (l *listing) commit() {
 	}
 
 	l.version++
+	l.commitWithheld()
 
 	for key, entry := range l.staged {
 		old := l.entries[key]
@@ -175,8 +198,24 @@ func (l *listing) commit() {
 		l.history = slices.Clone(l.editsAfter(l.floor))
 	}
 
-	if l.bytes > maxListingBytes || len(l.entries) > maxListingInstances {
+	if l.bytes > maxListingBytes || len(l.entries) > maxListingInstances || len(l.withheld) > peers.MaxServices {
 		l.overflow()
+	}
+}
+
+// commitWithheld applies stagedWithheld, and stages the removal of those services' instances. It requires l.mu.
+func (l *listing) commitWithheld() {
+	if len(l.stagedWithheld) == 0 {
+		return
+	}
+
+	maps.Copy(l.withheld, l.stagedWithheld)
+	maps.DeleteFunc(l.withheld, func(_ catalog.Name, withheld bool) bool { return !withheld })
+
+	for key := range l.entries {
+		if l.withheld[key.Service] {
+			l.staged[key] = nil
+		}
 	}
 }
 
@@ -232,7 +271,7 @@ func (l *listing) status(ranges []string) state.ListingStatus {
 	defer l.mu.Unlock()
 
 	l.setRanges(ranges)
-	status := state.ListingStatus{TooLarge: !l.overflowed.IsZero()}
+	status := state.ListingStatus{TooLarge: !l.overflowed.IsZero(), Withheld: summarize(l.withheld)}
 
 	for _, entry := range l.entries {
 		switch {
@@ -257,19 +296,25 @@ func (l *listing) read(request peers.ListingRequest, ranges []string) (peers.Lis
 	defer l.mu.Unlock()
 
 	l.setRanges(ranges)
-	update := peers.ListingUpdate{Lease: listingLease - l.wire.silence()}
+	silence, lag := l.wire.silence(), l.progress.lag()
+	update := peers.ListingUpdate{Lease: min(listingLease-silence, maxListingLag-lag)}
 
 	switch {
-	case update.Lease <= 0:
+	case silence >= listingLease:
 		return update, errors.New("its servers are not responding")
 	case !l.overflowed.IsZero():
 		return update, errTooLarge
 	case l.version == 0:
 		return update, errors.New("its listing has not arrived yet")
+	case lag >= maxListingLag:
+		return update, fmt.Errorf("its listing may be %s out of date, because its servers or the link are too slow", lag.Round(time.Second))
 	case request.StatusOnly:
 		return update, nil
+	case len(l.withheld) > 0 && !request.Partial:
+		return update, errTooLarge
 	}
 
+	update.Withheld = slices.Collect(maps.Keys(l.withheld))
 	update.Cursor = l.streamID + "/" + strconv.FormatUint(l.version, 10)
 	if update.Cursor == request.Cursor {
 		return update, nil
@@ -358,9 +403,13 @@ func (m *Manager) ReadLocalListing(request peers.ListingRequest) peers.ListingUp
 
 // listingProblem explains why lookups in a datacenter fail or are incomplete, and what to do. Both are empty if they aren't.
 func listingProblem(status state.ListingStatus) (cause, remedy string) {
+	const listFewer = "list fewer services in the peer's exports"
+
 	switch {
 	case status.TooLarge:
-		return errTooLarge.Error(), "list fewer services in the peer's exports"
+		return errTooLarge.Error(), listFewer
+	case status.Withheld.Count > 0:
+		return fmt.Sprintf("lookups of %s fail, because %v", withheldServices(status.Withheld), errTooLarge), listFewer
 	case status.OutOfRange > 0:
 		return fmt.Sprintf("dropped addresses of %d listed instances, such as %s", status.OutOfRange, status.Example),
 			"add their CIDR ranges to the peer's listed_ranges; hostnames are never served"

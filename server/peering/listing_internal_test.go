@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"strconv"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -17,7 +18,7 @@ func liveListing() *listing {
 	w := &wire{}
 	w.heard.Store(new(time.Now().Add(time.Hour)))
 
-	return newListing("stream", w)
+	return newListing("stream", w, &progress{began: time.Now().Add(time.Hour)})
 }
 
 // stageOn stages an instance on a host address, or its removal if the address is empty.
@@ -77,6 +78,40 @@ func TestListingCursorsOfAnyAge(t *testing.T) {
 				t.Fatalf("commit %d, interval %d: got %v, want %v", commit, interval, reader.addresses, fresh.addresses)
 			}
 		}
+	}
+}
+
+// Heartbeats can keep arriving while a listing falls behind.
+func TestListingNeedsARecentPong(t *testing.T) {
+	t.Parallel()
+
+	const now = time.Hour
+
+	for _, tt := range []struct {
+		name      string
+		ping, age time.Duration
+		served    bool
+	}{
+		{"no pong", 0, 0, false},
+		{"a recent ping", now, 0, true},
+		{"a backlog", now - maxListingLag, 0, false},
+		{"a server that is behind its own cluster", now, maxListingLag, false},
+		{"a negative age", now - maxListingLag, -time.Hour, false},
+		{"a ping from the future", 2 * now, maxListingLag, false},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			l := liveListing()
+			l.progress.began = time.Now().Add(-now)
+			l.commit()
+			l.progress.confirm(tt.ping, tt.age)
+
+			for _, request := range []peers.ListingRequest{{}, {StatusOnly: true}} {
+				update, err := l.read(request, nil)
+				if (err == nil) != tt.served || update.Lease > maxListingLag {
+					t.Errorf("%s: got a lease of %s, and %v", tt.name, update.Lease, err)
+				}
+			}
+		})
 	}
 }
 

@@ -43,6 +43,7 @@ func newMesh(t *testing.T, domain string, root *x509.Certificate) *mesh {
 	m.Manager = peering.New(peering.Config{
 		State: m.state, Key: ca.GenerateClusterKey(), TrustDomain: domain, Roots: func() ca.Bundle { return check.Must(ca.NewBundle(domain, m.root)) },
 		Age: func() time.Duration { return 0 }, Audit: func(client.AuditRecord) {}, Log: log,
+		InstanceStatus: func(*state.Snapshot, catalog.InstanceKey) client.InstanceStatus { return client.InstanceStatus{} },
 	})
 	l := check.Must(tls.Listen("tcp", "127.0.0.1:0", &tls.Config{GetConfigForClient: func(h *tls.ClientHelloInfo) (*tls.Config, error) { return m.TLS(h.ServerName) }}))
 	m.address = l.Addr().String()

@@ -27,7 +27,7 @@ func (st *stream) trackRoots(ctx context.Context) error {
 			st.settledRoots.Store(&roots)
 		}
 
-		if !retry.Sleep(ctx, pingInterval) {
+		if !retry.Sleep(ctx, checkInterval) {
 			return ctx.Err()
 		}
 	}
@@ -43,7 +43,7 @@ func (m *Manager) awaitProxies(ctx context.Context, position catalog.Position) b
 	defer cancel()
 
 	for m.cfg.Applied != nil && !m.cfg.Applied(limited, position) {
-		if !retry.Sleep(limited, pingInterval) {
+		if !retry.Sleep(limited, checkInterval) {
 			break
 		}
 	}

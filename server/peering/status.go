@@ -136,6 +136,9 @@ func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 		}
 
 		stream, _ := state.PeerStreams.Get(s, name)
+		if withheld := stream.Value.Withheld; withheld.Count > 0 {
+			all = append(all, withheldAlert(name, withheld))
+		}
 
 		a := client.Alert{ID: "peer/" + name, Code: "peer", Severity: client.FactWarn, Command: "meshctl peers"}
 		switch {
@@ -169,6 +172,24 @@ func listingAlert(s *state.Snapshot, peer string) client.Alert {
 		ID: "peer/" + peer + "/listing", Code: "peer", Severity: client.FactWarn, Command: "meshctl peers",
 		Summary: "lookups in datacenter " + peer + " fail or are incomplete", Cause: cause, Remedy: remedy,
 	}
+}
+
+func withheldAlert(peer string, withheld state.Withheld) client.Alert {
+	return client.Alert{
+		ID: "peer/" + peer + "/exports", Code: "peer", Severity: client.FactWarn,
+		Summary: "peer " + peer + " can't call " + withheldServices(withheld),
+		Cause:   errTooMuch.Error() + ", and a service at most 64 ports",
+		Remedy:  "export fewer or smaller services to this peer",
+	}
+}
+
+// withheldServices names the services, such as "api and 2 more".
+func withheldServices(withheld state.Withheld) string {
+	if withheld.Count == 1 {
+		return withheld.Example
+	}
+
+	return fmt.Sprintf("%s and %d more", withheld.Example, withheld.Count-1)
 }
 
 // Collector returns the metrics of the peerings in a state.

@@ -18,12 +18,14 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/state"
 )
 
 const (
-	pingInterval = time.Second
+	// checkInterval is how often a stream repeats its checks while nothing changes.
+	checkInterval = time.Second
 	// heartbeatInterval is short, so that a peer can tell a lost packet from a cut link within listingLease.
 	heartbeatInterval = 250 * time.Millisecond
 	// sendGap is the minimum time between updates, so that rapid changes are coalesced.
@@ -50,23 +52,24 @@ type stream struct {
 	peer, domain string
 	own          ca.Hash
 	id           string
-	began        time.Time
+	progress     *progress
 	established  bool            // the stream is older than reconnectTime; only the sender uses it
 	base         *state.Snapshot // the first in which no other stream can write
 	listed       chan map[catalog.Name]ca.Hash
 	listing      *listing // what the peer lists to this mesh
 	pings        chan time.Duration
-	settledRoots atomic.Pointer[ca.Hash] // the peer's latest roots that have reached the hosts here
+	settledRoots atomic.Pointer[ca.Hash]        // the peer's latest roots that have reached the hosts here
+	withheld     atomic.Pointer[state.Withheld] // the exports that exceed the peer's limits
 }
 
 // stream runs a stream until it fails or ctx is done, and closes the wire.
 func (m *Manager) stream(ctx context.Context, w *wire, peer string, p state.Pairing) {
 	defer w.close()
 	st := &stream{
-		Manager: m, wire: w, peer: peer, domain: p.Site.TrustDomain, own: p.Own, id: rand.Text(), began: time.Now(),
+		Manager: m, wire: w, peer: peer, domain: p.Site.TrustDomain, own: p.Own, id: rand.Text(), progress: newProgress(),
 		listed: make(chan map[catalog.Name]ca.Hash, 1), pings: make(chan time.Duration, 1),
 	}
-	st.listing = newListing(st.id, w)
+	st.listing = newListing(st.id, w, st.progress)
 	m.listings.Store(st.id, st.listing)
 	err := st.run(ctx)
 	m.listings.Delete(st.id)
@@ -96,7 +99,7 @@ func (st *stream) run(ctx context.Context) error {
 	st.base = st.cfg.State.Snapshot()
 	group, open := errgroup.WithContext(ctx)
 	defer context.AfterFunc(open, st.wire.close)()
-	group.Go(func() error { return st.receive(ctx) }) // it finishes a commit even after the connection breaks
+	group.Go(func() error { return st.receive(ctx) })
 	group.Go(func() error { return st.send(open) })
 	group.Go(func() error { return st.trackRoots(open) })
 	group.Go(func() error {
@@ -108,7 +111,7 @@ func (st *stream) run(ctx context.Context) error {
 
 func (st *stream) sendHeartbeats(ctx context.Context) {
 	for retry.Sleep(ctx, heartbeatInterval) {
-		if st.wire.write(frame{Heartbeat: true}) != nil {
+		if st.wire.write(frame{Heartbeat: true, Ping: st.progress.now()}) != nil {
 			return // the receiver reports the cause
 		}
 	}
@@ -166,17 +169,20 @@ func (m *Manager) noteEnd(ctx context.Context, peer, id string, cause error) {
 // sender is the outbound half of a stream.
 type sender struct {
 	*stream
-	listings listingSender
+	listings *listingSender
+	quota    *quota
 
 	told state.Site
 	has  map[catalog.Name]ca.Hash // what the peer has; nil until it has sent its list
 	at   *state.Snapshot          // of the last update
+
+	lastCommit time.Duration // the ping that was sent with it
+	deferred   bool          // the next update waits for that ping's pong
 }
 
 func (st *stream) send(ctx context.Context) error {
-	s := &sender{stream: st}
-	s.listings = listingSender{stream: st, sent: map[catalog.Name]map[catalog.InstanceKey]ca.Hash{}}
-	tick := time.NewTicker(pingInterval)
+	s := &sender{stream: st, listings: newListingSender(st), quota: newQuota(footprint{count: peers.MaxServices, bytes: maxCatalog})}
+	tick := time.NewTicker(checkInterval)
 	defer tick.Stop()
 	seen := st.base
 	err := s.tell(ctx, seen)
@@ -185,24 +191,39 @@ func (st *stream) send(ctx context.Context) error {
 	}
 	var gap <-chan time.Time
 	for changed := st.cfg.State.Changed(seen); err == nil; {
+		var acknowledged <-chan struct{}
+		if s.deferred {
+			acknowledged = st.progress.advanced
+		}
+
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
 		case ping := <-st.pings:
-			err = st.wire.write(frame{Pong: ping, Trusts: s.settled(seen)})
+			err = s.pong(ping, seen)
 			continue
 		case <-changed:
 			changed, gap = nil, time.After(sendGap)
 			continue
 		case <-tick.C:
-			err = st.wire.write(frame{Ping: time.Since(st.began)})
+		case <-acknowledged:
 		case s.has = <-st.listed:
 		case <-gap:
 		}
 		seen = st.cfg.State.Snapshot()
-		changed, err = st.cfg.State.Changed(seen), cmp.Or(err, s.tell(ctx, seen))
+		changed, err = st.cfg.State.Changed(seen), s.tell(ctx, seen)
 	}
 	return err
+}
+
+// pong responds to a ping. The listing's changes go first, because the peer takes the pong as proof that it has them all.
+func (s *sender) pong(ping time.Duration, seen *state.Snapshot) error {
+	age := s.cfg.Age()
+	if err := s.listings.send(); err != nil {
+		return err
+	}
+
+	return s.wire.write(frame{Pong: ping, Age: age, Trusts: s.settled(seen)})
 }
 
 // list sends digests of what is stored here, so that a new stream only transfers the difference.
@@ -216,7 +237,7 @@ func (s *sender) list() error {
 			clear(have)
 		}
 	}
-	return s.wire.write(frame{Have: have, Listed: true, Ping: time.Since(s.began)})
+	return s.wire.write(frame{Have: have, Listed: true, Ping: s.progress.now()})
 }
 
 // tell sends the changes since the last update.
@@ -240,7 +261,9 @@ func (s *sender) tell(ctx context.Context, at *state.Snapshot) error {
 	if err := s.listings.send(); err != nil {
 		return err
 	}
-	if s.has == nil {
+	// With one update in flight, a slow link or peer gets fewer versions, and no backlog forms in front of the listing.
+	s.deferred = !s.progress.hasRead(s.lastCommit)
+	if s.has == nil || s.deferred {
 		return nil
 	}
 	return s.tellCatalog()
@@ -254,28 +277,23 @@ func (s *sender) tellCatalog() error {
 	}
 	names := Touched(at, changes)
 	wasEstablished := s.established
-	s.established = time.Since(s.began) > reconnectTime
+	s.established = s.progress.now() > reconnectTime
 	if s.at = at; commit || !known || s.established != wasEstablished {
-		for _, name := range slices.AppendSeq(at.ExportedServices(), maps.Keys(s.has)) {
+		for _, name := range slices.AppendSeq(slices.AppendSeq(at.ExportedServices(), maps.Keys(s.has)), maps.Keys(s.quota.withheld)) {
 			names[name] = true
 		}
 	}
-	for name := range names {
-		value := s.export(at, name)
-		before, had := s.has[name]
-		if s.has[name] = sha256.Sum256(value); value == nil {
-			delete(s.has, name)
-		}
-		if after, has := s.has[name]; has == had && after == before {
-			continue
-		}
-		if err := s.wire.write(frame{Service: name, Value: value}); err != nil {
-			return err
-		}
-		commit = true
-	}
-	if !commit {
+
+	frames := s.exportFrames(at, names)
+	if len(frames) == 0 && !commit {
 		return nil
 	}
-	return s.wire.write(frame{Commit: true})
+
+	if err := s.wire.writeAll(frames); err != nil {
+		return err
+	}
+
+	s.lastCommit = s.progress.now()
+
+	return s.wire.write(frame{Commit: true, Ping: s.lastCommit})
 }

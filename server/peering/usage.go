@@ -19,7 +19,7 @@ func Usage(s *state.Snapshot) []capacity.Usage {
 		Remedy: "rotate the root",
 	})
 
-	const effect, remedy = "its catalog is no longer updated", "ask its operators to export fewer services"
+	const effect, remedy = "the services that don't fit can't be called", "ask its operators to export fewer services"
 	for peer := range state.Peers.All(s) {
 		services, size := 0, 0
 		for _, record := range s.ImportsOf(peer) {

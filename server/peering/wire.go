@@ -63,10 +63,15 @@ type frame struct {
 	// next ListingCommit.
 	Instance      *catalog.InstanceKey `json:"instance,omitzero"`
 	ListingCommit bool                 `json:"listing_commit,omitzero"`
-	Heartbeat     bool                 `json:"heartbeat,omitzero"`
-	// Ping is echoed as Pong, along with the value for state.PeerStream.Trusts.
+	// Withheld is a service that is too large to list, until it is Relisted. It removes the service's instances. Both take
+	// effect at the next ListingCommit.
+	Withheld  catalog.Name `json:"withheld,omitzero"`
+	Relisted  catalog.Name `json:"relisted,omitzero"`
+	Heartbeat bool         `json:"heartbeat,omitzero"`
+	// Ping is echoed as Pong, along with the value for state.PeerStream.Trusts, and the Age of the responding server's state.
 	Ping   time.Duration `json:"ping,omitzero"`
 	Pong   time.Duration `json:"pong,omitzero"`
+	Age    time.Duration `json:"age,omitzero"`
 	Trusts ca.Hash       `json:"trusts,omitzero"`
 	// Removed ends the peering. Error only closes the connection.
 	Removed bool   `json:"removed,omitzero"`
@@ -113,6 +118,16 @@ func (w *wire) write(f frame) error {
 		_, err = w.conn.Write(append(binary.BigEndian.AppendUint32(nil, uint32(len(text))), text...)) //nolint:gosec // see maxFrame
 	}
 	return err
+}
+
+func (w *wire) writeAll(frames []frame) error {
+	for _, f := range frames {
+		if err := w.write(f); err != nil {
+			return err
+		}
+	}
+
+	return nil
 }
 
 // refuse sends err to the remote side, unless it is nil.

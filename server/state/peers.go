@@ -79,6 +79,14 @@ type PeerStream struct {
 	Trusts ca.Hash `json:"trusts,omitzero"`
 	// Listing is zero unless the peer mesh is a connected datacenter.
 	Listing ListingStatus `json:"listing,omitzero"`
+	// Withheld has the exported services that aren't sent, because they exceed the peer mesh's limits.
+	Withheld Withheld `json:"withheld,omitzero"`
+}
+
+// Withheld counts the services that one mesh doesn't send to another. Example is the name of one of them.
+type Withheld struct {
+	Count   int    `json:"count"`
+	Example string `json:"example"`
 }
 
 // A ListingStatus describes the instances that a datacenter lists to this mesh.
@@ -87,6 +95,8 @@ type ListingStatus struct {
 	Server string `json:"server"`
 	// TooLarge is set if no instance is served, because there are too many.
 	TooLarge bool `json:"too_large,omitzero"`
+	// Withheld has the services that the datacenter omits to stay within the limits. Lookups of them fail.
+	Withheld Withheld `json:"withheld,omitzero"`
 	// OutOfRange counts the instances with an address outside the peer's listed ranges, and Example is one such address.
 	OutOfRange int    `json:"out_of_range,omitzero"`
 	Example    string `json:"example,omitempty"`

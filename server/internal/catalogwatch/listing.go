@@ -5,11 +5,13 @@ import (
 	"encoding/json"
 	"fmt"
 	"hash/fnv"
+	"slices"
 	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/internal/catalogpb"
 	"github.com/meshd/meshd/server/acl"
@@ -19,7 +21,8 @@ import (
 
 // ReadListing implements catalogpb.CatalogServer.
 func (s *Service) ReadListing(ctx context.Context, req *catalogpb.ListingRequest) (*catalogpb.ListingResponse, error) {
-	if _, err := s.cfg.AuthenticateNode(ctx); err != nil {
+	node, err := s.cfg.AuthenticateNode(ctx)
+	if err != nil {
 		return nil, err
 	}
 
@@ -48,10 +51,16 @@ func (s *Service) ReadListing(ctx context.Context, req *catalogpb.ListingRequest
 		request.Cursor = cursor
 	}
 
+	agent, _ := state.NodeStatuses.Get(s.cfg.State.Snapshot(), node)
+	request.Partial = agent.Value.FeatureLevel >= peers.PartialListingLevel
+
 	update := s.cfg.ReadListing(ctx, request)
 	if update.Unavailable == "" {
 		update.Cursor = prefix + update.Cursor
 		update.Changes = visibleChanges(who, update.Changes)
+		update.Withheld = slices.DeleteFunc(update.Withheld, func(name catalog.Name) bool {
+			return !mayRead(who, acl.Instance, resource.ServiceScope(name))
+		})
 	}
 
 	return &catalogpb.ListingResponse{Update: encodeCompact(update)}, nil
@@ -81,17 +90,12 @@ func rulesDigest(who acl.Identity) string {
 
 // visibleChanges applies the permissions that the token has for local instances and nodes with the same names.
 func visibleChanges(who acl.Identity, changes []peers.ListingChange) (visible []peers.ListingChange) {
-	mayRead := func(kind acl.Resource, scope acl.Request) bool {
-		scope.Verb, scope.Resource = acl.Read, kind
-		return acl.May(who, scope)
-	}
-
 	for _, change := range changes {
-		if !mayRead(acl.Instance, resource.ServiceScope(change.Key.Service)) {
+		if !mayRead(who, acl.Instance, resource.ServiceScope(change.Key.Service)) {
 			continue
 		}
 
-		if change.Value != nil && !mayRead(acl.Node, resource.NamedScope(change.Key.Node)) {
+		if change.Value != nil && !mayRead(who, acl.Node, resource.NamedScope(change.Key.Node)) {
 			change.Value = new(*change.Value)
 			change.Value.Node = nil
 		}
@@ -100,4 +104,10 @@ func visibleChanges(who acl.Identity, changes []peers.ListingChange) (visible []
 	}
 
 	return visible
+}
+
+func mayRead(who acl.Identity, kind acl.Resource, scope acl.Request) bool {
+	scope.Verb, scope.Resource = acl.Read, kind
+
+	return acl.May(who, scope)
 }
