@@ -10,6 +10,7 @@ import (
 
 	wire "github.com/miekg/dns"
 
+	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
 )
@@ -82,6 +83,8 @@ func (s *Server) consulLookup(q question, labels []string, domain string) answer
 		return answer{records: soa(q.Name, absentTTL)}
 	case len(labels) <= 1 && !ok && (local || remote):
 		return empty(absentTTL)
+	case !local && !remote && !q.view.Has(view.Peers()):
+		return unknown("this agent has not received the list of datacenters from the servers")
 	case !ok:
 		return absent(consulForms)
 	case !local && !remote:
@@ -138,7 +141,16 @@ func (s *Server) consulRecords(q question, name consulName, remote bool, domain 
 		zone = datacenter + "." + domain
 	}
 
-	return s.consulService(q, records, name, zone)
+	targets, err := records.Targets(consul.Name(name.namespace, name.subject), s.host.Captured())
+
+	switch {
+	case err == nil:
+		return q.consulService(targets, name.tag, zone)
+	case remote:
+		return failed(wire.ExtendedErrorCodeOther, "datacenter "+datacenter+": "+err.Error())
+	default:
+		return unreadable(err)
+	}
 }
 
 func (q question) consulNode(records ConsulRecords, node string) answer {
@@ -153,14 +165,10 @@ func (q question) consulNode(records ConsulRecords, node string) answer {
 	}
 }
 
-// consulService answers with the instances of a service. The names of SRV targets are below zone.
-func (s *Server) consulService(q question, records ConsulRecords, name consulName, zone string) answer {
-	targets, err := records.Targets(consul.Name(name.namespace, name.subject), s.host.Captured())
-	if err != nil {
-		return unreadable(err)
-	}
+// consulService answers with the instances of a service that have a tag, if one is given. The names of SRV targets are below zone.
+func (q question) consulService(targets []consul.Target, tag, zone string) answer {
 	targets = slices.DeleteFunc(targets, func(t consul.Target) bool {
-		return !isHost(t.Host) || name.tag != "" && !slices.ContainsFunc(t.Tags, func(tag string) bool { return strings.EqualFold(tag, name.tag) })
+		return !isHost(t.Host) || tag != "" && !slices.ContainsFunc(t.Tags, func(own string) bool { return strings.EqualFold(own, tag) })
 	})
 	if len(targets) == 0 { // as in Consul, the name doesn't exist
 		a := absent("no healthy instance has this name and tag and an address outside the mesh, or the token for DNS may not read it")

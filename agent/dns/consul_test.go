@@ -137,6 +137,33 @@ func TestConsulCatalogUnavailable(t *testing.T) {
 	h.expect(t, map[string]string{"node.service.consul A": "10.0.0.7"})
 }
 
+// NXDOMAIN would make clients drop the addresses that they have.
+func TestUnknownIsNotAbsent(t *testing.T) {
+	t.Parallel()
+
+	far := &directory{}
+	remote := func(string) (dns.ConsulRecords, <-chan struct{}, error) { return far, nil, nil }
+	h := startWith(t, dns.Config{Consul: &dns.ConsulConfig{}}, dns.Host{Consul: &directory{}, Datacenter: "dc1", Remote: remote}, dns.Place{})
+
+	all := mesh(0)
+	delete(all, view.Peers())
+	h.set(all)
+	h.expect(t, map[string]string{
+		"node.service.dc2.consul A": "SERVFAIL",
+		"n1.node.dc2.consul A":      "SERVFAIL",
+		"dc2.consul A":              "SERVFAIL",
+		"node.service.dc1.consul A": "10.0.0.7",
+	})
+
+	all = mesh(0)
+	all[view.Peers()] = map[string][]byte{"dc2": []byte(`{"datacenter":true}`)}
+	h.set(all)
+	h.expect(t, map[string]string{"node.service.dc2.consul A": "10.0.0.7", "node.service.dc3.consul A": "NXDOMAIN, 5s"})
+
+	far.err.Store(new(errors.New("the service is withheld")))
+	h.expect(t, map[string]string{"node.service.dc2.consul A": "SERVFAIL"})
+}
+
 // FuzzConsulName sends arbitrary labels, separated by dots, below the Consul domain.
 func FuzzConsulName(f *testing.F) {
 	for _, seed := range []string{"", "v1.2.api.service.dc1", "_api._tcp", "_._.service", "api.service.a.ns.b.ns", "dc.dc.dc", "0a.addr", `\.virtual`, "\xff\x00.node", "rds.service"} {

@@ -85,6 +85,7 @@ func mesh(more int) topics {
 		view.Addresses(): addresses, view.Instances(name("api")): service(3), view.Instances(name("big")): service(201),
 		view.Instances(name("vault")):                {"service": service(0)["service"], "denied": []byte(`{"reason":"no"}`)},
 		view.Upstream(name("web"), name("declared")): service(1),
+		view.Peers(): {},
 	}
 }
 

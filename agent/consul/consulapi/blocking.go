@@ -143,6 +143,9 @@ func (s *Server) look(c *call, m *mirror, last reading, tolerance time.Duration,
 			err = w.err
 		}
 	}
+	if m.withheld[c.service()] {
+		err = errWithheld
+	}
 	sameTags := c.tagsOnly && last.body != nil && m.tagsIndex <= last.index
 	if err != nil || now.index == last.index || sameTags {
 		m.mu.RUnlock()

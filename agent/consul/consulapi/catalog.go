@@ -97,6 +97,9 @@ func (s *Server) catalogServices(c *call) (any, error) {
 			for _, i := range l.instances {
 				rows = append(rows, &catalogRow{ServiceName: i.name(), ServiceTags: i.ListedTags()})
 			}
+			for _, name := range l.withheld {
+				rows = append(rows, &catalogRow{ServiceName: name})
+			}
 			return rows
 		}
 	}

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
 )
@@ -41,29 +42,55 @@ func newDatacenters(s *Server, named bool) *datacenters {
 
 // route returns the other datacenter that must serve a request, or "" if it is for this one.
 func (d *datacenters) route(c *call) (string, error) {
-	name := cmp.Or(c.query.Get("dc"), c.query.Get("datacenter"))
-	if name == "" {
+	name, path := cmp.Or(c.query.Get("dc"), c.query.Get("datacenter")), c.URL.Path
+	if name == "" || ignoresDatacenter(path) {
 		return "", nil
 	}
 
 	isDatacenter, isPeer := d.server.host.View.Snapshot().PeerDatacenters()[consul.Label(name)]
-	path := c.URL.Path
 
 	switch {
 	case name == d.server.cfg.Datacenter && (d.named || !isPeer):
 		return "", nil
 	case !isDatacenter:
 		return "", errNoPath
-	case c.Method != http.MethodGet:
+	case c.Method != http.MethodGet && c.Method != http.MethodHead:
 		return "", fail(errNoPath.status, "%v: writes are not forwarded to %s", errNoPath, name)
-	case strings.HasPrefix(path, "/v1/agent/"), path == "/v1/catalog/datacenters":
-		return "", nil // as in Consul, these describe the agent, whichever datacenter its client uses
+	case strings.HasPrefix(path, "/v1/agent/"), path == "/v1/acl/token/self":
+		return "", nil // this mesh's certificates and tokens are the ones that a client uses for every datacenter
 	case strings.HasPrefix(path, "/v1/catalog/connect/"), strings.HasPrefix(path, "/v1/health/connect/"):
 		return "", fail(errNoPath.status, "%v: %s lists applications, but not their proxies", errNoPath, name)
-	case strings.HasPrefix(path, "/v1/catalog/"), strings.HasPrefix(path, "/v1/health/"):
+	case strings.HasPrefix(path, "/v1/catalog/"), strings.HasPrefix(path, "/v1/health/"), strings.HasPrefix(path, "/v1/status/"):
 		return name, nil
 	default:
-		return "", fail(errNoPath.status, "%v: only catalog and health queries are served for %s", errNoPath, name)
+		return "", fail(errNoPath.status, "%v: only catalog, health and status queries are served for %s", errNoPath, name)
+	}
+}
+
+// ignoresDatacenter reports whether an endpoint is about the agent itself. Clients add their datacenter to every request,
+// and Consul's agent ignores it for these, even if it is unknown.
+func ignoresDatacenter(path string) bool {
+	switch {
+	case strings.HasPrefix(path, "/v1/agent/connect/ca/"): // Consul forwards these
+		return false
+	case strings.HasPrefix(path, "/v1/agent/"), strings.HasPrefix(path, "/v1/meshd/"):
+		return true
+	default:
+		return path == "/" || path == "/v1/catalog/datacenters"
+	}
+}
+
+// ifReachable wraps a status handler. Clients use those as health checks, so they must fail whenever lookups in the
+// requested datacenter do.
+func (d *datacenters) ifReachable(h handler) handler {
+	return func(c *call) (any, error) {
+		if c.datacenter != "" {
+			if _, err := d.mirrorOf(nil, c.datacenter).await(c.Context(), nil); err != nil {
+				return nil, err
+			}
+		}
+
+		return h(c)
 	}
 }
 
@@ -108,12 +135,16 @@ func (d *datacenters) forgetIdle(idle time.Duration) {
 	}
 }
 
-// list returns the local datacenter, and then the others that can be queried. Templates query each one in turn.
-func (d *datacenters) list(c *call) (any, error) {
-	local := d.server.cfg.Datacenter
+// list returns the local datacenter, and then the others. As in Consul, it includes unreachable ones: a template keeps its
+// last output when a lookup fails, but drops a datacenter's backends when the list omits it.
+func (d *datacenters) list(*call) (any, error) {
+	local, seen := d.server.cfg.Datacenter, d.server.host.View.Snapshot()
+	if !seen.Has(view.Peers()) {
+		return nil, errNoServer
+	}
 
 	var others []string
-	for name, isDatacenter := range d.server.host.View.Snapshot().PeerDatacenters() {
+	for name, isDatacenter := range seen.PeerDatacenters() {
 		if isDatacenter && name != consul.Label(local) {
 			others = append(others, name)
 		}
@@ -121,17 +152,7 @@ func (d *datacenters) list(c *call) (any, error) {
 
 	slices.Sort(others)
 
-	var checks sync.WaitGroup
-	for i, name := range others {
-		checks.Go(func() {
-			if _, err := d.mirrorOf(nil, name).await(c.Context(), nil); err != nil {
-				others[i] = ""
-			}
-		})
-	}
-	checks.Wait()
-
-	return append([]string{local}, slices.DeleteFunc(others, func(name string) bool { return name == "" })...), nil
+	return append([]string{local}, others...), nil
 }
 
 // read is Server.read for another datacenter. As in Consul, it fails without that datacenter, even if the client accepts stale data.
@@ -202,5 +223,5 @@ func (d RemoteDirectory) Node(name string) (string, error) {
 
 // Targets is like Directory.Targets. This host's traffic capture doesn't extend to other datacenters.
 func (d RemoteDirectory) Targets(name catalog.Name, _ bool) ([]consul.Target, error) {
-	return d.mirror.targets(name, false), nil
+	return d.mirror.targets(name, false)
 }

@@ -190,15 +190,18 @@ func (d *Directory) Targets(name catalog.Name, captured bool) ([]consul.Target, 
 		return nil, err
 	}
 
-	return m.targets(name, captured), nil
+	return m.targets(name, captured)
 }
 
-func (m *mirror) targets(name catalog.Name, captured bool) (all []consul.Target) {
+func (m *mirror) targets(name catalog.Name, captured bool) (all []consul.Target, err error) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
+	if m.withheld[name] {
+		return nil, errWithheld
+	}
 	s := m.selectServices(name, false)[name]
 	if s == nil {
-		return nil
+		return nil, nil
 	}
 	for _, i := range s.instances {
 		n, status := m.nodes[i.Node], append(i.checks(), i.nodeChecks()...).AggregatedStatus()
@@ -222,7 +225,7 @@ func (m *mirror) targets(name catalog.Name, captured bool) (all []consul.Target)
 			all = append(all, t)
 		}
 	}
-	return all
+	return all, nil
 }
 
 func toUint16(n int) uint16 { return uint16(min(max(n, 0), math.MaxUint16)) }

@@ -23,6 +23,8 @@ type listing struct {
 	instances  []*instance
 	nodes      map[string]node
 	order      func(node, other string) int
+	// withheld names the services that exist in another datacenter, but whose instances are unknown.
+	withheld []string
 }
 
 // list selects by the service or node in the path, the namespace, and node-meta.
@@ -48,6 +50,11 @@ func (m *mirror) list(c *call, datacenter string) listing {
 	if c.service().IsZero() {
 		for _, n := range m.nodes {
 			admit(n)
+		}
+		for name := range m.withheld {
+			if name.Namespace == namespace {
+				l.withheld = append(l.withheld, name.Name)
+			}
 		}
 	}
 	for name, s := range m.selectServices(c.service(), c.connect) {

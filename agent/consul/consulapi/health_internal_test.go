@@ -63,8 +63,8 @@ func TestUnpublishedPortsResolveOnlyForRegistrations(t *testing.T) {
 		m.services[name].instances[id] = i
 	}
 
-	got := m.targets(name, false)
-	if len(got) != 1 || got[0].Location != (catalog.Location{Host: "10.0.0.1"}) {
-		t.Errorf("got %+v, want only 10.0.0.1 with port 0", got)
+	got, err := m.targets(name, false)
+	if err != nil || len(got) != 1 || got[0].Location != (catalog.Location{Host: "10.0.0.1"}) {
+		t.Errorf("got %+v and %v, want only 10.0.0.1 with port 0", got, err)
 	}
 }

@@ -50,6 +50,8 @@ type mirror struct {
 	applications map[*instance]struct{}
 	// tagsIndex is the index of the last change that may have affected service names or tags.
 	tagsIndex uint64
+	// withheld holds the services whose instances another datacenter doesn't send.
+	withheld map[catalog.Name]bool
 	// down holds the quarantined nodes that this host can't connect to.
 	down map[string]bool
 	// index is the index of the last change. gone is the index reported for services without instances.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"net/http"
 	"sync"
 	"time"
@@ -22,6 +23,10 @@ const (
 	remoteMaxAge = 500 * time.Millisecond
 	remoteRetry  = 250 * time.Millisecond
 )
+
+var errWithheld = &failure{
+	http.StatusInternalServerError, "the service exceeds the limits of its datacenter's listing, so its instances are unknown",
+}
 
 // A remoteMirror is another datacenter's listing as one token may see it. It is refreshed on demand, and never served
 // after its lease has expired. It is safe for concurrent use.
@@ -146,8 +151,9 @@ func (r *remoteMirror) unreachable(cause string) error {
 
 // applyListing stores the changes to another datacenter's listing.
 func (m *mirror) applyListing(update peers.ListingUpdate) {
-	if !update.Full && len(update.Changes) == 0 {
-		return
+	withheld := map[catalog.Name]bool{}
+	for _, name := range update.Withheld {
+		withheld[name] = true
 	}
 
 	instances := batch{reset: update.Full, items: map[string]client.Item{}}
@@ -176,6 +182,16 @@ func (m *mirror) applyListing(update peers.ListingUpdate) {
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	if !maps.Equal(withheld, m.withheld) {
+		m.withheld = withheld
+		m.index = m.clock.next()
+		m.tagsIndex = m.index
+	}
+
+	if !update.Full && len(update.Changes) == 0 {
+		return
+	}
 
 	m.storeInstances(fresh, instances)
 

@@ -28,8 +28,8 @@ func (s *Server) handler() http.Handler {
 	// Consul requires no token for these, and clients probe them before they send one.
 	for pattern, h := range map[string]handler{
 		"GET /{$}":                       func(*call) (any, error) { return plain("Consul Agent API of meshd"), nil },
-		"GET /v1/status/leader":          s.leader,
-		"GET /v1/status/peers":           s.peers,
+		"GET /v1/status/leader":          s.datacenters.ifReachable(s.leader),
+		"GET /v1/status/peers":           s.datacenters.ifReachable(s.peers),
 		"GET /v1/catalog/datacenters":    s.datacenters.list,
 		"GET /v1/agent/connect/ca/roots": s.roots,
 		"POST /v1/acl/login":             workloadLogins{s}.login,

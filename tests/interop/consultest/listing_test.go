@@ -200,6 +200,10 @@ func TestListingsMatchConsul(t *testing.T) {
 		check.Within(t, 5*time.Second, question, func() string { return cmp.Diff(want, mesh1.ask(t, question)) })
 	}
 
+	for _, datacenter := range []string{"dc2", "dc9"} {
+		compareEndpoints(t, consul1, mesh1, datacenter)
+	}
+
 	for i, site := range []lookupSite{consul1, mesh1} {
 		health := ct.SDK(t, site.api, site.token).Health()
 
@@ -220,6 +224,32 @@ func TestListingsMatchConsul(t *testing.T) {
 
 		if got := <-result; got != "api-2=passing <nil>" {
 			t.Errorf("%s: the blocking query returned %s", site.api, got)
+		}
+	}
+}
+
+// compareEndpoints sends the requests of a client that adds a datacenter to each of them, and compares the statuses.
+func compareEndpoints(t *testing.T, consul, mesh lookupSite, datacenter string) {
+	t.Helper()
+
+	for _, request := range []string{
+		`PUT /v1/agent/service/register? {"Name": "report", "Port": 80, "Check": {"TTL": "1h"}}`,
+		`PUT /v1/agent/check/register? {"Name": "disk", "ServiceID": "report", "TTL": "1h"}`,
+		"PUT /v1/agent/check/fail/disk?", "PUT /v1/agent/check/warn/disk?", "PUT /v1/agent/check/pass/disk?",
+		`PUT /v1/agent/check/update/service:report? {"Status": "passing"}`,
+		"GET /?", "GET /v1/catalog/datacenters?", "GET /v1/status/leader?", "GET /v1/status/peers?",
+		"GET /v1/agent/self?", "GET /v1/agent/members?", "GET /v1/agent/services?", "GET /v1/agent/checks?",
+		"GET /v1/agent/service/report?", "GET /v1/agent/health/service/id/report?", "GET /v1/agent/health/service/name/report?",
+		"GET /v1/agent/connect/ca/roots?",
+		`POST /v1/agent/connect/authorize? {"Target": "report", "ClientCertURI": "spiffe://other.consul/ns/default/dc/dc1/svc/web"}`,
+		"PUT /v1/agent/service/maintenance/report?enable=false", "PUT /v1/agent/maintenance?enable=false",
+		"PUT /v1/agent/check/deregister/disk?", "PUT /v1/agent/service/deregister/report?",
+	} {
+		request = strings.Replace(request, "?", "?dc="+datacenter+"&", 1)
+
+		want, _ := ct.Call(t, consul.api, consul.token, request)
+		if got, _ := ct.Call(t, mesh.api, mesh.token, request); got[:3] != want[:3] {
+			t.Errorf("%s: got %.100s, want %.100s", request, got, want)
 		}
 	}
 }
@@ -287,8 +317,8 @@ func TestListingLimits(t *testing.T) {
 	narrow.becomes(t, "db.service.dc2.consul A", "127.2.0.5")
 	narrow.becomes(t, "api.service.dc2.consul A", "NXDOMAIN")
 
-	t.Log("writes never act locally")
-	response, _ := ct.Call(t, here.api, here.token, `PUT /v1/agent/service/register?dc=dc2 {"Name": "stray"}`)
+	t.Log("writes to another datacenter never act locally")
+	response, _ := ct.Call(t, here.api, here.token, `PUT /v1/config?dc=dc2 {"Kind": "ingress-gateway", "Name": "stray"}`)
 	has(t, response, "500 No path to datacenter")
 
 	t.Log("a peer mesh takes the default name")
@@ -308,7 +338,14 @@ func TestListingLimits(t *testing.T) {
 	dc2.Server.Kill()
 	here.becomes(t, "api.service.dc2.consul A", "SERVFAIL")
 	here.becomes(t, "/v1/health/service/api?dc=dc2&stale", "500 Remote DC has no server currently reachable")
-	here.becomes(t, "/v1/catalog/datacenters", "[dc1]")
+	here.becomes(t, "/v1/status/leader?dc=dc2", "500 Remote DC has no server currently reachable")
+
+	t.Log("it stays in the list of datacenters, also without this mesh's servers")
+	here.becomes(t, "/v1/catalog/datacenters", "[dc1 dc2]")
+	dc1.Server.Kill()
+	here.becomes(t, "/v1/health/service/api?dc=dc2&stale", "500 No cluster leader")
+	here.becomes(t, "/v1/catalog/datacenters", "[dc1 dc2]")
+	here.becomes(t, "api.service.dc2.consul A", "SERVFAIL")
 }
 
 func TestListingOfBridgedServices(t *testing.T) {
