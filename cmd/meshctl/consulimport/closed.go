@@ -61,7 +61,7 @@ func (t *translator) failsClosed(name, where, effect, alternative string) bool {
 	return true
 }
 
-// failRemoteShares returns a split's shares. Those that leave the mesh lead to an empty subset, so their calls fail.
+// failRemoteShares returns a split's shares. Those that no route can follow lead to an empty subset, so their calls fail.
 // They are removed only if a user has chosen that.
 func (t *translator) failRemoteShares(own catalog.Name, shares []share) []share {
 	var local []share
@@ -81,7 +81,7 @@ func (t *translator) failRemoteShares(own catalog.Name, shares []share) []share 
 	}
 
 	name := consul.Difference{Kind: "remote-share", Subject: own.Short(), Value: remote}.Name()
-	effect := "the share of the calls to " + own.Short() + " that Consul sends to another datacenter, peer or partition fails"
+	effect := "the share of the calls to " + own.Short() + " that Consul sends to a place without a peer mesh fails"
 
 	if t.failsClosed(name, "service "+own.Short(), effect, "give it to the local destinations") {
 		return shares

@@ -92,7 +92,7 @@ func TestDroppedAuthorizerDenies(t *testing.T) {
 	}
 }
 
-func TestRemoteShareOfASplitFails(t *testing.T) {
+func TestShareWithoutAPeerMeshFails(t *testing.T) {
 	t.Parallel()
 
 	ruleOf := func(result *consulimport.Result) traffic.Rule {
@@ -105,7 +105,7 @@ func TestRemoteShareOfASplitFails(t *testing.T) {
 		return traffic.Rule{}
 	}
 
-	for _, elsewhere := range []string{`"Datacenter": "west"`, `"Peer": "p"`, `"Partition": "p"`, `"SamenessGroup": "g"`} {
+	for _, elsewhere := range []string{`"Partition": "p"`, `"SamenessGroup": "g"`} {
 		closed, chosen := importedWithChoices(t, `{"datacenter": "east"}
 			{"Kind": "service-resolver", "Name": "far", "Redirect": {"Service": "api", `+elsewhere+`}}
 			{"Kind": "service-splitter", "Name": "api",

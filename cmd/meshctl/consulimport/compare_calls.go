@@ -169,6 +169,10 @@ func (c *caller) trace(router *traffic.Router, req Request) call {
 		req = req.withHeaders(change.Remove, change.Set, change.Add)
 	}
 	for _, to := range router.Targets {
+		if to.Peer != "" {
+			one.mesh = append(one.mesh, c.peerDecision(one, to.Ref()))
+			continue
+		}
 		one.mesh = append(one.mesh, meshVerdict(c.policies[to.Service], intentions.Request{
 			Source: identity(c.source), Destination: to.Service, Port: to.Port, Now: c.now, HTTP: req.http(),
 		}))
@@ -176,9 +180,34 @@ func (c *caller) trace(router *traffic.Router, req Request) call {
 	return one
 }
 
-// consulOutcome returns the outcome within the datacenter, or false if the call can leave it other than in the mesh.
+// peerDecision returns the decision for a call that leaves the datacenter. The other datacenters have the same
+// intentions, which their own imports verify. A cluster peer's intentions are unknown.
+func (c *caller) peerDecision(one call, to traffic.Ref) string {
+	if c.model.federation.isClusterPeer(to.Peer) {
+		return Allow
+	}
+
+	return one.consul[slices.Index(c.services, to.Service)]
+}
+
+// peerInstances returns a stand-in for the instances of a subset in a peer mesh.
+func (c *caller) peerInstances(to traffic.Ref, subset string) []*member {
+	label := to.String()
+	if subset = cmp.Or(subset, c.model.resolvers[to.Service].defaultSubset); subset != "" {
+		label += " subset " + subset
+	}
+
+	return []*member{{label: label}}
+}
+
+// consulOutcome returns the outcome, or false if the call can leave the datacenter in a way that the mesh doesn't have.
 func (c *caller) consulOutcome(one call, s scenario) (outcome Outcome, known bool) {
 	for _, leg := range c.legs[one.route] {
+		if to, ok := c.peerDestination(leg); ok {
+			outcome = outcome.add(leg.percent, c.peerDecision(one, to), to.Service, c.peerInstances(to, leg.targets[0].subset))
+			continue
+		}
+
 		var receivers []*member
 		service := leg.targets[0].service
 		for _, to := range leg.targets {
@@ -216,7 +245,9 @@ func (c *caller) meshOutcome(router *traffic.Router, one call, s scenario) (outc
 
 	health := make(targetHealth, len(router.Targets))
 	for i, to := range router.Targets {
-		if visible(to.Service) {
+		if to.Peer != "" {
+			health[i] = c.peerInstances(to.Ref(), to.Subset)
+		} else if visible(to.Service) {
 			health[i] = s.healthy(c.meshInstances(to))
 		}
 	}

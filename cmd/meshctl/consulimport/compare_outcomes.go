@@ -280,6 +280,9 @@ func (c *outcomeComparison) calledName(name catalog.Name) *calledName {
 	for _, other := range slices.Concat(c.specs[name].Route.Others(), c.specs[name].Policy.Others()) {
 		services[other] = true
 	}
+	for _, remote := range c.specs[name].Route.Imports() {
+		services[remote.Service] = true
+	}
 	called.services = sortedNames(services)
 	called.remoteTargets = distinct(called.remoteTargets)
 	called.remoteDifferences = called.comparePeerFailover()

@@ -3,6 +3,7 @@ package consulimport
 import (
 	"cmp"
 	"maps"
+	"reflect"
 	"slices"
 	"strings"
 
@@ -127,7 +128,37 @@ func (n *calledName) comparePeerFailover() (all []consul.Difference) {
 	return all
 }
 
+// peerDestination returns the route destination for a leg that goes to a peer mesh, and has no failover from there.
+func (n *calledName) peerDestination(l leg) (traffic.Ref, bool) {
+	first := l.targets[0]
+	failsOver := slices.ContainsFunc(l.targets, func(to chainTarget) bool { return to != first })
+	isPeer := first.remote && n.model.federation.fits(cmp.Or(first.clusterPeer, first.datacenter))
+
+	return traffic.Ref{Peer: first.peerMesh(), Service: first.service}, isPeer && !failsOver
+}
+
+// compareSettings compares the settings for calls to a peer mesh's service. Consul takes them from that service's
+// resolver, and the mesh from the policy of the name that was called.
+func (n *calledName) compareSettings(to traffic.Ref) (d consul.Difference, differs bool) {
+	settingsOf := func(service catalog.Name) map[string]any {
+		settings := n.model.chainSettings(service, nil)
+		return map[string]any{"balance": settings["LoadBalancer"], "connect": settings["ConnectTimeout"], "request": settings["RequestTimeout"]}
+	}
+
+	theirs := settingsOf(to.Service)
+
+	return consul.Difference{
+		Kind: "remote-settings", Value: []any{to.String(), theirs},
+		Text:   "its calls to " + to.String() + " use its own timeouts and load balancing, whereas Consul uses those of " + to.Service.Short(),
+		Remedy: "copy those settings to its service_policy",
+	}, !reflect.DeepEqual(theirs, settingsOf(n.name))
+}
+
 func (n *calledName) compareLeg(l leg, isSplit bool, settings traffic.Settings) (d consul.Difference, differs bool) {
+	if to, ok := n.peerDestination(l); ok {
+		return n.compareSettings(to)
+	}
+
 	first := l.targets[0]
 	_, hasSubset := settings.Subsets[first.subset]
 

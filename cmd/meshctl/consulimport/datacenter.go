@@ -46,6 +46,11 @@ func (f federation) peerMeshes(names []string) (meshes []string) {
 	return meshes
 }
 
+// isClusterPeer reports whether a peer mesh replaces a cluster peer.
+func (f federation) isClusterPeer(mesh string) bool {
+	return slices.Contains(f.peerMeshes(f.clusterPeers), mesh)
+}
+
 // peerName returns the peer mesh that replaces another datacenter or a cluster peer.
 func peerName(name string) string { return consul.UpstreamPeer(name, "", "") }
 

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"slices"
@@ -110,6 +111,8 @@ func TestDifferencesAcrossDatacenters(t *testing.T) {
 
 	remote := webCalling(`"datacenter": "dc2"`)
 
+	const farAPI = `{"Kind": "service-resolver", "Name": "far", "Redirect": {"Service": "api", "Datacenter": "dc2"}}`
+
 	for _, tt := range []struct{ name, text, want string }{
 		{"upstream", remote, ""},
 		{"upstream to a cluster peer", webCalling(`"destination_peer": "p"`), ""},
@@ -127,7 +130,11 @@ func TestDifferencesAcrossDatacenters(t *testing.T) {
 		{"remote subset", remote + apiResolver(subsets+`"DefaultSubset": "a"`), "remote-routing"},
 		{"remote failover", remote + apiResolver(`"Failover": {"*": {"Datacenters": ["dc1", "dc2"]}}`), "remote-routing"},
 		{"exported route", exported + router + apiResolver(subsets+`"Meta": {}`), "peer-lookup remote-routing"},
-		{"redirect", apiResolver(`"Redirect": {"Datacenter": "dc2"}`), "dropped remote-target"},
+		{"redirect", apiResolver(`"Redirect": {"Datacenter": "dc2"}`), ""},
+		{"redirect to a partition", apiResolver(`"Redirect": {"Partition": "p"}`), "dropped remote-target"},
+		{"redirect with a timeout", apiResolver(`"RequestTimeout": "2s"`) + farAPI, "remote-settings"},
+		{"failover after a redirect", apiResolver(`"Failover": {"*": {"Service": "b"}}`) + farAPI, "remote-target"},
+		{"failover through a redirect", apiResolver(`"Failover": {"*": {"Service": "far"}}`) + farAPI, ""},
 		{"another service", apiResolver(`"Failover": {"*": {"Service": "b", "Datacenters": ["dc2"]}}`), "remote-target"},
 		{"another subset", apiResolver(subsets + `"Failover": {"*": {"ServiceSubset": "b", "Datacenters": ["dc2"]}}`), "remote-target"},
 		{"alias", apiResolver(toDC2) + `{"Kind": "service-resolver", "Name": "b", "Redirect": {"Service": "api"}}`, "remote-target"},
@@ -146,43 +153,79 @@ func TestDifferencesAcrossDatacenters(t *testing.T) {
 	}
 }
 
-func TestRedirectToAPeerNeverArrivesLocally(t *testing.T) {
+func TestSplitsAndRedirectsLeadToPeerMeshes(t *testing.T) {
 	t.Parallel()
 
 	const (
-		alias  = `{"Kind": "service-resolver", "Name": "alias", "Redirect": {"Service": "api"}}`
-		backup = `{"Kind": "service-resolver", "Name": "db", "Failover": {"*": {"Service": "api"}}}`
+		split   = `{"Kind": "service-splitter", "Name": "api", "Splits": [{"Weight": 90}, {"Weight": 10, "Service": "far"}]}`
+		subsets = `"Subsets": {"a": {"Filter": "Service.Meta.v == a"}}`
+		allowed = `{"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": "web", "Action": "allow"}]}`
 	)
 
-	for _, redirect := range []string{`{"Datacenter": "dc2"}`, `{"Service": "b", "Datacenter": "dc2"}`, `{"Service": "api", "Peer": "p"}`} {
-		result := imported(t, "allow", inDC1+alias+backup+apiResolver(`"Redirect": `+redirect))
-		backends := map[string]traffic.Backend{}
+	redirect := func(from, to string) string {
+		return `{"Kind": "service-resolver", "Name": "` + from + `", "Redirect": {` + to + `}}`
+	}
+	far := redirect("far", `"Service": "api", "Datacenter": "dc2"`)
 
-		var api traffic.ServicePolicy
+	for _, tt := range []struct {
+		name, text string
+		want       map[string]string
+	}{
+		{"split", split + far, map[string]string{"api": "* → default 90, service dc2:api 10", "far": "* → service dc2:api"}},
+		{"whole service", redirect("api", `"Datacenter": "dc2"`), map[string]string{"api": "* → service dc2:api"}},
+		{"cluster peer", redirect("far", `"Service": "b", "Peer": "p"`), map[string]string{"far": "* → service p:b"}},
+		{
+			"subset", apiResolver(subsets) + redirect("far", `"Service": "api", "ServiceSubset": "a", "Datacenter": "dc2"`),
+			map[string]string{"far": "* → service dc2:api a"},
+		},
+		{
+			"second redirect in the other datacenter", far + redirect("api", `"Service": "b"`),
+			map[string]string{"api": "* → service b", "far": "* → service dc2:b"},
+		},
+		{"there and back", far + redirect("api", `"Datacenter": "dc1"`), map[string]string{"far": "* → service api"}},
+	} {
+		result := imported(t, "deny", inDC1+allowed+tt.text)
+		got := map[string]string{}
 
-		for _, r := range result.Resources {
-			switch spec := r.Value.(type) {
-			case traffic.Route:
-				backends[spec.Name] = spec.Rules[0].To[0].Backend
-			case traffic.ServicePolicy:
-				if spec.Name == "api" {
-					api = spec
-				}
-
-				for _, rule := range spec.FailoverRules {
-					backends[spec.Name] = rule.To[0]
-				}
+		for _, spec := range consulimport.Specs(result.Resources) {
+			if route, ok := spec.(traffic.Route); ok {
+				got[route.Name] = route.Rules[0].String()
 			}
 		}
 
-		for _, name := range []string{"api", "alias", "db"} {
-			if len(api.Subsets[backends[name].Subset]) == 0 {
-				t.Errorf("%s: calls to %s go to %+v, which selects the local api", redirect, name, backends[name])
+		if !maps.Equal(got, tt.want) {
+			t.Errorf("%s: got the routes %q, want %q", tt.name, got, tt.want)
+		}
+
+		if v := verified(t, result); !v.Match {
+			t.Errorf("%s: got the differences %+v", tt.name, v.Named())
+		}
+	}
+}
+
+func TestVerifyFindsEditsToASplitAcrossDatacenters(t *testing.T) {
+	t.Parallel()
+
+	result := imported(t, "allow", inDC1+`{"Kind": "service-resolver", "Name": "far", "Redirect": {"Service": "api", "Datacenter": "dc2"}}
+		{"Kind": "service-splitter", "Name": "api", "Splits": [{"Weight": 90}, {"Weight": 10, "Service": "far"}]}`)
+
+	for name, edit := range map[string]func(*traffic.Destination){
+		"weight":  func(d *traffic.Destination) { d.Weight = new(20) },
+		"peer":    func(d *traffic.Destination) { d.Service = "dc3:api" },
+		"service": func(d *traffic.Destination) { d.Service = "dc2:b" },
+	} {
+		specs := consulimport.Specs(result.Resources)
+
+		for i, spec := range specs {
+			if route, ok := spec.(traffic.Route); ok && route.Name == "api" {
+				route.Rules = []traffic.Rule{{Strict: true, To: slices.Clone(route.Rules[0].To)}}
+				edit(&route.Rules[0].To[1])
+				specs[i] = route
 			}
 		}
 
-		if got := namedKinds(verified(t, result)); got != "dropped remote-target" {
-			t.Errorf("%s: got the differences %q", redirect, got)
+		if v, err := result.Verify(specs); err != nil || namedKinds(v) != "outcome" {
+			t.Errorf("another %s: got %+v, %v", name, v.Named(), err)
 		}
 	}
 }

@@ -40,18 +40,22 @@ func (t *translator) failover(p *traffic.ServicePolicy, resolver consul.Object, 
 	}
 }
 
-// failoverSources returns a route's destinations, followed by the service itself and its subsets.
+// failoverSources returns a route's local destinations, followed by the service itself and its subsets.
 func failoverSources(resolver consul.Object, route traffic.Route) (all []target) {
 	for _, rule := range route.Rules {
 		for _, d := range rule.To {
+			if d.Peer() != "" {
+				continue
+			}
+
 			service, _ := catalog.ParseName(cmp.Or(d.Service, route.Ref().String())) // the route is valid
-			all = append(all, target{service, d.Subset})
+			all = append(all, target{service: service, subset: d.Subset})
 		}
 	}
 
 	all = append(all, target{service: route.Ref()})
 	for _, subset := range resolver.Object("Subsets").Keys() {
-		all = append(all, target{route.Ref(), subset})
+		all = append(all, target{service: route.Ref(), subset: subset})
 	}
 
 	return all
@@ -98,6 +102,10 @@ func (t *translator) failoverOf(own catalog.Name, from target) (backends []traff
 		}
 
 		to := t.withDefaultSubset(t.resolve(t.failoverTarget(from, entry), entry))
+		if to.peer != "" {
+			continue // see peerFailover
+		}
+
 		if b := t.backend(own, to); to != from && !slices.Contains(backends, b) {
 			backends = append(backends, b)
 		}
@@ -129,12 +137,19 @@ func (t *translator) peerFailover(route traffic.Route) *traffic.PeerFailover {
 // failoverPeers returns the peer meshes in which a target fails over to itself, in order.
 func (t *translator) failoverPeers(from target) (peers []string) {
 	for _, entry := range t.failoverEntries(from) {
-		_, remote := t.federation.locate(entry)
-		if len(remote) == 0 || t.failoverTarget(from, entry) != from {
+		isLocal, remote := t.federation.locate(entry)
+		to, meshes := t.failoverTarget(from, entry), t.federation.peerMeshes(remote)
+
+		if isLocal && len(remote) == 0 { // it may name a service that redirects to another datacenter
+			to = t.withDefaultSubset(t.resolve(to, entry))
+			meshes, to.peer = distinct([]string{to.peer}), ""
+		}
+
+		if to != from {
 			continue
 		}
 
-		for _, peer := range t.federation.peerMeshes(remote) {
+		for _, peer := range meshes {
 			if !slices.Contains(peers, peer) {
 				peers = append(peers, peer)
 			}

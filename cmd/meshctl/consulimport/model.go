@@ -288,7 +288,8 @@ func (t chainTarget) redirectedTo(next chainTarget) chainTarget {
 	if next.service.Name == t.service.Name {
 		next.subset = cmp.Or(next.subset, t.subset)
 	}
-	next.remote = next.remote || t.remote
+	returns := next.datacenter != "" && t.datacenter != "" // a redirect can name the imported datacenter again
+	next.remote = next.remote || t.remote && !returns
 	next.datacenter, next.clusterPeer = cmp.Or(next.datacenter, t.datacenter), cmp.Or(next.clusterPeer, t.clusterPeer)
 	return next
 }

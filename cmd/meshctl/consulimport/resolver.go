@@ -8,8 +8,8 @@ import (
 	"github.com/meshd/meshd/internal/platform/consul"
 )
 
-// redirectedSubset is an empty subset that receives the calls for a service that is redirected out of the mesh.
-// A route can't lead there, and the calls must not reach the local instances instead.
+// redirectedSubset is an empty subset that receives the calls for a service that is redirected to a place that
+// doesn't become a peer mesh. A route can't lead there, and the calls must not reach the local instances instead.
 const redirectedSubset = "redirected-to-peer"
 
 // servicePolicy translates a service resolver, except for its redirect, which becomes part of the routes.
@@ -21,7 +21,7 @@ func (t *translator) servicePolicy(name catalog.Name, o consul.Object, route tra
 	for _, subset := range subsets.Keys() {
 		t.subset(&p, subset, subsets.Object(subset))
 	}
-	if t.federation.redirectsAway(o) {
+	if t.federation.redirectsNowhere(o) {
 		p.Subsets[redirectedSubset] = map[string]string{redirectedSubset: "true"}
 	}
 	t.failover(&p, o, route)
@@ -43,7 +43,7 @@ func (t *translator) servicePolicy(name catalog.Name, o consul.Object, route tra
 // skipUnusedTargets marks a resolver's redirect and failover targets as read. Those that no call can reach, such as a
 // redirect behind a splitter, aren't translated, and that changes nothing.
 func (t *translator) skipUnusedTargets(resolver consul.Object) {
-	t.dropRemoteRedirect(resolver)
+	t.dropUnroutableRedirect(resolver)
 
 	for _, target := range resolverTargets(resolver) {
 		if target.Has("SamenessGroup") || target.Elsewhere("Partition") {
@@ -96,20 +96,32 @@ func (f federation) locate(target consul.Object) (isLocal bool, remote []string)
 	}
 }
 
-// redirectsAway reports whether a resolver redirects to another datacenter, cluster peer, partition or sameness group.
-func (f federation) redirectsAway(resolver consul.Object) bool {
-	isLocal, _ := f.locate(resolver.Object("Redirect"))
-	return !isLocal
+// peerOf returns the peer mesh that a redirect leads to, or "" if there is none.
+func (f federation) peerOf(redirect consul.Object) string {
+	isLocal, remote := f.locate(redirect)
+	if meshes := f.peerMeshes(remote); !isLocal && len(meshes) > 0 {
+		return meshes[0]
+	}
+
+	return ""
 }
 
-// dropRemoteRedirect records a resolver's redirect as dropped if it leaves the mesh.
-func (t *translator) dropRemoteRedirect(resolver consul.Object) {
+// redirectsNowhere reports whether a resolver's redirect leaves the datacenter, and doesn't lead to a peer mesh.
+func (f federation) redirectsNowhere(resolver consul.Object) bool {
+	redirect := resolver.Object("Redirect")
+	isLocal, _ := f.locate(redirect)
+
+	return !isLocal && f.peerOf(redirect) == ""
+}
+
+// dropUnroutableRedirect records a resolver's redirect as dropped if no route can follow it.
+func (t *translator) dropUnroutableRedirect(resolver consul.Object) {
 	redirect := resolver.Object("Redirect")
 
-	switch isLocal, remote := t.federation.locate(redirect); {
-	case isLocal:
+	switch _, remote := t.federation.locate(redirect); {
+	case !t.federation.redirectsNowhere(resolver):
 	case len(remote) > 0:
-		redirect.Drop("", "a route can't lead to another mesh, so the calls fail: name the datacenter or peer in the callers' upstreams")
+		redirect.Drop("", "%s does not become a peer mesh, so the calls fail", remote[0])
 	default:
 		redirect.Drop("", "partitions and sameness groups are not imported, so the calls fail")
 	}

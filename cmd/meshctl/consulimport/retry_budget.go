@@ -37,7 +37,7 @@ func (t *translator) retriedServices(route traffic.Route) []catalog.Name {
 	}
 
 	names := route.Others()
-	if slices.ContainsFunc(route.Rules, sendsToOwnService) {
+	if slices.ContainsFunc(route.Rules, usesOwnPolicy) {
 		names = append(names, route.Ref())
 	}
 
@@ -49,8 +49,11 @@ func (t *translator) retriedServices(route traffic.Route) []catalog.Name {
 	return names
 }
 
-func sendsToOwnService(rule traffic.Rule) bool {
-	return len(rule.To) == 0 || slices.ContainsFunc(rule.To, func(d traffic.Destination) bool { return d.Service == "" })
+// usesOwnPolicy reports whether the called service's policy applies to some of a rule's calls.
+func usesOwnPolicy(rule traffic.Rule) bool {
+	applies := func(d traffic.Destination) bool { return d.Service == "" || d.Peer() != "" }
+
+	return len(rule.To) == 0 || slices.ContainsFunc(rule.To, applies)
 }
 
 // policyIndex returns the index of a service's policy in Resources, or -1 if it has none.

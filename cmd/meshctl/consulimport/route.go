@@ -23,6 +23,8 @@ import (
 type target struct {
 	service catalog.Name
 	subset  string
+	// peer is the peer mesh that a redirect leads to, or "".
+	peer string
 }
 
 type share struct {
@@ -74,7 +76,9 @@ func (t *translator) traffic() {
 
 // target returns the target of a route, split, redirect or failover that belongs to the service own.
 func (t *translator) target(o consul.Object, own catalog.Name) target {
-	return target{t.name(cmp.Or(o.Text("Namespace"), own.Namespace), cmp.Or(o.Text("Service"), t.named[own])), o.Text("ServiceSubset")}
+	service := t.name(cmp.Or(o.Text("Namespace"), own.Namespace), cmp.Or(o.Text("Service"), t.named[own]))
+
+	return target{service: service, subset: o.Text("ServiceSubset")}
 }
 
 // resolve follows redirects. from is the object that refers to the target.
@@ -82,13 +86,16 @@ func (t *translator) resolve(to target, from consul.Object) target {
 	for seen := map[target]bool{}; !seen[to]; {
 		seen[to] = true
 		resolver := t.lookup(api.ServiceResolver, to.service)
-		if t.federation.redirectsAway(resolver) {
-			return target{to.service, redirectedSubset}
+		if t.federation.redirectsNowhere(resolver) {
+			return target{service: to.service, subset: redirectedSubset}
 		}
 		next := to
 		if redirect := resolver.Object("Redirect"); redirect.Exists() {
 			if next = t.target(redirect, to.service); next.service == to.service {
 				next.subset = cmp.Or(next.subset, to.subset)
+			}
+			if next.peer = t.federation.peerOf(redirect); !redirect.Has("Datacenter", "Peer") {
+				next.peer = to.peer // the other datacenters have the same resolvers
 			}
 		}
 		if next != to {
@@ -164,6 +171,9 @@ func (t *translator) destinations(own catalog.Name, to target, from consul.Objec
 }
 
 func (t *translator) backend(own catalog.Name, to target) traffic.Backend {
+	if to.peer != "" {
+		return traffic.Backend{Service: catalog.WithPeer(to.peer, to.service.Short()), Subset: to.subset}
+	}
 	if t.called[to.service] = true; to.service == own {
 		return traffic.Backend{Subset: to.subset}
 	}

@@ -38,7 +38,7 @@ type gap struct {
 
 const (
 	remoteCalls  = "Consul sends some of its calls to another datacenter, partition or peer in a way that the mesh can't"
-	remoteRemedy = "name the datacenter in the callers' upstreams, or fail over only to the same service and subset"
+	remoteRemedy = "fail over only from local instances, and only to the same service and subset"
 )
 
 // unknownOf names a difference. Without a subject of its own, it gets one from where and field.

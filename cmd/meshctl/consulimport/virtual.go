@@ -121,7 +121,7 @@ func (t *translator) virtualServices() {
 		if err != nil {
 			continue // the invalid spec has already failed the import
 		}
-		added := table.virtualIntentions(name, targetServices(router))
+		added := table.virtualIntentions(name, t.authorizingServices(table, router))
 		var changes []string
 		for _, source := range sortedNames(added) {
 			i := *added[source]
@@ -154,9 +154,19 @@ func pairOf(key intentions.Key) pair {
 	}
 }
 
-func targetServices(router *traffic.Router) (services []catalog.Name) {
+// authorizingServices returns the services whose intentions decide the calls to a router's targets. Datacenters share
+// their intentions. A cluster peer's are unknown, so this adds a stand-in to the table that leaves the decision to it.
+func (t *translator) authorizingServices(table intentionTable, router *traffic.Router) (services []catalog.Name) {
 	for _, target := range router.Targets {
-		services = append(services, target.Service)
+		service := target.Service
+
+		if t.federation.isClusterPeer(target.Peer) {
+			service.Namespace = catalog.WithPeer(target.Peer, service.Namespace)
+			put(table, service, catalog.Name{Namespace: "*", Name: "*"}, &intentions.Intention{Action: intentions.Allow})
+		}
+
+		services = append(services, service)
 	}
+
 	return services
 }
