@@ -9,7 +9,8 @@ import "slices"
 // (NodeStatus.FeatureLevel). Stored data is parsed leniently, so an older member tolerates a newer field; the level keeps it
 // from ignoring one that matters.
 //
-// Level 10 has temporary access in intentions, expiring exceptions to a deny that covers a datacenter, and routes to peer meshes.
+// Level 10 has temporary access in intentions, expiring exceptions to a deny that covers a datacenter, routes to peer meshes,
+// and roles that span them.
 const FeatureLevel = 10
 
 // MinFeatureLevel is the FeatureLevel of the previous release, 0.7.0. Agents, proxies, servers and peer meshes that report a lower

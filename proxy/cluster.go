@@ -45,7 +45,8 @@ type Cluster struct {
 	// ZoneCallers is the fraction of those callers in this proxy's zone. It is 0 if unknown, or
 	// if the zone mode is not traffic.ZonesProportional.
 	ZoneCallers float64 `json:"zone_callers,omitempty"`
-	// Failover names the clusters of the same port at peers, the preferred one first.
+	// Failover names the clusters of the same port at peers, the preferred one first. If Roles is set, they have the roles'
+	// holders, and are used only as Roles.InPeers says.
 	Failover []string `json:"failover,omitempty"`
 	// RoleHolders lists, by role, the instances ("NODE/ID") whose TCP sessions for that role may stay open. Roles that keep their
 	// sessions are omitted.
@@ -73,6 +74,9 @@ type Cluster struct {
 func ClusterName(source, destination catalog.Name, port string) string {
 	return source.String() + ">" + destination.String() + ":" + port
 }
+
+// PeerClusterName returns the name of a cluster's counterpart in a peer mesh.
+func PeerClusterName(cluster, peer string) string { return cluster + ">" + peer }
 
 func (c Cluster) destination() catalog.Name {
 	return catalog.Name{Namespace: c.Service.Namespace, Name: c.Service.Name}

@@ -69,7 +69,7 @@ func (v *validator) peers() {
 	}
 	for i, cl := range v.c.Clusters {
 		for _, name := range cl.Failover {
-			if !v.clusterNames[name] || cl.Traffic.Settings.PeerFailover == nil {
+			if !v.clusterNames[name] || cl.Traffic.Settings.PeerFailover == nil && cl.Roles == nil {
 				v.Add(index("clusters", i)+".failover", "cluster %q is unknown, or peer_failover is not set", name)
 			}
 		}

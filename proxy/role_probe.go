@@ -23,6 +23,22 @@ type ClusterRoles struct {
 	Subset string `json:"subset,omitempty"`
 	// Candidates are all of the service's instances, whatever their role and health.
 	Candidates []RoleCandidate `json:"candidates,omitempty"`
+	// InPeers is zero unless an instance in a peer mesh claims one of the roles.
+	InPeers PeerRoles `json:"in_peers,omitzero"`
+}
+
+// PeerRoles describes the roles that instances in peer meshes claim.
+type PeerRoles struct {
+	// Sites lists, by subset, where its calls go instead of to the cluster's own endpoints.
+	Sites map[string]RoleSite `json:"sites,omitempty"`
+	// Claimed lists the exclusive roles with a current claim in a peer mesh, whether or not it can take calls.
+	Claimed []string `json:"claimed,omitempty"`
+}
+
+// RoleSite is a role in a peer mesh. Its endpoints are in the cluster that PeerClusterName names.
+type RoleSite struct {
+	Peer string `json:"peer"`
+	Role string `json:"role"`
 }
 
 // RoleMember is the servers' last record of an instance of a service with roles.

@@ -101,6 +101,9 @@ func (b *builder) port(r records, source, destination catalog.Name, port string)
 		b.waiting(name, "waiting for the servers to send %s", destination)
 	case specs.Service.Name == "" && len(specs.Route.Imports())+len(specs.Policy.Peers()) > 0:
 		// It has only ever run in peer meshes, whose clusters report their own problems.
+		if len(specs.Policy.RolePeers) > 0 {
+			b.addMembers(&c, r, source, destination)
+		}
 	case specs.Service.Name == "":
 		b.problems = append(b.problems, missingUpstream(name, destination, "service %s does not exist: it has not been registered"))
 	case absent && specs.Route.Name == "" && len(specs.Policy.Others())+len(specs.Policy.Peers()) == 0: // otherwise, its calls may go elsewhere
@@ -108,10 +111,7 @@ func (b *builder) port(r records, source, destination catalog.Name, port string)
 	case !ok:
 		b.problem(name, "service %s has no port %q; available ports: %s%s", destination, port, portNames(specs.Service), b.suggestPort(r, port))
 	default:
-		b.members[name] = memberSource{records: r, portSubset: portSubset{port: port}}
-		if len(specs.Policy.Roles) > 0 {
-			c.Roles = &proxy.ClusterRoles{Source: b.identity(source), Declared: specs.Policy.Roles}
-		}
+		b.addMembers(&c, r, source, destination)
 
 		ignored, _ := memo(b, "roster problems", r, rosterProblems)
 		for _, problem := range ignored {
@@ -119,6 +119,16 @@ func (b *builder) port(r records, source, destination catalog.Name, port string)
 		}
 	}
 	return c
+}
+
+// addMembers makes a cluster follow its service's instances, and the holders of its roles in peer meshes.
+func (b *builder) addMembers(c *proxy.Cluster, r records, source, destination catalog.Name) {
+	b.members[c.Name] = memberSource{records: r, portSubset: portSubset{port: c.Port}}
+
+	if roles := b.specs(r).Policy.Roles; len(roles) > 0 {
+		c.Roles = &proxy.ClusterRoles{Source: b.identity(source), Declared: roles}
+		b.rolePeers(c, r, destination, false)
+	}
 }
 
 // reason returns why a source is denied outright. It is never empty.

@@ -25,7 +25,7 @@ func Lookup(s *view.Snapshot, topic view.Topic) Found {
 func (f Found) Updated(s *view.Snapshot, topic view.Topic) Found {
 	r := records{view: s, topic: topic}
 	found := Found{Specs: readSpecs(&builder{}, r), roster: f.roster.updated(s.Unsorted(topic), "")}
-	found.Endpoints = found.roster.resolved(found.Specs.Policy.Roles)
+	found.Endpoints = found.roster.resolved(found.Specs)
 	if data, ok := r.get("denied"); ok {
 		found.Denied = reason(data)
 	}

@@ -20,6 +20,7 @@ type members struct {
 	roleHolders           map[string][]string
 	nonMembers            map[string][]string
 	candidates            []proxy.RoleCandidate
+	peerRoles             proxy.PeerRoles
 	standbyNodes          []string
 	callers               int
 	zoneCallers           float64
@@ -64,6 +65,7 @@ func (m members) fill(c proxy.Cluster) proxy.Cluster {
 	if c.Roles != nil {
 		c.Roles = new(*c.Roles)
 		c.Roles.Candidates = m.candidates
+		c.Roles.InPeers = m.peerRoles
 	}
 
 	return c
@@ -151,12 +153,13 @@ func (r *roster) selectMembers(query memberQuery) members {
 	port, _ := specs.Service.Port(query.port)
 
 	m := members{
-		roleHolders:  roleHolders(specs.Policy.Roles, r.instances),
+		roleHolders:  roleHolders(specs, r.instances),
+		peerRoles:    peerRoles(specs, query.port, r.instances),
 		nonMembers:   nonMembers(specs, port, r.instances),
 		candidates:   r.roleCandidates(specs, port),
 		standbyNodes: standbyNodes(r.instances),
 	}
-	m.addEndpoints(query, port, r.resolved(specs.Policy.Roles))
+	m.addEndpoints(query, port, r.resolved(specs))
 
 	if !query.offline { // a later drain or failed check would go unnoticed, so readiness probes take over
 		m.lastResort = lastResort(specs, port, r.instances)

@@ -33,6 +33,9 @@ func (b *builder) imported(r records, source catalog.Name, u catalog.Upstream) s
 	c, done := b.clusters[name]
 	if !done {
 		c = b.peerCluster(name, r, u.Peer(), u.Ref(), port, traffic.Settings{})
+		if c.Traffic.Shift != nil { // a rollout may be sticky by source
+			c.Traffic.Source, c.Traffic.Node = source, b.node()
+		}
 	}
 	c.Limits, c.Traffic.Timeouts, c.Traffic.Retry = c.Limits.Lower(u.Limits), c.Traffic.Timeouts.Lower(u.Timeouts), c.Traffic.Retry.Lower(u.Retry)
 	b.clusters[name] = c
@@ -56,7 +59,7 @@ func (b *builder) peerFailover(c *proxy.Cluster, r records, destination catalog.
 	settings.Ejection.Backoff = cmp.Or(settings.Ejection.Backoff, peerBackoff())
 	known := b.specs(r).Service.Name != ""
 	for _, peer := range settings.PeerFailover.Peers {
-		far := b.peerCluster(c.Name+">"+peer, r.inPeer(peer, destination), peer, destination, c.Port, *settings)
+		far := b.peerCluster(proxy.PeerClusterName(c.Name, peer), r.inPeer(peer, destination), peer, destination, c.Port, *settings)
 		if !known && len(far.Endpoints) > 0 { // the service has never run in this mesh
 			c.Protocol, known = far.Protocol, true
 		}
@@ -74,7 +77,7 @@ func (b *builder) peerFailover(c *proxy.Cluster, r records, destination catalog.
 	}
 }
 
-// peerCluster returns the cluster for one port of a peer mesh's service.
+// peerCluster returns the cluster for one port of a peer mesh's service. That mesh's subsets and rollout replace those in settings.
 func (b *builder) peerCluster(name string, r records, peer string, service catalog.Name, port string, settings traffic.Settings) proxy.Cluster {
 	route, paired := b.routeTo(peer)
 	_, exported := r.get("import")
@@ -83,12 +86,15 @@ func (b *builder) peerCluster(name string, r records, peer string, service catal
 		b.problem(name, "ignoring the data from peer mesh %s: %s", peer, problem.What)
 	}
 	settings = settings.WithoutFailover()
-	settings.DefaultSubset = shared.DefaultSubsets[port]
+	specs := b.specs(r)
+	selection := specs.Policy.For(port)
+	settings.Subsets, settings.DefaultSubset = selection.Subsets, selection.DefaultSubset
 	settings.Zones, settings.Ejection.Backoff = traffic.ZonesOff, cmp.Or(settings.Ejection.Backoff, peerBackoff())
-	p, hasPort := b.specs(r).Service.Port(port)
+	p, hasPort := specs.Service.Port(port)
 	c := proxy.Cluster{
 		Name: name, Service: spiffe.Service(cmp.Or(route.TrustDomain, peer+catalog.UnpairedSuffix), service.Namespace, service.Name),
-		Port: port, Protocol: p.Protocol.OrAuto(), Upgrade: p.Upgrade, Limits: settings.Limits.Limits, Traffic: traffic.Plan{Settings: settings},
+		Port: port, Protocol: p.Protocol.OrAuto(), Upgrade: p.Upgrade, Limits: settings.Limits.Limits,
+		Traffic: traffic.Plan{Settings: settings, Overlay: specs.Overlay},
 	}
 	switch denied, isDenied := r.get("denied"); {
 	case isDenied:
@@ -98,12 +104,10 @@ func (b *builder) peerCluster(name string, r records, peer string, service catal
 	case !hasPort:
 		b.problem(name, "service %s has no port %q%s", catalog.WithPeer(peer, service.Short()), port, didYouMean(nearestPort(b.specs(r).Service, port)))
 	default:
-		for _, i := range shared.Instances {
-			at := slices.IndexFunc(i.Ports, func(p peers.Port) bool { return p.Name == port })
-			if at < 0 || i.Tier != catalog.TierServing && i.Tier != catalog.TierStale {
-				continue
-			}
-			e := peerEndpoint(service, i, i.Ports[at])
+		c.RoleHolders = importedRoleHolders(shared, peer)
+		for _, i := range shared.Serving(port, "") {
+			served, _ := i.Port(port)
+			e := peerEndpoint(service, i, served)
 			e.Node, e.Tier, e.Relayed = catalog.WithPeer(peer, i.Node), int(catalog.TierServing-i.Tier), !route.IsDirect(i.Address)
 			c.Endpoints = append(c.Endpoints, e)
 		}
@@ -128,7 +132,7 @@ func readImport(b *builder, r records) (shared peers.Service) {
 
 func peerEndpoint(service catalog.Name, i peers.Instance, p peers.Port) proxy.Endpoint {
 	return proxy.Endpoint{
-		Instance: i.ID, Node: i.Node, Address: i.Address, Weight: i.Weight, Subsets: strings.Join(p.Subsets, ","),
+		Instance: i.ID, Node: i.Node, Address: i.Address, Weight: i.Weight, Subsets: strings.Join(p.AllSubsets(), ","),
 		ServerName: proxy.ServerName(p.Name, i.ID, service.Name, service.Namespace),
 	}
 }

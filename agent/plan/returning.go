@@ -16,12 +16,12 @@ func (r *roster) returning(node string) bool {
 }
 
 // resolved returns the instances as callers use them without role probes.
-func (r *roster) resolved(roles traffic.Roles) []catalog.Endpoint {
-	if len(roles) == 0 {
+func (r *roster) resolved(specs traffic.Specs) []catalog.Endpoint {
+	if len(specs.Policy.Roles) == 0 {
 		return r.instances
 	}
 
-	all := roles.Resolve(r.instances) // a copy, without the stale claims
+	all := specs.ResolveRoles(r.instances) // a copy, without the stale claims
 
 	for i, e := range all {
 		if r.returning(e.Instance.Node) {

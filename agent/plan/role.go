@@ -41,14 +41,17 @@ func (b *builder) roleInbound(d catalog.Definition, port proxy.Inbound) {
 }
 
 // roleHolders returns the value of proxy.Cluster.RoleHolders.
-func roleHolders(roles traffic.Roles, instances []catalog.Endpoint) (holders map[string][]string) {
-	for _, role := range roles {
+func roleHolders(specs traffic.Specs, instances []catalog.Endpoint) (holders map[string][]string) {
+	for _, role := range specs.Policy.Roles {
 		if role.KeepSessions {
 			continue
 		}
 		names := []string{}
-		for _, key := range role.Retained(role.Claims(instances)) {
+		for _, key := range specs.RoleHolders(role, instances) {
 			names = append(names, key.Node+"/"+key.ID)
+			if peer, _ := catalog.CutPeer(key.Node); peer != "" { // its endpoint has the role's ID
+				names = append(names, key.Node+"/"+catalog.RoleID(key.ID, role.Name))
+			}
 		}
 		if holders == nil {
 			holders = map[string][]string{}

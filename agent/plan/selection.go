@@ -43,7 +43,9 @@ func (b *builder) selection(source catalog.Name, u catalog.Upstream) (name, prob
 			from.subset, from.pinned = u.Subset, u.Subset == ""
 			b.members[name] = from
 		}
-		problem = b.fillSelection(&c, records{view: b.view, topic: view.UpstreamOf(source, u)}, u)
+		r := records{view: b.view, topic: view.UpstreamOf(source, u)}
+		b.rolePeers(&c, r, u.Ref(), true)
+		problem = b.fillSelection(&c, r, u)
 	}
 	c.Limits, c.Traffic.Timeouts, c.Traffic.Retry = c.Limits.Lower(u.Limits), c.Traffic.Timeouts.Lower(u.Timeouts), c.Traffic.Retry.Lower(u.Retry)
 	b.clusters[name] = c

@@ -59,11 +59,15 @@ func (b *builder) specs(r records) traffic.Specs {
 }
 
 func readSpecs(b *builder, r records) (s traffic.Specs) {
+	if shared := readImport(&builder{}, r); shared.Spec.Name != "" { // peerCluster reports an invalid one
+		return shared.Specs()
+	}
 	if data, _ := r.get("service"); json.Unmarshal(data, &s.Service) != nil || s.Service.Validate() != nil {
 		s.Service = catalog.Service{}
 	}
 	s.Policy, s.Route = readServicePolicy(b, r), spec[traffic.Route](b, r, "route")
 	s.Policy.Roles = spec[traffic.Roles](b, r, itemRoles)
+	readRolePeers(b, r, &s)
 	readConnections(b, r, &s.Policy)
 	if data, _ := r.get("route-status"); json.Unmarshal(data, &s.Status) != nil {
 		s.Status = traffic.RouteStatus{}

@@ -20,8 +20,14 @@ const (
 type Service struct {
 	Spec      catalog.Service `json:"spec"`
 	Instances []Instance      `json:"instances,omitempty"`
-	// DefaultSubsets has the default subset of each port that has one.
+	// Selection is nil if the service has neither a policy nor a rollout, or if the peer mesh runs 0.7.0. Read it with Specs.
+	Selection *Selection `json:"selection,omitempty"`
+	// DefaultSubsets has the default subset of each port that has one, for callers that don't know Selection. Every port has one
+	// if the service has a rollout, so that such callers reach only the instances that Port.Subsets allows.
 	DefaultSubsets map[string]string `json:"default_subsets,omitempty"`
+	// Rivals lists the importing mesh's instances that claim an exclusive role at the same time as one of Instances. Each is its
+	// node, "/" and its catalog.RoleID.
+	Rivals []string `json:"rivals,omitempty"`
 	// Callers records whether intentions might allow calls from "ns/web", "ns/*" and "*/*" in the importing mesh. It only saves
 	// denied calls a round trip; the instance's proxy still makes the decision.
 	Callers map[string]bool `json:"callers,omitempty"`
@@ -35,12 +41,19 @@ type Instance struct {
 	Weight  int          `json:"weight,omitzero"`
 	Tier    catalog.Tier `json:"tier,omitzero"`
 	Ports   []Port       `json:"ports"`
+	// Role is the declared role that the instance claims, if ID doesn't include it yet. Read it with Claim.
+	Role string `json:"role,omitempty"`
+	// Stale is set if the instance claims a role, and the claim is stale whatever its Tier. See traffic.PeerClaim.
+	Stale bool `json:"stale,omitzero"`
 }
 
 // A Port is a port of an exported instance, with the subsets that the instance belongs to on that port.
 type Port struct {
-	Name    string   `json:"name"`
+	Name string `json:"name"`
+	// Subsets are those that the instance can serve for a caller that doesn't follow the service's rollout.
 	Subsets []string `json:"subsets,omitempty"`
+	// RolloutSubsets is set if the service has a rollout. Read it with AllSubsets.
+	RolloutSubsets []string `json:"rollout_subsets,omitempty"`
 	// Number is the application's port number, with which callers of a virtual address select the port. It is shared only if the
 	// service has several ports.
 	Number uint16 `json:"number,omitzero"`
@@ -77,6 +90,8 @@ func (s Service) Validate() error {
 	for _, subset := range s.DefaultSubsets {
 		p.Under("default_subsets", catalog.CheckLabel(subset))
 	}
+	s.Selection.validate(&p)
+	atMost(&p, "rivals", s.Rivals, MaxInstances)
 	seen := map[[2]string]bool{}
 	for n, i := range atMost(&p, "instances", s.Instances, MaxInstances) {
 		at, key := fmt.Sprintf("instances[%d]", n), [2]string{i.Node, i.ID}
@@ -100,6 +115,12 @@ func (i Instance) Validate() error {
 		for _, subset := range atMost(&p, "subsets", port.Subsets, maxNames) {
 			p.Under("subsets", catalog.CheckLabel(subset))
 		}
+		for _, subset := range atMost(&p, "rollout_subsets", port.RolloutSubsets, 4*maxNames) {
+			p.Under("rollout_subsets", checkRolloutSubset(subset))
+		}
+	}
+	if i.Role != "" {
+		p.Under("role", catalog.CheckLabel(i.Role))
 	}
 	return p.Err()
 }

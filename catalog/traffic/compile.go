@@ -24,6 +24,8 @@ type Router struct {
 	service catalog.Name
 	source  uint64 // the hash of Key.Source
 
+	defaultSubset string // of the called port; see AtPeer
+
 	lenient []lenientRule // see OtherLimits
 }
 
@@ -82,6 +84,7 @@ type Choice struct {
 // A plan that NewPlan builds from valid specs always compiles.
 func Compile(service catalog.Name, port string, plan Plan) (*Router, error) {
 	c := compiler{plan: plan, port: port, router: &Router{service: service, source: hash(plan.Source.String() + "@" + plan.Node)}}
+	c.router.defaultSubset = plan.Settings.DefaultSubset
 	for i, rule := range plan.rulesFor(port) {
 		c.action(i, rule)
 	}

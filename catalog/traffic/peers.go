@@ -18,8 +18,9 @@ type PeerFailover struct {
 	MaxLatency catalog.Duration `json:"max_latency,omitzero"`
 }
 
-// Peers returns the peer meshes that any port fails over to, sorted.
+// Peers returns the peer meshes that any port fails over to, or that can hold a role, sorted.
 func (p ServicePolicy) Peers() (all []string) {
+	all = slices.Clone(p.RolePeers)
 	for _, s := range p.scopes() {
 		if f := s.written.PeerFailover; f != nil {
 			all = append(all, f.Peers...)

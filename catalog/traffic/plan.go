@@ -17,6 +17,8 @@ type Specs struct {
 	Route   Route
 	Status  RouteStatus
 	Overlay
+	// PeerClaims are the claims to the policy's roles in its RolePeers.
+	PeerClaims []PeerClaim
 	// Denied is true if the service denies all calls from the source of the plan that is being built.
 	Denied bool
 	// Imports has what peer meshes share about the services in Route.Imports. It lacks those that aren't exported.

@@ -28,6 +28,8 @@ type ServicePolicy struct {
 	Settings
 	// Roles are subsets, on every port, that the mesh enforces.
 	Roles Roles `json:"roles,omitempty"`
+	// RolePeers are the peer meshes whose instances of the same service can hold Roles too.
+	RolePeers []string `json:"role_peers,omitempty"`
 	// SubsetRules are subsets, on every port, that can select tags and exclude instances.
 	SubsetRules []SubsetRule `json:"subset_rules,omitempty"`
 	// Ports override individual settings for specific ports.

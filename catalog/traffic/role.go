@@ -92,7 +92,7 @@ func (all Roles) Resolve(instances []catalog.Endpoint) []catalog.Endpoint {
 // WithoutRoles returns the policy with ordinary subsets instead of its roles. Servers send the roles to agents separately.
 func (p ServicePolicy) WithoutRoles() ServicePolicy {
 	p.Settings = ServicePolicy{Settings: p.Settings, Roles: p.Roles}.base()
-	p.Roles = nil
+	p.Roles, p.RolePeers = nil, nil
 	return p
 }
 
@@ -134,6 +134,7 @@ func (c *checker) roleNames(all Roles) {
 
 // roles checks a policy's roles, and rejects the settings that could send a role's calls to an instance without it.
 func (c *checker) roles(p ServicePolicy) {
+	c.rolePeers(p)
 	if len(p.Roles) == 0 {
 		return
 	}

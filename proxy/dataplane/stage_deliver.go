@@ -106,7 +106,7 @@ func (s *deliverStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 		return nil, err
 	}
 	r := s.r
-	if r.plane.telemetry.access.Enabled() {
+	if r.plane.telemetry.access.Enabled() || r.conn.crossesMeshes() {
 		r.try.answered = time.Now()
 	}
 	if err != nil {

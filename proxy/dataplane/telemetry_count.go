@@ -90,6 +90,7 @@ func (f *flowCounter) countRequest(direction flow.Direction, rec *l7.Record, r *
 	switch {
 	case direction == flow.Inbound:
 		edge = f.callsOn(r.conn)
+		f.countPeerRequest(rec, r)
 	case r.try.endpoint == nil:
 		edge = f.unsent(r.conn, r.routing.to, meter.Link{Source: rec.Source, Destination: r.target}, &o)
 		if r.routing.trial != nil && r.routing.trial.responded {

@@ -307,6 +307,7 @@ func (t *telemetry) connectionRefused(c *connection, reason Reason) {
 		t.edge(c.direction, c.source, c.target).Outcomes.CountFailedSession()
 	}
 	t.flows.countSession(c, verdict)
+	t.flows.countPeerSession(c, reason)
 	t.countOutside(c, &c.subject, flow.Record{Kind: flow.TCP, Authority: c.outside, Verdict: verdict, Reason: string(reason), Cause: c.cause})
 	t.recordSession(c, verdict, reason, 0, 0, false)
 }
@@ -318,6 +319,7 @@ func (t *telemetry) sessionOpened(c *connection) {
 	}
 	c.edge.Sessions.Inc()
 	t.flows.countSession(c, flow.Passed)
+	t.flows.countPeerSession(c, "")
 	if c.leaving {
 		t.countOutside(c, &c.subject, flow.Record{Kind: flow.TCP, Authority: c.outside, Verdict: flow.Passed})
 	}

@@ -78,14 +78,17 @@ func (f *flowCounter) gaveUpWaiting(rec *l7.Record, r *request) bool {
 		return false
 	}
 
-	if r.times.clientDeadlineHit(rec.Start.Add(rec.Duration)) {
-		return true
-	}
+	return r.times.clientDeadlineHit(rec.Start.Add(rec.Duration)) || f.waitedTooLong(rec, r)
+}
+
+// waitedTooLong reports whether a request that had a next hop waited long for an endpoint that is usually fast.
+func (f *flowCounter) waitedTooLong(rec *l7.Record, r *request) bool {
 	if rec.Duration < balance.HangThreshold {
 		return false
 	}
 
-	_, endpoint := f.meter.Edge(hop.link(r)).Endpoint(view(rec.Method), view(rec.Path), "", true)
+	hop := nextHopOf(r)
+	_, endpoint := f.meter.Edge(hop.link(r)).Endpoint(view(rec.Method), view(rec.Path), view(rec.RawQuery), r.grpc)
 
 	return f.paces.Of(endpoint, hop.node, hop.instance, time.Since(f.started)).Fast
 }

@@ -28,7 +28,7 @@ func RoleAlerts(s *state.Snapshot) (all []client.Alert) {
 			if !role.Exclusive {
 				continue
 			}
-			if claims := role.Claims(endpointsOf(s, service)); role.Contested(claims) {
+			if claims := state.Specs(s)(service).RoleClaims(role, endpointsOf(s, service)); role.Contested(claims) {
 				all = append(all, client.Alert{
 					ID: "role_conflict/" + service.String() + "/" + role.Name, Code: "role_conflict", Severity: client.FactFail, Service: service.String(),
 					Summary: fmt.Sprintf("service %s: new sessions for the role %s are refused", service.Short(), role.Name),
@@ -47,11 +47,19 @@ func (e *explanation) addRoles() {
 		return
 	}
 	specs := state.Specs(e.State)(e.Destination)
+	for _, peer := range specs.Policy.RolePeers {
+		if _, ok := e.State.Import(state.ImportKey{Peer: peer, Service: e.Destination}); !ok {
+			e.fact(client.FactWarn, "role peer %s does not export %s to this mesh, so its claims are unknown", peer, e.Destination.Short())
+		}
+	}
 	for _, role := range specs.Policy.Roles {
 		target := traffic.Target{Service: e.Destination, Port: specs.PortName(e.Port), Subset: role.Name}
-		if holders := e.instancesOf(target); len(holders) > 0 {
+		local := endpointsOf(e.State, e.Destination)
+		if peer, _ := specs.RoleSite(target.Port, role.Name, local); peer != "" {
+			e.fact(client.FactOK, "role %s: %s", role.Name, instanceList(servingClaims(specs, peer, role.Name)))
+		} else if holders := e.instancesOf(target); len(holders) > 0 {
 			e.fact(client.FactOK, "role %s: %s", role.Name, abbrev.List(holders, maxNamed))
-		} else if len(role.Claims(endpointsOf(e.State, e.Destination)).Stale) > 0 {
+		} else if len(specs.RoleClaims(role, local).Stale) > 0 {
 			e.fact(client.FactWarn, "role %s has no confirmed, healthy holder: %s", role.Name, e.whyEmpty(target))
 		} else {
 			e.fact(client.FactWarn, "role %s takes no new calls: %s", role.Name, e.whyEmpty(target))
@@ -59,14 +67,25 @@ func (e *explanation) addRoles() {
 	}
 }
 
+// servingClaims returns the instances in a peer mesh that take calls for a role.
+func servingClaims(specs traffic.Specs, peer, role string) (keys []catalog.InstanceKey) {
+	for _, claim := range specs.PeerClaims {
+		if claim.Peer == peer && claim.Role == role && claim.Serving {
+			keys = append(keys, claim.Key())
+		}
+	}
+	return keys
+}
+
 // whyRoleIsEmpty explains why a target that is a role has no holder. It returns "" for other targets, and if the holders are unhealthy.
 func (q *Question) whyRoleIsEmpty(t traffic.Target) string {
 	name, _, _ := strings.Cut(t.Subset, "@") // without the suffix that a rollout adds
-	role, ok := state.Specs(q.State)(t.Service).Policy.Roles.Find(name)
+	specs := state.Specs(q.State)(t.Service)
+	role, ok := specs.Policy.Roles.Find(name)
 	if !ok {
 		return ""
 	}
-	return whyNoHolder(role, role.Claims(endpointsOf(q.State, t.Service)))
+	return whyNoHolder(role, specs.RoleClaims(role, endpointsOf(q.State, t.Service)))
 }
 
 // whyNoHolder returns why no instance holds a role, or "" if one does.

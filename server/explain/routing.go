@@ -127,7 +127,7 @@ func usableInstances(s *state.Snapshot, t traffic.Target) []string {
 	specs := state.Specs(s)(t.Service)
 	membership := specs.Membership(t.Port)
 	var members []catalog.Endpoint
-	for _, e := range specs.Policy.Roles.Resolve(endpointsOf(s, t.Service)) {
+	for _, e := range specs.ResolveRoles(endpointsOf(s, t.Service)) {
 		routable := availability.StateOf(InstanceStatus(s, e.Instance.Key())).Routable()
 		serves := routable && slices.ContainsFunc(e.Instance.Ports, func(p catalog.InstancePort) bool { return p.Name == t.Port })
 		if serves && membership.Serves(e, t.Subset) {

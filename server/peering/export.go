@@ -90,19 +90,25 @@ func Route(s *state.Snapshot, peer string) (peers.Route, bool) {
 	return r, pairing.Value.Paired()
 }
 
-func instances(s *state.Snapshot, service catalog.Name, policy traffic.ServicePolicy) []peers.Instance {
-	return exportEndpoints(s, service, policy, endpoints(s, service))
+func instances(s *state.Snapshot, service catalog.Name, specs traffic.Specs) []peers.Instance {
+	return exportEndpoints(s, service, specs, endpoints(s, service))
 }
 
 // exportEndpoints omits what a peer doesn't need: tags, meta, checks, and the port number of a service with one port.
-func exportEndpoints(s *state.Snapshot, service catalog.Name, policy traffic.ServicePolicy, registered []catalog.Endpoint) (all []peers.Instance) {
+func exportEndpoints(s *state.Snapshot, service catalog.Name, specs traffic.Specs, registered []catalog.Endpoint) (all []peers.Instance) {
 	spec, _ := state.Services.Get(s, service)
 	memberships := map[string]traffic.Membership{}
-	for n, e := range policy.Roles.Resolve(registered) {
+	for n, e := range specs.ResolveRoles(registered) {
 		i := peers.Instance{Node: e.Instance.Node, ID: exportedID(registered[n].Instance), Address: e.Instance.MeshAddress, Weight: e.Instance.Weight, Tier: e.Tier()}
+		if role, declared := specs.Policy.Roles.Find(registered[n].Instance.Meta[catalog.MetaRole]); declared {
+			i.Stale = e.Stale
+			if i.ID == e.Instance.ID {
+				i.Role = role.Name
+			}
+		}
 		for _, p := range e.Instance.Ports {
 			if _, ok := memberships[p.Name]; !ok {
-				memberships[p.Name] = traffic.Specs{Policy: policy}.Membership(p.Name)
+				memberships[p.Name] = specs.Membership(p.Name)
 			}
 			port := peers.Port{Name: p.Name, Subsets: memberships[p.Name].Serving(e)}
 			if max(len(spec.Value.Ports), len(e.Instance.Ports)) > 1 && !p.Alias {
@@ -110,11 +116,20 @@ func exportEndpoints(s *state.Snapshot, service catalog.Name, policy traffic.Ser
 			}
 			i.Ports = append(i.Ports, port)
 		}
-		if len(i.Ports) > 0 && i.Validate() == nil { // otherwise the peer would reject the whole service
+		if len(i.Ports) > 0 && validInstance(i) { // otherwise the peer would reject the whole service
 			all = append(all, i)
 		}
 	}
 	return all
+}
+
+// validInstance validates an instance whose Port.Subsets still include those that a rollout derives.
+func validInstance(i peers.Instance) bool {
+	i.Ports = slices.Clone(i.Ports)
+	for n, port := range i.Ports {
+		i.Ports[n].Subsets, i.Ports[n].RolloutSubsets = nil, port.Subsets
+	}
+	return i.Validate() == nil
 }
 
 // exportedID returns the ID from which a peer mesh derives an instance's server names. For the holder of a role, that is the role's ID,
@@ -137,12 +152,13 @@ func Reach(s *state.Snapshot, gateway, service catalog.Name) (peers.Reach, bool)
 	}
 
 	// The gateway has no use for subsets, but they determine which instances the peer meshes know about.
-	policy := state.Specs(s)(service).Policy
-	all := appendMissing(instances(s, service, policy), returningInstances(s, service, policy))
+	specs := state.Specs(s)(service)
+	all := appendMissing(instances(s, service, specs), returningInstances(s, service, specs))
 	r := peers.Reach{To: export.To}
 	r.Instances = sample(all, len(all), meshpb.MaxItem-jsonSize(r))
 
 	for i := range r.Instances {
+		r.Instances[i].Role, r.Instances[i].Stale = "", false
 		for port := range r.Instances[i].Ports {
 			r.Instances[i].Ports[port].Subsets = nil
 		}
@@ -167,20 +183,22 @@ func (st *stream) export(s *state.Snapshot, name catalog.Name) []byte {
 		return nil
 	}
 	policy, _ := s.Policy(st.cfg.TrustDomain, name) // nil has no callers
-	out := peers.Service{Spec: spec, Instances: st.exportedInstances(s, name, specs.Policy), Callers: policy.Callers(st.domain), DefaultSubsets: map[string]string{}}
+	out := peers.Service{Spec: spec, Instances: st.exportedInstances(s, name, specs), Callers: policy.Callers(st.domain)}
 	if out.Spec.Owner = ""; len(out.Callers) > peers.MaxCallers {
 		out.Callers = map[string]bool{"*/*": true}
 	}
-	for _, p := range out.Spec.Ports {
-		if subset := specs.Policy.For(p.Name).DefaultSubset; subset != "" {
-			out.DefaultSubsets[p.Name] = subset
-		}
+	out.Select(specs)
+	if len(specs.PeerClaims) > 0 {
+		out.Rivals = rivals(specs, endpoints(s, name), st.peer)
 	}
 	slices.SortStableFunc(out.Instances, func(a, b peers.Instance) int { return cmp.Compare(b.Tier, a.Tier) })
 
 	all := out.Instances
 	out.Instances = nil
 	out.Instances = sample(all, peers.MaxInstances, maxService-jsonSize(out)-len(`,"instances":`))
+	if len(out.Instances) < len(all) && out.Selection != nil {
+		out.Selection.Roles = nil // callers would close their sessions with the holders that the sample omits
+	}
 
 	raw, _ := json.Marshal(out) // marshaling strings and numbers can't fail
 	return raw
@@ -199,8 +217,12 @@ func Touched(s *state.Snapshot, changes []state.Change) map[catalog.Name]bool {
 			}
 		}
 
-		if name, ok := keyOf(c, state.Services.Key, state.ImplicitServices.Key, state.ServicePolicies.Key); ok {
+		if name, ok := keyOf(c, state.Services.Key, state.ImplicitServices.Key, state.ServicePolicies.Key, state.Shifts.Key); ok {
 			names[name] = true
+		} else if key, ok := state.Imports.Key(c); ok {
+			if policy, _ := state.ServicePolicies.Get(s, key.Service); len(policy.Value.RolePeers) > 0 {
+				names[key.Service] = true
+			}
 		} else if key, ok := state.ExportChange(c); ok {
 			for _, name := range s.CoveredByExport(key) {
 				names[name] = true
@@ -217,7 +239,7 @@ func Touched(s *state.Snapshot, changes []state.Change) map[catalog.Name]bool {
 					names[name] = true
 				}
 			}
-		} else if c.Kind == state.Peers.Kind() || (c.Kind == state.Labels.Kind() || c.Kind == state.Clusters.Kind()) && extends() {
+		} else if c.Kind == state.Peers.Kind() || c.Kind == state.Pairings.Kind() || (c.Kind == state.Labels.Kind() || c.Kind == state.Clusters.Kind()) && extends() {
 			for _, name := range exported() {
 				names[name] = true
 			}

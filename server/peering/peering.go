@@ -119,7 +119,8 @@ func (m *Manager) count(v visitor, by int) int {
 	return m.visits[v]
 }
 
-// Lead dials the peers whose tokens this mesh redeemed, and deletes the catalogs of former peers, until ctx is done.
+// Lead dials the peers whose tokens this mesh redeemed, deletes the catalogs of former peers, and voids the superseded role claims of
+// unreachable peers, until ctx is done.
 func (m *Manager) Lead(ctx context.Context) error {
 	var group sync.WaitGroup
 	defer group.Wait()
@@ -137,8 +138,8 @@ func (m *Manager) Lead(ctx context.Context) error {
 				})
 			}
 		}
-		if err := m.sweep(ctx, s); err != nil && ctx.Err() == nil {
-			m.cfg.Log.WarnContext(ctx, "failed to delete a former peer's catalog; retrying", slog.Any("error", err))
+		if err := errors.Join(m.supersedeClaims(ctx, s), m.sweep(ctx, s)); err != nil && ctx.Err() == nil {
+			m.cfg.Log.WarnContext(ctx, "failed to update a former or unreachable peer's catalog; retrying", slog.Any("error", err))
 			retry.Sleep(ctx, time.Second)
 			continue // the state may not change when the store recovers
 		}
@@ -147,6 +148,7 @@ func (m *Manager) Lead(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-m.cfg.State.Changed(s):
+		case <-time.After(silenceLimit): // a server that crashes can't record the end of its stream
 		}
 	}
 }

@@ -105,7 +105,7 @@ func runningGateways(g peers.Gateways) int {
 }
 
 // returningInstances returns the instances of a service's last shutdown, as if their nodes were stale. They therefore hold no role.
-func returningInstances(s *state.Snapshot, service catalog.Name, policy traffic.ServicePolicy) []peers.Instance {
+func returningInstances(s *state.Snapshot, service catalog.Name, specs traffic.Specs) []peers.Instance {
 	var stale []catalog.Endpoint
 
 	for _, instance := range returning(s, service, lastShutdown(s, service)) {
@@ -117,17 +117,17 @@ func returningInstances(s *state.Snapshot, service catalog.Name, policy traffic.
 		stale = append(stale, catalog.Endpoint{Instance: instance, Status: catalog.InstanceStatus{Health: catalog.HealthPassing}, Stale: true})
 	}
 
-	return exportEndpoints(s, service, policy, stale)
+	return exportEndpoints(s, service, specs, stale)
 }
 
 // exportedInstances returns a service's instances. If none is serving, they include the returning ones.
-func (st *stream) exportedInstances(s *state.Snapshot, service catalog.Name, policy traffic.ServicePolicy) []peers.Instance {
-	registered := instances(s, service, policy)
+func (st *stream) exportedInstances(s *state.Snapshot, service catalog.Name, specs traffic.Specs) []peers.Instance {
+	registered := instances(s, service, specs)
 	if slices.ContainsFunc(registered, func(i peers.Instance) bool { return i.Tier == catalog.TierServing }) {
 		return registered
 	}
 
-	fallback := returningInstances(s, service, policy)
+	fallback := returningInstances(s, service, specs)
 
 	// A new stream may follow an outage in which the peer mesh was using them.
 	if st.established {

@@ -34,7 +34,7 @@ func byPriority(all []peers.Instance) []peers.Instance {
 	for _, instance := range all {
 		key := fmt.Append(nil, instance.Tier)
 		for _, port := range instance.Ports {
-			key = fmt.Appendln(key, port.Name, port.Subsets)
+			key = fmt.Appendln(key, port.Name, port.AllSubsets())
 		}
 		groups[string(key)] = append(groups[string(key)], instance)
 	}

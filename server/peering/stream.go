@@ -90,7 +90,7 @@ func (st *stream) run(ctx context.Context) error {
 			return errReplaced
 		}
 		rec, _ := state.PeerStreams.Get(tx, st.peer)
-		rec.Value.ID = st.id
+		rec.Value.ID, rec.Value.Claimed = st.id, time.Now().UTC()
 		return state.PeerStreams.Put(tx, st.peer, rec.Value)
 	})
 	if err != nil {

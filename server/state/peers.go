@@ -73,6 +73,8 @@ type PeerStream struct {
 	Heard     time.Time        `json:"heard,omitzero"`
 	RoundTrip catalog.Duration `json:"round_trip,omitzero"`
 	Error     string           `json:"error,omitempty"`
+	// Claimed is when the stream started. It is cleared once the stream has stored the peer's catalog.
+	Claimed time.Time `json:"claimed,omitzero"`
 	// TooOld is set if Error is that the peer's feature level is too low.
 	TooOld bool `json:"too_old,omitzero"`
 	// Trusts is the hash of this mesh's roots, as the peer has distributed them to its hosts.

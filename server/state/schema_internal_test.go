@@ -29,6 +29,7 @@ var recordRelease = flag.Bool("record-release", false, "rewrite "+schemaFile+"; 
 var advisoryFields = map[string]string{
 	"leaf.reissued":           "an older server never lets Envoy check a certificate by its identity or serial number",
 	"peer-stream.too_old":     "an older server reports the peer as unreachable, with the stream's error",
+	"peer-stream.claimed":     "only role peers need it, and they have a feature level",
 	"revocation.node_deleted": "an older server enforces the revocation without it; it only orders and filters lists",
 
 	"node-status.problems.advisory":           "it only suppresses an alert, and 0.7.0 recognizes its advisories without it",
@@ -49,6 +50,12 @@ var rolloutRecords = []string{
 	"rollout-progress.losers_retired", "rollout-progress.must_see_errors",
 }
 
+// importRecords lists the fields with which callers follow a peer mesh's rollouts and roles. Without them, callers use the released
+// fields, which the peer mesh limits to the instances that are safe for every call.
+var importRecords = []string{
+	"import.selection", "import.rivals", "import.instances.role", "import.instances.stale", "import.instances.ports.rollout_subsets",
+}
+
 // droppedFields lists the released fields that were removed, because the latest release neither sets nor reads them.
 var droppedFields = []string{".holder.previous", ".holder.previous_until"}
 
@@ -57,7 +64,7 @@ func isDropped(path string) bool {
 }
 
 func needsNoLevel(path string) bool {
-	return slices.ContainsFunc(slices.Concat(undoRecords, cloneRecords, rolloutRecords), func(root string) bool { return path == root || strings.HasPrefix(path, root+".") })
+	return slices.ContainsFunc(slices.Concat(undoRecords, cloneRecords, rolloutRecords, importRecords), func(root string) bool { return path == root || strings.HasPrefix(path, root+".") })
 }
 
 // TestNewFieldsAreGated checks that the servers can't store anything that the latest release doesn't

@@ -164,6 +164,7 @@ func (r renamer) servicePolicy(p *traffic.ServicePolicy) {
 			r.names(TargetPeer, f.Peers)
 		}
 	}
+	r.names(TargetPeer, p.RolePeers)
 	failover(p.PeerFailover)
 	for _, port := range p.Ports {
 		failover(port.PeerFailover)

@@ -12,7 +12,7 @@ const indexSenders = "\x00to-"
 
 // The tables for traffic settings, by service name.
 var (
-	ServicePolicies = trafficTable[traffic.ServicePolicy]("service-policy", nil)
+	ServicePolicies = trafficTable[traffic.ServicePolicy]("service-policy", policyLevel)
 	Routes          = trafficTable[traffic.Route]("route", routeLevel)
 	// RouteStatuses has a record for each route that injects a fault.
 	RouteStatuses = newTable(table[catalog.Name, traffic.RouteStatus]{
@@ -37,12 +37,20 @@ type trafficSpec interface {
 	Others() []catalog.Name
 }
 
-// peerRouteLevel is the feature level of a route to a peer mesh, which older agents can't parse.
-const peerRouteLevel = 10
+// peerTrafficLevel is the feature level of a route to a peer mesh and of role peers, which older agents can't parse.
+const peerTrafficLevel = 10
+
+func policyLevel(p traffic.ServicePolicy) int {
+	if len(p.RolePeers) > 0 {
+		return peerTrafficLevel
+	}
+
+	return catalog.MinFeatureLevel
+}
 
 func routeLevel(r traffic.Route) int {
 	if len(r.Imports()) > 0 {
-		return peerRouteLevel
+		return peerTrafficLevel
 	}
 
 	return catalog.MinFeatureLevel
@@ -70,7 +78,7 @@ func Specs(r Reader) func(catalog.Name) traffic.Specs {
 		status, _ := RouteStatuses.Get(r, name)
 		return traffic.Specs{
 			Service: service.Value, Policy: policy.Value, Route: route.Value, Status: status.Value, Overlay: overlayOf(r, name),
-			Imports: importsOf(r.snapshot(), route.Value),
+			Imports: importsOf(r.snapshot(), route.Value), PeerClaims: PeerClaims(r, policy.Value),
 		}
 	}
 }

@@ -50,6 +50,9 @@ func (t *serviceSets) fillEndpoints(destination catalog.Name) {
 		t.trafficItems(destination, ifPresent(put))
 		t.overlayItems(destination, ifPresent(put))
 		t.returningItems(destination, ifPresent(put))
+		if raw := t.rolePeersItem(destination); raw != nil {
+			put(t.derived(set, itemRolePeers, json.RawMessage(raw)))
+		}
 		if raw := t.callersItem(destination); raw != nil {
 			put(itemCallers, raw, t.revision())
 		}

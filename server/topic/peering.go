@@ -56,7 +56,7 @@ func (t *peerSets) fillImport(key state.ImportKey) {
 	set := t.imports[key]
 	set.refill(t.revision(), func(put func(string, []byte, uint64)) {
 		if rec, ok := t.snapshot.Import(key); ok {
-			rec.Value.Callers = nil // a host need not know who else may call
+			rec.Value.Callers, rec.Value.Rivals = nil, nil // a host need not know who else may call
 			put(t.derived(set, itemService, rec.Value.Spec))
 
 			current := peering.WithoutReturning(rec.Value)
@@ -110,6 +110,9 @@ func (t *Hub) fillPeering() {
 	for gateway := range t.peering.exports {
 		t.peering.fillExports(gateway)
 	}
+	for name := range t.services.endpoints {
+		t.services.syncRolePeers(name)
+	}
 	domains, datacenters := state.PeerDomains(t.snapshot), t.snapshot.Datacenters()
 	if !maps.Equal(domains, t.peering.domains) || !slices.Equal(datacenters, t.peering.datacenters) {
 		t.peering.domains, t.peering.datacenters = domains, datacenters
@@ -121,8 +124,11 @@ func (t *Hub) fillPeering() {
 func (t *Hub) touchPeering(changes []state.Change) {
 	all := false
 	for _, c := range changes {
-		if key, ok := state.Imports.Key(c); ok && t.peering.imports[key] != nil {
-			t.peering.fillImport(key)
+		if key, ok := state.Imports.Key(c); ok {
+			t.services.syncRolePeers(key.Service)
+			if t.peering.imports[key] != nil {
+				t.peering.fillImport(key)
+			}
 		} else if peer, ok := state.PeerStreams.Key(c); ok {
 			t.peering.fillFallbacks(peer)
 		} else if name, ok := state.ExportChange(c); ok {
@@ -160,6 +166,13 @@ func (t *Hub) touchPeering(changes []state.Change) {
 func withPeers(in routing, local []catalog.Name, called ...catalog.Name) (all []state.ImportKey) {
 	for _, name := range local {
 		all = append(all, state.ImportKey{Service: name})
+		if slices.Contains(called, name) {
+			continue
+		}
+		policy, _ := state.ServicePolicies.Get(in(name), name)
+		for _, peer := range policy.Value.RolePeers { // unlike its failover, a service's roles also apply to a route's calls
+			all = append(all, state.ImportKey{Peer: peer, Service: name})
+		}
 	}
 	for _, name := range called {
 		policy, _ := state.ServicePolicies.Get(in(name), name)

@@ -140,12 +140,14 @@ func (t *Hub) syncTraffic(name catalog.Name) {
 		return
 	}
 	t.services.trafficItems(name, t.syncTo(set))
+	t.services.syncRolePeers(name)
 	others := alternatesOf(t.services.routed, name)
 	for sub := range set.subs {
 		if t.follow(sub, others); sub.visibility == visibilityUnset {
 			sub.stream.mark(sub)
 		}
 	}
+	t.followRolePeers(set)
 }
 
 // othersOf returns the services that get requests in place of this one, sorted.

@@ -140,6 +140,9 @@ func (t Table) once(by flow.View) Table {
 				continue
 			}
 		}
+		if k.IsFromPeer() {
+			k.Reason = ""
+		}
 		switch k.Side = 0; by {
 		case flow.ByService, flow.ByInstance:
 			k.Source = spiffe.ID{}

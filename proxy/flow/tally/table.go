@@ -66,8 +66,15 @@ func (k *Key) Own() spiffe.ID {
 	return k.Source
 }
 
+// FromPeer is the Reason of an Attempt row that the instance's own proxy counted, because the caller is in a peer mesh. The server
+// sets its Node.
+const FromPeer = "from-peer"
+
+// IsFromPeer reports whether the row has the Reason FromPeer.
+func (k *Key) IsFromPeer() bool { return k.Side == Attempt && k.Reason == FromPeer }
+
 func (k *Key) countedByDestination() bool {
-	return k.Side == Received || k.IsCut() && strings.HasPrefix(k.Reason[len(cutPrefix):], string(flow.Destination))
+	return k.Side == Received || k.IsFromPeer() || k.IsCut() && strings.HasPrefix(k.Reason[len(cutPrefix):], string(flow.Destination))
 }
 
 // Use is when something was first and last seen, in unix seconds.

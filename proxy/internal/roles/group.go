@@ -142,6 +142,7 @@ type verdict struct {
 	retains bool   // its sessions for the claimed role stay open
 	usable  bool
 	tier    int
+	byPlan  bool // the plan decides whether its sessions stay open, because a peer mesh claims its role
 	ownName bool // calls use the instance's own server name, because its role is unknown
 }
 
@@ -150,6 +151,8 @@ type group struct {
 	declared     traffic.Roles
 	members      map[memberKey]*member
 	returning    map[memberKey]bool // see noteReturning
+	inPeers      []string           // see proxy.PeerRoles.Claimed
+	takenOver    map[string]bool    // the roles in inPeers that a local instance has gained since; see yieldToPeer
 	suspectUntil time.Time
 	verdicts     map[memberKey]verdict // nil while the plan applies unchanged
 }
@@ -183,6 +186,8 @@ func (g *group) decide(view viewState) map[memberKey]verdict {
 			g.members[key] = newMember(m.planned)
 		}
 
+		clear(g.takenOver)
+
 		return nil
 	}
 
@@ -215,6 +220,10 @@ func (g *group) decide(view viewState) map[memberKey]verdict {
 		if role.Exclusive {
 			g.chooseHolder(role.Name, view, verdicts)
 		}
+	}
+
+	for _, role := range g.inPeers {
+		g.yieldToPeer(role, view, verdicts)
 	}
 
 	return verdicts

@@ -25,9 +25,10 @@ func (t *Tracker) Resolved() proxy.Config {
 			continue
 		}
 
-		verdicts := t.groups[groupKey{cluster.Roles.Source, cluster.Service}].verdicts
-		if verdicts != nil {
-			config.Clusters[i] = resolveCluster(cluster, verdicts)
+		g := t.groups[groupKey{cluster.Roles.Source, cluster.Service}]
+		if g.verdicts != nil {
+			config.Clusters[i] = resolveCluster(cluster, g.verdicts)
+			resolvePeers(&config.Clusters[i], cluster.RoleHolders, g.takenOver)
 		}
 	}
 
@@ -35,6 +36,7 @@ func (t *Tracker) Resolved() proxy.Config {
 }
 
 func resolveCluster(cluster proxy.Cluster, verdicts map[memberKey]verdict) proxy.Cluster {
+	planned := cluster.RoleHolders
 	cluster.Endpoints = nil
 	cluster.RoleHolders = map[string][]string{}
 
@@ -47,8 +49,13 @@ func resolveCluster(cluster proxy.Cluster, verdicts map[memberKey]verdict) proxy
 	for _, candidate := range cluster.Roles.Candidates {
 		v := verdicts[keyOf(candidate.RoleMember)]
 
+		name := candidate.Node + "/" + candidate.Instance
+		if v.byPlan {
+			v.retains = slices.Contains(planned[v.claimed], name)
+		}
+
 		if holders, ok := cluster.RoleHolders[v.claimed]; ok && v.retains {
-			cluster.RoleHolders[v.claimed] = append(holders, candidate.Node+"/"+candidate.Instance)
+			cluster.RoleHolders[v.claimed] = append(holders, name)
 		}
 
 		if v.claimed != candidate.Role {

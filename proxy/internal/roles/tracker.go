@@ -112,7 +112,7 @@ func (t *Tracker) Update(plan proxy.Config, leaves []*ca.Leaf) {
 // updateGroup gives a group, which may be nil, the instances of a new plan.
 func updateGroup(g *group, planned *proxy.ClusterRoles) *group {
 	if g == nil {
-		g = &group{}
+		g = &group{takenOver: map[string]bool{}}
 	}
 
 	members := make(map[memberKey]*member, len(planned.Candidates))
@@ -128,6 +128,8 @@ func updateGroup(g *group, planned *proxy.ClusterRoles) *group {
 
 	g.declared, g.members = planned.Declared, members
 	g.returning = map[memberKey]bool{}
+	g.inPeers = planned.InPeers.Claimed
+	maps.DeleteFunc(g.takenOver, func(role string, _ bool) bool { return !slices.Contains(g.inPeers, role) })
 
 	return g
 }
@@ -167,10 +169,10 @@ func (t *Tracker) evaluate() {
 	view := t.updateView()
 
 	for key, g := range t.groups {
-		before := g.verdicts
+		before, takenOver := g.verdicts, maps.Clone(g.takenOver)
 		g.verdicts = g.decide(view)
 
-		if !maps.Equal(before, g.verdicts) {
+		if !maps.Equal(before, g.verdicts) || !maps.Equal(takenOver, g.takenOver) {
 			t.logChanges(key, g, before)
 			t.revision.Add(1)
 			t.changed.Announce()

@@ -194,6 +194,8 @@ func (r *review) servicePolicy(policy traffic.ServicePolicy) {
 		r.failover(prefix, own, port.Settings)
 	}
 
+	r.resources("role_peers", client.KindPeer, policy.RolePeers)
+
 	if policy.ExtAuthz != nil {
 		r.ports("ext_authz.ports", own, policy.ExtAuthz.Ports)
 	}

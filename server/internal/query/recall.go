@@ -188,7 +188,7 @@ func (r *recollection) normalized(each tally.RowFunc) tally.RowFunc {
 	return func(k *tally.Key, v *tally.Value) {
 		if r.question.By == flow.ByTime {
 			k.Call = flow.Call{}
-		} else if k.IsCut() {
+		} else if k.IsCut() || k.IsFromPeer() {
 			k.Node = r.node
 		}
 

@@ -26,12 +26,18 @@ type recipe struct {
 
 func readRecipe(t *testing.T, heading string) recipe {
 	t.Helper()
-	_, section, found := strings.Cut(string(check.Must(os.ReadFile("../../../"+guidePage))), "\n## "+heading+"\n")
+	return readSection(t, guidePage, heading)
+}
+
+// readSection is like readRecipe, for any page.
+func readSection(t *testing.T, page, heading string) recipe {
+	t.Helper()
+	_, section, found := strings.Cut(string(check.Must(os.ReadFile("../../../"+page))), "\n## "+heading+"\n")
 	if !found {
-		t.Fatalf("%s has no section %q", guidePage, heading)
+		t.Fatalf("%s has no section %q", page, heading)
 	}
 	section, _, _ = strings.Cut(section, "\n## ")
-	return recipe{t, heading, check.Must(docs.Snippets(guidePage, section))}
+	return recipe{t, heading, check.Must(docs.Snippets(page, section))}
 }
 
 // text returns the code block with a name.
@@ -42,7 +48,7 @@ func (r recipe) text(name string) string {
 			return s.Text
 		}
 	}
-	r.t.Fatalf("the section %q of %s has no code block named %s", r.heading, guidePage, name)
+	r.t.Fatalf("the section %q has no code block named %s", r.heading, name)
 	return ""
 }
 
