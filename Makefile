@@ -678,10 +678,10 @@ soak-alerts: setup #: bursty traffic, routine errors and rolling deploys in the 
 	SOAKTIME='$(SOAKTIME)' $(SUITE) -v -timeout 0 -run '^TestHealthy$$' ./tests/fault/incidents
 
 .PHONY: test-databases databases
-test-databases: #: PostgreSQL with Patroni through a switchover, and a switchover between sites, as the guides set them up (root)
+test-databases: #: PostgreSQL with Patroni through a switchover, as the guide sets it up (root)
 	@tests/testutil/setup/tools.sh test patroni
-	$(SUITE) -run '^Test(PatroniSwitchover|SwitchoverBetweenSites)$$' ./tests/interop/databases
-databases: programs #: every recipe of the database guide through a failover, long sessions, and Patroni's move from Consul; needs micromamba (root)
+	$(SUITE) -run '^TestPatroniSwitchover$$' ./tests/interop/databases
+databases: programs #: every recipe of the database guide through a failover, a switchover between sites, long sessions, and Patroni's move from Consul; needs micromamba (root)
 	@tests/testutil/setup/tools.sh test patroni databases
 	$(SUITE) -v -parallel $(if $(FULL),1,2) ./tests/interop/databases
 
