@@ -172,6 +172,7 @@ func FuzzCaller(f *testing.F) {
 					return nil
 				},
 				InFlight: func() int64 { return 0 },
+				Queued:   func() int { return 0 },
 				Paused:   func(error, time.Duration) {},
 			})
 			group.Pack()

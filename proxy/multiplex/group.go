@@ -41,6 +41,8 @@ type GroupConfig struct {
 
 	// InFlight returns the number of requests to the endpoint that are in progress. It must not block.
 	InFlight func() int64
+	// Queued returns how many of them are waiting for their turn to open a stream. It must not block.
+	Queued func() int
 	// Dial starts the link of a seat that no request is waiting for, or returns an error. It must apply its own timeout.
 	Dial func(ctx context.Context, seat *Seat) error
 }

@@ -91,6 +91,7 @@ type pair struct {
 	paused    chan error
 	dials     atomic.Int64
 	inFlight  atomic.Int64
+	queued    atomic.Int64
 }
 
 // newPair returns a pair whose destination passes each channel to serve, and closes it afterward.
@@ -118,6 +119,7 @@ func newPair(t *testing.T, serve func(*multiplex.Channel)) *pair {
 			return nil
 		},
 		InFlight: p.inFlight.Load,
+		Queued:   func() int { return int(p.queued.Load()) },
 		Paused:   func(cause error, _ time.Duration) { p.paused <- cause },
 	})
 	t.Cleanup(func() {

@@ -87,7 +87,8 @@ func (g *Group) TakePacked() *Channel {
 	case m == nil:
 		g.dialInBackground()
 	case m.link.Load() != nil:
-		return m.link.Load().caller.take(true)
+		// Spare channels would bypass the limit that calls queue for, and add to the load of a destination that is already slow.
+		return m.link.Load().caller.take(g.cfg.Queued() == 0)
 	}
 
 	return nil

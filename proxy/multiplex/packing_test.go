@@ -52,6 +52,22 @@ func TestGroupPacksOnlyWhileRequestsQueue(t *testing.T) {
 	})
 }
 
+func TestNoSpareChannelsWhileRequestsWaitToOpenOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newPair(t, echo)
+
+		p.queued.Store(1)
+		if p.tryTake() != nil {
+			t.Error("a spare channel bypassed the limit on attempts")
+		}
+
+		p.queued.Store(0)
+		if p.tryTake() == nil {
+			t.Error("got no channel after the queue had emptied")
+		}
+	})
+}
+
 func TestDrainLetsExchangesFinish(t *testing.T) {
 	for name, drain := range map[string]func(*pair){
 		"the destination drains": func(p *pair) { p.remote.Drain() },

@@ -155,8 +155,8 @@ func (a *Attempts) checkQueue(connectTimeout time.Duration) {
 	a.watchdog.Reset(connectTimeout / queueChecks)
 }
 
-// trackHandshake counts a handshake on d until done is called.
-func (a *Attempts) trackHandshake(d *Conn) (done func()) {
+// trackSetup counts a handshake or a new channel on d until done is called.
+func (a *Attempts) trackSetup(d *Conn) (done func()) {
 	if d.ViaGateway { // as in observeSetup
 		return func() {}
 	}
@@ -164,13 +164,13 @@ func (a *Attempts) trackHandshake(d *Conn) (done func()) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
-	a.window.startHandshake(time.Now(), d.Endpoint.RoundTrip())
+	a.window.startSetup(time.Now(), d.Endpoint.RoundTrip())
 
 	return func() {
 		a.mu.Lock()
 		defer a.mu.Unlock()
 
-		a.window.endHandshake()
+		a.window.endSetup()
 	}
 }
 
@@ -203,11 +203,14 @@ func (a *Attempts) observeTimeout(d *Conn, start time.Time) {
 }
 
 // Congested reports whether the endpoint is accepting streams, but slowly. A timeout then means overload, and not a dead host.
-func (a *Attempts) Congested() bool {
+func (a *Attempts) Congested() bool { return a.CongestedWithin(recentSuccess) }
+
+// CongestedWithin is Congested for an endpoint that may have accepted its latest stream up to d ago.
+func (a *Attempts) CongestedWithin(d time.Duration) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
-	return a.limitLocked() < maxAttempts && a.ConnectedWithin(recentSuccess)
+	return a.limitLocked() < maxAttempts && a.ConnectedWithin(d)
 }
 
 // Record records the result of an attempt.

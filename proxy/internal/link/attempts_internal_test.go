@@ -56,11 +56,11 @@ func TestWindow(t *testing.T) {
 	}
 }
 
-func TestOverdueHandshakesReduceTheLimitOnlyForALiveEndpoint(t *testing.T) {
+func TestOverdueSetupsReduceTheLimitOnlyForALiveEndpoint(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var attempts Attempts
 		for range slowStreak {
-			attempts.window.startHandshake(time.Now(), 0)
+			attempts.window.startSetup(time.Now(), 0)
 		}
 
 		time.Sleep(2 * slowSetup)

@@ -346,7 +346,7 @@ func (e *Endpoint) runTLS(ctx context.Context, d *Conn, config *tls.Config) (*tl
 
 	start, turn := time.Now(), e.manager.Compute.newTurn(ctx, e.Source)
 	defer turn.release()
-	defer e.Attempts.trackHandshake(d)()
+	defer e.Attempts.trackSetup(d)()
 	defer watchStall(d, start)()
 
 	// On a timeout, crypto/tls would close the socket, which shows whether the destination has responded.

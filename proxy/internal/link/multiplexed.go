@@ -70,6 +70,7 @@ func (e *Endpoint) newGroup(sessions bool) *multiplex.Group {
 		Budget:   &e.manager.Windows,
 		Bulk:     e.Bulk,
 		InFlight: e.InFlight,
+		Queued:   e.Attempts.queue.Len,
 		Dial:     e.dialForPacking,
 		Usable: func(conn multiplex.Conn) bool {
 			link, _ := conn.(transport)
@@ -203,6 +204,8 @@ func (e *Endpoint) dialForPacking(ctx context.Context, seat *multiplex.Seat) err
 // awaitAccept waits until the destination has accepted a channel, which proves that the link works before anything is read from the
 // client. If the other host doesn't even acknowledge the request, it gives up early.
 func (t transport) awaitAccept(ctx context.Context, c *multiplex.Channel) error {
+	defer t.dialed.Endpoint.Attempts.trackSetup(t.dialed)()
+
 	start := time.Now()
 	stop := context.AfterFunc(ctx, func() { sock.Reset(c) })
 

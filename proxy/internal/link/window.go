@@ -32,9 +32,9 @@ type window struct {
 	fastest      time.Duration // of all setups
 	cooldownEnd  time.Time
 
-	handshakes int       // in progress
-	overdueAt  time.Time // when slowStreak of them will be slow, with no prompt setup in between
-	roundTrip  time.Duration
+	setups    int       // the handshakes and channels in progress
+	overdueAt time.Time // when slowStreak of them will be slow, with no prompt setup in between
+	roundTrip time.Duration
 }
 
 func (w *window) recentlyCongested(now time.Time) bool { return now.Before(w.reducedUntil) }
@@ -56,21 +56,21 @@ func (w *window) slowAfter() time.Duration {
 // coolingDown reports whether calls should rather wait for existing links than open more.
 func (w *window) coolingDown(now time.Time) bool { return now.Before(w.cooldownEnd) }
 
-// startHandshake counts a handshake, until endHandshake.
-func (w *window) startHandshake(now time.Time, roundTrip time.Duration) {
+// startSetup counts a handshake or a new channel, until endSetup.
+func (w *window) startSetup(now time.Time, roundTrip time.Duration) {
 	w.roundTrip = roundTrip
 
-	w.handshakes++
-	if w.handshakes == slowStreak {
+	w.setups++
+	if w.setups == slowStreak {
 		w.overdueAt = now.Add(w.slowAfter())
 	}
 }
 
-func (w *window) endHandshake() { w.handshakes-- }
+func (w *window) endSetup() { w.setups-- }
 
-// overdue reports whether handshakes are piling up. By the time that they finish, many more would have started.
+// overdue reports whether setups are piling up. By the time that they finish, many more would have started.
 func (w *window) overdue(now time.Time) bool {
-	return w.handshakes >= slowStreak && now.After(w.overdueAt)
+	return w.setups >= slowStreak && now.After(w.overdueAt)
 }
 
 // observe records a setup that has succeeded.
