@@ -23,14 +23,17 @@ const (
 	maxWaiting = 4096
 	// minWaiting replaces maxWaiting once half of a resource is in use, so that other destinations keep their share.
 	minWaiting = 128
+	// busyWaiting replaces it while CPU time is short, because accepting a connection costs a fifth as much as serving it. Like the
+	// usual backlog of an application, it leaves room for a pool of workers, some of which would starve if their SYNs were dropped.
+	busyWaiting = 512
 	// roomPoll is how often a listener that has stopped accepting checks for room.
 	roomPoll = 10 * time.Millisecond
 	// holdOffInterval is how often the request to ignore a captured address's SYNs is renewed.
 	holdOffInterval = 250 * time.Millisecond
 
-	// A lane that stays full for lastingAfter is overloaded. The kernel's backlog is then cut to shortBacklog. The kernel serves it strictly
+	// A lane that keeps filling up for lastingAfter is overloaded. The kernel's backlog is then cut to shortBacklog. The kernel serves it strictly
 	// in order, so new clients would otherwise wait behind thousands that have timed out, long after a spike.
-	lastingAfter = 2 * time.Second
+	lastingAfter = time.Second
 	shortBacklog = 64
 
 	// drainGrace is how long after a lane was last full its listener still waits for resources instead of refusing.
@@ -91,15 +94,15 @@ func (in *intake) backlogOf(c *connection) (*waitq.Backlog, waitq.Lane) {
 // pushBack slows down the sender of a connection that was just accepted, if its lane is full. It blocks for as long as the
 // listener must not accept. Only the listener's accept loop may call it.
 func (in *intake) pushBack(ctx context.Context, l *listener, client *sock.Conn) {
-	if in.backlog.Total() == 0 && !l.queue.recentlyFull() {
+	if !l.queue.recentlyFull() {
 		l.queue.restore(l.ln)
-		return
+
+		if in.backlog.Total() == 0 {
+			return
+		}
 	}
 
 	lane := laneOf(l, client)
-	if in.backlog.Len(lane) < in.limit(l)/2 {
-		l.queue.restore(l.ln)
-	}
 
 	defer l.queue.blocked.Store(false)
 
@@ -163,11 +166,14 @@ func (in *intake) full(ctx context.Context, l *listener, lane waitq.Lane) bool {
 
 // limit returns how many connections may wait in each of a listener's lanes.
 func (in *intake) limit(l *listener) int {
-	if in.shares.HalfUsed() || 2*l.permits.Open.Load() >= int64(in.plan.current().limits.Connections) {
+	switch {
+	case in.shares.HalfUsed(), 2*l.permits.Open.Load() >= int64(in.plan.current().limits.Connections):
 		return minWaiting
+	case in.pacer.Behind():
+		return busyWaiting
+	default:
+		return maxWaiting
 	}
-
-	return maxWaiting
 }
 
 // hasRoom reports whether listeners.charge would admit another connection.
@@ -184,7 +190,7 @@ func (l *listener) open(ctx context.Context) bool { return ctx.Err() == nil && !
 // at its full length.
 type acceptQueue struct {
 	// Only the accept loop uses these fields.
-	fullSince          time.Time // zero if the lane has been half empty since it was last full
+	fullSince          time.Time // zero unless the lane has recently been full
 	lastFull, loggedAt time.Time
 
 	closed  atomic.Bool

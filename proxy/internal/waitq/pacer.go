@@ -15,6 +15,10 @@ const (
 	startInterval = time.Millisecond
 	// burstWindow is the time within which more than minBatch connections must arrive for pacing to start.
 	burstWindow = time.Millisecond
+	// maxBurst is the longest time for which pacing counts as a burst, and not as a shortage of CPU time.
+	maxBurst = 500 * time.Millisecond
+	// shortageLifetime spans the moments in which a listener that has stopped accepting lets the pacer run out of connections.
+	shortageLifetime = 2 * maxBurst
 )
 
 // Pacer starts a burst of accepted connections in batches, one for each poll of the network. Otherwise, a proxy that is
@@ -28,6 +32,8 @@ type Pacer struct {
 	burstStart time.Time
 	burstSize  int
 	pacing     bool
+	pacingFrom time.Time
+	lastBehind time.Time
 	queues     map[Lane]*Queue
 	turns      []Lane // the keys of queues; the first is served next
 }
@@ -70,9 +76,17 @@ func (p *Pacer) Enqueue(waiter *Waiter, serve func()) {
 	})
 
 	if !p.pacing {
-		p.pacing = true
+		p.pacing, p.pacingFrom = true, time.Now()
 		go p.drain()
 	}
+}
+
+// Behind reports whether connections have kept arriving faster than the process can start them.
+func (p *Pacer) Behind() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	return time.Since(p.lastBehind) < shortageLifetime
 }
 
 func (p *Pacer) drain() {
@@ -89,6 +103,10 @@ func (p *Pacer) drain() {
 func (p *Pacer) startBatch(count int) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
+	if now := time.Now(); now.Sub(p.pacingFrom) > maxBurst {
+		p.lastBehind = now
+	}
 
 	for ; count > 0 && len(p.turns) > 0; count-- {
 		lane := p.turns[0]

@@ -4,6 +4,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -34,6 +35,29 @@ func TestLanesTakeTurns(t *testing.T) {
 	if backlog.Total() != 0 || !pacer.Admit() {
 		t.Errorf("the pacer is still active, with %d connections", backlog.Total())
 	}
+}
+
+func TestOnlyLastingPacingCountsAsBehind(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		pacer := Pacer{pacing: true, pacingFrom: time.Now()}
+		for range 2 {
+			pacer.Enqueue(&Waiter{}, func() {})
+		}
+
+		if pacer.startBatch(1); pacer.Behind() {
+			t.Error("a burst counts as a shortage of CPU time")
+		}
+
+		time.Sleep(2 * maxBurst)
+		if pacer.startBatch(1); !pacer.Behind() {
+			t.Error("the shortage has ended as soon as no connection was waiting")
+		}
+
+		time.Sleep(shortageLifetime)
+		if pacer.Behind() {
+			t.Error("the shortage doesn't end")
+		}
+	})
 }
 
 func TestBatchesGrowWithOtherWork(t *testing.T) {
