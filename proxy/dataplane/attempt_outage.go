@@ -6,6 +6,8 @@ import (
 	"slices"
 	"sync/atomic"
 	"time"
+
+	"github.com/meshd/meshd/proxy/internal/delivery"
 )
 
 // A client's own connect timeout ends at the local proxy, so the proxy can't tell how patient the client is. By default, it lets only a
@@ -62,6 +64,7 @@ type outageWait struct {
 	explicit bool      // until comes from timeouts.connect
 	waiting  bool      // the call has run out of instances, and was allowed to wait
 	shed     bool      // it got no slot, so it waits for only one connect timeout
+	slow     bool      // the latest timeout was a slow proxy's, which needs no slot
 	pausing  bool      // it is between two rounds of attempts
 
 	// endpoint is the latest one that timed out in this round, or nil. It belongs to the destination to.
@@ -97,6 +100,12 @@ func (w *routeState) noteMiss(o attemptOutcome) {
 	outage := w.outage
 	outage.endpoint, outage.to = o.endpoint, w.to
 	outage.began, outage.cause = o.began, o.timeout
+
+	// A slow server would keep a direct client waiting too, so the wait for an outage hasn't started yet.
+	outage.slow = !outage.explicit && o.endpoint.slow(o.timeout, o.began) && !o.endpoint.hung()
+	if outage.slow {
+		outage.shed, outage.until = false, earlier(w.now.Add(defaultPatience), w.firstAttempt.Add(delivery.Patience))
+	}
 }
 
 // worthDialing reports whether a call that has instances left should try one. After a timeout, it skips the destinations whose
@@ -130,7 +139,7 @@ func (w *routeState) awaitOutage(o attemptOutcome, now time.Time) (action, time.
 		return actionFail, 0
 	case !outage.worthwhile(o, now):
 		return outage.fail()
-	case outage.explicit, outage.shed:
+	case outage.explicit, outage.shed, outage.slow:
 	case outage.endpoint.links.Attempts.ConnectedWithin(now.Sub(outage.began)): // only this call's packets were lost
 		return w.startOver(o, now)
 	case !w.route.waiters.take(&outage.lease, now):
@@ -189,7 +198,9 @@ func (w *routeState) connectBy(e *endpoint) time.Time {
 	switch {
 	case w.outage.bounded():
 		return w.outage.until
-	case w.to.patience == 0 && e.links.Attempts.Silent() && (w.route.waiters.inUse(w.now) || e.links.Attempts.HasProbe()):
+	case w.to.patience > 0, e.responsive(), e.busy() && !e.hung():
+		return time.Time{}
+	case w.route.waiters.inUse(w.now), e.links.Attempts.HasProbe():
 		return w.now.Add(e.setupAllowance()) // the waiting calls give a slow path or handshake more time
 	default:
 		return time.Time{}

@@ -83,7 +83,17 @@ func (e *endpoint) slow(err error, began time.Time) bool {
 		return true
 	}
 
-	return link.IsTimeout(err) && (e.stalled() || e.links.Attempts.ConnectedWithin(min(time.Since(began), e.links.SetupTimeout())))
+	return link.IsTimeout(err) && (e.busy() || e.links.Attempts.ConnectedWithin(min(time.Since(began), e.links.SetupTimeout())))
+}
+
+// busy reports whether the endpoint's proxy is known to be paused or short of CPU time.
+func (e *endpoint) busy() bool {
+	return e.stalled() || e.links.Attempts.CongestedWithin(e.links.SetupTimeout())
+}
+
+// hung reports whether all attempts have timed out for so long that a busy proxy may never recover.
+func (e *endpoint) hung() bool {
+	return e.links.Attempts.Silent() && e.links.Attempts.SilentFor() >= defaultPatience
 }
 
 // onlyWaited reports whether an attempt ran out of time on this host, before the instance had a chance to respond.

@@ -134,10 +134,8 @@ func (s *callStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	case failure.Reason == l7.Timeout && passed(r.ex.ConnectBy, r.try.answered) && !r.try.call.Sent():
 		failure = &l7.Error{Reason: l7.ConnectFailed, Err: r.try.endpoint.links.Attempts.LastTimeout()}
 		r.try.timeout = failure
-	case errors.Is(err, link.ErrOverflow) && link.IsTimeout(err) && (r.try.endpoint.links.Attempts.Silent() || !r.ex.ConnectBy.IsZero()):
-		r.try.timeout = err // it queued behind attempts that timed out
-	case errors.Is(err, link.ErrOverflow) && errors.Is(err, errClusterChanged):
-		r.try.timeout = err // it left the queue to follow the new route
+	case errors.Is(err, link.ErrOverflow) && link.IsTimeout(err) && (failure.Reason == l7.ConnectFailed || !r.try.endpoint.responsive()):
+		r.try.timeout = err // it queued behind attempts that timed out, or left the queue to follow a new route
 	case refusal != nil:
 		failure, r.try.local = overloadError(refusal), refusal.Resource != share.Ports // another address has its own ports
 		r.ex.Record.Endpoint = ""

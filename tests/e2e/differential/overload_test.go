@@ -152,8 +152,9 @@ func (o overload) run(t *testing.T, kind addressKind) {
 	received := s.listMessages()
 	t.Logf("%d messages arrived, ending %.1f s after the fault", s.countMessages(), time.Since(healedAt).Seconds())
 
-	// After a handshake has timed out, HTTP requests fail as they do in an outage, so that they don't tie up their clients' workers.
-	mayBeUnreachable := s.Mesh != nil && o.bottleneck(s) == s.destination && !o.throttled && o.duration > time.Second
+	// Once a proxy has hung for this long, HTTP requests fail as they do in an outage, so that they don't tie up their clients' workers.
+	const hungAfter = 15 * time.Second
+	mayBeUnreachable := s.Mesh != nil && o.bottleneck(s) == s.destination && !o.throttled && o.duration >= hungAfter
 
 	for _, w := range o.workloads {
 		for _, problem := range reports[w.name].problems(w, tr.senders.arrivalsOf(w, received), mayBeUnreachable) {
