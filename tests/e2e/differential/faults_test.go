@@ -119,10 +119,9 @@ var networkFaults = []fault{
 		name: "outage and late destination", site: patientSite, duration: 33 * time.Second,
 		inject: together(reconnectLast(destinationHost), filterBoth(dropAll)),
 	},
-	// The first three packets are the SYN, the ACK, and the ClientHello or the start of a request.
 	{
 		name: "outage in handshakes", site: patientSite, duration: 9 * time.Second,
-		inject: filterRequests("ct original packets > 3 counter drop"), short: true, retransmits: true,
+		inject: dropInHandshakes, short: true, retransmits: true,
 	},
 	{name: "requests dropped", site: patientSite, duration: 15 * time.Second, inject: filterRequests(dropAll), retransmits: true},
 	{name: "responses dropped", site: patientSite, duration: 15 * time.Second, inject: filterResponses(dropAll), retransmits: true},

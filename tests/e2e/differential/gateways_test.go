@@ -17,8 +17,6 @@ var (
 	// In peerSite, the mesh gateways run on the caller's and the destination's hosts, so a fault between those hits the gateways' links.
 	peerSite          = siteConfig{build: func(s *site) { buildPeers(s, false) }, peered: true, patient: true}
 	dedicatedPeerSite = siteConfig{build: func(s *site) { buildPeers(s, true) }, peered: true, patient: true}
-
-	dropInHandshakes = filterRequests("ct original packets > 3 counter drop")
 )
 
 var gatewayFaults = []fault{

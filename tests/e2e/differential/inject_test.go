@@ -70,6 +70,22 @@ func (tr *trial) filter(from, to *meshtest.Host, rule string) (heal func()) {
 	}
 }
 
+// dropInHandshakes passes only the first three packets of a new connection: the SYN, the ACK, and the ClientHello or the start of a request.
+func dropInHandshakes(tr *trial) func() {
+	// The kernel only starts counting now, so an established connection would also get three packets through. That is enough
+	// to open a session, whose data then arrives after the fault.
+	filter := tr.Filter(tr.caller, tr.destination,
+		"tcp flags & syn == syn ct mark set 1",
+		"meta l4proto tcp ct mark != 1 drop",
+		"ct original packets > 3 counter drop",
+	)
+
+	return func() {
+		check.Eventually(tr.t, "a handshake is interrupted", filter.Matched)
+		filter.Remove()
+	}
+}
+
 // forgetFlows installs a stateful firewall that passes only the TCP connections whose handshake it has seen. It stays in place.
 func forgetFlows(verdict string) injector {
 	rules := []string{
