@@ -65,7 +65,7 @@ type Config struct {
 type Limits struct {
 	// Connections limits open connections per listener (default 12,500). See DefaultConnections.
 	Connections int
-	// Handshakes limits concurrent TLS handshake computations in each direction (default 4 per CPU).
+	// Handshakes limits the concurrent computations of inbound TLS handshakes (default 4 per CPU).
 	Handshakes int
 	// HandshakeTimeout limits client and server TLS handshakes (default 5 s).
 	HandshakeTimeout time.Duration

@@ -6,9 +6,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"slices"
-	"strings"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/dataplane"
@@ -53,8 +51,7 @@ func TestWaitingSessionsTakeAFreedLinkUnlessReset(t *testing.T) {
 	_, _ = io.WriteString(holder, "holder")
 	check.Eventually(t, "the session is open", func() bool { return m.a.metric("mesh_tcp_connections_total") == 1 })
 
-	dataplane.StarveHandshakes(m.a.plane)
-	m.a.apply()
+	dataplane.OccupyAttempts(t, m.a.plane)
 
 	sock.Reset(queueCall(t, m.mesh, ""))
 	_ = queueCall(t, m.mesh, "").CloseWrite()
@@ -84,8 +81,7 @@ func TestWaitingRequestsTakeAFreedLinkUnlessReset(t *testing.T) {
 	_, _ = io.WriteString(holder, "GET /holder HTTP/1.0\r\n\r\n")
 	check.Eventually(t, "the request has arrived", func() bool { return len(delivered) == 1 })
 
-	dataplane.StarveHandshakes(m.a.plane)
-	m.a.apply()
+	dataplane.OccupyAttempts(t, m.a.plane)
 
 	sock.Reset(queueCall(t, m, "GET /reset HTTP/1.0\r\n\r\n"))
 	_ = queueCall(t, m, "GET /closed HTTP/1.0\r\n\r\n").Close()
@@ -97,42 +93,6 @@ func TestWaitingRequestsTakeAFreedLinkUnlessReset(t *testing.T) {
 	wantDelivered(t, m, delivered, "/closed", "/holder")
 }
 
-func TestHandshakeHoldsNoSlotWhileItWaitsForTheNetwork(t *testing.T) {
-	limits := slowMachine
-	limits.Handshakes = 1
-
-	m := newLinkMesh(t, limits, serveTCP(t, echo))
-	m.silenced.Store(3)
-
-	for range 3 {
-		dial(t, m.upstream)
-	}
-
-	check.Eventually(t, "three handshakes hang", func() bool { return m.links.Load() == 3 })
-	m.session(t, "next to them")
-}
-
-func TestStarvedProxyBlamesItself(t *testing.T) {
-	m := newMesh(t, options{
-		protocol: catalog.ProtocolHTTP, apps: []string{serveTCP(t, echo)}, intention: allow(),
-		limits: dataplane.Limits{ConnectTimeout: 10 * time.Millisecond, HandshakeTimeout: 10 * time.Millisecond},
-	})
-	dataplane.StarveHandshakes(m.a.plane)
-	m.a.apply()
-
-	for range 6 {
-		client := dial(t, m.upstream)
-		_, _ = io.WriteString(client, "GET / HTTP/1.0\r\n\r\n")
-
-		response, _ := io.ReadAll(client)
-		if !strings.Contains(string(response), "the proxy on the caller's host is low on CPU time") {
-			t.Fatalf("got %q", response)
-		}
-	}
-
-	same(t, "ejected", dataplane.AnyEjected(m.a.plane), false)
-}
-
 func TestScalingOutDoesNotBlameAnInstanceForQueuedCalls(t *testing.T) {
 	t.Parallel()
 
@@ -140,9 +100,9 @@ func TestScalingOutDoesNotBlameAnInstanceForQueuedCalls(t *testing.T) {
 		t.Run(string(protocol), func(t *testing.T) {
 			t.Parallel()
 
-			m := newMesh(t, options{protocol: protocol, apps: []string{serveTCP(t, echo)}, intention: allow()})
-			dataplane.StarveHandshakes(m.a.plane)
+			m := newMesh(t, options{protocol: protocol, apps: []string{serveTCP(t, echo)}, intention: allow(), limits: slowMachine})
 			m.route(`"settings": {"timeouts": {"connect": "10m"}}`)
+			dataplane.OccupyAttempts(t, m.a.plane)
 
 			queueCall(t, m, waitingRequest)
 			m.addReplacement(true)

@@ -1,16 +1,38 @@
 package dataplane
 
 import (
+	"context"
+	"net"
 	"slices"
+	"testing"
 
 	"github.com/meshd/meshd/proxy/internal/link"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-// StarveHandshakes leaves no slot for outgoing handshakes, as a stand-in for a lack of CPU time. Call it while no dial is in progress,
-// and then apply a plan.
-func StarveHandshakes(p *Plane) {
+// OccupyAttempts makes calls queue for a new link, by starting as many handshakes as the plane's only endpoint may have. They hang until
+// the test ends, or the handshake timeout. Call it while no dial is in progress.
+func OccupyAttempts(t *testing.T, p *Plane) {
+	t.Helper()
+
+	const maxAttempts = 128
+
+	unresponsive := check.Must(net.Listen("tcp", "127.0.0.1:0"))
+	defer unresponsive.Close() //nolint:errcheck // its connections stay open
+
 	PendingDials(p) // orders the write after earlier dials
-	p.links.Compute = link.NewComputeSlots(0)
+	links := slices.Collect(p.plan.current().allEndpoints())[0].links
+	links.Address = unresponsive.Addr().String()
+
+	ctx, cancel := context.WithCancel(context.Background())
+	for range maxAttempts {
+		go func() { _, _ = links.Open(ctx, link.HTTP2) }() // always fails
+
+		conn := check.Must(unresponsive.Accept())
+		t.Cleanup(func() { _ = conn.Close() })
+	}
+
+	t.Cleanup(cancel)
 }
 
 // PendingDials returns the number of calls that are opening a stream, or waiting to.

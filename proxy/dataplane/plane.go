@@ -165,7 +165,6 @@ func New(cfg Config) *Plane {
 		Log: p.log, Plan: &p.plan, Liveness: p.liveness, Dialed: &p.conns.dialed, Proofs: t.metrics.Proofs,
 		AppTimeout: p.limits.ConnectTimeout, HandshakeTimeout: p.limits.HandshakeTimeout,
 		IdleBudget: p.shares.IdleLinkBudget,
-		Compute:    link.NewComputeSlots(p.limits.Handshakes),
 	}
 	p.meshDialer = meshDialer{
 		links: &p.links, dialer: p.dialer, http2: &p.http2, plan: &p.plan, telemetry: t, roles: p.roles, intake: &p.intake,

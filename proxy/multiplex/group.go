@@ -82,9 +82,6 @@ func (g *Group) list() []*member {
 	return *members
 }
 
-// HasLinks reports whether any link is open or being dialed. g may be nil.
-func (g *Group) HasLinks() bool { return g != nil && len(g.list()) > 0 }
-
 func (g *Group) paused() bool { return g.pause.running() || g.cfg.Bulk.pause.running() }
 
 // Reserve returns a seat for a new channel, or nil if the group is paused or closed. It doesn't block.

@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/share"
 	"github.com/meshd/meshd/proxy/internal/waitq"
 	"github.com/meshd/meshd/proxy/meshgateway"
 	"github.com/meshd/meshd/proxy/sock"
@@ -33,6 +34,12 @@ const (
 
 // ErrOverflow means that a dial was skipped because too many connections are already pending.
 var ErrOverflow = errors.New("too many pending connections to the service")
+
+// errStarved means that a dial ran out of time because this process, and not the endpoint, was too slow.
+var errStarved error = &share.Refusal{Resource: share.CPU}
+
+// IsStarved reports whether a dial failed because this process is short of CPU time.
+func IsStarved(err error) bool { return errors.Is(err, errStarved) }
 
 // Attempts limits the connection attempts to an endpoint, and records how they end. It is safe for concurrent use.
 type Attempts struct {

@@ -21,7 +21,6 @@ type Conn struct {
 	registry    *Registry
 	entry       dormancy.Entry[*Conn]
 	forSessions bool          // it was dialed for a TCP session
-	turn        *computeTurn  // nil except during the handshake
 	ticketUse   ticketUse     // what its handshake does about tickets
 	counted     bool          // in Endpoint.requestLinks
 	handshake   time.Duration // how long the TLS handshake took, which is at least a round trip
@@ -78,7 +77,6 @@ func (d *Conn) Suspect() bool { return d.Liveness.Suspect() }
 
 // Write implements net.Conn.
 func (d *Conn) Write(p []byte) (int, error) {
-	d.turn.release()
 	d.Liveness.Sending()
 	d.Wake()
 	return d.Conn.Write(p)
@@ -93,10 +91,6 @@ func (d *Conn) Writev(p, q, r []byte) (int64, error) {
 
 // Read implements net.Conn.
 func (d *Conn) Read(p []byte) (int, error) {
-	if d.turn != nil {
-		return d.noteRead(d.turn.read(d.Conn, p))
-	}
-
 	return d.noteRead(d.Conn.Read(p))
 }
 

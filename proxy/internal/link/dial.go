@@ -61,10 +61,6 @@ func (e *Endpoint) Certificate() (*tls.Certificate, error) {
 
 // dialDedicated opens a stream on a new link: directly if possible, and otherwise through mesh gateways.
 func (e *Endpoint) dialDedicated(ctx context.Context, alpn string) (Stream, error) {
-	if err := e.awaitCompute(ctx); err != nil {
-		return nil, err
-	}
-
 	via := e.manager.Plan.Peer(e.Service)
 	hasGateways := via != nil && len(via.Gateways) > 0
 
@@ -97,20 +93,6 @@ func (e *Endpoint) dialDedicated(ctx context.Context, alpn string) (Stream, erro
 	}
 
 	return stream, markRemoteTimeout(err, start, meshgateway.StallTimeout)
-}
-
-// awaitCompute delays a dial while the source's earlier ones are waiting for CPU time, so that no timeout runs at the destination.
-func (e *Endpoint) awaitCompute(ctx context.Context) error {
-	switch err := e.manager.Compute.acquire(ctx, e.Source, stepConnect); {
-	case errors.Is(err, context.DeadlineExceeded):
-		return errStarved
-	case err != nil:
-		return err
-	}
-
-	e.manager.Compute.release()
-
-	return nil
 }
 
 // outOfTime reports whether the deadline of ctx has passed. A dial can notice that before ctx does.
@@ -339,25 +321,17 @@ func (e *Endpoint) handshake(ctx context.Context, d *Conn, offered []string) (ne
 	return state.NegotiatedProtocol, err
 }
 
-// runTLS is tlsrecord.Client within the process's ComputeSlots.
+// runTLS is tlsrecord.Client, but finds out which side has caused a timeout.
 func (e *Endpoint) runTLS(ctx context.Context, d *Conn, config *tls.Config) (*tlsrecord.Conn, tls.ConnectionState, error) {
-	var conn *tlsrecord.Conn
-	var state tls.ConnectionState
+	start := time.Now()
 
-	start, turn := time.Now(), e.manager.Compute.newTurn(ctx, e.Source)
-	defer turn.release()
 	defer e.Attempts.trackSetup(d)()
 	defer watchStall(d, start)()
 
 	// On a timeout, crypto/tls would close the socket, which shows whether the destination has responded.
 	stop := context.AfterFunc(ctx, func() { _ = d.SetDeadline(start) })
 
-	err := turn.take(stepHello)
-	if err == nil {
-		d.turn = turn
-		conn, state, err = tlsrecord.Client(context.WithoutCancel(ctx), d, config)
-		d.turn = nil
-	}
+	conn, state, err := tlsrecord.Client(context.WithoutCancel(ctx), d, config)
 
 	completed := err == nil
 	if !stop() {
@@ -366,11 +340,19 @@ func (e *Endpoint) runTLS(ctx context.Context, d *Conn, config *tls.Config) (*tl
 
 	// A call's own deadline may be too short for a healthy proxy.
 	took := time.Since(start)
-	if errors.Is(err, context.DeadlineExceeded) && took >= slowSetup && (completed || turn.starved(d.Conn, took)) {
+	if errors.Is(err, context.DeadlineExceeded) && took >= slowSetup && (completed || starved(d.Conn, took)) {
 		err = errStarved
 	}
 
 	return conn, state, err
+}
+
+// starved reports whether this process caused the timeout of a handshake: it sent its hello late, or didn't get around to the response.
+func starved(socket *sock.Conn, took time.Duration) bool {
+	unread, _ := socket.Peek()
+	state := socket.AckState()
+
+	return unread > 0 || state.RTT > 0 && state.Resent == 0 && state.SinceSent < took/2
 }
 
 // register makes an authenticated link subject to reviews.

@@ -186,12 +186,6 @@ func (e *Endpoint) choose(ctx context.Context, alpn string) (Stream, error) {
 	case alpn != HTTP1 || !l7.MayShare(ctx):
 	case e.claimRequestLink():
 		defer e.requestLinks.Add(-1) // by then, the link counts itself
-
-		// Later requests rely on this link, and open channels instead. If this request then switched to an idle link,
-		// those channels would take the place of the cheaper dedicated link for as long as the pool lives.
-		call := waitq.CallOf(ctx)
-		call.NeedsOwnLink = e.Requests.HasLinks
-		ctx = waitq.WithCall(ctx, call)
 	default:
 		group = e.Requests
 	}

@@ -44,7 +44,6 @@ type Manager struct {
 	Log      *slog.Logger
 	Plan     Plan
 	Liveness *liveness.Monitor
-	Compute  *ComputeSlots
 	// Dialed receives each dialed link when its handshake completes.
 	Dialed *Registry
 	// Proofs counts renewed certificates by result.

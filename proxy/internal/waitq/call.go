@@ -21,8 +21,6 @@ type Call struct {
 	// Freed is served once for each link that becomes idle. Reuse then reports whether the call can have one. Both may be nil.
 	Freed *Queue
 	Reuse func() bool
-	// NeedsOwnLink reports whether the call must stop looking for an idle link. It may be nil.
-	NeedsOwnLink func() bool
 	// Left reports whether the client is known to be gone. It may be nil.
 	Left func() bool
 	// Waiter is shared by all of the call's attempts. It may be nil.
@@ -45,14 +43,12 @@ func CallOf(ctx context.Context) Call {
 
 func (c Call) left() bool { return c.Left != nil && c.Left() }
 
-func (c Call) needsOwnLink() bool { return c.NeedsOwnLink != nil && c.NeedsOwnLink() }
-
 // Await blocks until the ticket is served, or the call no longer needs it. After an error, call Leave.
 func (t *Ticket) Await(ctx context.Context, call Call) error {
 	call.Waiter.StartWait()
 	defer call.Waiter.EndWait()
 
-	if call.Freed != nil && !call.needsOwnLink() {
+	if call.Freed != nil {
 		if err := t.awaitReuse(ctx, call); err != nil {
 			return err
 		}
@@ -82,7 +78,7 @@ func (t *Ticket) Await(ctx context.Context, call Call) error {
 	}
 }
 
-// awaitReuse returns nil if the ticket or ctx is done before the call gets an idle link, or if it needs its own.
+// awaitReuse returns nil if the ticket or ctx is done before the call gets an idle link.
 func (t *Ticket) awaitReuse(ctx context.Context, call Call) error {
 	for {
 		offer := call.Freed.Join(call.Waiter) // first, so that no link goes unnoticed
@@ -110,11 +106,6 @@ func (t *Ticket) awaitReuse(ctx context.Context, call Call) error {
 		if call.left() {
 			offer.decline()
 			return ErrClientLeft
-		}
-
-		if call.needsOwnLink() {
-			offer.decline()
-			return nil
 		}
 	}
 }
