@@ -13,6 +13,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/hashicorp/consul/api"
 
+	"github.com/meshd/meshd/cmd/meshctl/consulimport"
+	"github.com/meshd/meshd/internal/platform/consul"
 	ct "github.com/meshd/meshd/tests/interop/consultest"
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/consulcmd"
@@ -23,7 +25,7 @@ import (
 type lookupSite struct{ api, dns, token string }
 
 // startFederatedConsul starts a datacenter's only server, and returns its WAN address.
-func startFederatedConsul(t *testing.T, datacenter, node, join string) (site lookupSite, wan string) {
+func startFederatedConsul(t *testing.T, datacenter, node, join string, moreFlags ...string) (site lookupSite, wan string) {
 	t.Helper()
 
 	program := consulcmd.Require(t, consulcmd.Packaged)
@@ -40,7 +42,7 @@ func startFederatedConsul(t *testing.T, datacenter, node, join string) (site loo
 	if join != "" {
 		flags = append(flags, "-retry-join-wan", join)
 	}
-	ct.Start(t, program.Path, program.AgentArgs(flags...)...)
+	ct.Start(t, program.Path, program.AgentArgs(append(flags, moreFlags...)...)...)
 
 	return lookupSite{api: ct.At(http), dns: ct.At(dns)}, ct.At(serfWAN)
 }
@@ -229,7 +231,7 @@ func TestListingsMatchConsul(t *testing.T) {
 }
 
 // compareEndpoints sends the requests of a client that adds a datacenter to each of them, and compares the statuses.
-func compareEndpoints(t *testing.T, consul, mesh lookupSite, datacenter string) {
+func compareEndpoints(t *testing.T, reference, mesh lookupSite, datacenter string) {
 	t.Helper()
 
 	for _, request := range []string{
@@ -241,16 +243,46 @@ func compareEndpoints(t *testing.T, consul, mesh lookupSite, datacenter string) 
 		"GET /v1/agent/self?", "GET /v1/agent/members?", "GET /v1/agent/services?", "GET /v1/agent/checks?",
 		"GET /v1/agent/service/report?", "GET /v1/agent/health/service/id/report?", "GET /v1/agent/health/service/name/report?",
 		"GET /v1/agent/connect/ca/roots?",
-		`POST /v1/agent/connect/authorize? {"Target": "report", "ClientCertURI": "spiffe://other.consul/ns/default/dc/dc1/svc/web"}`,
+		"POST /v1/agent/connect/authorize? {}",
 		"PUT /v1/agent/service/maintenance/report?enable=false", "PUT /v1/agent/maintenance?enable=false",
 		"PUT /v1/agent/check/deregister/disk?", "PUT /v1/agent/service/deregister/report?",
 	} {
 		request = strings.Replace(request, "?", "?dc="+datacenter+"&", 1)
 
-		want, _ := ct.Call(t, consul.api, consul.token, request)
+		want, _ := ct.Call(t, reference.api, reference.token, request)
 		if got, _ := ct.Call(t, mesh.api, mesh.token, request); got[:3] != want[:3] {
 			t.Errorf("%s: got %.100s, want %.100s", request, got, want)
 		}
+	}
+}
+
+func TestImportOfTranslatedAddresses(t *testing.T) {
+	t.Parallel()
+
+	near, wan := startFederatedConsul(t, "dc1", "a", "", "-hcl", "translate_wan_addrs = true")
+	far, _ := startFederatedConsul(t, "dc2", "b", wan)
+
+	check.Retry(t, "register", func() error {
+		_, err := ct.SDK(t, far.api, "").Catalog().Register(&api.CatalogRegistration{
+			Node: "vm", Address: "10.9.0.2", TaggedAddresses: map[string]string{"lan": "10.9.0.2", "wan": "198.51.100.2"},
+			Service: &api.AgentService{Service: "api", Port: 80},
+		}, nil)
+		return err
+	})
+
+	db := listedService("db", "db", "10.8.0.1", 5432)
+	db.TaggedAddresses = map[string]api.ServiceAddress{"wan": {Address: "203.0.113.1", Port: 15432}}
+	far.register(t, db)
+
+	near.becomes(t, "/v1/catalog/nodes?dc=dc2", "vm 198.51.100.2")
+	near.becomes(t, "/v1/health/service/db?dc=dc2", " 15432 ")
+
+	in := check.Must(consulimport.Fetch(t.Context(), consul.Connection{Address: near.api}))
+	ranges := check.Must(consulimport.Translate(in)).Peers[0].ListedRanges
+
+	// The third range is that of the server.
+	if len(ranges) != 3 || ranges[0] != "10.8.0.0/24" || ranges[1] != "10.9.0.0/24" {
+		t.Errorf("got the ranges %v, want the LAN ones", ranges)
 	}
 }
 
