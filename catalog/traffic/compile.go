@@ -78,6 +78,7 @@ type Choice struct {
 	seed   uint64 // seeds the choice for sticky requests
 
 	standbys []*Choice // from the target's failover rule
+	called   bool      // the target is on the port that was called
 }
 
 // Compile builds the Router for a service port from plan, which must not be modified afterward. Errors are catalog.FieldErrors.
@@ -173,6 +174,7 @@ func (c *compiler) choice(a *Action, b Backend) *Choice {
 		Timeouts: s.Timeouts.values().Lower(c.plan.Timeouts), Retries: compileRetry(s.Retry),
 		Balance: s.Balance, hashOn: s.HashOn.folded(), seed: hash(seed), Drill: c.plan.overlay(r.service, target.Ref()).Drill,
 	}
+	choice.called = c.isCalled(target)
 	r.Choices = append(r.Choices, choice)
 	return choice
 }

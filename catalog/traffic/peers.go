@@ -18,6 +18,16 @@ type PeerFailover struct {
 	MaxLatency catalog.Duration `json:"max_latency,omitzero"`
 }
 
+// LocalShare returns the fraction of the calls that a number of healthy local instances keep.
+func (f *PeerFailover) LocalShare(healthy int) float64 {
+	return min(float64(healthy)/float64(max(f.MinHealthy, 1)), 1)
+}
+
+// FailsOverToPeers reports whether the called port's PeerFailover applies to a request that got this choice for a reason.
+func (c *Choice) FailsOverToPeers(why Reason) bool {
+	return c.called && !c.Action.Strict && why != ByRedirect && why != ByOverride
+}
+
 // Peers returns the peer meshes that any port fails over to, or that can hold a role, sorted.
 func (p ServicePolicy) Peers() (all []string) {
 	all = slices.Clone(p.RolePeers)

@@ -129,7 +129,7 @@ func (f *failover) divert(w *routeState) (*destination, traffic.Reason) {
 			break
 		}
 	}
-	share, slow := f.Share(w.now, float64(healthy)/float64(needed))
+	share, slow := f.Share(w.now, f.settings.LocalShare(healthy))
 	if due && healthy < needed {
 		share = max(share, probeChance)
 	}

@@ -50,7 +50,7 @@ func (w *routeState) Usable(target int) bool {
 func (w *routeState) decide() bool {
 	choice, why := w.route.router.Decide(&w.asked, w)
 	to := w.route.choices[choice.ID]
-	if to.failover != nil && why != traffic.ByRedirect && why != traffic.ByOverride && !choice.Action.Strict {
+	if to.failover != nil && choice.FailsOverToPeers(why) {
 		if far, reason := to.failover.divert(w); far != nil {
 			to, why = far, reason
 		}
