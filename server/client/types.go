@@ -97,8 +97,14 @@ type ServiceStatus struct {
 	Down int `json:"down,omitzero"`
 	// Egress reports whether the service needs no instances, because it represents external hosts that callers reach directly.
 	Egress bool `json:"egress,omitzero"`
-	// Routed reports whether the service has no instances, and its route or failover sends calls elsewhere.
+	// Routed reports whether the service has no instances, and its route or failover sends calls elsewhere. It is also set if no
+	// instance is healthy, but the route has moved all calls to peer meshes that can serve them.
 	Routed bool `json:"routed,omitzero"`
+	// FailedOver reports whether calls that are meant for local instances are served elsewhere, because none is healthy. It is set
+	// only if the service has Peers.
+	FailedOver bool `json:"failed_over,omitzero"`
+	// Peers lists the peer meshes that the service's route, failover or roles can send its calls to.
+	Peers []string `json:"peers,omitempty"`
 	// RoutingProblem says which calls to a routed service fail, if any do. It names no other service.
 	RoutingProblem string `json:"routing_problem,omitempty"`
 	// Problems lists the problems that hosts report for the service, most severe first.
@@ -275,6 +281,8 @@ type Access struct {
 	Intention *Item `json:"intention,omitempty"`
 	// Rule is the index of the rule that decided, -1 if none did.
 	Rule int `json:"rule"`
+	// Peer is set if Allowed means only that this peer mesh doesn't rule the call out. Its own proxies make the decision.
+	Peer string `json:"peer,omitempty"`
 	// Observed is set if something in observe mode would reverse the decision.
 	Observed intentions.Observation `json:"observed,omitzero"`
 }
@@ -299,7 +307,8 @@ type Fact struct {
 type Explanation struct {
 	Position catalog.Position `json:"position"`
 	// Verdict is "ALLOWED", "DENIED by policy", "DEPENDS on the request", "REDIRECTED" or "ALLOWED, but it cannot be served now". With
-	// ext_authz it may also be "ALLOWED, if the authorizer agrees", "DENIED by ext_authz" or "REFUSED for its path". For an error ID, it is
+	// ext_authz it may also be "ALLOWED, if the authorizer agrees", "DENIED by ext_authz" or "REFUSED for its path". If a peer mesh gets
+	// the request, it is "ALLOWED, if peer NAME agrees" instead of "ALLOWED". For an error ID, it is
 	// the outcome of that request: "DENIED by policy", "REFUSED on the mesh port: …", "FAILED: …" or, only on the caller's host, "ANSWERED
 	// by the destination's proxy: …".
 	Verdict string   `json:"verdict"`
@@ -307,7 +316,8 @@ type Explanation struct {
 	Works   bool     `json:"works"`
 	Facts   []Fact   `json:"facts"`
 	Next    []string `json:"next,omitempty"`
-	// Routing is nil for a destination without a route or service policy. Access applies to the request as routing forwards it.
+	// Routing is nil for a call within the mesh to a destination without a route or service policy.
+	// Access applies to the request as routing forwards it.
 	Routing *Routing `json:"routing,omitempty"`
 	// Records lists the records for the requested error ID, newest first, from both sides if both have one.
 	Records []flow.Record `json:"records,omitempty"`

@@ -171,6 +171,8 @@ func Service(spec catalog.Service, s client.ServiceStatus) (f Findings) {
 		a.Code, a.Severity, a.Cause = "service_empty", client.FactWarn, s.RoutingProblem
 		a.Summary = " has no instances, and not all of its calls reach a healthy target"
 		a.Remedy = "start the missing instances, or route those calls to a healthy service"
+	case s.Routed && s.Instances > 0:
+		a.Summary = ": no healthy instances of its own; its calls are routed to healthy targets in peer meshes"
 	case s.Routed:
 		a.Summary = ": no instances of its own; its calls are routed to healthy targets"
 	case s.Instances == 0:
@@ -178,6 +180,9 @@ func Service(spec catalog.Service, s client.ServiceStatus) (f Findings) {
 	case s.Healthy == 0:
 		a.Code, a.Severity, a.Command = "service_down", client.FactFail, list
 		a.Summary = fmt.Sprintf(": none of %d instances is healthy", s.Instances)
+		if s.FailedOver {
+			a.Summary += ", so its calls fail over"
+		}
 	case s.Healthy < s.Instances:
 		a.Code, a.Severity, a.Command = "service_degraded", client.FactWarn, list
 		fallthrough

@@ -35,6 +35,7 @@ type Scope struct {
 	port     string // empty for all ports
 	// Destinations lists the question's destination, followed by the other services that the request is routed to.
 	Destinations []spiffe.ID
+	refs         []traffic.Ref // the names of Destinations
 }
 
 // Observations is what a reader may see of the results of a Scope's queries. An error says why a part is missing.
@@ -53,28 +54,41 @@ type Observations struct {
 
 // Scope returns the scope for one port, or for all ports if port is empty. routing may be nil.
 func (q *Question) Scope(port string, routing *client.Routing) Scope {
-	domain := q.TrustDomain
-	if q.Peer != "" {
-		domain = state.PeerDomains(q.State)[q.Peer]
-	}
-
-	destinations := []spiffe.ID{spiffe.Service(domain, q.Destination.Namespace, q.Destination.Name)}
+	refs := []traffic.Ref{{Peer: q.Peer, Service: q.Destination}}
 
 	if routing != nil {
-		var targets []traffic.Target
 		for _, way := range routing.Ways {
-			targets = append(targets, way.Target)
+			refs = append(refs, way.Ref())
 		}
 
-		for _, t := range append(targets, routing.OtherTargets...) {
-			target := spiffe.Service(domain, t.Service.Namespace, t.Service.Name)
-			if !slices.Contains(destinations, target) {
-				destinations = append(destinations, target)
-			}
+		for _, target := range routing.OtherTargets {
+			refs = append(refs, target.Ref())
 		}
 	}
 
-	return Scope{question: q, port: port, Destinations: destinations}
+	// Calls also fail over because of ejections or latency, which the state doesn't show. Only a reader of the source
+	// may see the calls to a peer mesh.
+	if caller, local := q.caller(); local && q.Peer == "" && routing != nil && q.mayInspect(caller) {
+		for _, peer := range state.Specs(q.State)(q.Destination).Policy.Peers() {
+			refs = append(refs, traffic.Ref{Peer: peer, Service: q.Destination})
+		}
+	}
+
+	scope := Scope{question: q, port: port}
+
+	for _, ref := range refs {
+		domain := q.TrustDomain
+		if ref.Peer != "" {
+			domain = cmp.Or(state.PeerDomains(q.State)[ref.Peer], ref.Peer+catalog.UnpairedSuffix)
+		}
+
+		if !slices.Contains(scope.refs, ref) {
+			scope.refs = append(scope.refs, ref)
+			scope.Destinations = append(scope.Destinations, spiffe.Service(domain, ref.Service.Namespace, ref.Service.Name))
+		}
+	}
+
+	return scope
 }
 
 // CallsQuery returns the query for Observations.Calls. Its rows have paths, which Activity doesn't reveal.
@@ -86,7 +100,8 @@ func (s Scope) CallsQuery() flow.Window {
 		window.Source = caller.String()
 	}
 
-	if q.Peer == "" && len(s.Destinations) == 1 {
+	// A name also matches in peer meshes.
+	if q.Peer == "" && !slices.ContainsFunc(s.refs, func(ref traffic.Ref) bool { return ref.Service != q.Destination }) {
 		window.Destination = q.Destination.String()
 	}
 
@@ -105,7 +120,7 @@ func (s Scope) FailuresQuery() flow.Query {
 
 // covers reports whether a call is in scope. A call that is rejected early has no port, and a route's other targets have their own ports.
 func (s Scope) covers(source, destination spiffe.ID, port string) bool {
-	otherPort := destination == s.Destinations[0] && s.port != "" && port != "" && port != s.port
+	otherPort := flow.Service(destination) == s.question.Destination && s.port != "" && port != "" && port != s.port
 
 	return source == s.question.Source && slices.Contains(s.Destinations, destination) && !otherPort
 }
@@ -120,8 +135,8 @@ func (s Scope) rowsOf(calls flow.Report) []flow.Flow {
 // String describes the calls that the scope covers, as in "web → api, port admin".
 func (s Scope) String() string {
 	var names []string
-	for _, destination := range s.Destinations {
-		names = append(names, catalog.WithPeer(s.question.Peer, flow.Service(destination).Short()))
+	for _, ref := range s.refs {
+		names = append(names, ref.String())
 	}
 
 	text := s.question.source() + " → " + strings.Join(names, " or ")
@@ -420,9 +435,8 @@ func (s Scope) concerns(alert client.Alert) bool {
 		return wholeHost && alert.Severity == client.FactFail && alert.Node != "" && q.State.Runs(alert.Node, service)
 	}
 
-	for _, destination := range s.Destinations {
-		service := flow.Service(destination)
-		if alert.Service == destination.String() || q.Peer == "" && (alert.Service == service.String() || hostFails(service)) {
+	for _, ref := range s.refs {
+		if alert.Service == catalog.WithPeer(ref.Peer, ref.Service.String()) || ref.Peer == "" && hostFails(ref.Service) {
 			return true
 		}
 	}

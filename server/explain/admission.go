@@ -2,7 +2,6 @@ package explain
 
 import (
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
@@ -62,7 +61,7 @@ func (e *explanation) addAuthorizer(q *Question, z *traffic.ExtAuthz) bool {
 		return false
 	}
 	if why := q.unreachable(z.Remote, checkMethod); why != "" {
-		e.Verdict = "ALLOWED, but it cannot be served now"
+		e.Verdict = verdictUnserved
 		e.fact(client.FactFail, "authorizer %s is unavailable, so requests fail with 503 authz-unavailable: %s", name, q.policyText(why, hiddenDetails))
 		return true
 	}
@@ -90,16 +89,12 @@ func (q *Question) unreachable(r traffic.Remote, method string) string {
 		return call.whyDenied(service) + ": " + AllowCommand(q.State, q.Destination.Short(), service.Short())
 	}
 	why := "it has no healthy instance"
-	arrivals := call.arrivals()
-	for _, there := range arrivals {
+	for _, there := range call.arrivals() {
 		access := there.Decide()
 		if access.Allowed {
 			return ""
 		}
 		why = "the request POST " + method + " is denied: " + access.Text
-	}
-	if len(arrivals) == 0 && call.failoverPeerServes() {
-		return ""
 	}
 	return why
 }
@@ -113,23 +108,16 @@ func (q *Question) arrivals() (arrivals []*Question) {
 		}
 		return []*Question{q}
 	}
-	choices, _ := r.Outcomes(&r.request, r)
+	choices, why := r.Outcomes(&r.request, r)
 	if choices[0].Action.Redirect != nil {
 		return nil
 	}
-	for _, c := range r.Shares(choices, &r.request, r) {
-		if r.Usable(c.Target) {
-			arrivals = append(arrivals, q.forwarded(choices[0].Action, r.Targets[c.Target]))
+	for _, w := range r.ways(choices, why) {
+		if w.usable() {
+			arrivals = append(arrivals, q.forwarded(w.Action, w.target))
 		}
 	}
 	return arrivals
-}
-
-// failoverPeerServes reports whether one of the destination's failover peers can serve the request.
-func (q *Question) failoverPeerServes() bool {
-	failover := state.Specs(q.State)(q.Destination).Policy.For(q.Port).PeerFailover
-	unread := explanation{Question: q}
-	return failover != nil && slices.ContainsFunc(failover.Peers, func(peer string) bool { return unread.addPeer(peer, "", client.FactWarn) })
 }
 
 // AuthorizerAlerts returns alerts for running services whose proxies can't reach their authorizer, before any request fails as a result.

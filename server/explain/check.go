@@ -24,13 +24,14 @@ func (q *Question) Check() (access client.Access, targets []catalog.Name) {
 	}
 
 	var byRule []client.Access
-	for _, choices := range r.choicesByRule() {
+	for _, ways := range r.waysByRule() {
 		decisive := redirected()
-		for _, c := range choices {
-			if c.Action.Redirect == nil && decisive.Allowed {
-				target := r.Targets[c.Target]
-				targets = append(targets, target.Service)
-				decisive = q.forwarded(c.Action, target).Decide()
+		for _, w := range ways {
+			if w.Action.Redirect == nil && decisive.Allowed {
+				targets = append(targets, w.target.Service)
+				if there := q.forwarded(w.Action, w.target).Decide(); !there.Allowed || decisive.Peer == "" {
+					decisive = there
+				}
 			}
 		}
 		byRule = append(byRule, decisive)
@@ -45,16 +46,14 @@ func (q *Question) Check() (access client.Access, targets []catalog.Name) {
 	return byRule[0], targets
 }
 
-// choicesByRule returns the choices of the rule that the call matches, or of every rule if it needs a request to tell.
-func (r *routing) choicesByRule() (all [][]*traffic.Choice) {
+// waysByRule returns the ways of the rule that the call matches, or of every rule if it needs a request to tell.
+func (r *routing) waysByRule() (all [][]way) {
 	if r.request.Method != "" || !carriesRequests(r.protocol) {
-		choices, _ := r.Outcomes(&r.request, r)
-		return append(all, choices)
+		return append(all, r.ways(r.Outcomes(&r.request, r)))
 	}
 
 	for _, a := range r.Reachable() {
-		choices, _ := r.OutcomesOf(a, r)
-		all = append(all, choices)
+		all = append(all, r.ways(r.OutcomesOf(a, r)))
 	}
 	return all
 }

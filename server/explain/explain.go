@@ -40,7 +40,11 @@ type Question struct {
 // HiddenService replaces the name of a target that the reader may not read.
 const HiddenService = "a service whose intentions you may not read"
 
-const verdictDepends = "DEPENDS on the request"
+const (
+	verdictAllowed  = "ALLOWED"
+	verdictUnserved = "ALLOWED, but it cannot be served now"
+	verdictDepends  = "DEPENDS on the request"
+)
 
 func (q *Question) mayRead(service catalog.Name) bool { return q.MayRead == nil || q.MayRead(service) }
 
@@ -170,7 +174,7 @@ type explanation struct {
 	*Question
 	client.Explanation
 
-	// routedName is true if the destination has no instances, and sends this caller's calls elsewhere.
+	// routedName is true if the destination needs no instances, and sends this caller's calls elsewhere.
 	routedName bool
 }
 
@@ -190,13 +194,8 @@ func (q *Question) Explain(rollout client.Rollout) client.Explanation {
 	_, local := q.caller()
 	e.routedName = local && ServiceStatus(q.State, q.Destination).Routed
 	routed := q.routing()
-	if e.addFailover() {
-		routed = nil
-		e.addExclusion(client.FactWarn, e.Destination)
-	} else {
-		e.addDestination(routed != nil)
-		e.addRoles()
-	}
+	e.addDestination(routed != nil)
+	e.addRoles()
 	e.addProtocolMismatches()
 	e.addHosts()
 	e.addBypasses()
@@ -210,6 +209,7 @@ func (q *Question) Explain(rollout client.Rollout) client.Explanation {
 	forwarded := e.addRouting(routed)
 	others := e.addOtherRules(routed)
 	e.addVerdict(forwarded)
+	e.addPeerDoubts()
 
 	// A name without instances has no main destination, so all of its rules count.
 	rulesDiffer := e.Works && others.someDont || !e.Works && others.someWork
@@ -217,6 +217,23 @@ func (q *Question) Explain(rollout client.Rollout) client.Explanation {
 		e.Works = false
 		e.askForRequest()
 	}
+	return e.Explanation
+}
+
+// across completes the explanation for a decision by decideAcross.
+func (e *explanation) across(access client.Access) client.Explanation {
+	var routed *routing
+	if access.Allowed {
+		routed = e.routing()
+	}
+	if routed == nil {
+		e.addPeerVerdict(access)
+		return e.Explanation
+	}
+
+	e.addRouting(routed)
+	e.addPeerVerdict(access)
+	e.addPeerDoubts()
 	return e.Explanation
 }
 
@@ -235,6 +252,10 @@ func (e *explanation) addVerdict(q *Question) {
 		e.Access = redirected()
 		return
 	}
+	if q.Peer != "" {
+		e.addPeerVerdict(q.Decide())
+		return
+	}
 	e.Access = q.Decide()
 	if e.routedName && q.Destination == e.Destination && isRouteOnly(e.Access) && e.mayCall(e.Destination) {
 		// The call lacks a target. A wider intention wouldn't help, because there is no instance to deny it.
@@ -248,9 +269,9 @@ func (e *explanation) addVerdict(q *Question) {
 	mark := client.FactFail
 	switch {
 	case e.Access.Allowed && e.Works:
-		mark, e.Verdict = client.FactOK, "ALLOWED"
+		mark, e.Verdict = client.FactOK, verdictAllowed
 	case e.Access.Allowed:
-		mark, e.Verdict = client.FactOK, "ALLOWED, but it cannot be served now"
+		mark, e.Verdict = client.FactOK, verdictUnserved
 	case e.Access.Reason == client.ReasonDepends:
 		mark = client.FactWarn
 		e.askForRequest()
@@ -288,6 +309,10 @@ func (e *explanation) addDestination(routed bool) {
 
 	name := e.Destination.Short()
 	svc, ok := called(e.State, e.Destination)
+	if !ok && len(e.State.PeerServices(e.Destination)) > 0 && e.sourcePeer() == "" {
+		e.fact(client.FactOK, "service %s has never run in this mesh, so only peer meshes can serve it", name)
+		return
+	}
 	if !ok {
 		e.fact(client.FactFail, "service %s does not exist", name)
 		return
@@ -317,10 +342,10 @@ func (e *explanation) addDestination(routed bool) {
 	switch hosts := e.State.DirectEgress(e.Destination); {
 	case hosts != nil:
 		e.fact(client.FactOK, "service %s is outside the mesh, reached from the caller's host: %s", name, strings.Join(hosts, ", "))
-	case e.routedName && (routed || !e.mayCall(e.Destination)):
+	case e.routedName && st.Instances == 0 && (routed || !e.mayCall(e.Destination)):
 		e.fact(client.FactOK, "service %s has no instances of its own: "+
 			"callers need an intention for both this name and its targets", name)
-	case routed && st.Healthy+st.Stale == 0: // other targets may serve it; addRouting reports that
+	case routed && st.Healthy+st.Stale == 0 && (st.Instances > 0 || e.sourcePeer() == ""): // addRouting reports who serves it
 	case st.Instances == 0:
 		e.fact(client.FactFail, "service %s has no instances", name)
 		e.Next = append(e.Next, howToRun(e.State, e.Destination))

@@ -17,7 +17,7 @@ func (e *explanation) outcomes(r *routing) ([]*traffic.Choice, traffic.Reason) {
 		return choices, why
 	}
 
-	sessionsFail := e.routedName && choices[0].Action.Index < 0 && !choices[0].Usable(r)
+	sessionsFail := e.routedName && choices[0].Action.Index < 0 && !slices.ContainsFunc(r.ways(choices, why), way.usable)
 	if !r.protocol.HTTP() && !sessionsFail {
 		return choices, why
 	}
@@ -54,9 +54,8 @@ func (e *explanation) addOtherRules(r *routing) (results ruleResults) {
 			continue
 		}
 
-		choices, _ := r.OutcomesOf(a, r)
-		for _, share := range r.Shares(choices, &r.request, r) {
-			mark := e.addOtherTarget(r, a, share.Target)
+		for _, w := range r.ways(r.OutcomesOf(a, r)) {
+			mark := e.addOtherTarget(a, w)
 			results.someWork = results.someWork || mark != client.FactFail
 			results.someDont = results.someDont || mark != client.FactOK
 		}
@@ -65,8 +64,8 @@ func (e *explanation) addOtherRules(r *routing) (results ruleResults) {
 }
 
 // addOtherTarget explains one target of a rule. It returns FactWarn if it can't tell whether the target serves calls.
-func (e *explanation) addOtherTarget(r *routing, a *traffic.Action, index int) (result string) {
-	target := r.Targets[index]
+func (e *explanation) addOtherTarget(a *traffic.Action, w way) (result string) {
+	target := w.target
 	head := fmt.Sprintf("rule %d goes to ", a.Index+1)
 	if !e.mayRead(target.Service) {
 		e.fact(client.FactWarn, "%s%s", head, HiddenService)
@@ -80,11 +79,14 @@ func (e *explanation) addOtherTarget(r *routing, a *traffic.Action, index int) (
 	access := there.Decide()
 	result, text := client.FactFail, access.Text
 	switch {
-	case !r.Usable(index):
+	case !w.usable():
 		text = e.whyEmpty(target)
 	case access.Reason == client.ReasonDepends:
 		result = client.FactWarn
 	case !access.Allowed:
+	case access.Peer != "":
+		e.unknown("%s%s: %s, if peer %s agrees", head, targetText(target), abbrev.List(w.instances, maxNamed), access.Peer)
+		return client.FactOK
 	default:
 		// The target's authorizer or proxy can still reject the request.
 		admitted := explanation{Question: there, Explanation: client.Explanation{Works: true}}
@@ -93,7 +95,7 @@ func (e *explanation) addOtherTarget(r *routing, a *traffic.Action, index int) (
 		if i := slices.IndexFunc(admitted.Facts, func(f client.Fact) bool { return f.Mark == client.FactFail }); i >= 0 {
 			text = admitted.Facts[i].Text
 		} else {
-			result, text = client.FactOK, abbrev.List(r.instances[index], maxNamed)
+			result, text = client.FactOK, abbrev.List(w.instances, maxNamed)
 		}
 	}
 

@@ -1,12 +1,16 @@
 package explain
 
 import (
-	"cmp"
 	"fmt"
+	"slices"
+	"strings"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/abbrev"
+	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/state"
@@ -47,8 +51,9 @@ func (q *Question) decideAcross() (a client.Access, decided bool) {
 	if q.Peer != "" {
 		source, _ := q.caller()
 		if a.Text = peering.Denial(q.State, source, state.ImportKey{Peer: q.Peer, Service: q.Destination}); a.Text == "" {
-			a.Allowed, a.Reason = true, string(intentions.ReasonAction)
-			a.Text = fmt.Sprintf("an intention in %s allows %s; run meshctl explain SOURCE DESTINATION in that mesh to check its rules, ports and expiration", q.Peer, q.source())
+			a.Allowed, a.Reason, a.Peer = true, string(intentions.ReasonAction), q.Peer
+			a.Text = fmt.Sprintf("peer %s may allow %s, but this mesh can't see its rules, ports and expiration; "+
+				"run meshctl explain SOURCE DESTINATION in that mesh", q.Peer, q.source())
 		}
 	} else if peer := q.sourcePeer(); peer != "" && !state.Exported(q.State, q.Destination, peer) {
 		a.Text = notExported(q.Destination, peer)
@@ -56,56 +61,184 @@ func (q *Question) decideAcross() (a client.Access, decided bool) {
 	return a, a.Text != ""
 }
 
-// across completes the explanation for a decision by decideAcross.
-func (e *explanation) across(a client.Access) client.Explanation {
-	if e.Access = a; !a.Allowed {
-		e.Verdict = "DENIED by policy"
-		e.fact(client.FactFail, "%s", a.Text)
-		return e.Explanation
-	}
-	if e.Verdict = "ALLOWED"; !e.addPeer(e.Peer, "service", client.FactFail) {
-		e.Verdict = "ALLOWED, but it cannot be served now"
-	}
-	e.fact(client.FactOK, "%s", a.Text)
-	return e.Explanation
+// imported returns what a peer mesh shares about a service, or the zero value if it isn't exported.
+func imported(s *state.Snapshot, ref traffic.Ref) peers.Service {
+	rec, _ := s.Import(state.ImportKey{Peer: ref.Peer, Service: ref.Service})
+	return rec.Value
 }
 
-// addPeer adds a fact about the destination in a peer mesh, and reports whether that mesh can serve it. bad is the fact's mark if it can't.
-func (e *explanation) addPeer(peer, as, bad string) bool {
-	source, _ := e.caller()
-	key, status := state.ImportKey{Peer: peer, Service: e.Destination}, peering.Status(e.State, peer, e.Now)
-	rec, _ := e.State.Import(key)
-	healthy, name := rec.Value.Count(catalog.TierServing), as+" "+catalog.WithPeer(peer, e.Destination.Short())
-	obstacle := cmp.Or(peering.Denial(e.State, source, key), status.NoWay)
-	if _, ok := rec.Value.Spec.Port(e.Port); !ok {
-		obstacle = cmp.Or(obstacle, "it has no such port")
-	} else if healthy+rec.Value.Count(catalog.TierStale) == 0 {
-		obstacle = cmp.Or(obstacle, "no instance is healthy")
+// sharedPlan returns the plan with which a source in another mesh selects among the instances of an exported service.
+func sharedPlan(shared peers.Service, source catalog.Name, t traffic.Target) traffic.Plan {
+	specs := shared.Specs()
+	return traffic.NewPlan(source, t.Service, t.Port, func(catalog.Name) traffic.Specs { return specs })
+}
+
+// sharedInstances returns the instances of an exported service that callers use for a target.
+func sharedInstances(shared peers.Service, t traffic.Target) (names []string) {
+	usable := shared.Serving(t.Port, t.Subset)
+	anyServing := slices.ContainsFunc(usable, func(i peers.Instance) bool { return i.Tier == catalog.TierServing })
+
+	for _, instance := range usable {
+		if id, _, _ := instance.Claim(); instance.Tier == catalog.TierServing || !anyServing {
+			names = append(names, catalog.WithPeer(t.Peer, instance.Node)+"/"+id)
+		}
 	}
+
+	return names
+}
+
+// inPeer marks the targets of a new router as being in a peer mesh, and returns it.
+func inPeer(router *traffic.Router, peer string) *traffic.Router {
+	for i := range router.Targets {
+		router.Targets[i].Peer = peer
+	}
+
+	return router
+}
+
+// sharedRouting returns the routing of a call that names a service in another mesh, whichever side this mesh is on. The caller's proxy
+// gets only the export, so the service's route and failover don't apply.
+func (q *Question) sharedRouting(shared peers.Service) *routing {
+	called := traffic.Target{Service: q.Destination, Port: shared.Specs().PortName(q.Port)}
+	plan := sharedPlan(shared, flow.Service(q.Source), called)
+
+	router, err := traffic.Compile(called.Service, called.Port, plan)
+	if err != nil {
+		return nil
+	}
+
+	port, _ := shared.Spec.Port(called.Port)
+
+	return q.newRouting(inPeer(router, q.Peer), plan, port.Protocol)
+}
+
+// calledPort returns the local port that is called. A name that has only ever run in peer meshes takes on their protocol.
+func (q *Question) calledPort() (catalog.ServicePort, bool) {
+	specs := calledSpecs(q.State, q.Destination)
+	if specs.Service.Name != "" {
+		return specs.Service.Port(q.Port)
+	}
+
+	refs := q.State.PeerServices(q.Destination)
+	port := catalog.ServicePort{Name: specs.PortName(q.Port), Protocol: catalog.ProtocolAuto}
+
+	for _, ref := range refs {
+		if remote, ok := imported(q.State, ref).Spec.Port(port.Name); ok {
+			port.Protocol = remote.Protocol
+			break
+		}
+	}
+
+	return port, len(refs) > 0
+}
+
+// locateRole returns the target in a peer mesh if t selects a role whose holder is there, and otherwise t.
+func locateRole(s *state.Snapshot, t traffic.Target) traffic.Target {
+	specs := state.Specs(s)(t.Service)
+	if t.Peer != "" || len(specs.PeerClaims) == 0 {
+		return t
+	}
+
+	if peer, role := specs.RoleSite(t.Port, t.Subset, endpointsOf(s, t.Service)); peer != "" {
+		t.Peer, t.Subset = peer, role
+	}
+
+	return t
+}
+
+// peerObstacle returns why the caller's proxy can't use a target in a peer mesh, whatever its instances, or "".
+func (q *Question) peerObstacle(t traffic.Target) string {
+	source, _ := q.caller()
+	if denial := peering.Denial(q.State, source, state.ImportKey{Peer: t.Peer, Service: t.Service}); denial != "" {
+		return denial
+	}
+
+	remote, hasPort := imported(q.State, t.Ref()).Spec.Port(t.Port)
+	if !hasPort {
+		return "it has no such port"
+	}
+
+	if local, ok := q.calledPort(); ok && q.Peer == "" {
+		here, there := local.Protocol.OrAuto(), remote.Protocol.OrAuto()
+		routed := slices.Contains(state.Specs(q.State)(q.Destination).Route.Imports(), t.Ref())
+
+		if t.Service == q.Destination && !routed && here != there || !traffic.Compatible(here, there) {
+			return fmt.Sprintf("the port is %s in this mesh but %s in %s", here, there, t.Peer)
+		}
+	}
+
+	return peering.Status(q.State, t.Peer, q.Now).NoWay
+}
+
+// unknown adds a fact about something that this mesh has no way to know.
+func (e *explanation) unknown(format string, args ...any) {
+	e.Facts = append(e.Facts, client.NoEvidence(fmt.Sprintf(format, args...)))
+}
+
+// addStandbyPeers describes the failover peers that get none of the request's traffic now.
+func (e *explanation) addStandbyPeers(r *routing, shares []traffic.Share, why traffic.Reason) {
+	var listed []traffic.Target
+	for _, w := range e.Routing.Ways {
+		listed = append(listed, w.Target)
+	}
+
+	for _, share := range shares {
+		for _, w := range slices.Concat(r.failovers(share.Choice, why)...) {
+			switch {
+			case slices.Contains(listed, w.target):
+			case w.usable():
+				e.fact(client.FactOK, "calls can fail over to %s: %s", targetText(w.target), abbrev.List(w.instances, maxNamed))
+			default:
+				e.addUnusable("no failover to %s", w.target)
+			}
+
+			listed = append(listed, w.target)
+		}
+	}
+}
+
+// addPeerVerdict is addVerdict for a request that a peer mesh decides. It leaves what this mesh can't know to addPeerDoubts.
+func (e *explanation) addPeerVerdict(access client.Access) {
+	e.Access = access
+
 	switch {
-	case obstacle != "":
-		e.fact(bad, "%s: %s", name, obstacle)
-	case status.State != peers.Connected:
-		e.fact(client.FactWarn, "%s: %d of %d were healthy at the last contact with the peer mesh", name, healthy, len(rec.Value.Instances))
+	case !access.Allowed:
+		e.Verdict = "DENIED by policy"
+		e.fact(client.FactFail, "%s", access.Text)
+		return
+	case e.Works:
+		e.Verdict = verdictAllowed
 	default:
-		e.fact(client.FactOK, "%s: %d of %d healthy", name, healthy, len(rec.Value.Instances))
+		e.Verdict = verdictUnserved
 	}
-	return obstacle == ""
+
+	if e.Peer == "" {
+		e.fact(client.FactOK, "intentions let %s use the name %s; their ports and HTTP rules don't apply in a peer mesh",
+			e.source(), e.Destination.Short())
+	}
 }
 
-// addFailover describes the destination's failover peers, and reports whether one of them currently serves all its calls.
-func (e *explanation) addFailover() (serves bool) {
-	specs := state.Specs(e.State)(e.Destination)
-	settings := specs.Policy.For(specs.PortName(e.Port))
-	if _, ours := e.caller(); !ours || settings.PeerFailover == nil || !e.mayDescribe(e.Destination) {
-		return false
+// addPeerDoubts says what only the peer meshes that get the request can know, and makes the verdict conditional on them.
+func (e *explanation) addPeerDoubts() {
+	var serving []string
+
+	for _, w := range e.Routing.Ways {
+		if w.Peer == "" || len(w.Instances) == 0 || slices.Contains(serving, w.Peer) {
+			continue
+		}
+
+		serving = append(serving, w.Peer)
+
+		if peering.Status(e.State, w.Peer, e.Now).State != peers.Connected {
+			e.unknown("peer %s is unreachable, so its instances are the last known ones", w.Peer)
+		}
+
+		there := *e.Question
+		there.Peer, there.Destination = w.Peer, w.Service
+		e.unknown("%s", there.Decide().Text)
 	}
-	for _, peer := range settings.PeerFailover.Peers {
-		serves = e.addPeer(peer, "failover to", client.FactWarn) || serves
+
+	if len(serving) > 0 && e.Verdict == verdictAllowed {
+		e.Verdict += ", if peer " + strings.Join(serving, " and ") + " agrees"
 	}
-	if !serves || ServiceStatus(e.State, e.Destination).Healthy > 0 || len(settings.Failover)+len(settings.FailoverRules)+len(specs.Route.Rules) > 0 {
-		return false
-	}
-	e.fact(client.FactWarn, "service %s has no healthy local instance, so calls fail over to a peer mesh", e.Destination.Short())
-	return true
 }

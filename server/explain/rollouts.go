@@ -18,7 +18,7 @@ func (e *explanation) addOverlays(r *routing, shares []traffic.Share) {
 	told := map[catalog.Name]bool{}
 	for _, share := range shares {
 		service := r.Targets[share.Target].Service
-		if told[service] {
+		if told[service] || r.Targets[share.Target].Peer != "" {
 			continue
 		}
 		told[service] = true

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/server/state"
 )
@@ -17,11 +18,14 @@ type RoutedStatus struct {
 	Routed bool
 	// Problem says which calls fail. It names no other service, because it is the same for every reader.
 	Problem string
-	// Broken lists the other services that those calls are meant for.
+	// Broken lists the other local services that those calls are meant for.
 	Broken []catalog.Name
+
+	// staysLocal is true if any calls are meant for the service's own instances, or for another local service.
+	staysLocal bool
 }
 
-// Routed returns the RoutedStatus of a service that has no instances.
+// Routed returns the RoutedStatus of a service that has no healthy instances.
 func (r *StatusReader) Routed(service catalog.Name) (status RoutedStatus) {
 	lookup := func(name catalog.Name) traffic.Specs { return calledSpecs(r.snapshot, name) }
 	if own := state.Specs(r.snapshot)(service); own.Route.Name == "" && own.Policy.Name == "" {
@@ -30,16 +34,21 @@ func (r *StatusReader) Routed(service catalog.Name) (status RoutedStatus) {
 
 	own := lookup(service)
 	for _, port := range own.Service.Ports {
-		peers := own.Policy.For(port.Name).PeerFailover
-		usable := func(t traffic.Target) bool {
-			return r.hasInstances(t) || t.Service == service && peerServes(r.snapshot, peers, t)
-		}
+		settings := own.Policy.For(port.Name)
 
 		for _, branch := range traffic.Branches(service, port, lookup) {
-			others := otherServices(withStandbys(branch, branch.Targets), service)
-			redirects := len(branch.Targets) == 0
-			leaves := redirects || len(others) > 0 || peers != nil
+			failsOver := settings.PeerFailover != nil && !branch.Strict
+			usable := func(t traffic.Target) bool {
+				isOwn := t.Ref() == traffic.Ref{Service: service} && t.Port == port.Name
+				return r.hasInstances(locateRole(r.snapshot, t)) || failsOver && isOwn && r.peerServes(settings, t)
+			}
+
+			targets := withStandbys(branch, branch.Targets)
+			elsewhere := func(t traffic.Target) bool { return t.Ref() != traffic.Ref{Service: service} }
+			redirects := len(targets) == 0
+			leaves := redirects || slices.ContainsFunc(targets, elsewhere) || failsOver || len(own.Policy.RolePeers) > 0
 			status.Routed = status.Routed || leaves
+			status.staysLocal = status.staysLocal || slices.ContainsFunc(targets, func(t traffic.Target) bool { return t.Peer == "" })
 
 			served := func(t traffic.Target) bool { return usable(t) || slices.ContainsFunc(branch.Standbys[t], usable) }
 			broken := slices.DeleteFunc(slices.Clone(branch.Targets), served)
@@ -61,19 +70,34 @@ func (r *StatusReader) Routed(service catalog.Name) (status RoutedStatus) {
 func (r *StatusReader) hasInstances(t traffic.Target) bool {
 	usable, known := r.targets[t]
 	if !known {
-		usable = len(usableInstances(r.snapshot, t)) > 0
+		if t.Peer != "" {
+			usable = importServes(imported(r.snapshot, t.Ref()), t)
+		} else {
+			usable = len(usableEndpoints(r.snapshot, t)) > 0
+		}
 		r.targets[t] = usable
 	}
 	return usable
 }
 
-// peerServes reports whether one of the failover peers has usable instances for a target. failover may be nil.
-func peerServes(s *state.Snapshot, failover *traffic.PeerFailover, t traffic.Target) bool {
-	return failover != nil && slices.ContainsFunc(failover.Peers, func(peer string) bool {
-		imported, _ := s.Import(state.ImportKey{Peer: peer, Service: t.Service})
-		_, hasPort := imported.Value.Spec.Port(t.Port)
-		return hasPort && imported.Value.Count(catalog.TierServing) > 0
+// peerServes reports whether one of a port's failover peers has usable instances for a local target.
+func (r *StatusReader) peerServes(settings traffic.Settings, t traffic.Target) bool {
+	if t.Subset == settings.DefaultSubset {
+		t.Subset = "" // the peer mesh's default applies
+	}
+
+	return slices.ContainsFunc(settings.PeerFailover.Peers, func(peer string) bool {
+		t.Peer = peer
+		return r.hasInstances(t)
 	})
+}
+
+// importServes reports whether a peer mesh's service has instances for a target, in the version that its rollout selects.
+func importServes(shared peers.Service, t traffic.Target) bool {
+	specs := shared.Specs()
+	usable := func(subset string) bool { return len(shared.Serving(t.Port, subset)) > 0 }
+
+	return usable(specs.SafeSubset(t.Port, cmp.Or(t.Subset, specs.Policy.For(t.Port).DefaultSubset), usable))
 }
 
 // withStandbys returns some of a branch's targets, each followed by its standbys.
@@ -87,7 +111,7 @@ func withStandbys(branch traffic.Branch, targets []traffic.Target) (all []traffi
 
 func otherServices(targets []traffic.Target, own catalog.Name) (names []catalog.Name) {
 	for _, t := range targets {
-		if t.Service != own {
+		if t.Peer == "" && t.Service != own {
 			names = append(names, t.Service)
 		}
 	}

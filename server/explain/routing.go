@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/internal/abbrev"
 	"github.com/meshd/meshd/internal/availability"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -22,8 +23,9 @@ const maxNamed = 5
 // A routing is the router of the caller's proxy, together with the request being explained.
 type routing struct {
 	*traffic.Router
-	plan    traffic.Plan
-	request traffic.Request
+	question *Question
+	plan     traffic.Plan
+	request  traffic.Request
 	// protocol is the called port's protocol.
 	protocol catalog.Protocol
 	// instances lists the usable instances of each target.
@@ -33,8 +35,20 @@ type routing struct {
 // Usable implements traffic.Health.
 func (r *routing) Usable(target int) bool { return len(r.instances[target]) > 0 }
 
-// routing returns nil if the destination has neither a route nor a policy, or if the caller's proxy doesn't receive them.
+// routing returns nil for a call within this mesh if the destination has neither a route nor a policy. It also returns nil if the
+// caller's proxy doesn't receive them.
 func (q *Question) routing() *routing {
+	if q.Peer != "" {
+		return q.sharedRouting(imported(q.State, traffic.Ref{Peer: q.Peer, Service: q.Destination}))
+	}
+	if peer := q.sourcePeer(); peer != "" {
+		shared, _ := peering.SharedWith(q.State, peer, q.Destination)
+		if _, hasPort := shared.Spec.Port(q.Port); !hasPort || !q.mayCall(q.Destination) {
+			return nil
+		}
+		return q.sharedRouting(shared)
+	}
+
 	source, ours := q.caller()
 	lookup := func(service catalog.Name) traffic.Specs {
 		specs := calledSpecs(q.State, service)
@@ -43,7 +57,7 @@ func (q *Question) routing() *routing {
 		}
 		return specs
 	}
-	port, exists := lookup(q.Destination).Service.Port(q.Port)
+	port, exists := q.calledPort()
 	plan := traffic.NewPlan(source, q.Destination, port.Name, lookup)
 	if !ours || !exists || plan.Source.IsZero() {
 		return nil
@@ -52,8 +66,18 @@ func (q *Question) routing() *routing {
 	if err != nil {
 		return nil // agents don't use it either, and report that
 	}
-	r := &routing{Router: router, plan: plan, protocol: port.Protocol}
-	if h := q.HTTP; h != nil && carriesRequests(port.Protocol) {
+	for i, t := range router.Targets {
+		if q.mayCall(t.Service) {
+			router.Targets[i] = locateRole(q.State, t)
+		}
+	}
+	return q.newRouting(router, plan, port.Protocol)
+}
+
+// newRouting returns the routing of the Question's request by a router. protocol is the called port's.
+func (q *Question) newRouting(router *traffic.Router, plan traffic.Plan, protocol catalog.Protocol) *routing {
+	r := &routing{Router: router, question: q, plan: plan, protocol: protocol}
+	if h := q.HTTP; h != nil && carriesRequests(protocol) {
 		host, _ := h.Headers.HeaderValue("host", 0)
 		override, _ := h.Headers.HeaderValue(traffic.OverrideHeader, 0)
 		r.request = traffic.Request{Method: h.Method, Path: h.Readings.Primary(h.Path), Query: q.Query, Headers: h.Headers, Override: string(override)}
@@ -84,8 +108,8 @@ func (q *Question) allowedByTargets(r *routing) bool {
 		return q.Decide().Allowed
 	}
 	choices, why := r.Outcomes(&r.request, r)
-	return why == traffic.ByRedirect || !slices.ContainsFunc(choices, func(c *traffic.Choice) bool {
-		return !q.forwarded(c.Action, r.Targets[c.Target]).Decide().Allowed
+	return why == traffic.ByRedirect || !slices.ContainsFunc(r.ways(choices, why), func(w way) bool {
+		return !q.forwarded(w.Action, w.target).Decide().Allowed
 	})
 }
 
@@ -116,14 +140,30 @@ func (q *Question) whyDenied(service catalog.Name) string {
 
 // instancesOf returns the instances of a target that the caller's proxy uses.
 func (q *Question) instancesOf(t traffic.Target) []string {
-	if !q.mayCall(t.Service) {
+	switch peer := q.sourcePeer(); {
+	case t.Peer != "" && q.peerObstacle(t) != "", t.Peer == "" && !q.mayCall(t.Service):
 		return nil
+	case t.Peer != "":
+		return sharedInstances(imported(q.State, t.Ref()), t)
+	case peer != "":
+		shared, _ := peering.SharedWith(q.State, peer, t.Service)
+		return sharedInstances(shared, t)
 	}
-	return usableInstances(q.State, t)
+
+	var names []string
+	for _, e := range usableEndpoints(q.State, t) {
+		names = append(names, e.Instance.Node+"/"+e.Instance.ID)
+	}
+	return names
 }
 
-// usableInstances returns the instances of a target that an allowed caller uses.
-func usableInstances(s *state.Snapshot, t traffic.Target) []string {
+// servingInstances counts the usable instances of a local target whose nodes are reachable.
+func servingInstances(s *state.Snapshot, t traffic.Target) int {
+	return len(slices.DeleteFunc(usableEndpoints(s, t), func(e catalog.Endpoint) bool { return e.Tier() != catalog.TierServing }))
+}
+
+// usableEndpoints returns the instances of a local target that an allowed caller uses.
+func usableEndpoints(s *state.Snapshot, t traffic.Target) []catalog.Endpoint {
 	specs := state.Specs(s)(t.Service)
 	membership := specs.Membership(t.Port)
 	var members []catalog.Endpoint
@@ -134,16 +174,12 @@ func usableInstances(s *state.Snapshot, t traffic.Target) []string {
 			members = append(members, e)
 		}
 	}
-	var names []string
 	use, _ := catalog.SelectEndpoints(members)
-	for _, e := range use {
-		names = append(names, e.Instance.Node+"/"+e.Instance.ID)
-	}
-	return names
+	return use
 }
 
 // addRouting explains which rule matches the request and where the request goes. It returns the Question as the destination's proxy sees
-// it, or nil for a redirect. If there are several targets, it prefers one that is denied.
+// it, or nil for a redirect. If there are several targets, it prefers one that is denied, and then one whose intentions are known.
 func (e *explanation) addRouting(r *routing) *Question {
 	choices, why := e.outcomes(r)
 	a := choices[0].Action
@@ -154,23 +190,25 @@ func (e *explanation) addRouting(r *routing) *Question {
 		e.fact(client.FactOK, "the caller's proxy responds with %d, location %s", a.Redirect.Code(), e.Routing.Redirect)
 		return nil
 	}
-	shares := r.Shares(choices, &r.request, r)
+	shares, ways := r.Shares(choices, &r.request, r), r.ways(choices, why)
 	e.addOverlays(r, shares)
 	var decisive *Question
-	for _, c := range shares {
+	for _, c := range ways {
 		w := client.Way{
-			Target: r.Targets[c.Target], Percent: c.Percent, Why: why,
-			Instances: r.instances[c.Target], Timeouts: c.Timeouts, Retry: c.Retries.Retry, Balance: c.Balance,
+			Target: c.target, Percent: c.Percent, Why: c.why,
+			Instances: c.instances, Timeouts: c.Timeouts, Retry: c.Retries.Retry, Balance: c.Balance,
 		}
 		if r.request.Method == "" || !c.Retries.Covers(&r.request) {
 			w.Retry.Attempts = 1
 		}
 		e.Routing.Ways = append(e.Routing.Ways, w)
-		if there := e.forwarded(a, w.Target); decisive == nil || !there.Decide().Allowed {
+		there := e.forwarded(a, w.Target)
+		if decisive == nil || !there.Decide().Allowed || decisive.Decide().Peer != "" {
 			decisive = there
 		}
 	}
 	e.addWays(r)
+	e.addStandbyPeers(r, shares, why)
 	e.addHashKeys(r, shares)
 	for _, c := range a.Split {
 		if !c.Usable(r) && (!a.Strict || c.OrStandby(r) != c) && why != traffic.ByOverride && !slices.Contains(choices, c) {
@@ -200,7 +238,11 @@ func (e *explanation) addUnusable(format string, t traffic.Target) {
 // ruleText returns a rule's summary, unless that would name a service that the reader may not read.
 func (e *explanation) ruleText(rule *traffic.Rule) string {
 	route := traffic.Route{Namespace: e.Destination.Namespace, Name: e.Destination.Name, Rules: []traffic.Rule{*rule}}
-	if slices.ContainsFunc(route.Others(), func(name catalog.Name) bool { return !e.mayRead(name) }) {
+	named := route.Others()
+	for _, ref := range route.Imports() {
+		named = append(named, ref.Service)
+	}
+	if slices.ContainsFunc(named, func(name catalog.Name) bool { return !e.mayRead(name) }) {
 		return "it refers to " + HiddenService
 	}
 	return rule.String()
@@ -216,6 +258,9 @@ func (e *explanation) addRule(r *routing, a *traffic.Action) {
 	} else if len(r.plan.Rules) > 0 {
 		e.fact(client.FactOK, "route %s: no rule matches%s", name, skipped)
 	}
+	if _, hasRoute := state.Routes.Get(e.State, e.Destination); hasRoute && e.sourcePeer() != "" {
+		e.fact(client.FactOK, "route %s applies only to callers in this mesh", name)
+	}
 	if r.request.Override != "" && !r.plan.Override {
 		e.fact(client.FactWarn, "%s is ignored: override_from in route %s does not include %s", traffic.OverrideHeader, name, e.source())
 	}
@@ -230,9 +275,14 @@ func (e *explanation) addWays(r *routing) {
 		}
 		if len(w.Instances) == 0 {
 			e.fact(client.FactFail, "%s: %s", head, e.whyEmpty(w.Target))
-			e.addExclusion(client.FactWarn, w.Service)
+			if w.Peer == "" {
+				e.addExclusion(client.FactWarn, w.Service)
+			}
 		} else {
 			e.fact(client.FactOK, "%s: %s", head, abbrev.List(w.Instances, maxNamed))
+		}
+		if e.sourcePeer() != "" {
+			continue // the caller's mesh sets the timeouts and retries
 		}
 		if text := settingsText(w, r.request.Method); i == len(ways)-1 || text != settingsText(ways[i+1], r.request.Method) {
 			e.fact(client.FactOK, "%s", text)
@@ -262,6 +312,9 @@ func (e *explanation) addHashKeys(r *routing, shares []traffic.Share) {
 }
 
 func (e *explanation) whyEmpty(t traffic.Target) string {
+	if t.Peer != "" {
+		return cmp.Or(e.peerObstacle(t), "it has no healthy instance")
+	}
 	if !e.mayCall(t.Service) {
 		return e.whyDenied(t.Service)
 	}
@@ -307,7 +360,7 @@ func (e *explanation) location(a *traffic.Action, r *routing) string {
 // forwarded returns the Question for the request as it arrives at a target.
 func (q *Question) forwarded(a *traffic.Action, t traffic.Target) *Question {
 	there := *q
-	there.Destination, there.Port = t.Service, t.Port
+	there.Peer, there.Destination, there.Port = t.Peer, t.Service, t.Port
 	if q.HTTP == nil {
 		return &there
 	}
@@ -326,7 +379,7 @@ func (q *Question) forwarded(a *traffic.Action, t traffic.Target) *Question {
 }
 
 func targetText(t traffic.Target) string {
-	text := t.Service.Short()
+	text := t.Ref().String()
 	if t.Port != catalog.DefaultPort {
 		text += " port " + t.Port
 	}

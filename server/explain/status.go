@@ -145,9 +145,20 @@ func (r *StatusReader) Service(service catalog.Name) client.ServiceStatus {
 		}
 	}
 	st.Egress = st.Instances == 0 && s.DirectEgress(service) != nil
-	if st.Instances == 0 && !st.Egress {
+	for _, ref := range s.PeerServices(service) {
+		st.Peers = append(st.Peers, ref.Peer)
+	}
+	slices.Sort(st.Peers)
+	st.Peers = slices.Compact(st.Peers)
+
+	switch {
+	case st.Instances == 0 && !st.Egress:
 		routed := r.Routed(service)
 		st.Routed, st.RoutingProblem = routed.Routed, routed.Problem
+	case st.Healthy+st.Stale == 0 && len(st.Peers) > 0:
+		if routed := r.Routed(service); routed.Routed && routed.Problem == "" {
+			st.Routed, st.FailedOver = !routed.staysLocal, routed.staysLocal
+		}
 	}
 	st.Problems = problemsOn(s, service, troubled)
 	sh := shape.Of(s, service)

@@ -122,10 +122,10 @@ func upstreamRemedy(origin observation.Origin, destination string) string {
 	}
 }
 
-// Exists reports whether a name belongs to a service, even one that is scaled to zero.
+// Exists reports whether a name belongs to a service, even one that is scaled to zero or that only peer meshes serve.
 func Exists(s *state.Snapshot, service catalog.Name) bool {
 	_, stored := state.Services.Get(s, service)
-	return stored || shape.IsImplicit(s, service) || runs(s, service)
+	return stored || shape.IsImplicit(s, service) || runs(s, service) || len(s.PeerServices(service)) > 0
 }
 
 // WhereCallsAreDefined names the place that lists a caller's destinations, as far as the catalog can tell.

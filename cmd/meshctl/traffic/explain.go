@@ -82,7 +82,11 @@ explain".`,
 			}
 			t := cli.Table{Columns: []string{"VERDICT", "WHY"}}
 			t.Add(verdict, verdict, access.Text)
-			return cli.Verdict(access.Allowed, a.ShowText(a.PaintState(verdict)+": "+terminal.Line(access.Text)+"\n", t, access))
+			first := a.PaintState(verdict)
+			if access.Peer != "" {
+				first = a.Paint(cli.Caution, terminal.Line("allowed, if peer "+access.Peer+" agrees"))
+			}
+			return cli.Verdict(access.Allowed, a.ShowText(first+": "+terminal.Line(access.Text)+"\n", t, access))
 		},
 	}
 	q.flags(c)
@@ -99,7 +103,8 @@ func ExplainCommand(a *cli.App) *cobra.Command {
 and what would block it. The first line is the result, most often one of these:
 
   ALLOWED                  Intentions allow the request. The line adds if it cannot
-                           be served, or if recent calls failed.
+                           be served, if recent calls failed, or if a peer mesh
+                           has the last word.
   DENIED by policy         An intention denies the request, or none allows it.
   REDIRECTED               A route responds with a redirect.
   DEPENDS on the request   HTTP rules apply. Specify METHOD and PATH.
