@@ -84,7 +84,7 @@ func (a *analyzer) scan(ctx context.Context, states lifecycle.Table, now time.Ti
 
 		for _, one := range append(incident.Symptoms, incident.Cause) {
 			o := seen[one.ID]
-			o.Alert, o.Starting = complete(one), starting
+			o.Alert, o.Starting = complete(a.latest.graph.withOwner(one)), starting
 			seen[one.ID] = o
 		}
 	}
@@ -190,14 +190,14 @@ func (a *analyzer) survey(ctx context.Context, past *recollection, now time.Time
 	v, restarted := a.query(ctx, past, now)
 	v.missed.truncated = v.missed.truncated || a.trends.truncated.Load()
 	graph := newCallGraph(v, a.mesh.TrustDomain)
+	graph.markPeers(a.mesh.State())
 	findSlowGroups(ctx, a.mesh.Hosts(), graph, a.mesh.State(), v.start, now)
 
 	s, events, in := a.mesh.State(), a.events(now), &a.latest
 	*in = inference{trustDomain: a.mesh.TrustDomain, state: s, survey: v, graph: graph, changes: newChangeLog(events), past: past, now: now}
 
-	denials := slices.DeleteFunc(v.denials, func(r flow.Record) bool { return r.Destination.TrustDomain != a.mesh.TrustDomain })
 	in.found = append(in.run(), facts(s, slices.Concat(
-		inDenials(s, a.mesh.TrustDomain, denials, now), v.gaps(), expiringIntentions(s, a.mesh.TrustDomain, in.changes, a.used, now),
+		inDenials(s, a.mesh.TrustDomain, v.denials, now), v.gaps(), expiringIntentions(s, a.mesh.TrustDomain, in.changes, a.used, now),
 	))...)
 	a.excuseWaiting(ctx, in)
 

@@ -52,6 +52,7 @@ const (
 	notRegistered                         // the servers reject a host's instance of the service
 	serverClockOff                        // the server's clock differs from the other servers'
 	nodeClocksOff                         // the server's clock differs from most of its nodes'
+	peerDown                              // the peering is broken
 )
 
 func is(kind conditionKind, of string) condition { return condition{Kind: kind, Of: of} }

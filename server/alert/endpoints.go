@@ -55,7 +55,7 @@ func (a *analyzer) excuseWaiting(ctx context.Context, in *inference) {
 		switch f, s := &in.found[i], in.graph.byName[in.found[i].Service]; {
 		case f.slowFrom == 0:
 		case s.http:
-			suspects[f], nodes[s.name] = s.name, slices.DeleteFunc(slices.Clone(in.nodesOf(s)), absent)
+			suspects[f], nodes[s.name] = s.name, slices.DeleteFunc(slices.Concat(nodes[s.name], in.nodesOf(s)), absent)
 		default:
 			f.certainty, f.signal = minor, nil
 		}

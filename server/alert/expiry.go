@@ -10,7 +10,6 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/internal/shell"
-	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
 	"github.com/meshd/meshd/server/state"
@@ -36,11 +35,7 @@ func expiringIntentions(s *state.Snapshot, trustDomain string, changes changeLog
 		return nil
 	}
 	policies := map[catalog.Name]*intentions.Policy{}
-	for source, destination := range used {
-		if destination.TrustDomain != trustDomain {
-			continue
-		}
-		to := flow.Service(destination)
+	for source, to := range asCalled(s, trustDomain, used) {
 		if _, ok := policies[to]; !ok {
 			policies[to], _ = s.Policy(trustDomain, to) // nil denies
 		}

@@ -25,6 +25,8 @@ type service struct {
 	key                   string
 	local, http           bool
 	callers, dependencies []*edge
+	// peer is set for a peer mesh's service that has callers here. calledAs is the key of a local name that it serves, if any.
+	peer, calledAs string
 	// inbound, usual and waiting are the sums over callers.
 	inbound series
 	usual   baseline
@@ -87,6 +89,9 @@ func newCallGraph(v *survey, trustDomain string) *callGraph {
 		e.to.waiting.Add(e.waiting)
 		e.to.usual.add(&e.usual.sample)
 		e.to.http = e.to.http || e.http
+		if !e.to.local { // its proxies report to their own mesh, and that silence is no sign of lost or hung calls
+			e.served = e.seen
+		}
 		for i := range steps {
 			e.seen[i] = experienced(e.seen[i], e.served[i], e.tcp)
 			e.to.inbound[i].add(&e.seen[i])

@@ -32,13 +32,18 @@ func (in *inference) run() []finding {
 	in.ejections()
 	for _, s := range in.graph.services {
 		// A service that has a baseline but no record was deregistered while it still had callers.
-		if _, known := state.Services.Get(in.state, s.name); s.local && (known || s.usual.known()) {
+		switch _, known := state.Services.Get(in.state, s.name); {
+		case s.local && (known || s.usual.known()):
 			in.errors(s)
 			in.latency(s)
 			in.stalledCalls(s)
 			in.slowVersion(s)
 			in.rateLimit(s)
-		} else { // it may not have been deployed yet
+		case s.peer != "": // its versions and rate limits are the peer mesh's business
+			in.errors(s)
+			in.latency(s)
+			in.stalledCalls(s)
+		default: // it may not have been deployed yet
 			for _, e := range s.callers {
 				in.connect(e, callsFail, e.is(callsDenied), is(serviceGone, s.key))
 			}
@@ -103,7 +108,7 @@ func (in *inference) errors(s *service) {
 	unusual := sum.Errors >= leastUnusual && s.usual.farMore(sum.Errors, sum.Calls(), s.usual.Errors)
 	f := in.newFinding(failing.alert(s.key), r, unusual || s.failsOften(r.span()), is(serviceFails, s.key))
 	var own, main verdict
-	if len(r) > 0 {
+	if len(r) > 0 && s.local {
 		own = in.applicationErrors(s, r, f.Since)
 	}
 	var most uint64
@@ -124,7 +129,7 @@ func (in *inference) errors(s *service) {
 	if most == 0 {
 		return
 	}
-	f.Summary = fmt.Sprintf("service %s: %.0f%% of its calls fail", s.name.Short(), max(1, 100*ratio(sum.Errors, sum.Calls())))
+	f.Summary = fmt.Sprintf("service %s: %.0f%% of its calls fail", s.title(), max(1, 100*ratio(sum.Errors, sum.Calls())))
 	if unusual && !frequent(sum.Errors, sum.Calls()) {
 		f.Summary += fmt.Sprintf(", up from %.2f%%", 100*ratio(s.usual.Errors, s.usual.Calls()))
 	}
@@ -133,6 +138,8 @@ func (in *inference) errors(s *service) {
 	}
 	if f.certainty == confirmed {
 		main.cause += in.onlyCaller(s, r.span(), errorsOnly)
+	}
+	if f.certainty == confirmed && s.local {
 		f.node = s.outlierNode(errorsOnly)
 		f.signal = newSignal(s, s.inbound.sum(r).share(errorsOnly), errorsOnly)
 	}
@@ -174,7 +181,7 @@ func (in *inference) onlyCaller(s *service, during streak, slowFrom time.Duratio
 }
 
 func instancesOf(s *service) string {
-	return shell.Command("meshctl flows --by instance --since 5m --dst %s", s.name.Short())
+	return shell.Command("meshctl flows --by instance --since 5m --dst %s", s.title())
 }
 
 func endpointsOf(s *service) string {
@@ -254,6 +261,12 @@ func (in *inference) diagnoseErrors(e *edge, own verdict, since time.Time) verdi
 	reason := e.failure.Reason
 	if e.failure.Verdict == flow.Failed {
 		v.cause = "the proxies report " + reason
+	}
+	if s.peer != "" {
+		if e.failure.Verdict != flow.Failed {
+			v.cause = "only peer mesh " + s.peer + " can tell why its instances or their proxies fail them"
+		}
+		return diagnosePeer(e, v.cause)
 	}
 	switch e.failsBy() {
 	case byLimit:
@@ -373,8 +386,10 @@ func (in *inference) latency(s *service) {
 	}
 	if limit := laggard.usual.slowMedian(); main.certainty == confirmed {
 		mainVerdict.cause += in.onlyCaller(s, during.span(), limit)
-		main.node = s.outlierNode(limit)
-		main.signal = newSignal(s, s.inbound.sum(during).share(limit), limit)
+		if s.local {
+			main.node = s.outlierNode(limit)
+			main.signal = newSignal(s, s.inbound.sum(during).share(limit), limit)
+		}
 
 		if !congested(s.inbound.sum(during.lately()), confirmSteps*stepLength, limit) {
 			main.slowFrom = min(limit, laggard.usual.slowTail()) // an HTTP endpoint must bear it out; see excuseWaiting
@@ -385,18 +400,21 @@ func (in *inference) latency(s *service) {
 
 func latencySummary(e *edge, r streak) string {
 	if e.hung() {
-		return "service " + e.to.name.Short() + " has stopped responding"
+		return "service " + e.to.title() + " has stopped responding"
 	}
 	seen, name, q := e.seen.sum(r.lately()), "median", 0.5
 	if seen.Latency.Quantile(q) < latencyFactor*e.usual.Latency.Quantile(q) {
 		name, q = "95th percentile", 0.95
 	}
-	return fmt.Sprintf("service %s is slow: its %s latency is %s, up from %s", e.to.name.Short(), name,
+	return fmt.Sprintf("service %s is slow: its %s latency is %s, up from %s", e.to.title(), name,
 		seen.Latency.Quantile(q).Round(time.Millisecond), e.usual.Latency.Quantile(q).Round(100*time.Microsecond))
 }
 
 func (in *inference) diagnoseLatency(e *edge, r streak, far bool, since time.Time) verdict {
 	s := e.to
+	if s.peer != "" {
+		return diagnosePeer(e, "the time is spent in peer mesh "+s.peer+", or on the way there")
+	}
 	v := verdict{command: instancesOf(s), unclear: true}
 	switch e.slowBy(r) {
 	case byPolicy:

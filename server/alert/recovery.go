@@ -147,6 +147,11 @@ func subjectExists(s *state.Snapshot, a client.Alert) bool {
 		return exists
 	}
 
+	if peer, _ := catalog.CutPeer(a.Service); peer != "" {
+		_, exists := state.Peers.Get(s, peer)
+		return exists
+	}
+
 	name, _ := catalog.ParseName(a.Service) // an invalid name isn't found
 	_, exists := state.Services.Get(s, name)
 

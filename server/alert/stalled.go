@@ -16,15 +16,19 @@ func (in *inference) stalledCalls(s *service) {
 
 	f := finding{lingers: recoveryTime, explains: []condition{is(serviceStalls, s.key)}, Alert: identified(client.Alert{
 		Code: "requests_stalled", Severity: client.FactFail, Service: s.key, Command: instancesOf(s),
-		Summary: fmt.Sprintf("service %s has stalled: requests get no response (%d waiting)", s.name.Short(), s.waiting.Overdue),
+		Summary: fmt.Sprintf("service %s has stalled: requests get no response (%d waiting)", s.title(), s.waiting.Overdue),
 		Cause:   "an endpoint that used to be fast has stopped responding; it may be deadlocked, or blocked on a database or another TCP dependency",
 	})}
 	if !s.waiting.Stalled() {
 		f.certainty = minor
 	}
 
+	if s.peer != "" {
+		f.Cause, f.dueTo = "the requests are stuck in peer mesh "+s.peer+", or on the way there", []condition{is(peerDown, s.peer)}
+	}
+
 	for _, e := range s.dependencies {
-		if e.to != s && e.waiting.Overdue > 0 {
+		if s.local && e.to != s && e.waiting.Overdue > 0 {
 			f.Cause, f.Command = "it is waiting for a dependency", callsFrom(s)
 			f.dueTo = append(f.dueTo, is(serviceStalls, e.to.key))
 		}

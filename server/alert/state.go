@@ -72,6 +72,9 @@ func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) 
 				for _, target := range statuses.Routed(name).Broken {
 					one.dueTo = append(one.dueTo, is(serviceGone, target.String()), is(serviceDown, target.String()))
 				}
+				for _, peer := range status.Peers {
+					one.dueTo = append(one.dueTo, is(peerDown, peer))
+				}
 			}
 			if status.Healthy == 0 {
 				one.explains = append(one.explains, is(serviceGone, a.Service))
@@ -153,6 +156,8 @@ func fact(s *state.Snapshot, a client.Alert) finding {
 		f.explains = []condition{is(misrouted, a.Service)}
 	case "denied":
 		f.explains = []condition{{callsDenied, a.Source, a.Service}}
+	case "peer":
+		f.explains = []condition{is(peerDown, strings.TrimPrefix(a.ID, "peer/"))}
 	}
 	return f
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
 	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -49,6 +50,13 @@ func inDenials(s *state.Snapshot, trustDomain string, records []flow.Record, now
 			f[i].Since = r.Time
 			continue
 		}
+		if r.Destination.TrustDomain != trustDomain {
+			if a, stillDenied := deniedByPeer(s, r); stillDenied {
+				listed[edge] = len(f)
+				f.Add(a)
+			}
+			continue
+		}
 		if _, ok := policies[to]; !ok {
 			policies[to], _ = s.Policy(trustDomain, to) // nil denies
 		}
@@ -62,6 +70,31 @@ func inDenials(s *state.Snapshot, trustDomain string, records []flow.Record, now
 		}
 	}
 	return f
+}
+
+// deniedByPeer returns the alert for a call that a peer mesh's exports or intentions rule out. Such a call never leaves the
+// caller's host, so the peer mesh can't report it.
+func deniedByPeer(s *state.Snapshot, r flow.Record) (a client.Alert, stillDenied bool) {
+	from, to := flow.Service(r.Source), flow.Service(r.Destination)
+
+	name := state.NameAtPeer(s, r.Destination)
+	if name == "" {
+		return a, false
+	}
+
+	peer, _ := catalog.CutPeer(name)
+	a = client.Alert{
+		Code: "denied", Severity: client.FactWarn, Service: r.Destination.String(), Source: from.String(), Since: r.Time,
+		Summary: "calls from " + from.Short() + " to " + name + " are denied",
+		Cause:   peering.Denial(s, from, state.ImportKey{Peer: peer, Service: to}),
+		Command: denialsOf(from.Short(), name),
+	}
+
+	return a, a.Cause != ""
+}
+
+func denialsOf(source, destination string) string {
+	return shell.Command("meshctl denials --src %s --dst %s", source, destination)
 }
 
 func denied(s *state.Snapshot, r flow.Record, d intentions.Decision, trustDomain string) client.Alert {
@@ -90,7 +123,7 @@ func denied(s *state.Snapshot, r flow.Record, d intentions.Decision, trustDomain
 	case intentions.ReasonExpired:
 		a.Cause, a.Command = "their intention has expired", explain.RestoreCommand(s, d.Key.In(trustDomain), from, to)
 	default: // an intention denies the calls, so don't suggest replacing it without review
-		a.Cause, a.Remedy, a.Command = "their intention does not allow them", "check which calls are denied, and by which rule", shell.Command("meshctl denials --src %s --dst %s", from, to)
+		a.Cause, a.Remedy, a.Command = "their intention does not allow them", "check which calls are denied, and by which rule", denialsOf(from, to)
 	}
 	if d.Reason == intentions.ReasonAction {
 		a.Cause, a.Remedy = "an intention explicitly denies them", "stop the calls, or review the intention with its author"

@@ -192,8 +192,8 @@ func (w *trendWatcher) chooseSuspects(in *inference) {
 	}
 
 	for _, f := range in.found {
-		if f.Code == "errors" && f.certainty == confirmed { // it needs no trend to be reported
-			delete(leads, in.graph.byName[f.Service].name)
+		if s := in.graph.byName[f.Service]; f.Code == "errors" && f.certainty == confirmed && s.local { // it needs no trend to be reported
+			delete(leads, s.name)
 		}
 	}
 	for name, trends := range w.trends {
