@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
@@ -30,7 +31,8 @@ type judge struct {
 	specs       map[intentions.Key]intentions.Intention
 	policy      *intentions.Policy
 
-	called map[catalog.Name]*intentions.Policy // cached by mayCall
+	called     map[catalog.Name]*intentions.Policy // cached by mayCall
+	localNames map[spiffe.ID][]catalog.Name        // cached by sendersTo
 }
 
 // terms holds the intentions that govern one source and destination pair.
@@ -39,9 +41,14 @@ type terms struct {
 	deciders []intentions.Intention
 	// lenient means that there are no deciders and the namespace is in observe mode.
 	lenient bool
+	// inPeer means that the destination is in a peer mesh, so no intention here applies to it.
+	inPeer bool
 }
 
 func (j *judge) termsOf(p pair) terms {
+	if p.destination.TrustDomain != j.trustDomain {
+		return terms{inPeer: true}
+	}
 	if to := flow.Service(p.destination); to != j.destination {
 		j.destination, j.specs = to, map[intentions.Key]intentions.Intention{}
 		for key, rec := range j.state.IntentionsFor(to) {
@@ -73,6 +80,8 @@ type ruling struct {
 
 func (j *judge) rule(t terms, c *flow.Call) ruling {
 	switch {
+	case t.inPeer:
+		return ruling{allowed: all, why: "the peer mesh decides"}
 	case t.lenient:
 		return ruling{allowed: all, why: "the namespace is in observe mode"}
 	case len(t.deciders) == 0:

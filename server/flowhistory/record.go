@@ -23,7 +23,8 @@ type recorded struct {
 func (r *recorded) passed() bool { return r.was[served] || r.was[rejected] }
 func (r *recorded) pair() pair   { return pair{r.Source, r.Destination} }
 
-// record returns the calls last made within a window, up to the present. The calls are grouped by pair, and sorted.
+// record returns the calls last made within a window, up to the present. The calls are grouped by pair, and sorted. It includes
+// the calls to a peer mesh's service only if they may have been made to a local name.
 func (m *Memory) record(ctx context.Context, reader Reader, w flow.Window) (pairs [][]recorded, e client.Evidence, err error) {
 	filter, err := w.Filter()
 	if err != nil {
@@ -40,10 +41,11 @@ func (m *Memory) record(ctx context.Context, reader Reader, w flow.Window) (pair
 		counts[k.Call] += v.Calls()
 	}
 	var span tally.Use
-	overflow := m.ledger.full()
+	overflow, localNames := m.ledger.full(), m.cfg.State.Snapshot().LocalNames()
 	m.ledger.each(nil, func(p pair, a *account) {
 		overflow = overflow || p == pair{} && a.use.Last >= w.Since.Unix()
-		if p.source.Kind != spiffe.KindService || p.destination.TrustDomain != m.cfg.TrustDomain || !filter.Between(p.source, p.destination) || !reader.sees(p) {
+		needsIntention := p.destination.TrustDomain == m.cfg.TrustDomain || len(localNames[p.destination]) > 0
+		if p.source.Kind != spiffe.KindService || !needsIntention || !filter.Between(p.source, p.destination) || !reader.sees(p) {
 			return
 		}
 		if calls := a.calls(p, w.Since, counts); len(calls) > 0 {

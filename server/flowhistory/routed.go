@@ -10,7 +10,7 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// routedTargets returns the other services that a service's route or failover names.
+// routedTargets returns the other local services that a service's route or failover names.
 func routedTargets(s *state.Snapshot, service catalog.Name) []catalog.Name {
 	specs := state.Specs(s)(service)
 	return slices.Concat(specs.Route.Others(), specs.Policy.Others())
@@ -21,7 +21,14 @@ func routesElsewhere(s *state.Snapshot, key intentions.Key) bool {
 	pattern := key.DestinationString()
 	outside := func(name catalog.Name) bool { return !catalog.Covers(pattern, name) }
 	for _, name := range slices.Concat(state.Routes.Keys(s), state.ServicePolicies.Keys(s)) {
-		if !outside(name) && slices.ContainsFunc(routedTargets(s, name), outside) {
+		if outside(name) {
+			continue
+		}
+		targets := routedTargets(s, name)
+		for _, ref := range s.PeerServices(name) { // a query for a name also finds that name in peer meshes
+			targets = append(targets, ref.Service)
+		}
+		if slices.ContainsFunc(targets, outside) {
 			return true
 		}
 	}
@@ -35,11 +42,28 @@ func (j *judge) calledNames(p pair) (names []pair) {
 		return nil // routes don't apply to other meshes
 	}
 
-	target := flow.Service(p.destination)
-	for _, sender := range j.state.SendersTo(target) {
+	for _, sender := range j.sendersTo(p.destination) {
 		called := pair{source: p.source, destination: spiffe.Service(j.trustDomain, sender.Namespace, sender.Name)}
-		if slices.Contains(routedTargets(j.state, sender), target) && j.mayCall(called) {
+		if j.mayCall(called) {
 			names = append(names, called)
+		}
+	}
+	return names
+}
+
+// sendersTo returns the other local names whose calls can reach a service of this mesh or a peer mesh.
+func (j *judge) sendersTo(destination spiffe.ID) (names []catalog.Name) {
+	if destination.TrustDomain != j.trustDomain {
+		if j.localNames == nil {
+			j.localNames = j.state.LocalNames()
+		}
+		return j.localNames[destination]
+	}
+
+	target := flow.Service(destination)
+	for _, sender := range j.state.SendersTo(target) {
+		if slices.Contains(routedTargets(j.state, sender), target) {
+			names = append(names, sender)
 		}
 	}
 	return names

@@ -69,13 +69,16 @@ func (a *adviser) propose(calls []recorded) {
 	if calls = a.wanted(calls); len(calls) == 0 {
 		return
 	}
+	if p.destination.TrustDomain != trustDomain {
+		a.draft.Destination = state.NameAtPeer(a.judge.state, p.destination)
+		a.noteCalledNames(p)
+		return
+	}
 	if !a.exists(p.destination.Namespace) || p.source.TrustDomain == trustDomain && !a.exists(p.source.Namespace) {
 		a.note("omitted because its namespace no longer exists")
 		return
 	}
-	for _, called := range a.judge.calledNames(p) {
-		a.note("these calls may be routed through %s, so keep an intention for that name too", a.reader.calledName(called))
-	}
+	a.noteCalledNames(p)
 	now := a.judge.termsOf(p)
 	a.respell(p.source)
 	var closed []recorded // calls that the intentions in force deny
@@ -112,6 +115,12 @@ func (a *adviser) propose(calls []recorded) {
 	}
 	a.Intentions = append(a.Intentions, a.draft)
 	a.noteClosed(closed)
+}
+
+func (a *adviser) noteCalledNames(p pair) {
+	for _, called := range a.judge.calledNames(p) {
+		a.note("these calls may be routed through %s, so keep an intention for that name too", a.reader.calledName(called))
+	}
 }
 
 // respell names a peer's service by its peer mesh, unless the pair's existing intention uses the SPIFFE ID. An intention in the other form

@@ -134,6 +134,7 @@ Requires the service:tap and intention:read permissions on the destinations.`,
 				return err
 			}
 			defer a.Progress("Analyzing traffic history")()
+			a.LearnPeers(cmd.Context())
 			impact, err := api.Plan(cmd.Context(), req)
 			if err != nil {
 				return err

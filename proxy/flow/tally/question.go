@@ -219,8 +219,8 @@ func project(by flow.View, k *Key, v *Value) {
 		if k.Observation = (flow.Observation{}); k.Class != 4 {
 			k.Class = 0
 		}
-		if v.Latency = (flow.Sketch{}); k.Side == Sent {
-			v.Counts = flow.Counts{} // the destination has counted it
+		if v.Latency = (flow.Sketch{}); k.Side == Sent && k.Source.TrustDomain == k.Destination.TrustDomain {
+			v.Counts = flow.Counts{} // the destination has counted it, and reports to this mesh
 		}
 	case flow.ByTime:
 		*k = Key{Side: k.Side, Time: k.Time, Call: flow.Call{Source: k.Own(), Destination: k.Own()}}
