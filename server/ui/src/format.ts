@@ -13,6 +13,7 @@ import type {
   Tone,
   Verdict,
   Waiting,
+  Way,
 } from "./model";
 
 export const none = "–";
@@ -149,11 +150,18 @@ export function worstFirst(a?: Flow, b?: Flow): number {
   return Number(isStalled(b)) - Number(isStalled(a)) || trouble(b) - trouble(a) || rate(b) - rate(a);
 }
 
-export const healthText = ({ status: s }: Service) => (s.egress ? "external" : `${s.healthy} of ${s.instances}`);
+export const healthText = ({ status: s }: Service) => (s.egress ? "external" : s.routed ? "routed" : `${s.healthy} of ${s.instances}`);
 
 /** What health checks say about a service. Pass it to servingTone before you show it. */
-export const serviceTone = ({ status: s }: Service): Tone =>
-  !s.instances ? "idle" : !s.healthy ? "fail" : s.healthy < s.instances || s.problems?.length ? "warn" : "ok";
+export function serviceTone({ status: s }: Service): Tone {
+  if (s.routing_problem) return "warn";
+  if (s.routed || !s.instances) return "idle";
+  if (!s.healthy) return "fail";
+  return s.healthy < s.instances || s.problems?.length ? "warn" : "ok";
+}
+
+/** The name of a route's destination, which may be in a peer mesh. */
+export const wayName = (w: Way) => short(w.peer ? `${w.peer}:${w.service}` : w.service);
 
 export function importTone(i: Import, f?: Flow): Tone {
   if (i.healthy + i.stale === 0) return "fail";

@@ -89,7 +89,18 @@ export interface Item<Spec = unknown, Status = unknown> extends Resource<Spec> {
 
 export type Service = Item<
   { ports?: { name: string; protocol?: string }[] },
-  { instances: number; healthy: number; egress?: boolean; problems?: HostProblem[] }
+  {
+    instances: number;
+    healthy: number;
+    egress?: boolean;
+    /** Set if the service needs no instances of its own, because its calls go elsewhere. */
+    routed?: boolean;
+    routing_problem?: string;
+    /** The peer meshes that its route, failover or roles name. */
+    peers?: string[];
+    failed_over?: boolean;
+    problems?: HostProblem[];
+  }
 >;
 
 export interface HostProblem {
@@ -211,6 +222,17 @@ export interface Access {
   text: string;
   intention?: Item<Intention>;
   rule: number;
+  /** The peer mesh that has the last word. This mesh can't see its rules. */
+  peer?: string;
+}
+
+export interface Way {
+  peer?: string;
+  service: string;
+  subset?: string;
+  percent: number;
+  why?: string;
+  instances: string[] | null;
 }
 
 export interface Fact {
@@ -227,7 +249,7 @@ export interface Explanation {
   access: Access;
   facts: Fact[];
   next?: string[];
-  routing?: { rule: number; redirect?: string; ways?: { service: string; subset?: string; percent: number; instances: string[] | null }[] };
+  routing?: { rule: number; redirect?: string; ways?: Way[] };
   records?: Denial[];
 }
 

@@ -31,6 +31,13 @@ export function identity(name: string, mesh?: Mesh): string {
   return domain ? `spiffe://${domain}/ns/${namespace}/svc/${service}` : name;
 }
 
+/** To a proxy, a plain name matches that service in every mesh. This returns the filter for only the one that `name` means. */
+export function exactly(name: string, mesh?: Mesh): string {
+  const own = spell(name, mesh);
+  if (!mesh?.peers || !isService(own)) return identity(name, mesh);
+  return `spiffe://${mesh.trust_domain}/ns/${own.replace("/", "/svc/")}`;
+}
+
 /** Splits either side of an intention into the namespace, name and trust domain that the API's URLs use. */
 export function intentionSide(text: string): [namespace: string, name: string, trustDomain?: string] {
   if (text.startsWith("label:")) return ["label:", text.slice("label:".length)];

@@ -3,7 +3,8 @@ import { anyAge, type Parameters, request, withQuery } from "./api";
 import { gapsOf } from "./compare";
 import { redact } from "./gateways";
 import type { Call, Coverage, Denial, Instance, Intention, Item, Report, Resource, Timeline } from "./model";
-import { fullName, identityOf, may } from "./session";
+import { exactly } from "./names";
+import { fullName, identityOf, may, session } from "./session";
 
 export const named = <C extends Call>(c: C): C => ({ ...c, source: fullName(c.source ?? ""), destination: fullName(c.destination ?? "") });
 
@@ -31,10 +32,11 @@ export const isMeshGateway = (i: Instance) => i.spec.meta?.["mesh-proxy"] !== un
 
 export const instancesOf = (service: string) => belongingTo<Instance>("instances", service);
 
-export const atProxies = ({ src, dst, ...rest }: Parameters): Parameters => ({
+/** With `withPeers`, a local destination includes the services of the same name in peer meshes, which may serve its calls. */
+export const atProxies = ({ src, dst, withPeers, ...rest }: Parameters): Parameters => ({
   ...rest,
-  src: src && identityOf(String(src)),
-  dst: dst && identityOf(String(dst)),
+  src: src && exactly(String(src), session.value?.who),
+  dst: dst && (withPeers ? identityOf(String(dst)) : exactly(String(dst), session.value?.who)),
 });
 
 export async function flows(params: Parameters): Promise<Report> {
@@ -48,7 +50,7 @@ export const siteResults = async (since: string, src?: string) => (may("read", "
 /** The edges that have one of the services on either side; all edges without any. */
 export async function edgesOf(services: string | undefined, params: Parameters): Promise<Report> {
   if (!services) return flows(params);
-  const [to, from] = await Promise.all([flows({ ...params, dst: services }), flows({ ...params, src: services })]);
+  const [to, from] = await Promise.all([flows({ ...params, dst: services, withPeers: true }), flows({ ...params, src: services })]);
   const both = [...new Map([...to.flows, ...from.flows].map((f) => [`${f.source} ${f.destination}`, f])).values()];
   const cut = to.total - to.flows.length + from.total - from.flows.length;
   return { ...to, flows: both, total: both.length + cut, ...gapsOf(to, from) };

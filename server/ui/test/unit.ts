@@ -11,7 +11,7 @@ import { dependencies, importTone, percent, rolloutState, serviceTone, short } f
 import { intentionDraft, intentionSpec, rolloutDraft, rolloutSpec } from "../src/forms/drafts";
 import { type Grant, grants, keepingPrevious } from "../src/grant";
 import type { Flow, Import, Intention, Rule, Service, TapRecord } from "../src/model";
-import { identity, intentionSide, spell } from "../src/names";
+import { exactly, identity, intentionSide, spell } from "../src/names";
 import { append, emptyLog, maxRecords } from "../src/tap/log";
 
 const pair = { source: "default/web", destination: "default/api" };
@@ -152,6 +152,25 @@ test("a peer's service has one spelling, and proxies are asked for its SPIFFE ID
   for (const name of ["*", "shop/*", "b:*", "b:default/*", "label:pci", "c:pay", "spiffe://c.test/ns/default/svc/pay"]) {
     assert.deepEqual([spell(name, mesh), short(name), identity(name, mesh)], [name, name, name]);
   }
+});
+
+test("a local service's traffic excludes a peer's service of the same name", () => {
+  const mesh = { trust_domain: "a.test", peers: { b: "b.test" } };
+  const filters = ["web", "shop/cart", "b:web", "shop/*"].map((name) => exactly(name, mesh));
+  assert.deepEqual(filters, [
+    "spiffe://a.test/ns/default/svc/web",
+    "spiffe://a.test/ns/shop/svc/cart",
+    "spiffe://b.test/ns/default/svc/web",
+    "shop/*",
+  ]);
+  assert.equal(exactly("web", { trust_domain: "a.test" }), "web");
+});
+
+test("a service that has moved to a peer mesh isn't failing, unless its calls have no target", () => {
+  const tone = (status: Service["status"]) => serviceTone({ status } as Service);
+  assert.equal(tone({ instances: 2, healthy: 0, routed: true }), "idle");
+  assert.equal(tone({ instances: 0, healthy: 0, routed: true, routing_problem: "no target" }), "warn");
+  assert.equal(tone({ instances: 2, healthy: 0, failed_over: true }), "fail");
 });
 
 test("passing checks don't make a service healthy whose calls fail, or whose host has a problem with it", () => {

@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import type { Page } from "playwright-core";
 import type { Alert, Explanation } from "../src/model";
+import { spell } from "../src/names";
 import { sumFlows } from "../src/sums";
 import { browse, button, clippedNames, env, panel, sees } from "./browser";
 import { item, reader, serve, show } from "./canned";
@@ -22,9 +23,8 @@ const explanation: Explanation = {
 };
 
 function flows(query: URLSearchParams) {
-  const selected = edges.filter(
-    (f) => (query.get("dst") ?? f.destination) === f.destination && (query.get("src") ?? f.source) === f.source,
-  );
+  const selects = (side: string, name = "") => !query.has(side) || spell(query.get(side) ?? "", reader) === name;
+  const selected = edges.filter((f) => selects("dst", f.destination) && selects("src", f.source));
   const total = { ...selected[0], ...sumFlows(selected) };
   if (query.get("by") === "time") return Array.from({ length: 31 }, (_, i) => ({ ...total, time: at(i), rate: 100 + i, p99_ms: 20 + i }));
   return query.has("by") ? [total] : selected;

@@ -1,9 +1,10 @@
 // Changing the weights of a route.
 import { useState } from "preact/hooks";
 import { request } from "../api";
-import { count, pairs, rolloutState } from "../format";
+import { count, pairs, rolloutState, short } from "../format";
 import type { Rollout } from "../model";
 import { Opener } from "../parts/basics";
+import { imports, nameOf } from "../parts/peers";
 import { type Destination, destinationName, isSplit, type Route, RuleTitle, SplitBar, shareOf } from "../parts/split";
 import { useQuery } from "../query";
 import { path, serviceOf } from "../read";
@@ -56,6 +57,17 @@ function Fields({ stored, rollout, ...outcome }: { stored: Route; rollout: Rollo
   );
 }
 
+/** The subset, the rollout and the intentions that apply are the peer mesh's, so this only counts its instances. */
+function PeerCapacity({ service }: { service: string }) {
+  const all = useQuery(0, imports).data;
+  const imported = all?.find((i) => nameOf(i) === short(service));
+  if (!all || !may("read", "service")) return null;
+  if (!imported) return <span class="badge fail">not exported to this mesh</span>;
+  if (imported.state !== "connected") return <span class="badge warn">health unknown: the peer mesh is {imported.state}</span>;
+  if (!imported.healthy) return <span class="badge fail">no healthy instances</span>;
+  return <span class="quiet small">{count(imported.healthy, "healthy instance")} in all subsets</span>;
+}
+
 function Capacity({ service, subset }: { service: string; subset?: string }) {
   const size = useQuery(0, subsetSize, service, subset).data;
   if (size === 0) return <span class="badge fail">no healthy instances</span>;
@@ -71,7 +83,12 @@ function Weights({ service, to, set }: { service: string; to: Destination[]; set
         {to.map((d, i) => (
           <label class="weight">
             <span class="swatch">
-              {destinationName(d, service)} <Capacity service={fullName(d.service || service)} subset={d.subset} />
+              {destinationName(d, service)}{" "}
+              {d.service?.includes(":") ? (
+                <PeerCapacity service={d.service} />
+              ) : (
+                <Capacity service={fullName(d.service || service)} subset={d.subset} />
+              )}
             </span>
             <input
               type="number"

@@ -123,7 +123,8 @@ function NodeDetails({ node: { id, kind, service, flow, members, workloads }, gr
     <>
       <p class="quiet">
         {members ? `${count(members.length, "service")}, least healthy first` : nodeKinds[kind].name}
-        {service && !service.status.egress && ` · ${healthText(service)} healthy`}
+        {service && !service.status.egress && (service.status.routed ? " · routed elsewhere" : ` · ${healthText(service)} healthy`)}
+        {service?.status.peers && ` · can be served by ${service.status.peers.join(", ")}`}
       </p>
       {workloads?.slice(0, pageSize).map((w) => (
         <p>

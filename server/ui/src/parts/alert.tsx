@@ -6,7 +6,7 @@ import { link } from "../route";
 import { fullName, may, session } from "../session";
 import { authorName } from "../users";
 import { Allow } from "./allow";
-import { EdgeLink, ServiceLink } from "./basics";
+import { EdgeLink, ServiceLink, serviceLink } from "./basics";
 import { Code } from "./copy";
 
 export const AlertBadges = ({ of }: { of: Alert }) => (
@@ -82,7 +82,7 @@ export function AlertLinks({ of: a, resolved }: { of: Alert; resolved: boolean }
 export const Symptom = ({ of }: { of: Alert }) => (
   <>
     {of.service ? (
-      <a class="text" href={gatewayLink(of) ?? link("service", { name: of.service })}>
+      <a class="text" href={gatewayLink(of) ?? serviceLink(of.service)}>
         {of.summary}
       </a>
     ) : (

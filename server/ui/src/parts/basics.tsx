@@ -174,10 +174,10 @@ export const Ago = ({ at }: { at?: string }) => (
 );
 
 /** A peer's service has no screen of its own, so it leads to its edges. */
-export function ServiceLink({ name }: { name?: string }) {
-  if (peerOf(name)) return <a href={link("edge", { q: short(name), healthy: 1 })}>{short(name)}</a>;
-  return isService(name) ? <a href={link("service", { name })}>{short(name)}</a> : <span>{short(name)}</span>;
-}
+export const serviceLink = (name?: string) => (peerOf(name) ? link("edge", { q: short(name), healthy: 1 }) : link("service", { name }));
+
+export const ServiceLink = ({ name }: { name?: string }) =>
+  peerOf(name) || isService(name) ? <a href={serviceLink(name)}>{short(name)}</a> : <span>{short(name)}</span>;
 
 export const edgeLink = (c: Call) => link("edge", { src: c.source, dst: c.destination });
 

@@ -1,17 +1,25 @@
 // A service's inbound requests by endpoint and by status code.
 import { callName, count, none, number, percent, short, statusName, unsuccessful, worstFirst } from "../format";
 import type { Flow, Tone } from "../model";
+import { peerOf } from "../names";
 import { useQuery, useSteady } from "../query";
 import { flows } from "../read";
 import { link, setParams, useParams } from "../route";
 import { may } from "../session";
 import { useSorted } from "../sort";
+import { groupBy, sumFlows } from "../sums";
 import { Empty, Filter, Loaded, Mark, Panel, Rank, Table } from "./basics";
 import { Figures, figureHeads, figureKeys, useWindow } from "./traffic";
 
 const maxEndpoints = 500;
 
-export function Requests({ service }: { service: string }) {
+interface Subject {
+  service: string;
+  /** Includes the requests that peer meshes served. */
+  withPeers: boolean;
+}
+
+export function Requests({ service, withPeers }: Subject) {
   const { since } = useWindow();
   const { method, path, status } = useParams();
   const taps = may("tap", "service", service);
@@ -19,7 +27,7 @@ export function Requests({ service }: { service: string }) {
   return (
     <div class="with-sidebar" key={since}>
       {taps ? (
-        <Endpoints service={service} filter={{ method, path, status }} />
+        <Endpoints service={service} withPeers={withPeers} filter={{ method, path, status }} />
       ) : (
         <Panel title="Endpoints">
           <Empty>
@@ -27,7 +35,7 @@ export function Requests({ service }: { service: string }) {
           </Empty>
         </Panel>
       )}
-      <StatusCodes service={service} selectable={taps} />
+      <StatusCodes service={service} withPeers={withPeers} selectable={taps} />
     </div>
   );
 }
@@ -35,14 +43,14 @@ export function Requests({ service }: { service: string }) {
 /** The live view filters by literal prefix, so a template such as /users/{n} is cut at its first placeholder. */
 const literalPrefix = (template = "") => /^\/[^{*]*/.exec(template)?.[0];
 
-function Endpoints({ service, filter }: { service: string; filter: Record<"method" | "path" | "status", string | undefined> }) {
+function Endpoints({ service, withPeers, filter }: Subject & { filter: Record<"method" | "path" | "status", string | undefined> }) {
   const { since, every } = useWindow();
-  const query = useQuery(every, flows, { by: "endpoint", dst: service, since, sort: "errors", limit: maxEndpoints, ...filter });
+  const query = useQuery(every, flows, { by: "endpoint", dst: service, withPeers, since, sort: "errors", limit: maxEndpoints, ...filter });
   const all = query.data?.flows ?? [];
 
   const { rows, rank, sorting } = useSorted(
     all.toSorted(worstFirst),
-    (f) => [f.port, f.method, f.path].join(" "),
+    (f) => [f.destination, f.port, f.method, f.path].join(" "),
     { Endpoint: (f) => `${f.path} ${f.method}`, "#4xx": (f) => (f.client_errors ?? 0) / f.requests, ...figureKeys<Flow>((f) => f) },
     "endpoints",
     JSON.stringify(filter),
@@ -75,12 +83,18 @@ function Endpoints({ service, filter }: { service: string; filter: Record<"metho
                 <tr key={key}>
                   <td class="wide">
                     <a
-                      href={link("tap", { dst: service, method: row.method, path: literalPrefix(row.path), status: filter.status })}
+                      href={link("tap", {
+                        dst: row.destination || service,
+                        method: row.method,
+                        path: literalPrefix(row.path),
+                        status: filter.status,
+                      })}
                       title="Watch these requests"
                     >
                       <code>{callName(row)}</code>
                     </a>
                     {severalPorts && <span class="quiet small"> port {row.port}</span>}
+                    {peerOf(row.destination) && <span class="quiet small"> in {peerOf(row.destination)}</span>}
                   </td>
                   <Figures of={gone ? undefined : row} />
                   <td class={`n ${!gone && row.client_errors ? "warn" : "quiet"}`}>
@@ -108,11 +122,12 @@ function classTone(f: Flow): Tone {
 }
 
 /** If `selectable` is set, choosing a status code filters the endpoints. */
-function StatusCodes({ service, selectable }: { service: string; selectable: boolean }) {
+function StatusCodes({ service, withPeers, selectable }: Subject & { selectable: boolean }) {
   const { since, every } = useWindow();
   const { status: selected } = useParams();
-  const query = useQuery(every, flows, { by: "status", dst: service, since });
-  const all = query.data?.flows.filter((f) => f.requests) ?? [];
+  const query = useQuery(every, flows, { by: "status", dst: service, withPeers, since });
+  const byStatus = groupBy(query.data?.flows.filter((f) => f.requests) ?? [], statusName); // each mesh has its own rows
+  const all = [...byStatus.values()].map((same) => ({ ...same[0], ...sumFlows(same) }));
   const total = all.reduce((sum, f) => sum + f.requests, 0);
 
   const { rows, rank } = useSteady(

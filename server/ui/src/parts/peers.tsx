@@ -9,9 +9,9 @@ import { fullName } from "../session";
 import { Loaded, Mark, Panel, ServiceLink, Table } from "./basics";
 import { Figures, figureHeads } from "./traffic";
 
-const imports = async () => (await request<{ items: Import[] }>(withQuery("imports", anyAge))).items;
+export const imports = async () => (await request<{ items: Import[] }>(withQuery("imports", anyAge))).items;
 
-const nameOf = ({ peer, service: s }: Import) => `${peer}:${s.namespace === "default" ? "" : `${s.namespace}/`}${s.name}`;
+export const nameOf = ({ peer, service: s }: Import) => `${peer}:${s.namespace === "default" ? "" : `${s.namespace}/`}${s.name}`;
 
 /** Traffic has the flows by destination. */
 export function PeerServices({ part, unhealthy, traffic }: { part: string; unhealthy: boolean; traffic: Map<string | undefined, Flow> }) {

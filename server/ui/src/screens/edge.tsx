@@ -13,6 +13,7 @@ import {
   number,
   short,
   verdictTone,
+  wayName,
 } from "../format";
 import { EditIntention } from "../forms/intention";
 import type { Call, Explanation, Fact, Instance, Service, Tone, Transaction } from "../model";
@@ -30,6 +31,7 @@ import { may } from "../session";
 interface Ends {
   src: string;
   dst: string;
+  withPeers?: boolean;
 }
 
 const explain = (body: Call) => request<Explanation>(withQuery("explain", { now: true, ...anyAge }), { body });
@@ -39,13 +41,17 @@ interface Destination {
   instances?: Instance[];
   /** Where it is, if it needs no instance in this mesh. */
   elsewhere?: string;
+  /** Set if peer meshes can serve its calls. */
+  withPeers?: boolean;
 }
 
 async function find(name: string): Promise<Destination> {
   if (peerOf(name)) return { elsewhere: `in peer mesh ${peerOf(name)}` };
-  const instances = await instancesOf(name);
-  const service = instances.length || !may("read", "service", name) ? null : await orNull(item<Service>("services", name));
-  return service?.status.egress ? { elsewhere: "outside the mesh" } : { instances };
+  const [instances, service] = await Promise.all([
+    instancesOf(name),
+    may("read", "service", name) ? orNull(item<Service>("services", name)) : null,
+  ]);
+  return service?.status.egress ? { elsewhere: "outside the mesh" } : { instances, withPeers: !!service?.status.peers };
 }
 
 export function Edge({ src, dst }: Ends) {
@@ -59,6 +65,7 @@ export function Edge({ src, dst }: Ends) {
   };
   const query = useQuery(5, explain, call);
   const destination = useQuery(5, find, dst);
+  const called = { src, dst, withPeers: !!destination.data?.withPeers };
   const taps = may("tap", "service", dst);
   const forbidden = <Empty>To see individual requests, log in with a token that has the tap permission on {short(dst)}.</Empty>;
   return (
@@ -98,10 +105,10 @@ export function Edge({ src, dst }: Ends) {
           <History src={src} dst={dst} />
         </Panel>
       )}
-      <Traffic title="Traffic" of={{ src, dst }} />
+      <Traffic title="Traffic" of={called} />
       <div class="halves">
-        <Panel title="Calls">{taps ? <Calls src={src} dst={dst} /> : forbidden}</Panel>
-        <Panel title="Recent denials and failures">{taps ? <Denials src={src} dst={dst} /> : forbidden}</Panel>
+        <Panel title="Calls">{taps ? <Calls {...called} /> : forbidden}</Panel>
+        <Panel title="Recent denials and failures">{taps ? <Denials {...called} /> : forbidden}</Panel>
       </div>
     </>
   );
@@ -171,7 +178,8 @@ function Stages({ of, dst, instances, elsewhere }: { of: Explanation; dst: strin
   const ways = routing?.ways ?? [];
   const usable = instances?.filter((i) => ["ok", "warn"].includes(instanceState(i)[0])).map((i) => `${i.spec.node}/${i.spec.id}`);
   const serving = routing ? [...new Set(ways.flatMap((w) => w.instances ?? []))] : usable;
-  const unwell = instances?.filter((i) => instanceState(i)[0] !== "ok").length;
+  const onlyPeers = ways.length > 0 && ways.every((w) => w.peer);
+  const unwell = onlyPeers ? 0 : instances?.filter((i) => instanceState(i)[0] !== "ok").length;
   const reached = access.allowed || depends(of);
   const passed = configurationTone("ok", of);
   return (
@@ -185,7 +193,7 @@ function Stages({ of, dst, instances, elsewhere }: { of: Explanation; dst: strin
               : "Unknown."}
         </p>
       </Stage>
-      <Stage name="Policy" tone={depends(of) ? "warn" : access.allowed ? passed : "fail"}>
+      <Stage name="Policy" tone={depends(of) ? "warn" : !access.allowed ? "fail" : access.peer ? "unknown" : passed}>
         {access.intention ? (
           <>
             <p>
@@ -204,7 +212,7 @@ function Stages({ of, dst, instances, elsewhere }: { of: Explanation; dst: strin
         {routing?.redirect && <p>Redirect to {routing.redirect}</p>}
         {ways.map((w) => (
           <p>
-            {number(w.percent)}% to {short(w.service)} {w.subset}
+            {number(w.percent)}% to {wayName(w)} {w.subset}
           </p>
         ))}
       </Stage>
@@ -226,10 +234,10 @@ function Stages({ of, dst, instances, elsewhere }: { of: Explanation; dst: strin
   );
 }
 
-function Calls({ src, dst }: Ends) {
+function Calls({ src, dst, withPeers }: Ends) {
   const { since, every } = useWindow();
-  const query = useQuery(every, flows, { by: "call", src, dst, since, sort: "errors" });
-  const { rows } = useSteady(query.data?.flows ?? [], (f) => [f.port, callName(f), f.upgrade, f.decision, f.class].join());
+  const query = useQuery(every, flows, { by: "call", src, dst, withPeers, since, sort: "errors" });
+  const { rows } = useSteady(query.data?.flows ?? [], (f) => [f.destination, f.port, callName(f), f.upgrade, f.decision, f.class].join());
   return (
     <Loaded query={query}>
       {() => (
@@ -238,6 +246,7 @@ function Calls({ src, dst }: Ends) {
             <tr key={key}>
               <td class="wide">
                 <code>{callName(row)}</code>
+                {row.destination !== dst && peerOf(row.destination) && <span class="quiet small"> in {peerOf(row.destination)}</span>}
               </td>
               <td>{row.class ? `${row.class}xx` : row.decision}</td>
               <Figures of={gone ? undefined : row} />
@@ -249,8 +258,8 @@ function Calls({ src, dst }: Ends) {
   );
 }
 
-const Denials = ({ src, dst }: Ends) => (
-  <Loaded query={useQuery(5, denials, { src, dst, failed: true, limit: 8 })}>
+const Denials = ({ src, dst, withPeers }: Ends) => (
+  <Loaded query={useQuery(5, denials, { src, dst, withPeers, failed: true, limit: 8 })}>
     {(rows) => (
       <Table heads={["Time", "Request", "Reason", "Error ID"]} rows={rows} empty="No recent denials or failures.">
         {(r) => (

@@ -5,6 +5,7 @@ import {
   callRate,
   calls,
   count,
+  edgeName,
   errorText,
   flowTone,
   gist,
@@ -70,9 +71,10 @@ function describe({ spec, status }: Service, gateway?: Gateway, toPeers?: boolea
 
 export function OneService({ name }: { name: string }) {
   const { since, every, picker } = useWindow();
-  const report = useQuery(every, flows, { by: "service", dst: name, since }).data;
-  const inbound = report && sumFlows(report.flows);
   const query = useQuery(5, item<Service>, "services", name);
+  const called = { dst: name, withPeers: !!query.data?.status.peers };
+  const report = useQuery(every, flows, { by: "service", ...called, since }).data;
+  const inbound = report && sumFlows(report.flows);
   const changes = useQuery(10, events, { service: name, since: "1h", limit: 4 });
   const { gateway, toPeers, all = [] } = useQuery(10, borders, name).data ?? {};
   return (
@@ -89,24 +91,25 @@ export function OneService({ name }: { name: string }) {
       <Loaded query={query}>
         {(service) => (
           <>
+            <ServedElsewhere of={service} />
             {!!service.spec.ports?.length && <Headline inbound={inbound} service={service} />}
             {service.spec.ports?.length ? (
-              <Traffic title="Inbound calls" of={{ dst: name }} />
+              <Traffic title="Inbound calls" of={called} />
             ) : (
               <Traffic title="Outbound calls" of={{ src: name }} />
             )}
             <div class="neighbours" key={since}>
-              <Neighbours name={name} side="source" empty={gateway && "Clients outside the mesh."} />
+              <Neighbours name={name} side="source" withPeers={called.withPeers} empty={gateway && "Clients outside the mesh."} />
               <div class="hub">
                 <strong>{short(name)}</strong>
                 <span>
                   <Mark tone={servingTone(serviceTone(service), inbound)} evidence={inbound?.evidence} />
-                  {healthText(service)} {service.status.egress ? "service" : "up"}
+                  {healthText(service)} {service.status.egress ? "service" : service.status.routed ? "elsewhere" : "up"}
                 </span>
               </div>
               <Neighbours name={name} side="destination" />
             </div>
-            {service.spec.ports?.some((p) => p.protocol !== "tcp") && <Requests service={name} />}
+            {service.spec.ports?.some((p) => p.protocol !== "tcp") && <Requests service={name} withPeers={called.withPeers} />}
             <AdoptionPanel service={name} />
             <Panel title="Instances">
               {service.status.egress ? (
@@ -130,6 +133,20 @@ export function OneService({ name }: { name: string }) {
           </>
         )}
       </Loaded>
+    </>
+  );
+}
+
+function ServedElsewhere({ of: { status } }: { of: Service }) {
+  return (
+    <>
+      {status.routing_problem && <p class="notice warn">Not all calls reach a healthy target: {status.routing_problem}.</p>}
+      {status.failed_over && <p class="notice warn">No instance is healthy, so calls fail over.</p>}
+      {status.peers && (
+        <p class="notice">
+          Calls can also go to peer mesh {status.peers.join(", ")}. The figures include the calls to a service of the same name there.
+        </p>
+      )}
     </>
   );
 }
@@ -163,16 +180,19 @@ function Headline({ service, inbound: f }: { service: Service; inbound?: Flow })
   );
 }
 
-function Neighbours({ name, side, empty }: { name: string; side: "source" | "destination"; empty?: string }) {
+function Neighbours(props: { name: string; side: "source" | "destination"; withPeers?: boolean; empty?: string }) {
+  const { name, side, withPeers, empty } = props;
   const { since, every } = useWindow();
   const [title, filter, parameter] = side === "source" ? ["Callers", "dst", "callers"] : ["Upstreams", "src", "callees"];
-  const query = useQuery(every, flows, { [filter]: name, since });
+  const query = useQuery(every, flows, { [filter]: name, withPeers, since });
   const { rows, rank, sorting } = useSorted(
     query.data?.flows.toSorted(worstFirst) ?? [],
-    (f) => f[side] ?? "",
+    edgeName,
     { Service: (f) => short(f[side] ?? ""), ...figureKeys<Flow>((f) => f) },
     parameter,
   );
+  const label = (f: Flow) =>
+    side === "destination" ? `→ ${short(f.destination)}` : f.destination === name ? `${short(f.source)} →` : edgeName(f);
   return (
     <Panel title={title} tools={<Rank rank={rank} />}>
       <Loaded query={query}>
@@ -188,7 +208,7 @@ function Neighbours({ name, side, empty }: { name: string; side: "source" | "des
               <tr key={key}>
                 <td class="wide">
                   <Mark tone={gone ? "idle" : flowTone(row)} evidence={row.evidence} />
-                  <a href={edgeLink(row)}>{side === "source" ? `${short(key)} →` : `→ ${short(key)}`}</a>
+                  <a href={edgeLink(row)}>{label(row)}</a>
                 </td>
                 <Figures of={gone ? undefined : row} />
               </tr>
