@@ -10,6 +10,7 @@ import (
 const maxChecks = 512
 
 // PartialListingLevel is the feature level from which agents and peer meshes understand that a listing can withhold services.
+// The next release can drop it, and ListingRequest.Partial.
 const PartialListingLevel = 10
 
 // A ListedInstance is what a datacenter shares about an instance for discovery. See Export.ListTo.

@@ -48,8 +48,8 @@ type unstored struct {
 	site     *state.Site
 	services *serviceBatch
 	pong     *pongReport
-	// closed is set if nothing more will arrive, and removed if that is because the peer has ended the peering.
-	closed, removed bool
+	// ended is why nothing more will arrive.
+	ended error
 }
 
 // A backlog passes a stream's updates from its receiver to its storer. It keeps only the latest value of each, so a peer
@@ -79,9 +79,7 @@ func (b *backlog) setSite(site *state.Site) { b.edit(func(u *unstored) { u.site 
 
 func (b *backlog) setPong(pong pongReport) { b.edit(func(u *unstored) { u.pong = &pong }) }
 
-func (b *backlog) close(removed bool) {
-	b.edit(func(u *unstored) { u.closed, u.removed = true, removed })
-}
+func (b *backlog) close(cause error) { b.edit(func(u *unstored) { u.ended = cause }) }
 
 // addServices adds a committed batch. After an error, no service in the backlog is stored.
 func (b *backlog) addServices(committed serviceBatch) (err error) {

@@ -1,18 +1,15 @@
 package peering
 
 import (
-	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
-	"sync"
 	"time"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/peers"
-	"github.com/meshd/meshd/internal/retry"
 )
 
 // maxCatalog limits the total JSON size of one peer's exports.
@@ -23,38 +20,10 @@ var (
 	errRemoved = errors.New("the peer has ended the peering")
 )
 
-// receive runs the inbound half of a stream. It stores what the peer has committed even after the connection breaks.
-func (st *stream) receive(ctx context.Context) error {
-	pending := newBacklog()
+// receive reads frames into a backlog until the stream ends, and then closes the backlog with the cause.
+func (st *stream) receive(pending *backlog) {
 	r := &receiver{stream: st, backlog: pending, have: map[catalog.Name]ca.Hash{}}
-
-	var (
-		reader  sync.WaitGroup
-		readErr error
-	)
-
-	reader.Go(func() {
-		readErr = r.run()
-		pending.close(errors.Is(readErr, errRemoved))
-	})
-
-	err := (&storer{stream: st}).run(ctx, pending)
-	if errors.Is(err, errReplaced) {
-		retry.Sleep(ctx, dialTimeout) // give the sender time to announce a removal
-	} else {
-		st.wire.refuse(err)
-	}
-
-	if err != nil {
-		st.wire.close()
-		reader.Wait()
-
-		return err
-	}
-
-	reader.Wait()
-
-	return readErr
+	pending.close(r.run())
 }
 
 // A receiver reads a stream's frames. It never waits for the store, because listings and pongs would queue behind it.

@@ -3,6 +3,7 @@ package peering
 import (
 	"cmp"
 	"context"
+	"errors"
 	"log/slog"
 	"maps"
 	"slices"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -26,16 +28,23 @@ type storer struct {
 	pong   pongReport
 }
 
-// run returns nil once the backlog is closed and empty.
+// run stores the backlog until a write fails, or the backlog is closed and empty. It returns why the stream ends.
 func (s *storer) run(ctx context.Context, pending *backlog) error {
 	for {
 		work := pending.take()
-		if work.removed {
-			return s.end(ctx)
+		if errors.Is(work.ended, errRemoved) {
+			return cmp.Or(s.end(ctx), work.ended)
 		}
 
-		if err := s.store(ctx, work); err != nil || work.closed {
+		switch err := s.store(ctx, work); {
+		case errors.Is(err, errReplaced):
+			retry.Sleep(ctx, dialTimeout) // give the sender time to announce a removal
 			return err
+		case err != nil:
+			s.wire.refuse(err)
+			return err
+		case work.ended != nil:
+			return work.ended
 		}
 	}
 }

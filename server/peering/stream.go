@@ -99,7 +99,12 @@ func (st *stream) run(ctx context.Context) error {
 	st.base = st.cfg.State.Snapshot()
 	group, open := errgroup.WithContext(ctx)
 	defer context.AfterFunc(open, st.wire.close)()
-	group.Go(func() error { return st.receive(ctx) })
+	pending := newBacklog()
+	group.Go(func() error {
+		st.receive(pending)
+		return nil // the storer reports the cause
+	})
+	group.Go(func() error { return (&storer{stream: st}).run(ctx, pending) }) // it finishes even after the connection breaks
 	group.Go(func() error { return st.send(open) })
 	group.Go(func() error { return st.trackRoots(open) })
 	group.Go(func() error {

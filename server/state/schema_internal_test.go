@@ -56,6 +56,9 @@ var importRecords = []string{
 	"import.selection", "import.rivals", "import.instances.role", "import.instances.stale", "import.instances.ports.rollout_subsets",
 }
 
+// withheldRecords lists the fields that only explain an alert about a peer mesh's limits. Each stream writes them again.
+var withheldRecords = []string{"peer-stream.withheld", "peer-stream.listing.withheld"}
+
 // droppedFields lists the released fields that were removed, because the latest release neither sets nor reads them.
 var droppedFields = []string{".holder.previous", ".holder.previous_until"}
 
@@ -64,7 +67,7 @@ func isDropped(path string) bool {
 }
 
 func needsNoLevel(path string) bool {
-	return slices.ContainsFunc(slices.Concat(undoRecords, cloneRecords, rolloutRecords, importRecords), func(root string) bool { return path == root || strings.HasPrefix(path, root+".") })
+	return slices.ContainsFunc(slices.Concat(undoRecords, cloneRecords, rolloutRecords, importRecords, withheldRecords), func(root string) bool { return path == root || strings.HasPrefix(path, root+".") })
 }
 
 // TestNewFieldsAreGated checks that the servers can't store anything that the latest release doesn't
