@@ -68,7 +68,9 @@ func (sp *SnapshotPrinter) addRoute(s *snapshot, route *upstreamRoute) {
 			sp.add(len(d.failover.fresh), sp.id(d.failover.Priority))
 
 			for _, peer := range d.failover.peers {
-				sp.addDestination(s, peer)
+				for _, remote := range peer.choices {
+					sp.addDestination(s, remote)
+				}
 			}
 		}
 	}
