@@ -278,7 +278,7 @@ func (a *Attempts) InterruptedWithin(d time.Duration) bool { return a.interrupte
 // ExtendTimeout gives the next attempts more time.
 func (a *Attempts) ExtendTimeout() { a.patientUntil.set(patientConnectTimeout) }
 
-// Probe is ExtendTimeout for a held session. Calls that can't wait should keep their own timeout while HasProbe is true.
+// Probe is ExtendTimeout for a waiting call or a held session. Calls that can't wait should keep their own timeout while HasProbe is true.
 func (a *Attempts) Probe() {
 	a.ExtendTimeout()
 	a.probedUntil.set(patientConnectTimeout)
@@ -289,7 +289,7 @@ func (a *Attempts) HasProbe() bool { return a.probedUntil.after(0) }
 
 // MayProbe records that a call is waiting for the endpoint, and reports whether it should make another attempt now.
 func (a *Attempts) MayProbe() bool {
-	a.ExtendTimeout()
+	a.Probe()
 
 	a.mu.Lock()
 	defer a.mu.Unlock()
