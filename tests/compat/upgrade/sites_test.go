@@ -290,6 +290,11 @@ func TestPeerOnTheLatestRelease(t *testing.T) {
 	setOld("replica")
 	setA("primary")
 	a.awaitOnly(localURL, "200 [] a")
+
+	// Halfway through its upgrade, the old agent gets the whole import from a new server.
+	old.Servers[0].Upgrade(meshtest.Checkout())
+	a.Meshctl("rollout", "rollback", "api")
+	old.awaitOnly(remoteURL, fromV1)
 }
 
 const spanningDatabase = `
@@ -312,21 +317,21 @@ func (s *site) database() (setRole func(role string)) {
 	}
 }
 
-// awaitRefusal waits until new sessions fail.
-func (s *site) awaitRefusal(url string) {
+// awaitRefusal waits until new sessions to localURL fail.
+func (s *site) awaitRefusal() {
 	s.t.Helper()
 
 	client := s.host.Client(&http.Transport{DisableKeepAlives: true})
 	client.Timeout = 5 * time.Second
 
 	check.Within(s.t, check.Timeout, "site "+s.name+" refuses new sessions", func() string {
-		if got := meshtest.Get(client, url); strings.HasPrefix(got, "200") {
+		if got := meshtest.Get(client, localURL); strings.HasPrefix(got, "200") {
 			return got
 		}
 
 		return ""
 	})
-	requireNoResponses(s.t, client, url)
+	requireNoResponses(s.t, client, localURL)
 }
 
 // TestRoleAcrossSites moves an exclusive role between two sites, whose applications never close a session themselves.
@@ -378,12 +383,12 @@ route "orders" {
 		check.Eventually(t, "site "+s.name+" reports the conflict", func() bool {
 			return strings.Contains(s.Servers[0].Meshctl("alerts", "-o", "json").Stdout, "role_conflict")
 		})
-		s.awaitRefusal(localURL)
+		s.awaitRefusal()
 	}
 
 	cutLink(a, b)
-	a.awaitRefusal(localURL) // silence doesn't settle the conflict
-	b.awaitRefusal(localURL)
+	a.awaitRefusal() // silence doesn't settle the conflict
+	b.awaitRefusal()
 
 	setA("replica")
 	restoreLink(a, b)
@@ -398,7 +403,7 @@ route "orders" {
 	meshtest.AwaitResponse(t, poolA, localURL, fromA)
 
 	setA("replica")
-	a.awaitRefusal(localURL) // the lack of a local holder doesn't revive b's claim
+	a.awaitRefusal() // the lack of a local holder doesn't revive b's claim
 
 	restoreLink(a, b)
 	a.awaitOnly(localURL, fromB)
