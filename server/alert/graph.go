@@ -25,7 +25,7 @@ type service struct {
 	key                   string
 	local, http           bool
 	callers, dependencies []*edge
-	// peer is set for a peer mesh's service that has callers here. calledAs is the key of a local name that it serves, if any.
+	// peer is set for a peer mesh's service that has callers here. calledAs is the key of the local name, if it serves that one.
 	peer, calledAs string
 	// inbound, usual and waiting are the sums over callers.
 	inbound series

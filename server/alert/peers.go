@@ -28,8 +28,9 @@ func (g *callGraph) markPeers(snapshot *state.Snapshot) {
 		id := s.callers[0].pair.to
 		s.peer = peers[id.TrustDomain]
 
-		if names := localNames[id]; len(names) > 0 {
-			s.calledAs = names[max(slices.Index(names, s.name), 0)].String()
+		// With any other name, a team could take over another team's alerts by writing a route.
+		if slices.Contains(localNames[id], s.name) {
+			s.calledAs = s.name.String()
 		}
 	}
 }

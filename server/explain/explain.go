@@ -310,7 +310,9 @@ func (e *explanation) addDestination(routed bool) {
 	name := e.Destination.Short()
 	svc, ok := called(e.State, e.Destination)
 	if !ok && len(e.State.PeerServices(e.Destination)) > 0 && e.sourcePeer() == "" {
-		e.fact(client.FactOK, "service %s has never run in this mesh, so only peer meshes can serve it", name)
+		if e.mayDescribe(e.Destination) {
+			e.fact(client.FactOK, "service %s has never run in this mesh, so only peer meshes can serve it", name)
+		}
 		return
 	}
 	if !ok {

@@ -1,6 +1,7 @@
 package flowhistory_test
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -8,6 +9,8 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/flowhistory"
 	"github.com/meshd/meshd/server/state"
@@ -52,6 +55,24 @@ func TestPlanWithBothSpellings(t *testing.T) {
 		impact, err := flowhistory.New(seenFrom(st, webAtPeer, "GET /a", "GET /b denied")).Plan(t.Context(), flowhistory.Reader{}, st.Snapshot(), change, time.Time{})
 		if err != nil || len(impact.Breaks) != 1 || len(impact.Opens) != 0 {
 			t.Errorf("%s beside %s: %+v, %v; want that it breaks /a and opens nothing", added, stored, impact, err)
+		}
+	}
+}
+
+func TestPlanAdmitsThatItOmitsPeerCalls(t *testing.T) {
+	st := stateWithPeer(t, allow+`, "source": "web"`)
+	policy := traffic.ServicePolicy{Name: "api", Settings: traffic.Settings{PeerFailover: &traffic.PeerFailover{Peers: []string{"b"}}}}
+	check.Must(st.Update(t.Context(), func(tx *state.Tx) error { return state.ServicePolicies.Put(tx, policy.Ref(), policy) }))
+
+	key, _ := intention(t, allow+`, "source": "web"`)
+	team := flowhistory.Reader{Call: func(c *flow.Call) bool { return c.Destination.TrustDomain != webAtPeer.TrustDomain }}
+
+	for want, reader := range map[bool]flowhistory.Reader{false: {}, true: team} {
+		memory := flowhistory.New(seenFrom(st, webAtPeer, "GET /a"))
+		impact := check.Must(memory.Plan(t.Context(), reader, st.Snapshot(), flowhistory.Change{key: nil}, time.Time{}))
+
+		if got := strings.Contains(strings.Join(impact.Notes, "\n"), "a peer mesh served"); got != want {
+			t.Errorf("the notes are %q; want one about the peer mesh: %v", impact.Notes, want)
 		}
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
@@ -86,7 +87,30 @@ func (m *Memory) Plan(ctx context.Context, reader Reader, s *state.Snapshot, cha
 	if lenient > 0 {
 		impact.Notes = append(impact.Notes, fmt.Sprintf("%d calls have no intention and are allowed only while their namespace is in observe mode", lenient))
 	}
+	if change.affectsHiddenPeerCalls(s, reader, m.cfg.TrustDomain) {
+		impact.Notes = append(impact.Notes, "calls that a peer mesh served are omitted: only a token that can tap all services may see them")
+	}
 	return impact, nil
+}
+
+// affectsHiddenPeerCalls reports whether the change covers a name that a peer mesh can serve, with calls that the reader may not see.
+func (c Change) affectsHiddenPeerCalls(s *state.Snapshot, reader Reader, trustDomain string) bool {
+	for remote, names := range s.LocalNames() {
+		for _, name := range names {
+			local := spiffe.Service(trustDomain, name.Namespace, name.Name)
+			if reader.sees(pair{destination: remote}) || !reader.sees(pair{destination: local}) {
+				continue
+			}
+
+			for key := range c {
+				if key.CoversDestination(name) {
+					return true
+				}
+			}
+		}
+	}
+
+	return false
 }
 
 // weigh lists a call if the change affects it. A call that was never allowed can't break.
