@@ -180,8 +180,8 @@ func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRout
 		return
 	case !c.tentative && alpn == link.TCPReceipt:
 		receipt := byte(link.ReceiptAccepted)
-		if c.permit.Inherited {
-			receipt = link.ReceiptRestarted
+		if c.permit.Inherited || in.Outside != nil && time.Since(c.started) > link.OutageConnectTime {
+			receipt = link.ReceiptDelayed
 		}
 		_, _ = conn.Write([]byte{receipt}) // the session finds out if the connection is broken
 	}

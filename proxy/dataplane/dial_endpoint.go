@@ -88,7 +88,7 @@ func (e *endpoint) slow(err error, began time.Time) bool {
 
 // busy reports whether the endpoint's proxy is known to be paused or short of CPU time.
 func (e *endpoint) busy() bool {
-	return e.stalled() || e.links.Attempts.CongestedWithin(e.links.SetupTimeout())
+	return e.stalled() || e.links.Attempts.SlowWithin(e.links.SetupTimeout())
 }
 
 // hung reports whether all attempts have timed out for so long that a busy proxy may never recover.

@@ -210,14 +210,20 @@ func (a *Attempts) observeTimeout(d *Conn, start time.Time) {
 }
 
 // Congested reports whether the endpoint is accepting streams, but slowly. A timeout then means overload, and not a dead host.
-func (a *Attempts) Congested() bool { return a.CongestedWithin(recentSuccess) }
-
-// CongestedWithin is Congested for an endpoint that may have accepted its latest stream up to d ago.
-func (a *Attempts) CongestedWithin(d time.Duration) bool {
+func (a *Attempts) Congested() bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
-	return a.limitLocked() < maxAttempts && a.ConnectedWithin(d)
+	return a.limitLocked() < maxAttempts && a.ConnectedWithin(recentSuccess)
+}
+
+// SlowWithin reports whether the endpoint has been slow to accept streams, and has accepted one within the last d. Unlike for Congested,
+// setups that are only piling up don't count, because an outage starts in the same way.
+func (a *Attempts) SlowWithin(d time.Duration) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	return a.window.limit(time.Now()) < maxAttempts && a.ConnectedWithin(d)
 }
 
 // Record records the result of an attempt.
@@ -271,8 +277,8 @@ func (a *Attempts) LastTimeout() error {
 // ConnectedWithin reports whether an attempt has succeeded within the last d.
 func (a *Attempts) ConnectedWithin(d time.Duration) bool { return a.connectedAt.after(-d) }
 
-// InterruptedWithin reports whether an attempt that ended within the last d has shown an outage, which it may have outlasted: it needed
-// several retransmissions, or the endpoint's proxy wasn't running.
+// InterruptedWithin reports whether an attempt has shown an outage within the last d, which it may have outlasted: it needed
+// several retransmissions, the endpoint's proxy wasn't running, or an external host was slow to respond.
 func (a *Attempts) InterruptedWithin(d time.Duration) bool { return a.interruptedAt.after(-d) }
 
 // ExtendTimeout gives the next attempts more time.

@@ -34,10 +34,8 @@ const (
 	relayRetryInterval = time.Second
 	// lateTimeout is the delay in noticing a connect timeout that shows that this process was paused.
 	lateTimeout = time.Second
-	// A link's setup has met an outage, and not just lost a packet, if connecting took outageConnectTime, or the rest needed
-	// outageResends retransmissions.
-	outageConnectTime = 1500 * time.Millisecond
-	outageResends     = 3
+	// OutageConnectTime is how long connecting must have taken to show an outage, and not just a lost packet.
+	OutageConnectTime = 1500 * time.Millisecond
 )
 
 type openKey struct{}
@@ -141,8 +139,8 @@ func (e *Endpoint) connect(ctx context.Context) (*net.TCPConn, error) {
 	}
 
 	// The kernel's clock excludes a pause of this process. A paused destination with a full queue drops SYNs too.
-	if took := time.Since(start); err == nil && took > outageConnectTime && !e.Attempts.Stalled() {
-		if took-sock.New(tc).AckState().SinceAck > outageConnectTime {
+	if took := time.Since(start); err == nil && took > OutageConnectTime && !e.Attempts.Stalled() {
+		if took-sock.New(tc).AckState().SinceAck > OutageConnectTime {
 			e.Attempts.interruptedAt.set(0)
 		}
 	}
@@ -167,7 +165,7 @@ func (e *Endpoint) dialRelayed(ctx context.Context, via *proxy.Peer, alpn string
 		return nil, err
 	}
 
-	if time.Since(start) > outageConnectTime+time.Second && !e.Attempts.Stalled() { // this includes the handshakes with the gateways
+	if time.Since(start) > OutageConnectTime+time.Second && !e.Attempts.Stalled() { // this includes the handshakes with the gateways
 		e.Attempts.interruptedAt.set(0)
 	}
 
@@ -222,10 +220,6 @@ func (e *Endpoint) secure(ctx context.Context, d *Conn, alpn string, seat *multi
 	start := time.Now()
 
 	defer func() {
-		if time.Since(start) > time.Second && d.AckState().Resent >= outageResends {
-			e.Attempts.interruptedAt.set(0)
-		}
-
 		if err == nil {
 			return
 		}
@@ -238,6 +232,8 @@ func (e *Endpoint) secure(ctx context.Context, d *Conn, alpn string, seat *multi
 
 		stream, err = nil, e.connectError(err)
 	}()
+
+	defer watchStall(d, start)()
 
 	offered := offeredProtocols(alpn)
 	if seat != nil {
@@ -326,7 +322,6 @@ func (e *Endpoint) runTLS(ctx context.Context, d *Conn, config *tls.Config) (*tl
 	start := time.Now()
 
 	defer e.Attempts.trackSetup(d)()
-	defer watchStall(d, start)()
 
 	// On a timeout, crypto/tls would close the socket, which shows whether the destination has responded.
 	stop := context.AfterFunc(ctx, func() { _ = d.SetDeadline(start) })

@@ -20,8 +20,9 @@ const (
 	ReceiptDenied   = 2 // as every other instance would do
 	// ReceiptTentative is ReceiptAccepted for a session that the caller must confirm. Only callers that offer that get it.
 	ReceiptTentative = 3
-	// ReceiptRestarted is ReceiptAccepted on a link that was queued before the destination's proxy started.
-	ReceiptRestarted = 4
+	// ReceiptDelayed is ReceiptAccepted after an outage that the caller can't see: the link was queued before the destination's
+	// proxy started, or an external host took long to respond.
+	ReceiptDelayed = 4
 )
 
 // ReceiptTimeout exceeds the time that the destination's proxy may need to connect, even to an external host over TLS.
@@ -82,7 +83,7 @@ func (e *Endpoint) readReceipt(ctx context.Context, stream Stream, opened time.T
 		return ErrAppUnavailable
 	case receipt[0] == ReceiptDenied && openOf(ctx, true).Dialed.IsValid():
 		return ErrDenied
-	case receipt[0] == ReceiptRestarted:
+	case receipt[0] == ReceiptDelayed:
 		e.Attempts.interruptedAt.set(0)
 		return nil
 	default:
