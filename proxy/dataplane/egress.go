@@ -150,10 +150,11 @@ func (p *Plane) spliceOutside(ctx context.Context, c *connection, in *inboundRou
 		}
 	}
 	_ = client.SetReadDeadline(time.Time{})
-	reason, far := ReasonDenied, net.Conn(nil)
+	reason, far, early := ReasonDenied, net.Conn(nil), []byte(nil)
 	if err == nil {
 		host := p.appDialer.Host(in.egressHosts, rule, appdial.HostKey{Target: t, TLS: rule.TLS != nil && hello == nil})
-		far, err = c.awaitExternal(ctx, &p.appDialer, host, hello)
+		route := externalRoute{conn: c, dialer: &p.appDialer, host: host, hello: hello}
+		far, early, err = route.open(ctx, &p.meshDialer, client)
 		reason = dialReason(err)
 	}
 	if err != nil {
@@ -163,23 +164,11 @@ func (p *Plane) spliceOutside(ctx context.Context, c *connection, in *inboundRou
 	}
 	server, _ := far.(sock.Duplex) // always a stream, because the session isn't HTTP
 	c.hold(1, server)
+	if len(early) > 0 {
+		n, _ := server.Write(early) // the session finds out if the connection is broken
+		sessionOwner{c}.Count(true, int64(n))
+	}
 	sessionOwner{c}.splice(p, client, server)
-}
-
-// awaitExternal opens a TCP session to an external host. It keeps trying while that host is silent and the client is connected.
-func (c *connection) awaitExternal(ctx context.Context, d *appdial.Dialer, host *appdial.App, hello []byte) (net.Conn, error) {
-	closed := sock.ClosedByPeer
-	if c.forwarder != nil { // unlike a proxy, an application may half-close its socket
-		closed = closedWithoutData
-	}
-
-	deadline := time.Now().Add(kernelConnectTimeout)
-	for {
-		conn, err := d.Dial(ctx, host, 0, hello)
-		if !mayAcceptLater(err, deadline) || ctx.Err() != nil || c.clientLeft(closed) {
-			return conn, err
-		}
-	}
 }
 
 func dialReason(err error) Reason {

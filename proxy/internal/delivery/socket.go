@@ -8,6 +8,9 @@ import (
 	"github.com/meshd/meshd/proxy/sock"
 )
 
+// peekSize is how much of a client's data is inspected.
+const peekSize = 1024
+
 // Socket is the proxy's end of a client's connection.
 type Socket interface{ State() State }
 
@@ -39,14 +42,13 @@ func (c Conn) State() State {
 	state, large := State{Closed: true}, false
 
 	sock.Control(c.Conn, func(fd uintptr) {
-		var start [1024]byte
+		var start [peekSize]byte
 
 		state.Closed = sock.ClosedByPeer(fd) // first, so that no data can follow
 		n, _ := sock.Look(fd, start[:])
-		protocol := detect.Of(start[:max(n, 0)])
 
-		state.Unread = n > 0 && protocol != detect.TLS && !isCloseNotify(start[:n]) // a ClientHello is of no use by itself
-		state.HTTP, large = protocol.HTTP(), n == len(start)
+		state.Unread, state.HTTP = classify(start[:max(n, 0)])
+		large = n == len(start)
 	})
 
 	socket, ok := sock.Bare(c.Conn).(*sock.Conn)
@@ -73,6 +75,13 @@ func (c Conn) State() State {
 	}
 
 	return state
+}
+
+// classify returns State.Unread and State.HTTP for the start of a client's data. A ClientHello is of no use by itself.
+func classify(start []byte) (unread, http bool) {
+	protocol := detect.Of(start)
+
+	return len(start) > 0 && protocol != detect.TLS && !isCloseNotify(start), protocol.HTTP()
 }
 
 // isCloseNotify reports whether data is a TLS record that has room for no more than an alert.
