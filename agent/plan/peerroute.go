@@ -19,6 +19,11 @@ func (b *builder) imports(r records, route traffic.Route) map[traffic.Ref]traffi
 	return all
 }
 
+// shareConnectionSettings applies the called service's multiplex and aperture settings to its cluster in a peer mesh.
+func shareConnectionSettings(far, called *proxy.Cluster) {
+	far.NoMultiplex, far.MultiplexSessions, far.NoAperture = called.NoMultiplex, called.MultiplexSessions, called.NoAperture
+}
+
 // peerDestinations adds the clusters in the peer meshes that a cluster's route sends to. They have neither a route nor
 // failover, so no call crosses sites twice.
 func (b *builder) peerDestinations(c *proxy.Cluster, r records) {
@@ -30,7 +35,7 @@ func (b *builder) peerDestinations(c *proxy.Cluster, r records) {
 		}
 
 		far := b.peerCluster(c.ClusterOf(o.Target()), r.inPeer(o.Peer, o.Service), o.Peer, o.Service, o.Port, o.Settings)
-		far.NoMultiplex, far.MultiplexSessions, far.NoAperture = c.NoMultiplex, c.MultiplexSessions, c.NoAperture
+		shareConnectionSettings(&far, c)
 
 		switch {
 		case len(far.Endpoints) == 0:

@@ -71,7 +71,7 @@ func (b *builder) peerFailover(c *proxy.Cluster, r records, destination catalog.
 			b.problem(far.Name, "cannot fail over: the port is %s in this mesh but %s in %s", c.Protocol, far.Protocol, peer)
 		default:
 			far.Upgrade = c.Upgrade
-			far.NoAperture = c.NoAperture
+			shareConnectionSettings(&far, c)
 			b.clusters[far.Name], c.Failover = far, append(c.Failover, far.Name)
 		}
 	}

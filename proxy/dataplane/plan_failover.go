@@ -119,6 +119,34 @@ func (c *routeCompiler) peerRoute(route *upstreamRoute, f *failover, far *proxy.
 	return p
 }
 
+// failOverToPeer returns the destination in a peer mesh that takes over a choice's call, and the reason. It returns nil if there is none.
+func (w *routeState) failOverToPeer(choice *traffic.Choice, why traffic.Reason) (*destination, traffic.Reason) {
+	if len(w.route.cluster.Failover) == 0 {
+		return nil, ""
+	}
+
+	divert := func(c *traffic.Choice) (*destination, traffic.Reason) {
+		if f := w.route.choices[c.ID].failover; f != nil && c.FailsOverToPeers(why) {
+			return f.divert(w)
+		}
+
+		return nil, ""
+	}
+
+	if far, reason := divert(choice); far != nil || w.Usable(choice.Target) {
+		return far, reason
+	}
+
+	// As within a site, the share of a destination that is empty everywhere goes to the rule's other destinations.
+	for _, other := range choice.Action.Split {
+		if far, reason := divert(other); far != nil {
+			return far, reason
+		}
+	}
+
+	return nil, ""
+}
+
 // divert returns the failover destination for a call and the reason, or nil if the call stays local.
 func (f *failover) divert(w *routeState) (*destination, traffic.Reason) {
 	needed, healthy, due := max(f.settings.MinHealthy, 1), 0, false

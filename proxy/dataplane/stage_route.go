@@ -50,12 +50,12 @@ func (w *routeState) Usable(target int) bool {
 func (w *routeState) decide() bool {
 	choice, why := w.route.router.Decide(&w.asked, w)
 	to := w.route.choices[choice.ID]
-	if to.failover != nil && choice.FailsOverToPeers(why) {
-		if far, reason := to.failover.divert(w); far != nil {
-			to, why = far, reason
-		}
+	if far, reason := w.failOverToPeer(choice, why); far != nil {
+		to, why = far, reason
 	}
-	if slices.Contains(w.spent, to.Target) {
+	// An empty destination would hide why the instances that were tried have failed.
+	isEmpty := len(to.endpoints) == 0 && to.lastResort == nil
+	if slices.Contains(w.spent, to.Target) || len(w.spent) > 0 && isEmpty {
 		return false
 	}
 	w.to, w.why, w.hash, w.pinned = to, why, 0, 0

@@ -30,6 +30,12 @@ func (r *routing) ways(outcomes []*traffic.Choice, why traffic.Reason) (all []wa
 		home := way{Share: share, target: r.Targets[share.Target], why: why, instances: r.instances[share.Target]}
 
 		remote := r.failover(share.Choice, why)
+		for _, other := range share.Action.Split {
+			if len(remote) == 0 && !home.usable() { // the destination is empty everywhere
+				remote = r.failover(other, why)
+			}
+		}
+
 		if len(remote) == 0 {
 			add(home)
 			continue
