@@ -81,7 +81,7 @@ func TestShape(t *testing.T) {
 		client.KindGateway:       `{"listeners":[{"name":"http","port":80,"protocol":"http"}],"name":"edge","sites":[{"compression":{},"hosts":["*"],"name":"all","service":"web"}]}`,
 		client.KindAdoption:      `{"addresses":[{"address":"10.0.0.2:3306","node":"b"}],"floating_ips":["10.0.0.2"],"name":"db","open_ports":["admin"],"preserve_dialed_address":true,"stage":"closed"}`,
 		client.KindRollout:       `{"guards":["errors\u003c1%"],"name":"api","steps":[0.1,5,100],"to":{"version":"v2"}}`,
-		client.KindRoute:         `{"name":"api","rules":[{"mirror":{"percent":0.1,"subset":"v1"},"to":[{"subset":"v1","weight":0},{"weight":1}]}]}`,
+		client.KindRoute:         `{"name":"api","rules":[{"mirror":{"percent":0.1,"subset":"v1"},"to":[{"subset":"v1","weight":0},{"service":"site-b:api","weight":2},{"weight":1}]}]}`,
 	}
 	for _, f := range client.Forms() {
 		attributes := tfshape.Of(f)

@@ -19,6 +19,9 @@ func trafficTexts(intention map[string]string) map[string]string {
 		policy + ".roles.exclusive":     "Whether to refuse new sessions and raise an alert while more than one instance claims the role.",
 		policy + ".roles.keep_sessions": "Whether an instance's sessions stay open when it loses the role. By default, they are closed.",
 
+		policy + ".role_peers": "The peer meshes whose instances can also hold the service's roles. " +
+			"Each of them must list this mesh, declare the same roles, and export the service.",
+
 		policy + ".subset_rules": "Subsets that select instances by tags and metadata, keyed by name. " +
 			"An instance must meet all of a rule's conditions.",
 		policy + ".subset_rules.any_of": "Alternative sets of conditions, of which an instance must meet at least one.",
@@ -26,7 +29,8 @@ func trafficTexts(intention map[string]string) map[string]string {
 			"By default, they are closed.",
 
 		"route": "Manages a route, which controls where a service's requests are sent. " +
-			"The API token needs `write` permission on the service and on every service that the route forwards or mirrors to.",
+			"The API token needs `write` permission on the service and on every service that the route forwards or mirrors to. " +
+			"For a peer mesh's service with another name, it needs `write` permission on that peer mesh instead.",
 		"route.override_from": "The callers that can select a subset with the `mesh-route` header: `web`, `ns/web`, `ns/*` or `*`.",
 		rule:                  "Routing rules. The first matching rule applies, and requests that match no rule go to the service as usual.",
 	}
@@ -55,6 +59,7 @@ func trafficTexts(intention map[string]string) map[string]string {
 		"subset":  "The target subset. Defaults to the service's `default_subset`.",
 	}, policy+".failover", port+".failover", rule+".to", rule+".mirror",
 		policy+".failover_rules.from", policy+".failover_rules.to", port+".failover_rules.from", port+".failover_rules.to")
+	all[rule+".to.service"] += " Use `PEER:SERVICE` for a service in a peer mesh."
 	add(map[string]string{
 		"header": "The name of the header to use as the key.", "cookie": "The name of the cookie to use as the key.",
 		"jwt_claim": "The bearer token claim to use as the key. The token is not verified.",

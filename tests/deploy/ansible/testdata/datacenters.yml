@@ -10,6 +10,14 @@
           - {kind: peer, name: "{{ item.other }}", datacenter: true, listed_ranges: [10.0.0.0/8]}
           - {kind: export, name: "*", to: ["{{ item.other }}"]}
           - {kind: export, name: db, list_to: ["{{ item.other }}"]}
+          - kind: route
+            name: api
+            rules: [{to: [{weight: 90}, {service: "{{ item.other }}:api", weight: 10}]}]
+          - kind: service_policy
+            name: db
+            default_subset: primary
+            roles: [{name: primary, exclusive: true}]
+            role_peers: ["{{ item.other }}"]
       loop: [{own: dc1, other: dc2}, {own: dc2, other: dc1}]
 
     - name: Invite dc2

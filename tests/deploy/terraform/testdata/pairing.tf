@@ -36,3 +36,15 @@ resource "mesh_peer_join" "full" {
   peer     = mesh_peer.from_full.name
   token    = mesh_peer_token.full.token
 }
+
+# A service moves to the other site, and a database's primary can be in either.
+resource "mesh_route" "api" {
+  name  = "api"
+  rules = [{ to = [{ weight = 90 }, { service = "${mesh_peer.full.name}:api", weight = 10 }] }]
+}
+resource "mesh_service_policy" "db" {
+  name           = "db"
+  default_subset = "primary"
+  roles          = { primary = { exclusive = true } }
+  role_peers     = [mesh_peer.full.name, mesh_peer.bare.name]
+}
