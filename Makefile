@@ -234,7 +234,7 @@ test-conformance: setup
 # TestReal* need step-ca, Traefik or Kubernetes, so they run in the suites that install those.
 .PHONY: test-e2e
 test-e2e: setup #: the real programs with real clients, in network namespaces (root)
-	$(SUITE) -p 1 -parallel $(JOBS) $(SERIAL) -skip '^TestReal' ./tests/e2e ./tests/e2e/connect
+	$(SUITE) -p 1 -parallel $(JOBS) $(SERIAL) -skip '^TestReal' ./tests/e2e ./tests/e2e/connect ./tests/e2e/sites
 
 .PHONY: test-hybrid
 test-hybrid: setup-nomad #: VMs, containers and Nomad allocations in one mesh (root)
