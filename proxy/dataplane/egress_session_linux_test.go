@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/egress"
+	"github.com/meshd/meshd/proxy/listen"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -68,6 +69,9 @@ func TestSilentExternalHostGetsMessagesButNoAbandonedRequest(t *testing.T) {
 			}
 
 			check.Eventually(t, "the request counts as lost", func() bool { return h.metric(lostSessions) > 0 })
+
+			// With a backlog of one, the kernel could reset connections that it seemed to accept.
+			listen.SetBacklog(external, listen.MaxBacklog)
 
 			var app collector
 			go func() {
