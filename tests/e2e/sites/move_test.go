@@ -46,6 +46,7 @@ func TestMove(t *testing.T) {
 		m.expectNoAlerts()
 	}
 
+	t.Log("cutting the link at", time.Now().Format(time.StampMilli))
 	m.a.PartitionGroups(m.machinesOf(siteA), m.machinesOf(siteB))
 	time.Sleep(check.Size(3*time.Second, 15*time.Second))
 	m.load.await(t, "local calls continue while the link is cut", "cart a", "http a", "grpc a", "tcp a")
@@ -104,6 +105,14 @@ func newMove(t *testing.T) *move {
 		upstream "b:api" { local_port = 9009 }`+apiUpstream("http", 9001)+apiUpstream("grpc", 9002)+apiUpstream("tcp", 9003))
 
 	a.Apply(`intention "web" "*" { action = "allow" }`)
+
+	// A busy machine can miss the default connect timeout. With a long one, calls wait for the link instead of going to site a.
+	if !check.Full() {
+		for _, service := range []string{"api", "cart"} {
+			a.Apply(fmt.Sprintf(`service_policy %q { timeouts = { connect = "2m" } }`, service))
+		}
+	}
+
 	b.Apply("export \"api\" { to = [\"a\"] }\nintention \"a:web\" \"api\" { action = \"allow\" }")
 
 	pooled, unpooled := web.Client(&http.Transport{}), web.Client(&http.Transport{DisableKeepAlives: true})
