@@ -173,7 +173,6 @@ func (m *move) shift(percent int) {
 			m.t.Errorf("at %d%%, the calls are %v", percent, counts)
 		}
 	}
-
 }
 
 func (m *move) expectNoAlerts() {
