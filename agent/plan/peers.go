@@ -104,7 +104,7 @@ func (b *builder) peerCluster(name string, r records, peer string, service catal
 	case !hasPort:
 		b.problem(name, "service %s has no port %q%s", catalog.WithPeer(peer, service.Short()), port, didYouMean(nearestPort(b.specs(r).Service, port)))
 	default:
-		c.RoleHolders = importedRoleHolders(shared, peer)
+		c.RoleHolders, c.NonMembers = importedRoleHolders(shared, peer), importedNonMembers(shared, peer, port)
 		for _, i := range shared.Serving(port, "") {
 			served, _ := i.Port(port)
 			e := peerEndpoint(service, i, served)

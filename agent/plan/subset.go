@@ -1,9 +1,8 @@
 package plan
 
 import (
-	"slices"
-
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/catalog/traffic"
 )
 
@@ -21,37 +20,34 @@ func readServicePolicy(b *builder, r records) traffic.ServicePolicy {
 }
 
 // nonMembers returns the value of proxy.Cluster.NonMembers.
-func nonMembers(specs traffic.Specs, port catalog.ServicePort, instances []catalog.Endpoint) map[string][]string {
-	hasSessions := port.Protocol == catalog.ProtocolTCP || port.Protocol == catalog.ProtocolAuto
-	if len(specs.Policy.SubsetRules) == 0 || !hasSessions {
-		return nil
-	}
-
-	// Open sessions stay on a version that a rollout has retired.
-	if specs.Shift != nil {
-		shift := *specs.Shift
-		shift.Retired = nil
-		specs.Shift = &shift
-	}
-
-	membership := specs.Membership(port.Name)
-	outside := map[string][]string{}
-
+func nonMembers(specs traffic.Specs, port catalog.ServicePort, instances []catalog.Endpoint) (all map[string][]string) {
+	outside := specs.Outside(port)
 	for _, e := range instances {
-		subsets := membership.Subsets(e.Instance)
+		all = addNonMember(all, outside(e.Instance), e.Instance.Node, e.Instance.ID)
+	}
 
-		for _, rule := range specs.Policy.SubsetRules {
-			// A rollout may send the subset's calls to another version than the one that the rule names.
-			member := slices.Contains(subsets, rule.Name) || slices.Contains(subsets, rule.Name+traffic.SuffixAny)
-			if !member && !rule.KeepSessions {
-				outside[rule.Name] = append(outside[rule.Name], e.Instance.Node+"/"+e.Instance.ID)
-			}
+	return all
+}
+
+// importedNonMembers is nonMembers for a peer mesh's service.
+func importedNonMembers(shared peers.Service, peer, port string) (all map[string][]string) {
+	for _, instance := range shared.Instances {
+		p, _ := instance.Port(port)
+		all = addNonMember(all, p.Outside, catalog.WithPeer(peer, instance.Node), instance.ID)
+	}
+
+	return all
+}
+
+// addNonMember lists an instance under some subset rules. all may be nil.
+func addNonMember(all map[string][]string, rules []string, node, id string) map[string][]string {
+	for _, rule := range rules {
+		if all == nil {
+			all = map[string][]string{}
 		}
+
+		all[rule] = append(all[rule], node+"/"+id)
 	}
 
-	if len(outside) == 0 {
-		return nil
-	}
-
-	return outside
+	return all
 }

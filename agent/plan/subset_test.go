@@ -4,6 +4,8 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 )
@@ -27,6 +29,27 @@ func TestStaleInstanceLeavesSubsetsThatReadTags(t *testing.T) {
 		if cluster.NonMembers != nil {
 			t.Errorf("%s: sessions are closed for %v", member, cluster.NonMembers)
 		}
+	}
+}
+
+func TestSessionsCloseWhenARemoteInstanceLeavesASubset(t *testing.T) {
+	t.Parallel()
+
+	const spec = `{"name":"db","ports":[{"name":"default","protocol":"tcp"}]}`
+
+	web := catalog.Definition{Name: "web", Upstreams: []catalog.Upstream{{Service: "east:db", LocalPort: 9191}}}
+	config, _ := plan.Build(plan.Inputs{
+		TrustDomain: "mesh.example.com", Bundle: bundle(t), Definitions: []catalog.Definition{web},
+		View: view.NewSnapshot(catalog.Position{}, map[view.Topic]map[string][]byte{
+			view.Peers(): {"east": []byte(`{"trust_domain":"east.test"}`)},
+			view.UpstreamOf(web.Ref(), web.Upstreams[0]): {"import": []byte(`{"spec":` + spec + `,"instances":[
+				{"node":"a","id":"db","address":"10.1.0.1:7443","ports":[{"name":"default","outside":["primary"]}]},
+				{"node":"b","id":"db","address":"10.1.0.2:7443","ports":[{"name":"default","subsets":["primary"]}]}]}`)},
+		}),
+	})
+
+	if got := config.Clusters[0].NonMembers; len(got) != 1 || !slices.Equal(got["primary"], []string{"east:a/db"}) {
+		t.Errorf("sessions are closed for %v, want only the primary's on east:a", got)
 	}
 }
 

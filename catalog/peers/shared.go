@@ -54,6 +54,8 @@ type Port struct {
 	Subsets []string `json:"subsets,omitempty"`
 	// RolloutSubsets is set if the service has a rollout. Read it with AllSubsets.
 	RolloutSubsets []string `json:"rollout_subsets,omitempty"`
+	// Outside lists the subset rules whose TCP sessions to the port must close; see traffic.Specs.Outside.
+	Outside []string `json:"outside,omitempty"`
 	// Number is the application's port number, with which callers of a virtual address select the port. It is shared only if the
 	// service has several ports.
 	Number uint16 `json:"number,omitzero"`
@@ -114,6 +116,9 @@ func (i Instance) Validate() error {
 		p.Under("ports", catalog.CheckLabel(port.Name))
 		for _, subset := range atMost(&p, "subsets", port.Subsets, maxNames) {
 			p.Under("subsets", catalog.CheckLabel(subset))
+		}
+		for _, subset := range atMost(&p, "outside", port.Outside, maxNames) {
+			p.Under("outside", catalog.CheckLabel(subset))
 		}
 		for _, subset := range atMost(&p, "rollout_subsets", port.RolloutSubsets, 4*maxNames) {
 			p.Under("rollout_subsets", checkRolloutSubset(subset))

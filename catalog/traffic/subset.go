@@ -159,6 +159,37 @@ func (m Membership) Serving(e catalog.Endpoint) []string {
 	return m.byMeta(meta)
 }
 
+// Outside returns a function that lists the subset rules whose TCP sessions to an instance's port must close, because the
+// instance doesn't match them. Staleness doesn't count.
+func (s Specs) Outside(port catalog.ServicePort) func(catalog.Instance) []string {
+	hasSessions := port.Protocol == catalog.ProtocolTCP || port.Protocol == catalog.ProtocolAuto
+	if len(s.Policy.SubsetRules) == 0 || !hasSessions {
+		return func(catalog.Instance) []string { return nil }
+	}
+
+	// Open sessions stay on a version that a rollout has retired.
+	if s.Shift != nil {
+		s.Shift = new(*s.Shift)
+		s.Shift.Retired = nil
+	}
+
+	membership := s.Membership(port.Name)
+
+	return func(instance catalog.Instance) (rules []string) {
+		subsets := membership.Subsets(instance)
+
+		for _, rule := range s.Policy.SubsetRules {
+			// A rollout may send the subset's calls to another version than the one that the rule names.
+			member := slices.Contains(subsets, rule.Name) || slices.Contains(subsets, rule.Name+SuffixAny)
+			if !member && !rule.KeepSessions {
+				rules = append(rules, rule.Name)
+			}
+		}
+
+		return rules
+	}
+}
+
 // HasRules reports whether the policy has subset rules or failover rules.
 func (p ServicePolicy) HasRules() bool {
 	onPort := func(port PortSettings) bool { return len(port.FailoverRules) > 0 }

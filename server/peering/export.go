@@ -98,6 +98,7 @@ func instances(s *state.Snapshot, service catalog.Name, specs traffic.Specs) []p
 func exportEndpoints(s *state.Snapshot, service catalog.Name, specs traffic.Specs, registered []catalog.Endpoint) (all []peers.Instance) {
 	spec, _ := state.Services.Get(s, service)
 	memberships := map[string]traffic.Membership{}
+	outside := map[string]func(catalog.Instance) []string{}
 	for n, e := range specs.ResolveRoles(registered) {
 		i := peers.Instance{Node: e.Instance.Node, ID: exportedID(registered[n].Instance), Address: e.Instance.MeshAddress, Weight: e.Instance.Weight, Tier: e.Tier()}
 		if role, declared := specs.Policy.Roles.Find(registered[n].Instance.Meta[catalog.MetaRole]); declared {
@@ -108,9 +109,11 @@ func exportEndpoints(s *state.Snapshot, service catalog.Name, specs traffic.Spec
 		}
 		for _, p := range e.Instance.Ports {
 			if _, ok := memberships[p.Name]; !ok {
+				declared, _ := spec.Value.Port(p.Name)
 				memberships[p.Name] = specs.Membership(p.Name)
+				outside[p.Name] = specs.Outside(catalog.ServicePort{Name: p.Name, Protocol: declared.Protocol.OrAuto()})
 			}
-			port := peers.Port{Name: p.Name, Subsets: memberships[p.Name].Serving(e)}
+			port := peers.Port{Name: p.Name, Subsets: memberships[p.Name].Serving(e), Outside: outside[p.Name](e.Instance)}
 			if max(len(spec.Value.Ports), len(e.Instance.Ports)) > 1 && !p.Alias {
 				port.Number = p.Port
 			}
@@ -160,7 +163,7 @@ func Reach(s *state.Snapshot, gateway, service catalog.Name) (peers.Reach, bool)
 	for i := range r.Instances {
 		r.Instances[i].Role, r.Instances[i].Stale = "", false
 		for port := range r.Instances[i].Ports {
-			r.Instances[i].Ports[port].Subsets = nil
+			r.Instances[i].Ports[port].Subsets, r.Instances[i].Ports[port].Outside = nil, nil
 		}
 		if r.Instances[i].Tier != catalog.TierStale { // the gateway gives up sooner on a stale node
 			r.Instances[i].Tier = 0 // health would change the gateway's plan all the time

@@ -54,7 +54,11 @@ func TestExportOfAServiceOn5000Hosts(t *testing.T) {
 
 	canaries := 0
 	for _, instance := range exported.Instances {
-		canaries += len(instance.Ports[0].Subsets)
+		port := instance.Ports[0]
+		canaries += len(port.Subsets)
+		if slices.Contains(port.Outside, "canary") == slices.Contains(port.Subsets, "canary") {
+			t.Fatalf("the instance on %s is in %q, and outside %q", instance.Node, port.Subsets, port.Outside)
+		}
 		if !slices.ContainsFunc(reach.Instances, func(i peers.Instance) bool { return i.ID == instance.ID }) {
 			t.Fatalf("the mesh gateway doesn't know the exported instance on %s", instance.Node)
 		}

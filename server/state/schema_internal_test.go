@@ -27,10 +27,11 @@ var recordRelease = flag.Bool("record-release", false, "rewrite "+schemaFile+"; 
 // advisoryFields lists the new fields that need no feature level, each with the reason that a released
 // server can safely ignore or drop it. A field that affects access or routing never belongs here.
 var advisoryFields = map[string]string{
-	"leaf.reissued":           "an older server never lets Envoy check a certificate by its identity or serial number",
-	"peer-stream.too_old":     "an older server reports the peer as unreachable, with the stream's error",
-	"peer-stream.claimed":     "only role peers need it, and they have a feature level",
-	"revocation.node_deleted": "an older server enforces the revocation without it; it only orders and filters lists",
+	"leaf.reissued":                  "an older server never lets Envoy check a certificate by its identity or serial number",
+	"peer-stream.too_old":            "an older server reports the peer as unreachable, with the stream's error",
+	"import.instances.ports.outside": "without it, sessions stay open when their instance leaves a subset, as in 0.7.0",
+	"peer-stream.claimed":            "only role peers need it, and they have a feature level",
+	"revocation.node_deleted":        "an older server enforces the revocation without it; it only orders and filters lists",
 
 	"node-status.problems.advisory":           "it only suppresses an alert, and 0.7.0 recognizes its advisories without it",
 	"forgotten-node.status.problems.advisory": "a copy of node-status.problems.advisory",
