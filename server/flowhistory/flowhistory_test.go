@@ -58,8 +58,12 @@ func stateWith(t *testing.T, members string) *state.State {
 func seen(st *state.State, calls ...string) flowhistory.Config { return seenFrom(st, web, calls...) }
 
 func seenFrom(st *state.State, source spiffe.ID, calls ...string) flowhistory.Config {
+	return seenBetween(st, source, api, calls...)
+}
+
+func seenBetween(st *state.State, source, destination spiffe.ID, calls ...string) flowhistory.Config {
 	m := meter.New("s", "", time.Now())
-	edge := m.Edge(meter.Link{Source: source, Destination: api, Port: "http"})
+	edge := m.Edge(meter.Link{Source: source, Destination: destination, Port: "http"})
 	for _, call := range calls {
 		words := append(strings.Fields(call), "", "")
 		o := meter.Outcome{Method: words[0], Decision: flow.Passed, Class: 2}

@@ -1,7 +1,6 @@
 package flowhistory_test
 
 import (
-	"strings"
 	"testing"
 	"time"
 
@@ -59,7 +58,7 @@ func TestPlanWithBothSpellings(t *testing.T) {
 	}
 }
 
-func TestPlanAdmitsThatItOmitsPeerCalls(t *testing.T) {
+func TestPlanOfATeamCoversPeerCallsWithoutTheirPaths(t *testing.T) {
 	st := stateWithPeer(t, allow+`, "source": "web"`)
 	policy := traffic.ServicePolicy{Name: "api", Settings: traffic.Settings{PeerFailover: &traffic.PeerFailover{Peers: []string{"b"}}}}
 	check.Must(st.Update(t.Context(), func(tx *state.Tx) error { return state.ServicePolicies.Put(tx, policy.Ref(), policy) }))
@@ -67,12 +66,12 @@ func TestPlanAdmitsThatItOmitsPeerCalls(t *testing.T) {
 	key, _ := intention(t, allow+`, "source": "web"`)
 	team := flowhistory.Reader{Call: func(c *flow.Call) bool { return c.Destination.TrustDomain != webAtPeer.TrustDomain }}
 
-	for want, reader := range map[bool]flowhistory.Reader{false: {}, true: team} {
-		memory := flowhistory.New(seenFrom(st, webAtPeer, "GET /a"))
-		impact := check.Must(memory.Plan(t.Context(), reader, st.Snapshot(), flowhistory.Change{key: nil}, time.Time{}))
+	apiAtPeer := spiffe.Service(webAtPeer.TrustDomain, "default", "api")
 
-		if got := strings.Contains(strings.Join(impact.Notes, "\n"), "a peer mesh served"); got != want {
-			t.Errorf("the notes are %q; want one about the peer mesh: %v", impact.Notes, want)
-		}
+	memory := flowhistory.New(seenBetween(st, web, apiAtPeer, "GET /a", "GET /b"))
+	impact := check.Must(memory.Plan(t.Context(), team, st.Snapshot(), flowhistory.Change{key: nil}, time.Time{}))
+
+	if want := (flow.Call{Source: web, Destination: api}); len(impact.Unsure) != 1 || impact.Unsure[0].Call != want {
+		t.Errorf("got the uncertain calls %+v, want only %+v", impact.Unsure, want)
 	}
 }

@@ -54,7 +54,7 @@ func (c Change) destination(s *state.Snapshot) (one string) {
 // Plan reports which calls made since the given time would be decided differently if change were applied to s. It returns the same errors
 // as Report.
 func (m *Memory) Plan(ctx context.Context, reader Reader, s *state.Snapshot, change Change, since time.Time) (client.Impact, error) {
-	pairs, evidence, err := m.record(ctx, reader, flow.Window{Since: since, Destination: change.destination(s)})
+	pairs, evidence, err := m.record(ctx, reader.withPeerCalls(s, m.cfg.TrustDomain), flow.Window{Since: since, Destination: change.destination(s)})
 	if err != nil {
 		return client.Impact{}, err
 	}
@@ -72,6 +72,9 @@ func (m *Memory) Plan(ctx context.Context, reader Reader, s *state.Snapshot, cha
 		if len(closed) == 0 && reflect.DeepEqual(was, would) {
 			continue
 		}
+		if !reader.sees(calls[0].pair()) {
+			calls = reader.asCalled(calls, closed)
+		}
 		for _, c := range calls {
 			if ctx.Err() != nil {
 				return impact, ctx.Err()
@@ -87,30 +90,40 @@ func (m *Memory) Plan(ctx context.Context, reader Reader, s *state.Snapshot, cha
 	if lenient > 0 {
 		impact.Notes = append(impact.Notes, fmt.Sprintf("%d calls have no intention and are allowed only while their namespace is in observe mode", lenient))
 	}
-	if change.affectsHiddenPeerCalls(s, reader, m.cfg.TrustDomain) {
-		impact.Notes = append(impact.Notes, "calls that a peer mesh served are omitted: only a token that can tap all services may see them")
-	}
 	return impact, nil
 }
 
-// affectsHiddenPeerCalls reports whether the change covers a name that a peer mesh can serve, with calls that the reader may not see.
-func (c Change) affectsHiddenPeerCalls(s *state.Snapshot, reader Reader, trustDomain string) bool {
-	for remote, names := range s.LocalNames() {
-		for _, name := range names {
-			local := spiffe.Service(trustDomain, name.Namespace, name.Name)
-			if reader.sees(pair{destination: remote}) || !reader.sees(pair{destination: local}) {
-				continue
-			}
+// withPeerCalls returns a reader that also sees the calls to the peer meshes' services that serve a local name that r sees. A preview
+// without them would miss what a change breaks. Pass them through asCalled before they are shown.
+func (r Reader) withPeerCalls(s *state.Snapshot, trustDomain string) Reader {
+	localNames, wider := s.LocalNames(), r
 
-			for key := range c {
-				if key.CoversDestination(name) {
-					return true
-				}
-			}
-		}
+	wider.Call = func(c *flow.Call) bool {
+		return r.sees(pair{c.Source, c.Destination}) || slices.ContainsFunc(localNames[c.Destination], func(name catalog.Name) bool {
+			return r.sees(pair{c.Source, spiffe.Service(trustDomain, name.Namespace, name.Name)})
+		})
 	}
 
-	return false
+	return wider
+}
+
+// asCalled merges the calls of a pair that r may not see into one call without a request, to the first of some local names that r
+// sees. It returns nil if there is no such name.
+func (r Reader) asCalled(calls []recorded, names []pair) []recorded {
+	at := slices.IndexFunc(names, r.sees)
+	if at < 0 {
+		return nil
+	}
+
+	merged := recorded{Call: flow.Call{Source: names[at].source, Destination: names[at].destination}}
+
+	for _, c := range calls {
+		merged.count += c.count
+		merged.use.Extend(c.use)
+		merged.was[served] = merged.was[served] || c.passed()
+	}
+
+	return []recorded{merged}
 }
 
 // weigh lists a call if the change affects it. A call that was never allowed can't break.
