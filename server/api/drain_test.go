@@ -1,6 +1,7 @@
 package api_test
 
 import (
+	"errors"
 	"fmt"
 	"net/http"
 	"strings"
@@ -8,7 +9,9 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -148,6 +151,39 @@ func TestWarnsOfWhatIsWithdrawn(t *testing.T) {
 	do(http.MethodDelete, "/v1/instances/default/api/vm-b/one/drain", "")
 	do(http.MethodDelete, "/v1/nodes/vm-b/drain", "")
 	do(http.MethodDelete, "/v1/nodes/vm-b", "", gone("b")+last)
+}
+
+func TestDrainOfAMovedServiceHasNoWarning(t *testing.T) {
+	t.Parallel()
+
+	api := catalog.Name{Namespace: "default", Name: "api"}
+
+	for localWeight, want := range []int{0, 1} {
+		w := newWorld(t)
+		w.instances(t, "vm-a/one")
+		w.update(t, func(tx *state.Tx) error {
+			return state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: trustDomain, FeatureLevel: catalog.FeatureLevel})
+		})
+		w.update(t, func(tx *state.Tx) error {
+			route := fmt.Appendf(nil, `{"name":"api","namespace":"default","rules":[{"to":[{"weight":%d},{"service":"b:api","weight":1}]}]}`, localWeight)
+			imported := fmt.Appendf(nil, `{"spec":{"name":"api","namespace":"default","ports":[{"name":"http","protocol":"http"}]},
+				"instances":[{"node":"far","id":"x","address":"192.0.2.1:7443","tier":%d,"ports":[{"name":"http"}]}]}`, catalog.TierServing)
+
+			return errors.Join(
+				state.Peers.PutRaw(tx, "b", []byte(`{"name":"b"}`)),
+				state.Pairings.Put(tx, "b", state.Pairing{Theirs: ca.Hash{1}, Complete: true, Site: state.Site{TrustDomain: "b.test", Gateways: peers.Gateways{Service: api}}}),
+				state.Routes.PutRaw(tx, api, route),
+				state.Imports.PutRaw(tx, state.ImportKey{Peer: "b", Service: api}, imported))
+		})
+
+		var result client.Result
+
+		w.do(t, http.MethodPut, "/v1/instances/default/api/vm-a/one/drain", "", http.StatusOK, &result)
+
+		if len(result.Warnings) != want {
+			t.Errorf("local weight %d: got the warnings %q, want %d", localWeight, result.Warnings, want)
+		}
+	}
 }
 
 // TestDeleteAll deletes all or none.

@@ -25,6 +25,17 @@ type RoutedStatus struct {
 	staysLocal bool
 }
 
+// Moved reports whether a service needs no instances, because its route sends all calls to peer meshes that can serve them.
+func (r *StatusReader) Moved(service catalog.Name) bool {
+	if len(r.snapshot.PeerServices(service)) == 0 {
+		return false
+	}
+
+	status := r.Routed(service)
+
+	return status.Routed && status.Problem == "" && !status.staysLocal
+}
+
 // Routed returns the RoutedStatus of a service that has no healthy instances.
 func (r *StatusReader) Routed(service catalog.Name) (status RoutedStatus) {
 	lookup := func(name catalog.Name) traffic.Specs { return calledSpecs(r.snapshot, name) }

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/internal/availability"
 	"github.com/meshd/meshd/server/explain"
 	"github.com/meshd/meshd/server/state"
@@ -13,16 +14,29 @@ import (
 // WarnOfDrain warns about services and roles that would have no healthy instance without the node or instance that key names.
 func (t *Transaction) WarnOfDrain(key catalog.InstanceKey) {
 	s := t.tx.Snapshot()
+	statuses := explain.NewStatusReader(s)
 
 	for _, service := range ServicesOn(s, key.Node) {
+		if statuses.Moved(service) {
+			continue
+		}
+
 		var instances []availability.Instance
 		for other, rec := range s.InstancesOf(service) {
 			instances = append(instances, availability.Instance{Instance: rec.Value, State: availability.StateOf(explain.InstanceStatus(s, other))})
 		}
 
-		policy, _ := state.ServicePolicies.Get(s, service)
-		t.result.Warnings = append(t.result.Warnings, availability.DrainWarnings(service, policy.Value.Roles, instances, key)...)
+		t.result.Warnings = append(t.result.Warnings, availability.DrainWarnings(service, onlyLocalRoles(s, service), instances, key)...)
 	}
+}
+
+// onlyLocalRoles returns a service's roles, except for those whose calls an instance in a peer mesh can take.
+func onlyLocalRoles(s *state.Snapshot, service catalog.Name) traffic.Roles {
+	specs := state.Specs(s)(service)
+
+	return slices.DeleteFunc(slices.Clone(specs.Policy.Roles), func(role traffic.Role) bool {
+		return slices.ContainsFunc(specs.PeerClaims, func(claim traffic.PeerClaim) bool { return claim.Serving && claim.Role == role.Name })
+	})
 }
 
 // ServicesOn returns the services with an instance on a node, sorted and without duplicates.
