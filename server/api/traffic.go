@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/server/flowhistory"
 	"github.com/meshd/meshd/server/internal/apierr"
 	"github.com/meshd/meshd/server/internal/resource"
+	"github.com/meshd/meshd/server/state"
 )
 
 // defaultDenials is the default number of denials listed.
@@ -163,7 +164,7 @@ func (a *API) explainID(c *call) (any, error) {
 		return nil, err
 	}
 	r := client.Telling(found.Records)
-	e := client.Recount(r, a.cfg.Info.TrustDomain, a.cfg.Now())
+	e := client.Recount(r, a.cfg.Info.TrustDomain, state.PeerDomains(s), a.cfg.Now())
 	e.Records = found.Records // from both sides, or from two requests if IDs collide
 	e.Position = s.Position()
 	if r.Verdict == flow.Denied {

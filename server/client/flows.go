@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/internal/causes"
@@ -85,10 +86,22 @@ func Telling(records []flow.Record) flow.Record {
 	return records[0]
 }
 
-// Recount explains a record as fully as possible without contacting a server.
-func Recount(r flow.Record, trustDomain string, now time.Time) Explanation {
+// ShortName is like flow.Short, but returns "site-b:api" for a service in one of peers, which maps names to trust domains.
+func ShortName(id spiffe.ID, trustDomain string, peers map[string]string) string {
+	for name, domain := range peers {
+		if id.TrustDomain == domain && id.Kind == spiffe.KindService {
+			return catalog.WithPeer(name, flow.Service(id).Short())
+		}
+	}
+
+	return flow.Short(id, trustDomain)
+}
+
+// Recount explains a record as fully as possible without contacting a server. peers maps the names of peer meshes to their
+// trust domains, and may be nil.
+func Recount(r flow.Record, trustDomain string, peers map[string]string, now time.Time) Explanation {
 	e := Explanation{Position: r.Plan, Records: []flow.Record{r}, Access: Access{Rule: -1, Reason: r.Decision}}
-	source, destination := flow.Short(r.Source, trustDomain), flow.Short(r.Destination, trustDomain)
+	source, destination := ShortName(r.Source, trustDomain, peers), ShortName(r.Destination, trustDomain, peers)
 	fact := func(mark, format string, args ...any) {
 		e.Facts = append(e.Facts, Fact{Mark: mark, Text: fmt.Sprintf(format, args...)})
 	}
@@ -233,7 +246,14 @@ func failedNext(r flow.Record, destination string) []string {
 	}
 	switch r.Reason {
 	case "no-healthy-instance", "connect-failed", "timeout":
-		return []string{shell.Command("meshctl instances %s -o wide", destination), "meshctl check # on the source and destination hosts"}
+		peer, service := catalog.CutPeer(destination)
+
+		list := shell.Command("meshctl instances %s -o wide", service)
+		if peer != "" {
+			list += " # in the peer mesh"
+		}
+
+		return []string{list, "meshctl check # on the source and destination hosts"}
 	case "upstream-reset", "upstream-protocol":
 		return []string{"check the log of " + destination + ", instance " + r.Endpoint}
 	case "bad-request", "request-timeout":

@@ -7,7 +7,7 @@ import (
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/client"
 )
 
 // Peers distinguishes this mesh's services from the services of peer meshes. The zero value has no peers.
@@ -29,13 +29,11 @@ func (a *App) LearnPeers(ctx context.Context) {
 // Short is like flow.Short, but returns "site-b:api" for a peer's service. trustDomain is the fallback for this mesh's trust
 // domain if no server has reported it.
 func (p Peers) Short(id spiffe.ID, trustDomain string) string {
-	for name, domain := range p.domains {
-		if id.TrustDomain == domain && id.Kind == spiffe.KindService {
-			return catalog.WithPeer(name, flow.Service(id).Short())
-		}
-	}
-	return flow.Short(id, cmp.Or(p.own, trustDomain))
+	return client.ShortName(id, cmp.Or(p.own, trustDomain), p.domains)
 }
+
+// Any reports whether this mesh is known to have a peer mesh.
+func (p Peers) Any() bool { return len(p.domains) > 0 }
 
 // Spell converts "site-b:api" to a SPIFFE ID. It returns other text unchanged.
 func (p Peers) Spell(text string) string {

@@ -79,6 +79,9 @@ func (o *observer) kept(ctx context.Context, q flow.Query) ([]flow.Record, error
 	if q.Want == flow.Denials && q.Destination == "" && !o.tapsAllServices(ctx) {
 		o.app.Note("showing only calls to the services that this token can tap")
 	}
+	if q.Want == flow.Denials && o.app.Peers.Any() {
+		o.app.Note("calls that a peer mesh's proxies denied are listed only in that mesh")
+	}
 	for _, host := range answer.Silent {
 		o.app.Note("could not query %s", host)
 	}

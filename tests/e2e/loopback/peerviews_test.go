@@ -130,6 +130,10 @@ func TestViewsAgreeWithCallsAcrossSites(t *testing.T) {
 		return nil
 	})
 
+	if denials := home.Servers[0].Meshctl("denials"); !strings.Contains(denials.Stderr, "listed only in that mesh") {
+		t.Errorf("denials doesn't say that it omits the peer mesh's:\n%s%s", denials.Stdout, denials.Stderr)
+	}
+
 	// The calls that only far has served still depend on an intention in home.
 	deny := home.Servers[0].Machine.Write(`intention "web" "route-moved" { action = "deny" }`, 0o600, "deny.hcl")
 	if plan := home.Servers[0].Meshctl("intention", "plan", "-f", deny); !strings.Contains(plan.Stdout, "far:route-moved") {
