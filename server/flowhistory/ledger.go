@@ -94,8 +94,9 @@ type ledger struct {
 // add records a use. Times are clamped to now, so that a host with a wrong clock can't make an entry last forever.
 func (l *ledger) add(k *tally.Key, use tally.Use, now time.Time) {
 	use = tally.Use{First: min(use.First, now.Unix()), Last: min(use.Last, now.Unix())}
-	// Only the destination knows whether a TCP session was allowed.
-	if k.Decision == flow.Refused || k.Side == tally.Sent && k.Method == "" || use.Last < now.Add(-flow.UsesKept).Unix() {
+	// Only the destination knows whether a TCP session was allowed, but one in a peer mesh doesn't report to this mesh.
+	leftToDestination := k.Side == tally.Sent && k.Method == "" && k.Source.TrustDomain == k.Destination.TrustDomain
+	if k.Decision == flow.Refused || leftToDestination || use.Last < now.Add(-flow.UsesKept).Unix() {
 		return
 	}
 	l.mu.Lock()

@@ -141,6 +141,37 @@ func TestViewsAgreeWithCallsAcrossSites(t *testing.T) {
 	}
 }
 
+// TestViewsOfAMovedTCPService covers sessions, which the caller's proxy counts and records differently from requests.
+func TestViewsOfAMovedTCPService(t *testing.T) {
+	t.Parallel()
+
+	home := meshtest.Start(t, meshtest.Config{})
+	far := home.StartPeer("far")
+	homeHost, farHost := home.Join("home", meshtest.HostConfig{}), far.Join("far", meshtest.HostConfig{})
+
+	farHost.DefineService("db", fmt.Sprintf("port = %d\nprotocol = \"tcp\"\n", farHost.Serve(meshtest.Respond("far"))))
+	far.Apply(`export "db" { to = ["home"] }` + "\n" + `intention "home:web" "db" { action = "allow" }`)
+	home.Apply(`peer "far" { direct = ["127.0.0.0/8"] }` + "\n" + `intention "web" "db" { action = "allow" }` + "\n" + strings.ReplaceAll(allToFar, "NAME", "db"))
+
+	port := ports.Free(t)
+	homeHost.DefineService("web", fmt.Sprintf("upstream \"db\" { local_port = %d }\n", port))
+
+	caller := homeHost.Client(&http.Transport{DisableKeepAlives: true})
+	callUntilShown := func(want string, args ...string) {
+		check.Retry(t, "meshctl "+args[0]+" shows "+want, func() error {
+			meshtest.Get(caller, fmt.Sprint("http://127.0.0.1:", port))
+
+			if result := home.Servers[0].Meshctl(args...); !strings.Contains(result.Stdout, want) {
+				return fmt.Errorf("got:\n%s%s", result.Stdout, result.Stderr)
+			}
+
+			return nil
+		})
+	}
+
+	callUntilShown("far:db", "intention", "plan", "--delete", "web,db")
+}
+
 // deployCrossings sets up both sites, fills in the URLs, and returns a client on web's host.
 func deployCrossings(t *testing.T, home, far *meshtest.Mesh, all []crossing) *http.Client {
 	t.Helper()
