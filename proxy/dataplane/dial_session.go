@@ -153,7 +153,7 @@ func (f *upstreamSide) startRound() bool {
 	case f.why == traffic.ByRedirect, turnedHTTP && f.to.sessions == nil:
 		f.reason = ReasonProtocol
 	case f.to.cluster.Denied != "":
-		f.reason = ReasonDenied
+		f.reason, c.dialErr = ReasonDenied, errors.New(f.to.cluster.Denied) // only the record names a route's target
 	case refusal != nil:
 		f.reason, c.cause = ReasonOverload, refusal.Error()
 	default:
@@ -340,6 +340,9 @@ func (f *upstreamSide) missed(ctx context.Context, wasTrial bool, next action) {
 // giveUp records why the session isn't delivered.
 func (f *upstreamSide) giveUp(ctx context.Context) Reason {
 	c := f.conn
+	if f.to != nil {
+		f.credit(&c.subject)
+	}
 
 	switch {
 	case f.opened != nil:

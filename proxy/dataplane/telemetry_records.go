@@ -361,6 +361,9 @@ func (t *telemetry) recordSession(c *connection, verdict flow.Verdict, reason Re
 		if route := c.routeOf(t.plan.current()); route != nil && reason == ReasonDenied {
 			rec.Cause = cut(c.denial(route), flow.MaxCause)
 		}
+		if reason == ReasonDenied && rec.Cause == "" && c.dialErr != nil {
+			rec.Cause = cut(c.dialErr.Error(), flow.MaxCause)
+		}
 		t.complete(&rec, c, &c.subject)
 		return rec
 	})

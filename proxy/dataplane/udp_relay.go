@@ -318,6 +318,8 @@ func (r *relay) record(ctx context.Context, w *routeState, key string, reason Re
 		c := r.newConnection(w, key)
 		if w.route.cluster.Denied != "" {
 			c.observeDenied(w.route, nil)
+		} else if w.to != nil {
+			w.credit(&c.subject)
 		}
 		r.plane.telemetry.refuse(ctx, c, reason)
 	}

@@ -170,6 +170,9 @@ func TestViewsOfAMovedTCPService(t *testing.T) {
 	}
 
 	callUntilShown("far:db", "intention", "plan", "--delete", "web,db")
+
+	far.Apply(`intention "home:web" "db" { action = "deny" }`)
+	callUntilShown("the intentions in peer far do not allow web to call db", "denials", "--dst", "far:db", "-o", "json")
 }
 
 // deployCrossings sets up both sites, fills in the URLs, and returns a client on web's host.
