@@ -117,7 +117,9 @@ const (
 func (p *Plane) serveCaptured(ctx context.Context, nc *sock.Conn, listener string, done func()) {
 	reason := ReasonNotCaptured
 	to, err := nc.OriginalDestination()
-	if d := p.plan.current().directories[listener]; err == nil && d != nil && addrPort(nc.RemoteAddr()).Addr() == d.via {
+	d := p.plan.current().directories[listener]
+	isVia := d != nil && addrPort(nc.RemoteAddr()).Addr() == d.via
+	if err == nil && isVia {
 		if d.egress.Takes(to) {
 			p.serveCapturedOutside(ctx, nc, listener, to)
 			done()
@@ -135,6 +137,10 @@ func (p *Plane) serveCaptured(ctx context.Context, nc *sock.Conn, listener strin
 			p.serveRequested(ctx, nc, key, &target{address: to}).afterSession(done)
 			return
 		}
+	}
+	// The kernel can't say where a message was going that has been in its queue for over a minute.
+	if l := p.listeners.named(listener); l != nil && !to.IsValid() && isVia && delivery.NewClient(delivery.Conn{Conn: nc}).Sender().Unaware() {
+		p.telemetry.queueLost(l, reason, 1)
 	}
 	p.telemetry.metrics.Refused.WithLabelValues(string(flow.Outbound), string(reason)).Inc()
 	p.log.LogAttrs(ctx, slog.LevelDebug, "connection rejected", slog.String("listener", listener), slog.String("address", to.String()),

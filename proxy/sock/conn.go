@@ -7,7 +7,9 @@ import (
 	"errors"
 	"io"
 	"net"
+	"net/netip"
 	"os"
+	"sync/atomic"
 	"syscall"
 )
 
@@ -23,7 +25,8 @@ type Stream interface {
 // reader and one concurrent writer. Create one with [New].
 type Conn struct {
 	Stream
-	raw syscall.RawConn
+	raw      syscall.RawConn
+	original atomic.Pointer[netip.AddrPort] // see OriginalDestination
 
 	// The arguments and results of tryRead for the current read.
 	tryReadFunc func(fd uintptr) bool // allocated once, so that reading doesn't allocate

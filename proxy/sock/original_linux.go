@@ -10,8 +10,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// OriginalDestination returns the address that the client originally connected to, before netfilter redirected it.
+// OriginalDestination returns the address that the client originally connected to, before netfilter redirected it. It remembers
+// the result, because the kernel forgets it a minute after the client has closed, even if its data is still waiting.
 func (c *Conn) OriginalDestination() (to netip.AddrPort, err error) {
+	if known := c.original.Load(); known != nil {
+		return *known, nil
+	}
+
 	local, _ := c.LocalAddr().(*net.TCPAddr)
 	failed := c.raw.Control(func(fd uintptr) {
 		// Package unix has no getsockopt for a socket address. These two option types are large enough to hold one at their start.
@@ -30,5 +35,6 @@ func (c *Conn) OriginalDestination() (to netip.AddrPort, err error) {
 	if err = errors.Join(failed, err); err != nil {
 		return to, fmt.Errorf("get the original destination: %w", err)
 	}
+	c.original.Store(new(to))
 	return to, nil
 }

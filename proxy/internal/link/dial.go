@@ -32,8 +32,6 @@ const (
 	gatewayFallbackTime = time.Minute
 	// relayRetryInterval is the minimum duration of a connection attempt while calls wait for an outage between meshes to end.
 	relayRetryInterval = time.Second
-	// lateTimeout is the delay in noticing a connect timeout that shows that this process was paused.
-	lateTimeout = time.Second
 	// OutageConnectTime is how long connecting must have taken to show an outage, and not just a lost packet.
 	OutageConnectTime = 1500 * time.Millisecond
 )
@@ -131,21 +129,22 @@ func (e *Endpoint) dialOnce(ctx context.Context, alpn string, use ticketUse) (St
 
 // connect opens a TCP connection to the endpoint.
 func (e *Endpoint) connect(ctx context.Context) (*net.TCPConn, error) {
-	start, dialer := time.Now(), e.currentDialer()
+	start := time.Now()
 
-	tc, err := dialer.TCP(ctx, e.Address)
-	if IsTimeout(err) && time.Since(start) > dialer.Timeout+lateTimeout {
-		return nil, errStarved
-	}
-
-	// The kernel's clock excludes a pause of this process. A paused destination with a full queue drops SYNs too.
-	if took := time.Since(start); err == nil && took > OutageConnectTime && !e.Attempts.Stalled() {
-		if took-sock.New(tc).AckState().SinceAck > OutageConnectTime {
-			e.Attempts.interruptedAt.set(0)
-		}
+	tc, err := e.currentDialer().TCP(ctx, e.Address)
+	if err == nil {
+		e.noteConnectTime(start, OutageConnectTime)
 	}
 
 	return tc, err
+}
+
+// noteConnectTime records an outage if connecting has taken longer than limit, unless a paused proxy explains that. A destination with
+// a full queue drops SYNs too.
+func (e *Endpoint) noteConnectTime(start time.Time, limit time.Duration) {
+	if time.Since(start) > limit && !e.Attempts.Stalled() && !e.manager.pauses.pausedSince(start) {
+		e.Attempts.interruptedAt.set(0)
+	}
 }
 
 func (e *Endpoint) dialRelayed(ctx context.Context, via *proxy.Peer, alpn string) (Stream, error) {
@@ -165,9 +164,7 @@ func (e *Endpoint) dialRelayed(ctx context.Context, via *proxy.Peer, alpn string
 		return nil, err
 	}
 
-	if time.Since(start) > OutageConnectTime+time.Second && !e.Attempts.Stalled() { // this includes the handshakes with the gateways
-		e.Attempts.interruptedAt.set(0)
-	}
+	e.noteConnectTime(start, OutageConnectTime+time.Second) // this includes the handshakes with the gateways
 
 	return e.secure(ctx, e.newConn(tc, alpn, true), alpn, nil)
 }
@@ -317,37 +314,19 @@ func (e *Endpoint) handshake(ctx context.Context, d *Conn, offered []string) (ne
 	return state.NegotiatedProtocol, err
 }
 
-// runTLS is tlsrecord.Client, but finds out which side has caused a timeout.
+// runTLS is tlsrecord.Client, counted as a setup in progress.
 func (e *Endpoint) runTLS(ctx context.Context, d *Conn, config *tls.Config) (*tlsrecord.Conn, tls.ConnectionState, error) {
-	start := time.Now()
-
 	defer e.Attempts.trackSetup(d)()
 
-	// On a timeout, crypto/tls would close the socket, which shows whether the destination has responded.
-	stop := context.AfterFunc(ctx, func() { _ = d.SetDeadline(start) })
+	// On a timeout, crypto/tls would close the socket. Only a reset tells a busy destination to skip the handshake.
+	stop := context.AfterFunc(ctx, func() { _ = d.SetDeadline(time.Now()) })
 
 	conn, state, err := tlsrecord.Client(context.WithoutCancel(ctx), d, config)
-
-	completed := err == nil
 	if !stop() {
 		err = ctx.Err()
 	}
 
-	// A call's own deadline may be too short for a healthy proxy.
-	took := time.Since(start)
-	if errors.Is(err, context.DeadlineExceeded) && took >= slowSetup && (completed || starved(d.Conn, took)) {
-		err = errStarved
-	}
-
 	return conn, state, err
-}
-
-// starved reports whether this process caused the timeout of a handshake: it sent its hello late, or didn't get around to the response.
-func starved(socket *sock.Conn, took time.Duration) bool {
-	unread, _ := socket.Peek()
-	state := socket.AckState()
-
-	return unread > 0 || state.RTT > 0 && state.Resent == 0 && state.SinceSent < took/2
 }
 
 // register makes an authenticated link subject to reviews.

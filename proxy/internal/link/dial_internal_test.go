@@ -4,7 +4,6 @@ import (
 	"context"
 	"net"
 	"net/netip"
-	"runtime"
 	"sync"
 	"testing"
 	"time"
@@ -75,29 +74,4 @@ func TestHandshakeTimeoutsReduceTheLimitOnlyUnderOverload(t *testing.T) {
 			}
 		})
 	}
-}
-
-func TestStarvedProcessBlamesItself(t *testing.T) {
-	t.Parallel()
-
-	listener := check.Must(net.Listen("tcp", "127.0.0.1:0"))
-	defer listener.Close() //nolint:errcheck // nothing depends on it
-
-	socket := sock.New(check.Must(net.DialTCP("tcp", nil, net.TCPAddrFromAddrPort(netip.MustParseAddrPort(listener.Addr().String())))))
-	defer sock.Reset(socket)
-
-	remote := check.Must(listener.Accept())
-	defer sock.Reset(remote)
-
-	check.Must(socket.Write([]byte("hello")))
-	if runtime.GOOS == "linux" && !starved(socket, time.Hour) {
-		t.Error("a hello that was sent just before the timeout counts against the endpoint")
-	}
-
-	if starved(socket, 0) {
-		t.Error("an endpoint that had all of the time to respond isn't to blame")
-	}
-
-	check.Must(remote.Write([]byte("response")))
-	check.Eventually(t, "an unread response counts against this process", func() bool { return starved(socket, 0) })
 }

@@ -151,9 +151,18 @@ func (e *Endpoint) openNew(ctx context.Context, alpn string) (Stream, error) {
 		ctx = limited
 	}
 
+	pauses := &e.manager.pauses
+	pauses.begin()
+	defer pauses.end()
+
 	start := time.Now()
 	stream, err := e.choose(ctx, alpn)
+
 	err = markRemoteTimeout(err, start, e.manager.HandshakeTimeout)
+	if (IsTimeout(err) || errors.Is(err, ErrAppSilent)) && pauses.pausedSince(start) {
+		err = errStarved
+	}
+
 	e.record(call, err)
 
 	return stream, err

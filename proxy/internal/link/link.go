@@ -60,6 +60,7 @@ type Manager struct {
 
 	idle     syncset.Ordered[*Conn] // the links in all keptPools
 	gateways meshgateway.Caller
+	pauses   pauseDetector
 }
 
 func (m *Manager) bundle() ca.Bundle { return *m.Plan.Trust().Bundle }

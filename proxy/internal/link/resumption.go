@@ -61,7 +61,7 @@ func (e *Endpoint) runResumption(ctx context.Context, d *Conn, config *tls.Confi
 	case err == nil:
 		// This link has no post-quantum protection. Envoy would have counted an aborted handshake as a failure.
 		_ = conn.Close()
-	case ctx.Err() != nil || IsTimeout(err) || IsStarved(err):
+	case ctx.Err() != nil || IsTimeout(err):
 		offer.Finish(resume.Interrupted)
 		return nil, state, err
 	}

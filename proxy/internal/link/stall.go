@@ -17,8 +17,6 @@ const (
 	// provenStall is how long a stall outlasts its latest evidence. Once the paused proxy's accept queue is full, its kernel
 	// ignores new connections, which can then provide no more.
 	provenStall = time.Minute
-	// outageRetransmits is how many retransmissions in a row show an outage, and not just a lost packet.
-	outageRetransmits = 2
 )
 
 // stallWatch tells a paused or overloaded proxy from an unreachable host while a handshake or a new stream is overdue: the
@@ -66,7 +64,8 @@ func (w *stallWatch) check() {
 	state := w.conn.AckState()
 
 	switch attempts := &w.conn.Endpoint.Attempts; {
-	case state.Retransmits >= outageRetransmits: // now, because other sessions can get through before this one's next retransmission
+	case state.Retransmits > 1 && state.SinceAck >= time.Second:
+		// Other sessions can get through before this one's next retransmission, and must know of the outage by then.
 		attempts.interruptedAt.set(0)
 	case state.RTT == 0, state.Retransmits > 0, state.SinceAck > stallProbe+stallCheck:
 	case time.Since(w.start)-state.SinceAck >= stallProbe-stallCheck/2+state.RTT:
