@@ -133,7 +133,7 @@ func (e *Endpoint) connect(ctx context.Context) (*net.TCPConn, error) {
 
 	tc, err := e.currentDialer().TCP(ctx, e.Address)
 	if err == nil {
-		e.noteConnectTime(start, OutageConnectTime)
+		e.noteConnectTime(tc, start, OutageConnectTime)
 	}
 
 	return tc, err
@@ -141,8 +141,14 @@ func (e *Endpoint) connect(ctx context.Context) (*net.TCPConn, error) {
 
 // noteConnectTime records an outage if connecting has taken longer than limit, unless a paused proxy explains that. A destination with
 // a full queue drops SYNs too.
-func (e *Endpoint) noteConnectTime(start time.Time, limit time.Duration) {
-	if time.Since(start) > limit && !e.Attempts.Stalled() && !e.manager.pauses.pausedSince(start) {
+func (e *Endpoint) noteConnectTime(tc *net.TCPConn, start time.Time, limit time.Duration) {
+	took := time.Since(start)
+	if took <= limit || e.Attempts.Stalled() || e.manager.pauses.pausedSince(start) {
+		return
+	}
+
+	// A busy process can be slow to notice the response, even without a pause.
+	if took-sock.New(tc).AckState().SinceAck > limit {
 		e.Attempts.interruptedAt.set(0)
 	}
 }
@@ -164,7 +170,7 @@ func (e *Endpoint) dialRelayed(ctx context.Context, via *proxy.Peer, alpn string
 		return nil, err
 	}
 
-	e.noteConnectTime(start, OutageConnectTime+time.Second) // this includes the handshakes with the gateways
+	e.noteConnectTime(tc, start, OutageConnectTime+time.Second) // this includes the handshakes with the gateways
 
 	return e.secure(ctx, e.newConn(tc, alpn, true), alpn, nil)
 }
