@@ -18,8 +18,9 @@ type way struct {
 
 // ways returns where a rule's outcomes send the request, once rollouts and the failover to peer meshes have applied.
 func (r *routing) ways(outcomes []*traffic.Choice, why traffic.Reason) (all []way) {
+	// Each of a rule's destinations has its own way, but several can fail over to the same one.
 	add := func(w way) {
-		if i := slices.IndexFunc(all, func(other way) bool { return other.target == w.target }); i >= 0 {
+		if i := slices.IndexFunc(all, func(other way) bool { return other.target == w.target }); i >= 0 && w.target.Peer != "" {
 			all[i].Percent += w.Percent
 		} else if w.Percent > 0 {
 			all = append(all, w)
