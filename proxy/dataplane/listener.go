@@ -306,7 +306,9 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 
 // predates reports whether a connection was established before this process had the listener.
 func (l *listener) predates(client *sock.Conn) bool {
-	return client.AckState().SinceSent > time.Since(l.opened)
+	const kernelTick = 10 * time.Millisecond // at most; the kernel's times can be that much too long
+
+	return client.AckState().SinceSent > time.Since(l.opened)+kernelTick
 }
 
 // discardAbandoned drops a call if its client timed out while no process was running. It has probably retried, so the call must not run.
