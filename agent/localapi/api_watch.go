@@ -52,7 +52,7 @@ func (api *Server) watchRoutes(ctx context.Context, mux *http.ServeMux) {
 			refuse(w, err)
 			return
 		}
-		explained := client.Recount(client.Telling(answer.Records), api.cfg.TrustDomain(), nil, time.Now())
+		explained := client.Recount(client.Telling(answer.Records), api.cfg.TrustDomain(), time.Now())
 		explained.Records = answer.Records
 		reply(w, http.StatusOK, explained)
 	})

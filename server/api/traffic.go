@@ -164,7 +164,7 @@ func (a *API) explainID(c *call) (any, error) {
 		return nil, err
 	}
 	r := client.Telling(found.Records)
-	e := client.Recount(r, a.cfg.Info.TrustDomain, state.PeerDomains(s), a.cfg.Now())
+	e := client.RecountWithPeers(r, a.cfg.Info.TrustDomain, state.PeerDomains(s), a.cfg.Now())
 	e.Records = found.Records // from both sides, or from two requests if IDs collide
 	e.Position = s.Position()
 	if r.Verdict == flow.Denied {

@@ -97,9 +97,13 @@ func ShortName(id spiffe.ID, trustDomain string, peers map[string]string) string
 	return flow.Short(id, trustDomain)
 }
 
-// Recount explains a record as fully as possible without contacting a server. peers maps the names of peer meshes to their
-// trust domains, and may be nil.
-func Recount(r flow.Record, trustDomain string, peers map[string]string, now time.Time) Explanation {
+// Recount explains a record as fully as possible without contacting a server.
+func Recount(r flow.Record, trustDomain string, now time.Time) Explanation {
+	return RecountWithPeers(r, trustDomain, nil, now)
+}
+
+// RecountWithPeers is Recount, but names the services in peer meshes as ShortName does.
+func RecountWithPeers(r flow.Record, trustDomain string, peers map[string]string, now time.Time) Explanation {
 	e := Explanation{Position: r.Plan, Records: []flow.Record{r}, Access: Access{Rule: -1, Reason: r.Decision}}
 	source, destination := ShortName(r.Source, trustDomain, peers), ShortName(r.Destination, trustDomain, peers)
 	fact := func(mark, format string, args ...any) {

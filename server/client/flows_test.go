@@ -82,7 +82,7 @@ func TestRecount(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r := base
 			row.change(&r)
-			e := client.Recount(r, "mesh.example.com", map[string]string{"b": "b.example.com"}, now)
+			e := client.RecountWithPeers(r, "mesh.example.com", map[string]string{"b": "b.example.com"}, now)
 			var text strings.Builder
 			for _, f := range e.Facts {
 				text.WriteString(f.Text + "\n")
@@ -111,7 +111,7 @@ func TestAdviceFollowsTheEvidence(t *testing.T) {
 	} {
 		record.Direction, record.Verdict, record.Destination = flow.Outbound, flow.Failed, api
 
-		advice := strings.Join(client.Recount(record, "mesh.test", nil, time.Now()).Next, "\n")
+		advice := strings.Join(client.Recount(record, "mesh.test", time.Now()).Next, "\n")
 		if !strings.Contains(advice, want) {
 			t.Errorf("got the advice %q, want %q", advice, want)
 		}
@@ -124,7 +124,7 @@ func TestOverloadAdviceCoversFairShares(t *testing.T) {
 		record.Source = spiffe.Service("mesh.test", "default", "web")
 		record.Destination = spiffe.Service("mesh.test", "default", "api")
 
-		advice := strings.Join(client.Recount(record, "mesh.test", nil, time.Now()).Next, "\n")
+		advice := strings.Join(client.Recount(record, "mesh.test", time.Now()).Next, "\n")
 		if !strings.Contains(advice, "meshctl alerts") || strings.Contains(advice, "upstream's limit") != hasBreaker {
 			t.Errorf("%s call: got the advice %q", direction, advice)
 		}
