@@ -55,8 +55,8 @@ func read(name string) content {
 		panic(err) // the file is embedded in the binary
 	}
 	var packed bytes.Buffer
-	w := gzip.NewWriter(&packed)
-	_, _ = w.Write(plain) // writing to memory can't fail
+	w, _ := gzip.NewWriterLevel(&packed, gzip.BestCompression) // it fails only for an invalid level
+	_, _ = w.Write(plain)                                      // writing to memory can't fail
 	_ = w.Close()
 	return content{plain: plain, packed: packed.Bytes(), tag: fmt.Sprintf(`W/"%.12x"`, sha256.Sum256(plain))}
 }
