@@ -12,6 +12,9 @@ import (
 // use, 20 ms, by more than one tick of the kernel's clock.
 const closeWindow = 15 * time.Millisecond
 
+// watchInterval is well below the idle time after which the kernel probes a client.
+const watchInterval = 2 * time.Second
+
 // maxSettleWaits limits how long a client that keeps writing can delay Settle.
 const maxSettleWaits = 3
 
@@ -107,8 +110,30 @@ func (c *Client) sentHTTP() bool {
 	return c.http
 }
 
-// watch inspects the client as soon as a one-way sender would have closed, unless the timer is stopped first. By the
-// end of a slow attempt, a client that half-closed and then timed out would look like one.
-func (c *Client) watch() *time.Timer {
-	return time.AfterFunc(closeWindow, func() { c.inspect() })
+// watch inspects the client as soon as a one-way sender would have closed, and then until it has, or stop is called. By the
+// end of a slow attempt, a client that half-closed and then timed out would look like one, and a keepalive probe would have
+// hidden when any other closed.
+func (c *Client) watch() (stop func()) {
+	var mu sync.Mutex
+	var timer *time.Timer // nil once stopped
+
+	mu.Lock()
+	defer mu.Unlock()
+
+	timer = time.AfterFunc(closeWindow, func() {
+		mu.Lock()
+		defer mu.Unlock()
+
+		if timer != nil && c.Sender() == Connected {
+			timer.Reset(watchInterval)
+		}
+	})
+
+	return func() {
+		mu.Lock()
+		defer mu.Unlock()
+
+		timer.Stop()
+		timer = nil
+	}
 }

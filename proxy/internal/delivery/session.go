@@ -56,7 +56,7 @@ type Session struct {
 // Open tries the route until the session can be delivered, or must be given up. In the latter case, the route's last
 // attempt may have succeeded nevertheless. If ctx ends first, that is a Final obstacle.
 func (s *Session) Open(ctx context.Context) Verdict {
-	defer s.Client.watch().Stop()
+	defer s.Client.watch()()
 	defer s.leaveLine()
 
 	// A new sender would otherwise overtake those that are waiting, or repeat their attempts.
