@@ -142,11 +142,11 @@ var networkFaults = []fault{
 		inject: filterRequests("counter reject with icmp type host-unreachable"), breaks: in(onset, during),
 	},
 	{name: "small MTU", duration: 3 * time.Second, inject: shrinkMTU},
-	{name: "delay 280ms", duration: 6 * time.Second, inject: delay(280 * time.Millisecond), runsLate: true},
+	{name: "delay 280ms", duration: 6 * time.Second, inject: delay(280 * time.Millisecond)},
 	{
 		// A busy machine adds to the delay, which could then exceed the default connect timeout.
 		name: "delay 50ms", duration: 3 * time.Second, inject: delay(50 * time.Millisecond), mixed: true,
-		site: patientSite, runsLate: true,
+		site: patientSite,
 	},
 	// This round trip exceeds the default connect timeout.
 	{name: "delay 1200ms", site: patientSite, duration: 9 * time.Second, inject: delay(1200 * time.Millisecond), runsLate: true},
