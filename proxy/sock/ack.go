@@ -11,8 +11,8 @@ type AckState struct {
 	Queued bool
 	// Ended is set once the remote side has closed or half-closed, while this side is still open.
 	Ended bool
-	// Retransmits counts consecutive retransmission timeouts, and Resent all packets that were sent again.
-	Retransmits, Resent int
+	// Retransmits counts consecutive retransmission timeouts.
+	Retransmits int
 	// Probes counts consecutive keepalive or zero-window probes without a response.
 	Probes int
 	// SinceAck and SinceData are the times since an acknowledgment and data last arrived.

@@ -20,7 +20,6 @@ func (c *Conn) AckState() AckState {
 		Queued:      info.Unacked > 0 || info.Notsent_bytes > 0,
 		Ended:       info.State == unix.BPF_TCP_CLOSE_WAIT,
 		Retransmits: int(info.Retransmits),
-		Resent:      int(info.Total_retrans),
 		Probes:      int(info.Probes),
 		SinceAck:    time.Duration(info.Last_ack_recv) * time.Millisecond,
 		SinceData:   time.Duration(info.Last_data_recv) * time.Millisecond,
