@@ -48,7 +48,7 @@ func (b *builder) rolePeers(c *proxy.Cluster, r records, service catalog.Name, s
 
 		shared, _ := memo(b, "import", imported, readImport)
 		far.Endpoints = confirmedHolders(far.Endpoints, shared, far.Port, peer, selected)
-		far.RoleHolders = nil // those of c cover all sites
+		far.RoleHolders = nil // c.RoleHolders covers all sites
 		far.Upgrade, far.NoAperture = c.Upgrade, c.NoAperture
 
 		b.clusters[far.Name] = far

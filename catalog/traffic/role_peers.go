@@ -17,7 +17,7 @@ type PeerClaim struct {
 	// Stale is set if the instance's node has lost its lease, or if a local claim has superseded this one while the peer
 	// mesh was unreachable.
 	Stale bool `json:"stale,omitzero"`
-	// Disputed is set if the claim is current, but the peer mesh refuses calls for the role because it knows of another.
+	// Disputed is set if the claim is current, but the peer mesh refuses calls for the role because it sees a second claim.
 	Disputed bool `json:"disputed,omitzero"`
 	// Serving is set if the instance takes calls for the role, and its proxy confirms the role for each connection.
 	Serving bool `json:"serving,omitzero"`

@@ -52,7 +52,7 @@ type failover struct {
 type peerRoute struct {
 	router  *traffic.Router
 	choices []*destination // by traffic.Choice.ID
-	// offset turns the router's targets into those of the upstream route.
+	// offset converts the router's target indexes to the upstream route's.
 	offset int
 }
 

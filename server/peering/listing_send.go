@@ -22,7 +22,7 @@ const maxListedInstance = maxFrame - 4<<10
 type listingSender struct {
 	stream *stream
 	quota  *quota
-	// listed has the instances that the peer may look up, including those of withheld services.
+	// listed has the instances that the peer may look up, even if their service is withheld.
 	listed map[catalog.Name]map[catalog.InstanceKey]listedDigest
 	at     *state.Snapshot // of the last update
 }

@@ -149,7 +149,7 @@ func (n *calledName) compareSettings(to traffic.Ref) (d consul.Difference, diffe
 
 	return consul.Difference{
 		Kind: "remote-settings", Value: []any{to.String(), theirs},
-		Text:   "its calls to " + to.String() + " use its own timeouts and load balancing, whereas Consul uses those of " + to.Service.Short(),
+		Text:   "its calls to " + to.String() + " use its own timeouts and load balancing, whereas Consul uses the settings of " + to.Service.Short(),
 		Remedy: "copy those settings to its service_policy",
 	}, !reflect.DeepEqual(theirs, settingsOf(n.name))
 }

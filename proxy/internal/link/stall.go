@@ -65,7 +65,7 @@ func (w *stallWatch) check() {
 
 	switch attempts := &w.conn.Endpoint.Attempts; {
 	case state.Retransmits > 1 && state.SinceAck >= time.Second:
-		// Other sessions can get through before this one's next retransmission, and must know of the outage by then.
+		// Other sessions can get through before this one's next retransmission, so report the outage now.
 		attempts.interruptedAt.set(0)
 	case state.RTT == 0, state.Retransmits > 0, state.SinceAck > stallProbe+stallCheck:
 	case time.Since(w.start)-state.SinceAck >= stallProbe-stallCheck/2+state.RTT:
