@@ -521,6 +521,20 @@ func TestDrain(t *testing.T) {
 	}
 }
 
+// gracePeriod signals when a drain starts to wait for it. The listeners close earlier, before the connections have been notified.
+type gracePeriod struct {
+	context.Context //nolint:containedctx // it is a context
+
+	once    sync.Once
+	started chan struct{}
+}
+
+func (g *gracePeriod) Done() <-chan struct{} {
+	g.once.Do(func() { close(g.started) })
+
+	return g.Context.Done()
+}
+
 // TestDrainLosesNoRequest: a request that is on its way when the drain begins gets its answer, on a new connection or an idle one. The answer
 // says that it is the connection's last. A connection that stays silent is closed after the grace period.
 func TestDrainLosesNoRequest(t *testing.T) {
@@ -547,11 +561,9 @@ func TestDrainLosesNoRequest(t *testing.T) {
 	request(idle)
 	check.Eventually(t, "all are accepted", func() bool { return m.a.plane.Left() == 3 })
 	drained := make(chan dataplane.Drained, 1)
-	go func() { drained <- m.a.plane.Drain(t.Context(), soon(t, 3*time.Second)) }()
-	check.Eventually(t, "nothing is accepted any more", func() bool {
-		listeners, err := m.a.plane.Listeners()
-		return err == nil && len(listeners) == 0
-	})
+	grace := &gracePeriod{Context: soon(t, 3*time.Second), started: make(chan struct{})}
+	go func() { drained <- m.a.plane.Drain(t.Context(), grace) }()
+	<-grace.started
 	for name, c := range map[string]net.Conn{"idle": idle, "fresh": fresh} {
 		if status, last := request(c); status != 200 || !last {
 			t.Errorf("%s: got %d, close %v; want an answer that is the last", name, status, last)
