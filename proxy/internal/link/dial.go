@@ -194,7 +194,7 @@ func (e *Endpoint) slowPath() bool {
 	return e.DefaultTimeout && e.RoundTrip() >= slowRoundTrip
 }
 
-// RoundTrip returns the round-trip time of the latest connection, or 0.
+// RoundTrip returns the round-trip time of the latest connection or slow channel, or 0.
 func (e *Endpoint) RoundTrip() time.Duration { return time.Duration(e.roundTrip.Load()) }
 
 // newConn wraps a new connection that will carry alpn, and records its round trip.

@@ -20,6 +20,9 @@ const (
 	shortPathPatience   = 250 * time.Millisecond
 )
 
+// delayedAck is how long the kernel usually holds back an acknowledgment while its application doesn't respond.
+const delayedAck = 40 * time.Millisecond
+
 var (
 	errDeclined = fmt.Errorf("%w: it is turned off there, or the host runs Envoy or Windows", multiplex.ErrUnsupported)
 	errDistant  = fmt.Errorf("%w: the round trip is too long", multiplex.ErrUnsupported)
@@ -57,6 +60,14 @@ func (t transport) unacknowledged() bool {
 // acknowledges frames, but may send none until its next retransmission. A client in connect() must not wait for that.
 func (t transport) stalled(c *multiplex.Channel) bool {
 	return t.unacknowledged() || c.Purpose().Ticket != 0 && c.LinkQuietFor() >= ackTimeout
+}
+
+// remeasure updates the endpoint's round trip, which would otherwise date from its latest handshake. A path that has become
+// slower must not count as a destination that is short of CPU time. Such a destination only delays its acknowledgments.
+func (t transport) remeasure() {
+	if stats, ok := t.PathStats(); ok {
+		t.dialed.Endpoint.roundTrip.Store(int64(max(t.socket.AckState().RTT-delayedAck, stats.MinRTT, 1)))
+	}
 }
 
 // Demultiplex returns the destination's side of a multiplexed link that runs on socket. See multiplex.NewLink for accept.
@@ -121,6 +132,10 @@ func (e *Endpoint) openChannel(ctx context.Context, alpn string, group *multiple
 		}
 
 		return nil, cmp.Or(ctx.Err(), errNeedsLink)
+	}
+
+	if time.Since(opened) >= slowSetup {
+		link.remeasure()
 	}
 
 	e.Attempts.observeSetup(link.dialed, opened)
