@@ -110,6 +110,17 @@ func (c *Client) sentHTTP() bool {
 	return c.http
 }
 
+// arrivedAfter reports whether the client is known to have come after t. It may have waited in the kernel's queue.
+func (c *Client) arrivedAfter(t time.Time) bool {
+	if c.socket == nil || !c.since.After(t) {
+		return false
+	}
+
+	state := c.socket.State()
+
+	return state.Timed && state.SinceData < time.Since(t)
+}
+
 // watch inspects the client as soon as a one-way sender would have closed, and then until it has, or stop is called. By the
 // end of a slow attempt, a client that half-closed and then timed out would look like one, and a keepalive probe would have
 // hidden when any other closed.

@@ -28,7 +28,8 @@ type Lines struct {
 type line struct {
 	waiting       []*place // oldest first
 	trying, turns int
-	latest        blockage // of any of its sessions
+	latest        blockage  // of any of its sessions
+	recovered     time.Time // when its latest outage was seen to be over; zero during one
 }
 
 // place is a session's place in a line. Only that session's goroutine uses it.
@@ -92,8 +93,8 @@ func (l *line) advance() {
 	}
 }
 
-// await waits for the session's turn or the end of ctx. It returns what blocks the line.
-func (p *place) await(ctx context.Context) blockage {
+// await waits for the session's turn or the end of ctx. It returns what blocks the line, and when the line recovered from an outage.
+func (p *place) await(ctx context.Context) (_ blockage, recovered time.Time) {
 	select {
 	case <-p.turn:
 	case <-ctx.Done():
@@ -102,7 +103,7 @@ func (p *place) await(ctx context.Context) blockage {
 	p.lines.mu.Lock()
 	defer p.lines.mu.Unlock()
 
-	return p.line.latest
+	return p.line.latest, p.line.recovered
 }
 
 // record notes the result of a session's turn.
@@ -110,7 +111,16 @@ func (p *place) record(attempt Attempt) {
 	p.lines.mu.Lock()
 	defer p.lines.mu.Unlock()
 
-	switch l := p.line; attempt.Obstacle {
+	l := p.line
+
+	switch {
+	case attempt.Obstacle == Outage:
+		l.recovered = time.Time{}
+	case attempt.Interrupted, attempt.Obstacle == None && l.recovered.IsZero():
+		l.recovered = time.Now()
+	}
+
+	switch attempt.Obstacle {
 	case None: // only the line's own pace holds up the others now
 		attempt.Obstacle = Slow
 		l.latest, l.turns = l.latest.after(attempt), min(l.turns+1, maxTurns)

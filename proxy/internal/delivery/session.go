@@ -109,8 +109,13 @@ func (s *Session) awaitTurn(ctx context.Context) Verdict {
 	}
 
 	s.Waiter.StartWait()
-	latest := s.place.await(ctx)
+	latest, recovered := s.place.await(ctx)
 	s.Waiter.EndWait()
+
+	// A line in front of a slow application can outlast an outage by hours.
+	if latest.metOutage && !recovered.IsZero() && s.Client.arrivedAfter(recovered) {
+		latest.metOutage = false
+	}
 
 	latest.metBacklog = latest.metBacklog || s.latest.metBacklog
 	latest.metOutage = latest.metOutage || s.latest.metOutage

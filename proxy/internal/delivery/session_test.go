@@ -225,6 +225,38 @@ func TestLineOutlastsTheBoundWhileItMoves(t *testing.T) {
 	})
 }
 
+func TestLineForgetsAnOutageForLaterSenders(t *testing.T) {
+	t.Parallel()
+
+	const outage = 3 * time.Second
+
+	for name, tc := range map[string]struct {
+		queued time.Duration // in the kernel, before the proxy accepted it
+		want   delivery.Verdict
+	}{
+		"sent after the outage": {queued: time.Second, want: delivery.Deliver},
+		"sent in the outage":    {queued: 21 * time.Second, want: delivery.Lose},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			start := time.Now()
+			w := faultFor(restart, outage)
+			w.mute, w.periods = true, append(w.periods, period{slowApp, start.Add(outage), start.Add(never)})
+			wait := sendEvery(t, w, 300, time.Millisecond)
+
+			time.Sleep(outage + 20*time.Second)
+
+			linger := 100 * time.Millisecond
+			late := &call{world: w, kind: impatient, start: time.Now().Add(-tc.queued), ends: linger, closes: linger, timed: true}
+
+			if got := late.open(t.Context()); got != tc.want {
+				t.Errorf("%s: the verdict for a lingering sender is %v, want %v", name, got, tc.want)
+			}
+
+			wait()
+		})
+	}
+}
+
 func TestOutageDoesNotDelayAStop(t *testing.T) {
 	t.Parallel()
 

@@ -43,6 +43,7 @@ type period struct {
 type world struct {
 	periods  []period
 	roles    bool
+	mute     bool // the application never responds
 	lines    delivery.Lines
 	backlog  waitq.Backlog
 	stopping atomic.Bool
@@ -164,7 +165,7 @@ func (c *call) Destination() delivery.Destination {
 
 // Try implements delivery.Route.
 func (c *call) Try(ctx context.Context) delivery.Attempt {
-	attempt := delivery.Attempt{Roles: c.world.roles}
+	attempt := delivery.Attempt{Roles: c.world.roles, Mute: c.world.mute}
 	took := roundTrip
 
 	switch now := c.world.at(time.Now()); now.fault {
