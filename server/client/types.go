@@ -183,6 +183,8 @@ type Result struct {
 	// WarningCodes maps the warnings that have a machine-readable code to that code.
 	WarningCodes map[string]string `json:"warning_codes,omitempty"`
 	DryRun       bool              `json:"dry_run,omitempty"`
+	// Effect is what the write would do to calls. Only a dry run has one, and only from servers newer than 0.7.0.
+	Effect *Effect `json:"effect,omitempty"`
 }
 
 // ApplyRequest lists writes to apply atomically.
