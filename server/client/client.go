@@ -397,6 +397,7 @@ func (c *Client) send(ctx context.Context, method, path, contentType string, bod
 	if !c.token.IsZero() {
 		req.Header.Set("Authorization", "Bearer "+string(c.token.Reveal()))
 	}
+	setEffectHeader(req)
 	done, err := intercept.Before(req)
 	if err != nil {
 		return nil, err

@@ -19,11 +19,39 @@ type PreviewRequest struct {
 	Prune bool   `json:"prune,omitempty"`
 }
 
+// EffectHeader is the request header that overrides whether a Result has an Effect. Its value is EffectInclude or EffectSkip.
+const EffectHeader = "Mesh-Effect"
+
+// The values of EffectHeader.
+const (
+	EffectInclude = "include"
+	EffectSkip    = "skip"
+)
+
+type effectKey struct{}
+
+// WithEffect returns a context in which real writes also return their Effect. The servers compute it while they commit, so it can
+// delay the response by a second or two, but never the write.
+func WithEffect(ctx context.Context) context.Context {
+	return context.WithValue(ctx, effectKey{}, EffectInclude)
+}
+
+// WithoutEffect returns a context in which not even dry runs return an Effect, so they never wait for hosts.
+func WithoutEffect(ctx context.Context) context.Context {
+	return context.WithValue(ctx, effectKey{}, EffectSkip)
+}
+
+func setEffectHeader(req *http.Request) {
+	if value, ok := req.Context().Value(effectKey{}).(string); ok {
+		req.Header.Set(EffectHeader, value)
+	}
+}
+
 // An Effect is what a change would do to calls. It names only what the caller may read.
 type Effect struct {
 	// Findings has at most MaxFindings entries, the most severe first.
 	Findings []Finding `json:"findings,omitempty"`
-	// Omitted counts the findings beyond MaxFindings.
+	// Omitted counts the findings beyond MaxFindings, except for gains, which a last finding sums up.
 	Omitted int `json:"omitted,omitempty"`
 	// Incomplete has a sentence for each reason why findings may be missing.
 	Incomplete []string `json:"incomplete,omitempty"`
@@ -101,8 +129,8 @@ func (e Effect) Cuts() bool {
 // Only for 0.7.0: the next release can drop this.
 var ErrNoPreview = errors.New("no preview of this change's effect on live calls: the servers run 0.7.0, which can't compute one")
 
-// Preview returns what a change would do to calls. It needs only permission to read the resources. A change that the servers would
-// reject returns the same error as the write.
+// Preview returns what a change would do to calls. It needs only permission to read the resources. It returns an error for a change
+// that the servers would reject.
 func (c *Client) Preview(ctx context.Context, req PreviewRequest) (Effect, error) {
 	effect, err := do[Effect](ctx, c, http.MethodPost, "/v1/preview", req)
 	if CodeOf(err) == CodeNotFound { // the route itself never responds with this code

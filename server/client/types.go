@@ -183,7 +183,7 @@ type Result struct {
 	// WarningCodes maps the warnings that have a machine-readable code to that code.
 	WarningCodes map[string]string `json:"warning_codes,omitempty"`
 	DryRun       bool              `json:"dry_run,omitempty"`
-	// Effect is what the write would do to calls. Only a dry run has one, and only from servers newer than 0.7.0.
+	// Effect is what the write would do to calls. Dry runs have one, and so do writes with WithEffect, unless the servers run 0.7.0.
 	Effect *Effect `json:"effect,omitempty"`
 }
 
