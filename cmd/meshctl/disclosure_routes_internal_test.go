@@ -189,6 +189,11 @@ func requestBodies(m *sharedMesh) map[string][]string {
 			`{"intentions": [{"source": "*", "destination": "infra/ledger", "action": "deny"}]}`,
 			`{"prune": "hush-set"}`,
 		},
+		"POST /v1/preview": {
+			`{"resources": [{"kind": "intention", "spec": {"source": "*", "destination": "shop/api", "action": "deny"}}]}`,
+			`{"resources": [{"kind": "intention", "spec": {"source": "*", "destination": "infra/ledger", "action": "deny"}}]}`,
+			`{"delete": [{"kind": "set", "parts": ["hush-set"]}], "prune": true}`,
+		},
 		"POST /v1/can-i": {
 			`{"verb": "read", "kind": "service", "namespace": "infra", "name": "vault"}`,
 			encode(client.CanRequest{Verb: "write", Kind: "service", Namespace: "infra", Name: "vault", Accessor: m.infraToken.Token.Accessor}),

@@ -145,6 +145,7 @@ type API struct {
 	end       sync.Once
 
 	discoveries *fair.Queue
+	previews    *fair.Queue
 }
 
 const (
@@ -181,7 +182,7 @@ func New(cfg Config) *API {
 	return &API{
 		cfg: cfg, resources: resources, proofs: attest.New(),
 		watches: fair.NewPool(maxWatches, adminReserve), writes: fair.NewPool(maxWrites, adminReserve), ending: make(chan struct{}),
-		discoveries: fair.NewQueue(maxDiscoveries),
+		discoveries: fair.NewQueue(maxDiscoveries), previews: fair.NewQueue(maxPreviews),
 	}
 }
 

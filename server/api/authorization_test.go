@@ -151,9 +151,10 @@ var routeRows = map[string]string{
 	"PUT /v1/service_policies/{namespace}/{name}":    "shop:S",
 	"DELETE /v1/service_policies/{namespace}/{name}": "shop:S",
 
-	"GET /v1/search":  readers + " shop:SAO api:SAO",
-	"POST /v1/export": self,
-	"POST /v1/parse":  self,
+	"GET /v1/search":   readers + " shop:SAO api:SAO",
+	"POST /v1/export":  self,
+	"POST /v1/parse":   self,
+	"POST /v1/preview": self,
 
 	"GET /v1/login":           public,
 	"POST /v1/login/start":    public,

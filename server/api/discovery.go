@@ -52,15 +52,20 @@ func (d discoverer) serve(c *call) (any, error) {
 		}
 	}
 
+	return d.view(c, query, reader)
+}
+
+// view queries the hosts, and returns what the reader may see of their reports.
+func (d discoverer) view(c *call, query discovery.Query, reader discovery.Reader) (client.Discovery, error) {
 	leave, err := d.api.discoveries.Enter(c.Context(), fair.OwnerOf(c.Context()).Group)
 	if err != nil {
-		return nil, memoryError(err)
+		return client.Discovery{}, memoryError(err)
 	}
 	defer leave()
 
 	input, err := d.fetch(c, query)
 	if err != nil {
-		return nil, memoryError(err)
+		return client.Discovery{}, memoryError(err)
 	}
 	if len(input.Responses) > 0 || !query.OptedIn {
 		input.Meshed = d.meshedPairs(input.Now)

@@ -2,6 +2,7 @@ package api
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
@@ -129,6 +130,13 @@ func (a *API) leave(c *call) (any, error) {
 		}
 		out.Position, out.Changes = removed.Position, append(out.Changes, removed.Changes...)
 		out.Warnings = append(out.Warnings, removed.Warnings...)
+		if out.Effect == nil {
+			out.Effect = removed.Effect
+		} else if effect := removed.Effect; effect != nil {
+			out.Effect.Findings = append(out.Effect.Findings, effect.Findings...)
+			out.Effect.Omitted += effect.Omitted
+			out.Effect.Incomplete = slices.Compact(append(out.Effect.Incomplete, effect.Incomplete...))
+		}
 		if len(removed.Changes) < leaveChunk && len(offline) <= leaveChunk {
 			return out, nil
 		}

@@ -75,23 +75,16 @@ func (a *API) put(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return a.write(c, []resource.Resource{r}, demand, false)
+	out, err := a.transact(c, "", false, func(t *resource.Transaction) error { return t.Put(r, demand) })
+	return c.tagged(out), err
 }
 
-// write writes resources atomically.
-func (a *API) write(c *call, resources []resource.Resource, demand resource.Precondition, dry bool) (any, error) {
-	out, err := a.transact(c, "", dry, func(t *resource.Transaction) error {
-		for _, r := range resources {
-			if err := t.Put(r, demand); err != nil {
-				return err
-			}
-		}
-		return nil
-	})
-	if err == nil && !dry && len(out.Changes) == 1 {
+// tagged sets the ETag of a write to one resource, and returns the result.
+func (c *call) tagged(out client.Result) client.Result {
+	if !out.DryRun && len(out.Changes) == 1 {
 		c.out.Header().Set("ETag", entityTag(out.Changes[0].Revision))
 	}
-	return out, err
+	return out
 }
 
 func (a *API) delete(c *call) (any, error) {
@@ -108,17 +101,45 @@ func (a *API) delete(c *call) (any, error) {
 	})
 }
 
-// apply writes a list of resources atomically. Each is authorized individually after all are decoded, so that a denial can name the resource.
+// apply writes a list of resources atomically.
 func (a *API) apply(c *call) (any, error) {
-	raw, err := readBody(c)
+	req, err := verbatimBody[client.ApplyRequest](c, "apply request")
 	if err != nil {
 		return nil, err
 	}
-	// Don't use resource.Decode, because each spec's bytes must be preserved.
-	var req client.ApplyRequest
-	if err := json.Unmarshal(raw, &req, json.RejectUnknownMembers(true)); err != nil {
-		return nil, apierr.Invalid("apply request", &catalog.FieldError{Problem: err.Error()})
+	resources, err := a.decodeApply(c, acl.Write, req)
+	if err != nil {
+		return nil, err
 	}
+	// The transaction doesn't check unchanged resources, so the state must be fresh.
+	if _, err := a.cfg.State.Fresh(c.Context()); err != nil {
+		return nil, err
+	}
+
+	now := a.cfg.Now().UTC()
+	write := func(t *resource.Transaction) error { return t.Apply(req, resources, now) }
+	if req.Set != "" {
+		return a.transact(c, resource.NoteApplySet+req.Set, req.DryRun, write)
+	}
+
+	out, err := a.transact(c, "", req.DryRun, write)
+	return c.tagged(out), err
+}
+
+// verbatimBody is like body, but preserves the bytes of each spec in the request.
+func verbatimBody[T any](c *call, what string) (req T, err error) {
+	raw, err := readBody(c)
+	if err != nil {
+		return req, err
+	}
+	if err := json.Unmarshal(raw, &req, json.RejectUnknownMembers(true)); err != nil {
+		return req, apierr.Invalid(what, &catalog.FieldError{Problem: err.Error()})
+	}
+	return req, nil
+}
+
+// decodeApply returns a request's resources in the order of writing. Each is authorized individually, so that a denial can name it.
+func (a *API) decodeApply(c *call, verb acl.Verb, req client.ApplyRequest) ([]resource.Resource, error) {
 	resources := make([]resource.Resource, 0, len(req.Resources))
 	seen, cost := map[string]bool{}, 0
 	var problems catalog.Problems
@@ -141,7 +162,7 @@ func (a *API) apply(c *call) (any, error) {
 			problems.Add(at, "duplicates an earlier %s: remove one", one.Kind)
 		}
 		seen[r.Ref().Path()] = true
-		if err := c.authorize(acl.Write, resource.ACLResource(one.Kind), r.Scope()); err != nil {
+		if err := c.authorize(verb, resource.ACLResource(one.Kind), r.Scope()); err != nil {
 			return nil, err
 		}
 		resources = append(resources, r)
@@ -151,19 +172,12 @@ func (a *API) apply(c *call) (any, error) {
 		return nil, apierr.Invalid("apply request", err)
 	}
 	if req.Set != "" {
-		if err := c.authorize(acl.Write, acl.Set, resource.NamedScope(req.Set)); err != nil {
+		if err := c.authorize(verb, acl.Set, resource.NamedScope(req.Set)); err != nil {
 			return nil, err
 		}
 	}
-	// The transaction doesn't check unchanged resources, so the state must be fresh.
-	if _, err := a.cfg.State.Fresh(c.Context()); err != nil {
-		return nil, err
-	}
 	a.resources.SortForWrite(resources)
-	if req.Set != "" {
-		return a.applySet(c, req, resources)
-	}
-	return a.write(c, resources, resource.Precondition{}, req.DryRun)
+	return resources, nil
 }
 
 // deleteAll deletes a list of resources atomically. Each is authorized individually.
@@ -172,7 +186,7 @@ func (a *API) deleteAll(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := a.mayDelete(c, req); err != nil {
+	if err := a.checkDelete(c, acl.Write, req); err != nil {
 		return nil, err
 	}
 	if _, err := a.cfg.State.Fresh(c.Context()); err != nil {
@@ -183,8 +197,8 @@ func (a *API) deleteAll(c *call) (any, error) {
 	})
 }
 
-// mayDelete validates the request and checks the caller's permission for each resource.
-func (a *API) mayDelete(c *call, req client.DeleteRequest) error {
+// checkDelete validates the request and checks the caller's permission for each resource.
+func (a *API) checkDelete(c *call, verb acl.Verb, req client.DeleteRequest) error {
 	var problems catalog.Problems
 	if len(req.Resources) == 0 {
 		problems.Add("resources", "missing: specify the resources to delete")
@@ -206,7 +220,7 @@ func (a *API) mayDelete(c *call, req client.DeleteRequest) error {
 			problems.Add(at, "duplicates an earlier %s: remove one", ref.Kind)
 		}
 		seen[ref.Path()] = true
-		if err := c.authorize(acl.Write, resource.ACLResource(ref.Kind), what); err != nil {
+		if err := c.authorize(verb, resource.ACLResource(ref.Kind), what); err != nil {
 			return err
 		}
 	}
@@ -231,8 +245,3 @@ func flatten(err error) error {
 
 // collection returns nil for an unknown kind.
 func (a *API) collection(kind client.Kind) resource.Collection { return a.resources.Collection(kind) }
-
-// transact runs fn as a transaction on behalf of the caller: see resource.Registry.Transact.
-func (a *API) transact(c *call, note string, dry bool, fn func(*resource.Transaction) error) (client.Result, error) {
-	return a.resources.Transact(c.Context(), c.caller(), note, dry, fn)
-}

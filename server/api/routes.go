@@ -118,6 +118,11 @@ func (a *API) routes() []route {
 		{http.MethodPost, "/v1/apply", acl.Write, acl.Each, nil, a.apply, operation{
 			summary: "Create or update resources atomically", body: client.ApplyRequest{}, answer: client.Result{}, errors: conflicts, limit: maxApply,
 		}},
+		// Each resource is authorized individually.
+		{http.MethodPost, "/v1/preview", acl.Read, acl.Each, nil, a.preview, operation{
+			summary: "Preview what writes and deletions would do to live calls", body: client.PreviewRequest{}, answer: client.Effect{},
+			errors: []client.Code{client.CodeConflict}, limit: maxApply,
+		}},
 		{http.MethodPost, "/v1/intentions/check", acl.Read, acl.Intention, some, a.check, operation{
 			summary: "Check whether intentions allow a request", body: client.AccessRequest{}, answer: client.Access{}, query: staleness,
 		}},

@@ -7,12 +7,6 @@ import (
 	"github.com/meshd/meshd/server/internal/resource"
 )
 
-// applySet writes resources as a set, atomically.
-func (a *API) applySet(c *call, req client.ApplyRequest, resources []resource.Resource) (any, error) {
-	now := a.cfg.Now().UTC()
-	return a.transact(c, resource.NoteApplySet+req.Set, req.DryRun, func(t *resource.Transaction) error { return t.ApplySet(req, resources, now) })
-}
-
 // deleteSet deletes a set and, with ?prune=true, its members.
 func (a *API) deleteSet(c *call) (any, error) {
 	name, q := c.PathValue("name"), c.URL.Query()

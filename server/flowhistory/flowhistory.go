@@ -44,6 +44,7 @@ type Memory struct {
 	ledger    ledger
 	detailed  *fair.Queue
 	ejections atomic.Int64 // when ejections were last queried, in Unix seconds
+	learned   atomic.Bool  // whether the ledger has caught up with the hosts since the start
 }
 
 // New returns a Memory with no stored history.
@@ -127,9 +128,15 @@ func (m *Memory) recall(ctx context.Context, reader Reader, q tally.Question) (q
 	if err != nil {
 		return query.Recalled{}, flow.Coverage{}, err
 	}
+	return got, m.absorb(reader, q, got), nil
+}
+
+// absorb adds the hosts' calls to the ledger, and removes the rows that the reader may not see from the table.
+func (m *Memory) absorb(reader Reader, q tally.Question, got query.Recalled) flow.Coverage {
+	hasCalls := (q.By == flow.ByCall || q.By == tally.ByUse) && q.Group == "" // a group's rows may lack their real paths
 	coverage := m.coverage(reader, q, got)
 	for k, v := range got.Table {
-		if detailed && q.Group == "" { // otherwise, the rows may lack their real paths
+		if onlyTCPCounts := q.By == tally.ByUse && v.Calls() == 0 && !v.TCP.Empty(); hasCalls && !onlyTCPCounts {
 			m.ledger.add(&k, v.Use(), q.Now)
 		}
 		sides := pair{k.Source, k.Destination}
@@ -140,7 +147,7 @@ func (m *Memory) recall(ctx context.Context, reader Reader, q tally.Question) (q
 			delete(got.Table, k)
 		}
 	}
-	return got, coverage, nil
+	return coverage
 }
 
 // HiddenHost replaces the name of a node that the reader may not read.

@@ -92,7 +92,10 @@ func (m *Memory) learn(ctx context.Context, thorough bool) {
 	defer cancel()
 
 	now := time.Now()
-	_, _, _ = m.recall(ctx, Reader{}, tally.Ask(flow.Window{By: tally.ByUse, Since: now.Add(-back)}, now))
+	_, _, err := m.recall(ctx, Reader{}, tally.Ask(flow.Window{By: tally.ByUse, Since: now.Add(-back)}, now))
+	if thorough && err == nil {
+		m.learned.Store(true)
+	}
 	m.learnEjections(ctx, min(back, fullSyncEvery*learnInterval+learnOverlap))
 }
 

@@ -3,15 +3,12 @@ package flowhistory
 import (
 	"context"
 	"fmt"
-	"reflect"
-	"slices"
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -59,32 +56,24 @@ func (m *Memory) Plan(ctx context.Context, reader Reader, s *state.Snapshot, cha
 		return client.Impact{}, err
 	}
 	impact := client.Impact{Breaks: []client.AffectedCall{}, Opens: []client.AffectedCall{}, Unsure: []client.AffectedCall{}, Evidence: evidence}
-	before := judge{state: s, trustDomain: m.cfg.TrustDomain, now: time.Now()}
-	after := before
-	after.change = change.editor()
+	comparison := Compare(s, s, m.cfg.TrustDomain, reader, time.Now())
+	comparison.after.change = change.editor()
 	lenient := 0
 	for _, calls := range pairs {
-		was, would := before.termsOf(calls[0].pair()), after.termsOf(calls[0].pair())
-		if would.lenient {
+		if comparison.load(calls[0].pair()); comparison.would.lenient {
 			lenient += len(calls)
 		}
-		closed := slices.DeleteFunc(before.calledNames(calls[0].pair()), after.mayCall)
-		if len(closed) == 0 && reflect.DeepEqual(was, would) {
+		if comparison.same {
 			continue
 		}
 		if !reader.sees(calls[0].pair()) {
-			calls = reader.asCalled(calls, closed)
+			calls = reader.asCalled(calls, comparison.closed)
 		}
 		for _, c := range calls {
 			if ctx.Err() != nil {
 				return impact, ctx.Err()
 			}
-			next := after.rule(would, &c.Call)
-			if len(closed) > 0 && next.allowed != none {
-				why := "it may be routed through " + reader.calledName(closed[0]) + ", which no intention would allow"
-				next = ruling{allowed: some, why: why}
-			}
-			weigh(&impact, &c, before.rule(was, &c.Call), next)
+			comparison.weigh(&impact, &c)
 		}
 	}
 	if lenient > 0 {
@@ -124,19 +113,4 @@ func (r Reader) asCalled(calls []recorded, names []pair) []recorded {
 	}
 
 	return []recorded{merged}
-}
-
-// weigh lists a call if the change affects it. A call that was never allowed can't break.
-func weigh(impact *client.Impact, c *recorded, was, would ruling) {
-	passes := was.allowed != none && c.passed()
-	fails := was.allowed == none || was.allowed == some && c.was[denied]
-	one := client.AffectedCall{Call: c.Call, Count: c.count, First: tally.Time(c.use.First), Last: tally.Time(c.use.Last), Why: would.why}
-	switch {
-	case would.allowed == none && passes:
-		impact.Breaks = append(impact.Breaks, one)
-	case would.allowed == all && fails:
-		impact.Opens = append(impact.Opens, one)
-	case would.allowed == some && (passes || fails) && (was.allowed != some || !reflect.DeepEqual(was.conditions, would.conditions)):
-		impact.Unsure = append(impact.Unsure, one)
-	}
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/server/store"
 )
 
 type dryRunKey struct{}
@@ -54,16 +53,7 @@ func (d *dryRun) update(ctx context.Context, s *State, fn func(*Tx) error) (cata
 		return position, err
 	}
 
-	batch := store.Batch{To: store.Position(position)}
-	for _, op := range txn.Ops {
-		if op.Delete {
-			batch.Deletes = append(batch.Deletes, op.Key)
-		} else {
-			batch.Puts = append(batch.Puts, store.Pair{Key: op.Key, Value: op.Value, ModRevision: position.Revision + 1})
-		}
-	}
-
-	d.snapshot, _, _ = d.snapshot.apply(batch)
+	d.snapshot, _ = tx.Draft().Apply()
 
 	return position, nil
 }

@@ -140,9 +140,10 @@ func UnlessDenied(err error) error {
 	return err
 }
 
-// Intercept returns the context for running a command. Requests made with it show progress, and can't write during a dry run.
+// Intercept returns the context for running a command. Requests made with it show progress, return the effect of a write, and can't
+// write during a dry run.
 func (a *App) Intercept(ctx context.Context) context.Context {
-	return intercept.With(ctx, func(req *http.Request) (func(), error) {
+	return intercept.With(client.WithEffect(ctx), func(req *http.Request) (func(), error) {
 		if a.DryRun && !readOnly(req) {
 			if req.URL.Host == agentHost {
 				return nil, fmt.Errorf("blocked %s %s during a dry run; nothing was changed, but this is a bug in meshctl", req.Method, req.URL.Path)
@@ -160,7 +161,8 @@ func (a *App) Intercept(ctx context.Context) context.Context {
 // readOnly reports whether a request is known to change nothing.
 func readOnly(req *http.Request) bool {
 	switch req.Method + " " + req.URL.Path {
-	case "POST /v1/can-i", "POST /v1/explain", "POST /v1/intentions/check", "POST /v1/intentions/plan", "POST /v1/adoptions/test":
+	case "POST /v1/can-i", "POST /v1/explain", "POST /v1/intentions/check", "POST /v1/intentions/plan", "POST /v1/adoptions/test",
+		"POST /v1/preview":
 		return true
 	case "POST /v1/apply", "POST /v1/delete", "POST /v1/intentions/undo", "POST /v1/routes/undo", "POST /v1/intentions/enforce",
 		"POST /v1/intentions/align":

@@ -8,7 +8,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
@@ -83,7 +83,7 @@ func (r *report) floatingAddresses(
 			}
 
 			if evidence.vacant(ip) ||
-				readable && impact.MobilityOf(workloads(), adoption.Ref(), entry, evidence.isFixed) == impact.LikelyFloats {
+				readable && directcall.MobilityOf(workloads(), adoption.Ref(), entry, evidence.isFixed) == directcall.LikelyFloats {
 				reported[ip] = true
 				service := adoption.Ref().Short()
 				r.add(client.FactWarn, "address %s of %s is not recorded as floating, "+

@@ -31,14 +31,13 @@ atomic change. "meshctl check" lists the current differences.`,
 
 			req := client.AlignRequest{Source: a.Qualify(args[0]), Destination: a.Qualify(args[1]), DryRun: true}
 
-			planned, err := api.Align(ctx, req) // the dry run determines which proxies to wait for
+			planned, err := api.Align(client.WithoutEffect(ctx), req) // the dry run determines which proxies to wait for
 			if err != nil {
 				return err
 			}
 			if len(planned.Changes) == 0 {
 				a.Note("%s → %s is already aligned, or its destination is not exported to that peer", req.Source, req.Destination)
 			}
-			warnOfChanges(ctx, a, api, planned.Changes)
 
 			req.DryRun = a.DryRun
 

@@ -54,12 +54,11 @@ while other clients write continuously; it is safe to retry.`,
 				return err
 			}
 			req.Resources, req.DryRun = specs(resources), a.DryRun
-			warnOfApply(cmd.Context(), a, api, req)
-			services, err := affectedServices(cmd.Context(), api, resources, req, w.on)
+			services, err := affectedServices(cmd.Context(), a, api, resources, req, w.on)
 			if err != nil {
 				return err
 			}
-			return w.change(cmd.Context(), a, api, services, func() (client.Result, error) { return applyFiles(cmd.Context(), api, req, resources) })
+			return w.change(cmd.Context(), a, api, services, func() (client.Result, error) { return applyFiles(cmd.Context(), a, api, req, resources) })
 		},
 	}
 	fileFlag(c, &paths)
@@ -93,7 +92,9 @@ func specs(resources []manifest.Resource) []client.Resource {
 
 // affectedServices returns the services whose proxies --wait waits for: those affected by the resources, including resources
 // that --prune would delete.
-func affectedServices(ctx context.Context, api *client.Client, resources []manifest.Resource, req client.ApplyRequest, wait bool) ([]catalog.Name, error) {
+func affectedServices(
+	ctx context.Context, a *cli.App, api *client.Client, resources []manifest.Resource, req client.ApplyRequest, wait bool,
+) ([]catalog.Name, error) {
 	var names []catalog.Name
 	for _, r := range resources {
 		names = addNames(names, servicesOf(r.Value))
@@ -102,7 +103,7 @@ func affectedServices(ctx context.Context, api *client.Client, resources []manif
 		return names, nil
 	}
 	req.DryRun = true
-	would, err := applyFiles(ctx, api, req, resources)
+	would, err := applyFiles(client.WithoutEffect(ctx), a, api, req, resources)
 	if err != nil {
 		return nil, err
 	}

@@ -144,8 +144,13 @@ func (w *waiter) wait(ctx context.Context, a *cli.App, api *client.Client, pos c
 	return nil
 }
 
-// showResult prints the result of a write.
+// showResult prints the effect, the warnings and the changes of a write.
 func showResult(a *cli.App, r client.Result) error {
+	showEffect(a, r)
+	return showChanges(a, r)
+}
+
+func showChanges(a *cli.App, r client.Result) error {
 	a.Warn(r.Warnings)
 	t := cli.Table{Columns: []string{"KIND", "NAME", "CHANGE"}}
 	var text strings.Builder

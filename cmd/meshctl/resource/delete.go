@@ -53,12 +53,11 @@ func deleteResources(ctx context.Context, a *cli.App, req client.DeleteRequest) 
 	if err != nil {
 		return err
 	}
-	warnOfDelete(ctx, a, api, req)
 	req.DryRun = a.DryRun
 	var result client.Result
 	switch {
 	case len(req.Resources) > 1 || req.DryRun || req.Prune:
-		result, err = api.DeleteAll(ctx, req)
+		result, err = sendDelete(ctx, a, api, req)
 	case one.Kind == client.KindSet:
 		result, err = api.DeleteSet(ctx, one.Parts[0], false)
 	default:
@@ -125,6 +124,5 @@ func remove(ctx context.Context, a *cli.App, ref client.Ref, services []catalog.
 	if err != nil {
 		return err
 	}
-	warnOfDelete(ctx, a, api, client.DeleteRequest{Resources: []client.Ref{ref}})
 	return w.change(ctx, a, api, services, func() (client.Result, error) { return deleteOne(ctx, a, api, ref, client.AnyRevision) })
 }

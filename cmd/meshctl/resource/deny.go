@@ -89,10 +89,11 @@ func (d denyCheck) show(result client.Result) error {
 		warnings = nil // they are part of the document
 	}
 
-	err := showResult(d.app, result)
+	err := showChanges(d.app, result)
 	for _, note := range d.notes {
 		d.app.Note("%s", note)
 	}
+	showEffect(d.app, result)
 	d.app.Warn(warnings)
 
 	return err

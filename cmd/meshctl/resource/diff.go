@@ -41,10 +41,11 @@ field by field. Nothing is changed. Use the same flags as for "meshctl apply".`,
 				return err
 			}
 			req.Resources = specs(resources)
-			result, err := applyFiles(cmd.Context(), api, req, resources)
+			result, err := applyFiles(cmd.Context(), a, api, req, resources)
 			if err != nil {
 				return err
 			}
+			showEffect(a, result)
 			changed, err := showDiff(a, result)
 			return cli.Verdict(!changed || !detailed, err)
 		},

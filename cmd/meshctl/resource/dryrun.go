@@ -17,7 +17,7 @@ import (
 // put writes a resource at a revision. A dry run goes through Apply, because Put has none.
 func put(ctx context.Context, a *cli.App, api *client.Client, ref client.Ref, spec json.RawMessage, revision uint64) (client.Result, error) {
 	if a.DryRun {
-		return api.Apply(ctx, client.ApplyRequest{Resources: []client.Resource{{Kind: ref.Kind, Spec: spec}}, DryRun: true})
+		return sendApply(ctx, a, api, client.ApplyRequest{Resources: []client.Resource{{Kind: ref.Kind, Spec: spec}}, DryRun: true})
 	}
 	return api.Put(ctx, ref, spec, revision)
 }
@@ -25,7 +25,7 @@ func put(ctx context.Context, a *cli.App, api *client.Client, ref client.Ref, sp
 // deleteOne deletes a resource at a revision. A dry run goes through DeleteAll, because Delete has none.
 func deleteOne(ctx context.Context, a *cli.App, api *client.Client, ref client.Ref, revision uint64) (client.Result, error) {
 	if a.DryRun {
-		return api.DeleteAll(ctx, client.DeleteRequest{Resources: []client.Ref{ref}, DryRun: true})
+		return sendDelete(ctx, a, api, client.DeleteRequest{Resources: []client.Ref{ref}, DryRun: true})
 	}
 	return api.Delete(ctx, ref, revision)
 }
@@ -39,6 +39,7 @@ func finishDryRun(a *cli.App, result client.Result, err error, would cli.Change)
 		}
 	}
 
+	showEffect(a, result)
 	a.Warn(result.Warnings)
 
 	return a.FinishDryRun(err, would)
@@ -110,6 +111,7 @@ func previewDrain(ctx context.Context, a *cli.App, api *client.Client, ref clien
 		}
 	}
 
+	showEffect(a, result)
 	a.Warn(result.Warnings)
 
 	return a.FinishDryRun(err, changes...)

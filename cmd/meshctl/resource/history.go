@@ -167,11 +167,10 @@ func undo(ctx context.Context, a *cli.App, method undoMethod, req client.UndoReq
 	}
 	plan := req
 	plan.DryRun = true
-	would, err := method(api, ctx, plan)
+	would, err := method(api, client.WithoutEffect(ctx), plan)
 	if err != nil {
 		return err
 	}
-	warnOfChanges(ctx, a, api, would.Changes)
 	before := w.before(ctx, api, changedServices(would.Changes))
 	result, err := method(api, ctx, req)
 	if err != nil {

@@ -15,7 +15,6 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
 	"github.com/meshd/meshd/cmd/meshctl/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/client"
@@ -172,11 +171,6 @@ func (f *intentionFlags) write(ctx context.Context, a *cli.App, action intention
 	if !planned.unchanged {
 		if spec, err = json.Marshal(planned.next); err != nil {
 			return err
-		}
-	}
-	if !planned.unchanged && !f.observe {
-		for _, warning := range impact.Warnings(ctx, a, api, "", impact.Write{Ref: ref, Spec: spec}) {
-			notes = append(notes, "warning: "+warning)
 		}
 	}
 	store := func() (client.Result, error) {

@@ -15,7 +15,6 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/internal/departure"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
 	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
@@ -113,7 +112,6 @@ func changeServices(ctx context.Context, a *cli.App, args []string, change func(
 			return fmt.Errorf("cannot decode node %s with this version of meshctl: %w", args[0], err)
 		}
 	}
-	allowed := len(node.Services)
 	for _, one := range args[1:] {
 		pattern := a.Qualify(one)
 		if err := catalog.CheckPattern(pattern); err != nil {
@@ -132,9 +130,6 @@ func changeServices(ctx context.Context, a *cli.App, args []string, change func(
 	text, err := json.Marshal(spec)
 	if err != nil {
 		return err
-	}
-	if len(node.Services) < allowed {
-		impact.Warn(ctx, a, api, "", impact.Write{Ref: ref, Spec: text})
 	}
 	result, err := put(ctx, a, api, ref, text, item.Revision)
 	if err != nil {
@@ -188,6 +183,7 @@ off. To take a host out permanently, use "meshctl nodes remove".`,
 			}
 			result, err := api.Leave(cmd.Context(), args[0])
 			if a.DryRun {
+				showEffect(a, result)
 				a.Warn(result.Warnings)
 				return a.FinishDryRun(err, changesOf(result)...)
 			}

@@ -208,14 +208,13 @@ observed".`,
 			req.DryRun = a.DryRun
 			trial := req
 			trial.DryRun = true
-			planned, err := api.Enforce(ctx, trial) // the dry run determines which proxies to wait for
+			planned, err := api.Enforce(client.WithoutEffect(ctx), trial) // the dry run determines which proxies to wait for
 			if err != nil {
 				return err
 			}
 			if len(planned.Changes) == 0 {
 				a.Note("no intentions for %s are in observe mode", req.Destination)
 			}
-			warnOfChanges(ctx, a, api, planned.Changes)
 			return w.change(ctx, a, api, changedServices(planned.Changes), func() (client.Result, error) { return api.Enforce(ctx, req) })
 		}),
 	}

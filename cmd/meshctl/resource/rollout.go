@@ -216,7 +216,7 @@ func (f *rolloutFlags) start(ctx context.Context, a *cli.App, api *client.Client
 	if err != nil {
 		return err
 	}
-	result, err := api.Apply(ctx, client.ApplyRequest{Resources: []client.Resource{{Kind: client.KindRollout, Spec: spec}}, DryRun: a.DryRun})
+	result, err := sendApply(ctx, a, api, client.ApplyRequest{Resources: []client.Resource{{Kind: client.KindRollout, Spec: spec}}, DryRun: a.DryRun})
 	if err != nil {
 		return err
 	}
@@ -241,6 +241,7 @@ func (f *rolloutFlags) start(ctx context.Context, a *cli.App, api *client.Client
 		}
 		return showResult(a, result)
 	}
+	showEffect(a, result)
 	if a.Warn(result.Warnings); again {
 		if _, err := api.Steer(ctx, service, client.RolloutResume, client.SteerRequest{}); err != nil {
 			return err
@@ -270,6 +271,7 @@ func steerCommand(a *cli.App, action client.RolloutAction, c *cobra.Command) *co
 		if err != nil {
 			return err
 		}
+		showEffect(a, result)
 		a.Warn(result.Warnings)
 		r, err := getRollout(ctx, api, service)
 		if err != nil {

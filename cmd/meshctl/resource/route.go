@@ -123,7 +123,7 @@ func routedServices(changes []client.Change) (names []catalog.Name) {
 }
 
 // applyFiles calls Apply for resources that were read from files. It adds the file and line to server messages of the form "KIND NAME: FIELD".
-func applyFiles(ctx context.Context, api *client.Client, req client.ApplyRequest, resources []manifest.Resource) (client.Result, error) {
+func applyFiles(ctx context.Context, a *cli.App, api *client.Client, req client.ApplyRequest, resources []manifest.Resource) (client.Result, error) {
 	locate := func(text *string) {
 		about, rest, _ := strings.Cut(*text, ": ")
 		field, _, _ := strings.Cut(rest, ": ")
@@ -135,7 +135,7 @@ func applyFiles(ctx context.Context, api *client.Client, req client.ApplyRequest
 			*text = resources[i].Place(field) + ": " + *text
 		}
 	}
-	result, err := api.Apply(ctx, req)
+	result, err := sendApply(ctx, a, api, req)
 	for i, original := range result.Warnings {
 		locate(&result.Warnings[i])
 		if code, ok := result.WarningCodes[original]; ok {

@@ -56,8 +56,8 @@ func leaveSet(tx *state.Tx, r client.Ref) {
 	}
 }
 
-// ApplySet writes resources as a set, regardless of their number. It must make the first changes of the transaction.
-func (t *Transaction) ApplySet(req client.ApplyRequest, resources []Resource, now time.Time) error {
+// applySet writes resources as a set, regardless of their number.
+func (t *Transaction) applySet(req client.ApplyRequest, resources []Resource, now time.Time) error {
 	t.pruneConnected = req.PruneConnected && !req.RefuseConnected
 	_, exists := state.Sets.Get(t.tx, req.Set)
 	there := map[state.Member]bool{}

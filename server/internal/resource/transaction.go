@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
@@ -36,13 +37,24 @@ type Transaction struct {
 // errDryRun ends a transaction that must not be committed.
 var errDryRun = errors.New("dry run")
 
-// Transact runs fn as a transaction on behalf of the caller, with a note for the intention history, and returns the result. A dry run commits
-// nothing. A change too large for one store transaction is slower but still atomic. fn may run several times.
-func (r *Registry) Transact(ctx context.Context, c Caller, note string, dry bool, fn func(*Transaction) error) (client.Result, error) {
+// Options control a transaction.
+type Options struct {
+	// Note is for the intention history.
+	Note string
+	// DryRun commits nothing.
+	DryRun bool
+	// Drafted, if not nil, receives the writes of each attempt that is about to be committed. It must not block.
+	Drafted func(state.Draft)
+}
+
+// Transact runs fn as a transaction on behalf of the caller, and returns the result. A change too large for one store transaction is slower
+// but still atomic. fn may run several times.
+func (r *Registry) Transact(ctx context.Context, c Caller, options Options, fn func(*Transaction) error) (client.Result, error) {
+	dry := options.DryRun
 	author, now := state.Author{ID: c.Who.String(), Name: c.Who.Title}, r.cfg.Now()
 	var t *Transaction
 	pos, err := r.cfg.State.UpdateAtAnySize(ctx, func(tx *state.Tx) error {
-		tx.Sign(author, now, note)
+		tx.Sign(author, now, options.Note)
 		t = &Transaction{registry: r, caller: c, tx: tx, result: client.Result{DryRun: dry || state.IsDryRun(ctx), Changes: []client.Change{}, Position: tx.Snapshot().Position()}}
 		if err := tx.Batch(func() error { return fn(t) }); err != nil {
 			return err
@@ -72,8 +84,14 @@ func (r *Registry) Transact(ctx context.Context, c Caller, note string, dry bool
 		}
 		t.reviewEnvoys()
 		warnOfDifferences(t)
-		if err := t.reviewTraffic(); err != nil || !dry {
+		if err := t.reviewTraffic(); err != nil {
 			return err
+		}
+		if options.Drafted != nil {
+			options.Drafted(tx.Draft())
+		}
+		if !dry {
+			return nil
 		}
 		return errDryRun
 	})
@@ -150,6 +168,21 @@ func (t *Transaction) Put(r Resource, demand Precondition) error {
 	change.ManagedBy = t.managedBy(r.Ref())
 	t.add(r, change, warnings...)
 	return t.recordManager(r.Ref())
+}
+
+// Apply writes the decoded resources of a request, as a set if it names one. It must make the first changes of the transaction.
+func (t *Transaction) Apply(req client.ApplyRequest, resources []Resource, now time.Time) error {
+	if req.Set != "" {
+		return t.applySet(req, resources, now)
+	}
+
+	for _, r := range resources {
+		if err := t.Put(r, Precondition{}); err != nil {
+			return err
+		}
+	}
+
+	return nil
 }
 
 // remove deletes a resource if it has the given revision.

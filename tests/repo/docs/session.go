@@ -124,8 +124,8 @@ func (s *Session) runOnce(ctx context.Context, step Step, mode Mode) error {
 }
 
 var (
-	impactSkipped = regexp.MustCompile(`(?m)^warning: could not check within \S+ whether this change cuts .*\n`)
-	impactWarning = regexp.MustCompile(`(?m)^warning: .*this change cuts .*\n`)
+	impactSkipped = regexp.MustCompile(`(?m)^warning: (no preview of this change|the list of affected callers is incomplete).*\n`)
+	impactWarning = regexp.MustCompile(`(?m)^warning: (.*this change cuts |no preview of this change|the list of affected callers).*\n`)
 )
 
 // withoutSkippedWarnings removes the warnings about affected callers if meshctl says that it ran out of time to find

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
@@ -227,44 +226,4 @@ func TestRollbackOfANewCallerRemovesOnlyItsIntention(t *testing.T) {
 	r.run(4, "intention get cron db")
 	r.run(0, "intention get web db")
 	r.wantStage(catalog.StageRouted)
-}
-
-func TestOtherCommandsNameTheCallersThatTheyCut(t *testing.T) {
-	t.Parallel()
-	r := newRig(t)
-	r.addCall(endpoint("cron", "a"))
-	r.addCall(client.DirectEndpoint{})
-	r.put(client.KindIntention, `{"source": "web", "destination": "db", "action": "allow"}`)
-
-	preview := func(manifest string, texts ...string) {
-		t.Helper()
-		r.input = manifest
-		r.run(0, "apply -f - --dry-run", texts...)
-	}
-
-	const (
-		node     = "{kind: node, name: b, services: [db], addresses: [192.0.2.2]}"
-		adoption = `{kind: adoption, name: db, stage: %s, addresses: [{address: "192.0.2.2:3306", node: b}]}`
-	)
-
-	preview(node, "cuts cron (cron.service on a)", "~cuts web", "~cuts 192")
-	preview(node+"\n---\n{kind: intention, source: cron, destination: db, action: allow}", "~cuts")
-	preview(fmt.Sprintf(adoption, "routed"), "~cuts")
-	preview(fmt.Sprintf(adoption, "enforced"), "cuts cron", "~cuts web", "~cuts 192")
-	preview(fmt.Sprintf(adoption, "closed"), "cuts cron", "~cuts web", "cuts 192.0.2.1")
-	r.run(0, "intention deny cron db --dry-run", "~cuts")
-
-	r.input = fmt.Sprintf(adoption, "routed")
-	r.run(0, "apply -f -")
-	r.run(0, "intention deny cron db --dry-run", "cuts cron", "~cuts web")
-
-	web := traffic("web", flow.Counts{Sessions: 1})
-	r.edit(func() { r.breaks = []client.AffectedCall{{Call: web[0].Call}} })
-	r.run(0, "intention deny web db --replace --dry-run", "cuts web → db", "~cron")
-	r.run(0, "intention delete web db --dry-run", "new connections bypass the mesh", "~cuts")
-
-	until := time.Now().Add(time.Hour).Format(time.RFC3339)
-	r.put(client.KindNamespace, `{"name": "default", "observe": {"until": "`+until+`", "reason": "test"}}`)
-	r.edit(func() { r.before = slices.Concat(web, traffic("report", flow.Counts{Sessions: 1})) })
-	preview("{kind: namespace, name: default}", "cuts report → db", "~cuts web", "~cuts cron")
 }

@@ -1,7 +1,7 @@
 package adopt
 
 import (
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/internal/observation"
 )
 
@@ -15,7 +15,7 @@ func (s *step) reviewConnectModes(m *mesh) {
 
 	for _, call := range s.calls {
 		host := m.host(call.Source.Node)
-		if call.after == impact.Meshed && call.Source.Node != "" {
+		if call.after == directcall.Meshed && call.Source.Node != "" {
 			mode := observation.ConnectMode(host.Connect)
 			nodes[mode] = append(nodes[mode], host.Node)
 		}

@@ -1,7 +1,7 @@
 package adopt
 
 import (
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -17,15 +17,15 @@ func (s *step) reviewEvidence(m *mesh) {
 		switch {
 		case call.Destination.Service != s.Service || call.Destination.Proposed:
 		case call.Reason == client.IgnoredScan:
-			scanners = append(scanners, impact.Caller(call.DirectCall))
+			scanners = append(scanners, directcall.Caller(call.DirectCall))
 		default:
-			failed = append(failed, impact.Caller(call.DirectCall))
+			failed = append(failed, directcall.Caller(call.DirectCall))
 		}
 	}
 
 	for _, call := range s.calls {
-		if call.before == impact.Direct && !call.Connected && call.Open == 0 {
-			unverified = append(unverified, impact.Caller(call.DirectCall))
+		if call.before == directcall.Direct && !call.Connected && call.Open == 0 {
+			unverified = append(unverified, directcall.Caller(call.DirectCall))
 		}
 	}
 

@@ -9,7 +9,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/server/client"
 )
@@ -130,12 +130,12 @@ func (s *step) proposeFloating(m *mesh, declined []netip.Addr) {
 			continue
 		}
 
-		switch impact.MobilityOf(m.Workloads, s.Service, entry, fixed) {
-		case impact.LikelyFloats:
+		switch directcall.MobilityOf(m.Workloads, s.Service, entry, fixed) {
+		case directcall.LikelyFloats:
 			s.recordFloating(ip)
-		case impact.MayFloat:
+		case directcall.MayFloat:
 			unsure = append(unsure, ip.String())
-		case impact.Immobile:
+		case directcall.Immobile:
 		}
 	}
 

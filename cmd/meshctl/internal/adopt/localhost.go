@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -16,7 +16,7 @@ func (s *step) closingCaptures(m *mesh, call client.DirectCall) bool {
 	closed := s.after
 	closed.Stage = catalog.StageClosed
 
-	return impact.CapturesLocalhost(call, m.Workloads, closed)
+	return directcall.CapturesLocalhost(call, m.Workloads, closed)
 }
 
 // reportLocalhost names the callers of a closed service that still have direct connections at localhost.
@@ -42,7 +42,7 @@ func (r *runner) listOpenAtLocalhost(ctx context.Context, service catalog.Name) 
 	var open []plannedCall
 
 	for _, call := range r.mesh.callsTo(service) {
-		if call.Open == 0 || !call.Source.Captured || !impact.CapturesLocalhost(call, r.mesh.Workloads, adoption) {
+		if call.Open == 0 || !call.Source.Captured || !directcall.CapturesLocalhost(call, r.mesh.Workloads, adoption) {
 			continue
 		}
 
@@ -52,7 +52,7 @@ func (r *runner) listOpenAtLocalhost(ctx context.Context, service catalog.Name) 
 		}
 
 		// The host has already cut the other callers' connections, although an idle one may not have noticed.
-		if verdict == impact.Allowed || verdict == impact.Observed {
+		if verdict == directcall.Allowed || verdict == directcall.Observed {
 			open = append(open, plannedCall{DirectCall: call})
 		}
 	}

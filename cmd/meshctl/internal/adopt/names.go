@@ -8,8 +8,8 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
@@ -180,7 +180,7 @@ func (r *runner) showNames(names []proposedName) {
 	}
 
 	for _, name := range names {
-		service, process := name.Service.Short(), impact.Process(name.DirectEndpoint)
+		service, process := name.Service.Short(), directcall.Process(name.DirectEndpoint)
 		if name.Conflict != "" {
 			r.out.warn("Skipped %s (%s): %s", service, process, name.Conflict)
 			r.out.line("   If it is the same service, run: %s", shell.Command("meshctl nodes allow %s %s", name.Node, r.argument(name.Service)))

@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
@@ -42,9 +42,9 @@ func (r *runner) nameBlockedCallers(ctx context.Context, s *step) error {
 			return err
 		}
 
-		if verdict == impact.NoIntention && !s.allows(caller) {
+		if verdict == directcall.NoIntention && !s.allows(caller) {
 			s.noticef("%s can't connect to %s, and has no intention. If these calls are expected, allow them: %s",
-				impact.Caller(call.DirectCall), s.Service.Short(),
+				directcall.Caller(call.DirectCall), s.Service.Short(),
 				shell.Command("meshctl intention allow %s %s", r.argument(caller), r.argument(s.Service)))
 		}
 	}
@@ -68,7 +68,7 @@ func (r *runner) planNewInstance(ctx context.Context, s *step, proposal client.D
 	for _, port := range instance.Ports {
 		for _, address := range port.Addresses {
 			// A listed address moves only to an instance that root has accepted.
-			if _, listed := impact.FindAddress(s.after, address); !listed {
+			if _, listed := directcall.FindAddress(s.after, address); !listed {
 				trial.proposeAddress(r.mesh, instance, port, address)
 			}
 		}
@@ -132,16 +132,16 @@ func (r *runner) brokenByAccept(ctx context.Context, adoption catalog.Adoption, 
 
 		call.Destination.Proposed = false
 		call.Source.Captured = call.Source.Captured || call.Source.Proposed && r.mesh.named(call.Source)
-		_, port := impact.DestinationOf(call, workloads)
+		_, port := directcall.DestinationOf(call, workloads)
 
 		verdict, err := r.verdict(ctx, call.Source.Service, instance.Service, port.Name)
 		if err != nil {
 			return nil, err
 		}
 
-		path := impact.PathOf(call, workloads, impact.Settings{Adoption: adoption, Node: r.mesh.nodes[instance.Node].value, Verdict: verdict})
+		path := directcall.PathOf(call, workloads, directcall.Settings{Adoption: adoption, Node: r.mesh.nodes[instance.Node].value, Verdict: verdict})
 		if !path.Works() {
-			broken = append(broken, fmt.Sprintf("%s → %s: %s", impact.Caller(call), call.To, path.Reason()))
+			broken = append(broken, fmt.Sprintf("%s → %s: %s", directcall.Caller(call), call.To, path.Reason()))
 		}
 	}
 

@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
@@ -146,10 +146,10 @@ func (r *runner) showPublicPorts() []string {
 		closed.Stage = catalog.StageClosed
 
 		for _, call := range r.mesh.callsTo(service) {
-			workload, port := impact.DestinationOf(call, r.mesh.Workloads)
-			if call.Source.Node == "" && !port.Closed && impact.Closes(closed, workload, port) {
+			workload, port := directcall.DestinationOf(call, r.mesh.Workloads)
+			if call.Source.Node == "" && !port.Closed && directcall.Closes(closed, workload, port) {
 				argument := r.portArgument(call)
-				clients[argument] = append(clients[argument], impact.Caller(call))
+				clients[argument] = append(clients[argument], directcall.Caller(call))
 			}
 		}
 	}

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 )
@@ -90,7 +90,9 @@ func (s *step) redirects(call plannedCall) bool {
 	return !throughMesh(call.before) || s.changesDialed()
 }
 
-func throughMesh(path impact.Path) bool { return path == impact.Meshed || path == impact.Filtered }
+func throughMesh(path directcall.Path) bool {
+	return path == directcall.Meshed || path == directcall.Filtered
+}
 
 // listPaths sets the paths from each approved caller's host to each instance. The ones that are in use come first.
 func (s *step) listPaths(m *mesh, active func(plannedCall) bool) {
@@ -113,14 +115,14 @@ func (s *step) listPaths(m *mesh, active func(plannedCall) bool) {
 	inUse := filter(calls, func(call plannedCall) bool { return s.redirects(call) || active(call) })
 
 	for i, call := range slices.Concat(inUse, calls) {
-		workload, _ := impact.DestinationOf(call.DirectCall, m.Workloads)
+		workload, _ := directcall.DestinationOf(call.DirectCall, m.Workloads)
 		add(call, workload, call.To, i < len(inUse))
 	}
 
 	for _, workload := range m.workloadsOf(s.Service) {
 		for _, port := range workload.Ports {
 			adopted := slices.IndexFunc(port.Addresses, func(address netip.AddrPort) bool {
-				_, ok := impact.FindAddress(s.after, address)
+				_, ok := directcall.FindAddress(s.after, address)
 				return ok
 			})
 			if !workload.Adoptable || adopted < 0 {

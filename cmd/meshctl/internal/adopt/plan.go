@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 )
@@ -68,13 +68,13 @@ type brokenCall struct {
 	client.DirectCall
 	Reason string `json:"reason"`
 
-	path impact.Path
+	path directcall.Path
 }
 
 // plannedCall is an observed call with its paths before and after a step.
 type plannedCall struct {
 	client.DirectCall
-	before, after impact.Path
+	before, after directcall.Path
 }
 
 func (s *step) backward() bool { return !s.To.AtLeast(s.From) }
@@ -186,7 +186,7 @@ func (s *step) proposeAddress(m *mesh, workload client.DiscoveredWorkload, port 
 		return
 	}
 
-	listed, isListed := impact.FindAddress(s.after, address)
+	listed, isListed := directcall.FindAddress(s.after, address)
 	if isListed && (listed.Node == workload.Node || !s.isOrphaned(m, listed)) {
 		return
 	}
@@ -240,11 +240,11 @@ func (r *runner) planCalls(ctx context.Context, s *step, propose bool) error {
 			return err
 		}
 
-		settings := impact.Settings{Adoption: s.before.value, Node: r.mesh.nodes[call.Destination.Node].value, Verdict: verdict}
-		before := impact.PathOf(call, r.mesh.Workloads, settings)
+		settings := directcall.Settings{Adoption: s.before.value, Node: r.mesh.nodes[call.Destination.Node].value, Verdict: verdict}
+		before := directcall.PathOf(call, r.mesh.Workloads, settings)
 
 		// A caller that is already denied or refused must not gain access just by trying.
-		live := before.Works() || call.Open > 0 && before != impact.Refused
+		live := before.Works() || call.Open > 0 && before != directcall.Refused
 		if propose && live && unmatched(verdict) {
 			if err := r.proposeIntention(ctx, s, call); err != nil {
 				return err
@@ -253,10 +253,10 @@ func (r *runner) planCalls(ctx context.Context, s *step, propose bool) error {
 
 		settings.Adoption = s.after
 		if s.allows(call.Source.Service) {
-			settings.Verdict = impact.Allowed
+			settings.Verdict = directcall.Allowed
 		}
 
-		after := impact.PathOf(call, r.mesh.Workloads, settings)
+		after := directcall.PathOf(call, r.mesh.Workloads, settings)
 		s.calls = append(s.calls, plannedCall{DirectCall: call, before: before, after: after})
 
 		breaks := !after.Works() && (before.Works() || s.cutsOpenConnections(r.mesh, call))
@@ -264,13 +264,13 @@ func (r *runner) planCalls(ctx context.Context, s *step, propose bool) error {
 
 		switch {
 		case breaks && unidentified: // only its own host knows whether it is captured
-			s.Unknown = append(s.Unknown, fmt.Sprintf("%s may break: it has connected directly to %s", impact.Caller(call), call.To))
+			s.Unknown = append(s.Unknown, fmt.Sprintf("%s may break: it has connected directly to %s", directcall.Caller(call), call.To))
 		case breaks && call.ReplacedBy != "":
 			s.Replaced = append(s.Replaced, call)
 		case breaks:
 			s.Breaks = append(s.Breaks, brokenCall{DirectCall: call, Reason: after.Reason(), path: after})
-		case after == impact.Filtered && before == impact.Direct:
-			s.Unknown = append(s.Unknown, fmt.Sprintf("%s may break: %s", impact.Caller(call), after.Reason()))
+		case after == directcall.Filtered && before == directcall.Direct:
+			s.Unknown = append(s.Unknown, fmt.Sprintf("%s may break: %s", directcall.Caller(call), after.Reason()))
 		}
 	}
 
@@ -279,15 +279,15 @@ func (r *runner) planCalls(ctx context.Context, s *step, propose bool) error {
 
 // cutsOpenConnections reports whether the step closes a port to which the caller still has direct connections.
 func (s *step) cutsOpenConnections(m *mesh, call client.DirectCall) bool {
-	workload, port := impact.DestinationOf(call, m.Workloads)
+	workload, port := directcall.DestinationOf(call, m.Workloads)
 
-	return s.closing() && call.Open > 0 && impact.Closes(s.after, workload, port) && !impact.Exempt(call)
+	return s.closing() && call.Open > 0 && directcall.Closes(s.after, workload, port) && !directcall.Exempt(call)
 }
 
 func (r *runner) proposeIntention(ctx context.Context, s *step, call client.DirectCall) error {
 	source := call.Source
 	unapproved := source.Proposed && !listsByName(r.mesh.nodes[source.Node].value, source.Service)
-	_, capturable := impact.FindAddress(s.after, call.To)
+	_, capturable := directcall.FindAddress(s.after, call.To)
 	capturable = capturable || s.closingCaptures(r.mesh, call)
 	if source.Service.IsZero() || unapproved || !capturable || s.allows(source.Service) {
 		return nil
@@ -319,24 +319,24 @@ func (r *runner) proposeIntention(ctx context.Context, s *step, call client.Dire
 	return nil
 }
 
-func unmatched(verdict impact.Verdict) bool {
-	return verdict == impact.NoIntention || verdict == impact.Observed
+func unmatched(verdict directcall.Verdict) bool {
+	return verdict == directcall.NoIntention || verdict == directcall.Observed
 }
 
 // verdict asks the servers, which also see the wildcard intentions that the token can't read.
-func (r *runner) verdict(ctx context.Context, source, destination catalog.Name, port string) (impact.Verdict, error) {
+func (r *runner) verdict(ctx context.Context, source, destination catalog.Name, port string) (directcall.Verdict, error) {
 	if source.IsZero() {
-		return impact.NoIntention, nil
+		return directcall.NoIntention, nil
 	}
 
 	planned := slices.ContainsFunc(r.report.Steps, func(s *step) bool { return s.Service == destination && s.allows(source) })
 	if r.app.DryRun && planned {
-		return impact.Allowed, nil
+		return directcall.Allowed, nil
 	}
 
 	access, err := r.api.Check(ctx, client.AccessRequest{Source: source.String(), Destination: destination.String(), Port: port})
 
-	return impact.VerdictOf(access), err
+	return directcall.VerdictOf(access), err
 }
 
 // reviewHosts records how long the relevant hosts have observed, and which of them have gaps. The service's own hosts see every
@@ -367,7 +367,7 @@ func (s *step) reviewHosts(m *mesh) {
 
 	for _, host := range hosts {
 		if host.Unknown != "" && s.tightens() {
-			s.Unknown = append(s.Unknown, impact.Gap(host))
+			s.Unknown = append(s.Unknown, directcall.Gap(host))
 		}
 	}
 
@@ -412,7 +412,7 @@ func (s *step) reviewPorts(m *mesh) {
 				}
 			case port.Excluded != "":
 				s.warnf("Port %s is unaffected: %s", where, port.Excluded)
-			case port.UDP && s.closing() && impact.Closes(s.after, workload, port):
+			case port.UDP && s.closing() && directcall.Closes(s.after, workload, port):
 				s.Unknown = append(s.Unknown, "callers of UDP port "+where+" are not observed")
 			case s.To == catalog.StageClosed && slices.Contains(s.after.OpenPorts, port.Name):
 				s.warnf("Port %s stays open to direct connections", where)

@@ -13,8 +13,8 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
 	"github.com/meshd/meshd/internal/abbrev"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
@@ -114,7 +114,7 @@ func (p *printer) preview(s *step) {
 		var processes []string
 		for _, call := range s.calls {
 			if call.Source.Service.Short() == intention.Source {
-				processes = append(processes, impact.Process(call.Source))
+				processes = append(processes, directcall.Process(call.Source))
 			}
 		}
 
@@ -122,7 +122,7 @@ func (p *printer) preview(s *step) {
 	}
 
 	for _, call := range s.Replaced {
-		p.line(" - caller     %s as %s → %s, %s: replaced by %s", impact.Caller(call), call.Source.User, call.To, impact.Activity(call), call.ReplacedBy)
+		p.line(" - caller     %s as %s → %s, %s: replaced by %s", directcall.Caller(call), call.Source.User, call.To, directcall.Activity(call), call.ReplacedBy)
 	}
 	if len(s.Replaced) > 0 {
 		p.warn("Any cron job that still makes these calls will be refused")
@@ -148,8 +148,8 @@ func (p *printer) preview(s *step) {
 
 	var direct []string
 	for _, call := range s.calls {
-		if call.after == impact.Direct {
-			direct = append(direct, impact.Caller(call.DirectCall))
+		if call.after == directcall.Direct {
+			direct = append(direct, directcall.Caller(call.DirectCall))
 		}
 	}
 	if len(direct) > 0 {
@@ -176,11 +176,11 @@ func (p *printer) blockers(s *step) {
 
 	for _, call := range s.Breaks {
 		if call.Source.Node == "" {
-			outside[call.To.String()] = append(outside[call.To.String()], impact.Caller(call.DirectCall))
+			outside[call.To.String()] = append(outside[call.To.String()], directcall.Caller(call.DirectCall))
 			continue
 		}
 
-		p.bad("Would break %s → %s, %s: %s", impact.Caller(call.DirectCall), call.To, impact.Activity(call.DirectCall), call.Reason)
+		p.bad("Would break %s → %s, %s: %s", directcall.Caller(call.DirectCall), call.To, directcall.Activity(call.DirectCall), call.Reason)
 	}
 
 	for _, address := range slices.Sorted(maps.Keys(outside)) {
@@ -195,7 +195,7 @@ func (p *printer) blockers(s *step) {
 func (p *printer) openConnections(calls []plannedCall) {
 	for _, call := range calls {
 		p.warn("%s has %s open to %s; if that is a pool, reload or restart %s",
-			call.Source.Service.Short(), count(call.Open, "direct connection"), call.To, impact.Process(call.Source))
+			call.Source.Service.Short(), count(call.Open, "direct connection"), call.To, directcall.Process(call.Source))
 	}
 }
 

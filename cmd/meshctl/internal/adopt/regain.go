@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 )
@@ -32,21 +32,21 @@ func (r *runner) findRegainedAccess(ctx context.Context, s *step) {
 	var outside []string
 
 	for _, call := range s.calls {
-		if call.after != impact.Direct || call.before == impact.Direct || call.before == impact.Meshed || call.ReplacedBy != "" {
+		if call.after != directcall.Direct || call.before == directcall.Direct || call.before == directcall.Meshed || call.ReplacedBy != "" {
 			continue
 		}
 
 		if call.Source.Node == "" && call.Source.Service.IsZero() {
-			outside = append(outside, impact.Caller(call.DirectCall))
+			outside = append(outside, directcall.Caller(call.DirectCall))
 			continue
 		}
 
-		reasons[impact.Caller(call.DirectCall)] = denialReason(call.before)
+		reasons[directcall.Caller(call.DirectCall)] = denialReason(call.before)
 		observed[call.Source.Service] = true
 	}
 
 	if len(outside) > 0 {
-		reasons["clients outside the mesh ("+summarize(outside)+")"] = denialReason(impact.Refused)
+		reasons["clients outside the mesh ("+summarize(outside)+")"] = denialReason(directcall.Refused)
 	}
 
 	// Hosts report only direct calls, and a caller that the mesh denies may never have made one.
@@ -62,8 +62,8 @@ func (r *runner) findRegainedAccess(ctx context.Context, s *step) {
 	}
 }
 
-func denialReason(path impact.Path) string {
-	if path == impact.Refused {
+func denialReason(path directcall.Path) string {
+	if path == directcall.Refused {
 		return "the port is closed"
 	}
 
@@ -161,12 +161,12 @@ func (r *runner) liftedDenial(ctx context.Context, s *step, caller catalog.Name)
 		switch {
 		case err != nil:
 			return "", err
-		case s.To == catalog.StageRouted && verdict == impact.NoIntention:
-			return impact.DeniedByDefault.Reason(), nil
-		case s.To == catalog.StageSeen && verdict == impact.Denied:
-			return impact.DeniedByIntention.Reason(), nil
-		case s.To == catalog.StageSeen && verdict == impact.PerRequest:
-			return impact.Filtered.Reason(), nil
+		case s.To == catalog.StageRouted && verdict == directcall.NoIntention:
+			return directcall.DeniedByDefault.Reason(), nil
+		case s.To == catalog.StageSeen && verdict == directcall.Denied:
+			return directcall.DeniedByIntention.Reason(), nil
+		case s.To == catalog.StageSeen && verdict == directcall.PerRequest:
+			return directcall.Filtered.Reason(), nil
 		}
 	}
 

@@ -44,7 +44,6 @@ type rig struct {
 	mu        sync.Mutex
 	discovery client.Discovery
 	health    catalog.Health
-	breaks    []client.AffectedCall
 	failures  []flow.Record
 	// before and after are one caller's traffic in the mesh, before and after the current command's first write.
 	before, after []flow.Flow
@@ -53,8 +52,6 @@ type rig struct {
 	attempts []flow.Flow
 	// pathResults holds the result of the paths to each node. If it is nil, the test of the paths fails.
 	pathResults map[string]client.TestedPath
-	// otherInstances are listed after db's instance on node b.
-	otherInstances []client.Item
 	// missedQueries is how many discovery queries node b will miss after the first write.
 	missedQueries int
 }
@@ -162,14 +159,12 @@ func (r *rig) ServeHTTP(w http.ResponseWriter, request *http.Request) {
 		return
 	case "/v1/denials":
 		response = flow.Answer{Records: r.failures}
-	case "/v1/intentions/plan":
-		response = client.Impact{Breaks: r.breaks}
 	case "/v1/instances":
-		response = client.List{Items: append([]client.Item{{
+		response = client.List{Items: []client.Item{{
 			Ref:    client.Ref{Kind: client.KindInstance, Parts: []string{"default", "db", "b", "db"}},
 			Spec:   json.RawMessage(`{"service": "db", "node": "b"}`),
 			Status: check.Must(json.Marshal(catalog.InstanceStatus{Health: r.health})),
-		}}, r.otherInstances...)}
+		}}}
 	default:
 		r.forward(w, request)
 		return

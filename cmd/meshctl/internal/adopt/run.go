@@ -9,7 +9,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -97,7 +97,7 @@ func (r *runner) run(ctx context.Context) error {
 
 	for _, host := range r.mesh.Hosts {
 		if host.Unknown != "" && r.all && r.to == catalog.StageSeen {
-			r.out.warn("Services may be missing: %s", impact.Gap(host))
+			r.out.warn("Services may be missing: %s", directcall.Gap(host))
 		}
 	}
 
@@ -118,7 +118,7 @@ func (r *runner) checkSelection() error {
 	for _, node := range nodes {
 		host := r.mesh.host(node)
 		if host.Unknown != "" {
-			return cli.Fail(cli.ExitDenied, "cannot adopt %s: %s", r.service.Short(), impact.Gap(host))
+			return cli.Fail(cli.ExitDenied, "cannot adopt %s: %s", r.service.Short(), directcall.Gap(host))
 		}
 	}
 	if len(nodes) > 0 {

@@ -6,7 +6,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
 )
@@ -52,7 +52,7 @@ func (r *runner) showStatus() error {
 	var gaps []string
 	for _, host := range r.mesh.Hosts {
 		if host.Unknown != "" {
-			gaps = append(gaps, impact.Gap(host))
+			gaps = append(gaps, directcall.Gap(host))
 		}
 	}
 	if len(gaps) > 0 {
@@ -87,13 +87,13 @@ func statusRow(m *mesh, service catalog.Name) []string {
 	}
 
 	for _, call := range m.Calls {
-		_, port := impact.DestinationOf(call, m.Workloads)
+		_, port := directcall.DestinationOf(call, m.Workloads)
 		direct := call.Open > 0 || !call.Routed && !port.Closed
 
 		switch {
 		case call.Destination.Service != service || !direct:
 		case call.Source.Service.IsZero():
-			callers = append(callers, impact.Caller(call))
+			callers = append(callers, directcall.Caller(call))
 		default:
 			callers = append(callers, call.Source.Service.Short())
 		}

@@ -12,7 +12,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/internal/intercept"
 	"github.com/meshd/meshd/server/client"
 )
@@ -138,7 +138,7 @@ func (r *runner) refuseIfUnsafe(s *step) error {
 
 	var ports []string
 	for _, call := range s.Breaks {
-		if s.closing() && call.path == impact.Refused {
+		if s.closing() && call.path == directcall.Refused {
 			ports = append(ports, r.portArgument(call.DirectCall))
 		}
 	}
@@ -153,6 +153,7 @@ func (r *runner) refuseIfUnsafe(s *step) error {
 
 // validate checks all writes and their permissions up front, so that a step doesn't fail halfway.
 func (r *runner) validate(ctx context.Context, writes []write) (client.Result, error) {
+	ctx = client.WithoutEffect(ctx) // a step has its own plan
 	request := client.ApplyRequest{DryRun: true}
 
 	for _, w := range writes {
@@ -189,7 +190,7 @@ func (r *runner) commit(ctx context.Context, w write) (result client.Result, err
 		return result, err
 	}
 
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cli.DefaultWait)
+	ctx, cancel := context.WithTimeout(client.WithoutEffect(context.WithoutCancel(ctx)), cli.DefaultWait)
 	defer cancel()
 
 	err = r.app.Interrupts.Protect(func() error {

@@ -11,7 +11,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
@@ -44,7 +44,7 @@ func (r *runner) reviewTools(ctx context.Context, s *step) error {
 
 	for _, workload := range r.mesh.workloadsOf(s.Service) {
 		ports := filter(workload.Ports, func(port client.DiscoveredPort) bool {
-			return !port.UDP && impact.Closes(s.after, workload, port)
+			return !port.UDP && directcall.Closes(s.after, workload, port)
 		})
 		if len(ports) == 0 {
 			continue
@@ -83,8 +83,8 @@ func (r *runner) reviewUser(
 		}
 
 		switch verdict {
-		case impact.Allowed, impact.Observed:
-		case impact.NoIntention:
+		case directcall.Allowed, directcall.Observed:
+		case directcall.NoIntention:
 			needsIntention = true
 		default:
 			s.warnf("Tools that run as %s on %s may be refused: an intention restricts %s",

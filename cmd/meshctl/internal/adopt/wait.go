@@ -8,8 +8,8 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -67,7 +67,7 @@ func (r *runner) prepare(ctx context.Context, s *step) error {
 func (r *runner) giveUpWaiting(s *step, open []plannedCall) error {
 	var processes []string
 	for _, call := range open {
-		processes = append(processes, impact.Process(call.Source))
+		processes = append(processes, directcall.Process(call.Source))
 	}
 
 	if r.force {
@@ -214,7 +214,7 @@ func (r *runner) pendingHosts(ctx context.Context, service catalog.Name, stage c
 			return workload.Node == host.Node && workload.Adoptable
 		})
 		if hasInstance {
-			pending = append(pending, impact.Gap(host))
+			pending = append(pending, directcall.Gap(host))
 		}
 	}
 

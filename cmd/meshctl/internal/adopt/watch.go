@@ -10,7 +10,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 )
@@ -145,7 +145,7 @@ func (r *runner) startWatch(ctx context.Context, s *step) (*watcher, error) {
 		caller := call.Source.Service
 		evidence, known := w.worked[caller]
 
-		if !known && call.before != impact.Direct && earlierTraffic[caller].Failed > 0 {
+		if !known && call.before != directcall.Direct && earlierTraffic[caller].Failed > 0 {
 			continue
 		}
 
@@ -153,7 +153,7 @@ func (r *runner) startWatch(ctx context.Context, s *step) (*watcher, error) {
 		connected := call.Open > 0 || call.before.Works() && r.mesh.healthy(s.Service, call.Destination.Node)
 		if (known || connected) && throughMesh(call.after) {
 			evidence.port = call.Port
-			evidence.pooled = evidence.pooled || call.before == impact.Direct && call.Open > 0 && call.Idle.Std() >= pooledAge
+			evidence.pooled = evidence.pooled || call.before == directcall.Direct && call.Open > 0 && call.Idle.Std() >= pooledAge
 			w.worked[caller] = evidence
 		}
 	}
@@ -293,7 +293,7 @@ func (w *watcher) askHosts(ctx context.Context, callers map[catalog.Name]callerT
 func (w *watcher) allows(ctx context.Context, caller catalog.Name, port string) (bool, error) {
 	verdict, err := w.runner.verdict(ctx, caller, w.step.Service, port)
 
-	return verdict == impact.Allowed || verdict == impact.PerRequest, err
+	return verdict == directcall.Allowed || verdict == directcall.PerRequest, err
 }
 
 // attempts returns the sum of the attempts that the callers' proxies made to reach an instance.

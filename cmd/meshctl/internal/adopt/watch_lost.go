@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/cmd/meshctl/internal/impact"
+	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
@@ -81,7 +81,7 @@ func (w *watcher) recordEarlierLosses(ctx context.Context, recent map[catalog.Na
 
 		// After a rollback, the hop is still blocked, but the caller works without it.
 		direct := slices.ContainsFunc(w.step.calls, func(planned plannedCall) bool {
-			return lostKeyOf(planned.DirectCall) == key && planned.before == impact.Direct
+			return lostKeyOf(planned.DirectCall) == key && planned.before == directcall.Direct
 		})
 		outdated := call.Idle.Std() > recentWindow && recent[caller].Calls > 0
 

@@ -1,4 +1,4 @@
-package impact
+package directcall
 
 import (
 	"net/netip"

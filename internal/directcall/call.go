@@ -1,5 +1,5 @@
-// Package impact predicts which live callers a configuration change would cut off.
-package impact
+// Package directcall predicts what happens to the calls that hosts observe outside the mesh, as their destinations are adopted.
+package directcall
 
 import (
 	"cmp"

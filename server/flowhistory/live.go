@@ -1,0 +1,136 @@
+package flowhistory
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
+)
+
+// A LiveCall is a call that was allowed within flow.CountsKept, or is still open.
+type LiveCall struct {
+	flow.Call
+	Last time.Time
+}
+
+// A LivePair holds the live calls from one source to one destination.
+type LivePair struct {
+	// Calls is sorted, and not empty.
+	Calls []LiveCall
+	// Open counts the open TCP sessions, by port.
+	Open map[string]uint64
+}
+
+// Live returns the live calls to a destination, which is as in a flow.Query, sorted by destination. The ledger supplies all but the
+// newest ones, so only the hosts that run or call the destination are queried. If that fails or ctx ends, Live returns the error along
+// with what it has.
+func (m *Memory) Live(ctx context.Context, reader Reader, destination string) ([]LivePair, flow.Coverage, error) {
+	now, back := time.Now(), flow.CountsKept
+	if m.learned.Load() {
+		back = ledgerLag
+	}
+
+	q := tally.Ask(flow.Window{By: tally.ByUse, Destination: destination, Since: now.Add(-back)}, now)
+	q.TCP = true
+
+	filter, err := q.Filter()
+	if err != nil {
+		return nil, flow.Coverage{}, err
+	}
+
+	got, err := m.cfg.Recall(ctx, q)
+	coverage := m.absorb(reader, q, got)
+
+	live := liveSet{}
+	since := now.Add(-flow.CountsKept).Unix()
+
+	m.ledger.each(filter, func(p pair, a *account) {
+		if p.source.IsZero() || !reader.sees(p) {
+			return
+		}
+
+		for e, use := range a.entries {
+			if (e.outcome == served || e.outcome == rejected) && use.Last >= since {
+				live.add(e.key(p).Call, use.Last)
+			}
+		}
+	})
+	live.addSessions(got.Table, m.cfg.TrustDomain)
+
+	return live.sorted(), coverage, err
+}
+
+type liveSet map[pair]*livePair
+
+type livePair struct {
+	last map[flow.Call]int64
+	open map[string]uint64
+}
+
+func (s liveSet) add(call flow.Call, last int64) {
+	p := pair{call.Source, call.Destination}
+	if s[p] == nil {
+		s[p] = &livePair{last: map[flow.Call]int64{}, open: map[string]uint64{}}
+	}
+
+	s[p].last[call] = max(s[p].last[call], last)
+}
+
+// addSessions adds the open sessions, and the TCP sessions to peer meshes, which the ledger omits.
+func (s liveSet) addSessions(table tally.Table, trustDomain string) {
+	type counted struct {
+		flow.Call
+		side tally.Side
+	}
+
+	open := map[counted]uint64{}
+
+	for k, v := range table {
+		if k.Method != "" || k.Source.IsZero() {
+			continue
+		}
+
+		toPeer := k.Destination.TrustDomain != trustDomain
+		if toPeer && k.Side == tally.Sent && k.Decision == flow.Passed {
+			s.add(k.Call, v.Last)
+		}
+		if v.TCP.Open == 0 {
+			continue
+		}
+
+		open[counted{k.Call, k.Side}] += v.TCP.Open
+		if toPeer || k.Side == tally.Received { // the caller's proxy doesn't know whether a session carries HTTP
+			s.add(k.Call, v.Last)
+		}
+	}
+
+	for k, count := range open {
+		if p := s[pair{k.Source, k.Destination}]; p != nil {
+			p.open[k.Port] = max(p.open[k.Port], count) // both proxies count a session
+		}
+	}
+}
+
+func (s liveSet) sorted() []LivePair {
+	pairs := make([]LivePair, 0, len(s))
+
+	for _, p := range s {
+		one := LivePair{Open: p.open}
+		for _, call := range slices.SortedFunc(maps.Keys(p.last), tally.Compare) {
+			one.Calls = append(one.Calls, LiveCall{Call: call, Last: tally.Time(p.last[call])})
+		}
+
+		pairs = append(pairs, one)
+	}
+
+	slices.SortFunc(pairs, func(a, b LivePair) int {
+		x, y := a.Calls[0].Call, b.Calls[0].Call
+		return cmp.Or(flow.Service(x.Destination).Compare(flow.Service(y.Destination)), tally.Compare(x, y))
+	})
+
+	return pairs
+}
