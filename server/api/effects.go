@@ -49,8 +49,8 @@ func (a *API) transact(c *call, note string, dry bool, fn func(*resource.Transac
 		return a.resources.Transact(c.Context(), c.caller(), options, fn)
 	}
 
-	// The analysis starts before the commit, so that it finds the sessions that the change is about to close, but nothing waits for it
-	// until afterward.
+	// The analysis starts before the commit, to have a chance of counting the sessions that the change is about to close. Nothing waits
+	// for it until afterward.
 	var effect *pendingEffect
 	defer func() { effect.cancel() }()
 
