@@ -6,9 +6,9 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
-	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/directcall"
 	"github.com/meshd/meshd/server/state"
 )
 

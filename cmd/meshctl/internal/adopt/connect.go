@@ -1,8 +1,8 @@
 package adopt
 
 import (
-	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/internal/observation"
+	"github.com/meshd/meshd/server/directcall"
 )
 
 // reviewConnectModes warns about the callers' hosts on which the proxy accepts a connection before the service has.

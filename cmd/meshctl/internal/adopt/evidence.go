@@ -1,8 +1,8 @@
 package adopt
 
 import (
-	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/directcall"
 )
 
 // reviewEvidence names the clients that a step disregards, and the ones that it counts without proof that they work.

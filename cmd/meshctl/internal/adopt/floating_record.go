@@ -9,9 +9,9 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
-	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/directcall"
 )
 
 // ipList is the value of a repeatable flag that takes an IP address.

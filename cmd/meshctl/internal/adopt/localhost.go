@@ -4,8 +4,8 @@ import (
 	"context"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/directcall"
 )
 
 // Callers at localhost enter the mesh only when their port closes. Their intentions are proposed along with the others, but closing

@@ -9,9 +9,9 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
-	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/directcall"
 )
 
 // proposedName is a name that a host proposes for a workload, and may not run yet.

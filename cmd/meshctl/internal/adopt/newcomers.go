@@ -6,10 +6,10 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/internal/observation"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/directcall"
 )
 
 // planNewcomers covers the callers and instances that have appeared since a service reached its stage.

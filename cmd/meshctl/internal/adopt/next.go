@@ -6,9 +6,9 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/directcall"
 )
 
 const acceptCommand = "sudo meshd service accept"

@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
-	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/directcall"
 )
 
 // maxPaths limits how many paths one step tests, because their number grows with callers times instances.

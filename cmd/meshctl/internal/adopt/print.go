@@ -14,9 +14,9 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/internal/abbrev"
-	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/directcall"
 )
 
 // maxListed is how many items a summary names. Changes that need approval are never summarized.

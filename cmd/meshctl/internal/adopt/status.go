@@ -6,9 +6,9 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
-	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
+	"github.com/meshd/meshd/server/directcall"
 )
 
 // status is the output of the command without arguments.

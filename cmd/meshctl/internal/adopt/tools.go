@@ -11,9 +11,9 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/directcall"
 )
 
 // maxRecipes is how many users' commands a preview prints. Structured output has them all.

@@ -9,8 +9,8 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/intentions"
-	"github.com/meshd/meshd/internal/directcall"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/directcall"
 )
 
 const pollInterval = time.Second
