@@ -178,7 +178,9 @@ func (kind edgeKind) rows(q tally.Question, incident Incident) (rows []row) {
 			if q.Step > 0 {
 				r.key.Time = start
 			}
-			if q.By != tally.ByUse {
+			if q.By == tally.ByUse {
+				r.key.Decision = flow.Passed
+			} else {
 				r.value.Latency = latencies(calls)
 			}
 			rows = append(rows, r)
