@@ -2,6 +2,7 @@ package resource
 
 import (
 	"context"
+	"errors"
 	"slices"
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
@@ -43,7 +44,14 @@ func previewIfDenied(ctx context.Context, a *cli.App, api *client.Client, err er
 		return err
 	}
 
-	showEffect(a, client.Result{DryRun: true, Effect: new(api.PreviewWithin(ctx, cli.DefaultWait, req))})
+	switch effect, previewErr := api.Preview(ctx, req); {
+	case previewErr == nil:
+		showEffect(a, client.Result{DryRun: true, Effect: &effect})
+	case errors.Is(previewErr, client.ErrNoPreview):
+		a.Note("warning: %v", previewErr)
+	case client.CodeOf(previewErr) != client.CodePermission: // otherwise, err already says that the token lacks access
+		a.Note("warning: no preview of this change's effect on live calls: %v", previewErr)
+	}
 
 	return err
 }

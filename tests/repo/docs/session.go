@@ -125,7 +125,7 @@ func (s *Session) runOnce(ctx context.Context, step Step, mode Mode) error {
 
 var (
 	impactSkipped = regexp.MustCompile(`(?m)^warning: (no preview of this change|the list of affected callers is incomplete).*\n`)
-	impactWarning = regexp.MustCompile(`(?m)^warning: (.*this change cuts |no preview of this change|the list of affected callers).*\n`)
+	impactWarning = regexp.MustCompile(`(?m)^warning: (.*this change (cuts|may cut) |no preview of this change|the list of affected callers).*\n`)
 )
 
 // withoutSkippedWarnings removes the warnings about affected callers if meshctl says that it ran out of time to find
