@@ -99,3 +99,24 @@ func TestRevokedAndDeletedNode(t *testing.T) {
 		t.Errorf("with a token that replaces: %v", err)
 	}
 }
+
+func TestAbortNamesItsRotation(t *testing.T) {
+	t.Parallel()
+	a := newAdmissions(t)
+
+	var status client.CAStatus
+	if code := call(t, a.local(), http.MethodPost, "http://x/v1/ca/rotate", "", `{"hold":"1h"}`, &status); code != http.StatusOK {
+		t.Fatalf("rotate: status %d", code)
+	}
+
+	abort := func(started time.Time) int {
+		return call(t, a.local(), http.MethodPost, "http://x/v1/ca/abort?started="+started.UTC().Format(time.RFC3339Nano), "", "", nil)
+	}
+
+	if code := abort(status.Rotation.Started.Add(-time.Hour)); code != http.StatusConflict {
+		t.Errorf("aborting an earlier rotation: status %d, want a conflict", code)
+	}
+	if code := abort(status.Rotation.Started); code != http.StatusOK {
+		t.Errorf("aborting the current rotation: status %d", code)
+	}
+}

@@ -433,6 +433,7 @@ func (m *member) serveGRPC(ctx context.Context, listener net.Listener, agents *r
 func (m *member) serveHTTP(ctx context.Context, listener net.Listener, handler http.Handler, ending func()) error {
 	server := &http.Server{
 		Handler:           handler,
+		ConnContext:       withLoginUser,
 		ReadHeaderTimeout: readHeaderTimeout,
 		IdleTimeout:       idleTimeout,
 		MaxHeaderBytes:    maxHeaderBytes,

@@ -62,6 +62,8 @@ type Identity struct {
 	Workload bool
 	// Pipeline is the join rule that a CI job logged in through.
 	Pipeline string
+	// Actor and Commit are the verified user and commit of a pipeline's job.
+	Actor, Commit string
 	// FromPipeline indicates that the token is a pipeline's login, or that a pipeline issued it.
 	FromPipeline bool
 	// Rights are the token's permissions; nil means none. Local callers have all permissions regardless.

@@ -7,6 +7,9 @@ type Pipeline struct {
 	RuleDigest string `json:"rule_digest"`
 	// Epoch is the rule's epoch at login. Unlike the digest, it doesn't recur when a change is undone.
 	Epoch string `json:"epoch"`
+	// Actor is the user who started the job, and Commit is what it runs. Both come from the verified identity token.
+	Actor  string `json:"actor,omitempty"`
+	Commit string `json:"commit,omitempty"`
 }
 
 // PipelinePrefix starts the name of a pipeline in the audit log and in CreatedBy. The rule's name follows, because

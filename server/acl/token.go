@@ -104,6 +104,9 @@ func (t Token) Identity(now time.Time, book *Book) Identity {
 	who := Identity{Subject: Bearer, Name: t.Accessor, Rights: book.Rights(t.Policies, t.Roles), Title: t.Description}
 	who.Pipeline = t.PipelineRule()
 	who.FromPipeline = t.FromPipeline || t.Pipeline != nil
+	if t.Pipeline != nil {
+		who.Actor, who.Commit = t.Pipeline.Actor, t.Pipeline.Commit
+	}
 	if t.User != "" {
 		who.User, who.Rights = t.User, book.Rights(book.PoliciesOf(t.Groups...), nil)
 	}

@@ -52,6 +52,7 @@ func (a *API) audit(c *call, r route, out any, err error, status int) {
 		return
 	}
 	rec.Namespace, rec.Name = a.conceal(what.Namespace), a.conceal(what.Name)
+	a.addActor(c, &rec)
 	if result, ok := out.(client.Result); ok && err == nil && !result.DryRun {
 		rec.Revision = result.Position.Revision
 		for _, change := range result.Changes {
@@ -71,6 +72,33 @@ func (a *API) audit(c *call, r route, out any, err error, status int) {
 	}
 }
 
+type loginUserKey struct{}
+
+// WithLoginUser returns a context for an admin socket connection. name returns the user who logged in to start its client.
+func WithLoginUser(ctx context.Context, name func() string) context.Context {
+	return context.WithValue(ctx, loginUserKey{}, name)
+}
+
+// addActor records the person and the commit behind a request, and keeps verified values apart from claimed ones.
+func (a *API) addActor(c *call, rec *client.AuditRecord) {
+	if c.who.Subject == acl.Anonymous {
+		return // unauthenticated clients must not put names in the log
+	}
+
+	rec.Actor, rec.Commit = c.who.Actor, c.who.Commit
+	if name, ok := c.Context().Value(loginUserKey{}).(func() string); ok {
+		rec.Actor = name()
+	}
+
+	claimed := client.ClaimsFromHeader(c.Header)
+	if claimed.Actor != rec.Actor {
+		rec.Claimed.Actor = a.conceal(claimed.Actor)
+	}
+	if claimed.Commit != rec.Commit {
+		rec.Claimed.Commit = a.conceal(claimed.Commit)
+	}
+}
+
 // rollbackDetail describes a write that its client has marked as the rollback of an earlier one, or returns "".
 func rollbackDetail(req *http.Request) string {
 	revision, err := strconv.ParseUint(req.Header.Get("Mesh-Rollback-Of"), 10, 64)
@@ -78,7 +106,7 @@ func rollbackDetail(req *http.Request) string {
 		return ""
 	}
 
-	return "rollback of revision " + strconv.FormatUint(revision, 10)
+	return "rollback of revision " + strconv.FormatUint(revision, 10) + ", as claimed by the client"
 }
 
 // remote returns the host that a request came from.

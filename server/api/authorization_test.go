@@ -228,6 +228,7 @@ var routeRows = map[string]string{
 	"POST /v1/adoptions/test":         "shop:SAO api:SAO",            // the service is in the body
 	"POST /v1/intentions/align":       "shop:SAO api:SAO",            // the destination is in the body
 	"GET /v1/intentions/differences":  self,                          // see TestDatacenterDifferencesAreScoped
+	"GET /v1/intentions/applicable":   readers + " shop:SAO api:SAO", // see TestApplicableIntentionsAreScoped
 	"GET /v1/intentions/enforcement":  readers + " shop:SAO api:SAO", // the destination is in the query
 	"POST /v1/intentions/enforce":     "shop:SAO api:SAO",            // the destination is in the body
 

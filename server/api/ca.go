@@ -23,6 +23,7 @@ func (a *API) caRoutes() []route {
 		}},
 		{http.MethodPost, "/v1/ca/abort", acl.Write, acl.CA, nil, a.caAbort, operation{
 			summary: "Abort a root rotation and restore the old root certificate", answer: client.CAStatus{}, errors: []client.Code{client.CodeConflict},
+			query: []parameter{{"started", "The start of the rotation to abort. The request fails if another rotation has started since", dateTime}},
 		}},
 		{http.MethodPost, "/v1/ca/drill", acl.Write, acl.CA, nil, a.caDrill, operation{
 			summary: "Test a root rotation without changing anything", body: client.CADrillRequest{}, answer: client.CADrill{}, errors: []client.Code{client.CodeConflict},
@@ -36,7 +37,13 @@ func (a *API) caRoutes() []route {
 	}
 }
 
-func (a *API) caAbort(c *call) (any, error) { return a.cfg.PKI.Abort(c.Context()) }
+func (a *API) caAbort(c *call) (any, error) {
+	started, err := timeParameter(c.URL.Query(), "started")
+	if err != nil {
+		return nil, err
+	}
+	return a.cfg.PKI.Abort(c.Context(), started)
+}
 
 func (a *API) caRequest(c *call) (any, error) { return a.cfg.PKI.Request(c.Context()) }
 

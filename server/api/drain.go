@@ -3,6 +3,7 @@ package api
 import (
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
@@ -44,9 +45,21 @@ func (a *API) drain(c *call) (any, error) {
 }
 
 func (a *API) undrain(c *call) (any, error) {
+	since, err := timeParameter(c.URL.Query(), "since")
+	if err != nil {
+		return nil, err
+	}
 	return a.changeDrain(c, func(t *resource.Transaction, key catalog.InstanceKey) (string, error) {
-		if _, is := drainOf(t.Tx(), key); !is {
+		drain, is := drainOf(t.Tx(), key)
+		if !is {
 			return client.ChangeUnchanged, nil
+		}
+		if !since.IsZero() && !since.Equal(drain.Value.Since) {
+			return "", &client.Error{
+				Code:    client.CodeConflict,
+				Message: fmt.Sprintf("another drain replaced this one at %s; nothing was changed", drain.Value.Since.Format(time.RFC3339)),
+				Next:    "review the current drain, and try again",
+			}
 		}
 		if key.ID == "" {
 			state.NodeDrains.Delete(t.Tx(), key.Node)

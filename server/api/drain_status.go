@@ -26,7 +26,7 @@ func (r drainReporter) status(c *call) (any, error) {
 	key := drainKey(c)
 	drain, drained := drainOf(s, key)
 	out := client.DrainStatus{
-		Position: s.Position(), Services: []catalog.Name{}, Drained: drained, Sessions: []client.SessionGroup{},
+		Position: s.Position(), Services: []catalog.Name{}, Drained: drained, Since: drain.Value.Since, Sessions: []client.SessionGroup{},
 		DrainRequest: client.DrainRequest{Reason: drain.Value.Reason, CloseSessionsWithin: drain.Value.CloseSessionsWithin},
 	}
 	for _, service := range resource.ServicesOn(s, key.Node) {

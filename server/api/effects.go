@@ -42,6 +42,12 @@ func wantsEffect(c *call, dry bool) bool {
 
 // transact runs fn as a transaction on behalf of the caller: see resource.Registry.Transact. It adds the effect if the caller wants it.
 func (a *API) transact(c *call, note string, dry bool, fn func(*resource.Transaction) error) (client.Result, error) {
+	query := c.URL.Query()
+	if query.Has("digest") && query.Get("digest") == "" { // an unset variable would make the write unconditional
+		return client.Result{}, apierr.BadField("digest", "must be the digest of a dry run")
+	}
+
+	fn = resource.Reviewed(query.Get("digest"), fn)
 	options := resource.Options{Note: note, DryRun: dry}
 
 	dry = dry || state.IsDryRun(c.Context())

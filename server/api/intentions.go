@@ -1,6 +1,9 @@
 package api
 
 import (
+	"cmp"
+
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
@@ -36,4 +39,36 @@ func (a *API) enforce(c *call) (any, error) {
 	return a.transact(c, "enforce", req.DryRun, func(t *resource.Transaction) error {
 		return t.Enforce(req, asked)
 	})
+}
+
+// applicableIntentions lists the intentions that apply to the calls from a source, to a destination, or both.
+func (a *API) applicableIntentions(c *call) (any, error) {
+	query := c.URL.Query()
+
+	var problems catalog.Problems
+	checkNames(&problems, query, []string{"destination", "max_stale", "source", "stale"})
+
+	if err := problems.Err(); err != nil {
+		return nil, apierr.Invalid("request", err)
+	}
+
+	key, err := intentions.ParseKey(cmp.Or(query.Get("source"), "*"), cmp.Or(query.Get("destination"), "*"))
+	if err != nil {
+		return nil, apierr.Invalid("request", err)
+	}
+
+	s, err := a.fresh(c)
+	if err != nil {
+		return nil, err
+	}
+
+	if c.may(acl.Read, acl.Intention, acl.Request{Namespace: key.DestinationNamespace, Name: key.Destination}) {
+		if err := resource.CheckNamespace(s, c.who, key.DestinationNamespace); err != nil {
+			return nil, err
+		}
+	}
+
+	filter := resource.CallFilter{Key: key.In(a.cfg.Info.TrustDomain), AnySource: query.Get("source") == ""}
+
+	return a.resources.ApplicableIntentions(s, c.caller(), filter)
 }

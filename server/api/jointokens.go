@@ -51,6 +51,11 @@ func (a *API) createJoinToken(c *call) (any, error) {
 		return nil, err
 	}
 	pos, err := a.cfg.State.Update(c.Context(), func(tx *state.Tx) error {
+		if req.NewNode {
+			if err := refuseUsedName(tx, req); err != nil {
+				return err
+			}
+		}
 		// An existing node record, not the token, determines what the node may run.
 		if node, ok := state.Nodes.Get(tx, req.Node); ok {
 			if err := cmp.Or(resource.MayGive(c.who, node.Value.Services), refuseWiderNode(node.Value, req.Services)); err != nil {
@@ -76,6 +81,29 @@ func (a *API) createJoinToken(c *call) (any, error) {
 		Token: text, Expires: rec.Expires, Accessor: rec.Accessor, NodeRevoked: state.NodeRevoked(s, req.Node),
 		Warnings: warnings, WarningCodes: codes,
 	}, nil
+}
+
+// refuseUsedName rejects a one-time token that no new host could join with.
+func refuseUsedName(tx *state.Tx, req client.JoinTokenRequest) error {
+	if req.Reusable() || req.Replace {
+		return nil
+	}
+
+	var problem string
+
+	switch _, joined := state.NodeStatuses.Get(tx, req.Node); {
+	case state.NodeRevoked(tx.Snapshot(), req.Node):
+		problem = "is revoked"
+	case joined:
+		problem = "has already joined"
+	default:
+		return nil
+	}
+
+	return &client.Error{
+		Code: client.CodeConflict, Message: fmt.Sprintf("node %s %s, so no token was created", req.Node, problem),
+		Next: "choose another name, or create a token that replaces its host",
+	}
 }
 
 // refuseWiderNode rejects a token whose host could run a service that the request doesn't list.

@@ -1,12 +1,15 @@
 package api
 
 import (
+	"cmp"
 	"crypto/rand"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -34,13 +37,21 @@ func (l workloadLogins) pipelineToken(c *call, rule catalog.JoinRule, jwt string
 	}
 
 	token, secret := acl.NewToken("", name, l.api.cfg.Now())
-	token.Pipeline = &acl.Pipeline{Rule: rule.Name, RuleDigest: state.RuleDigest(rule)}
+	job := jobOf(verified.Claims)
+	token.Pipeline = &acl.Pipeline{Rule: rule.Name, RuleDigest: state.RuleDigest(rule), Actor: job.Actor, Commit: job.Commit}
 	token.Policies = rule.Login.Policies
 	token.Expires = new(token.Created.Add(pipelineTTL))
 	token.Generated = true
 	token.CreatedBy = "join_rule:" + rule.Name
 
 	return token, secret, nil
+}
+
+// jobOf returns the user and the commit in an identity token of GitHub Actions or GitLab.
+func jobOf(claims catalog.Claims) client.Claims {
+	claim := func(name string) string { return strings.Join(claims[name], ",") }
+
+	return client.Claims{Actor: cmp.Or(claim("actor"), claim("user_login")), Commit: claim("sha")}.Valid()
 }
 
 // storePipelineLogin stores a login in its rule's current epoch, and starts one if there is none.

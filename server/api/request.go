@@ -6,6 +6,7 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"time"
 	"unicode/utf8"
 
 	"github.com/meshd/meshd/catalog/manifest"
@@ -62,4 +63,18 @@ func readBody(c *call) ([]byte, error) {
 		return nil, &client.Error{Code: client.CodeInvalid, Message: "the request body is not valid UTF-8", Next: "send JSON in UTF-8"}
 	}
 	return data, nil
+}
+
+// timeParameter parses an optional RFC 3339 query parameter. An empty one is an error, because it may be a precondition.
+func timeParameter(q url.Values, name string) (time.Time, error) {
+	if !q.Has(name) {
+		return time.Time{}, nil
+	}
+
+	parsed, err := time.Parse(time.RFC3339Nano, q.Get(name))
+	if err != nil {
+		return parsed, apierr.BadField(name, "invalid time %q: expected RFC 3339, such as 2026-11-22T02:47:12Z", q.Get(name))
+	}
+
+	return parsed, nil
 }

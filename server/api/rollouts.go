@@ -3,6 +3,8 @@ package api
 import (
 	"encoding/json"
 	"net/http"
+	"slices"
+	"strconv"
 	"strings"
 	"unicode"
 
@@ -21,7 +23,10 @@ func (a *API) rolloutRoutes() []route {
 	kind, service := a.collection(client.KindRollout), a.collection(client.KindService)
 	steer := func(action client.RolloutAction, summary string) route {
 		return route{http.MethodPost, pattern(client.KindRollout) + "/" + string(action), acl.Write, acl.Service, one(kind), a.steer(action), operation{
-			summary: summary, body: client.SteerRequest{}, answer: client.Result{}, errors: conflicts, kind: kind,
+			summary: summary, body: client.SteerRequest{}, answer: client.Result{}, errors: conflicts, kind: kind, query: []parameter{
+				{"revision", "The revision that the rollout must have. The action fails if the rollout was replaced or edited", integer(1, 0)},
+				{"state", "The state that the action must start from, such as paused", text},
+			},
 		}}
 	}
 	return []route{
@@ -71,6 +76,10 @@ func (a *API) steer(action client.RolloutAction) func(*call) (any, error) {
 			return nil, apierr.BadField("reason", "must be a single line of at most %d bytes", maxReason)
 		}
 
+		if err := readSteerConditions(c, &req); err != nil {
+			return nil, err
+		}
+
 		var steered catalog.Name
 		result, err := a.changeService(c, strings.TrimSuffix(string(action)+": "+req.Reason, ": "), func(t *resource.Transaction, service catalog.Name) error {
 			steered = service
@@ -83,4 +92,28 @@ func (a *API) steer(action client.RolloutAction) func(*call) (any, error) {
 
 		return result, err
 	}
+}
+
+// readSteerConditions reads the query parameters that identify the rollout that the user saw. Empty ones are errors, or an
+// unset variable would make the action unconditional.
+func readSteerConditions(c *call, req *client.SteerRequest) error {
+	query := c.URL.Query()
+
+	if query.Has("revision") {
+		revision, err := strconv.ParseUint(query.Get("revision"), 10, 64)
+		if err != nil || revision == 0 {
+			return apierr.BadField("revision", "%q is not a valid revision", query.Get("revision"))
+		}
+
+		req.Revision = revision
+	}
+
+	req.State = traffic.Phase(query.Get("state"))
+
+	states := []traffic.Phase{traffic.Waiting, traffic.Running, traffic.Held, traffic.Paused, traffic.Done, traffic.Returned}
+	if query.Has("state") && !slices.Contains(states, req.State) {
+		return apierr.BadField("state", "%q must be one of %v", req.State, states)
+	}
+
+	return nil
 }

@@ -50,6 +50,8 @@ var (
 	revisions = parameter{"revision", "The revision that the resource must have, or 0 to require that the resource does not exist", integer(0, 0)}
 	stale     = parameter{"stale", "Allow a stale read from this server, without contacting the other servers", boolean}
 	maxStale  = parameter{"max_stale", "Maximum age of a stale read (default 5s). Requires stale=true", text}
+	reviewed  = parameter{"digest", "The digest of a dry run. The write fails unless it changes the same resources from the same values", text}
+	drained   = parameter{"since", "The start of the drain to stop. The request fails if another drain has replaced it", dateTime}
 	foreign   = parameter{"trust_domain", "The source's trust domain, if it is not this mesh's", text}
 
 	absent    = []client.Code{client.CodeNotFound}
@@ -117,6 +119,7 @@ func (a *API) routes() []route {
 		// Each resource is authorized individually.
 		{http.MethodPost, "/v1/apply", acl.Write, acl.Each, nil, a.apply, operation{
 			summary: "Create or update resources atomically", body: client.ApplyRequest{}, answer: client.Result{}, errors: conflicts, limit: maxApply,
+			query: []parameter{reviewed},
 		}},
 		// Each resource is authorized individually.
 		{http.MethodPost, "/v1/preview", acl.Read, acl.Each, nil, a.preview, operation{
@@ -126,11 +129,21 @@ func (a *API) routes() []route {
 		{http.MethodPost, "/v1/intentions/check", acl.Read, acl.Intention, some, a.check, operation{
 			summary: "Check whether intentions allow a request", body: client.AccessRequest{}, answer: client.Access{}, query: staleness,
 		}},
+		{http.MethodGet, "/v1/intentions/applicable", acl.Read, acl.Intention, some, a.applicableIntentions, operation{
+			summary: "List the intentions that apply to a source or a destination, in order of precedence", answer: client.ApplicableIntentions{},
+			errors: absent, query: []parameter{
+				{"source", "The callers, in the format of an intention's source (default: all, in any mesh)", text},
+				{"destination", "The called services, in the format of an intention's destination (default: all)", text},
+				stale, maxStale,
+			},
+		}},
 		{http.MethodPost, "/v1/intentions/enforce", acl.Write, acl.Intention, some, a.enforce, operation{
 			summary: "Atomically enforce intentions that are in observe mode", body: client.EnforceRequest{}, answer: client.Result{}, errors: conflicts,
+			query: []parameter{reviewed},
 		}},
 		{http.MethodPost, "/v1/intentions/align", acl.Write, acl.Intention, some, datacenterAligner{a}.align, operation{
 			summary: "Give another datacenter's callers the local decisions", body: client.AlignRequest{}, answer: client.Result{}, errors: conflicts,
+			query: []parameter{reviewed},
 		}},
 		{http.MethodGet, "/v1/intentions/enforcement", acl.Read, acl.Intention, some, a.enforcement, operation{
 			summary: "Wait until a deny is enforced, and list the intentions that still admit its source", answer: client.Enforcement{},
@@ -187,7 +200,7 @@ func (a *API) routes() []route {
 		{http.MethodGet, "/v1/audit", acl.Read, acl.Audit, nil, a.auditLog, operation{
 			summary: "List audit records, oldest first", answer: client.AuditLog{}, query: []parameter{
 				{"server", "Filter by server", text},
-				{"who", "Filter by the caller's ID or display name", text},
+				{"who", "Filter by the caller's ID, display name or actor", text},
 				{"kind", "Filter by resource type, or by the kind of the changed resource", text},
 				{"outcome", "Filter by outcome: allowed, denied or failed", text},
 				{"request_id", "Filter by request ID", text},
@@ -201,6 +214,7 @@ func (a *API) routes() []route {
 		// Each resource is authorized individually.
 		{http.MethodPost, "/v1/delete", acl.Write, acl.Each, nil, a.deleteAll, operation{
 			summary: "Delete resources atomically", body: client.DeleteRequest{}, answer: client.Result{}, errors: conflicts, limit: maxApply,
+			query: []parameter{reviewed},
 		}},
 		{http.MethodGet, pattern(client.KindNode) + "/drain", acl.Read, acl.Node, one(node), drainReporter{a}.status, operation{
 			summary: "Get the drain status and open sessions of a node", answer: client.DrainStatus{}, errors: absent, kind: node,
@@ -210,7 +224,7 @@ func (a *API) routes() []route {
 			summary: "Drain a node", body: client.DrainRequest{}, answer: client.Result{}, errors: absent, kind: node,
 		}},
 		{http.MethodDelete, pattern(client.KindNode) + "/drain", acl.Write, acl.Node, one(node), a.undrain, operation{
-			summary: "Stop draining a node", answer: client.Result{}, errors: absent, kind: node,
+			summary: "Stop draining a node", answer: client.Result{}, errors: conflicts, kind: node, query: []parameter{drained},
 		}},
 		{http.MethodPost, pattern(client.KindNode) + "/leave", acl.Write, acl.Node, one(node), a.leave, operation{
 			summary: "Remove the instances of an unreachable node", answer: client.Result{}, errors: conflicts, kind: node,
@@ -236,7 +250,7 @@ func (a *API) routes() []route {
 			summary: "Drain an instance", body: client.DrainRequest{}, answer: client.Result{}, errors: absent, kind: instance,
 		}},
 		{http.MethodDelete, pattern(client.KindInstance) + "/drain", acl.Write, acl.Instance, one(instance), a.undrain, operation{
-			summary: "Stop draining an instance", answer: client.Result{}, errors: absent, kind: instance,
+			summary: "Stop draining an instance", answer: client.Result{}, errors: conflicts, kind: instance, query: []parameter{drained},
 		}},
 
 		{http.MethodGet, "/v1/intentions/history", acl.Read, acl.Intention, some, a.intentionJournal().history, operation{
@@ -246,12 +260,14 @@ func (a *API) routes() []route {
 		// Each intention is authorized individually.
 		{http.MethodPost, "/v1/intentions/undo", acl.Write, acl.Each, nil, a.intentionJournal().undo, operation{
 			summary: "Undo a change to intentions", body: client.UndoRequest{}, answer: client.Result{}, errors: conflicts,
+			query: []parameter{reviewed},
 		}},
 		{http.MethodGet, "/v1/routes/history", acl.Read, acl.Service, some, a.routeJournal().history, operation{
 			summary: "List changes to routes and service policies, newest first", answer: client.History{}, query: historyOf("routes and policies"),
 		}},
 		{http.MethodPost, "/v1/routes/undo", acl.Write, acl.Each, nil, a.routeJournal().undo, operation{
 			summary: "Undo a change to routes and service policies", body: client.UndoRequest{}, answer: client.Result{}, errors: conflicts,
+			query: []parameter{reviewed},
 		}},
 
 		// Viewing individual requests requires the tap verb on the destination. Without a destination, callers see the ones that they may tap.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"iter"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -138,6 +139,15 @@ func (a *API) createToken(c *call) (any, error) {
 		return nil, err
 	}
 	t.Policies, t.Roles, t.CreatedBy = req.Policies, req.Roles, c.who.String()
+	namespacePolicies, err := resource.NamespacePolicies(req)
+	if err != nil {
+		return nil, err
+	}
+	for _, policy := range namespacePolicies {
+		if !slices.Contains(t.Policies, policy.Name) {
+			t.Policies = append(t.Policies, policy.Name)
+		}
+	}
 	t.Parent, t.Generated, t.ManagedBy = c.accessor(), req.Secret == "", toolOf(c)
 	t.FromPipeline = c.who.FromPipeline
 	if err := t.Validate(); err != nil {
@@ -147,9 +157,18 @@ func (a *API) createToken(c *call) (any, error) {
 		return nil, err
 	}
 	fresh := t
-	var warnings []string
+	var warnings, created []string
 	pos, err := a.cfg.State.Update(c.Context(), func(tx *state.Tx) (err error) {
-		t = fresh
+		t, created = fresh, nil
+		for _, policy := range namespacePolicies {
+			isNew, err := policy.Ensure(tx, c.who)
+			if err != nil {
+				return err
+			}
+			if isNew {
+				created = append(created, policy.Name)
+			}
+		}
 		if err := cmp.Or(c.stillValid(tx), resource.MayHold(tx, c.who, t)); err != nil {
 			return err
 		}
@@ -169,6 +188,9 @@ func (a *API) createToken(c *call) (any, error) {
 		return nil, err
 	}
 	c.what.Name, c.revision = t.Accessor, pos.Revision
+	if len(created) > 0 {
+		c.detail = "also created policy " + strings.Join(created, ", ")
+	}
 	return client.NewToken{Token: describeToken(t, now), Secret: secret, Warnings: warnings}, nil
 }
 

@@ -136,7 +136,7 @@ func (l *Log) Read(ctx context.Context, q client.AuditQuery) ([]client.AuditReco
 
 func matches(r *client.AuditRecord, q client.AuditQuery) bool {
 	ofKind := q.Kind == "" || r.Resource == q.Kind || slices.ContainsFunc(r.Changes, func(c client.AuditChange) bool { return string(c.Kind) == q.Kind })
-	return ofKind && (q.Who == "" || q.Who == r.Who || q.Who == r.Title) &&
+	return ofKind && (q.Who == "" || q.Who == r.Who || q.Who == r.Title || q.Who == r.Actor || q.Who == r.Claimed.Actor) &&
 		(q.Outcome == "" || q.Outcome == r.Outcome) && (q.RequestID == "" || q.RequestID == r.RequestID)
 }
 

@@ -59,6 +59,12 @@ type AuditRecord struct {
 	Who    string `json:"who,omitempty"`
 	Title  string `json:"title,omitempty"`
 	Remote string `json:"remote,omitempty"`
+	// Actor and Commit are verified. On the admin socket, Actor is the user who logged in to the server, as its kernel reports.
+	// For a pipeline's login, both come from its signed identity token.
+	Actor  string `json:"actor,omitempty"`
+	Commit string `json:"commit,omitempty"`
+	// Claimed is what the client said, if that differs. It isn't verified.
+	Claimed Claims `json:"claimed,omitzero"`
 	// The requested operation.
 	Verb      string `json:"verb,omitempty"`
 	Resource  string `json:"resource,omitempty"`
@@ -92,7 +98,8 @@ type AuditChange struct {
 type AuditQuery struct {
 	// Server restricts the query to one server's log. If it is empty, all reachable servers are queried.
 	Server string
-	// Who matches AuditRecord.Who or Title. Kind matches the resource or the kind of a change. Outcome and RequestID match the fields of
+	// Who matches AuditRecord.Who, Title, or a verified or claimed actor.
+	// Kind matches the resource or the kind of a change. Outcome and RequestID match the fields of
 	// the same name. An empty filter matches everything.
 	Who, Kind, Outcome, RequestID string
 	Since                         time.Time

@@ -41,6 +41,8 @@ type Config struct {
 	Timeout time.Duration
 	// UserAgent identifies the calling program to the servers. It is optional.
 	UserAgent string
+	// Claims are sent with each request, for the audit log. They are optional; see ClaimsFromEnv.
+	Claims Claims
 }
 
 const (
@@ -59,6 +61,7 @@ type Client struct {
 	token   ca.Secret
 	timeout time.Duration
 	program string // Config.UserAgent
+	claims  Claims
 }
 
 // New returns a Client, which connects on first use.
@@ -69,7 +72,7 @@ func New(cfg Config) (*Client, error) {
 		transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
 			return system.DialWith(ctx, intercept.Dialer(ctx), path)
 		}
-		return &Client{http: newHTTP(transport), base: "http://meshd", token: cfg.Token, timeout: timeout, program: cfg.UserAgent}, nil
+		return &Client{http: newHTTP(transport), base: "http://meshd", token: cfg.Token, timeout: timeout, program: cfg.UserAgent, claims: cfg.Claims}, nil
 	}
 	t, err := parseTargets(cfg.Address)
 	if err != nil {
@@ -79,7 +82,7 @@ func New(cfg Config) (*Client, error) {
 		return nil, fmt.Errorf("address %s: no CA certificate to verify the server with: set MESH_CACERT to the root certificates (meshctl ca roots prints them)", cfg.Address)
 	}
 	c := overTLS(t, timeout, serverTLS(cfg.Roots))
-	c.token, c.program = cfg.Token, cfg.UserAgent
+	c.token, c.program, c.claims = cfg.Token, cfg.UserAgent, cfg.Claims
 	return c, nil
 }
 
@@ -391,6 +394,7 @@ func (c *Client) send(ctx context.Context, method, path, contentType string, bod
 		return nil, fmt.Errorf("%s %s: %w", method, path, err)
 	}
 	req.Header.Set("User-Agent", cmp.Or(c.program, userAgent))
+	c.claims.addTo(req.Header)
 	if contentType != "" {
 		req.Header.Set("Content-Type", contentType)
 	}

@@ -25,6 +25,8 @@ type DrainStatus struct {
 	// Drained and the request describe the resource's own drain. For an instance, they ignore the drain of its node.
 	Drained bool `json:"drained"`
 	DrainRequest
+	// Since is when the drain started. An undrain with ?since= fails if another drain has replaced this one.
+	Since time.Time `json:"since,omitzero"`
 	// OpenSessions is the number of open sessions. Sessions lists the ones to services that the client may read, oldest first.
 	OpenSessions uint64         `json:"open_sessions"`
 	Sessions     []SessionGroup `json:"sessions"`

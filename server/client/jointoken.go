@@ -25,6 +25,9 @@ type JoinTokenRequest struct {
 	TTL catalog.Duration `json:"ttl,omitzero"`
 	// Replace admits a rebuilt host under a name that is in use. Only a one-time token can set it.
 	Replace bool `json:"replace,omitempty"`
+	// NewNode rejects a one-time token that no new host could use, because Node has joined or is revoked. Without it, that is
+	// only a warning, so that provisioning tools can request a token on every run.
+	NewNode bool `json:"new_node,omitzero"`
 	// NamePrefix is what the name of every node that joins with a reusable token must start with.
 	NamePrefix string `json:"name_prefix,omitempty"`
 	// MaxUses is how many hosts can join with a reusable token. A takeover counts as a use, but a forgotten host that

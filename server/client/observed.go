@@ -62,9 +62,16 @@ type EnforceRequest struct {
 	// Alone enforces the intentions even if others that cover the same calls remain in observe mode.
 	Alone  bool `json:"alone,omitzero"`
 	DryRun bool `json:"dry_run,omitzero"`
+	// Digest, unless it is empty, is the Result.Digest of a dry run, whose changes the request must match.
+	Digest string `json:"-"`
 }
 
 // Enforce atomically enforces intentions that are in observe mode.
 func (c *Client) Enforce(ctx context.Context, req EnforceRequest) (Result, error) {
-	return doWithin[Result](ctx, c, max(c.timeout, longTimeout), http.MethodPost, "/v1/intentions/enforce", req)
+	path := "/v1/intentions/enforce"
+	if req.Digest != "" {
+		path += "?" + parameters("digest", req.Digest).Encode()
+	}
+
+	return doWithin[Result](ctx, c, max(c.timeout, longTimeout), http.MethodPost, path, req)
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net/http"
 	"net/url"
+	"strconv"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
@@ -32,7 +33,16 @@ type SteerRequest struct {
 	Full bool `json:"full,omitzero"`
 	// At is the percentage that the rollout must be at for a promotion to apply, so that a retry doesn't promote twice.
 	At *float64 `json:"at,omitempty"`
+	// Revision, unless it is 0, is the Item.Revision of the rollout that the user saw. The action fails with CodeConflict if the
+	// rollout has been replaced or edited since. Like State, it is sent in the query, which 0.7.0 servers ignore.
+	Revision uint64 `json:"-"`
+	// State, unless it is empty, is the state that the action must start from. It keeps a resume from restarting a rollout that
+	// has rolled back in the meantime.
+	State traffic.Phase `json:"-"`
 }
+
+// WarningAlreadyServing is the code of the warning that a rollout's new version already receives all traffic.
+const WarningAlreadyServing = "already_serving"
 
 // Drills lists a service's recent fault drills, newest first.
 type Drills struct {
@@ -52,7 +62,17 @@ func rolloutForm() *Form {
 
 // Steer pauses, resumes, promotes or undoes the rollout of a service.
 func (c *Client) Steer(ctx context.Context, service catalog.Name, action RolloutAction, req SteerRequest) (Result, error) {
-	return do[Result](ctx, c, http.MethodPost, RolloutRef(service).Path()+"/"+string(action), req)
+	query := parameters("state", string(req.State))
+	if req.Revision != 0 {
+		query.Set("revision", strconv.FormatUint(req.Revision, 10))
+	}
+
+	path := RolloutRef(service).Path() + "/" + string(action)
+	if len(query) > 0 {
+		path += "?" + query.Encode()
+	}
+
+	return do[Result](ctx, c, http.MethodPost, path, req)
 }
 
 // StartDrill starts a fault drill. It does nothing if an identical drill is already running.

@@ -52,6 +52,10 @@ type TokenRequest struct {
 	Description string   `json:"description,omitempty"`
 	Policies    []string `json:"policies,omitempty"`
 	Roles       []string `json:"roles,omitempty"`
+	// ReadNamespaces and WriteNamespaces add the access policy "namespace-NAME-read" or "namespace-NAME-write" for each
+	// namespace. The servers create the policy if it is missing.
+	ReadNamespaces  []string `json:"read_namespaces,omitempty"`
+	WriteNamespaces []string `json:"write_namespaces,omitempty"`
 	// TTL is the token's lifetime. If it is zero, the token expires with the caller's token, or never if that one doesn't expire.
 	TTL catalog.Duration `json:"ttl,omitzero"`
 	// Secret is a caller-supplied secret of 32 to 256 random characters. If it is empty, the servers generate one. Retrying a request with

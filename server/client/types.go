@@ -74,8 +74,9 @@ type NodeStatus struct {
 	Since time.Time `json:"since,omitzero"`
 	// Instances is the number of instances registered on the node.
 	Instances int `json:"instances"`
-	// Drain reports whether an operator has drained the node.
-	Drain bool `json:"drain,omitempty"`
+	// Drain reports whether an operator has drained the node, and DrainSince is when.
+	Drain      bool      `json:"drain,omitempty"`
+	DrainSince time.Time `json:"drain_since,omitzero"`
 	// ForgetAfter is set if the node's join rule or token made it ephemeral.
 	ForgetAfter catalog.Duration `json:"forget_after,omitzero"`
 	// Implicit reports whether a join created the node's record, and the servers will delete it along with its host, task or pod.
@@ -183,6 +184,8 @@ type Result struct {
 	// WarningCodes maps the warnings that have a machine-readable code to that code.
 	WarningCodes map[string]string `json:"warning_codes,omitempty"`
 	DryRun       bool              `json:"dry_run,omitempty"`
+	// Digest is set only in a dry run. A write with ?digest= fails unless it changes the same resources from the same values.
+	Digest string `json:"digest,omitempty"`
 	// Effect is what the write would do to calls. Dry runs have one, and so do writes with WithEffect, unless the servers run 0.7.0.
 	Effect *Effect `json:"effect,omitempty"`
 }

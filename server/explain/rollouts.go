@@ -68,9 +68,9 @@ func OnlyRetired(s *state.Snapshot, service catalog.Name) (version traffic.Versi
 
 	switch version = shift.Retired[latest]; {
 	case version.Equal(shift.To):
-		return version, shell.Command("meshctl rollout resume %s", service.Short())
+		return version, shell.Command("meshctl rollout resume %s --to %s", service.Short(), shift.To.String())
 	case rec.Value.State == traffic.Done && shift.IsOld(version):
-		return version, shell.Command("meshctl rollout rollback %s", service.Short())
+		return version, shell.Command("meshctl rollout rollback %s --to %s", service.Short(), shift.To.String())
 	default:
 		return version, shell.Command("meshctl rollout start %s --to %s", service.Short(), version.String())
 	}

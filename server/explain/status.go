@@ -38,7 +38,8 @@ func NodeStatus(s *state.Snapshot, node string) client.NodeStatus {
 	for range s.InstancesOn(node) {
 		st.Instances++
 	}
-	_, st.Drain = state.NodeDrains.Get(s, node)
+	drain, drained := state.NodeDrains.Get(s, node)
+	st.Drain, st.DrainSince = drained, drain.Value.Since
 	identity, _ := state.NodeIdentities.Get(s, node)
 	st.ForgetAfter, st.Forgotten = identity.Value.Origin.ForgetAfter, s.Forgotten(node)
 	st.Implicit = st.ForgetAfter > 0 && state.JoinCreated(s, node) || identity.Value.Allocation != state.Allocation{}

@@ -213,8 +213,16 @@ func unusable(err error) error {
 }
 
 // Abort rolls the rotation in progress back to the old root.
-func (p PKI) Abort(ctx context.Context) (client.CAStatus, error) {
-	return p.change(ctx, func(_ *state.Tx, t rotation.Trust, now time.Time) (rotation.Trust, error) { return t.Abort(now) })
+// Unless started is zero, it must be that rotation's start.
+func (p PKI) Abort(ctx context.Context, started time.Time) (client.CAStatus, error) {
+	return p.change(ctx, func(_ *state.Tx, t rotation.Trust, now time.Time) (rotation.Trust, error) {
+		if !started.IsZero() && t.Rotation.Running() && !started.Equal(t.Rotation.Started) {
+			return t, refusal(client.CodeConflict, "review the current rotation, and try again",
+				"another rotation started at %s; nothing was changed", t.Rotation.Started.Format(time.RFC3339))
+		}
+
+		return t.Abort(now)
+	})
 }
 
 // Request returns the CSR for an intermediate. It stays the same until a rotation uses it, so that asking again doesn't invalidate a

@@ -146,8 +146,11 @@ func (m *Machine) start(s Observation, reason string) {
 
 // move begins a step, or ends the rollout.
 func (m *Machine) move(s Observation, to traffic.Phase, percent float64, reason string) {
-	m.Percent, m.StepBegun, m.Watched, m.Requests, m.Empty = percent, s.Now.UTC(), 0, 0, 0
-	m.Extended = 0
+	if !to.Over() || m.Percent == 0 { // a finished rollout keeps the evidence of its last step
+		m.Watched, m.Requests = 0, 0
+	}
+	m.Percent, m.StepBegun, m.Empty, m.Extended = percent, s.Now.UTC(), 0, 0
+	m.OldFigures.Instances, m.NewFigures.Instances = s.census(m.IsOld).healthy, s.census(m.To.Has).healthy
 	m.number()
 	m.enter(s, to, reason)
 
@@ -364,7 +367,7 @@ func (m *Machine) Steer(action client.RolloutAction, req client.SteerRequest, s 
 	if req.Reason != "" {
 		reason += ": " + req.Reason
 	}
-	refusal := ""
+	before, refusal := *m, ""
 	switch action {
 	case client.RolloutPause:
 		refusal = m.pause(s, reason)
@@ -374,6 +377,10 @@ func (m *Machine) Steer(action client.RolloutAction, req client.SteerRequest, s 
 		refusal = m.promote(s, reason, req)
 	case client.RolloutUndo:
 		refusal = m.undo(s, reason)
+	}
+	if req.State != "" && req.State != before.State && m.Newest() != before.Newest() {
+		*m = before
+		refusal = fmt.Sprintf("its state is now %s, not %s (%s)", m.State, req.State, m.Reason)
 	}
 	if refusal != "" {
 		return fmt.Errorf("%s %w: %s", action, ErrRefused, refusal)

@@ -177,7 +177,7 @@ func TestLeaderTracksRetiredVersions(t *testing.T) {
 
 		remove("v2")
 		alerts := rollout.Alerts(l.Snapshot(), time.Now())
-		if len(alerts) != 1 || alerts[0].Code != "rollout_retired" || alerts[0].Command != "meshctl rollout rollback api" {
+		if len(alerts) != 1 || alerts[0].Code != "rollout_retired" || alerts[0].Command != "meshctl rollout rollback api --to version=v2" {
 			t.Errorf("with only v1 left running, the alerts are %+v", alerts)
 		}
 

@@ -165,6 +165,8 @@ func (w *world) do(line string) (out []string) {
 		w.tick(check.Must(time.ParseDuration(rest)))
 	case "status":
 		out = append(out, fmt.Sprintf("%s, %v%%, step %d of %d, watched %s, from %s", w.State, w.Percent, w.Step, w.Steps, w.Watched, w.Old()))
+	case "evidence":
+		out = append(out, fmt.Sprintf("watched %s, %d requests", w.Watched, w.Requests))
 	case "pause", "resume", "promote", "undo":
 		req := client.SteerRequest{Full: rest == "full"}
 		if len(args) == 2 {

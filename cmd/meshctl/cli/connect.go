@@ -51,7 +51,7 @@ func (a *App) Client() (*client.Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	cfg := client.Config{Address: address}
+	cfg := client.Config{Address: address, Claims: client.ClaimsFromEnv(a.Env)}
 	local := strings.HasPrefix(address, "unix://")
 	if address == "" || local {
 		if err := a.rejectCredentials(); err != nil {
@@ -105,7 +105,7 @@ func (a *App) localClient() (*client.Client, error) {
 	for _, path := range a.serverSockets() {
 		_, err := os.Stat(path)
 		if err == nil {
-			return client.New(client.Config{Address: "unix://" + path})
+			return client.New(client.Config{Address: "unix://" + path, Claims: client.ClaimsFromEnv(a.Env)})
 		}
 		if errors.Is(err, fs.ErrPermission) {
 			return nil, Fail(ExitPermission, "no server was specified, and only root and the server's user can access the local server (%s)\n  → run this with sudo, or %s", path, elsewhere)

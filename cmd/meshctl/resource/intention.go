@@ -367,43 +367,6 @@ func equalIntentions(a, b intentions.Intention) bool {
 		slices.EqualFunc(a.Rules, b.Rules, func(x, y intentions.Rule) bool { return reflect.DeepEqual(x, y) })
 }
 
-func listIntentions(a *cli.App) *cobra.Command {
-	var source, destination string
-	c := &cobra.Command{
-		Use: "list", Short: "List intentions", Args: cli.Exactly(0, "no arguments (use --src and --dst)"),
-		Long: `List intentions, optionally filtered by source or destination. To show a single
-intention, use "meshctl intention get SRC DST".`,
-		Example: `  meshctl intention list
-  meshctl intention list --dst api -o wide`,
-		RunE: a.Query(func(ctx context.Context, api *client.Client, _ []string) error {
-			list, err := api.List(ctx, client.KindIntention, client.Selection{Namespace: a.CurrentNamespace()})
-			if err != nil {
-				return err
-			}
-			matches := func(want, namespace, name string) bool {
-				if namespace == intentions.LabelPrefix {
-					return want == "" || want == namespace+name
-				}
-				ns, n, ok := strings.Cut(a.Qualify(want), "/")
-				if !ok {
-					ns, n = catalog.DefaultNamespace, want
-				}
-				return want == "" || ns == namespace && n == name
-			}
-			items := slices.DeleteFunc(list.Items, func(i client.Item) bool {
-				if key, _ := intentions.ParseKey(source, "*"); key.SourceTrustDomain != "" || source != "" && len(i.Ref.Parts) > 4 { // the source is in another mesh
-					return !matches(destination, i.Ref.Parts[0], i.Ref.Parts[1]) || !slices.Equal(i.Ref.Parts[2:], client.IntentionRef(key).Parts[2:])
-				}
-				return !matches(destination, i.Ref.Parts[0], i.Ref.Parts[1]) || !matches(source, i.Ref.Parts[2], i.Ref.Parts[3])
-			})
-			return showItems(a, client.KindIntention, items)
-		}),
-	}
-	c.Flags().StringVar(&source, "src", "", "filter by source")
-	c.Flags().StringVar(&destination, "dst", "", "filter by destination")
-	return cli.Reads(c)
-}
-
 func deleteIntention(a *cli.App) *cobra.Command {
 	var w waiter
 	c := &cobra.Command{

@@ -215,6 +215,7 @@ observed".`,
 			if len(planned.Changes) == 0 {
 				a.Note("no intentions for %s are in observe mode", req.Destination)
 			}
+			req.Digest = planned.Digest
 			return w.change(ctx, a, api, changedServices(planned.Changes), func() (client.Result, error) { return api.Enforce(ctx, req) })
 		}),
 	}

@@ -38,7 +38,7 @@ works for a service that has the name of a subcommand, such as "status".`
 		steerCommand(a, client.RolloutPromote, &cobra.Command{
 			Use: "promote SERVICE", Short: "Advance a rollout to its next step",
 			Long:    "Advance a rollout to its next step immediately, even if it is paused or on hold. The\nnew version must have a healthy instance.",
-			Example: "  meshctl rollout promote api\n  meshctl rollout promote api --full --wait",
+			Example: "  meshctl rollout promote api --to version=v2\n  meshctl rollout promote api --full --wait",
 		}),
 		steerCommand(a, client.RolloutUndo, &cobra.Command{
 			Use: "rollback SERVICE", Aliases: []string{"undo"}, Short: "Roll back to the old version",
@@ -220,6 +220,10 @@ func (f *rolloutFlags) start(ctx context.Context, a *cli.App, api *client.Client
 	if err != nil {
 		return err
 	}
+	restart := client.SteerRequest{Revision: before.item.Revision, State: traffic.Returned}
+	if len(result.Changes) > 0 && !a.DryRun {
+		restart.Revision = result.Changes[0].Revision
+	}
 	again := before.State == traffic.Returned && before.To.Equal(f.To)
 	result.Warnings = slices.DeleteFunc(result.Warnings, func(warning string) bool {
 		return again && result.WarningCodes[warning] == causes.WarningRolledBack
@@ -229,7 +233,7 @@ func (f *rolloutFlags) start(ctx context.Context, a *cli.App, api *client.Client
 		if again {
 			// The servers have reviewed a changed spec. With an unchanged one, only the restart can be rejected.
 			if slices.ContainsFunc(result.Changes, func(c client.Change) bool { return c.Change == client.ChangeUnchanged }) {
-				if _, err := api.Steer(ctx, service, client.RolloutResume, client.SteerRequest{}); err != nil {
+				if _, err := api.Steer(ctx, service, client.RolloutResume, restart); err != nil {
 					return err
 				}
 			}
@@ -243,7 +247,7 @@ func (f *rolloutFlags) start(ctx context.Context, a *cli.App, api *client.Client
 	}
 	showEffect(a, result)
 	if a.Warn(result.Warnings); again {
-		if _, err := api.Steer(ctx, service, client.RolloutResume, client.SteerRequest{}); err != nil {
+		if _, err := api.Steer(ctx, service, client.RolloutResume, restart); err != nil {
 			return err
 		}
 	}
@@ -254,17 +258,22 @@ func (f *rolloutFlags) start(ctx context.Context, a *cli.App, api *client.Client
 func steerCommand(a *cli.App, action client.RolloutAction, c *cobra.Command) *cobra.Command {
 	var req client.SteerRequest
 	var w waiter
+	var to string
 	c.Args = cli.Exactly(1, "a service")
 	c.RunE = onService(a, func(ctx context.Context, api *client.Client, service catalog.Name) error {
-		if a.DryRun {
-			return previewSteer(ctx, a, api, service, action, req)
+		seen, err := expectRollout(ctx, api, service, to)
+		if err != nil {
+			return err
+		}
+		req.Revision = seen.item.Revision
+		if action == client.RolloutResume {
+			req.State = seen.State
 		}
 		if action == client.RolloutPromote && !req.Full {
-			r, err := getRollout(ctx, api, service)
-			if err != nil {
-				return err
-			}
-			req.At = &r.Percent
+			req.At = &seen.Percent
+		}
+		if a.DryRun {
+			return previewSteer(ctx, a, api, service, action, req)
 		}
 		before := w.before(ctx, api, nil)
 		result, err := api.Steer(ctx, service, action, req)
@@ -283,9 +292,25 @@ func steerCommand(a *cli.App, action client.RolloutAction, c *cobra.Command) *co
 		return w.after(ctx, a, api, result, before)
 	})
 	c.Flags().StringVar(&req.Reason, "reason", "", "reason to record in the rollout history")
+	c.Flags().StringVar(&to, "to", "", "the rollout's new version, such as version=v2; exit with code 7 if another rollout has replaced it")
 	if action == client.RolloutPromote {
 		c.Flags().BoolVar(&req.Full, "full", false, "skip all remaining steps and their guards")
 	}
 	w.flags(c)
 	return a.Writes(c)
+}
+
+// expectRollout returns a service's rollout. Unless to is empty, the rollout must be to that version.
+func expectRollout(ctx context.Context, api *client.Client, service catalog.Name, to string) (rolloutItem, error) {
+	r, err := getRollout(ctx, api, service)
+	if err != nil || to == "" {
+		return r, err
+	}
+
+	version, err := readVersion(ctx, api, service, "--to", to)
+	if err == nil && !version.Equal(r.To) {
+		err = cli.Fail(cli.ExitConflict, "the rollout of %s is to %s, not to %s; nothing was changed", service.Short(), r.To, version)
+	}
+
+	return r, err
 }

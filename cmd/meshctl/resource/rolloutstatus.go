@@ -211,7 +211,7 @@ func (f *follower) status(ctx context.Context, a *cli.App, api *client.Client, s
 	case errors.Is(err, errWaitTimeout):
 		return cli.Fail(cli.ExitUnknown, "timed out after %s: the rollout is %s at %v%% (%s) and continues in the background", f.limit, r.State, r.Percent, r.Reason)
 	case ctx.Err() != nil:
-		a.Note("the rollout continues in the background; to roll it back, run: %s", shell.Command("meshctl rollout rollback %s", service.Short()))
+		a.Note("the rollout continues in the background; to roll it back, run: %s", shell.Command("meshctl rollout rollback %s --to %s", service.Short(), to.String()))
 		return cli.Fail(cli.ExitInterrupted, "interrupted")
 	case err != nil:
 		return err

@@ -255,6 +255,7 @@ func (w *catalogWriter) flush(commit *catalogpb.Commit) error {
 func (s *Service) rejectToken(out catalogpb.Catalog_WatchServer, node string, who acl.Identity) error {
 	record := client.AuditRecord{
 		Time: s.cfg.Now().UTC(), RequestID: s.cfg.NewRequestID(), Who: who.String(), Title: who.Title,
+		Actor: who.Actor, Commit: who.Commit,
 		Verb: string(acl.Read), Resource: string(acl.Instance), Detail: "through node " + node,
 		Method: "gRPC", Route: catalogpb.Catalog_Watch_FullMethodName,
 		Outcome: client.AuditDenied, Code: client.CodeUnauthorized,

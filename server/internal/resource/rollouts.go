@@ -59,6 +59,10 @@ func (t *Transaction) SteerRollout(service catalog.Name, action client.RolloutAc
 	if !ok {
 		return asConflict(fmt.Errorf("%w: its records can't be read", rollout.ErrRefused), client.KindRollout, service, "delete rollout")
 	}
+	if spec, _ := state.Rollouts.Get(t.tx, service); req.Revision != 0 && req.Revision != spec.Revision {
+		err := fmt.Errorf("%s %w: the rollout was replaced or edited, and is now to %s (%s, %v%%)", action, rollout.ErrRefused, m.To, m.State, m.Percent)
+		return asConflict(err, client.KindRollout, service, "rollout status")
+	}
 	before, change := m.Newest(), client.Change{Kind: client.KindRollout, Name: service.Short(), Change: client.ChangeUnchanged}
 	if err := m.Steer(action, req, t.observation(service)); err != nil {
 		return asConflict(err, client.KindRollout, service, "rollout status")
@@ -117,9 +121,12 @@ func (t *Transaction) applyRollout(c client.Change, service catalog.Name) error 
 	if had && !m.State.Over() && !m.To.Equal(spec.Value.To) {
 		t.warn(c, fmt.Sprintf("to: this abandons the rollout to %s, which was at %v%%", m.To, m.Percent))
 	}
-	observed := t.observation(service)
+	observed, logged := t.observation(service), m.Newest()
 	if err := m.Apply(spec.Value, state.Specs(t.tx.Snapshot())(service), observed); err != nil {
 		return asConflict(err, client.KindRollout, service, "instances")
+	}
+	if m.Newest() != logged && m.State == traffic.Done {
+		t.warnWithCode(client.WarningAlreadyServing, fmt.Sprintf("%s %s: to: %s already receives all traffic, so there is nothing to roll out", c.Kind, c.Name, m.To))
 	}
 	found := m.Review(state.Specs(t.tx.Peek())(service), observed.Instances)
 	if len(found.Errors) > 0 {

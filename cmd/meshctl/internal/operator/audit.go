@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -32,7 +33,7 @@ type auditFlags struct {
 }
 
 func (f *auditFlags) define(c *cobra.Command, limit int) {
-	c.Flags().StringVar(&f.Who, "who", "", `filter by caller: an ID such as "token:9f3a66f01b77c2d4", or a token's description`)
+	c.Flags().StringVar(&f.Who, "who", "", `filter by caller: an ID such as "token:9f3a66f01b77c2d4", a token's description, or an actor`)
 	c.Flags().StringVar(&f.Kind, "kind", "", "filter by resource kind, such as intention, node, token or snapshot")
 	c.Flags().StringVar(&f.Outcome, "outcome", "", "filter by outcome: allowed, denied or failed")
 	c.Flags().StringVar(&f.RequestID, "request", "", "filter by the request ID that was returned to the caller")
@@ -65,7 +66,10 @@ func auditListCommand(a *cli.App) *cobra.Command {
 		Use: "list", Short: "List audit records, oldest first", Args: cli.NoArgs,
 		Long: `List the most recent audit records from all servers. The servers record every
 change, every denied request and every read of secret data. Requires the
-audit:read permission.`,
+audit:read permission.
+
+ACTOR is the user behind sudo on a server, or a pipeline's user and commit. A value
+that only the client reported is marked as claimed.`,
 		Example: "  meshctl audit list --since 24h --kind intention\n  meshctl audit list --outcome denied -o json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			api, q, err := f.query(a)
@@ -77,7 +81,7 @@ audit:read permission.`,
 				return err
 			}
 			noteSilent(a, answer)
-			t := cli.Table{Columns: auditColumns, Wide: auditWide}
+			t := cli.Table{Columns: auditColumns(a), Wide: auditWide}
 			for i := range answer.Records {
 				t.Add(auditName(&answer.Records[i]), auditRow(&answer.Records[i], a.Format == "csv")...)
 			}
@@ -106,7 +110,7 @@ func auditTailCommand(a *cli.App) *cobra.Command {
 				return err
 			}
 			out := auditStream{
-				Stream: cli.Stream{App: a, Columns: auditColumns, Wide: auditWide, Widths: []int{19, 16, 40, 16, 8, 16, 8, 4, 15, 30}},
+				Stream: cli.Stream{App: a, Columns: auditColumns(a), Wide: auditWide, Widths: []int{19, 16, 16, 40, 16, 8, 16, 8, 4, 15, 30}},
 				newest: map[string]uint64{},
 			}
 			if follow {
@@ -168,22 +172,35 @@ func (s *auditStream) print(answer client.AuditLog) error {
 	return nil
 }
 
-var auditColumns = []string{"TIME", "WHO", "WHAT", "OUTCOME", "REVISION", "REQUEST", "SERVER", "SEQ", "REMOTE", "ROUTE"}
+// auditColumns returns the columns of auditRow. CSV keeps verified and claimed values in separate columns, at the end.
+func auditColumns(a *cli.App) []string {
+	columns := []string{"TIME", "WHO", "WHAT", "OUTCOME", "REVISION", "REQUEST", "SERVER", "SEQ", "REMOTE", "ROUTE"}
+	if a.Format == "csv" {
+		return append(columns, "ACTOR", "COMMIT", "CLAIMED ACTOR", "CLAIMED COMMIT")
+	}
+
+	return slices.Insert(columns, actorColumn, "ACTOR")
+}
+
+// actorColumn is the index of ACTOR in a table.
+const actorColumn = 2
 
 // auditWide is the index of the first column that only -o wide shows.
-const auditWide = 6
+const auditWide = 7
 
 func auditName(r *client.AuditRecord) string { return r.Server + "/" + strconv.FormatUint(r.Seq, 10) }
 
 // auditCaller returns the caller's display name. A token's creator chooses its title, so a title must not be able to
-// impersonate a user or a pipeline.
+// impersonate a user, a pipeline or the admin socket.
 func auditCaller(r *client.AuditRecord) string {
 	switch {
 	case r.Title == "", strings.HasPrefix(r.Who, "user:"):
 		return r.Who
 	case strings.HasPrefix(r.Who, "pipeline:"):
 		return r.Who + " (" + r.Title + ")"
-	case strings.Contains(r.Title, "user:"), strings.Contains(r.Title, "pipeline:"):
+	case strings.HasPrefix(r.Who, "local:"):
+		return r.Title
+	case strings.Contains(r.Title, "user:"), strings.Contains(r.Title, "pipeline:"), strings.Contains(r.Title, "local admin"):
 		return r.Who
 	default:
 		return r.Title
@@ -209,10 +226,32 @@ func auditRow(r *client.AuditRecord, exact bool) []string {
 	if r.Method != "" {
 		route = r.Method + " " + r.Route
 	}
-	return []string{
+	row := []string{
 		at, who, auditWhat(r), outcome, revision, r.RequestID,
 		r.Server, strconv.FormatUint(r.Seq, 10), r.Remote, route,
 	}
+	if exact {
+		return append(row, r.Actor, r.Commit, r.Claimed.Actor, r.Claimed.Commit)
+	}
+	return slices.Insert(row, actorColumn, auditActor(r))
+}
+
+// auditActor describes the person and the commit behind a record. Claims come last, so that their text can't pass for verified.
+func auditActor(r *client.AuditRecord) string {
+	describe := func(actor, commit string) string {
+		if commit == "" {
+			return actor
+		}
+
+		return strings.TrimSpace(fmt.Sprintf("%s @%.8s", actor, commit))
+	}
+
+	text := describe(r.Actor, r.Commit)
+	if claimed := describe(r.Claimed.Actor, r.Claimed.Commit); claimed != "" {
+		text += " (claimed: " + claimed + ")"
+	}
+
+	return strings.TrimSpace(text)
 }
 
 // auditWhat describes the action in a record.

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -213,8 +214,8 @@ func restoreSnapshot(ctx context.Context, a *cli.App, path string, yes bool, opt
 		return dryRunRestore(ctx, a, api, file, report.Header, options)
 	}
 	if !yes {
-		// A second reader leaves the file's offset for the restore itself.
-		upload := io.NewSectionReader(file, 0, report.Bytes)
+		// Other readers leave the file's offset for the restore itself.
+		upload := func() io.Reader { return io.NewSectionReader(file, 0, report.Bytes) }
 		if err := confirmRestore(ctx, a, api, path, upload, report.Header, options); err != nil {
 			return err
 		}
@@ -329,9 +330,10 @@ func restoreTarget(ctx context.Context, api *client.Client, path string, h backu
 	return status, err
 }
 
-// confirmRestore lists the calls that a restore would reopen, and prompts for the mesh's trust domain.
+// confirmRestore lists the calls that a restore would reopen, and prompts for the mesh's trust domain. It fails if that list
+// changes while the prompt is open.
 func confirmRestore(
-	ctx context.Context, a *cli.App, api *client.Client, path string, file io.Reader, h backup.Header, options client.RestoreOptions,
+	ctx context.Context, a *cli.App, api *client.Client, path string, upload func() io.Reader, h backup.Header, options client.RestoreOptions,
 ) error {
 	status, err := restoreTarget(ctx, api, path, h)
 	if err != nil {
@@ -340,7 +342,7 @@ func confirmRestore(
 
 	options.DryRun = true
 
-	preview, err := sendSnapshot(ctx, a, api, file, options)
+	preview, err := sendSnapshot(ctx, a, api, upload(), options)
 	if err != nil {
 		return err
 	}
@@ -360,5 +362,17 @@ Type the trust domain to continue: `,
 	if typed := strings.TrimSpace(line); typed != status.TrustDomain {
 		return cli.Usage("%q does not match %s, so nothing was changed; use --yes to skip this prompt", typed, status.TrustDomain)
 	}
+
+	latest, err := api.RestoreSnapshotWith(ctx, upload(), options)
+	if err != nil {
+		return err
+	}
+
+	if !slices.Equal(reopenedChanges(latest.Reopened), reopenedChanges(preview.Reopened)) {
+		noteReopened(a, "The restore would now allow these denied calls again:", latest.Reopened)
+
+		return cli.Fail(cli.ExitConflict, "the calls that the restore allows again changed while you were confirming, so nothing was changed")
+	}
+
 	return nil
 }

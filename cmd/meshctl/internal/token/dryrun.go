@@ -5,24 +5,30 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 )
 
 // grantsText describes the permissions and lifetime that a token would have.
-func grantsText(policies, roles []string, ttl catalog.Duration) string {
+func grantsText(req client.TokenRequest) string {
 	var parts []string
-	if len(policies) > 0 {
-		parts = append(parts, "policies "+strings.Join(policies, ", "))
+
+	add := func(label string, names []string) {
+		if len(names) > 0 {
+			parts = append(parts, label+" "+strings.Join(names, ", "))
+		}
 	}
-	if len(roles) > 0 {
-		parts = append(parts, "roles "+strings.Join(roles, ", "))
+
+	add("policies", req.Policies)
+	add("roles", req.Roles)
+	add("read access to", req.ReadNamespaces)
+	add("write access to", req.WriteNamespaces)
+
+	if req.TTL > 0 {
+		parts = append(parts, "valid for "+req.TTL.Std().String())
 	}
-	if ttl > 0 {
-		parts = append(parts, "valid for "+ttl.Std().String())
-	}
+
 	return strings.Join(parts, "; ")
 }
 

@@ -53,7 +53,7 @@ func logInPipeline(ctx context.Context, a *cli.App, rule string) error {
 	if a.DryRun {
 		return a.FinishDryRun(err, cli.Change{
 			Kind: "token", Name: made.Token.Description, Change: client.ChangeCreated,
-			Detail: grantsText(made.Token.Policies, nil, 0),
+			Detail: grantsText(client.TokenRequest{Policies: made.Token.Policies}),
 		})
 	}
 

@@ -4,7 +4,9 @@ package token
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -76,16 +78,20 @@ func tokenCreateCommand(a *cli.App) *cobra.Command {
 		Use: "create --policy POLICY", Short: "Create an API token and print its secret", Args: cli.Exactly(0, "no arguments; use --policy or --role"),
 		Long: `Create an API token with access policies, roles or both. The secret is printed once,
 and is the only thing on standard output. The new token cannot have more
-permissions or a later expiry than the token that creates it.`,
-		Example: "  meshctl token create --policy shop-deployer --ttl 24h --description deploy-ci > ci.token",
+permissions or a later expiry than the token that creates it.
+
+For access to one namespace, use --read-namespace or --write-namespace. They attach
+the policy namespace-NAME-read or namespace-NAME-write, and create it if necessary.`,
+		Example: `  meshctl token create --write-namespace shop --description shop-team > shop.token
+  meshctl token create --policy shop-deployer --ttl 24h --description deploy-ci > ci.token`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if len(req.Policies)+len(req.Roles) == 0 {
-				return cli.Usage("a token needs --policy NAME or --role NAME; see meshctl policy list")
+			if len(req.Policies)+len(req.Roles)+len(req.ReadNamespaces)+len(req.WriteNamespaces) == 0 {
+				return cli.Usage("a token needs --policy NAME or --role NAME, or else --read-namespace or --write-namespace; see meshctl policy list")
 			}
 			if req.TTL < 0 || req.TTL == 0 && cmd.Flags().Changed("ttl") {
 				return cli.Usage("invalid --ttl %s: must be a positive duration such as 24h; omit the flag for a token that lasts as long as yours", req.TTL.Std())
 			}
-			would := cli.Change{Kind: "token", Name: req.Description, Change: client.ChangeCreated, Detail: grantsText(req.Policies, req.Roles, req.TTL)}
+			would := cli.Change{Kind: "token", Name: req.Description, Change: client.ChangeCreated, Detail: grantsText(req)}
 			return newToken(a, secretFile, &req.Secret, would,
 				func(api *client.Client) (client.NewToken, error) { return createToken(cmd.Context(), a, api, req) })
 		},
@@ -93,6 +99,8 @@ permissions or a later expiry than the token that creates it.`,
 	f := c.Flags()
 	f.StringSliceVar(&req.Policies, "policy", nil, "access policy to attach; repeatable")
 	f.StringSliceVar(&req.Roles, "role", nil, "role to attach; repeatable")
+	f.StringSliceVar(&req.ReadNamespaces, "read-namespace", nil, "namespace whose resources the token can read; repeatable")
+	f.StringSliceVar(&req.WriteNamespaces, "write-namespace", nil, "namespace whose resources the token can read, change and tap; repeatable")
 	cli.DurationVar(c, &req.TTL, "ttl", "lifetime of the token (default: it expires with the token that creates it)")
 	f.StringVar(&req.Description, "description", "", "human-readable description, such as deploy-ci")
 	secretFlag(c, &secretFile)
@@ -138,7 +146,8 @@ and any fields that you don't specify are unchanged.`,
 			}
 			is, err := api.UpdateToken(cmd.Context(), args[0], to, force)
 			if a.DryRun {
-				would := cli.Change{Kind: "token", Name: args[0], Change: client.ChangeUpdated, Detail: grantsText(to.Policies, to.Roles, to.TTL)}
+				grants := client.TokenRequest{Policies: to.Policies, Roles: to.Roles, TTL: to.TTL}
+				would := cli.Change{Kind: "token", Name: args[0], Change: client.ChangeUpdated, Detail: grantsText(grants)}
 				return a.FinishDryRun(err, would)
 			}
 			if err != nil {
@@ -211,6 +220,14 @@ func newToken(a *cli.App, secretFile string, secret *string, would cli.Change, c
 // createToken creates a token, and warns if it has inherited the caller's expiry.
 func createToken(ctx context.Context, a *cli.App, api *client.Client, req client.TokenRequest) (client.NewToken, error) {
 	made, err := api.CreateToken(ctx, req)
+
+	// Only for 0.7.0, which rejects the list as an unknown field: the next release can drop this.
+	if rejected, ok := errors.AsType[*client.Error](err); ok && slices.ContainsFunc(rejected.Fields, func(f client.Field) bool {
+		return f.Field == "read_namespaces" || f.Field == "write_namespaces"
+	}) {
+		return made, cli.Usage("the server is too old to create a token for a namespace: upgrade it, or write an access policy")
+	}
+
 	if err == nil && req.TTL == 0 && made.Token.Expires != nil {
 		a.Warn([]string{fmt.Sprintf("the new token expires with yours, at %s, because a token cannot outlive its creator; "+
 			"if it must last longer, create it with a longer-lived token or through a server's admin socket",
