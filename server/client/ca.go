@@ -107,6 +107,8 @@ type Certificate struct {
 	Signed  time.Time `json:"signed"`
 	Expires time.Time `json:"expires"`
 	Revoked bool      `json:"revoked,omitempty"`
+	// RootRemoved reports whether a rotation has removed the root that the certificate was issued under.
+	RootRemoved bool `json:"root_removed,omitempty"`
 }
 
 // Certificates is a list of leaf certificates.

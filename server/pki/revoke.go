@@ -171,10 +171,13 @@ func Certificates(s *state.Snapshot, node string, now time.Time) (client.Certifi
 	if node != "" {
 		leaves = s.LeavesOf(node)
 	}
+	trust, rotated := state.Trusts.Get(s, state.Singleton{})
 	revoked, all := ca.Bundle{}.Revoke(s.RevokedKeys()...), []client.Certificate{}
 	for key, leaf := range leaves {
 		if leaf.Value.Expires.After(now) && (node != "" || !s.Forgotten(key.Node)) {
-			all = append(all, certificate(key.Node, leaf.Value, revoked.IsRevoked(key.Key)))
+			cert := certificate(key.Node, leaf.Value, revoked.IsRevoked(key.Key))
+			cert.RootRemoved = rotated && trust.Err == nil && !leaf.Value.Root.IsZero() && !trust.Value.Trusts(leaf.Value.Root)
+			all = append(all, cert)
 		}
 	}
 	if _, ok := state.Nodes.Get(s, node); !ok && node != "" && len(all) == 0 {

@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"crypto/x509"
 	"errors"
 	"log/slog"
 	"time"
@@ -59,6 +60,7 @@ func (s *issuer) issue(ctx context.Context, c caller, req ca.SignRequest) ([][]b
 	}
 	one := &issued{state.LeafKey{Node: c.node, Key: ca.KeyOf(chain[0])}, state.Leaf{
 		ID: req.ID, Serial: chain[0].SerialNumber.Text(16), Signed: time.Now().UTC(), Expires: chain[0].NotAfter, Joined: identity.Value.Since,
+		Root: rootKey(chain, s.authority.Bundle().Roots(req.ID.TrustDomain)),
 	}}
 	// A read-only store must not stop renewals. It can't accept revocations either.
 	_, err = s.state.Update(ctx, func(tx *state.Tx) error {
@@ -79,6 +81,20 @@ func (s *issuer) issue(ctx context.Context, c caller, req ca.SignRequest) ([][]b
 		return nil, rpcerr.FromStore(s.log, err, "record the certificate of "+req.ID.String())
 	}
 	return chain.DER(), nil
+}
+
+// rootKey returns the key of the root that a chain was issued under, or zero if it isn't among roots. The search starts at the leaf,
+// because a chain can end with a cross-signature from the previous root.
+func rootKey(chain ca.Chain, roots []*x509.Certificate) ca.Hash {
+	for _, cert := range chain {
+		for _, root := range roots {
+			if cert.CheckSignatureFrom(root) == nil {
+				return ca.KeyOf(root)
+			}
+		}
+	}
+
+	return ca.Hash{}
 }
 
 func recordLeaf(tx *state.Tx, one *issued) error {

@@ -29,6 +29,8 @@ type Leaf struct {
 	Joined time.Time `json:"joined"`
 	// Reissued says that the key has an earlier certificate too, whose ID and serial number are no longer on record.
 	Reissued bool `json:"reissued,omitzero"`
+	// Root is the key of the root that the leaf was issued under. It is zero if a 0.7.0 server recorded the leaf.
+	Root ca.Hash `json:"root,omitzero"`
 }
 
 // Revocation revokes the leaf certificate with its key. With the zero Key, it revokes hosts and all their leaves, including leaves recorded

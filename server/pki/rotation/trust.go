@@ -85,7 +85,8 @@ type Crossing struct {
 
 const maxCrossings = 256
 
-func (t Trust) trusts(key ca.Hash) bool {
+// Trusts reports whether key belongs to a trusted root.
+func (t Trust) Trusts(key ca.Hash) bool {
 	return t.Signer.Key == key || t.Other != nil && t.Other.Key == key
 }
 
@@ -93,7 +94,7 @@ func (t Trust) trusts(key ca.Hash) bool {
 // aborted rotation could sign forever.
 func (t Trust) Withdrawn() (keys ca.Keys) {
 	for _, c := range t.Crossings {
-		if t.trusts(c.By) && !t.trusts(c.Of) {
+		if t.Trusts(c.By) && !t.Trusts(c.Of) {
 			keys = append(keys, c.Of)
 		}
 	}
