@@ -55,13 +55,14 @@ interface Failure {
 interface Options {
   body?: unknown;
   method?: string;
+  headers?: Record<string, string>;
   /** In place of the session's token. */
   secret?: string;
   /** It changes something, so that silence leaves the outcome open. */
   writes?: boolean;
 }
 
-export async function request<T>(path: string, { body, method, secret = token.value, writes }: Options = {}): Promise<T> {
+export async function request<T>(path: string, { body, method, headers, secret = token.value, writes }: Options = {}): Promise<T> {
   const abort = new AbortController();
   const timer = setTimeout(() => abort.abort(), writes ? 60_000 : 15_000);
   let response: Response;
@@ -69,7 +70,7 @@ export async function request<T>(path: string, { body, method, secret = token.va
   try {
     response = await fetch(`/v1/${path}`, {
       method: method ?? (body === undefined ? "GET" : "POST"),
-      headers: secret ? { Authorization: `Bearer ${secret}` } : {},
+      headers: { ...headers, ...(secret && { Authorization: `Bearer ${secret}` }) },
       body: JSON.stringify(body),
       signal: abort.signal,
     });

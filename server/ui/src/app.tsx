@@ -20,15 +20,16 @@ import {
   Workflow,
 } from "lucide-preact";
 import { render } from "preact";
-import { useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks";
+import { useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { asError, behind, goneSince, request } from "./api";
 import { clock } from "./format";
+import { LateSecrets, lateSecrets } from "./forms/secret";
 import { useKeys } from "./keys";
 import type { Whoami } from "./model";
 import { Button, Choice, Dialog, Heading, Mark, Problem } from "./parts/basics";
 import { Receipt, receipt } from "./parts/change";
 import { Search } from "./parts/search";
-import { paused, useQuery } from "./query";
+import { paused, refresh, useQuery } from "./query";
 import { link, route } from "./route";
 import { AlertBadge, Alerts } from "./screens/alerts";
 import { Certificates } from "./screens/certificates";
@@ -49,7 +50,7 @@ import { Silences } from "./screens/silences";
 import { LiveRequests } from "./screens/tap";
 import { Time } from "./screens/time";
 import { Tokens } from "./screens/tokens";
-import { fullName, logOut, resume, session } from "./session";
+import { fullName, logOut, resume, session, updateUser } from "./session";
 import { useStore } from "./store";
 import { theme } from "./theme";
 import { userName } from "./users";
@@ -184,7 +185,19 @@ function Frame({ who }: { who: Whoami }) {
   const place = useStore(route);
   const [gone, stale, halted] = [useStore(goneSince), useStore(behind), useStore(paused)];
   const [dialog, open] = useState<"search" | "help">();
-  useQuery(5, request<Whoami>, "whoami"); // some screens ask only once, and would stay "Live" or "Offline" for ever
+  // This also keeps "Live" and "Offline" current on the screens that ask only once.
+  const latest = useQuery(5, request<Whoami>, "whoami").data;
+  useEffect(() => {
+    if (latest && updateUser(latest)) refresh();
+  }, [latest]);
+  useLayoutEffect(
+    () => () => {
+      // The next user must not see them.
+      receipt.set(undefined);
+      lateSecrets.set([]);
+    },
+    [],
+  );
   const close = () => open(undefined);
   const pause = () => paused.set(!paused.value);
   useKeys({
@@ -262,6 +275,7 @@ function Frame({ who }: { who: Whoami }) {
           </p>
         )}
       </aside>
+      <LateSecrets />
       {dialog === "search" && <Search close={close} />}
       {dialog === "help" && <Help close={close} />}
     </div>
@@ -274,6 +288,5 @@ function App() {
   return <main>{state ? <Login why={state.error} /> : <p class="empty loading">Loading…</p>}</main>;
 }
 
-session.listeners.add(() => receipt.set(undefined));
 void resume();
 render(<App />, document.getElementById("app") ?? document.body);

@@ -18,11 +18,20 @@ export interface TokenRequest {
   description: string;
   policies: string[];
   roles: string[];
+  read_namespaces?: string[];
+  write_namespaces?: string[];
   ttl?: string;
 }
 
-export const tokenCommand = ({ description, policies, roles, ttl }: TokenRequest) =>
-  meshctl(["token", "create"], { description, policy: policies, role: roles, ttl });
+export const tokenCommand = ({ description, policies, roles, read_namespaces, write_namespaces, ttl }: TokenRequest) =>
+  meshctl(["token", "create"], {
+    description,
+    policy: policies,
+    role: roles,
+    "read-namespace": read_namespaces,
+    "write-namespace": write_namespaces,
+    ttl,
+  });
 
 /** Quotes an HCL string, escaping the sequences that would start a template. */
 const hclString = (text: string) => JSON.stringify(text).replace(/([$%])\{/g, "$1$1{");

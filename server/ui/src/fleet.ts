@@ -12,6 +12,7 @@ export type Host = Item<
     proxy?: string;
     instances: number;
     drain?: boolean;
+    drain_since?: string;
     forget_after?: string;
     certificate_expired?: string;
     problems?: { severity: string; text: string }[];
@@ -54,6 +55,8 @@ export interface Leaf {
   signed: string;
   expires: string;
   revoked?: boolean;
+  /** Set if the mesh no longer trusts the root that it was issued under. */
+  root_removed?: boolean;
 }
 
 export interface Rotation {

@@ -302,6 +302,23 @@ export interface Result {
   position: { generation: string; revision: number };
   changes: Change[];
   warnings?: string[];
+  /** Only a dry run has it. */
+  effect?: Effect;
+  /** Sending a dry run's digest with the write makes it fail unless it changes the same resources from the same values. */
+  digest?: string;
+}
+
+export interface Finding {
+  type: "cut" | "may_cut" | "unprotected" | "gain";
+  text: string;
+}
+
+/** What a change would do to live calls. */
+export interface Effect {
+  findings?: Finding[];
+  omitted?: number;
+  /** The reasons why findings may be missing. */
+  incomplete?: string[];
 }
 
 export interface Transaction {
@@ -398,12 +415,6 @@ export interface Report extends Coverage {
 export interface Timeline {
   events: { id: string; time: string; kind: string; summary: string; service?: string; by?: string }[];
   total: number;
-}
-
-export interface Impact
-  extends Coverage,
-    Record<"breaks" | "opens" | "unsure", (Call & { count: number; last: string; why: string })[] | null> {
-  calls: number;
 }
 
 export interface Figures {

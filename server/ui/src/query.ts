@@ -6,6 +6,9 @@ import { Store, useStore } from "./store";
 export const paused = new Store(false);
 const writes = new Store(0);
 
+/** Makes every polling query ask again now, including those that were denied. */
+export const refresh = () => writes.set(writes.value + 1);
+
 /** After an error, data is the last good answer, if there was one. */
 export interface Query<T> {
   data?: T;
@@ -62,7 +65,7 @@ export function useAction() {
     } catch (e) {
       setState({ error: asError(e) });
     }
-    writes.set(writes.value + 1);
+    refresh();
   };
   return { ...state, run };
 }

@@ -52,12 +52,12 @@ export async function logOut(): Promise<void> {
   if (login?.oidc) await request("logout", { method: "POST", secret: login.secret }).catch((e) => forget(asError(e)));
 }
 
-/** Takes up the login of a link, of the identity provider, of this tab or of another. */
-export async function resume(): Promise<void> {
+/** Takes up the login of a link, of the identity provider, of this tab or of another. A link leads to page. */
+export async function resume(page = "#/now"): Promise<void> {
   const key = /^#key=(\w+)$/.exec(location.hash)?.[1];
   if (key) {
     sessionStorage.setItem("login", JSON.stringify({ secret: key }));
-    replace("#/now");
+    replace(page);
   }
   const answer = new URLSearchParams(location.search);
   let login = stored<Login>("login");
@@ -75,7 +75,19 @@ export async function resume(): Promise<void> {
   }
 }
 
-addEventListener("hashchange", () => location.hash.startsWith("#key=") && resume());
+// A link pasted into the address bar returns to the page that asked for it.
+addEventListener("hashchange", ({ oldURL }) => {
+  const { hash } = new URL(oldURL);
+  if (location.hash.startsWith("#key=")) void resume(hash.startsWith("#/") ? hash : undefined);
+});
+
+/** Adopts the permissions in a newer whoami response, and reports whether they changed. */
+export function updateUser(who: Whoami): boolean {
+  const known = session.value?.who;
+  if (known?.subject !== who.subject || JSON.stringify(known) === JSON.stringify(who)) return false;
+  session.set({ who });
+  return true;
+}
 
 const base64url = (bytes: Uint8Array) =>
   btoa(String.fromCharCode(...bytes))

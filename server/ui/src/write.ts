@@ -1,5 +1,5 @@
 // Reads that precede a write, dry runs, and compare-and-set writes.
-import { orNull, request, withQuery } from "./api";
+import { ApiError, orNull, request, withQuery } from "./api";
 import type { Intention, Item, Result } from "./model";
 import { intentionSide } from "./names";
 import { path } from "./read";
@@ -24,7 +24,19 @@ export async function storedIntention(pair: Pair): Promise<Item<Intention> | nul
   return null;
 }
 
-export const dryRun = (address: string, body: object) => request<Result>(address, { body: { ...body, dry_run: true } });
+/** For an action whose route has no precondition: fails if what the dialog showed differs from a consistent read just before the write. */
+export function requireSame(what: string, seen: unknown, current: unknown): void {
+  if (JSON.stringify(seen) === JSON.stringify(current)) return;
+  throw new ApiError(
+    "conflict",
+    `${what} changed after the preview was loaded. Your change was not saved.`,
+    "Close and reopen this dialog to review the latest version.",
+  );
+}
+
+/** Skips the effect on calls, which has to wait for hosts. Forms load it separately. */
+export const dryRun = (address: string, body: object) =>
+  request<Result>(address, { body: { ...body, dry_run: true }, headers: { "Mesh-Effect": "skip" } });
 
 /** Writes a spec, or deletes the resource if there is none. It fails with a conflict if the resource changed after it was read. */
 export const compareAndSet = (address: string, stored: Item | null, spec?: object) =>

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import type { Page } from "playwright-core";
 import type { Discovery, Stage } from "../src/adoption/discovery";
 import type { Endpoint } from "../src/model";
-import { browse, button, env, inspect, panel, sees } from "./browser";
+import { browse, button, effect, env, inspect, panel, sees } from "./browser";
 import { item, reader, serve, show } from "./canned";
 import { call } from "./topologies";
 
@@ -41,6 +41,7 @@ const responses: Record<string, unknown> = {
   flows: report,
   "services/default/db": item("service", "db", { ports: [{ name: "sql", protocol: "tcp" }] }, { instances: 1, healthy: 1 }),
   apply: result,
+  preview: {},
   export: { hcl: "" },
 };
 
@@ -84,12 +85,6 @@ async function choose(page: Page, stage: Stage) {
   await page.getByRole("dialog").getByLabel("Stage").selectOption(stage);
 }
 
-async function brokenCallers(page: Page) {
-  await button(page, "Review").click();
-  await sees(page, "Based on 10 min of observation.");
-  return (await page.locator(".effects td.wide").allInnerTexts()).map((text) => text.split(" on ")[0]);
-}
-
 async function stageForm(page: Page) {
   const seen = store("seen", []);
   await show(page, "service?name=db");
@@ -103,45 +98,37 @@ async function stageForm(page: Page) {
     writes.push(route.request().postDataJSON());
     return route.fulfill({ json: result });
   });
-  await page.route(/intentions\/check/, (route) => {
-    const allowed = route.request().postDataJSON().source === "default/wiki";
-    return route.fulfill({ json: { allowed, reason: allowed ? "action" : "no-intention", text: "no intention matches" } });
-  });
   responses.whoami = { ...reader, rules: [{ kinds: ["*"], namespace: "*", name: "*", verbs: ["write"] }] };
   await page.reload();
 
   await choose(page, "routed");
   await page.getByLabel("Redirect calls to").check();
-  assert.deepEqual(await brokenCallers(page), []);
+  await button(page, "Review").click();
+  await sees(effect(page), "No recent caller loses");
   await button(page, "Set stage").click();
   await sees(page, "Updated adoption db.");
   assert.deepEqual(writes, [{ ...seen, stage: "routed", addresses: [{ address, node: "db", port: "sql" }] }]);
 
-  store("routed");
-  await choose(page, "enforced");
-  assert.deepEqual(await brokenCallers(page), ["backup"]);
-
+  // Harm and an incomplete preview each need a confirmation.
   store("enforced");
-  const discovery = application(true);
-  discovery.hosts.push({ node: "old", unknown: "failed" });
-  for (const user of ["root", "ann"]) {
-    discovery.calls.push({ source: { node: "db", user }, destination: discovery.workloads[2] ?? {}, to: "127.0.0.1:3306", connections: 1 });
+  for (const [preview, text] of [
+    [{ incomplete: ["host old didn't respond"] }, "Host old didn't respond"],
+    [{ findings: [{ type: "cut", text: `this change cuts ${markup} → db` }], omitted: 3 }, `This change cuts ${markup} → db`],
+  ] as const) {
+    responses.preview = preview;
+    await choose(page, "closed");
+    await button(page, "Review").click();
+    await sees(effect(page), text);
+    assert.doesNotMatch(await effect(page).innerText(), /No recent caller loses/);
+    assert.equal(await page.locator("dialog input:invalid").count(), 1);
   }
-  for (const port of discovery.workloads[2]?.ports ?? []) port.localhost = ["127.0.0.1:3306"];
-  discovery.calls.push({
-    source: { service: "default/wiki", node: "db", captured: true },
-    destination: discovery.workloads[2] ?? {},
-    to: "127.0.0.1:3306",
-    port: "sql",
-    connections: 1,
-    open: 1,
-  });
-  responses.discovery = discovery;
-  await choose(page, "closed");
-  assert.deepEqual(await brokenCallers(page), ["wiki", "backup", markup, "user ann"]);
-  await sees(page, "Callers are unknown on old (failed).");
-  assert.equal(await page.locator("dialog input:invalid").count(), 2, "both warnings must be acknowledged");
+  await sees(effect(page), "3 more callers");
   await review(page, "stage-review");
+
+  await page.route(/v1\/preview/, (route) => route.abort());
+  await choose(page, "closed");
+  await button(page, "Review").click();
+  await sees(effect(page), "There is no preview");
 }
 
 assert.deepEqual(application(true).workloads[0], JSON.parse(env("WORKLOAD")), "the canned responses must use the API's encoding");

@@ -9,6 +9,7 @@ export const home = "https://mesh.example.com:7400/ui/";
 export const shell = (command: string) => execSync(command, { encoding: "utf8", stdio: "pipe" });
 export const button = (within: Page | Locator, name: string) => within.getByRole("button", { name, exact: true });
 export const panel = (page: Page, name: string) => page.getByRole("region", { name, exact: true });
+export const effect = (page: Page) => panel(page, "Effect on live calls");
 export const sees = (within: Page | Locator, text: string | RegExp) => within.getByText(text).first().waitFor();
 
 /** Asks the Go test to perform one of its actions, or to send "METHOD PORT/PATH [HOSTNAME]". */

@@ -2,8 +2,8 @@
 import assert from "node:assert/strict";
 import { mkdtempSync, writeFileSync } from "node:fs";
 import { setTimeout } from "node:timers/promises";
-import type { Locator, Page } from "playwright-core";
-import { browse, button, env, home, inspect, inspected, loaded, logIn, open, panel, sees, shell, stage } from "./browser";
+import type { Locator, Page, Route } from "playwright-core";
+import { browse, button, effect, env, home, inspect, inspected, loaded, logIn, open, panel, sees, shell, stage } from "./browser";
 
 /** A full run adds the accessibility checks, root rotation and restricted users. */
 const full = !!env("FULL");
@@ -45,6 +45,8 @@ const dialog = (page: Page) => page.getByRole("dialog");
 const field = (within: Page | Locator, label: string) => within.getByLabel(label, { exact: true });
 const rule = (page: Page, n: number) => page.getByRole("group", { name: `Rule ${n}` });
 const row = (within: Page | Locator, name: RegExp) => within.getByRole("row", { name });
+const finding = (page: Page, text: RegExp) => effect(page).getByRole("listitem").filter({ hasText: text }).first();
+const refusal = (page: Page) => dialog(page).getByRole("alert");
 
 async function fill(within: Page | Locator, values: Record<string, string>) {
   for (const [label, value] of Object.entries(values)) await field(within, label).fill(value);
@@ -56,6 +58,7 @@ async function shown(page: Page, format?: string) {
 }
 
 async function submit(page: Page, verb: string) {
+  await loaded(page);
   await button(page, verb).click();
   await dialog(page).waitFor({ state: "detached" });
 }
@@ -92,7 +95,7 @@ async function createIntention(page: Page) {
   await sees(page.getByRole("alert"), /^Rule 1, path_prefix/);
   await fill(page, { Path: "/v1/" });
   await page.keyboard.press("Enter");
-  await sees(page, /block 0 and newly allow 1 of/);
+  await finding(page, /^gains access.*web/).waitFor();
   const check = async () => {
     await eventually(versions, "201,202");
     assert.match([await call("GET"), await call("POST"), await call("PUT")].join(), /^20.,20.,403$/);
@@ -106,7 +109,7 @@ async function editIntention(page: Page) {
   await button(page, "Edit… web → api").click();
   await fill(page, { Methods: "GET", Reason: "OPS-77" });
   await button(page, "Review").click();
-  await row(dialog(page), /blocked web → api POST \/v1\/orders/).waitFor();
+  await finding(page, /cut.*web → api/).waitFor();
   if (full) await inspect(page, "intention-review");
   await button(page, "Save intention").click();
   await dialog(page).locator("input:invalid:focus").waitFor();
@@ -155,7 +158,7 @@ async function concurrentEdit(page: Page) {
 
 async function deleteIntention(page: Page) {
   await button(page, "Delete… web → api").click();
-  await row(dialog(page), /blocked web → api GET \/v1\/orders/).waitFor();
+  await finding(page, /^cut.*web → api/).waitFor();
   const command = await shown(page);
   await page.getByLabel("The set shop manages").check();
   await submit(page, "Delete intention");
@@ -167,6 +170,48 @@ async function deleteIntention(page: Page) {
   assert.throws(() => spec(webToAPI), { status: 4 });
   await button(page, "Dismiss").click();
   shell("meshctl intention allow web api --wait");
+}
+
+/** The list still shows a deny that has been deleted. */
+async function editDeleted(page: Page) {
+  shell("meshctl intention deny batch/reports api");
+  await page.reload();
+  const edit = button(page, "Edit… batch/reports → api");
+  await edit.waitFor();
+  await page.getByRole("button", { name: /Live$/ }).click(); // pauses updates
+  shell("meshctl intention delete batch/reports api");
+  await edit.click();
+  await sees(refusal(page), "does not exist");
+  assert.equal(await dialog(page).getByRole("radio").count(), 0);
+  await page.reload();
+}
+
+async function chooseDeniedRequest(page: Page) {
+  for (const method of ["GET", "GET", "GET", "DELETE"]) assert.match(await stage(`${method} 9003/items`), /^403/);
+  await open(page, "edge?src=batch/reports&dst=api");
+  await row(panel(page, "Recent denials and failures"), /DELETE/)
+    .first()
+    .waitFor();
+  await button(page, "Allow for 2 h…").click();
+  await page.getByLabel("Only DELETE /items").waitFor();
+  assert.ok(await page.getByLabel("Only GET /items").isChecked(), "the most frequent request is the default");
+  await finding(page, /^gains access.*batch\/reports/).waitFor();
+  if (full) await inspect(page, "allow-choice");
+  await page.getByLabel("Only DELETE /items").check();
+  await submit(page, "Allow for 2 h");
+  assert.match([await stage("DELETE 9003/items"), await stage("GET 9003/items")].join(), /^20.,403/);
+  await button(page, "Dismiss").click();
+}
+
+async function whoCanCall(page: Page) {
+  shell("meshctl intention deny '*' 'default/*' && meshctl intention deny 'batch/*' api");
+  await open(page, "service?name=api");
+  const intentions = panel(page, "Who can call this service").locator("tbody td:first-child");
+  await intentions.first().waitFor();
+  assert.deepEqual((await intentions.allInnerTexts()).slice(2), ["batch/* → api", "* → default/*"]);
+  if (full) await inspect(page, "who-can-call");
+  shell("meshctl intention delete '*' 'default/*' && meshctl intention delete 'batch/*' api");
+  shell("meshctl intention delete batch/reports api");
 }
 
 async function drain(page: Page) {
@@ -184,7 +229,9 @@ async function drain(page: Page) {
 
   await open(page, "host?name=vm-3");
   await button(page, "Drain…").click();
-  await sees(page, "No other host has a healthy instance of api");
+  await finding(page, /^cut.*web → api/).waitFor();
+  await button(page, "Drain host").click();
+  await dialog(page).locator("input:invalid:focus").waitFor();
   await open(page, "host?name=vm-2");
   await button(page, "Undrain…").click();
   await submit(page, "Undrain host");
@@ -225,6 +272,19 @@ async function weights(page: Page) {
   await saveAndCompare(page, "Save weights", "get route api", check, reset);
 }
 
+async function weightsToEmptySubset(page: Page) {
+  await button(page, "Change weights… api").click();
+  await page.getByLabel("api v1").fill("0");
+  await page.getByLabel("api v3").fill("100");
+  await button(page, "Review").click();
+  await finding(page, /cut.*web → api/).waitFor();
+  if (full) await inspect(page, "weights-review");
+  await button(page, "Save weights").click();
+  await dialog(page).locator("input:invalid:focus").waitFor();
+  assert.equal(await versions(), "201");
+  await page.keyboard.press("Escape");
+}
+
 async function rollout(page: Page) {
   await eventually(versions, "201");
   await open(page, "rollout");
@@ -245,9 +305,71 @@ async function rollout(page: Page) {
   await saveAndCompare(page, "Start rollout", "get rollout api", check, () => shell("meshctl delete rollout api"));
 }
 
+/** Each dialog stays open while another rollout replaces the one that it shows. */
+async function replacedRollout(page: Page) {
+  const start = (version: string) => apply(`rollout "api" {\n to = { version = "${version}" }\n steps = [50, 100]\n every = "1h"\n}`);
+  const status = () => json("get rollout api")[0].status;
+
+  shell("meshctl delete rollout api"); // Terraform manages it
+  for (const verb of full ? ["Promote", "Roll back", "Pause", "Resume"] : ["Roll back"]) {
+    start("v3");
+    if (verb === "Resume") shell("meshctl rollout pause api");
+    await page.reload();
+    await button(page, `${verb}…`).click();
+    start("v2");
+    if (verb === "Resume") shell("meshctl rollout pause api");
+    const { state, percent } = status();
+    await sees(page, "to version=v2");
+    await sees(dialog(page), "version=v3");
+    await button(page, verb).click();
+    await refusal(page).waitFor();
+    assert.deepEqual([status().state, status().percent], [state, percent], verb);
+    await page.keyboard.press("Escape");
+  }
+}
+
+async function finishedRollout(page: Page) {
+  shell("meshctl delete rollout api");
+  apply('rollout "api" {\n to = { version = "v2" }\n steps = [100]\n every = "10s"\n min_requests = 5\n}');
+  await eventually(async () => `${await versions()} ${json("get rollout api")[0].status.state}`, "202 done");
+  await sees(page, /the last step was monitored for 10s with [1-9]/);
+}
+
+/** A finished rollout still decides where traffic goes, so the route's card offers to delete it. */
+async function deleteRollout(page: Page) {
+  shell("meshctl rollout promote api --full");
+  await eventually(versions, "202");
+  await sees(panel(page, "New version"), "Healthy instances1");
+  await open(page, "route");
+  await sees(page, "Delete the rollout to make these weights apply");
+  if (full) await inspect(page, "route-overridden");
+  await button(page, "Delete rollout…").click();
+  await sees(effect(page), "No recent caller loses");
+  await submit(page, "Delete rollout");
+  await eventually(versions, "201");
+  await button(page, "Dismiss").click();
+}
+
+async function rolloutToServingVersion(page: Page) {
+  await open(page, "service?name=api");
+  await button(page, "Start rollout…").click();
+  await fill(page, { "New version": "v1" });
+  await button(page, "Review").click();
+  await sees(dialog(page), /already (serves|receives)/);
+  await submit(page, "Start rollout");
+  await sees(page, "There was nothing to roll out");
+  await button(page, "Dismiss").click();
+}
+
 async function addHost(page: Page) {
   await open(page, "host");
   await button(page, "Add a host…").click();
+  await fill(page, { "Host name": "vm-2", "Allowed services": "api" });
+  const before = json("token join list --node vm-2");
+  await button(page, "Create join token").click();
+  await sees(refusal(page), "vm-2");
+  assert.deepEqual(json("token join list --node vm-2"), before);
+
   await fill(page, { "Host name": "vm-4", "Allowed services": "cron, batch/*" });
   shell(await shown(page));
   await button(page, "Create join token").click();
@@ -304,6 +426,33 @@ async function tokens(page: Page) {
   assert.equal(stored().length, 1);
 }
 
+/** The dialog is closed while the server is still creating the token. */
+async function namespaceToken(page: Page) {
+  await page.reload();
+  const held: Route[] = [];
+  await page.route("**/v1/tokens", (route) => held.push(route));
+  await button(page, "New token…").click();
+  await fill(page, { Name: "batch team", Namespace: "batch" });
+  const command = await shown(page);
+  await button(page, "Create token").click();
+  await eventually(async () => String(held.length), "1");
+  await submit(page, "Close");
+  await held[0]?.continue();
+  await page.unrouteAll();
+  await sees(page, "Copy the secret of batch team now");
+  const secret = await dialog(page).locator("pre").innerText();
+  await submit(page, "Done");
+
+  for (const token of [secret, shell(command).trim()]) {
+    const status = (name: string) =>
+      page.evaluate(
+        async ([path, t]) => (await fetch(`/v1/services/${path}`, { headers: { Authorization: `Bearer ${t}` } })).status,
+        [name, token],
+      );
+    assert.deepEqual([await status("batch/reports"), await status("default/api")], [200, 403]);
+  }
+}
+
 async function serversAndRotation(page: Page) {
   await open(page, "server");
   await sees(panel(page, "s1"), "leader");
@@ -317,7 +466,12 @@ async function serversAndRotation(page: Page) {
   await submit(page, "Start rotation");
   await eventually(async () => String(json("ca status").roots[0].fingerprint !== old), "true");
   await sees(page, json("ca status").roots[0].fingerprint);
-  if (full) await inspect(page, "certificates");
+  await sees(page, "Started a root rotation");
+  await page.getByText("The last rotation finished").waitFor({ timeout: 180_000 });
+  const certificates = row(panel(page, "Issued certificates"), /svc\/web/);
+  await certificates.filter({ hasText: "root removed" }).waitFor();
+  assert.equal(await certificates.filter({ hasNotText: "root removed" }).count(), 1);
+  await inspect(page, "certificates");
   await eventually(versions, "201,202");
 }
 
@@ -351,7 +505,7 @@ async function restrictedUsers(page: Page) {
   await button(page, "New intention…").click();
   await fill(page, { Source: "*", Destination: "batch/*" });
   await button(page, "Review").click();
-  await sees(page, "calls that you can't preview");
+  await effect(page).waitFor();
   await submit(page, "Create intention");
   assert.equal(spec("intention get '*' 'batch/*'").action, "allow");
   assert.deepEqual(denied, []);
@@ -362,8 +516,10 @@ await browse(async (page) => {
   await logIn(page, env("TOKEN"));
   await sees(page, "bootstrap");
   await loaded(page);
-  const intentions = [createIntention, editIntention, concurrentEdit, deleteIntention];
+  const intentions = [createIntention, editIntention, concurrentEdit, deleteIntention, editDeleted, chooseDeniedRequest, whoCanCall];
+  const rollouts = [rollout, replacedRollout, ...(full ? [finishedRollout] : []), deleteRollout, rolloutToServingVersion];
   const extras = full ? [serversAndRotation, restrictedUsers] : [];
-  for (const task of [...intentions, drain, weights, rollout, addHost, tokens, ...extras]) await task(page);
+  for (const task of [...intentions, drain, weights, weightsToEmptySubset, ...rollouts, addHost, tokens, namespaceToken, ...extras])
+    await task(page);
   if (full) console.log(`axe-core: ${inspected.faults} violations in ${inspected.views} views, light and dark`);
 });

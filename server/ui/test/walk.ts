@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import type { Page } from "playwright-core";
-import { browse, button, env, home, inspect, inspected, loaded, logIn, open, panel, sees, shell, stage } from "./browser";
+import { browse, button, effect, env, home, inspect, inspected, loaded, logIn, open, panel, sees, shell, stage } from "./browser";
 
 const report = "POST 9003/v1/reports";
 
@@ -55,7 +55,7 @@ async function allowAndUndo(page: Page) {
   await page.getByTitle("batch/reports → api").click();
   await inspect(page, "map");
   await button(panel(page, "Selection"), "Allow for 2 h…").click();
-  await sees(page, /block 0 and newly allow 1 of/);
+  await sees(effect(page), "gains access");
   await inspect(page, "allow");
   await page.getByLabel("Reason").fill("OPS-77");
   await button(page, "Allow for 2 h").click();
@@ -86,7 +86,8 @@ async function existingIntention(page: Page) {
   await inspect(page, "edge");
 
   await button(page, "Allow for 2 h…").click();
-  await sees(page, "The effect on 1 call is unknown");
+  await effect(page).waitFor();
+  await loaded(page);
   await page.getByLabel("Every call").check();
   await inspect(page, "replace");
 
@@ -117,7 +118,7 @@ async function service(page: Page) {
   await panel(page, "Instances")
     .getByRole("row", { name: /vm-3.*v2.*eu-1a.* ms.* ago/ })
     .waitFor();
-  await sees(panel(page, "Configuration"), "Wildcard intentions");
+  await sees(panel(page, "Who can call this service"), "web → api");
   await inspect(page, "service");
 
   await button(page, "Copy as… intention web → api").click();
@@ -165,11 +166,14 @@ async function rollout(page: Page) {
     await button(page, `${verb}…`).click();
     await button(page, verb).click();
     await sees(page, state);
+    await sees(page.getByRole("status"), `${verb}d the rollout of api to version=v2.`);
   }
   await button(page, "Roll back…").click();
   await page.getByLabel("Reason").fill("too slow");
   await page.keyboard.press("Enter");
   await sees(page, "rolled back at 0%");
+  await sees(page.getByRole("status"), "Rolled back the rollout of api");
+  await button(page, "Dismiss").click();
   assert.match(shell("meshctl get rollout api -o json"), /too slow/);
 }
 
@@ -188,7 +192,7 @@ async function time(page: Page) {
 
 async function policy(page: Page) {
   await open(page, "policy?view=suggest&dst=db");
-  await sees(page, /block 0 and newly allow 0/);
+  await sees(effect(page), "No recent caller loses");
   await sees(page, "allow GET /sessions");
   await inspect(page, "suggest");
   await button(page, "Review and apply…").click();
@@ -201,8 +205,8 @@ async function policy(page: Page) {
   await button(page, "Preview").click();
   for (const [text, answer] of [
     ['intention "web" "db" { acton = "deny" }', /manifest.hcl:1/],
-    ["kind: intention\nsource: api\ndestination: db\naction: deny", "POST /query"],
-    ['intention "web" "db" { action = "deny" }', "GET /sessions"],
+    ["kind: intention\nsource: api\ndestination: db\naction: deny", /cuts api → db/],
+    ['intention "web" "db" { action = "deny" }', /cuts web → db/],
   ] as const) {
     await page.getByLabel("Intentions in HCL").fill(text);
     await button(page, "Test against recorded calls").click();
@@ -218,10 +222,19 @@ async function otherWaysIn(page: Page) {
   const gateway = spawn("meshctl", ["ui"]);
   try {
     const link = String(await once(gateway.stdout, "data")).trim();
-    await tab.goto(link.replace(/#.*/, ""));
-    await sees(tab, "Access key required");
+    await tab.goto(link.replace(/#.*/, "#/host"));
+    await tab.getByLabel("Link or access key").fill("mistyped");
+    await tab.keyboard.press("Enter");
+    await sees(tab, "That access key is not valid");
+    await inspect(tab, "login-key");
+    await tab.getByLabel("Link or access key").fill(link);
+    await tab.keyboard.press("Enter");
+    await sees(tab, "vm-5");
+
+    await button(tab, "Log out").click();
+    await tab.getByLabel("Link or access key").waitFor();
     await tab.goto(link);
-    await panel(tab, "Alerts").waitFor();
+    await sees(tab, "vm-5");
     assert.doesNotMatch(tab.url(), /key=/);
   } finally {
     gateway.kill();
@@ -249,6 +262,16 @@ async function outageAndRights(page: Page) {
   await sees(panel(page, "Instances"), "Permission denied");
   await inspect(page, "forbidden");
 
+  // The page follows a change to the user's policy, without a reload.
+  await open(page, "edge?src=web&dst=db");
+  await sees(panel(page, "Intention history"), "you need an access policy");
+  const rules = "[{kinds: [service, instance, intention], namespace: default, name: '*', verbs: [write]}]";
+  shell(`echo "{kind: policy, name: db, groups: [Platform Team], rules: ${rules}}" | meshctl apply -f -`);
+  await button(page, "Undo…").click();
+  await button(page, "Undo 2 changes").click();
+  await button(page, "Dismiss").click();
+  await sees(panel(page, "Intention history"), /ada/i);
+
   const [ended] = await Promise.all([page.waitForResponse(/logout/), button(page, "Log out").click()]);
   assert.ok(ended.ok());
   await page.reload();
@@ -268,6 +291,15 @@ async function noLeader(page: Page) {
   await sees(panel(page, "Instances"), "vm-4/db");
   await open(page, "now");
   await sees(page, "service db:");
+
+  await button(page, "Log in").click();
+  await logIn(page, env("TOKEN"));
+  await button(page, "Log out").waitFor();
+  await open(page, "policy");
+  await button(page, "Delete… web → db").click();
+  await sees(page.getByRole("dialog").getByRole("alert"), /leader|quorum/);
+  assert.equal(await button(page, "Delete intention").count(), 0);
+  await inspect(page, "no-quorum");
 }
 
 await browse(async (page) => {

@@ -33,7 +33,7 @@ export function Protection({ of }: { of: Discovery }) {
   );
 }
 
-export function unknownHosts({ hosts }: Discovery): string {
+function unknownHosts({ hosts }: Discovery): string {
   const names = hosts.filter((host) => host.unknown).map((host) => `${host.node || "hosts that you can't view"} (${host.unknown})`);
   return names.slice(0, 5).join(", ") + (names.length > 5 ? ` and ${names.length - 5} more` : "");
 }

@@ -37,10 +37,7 @@ export interface Workload extends Endpoint {
     udp?: boolean;
     addresses?: string[];
     closed?: boolean;
-    /** The loopback addresses at which the host captures its own callers once the port is closed. */
-    localhost?: string[];
     excluded?: string;
-    no_caller_address?: string;
   }[];
 }
 
@@ -60,7 +57,7 @@ export function endpointName(end: Endpoint, address?: string): string {
 }
 
 /** Returns a function that finds the workload and port that a call connects to. */
-export function targets({ workloads }: Discovery) {
+function targets({ workloads }: Discovery) {
   const key = (end: Endpoint, port?: number | string) => `${end.node} ${end.service} ${port}`;
   const all = workloads.flatMap((workload) => (workload.ports ?? []).filter((port) => !port.udp).map((port) => ({ workload, port })));
   const index = new Map(all.map((target) => [key(target.workload, target.port.port), target]));

@@ -11,7 +11,6 @@ import { may } from "../session";
 import { latest } from "../write";
 import { discover } from "./calls";
 import { type AdoptedAddress, type Adoption, type Stage, stageEffects, stages } from "./discovery";
-import { StageImpact } from "./impact";
 
 export function ChangeStage({ service }: { service: string }) {
   if (!may("write", "service", service)) return null;
@@ -54,8 +53,7 @@ function Fields({ service, stored, ...outcome }: { service: string; stored: Item
     const spec: Adoption = { ...(stored?.spec ?? { namespace, name }), stage };
     const added = offered.filter((a) => approved.includes(a));
     if (added.length) spec.addresses = [...existing, ...added];
-    const impact = stored && <StageImpact service={service} spec={spec} />;
-    return { kind: "adoption", address: path("adoptions", service), stored, spec, impact };
+    return { kind: "adoption", address: path("adoptions", service), stored, spec };
   };
   return (
     <ResourceForm verb="Set stage" propose={propose} {...outcome}>

@@ -1,22 +1,21 @@
 // Adding and draining hosts.
-import { useState } from "preact/hooks";
-import { request } from "../api";
+import { request, withQuery } from "../api";
 import { meshctl } from "../commands";
 import { type Host, joinTokens } from "../fleet";
-import { clock, count, short } from "../format";
-import type { Instance, Service } from "../model";
+import { clock, count } from "../format";
 import { Button, Gaps, Mark, Opener } from "../parts/basics";
 import { notify } from "../parts/change";
 import { Code } from "../parts/copy";
+import { EffectPreview, isHarmful, previewAction } from "../parts/effect";
 import { useQuery } from "../query";
-import { item, list, path, serviceOf } from "../read";
+import { item, path } from "../read";
 import { link } from "../route";
 import { fullName, may } from "../session";
+import { requireSame } from "../write";
 import { ActionForm } from "./action";
-import { isHealthy } from "./capacity";
 import { words } from "./drafts";
-import { Acknowledge, Select, Step, Text, useDraft } from "./fields";
-import { Snapshot } from "./resource";
+import { Select, Step, Text, useDraft } from "./fields";
+import { useSecret } from "./secret";
 
 interface JoinToken {
   token: string;
@@ -34,15 +33,17 @@ export const AddHost = () =>
 
 function Invite({ close }: { close: () => void }) {
   const [draft, bind] = useDraft({ node: "", services: "", ttl: "1h" });
-  const [token, setToken] = useState<JoinToken>();
+  const { secret, reveal } = useSecret();
   const body = { node: draft.node.trim(), services: words(draft.services).map(fullName), ttl: draft.ttl };
-  if (token) return <Instructions node={body.node} token={token} close={close} />;
+  if (secret) return <>{secret.render(close)}</>;
+
+  const submit = async () => {
+    const token = await request<JoinToken>("join-tokens", { body: { ...body, new_node: true }, writes: true });
+    notify(`Created a join token for ${body.node}.`, {});
+    reveal({ title: "Add a host", render: (done) => <Instructions node={body.node} token={token} close={done} /> });
+  };
   return (
-    <ActionForm
-      verb="Create join token"
-      equivalent={{ meshctl: meshctl(["token", "join"], body) }}
-      submit={() => request<JoinToken>("join-tokens", { body, writes: true }).then(setToken)}
-    >
+    <ActionForm verb="Create join token" equivalent={{ meshctl: meshctl(["token", "join"], body) }} submit={submit}>
       <p>A one-time join token lets one host join the mesh under the name that you choose.</p>
       <div class="fields">
         <Text label="Host name" hint="Lowercase letters, digits and hyphens" required {...bind("node")} />
@@ -97,63 +98,59 @@ function Instructions({ node, token, close }: { node: string; token: JoinToken; 
   );
 }
 
-/** Returns the services whose only healthy instances are on a host, or null if the user can't see instances. */
-async function servedOnlyBy(node: string): Promise<string[] | null> {
-  if (!may("read", "instance") || !may("read", "service")) return null;
-  const [instances, services] = await Promise.all([list<Instance>("instances"), list<Service>("services")]);
-  const healthy = instances.filter(isHealthy);
-  const served = (here: boolean) => new Set(healthy.filter((i) => (i.spec.node === node) === here).map(serviceOf));
-  const [here, elsewhere] = [served(true), served(false)];
-  return services
-    .filter((s) => s.spec.ports?.length)
-    .map(serviceOf)
-    .filter((name) => here.has(name) && !elsewhere.has(name));
-}
+const drainPath = (host: Host) => path("nodes", host.name, "drain");
 
-/** The keys close an open dialog if another user drains or undrains the host, so that its button never changes meaning. */
 export function DrainHost({ host }: { host: Host }) {
   const { name } = host;
   if (!may("write", "node", name)) return null;
-  const undrain = async () => notify(`Undrained ${name}.`, await request(path("nodes", name, "drain"), { method: "DELETE", writes: true }));
   return host.status.drain ? (
-    <Opener key="undrain" look="primary" text="Undrain…" title={`Undrain ${name}`}>
-      {(close) => (
-        <ActionForm verb="Undrain host" equivalent={{ meshctl: meshctl(["undrain", name]) }} submit={() => undrain().then(close)}>
-          <p>The host's healthy instances receive traffic again, except for those that were drained individually.</p>
-        </ActionForm>
-      )}
+    <Opener look="primary" text="Undrain…" title={`Undrain ${name}`}>
+      {(close) => <Undrain host={host} close={close} />}
     </Opener>
   ) : (
-    <Opener key="drain" text="Drain…" title={`Drain ${name}`}>
-      {(close) => <Snapshot load={() => servedOnlyBy(name)}>{(lost) => <Drain host={host} lost={lost} close={close} />}</Snapshot>}
+    <Opener text="Drain…" title={`Drain ${name}`}>
+      {(close) => <Drain host={host} close={close} />}
     </Opener>
+  );
+}
+
+function Undrain({ host, close }: { host: Host; close: () => void }) {
+  const effect = useQuery(0, previewAction, drainPath(host), "DELETE").data;
+  const undrain = async () => {
+    const address = withQuery(drainPath(host), { since: host.status.drain_since });
+    notify(`Undrained ${host.name}.`, await request(address, { method: "DELETE", writes: true }));
+    close();
+  };
+  return (
+    <ActionForm verb="Undrain host" equivalent={{ meshctl: meshctl(["undrain", host.name]) }} submit={undrain}>
+      <p>The host's healthy instances receive traffic again, except for those that were drained individually.</p>
+      <EffectPreview effect={effect} />
+    </ActionForm>
   );
 }
 
 const sessionOptions = { "": "Leave them open", "30s": "Close them over 30 seconds", "5m": "Close them over 5 minutes" };
 
-function Drain({ host: { name, status }, lost, close }: { host: Host; lost: string[] | null; close: () => void }) {
+function Drain({ host, close }: { host: Host; close: () => void }) {
+  const { name, status } = host;
+  const effect = useQuery(0, previewAction, drainPath(host), "PUT", {}).data;
   const [{ reason, within }, bind] = useDraft({ reason: "", within: "" });
   const drain = async () => {
     const body = { reason, close_sessions_within: within || undefined };
-    notify(`Drained ${name}.`, await request(path("nodes", name, "drain"), { method: "PUT", body, writes: true }));
+    const current = await request<Host>(path("nodes", name));
+    requireSame(`The drain of ${name}`, status.drain, current.status.drain);
+    notify(`Drained ${name}.`, await request(drainPath(host), { method: "PUT", body, writes: true }));
     close();
   };
   const command = meshctl(["drain", name], { reason, "close-sessions": !!within, timeout: within });
   return (
-    <ActionForm verb="Drain host" danger={!!lost?.length} equivalent={{ meshctl: command }} submit={drain}>
+    <ActionForm verb="Drain host" danger={isHarmful(effect)} equivalent={{ meshctl: command }} submit={drain}>
       <p>Callers stop sending new traffic to this host ({count(status.instances, "instance")}) until you undrain it.</p>
       <div class="fields">
         <Text label="Reason" placeholder="Optional, such as a ticket" {...bind("reason")} />
         <Select label="Open sessions" hint="Such as database connections and streams" options={sessionOptions} {...bind("within")} />
       </div>
-      {!lost && <p class="notice">Your token can't check whether other hosts can take over this traffic.</p>}
-      {!!lost?.length && (
-        <Acknowledge>
-          <strong>No other host has a healthy instance of {lost.map(short).join(", ")}.</strong> Calls will fail unless a failover is
-          configured. Drain anyway.
-        </Acknowledge>
-      )}
+      <EffectPreview effect={effect} confirm />
     </ActionForm>
   );
 }

@@ -1,20 +1,19 @@
 // Creating, editing and deleting intentions.
 import { useRef } from "preact/hooks";
-import { now, request } from "../api";
+import { ApiError, now } from "../api";
 import { meshctl } from "../commands";
 import { clock, edgeName } from "../format";
 import { keepingPrevious } from "../grant";
 import type { Intention, Item } from "../model";
 import { intentionSide } from "../names";
 import { Opener } from "../parts/basics";
-import { Effects } from "../parts/change";
 import { useQuery } from "../query";
 import { list } from "../read";
 import { fullName, may } from "../session";
 import { intentionPath, type Pair, storedIntention } from "../write";
 import { intentionDraft, intentionSpec } from "./drafts";
 import { Kept, Select, Text, useDraft } from "./fields";
-import { preview, ResourceForm, ReviewStep, Snapshot } from "./resource";
+import { DeleteForm, ResourceForm, Snapshot } from "./resource";
 import { Rules } from "./rules";
 
 const actions = [
@@ -46,10 +45,17 @@ export function EditIntention({ pair }: { pair: Pair }) {
   );
 }
 
+/** An edit must not turn into a new intention, whose default is to allow. */
+async function existing(pair: Pair): Promise<Item<Intention>> {
+  const stored = await storedIntention(pair);
+  if (stored) return stored;
+  throw new ApiError("not_found", `Intention ${edgeName(pair)} does not exist.`, "It may have been deleted after this page was loaded.");
+}
+
 function Editor({ pair, close }: { pair: Pair; close: () => void }) {
   const edited = useRef(pair); // changes if a new intention turns out to exist
   return (
-    <Snapshot load={async () => (edited.current.source ? storedIntention(edited.current) : null)}>
+    <Snapshot load={async () => (edited.current.source ? existing(edited.current) : null)}>
       {(stored, reload) => (
         <Fields
           stored={stored}
@@ -82,7 +88,7 @@ function Fields({
   const expires = stored?.spec.expires;
   const propose = () => {
     const spec = keepingPrevious(intentionSpec(draft, now()), stored?.spec);
-    return { kind: "intention", address: intentionPath(spec), stored, spec, impact: <Effects of={{ intentions: [spec] }} /> };
+    return { kind: "intention", address: intentionPath(spec), stored, spec };
   };
   return (
     <ResourceForm verb={stored ? "Save intention" : "Create intention"} propose={propose} reload={() => open(propose().spec)} done={close}>
@@ -115,27 +121,13 @@ function Fields({
   );
 }
 
-async function previewDeletion({ source, destination }: Pair) {
-  const address = intentionPath({ source, destination });
-  const qualified = (name: string) => (name.includes(":") ? name : fullName(name)); // meshctl would use its context's namespace
-  return preview({
-    kind: "intention",
-    address,
-    stored: await request<Item>(address),
-    command: meshctl(["intention", "delete", qualified(source), qualified(destination)]),
-    impact: <Effects of={{ intentions: [], delete: [{ source, destination }] }} />,
-  });
-}
-
 export function DeleteIntention({ pair }: { pair: Pair }) {
   if (!mayWrite(pair)) return null;
+  const qualified = (name: string) => (name.includes(":") ? name : fullName(name)); // meshctl would use its context's namespace
+  const command = meshctl(["intention", "delete", qualified(pair.source), qualified(pair.destination)]);
   return (
     <Opener look="plain" text="Delete…" label={`Delete… ${edgeName(pair)}`} title={`Delete intention ${edgeName(pair)}`}>
-      {(close) => (
-        <Snapshot load={() => previewDeletion(pair)}>
-          {(deletion, reload) => <ReviewStep preview={deletion} verb="Delete intention" reload={reload} done={close} />}
-        </Snapshot>
-      )}
+      {(close) => <DeleteForm kind="intention" address={intentionPath(pair)} command={command} done={close} />}
     </Opener>
   );
 }

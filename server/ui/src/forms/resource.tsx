@@ -1,11 +1,12 @@
 // Editing a resource in two steps: fill in the fields, then review the server's dry run and save.
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
-import { ApiError, asError } from "../api";
+import { ApiError, asError, request } from "../api";
 import type { Item } from "../model";
 import { Button, type Children, Gaps, Loaded } from "../parts/basics";
 import { announce, Difference, Managed } from "../parts/change";
 import type { Texts } from "../parts/copy";
+import { EffectPreview, isHarmful, previewChange } from "../parts/effect";
 import { useQuery } from "../query";
 import { exported } from "../read";
 import { compareAndSet, dryRun, latest } from "../write";
@@ -22,8 +23,8 @@ export interface Proposal {
   spec?: object;
   /** Replaces the exported command. */
   command?: string;
-  /** Additional consequences to show in the review. */
-  impact?: ComponentChildren;
+  /** Notices about the resource itself, to show in the review. Effects on calls come from the server. */
+  notices?: ComponentChildren;
 }
 
 /** Loads a resource once, so that refreshes never disturb a form. Calling reload discards the form and starts over. */
@@ -57,12 +58,18 @@ function forForm(e: unknown): never {
   throw new ApiError(code, text, next);
 }
 
-export async function preview(proposal: Proposal) {
+async function preview(proposal: Proposal) {
   const { kind, stored, spec } = proposal;
   const check = spec ? dryRun("apply", { resources: [{ kind, spec }] }) : dryRun("delete", { resources: [stored?.ref] });
-  const { changes, warnings } = await check.catch(forForm);
+  const result = await check.catch(forForm);
   await requireUnchanged(proposal);
-  return { ...proposal, change: changes[0], warnings, equivalent: await equivalentOf(proposal) };
+  return {
+    ...proposal,
+    change: result.changes[0],
+    warnings: result.warnings,
+
+    equivalent: await equivalentOf(proposal),
+  };
 }
 type Preview = Awaited<ReturnType<typeof preview>>;
 
@@ -83,9 +90,10 @@ interface Outcome {
   done: () => void;
 }
 
-export function ReviewStep({ preview, verb, reload, done, back }: Outcome & { preview: Preview; back?: () => void }) {
-  const { kind, address, stored, spec, change, warnings, impact, equivalent } = preview;
+function ReviewStep({ preview, verb, reload, done, back }: Outcome & { preview: Preview; back?: () => void }) {
+  const { kind, address, stored, spec, change, warnings, notices, equivalent } = preview;
   const { watch, button } = useReload(reload);
+  const effect = useQuery(0, previewChange, spec ? { resources: [{ kind, spec }] } : { delete: stored ? [stored.ref] : [] }).data;
   const save = async () => {
     const result = await compareAndSet(address, stored, spec).catch(async (e) => {
       if (["conflict", "not_found"].includes(asError(e).code)) await requireUnchanged(preview);
@@ -98,7 +106,7 @@ export function ReviewStep({ preview, verb, reload, done, back }: Outcome & { pr
   return (
     <ActionForm
       verb={verb}
-      danger={!spec}
+      danger={!spec || isHarmful(effect)}
       disabled={unchanged}
       equivalent={equivalent}
       submit={() => watch(save())}
@@ -116,13 +124,23 @@ export function ReviewStep({ preview, verb, reload, done, back }: Outcome & { pr
         </Acknowledge>
       )}
       <Gaps of={{ notes: warnings }} />
-      {!unchanged && impact}
+      {!unchanged && notices}
+      {!unchanged && <EffectPreview effect={effect} confirm={kind !== "intention"} />}
       <Difference kind={kind} before={stored?.spec} after={spec} />
     </ActionForm>
   );
 }
 
-/** The review is a separate step because each dry run is audited, and an impact preview queries the hosts. */
+/** Reviews and deletes the resource at an address, as it is when the dialog opens. */
+export function DeleteForm({ done, ...target }: Pick<Proposal, "kind" | "address" | "command"> & Pick<Outcome, "done">) {
+  return (
+    <Snapshot load={async () => preview({ ...target, stored: await request<Item>(target.address) })}>
+      {(deletion, reload) => <ReviewStep preview={deletion} verb={`Delete ${target.kind}`} reload={reload} done={done} />}
+    </Snapshot>
+  );
+}
+
+/** The review is a separate step because each dry run is audited, and its preview queries the hosts. */
 export function ResourceForm({ propose, children, ...outcome }: Outcome & Children & { propose: () => Proposal }) {
   const [reviewing, review] = useState<Preview>();
   const { watch, button } = useReload(outcome.reload);

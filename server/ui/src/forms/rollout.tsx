@@ -1,9 +1,12 @@
-// Starting a rollout.
+// Starting, steering and deleting a rollout.
 import { useState } from "preact/hooks";
-import { ApiError, request } from "../api";
+import { ApiError, request, withQuery } from "../api";
+import { meshctl } from "../commands";
 import { count, pairs, short } from "../format";
-import type { Rollout, Service } from "../model";
+import type { Result, Rollout, Service } from "../model";
 import { Opener } from "../parts/basics";
+import { announce } from "../parts/change";
+import { EffectPreview, previewAction } from "../parts/effect";
 import { useQuery } from "../query";
 import { list, path, serviceOf } from "../read";
 import { link } from "../route";
@@ -13,7 +16,7 @@ import { ActionForm } from "./action";
 import { hasMetadata, healthyInstances } from "./capacity";
 import { rolloutDraft, rolloutSpec } from "./drafts";
 import { Acknowledge, Checkbox, Kept, Text, useDraft } from "./fields";
-import { ResourceForm, Snapshot } from "./resource";
+import { DeleteForm, ResourceForm, Snapshot } from "./resource";
 
 export function StartRollout({ service }: { service?: string }) {
   if (!may("write", "service", service)) return null;
@@ -70,7 +73,7 @@ function Fields({ service, stored, ...outcome }: { service: string; stored: Roll
       const next = "Enter another version. To retry after a rollback, select Resume on the rollout's page.";
       throw new ApiError("invalid", `${short(service)} already has a rollout to ${pairs(spec.to)}.`, next);
     }
-    const impact = (
+    const notices = (
       <>
         {instances?.some((i) => hasMetadata(i, spec.to)) === false && (
           <p class="notice">
@@ -82,7 +85,7 @@ function Fields({ service, stored, ...outcome }: { service: string; stored: Roll
         )}
       </>
     );
-    return { kind: "rollout", address: path("rollouts", service), stored, spec, command, impact };
+    return { kind: "rollout", address: path("rollouts", service), stored, spec, command, notices };
   };
   return (
     <ResourceForm verb="Start rollout" propose={propose} {...outcome}>
@@ -111,5 +114,81 @@ function Fields({ service, stored, ...outcome }: { service: string; stored: Roll
       <Checkbox {...bind("allowTCP")}>Allow TCP traffic, for which guards see only failed connections, not failed requests</Checkbox>
       <Kept fields={draft.kept} />
     </ResourceForm>
+  );
+}
+
+export function DeleteRollout({ rollout, deleted }: { rollout: Rollout; deleted?: () => void }) {
+  const service = serviceOf(rollout);
+  if (!may("write", "service", service)) return null;
+
+  return (
+    <Opener text="Delete rollout…" title={`Delete the rollout of ${rollout.name}`}>
+      {(close) => (
+        <DeleteForm
+          kind="rollout"
+          address={path("rollouts", service)}
+          command={meshctl(["delete", "rollout", service])}
+          done={() => {
+            close();
+            deleted?.();
+          }}
+        />
+      )}
+    </Opener>
+  );
+}
+
+const steeringActions = {
+  pause: { verb: "Pause", past: "Paused" },
+  resume: { verb: "Resume", past: "Resumed" },
+  promote: { verb: "Promote", past: "Promoted" },
+  undo: { verb: "Roll back", past: "Rolled back" },
+};
+
+interface SteeringProps {
+  rollout: Rollout;
+  action: keyof typeof steeringActions;
+  /** What the action does to the rollout. */
+  outcome: string;
+}
+
+export function Steer({ enabled, ...props }: SteeringProps & { enabled: boolean }) {
+  const { verb } = steeringActions[props.action];
+  return (
+    <Opener
+      text={`${verb}…`}
+      title={`${verb} the rollout of ${props.rollout.name}`}
+      look={props.action === "undo" ? "danger" : undefined}
+      disabled={!enabled}
+    >
+      {(close) => <ConfirmSteering {...props} close={close} />}
+    </Opener>
+  );
+}
+
+function ConfirmSteering({ rollout, action, outcome, close }: SteeringProps & { close: () => void }) {
+  const { verb, past } = steeringActions[action];
+  const [reason, setReason] = useState("");
+
+  // The server rejects the action if another rollout has replaced this one, or if its outcome would no longer be the one described.
+  const { revision, status } = rollout;
+  const address = withQuery(path("rollouts", serviceOf(rollout), action), {
+    revision,
+    state: action === "resume" ? status.state : undefined,
+  });
+  const seen = { at: action === "promote" ? (status.percent ?? 0) : undefined };
+  const effect = useQuery(0, previewAction, address, "POST", seen).data;
+
+  const submit = async () => {
+    const result = await request<Result>(address, { body: { ...seen, reason: reason.trim() }, writes: true });
+    await announce(`${past} the rollout of ${rollout.name} to ${pairs(rollout.spec.to)}.`, result);
+    close();
+  };
+  return (
+    <ActionForm verb={verb} danger={action === "undo"} submit={submit}>
+      <p>{outcome}</p>
+      <Text label="Reason" placeholder="Optional, such as a ticket" maxLength={200} value={reason} set={setReason} />
+      <EffectPreview effect={effect} />
+    </ActionForm>
   );
 }

@@ -2,12 +2,13 @@
 import { request } from "../api";
 import { meshctl } from "../commands";
 import { clock, short, silenceSubject } from "../format";
-import type { Alert, Silence } from "../model";
+import type { Alert, Incident, Silence } from "../model";
 import { isService } from "../names";
 import { Opener } from "../parts/basics";
 import { notify } from "../parts/change";
 import { path } from "../read";
 import { fullName, may } from "../session";
+import { requireSame } from "../write";
 import { ActionForm } from "./action";
 import { Select, Text, useDraft } from "./fields";
 
@@ -32,6 +33,14 @@ export function mayRespond({ code, service, source, node }: Alert): boolean {
 }
 
 const acknowledgmentPath = (incident: string) => path("incidents", incident, "acknowledgment");
+
+/** Fails if another user has added, replaced or removed the acknowledgment since the dialog opened. */
+async function requireSameAcknowledgment(alert: Alert, incident: string): Promise<void> {
+  const { cause, symptoms = [] } = await request<Incident>(path("incidents", incident));
+  const current = [cause, ...symptoms].find((a) => a.id === alert.id);
+  const own = ({ acknowledged: mark }: Alert) => (mark?.incident === incident ? [mark.by, mark.at] : undefined);
+  if (current) requireSame("The acknowledgment", own(alert), own(current));
+}
 
 /** The buttons for an alert. A resolved alert can only be silenced, in case it fires again. */
 export const AlertActions = ({ alert, resolved }: { alert: Alert; resolved?: boolean }) => (
@@ -86,6 +95,7 @@ function Acknowledge({ alert, incident, close }: AcknowledgmentProps) {
   const body = { duration: draft.duration, comment: draft.comment.trim() };
 
   const submit = async () => {
+    await requireSameAcknowledgment(alert, incident);
     await request(acknowledgmentPath(incident), { method: "PUT", body, writes: true });
     notify("Incident acknowledged.", {});
     close();
@@ -109,6 +119,7 @@ function Acknowledge({ alert, incident, close }: AcknowledgmentProps) {
 
 function Unacknowledge({ alert, incident, close }: AcknowledgmentProps) {
   const submit = async () => {
+    await requireSameAcknowledgment(alert, incident);
     await request(acknowledgmentPath(incident), { method: "DELETE", writes: true });
     notify("Acknowledgment removed.", {});
     close();

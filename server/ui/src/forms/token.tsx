@@ -1,7 +1,7 @@
 // Creating and revoking API tokens.
 import { useState } from "preact/hooks";
 import { now, request, withQuery } from "../api";
-import { meshctl, tokenCommand, tokenTerraform } from "../commands";
+import { meshctl, type TokenRequest, tokenCommand, tokenTerraform } from "../commands";
 import { clock } from "../format";
 import type { Item } from "../model";
 import { Button, Loaded, Opener, usePage } from "../parts/basics";
@@ -13,6 +13,7 @@ import { may, session } from "../session";
 import { type Token, tokenName } from "../users";
 import { ActionForm } from "./action";
 import { Acknowledge, Checkbox, Select, Step, Text, useDraft } from "./fields";
+import { useSecret } from "./secret";
 
 type Grant = Pick<Item<{ description?: string; policies?: string[] }>, "kind" | "name" | "spec">;
 
@@ -23,6 +24,8 @@ async function grantable(): Promise<Grant[]> {
     may("read", kind) ? list<Grant & Item>(collection) : (own?.[collection] ?? []).map((name) => ({ kind, name, spec: {} }));
   return (await Promise.all([of("policy", "policies"), of("role", "roles")])).flat();
 }
+
+const namespaceNames = async () => (may("read", "namespace") ? (await list("namespaces")).map((n) => n.name) : []);
 
 /** A token can't outlive its creator, so longer lifetimes aren't offered. */
 function lifetimes(): Record<string, string> {
@@ -39,39 +42,73 @@ export const NewToken = () =>
     </Opener>
   ) : null;
 
+const TokenSecret = ({ name, secret, close }: { name: string; secret: string; close: () => void }) => (
+  <Step focus="button">
+    <p class="notice warn">
+      <strong>Copy the secret of {name} now.</strong> It can't be shown again.
+    </p>
+    <Code text={secret} />
+    <div class="tools end">
+      <Button look="primary" onClick={close}>
+        Done
+      </Button>
+    </div>
+  </Step>
+);
+
 function Create({ close }: { close: () => void }) {
   const [options] = useState(lifetimes);
-  const [draft, bind] = useDraft({ description: "", ttl: "720h" in options ? "720h" : "", grants: [] as Grant[] });
-  const [secret, reveal] = useState("");
+  const [draft, bind] = useDraft({
+    description: "",
+    ttl: "720h" in options ? "720h" : "",
+    grants: [] as Grant[],
+    namespace: "",
+    access: "read",
+  });
+  const { secret, reveal } = useSecret();
   const query = useQuery(0, grantable);
   const { rows, pager } = usePage(query.data ?? [], 8);
   const chosen = (kind: string) => draft.grants.filter((g) => g.kind === kind).map((g) => g.name);
-  const body = { description: draft.description.trim(), policies: chosen("policy"), roles: chosen("role"), ttl: draft.ttl || undefined };
-  if (secret) {
-    return (
-      <Step focus="button">
-        <p class="notice warn">
-          <strong>Copy the secret of {body.description} now.</strong> It can't be shown again.
-        </p>
-        <Code text={secret} />
-        <div class="tools end">
-          <Button look="primary" onClick={close}>
-            Done
-          </Button>
-        </div>
-      </Step>
-    );
-  }
+  const namespaces = useQuery(0, namespaceNames).data;
+  const namespace = draft.namespace.trim();
+  const body: TokenRequest = {
+    description: draft.description.trim(),
+    policies: chosen("policy"),
+    roles: chosen("role"),
+    ...(namespace && { [`${draft.access}_namespaces`]: [namespace] }),
+    ttl: draft.ttl || undefined,
+  };
+  if (secret) return <>{secret.render(close)}</>;
+
+  const submit = async () => {
+    const created = await request<{ secret: string; warnings?: string[] }>("tokens", { body, writes: true });
+    notify(`Created token ${body.description}.`, created);
+    reveal({ title: "New API token", render: (done) => <TokenSecret name={body.description} secret={created.secret} close={done} /> });
+  };
   const toggle = (grant: Grant, on: boolean) => bind("grants").set(on ? [...draft.grants, grant] : draft.grants.filter((g) => g !== grant));
   return (
     <ActionForm
       verb="Create token"
-      equivalent={{ meshctl: tokenCommand(body), terraform: tokenTerraform(body) }}
-      submit={async () => reveal((await request<{ secret: string }>("tokens", { body, writes: true })).secret)}
+      equivalent={{ meshctl: tokenCommand(body), terraform: namespace ? undefined : tokenTerraform(body) }}
+      submit={submit}
     >
       <div class="fields">
         <Text label="Name" hint="Who or what uses the token. It appears in the history." required {...bind("description")} />
         <Select label="Expires" options={options} {...bind("ttl")} />
+      </div>
+      <div class="fields">
+        <Text
+          label="Namespace"
+          hint="Grants access to one namespace, without a policy of your own"
+          placeholder="None"
+          suggestions={namespaces}
+          {...bind("namespace")}
+        />
+        <Select
+          label="Namespace access"
+          options={{ read: "Read", write: "Read and write" } as Record<string, string>}
+          {...bind("access")}
+        />
       </div>
       <fieldset class="form-card" aria-label="Access policies and roles">
         <strong>Access policies and roles</strong>

@@ -8,6 +8,7 @@ import { imports, nameOf } from "../parts/peers";
 import { type Destination, destinationName, isSplit, type Route, RuleTitle, SplitBar, shareOf } from "../parts/split";
 import { useQuery } from "../query";
 import { path, serviceOf } from "../read";
+import { link } from "../route";
 import { fullName, may } from "../session";
 import { latest } from "../write";
 import { subsetSize } from "./capacity";
@@ -32,17 +33,19 @@ export function EditWeights({ route }: { route: Route }) {
 
 export const RolloutOverride = ({ rollout }: { rollout: Rollout }) => (
   <p class="notice warn">
-    The rollout to {pairs(rollout.spec.to)} ({rolloutState(rollout.status.state)}, {rollout.status.percent ?? 0}%) overrides the weights of
-    its old and new versions until it is deleted.
+    The <a href={link("rollout", { name: serviceOf(rollout) })}>rollout to {pairs(rollout.spec.to)}</a> (
+    {rolloutState(rollout.status.state)}) sends {rollout.status.percent ?? 0}% of the traffic for its old and new versions to{" "}
+    {pairs(rollout.spec.to)}, whatever their weights. Delete the rollout to make these weights apply.
   </p>
 );
 
 function Fields({ stored, rollout, ...outcome }: { stored: Route; rollout: Rollout | null; reload: () => void; done: () => void }) {
   const [rules, setRules] = useState(stored.spec.rules ?? []);
-  const propose = () => ({ kind: "route", address: path("routes", serviceOf(stored)), stored, spec: { ...stored.spec, rules } });
+  const notices = rollout && <RolloutOverride rollout={rollout} />;
+  const propose = () => ({ kind: "route", address: path("routes", serviceOf(stored)), stored, spec: { ...stored.spec, rules }, notices });
   return (
     <ResourceForm verb="Save weights" propose={propose} {...outcome}>
-      {rollout && <RolloutOverride rollout={rollout} />}
+      {notices}
       {rules.map(
         (rule, i) =>
           isSplit(rule) && (

@@ -65,7 +65,7 @@ export const Leaves = ({ node, filter = "" }: { node?: string; filter?: string }
         {(c) => (
           <tr key={c.serial}>
             <td class="wide">
-              {c.id} {c.revoked && <span class="badge fail">revoked</span>}
+              {c.id} {c.revoked && <span class="badge fail">revoked</span>} {c.root_removed && <span class="badge warn">root removed</span>}
             </td>
             {!node && (
               <td>
@@ -78,9 +78,7 @@ export const Leaves = ({ node, filter = "" }: { node?: string; filter?: string }
             <td class="n">
               <Ago at={c.signed} />
             </td>
-            <td class="n">
-              <Expiry at={c.expires} />
-            </td>
+            <td class="n">{c.root_removed ? <span class="quiet">no longer valid</span> : <Expiry at={c.expires} />}</td>
           </tr>
         )}
       </Table>

@@ -7,10 +7,12 @@ import { peerOf } from "../names";
 import { useAction, useQuery } from "../query";
 import { denials } from "../read";
 import { may } from "../session";
-import { compareAndSet, dryRun, intentionPath, storedIntention } from "../write";
+import { groupBy } from "../sums";
+import { compareAndSet, dryRun, intentionPath, requireSame, storedIntention } from "../write";
 import { Button, Form, Loaded, Opener, Problem } from "./basics";
-import { announce, Difference, Effects, Managed } from "./change";
+import { announce, Difference, Managed } from "./change";
 import { CopyAs } from "./copy";
+import { WritePreview } from "./effect";
 
 type Pair = Call & { source: string; destination: string };
 
@@ -22,41 +24,48 @@ async function decide({ source, destination }: Pair, { port, method, path, upgra
   return { call: { ...call, upgrade }, access };
 }
 
-/** If no request is specified, selects the most recent denied request that would still be denied. */
-async function meant(asked: Pair) {
+const maxChoices = 10;
+
+/** If no request is specified, returns the recently denied requests that would still be denied, the most frequent first. */
+async function candidates(asked: Pair) {
   const { source: src, destination: dst } = asked;
   const recent = !asked.method && may("tap", "service", dst) ? await denials({ src, dst, limit: 100 }) : [];
   const denied = recent.filter((r) => r.verdict === "denied" && !r.decision?.startsWith("jwt-"));
-  const different = [...new Map(denied.map((r) => [r.port + callName(r), r])).values()].slice(0, 10);
-  const decided = await Promise.all(different.map((r) => decide(asked, r)));
-  return decided.find((d) => !d.access.allowed) ?? decided[0] ?? decide(asked, asked);
+  const groups = [...groupBy(denied, (r) => r.port + callName(r)).values()].sort((a, b) => b.length - a.length);
+  const decided = await Promise.all(groups.slice(0, maxChoices).map(([first]) => decide(asked, first)));
+
+  const stillDenied = decided.filter((d) => !d.access.allowed);
+  const [first = decided[0] ?? (await decide(asked, asked)), ...others] = stillDenied;
+  return [first, ...others] as const;
 }
 
 /** Reads the newest state, never a stale one. The intention comes first, so that its revision covers the decision. */
 async function situation(asked: Pair) {
   const own = await storedIntention(asked);
   const address = intentionPath(own?.spec ?? asked);
-  const { call, access } = await meant(asked);
+  const calls = await candidates(asked);
   const loaded = now();
-  const ways = grants({ call, access, own: own?.spec, now: loaded, expires: inTwoHours() });
+
+  const all = calls.flatMap((c) => grants({ ...c, own: own?.spec, now: loaded, expires: inTwoHours() }).map((g) => ({ ...c, ...g })));
+  const ways = [...all.filter((g) => g.scope === "request"), ...all.filter((g) => g.scope === "all").slice(0, 1)];
+
   const spec = ways.at(-1)?.spec;
   const manager = own && spec && (await dryRun("apply", { resources: [{ kind: "intention", spec }] })).changes[0]?.managed_by;
-  return { call, own, address, access, loaded, ways, manager };
+  return { own, address, decision: calls[0].access, loaded, ways, manager };
 }
 
 /** Rejects a grant that is out of date in a way that the revision of the pair's intention doesn't reveal. */
 async function checkCurrent(call: Pair, { intention: previewed }: Access, loaded: number): Promise<void> {
-  const outdated = (why: string) =>
-    new ApiError("conflict", `${why} Your change was not saved.`, "Close and reopen this dialog to review the latest version.");
-
   if (phases(previewed?.spec, now()).length !== phases(previewed?.spec, loaded).length) {
-    throw outdated("The intention expired after the preview was loaded.");
+    throw new ApiError(
+      "conflict",
+      "The intention expired after the preview was loaded. Your change was not saved.",
+      "Close and reopen this dialog to review the latest version.",
+    );
   }
 
   const { intention } = (await decide(call, call)).access;
-  if (intention?.name !== previewed?.name || intention?.revision !== previewed?.revision) {
-    throw outdated("The intention that applies to this call changed after the preview was loaded.");
-  }
+  requireSame("The intention that applies to this call", [previewed?.name, previewed?.revision], [intention?.name, intention?.revision]);
 }
 
 interface AllowProps {
@@ -77,25 +86,17 @@ const Prepare = ({ call, close }: { call: Pair; close: () => void }) => (
   <Loaded query={useQuery(0, situation, call)}>{(s) => <Decide {...s} close={close} />}</Loaded>
 );
 
-function Decide({
-  call,
-  own,
-  address,
-  access,
-  loaded,
-  ways,
-  manager,
-  close,
-}: Awaited<ReturnType<typeof situation>> & { close: () => void }) {
+function Decide({ own, address, decision, loaded, ways, manager, close }: Awaited<ReturnType<typeof situation>> & { close: () => void }) {
   const [way, choose] = useState(ways[0]);
   const { run, busy, error } = useAction();
   if (!way) {
     return (
       <p>
-        {access.allowed ? "This call is already allowed" : "An exception cannot bypass the end user's token check"}: {access.text}.
+        {decision.allowed ? "This call is already allowed" : "An exception cannot bypass the end user's token check"}: {decision.text}.
       </p>
     );
   }
+  const { call, access } = way;
   const save = async (reason?: string) => {
     await checkCurrent(call, access, loaded);
 
@@ -110,14 +111,15 @@ function Decide({
       <p class="quiet">Current decision: {access.text}.</p>
       <fieldset aria-label="What to allow">
         {ways.map((g) => (
-          <label key={g.scope} class="check">
+          <label class="check">
             <input type="radio" name="scope" checked={g === way} onChange={() => choose(g)} />
             <span>
               {g.scope === "all" ? (
                 "Every call"
               ) : (
                 <>
-                  Only <code>{callName(call)}</code>
+                  Only <code>{callName(g.call)}</code>
+                  {ways.some((other) => other.call.port !== g.call.port) && ` on port ${g.call.port}`}
                 </>
               )}
               , for 2 h
@@ -136,7 +138,7 @@ function Decide({
         </p>
       )}
       <Difference before={own?.spec} after={way.spec} />
-      <Effects of={{ intentions: [way.spec] }} />
+      <WritePreview resources={[{ kind: "intention", spec: way.spec }]} />
       <Problem error={error} />
       <div class="tools end">
         <input

@@ -354,23 +354,23 @@ export function Dialog({ title, close, children }: { title: string; close: () =>
   );
 }
 
-/** A button with the dialog that it opens. */
+/** A button with the dialog that it opens. The dialog keeps the props from the click, so a refresh can't point it at something else. */
 export function Opener({
   text,
   title,
   children,
   ...button
 }: Omit<ButtonProps, "children"> & { text: string; title: string; children: (close: () => void) => ComponentChildren }) {
-  const [open, setOpen] = useState(false);
-  const close = () => setOpen(false);
+  const [opened, open] = useState<{ title: string; children: typeof children }>();
+  const close = () => open(undefined);
   return (
     <>
-      <Button {...button} onClick={() => setOpen(true)}>
+      <Button {...button} onClick={() => open({ title, children })}>
         {text}
       </Button>
-      {open && (
-        <Dialog title={title} close={close}>
-          {children(close)}
+      {opened && (
+        <Dialog title={opened.title} close={close}>
+          {opened.children(close)}
         </Dialog>
       )}
     </>

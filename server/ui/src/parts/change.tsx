@@ -1,15 +1,16 @@
 // Previewing, applying and undoing changes.
-import { ApiError, request, withQuery } from "../api";
+import { request, withQuery } from "../api";
 import { diff } from "../compare";
-import { callName, count, edgeName, number } from "../format";
-import type { Change, Impact, Intention, Result } from "../model";
-import { intentionSide, isService } from "../names";
+import { count } from "../format";
+import type { Result } from "../model";
+import { isService } from "../names";
 import { useAction, useQuery } from "../query";
-import { exported, named } from "../read";
-import { fullName, may } from "../session";
+import { exported } from "../read";
+import { fullName } from "../session";
 import { Store, useStore } from "../store";
 import { dryRun } from "../write";
-import { Ago, Button, Empty, Gaps, Loaded, Problem, Table, usePage } from "./basics";
+import { Button, Empty, Gaps, Loaded, Problem, usePage } from "./basics";
+import { EffectPreview, previewRequest } from "./effect";
 
 const hcl = async (kind: string, spec: unknown) => (spec ? ((await exported([{ kind, spec }])).hcl ?? "") : "");
 const lines = async (kind: string, before: unknown, after: unknown) => diff(...(await Promise.all([hcl(kind, before), hcl(kind, after)])));
@@ -33,67 +34,6 @@ export const Difference = ({ kind = "intention", before, after }: { kind?: strin
           <span class={{ "+": "ok", "-": "fail", " ": "" }[sign]}>{`${sign} ${line}\n`}</span>
         ))}
       </pre>
-    )}
-  </Loaded>
-);
-
-interface PlanRequest {
-  intentions: Intention[];
-  delete?: Pick<Intention, "source" | "destination">[];
-}
-
-const plan = (body: PlanRequest) => request<Impact>("intentions/plan", { body });
-
-/** Which recorded calls a change would break or open. */
-export function Effects({ of }: { of: PlanRequest }) {
-  const destinations = [...of.intentions, ...(of.delete ?? [])].map((i) => intentionSide(i.destination).slice(0, 2).join("/"));
-  return (
-    <>
-      {!destinations.every((name) => may("tap", "service", name)) && (
-        <p class="notice warn">
-          This change may affect calls that you can't preview, because you don't have the <code>tap</code> permission on the destination.
-        </p>
-      )}
-      {destinations.some((name) => may("tap", "service", isService(name) ? name : undefined)) && <AffectedCalls of={of} />}
-    </>
-  );
-}
-
-const AffectedCalls = ({ of }: { of: PlanRequest }) => (
-  <Loaded query={useQuery(0, plan, of)}>
-    {(impact) => (
-      <div class="effects">
-        <p>
-          This change would <strong class={impact.breaks?.length ? "fail" : ""}>block {impact.breaks?.length ?? 0}</strong> and{" "}
-          <strong>newly allow {impact.opens?.length ?? 0}</strong> of {count(impact.calls, "recorded call")}.
-          {!!impact.unsure?.length && <strong class="warn"> The effect on {count(impact.unsure.length, "call")} is unknown.</strong>}
-        </p>
-        <Table
-          heads={["Effect", "Call", "#Count (24 h)", "#Last seen"]}
-          rows={(["breaks", "unsure", "opens"] as const).flatMap((effect) => (impact[effect] ?? []).map((c) => ({ ...named(c), effect })))}
-          empty={
-            impact.calls ? "No recorded calls would be affected." : "No evidence: there are no recorded calls to test this change against."
-          }
-          size={8}
-        >
-          {(c) => (
-            <tr>
-              <td class={{ breaks: "fail", unsure: "warn", opens: "ok" }[c.effect]}>
-                {{ breaks: "blocked", unsure: "unknown", opens: "allowed" }[c.effect]}
-              </td>
-              <td class="wide">
-                {edgeName(c)} <code>{callName(c)}</code>
-                <p class="quiet small">{c.why}</p>
-              </td>
-              <td class="n">{number(c.count)}</td>
-              <td class="n">
-                <Ago at={c.last} />
-              </td>
-            </tr>
-          )}
-        </Table>
-        <Gaps of={impact} />
-      </div>
     )}
   </Loaded>
 );
@@ -162,27 +102,18 @@ function LastChange({ text, undo: target }: Confirmation) {
 /** Shows what a write would do, and does it if the same still holds. */
 export function Review({ path, body, verb, close }: { path: string; body: object; verb: string; close: () => void }) {
   const query = useQuery(0, dryRun, path, body);
+  const effect = useQuery(0, previewRequest, path, body).data;
   const changes = query.data ? real(query.data) : [];
   const { rows, pager } = usePage(changes, 5);
   const { run, busy, error } = useAction();
   const write = async () => {
-    const state = (all: Change[]) => JSON.stringify(all.map((c) => [c.name, c.before]));
-    if (state(real(await dryRun(path, body))) !== state(changes)) {
-      throw new ApiError(
-        "conflict",
-        "These intentions changed after the preview was loaded. Your changes were not saved.",
-        "Close and reopen this dialog to review the latest version.",
-      );
-    }
-    await announce(`Changed ${count(changes.length, "intention")}.`, await request<Result>(path, { body, writes: true }));
+    const result = await request<Result>(withQuery(path, { digest: query.data?.digest }), { body, writes: true });
+    await announce(`Changed ${count(changes.length, "intention")}.`, result);
     close();
   };
-  const deleted = changes.flatMap(({ before, after }) =>
-    before && !after ? { source: before.source, destination: before.destination } : [],
-  );
   return (
     <Loaded query={query}>
-      {({ warnings }) =>
+      {(result) =>
         changes.length ? (
           <>
             {[...new Set(changes.flatMap((c) => c.managed_by ?? []))].map((by) => (
@@ -197,8 +128,8 @@ export function Review({ path, body, verb, close }: { path: string; body: object
               <Difference key={c.name} before={c.before} after={c.after} />
             ))}
             {pager}
-            <Effects of={{ intentions: changes.flatMap((c) => c.after ?? []), delete: deleted }} />
-            <Gaps of={{ notes: warnings }} />
+            <EffectPreview effect={effect} />
+            <Gaps of={{ notes: result.warnings }} />
             <Problem error={error} />
             <div class="tools end">
               <Button look="primary" onClick={() => run(write)} disabled={busy}>

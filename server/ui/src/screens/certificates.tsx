@@ -6,10 +6,12 @@ import { ActionForm } from "../forms/action";
 import type { Tone } from "../model";
 import { Expiry, HostLink, Leaves, Requires, Status, timeLeft } from "../parts/admin";
 import { Ago, Button, Empty, Filter, Gaps, Heading, Loaded, Opener, Panel, Problem, Stat, Table } from "../parts/basics";
+import { notify } from "../parts/change";
 import { useAction, useQuery } from "../query";
 import { useParams } from "../route";
 import { may } from "../session";
 import { authorName } from "../users";
+import { requireSame } from "../write";
 
 const phases = Object.entries({
   distributing: "Every host receives the new root",
@@ -19,6 +21,14 @@ const phases = Object.entries({
 });
 
 const post = <T,>(action: string) => request<T>(`ca/${action}`, { body: {}, writes: true });
+
+async function startRotation(previous?: Rotation): Promise<void> {
+  requireSame("The root rotation", previous?.started, (await request<Authority>("ca")).rotation?.started);
+  notify("Started a root rotation.", await post("rotate"));
+}
+
+const abortRotation = async (rotation?: Rotation) =>
+  notify("Aborted the root rotation.", await post(withQuery("abort", { started: rotation?.started })));
 
 export const Certificates = () => (
   <>
@@ -89,13 +99,18 @@ function Controls({ rotation }: { rotation?: Rotation }) {
     <>
       <Opener text="Abort…" title="Abort the root rotation" disabled={!active || rotation.aborted}>
         {(close) => (
-          <ActionForm verb="Abort rotation" danger equivalent={{ meshctl: "meshctl ca abort" }} submit={() => post("abort").then(close)}>
+          <ActionForm
+            verb="Abort rotation"
+            danger
+            equivalent={{ meshctl: "meshctl ca abort" }}
+            submit={() => abortRotation(rotation).then(close)}
+          >
             <p>The mesh rolls back to the old root, and replaces the certificates that the new root has signed.</p>
           </ActionForm>
         )}
       </Opener>
       <Opener text="Rotate root…" title="Rotate the root certificate" disabled={active}>
-        {(close) => <Rotate close={close} />}
+        {(close) => <Rotate previous={rotation} close={close} />}
       </Opener>
     </>
   );
@@ -106,7 +121,7 @@ interface Drill {
   facts: { mark: Tone; text: string }[];
 }
 
-function Rotate({ close }: { close: () => void }) {
+function Rotate({ previous, close }: { previous?: Rotation; close: () => void }) {
   const [drill, setDrill] = useState<Drill>();
   const { run, busy, error } = useAction();
   const rehearse = (
@@ -121,7 +136,7 @@ function Rotate({ close }: { close: () => void }) {
       disabled={busy}
       secondary={rehearse}
       equivalent={{ meshctl: "meshctl ca rotate" }}
-      submit={() => post("rotate").then(close)}
+      submit={() => startRotation(previous).then(close)}
     >
       <p>
         The servers create a new root and replace every certificate without dropping requests. Clients with their own copy of the root, such

@@ -18,6 +18,7 @@ import {
 import { EditIntention } from "../forms/intention";
 import type { Call, Explanation, Fact, Instance, Service, Tone, Transaction } from "../model";
 import { peerOf } from "../names";
+import { Requires } from "../parts/admin";
 import { Allow } from "../parts/allow";
 import { Ago, type Children, Empty, Filter, Heading, Loaded, Mark, Opener, Panel, ServiceLink, Table } from "../parts/basics";
 import { Review } from "../parts/change";
@@ -102,7 +103,9 @@ export function Edge({ src, dst }: Ends) {
       </Panel>
       {!peerOf(dst) && (
         <Panel title="Intention history">
-          <History src={src} dst={dst} />
+          <Requires kind="intention" name={dst}>
+            <History src={src} dst={dst} />
+          </Requires>
         </Panel>
       )}
       <Traffic title="Traffic" of={called} />

@@ -22,8 +22,9 @@ import {
   Switch,
   Table,
 } from "../parts/basics";
-import { Effects, Review } from "../parts/change";
+import { Review } from "../parts/change";
 import { CopyAs } from "../parts/copy";
+import { WritePreview } from "../parts/effect";
 import { useAction, useQuery } from "../query";
 import { list, named, suggest } from "../read";
 import { setParams, useParams } from "../route";
@@ -129,7 +130,7 @@ function Proposal({ resources }: { resources: Resource<Intention>[] }) {
     return <p class="notice">You can copy or apply up to {maxAtOnce} intentions at a time. Narrow the selection to continue.</p>;
   return (
     <div class="pad stack">
-      <Effects of={{ intentions: resources.map((r) => r.spec) }} />
+      <WritePreview resources={resources} />
       <div class="tools end">
         <CopyAs name={count(resources.length, "intention")} resources={resources} />
         {may("write", "intention") && (

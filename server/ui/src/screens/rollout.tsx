@@ -1,14 +1,13 @@
 // Canary releases: traffic weights, per-version metrics, guards and controls.
-import { useState } from "preact/hooks";
-import { request } from "../api";
 import { VersionCharts } from "../charts/versions";
-import { clock, count, latency, number, pairs, percent, rolloutState, short, verdictTone } from "../format";
-import { StartRollout } from "../forms/rollout";
+import { clock, count, latency, none, number, pairs, percent, rolloutState, short, verdictTone } from "../format";
+import { hasMetadata, healthyInstances } from "../forms/capacity";
+import { DeleteRollout, StartRollout, Steer } from "../forms/rollout";
 import type { Figures, Rollout, Tone, Verdict } from "../model";
-import { Ago, Button, Form, Heading, Loaded, Mark, Metrics, Opener, Panel, Problem, ServiceLink, Table } from "../parts/basics";
+import { Ago, Heading, Loaded, Mark, Metrics, Panel, ServiceLink, Table } from "../parts/basics";
 import { Code, CopyAs } from "../parts/copy";
-import { useAction, useQuery, useSteady } from "../query";
-import { item, list, path, serviceOf } from "../read";
+import { useQuery, useSteady } from "../query";
+import { item, list, serviceOf } from "../read";
 import { link } from "../route";
 import { may } from "../session";
 
@@ -104,69 +103,44 @@ export function OneRollout({ name }: { name: string }) {
 function Steering({ rollout }: { rollout: Rollout }) {
   const { state, percent: at = 0 } = rollout.status;
   const to = pairs(rollout.spec.to);
-  const button = (text: string, verb: string, enabled: boolean, effect: string) => (
-    <Opener
-      text={`${text}…`}
-      title={`${text} the rollout of ${rollout.name}`}
-      look={verb === "undo" ? "danger" : undefined}
-      disabled={!enabled}
-    >
-      {(close) => (
-        <Confirm
-          route={path("rollouts", serviceOf(rollout), verb)}
-          at={verb === "promote" ? at : undefined}
-          text={text}
-          effect={effect}
-          close={close}
-        />
-      )}
-    </Opener>
-  );
+
   // Each button keeps its place and its meaning, whatever the rollout does meanwhile.
   return (
     <>
-      {button(
-        "Pause",
-        "pause",
-        isActive(rollout) && state !== "paused",
-        `${to} keeps its current share of traffic until you resume the rollout.`,
-      )}
-      {button(
-        "Resume",
-        "resume",
-        state === "paused" || state === "returned",
-        state === "returned"
-          ? `This rollout was rolled back. Resuming starts the release of ${to} over.`
-          : "The rollout continues with its remaining steps.",
-      )}
-      {button("Promote", "promote", isActive(rollout), `${to} advances from ${at}% to the next step without waiting for the guards.`)}
-      {button("Roll back", "undo", state !== "returned", `All traffic immediately shifts from ${to} back to the old version.`)}
+      <Steer
+        rollout={rollout}
+        action="pause"
+        enabled={isActive(rollout) && state !== "paused"}
+        outcome={`${to} keeps its current share of traffic until you resume the rollout.`}
+      />
+      <Steer
+        rollout={rollout}
+        action="resume"
+        enabled={state === "paused" || state === "returned"}
+        outcome={
+          state === "returned"
+            ? `This rollout was rolled back. Resuming starts the release of ${to} over.`
+            : `The rollout to ${to} continues with its remaining steps.`
+        }
+      />
+      <Steer
+        rollout={rollout}
+        action="promote"
+        enabled={isActive(rollout)}
+        outcome={
+          at === 100
+            ? `The rollout to ${to} finishes without waiting for the guards.`
+            : `${to} advances from ${at}% to the next step without waiting for the guards.`
+        }
+      />
+      <Steer
+        rollout={rollout}
+        action="undo"
+        enabled={state !== "returned"}
+        outcome={`All traffic immediately shifts from ${to} back to the old version.`}
+      />
+      <DeleteRollout rollout={rollout} deleted={() => location.assign(link("rollout"))} />
     </>
-  );
-}
-
-function Confirm(props: { route: string; at?: number; text: string; effect: string; close: () => void }) {
-  const [{ route, at, text, effect, close }] = useState(props); // what people confirm stays as they read it
-  const { run, busy, error } = useAction();
-  return (
-    <Form look="stack" submit={({ reason }) => run(() => request(route, { body: { reason, at }, writes: true }).then(close))}>
-      <p>{effect}</p>
-      <Problem error={error} />
-      <div class="tools end">
-        <input
-          class="grow"
-          name="reason"
-          aria-label="Reason"
-          placeholder="Reason, such as a ticket number"
-          maxLength={200}
-          autocomplete="off"
-          autofocus
-        />
-        <Button look="primary" disabled={busy}>
-          {text}
-        </Button>
-      </div>
-    </Form>
   );
 }
 
@@ -185,7 +159,15 @@ const connectionMetrics = ({ requests, connections = 0, errors, p99_ms }: Figure
   Failed: number(errors),
 });
 
-const Version = ({ age, name, weight, of }: { age: "Old" | "New"; name?: string; weight: number; of: Figures }) => (
+interface VersionProps {
+  age: "Old" | "New";
+  name?: string;
+  weight: number;
+  of: Figures;
+  healthy?: number;
+}
+
+const Version = ({ age, name, weight, of, healthy }: VersionProps) => (
   <section class={`version stack ${age === "New" ? "blue" : "gray"}`} aria-label={`${age} version`}>
     <div class="spread">
       <h3>
@@ -196,14 +178,43 @@ const Version = ({ age, name, weight, of }: { age: "Old" | "New"; name?: string;
     <Metrics
       of={{
         ...(of.connections ? connectionMetrics(of) : requestMetrics(of)),
-        "Healthy instances": of.instances ?? 0,
+        "Healthy instances": healthy ?? none,
       }}
     />
   </section>
 );
 
+/** Counts instances itself, because the rollout's own counts date from its last check, and a finished rollout has no more checks. */
+function Versions({ rollout }: { rollout: Rollout }) {
+  const { spec, status } = rollout;
+  const { from = [], percent: share = 0 } = status;
+  const instances = useQuery(5, healthyInstances, serviceOf(rollout)).data;
+
+  if (from.length === 1 && pairs(from[0]) === pairs(spec.to)) {
+    return <p class="notice">There was nothing to roll out: {pairs(spec.to)} was already receiving all traffic.</p>;
+  }
+
+  const fresh = instances?.filter((i) => hasMetadata(i, spec.to));
+  const old = instances?.filter((i) => !hasMetadata(i, spec.to) && (!from.length || from.some((version) => hasMetadata(i, version))));
+  return (
+    <div class="halves">
+      <Version age="Old" name={from.map(pairs).join("; ")} weight={100 - share} of={status.old} healthy={old?.length} />
+      <Version age="New" name={pairs(spec.to)} weight={share} of={status.new} healthy={fresh?.length} />
+    </div>
+  );
+}
+
+function stepSummary({ spec, status: s }: Rollout): string {
+  const watched = s.watched.replace(/\.\d+/, "");
+  const calls = count(s.requests, "call");
+
+  if (s.state === "done") return watched === "0s" ? "" : ` · the last step was monitored for ${watched} with ${calls}`;
+  if (!s.step) return "";
+  return ` · step ${s.step} of ${s.steps}, monitored for ${watched}${spec.every ? ` of ${spec.every}` : ""} with ${calls}`;
+}
+
 function Progress({ rollout }: { rollout: Rollout }) {
-  const { spec, status: s } = rollout;
+  const { status: s } = rollout;
   const share = s.percent ?? 0;
   return (
     <>
@@ -217,14 +228,10 @@ function Progress({ rollout }: { rollout: Rollout }) {
           </div>
           <p class="quiet">
             {s.reason && `${s.reason} · `}since {clock(s.since)}
-            {s.step > 0 &&
-              ` · step ${s.step} of ${s.steps}, monitored for ${s.watched.replace(/\.\d+/, "")}${spec.every ? ` of ${spec.every}` : ""} with ${count(s.requests, "call")}`}
+            {stepSummary(rollout)}
           </p>
           {s.guard_limit && <p class="notice warn">Limited evidence: {s.guard_limit}.</p>}
-          <div class="halves">
-            <Version age="Old" name={s.from?.map(pairs).join("; ")} weight={100 - share} of={s.old} />
-            <Version age="New" name={pairs(spec.to)} weight={share} of={s.new} />
-          </div>
+          <Versions rollout={rollout} />
         </div>
       </Panel>
       <VersionCharts rollout={rollout} />

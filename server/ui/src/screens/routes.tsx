@@ -1,4 +1,5 @@
 // Routes and their traffic splits.
+import { DeleteRollout } from "../forms/rollout";
 import { EditWeights, RolloutOverride } from "../forms/weights";
 import type { Rollout } from "../model";
 import { Empty, Filter, Heading, Loaded, Panel, usePage } from "../parts/basics";
@@ -39,6 +40,7 @@ function Card({ route, rollout }: { route: Route; rollout?: Rollout }) {
       <a href={link("service", { name: serviceOf(route) })}>View service</a>
       <CopyAs name={`route ${route.name}`} resources={[route]} />
       <EditWeights route={route} />
+      {rollout && <DeleteRollout rollout={rollout} />}
     </>
   );
   return (
@@ -61,6 +63,7 @@ function Card({ route, rollout }: { route: Route; rollout?: Rollout }) {
                         {destinationName(d, route.name)} <strong>{shareOf(d, to)}</strong>
                       </span>
                     ))}
+                    {rollout && <span class="badge warn">subject to the rollout</span>}
                   </p>
                 </div>
               )}

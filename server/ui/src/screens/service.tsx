@@ -8,7 +8,6 @@ import {
   edgeName,
   errorText,
   flowTone,
-  gist,
   healthText,
   instanceState,
   isTCP,
@@ -26,10 +25,10 @@ import {
   waitingText,
   worstFirst,
 } from "../format";
-import { EditIntention, NewIntention } from "../forms/intention";
 import { StartRollout } from "../forms/rollout";
 import { EditWeights } from "../forms/weights";
-import type { Egress, Flow, Gateway, Instance, Intention, Item, Service } from "../model";
+import type { Egress, Flow, Gateway, Instance, Item, Service } from "../model";
+import { WhoCanCall } from "../parts/access";
 import { Ago, Empty, edgeLink, Heading, Loaded, Mark, Opener, Panel, Rank, Stat, Table } from "../parts/basics";
 import { Code, CopyAs, Exported } from "../parts/copy";
 import { Requests } from "../parts/endpoints";
@@ -110,6 +109,7 @@ export function OneService({ name }: { name: string }) {
               <Neighbours name={name} side="destination" />
             </div>
             {service.spec.ports?.some((p) => p.protocol !== "tcp") && <Requests service={name} withPeers={called.withPeers} />}
+            {(!!service.spec.ports?.length || service.status.egress) && <WhoCanCall service={name} />}
             <AdoptionPanel service={name} />
             <Panel title="Instances">
               {service.status.egress ? (
@@ -318,37 +318,17 @@ const routing = async (name: string) =>
 
 function Configuration({ name, borders }: { name: string; borders: Item[] }) {
   const own = useQuery(10, routing, name);
-  const intentions = useQuery(10, belongingTo<Item<Intention>>, "intentions", name);
-  const rows = [
-    ...[...borders, ...(own.data ?? [])].map((i) => ({ i, says: "" })),
-    ...(intentions.data ?? []).map((i) => ({ i, says: gist(i.spec) })),
-  ];
   return (
-    <Panel
-      title="Configuration"
-      tools={
-        <>
-          <a href={link("policy", { view: "suggest", dst: name })}>Suggest intentions</a>
-          <NewIntention destination={short(name)} />
-        </>
-      }
-    >
-      <Loaded<unknown> query={rows.length ? { data: rows, error: own.error } : intentions}>
-        {() => (
-          <Table
-            heads={["Kind", "Name", "#Definition"]}
-            rows={rows}
-            empty="This service has no route or service policy, and no intention names it explicitly as the destination."
-          >
-            {({ i, says }) => (
+    <Panel title="Configuration">
+      <Loaded query={borders.length ? { data: [...borders, ...(own.data ?? [])], error: own.error } : own}>
+        {(rows) => (
+          <Table heads={["Kind", "Name", "#Definition"]} rows={rows} empty="This service has no route or service policy.">
+            {(i) => (
               <tr key={i.kind + i.name}>
                 <td>{i.kind}</td>
-                <td class="wide">
-                  {i.kind === "rollout" ? <a href={link("rollout", { name })}>{i.name}</a> : i.name} <span class="quiet">{says}</span>
-                </td>
+                <td class="wide">{i.kind === "rollout" ? <a href={link("rollout", { name })}>{i.name}</a> : i.name}</td>
                 <td class="n">
                   <div class="row-actions">
-                    {i.kind === "intention" && <EditIntention pair={i.spec as Intention} />}
                     {i.kind === "route" && <EditWeights route={i as Route} />}
                     <CopyAs name={`${i.kind} ${i.name}`} resources={[i]} />
                   </div>
@@ -358,9 +338,6 @@ function Configuration({ name, borders }: { name: string; borders: Item[] }) {
           </Table>
         )}
       </Loaded>
-      <p class="pad quiet small">
-        <a href={link("policy", { q: "*" })}>Wildcard intentions</a> may also allow calls to this service.
-      </p>
     </Panel>
   );
 }
