@@ -140,7 +140,7 @@ func (r *intentionsResource) ModifyPlan(ctx context.Context, req resource.Modify
 		resp.Plan.Raw = withDestination(planned)
 		c.after, c.unnamed = r.objects(planned), !fieldsOf(planned)["destination"].IsKnown()
 		if !c.replaces && !fieldsOf(planned)["intentions"].IsKnown() {
-			c.after = c.before // the apply plans it again once it is known
+			c.after, c.deferred = c.before, true // the apply plans it again once it is known
 		}
 	}
 	if r.mesh == nil {

@@ -46,6 +46,7 @@ type mesh struct {
 	tokens   tokenLedger
 	plan     planLedger
 	drift    differenceWatch
+	previews planPreview
 	who      atomic.Pointer[client.Whoami] // nil until a check needs it
 
 	mu      sync.Mutex
@@ -139,7 +140,10 @@ func (s settings) newClient(token string) (*client.Client, error) {
 
 		return nil, errors.New("no CA roots to verify the servers with: set ca_pem or ca_file in the provider configuration, or set MESH_CACERT; to print the roots, run meshctl ca roots")
 	}
-	return client.New(client.Config{Address: s.address, Token: ca.NewSecret([]byte(token)), Roots: roots, UserAgent: "terraform-provider-mesh"})
+	return client.New(client.Config{
+		Address: s.address, Token: ca.NewSecret([]byte(token)), Roots: roots,
+		UserAgent: "terraform-provider-mesh", Claims: client.ClaimsFromEnv(credential.Getenv),
+	})
 }
 
 // ownerOf returns the accessor of the API token that has a secret, or "" if there is none or the servers can't be asked.

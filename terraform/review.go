@@ -24,6 +24,8 @@ type change struct {
 	replaces bool
 	// unnamed is set if the new resources' names aren't known until apply. after is then empty.
 	unnamed bool
+	// deferred is set if the block's list of resources isn't known until apply. after then equals before.
+	deferred bool
 }
 
 // A review checks one block's change against the rest of the plan and against the mesh, so that a mistake stops the run before anything is
@@ -54,9 +56,13 @@ func (m *mesh) review(ctx context.Context, kind client.Kind, c change) *review {
 		r.existing, r.written = nil, nil
 		return r
 	}
-	r.checkRemovals(ctx)
-	r.checkWrites(ctx)
-	r.found.Append(m.plannedDifferences(ctx)...)
+	dryRun := client.WithoutEffect(ctx) // it would wait for hosts, with no time limit for the run
+	r.checkRemovals(dryRun)
+	r.checkWrites(dryRun)
+	r.found.Append(m.plannedDifferences(dryRun)...)
+	if !r.found.HasError() {
+		r.found.Append(m.preview(ctx, r.blockChange(kind))...)
+	}
 	return r
 }
 
