@@ -14,6 +14,7 @@ from ansible.module_utils.basic import AnsibleModule, _load_params
 from .api import LONG_TIMEOUT, MANY_RESOURCES, Client, MeshError, connect, getenv
 from .kinds import NAMESPACED
 from .predictions import DEPENDENT, apply_after, delete_after, mesh_of, predictions
+from .preview import task_warnings
 
 CONNECTION_OPTIONS: dict[str, Any] = {
     "addr": {"type": "list", "elements": "str"},
@@ -45,6 +46,8 @@ def run(
         result = work(module, api)
         if module.check_mode and result.get("changes") and result["changed"]:
             result["_predicted"] = as_predictions(api, result["changes"])
+            effect = task_warnings(api, result["_predicted"], list(predictions(module, api).values()))
+            result["warnings"] = result.get("warnings", []) + effect
     except MeshError as err:
         if err.code != "no_server" or not module.check_mode:
             module.fail_json(msg=str(err), code=err.code)
@@ -175,6 +178,8 @@ def apply(
     try:
         done = send_apply(api, body, timeout)
     except MeshError as err:
+        if module.check_mode and is_read_only(api, err):
+            return outcome(compare(api, resources, set_name if prune else ""))
         if not module.check_mode or err.code not in DEPENDENT:
             raise
         own = [valid_ref(one["kind"], one["spec"]) for one in resources]
@@ -210,11 +215,54 @@ def delete(module: AnsibleModule, api: Client, refs: list[dict[str, Any]]) -> di
     except MeshError as err:
         if err.code == "not_found" and not any(find(api, ref) for ref in there):
             return outcome([])  # another client deleted them first
+        if module.check_mode and is_read_only(api, err):
+            return outcome(deletions(api, there) + never_created)
         if not predicted or err.code != "conflict":
             raise
         earlier = [change for change in predicted.values() if change["ref"] not in there]
         done = delete_after(api, [find(api, ref) for ref in there], earlier, err)
     return outcome((done.get("changes") or []) + never_created, done.get("warnings"))
+
+
+def is_read_only(api: Client, error: MeshError) -> bool:
+    """Report whether a dry run was denied to a token that can't write anything, and so is meant only for check mode."""
+    if error.code != "permission":
+        return False
+
+    return not any("write" in rule["verbs"] for rule in api.call("GET", "/v1/whoami").get("rules") or [])
+
+
+def compare(api: Client, resources: list[dict[str, Any]], pruned_set: str) -> list[dict[str, Any]]:
+    """Return the changes of an apply without a dry run. The servers store each spec as it was written."""
+    changes = []
+    refs = [ref_of(one["kind"], one["spec"]) for one in resources]
+
+    for one, ref in zip(resources, refs):
+        found = find(api, ref)
+        change = {"kind": one["kind"], "name": name_of(ref, one["spec"]), "change": "created", "after": one["spec"]}
+        if found:
+            same = found["spec"] == one["spec"] and not (found.get("status") or {}).get("implicit")
+            change.update(name=found["name"], change="unchanged" if same else "updated", before=found["spec"])
+        changes.append(change)
+
+    status = find(api, {"kind": "set", "parts": [pruned_set]}).get("status") if pruned_set else None
+    members = (status or {}).get("members") or []
+
+    return changes + deletions(api, [member for member in members if member not in refs])
+
+
+def deletions(api: Client, refs: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the changes of a deletion without a dry run."""
+    items = [item for item in (find(api, ref) for ref in refs) if item]
+
+    return [{"kind": one["kind"], "name": one["name"], "change": "deleted", "before": one["spec"]} for one in items]
+
+
+def name_of(ref: dict[str, Any], spec: dict[str, Any]) -> str:
+    """Return the display name of a resource that doesn't exist yet."""
+    names = [spec["source"], spec["destination"]] if ref["kind"] == "intention" else ["/".join(ref["parts"])]
+
+    return " → ".join(name.removeprefix("default/") for name in names)
 
 
 def path_of(ref: dict[str, Any]) -> str:

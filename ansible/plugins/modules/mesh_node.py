@@ -152,6 +152,7 @@ from ansible_collections.meshd.mesh.plugins.module_utils.drain import (
     wait_for_removed_services,
 )
 from ansible_collections.meshd.mesh.plugins.module_utils.health import check_health_options, wait_until_healthy
+from ansible_collections.meshd.mesh.plugins.module_utils.preview import drain_warnings
 from ansible_collections.meshd.mesh.plugins.module_utils.resources import (
     CONNECTION_OPTIONS,
     apply,
@@ -210,6 +211,8 @@ def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
             else:
                 api.call("DELETE", drain, repeat=True)
             node = find(api, ref)
+        elif wish and node:
+            result["warnings"] += drain_warnings(api, path_of(ref))
     if wish and node:
         follow_sessions(module, api, path_of(ref) + "/drain", result)
     return {**result, "node": node}
