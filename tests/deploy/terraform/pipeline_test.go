@@ -109,3 +109,19 @@ func TestPipelineLogin(t *testing.T) {
 	job.write("main.tf", fmt.Sprintf(pipelineResources, `"10m"`, 2))
 	job.planFails("cannot rotate")
 }
+
+func TestAuditLogHasActorAndCommit(t *testing.T) {
+	t.Parallel()
+
+	s := newSite(t, cluster.Programs())
+	s.env = append(s.env, "MESH_ACTOR=", "MESH_COMMIT=", "GITHUB_ACTOR=zoë", "GITHUB_SHA=4d1bf780")
+
+	s.configure(parse(t, allow("web", "db")))
+	s.must("apply", "-auto-approve")
+	s.play(false, newTask("present", parse(t, allow("batch", "db"))))
+
+	out := s.mesh.Meshctl("audit", "list", "--kind", "intention", "-o", "json")
+	if claim := `"claimed":{"actor":"zoë","commit":"4d1bf780"}`; strings.Count(strings.Join(strings.Fields(out), ""), claim) != 2 {
+		t.Errorf("the writes of Terraform and Ansible should both have %s:\n%s", claim, out)
+	}
+}

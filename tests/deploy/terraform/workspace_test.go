@@ -18,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/tests/fault/cluster"
 )
 
@@ -41,19 +42,25 @@ const required = `terraform {
 // servers by the environment.
 func newWorkspace(t *testing.T, c *cluster.Cluster) *workspace {
 	t.Helper()
+	var addresses []string
+	for _, s := range c.Servers {
+		addresses = append(addresses, s.Address+":7400")
+	}
+	return newWorkspaceAt(t, c.Roots, addresses...)
+}
+
+// newWorkspaceAt is like newWorkspace, for any servers that accept cluster.AdminToken.
+func newWorkspaceAt(t *testing.T, bundle ca.Bundle, addresses ...string) *workspace {
+	t.Helper()
 	w := &workspace{t: t, dir: t.TempDir()}
 	bin := filepath.Dir(cluster.Program("terraform-provider-mesh"))
 	w.write("cli.tfrc", fmt.Sprintf("provider_installation {\n  dev_overrides { \"registry.terraform.io/meshd/mesh\" = %q }\n  direct {}\n}\n", bin))
 	w.write("versions.tf", required)
 	var roots strings.Builder
-	for _, domain := range c.Roots.TrustDomains() {
-		roots.Write(c.Roots.PEM(domain))
+	for _, domain := range bundle.TrustDomains() {
+		roots.Write(bundle.PEM(domain))
 	}
 	w.write("roots.pem", roots.String())
-	var addresses []string
-	for _, s := range c.Servers {
-		addresses = append(addresses, s.Address+":7400")
-	}
 	w.env = append(os.Environ(), "HOME="+w.dir, "CHECKPOINT_DISABLE=1", "TF_IN_AUTOMATION=1", "TF_CLI_CONFIG_FILE="+filepath.Join(w.dir, "cli.tfrc"),
 		"MESH_ADDR="+strings.Join(addresses, ","), "MESH_CACERT="+filepath.Join(w.dir, "roots.pem"), "MESH_TOKEN="+cluster.AdminToken)
 	return w

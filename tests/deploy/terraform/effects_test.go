@@ -1,0 +1,544 @@
+//go:build integration
+
+package terraform_test
+
+import (
+	"context"
+	"crypto/tls"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/meshd/meshd/agent/agenttest"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/server/attest/attesttest"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/fault/cluster"
+	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/meshtest"
+	"github.com/meshd/meshd/tests/testutil/ports"
+)
+
+// A scenario is a series of changes to resources and services that no other scenario uses.
+type scenario struct {
+	// fixed is the part of the manifest that never changes, and start is the rest before the first step.
+	fixed, start string
+	steps        []step
+}
+
+// A step changes resources of one kind.
+type step struct {
+	kind client.Kind
+	// manifest replaces the scenario's start, or the previous step's manifest.
+	manifest string
+	// cuts is the caller that the step cuts off. It is empty for a harmless step.
+	cuts string
+}
+
+// withoutHarmfulStep returns why TestPreviewsNameTheCallersThatFail makes no harmful change of a kind, or "" if it must make one.
+func withoutHarmfulStep(kind client.Kind) string {
+	return map[client.Kind]string{
+		client.KindPolicy:   "it controls only the API",
+		client.KindRole:     "it controls only the API",
+		client.KindJoinRule: "it affects only hosts that join later",
+		client.KindAdoption: "it affects only hosts with traffic capture and discovery, which need systemd",
+	}[kind]
+}
+
+// TestPreviewsNameTheCallersThatFail makes harmless and harmful changes of every kind under live traffic, with each client.
+// Each change combines a step of every scenario. With FULL=1, each step is a change of its own.
+func TestPreviewsNameTheCallersThatFail(t *testing.T) {
+	t.Parallel()
+
+	for name, drive := range map[string]driver{"api": viaAPI, "meshctl": viaMeshctl, "terraform": viaTerraform, "ansible": viaAnsible} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			w := newLiveSite(t)
+			scenarios := w.scenarios()
+			requireEveryKind(t, scenarios)
+
+			manifests := make([]string, len(scenarios))
+			for i, s := range scenarios {
+				manifests[i] = s.fixed + "\n" + s.start
+			}
+
+			current := parse(t, strings.Join(manifests, "\n"))
+			w.start(current)
+
+			if name == "terraform" {
+				w.configure(current)
+				w.must("apply", "-auto-approve")
+			}
+
+			var failing []string
+
+			for _, change := range changesOf(scenarios) {
+				var want []string
+				var kinds []client.Kind
+
+				for i, step := range change {
+					manifests[i], kinds = scenarios[i].fixed+"\n"+step.manifest, append(kinds, step.kind)
+					if step.cuts != "" {
+						want = append(want, step.cuts)
+					}
+				}
+				slices.Sort(want)
+
+				next := parse(t, strings.Join(manifests, "\n"))
+
+				shown, apply := drive(w.site, newTransition(current, next))
+
+				// A caller that an earlier change cut off is still recent, so a preview may name it again.
+				got := slices.DeleteFunc(cutCallers(shown), func(caller string) bool { return slices.Contains(failing, caller) })
+				if !slices.Equal(got, want) || strings.Contains(shown, "no preview") {
+					t.Errorf("the preview of a change to %v names %v, want %v:\n%s", kinds, got, want, shown)
+				}
+
+				apply()
+
+				current, failing = next, append(failing, want...)
+				w.awaitFailing(failing)
+			}
+		})
+	}
+}
+
+// changesOf returns the changes to make, each as steps by the index of their scenario.
+func changesOf(scenarios []scenario) (changes []map[int]step) {
+	for i, s := range scenarios {
+		for n, one := range s.steps {
+			if check.Full() {
+				n = len(changes)
+			}
+			if n == len(changes) {
+				changes = append(changes, map[int]step{})
+			}
+			changes[n][i] = one
+		}
+	}
+
+	return changes
+}
+
+func requireEveryKind(t *testing.T, scenarios []scenario) {
+	t.Helper()
+
+	harmful, harmless := map[client.Kind]bool{}, map[client.Kind]bool{}
+
+	for _, s := range scenarios {
+		for _, step := range s.steps {
+			harmful[step.kind] = harmful[step.kind] || step.cuts != ""
+			harmless[step.kind] = harmless[step.kind] || step.cuts == ""
+		}
+	}
+
+	for _, form := range client.Forms() {
+		if kind := form.Kind; !harmless[kind] || !harmful[kind] && withoutHarmfulStep(kind) == "" {
+			t.Errorf("the scenarios need a harmless and a harmful change of kind %s", kind)
+		}
+	}
+}
+
+// A liveSite is a site with callers that keep calling.
+type liveSite struct {
+	*site
+	callers, apps *meshtest.Host
+	// calls make one request each, and are keyed by the caller's name in a preview.
+	calls map[string]func() error
+}
+
+func newLiveSite(t *testing.T) *liveSite {
+	t.Helper()
+
+	s := newSite(t, cluster.Programs())
+
+	return &liveSite{
+		site: s, calls: map[string]func() error{},
+		callers: s.mesh.Join("callers", meshtest.HostConfig{}), apps: s.mesh.Join("apps", meshtest.HostConfig{}),
+	}
+}
+
+// call adds a caller that requests a URL.
+func (w *liveSite) call(caller, address string, transport *http.Transport, header http.Header) {
+	transport.DisableKeepAlives = true
+	httpClient := &http.Client{Transport: transport, Timeout: 5 * time.Second}
+
+	w.calls[caller] = func() error {
+		request := check.Must(http.NewRequestWithContext(w.t.Context(), http.MethodGet, address, nil))
+		if header != nil {
+			request.Header = header.Clone()
+		}
+
+		response, err := httpClient.Do(request)
+		if err != nil {
+			return err
+		}
+		defer response.Body.Close() //nolint:errcheck // only read
+
+		if body, _ := io.ReadAll(response.Body); response.StatusCode != http.StatusOK {
+			return fmt.Errorf("%s: %s", response.Status, body)
+		}
+
+		return nil
+	}
+}
+
+// serve runs an HTTP service, with more settings for its definition.
+func serve(host *meshtest.Host, name, settings string) {
+	host.DefineService(name, fmt.Sprintf("port = %d\nprotocol = \"http\"\n%s", host.Serve(meshtest.Respond(name)), settings))
+}
+
+// connect adds a caller with an upstream, and returns an intention that allows its calls.
+func (w *liveSite) connect(caller, destination string) string {
+	w.call(caller, w.callers.DefineCaller(caller, destination), &http.Transport{}, nil)
+
+	return allow(caller, destination)
+}
+
+func allow(source, destination string) string {
+	return fmt.Sprintf("intention %q %q { action = \"allow\" }\n", source, destination)
+}
+
+// block returns a resource in HCL.
+func block(kind client.Kind, name string, settings ...string) string {
+	return fmt.Sprintf("%s %q {\n%s\n}\n", kind, name, strings.Join(settings, "\n"))
+}
+
+// start writes the first configuration, and keeps calling until the test ends. It returns once the servers know every caller.
+func (w *liveSite) start(resources []client.Resource) {
+	for _, r := range resources { // one at a time, because a namespace's services register only once it exists
+		check.Retry(w.t, "the servers accept "+string(r.Spec), func() error {
+			_, err := w.api.Apply(w.t.Context(), client.ApplyRequest{Resources: []client.Resource{r}})
+			return err
+		})
+	}
+
+	w.awaitFailing(nil)
+
+	var traffic sync.WaitGroup
+
+	w.t.Cleanup(traffic.Wait)
+	traffic.Go(func() { w.keepCalling(w.t.Context()) })
+
+	check.Retry(w.t, "the servers know every caller", func() error {
+		flows := w.mesh.Meshctl("flows", "--by", "edge", "-o", "json")
+		for caller := range w.calls {
+			if name := caller[strings.LastIndexAny(caller, ":/")+1:]; !strings.Contains(flows, name+`"`) {
+				return fmt.Errorf("%s is missing from %s", caller, flows)
+			}
+		}
+
+		return nil
+	})
+}
+
+func (w *liveSite) keepCalling(ctx context.Context) {
+	for ctx.Err() == nil {
+		for _, call := range w.calls {
+			_ = call() // awaitFailing checks the results
+		}
+		time.Sleep(500 * time.Millisecond)
+	}
+}
+
+// awaitFailing waits until the proxies enforce the current configuration, and exactly these callers fail.
+func (w *liveSite) awaitFailing(want []string) {
+	w.t.Helper()
+	w.mesh.MeshctlWait("intention", "allow", "fence", "*")
+
+	check.Within(w.t, check.Timeout, fmt.Sprint("only these callers fail: ", want), func() (problems string) {
+		for caller, call := range w.calls {
+			if err := call(); (err != nil) != slices.Contains(want, caller) {
+				problems += fmt.Sprintf("\n%s: error %v", caller, err)
+			}
+		}
+
+		return problems
+	})
+}
+
+// scenarios starts the services and callers of every scenario.
+func (w *liveSite) scenarios() []scenario {
+	return []scenario{
+		w.intentions(), w.labels(), w.namespaces(), w.nodes(), w.services(), w.servicePolicies(), w.routes(), w.rollouts(),
+		w.gateways(), w.egresses(), w.jwtProviders(), w.federations(), w.peers(), w.unrelated(),
+	}
+}
+
+func (w *liveSite) intentions() scenario {
+	serve(w.apps, "db", "")
+
+	return scenario{
+		fixed: w.connect("backup", "db"), start: w.connect("web", "db") + allow("*", "db"),
+		steps: []step{{client.KindIntention, allow("*", "db"), ""}, {client.KindIntention, "", "web"}},
+	}
+}
+
+func (w *liveSite) labels() scenario {
+	serve(w.apps, "cards", "")
+	w.connect("checkout", "cards")
+	w.connect("refunds", "cards")
+
+	label := func(services string) string { return block(client.KindLabel, "pci", "services = "+services) }
+
+	return scenario{
+		fixed: allow("label:pci", "cards"), start: label(`["checkout", "refunds", "idle"]`),
+		steps: []step{{client.KindLabel, label(`["checkout", "refunds"]`), ""}, {client.KindLabel, label(`["checkout"]`), "refunds"}},
+	}
+}
+
+func (w *liveSite) namespaces() scenario {
+	serve(w.apps, "cart", `namespace = "shop"`)
+	w.connect("storefront", "shop/cart")
+
+	observed := func(d time.Duration) string {
+		return block(client.KindNamespace, "shop", fmt.Sprintf("observe = { until = %q }", time.Now().Add(d).UTC().Format(time.RFC3339)))
+	}
+
+	return scenario{
+		start: observed(time.Hour),
+		steps: []step{{client.KindNamespace, observed(2 * time.Hour), ""}, {client.KindNamespace, block(client.KindNamespace, "shop"), "storefront"}},
+	}
+}
+
+func (w *liveSite) nodes() scenario {
+	serve(w.mesh.Join("single", meshtest.HostConfig{Services: []string{"search", "idle"}}), "search", "")
+
+	node := func(services string) string { return block(client.KindNode, "single", "services = "+services) }
+
+	return scenario{
+		fixed: w.connect("finder", "search"), start: node(`["search", "idle"]`),
+		steps: []step{{client.KindNode, node(`["search"]`), ""}, {client.KindNode, node(`["idle"]`), "finder"}},
+	}
+}
+
+// services declares a port as HTTP, although its caller speaks another protocol.
+func (w *liveSite) services() scenario {
+	const ping = "PING\r\n\r\n"
+
+	listener := w.apps.Machine.Listen("127.0.0.1:0")
+	go echo(listener)
+
+	w.apps.DefineService("stock", fmt.Sprintf("port = %d\nprotocol = \"tcp\"", netip.MustParseAddrPort(listener.Addr().String()).Port()))
+	address := strings.TrimPrefix(w.callers.DefineCaller("picker", "stock"), "http://")
+
+	w.calls["picker"] = func() error {
+		conn, err := net.Dial("tcp", address)
+		if err != nil {
+			return err
+		}
+		defer conn.Close() //nolint:errcheck // the response decides
+
+		_ = conn.SetDeadline(time.Now().Add(5 * time.Second))
+		_, _ = io.WriteString(conn, ping) // the read reports a failure
+
+		response := make([]byte, len(ping))
+		if _, err := io.ReadFull(conn, response); err != nil || string(response) == ping {
+			return err
+		}
+
+		return fmt.Errorf("the response is %q", response)
+	}
+
+	service := func(protocol, owner string) string {
+		return block(client.KindService, "stock", fmt.Sprintf("owner = %q\nport \"default\" { protocol = %q }", owner, protocol))
+	}
+
+	return scenario{
+		fixed: allow("picker", "stock"), start: service("tcp", "a"),
+		steps: []step{{client.KindService, service("tcp", "b"), ""}, {client.KindService, service("http", "b"), "picker"}},
+	}
+}
+
+func echo(listener net.Listener) {
+	for {
+		conn, err := listener.Accept()
+		if err != nil {
+			return
+		}
+
+		go func() {
+			_, _ = io.Copy(conn, conn) // ends when the caller closes
+			_ = conn.Close()
+		}()
+	}
+}
+
+const (
+	version1 = `meta = { version = "v1" }`
+	subsets  = `subsets = { v1 = { version = "v1" }, empty = { version = "v0" } }`
+)
+
+func (w *liveSite) servicePolicies() scenario {
+	serve(w.apps, "prices", version1)
+
+	policy := func(subset string) string {
+		return block(client.KindServicePolicy, "prices", subsets, fmt.Sprintf("default_subset = %q", subset))
+	}
+
+	return scenario{
+		fixed: w.connect("quotes", "prices"),
+		steps: []step{{client.KindServicePolicy, policy("v1"), ""}, {client.KindServicePolicy, policy("empty"), "quotes"}},
+	}
+}
+
+func (w *liveSite) routes() scenario {
+	serve(w.apps, "orders", version1)
+
+	route := func(subset string) string {
+		return block(client.KindRoute, "orders", fmt.Sprintf("rules = [{ to = [{ subset = %q }] }]", subset))
+	}
+
+	return scenario{
+		fixed: w.connect("billing", "orders") + block(client.KindServicePolicy, "orders", subsets),
+		steps: []step{{client.KindRoute, route("v1"), ""}, {client.KindRoute, route("empty"), "billing"}},
+	}
+}
+
+// rollouts deletes a finished rollout, which sends the calls back to a subset whose instances are gone.
+func (w *liveSite) rollouts() scenario {
+	serve(w.apps, "mail", version1)
+
+	rollout := func(every string) string {
+		return block(client.KindRollout, "mail", `to = { version = "v1" }`, fmt.Sprintf("every = %q", every))
+	}
+
+	return scenario{
+		fixed: w.connect("signup", "mail") + block(client.KindServicePolicy, "mail", subsets, `default_subset = "empty"`), start: rollout("1s"),
+		steps: []step{{client.KindRollout, rollout("2s"), ""}, {client.KindRollout, "", "signup"}},
+	}
+}
+
+func (w *liveSite) gateways() scenario {
+	port := ports.Free(w.t)
+
+	serve(w.apps, "blog", "")
+	serve(w.apps, "admin", "")
+	w.callers.DefineService("edge", `gateway { address = "127.0.0.1" }`)
+	w.call("edge", fmt.Sprint("http://127.0.0.1:", port), &http.Transport{}, nil)
+
+	gateway := func(service, setting string) string {
+		return block(client.KindGateway, "edge", fmt.Sprintf(`listeners = [{ name = "http", port = %d, protocol = "http" }]`, port),
+			fmt.Sprintf("site \"all\" {\nhosts = [\"*\"]\nservice = %q\n%s\n}", service, setting))
+	}
+
+	return scenario{
+		fixed: allow("edge", "blog"), start: gateway("blog", ""),
+		steps: []step{{client.KindGateway, gateway("blog", "max_body_bytes = 1000000"), ""}, {client.KindGateway, gateway("admin", ""), "edge"}},
+	}
+}
+
+func (w *liveSite) egresses() scenario {
+	proxyPort, port := ports.Free(w.t), w.apps.Serve(meshtest.Respond("external"))
+
+	w.callers.DefineService("crawler", fmt.Sprintf("forward_proxy { port = %d }\nworkload { user = \"%d\" }", proxyPort, os.Getuid()))
+
+	proxy := http.ProxyURL(&url.URL{Scheme: "http", Host: fmt.Sprint("127.0.0.1:", proxyPort)})
+	w.call("crawler", fmt.Sprint("http://127.0.0.1:", port), &http.Transport{Proxy: proxy}, nil)
+
+	rule := func(more string) string {
+		return block(client.KindEgress, "127.0.0.1", `service = "external"`, `addresses = ["127.0.0.1"]`, fmt.Sprintf("ports = [%d%s]", port, more))
+	}
+
+	return scenario{
+		fixed: allow("crawler", "external"), start: rule(""),
+		steps: []step{{client.KindEgress, rule(", 443"), ""}, {client.KindEgress, "", "crawler"}},
+	}
+}
+
+func (w *liveSite) jwtProviders() scenario {
+	signer := attesttest.SharedSigner("sso")
+	token := signer.JWT(attesttest.Claims{"iss": "sso", "aud": "profile", "exp": time.Now().Add(time.Hour).Unix()})
+
+	serve(w.apps, "profile", "")
+	w.call("portal", w.callers.DefineCaller("portal", "profile"), &http.Transport{}, http.Header{"Authorization": {"Bearer " + token}})
+
+	provider := func(issuer, skew string) string {
+		return block(client.KindJWTProvider, "sso", fmt.Sprintf("issuer = %q\nclock_skew = %q\njwks = %q", issuer, skew, signer.JWKS()))
+	}
+
+	return scenario{
+		fixed: "intention \"portal\" \"profile\" {\naction = \"allow\"\njwt = { provider = \"sso\", audiences = [\"profile\"] }\n}",
+		start: provider("sso", "30s"),
+		steps: []step{{client.KindJWTProvider, provider("sso", "40s"), ""}, {client.KindJWTProvider, provider("other", "40s"), "portal"}},
+	}
+}
+
+func (w *liveSite) federations() scenario {
+	authority, guest := check.Must(agenttest.NewAuthority()), spiffe.Service("partner.test", "default", "guest")
+
+	serve(w.apps, "lobby", "")
+	w.call(guest.String(), "https://"+w.apps.MeshAddress(), &http.Transport{TLSClientConfig: &tls.Config{
+		ServerName: "default.lobby.lobby.default.mesh", NextProtos: []string{"http/1.1"},
+		Certificates:       []tls.Certificate{*check.Must(authority.Leaf(guest, time.Hour)).TLS()},
+		InsecureSkipVerify: true, //nolint:gosec // only the proxy's decision matters
+	}}, nil)
+
+	federation := func(name string) string {
+		return block(client.KindFederation, name, fmt.Sprintf("bundle = %q", check.Must(authority.Bundle()).PEM(agenttest.TrustDomain)))
+	}
+
+	return scenario{
+		fixed: allow(guest.String(), "lobby"), start: federation("partner.test") + federation("idle.test"),
+		steps: []step{{client.KindFederation, federation("partner.test"), ""}, {client.KindFederation, "", guest.String()}},
+	}
+}
+
+// peers has a call in each direction. Deleting the export cuts the incoming one, and deleting the peer mesh cuts the other.
+func (w *liveSite) peers() scenario {
+	const direct = `direct = ["127.0.0.0/8"]`
+
+	other := w.mesh.StartNeighbor("b", meshtest.Config{Programs: cluster.Programs()})
+	w.mesh.Peer("home", other, "b")
+
+	host := other.Join("remote", meshtest.HostConfig{})
+	serve(host, "archive", "")
+	other.Apply(block(client.KindPeer, "home", direct) + block(client.KindExport, "archive", `to = ["home"]`) + allow("home:uploader", "archive"))
+	w.connect("uploader", "b:archive")
+
+	serve(w.apps, "ledger", "")
+	w.call("b:replica", host.DefineCaller("replica", "home:ledger"), &http.Transport{}, nil)
+
+	peer, access := block(client.KindPeer, "b", direct), allow("b:replica", "ledger")
+	exported := func(name string) string { return block(client.KindExport, name, `to = ["b"]`) }
+
+	return scenario{
+		start: peer + access + exported("ledger") + exported("idle"),
+		steps: []step{
+			{client.KindExport, peer + access + exported("ledger"), ""},
+			{client.KindExport, peer + access, "b:replica"},
+			{client.KindPeer, block(client.KindPeer, "b", `direct = ["127.0.0.0/8", "10.9.0.0/16"]`), ""},
+			{client.KindPeer, "", "uploader"},
+		},
+	}
+}
+
+// unrelated changes the kinds in withoutHarmfulStep.
+func (w *liveSite) unrelated() scenario {
+	var s scenario
+
+	manifest := ""
+
+	for _, one := range []step{
+		{kind: client.KindAdoption, manifest: block(client.KindAdoption, "db", `stage = "seen"`)},
+		{kind: client.KindPolicy, manifest: block(client.KindPolicy, "viewer", `rules = [{ kinds = ["operator"], verbs = ["read"] }]`)},
+		{kind: client.KindRole, manifest: block(client.KindRole, "viewers", `policies = ["viewer"]`)},
+		{kind: client.KindJoinRule, manifest: block(client.KindJoinRule, "ci", `node = "{sub}"`, `match = { repository_id = "74" }`,
+			fmt.Sprintf(`jwt = { issuer = "https://ci.test", audience = "mesh", jwks = %q }`, attesttest.SharedSigner("sso").JWKS()))},
+	} {
+		manifest += one.manifest
+		s.steps = append(s.steps, step{kind: one.kind, manifest: manifest})
+	}
+
+	return s
+}
