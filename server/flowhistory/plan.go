@@ -3,6 +3,7 @@ package flowhistory
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
