@@ -187,6 +187,9 @@ export function silenceSubject({ alert, service, node }: Silence): string {
 /** The display name of a rollout state. */
 export const rolloutState = (state: string) => ({ returned: "rolled back", held: "on hold" })[state] ?? state;
 
+/** Capitalizes a message from the server. */
+export const sentence = (text: string) => text.charAt(0).toUpperCase() + text.slice(1);
+
 /** A short summary of an intention. */
 export const gist = (i?: Intention) =>
   i

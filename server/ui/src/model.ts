@@ -302,7 +302,7 @@ export interface Result {
   position: { generation: string; revision: number };
   changes: Change[];
   warnings?: string[];
-  /** Only a dry run has it. */
+  /** Set for a dry run, and for a write that asks for it with the Mesh-Effect header. */
   effect?: Effect;
   /** Sending a dry run's digest with the write makes it fail unless it changes the same resources from the same values. */
   digest?: string;
@@ -429,7 +429,7 @@ export interface Figures {
 }
 
 export type Rollout = Item<
-  { to: Record<string, string>; steps?: number[]; every?: string },
+  { to: Record<string, string>; steps?: number[]; every?: string; except?: string[] },
   {
     state: string;
     reason?: string;

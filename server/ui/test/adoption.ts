@@ -1,6 +1,6 @@
 // Direct calls on the map, and changing an adoption stage, with canned responses.
 import assert from "node:assert/strict";
-import type { Page } from "playwright-core";
+import type { Page, Route } from "playwright-core";
 import type { Discovery, Stage } from "../src/adoption/discovery";
 import type { Endpoint } from "../src/model";
 import { browse, button, effect, env, inspect, panel, sees } from "./browser";
@@ -105,6 +105,7 @@ async function stageForm(page: Page) {
   await page.getByLabel("Redirect calls to").check();
   await button(page, "Review").click();
   await sees(effect(page), "No recent caller loses");
+  await sees(page, "based on 10 min of observation");
   await button(page, "Set stage").click();
   await sees(page, "Updated adoption db.");
   assert.deepEqual(writes, [{ ...seen, stage: "routed", addresses: [{ address, node: "db", port: "sql" }] }]);
@@ -125,10 +126,16 @@ async function stageForm(page: Page) {
   await sees(effect(page), "3 more callers");
   await review(page, "stage-review");
 
-  await page.route(/v1\/preview/, (route) => route.abort());
-  await choose(page, "closed");
-  await button(page, "Review").click();
-  await sees(effect(page), "There is no preview");
+  const oldServer = (route: Route) => route.fulfill({ status: 404, json: { error: { code: "not_found", message: "no route" } } });
+  for (const [respond, reason] of [
+    [oldServer, /There is no preview.*0\.7\.0/],
+    [(route: Route) => route.abort(), /There is no preview.*not responding/],
+  ] as const) {
+    await page.route(/v1\/preview/, respond);
+    await choose(page, "closed");
+    await button(page, "Review").click();
+    await sees(effect(page), reason);
+  }
 }
 
 assert.deepEqual(application(true).workloads[0], JSON.parse(env("WORKLOAD")), "the canned responses must use the API's encoding");

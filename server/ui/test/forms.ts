@@ -3,9 +3,25 @@ import assert from "node:assert/strict";
 import { mkdtempSync, writeFileSync } from "node:fs";
 import { setTimeout } from "node:timers/promises";
 import type { Locator, Page, Route } from "playwright-core";
-import { browse, button, effect, env, home, inspect, inspected, loaded, logIn, open, panel, sees, shell, stage } from "./browser";
+import {
+  browse,
+  button,
+  effect,
+  env,
+  home,
+  inspect,
+  inspected,
+  loaded,
+  logIn,
+  open,
+  panel,
+  sees,
+  shell,
+  stage,
+  switchUser,
+} from "./browser";
 
-/** A full run adds the accessibility checks, root rotation and restricted users. */
+/** A full run adds the accessibility checks and restricted users. */
 const full = !!env("FULL");
 /** Calls api from web. Version v1 responds with 201, and v2 with 202. */
 const call = async (method = "GET", path = "/v1/orders") => (await stage(`${method} 9001${path}`)).slice(0, 3);
@@ -200,18 +216,33 @@ async function chooseDeniedRequest(page: Page) {
   await page.getByLabel("Only DELETE /items").check();
   await submit(page, "Allow for 2 h");
   assert.match([await stage("DELETE 9003/items"), await stage("GET 9003/items")].join(), /^20.,403/);
+
+  // A real write waits only briefly for the hosts, and says so if one is too slow.
+  await button(page, "Undo").click();
+  await sees(page.getByRole("status"), /Change undone.*(cuts? batch\/reports → api|is incomplete)/);
+  if (full) await inspect(page, "undo-effect");
   await button(page, "Dismiss").click();
 }
 
 async function whoCanCall(page: Page) {
-  shell("meshctl intention deny '*' 'default/*' && meshctl intention deny 'batch/*' api");
+  const peer = "spiffe://partner.test/ns/default/svc/guest";
+  apply(`label "pci" { services = ["pay"] }
+    intention "*" "default/*" { action = "deny" }
+    intention "web" "default/*" { action = "allow" }
+    intention "batch/*" "api" { rules = [{ action = "allow", methods = ["GET"], path_prefix = "/reports/" }] }
+    intention "label:pci" "api" { action = "allow" }
+    intention "${peer}" "api" { action = "allow" }
+    intention "web" "db" { action = "allow" }`);
   await open(page, "service?name=api");
-  const intentions = panel(page, "Who can call this service").locator("tbody td:first-child");
-  await intentions.first().waitFor();
-  assert.deepEqual((await intentions.allInnerTexts()).slice(2), ["batch/* → api", "* → default/*"]);
+  const list = panel(page, "Who can call this service");
+  await row(list, /^label:pci → api.*The label has pay/).waitFor();
+  await row(list, /^batch\/\* → api.*GET \/reports\//).waitFor();
+  await row(list, /^web → default\/\*.*Overridden by web → api/).waitFor();
+
+  const sources = (await list.locator("tbody td:first-child").allInnerTexts()).map((name) => name.split(" → ")[0]);
+  assert.deepEqual(sources, [peer, "web", "label:pci", "batch/*", "web", "*"]);
   if (full) await inspect(page, "who-can-call");
-  shell("meshctl intention delete '*' 'default/*' && meshctl intention delete 'batch/*' api");
-  shell("meshctl intention delete batch/reports api");
+  shell(`meshctl delete -f ${env("WORK")}/mesh.hcl`);
 }
 
 async function drain(page: Page) {
@@ -230,8 +261,9 @@ async function drain(page: Page) {
   await open(page, "host?name=vm-3");
   await button(page, "Drain…").click();
   await finding(page, /^cut.*web → api/).waitFor();
+  if (full) await inspect(page, "drain-review");
   await button(page, "Drain host").click();
-  await dialog(page).locator("input:invalid:focus").waitFor();
+  await effect(page).locator("input:invalid:focus").waitFor();
   await open(page, "host?name=vm-2");
   await button(page, "Undrain…").click();
   await submit(page, "Undrain host");
@@ -279,8 +311,9 @@ async function weightsToEmptySubset(page: Page) {
   await button(page, "Review").click();
   await finding(page, /cut.*web → api/).waitFor();
   if (full) await inspect(page, "weights-review");
+  await page.getByLabel("Terraform manages").check();
   await button(page, "Save weights").click();
-  await dialog(page).locator("input:invalid:focus").waitFor();
+  await effect(page).locator("input:invalid:focus").waitFor();
   assert.equal(await versions(), "201");
   await page.keyboard.press("Escape");
 }
@@ -300,6 +333,7 @@ async function rollout(page: Page) {
   await button(page, "Review").click();
   const check = async () => {
     await sees(page, "running at 50%");
+    for (const age of ["Old", "New"]) await sees(panel(page, `${age} version`), "Healthy instances1");
     await eventually(versions, "201,202");
   };
   await saveAndCompare(page, "Start rollout", "get rollout api", check, () => shell("meshctl delete rollout api"));
@@ -311,7 +345,7 @@ async function replacedRollout(page: Page) {
   const status = () => json("get rollout api")[0].status;
 
   shell("meshctl delete rollout api"); // Terraform manages it
-  for (const verb of full ? ["Promote", "Roll back", "Pause", "Resume"] : ["Roll back"]) {
+  for (const verb of ["Promote", "Roll back", "Pause", "Resume"]) {
     start("v3");
     if (verb === "Resume") shell("meshctl rollout pause api");
     await page.reload();
@@ -322,7 +356,8 @@ async function replacedRollout(page: Page) {
     await sees(page, "to version=v2");
     await sees(dialog(page), "version=v3");
     await button(page, verb).click();
-    await refusal(page).waitFor();
+    await sees(refusal(page), "was replaced");
+    if (full && verb === "Promote") await inspect(page, "rollout-replaced");
     assert.deepEqual([status().state, status().percent], [state, percent], verb);
     await page.keyboard.press("Escape");
   }
@@ -333,11 +368,11 @@ async function finishedRollout(page: Page) {
   apply('rollout "api" {\n to = { version = "v2" }\n steps = [100]\n every = "10s"\n min_requests = 5\n}');
   await eventually(async () => `${await versions()} ${json("get rollout api")[0].status.state}`, "202 done");
   await sees(page, /the last step was monitored for 10s with [1-9]/);
+  if (full) await inspect(page, "rollout-finished");
 }
 
 /** A finished rollout still decides where traffic goes, so the route's card offers to delete it. */
 async function deleteRollout(page: Page) {
-  shell("meshctl rollout promote api --full");
   await eventually(versions, "202");
   await sees(panel(page, "New version"), "Healthy instances1");
   await open(page, "route");
@@ -355,7 +390,8 @@ async function rolloutToServingVersion(page: Page) {
   await button(page, "Start rollout…").click();
   await fill(page, { "New version": "v1" });
   await button(page, "Review").click();
-  await sees(dialog(page), /already (serves|receives)/);
+  await sees(dialog(page), "nothing to roll out");
+  if (full) await inspect(page, "rollout-nothing");
   await submit(page, "Start rollout");
   await sees(page, "There was nothing to roll out");
   await button(page, "Dismiss").click();
@@ -367,7 +403,7 @@ async function addHost(page: Page) {
   await fill(page, { "Host name": "vm-2", "Allowed services": "api" });
   const before = json("token join list --node vm-2");
   await button(page, "Create join token").click();
-  await sees(refusal(page), "vm-2");
+  await sees(refusal(page), "vm-2 has already joined");
   assert.deepEqual(json("token join list --node vm-2"), before);
 
   await fill(page, { "Host name": "vm-4", "Allowed services": "cron, batch/*" });
@@ -432,7 +468,9 @@ async function namespaceToken(page: Page) {
   const held: Route[] = [];
   await page.route("**/v1/tokens", (route) => held.push(route));
   await button(page, "New token…").click();
+  await button(page, "Terraform").click(); // which has no equivalent of a namespace token
   await fill(page, { Name: "batch team", Namespace: "batch" });
+  if (full) await inspect(page, "token-namespace");
   const command = await shown(page);
   await button(page, "Create token").click();
   await eventually(async () => String(held.length), "1");
@@ -451,6 +489,20 @@ async function namespaceToken(page: Page) {
       );
     assert.deepEqual([await status("batch/reports"), await status("default/api")], [200, 403]);
   }
+
+  await switchUser(page, shell("meshctl token create --write-namespace batch").trim());
+  if (full)
+    for (const address of ["now", "service?name=batch/reports"])
+      await open(page, address).then(() => inspect(page, `team-${address.slice(0, 3)}`));
+  await open(page, "service?name=batch/reports");
+  await button(panel(page, "Who can call this service"), "New intention…").click();
+  await fill(page, { Source: "web" });
+  await button(page, "Review").click();
+  await finding(page, /^gains access.*web/).waitFor();
+  await submit(page, "Create intention");
+  await row(panel(page, "Who can call this service"), /^web → batch\/reports/).waitFor();
+  shell("meshctl intention delete web batch/reports");
+  await switchUser(page, env("TOKEN"));
 }
 
 async function serversAndRotation(page: Page) {
@@ -471,8 +523,8 @@ async function serversAndRotation(page: Page) {
   const certificates = row(panel(page, "Issued certificates"), /svc\/web/);
   await certificates.filter({ hasText: "root removed" }).waitFor();
   assert.equal(await certificates.filter({ hasNotText: "root removed" }).count(), 1);
-  await inspect(page, "certificates");
-  await eventually(versions, "201,202");
+  if (full) await inspect(page, "certificates");
+  assert.equal(await versions(), "201");
 }
 
 /** Restricted users are offered only what they may do, and the pages send no request that the server denies. */
@@ -517,8 +569,8 @@ await browse(async (page) => {
   await sees(page, "bootstrap");
   await loaded(page);
   const intentions = [createIntention, editIntention, concurrentEdit, deleteIntention, editDeleted, chooseDeniedRequest, whoCanCall];
-  const rollouts = [rollout, replacedRollout, ...(full ? [finishedRollout] : []), deleteRollout, rolloutToServingVersion];
-  const extras = full ? [serversAndRotation, restrictedUsers] : [];
+  const rollouts = [rollout, replacedRollout, finishedRollout, deleteRollout, rolloutToServingVersion];
+  const extras = [serversAndRotation, ...(full ? [restrictedUsers] : [])];
   for (const task of [...intentions, drain, weights, weightsToEmptySubset, ...rollouts, addHost, tokens, namespaceToken, ...extras])
     await task(page);
   if (full) console.log(`axe-core: ${inspected.faults} violations in ${inspected.views} views, light and dark`);

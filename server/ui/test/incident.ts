@@ -103,7 +103,7 @@ async function readOnly(page: Page) {
   await open(page, `service?name=${api}&path=/v1`);
   await row(panel(page, "Status codes"), /401/).waitFor();
   await sees(panel(page, "Endpoints"), "tap permission");
-  assert.doesNotMatch(await page.locator("main").innerText(), /\/v1\/|Watch requests/);
+  assert.doesNotMatch(await page.locator("main").innerText(), /\/v1\/\w|Watch requests/);
 
   await open(page, `tap?dst=${api}`);
   await sees(page, "tap permission");

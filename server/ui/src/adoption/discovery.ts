@@ -38,6 +38,7 @@ export interface Workload extends Endpoint {
     addresses?: string[];
     closed?: boolean;
     excluded?: string;
+    no_caller_address?: string;
   }[];
 }
 

@@ -63,13 +63,7 @@ async function preview(proposal: Proposal) {
   const check = spec ? dryRun("apply", { resources: [{ kind, spec }] }) : dryRun("delete", { resources: [stored?.ref] });
   const result = await check.catch(forForm);
   await requireUnchanged(proposal);
-  return {
-    ...proposal,
-    change: result.changes[0],
-    warnings: result.warnings,
-
-    equivalent: await equivalentOf(proposal),
-  };
+  return { ...proposal, change: result.changes[0], warnings: result.warnings, equivalent: await equivalentOf(proposal) };
 }
 type Preview = Awaited<ReturnType<typeof preview>>;
 

@@ -1,12 +1,12 @@
 // Starting, steering and deleting a rollout.
 import { useState } from "preact/hooks";
-import { ApiError, request, withQuery } from "../api";
+import { ApiError, asError, request, withQuery } from "../api";
 import { meshctl } from "../commands";
 import { count, pairs, short } from "../format";
 import type { Result, Rollout, Service } from "../model";
 import { Opener } from "../parts/basics";
 import { announce } from "../parts/change";
-import { EffectPreview, previewAction } from "../parts/effect";
+import { EffectPreview, isHarmful, previewAction } from "../parts/effect";
 import { useQuery } from "../query";
 import { list, path, serviceOf } from "../read";
 import { link } from "../route";
@@ -166,6 +166,12 @@ export function Steer({ enabled, ...props }: SteeringProps & { enabled: boolean 
   );
 }
 
+/** Replaces the server's next step, which is a meshctl command. */
+function explainConflict(e: unknown): never {
+  const { code, message } = asError(e);
+  throw code === "conflict" ? new ApiError(code, message, "Nothing was changed. Close this dialog to see the rollout's current state.") : e;
+}
+
 function ConfirmSteering({ rollout, action, outcome, close }: SteeringProps & { close: () => void }) {
   const { verb, past } = steeringActions[action];
   const [reason, setReason] = useState("");
@@ -180,12 +186,12 @@ function ConfirmSteering({ rollout, action, outcome, close }: SteeringProps & { 
   const effect = useQuery(0, previewAction, address, "POST", seen).data;
 
   const submit = async () => {
-    const result = await request<Result>(address, { body: { ...seen, reason: reason.trim() }, writes: true });
+    const result = await request<Result>(address, { body: { ...seen, reason: reason.trim() }, writes: true }).catch(explainConflict);
     await announce(`${past} the rollout of ${rollout.name} to ${pairs(rollout.spec.to)}.`, result);
     close();
   };
   return (
-    <ActionForm verb={verb} danger={action === "undo"} submit={submit}>
+    <ActionForm verb={verb} danger={action === "undo" || isHarmful(effect)} submit={submit}>
       <p>{outcome}</p>
       <Text label="Reason" placeholder="Optional, such as a ticket" maxLength={200} value={reason} set={setReason} />
       <EffectPreview effect={effect} />

@@ -1,6 +1,7 @@
 // Showing a new secret, which the server returns only once.
 import type { ComponentChildren } from "preact";
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
+import { token } from "../api";
 import { Dialog } from "../parts/basics";
 import { Store, useStore } from "../store";
 
@@ -12,7 +13,7 @@ interface Secret {
 /** The secrets that arrived after their dialog had closed, oldest first. */
 export const lateSecrets = new Store<Secret[]>([]);
 
-/** Returns the secret that a form shows in place of its fields. If the form is gone by then, reveal opens a new dialog. */
+/** Returns the secret that a form shows instead of its fields. If the form is gone by then, reveal opens a new dialog. */
 export function useSecret() {
   const [secret, setSecret] = useState<Secret>();
   const mounted = useRef(true);
@@ -23,7 +24,11 @@ export function useSecret() {
     [],
   );
 
-  const reveal = (next: Secret) => (mounted.current ? setSecret(next) : lateSecrets.set([...lateSecrets.value, next]));
+  const [creator] = useState(token.value);
+  const reveal = (next: Secret) => {
+    if (mounted.current) setSecret(next);
+    else if (token.value === creator) lateSecrets.set([...lateSecrets.value, next]); // never for the next user who logs in
+  };
   return { secret, reveal };
 }
 

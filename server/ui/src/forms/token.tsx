@@ -99,7 +99,7 @@ function Create({ close }: { close: () => void }) {
       <div class="fields">
         <Text
           label="Namespace"
-          hint="Grants access to one namespace, without a policy of your own"
+          hint="Grants access to everything in one namespace. No access policy is needed."
           placeholder="None"
           suggestions={namespaces}
           {...bind("namespace")}

@@ -2,7 +2,7 @@
 import { type ComponentChildren, Fragment } from "preact";
 import { useEffect, useId, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { type ApiError, now } from "../api";
-import { count, duration, edgeName, none, short } from "../format";
+import { count, duration, edgeName, none, sentence, short } from "../format";
 import type { Call, Coverage, Tone } from "../model";
 import { isService, peerOf } from "../names";
 import type { Query } from "../query";
@@ -130,7 +130,7 @@ export function Problem({ error }: { error?: ApiError }) {
   if (error.code === "unauthorized") return <Empty>Log in to see this.</Empty>;
   return (
     <p class={`notice ${error.forbidden ? "" : "fail"}`} role="alert">
-      {error.forbidden ? error.message.charAt(0).toUpperCase() + error.message.slice(1) : error.message}
+      {error.forbidden ? sentence(error.message) : error.message}
       {error.next && `\n${error.next}`}
     </p>
   );

@@ -10,7 +10,7 @@ import { fullName } from "../session";
 import { Store, useStore } from "../store";
 import { dryRun } from "../write";
 import { Button, Empty, Gaps, Loaded, Problem, usePage } from "./basics";
-import { EffectPreview, previewRequest } from "./effect";
+import { EffectPreview, effectWarnings, previewRequest } from "./effect";
 
 const hcl = async (kind: string, spec: unknown) => (spec ? ((await exported([{ kind, spec }])).hcl ?? "") : "");
 const lines = async (kind: string, before: unknown, after: unknown) => diff(...(await Promise.all([hcl(kind, before), hcl(kind, after)])));
@@ -47,9 +47,15 @@ interface Confirmation {
 
 export const receipt = new Store<Confirmation | undefined>(undefined);
 
+const maxWarnings = 3;
+
 /** Confirms a write, and shows the server's warnings about it. */
-export function notify(text: string, { warnings = [] }: { warnings?: string[] }, undo?: Confirmation["undo"]): void {
-  receipt.set({ text: [text, ...warnings.slice(0, 3)].join(" "), undo });
+export function notify(text: string, { warnings = [], effect }: Pick<Result, "warnings" | "effect">, undo?: Confirmation["undo"]): void {
+  const all = [...effectWarnings(effect), ...warnings];
+  const hidden = Math.max(all.length - maxWarnings, 0) + (effect?.omitted ?? 0);
+  const rest = hidden ? [`(${count(hidden, "more warning")})`] : [];
+
+  receipt.set({ text: [text, ...all.slice(0, maxWarnings), ...rest].join(" "), undo });
 }
 
 /** Confirms a write to a resource, and reports whether the affected proxies have applied it. */
@@ -82,7 +88,12 @@ export function Receipt() {
 function LastChange({ text, undo: target }: Confirmation) {
   const { kind, revision } = target ?? {};
   const { run, busy, error } = useAction();
-  const undo = async () => announce("Change undone.", await request<Result>(`${kind}s/undo`, { body: { revision }, writes: true }), false);
+
+  // An undo takes one click, so the server reports its effect with the write instead of before it.
+  const undo = async () => {
+    const result = await request<Result>(`${kind}s/undo`, { body: { revision }, headers: { "Mesh-Effect": "include" }, writes: true });
+    await announce("Change undone.", result, false);
+  };
   return (
     <div class="receipt">
       <p>{text}</p>

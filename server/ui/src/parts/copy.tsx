@@ -35,7 +35,8 @@ const formatNames = { meshctl: "meshctl", hcl: "HCL", terraform: "Terraform" };
 export type Texts = Partial<Record<string, string>>;
 
 export function Formats({ title, texts }: { title?: string; texts: Texts }) {
-  const [format, setFormat] = useState("meshctl");
+  const [chosen, setFormat] = useState("meshctl");
+  const format = texts[chosen] ? chosen : "meshctl"; // a form's input can rule out a format
   const options = Object.entries(formatNames).filter(([key]) => texts[key]);
   return (
     <div class="formats">

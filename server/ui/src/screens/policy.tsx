@@ -1,39 +1,22 @@
 // The intentions page: current intentions, suggestions based on traffic, and a preview of changes.
 import { useState } from "preact/hooks";
-import { ApiError, now, request } from "../api";
-import { count, edgeName, gist, ruleGist } from "../format";
-import { DeleteIntention, EditIntention, NewIntention } from "../forms/intention";
-import { phases } from "../grant";
+import { ApiError, request } from "../api";
+import { count } from "../format";
+import { NewIntention } from "../forms/intention";
 import type { Intention, Item, Resource } from "../model";
-import { isService, peerOf } from "../names";
-import {
-  Button,
-  Choice,
-  EdgeLink,
-  Empty,
-  Filter,
-  Form,
-  Gaps,
-  Heading,
-  Loaded,
-  Opener,
-  Panel,
-  Problem,
-  Switch,
-  Table,
-} from "../parts/basics";
+import { Button, Choice, Empty, Filter, Form, Gaps, Heading, Loaded, Opener, Panel, Problem, Switch } from "../parts/basics";
 import { Review } from "../parts/change";
 import { CopyAs } from "../parts/copy";
 import { WritePreview } from "../parts/effect";
+import { Intentions } from "../parts/intentions";
 import { useAction, useQuery } from "../query";
-import { list, named, suggest } from "../read";
+import { list, suggest } from "../read";
 import { setParams, useParams } from "../route";
 import { may } from "../session";
 import { Store, useStore } from "../store";
 
 /** What POST /v1/export takes at once. More is a job for files and a review. */
 const maxAtOnce = 500;
-const maxRules = 4;
 
 export function Policy() {
   const { view = "list" } = useParams();
@@ -55,43 +38,6 @@ export function Policy() {
     </>
   );
 }
-
-const Intentions = ({ rows, empty }: { rows: Resource<Intention>[]; empty: string }) => (
-  <Table heads={["Intention", "Decision", "Rules and reason", "#Actions"]} rows={rows} size={25} parameter="page" empty={empty}>
-    {(r) => {
-      const pair = named(r.spec);
-      const [decision, ...conditions] = gist(r.spec).split(" · ");
-      return (
-        <tr key={edgeName(r.spec)}>
-          <td class="wide">
-            {(isService(pair.source) || peerOf(pair.source)) && isService(pair.destination) ? <EdgeLink of={pair} /> : edgeName(pair)}
-          </td>
-          <td>
-            <span class={`badge ${{ allow: "ok", deny: "fail", rules: "" }[r.spec.action ?? "rules"]}`}>{decision}</span>{" "}
-            {conditions.join(" · ")}
-            {Date.parse(r.spec.expires ?? "") <= now() && !phases(r.spec, now()).length && <span class="warn"> · expired</span>}
-          </td>
-          <td class="wide">
-            {r.spec.rules?.slice(0, maxRules).map((rule) => (
-              <p>
-                <code>{ruleGist(rule)}</code>
-              </p>
-            ))}
-            {r.spec.rules?.[maxRules] && <p>and {r.spec.rules.length - maxRules} more</p>}
-            <p class="quiet">{r.spec.reason}</p>
-          </td>
-          <td class="n">
-            <div class="row-actions">
-              {"revision" in r && <EditIntention pair={r.spec} />}
-              {"revision" in r && <DeleteIntention pair={r.spec} />}
-              <CopyAs name={`intention ${edgeName(pair)}`} resources={[r]} />
-            </div>
-          </td>
-        </tr>
-      );
-    }}
-  </Table>
-);
 
 const mentions = ({ name, spec }: Item<Intention>, text: string) =>
   [name, spec.reason, ...(spec.rules ?? []).map((r) => r.path ?? r.path_prefix)].some((field) => field?.toLowerCase().includes(text));

@@ -4,10 +4,11 @@ import { EditWeights, RolloutOverride } from "../forms/weights";
 import type { Rollout } from "../model";
 import { Empty, Filter, Heading, Loaded, Panel, usePage } from "../parts/basics";
 import { CopyAs } from "../parts/copy";
-import { destinationName, type Route, RuleTitle, routeContains, SplitBar, shareOf } from "../parts/split";
+import { type Destination, destinationName, type Route, RuleTitle, routeContains, SplitBar, shareOf } from "../parts/split";
 import { useQuery } from "../query";
 import { list, serviceOf } from "../read";
 import { link, useParams } from "../route";
+import { fullName } from "../session";
 
 export function Routes() {
   const { q = "" } = useParams();
@@ -35,6 +36,7 @@ export function Routes() {
 
 function Card({ route, rollout }: { route: Route; rollout?: Rollout }) {
   const { rows, pager } = usePage([...(route.spec.rules ?? []).entries()], 8);
+  const isOwn = ({ service }: Destination) => !service || fullName(service) === serviceOf(route);
   const tools = (
     <>
       <a href={link("service", { name: serviceOf(route) })}>View service</a>
@@ -49,6 +51,7 @@ function Card({ route, rollout }: { route: Route; rollout?: Rollout }) {
       <ul class="rows">
         {rows.map(([index, rule]) => {
           const to = rule.to?.length ? rule.to : [{}];
+          const overridden = rollout && !rollout.spec.except?.includes(rule.name ?? "") && to.some(isOwn);
           return (
             <li key={index} class="fields route-rule">
               <RuleTitle rule={rule} index={index} />
@@ -63,7 +66,7 @@ function Card({ route, rollout }: { route: Route; rollout?: Rollout }) {
                         {destinationName(d, route.name)} <strong>{shareOf(d, to)}</strong>
                       </span>
                     ))}
-                    {rollout && <span class="badge warn">subject to the rollout</span>}
+                    {overridden && <span class="badge warn">subject to the rollout</span>}
                   </p>
                 </div>
               )}

@@ -28,11 +28,11 @@ import {
 import { StartRollout } from "../forms/rollout";
 import { EditWeights } from "../forms/weights";
 import type { Egress, Flow, Gateway, Instance, Item, Service } from "../model";
-import { WhoCanCall } from "../parts/access";
 import { Ago, Empty, edgeLink, Heading, Loaded, Mark, Opener, Panel, Rank, Stat, Table } from "../parts/basics";
 import { Code, CopyAs, Exported } from "../parts/copy";
 import { Requests } from "../parts/endpoints";
 import { GatewayCertificates } from "../parts/gateway";
+import { WhoCanCall } from "../parts/intentions";
 import type { Route } from "../parts/split";
 import { Changes, ErrorStat, Figures, figureHeads, figureKeys, LatencyCell, TapLink, Traffic, useWindow } from "../parts/traffic";
 import { useQuery, useSteady } from "../query";
@@ -109,7 +109,7 @@ export function OneService({ name }: { name: string }) {
               <Neighbours name={name} side="destination" />
             </div>
             {service.spec.ports?.some((p) => p.protocol !== "tcp") && <Requests service={name} withPeers={called.withPeers} />}
-            {(!!service.spec.ports?.length || service.status.egress) && <WhoCanCall service={name} />}
+            {(!!service.spec.ports?.length || !(gateway || toPeers || service.status.routed)) && <WhoCanCall service={name} />}
             <AdoptionPanel service={name} />
             <Panel title="Instances">
               {service.status.egress ? (
