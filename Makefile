@@ -662,7 +662,7 @@ screenshots: build $(NODE_MODULES) #: retake docs/images from the demo shop, in 
 
 .PHONY: ui
 ui: export MESH_UI_SOAK ?= 300
-ui: setup-fleet $(NODE_MODULES) #: test-ui with accessibility checks, root rotation, restricted users and a memory soak (root)
+ui: setup-fleet $(NODE_MODULES) #: test-ui with accessibility checks, restricted users and a memory soak (root)
 	FULL=1 $(SUITE) ./tests/e2e/ui
 
 .PHONY: motion
