@@ -35,6 +35,8 @@ type Question struct {
 	MayRead func(catalog.Name) bool
 	// MayInspect reports whether the reader may read a service. Nil allows all.
 	MayInspect func(catalog.Name) bool
+	// Policy, if not nil, returns a service's compiled intentions in State, so that many Questions can share them.
+	Policy func(catalog.Name) *intentions.Policy
 }
 
 // HiddenService replaces the name of a target that the reader may not read.

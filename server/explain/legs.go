@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/state"
@@ -52,15 +53,37 @@ func (q *Question) Legs(exactPath bool) []Leg {
 	return append(r.legs(choices, why, certain), others...)
 }
 
-// directLeg returns the only leg of a call without a route or a service policy.
-func (q *Question) directLeg() Leg {
-	leg := Leg{Target: traffic.Target{Peer: q.Peer, Service: q.Destination, Port: q.Port}, Certain: true}
-	if q.Peer == "" {
-		leg.Port = calledSpecs(q.State, q.Destination).PortName(q.Port)
+// SubsetLeg returns the only leg of a caller that selects a subset or a role of a local service, which bypasses its route and failover.
+func (q *Question) SubsetLeg(subset string) Leg {
+	target := traffic.Target{Service: q.Destination, Port: calledSpecs(q.State, q.Destination).PortName(q.Port), Subset: subset}
+	if _, ours := q.caller(); ours {
+		target = locateRole(q.State, target)
 	}
 
-	if len(q.instancesOf(leg.Target)) == 0 {
-		leg.Failure = q.whyUnserved(leg.Target)
+	return q.onlyLeg(target)
+}
+
+// Protocol returns the protocol that callers use for the port. It can differ from the service's record while the instances do.
+func (q *Question) Protocol() catalog.Protocol {
+	port, _ := q.calledPort()
+
+	return port.Protocol
+}
+
+// directLeg returns the only leg of a call without a route or a service policy.
+func (q *Question) directLeg() Leg {
+	target := traffic.Target{Peer: q.Peer, Service: q.Destination, Port: q.Port}
+	if q.Peer == "" {
+		target.Port = calledSpecs(q.State, q.Destination).PortName(q.Port)
+	}
+
+	return q.onlyLeg(target)
+}
+
+func (q *Question) onlyLeg(target traffic.Target) Leg {
+	leg := Leg{Target: target, Certain: true}
+	if len(q.instancesOf(target)) == 0 {
+		leg.Failure = q.whyUnserved(target)
 	}
 
 	return leg

@@ -128,6 +128,9 @@ func (q *Question) CheckRewrite() error {
 }
 
 func (q *Question) mayCall(service catalog.Name) bool {
+	if q.Policy != nil {
+		return q.Policy(service).MayAllow(q.Source)
+	}
 	policy, err := q.State.Policy(q.TrustDomain, service)
 	return err == nil && policy.MayAllow(q.Source)
 }

@@ -54,6 +54,13 @@ func (c *Comparison) Denies(call flow.Call) (why string, certain bool) {
 	}
 }
 
+// MayAllow reports whether the intentions may allow a call before and after the change.
+func (c *Comparison) MayAllow(call flow.Call) (before, after bool) {
+	c.load(pair{call.Source, call.Destination})
+
+	return c.before.rule(c.was, &call).allowed != none, c.after.rule(c.would, &call).allowed != none
+}
+
 func (c *Comparison) load(p pair) {
 	if p == c.pair {
 		return

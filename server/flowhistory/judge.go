@@ -43,8 +43,6 @@ type terms struct {
 	lenient bool
 	// inPeer means that the destination is in a peer mesh, so no intention here applies to it.
 	inPeer bool
-	// opaque lists the destination's ports on which proxies see no requests.
-	opaque []string
 }
 
 func (j *judge) termsOf(p pair) terms {
@@ -65,12 +63,6 @@ func (j *judge) termsOf(p pair) terms {
 		j.policy, _ = j.state.CompilePolicy(j.trustDomain, to, slices.Collect(maps.Values(j.specs)))
 	}
 	t := terms{deciders: j.policy.Deciders(p.source, j.now)}
-	service, _ := state.Services.Get(j.state, j.destination)
-	for _, port := range service.Value.WithDefaults().Ports {
-		if port.Protocol.Opaque() {
-			t.opaque = append(t.opaque, port.Name)
-		}
-	}
 	if len(t.deciders) == 0 {
 		t.lenient = j.policy.Decide(intentions.Request{Source: p.source, Destination: j.destination, Now: j.now}).Allowed
 	}
@@ -94,9 +86,6 @@ func (j *judge) rule(t terms, c *flow.Call) ruling {
 		return ruling{allowed: all, why: "the namespace is in observe mode"}
 	case len(t.deciders) == 0:
 		return ruling{why: "no intention allows it"}
-	}
-	if slices.Contains(t.opaque, c.Port) {
-		c = &flow.Call{Port: c.Port}
 	}
 	sum := ruling{allowed: all}
 	for _, i := range t.deciders {

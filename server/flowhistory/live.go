@@ -80,7 +80,7 @@ func (s liveSet) add(call flow.Call, last int64) {
 	s[p].last[call] = max(s[p].last[call], last)
 }
 
-// addSessions adds the open sessions, and the TCP sessions to peer meshes, which the ledger omits.
+// addSessions adds the open sessions, which may have started before the oldest live call.
 func (s liveSet) addSessions(table tally.Table, trustDomain string) {
 	type counted struct {
 		flow.Call
@@ -90,20 +90,14 @@ func (s liveSet) addSessions(table tally.Table, trustDomain string) {
 	open := map[counted]uint64{}
 
 	for k, v := range table {
-		if k.Method != "" || k.Source.IsZero() {
-			continue
-		}
-
-		toPeer := k.Destination.TrustDomain != trustDomain
-		if toPeer && k.Side == tally.Sent && k.Decision == flow.Passed {
-			s.add(k.Call, v.Last)
-		}
-		if v.TCP.Open == 0 {
+		if k.Method != "" || k.Source.IsZero() || v.TCP.Open == 0 {
 			continue
 		}
 
 		open[counted{k.Call, k.Side}] += v.TCP.Open
-		if toPeer || k.Side == tally.Received { // the caller's proxy doesn't know whether a session carries HTTP
+
+		// Only the destination's proxy knows whether a session carries HTTP, but one in a peer mesh doesn't report here.
+		if k.Side == tally.Received || k.Destination.TrustDomain != trustDomain {
 			s.add(k.Call, v.Last)
 		}
 	}

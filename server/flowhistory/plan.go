@@ -52,7 +52,7 @@ func (c Change) destination(s *state.Snapshot) (one string) {
 // Plan reports which calls made since the given time would be decided differently if change were applied to s. It returns the same errors
 // as Report.
 func (m *Memory) Plan(ctx context.Context, reader Reader, s *state.Snapshot, change Change, since time.Time) (client.Impact, error) {
-	pairs, evidence, err := m.record(ctx, reader.withPeerCalls(s, m.cfg.TrustDomain), flow.Window{Since: since, Destination: change.destination(s)})
+	pairs, evidence, err := m.record(ctx, reader.WithPeerCalls(s, m.cfg.TrustDomain), flow.Window{Since: since, Destination: change.destination(s)})
 	if err != nil {
 		return client.Impact{}, err
 	}
@@ -83,9 +83,9 @@ func (m *Memory) Plan(ctx context.Context, reader Reader, s *state.Snapshot, cha
 	return impact, nil
 }
 
-// withPeerCalls returns a reader that also sees the calls to the peer meshes' services that serve a local name that r sees. A preview
-// without them would miss what a change breaks. Pass them through asCalled before they are shown.
-func (r Reader) withPeerCalls(s *state.Snapshot, trustDomain string) Reader {
+// WithPeerCalls returns a reader that also sees the calls to the peer meshes' services that serve a local name that r sees. A preview
+// without them would miss what a change breaks. Show them only under the local name, and without their methods and paths.
+func (r Reader) WithPeerCalls(s *state.Snapshot, trustDomain string) Reader {
 	localNames, wider := s.LocalNames(), r
 
 	wider.Call = func(c *flow.Call) bool {

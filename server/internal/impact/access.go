@@ -269,16 +269,18 @@ func (a *analysis) export(key catalog.Name, old, next *peers.Export) {
 
 func (a *analysis) peer(name string, old, next *peers.Peer) {
 	domain, paired := state.PeerDomains(a.before)[name]
+	if !paired {
+		return
+	}
+
+	for remote := range a.before.ImportsOf(name) { // its calls need the peering and its gateway
+		a.scope.reroute(remote.Service)
+	}
 
 	switch {
-	case !paired:
 	case next == nil:
 		a.scope.domains[domain] = loss{why: "the peering with " + name + " would end", certain: true}
 		a.scope.destinations[everything] = true
-
-		for remote := range a.before.ImportsOf(name) {
-			a.scope.routes[remote.Service] = true
-		}
 	case orZero(old).Datacenter != next.Datacenter: // local denies extend to a datacenter's callers
 		a.scope.destinations[everything] = true
 	}

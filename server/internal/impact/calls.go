@@ -3,6 +3,7 @@ package impact
 import (
 	"context"
 	"fmt"
+	"maps"
 	"reflect"
 	"slices"
 	"strings"
@@ -44,7 +45,9 @@ func (a *analysis) addLoss(pair string, finding client.Finding, activity string,
 	}
 
 	finding.Text = fmt.Sprintf("this change %s %s (%s): %s", verb, pair, activity, l.why)
-	a.losses[pair] = finding
+	if l.certain || a.losses[pair].Type != client.FindingCut { // see shownDestination for how pairs can share a name
+		a.losses[pair] = finding
+	}
 }
 
 // A callChecker decides which calls through the mesh fail after the change.
@@ -55,12 +58,13 @@ type callChecker struct {
 	// peers maps trust domains to the names of peer meshes, and localNames maps their services to the names that can reach them.
 	peers      map[string]string
 	localNames map[spiffe.ID][]catalog.Name
+	protocols  map[portKey]catalog.Protocol
 }
 
 func (a *analysis) checkMeshCalls(ctx context.Context, pairs []flowhistory.LivePair) {
 	c := callChecker{
 		analysis: a, intentions: flowhistory.Compare(a.before, a.after, a.TrustDomain, a.reader(), a.Now),
-		peers: map[string]string{}, localNames: a.before.LocalNames(),
+		peers: map[string]string{}, localNames: a.before.LocalNames(), protocols: map[portKey]catalog.Protocol{},
 	}
 	for name, domain := range state.PeerDomains(a.before) {
 		c.peers[domain] = name
@@ -80,6 +84,12 @@ func (a *analysis) checkMeshCalls(ctx context.Context, pairs []flowhistory.LiveP
 
 func (c callChecker) checkPair(pair flowhistory.LivePair) {
 	source, destination := pair.Calls[0].Source, pair.Calls[0].Destination
+
+	shown, visible := c.shownDestination(source, destination)
+	if !visible {
+		return
+	}
+
 	common := c.pairLoss(source, destination)
 
 	var (
@@ -91,6 +101,10 @@ func (c callChecker) checkPair(pair flowhistory.LivePair) {
 	routed := map[flow.Call]loss{}
 
 	for _, call := range c.visibleCalls(pair.Calls) {
+		if allowed, _ := c.intentions.MayAllow(call.Call); !allowed {
+			continue // an earlier change has cut it
+		}
+
 		l := common.or(c.accessLoss(call.Call)).or(c.admissionLoss(call.Call))
 		if !l.certain {
 			l = l.or(c.routeLoss(call.Call, routed))
@@ -111,9 +125,25 @@ func (c callChecker) checkPair(pair flowhistory.LivePair) {
 		return
 	}
 
-	finding := client.Finding{Source: c.name(source), Destination: c.name(destination), Last: newest.Last}
+	finding := client.Finding{Source: c.name(source), Destination: shown, Last: newest.Last}
 	finding.Open = int64(open) //nolint:gosec // a count of sessions
 	c.addLoss(finding.Source+" → "+finding.Destination, finding, c.activity(newest, open), worst)
+}
+
+// shownDestination returns the name under which the reader may see a pair. A team sees the calls that a peer mesh serves for one of
+// its services under the local name.
+func (c callChecker) shownDestination(source, destination spiffe.ID) (name string, visible bool) {
+	if c.reader().Call(&flow.Call{Source: source, Destination: destination}) {
+		return c.name(destination), true
+	}
+
+	for _, local := range c.localNames[destination] {
+		if c.may(acl.Read, acl.Service, local) && c.policy(c.before, local).MayAllow(source) {
+			return local.Short(), true
+		}
+	}
+
+	return "", false
 }
 
 // visibleCalls removes the methods and paths unless the reader may tap the destination. Otherwise, previews of made-up rules would
@@ -214,17 +244,15 @@ func (c callChecker) admissionLoss(call flow.Call) loss {
 	}
 
 	before, after := state.Specs(c.before)(to), state.Specs(c.after)(to)
-	oldPort, _ := before.Service.WithDefaults().Port(call.Port)
-	newPort, _ := after.Service.WithDefaults().Port(call.Port)
 	was, would := before.Policy.Admission().For(call.Port), after.Policy.Admission().For(call.Port)
+	if l := c.protocolLoss(call, would); l.why != "" {
+		return l
+	}
 
 	newAuthorizer := would.ExtAuthz != nil && (was.ExtAuthz == nil || was.ExtAuthz.Where() != would.ExtAuthz.Where() ||
 		narrows(would.ExtAuthz.Paths, was.ExtAuthz.Paths) || loses(was.ExtAuthz.ExceptPaths, would.ExtAuthz.ExceptPaths))
 
 	switch {
-	case call.Method == "" && newPort.Protocol.HTTP() && !oldPort.Protocol.HTTP():
-		// A port without a declared protocol would have detected HTTP.
-		return loss{why: "the port would accept only HTTP", certain: !oldPort.Protocol.Opaque()}
 	case newAuthorizer && call.Method == "":
 		return loss{why: "an authorizer denies all traffic that isn't HTTP", certain: true}
 	case newAuthorizer && c.question(c.after, call.Source, to, call.Port).AuthorizerFailure() != "":
@@ -239,6 +267,53 @@ func (c callChecker) admissionLoss(call flow.Call) loss {
 	default:
 		return loss{}
 	}
+}
+
+// protocolLoss checks a call to a port whose callers would start or stop using HTTP. admission is the port's after the change.
+func (c callChecker) protocolLoss(call flow.Call, admission traffic.Admission) loss {
+	was, would := c.protocol(c.before, call), c.protocol(c.after, call)
+
+	if call.Method == "" && would.HTTP() && !was.HTTP() {
+		// A port without a declared protocol would have detected HTTP.
+		return loss{why: "the port would accept only HTTP", certain: !was.Opaque()}
+	}
+	if call.Method == "" || was.Opaque() || !would.Opaque() {
+		return loss{}
+	}
+
+	_, sessionAllowed := c.intentions.MayAllow(flow.Call{Source: call.Source, Destination: call.Destination, Port: call.Port})
+	_, fromGateway := state.Gateways.Get(c.after, c.local(call.Source))
+	why := "the port would be " + string(would) + ", and "
+
+	switch {
+	case !sessionAllowed:
+		return loss{why: why + "the intentions allow only HTTP", certain: true}
+	case admission.ExtAuthz != nil:
+		return loss{why: why + "an authorizer denies all traffic that isn't HTTP", certain: true}
+	case fromGateway:
+		return loss{why: why + "a gateway can't send HTTP requests to it", certain: true}
+	case len(admission.Filters) > 0:
+		return loss{why: why + "a filter may require HTTP"}
+	default:
+		return loss{}
+	}
+}
+
+// A portKey names a port of a local service in one state.
+type portKey struct {
+	policyKey
+
+	port string
+}
+
+// protocol returns the protocol that callers use for a call's port.
+func (c callChecker) protocol(s *state.Snapshot, call flow.Call) catalog.Protocol {
+	key := portKey{policyKey{s, c.local(call.Destination)}, call.Port}
+	if _, ok := c.protocols[key]; !ok {
+		c.protocols[key] = c.question(s, call.Source, key.destination, call.Port).Protocol()
+	}
+
+	return c.protocols[key]
 }
 
 // routeLoss checks whether a call still finds an instance. It is recorded under the service that received it, so this tries each name
@@ -283,9 +358,43 @@ func (c callChecker) routeLoss(call flow.Call, known map[flow.Call]loss) loss {
 	}
 
 	result.certain = result.certain && !survives
+
+	for _, name := range names {
+		if result.why == "" && name.Peer == "" {
+			result = c.subsetLoss(call, name.Service, received)
+		}
+	}
+
 	known[call] = result
 
 	return result
+}
+
+// subsetLoss checks the subsets and roles of a service that a caller's upstream, or a peer mesh's route, may select. That choice isn't
+// recorded. Roles exist to be selected, but subsets often empty after a release, so their callers aren't all named.
+func (c callChecker) subsetLoss(call flow.Call, service catalog.Name, received traffic.Ref) (l loss) {
+	policy, _ := state.ServicePolicies.Get(c.before, service)
+
+	for _, subset := range slices.Sorted(maps.Keys(policy.Value.For(call.Port).Subsets)) {
+		before := c.question(c.before, call.Source, service, call.Port).SubsetLeg(subset)
+		if before.Failure != "" || before.Ref() != received {
+			continue
+		}
+		if c.question(c.after, call.Source, service, call.Port).SubsetLeg(subset).Failure == "" {
+			continue
+		}
+
+		switch _, isRole := policy.Value.Roles.Find(subset); {
+		case !c.may(acl.Read, acl.Service, service):
+			l = loss{why: "it may select instances that would be unavailable"}
+		case isRole:
+			l = l.or(loss{why: "it may select the role " + subset + ", which would have no instance"})
+		default:
+			c.doubt("subset %s of %s would have no instance, and the servers don't know which callers select it", subset, service.Short())
+		}
+	}
+
+	return l
 }
 
 // senders returns the other local names whose routes or failovers can lead to a call's destination.
@@ -355,6 +464,7 @@ func (a *analysis) question(s *state.Snapshot, source spiffe.ID, destination cat
 	return &explain.Question{
 		State: s, TrustDomain: a.TrustDomain,
 		Request: intentions.Request{Source: source, Destination: destination, Port: port, Now: a.Now},
+		Policy:  func(service catalog.Name) *intentions.Policy { return a.policy(s, service) },
 	}
 }
 

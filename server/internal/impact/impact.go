@@ -110,11 +110,11 @@ func (a *analysis) checkCalls(ctx context.Context) {
 // liveCalls returns the calls in scope that the reader may see. As in the traffic history, that takes read access to either side.
 func (a *analysis) liveCalls(ctx context.Context) []flowhistory.LivePair {
 	hidden := func(pattern catalog.Name) bool { return !a.may(acl.Read, acl.Service, pattern) }
-	if slices.ContainsFunc(slices.Collect(maps.Keys(a.scope.destinations)), hidden) || a.scope.peers && hidden(everything) {
+	if slices.ContainsFunc(slices.Collect(maps.Keys(a.scope.destinations)), hidden) {
 		a.doubt("it omits calls between services that you may not read")
 	}
 
-	pairs, coverage, err := a.Flows.Live(ctx, a.reader(), a.scope.destinations.filter())
+	pairs, coverage, err := a.Flows.Live(ctx, a.reader().WithPeerCalls(a.before, a.TrustDomain), a.scope.destinations.filter())
 
 	switch {
 	case err != nil:

@@ -101,8 +101,12 @@ func newMesh(t *testing.T) *mesh {
 	return m
 }
 
-func (m *mesh) run(service, node string, protocol catalog.Protocol) {
+// run starts a healthy instance. meta holds keys and their values.
+func (m *mesh) run(service, node string, protocol catalog.Protocol, meta ...string) {
 	instance := catalog.Instance{Service: service, ID: service, Node: node, Meta: map[string]string{"version": "v1"}}
+	for pair := range slices.Chunk(meta, 2) {
+		instance.Meta[pair[0]] = pair[1]
+	}
 	if protocol != "" {
 		instance.Ports = []catalog.InstancePort{{Name: "default", Port: 80, Protocol: protocol, Default: true}}
 	}
@@ -118,7 +122,10 @@ func (m *mesh) run(service, node string, protocol catalog.Protocol) {
 }
 
 func (m *mesh) request(source spiffe.ID, destination, path string) {
-	call := flow.Call{Source: source, Destination: identity(destination), Port: "default", Method: "GET", Path: path}
+	m.record(flow.Call{Source: source, Destination: identity(destination), Port: "default", Method: "GET", Path: path})
+}
+
+func (m *mesh) record(call flow.Call) {
 	now := time.Now().Unix()
 
 	m.calls.Add(&tally.Key{Call: call, Side: tally.Received, Decision: flow.Passed}, &tally.Value{First: now, Last: now})
@@ -202,6 +209,8 @@ const (
 	authorizer = `service_policy {"name": "api", "ext_authz": {"address": "127.0.0.1:9000"}}`
 	egress     = `egress {"name": "api.example.com", "service": "example"}`
 	onlyPublic = `intention {"source": "web", "destination": "api", "rules": [{"action": "allow", "path": "/public"}]}`
+	onlySecret = `intention {"source": "web", "destination": "api", "rules": [{"action": "allow", "path": "/secret"}]}`
+	apiAsTCP   = `service {"name": "api", "ports": [{"name": "default", "protocol": "tcp"}]}`
 	gateway    = `gateway {"name": "web", "listeners": [{"name": "http", "port": 8000, "protocol": "http"}],
 		"sites": [{"name": "shop", "hosts": ["%s"], "service": "api"}]}`
 )
@@ -216,13 +225,15 @@ func TestEffects(t *testing.T) {
 		"a wildcard replaces an allow": {
 			nil, []string{deleteDB, `intention {"source": "*", "destination": "db", "action": "allow"}`}, []string{"lets * call db"},
 		},
-		"rules omit a path": {nil, []string{onlyPublic}, []string{"cuts web → api (last GET /secret * ago)"}},
-		"rules cover all calls": {
-			nil, []string{`intention {"source": "web", "destination": "api", "rules": [{"action": "allow", "path": "/secret"}]}`}, nil,
+		"rules omit a path":              {nil, []string{onlyPublic}, []string{"cuts web → api (last GET /secret * ago)"}},
+		"rules cover all calls":          {nil, []string{onlySecret}, nil},
+		"the instances keep a port HTTP": {[]string{onlySecret}, []string{apiAsTCP}, nil},
+		"HTTP rules go while the record is tcp": {
+			[]string{onlySecret, apiAsTCP}, []string{"delete intention default api default web"}, []string{"cuts web → api"},
 		},
-		"a port stops carrying HTTP rules": {
-			[]string{`intention {"source": "web", "destination": "api", "rules": [{"action": "allow", "path": "/secret"}]}`},
-			[]string{`service {"name": "api", "ports": [{"name": "default", "protocol": "tcp"}]}`}, []string{"cuts web → api*only to HTTP"},
+		"a caller is already cut": {[]string{deleteDB}, []string{`node {"name": "a", "services": ["cron"]}`}, []string{"cuts web → api"}},
+		"a subset in use is deleted": {
+			[]string{subsets}, []string{"delete service_policy default api"}, []string{"incomplete: subset v1 of api would have no instance"},
 		},
 		"a label changes members": {label, []string{`label {"name": "front", "services": ["cron"]}`}, []string{"cuts web → db", "lets cron call db"}},
 		"observe mode starts":     {nil, []string{observing}, []string{"lets callers without an intention"}},
@@ -262,6 +273,25 @@ func TestEffects(t *testing.T) {
 			want(t, m.effect(row.change...), row.want...)
 		})
 	}
+}
+
+func TestAPortStopsCarryingHTTP(t *testing.T) {
+	m := newMesh(t)
+	m.run("api", "b", catalog.ProtocolTCP)
+	want(t, m.effect(apiAsTCP))
+
+	m.write(onlySecret)
+	want(t, m.effect(apiAsTCP), "cuts web → api*the port would be tcp, and the intentions allow only HTTP")
+}
+
+func TestARoleLosesItsInstance(t *testing.T) {
+	m := newMesh(t)
+	m.write(`node {"name": "c", "services": ["db"]}`, `service_policy {"name": "db", "roles": [{"name": "primary"}]}`)
+	m.run("db", "c", catalog.ProtocolTCP, catalog.MetaRole, "primary")
+
+	want(t, m.effect(`node {"name": "b", "services": ["api"]}`))
+	want(t, m.effect(`node {"name": "c", "services": ["cron"]}`), "may cut web → db (3 open sessions)*role primary")
+	want(t, m.effect("delete service_policy default db"), "may cut web → db (3 open sessions)*role primary")
 }
 
 func TestDeletingAnEgressRuleCutsItsCallers(t *testing.T) {

@@ -87,8 +87,12 @@ func (a *analysis) service(name catalog.Name, old, next *catalog.Service) {
 }
 
 func (a *analysis) egress(name string, old, next *catalog.Egress) {
-	if old == nil || old.Ref() != orZero(next).Ref() {
-		if next != nil && a.may(acl.Read, acl.Resource(client.KindEgress), catalog.Name{}) {
+	rule := "an egress rule"
+
+	if a.may(acl.Read, acl.Resource(client.KindEgress), catalog.Name{}) {
+		rule = "egress rule " + name
+
+		if next != nil && (old == nil || old.Ref() != next.Ref()) {
 			a.gain("", next.Ref().Short(), "lets the callers of %s reach %s", next.Ref().Short(), name)
 		}
 	}
@@ -100,8 +104,8 @@ func (a *analysis) egress(name string, old, next *catalog.Egress) {
 	a.scope.reroute(service)
 
 	remaining := 0
-	for _, rule := range state.Egresses.All(a.after) {
-		if rule.Value.Ref() == service {
+	for _, record := range state.Egresses.All(a.after) {
+		if record.Value.Ref() == service {
 			remaining++
 		}
 	}
@@ -113,9 +117,9 @@ func (a *analysis) egress(name string, old, next *catalog.Egress) {
 	case remaining == 0:
 		a.scope.egress[service] = loss{why: "no egress rule would cover its hosts", certain: true}
 	case next == nil || next.Ref() != service:
-		a.scope.egress[service] = loss{why: "egress rule " + name + " would no longer apply"}
+		a.scope.egress[service] = loss{why: rule + " would no longer apply"}
 	case loses(was.Ports, would.Ports), loses(was.Addresses, would.Addresses), was.Protocol != would.Protocol:
-		a.scope.egress[service] = loss{why: "egress rule " + name + " would cover other ports, addresses or protocols"}
+		a.scope.egress[service] = loss{why: rule + " would cover other ports, addresses or protocols"}
 	}
 }
 

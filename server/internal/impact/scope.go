@@ -40,8 +40,6 @@ func (p patterns) filter() string {
 type scope struct {
 	// destinations are the services whose calls are checked. For those in routes, the check includes routing and instances.
 	destinations, routes patterns
-	// peers is set if a destination can be in a peer mesh.
-	peers bool
 	// access holds the destinations whose intentions change in a way that can capture or deny a direct call.
 	access patterns
 
@@ -90,7 +88,7 @@ func (a *analysis) includeRouteTargets() {
 		targets := slices.Concat(specs.Route.Others(), specs.Policy.Others())
 
 		for _, ref := range a.before.PeerServices(sender) {
-			targets, a.scope.peers = append(targets, ref.Service), true
+			targets = append(targets, ref.Service)
 		}
 
 		for _, target := range targets {
