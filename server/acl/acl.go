@@ -35,6 +35,9 @@ const (
 	Local
 )
 
+// LocalTitle is the Identity.Title of a caller on the admin socket.
+const LocalTitle = "local admin"
+
 // String returns the subject's name in messages.
 func (s Subject) String() string {
 	switch s {

@@ -76,7 +76,7 @@ func (c *call) authorize(verb acl.Verb, resource acl.Resource, what acl.Request)
 // missing permission.
 func (a *API) authenticate(req *http.Request, local bool) (acl.Identity, error) {
 	if local {
-		return acl.Identity{Subject: acl.Local, Name: "admin-socket", Title: "local admin"}, nil
+		return acl.Identity{Subject: acl.Local, Name: "admin-socket", Title: acl.LocalTitle}, nil
 	}
 	header := req.Header.Get("Authorization")
 	if header == "" {

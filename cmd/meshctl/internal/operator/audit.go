@@ -13,6 +13,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/audit"
 	"github.com/meshd/meshd/server/client"
 )
@@ -200,7 +201,7 @@ func auditCaller(r *client.AuditRecord) string {
 		return r.Who + " (" + r.Title + ")"
 	case strings.HasPrefix(r.Who, "local:"):
 		return r.Title
-	case strings.Contains(r.Title, "user:"), strings.Contains(r.Title, "pipeline:"), strings.Contains(r.Title, "local admin"):
+	case strings.Contains(r.Title, "user:"), strings.Contains(r.Title, "pipeline:"), strings.Contains(r.Title, acl.LocalTitle):
 		return r.Who
 	default:
 		return r.Title
