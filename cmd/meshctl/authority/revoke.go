@@ -36,14 +36,28 @@ func leavesCommand(a *cli.App) *cobra.Command {
 }
 
 func leafTable(a *cli.App, all []client.Certificate) cli.Table {
-	t := cli.Table{Columns: []string{"SERIAL", "NODE", "IDENTITY", "SIGNED", "EXPIRES", "REVOKED"}}
+	columns := []string{"SERIAL", "NODE", "IDENTITY", "SIGNED", "EXPIRES", "REVOKED"}
+
+	rootColumn := len(columns) - 1
+	if a.Format == "csv" { // it keeps its existing columns in place
+		rootColumn = len(columns)
+	}
+
+	t := cli.Table{Columns: slices.Insert(columns, rootColumn, "ROOT")}
+
 	for _, c := range all {
-		revoked := ""
+		var revoked, root string
 		if c.Revoked {
 			revoked = "yes"
 		}
-		t.Add("leaf/"+c.Serial, c.Serial, c.Node, c.ID, a.Ago(c.Signed), a.Expiry(&c.Expires, c.Expires.Before(time.Now())), revoked)
+		if c.RootRemoved {
+			root = "removed"
+		}
+
+		row := []string{c.Serial, c.Node, c.ID, a.Ago(c.Signed), a.Expiry(&c.Expires, c.Expires.Before(time.Now())), revoked}
+		t.Add("leaf/"+c.Serial, slices.Insert(row, rootColumn, root)...)
 	}
+
 	return t
 }
 
