@@ -143,9 +143,9 @@ func (r *joinToken) Open(ctx context.Context, req ephemeral.OpenRequest, resp *e
 	if resp.Diagnostics.HasError() {
 		return
 	}
-	// An unknown value suits a plan, and stops an apply that needs the token.
+	// An unknown value suits a plan. In an apply, Terraform 1.11 crashes if a provisioner gets one, so a permission error is better there.
 	m.Token, m.Accessor, m.Expires = types.StringUnknown(), types.StringUnknown(), types.StringUnknown()
-	if who, err := r.mesh.whoami(ctx); err == nil && isReadOnly(who) && !startedByApply() {
+	if who, err := r.mesh.whoami(ctx); err == nil && isReadOnly(who) && r.mesh.command.name != "apply" {
 		resp.Diagnostics.AddWarning("No join token was created", "The provider's API token is read-only. That is enough for a plan, "+
 			"but an apply needs a token that can create join tokens for "+request.Names()+".")
 	} else if !r.mesh.settings.pending {

@@ -42,6 +42,7 @@ type settings struct {
 // may not exist at plan time. Its methods are safe for concurrent use.
 type mesh struct {
 	settings settings
+	command  command
 	ledger   ledger
 	tokens   tokenLedger
 	plan     planLedger

@@ -14,16 +14,30 @@ func TestProcessArgs(t *testing.T) {
 	}
 }
 
-func TestSubcommand(t *testing.T) {
+func TestParseCommand(t *testing.T) {
 	t.Parallel()
-	for line, want := range map[string]string{
-		"":                                      "",
-		"terraform -version":                    "",
-		"terraform plan -out apply":             "plan",
-		"terraform.exe -chdir=x apply plan.bin": "apply",
+
+	getenv := func(name string) string {
+		return map[string]string{"TF_CLI_ARGS_destroy": "-no-color -auto-approve"}[name]
+	}
+
+	for line, want := range map[string]command{
+		"":                                      {},
+		"terraform -version":                    {},
+		"terraform plan -out apply":             {name: "plan"},
+		"terraform.exe -chdir=x apply plan.bin": {name: "apply", savedPlan: true},
+		"terraform apply -no-color plan.bin":    {name: "apply", savedPlan: true},
+		"terraform apply -lock-timeout 5s plan.bin": {name: "apply", savedPlan: true},
+		"terraform apply": {name: "apply"},
+		"terraform apply -target mesh_intention.web": {name: "apply"},
+		"terraform apply -var a=b":                   {name: "apply"},
+		"terraform apply -refresh=false":             {name: "apply", noRefresh: true},
+		"tofu apply --auto-approve":                  {name: "apply", autoApprove: true},
+		"terraform destroy":                          {name: "destroy", autoApprove: true},
+		"terraform destroy -auto-approve=false":      {name: "destroy"},
 	} {
-		if got := subcommand(strings.Fields(line)); got != want {
-			t.Errorf("%q: got %q, want %q", line, got, want)
+		if got := parseCommand(strings.Fields(line), getenv); got != want {
+			t.Errorf("%q: got %+v, want %+v", line, got, want)
 		}
 	}
 }

@@ -31,6 +31,8 @@ func (o object) sameRef(other object) bool { return o.ref.Path() == other.ref.Pa
 type planLedger struct {
 	mu      sync.Mutex
 	entries map[string]*planEntry // by resource path
+	// needed holds the entries of the written prerequisites, so that a dry run doesn't scan the whole plan.
+	needed []*planEntry
 	// incomplete is set if a resource that others may need has a name or value that isn't known yet.
 	incomplete bool
 	keepsAny   bool
@@ -91,6 +93,9 @@ func (l *planLedger) kept(ref client.Ref) bool { return l.update(ref, func(*plan
 func (l *planLedger) keep(o object, written, created bool) planEntry {
 	return l.update(o.ref, func(e *planEntry) {
 		e.kept, l.keepsAny = true, true
+		if written && e.written == nil && isPrerequisite(o.ref.Kind) {
+			l.needed = append(l.needed, e)
+		}
 		if written {
 			e.written = &o
 			l.incomplete = l.incomplete || o.spec == nil && isPrerequisite(o.ref.Kind)
@@ -129,9 +134,12 @@ func isPrerequisite(kind client.Kind) bool {
 func (l *planLedger) prerequisites(of []object) (all []object, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, e := range l.entries {
-		if o := e.written; o != nil && isPrerequisite(o.ref.Kind) && !slices.ContainsFunc(of, o.sameRef) {
-			all = append(all, *o)
+	for _, e := range l.needed {
+		if len(all) > maxPrerequisites {
+			break
+		}
+		if !slices.ContainsFunc(of, e.written.sameRef) {
+			all = append(all, *e.written)
 		}
 	}
 	return all, !l.incomplete && len(all) <= maxPrerequisites

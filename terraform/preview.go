@@ -12,6 +12,7 @@ import (
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 
+	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -22,12 +23,16 @@ const (
 	// previewBudget limits the time that one run spends on requests, because a plan with -parallelism=1 makes one for each block.
 	previewBudget = 15 * time.Second
 	// previewQuiet is how long no block must be planned before the plan is previewed again. It grows with the cost of a request.
-	previewQuiet         = 200 * time.Millisecond
-	previewQuietPerBlock = 500 * time.Microsecond
+	previewQuiet         = 150 * time.Millisecond
+	previewQuietPerBlock = 100 * time.Microsecond
+	// A run may resend previewResends blocks, plus previewResendsPerBlock for each block in the plan, which keeps its cost linear.
+	previewResends         = 5000
+	previewResendsPerBlock = 3
 )
 
 const (
-	noPreview = "no preview of the effect on live calls"
+	noPreview   = "no preview of the effect on live calls"
+	notCombined = "this plan can't be previewed as a whole, so the combined effect of its resources may be missing"
 	// coverNote follows every cut, because Terraform doesn't tell a provider when the plan is complete.
 	coverNote = "This covers the resources that Terraform has planned so far. Another resource in this plan may cover these calls. " +
 		"Even then, they can fail during the apply, unless that resource is created first."
@@ -38,17 +43,19 @@ const (
 type planPreview struct {
 	mu     sync.Mutex
 	blocks []blockChange
-	// claimed is set while a block previews the plan. Only that block may use the fields below.
-	claimed bool
+	// stopped is set once the rest of the run gets no preview.
+	stopped  bool
+	shown    map[string]bool // see previewLines
+	warnings int
+	// interrupt is set while a block previews the plan, and ends its wait. Only that block may use the fields below.
+	interrupt context.CancelFunc
 
 	previewed int // how many blocks the earlier warnings cover
 	// parallel is set if the last preview covered several new blocks, so that the next one would probably be outdated at once.
 	parallel bool
-	spent    time.Duration
-	// stopped is set once a warning has said that the rest of the plan gets no preview.
-	stopped  bool
-	shown    map[string]bool // see previewLines
-	warnings int
+	// spent and resent count the time of the requests so far, and the blocks that they have repeated.
+	spent  time.Duration
+	resent int
 }
 
 // A blockChange is the part of one block's change that can affect calls.
@@ -85,22 +92,97 @@ func (r *review) blockChange(kind client.Kind) (b blockChange) {
 	return b
 }
 
-// add records a block's change, and reports whether the caller must preview the plan.
-func (p *planPreview) add(b blockChange) bool {
-	if len(b.written)+len(b.removed)+len(b.unknown) == 0 {
-		return false
+// denies reports whether the change writes an intention that may deny calls.
+func (b blockChange) denies() bool {
+	return slices.ContainsFunc(b.written, func(o object) bool {
+		return o.ref.Kind == client.KindIntention && o.full["action"] != string(intentions.Allow)
+	})
+}
+
+// preview returns a warning about the plan's effect on live calls, unless another block will include this one in its warning.
+func (r *review) preview(ctx context.Context, kind client.Kind) diag.Diagnostics {
+	m, b := r.mesh, r.blockChange(kind)
+
+	switch {
+	case len(b.written)+len(b.removed)+len(b.unknown) == 0:
+		return nil
+	case r.isApproved():
+		m.previews.stop()
+		return nil
+	case m.command.autoApprove && b.denies():
+		return m.previews.skip(noPreview + ": with -auto-approve, a deny doesn't wait for one; to see it, run terraform plan first")
 	}
 
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	if !m.previews.add(b, cancel) {
+		return nil
+	}
+
+	for wait := m.previews.parallel; ; wait = true {
+		if wait {
+			m.awaitQuietPlan(ctx)
+		}
+
+		blocks := m.previews.recorded()
+
+		lines, failed := m.previewBlocks(ctx, blocks)
+		if ctx.Err() != nil {
+			return nil
+		}
+		if warning, done := m.previews.release(len(blocks), lines, failed); done {
+			return warning
+		}
+	}
+}
+
+// isApproved reports whether Terraform is certainly planning the block again, just before it applies the change.
+func (r *review) isApproved() bool {
+	c := r.mesh.command
+	if c.savedPlan {
+		return true
+	}
+
+	// The first plan refreshes a resource before it updates it, and the second doesn't. Nothing distinguishes the two plans of a new resource.
+	updates := len(r.before) > 0 && len(r.after) > 0
+
+	return c.applies() && !c.noRefresh && updates && !r.mesh.plan.refreshed(r.before[0].ref)
+}
+
+// add records a block's change, and reports whether the caller must preview the plan. In that case, stop calls interrupt.
+func (p *planPreview) add(b blockChange, interrupt context.CancelFunc) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
 	p.blocks = append(p.blocks, b)
-	if p.claimed || p.stopped {
+	if p.interrupt != nil || p.stopped {
 		return false
 	}
-	p.claimed = true
+	p.interrupt = interrupt
 
 	return true
+}
+
+// stop ends the run's previews, including one in progress.
+func (p *planPreview) stop() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	p.stopped = true
+	if p.interrupt != nil {
+		p.interrupt()
+	}
+}
+
+// skip is like stop, but the first call returns a warning with the reason.
+func (p *planPreview) skip(reason string) diag.Diagnostics {
+	p.stop()
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	return p.warning([]previewLine{{key: reason, text: reason}})
 }
 
 func (p *planPreview) recorded() []blockChange {
@@ -110,114 +192,108 @@ func (p *planPreview) recorded() []blockChange {
 	return slices.Clip(p.blocks)
 }
 
-// release ends the caller's claim, and returns the warning for an effect of the given blocks. It reports false, and changes nothing, if
-// more blocks need a preview.
-func (p *planPreview) release(blocks []blockChange, effect client.Effect) (diag.Diagnostics, bool) {
+// release ends the caller's claim, and returns the warning for a preview of the first n blocks. It reports false, and changes nothing, if
+// more blocks need a preview. A failure ends the run's previews.
+func (p *planPreview) release(n int, lines []previewLine, failed bool) (diag.Diagnostics, bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	if len(p.blocks) > len(blocks) && !p.stopped {
+	if p.stopped = p.stopped || failed; len(p.blocks) > n && !p.stopped {
 		return nil, false
 	}
-	p.parallel = len(blocks) > p.previewed+1
-	p.claimed, p.previewed = false, len(blocks)
+	p.parallel = n > p.previewed+1
+	p.interrupt, p.previewed = nil, n
 
-	return p.warning(previewLines(blocks, effect)), true
+	return p.warning(lines), true
 }
 
-// preview returns a warning about the plan's effect on live calls, unless another block will include this one in its warning.
-func (m *mesh) preview(ctx context.Context, b blockChange) diag.Diagnostics {
-	if !m.previews.add(b) {
-		return nil
-	}
+// awaitQuietPlan waits until Terraform stops planning blocks, or ctx ends.
+func (m *mesh) awaitQuietPlan(ctx context.Context) {
+	for started := time.Now(); ctx.Err() == nil; {
+		quiet := previewQuiet + time.Duration(len(m.previews.recorded()))*previewQuietPerBlock
 
-	for wait := m.previews.parallel; ; wait = true {
-		if wait && !m.awaitQuietPlan(ctx) {
-			return nil // the plan has had its preview, and this block may be a deny
+		left := quiet - m.quietFor(started)
+		if left <= 0 {
+			return
 		}
 
-		blocks := m.previews.recorded()
-		if warning, done := m.previews.release(blocks, m.effectOf(ctx, blocks)); done {
-			return warning
-		}
-	}
-}
-
-// awaitQuietPlan waits until Terraform stops planning blocks. It reports false if the apply starts, or if ctx ends.
-func (m *mesh) awaitQuietPlan(ctx context.Context) bool {
-	for started := time.Now(); ; time.Sleep(previewQuiet / 5) {
-		if applying, _ := m.plan.status(); applying || ctx.Err() != nil {
-			return false
-		}
-		if m.quietFor(started) > previewQuiet+time.Duration(len(m.previews.recorded()))*previewQuietPerBlock {
-			return true
+		select {
+		case <-ctx.Done():
+		case <-time.After(left):
 		}
 	}
 }
 
-// effectOf returns the effect of the blocks together. If the servers would reject them, it returns the effect of each new block alone.
-func (m *mesh) effectOf(ctx context.Context, blocks []blockChange) client.Effect {
+// previewBlocks returns the lines for the effect of the blocks together, and reports whether the servers failed to compute it. It previews
+// only the new blocks if the run has resent too many, and each of them alone if the servers would reject them together.
+func (m *mesh) previewBlocks(ctx context.Context, all []blockChange) (lines []previewLine, failed bool) {
 	p := &m.previews
+	blocks, added := all, all[p.previewed:]
+
+	if p.resent+p.previewed > previewResends+previewResendsPerBlock*len(all) {
+		blocks = added
+	} else {
+		p.resent += p.previewed
+	}
 
 	effect, err := m.requestEffect(ctx, blocks)
-	if !isRejection(err) {
-		return effect
-	}
-	if len(p.recorded()) > len(blocks) {
-		return effect // outdated, and a later block may resolve the rejection
+	if isRejection(err) && len(p.recorded()) > len(all) {
+		return nil, false // outdated, and a later block may resolve the rejection
 	}
 
-	for _, b := range blocks[p.previewed:] {
-		alone := client.Effect{}
-		if len(blocks) > 1 {
-			alone, err = m.requestEffect(ctx, []blockChange{b})
+	if isRejection(err) {
+		effect, err = m.separateEffects(ctx, added)
+		blocks = added
+		if len(all) > 1 {
+			effect.Incomplete = append(effect.Incomplete, notCombined)
 		}
-		if isRejection(err) {
-			alone.Incomplete = []string{fmt.Sprintf("%s for %s: %v", noPreview, slices.Concat(b.written, b.removed)[0], err)}
-		}
-
-		effect.Findings = append(effect.Findings, alone.Findings...)
-		effect.Omitted += alone.Omitted
-		effect.Incomplete = append(effect.Incomplete, alone.Incomplete...)
-
-		if p.stopped {
-			break
-		}
+	} else if len(blocks) < len(all) {
+		effect.Incomplete = append(effect.Incomplete, notCombined)
 	}
 
-	if len(blocks) > 1 {
-		effect.Incomplete = append(effect.Incomplete, "the servers can't evaluate this plan as a whole, so the combined effect of its resources may be missing")
+	if err != nil {
+		effect.Incomplete = append(effect.Incomplete, err.Error())
 	}
 
-	return effect
+	return previewLines(blocks, effect), err != nil
 }
 
-// requestEffect asks the servers for the effect of the blocks. It returns an error only if they would reject the change. After any other
-// failure, it stops the run's previews, and the effect says so.
-func (m *mesh) requestEffect(ctx context.Context, blocks []blockChange) (client.Effect, error) {
+// separateEffects adds up the effect of each block alone. It stops at the first error that isn't a rejection.
+func (m *mesh) separateEffects(ctx context.Context, blocks []blockChange) (sum client.Effect, _ error) {
+	for _, b := range blocks {
+		effect, err := m.requestEffect(ctx, []blockChange{b})
+		if isRejection(err) {
+			effect.Incomplete = []string{fmt.Sprintf("%s for %s: %v", noPreview, slices.Concat(b.written, b.removed)[0], err)}
+		} else if err != nil {
+			return sum, err
+		}
+
+		sum.Findings = append(sum.Findings, effect.Findings...)
+		sum.Omitted += effect.Omitted
+		sum.Incomplete = append(sum.Incomplete, effect.Incomplete...)
+	}
+
+	return sum, nil
+}
+
+// requestEffect asks the servers for the effect of the blocks. An error is either their rejection of the change, or a sentence that says
+// why there is no preview.
+func (m *mesh) requestEffect(ctx context.Context, blocks []blockChange) (none client.Effect, _ error) {
 	p, request := &m.previews, m.previewRequest(blocks)
 
 	size := len(request.Resources) + len(request.Delete)
 	if size == 0 {
-		return client.Effect{}, nil
-	}
-
-	stop := func(reason string) (client.Effect, error) {
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		p.stopped = true
-
-		return client.Effect{Incomplete: []string{reason}}, nil
+		return none, nil
 	}
 
 	if p.spent > previewBudget {
-		return stop(fmt.Sprintf("%s for the rest of this plan: previews have taken longer than %s", noPreview, previewBudget))
+		return none, fmt.Errorf("%s for the rest of this plan: previews have taken longer than %s", noPreview, previewBudget)
 	}
 
 	// This doesn't use peek, because a failed preview must not turn off the checks that can fail a plan.
 	api, err := m.client(nil)
 	if _, offline := m.plan.status(); offline || m.settings.pending || err != nil {
-		return stop(noPreview + ": the servers can't be reached yet")
+		return none, errors.New(noPreview + ": the servers can't be reached yet")
 	}
 
 	timeout := previewTimeout + time.Duration(size)*previewTimePerResource
@@ -229,14 +305,12 @@ func (m *mesh) requestEffect(ctx context.Context, blocks []blockChange) (client.
 	p.spent += time.Since(started)
 
 	switch {
-	case err == nil || isRejection(err):
+	case err == nil || isRejection(err) || errors.Is(err, client.ErrNoPreview):
 		return effect, err
-	case errors.Is(err, client.ErrNoPreview):
-		return stop(err.Error())
 	case limited.Err() != nil:
-		return stop(fmt.Sprintf("%s: it took longer than %s", noPreview, timeout.Round(time.Second)))
+		return none, fmt.Errorf("%s: it took longer than %s", noPreview, timeout.Round(time.Second))
 	default:
-		return stop(fmt.Sprintf("%s: %v", noPreview, err))
+		return none, fmt.Errorf("%s: %w", noPreview, err)
 	}
 }
 
@@ -283,8 +357,11 @@ func previewLines(blocks []blockChange, effect client.Effect) (lines []previewLi
 		onlyWritesIntentions = onlyWritesIntentions && len(b.removed) == 0
 
 		for _, o := range b.written {
-			planned[[2]any{o.full["source"], o.full["destination"]}] = true
-			onlyWritesIntentions = onlyWritesIntentions && o.ref.Kind == client.KindIntention
+			if o.ref.Kind == client.KindIntention {
+				planned[[2]any{o.full["source"], o.full["destination"]}] = true
+			} else {
+				onlyWritesIntentions = false
+			}
 		}
 		for _, name := range b.unknown {
 			notes = append(notes, fmt.Sprintf("%s for %s: its values aren't known until apply", noPreview, name))
@@ -312,25 +389,24 @@ func previewLines(blocks []blockChange, effect client.Effect) (lines []previewLi
 
 // warning returns the lines that the run hasn't shown yet. The caller holds mu.
 func (p *planPreview) warning(lines []previewLine) diag.Diagnostics {
-	lines = slices.DeleteFunc(lines, func(line previewLine) bool { return p.shown[line.key] })
-	if len(lines) == 0 {
-		return nil
-	}
-
 	if p.shown == nil {
 		p.shown = map[string]bool{}
 	}
 
 	var texts []string
+	cuts := false
 
 	for _, line := range lines {
-		p.shown[line.key] = true
-		if text := "- " + line.text; !slices.Contains(texts, text) {
-			texts = append(texts, text)
+		if !p.shown[line.key] {
+			p.shown[line.key] = true
+			texts, cuts = append(texts, "- "+line.text), cuts || line.cuts
 		}
 	}
 
-	if slices.ContainsFunc(lines, func(line previewLine) bool { return line.cuts }) {
+	if len(texts) == 0 {
+		return nil
+	}
+	if cuts {
 		texts = append(texts, "", coverNote)
 	}
 

@@ -100,7 +100,7 @@ func (p *meshProvider) Configure(ctx context.Context, req provider.ConfigureRequ
 		}
 		s.timeout = timeout.Truncate(time.Millisecond)
 	}
-	m := &mesh{settings: s}
+	m := &mesh{settings: s, command: parentCommand()}
 	resp.ResourceData, resp.DataSourceData, resp.EphemeralResourceData = m, m, m
 }
 

@@ -296,6 +296,7 @@ func (r *kindResource) put(ctx context.Context, ref client.Ref, spec json.RawMes
 // make progress. Terraform can't order them, because it doesn't know what the names in a resource refer to.
 func retryWrite[T any](ctx context.Context, m *mesh, code client.Code, timeout time.Duration, write func() (T, error)) (T, error) {
 	m.plan.startApply()
+	m.previews.stop()
 	out, err := write()
 	if client.CodeOf(err) == code {
 		m.await(1)

@@ -61,7 +61,7 @@ func (m *mesh) review(ctx context.Context, kind client.Kind, c change) *review {
 	r.checkWrites(dryRun)
 	r.found.Append(m.plannedDifferences(dryRun)...)
 	if !r.found.HasError() {
-		r.found.Append(m.preview(ctx, r.blockChange(kind))...)
+		r.found.Append(r.preview(ctx, kind)...)
 	}
 	return r
 }
