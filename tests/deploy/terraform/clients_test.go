@@ -4,6 +4,8 @@ package terraform_test
 
 import (
 	"encoding/json"
+	"io"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -18,10 +20,11 @@ import (
 	"github.com/meshd/meshd/server/export"
 	"github.com/meshd/meshd/tests/fault/cluster"
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/machines"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
 )
 
-// A site is a mesh on loopback, with a workspace in which any client can manage it.
+// A site is a mesh, with a workspace in which any client can manage it.
 type site struct {
 	*workspace
 	mesh *meshtest.Mesh
@@ -35,13 +38,25 @@ type site struct {
 func newSite(t *testing.T, programs string) *site {
 	t.Helper()
 
-	mesh := meshtest.Start(t, meshtest.Config{Programs: programs, BootstrapToken: cluster.AdminToken})
+	return startSite(t, meshtest.Config{Programs: programs})
+}
+
+func startSite(t *testing.T, config meshtest.Config) *site {
+	t.Helper()
+
+	config.BootstrapToken = cluster.AdminToken
+	mesh := meshtest.Start(t, config)
 	server := mesh.Servers[0]
 	roots := check.Must(server.API.Roots(t.Context()))
 
-	s := &site{workspace: newWorkspaceAt(t, roots, server.Address()), mesh: mesh, api: server.API}
+	address := server.Address()
+	if config.Namespaces {
+		address = forwardTo(t, server)
+	}
+
+	s := &site{workspace: newWorkspaceAt(t, roots, address), mesh: mesh, api: server.API}
 	s.readToken = check.Must(s.api.CreateToken(t.Context(), client.TokenRequest{Policies: []string{"read-only"}})).Secret
-	s.reader = check.Must(client.New(client.Config{Address: server.Address(), Roots: roots, Token: ca.NewSecret([]byte(s.readToken))}))
+	s.reader = check.Must(client.New(client.Config{Address: address, Roots: roots, Token: ca.NewSecret([]byte(s.readToken))}))
 
 	collections := filepath.Join(s.dir, "ansible_collections", "meshd")
 	check.NoError(t, os.MkdirAll(collections, 0o700))
@@ -49,6 +64,43 @@ func newSite(t *testing.T, programs string) *site {
 	s.env = append(s.env, "ANSIBLE_COLLECTIONS_PATH="+s.dir, "ANSIBLE_NOCOLOR=1", "ANSIBLE_PIPELINING=1", "PYTHONDONTWRITEBYTECODE=1", "LC_ALL=C.UTF-8")
 
 	return s
+}
+
+// forwardTo returns a loopback address for a server in another network namespace.
+func forwardTo(t *testing.T, server *meshtest.Server) string {
+	t.Helper()
+
+	listener := machines.Loopback(t, "clients").Listen("127.0.0.1:0")
+
+	go accept(listener, func(conn net.Conn) {
+		upstream, err := server.Machine.Dial(server.Address())
+		if err != nil {
+			return // the client reports it
+		}
+
+		go func() {
+			_, _ = io.Copy(upstream, conn) // ends when the client closes
+			_ = upstream.Close()
+		}()
+		_, _ = io.Copy(conn, upstream)
+	})
+
+	return listener.Addr().String()
+}
+
+// accept handles and closes each connection, until the listener is closed.
+func accept(listener net.Listener, handle func(net.Conn)) {
+	for {
+		conn, err := listener.Accept()
+		if err != nil {
+			return
+		}
+
+		go func() {
+			handle(conn)
+			_ = conn.Close()
+		}()
+	}
 }
 
 // run runs a program that must succeed, and returns its output on one line.
@@ -92,6 +144,8 @@ func (s *site) configure(resources []client.Resource) {
 type task struct {
 	State     string           `json:"state"`
 	Resources []map[string]any `json:"resources"`
+	Set       string           `json:"set,omitempty"`
+	Prune     bool             `json:"prune,omitzero"`
 }
 
 func newTask(state string, resources []client.Resource) task {
@@ -237,7 +291,7 @@ func viaAnsible(s *site, c transition) (string, func()) {
 	return s.play(true, tasks...), func() { s.play(false, tasks...) }
 }
 
-var cutCaller = regexp.MustCompile(`\b(?:cuts|may cut) (\S+) →`)
+var cutCaller = regexp.MustCompile(`\b(?:cuts|may cut) (\S+)(?: \([^)]*\))? →`)
 
 // cutCallers returns the callers that a client's output reports as cut, in alphabetical order.
 func cutCallers(shown string) (callers []string) {

@@ -5,6 +5,7 @@ package terraform_test
 import (
 	"context"
 	"crypto/tls"
+	"encoding/json"
 	"fmt"
 	"io"
 	"net"
@@ -17,6 +18,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/agent/agenttest"
 	"github.com/meshd/meshd/ca/spiffe"
@@ -50,7 +53,6 @@ func withoutHarmfulStep(kind client.Kind) string {
 		client.KindPolicy:   "it controls only the API",
 		client.KindRole:     "it controls only the API",
 		client.KindJoinRule: "it affects only hosts that join later",
-		client.KindAdoption: "it affects only hosts with traffic capture and discovery, which need systemd",
 	}[kind]
 }
 
@@ -63,53 +65,60 @@ func TestPreviewsNameTheCallersThatFail(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 
+			// Traffic capture and discovery need hosts with their own network namespaces.
+			captured := startLiveSite(t, meshtest.Config{Programs: cluster.Programs(), Namespaces: true})
+			adoptions := []scenario{captured.adoptions()}
+
 			w := newLiveSite(t)
 			scenarios := w.scenarios()
-			requireEveryKind(t, scenarios)
+			requireEveryKind(t, slices.Concat(scenarios, adoptions))
 
-			manifests := make([]string, len(scenarios))
-			for i, s := range scenarios {
-				manifests[i] = s.fixed + "\n" + s.start
-			}
-
-			current := parse(t, strings.Join(manifests, "\n"))
-			w.start(current)
-
-			if name == "terraform" {
-				w.configure(current)
-				w.must("apply", "-auto-approve")
-			}
-
-			var failing []string
-
-			for _, change := range changesOf(scenarios) {
-				var want []string
-				var kinds []client.Kind
-
-				for i, step := range change {
-					manifests[i], kinds = scenarios[i].fixed+"\n"+step.manifest, append(kinds, step.kind)
-					if step.cuts != "" {
-						want = append(want, step.cuts)
-					}
-				}
-				slices.Sort(want)
-
-				next := parse(t, strings.Join(manifests, "\n"))
-
-				shown, apply := drive(w.site, newTransition(current, next))
-
-				// A caller that an earlier change cut off is still recent, so a preview may name it again.
-				got := slices.DeleteFunc(cutCallers(shown), func(caller string) bool { return slices.Contains(failing, caller) })
-				if !slices.Equal(got, want) || strings.Contains(shown, "no preview") {
-					t.Errorf("the preview of a change to %v names %v, want %v:\n%s", kinds, got, want, shown)
-				}
-
-				apply()
-
-				current, failing = next, append(failing, want...)
-				w.awaitFailing(failing)
-			}
+			w.runScenarios(scenarios, drive, name == "terraform")
+			captured.runScenarios(adoptions, drive, name == "terraform")
 		})
+	}
+}
+
+// runScenarios compares the preview of each change with the calls that then fail. With needsState, Terraform first adopts the resources.
+func (w *liveSite) runScenarios(scenarios []scenario, drive driver, needsState bool) {
+	manifests := make([]string, len(scenarios))
+	for i, s := range scenarios {
+		manifests[i] = s.fixed + "\n" + s.start
+	}
+
+	current := parse(w.t, strings.Join(manifests, "\n"))
+	w.start(current)
+
+	if needsState {
+		w.configure(current)
+		w.must("apply", "-auto-approve")
+	}
+
+	var failing []string
+
+	for _, change := range changesOf(scenarios) {
+		var want []string
+		var kinds []client.Kind
+
+		for i, step := range change {
+			manifests[i], kinds = scenarios[i].fixed+"\n"+step.manifest, append(kinds, step.kind)
+			if step.cuts != "" {
+				want = append(want, step.cuts)
+			}
+		}
+		slices.Sort(want)
+
+		next := parse(w.t, strings.Join(manifests, "\n"))
+
+		shown, apply := drive(w.site, newTransition(current, next))
+		if got := cutCallers(shown); !slices.Equal(got, want) || strings.Contains(shown, "no preview") {
+			w.t.Errorf("the preview of a change to %v names %v, want %v:\n%s", kinds, got, want, shown)
+		}
+
+		apply()
+
+		current, failing = next, append(failing, want...)
+		w.awaitFailing(failing)
 	}
 }
 
@@ -160,11 +169,20 @@ type liveSite struct {
 func newLiveSite(t *testing.T) *liveSite {
 	t.Helper()
 
-	s := newSite(t, cluster.Programs())
+	return startLiveSite(t, meshtest.Config{Programs: cluster.Programs()})
+}
+
+func startLiveSite(t *testing.T, config meshtest.Config) *liveSite {
+	t.Helper()
+
+	s, host := startSite(t, config), meshtest.HostConfig{}
+	if config.Namespaces {
+		host.AgentHCL = "discover = true"
+	}
 
 	return &liveSite{
 		site: s, calls: map[string]func() error{},
-		callers: s.mesh.Join("callers", meshtest.HostConfig{}), apps: s.mesh.Join("apps", meshtest.HostConfig{}),
+		callers: s.mesh.Join("callers", host), apps: s.mesh.Join("apps", host),
 	}
 }
 
@@ -231,7 +249,9 @@ func (w *liveSite) start(resources []client.Resource) {
 	traffic.Go(func() { w.keepCalling(w.t.Context()) })
 
 	check.Retry(w.t, "the servers know every caller", func() error {
-		flows := w.mesh.Meshctl("flows", "--by", "edge", "-o", "json")
+		direct := check.Must(w.api.Discovery(w.t.Context(), "")).Calls
+		flows := w.mesh.Meshctl("flows", "--by", "edge", "-o", "json") + string(check.Must(json.Marshal(direct)))
+
 		for caller := range w.calls {
 			if name := caller[strings.LastIndexAny(caller, ":/")+1:]; !strings.Contains(flows, name+`"`) {
 				return fmt.Errorf("%s is missing from %s", caller, flows)
@@ -270,8 +290,8 @@ func (w *liveSite) awaitFailing(want []string) {
 // scenarios starts the services and callers of every scenario.
 func (w *liveSite) scenarios() []scenario {
 	return []scenario{
-		w.intentions(), w.labels(), w.namespaces(), w.nodes(), w.services(), w.servicePolicies(), w.routes(), w.rollouts(),
-		w.gateways(), w.egresses(), w.jwtProviders(), w.federations(), w.peers(), w.unrelated(),
+		w.intentions(), w.labels(), w.namespaces(), w.nodes(), w.services(), w.protocols(), w.servicePolicies(), w.routes(),
+		w.rollouts(), w.gateways(), w.egresses(), w.jwtProviders(), w.federations(), w.peers(), w.unrelated(),
 	}
 }
 
@@ -327,7 +347,7 @@ func (w *liveSite) services() scenario {
 	const ping = "PING\r\n\r\n"
 
 	listener := w.apps.Machine.Listen("127.0.0.1:0")
-	go echo(listener)
+	go accept(listener, func(conn net.Conn) { _, _ = io.Copy(conn, conn) })
 
 	w.apps.DefineService("stock", fmt.Sprintf("port = %d\nprotocol = \"tcp\"", netip.MustParseAddrPort(listener.Addr().String()).Port()))
 	address := strings.TrimPrefix(w.callers.DefineCaller("picker", "stock"), "http://")
@@ -360,17 +380,18 @@ func (w *liveSite) services() scenario {
 	}
 }
 
-func echo(listener net.Listener) {
-	for {
-		conn, err := listener.Accept()
-		if err != nil {
-			return
-		}
+// protocols changes a record to TCP. HTTP rules keep working, because the instance still declares HTTP.
+func (w *liveSite) protocols() scenario {
+	serve(w.apps, "reports", "")
+	w.connect("analyst", "reports")
 
-		go func() {
-			_, _ = io.Copy(conn, conn) // ends when the caller closes
-			_ = conn.Close()
-		}()
+	service := func(protocol string) string {
+		return block(client.KindService, "reports", fmt.Sprintf(`port "default" { protocol = %q }`, protocol))
+	}
+
+	return scenario{
+		fixed: `intention "analyst" "reports" { rules = [{ action = "allow", methods = ["GET"] }] }`, start: service("http"),
+		steps: []step{{client.KindService, service("tcp"), ""}},
 	}
 }
 
@@ -405,7 +426,7 @@ func (w *liveSite) routes() scenario {
 	}
 }
 
-// rollouts deletes a finished rollout, which sends the calls back to a subset whose instances are gone.
+// rollouts deletes a rollout, which sends the calls back to a subset whose instances are gone.
 func (w *liveSite) rollouts() scenario {
 	serve(w.apps, "mail", version1)
 
@@ -523,6 +544,44 @@ func (w *liveSite) peers() scenario {
 	}
 }
 
+// adoptions moves a service with two direct callers into the mesh. Only one of them has an intention.
+func (w *liveSite) adoptions() scenario {
+	const port = 8080
+
+	server := &http.Server{Handler: meshtest.Respond("legacy")}
+	listener := w.apps.Machine.Listen(fmt.Sprint(":", port))
+	go func() { _ = server.Serve(listener) }() // returns when the listener is closed
+
+	w.apps.DefineService("legacy", fmt.Sprintf("adoptable = true\nport = %d\nprotocol = \"http\"", port))
+	address := fmt.Sprint(w.apps.Machine.Address, ":", port)
+
+	for caller, user := range map[string]int{"web": 61001, "cron": 61002} {
+		dial := func(ctx context.Context, network, to string) (conn net.Conn, err error) {
+			w.callers.Machine.Inside(func() {
+				_ = unix.Setfsuid(user) // affects only this thread, which exits with the function
+				conn, err = new(net.Dialer).DialContext(ctx, network, to)
+			})
+
+			return conn, err
+		}
+
+		w.callers.DefineService(caller, fmt.Sprintf(`workload { user = "%d" }`, user))
+		w.call(caller, "http://"+address, &http.Transport{DialContext: dial}, nil)
+	}
+
+	w.apps.Meshctl("capture", "on", "--confirm", "0s")
+	w.callers.Meshctl("capture", "on", "--confirm", "0s")
+
+	adoption := func(stage string) string {
+		return block(client.KindAdoption, "legacy", fmt.Sprintf("stage = %q\naddresses = [{ address = %q, node = \"apps\" }]", stage, address))
+	}
+
+	return scenario{
+		fixed: allow("web", "legacy"), start: adoption("seen"),
+		steps: []step{{client.KindAdoption, adoption("routed"), ""}, {client.KindAdoption, adoption("enforced"), "cron"}},
+	}
+}
+
 // unrelated changes the kinds in withoutHarmfulStep.
 func (w *liveSite) unrelated() scenario {
 	var s scenario
@@ -530,7 +589,6 @@ func (w *liveSite) unrelated() scenario {
 	manifest := ""
 
 	for _, one := range []step{
-		{kind: client.KindAdoption, manifest: block(client.KindAdoption, "db", `stage = "seen"`)},
 		{kind: client.KindPolicy, manifest: block(client.KindPolicy, "viewer", `rules = [{ kinds = ["operator"], verbs = ["read"] }]`)},
 		{kind: client.KindRole, manifest: block(client.KindRole, "viewers", `policies = ["viewer"]`)},
 		{kind: client.KindJoinRule, manifest: block(client.KindJoinRule, "ci", `node = "{sub}"`, `match = { repository_id = "74" }`,

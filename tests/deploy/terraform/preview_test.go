@@ -43,6 +43,12 @@ func TestPreviewCombinesResources(t *testing.T) {
 	}
 
 	expect("a playbook that replaces an intention", w.play(true, newTask("present", wildcard), newTask("absent", exact)))
+	expect("a drain", w.run(cluster.AdminToken, "ansible", "localhost", "--check", "-m", "meshd.mesh.mesh_node", "-a", "name=apps drained=true"), "web")
+
+	prune := newTask("present", parse(t, allow("idle", "db")))
+	prune.Set, prune.Prune = "db", true
+	check.Must(w.api.Apply(t.Context(), client.ApplyRequest{Resources: exact, Set: prune.Set}))
+	expect("a prune", w.play(true, prune), "web")
 
 	w.write("main.tf", "resource \"mesh_intention\" \"web_db\" {\nsource = \"*\"\ndestination = \"db\"\naction = \"allow\"\n}")
 	expect("a replacement in one block", w.plan())
@@ -125,7 +131,7 @@ func TestSlowPreviewIsReportedAsMissing(t *testing.T) {
 	s.configure(denies(t, 12))
 	hang.Store(true)
 
-	out, code := s.try("plan", "-detailed-exitcode")
+	out, code := s.try("plan", "-detailed-exitcode", "-out=plan.bin")
 	if code != 2 || strings.Count(oneLine(out), "no preview") != 1 || previews.Load() != 1 {
 		t.Errorf("want exit code 2, one request and one warning, but got exit code %d after %d requests:\n%s", code, previews.Load(), out)
 	}
@@ -136,12 +142,21 @@ func TestSlowPreviewIsReportedAsMissing(t *testing.T) {
 	}
 
 	previews.Store(0)
-	if s.play(false, deny); previews.Load() > 0 {
-		t.Error("a deny waited for a preview")
+	s.play(false, deny)
+	s.must("apply", "plan.bin")
+	s.configure(denies(t, 13))
+
+	if out := s.must("apply", "-auto-approve"); previews.Load() > 0 || !strings.Contains(out, "no preview") {
+		t.Errorf("denies waited for %d previews, or the apply doesn't say that it has none:\n%s", previews.Load(), out)
 	}
 
 	hang.Store(false)
-	s.must("apply", "-auto-approve")
+	s.configure(append(denies(t, 12), parse(t, allow("web-12", "db"))...))
+
+	if s.must("apply", "-auto-approve"); previews.Load() != 1 {
+		t.Errorf("an update asked for %d previews, want one for the plan and none for the apply", previews.Load())
+	}
+
 	previews.Store(0)
 	s.unchanged("after the apply")
 	s.play(true, deny)
