@@ -120,3 +120,29 @@ func TestAbortNamesItsRotation(t *testing.T) {
 		t.Errorf("aborting the current rotation: status %d", code)
 	}
 }
+
+func TestCertificatesOfARemovedRootAreMarked(t *testing.T) {
+	t.Parallel()
+	i := mustRun(t, server.Config{DataDir: privateDir(t)})
+	api := certain(client.New(client.Config{Address: "unix://" + i.AdminSocket()}))
+
+	wantRemoved := func(want bool) {
+		t.Helper()
+		if all := certain(api.Certificates(t.Context(), "vm-a")).Certificates; len(all) != 1 || all[0].RootRemoved != want {
+			t.Errorf("got %+v, want one certificate with RootRemoved = %t", all, want)
+		}
+	}
+
+	var made struct{ Token string }
+	call(t, i.local(), http.MethodPost, "http://x/v1/join-tokens", "", `{"node":"vm-a"}`, &made)
+	certain(i.join(t, "vm-a", certain(ca.ParseJoinToken(made.Token)).Secret.Reveal()))
+	wantRemoved(false)
+
+	certain(api.RotateCA(t.Context(), client.CARotateRequest{Emergency: true, Exclude: []string{"vm-a"}}))
+	check.Eventually(t, "the end of the rotation", func() bool {
+		st, err := api.CAStatus(t.Context())
+		return err == nil && st.Rotation.Phase == "done"
+	})
+
+	wantRemoved(true)
+}
