@@ -69,7 +69,7 @@ func TestApplicableIntentions(t *testing.T) {
 	m.wantApplicable("admin", "destination=a/*", "web → a/db: active", "a/* → *: active")
 	m.wantApplicable("admin", "source=nobody")
 
-	for _, query := range []string{"destinaton=api", "destination=label:pci", "source=a/b/c"} {
+	for _, query := range []string{"dst=api", "destination=label:pci", "source=a/b/c"} {
 		m.do(t, http.MethodGet, "/v1/intentions/applicable?"+query, "", http.StatusBadRequest, nil)
 	}
 
@@ -141,7 +141,9 @@ func TestApplicableIntentionsOfPeers(t *testing.T) {
 		site := state.Site{TrustDomain: peer + ".example"}
 		site.Gateways.Service = catalog.Name{Namespace: "default", Name: "mesh-gateway"}
 
-		m.update(t, func(tx *state.Tx) error { return state.Pairings.Put(tx, peer, state.Pairing{Theirs: ca.Hash{1}, Site: site}) })
+		m.update(t, func(tx *state.Tx) error {
+			return state.Pairings.Put(tx, peer, state.Pairing{Theirs: ca.Hash{1}, Site: site})
+		})
 	}
 
 	m.apply("admin", callOf("web", "api", "deny"), callOf("dc2:*", "*", "allow"), callOf("partner:web", "api", "allow"),

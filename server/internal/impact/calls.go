@@ -126,7 +126,7 @@ func (c callChecker) checkPair(pair flowhistory.LivePair) {
 	}
 
 	finding := client.Finding{Source: c.name(source), Destination: shown, Last: newest.Last}
-	finding.Open = int64(open) //nolint:gosec // a count of sessions
+	finding.Open = int64(open)
 	c.addLoss(finding.Source+" → "+finding.Destination, finding, c.activity(newest, open), worst)
 }
 

@@ -259,7 +259,8 @@ func TestEffects(t *testing.T) {
 		"a node gains a service":    {nil, []string{`node {"name": "b", "services": ["api", "db", "cache"]}`}, nil},
 		"an access policy is added": {nil, []string{`policy {"name": "p", "rules": [{"kinds": ["node"], "name": "*", "verbs": ["read"]}]}`}, nil},
 		"a site's host changes": {
-			[]string{fmt.Sprintf(gateway, "a.example.com")}, []string{fmt.Sprintf(gateway, "b.example.com")},
+			[]string{fmt.Sprintf(gateway, "a.example.com")},
+			[]string{fmt.Sprintf(gateway, "b.example.com")},
 			[]string{"cuts web → api*no site would serve a.example.com on port 8000", "reach b.example.com"},
 		},
 		"a site's host widens": {
