@@ -502,7 +502,7 @@ func (w *liveSite) federations() scenario {
 	w.call(guest.String(), "https://"+w.apps.MeshAddress(), &http.Transport{TLSClientConfig: &tls.Config{
 		ServerName: "default.lobby.lobby.default.mesh", NextProtos: []string{"http/1.1"},
 		Certificates:       []tls.Certificate{*check.Must(authority.Leaf(guest, time.Hour)).TLS()},
-		InsecureSkipVerify: true, //nolint:gosec // only the proxy's decision matters
+		InsecureSkipVerify: true, // only the proxy's decision matters
 	}}, nil)
 
 	federation := func(name string) string {

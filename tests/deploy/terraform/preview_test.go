@@ -3,6 +3,7 @@
 package terraform_test
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"net"
@@ -86,7 +87,7 @@ func (s *site) interceptPreviews(hang *atomic.Bool) *atomic.Int64 {
 
 	proxy := &httputil.ReverseProxy{
 		Rewrite:   func(r *httputil.ProxyRequest) { r.Out.URL.Scheme, r.Out.URL.Host = "http", "meshd" },
-		Transport: &http.Transport{Dial: func(_, _ string) (net.Conn, error) { return net.Dial("unix", admin) }},
+		Transport: &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) { return net.Dial("unix", admin) }},
 	}
 
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
