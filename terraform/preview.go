@@ -23,8 +23,8 @@ const (
 	// previewBudget limits the time that one run spends on requests, because a plan with -parallelism=1 makes one for each block.
 	previewBudget = 15 * time.Second
 	// previewQuiet is how long no block must be planned before the plan is previewed again. It grows with the cost of a request.
-	previewQuiet         = 150 * time.Millisecond
-	previewQuietPerBlock = 100 * time.Microsecond
+	previewQuiet         = 100 * time.Millisecond
+	previewQuietPerBlock = 50 * time.Microsecond
 	// A run may resend previewResends blocks, plus previewResendsPerBlock for each block in the plan, which keeps its cost linear.
 	previewResends         = 5000
 	previewResendsPerBlock = 3
