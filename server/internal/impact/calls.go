@@ -109,6 +109,9 @@ func (c callChecker) checkPair(pair flowhistory.LivePair) {
 		if !l.certain {
 			l = l.or(c.routeLoss(call.Call, routed))
 		}
+		if call.Method == "" && pair.Open[call.Port] > 0 {
+			l = l.or(c.sessionLoss(source, destination))
+		}
 		if l.why == "" {
 			continue
 		}
@@ -208,6 +211,18 @@ func (c callChecker) pairLoss(source, destination spiffe.ID) loss {
 	}
 
 	return l
+}
+
+// sessionLoss checks whether a drain closes a pair's open sessions. The traffic history doesn't say which instance has them.
+func (c callChecker) sessionLoss(source, destination spiffe.ID) loss {
+	switch {
+	case c.scope.closing[c.local(destination)]:
+		return loss{why: "the drain would close any of its sessions to a drained instance"}
+	case c.scope.closingMeshGateway && c.peers[source.TrustDomain]+c.peers[destination.TrustDomain] != "":
+		return loss{why: "the drain would close any of its sessions through a drained mesh gateway"}
+	default:
+		return loss{}
+	}
 }
 
 // accessLoss checks the intentions, and the JWT providers that they name.

@@ -163,12 +163,18 @@ func (m *mesh) write(steps ...string) { m.t.Helper(); m.transact(resource.Option
 func (m *mesh) effect(steps ...string) client.Effect {
 	m.t.Helper()
 
+	var draft state.Draft
+	m.transact(resource.Options{DryRun: true, Drafted: func(d state.Draft) { draft = d }}, steps)
+
+	return m.analyze(draft)
+}
+
+func (m *mesh) analyze(draft state.Draft) client.Effect {
 	request := impact.Request{
-		TrustDomain: trustDomain, Now: time.Now(), Who: m.who, HostWait: check.Timeout,
+		Draft: draft, TrustDomain: trustDomain, Now: time.Now(), Who: m.who, HostWait: check.Timeout,
 		Discover: func(context.Context) (client.Discovery, error) { return m.direct, nil },
 		Flows:    flowhistory.New(flowhistory.Config{State: m.state, TrustDomain: trustDomain, Recall: m.recall}),
 	}
-	m.transact(resource.Options{DryRun: true, Drafted: func(draft state.Draft) { request.Draft = draft }}, steps)
 
 	return impact.Analyze(m.t.Context(), request)
 }
@@ -397,4 +403,22 @@ func TestDirectCallers(t *testing.T) {
 
 	m.write(fmt.Sprintf(adoption, "closed"))
 	want(t, m.effect(fmt.Sprintf(adoption, "enforced")), "opens ports of db to direct connections")
+}
+
+func TestDrainNamesTheSessionsThatItCloses(t *testing.T) {
+	t.Parallel()
+
+	m := newMesh(t)
+	drain := func(within time.Duration) client.Effect {
+		return m.analyze(m.state.Snapshot().Draft(func(tx *state.Tx) {
+			check.NoError(t, state.NodeDrains.Put(tx, "b", state.Drain{CloseSessionsWithin: catalog.Duration(within)}))
+		}))
+	}
+
+	want(t, drain(time.Minute), "change cuts web → db (3 open sessions)", "change cuts web → api")
+
+	m.run("api", "a", catalog.ProtocolHTTP)
+	m.run("db", "a", catalog.ProtocolTCP)
+	want(t, drain(0))
+	want(t, drain(time.Minute), "may cut web → db (3 open sessions): the drain would close")
 }

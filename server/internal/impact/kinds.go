@@ -34,7 +34,7 @@ func analyzers() map[client.Kind]analyzer {
 		client.KindGateway:       on(state.Gateways, (*analysis).gateway),
 		client.KindAdoption:      on(state.Adoptions, (*analysis).adoption),
 		client.KindNode:          all(on(state.Nodes, (*analysis).node), on(state.NodeDrains, (*analysis).nodeDrain)),
-		client.KindInstance:      all(on(state.Instances, loseInstance), on(state.InstanceDrains, loseInstance)),
+		client.KindInstance:      all(on(state.Instances, loseInstance), on(state.InstanceDrains, (*analysis).instanceDrain)),
 	}
 }
 
@@ -155,8 +155,21 @@ func (a *analysis) withdrawInstances(changes []state.Change) (removed []state.Ch
 func (a *analysis) nodeDrain(node string, _, next *state.Drain) {
 	for key := range a.before.InstancesOn(node) {
 		if next != nil {
-			loseInstance(a, key, nil, next)
+			a.instanceDrain(key, nil, next)
 		}
+	}
+}
+
+func (a *analysis) instanceDrain(key catalog.InstanceKey, _, next *state.Drain) {
+	loseInstance(a, key, nil, next)
+
+	if orZero(next).CloseSessionsWithin == 0 {
+		return
+	}
+
+	a.scope.closing[key.Service] = true
+	if instance, _ := state.Instances.Get(a.before, key); instance.Value.MeshGateway != nil {
+		a.scope.closingMeshGateway, a.scope.destinations[everything] = true, true
 	}
 }
 

@@ -50,6 +50,9 @@ type scope struct {
 
 	// withdrawn holds the services that lose an instance on a connected node. It is true if the node stays in the mesh.
 	withdrawn map[catalog.Name]bool
+	// closing holds the services of the instances whose drain closes their open sessions. closingMeshGateway is set if one is a mesh gateway.
+	closing            patterns
+	closingMeshGateway bool
 	// noMeshGateway is set if the last mesh gateway is lost.
 	noMeshGateway bool
 
@@ -63,7 +66,7 @@ type scope struct {
 
 func newScope() scope {
 	return scope{
-		destinations: patterns{}, routes: patterns{}, access: patterns{}, withdrawn: map[catalog.Name]bool{},
+		destinations: patterns{}, routes: patterns{}, access: patterns{}, closing: patterns{}, withdrawn: map[catalog.Name]bool{},
 		egress: map[catalog.Name]loss{}, domains: map[string]loss{}, providers: map[string]loss{}, sites: map[[2]catalog.Name]loss{},
 	}
 }
