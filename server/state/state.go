@@ -128,7 +128,7 @@ func (s *State) Changes(after *Snapshot) (*Snapshot, []Change, bool) {
 func (s *State) Fresh(ctx context.Context) (*Snapshot, error) {
 	position, err := s.engine.Barrier(ctx)
 	if err != nil {
-		return nil, fmt.Errorf("confirm that reads are fresh: %w", err)
+		return nil, fmt.Errorf("cannot read the latest state: %w", err)
 	}
 	return s.Await(ctx, catalog.Position(position))
 }

@@ -83,7 +83,7 @@ func (e *Engine) Barrier(ctx context.Context) (store.Position, error) {
 	select {
 	case <-shared.done:
 		if shared.err != nil {
-			return store.Position{}, fmt.Errorf("barrier: %w", shared.err)
+			return store.Position{}, shared.err
 		}
 		return shared.position, e.awaitRevision(ctx, shared.position.Revision)
 	case <-e.closing:
