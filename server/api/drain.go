@@ -23,6 +23,18 @@ func (a *API) drain(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	change, err := a.startDrain(c, req)
+	if err != nil {
+		return nil, err
+	}
+	return a.changeDrain(c, func(t *resource.Transaction, key catalog.InstanceKey) (string, error) {
+		t.WarnOfDrain(key)
+		return change(t, key)
+	})
+}
+
+// startDrain validates a request, and returns the function that writes its drain.
+func (a *API) startDrain(c *call, req client.DrainRequest) (func(*resource.Transaction, catalog.InstanceKey) (string, error), error) {
 	if len(req.Reason) > maxReason {
 		return nil, apierr.BadField("reason", "too long: %d bytes (maximum %d)", len(req.Reason), maxReason)
 	}
@@ -30,8 +42,7 @@ func (a *API) drain(c *call) (any, error) {
 		return nil, apierr.BadField("close_sessions_within", "invalid duration %s: must be between 1s and 24h", within)
 	}
 	d := state.Drain{By: c.who.String(), Since: a.cfg.Now().UTC(), Reason: req.Reason, CloseSessionsWithin: req.CloseSessionsWithin}
-	return a.changeDrain(c, func(t *resource.Transaction, key catalog.InstanceKey) (string, error) {
-		t.WarnOfDrain(key)
+	return func(t *resource.Transaction, key catalog.InstanceKey) (string, error) {
 		old, is := drainOf(t.Tx(), key)
 		switch {
 		case is && old.Value.Reason == req.Reason && old.Value.CloseSessionsWithin == req.CloseSessionsWithin:
@@ -41,7 +52,7 @@ func (a *API) drain(c *call) (any, error) {
 		default:
 			return client.ChangeDrained, state.InstanceDrains.Put(t.Tx(), key, d)
 		}
-	})
+	}, nil
 }
 
 func (a *API) undrain(c *call) (any, error) {
@@ -79,13 +90,14 @@ func drainOf(r state.Reader, key catalog.InstanceKey) (state.Record[state.Drain]
 }
 
 // drainKey returns the instance that the URL names. For a node, only Node is set.
-func drainKey(c *call) catalog.InstanceKey {
-	if c.kind.Kind() != client.KindInstance {
-		return catalog.InstanceKey{Node: c.PathValue("name")}
+func drainKey(c *call) catalog.InstanceKey { return drainKeyOf(refOf(c.Request, c.kind.Kind())) }
+
+// drainKeyOf is like drainKey, for the valid Ref of a node or an instance.
+func drainKeyOf(ref client.Ref) catalog.InstanceKey {
+	if ref.Kind != client.KindInstance {
+		return catalog.InstanceKey{Node: ref.Parts[0]}
 	}
-	return catalog.InstanceKey{
-		Service: catalog.Name{Namespace: c.PathValue("namespace"), Name: c.PathValue("service")}, Node: c.PathValue("node"), ID: c.PathValue("id"),
-	}
+	return catalog.InstanceKey{Service: catalog.Name{Namespace: ref.Parts[0], Name: ref.Parts[1]}, Node: ref.Parts[2], ID: ref.Parts[3]}
 }
 
 // changeDrain changes the drain of the node or instance named in the URL, which must exist.

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
@@ -132,7 +133,7 @@ func missingEffect(why string) client.Effect {
 	return client.Effect{Incomplete: []string{"no preview of this change's effect on live calls: " + why}}
 }
 
-// preview returns the effect of writes and deletions to any caller who may read their resources.
+// preview returns the effect of a change to any caller who may read its resources.
 func (a *API) preview(c *call) (any, error) {
 	leave, err := a.previews.Enter(c.Context(), fair.OwnerOf(c.Context()).Group)
 	if err != nil {
@@ -145,12 +146,10 @@ func (a *API) preview(c *call) (any, error) {
 		return nil, err
 	}
 
-	change, err := a.previewedChange(c, req)
-	if err != nil {
-		return nil, err
+	draft, err := a.draftPreview(c, req)
+	if err != nil && apierr.From(err).Code == client.CodeNotFound { // to a client, that would mean that this route doesn't exist
+		err = &client.Error{Code: client.CodeInvalid, Message: "the servers would reject this change: " + apierr.From(err).Message}
 	}
-
-	draft, err := a.draft(c, change)
 	if err != nil {
 		return nil, err
 	}
@@ -161,8 +160,119 @@ func (a *API) preview(c *call) (any, error) {
 	return effect.wait(), nil
 }
 
-// previewedChange validates and authorizes a request, and returns the transaction that it describes.
-func (a *API) previewedChange(c *call, req client.PreviewRequest) (func(*resource.Transaction) error, error) {
+// A previewStep is the part of a preview's transaction that some fields of its request describe.
+type previewStep func(*resource.Transaction) error
+
+// draftPreview validates and authorizes a request, and returns the writes that it describes.
+func (a *API) draftPreview(c *call, req client.PreviewRequest) (state.Draft, error) {
+	var steps []previewStep
+
+	for _, decode := range []func(*call, client.PreviewRequest) (previewStep, error){
+		a.previewedWrites, a.previewedDrain, a.previewedUndo, a.previewedRollout,
+	} {
+		step, err := decode(c, req)
+		if err != nil {
+			return state.Draft{}, err
+		}
+
+		steps = append(steps, step)
+	}
+
+	return a.draft(c, func(t *resource.Transaction) error {
+		for _, step := range steps {
+			if err := step(t); err != nil {
+				return err
+			}
+		}
+
+		return nil
+	})
+}
+
+func noStep(*resource.Transaction) error { return nil }
+
+func (a *API) previewedDrain(c *call, req client.PreviewRequest) (previewStep, error) {
+	if req.Drain == nil {
+		return noStep, nil
+	}
+	if err := a.checkTarget(c, "drain.ref", req.Drain.Ref, client.KindNode, client.KindInstance); err != nil {
+		return nil, err
+	}
+
+	drain, err := a.startDrain(c, req.Drain.Request)
+
+	return func(t *resource.Transaction) error {
+		_, drainErr := drain(t, drainKeyOf(req.Drain.Ref))
+		return drainErr
+	}, err
+}
+
+func (a *API) previewedUndo(c *call, req client.PreviewRequest) (previewStep, error) {
+	undo := req.Undo
+	if undo == nil {
+		return noStep, nil
+	}
+	if undo.Kind != client.KindIntention && undo.Kind != client.KindRoute {
+		return nil, apierr.BadField("undo.kind", "%q must be intention or route", undo.Kind)
+	}
+
+	s, err := a.cfg.State.Fresh(c.Context())
+	if err == nil {
+		err = a.resources.AuthorizeRevision(s, c.caller(), undo.Kind, undo.Request.Revision)
+	}
+
+	return func(t *resource.Transaction) error { return t.Undo(undo.Kind, undo.Request) }, err
+}
+
+func (a *API) previewedRollout(c *call, req client.PreviewRequest) (previewStep, error) {
+	steer := req.Rollout
+	if steer == nil {
+		return noStep, nil
+	}
+
+	actions := []client.RolloutAction{client.RolloutPause, client.RolloutResume, client.RolloutPromote, client.RolloutUndo}
+	if !slices.Contains(actions, steer.Action) {
+		return nil, apierr.BadField("rollout.action", "%q must be one of %v", steer.Action, actions)
+	}
+	if err := a.checkTarget(c, "rollout.ref", steer.Ref, client.KindRollout); err != nil {
+		return nil, err
+	}
+
+	service := catalog.Name{Namespace: steer.Ref.Parts[0], Name: steer.Ref.Parts[1]}
+
+	return func(t *resource.Transaction) error { return t.SteerRollout(service, steer.Action, steer.Request) }, nil
+}
+
+// checkTarget checks that ref names an existing resource of one of the kinds, and that the caller may read it.
+func (a *API) checkTarget(c *call, field string, ref client.Ref, kinds ...client.Kind) error {
+	if !slices.Contains(kinds, ref.Kind) {
+		return apierr.BadField(field+".kind", "%q must be one of %v", ref.Kind, kinds)
+	}
+
+	k := a.collection(ref.Kind)
+
+	what, err := k.ScopeOf(ref)
+	if err != nil {
+		return apierr.BadField(field, "%v", flatten(err))
+	}
+	if err := c.authorize(acl.Read, resource.ACLResource(ref.Kind), what); err != nil {
+		return err
+	}
+
+	s, err := a.cfg.State.Fresh(c.Context())
+	if err != nil {
+		return err
+	}
+
+	item, err := k.Get(s, ref)
+	if err == nil && item == nil {
+		err = resource.Missing(c.caller(), k, s, ref)
+	}
+
+	return err
+}
+
+func (a *API) previewedWrites(c *call, req client.PreviewRequest) (previewStep, error) {
 	apply := client.ApplyRequest{Resources: req.Resources, Set: req.Set, Prune: req.Prune && req.Set != "", PruneConnected: true}
 
 	resources, err := a.decodeApply(c, acl.Read, apply)
@@ -206,10 +316,6 @@ func (a *API) draft(c *call, change func(*resource.Transaction) error) (draft st
 		if _, err = a.resources.Transact(ctx, resource.Caller{Who: acl.Identity{Subject: acl.Local}}, options, change); err != nil {
 			err = &client.Error{Code: client.CodeInvalid, Message: "the servers would reject this change, but only a token that may make it can see why"}
 		}
-	}
-
-	if err != nil && apierr.From(err).Code == client.CodeNotFound { // to a client, that would mean that this route doesn't exist
-		err = &client.Error{Code: client.CodeInvalid, Message: "the servers would reject this change: " + apierr.From(err).Message}
 	}
 
 	return draft, err

@@ -123,7 +123,7 @@ func (a *API) routes() []route {
 		}},
 		// Each resource is authorized individually.
 		{http.MethodPost, "/v1/preview", acl.Read, acl.Each, nil, a.preview, operation{
-			summary: "Preview what writes and deletions would do to live calls", body: client.PreviewRequest{}, answer: client.Effect{},
+			summary: "Preview what a change would do to live calls", body: client.PreviewRequest{}, answer: client.Effect{},
 			errors: []client.Code{client.CodeConflict}, limit: maxApply,
 		}},
 		{http.MethodPost, "/v1/intentions/check", acl.Read, acl.Intention, some, a.check, operation{

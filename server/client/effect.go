@@ -17,6 +17,30 @@ type PreviewRequest struct {
 	// Set and Prune are as in ApplyRequest. Prune also deletes the members of any sets in Delete.
 	Set   string `json:"set,omitempty"`
 	Prune bool   `json:"prune,omitempty"`
+
+	// Drain, Undo and Rollout are actions to preview, after any writes and deletions.
+	Drain   *DrainPreview   `json:"drain,omitempty"`
+	Undo    *UndoPreview    `json:"undo,omitempty"`
+	Rollout *RolloutPreview `json:"rollout,omitempty"`
+}
+
+// DrainPreview describes the drain of a node or an instance.
+type DrainPreview struct {
+	Ref     Ref          `json:"ref"`
+	Request DrainRequest `json:"request,omitzero"`
+}
+
+// UndoPreview describes an undo in the history of Kind, which is KindIntention or KindRoute.
+type UndoPreview struct {
+	Kind    Kind        `json:"kind"`
+	Request UndoRequest `json:"request"`
+}
+
+// RolloutPreview describes an action on a rollout.
+type RolloutPreview struct {
+	Ref     Ref           `json:"ref"`
+	Action  RolloutAction `json:"action"`
+	Request SteerRequest  `json:"request,omitzero"`
 }
 
 // EffectHeader is the request header that overrides whether a Result has an Effect. Its value is EffectInclude or EffectSkip.

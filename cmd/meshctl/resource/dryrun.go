@@ -49,7 +49,8 @@ func finishDryRun(a *cli.App, result client.Result, err error, would cli.Change)
 func previewSteer(ctx context.Context, a *cli.App, api *client.Client, service catalog.Name, action client.RolloutAction, req client.SteerRequest) error {
 	result, steerErr := api.Steer(ctx, service, action, req)
 	if steerErr != nil {
-		return steerErr
+		ref := client.Ref{Kind: client.KindRollout, Parts: []string{service.Namespace, service.Name}}
+		return previewIfDenied(ctx, a, api, steerErr, client.PreviewRequest{Rollout: &client.RolloutPreview{Ref: ref, Action: action, Request: req}})
 	}
 
 	before, err := getRollout(ctx, api, service)
@@ -103,6 +104,7 @@ func previewRelease(a *cli.App, nodes []string, err error) error {
 // previewDrain performs the dry run of a drain.
 func previewDrain(ctx context.Context, a *cli.App, api *client.Client, ref client.Ref, req client.DrainRequest) error {
 	result, err := api.Drain(ctx, ref, req)
+	err = previewIfDenied(ctx, a, api, err, client.PreviewRequest{Drain: &client.DrainPreview{Ref: ref, Request: req}})
 
 	changes := changesOf(result)
 	for i, change := range changes {

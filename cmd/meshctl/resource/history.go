@@ -152,7 +152,7 @@ apply that changed both, run "meshctl intention undo" and "meshctl route undo".`
 				return cli.Usage("invalid revision %q; see meshctl %s history", args[0], kind)
 			}
 			req.DryRun = a.DryRun
-			return undo(cmd.Context(), a, method, req, w)
+			return undo(cmd.Context(), a, kind, method, req, w)
 		},
 	}
 	c.Flags().BoolVar(&req.Force, "force", false, "undo the change even if that overwrites later changes")
@@ -160,7 +160,7 @@ apply that changed both, run "meshctl intention undo" and "meshctl route undo".`
 	return a.Writes(c)
 }
 
-func undo(ctx context.Context, a *cli.App, method undoMethod, req client.UndoRequest, w waiter) error {
+func undo(ctx context.Context, a *cli.App, kind client.Kind, method undoMethod, req client.UndoRequest, w waiter) error {
 	api, err := a.Client()
 	if err != nil {
 		return err
@@ -168,6 +168,9 @@ func undo(ctx context.Context, a *cli.App, method undoMethod, req client.UndoReq
 	plan := req
 	plan.DryRun = true
 	would, err := method(api, client.WithoutEffect(ctx), plan)
+	if req.DryRun {
+		err = previewIfDenied(ctx, a, api, err, client.PreviewRequest{Undo: &client.UndoPreview{Kind: kind, Request: req}})
+	}
 	if err != nil {
 		return err
 	}

@@ -252,6 +252,28 @@ func (t *Transaction) Undo(kind client.Kind, req client.UndoRequest) error {
 	return nil
 }
 
+// AuthorizeRevision returns an error unless the caller may read everything that a revision changed in the history of a kind.
+func (r *Registry) AuthorizeRevision(s *state.Snapshot, c Caller, kind client.Kind, revision uint64) error {
+	j := r.journalOf(kind)
+
+	edits, err := j.editsAt(s, revision)
+	if err != nil {
+		return err
+	}
+
+	for _, e := range edits {
+		ref, what, err := j.about(e)
+		if err != nil {
+			return err
+		}
+		if err := c.authorize(acl.Read, ACLResource(ref.Kind), acl.Request{Namespace: what.Namespace, Name: what.Name}); err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
+
 func sameOrAbsent(a, b []byte) bool {
 	if a == nil || b == nil {
 		return a == nil && b == nil
