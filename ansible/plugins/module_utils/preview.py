@@ -35,14 +35,14 @@ def task_warnings(api: Client, own: list[dict[str, Any]], earlier: list[dict[str
         return [missing(err)]
 
 
-def drain_warnings(api: Client, path: str) -> list[str]:
-    """Return the warnings about draining the node at an API path."""
+def drain_warnings(api: Client, ref: dict[str, Any], close_within: int) -> list[str]:
+    """Return the warnings about draining a node, and about closing its sessions unless close_within is 0 seconds."""
+    request = {"close_sessions_within": f"{close_within}s"} if close_within else {}
+
     try:
-        result = api.call("PUT", path.replace("/v1/", "/v1/dry-run/", 1) + "/drain", {}, TIMEOUT)
+        return describe(api.call("POST", "/v1/preview", {"drain": {"ref": ref, "request": request}}, TIMEOUT), [])
     except MeshError as err:
         return [missing(err)]
-
-    return describe(result["effect"], []) if "effect" in result else [OLD_SERVERS]
 
 
 def missing(error: MeshError) -> str:

@@ -211,9 +211,10 @@ def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
             else:
                 api.call("DELETE", drain, repeat=True)
             node = find(api, ref)
-        elif wish and node:
-            result["warnings"] += drain_warnings(api, path_of(ref))
     if wish and node:
+        close_within = module.params["sessions_timeout"] if module.params["close_sessions"] else 0
+        if module.check_mode and (close_within or not drained):
+            result["warnings"] += drain_warnings(api, ref, close_within)
         follow_sessions(module, api, path_of(ref) + "/drain", result)
     return {**result, "node": node}
 

@@ -44,7 +44,9 @@ func TestPreviewCombinesResources(t *testing.T) {
 	}
 
 	expect("a playbook that replaces an intention", w.play(true, newTask("present", wildcard), newTask("absent", exact)))
-	expect("a drain", w.run(cluster.AdminToken, "ansible", "localhost", "--check", "-m", "meshd.mesh.mesh_node", "-a", "name=apps drained=true"), "web")
+
+	const drain = "name=apps drained=true close_sessions=true"
+	expect("a drain", w.run(w.readToken, "ansible", "localhost", "--check", "-m", "meshd.mesh.mesh_node", "-a", drain), "web")
 
 	prune := newTask("present", parse(t, allow("idle", "db")))
 	prune.Set, prune.Prune = "db", true
