@@ -129,14 +129,23 @@ func (e *Endpoint) dialOnce(ctx context.Context, alpn string, use ticketUse) (St
 
 // connect opens a TCP connection to the endpoint.
 func (e *Endpoint) connect(ctx context.Context) (*net.TCPConn, error) {
-	start := time.Now()
+	dialer, start := e.currentDialer(), time.Now()
 
-	tc, err := e.currentDialer().TCP(ctx, e.Address)
-	if err == nil {
+	tc, err := dialer.TCP(ctx, e.Address)
+	if took := time.Since(start); err == nil && took > OutageConnectTime && mayHaveLostSYN(tc, min(took, dialer.Timeout)) {
 		e.noteConnectTime(tc, start, OutageConnectTime)
 	}
 
 	return tc, err
+}
+
+// mayHaveLostSYN reports whether a dial that has tried for some time may have waited for the network. Among thousands of runnable
+// goroutines, it can also take seconds to send its first SYN.
+func mayHaveLostSYN(tc *net.TCPConn, tried time.Duration) bool {
+	stats, known := sock.New(tc).PathStats()
+
+	// A longer dial can move on to a new socket, which has no record of the earlier retransmissions.
+	return !known || stats.Lost > 0 || tried > patientConnectTimeout
 }
 
 // noteConnectTime records an outage if connecting has taken longer than limit, unless a paused proxy explains that. A destination with
