@@ -28,6 +28,9 @@ var recordRelease = flag.Bool("record-release", false, "rewrite "+schemaFile+"; 
 // server can safely ignore or drop it. A field that affects access or routing never belongs here.
 var advisoryFields = map[string]string{
 	"leaf.reissued":                  "an older server never lets Envoy check a certificate by its identity or serial number",
+	"leaf.root":                      "it only marks a certificate in lists; proxies check the root themselves",
+	"token.pipeline.actor":           "an older server omits it from the audit log, as its release always has",
+	"token.pipeline.commit":          "like token.pipeline.actor",
 	"peer-stream.too_old":            "an older server reports the peer as unreachable, with the stream's error",
 	"import.instances.ports.outside": "without it, sessions stay open when their instance leaves a subset, as in 0.7.0",
 	"peer-stream.claimed":            "only role peers need it, and they have a feature level",
