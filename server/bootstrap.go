@@ -86,7 +86,7 @@ func bootstrap(ctx context.Context, config Config, st *state.State, factory prov
 		if exists {
 			return checkCluster(config, cluster)
 		}
-		fresh := state.Cluster{TrustDomain: config.TrustDomain, FeatureLevel: catalog.MinFeatureLevel, Created: now}
+		fresh := state.Cluster{TrustDomain: config.TrustDomain, FeatureLevel: catalog.MinFeatureLevel, Created: now, CreatorLevel: catalog.FeatureLevel}
 		if err := state.Clusters.Put(tx, state.Singleton{}, fresh); err != nil {
 			return fmt.Errorf("create the cluster: %w", err)
 		}

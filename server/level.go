@@ -89,7 +89,7 @@ func keepMinLevel(ctx context.Context, st *state.State, log *slog.Logger) error 
 	}
 }
 
-// followLevel keeps levelFile up to date until ctx is done, and then updates it one last time. It also logs each increase.
+// followLevel keeps levelFile up to date until ctx is done, and then updates it one last time. It also logs each increase that limits a downgrade.
 func followLevel(ctx context.Context, config Config, engine *migrate.Switch, st *state.State, log *slog.Logger) error {
 	previous := st.Snapshot().FeatureLevel()
 
@@ -99,8 +99,9 @@ func followLevel(ctx context.Context, config Config, engine *migrate.Switch, st 
 		snapshot := st.Snapshot()
 
 		if level := snapshot.FeatureLevel(); level != migratedLevel {
-			if level > previous {
-				log.InfoContext(ctx, "the cluster's feature level was raised, which limits downgrades", slog.Int("from", previous), slog.Int("to", level))
+			change := snapshot.LevelChangeTo(level)
+			if change.From = previous; change.LimitsDowngrade() {
+				log.InfoContext(ctx, "the cluster's feature level was raised, which limits downgrades", slog.Int("from", change.From), slog.Int("to", level))
 			}
 			previous = level
 

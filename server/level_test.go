@@ -21,16 +21,16 @@ func TestFeatureLevelChanges(t *testing.T) {
 	s := mustRun(t, server.Config{DataDir: privateDir(t)})
 	initial := s.snapshot(t)
 
-	// An empty change means that the response must not warn.
-	post := func(path, body, change string) {
+	// A new cluster has no older version to go back to, so no response warns.
+	post := func(path, body string) {
 		t.Helper()
 
 		var response map[string]any
 		code := call(t, s.local(), http.MethodPost, "http://x/v1/"+path, "", body, &response)
 
 		warnings := fmt.Sprint(response["warnings"])
-		if code != http.StatusOK || strings.Contains(warnings, "feature level from "+change) != (change != "") {
-			t.Fatalf("%s: got %d %v, want the level change %q", path, code, response, change)
+		if code != http.StatusOK || strings.Contains(warnings, "feature level") {
+			t.Fatalf("%s: got %d %v, want success without a warning about the level", path, code, response)
 		}
 	}
 	recorded := func(want string) {
@@ -50,21 +50,20 @@ func TestFeatureLevelChanges(t *testing.T) {
 	const temporary = `"resources": [{"kind": "intention", "spec": {"source": "web", "destination": "api", "action": "deny",
 		"temporary": [{"action": "allow", "expires": "2099-01-01T00:00:00Z"}]}}]`
 
-	post("apply", "{"+quota+"}", "")
-	post("apply", `{"dry_run": true, `+temporary+"}", "9 to 10")
+	post("apply", "{"+quota+"}")
+	post("apply", `{"dry_run": true, `+temporary+"}")
 	recorded("9")
 
-	post("apply", "{"+temporary+"}", "9 to 10")
-	post("apply", "{"+temporary+"}", "")
+	post("apply", "{"+temporary+"}")
 	recorded("10")
 
 	raised := s.snapshot(t)
 
-	post("snapshot/restore", initial, "")
+	post("snapshot/restore", initial)
 	recorded("9")
 
-	post("snapshot/restore?dry_run=true", raised, "9 to 10")
-	post("snapshot/restore", raised, "9 to 10")
+	post("snapshot/restore?dry_run=true", raised)
+	post("snapshot/restore", raised)
 	recorded("10")
 }
 

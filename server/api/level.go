@@ -5,14 +5,14 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// warnOfLevel returns the route's handler, with a warning in each response to a write or dry run that raises the feature level.
+// warnOfLevel returns the route's handler, with a warning in each response to a write or dry run that limits a downgrade.
 func (r route) warnOfLevel() func(*call) (any, error) {
 	return func(c *call) (any, error) {
 		ctx, change := state.TrackLevel(c.Context())
 		c.Request = c.WithContext(ctx)
 
 		response, err := r.handle(c)
-		if err != nil || !change.Raised() {
+		if err != nil || !change.LimitsDowngrade() {
 			return response, err
 		}
 

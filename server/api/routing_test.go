@@ -112,9 +112,20 @@ func TestNewFeatureWaitsForAllMembers(t *testing.T) {
 	}
 
 	members(catalog.FeatureLevel)
-	w.do(t, "POST", "/v1/apply", `{"dry_run":true,`+resources+"}", http.StatusOK, nil)
+	// An older version created this cluster, so raising the level limits a downgrade.
+	apply := func(options string, wantWarning bool) {
+		t.Helper()
+
+		body := w.as(t, w.token, "POST", "/v1/apply", "{"+options+resources+"}", http.StatusOK, nil)
+		if strings.Contains(body, "feature level from 9 to 10") != wantWarning {
+			t.Errorf("got %s, want a warning: %t", body, wantWarning)
+		}
+	}
+
+	apply(`"dry_run":true,`, true)
 	before := w.state.Snapshot().FeatureLevel()
-	w.do(t, "POST", "/v1/apply", "{"+resources+"}", http.StatusOK, nil)
+	apply("", true)
+	apply("", false)
 	if after := w.state.Snapshot().FeatureLevel(); before != 9 || after != 10 {
 		t.Errorf("the level went from %d to %d, want 9 to 10", before, after)
 	}

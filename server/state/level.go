@@ -79,10 +79,20 @@ func (tx *Tx) StoreMinLevel() error {
 }
 
 // A LevelChange is the cluster's feature level before and after a write.
-type LevelChange struct{ From, To int }
+type LevelChange struct {
+	From, To int
+	creator  int
+}
 
-// Raised reports whether the write raises the level.
-func (c LevelChange) Raised() bool { return c.To > c.From }
+// LevelChangeTo returns the change from the snapshot's feature level to another one.
+func (s *Snapshot) LevelChangeTo(level int) LevelChange {
+	cluster, _ := Clusters.Get(s, Singleton{})
+
+	return LevelChange{From: s.FeatureLevel(), To: level, creator: cluster.Value.CreatorLevel}
+}
+
+// LimitsDowngrade reports whether the change rules out a version that the cluster has run. A new cluster has no version to go back to.
+func (c LevelChange) LimitsDowngrade() bool { return c.To > max(c.From, c.creator) }
 
 // Warning explains a raised level to the user, in words that also fit a dry run.
 func (c LevelChange) Warning() string {
@@ -92,7 +102,7 @@ func (c LevelChange) Warning() string {
 
 type levelChangeKey struct{}
 
-// TrackLevel returns a context whose updates fill in the returned change if they raise the feature level, whether or not they are then
+// TrackLevel returns a context whose updates fill in the returned change if it limits a downgrade, whether or not they are then
 // committed. Such updates must not be concurrent.
 func TrackLevel(ctx context.Context) (context.Context, *LevelChange) {
 	change := &LevelChange{}
@@ -110,8 +120,7 @@ func withLevelTracking(ctx context.Context, fn func(*Tx) error) func(*Tx) error 
 	return func(tx *Tx) error {
 		err := fn(tx)
 
-		change := LevelChange{From: tx.base.FeatureLevel(), To: tx.FeatureLevel()}
-		if change.Raised() {
+		if change := tx.base.LevelChangeTo(tx.FeatureLevel()); change.LimitsDowngrade() {
 			*tracked = change
 		}
 

@@ -27,6 +27,7 @@ var recordRelease = flag.Bool("record-release", false, "rewrite "+schemaFile+"; 
 // advisoryFields lists the new fields that need no feature level, each with the reason that a released
 // server can safely ignore or drop it. A field that affects access or routing never belongs here.
 var advisoryFields = map[string]string{
+	"cluster.creator_level":          "it only suppresses the warning about downgrades",
 	"leaf.reissued":                  "an older server never lets Envoy check a certificate by its identity or serial number",
 	"leaf.root":                      "it only marks a certificate in lists; proxies check the root themselves",
 	"token.pipeline.actor":           "an older server omits it from the audit log, as its release always has",

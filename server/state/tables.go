@@ -25,6 +25,8 @@ type Cluster struct {
 	// FeatureLevel is the newest catalog.FeatureLevel that was used. Every server must know it.
 	FeatureLevel int       `json:"feature_level"`
 	Created      time.Time `json:"created"`
+	// CreatorLevel is the catalog.FeatureLevel of the version that created the cluster, or 0 if that was 0.7.0 or older.
+	CreatorLevel int `json:"creator_level,omitzero"`
 }
 
 // identityDigits is the length of a cluster's identity, in hexadecimal.

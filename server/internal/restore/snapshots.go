@@ -115,8 +115,7 @@ func (s Snapshots) attemptRestore(
 			after = tx.Snapshot()
 			report, err = Hosts(tx, request)
 
-			change := state.LevelChange{From: request.Live.FeatureLevel(), To: tx.FeatureLevel()}
-			if change.Raised() {
+			if change := request.Live.LevelChangeTo(tx.FeatureLevel()); change.LimitsDowngrade() {
 				report.Warnings = append(report.Warnings, change.Warning())
 			}
 

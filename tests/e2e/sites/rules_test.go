@@ -35,10 +35,8 @@ func TestWritingARouteToAPeer(t *testing.T) {
 	t.Cleanup(owner.CloseIdleConnections)
 
 	result := check.Must(owner.Apply(t.Context(), routeTo("b:api")))
-	for _, want := range []string{"b:api is not exported", "feature level from 9 to 10"} {
-		if warnings := strings.Join(result.Warnings, "\n"); !strings.Contains(warnings, want) {
-			t.Errorf("the warnings lack %q:\n%s", want, warnings)
-		}
+	if warnings := strings.Join(result.Warnings, "\n"); !strings.Contains(warnings, "b:api is not exported") {
+		t.Errorf("the warnings don't say that b:api is not exported:\n%s", warnings)
 	}
 
 	if _, err := owner.Apply(t.Context(), routeTo("b:billing")); client.CodeOf(err) != client.CodePermission {
