@@ -363,10 +363,11 @@ func someOf(names []string) string {
 
 // Steer performs a user's action. An action that is already in effect isn't an error. Errors wrap ErrRefused.
 func (m *Machine) Steer(action client.RolloutAction, req client.SteerRequest, s Observation) error {
-	reason := string(action) + " by " + s.By
+	detail := ""
 	if req.Reason != "" {
-		reason += ": " + req.Reason
+		detail = ": " + req.Reason
 	}
+	reason := string(action) + detail
 	before, refusal := *m, ""
 	switch action {
 	case client.RolloutPause:
@@ -377,6 +378,9 @@ func (m *Machine) Steer(action client.RolloutAction, req client.SteerRequest, s 
 		refusal = m.promote(s, reason, req)
 	case client.RolloutUndo:
 		refusal = m.undo(s, reason)
+	}
+	if m.Newest() != before.Newest() { // a log entry has a field for its author, but the status doesn't
+		m.Reason = strings.Replace(m.Reason, reason, string(action)+" by "+s.By+detail, 1)
 	}
 	if req.State != "" && req.State != before.State && m.Newest() != before.Newest() {
 		*m = before
