@@ -223,9 +223,18 @@ func project(by flow.View, k *Key, v *Value) {
 			v.Counts = flow.Counts{} // the destination has counted it, and reports to this mesh
 		}
 	case flow.ByTime:
-		*k = Key{Side: k.Side, Time: k.Time, Call: flow.Call{Source: k.Own(), Destination: k.Own()}}
+		side := k.Side
+		if k.crossesMeshes() {
+			side = Unsent // no other row of this mesh counts these calls, so they must not take part in the choice of a side
+		}
+		*k = Key{Side: side, Time: k.Time, Call: flow.Call{Source: k.Own(), Destination: k.Own()}}
 	default:
 		k.Call = flow.Call{Source: k.Source, Destination: k.Destination}
 		k.Decision, k.Class, k.Observation = "", 0, flow.Observation{}
 	}
+}
+
+// crossesMeshes reports whether the row counts calls to or from a peer mesh.
+func (k *Key) crossesMeshes() bool {
+	return !k.Source.IsZero() && !k.Destination.IsZero() && k.Source.TrustDomain != k.Destination.TrustDomain
 }
