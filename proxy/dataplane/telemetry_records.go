@@ -201,9 +201,13 @@ func requestFailure(err error) flow.Failure {
 // recordRequest records a request that failed, or that may be watched. r is nil if it was refused before the handler was called.
 func (t *telemetry) recordRequest(direction flow.Direction, of *l7.Record, r *request) {
 	seen := flow.Seen{
-		Direction: direction, Verdict: verdictOf(of.Reason), Source: of.Source, Method: of.Method, Path: of.Path, Status: of.Status,
-		Told: of.ErrorID != "",
+		Direction: direction, Verdict: verdictOf(of.Reason), Source: of.Source, Method: of.Method, Path: of.Path, Told: of.ErrorID != "",
 	}
+	grpcCode := noStatus
+	if r != nil && r.grpc {
+		grpcCode = r.status
+	}
+	seen.Status = flow.CountedStatus(of.Status, grpcCode, seen.Verdict)
 	if r != nil {
 		seen.Destination, seen.Observed = r.target, r.observation().Would != ""
 		if r.ingress.inUse() && r.ingress.unadmitted {
@@ -217,7 +221,7 @@ func (t *telemetry) recordRequest(direction flow.Direction, of *l7.Record, r *re
 		rec := newRecord(flow.HTTP, &seen, time.Now().Add(-of.Duration), of.Duration)
 		rec.Endpoint, rec.Sent, rec.Received, rec.Reason, rec.ErrorID = of.Endpoint, of.RequestBytes, of.ResponseBytes, of.Reason.String(), of.ErrorID
 		rec.Method, rec.Authority, rec.Path = cut(of.Method, flow.MaxMethod), cut(of.Authority, flow.MaxHost), cut(of.Path, flow.MaxPath)
-		rec.Upgrade = cut(of.Upgrade, flow.MaxMethod)
+		rec.Status, rec.Upgrade = of.Status, cut(of.Upgrade, flow.MaxMethod)
 		rec.TraceID = r.traceID()
 		if e, ok := errors.AsType[*l7.Error](of.Err); ok {
 			switch {
@@ -410,7 +414,7 @@ func (t *telemetry) handshakeFailed(peer net.Addr, took time.Duration, reason Re
 func newRecord(kind flow.Kind, seen *flow.Seen, began time.Time, took time.Duration) flow.Record {
 	return flow.Record{
 		Time: began.UTC(), Kind: kind, Direction: seen.Direction, Verdict: seen.Verdict, Source: seen.Source, Destination: seen.Destination,
-		Status: seen.Status, DurationMS: float64(took.Microseconds()) / 1000,
+		DurationMS: float64(took.Microseconds()) / 1000,
 	}
 }
 

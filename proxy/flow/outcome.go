@@ -92,17 +92,13 @@ func (f *Flow) Failures() uint64 {
 
 // Result returns how the recorded call ended.
 func (r *Record) Result() Result {
-	status := r.Status
-	if equivalent, known := httpStatusOfName(r.GRPC); known {
-		status = equivalent
-	}
+	status := r.countedStatus()
 
 	result := Result{Verdict: r.Verdict, Class: StatusClass(status, 0), Session: r.Kind == TCP}
 	fromDestinationProxy := r.Verdict == Passed && r.ErrorID != ""
-	brokeOff := result.Class == 2 || result.Class == 3
 
 	switch {
-	case r.Verdict == Failed && (result.Session || brokeOff):
+	case r.Verdict == Failed && result.Session:
 		result.Class = 5
 	case fromDestinationProxy && status == 403:
 		result.Verdict = Denied

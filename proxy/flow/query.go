@@ -66,7 +66,7 @@ type Query struct {
 	Destination string `json:"destination,omitempty"`
 	// Node, if set, is the only host that the servers query.
 	Node string `json:"node,omitempty"`
-	// Status is a code such as 403, or a class such as 4xx.
+	// Status is a code such as 403, or a class such as 4xx. It is compared with a request's CountedStatus.
 	Status string `json:"status,omitempty"`
 	Method string `json:"method,omitempty"`
 	// Path is a prefix.

@@ -134,7 +134,8 @@ type Seen struct {
 	Verdict             Verdict
 	Source, Destination spiffe.ID
 	Method, Path        []byte
-	Status              int
+	// Status is the request's CountedStatus.
+	Status int
 	// Told reports whether the client received an ErrorID.
 	Told bool
 	// Observed reports whether the record has an Observation.
@@ -145,7 +146,7 @@ type Seen struct {
 func (r *Record) Seen() Seen {
 	return Seen{
 		Direction: r.Direction, Verdict: r.Verdict, Source: r.Source, Destination: r.Destination,
-		Method: []byte(r.Method), Path: []byte(r.Path), Status: r.Status, Told: r.ErrorID != "", Observed: r.Observed.Would != "",
+		Method: []byte(r.Method), Path: []byte(r.Path), Status: r.countedStatus(), Told: r.ErrorID != "", Observed: r.Observed.Would != "",
 	}
 }
 

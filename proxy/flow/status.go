@@ -1,5 +1,7 @@
 package flow
 
+import "strconv"
+
 // GRPCStatuses is the number of gRPC status codes, which start at 0.
 const GRPCStatuses = 17
 
@@ -45,15 +47,32 @@ func HTTPEquivalent(code int) int {
 	return grpcStatuses[code].http
 }
 
-func httpStatusOfName(grpcStatus string) (status int, known bool) {
-	for _, s := range grpcStatuses {
-		if s.name == grpcStatus {
-			return s.http, true
+// grpcCodeOf is the inverse of GRPCStatusName. It returns -1 for an unknown name.
+func grpcCodeOf(name string) int {
+	for code, s := range grpcStatuses {
+		if s.name == name {
+			return code
 		}
 	}
 
-	return 0, false
+	return -1
 }
+
+// CountedStatus returns the status code that filters and views list a request under. A gRPC status counts as its HTTP equivalent, and
+// a response that failed after a successful header counts as 502. grpcCode is negative if there is no gRPC status.
+func CountedStatus(status, grpcCode int, verdict Verdict) int {
+	if grpcCode >= 0 {
+		status = HTTPEquivalent(grpcCode)
+	}
+
+	if verdict == Failed && status >= 200 && status < 400 {
+		return 502
+	}
+
+	return status
+}
+
+func (r *Record) countedStatus() int { return CountedStatus(r.Status, grpcCodeOf(r.GRPC), r.Verdict) }
 
 // StatusClass returns the HTTP status / 100, or 0 without a valid response. A gRPC error, which is a grpcCode above 0,
 // counts as its HTTP equivalent instead.
@@ -67,4 +86,17 @@ func StatusClass(status, grpcCode int) uint8 {
 	}
 
 	return uint8(status / 100)
+}
+
+// StatusText returns the status that the client received, such as "404" or "gRPC NOT_FOUND", or "" if there was no response. It omits
+// the HTTP status of a gRPC response, which is 200 even for an error.
+func (r *Record) StatusText() string {
+	switch {
+	case grpcCodeOf(r.GRPC) >= 0 && (r.Status == 200 || r.Status == 0):
+		return "gRPC " + r.GRPC
+	case r.Status == 0:
+		return ""
+	default:
+		return strconv.Itoa(r.Status)
+	}
 }
