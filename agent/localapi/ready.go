@@ -52,7 +52,7 @@ func (s Status) NotCalling() string {
 	}
 	for _, p := range s.Problems {
 		if p.Waiting {
-			return p.Where + ": " + p.What
+			return p.Text()
 		}
 	}
 	for _, l := range s.Listeners {

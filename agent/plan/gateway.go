@@ -101,7 +101,7 @@ func (b *builder) listenFor(g proxy.Gateway, address, network string) {
 			Name: proxy.GatewayListener(g.Spec.Ref(), spec.Port), Kind: proxy.ListenGateway, Address: join(address, spec.Port), Source: g.Source, Network: network,
 		}
 		if other := b.holderOf(l.Address, network); other != "" {
-			b.problem(l.Name, "%s is already used by %s: choose another port for listener %q", l.Address, other, spec.Name)
+			b.problem(l.Name, "%s is already used by %s: choose another port for listener %q", l.Address, proxy.Describe(other), spec.Name)
 			continue
 		}
 		b.listeners[l.Name] = l

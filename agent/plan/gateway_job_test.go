@@ -34,7 +34,7 @@ func TestGatewayJobsShareAHost(t *testing.T) {
 		open = append(open, l.Name+"@"+l.Network+" as "+l.Source.Name)
 	}
 	want := []string{"gateway/default/edge-1/80@ as edge", "gateway/default/edge-2/80@net1 as edge", "gateway/default/edge-4/80@net2 as edge"}
-	if !slices.Equal(open, want) || !strings.Contains(fmt.Sprint(problems), "edge-0/80 :80 is already used by gateway/default/edge-1/80") {
+	if !slices.Equal(open, want) || !strings.Contains(fmt.Sprint(problems), "edge-0/80 :80 is already used by gateway edge-1 on port 80") {
 		t.Errorf("the oldest instance in each network must have the port, got %v; %v", open, problems)
 	}
 }

@@ -148,7 +148,7 @@ func (b *builder) upstream(d catalog.Definition, u catalog.Upstream) {
 		listener.Cluster = b.upstreamCluster(source, u)
 	} else if other != listener.Name || b.listeners[other].Cluster != b.upstreamCluster(source, u) {
 		b.problem(listener.Name, "%s is already used by %s: choose another local_port or local_socket for %s in the definition of %s/%s",
-			listener.Address, other, destination.Short(), source.Short(), d.ID)
+			listener.Address, proxy.Describe(other), destination.Short(), source.Short(), d.ID)
 		return
 	} else if listener = b.listeners[other]; (listener.Kind == proxy.ListenGuarded) != (place.Workload != nil) {
 		// Instances of one service may share a listener: their calls have the same identity.

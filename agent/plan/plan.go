@@ -69,7 +69,7 @@ type Inputs struct {
 
 // Problem describes something that was omitted from the plan, and why.
 type Problem struct {
-	// Where is the name of the listener, cluster or policy.
+	// Where is the name of the listener, cluster or policy. It is a key, so messages use Text.
 	Where string `json:"where"`
 	What  string `json:"what"`
 	// Waiting is set if the definition is new and the problem will clear when a server responds.
@@ -77,6 +77,12 @@ type Problem struct {
 	// Missing is the upstream that is not registered, if that is the problem.
 	Missing catalog.Name `json:"-"`
 }
+
+// Text returns the problem as a message for users.
+func (p Problem) Text() string { return proxy.Describe(p.Where) + ": " + p.What }
+
+// Subject identifies the problem in an alert's ID.
+func (p Problem) Subject() string { return proxy.Slug(p.Where) }
 
 // Topics returns the topics that a host with these definitions needs, sorted.
 func Topics(definitions []catalog.Definition) []view.Topic {

@@ -98,8 +98,8 @@ func (r *Reporter) Find() []catalog.Problem {
 // omitted returns the problem for something that was left out of the plan.
 func omitted(p plan.Problem) catalog.Problem {
 	problem := catalog.Problem{
-		Code: catalog.ProblemPlan, Kind: "omitted", Subject: p.Where, Severity: catalog.SeverityWarning, Service: sourceOf(p.Where),
-		Text: fmt.Sprintf("omitted from the proxy configuration: %s: %s", p.Where, p.What),
+		Code: catalog.ProblemPlan, Kind: "omitted", Subject: p.Subject(), Severity: catalog.SeverityWarning, Service: sourceOf(p.Where),
+		Text: "omitted from the proxy configuration: " + p.Text(),
 	}
 	if !p.Missing.IsZero() {
 		problem.Kind, problem.Subject = causes.UpstreamMissing, p.Missing.String()

@@ -136,7 +136,7 @@ func (p *planner) makePlan(ctx context.Context) {
 				if one.Waiting {
 					level = slog.LevelInfo
 				}
-				m.cfg.Log.Log(ctx, level, "omitted from the proxy configuration", slog.String("where", one.Where), slog.String("what", one.What))
+				m.cfg.Log.Log(ctx, level, "omitted from the proxy configuration", slog.String("where", proxy.Describe(one.Where)), slog.String("what", one.What))
 			}
 		}
 		p.logged = problems

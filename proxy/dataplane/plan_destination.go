@@ -104,7 +104,7 @@ func (p *Plane) compileUpstreams(s, before *snapshot, mode compileMode) error {
 		}
 		route, err := c.route(l.Source, c.clusters[l.Cluster])
 		if err != nil {
-			return fmt.Errorf("cluster %s: %w", l.Cluster, err)
+			return fmt.Errorf("%s: %w", proxy.Describe(l.Cluster), err)
 		}
 		if l.Kind == proxy.ListenGuarded {
 			p.guards.protect(route, l.Workloads)

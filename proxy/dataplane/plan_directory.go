@@ -109,7 +109,7 @@ func (c *routeCompiler) directory(l proxy.Listener) error {
 		}
 		route, err := c.route(l.Source, cluster)
 		if err != nil {
-			return fmt.Errorf("cluster %s: %w", to.Cluster, err)
+			return fmt.Errorf("%s: %w", proxy.Describe(to.Cluster), err)
 		}
 		if l.Guarded() && !l.Kind.Datagrams() {
 			c.plane.guards.protect(route, l.Workloads)

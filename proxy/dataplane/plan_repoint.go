@@ -122,7 +122,7 @@ func (c *routeCompiler) keepHTTP(now time.Time) error {
 			apart.clusters[cluster.Name] = &cluster
 			var err error
 			if route.forHTTP, err = apart.route(route.source, &cluster); err != nil {
-				return fmt.Errorf("cluster %s: %w", cluster.Name, err)
+				return fmt.Errorf("%s: %w", proxy.Describe(cluster.Name), err)
 			}
 		}
 	}

@@ -48,7 +48,7 @@ func (c *routeCompiler) remote(in *inboundRoute, spec traffic.Remote, usual time
 	}
 	var err error
 	if r.route, err = c.route(in.Service, cl); err != nil {
-		return nil, fmt.Errorf("cluster %s: %w", name, err)
+		return nil, fmt.Errorf("%s: %w", proxy.Describe(name), err)
 	}
 	r.caller = c.plane.conns.newConnection(flow.Outbound)
 	r.caller.follow(r.route)

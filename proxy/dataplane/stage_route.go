@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/l7"
@@ -77,8 +78,8 @@ func (w *routeState) diverted() {
 	t := w.to.telemetry
 	w.count(t.traffic.Diverted, string(w.why))
 	if !w.to.told.Swap(true) {
-		t.log.Warn("route destination has no instances; sending its traffic to another destination", slog.String("cluster", w.route.cluster.Name),
-			slog.String("to", w.to.cluster.Name), slog.String("subset", w.to.subset), slog.String("reason", string(w.why)))
+		t.log.Warn("route destination has no instances; sending its traffic to another destination", upstreamAttr(w.route.cluster.Name),
+			slog.String("to", proxy.DescribeCluster(w.to.cluster.Name)), slog.String("subset", w.to.subset), slog.String("reason", string(w.why)))
 	}
 }
 

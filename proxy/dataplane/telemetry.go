@@ -108,9 +108,14 @@ func (t *telemetry) refuseHandshake(ctx context.Context, nc *sock.Conn, accepted
 	_ = nc.Close()
 }
 
+// upstreamAttr names a cluster in a log line.
+func upstreamAttr(cluster string) slog.Attr {
+	return slog.String("upstream", proxy.DescribeCluster(cluster))
+}
+
 func (t *telemetry) endpointFailed(ctx context.Context, e *endpoint, err error) {
 	t.log.LogAttrs(ctx, slog.LevelDebug, "cannot connect to endpoint",
-		slog.String("cluster", e.key.Cluster), slog.String("instance", e.key.Instance), slog.Any("error", err))
+		upstreamAttr(e.key.Cluster), slog.String("instance", e.key.Instance), slog.Any("error", err))
 }
 
 // requestEnded counts and records a request that is over.

@@ -20,7 +20,7 @@ func (t *telemetry) warnOfLimits(ctx context.Context, now time.Time) {
 			if logged, ok := value.(time.Time); !ok {
 				b.nearLimit.Store(limit, now)
 				t.log.LogAttrs(ctx, slog.LevelWarn, "upstream is at 80% of a circuit breaker limit; calls over the limit will be rejected",
-					slog.String("cluster", key.Cluster), slog.Any("limit", limit))
+					upstreamAttr(key.Cluster), slog.Any("limit", limit))
 			} else if now.Sub(logged) > warnInterval {
 				b.nearLimit.Delete(limit)
 			}

@@ -130,7 +130,7 @@ func (t *telemetry) endpointChanged(ctx context.Context, e *endpoint, change bal
 	if change == (balance.Change{}) {
 		return
 	}
-	log := t.log.With(slog.String("cluster", e.key.Cluster), slog.String("node", e.key.Node), slog.String("instance", e.key.Instance))
+	log := t.log.With(upstreamAttr(e.key.Cluster), slog.String("node", e.key.Node), slog.String("instance", e.key.Instance))
 	if change.Returned {
 		log.LogAttrs(ctx, slog.LevelInfo, "endpoint returned to service")
 		return
@@ -148,6 +148,6 @@ func (t *telemetry) endpointChanged(ctx context.Context, e *endpoint, change bal
 	}
 	if allEjected(all) {
 		t.log.LogAttrs(ctx, slog.LevelWarn, "all endpoints are ejected; sending traffic to them anyway",
-			slog.String("cluster", e.key.Cluster), slog.Int("endpoints", len(all)))
+			upstreamAttr(e.key.Cluster), slog.Int("endpoints", len(all)))
 	}
 }

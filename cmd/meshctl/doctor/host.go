@@ -166,7 +166,7 @@ func (r *report) proxies(st localapi.Status) {
 		r.add(client.FactFail, "no mesh-proxy is attached → systemctl status mesh-proxy")
 	}
 	for _, p := range st.Problems {
-		r.add(client.FactWarn, "omitted from the proxy configuration: %s: %s", p.Where, p.What)
+		r.add(client.FactWarn, "omitted from the proxy configuration: %s", p.Text())
 	}
 	for _, d := range st.Denied {
 		source := catalog.Name{Namespace: d.Source.Namespace, Name: d.Source.Name}.Short()
