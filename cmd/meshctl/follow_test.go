@@ -41,6 +41,7 @@ func follow(ts *testscript.TestScript, neg bool, args []string) {
 	f.cmd.Dir, f.cmd.Env = ts.Getenv("WORK"), []string{"MESH_ADDR=" + ts.Getenv("MESH_ADDR")}
 	out, err := f.cmd.StdoutPipe()
 	ts.Check(err)
+	f.cmd.Stderr = f.cmd.Stdout
 	ts.Check(f.cmd.Start())
 	ts.Defer(func() { _ = f.cmd.Process.Kill() })
 	go func() {

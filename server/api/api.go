@@ -232,7 +232,7 @@ func (a *API) Handler(local bool) http.Handler {
 	}
 	mux.HandleFunc("/", func(w http.ResponseWriter, req *http.Request) {
 		a.refuse(w, &client.Error{
-			Code: client.CodeNotFound, Message: fmt.Sprintf("no route for %s %s", req.Method, req.URL.Path), Next: "see docs/reference/api.md",
+			Code: client.CodeNotFound, Message: fmt.Sprintf("no route for %s %s", req.Method, req.URL.Path), Next: "GET /v1/openapi.json lists the routes",
 		})
 	})
 	return mux

@@ -36,7 +36,7 @@ func memoryError(err error) error {
 	case err == nil:
 		return nil
 	case errors.Is(err, flow.ErrQuery):
-		return &client.Error{Code: client.CodeInvalid, Message: err.Error(), Next: "see docs/reference/api.md"}
+		return &client.Error{Code: client.CodeInvalid, Message: err.Error()}
 	default:
 		return &client.Error{Code: client.CodeUnavailable, Message: err.Error(), Next: "try again in a moment"}
 	}

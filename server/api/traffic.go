@@ -82,10 +82,7 @@ func (c *call) seesNode(name string) bool {
 // flowQuery parses the request's flow query.
 func flowQuery(c *call, want flow.Want) (flow.Query, error) {
 	q, err := flow.ParseQuery(want, c.URL.Query())
-	if err != nil {
-		return q, &client.Error{Code: client.CodeInvalid, Message: err.Error(), Next: "see docs/reference/api.md"}
-	}
-	return q, nil
+	return q, memoryError(err)
 }
 
 func (a *API) tap(c *call) (any, error) { return a.streamFlow(c, flow.Records) }

@@ -117,9 +117,15 @@ func RecountWithPeers(r flow.Record, trustDomain string, peers map[string]string
 	if r.Direction == flow.Inbound {
 		where = "the destination's proxy"
 	}
+	byGateway := r.Verdict == flow.Refused && r.Direction == flow.Outbound
+	if byGateway { // the record's source is the gateway, which called nothing
+		what = strings.TrimSpace("client → gateway " + source + " " + r.Method + " " + r.Authority + r.Path)
+	}
 	fact(FactOK, "%s at %s (%s ago), id %s", what, r.Time.UTC().Format(time.RFC3339), age(now.Sub(r.Time)), r.ErrorID)
 	caller := "unauthenticated client"
-	if !r.Source.IsZero() {
+	if byGateway {
+		caller, where = "a client outside the mesh", "the gateway"
+	} else if !r.Source.IsZero() {
 		caller = r.Source.String()
 	}
 	if r.Peer != "" {
@@ -150,8 +156,8 @@ func RecountWithPeers(r flow.Record, trustDomain string, peers map[string]string
 			e.Next = append(e.Next, deniedNext(r, source, destination))
 		}
 	case flow.Refused:
-		if r.Direction == flow.Outbound {
-			e.Verdict = "REFUSED by the gateway: " + r.Reason
+		if byGateway {
+			e.Verdict = "REFUSED by the gateway: " + cmp.Or(r.Cause, r.Reason)
 			fact(FactFail, "host %s: %s", r.Authority, reasonText(r))
 			e.Next = append(e.Next, shell.Command("meshctl get gateway %s -o yaml", source))
 			break
@@ -161,7 +167,7 @@ func RecountWithPeers(r flow.Record, trustDomain string, peers map[string]string
 		e.Next = append(e.Next, "call the service through a declared upstream on a host in this mesh; run meshctl check on the caller's host")
 	case flow.Passed:
 		e.Verdict = "ANSWERED by the destination's proxy: " + r.Reason
-		fact(FactFail, "the proxy for instance %s of %s responded with %d, %s; that proxy has the details", r.Endpoint, destination, r.Status, r.Reason)
+		fact(FactFail, "the proxy for instance %s of %s responded with %s, %s; that proxy has the details", r.Endpoint, destination, r.StatusText(), r.Reason)
 		ask := " # through a server, or with --local on the host of instance " + terminal.Line(r.Endpoint)
 		if across {
 			ask = " # in the peer mesh"
@@ -229,7 +235,7 @@ func deniedText(r flow.Record, source, destination string) string {
 func reasonText(r flow.Record) string {
 	text := r.Reason
 	if r.Status != 0 {
-		text += fmt.Sprintf(", responded with %d", r.Status)
+		text += ", responded with " + r.StatusText()
 	}
 	if r.Endpoint != "" {
 		text += ", instance " + r.Endpoint
@@ -239,6 +245,9 @@ func reasonText(r flow.Record) string {
 	}
 	return text
 }
+
+// referenceURL is the location of the reference manual. A path in the repository would be useless in the web UI.
+const referenceURL = "https://github.com/meshd/meshd/blob/main/docs/reference/"
 
 // failedNext returns troubleshooting steps for a failed call.
 func failedNext(r flow.Record, destination string) []string {
@@ -261,7 +270,7 @@ func failedNext(r flow.Record, destination string) []string {
 	case "upstream-reset", "upstream-protocol":
 		return []string{"check the log of " + destination + ", instance " + r.Endpoint}
 	case "bad-request", "request-timeout":
-		return []string{"fix the client: docs/reference/errors.md lists the HTTP requests that are rejected"}
+		return []string{"fix the client: " + referenceURL + "errors.md lists the HTTP requests that are rejected"}
 	case "overload":
 		return overloadNext(r, destination)
 	case "no-leaf":
@@ -271,7 +280,7 @@ func failedNext(r flow.Record, destination string) []string {
 		if r.Kind == flow.TCP {
 			page = "metrics.md#reasons"
 		}
-		return []string{"docs/reference/" + page + " explains what " + r.Reason + " means"}
+		return []string{referenceURL + page + " explains what " + r.Reason + " means"}
 	}
 }
 

@@ -82,6 +82,8 @@ type TimelineQuery struct {
 	// Service is SERVICE, NAMESPACE/SERVICE or NAMESPACE/*, and matches the source or the destination.
 	Service string
 	Kind    string
+	// Dependencies adds the events of everything that Service calls, directly or through other services.
+	Dependencies bool
 	// Limit is 100 if it is 0.
 	Limit int
 }
@@ -100,6 +102,9 @@ func (c *Client) Timeline(ctx context.Context, q TimelineQuery) (Timeline, error
 		if text != "" {
 			v.Set(name, text)
 		}
+	}
+	if q.Dependencies {
+		v.Set("dependencies", "true")
 	}
 	return do[Timeline](ctx, c, http.MethodGet, "/v1/events?"+v.Encode(), nil)
 }
@@ -129,6 +134,8 @@ type SuggestQuery struct {
 // Suggestion is the minimal set of intentions that covers the recorded calls.
 type Suggestion struct {
 	Intentions []intentions.Intention `json:"intentions"`
+	// NeverAllowed is the number of calls that are omitted because SuggestQuery.Denied isn't set.
+	NeverAllowed int `json:"never_allowed,omitempty"`
 	Evidence
 }
 

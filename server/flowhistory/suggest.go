@@ -38,8 +38,8 @@ func (m *Memory) Suggest(ctx context.Context, reader Reader, s *state.Snapshot, 
 		}
 		a.propose(calls)
 	}
-	if a.unpassed > 0 {
-		a.Notes = append(a.Notes, fmt.Sprintf("calls that were never allowed are omitted: %d; use --denied to include them", a.unpassed))
+	if a.NeverAllowed > 0 {
+		a.Notes = append(a.Notes, fmt.Sprintf("calls that were never allowed are omitted: %d", a.NeverAllowed))
 	}
 	slices.Sort(a.wider)
 	for _, name := range slices.Compact(a.wider) {
@@ -51,12 +51,11 @@ func (m *Memory) Suggest(ctx context.Context, reader Reader, s *state.Snapshot, 
 // adviser builds a suggestion one pair at a time.
 type adviser struct {
 	client.Suggestion
-	judge    judge
-	reader   Reader
-	query    client.SuggestQuery
-	draft    intentions.Intention
-	unpassed int
-	wider    []string
+	judge  judge
+	reader Reader
+	query  client.SuggestQuery
+	draft  intentions.Intention
+	wider  []string
 }
 
 func (a *adviser) note(format string, args ...any) {
@@ -144,7 +143,7 @@ func (a *adviser) exists(namespace string) bool {
 func (a *adviser) wanted(calls []recorded) []recorded {
 	seen := len(calls)
 	calls = slices.DeleteFunc(calls, func(c recorded) bool { return c.Port == "" || !c.passed() && !a.query.Denied })
-	a.unpassed += seen - len(calls)
+	a.NeverAllowed += seen - len(calls)
 	useful := slices.DeleteFunc(slices.Clone(calls), func(c recorded) bool { return c.was[rejected] && !c.was[served] })
 	if n := len(calls) - len(useful); n > maxRejected {
 		a.note("omitted %d calls that received only 4xx responses and look like a scan", n)

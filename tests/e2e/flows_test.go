@@ -187,7 +187,7 @@ func TestFlowMemory(t *testing.T) {
 		t.Errorf("a restarted server without hosts: %+v", edges)
 	}
 	events := s.meshctl(0, "events").Stdout
-	for _, want := range []string{"intention web → api created", "of api on vm-b was registered", "was ejected by web", "vm-a joined", " became the leader"} {
+	for _, want := range []string{"intention web → api created: ", "of api on vm-b was registered", "was ejected by web", "vm-a joined", " became the leader"} {
 		if !strings.Contains(events, want) {
 			t.Errorf("no event %q in:\n%s", want, events)
 		}

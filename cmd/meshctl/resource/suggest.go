@@ -54,6 +54,9 @@ Requires the service:tap and intention:read permissions on the destinations.`,
 				return err
 			}
 			noteEvidence(a, suggestion.Evidence)
+			if suggestion.NeverAllowed > 0 {
+				a.Note("use --denied to include the calls that were never allowed")
+			}
 			return showSuggestion(a, suggestion)
 		},
 	}

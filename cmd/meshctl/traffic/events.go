@@ -21,6 +21,7 @@ instances that were added, removed, unhealthy, or ejected; sessions that the mes
 and certificate, leader, and rollout changes. You see only events for resources that
 you can read.`,
 		Example: `  meshctl events --service api --since 2h
+  meshctl events --service edge --dependencies
   meshctl events --kind leader`,
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
 			if q.Since, q.Until, err = p.read(); err != nil {
@@ -48,6 +49,7 @@ you can read.`,
 	}
 	p.define(c, "")
 	c.Flags().StringVar(&q.Service, "service", "", "filter by service: SERVICE, NAMESPACE/SERVICE, or NAMESPACE/*")
+	c.Flags().BoolVar(&q.Dependencies, "dependencies", false, "also show the events of everything that the service calls, directly or indirectly")
 	c.Flags().StringVar(&q.Kind, "kind", "", "filter by event kind: "+strings.Join(client.TimelineKinds(), ", "))
 	c.Flags().IntVar(&q.Limit, "limit", 0, "maximum number of events to show (default 100)")
 	return cli.Reads(c)

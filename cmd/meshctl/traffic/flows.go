@@ -121,6 +121,9 @@ func windowCommand(a *cli.App, w *flow.Window, since string, c *cobra.Command) *
 		if w.By == flow.BySite {
 			return a.Show(siteTable(a.Peers, report.Flows, a.Format == "csv"), report)
 		}
+		if w.By == flow.ByTime && f.dst != "" && f.src == "" && a.Human() && !slices.ContainsFunc(report.Flows, hasTraffic) {
+			a.Note("%s received no matching calls; if it only makes calls, as an ingress gateway does, filter by source instead", f.dst)
+		}
 		result.Rejected = rejections(result.sites.Flows)
 		t := flowTable(a.Peers, report, cmp.Or(w.By, flow.ByEdge), a.Format == "csv")
 		// Machine-readable output keeps a fixed column order, and the dependencies table is too wide for more default columns.
@@ -138,6 +141,8 @@ func windowCommand(a *cli.App, w *flow.Window, since string, c *cobra.Command) *
 	c.Flags().IntVar(&w.Limit, "limit", 0, "maximum number of rows to show")
 	return cli.Reads(c)
 }
+
+func hasTraffic(f flow.Flow) bool { return f.Calls() > 0 || !f.TCPCounts.Empty() }
 
 // report queries a time window, and prints notes about any missing data. withDirect adds the calls outside the mesh.
 func (f *observerFlags) report(ctx context.Context, a *cli.App, w flow.Window, p period, withDirect bool) (report flowsResult, err error) {

@@ -43,6 +43,9 @@ func recordRow(names cli.Peers, r *flow.Record, exact bool) []string {
 	if r.Destination.IsZero() && r.Verdict == flow.Denied && r.Authority != "" { // an external hostname with no egress rule
 		destination = r.Authority
 	}
+	if r.Verdict == flow.Refused && r.Direction == flow.Outbound { // an ingress gateway rejected its client's request
+		source, destination = "(client)", source
+	}
 	if exact {
 		source, destination, at = r.Source.String(), r.Destination.String(), r.Time.UTC().Format(time.RFC3339Nano)
 	}
@@ -62,11 +65,8 @@ func recordRow(names cli.Peers, r *flow.Record, exact bool) []string {
 // result summarizes a record's outcome in a word or two.
 func result(r *flow.Record) string {
 	var words []string
-	if r.Status != 0 {
-		words = append(words, strconv.Itoa(r.Status))
-	}
-	if r.GRPC != "" {
-		words = append(words, r.GRPC)
+	if status := r.StatusText(); status != "" {
+		words = append(words, status)
 	}
 	switch {
 	case r.Verdict == flow.Refused:

@@ -7,8 +7,10 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/client"
 )
 
 // TapCommand returns the tap command.
@@ -49,11 +51,12 @@ Related commands:
 			if err := q.Validate(); err != nil {
 				return cli.Usage("%v", err)
 			}
+			o.noteUnknown(cmd.Context(), q.Source, q.Destination)
 			return o.tap(cmd.Context(), q, limit)
 		},
 	}
 	f.define(c)
-	c.Flags().StringVar(&q.Status, "status", "", "filter by status code (403) or class (5xx)")
+	c.Flags().StringVar(&q.Status, "status", "", "filter by status code (403) or class (5xx); a gRPC status counts as its HTTP equivalent")
 	c.Flags().StringVar(&q.Method, "method", "", "filter by HTTP method")
 	c.Flags().StringVar(&q.Path, "path", "", "filter by path prefix")
 	c.Flags().BoolVar(&q.Denied, "denied", false, "show only denied requests and rejected connections")
@@ -63,6 +66,25 @@ Related commands:
 	c.Flags().IntVar(&limit, "limit", 0, "exit after this many records")
 	c.Flags().BoolP("follow", "f", true, "stream until interrupted or until --limit is reached")
 	return cli.Reads(c)
+}
+
+// noteUnknown warns about each filter that names a service that doesn't exist, because a typo would look like a lack of traffic.
+func (o *observer) noteUnknown(ctx context.Context, filters ...string) {
+	for _, filter := range filters {
+		name, err := catalog.ParseName(filter)
+		if o.local || err != nil { // a wildcard, a SPIFFE ID or a peer mesh's service
+			continue
+		}
+
+		// The tap itself reports any other error.
+		_, err = o.api.Get(ctx, client.Ref{Kind: client.KindService, Parts: []string{name.Namespace, name.Name}})
+		if missing, ok := errors.AsType[*client.Error](err); ok && missing.Code == client.CodeNotFound {
+			o.app.Note("%s", missing.Message)
+			if missing.Next != "" {
+				o.app.Note("%s", missing.Next)
+			}
+		}
+	}
 }
 
 // errShown stops a tap that has reached its record limit.

@@ -25,7 +25,10 @@ func (t *Transaction) recordEvents(by string) {
 			scope = t.caller.Scope
 		}
 		e := all
-		e.Resource, e.Name, e.Summary = change.Kind, change.Name, string(change.Kind)+" "+change.Name+" "+change.Change
+		e.Resource, e.Name, e.Summary = change.Kind, change.Name, summarize(change)
+		if t.undoing {
+			e.Summary = "undo: " + e.Summary
+		}
 		if scope.Namespace != "" {
 			e.Service = scope.Namespace + "/" + scope.Name
 		}

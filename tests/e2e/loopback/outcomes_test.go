@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -57,7 +58,7 @@ gateway "edge" {
 
 intention "edge" "down" { action = "allow" }
 intention "edge" "api" {
-  rules = [{ action = "deny", path = "/denied" }, { action = "allow", path_prefix = "/" }]
+  rules = [{ action = "deny", path = "/denied" }, { action = "deny", path = "/grpc/denied" }, { action = "allow", path_prefix = "/" }]
 }
 
 route "api" {
@@ -207,29 +208,27 @@ func (r *failureRig) total(w flow.Window, rejected bool) flow.Counts {
 	return sum
 }
 
-// tapOutcomes streams the outcome of each call that the gateway's proxy records, as the web UI shows it.
-func (r *failureRig) tapOutcomes() <-chan flow.Outcome {
-	found, started := make(chan flow.Outcome, 100), make(chan struct{}, 100)
+// tap calls each for every call with a status that the gateway's proxy admits and records. An empty status selects all calls.
+func (r *failureRig) tap(status string, each func(flow.Record)) {
+	var started atomic.Bool
 
 	go func() {
-		for answer, err := range r.api.Tap(r.t.Context(), flow.Query{Want: flow.Records, Both: true}) {
+		for answer, err := range r.api.Tap(r.t.Context(), flow.Query{Want: flow.Records, Both: true, Status: status}) {
 			if err != nil { // the test is over, or it will miss a record
 				return
 			}
 			if answer.Caught {
-				started <- struct{}{}
+				started.Store(true)
 			}
 			for _, record := range answer.Records {
 				if record.Direction == flow.Outbound && record.Verdict != flow.Refused {
-					found <- record.Outcome
+					each(record)
 				}
 			}
 		}
 	}()
 
-	check.Eventually(r.t, "the tap starts", func() bool { return len(started) > 0 })
-
-	return found
+	check.Eventually(r.t, "the tap starts", started.Load)
 }
 
 // TestViewsAgreeOnFailures causes each kind of failure once, and compares what every view counts it as.
@@ -250,7 +249,10 @@ func TestViewsAgreeOnFailures(t *testing.T) {
 
 	top := figures{t: t, api: r.api}
 	top.sample("", 1)
-	tapped := r.tapOutcomes()
+
+	tapped := make(chan flow.Outcome, 100)
+	r.tap("", func(record flow.Record) { tapped <- record.Outcome })
+	byStatus := r.tapStatuses("200", "403", "404", "500", "502", "5xx")
 
 	var calls, requests, attempts, admitted, rejections flow.Counts
 
@@ -275,6 +277,7 @@ func TestViewsAgreeOnFailures(t *testing.T) {
 		{name: "a client that gives up", cause: shop("/hang"), call: failed, attempt: flow.OutcomeAbandoned},
 		{name: "an injected fault", cause: shop("/injected"), call: failed},
 		{name: "a denial by the destination", cause: shop("/denied"), call: denied, attempt: denied},
+		{name: "a denied gRPC call", cause: shop("/grpc/denied"), call: denied, attempt: denied},
 		{name: "a missing intention", cause: r.post("admin.test", "/"), call: denied},
 		{name: "a denied TCP session", cause: r.connect(r.tcpPort, "hello"), call: denied, tcp: true},
 		{name: "an unknown host", cause: r.post("scan.test", "/"), rejected: true},
@@ -316,10 +319,10 @@ func TestViewsAgreeOnFailures(t *testing.T) {
 	r.back.Proxy.Start()
 
 	// meshctl's table has the same counts, and doesn't spread them over the default range of an hour.
-	shopRow := regexp.MustCompile(`(?m)^edge +shop +accepted +14 +([\d.]+) +8 +2 .* 1 +1$`)
+	shopRow := regexp.MustCompile(`(?m)^edge +shop +accepted +15 +([\d.]+) +8 +2 .* 2 +1$`)
 	table := r.mesh.Meshctl("flows", "--by", "site")
 	if row := shopRow.FindStringSubmatch(table); row == nil || row[1] == "0.0" {
-		t.Errorf("want a row for shop with 14 calls, a rate, 8 errors, 2 4xx, 1 denied and 1 limited:\n%s", table)
+		t.Errorf("want a row for shop with 15 calls, a rate, 8 errors, 2 4xx, 2 denied and 1 limited:\n%s", table)
 	}
 
 	top.sample("", 2)
@@ -333,6 +336,10 @@ func TestViewsAgreeOnFailures(t *testing.T) {
 	if math.Round(unsuccessful) != float64(requests.Unsuccessful()) {
 		t.Errorf("top has %v unsuccessful requests, want %d", unsuccessful, requests.Unsuccessful())
 	}
+
+	r.compareStatusFilters(byStatus)
+	r.compareRates(calls)
+	r.checkDiagnosis()
 }
 
 // awaitViews waits until each view has the given counts.
