@@ -26,7 +26,7 @@ import { clock } from "./format";
 import { LateSecrets, lateSecrets } from "./forms/secret";
 import { useKeys } from "./keys";
 import type { Whoami } from "./model";
-import { Button, Choice, Dialog, Heading, Mark, Problem } from "./parts/basics";
+import { Button, Choice, Dialog, Heading, Mark, PageDialog, Problem } from "./parts/basics";
 import { Receipt, receipt } from "./parts/change";
 import { Search } from "./parts/search";
 import { paused, refresh, useQuery } from "./query";
@@ -142,6 +142,7 @@ function Screen(place: typeof route.value) {
       ) : (
         choose(place)
       )}
+      <PageDialog />
     </main>
   );
 }

@@ -1,5 +1,6 @@
-import { callRate, calls, edgeName, unsuccessful } from "./format";
+import { calls, edgeName, hasTraffic, isStalled, unsuccessful, worstFirst } from "./format";
 import type { Coverage, Flow } from "./model";
+import { groupBy } from "./sums";
 
 export interface Shift {
   what: "failing" | "slower" | "lost" | "new";
@@ -8,26 +9,44 @@ export interface Shift {
   after?: Flow;
 }
 
-/** Fewer calls than this say nothing about a share or a quantile. */
-const enough = 10;
+/** Fewer calls than this say nothing about a percentile, and may be missing by chance. */
+const enoughCalls = 10;
+const enoughFailures = 3;
 
-/** How the edges of two windows differ, the gravest first. */
-export function shifts(earlier: Flow[], later: Flow[]): Shift[] {
-  const byEdge = (all: Flow[]) => new Map(all.filter(calls).map((f) => [edgeName(f), f]));
-  const failed = (f: Flow) => unsuccessful(f) / calls(f);
+/** Classifies a dependency that had traffic in the first window. `ratio` is the second window's length divided by the first's. */
+function shiftOf(before: Flow, after: Flow | undefined, ratio: number): Shift["what"] | undefined {
+  // A connection pool makes no new calls, but is reported for as long as it is open.
+  if (!after) return before.tcp_open || calls(before) * ratio >= enoughCalls ? "lost" : undefined;
+
+  const extraFailures = unsuccessful(after) - (calls(after) * unsuccessful(before)) / (calls(before) || 1);
+  if (extraFailures >= Math.max(enoughFailures, 0.05 * calls(after)) || (isStalled(after) && !isStalled(before))) return "failing";
+
+  if (!before.p99_ms || Math.min(calls(before), calls(after)) < enoughCalls) return undefined;
+  return (after.p99_ms ?? 0) >= Math.max(1.5 * before.p99_ms, before.p99_ms + 10) ? "slower" : undefined;
+}
+
+/** Returns the dependencies that differ between two windows, the most serious first. */
+export function shifts(earlier: Flow[], later: Flow[], ratio: number): Shift[] {
+  const byEdge = (all: Flow[]) => new Map(all.filter(hasTraffic).map((f) => [edgeName(f), f]));
   const [first, second] = [byEdge(earlier), byEdge(later)];
   const found: Shift[] = [];
   for (const [name, edge] of new Map([...first, ...second])) {
     const [before, after] = [first.get(name), second.get(name)];
-    const add = (what: Shift["what"]) => found.push({ what, edge, before, after });
-    if (!before) add("new");
-    else if (!after) add("lost");
-    else if (Math.min(calls(before), calls(after)) < enough) continue;
-    else if (failed(after) >= failed(before) + 0.05) add("failing");
-    else if (before.p99_ms && (after.p99_ms ?? 0) >= Math.max(1.5 * before.p99_ms, before.p99_ms + 10)) add("slower");
+    const what = before ? shiftOf(before, after, ratio) : "new";
+    if (what) found.push({ what, edge, before, after });
   }
   const rank = (s: Shift) => ["failing", "slower", "lost", "new"].indexOf(s.what);
-  return found.sort((a, b) => rank(a) - rank(b) || callRate(b.edge) - callRate(a.edge));
+  return found.sort((a, b) => rank(a) - rank(b) || worstFirst(a.edge, b.edge));
+}
+
+/** Returns the given services, and all that they call directly or further down the call chain. */
+export function callChain(services: string[], edges: Flow[]): Set<string> {
+  const bySource = groupBy(edges, (f) => f.source);
+  const reached = new Set(services);
+  for (const name of reached) {
+    for (const { destination } of bySource.get(name) ?? []) if (destination) reached.add(destination);
+  }
+  return reached;
 }
 
 /** The lines of two texts by their longest common subsequence. Alignment with spaces is no difference. */

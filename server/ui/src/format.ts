@@ -4,6 +4,7 @@ import type {
   Fact,
   Flow,
   Import,
+  IncidentAlert,
   Instance,
   Intention,
   Rule,
@@ -143,6 +144,16 @@ export function recordTone(r: TapRecord): Tone {
   return tone === "ok" && r.kind === "tcp" && !(r.bytes_sent && r.bytes_received) ? "unknown" : tone;
 }
 
+/** The result of a recorded call. A gRPC call has HTTP status 200 even if it fails, so only its gRPC status is shown. */
+export function resultText(r: TapRecord): string {
+  const status = r.grpc_status && r.status === 200 ? `gRPC ${r.grpc_status}` : String(r.status || "");
+
+  if (r.verdict === "failed") return `${status} ${r.reason ?? r.verdict}`;
+  if (r.verdict !== "passed") return `${status} ${r.verdict}`;
+  if (r.kind === "tcp") return r.opened ? "opened" : "closed";
+  return status || (r.reason ?? "no response");
+}
+
 /** Sorts the worst first, and then the busiest. */
 export function worstFirst(a?: Flow, b?: Flow): number {
   const trouble = (f?: Flow) => (f && calls(f) ? unsuccessful(f) / calls(f) : 0);
@@ -179,9 +190,16 @@ export function instanceState({ status: s }: Instance): [Tone, string] {
   return [s.health === "warning" ? "warn" : "fail", s.health];
 }
 
-export function silenceSubject({ alert, service, node }: Silence): string {
+/** Only evidence of recovery makes an alert green. */
+export function endState({ end_reason: reason }: IncidentAlert): [Tone, string] {
+  if (!reason) return ["ok", "resolved"];
+  return ["unknown", reason === "no_traffic" ? "ended: traffic stopped" : "ended: recovery not confirmed"];
+}
+
+/** Names what a silence covers. `summary` is the headline of its alert, if that is known. */
+export function silenceSubject({ alert, service, node }: Silence, summary?: string): string {
   if (service) return `service ${short(service)}`;
-  return node ? `host ${node}` : `alert ${alert}`;
+  return node ? `host ${node}` : `alert ${summary ? `"${summary}"` : alert}`;
 }
 
 /** The display name of a rollout state. */

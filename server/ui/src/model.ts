@@ -61,6 +61,8 @@ export interface Silence extends AlertMark {
 
 export interface IncidentAlert extends Alert {
   end?: string;
+  /** Why it ended, unless it recovered. */
+  end_reason?: string;
   writable?: boolean;
 }
 

@@ -47,6 +47,9 @@ export async function flows(params: Parameters): Promise<Report> {
 /** What one gateway, or all, accepted and rejected. It is undefined if the user may not read traffic. */
 export const siteResults = async (since: string, src?: string) => (may("read", "service") ? flows({ by: "site", since, src }) : undefined);
 
+/** The most dependencies that a page loads. */
+export const maxFlows = 20_000;
+
 /** The edges that have one of the services on either side; all edges without any. */
 export async function edgesOf(services: string | undefined, params: Parameters): Promise<Report> {
   if (!services) return flows(params);

@@ -27,6 +27,26 @@ async function scanned(page: Page) {
   await errorRate(page, "0% healthy").waitFor();
 }
 
+/** A gateway receives no calls from the mesh, and its rejections involve no intention. */
+async function ownCalls(page: Page) {
+  await show(page, "gateway?name=edge&last=5m");
+  await page.getByRole("link", { name: "What changed?" }).click();
+  await page.getByRole("img", { name: /^Call rate: calls peaks at [1-9]/ }).waitFor();
+  await sees(page, "Calls from edge");
+  await page.getByRole("button", { name: /^intention ·/ }).waitFor();
+
+  await show(page, "tap?status=404");
+  await sees(page, "Streaming");
+  await stage("GET 8000/lost nowhere.example.net");
+  await page
+    .getByRole("row", { name: /client → edge GET \/lost/ })
+    .getByRole("button")
+    .click();
+  await page.getByRole("link", { name: "Explain this call" }).click();
+  await sees(panel(page, "Outcome"), /no site matches/i);
+  assert.doesNotMatch(await page.locator("main").innerText(), /by policy|Allow for/);
+}
+
 async function unavailableResults(page: Page) {
   await page.route(/by=site/, (route) => route.abort());
   await show(page, "now");
@@ -106,7 +126,7 @@ await browse(async (page) => {
   await page.goto(home);
   await logIn(page, env("TOKEN"));
   await button(page, "Log out").waitFor();
-  for (const part of [scanned, unavailableResults, allowButton]) await part(page);
+  for (const part of [scanned, ownCalls, unavailableResults, allowButton]) await part(page);
 
   shell(`meshctl apply --set test -f ${env("TYPO")} --wait`);
   for (const part of [hashes, restricted, outage, withoutResource]) await part(page);

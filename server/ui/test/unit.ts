@@ -4,15 +4,16 @@ import { test } from "node:test";
 import "./graph";
 import "./verdicts";
 import { meshctl } from "../src/commands";
-import { diff, gapsOf, shifts } from "../src/compare";
+import { callChain, diff, gapsOf, shifts } from "../src/compare";
 import { eventParser } from "../src/events";
 import { failureTolerance, type Server } from "../src/fleet";
-import { dependencies, importTone, percent, rolloutState, serviceTone, short } from "../src/format";
+import { dependencies, importTone, percent, resultText, rolloutState, serviceTone, short } from "../src/format";
 import { intentionDraft, intentionSpec, rolloutDraft, rolloutSpec } from "../src/forms/drafts";
 import { type Grant, grants, keepingPrevious } from "../src/grant";
 import type { Flow, Import, Intention, Rule, Service, TapRecord } from "../src/model";
 import { exactly, identity, intentionSide, spell } from "../src/names";
 import { append, emptyLog, maxRecords } from "../src/tap/log";
+import { call, pool } from "./topologies";
 
 const pair = { source: "default/web", destination: "default/api" };
 const expires = "2030-01-01T02:00:00Z";
@@ -112,9 +113,39 @@ test("edges that differ, and noise", () => {
     edge("rare", { requests: 2, p99_ms: 90 }),
   ];
   assert.deepEqual(
-    shifts(before, after).map((s) => `${s.edge.source} ${s.what}`),
+    shifts(before, after, 1).map((s) => `${s.edge.source} ${s.what}`),
     ["failing failing", "slower slower", "lost lost", "new new"],
   );
+});
+
+test("a short window shows the dependencies that failed, and loses none by chance", () => {
+  const before = [call("web", "rare", 0.2), call("web", "busy", 50), call("web", "api"), call("api", "db", 0, pool)];
+  const after = [call("web", "api", 0, { requests: 4, denied: 4 }), call("api", "db", 0, pool)];
+  assert.deepEqual(
+    shifts(before, after, 0.01).map((s) => `${short(s.edge.destination)} ${s.what}`),
+    ["api failing", "busy lost"],
+  );
+});
+
+test("a connection pool that opens no sessions is lost only when it closes", () => {
+  const opening = call("api", "db", 0, { ...pool, sessions: 80 });
+  const idle = call("api", "db", 0, { tcp_open: 8 });
+  assert.deepEqual(shifts([opening], [idle], 1), []);
+  assert.equal(shifts([idle], [], 1)[0]?.what, "lost");
+});
+
+test("a call chain leads down through cycles, but not up to other callers", () => {
+  const edges = [call("edge", "web"), call("web", "api"), call("api", "web"), call("api", "db"), call("cron", "db")];
+  assert.deepEqual([...callChain(["default/web"], edges)].map(short), ["web", "api", "db"]);
+});
+
+test("a gRPC call shows its gRPC status instead of 200", () => {
+  const records = [
+    { verdict: "denied", status: 200, grpc_status: "PERMISSION_DENIED" },
+    { verdict: "passed", status: 200, grpc_status: "INTERNAL" },
+    { verdict: "passed", status: 502, grpc_status: "none" },
+  ] as TapRecord[];
+  assert.deepEqual(records.map(resultText), ["gRPC PERMISSION_DENIED denied", "gRPC INTERNAL", "502"]);
 });
 
 test("plurals and rollout states are displayed in plain English", () => {

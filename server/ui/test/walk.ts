@@ -175,6 +175,10 @@ async function rollout(page: Page) {
   await sees(page.getByRole("status"), "Rolled back the rollout of api");
   await button(page, "Dismiss").click();
   assert.match(shell("meshctl get rollout api -o json"), /too slow/);
+  const entry = await panel(page, "History")
+    .getByRole("row", { name: /too slow/ })
+    .innerText();
+  assert.equal(entry.match(/\bby\b/g)?.length, 1, entry);
 }
 
 async function time(page: Page) {
@@ -182,7 +186,7 @@ async function time(page: Page) {
   await page.getByRole("button", { name: /^rollout ·/ }).waitFor();
   await inspect(page, "time");
   await page.getByRole("slider").press("Home");
-  await page.waitForURL(/at=.*until=/);
+  await page.waitForURL(/at=/);
   const moment = await page.getByRole("slider").getAttribute("aria-valuetext");
   await page.reload();
   await panel(page, `Around ${moment}`).waitFor();

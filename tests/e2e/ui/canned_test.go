@@ -20,6 +20,11 @@ func TestVisuals(t *testing.T) {
 	runScript(t, "visuals", "SERVER=127.0.0.1")
 }
 
+// TestDiagnosis checks that each page leads from a failing site toward the cause, against canned responses.
+func TestDiagnosis(t *testing.T) {
+	runScript(t, "diagnosis", "SERVER=127.0.0.1")
+}
+
 // TestAdoption checks direct calls on the map, and the stage form, against canned responses.
 func TestAdoption(t *testing.T) {
 	workload, err := json.Marshal(client.DirectEndpoint{

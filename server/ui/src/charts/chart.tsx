@@ -32,6 +32,9 @@ interface ChartProps extends TimeAxis {
 /** Changes that are closer than this fraction of the axis share a marker. */
 const markerSpacing = 1 / 24;
 
+/** The possible distances between time labels. uPlot's own jump from one minute to five, which leaves a narrow chart with one label. */
+const tickSteps = [1 / 12, 0.25, 0.5, 1, 2, 5, 10, 20, 30, 60, 120, 180, 360, 720].map((minutes) => minutes * 60_000);
+
 function options(host: HTMLElement, { series, unit }: ChartProps, onCursor: (index?: number) => void): uPlot.Options {
   const style = getComputedStyle(host);
   // A canvas understands neither variables nor light-dark(), so the browser resolves them on the host element.
@@ -55,6 +58,7 @@ function options(host: HTMLElement, { series, unit }: ChartProps, onCursor: (ind
         ...axis,
         size: 1.8 * rem,
         space: 4 * rem,
+        incrs: tickSteps,
         grid: { show: false },
         values: (_, times, __, ___, step) => times.map((t) => tick(t, step)),
       },

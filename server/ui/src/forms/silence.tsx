@@ -53,10 +53,10 @@ export const AlertActions = ({ alert, resolved }: { alert: Alert; resolved?: boo
 function SilenceButton({ alert, silence }: { alert: Alert; silence?: Silence }) {
   // A symptom's button must not end the silence of its cause, which covers much more.
   if (silence && alert.caused_by && silence.alert !== alert.id) return null;
-  if (silence?.id) return <EndSilence silence={silence} />;
+  if (silence?.id) return <EndSilence silence={silence} summary={alert.summary} />;
 
   return (
-    <Opener text="Silence…" title="Silence notifications">
+    <Opener detached text="Silence…" title="Silence notifications">
       {(close) => <NewSilence alert={alert} close={close} />}
     </Opener>
   );
@@ -67,20 +67,21 @@ function AcknowledgmentButton({ alert }: { alert: Alert }) {
   // A symptom can inherit the acknowledgment of its cause, and can't remove that one.
   if (acknowledged && alert.caused_by && acknowledged.incident !== incident) return null;
 
-  // The keys close an open dialog if someone else is quicker, so that it doesn't turn into the opposite action.
   if (acknowledged?.incident) {
     return (
-      <Opener key="remove" text="Unacknowledge…" title="Remove acknowledgment">
+      <Opener detached text="Unacknowledge…" title="Remove acknowledgment">
         {(close) => <Unacknowledge alert={alert} incident={incident} close={close} />}
       </Opener>
     );
   }
 
-  // A new alert takes a few seconds to be recorded as an incident.
   return (
-    <Opener key="add" text="Acknowledge…" title="Acknowledge incident" disabled={!incident}>
-      {(close) => <Acknowledge alert={alert} incident={incident} close={close} />}
-    </Opener>
+    <>
+      {!incident && <span class="quiet small">You can acknowledge this alert once it is recorded as an incident.</span>}
+      <Opener detached text="Acknowledge…" title="Acknowledge incident" disabled={!incident}>
+        {(close) => <Acknowledge alert={alert} incident={incident} close={close} />}
+      </Opener>
+    </>
   );
 }
 
@@ -147,7 +148,7 @@ function NewSilence({ alert, close }: { alert: Alert; close: () => void }) {
 
   const submit = async () => {
     const silence = await request<Silence>("silences", { body, writes: true });
-    notify(`Silenced ${silenceSubject(silence)} until ${clock(silence.until)}.`, {});
+    notify(`Silenced ${silenceSubject(silence, alert.summary)} until ${clock(silence.until)}.`, {});
     close();
   };
 
@@ -167,9 +168,9 @@ function NewSilence({ alert, close }: { alert: Alert; close: () => void }) {
   );
 }
 
-export function EndSilence({ silence }: { silence: Silence }) {
+export function EndSilence({ silence, summary }: { silence: Silence; summary?: string }) {
   const { id = "" } = silence;
-  const subject = silenceSubject(silence);
+  const subject = silenceSubject(silence, summary);
 
   const submit = async (close: () => void) => {
     await request(path("silences", id), { method: "DELETE", writes: true });

@@ -2,6 +2,7 @@
 import { Maximize, Minus, Plus } from "lucide-preact";
 import { useMemo, useState } from "preact/hooks";
 import {
+  bySeverity,
   callRate,
   calls,
   count,
@@ -81,7 +82,8 @@ export function Canvas({ graph, layout, focus }: { graph: Graph; layout: Layout;
   const { selected } = useParams();
   const [hovered, hover] = useState<string>();
   const bounds = layout.bounds(graph.nodes.map((n) => n.id));
-  const { frame, scene, handlers, zoomBy, fit } = useViewport(bounds, layout);
+  const anchor = graph.nodes.find((n) => matches(focus, n.id)) ?? graph.nodes.toSorted((a, b) => bySeverity(a.tone, b.tone))[0];
+  const { frame, scene, handlers, zoomBy, fit } = useViewport(bounds, layout.center(anchor?.id ?? ""), layout);
   const routes = useMemo(() => layout.routes(graph.edges), [layout, graph]);
   const select = (id?: string) => setParams({ selected: id });
 

@@ -6,8 +6,9 @@ import { count, duration, edgeName, none, sentence, short } from "../format";
 import type { Call, Coverage, Tone } from "../model";
 import { isService, peerOf } from "../names";
 import type { Query } from "../query";
-import { link, setParams, useParams } from "../route";
+import { link, route, setParams, useParams } from "../route";
 import type { Sorting } from "../sort";
+import { Store, useStore } from "../store";
 
 export interface Children {
   children?: ComponentChildren;
@@ -284,13 +285,16 @@ export function Choice({
   );
 }
 
-/** A checkbox whose state is a parameter of the address. */
+/** A checkbox whose state is a parameter of the address. It also applies what has been typed into the filter next to it. */
 export const Switch = ({ parameter, children }: { parameter: string } & Children) => (
   <label class="check">
     <input
       type="checkbox"
       checked={!!useParams()[parameter]}
-      onChange={(e) => setParams({ [parameter]: e.currentTarget.checked ? 1 : undefined, page: undefined })}
+      onChange={({ currentTarget: box }) => {
+        setParams({ [parameter]: box.checked ? 1 : undefined, page: undefined });
+        box.closest(".tools")?.querySelector("form")?.requestSubmit();
+      }}
     />
     {children}
   </label>
@@ -310,11 +314,18 @@ export function Form({ submit, look = "tools", children }: { submit: (fields: Re
   );
 }
 
+interface FilterProps {
+  fields: Record<string, string>;
+  verb?: string;
+  /** Set if the fields lead to another page, which needs its own entry in the browser's history. */
+  navigates?: boolean;
+}
+
 /** Text fields that become parameters of the address. */
-export function Filter({ fields, verb = "Filter" }: { fields: Record<string, string>; verb?: string }) {
-  const params = useParams();
+export function Filter({ fields, verb = "Filter", navigates }: FilterProps) {
+  const { screen, params } = useStore(route);
   return (
-    <Form submit={(values) => setParams({ ...values, page: undefined })}>
+    <Form submit={(values) => (navigates ? location.assign(link(screen, values)) : setParams({ ...values, page: undefined }))}>
       {Object.entries(fields).map(([name, label]) => (
         <input
           key={name + params[name]}
@@ -354,25 +365,43 @@ export function Dialog({ title, close, children }: { title: string; close: () =>
   );
 }
 
+interface DialogContent {
+  title: string;
+  children: (close: () => void) => ComponentChildren;
+}
+
+const OpenDialog = ({ of, close }: { of?: DialogContent; close: () => void }) =>
+  of ? (
+    <Dialog title={of.title} close={close}>
+      {of.children(close)}
+    </Dialog>
+  ) : null;
+
+const pageDialog = new Store<DialogContent | undefined>(undefined);
+
+/** Shows the dialog of a detached Opener, until the user closes it or leaves the page. */
+export function PageDialog() {
+  const content = useStore(pageDialog);
+  useLayoutEffect(() => () => pageDialog.set(undefined), []);
+  // A slow save must not close a dialog that was opened later.
+  return <OpenDialog of={content} close={() => pageDialog.value === content && pageDialog.set(undefined)} />;
+}
+
+interface OpenerProps extends Omit<ButtonProps, "children">, DialogContent {
+  text: string;
+  /** Keeps the dialog open if the button goes away, as it does when an alert ends or moves. */
+  detached?: boolean;
+}
+
 /** A button with the dialog that it opens. The dialog keeps the props from the click, so a refresh can't point it at something else. */
-export function Opener({
-  text,
-  title,
-  children,
-  ...button
-}: Omit<ButtonProps, "children"> & { text: string; title: string; children: (close: () => void) => ComponentChildren }) {
-  const [opened, open] = useState<{ title: string; children: typeof children }>();
-  const close = () => open(undefined);
+export function Opener({ text, title, children, detached, ...button }: OpenerProps) {
+  const [own, setOwn] = useState<DialogContent>();
   return (
     <>
-      <Button {...button} onClick={() => open({ title, children })}>
+      <Button {...button} onClick={() => (detached ? pageDialog.set({ title, children }) : setOwn({ title, children }))}>
         {text}
       </Button>
-      {opened && (
-        <Dialog title={opened.title} close={close}>
-          {opened.children(close)}
-        </Dialog>
-      )}
+      <OpenDialog of={own} close={() => setOwn(undefined)} />
     </>
   );
 }

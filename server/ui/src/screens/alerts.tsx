@@ -1,13 +1,15 @@
 // Active alerts. Each root cause comes with its remedy, and its symptoms are nested below it.
 import { useLayoutEffect } from "preact/hooks";
 import { now, request } from "../api";
-import { clock, count, duration, worstTone } from "../format";
+import { clock, count, duration, endState, flowTone, isUnhealthy, worstTone } from "../format";
 import { AlertActions, mayRespond } from "../forms/silence";
-import type { Alert } from "../model";
+import type { Alert, Incident, Tone } from "../model";
 import { AlertBadges, AlertLinks, Diagnosis, gatewayLink, Symptom } from "../parts/alert";
-import { Ago, Heading, Loaded, Mark, Panel, Rank, usePage } from "../parts/basics";
+import { Ago, type Children, Heading, Loaded, Mark, Panel, Rank, usePage } from "../parts/basics";
 import { type Query, useQuery, useSteady } from "../query";
+import { flows, path } from "../read";
 import { link, route } from "../route";
+import { fullName, may } from "../session";
 import { Store, useStore } from "../store";
 import { type RootCause, rootCauses } from "../sums";
 
@@ -52,6 +54,66 @@ const NoAlerts = ({ stale }: { stale: boolean }) => (
   </div>
 );
 
+const Headline = ({ of: a, children }: { of: RootCause } & Children) => (
+  <li>
+    <Mark tone={a.severity} />
+    <a class="text" href={gatewayLink(a) ?? (a.incident ? link("incidents", { id: a.incident }) : link("alerts"))}>
+      {a.summary}
+    </a>
+    <p class="quiet small">
+      {a.since && <Ago at={a.since} />}
+      {a.symptoms.length > 0 && ` · ${count(a.symptoms.length, "symptom")}`} <AlertBadges of={a} />
+    </p>
+    {children}
+  </li>
+);
+
+export const concerns = (service: string) => (a: Alert) => a.service === service || fullName(a.source ?? "") === service;
+
+const upstreamsOf = async (src: string) => (may("read", "service", src) ? (await flows({ src, since: "5m" })).flows : []);
+
+/**
+ * Returns the root causes of a service's problems, wherever they are. `own` is the alert that links a cause to the service: one about
+ * the service itself, or about an upstream that is failing its calls.
+ */
+export function useRelatedAlerts(service: string) {
+  const upstreams = useQuery(10, upstreamsOf, service).data ?? [];
+  const failing = new Set(upstreams.filter((f) => isUnhealthy(flowTone(f))).map((f) => f.destination));
+  const related = (a: Alert) => concerns(service)(a) || (!a.source && failing.has(a.service));
+
+  return (useAlerts().data ?? []).flatMap((cause) => {
+    const own = [cause, ...cause.symptoms].find(related);
+    return own ? [{ cause, own }] : [];
+  });
+}
+
+/** With `detailed`, each root cause comes with its remedy. */
+export function RelatedAlerts({ service, detailed }: { service: string; detailed?: boolean }) {
+  const { rows, pager } = usePage(useRelatedAlerts(service), 3);
+  if (!rows.length) return null;
+
+  return (
+    <Panel title="Alerts" tools={<a href={link("alerts")}>All alerts</a>}>
+      <ol class="rows top-alerts">
+        {rows.map(({ cause: a, own }) => (
+          <Headline key={a.id} of={a}>
+            {own !== a && <p>This is the root cause of: {own.summary}</p>}
+            {detailed && (
+              <div class="stack">
+                <Diagnosis of={a} resolved={false} />
+                <div class="tools">
+                  <AlertLinks of={a} resolved={false} />
+                </div>
+              </div>
+            )}
+          </Headline>
+        ))}
+      </ol>
+      {pager}
+    </Panel>
+  );
+}
+
 /** The most important alerts, for the overview. */
 export function TopAlerts() {
   const query = useAlerts();
@@ -62,16 +124,7 @@ export function TopAlerts() {
           all.length ? (
             <ol class="rows top-alerts">
               {all.slice(0, 5).map((a) => (
-                <li key={a.id}>
-                  <Mark tone={a.severity} />
-                  <a class="text" href={gatewayLink(a) ?? link("alerts")}>
-                    {a.summary}
-                  </a>
-                  <p class="quiet small">
-                    {a.since && <Ago at={a.since} />}
-                    {a.symptoms.length > 0 && ` · ${count(a.symptoms.length, "symptom")}`} <AlertBadges of={a} />
-                  </p>
-                </li>
+                <Headline key={a.id} of={a} />
               ))}
             </ol>
           ) : (
@@ -141,17 +194,24 @@ function Symptoms({ of }: { of: Alert[] }) {
   );
 }
 
+/** An alert can leave the list without having recovered, so only its incident can say how it ended. */
+async function findEnd(id: string, incident?: string): Promise<[Tone, string] | undefined> {
+  if (!incident) return undefined;
+  const { cause, symptoms = [] } = await request<Incident>(path("incidents", incident));
+  const recorded = [cause, ...symptoms].find((a) => a.id === id);
+  return recorded?.end ? endState(recorded) : undefined;
+}
+
 function Entry({ alert: a, over }: { alert: RootCause; over: boolean }) {
+  const [tone, state] = useQuery(over ? 5 : 0, findEnd, a.id, over ? a.incident : undefined).data ?? ["unknown", "no longer active"];
   return (
     <li class={over ? "over" : undefined}>
       <div class="spread">
         <h3>
-          <Mark tone={over ? "ok" : a.severity} />
+          <Mark tone={over ? tone : a.severity} />
           {a.summary}
         </h3>
-        <span class="quiet small">
-          {over ? "resolved" : a.since && `since ${clock(a.since)} · ${duration(now() - Date.parse(a.since))}`}
-        </span>
+        <span class="quiet small">{over ? state : a.since && `since ${clock(a.since)} · ${duration(now() - Date.parse(a.since))}`}</span>
       </div>
       <Diagnosis of={a} resolved={over} />
       <div class="tools">

@@ -16,7 +16,7 @@ import {
   wayName,
 } from "../format";
 import { EditIntention } from "../forms/intention";
-import type { Call, Explanation, Fact, Instance, Service, Tone, Transaction } from "../model";
+import type { Call, Denial, Explanation, Fact, Instance, Service, Tone, Transaction } from "../model";
 import { peerOf } from "../names";
 import { Requires } from "../parts/admin";
 import { Allow } from "../parts/allow";
@@ -36,7 +36,13 @@ interface Ends {
 }
 
 const explain = (body: Call) => request<Explanation>(withQuery("explain", { now: true, ...anyAge }), { body });
-export const explainLink = (c: Call) => link("edge", { src: c.source, dst: c.destination, port: c.port, method: c.method, path: c.path });
+const callLink = (c: Call) => link("edge", { src: c.source, dst: c.destination, port: c.port, method: c.method, path: c.path });
+
+/** Returns the page that explains a record. Intentions play no part in a refusal, so only its own record can explain it. */
+export function explainLink(r: Denial): string | undefined {
+  if (r.verdict === "refused") return r.error_id && link("request", { id: r.error_id });
+  return r.source && r.destination ? callLink(r) : undefined;
+}
 
 interface Destination {
   instances?: Instance[];
@@ -251,7 +257,7 @@ function Calls({ src, dst, withPeers }: Ends) {
                 <code>{callName(row)}</code>
                 {row.destination !== dst && peerOf(row.destination) && <span class="quiet small"> in {peerOf(row.destination)}</span>}
               </td>
-              <td>{row.class ? `${row.class}xx` : row.decision}</td>
+              <td>{row.class && !row.denied ? `${row.class}xx` : row.decision}</td>
               <Figures of={gone ? undefined : row} />
             </tr>
           )}
@@ -335,7 +341,7 @@ export function Request({ id }: { id: string }) {
   return (
     <>
       <Heading title={`Request ${id}`} note="Proxies keep a record of their most recent rejected and failed requests." />
-      <Panel title="Outcome" tools={record?.source && <a href={explainLink(record)}>{edgeName(record)}</a>}>
+      <Panel title="Outcome" tools={record?.source && <a href={callLink(record)}>{edgeName(record)}</a>}>
         <Loaded query={query}>
           {(e) => (
             <div class="pad stack">

@@ -14,8 +14,7 @@ import {
 } from "../gateways";
 import type { Alert, Flow, Gateway, GatewayCertificate, HostProblem, Report, Service } from "../model";
 import { HostLink, Requires, Status } from "../parts/admin";
-import { AlertBadges, Diagnosis } from "../parts/alert";
-import { Ago, Filter, Gaps, Heading, Loaded, Mark, Panel, ServiceLink, Stat, Table, usePage } from "../parts/basics";
+import { Ago, Filter, Gaps, Heading, Loaded, Mark, Panel, ServiceLink, Stat, Table } from "../parts/basics";
 import { CopyAs } from "../parts/copy";
 import { GatewayCertificates, gatewayCertificates, Hostnames } from "../parts/gateway";
 import { ErrorStat, TapLink, useWindow } from "../parts/traffic";
@@ -24,7 +23,7 @@ import { item, list, serviceOf, siteResults } from "../read";
 import { link, useParams } from "../route";
 import { fullName, may } from "../session";
 import { groupBy } from "../sums";
-import { useAlerts } from "./alerts";
+import { concerns, RelatedAlerts, useAlerts, useRelatedAlerts } from "./alerts";
 
 /** Polls the results of one gateway, or of all. After an error there is no data, so that old successes don't look current. */
 function useResults(gateway?: string): Query<Report | undefined> {
@@ -51,8 +50,7 @@ async function gatewayWarnings(names: string): Promise<HostProblem[]> {
   return warningsOf(await Promise.all(readable.map((name) => orNull(item<Service>("services", name)))));
 }
 
-const concerning = (gateway: string, alerts: Alert[] = []) =>
-  alerts.filter((a) => a.service === gateway || fullName(a.source ?? "") === gateway);
+const concerning = (gateway: string, alerts: Alert[] = []) => alerts.filter(concerns(gateway));
 
 const outcomeHeads = ["#Accepted", "#Rejected", "#Errors"];
 
@@ -151,13 +149,14 @@ function CertificateSummary({ of, of: [worst] }: { of: GatewayCertificate[] }) {
 
 export function OneGateway({ name }: { name: string }) {
   const { since, picker } = useWindow();
+  const [related] = useRelatedAlerts(name);
   return (
     <>
       <Heading title={`Gateway ${short(name)}`} note={`Requests and connections from outside the mesh over the last ${since}.`}>
         {may("read", "service", name) && (
           <>
             <a href={link("service", { name })}>Service</a>
-            <a href={link("time", { service: name })}>What changed?</a>
+            <a href={link("time", { service: name, at: related?.cause.since })}>What changed?</a>
           </>
         )}
         <TapLink src={name} />
@@ -207,7 +206,7 @@ function GatewayDetails({ name }: { name: string }) {
             </Stat>
             <ErrorStat of={outcome?.traffic} caveat={gatewayCaveat([name], flows, alerts, warnings)} />
           </div>
-          {alerts.length > 0 && <GatewayAlerts alerts={alerts} />}
+          <RelatedAlerts service={name} detailed />
           <Sites gateway={gateway} results={flows} alerts={alerts} warnings={warnings} />
           {flows && <Rejections results={flows} />}
           {gateway && <GatewayCertificates name={name} />}
@@ -215,25 +214,6 @@ function GatewayDetails({ name }: { name: string }) {
         </>
       )}
     </Loaded>
-  );
-}
-
-function GatewayAlerts({ alerts }: { alerts: Alert[] }) {
-  const { rows, pager } = usePage(alerts, 3);
-  return (
-    <Panel title="Alerts" tools={<a href={link("alerts")}>All alerts</a>}>
-      <ul class="rows">
-        {rows.map((a) => (
-          <li key={a.id} class="stack">
-            <h3>
-              <Status of={[a.severity, a.summary]} /> <AlertBadges of={a} />
-            </h3>
-            <Diagnosis of={a} resolved={false} />
-          </li>
-        ))}
-      </ul>
-      {pager}
-    </Panel>
   );
 }
 

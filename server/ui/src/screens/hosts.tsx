@@ -5,7 +5,7 @@ import { count, instanceState, none, pairs } from "../format";
 import { AddHost, DrainHost } from "../forms/host";
 import type { Instance } from "../model";
 import { HostLink, Leaves, Requires, Status, Tags } from "../parts/admin";
-import { Ago, EdgeLink, Filter, Heading, Loaded, Panel, Rank, ServiceLink, Stat, Table } from "../parts/basics";
+import { Ago, EdgeLink, Filter, Heading, Loaded, Panel, Properties, Rank, ServiceLink, Stat, Table } from "../parts/basics";
 import { CopyAs } from "../parts/copy";
 import { OldProxies, oldProxiesByHost, summarizeOldProxies } from "../parts/oldproxies";
 import { useQuery } from "../query";
@@ -174,18 +174,17 @@ function HostDetails({ host }: { host: Host }) {
           {status.old_proxies && <OldProxies node={name} />}
         </div>
         <Panel title="Details">
-          <dl class="pad properties">
-            <dt>Agent version</dt>
-            <dd>{status.version || none}</dd>
-            <dt>Proxy</dt>
-            <dd>{status.version ? (status.proxy ?? "mesh-proxy") : none}</dd>
-            <dt>Allowed services</dt>
-            <dd>{spec.services?.length ? <Tags of={spec.services} /> : "none"}</dd>
-            <dt>Labels</dt>
-            <dd>{spec.labels ? <Tags of={labelsOf(host)} /> : "none"}</dd>
-            <dt>Ephemeral</dt>
-            <dd>{status.forget_after ? `removed when unreachable for ${status.forget_after}` : "no"}</dd>
-          </dl>
+          <div class="pad">
+            <Properties
+              of={{
+                "Agent version": status.version || none,
+                Proxy: status.version ? (status.proxy ?? "mesh-proxy") : none,
+                "Allowed services": spec.services?.length ? <Tags of={spec.services} /> : "none",
+                Labels: spec.labels ? <Tags of={labelsOf(host)} /> : "none",
+                Ephemeral: status.forget_after ? `removed when unreachable for ${status.forget_after}` : "no",
+              }}
+            />
+          </div>
         </Panel>
       </div>
       {may("read", "operator") && (

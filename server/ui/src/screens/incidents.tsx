@@ -1,8 +1,8 @@
 // The list of open and resolved incidents, and the page for one. Notifications link to both addresses.
 import { now, request, withQuery } from "../api";
-import { clock, count, duration, none } from "../format";
+import { clock, count, duration, endState, none, sentence } from "../format";
 import { AlertActions } from "../forms/silence";
-import type { Incident, Tone } from "../model";
+import type { Incident, IncidentAlert, Tone } from "../model";
 import { Status } from "../parts/admin";
 import { AlertBadges, AlertLinks, Diagnosis, Symptom } from "../parts/alert";
 import { Ago, Choice, Empty, Filter, Heading, Loaded, Mark, Panel, Rank, Stat, Table } from "../parts/basics";
@@ -11,9 +11,9 @@ import { path } from "../read";
 import { link, setParams, useParams } from "../route";
 
 const maxListed = 500;
-const states = { all: "All", open: "Open", resolved: "Resolved" };
+const states = { all: "All", open: "Open", resolved: "Ended" };
 
-async function list(state: string, service?: string) {
+export async function listIncidents(state: string, service?: string) {
   const query = withQuery("incidents", { state: state === "all" ? undefined : state, service, limit: maxListed });
   const { incidents, total } = await request<{ incidents: Incident[] | null; total: number }>(query);
   return { incidents: incidents ?? [], total };
@@ -22,8 +22,8 @@ async function list(state: string, service?: string) {
 /** How long something lasted, or has lasted so far. */
 const lasted = (start?: string, end?: string) => (start ? duration((end ? Date.parse(end) : now()) - Date.parse(start)) : none);
 
-const stateOf = ({ severity, end }: { severity: Tone; end?: string }, ongoing = "open"): [Tone, string] =>
-  end ? ["ok", "resolved"] : [severity, ongoing];
+const stateOf = (i: Incident): [Tone, string] => (i.end ? endState(i.cause) : [i.severity, "open"]);
+const alertState = (a: IncidentAlert): [Tone, string] => (a.end ? endState(a) : [a.severity, "active"]);
 
 const severityName = (severity: Tone) => (severity === "fail" ? "Failure" : "Warning");
 const symptomCount = (i: Incident) => (i.symptoms?.length ?? 0) + (i.more_symptoms ?? 0);
@@ -40,7 +40,7 @@ const Moment = ({ at }: { at?: string }) =>
 export function Incidents() {
   const { service, state: chosen = "" } = useParams();
   const state = Object.hasOwn(states, chosen) ? chosen : "all";
-  const query = useQuery(5, list, state, service);
+  const query = useQuery(5, listIncidents, state, service);
   const { rows, rank } = useSteady(query.data?.incidents ?? [], (i) => i.id, `${state} ${service}`);
 
   return (
@@ -111,7 +111,7 @@ export function OneIncident({ id }: { id: string }) {
         {(i) => (
           <>
             <div class="stats">
-              <Stat label="State" value={i.end ? "Resolved" : "Open"} tone={stateOf(i)[0]}>
+              <Stat label="State" value={sentence(stateOf(i)[1])} tone={stateOf(i)[0]}>
                 Severity: {severityName(i.severity).toLowerCase()}
               </Stat>
               <Stat label="Started" value={clock(i.start)}>
@@ -138,7 +138,7 @@ const Cause = ({ incident: { cause, end } }: { incident: Incident }) => (
     <ol class="rows alerts">
       <li>
         <h3>
-          <Mark tone={stateOf(cause)[0]} />
+          <Mark tone={alertState(cause)[0]} />
           {cause.summary}
         </h3>
         {cause.end && !end && <p class="quiet">The cause ended at {clock(cause.end)}, but some of its symptoms are still active.</p>}
@@ -173,7 +173,7 @@ function Symptoms({ incident }: { incident: Incident }) {
         {(s) => (
           <tr key={s.incident ?? s.id}>
             <td>
-              <Status of={stateOf(s, "active")} />
+              <Status of={alertState(s)} />
             </td>
             <td class="wide">
               <Symptom of={s} />

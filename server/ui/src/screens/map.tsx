@@ -13,12 +13,10 @@ import type { Egress, Flow, Instance, Service } from "../model";
 import { Ago, Button, EdgeLink, Empty, Filter, Gaps, Heading, Loaded, Mark, Panel, Rank, Switch, Table } from "../parts/basics";
 import { Figures, figureHeads, figureKeys, useWindow } from "../parts/traffic";
 import { useQuery } from "../query";
-import { edgesOf, flows, isMeshGateway, list, serviceOf } from "../read";
+import { edgesOf, flows, isMeshGateway, list, maxFlows, serviceOf } from "../read";
 import { link, useParams } from "../route";
 import { fullName, may } from "../session";
 import { useSorted } from "../sort";
-
-const maxFlows = 20_000;
 
 async function load(since: string, focus: string) {
   const params = { since, sort: "errors", limit: maxFlows };
@@ -84,7 +82,7 @@ export function ServiceMap() {
       </Loaded>
       <Panel title="Explain a call between two services">
         <div class="pad">
-          <Filter fields={{ src: "Source service", dst: "Destination service" }} verb="Explain" />
+          <Filter fields={{ src: "Source service", dst: "Destination service" }} verb="Explain" navigates />
         </div>
       </Panel>
     </>

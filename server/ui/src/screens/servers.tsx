@@ -2,7 +2,7 @@
 import { failureTolerance, members, type Server, serverState } from "../fleet";
 import { count } from "../format";
 import { Requires, Status } from "../parts/admin";
-import { Ago, Heading, Loaded, Panel, Stat } from "../parts/basics";
+import { Ago, Heading, Loaded, Panel, Properties, Stat } from "../parts/basics";
 import { useQuery } from "../query";
 import { link } from "../route";
 
@@ -65,28 +65,20 @@ const Card = ({ server: s, leads }: { server: Server; leads: boolean }) => (
     title={s.name}
     tools={<span class={`badge ${leads ? "ok" : "quiet"}`}>{leads ? "leader" : s.store ? "member" : s.voter ? "voter" : "non-voter"}</span>}
   >
-    <dl class="pad properties">
-      <dt>State</dt>
-      <dd>
-        <Status of={serverState(s)} />
-      </dd>
-      <dt>Address</dt>
-      <dd>{s.address ?? "local"}</dd>
-      {!s.problem && (
-        <>
-          <dt>Version</dt>
-          <dd>{s.version}</dd>
-          <dt>Started</dt>
-          <dd>
-            <Ago at={s.started} />
-          </dd>
-          <dt>Agents</dt>
-          <dd>{s.agents}</dd>
-          <dt>Revision</dt>
-          <dd>{s.position.revision}</dd>
-        </>
-      )}
-    </dl>
+    <div class="pad">
+      <Properties
+        of={{
+          State: <Status of={serverState(s)} />,
+          Address: s.address ?? "local",
+          ...(!s.problem && {
+            Version: s.version,
+            Started: <Ago at={s.started} />,
+            Agents: String(s.agents),
+            Revision: String(s.position.revision),
+          }),
+        }}
+      />
+    </div>
     {[s.problem ?? [], s.broken ?? [], s.strangers ?? []].flat().map((text) => (
       <p class="notice fail">{text}</p>
     ))}

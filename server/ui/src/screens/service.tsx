@@ -28,7 +28,7 @@ import {
 import { StartRollout } from "../forms/rollout";
 import { EditWeights } from "../forms/weights";
 import type { Egress, Flow, Gateway, Instance, Item, Service } from "../model";
-import { Ago, Empty, edgeLink, Heading, Loaded, Mark, Opener, Panel, Rank, Stat, Table } from "../parts/basics";
+import { Ago, Empty, edgeLink, Heading, Loaded, Mark, Opener, Panel, Properties, Rank, Stat, Table } from "../parts/basics";
 import { Code, CopyAs, Exported } from "../parts/copy";
 import { Requests } from "../parts/endpoints";
 import { GatewayCertificates } from "../parts/gateway";
@@ -41,6 +41,7 @@ import { link } from "../route";
 import { fullName, may, session } from "../session";
 import { useSorted } from "../sort";
 import { sumFlows } from "../sums";
+import { RelatedAlerts } from "./alerts";
 
 const ofKind = async <I extends Item>(kind: string, name: string) => (may("read", kind, name) ? belongingTo<I>(`${kind}s`, name) : []);
 
@@ -92,6 +93,7 @@ export function OneService({ name }: { name: string }) {
           <>
             <ServedElsewhere of={service} />
             {!!service.spec.ports?.length && <Headline inbound={inbound} service={service} />}
+            <RelatedAlerts service={name} />
             {service.spec.ports?.length ? (
               <Traffic title="Inbound calls" of={called} />
             ) : (
@@ -285,27 +287,18 @@ function Instances({ name, called }: { name: string; called: boolean }) {
 
 function Details({ instance: { spec, status, ref } }: { instance: Instance }) {
   const node = useQuery(0, item, "nodes", spec.node);
-  const facts = [
-    ["Address", spec.external ?? spec.mesh_address],
-    ["Tags", spec.tags?.join(", ")],
-    ["Metadata", pairs(spec.meta)],
-    ["Down", status.down],
-    ["Ejected", pairs(status.ejected?.by)],
-    ...(status.checks ?? []).map((c) => ["Check", `${c.name}: ${c.health}. ${c.output ?? ""}`]),
-  ];
   return (
     <>
-      <dl>
-        {facts.map(
-          ([term, text]) =>
-            text && (
-              <>
-                <dt>{term}</dt>
-                <dd>{text}</dd>
-              </>
-            ),
-        )}
-      </dl>
+      <Properties
+        of={{
+          Address: spec.external ?? spec.mesh_address,
+          Tags: spec.tags?.join(", "),
+          Metadata: pairs(spec.meta),
+          Down: status.down,
+          Ejected: pairs(status.ejected?.by),
+          Checks: status.checks?.map((c) => <p key={c.name}>{`${c.name}: ${c.health}. ${c.output ?? ""}`}</p>),
+        }}
+      />
       <Code text={`meshctl ${status.drain ? "undrain" : "drain"} -n ${ref.parts[0]} ${ref.parts[1]}/${spec.id} --node ${spec.node}`} />
       <p class="quiet">Instances are defined on their hosts. The servers store this definition of the instance's node:</p>
       <Loaded query={node}>{(n) => <Exported resources={[n]} />}</Loaded>

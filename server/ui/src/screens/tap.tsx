@@ -1,13 +1,13 @@
 // The live request view, which streams requests and TCP connections as they complete.
 import { useState } from "preact/hooks";
 import { meshctl } from "../commands";
-import { bytes, callName, clock, count, edgeName, latency, none, recordTone, short } from "../format";
+import { bytes, callName, clock, count, edgeName, latency, none, recordTone, resultText, sentence, short } from "../format";
 import type { TapRecord, Tone } from "../model";
 import { isService } from "../names";
 import { Button, Dialog, EdgeLink, Empty, Filter, Gaps, Heading, Mark, Panel, Problem, Properties, Switch, Table } from "../parts/basics";
 import { Code } from "../parts/copy";
-import { paused } from "../query";
-import { named } from "../read";
+import { paused, useQuery } from "../query";
+import { item, named } from "../read";
 import { link, useParams } from "../route";
 import { fullName, may } from "../session";
 import { useStore } from "../store";
@@ -35,7 +35,14 @@ export function LiveRequests() {
         <Switch parameter="denied">Denied only</Switch>
       </div>
       {may("tap", "service", service) ? (
-        <Stream key={JSON.stringify(filter)} filter={filter} />
+        <>
+          {[...new Set([src, dst].map((name) => fullName(name ?? "")))]
+            .filter((name) => isService(name) && may("read", "service", name))
+            .map((name) => (
+              <UnknownService key={name} name={name} />
+            ))}
+          <Stream key={JSON.stringify(filter)} filter={filter} />
+        </>
       ) : (
         <Panel title="Requests">
           <Empty>
@@ -46,6 +53,16 @@ export function LiveRequests() {
     </>
   );
 }
+
+/** Warns about a filter that names no service. The server's message suggests a similar name. */
+function UnknownService({ name }: { name: string }) {
+  const { error } = useQuery(10, item, "services", name);
+  return error?.code === "not_found" ? <p class="notice warn">{sentence(error.message)}</p> : null;
+}
+
+/** A gateway records a client that it rejects as a call to itself. */
+const atGateway = (r: TapRecord) => r.verdict === "refused" && !!r.source && r.source === r.destination;
+const endsOf = (r: TapRecord) => (atGateway(r) ? `client → ${short(r.source)}` : edgeName(r));
 
 function Stream({ filter }: { filter: TapFilter }) {
   const [pausedHere, pauseHere] = useState(false);
@@ -105,15 +122,6 @@ function Stream({ filter }: { filter: TapFilter }) {
   );
 }
 
-function resultText(r: TapRecord): string {
-  const status = [r.status, r.grpc_status && `gRPC ${r.grpc_status}`].filter(Boolean).join(" ");
-
-  if (r.verdict === "failed") return `${status} ${r.reason ?? r.verdict}`;
-  if (r.verdict !== "passed") return `${status} ${r.verdict}`;
-  if (r.kind === "tcp") return r.opened ? "opened" : "closed";
-  return r.status ? status : (r.reason ?? "no response");
-}
-
 function Row({ record, select }: { record: TapRecord; select: (record: TapRecord) => void }) {
   const result = resultText(record);
   return (
@@ -123,9 +131,7 @@ function Row({ record, select }: { record: TapRecord; select: (record: TapRecord
           {clock(record.time)}
         </Button>
       </td>
-      <td>
-        <EdgeLink of={record} />
-      </td>
+      <td>{atGateway(record) ? <a href={link("gateway", { name: record.source })}>{endsOf(record)}</a> : <EdgeLink of={record} />}</td>
       <td>
         <code>{callName(record)}</code>
       </td>
@@ -139,7 +145,7 @@ function Row({ record, select }: { record: TapRecord; select: (record: TapRecord
 }
 
 const Details = ({ record: r, close }: { record: TapRecord; close: () => void }) => (
-  <Dialog title={edgeName(r)} close={close}>
+  <Dialog title={endsOf(r)} close={close}>
     <Properties
       of={{
         Request: <code>{callName(r)}</code>,
@@ -156,6 +162,6 @@ const Details = ({ record: r, close }: { record: TapRecord; close: () => void })
         "Trace ID": r.trace_id,
       }}
     />
-    {r.source && r.destination && <a href={explainLink(r)}>Explain this call</a>}
+    {explainLink(r) && <a href={explainLink(r)}>Explain this call</a>}
   </Dialog>
 );

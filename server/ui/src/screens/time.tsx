@@ -2,58 +2,118 @@
 import { useState } from "preact/hooks";
 import { now } from "../api";
 import { TrafficCharts } from "../charts/traffic";
-import { gapsOf, shifts } from "../compare";
-import { callRate, calls, clock, count, dependencies, duration, iso, latency, none, percent, perSecond, unsuccessful } from "../format";
+import { callChain, gapsOf, shifts } from "../compare";
+import {
+  calls,
+  clock,
+  count,
+  dependencies,
+  duration,
+  edgeName,
+  hasTraffic,
+  iso,
+  latency,
+  none,
+  p99,
+  percent,
+  short,
+  throughput,
+  unsuccessful,
+} from "../format";
+import { matches } from "../map/graph";
 import type { Flow, Timeline } from "../model";
 import { Button, EdgeLink, Filter, Gaps, Heading, Loaded, Panel, Table } from "../parts/basics";
 import { useWindow } from "../parts/traffic";
 import { useQuery, useSettled } from "../query";
-import { edgesOf, events, flows } from "../read";
+import { edgesOf, events, flows, maxFlows } from "../read";
 import { setParams, useParams } from "../route";
+import { fullName } from "../session";
+import { RelatedAlerts } from "./alerts";
 
 const maxEvents = 1000;
 const notches = 120;
 
+const changes = (params: { service?: string; kind?: string; since: string; until: string }) =>
+  events({ ...params, dependencies: params.service && true, limit: maxEvents });
+
+/** Loads the calls to a service. A gateway or a job receives none, so it gets the calls that it makes instead. */
+async function loadTraffic(service: string | undefined, length: number, end?: number) {
+  const until = Math.ceil((end ?? now()) / 1000) * 1000;
+  const range = { since: iso(until - length), until: iso(until) };
+  const [inbound, timeline] = await Promise.all([
+    flows({ by: "time", dst: service, ...range }),
+    changes({ service, ...range }).catch(() => undefined), // the list of changes reports the error
+  ]);
+  if (!service || inbound.flows.some(hasTraffic)) return { until, timeline, report: inbound, direction: "to" };
+
+  const outbound = await flows({ by: "time", src: service, ...range });
+  return { until, timeline, report: outbound, direction: outbound.flows.some(hasTraffic) ? "from" : "to or from" };
+}
+
+interface Selection {
+  service?: string;
+  /** The length of each window, in milliseconds. */
+  span: number;
+  /** Without a selected time, the second window ends now. */
+  at?: number;
+}
+
+function windowsOf({ span, at = now() - span }: Selection) {
+  const middle = Math.min(at, now() - 1000);
+  return { since: iso(middle - span), at: iso(middle), until: iso(Math.min(middle + span, now())) };
+}
+
+function changesAround(selection: Selection, kind?: string) {
+  const { since, until } = windowsOf(selection);
+  return changes({ service: selection.service, kind, since, until });
+}
+
 export function Time() {
   const params = useParams();
   const { service, kind } = params;
-  const { length, picker } = useWindow("1h");
-  const [opened, setOpened] = useState(now);
+  const { length, every, picker } = useWindow("1h");
   const [dragged, drag] = useState<number>();
   const span = length / 4;
-  const chosen = Date.parse(params.at ?? "");
-  // The axis stands still. It ends now, unless the chosen moment would not be on it.
-  const end = Date.parse(params.until ?? "") || opened;
-  const until = Math.ceil((chosen < end - length ? chosen + length / 2 : end) / 1000) * 1000;
+  const chosen = Date.parse(params.at ?? "") || undefined;
+
+  // The axis follows the present, unless the selected time would not be on it.
+  const pinned = Date.parse(params.until ?? "") || undefined;
+  const end = chosen && chosen < (pinned ?? now()) - length ? chosen + length / 2 : pinned;
+  const traffic = useQuery(end ? 0 : every, loadTraffic, service, length, end);
+  const until = traffic.data?.until ?? end ?? now();
   const since = until - length;
-  const at = Math.min(dragged ?? (chosen || until - span), until - 1000);
-  const settled = useSettled(at);
+
+  const selected = dragged ?? chosen ?? (end && end - span);
+  const at = selected ?? until - span;
+  const selection = { service, span, at: useSettled(selected) };
+  const refresh = !selection.at || selection.at + span > now() ? every : 0;
+  const near = useQuery(refresh, changesAround, selection, kind);
+
   const choose = (time: number) => {
-    setParams({ at: iso(time), until: iso(until) });
+    setParams({ at: iso(time), until: end && iso(end) });
     drag(undefined);
-  };
-  const catchUp = () => {
-    setOpened(now());
-    setParams({ until: undefined, at: undefined });
   };
   const x = (time: number) => (100 * (Math.max(since, Math.min(until, time)) - since)) / length;
   const moment = (slider: HTMLInputElement) => since + (slider.valueAsNumber * length) / notches;
-  const traffic = useQuery(0, flows, { by: "time", dst: service, since: iso(since), until: iso(until) });
-  const all = useQuery(0, events, { service, since: iso(since), until: iso(until), limit: maxEvents });
-  const around = { since: iso(settled - span), until: iso(Math.min(settled + span, until)) };
-  const near = useQuery(0, events, { service, kind, ...around, limit: maxEvents });
   return (
     <>
       <Heading title="History" note={`Move the slider to compare the ${duration(span)} before and after a point in time.`}>
         <Filter fields={{ service: "service or namespace/*" }} />
         {picker}
       </Heading>
+      {service && !end && <RelatedAlerts service={fullName(service)} />}
       <Panel
         title={`Around ${clock(at)}`}
         tools={
-          <Button look="plain" onClick={catchUp}>
-            Jump to now
-          </Button>
+          <>
+            <span class="quiet">
+              {service && traffic.data && `Calls ${traffic.data.direction} ${short(service)}. `}
+              {end && "This time range is fixed, and doesn't update."}
+            </span>
+            <Button look="plain" onClick={() => setParams({ until: undefined, at: undefined })}>
+              Jump to now
+            </Button>
+          </>
         }
       >
         <div class="timeline">
@@ -61,7 +121,7 @@ export function Time() {
             <div class="window" style={{ left: `${x(at - span)}%`, right: `${100 - x(at)}%` }} />
             <div class="window after" style={{ left: `${x(at)}%`, right: `${100 - x(at + span)}%` }} />
             <div class="above">
-              <Loaded query={traffic}>{(report) => <TrafficCharts report={report} range={[since, until]} />}</Loaded>
+              <Loaded query={traffic}>{({ report }) => <TrafficCharts report={report} range={[since, until]} />}</Loaded>
             </div>
             <input
               type="range"
@@ -72,12 +132,12 @@ export function Time() {
               onInput={(e) => drag(moment(e.currentTarget))}
               onChange={(e) => choose(moment(e.currentTarget))}
             />
-            <Loaded query={all}>{(timeline) => <Lanes timeline={timeline} x={x} only={kind} />}</Loaded>
+            {traffic.data?.timeline && <Lanes timeline={traffic.data.timeline} x={x} only={kind} />}
           </div>
         </div>
       </Panel>
       <div class="halves">
-        <Comparison service={service} at={iso(settled)} {...around} />
+        <Comparison selection={selection} refresh={refresh} />
         <Panel
           title={`Changes in both windows${kind ? `: ${kind}` : ""}`}
           tools={
@@ -151,35 +211,43 @@ function Lanes({ timeline, x, only }: { timeline: Timeline; x: (time: number) =>
   );
 }
 
-interface Windows {
-  service?: string;
-  since: string;
-  at: string;
-  until: string;
-}
+async function compare(selection: Selection) {
+  const { service } = selection;
+  const { since, at, until } = windowsOf(selection);
+  const load = (range: { since: string; until: string }) =>
+    Promise.all([edgesOf(service, range), service ? flows({ ...range, sort: "errors", limit: maxFlows }) : undefined]);
 
-async function compare({ service, since, at, until }: Windows) {
   // The traffic history rounds a window out to its resolution, so the first window ends where the second actually starts.
-  const after = await edgesOf(service, { since: at, until });
-  const before = await edgesOf(service, { since: iso(Math.min(Date.parse(since), Date.parse(after.since) - 1000)), until: after.since });
+  const [after, meshAfter] = await load({ since: at, until });
+  const border = Date.parse(after.since);
+  const start = Math.min(Date.parse(since), border - 1000);
+  const [before, meshBefore] = await load({ since: iso(start), until: after.since });
+
+  // The cause of a service's failures can be anywhere down its call chain.
+  const mesh = [...(meshBefore?.flows ?? []), ...(meshAfter?.flows ?? [])];
+  const subjects = mesh.flatMap(({ source = "" }) => (matches(fullName(service ?? ""), source) ? [source] : []));
+  const chain = callChain(subjects, mesh);
+  const inChain = (all: Flow[] = []) => all.filter((f) => chain.has(f.source ?? ""));
+  const later = [...inChain(meshAfter?.flows), ...after.flows];
+
   return {
-    rows: shifts(before.flows, after.flows),
-    edges: after.total,
-    border: after.since,
-    ...gapsOf(before, after),
+    rows: shifts([...inChain(meshBefore?.flows), ...before.flows], later, (Date.parse(until) - border) / (border - start)),
+    edges: Math.max(after.total, new Set(later.map(edgeName)).size),
+    border,
+    ...gapsOf(before, after, meshBefore ?? {}, meshAfter ?? {}),
   };
 }
 
 const Side = ({ of }: { of?: Flow }) => (
   <td class="n">
-    {of ? `${perSecond(callRate(of))} · p99 ${latency(of.p99_ms)}` : none}
+    {of ? `${throughput(of)} · p99 ${latency(p99(of))}` : none}
     {of && unsuccessful(of) > 0 && <p class="fail small">{percent(unsuccessful(of), calls(of))} failed or rejected</p>}
   </td>
 );
 
-const Comparison = (windows: Windows) => (
+const Comparison = ({ selection, refresh }: { selection: Selection; refresh: number }) => (
   <Panel title="Changed dependencies">
-    <Loaded query={useQuery(0, compare, windows)}>
+    <Loaded query={useQuery(refresh, compare, selection)}>
       {({ rows, edges, border, silent, inexact }) => (
         <>
           <Table
@@ -189,7 +257,7 @@ const Comparison = (windows: Windows) => (
             empty={
               edges
                 ? `No dependencies are new, lost, slower or failing more often (${dependencies(edges)} checked).`
-                : "No evidence: no calls were recorded in either window."
+                : "No evidence: no calls were recorded after this time."
             }
           >
             {(s) => (
