@@ -43,7 +43,7 @@ async function ownCalls(page: Page) {
     .getByRole("button")
     .click();
   await page.getByRole("link", { name: "Explain this call" }).click();
-  await sees(panel(page, "Outcome"), /no site matches/i);
+  await sees(panel(page, "Outcome"), /REFUSED by the gateway: no site/);
   assert.doesNotMatch(await page.locator("main").innerText(), /by policy|Allow for/);
 }
 

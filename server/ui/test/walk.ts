@@ -68,6 +68,10 @@ async function allowAndUndo(page: Page) {
   assert.match(await stage(report), /^403/);
   console.log("allow for 2 h: the next request got 200, and after undo 403");
   await button(page, "Dismiss").click();
+
+  await open(page, "time?service=batch/reports&kind=intention");
+  await sees(page, /^undo: intention batch\/reports → api/);
+  await sees(page, /batch\/reports → api created: /);
 }
 
 async function search(page: Page, text: string) {
