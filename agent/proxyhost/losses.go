@@ -161,7 +161,7 @@ func (t *lossTotal) describe() catalog.Problem {
 		route += " to " + problem.Subject
 	case t.listener != "":
 		problem.Subject = t.listener
-		route += " on listener " + t.listener
+		route += " through " + proxy.Describe(t.listener)
 	}
 
 	connections := fmt.Sprintf("%d connections %s were", t.count, route)
