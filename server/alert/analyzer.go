@@ -97,10 +97,13 @@ func (a *analyzer) judge(findings []finding, past *recollection, now time.Time) 
 	leftover := func(f *finding) bool { return past.isLeftover(f, now) }
 
 	// The alerts that the lifecycle holds can still be causes or symptoms, so they take part in a second correlation.
+	past.date(findings, now)
 	alerts, symptoms := correlate(findings, leftover)
-	verdicts, held := a.held(alerts, past, now)
-	if len(held) > 0 {
-		findings = mergeFindings(findings, held)
+
+	missing := a.judgeMissing(alerts, findings, past, now)
+	if len(missing.roots) > 0 {
+		findings = mergeFindings(findings, missing.roots)
+		past.date(findings, now)
 		alerts, symptoms = correlate(findings, leftover)
 	}
 	past.keepNames(alerts)
@@ -112,23 +115,33 @@ func (a *analyzer) judge(findings []finding, past *recollection, now time.Time) 
 	for _, one := range alerts {
 		roots[one.ID] = one.CausedBy == ""
 	}
-	alerts = groupByNode(alerts, byID, a.latest.graph)
+	alerts = missing.withSymptoms(groupByNode(alerts, byID, a.latest.graph))
 
 	seen := map[string]lifecycle.Observation{}
 	for id, before := range past.alerts {
+		o := missing.ending(before.Alert)
 		before.Signal = nil
-		seen[id] = lifecycle.Observation{Memo: before.encode()}
+		o.Memo = before.encode()
+		seen[id] = o
 	}
 
-	for _, one := range alerts {
+	for i, one := range alerts {
 		before := past.alerts[one.ID]
 		next := before.renewed(cmp.Or(byID[one.ID], &finding{}), roots[one.ID], symptoms[one.ID], now)
 
-		o, isHeld := verdicts[one.ID]
-		if isHeld {
-			next.Explains, next.DueTo = before.Explains, before.DueTo
+		o, isMissing := missing.verdicts[one.ID]
+		if isMissing && before.StaysActive(o, now) {
+			next.Explains, next.DueTo, next.Signal = before.Explains, before.DueTo, before.Signal
 		} else {
-			o.Evidence = lifecycle.Bad
+			o = lifecycle.Observation{Evidence: lifecycle.Bad}
+			if next.Signal != nil {
+				next.Signal.endRun()
+			}
+		}
+
+		// A failure that dips to a warning hasn't recovered, but a receiver of only failures would be told so.
+		if before.Active && (before.Signal != nil || before.Trend != nil) && before.Alert.Severity == client.FactFail {
+			alerts[i].Severity = client.FactFail
 		}
 
 		o.Memo = next.encode()
@@ -143,7 +156,7 @@ func (a *analyzer) judge(findings []finding, past *recollection, now time.Time) 
 func (a *analyzer) query(ctx context.Context, past *recollection, now time.Time) (v *survey, restarted bool) {
 	hosts, s := a.mesh.Hosts(), a.mesh.State()
 	size, age := state.Leases.Len(s), now.Sub(a.trends.screened)
-	if age < trendInterval(size) {
+	if age < trendInterval(size)-freshFor/2 { // a timer with the same interval can fire slightly early
 		return a.surveyor.survey(ctx, hosts, s, now), false
 	}
 
@@ -158,7 +171,7 @@ func (a *analyzer) query(ctx context.Context, past *recollection, now time.Time)
 	var group sync.WaitGroup
 	group.Go(func() { a.trends.screen(ctx, hosts, now) })
 	if restarted = age > 2*trendInterval(size)+trendStep; !restarted {
-		group.Go(func() { a.trends.examine(ctx, hosts, past, now) })
+		group.Go(func() { a.trends.examine(ctx, hosts, past, newChangeLog(a.events(now)), now) })
 	}
 	if v == nil {
 		v = a.surveyor.survey(ctx, hosts, s, now)
@@ -205,7 +218,7 @@ func (a *analyzer) survey(ctx context.Context, past *recollection, now time.Time
 		a.trends.chooseSuspects(in)
 	}
 	if restarted {
-		a.trends.examine(ctx, a.mesh.Hosts(), past, now)
+		a.trends.examine(ctx, a.mesh.Hosts(), past, in.changes, now)
 	}
 	a.lasting = append(in.trendFindings(a.trends.trends), flappingServices(s, in.changes, now)...)
 }

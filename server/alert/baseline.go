@@ -29,6 +29,8 @@ type baseline struct {
 	sample
 	// tolerated holds the failed calls of the periods in which the caller still served all of its own.
 	tolerated fraction
+	// harmful holds the failed calls that the caller's own errors match.
+	harmful fraction
 }
 
 func (b *baseline) known() bool { return b.Latency.Count() >= leastForBaseline }
@@ -137,6 +139,7 @@ func (r *baselineReader) baselines() baselines {
 			s, b := experienced(both.caller, both.destination, tcp[p]), at(all, p)
 			b.learn(&s)
 			b.tolerated = b.tolerated.plus(toleratedFailures(inbound[p.from], &s))
+			b.harmful = b.harmful.plus(matchedFailures(inbound[p.from], &s))
 		}
 	}
 	return all
@@ -151,6 +154,13 @@ func toleratedFailures(inbound fraction, outbound *sample) fraction {
 	return failed
 }
 
+// matchedFailures returns a service's errors among the inbound calls that may have made one of its failed outbound calls.
+func matchedFailures(inbound fraction, outbound *sample) fraction {
+	exposed := min(float64(outbound.failed()), inbound.calls)
+
+	return fraction{min(inbound.bad, exposed), exposed}
+}
+
 // mergeBaselines combines the baselines of several periods, oldest first. Only the newest says what callers tolerate.
 func mergeBaselines(periods []period) baselines {
 	all := baselines{}
@@ -158,7 +168,7 @@ func mergeBaselines(periods []period) baselines {
 		for p, b := range period.baselines {
 			sum := at(all, p)
 			sum.learn(&b.sample)
-			sum.tolerated = b.tolerated
+			sum.tolerated, sum.harmful = b.tolerated, b.harmful
 		}
 	}
 	return all

@@ -104,10 +104,18 @@ type finding struct {
 	// implied findings hold only if nothing else explains them. They are never listed as symptoms.
 	implied bool
 
+	// started is when the problem started, as far as is known. wasRoot is set if the finding was a root cause in the
+	// last scan, and independent if it has been one for causeLag.
+	started              time.Time
+	wasRoot, independent bool
+
 	// correlate sets these fields. parent is the direct cause, or nil if the finding is its own root.
 	parent, root *finding
 	visited      bool
 }
+
+// causeLag is how much later than its symptom a cause can seem to start, because detecting it takes time.
+const causeLag = 30 * time.Second
 
 // maxPath limits the services in a symptom's path.
 const maxPath = 16
@@ -210,6 +218,11 @@ func (f *finding) sufficientCauses(explainedBy map[condition][]*finding) []possi
 func (f *finding) accepts(root *finding) bool {
 	// Over minutes, a few errors or slow calls of a dependency are bound to coincide with the finding's.
 	if f.lasting && !root.lasting && (root.certainty == pending || root.certainty == minor && (root.Code == "errors" || root.Code == "latency")) {
+		return false
+	}
+
+	// Another service's problem can't have caused an older one, and two that have lasted side by side stay separate.
+	if f.wasRoot && root.Service != f.Service && (root.started.Sub(f.started) > causeLag || f.independent && root.independent) {
 		return false
 	}
 

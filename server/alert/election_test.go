@@ -93,7 +93,7 @@ func TestMissingHostsResolveNothing(t *testing.T) {
 		for _, step := range []struct {
 			from, to int
 			want     lifecycle.Phase
-		}{{-30, 20, lifecycle.Pending}, {21, 100, lifecycle.Firing}, {101, 130, lifecycle.Recovering}, {131, 180, lifecycle.Resolved}} {
+		}{{-30, 20, lifecycle.Pending}, {21, 100, lifecycle.Firing}, {101, 110, lifecycle.Recovering}, {111, 180, lifecycle.Resolved}} {
 			servers.recorded(events, step.from, step.to)
 
 			if got := servers.States(time.Now())[alertID].Phase; got != step.want {

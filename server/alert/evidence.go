@@ -228,9 +228,13 @@ func (e *edge) harmfulFailures(during streak, callerErrors uint64) float64 {
 	for i := range max(steps-len(e.from.inbound.failing().span())-1, 0) {
 		tolerated = tolerated.plus(toleratedFailures(e.from.inbound[i].share(errorsOnly), &e.seen[i]))
 	}
-	// Calls that have always failed are suspect only if they match the caller's errors one to one.
-	if usual := ratio(e.usual.failed(), e.usual.Calls()); usual > 0.9 && (failed > 1.2*float64(callerErrors) || failed < 0.8*float64(callerErrors)) {
-		return 0
+	// If the calls have never worked, nothing shows that the caller needs them. They must match its errors one to one,
+	// and for too long to be chance.
+	if window := e.seen.sum(wholeWindow()); ratio(e.usual.failed()+window.failed(), e.usual.Calls()+window.Calls()) > 0.9 {
+		matched := e.usual.harmful.plus(matchedFailures(e.from.inbound.sum(wholeWindow()).share(errorsOnly), window))
+		if matched.lowerBound() < 0.7 || failed < 0.8*float64(callerErrors) {
+			return 0
+		}
 	}
 	if tolerated.bad >= leastCalls {
 		failed -= tolerated.rate() * float64(seen.Calls())

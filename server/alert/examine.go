@@ -7,6 +7,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/internal/lifecycle"
 )
 
 const (
@@ -40,9 +41,9 @@ type checkpoint struct {
 	Measure counter `json:"measure"`
 	Onset   int64   `json:"onset"`
 	LastBad int64   `json:"last_bad"`
-	// Usual and Current are the bad calls and all calls.
-	Usual   [2]float64 `json:"usual"`
-	Current [2]float64 `json:"current"`
+	// Usual and Current are the shift's baseline and its recent calls.
+	Usual   fraction `json:"usual"`
+	Current fraction `json:"current"`
 	// Caller and Target are the scope: a method, a path, a node and an instance.
 	Caller spiffe.ID `json:"caller,omitzero"`
 	Target [4]string `json:"target"`
@@ -54,15 +55,14 @@ func (t *trend) checkpoint() *checkpoint {
 	return &checkpoint{
 		Measure: t.bad, Onset: t.onset, LastBad: t.lastBad.end, recurring: t.recurring(),
 		Caller: t.scope.caller, Target: [4]string{t.scope.method, t.scope.path, t.scope.node, t.scope.instance},
-		Usual: [2]float64{t.usual.bad, t.usual.calls}, Current: [2]float64{t.current.bad, t.current.calls},
+		Usual: t.usual, Current: t.current,
 	}
 }
 
 func (c *checkpoint) resume(m *measure) *trend {
-	usual, current := fraction{c.Usual[0], c.Usual[1]}, fraction{c.Current[0], c.Current[1]}
 	scope := part{caller: c.Caller, method: c.Target[0], path: c.Target[1], node: c.Target[2], instance: c.Target[3]}
 
-	return &trend{shift: shift{measure: m, onset: c.Onset, usual: usual, current: current}, scope: scope}
+	return &trend{shift: shift{measure: m, onset: c.Onset, usual: c.Usual, current: c.Current}, scope: scope}
 }
 
 // A blame is a dependency whose bad calls account for its caller's.
@@ -80,6 +80,9 @@ type examination struct {
 	// lately is the start of the finest steps, and now their end.
 	lately, now int64
 	past        *recollection
+	changes     changeLog
+	// endings receives the verdicts on the trends that end.
+	endings map[trendKey]lifecycle.Observation
 }
 
 // update returns those of a service's trends that haven't ended, followed by any new ones.
@@ -103,12 +106,16 @@ func (e *examination) update(service catalog.Name, trends []*trend) []*trend {
 	}
 
 	trends = slices.DeleteFunc(trends, func(t *trend) bool {
-		t.follow(h.curve(t.measure, t.scope))
-		if t.ended(e.now) {
-			repaired[t.kind] = t.lastBad.end
-		}
+		c := h.curve(t.measure, t.scope)
+		t.follow(c)
 
-		return t.ended(e.now) || t.accepted(e.now)
+		o := t.verdict(c, e.changes[service.String()], e.now)
+		if o.Evidence == lifecycle.Bad {
+			return false
+		}
+		repaired[t.kind], e.endings[trendKey{service, t.bad}] = t.lastBad.end, o
+
+		return true
 	})
 
 	for _, m := range e.measures {
@@ -352,7 +359,7 @@ func (e *examination) blames(h history, t *trend) (chain []blame) {
 	usual := t.usual.rate()
 
 	for len(chain) < maxBlames {
-		b, cause := e.blame(h, t, m, effect.after(t.from), usual)
+		b, cause := e.blame(h, t, m, effect, usual)
 		if b.measure == nil || slices.ContainsFunc(chain, func(o blame) bool { return o.dependency == b.dependency }) {
 			break
 		}
@@ -368,7 +375,8 @@ func (e *examination) blames(h history, t *trend) (chain []blame) {
 
 // blame returns the dependency whose extra bad calls coincide with at least half of the effect's, and its curve. Its measure is nil if
 // there is none.
-func (e *examination) blame(h history, t *trend, of *measure, effect curve, usual float64) (best blame, cause curve) {
+func (e *examination) blame(h history, t *trend, of *measure, whole curve, usual float64) (best blame, cause curve) {
+	effect := whole.after(t.from)
 	most := contrast{fraction{usual, 1}, effect.total()}.excess() / 2
 
 	for _, p := range slices.SortedFunc(maps.Keys(h), part.compare) {
@@ -385,7 +393,10 @@ func (e *examination) blame(h history, t *trend, of *measure, effect curve, usua
 			// Another measure must explain clearly more, so that the cause doesn't alternate.
 			own := history{p: h[p]}.curve(m, p)
 			matched := coinciding(effect, own, usual, c.before.rate())
-			if matched >= most && !outlasts(t.latestPart(effect), own, usual, c.before.rate()) {
+			exceeded := func(part curve) bool { return exceeds(part, own, usual, c.before.rate()) }
+
+			// A dependency that failed later, or has recovered, may explain most of a trend, but not its start or its present.
+			if matched >= most && !exceeded(t.partBefore(whole, own, m)) && !exceeded(t.latestPart(effect)) {
 				best, cause, most = blame{m, p.dependency, c}, own, 1.2*matched
 			}
 		}
@@ -394,14 +405,23 @@ func (e *examination) blame(h history, t *trend, of *measure, effect curve, usua
 	return best, cause
 }
 
+// partBefore returns the points of an effect from the trend's onset to the likeliest onset of a possible cause.
+func (t *trend) partBefore(effect, cause curve, m *measure) curve {
+	onset := cause.likeliestOnset(cause.index(t.onset), m.prior)
+	if onset == len(cause) {
+		return nil
+	}
+
+	return effect[:effect.index(cause[onset].start)].after(t.onset)
+}
+
 // latestPart returns the points of a curve from the end of the trend's current burst.
 func (t *trend) latestPart(c curve) curve {
 	return c.after(max(t.latest, t.lastBad.end-momentLength))
 }
 
-// outlasts reports whether an effect clearly has bad calls that a cause doesn't match. A dependency that has recovered
-// may explain most of a trend, but not the part that an operator has to fix.
-func outlasts(effect, cause curve, usualEffect, usualCause float64) bool {
+// exceeds reports whether an effect clearly has bad calls that a cause doesn't match.
+func exceeds(effect, cause curve, usualEffect, usualCause float64) bool {
 	excess := contrast{fraction{usualEffect, 1}, effect.total()}.excess()
 
 	return excess >= leastCalls && 4*coinciding(effect, cause, usualEffect, usualCause) < excess

@@ -55,7 +55,7 @@ func expiringIntentions(s *state.Snapshot, trustDomain string, changes changeLog
 		}
 		f.Add(client.Alert{
 			Code: diagnosis.CodeIntentionExpiring, Severity: client.FactWarn, Service: destinationOf(key),
-			Summary: fmt.Sprintf("intention %s is in use and expires in %s", key, catalog.Duration(one.Expires.Sub(now).Round(time.Second))),
+			Summary: fmt.Sprintf("intention %s is in use and expires at %s", key, one.Expires.UTC().Format(time.RFC3339)),
 			Cause:   cause + one.Expires.UTC().Format(time.RFC3339),
 			Remedy:  "if the calls are still needed, extend it",
 			Command: shell.Command("meshctl intention allow %s %s --add --for 24h", one.Source, one.Destination),

@@ -92,8 +92,10 @@ type verdict struct {
 	unclear bool
 }
 
+// addWithVerdict adds a finding whose cause so far holds its figures.
 func (in *inference) addWithVerdict(f finding, v verdict) {
-	if f.Cause, f.Command, f.dueTo = v.cause, v.command, v.dueTo; v.unclear {
+	f.Cause += "; " + v.cause
+	if f.Command, f.dueTo = v.command, v.dueTo; v.unclear {
 		wait := is(undiagnosed, f.ID)
 		f.dueTo = append(slices.Clip(f.dueTo), wait)
 		in.found = append(in.found, finding{certainty: pending, explains: []condition{wait}})
@@ -129,21 +131,29 @@ func (in *inference) errors(s *service) {
 	if most == 0 {
 		return
 	}
-	f.Summary = fmt.Sprintf("service %s: %.0f%% of its calls fail", s.title(), max(1, 100*ratio(sum.Errors, sum.Calls())))
+	f.Summary, f.Severity = failing.headline(s), severityOf(sum.share(errorsOnly))
+	f.Cause = fmt.Sprintf("%.0f%% of its calls fail", max(1, 100*ratio(sum.Errors, sum.Calls())))
 	if unusual && !frequent(sum.Errors, sum.Calls()) {
-		f.Summary += fmt.Sprintf(", up from %.2f%%", 100*ratio(s.usual.Errors, s.usual.Calls()))
-	}
-	if ratio(sum.Errors, sum.Calls()) >= failShare {
-		f.Severity = client.FactFail
+		f.Cause += fmt.Sprintf(", up from %.2f%%", 100*ratio(s.usual.Errors, s.usual.Calls()))
 	}
 	if f.certainty == confirmed {
 		main.cause += in.onlyCaller(s, r.span(), errorsOnly)
 	}
 	if f.certainty == confirmed && s.local {
 		f.node = s.outlierNode(errorsOnly)
-		f.signal = newSignal(s, s.inbound.sum(r).share(errorsOnly), errorsOnly)
 	}
+	f.signal = in.newSignal(signal{}, s, r)
 	in.addWithVerdict(f, main)
+}
+
+// severityOf returns the severity of some failed calls. A few of them can reach failShare by chance, and an escalation
+// is a second notification.
+func severityOf(failed fraction) string {
+	if failed.evidenceAgainst(failShare) >= failEvidence {
+		return client.FactFail
+	}
+
+	return client.FactWarn
 }
 
 // failsOften reports whether errors are frequent in some steps, and not just a spike or the service's usual errors falling close together.
@@ -242,9 +252,9 @@ func (in *inference) clientErrors(e *edge, r streak, since time.Time) {
 	}
 	seen := e.seen.sum(r.lately())
 	f := in.newFinding(client.Alert{
-		Code: "errors", Severity: client.FactWarn, Service: e.to.key, Command: callsTo(e.to),
-		Summary: fmt.Sprintf("service %s responds with 4xx to %.0f%% of a caller's requests", e.to.name.Short(), 100*ratio(seen.ClientErrors, seen.Calls())),
-		Cause:   "either the service or the caller's requests have changed" + in.changes.mention(e.to, since),
+		Code: "errors", Severity: client.FactWarn, Service: e.to.key, Summary: rejecting.headline(e.to), Command: callsTo(e.to),
+		Cause: fmt.Sprintf("it responds with 4xx to %.0f%% of a caller's requests; either the service or those requests have changed%s",
+			100*ratio(seen.ClientErrors, seen.Calls()), in.changes.mention(e.to, since)),
 	}, r, false, is(serviceRejects, e.to.key))
 	f.ID += "/4xx"
 	in.found = append(in.found, f)
@@ -320,16 +330,14 @@ func (in *inference) limit(e *edge) {
 	r, record := e.seen.failing(), e.failure
 	sum := e.seen.sum(r.span())
 	a := client.Alert{
-		Code: "limit_reached", Severity: client.FactWarn, Service: e.to.key, Source: e.from.key,
-		Summary: fmt.Sprintf("%.0f%% of the calls from %s to %s exceed a circuit breaker limit", 100*ratio(sum.Errors, sum.Calls()), e.from.name.Short(), e.to.name.Short()),
-		Cause:   record.Cause, Remedy: causes.LimitAdvice(record.Limit),
+		Code: "limit_reached", Severity: severityOf(sum.share(errorsOnly)), Service: e.to.key, Source: e.from.key,
+		Summary: fmt.Sprintf("calls from %s to %s exceed a circuit breaker limit", e.from.name.Short(), e.to.name.Short()),
+		Cause:   fmt.Sprintf("%.0f%% of them are rejected: %s", 100*ratio(sum.Errors, sum.Calls()), record.Cause),
+		Remedy:  causes.LimitAdvice(record.Limit),
 		Command: shell.Command("meshctl denials --failed --dst %s", e.to.name.Short()),
 	}
 	if record.Limit.Origin == flow.LimitOfProxy {
-		a.Summary = fmt.Sprintf("%.0f%% of the calls from %s to %s are rejected for overload", 100*ratio(sum.Errors, sum.Calls()), e.from.name.Short(), e.to.name.Short())
-	}
-	if ratio(sum.Errors, sum.Calls()) >= failShare {
-		a.Severity = client.FactFail
+		a.Summary = fmt.Sprintf("calls from %s to %s are rejected for overload", e.from.name.Short(), e.to.name.Short())
 	}
 	f := in.newFinding(a, r, frequent(sum.Errors, sum.Calls()), e.is(callsOverflow))
 	if e.stalled() {
@@ -348,11 +356,11 @@ func (in *inference) rateLimit(s *service) {
 	}
 	sum := s.inbound.sum(r.span())
 	f := in.newFinding(client.Alert{
-		Code: "rate_limited", Severity: client.FactWarn, Service: s.key,
-		Summary: fmt.Sprintf("service %s: %.0f%% of its calls exceed its rate limit", s.name.Short(), 100*ratio(sum.Limited, sum.Calls())),
-		Remedy:  "reduce the caller's request rate, or raise the limit", Command: shell.Command("meshctl denials --dst %s", s.name.Short()),
+		Code: "rate_limited", Severity: client.FactWarn, Service: s.key, Summary: limiting.headline(s),
+		Remedy: "reduce the caller's request rate, or raise the limit", Command: shell.Command("meshctl denials --dst %s", s.name.Short()),
 	}, r, frequent(sum.Limited, sum.Calls()), is(rateLimited, s.key))
 	f.Cause = fmt.Sprintf("%d of %d calls were rejected", sum.Limited, sum.Calls()) + in.changes.mention(s, f.Since)
+	f.signal = in.newSignal(signal{Limited: true}, s, r)
 	in.found = append(in.found, f)
 }
 
@@ -376,7 +384,7 @@ func (in *inference) latency(s *service) {
 			delay, f.overdue = TrafficWindow.Seconds(), e.open // then the calls are known to have arrived
 		}
 		if main.Code == "" || f.certainty == confirmed && main.certainty != confirmed || (f.certainty == confirmed) == (main.certainty == confirmed) && delay > most {
-			f.Summary = latencySummary(e, r)
+			f.Summary, f.Cause = slowing.headline(s), describeLatency(e, r)
 			laggard, during = e, r
 			main, mainVerdict, most = f, v, delay
 		}
@@ -388,8 +396,8 @@ func (in *inference) latency(s *service) {
 		mainVerdict.cause += in.onlyCaller(s, during.span(), limit)
 		if s.local {
 			main.node = s.outlierNode(limit)
-			main.signal = newSignal(s, s.inbound.sum(during).share(limit), limit)
 		}
+		main.signal = in.newSignal(signal{SlowerThan: limit}, s, during)
 
 		if !congested(s.inbound.sum(during.lately()), confirmSteps*stepLength, limit) {
 			main.slowFrom = min(limit, laggard.usual.slowTail()) // an HTTP endpoint must bear it out; see excuseWaiting
@@ -398,15 +406,15 @@ func (in *inference) latency(s *service) {
 	in.addWithVerdict(main, mainVerdict)
 }
 
-func latencySummary(e *edge, r streak) string {
+func describeLatency(e *edge, r streak) string {
 	if e.hung() {
-		return "service " + e.to.title() + " has stopped responding"
+		return "it has stopped responding"
 	}
 	seen, name, q := e.seen.sum(r.lately()), "median", 0.5
 	if seen.Latency.Quantile(q) < latencyFactor*e.usual.Latency.Quantile(q) {
 		name, q = "95th percentile", 0.95
 	}
-	return fmt.Sprintf("service %s is slow: its %s latency is %s, up from %s", e.to.title(), name,
+	return fmt.Sprintf("its %s latency is %s, up from %s", name,
 		seen.Latency.Quantile(q).Round(time.Millisecond), e.usual.Latency.Quantile(q).Round(100*time.Microsecond))
 }
 

@@ -18,6 +18,10 @@ const maxEjection = 5 * time.Minute
 // A memo is what the detectors note in an alert's replicated state for their next verdict. The API never shows it.
 type memo struct {
 	Root bool `json:"root,omitempty"`
+	// RootSince is when the alert became a root cause. Independent is set once it has been one for causeLag, and stays
+	// set if it becomes a symptom, because its problem is then older than that cause.
+	RootSince   time.Time `json:"root_since,omitzero"`
+	Independent bool      `json:"independent,omitempty"`
 	// Traffic is set if the evidence comes from a survey of the hosts.
 	Traffic bool `json:"traffic,omitempty"`
 	// These fields keep a root cause's place in the graph of causes while it is held.
@@ -108,6 +112,16 @@ func (r *recollection) since(id string) time.Time {
 	return r.alerts[id].Alert.Since
 }
 
+// date adds to each finding what correlate needs to know about its past.
+func (r *recollection) date(findings []finding, now time.Time) {
+	for i := range findings {
+		f, a := &findings[i], r.alerts[findings[i].ID]
+
+		f.started, f.wasRoot = cmp.Or(r.since(f.ID), f.Since, now), a.Active && a.Root
+		f.independent = f.wasRoot && a.Independent
+	}
+}
+
 // isLeftover reports whether a finding's evidence may just have outlasted the cause that explained it.
 func (r *recollection) isLeftover(f *finding, now time.Time) bool {
 	a, until := r.alerts[f.ID], r.explained[f.ID]
@@ -115,7 +129,7 @@ func (r *recollection) isLeftover(f *finding, now time.Time) bool {
 		until = cause.Last
 	}
 
-	return (!a.Active || !a.Root) && f.lingers > 0 && now.Sub(until) <= f.lingers && !f.lastSeen.After(until.Add(recoveryTime))
+	return (!a.Active || !a.Root && !a.Independent) && f.lingers > 0 && now.Sub(until) <= f.lingers && !f.lastSeen.After(until.Add(recoveryTime))
 }
 
 // explainedSince reports whether a service's errors or latency resolved along with their cause after a time.
@@ -147,10 +161,19 @@ func (r *recollection) withoutEchoes(lasting, quick []finding) []finding {
 func (a pastAlert) renewed(f *finding, root bool, symptoms []*finding, now time.Time) memo {
 	m := memo{Root: root, Traffic: a.Traffic || f.lingers > 0 || f.Code == "denied", Trend: f.trend, Symptoms: map[string]time.Time{}, Shunned: a.Shunned}
 	if root {
-		m.Explains, m.DueTo, m.Node = f.explains, f.dueTo, f.node
+		m.Explains, m.DueTo, m.Node, m.RootSince = f.explains, f.dueTo, f.node, now.UTC()
 	}
-	if root && !f.lasting { // a trend has its own test for a recovery
-		m.Signal = cmp.Or(f.signal, a.Signal)
+	if root && a.Active {
+		m.RootSince = cmp.Or(a.RootSince, m.RootSince)
+	}
+	m.Independent = a.Active && a.Independent || root && now.Sub(m.RootSince) >= causeLag
+
+	switch {
+	case f.lasting && f.trend != nil: // the trend tests for a recovery by itself
+	case f.signal != nil && len(f.signal.Instances) > 0:
+		m.Signal = f.signal
+	default: // the first one has the baseline from before the problem
+		m.Signal = cmp.Or(a.Signal, f.signal)
 	}
 
 	for id, until := range a.Symptoms {

@@ -15,11 +15,11 @@ import (
 // TestScanOfAFleet checks the whole path from encoded responses to alerts.
 func TestScanOfAFleet(t *testing.T) {
 	const want = `
-errors/default/service-4 (root): service service-4: 30% of its calls fail: instance service-4 on vm-11 failed 558 of 1860 attempts
+errors/default/service-4 (root): service service-4: calls fail: 30% of its calls fail; instance service-4 on vm-11 failed 558 of 1860 attempts
 slow/default/service-12 (root): service service-12: instance service-12 on vm-12 is slow: its median latency is 1.007s, compared with 7.2ms for the others
-latency/default/service-12 (slow/default/service-12): service service-12 is slow: its median latency is 1.012s, up from 6.3ms: the time is spent in the service, or in something that it calls outside the mesh
-errors/default/service-1 (root): service service-1: 20% of the calls to one endpoint fail: 1416 of 7080 recent calls were affected, up from 0.0%
-latency/default/service-8 (root): service service-8 is slow: its median latency is 1.004s, up from 6.1ms: the time is spent in the service, or in something that it calls outside the mesh
+latency/default/service-12 (slow/default/service-12): service service-12 is slow: its median latency is 1.012s, up from 6.3ms; the time is spent in the service, or in something that it calls outside the mesh
+errors/default/service-1 (root): service service-1: calls fail: 20% of the calls to one endpoint fail; 1416 of 7080 recent calls were affected, up from 0.0%
+latency/default/service-8 (root): service service-8 is slow: its median latency is 1.004s, up from 6.1ms; the time is spent in the service, or in something that it calls outside the mesh
 `
 
 	for _, servers := range []int{1, 2, 3} {

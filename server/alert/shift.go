@@ -1,6 +1,7 @@
 package alert
 
 import (
+	"encoding/json"
 	"math"
 	"slices"
 	"time"
@@ -12,8 +13,8 @@ const (
 	baseEvidence = 8
 	// trimmedShare is the share of that evidence that must remain without the two worst moments.
 	trimmedShare = 0.6
-	// recoveryEvidence shows that a rate is back to normal, and pauseEvidence that it may be.
-	recoveryEvidence, pauseEvidence = 9, 3
+	// pauseEvidence shows that a rate may be back to normal. For proof, see recoveryTest.
+	pauseEvidence = 3
 	// burstEvidence makes a single step abnormal.
 	burstEvidence = 7
 )
@@ -42,6 +43,19 @@ func fractionOf(bad, calls uint64) fraction { return fraction{float64(bad), floa
 func (s fraction) plus(o fraction) fraction  { return fraction{s.bad + o.bad, s.calls + o.calls} }
 func (s fraction) minus(o fraction) fraction { return fraction{s.bad - o.bad, s.calls - o.calls} }
 func (s fraction) rate() float64             { return s.bad / max(s.calls, 1) }
+
+// lowerBound returns a rate that the true one very likely exceeds: the Wilson score bound, at two standard deviations.
+func (s fraction) lowerBound() float64 {
+	return max(s.bad+2-2*math.Sqrt(s.bad*max(1-s.rate(), 0)+1), 0) / (s.calls + 4)
+}
+
+// MarshalJSON encodes a fraction as [bad, calls].
+func (s fraction) MarshalJSON() ([]byte, error) { return json.Marshal([2]float64{s.bad, s.calls}) }
+
+// UnmarshalJSON reverses MarshalJSON.
+func (s *fraction) UnmarshalJSON(text []byte) error {
+	return json.Unmarshal(text, &[2]*float64{&s.bad, &s.calls})
+}
 
 // likelihood returns the log-likelihood of the calls if each is bad with the probability p.
 func (s fraction) likelihood(p float64) (sum float64) {
@@ -215,6 +229,11 @@ func (m *measure) threshold(usual float64) float64 {
 	return max(usual+m.least, min(m.factor*usual, (1+usual)/2))
 }
 
+// raised returns the rate to test against the usual one, given an estimate. It is never 1, which would make one call conclusive.
+func (m *measure) raised(usual, estimate float64) float64 {
+	return min(max(estimate, m.threshold(usual)), 1-(1-usual)/20)
+}
+
 // baseline adds up the points before an onset, except for an earlier incident.
 func (m *measure) baseline(before curve) fraction {
 	all, run := before.total(), before.worstRun()
@@ -271,7 +290,7 @@ func (s *shift) follow(c curve) {
 	}
 
 	usual := s.usualRate()
-	raised := min(max(s.current.rate(), s.threshold(usual)), 1-(1-usual)/20)
+	raised := s.raised(usual, s.current.rate())
 	k := course{from: recent[0].start, latest: recent[0].start, bursts: 1, lastCall: recent[0].start}
 	k.lastBad = point{start: k.from, end: k.from}
 
@@ -307,12 +326,7 @@ func (s *shift) follow(c curve) {
 
 func (k *course) recurring() bool { return k.bursts >= leastBursts }
 
-// ended reports whether the rate has been back to normal for longer than a pause, or the calls have stopped.
-func (k *course) ended(now int64) bool {
-	return k.recovery >= recoveryEvidence && now-k.lastBad.end >= 2*k.pause+10 || now-k.lastCall > max(maxSilence, 3*k.silence)
-}
-
-// active is stricter than !ended, so that a shift that may be over doesn't raise an alert.
+// active reports whether a shift is still going on. One that may be over must not raise an alert.
 func (k *course) active(now int64) bool {
 	if k.bursts > 1 {
 		return k.recurring() && now-k.lastBad.end <= k.pause+momentLength

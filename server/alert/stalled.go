@@ -16,7 +16,7 @@ func (in *inference) stalledCalls(s *service) {
 
 	f := finding{lingers: recoveryTime, explains: []condition{is(serviceStalls, s.key)}, Alert: identified(client.Alert{
 		Code: "requests_stalled", Severity: client.FactFail, Service: s.key, Command: instancesOf(s),
-		Summary: fmt.Sprintf("service %s has stalled: requests get no response (%d waiting)", s.title(), s.waiting.Overdue),
+		Summary: fmt.Sprintf("service %s has stalled: requests get no response", s.title()),
 		Cause:   "an endpoint that used to be fast has stopped responding; it may be deadlocked, or blocked on a database or another TCP dependency",
 	})}
 	if !s.waiting.Stalled() {
@@ -46,5 +46,6 @@ func (in *inference) stalledCalls(s *service) {
 		f.dueTo = append(f.dueTo, is(serviceSlow, s.key))
 	}
 
+	f.Cause += fmt.Sprintf(" (%d waiting)", s.waiting.Overdue)
 	in.found = append(in.found, f)
 }

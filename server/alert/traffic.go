@@ -29,6 +29,8 @@ const (
 const (
 	// A warning needs leastCalls failed or rate-limited calls that make up warnShare of all calls. Failed calls at failShare make it a failure.
 	leastCalls, warnShare, failShare = 5, 0.05, 0.25
+	// failEvidence shows that the share of failed calls is above failShare.
+	failEvidence = 3
 	// A version is slow if its latency exceeds the others' by both slowFactor and slowMargin.
 	slowFactor, slowMargin = 3, 50 * time.Millisecond
 	// The minimum number of requests for a median and for a 95th percentile. Load balancers send few to a slow instance.

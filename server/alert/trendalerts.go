@@ -34,6 +34,11 @@ func (k symptomKind) alert(service string) client.Alert {
 	return a
 }
 
+// headline returns the summary of a service's alert. It has no figures, so that it stays the same for as long as the problem lasts.
+func (k symptomKind) headline(s *service) string {
+	return "service " + s.title() + [...]string{": calls fail", ": calls fail with a 4xx status", ": calls exceed its rate limit", " is slow"}[k]
+}
+
 // trendFindings converts the trends to findings.
 func (in *inference) trendFindings(trends map[catalog.Name][]*trend) (all []finding) {
 	for _, name := range slices.SortedFunc(maps.Keys(trends), catalog.Name.Compare) {
@@ -59,6 +64,8 @@ func outOfService(s *state.Snapshot, key catalog.InstanceKey) bool {
 // when the evaluation over seconds loses sight of it. A trend that is already a root cause keeps its name.
 func (in *inference) identity(s *service, t *trend) client.Alert {
 	own, where := t.kind.alert(s.key), t.instance()
+	own.Summary = t.kind.headline(s)
+
 	for _, a := range in.past.trends[s.name] {
 		if a.Active && a.Trend.Measure == t.bad && (a.Root || a.Alert.ID != own.ID) {
 			return client.Alert{ID: a.Alert.ID, Code: a.Alert.Code, Service: s.key, Node: a.Alert.Node}
@@ -93,10 +100,12 @@ func (t *trend) lastSeen() time.Time { return time.Unix(t.lastBad.start, 0) }
 // trendFinding describes a trend.
 func (in *inference) trendFinding(s *service, t *trend) finding {
 	a := in.identity(s, t)
-	a.Severity = client.FactWarn
+	if a.Severity = client.FactWarn; a.Summary == "" { // it continues another alert
+		a.Summary = in.past.alerts[a.ID].Alert.Summary
+	}
 	a.Since, a.Command = time.Unix(t.onset, 0), callsTo(s)
-	a.Summary = fmt.Sprintf("service %s: %.0f%% of %s %s", s.name.Short(), max(1, 100*t.placed.since.rate()), t.subject(in.trustDomain), t.effect(t.status))
-	a.Cause = t.explanation() + in.changes.mention(s, a.Since.Add(stepLength))
+	a.Cause = fmt.Sprintf("%.0f%% of %s %s; ", max(1, 100*t.placed.since.rate()), t.subject(in.trustDomain), t.effect(t.status))
+	a.Cause += t.explanation() + in.changes.mention(s, a.Since.Add(stepLength))
 
 	switch {
 	case len(t.blames) > 0:
@@ -107,7 +116,11 @@ func (in *inference) trendFinding(s *service, t *trend) finding {
 		a.Command = endpointsOf(s)
 	}
 
-	if t.scope.node == "" && (t.kind == failing && t.placed.since.rate() >= failShare || t.kind == rejecting && t.overall.rate() >= 0.9) {
+	switch {
+	case t.scope.node != "":
+	case t.kind == failing:
+		a.Severity = severityOf(t.placed.since)
+	case t.kind == rejecting && t.overall.rate() >= 0.9:
 		a.Severity = client.FactFail
 	}
 
@@ -208,8 +221,8 @@ func (in *inference) blamedFindings(t *trend) (all []finding) {
 		s := &service{name: flow.Service(b.dependency), key: serviceKey(b.dependency, in.trustDomain)}
 		f := finding{Alert: b.kind.alert(s.key), certainty: minor, lasting: true, explains: []condition{b.kind.condition(s.key)}}
 
-		f.Summary = fmt.Sprintf("service %s: %.0f%% of one caller's calls %s", s.name.Short(), max(1, 100*b.since.rate()), b.effect(0))
-		f.Cause, f.Since, f.Command = b.comparison(), time.Unix(t.onset, 0), endpointsOf(s)
+		f.Cause = fmt.Sprintf("%.0f%% of one caller's calls %s; %s", max(1, 100*b.since.rate()), b.effect(0), b.comparison())
+		f.Summary, f.Since, f.Command = b.kind.headline(s), time.Unix(t.onset, 0), endpointsOf(s)
 		f.lingers, f.lastSeen = maxEjection, t.lastSeen()
 
 		f.dueTo = append(in.blameCauses(s.key, t.blames[i+1:]), is(serviceFlaps, s.key), is(serviceGone, s.key), is(misrouted, s.key))

@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/internal/lifecycle"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -55,6 +56,13 @@ type trendWatcher struct {
 	tiers     []tier
 	// trends caches the result of each lead's last successful examination.
 	trends map[catalog.Name][]*trend
+	// endings holds the verdicts on the trends that the last examination ended.
+	endings map[trendKey]lifecycle.Observation
+}
+
+type trendKey struct {
+	service catalog.Name
+	measure counter
 }
 
 // A lead is a reason to examine a service.
@@ -255,7 +263,7 @@ func (s *service) hasOddInstance() bool {
 }
 
 // examine fetches the time series of the suspects, and updates their trends. After an error, the previous trends remain.
-func (w *trendWatcher) examine(ctx context.Context, hosts Hosts, past *recollection, now time.Time) {
+func (w *trendWatcher) examine(ctx context.Context, hosts Hosts, past *recollection, changes changeLog, now time.Time) {
 	for _, name := range w.suspects {
 		w.examined[name] = now
 	}
@@ -270,8 +278,9 @@ func (w *trendWatcher) examine(ctx context.Context, hosts Hosts, past *recollect
 		h.excuseSlowParts()
 	}
 
+	w.endings = map[trendKey]lifecycle.Observation{}
 	e := examination{
-		measures: w.measures, histories: all, trustDomain: w.trustDomain, past: past,
+		measures: w.measures, histories: all, trustDomain: w.trustDomain, past: past, changes: changes, endings: w.endings,
 		lately: lately.Unix(), now: now.Add(-collectionLag).Unix(),
 	}
 	for _, name := range w.suspects {

@@ -6,6 +6,14 @@ import (
 	"time"
 )
 
+// The values of Alert.EndReason.
+const (
+	// EndNoTraffic means that the affected calls stopped, so the problem may still exist.
+	EndNoTraffic = "no_traffic"
+	// EndUnconfirmed means that the alert ended without evidence of a recovery.
+	EndUnconfirmed = "unconfirmed"
+)
+
 // An Alert is an active problem in the mesh.
 type Alert struct {
 	// ID is stable for the lifetime of the alert. It consists of the code and the subject.
@@ -27,6 +35,8 @@ type Alert struct {
 	Server  string `json:"server,omitempty"`
 	// Since is when it was first seen.
 	Since time.Time `json:"since,omitzero"`
+	// EndReason is set if the alert has ended, but its problem isn't known to be fixed: EndNoTraffic or EndUnconfirmed.
+	EndReason string `json:"end_reason,omitempty"`
 	// CausedBy is the ID of the root cause if this alert is a symptom. Path lists the services from the cause to the symptom, such as
 	// "default/db → default/orders → default/web". Services that the caller may not read appear as "…".
 	CausedBy string `json:"caused_by,omitempty"`

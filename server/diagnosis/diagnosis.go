@@ -69,7 +69,7 @@ func Node(name string, n client.NodeStatus, now time.Time) (f Findings) {
 		f.ok("node %s connected, instances: %d", name, n.Instances)
 	case "stale":
 		a.Code, a.Severity, a.Since = CodeNodeStale, client.FactFail, n.Since
-		a.Summary = fmt.Sprintf("node %s has been unreachable for %s; its instances are used only as a last resort", name, now.Sub(n.Since).Round(time.Second))
+		a.Summary = fmt.Sprintf("node %s has been unreachable since %s; its instances are used only as a last resort", name, n.Since.UTC().Format(time.RFC3339))
 		a.Remedy, a.Command = "run meshctl check on the node, or check its agent log", shell.Command("meshctl check --node %s", name)
 		f.Add(withExpiry(a, n))
 	case "left":

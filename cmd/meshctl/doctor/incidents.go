@@ -115,6 +115,8 @@ func durationOf(one client.Incident) string {
 
 func stateOf(one client.Incident) string {
 	switch {
+	case !one.End.IsZero() && one.Cause.EndReason != "":
+		return "ended: " + diagnosis.EndText(one.Cause.EndReason)
 	case !one.End.IsZero():
 		return client.IncidentResolved
 	case one.Cause.Silenced != nil:

@@ -155,14 +155,14 @@ func (l *Log) end(e *entry, s lifecycle.State, marks *Marks) {
 	}
 
 	ended.Alert = l.records.marked(e, marks)
-	ended.Alert.Incident = ""
+	ended.Alert.Incident, ended.Alert.EndReason = "", s.EndReason
 
 	l.add(ended)
 }
 
 // abandon closes a record whose end no server observed.
 func (l *Log) abandon(e *entry, marks *Marks) {
-	l.end(e, lifecycle.State{Progress: lifecycle.Progress{Last: e.Last.Add(refreshEvery)}}, marks)
+	l.end(e, lifecycle.State{Progress: lifecycle.Progress{Last: e.Last.Add(refreshEvery)}, EndReason: client.EndUnconfirmed}, marks)
 }
 
 // A Quota shares the room for open alerts among teams. An open alert is never evicted, because it would look resolved.

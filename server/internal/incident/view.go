@@ -135,7 +135,12 @@ func (v *View) attach(e *entry) {
 	roots := []*entry{e}
 
 	if root := v.rootOf(e); root != e {
-		addSymptom(v.byRoot[root], v.alertOf(e))
+		symptom := v.alertOf(e)
+		if n := len(e.Former); n > 0 && e.Former[n-1].Until.After(root.Alert.Since) { // it belonged to an older incident
+			symptom.Since = later(symptom.Since, root.Alert.Since)
+		}
+
+		addSymptom(v.byRoot[root], symptom)
 		roots = append(roots, root)
 	}
 
@@ -147,7 +152,7 @@ func (v *View) attach(e *entry) {
 
 		if root := v.rootOf(cause); !slices.Contains(roots, root) {
 			symptom := client.IncidentAlert{Alert: e.alert(), End: former.Until}
-			symptom.Path, symptom.Acknowledged, symptom.Silenced = former.Path, nil, nil
+			symptom.Path, symptom.Acknowledged, symptom.Silenced, symptom.EndReason = former.Path, nil, nil, ""
 
 			addSymptom(v.byRoot[root], symptom)
 			roots = append(roots, root)

@@ -19,7 +19,7 @@ const (
 	Warmup = 10 * time.Second
 	// ReturnWindow is how soon an alert must return to count as the same problem.
 	ReturnWindow = time.Minute
-	// maxUnproven is how long an alert stays active without evidence. By then, the trend detector has found any problem that lasts.
+	// maxUnproven is how long an alert stays active without evidence. By then, the trend detector has found any slowdown that lasts.
 	maxUnproven = 10 * time.Minute
 	// minLinger is the shortest time that a damped alert outlasts its problem.
 	minLinger = 30 * time.Second
@@ -65,6 +65,10 @@ type Observation struct {
 	Alert    client.Alert
 	// Starting is set if the problem is a normal part of a first deployment so far.
 	Starting bool
+	// EndReason and ClearSince apply to the first Good observation. EndReason is a value of client.Alert.EndReason.
+	// ClearSince is set if the problem ended before that could be proven, so that the hold time counts from then.
+	EndReason  string
+	ClearSince time.Time
 	// Memo is what the detector needs for its next verdict. It is opaque here.
 	Memo json.RawMessage
 }
@@ -78,6 +82,8 @@ type Progress struct {
 	Last   time.Time `json:"last,omitzero"`
 	// Resumed is when a server took over, if none had been watching since Last. That gap doesn't count toward the hold time.
 	Resumed time.Time `json:"resumed,omitzero"`
+	// Cleared is when the problem ended, if that was before Last.
+	Cleared time.Time `json:"cleared,omitzero"`
 }
 
 func (p Progress) step(active bool, hold time.Duration, now time.Time) Progress {
@@ -87,7 +93,7 @@ func (p Progress) step(active bool, hold time.Duration, now time.Time) Progress 
 		p.Phase, p.Steady = Pending, now
 	case active && now.Sub(p.Steady).Abs() >= hold:
 		p.Phase = Firing
-	case !active && now.Sub(p.Last).Abs() > hold && now.Sub(p.Resumed).Abs() > hold:
+	case !active && now.Sub(cmp.Or(p.Cleared, p.Last)).Abs() > hold && now.Sub(p.Resumed).Abs() > hold:
 		p.Phase = Resolved
 	case !active && p.Phase == Firing:
 		p.Phase = Recovering
@@ -95,7 +101,7 @@ func (p Progress) step(active bool, hold time.Duration, now time.Time) Progress 
 
 	p.Active = active
 	if active {
-		p.Last, p.Resumed = now, time.Time{}
+		p.Last, p.Resumed, p.Cleared = now, time.Time{}, time.Time{}
 	}
 
 	return p
@@ -112,6 +118,7 @@ type State struct {
 	Starting bool `json:"-"`
 
 	Evidence    Evidence        `json:"evidence,omitempty"`
+	EndReason   string          `json:"end_reason,omitempty"`
 	Returned    bool            `json:"returned,omitempty"`
 	Occurrences Rhythm          `json:"occurrences,omitzero"`
 	Memo        json.RawMessage `json:"memo,omitempty"`
@@ -157,6 +164,15 @@ func (s State) next(o Observation, failing bool, hold time.Duration, now time.Ti
 
 		s.Alert = o.Alert
 		s.Alert.Since = cmp.Or(o.Alert.Since, now).UTC()
+	}
+
+	if s.Active && s.Evidence != Good {
+		s.EndReason = o.EndReason
+		if !active && o.ClearSince.Before(s.Last) {
+			s.Cleared, s.Failure.Cleared = o.ClearSince.UTC(), o.ClearSince.UTC()
+		}
+	} else if o.Evidence == Bad {
+		s.EndReason = ""
 	}
 
 	s.Evidence, s.Memo = o.Evidence, o.Memo

@@ -202,7 +202,11 @@ func textOf(n client.Notice) string {
 		}
 	}
 	for _, a := range n.Resolved {
-		lines = append(lines, "RESOLVED "+a.Summary)
+		if a.EndReason == "" {
+			lines = append(lines, "RESOLVED "+a.Summary)
+		} else {
+			lines = append(lines, "ENDED "+a.Summary+" ("+diagnosis.EndText(a.EndReason)+")")
+		}
 	}
 	for _, e := range n.Events {
 		lines = append(lines, e.Summary)
@@ -237,6 +241,9 @@ func forAlertmanager(n client.Notice, now time.Time) (all []postableAlert) {
 			StartsAt:    slices.MinFunc([]time.Time{a.Since, now}, time.Time.Compare), EndsAt: now, // a host's clock may be ahead
 		}
 		p.GeneratorURL = a.URL
+		if a.EndReason != "" {
+			p.Annotations["end_reason"] = a.EndReason
+		}
 		if ack := a.Acknowledged; ack != nil {
 			p.Annotations["acknowledged"] = diagnosis.MarkLine(ack.By, ack.Until.Format(time.RFC3339), ack.Comment)
 		}

@@ -175,6 +175,10 @@ func (n *Notifier) serve(ctx context.Context, o *outbox, feed Feed, memory Memor
 
 		open := o.openAlerts(told, scan, memory.TeamOf)
 		notice := o.changes(told, open)
+		for i, a := range notice.Resolved {
+			notice.Resolved[i].EndReason = scan.States[a.ID].EndReason
+		}
+
 		changed := len(notice.Firing)+len(notice.Resolved) > 0
 		if o.alertmanager && (changed || time.Since(repeated) >= repeatAfter) {
 			notice.Firing = open

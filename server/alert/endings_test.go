@@ -1,0 +1,89 @@
+package alert_test
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/internal/incident"
+	"github.com/meshd/meshd/tests/testutil/check"
+)
+
+func (l *alertLog) incidents() []client.Incident {
+	return l.servers.View(&incident.Marks{}, func(client.Alert) bool { return true }).Incidents()
+}
+
+func failingAt(rate float64) journey {
+	return func(m *randomMesh, call func(string, string, response)) { call("edge", "web", m.failAt(rate)) }
+}
+
+func noCalls(*randomMesh, func(string, string, response)) {}
+
+// An incident ends only on evidence, and says so if that isn't a recovery.
+func TestEndings(t *testing.T) {
+	t.Parallel()
+
+	const stillOpen = "still open"
+
+	denial := func(_ *randomMesh, call func(string, string, response)) { call("web", "ads", status(blocked)) }
+
+	for name, c := range map[string]struct {
+		before, during, after journey
+		want                  string
+	}{
+		"recovery":                 {failingAt(0), failingAt(0.5), failingAt(0), ""},
+		"return to routine errors": {failingAt(0.015), failingAt(0.5), failingAt(0.015), ""},
+		"fewer errors":             {failingAt(0), failingAt(0.5), failingAt(0.04), stillOpen},
+		"no more calls":            {failingAt(0), failingAt(0.5), noCalls, client.EndNoTraffic},
+		"no more rare errors":      {failingAt(0), failingAt(0.04), noCalls, client.EndNoTraffic},
+		"no more denied calls":     {noCalls, denial, noCalls, client.EndNoTraffic},
+	} {
+		for _, load := range check.Size([]float64{10}, []float64{10, 100}) {
+			simulateRandom(t, name, load, func(t *testing.T, m *randomMesh) {
+				t.Helper()
+
+				log := m.newAlertLog()
+				log.watch(m, 180, c.before)
+				log.watch(m, 400, c.during)
+				log.watch(m, 730, c.after)
+
+				all := log.incidents()
+				if len(all) != 1 || len(log.sent) != 1 {
+					t.Fatalf("got the incidents %+v, want one", all)
+				}
+
+				got := all[0].Cause.EndReason
+				if all[0].End.IsZero() {
+					got = stillOpen
+				}
+				if got != c.want {
+					t.Errorf("got the ending %q, want %q", got, c.want)
+				}
+			})
+		}
+	}
+}
+
+// A problem that is older than a failure of its own service is a root cause again as soon as that ends, so it can't
+// keep that failure's silence.
+func TestOlderProblemOutlastsACause(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		servers := newSimulation(t).cluster()
+		servers.stable = true
+
+		healthy := func(s *simulation) { s.setHealth("ads", catalog.HealthPassing, "") }
+		events := script{0: set("ads", fault{failEvery: 4}), 90: crash("ads"), 141: both(set("ads", fault{failEvery: 4}), healthy)}
+		servers.recorded(events, -60, 140)
+
+		if cause := servers.States(time.Now())["errors/default/ads"].Alert.CausedBy; cause != "service_down/default/ads" {
+			t.Fatalf("during the crash, the errors have the cause %q", cause)
+		}
+
+		servers.recorded(events, 141, 150)
+		if got := servers.States(time.Now())["errors/default/ads"]; !got.Active || got.Alert.CausedBy != "" {
+			t.Errorf("after the crash, the errors aren't a root cause: %+v", got)
+		}
+	})
+}
