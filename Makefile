@@ -670,9 +670,11 @@ motion: setup-fleet #: test-motion on three servers for SOAKTIME (root)
 	FULL=1 FAULTTIME=$(SOAKTIME) $(SUITE) -v -timeout 0 ./tests/fault/motion
 
 # Each incident has its own mesh, which mostly waits.
-.PHONY: incidents soak-alerts
+.PHONY: incidents demo-alerts soak-alerts
 incidents: setup #: break the demo shop; the top alert must name the cause in 30 s; INCIDENT=NAME runs one (root)
 	FULL=1 $(SUITE) -v -parallel 7 -run '^TestIncidents$$/$(INCIDENT)' ./tests/fault/incidents
+demo-alerts: setup #: the demo's two problems, with a webhook and a server restart; FULL=1 leaves them for 30 minutes (root)
+	$(SUITE) -v -parallel 2 -run '^TestDemo$$' ./tests/fault/incidents
 soak-alerts: setup #: bursty traffic, routine errors and rolling deploys in the demo shop for SOAKTIME; any alert fails it (root)
 	@tests/testutil/setup/tools.sh celery
 	SOAKTIME='$(SOAKTIME)' $(SUITE) -v -timeout 0 -run '^TestHealthy$$' ./tests/fault/incidents

@@ -18,31 +18,6 @@ import (
 	"github.com/meshd/meshd/server/export"
 )
 
-// demoShop lists the shop's instances. The second version of recommendations gives the user two problems to investigate.
-var demoShop = []shop.Spec{
-	{Service: "storefront"},
-	{Service: "catalog"},
-	{Service: "inventory"},
-	{Service: "recommendations"},
-	{Service: "recommendations", Version: "v2", Unapproved: true, Fault: shop.Fault{ErrorRate: 0.5}},
-	{Service: "cart"},
-	{Service: "checkout"},
-	{Service: "payments"},
-	{Service: "bank"},
-	{Service: "store", Role: "primary"},
-	{Service: "store", Role: "replica"},
-}
-
-// demoSplit keeps traffic on the flaky version, which the load balancer would otherwise avoid.
-const demoSplit = `
-service_policy "recommendations" {
-  subsets = { v1 = { version = "v1" }, v2 = { version = "v2" } }
-}
-route "recommendations" {
-  rules = [{ to = [{ subset = "v1", weight = 70 }, { subset = "v2", weight = 30 }] }]
-}
-`
-
 // runShop runs the shop and its customers until ctx is done.
 func (d *demo) runShop(ctx context.Context) error {
 	host := shop.LocalHost()
@@ -51,14 +26,14 @@ func (d *demo) runShop(ctx context.Context) error {
 		return err
 	}
 	definitions := []byte("# The demo shop. This file is deleted when the demo stops.\n" + shop.GatewayDefinition)
-	instances := make([]*shop.Instance, len(demoShop))
-	for i, spec := range demoShop {
+	instances := make([]*shop.Instance, len(shop.Demo()))
+	for i, spec := range shop.Demo() {
 		if instances[i], err = host.Place(ctx, spec); err != nil {
 			return err
 		}
 		definitions = append(definitions, instances[i].Definition()...)
 	}
-	if _, err := d.apply(ctx, shop.Manifest(port)+demoSplit); err != nil {
+	if _, err := d.apply(ctx, shop.Manifest(port)+shop.DemoSplit); err != nil {
 		return err
 	}
 	file := filepath.Join(d.services, "demo-shop.hcl")
@@ -120,7 +95,7 @@ func (d *demo) unhealthyService(ctx context.Context) (string, error) {
 		}
 		healthy[item.Name] = status.Healthy
 	}
-	for _, spec := range demoShop {
+	for _, spec := range shop.Demo() {
 		if healthy[spec.Service]--; healthy[spec.Service] < 0 {
 			return spec.Service, nil
 		}

@@ -4,6 +4,7 @@
 package incidents_test
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -19,6 +20,7 @@ import (
 	"github.com/meshd/meshd/internal/shop"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/machines"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
 )
 
@@ -29,11 +31,14 @@ const (
 	gatewayPort = 80
 )
 
-// placement lists what each host runs. catalog, cart and recommendations have two instances.
-var placement = []struct {
+// A layout lists what each host runs.
+type layout []struct {
 	host  string
 	specs []shop.Spec
-}{
+}
+
+// placement is the usual layout. catalog, cart and recommendations have two instances.
+var placement = layout{
 	{gatewayHost, []shop.Spec{{Service: "storefront"}, {Service: "recommendations"}}},
 	{"app-1", []shop.Spec{{Service: "catalog"}, {Service: "cart"}, {Service: "checkout"}, {Service: "inventory"}}},
 	{"app-2", []shop.Spec{{Service: "catalog"}, {Service: "cart"}, {Service: "recommendations"}, {Service: "payments"}, {Service: "bank"}}},
@@ -72,10 +77,19 @@ type app struct {
 
 func newMesh(t *testing.T, faults map[string]shop.Fault) *mesh {
 	t.Helper()
-	running := meshtest.Start(t, meshtest.Config{Namespaces: true, DefaultPorts: true})
+
+	return startMesh(t, placement, faults, "", "")
+}
+
+// startMesh starts a shop. serverHCL is added to the server's configuration, and manifest to the shop's.
+func startMesh(t *testing.T, hosts layout, faults map[string]shop.Fault, serverHCL, manifest string) *mesh {
+	t.Helper()
+	running := meshtest.Start(t, meshtest.Config{
+		Namespaces: true, DefaultPorts: true, ServerHCL: func(*machines.Host) string { return serverHCL },
+	})
 	m := &mesh{Mesh: running, t: t, api: running.Servers[0].API, hosts: map[string]*host{}, faults: faults}
-	m.Apply(shop.Manifest(gatewayPort))
-	for _, p := range placement {
+	m.Apply(shop.Manifest(gatewayPort) + manifest)
+	for _, p := range hosts {
 		h := m.join(p.host)
 		for _, spec := range p.specs {
 			m.deploy(h, spec)
@@ -162,7 +176,7 @@ func (m *mesh) powerOn(name string) {
 
 // deploy starts and registers an instance.
 func (m *mesh) deploy(h *host, spec shop.Spec) {
-	spec.Fault = m.faults[spec.Service]
+	spec.Fault = cmp.Or(m.faults[spec.Service], spec.Fault)
 	a := &app{Instance: check.Must(h.shop.Place(m.t.Context(), spec)), service: spec.Service, host: h}
 	h.Machine.Write(a.Definition(), 0o600, "services.d", a.ID()+".hcl")
 	a.start()
