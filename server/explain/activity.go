@@ -318,8 +318,8 @@ func (s Scope) recordedFailure(total *flow.Flow, records []flow.Record) string {
 	latest := commonest[0]
 	text := cmp.Or(latest.Reason, string(latest.Verdict))
 
-	if latest.Status != 0 {
-		text = fmt.Sprintf("%d %s", latest.Status, text)
+	if status := latest.StatusText(); status != "" {
+		text = status + " " + text
 	}
 
 	if latest.Endpoint != "" {

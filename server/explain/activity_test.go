@@ -42,6 +42,7 @@ func TestActivity(t *testing.T) {
 
 	reset := flow.Record{Source: web, Destination: api, Status: 502, Reason: "upstream-reset"}
 	timeout := flow.Record{Source: web, Destination: api, Status: 504, Reason: "timeout"}
+	deniedGRPC := flow.Record{Source: web, Destination: api, Status: 200, GRPC: "PERMISSION_DENIED", Reason: "denied"}
 	silenced := client.Alert{Service: "default/api", Severity: client.FactFail, Summary: "api is slow", Silenced: &client.Silence{}}
 	otherCaller := client.Alert{Service: "default/api", Source: "default/cron", Severity: client.FactFail}
 
@@ -64,6 +65,7 @@ func TestActivity(t *testing.T) {
 		"succeeding":     {explain.Observations{Calls: succeeding}, good, "web → api, port http, in the last minute"},
 		"another port":   {explain.Observations{Calls: calls("admin", succeeding.Flows[0])}, unknown, "port http"},
 		"proxy errors":   {explain.Observations{Calls: failing, Failures: []flow.Record{timeout, reset, reset}}, bad, "main failure: 502 upstream-reset"},
+		"gRPC":           {explain.Observations{Calls: failing, Failures: []flow.Record{deniedGRPC, deniedGRPC}}, bad, "failure: gRPC PERMISSION_DENIED denied"},
 		"own errors":     {explain.Observations{Calls: failing, Failures: []flow.Record{timeout}}, bad, "main failure: 5xx responses"},
 		"one endpoint":   {explain.Observations{Calls: oneBroken}, bad, "4 of the 4 to one endpoint failed"},
 		"stalled":        {explain.Observations{Calls: stalled}, bad, "3, the oldest for 1m10s"},
