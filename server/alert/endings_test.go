@@ -11,8 +11,8 @@ import (
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
-func (l *alertLog) incidents() []client.Incident {
-	return l.servers.View(&incident.Marks{}, func(client.Alert) bool { return true }).Incidents()
+func (c *cluster) incidents() []client.Incident {
+	return c.View(&incident.Marks{}, func(client.Alert) bool { return true }).Incidents()
 }
 
 func failingAt(rate float64) journey {
@@ -49,7 +49,7 @@ func TestEndings(t *testing.T) {
 				log.watch(m, 400, c.during)
 				log.watch(m, 730, c.after)
 
-				all := log.incidents()
+				all := log.servers.incidents()
 				if len(all) != 1 || len(log.sent) != 1 {
 					t.Fatalf("got the incidents %+v, want one", all)
 				}
@@ -85,5 +85,24 @@ func TestOlderProblemOutlastsACause(t *testing.T) {
 		if got := servers.States(time.Now())["errors/default/ads"]; !got.Active || got.Alert.CausedBy != "" {
 			t.Errorf("after the crash, the errors aren't a root cause: %+v", got)
 		}
+	})
+}
+
+// A symptom that moves to a newer cause doesn't make that incident start early.
+func TestIncidentStartsWithItsCause(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		servers := newSimulation(t).cluster()
+		servers.stable = true
+
+		var deniedAt time.Time
+		deny := both(set("orders", denied), func(*simulation) { deniedAt = time.Now() })
+		servers.recorded(script{0: set("db", fault{failEvery: 3}), 121: deny}, -60, 160)
+
+		for _, one := range servers.incidents() {
+			if one.Cause.Code == "denied" && len(one.Symptoms) > 0 && !one.Start.Before(deniedAt) {
+				return
+			}
+		}
+		t.Errorf("no denial with symptoms starts at %s: %+v", deniedAt, servers.incidents())
 	})
 }

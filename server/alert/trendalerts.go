@@ -100,9 +100,8 @@ func (t *trend) lastSeen() time.Time { return time.Unix(t.lastBad.start, 0) }
 // trendFinding describes a trend.
 func (in *inference) trendFinding(s *service, t *trend) finding {
 	a := in.identity(s, t)
-	if a.Severity = client.FactWarn; a.Summary == "" { // it continues another alert
-		a.Summary = in.past.alerts[a.ID].Alert.Summary
-	}
+	a.Severity = client.FactWarn
+	a.Summary = cmp.Or(a.Summary, in.past.alerts[a.ID].Alert.Summary) // if it continues another alert
 	a.Since, a.Command = time.Unix(t.onset, 0), callsTo(s)
 	a.Cause = fmt.Sprintf("%.0f%% of %s %s; ", max(1, 100*t.placed.since.rate()), t.subject(in.trustDomain), t.effect(t.status))
 	a.Cause += t.explanation() + in.changes.mention(s, a.Since.Add(stepLength))
