@@ -180,7 +180,7 @@ async function liveRequests(page: Page) {
     duration_ms: 1,
   };
   const body = `event: answer\ndata: ${JSON.stringify({ caught: true, records: [record] })}\n\n`;
-  const error = { code: "not_found", message: "service wep not found; did you mean web?" };
+  const error = { code: "not_found", message: "service wep does not exist", next: "did you mean web?" };
   await page.route(/\/v1\/tap/, (route) => route.fulfill({ body }));
   await page.route(/\/services\/default\/wep/, (route) => route.fulfill({ status: 404, json: { error } }));
 

@@ -33,7 +33,7 @@ async function ownCalls(page: Page) {
   await page.getByRole("link", { name: "What changed?" }).click();
   await page.getByRole("img", { name: /^Call rate: calls peaks at [1-9]/ }).waitFor();
   await sees(page, "Calls from edge");
-  await page.getByRole("button", { name: /^intention ·/ }).waitFor();
+  await page.getByRole("button", { name: /^apply ·/ }).waitFor();
 
   await show(page, "tap?status=404");
   await sees(page, "Streaming");

@@ -69,7 +69,7 @@ async function allowAndUndo(page: Page) {
   console.log("allow for 2 h: the next request got 200, and after undo 403");
   await button(page, "Dismiss").click();
 
-  await open(page, "time?service=batch/reports&kind=intention");
+  await open(page, "time?service=batch/reports&kind=apply");
   await sees(page, /^undo: intention batch\/reports → api/);
   await sees(page, /batch\/reports → api created: /);
 }

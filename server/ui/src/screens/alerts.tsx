@@ -97,7 +97,7 @@ export function RelatedAlerts({ service, detailed }: { service: string; detailed
       <ol class="rows top-alerts">
         {rows.map(({ cause: a, own }) => (
           <Headline key={a.id} of={a}>
-            {own !== a && <p>This is the root cause of: {own.summary}</p>}
+            {own !== a && <p>Symptom: {own.summary}</p>}
             {detailed && (
               <div class="stack">
                 <Diagnosis of={a} resolved={false} />

@@ -1,7 +1,7 @@
 // The live request view, which streams requests and TCP connections as they complete.
 import { useState } from "preact/hooks";
 import { meshctl } from "../commands";
-import { bytes, callName, clock, count, edgeName, latency, none, recordTone, resultText, sentence, short } from "../format";
+import { bytes, callName, clock, count, edgeName, latency, none, recordTone, resultText, short } from "../format";
 import type { TapRecord, Tone } from "../model";
 import { isService } from "../names";
 import { Button, Dialog, EdgeLink, Empty, Filter, Gaps, Heading, Mark, Panel, Problem, Properties, Switch, Table } from "../parts/basics";
@@ -54,10 +54,10 @@ export function LiveRequests() {
   );
 }
 
-/** Warns about a filter that names no service. The server's message suggests a similar name. */
+/** Warns about a filter that names no service. The server's error suggests a similar name. */
 function UnknownService({ name }: { name: string }) {
   const { error } = useQuery(10, item, "services", name);
-  return error?.code === "not_found" ? <p class="notice warn">{sentence(error.message)}</p> : null;
+  return error?.code === "not_found" ? <Problem error={error} /> : null;
 }
 
 /** A gateway records a client that it rejects as a call to itself. */

@@ -240,8 +240,9 @@ async function compare(selection: Selection) {
 
 const Side = ({ of }: { of?: Flow }) => (
   <td class="n">
-    {of ? `${throughput(of)} · p99 ${latency(p99(of))}` : none}
-    {of && unsuccessful(of) > 0 && <p class="fail small">{percent(unsuccessful(of), calls(of))} failed or rejected</p>}
+    {of ? throughput(of) : none}
+    {of && <p class="quiet small">p99 {latency(p99(of))}</p>}
+    {of && unsuccessful(of) > 0 && <p class="fail small">{percent(unsuccessful(of), calls(of))} failed</p>}
   </td>
 );
 
