@@ -33,6 +33,7 @@ async function ownCalls(page: Page) {
   await page.getByRole("link", { name: "What changed?" }).click();
   await page.getByRole("img", { name: /^Call rate: calls peaks at [1-9]/ }).waitFor();
   await sees(page, "Calls from edge");
+  await sees(page, "The charts omit 30 calls that the gateway rejected");
   await page.getByRole("button", { name: /^apply ·/ }).waitFor();
 
   await show(page, "tap?status=404");

@@ -20,13 +20,14 @@ import {
   throughput,
   unsuccessful,
 } from "../format";
+import { outcomeOf } from "../gateways";
 import { matches } from "../map/graph";
 import type { Flow, Timeline } from "../model";
 import { Button, EdgeLink, Filter, Gaps, Heading, Loaded, Panel, Table } from "../parts/basics";
 import { useWindow } from "../parts/traffic";
 import { useQuery, useSettled } from "../query";
 import { edgesOf, events, flows, maxFlows } from "../read";
-import { setParams, useParams } from "../route";
+import { link, setParams, useParams } from "../route";
 import { fullName } from "../session";
 import { RelatedAlerts } from "./alerts";
 
@@ -46,8 +47,12 @@ async function loadTraffic(service: string | undefined, length: number, end?: nu
   ]);
   if (!service || inbound.flows.some(hasTraffic)) return { until, timeline, report: inbound, direction: "to" };
 
-  const outbound = await flows({ by: "time", src: service, ...range });
-  return { until, timeline, report: outbound, direction: outbound.flows.some(hasTraffic) ? "from" : "to or from" };
+  const [outbound, sites] = await Promise.all([
+    flows({ by: "time", src: service, ...range }),
+    flows({ by: "site", src: service, ...range }),
+  ]);
+  const { rejected } = outcomeOf(sites.flows, []);
+  return { until, timeline, rejected, report: outbound, direction: outbound.flows.some(hasTraffic) ? "from" : "to or from" };
 }
 
 interface Selection {
@@ -116,6 +121,11 @@ export function Time() {
           </>
         }
       >
+        {!!traffic.data?.rejected && (
+          <p class="notice">
+            The charts omit {count(traffic.data.rejected, "call")} that the gateway rejected. See <a href={link("gateway")}>Gateways</a>.
+          </p>
+        )}
         <div class="timeline">
           <div>
             <div class="window" style={{ left: `${x(at - span)}%`, right: `${100 - x(at)}%` }} />
