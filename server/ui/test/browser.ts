@@ -27,6 +27,8 @@ export async function browse(script: (page: Page) => Promise<void>): Promise<voi
       `--ignore-certificate-errors-spki-list=${env("PIN")}`,
       `--host-resolver-rules=MAP mesh.example.com ${env("SERVER")}`,
       "--no-proxy-server",
+      // A compile job that is waiting for CPU time keeps its function's data alive, which would look like a leak.
+      "--js-flags=--no-concurrent-recompilation",
       "--disable-gpu",
     ],
   });
