@@ -175,7 +175,8 @@ func (r *Runner) update(ctx context.Context, service catalog.Name, write func(*s
 func (r *Runner) notify(ctx context.Context, service catalog.Name, e client.TimelineEvent) {
 	e.Service, e.Name = service.String(), service.Short()
 	e.ID = fmt.Sprintf("%s/%s/%s/%d", e.Kind, service, e.ID, e.Time.UnixMilli())
-	r.cfg.Log.InfoContext(ctx, "rollout or fault drill updated", slog.String("service", e.Service), slog.String("what", e.Summary))
+	r.cfg.Log.InfoContext(ctx, "rollout or fault drill updated", slog.String("service", e.Service), slog.String("what", e.Summary),
+		slog.String("by", e.By))
 	r.cfg.Notify(e)
 }
 

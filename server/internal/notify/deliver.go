@@ -209,7 +209,11 @@ func textOf(n client.Notice) string {
 		}
 	}
 	for _, e := range n.Events {
-		lines = append(lines, e.Summary)
+		if e.By == "" {
+			lines = append(lines, e.Summary)
+		} else {
+			lines = append(lines, e.Summary+" by "+e.By)
+		}
 	}
 	if len(lines) > maxLines {
 		lines = append(lines[:maxLines], fmt.Sprintf("and %d more: meshctl alerts", len(lines)-maxLines))
