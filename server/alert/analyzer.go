@@ -139,8 +139,7 @@ func (a *analyzer) judge(findings []finding, past *recollection, now time.Time) 
 			}
 		}
 
-		// A failure that dips to a warning hasn't recovered, but a receiver of only failures would be told so.
-		if before.Active && (before.Signal != nil || before.Trend != nil) && before.Alert.Severity == client.FactFail {
+		if before.staysFailure(&next, cmp.Or(byID[one.ID], &finding{}), now) {
 			alerts[i].Severity = client.FactFail
 		}
 

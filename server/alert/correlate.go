@@ -93,6 +93,8 @@ type finding struct {
 	// signal or trend is set if the finding must stay active until the traffic shows a recovery.
 	signal *signal
 	trend  *checkpoint
+	// failed holds the recent calls of a finding about errors.
+	failed fraction
 	// slowFrom is the duration from which a confirmed finding about latency counts a call as slow.
 	slowFrom time.Duration
 	// node is set if the problem is confined to a service's instances on that node.

@@ -66,6 +66,53 @@ func TestEndings(t *testing.T) {
 	}
 }
 
+// A service with routine errors needs no tripling of them to raise an alert, so it must not need one to end it.
+func TestReturnFromASmallRise(t *testing.T) {
+	t.Parallel()
+
+	simulateRandom(t, "3% to 7% and back", 50, func(t *testing.T, m *randomMesh) {
+		t.Helper()
+
+		log := m.newAlertLog()
+		log.watch(m, 240, failingAt(0.03))
+		log.watch(m, 330, failingAt(0.07))
+		log.watch(m, 700, failingAt(0.03))
+
+		if all := log.servers.incidents(); len(all) != 1 || all[0].End.IsZero() || all[0].Cause.EndReason != "" {
+			t.Errorf("got the incidents %+v, want one that has recovered", all)
+		}
+	})
+}
+
+// Otherwise, a receiver of only failures would miss the next outage.
+func TestStandingWarningReturnsAfterAnOutage(t *testing.T) {
+	t.Parallel()
+
+	simulateRandom(t, "10% to 100% and back", 10, func(t *testing.T, m *randomMesh) {
+		t.Helper()
+
+		log := m.newAlertLog()
+
+		for _, step := range []struct {
+			until int
+			rate  float64
+			want  string
+		}{
+			{300, 0.1, client.FactWarn},
+			{420, 1, client.FactFail},
+			{540, 0.1, client.FactFail},
+			{1200, 0.1, client.FactWarn},
+			{1300, 1, client.FactFail},
+		} {
+			log.watch(m, step.until, failingAt(step.rate))
+
+			if got := log.latest.States["errors/default/web"]; !got.Active || got.Alert.Severity != step.want {
+				t.Fatalf("after %d s, got %+v, want an active alert with the severity %s", step.until, got.Alert, step.want)
+			}
+		}
+	})
+}
+
 // A problem that is older than a failure of its own service is a root cause again as soon as that ends, so it can't
 // keep that failure's silence.
 func TestOlderProblemOutlastsACause(t *testing.T) {

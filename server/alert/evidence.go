@@ -230,7 +230,8 @@ func (e *edge) harmfulFailures(during streak, callerErrors uint64) float64 {
 	}
 	// If the calls have never worked, nothing shows that the caller needs them. They must match its errors one to one,
 	// and for too long to be chance.
-	if window := e.seen.sum(wholeWindow()); ratio(e.usual.failed()+window.failed(), e.usual.Calls()+window.Calls()) > 0.9 {
+	window := e.seen.sum(wholeWindow())
+	if e.usual.received == 0 && ratio(e.usual.failed()+window.failed(), e.usual.Calls()+window.Calls()) > 0.9 { // a pool opens few sessions
 		matched := e.usual.harmful.plus(matchedFailures(e.from.inbound.sum(wholeWindow()).share(errorsOnly), window))
 		if matched.lowerBound() < 0.7 || failed < 0.8*float64(callerErrors) {
 			return 0

@@ -15,6 +15,9 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
+// mildTime is how long the share of failed calls must stay below failShare before a failure becomes a warning.
+const mildTime = 5 * time.Minute
+
 // missingAlerts holds the verdicts on the active alerts that a scan no longer detects.
 type missingAlerts struct {
 	verdicts map[string]lifecycle.Observation
@@ -112,6 +115,27 @@ func (a *analyzer) verdict(before pastAlert) lifecycle.Observation {
 	default:
 		return lifecycle.Observation{}
 	}
+}
+
+// staysFailure reports whether a failure keeps its severity, given its current finding, and records its course in next. A dip to a
+// warning isn't a recovery, but a receiver of only failures would be told so. A lasting drop must count, or the next outage would
+// page no one.
+func (a pastAlert) staysFailure(next *memo, f *finding, now time.Time) bool {
+	if !a.Active || a.Signal == nil && a.Trend == nil || a.Alert.Severity != client.FactFail {
+		return false
+	}
+
+	succeeded := fraction{f.failed.calls - f.failed.bad, f.failed.calls}
+	mild := f.failed.calls > 0 && succeeded.evidenceAgainst(1-failShare) >= failEvidence
+
+	if mild || f.failed.rate() < failShare { // a finding that is missing, or has few calls, doesn't restart the wait
+		next.MildSince = a.MildSince
+	}
+	if mild {
+		next.MildSince = cmp.Or(next.MildSince, now.UTC())
+	}
+
+	return !mild || now.Sub(next.MildSince) < mildTime
 }
 
 // hasDenials reports whether the hosts still have records of the calls that an alert is about.

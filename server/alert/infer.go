@@ -131,7 +131,8 @@ func (in *inference) errors(s *service) {
 	if most == 0 {
 		return
 	}
-	f.Summary, f.Severity = failing.headline(s), severityOf(sum.share(errorsOnly))
+	f.failed = sum.share(errorsOnly)
+	f.Summary, f.Severity = failing.headline(s), severityOf(f.failed)
 	f.Cause = fmt.Sprintf("%.0f%% of its calls fail", max(1, 100*ratio(sum.Errors, sum.Calls())))
 	if unusual && !frequent(sum.Errors, sum.Calls()) {
 		f.Cause += fmt.Sprintf(", up from %.2f%%", 100*ratio(s.usual.Errors, s.usual.Calls()))

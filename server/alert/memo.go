@@ -32,6 +32,8 @@ type memo struct {
 	Symptoms map[string]time.Time `json:"symptoms,omitempty"`
 	// Shunned is set for a node's outage if callers have been reporting the node as unreachable ever since.
 	Shunned bool `json:"shunned,omitempty"`
+	// MildSince is when a failure's share of failed calls dropped to that of a warning.
+	MildSince time.Time `json:"mild_since,omitzero"`
 	// Signal and Trend are the tests for a recovery.
 	Signal *signal     `json:"signal,omitempty"`
 	Trend  *checkpoint `json:"trend,omitempty"`

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/lifecycle"
 )
@@ -136,7 +137,7 @@ func (g *signal) start(s *service, during fraction) *signal {
 
 	// A baseline can include the problem itself, if that is as old as the service, or has grown slowly.
 	usual := g.share(&s.usual.sample)
-	distinct := during.rate() >= g.measure().threshold(usual.rate()) && during.evidenceOver(usual) >= baseEvidence
+	distinct := during.evidenceOver(usual) >= baseEvidence && (g.SlowerThan == 0 || during.rate() >= g.measure().threshold(usual.rate()))
 
 	g.Usual = assumedRate
 	if during.rate() < warnShare || distinct && (usual.rate() < warnShare || g.SlowerThan > 0) {
@@ -177,6 +178,8 @@ func (g *signal) verdict(in *inference, s *service, onset time.Time) lifecycle.O
 		return lifecycle.Observation{}
 	case g.stopped():
 		return lifecycle.Observation{EndReason: client.EndNoTraffic}
+	case g.Elapsed > flow.CountsKept: // the usual rate may only have been assumed
+		return lifecycle.Observation{EndReason: client.EndUnconfirmed}
 	case g.SlowerThan > 0: // unlike failures, a slowdown can be the new normal
 		return lifecycle.Observation{Evidence: lifecycle.NoEvidence}
 	default:

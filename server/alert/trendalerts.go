@@ -128,6 +128,9 @@ func (in *inference) trendFinding(s *service, t *trend) finding {
 		explains: []condition{t.kind.condition(s.key)}, dueTo: in.trendCauses(s, t),
 		blamed: in.blameCauses(s.key, t.blames),
 	}
+	if t.kind == failing {
+		f.failed = s.inbound.sum(wholeWindow()).share(errorsOnly)
+	}
 	if f.node != "" {
 		f.outlives = slowVersionID(s.key)
 	}
