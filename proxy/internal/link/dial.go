@@ -112,6 +112,8 @@ func (e *Endpoint) dialDirect(ctx context.Context, alpn string) (Stream, error) 
 }
 
 func (e *Endpoint) dialOnce(ctx context.Context, alpn string, use ticketUse) (Stream, error) {
+	e.manager.starts.pass(ctx)
+
 	tc, err := e.connect(ctx)
 	if err != nil {
 		return nil, err
@@ -123,6 +125,8 @@ func (e *Endpoint) dialOnce(ctx context.Context, alpn string, use ticketUse) (St
 	if use == offerTicket && !e.Distant.Load() { // on a long path, waiting costs more than a full handshake
 		e.tickets.AwaitTrial(ctx)
 	}
+
+	e.manager.starts.pass(ctx)
 
 	return e.secure(ctx, d, alpn, nil)
 }

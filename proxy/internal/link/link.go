@@ -61,6 +61,7 @@ type Manager struct {
 	idle     syncset.Ordered[*Conn] // the links in all keptPools
 	gateways meshgateway.Caller
 	pauses   pauseDetector
+	starts   turnstile // before connecting, and before a handshake
 }
 
 func (m *Manager) bundle() ca.Bundle { return *m.Plan.Trust().Bundle }
