@@ -33,6 +33,8 @@ type fault struct {
 	stallsMesh bool
 	// random means that chance decides which calls are slow, so medians are compared instead of the slowest calls. It implies runsLate.
 	random bool
+	// permanent means that the fault never heals, so the last round of calls is timed together with those during the fault.
+	permanent bool
 }
 
 // injector starts a fault, and returns the function that ends it. One of the two must prove that the fault took effect.
@@ -152,7 +154,7 @@ var networkFaults = []fault{
 	{name: "delay 1200ms", site: patientSite, duration: 9 * time.Second, inject: delay(1200 * time.Millisecond), runsLate: true},
 	{
 		name: "congestion", duration: 9 * time.Second,
-		inject: throttle("2mbit"), site: siteConfig{reno: true}, retransmits: true, random: true,
+		inject: throttle("2mbit"), site: siteConfig{reno: true}, retransmits: true, random: true, permanent: true,
 	},
 }
 

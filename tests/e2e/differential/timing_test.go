@@ -81,6 +81,9 @@ func (tr *trial) samples(f fault, over *traffic) map[string][]sample {
 		if f.stallsMesh {
 			start = tr.healedAt
 		}
+		if f.permanent {
+			group = strings.Replace(group, string(after), string(during), 1)
+		}
 		groups[group] = append(groups[group], sample{cell: task.cell, took: max(0, task.finished.Sub(start))})
 	}
 
