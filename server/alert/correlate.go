@@ -73,6 +73,8 @@ const (
 type finding struct {
 	client.Alert
 	certainty certainty
+	// calls lists the affected edges of a problem that shows only while they have calls, and that has no signal.
+	calls []edgeKey
 	// explains lists the conditions that the finding accounts for.
 	explains []condition
 	// dueTo lists the conditions that the evidence points to, most likely first.

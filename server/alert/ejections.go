@@ -83,7 +83,7 @@ func (in *inference) ejection(key catalog.InstanceKey, by []client.HostProblem) 
 			if in.justConnected(key.Node) { // the report may date from when the node was down
 				continue
 			}
-			in.network.block(link{p.On, key.Node}, blockage{f.certainty, failure})
+			in.network.block(link{p.On, key.Node}, blockage{f.certainty, failure, in.edgesFrom(p.On, key.Service)})
 			in.network.blockedFrom[key.Node] = append(in.network.blockedFrom[key.Node], p.On)
 			f.dueTo = append(f.dueTo, condition{linkBlocked, p.On, key.Node})
 		}

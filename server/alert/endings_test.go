@@ -6,8 +6,10 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/incident"
+	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -61,6 +63,57 @@ func TestEndings(t *testing.T) {
 				if got != c.want {
 					t.Errorf("got the ending %q, want %q", got, c.want)
 				}
+			})
+		}
+	}
+}
+
+// These problems show only while there are calls, so their findings also disappear if the calls stop.
+func TestStoppedCallsAreNotARecovery(t *testing.T) {
+	stall := func(s *simulation) {
+		s.rate = 0
+		for _, call := range [][2]string{{"web", "orders"}, {"orders", "db"}} {
+			s.waiting[call] = flow.Waiting{Count: 4, Overdue: 4, Stuck: 4}
+		}
+	}
+	giveUp := func(s *simulation) {
+		for call := range s.waiting {
+			s.reject(call[0], call[1], fault{reason: "timeout"})
+		}
+		clear(s.waiting)
+	}
+	withdrawReport := func(s *simulation) { put(s, state.NodeStatuses, "vm-orders", catalog.NodeStatus{}) }
+
+	for name, c := range map[string]struct {
+		events script
+		id     string
+	}{
+		"circuit breaker":  {script{0: set("db", fault{reason: "overload"})}, "limit_reached/default/orders/default/db"},
+		"slow network":     {script{0: set("db", fault{transit: time.Second})}, "network_slow/vm-db"},
+		"lost calls":       {script{0: set("db", dropped)}, "port_blocked/vm-db"},
+		"reported port":    {script{0: (*simulation).reportUnreachable, 75: withdrawReport}, "port_blocked/vm-db"},
+		"stalled requests": {script{0: stall, 52: giveUp}, "requests_stalled/default/db"},
+	} {
+		for want, end := range map[string]func(*simulation){"": both(set("db", fault{}), rate(4)), client.EndNoTraffic: rate(0)} {
+			t.Run(name+"/"+want, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					servers := newSimulation(t).cluster()
+					servers.recorded(c.events, -60, 50)
+
+					end(servers.mesh)
+					servers.recorded(c.events, 51, 150)
+
+					all := servers.incidents()
+					if len(all) != 1 || all[0].Cause.ID != c.id || all[0].End.IsZero() {
+						t.Fatalf("got the incidents %+v, want %s to have ended", all, c.id)
+					}
+
+					for _, one := range append(all[0].Symptoms, all[0].Cause) {
+						if one.EndReason != want {
+							t.Errorf("%s has the ending %q, want %q", one.ID, one.EndReason, want)
+						}
+					}
+				})
 			})
 		}
 	}

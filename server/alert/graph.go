@@ -62,6 +62,11 @@ type edge struct {
 
 func (e *edge) is(kind conditionKind) condition { return condition{kind, e.from.key, e.to.key} }
 
+// An edgeKey holds the keys of a caller and its destination.
+type edgeKey [2]string
+
+func (e *edge) key() edgeKey { return edgeKey{e.from.key, e.to.key} }
+
 // newCallGraph completes the survey's edges in place, and connects them.
 func newCallGraph(v *survey, trustDomain string) *callGraph {
 	edges := v.pairs

@@ -56,7 +56,7 @@ func (a *analyzer) judgeMissing(detected []client.Alert, findings []finding, pas
 		switch stays := before.StaysActive(o, now); {
 		case stays && root:
 			missing.roots = append(missing.roots, before.finding(o))
-		case stays && before.Signal != nil:
+		case stays && (before.Signal != nil || before.Alert.Code == codeStalled):
 			missing.symptoms = append(missing.symptoms, before.Alert)
 		case root && o.Evidence == lifecycle.NoEvidence:
 			o.EndReason = client.EndUnconfirmed
@@ -110,10 +110,40 @@ func (a *analyzer) verdict(before pastAlert) lifecycle.Observation {
 		return before.Signal.verdict(in, s, before.Alert.Since)
 	case before.Trend != nil:
 		return a.trends.endings[trendKey{name, before.Trend.Measure}]
+	case len(before.Calls) > 0:
+		return in.callsVerdict(before)
 	case before.Alert.Code == "denied" && !in.hasDenials(before.Alert): // with denials on record, they would now be allowed
 		return lifecycle.Observation{EndReason: client.EndNoTraffic}
 	default:
 		return lifecycle.Observation{}
+	}
+}
+
+// callsVerdict judges a problem that shows only while there are calls. It is fixed if one has succeeded since it last showed.
+func (in *inference) callsVerdict(before pastAlert) lifecycle.Observation {
+	age := in.now.Sub(before.Occurrences.Last)
+	recent := wholeWindow()[:min(max(int((age+stepLength/2)/stepLength), 1), confirmSteps)]
+
+	var calls sample
+	for _, e := range in.graph.edges {
+		if slices.Contains(before.Calls, e.key()) {
+			calls.add(e.seen.sum(recent))
+		}
+	}
+
+	failed := calls.failed() + calls.ClientErrors // canceled gRPC calls count as 4xx
+	succeeded := calls.Calls() > failed || calls.received > 0
+
+	switch {
+	case before.Alert.Code == codeStalled && age < TrafficWindow && (failed > 0 || !succeeded):
+		// A restart fails the stuck requests, and so do callers that give up. Only later calls show which it was.
+		return lifecycle.Observation{Evidence: lifecycle.NoEvidence}
+	case succeeded:
+		return lifecycle.Observation{}
+	case failed > 0:
+		return lifecycle.Observation{EndReason: client.EndUnconfirmed}
+	default:
+		return lifecycle.Observation{EndReason: client.EndNoTraffic}
 	}
 }
 

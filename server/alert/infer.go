@@ -341,6 +341,7 @@ func (in *inference) limit(e *edge) {
 		a.Summary = fmt.Sprintf("calls from %s to %s are rejected for overload", e.from.name.Short(), e.to.name.Short())
 	}
 	f := in.newFinding(a, r, frequent(sum.Errors, sum.Calls()), e.is(callsOverflow))
+	f.calls = []edgeKey{e.key()}
 	if e.stalled() {
 		f.dueTo = in.unreachable(e, in.failingNodes(e))
 	}

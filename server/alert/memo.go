@@ -15,6 +15,9 @@ import (
 // maxEjection is the default limit of an ejection's backoff. A caller may take that long to notice that a node is back.
 const maxEjection = 5 * time.Minute
 
+// maxCalls limits the edges in a memo, which isn't replicated if it is large.
+const maxCalls = 16
+
 // A memo is what the detectors note in an alert's replicated state for their next verdict. The API never shows it.
 type memo struct {
 	Root bool `json:"root,omitempty"`
@@ -34,9 +37,10 @@ type memo struct {
 	Shunned bool `json:"shunned,omitempty"`
 	// MildSince is when a failure's share of failed calls dropped to that of a warning.
 	MildSince time.Time `json:"mild_since,omitzero"`
-	// Signal and Trend are the tests for a recovery.
+	// Signal, Trend and Calls are the tests for a recovery.
 	Signal *signal     `json:"signal,omitempty"`
 	Trend  *checkpoint `json:"trend,omitempty"`
+	Calls  []edgeKey   `json:"calls,omitempty"`
 }
 
 func (m memo) encode() json.RawMessage {
@@ -169,6 +173,10 @@ func (a pastAlert) renewed(f *finding, root bool, symptoms []*finding, now time.
 		m.RootSince = cmp.Or(a.RootSince, m.RootSince)
 	}
 	m.Independent = a.Active && a.Independent || root && now.Sub(m.RootSince) >= causeLag
+
+	if m.Calls = f.calls[:min(len(f.calls), maxCalls)]; len(m.Calls) == 0 && a.Active {
+		m.Calls = a.Calls
+	}
 
 	switch {
 	case f.lasting && f.trend != nil: // the trend tests for a recovery by itself

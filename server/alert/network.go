@@ -34,6 +34,8 @@ type blockage struct {
 	certainty certainty
 	// failure is how connections fail. It is empty if the only evidence is that calls never arrive.
 	failure flow.Failure
+	// calls lists the edges whose calls are blocked.
+	calls []edgeKey
 }
 
 type delayedEdge struct {
@@ -44,10 +46,32 @@ type delayedEdge struct {
 
 func (n *network) block(l link, b blockage) {
 	if known, ok := n.blocked[l]; ok {
-		b = blockage{certainty: min(known.certainty, b.certainty), failure: cmp.Or(known.failure, b.failure)}
+		b = blockage{min(known.certainty, b.certainty), cmp.Or(known.failure, b.failure), withEdges(known.calls, b.calls)}
 	}
 
 	n.blocked[l] = b
+}
+
+// withEdges adds the edges that a list doesn't have yet, until it has maxCalls.
+func withEdges(list, more []edgeKey) []edgeKey {
+	for _, key := range more {
+		if len(list) < maxCalls && !slices.Contains(list, key) {
+			list = append(slices.Clip(list), key)
+		}
+	}
+
+	return list
+}
+
+// edgesFrom returns the edges to a service from the callers that run on a node.
+func (in *inference) edgesFrom(node string, to catalog.Name) (all []edgeKey) {
+	for _, e := range in.graph.find(to).callers {
+		if _, runs := slices.BinarySearch(in.nodesOf(e.from), node); runs {
+			all = append(all, e.key())
+		}
+	}
+
+	return all
 }
 
 // networkError describes a connection that the network may have broken. It returns "" for any other failure.
@@ -133,7 +157,7 @@ func (in *inference) lostCalls(e *edge, r streak) []condition {
 	if len(nodes) == 0 || nodes[0] == from || !e.stalled() || slices.ContainsFunc(in.nodesOf(e.to), unsure) {
 		return append(all, is(serviceDown, e.to.key))
 	}
-	evidence := blockage{certainty: r.certainty(false)}
+	evidence := blockage{certainty: r.certainty(false), calls: []edgeKey{e.key()}}
 	if networkError(e.failure.Failure) != "" {
 		evidence.failure = e.failure.Failure
 	}
@@ -181,6 +205,7 @@ func (in *inference) blockedPort(node string, links []link) {
 			failure = cmp.Or(in.network.blocked[l].failure, failure)
 		}
 		f.certainty = min(f.certainty, in.network.blocked[l].certainty)
+		f.calls = withEdges(f.calls, in.network.blocked[l].calls)
 		f.explains = append(f.explains, condition{linkBlocked, l.from, l.to}, is(nodeCutOff, l.from))
 		f.dueTo = append(f.dueTo, is(nodeDown, l.to))
 		if l.to != node {
@@ -258,6 +283,7 @@ func (in *inference) slowLinks() {
 		if j, ok := index[node]; ok {
 			f := &in.found[j]
 			f.explains, f.certainty = append(f.explains, e.is(linkSlow)), min(f.certainty, e.streak.certainty(e.far))
+			f.calls = append(f.calls, e.key())
 			continue
 		}
 		transit := e.seen.sum(e.streak.lately()).mean() - e.served.sum(e.streak.lately()).mean()
@@ -268,6 +294,7 @@ func (in *inference) slowLinks() {
 		}, e.streak, e.far, e.is(linkSlow))
 		f.dueTo, f.implied = in.unreachable(e.edge, in.failingNodes(e.edge)), true
 		f.dueTo = append(f.dueTo, in.starvedProxies(e.from, e.to)...)
+		f.calls = []edgeKey{e.key()}
 		index[node], in.found = len(in.found), append(in.found, f)
 	}
 }

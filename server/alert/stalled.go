@@ -7,6 +7,8 @@ import (
 	"github.com/meshd/meshd/server/client"
 )
 
+const codeStalled = "requests_stalled"
+
 // stalledCalls reports a service whose requests get no response. The proxies remember which endpoints were fast, so the finding outlasts
 // the baselines. A service with too few stuck requests can still be the cause of another one's stall.
 func (in *inference) stalledCalls(s *service) {
@@ -15,7 +17,7 @@ func (in *inference) stalledCalls(s *service) {
 	}
 
 	f := finding{lingers: recoveryTime, explains: []condition{is(serviceStalls, s.key)}, Alert: identified(client.Alert{
-		Code: "requests_stalled", Severity: client.FactFail, Service: s.key, Command: instancesOf(s),
+		Code: codeStalled, Severity: client.FactFail, Service: s.key, Command: instancesOf(s),
 		Summary: fmt.Sprintf("service %s has stalled: requests get no response", s.title()),
 		Cause:   "an endpoint that used to be fast has stopped responding; it may be deadlocked, or blocked on a database or another TCP dependency",
 	})}
@@ -35,6 +37,9 @@ func (in *inference) stalledCalls(s *service) {
 	}
 
 	for _, e := range s.callers {
+		if e.waiting.Overdue > 0 {
+			f.calls = append(f.calls, e.key())
+		}
 		if e.waiting.Overdue > 0 && !e.open {
 			f.dueTo = append(f.dueTo, in.unreachable(e, in.nodesOf(s))...)
 		}
