@@ -185,11 +185,16 @@ func (a *alerts) isolated(ctx context.Context, _ time.Time) []client.Alert {
 		return a.leaderless(ctx)
 	}
 
-	var f diagnosis.Findings
+	return isolationAlerts(a.m.name, away)
+}
+
+// isolationAlerts reports a server that has been without a leader or the store for some time.
+func isolationAlerts(server string, away time.Duration) (f diagnosis.Findings) {
 	f.Add(client.Alert{
-		Code: codeNoLeader, Severity: client.FactFail, Server: a.m.name,
-		Summary: "server " + a.m.name + " has been unable to make changes for " + catalog.Duration(away).String(),
-		Cause:   "it cannot reach a leader or the store, so other alerts may be incomplete", Remedy: "check which servers are down",
+		Code: codeNoLeader, Severity: client.FactFail, Server: server,
+		Summary: "server " + server + " cannot make changes",
+		Cause:   "it has not reached a leader or the store for " + catalog.Duration(away).String() + ", so other alerts may be incomplete",
+		Remedy:  "check which servers are down",
 	})
 
 	return f

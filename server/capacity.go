@@ -71,9 +71,9 @@ func (m *member) etcdSpaceAlerts() []client.Alert {
 
 	return []client.Alert{{
 		ID: "capacity/etcd", Code: "capacity", Severity: client.FactWarn,
-		Summary: fmt.Sprintf("etcd at %s is %d%% full, with a quota of %d MiB",
-			space.Address, 100*space.Used/space.Quota, space.Quota>>20),
-		Cause:   "when etcd is full, the servers reject every change, including deny intentions",
+		Summary: fmt.Sprintf("etcd is close to its quota of %d MiB", space.Quota>>20),
+		Cause: fmt.Sprintf("the member at %s is %d%% full; when etcd is full, the servers reject every change, including deny intentions",
+			space.Address, 100*space.Used/space.Quota),
 		Remedy:  "as etcd's administrator, compact and defragment it",
 		Command: compactEtcd,
 	}}

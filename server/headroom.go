@@ -72,8 +72,8 @@ func diskAlerts(server, dataDir string) []client.Alert {
 
 	return []client.Alert{{
 		ID: "capacity/disk/" + server, Code: "capacity", Severity: client.FactWarn,
-		Summary: fmt.Sprintf("server %s has only %d MiB of disk space left in %s", server, free>>20, dataDir),
-		Cause:   "when the disk is full, the server rejects changes",
+		Summary: fmt.Sprintf("server %s is low on disk space in %s", server, dataDir),
+		Cause:   fmt.Sprintf("only %d MiB are left; when the disk is full, the server rejects changes", free>>20),
 		Remedy:  "free up space, or enlarge the file system",
 	}}
 }

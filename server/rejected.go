@@ -54,9 +54,6 @@ func refusedJoinAlert(hosts []enroll.Refusal) client.Alert {
 	first := hosts[0]
 
 	who := fmt.Sprintf("host %s at %s", first.Name, first.Address)
-	if len(hosts) > 1 {
-		who += fmt.Sprintf(" and at least %d more", len(hosts)-1)
-	}
 
 	alert := client.Alert{
 		ID:       diagnosis.CodeJoinRejected + "/" + first.Token,
@@ -84,6 +81,10 @@ func refusedJoinAlert(hosts []enroll.Refusal) client.Alert {
 	default:
 		alert.Cause = "the servers rejected it with " + string(first.Reason)
 		alert.Remedy = "if the host is yours, follow the instructions in its agent's log"
+	}
+
+	if len(hosts) > 1 {
+		alert.Cause += fmt.Sprintf("; at least %d hosts are affected", len(hosts))
 	}
 
 	return alert

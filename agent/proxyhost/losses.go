@@ -164,13 +164,8 @@ func (t *lossTotal) describe() catalog.Problem {
 		route += " through " + proxy.Describe(t.listener)
 	}
 
-	connections := fmt.Sprintf("%d connections %s were", t.count, route)
-	if t.count == 1 {
-		connections = "1 connection " + route + " was"
-	}
-
-	problem.Text = fmt.Sprintf("%s accepted but not delivered, so data may be lost: they failed with %s → resend any missing data",
-		connections, strings.Join(t.reasons, ", "))
+	problem.Text = fmt.Sprintf("connections %s were accepted but not delivered, so data may be lost: %d failed with %s → resend any missing data",
+		route, t.count, strings.Join(t.reasons, ", "))
 
 	return problem
 }

@@ -40,7 +40,7 @@ func TestLossesAddUpAndExpire(t *testing.T) {
 			}
 		}
 
-		const first = "1 connection from job to collector was accepted but not delivered, so data may be lost: they failed with overload"
+		const first = "connections from job to collector were accepted but not delivered, so data may be lost: 1 failed with overload"
 
 		losses.Add(lossTo("collector", "overload", 1))
 		want(first)
@@ -49,7 +49,7 @@ func TestLossesAddUpAndExpire(t *testing.T) {
 		want(first) // each change is a write on the servers
 
 		time.Sleep(4 * time.Minute)
-		want("5 connections from job to collector were accepted but not delivered, so data may be lost: they failed with overload, draining")
+		want("connections from job to collector were accepted but not delivered, so data may be lost: 5 failed with overload, draining")
 
 		time.Sleep(time.Minute)
 
@@ -68,7 +68,7 @@ func TestLossesOfManyPairsShareAProblem(t *testing.T) {
 	}
 
 	got := losses.Problems(nil)
-	if len(got) != 9 || !strings.HasPrefix(got[8].Text, "92 connections from other services") {
+	if len(got) != 9 || !strings.HasPrefix(got[8].Text, "connections from other services") || !strings.Contains(got[8].Text, ": 92 failed") {
 		t.Errorf("got %v, want 8 pairs and the sum of the others", got)
 	}
 }

@@ -50,7 +50,8 @@ func suspectServerClocks(s *state.Snapshot) (all []finding) {
 
 		alert := identified(client.Alert{
 			Code: diagnosis.CodeClock, Severity: client.FactWarn, Server: server,
-			Summary: fmt.Sprintf("server %s: its clock differs from the clocks on %d of its nodes", server, nodes),
+			Summary: fmt.Sprintf("server %s: its clock differs from the clocks on most of its nodes", server),
+			Cause:   fmt.Sprintf("%d of %d nodes report a difference", nodes, connected[server]),
 			Remedy:  "synchronize the server's clock with NTP; if it is already correct, synchronize the nodes' clocks",
 		}, "nodes")
 

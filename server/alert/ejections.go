@@ -64,8 +64,8 @@ func (in *inference) ejection(key catalog.InstanceKey, by []client.HostProblem) 
 	cause, remedy := diagnosis.SplitRemedy(by[0].Text)
 	f := finding{lingers: recoveryTime, explains: []condition{{instanceFails, name, key.Node}}, Alert: identified(client.Alert{
 		Code: string(by[0].Code), Severity: diagnosis.Mark(by[0].Problem), Service: name, Node: key.Node,
-		Summary: fmt.Sprintf("service %s: callers on %s have ejected instance %s on %s", key.Service.Short(), who, key.ID, key.Node),
-		Cause:   cause, Remedy: remedy, Command: instanceDetails(key.Service),
+		Summary: fmt.Sprintf("service %s: callers have ejected instance %s on %s", key.Service.Short(), key.ID, key.Node),
+		Cause:   cause + "; reported by " + who, Remedy: remedy, Command: instanceDetails(key.Service),
 	}, key.ID)}
 	if in.justConnected(key.Node) || in.justConnected(by[0].On) ||
 		slices.ContainsFunc(status.Checks, func(c catalog.CheckState) bool { return in.now.Sub(c.Since).Abs() < reportLag }) {

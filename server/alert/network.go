@@ -19,6 +19,9 @@ import (
 // maxNodes limits the nodes that are considered on each side of an edge, so that the work doesn't grow with their product.
 const maxNodes = 8
 
+// listedNodes is how many nodes an alert lists by name.
+const listedNodes = 3
+
 // A link is the network path from one node to another's mesh port. from is empty if the caller's node is unknown.
 type link struct{ from, to string }
 
@@ -219,11 +222,19 @@ func (in *inference) blockedPort(node string, links []link) {
 	if _, number, err := net.SplitHostPort(status.Value.Address); err == nil {
 		port = "port " + number
 	}
-	summary := fmt.Sprintf("%s on node %s is unreachable from %s", port, node, cmp.Or(someOf(from), "some of its callers"))
+
+	others, detail := "some of its callers", ""
+	if names := slices.Compact(slices.Sorted(slices.Values(slices.Concat(from, to)))); len(names) > 1 { // more may follow
+		others, detail = "several nodes", "; the other nodes are "+abbrev.List(names, listedNodes)
+	} else if len(names) == 1 {
+		others = names[0]
+	}
+
+	summary := fmt.Sprintf("%s on node %s is unreachable from %s", port, node, others)
 	if len(to) > 0 && len(from) > 0 {
-		summary = fmt.Sprintf("%s is unreachable between node %s and %s", port, node, someOf(slices.Concat(from, to)))
+		summary = fmt.Sprintf("%s is unreachable between node %s and %s", port, node, others)
 	} else if len(to) > 0 {
-		summary = fmt.Sprintf("node %s cannot reach %s on %s", node, port, someOf(to))
+		summary = fmt.Sprintf("node %s cannot reach %s on %s", node, port, others)
 	}
 
 	alert := client.Alert{
@@ -235,7 +246,7 @@ func (in *inference) blockedPort(node string, links []link) {
 	switch failure {
 	case flow.FailureHandshake:
 		alert.Code, alert.Remedy = "handshake_timeout", causes.HandshakeAdvice
-		alert.Summary = fmt.Sprintf("TLS handshakes time out between node %s and %s", node, cmp.Or(someOf(slices.Concat(from, to)), "some of its callers"))
+		alert.Summary = fmt.Sprintf("TLS handshakes time out between node %s and %s", node, others)
 		alert.Cause = port + " accepts TCP connections, so the network is probably dropping large packets"
 
 		for _, end := range slices.Concat([]string{node}, from, to) {
@@ -248,15 +259,9 @@ func (in *inference) blockedPort(node string, links []link) {
 		alert.Cause = fmt.Sprintf(blockedCause, networkError(failure))
 	}
 
+	alert.Cause += detail
 	f.Alert = identified(alert)
 	in.found = append(in.found, f)
-}
-
-// someOf lists the first few of the names. It modifies them.
-func someOf(names []string) string {
-	const listed = 3
-	slices.Sort(names)
-	return abbrev.List(slices.Compact(names), listed)
 }
 
 // slowLinks reports each edge that loses time between the proxies under the node that the most such edges share.

@@ -76,8 +76,8 @@ func groupByNode(alerts []client.Alert, findings map[string]*finding, graph *cal
 
 		degraded := identified(client.Alert{
 			Code: "node_degraded", Severity: client.FactWarn, Node: node,
-			Summary: fmt.Sprintf("%d services are failing or slow on node %s", affected, node),
-			Cause:   "their instances on other nodes are fine, so the host is the likely cause",
+			Summary: "several services are failing or slow on node " + node,
+			Cause:   fmt.Sprintf("these %d services are fine on other nodes, so the host is the likely cause", affected),
 			Remedy:  "check the host's CPU, memory, disk and network",
 		})
 		for _, i := range members[node] {

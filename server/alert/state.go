@@ -223,27 +223,33 @@ func aboutAnother(p catalog.Problem) bool {
 	return p.Code == catalog.ProblemEjected || p.Code == catalog.ProblemUnreachable
 }
 
-// explainHealth sets an alert's cause from the first unhealthy instance, and returns the number of drained instances.
+// explainHealth adds the first unhealthy instance to an alert's cause, and returns the number of drained instances.
 func explainHealth(s *state.Snapshot, service catalog.Name, a *client.Alert) (drained int) {
 	if a.Code == "" {
 		return 0
 	}
+
+	var cause string
 	for key := range s.InstancesOf(service) {
 		status := explain.InstanceStatus(s, key)
 		switch current, reason := availability.Of(status); {
 		case current == availability.Draining:
 			drained++
-		case current != availability.Serving && a.Cause == "":
-			a.Cause = fmt.Sprintf("%s on %s: %s", key.ID, key.Node, reason)
+		case current != availability.Serving && cause == "":
+			cause = fmt.Sprintf("%s on %s: %s", key.ID, key.Node, reason)
 			i := slices.IndexFunc(status.Checks, func(c catalog.CheckState) bool { return !c.Health.Usable() })
 			if i >= 0 && current == availability.Unhealthy {
 				a.Since = status.Checks[i].Since
 			}
 		}
 	}
-	if a.Cause == "" && drained > 0 {
-		a.Cause = "all instances are drained"
+	if cause == "" && drained > 0 {
+		cause = "all instances are drained"
 	}
+	if cause != "" {
+		a.Cause += "; " + cause
+	}
+
 	return drained
 }
 
@@ -253,8 +259,8 @@ func InShares(all []ratelimit.Stranded) []client.Alert {
 	for _, s := range all {
 		f.Add(client.Alert{
 			Code: "rate_limit_stranded", Severity: client.FactWarn, Service: s.Service.String(),
-			Summary: fmt.Sprintf("service %s: %.0f%% of its rate limit (%s) can't be allocated to the hosts that need it", s.Service.Short(), 100*s.Share, s.Scope),
-			Cause:   "it is still reserved by unreachable hosts: " + strings.Join(s.Hosts, ", "),
+			Summary: fmt.Sprintf("service %s: part of its rate limit (%s) can't be allocated to the hosts that need it", s.Service.Short(), s.Scope),
+			Cause:   fmt.Sprintf("%.0f%% of it is still reserved by unreachable hosts: %s", 100*s.Share, strings.Join(s.Hosts, ", ")),
 			Remedy:  "if a host is permanently down, remove it", Command: shell.Command("meshctl node leave %s", s.Hosts[0]),
 		}, s.Scope)
 	}

@@ -53,6 +53,6 @@ func describeSkew(skew time.Duration, reference string) string {
 		direction = "behind"
 	}
 
-	return fmt.Sprintf("its clock is %s %s the clock on %s → synchronize the servers' clocks with NTP",
+	return fmt.Sprintf("its clock is out of sync: it is %s %s the clock on %s → synchronize the servers' clocks with NTP",
 		skew.Abs().Round(time.Minute), direction, reference)
 }

@@ -13,9 +13,9 @@ func TestWrongClocksAreNamed(t *testing.T) {
 	now := time.Now()
 	for want, clocks := range map[string][]time.Time{
 		"": {now, now.Add(4 * time.Minute), {}},
-		"a: its clock is 30m0s ahead of the clock on c":  {now.Add(30 * time.Minute), now, now.Add(time.Second)},
-		"c: its clock is 1h0m0s behind the clock on a":   {now, now, now.Add(-time.Hour)},
-		"c: its clock is 1h0m0s ahead of the clock on b": {{}, now, now.Add(time.Hour)},
+		"a: its clock is out of sync: it is 30m0s ahead of the clock on c":  {now.Add(30 * time.Minute), now, now.Add(time.Second)},
+		"c: its clock is out of sync: it is 1h0m0s behind the clock on a":   {now, now, now.Add(-time.Hour)},
+		"c: its clock is out of sync: it is 1h0m0s ahead of the clock on b": {{}, now, now.Add(time.Hour)},
 	} {
 		members := []client.Member{{Name: "a"}, {Name: "b"}, {Name: "c"}}
 		addClocks(members, clocks, time.Second)

@@ -113,14 +113,26 @@ func HeldText(held []string) string {
 	if len(held) == 0 {
 		return "no nodes are quarantined"
 	}
-	return fmt.Sprintf("%d nodes (more than half) stopped responding at the same time and are quarantined: %s. Their instances stay in use until the nodes reconnect or their callers confirm that they are down.\n"+
-		"If you are sure that they are down, run: meshctl node release", len(held), abbrev.List(held, maxHeldNames))
+
+	a := heldAlert(held)
+
+	return a.Summary + ": " + a.Cause + "\n  → " + a.Remedy
+}
+
+func heldAlert(held []string) client.Alert {
+	return client.Alert{
+		Code: "nodes_held", Severity: client.FactFail,
+		Summary: "more than half of the nodes stopped responding at the same time and are quarantined",
+		Cause: fmt.Sprintf("the instances on these %d nodes stay in use until they reconnect or their callers confirm that they are down: %s",
+			len(held), abbrev.List(held, maxHeldNames)),
+		Remedy: "if you are sure that the quarantined nodes are down, run meshctl node release",
+	}
 }
 
 // Held reports the quarantined nodes, which aren't declared lost because too many are silent.
 func Held(nodes []string) (f Findings) {
 	if len(nodes) > 0 {
-		f.Add(client.Alert{Code: "nodes_held", Severity: client.FactFail, Summary: strings.ReplaceAll(HeldText(nodes), "\n", " ")})
+		f.Add(heldAlert(nodes))
 	}
 	return f
 }
@@ -160,8 +172,9 @@ func Service(spec catalog.Service, s client.ServiceStatus) (f Findings) {
 		}
 	}
 	if len(on) > 0 {
-		a.Severity, note = client.FactWarn, "; problems reported on "+strings.Join(on, ", ")
+		a.Severity, note = client.FactWarn, "problems reported on "+strings.Join(on, ", ")
 	}
+	healthy := fmt.Sprintf("%d of %d healthy", s.Healthy, s.Instances)
 	switch list := shell.Command("meshctl instances %s -o wide", name); {
 	case len(spec.Ports) == 0:
 		a.Summary = fmt.Sprintf(": outbound calls only; instances: %d", s.Instances)
@@ -179,25 +192,34 @@ func Service(spec catalog.Service, s client.ServiceStatus) (f Findings) {
 		a.Code, a.Severity, a.Summary = "service_empty", client.FactWarn, " has no instances"
 	case s.Healthy == 0:
 		a.Code, a.Severity, a.Command = "service_down", client.FactFail, list
-		a.Summary = fmt.Sprintf(": none of %d instances is healthy", s.Instances)
+		a.Summary, a.Cause = ": no instance is healthy", healthy
 		if s.FailedOver {
 			a.Summary += ", so its calls fail over"
 		}
 	case s.Healthy < s.Instances:
 		a.Code, a.Severity, a.Command = "service_degraded", client.FactWarn, list
-		fallthrough
+		a.Summary, a.Cause = ": not all instances are healthy", healthy
 	default:
-		a.Summary = fmt.Sprintf(": %d of %d healthy", s.Healthy, s.Instances)
+		a.Summary = ": " + healthy
 		if a.Severity == client.FactOK {
 			a.Summary += ", according to its hosts"
 		}
 	}
-	a.Summary = "service " + name + a.Summary + note
+	a.Summary = "service " + name + a.Summary
+	switch {
+	case note == "":
+	case a.Code == "": // only an alert must keep its summary
+		a.Summary += "; " + note
+	case a.Cause == "":
+		a.Cause = note
+	default:
+		a.Cause += "; " + note
+	}
 	f.Add(a)
 	for _, d := range s.Differences {
 		a := client.Alert{Code: CodeServiceChanging, Severity: client.FactWarn, Service: a.Service, Summary: "service " + name + ": " + d.Text, Command: d.Command}
 		if usual, _ := spec.Port(""); d.Unserved && d.Port == usual.Name {
-			a.Severity = client.FactFail
+			a.Severity, a.Summary, a.Cause = client.FactFail, "service "+name+": its default port is not served", d.Text
 		}
 		f.Add(a, d.Port)
 	}

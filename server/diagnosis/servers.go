@@ -1,7 +1,6 @@
 package diagnosis
 
 import (
-	"fmt"
 	"slices"
 	"strings"
 
@@ -62,6 +61,13 @@ func (f *Findings) failed(m client.Member, code, what, remedy string) {
 	f.Add(client.Alert{Code: code, Severity: client.FactFail, Server: m.Name, Summary: "server " + m.Name + " " + what, Cause: m.Problem, Remedy: remedy})
 }
 
+func (f *Findings) isolated(m client.Member, what, remedy string) {
+	f.Add(client.Alert{
+		Code: "server_isolated", Severity: client.FactFail, Server: m.Name,
+		Summary: "server " + m.Name + " " + what, Cause: "its last contact was " + m.Contact.String() + " ago", Remedy: remedy,
+	})
+}
+
 func (f *Findings) onRaft(m client.Member, asked string, led bool) {
 	const restartEmpty = "move the store directory out of its data_dir, and start it again"
 	switch {
@@ -72,7 +78,7 @@ func (f *Findings) onRaft(m client.Member, asked string, led bool) {
 	case m.State == client.StateDifferent:
 		f.failed(m, "server_state", "has diverged from the leader's state", "stop it, "+restartEmpty)
 	case m.Contact > 0:
-		f.failed(m, "server_isolated", "has had no leader for "+m.Contact.String(), "check that the servers can reach each other on port 7401")
+		f.isolated(m, "has no leader", "check that the servers can reach each other on port 7401")
 	case len(m.Strangers) > 0:
 		f.failed(m, "server_strangers", "found another cluster's state at "+strings.Join(m.Strangers, "; "), "stop the server whose state you want to discard, "+restartEmpty)
 	case !m.Voter:
@@ -90,6 +96,6 @@ func (f *Findings) onStore(m client.Member) {
 	case m.Contact == 0:
 		f.ok("server %s %s, state in %s", m.Name, m.Version, m.Store)
 	case len(m.Broken) == 0:
-		f.failed(m, "server_isolated", fmt.Sprintf("has been out of sync with %s for %s", m.Store, m.Contact), "check its log")
+		f.isolated(m, "is out of sync with "+m.Store, "check its log")
 	}
 }

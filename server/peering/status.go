@@ -178,18 +178,18 @@ func withheldAlert(peer string, withheld state.Withheld) client.Alert {
 	return client.Alert{
 		ID: "peer/" + peer + "/exports", Code: "peer", Severity: client.FactWarn,
 		Summary: "peer " + peer + " can't call " + withheldServices(withheld),
-		Cause:   errTooMuch.Error() + ", and a service at most 64 ports",
+		Cause:   fmt.Sprintf("%v, and a service at most 64 ports (services withheld: %d)", errTooMuch, withheld.Count),
 		Remedy:  "export fewer or smaller services to this peer",
 	}
 }
 
-// withheldServices names the services, such as "api and 2 more".
+// withheldServices names the services, such as "api and other services".
 func withheldServices(withheld state.Withheld) string {
 	if withheld.Count == 1 {
 		return withheld.Example
 	}
 
-	return fmt.Sprintf("%s and %d more", withheld.Example, withheld.Count-1)
+	return withheld.Example + " and other services"
 }
 
 // Collector returns the metrics of the peerings in a state.

@@ -37,7 +37,8 @@ func JoinTokenAlerts(s *state.Snapshot, now time.Time) []client.Alert {
 				alerts = append(alerts, client.Alert{
 					ID: "join_token_expiring/" + token.Accessor, Code: "join_token_expiring", Severity: client.FactWarn,
 					Summary: fmt.Sprintf("join token %s for nodes %s %s", token.Accessor, token.Names(), problem),
-					Cause:   "new hosts can't join with a token that has expired or is used up",
+					Cause: fmt.Sprintf("it has %d of its %d uses left; new hosts can't join with a token that has expired or is used up",
+						token.MaxUses-token.Uses, token.MaxUses),
 					Remedy:  "if more hosts will join, give them a new token; then revoke this one",
 					Command: recreateCommand(token),
 				})
@@ -58,7 +59,7 @@ func runningOut(token acl.JoinToken, now time.Time) string {
 	case capacity.ExpiresSoon(token.Created, token.Expires, now):
 		return "expires at " + end
 	case capacity.Near(token.Uses, token.MaxUses):
-		return fmt.Sprintf("has %d of its %d uses left", token.MaxUses-token.Uses, token.MaxUses)
+		return "has few or no uses left"
 	default:
 		return ""
 	}

@@ -34,9 +34,9 @@ func TestJoinTokenAlerts(t *testing.T) {
 		"expiring":                {[]acl.JoinToken{token(900, 100, 3)}, "expires at"},
 		"never used":              {[]acl.JoinToken{token(900, 100, 0)}, ""},
 		"short-lived":             {[]acl.JoinToken{token(23, 1, 9)}, ""},
-		"nearly used up":          {[]acl.JoinToken{token(1, 999, 8)}, "2 of its 10 uses left"},
+		"nearly used up":          {[]acl.JoinToken{token(1, 999, 8)}, "few or no uses left: it has 2 of its 10 uses left"},
 		"all hosts have joined":   {[]acl.JoinToken{token(1, 999, 10)}, ""},
-		"ephemeral hosts blocked": {[]acl.JoinToken{autoscaled}, "0 of its 10 uses left"},
+		"ephemeral hosts blocked": {[]acl.JoinToken{autoscaled}, "few or no uses left: it has 0 of its 10 uses left"},
 		"replaced":                {[]acl.JoinToken{token(900, 100, 3), token(1, 999, 0)}, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -57,7 +57,7 @@ func TestJoinTokenAlerts(t *testing.T) {
 
 			got := ""
 			for _, alert := range pki.JoinTokenAlerts(st.Snapshot(), now) {
-				got += alert.Summary
+				got += alert.Summary + ": " + alert.Cause
 			}
 
 			if !strings.Contains(got, test.want) || test.want == "" && got != "" {

@@ -52,14 +52,15 @@ func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 			})
 		case p.State.Over():
 			if serving, unknown := idleness(p, Instances(s, service)); unknown > serving {
-				summary := fmt.Sprintf("%s sends traffic to %d instances while %d instances of other versions are idle", about, serving, unknown)
+				summary := about + " leaves the instances of other versions idle"
 				if serving == 0 {
-					summary = fmt.Sprintf("%s has no healthy instance, so traffic goes to %d instances of other versions", about, unknown)
+					summary = about + " has no healthy instance, so traffic goes to other versions"
 				}
 
 				add(service, client.Alert{
 					Code: "rollout_outdated", Summary: summary,
-					Cause: "a version was deployed without a rollout", Remedy: "roll out that version, or delete the rollout", Command: "meshctl rollout status %s",
+					Cause:  fmt.Sprintf("a version was deployed without a rollout (instances: %d in the rollout, %d of other versions)", serving, unknown),
+					Remedy: "roll out that version, or delete the rollout", Command: "meshctl rollout status %s",
 				})
 			}
 		}

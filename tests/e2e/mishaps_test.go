@@ -63,7 +63,7 @@ func TestMishaps(t *testing.T) {
 	// A service that the host may not run, and one at a port where nobody listens.
 	s.api.define("more.hcl", "service \"billing\" { port = 8080 }\nservice \"echo\" {\n  id       = \"echo-2\"\n  port     = 8071\n  protocol = \"tcp\"\n}\n")
 	s.sees("node vm-b may not run billing")
-	s.sees("service echo: 1 of 2 healthy")
+	s.sees("service echo: not all instances are healthy: 1 of 2 healthy")
 	if r := s.meshctl(0, "instances", "echo", "-o", "wide"); !strings.Contains(r.Stdout, "not listening on 127.0.0.1:8071 yet") {
 		t.Errorf("instances: %s", r.Stdout)
 	}

@@ -95,7 +95,7 @@ func (m *Monitor) Problems() []catalog.Problem {
 
 	return []catalog.Problem{{
 		Code: problemCode, Kind: kind, Subject: m.server, Severity: catalog.SeverityWarning,
-		Text: fmt.Sprintf("the clock is about %s %s the clock on server %s: %s → synchronize both clocks with NTP",
+		Text: fmt.Sprintf("the clock is out of sync: it is about %s %s the clock on server %s; %s → synchronize both clocks with NTP",
 			m.skew.Abs(), direction, m.server, risk),
 	}}
 }

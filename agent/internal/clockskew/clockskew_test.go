@@ -21,7 +21,7 @@ func TestMonitor(t *testing.T) {
 	}{
 		"no measurement":      {nil, unknown},
 		"correct":             {[]exchange{{skew: 5 * time.Second, request: time.Second}}, passed},
-		"behind":              {[]exchange{{}, {skew: -6 * minute}}, "about 6m0s behind the clock on server s1"},
+		"behind":              {[]exchange{{}, {skew: -6 * minute}}, "the clock is out of sync: it is about 6m0s behind the clock on server s1"},
 		"ahead":               {[]exchange{{skew: 2 * minute, response: time.Second}}, "about 2m0s ahead of"},
 		"slow request":        {[]exchange{{request: 10 * minute}}, unknown},
 		"paused host":         {[]exchange{{}, {response: 10 * minute}}, unknown},

@@ -29,7 +29,7 @@ func TestServersInCheck(t *testing.T) {
 		client.FactOK + " server srv-2 1.0",
 		client.FactFail + " server srv-3 is not responding: connection refused →",
 		client.FactFail + " server srv-4 has diverged from the leader's state →",
-		client.FactFail + " server srv-5 has had no leader for 5s →",
+		client.FactFail + " server srv-5 has no leader: its last contact was 5s ago →",
 		client.FactOK + " server srv-6 1.1, non-voter",
 		client.FactFail + " server srv-7: no snapshot can be taken: no room",
 		client.FactOK + " server srv-7 1.0",

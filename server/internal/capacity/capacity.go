@@ -14,7 +14,7 @@ const warnPercent = 80
 type Usage struct {
 	// ID identifies the limit and its subject, such as "instances/vm-a".
 	ID string
-	// Subject and Unit complete the sentence "SUBJECT has 5 UNIT".
+	// Subject and Unit complete the sentence "SUBJECT is at or near its limit of 5 UNIT".
 	Subject, Unit string
 	Used, Limit   int
 	// Effect is what happens beyond the limit, and Remedy is how to avoid that.
@@ -37,8 +37,8 @@ func Alerts(all ...Usage) []client.Alert {
 			ID:       "capacity/" + usage.ID,
 			Code:     "capacity",
 			Severity: client.FactWarn,
-			Summary:  fmt.Sprintf("%s has %d %s, and the limit is %d", usage.Subject, usage.Used, usage.Unit, usage.Limit),
-			Cause:    "beyond the limit, " + usage.Effect,
+			Summary:  fmt.Sprintf("%s is at or near its limit of %d %s", usage.Subject, usage.Limit, usage.Unit),
+			Cause:    fmt.Sprintf("it has %d; beyond the limit, %s", usage.Used, usage.Effect),
 			Remedy:   usage.Remedy,
 		})
 	}

@@ -30,7 +30,7 @@ func TestStormResolvesNothing(t *testing.T) {
 		all = append(all, client.Alert{ID: fmt.Sprint(i), Severity: client.FactFail})
 	}
 	n := d.notice(all...)
-	if len(n.Resolved) > 0 || len(n.Firing) != maxPerShare+1 || !strings.HasPrefix(n.Firing[maxPerShare].Summary, "400 more") {
+	if len(n.Resolved) > 0 || len(n.Firing) != maxPerShare+1 || !strings.HasPrefix(n.Firing[maxPerShare].Cause, "400 more") {
 		t.Errorf("%d resolved, %d firing", len(n.Resolved), len(n.Firing))
 	}
 }

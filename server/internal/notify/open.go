@@ -60,7 +60,8 @@ func (o *outbox) openAlerts(sent []client.Alert, scan lifecycle.Scan, teamOfNode
 	if len(rest) > 0 {
 		open = append(open, client.Alert{
 			ID: overflowID, Code: overflowID, Severity: rest[0].Severity, Since: rest[0].Since,
-			Summary: fmt.Sprintf("%d more alerts were not sent individually", len(rest)), Cause: "most severe: " + rest[0].Summary, Command: "meshctl alerts",
+			Summary: "some alerts were not sent individually", Command: "meshctl alerts",
+			Cause: fmt.Sprintf("%d more are active; most severe: %s", len(rest), rest[0].Summary),
 		})
 	}
 
