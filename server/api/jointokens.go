@@ -158,7 +158,8 @@ func joinWarnings(s *state.Snapshot, req client.JoinTokenRequest) (warnings []st
 	node, exists := state.Nodes.Get(s, req.Node)
 	switch {
 	case !exists && len(req.Services) == 0:
-		warnings = append(warnings, fmt.Sprintf("node %s is not allowed to run any services: specify --services, or apply a node resource with services later", req.Node))
+		warnings = append(warnings, fmt.Sprintf("node %s is not allowed to run any services: "+
+			"create a token that lists the allowed services (in meshctl, use --services), or apply a node resource with services later", req.Node))
 	case exists && len(req.Services) > 0 && !slices.Equal(node.Value.Services, req.Services):
 		warnings = append(warnings, fmt.Sprintf("node %s already exists and is allowed to run %s: the token's services are ignored; apply the node resource to change them",
 			req.Node, cmp.Or(strings.Join(node.Value.Services, ", "), "nothing")))

@@ -134,3 +134,19 @@ func TestAlertNamesExpiredNodeCertificate(t *testing.T) {
 		}
 	}
 }
+
+// The web UI shows these messages too, so a flag must not be their only advice.
+func TestAdviceWorksWithoutMeshctl(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+
+	join := w.as(t, w.token, http.MethodPost, "/v1/join-tokens", `{"node":"vm-new","new_node":true}`, http.StatusOK, nil)
+	if !strings.Contains(join, "create a token that lists the allowed services (in meshctl, use --services)") {
+		t.Error("a join token without services has no warning that says what to do")
+	}
+
+	refusal := w.as(t, w.token, http.MethodDelete, "/v1/tokens/"+w.accessor, "", http.StatusConflict, nil)
+	if !strings.Contains(refusal, "create another admin token first") || !strings.Contains(refusal, "--force in meshctl") {
+		t.Errorf("deleting the last admin token: %s", refusal)
+	}
+}

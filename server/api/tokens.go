@@ -309,7 +309,7 @@ func changeable(t acl.Token, now time.Time) error {
 func last(t acl.Token) error {
 	return &client.Error{
 		Code: client.CodeConflict, Message: fmt.Sprintf("token %s is the last token with full access", t.Label()),
-		Next: "create another admin token first, or use --force, which leaves a server's admin socket as the only way to get admin access",
+		Next: "create another admin token first, or a server's admin socket will be the only way to get admin access (to accept that, use --force in meshctl)",
 	}
 }
 

@@ -33,7 +33,7 @@ const (
 
 // cannotSeeErrors ends the explanation of why a rollout of TCP traffic doesn't run.
 const cannotSeeErrors = `so the guards cannot see failed requests: if the service speaks HTTP, set protocol = "http" in its definition ` +
-	`(in proxy.config for Consul Connect); otherwise, add --allow-tcp or allow_tcp = true to guard only its connections`
+	`(in proxy.config for Consul Connect); otherwise, allow TCP traffic to guard only its connections (use --allow-tcp in meshctl, or allow_tcp = true in a file)`
 
 // blindPorts explains why the rollout can't start on a service with these ports, or returns "" if it can.
 func (m *Machine) blindPorts(ports []catalog.ServicePort) string {
