@@ -192,7 +192,7 @@ func Service(spec catalog.Service, s client.ServiceStatus) (f Findings) {
 		a.Code, a.Severity, a.Summary = "service_empty", client.FactWarn, " has no instances"
 	case s.Healthy == 0:
 		a.Code, a.Severity, a.Command = "service_down", client.FactFail, list
-		a.Summary, a.Cause = ": no instance is healthy", healthy
+		a.Summary, a.Cause = ": none of its instances is healthy", healthy
 		if s.FailedOver {
 			a.Summary += ", so its calls fail over"
 		}
