@@ -22,7 +22,7 @@ async function faults(page: Page) {
   await page.keyboard.press("a");
   const planted = [
     ["slow version", /api: version v2 is slow/, /^meshctl flows --by instance .*--dst api$/],
-    ["dead instance", /service db: 1 of 2/, /^meshctl instances db/],
+    ["dead instance", /service db: not all instances are healthy/, /^meshctl instances db/],
     [report, /batch\/reports to api are denied/, /^meshctl intention allow batch\/reports api/],
     ["expiring certificate", /s1: the web UI certificate expires/, /^openssl x509 .*ui\.crt/],
   ] as const;
@@ -43,7 +43,7 @@ async function faults(page: Page) {
 
 async function overview(page: Page) {
   await open(page, "now");
-  await sees(panel(page, "Alerts"), "service db: 1 of 2");
+  await sees(panel(page, "Alerts"), "service db: not all instances are healthy");
   for (const name of [/^Connected hosts 5/, /^Servers 3/, /^Services 5/]) await page.getByRole("link", { name }).waitFor();
   await page.getByRole("img", { name: /^Call rate: calls peaks at [1-9]/ }).waitFor();
   await panel(page, "Busiest services").getByRole("row", { name: /api/ }).locator(".sparkline .area").waitFor();
@@ -257,7 +257,7 @@ async function outageAndRights(page: Page) {
   await open(page, "now");
   await stage("kill server");
   await sees(page, "No response from server s1");
-  await sees(page, "service db: 1 of 2");
+  await sees(page, "service db: not all instances are healthy");
   await inspect(page, "gone");
   await open(page, "policy?view=plan"); // which asks the server nothing
   await stage("start server for strangers");
@@ -285,7 +285,7 @@ async function outageAndRights(page: Page) {
   await page.reload();
   await sees(page, "read-only");
   await open(page, "now");
-  await sees(page, "service db: 1 of 2");
+  await sees(page, "service db: not all instances are healthy");
   await open(page, "edge?src=batch/reports&dst=api");
   await sees(page, "DENIED by policy");
   await loaded(page);
