@@ -45,7 +45,7 @@ func (in *inference) starvedProxies(services ...*service) (all []condition) {
 }
 
 // hostFindings returns the findings for a node's own problems. It adds the upstreams that the node reports as missing to missing.
-func hostFindings(s *state.Snapshot, node string, problems []catalog.Problem, missing map[catalog.Name]bool) (all []finding) {
+func hostFindings(s *state.Snapshot, g *callGraph, node string, problems []catalog.Problem, missing map[catalog.Name]bool) (all []finding) {
 	for i, alert := range diagnosis.Problems(node, problems) {
 		f := fact(s, alert)
 		problem := problems[i]
@@ -57,6 +57,8 @@ func hostFindings(s *state.Snapshot, node string, problems []catalog.Problem, mi
 			f.dueTo = []condition{is(serverClockOff, problem.Subject), is(nodeClocksOff, problem.Subject)}
 		case problem.Code == catalog.ProblemRegistration:
 			f.explains = rejectedServices(s, node, problem.Service)
+		case problem.Code == catalog.ProblemDataLost:
+			f.dueTo = append(f.dueTo, lossCauses(g, problem)...)
 		case problem.Code != catalog.ProblemPlan:
 		case problem.Kind == causes.ProxyHung:
 			f.explains, f.dueTo = []condition{is(nodeDown, node)}, nil
@@ -72,6 +74,22 @@ func hostFindings(s *state.Snapshot, node string, problems []catalog.Problem, mi
 	}
 
 	return all
+}
+
+// lossCauses returns the conditions at the destination that can keep a host from delivering its connections.
+func lossCauses(g *callGraph, loss catalog.Problem) []condition {
+	source, err := catalog.ParseName(loss.Service)
+	if err != nil { // a crash has no source
+		return nil
+	}
+
+	for _, e := range g.find(source).dependencies {
+		if catalog.WithPeer(e.to.peer, e.to.name.Short()) == loss.Subject {
+			return []condition{e.is(callsFail), is(serviceGone, e.to.key)}
+		}
+	}
+
+	return nil
 }
 
 // rejectedServices returns the conditions that a rejected registration explains. If the rejected name is unknown, and

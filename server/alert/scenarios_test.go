@@ -127,6 +127,18 @@ var scenarios = map[string]struct {
 		},
 		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
 	}, "proxy_down/vm-db/detached", chain},
+	"dead proxy whose caller lost data": {script{
+		0: set("db", fault{reason: "connect-failed", cause: "connection refused"}),
+		4: func(s *simulation) {
+			s.report("vm-db", catalog.Problem{Code: catalog.ProblemProxyDown, Kind: "detached", Severity: catalog.SeverityDown, Text: "no"})
+		},
+		16: func(s *simulation) {
+			s.report("vm-orders", catalog.Problem{
+				Code: catalog.ProblemDataLost, Kind: "undelivered", Severity: catalog.SeverityWarning,
+				Service: "default/orders", Subject: "db", Text: "lost",
+			})
+		},
+	}, "proxy_down/vm-db/detached", chain},
 	"proxy that is short of CPU": {script{
 		0: set("db", fault{transit: time.Second}),
 		4: func(s *simulation) {

@@ -38,7 +38,7 @@ func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) 
 			}
 		}
 		own = slices.DeleteFunc(own, isGatewayOutage)
-		ofHosts = append(ofHosts, hostFindings(s, name, own, missing)...)
+		ofHosts = append(ofHosts, hostFindings(s, g, name, own, missing)...)
 
 		node.Problems = nil
 		f = append(f, diagnosis.Node(name, node, now)...)

@@ -279,6 +279,7 @@ func (in incident) run(m *mesh, w *watcher) {
 		return
 	}
 	t.Log("repairing")
+	w.expectRecovery()
 	in.repair(m)
 	lastAlert := time.Now()
 	check.Eventually(t, "all alerts resolve after the repair", func() bool {

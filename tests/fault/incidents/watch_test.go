@@ -37,6 +37,7 @@ type watcher struct {
 	// expected is nil while the shop is healthy. start is when it was set, or when watching started.
 	expected *cause
 	start    time.Time
+	repaired bool
 	active   []client.Alert
 	verdict  verdict
 }
@@ -76,6 +77,12 @@ func (w *watcher) expect(c cause) {
 	w.expected, w.start = &c, time.Now()
 }
 
+func (w *watcher) expectRecovery() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.repaired = true
+}
+
 func (w *watcher) result() verdict {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -85,8 +92,8 @@ func (w *watcher) result() verdict {
 func (w *watcher) judge(alerts []client.Alert) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.expected != nil { // the warning about a killed proxy's data outlasts the repair
-		alerts = slices.DeleteFunc(alerts, func(a client.Alert) bool { return a.Code == "data_lost" && a.Node == w.expected.node })
+	if w.repaired { // a repair doesn't bring back lost data, so that warning outlasts its cause
+		alerts = slices.DeleteFunc(alerts, func(a client.Alert) bool { return a.Code == "data_lost" })
 	}
 	elapsed, v := time.Since(w.start), &w.verdict
 	right := func(a client.Alert) bool { return w.expected != nil && a.CausedBy == "" && w.expected.matches(a) }
