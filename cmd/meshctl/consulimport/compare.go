@@ -48,9 +48,22 @@ func (c *comparison) callerIdentity(source catalog.Name) spiffe.ID {
 func (c *comparison) policy(
 	destination catalog.Name, sources []catalog.Name,
 ) (*intentions.Policy, map[catalog.Name][]intentions.Rule, error) {
-	// Only the intentions that cover one of the sources are compiled: there may be thousands of others.
-	var own []intentions.Intention
-	rules, labels := map[catalog.Name][]intentions.Rule{}, map[string][]string{}
+	own, rules, labels := c.intentionsAt(destination, sources)
+	facts := intentions.Facts{Labels: labels, ObserveUntil: c.mesh.observed[destination.Namespace]}
+	if c.peer != "" {
+		exported := slices.Contains(c.mesh.exportOf(destination).To, c.peer)
+		facts.Peers = map[string]intentions.Peer{c.peer: {TrustDomain: peerTrustDomain, Exported: exported}}
+	}
+	policy, err := facts.Compile(trustDomain, destination, own)
+	return policy, rules, err
+}
+
+// intentionsAt returns the mesh intentions for a destination that cover one of the sources, because there may be thousands of
+// others. It also returns their rules by source pattern, and the sources' labels.
+func (c *comparison) intentionsAt(
+	destination catalog.Name, sources []catalog.Name,
+) (own []intentions.Intention, rules map[catalog.Name][]intentions.Rule, labels map[string][]string) {
+	rules, labels = map[catalog.Name][]intentions.Rule{}, map[string][]string{}
 	for _, source := range sources {
 		for _, pattern := range covering(source) {
 			if _, seen := rules[pattern]; seen {
@@ -70,13 +83,7 @@ func (c *comparison) policy(
 			}
 		}
 	}
-	facts := intentions.Facts{Labels: labels, ObserveUntil: c.mesh.observed[destination.Namespace]}
-	if c.peer != "" {
-		exported := slices.Contains(c.mesh.exportOf(destination).To, c.peer)
-		facts.Peers = map[string]intentions.Peer{c.peer: {TrustDomain: peerTrustDomain, Exported: exported}}
-	}
-	policy, err := facts.Compile(trustDomain, destination, own)
-	return policy, rules, err
+	return own, rules, labels
 }
 
 // decide evaluates requests from sources to destination, and calls each with every decision, in the order of sources.

@@ -15,179 +15,267 @@ import (
 // A caller compares the calls from one source to a name.
 type caller struct {
 	*calledName
-	source   catalog.Name
+	source catalog.Name
+	// policies memoizes policyAt, and err is its first error.
 	policies map[catalog.Name]*intentions.Policy
-	// rules are the HTTP rules that either system has for the source, at any of the services.
+	err      error
+	// rules are the HTTP rules that either system has for the source. ruled are the services that have them.
 	rules []intentions.Rule
-	// evidence is as in OutcomeDifference.
-	evidence []string
-	// unsafe is as in OutcomeDifference.
-	unsafe bool
+	ruled []catalog.Name
+	// class is equal for the callers that only the services' own intentions distinguish. traits has the content of those.
+	class  string
+	traits map[catalog.Name]string
 }
 
 // compare returns a call from source whose outcome differs, or nil.
 func (n *calledName) compare(source catalog.Name) (*OutcomeDifference, error) {
-	kind, err := n.kindOf(source)
-	if d, known := n.results[kind]; known || err != nil {
-		return d, err
+	c := &caller{calledName: n, source: source, policies: map[catalog.Name]*intentions.Policy{}, traits: map[catalog.Name]string{}}
+	c.class = fmt.Sprint(n.sources.classOf[source], c.visible(n.name))
+	c.readIntentions()
+
+	kind := c.kind()
+	if d, known := n.results[kind]; known || c.err != nil {
+		return d, c.err
 	}
 
-	c := caller{calledName: n, source: source, policies: map[catalog.Name]*intentions.Policy{}}
-	for _, service := range n.services {
-		policy, rules, err := n.policy(service, []catalog.Name{source})
-		if err != nil {
-			return nil, err
-		}
-		c.policies[service] = policy
-		for _, pattern := range covering(source) {
-			c.rules = append(c.rules, rules[pattern]...)
-		}
-		if theirs := n.consul.find(pair{source, service}); theirs != nil {
-			for _, p := range theirs.permissions {
-				c.rules = append(c.rules, p.rule())
-			}
-		}
-	}
+	var all findings
+	var first *OutcomeDifference
 
-	requests := routeProbes(n.model.routers[n.name], n.specs[n.name].Route.Rules, c.rules)
 	for _, port := range n.mesh.ports[n.name] {
-		router, err := traffic.Compile(n.name, port, traffic.NewPlan(source, n.name, port, c.specsOf))
+		batches, err := c.batches(port)
 		if err != nil {
 			return nil, err
 		}
-		n.results[kind] = cmp.Or(n.results[kind], c.comparePort(router, port, requests))
+
+		var suspects []*probe
+		for _, b := range batches {
+			suspects = append(suspects, c.suspects(b)...)
+		}
+		first = cmp.Or(first, c.comparePort(suspects, &all))
 	}
-	if d := n.results[kind]; d != nil {
-		d.evidence, d.unsafe = c.evidence, c.unsafe
+
+	if first != nil {
+		first.evidence, first.unsafe = all.evidence, all.unsafe
 	}
-	return n.results[kind], nil
+	n.results[kind] = first
+
+	return first, c.err
+}
+
+// readIntentions sets the caller's traits and rules.
+func (c *caller) readIntentions() {
+	candidates := map[catalog.Name]bool{}
+	for _, service := range c.servicesWithRules() {
+		candidates[service] = true
+	}
+	for _, service := range c.naming[c.source] {
+		candidates[service], c.traits[service] = true, c.traitsAt(service)
+	}
+
+	for _, service := range sortedNames(candidates) {
+		if rules := c.rulesAt(c.source, service); len(rules) > 0 {
+			c.rules, c.ruled = append(c.rules, rules...), append(c.ruled, service)
+		}
+	}
+}
+
+// servicesWithRules returns at least the services that have HTTP rules for the caller's class, without naming the caller.
+func (c *caller) servicesWithRules() []catalog.Name {
+	class := c.sources.classOf[c.source]
+	if _, known := c.classRules[class]; !known {
+		// The caller's own intention may override a wildcard that applies to the rest of its class.
+		others := catalog.Name{Namespace: c.source.Namespace, Name: "*"}
+		c.classRules[class] = slices.DeleteFunc(slices.Clone(c.services), func(service catalog.Name) bool {
+			return len(c.rulesAt(c.source, service))+len(c.rulesAt(others, service)) == 0
+		})
+	}
+	return c.classRules[class]
+}
+
+// rulesAt returns the HTTP rules that either system has for a source at a service.
+func (n *calledName) rulesAt(source, service catalog.Name) (all []intentions.Rule) {
+	_, rules, _ := n.intentionsAt(service, []catalog.Name{source})
+	for _, pattern := range covering(source) {
+		all = append(all, rules[pattern]...)
+	}
+	if theirs := n.consul.find(pair{source, service}); theirs != nil {
+		for _, p := range theirs.permissions {
+			all = append(all, p.rule())
+		}
+	}
+	return all
+}
+
+// traitsAt returns a text that is equal for the callers of one class that a service's intentions treat alike.
+func (c *caller) traitsAt(service catalog.Name) string {
+	var traits []any
+	if theirs := c.consul.find(pair{c.source, service}); theirs != nil {
+		traits = append(traits, theirs.allow, theirs.jwt)
+		for _, p := range theirs.permissions {
+			traits = append(traits, p.rule(), p.allow, p.jwt)
+		}
+	}
+	for _, i := range c.mesh.intentions[service][c.source] {
+		i.Source, i.Reason = strings.TrimSuffix(i.Source, c.source.Name), ""
+		traits = append(traits, i)
+	}
+	return c.keyOf(traits)
+}
+
+// kind returns a key that is equal for callers with the same outcomes, such as the many that are simply allowed.
+func (c *caller) kind() string {
+	traits := []any{c.class, c.matchedRules()}
+	for _, service := range c.naming[c.source] {
+		traits = append(traits, service.String(), c.traits[service])
+	}
+	return c.keyOf(traits)
+}
+
+// matchedRules returns the indexes of the route's rules that name the caller as a source.
+func (c *caller) matchedRules() (indexes []int) {
+	rules := c.specs[c.name].Route.Rules
+	for i := range rules {
+		if sources := rules[i].Match.Sources; len(sources) > 0 && sources.Has(c.source) {
+			indexes = append(indexes, i)
+		}
+	}
+	return indexes
+}
+
+// keyOf encodes a value as a map key.
+func (c *caller) keyOf(value any) string {
+	key, err := json.Marshal(value)
+	c.err = cmp.Or(c.err, err)
+	return string(key)
+}
+
+// policyAt returns the caller's mesh intentions at a service. The nil policy denies everything.
+func (c *caller) policyAt(service catalog.Name) *intentions.Policy {
+	policy, known := c.policies[service]
+	if !known && c.reaches[service] {
+		var err error
+		policy, _, err = c.policy(service, []catalog.Name{c.source})
+		c.policies[service], c.err = policy, cmp.Or(c.err, err)
+	}
+	return policy
+}
+
+// visible reports whether the servers send a service's route and instances to the caller, which they do if it may be allowed.
+func (c *caller) visible(service catalog.Name) bool {
+	return c.policyAt(service).MayAllow(identity(c.source))
 }
 
 // specsOf returns a service's traffic configuration for this caller's plan.
 func (c *caller) specsOf(service catalog.Name) traffic.Specs {
 	specs := c.specs[service]
-	if policy, ok := c.policies[service]; ok {
-		specs.Denied = !policy.MayAllow(identity(c.source))
-	}
+	specs.Denied = c.reaches[service] && !c.visible(service)
 	return specs
 }
 
-// kindOf returns a key that is equal for callers with the same outcomes, such as the many that are simply allowed.
-func (n *calledName) kindOf(source catalog.Name) (string, error) {
-	traits := []any{source.Namespace}
-	for _, m := range n.mesh.labels[source] {
-		traits = append(traits, m.label)
-	}
-	for _, rule := range n.specs[n.name].Route.Rules {
-		traits = append(traits, rule.Match.Sources.Has(source))
-	}
-	for at, service := range n.services {
-		traits = append(traits, at)
-		if theirs := n.consul.find(pair{source, service}); theirs != nil {
-			traits = append(traits, theirs.allow, theirs.jwt)
-			for _, p := range theirs.permissions {
-				traits = append(traits, p.rule(), p.allow, p.jwt)
-			}
+// suspects returns the probes of a batch whose groups have a difference for this caller. A group is evaluated once for all
+// callers that its own services treat alike.
+func (c *caller) suspects(b *batch) []*probe {
+	var differing []*probeGroup
+
+	for _, g := range b.groups {
+		key := receiverKey{class: c.class}
+		for _, service := range g.services {
+			key.traits += c.traits[service] + "\n"
 		}
-		for _, destination := range covering(service) {
-			for _, i := range n.mesh.intentions[destination][source] {
-				i.Source, i.Reason = strings.TrimSuffix(i.Source, source.Name), ""
-				traits = append(traits, i)
-			}
+
+		differs, known := g.differs[key]
+		if !known {
+			differs = c.comparePort(g.probes, &findings{}) != nil
+			g.differs[key] = differs
+		}
+		if differs {
+			differing = append(differing, g)
 		}
 	}
-	kind, err := json.Marshal(traits)
-	return string(kind), err
+
+	if len(differing) == 0 {
+		return nil
+	}
+	return slices.DeleteFunc(slices.Clone(b.probes), func(p *probe) bool { return !slices.Contains(differing, p.probeGroup) })
 }
 
-// A call is the route that a request matches, and the decisions of its possible receivers, in both systems.
-type call struct {
-	route  int
-	action *traffic.Action
-	// consul has a decision for each of calledName.services, and mesh for each of the router's targets.
-	consul, mesh []string
+// findings accumulate the fields of an OutcomeDifference that cover all of a caller's calls.
+type findings struct {
+	evidence []string
+	unsafe   bool
 }
 
-// comparePort prefers a difference that exists today to one that needs a new instance or an outage.
-func (c *caller) comparePort(router *traffic.Router, port string, requests []Request) (found *OutcomeDifference) {
+// comparePort compares probes for one port. It prefers a difference that exists today to one that needs a new instance or an outage.
+func (c *caller) comparePort(probes []*probe, all *findings) (found *OutcomeDifference) {
 	type class struct {
 		route     int
 		action    *traffic.Action
 		decisions string
 	}
 	seen, differs, today := map[class]bool{}, map[class]bool{}, false
-	for _, req := range requests {
-		one := c.trace(router, req)
-		key := class{one.route, one.action, strings.Join(slices.Concat(one.consul, one.mesh), ",")}
+	for _, p := range probes {
+		key := class{p.route, p.action, c.decisions(p)}
 		if differs[key] {
-			c.evidence = append(c.evidence, fmt.Sprintln(port, req))
+			all.evidence = append(all.evidence, fmt.Sprintln(p.port, p.request))
 		}
 		if seen[key] {
 			continue
 		}
 		seen[key] = true
 
-		for _, s := range c.cases[one.route] {
-			theirs, known := c.consulOutcome(one, s)
-			ours := c.meshOutcome(router, one, s)
+		for _, s := range c.cases[p.route] {
+			theirs, known := c.consulOutcome(p, s)
+			ours := c.meshOutcome(p, s)
 			if !known || theirs.within(ours) && ours.within(theirs) {
 				continue
 			}
-			d := &OutcomeDifference{Destination: c.name, Port: port, Request: req, Down: s.failed, Consul: theirs, Mesh: ours}
+			d := &OutcomeDifference{Destination: c.name, Port: p.port, Request: p.request, Down: s.failed, Consul: theirs, Mesh: ours}
 			if !today && (!s.examples || found == nil || len(d.Down) < len(found.Down)) {
 				found, today = d, !s.examples
 			}
 			differs[key] = true
-			c.unsafe = c.unsafe || ours.exceeds(theirs)
-			c.evidence = append(c.evidence, fmt.Sprintln(port, req, s.failed, theirs.beyond(ours), ours.beyond(theirs)))
+			all.unsafe = all.unsafe || ours.exceeds(theirs)
+			all.evidence = append(all.evidence, fmt.Sprintln(p.port, p.request, s.failed, theirs.beyond(ours), ours.beyond(theirs)))
 		}
 	}
 	return found
 }
 
-// trace routes a request in both systems, and authorizes it in the form in which it arrives.
-func (c *caller) trace(router *traffic.Router, req Request) call {
-	one := call{route: slices.IndexFunc(c.routes, func(r modelRoute) bool { return r.accepts(req) })}
-	forwarded := c.routes[one.route].forward(req)
-	for _, service := range c.services {
-		one.consul = append(one.consul, c.consul.decide(c.consul.find(pair{c.source, service}), forwarded))
+// decisions returns both systems' decisions at the services that can receive a probe. It adds the other services with rules for the
+// caller, because the evidence, and so the name of a difference, depends on which probes get equal results.
+func (c *caller) decisions(p *probe) string {
+	var all []string
+	for _, service := range slices.Concat(p.services, c.ruled) {
+		all = append(all, c.consulDecision(p, service))
+		for _, to := range p.targetsOf[service] {
+			all = append(all, c.meshDecision(p, to))
+		}
+	}
+	return strings.Join(all, ",")
+}
+
+func (c *caller) consulDecision(p *probe, service catalog.Name) string {
+	return c.consul.decide(c.consul.find(pair{c.source, service}), p.inConsul)
+}
+
+func (c *caller) meshDecision(p *probe, to traffic.Target) string {
+	if to.Peer != "" {
+		return c.peerDecision(p, to.Ref())
 	}
 
-	routed := &traffic.Request{Method: req.Method, Host: req.Headers[hostHeader], Query: req.Query, Headers: req}
-	if parsed := req.http(); parsed != nil {
-		routed.Path = parsed.Path
-	}
-	choice, _ := router.Decide(routed, make(targetHealth, len(router.Targets)))
-	one.action = choice.Action
-	if rewrite := one.action.Rewrite; rewrite != nil {
-		req.Path = string(one.action.AppendPath(nil, rewrite, req.Path, routed.Path))
-		if rewrite.Host != "" {
-			req = req.withHeaders(nil, map[string]string{hostHeader: rewrite.Host})
-		}
-	}
-	if change := one.action.RequestHeaders; change != nil {
-		req = req.withHeaders(change.Remove, change.Set, change.Add)
-	}
-	for _, to := range router.Targets {
-		if to.Peer != "" {
-			one.mesh = append(one.mesh, c.peerDecision(one, to.Ref()))
-			continue
-		}
-		one.mesh = append(one.mesh, meshVerdict(c.policies[to.Service], intentions.Request{
-			Source: identity(c.source), Destination: to.Service, Port: to.Port, Now: c.now, HTTP: req.http(),
-		}))
-	}
-	return one
+	return meshVerdict(c.policyAt(to.Service), intentions.Request{
+		Source: identity(c.source), Destination: to.Service, Port: to.Port, Now: c.now, HTTP: p.inMesh.http(),
+	})
 }
 
 // peerDecision returns the decision for a call that leaves the datacenter. The other datacenters have the same
 // intentions, which their own imports verify. A cluster peer's intentions are unknown.
-func (c *caller) peerDecision(one call, to traffic.Ref) string {
+func (c *caller) peerDecision(p *probe, to traffic.Ref) string {
 	if c.model.federation.isClusterPeer(to.Peer) {
 		return Allow
 	}
 
-	return one.consul[slices.Index(c.services, to.Service)]
+	return c.consulDecision(p, to.Service)
 }
 
 // peerInstances returns a stand-in for the instances of a subset in a peer mesh.
@@ -201,10 +289,10 @@ func (c *caller) peerInstances(to traffic.Ref, subset string) []*member {
 }
 
 // consulOutcome returns the outcome, or false if the call can leave the datacenter in a way that the mesh doesn't have.
-func (c *caller) consulOutcome(one call, s scenario) (outcome Outcome, known bool) {
-	for _, leg := range c.legs[one.route] {
+func (c *caller) consulOutcome(p *probe, s scenario) (outcome Outcome, known bool) {
+	for _, leg := range c.legs[p.route] {
 		if to, ok := c.peerDestination(leg); ok {
-			outcome = outcome.add(leg.percent, c.peerDecision(one, to), to.Service, c.peerInstances(to, leg.targets[0].subset))
+			outcome = outcome.add(leg.percent, c.peerDecision(p, to), to.Service, c.peerInstances(to, leg.targets[0].subset))
 			continue
 		}
 
@@ -222,38 +310,39 @@ func (c *caller) consulOutcome(one call, s scenario) (outcome Outcome, known boo
 				break
 			}
 		}
-		outcome = outcome.add(leg.percent, one.consul[slices.Index(c.services, service)], service, receivers)
+		outcome = outcome.add(leg.percent, c.consulDecision(p, service), service, receivers)
 	}
 	return outcome, true
 }
 
-// targetHealth holds the healthy instances of each of a router's targets.
-type targetHealth [][]*member
+// usableTargets implements traffic.Health with a function.
+type usableTargets func(target int) bool
 
 // Usable implements traffic.Health.
-func (h targetHealth) Usable(target int) bool { return len(h[target]) > 0 }
+func (u usableTargets) Usable(target int) bool { return u(target) }
 
-func (c *caller) meshOutcome(router *traffic.Router, one call, s scenario) (outcome Outcome) {
-	// The servers send a service's route and instances only to the callers that it may allow.
-	visible := func(service catalog.Name) bool { return c.policies[service].MayAllow(identity(c.source)) }
+func (c *caller) meshOutcome(p *probe, s scenario) (outcome Outcome) {
 	switch {
-	case !visible(c.name):
+	case !c.visible(c.name):
 		return Outcome{{Percent: 100, Result: Deny}}
-	case one.action.Redirect != nil:
+	case p.action.Redirect != nil:
 		return Outcome{{Percent: 100, Result: Redirected}}
 	}
 
-	health := make(targetHealth, len(router.Targets))
-	for i, to := range router.Targets {
-		if to.Peer != "" {
-			health[i] = c.peerInstances(to.Ref(), to.Subset)
-		} else if visible(to.Service) {
-			health[i] = s.healthy(c.meshInstances(to))
+	healthy := func(target int) []*member {
+		switch to := p.router.Targets[target]; {
+		case to.Peer != "":
+			return c.peerInstances(to.Ref(), to.Subset)
+		case c.visible(to.Service):
+			return s.healthy(c.meshInstances(to))
+		default:
+			return nil
 		}
 	}
-	for _, share := range router.Spread(one.action, health) {
-		to := share.Target
-		outcome = outcome.add(share.Percent, one.mesh[to], router.Targets[to].Service, health[to])
+
+	for _, share := range p.router.Spread(p.action, usableTargets(func(target int) bool { return len(healthy(target)) > 0 })) {
+		to := p.router.Targets[share.Target]
+		outcome = outcome.add(share.Percent, c.meshDecision(p, to), to.Service, healthy(share.Target))
 	}
 	return outcome
 }

@@ -85,7 +85,8 @@ func (r *Result) compareOutcomes(base *comparison, sources *partition, specs []a
 			continue
 		}
 		called := c.calledName(name)
-		named := called.namedSources(sources)
+		called.groupCallers(sources)
+		named := called.namedSources()
 		for source := range missing[name] {
 			named[source] = true
 		}
@@ -251,7 +252,14 @@ type calledName struct {
 	cases [][]scenario
 	// services are the name itself, and those that either system can send its calls to.
 	services []catalog.Name
-	// results has the difference, or nil, for each kind of caller. See kindOf.
+	reaches  map[catalog.Name]bool
+	// sources groups the callers. naming has the services whose own intentions single out each caller, sorted.
+	sources *partition
+	naming  map[catalog.Name][]catalog.Name
+	// classRules memoizes servicesWithRules.
+	classRules map[int][]catalog.Name
+	probes     probeCache
+	// results has the difference, or nil, for each kind of caller. See caller.kind.
 	results map[string]*OutcomeDifference
 
 	remoteTargets []string
@@ -283,17 +291,29 @@ func (c *outcomeComparison) calledName(name catalog.Name) *calledName {
 	for _, remote := range c.specs[name].Route.Imports() {
 		services[remote.Service] = true
 	}
-	called.services = sortedNames(services)
+	called.services, called.reaches = sortedNames(services), services
 	called.remoteTargets = distinct(called.remoteTargets)
 	called.remoteDifferences = called.comparePeerFailover()
 	return called
 }
 
-// namedSources returns the callers that the route, or an intention for one of the services, singles out.
-func (n *calledName) namedSources(sources *partition) map[catalog.Name]bool {
-	named := map[catalog.Name]bool{}
+// groupCallers prepares the name for compare.
+func (n *calledName) groupCallers(sources *partition) {
+	n.sources, n.probes = sources, newProbeCache()
+	n.naming, n.classRules = map[catalog.Name][]catalog.Name{}, map[int][]catalog.Name{}
+
 	for _, service := range n.services {
-		maps.Copy(named, sources.named[service])
+		for source := range sources.named[service] {
+			n.naming[source] = append(n.naming[source], service)
+		}
+	}
+}
+
+// namedSources returns the callers that the route, or an intention for one of the services, singles out.
+func (n *calledName) namedSources() map[catalog.Name]bool {
+	named := map[catalog.Name]bool{}
+	for source := range n.naming {
+		named[source] = true
 	}
 	for _, source := range routeSources(n.specs[n.name].Route) {
 		named[source] = true

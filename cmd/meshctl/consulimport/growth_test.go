@@ -130,6 +130,41 @@ func TestWorkGrowsWithTheInput(t *testing.T) {
 	}
 }
 
+// TestVerifyingARouterIsLinear gives each target its own callers, so that no two callers are alike.
+// It doesn't run in parallel because the count is the whole process's.
+func TestVerifyingARouterIsLinear(t *testing.T) {
+	allocated := func(routes int) uint64 {
+		var text strings.Builder
+		text.WriteString(`{"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}`)
+
+		var list []string
+		for i := range routes {
+			fmt.Fprintf(&text, `{"Kind": "service-intentions", "Name": "d%d",
+				"Sources": [{"Name": "s%[1]d", "Action": "allow"}, {"Name": "s%d", "Action": "allow"}]}`, i, i+1)
+			list = append(list, fmt.Sprintf(`{"Match": {"HTTP": {"PathPrefix": "/d%d/"}}, "Destination": {"Service": "d%[1]d"}}`, i))
+		}
+		fmt.Fprintf(&text, `{"Kind": "service-router", "Name": "api", "Routes": [%s]}`, strings.Join(list, ","))
+
+		_, result, err := sample("deny", text.String()).Import(t)
+		consultest.Check(t, err)
+
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		verdict, err := result.Verify(consulimport.Specs(result.Resources))
+		consultest.Check(t, err)
+		runtime.ReadMemStats(&after)
+
+		if len(verdict.Outcomes) > 0 {
+			t.Errorf("%d routes: outcomes differ, such as %v", routes, verdict.Outcomes[0].Row())
+		}
+		return after.TotalAlloc - before.TotalAlloc
+	}
+
+	if small, large := allocated(12), allocated(120); large > 15*small {
+		t.Errorf("10 times the routes allocate %d times as much", large/small)
+	}
+}
+
 // TestSharedSplitters has 12^7 paths through 84 splitters. Walking each one would never finish.
 func TestSharedSplitters(t *testing.T) {
 	t.Parallel()

@@ -17,10 +17,10 @@ const hostHeader = "host"
 // header names are case-insensitive.
 const queryPrefix = "?"
 
-// routeProbes returns requests that match or narrowly miss the routes of either system, and the intention rules of
-// their targets. If no outcome depends on the request, it returns a connection.
-func routeProbes(theirs []modelRoute, ours []traffic.Rule, atTargets []intentions.Rule) (all []Request) {
-	var rules []intentions.Rule
+// probedRules returns the conditions of the routes of either system, and of the intention rules of their targets, without
+// duplicates.
+func probedRules(theirs []modelRoute, ours []traffic.Rule, atTargets []intentions.Rule) (rules []intentions.Rule) {
+	byPath := map[string][]intentions.Rule{}
 	add := func(rule intentions.Rule, query []intentions.HeaderMatch) {
 		rule = intentions.Rule{
 			Methods: rule.Methods, Path: rule.Path, PathPrefix: rule.PathPrefix, PathRegex: rule.PathRegex,
@@ -30,8 +30,9 @@ func routeProbes(theirs []modelRoute, ours []traffic.Rule, atTargets []intention
 			parameter.Name = queryPrefix + hex.EncodeToString([]byte(parameter.Name))
 			rule.Headers = append(rule.Headers, parameter)
 		}
-		if !slices.ContainsFunc(rules, func(other intentions.Rule) bool { return reflect.DeepEqual(rule, other) }) {
-			rules = append(rules, rule)
+		path := rule.Path + rule.PathPrefix + rule.PathRegex
+		if !slices.ContainsFunc(byPath[path], func(other intentions.Rule) bool { return reflect.DeepEqual(rule, other) }) {
+			rules, byPath[path] = append(rules, rule), append(byPath[path], rule)
 		}
 	}
 	// A target's rules see the rewritten path, so probe the path that is rewritten to theirs.
@@ -67,15 +68,19 @@ func routeProbes(theirs []modelRoute, ours []traffic.Rule, atTargets []intention
 	for _, rule := range atTargets {
 		add(rule, nil)
 	}
+	return rules
+}
+
+// routeProbes returns requests that match or narrowly miss some of the probedRules. Without rules, no outcome depends
+// on the request, and it returns a connection.
+func routeProbes(rules []intentions.Rule) (all []Request) {
 	if len(rules) == 0 {
 		return []Request{{}}
 	}
 
-	for chunk := range slices.Chunk(rules, maxCombined) {
-		for _, req := range combinations(chunk) {
-			if req.http() != nil {
-				all = append(all, req.withQuery())
-			}
+	for _, req := range combinations(rules) {
+		if req.http() != nil {
+			all = append(all, req.withQuery())
 		}
 	}
 	return all

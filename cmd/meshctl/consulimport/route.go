@@ -44,19 +44,19 @@ func (t *translator) traffic() {
 		router := t.lookup(api.ServiceRouter, name)
 		t.called[name] = true
 		route := traffic.Route{Namespace: ownNamespace(name), Name: name.Name}
+		catchesAll := false
 		add := func(o consul.Object, rule traffic.Rule) {
 			rule.Strict = len(rule.To) > 1 // Consul doesn't give an empty destination's share to the others
-			if route.Rules = append(route.Rules, rule); route.Validate() != nil {
-				o.DropUnsafe("", "cannot be converted to a route: %s", oneLine(route.Validate().Error()))
+			route.Rules = append(route.Rules, rule)
+			if err := route.Validate(); err != nil {
+				o.DropUnsafe("", "cannot be converted to a route: %s", oneLine(err.Error()))
 				route.Rules = route.Rules[:len(route.Rules)-1]
+			} else if reflect.DeepEqual(rule.Match, traffic.Match{}) || reflect.DeepEqual(rule.Match, traffic.Match{PathPrefix: "/"}) {
+				catchesAll = true
 			}
 		}
-		catchesAll := false
 		for _, o := range router.Objects("Routes") {
 			add(o, t.routeRule(name, o))
-			catchesAll = slices.ContainsFunc(route.Rules, func(r traffic.Rule) bool {
-				return reflect.DeepEqual(r.Match, traffic.Match{}) || reflect.DeepEqual(r.Match, traffic.Match{PathPrefix: "/"})
-			})
 		}
 		if to := t.destinations(name, target{service: name}, routed[name]); to != nil && !catchesAll {
 			add(routed[name], traffic.Rule{To: to})
