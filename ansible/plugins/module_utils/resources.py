@@ -6,6 +6,8 @@ from __future__ import annotations
 
 import difflib
 import json
+import re
+from os.path import commonprefix
 from typing import Any, Callable, NoReturn
 from urllib.parse import quote
 
@@ -24,6 +26,11 @@ CONNECTION_OPTIONS: dict[str, Any] = {
     "timeout": {"type": "int", "default": 10},
     "_predicted": {"type": "str", "no_log": True},  # internal: set by the action plugin
 }
+
+# The kinds that access policies grant together with their service.
+PART_OF_SERVICE = ("route", "service_policy", "rollout", "adoption")
+
+PLAIN_NAME = re.compile(r"[*]|label:|[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
 def run(
@@ -97,6 +104,55 @@ def find(api: Client, ref: dict[str, Any]) -> dict[str, Any]:
         if err.code == "not_found" and knows_kind(api, ref["kind"]):
             return {}
         raise
+
+
+def find_all(api: Client, refs: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the result of find for each reference. Many resources of one kind are listed instead of looked up."""
+    groups: dict[str, list[dict[str, Any]]] = {}
+    for ref in refs:
+        # Only the servers can tell whether another name is valid, or is an alias, as a source's trust domain can be.
+        if len(ref["parts"]) < 5 and all(map(PLAIN_NAME.fullmatch, ref["parts"])):
+            groups.setdefault(ref["kind"], []).append(ref)
+
+    found: dict[str, dict[str, Any]] = {}
+    for kind, group in groups.items():
+        if len(group) > MANY_RESOURCES and may_list_all(api, kind, group):
+            listed = {path_of(item["ref"]): item for item in list_around(api, kind, group)}
+            found.update({path: listed.get(path, {}) for path in map(path_of, group)})
+
+    return [found[path_of(ref)] if path_of(ref) in found else find(api, ref) for ref in refs]
+
+
+def may_list_all(api: Client, kind: str, refs: list[dict[str, Any]]) -> bool:
+    """Report whether a list would show all of the references. It omits what a token may not read."""
+    namespaces = {ref["parts"][0] if len(ref["parts"]) > 1 else "" for ref in refs}
+    question = {"verb": "read", "kind": "service" if kind in PART_OF_SERVICE else kind}
+    try:
+        return all(
+            api.call("POST", "/v1/can-i", {**question, "namespace": name}, repeat=True).get("allowed")
+            for name in namespaces
+        )
+    except MeshError as err:
+        if err.code != "invalid":  # find reports an unknown kind
+            raise
+        return False
+
+
+def list_around(api: Client, kind: str, refs: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the resources of a kind that are in the references' namespaces and share the prefix of their names."""
+    names: dict[str, list[str]] = {}
+    for parts in (ref["parts"] for ref in refs):
+        namespace, name = parts[:2] if len(parts) > 1 else ("", parts[0])
+        names.setdefault(namespace, []).append(name)
+
+    items = []
+    for namespace, within in names.items():
+        try:
+            items += api.get_all(path_of({"kind": kind, "parts": []}), namespace=namespace, prefix=commonprefix(within))
+        except MeshError as err:
+            if err.code != "not_found":  # the namespace doesn't exist
+                raise
+    return items
 
 
 def is_peered(api: Client, peer: dict[str, Any]) -> bool:
@@ -196,8 +252,7 @@ def delete(module: AnsibleModule, api: Client, refs: list[dict[str, Any]]) -> di
     predicted = predictions(module, api)
     there = []
     never_created = []
-    for ref in refs:
-        found = find(api, ref)
+    for ref, found in zip(refs, find_all(api, refs)):
         status = found.get("status") or {}
         # Deleting a service that has instances makes it implicit, so the next run must not fail on it.
         if ref["kind"] == "service" and status.get("implicit") and status.get("instances"):
@@ -213,14 +268,14 @@ def delete(module: AnsibleModule, api: Client, refs: list[dict[str, Any]]) -> di
     try:
         done = api.call("POST", "/v1/delete", body, timeout=LONG_TIMEOUT)
     except MeshError as err:
-        if err.code == "not_found" and not any(find(api, ref) for ref in there):
+        if err.code == "not_found" and not any(find_all(api, there)):
             return outcome([])  # another client deleted them first
         if module.check_mode and is_read_only(api, err):
             return outcome(deletions(api, there) + never_created)
         if not predicted or err.code != "conflict":
             raise
         earlier = [change for change in predicted.values() if change["ref"] not in there]
-        done = delete_after(api, [find(api, ref) for ref in there], earlier, err)
+        done = delete_after(api, find_all(api, there), earlier, err)
     return outcome((done.get("changes") or []) + never_created, done.get("warnings"))
 
 
@@ -237,8 +292,7 @@ def compare(api: Client, resources: list[dict[str, Any]], pruned_set: str) -> li
     changes = []
     refs = [ref_of(one["kind"], one["spec"]) for one in resources]
 
-    for one, ref in zip(resources, refs):
-        found = find(api, ref)
+    for one, ref, found in zip(resources, refs, find_all(api, refs)):
         change = {"kind": one["kind"], "name": name_of(ref, one["spec"]), "change": "created", "after": one["spec"]}
         if found:
             same = found["spec"] == one["spec"] and not (found.get("status") or {}).get("implicit")
@@ -248,12 +302,14 @@ def compare(api: Client, resources: list[dict[str, Any]], pruned_set: str) -> li
     status = find(api, {"kind": "set", "parts": [pruned_set]}).get("status") if pruned_set else None
     members = (status or {}).get("members") or []
 
-    return changes + deletions(api, [member for member in members if member not in refs])
+    kept = {path_of(ref) for ref in refs}
+
+    return changes + deletions(api, [member for member in members if path_of(member) not in kept])
 
 
 def deletions(api: Client, refs: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the changes of a deletion without a dry run."""
-    items = [item for item in (find(api, ref) for ref in refs) if item]
+    items = [item for item in find_all(api, refs) if item]
 
     return [{"kind": one["kind"], "name": one["name"], "change": "deleted", "before": one["spec"]} for one in items]
 
