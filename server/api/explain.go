@@ -159,7 +159,7 @@ func known(c *call, q *explain.Question) error {
 			continue
 		}
 		var have []string
-		for _, other := range state.Services.Keys(q.State) {
+		for _, other := range state.Services.Near(q.State, name) {
 			if c.may(acl.Read, acl.Service, acl.Request{Namespace: other.Namespace, Name: other.Name}) {
 				have = append(have, other.Short())
 			}

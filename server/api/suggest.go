@@ -3,6 +3,7 @@ package api
 import (
 	"encoding/json"
 	"fmt"
+	"slices"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
@@ -81,11 +82,8 @@ func (a *API) planIntentions(c *call) (any, error) {
 			return nil, err
 		}
 	}
-	for key := range state.Intentions.All(s) {
-		if _, named := change[key]; named || !req.Only && req.Prune == "" {
-			continue
-		}
-		if !req.Only && resource.SetOf(s, client.IntentionRef(key)) != req.Prune {
+	for _, key := range prunable(s, req) {
+		if _, named := change[key]; named {
 			continue
 		}
 		// The error below names a member of the set, which only the set's readers may learn.
@@ -107,6 +105,16 @@ func (a *API) planIntentions(c *call) (any, error) {
 	}
 	impact, err := a.cfg.Flows.Plan(c.Context(), a.policyReader(c), s, change, req.Since)
 	return impact, memoryError(err)
+}
+
+// prunable returns the stored intentions that a plan deletes unless it names them.
+func prunable(s *state.Snapshot, req client.PlanRequest) []intentions.Key {
+	if !req.Only && req.Prune == "" {
+		return nil
+	}
+	return slices.DeleteFunc(state.Intentions.Keys(s), func(key intentions.Key) bool {
+		return !req.Only && resource.SetOf(s, client.IntentionRef(key)) != req.Prune
+	})
 }
 
 // storedIntention returns the intention that i would replace, or the zero one.

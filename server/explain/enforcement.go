@@ -20,16 +20,12 @@ func Enforcers(s *state.Snapshot, key intentions.Key) []catalog.Name {
 	services := map[catalog.Name]bool{}
 	byCallers := false
 
-	for name := range state.Services.All(s) {
-		if key.CoversDestination(name) {
-			services[name] = true
-		}
+	for name := range state.Services.Covered(s, destinationOf(key)) {
+		services[name] = true
+		byCallers = byCallers || s.DirectEgress(name) != nil
 	}
-	for _, rule := range state.Egresses.All(s) {
-		byCallers = byCallers || key.CoversDestination(rule.Value.Ref()) && len(egressGateways(s, rule.Value.Ref())) == 0
-	}
-	for name := range state.Routes.All(s) {
-		byCallers = byCallers || key.CoversDestination(name) && len(state.NodesOf(s, name)) == 0
+	for name := range state.Routes.Covered(s, destinationOf(key)) {
+		byCallers = byCallers || len(state.NodesOf(s, name)) == 0
 	}
 
 	if byCallers && key.SourceTrustDomain == "" {
@@ -39,14 +35,23 @@ func Enforcers(s *state.Snapshot, key intentions.Key) []catalog.Name {
 			sources = label.Value.Services
 		}
 
-		for name := range state.Services.All(s) {
-			if slices.ContainsFunc(sources, func(pattern string) bool { return catalog.Covers(pattern, name) }) {
+		for _, source := range sources {
+			pattern, err := intentions.ParseKey("*", source)
+			if err != nil {
+				continue // a broken reference
+			}
+
+			for name := range state.Services.Covered(s, destinationOf(pattern)) {
 				services[name] = true
 			}
 		}
 	}
 
 	return slices.SortedFunc(maps.Keys(services), catalog.Name.Compare)
+}
+
+func destinationOf(key intentions.Key) catalog.Name {
+	return catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}
 }
 
 // Exceptions returns the intentions that still admit the source of the deny with the given key, to a destination that it covers. For a
@@ -145,10 +150,10 @@ func destinationsOf(s *state.Snapshot, key intentions.Key) []catalog.Name {
 
 	add(key.DestinationNamespace, key.Destination)
 	if key.Destination == "*" {
-		for written := range state.Intentions.All(s) {
+		for written := range state.Intentions.Covered(s, destinationOf(key)) {
 			add(written.DestinationNamespace, written.Destination)
 		}
-		for exported := range state.Exports.All(s) {
+		for exported := range state.Exports.Covered(s, destinationOf(key)) {
 			add(exported.Namespace, exported.Name)
 		}
 	}

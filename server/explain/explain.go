@@ -338,8 +338,8 @@ func (e *explanation) addDestination(routed bool) {
 	if port, ok := svc.Port(e.Port); ok {
 		e.addDifferences(st, port.Name, routed)
 	}
-	for host, rule := range state.Egresses.All(e.State) {
-		if rule.Value.Proxy != "" && rule.Value.Ref() == e.Destination {
+	for host, rule := range e.State.EgressesOf(e.Destination) {
+		if rule.Value.Proxy != "" {
 			e.fact(client.FactOK, "calls to %s go through the parent proxy %s", host, rule.Value.Proxy)
 		}
 	}
@@ -381,10 +381,8 @@ func howToRun(s *state.Snapshot, service catalog.Name) string {
 
 // egressGateways returns the nodes that egress rules name as the gateways of a service.
 func egressGateways(s *state.Snapshot, service catalog.Name) (nodes []string) {
-	for _, rec := range state.Egresses.All(s) {
-		if rec.Err == nil && rec.Value.Ref() == service {
-			nodes = append(nodes, rec.Value.Gateways...)
-		}
+	for _, rec := range s.EgressesOf(service) {
+		nodes = append(nodes, rec.Value.Gateways...)
 	}
 	return nodes
 }

@@ -39,8 +39,7 @@ func (m *Memory) Callers(ctx context.Context, service catalog.Name) (map[catalog
 	for k := range got.Table {
 		note(pair{k.Source, k.Destination})
 	}
-	filter, _ := q.Filter() // a service's name is valid
-	m.ledger.each(filter, func(p pair, a *account) {
+	m.ledger.between(q.Source, q.Destination, func(p pair, a *account) {
 		if a.use.Last >= now.Add(-flow.CountsKept).Unix() {
 			note(p)
 		}
@@ -63,7 +62,7 @@ func (m *Memory) ReportAllowed(ctx context.Context, w flow.Window) (flow.Report,
 // the last minute may be missing.
 func (m *Memory) Served(since time.Time) iter.Seq2[spiffe.ID, spiffe.ID] {
 	var pairs []pair
-	m.ledger.each(nil, func(p pair, a *account) {
+	m.ledger.each(func(p pair, a *account) {
 		for e, use := range a.entries {
 			if e.outcome == served && use.Last >= since.Unix() {
 				pairs = append(pairs, p)

@@ -14,7 +14,7 @@ import (
 // see. It queries no host, so it can lag by learnInterval.
 func (m *Memory) Dependencies(reader Reader, s *state.Snapshot, selected func(catalog.Name) bool, since time.Time) map[catalog.Name]bool {
 	var pairs []pair
-	m.ledger.each(nil, func(p pair, a *account) {
+	m.ledger.each(func(p pair, a *account) {
 		if p.source.TrustDomain == m.cfg.TrustDomain && a.use.Last >= since.Unix() {
 			pairs = append(pairs, p)
 		}

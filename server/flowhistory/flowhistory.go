@@ -49,7 +49,7 @@ type Memory struct {
 
 // New returns a Memory with no stored history.
 func New(cfg Config) *Memory {
-	return &Memory{cfg: cfg, ledger: ledger{accounts: map[pair]*account{}, held: map[string]int{}}, detailed: fair.NewQueue(maxDetailedQuestions)}
+	return &Memory{cfg: cfg, ledger: newLedger(), detailed: fair.NewQueue(maxDetailedQuestions)}
 }
 
 // Reader limits the traffic that a caller can see. The zero Reader sees every call.
@@ -208,14 +208,13 @@ func (m *Memory) concerned(q tally.Question, table tally.Table) map[string]bool 
 	for k := range table {
 		note(pair{k.Source, k.Destination})
 	}
-	filter, _ := q.Filter()
-	m.ledger.each(filter, func(p pair, a *account) {
+	m.ledger.between(q.Source, q.Destination, func(p pair, a *account) {
 		if a.use.Last >= q.Since.Add(-flow.CountsKept).Unix() {
 			note(p)
 		}
 	})
-	for name := range state.Services.All(s) {
-		if services[name] || services[catalog.Name{Namespace: name.Namespace, Name: "*"}] {
+	for pattern := range services {
+		for name := range state.Services.Covered(s, pattern) {
 			for key := range s.InstancesOf(name) {
 				nodes[key.Node] = true
 			}
@@ -232,8 +231,7 @@ func (m *Memory) addUses(report *flow.Report, reader Reader, q tally.Question, w
 		decision flow.Verdict
 	}
 	uses := map[name]tally.Use{}
-	filter, _ := q.Filter() // the window is valid
-	m.ledger.each(filter, func(p pair, a *account) {
+	m.ledger.between(q.Source, q.Destination, func(p pair, a *account) {
 		switch {
 		case !reader.sees(p):
 		case q.By == flow.ByEdge:

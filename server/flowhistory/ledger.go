@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
@@ -49,6 +50,10 @@ func outcomeOf(k *tally.Key) outcome {
 
 type pair struct{ source, destination spiffe.ID }
 
+func (p pair) services() [2]catalog.Name {
+	return [2]catalog.Name{flow.Service(p.source), flow.Service(p.destination)}
+}
+
 // owner returns the namespace that a call is charged to: the destination's if it served the call.
 func (p pair) owner(o outcome) string {
 	if o == served {
@@ -85,10 +90,16 @@ type account struct {
 type ledger struct {
 	mu       sync.RWMutex
 	accounts map[pair]*account
-	size     int
-	held     map[string]int // entries by the namespace that they are charged to
+	// byService has the accounts of each service, as a source or as a destination.
+	byService map[catalog.Name]map[pair]*account
+	size      int
+	held      map[string]int // entries by the namespace that they are charged to
 	// grown and changed report whether there are new calls, or new times, since the last save.
 	grown, changed bool
+}
+
+func newLedger() ledger {
+	return ledger{accounts: map[pair]*account{}, byService: map[catalog.Name]map[pair]*account{}, held: map[string]int{}}
 }
 
 // add records a use. Times are clamped to now, so that a host with a wrong clock can't make an entry last forever.
@@ -123,6 +134,12 @@ func (l *ledger) add(k *tally.Key, use tally.Use, now time.Time) {
 		a.sizes[e.outcome]++
 		l.held[owner]++
 		l.accounts[p], l.size, l.grown = a, l.size+1, true
+		for _, service := range p.services() {
+			if l.byService[service] == nil {
+				l.byService[service] = map[pair]*account{}
+			}
+			l.byService[service][p] = a
+		}
 	}
 	a.use.Extend(use)
 	use.Extend(known)
@@ -142,26 +159,48 @@ func (l *ledger) expire(now time.Time) {
 				l.size, l.changed = l.size-1, true
 			}
 		}
-		return len(a.entries) == 0
+		if len(a.entries) > 0 {
+			return false
+		}
+		for _, service := range p.services() {
+			delete(l.byService[service], p)
+		}
+		return true
 	})
+	maps.DeleteFunc(l.byService, func(_ catalog.Name, accounts map[pair]*account) bool { return len(accounts) == 0 })
 	maps.DeleteFunc(l.held, func(_ string, n int) bool { return n == 0 })
 }
 
-// each visits the accounts that filter selects, or all accounts if it is nil.
-func (l *ledger) each(filter *flow.Filter, visit func(pair, *account)) {
+// each visits all accounts.
+func (l *ledger) each(visit func(pair, *account)) { l.between("", "", visit) }
+
+// between visits the accounts of the calls from source to destination, which must be valid in a flow.Query.
+func (l *ledger) between(source, destination string, visit func(pair, *account)) {
+	filter, _ := flow.Window{Source: source, Destination: destination}.Filter()
+
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	for p, a := range l.accounts {
-		if filter == nil || filter.Between(p.source, p.destination) {
+
+	candidates := l.accounts
+	for _, side := range []string{source, destination} {
+		if service, _ := flow.ParseServices(side); !service.IsZero() && service.Name != "*" {
+			candidates = l.byService[service]
+		}
+	}
+
+	for p, a := range candidates {
+		if filter.Between(p.source, p.destination) {
 			visit(p, a)
 		}
 	}
 }
 
-func (l *ledger) full() bool {
+// overflowed reports whether the ledger is full, or a host had no room for a call since the given time.
+func (l *ledger) overflowed(since time.Time) bool {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	return l.size >= maxEntries
+	unnamed := l.accounts[pair{}]
+	return l.size >= maxEntries || unnamed != nil && unnamed.use.Last >= since.Unix()
 }
 
 // due reports whether there have been new calls since it last returned true. If all is set, new times count as well.
@@ -178,7 +217,7 @@ func (l *ledger) due(all bool) bool {
 // encode returns the ledger as a table without counts.
 func (l *ledger) encode() []byte {
 	var table tally.Encoder
-	l.each(nil, func(p pair, a *account) {
+	l.each(func(p pair, a *account) {
 		for e, use := range a.entries {
 			table.Add(new(e.key(p)), &tally.Value{First: use.First, Last: use.Last})
 		}

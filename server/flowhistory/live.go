@@ -37,8 +37,7 @@ func (m *Memory) Live(ctx context.Context, reader Reader, destination string) ([
 	q := tally.Ask(flow.Window{By: tally.ByUse, Destination: destination, Since: now.Add(-back)}, now)
 	q.TCP = true
 
-	filter, err := q.Filter()
-	if err != nil {
+	if _, err := q.Filter(); err != nil {
 		return nil, flow.Coverage{}, err
 	}
 
@@ -48,7 +47,7 @@ func (m *Memory) Live(ctx context.Context, reader Reader, destination string) ([
 	live := liveSet{}
 	since := now.Add(-flow.CountsKept).Unix()
 
-	m.ledger.each(filter, func(p pair, a *account) {
+	m.ledger.between("", destination, func(p pair, a *account) {
 		if p.source.IsZero() || !reader.sees(p) {
 			return
 		}

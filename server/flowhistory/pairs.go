@@ -11,7 +11,7 @@ import (
 func (m *Memory) AllowedPairs(since time.Time) []flow.Call {
 	var pairs []flow.Call
 
-	m.ledger.each(nil, func(p pair, a *account) {
+	m.ledger.each(func(p pair, a *account) {
 		for e, use := range a.entries {
 			if (e.outcome == served || e.outcome == rejected) && use.Last >= since.Unix() {
 				pairs = append(pairs, flow.Call{Source: p.source, Destination: p.destination})

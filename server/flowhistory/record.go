@@ -26,8 +26,7 @@ func (r *recorded) pair() pair   { return pair{r.Source, r.Destination} }
 // record returns the calls last made within a window, up to the present. The calls are grouped by pair, and sorted. It includes
 // the calls to a peer mesh's service only if they may have been made to a local name.
 func (m *Memory) record(ctx context.Context, reader Reader, w flow.Window) (pairs [][]recorded, e client.Evidence, err error) {
-	filter, err := w.Filter()
-	if err != nil {
+	if _, err := w.Filter(); err != nil {
 		return nil, e, err
 	}
 	now := time.Now()
@@ -41,11 +40,10 @@ func (m *Memory) record(ctx context.Context, reader Reader, w flow.Window) (pair
 		counts[k.Call] += v.Calls()
 	}
 	var span tally.Use
-	overflow, localNames := m.ledger.full(), m.cfg.State.Snapshot().LocalNames()
-	m.ledger.each(nil, func(p pair, a *account) {
-		overflow = overflow || p == pair{} && a.use.Last >= w.Since.Unix()
+	overflow, localNames := m.ledger.overflowed(w.Since), m.cfg.State.Snapshot().LocalNames()
+	m.ledger.between(w.Source, w.Destination, func(p pair, a *account) {
 		needsIntention := p.destination.TrustDomain == m.cfg.TrustDomain || len(localNames[p.destination]) > 0
-		if p.source.Kind != spiffe.KindService || !needsIntention || !filter.Between(p.source, p.destination) || !reader.sees(p) {
+		if p.source.Kind != spiffe.KindService || !needsIntention || !reader.sees(p) {
 			return
 		}
 		if calls := a.calls(p, w.Since, counts); len(calls) > 0 {

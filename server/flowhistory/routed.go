@@ -20,10 +20,7 @@ func routedTargets(s *state.Snapshot, service catalog.Name) []catalog.Name {
 func routesElsewhere(s *state.Snapshot, key intentions.Key) bool {
 	pattern := key.DestinationString()
 	outside := func(name catalog.Name) bool { return !catalog.Covers(pattern, name) }
-	for _, name := range slices.Concat(state.Routes.Keys(s), state.ServicePolicies.Keys(s)) {
-		if outside(name) {
-			continue
-		}
+	for _, name := range s.ConfiguredNames(catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}) {
 		targets := routedTargets(s, name)
 		for _, ref := range s.PeerServices(name) { // a query for a name also finds that name in peer meshes
 			targets = append(targets, ref.Service)

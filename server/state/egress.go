@@ -1,9 +1,23 @@
 package state
 
-import "github.com/meshd/meshd/catalog"
+import (
+	"iter"
+
+	"github.com/meshd/meshd/catalog"
+)
 
 // Egresses are the rules for names outside the mesh, by their pattern.
-var Egresses = namedKind("egress", catalog.MinFeatureLevel, func(e catalog.Egress) string { return e.Name })
+var Egresses = newTable(table[string, catalog.Egress]{
+	kind: "egress", encode: encodeName, decode: decodeName, read: named(func(e catalog.Egress) string { return e.Name }),
+	also: func(name string, e catalog.Egress) []string {
+		return []string{joinPath(indexEgress, e.Ref().Namespace, e.Ref().Name, name)}
+	},
+})
+
+// EgressesOf yields the readable egress rules of a service, sorted by name.
+func (s *Snapshot) EgressesOf(service catalog.Name) iter.Seq2[string, Record[catalog.Egress]] {
+	return tableImpl(Egresses).under(s, joinPath(indexEgress, service.Namespace, service.Name)+"/")
+}
 
 // egressChanges counts the changes to each service's egress rules. Every writer updates it and HasEgress reads it, so two transactions that
 // depend on each other's rules can't both commit.
@@ -29,10 +43,7 @@ func (tx *Tx) RemoveEgress(rule catalog.Egress) (last bool, err error) {
 // DirectEgress returns the external hosts that a service represents, if calls to them leave directly from the caller's host. Such a service
 // has no instances: each caller's proxy takes their role.
 func (s *Snapshot) DirectEgress(service catalog.Name) (hosts []string) {
-	for name, rec := range Egresses.All(s) {
-		if rec.Err != nil || rec.Value.Ref() != service {
-			continue
-		}
+	for name, rec := range s.EgressesOf(service) {
 		if len(rec.Value.Gateways) > 0 {
 			return nil
 		}
@@ -51,7 +62,7 @@ func (tx *Tx) HasEgress(service catalog.Name, except string) bool {
 			return true
 		}
 	}
-	for name, rec := range Egresses.All(tx) {
+	for name, rec := range tx.base.EgressesOf(service) {
 		if _, written := tx.writes[Egresses.Path(name)]; !written && names(rec.Value) {
 			return true
 		}

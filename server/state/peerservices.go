@@ -32,12 +32,9 @@ func (s *Snapshot) LocalNames() map[spiffe.ID][]catalog.Name {
 		return nil
 	}
 
-	configured := slices.Concat(Routes.Keys(s), ServicePolicies.Keys(s))
-	slices.SortFunc(configured, catalog.Name.Compare)
-
 	names := map[spiffe.ID][]catalog.Name{}
 
-	for _, name := range slices.Compact(configured) {
+	for _, name := range s.ConfiguredNames(catalog.Name{Namespace: anyName, Name: anyName}) {
 		for _, ref := range s.PeerServices(name) {
 			if domain, paired := domains[ref.Peer]; paired {
 				id := spiffe.Service(domain, ref.Service.Namespace, ref.Service.Name)

@@ -32,6 +32,57 @@ func (s *Snapshot) IntentionsFor(destination catalog.Name) iter.Seq2[intentions.
 	}
 }
 
+// IntentionsOverlapping returns the keys of the stored intentions whose destinations have a service in common with a pattern, in order.
+func (s *Snapshot) IntentionsOverlapping(pattern catalog.Name) []intentions.Key {
+	var keys []intentions.Key
+	add := func(records iter.Seq2[intentions.Key, Record[intentions.Intention]]) {
+		for key := range records {
+			keys = append(keys, key)
+		}
+	}
+
+	wider := intentionPrefixes(pattern)
+	if pattern.Namespace != anyName {
+		add(tableImpl(Intentions).under(s, wider[2]))
+	}
+	if pattern.Name != anyName {
+		add(tableImpl(Intentions).under(s, wider[1]))
+	}
+	add(Intentions.Covered(s, pattern))
+
+	return keys
+}
+
+// IntentionsFrom yields the keys of the intentions whose sources may match the services of a pattern, in any mesh. That includes all
+// intentions for labels, and the unreadable ones. Keys may repeat.
+func (s *Snapshot) IntentionsFrom(pattern catalog.Name) iter.Seq[intentions.Key] {
+	prefixes := []string{joinPath(indexSource, anyName), joinPath(indexSource, intentions.LabelPrefix)}
+	switch {
+	case pattern.Namespace == anyName, pattern.Namespace == intentions.LabelPrefix:
+		prefixes = []string{indexSource}
+	case pattern.Name == anyName:
+		prefixes = append(prefixes, joinPath(indexSource, pattern.Namespace))
+	default:
+		prefixes = append(prefixes, joinPath(indexSource, pattern.Namespace, anyName), joinPath(indexSource, pattern.Namespace, pattern.Name))
+	}
+
+	return func(yield func(intentions.Key) bool) {
+		for _, prefix := range prefixes {
+			for key := range tableImpl(Intentions).under(s, prefix+"/") {
+				if !yield(key) {
+					return
+				}
+			}
+		}
+
+		for p := range s.problems(Intentions.Kind().prefix()) { // an unreadable intention denies every source
+			if e, is := s.lookup(p.Key).(*intentionEntry); is && !yield(e.key) {
+				return
+			}
+		}
+	}
+}
+
 // Policy compiles a destination's intentions. If one is unreadable or they don't compile, it returns an error and a nil policy, which denies
 // everything. An unreadable intention must never be silently ignored.
 func (s *Snapshot) Policy(trustDomain string, destination catalog.Name) (*intentions.Policy, error) {

@@ -52,7 +52,7 @@ type referring interface {
 
 func (e *entry[K, V]) referrer(path string) Referrer {
 	kind, _, _ := strings.Cut(path, "/")
-	r := Referrer{Kind: Kind(kind), Path: path}
+	r := Referrer{Kind: Kind(kind), Path: path, Targets: e.targets()}
 	switch key := any(e.key).(type) {
 	case intentions.Key:
 		r.Name, r.Scope = key.String(), catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}
@@ -64,15 +64,21 @@ func (e *entry[K, V]) referrer(path string) Referrer {
 	if token, ok := any(&e.Value).(*acl.JoinToken); ok {
 		r.Name, r.Scope.Name = token.Accessor, token.Names()
 	}
-	if e.Err == nil {
-		renamer(func(t Target) string {
-			if !slices.Contains(r.Targets, t) {
-				r.Targets = append(r.Targets, t)
-			}
-			return t.Name
-		}).walk(e.key, &e.Value)
-	}
 	return r
+}
+
+// targets returns what the record refers to, without duplicates.
+func (e *entry[K, V]) targets() (all []Target) {
+	if e.Err != nil {
+		return nil
+	}
+	renamer(func(t Target) string {
+		if !slices.Contains(all, t) {
+			all = append(all, t)
+		}
+		return t.Name
+	}).walk(e.key, &e.Value)
+	return all
 }
 
 // ReferrerAt returns the record under a key of the store. It reports false if there is none.
@@ -99,6 +105,27 @@ func (s *Snapshot) Referrers() iter.Seq[Referrer] {
 			}
 		}
 	}
+}
+
+func referrersPrefix(target Target) string {
+	return joinPath(indexTarget, string(target.Kind), target.Name) + "/"
+}
+
+// ReferrersOf yields the records that refer to a target, in the order of their paths.
+func (s *Snapshot) ReferrersOf(target Target) iter.Seq[Referrer] {
+	return func(yield func(Referrer) bool) {
+		prefix := referrersPrefix(target)
+		for key, value := range s.ascend(prefix, "") {
+			if e, is := value.(referring); is && !yield(e.referrer(string(key[len(prefix):]))) {
+				return
+			}
+		}
+	}
+}
+
+// IntentionsReferringTo yields the intentions that were written with a reference to a target.
+func (s *Snapshot) IntentionsReferringTo(target Target) iter.Seq2[intentions.Key, Record[intentions.Intention]] {
+	return tableImpl(Intentions).under(s, referrersPrefix(target)+Intentions.Kind().prefix())
 }
 
 // ChangedReferrers returns the paths of the records that the transaction has written or deleted so

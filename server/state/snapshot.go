@@ -38,6 +38,9 @@ type Problem struct {
 const (
 	indexNode    = "\x00on"
 	indexTrouble = "\x00trouble"
+	indexSource  = "\x00from"
+	indexTarget  = "\x00ref"
+	indexEgress  = "\x00egress"
 	indexProblem = "\x00problem/"
 )
 

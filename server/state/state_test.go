@@ -514,7 +514,7 @@ func TestAfter(t *testing.T) {
 		"": names, "a": names[1:], "a-a": names[1:], "a-b": names[2:], "aa": names[3:], "b": nil, "z": nil, "A": names,
 	} {
 		var got []string
-		for n := range state.Nodes.After(s.Snapshot(), key) {
+		for n := range state.Nodes.Select(s.Snapshot(), state.Range[string]{After: &key}) {
 			got = append(got, n)
 		}
 		if diff := cmp.Diff(want, got); diff != "" {

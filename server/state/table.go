@@ -60,9 +60,16 @@ type Table[K comparable, V any] interface {
 	// Keys returns the keys of all records, in their order.
 	Keys(r Reader) []K
 
-	// After yields the records whose keys come after the given one, in the order of
-	// All, whether there is a record under that key or not.
-	After(r Reader, key K) iter.Seq2[K, Record[V]]
+	// Select yields the records in a range, like All. It reads no others.
+	Select(r Reader, within Range[K]) iter.Seq2[K, Record[V]]
+
+	// Covered yields the records of the services that a pattern covers, like All. The pattern's namespace or name may be "*". The table's
+	// keys must start with a namespace and a name.
+	Covered(r Reader, pattern catalog.Name) iter.Seq2[K, Record[V]]
+
+	// Near returns the keys that a missing one may have been meant to be, in order: its neighbors, and all that are one typo away. Its cost
+	// doesn't depend on the size of the table.
+	Near(r Reader, key K) []K
 
 	// Len returns how many records the table has, without reading them.
 	Len(r Reader) int
@@ -145,19 +152,6 @@ func (t *table[K, V]) Keys(r Reader) []K {
 		keys = append(keys, key)
 	}
 	return keys
-}
-
-func (t *table[K, V]) After(r Reader, key K) iter.Seq2[K, Record[V]] {
-	return func(yield func(K, Record[V]) bool) {
-		after, prefix := t.Path(key), t.kind.prefix()
-		it := r.snapshot().tree.Root().Iterator()
-		it.SeekLowerBound([]byte(after))
-		for path, value, ok := it.Next(); ok && strings.HasPrefix(string(path), prefix); path, value, ok = it.Next() {
-			if e, is := value.(*entry[K, V]); is && string(path) != after && !yield(e.key, t.resolve(r.snapshot(), e)) {
-				return
-			}
-		}
-	}
 }
 
 func (t *table[K, V]) Len(r Reader) int {
@@ -285,10 +279,19 @@ func (t *table[K, V]) load(path string, raw []byte, revision uint64) (any, any, 
 
 func (t *table[K, V]) indexes(value any) []string {
 	e, ok := value.(*entry[K, V])
-	if !ok || t.also == nil || e.Err != nil {
+	if !ok || e.Err != nil {
 		return nil
 	}
-	return t.also(e.key, e.Value)
+
+	var keys []string
+	if t.also != nil {
+		keys = t.also(e.key, e.Value)
+	}
+	for _, target := range e.targets() {
+		keys = append(keys, referrersPrefix(target)+t.Path(e.key))
+	}
+
+	return keys
 }
 
 // joinPath builds a store key. Segments are percent-encoded, so that each key has one spelling and "/" is always a separator. An empty segment

@@ -96,6 +96,9 @@ var (
 	// and Policy.
 	Intentions = newTable(table[intentions.Key, intentions.Intention]{
 		kind: "intention", encode: encodeIntention, decode: decodeIntention, read: readIntention, level: intentionLevel,
+		also: func(k intentions.Key, _ intentions.Intention) []string {
+			return []string{joinPath(indexSource, k.SourceNamespace, k.Source, k.SourceTrustDomain, k.DestinationNamespace, k.Destination)}
+		},
 	})
 	// InstanceStatuses holds the health of instances, under the instances' keys.
 	InstanceStatuses = newTable(table[catalog.InstanceKey, catalog.InstanceStatus]{

@@ -101,6 +101,18 @@ func importsOf(s *Snapshot, route traffic.Route) (all map[traffic.Ref]traffic.Sp
 	return all
 }
 
+// ConfiguredNames returns the names that a pattern covers and that have a route or a service policy, sorted.
+func (s *Snapshot) ConfiguredNames(pattern catalog.Name) (names []catalog.Name) {
+	for name := range Routes.Covered(s, pattern) {
+		names = append(names, name)
+	}
+	for name := range ServicePolicies.Covered(s, pattern) {
+		names = append(names, name)
+	}
+	slices.SortFunc(names, catalog.Name.Compare)
+	return slices.Compact(names)
+}
+
 // SendersTo returns the other services whose route or policy names this one, sorted.
 func (s *Snapshot) SendersTo(service catalog.Name) []catalog.Name {
 	names := append(senders(s, Routes, service), senders(s, ServicePolicies, service)...)

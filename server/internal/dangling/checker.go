@@ -1,7 +1,7 @@
 // Package dangling finds the names in resources and service files that refer to nothing, and suggests the nearest existing name.
 //
-// A Checker works on behalf of one reader. It neither checks nor suggests a name that the reader may not read, so its findings are the
-// same whether or not such a name exists. Findings are advice: they never reject a write or raise an alert. References whose target was
+// A Checker works on behalf of one reader. It neither checks nor suggests a name that the reader may not read, so its findings never
+// reveal whether such a name exists. Findings are advice: they never reject a write or raise an alert. References whose target was
 // deleted are left to the tombstones of package state.
 package dangling
 
@@ -64,13 +64,6 @@ func (t target) String() string {
 	return t.name.Short()
 }
 
-// An index holds the readable names of one kind.
-type index struct {
-	byNamespace map[string][]string
-	// namespaceOf maps a name to one of the namespaces that have it.
-	namespaceOf map[string]string
-}
-
 // A Checker checks references for one request. It is not safe for concurrent use.
 type Checker struct {
 	trustDomain string
@@ -80,7 +73,8 @@ type Checker struct {
 	reader  acl.Identity
 	changes []client.Change
 
-	indexes     map[client.Kind]index
+	// created has the names that the changes create, by kind and namespace. It is nil until it is needed.
+	created     map[target][]catalog.Name
 	suggestions map[target]string
 	comparisons int
 }
@@ -89,7 +83,7 @@ type Checker struct {
 func New(s *state.Snapshot, trustDomain string, reader acl.Identity) *Checker {
 	return &Checker{
 		trustDomain: trustDomain, snapshot: s, records: s, reader: reader,
-		indexes: map[client.Kind]index{}, suggestions: map[target]string{},
+		suggestions: map[target]string{},
 	}
 }
 
@@ -129,74 +123,94 @@ func has[K comparable, V any](r state.Reader, table state.Table[K, V], key K) bo
 	return ok
 }
 
-// names returns the names of a kind in the snapshot, and those that the transaction creates.
-func (c *Checker) names(kind client.Kind) (all []catalog.Name) {
+// storedNear returns the stored names that a missing one may have been meant to be.
+func (c *Checker) storedNear(missing target) (all []catalog.Name) {
 	var texts []string
 
-	switch kind {
+	switch missing.kind {
 	case client.KindService:
-		all = state.Services.Keys(c.snapshot)
+		return state.Services.Near(c.snapshot, missing.name)
 	case client.KindGateway:
-		all = state.Gateways.Keys(c.snapshot)
+		return state.Gateways.Near(c.snapshot, missing.name)
 	case client.KindNamespace:
-		texts = append(state.Namespaces.Keys(c.snapshot), catalog.DefaultNamespace)
+		texts = append(state.Namespaces.Near(c.snapshot, missing.name.Name), catalog.DefaultNamespace)
 	case client.KindNode:
-		texts = state.Nodes.Keys(c.snapshot)
+		texts = state.Nodes.Near(c.snapshot, missing.name.Name)
 	case client.KindPeer:
-		texts = state.Peers.Keys(c.snapshot)
+		texts = state.Peers.Near(c.snapshot, missing.name.Name)
 	default:
 	}
 
-	for _, change := range c.changes {
-		if change.Kind == kind && change.Change == client.ChangeCreated {
-			texts = append(texts, change.Name)
-		}
-	}
-
-	namespaced, _ := catalog.ScopeOfKind(string(kind))
 	for _, text := range texts {
-		name := catalog.Name{Name: text}
-		if namespaced {
-			name, _ = catalog.ParseName(text) // its table formatted it
-		}
-		all = append(all, name)
+		all = append(all, catalog.Name{Name: text})
 	}
 
 	return all
 }
 
-func (c *Checker) indexOf(kind client.Kind) index {
-	if built, ok := c.indexes[kind]; ok {
-		return built
-	}
+// createdIn returns the names of a kind that the transaction creates in a namespace.
+func (c *Checker) createdIn(kind client.Kind, namespace string) []catalog.Name {
+	if c.created == nil {
+		c.created = map[target][]catalog.Name{}
 
-	built := index{byNamespace: map[string][]string{}, namespaceOf: map[string]string{}}
-	for _, name := range c.names(kind) {
-		if t := (target{kind, name}); c.mayRead(t) && c.exists(t) {
-			built.byNamespace[name.Namespace] = append(built.byNamespace[name.Namespace], name.Name)
-			built.namespaceOf[name.Name] = name.Namespace
+		for _, change := range c.changes {
+			name := catalog.Name{Name: change.Name}
+			if len(change.Kind.Parts()) == 2 {
+				name, _ = catalog.ParseName(change.Name) // its table formatted it
+			}
+			if group := (target{change.Kind, catalog.Name{Namespace: name.Namespace}}); change.Change == client.ChangeCreated {
+				c.created[group] = append(c.created[group], name)
+			}
 		}
 	}
-	c.indexes[kind] = built
 
-	return built
+	return c.created[target{kind, catalog.Name{Namespace: namespace}}]
+}
+
+// candidates returns the readable names in the namespace of a missing one that it may have been meant to be.
+func (c *Checker) candidates(missing target) (names []string) {
+	for _, name := range append(c.storedNear(missing), c.createdIn(missing.kind, missing.name.Namespace)...) {
+		if t := (target{missing.kind, name}); name.Namespace == missing.name.Namespace && c.mayRead(t) && c.exists(t) {
+			names = append(names, name.Name)
+		}
+	}
+
+	return names
+}
+
+// otherNamespace returns a namespace that has a readable resource with the same name as one that the default namespace lacks, or "".
+func (c *Checker) otherNamespace(missing target) string {
+	if missing.name.Namespace != catalog.DefaultNamespace {
+		return ""
+	}
+
+	namespaces := state.Namespaces.Keys(c.snapshot)
+	for _, created := range c.createdIn(client.KindNamespace, "") {
+		namespaces = append(namespaces, created.Name)
+	}
+	c.comparisons += len(namespaces)
+
+	for _, namespace := range slices.Backward(namespaces) {
+		if t := (target{missing.kind, catalog.Name{Namespace: namespace, Name: missing.name.Name}}); c.exists(t) && c.mayRead(t) {
+			return namespace
+		}
+	}
+
+	return ""
 }
 
 // suggest returns the resource that a missing one was probably meant to be, or "". It compares names without their namespace, which would
 // make shop/web resemble shop/api.
 func (c *Checker) suggest(missing target) string {
 	suggestion, done := c.suggestions[missing]
-	if done {
+	if done || c.comparisons >= maxComparisons {
 		return suggestion
 	}
 
-	known := c.indexOf(missing.kind)
 	meant := missing
+	near, namespace := c.nearest(missing.name.Name, c.candidates(missing)), c.otherNamespace(missing)
 
-	near := c.nearest(missing.name.Name, known.byNamespace[missing.name.Namespace])
-	namespace, elsewhere := known.namespaceOf[missing.name.Name]
-
-	if elsewhere && missing.name.Namespace == catalog.DefaultNamespace && !probableTypo(missing.name.Name, near) {
+	if namespace != "" && !probableTypo(missing.name.Name, near) {
 		meant.name.Namespace = namespace // the author left it out
 	} else if near != "" {
 		meant.name.Name = near
@@ -212,10 +226,9 @@ func (c *Checker) suggest(missing target) string {
 
 // nearest returns the candidate that is most similar to name, or "". The next member of a series gets no suggestion.
 func (c *Checker) nearest(name string, candidates []string) string {
-	if c.comparisons+len(candidates) > maxComparisons {
+	if c.comparisons += len(candidates); c.comparisons > maxComparisons {
 		return ""
 	}
-	c.comparisons += len(candidates)
 
 	series := seriesOf(name)
 	if slices.ContainsFunc(candidates, func(other string) bool { return seriesOf(other) == series }) {

@@ -177,12 +177,11 @@ func (g grant) exceeds(old grant) bool {
 func (a *analysis) label(name string, old, next *intentions.Label) {
 	was, would := orZero(old).Services, orZero(next).Services
 	lost, added := loses(was, would), loses(would, was)
+	if !lost && !added {
+		return
+	}
 
-	for key, record := range state.Intentions.All(a.before) {
-		if key.Label() != name || !lost && !added {
-			continue
-		}
-
+	for key, record := range a.before.IntentionsReferringTo(state.Target{Kind: state.TargetLabel, Name: name}) {
 		a.compareAccess(key, destinationOf(key))
 
 		if intention, _ := a.enforced(&record.Value); lost || !intention.AllowsAll() {
@@ -229,7 +228,7 @@ func (a *analysis) jwtProvider(name string, old, next *intentions.JWTProvider) {
 		return
 	}
 
-	for key, record := range state.Intentions.All(a.before) {
+	for key, record := range a.before.IntentionsReferringTo(state.Target{Kind: state.TargetProvider, Name: name}) {
 		if slices.Contains(record.Value.Providers(), name) {
 			a.scope.destinations[destinationOf(key)] = true
 		}

@@ -79,12 +79,10 @@ func (s *scope) reroute(service catalog.Name) {
 // includeRouteTargets adds the targets of the routes and failovers in scope, because calls are recorded under the service that
 // receives them.
 func (a *analysis) includeRouteTargets() {
-	if len(a.scope.destinations) == 0 {
-		return
+	var senders []catalog.Name
+	for pattern := range a.scope.destinations {
+		senders = append(senders, a.before.ConfiguredNames(pattern)...)
 	}
-
-	senders := slices.Concat(state.Routes.Keys(a.before), state.ServicePolicies.Keys(a.before))
-	senders = slices.DeleteFunc(senders, func(name catalog.Name) bool { return !a.scope.destinations.cover(name) })
 
 	for _, sender := range senders {
 		specs := state.Specs(a.before)(sender)

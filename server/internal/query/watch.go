@@ -24,7 +24,6 @@ import (
 	"github.com/meshd/meshd/server/internal/rpcerr"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
-	"github.com/meshd/meshd/server/topic"
 )
 
 const (
@@ -338,9 +337,8 @@ func (s *Querier) concerned(q flow.Query) map[string]bool {
 	}
 	snapshot := s.config.State.Snapshot()
 	called := s.config.Calls(source, destination, nodes)
-	for name := range state.Services.All(snapshot) {
-		serves := !destination.IsZero() && topic.Covers(destination, name) || called[name]
-		if serves || destination.IsZero() && topic.Covers(source, name) {
+	for _, pattern := range append(slices.Collect(maps.Keys(called)), cmp.Or(destination, source)) {
+		for name := range state.Services.Covered(snapshot, pattern) {
 			maps.Copy(nodes, state.NodesOf(snapshot, name))
 		}
 	}

@@ -46,11 +46,7 @@ func accessWarnings(s *state.Snapshot, change adoptionChange) []string {
 func deniedSources(s *state.Snapshot, service catalog.Name) string {
 	var sources []string
 
-	for key, intention := range state.Intentions.All(s) {
-		if key.DestinationNamespace != service.Namespace || key.Destination != service.Name {
-			continue
-		}
-
+	for key, intention := range state.Intentions.Covered(s, service) {
 		if enforced, ok := intention.Value.Enforced(); ok && enforced.Action != intentions.Allow {
 			sources = append(sources, key.SourceString())
 		}

@@ -3,6 +3,7 @@ package resource
 import (
 	"cmp"
 	"fmt"
+	"iter"
 	"maps"
 	"slices"
 	"strings"
@@ -110,13 +111,22 @@ func (q *intentionSearch) destinations() []catalog.Name {
 	}
 
 	found := map[catalog.Name]bool{asked: true}
-	for key := range state.Intentions.All(q.snapshot) {
+	for key := range q.candidates() {
 		if destination, ok := intersect(asked, destinationPattern(key)); ok {
 			found[destination] = true
 		}
 	}
 
 	return slices.SortedFunc(maps.Keys(found), func(a, b catalog.Name) int { return cmp.Compare(a.String(), b.String()) })
+}
+
+// candidates yields at least the intentions that match a filter whose destination is a wildcard.
+func (q *intentionSearch) candidates() iter.Seq[intentions.Key] {
+	if q.filter.AnySource {
+		return slices.Values(q.snapshot.IntentionsOverlapping(destinationPattern(q.filter.Key)))
+	}
+
+	return q.snapshot.IntentionsFrom(catalog.Name{Namespace: q.filter.SourceNamespace, Name: q.filter.Source})
 }
 
 // visit adds the intentions whose overlap with the filter is exactly destination.

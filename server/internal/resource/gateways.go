@@ -3,9 +3,9 @@ package resource
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
-	"sync"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
@@ -59,22 +59,13 @@ func (t *Transaction) reviewGateways() error {
 	return nil
 }
 
-// policiesAfter returns a function that yields a service's policy after the transaction, or nil if it doesn't compile. The intentions are read
-// once, on first use.
+// policiesAfter returns a function that yields a service's policy after the transaction, or nil if it doesn't compile.
 func (t *Transaction) policiesAfter() func(catalog.Name) *intentions.Policy {
-	byDestination := sync.OnceValue(func() map[catalog.Name][]intentions.Intention {
-		all := map[catalog.Name][]intentions.Intention{}
-		for key, i := range t.intentionsAfter() {
-			to := catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}
-			all[to] = append(all[to], i)
-		}
-		return all
-	})
+	after := t.intentionsAfter()
 	compiled := map[catalog.Name]*intentions.Policy{}
 	return func(to catalog.Name) *intentions.Policy {
 		if _, ok := compiled[to]; !ok {
-			all := byDestination()
-			covering := slices.Concat(all[to], all[catalog.Name{Namespace: to.Namespace, Name: "*"}], all[catalog.Name{Namespace: "*", Name: "*"}])
+			covering := slices.Collect(maps.Values(after(to)))
 			compiled[to], _ = state.Facts(t.tx.Peek(), to.Namespace, covering...).Compile(t.registry.cfg.TrustDomain, to, covering)
 		}
 		return compiled[to]

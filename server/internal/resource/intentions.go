@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -91,13 +92,7 @@ func mayObserve(tx *state.Tx, who acl.Identity, name string, n catalog.Namespace
 // reviewIntentions checks intentions against the transaction's final state, regardless of write order.
 func (t *Transaction) reviewIntentions() error {
 	providers := state.JWTProviders.Len(t.tx)
-	var after map[intentions.Key]intentions.Intention
-	all := func() map[intentions.Key]intentions.Intention {
-		if after == nil {
-			after = t.intentionsAfter()
-		}
-		return after
-	}
+	after := t.intentionsAfter()
 	for n, c := range t.result.Changes {
 		var err error
 		switch written, isIntention := t.written[n].(*spec[intentions.Key, intentions.Intention]); {
@@ -105,11 +100,11 @@ func (t *Transaction) reviewIntentions() error {
 			old, had := state.Intentions.Get(t.tx.Snapshot(), written.key)
 			err = t.checkReferences(written.key, written.value)
 			if err == nil && written.key.SourceTrustDomain != "" && written.value.Expires != nil && !written.value.DeniesAll() {
-				err = t.tx.RequireLevelForException(t.registry.cfg.TrustDomain, written.key, all())
+				err = t.tx.RequireLevelForException(t.registry.cfg.TrustDomain, written.key, after(destinationOf(written.key)))
 			}
 			// An undo is meant to allow what was allowed before.
 			if err == nil && had && old.Value.Mode != intentions.ModeObserve && written.value.Mode == intentions.ModeObserve && !t.undoing {
-				err = t.checkSwitchToObserve(written.key, old.Value, all())
+				err = t.checkSwitchToObserve(written.key, old.Value, after(destinationOf(written.key)))
 			}
 		case c.Change == client.ChangeCreated && c.Kind == client.KindJWTProvider:
 			err = t.checkProviderShare(providers)
@@ -122,19 +117,21 @@ func (t *Transaction) reviewIntentions() error {
 	return nil
 }
 
-func (t *Transaction) intentionsAfter() map[intentions.Key]intentions.Intention {
-	all := map[intentions.Key]intentions.Intention{}
-	for key := range state.Intentions.All(t.tx) {
-		if rec, still := state.Intentions.Get(t.tx.Peek(), key); still {
+// intentionsAfter returns a function that looks up the intentions whose destinations overlap a pattern, as they are after the transaction.
+func (t *Transaction) intentionsAfter() func(catalog.Name) map[intentions.Key]intentions.Intention {
+	after := sync.OnceValue(func() *state.Snapshot {
+		s, _ := t.tx.Draft().Apply()
+		return s
+	})
+
+	return func(pattern catalog.Name) map[intentions.Key]intentions.Intention {
+		all := map[intentions.Key]intentions.Intention{}
+		for _, key := range after().IntentionsOverlapping(pattern) {
+			rec, _ := state.Intentions.Get(t.tx.Peek(), key)
 			all[key] = rec.Value
 		}
+		return all
 	}
-	for _, r := range t.written {
-		if written, ok := r.(*spec[intentions.Key, intentions.Intention]); ok {
-			all[written.key] = written.value
-		}
-	}
-	return all
 }
 
 // checkReferences rejects references to nonexistent resources, because a deny with a mistyped label would have no effect.
@@ -208,7 +205,8 @@ func (t *Transaction) checkSwitchToObserve(key intentions.Key, old intentions.In
 // Enforce switches the observed intentions that a request selects to enforced. asked is the request's parsed source and destination.
 func (t *Transaction) Enforce(req client.EnforceRequest, asked intentions.Key) error {
 	var chosen, others []intentions.Key
-	for key, rec := range state.Intentions.All(t.tx) {
+	for _, key := range t.tx.Snapshot().IntentionsOverlapping(destinationOf(asked)) {
+		rec, _ := state.Intentions.Get(t.tx.Snapshot(), key)
 		switch _, observed := rec.Value.Observed(); {
 		case req.Source != "" && key == asked,
 			req.Source == "" && observed && asked.CoversDestination(catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}):

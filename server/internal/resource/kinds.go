@@ -124,6 +124,7 @@ func instances(callers func(catalog.Name) int) Collection {
 			}
 			return st
 		},
+		onNode:    (*state.Snapshot).InstancesOn,
 		unsettled: changesReports,
 		touched:   touchedInstances,
 		readOnly:  "agents register them from services.d",

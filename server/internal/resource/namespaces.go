@@ -28,10 +28,7 @@ func namespaces(others []Collection) Collection {
 				return err
 			}
 		}
-		for key := range state.Intentions.All(tx) {
-			if key.DestinationNamespace != k {
-				continue
-			}
+		for key := range state.Intentions.Covered(tx, catalog.Name{Namespace: k, Name: "*"}) {
 			if _, still := state.Intentions.Get(tx, key); still {
 				return &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("namespace %s still has intention %s", k, key), Next: "delete its intentions first"}
 			}

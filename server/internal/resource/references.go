@@ -189,24 +189,24 @@ func (t *Transaction) blocks(from state.Referrer, target state.Target) bool {
 // references that are already broken.
 func (r *referenceReview) referrersOf(targets []state.Target) map[state.Target][]state.Referrer {
 	found := map[state.Target][]state.Referrer{}
-	for _, target := range targets {
-		found[target] = nil
-	}
-	add := func(from state.Referrer) {
-		for _, target := range from.Targets {
-			if _, wanted := found[target]; wanted && !r.before.Broken(from.Path, target) {
-				found[target] = append(found[target], from)
-			}
+	add := func(from state.Referrer, target state.Target) {
+		if _, wanted := found[target]; wanted && !r.before.Broken(from.Path, target) {
+			found[target] = append(found[target], from)
 		}
 	}
-	for from := range r.before.Referrers() {
-		if !r.listed[from.Path] {
-			add(from)
+	for _, target := range targets {
+		found[target] = nil
+		for from := range r.before.ReferrersOf(target) {
+			if !r.listed[from.Path] {
+				add(from, target)
+			}
 		}
 	}
 	for _, path := range slices.Sorted(maps.Keys(r.listed)) {
 		if from, ok := state.ReferrerAt(r.tx.Peek(), path); ok && r.listed[path] {
-			add(from)
+			for _, target := range from.Targets {
+				add(from, target)
+			}
 		}
 	}
 	return found

@@ -83,18 +83,9 @@ func (c Caller) authorize(verb acl.Verb, governing acl.Resource, what acl.Reques
 
 // Missing returns a not-found error that suggests a similar name visible to the caller.
 func Missing(c Caller, k Collection, s *state.Snapshot, ref client.Ref) error {
-	readable := func(what acl.Request) bool { return c.may(acl.Read, ACLResource(k.Kind()), what) }
-	items, _, err := k.Page(s, Selection{May: readable}, nil, -1)
-	if err != nil {
-		return err
-	}
-	have := make([]string, len(items))
-	for i, item := range items {
-		have[i] = item.Name
-	}
 	name := ref.Parts[len(ref.Parts)-1]
 	if k.Kind() == client.KindIntention || len(ref.Parts) == 2 {
 		name = ref.Name()
 	}
-	return apierr.NotFound(k.Kind(), name, have)
+	return apierr.NotFound(k.Kind(), name, k.similar(s, c, ref))
 }

@@ -36,6 +36,8 @@ type Collection interface {
 	Get(*state.Snapshot, client.Ref) (*client.Item, error)
 	// stored returns the bytes of a spec, nil if there is none.
 	stored(state.Reader, client.Ref) []byte
+	// similar returns the names of the resources that the caller may read, and that a missing one may have been meant to be.
+	similar(*state.Snapshot, Caller, client.Ref) []string
 	// specs yields the name and decoded spec of each resource that the caller may read.
 	specs(*state.Snapshot, Caller) iter.Seq2[string, any]
 	// Measure returns the regular expressions of a spec that is not validated yet.
@@ -83,7 +85,7 @@ type table[K comparable, V interface{ Validate() error }] struct {
 	// scope returns a key's authorization scope.
 	scope func(K) acl.Request
 	// namespace returns the namespace that a resource belongs to. It must exist for a write, and can't be
-	// deleted before the resource. Nil: the kind has none, or checks that itself.
+	// deleted before the resource. It is the first part of the key. Nil: the kind has none, or checks that itself.
 	namespace func(K) string
 	// status returns a resource's runtime status. It may be nil.
 	status func(*state.Snapshot, K) any
@@ -92,6 +94,8 @@ type table[K comparable, V interface{ Validate() error }] struct {
 	// unsettled reports whether a change may affect resources that touched can't identify, because it removed the source of their status. It
 	// may be nil.
 	unsettled func(state.Change) bool
+	// onNode yields the resources on a node, in key order. Only instances have it.
+	onNode func(*state.Snapshot, string) iter.Seq2[K, state.Record[V]]
 	// labels returns a spec's labels. It is nil if the kind has none.
 	labels func(V) map[string]string
 	// beforeWrite checks a write, inside its transaction, against the rest of the state and the writer's permissions.
@@ -251,7 +255,8 @@ func (t *table[K, V]) notBuiltin(k K) error {
 }
 
 func (t *table[K, V]) Page(s *state.Snapshot, sel Selection, after []string, limit int) ([]client.Item, bool, error) {
-	records, items := t.table.All(s), t.builtins(sel)
+	var last *K
+	items := t.builtins(sel)
 	if after != nil {
 		k, err := t.parse(after)
 		if err != nil {
@@ -260,13 +265,13 @@ func (t *table[K, V]) Page(s *state.Snapshot, sel Selection, after []string, lim
 		if i := slices.IndexFunc(items, func(i client.Item) bool { return slices.Equal(i.Ref.Parts, after) }); i >= 0 {
 			items = items[i+1:]
 		} else {
-			records, items = t.table.After(s, k), items[:0]
+			last, items = &k, items[:0]
 		}
 	}
 	if limit >= 0 && len(items) > limit {
 		return items[:limit], true, nil
 	}
-	for k, rec := range records {
+	for k, rec := range t.candidates(s, sel, last) {
 		if !t.selected(sel, k, rec.Value) {
 			continue
 		}
@@ -276,6 +281,40 @@ func (t *table[K, V]) Page(s *state.Snapshot, sel Selection, after []string, lim
 		items = append(items, t.item(s, k, rec))
 	}
 	return items, false, nil
+}
+
+// candidates yields the records that an index can't rule out for a selection, in key order. It starts after a key, unless that is nil.
+func (t *table[K, V]) candidates(s *state.Snapshot, sel Selection, after *K) iter.Seq2[K, state.Record[V]] {
+	if sel.Node == "" {
+		return t.table.Select(s, state.Range[K]{Namespaced: len(t.name.Parts()) > 1, Namespace: sel.Namespace, Prefix: sel.Prefix, After: after})
+	}
+
+	return func(yield func(K, state.Record[V]) bool) {
+		for k, rec := range t.onNode(s, sel.Node) {
+			if (after == nil || t.table.Path(k) > t.table.Path(*after)) && !yield(k, rec) {
+				return
+			}
+		}
+	}
+}
+
+func (t *table[K, V]) similar(s *state.Snapshot, c Caller, ref client.Ref) (names []string) {
+	k, err := t.parseRef(ref)
+	if err != nil {
+		return nil
+	}
+
+	readable := func(what acl.Request) bool { return c.may(acl.Read, ACLResource(t.name), what) }
+	for _, item := range t.builtins(Selection{May: readable}) {
+		names = append(names, item.Name)
+	}
+	for _, other := range t.table.Near(s, k) {
+		if readable(t.scope(other)) {
+			names = append(names, t.show(other))
+		}
+	}
+
+	return names
 }
 
 func (t *table[K, V]) selected(sel Selection, k K, v V) bool {
@@ -335,10 +374,7 @@ func (t *table[K, V]) leftIn(tx *state.Tx, namespace string) error {
 	if t.namespace == nil {
 		return nil
 	}
-	for k := range t.table.All(tx) {
-		if t.namespace(k) != namespace {
-			continue
-		}
+	for k := range t.table.Select(tx, state.Range[K]{Namespace: namespace}) {
 		if _, still := t.table.Get(tx, k); still { // not deleted in this transaction
 			return &client.Error{
 				Code: client.CodeConflict, Message: fmt.Sprintf("namespace %s still has %s %v", namespace, t.name, k), Next: "delete its " + t.name.Collection() + " first",
@@ -378,11 +414,7 @@ func (t *table[K, V]) remove(tx *state.Tx, c Caller, ref client.Ref, revision ui
 		}
 	}
 	if !ok {
-		var names []string
-		for other := range t.specs(tx.Snapshot(), c) {
-			names = append(names, other)
-		}
-		return change, nil, apierr.NotFound(t.name, change.Name, names)
+		return change, nil, apierr.NotFound(t.name, change.Name, t.similar(tx.Snapshot(), c, ref))
 	}
 	if revision != client.AnyRevision {
 		if err := t.table.Expect(tx, k, revision); err != nil {

@@ -34,7 +34,7 @@ func (t *table[K, V]) Follow(sel Selection) Follower {
 func (f *following[K, V]) Reset(s *state.Snapshot) []client.Item {
 	f.sent, f.troubled = make(map[K]uint64), make(map[K]bool)
 	items := f.table.builtins(f.sel)
-	for k := range f.table.table.All(s) {
+	for k := range f.table.candidates(s, f.sel, nil) {
 		if item, news, _ := f.item(s, k); news {
 			items = append(items, item)
 		}
