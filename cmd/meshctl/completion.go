@@ -55,7 +55,7 @@ func completeCan(a *cli.App) cobra.CompletionFunc {
 
 // tokenNames lists token accessors with their descriptions.
 func tokenNames(a *cli.App) cli.Names {
-	return func(ctx context.Context) ([]string, error) {
+	return func(ctx context.Context, _ string) ([]string, error) {
 		api, err := a.Client()
 		if err != nil {
 			return nil, err
@@ -71,7 +71,7 @@ func tokenNames(a *cli.App) cli.Names {
 
 // serverNames lists the names of the servers in the cluster.
 func serverNames(a *cli.App) cli.Names {
-	return func(ctx context.Context) ([]string, error) {
+	return func(ctx context.Context, _ string) ([]string, error) {
 		api, err := a.Client()
 		if err != nil {
 			return nil, err
@@ -100,7 +100,7 @@ func completions(a *cli.App, root *cobra.Command) {
 		{"rollout, rollout start, drill, drill start, drill stop, drill report", 1, service},
 		{"rollout status, rollout history, rollout pause, rollout resume, rollout promote, rollout undo", 1, a.NamesOf(client.KindRollout)},
 		{"nodes, nodes leave", 1, node},
-		{"drain, undrain", 1, a.NamesOf(client.KindNode, client.KindInstance)},
+		{"drain, undrain", 1, a.DrainTargets},
 		{"policy get, policy delete", 1, policy},
 		{"role get, role delete", 1, role},
 		{"token get, token rotate, token delete", 1, token},

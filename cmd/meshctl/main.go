@@ -47,7 +47,7 @@ func run(ctx context.Context, args []string) int {
 		fmt.Fprintln(os.Stderr, "meshctl: interrupted")
 		return cli.ExitInterrupted
 	}
-	if cli.ExitCode(err) != cli.ExitUnreachable {
+	if !cli.Unavailable(err) {
 		a.UpdateContext(ctx)
 	}
 	if cli.ExitCode(err) == cli.ExitInterrupted {

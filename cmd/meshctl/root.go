@@ -35,7 +35,7 @@ takes one value, and a global flag that the command can't use are errors.
 
 Exit codes: 0 success or allowed, 1 error, 2 invalid usage or file, 3 denied or
 check failed, 4 not found, 5 permission denied, 6 unreachable or no leader,
-7 conflict, 8 outcome unknown (safe to retry), 130 interrupted.`,
+7 conflict, 8 timed out or outcome unknown (safe to retry), 130 interrupted.`,
 		Example: `  meshctl check                     # find problems and how to fix them
   meshctl services                  # list services and their health
   meshctl intention allow web api   # allow web to call api

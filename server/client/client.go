@@ -14,10 +14,12 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptrace"
 	"net/url"
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/meshd/meshd/ca"
@@ -169,7 +171,7 @@ func (c *Client) List(ctx context.Context, kind Kind, sel Selection) (List, erro
 }
 
 func (s Selection) query() url.Values {
-	q := parameters("namespace", s.Namespace, "prefix", s.Prefix)
+	q := parameters("namespace", s.Namespace, "prefix", s.Prefix, "node", s.Node)
 	for _, l := range s.Labels {
 		q.Add("label", l)
 	}
@@ -379,7 +381,7 @@ func (c *Client) call(ctx context.Context, method, path string, body, out any) e
 			return refusal // one server did respond, so the address is right and its error is more useful
 		}
 		// These codes mean that nothing was done, so it is safe to try another server.
-		if code := CodeOf(err); code != CodeUnavailable && code != CodeDiskFull || left <= 1 || !c.targets.turn() {
+		if code := CodeOf(err); code != CodeUnavailable && code != CodeDiskFull || left <= 1 || ctx.Err() != nil || !c.targets.turn() {
 			return err
 		}
 		refusal = err
@@ -408,9 +410,9 @@ func (c *Client) send(ctx context.Context, method, path, contentType string, bod
 	}
 	defer done()
 	c.leader.route(req)
-	resp, err := c.http.Do(req)
+	resp, err := c.roundTrip(req)
 	if err != nil {
-		return nil, c.transportError(method, err)
+		return nil, err
 	}
 	if resp.StatusCode/100 == 2 {
 		c.leader.observe(ctx, resp.Header.Get(RaftRoleHeader))
@@ -422,16 +424,28 @@ func (c *Client) send(ctx context.Context, method, path, contentType string, bod
 	}
 	data, err := io.ReadAll(io.LimitReader(resp.Body, maxResponse))
 	if err != nil {
-		return nil, c.transportError(method, err)
+		return nil, transportError(method, path, true, err)
 	}
 	return nil, responseError(resp, data)
+}
+
+// roundTrip sends a request, and returns the response or the result of transportError.
+func (c *Client) roundTrip(req *http.Request) (*http.Response, error) {
+	var connected atomic.Bool
+	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { connected.Store(true) }}
+
+	resp, err := c.http.Do(req.WithContext(httptrace.WithClientTrace(req.Context(), trace)))
+	if err != nil {
+		return nil, transportError(req.Method, req.URL.Path, connected.Load(), err)
+	}
+	return resp, nil
 }
 
 func (c *Client) read(resp *http.Response, method, path string, out any) error {
 	defer resp.Body.Close() //nolint:errcheck // read to its end below
 	data, err := io.ReadAll(io.LimitReader(resp.Body, maxResponse))
 	if err != nil {
-		return c.transportError(method, err)
+		return transportError(method, path, true, err)
 	}
 	if err := json.Unmarshal(data, out); err != nil {
 		return fmt.Errorf("%s %s: cannot decode the server's response: %w", method, path, err)
@@ -439,11 +453,19 @@ func (c *Client) read(resp *http.Response, method, path string, out any) error {
 	return nil
 }
 
-// transportError converts a transport error, distinguishing a call that certainly had no effect from a write with an unknown outcome.
-func (c *Client) transportError(method string, err error) error {
+// onlyReads reports whether a request is a query. Some queries use POST because they have a body.
+func onlyReads(method, path string) bool {
+	path, _, _ = strings.Cut(path, "?")
+	return method == http.MethodGet || slices.Contains([]string{"/v1/explain", "/v1/intentions/check", "/v1/intentions/plan"}, path)
+}
+
+// transportError converts a transport error. It distinguishes a call that certainly had no effect from a write with an unknown outcome,
+// and an unreachable server from one that was connected but slow.
+func transportError(method, path string, connected bool, err error) error {
+	reads := onlyReads(method, path)
 	op, dialing := errors.AsType[*net.OpError](err)
 	dialing = dialing && op.Op == "dial"
-	if errors.Is(err, context.Canceled) && (method == http.MethodGet || dialing) {
+	if errors.Is(err, context.Canceled) && (reads || dialing) {
 		return fmt.Errorf("canceled before the server responded: %w", context.Canceled) // it says nothing about the server
 	}
 	if errors.Is(err, ca.ErrUntrusted) { // nothing was sent
@@ -452,7 +474,13 @@ func (c *Client) transportError(method string, err error) error {
 			Next: "check MESH_ADDR and MESH_CACERT; if the root certificate was rotated, run meshctl ca roots on a server to get the new one, or log in with the new fingerprint",
 		}
 	}
-	if method != http.MethodGet && !dialing {
+	if reads && connected && !dialing && errors.Is(err, context.DeadlineExceeded) {
+		return &Error{
+			Code: CodeUnavailable, cause: err, Message: "the query timed out: the server is connected, but did not respond in time",
+			Next: "try again or narrow the query; if this persists, check the server's load",
+		}
+	}
+	if !reads && !dialing {
 		return &Error{
 			Code: CodeUnknown, cause: err, Message: "no response from the server, so the change may or may not have been applied: " + rootText(err),
 			Next: "it is safe to retry the command",

@@ -37,6 +37,8 @@ type Selection struct {
 	Namespace string
 	// Prefix matches the start of the name, regardless of namespace. It applies to an instance's service and to an intention's destination.
 	Prefix string
+	// Node matches the node of instances. Other kinds reject it.
+	Node string
 	// Labels are "name=value", or "name" for any value. All must match. Only nodes have labels.
 	Labels []string
 }

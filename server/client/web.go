@@ -55,7 +55,7 @@ func (c *Client) RoundTrip(req *http.Request) (*http.Response, error) {
 	}
 	resp, err := c.http.Transport.RoundTrip(req)
 	if err != nil {
-		return nil, c.transportError(req.Method, err)
+		return nil, transportError(req.Method, req.URL.Path, false, err)
 	}
 	if resp.StatusCode == http.StatusServiceUnavailable && c.targets.turn() {
 		c.http.CloseIdleConnections() // the next request goes to another server

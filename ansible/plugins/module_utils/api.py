@@ -308,6 +308,12 @@ class Client:
                 response = connection.getresponse()
                 return answer(response.status, response.read())
             except (OSError, http.client.HTTPException) as err:
+                if method == "GET" and isinstance(err, socket.timeout):
+                    raise MeshError(
+                        "unavailable",
+                        f"the query timed out: the server at {address} is connected, but did not respond in {timeout}s",
+                        todo="rerun the task, or raise its timeout option",
+                    ) from err
                 code = "unreachable" if method == "GET" else "outcome_unknown"
                 raise MeshError(
                     code, f"no response from the server at {address}: {err!r}", todo="it is safe to rerun the task"

@@ -20,7 +20,7 @@ const (
 	ExitPermission  = 5
 	ExitUnreachable = 6 // or no leader
 	ExitConflict    = 7
-	ExitUnknown     = 8 // a write or --wait timed out; retrying is safe
+	ExitUnknown     = 8 // a query, a write or --wait timed out; retrying is safe
 	ExitInterrupted = 130
 )
 
@@ -48,6 +48,11 @@ func Verdict(yes bool, err error) error {
 	return Fail(ExitDenied, "")
 }
 
+// Unavailable reports whether err means that a server or agent is unreachable, has no leader, or didn't respond to a query in time.
+func Unavailable(err error) bool {
+	return ExitCode(err) == ExitUnreachable || client.CodeOf(err) == client.CodeUnavailable
+}
+
 // ExitCode returns the exit code for an error. It is the only place that maps errors to exit codes.
 func ExitCode(err error) int {
 	if err == nil {
@@ -71,7 +76,12 @@ func ExitCode(err error) int {
 		return ExitNotFound
 	case client.CodeConflict:
 		return ExitConflict
-	case client.CodeUnavailable, client.CodeUnreachable:
+	case client.CodeUnavailable:
+		if errors.Is(err, context.DeadlineExceeded) { // the client gave up on a connected server
+			return ExitUnknown
+		}
+		return ExitUnreachable
+	case client.CodeUnreachable:
 		return ExitUnreachable
 	case client.CodeUnknown:
 		return ExitUnknown

@@ -118,7 +118,7 @@ func waitUntilHealthy(ctx context.Context, a *cli.App, limit time.Duration, r re
 	for end := time.Now().Add(limit); time.Now().Before(end); r, err = look() {
 		subject, text := r.awaited()
 		if err != nil {
-			if cli.ExitCode(err) != cli.ExitUnreachable {
+			if !cli.Unavailable(err) {
 				return r, err
 			}
 			subject, text = "a response", err.Error()

@@ -234,7 +234,7 @@ func (c *closeOld) hasExited(ctx context.Context, before client.HostProxies) (bo
 	}
 
 	switch {
-	case cli.ExitCode(err) == cli.ExitUnreachable:
+	case cli.Unavailable(err):
 		return false, nil
 	case err != nil:
 		return false, err

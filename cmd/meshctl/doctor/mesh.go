@@ -294,15 +294,12 @@ func (r *report) node(i client.Item) error {
 
 // instancesOn reports the health of the instances on a node, and returns their services as "namespace/name".
 func (r *report) instancesOn(ctx context.Context, api *client.Client, node string) (map[string]bool, error) {
-	list, err := api.List(ctx, client.KindInstance, client.Selection{})
+	list, err := api.List(ctx, client.KindInstance, client.Selection{Node: node})
 	if err != nil {
 		return nil, err
 	}
 	services := map[string]bool{}
 	for _, i := range list.Items {
-		if i.Ref.Parts[2] != node {
-			continue
-		}
 		services[i.Ref.Parts[0]+"/"+i.Ref.Parts[1]] = true
 		var spec catalog.Instance
 		var st client.InstanceStatus

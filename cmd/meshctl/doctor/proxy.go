@@ -184,7 +184,7 @@ mesh-proxy" has the same effect.`,
 			text := terminal.Sprintf("proxy %s was restarted and process %d is serving; to watch the old process drain, run meshctl proxy status --local\n", done.Proxy, done.PID)
 			return a.ShowText(text, t, done)
 		},
-		ValidArgsFunction: cli.Complete(1, func(ctx context.Context) ([]string, error) { return proxyIDs(ctx, host) }),
+		ValidArgsFunction: cli.Complete(1, func(ctx context.Context, _ string) ([]string, error) { return proxyIDs(ctx, host) }),
 	}
 	host.Flag(c)
 	return a.Writes(c)

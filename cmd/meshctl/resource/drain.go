@@ -165,14 +165,12 @@ func servicesAt(ctx context.Context, api *client.Client, ref client.Ref) ([]cata
 	if ref.Kind == client.KindInstance {
 		return []catalog.Name{serviceOf(ref)}, nil
 	}
-	list, err := api.List(ctx, client.KindInstance, client.Selection{})
+	list, err := api.List(ctx, client.KindInstance, client.Selection{Node: ref.Parts[0]})
 	var names []catalog.Name
 	for _, i := range list.Items {
-		if i.Ref.Parts[2] == ref.Parts[0] {
-			names = addNames(names, []catalog.Name{serviceOf(i.Ref)})
-		}
+		names = append(names, serviceOf(i.Ref))
 	}
-	return names, err
+	return slices.Compact(names), err
 }
 
 // findInstance finds SERVICE/ID or NAMESPACE/SERVICE/ID, on the node if one is

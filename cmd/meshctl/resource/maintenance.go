@@ -34,8 +34,7 @@ func maintenanceWarnings(ctx context.Context, api *client.Client, ref client.Ref
 	return warnings
 }
 
-// undrainedInstances returns the instance that ref names, or the instances of a node that wasn't drained. Finding a node's
-// instances takes a list of the whole catalog, which is too slow for every step of a rolling restart.
+// undrainedInstances returns the instance that ref names, or the instances of a node that wasn't drained.
 func undrainedInstances(ctx context.Context, api *client.Client, ref client.Ref, result client.Result) []client.Item {
 	if ref.Kind == client.KindInstance {
 		item, err := api.Get(ctx, ref)
@@ -50,10 +49,10 @@ func undrainedInstances(ctx context.Context, api *client.Client, ref client.Ref,
 		return nil
 	}
 
-	list, err := api.List(ctx, client.KindInstance, client.Selection{})
+	list, err := api.List(ctx, client.KindInstance, client.Selection{Node: ref.Parts[0]})
 	if err != nil {
 		return nil
 	}
 
-	return slices.DeleteFunc(list.Items, func(item client.Item) bool { return item.Ref.Parts[2] != ref.Parts[0] })
+	return list.Items
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -100,23 +101,20 @@ func gatewaysOf(ctx context.Context, api *client.Client, providers []string) (na
 
 // covered returns the services that match the patterns. It queries the servers only if there are wildcards.
 func covered(ctx context.Context, api *client.Client, patterns []string) (services []catalog.Name, err error) {
-	var wide []string
-	for _, pattern := range patterns {
+	for _, pattern := range slices.Compact(slices.Sorted(slices.Values(patterns))) {
 		if name, err := catalog.ParseName(pattern); err == nil {
 			services = append(services, name)
-		} else {
-			wide = append(wide, pattern)
+			continue
 		}
-	}
-	if len(wide) > 0 {
-		list, err := api.List(ctx, client.KindService, client.Selection{})
-		if err != nil {
+		if catalog.CheckPattern(pattern) != nil {
+			continue
+		}
+		list, err := api.List(ctx, client.KindService, client.Selection{Namespace: strings.TrimRight(pattern, "/*")})
+		if err != nil && client.CodeOf(err) != client.CodeNotFound { // the change may have deleted the namespace
 			return nil, err
 		}
 		for _, item := range list.Items {
-			if name := serviceOf(item.Ref); slices.ContainsFunc(wide, func(pattern string) bool { return catalog.Covers(pattern, name) }) {
-				services = append(services, name)
-			}
+			services = append(services, serviceOf(item.Ref))
 		}
 	}
 	slices.SortFunc(services, catalog.Name.Compare)

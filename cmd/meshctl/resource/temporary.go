@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/client"
@@ -349,12 +350,12 @@ func broaderMayAllow(ctx context.Context, api *client.Client, key intentions.Key
 		return true // the list would omit the intentions that this token can't read
 	}
 
-	list, err := api.List(ctx, client.KindIntention, client.Selection{})
+	covering, err := cli.IntentionsCovering(ctx, api, catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination})
 	if err != nil {
 		return true
 	}
 
-	return slices.ContainsFunc(list.Items, func(item client.Item) bool {
+	return slices.ContainsFunc(covering, func(item client.Item) bool {
 		var i intentions.Intention
 		if json.Unmarshal(item.Spec, &i) != nil {
 			return true

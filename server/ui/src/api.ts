@@ -62,8 +62,11 @@ interface Options {
   writes?: boolean;
 }
 
+let responses = 0;
+
 export async function request<T>(path: string, { body, method, headers, secret = token.value, writes }: Options = {}): Promise<T> {
   const abort = new AbortController();
+  const earlier = responses;
   const timer = setTimeout(() => abort.abort(), writes ? 60_000 : 15_000);
   let response: Response;
   let answer: T & Failure;
@@ -76,6 +79,8 @@ export async function request<T>(path: string, { body, method, headers, secret =
     });
     answer = await response.json();
   } catch {
+    // A server that has responded to other requests in the meantime is slow, not unreachable.
+    if (abort.signal.aborted && !writes && responses > earlier) throw new ApiError("unavailable", "The query timed out.");
     throw silence(writes);
   } finally {
     clearTimeout(timer);
@@ -139,6 +144,7 @@ function silence(writes?: boolean): ApiError {
 }
 
 function note(headers: Headers): void {
+  responses++;
   goneSince.set(0);
   const difference = Date.parse(headers.get("Date") ?? "") - Date.now();
   skew = Math.abs(difference) > 3000 ? difference : 0; // the header has whole seconds

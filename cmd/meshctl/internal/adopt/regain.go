@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/directcall"
 )
 
@@ -131,16 +131,21 @@ func (r *runner) recentlyDenied(ctx context.Context, service catalog.Name) ([]ca
 
 // restrictedSources returns the local sources of the intentions that deny some or all calls to a service.
 func (r *runner) restrictedSources(ctx context.Context, service catalog.Name) ([]string, error) {
-	all, _, err := list[intentions.Intention](ctx, r.api, client.KindIntention)
+	items, err := cli.IntentionsCovering(ctx, r.api, service)
 
 	var sources []string
-	for _, intention := range all {
-		key, invalid := intention.value.Key()
-		if invalid != nil || key.SourceTrustDomain != "" || !key.CoversDestination(service) {
+	for _, item := range items {
+		var intention intentions.Intention
+		if err := cli.Decode(item, &intention, nil); err != nil {
+			return nil, err
+		}
+
+		key, invalid := intention.Key()
+		if invalid != nil || key.SourceTrustDomain != "" {
 			continue
 		}
 
-		if enforced, ok := intention.value.Enforced(); ok && enforced.Action != intentions.Allow {
+		if enforced, ok := intention.Enforced(); ok && enforced.Action != intentions.Allow {
 			sources = append(sources, key.SourceString())
 		}
 	}

@@ -169,7 +169,7 @@ func (r *runner) awaitStage(ctx context.Context, service catalog.Name, stage cat
 }
 
 // transient reports whether an error may end on its own, as during a leader election.
-func transient(err error) bool { return cli.ExitCode(err) == cli.ExitUnreachable }
+func transient(err error) bool { return cli.Unavailable(err) }
 
 // pendingHosts describes the hosts that haven't applied a position yet.
 func (r *runner) pendingHosts(ctx context.Context, service catalog.Name, stage catalog.Stage, position catalog.Position) ([]string, error) {

@@ -107,7 +107,7 @@ func systemctl(a *cli.App) func(context.Context, ...string) error {
 
 func (r *restarter) run(ctx context.Context) error {
 	before, err := r.status(ctx)
-	if cli.ExitCode(err) == cli.ExitUnreachable {
+	if cli.Unavailable(err) {
 		if r.systemctl(ctx, "is-active", "--quiet", serverUnit) == nil {
 			return fmt.Errorf("the server on this machine is running, but did not report the cluster's status: %w", err)
 		}
@@ -142,7 +142,7 @@ func (r *restarter) run(ctx context.Context) error {
 // back to a stale read, but only if there is an obstacle to report: an unexplained failure must not lead to a restart.
 func (r *restarter) status(ctx context.Context) (client.Status, error) {
 	status, err := r.api.Status(ctx)
-	if cli.ExitCode(err) != cli.ExitUnreachable {
+	if !cli.Unavailable(err) {
 		return status, err
 	}
 	if stale, err := r.api.Stale(func(time.Duration) {}).Status(ctx); err == nil {
