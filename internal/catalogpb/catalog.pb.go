@@ -140,6 +140,122 @@ func (x *Update) GetTokenRejected() bool {
 	return false
 }
 
+type BarrierRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The secret of the client's API token.
+	Token         []byte `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BarrierRequest) Reset() {
+	*x = BarrierRequest{}
+	mi := &file_internal_catalogpb_catalog_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BarrierRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BarrierRequest) ProtoMessage() {}
+
+func (x *BarrierRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_catalogpb_catalog_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BarrierRequest.ProtoReflect.Descriptor instead.
+func (*BarrierRequest) Descriptor() ([]byte, []int) {
+	return file_internal_catalogpb_catalog_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *BarrierRequest) GetToken() []byte {
+	if x != nil {
+		return x.Token
+	}
+	return nil
+}
+
+type LookupRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The secret of the client's API token.
+	Token []byte `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
+	// The service, if any. Instances that ask to be listed under its name are included.
+	Namespace string `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	Service   string `protobuf:"bytes,3,opt,name=service,proto3" json:"service,omitempty"`
+	// A node to include, in addition to the nodes of the service's instances.
+	Node          string `protobuf:"bytes,4,opt,name=node,proto3" json:"node,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LookupRequest) Reset() {
+	*x = LookupRequest{}
+	mi := &file_internal_catalogpb_catalog_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LookupRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LookupRequest) ProtoMessage() {}
+
+func (x *LookupRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_catalogpb_catalog_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LookupRequest.ProtoReflect.Descriptor instead.
+func (*LookupRequest) Descriptor() ([]byte, []int) {
+	return file_internal_catalogpb_catalog_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *LookupRequest) GetToken() []byte {
+	if x != nil {
+		return x.Token
+	}
+	return nil
+}
+
+func (x *LookupRequest) GetNamespace() string {
+	if x != nil {
+		return x.Namespace
+	}
+	return ""
+}
+
+func (x *LookupRequest) GetService() string {
+	if x != nil {
+		return x.Service
+	}
+	return ""
+}
+
+func (x *LookupRequest) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
 type ListingRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The secret of the client's API token. Without one, the response says only whether the listing is available.
@@ -153,7 +269,7 @@ type ListingRequest struct {
 
 func (x *ListingRequest) Reset() {
 	*x = ListingRequest{}
-	mi := &file_internal_catalogpb_catalog_proto_msgTypes[2]
+	mi := &file_internal_catalogpb_catalog_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -165,7 +281,7 @@ func (x *ListingRequest) String() string {
 func (*ListingRequest) ProtoMessage() {}
 
 func (x *ListingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_catalogpb_catalog_proto_msgTypes[2]
+	mi := &file_internal_catalogpb_catalog_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -178,7 +294,7 @@ func (x *ListingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListingRequest.ProtoReflect.Descriptor instead.
 func (*ListingRequest) Descriptor() ([]byte, []int) {
-	return file_internal_catalogpb_catalog_proto_rawDescGZIP(), []int{2}
+	return file_internal_catalogpb_catalog_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ListingRequest) GetToken() []byte {
@@ -214,7 +330,7 @@ type ListingResponse struct {
 
 func (x *ListingResponse) Reset() {
 	*x = ListingResponse{}
-	mi := &file_internal_catalogpb_catalog_proto_msgTypes[3]
+	mi := &file_internal_catalogpb_catalog_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -226,7 +342,7 @@ func (x *ListingResponse) String() string {
 func (*ListingResponse) ProtoMessage() {}
 
 func (x *ListingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_catalogpb_catalog_proto_msgTypes[3]
+	mi := &file_internal_catalogpb_catalog_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -239,7 +355,7 @@ func (x *ListingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListingResponse.ProtoReflect.Descriptor instead.
 func (*ListingResponse) Descriptor() ([]byte, []int) {
-	return file_internal_catalogpb_catalog_proto_rawDescGZIP(), []int{3}
+	return file_internal_catalogpb_catalog_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ListingResponse) GetUpdate() []byte {
@@ -273,7 +389,7 @@ type Commit struct {
 
 func (x *Commit) Reset() {
 	*x = Commit{}
-	mi := &file_internal_catalogpb_catalog_proto_msgTypes[4]
+	mi := &file_internal_catalogpb_catalog_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -285,7 +401,7 @@ func (x *Commit) String() string {
 func (*Commit) ProtoMessage() {}
 
 func (x *Commit) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_catalogpb_catalog_proto_msgTypes[4]
+	mi := &file_internal_catalogpb_catalog_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -298,7 +414,7 @@ func (x *Commit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Commit.ProtoReflect.Descriptor instead.
 func (*Commit) Descriptor() ([]byte, []int) {
-	return file_internal_catalogpb_catalog_proto_rawDescGZIP(), []int{4}
+	return file_internal_catalogpb_catalog_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Commit) GetGeneration() string {
@@ -347,7 +463,14 @@ const file_internal_catalogpb_catalog_proto_rawDesc = "" +
 	"\x06Update\x12\x14\n" +
 	"\x05items\x18\x01 \x03(\fR\x05items\x120\n" +
 	"\x06commit\x18\x02 \x01(\v2\x18.meshd.catalog.v1.CommitR\x06commit\x12%\n" +
-	"\x0etoken_rejected\x18\x03 \x01(\bR\rtokenRejected\"^\n" +
+	"\x0etoken_rejected\x18\x03 \x01(\bR\rtokenRejected\"&\n" +
+	"\x0eBarrierRequest\x12\x14\n" +
+	"\x05token\x18\x01 \x01(\fR\x05token\"q\n" +
+	"\rLookupRequest\x12\x14\n" +
+	"\x05token\x18\x01 \x01(\fR\x05token\x12\x1c\n" +
+	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x18\n" +
+	"\aservice\x18\x03 \x01(\tR\aservice\x12\x12\n" +
+	"\x04node\x18\x04 \x01(\tR\x04node\"^\n" +
 	"\x0eListingRequest\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\fR\x05token\x12\x1e\n" +
 	"\n" +
@@ -364,9 +487,11 @@ const file_internal_catalogpb_catalog_proto_rawDesc = "" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x12\n" +
 	"\x04full\x18\x03 \x01(\bR\x04full\x12#\n" +
 	"\rtoken_changed\x18\x04 \x01(\bR\ftokenChanged\x12)\n" +
-	"\x10replaced_buckets\x18\x05 \x03(\rR\x0freplacedBuckets2\xa2\x01\n" +
+	"\x10replaced_buckets\x18\x05 \x03(\rR\x0freplacedBuckets2\xae\x02\n" +
 	"\aCatalog\x12C\n" +
-	"\x05Watch\x12\x1e.meshd.catalog.v1.WatchRequest\x1a\x18.meshd.catalog.v1.Update0\x01\x12R\n" +
+	"\x05Watch\x12\x1e.meshd.catalog.v1.WatchRequest\x1a\x18.meshd.catalog.v1.Update0\x01\x12E\n" +
+	"\aBarrier\x12 .meshd.catalog.v1.BarrierRequest\x1a\x18.meshd.catalog.v1.Commit\x12C\n" +
+	"\x06Lookup\x12\x1f.meshd.catalog.v1.LookupRequest\x1a\x18.meshd.catalog.v1.Update\x12R\n" +
 	"\vReadListing\x12 .meshd.catalog.v1.ListingRequest\x1a!.meshd.catalog.v1.ListingResponseB+Z)github.com/meshd/meshd/internal/catalogpbb\x06proto3"
 
 var (
@@ -381,22 +506,28 @@ func file_internal_catalogpb_catalog_proto_rawDescGZIP() []byte {
 	return file_internal_catalogpb_catalog_proto_rawDescData
 }
 
-var file_internal_catalogpb_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_internal_catalogpb_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_internal_catalogpb_catalog_proto_goTypes = []any{
 	(*WatchRequest)(nil),    // 0: meshd.catalog.v1.WatchRequest
 	(*Update)(nil),          // 1: meshd.catalog.v1.Update
-	(*ListingRequest)(nil),  // 2: meshd.catalog.v1.ListingRequest
-	(*ListingResponse)(nil), // 3: meshd.catalog.v1.ListingResponse
-	(*Commit)(nil),          // 4: meshd.catalog.v1.Commit
+	(*BarrierRequest)(nil),  // 2: meshd.catalog.v1.BarrierRequest
+	(*LookupRequest)(nil),   // 3: meshd.catalog.v1.LookupRequest
+	(*ListingRequest)(nil),  // 4: meshd.catalog.v1.ListingRequest
+	(*ListingResponse)(nil), // 5: meshd.catalog.v1.ListingResponse
+	(*Commit)(nil),          // 6: meshd.catalog.v1.Commit
 }
 var file_internal_catalogpb_catalog_proto_depIdxs = []int32{
-	4, // 0: meshd.catalog.v1.Update.commit:type_name -> meshd.catalog.v1.Commit
+	6, // 0: meshd.catalog.v1.Update.commit:type_name -> meshd.catalog.v1.Commit
 	0, // 1: meshd.catalog.v1.Catalog.Watch:input_type -> meshd.catalog.v1.WatchRequest
-	2, // 2: meshd.catalog.v1.Catalog.ReadListing:input_type -> meshd.catalog.v1.ListingRequest
-	1, // 3: meshd.catalog.v1.Catalog.Watch:output_type -> meshd.catalog.v1.Update
-	3, // 4: meshd.catalog.v1.Catalog.ReadListing:output_type -> meshd.catalog.v1.ListingResponse
-	3, // [3:5] is the sub-list for method output_type
-	1, // [1:3] is the sub-list for method input_type
+	2, // 2: meshd.catalog.v1.Catalog.Barrier:input_type -> meshd.catalog.v1.BarrierRequest
+	3, // 3: meshd.catalog.v1.Catalog.Lookup:input_type -> meshd.catalog.v1.LookupRequest
+	4, // 4: meshd.catalog.v1.Catalog.ReadListing:input_type -> meshd.catalog.v1.ListingRequest
+	1, // 5: meshd.catalog.v1.Catalog.Watch:output_type -> meshd.catalog.v1.Update
+	6, // 6: meshd.catalog.v1.Catalog.Barrier:output_type -> meshd.catalog.v1.Commit
+	1, // 7: meshd.catalog.v1.Catalog.Lookup:output_type -> meshd.catalog.v1.Update
+	5, // 8: meshd.catalog.v1.Catalog.ReadListing:output_type -> meshd.catalog.v1.ListingResponse
+	5, // [5:9] is the sub-list for method output_type
+	1, // [1:5] is the sub-list for method input_type
 	1, // [1:1] is the sub-list for extension type_name
 	1, // [1:1] is the sub-list for extension extendee
 	0, // [0:1] is the sub-list for field type_name
@@ -413,7 +544,7 @@ func file_internal_catalogpb_catalog_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_catalogpb_catalog_proto_rawDesc), len(file_internal_catalogpb_catalog_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

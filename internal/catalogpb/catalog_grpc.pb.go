@@ -20,6 +20,8 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	Catalog_Watch_FullMethodName       = "/meshd.catalog.v1.Catalog/Watch"
+	Catalog_Barrier_FullMethodName     = "/meshd.catalog.v1.Catalog/Barrier"
+	Catalog_Lookup_FullMethodName      = "/meshd.catalog.v1.Catalog/Lookup"
 	Catalog_ReadListing_FullMethodName = "/meshd.catalog.v1.Catalog/ReadListing"
 )
 
@@ -32,6 +34,12 @@ type CatalogClient interface {
 	// Watch streams the part of the catalog that a token can read, and then its changes. The node
 	// certificate only selects the quota: it grants no access.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Update], error)
+	// Barrier returns the position that a token's watch must reach to reflect every earlier write. It
+	// requires a quorum. Servers of release 0.7.0 don't implement it.
+	Barrier(ctx context.Context, in *BarrierRequest, opts ...grpc.CallOption) (*Commit, error)
+	// Lookup returns the items that a token's watch would have about one service or node, without a
+	// commit. Servers of release 0.7.0 don't implement it.
+	Lookup(ctx context.Context, in *LookupRequest, opts ...grpc.CallOption) (*Update, error)
 	// ReadListing returns the part of another datacenter's listing that a token can read. It doesn't block.
 	ReadListing(ctx context.Context, in *ListingRequest, opts ...grpc.CallOption) (*ListingResponse, error)
 }
@@ -63,6 +71,26 @@ func (c *catalogClient) Watch(ctx context.Context, in *WatchRequest, opts ...grp
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Catalog_WatchClient = grpc.ServerStreamingClient[Update]
 
+func (c *catalogClient) Barrier(ctx context.Context, in *BarrierRequest, opts ...grpc.CallOption) (*Commit, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Commit)
+	err := c.cc.Invoke(ctx, Catalog_Barrier_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *catalogClient) Lookup(ctx context.Context, in *LookupRequest, opts ...grpc.CallOption) (*Update, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Update)
+	err := c.cc.Invoke(ctx, Catalog_Lookup_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *catalogClient) ReadListing(ctx context.Context, in *ListingRequest, opts ...grpc.CallOption) (*ListingResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListingResponse)
@@ -82,6 +110,12 @@ type CatalogServer interface {
 	// Watch streams the part of the catalog that a token can read, and then its changes. The node
 	// certificate only selects the quota: it grants no access.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[Update]) error
+	// Barrier returns the position that a token's watch must reach to reflect every earlier write. It
+	// requires a quorum. Servers of release 0.7.0 don't implement it.
+	Barrier(context.Context, *BarrierRequest) (*Commit, error)
+	// Lookup returns the items that a token's watch would have about one service or node, without a
+	// commit. Servers of release 0.7.0 don't implement it.
+	Lookup(context.Context, *LookupRequest) (*Update, error)
 	// ReadListing returns the part of another datacenter's listing that a token can read. It doesn't block.
 	ReadListing(context.Context, *ListingRequest) (*ListingResponse, error)
 	mustEmbedUnimplementedCatalogServer()
@@ -96,6 +130,12 @@ type UnimplementedCatalogServer struct{}
 
 func (UnimplementedCatalogServer) Watch(*WatchRequest, grpc.ServerStreamingServer[Update]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
+}
+func (UnimplementedCatalogServer) Barrier(context.Context, *BarrierRequest) (*Commit, error) {
+	return nil, status.Error(codes.Unimplemented, "method Barrier not implemented")
+}
+func (UnimplementedCatalogServer) Lookup(context.Context, *LookupRequest) (*Update, error) {
+	return nil, status.Error(codes.Unimplemented, "method Lookup not implemented")
 }
 func (UnimplementedCatalogServer) ReadListing(context.Context, *ListingRequest) (*ListingResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReadListing not implemented")
@@ -132,6 +172,42 @@ func _Catalog_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Catalog_WatchServer = grpc.ServerStreamingServer[Update]
 
+func _Catalog_Barrier_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(BarrierRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CatalogServer).Barrier(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Catalog_Barrier_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CatalogServer).Barrier(ctx, req.(*BarrierRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Catalog_Lookup_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(LookupRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CatalogServer).Lookup(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Catalog_Lookup_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CatalogServer).Lookup(ctx, req.(*LookupRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Catalog_ReadListing_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListingRequest)
 	if err := dec(in); err != nil {
@@ -157,6 +233,14 @@ var Catalog_ServiceDesc = grpc.ServiceDesc{
 	ServiceName: "meshd.catalog.v1.Catalog",
 	HandlerType: (*CatalogServer)(nil),
 	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "Barrier",
+			Handler:    _Catalog_Barrier_Handler,
+		},
+		{
+			MethodName: "Lookup",
+			Handler:    _Catalog_Lookup_Handler,
+		},
 		{
 			MethodName: "ReadListing",
 			Handler:    _Catalog_ReadListing_Handler,

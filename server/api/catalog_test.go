@@ -15,7 +15,9 @@ import (
 	"google.golang.org/grpc/codes"
 	grpcstatus "google.golang.org/grpc/status"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/catalogpb"
+	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/api"
 	"github.com/meshd/meshd/server/client"
@@ -108,10 +110,7 @@ func decodeCatalogItem(t *testing.T, encoded []byte) (item client.Item) {
 	return item
 }
 
-// startCatalog runs the service until ctx is done, and returns a function that opens a watch.
-func startCatalog(ctx context.Context, t *testing.T, w *world) func(node, token string, digests ...[]byte) *catalogStream {
-	t.Helper()
-
+func newCatalog(w *world) *catalogwatch.Service {
 	authenticate := func(ctx context.Context) (string, error) {
 		node, _ := ctx.Value(callingNodeKey{}).(string)
 		if node == "" {
@@ -121,9 +120,20 @@ func startCatalog(ctx context.Context, t *testing.T, w *world) func(node, token 
 		return node, nil
 	}
 
-	service := catalogwatch.New(catalogwatch.Config{
+	return catalogwatch.New(catalogwatch.Config{
 		State: w.state, AuthenticateNode: authenticate, Audit: w.account, NewRequestID: api.NewRequestID, Now: w.now,
 	})
+}
+
+// startCatalog runs a new service until ctx is done, and returns a function that opens a watch.
+func startCatalog(ctx context.Context, t *testing.T, w *world) func(node, token string, digests ...[]byte) *catalogStream {
+	t.Helper()
+
+	return runCatalog(ctx, t, newCatalog(w))
+}
+
+func runCatalog(ctx context.Context, t *testing.T, service *catalogwatch.Service) func(node, token string, digests ...[]byte) *catalogStream {
+	t.Helper()
 
 	var running sync.WaitGroup
 
@@ -317,4 +327,76 @@ func TestCatalogResumesByContent(t *testing.T) {
 	w.do(t, http.MethodPut, "/v1/snapshot", snapshot, http.StatusOK, nil)
 	stream.want(t, "-c1")
 	watch("a1", w.token, digests...).want(t)
+}
+
+func TestCatalogBarrier(t *testing.T) {
+	t.Parallel()
+
+	w := newWorld(t)
+	w.policy(t, "some", rule("node", "", "a*", "read"))
+
+	service, token := newCatalog(w), w.grant(t, "some", "some")
+	ctx, request := context.WithValue(t.Context(), callingNodeKey{}, "a1"), &catalogpb.BarrierRequest{Token: []byte(token)}
+	barrier := func() uint64 { return check.Must(service.Barrier(ctx, request)).GetRevision() }
+
+	if _, err := service.Barrier(t.Context(), request); grpcstatus.Code(err) != codes.Unauthenticated {
+		t.Errorf("without a node: %v", err)
+	}
+
+	if got, want := barrier(), w.state.Snapshot().Position().Revision; got != want {
+		t.Errorf("without a watch: got revision %d, want %d", got, want)
+	}
+
+	stream := runCatalog(t.Context(), t, service)("a1", token)
+	reached := stream.want(t).GetCommit().GetRevision()
+
+	w.nodes(t, "b1")
+
+	if got := barrier(); got > reached {
+		t.Errorf("after a change that the token can't see, the barrier is at %d, but the watch stays at %d", got, reached)
+	}
+
+	w.nodes(t, "a1")
+
+	if got := barrier(); got <= reached || got > stream.want(t, "a1").GetCommit().GetRevision() {
+		t.Errorf("the barrier at %d isn't that of the change after %d", got, reached)
+	}
+}
+
+func TestCatalogLookup(t *testing.T) {
+	t.Parallel()
+
+	w := newWorld(t)
+	w.instances(t, "a1/one", "b1/two")
+	w.nodes(t, "c1")
+	w.update(t, func(tx *state.Tx) error {
+		renamed := catalog.Instance{Service: "api", Node: "b1", ID: "renamed", Meta: map[string]string{consul.MetaApplication: "Shop_Web"}}
+		return state.Instances.Put(tx, renamed.Key(), renamed)
+	})
+	w.policy(t, "nodes", rule("node", "", "*", "read"))
+	w.policy(t, "instances", rule("instance", "default", "*", "read"))
+
+	ctx, service := context.WithValue(t.Context(), callingNodeKey{}, "a1"), newCatalog(w)
+
+	for _, row := range []struct {
+		token, service, node string
+		want                 []string
+	}{
+		{w.token, "api", "", []string{"a1", "api", "api/a1/one", "api/b1/renamed", "api/b1/two", "b1"}},
+		{w.token, "shop-web", "c1", []string{"api", "api/b1/renamed", "b1", "c1"}},
+		{w.token, "ap", "unknown", nil},
+		{w.grant(t, "nodes", "nodes"), "api", "c1", []string{"c1"}},
+		{w.grant(t, "instances", "instances"), "shop-web", "c1", []string{"api/b1/renamed"}},
+		{"unknown", "api", "c1", []string{"rejected"}},
+	} {
+		request := &catalogpb.LookupRequest{Token: []byte(row.token), Namespace: "default", Service: row.service, Node: row.node}
+		response := catalogStream{updates: make(chan *catalogpb.Update, 1)}
+
+		response.updates <- check.Must(service.Lookup(ctx, request))
+		response.want(t, row.want...)
+	}
+
+	if _, err := service.Lookup(t.Context(), &catalogpb.LookupRequest{Token: []byte(w.token)}); grpcstatus.Code(err) != codes.Unauthenticated {
+		t.Errorf("without a node: %v", err)
+	}
 }

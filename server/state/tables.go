@@ -88,8 +88,8 @@ var (
 	// InstancesOn.
 	Instances = newTable(table[catalog.InstanceKey, catalog.Instance]{
 		kind: "instance", encode: encodeInstance, decode: decodeInstance, read: lenient[catalog.InstanceKey, catalog.Instance],
-		also: func(k catalog.InstanceKey, _ catalog.Instance) []string {
-			return []string{joinPath(indexNode, k.Node, k.Service.Namespace, k.Service.Name, k.ID)}
+		also: func(k catalog.InstanceKey, i catalog.Instance) []string {
+			return append(applicationIndex(k, i), joinPath(indexNode, k.Node, k.Service.Namespace, k.Service.Name, k.ID))
 		},
 	})
 	// Intentions, by destination and source. See also Snapshot.IntentionsFor

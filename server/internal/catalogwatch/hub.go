@@ -49,12 +49,15 @@ type tokenView struct {
 	// digests caches the digest of each bucket's visible records.
 	digests map[uint32][]byte
 	// queued is set if the watches have updates, but haven't been woken yet.
-	queued  bool
-	watches map[*catalogWatch]struct{}
+	queued bool
+	// position is that of the latest update. Every watch reaches it, even if nothing else changes.
+	position catalog.Position
+	watches  map[*catalogWatch]struct{}
 }
 
 // A catalogWatch is one agent's subscription.
 type catalogWatch struct {
+	node    string
 	view    *tokenView
 	ready   chan struct{} // has a value if pending should be sent
 	pending catalogBatch  // guarded by hub.mu
@@ -165,6 +168,7 @@ func (h *hub) advance() {
 		}
 
 		view.queued = true
+		view.position = h.snapshot.Position()
 
 		for watch := range view.watches {
 			watch.enqueue(step, tokenChanged, rulesChanged)
@@ -196,7 +200,7 @@ func (h *hub) updateTables() (changed []catalogRecord, rescanned bool) {
 }
 
 // subscribe starts a watch that is at least as new as the server's state. It returns nil if the token is invalid.
-func (h *hub) subscribe(hash string) *catalogWatch {
+func (h *hub) subscribe(node, hash string) *catalogWatch {
 	candidate := &tokenView{
 		hash:     hash,
 		rejected: make(chan struct{}),
@@ -227,15 +231,42 @@ func (h *hub) subscribe(hash string) *catalogWatch {
 			return nil
 		}
 
+		candidate.position = h.snapshot.Position()
 		h.views[hash] = candidate
 	}
 
-	watch := &catalogWatch{view: h.views[hash], ready: make(chan struct{}, 1)}
+	watch := &catalogWatch{node: node, view: h.views[hash], ready: make(chan struct{}, 1)}
 	watch.view.watches[watch] = struct{}{}
 	watch.enqueue(nil, true, true)
 	watch.wake()
 
 	return watch
+}
+
+// flush makes a node's watches of a token send their updates without the usual pause. It returns the position at which
+// those watches are as new as the server's state.
+func (h *hub) flush(node, hash string) catalog.Position {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	if h.views[hash] != nil && h.snapshot != h.cfg.State.Snapshot() {
+		h.advance()
+	}
+
+	view := h.views[hash]
+	if view == nil {
+		return h.cfg.State.Snapshot().Position() // a later watch starts there
+	}
+
+	if view.queued {
+		for watch := range view.watches {
+			if watch.node == node {
+				watch.wake()
+			}
+		}
+	}
+
+	return view.position
 }
 
 // unsubscribe ends a watch, and returns the last valid identity of its token.

@@ -112,7 +112,7 @@ func (s *Service) Watch(req *catalogpb.WatchRequest, out catalogpb.Catalog_Watch
 		return status.Error(codes.Unavailable, apierr.From(err).Message)
 	}
 
-	watch := s.hub.subscribe(hash)
+	watch := s.hub.subscribe(node, hash)
 	if watch == nil {
 		return s.rejectToken(out, node, acl.Identity{})
 	}
@@ -125,6 +125,22 @@ func (s *Service) Watch(req *catalogpb.WatchRequest, out catalogpb.Catalog_Watch
 	}
 
 	return err
+}
+
+// Barrier implements catalogpb.CatalogServer. The watch itself reports an invalid token.
+func (s *Service) Barrier(ctx context.Context, req *catalogpb.BarrierRequest) (*catalogpb.Commit, error) {
+	node, err := s.cfg.AuthenticateNode(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	if _, err := s.cfg.State.Fresh(ctx); err != nil {
+		return nil, status.Error(codes.Unavailable, apierr.From(err).Message)
+	}
+
+	position := s.hub.flush(node, acl.Hash(req.GetToken()))
+
+	return &catalogpb.Commit{Generation: position.Generation, Revision: position.Revision}, nil
 }
 
 func (s *Service) stream(out catalogpb.Catalog_WatchServer, watch *catalogWatch, req *catalogpb.WatchRequest) error {
