@@ -2,7 +2,6 @@ package dns
 
 import (
 	"cmp"
-	"maps"
 	"math/rand/v2"
 	"net/netip"
 	"slices"
@@ -177,6 +176,10 @@ type decoded struct {
 	outdated map[view.Topic]bool
 }
 
+func newDecoded() *decoded {
+	return &decoded{of: new(view.Snapshot), topics: map[view.Topic]*plan.Found{}, outdated: map[view.Topic]bool{}}
+}
+
 func (d *decoded) get(s *view.Snapshot, topic view.Topic) *plan.Found {
 	if _, ok := s.Get(topic, "service"); !ok {
 		return nil
@@ -184,14 +187,16 @@ func (d *decoded) get(s *view.Snapshot, topic view.Topic) *plan.Found {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.of != s {
-		maps.DeleteFunc(d.topics, func(t view.Topic, _ *plan.Found) bool { return !s.Has(t) })
-		outdated := map[view.Topic]bool{}
-		for t := range d.topics {
-			if d.outdated[t] || !s.Shares(d.of, t) {
-				outdated[t] = true
+		for t := range s.TouchedTopics(d.of) {
+			switch {
+			case !s.Has(t):
+				delete(d.topics, t)
+				delete(d.outdated, t)
+			case d.topics[t] != nil:
+				d.outdated[t] = true
 			}
 		}
-		d.of, d.outdated = s, outdated
+		d.of = s
 	}
 	if d.topics[topic] == nil {
 		d.topics[topic] = new(plan.Lookup(s, topic))

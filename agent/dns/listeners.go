@@ -176,8 +176,14 @@ func (d *Listeners) open(ctx context.Context, l *Listener, address string) error
 func listenPlaces(cfg Config, services *source.Snapshot) map[listenAddress]*listenPlace {
 	inside, _ := netip.ParseAddrPort(cfg.ContainerAddress)
 	places, taken := map[string]*listenPlace{"": {origin: "the host"}}, map[string]bool{}
-	for _, s := range services.Services {
-		network, d := s.Network.Name(), s.Definition.WithDefaults()
+	type placedCaller struct {
+		network string
+		name    catalog.Name
+	}
+	seen := make(map[placedCaller]bool, len(services.Services))
+	for i := range services.Services {
+		s := &services.Services[i]
+		network, d := s.Network.Name(), &s.Definition
 		if places[network] == nil {
 			places[network] = &listenPlace{network: s.Network, origin: s.Origin}
 		}
@@ -185,13 +191,14 @@ func listenPlaces(cfg Config, services *source.Snapshot) map[listenAddress]*list
 		if !s.Drain {
 			place.network = s.Network // a stopping container's namespace path may no longer be valid
 		}
-		if !slices.Contains(place.callers, d.Ref()) {
+		if caller := (placedCaller{network, d.Ref()}); !seen[caller] {
+			seen[caller] = true
 			place.callers = append(place.callers, d.Ref())
 		}
 		if network != "" && d.CallsOutside() {
 			place.restricted = append(place.restricted, d.Ref())
 		}
-		taken[network] = taken[network] || needsPort(s, inside.Port())
+		taken[network] = taken[network] || network != "" && needsPort(s, inside.Port())
 	}
 	all := map[listenAddress]*listenPlace{}
 	for _, address := range cfg.Addresses {
@@ -207,11 +214,12 @@ func listenPlaces(cfg Config, services *source.Snapshot) map[listenAddress]*list
 
 // needsPort reports whether a workload declares a port in its network. The port may be outside the mesh, as with a DNS server whose
 // only mesh service is its web interface.
-func needsPort(s source.Service, port uint16) bool {
-	definition := s.Definition.WithDefaults()
+func needsPort(s *source.Service, port uint16) bool {
+	definition := &s.Definition
 
 	return s.Published[source.PortKey(port, catalog.ProtocolUDP)] != "" ||
 		s.Published[source.PortKey(port, catalog.ProtocolTCP)] != "" ||
+		definition.Port == port ||
 		slices.ContainsFunc(definition.Ports, func(p catalog.DefinitionPort) bool { return p.Port == port }) ||
 		slices.ContainsFunc(definition.Upstreams, func(u catalog.Upstream) bool { return u.LocalPort == port })
 }

@@ -18,7 +18,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/sync/singleflight"
 
-	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/retry"
@@ -87,7 +86,7 @@ type Server struct {
 	cfg           Config
 	host          Host
 	consulDomains []string // fully qualified and lowercase
-	decoded       decoded
+	decoded       *decoded
 	answers       *prometheus.CounterVec
 	queued        chan struct{}
 
@@ -103,7 +102,7 @@ type Server struct {
 // New returns a Server without sockets for a valid Config.
 func New(cfg Config, host Host) *Server {
 	s := &Server{
-		cfg: cfg.WithDefaults(), host: host, decoded: decoded{topics: map[view.Topic]*plan.Found{}},
+		cfg: cfg.WithDefaults(), host: host, decoded: newDecoded(),
 		system: systemResolver{root: host.Root}, loops: loops{checks: map[netip.AddrPort]*loopCheck{}}, exchanges: make(chan struct{}, maxExchanges),
 		queued: make(chan struct{}, maxQueued),
 		answers: prometheus.NewCounterVec(prometheus.CounterOpts{
