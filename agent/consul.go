@@ -60,6 +60,7 @@ func (h *host) consulSources() (all []source.Source) {
 			TrustDomain: h.identity.TrustDomain, Roots: h.identity.Roots, MeshAddress: h.meshAddress, Plan: func() proxy.Config { return h.proxy.State().Config },
 			Nomad: h.sidecars, NomadConfig: h.cfg.Nomad, Captured: func() bool { return h.capture.Active() }, Reregister: h.reregister.Announce,
 			Probes: func() consulapi.Probes { return h.outage },
+			Synced: func() <-chan struct{} { return h.syncer.Changed() },
 			Bound:  func() { h.reportBound() },
 		})
 		api.Load()

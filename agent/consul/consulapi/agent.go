@@ -7,14 +7,14 @@ import (
 	"encoding/json"
 	"net/http"
 	"slices"
+	"strings"
 
 	"github.com/hashicorp/consul/api"
 
 	"github.com/meshd/meshd/agent/check"
-	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
-	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/internal/platform/nomad"
 )
 
 // apiVersion is the Consul version reported to clients, which use it to decide which endpoints to call.
@@ -41,68 +41,6 @@ func (s *Server) peers(*call) (any, error) {
 		return []string{server}, nil
 	}
 	return nil, errNoServer
-}
-
-// A local is an instance on this host, from any source.
-type local struct {
-	service *api.AgentService
-	ref     catalog.Name
-	// listedRef differs from ref if the instance's sidecar serves another name.
-	listedRef catalog.Name
-	key       string
-	origin    string
-	checks    []*api.HealthCheck
-	names     map[string]string // names of its checks in the mesh, by check ID
-}
-
-// locals returns the local instances that the caller may read.
-func (s *Server) locals(c *call) (all []local) {
-	registered := map[string]registration{} // by origin
-	for key, r := range s.registered() {
-		registered[originOf(key)] = r
-	}
-	for _, one := range s.host.Services().Snapshot().WithExcluded().Services {
-		d := one.Definition.WithDefaults()
-		if d.Namespace != c.namespace() || isDeregistered(d.Meta) || !c.who.may(catalog.VerbRead, client.KindInstance, d.Ref()) {
-			continue
-		}
-		r, spec := registered[one.Origin], d.Instance(s.host.Node, s.host.MeshAddress())
-		l := local{service: &r.Echo, ref: d.Ref(), key: source.Key(d), origin: one.Origin, names: map[string]string{}}
-		spec.Listing = consul.FileListing(one.Definition)
-		i := localInstance(spec)
-		l.listedRef = i.listedRef()
-		if r.ID == "" {
-			if isNomadID(i.serviceID()) {
-				continue // Nomad must see only what was registered
-			}
-			one.Loopback = s.host.Checks.Loopback(l.key)
-			i.Listing = one.Listed(s.host.MeshAddress())
-			l.service = direct(i, s.host.viewer(c))
-			l.service.Proxy = nil
-		}
-		l.service.Datacenter = s.cfg.Datacenter
-		add := func(h api.HealthCheck) {
-			h.Node, h.ServiceID, h.ServiceName, h.ServiceTags = s.host.Node, l.service.ID, l.service.Service, l.service.Tags
-			l.checks = append(l.checks, &h)
-		}
-		for _, state := range s.host.States(one) {
-			h := api.HealthCheck{CheckID: i.checkID(state.Name), Name: state.Name, Status: statusOf(state.Health), Output: state.Output, Type: string(state.Kind)}
-			if own, ok := r.check(state); ok {
-				h.CheckID, h.Name, h.Notes, h.Type = own.ID, checkTitle(own.Name, r.Name), own.Notes, own.Listed().Type
-			} else if listed, ok := i.listed.Checks[state.Name]; ok && listed.Type == h.Type {
-				h.CheckID = listed.ID
-			} else if r.ID != "" || d.ConsulHealth {
-				continue // Consul has no automatic checks, and Nomad would keep trying to remove checks that it didn't register
-			}
-			l.names[h.CheckID] = state.Name
-			add(h)
-		}
-		if one.Drain {
-			add(api.HealthCheck{CheckID: api.ServiceMaintPrefix + l.service.ID, Name: maintenanceTitle, Status: api.HealthCritical, Notes: cmp.Or(r.Maintenance, one.Maintenance), Type: maintenanceType})
-		}
-		all = append(all, l)
-	}
-	return s.host.Nomad.addTo(all, c, s)
 }
 
 func (s *Server) agentServices(c *call) (any, error) {
@@ -150,12 +88,16 @@ func (s *Server) agentService(c *call) (any, error) {
 		return nil, err
 	}
 	defer cancel()
+	id := c.PathValue("id")
 	for {
 		changed := s.host.Services().Changed()
-		all := withSidecars(s, s.locals(c))
-		at := slices.IndexFunc(all, func(l local) bool { return l.service.ID == c.PathValue("id") })
+		all := localsWithID(s, c, id)
+		if parent, isSidecar := strings.CutSuffix(id, nomad.SidecarSuffix); isSidecar && len(all) == 0 {
+			all = withSidecars(s, localsWithID(s, c, parent))
+		}
+		at := slices.IndexFunc(all, func(l local) bool { return l.service.ID == id })
 		if at < 0 {
-			return nil, unknownService(c.PathValue("id"))
+			return nil, unknownService(id)
 		}
 		service := all[at].service
 		data, err := json.Marshal(service)
@@ -176,13 +118,17 @@ func (s *Server) agentService(c *call) (any, error) {
 
 // agentHealth reports the health of one instance, or of a service's local instances, as an HTTP status for load balancers.
 func (s *Server) agentHealth(c *call) (any, error) {
+	var found []local
+	if id := c.PathValue("id"); id != "" {
+		found = localsWithID(s, c, id)
+	} else {
+		found = localsNamed(s, c, c.service())
+	}
 	var rows []api.AgentServiceChecksInfo
 	var all api.HealthChecks
-	for _, l := range s.locals(c) {
-		if l.service.ID == c.PathValue("id") || cmp.Or(l.listedRef, l.ref) == c.service() {
-			checks := append(append(api.HealthChecks{}, l.checks...), s.NodeChecks.visible(c)...)
-			rows, all = append(rows, api.AgentServiceChecksInfo{AggregatedStatus: checks.AggregatedStatus(), Service: l.service, Checks: checks}), append(all, checks...)
-		}
+	for _, l := range found {
+		checks := append(append(api.HealthChecks{}, l.checks...), s.NodeChecks.visible(c)...)
+		rows, all = append(rows, api.AgentServiceChecksInfo{AggregatedStatus: checks.AggregatedStatus(), Service: l.service, Checks: checks}), append(all, checks...)
 	}
 	status := all.AggregatedStatus()
 	c.status = cmp.Or(map[string]int{api.HealthPassing: http.StatusOK, api.HealthWarning: http.StatusTooManyRequests}[status], http.StatusServiceUnavailable)
@@ -214,7 +160,7 @@ func (s *Server) updateCheck(c *call) (any, error) {
 func (s *Server) report(c *call, health catalog.Health, output string) error {
 	id := c.PathValue("id")
 	var found []local
-	for _, l := range s.locals(c) {
+	for _, l := range localsForCheck(s, c, id) {
 		if l.names[id] != "" {
 			found = []local{l}
 			break
@@ -227,13 +173,13 @@ func (s *Server) report(c *call, health catalog.Health, output string) error {
 		return s.NodeChecks.report(c, own, health, output)
 	}
 	if len(found) == 0 {
-		return s.NodeChecks.reportImported(c, id, health, output)
+		return s.NodeChecks.reportImported(c, s.hosted, id, health, output)
 	}
 	if len(found) != 1 {
 		return unknownCheck(id)
 	}
 	l := found[0]
-	r := s.registered()[registrationKey(c.namespace(), l.service.ID)]
+	r := s.registered().get(registrationKey(c.namespace(), l.service.ID))
 
 	err := c.who.owns(l.ref)
 	if l.origin == r.origin() {

@@ -42,7 +42,9 @@ func reportChecks(ctx context.Context, s *Server) {
 	_ = changes.Follow(func(context.Context) {
 		r.next = consul.ReportedTTL / 2
 		for _, one := range s.registered() {
-			r.report(s.host.Checks, source.Key(one.Definition), one.Definition.Ref().Namespace, one.Checks)
+			if one.hasReportedChecks {
+				r.report(s.host.Checks, source.Key(one.Definition), one.Definition.Ref().Namespace, one.Checks)
+			}
 		}
 		checks, _ := s.NodeChecks.registered()
 		r.report(s.NodeChecks.group, nodeKey, catalog.DefaultNamespace, checks)
@@ -93,16 +95,14 @@ func (r *reporter) local(namespace string, c consul.Check) catalog.Health {
 	_, states := r.server.NodeChecks.all()
 	target := new(instance)
 	if id := c.Alias.Service; id != "" {
-		services, origin := host.Services().Snapshot().WithExcluded().Services, originOf(registrationKey(namespace, id))
-		at := slices.IndexFunc(services, func(s source.Service) bool {
-			return s.Origin == origin || s.Definition.Ref().Namespace == namespace && localInstance(s.Definition.Instance(host.Node, "")).serviceID() == id
-		})
+		services := r.server.hosted.find(handle{byID, id})
+		at := slices.IndexFunc(services, func(h *hosted) bool { return h.Definition.Ref().Namespace == namespace })
 		if at < 0 {
 			return ""
 		} else if services[at].Drain {
 			return catalog.HealthCritical
 		}
-		states = host.States(services[at])
+		states = host.States(services[at].Service)
 		target.External = services[at].Definition.External
 		target.listed = consul.ListedOf(services[at].Listing)
 	}
@@ -130,14 +130,9 @@ func (r *reporter) remote(namespace string, alias consul.Alias) (catalog.Health,
 	n, found := m.nodes[alias.Node]
 	found = found && alias.Service == ""
 	checks := api.HealthChecks{nodeCheck(alias.Node, n.stale || m.down[alias.Node])}
-	for name, s := range m.services {
-		for _, i := range s.instances {
-			if i.Node != alias.Node {
-				continue
-			}
-			if checks = append(checks, i.nodeChecks()...); name.Namespace == namespace && i.serviceID() == alias.Service {
-				found, checks = true, append(append(checks, nodeCheck(i.Node, i.status.Stale)), i.checks()...)
-			}
+	for _, i := range m.members(nodeTopic(alias.Node)) {
+		if checks = append(checks, i.nodeChecks()...); i.Ref().Namespace == namespace && i.serviceID() == alias.Service {
+			found, checks = true, append(append(checks, nodeCheck(i.Node, i.status.Stale)), i.checks()...)
 		}
 	}
 	if !found {

@@ -1,7 +1,9 @@
 package consulapi
 
 import (
+	"cmp"
 	"maps"
+	"slices"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
@@ -41,74 +43,23 @@ func (i *instance) listedRef() catalog.Name {
 		return i.Ref()
 	}
 
-	return i.applicationRef()
+	return cmp.Or(i.applicationRef(), i.Ref())
 }
 
-// selectServices is like withAgent, but applies the applications' names. m.mu must be held.
-func (m *mirror) selectServices(name catalog.Name, connect bool) map[catalog.Name]*service {
-	services := m.withAgent(name)
-	if len(m.applications) == 0 {
-		return services
-	}
-
-	services = maps.Clone(services)
-
-	for i := range m.applications {
-		if _, included := services[i.Ref()]; !included && !connect && i.applicationRef() == name {
-			maps.Copy(services, m.visible(i.Ref()))
-		}
-	}
-
-	selected := map[catalog.Name]*service{}
-
-	for ref, s := range services {
-		for key, i := range s.instances {
-			i = m.asApplication(i)
-
-			listed := ref
-			if !connect && i.application != "" {
-				listed = i.applicationRef()
-			}
-
-			if !name.IsZero() && listed != name {
-				continue
-			}
-
-			if selected[listed] == nil {
-				selected[listed] = &service{instances: map[string]*instance{}}
-			}
-
-			selected[listed].instances[key] = i
-		}
-	}
-
-	return selected
-}
-
-// touchApplication wakes the queries for the name of an instance's application, if it has one. m.mu must be held.
-func (m *mirror) touchApplication(i *instance, index uint64) {
-	ref := i.applicationRef()
-	if ref.IsZero() {
-		return
-	}
-
-	if s := m.services[ref]; s != nil {
-		s.index = index
+// relistApplications lists the instances of the changed nodes under the names that their records now allow. m.mu must be held.
+func (m *mirror) relistApplications(changed batch, index uint64) {
+	var affected []*instance
+	if changed.reset {
+		affected = slices.Collect(maps.Values(m.listed))
 	} else {
-		m.gone = index
+		for name := range changed.items {
+			affected = append(affected, m.members(nodeTopic(name))...)
+		}
 	}
 
-	m.signal(ref).Announce()
-}
-
-// touchApplicationsOn wakes the queries for instances whose listing depends on the changed nodes. m.mu must be held.
-func (m *mirror) touchApplicationsOn(changed batch) {
-	for i := range m.applications {
-		if _, onChanged := changed.items[i.Node]; onChanged || changed.reset {
-			m.tagsIndex = m.clock.next()
-			m.touch(i.Ref(), m.tagsIndex)
-			m.touchApplication(i, m.tagsIndex)
-			m.any.Announce()
+	for _, i := range affected {
+		if m.asListed(i.item.Name).application != i.application {
+			m.relist(i.item.Name, index)
 		}
 	}
 }
@@ -116,7 +67,7 @@ func (m *mirror) touchApplicationsOn(changed batch) {
 // connectQuery makes a handler select instances by the name that they serve in the mesh.
 func connectQuery(h handler) handler {
 	return func(c *call) (any, error) {
-		c.connect = true
+		c.selects = topicConnect
 		return h(c)
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"maps"
 	"reflect"
 	"slices"
 	"sync"
@@ -84,17 +83,17 @@ func takeBatch(s *Server, own *pendingEdit) (edits []*pendingEdit) {
 type editBatch struct {
 	server *Server
 	// registrations includes the accepted edits.
-	registrations map[string]registration
+	registrations registrations
 	accepted      []*pendingEdit
 }
 
 func newEditBatch(s *Server) editBatch {
-	return editBatch{server: s, registrations: maps.Collect(maps.All(s.registered()))}
+	return editBatch{server: s, registrations: s.registered().clone()}
 }
 
 // add accepts an edit, or sets its result if it is invalid or changes nothing. It may commit the earlier edits first.
 func (b *editBatch) add(ctx context.Context, e *pendingEdit) {
-	e.old = b.registrations[e.key]
+	e.old = b.registrations.get(e.key)
 	e.updated = e.old
 
 	if err := e.change(&e.updated); err != nil {
@@ -120,16 +119,8 @@ func (b *editBatch) add(ctx context.Context, e *pendingEdit) {
 		return
 	}
 
-	b.put(e.key, e.updated)
+	b.registrations.put(e.key, e.updated)
 	b.accepted = append(b.accepted, e)
-}
-
-func (b *editBatch) put(key string, r registration) {
-	if r.ID == "" {
-		delete(b.registrations, key)
-	} else {
-		b.registrations[key] = r
-	}
 }
 
 // admit extends Server.admit to the accepted edits, which aren't active yet and may still be rolled back.
@@ -139,10 +130,7 @@ func (b *editBatch) admit(edit *pendingEdit) error {
 		return nil
 	}
 
-	delete(b.registrations, edit.key) // it can't conflict with itself
-	defer b.put(edit.key, edit.old)
-
-	if err := b.server.admit(r, b.registrations); err != nil {
+	if err := b.server.admit(edit.key, r, b.registrations); err != nil {
 		return err
 	}
 
@@ -200,9 +188,9 @@ func (b *editBatch) activate(ctx context.Context, e *pendingEdit) error {
 }
 
 func (b *editBatch) rollBack(ctx context.Context, failed []*pendingEdit) {
-	b.registrations = maps.Clone(b.registrations) // readers share the stored map
+	b.registrations = b.registrations.clone() // readers share the stored map
 	for _, e := range failed {
-		b.put(e.key, e.old)
+		b.registrations.put(e.key, e.old)
 	}
 
 	if err := b.server.store(b.registrations); err != nil {

@@ -76,9 +76,10 @@ func (c *call) tolerance() (time.Duration, error) {
 
 // A reading is a response rendered from a mirror.
 type reading struct {
-	index uint64
-	body  json.RawMessage
-	lost  time.Time
+	// index is reported to the client, and changed is the index of the topic's last change.
+	index, changed uint64
+	body           json.RawMessage
+	lost           time.Time
 }
 
 // read responds from the caller's mirror: immediately if the mirror's index is greater than the
@@ -103,11 +104,14 @@ func (s *Server) read(c *call, render func(listing) any) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	t := c.topic()
+	changed, unsubscribe := m.waiters.subscribe(t)
+	defer unsubscribe()
 	var last reading
 	var giveUp <-chan time.Time
 	for {
-		changed, over := m.signal(c.service()).Next(), wait.Done()
-		now, err := s.look(c, m, last, tolerance, render)
+		over := wait.Done()
+		now, err := s.look(c, m, t, last, tolerance, render)
 		switch {
 		case err != nil: // the agent may just be moving to another server
 			if over = nil; giveUp == nil {
@@ -132,10 +136,13 @@ func (s *Server) read(c *call, render func(listing) any) (any, error) {
 	}
 }
 
-// look returns the current response. It renders a new one only if the index differs from last's.
-func (s *Server) look(c *call, m *mirror, last reading, tolerance time.Duration, render func(listing) any) (reading, error) {
+// look returns the current response about a topic. It renders a new one only if the topic has changed since last.
+func (s *Server) look(c *call, m *mirror, t topic, last reading, tolerance time.Duration, render func(listing) any) (reading, error) {
 	m.mu.RLock()
-	now := reading{index: m.indexOf(c.service()), body: last.body}
+	now := reading{index: m.indexOf(t), changed: m.indexOf(t), body: last.body}
+	if t.kind == topicTags {
+		now.index = m.index // Spring Cloud refreshes the instances of all services when this index advances
+	}
 	var err error
 	if w := m.watch; w.err != nil {
 		now.lost = w.lost
@@ -143,21 +150,26 @@ func (s *Server) look(c *call, m *mirror, last reading, tolerance time.Duration,
 			err = w.err
 		}
 	}
-	if m.withheld[c.service()] {
+	if m.withheld[t.name] {
 		err = errWithheld
 	}
-	sameTags := c.tagsOnly && last.body != nil && m.tagsIndex <= last.index
-	if err != nil || now.index == last.index || sameTags {
+	if err != nil || now.changed == last.changed {
 		m.mu.RUnlock()
 		return now, err
 	}
-	l := m.list(c, cmp.Or(c.datacenter, s.cfg.Datacenter))
+	l := m.list(c, t, s.host.Node)
 	m.mu.RUnlock()
-	self := "" // a node in another datacenter can have this host's name
-	if c.datacenter == "" {
-		l.viewer, self = s.host.viewer(c), s.host.Node
+	l.datacenter = cmp.Or(c.datacenter, s.cfg.Datacenter)
+	near := c.query.Get("near")
+	if c.datacenter == "" { // a node in another datacenter can have this host's name
+		l.viewer = s.host.viewer(c)
+		if near == "_agent" {
+			near = s.host.Node
+		}
 	}
-	l.sort(c.query.Get("near"), self)
+	if near != "" {
+		l.putFirst(near)
+	}
 	now.body, err = json.Marshal(render(l))
 	return now, err
 }

@@ -1,8 +1,8 @@
 package consulapi
 
 import (
-	"maps"
 	"net/netip"
+	"slices"
 	"strings"
 
 	"github.com/hashicorp/consul/api"
@@ -37,32 +37,37 @@ func agentInstance(s *Server) *instance {
 	return i
 }
 
-// withAgent is like visible, but adds this agent to consulService, unless an operator has defined
-// that service outside the Consul API. m.mu must be held.
-func (m *mirror) withAgent(name catalog.Name) map[catalog.Name]*service {
-	services := m.visible(name)
-	own := catalog.Name{Namespace: catalog.DefaultNamespace, Name: consulService}
+func agentService() catalog.Name {
+	return catalog.Name{Namespace: catalog.DefaultNamespace, Name: consulService}
+}
 
-	if m.agent == nil || !name.IsZero() && name != own || !m.mayRead(own) {
-		return services
+// listedAgent returns this agent if a topic lists it, and otherwise nil. It isn't listed if an operator has defined
+// consulService outside the Consul API. m.mu must be held.
+func (m *mirror) listedAgent(t topic) *instance {
+	if m.agent == nil || t.kind == topicConnect || t.kind == topicService && t.name != agentService() {
+		return nil
 	}
 
-	instances := map[string]*instance{consulService: m.agent()}
-
-	if existing, ok := services[own]; ok {
-		for key, i := range existing.instances {
-			if !i.isRegistration() && len(i.Ports) > 0 {
-				return services
-			}
-
-			instances[key] = i
-		}
+	isOperators := func(i *instance) bool { return !i.isRegistration() && len(i.Ports) > 0 }
+	if !m.mayRead(agentService()) || slices.ContainsFunc(m.members(connectTopic(agentService())), isOperators) {
+		return nil
 	}
 
-	services = maps.Clone(services)
-	services[own] = &service{instances: instances}
+	agent := m.agent()
+	if t.kind == topicNode && t != nodeTopic(agent.Node) {
+		return nil
+	}
 
-	return services
+	return agent
+}
+
+// agentTopics returns the topics that depend on listedAgent. m.mu must be held.
+func (m *mirror) agentTopics() []topic {
+	if m.agent == nil {
+		return nil
+	}
+
+	return append(topicsAboutNode(m.agent().Node), serviceTopic(agentService()), topic{kind: topicTags})
 }
 
 // isOwnName reports whether host is a name for this API that no public DNS server can provide.
@@ -85,7 +90,7 @@ func withSidecars(s *Server, all []local) []local {
 		parent := l.service
 
 		r := registered[registrationKey(l.ref.Namespace, parent.ID)]
-		if !r.Sidecar || taken[parent.ID+nomad.SidecarSuffix] {
+		if r == nil || !r.Sidecar || taken[parent.ID+nomad.SidecarSuffix] {
 			continue
 		}
 

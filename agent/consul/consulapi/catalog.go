@@ -90,33 +90,47 @@ func (s *Server) catalogService(show serviceView) handler {
 }
 
 func (s *Server) catalogServices(c *call) (any, error) {
-	rows := catalogRows(c, direct)
-	if c.query.Get("filter") == "" { // every client keeps this query open
-		c.tagsOnly = !c.query.Has("node-meta")
-		rows = func(l listing) (rows []*catalogRow) {
-			for _, i := range l.instances {
-				rows = append(rows, &catalogRow{ServiceName: i.name(), ServiceTags: i.ListedTags()})
+	if c.query.Get("filter") != "" {
+		return query(s, c, catalogRows(c, direct), func(_ listing, rows []*catalogRow) any {
+			tags := serviceTags{}
+			for _, row := range rows {
+				tags.add(row.ServiceName, row.ServiceTags)
 			}
-			for _, name := range l.withheld {
-				rows = append(rows, &catalogRow{ServiceName: name})
-			}
-			return rows
-		}
+			return tags.sorted()
+		})
 	}
-	return query(s, c, rows, func(_ listing, rows []*catalogRow) any {
-		tags := map[string][]string{}
-		for _, row := range rows {
-			tags[row.ServiceName] = append(tags[row.ServiceName], row.ServiceTags...)
+
+	if !c.query.Has("node-meta") { // every client keeps this query open
+		c.selects = topicTags
+	}
+
+	return readCatalog(s, c, func(l listing) any {
+		tags := serviceTags{}
+		for _, i := range l.instances {
+			tags.add(i.name(), i.ListedTags())
 		}
-		for name, all := range tags {
-			slices.Sort(all)
-			tags[name] = append([]string{}, slices.Compact(all)...)
+		for _, name := range l.withheld {
+			tags.add(name, nil)
 		}
-		return tags
+		return tags.sorted()
 	})
 }
 
+// serviceTags is the response of catalog/services.
+type serviceTags map[string][]string
+
+func (s serviceTags) add(service string, tags []string) { s[service] = append(s[service], tags...) }
+
+func (s serviceTags) sorted() serviceTags {
+	for service, tags := range s {
+		slices.Sort(tags)
+		s[service] = append([]string{}, slices.Compact(tags)...)
+	}
+	return s
+}
+
 func (s *Server) catalogNodes(c *call) (any, error) {
+	c.selects = topicNodes
 	return query(s, c, func(l listing) (rows []*api.Node) {
 		for _, name := range l.nodeNames() {
 			rows = append(rows, l.node(name))
@@ -191,9 +205,9 @@ func (c *call) flag(name string) (bool, error) {
 
 // healthChecks lists health checks by service, node or state.
 func (s *Server) healthChecks(c *call) (any, error) {
-	state := cmp.Or(c.PathValue("state"), api.HealthAny)
+	state, withNodes := cmp.Or(c.PathValue("state"), api.HealthAny), c.PathValue("name") == ""
 	return query(s, c, func(l listing) (rows []*api.HealthCheck) {
-		if c.service().IsZero() {
+		if withNodes {
 			for _, name := range l.nodeNames() {
 				rows = append(rows, nodeCheck(name, l.nodes[name].stale))
 			}
@@ -204,12 +218,12 @@ func (s *Server) healthChecks(c *call) (any, error) {
 		_, selected := l.nodes[s.host.Node]
 		carried := slices.ContainsFunc(l.instances, func(i *instance) bool { return i.Node == s.host.Node })
 
-		if c.service().IsZero() && selected && !carried && c.datacenter == "" {
+		if withNodes && selected && !carried && c.datacenter == "" {
 			rows = append(rows, s.NodeChecks.visible(c)...)
 		}
 
 		for n, i := range l.instances {
-			if c.service().IsZero() && (n == 0 || l.instances[n-1].Node != i.Node) { // each of a node's instances carries its checks
+			if withNodes && (n == 0 || l.instances[n-1].Node != i.Node) { // each of a node's instances carries its checks
 				rows = append(rows, i.nodeChecks()...)
 			}
 			rows = append(rows, i.checks()...)
@@ -226,6 +240,8 @@ func (s *Server) members(c *call) (any, error) {
 	if err != nil || wan {
 		return []api.AgentMember{}, err // as on Consul's client agents
 	}
+
+	c.selects = topicNodes
 
 	return readCatalog(s, c, func(l listing) any {
 		rows := []api.AgentMember{}

@@ -173,7 +173,7 @@ func (d *datacenters) read(c *call, render func(listing) any) (any, error) {
 			return nil, err
 		}
 
-		now, err := d.server.look(c, remote.mirror, last, 0, render)
+		now, err := d.server.look(c, remote.mirror, c.topic(), last, 0, render)
 		if err != nil {
 			return nil, err
 		}
@@ -198,14 +198,10 @@ type RemoteDirectory struct{ mirror *mirror }
 // Datacenter returns another datacenter's directory without blocking. If it has to ask the servers first, it returns
 // consul.ErrNotLoaded, and possibly a channel that is closed when they have responded.
 func (d *Directory) Datacenter(name string) (RemoteDirectory, <-chan struct{}, error) {
-	local, err := d.current()
+	who, err := d.caller()
 	if err != nil {
 		return RemoteDirectory{}, nil, err
 	}
-
-	local.mu.RLock()
-	who := local.who
-	local.mu.RUnlock()
 
 	remote := d.server.datacenters.mirrorOf(who, name)
 	_, pending, err := remote.check(who)

@@ -30,6 +30,9 @@ type Directory struct {
 	mu     sync.Mutex
 	mirror *mirror // nil until it is loaded
 	err    error   // what is wrong with the token
+	// who is the token whose mirror is loading, or nil. previews belongs to it.
+	who      *caller
+	previews map[topic]*preview
 }
 
 // NewDirectory returns a Directory that reads the catalog with the token in a file. It shares its mirror with API clients that use the same token.
@@ -93,14 +96,17 @@ func (d *Directory) follow(ctx context.Context) error {
 	if err := who.confirmOrCached(ctx); err != nil {
 		return err
 	}
+	d.setLoading(who)
+	defer d.setLoading(nil)
 	m, err := d.server.mirrorOf(&call{Request: new(http.Request).WithContext(ctx), who: who}) //nolint:contextcheck // the request carries ctx
 	if err != nil {
 		return err
 	}
 	for {
-		loading := m.any.Next()
+		loading := m.updated.Next()
 		if m.loaded() {
 			d.set(m, nil)
+			d.setLoading(nil)
 			loading = nil
 		}
 		select {
@@ -131,6 +137,13 @@ func (d *Directory) set(m *mirror, err error) {
 	d.changed.Announce()
 }
 
+func (d *Directory) setLoading(who *caller) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.who, d.previews = who, map[topic]*preview{}
+	d.changed.Announce()
+}
+
 // Changed returns a channel that is closed when a lookup that returned consul.ErrNotLoaded is worth repeating.
 func (d *Directory) Changed() <-chan struct{} { return d.changed.Next() }
 
@@ -158,22 +171,58 @@ func (d *Directory) Problems() []catalog.Problem {
 	return []catalog.Problem{{Code: catalog.ProblemDNS, Kind: "consul-token", Severity: catalog.SeverityError, Text: text}}
 }
 
+// current returns the token's mirror, once that is loaded.
 func (d *Directory) current() (*mirror, error) {
-	d.want.Do(func() { close(d.wanted) })
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
+	return d.currentLocked()
+}
+
+func (d *Directory) currentLocked() (*mirror, error) {
+	d.want.Do(func() { close(d.wanted) })
+
 	switch {
 	case d.err != nil:
 		return nil, d.err
 	case d.mirror == nil || d.mirror.cause() != nil:
 		return nil, consul.ErrNotLoaded
 	}
+
 	return d.mirror, nil
+}
+
+// mirrorFor is like current, but returns a preview of one topic while the mirror is loading.
+func (d *Directory) mirrorFor(t topic) (*mirror, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	m, err := d.currentLocked()
+	if errors.Is(err, consul.ErrNotLoaded) {
+		return d.preview(t)
+	}
+
+	return m, err
+}
+
+// caller returns the directory's token, even while its mirror is loading.
+func (d *Directory) caller() (*caller, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	switch m, err := d.currentLocked(); {
+	case err == nil:
+		return m.who, nil
+	case errors.Is(err, consul.ErrNotLoaded) && d.who != nil:
+		return d.who, nil
+	default:
+		return nil, err
+	}
 }
 
 // Node returns the address of a node, or "" if the token sees no such node.
 func (d *Directory) Node(name string) (string, error) {
-	m, err := d.current()
+	m, err := d.mirrorFor(nodeTopic(name))
 	if err != nil {
 		return "", err
 	}
@@ -185,7 +234,7 @@ func (d *Directory) Node(name string) (string, error) {
 // Targets returns the instances of a service that have an address, and no critical check in health/service. captured has the
 // same meaning as in catalog.Instance.Locate.
 func (d *Directory) Targets(name catalog.Name, captured bool) ([]consul.Target, error) {
-	m, err := d.current()
+	m, err := d.mirrorFor(serviceTopic(name))
 	if err != nil {
 		return nil, err
 	}
@@ -199,11 +248,7 @@ func (m *mirror) targets(name catalog.Name, captured bool) (all []consul.Target,
 	if m.withheld[name] {
 		return nil, errWithheld
 	}
-	s := m.selectServices(name, false)[name]
-	if s == nil {
-		return nil, nil
-	}
-	for _, i := range s.instances {
+	for _, i := range m.instancesOf(serviceTopic(name), name.Namespace, nil) {
 		n, status := m.nodes[i.Node], append(i.checks(), i.nodeChecks()...).AggregatedStatus()
 		if i.status.Stale || i.status.Quarantined && (n.stale || m.down[i.Node]) || status != api.HealthPassing && status != api.HealthWarning {
 			continue

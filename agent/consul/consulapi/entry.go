@@ -27,66 +27,135 @@ type listing struct {
 	withheld []string
 }
 
-// list selects by the service or node in the path, the namespace, and node-meta.
-func (m *mirror) list(c *call, datacenter string) listing {
-	l := listing{datacenter: datacenter, nodes: map[string]node{}}
-	only, namespace := strings.ToLower(c.PathValue("node")), c.namespace()
+// topic returns the part of the catalog that a query depends on.
+func (c *call) topic() topic {
+	node, state := c.PathValue("node"), c.PathValue("state")
+
+	switch {
+	case c.selects == topicConnect:
+		return connectTopic(c.service())
+	case c.PathValue("name") != "":
+		return serviceTopic(c.service())
+	case node != "":
+		return nodeTopic(strings.ToLower(node))
+	case state != "" && state != api.HealthAny && state != api.HealthPassing:
+		return stateTopic(state)
+	default:
+		return topic{kind: c.selects}
+	}
+}
+
+// nodesOf returns the sorted names of the nodes that can appear in a response about a topic, other than through a
+// service's instances. self is this agent's node. m.mu must be held.
+func (m *mirror) nodesOf(t topic, self string) (names []string) {
+	switch t.kind {
+	case topicService, topicConnect:
+	case topicNode:
+		names = append(names, t.name.Name)
+	case topicState:
+		names = append(names, self) // its checks may not be in the mirror
+		names = slices.AppendSeq(slices.AppendSeq(names, maps.Keys(m.staleNodes)), maps.Keys(m.down))
+
+		for _, i := range m.members(t) {
+			names = append(names, i.Node)
+		}
+	case topicAll, topicTags, topicNodes:
+		for other := range m.topics { // every node has a topic
+			if other.kind == topicNode {
+				names = append(names, other.name.Name)
+			}
+		}
+	}
+
+	slices.Sort(names)
+
+	return slices.Compact(names)
+}
+
+// instancesOf returns the sorted instances that a response about a topic is built from. nodes is the result of nodesOf.
+// m.mu must be held.
+func (m *mirror) instancesOf(t topic, namespace string, nodes []string) []*instance {
+	all := slices.Clone(m.members(t))
+
+	for _, name := range nodes {
+		switch t.kind {
+		case topicAll, topicTags:
+			all = append(all, m.members(nodeTopic(name))...)
+		case topicNodes, topicState:
+			all = append(all, m.representatives(name, namespace)...)
+		default:
+		}
+	}
+
+	if agent := m.listedAgent(t); agent != nil {
+		all = append(all, agent)
+	}
+
+	all = slices.DeleteFunc(all, func(i *instance) bool { return i.Ref().Namespace != namespace })
+	slices.SortFunc(all, compareInstances)
+
+	return slices.Compact(all)
+}
+
+// list selects by the request's topic, namespace and node-meta. m.mu must be held.
+func (m *mirror) list(c *call, t topic, self string) listing {
+	l := listing{nodes: map[string]node{}, order: strings.Compare}
+	namespace, labels := c.namespace(), c.query["node-meta"]
+
 	admit := func(n node) bool {
-		for _, pair := range c.query["node-meta"] {
+		for _, pair := range labels {
 			key, want, _ := strings.Cut(pair, ":")
 			if value, has := n.labels[key]; !has || value != want {
 				return false
 			}
 		}
-		if only != "" && n.name != only {
-			return false
-		}
-		if l.nodes[n.name].address == "" {
+
+		if earlier, seen := l.nodes[n.name]; !seen || earlier.address == "" && n.address != "" {
 			n.stale = n.stale || m.down[n.name]
 			l.nodes[n.name] = n
 		}
+
 		return true
 	}
-	if c.service().IsZero() {
-		for _, n := range m.nodes {
+
+	nodes := m.nodesOf(t, self)
+	for _, name := range nodes {
+		if n, known := m.nodes[name]; known {
 			admit(n)
 		}
-		for name := range m.withheld {
-			if name.Namespace == namespace {
-				l.withheld = append(l.withheld, name.Name)
-			}
+	}
+
+	l.instances = slices.DeleteFunc(m.instancesOf(t, namespace, nodes), func(i *instance) bool {
+		n, known := m.nodes[i.Node]
+		if !known { // the token may not read the node, but the instance provides these fields
+			n.name, n.stale = i.Node, i.status.Stale
+			n.address, _ = splitAddress(i.MeshAddress)
+		}
+
+		return !admit(n)
+	})
+
+	for name := range m.withheld {
+		if name.Namespace == namespace {
+			l.withheld = append(l.withheld, name.Name)
 		}
 	}
-	for name, s := range m.selectServices(c.service(), c.connect) {
-		for _, i := range s.instances {
-			n, known := m.nodes[i.Node]
-			if !known { // the token may not read the node, but the instance provides these fields
-				n.name, n.stale = i.Node, i.status.Stale
-				n.address, _ = splitAddress(i.MeshAddress)
-			}
-			if name.Namespace == namespace && !isDeregistered(i.Meta) && admit(n) {
-				l.instances = append(l.instances, i)
-			}
-		}
-	}
+
 	return l
 }
 
-// sort orders by node, service and ID, with the node named by near first. Traefik 2 matches catalog and health rows by position.
-func (l *listing) sort(near, self string) {
-	if near == "_agent" {
-		near = self
-	}
+// putFirst moves a node and its instances to the front.
+func (l *listing) putFirst(near string) {
 	rank := func(node string) string {
 		if node == near {
 			return ""
 		}
+
 		return node
 	}
+
 	l.order = func(a, b string) int { return cmp.Compare(rank(a), rank(b)) }
-	slices.SortFunc(l.instances, func(a, b *instance) int {
-		return cmp.Or(l.order(a.Node, b.Node), cmp.Compare(a.Service, b.Service), cmp.Compare(a.ID, b.ID))
-	})
+	slices.SortStableFunc(l.instances, func(a, b *instance) int { return l.order(a.Node, b.Node) })
 }
 
 func (l *listing) nodeNames() []string { return slices.SortedFunc(maps.Keys(l.nodes), l.order) }
@@ -131,7 +200,7 @@ func (i *instance) name() string { return cmp.Or(i.application, i.servedName()) 
 // servedName returns the service name as originally registered, unless that name maps to a different service.
 func (i *instance) servedName() string {
 	for _, name := range []string{i.listed.Name, i.Meta[consul.MetaName]} {
-		if name != "" && consul.Label(name) == i.Service {
+		if name == i.Service || name != "" && consul.Label(name) == i.Service {
 			return name
 		}
 	}

@@ -50,17 +50,16 @@ func TestUnpublishedPortsResolveOnlyForRegistrations(t *testing.T) {
 
 	name := catalog.Name{Namespace: "default", Name: "db"}
 	m := newMirror(new(clock))
-	m.services[name] = &service{instances: map[string]*instance{}}
 
 	for id, address := range map[string]string{"registered": "10.0.0.1:7443", "": "10.0.0.2:7443"} {
 		i := localInstance(catalog.Instance{
-			MeshAddress: address,
-			Ports:       []catalog.InstancePort{{Name: "sql", Port: 5432, Default: true}},
-			Listing:     catalog.Listing{Ports: map[string]string{"sql": ""}},
+			Service: name.Name, ID: id, MeshAddress: address,
+			Ports:   []catalog.InstancePort{{Name: "sql", Port: 5432, Default: true}},
+			Listing: catalog.Listing{Ports: map[string]string{"sql": ""}},
 		})
 		i.listed.ID = id
 		i.status.Health = catalog.HealthPassing
-		m.services[name].instances[id] = i
+		m.putInstance(id, i, m.index)
 	}
 
 	got, err := m.targets(name, false)

@@ -38,9 +38,9 @@ func findImported(s *Server, c *call, id string) (catalog.Definition, bool) {
 		return catalog.Definition{}, false
 	}
 
-	for _, l := range s.locals(c) {
+	for _, l := range localsWithID(s, c, id) {
 		for _, file := range files {
-			if l.service.ID == id && l.key == source.Key(file) {
+			if file.Ref() == l.ref && source.Key(file) == l.key {
 				return file, true
 			}
 		}

@@ -75,11 +75,7 @@ func findFileService(s *Server, c *call, id string) (local, bool) {
 		return local{}, false
 	}
 
-	for _, l := range s.locals(c) {
-		if l.service.ID != id {
-			continue
-		}
-
+	for _, l := range localsWithID(s, c, id) {
 		if service, _ := s.host.Services().Snapshot().Service(l.key); service.Lasting {
 			return l, true
 		}

@@ -5,14 +5,13 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
-	"hash/crc32"
 	"maps"
 	"net/http"
-	"reflect"
 	"slices"
-	"strings"
 	"sync"
 	"time"
+
+	"github.com/hashicorp/consul/api"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
@@ -34,54 +33,56 @@ type mirror struct {
 	// inventory is nil until a server has sent the catalog. Only run uses it.
 	inventory *inventory
 
-	// A query for one service waits on a shard, so that changes to other services wake few queries.
-	shards [256]changes.Signal
-	any    changes.Signal
+	waiters waiters
+	// updated signals each batch, and each change of the watch's state.
+	updated changes.Signal
 
-	mu       sync.RWMutex
-	services map[catalog.Name]*service
-	nodes    map[string]node
+	mu sync.RWMutex
+	// instances and nodes are as the servers sent them, by item name. staleNodes and inQuarantine are subsets.
+	instances, inQuarantine map[string]*instance
+	nodes                   map[string]node
+	staleNodes              map[string]bool
 	// defaultPorts holds the name of each readable service's default port.
 	defaultPorts map[catalog.Name]string
-	// onNode and inQuarantine index the instances, so that a change doesn't scan them all.
-	onNode       map[string]map[*instance]struct{}
-	inQuarantine map[*instance]struct{}
-	// applications holds the instances that have an applicationRef.
-	applications map[*instance]struct{}
-	// tagsIndex is the index of the last change that may have affected service names or tags.
-	tagsIndex uint64
+	// listed holds the instances as clients see them, by item name. topics and tags index it.
+	listed map[string]*instance
+	topics map[topic]*topicEntry
+	tags   map[tagKey]int
 	// withheld holds the services whose instances another datacenter doesn't send.
 	withheld map[catalog.Name]bool
 	// down holds the quarantined nodes that this host can't connect to.
 	down map[string]bool
-	// index is the index of the last change. gone is the index reported for services without instances.
+	// index is the index of the last change. gone is the index of the services and nodes that don't exist.
 	index, gone uint64
 	position    catalog.Position // of the instances
 	watch       watch
 	// version changes whenever the saved copy becomes outdated.
 	version uint64
 	// unsavedInstances and unsavedNodes hold the item names that changed since the last save.
-	unsavedInstances map[string]catalog.Name
-	unsavedNodes     map[string]bool
+	unsavedInstances, unsavedNodes map[string]bool
 
 	// These fields find the instances that return during an outage.
 	records  map[string]nodeRecord       // by node
 	departed map[string]departure        // by item name
 	ready    func(catalog.Instance) bool // see Probes
-	restored map[*instance]bool          // the candidates that are ready
+	restored map[string]*instance        // the candidates that are ready, by item name
 }
 
 func newMirror(clock *clock) *mirror {
-	index := clock.next()
-
-	return &mirror{
-		clock: clock, index: index, gone: index,
-		defaultPorts: map[catalog.Name]string{}, onNode: map[string]map[*instance]struct{}{}, inQuarantine: map[*instance]struct{}{},
-		applications:     map[*instance]struct{}{},
-		unsavedInstances: map[string]catalog.Name{}, unsavedNodes: map[string]bool{},
-		services: map[catalog.Name]*service{}, nodes: map[string]node{}, records: map[string]nodeRecord{}, departed: map[string]departure{},
+	m := &mirror{
+		clock: clock, gone: clock.next(),
+		instances: map[string]*instance{}, inQuarantine: map[string]*instance{},
+		nodes: map[string]node{}, staleNodes: map[string]bool{}, defaultPorts: map[catalog.Name]string{},
+		listed: map[string]*instance{}, topics: map[topic]*topicEntry{}, tags: map[tagKey]int{},
+		unsavedInstances: map[string]bool{}, unsavedNodes: map[string]bool{},
+		records: map[string]nodeRecord{}, departed: map[string]departure{},
 		watch: watch{err: errNoServer},
 	}
+
+	// These topics always exist, so they don't share the index of those that are gone.
+	m.touch(m.gone, topic{kind: topicTags}, topic{kind: topicNodes}, stateTopic(api.HealthWarning), stateTopic(api.HealthCritical))
+
+	return m
 }
 
 // watch is the state of a mirror's watch.
@@ -90,11 +91,6 @@ type watch struct {
 	saved  bool  // the previous process's data is available, for use if no server responds
 	err    error // why it is not up to date
 	lost   time.Time
-}
-
-type service struct {
-	index     uint64
-	instances map[string]*instance // by item name
 }
 
 // An instance is immutable once it is in the mirror.
@@ -115,22 +111,6 @@ type instance struct {
 
 func (i *instance) is(item client.Item) bool {
 	return i != nil && bytes.Equal(i.item.Spec, item.Spec) && bytes.Equal(i.item.Status, item.Status)
-}
-
-// matchesListed is like is, but ignores ejections, which watches don't track and Consul clients don't see.
-func (i *instance) matchesListed(item client.Item) bool {
-	if i.is(item) {
-		return true
-	}
-
-	var listed client.InstanceStatus
-	if i == nil || !bytes.Equal(i.item.Spec, item.Spec) || json.Unmarshal(item.Status, &listed) != nil {
-		return false
-	}
-
-	listed.Ejected = i.status.Ejected
-
-	return reflect.DeepEqual(listed, i.status)
 }
 
 type node struct {
@@ -220,39 +200,10 @@ func (m *mirror) mark(err error) {
 	if changed || w.saved && !w.loaded {
 		w.loaded = true
 		m.version++
-		for i := range m.shards {
-			m.shards[i].Announce()
-		}
-		m.any.Announce()
+		m.waiters.wakeAll()
+		m.updated.Announce()
 	}
 	w.err = err
-}
-
-// signal returns the change signal for a service, or for the whole catalog if name is zero.
-func (m *mirror) signal(name catalog.Name) *changes.Signal {
-	if name.IsZero() {
-		return &m.any
-	}
-	return &m.shards[crc32.ChecksumIEEE([]byte(name.Name))%uint32(len(m.shards))]
-}
-
-func (m *mirror) indexOf(name catalog.Name) uint64 {
-	if name.IsZero() {
-		return m.index
-	}
-	if s := m.services[name]; s != nil {
-		return s.index
-	}
-	return m.gone
-}
-
-func (m *mirror) touch(name catalog.Name, index uint64) {
-	s := m.services[name]
-	if m.index, s.index = index, index; len(s.instances) == 0 {
-		m.gone = index
-		delete(m.services, name)
-	}
-	m.signal(name).Announce()
 }
 
 func decodeInstances(b batch) map[string]*instance {
@@ -267,44 +218,58 @@ func decodeInstances(b batch) map[string]*instance {
 
 // storeInstances stores the fresh instances, and removes the ones that b deletes. It requires m.mu.
 func (m *mirror) storeInstances(fresh map[string]*instance, b batch) {
-	defer m.any.Announce()
+	defer m.updated.Announce()
 	defer m.finish(b)
+
 	m.forgetDeparted()
+	m.position = b.position
 	index := m.clock.next()
+
 	for key, i := range fresh {
 		delete(m.departed, key)
-		s := m.services[i.Ref()]
-		if s == nil {
-			s = &service{instances: map[string]*instance{}}
-			m.services[i.Ref()] = s
+
+		old := m.instances[key]
+		if old.is(i.item) && old.port == i.port {
+			continue
 		}
-		if old := s.instances[key]; !old.is(i.item) || old.port != i.port {
-			if i.created, i.modified = index, index; old != nil {
-				i.created = old.created
-			}
-			s.instances[key] = i
-			m.reindex(old, i, index)
-			m.touch(i.Ref(), index)
+
+		i.created, i.modified = index, index
+		if old != nil {
+			i.created = old.created
 		}
+
+		m.putInstance(key, i, index)
 	}
-	remove := func(name catalog.Name, key string) {
-		if s := m.services[name]; fresh[key] == nil && s != nil && s.instances[key] != nil {
-			m.recordRemoval(s.instances[key])
-			m.reindex(s.instances[key], nil, index)
-			delete(s.instances, key)
-			m.touch(name, index)
-		}
+
+	removable := maps.Keys(b.items)
+	if b.reset {
+		removable = maps.Keys(m.instances)
+		m.touch(index, m.agentTopics()...) // the token's permissions may have changed
 	}
-	for key, item := range b.items {
-		remove(serviceOf(item), key)
-	}
-	if m.position = b.position; b.reset {
-		for name, s := range m.services {
-			for key := range s.instances {
-				remove(name, key)
-			}
+
+	for key := range removable {
+		if old := m.instances[key]; old != nil && fresh[key] == nil {
+			m.recordRemoval(old)
+			m.putInstance(key, nil, index)
 		}
 	}
+}
+
+// putInstance stores an instance, or removes it if i is nil. It requires m.mu.
+func (m *mirror) putInstance(key string, i *instance, index uint64) {
+	delete(m.instances, key)
+	delete(m.inQuarantine, key)
+
+	if i != nil {
+		m.instances[key] = i
+
+		if i.status.Quarantined && i.MeshAddress != "" {
+			m.inQuarantine[key] = i
+		}
+	}
+
+	m.unsavedInstances[key] = true
+	m.relist(key, index)
 }
 
 // finish updates the state that is derived from a batch. m.mu must be held.
@@ -356,36 +321,46 @@ func (m *mirror) storeNodes(b batch) {
 
 	defer m.finish(b)
 	m.recordNodes(b)
-	defer m.touchApplicationsOn(b)
-	index, changed := m.clock.next(), map[string]bool{}
+
+	index := m.clock.next()
+	m.relistApplications(b, index)
+
 	names := slices.Collect(maps.Keys(b.items))
 	if b.reset {
 		names = slices.AppendSeq(names, maps.Keys(m.nodes))
 	}
+
 	for _, name := range names {
 		m.unsavedNodes[name] = true
+
 		now, is := readNode(b.items[name])
 		old, was := m.nodes[name]
-		if is == was && now.address == old.address && now.stale == old.stale && maps.Equal(now.labels, old.labels) {
-			continue
-		}
-		if now.created, now.modified, changed[name] = index, index, true; was {
-			now.created = old.created
-		}
-		if m.nodes[name] = now; !is {
-			delete(m.nodes, name)
-		}
-	}
-	if len(changed) == 0 {
-		return
-	}
-	m.index = index
-	for name := range changed {
-		for i := range m.onNode[name] {
-			m.touch(i.Ref(), index)
+
+		switch {
+		case is == was && now.address == old.address && now.stale == old.stale && maps.Equal(now.labels, old.labels):
+		case is:
+			now.created, now.modified = cmp.Or(old.created, index), index
+			m.putNode(name, &now, index)
+		default:
+			m.putNode(name, nil, index)
 		}
 	}
-	m.any.Announce()
+}
+
+// putNode stores a node, or removes it if n is nil. It requires m.mu.
+func (m *mirror) putNode(name string, n *node, index uint64) {
+	delete(m.nodes, name)
+	delete(m.staleNodes, name)
+
+	if n != nil {
+		m.nodes[name] = *n
+
+		if n.stale {
+			m.staleNodes[name] = true
+		}
+	}
+
+	m.touchNode(name, index)
 }
 
 // readNode parses a node record. It returns false if no host has joined as that node, or if the host has left.
@@ -397,50 +372,4 @@ func readNode(item client.Item) (node, bool) {
 	}
 	address, _ := splitAddress(status.Address)
 	return node{name: spec.Name, address: address, labels: spec.Labels, stale: status.State == "stale"}, true
-}
-
-// catchUp waits until the mirror reflects every change made to a service's instances before the call, or to all
-// instances if name is zero. A watch is silent while nothing changes, so its position alone is not enough.
-func (m *mirror) catchUp(ctx context.Context, name catalog.Name) error {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	for {
-		servers, err := m.who.client()
-		if err != nil {
-			return err
-		}
-		list, err := servers.List(ctx, client.KindInstance, client.Selection{Prefix: name.Name})
-		if err != nil && client.CodeOf(err) != client.CodePermission {
-			return err
-		}
-		for again := time.After(time.Second); again != nil; {
-			changed := m.any.Next()
-			if m.has(list, name.Name) {
-				return nil
-			}
-			select {
-			case <-changed:
-			case <-again: // it may have changed back, which a watch doesn't report
-				again = nil
-			}
-		}
-	}
-}
-
-func (m *mirror) has(list client.List, prefix string) bool {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	if m.position.Generation == list.Position.Generation && m.position.Revision >= list.Position.Revision {
-		return true
-	}
-	count := 0
-	for name, s := range m.services {
-		if strings.HasPrefix(name.Name, prefix) {
-			count += len(s.instances)
-		}
-	}
-	return count == len(list.Items) && !slices.ContainsFunc(list.Items, func(item client.Item) bool {
-		s := m.services[serviceOf(item)]
-		return s == nil || !s.instances[item.Name].matchesListed(item)
-	})
 }

@@ -121,6 +121,29 @@ func (n *NodeChecks) run(ctx context.Context) {
 	}, n.group.Changed)(ctx)
 }
 
+// announceNodeChecks wakes the queries about this node when its checks change, until ctx is done. The mirrors learn of
+// them only through the node's instances, and there may be none.
+func announceNodeChecks(ctx context.Context, s *Server) {
+	var known []check.State
+
+	same := func(a, b check.State) bool { return a.Name == b.Name && a.Health == b.Health && a.Reason == b.Reason }
+
+	_ = changes.Follow(func(context.Context) {
+		current := NodeStates(s.host.Checks, s.NodeChecks)
+		if slices.EqualFunc(known, current, same) {
+			return
+		}
+
+		known = current
+
+		for _, m := range allMirrors(s) {
+			m.mu.Lock()
+			m.touch(m.clock.next(), topicsAboutNode(s.host.Node)...)
+			m.mu.Unlock()
+		}
+	}, s.host.Checks.Changed, s.NodeChecks.group.Changed)(ctx)
+}
+
 // registered returns the checks that were registered through the API and their states, in the same order. A nil
 // NodeChecks has none.
 func (n *NodeChecks) registered() ([]consul.Check, []check.State) {
@@ -249,15 +272,15 @@ func (n *NodeChecks) nameInFiles(id string) string {
 
 // reportImported records the result of a TTL node check from a service file, and of the copies that release 0.7.0
 // imported into each service.
-func (n *NodeChecks) reportImported(c *call, id string, health catalog.Health, output string) error {
+func (n *NodeChecks) reportImported(c *call, index *hostIndex, id string, health catalog.Health, output string) error {
 	copies := map[string]string{} // names by instance
 	if name := n.nameInFiles(id); name != "" {
 		copies[FileNodeChecks] = name
 	}
-	for _, s := range n.host.Services().Snapshot().Services {
+	for _, s := range index.find(handle{kind: byNodeCheckCopy}) {
 		name := consul.NodeCheckName(id, s.Definition)
 		if s.Lasting && slices.ContainsFunc(s.Definition.Checks, func(k catalog.Check) bool { return k.Name == name }) {
-			copies[source.Key(s.Definition)] = name
+			copies[s.key] = name
 		}
 	}
 	if len(copies) == 0 {

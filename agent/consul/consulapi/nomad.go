@@ -84,11 +84,34 @@ type NomadHost struct {
 type Nomad struct {
 	host    NomadHost
 	changed changes.Signal
-	writing sync.Mutex                                   // serializes changes
-	all     atomic.Pointer[map[string]nomadRegistration] // by service ID; replaced, never modified
+	writing sync.Mutex // serializes changes
+	state   atomic.Pointer[nomadState]
 
 	rejecting  sync.Mutex
 	rejections []nomadsource.Rejection // oldest first; replaced, never modified
+}
+
+// A nomadState is immutable.
+type nomadState struct {
+	all         map[string]nomadRegistration // by service ID
+	checkOwners map[string]string            // service IDs by check ID
+}
+
+func (n *Nomad) set(all map[string]nomadRegistration) {
+	owners := map[string]string{}
+	for id, r := range all {
+		for _, c := range r.Checks {
+			owners[c.ID] = id
+		}
+	}
+	n.state.Store(&nomadState{all: all, checkOwners: owners})
+}
+
+func (n *Nomad) current() nomadState {
+	if n == nil || n.state.Load() == nil {
+		return nomadState{}
+	}
+	return *n.state.Load()
 }
 
 // A nomadRegistration has all that is needed to respond to Nomad's client, even while Nomad's servers are unavailable.
@@ -124,7 +147,7 @@ func (n *Nomad) Load() {
 		n.host.Log.Error("ignoring the saved Connect registrations; their services are unavailable until Nomad registers them again", slog.Any("error", err))
 		return
 	}
-	n.all.Store(&kept)
+	n.set(kept)
 }
 
 // Registered returns the service IDs that Nomad has registered. The value is false while the service must drain.
@@ -139,12 +162,7 @@ func (n *Nomad) Registered() map[string]bool {
 // Changed returns a channel that is closed when Registered may have changed. Call it before Registered.
 func (n *Nomad) Changed() <-chan struct{} { return n.changed.Next() }
 
-func (n *Nomad) registrations() map[string]nomadRegistration {
-	if n == nil || n.all.Load() == nil {
-		return nil
-	}
-	return *n.all.Load()
-}
+func (n *Nomad) registrations() map[string]nomadRegistration { return n.current().all }
 
 // edit passes a copy of the registrations to change, and saves the result. On error, nothing has changed.
 func (n *Nomad) edit(change func(all map[string]nomadRegistration) error) error {
@@ -160,7 +178,7 @@ func (n *Nomad) edit(change func(all map[string]nomadRegistration) error) error 
 		err = n.host.Dir.Write(nomadFile, data)
 	}
 	if err == nil {
-		n.all.Store(&after)
+		n.set(after)
 		n.changed.Announce()
 	}
 	return err
@@ -342,14 +360,7 @@ func (n *Nomad) addCheck(c *call, service string, one consul.Check) error {
 }
 
 // ownerOfCheck returns the ID of the Connect service that has a check, or "".
-func (n *Nomad) ownerOfCheck(id string) string {
-	for service, r := range n.registrations() {
-		if r.checkIndex(id) >= 0 {
-			return service
-		}
-	}
-	return ""
-}
+func (n *Nomad) ownerOfCheck(id string) string { return n.current().checkOwners[id] }
 
 func (n *Nomad) removeCheck(c *call, service, id string) error {
 	return n.editOwn(c, service, func(r *nomadRegistration) {

@@ -240,7 +240,7 @@ func TestImpostorsAreNotListed(t *testing.T) {
 		{service: &api.AgentService{ID: "web"}, checks: []*api.HealthCheck{{CheckID: "_nomad-check-1"}, {CheckID: "own"}}, names: map[string]string{"_nomad-check-1": "x"}},
 	}
 	h.call("*", func(c *call) (any, error) {
-		if all := h.server.host.Nomad.addTo(others, c, h.server); len(all) != 3 || all[0].service.ID != "web" || len(all[0].checks) != 1 || len(all[0].names) != 0 {
+		if all := h.server.host.Nomad.addTo(others, c, h.server, slices.Collect(maps.Keys(h.server.host.Nomad.registrations()))); len(all) != 3 || all[0].service.ID != "web" || len(all[0].checks) != 1 || len(all[0].names) != 0 {
 			t.Errorf("got %+v", all)
 		}
 		return nil, nil

@@ -50,9 +50,9 @@ func echoOf(sent *api.AgentServiceRegistration) []api.AgentService {
 	return []api.AgentService{service, sidecar}
 }
 
-// addTo adds the Connect services that the caller may read to the other local instances, and removes whatever uses one of their IDs.
-// Nomad finds a service's checks by ID, so an impostor could otherwise decide its deployment.
-func (n *Nomad) addTo(others []local, c *call, s *Server) []local {
+// addTo adds the Connect services with the given IDs, or sidecar IDs, to the other local instances, if the caller may read them. It removes
+// whatever uses an ID of any Connect service. Nomad finds a service's checks by ID, so an impostor could otherwise decide its deployment.
+func (n *Nomad) addTo(others []local, c *call, s *Server, ids []string) []local {
 	all := n.registrations()
 	if len(all) == 0 {
 		return others
@@ -64,11 +64,13 @@ func (n *Nomad) addTo(others []local, c *call, s *Server) []local {
 		})
 		maps.DeleteFunc(others[i].names, func(id, _ string) bool { return n.ownerOfCheck(id) != "" })
 	}
-	for _, id := range slices.Sorted(maps.Keys(all)) {
-		r := all[id]
-		if r.Deregistered || r.Namespace != c.namespace() || !c.who.may(catalog.VerbRead, client.KindInstance, r.Service) {
+	added := map[string]bool{}
+	for _, id := range slices.Sorted(slices.Values(ids)) {
+		key, r, ok := findRegistration(all, id)
+		if !ok || added[key] || r.Deregistered || r.Namespace != c.namespace() || !c.who.may(catalog.VerbRead, client.KindInstance, r.Service) {
 			continue
 		}
+		added[key] = true
 		for _, l := range n.locals(r) {
 			l.service.Datacenter = s.cfg.Datacenter
 			for _, h := range l.checks {

@@ -3,6 +3,7 @@ package consulapi
 import (
 	"context"
 	"maps"
+	"slices"
 	"sync"
 
 	"github.com/meshd/meshd/agent/reach"
@@ -31,7 +32,7 @@ func (m *mirror) quarantined() map[string]string {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	addresses := map[string]string{}
-	for i := range m.inQuarantine {
+	for _, i := range m.inQuarantine {
 		addresses[i.Node] = i.MeshAddress
 	}
 	return addresses
@@ -44,15 +45,11 @@ func (m *mirror) setDown(down map[string]bool) {
 	if maps.Equal(down, m.down) {
 		return
 	}
-	m.index = m.clock.next()
-	for name, s := range m.services {
-		for _, i := range s.instances {
-			if down[i.Node] != m.down[i.Node] {
-				m.touch(name, m.index)
-				m.touchApplication(i, m.index)
-			}
+	index := m.clock.next()
+	for _, name := range slices.AppendSeq(slices.Collect(maps.Keys(down)), maps.Keys(m.down)) {
+		if down[name] != m.down[name] {
+			m.touchNode(name, index)
 		}
 	}
 	m.down = down
-	m.any.Announce()
 }

@@ -19,26 +19,22 @@ func TestUnreachableQuarantinedNodesAreCritical(t *testing.T) {
 	listener := check.Must(new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0"))
 	defer func() { _ = listener.Close() }()
 	up, down := listener.Addr().String(), ports.Address(t)
-	api := &service{instances: map[string]*instance{}}
-	for node, at := range map[string]string{"up": up, "down": down, "connected": down} {
-		api.instances[node] = &instance{
-			Instance: catalog.Instance{Node: node, MeshAddress: at}, status: client.InstanceStatus{Quarantined: node != "connected"},
-		}
-	}
 	m := newMirror(new(clock))
-	m.services[catalog.Name{Namespace: "default", Name: "api"}] = api
-	for _, i := range api.instances {
-		m.reindex(nil, i, m.index)
+	for node, at := range map[string]string{"up": up, "down": down, "connected": down} {
+		m.putInstance(node, &instance{
+			Instance: catalog.Instance{Service: "api", Node: node, MeshAddress: at}, status: client.InstanceStatus{Quarantined: node != "connected"},
+		}, m.index)
 	}
-	changed := m.any.Next()
+	api, before := serviceTopic(catalog.Name{Namespace: "default", Name: "api"}), m.index
+	changed, _ := m.waiters.subscribe(api)
 	ctx, stop := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	running.Go(func() { m.probeQuarantined(ctx) })
 	<-changed
 	stop()
 	running.Wait()
-	l := m.list(&call{Request: httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil), who: &caller{}}, "dc1")
-	if !l.nodes["down"].stale || l.nodes["up"].stale || l.nodes["connected"].stale || api.index == 0 {
-		t.Errorf("index %d, nodes %+v", api.index, l.nodes)
+	l := m.list(&call{Request: httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil), who: &caller{}}, api, "")
+	if !l.nodes["down"].stale || l.nodes["up"].stale || l.nodes["connected"].stale || m.indexOf(api) == before {
+		t.Errorf("index %d, nodes %+v", m.indexOf(api), l.nodes)
 	}
 }

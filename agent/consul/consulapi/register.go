@@ -15,12 +15,15 @@ import (
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
-	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/client"
 )
 
-// settleTimeout is how long the response to a change waits for the change to appear in the catalog.
-const settleTimeout = 2 * time.Second
+const (
+	// settleTimeout is how long the response to a change waits for the change to appear in the catalog.
+	settleTimeout = 2 * time.Second
+	// settleRetry is how often that is checked while the agent sends the servers nothing, in case a read has failed.
+	settleRetry = 250 * time.Millisecond
+)
 
 func (s *Server) register(c *call) (any, error) {
 	o, err := c.body()
@@ -146,8 +149,8 @@ func (s *Server) settle(c *call, r registration, present bool) {
 	}
 	want, listed := definition.Instance(s.host.Node, ""), consul.ListedOf(listing)
 	ref := client.Ref{Kind: client.KindInstance, Parts: []string{want.Ref().Namespace, want.Service, want.Node, want.ID}}
-	backoff := retry.Backoff{Min: 2 * time.Millisecond, Max: 100 * time.Millisecond}
-	for backoff.Wait(ctx) {
+	for ctx.Err() == nil {
+		synced := s.host.Synced()
 		item, err := servers.Get(ctx, ref)
 		var got catalog.Instance
 		exists := err == nil && json.Unmarshal(item.Spec, &got) == nil && !isDeregistered(got.Meta)
@@ -155,6 +158,11 @@ func (s *Server) settle(c *call, r registration, present bool) {
 			reflect.DeepEqual(consul.ListedOf(got.Listing), listed) &&
 			(got.Tenancy.Excluded || slices.EqualFunc(withoutAlias(got.Ports), want.Ports, func(a, b catalog.InstancePort) bool { return a.Port == b.Port })) {
 			break
+		}
+		select {
+		case <-synced:
+		case <-time.After(settleRetry):
+		case <-ctx.Done():
 		}
 	}
 	s.mu.Lock()
@@ -173,7 +181,7 @@ func withoutAlias(ports []catalog.InstancePort) []catalog.InstancePort {
 // editOwn changes an existing registration that the caller owns.
 func (s *Server) editOwn(c *call, id string, change func(*registration)) error {
 	return s.edit(c.Context(), registrationKey(c.namespace(), id), func(r *registration) error {
-		if r.ID == "" && slices.ContainsFunc(s.locals(c), func(l local) bool { return l.service.ID == id }) {
+		if r.ID == "" && len(localsWithID(s, c, id)) > 0 {
 			return fail(http.StatusBadRequest, "%q was not registered through this API: change its file, container or job, or use meshctl drain NODE", id)
 		}
 		if r.ID == "" || !c.who.may(catalog.VerbRead, client.KindInstance, r.Definition.Ref()) {
@@ -229,7 +237,7 @@ func (s *Server) registerCheck(c *call) (any, error) {
 		return nil, s.NodeChecks.replace(c, check.ID, check)
 	}
 	key := registrationKey(c.namespace(), service)
-	if r, exists := s.registered()[key]; exists && c.who.manages(&r) == nil {
+	if r, exists := s.registered()[key]; exists && c.who.manages(&r.registration) == nil {
 		if err := takeCheckIDs(s, c, key, check); err != nil {
 			return nil, err
 		}
@@ -246,7 +254,7 @@ func (s *Server) deregisterCheck(c *call) (any, error) {
 	if service := s.host.Nomad.ownerOfCheck(id); service != "" {
 		return nil, s.host.Nomad.removeCheck(c, service, id)
 	}
-	for _, l := range s.locals(c) {
+	for _, l := range localsForCheck(s, c, id) {
 		if l.names[id] != "" {
 			return nil, s.editOwn(c, l.service.ID, func(r *registration) { r.removeCheck(id) })
 		}
@@ -261,9 +269,8 @@ func (s *Server) deregisterCheck(c *call) (any, error) {
 // Consul moves a check to the service that registered it last. admit rejects the IDs of services that the caller doesn't own.
 func takeCheckIDs(s *Server, c *call, key string, checks ...consul.Check) error {
 	for otherKey, other := range s.registered() {
-		ref := other.Definition.Ref()
-		if otherKey == key || !strings.HasPrefix(key, registrationKey(ref.Namespace, "")) ||
-			!slices.ContainsFunc(checks, func(one consul.Check) bool { return other.hasCheck(one.ID) }) {
+		if otherKey == key || !slices.ContainsFunc(checks, func(one consul.Check) bool { return other.hasCheck(one.ID) }) ||
+			!strings.HasPrefix(key, registrationKey(other.Definition.Ref().Namespace, "")) {
 			continue
 		}
 		if err := s.edit(c.Context(), otherKey, func(r *registration) error {

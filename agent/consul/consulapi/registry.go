@@ -1,8 +1,8 @@
 package consulapi
 
 import (
+	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -18,15 +18,13 @@ import (
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/internal/retry"
 )
 
 const (
-	// registrationsFile persists registrations across reboots, as Consul does.
-	registrationsFile = "consul-api.json"
-	maxRegistrations  = 1024
+	maxRegistrations = 1024
 	// maxChecks limits the checks of one registration, because their status must fit in one store transaction.
 	maxChecks = 512
 	// minDeregisterAfter matches Consul's minimum.
@@ -48,6 +46,47 @@ type registration struct {
 	SidecarTags []string `json:",omitempty"`
 	// KeepsDatacenters is false if release 0.6.0 or older, which drops the upstreams' datacenters, stored the registration.
 	KeepsDatacenters bool `json:",omitempty"`
+}
+
+// registrations holds the registrations by key. Once it is shared, it is replaced instead of modified.
+type registrations map[string]*storedRegistration
+
+// A storedRegistration is immutable.
+type storedRegistration struct {
+	registration
+
+	// published is built only once, so that the rest of the agent can tell cheaply that it hasn't changed.
+	published source.Service
+	// hasReportedChecks is set if a reporter supplies the status of one of its checks.
+	hasReportedChecks bool
+}
+
+// get returns the zero value if there is no such registration.
+func (all registrations) get(key string) registration {
+	if r := all[key]; r != nil {
+		return r.registration
+	}
+
+	return registration{}
+}
+
+// put stores a registration, or removes it if it is zero.
+func (all registrations) put(key string, r registration) {
+	if r.ID == "" {
+		delete(all, key)
+		return
+	}
+
+	isReported := func(c consul.Check) bool { return c.Alias != nil || c.Broken != "" }
+	all[key] = &storedRegistration{registration: r, published: r.source(), hasReportedChecks: slices.ContainsFunc(r.Checks, isReported)}
+}
+
+func (all registrations) clone() registrations {
+	if all == nil {
+		return registrations{}
+	}
+
+	return maps.Clone(all)
 }
 
 func registrationKey(namespace, id string) string { return namespace + "/" + id }
@@ -93,7 +132,12 @@ func (r *registration) check(state check.State) (consul.Check, bool) {
 }
 
 func (r *registration) hasCheck(id string) bool {
-	return slices.ContainsFunc(r.Checks, func(c consul.Check) bool { return c.ID == id })
+	for i := range r.Checks { // a check is too large to copy for every registration on the host
+		if r.Checks[i].ID == id {
+			return true
+		}
+	}
+	return false
 }
 
 func (r *registration) removeCheck(id string) {
@@ -104,20 +148,18 @@ func (r *registration) removeCheck(id string) {
 func (s *Server) Load() {
 	_ = s.host.Dir.Remove("consul-names.json") // an obsolete cache, which is harmless if it stays
 
-	var kept map[string]registration
-	data, err := s.host.Dir.Read(registrationsFile)
-	if err == nil {
-		err = json.Unmarshal(data, &kept)
-	}
+	saved, err := s.disk.load()
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		kept = nil
 		s.host.Log.Error("ignoring the saved Consul API registrations; applications must register again", slog.Any("error", err))
 	}
-	// A stored file may list Nomad's sidecars, whose upstreams must not be opened on the host.
-	maps.DeleteFunc(kept, func(_ string, r registration) bool { return r.Sidecar && isNomadID(r.ID) })
-	for key, r := range kept {
+	kept := registrations{}
+	for key := range saved {
+		r := saved.get(key)
 		r.Tenancy = s.host.NomadConfig.Tenancy(r.Tenancy.NomadNamespace) // nomad.namespaces may have changed
-		kept[key] = r
+		// A stored file may list Nomad's sidecars, whose upstreams must not be opened on the host.
+		if !r.Sidecar || !isNomadID(r.ID) {
+			kept.put(key, r)
+		}
 	}
 	s.NodeChecks.load()
 	s.saved.load()
@@ -128,13 +170,13 @@ func (s *Server) Load() {
 	}
 }
 
-func (s *Server) registered() map[string]registration {
+func (s *Server) registered() registrations {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.registrations
 }
 
-func (s *Server) set(all map[string]registration) {
+func (s *Server) set(all registrations) {
 	s.mu.Lock()
 	s.registrations = all
 	s.mu.Unlock()
@@ -145,9 +187,10 @@ func (s *Server) publish() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var state source.State
+	state.Services = slices.Grow(state.Services, len(s.registrations))
 	for _, key := range slices.Sorted(maps.Keys(s.registrations)) {
 		r := s.registrations[key]
-		state.Services = append(state.Services, r.source())
+		state.Services = append(state.Services, r.published)
 		for _, text := range r.Unserved {
 			state.Problems = append(state.Problems, r.origin()+" is listed, but "+text)
 		}
@@ -156,43 +199,46 @@ func (s *Server) publish() {
 	s.Publish(state)
 }
 
-func (s *Server) store(all map[string]registration) error {
-	data, err := json.Marshal(all)
-	if err == nil {
-		err = s.host.Dir.Write(registrationsFile, data)
+func (s *Server) store(all registrations) error {
+	if err := s.disk.save(all); err != nil {
+		return err
 	}
-	if err == nil {
-		s.set(all)
-	}
-	return err
+	s.set(all)
+	return nil
 }
 
-// admit rejects a registration that is invalid or that would displace an active service.
-func (s *Server) admit(r registration, others map[string]registration) error {
-	held := 0
-	for _, other := range others {
+// admit rejects a registration that is invalid or that would displace an active service. It may replace the one with its key in all.
+func (s *Server) admit(key string, r registration, all registrations) error {
+	var held, others int
+	var conflict error
+	for otherKey, other := range all {
+		if otherKey == key {
+			continue
+		}
+		others++
 		if other.Definition.Namespace == r.Definition.Namespace {
 			held++
 		}
+		conflict = cmp.Or(conflict, r.checkIDConflict(&other.registration))
 	}
-	if !fair.Admits(held, len(others), maxRegistrations) {
-		return fail(http.StatusTooManyRequests, "too many services are registered on this agent (%d)", len(others))
+	if !fair.Admits(held, others, maxRegistrations) {
+		return fail(http.StatusTooManyRequests, "too many services are registered on this agent (%d)", others)
 	}
-	for _, other := range others {
-		if err := r.checkIDConflict(&other); err != nil {
-			return err
-		}
-	}
-	if err := r.validate(); err != nil {
+	if err := cmp.Or(conflict, r.validate()); err != nil {
 		return err
 	}
 	service := s.host.Services().Site().Resolve(r.source())
 	own := service.Definition.Claims()
-	for _, other := range s.host.Services().Snapshot().Services {
-		if other.Origin == r.origin() || other.Network.Name() != "" || service.Replaces(other) {
+	var handles []handle
+	for _, c := range own {
+		handles = append(handles, handle{byClaim, c.At()})
+	}
+	for _, other := range s.hosted.find(handles...) {
+		if other.Origin == service.Origin || other.Network.Name() != "" || service.Replaces(other.Service) {
 			continue
 		}
-		if err := claimConflict(own, other.Definition.Claims(), other.Origin); err != nil {
+		err := claimConflict(own, other.Definition.Claims(), other.Origin)
+		if err != nil && !s.host.Services().Snapshot().IsExcluded(other.Service) {
 			return err
 		}
 	}
@@ -200,9 +246,9 @@ func (s *Server) admit(r registration, others map[string]registration) error {
 }
 
 func (r *registration) checkIDConflict(other *registration) error {
-	for _, c := range r.Checks {
-		if other.hasCheck(c.ID) && other.Definition.Namespace == r.Definition.Namespace {
-			return fail(http.StatusBadRequest, "Invalid check %q: another service has a check with this ID", c.ID)
+	for i := range r.Checks {
+		if id := r.Checks[i].ID; other.hasCheck(id) && other.Definition.Namespace == r.Definition.Namespace {
+			return fail(http.StatusBadRequest, "Invalid check %q: another service has a check with this ID", id)
 		}
 	}
 
@@ -261,19 +307,18 @@ func (s *Server) await(ctx context.Context, old, r registration) error {
 	}
 }
 
-// reap removes services whose check has been critical for longer than its deregistration timeout.
+// reap removes services whose check has been critical for longer than its deregistration timeout, until ctx is done. It
+// needn't watch for changes, because a check that fails after one scan isn't due before the next.
 func (s *Server) reap(ctx context.Context) {
-	var due changes.Signal
-	timer := time.AfterFunc(time.Hour, due.Announce)
-	defer timer.Stop()
-	_ = changes.Follow(func(ctx context.Context) {
-		next := time.Hour
+	for next := minDeregisterAfter; retry.Sleep(ctx, next); {
+		due := time.Now().Add(minDeregisterAfter)
 		for key, r := range s.registered() {
-			if left := s.timeLeft(r); left > 0 {
-				next = min(next, left)
+			if left := s.timeLeft(r.registration); left > 0 {
+				if left < time.Until(due) {
+					due = time.Now().Add(left)
+				}
 				continue
 			}
-			next = min(next, minDeregisterAfter) // in case it fails
 			var gone registration
 			err := s.edit(ctx, key, func(r *registration) error {
 				if s.timeLeft(*r) <= 0 {
@@ -286,8 +331,8 @@ func (s *Server) reap(ctx context.Context) {
 			}
 			s.host.Log.InfoContext(ctx, "deregistering a service that has been critical for too long", slog.String("id", key), slog.Any("error", err))
 		}
-		timer.Reset(next)
-	}, due.Next, s.Changed, s.host.Checks.Changed)(ctx)
+		next = time.Until(due)
+	}
 }
 
 func (s *Server) timeLeft(r registration) time.Duration {

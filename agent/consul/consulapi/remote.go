@@ -185,8 +185,7 @@ func (m *mirror) applyListing(update peers.ListingUpdate) {
 
 	if !maps.Equal(withheld, m.withheld) {
 		m.withheld = withheld
-		m.index = m.clock.next()
-		m.tagsIndex = m.index
+		m.touch(m.clock.next(), topic{kind: topicTags})
 	}
 
 	if !update.Full && len(update.Changes) == 0 {
@@ -196,7 +195,7 @@ func (m *mirror) applyListing(update peers.ListingUpdate) {
 	m.storeInstances(fresh, instances)
 
 	for name := range m.nodes {
-		if len(m.onNode[name]) == 0 {
+		if len(m.members(nodeTopic(name))) == 0 {
 			nodes.items[name] = client.Item{}
 		}
 	}

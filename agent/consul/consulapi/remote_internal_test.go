@@ -23,7 +23,7 @@ func TestWithheldServiceIsNotAbsent(t *testing.T) {
 		c := &call{Request: httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil), datacenter: "dc2"}
 		c.SetPathValue("name", service)
 
-		return new(Server).look(c, m, reading{}, 0, func(l listing) any {
+		return new(Server).look(c, m, c.topic(), reading{}, 0, func(l listing) any {
 			names = l.withheld
 			return nil
 		})

@@ -1,7 +1,6 @@
 package consulapi
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"maps"
@@ -59,7 +58,7 @@ func (m *mirror) recordNodes(b batch) {
 	for key, d := range m.departed {
 		_, changed := b.items[d.Node]
 		if (changed || b.reset) && m.records[d.Node].ShutDown {
-			m.unsavedInstances[key] = d.Ref()
+			m.unsavedInstances[key] = true
 			m.departed[key] = departure{instance: d.instance, removed: time.Now()}
 		}
 	}
@@ -101,7 +100,7 @@ func (m *mirror) forgetDeparted() {
 	for key, d := range m.departed {
 		if !m.records[d.Node].ShutDown && time.Since(d.removed) > departureTime {
 			delete(m.departed, key)
-			m.unsavedInstances[key] = d.Ref()
+			m.unsavedInstances[key] = true
 		}
 	}
 }
@@ -119,15 +118,13 @@ func (m *mirror) candidates() (all []*instance) {
 		}
 	}
 
-	for _, s := range m.services {
-		for _, i := range s.instances {
-			unhealthy := !i.status.Drain && !i.status.Health.Usable()
-			// A connected host knows whether the drain is an operator's, and fails the probe if so.
-			draining := i.status.Drain && !i.status.Stale && !i.status.Quarantined
+	for _, i := range m.instances {
+		unhealthy := !i.status.Drain && !i.status.Health.Usable()
+		// A connected host knows whether the drain is an operator's, and fails the probe if so.
+		draining := i.status.Drain && !i.status.Stale && !i.status.Quarantined
 
-			if unhealthy || draining && mayReturn(i) {
-				all = append(all, i)
-			}
+		if unhealthy || draining && mayReturn(i) {
+			all = append(all, i)
 		}
 	}
 
@@ -159,75 +156,36 @@ func (m *mirror) followProbes(ctx context.Context, probes Probes) {
 
 // restore updates m.restored, and wakes the blocking queries that this affects. m.mu must be held.
 func (m *mirror) restore() {
-	var restored map[*instance]bool
+	before := m.restored
+	m.restored = nil
 
 	if m.ready != nil {
-		restored = map[*instance]bool{}
+		m.restored = map[string]*instance{}
 
 		for _, i := range m.candidates() {
 			if m.ready(i.Instance) {
-				restored[i] = true
+				m.restored[i.item.Name] = i
 			}
 		}
 	}
 
-	if maps.Equal(restored, m.restored) {
+	if maps.Equal(before, m.restored) {
 		return
 	}
 
-	m.index = m.clock.next()
-	m.gone = m.index
-	m.tagsIndex = m.index
+	index := m.clock.next()
 
-	for _, i := range slices.AppendSeq(slices.Collect(maps.Keys(restored)), maps.Keys(m.restored)) {
-		if s, ok := m.services[i.Ref()]; ok {
-			s.index = m.index
-		}
-
-		m.signal(i.Ref()).Announce()
-		m.touchApplication(i, m.index)
-	}
-
-	m.restored = restored
-	m.any.Announce()
-}
-
-// visible returns one service, or all if name is zero, with the restored instances shown as passing. m.mu must be held.
-func (m *mirror) visible(name catalog.Name) map[catalog.Name]*service {
-	services := m.services
-	if !name.IsZero() {
-		services = map[catalog.Name]*service{name: cmp.Or(m.services[name], &service{})}
-	}
-
-	if len(m.restored) == 0 {
-		return services
-	}
-
-	edited := map[catalog.Name]*service{}
-
-	for key, s := range services {
-		edited[key] = &service{instances: maps.Collect(maps.All(s.instances))}
-	}
-
-	for i := range m.restored {
-		if name.IsZero() && edited[i.Ref()] == nil {
-			edited[i.Ref()] = &service{instances: map[string]*instance{}}
-		}
-
-		if s, ok := edited[i.Ref()]; ok {
-			passing := *i
-			passing.status = client.InstanceStatus{InstanceStatus: catalog.InstanceStatus{Health: catalog.HealthPassing}}
-			s.instances[i.item.Name] = &passing
+	for _, key := range slices.AppendSeq(slices.Collect(maps.Keys(before)), maps.Keys(m.restored)) {
+		if before[key] != m.restored[key] {
+			m.relist(key, index)
 		}
 	}
-
-	return edited
 }
 
 // nodeAddress returns the address of a node that the token can read, or "". m.mu must be held.
 func (m *mirror) nodeAddress(name string) string {
 	if m.records[name].ShutDown {
-		for i := range m.restored {
+		for _, i := range m.restored {
 			if i.Node == name {
 				address, _ := splitAddress(i.MeshAddress)
 				return address

@@ -117,10 +117,8 @@ type call struct {
 	query  url.Values
 	status int
 	who    *caller
-	// tagsOnly is set if the response depends only on the names and tags of services.
-	tagsOnly bool
-	// connect is set if the query is for the instances that serve a name in the mesh.
-	connect bool
+	// selects is the kind of the query's topic, if the path values don't determine it.
+	selects topicKind
 	// datacenter is the other datacenter that the query is for, or "".
 	datacenter string
 }
@@ -157,7 +155,10 @@ func (c *call) send(body any) {
 		data = []byte(text)
 	case body != nil:
 		c.out.Header().Set("Content-Type", "application/json")
-		if data, _ = json.Marshal(body); c.query.Has("pretty") {
+		if data, _ = body.(json.RawMessage); data == nil {
+			data, _ = json.Marshal(body)
+		}
+		if c.query.Has("pretty") {
 			data, _ = json.MarshalIndent(json.RawMessage(data), "", "    ")
 			data = append(data, '\n')
 		}

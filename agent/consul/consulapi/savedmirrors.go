@@ -96,7 +96,7 @@ func (saved savedMirror) mirror(clock *clock) *mirror {
 			continue
 		}
 
-		m.nodes[name] = node{name: name, address: n.Address, labels: n.Labels, stale: n.Stale, created: m.index, modified: m.index}
+		m.putNode(name, &node{name: name, address: n.Address, labels: n.Labels, stale: n.Stale, created: m.index, modified: m.index}, m.index)
 	}
 
 	for _, one := range saved.Instances {
@@ -112,17 +112,11 @@ func (saved savedMirror) mirror(clock *clock) *mirror {
 		i.port = one.Port
 		i.created, i.modified = m.index, m.index
 
-		switch {
-		case !one.Removed.IsZero():
+		if one.Removed.IsZero() {
+			m.putInstance(one.Item.Name, i, m.index)
+		} else {
 			m.departed[one.Item.Name] = departure{instance: i, removed: one.Removed}
-			continue
-		case m.services[i.Ref()] == nil:
-			m.services[i.Ref()] = &service{index: m.index, instances: map[string]*instance{one.Item.Name: i}}
-		default:
-			m.services[i.Ref()].instances[one.Item.Name] = i
 		}
-
-		m.reindex(nil, i, m.index)
 	}
 
 	return m
@@ -209,17 +203,17 @@ func (m *mirror) takeUnsaved(full bool) savedMirror {
 		}
 	}
 
-	for key, name := range m.unsavedInstances {
+	for key := range m.unsavedInstances {
 		saved.Instances[key] = nil
 
 		if d, ok := m.departed[key]; ok {
 			saved.Instances[key] = &savedInstance{Item: d.item, Port: d.port, Removed: d.removed}
-		} else if s, ok := m.services[name]; ok && s.instances[key] != nil {
-			saved.Instances[key] = &savedInstance{Item: s.instances[key].item, Port: s.instances[key].port}
+		} else if i, ok := m.instances[key]; ok {
+			saved.Instances[key] = &savedInstance{Item: i.item, Port: i.port}
 		}
 	}
 
-	m.unsavedInstances = map[string]catalog.Name{}
+	m.unsavedInstances = map[string]bool{}
 	m.unsavedNodes = map[string]bool{}
 
 	return saved
@@ -234,13 +228,11 @@ func (m *mirror) markAllUnsaved() {
 		m.unsavedNodes[name] = true
 	}
 
-	for name, s := range m.services {
-		for key := range s.instances {
-			m.unsavedInstances[key] = name
-		}
+	for key := range m.instances {
+		m.unsavedInstances[key] = true
 	}
 
-	for key, d := range m.departed {
-		m.unsavedInstances[key] = d.Ref()
+	for key := range m.departed {
+		m.unsavedInstances[key] = true
 	}
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy"
@@ -57,6 +58,8 @@ type Host struct {
 	Captured func() bool
 	// Reregister is called when the result of NodeStates has changed.
 	Reregister func()
+	// Synced signals that a server has responded to a change of the host's instances.
+	Synced changes.Source
 	// Bound, if set, is called after each attempt to open the port, even a failed one.
 	Bound func()
 	// Probes is first called in Run.
@@ -71,12 +74,14 @@ type Server struct {
 	source.Latest
 	NodeChecks *NodeChecks
 
-	cfg   Config
-	host  Host
-	clock clock
-	kv    *keyValue
-	saved *savedRights
-	tasks sync.WaitGroup
+	cfg    Config
+	host   Host
+	clock  clock
+	kv     *keyValue
+	saved  *savedRights
+	disk   *savedRegistrations
+	hosted *hostIndex
+	tasks  sync.WaitGroup
 
 	defaultToken *defaultToken
 	nomadAccess  *nomadAccess // nil unless the host is a Nomad client
@@ -86,18 +91,19 @@ type Server struct {
 
 	mu            sync.Mutex
 	stopped       bool
-	callers       map[[32]byte]*caller    // by the hash of their token
-	dormant       map[[32]byte]*mirror    // the previous process's mirrors, until their tokens are used
-	lenders       map[string]*caller      // by namespace; see readCatalog
-	registrations map[string]registration // by Consul ID; replaced, never modified
-	queued        []*pendingEdit          // waiting for the next batch
-	certificates  map[string]version      // of the roots and of each leaf
+	callers       map[[32]byte]*caller // by the hash of their token
+	dormant       map[[32]byte]*mirror // the previous process's mirrors, until their tokens are used
+	lenders       map[string]*caller   // by namespace; see readCatalog
+	registrations registrations
+	queued        []*pendingEdit     // waiting for the next batch
+	certificates  map[string]version // of the roots and of each leaf
 }
 
 // New returns a Server for a valid Config.
 func New(cfg Config, host Host) *Server {
 	s := &Server{cfg: cfg.WithDefaults(), host: host, callers: map[[32]byte]*caller{}, lenders: map[string]*caller{}, certificates: map[string]version{}}
 	s.NodeChecks, s.saved = &NodeChecks{host: &s.host}, &savedRights{host: &s.host}
+	s.disk, s.hosted = newSavedRegistrations(host.Dir), newHostIndex(&s.host)
 	s.kv = newKeyValue(s)
 	s.datacenters = newDatacenters(s, cfg.Datacenter != "")
 	s.defaultToken = newDefaultToken(s)
@@ -112,6 +118,7 @@ func (*Server) Name() string { return "consul_api" }
 func (s *Server) Run(ctx context.Context) error {
 	s.tasks.Go(func() { s.reap(ctx) })
 	s.tasks.Go(func() { s.NodeChecks.run(ctx) })
+	s.tasks.Go(func() { announceNodeChecks(ctx, s) })
 	s.tasks.Go(func() { reportChecks(ctx, s) })
 	s.tasks.Go(func() { s.defaultToken.mesh.Run(ctx) })
 	if s.kv.consul != nil {
@@ -137,6 +144,9 @@ func (s *Server) Run(ctx context.Context) error {
 		}
 	}
 	s.nomadAccess.close()
+	if err := s.disk.compact(); err != nil {
+		s.host.Log.ErrorContext(ctx, "cannot compact the saved Consul API registrations", slog.Any("error", err))
+	}
 	saver.Wait() // it needs the mirrors, which end next
 	s.mu.Lock()
 	s.stopped = true

@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/json"
 	"log/slog"
-	"maps"
 	"strings"
 	"time"
 
@@ -110,10 +109,10 @@ func identify(s *Server, c *call, r *registration) {
 	namespace, allocation := c.who.tenancy().NomadNamespace, allocationInID(r.ID)
 
 	if namespace == "" && allocation != "" {
-		old, exists := s.registered()[r.key()]
+		old := s.registered().get(r.key())
 
 		namespace = cmp.Or(s.host.Nomad.namespaceOf(allocation), old.Tenancy.NomadNamespace)
-		if namespace == "" && !exists && s.host.Nomad != nil {
+		if namespace == "" && old.ID == "" && s.host.Nomad != nil {
 			namespace = s.host.Nomad.awaitNamespace(c.Context(), allocation)
 		}
 	}
@@ -138,15 +137,19 @@ func identifyJobs(ctx context.Context, s *Server) {
 		s.writing.Lock()
 		defer s.writing.Unlock()
 
-		all, changed := maps.Clone(s.registered()), false
+		all, changed := s.registered().clone(), false
 
-		for key, r := range all {
-			namespace := s.host.Nomad.namespaceOf(allocationInID(r.ID))
-			unidentified := r.Tenancy.NomadNamespace == "" || r.Tenancy.NomadNamespace == catalog.UnknownNamespace
+		for key, stored := range all {
+			if known := stored.Tenancy.NomadNamespace; known != "" && known != catalog.UnknownNamespace {
+				continue
+			}
 
-			if unidentified && namespace != "" {
+			if namespace := s.host.Nomad.namespaceOf(allocationInID(stored.ID)); namespace != "" {
+				r := stored.registration
 				r.Tenancy = s.host.NomadConfig.Tenancy(namespace)
-				all[key], changed = r, true
+
+				all.put(key, r)
+				changed = true
 			}
 		}
 

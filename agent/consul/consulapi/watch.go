@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/catalogpb"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/client"
@@ -137,8 +136,7 @@ func watchError(err error) error {
 
 // commit applies a batch. A later item replaces an earlier one with the same name.
 func (m *mirror) commit(items []client.Item, commit *catalogpb.Commit) {
-	position := catalog.Position{Generation: commit.GetGeneration(), Revision: commit.GetRevision()}
-	instances := batch{reset: commit.GetFull(), items: map[string]client.Item{}, position: position}
+	instances := batch{reset: commit.GetFull(), items: map[string]client.Item{}, position: positionOf(commit)}
 	nodes := batch{reset: commit.GetFull(), items: map[string]client.Item{}}
 
 	var services []client.Item
@@ -189,14 +187,15 @@ func (m *mirror) selectPorts(services []client.Item, instances batch, fresh map[
 			m.defaultPorts[name] = spec.DefaultPort
 		}
 
-		if instances.reset || m.services[name] == nil {
+		if instances.reset {
 			continue
 		}
 
 		// A new default port also affects the instances that didn't change.
-		for key, old := range m.services[name].instances {
-			if _, ok := instances.items[key]; !ok {
-				fresh[key] = new(*old)
+		for _, listed := range m.members(connectTopic(name)) {
+			key := listed.item.Name
+			if _, ok := instances.items[key]; !ok && m.instances[key] != nil {
+				fresh[key] = new(*m.instances[key])
 			}
 		}
 	}

@@ -41,11 +41,10 @@ func TestCommit(t *testing.T) {
 	t.Parallel()
 
 	m := newMirror(new(clock))
-	name := catalog.Name{Namespace: "default", Name: "api"}
 	commit := func(items ...client.Item) { m.commit(items, &catalogpb.Commit{}) }
 
 	commit(instanceItem(1, false), instanceItem(2, false))
-	tagsIndex := m.tagsIndex
+	tagsIndex := m.indexOf(topic{kind: topicTags})
 
 	commit(client.Item{
 		Kind: client.KindService,
@@ -53,14 +52,14 @@ func TestCommit(t *testing.T) {
 		Spec: []byte(`{"default_port":"http"}`),
 	})
 
-	if m.services[name].instances["api/a/1"].port.Name != "http" || m.tagsIndex != tagsIndex {
+	if m.instances["api/a/1"].port.Name != "http" || m.indexOf(topic{kind: topicTags}) != tagsIndex {
 		t.Error("a new default port must change the instances, but not the list of services")
 	}
 
 	commit(instanceItem(1, true), deletionOf(instanceItem(1, true)))
 
-	if len(m.departed) != 1 || len(m.onNode["a"]) != 1 || m.tagsIndex == tagsIndex {
-		t.Errorf("after a drain and a removal in one batch: departed %v, on the node %v", m.departed, m.onNode)
+	if len(m.departed) != 1 || len(m.members(nodeTopic("a"))) != 1 {
+		t.Errorf("after a drain and a removal in one batch: departed %v, on the node %v", m.departed, m.members(nodeTopic("a")))
 	}
 
 	var received inventory
@@ -68,7 +67,7 @@ func TestCommit(t *testing.T) {
 	received.record(instanceItem(2, false), catalogpb.Sum{})
 	commit(received.clearBuckets([]uint32{catalogpb.BucketOf("api/a/2")})...)
 
-	if len(m.services) != 0 {
+	if len(m.instances) != 0 || m.indexOf(topic{kind: topicTags}) == tagsIndex {
 		t.Error("an instance outlived its replaced bucket")
 	}
 }
@@ -134,7 +133,7 @@ func TestBridgeIdentitiesAreNotListed(t *testing.T) {
 	m := newMirror(new(clock))
 	m.commit([]client.Item{item}, &catalogpb.Commit{})
 
-	if len(m.services) != 0 {
-		t.Errorf("got the services %v, want none", m.services)
+	if len(m.instances) != 0 {
+		t.Errorf("got the instances %v, want none", m.instances)
 	}
 }

@@ -1,0 +1,145 @@
+package consulapi
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/server/client"
+)
+
+// A local is an instance on this host as the agent endpoints list it.
+type local struct {
+	service *api.AgentService
+	ref     catalog.Name
+	// listedRef differs from ref if the instance's sidecar serves another name.
+	listedRef catalog.Name
+	key       string
+	origin    string
+	checks    []*api.HealthCheck
+	names     map[string]string // names of its checks in the mesh, by check ID
+}
+
+// locals returns the local instances that the caller may read. The following functions return subsets of them.
+func (s *Server) locals(c *call) []local {
+	return buildLocals(s, c, s.hosted.all(), slices.Collect(maps.Keys(s.host.Nomad.registrations())))
+}
+
+func localsWithID(s *Server, c *call, id string) []local {
+	all := buildLocals(s, c, s.hosted.find(handle{byID, id}), []string{id})
+
+	return slices.DeleteFunc(all, func(l local) bool { return l.service.ID != id })
+}
+
+func localsNamed(s *Server, c *call, name catalog.Name) []local {
+	var connectIDs []string
+
+	for id, r := range s.host.Nomad.registrations() { // these may have no instance yet
+		if r.Service == name {
+			connectIDs = append(connectIDs, id)
+		}
+	}
+
+	all := buildLocals(s, c, s.hosted.find(handle{byName, name.String()}), connectIDs)
+
+	return slices.DeleteFunc(all, func(l local) bool { return cmp.Or(l.listedRef, l.ref) != name })
+}
+
+// localsForCheck returns at least the instances that have a check with an ID, or with the name that the ID maps to.
+func localsForCheck(s *Server, c *call, id string) []local {
+	found := s.hosted.find(handle{byCheck, id}, handle{byCheck, consul.CheckName(id)})
+
+	connectIDs := []string{s.host.Nomad.ownerOfCheck(id)}
+	for _, h := range found {
+		connectIDs = append(connectIDs, h.id)
+	}
+
+	return buildLocals(s, c, found, connectIDs)
+}
+
+// buildLocals returns those of the instances and of Nomad's Connect services that the caller may read.
+func buildLocals(s *Server, c *call, instances []*hosted, connectIDs []string) (all []local) {
+	registered, namespace := s.registered(), c.namespace()
+
+	for _, h := range instances {
+		ref := h.Definition.Ref()
+		if ref.Namespace != namespace || isDeregistered(h.Definition.Meta) || !c.who.may(catalog.VerbRead, client.KindInstance, ref) {
+			continue
+		}
+
+		var r registration
+		if own := registered[registrationKey(namespace, h.id)]; own != nil && own.published.Origin == h.Origin {
+			r = own.registration
+		}
+
+		if r.ID != "" || !isNomadID(h.id) { // Nomad must see only what was registered
+			all = append(all, buildLocal(s, c, h, &r))
+		}
+	}
+
+	return s.host.Nomad.addTo(all, c, s, connectIDs)
+}
+
+// buildLocal converts an instance. r is zero unless the instance was registered through this API. The result points into it.
+func buildLocal(s *Server, c *call, h *hosted, r *registration) local {
+	l := local{
+		service: &r.Echo, ref: h.Definition.Ref(), listedRef: h.instance.listedRef(),
+		key: h.key, origin: h.Origin, names: map[string]string{},
+	}
+
+	if r.ID == "" {
+		l.service = unregisteredService(s, c, h)
+	}
+
+	l.service.Datacenter = s.cfg.Datacenter
+
+	add := func(check api.HealthCheck) {
+		check.Node, check.ServiceID, check.ServiceName, check.ServiceTags = s.host.Node, l.service.ID, l.service.Service, l.service.Tags
+		l.checks = append(l.checks, &check)
+	}
+
+	for _, state := range s.host.States(h.Service) {
+		check := api.HealthCheck{
+			CheckID: h.instance.checkID(state.Name), Name: state.Name,
+			Status: statusOf(state.Health), Output: state.Output, Type: string(state.Kind),
+		}
+
+		if own, ok := r.check(state); ok {
+			check.CheckID, check.Name, check.Notes, check.Type = own.ID, checkTitle(own.Name, r.Name), own.Notes, own.Listed().Type
+		} else if listed, ok := h.instance.listed.Checks[state.Name]; ok && listed.Type == check.Type {
+			check.CheckID = listed.ID
+		} else if r.ID != "" || h.Definition.ConsulHealth {
+			continue // Consul has no automatic checks, and Nomad would keep trying to remove checks that it didn't register
+		}
+
+		l.names[check.CheckID] = state.Name
+		add(check)
+	}
+
+	if h.Drain {
+		add(api.HealthCheck{
+			CheckID: api.ServiceMaintPrefix + l.service.ID, Name: maintenanceTitle, Type: maintenanceType,
+			Status: api.HealthCritical, Notes: cmp.Or(r.Maintenance, h.Maintenance),
+		})
+	}
+
+	return l
+}
+
+// unregisteredService returns an instance from another source with the address at which it responds to the caller.
+func unregisteredService(s *Server, c *call, h *hosted) *api.AgentService {
+	one, i, address := h.Service, *h.instance, s.host.MeshAddress()
+
+	one.Loopback = s.host.Checks.Loopback(h.key)
+	i.MeshAddress = one.Definition.Instance(s.host.Node, address).MeshAddress
+	i.Listing = one.Listed(address)
+
+	service := direct(&i, s.host.viewer(c))
+	service.Proxy = nil
+
+	return service
+}

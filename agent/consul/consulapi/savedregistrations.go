@@ -1,0 +1,120 @@
+package consulapi
+
+import (
+	"encoding/json"
+	"fmt"
+	"sync"
+
+	"github.com/meshd/meshd/agent/statedir"
+)
+
+const (
+	// registrationsFile persists registrations across reboots, as Consul does.
+	registrationsFile = "consul-api.json"
+	// registrationsJournal has the changes since. Each entry is like the file, with null for a removed registration.
+	registrationsJournal = "consul-api.journal"
+)
+
+// savedRegistrations keeps the registrations on disk. It is safe for concurrent use.
+type savedRegistrations struct {
+	dir statedir.Dir
+
+	mu      sync.Mutex
+	journal *statedir.Journal
+	saved   registrations
+	// inJournal is set if registrationsFile lacks some of the saved changes.
+	inJournal bool
+}
+
+func newSavedRegistrations(dir statedir.Dir) *savedRegistrations {
+	return &savedRegistrations{dir: dir, journal: dir.Journal(registrationsFile, registrationsJournal)}
+}
+
+// load returns the previous process's registrations. It ignores an incomplete entry, whose client never got a response.
+func (s *savedRegistrations) load() (registrations, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	data, entries, _, err := s.journal.Read()
+	if err != nil {
+		return nil, err
+	}
+
+	all := registrations{}
+
+	for _, encoded := range append([][]byte{data}, entries...) {
+		var changed map[string]registration
+		if err := json.Unmarshal(encoded, &changed); err != nil {
+			return nil, fmt.Errorf("decode %s: %w", registrationsFile, err)
+		}
+
+		for key, r := range changed {
+			all.put(key, r)
+		}
+	}
+
+	s.saved, s.inJournal = all, len(entries) > 0
+
+	return all, nil
+}
+
+// save writes what differs from the previous call. It keeps the map.
+func (s *savedRegistrations) save(all registrations) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	changed := registrations{}
+
+	for key := range s.saved {
+		if all[key] == nil {
+			changed[key] = nil
+		}
+	}
+
+	for key, r := range all {
+		if s.saved[key] != r {
+			changed[key] = r
+		}
+	}
+
+	entry, err := json.Marshal(changed)
+	if err != nil {
+		return err
+	}
+
+	if !s.journal.Append(entry) {
+		return s.rewrite(all)
+	}
+
+	s.saved, s.inJournal = all, true
+
+	return nil
+}
+
+// compact moves the journal into registrationsFile, which is all that release 0.7.0 reads after a downgrade.
+func (s *savedRegistrations) compact() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	if !s.inJournal {
+		return nil
+	}
+
+	return s.rewrite(s.saved)
+}
+
+func (s *savedRegistrations) rewrite(all registrations) error {
+	data, err := json.Marshal(all)
+	if err != nil {
+		return err
+	}
+
+	if err := s.journal.Rewrite(data); err != nil {
+		return err
+	}
+
+	s.saved, s.inJournal = all, false
+
+	// If the file has the same content as before, a crash must not bring the old journal back.
+	return statedir.Sync(s.dir.Path(""))
+}
