@@ -62,6 +62,9 @@ BENCH_LOAD ?= -write docs/benchmarks-load.md
 # bin/bench-server -help.
 BENCH_SERVER ?= -write docs/benchmarks-server.md
 
+# Flags of `make bench-scale`, such as '-only heartbeat' or -release; see bin/bench-scale -help.
+BENCH_SCALE ?=
+
 # Flags of `make bench-guard`, such as '-base COMMIT' or '-plant 5'; see bin/bench guard -help.
 GUARD ?=
 
@@ -438,6 +441,13 @@ bench-nomad: setup-nomad #: memory and start time of 20 Connect allocations, nex
 bench-guard: #: fail if mesh-proxy is over 3 % slower than its baseline commit (GUARD='-base COMMIT')
 	go build -o bin/bench ./tests/bench
 	exec bin/bench guard $(GUARD)
+
+.PHONY: bench-scale
+bench-scale: setup #: fail if an operation costs too much more in a mesh ten times the size (root; BENCH_SCALE='-only dns')
+	@$(MAKE) --no-print-directory build FULL=1
+	@tests/testutil/setup/tools.sh consul
+	go build -o bin/bench-scale ./tests/bench/scale
+	exec bin/bench-scale $(BENCH_SCALE)
 
 .PHONY: bench-server
 bench-server: $(TOOLS)/etcd ## compare the servers with etcd and bare Raft (BENCH_SERVER=-quick)

@@ -9,6 +9,19 @@ import (
 	"github.com/meshd/meshd/agent/view"
 )
 
+// An Instance is a service on a host, as Register registers it.
+type Instance struct{ Node, Service, ID string }
+
+// Instances returns a host's instances, except the one of Common.
+func (m *Mesh) Instances(host int) []Instance {
+	var all []Instance
+	for _, service := range m.local(host) {
+		all = append(all, Instance{node(host), service.Name, instanceID(service.Name, host)})
+	}
+
+	return all
+}
+
 // SimulateProxies makes each agent report every snapshot as applied, until ctx is done.
 func (f *Fleet) SimulateProxies(ctx context.Context) {
 	var group sync.WaitGroup

@@ -33,6 +33,13 @@ type Size struct {
 	Intentions int
 	// Upstreams is how many services each agent follows besides Common.
 	Upstreams int
+	// OnLastHost, if positive, is the most instances that the last host runs. The rest of its share doesn't exist.
+	OnLastHost int
+}
+
+// runs reports whether an instance exists.
+func (s Size) runs(instance int) bool {
+	return s.OnLastHost <= 0 || instance%s.Agents < s.Agents-1 || instance/s.Agents < s.OnLastHost
 }
 
 // Topics is how many each agent follows.
@@ -105,7 +112,7 @@ func (m *Mesh) Fleet() *Fleet {
 // local are the services of a host.
 func (m *Mesh) local(host int) []catalog.Name {
 	var out []catalog.Name
-	for i := host; i < m.size.Instances; i += m.size.Agents {
+	for i := host; i < m.size.Instances && m.size.runs(i); i += m.size.Agents {
 		out = append(out, m.service(m.serviceOf(i)))
 	}
 	return out

@@ -14,6 +14,8 @@ import (
 
 // An Incident describes what is wrong with the synthetic traffic. Without one, up to 0.5% of the calls fail.
 type Incident struct {
+	// NoCalls makes the hosts report no traffic at all.
+	NoCalls bool
 	// HalfFail makes half of all current calls fail.
 	HalfFail bool
 	// EndpointSince, if set, is when a rarely called endpoint of every 20th service started to fail.
@@ -43,7 +45,7 @@ func (m *Mesh) edges() [][]edge {
 	targets := map[string][]target{Common: {{node(0), instanceID(Common, 0)}}}
 	for i := range m.size.Instances {
 		host, name := i%m.size.Agents, m.service(m.serviceOf(i)).Name
-		if len(targets[name]) < BalancedOver {
+		if m.size.runs(i) && len(targets[name]) < BalancedOver {
 			targets[name] = append(targets[name], target{node(host), instanceID(name, host)})
 		}
 	}
@@ -56,6 +58,10 @@ func (m *Mesh) edges() [][]edge {
 
 	edges := make([][]edge, m.size.Agents)
 	for i := range m.size.Instances {
+		if !m.size.runs(i) {
+			continue
+		}
+
 		host, service := i%m.size.Agents, m.serviceOf(i)
 		previous, own, next := identity(service+m.size.Services-1), identity(service), identity(service+1)
 		edges[host] = append(edges[host],
@@ -90,7 +96,7 @@ type row struct {
 
 func newPattern(q tally.Question, incident Incident) *pattern {
 	p := &pattern{question: q, rows: map[edgeKind][]row{}}
-	if q.By == tally.ByEjection || q.By == flow.ByCut {
+	if incident.NoCalls || q.By == tally.ByEjection || q.By == flow.ByCut {
 		return p
 	}
 
