@@ -752,7 +752,9 @@ type RegisterRequest struct {
 	// connected. Agents always send it. It is not checked when empty.
 	Session string `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
 	// crashes lists the node's recent crashes. An agent repeats them, and a server records each one once.
-	Crashes       []*Crash `protobuf:"bytes,3,rep,name=crashes,proto3" json:"crashes,omitempty"`
+	Crashes []*Crash `protobuf:"bytes,3,rep,name=crashes,proto3" json:"crashes,omitempty"`
+	// removed lists the instances to remove, each as namespace/service/id. Register ignores it.
+	Removed       []string `protobuf:"bytes,4,rep,name=removed,proto3" json:"removed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -804,6 +806,13 @@ func (x *RegisterRequest) GetSession() string {
 func (x *RegisterRequest) GetCrashes() []*Crash {
 	if x != nil {
 		return x.Crashes
+	}
+	return nil
+}
+
+func (x *RegisterRequest) GetRemoved() []string {
+	if x != nil {
+		return x.Removed
 	}
 	return nil
 }
@@ -1837,14 +1846,17 @@ func (x *Heartbeat) GetDnsForwardingOk() bool {
 	return false
 }
 
-// Subscribe replaces the set of topics.
+// Subscribe replaces the set of topics, or edits it.
 type Subscribe struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Topics []*Topic               `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
 	// offers describe what the agent already holds, so that the server can leave it out. An
 	// agent offers a topic only the first time that it subscribes to it on a stream.
-	Offers        []*Offer `protobuf:"bytes,2,rep,name=offers,proto3" json:"offers,omitempty"`
-	Generation    string   `protobuf:"bytes,3,opt,name=generation,proto3" json:"generation,omitempty"` // of the offered content; a server in another one ignores the offers
+	Offers     []*Offer `protobuf:"bytes,2,rep,name=offers,proto3" json:"offers,omitempty"`
+	Generation string   `protobuf:"bytes,3,opt,name=generation,proto3" json:"generation,omitempty"` // of the offered content; a server in another one ignores the offers
+	// incremental keeps the current topics, except for removed. It requires feature level 10.
+	Incremental   bool     `protobuf:"varint,4,opt,name=incremental,proto3" json:"incremental,omitempty"`
+	Removed       []*Topic `protobuf:"bytes,5,rep,name=removed,proto3" json:"removed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1898,6 +1910,20 @@ func (x *Subscribe) GetGeneration() string {
 		return x.Generation
 	}
 	return ""
+}
+
+func (x *Subscribe) GetIncremental() bool {
+	if x != nil {
+		return x.Incremental
+	}
+	return false
+}
+
+func (x *Subscribe) GetRemoved() []*Topic {
+	if x != nil {
+		return x.Removed
+	}
+	return nil
 }
 
 // Offer has the content hashes of one section of a topic: the topic's own items, or the
@@ -2437,9 +2463,10 @@ func (x *Pause) GetActive() bool {
 type Welcome struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Server        string                 `protobuf:"bytes,1,opt,name=server,proto3" json:"server,omitempty"`
-	HeartbeatMs   int64                  `protobuf:"varint,2,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"` // send a heartbeat this often
-	LeaseMs       int64                  `protobuf:"varint,3,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`             // silence for this long makes the node stale
-	Resumes       bool                   `protobuf:"varint,4,opt,name=resumes,proto3" json:"resumes,omitempty"`                            // always set, for 0.7.0
+	HeartbeatMs   int64                  `protobuf:"varint,2,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`    // send a heartbeat this often
+	LeaseMs       int64                  `protobuf:"varint,3,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`                // silence for this long makes the node stale
+	Resumes       bool                   `protobuf:"varint,4,opt,name=resumes,proto3" json:"resumes,omitempty"`                               // always set, for 0.7.0
+	FeatureLevel  uint32                 `protobuf:"varint,5,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"` // the newest that the server supports; 0.7.0 doesn't send it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2500,6 +2527,13 @@ func (x *Welcome) GetResumes() bool {
 		return x.Resumes
 	}
 	return false
+}
+
+func (x *Welcome) GetFeatureLevel() uint32 {
+	if x != nil {
+		return x.FeatureLevel
+	}
+	return 0
 }
 
 // Batch moves the subscribed topics to a position, all at once.
@@ -2882,11 +2916,12 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\fRegistration\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\fR\aservice\x12\x1a\n" +
 	"\binstance\x18\x02 \x01(\fR\binstance\x12\x16\n" +
-	"\x06status\x18\x03 \x01(\fR\x06status\"\x94\x01\n" +
+	"\x06status\x18\x03 \x01(\fR\x06status\"\xae\x01\n" +
 	"\x0fRegisterRequest\x12<\n" +
 	"\rregistrations\x18\x01 \x03(\v2\x16.meshd.v1.RegistrationR\rregistrations\x12\x18\n" +
 	"\asession\x18\x02 \x01(\tR\asession\x12)\n" +
-	"\acrashes\x18\x03 \x03(\v2\x0f.meshd.v1.CrashR\acrashes\"w\n" +
+	"\acrashes\x18\x03 \x03(\v2\x0f.meshd.v1.CrashR\acrashes\x12\x18\n" +
+	"\aremoved\x18\x04 \x03(\tR\aremoved\"w\n" +
 	"\x05Crash\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x1a\n" +
 	"\binstance\x18\x02 \x01(\tR\binstance\x12\x1b\n" +
@@ -2952,13 +2987,15 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\asent_ms\x18\x01 \x01(\x03R\x06sentMs\x12\x19\n" +
 	"\bclock_ok\x18\x02 \x01(\bR\aclockOk\x12\"\n" +
 	"\rmesh_names_ok\x18\x03 \x01(\bR\vmeshNamesOk\x12*\n" +
-	"\x11dns_forwarding_ok\x18\x04 \x01(\bR\x0fdnsForwardingOk\"}\n" +
+	"\x11dns_forwarding_ok\x18\x04 \x01(\bR\x0fdnsForwardingOk\"\xca\x01\n" +
 	"\tSubscribe\x12'\n" +
 	"\x06topics\x18\x01 \x03(\v2\x0f.meshd.v1.TopicR\x06topics\x12'\n" +
 	"\x06offers\x18\x02 \x03(\v2\x0f.meshd.v1.OfferR\x06offers\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x03 \x01(\tR\n" +
-	"generation\"M\n" +
+	"generation\x12 \n" +
+	"\vincremental\x18\x04 \x01(\bR\vincremental\x12)\n" +
+	"\aremoved\x18\x05 \x03(\v2\x0f.meshd.v1.TopicR\aremoved\"M\n" +
 	"\x05Offer\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\rR\x05topic\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\x12\x16\n" +
@@ -2990,12 +3027,13 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\x05pause\x18\x04 \x01(\v2\x0f.meshd.v1.PauseH\x00R\x05pauseB\t\n" +
 	"\amessage\"\x1f\n" +
 	"\x05Pause\x12\x16\n" +
-	"\x06active\x18\x01 \x01(\bR\x06active\"y\n" +
+	"\x06active\x18\x01 \x01(\bR\x06active\"\x9e\x01\n" +
 	"\aWelcome\x12\x16\n" +
 	"\x06server\x18\x01 \x01(\tR\x06server\x12!\n" +
 	"\fheartbeat_ms\x18\x02 \x01(\x03R\vheartbeatMs\x12\x19\n" +
 	"\blease_ms\x18\x03 \x01(\x03R\aleaseMs\x12\x18\n" +
-	"\aresumes\x18\x04 \x01(\bR\aresumes\"\xdc\x01\n" +
+	"\aresumes\x18\x04 \x01(\bR\aresumes\x12#\n" +
+	"\rfeature_level\x18\x05 \x01(\rR\ffeatureLevel\"\xdc\x01\n" +
 	"\x05Batch\x12.\n" +
 	"\bposition\x18\x01 \x01(\v2\x12.meshd.v1.PositionR\bposition\x12%\n" +
 	"\x05reset\x18\x02 \x03(\v2\x0f.meshd.v1.TopicR\x05reset\x12$\n" +
@@ -3018,7 +3056,7 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\x05query\x18\x02 \x01(\fR\x05query\"5\n" +
 	"\vWatchAnswer\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
-	"\x06answer\x18\x02 \x01(\fR\x06answer2\xd0\x05\n" +
+	"\x06answer\x18\x02 \x01(\fR\x06answer2\x9e\x06\n" +
 	"\x04Mesh\x125\n" +
 	"\x04Join\x12\x15.meshd.v1.JoinRequest\x1a\x16.meshd.v1.JoinResponse\x129\n" +
 	"\x04Sync\x12\x15.meshd.v1.SyncRequest\x1a\x16.meshd.v1.SyncResponse(\x010\x01\x125\n" +
@@ -3026,7 +3064,8 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\aSignJWT\x12\x18.meshd.v1.SignJWTRequest\x1a\x19.meshd.v1.SignJWTResponse\x12b\n" +
 	"\x13GatewayCertificates\x12$.meshd.v1.GatewayCertificatesRequest\x1a%.meshd.v1.GatewayCertificatesResponse\x12J\n" +
 	"\vAcknowledge\x12\x1c.meshd.v1.AcknowledgeRequest\x1a\x1d.meshd.v1.AcknowledgeResponse\x12A\n" +
-	"\bRegister\x12\x19.meshd.v1.RegisterRequest\x1a\x1a.meshd.v1.RegisterResponse\x128\n" +
+	"\bRegister\x12\x19.meshd.v1.RegisterRequest\x1a\x1a.meshd.v1.RegisterResponse\x12L\n" +
+	"\x13UpdateRegistrations\x12\x19.meshd.v1.RegisterRequest\x1a\x1a.meshd.v1.RegisterResponse\x128\n" +
 	"\x05Share\x12\x16.meshd.v1.ShareRequest\x1a\x17.meshd.v1.ShareResponse\x128\n" +
 	"\x05Leave\x12\x16.meshd.v1.LeaveRequest\x1a\x17.meshd.v1.LeaveResponse\x12>\n" +
 	"\aGoodbye\x12\x18.meshd.v1.GoodbyeRequest\x1a\x19.meshd.v1.GoodbyeResponse\x128\n" +
@@ -3110,48 +3149,51 @@ var file_server_meshpb_mesh_proto_depIdxs = []int32{
 	0,  // 15: meshd.v1.Resync.held:type_name -> meshd.v1.Position
 	33, // 16: meshd.v1.Subscribe.topics:type_name -> meshd.v1.Topic
 	31, // 17: meshd.v1.Subscribe.offers:type_name -> meshd.v1.Offer
-	0,  // 18: meshd.v1.Applied.position:type_name -> meshd.v1.Position
-	0,  // 19: meshd.v1.Applied.refused_position:type_name -> meshd.v1.Position
-	0,  // 20: meshd.v1.Applied.confirmed:type_name -> meshd.v1.Position
-	38, // 21: meshd.v1.SyncResponse.welcome:type_name -> meshd.v1.Welcome
-	39, // 22: meshd.v1.SyncResponse.batch:type_name -> meshd.v1.Batch
-	41, // 23: meshd.v1.SyncResponse.alive:type_name -> meshd.v1.Alive
-	37, // 24: meshd.v1.SyncResponse.pause:type_name -> meshd.v1.Pause
-	0,  // 25: meshd.v1.Batch.position:type_name -> meshd.v1.Position
-	33, // 26: meshd.v1.Batch.reset:type_name -> meshd.v1.Topic
-	40, // 27: meshd.v1.Batch.items:type_name -> meshd.v1.Item
-	28, // 28: meshd.v1.Batch.content:type_name -> meshd.v1.Content
-	32, // 29: meshd.v1.Batch.matches:type_name -> meshd.v1.Match
-	33, // 30: meshd.v1.Item.topic:type_name -> meshd.v1.Topic
-	0,  // 31: meshd.v1.Alive.position:type_name -> meshd.v1.Position
-	28, // 32: meshd.v1.Alive.content:type_name -> meshd.v1.Content
-	1,  // 33: meshd.v1.Mesh.Join:input_type -> meshd.v1.JoinRequest
-	25, // 34: meshd.v1.Mesh.Sync:input_type -> meshd.v1.SyncRequest
-	5,  // 35: meshd.v1.Mesh.Sign:input_type -> meshd.v1.SignRequest
-	7,  // 36: meshd.v1.Mesh.SignJWT:input_type -> meshd.v1.SignJWTRequest
-	9,  // 37: meshd.v1.Mesh.GatewayCertificates:input_type -> meshd.v1.GatewayCertificatesRequest
-	18, // 38: meshd.v1.Mesh.Acknowledge:input_type -> meshd.v1.AcknowledgeRequest
-	12, // 39: meshd.v1.Mesh.Register:input_type -> meshd.v1.RegisterRequest
-	16, // 40: meshd.v1.Mesh.Share:input_type -> meshd.v1.ShareRequest
-	20, // 41: meshd.v1.Mesh.Leave:input_type -> meshd.v1.LeaveRequest
-	22, // 42: meshd.v1.Mesh.Goodbye:input_type -> meshd.v1.GoodbyeRequest
-	43, // 43: meshd.v1.Mesh.Watch:input_type -> meshd.v1.WatchAnswer
-	4,  // 44: meshd.v1.Mesh.Join:output_type -> meshd.v1.JoinResponse
-	36, // 45: meshd.v1.Mesh.Sync:output_type -> meshd.v1.SyncResponse
-	6,  // 46: meshd.v1.Mesh.Sign:output_type -> meshd.v1.SignResponse
-	8,  // 47: meshd.v1.Mesh.SignJWT:output_type -> meshd.v1.SignJWTResponse
-	10, // 48: meshd.v1.Mesh.GatewayCertificates:output_type -> meshd.v1.GatewayCertificatesResponse
-	19, // 49: meshd.v1.Mesh.Acknowledge:output_type -> meshd.v1.AcknowledgeResponse
-	14, // 50: meshd.v1.Mesh.Register:output_type -> meshd.v1.RegisterResponse
-	17, // 51: meshd.v1.Mesh.Share:output_type -> meshd.v1.ShareResponse
-	21, // 52: meshd.v1.Mesh.Leave:output_type -> meshd.v1.LeaveResponse
-	23, // 53: meshd.v1.Mesh.Goodbye:output_type -> meshd.v1.GoodbyeResponse
-	42, // 54: meshd.v1.Mesh.Watch:output_type -> meshd.v1.WatchQuery
-	44, // [44:55] is the sub-list for method output_type
-	33, // [33:44] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	33, // 18: meshd.v1.Subscribe.removed:type_name -> meshd.v1.Topic
+	0,  // 19: meshd.v1.Applied.position:type_name -> meshd.v1.Position
+	0,  // 20: meshd.v1.Applied.refused_position:type_name -> meshd.v1.Position
+	0,  // 21: meshd.v1.Applied.confirmed:type_name -> meshd.v1.Position
+	38, // 22: meshd.v1.SyncResponse.welcome:type_name -> meshd.v1.Welcome
+	39, // 23: meshd.v1.SyncResponse.batch:type_name -> meshd.v1.Batch
+	41, // 24: meshd.v1.SyncResponse.alive:type_name -> meshd.v1.Alive
+	37, // 25: meshd.v1.SyncResponse.pause:type_name -> meshd.v1.Pause
+	0,  // 26: meshd.v1.Batch.position:type_name -> meshd.v1.Position
+	33, // 27: meshd.v1.Batch.reset:type_name -> meshd.v1.Topic
+	40, // 28: meshd.v1.Batch.items:type_name -> meshd.v1.Item
+	28, // 29: meshd.v1.Batch.content:type_name -> meshd.v1.Content
+	32, // 30: meshd.v1.Batch.matches:type_name -> meshd.v1.Match
+	33, // 31: meshd.v1.Item.topic:type_name -> meshd.v1.Topic
+	0,  // 32: meshd.v1.Alive.position:type_name -> meshd.v1.Position
+	28, // 33: meshd.v1.Alive.content:type_name -> meshd.v1.Content
+	1,  // 34: meshd.v1.Mesh.Join:input_type -> meshd.v1.JoinRequest
+	25, // 35: meshd.v1.Mesh.Sync:input_type -> meshd.v1.SyncRequest
+	5,  // 36: meshd.v1.Mesh.Sign:input_type -> meshd.v1.SignRequest
+	7,  // 37: meshd.v1.Mesh.SignJWT:input_type -> meshd.v1.SignJWTRequest
+	9,  // 38: meshd.v1.Mesh.GatewayCertificates:input_type -> meshd.v1.GatewayCertificatesRequest
+	18, // 39: meshd.v1.Mesh.Acknowledge:input_type -> meshd.v1.AcknowledgeRequest
+	12, // 40: meshd.v1.Mesh.Register:input_type -> meshd.v1.RegisterRequest
+	12, // 41: meshd.v1.Mesh.UpdateRegistrations:input_type -> meshd.v1.RegisterRequest
+	16, // 42: meshd.v1.Mesh.Share:input_type -> meshd.v1.ShareRequest
+	20, // 43: meshd.v1.Mesh.Leave:input_type -> meshd.v1.LeaveRequest
+	22, // 44: meshd.v1.Mesh.Goodbye:input_type -> meshd.v1.GoodbyeRequest
+	43, // 45: meshd.v1.Mesh.Watch:input_type -> meshd.v1.WatchAnswer
+	4,  // 46: meshd.v1.Mesh.Join:output_type -> meshd.v1.JoinResponse
+	36, // 47: meshd.v1.Mesh.Sync:output_type -> meshd.v1.SyncResponse
+	6,  // 48: meshd.v1.Mesh.Sign:output_type -> meshd.v1.SignResponse
+	8,  // 49: meshd.v1.Mesh.SignJWT:output_type -> meshd.v1.SignJWTResponse
+	10, // 50: meshd.v1.Mesh.GatewayCertificates:output_type -> meshd.v1.GatewayCertificatesResponse
+	19, // 51: meshd.v1.Mesh.Acknowledge:output_type -> meshd.v1.AcknowledgeResponse
+	14, // 52: meshd.v1.Mesh.Register:output_type -> meshd.v1.RegisterResponse
+	14, // 53: meshd.v1.Mesh.UpdateRegistrations:output_type -> meshd.v1.RegisterResponse
+	17, // 54: meshd.v1.Mesh.Share:output_type -> meshd.v1.ShareResponse
+	21, // 55: meshd.v1.Mesh.Leave:output_type -> meshd.v1.LeaveResponse
+	23, // 56: meshd.v1.Mesh.Goodbye:output_type -> meshd.v1.GoodbyeResponse
+	42, // 57: meshd.v1.Mesh.Watch:output_type -> meshd.v1.WatchQuery
+	46, // [46:58] is the sub-list for method output_type
+	34, // [34:46] is the sub-list for method input_type
+	34, // [34:34] is the sub-list for extension type_name
+	34, // [34:34] is the sub-list for extension extendee
+	0,  // [0:34] is the sub-list for field type_name
 }
 
 func init() { file_server_meshpb_mesh_proto_init() }

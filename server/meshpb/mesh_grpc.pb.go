@@ -30,6 +30,7 @@ const (
 	Mesh_GatewayCertificates_FullMethodName = "/meshd.v1.Mesh/GatewayCertificates"
 	Mesh_Acknowledge_FullMethodName         = "/meshd.v1.Mesh/Acknowledge"
 	Mesh_Register_FullMethodName            = "/meshd.v1.Mesh/Register"
+	Mesh_UpdateRegistrations_FullMethodName = "/meshd.v1.Mesh/UpdateRegistrations"
 	Mesh_Share_FullMethodName               = "/meshd.v1.Mesh/Share"
 	Mesh_Leave_FullMethodName               = "/meshd.v1.Mesh/Leave"
 	Mesh_Goodbye_FullMethodName             = "/meshd.v1.Mesh/Goodbye"
@@ -62,6 +63,9 @@ type MeshClient interface {
 	// Register replaces all that the caller's node has registered. It writes
 	// only what differs, so repeating it is free.
 	Register(ctx context.Context, in *RegisterRequest, opts ...grpc.CallOption) (*RegisterResponse, error)
+	// UpdateRegistrations is like Register, but leaves alone the instances that the request
+	// doesn't mention. A 0.7.0 server doesn't have it.
+	UpdateRegistrations(ctx context.Context, in *RegisterRequest, opts ...grpc.CallOption) (*RegisterResponse, error)
 	// Share reports what the node uses of rate limits, and returns its next
 	// shares. Any server takes it, and hands it to the leader.
 	Share(ctx context.Context, in *ShareRequest, opts ...grpc.CallOption) (*ShareResponse, error)
@@ -157,6 +161,16 @@ func (c *meshClient) Register(ctx context.Context, in *RegisterRequest, opts ...
 	return out, nil
 }
 
+func (c *meshClient) UpdateRegistrations(ctx context.Context, in *RegisterRequest, opts ...grpc.CallOption) (*RegisterResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RegisterResponse)
+	err := c.cc.Invoke(ctx, Mesh_UpdateRegistrations_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *meshClient) Share(ctx context.Context, in *ShareRequest, opts ...grpc.CallOption) (*ShareResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ShareResponse)
@@ -226,6 +240,9 @@ type MeshServer interface {
 	// Register replaces all that the caller's node has registered. It writes
 	// only what differs, so repeating it is free.
 	Register(context.Context, *RegisterRequest) (*RegisterResponse, error)
+	// UpdateRegistrations is like Register, but leaves alone the instances that the request
+	// doesn't mention. A 0.7.0 server doesn't have it.
+	UpdateRegistrations(context.Context, *RegisterRequest) (*RegisterResponse, error)
 	// Share reports what the node uses of rate limits, and returns its next
 	// shares. Any server takes it, and hands it to the leader.
 	Share(context.Context, *ShareRequest) (*ShareResponse, error)
@@ -268,6 +285,9 @@ func (UnimplementedMeshServer) Acknowledge(context.Context, *AcknowledgeRequest)
 }
 func (UnimplementedMeshServer) Register(context.Context, *RegisterRequest) (*RegisterResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Register not implemented")
+}
+func (UnimplementedMeshServer) UpdateRegistrations(context.Context, *RegisterRequest) (*RegisterResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method UpdateRegistrations not implemented")
 }
 func (UnimplementedMeshServer) Share(context.Context, *ShareRequest) (*ShareResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Share not implemented")
@@ -417,6 +437,24 @@ func _Mesh_Register_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Mesh_UpdateRegistrations_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RegisterRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MeshServer).UpdateRegistrations(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Mesh_UpdateRegistrations_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MeshServer).UpdateRegistrations(ctx, req.(*RegisterRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Mesh_Share_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ShareRequest)
 	if err := dec(in); err != nil {
@@ -508,6 +546,10 @@ var Mesh_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Register",
 			Handler:    _Mesh_Register_Handler,
+		},
+		{
+			MethodName: "UpdateRegistrations",
+			Handler:    _Mesh_UpdateRegistrations_Handler,
 		},
 		{
 			MethodName: "Share",

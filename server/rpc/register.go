@@ -8,6 +8,7 @@ import (
 	strict "encoding/json/v2"
 	"errors"
 	"fmt"
+	"iter"
 	"log/slog"
 	"maps"
 	"slices"
@@ -58,14 +59,14 @@ type registrar struct {
 }
 
 // Register handles the RPC of that name. Each instance is written atomically (service, instance and status), and only if it has changed. A
-// service's instances are written together, up to the transaction size limit.
-func (s *registrar) Register(ctx context.Context, req *meshpb.RegisterRequest) (*meshpb.RegisterResponse, error) {
+// service's instances are written together, up to the transaction size limit. If partial is set, it handles UpdateRegistrations.
+func (s *registrar) Register(ctx context.Context, req *meshpb.RegisterRequest, partial bool) (*meshpb.RegisterResponse, error) {
 	c, err := s.auth.authenticate(ctx, acl.Register)
 	if err != nil {
 		return nil, err
 	}
-	if n := len(req.GetRegistrations()); n > maxRegistrations {
-		return nil, rpcerr.Refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "too many instances: %d on node %s, the limit is %d", n, c.node, maxRegistrations)
+	if n := max(len(req.GetRegistrations()), len(req.GetRemoved())); n > maxRegistrations {
+		return nil, tooManyInstances(c.node, n)
 	}
 	before := s.state.Snapshot()
 	if err := s.holds(before, c.node, req.GetSession()); err != nil {
@@ -81,6 +82,12 @@ func (s *registrar) Register(ctx context.Context, req *meshpb.RegisterRequest) (
 	var wanted map[catalog.Name][]registration
 	var keep map[catalog.InstanceKey]bool
 	s.cpu.run(func() { wanted, keep, response.Refusals = parseRegistrations(c.node, req.GetRegistrations()) })
+
+	if partial {
+		if err := checkRoom(before, c.node, keep, req.GetRemoved()); err != nil {
+			return nil, err
+		}
+	}
 	for _, service := range slices.SortedFunc(maps.Keys(wanted), catalog.Name.Compare) {
 		for chunk := range chunks(wanted[service]) {
 			refusals, err := s.registerChunk(ctx, c, req.GetSession(), chunk, keep)
@@ -94,19 +101,80 @@ func (s *registrar) Register(ctx context.Context, req *meshpb.RegisterRequest) (
 			return nil, rpcerr.FromStore(s.log, err, "register "+service.Short()+" on node "+c.node)
 		}
 	}
+	candidates := instancesOn(s.state.Snapshot(), c.node)
+	if partial {
+		candidates = slices.Values(namedInstances(s.state.Snapshot(), c.node, req.GetRemoved(), response.GetRefusals()))
+	}
+
 	var late error
-	err = removeInstances(ctx, s.state, c.node, func(r state.Reader, key catalog.InstanceKey) bool {
+	err = removeAmong(ctx, s.state, c.node, candidates, func(r state.Reader, key catalog.InstanceKey) bool {
 		late = s.holds(r, c.node, req.GetSession())
 		return late == nil && !keep[key]
 	})
 	if err := cmp.Or(err, late); err != nil {
 		return nil, rpcerr.FromStore(s.log, err, "remove old instances of node "+c.node)
 	}
-	if err := deleteOffline(ctx, s.state, before, state.OfflineOn(before, c.node)); err != nil {
-		return nil, rpcerr.FromStore(s.log, err, "remove old instances of node "+c.node)
+	if !partial {
+		if err := deleteOffline(ctx, s.state, before, state.OfflineOn(before, c.node)); err != nil {
+			return nil, rpcerr.FromStore(s.log, err, "remove old instances of node "+c.node)
+		}
 	}
 	response.Position = topic.WirePosition(s.state.Snapshot().Position())
 	return response, nil
+}
+
+func tooManyInstances(node string, count int) error {
+	return rpcerr.Refuse(codes.InvalidArgument, meshpb.ReasonBadRequest,
+		"too many instances: %d on node %s, the limit is %d", count, node, maxRegistrations)
+}
+
+// checkRoom rejects an update that would take a node over its limit of instances.
+func checkRoom(snapshot *state.Snapshot, node string, sent map[catalog.InstanceKey]bool, removed []string) error {
+	count := 0
+	for key := range sent {
+		if _, known := state.Instances.Get(snapshot, key); !known {
+			count++
+		}
+	}
+
+	if count == 0 {
+		return nil
+	}
+
+	count -= len(namedInstances(snapshot, node, removed, nil))
+	for range snapshot.InstancesOn(node) {
+		count++
+	}
+
+	if count > maxRegistrations {
+		return tooManyInstances(node, count)
+	}
+
+	return nil
+}
+
+// namedInstances returns the stored instances of a node that an update removes, or that it was refused.
+func namedInstances(snapshot *state.Snapshot, node string, removed []string, refusals []*meshpb.Refusal) (keys []catalog.InstanceKey) {
+	names := slices.Clone(removed)
+	for _, refused := range refusals {
+		names = append(names, refused.GetService()+"/"+refused.GetInstance())
+	}
+
+	slices.Sort(names)
+
+	for _, name := range slices.Compact(names) {
+		parts := strings.Split(name, "/")
+		if len(parts) != 3 {
+			continue
+		}
+
+		key := catalog.InstanceKey{Service: catalog.Name{Namespace: parts[0], Name: parts[1]}, Node: node, ID: parts[2]}
+		if _, stored := state.Instances.Get(snapshot, key); stored {
+			keys = append(keys, key)
+		}
+	}
+
+	return keys
 }
 
 // holds rejects a session that doesn't hold its node's lease, so that requests sent before the node left or a successor connected have no
@@ -322,11 +390,29 @@ func namespaceExists(tx *state.Tx, instance catalog.InstanceKey) error {
 // removeInstances removes a node's instances for which gone returns true, along with their status. It calls gone twice: on the latest
 // snapshot, and in the deleting transaction, which then depends on what gone reads.
 func removeInstances(ctx context.Context, st *state.State, node string, gone func(state.Reader, catalog.InstanceKey) bool) error {
+	return removeAmong(ctx, st, node, instancesOn(st.Snapshot(), node), gone)
+}
+
+func instancesOn(snapshot *state.Snapshot, node string) iter.Seq[catalog.InstanceKey] {
+	return func(yield func(catalog.InstanceKey) bool) {
+		for key := range snapshot.InstancesOn(node) {
+			if !yield(key) {
+				return
+			}
+		}
+	}
+}
+
+// removeAmong is like removeInstances, but considers only some of the node's instances.
+func removeAmong(
+	ctx context.Context, st *state.State, node string,
+	candidates iter.Seq[catalog.InstanceKey], gone func(state.Reader, catalog.InstanceKey) bool,
+) error {
 	// Two records of two operations each, and the few that gone reads.
 	const most = (store.MaxKeys - opsPerNode) / opsPerInstance
 	snapshot := st.Snapshot()
 	var keys []catalog.InstanceKey
-	for key := range snapshot.InstancesOn(node) {
+	for key := range candidates {
 		if gone(snapshot, key) {
 			keys = append(keys, key)
 		}

@@ -370,3 +370,34 @@ func FuzzRegister(f *testing.F) {
 		}
 	})
 }
+
+func TestUpdateRegistrations(t *testing.T) {
+	t.Parallel()
+
+	c := start(t, rpc.Config{})
+	c.listen()
+
+	client := c.dial(c.join("vm-a", "web"))
+	register(t, client,
+		definition(t, "vm-a", web("stays"), catalog.HealthPassing),
+		definition(t, "vm-a", web("removed"), catalog.HealthPassing),
+		definition(t, "vm-a", web("invalid"), catalog.HealthPassing))
+
+	invalid := definition(t, "vm-a", web("invalid"), catalog.HealthPassing)
+	invalid.Status = []byte("{")
+
+	response := check.Must(client.UpdateRegistrations(t.Context(), &meshpb.RegisterRequest{
+		Registrations: []*meshpb.Registration{
+			definition(t, "vm-a", web("new"), catalog.HealthPassing), invalid, definition(t, "vm-a", api(""), catalog.HealthPassing),
+		},
+		Removed: []string{"default/web/removed", "default/web/unknown", "malformed"},
+	}))
+
+	if diff := cmp.Diff([]string{"default/web/vm-a/new", "default/web/vm-a/stays"}, c.onA()); diff != "" {
+		t.Errorf("registered (-want +got):\n%s", diff)
+	}
+
+	if len(response.GetRefusals()) != 2 {
+		t.Errorf("got the refusals %v, want those of the invalid instance and of api", response.GetRefusals())
+	}
+}

@@ -37,7 +37,12 @@ func (s *Server) GatewayCertificates(ctx context.Context, req *meshpb.GatewayCer
 
 // Register implements meshpb.MeshServer.
 func (s *Server) Register(ctx context.Context, req *meshpb.RegisterRequest) (*meshpb.RegisterResponse, error) {
-	return s.registrar.Register(ctx, req)
+	return s.registrar.Register(ctx, req, false)
+}
+
+// UpdateRegistrations implements meshpb.MeshServer.
+func (s *Server) UpdateRegistrations(ctx context.Context, req *meshpb.RegisterRequest) (*meshpb.RegisterResponse, error) {
+	return s.registrar.Register(ctx, req, true)
 }
 
 // Leave implements meshpb.MeshServer.

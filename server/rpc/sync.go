@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/internal/rpcerr"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
@@ -92,7 +93,8 @@ func (s *Server) Sync(wire syncStream) error {
 	st.subscriber.MarkAll() // what changed while the stream was being opened
 	welcome := &meshpb.Welcome{
 		Server: s.config.Server, HeartbeatMs: s.config.Heartbeat.Milliseconds(), LeaseMs: s.config.Lease.Milliseconds(),
-		Resumes: true, // only 0.7.0 reads it, so the next release can drop it
+		FeatureLevel: catalog.FeatureLevel,
+		Resumes:      true, // only 0.7.0 reads it, so the next release can drop it
 	}
 	if err := wire.Send(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Welcome{Welcome: welcome}}); err != nil {
 		return err
@@ -155,7 +157,7 @@ func (s *Server) handle(st *stream, m *meshpb.SyncRequest) error {
 		st.heartbeat.Store(m.Heartbeat)
 		st.subscriber.Heartbeat()
 	case *meshpb.SyncRequest_Subscribe:
-		if n := len(m.Subscribe.GetTopics()); n > maxTopics {
+		if n := s.topics.CountAfter(st.subscriber, m.Subscribe); n > maxTopics {
 			return rpcerr.Refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "too many topics: %d, the limit is %d", n, maxTopics)
 		}
 		if err := s.topics.Subscribe(st.subscriber, m.Subscribe); err != nil {

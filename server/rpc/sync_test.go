@@ -441,3 +441,29 @@ func TestPropagation(t *testing.T) {
 		t.Errorf("proxies: %+v", p)
 	}
 }
+
+func TestIncrementalSubscription(t *testing.T) {
+	t.Parallel()
+
+	c := start(t, rpc.Config{})
+	c.listen()
+
+	a := c.connect(c.join("vm-a", "*"), "s", topicIntentions("stays"), topicIntentions("removed"))
+	a.send(&meshpb.SyncRequest{Message: &meshpb.SyncRequest_Subscribe{Subscribe: &meshpb.Subscribe{
+		Incremental: true, Topics: []*meshpb.Topic{topicIntentions("new")}, Removed: []*meshpb.Topic{topicIntentions("removed")},
+	}}})
+
+	for a.held["intentions default/new"] == nil {
+		if err := a.next(); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	for service, want := range map[string]int{"stays": 1, "new": 1, "removed": 0} {
+		a.reach(c.intention("web", service, intentions.Allow))
+
+		if got := a.keys("intentions default/" + service); len(got) != want {
+			t.Errorf("%s has the items %v, want %d", service, got, want)
+		}
+	}
+}

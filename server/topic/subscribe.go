@@ -8,7 +8,27 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// Subscribe replaces the topics of a stream.
+// CountAfter returns at most how many topics a stream would have after a request.
+func (t *Hub) CountAfter(st *Subscriber, request *meshpb.Subscribe) int {
+	count := len(request.GetTopics())
+	if !request.GetIncremental() {
+		return count
+	}
+
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+
+	removed := map[topicKey]bool{}
+	for _, topic := range request.GetRemoved() {
+		if st.subs[keyOf(topic)] != nil {
+			removed[keyOf(topic)] = true
+		}
+	}
+
+	return count + len(st.subs) - len(removed)
+}
+
+// Subscribe replaces or edits the topics of a stream.
 func (t *Hub) Subscribe(st *Subscriber, request *meshpb.Subscribe) error {
 	list := request.GetTopics()
 	wanted := make(map[topicKey]*subscription, len(list))
@@ -30,10 +50,20 @@ func (t *Hub) Subscribe(st *Subscriber, request *meshpb.Subscribe) error {
 	}
 
 	st.agreement.subscribed()
-	for key, sub := range st.subs {
-		if wanted[key] == nil {
+	release := func(key topicKey) {
+		if sub := st.subs[key]; sub != nil && wanted[key] == nil {
 			t.release(sub)
 			delete(st.subs, key)
+		}
+	}
+
+	if request.GetIncremental() {
+		for _, topic := range request.GetRemoved() {
+			release(keyOf(topic))
+		}
+	} else {
+		for key := range st.subs {
+			release(key)
 		}
 	}
 	for key, sub := range wanted {
