@@ -45,11 +45,15 @@ func (*noLeafError) Unwrap() error { return ca.ErrNoLeaf }
 func (s *snapshot) rememberExpiries(before *snapshot, now time.Time) {
 	s.expiries = map[spiffe.ID]time.Time{}
 	note := func(id spiffe.ID) {
+		if s.leaves[id] != nil {
+			return
+		}
+
 		at := before.expiries[id]
 		if leaf := before.leaves[id]; leaf != nil && now.After(leaf.NotAfter()) {
 			at = leaf.NotAfter()
 		}
-		if s.leaves[id] == nil && !at.IsZero() {
+		if !at.IsZero() {
 			s.expiries[id] = at
 		}
 	}

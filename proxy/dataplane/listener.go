@@ -90,6 +90,7 @@ type listener struct {
 	name    string
 	kind    proxy.ListenerKind
 	cookie  uint64
+	given   *os.File // what update was last given for the socket; guarded by listeners.mu
 	opened  time.Time
 	ln      net.Listener              // TCP or, for an upstream, unix
 	source  atomic.Pointer[spiffe.ID] // the service that owns it; zero for the mesh port
@@ -125,6 +126,9 @@ func (ls *listeners) update(ctx context.Context, wanted []proxy.Listener, socket
 		keep[want.Name] = true
 		file := sockets[want.Name]
 		have := ls.byName[want.Name]
+		if have != nil && file != nil && have.given == file && have.kind == want.Kind && *have.source.Load() == want.Source {
+			continue
+		}
 		if have != nil {
 			have.source.Store(new(want.Source))
 		}
@@ -136,6 +140,7 @@ func (ls *listeners) update(ctx context.Context, wanted []proxy.Listener, socket
 		}
 		cookie, err := listen.Cookie(file)
 		if err == nil && have != nil && have.cookie == cookie && have.kind == want.Kind {
+			have.given = file
 			continue
 		}
 		var l *listener
@@ -149,6 +154,7 @@ func (ls *listeners) update(ctx context.Context, wanted []proxy.Listener, socket
 		if have != nil {
 			have.close()
 		}
+		l.given = file
 		ls.byName[want.Name] = l
 		if ls.spawn != nil {
 			ls.spawn(l)

@@ -5,7 +5,6 @@ import (
 	"crypto/tls"
 	"fmt"
 	"net/netip"
-	"reflect"
 	"sync/atomic"
 	"time"
 
@@ -14,6 +13,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/flow"
@@ -145,15 +145,15 @@ func (p *Plane) newSnapshot(cfg proxy.Config, before *snapshot) *snapshot {
 		tracer:         compileTracer(cfg),
 		egressHosts:    &appdial.Hosts{},
 		remainingRoots: cfg.Bundle.Without(cfg.TrustDomain, cfg.Leaving),
-		leaves:         map[spiffe.ID]*ca.Leaf{},
+		leaves:         make(map[spiffe.ID]*ca.Leaf, len(cfg.Policies)),
 		inbounds:       make(map[string]*inboundRoute, len(cfg.Inbounds)),
 		upstreams:      make(map[string]*upstreamRoute, len(cfg.Listeners)),
-		denied:         map[string]bool{},
+		denied:         make(map[string]bool, len(cfg.Clusters)),
 		policies:       make(map[catalog.Name]policy, len(cfg.Policies)),
 		clusters:       make(map[string]*compiledCluster, len(cfg.Clusters)),
 		clusterSpecs:   make(map[string]*proxy.Cluster, len(cfg.Clusters)),
 		breakers:       make(map[balance.Key]circuitBreaker, len(cfg.Clusters)),
-		apps:           map[appdial.Key]*appdial.App{},
+		apps:           make(map[appdial.Key]*appdial.App, len(cfg.Inbounds)),
 		ports:          map[portKey]*protocolHint{},
 
 		directories: map[string]*directory{},
@@ -194,9 +194,10 @@ func (p *Plane) compile(cfg proxy.Config, leaves []*ca.Leaf, before *snapshot, m
 	for _, leaf := range leaves {
 		s.leaves[leaf.ID()] = leaf
 	}
-	for _, spec := range cfg.Policies {
-		compiled := before.policies[spec.Service].compiled
-		if before.config.TrustDomain != cfg.TrustDomain || !reflect.DeepEqual(before.policies[spec.Service].spec, spec) {
+	for i, spec := range cfg.Policies {
+		old := before.policies[spec.Service]
+		compiled := old.compiled
+		if before.config.TrustDomain != cfg.TrustDomain || !listdiff.Equal(&old.spec, &cfg.Policies[i]) {
 			var err error
 			if compiled, err = spec.Compile(cfg.TrustDomain); err != nil {
 				return nil, fmt.Errorf("proxy configuration %s: %w", cfg.Position, err)

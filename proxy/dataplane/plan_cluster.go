@@ -3,7 +3,6 @@ package dataplane
 import (
 	"cmp"
 	"iter"
-	"maps"
 	"reflect"
 	"slices"
 	"time"
@@ -115,30 +114,57 @@ func (c *routeCompiler) addCluster(cl proxy.Cluster) {
 	c.s.breakers[key] = newBreaker(&cl, cmp.Or(c.before.breakers[key].load, &load{}))
 }
 
+// keptCluster is an unchanged cluster, while its routes are compiled. The snapshot shares previous unless they need other balancers.
+type keptCluster struct {
+	previous *compiledCluster
+	reused   []*balancer
+}
+
+func (k *keptCluster) reuse(b *balancer) {
+	if !slices.Contains(k.reused, b) {
+		k.reused = append(k.reused, b)
+	}
+}
+
 // keepCluster adds an unchanged cluster to the snapshot, and lets its routes reuse their balancers. Call finishKeptClusters after them.
 func (c *routeCompiler) keepCluster(name string) {
-	c.kept[name] = c.before.clusters[name]
+	previous := c.before.clusters[name]
+	c.kept[name], c.s.clusters[name] = &keptCluster{previous: previous}, previous
 	c.clusters[name] = c.before.clusterSpecs[name]
-	c.s.clusters[name] = &compiledCluster{
-		states:    c.kept[name].states,
-		balancers: map[balancerVersion]*balancer{},
-		endpoints: map[instanceKey][]*endpoint{},
-	}
 
 	key := balance.Key{Generation: c.s.config.Position.Generation, Cluster: name}
 	c.s.breakers[key] = c.before.breakers[key]
 }
 
-// finishKeptClusters indexes the endpoints of reused balancers.
+// unshare returns the snapshot's own version of a kept cluster, which starts without balancers.
+func (c *routeCompiler) unshare(name string) *compiledCluster {
+	if previous := c.kept[name].previous; c.s.clusters[name] == previous {
+		c.s.clusters[name] = &compiledCluster{
+			states:    previous.states,
+			balancers: map[balancerVersion]*balancer{},
+			endpoints: map[instanceKey][]*endpoint{},
+		}
+	}
+
+	return c.s.clusters[name]
+}
+
+// finishKeptClusters adds the reused balancers to the kept clusters whose set of balancers has changed.
 func (c *routeCompiler) finishKeptClusters() {
-	for name, previous := range c.kept {
-		cluster := c.s.clusters[name]
-		if maps.Equal(cluster.balancers, previous.balancers) {
-			c.s.clusters[name] = previous
+	for name, kept := range c.kept {
+		if len(kept.reused) == len(kept.previous.balancers) && c.s.clusters[name] == kept.previous {
 			continue
 		}
 
-		for _, b := range cluster.balancers {
+		cluster := c.unshare(name)
+
+		for version, b := range kept.previous.balancers {
+			if !slices.Contains(kept.reused, b) {
+				continue
+			}
+
+			cluster.balancers[version] = b
+
 			for _, e := range b.endpoints {
 				if cluster.find(&e.key) == nil {
 					cluster.add(e)
@@ -150,23 +176,23 @@ func (c *routeCompiler) finishKeptClusters() {
 
 // balancer returns the balancer for some endpoints of a cluster, and builds it if necessary.
 func (c *routeCompiler) balancer(cl *proxy.Cluster, of balancerKey) *balancer {
-	cluster := c.s.clusters[cl.Name]
 	version := balancerVersion{balancerKey: of, serial: c.s.serial(of.source), protocol: cl.Protocol}
+	cluster := c.s.clusters[cl.Name]
+
+	if kept := c.kept[cl.Name]; kept != nil {
+		if b := kept.previous.balancers[version]; b != nil {
+			kept.reuse(b)
+			return b
+		}
+
+		cluster = c.unshare(cl.Name)
+	}
 
 	b := cluster.balancers[version]
-	if b != nil {
-		return b
-	}
-
-	if previous, ok := c.kept[cl.Name]; ok {
-		b = previous.balancers[version]
-	}
-
 	if b == nil {
 		b = c.buildBalancer(cl, version)
+		cluster.balancers[version] = b
 	}
-
-	cluster.balancers[version] = b
 
 	return b
 }

@@ -4,13 +4,13 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"reflect"
 	"sync/atomic"
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/flow"
@@ -60,11 +60,11 @@ type routeCompiler struct {
 	plane     *Plane
 	s, before *snapshot
 	clusters  map[string]*proxy.Cluster
-	kept      map[string]*compiledCluster // the clusters of before whose balancers may be reused
+	kept      map[string]*keptCluster // the clusters of before whose balancers may be reused
 }
 
 func (p *Plane) compileUpstreams(s, before *snapshot, mode compileMode) error {
-	c := routeCompiler{plane: p, s: s, before: before, clusters: s.clusterSpecs, kept: map[string]*compiledCluster{}}
+	c := routeCompiler{plane: p, s: s, before: before, clusters: s.clusterSpecs, kept: make(map[string]*keptCluster, len(s.config.Clusters))}
 	defer c.finishKeptClusters()
 
 	reuse := mode == compileChanges && s.sharesBalancersWith(before)
@@ -85,7 +85,7 @@ func (p *Plane) compileUpstreams(s, before *snapshot, mode compileMode) error {
 			}
 		}
 
-		if reuse && reflect.DeepEqual(cl, before.clusterSpecs[cl.Name]) {
+		if old := before.clusterSpecs[cl.Name]; reuse && old != nil && listdiff.Equal(cl, old) {
 			c.keepCluster(cl.Name)
 		} else {
 			c.addCluster(*cl)
@@ -102,7 +102,7 @@ func (p *Plane) compileUpstreams(s, before *snapshot, mode compileMode) error {
 		if !l.Kind.Upstream() && l.Kind != proxy.ListenDatagram {
 			continue
 		}
-		route, err := c.route(l.Source, c.clusters[l.Cluster])
+		route, err := c.listenerRoute(l.Name, l.Source, c.clusters[l.Cluster], l.Kind == proxy.ListenGuarded)
 		if err != nil {
 			return fmt.Errorf("%s: %w", proxy.Describe(l.Cluster), err)
 		}

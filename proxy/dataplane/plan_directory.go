@@ -107,14 +107,15 @@ func (c *routeCompiler) directory(l proxy.Listener) error {
 		if cluster == nil {
 			return fmt.Errorf("listener %s: unknown cluster %s", l.Name, to.Cluster)
 		}
-		route, err := c.route(l.Source, cluster)
+		key := l.Name + " " + to.Cluster
+		guarded := l.Guarded() && !l.Kind.Datagrams()
+		route, err := c.listenerRoute(key, l.Source, cluster, guarded)
 		if err != nil {
 			return fmt.Errorf("%s: %w", proxy.Describe(to.Cluster), err)
 		}
-		if l.Guarded() && !l.Kind.Datagrams() {
+		if guarded {
 			c.plane.guards.protect(route, l.Workloads)
 		}
-		key := l.Name + " " + to.Cluster
 		c.s.upstreams[key], d.lastTouched[key] = route, cmp.Or(before.lastTouched[key], &atomic.Int64{})
 		var names []target
 		for _, address := range to.Addresses {

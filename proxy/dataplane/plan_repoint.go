@@ -29,7 +29,7 @@ type upstreamSocket struct {
 // followRepoints makes the former names of each socket lead to its current route. A route that was just repointed and can't serve
 // yet goes into snapshot.pending instead of snapshot.upstreams, so that calls wait for it and other routes need no check.
 func (s *snapshot) followRepoints(before *snapshot, now time.Time) {
-	s.sockets, s.pending = map[string]upstreamSocket{}, map[string]*upstreamRoute{}
+	s.sockets, s.pending = make(map[string]upstreamSocket, len(s.config.Listeners)), map[string]*upstreamRoute{}
 	for _, l := range s.config.Listeners {
 		key := l.LocalSocket()
 		if key == "" || !l.Kind.Upstream() {

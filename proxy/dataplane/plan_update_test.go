@@ -252,10 +252,10 @@ func (p *planPipeline) checkForms(t *testing.T, at string, config proxy.Config) 
 	t.Helper()
 
 	parts := check.Must(proxy.Split(config))
-	digest := delta.Parts{}.With(parts, nil).Digest()
+	whole := delta.Parts{}.With(parts, nil)
 
 	for _, got := range []delta.Parts{p.sent.Parts, p.received.Parts} {
-		if !reflect.DeepEqual(got.All(), parts) || got.Digest() != digest {
+		if !reflect.DeepEqual(got.All(), parts) || got.Digest() != whole.Digest() || got.Sum() != whole.Sum() {
 			t.Fatalf("%s: parts or digests differ (-full +incremental):\n%s", at, cmp.Diff(parts, got.All()))
 		}
 	}

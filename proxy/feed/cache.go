@@ -32,8 +32,8 @@ var (
 )
 
 // DiskCache keeps the last good plan and the keys, so that mesh-proxy can start without an agent. The directory has mode 0700, and the files
-// 0600. A wider mode is an error and isn't repaired, because other users may have read the keys. Files are replaced as a whole: a crash leaves
-// the old file or the new one. One process uses a directory at a time.
+// 0600. A wider mode is an error and isn't repaired, because other users may have read the keys. Files are replaced as a whole, so a crash leaves
+// the old file or the new one. Only the plan also has changes appended to it. One process uses a directory at a time.
 type DiskCache struct {
 	dir      string
 	released atomic.Bool
@@ -76,14 +76,17 @@ func (d *DiskCache) CheckMode() error {
 	return nil
 }
 
-// Plan returns the parts that SavePlan wrote. Errors wrap ErrCorrupt, or fs.ErrNotExist if there are none.
-func (d *DiskCache) Plan() ([]proxy.Part, error) { return load[proxy.Part](d, planFile) }
+// Plan returns the saved parts. Errors wrap ErrCorrupt, or fs.ErrNotExist if there are none.
+func (d *DiskCache) Plan() ([]proxy.Part, error) { return loadWith(d, planFile, decodePlan) }
 
 // Keys returns the keys that SaveKeys wrote. Errors wrap ErrCorrupt, or fs.ErrNotExist if there are none.
 func (d *DiskCache) Keys() ([]Key, error) { return load[Key](d, keysFile) }
 
 // SavePlan replaces the plan. It returns once the plan is on the disk.
-func (d *DiskCache) SavePlan(parts []proxy.Part) error { return save(d, planFile, parts) }
+func (d *DiskCache) SavePlan(parts []proxy.Part) error {
+	_, err := d.savePlan(parts)
+	return err
+}
 
 // SaveKeys replaces the keys. It returns once they are on the disk.
 func (d *DiskCache) SaveKeys(keys []Key) error { return save(d, keysFile, keys) }
@@ -91,20 +94,25 @@ func (d *DiskCache) SaveKeys(keys []Key) error { return save(d, keysFile, keys) 
 func (d *DiskCache) path(name string) string { return filepath.Join(d.dir, name) }
 
 func save[T any](d *DiskCache, name string, content []T) error {
-	if d.released.Load() {
-		return nil
-	}
+	_, err := write(d, name, content)
+	return err
+}
 
+// write replaces a file, and returns its bytes.
+func write[T any](d *DiskCache, name string, content []T) ([]byte, error) {
+	if d.released.Load() {
+		return nil, nil
+	}
 	body, err := json.Marshal(content)
 	if err != nil {
-		return fmt.Errorf("save %s: %w", d.path(name), err)
+		return nil, fmt.Errorf("save %s: %w", d.path(name), err)
 	}
 	data := statefile.Seal(cacheMagic, body)
 	if err := system.WriteFile(d.path(name), data, 0o600); err != nil {
-		return fmt.Errorf("save %s: %w", d.path(name), err)
+		return nil, fmt.Errorf("save %s: %w", d.path(name), err)
 	}
 	d.chownToDirOwner(name)
-	return d.sync()
+	return data, d.sync()
 }
 
 // chownToDirOwner transfers a file written by root to the directory's owner. mesh-proxy usually runs as that user, and couldn't read the
@@ -127,7 +135,9 @@ func (d *DiskCache) sync() error {
 	return nil
 }
 
-func load[T any](d *DiskCache, name string) ([]T, error) {
+func load[T any](d *DiskCache, name string) ([]T, error) { return loadWith(d, name, decodeCache[T]) }
+
+func loadWith[T any](d *DiskCache, name string, decode func([]byte) ([]T, error)) ([]T, error) {
 	path := d.path(name)
 	info, err := os.Stat(path)
 	if err != nil {
@@ -140,7 +150,7 @@ func load[T any](d *DiskCache, name string) ([]T, error) {
 	if err != nil {
 		return nil, fmt.Errorf("load the cache: %w", err)
 	}
-	content, err := decodeCache[T](data)
+	content, err := decode(data)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s: %w; it will be ignored and replaced by the next configuration from the agent", ErrCorrupt, path, err)
 	}

@@ -9,6 +9,7 @@ import (
 	"io/fs"
 	"log/slog"
 	"os"
+	"slices"
 	"sync"
 	"time"
 
@@ -127,6 +128,7 @@ type Client struct {
 	// cached is the plan loaded from disk. It is cleared once a plan is applied.
 	cached  []proxy.Part
 	pending *pendingPlan
+	sums    bool // the last plan's Plan.Sum
 	conn    *conn
 	failed  map[string]string // by listener: why it could not be opened
 	// answering holds the cancel function of each query in progress. pieces carries the response chunks to send.
@@ -427,7 +429,7 @@ func (c *Client) frame(ctx context.Context, h Handler, ev event) {
 		c.takeCertificates(ctx, f.Certificates)
 	case f.Sockets != nil:
 		c.takeSockets(f.Sockets, ev.files)
-		if c.running {
+		if c.running && c.usesAny(slices.Concat(f.Sockets.Names, f.Sockets.Close)) {
 			c.apply(ctx, h, c.config)
 		}
 	case f.Close != nil:
@@ -456,7 +458,10 @@ func (c *Client) apply(ctx context.Context, h Handler, cfg proxy.Config) {
 }
 
 func (c *Client) answer(ctx context.Context, a Applied) {
-	a.Position, a.Digest = c.config.Position, c.parts.Digest()
+	a.Position, a.Digest = c.config.Position, c.parts.Sum()
+	if !c.sums {
+		a.Digest = c.parts.Digest()
+	}
 	if c.cfg.Leaving != nil {
 		a.Leaving = c.cfg.Leaving()
 	}
@@ -466,7 +471,7 @@ func (c *Client) answer(ctx context.Context, a Applied) {
 }
 
 func (c *Client) update(cfg proxy.Config) Update {
-	u := Update{Config: cfg, Sockets: make(map[string]*os.File, len(c.sockets)), Alone: c.alone}
+	u := Update{Config: cfg, Keys: slices.Grow([]*ca.Leaf(nil), len(c.keys)), Sockets: make(map[string]*os.File, len(c.sockets)), Alone: c.alone}
 	for _, k := range c.keys {
 		u.Keys = append(u.Keys, k.leaf)
 	}

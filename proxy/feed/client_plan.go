@@ -33,6 +33,7 @@ func (u Update) RevisionOnly() bool { return u.Change.Scope == delta.RevisionOnl
 func (c *Client) plan(ctx context.Context, h Handler, p *Plan) {
 	if c.pending == nil || c.pending.seq != p.Seq {
 		c.pending = &pendingPlan{parts: c.parts, seq: p.Seq}
+		c.sums = p.Sum
 	}
 
 	c.pending.add(p)

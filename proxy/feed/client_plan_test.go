@@ -65,6 +65,7 @@ func TestPlanFramesAreCompact(t *testing.T) {
 		switch {
 		case f.Plan != nil:
 			frame.Store(shape{len(f.Plan.Put), len(f.Plan.Groups)})
+			f.Plan.Sum = false // as with 0.7.0 at either end
 		case f.Applied != nil:
 			digest.Store(f.Applied.Digest)
 		}

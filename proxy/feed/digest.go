@@ -22,7 +22,7 @@ type Origin struct {
 func (s *session) accepted(a *Applied, log *slog.Logger) (again bool) {
 	st := &s.status
 	st.Refused, st.RefusedPosition = "", a.RefusedPosition
-	if a.Digest == s.next.Digest() {
+	if a.Digest == s.next.Sum() || a.Digest == s.next.Digest() {
 		s.parts, st.Origin, st.Mismatch = s.next, s.nextOrigin, ""
 		return false
 	}

@@ -138,6 +138,8 @@ type Plan struct {
 	Whole bool `json:"whole,omitempty"`
 	// Advance, in the first frame, writes Position into the proxy's part of kind proxy.PartPlan, which is otherwise unchanged.
 	Advance bool `json:"advance,omitempty"`
+	// Sum, in the first frame, asks for delta.Parts.Sum as the digest of the response. 0.7.0 neither sets nor reads it.
+	Sum bool `json:"sum,omitempty"`
 	// Groups are more parts to put.
 	Groups []*delta.Group `json:"groups,omitempty"`
 }

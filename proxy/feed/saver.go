@@ -31,8 +31,10 @@ type planSaver struct {
 	timer *time.Timer // fires when the owner must call flush
 
 	mu        sync.Mutex
-	unsaved   *delta.Plan   // nil if the cache is current
+	unsaved   *delta.Plan   // nil if the cache is current, and has no appended changes
 	saved     *proxy.Config // nil before the first save, and after a failure
+	parts     delta.Parts   // of saved
+	file      planFileState
 	due       time.Time     // of the scheduled save; zero if there is none
 	cost      time.Duration // the share of the budget that the last save used
 	paidUntil time.Time     // when the budget covers all saves so far
@@ -58,8 +60,10 @@ func (s *planSaver) applied(ctx context.Context, plan delta.Plan, change delta.C
 	debt := time.Until(s.paidUntil)
 
 	switch {
-	case s.saved == nil || !change.Deferrable:
+	case s.saved == nil:
 		s.save(ctx)
+	case !change.Deferrable:
+		s.saveChange(ctx)
 	case change.Scope == delta.RevisionOnly:
 	case !cacheIsObsolete(s.saved, &plan.Config, change):
 		s.saveWithin(min(max(debt, minSaveDelay), maxSaveDelay))
@@ -91,9 +95,25 @@ func (s *planSaver) flush(ctx context.Context) {
 	}
 }
 
+// saveChange is like save, but writes only what has changed if it can. A later save folds that into the file.
+func (s *planSaver) saveChange(ctx context.Context) {
+	var change planChange
+
+	change.Put, change.Drop = s.parts.Diff(s.unsaved.Parts)
+	if !s.cache.appendChange(&s.file, change) {
+		s.save(ctx)
+		return
+	}
+
+	s.saved, s.parts = &s.unsaved.Config, s.unsaved.Parts
+	s.saveWithin(maxSaveDelay)
+}
+
 func (s *planSaver) save(ctx context.Context) {
 	parts := s.unsaved.Parts.All()
-	if err := s.cache.SavePlan(parts); err != nil {
+
+	var err error
+	if s.file, err = s.cache.savePlan(parts); err != nil {
 		s.log.LogAttrs(ctx, slog.LevelError, "configuration was applied but could not be saved to disk", slog.Any("error", err))
 		s.saved = nil
 		s.cost = 0
@@ -108,7 +128,7 @@ func (s *planSaver) save(ctx context.Context) {
 	}
 
 	s.cost = min(time.Duration(size)*time.Second/saveRate, maxSaveDelay)
-	s.saved = &s.unsaved.Config
+	s.saved, s.parts = &s.unsaved.Config, s.unsaved.Parts
 	s.unsaved = nil
 	s.due = time.Time{}
 	s.timer.Stop()

@@ -1,9 +1,12 @@
 package feed
 
 import (
+	"bytes"
 	"log/slog"
 	"os"
 	"path/filepath"
+	"reflect"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -132,5 +135,62 @@ func TestRedeployIsSavedDespiteBudget(t *testing.T) {
 				t.Error("an export is treated differently than a cluster")
 			}
 		})
+	}
+}
+
+func TestCrashRestoresEveryConfirmedPlan(t *testing.T) {
+	cache := NewDiskCache(t.TempDir())
+	saver := newPlanSaver(cache, slog.New(slog.DiscardHandler))
+
+	defer saver.timer.Stop()
+
+	var file []byte
+	var previous []proxy.Part
+
+	restore := func(content []byte) []proxy.Part {
+		parts, _ := decodePlan(content) // nil if it is corrupt
+		return parts
+	}
+
+	for step := range 4 {
+		config := proxy.Config{Zone: strings.Repeat("x", 4000), Clusters: []proxy.Cluster{{Name: strconv.Itoa(step)}}}
+		parts := delta.Parts{}.With(check.Must(proxy.Split(config)), nil)
+		saver.applied(t.Context(), delta.Plan{Config: config, Parts: parts}, delta.Change{})
+
+		before := file
+		file = check.Must(os.ReadFile(cache.path(planFile)))
+
+		if !bytes.HasPrefix(file, before) || !reflect.DeepEqual(restore(file), parts.All()) {
+			t.Fatalf("step %d: the change wasn't appended, or doesn't restore the plan", step)
+		}
+
+		for size := len(before); step > 0 && size < len(file); size++ {
+			for _, zeros := range []int{0, 9} {
+				if !reflect.DeepEqual(restore(slices.Concat(file[:size], make([]byte, zeros))), previous) {
+					t.Fatalf("step %d: a crash after %d bytes lost the previous plan", step, size-len(before))
+				}
+			}
+		}
+
+		previous = parts.All()
+	}
+
+	for at := bytes.Index(file, []byte(changeMagic)); at < bytes.LastIndex(file, []byte(changeMagic)); at += 7 {
+		damaged := slices.Clone(file)
+		damaged[at] = 0
+
+		if restore(damaged) != nil {
+			t.Fatalf("damage at byte %d went unnoticed", at)
+		}
+	}
+
+	if _, err := decodeCache[proxy.Part](file); err == nil {
+		t.Error("0.7.0 would run the plan without its changes")
+	}
+
+	saver.flush(t.Context())
+
+	if !reflect.DeepEqual(check.Must(load[proxy.Part](cache, planFile)), previous) {
+		t.Error("0.7.0 can't read the plan after a flush")
 	}
 }

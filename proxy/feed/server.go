@@ -101,19 +101,23 @@ type wanted struct {
 	keys     map[spiffe.ID]heldKey
 	// passed are the sockets of SetSockets; offered are those that the proxy has opened itself and passed to the agent.
 	passed, offered map[string]heldSocket
-	socketNames     []string // caches sortedSockets; nil after a change
-	certificates    bundleSet
+	// version counts the changes to keys, passed and offered.
+	version      uint64
+	socketNames  []string // caches sortedSockets; nil after a change
+	certificates bundleSet
 	// delivery is nil until Newest builds it from the plan and the keys.
 	delivery *Delivery
 }
 
 type heldKey struct {
+	leaf     *ca.Leaf
 	key      Key
 	hash     string
 	notAfter time.Time
 }
 
 type heldSocket struct {
+	source *os.File // the argument of SetSockets that file duplicates, if any
 	file   *os.File
 	cookie uint64
 }
@@ -268,6 +272,9 @@ func (s *Server) SetPlanFrom(proxyID string, cfg proxy.Config, origin Origin) er
 	return s.publish(proxyID, plan.Parts, cfg.Position, origin)
 }
 
+// ValidateAfter returns the same as next.Validate, but checks only what differs from a valid plan.
+func ValidateAfter(valid, next proxy.Config) error { return delta.Validate(valid, next) }
+
 func (s *Server) publish(proxyID string, parts delta.Parts, position catalog.Position, origin Origin) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -290,18 +297,27 @@ func (s *Server) publish(proxyID string, parts delta.Parts, position catalog.Pos
 
 // SetKeys replaces the proxy's leaf certificates, one per identity.
 func (s *Server) SetKeys(proxyID string, leaves []*ca.Leaf) error {
+	s.mu.Lock()
+	before := s.want(proxyID).keys // never modified
+	s.mu.Unlock()
+
 	keys := make(map[spiffe.ID]heldKey, len(leaves))
 	for _, leaf := range leaves {
+		if held := before[leaf.ID()]; held.leaf == leaf {
+			keys[leaf.ID()] = held
+			continue
+		}
 		k, err := keyOf(leaf)
 		if err != nil {
 			return fmt.Errorf("set keys for proxy %s: %w", proxyID, err)
 		}
-		keys[k.ID] = heldKey{key: k, hash: k.hash(), notAfter: leaf.NotAfter()}
+		keys[k.ID] = heldKey{leaf: leaf, key: k, hash: k.hash(), notAfter: leaf.NotAfter()}
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	w := s.want(proxyID)
 	w.keys, w.keysSet, w.delivery = keys, true, nil
+	w.version++
 	for sess := range s.sessions {
 		if sess.refusal != nil && sess.status.Proxy == proxyID {
 			sess.refusal.noteExpiries(sess.keys, keys)
@@ -322,12 +338,18 @@ func (s *Server) SetSockets(proxyID string, sockets map[string]*os.File) error {
 	next := make(map[string]heldSocket, len(sockets))
 	var fresh []*os.File
 	for name, file := range sockets {
+		if held := w.passed[name]; held.source == file {
+			next[name] = held
+			continue
+		}
+
 		cookie, err := listen.Cookie(file)
 		if err != nil {
 			closeFiles(fresh)
 			return fmt.Errorf("set socket %s for proxy %s: %w", name, proxyID, err)
 		}
 		if held, ok := w.passed[name]; ok && held.cookie == cookie {
+			held.source = file
 			next[name] = held
 			continue
 		}
@@ -337,28 +359,49 @@ func (s *Server) SetSockets(proxyID string, sockets map[string]*os.File) error {
 			return fmt.Errorf("set socket %s for proxy %s: %w", name, proxyID, err)
 		}
 		fresh = append(fresh, dup)
-		next[name] = heldSocket{file: dup, cookie: cookie}
+		next[name] = heldSocket{source: file, file: dup, cookie: cookie}
 	}
 	for name, held := range w.passed {
 		if next[name].file != held.file {
 			_ = held.file.Close()
 		}
 	}
-	for name := range next {
-		if held, ok := w.offered[name]; ok {
+	for name, held := range w.offered {
+		if _, ok := next[name]; ok {
 			_ = held.file.Close()
 			delete(w.offered, name)
 		}
 	}
 	w.passed = next
+	w.version++
 	w.socketNames = nil
 	s.wake(proxyID)
 	s.announce()
 	return nil
 }
 
+// Socket is like Sockets for one listener, and returns nil if it has none. An agent that starts takes it over instead of opening its own.
+func (s *Server) Socket(proxyID, name string) (*os.File, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	w := s.want(proxyID)
+
+	held := cmp.Or(w.offered[name].file, w.passed[name].file)
+	if held == nil {
+		return nil, nil
+	}
+
+	dup, err := listen.Duplicate(held)
+	if err != nil {
+		return nil, fmt.Errorf("retrieve socket %s for proxy %s: %w", name, proxyID, err)
+	}
+
+	return dup, nil
+}
+
 // Sockets returns duplicates of all sockets of the proxy: those that were set, and those that it has opened itself while there was no agent.
-// The caller owns them. An agent that starts takes them over instead of opening its own.
+// The caller owns them.
 func (s *Server) Sockets(proxyID string) (map[string]*os.File, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

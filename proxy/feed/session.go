@@ -45,6 +45,8 @@ type session struct {
 	queue   []Frame
 	keys    map[spiffe.ID]string
 	sockets map[string]uint64 // name to cookie
+	// supplied and trimmed are the values of wanted.version at which the process last lacked no key or socket, and had no surplus.
+	supplied, trimmed uint64
 	// certificatesSent and certificatesServed are hashes, as in Hello.
 	certificatesSent, certificatesServed string
 
@@ -303,6 +305,7 @@ func (s *Server) offered(sess *session, o *Sockets, files []*os.File) {
 	defer s.mu.Unlock()
 	w := s.want(sess.status.Proxy)
 	w.socketNames = nil
+	w.version++
 	for i, name := range o.Names {
 		cookie, err := listen.Cookie(files[i])
 		if _, passed := w.passed[name]; err != nil || passed || len(w.offered) >= maxOffered {
@@ -383,6 +386,7 @@ func (s *Server) nextFrame(sess *session) (Frame, []*os.File, error) {
 	if f, files, err := w.missingSockets(sess); err != nil || f.Sockets != nil {
 		return f, files, err
 	}
+	sess.supplied = w.version
 	if w.planSeq == 0 || sess.sent != 0 {
 		return Frame{}, nil, nil
 	}
@@ -402,7 +406,7 @@ func (w *wanted) startPlan(sess *session) Frame {
 	sess.next = w.parts
 	var frames []Frame
 	size := 0
-	plan := &Plan{Seq: w.planSeq, Position: w.position, Drop: drop, Whole: sess.status.Mismatch != ""}
+	plan := &Plan{Seq: w.planSeq, Position: w.position, Drop: drop, Sum: true, Whole: sess.status.Mismatch != ""}
 
 	compact := !plan.Whole
 	if _, ok := sess.parts.Advances(w.parts); ok && compact {
@@ -432,6 +436,9 @@ func (w *wanted) startPlan(sess *session) Frame {
 }
 
 func (w *wanted) missingKeys(sess *session) []Key {
+	if sess.supplied == w.version {
+		return nil
+	}
 	var put []Key
 	size := 0
 	for id, held := range w.keys {
@@ -452,6 +459,9 @@ func (w *wanted) missingKeys(sess *session) []Key {
 
 // missingSockets returns a frame with sockets that the process lacks, or the zero Frame.
 func (w *wanted) missingSockets(sess *session) (Frame, []*os.File, error) {
+	if sess.supplied == w.version {
+		return Frame{}, nil, nil
+	}
 	var missing []string
 
 	for name, held := range w.passed {
@@ -484,6 +494,9 @@ func (w *wanted) missingSockets(sess *session) (Frame, []*os.File, error) {
 
 // surplus returns a frame that removes keys or sockets that the current plan doesn't need, or the zero Frame.
 func (w *wanted) surplus(sess *session) Frame {
+	if sess.trimmed == w.version {
+		return Frame{}
+	}
 	var ids []spiffe.ID
 	for id := range sess.keys {
 		if _, ok := w.keys[id]; !ok && w.keysSet {
@@ -507,5 +520,8 @@ func (w *wanted) surplus(sess *session) Frame {
 		slices.Sort(names)
 		return Frame{Sockets: &Sockets{Close: names}}
 	}
+
+	sess.trimmed = w.version
+
 	return Frame{}
 }

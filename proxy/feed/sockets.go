@@ -5,6 +5,8 @@ import (
 	"log/slog"
 	"os"
 	"slices"
+	"sort"
+	"strings"
 
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/listen"
@@ -101,4 +103,12 @@ func (c *Client) closeSockets() {
 		_ = s.file.Close()
 		delete(c.sockets, name)
 	}
+}
+
+// usesAny reports whether the current plan has a listener with one of the names. Other sockets wait for the plan that adds theirs.
+func (c *Client) usesAny(names []string) bool {
+	return slices.ContainsFunc(names, func(name string) bool {
+		_, found := sort.Find(len(c.config.Listeners), func(i int) int { return strings.Compare(name, c.config.Listeners[i].Name) })
+		return found
+	})
 }

@@ -53,6 +53,7 @@ type Metrics struct {
 	revision        prometheus.Gauge
 	applied         prometheus.Gauge
 	expiry          *prometheus.GaugeVec
+	leaves          map[spiffe.ID]*ca.Leaf // those in expiry
 
 	Ejections     *prometheus.CounterVec
 	Panics        *prometheus.CounterVec
@@ -151,11 +152,21 @@ func (m *Metrics) PlanAdvanced(revision uint64, now time.Time) {
 }
 
 // PlanApplied updates the metrics for a newly active plan.
+// It keeps leaves, which must not be modified, and must not be called concurrently.
 func (m *Metrics) PlanApplied(trustDomain string, revision uint64, now time.Time, leaves map[spiffe.ID]*ca.Leaf) {
 	m.trustDomain.Store(trustDomain)
 	m.PlanAdvanced(revision, now)
-	m.expiry.Reset()
-	for id, leaf := range leaves {
-		m.expiry.WithLabelValues(id.String()).Set(float64(leaf.NotAfter().Unix()))
+	for id := range m.leaves {
+		if leaves[id] == nil {
+			m.expiry.DeleteLabelValues(id.String())
+		}
 	}
+
+	for id, leaf := range leaves {
+		if m.leaves[id] != leaf {
+			m.expiry.WithLabelValues(id.String()).Set(float64(leaf.NotAfter().Unix()))
+		}
+	}
+
+	m.leaves = leaves
 }

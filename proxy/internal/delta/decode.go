@@ -40,8 +40,8 @@ func (p Plan) decodeChanges(parts Parts) (config proxy.Config, d *difference, ok
 	d = &difference{dropped: drop, kinds: map[proxy.PartKind]bool{}}
 
 	for _, key := range drop {
-		if part, ok := p.Parts.byKey[key]; ok {
-			d.kinds[part.Kind] = true
+		if at, ok := findEntry(p.Parts.entries, key); ok {
+			d.kinds[p.Parts.entries[at].Kind] = true
 		}
 	}
 
@@ -119,9 +119,9 @@ func withSettings(changed []proxy.Part, all Parts, policies bool) []proxy.Part {
 	required := func(part proxy.Part) bool { return !isListed(part.Kind) || policies && part.Kind == proxy.PartPolicy }
 	parts := append(slices.DeleteFunc(changed, required), all.head)
 
-	for _, part := range all.byKey {
-		if required(*part) {
-			parts = append(parts, *part)
+	for _, e := range all.entries {
+		if required(e.Part) {
+			parts = append(parts, e.Part)
 		}
 	}
 

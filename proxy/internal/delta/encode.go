@@ -38,9 +38,9 @@ func (p Plan) Encode(config proxy.Config) (Plan, error) {
 		return Plan{}, err
 	}
 
-	for key, part := range p.Parts.byKey {
-		if !isListed(part.Kind) {
-			d.dropped = append(d.dropped, key)
+	for _, e := range p.Parts.entries {
+		if !isListed(e.Kind) {
+			d.dropped = append(d.dropped, e.key)
 		}
 	}
 

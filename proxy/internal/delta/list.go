@@ -1,12 +1,13 @@
 package delta
 
 import (
-	"reflect"
+	"maps"
 	"slices"
 	"sort"
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -75,35 +76,52 @@ func (l listOf[T]) partKind() proxy.PartKind { return l.kind }
 func (l listOf[T]) assign(to, from *proxy.Config) { *l.field(to) = *l.field(from) }
 
 func (l listOf[T]) compare(before, after *proxy.Config, d *difference) {
-	old, current, changed := *l.field(before), *l.field(after), l.field(&d.changed)
-	if identify(old) == identify(current) {
-		return
+	current, changed := *l.field(after), l.field(&d.changed)
+
+	// If a list isn't sorted, an entry can appear as both removed and added.
+	removed, added := map[string]*T{}, map[string]int{}
+
+	var candidates []*T
+
+	for old, entry := range listdiff.Sorted(*l.field(before), current, l.order) {
+		if old != nil {
+			removed[l.name(old)] = old
+		}
+
+		if entry != nil {
+			candidates = append(candidates, entry)
+		}
+
+		if old == nil {
+			added[l.name(entry)] = 0
+		}
 	}
 
-	unmatched := make(map[string]*T, len(old)) // nil once the new list has used the name
-	for i := range old {
-		unmatched[l.name(&old[i])] = &old[i]
-	}
+	for _, entry := range candidates {
+		previous := removed[l.name(entry)]
+		delete(removed, l.name(entry))
 
-	for i := range current {
-		name := l.name(&current[i])
-		previous, known := unmatched[name]
-		unmatched[name] = nil
-		d.duplicates = d.duplicates || known && previous == nil
-
-		if !reflect.DeepEqual(previous, &current[i]) {
-			*changed = append(*changed, current[i])
+		if previous == nil || !listdiff.Equal(previous, entry) {
+			*changed = append(*changed, *entry)
 			d.kinds[l.kind] = true
 		}
 	}
 
-	for name, entry := range unmatched {
-		if entry != nil {
-			d.dropped = append(d.dropped, proxy.Part{Kind: l.kind, Name: name}.Key())
-			d.kinds[l.kind] = true
+	for name := range removed {
+		d.dropped = append(d.dropped, proxy.Part{Kind: l.kind, Name: name}.Key())
+		d.kinds[l.kind] = true
+	}
+
+	for i := 0; len(added) > 0 && i < len(current); i++ {
+		name := l.name(&current[i])
+		if count, ok := added[name]; ok {
+			added[name]++
+			d.duplicates = d.duplicates || count > 0
 		}
 	}
 }
+
+func (l listOf[T]) order(a, b *T) int { return strings.Compare(l.name(a), l.name(b)) }
 
 func (l listOf[T]) merge(to, before *proxy.Config, d *difference) {
 	if !d.kinds[l.kind] {
@@ -111,31 +129,35 @@ func (l listOf[T]) merge(to, before *proxy.Config, d *difference) {
 		return
 	}
 
-	old, changed := *l.field(before), *l.field(&d.changed)
-	merged := slices.Clone(old)
+	edits := map[string]*T{}
 
-	for i := range changed {
-		name := l.name(&changed[i])
-
-		at, found := sort.Find(len(old), func(j int) int { return strings.Compare(name, l.name(&old[j])) })
-		if found {
-			merged[at] = changed[i]
-		} else {
-			merged = append(merged, changed[i])
+	for _, key := range d.dropped {
+		if name, ok := strings.CutPrefix(key, proxy.Part{Kind: l.kind}.Key()); ok {
+			edits[name] = nil
 		}
 	}
 
-	if len(merged) > len(old) {
-		sort.Slice(merged, func(i, j int) bool { return l.name(&merged[i]) < l.name(&merged[j]) })
+	old, changed := *l.field(before), *l.field(&d.changed)
+	for i := range changed {
+		edits[l.name(&changed[i])] = &changed[i]
 	}
 
-	if len(d.dropped) > 0 {
-		merged = slices.DeleteFunc(merged, func(entry T) bool {
-			_, dropped := slices.BinarySearch(d.dropped, proxy.Part{Kind: l.kind, Name: l.name(&entry)}.Key())
-			return dropped
-		})
+	merged := make([]T, 0, len(old)+len(changed))
+
+	for _, name := range slices.Sorted(maps.Keys(edits)) {
+		at, found := sort.Find(len(old), func(i int) int { return strings.Compare(name, l.name(&old[i])) })
+		merged, old = append(merged, old[:at]...), old[at:]
+
+		if found {
+			old = old[1:]
+		}
+
+		if edits[name] != nil {
+			merged = append(merged, *edits[name])
+		}
 	}
 
+	merged = slices.Clip(append(merged, old...))
 	if len(merged) == 0 {
 		merged = nil
 	}

@@ -2,10 +2,13 @@ package delta
 
 import (
 	"crypto/sha256"
+	"crypto/subtle"
 	"encoding/base64"
 	"maps"
 	"slices"
+	"strings"
 
+	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -15,23 +18,36 @@ const headKey = string(proxy.PartPlan) + "/"
 // Parts is an immutable set of parts. The zero value is empty.
 type Parts struct {
 	// head is kept apart, so that plans that differ only in position share everything else.
-	head   proxy.Part
-	byKey  map[string]*proxy.Part
-	hashes []string // of byKey, sorted
+	head    proxy.Part
+	entries []*entry // sorted by key
+	sum     checksum // of entries
+}
+
+type entry struct {
+	proxy.Part
+
+	key string
+}
+
+func compareEntries(a, b *entry) int { return strings.Compare(a.key, b.key) }
+
+// findEntry returns the index of a key in a sorted list, or where it would be.
+func findEntry(entries []*entry, key string) (int, bool) {
+	return slices.BinarySearchFunc(entries, &entry{key: key}, compareEntries)
 }
 
 // FromHashes returns the parts that another process has reported, without their content. They are only useful for Diff.
 func FromHashes(hashes map[string]string) Parts {
-	parts := Parts{head: proxy.Part{Hash: hashes[headKey]}, byKey: make(map[string]*proxy.Part, len(hashes))}
+	parts := Parts{head: proxy.Part{Hash: hashes[headKey]}}
 
 	for key, hash := range hashes {
 		if key != headKey {
-			parts.byKey[key] = &proxy.Part{Hash: hash}
-			parts.hashes = append(parts.hashes, hash)
+			parts.entries = append(parts.entries, &entry{proxy.Part{Hash: hash}, key})
+			parts.sum.toggle(hash)
 		}
 	}
 
-	slices.Sort(parts.hashes)
+	slices.SortFunc(parts.entries, compareEntries)
 
 	return parts
 }
@@ -60,26 +76,25 @@ func (p Parts) With(put []proxy.Part, drop []string) Parts {
 		return p
 	}
 
-	p.hashes = slices.Clone(p.hashes)
+	old := p.entries
+	p.entries = make([]*entry, 0, len(old)+len(put))
 
-	p.byKey = maps.Clone(p.byKey)
-	if p.byKey == nil {
-		p.byKey = make(map[string]*proxy.Part, len(edits))
-	}
+	for _, key := range slices.Sorted(maps.Keys(edits)) {
+		index, found := findEntry(old, key)
+		p.entries, old = append(p.entries, old[:index]...), old[index:]
 
-	for key, part := range edits {
-		if old, ok := p.byKey[key]; ok {
-			at, _ := slices.BinarySearch(p.hashes, old.Hash)
-			p.hashes = slices.Delete(p.hashes, at, at+1)
-			delete(p.byKey, key)
+		if found {
+			p.sum.toggle(old[0].Hash)
+			old = old[1:]
 		}
 
-		if part != nil {
-			at, _ := slices.BinarySearch(p.hashes, part.Hash)
-			p.hashes = slices.Insert(p.hashes, at, part.Hash)
-			p.byKey[key] = part
+		if part := edits[key]; part != nil {
+			p.sum.toggle(part.Hash)
+			p.entries = append(p.entries, &entry{*part, key})
 		}
 	}
+
+	p.entries = append(p.entries, old...)
 
 	return p
 }
@@ -94,19 +109,11 @@ func (p Parts) Diff(next Parts) (put []proxy.Part, drop []string) {
 		put = append(put, next.head)
 	}
 
-	if identify(p.hashes) == identify(next.hashes) {
-		return put, drop
-	}
-
-	for key, part := range next.byKey {
-		if old, ok := p.byKey[key]; !ok || old.Hash != part.Hash {
-			put = append(put, *part)
-		}
-	}
-
-	for key := range p.byKey {
-		if next.byKey[key] == nil {
-			drop = append(drop, key)
+	for old, current := range listdiff.Sorted(p.entries, next.entries, func(a, b **entry) int { return compareEntries(*a, *b) }) {
+		if current == nil {
+			drop = append(drop, (*old).key)
+		} else if old == nil || (*old).Hash != (*current).Hash {
+			put = append(put, (*current).Part)
 		}
 	}
 
@@ -122,19 +129,32 @@ func (p Parts) All() []proxy.Part {
 	return all
 }
 
-// Digest returns the SHA-256 of the sorted hashes of all parts. Agents and proxies of all releases must agree on it.
+// checksum identifies a set of distinct hashes, in any order. It detects mistakes, not forgeries.
+type checksum [sha256.Size]byte
+
+// toggle adds a hash to the set, or removes it.
+func (c *checksum) toggle(hash string) {
+	mixed := sha256.Sum256([]byte(hash))
+	subtle.XORBytes(c[:], c[:], mixed[:])
+}
+
+// Sum returns a checksum of all parts, in constant time. Agents and proxies must agree on it.
+func (p Parts) Sum() string {
+	p.sum.toggle(p.head.Hash)
+
+	return base64.RawURLEncoding.EncodeToString(p.sum[:])
+}
+
+// Digest returns the SHA-256 of the sorted hashes of all parts, which 0.7.0 uses instead of Sum. The next release can drop it.
 func (p Parts) Digest() string {
-	at, _ := slices.BinarySearch(p.hashes, p.head.Hash)
-	sum := sha256.New()
-
-	var buffer []byte
-
-	for _, hashes := range [][]string{p.hashes[:at], {p.head.Hash}, p.hashes[at:]} {
-		for _, hash := range hashes {
-			buffer = append(buffer[:0], hash...)
-			sum.Write(buffer)
-		}
+	hashes := append(make([]string, 0, len(p.entries)+1), p.head.Hash)
+	for _, e := range p.entries {
+		hashes = append(hashes, e.Hash)
 	}
 
-	return base64.RawURLEncoding.EncodeToString(sum.Sum(nil))
+	slices.Sort(hashes)
+
+	sum := sha256.Sum256([]byte(strings.Join(hashes, "")))
+
+	return base64.RawURLEncoding.EncodeToString(sum[:])
 }
