@@ -30,6 +30,7 @@ import (
 	"github.com/meshd/meshd/agent/identity/join"
 	"github.com/meshd/meshd/agent/internal/outage"
 	"github.com/meshd/meshd/agent/internal/stages"
+	"github.com/meshd/meshd/agent/internal/traefik"
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/oldproxy"
 	"github.com/meshd/meshd/agent/ondemand"
@@ -131,7 +132,8 @@ func (a *Agent) Run(ctx context.Context) error {
 	}
 
 	g, ctx := errgroup.WithContext(ctx)
-	h.updateChecks(ctx, h.services.Snapshot()) // must precede the first save, which would otherwise lose the previous process's results
+	// This must precede the first save, which would otherwise lose the previous process's results.
+	h.checked.update(ctx, h.services.Snapshot().WithExcluded().Services, h.registry.NodeChecks())
 	h.transparent.Load(ctx)
 	start := func(parts []part) {
 		for _, run := range parts {
@@ -193,6 +195,7 @@ type host struct {
 	egress   *egressRules
 	services *source.Set
 	checks   *check.Group
+	checked  checkUpdater // owned by the registrar once the host has joined
 	roles    *roleExchange
 	nomad    *nomad.Watcher   // nil without a nomad block
 	sidecars *consulapi.Nomad // nil unless Connect jobs are supported
@@ -206,31 +209,33 @@ type host struct {
 	view       *view.View
 	topics     *subscriptions
 	syncer     *registry.Syncer
-	reregister changes.Signal // a registration changed for a reason other than its service or checks
+	reregister changes.Signal // something that is part of every registration has changed
 	leaving    sync.Mutex     // one leave at a time
 	departure  *departure
 	prober     *reach.Prober
 	outage     *outage.Monitor
 
 	// The proxy and its traffic.
-	feed        *feed.Server
-	proxy       *proxyhost.Manager
-	leases      *proxyhost.Leases
-	losses      proxyhost.Losses
-	capture     *capture.Manager
-	stages      *stages.Tracker
-	policies    localPolicies
-	transparent *transparentProxy
-	telemetry   *telemetry.Service
-	problems    *problems.Reporter
-	oldProxies  *oldproxy.Tracker
-	discovery   *discovery
-	hostChecks  hostChecks
+	feed          *feed.Server
+	proxy         *proxyhost.Manager
+	plannedHealth changes.Signal // a check that the plan depends on has changed
+	leases        *proxyhost.Leases
+	losses        proxyhost.Losses
+	capture       *capture.Manager
+	stages        *stages.Tracker
+	policies      localPolicies
+	transparent   *transparentProxy
+	telemetry     *telemetry.Service
+	problems      *problems.Reporter
+	oldProxies    *oldproxy.Tracker
+	discovery     *discovery
+	hostChecks    hostChecks
 
 	// Name resolution. Each is nil if it is off.
 	dns          *dns.Server
 	dnsListeners *dns.Listeners
 	consulNames  *consulapi.Directory
+	traefik      traefik.Selector
 	// consulAPI is nil without a consul_api block.
 	consulAPI *consulapi.Server
 	// nodeChecks is nil without a consul_api block.
@@ -259,6 +264,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, standby capture.Han
 	}
 	h.registry = registry.New(registry.Config{Log: log, Folder: cfg.ServicesDir, Dir: dir, HostClaims: cfg.claims(), PollOnly: cfg.Machine != nil})
 	h.checks = check.New(checksOn(cfg.Machine, check.Config{Log: log, Earlier: check.LoadStates(dir, log), GuardHop: hopGuard(h)}))
+	h.checked.checks = h.checks
 	h.view = view.New(view.Config{
 		Log: log, Dir: dir,
 		Dial:    func(server string) (*grpc.ClientConn, error) { return h.identity.Dial(server) },

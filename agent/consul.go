@@ -86,17 +86,6 @@ func (h *host) consulSources() (all []source.Source) {
 	return all
 }
 
-// watchRelayTopics returns a function that updates the subscriptions when the mesh's services change.
-func watchRelayTopics(h *host) func(context.Context) {
-	var known *view.Directory
-	return func(context.Context) {
-		if now, bridge := h.view.Snapshot().Directory(), h.cfg.Catalog.Consul; now != known && bridge != nil && bridge.Connect != nil {
-			known = now
-			h.topics.changed.Announce()
-		}
-	}
-}
-
 // reportedDatacenter returns the name that the host's Consul API reports, or "" if there is no such API.
 func reportedDatacenter(cfg Config) string {
 	if cfg.ConsulAPI == nil {

@@ -2,6 +2,7 @@ package agent
 
 import (
 	"encoding/json"
+	"slices"
 
 	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/plan"
@@ -69,7 +70,12 @@ type topicContent struct {
 func (s *subscriptions) viewContent() []topicContent {
 	snapshot := s.view.Snapshot()
 	all := []topicContent{}
-	for _, topic := range s.withUses(append(plan.Topics(s.services.Definitions()), s.remoteTopics()...), s.services.Snapshot()) {
+	services := s.services.Snapshot()
+	declared := slices.Concat(
+		plan.Topics(services.Definitions), plan.RemoteTopics(services.Definitions, snapshot), gatewayJobTopics(services, snapshot),
+	)
+
+	for _, topic := range s.withUses(declared, func(t view.Topic) bool { return slices.Contains(declared, t) }, services) {
 		one := topicContent{Topic: topic, Items: map[string]json.RawMessage{}}
 		for key, value := range snapshot.Items(topic) {
 			if !json.Valid(value) {

@@ -1,7 +1,6 @@
 package agent
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -96,18 +95,9 @@ func (d *departure) withStopped(current *source.Snapshot) *source.Snapshot {
 		present[source.Key(service.Definition)] = true
 	}
 
-	all := *current
-	all.Services = slices.Clone(all.Services)
-	all.Definitions = slices.Clone(all.Definitions)
-
-	for _, service := range running.Services {
-		if !present[source.Key(service.Definition)] {
-			all.Services = append(all.Services, service)
-			all.Definitions = append(all.Definitions, service.Definition)
-		}
-	}
-
-	return &all
+	return current.With(slices.DeleteFunc(slices.Clone(running.Services), func(service source.Service) bool {
+		return present[source.Key(service.Definition)]
+	}))
 }
 
 // withHeldTopics is like withStopped, for subscriptions.
@@ -118,9 +108,7 @@ func (d *departure) withHeldTopics(topics []view.Topic) []view.Topic {
 
 	held := d.view.Reported()
 	topics = slices.AppendSeq(topics, held.Topics())
-	slices.SortFunc(topics, func(a, b view.Topic) int {
-		return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Name, b.Name), cmp.Compare(a.Source, b.Source))
-	})
+	slices.SortFunc(topics, view.Topic.Compare)
 
 	return fitTopics(slices.Compact(topics), held.Has)
 }

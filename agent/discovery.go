@@ -31,7 +31,7 @@ type discovery struct {
 
 func newDiscovery(h *host) *discovery {
 	d := &discovery{host: h}
-	triggers := []changes.Source{h.services.Changed, h.checks.Changed, h.capture.Changed}
+	triggers := []changes.Source{h.services.Changed, h.checks.ListenersChanged, h.capture.Changed}
 
 	if h.cfg.Discover && h.cfg.Containers == nil {
 		d.engine = containers.New(containers.Config{}, nil)[0]

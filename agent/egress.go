@@ -17,9 +17,8 @@ import (
 // registered as instances, so they are load balanced, drained and monitored like any other.
 type egressRules struct {
 	source.Latest
-	node  string
-	view  *view.View
-	moved changes.Signal // the rules have changed
+	node string
+	view *view.View
 }
 
 // Name implements source.Source.
@@ -35,7 +34,6 @@ func (g *egressRules) Run(ctx context.Context) error {
 			return
 		}
 		seen = items
-		defer g.moved.Announce()
 		var state source.State
 		gateways := catalog.EgressGateways(plan.EgressRules(now))
 		for _, name := range slices.SortedFunc(maps.Keys(gateways), catalog.Name.Compare) {

@@ -14,19 +14,23 @@ import (
 // maxStatusOutput limits the output of all of an instance's checks together, because its status must fit in one store transaction.
 const maxStatusOutput = 32 << 10
 
-// withListings adds what the services' listings depend on: which ports listen only on loopback, their adoption stages, and
-// whether the node's record lists this host's address.
-func (h *host) withListings(services []source.Service) []source.Service {
+// listsOwnAddress reports whether the node's record lists this host's address.
+func (h *host) listsOwnAddress() bool {
 	var node catalog.Node
+
 	record, _ := h.view.Snapshot().Get(view.Node(), "spec")
 	own, err := netip.ParseAddrPort(h.meshAddress())
-	captured := err == nil && json.Unmarshal(record, &node) == nil && slices.Contains(node.IPs(), own.Addr())
-	services = slices.Clone(services)
-	for i, s := range services {
-		services[i].Listing.Captured, services[i].Loopback = captured, h.checks.Loopback(source.Key(s.Definition))
-		services[i].Stages = portStages(h.capture.InEffect(), s.Definition)
-	}
-	return services
+
+	return err == nil && json.Unmarshal(record, &node) == nil && slices.Contains(node.IPs(), own.Addr())
+}
+
+// withListing adds what a service's listing depends on: which ports listen only on loopback, their adoption stages, and
+// the result of listsOwnAddress.
+func (h *host) withListing(s source.Service, listed bool) source.Service {
+	s.Listing.Captured, s.Loopback = listed, h.checks.Loopback(source.Key(s.Definition))
+	s.Stages = portStages(h.capture.InEffect(), s.Definition)
+
+	return s
 }
 
 // registeredStatus returns an instance's status as it is sent to the servers. It modifies the checks.

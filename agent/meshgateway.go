@@ -25,16 +25,14 @@ func (h *host) activeProxies() string {
 	return strings.Join(all, ",")
 }
 
-// withProxies returns a copy of services with peers.ProxyMeta set on each mesh gateway.
-func (h *host) withProxies(services []source.Service) []source.Service {
-	services = slices.Clone(services)
-	for i := range services {
-		if d := &services[i].Definition; d.MeshGateway != nil {
-			d.Meta = maps.Collect(maps.All(d.Meta))
-			d.Meta[peers.ProxyMeta] = h.activeProxies()
-		}
+// withProxies returns a service with peers.ProxyMeta set if it is a mesh gateway.
+func (h *host) withProxies(s source.Service) source.Service {
+	if d := &s.Definition; d.MeshGateway != nil {
+		d.Meta = maps.Collect(maps.All(d.Meta))
+		d.Meta[peers.ProxyMeta] = h.activeProxies()
 	}
-	return services
+
+	return s
 }
 
 // announceProxies returns a function that re-registers mesh gateways when their proxy is replaced.

@@ -41,7 +41,7 @@ func (h *host) parts(feed, local net.Listener) []part {
 		changes.PollWhile(captureInterval, 0, h.pollCapture, h.capture.Changed),
 		changes.Follow(h.transparent.follow, h.stages.Changed, h.services.Changed, h.view.SettingsChanged, h.view.ListingChanged),
 		changes.PollWhile(captureInterval, 0, h.transparent.Update, h.transparent.Changed),
-		changes.Follow(h.checks.SaveStates(h.dir, h.log), h.checks.Changed),
+		func(ctx context.Context) error { return h.checks.SaveStates(ctx, h.dir) },
 	}
 	if h.cfg.Machine == nil {
 		all = append(all, h.reloadOnHangup)
@@ -78,12 +78,12 @@ func (h *host) joinedParts() []part {
 		h.identity.Run,
 		h.syncer.Run,
 		h.outage.Run,
-		changes.Follow(h.updateServices, h.egress.moved.Next, h.registry.Changed, h.services.Changed, h.checks.Changed, h.topics.uses.Changed, h.capture.Changed, h.transparent.Changed, h.reregister.Next, h.topics.changed.Next,
-			h.stages.Changed, h.capture.InEffectChanged),
+		newRegistrar(h).run,
+		changes.Follow(updateTopics(h), h.services.Changed, h.view.SettingsChanged, h.view.DirectoryChanged, h.topics.uses.Changed,
+			h.topics.changed.Next, h.capture.Changed, h.transparent.Changed, h.stages.Changed, h.reregister.Next),
+		changes.Follow(watchPlannedHealth(h), h.checks.Changed),
 		changes.Follow(watchExclusions(h), h.view.SettingsChanged),
 		changes.Follow(watchSite(h), h.view.SettingsChanged),
-		changes.Follow(h.topics.watchRemotes(), h.view.SettingsChanged, h.view.DirectoryChanged, h.services.Changed),
-		changes.Follow(watchRelayTopics(h), h.view.DirectoryChanged),
 		h.proxy.Run,
 		changes.Follow(h.announceProxies(), h.feed.Changed),
 		changes.Follow(h.retryRefused(), h.view.SettingsChanged, h.syncer.Changed),

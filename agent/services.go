@@ -3,8 +3,6 @@ package agent
 import (
 	"bytes"
 	"context"
-	"log/slog"
-	"net/netip"
 	"os"
 	"os/signal"
 	"slices"
@@ -12,80 +10,11 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/agent/check"
-	"github.com/meshd/meshd/agent/consul"
 	"github.com/meshd/meshd/agent/consul/consulapi"
-	"github.com/meshd/meshd/agent/netns"
-	"github.com/meshd/meshd/agent/plan"
-	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 )
-
-// updateServices applies the current definitions: it runs their checks and requests their
-// registrations, certificates and topics from the servers.
-func (h *host) updateServices(ctx context.Context) {
-	services := h.services.Snapshot()
-	h.updateChecks(ctx, services.WithExcluded())
-	services = h.departure.withStopped(withRoles(services, h.checks))
-	registrations, err := registry.Registrations(h.withListings(h.proxy.AnnouncedPorts(h.withProxies(services.WithExcluded().Services))), h.cfg.NodeName, h.cfg.Zone, h.meshAddress(), func(s source.Service) catalog.InstanceStatus {
-		status := registeredStatus(h.health(s))
-		if services.IsExcluded(s) {
-			return status // it doesn't wait for the proxy, which never serves it
-		}
-
-		return h.proxy.AnnouncedHealth(s.Definition, status)
-	})
-	if err != nil {
-		h.log.ErrorContext(ctx, "cannot register services", slog.Any("error", err))
-	} else {
-		h.syncer.Set(registrations, services.Crashes...)
-	}
-	h.identity.Want(services.Definitions)
-	targets, _ := traefikTargets(h, services)
-	h.identity.Traefik().Want(targets)
-	topics := h.topics.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.topics.egressTopics(), h.topics.remoteTopics(), consul.RelayTopics(h.cfg.Catalog.Consul, h.view.Snapshot()), plan.DepartedTopics(services.DepartedServices())), view.CA(), view.Peers()), services)
-	h.view.Subscribe(h.departure.withHeldTopics(topics))
-}
-
-// updateChecks runs the checks of the current definitions and watches their ports.
-func (h *host) updateChecks(ctx context.Context, services *source.Snapshot) {
-	checks, ports := map[string][]catalog.Check{}, map[string][]netip.AddrPort{}
-	var udp []string
-	redirects := map[string]map[string]check.Redirects{}
-	vouched := map[string]bool{}
-	networks := map[string]netns.Namespace{}
-	for _, s := range services.Services {
-		if s.Egress {
-			continue
-		}
-		key, d := source.Key(s.Definition), s.Definition.WithDefaults()
-		checks[key], networks[key], vouched[key] = d.Checks, s.Network, s.Vouched
-		redirects[key] = s.Redirects
-		address, err := netip.ParseAddr(d.Address)
-		if err != nil {
-			continue // an external service doesn't listen on this host
-		}
-		// One port is enough to show that the application is alive, so watch UDP ports only if there are no others.
-		onlyUDP := !slices.ContainsFunc(d.Ports, func(p catalog.DefinitionPort) bool { return p.Protocol != catalog.ProtocolUDP })
-		if onlyUDP {
-			udp = append(udp, key)
-		}
-		for _, p := range d.Ports {
-			if onlyUDP || p.Protocol != catalog.ProtocolUDP {
-				ports[key] = append(ports[key], netip.AddrPortFrom(address, p.Port))
-			}
-		}
-	}
-	if nodeChecks := h.registry.NodeChecks(); len(nodeChecks) > 0 {
-		checks[consulapi.FileNodeChecks], redirects[consulapi.FileNodeChecks] = nodeChecks, registry.Redirects(nodeChecks)
-	}
-	h.checks.Place(networks)
-	h.checks.Vouch(vouched)
-	h.checks.FollowRedirects(redirects)
-	h.checks.Set(checks)
-	h.checks.Watch(ctx, ports, udp...)
-}
 
 // hopGuard returns the host's check.Config.GuardHop.
 func hopGuard(h *host) func(string, check.Hop) error {

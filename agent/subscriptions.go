@@ -1,7 +1,6 @@
 package agent
 
 import (
-	"context"
 	"fmt"
 	"slices"
 	"sync"
@@ -34,7 +33,7 @@ type subscriptions struct {
 	listed   atomic.Pointer[view.Listing] // the last one that was read
 	previews atomic.Int32                 // number of capture previews in progress
 	borrowed sync.Map                     // keyed by the *[]view.Topic that a capture preview needs
-	changed  changes.Signal               // previews or remoteTopics changed
+	changed  changes.Signal               // previews or borrowed changed
 }
 
 // virtual reports whether this host needs the virtual addresses.
@@ -50,7 +49,7 @@ func (s *subscriptions) use(caller, destination catalog.Name) error {
 
 // useIn is like use, for a destination in a peer mesh, or in this mesh if peer is empty.
 func (s *subscriptions) useIn(peer string, caller, destination catalog.Name) error {
-	if !caller.IsZero() && !slices.ContainsFunc(s.services.Definitions(), func(d catalog.Definition) bool { return d.Ref() == caller }) {
+	if !caller.IsZero() && len(s.services.Snapshot().Instances(caller.String())) == 0 {
 		return fmt.Errorf("%s is not a service on this host", caller.Short())
 	}
 	if _, _, ok := s.view.Snapshot().Directory().AddressesIn(peer, destination); !ok && peer != "" {
@@ -67,16 +66,13 @@ func (s *subscriptions) inUse(services *source.Snapshot) []ondemand.Use {
 	if !s.virtual() {
 		return nil
 	}
-	here := map[catalog.Name]bool{{}: true}
-	for _, d := range services.Definitions {
-		here[d.Ref()] = true
-	}
-	return slices.DeleteFunc(s.uses.All(), func(u ondemand.Use) bool { return !here[u.Source] })
+	return slices.DeleteFunc(s.uses.All(), func(u ondemand.Use) bool {
+		return !u.Source.IsZero() && len(services.Instances(u.Source.String())) == 0
+	})
 }
 
-// withUses adds the virtual addresses and the services in use to the declared topics.
-func (s *subscriptions) withUses(declared []view.Topic, services *source.Snapshot) []view.Topic {
-	all := declared
+// withUses adds the virtual addresses and the services in use to a list of topics. It skips those that are declared.
+func (s *subscriptions) withUses(all []view.Topic, declared func(view.Topic) bool, services *source.Snapshot) []view.Topic {
 	if s.virtual() {
 		all = append(all, view.Addresses())
 	}
@@ -84,7 +80,7 @@ func (s *subscriptions) withUses(declared []view.Topic, services *source.Snapsho
 		all = append(all, view.Listed(), view.Adopted())
 	}
 	for _, u := range s.inUse(services) {
-		if len(all) < maxTopics && !slices.Contains(declared, u.Topic()) {
+		if len(all) < maxTopics && !declared(u.Topic()) {
 			all = append(all, u.Topic())
 		}
 	}
@@ -126,27 +122,6 @@ func (s *subscriptions) egressTopics() []view.Topic {
 		}
 	}
 	return all
-}
-
-// remoteTopics returns the topics for the services named in the service policies of local services, and in gateway jobs.
-func (s *subscriptions) remoteTopics() []view.Topic {
-	services, seen := s.services.Snapshot(), s.view.Snapshot()
-	all := plan.RemoteTopics(services.Definitions, seen)
-	for _, one := range services.Services {
-		all = append(all, plan.GatewayJobTopics(one, seen)...)
-	}
-	return all
-}
-
-// watchRemotes returns a function that announces when remoteTopics has changed.
-func (s *subscriptions) watchRemotes() func(context.Context) {
-	var known []view.Topic
-	return func(context.Context) {
-		if now := s.remoteTopics(); !slices.Equal(now, known) {
-			known = now
-			s.changed.Announce()
-		}
-	}
 }
 
 func (s *subscriptions) listing(seen *view.Snapshot) *view.Listing {

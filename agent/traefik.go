@@ -21,7 +21,7 @@ func traefikTargets(h *host, services *source.Snapshot) ([]traefik.Target, []cat
 		ByDefault:   api.ConnectByDefault,
 	}
 
-	return traefik.Targets(settings, services.Services)
+	return h.traefik.Targets(settings, services.Services)
 }
 
 // placesWithTraefik is like Config.places, but also marks the instances that take Traefik's new connections.

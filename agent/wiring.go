@@ -33,14 +33,13 @@ func (h *host) proxyConfig() proxyhost.Config {
 		Dialed:       func() map[string]*proxy.DialedAddresses { return dialedRules(h).Plan() },
 		CaptureRules: h.transparent.captureRules, EgressTopics: h.topics.egressTopics, Offline: h.roles.offline, Stages: h.stages,
 		Triggers: []changes.Source{
-			h.services.Changed, h.checks.Changed, h.view.SettingsChanged, h.topics.uses.Changed, h.capture.Changed, leaves.Changed, h.identity.RootsChanged, h.identity.FilesChanged,
+			h.services.Changed, h.plannedHealth.Next, h.view.SettingsChanged, h.topics.uses.Changed, h.capture.Changed, leaves.Changed, h.identity.RootsChanged, h.identity.FilesChanged,
 			h.transparent.Changed, h.roles.connectionChanged, h.clone.changed.Next, h.outage.Changed, h.reregister.Next, h.stages.Changed,
 			h.identity.Traefik().Changed,
 		},
 		Suspended: h.clone.rejected.Load,
 		Metrics:   cfg.Proxy.Metrics,
 		NoSockets: cfg.Machine != nil,
-		Arrived:   h.reregister.Announce,
 		Node:      cfg.NodeName,
 		Ready:     func(services *source.Snapshot) map[string]bool { return readyInstances(h, services) },
 	}

@@ -13,17 +13,20 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
-// places returns where each instance runs and which processes currently belong to it.
+// places returns where each instance runs and which processes currently belong to it. It omits the zero values.
 func (c Config) places(services *source.Snapshot) map[string]plan.Place {
-	all := make(map[string]plan.Place, len(services.Services))
-	for _, s := range services.Services {
+	all := map[string]plan.Place{}
+	for i := range services.Services {
+		s := &services.Services[i]
 		place := plan.Place{Network: s.Network.Name(), Workload: s.Workload, Egress: s.Egress, Relay: s.Relay, Ingress: s.Ingress}
 		place.EnvoyLimits = s.EnvoyLimits
 		if named := s.Definition.Workload; named != (catalog.Workload{}) {
 			workload, problem := c.resolve(named, services)
 			place.Workload, place.Problem = &workload, problem
 		}
-		all[source.Key(s.Definition)] = place
+		if place != (plan.Place{}) {
+			all[source.Key(s.Definition)] = place
+		}
 	}
 	return all
 }

@@ -89,7 +89,12 @@ func (a *Allocations) Update(ctx context.Context) bool {
 // derive computes and publishes the desired state. mu must be held.
 func (a *Allocations) derive(ctx context.Context) {
 	in, before := a.inputs(), a.all
-	services := slices.DeleteFunc(slices.Clone(in.Services.Services), func(s source.Service) bool { return s.Transparent == nil })
+	var services []source.Service
+	for i := range in.Services.Services {
+		if s := &in.Services.Services[i]; s.Transparent != nil {
+			services = append(services, *s)
+		}
+	}
 	d := &derivation{}
 	if in.Services = (&source.Snapshot{Services: services}); len(services) > 0 && in.Ranges.IPv4.IsValid() {
 		d = derive(ctx, in, &a.facts)

@@ -33,7 +33,7 @@ func run(t *testing.T, cfg check.Config, checks ...catalog.Check) *check.Group {
 	t.Helper()
 	cfg.Log = slog.New(slog.DiscardHandler)
 	g := check.New(cfg)
-	g.Set(map[string][]catalog.Check{web: checks})
+	g.Set(web, check.Instance{Checks: checks})
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- g.Run(ctx) }()
@@ -354,7 +354,7 @@ func TestTTL(t *testing.T) {
 		step(time.Second, "", catalog.HealthCritical, "no update received within 10s; last output: said passing")
 		step(time.Hour, catalog.HealthWarning, catalog.HealthWarning, "said warning")
 		step(time.Second, catalog.HealthCritical, catalog.HealthCritical, "said critical")
-		g.Set(nil)
+		g.Remove(web)
 		synctest.Wait()
 		if err := g.Report(web, "beat", catalog.HealthPassing, ""); !errors.Is(err, check.ErrNoCheck) {
 			t.Errorf("a report to a removed check: %v", err)
@@ -367,7 +367,8 @@ func TestRestartKeepsVerdicts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := catalog.Check{Name: "beat", TTL: catalog.Duration(10 * time.Second)}
 		first := check.New(check.Config{Log: slog.New(slog.DiscardHandler)})
-		first.Set(map[string][]catalog.Check{web: {c}, "default/none/none": nil})
+		first.Set(web, check.Instance{Checks: []catalog.Check{c}})
+		first.Set("default/none/none", check.Instance{})
 		if err := first.Report(web, "beat", catalog.HealthPassing, "fine"); err != nil {
 			t.Fatal(err)
 		}
@@ -433,14 +434,14 @@ func TestSetKeepsWhatIsUnchanged(t *testing.T) {
 			}
 		}
 		changed := g.Changed()
-		g.Set(map[string][]catalog.Check{web: {a, b}})
+		g.Set(web, check.Instance{Checks: []catalog.Check{a, b}})
 		select {
 		case <-changed:
 			t.Error("setting the same checks is no change")
 		default:
 		}
 		b.TTL = catalog.Duration(2 * time.Second)
-		g.Set(map[string][]catalog.Check{web: {b, a}})
+		g.Set(web, check.Instance{Checks: []catalog.Check{b, a}})
 		<-time.After(3 * time.Second)
 		synctest.Wait()
 		got := map[string]catalog.Health{}
@@ -461,7 +462,7 @@ func TestSetKeepsWhatIsUnchanged(t *testing.T) {
 func TestReportIsRefused(t *testing.T) {
 	t.Parallel()
 	g := check.New(check.Config{Log: slog.New(slog.DiscardHandler)})
-	g.Set(map[string][]catalog.Check{web: {{Name: "port", TCP: "127.0.0.1:1", Interval: second()}}})
+	g.Set(web, check.Instance{Checks: []catalog.Check{{Name: "port", TCP: "127.0.0.1:1", Interval: second()}}})
 	rows := []struct {
 		instance, check string
 		health          catalog.Health
@@ -483,7 +484,7 @@ func TestReportIsRefused(t *testing.T) {
 func TestOutputIsClipped(t *testing.T) {
 	t.Parallel()
 	g := check.New(check.Config{Log: slog.New(slog.DiscardHandler)})
-	g.Set(map[string][]catalog.Check{web: {{Name: "beat", TTL: second()}}})
+	g.Set(web, check.Instance{Checks: []catalog.Check{{Name: "beat", TTL: second()}}})
 	rows := []struct{ in, want string }{
 		{"a\x00b\x1b[31mc\nd\te\u0085f", "ab[31mc\nd\tef"},
 		{"bad \xff utf-8", "bad \uFFFD utf-8"},

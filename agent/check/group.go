@@ -20,7 +20,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"math/rand/v2"
 	"net"
 	"reflect"
@@ -70,19 +69,29 @@ type Group struct {
 
 	guardHop func(instance string, hop Hop) error
 
-	changed      changes.Signal // a check's status or the set of checks changed
-	checksChange changes.Signal // wakes Run to start the new checks
-	portsChange  changes.Signal // wakes Run to watch the new ports
+	changed          changes.Signal // a check's status or the set of checks changed
+	listenersChanged changes.Signal
+	checksChange     changes.Signal // wakes Run to start the new checks
+	portsChange      changes.Signal // wakes Run to watch the new ports
 
-	mu       sync.Mutex
-	earlier  map[string][]State
-	entries  map[entryKey]*entry
-	order    map[string][]string        // check names per instance, as defined
-	ports    map[string]*ports          // per instance
-	networks map[string]netns.Namespace // per instance
-	vouched  map[string]bool            // per instance
+	mu        sync.Mutex
+	earlier   map[string][]State
+	entries   map[entryKey]*entry
+	instances map[string]Instance
+	ports     map[string]*ports // per instance
+	followers []*Follower
+}
 
-	redirects map[string]map[string]Redirects // per instance and check
+// Instance describes how to check one instance.
+type Instance struct {
+	// Checks must be valid.
+	Checks []catalog.Check
+	// Redirects lists the HTTP checks that follow redirects, by name.
+	Redirects map[string]Redirects
+	// Network is where the checks run. The default is the agent's network.
+	Network netns.Namespace
+	// Vouched is set if the instance is already known to be ready. Its new checks pass until their first result.
+	Vouched bool
 }
 
 type entryKey struct{ instance, check string }
@@ -102,7 +111,7 @@ type entry struct {
 func New(cfg Config) *Group {
 	g := &Group{
 		log: cfg.Log, dialer: dialer{resolver: cfg.Resolver, dial: cfg.Dial}, sockets: cfg.Sockets, closed: cfg.SocketClosed, guardHop: cfg.GuardHop,
-		earlier: cfg.Earlier, entries: map[entryKey]*entry{}, order: map[string][]string{}, ports: map[string]*ports{},
+		earlier: cfg.Earlier, entries: map[entryKey]*entry{}, instances: map[string]Instance{}, ports: map[string]*ports{},
 	}
 	if g.dialer.resolver == nil {
 		g.dialer.resolver = net.DefaultResolver
@@ -113,66 +122,73 @@ func New(cfg Config) *Group {
 	return g
 }
 
-// Place sets each instance's network; the default is the agent's. Call it before Set and Watch. An
-// instance that has moved is a new process, so its results are discarded.
-func (g *Group) Place(networks map[string]netns.Namespace) {
+// Set adds an instance or replaces its checks. An unchanged check keeps running and keeps its state. A changed check restarts from its
+// current status, so that editing an interval doesn't take an instance out of service. An instance that has moved to another network is
+// a new process, so its results and watched ports are discarded.
+func (g *Group) Set(instance string, next Instance) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	for instance, before := range g.networks {
-		if networks[instance] == before {
-			continue
-		}
-		for _, name := range g.order[instance] {
-			key := entryKey{instance: instance, check: name}
-			if cancel := g.entries[key].cancel; cancel != nil {
-				cancel()
-			}
-			delete(g.entries, key)
-		}
-		delete(g.order, instance)
-		delete(g.ports, instance)
+
+	if before, known := g.instances[instance]; known && before.Network != next.Network {
+		g.remove(instance)
 		delete(g.earlier, instance)
 	}
-	g.networks = networks
-}
 
-// Vouch sets the instances that are already known to be ready. Their new health checks pass until their first result. Call it before Set.
-func (g *Group) Vouch(instances map[string]bool) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	g.vouched = instances
-}
+	before, known := g.instances[instance]
+	g.instances[instance] = next
 
-// Set replaces the checks of all instances. An unchanged check keeps running and keeps its state. A changed
-// check restarts from its current status, so that editing an interval doesn't take an instance out of
-// service. Instances without checks must also be listed. The checks must be valid.
-func (g *Group) Set(instances map[string][]catalog.Check) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	keep := map[entryKey]*entry{}
-	order := make(map[string][]string, len(instances))
-	for instance, checks := range instances {
-		order[instance] = []string{}
-		for _, c := range checks {
-			key := entryKey{instance: instance, check: c.Name}
-			order[instance] = append(order[instance], c.Name)
-			keep[key] = g.entries[key]
-			if old := g.entries[key]; old == nil || !reflect.DeepEqual(old.check, c) {
-				keep[key] = g.newEntry(instance, c, old)
-			}
-		}
-	}
-	if maps.Equal(keep, g.entries) && reflect.DeepEqual(order, g.order) {
+	if known && reflect.DeepEqual(before.Checks, next.Checks) {
 		return
 	}
-	for key, e := range g.entries {
-		if keep[key] != e && e.cancel != nil {
-			e.cancel()
+
+	for _, c := range before.Checks {
+		if !slices.ContainsFunc(next.Checks, func(kept catalog.Check) bool { return kept.Name == c.Name }) {
+			g.stop(entryKey{instance: instance, check: c.Name})
 		}
 	}
-	g.entries, g.order = keep, order
-	g.changed.Announce()
+
+	for _, c := range next.Checks {
+		key := entryKey{instance: instance, check: c.Name}
+		if old := g.entries[key]; old == nil || !reflect.DeepEqual(old.check, c) {
+			g.stop(key)
+			g.entries[key] = g.newEntry(instance, c, old)
+		}
+	}
+
+	g.announce(instance)
 	g.checksChange.Announce()
+}
+
+// Remove stops an instance's checks and stops watching its ports.
+func (g *Group) Remove(instance string) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	if g.instances[instance].Network != (netns.Namespace{}) {
+		delete(g.earlier, instance)
+	}
+
+	g.remove(instance)
+	g.announce(instance)
+}
+
+// remove forgets an instance. g.mu is held.
+func (g *Group) remove(instance string) {
+	for _, c := range g.instances[instance].Checks {
+		g.stop(entryKey{instance: instance, check: c.Name})
+	}
+
+	delete(g.instances, instance)
+	delete(g.ports, instance)
+}
+
+// stop ends and forgets a check, if it exists. g.mu is held.
+func (g *Group) stop(key entryKey) {
+	if e := g.entries[key]; e != nil && e.cancel != nil {
+		e.cancel()
+	}
+
+	delete(g.entries, key)
 }
 
 func (g *Group) newEntry(instance string, c catalog.Check, old *entry) *entry {
@@ -184,13 +200,13 @@ func (g *Group) newEntry(instance string, c catalog.Check, old *entry) *entry {
 		earlier = &g.earlier[instance][i]
 	}
 	now := time.Now()
-	if earlier == nil && g.vouched[instance] {
+	if earlier == nil && g.instances[instance].Vouched {
 		earlier = &State{Name: c.Name, Kind: c.Kind(), Health: catalog.HealthPassing, Since: now}
 	}
 	if earlier == nil && c.InitialStatus.Usable() {
 		earlier = &State{Name: c.Name, Kind: c.Kind(), Health: c.InitialStatus, Since: now}
 	}
-	e := &entry{check: c, network: g.networks[instance], tracker: newTracker(c, earlier, now)}
+	e := &entry{check: c, network: g.instances[instance].Network, tracker: newTracker(c, earlier, now)}
 	g.forgetEarlierRole(instance, c)
 	if earlier != nil && c.Kind() == catalog.CheckTTL && e.tracker.state.Health.Usable() {
 		e.reported = now
@@ -215,9 +231,11 @@ func (g *Group) States(instance string) []State {
 
 // checkStates returns the states of an instance's checks. g.mu is held.
 func (g *Group) checkStates(instance string) []State {
-	states := make([]State, 0, len(g.order[instance])+1)
-	for _, name := range g.order[instance] {
-		states = append(states, g.entries[entryKey{instance: instance, check: name}].tracker.state)
+	checks := g.instances[instance].Checks
+
+	states := make([]State, 0, len(checks)+1)
+	for _, c := range checks {
+		states = append(states, g.entries[entryKey{instance: instance, check: c.Name}].tracker.state)
 	}
 	return states
 }
@@ -227,18 +245,25 @@ func (g *Group) checkStates(instance string) []State {
 func (g *Group) All() map[string][]State {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	all := make(map[string][]State, len(g.order))
-	for instance, names := range g.order {
-		if len(names) > 0 {
-			all[instance] = g.checkStates(instance)
+
+	all := make(map[string][]State, len(g.instances))
+	for instance := range g.instances {
+		if states := g.savedStates(instance); len(states) > 0 {
+			all[instance] = states
 		}
 	}
-	for instance, p := range g.ports {
-		if p.seen() {
-			all[instance] = append(all[instance], p.state)
-		}
-	}
+
 	return all
+}
+
+// savedStates returns an instance's entry in All. g.mu is held.
+func (g *Group) savedStates(instance string) []State {
+	states := g.checkStates(instance)
+	if p := g.ports[instance]; p != nil && p.seen() {
+		states = append(states, p.state)
+	}
+
+	return states
 }
 
 // Report records the latest result of a TTL check and restarts its TTL. Errors wrap ErrNoCheck, ErrNotTTL or ErrHealth.
@@ -274,7 +299,7 @@ func (g *Group) Assume(instance, name string, health catalog.Health) {
 		e.tracker.state.Ran = e.reported // it counts as the first update
 	}
 	e.report.Announce()
-	g.changed.Announce()
+	g.announce(instance)
 }
 
 // observe records a result. g.mu is held.
@@ -290,7 +315,7 @@ func (g *Group) observe(instance string, e *entry, r result) {
 	}
 	log("check changed", slog.String("instance", instance), slog.String("check", e.check.Name),
 		slog.String("from", string(before)), slog.String("to", string(e.tracker.state.Health)), slog.String("output", e.tracker.state.Output))
-	g.changed.Announce()
+	g.announce(instance)
 }
 
 // Run runs the checks, including any added by later calls to Set, until ctx is done. It returns nil

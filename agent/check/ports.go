@@ -32,6 +32,8 @@ const (
 	// has never listed. connectTimeout limits one round of these attempts.
 	connectInterval = time.Second
 	connectTimeout  = 250 * time.Millisecond
+	// maxConnects limits the instances in one round. A host whose applications are all down takes turns.
+	maxConnects = 32
 	// maxProbed is roughly the number of instances above which listing all sockets is cheaper than probing each one.
 	maxProbed = 128
 	// maxListAge is the longest that probes replace a full list, which alone shows the addresses that sockets are bound to.
@@ -54,6 +56,8 @@ type ports struct {
 	// loopback holds the ports that listened only on loopback when the application was last found, and scanned is when that was.
 	loopback []uint16
 	scanned  time.Time
+	// dialed is when the group last tried to connect.
+	dialed time.Time
 	// state is passing while the application is listening or accepts connections, and critical otherwise.
 	state State
 }
@@ -92,55 +96,70 @@ func (p *ports) describe(phase causes.ListenPhase) {
 	p.state.Reason, p.state.Output = output, output
 }
 
-// Watch replaces the ports of all instances. An instance whose ports are unchanged keeps its state. Watch
+// Watch replaces the ports of the given instances, after Set. An instance whose ports are unchanged keeps its state. Watch
 // checks new ports before it returns, taking at most a quarter of a second, so that a running application
 // is never reported as critical. udp lists the instances whose ports are UDP.
 func (g *Group) Watch(ctx context.Context, instances map[string][]netip.AddrPort, udp ...string) {
-	added, changed := g.setPorts(instances, udp)
-	if !changed {
+	added := g.setPorts(instances, udp)
+	if len(added) == 0 {
 		return
 	}
 
-	_ = g.scan(true, nil) // watchPorts logs the error
-
 	// Leave the other ports to watchPorts, or one address that drops packets would delay every change on the host.
+	_ = g.scan(added, true, nil) // watchPorts logs the error
 	g.connectUnseen(ctx, added)
 
-	g.changed.Announce()
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	for _, p := range added {
+		g.announcePorts(p.instance)
+	}
+
 	g.portsChange.Announce()
 }
 
-// setPorts replaces the watched ports. It returns the new ones, and reports whether any were added or any critical ones were removed.
-func (g *Group) setPorts(instances map[string][]netip.AddrPort, udp []string) (added []*ports, changed bool) {
+// setPorts replaces the watched ports of some instances, and returns the new ones.
+func (g *Group) setPorts(instances map[string][]netip.AddrPort, udp []string) (added []*ports) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	keep := make(map[string]*ports, len(instances))
+
 	for instance, addresses := range instances {
-		if len(addresses) == 0 {
-			continue
-		}
-		if old := g.ports[instance]; old != nil && slices.Equal(old.addresses, addresses) && old.udp == slices.Contains(udp, instance) {
-			keep[instance] = old
-			continue
-		}
-		keep[instance] = g.newPorts(instance, addresses, slices.Contains(udp, instance))
-		added = append(added, keep[instance])
-		changed = true
-	}
-	for instance, old := range g.ports {
-		if keep[instance] != old && old.state.Health == catalog.HealthCritical {
-			changed = true
+		switch old, isUDP := g.ports[instance], slices.Contains(udp, instance); {
+		case old != nil && slices.Equal(old.addresses, addresses) && old.udp == isUDP:
+		case len(addresses) > 0:
+			g.ports[instance] = g.newPorts(instance, addresses, isUDP)
+			added = append(added, g.ports[instance])
+		case old != nil:
+			delete(g.ports, instance)
+			g.announcePorts(instance)
 		}
 	}
-	g.ports = keep
-	return added, changed
+
+	return added
 }
 
 func (g *Group) watchedPorts() []*ports {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
-	return slices.Collect(maps.Values(g.ports))
+	return slices.AppendSeq(make([]*ports, 0, len(g.ports)), maps.Values(g.ports))
+}
+
+// nextUnseen returns the ports for the next round of connections: those that have waited longest for one.
+func (g *Group) nextUnseen() (unseen []*ports) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	for _, p := range g.ports {
+		if !p.seen() && p.network.Name() == "" {
+			unseen = append(unseen, p)
+		}
+	}
+
+	slices.SortFunc(unseen, func(a, b *ports) int { return a.dialed.Compare(b.dialed) })
+
+	return unseen[:min(len(unseen), maxConnects)]
 }
 
 func (g *Group) newPorts(instance string, addresses []netip.AddrPort, udp bool) *ports {
@@ -150,7 +169,7 @@ func (g *Group) newPorts(instance string, addresses []netip.AddrPort, udp bool) 
 	}
 	text := strings.Join(texts, ", ")
 	p := &ports{
-		instance: instance, addresses: slices.Clone(addresses), table: table{network: g.networks[instance], udp: udp},
+		instance: instance, addresses: slices.Clone(addresses), table: table{network: g.instances[instance].Network, udp: udp},
 		state: State{Name: causes.ListenCheck, Kind: KindListen, Since: time.Now(), Addresses: text},
 	}
 	p.describe(causes.NeverListened)
@@ -217,9 +236,9 @@ func (g *Group) watchPorts(ctx context.Context) {
 		if connect {
 			connected = time.Now()
 		}
-		err := g.scan(connect, &probe)
+		err := g.scan(g.watchedPorts(), connect, &probe)
 		if connect {
-			g.connectUnseen(ctx, g.watchedPorts())
+			g.connectUnseen(ctx, g.nextUnseen())
 		}
 		if err != nil && !failed {
 			g.log.ErrorContext(ctx, "cannot list listening sockets; only health checks will detect stopped applications", slog.Any("error", err))
@@ -256,10 +275,10 @@ func (g *Group) allListening() bool {
 // scan updates the state of ports from the kernel's lists of listening sockets. If thorough is set, it also rechecks
 // containers that are already listening. Those are otherwise skipped: their platform reports their exit, and a
 // host may have hundreds. With a probe, scan may avoid listing the host's sockets.
-func (g *Group) scan(thorough bool, probe *procnet.Probe) (failed error) {
+func (g *Group) scan(all []*ports, thorough bool, probe *procnet.Probe) (failed error) {
 	tables := map[table][]*ports{}
 	g.mu.Lock()
-	for _, p := range g.ports {
+	for _, p := range all {
 		if thorough || p.network.Name() == "" || p.state.Health != catalog.HealthPassing {
 			tables[p.table] = append(tables[p.table], p)
 		}
@@ -325,7 +344,7 @@ func (g *Group) compare(watched []*ports, sockets []procnet.Socket, confirmed bo
 		}
 		listens := p.found.IsValid()
 		if listens && p.findLoopback(listening) {
-			g.changed.Announce()
+			g.announcePorts(p.instance)
 		}
 		passing := p.state.Health == catalog.HealthPassing
 		switch {
@@ -335,13 +354,13 @@ func (g *Group) compare(watched []*ports, sockets []procnet.Socket, confirmed bo
 			}
 			p.set(causes.Listening)
 			if !passing {
-				g.changed.Announce()
+				g.announcePorts(p.instance)
 			}
 		case listens || !passing || !p.listed():
 		case confirmed:
 			g.log.Warn("application stopped listening", slog.String("instance", instance), slog.Any("addresses", p.addresses))
 			p.set(causes.StoppedListening)
-			g.changed.Announce()
+			g.announcePorts(p.instance)
 		default:
 			missing = true
 		}
@@ -384,10 +403,12 @@ func (g *Group) connectUnseen(ctx context.Context, watched []*ports) {
 		if p.seen() || p.network.Name() != "" {
 			continue
 		}
+		p.dialed = time.Now()
+
 		if p.udp { // UDP can't be dialed, and a remote port, which is never listed, must not stay critical forever
 			if !slices.ContainsFunc(p.addresses, onThisHost) {
 				p.set(causes.Unlisted)
-				g.changed.Announce()
+				g.announcePorts(p.instance)
 			}
 			continue
 		}
@@ -402,7 +423,7 @@ func (g *Group) connectUnseen(ctx context.Context, watched []*ports) {
 				defer g.mu.Unlock()
 				if !p.seen() {
 					p.set(causes.Unlisted)
-					g.changed.Announce()
+					g.announcePorts(p.instance)
 				}
 			})
 		}

@@ -83,7 +83,7 @@ func watch(t *testing.T, cfg check.Config, ports map[string][]netip.AddrPort) *c
 	t.Helper()
 	cfg.Log = slog.New(slog.DiscardHandler)
 	g := check.New(cfg)
-	g.Set(map[string][]catalog.Check{web: nil})
+	g.Set(web, check.Instance{})
 	g.Watch(t.Context(), ports)
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
@@ -209,7 +209,7 @@ func TestWatchAnnounces(t *testing.T) {
 			t.Errorf("told after %s", took)
 		}
 		// Without the port nothing is known of it.
-		g.Watch(t.Context(), nil)
+		g.Watch(t.Context(), map[string][]netip.AddrPort{web: nil})
 		if got := says(g); got != nil {
 			t.Errorf("without ports: %v", got)
 		}

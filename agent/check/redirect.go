@@ -28,18 +28,10 @@ type Hop struct {
 	To netip.AddrPort
 }
 
-// FollowRedirects sets the HTTP checks that follow redirects, by instance and check name. Call it before Set.
-func (g *Group) FollowRedirects(checks map[string]map[string]Redirects) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-
-	g.redirects = checks
-}
-
 // dialerFor returns the dialer for one run of a check.
 func (g *Group) dialerFor(instance string, e *entry) *dialer {
 	g.mu.Lock()
-	redirects, follows := g.redirects[instance][e.check.Name]
+	redirects, follows := g.instances[instance].Redirects[e.check.Name]
 	g.mu.Unlock()
 
 	d := g.dialer.in(e.network)

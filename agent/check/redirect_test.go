@@ -120,8 +120,7 @@ func TestRedirects(t *testing.T) {
 	delete(follow, "disabled")
 
 	group := run(t, config)
-	group.FollowRedirects(map[string]map[string]check.Redirects{web: follow})
-	group.Set(map[string][]catalog.Check{web: checks})
+	group.Set(web, check.Instance{Checks: checks, Redirects: follow})
 
 	for i, row := range rows {
 		until(t, group, func(check.State) bool { return ran(group.States(web)[i]) })

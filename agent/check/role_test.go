@@ -22,7 +22,7 @@ func TestRoleSurvivesOnlyARestart(t *testing.T) {
 		}
 	}
 	want("before the checks are set", primary, "primary")
-	g.Set(map[string][]catalog.Check{web: primary})
+	g.Set(web, check.Instance{Checks: primary})
 	want("after a restart", primary, "primary")
 
 	if g.RoleChecked(web, primary) {
@@ -35,9 +35,8 @@ func TestRoleSurvivesOnlyARestart(t *testing.T) {
 
 	want("for another role", []catalog.Check{{Name: "leader", Role: "replica", TTL: primary[0].TTL}}, "")
 
-	g.Set(nil)
-	g.Vouch(map[string]bool{web: true})
+	g.Remove(web)
 	want("after its removal", primary, "")
-	g.Set(map[string][]catalog.Check{web: primary})
+	g.Set(web, check.Instance{Checks: primary, Vouched: true})
 	want("when it is defined again, and vouched for", primary, "")
 }

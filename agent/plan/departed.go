@@ -20,14 +20,14 @@ func DepartedTopics(departed []catalog.Name) (topics []view.Topic) {
 // keepDeparted adds what mesh-proxy needs for services that recently lost their last port on this host: the
 // current policy, which it enforces on their open connections, and the mesh listener, for calls that are already on their way.
 // Problems aren't reported, because the services no longer run here. A policy that can't be read denies everything.
-func keepDeparted(b *builder, config *proxy.Config) {
+func keepDeparted(b *builder, config *proxy.Config, hasPolicy func(catalog.Name) bool) {
 	departed := b.in.Departed
 	if len(departed) == 0 {
 		return
 	}
 	for _, service := range departed {
 		i, found := slices.BinarySearchFunc(config.Policies, service, func(p proxy.Policy, n catalog.Name) int { return p.Service.Compare(n) })
-		if !found {
+		if !found && !hasPolicy(service) {
 			policy, _ := memo(b, "policy settings", service, policySettings)
 			config.Policies = slices.Insert(config.Policies, i, policy)
 		}

@@ -45,24 +45,38 @@ func ForwardName(d catalog.Definition, network string) string {
 	return name
 }
 
-// egress adds the forward proxies, and returns the rules if this host needs them.
-func (b *builder) egress(definitions []catalog.Definition) []catalog.Egress {
-	calls, gateway := false, false
+// egressUse says whether some services call external hosts, and whether they are egress gateways.
+type egressUse struct{ calls, gateway bool }
+
+func (u egressUse) or(other egressUse) egressUse {
+	return egressUse{u.calls || other.calls, u.gateway || other.gateway}
+}
+
+// forwardProxies adds the forward proxies, and returns how the definitions use egress rules.
+func (b *builder) forwardProxies(definitions []catalog.Definition) (use egressUse) {
 	for _, d := range definitions {
-		if gateway = gateway || b.place(d).Egress; d.ForwardProxy != nil {
+		if d.ForwardProxy != nil {
 			b.forward(d)
 		}
-		calls = calls || d.CallsOutside()
+
+		use = use.or(egressUse{calls: d.CallsOutside(), gateway: b.place(d).Egress})
 	}
-	if !calls && !gateway {
+
+	return use
+}
+
+// egress returns the rules if this host needs them, and adds the policies that they need.
+func (b *builder) egress(use egressUse, hasPolicy func(catalog.Name) bool) []catalog.Egress {
+	if use == (egressUse{}) {
 		return nil
 	}
+
 	rules, unreadable := readEgress(b.view)
 	if unreadable != "" {
 		b.problem("egress "+unreadable, "cannot parse the rule, so all external names are denied; this agent may be older than the servers")
 	}
 	for _, service := range DirectEgress(rules) {
-		if _, done := b.policies[service]; calls && !done {
+		if use.calls && !hasPolicy(service) {
 			b.policies[service] = b.policy(service)
 		}
 	}

@@ -1,9 +1,9 @@
 package plan
 
 // Computed returns how many computations all builds have run.
-func (inc *Incremental) Computed() int { return int(inc.graph.computed) }
+func (inc *Incremental) Computed() int { return int(inc.shared.computed) }
 
 // Cached returns how many computations, topics and rosters are being kept.
 func (inc *Incremental) Cached() int {
-	return len(inc.graph.nodes) + len(inc.graph.view.topics) + len(inc.graph.view.rosters)
+	return len(inc.services) + len(inc.host.graph.nodes) + len(inc.shared.readers) + len(inc.shared.rosters) + len(inc.listeners.users)
 }

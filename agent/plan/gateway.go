@@ -113,17 +113,38 @@ func (b *builder) holderOf(address, network string) string {
 	if network == "" && sharePort(address, b.in.MeshListen) {
 		return "the mesh port"
 	}
-	for _, l := range sorted(b.listeners) {
-		if l.Network == network && sharePort(address, l.Address) {
-			return l.Name
+	var listeners []string
+	var application *proxy.Inbound
+
+	inspect := func(config *proxy.Config) {
+		for i := range config.Listeners {
+			if l := &config.Listeners[i]; l.Network == network && sharePort(address, l.Address) {
+				listeners = append(listeners, l.Name)
+			}
+		}
+
+		for i := range config.Inbounds {
+			in := &config.Inbounds[i]
+			if in.Network == network && in.Outside == nil && sharePort(address, in.Local) && (application == nil || in.ServerName < application.ServerName) {
+				application = in
+			}
 		}
 	}
-	for _, in := range sorted(b.inbounds) {
-		if in.Network == network && in.Outside == nil && sharePort(address, in.Local) {
-			return "the application of " + in.Service.Name
-		}
+
+	inspect(&proxy.Config{Listeners: sorted(b.listeners)})
+
+	for _, s := range b.sections {
+		inspect(&s.config)
 	}
-	return ""
+
+	switch {
+	case len(listeners) > 0:
+		return slices.Min(listeners)
+	case application != nil:
+		return "the application of " + application.Service.Name
+	default:
+		return ""
+	}
 }
 
 func sharePort(a, b string) bool {

@@ -1,34 +1,36 @@
 package plan
 
 import (
+	"cmp"
 	"reflect"
 	"slices"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/proxy"
 )
 
 // Incremental builds successive plans for one host, and recomputes only what their inputs change. The zero value is ready to use. It
 // is not safe for concurrent use.
 //
-// A plan has two stages. The layout decides which listeners, inbounds, clusters and policies exist, and their settings. Each cluster's
-// members and each policy's intentions change far more often, so they are computed separately and filled in.
+// Each service has its own section of the plan, and the host has one for everything else.
 type Incremental struct {
-	graph  *graph
-	local  Inputs // the untracked inputs of layout
-	layout layout
-	config proxy.Config
-}
+	shared *sharedInputs
+	local  Inputs // the untracked inputs of the sections
 
-// layout is a plan without members and intentions.
-type layout struct {
-	dependencies node
-	config       proxy.Config
-	problems     []Problem
-	// members and policies are parallel to the lists in config. A cluster that needs no members has a nil node.
-	members, policies []*node
-	aliases           map[catalog.Name][]portAlias
+	// services has the sections by service. Gateways compete for names, so they share the section of the zero name.
+	services map[catalog.Name]*section
+	order    []*section // services, sorted
+	host     *section
+
+	listeners merged[proxy.Listener]
+	inbounds  merged[proxy.Inbound]
+	clusters  merged[proxy.Cluster]
+	policies  merged[proxy.Policy]
+
+	config   proxy.Config
+	problems []Problem
 }
 
 // Build returns the plan, and its problems. The lists of the plan are sorted by name.
@@ -42,126 +44,89 @@ func (inc *Incremental) Build(in Inputs) (proxy.Config, []Problem) {
 	local.View, local.Listing = nil, nil
 	local.Offline, local.Bundle = false, ca.Bundle{}
 
-	settings := local
-	settings.Definitions, settings.Places, settings.Departed = nil, nil, nil
-	settings.SwappedPorts, settings.Dialed, settings.Routed = nil, nil, nil
-	settings.Uses, settings.Captured, settings.Adopted = nil, nil, nil
+	settings := commonInputs(local)
+	settings.Adopted, settings.Routed, settings.Dialed = nil, nil, nil
 
-	first := inc.graph == nil || !reflect.DeepEqual(settings, inc.graph.settings)
+	first := inc.shared == nil || !reflect.DeepEqual(settings, inc.shared.settings)
 	if first {
-		inc.graph = newGraph(settings)
+		*inc = Incremental{shared: newSharedInputs(settings, in), services: map[catalog.Name]*section{}}
+		inc.host = &section{graph: newGraph(inc.shared)}
 	}
 
-	localChanged := first || !reflect.DeepEqual(local, inc.local)
-	viewChanged := inc.graph.view.advance(in)
-	inc.local = local
+	inc.shared.advance(in)
 
-	switch {
-	case localChanged || viewChanged && inc.graph.outdated(&inc.layout.dependencies):
-		inc.layout = newLayout(inc.graph, local)
-		inc.fillAll()
-		inc.graph.sweep()
-	case viewChanged:
-		inc.config.Clusters = refill(inc.graph, inc.config.Clusters, inc.layout.members, inc.layout.cluster)
-		inc.config.Policies = refill(inc.graph, inc.config.Policies, inc.layout.policies, inc.layout.policy)
-		inc.graph.sweep()
+	if first || !listdiff.Identical(local.Definitions, inc.local.Definitions) || !reflect.DeepEqual(local, inc.local) {
+		inc.distribute(local)
 	}
 
+	for _, s := range inc.order {
+		if inc.update(s, s.layOut) {
+			inc.host.stale = true
+		}
+	}
+
+	if inc.update(inc.host, inc.layOutHost) {
+		inc.collectSettings()
+	}
+
+	inc.config.Listeners, inc.config.Inbounds = inc.listeners.commit(listenerName), inc.inbounds.commit(inboundName)
+	inc.config.Clusters, inc.config.Policies = inc.clusters.commit(clusterName), inc.policies.commit(policyName)
 	inc.config.Position = in.View.Position()
+
 	if !inc.config.Bundle.Equal(in.Bundle) {
 		inc.config.Bundle = in.Bundle
 	}
 
-	return inc.config, inc.layout.problems
+	return inc.config, inc.problems
 }
 
-func newLayout(g *graph, local Inputs) (l layout) {
-	b := newBuilder(g, local)
-	g.record(&l.dependencies, func() { l.config = layOut(b) })
+// commonInputs returns the untracked inputs that all sections depend on.
+func commonInputs(local Inputs) Inputs {
+	local.Definitions, local.Places, local.Uses, local.Captured = nil, nil, nil, nil
+	local.Departed, local.SwappedPorts = nil, nil
 
-	l.problems = slices.Clip(b.problems)
-	l.aliases = b.aliases
-	l.members = make([]*node, len(l.config.Clusters))
+	return local
+}
 
-	for i := range l.members {
-		if from, ok := b.members[l.config.Clusters[i].Name]; ok {
-			l.members[i] = nodeFor(g, "members", from, readMembers)
-		}
+// update brings a section and its part of the plan up to date, and reports whether it has a new layout.
+func (inc *Incremental) update(s *section, layOut func(*graph) layout) bool {
+	if !s.stale && s.graph.view.affected != inc.shared.round {
+		return false
 	}
 
-	for _, policy := range l.config.Policies {
-		l.policies = append(l.policies, nodeFor(g, "policy", policy.Service, readPolicy))
-	}
+	before := s.config
+	laidOut := s.update(layOut)
+	inc.replace(&before, &s.config)
 
-	return l
+	return laidOut
 }
 
-func (l *layout) cluster(i int) proxy.Cluster {
-	if l.members[i] == nil {
-		return l.config.Clusters[i]
-	}
-
-	return valueOf[members](l.members[i]).fill(l.config.Clusters[i])
+func (inc *Incremental) replace(before, after *proxy.Config) {
+	inc.listeners.replace(before.Listeners, after.Listeners, listenerName)
+	inc.inbounds.replace(before.Inbounds, after.Inbounds, inboundName)
+	inc.clusters.replace(before.Clusters, after.Clusters, clusterName)
+	inc.policies.replace(before.Policies, after.Policies, policyName)
 }
 
-func (l *layout) policy(i int) proxy.Policy {
-	policy := l.config.Policies[i]
-	stored := valueOf[proxy.Policy](l.policies[i])
+// collectSettings takes everything but the merged lists from the host's section, and collects the problems.
+func (inc *Incremental) collectSettings() {
+	before, next := inc.config, inc.host.config
 
-	policy.Facts = stored.Facts
-	policy.Intentions = withAliases(stored.Intentions, l.aliases[policy.Service])
-	policy.Observed = withAliases(stored.Observed, l.aliases[policy.Service])
-
-	return policy
-}
-
-// refill replaces the elements whose nodes have changed, in a copy of list. It returns list itself if there are none.
-func refill[T any](g *graph, list []T, nodes []*node, element func(int) T) []T {
-	copied := false
-
-	for i, n := range nodes {
-		if n == nil || !g.refresh(n) {
-			continue
-		}
-
-		if !copied {
-			list = slices.Clone(list)
-			copied = true
-		}
-
-		list[i] = element(i)
-	}
-
-	return list
-}
-
-// fillAll makes the plan for a new layout.
-func (inc *Incremental) fillAll() {
-	before, next := inc.config, inc.layout.config
 	next.Bundle = before.Bundle
-
-	next.Clusters = slices.Clone(next.Clusters)
-	for i := range next.Clusters {
-		next.Clusters[i] = inc.layout.cluster(i)
-	}
-
-	next.Policies = slices.Clone(next.Policies)
-	for i := range next.Policies {
-		next.Policies[i] = inc.layout.policy(i)
-	}
-
-	next.Clusters = reuseEach(before.Clusters, next.Clusters, func(c *proxy.Cluster) string { return c.Name })
-	next.Policies = reuseEach(before.Policies, next.Policies, func(p *proxy.Policy) catalog.Name { return p.Service })
-	next.Listeners = reuseEach(before.Listeners, next.Listeners, func(l *proxy.Listener) string { return l.Name })
-	next.Inbounds = reuseEach(before.Inbounds, next.Inbounds, func(in *proxy.Inbound) string { return in.ServerName })
-	next.Gateways = reuseEach(before.Gateways, next.Gateways, func(g *proxy.Gateway) catalog.Name { return g.Spec.Ref() })
-	next.Exports = reuseEach(before.Exports, next.Exports, func(e *proxy.Export) catalog.Name { return e.Service })
+	next.Gateways = reuse(before.Gateways, next.Gateways)
+	next.Exports = reuse(before.Exports, next.Exports)
 	next.Peers = reuse(before.Peers, next.Peers)
 	next.Egress = reuse(before.Egress, next.Egress)
 	next.StaleCallers = reuse(before.StaleCallers, next.StaleCallers)
 	next.Roles = reuse(before.Roles, next.Roles)
-
 	inc.config = next
+
+	var problems []Problem
+	for _, s := range inc.order {
+		problems = append(problems, s.layout.problems...)
+	}
+
+	inc.problems = slices.Clip(append(problems, inc.host.layout.problems...))
 }
 
 func reuse[T any](before, next T) T {
@@ -172,29 +137,17 @@ func reuse[T any](before, next T) T {
 	return next
 }
 
-// reuseEach replaces the unchanged elements of next with those in before. It returns before if the lists are equal.
-func reuseEach[T any, Name comparable](before, next []T, name func(*T) Name) []T {
-	indexes := make(map[Name]int, len(before))
-	for i := range before {
-		indexes[name(&before[i])] = i
-	}
+// hasPolicy reports whether a service's own section has its policy.
+func (inc *Incremental) hasPolicy(service catalog.Name) bool {
+	s := cmp.Or(inc.services[service], inc.services[catalog.Name{}])
 
-	equal := len(next) > 0 && len(before) == len(next)
+	return s != nil && slices.ContainsFunc(s.config.Policies, func(p proxy.Policy) bool { return p.Service == service })
+}
 
-	for i := range next {
-		old, existed := indexes[name(&next[i])]
+// layOutHost returns the layout of what belongs to no single service, or depends on all of them.
+func (inc *Incremental) layOutHost(g *graph) layout {
+	in := inc.local
+	in.Definitions, in.Places, in.Uses, in.Captured = nil, nil, nil, nil
 
-		unchanged := existed && reflect.DeepEqual(&before[old], &next[i])
-		if unchanged {
-			next[i] = before[old]
-		}
-
-		equal = equal && unchanged && old == i
-	}
-
-	if equal {
-		return before
-	}
-
-	return next
+	return newLayout(g, in, func(b *builder) proxy.Config { return layOutHost(b, inc) })
 }

@@ -154,7 +154,7 @@ func TestWorkIsProportionalToTheChange(t *testing.T) {
 
 	shape := hostShape{services: 30, callers: 2, upstreams: 2, instances: 5}
 
-	for change, want := range map[string]int{"unrelated": 0, "deny": 2, "drain": 2 * shape.callers, "policy": 2 + 5*shape.callers} {
+	for change, want := range map[string]int{"unrelated": 0, "deny": 2, "drain": 2 * shape.callers, "policy": 1 + 7*shape.callers} {
 		var incremental plan.Incremental
 
 		in := shape.inputs()
@@ -191,6 +191,27 @@ func TestWorkIsProportionalToTheChange(t *testing.T) {
 		if incremental.Cached() != fresh.Cached() {
 			t.Errorf("%s: %d cache entries remain without services, want %d", change, incremental.Cached(), fresh.Cached())
 		}
+	}
+}
+
+func TestNewServiceLeavesTheOthersAlone(t *testing.T) {
+	t.Parallel()
+
+	computations := func(services int) int {
+		var incremental plan.Incremental
+
+		in := hostShape{services: services, callers: 2, upstreams: 2, instances: 5}.inputs()
+		incremental.Build(in)
+		before := incremental.Computed()
+
+		in.Definitions = append(slices.Clone(in.Definitions), catalog.Definition{Name: "new", Port: 80})
+		incremental.Build(in)
+
+		return incremental.Computed() - before
+	}
+
+	if small, large := computations(5), computations(50); small != large || large > 10 {
+		t.Errorf("ran %d computations next to 5 services, and %d next to 50", small, large)
 	}
 }
 

@@ -35,6 +35,11 @@ func staleCallers(seen View, policies map[catalog.Name]proxy.Policy) (all []ca.H
 		}
 	}
 
+	return sortedKeys(all)
+}
+
+// sortedKeys sorts a list in place, and removes its duplicates.
+func sortedKeys(all []ca.Hash) []ca.Hash {
 	slices.SortFunc(all, func(a, b ca.Hash) int { return bytes.Compare(a[:], b[:]) })
 
 	return slices.Compact(all)

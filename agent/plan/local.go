@@ -128,6 +128,16 @@ func listenAddress(u catalog.Upstream) string {
 	return join(u.LocalAddress, u.LocalPort)
 }
 
+// boundAt returns the key of an upstream's address in builder.bound.
+func boundAt(u catalog.Upstream, network string) string {
+	where := listenAddress(u) + "@" + network
+	if u.Protocol == catalog.ProtocolUDP {
+		where += "/udp"
+	}
+
+	return where
+}
+
 // upstream adds one listener of a local service and the cluster behind it.
 func (b *builder) upstream(d catalog.Definition, u catalog.Upstream) {
 	source, destination, place := d.Ref(), u.Ref(), b.place(d)
@@ -139,10 +149,7 @@ func (b *builder) upstream(d catalog.Definition, u catalog.Upstream) {
 		Name: ListenerName(source, u, place.Network), Kind: proxy.ListenUpstream,
 		Address: listenAddress(u), SocketMode: u.LocalSocketMode, Source: b.identity(source), Network: place.Network,
 	}
-	where := listener.Address + "@" + place.Network
-	if u.Protocol == catalog.ProtocolUDP {
-		where += "/udp"
-	}
+	where := boundAt(u, place.Network)
 	if other, taken := b.bound[where]; !taken {
 		b.bound[where] = listener.Name
 		listener.Cluster = b.upstreamCluster(source, u)

@@ -9,13 +9,11 @@ import (
 // graph caches computations across builds, and repeats one only if something that it read has changed. Dependencies are recorded, not
 // declared: a computation can reach the view only through a reader, and other computations only through memo.
 type graph struct {
-	view *reader
-	// settings are the inputs that every computation may use. A change to them discards the graph.
-	settings Inputs
-	nodes    map[any]*node
-	// round counts the builds, and computed counts the computations that they ran.
-	round, computed uint64
-	running         *node
+	*sharedInputs
+
+	view    *reader
+	nodes   map[any]*node
+	running *node
 }
 
 // node is a cached computation.
@@ -35,8 +33,8 @@ type nodeKey[Args comparable] struct {
 	args Args
 }
 
-func newGraph(settings Inputs) *graph {
-	g := &graph{settings: settings, nodes: map[any]*node{}}
+func newGraph(shared *sharedInputs) *graph {
+	g := &graph{sharedInputs: shared, nodes: map[any]*node{}}
 	g.view = newReader(g)
 
 	return g

@@ -10,12 +10,12 @@
 package plan
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
 	"slices"
 
 	"github.com/meshd/meshd/agent/ondemand"
+	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
@@ -88,7 +88,7 @@ func (p Problem) Subject() string { return proxy.Slug(p.Where) }
 func Topics(definitions []catalog.Definition) []view.Topic {
 	topics := map[view.Topic]bool{view.Roots(): true, view.Bundles(): true, view.Node(): true, view.Servers(): true}
 	for _, d := range definitions {
-		if len(d.WithDefaults().Ports) > 0 {
+		if source.HasPorts(&d) {
 			topics[view.Intentions(d.Ref())], topics[view.Traffic(d.Ref())] = true, true
 		}
 		if d.Gateway != nil {
@@ -101,9 +101,7 @@ func Topics(definitions []catalog.Definition) []view.Topic {
 			topics[view.Exports(d.Ref())] = true
 		}
 	}
-	return slices.SortedFunc(maps.Keys(topics), func(a, b view.Topic) int {
-		return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Name, b.Name), cmp.Compare(a.Source, b.Source))
-	})
+	return slices.SortedFunc(maps.Keys(topics), view.Topic.Compare)
 }
 
 func newBuilder(g *graph, in Inputs) *builder {
@@ -116,55 +114,93 @@ func newBuilder(g *graph, in Inputs) *builder {
 	}
 }
 
-// layOut returns the plan without members and intentions; see Incremental.
-func layOut(b *builder) proxy.Config {
-	in := b.in
-	definitions := slices.Clone(in.Definitions)
-	for i := range definitions {
-		definitions[i] = definitions[i].WithDefaults()
-	}
-	slices.SortFunc(definitions, func(a, b catalog.Definition) int {
-		return cmp.Or(a.Ref().Compare(b.Ref()), cmp.Compare(a.ID, b.ID))
-	})
+// layOutServices returns the part of the plan that belongs to some services, without members and intentions; see section.
+func layOutServices(b *builder) proxy.Config {
+	definitions := b.in.Definitions
+
 	for _, d := range definitions {
 		served := b.withAlias(d)
 		b.inbound(served)
 		b.callee(served)
 		b.gateway(d)
 	}
+
 	b.shareAliasPolicies(definitions)
+
 	for _, d := range definitions {
 		for _, u := range d.Upstreams {
 			b.upstream(d, u)
 		}
 	}
+
 	b.captured()
-	ingresses := b.ingresses(definitions)
+	b.summary.ingresses = b.ingresses(definitions)
+
 	for _, name := range slices.SortedFunc(maps.Keys(b.policies), catalog.Name.Compare) {
 		b.remotes(name)
 	}
-	rules := b.egress(definitions)
-	if len(b.inbounds) > 0 {
-		b.listeners[MeshListener] = proxy.Listener{Name: MeshListener, Kind: proxy.ListenMesh, Address: in.MeshListen}
+
+	b.summary.egress = b.forwardProxies(definitions)
+	b.summary.roles, b.summary.gateways = usedRoles(b), b.gateways
+
+	return b.lists()
+}
+
+// layOutHost is like layOutServices, for the rest of the plan. The other sections must be up to date.
+func layOutHost(b *builder, inc *Incremental) proxy.Config {
+	var total summary
+	var stale []ca.Hash
+	var gatewayDefinitions []catalog.Definition
+
+	serves := false
+	b.sections = inc.order
+
+	for _, s := range inc.order {
+		total.egress, total.roles = total.egress.or(s.layout.summary.egress), total.roles.or(s.layout.summary.roles)
+		stale = append(stale, s.config.StaleCallers...)
+		serves = serves || len(s.config.Inbounds) > 0
 	}
-	b.gatewayListeners(definitions)
-	others, exports := b.peering(definitions)
-	b.ingressListeners(ingresses)
+
+	if s := inc.services[catalog.Name{}]; s != nil {
+		gatewayDefinitions, total.ingresses = s.in.Definitions, slices.Clone(s.layout.summary.ingresses)
+		b.gateways = s.layout.summary.gateways
+	}
+
+	rules := b.egress(total.egress, inc.hasPolicy)
+	if serves {
+		b.listeners[MeshListener] = proxy.Listener{Name: MeshListener, Kind: proxy.ListenMesh, Address: b.in.MeshListen}
+	}
+
+	b.gatewayListeners(gatewayDefinitions)
+	others, exports := b.peering(gatewayDefinitions)
+	b.ingressListeners(total.ingresses)
+
 	drains, problems := memo(b, "drains", view.Node(), readDrains)
 	b.problems = append(b.problems, problems...)
+
+	config := b.lists()
+	config.TrustDomain, config.Zone, config.AccessLog, config.Limits = b.in.TrustDomain, b.in.Zone, b.in.AccessLog, b.in.Limits
+	config.Tracing, config.RouteMetrics, config.SwappedPorts = b.in.Tracing, b.in.RouteMetrics, b.in.SwappedPorts
+	config.Peers, config.Exports, config.Egress, config.Drains = others, exports, rules, drains
+	config.StaleCallers = sortedKeys(append(stale, config.StaleCallers...))
+	config.Roles = hostRoles(b, total.roles.or(usedRoles(b)))
+
+	keepDeparted(b, &config, inc.hasPolicy)
+
+	return config
+}
+
+// lists returns a plan with what the builder has collected.
+func (b *builder) lists() proxy.Config {
 	config := proxy.Config{
-		Peers: others, Exports: exports,
-		TrustDomain: in.TrustDomain, Zone: in.Zone, AccessLog: in.AccessLog, Limits: in.Limits,
-		Listeners: sorted(b.listeners), Inbounds: sorted(b.inbounds), Clusters: sorted(b.clusters), Tracing: in.Tracing,
-		RouteMetrics: in.RouteMetrics,
-		Gateways:     sorted(b.gateways), Egress: rules, Drains: drains, StaleCallers: staleCallers(b.view, b.policies),
+		Listeners: sorted(b.listeners), Inbounds: sorted(b.inbounds), Clusters: sorted(b.clusters), Gateways: sorted(b.gateways),
+		StaleCallers: staleCallers(b.view, b.policies),
 	}
+
 	for _, name := range slices.SortedFunc(maps.Keys(b.policies), catalog.Name.Compare) {
 		config.Policies = append(config.Policies, b.policies[name])
 	}
-	config.SwappedPorts = in.SwappedPorts
-	config.Roles = hostRoles(b, config)
-	keepDeparted(b, &config)
+
 	return config
 }
 
@@ -179,7 +215,7 @@ func sorted[T any](m map[string]T) []T {
 	return all
 }
 
-// builder is the state of one computation. Only the layout's builder has the maps, and the host's services.
+// builder is the state of one computation. Only a layout's builder has the maps, and its section's services.
 type builder struct {
 	// in lacks View, Listing and Offline, which must be read through view.
 	in    Inputs
@@ -199,6 +235,9 @@ type builder struct {
 	unreadable map[records]bool
 	called     map[string]bool // the clusters that an upstream names
 	problems   []Problem
+	summary    summary
+	// sections are the sections of the services. Only the host's layout has them.
+	sections []*section
 }
 
 func (b *builder) problem(where, format string, args ...any) {

@@ -30,8 +30,7 @@ func (b *builder) policy(ref catalog.Name) proxy.Policy {
 // ServicePolicy returns the policy of one local service without building a plan. It ignores problems, which the plan reports.
 func ServicePolicy(seen *view.Snapshot, trustDomain string, service catalog.Name) proxy.Policy {
 	in := Inputs{TrustDomain: trustDomain, View: seen}
-	g := newGraph(in)
-	g.view.advance(in)
+	g := newGraph(newSharedInputs(in, in))
 
 	return valueOf[proxy.Policy](nodeFor(g, "policy", service, readPolicy))
 }

@@ -2,7 +2,6 @@ package plan
 
 import (
 	"iter"
-	"maps"
 
 	"github.com/meshd/meshd/agent/view"
 )
@@ -14,17 +13,36 @@ type View interface {
 	Items(view.Topic) iter.Seq2[string, []byte]
 }
 
-// reader gives computations the inputs that change often, and records each access as a dependency of the running one.
-type reader struct {
-	graph   *graph
-	current Inputs
-
-	topics                      map[view.Topic]*trackedInput
-	directory, listing, offline trackedInput
+// sharedInputs is the state that the graphs of one plan have in common.
+type sharedInputs struct {
+	// settings are the inputs that every computation may use. A change to them discards the graphs.
+	settings Inputs
+	current  Inputs
+	// readers has the readers that depend on each topic.
+	readers map[view.Topic]map[*reader]bool
 	// rosters holds the latest roster of each destination, for its other callers and its next version.
 	rosters map[string]*sharedRoster
+	// round counts the builds, and computed counts the computations that they ran.
+	round, computed uint64
+}
+
+// The tracked inputs other than topics are tracked as topics of these kinds.
+const (
+	kindDirectory = "#directory"
+	kindListing   = "#listing"
+	kindOffline   = "#offline"
+)
+
+// reader gives computations the inputs that change often, and records each access as a dependency of the running one.
+type reader struct {
+	graph  *graph
+	topics map[view.Topic]*trackedInput
+	// rosters has the entries of sharedInputs.rosters that the graph uses.
+	rosters map[string]*trackedInput
 	// resolved caches this round's results of roster.
 	resolved map[records]*roster
+	// affected is the last round in which one of the topics changed.
+	affected uint64
 }
 
 // trackedInput is a topic, or another input, that a computation has read.
@@ -43,52 +61,63 @@ type read struct {
 }
 
 type sharedRoster struct {
-	usage  trackedInput
+	users  int
 	latest *roster
 }
 
-func newReader(g *graph) *reader {
-	return &reader{
-		graph: g, current: Inputs{View: &view.Snapshot{}},
-		topics: map[view.Topic]*trackedInput{}, rosters: map[string]*sharedRoster{}, resolved: map[records]*roster{},
+func newSharedInputs(settings, first Inputs) *sharedInputs {
+	return &sharedInputs{
+		settings: settings, current: first, round: 1,
+		readers: map[view.Topic]map[*reader]bool{}, rosters: map[string]*sharedRoster{},
 	}
 }
 
-// advance starts a round with new inputs, and reports whether any that were read have changed.
-func (r *reader) advance(in Inputs) (changed bool) {
-	before := r.current
-	r.current = in
-	r.graph.round++
+func newReader(g *graph) *reader {
+	return &reader{graph: g, topics: map[view.Topic]*trackedInput{}, rosters: map[string]*trackedInput{}}
+}
 
-	mark := func(input *trackedInput, differs bool) {
-		if differs {
-			input.changed = r.graph.round
-			changed = true
-		}
+// advance starts a round with new inputs, and marks the readers that they affect. Their graphs must be updated in this round.
+func (s *sharedInputs) advance(in Inputs) {
+	before := s.current
+	s.current = in
+	s.round++
+
+	if in.View.Directory() != before.View.Directory() {
+		s.mark(view.Topic{Kind: kindDirectory}, nil)
 	}
 
-	mark(&r.directory, in.View.Directory() != before.View.Directory())
-	mark(&r.listing, in.Listing != before.Listing)
-	mark(&r.offline, in.Offline != before.Offline)
+	if in.Listing != before.Listing {
+		s.mark(view.Topic{Kind: kindListing}, nil)
+	}
+
+	if in.Offline != before.Offline {
+		s.mark(view.Topic{Kind: kindOffline}, nil)
+	}
 
 	for topic := range in.View.TouchedTopics(before.View) {
-		input := r.topics[topic]
-		if input == nil {
-			continue
-		}
-
-		input.keys = nil
-		if in.View.Has(topic) == before.View.Has(topic) {
-			input.keys = map[string]bool{}
+		switch {
+		case len(s.readers[topic]) == 0:
+		case in.View.Has(topic) != before.View.Has(topic):
+			s.mark(topic, nil)
+		default:
+			keys := map[string]bool{}
 			for key := range in.View.ChangedKeys(before.View, topic) {
-				input.keys[key] = true
+				keys[key] = true
+			}
+
+			if len(keys) > 0 {
+				s.mark(topic, keys)
 			}
 		}
-
-		mark(input, input.keys == nil || len(input.keys) > 0)
 	}
+}
 
-	return changed
+// mark records that some items of a topic have changed, or the topic as a whole if keys is nil.
+func (s *sharedInputs) mark(topic view.Topic, keys map[string]bool) {
+	for r := range s.readers[topic] {
+		r.affected = s.round
+		r.topics[topic].changed, r.topics[topic].keys = s.round, keys
+	}
 }
 
 // changed reports whether a read has a different result in this round. It also keeps the input from being swept.
@@ -100,9 +129,35 @@ func (r *reader) changed(one read) bool {
 }
 
 func (r *reader) sweep() {
-	maps.DeleteFunc(r.topics, func(_ view.Topic, input *trackedInput) bool { return input.used != r.graph.round })
-	maps.DeleteFunc(r.rosters, func(_ string, shared *sharedRoster) bool { return shared.usage.used != r.graph.round })
-	clear(r.resolved)
+	shared := r.graph.sharedInputs
+
+	for topic, input := range r.topics {
+		if input.used == shared.round {
+			continue
+		}
+
+		delete(r.topics, topic)
+		delete(shared.readers[topic], r)
+
+		if len(shared.readers[topic]) == 0 {
+			delete(shared.readers, topic)
+		}
+	}
+
+	for service, usage := range r.rosters {
+		if usage.used == shared.round {
+			continue
+		}
+
+		delete(r.rosters, service)
+
+		shared.rosters[service].users--
+		if shared.rosters[service].users == 0 {
+			delete(shared.rosters, service)
+		}
+	}
+
+	r.resolved = nil
 }
 
 func (r *reader) note(one read) {
@@ -115,6 +170,12 @@ func (r *reader) tracked(topic view.Topic) *trackedInput {
 	if input == nil {
 		input = &trackedInput{}
 		r.topics[topic] = input
+
+		if r.graph.readers[topic] == nil {
+			r.graph.readers[topic] = map[*reader]bool{}
+		}
+
+		r.graph.readers[topic][r] = true
 	}
 
 	return input
@@ -123,52 +184,63 @@ func (r *reader) tracked(topic view.Topic) *trackedInput {
 // Has implements View.
 func (r *reader) Has(topic view.Topic) bool {
 	r.note(read{input: r.tracked(topic)})
-	return r.current.View.Has(topic)
+	return r.graph.current.View.Has(topic)
 }
 
 // Get implements View.
 func (r *reader) Get(topic view.Topic, key string) ([]byte, bool) {
 	r.note(read{input: r.tracked(topic), key: key})
-	return r.current.View.Get(topic, key)
+	return r.graph.current.View.Get(topic, key)
 }
 
 // Items implements View.
 func (r *reader) Items(topic view.Topic) iter.Seq2[string, []byte] {
 	r.note(read{input: r.tracked(topic), all: true})
-	return r.current.View.Items(topic)
+	return r.graph.current.View.Items(topic)
 }
 
 // Directory returns the virtual addresses. They change with any service in the mesh, so read them in a small memo.
 func (r *reader) Directory() *view.Directory {
-	r.note(read{input: &r.directory})
-	return r.current.View.Directory()
+	r.note(read{input: r.tracked(view.Topic{Kind: kindDirectory})})
+	return r.graph.current.View.Directory()
 }
 
 // Listing returns Inputs.Listing. It changes with any instance in the mesh, so read it in a small memo.
 func (r *reader) Listing() *view.Listing {
-	r.note(read{input: &r.listing})
-	return r.current.Listing
+	r.note(read{input: r.tracked(view.Topic{Kind: kindListing})})
+	return r.graph.current.Listing
 }
 
 // Offline returns Inputs.Offline.
 func (r *reader) Offline() bool {
-	r.note(read{input: &r.offline})
-	return r.current.Offline
+	r.note(read{input: r.tracked(view.Topic{Kind: kindOffline})})
+	return r.graph.current.Offline
 }
 
 // roster returns a service's instances. Callers whose topics have identical records share the result.
 func (r *reader) roster(of records) *roster {
-	shared := r.rosters[of.service()]
+	service := of.service()
+
+	shared := r.graph.rosters[service]
 	if shared == nil {
 		shared = &sharedRoster{latest: &roster{}}
-		r.rosters[of.service()] = shared
+		r.graph.rosters[service] = shared
+	}
+
+	if r.rosters[service] == nil {
+		r.rosters[service] = &trackedInput{}
+		shared.users++
 	}
 
 	r.note(read{input: r.tracked(of.topic), all: true})
-	r.note(read{input: &shared.usage})
+	r.note(read{input: r.rosters[service]})
+
+	if r.resolved == nil {
+		r.resolved = map[records]*roster{}
+	}
 
 	if r.resolved[of] == nil {
-		shared.latest = shared.latest.updated(r.current.View.Unsorted(of.topic), of.prefix)
+		shared.latest = shared.latest.updated(r.graph.current.View.Unsorted(of.topic), of.prefix)
 		r.resolved[of] = shared.latest
 	}
 
@@ -180,7 +252,7 @@ func (r *reader) instance(of records, node, id string) *record {
 	key := instancePrefix + node + "/" + id
 	data, _ := of.get(key)
 
-	if shared, ok := r.rosters[of.service()]; ok {
+	if shared, ok := r.graph.rosters[of.service()]; ok {
 		return shared.latest.decode(key, data)
 	}
 

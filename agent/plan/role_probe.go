@@ -10,19 +10,33 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
-// hostRoles returns the value of proxy.Config.Roles.
-func hostRoles(b *builder, config proxy.Config) *proxy.HostRoles {
-	calls := slices.ContainsFunc(config.Clusters, func(c proxy.Cluster) bool { return c.Roles != nil })
-	serves := slices.ContainsFunc(config.Policies, func(p proxy.Policy) bool {
-		_, declared := b.view.Get(view.Traffic(p.Service), itemRoles)
-		return declared
-	})
+// roleUse says whether some services call a service with roles, and whether they have roles themselves.
+type roleUse struct{ calls, serves bool }
 
-	if !calls && !serves {
+func (u roleUse) or(other roleUse) roleUse {
+	return roleUse{u.calls || other.calls, u.serves || other.serves}
+}
+
+func usedRoles(b *builder) (use roleUse) {
+	for _, c := range b.clusters {
+		use.calls = use.calls || c.Roles != nil
+	}
+
+	for service := range b.policies {
+		_, declared := b.view.Get(view.Traffic(service), itemRoles)
+		use.serves = use.serves || declared
+	}
+
+	return use
+}
+
+// hostRoles returns the value of proxy.Config.Roles.
+func hostRoles(b *builder, use roleUse) *proxy.HostRoles {
+	if use == (roleUse{}) {
 		return nil
 	}
 
-	return &proxy.HostRoles{Node: b.node(), Offline: calls && b.view.Offline()}
+	return &proxy.HostRoles{Node: b.node(), Offline: use.calls && b.view.Offline()}
 }
 
 // roleCandidates returns the value of proxy.ClusterRoles.Candidates.

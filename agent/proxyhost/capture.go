@@ -37,11 +37,6 @@ func (m *Manager) swappedPorts() []string {
 // servedListeners returns the listeners that need a socket, and whether the result may soon change without a signal.
 // Connections queue while a proxy restarts. If it has crashed, or stays down after an orderly stop, captured connections are refused.
 func (p *planner) servedListeners() (listeners []proxy.Listener, unsettled bool) {
-	for _, r := range p.m.cfg.CaptureRules() {
-		if _, known := p.sockets.networks[r.Network.Name()]; !known {
-			p.sockets.networks[r.Network.Name()] = r.Network
-		}
-	}
 	if len(p.inputs.Captured) == 0 || slices.ContainsFunc(p.m.cfg.Feed.Status(), func(s feed.ProxyStatus) bool { return s.State != feed.Draining }) {
 		p.proxyless = time.Time{}
 		return p.config.Listeners, false

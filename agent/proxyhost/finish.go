@@ -1,11 +1,12 @@
 package proxyhost
 
 import (
+	"cmp"
 	"maps"
 	"reflect"
-	"slices"
 
 	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 )
@@ -33,7 +34,7 @@ func (p *planner) finish(built proxy.Config) finished {
 
 	next := finished{built: built, ready: p.ready, config: built}
 
-	if identical(built.Policies, before.built.Policies) {
+	if listdiff.Identical(built.Policies, before.built.Policies) {
 		next.config.Policies, next.oversized = before.config.Policies, before.oversized
 	} else {
 		next.oversized = plan.FitPolicies(&next.config, p.inputs.View, feed.MaxPart)
@@ -41,7 +42,7 @@ func (p *planner) finish(built proxy.Config) finished {
 
 	next.gaps = p.m.envoyGaps(next.config)
 
-	if sameReady && identical(built.Inbounds, before.built.Inbounds) {
+	if sameReady && listdiff.Identical(built.Inbounds, before.built.Inbounds) {
 		next.config.Inbounds = before.config.Inbounds
 	} else {
 		plan.AddReadiness(&next.config, p.m.cfg.Node, p.ready)
@@ -49,7 +50,7 @@ func (p *planner) finish(built proxy.Config) finished {
 
 	// The feed validates every plan, but only after its sockets were opened and the previous plan's were closed.
 	if !sameSockets(built.Listeners, p.config.Listeners) {
-		if err := next.config.Validate(); err != nil {
+		if err := feed.ValidateAfter(*cmp.Or(p.fed, &proxy.Config{}), next.config); err != nil {
 			next.invalid = err.Error()
 		}
 	}
@@ -57,23 +58,28 @@ func (p *planner) finish(built proxy.Config) finished {
 	return next
 }
 
-// identical reports whether two lists share their memory. Plans are immutable, so such lists are equal.
-func identical[T any](a, b []T) bool {
-	return len(a) == len(b) && (len(a) == 0 || &a[0] == &b[0])
-}
-
 // sameContent reports whether two plans are known to differ only in their positions. It never compares long lists element by element.
 func sameContent(a, b proxy.Config) bool {
 	a.Position = b.Position
 
-	return identical(a.Clusters, b.Clusters) && identical(a.Policies, b.Policies) &&
-		identical(a.Listeners, b.Listeners) && identical(a.Inbounds, b.Inbounds) && reflect.DeepEqual(a, b)
+	return listdiff.Identical(a.Clusters, b.Clusters) && listdiff.Identical(a.Policies, b.Policies) &&
+		listdiff.Identical(a.Listeners, b.Listeners) && listdiff.Identical(a.Inbounds, b.Inbounds) && reflect.DeepEqual(a, b)
 }
 
 // sameSockets reports whether two lists of listeners differ at most in their destinations.
 func sameSockets(a, b []proxy.Listener) bool {
-	return identical(a, b) || slices.EqualFunc(a, b, func(x, y proxy.Listener) bool {
-		x.Destinations = y.Destinations
-		return reflect.DeepEqual(x, y)
-	})
+	for old, l := range listdiff.Sorted(a, b, compareListeners) {
+		if old == nil || l == nil {
+			return false
+		}
+
+		rerouted := *old
+		rerouted.Destinations = l.Destinations
+
+		if !reflect.DeepEqual(&rerouted, l) {
+			return false
+		}
+	}
+
+	return true
 }

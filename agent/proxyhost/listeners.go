@@ -15,6 +15,7 @@ import (
 
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/procnet"
+	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/listen"
 )
@@ -52,68 +53,112 @@ type sockets struct {
 	open   map[string]*os.File
 	status map[string]ListenerStatus // includes sockets that can't be opened
 	local  map[string]string         // listener names by proxy.Listener.LocalSocket
-	// networks are the plan's networks, by name.
-	networks map[string]netns.Namespace
+	// listeners are those of the last update, and missing are the ones that have no socket.
+	listeners []proxy.Listener
+	missing   map[string]proxy.Listener
+	// networks returns the plan's networks, by name.
+	networks func() map[string]netns.Namespace
 	// metrics is the address of mesh-proxy's metrics endpoint.
 	metrics string
 }
 
 func newSockets(log *slog.Logger, metrics string) sockets {
-	return sockets{log: log, metrics: metrics, open: map[string]*os.File{}, status: map[string]ListenerStatus{}}
+	return sockets{
+		log: log, metrics: metrics, open: map[string]*os.File{}, status: map[string]ListenerStatus{},
+		local: map[string]string{}, missing: map[string]proxy.Listener{},
+	}
 }
 
-// update opens the plan's listeners and closes all others. It takes over the offered sockets, which a proxy already holds,
-// instead of reopening them. proxies are the PIDs of our proxies. update reports whether any socket couldn't be opened.
-func (s *sockets) update(ctx context.Context, listeners []proxy.Listener, offered map[string]*os.File, proxies []int) (failed bool) {
-	s.handOver(listeners)
-	addresses := map[string]string{}
-	for _, l := range listeners {
-		addresses[l.Name] = l.Address
+// update opens the plan's listeners, which are sorted, and closes all others. It takes over the sockets that a proxy already holds
+// instead of reopening them: offered returns a duplicate of one, or nil. proxies are the PIDs of our proxies. update reports whether any
+// socket or status may have changed.
+func (s *sockets) update(ctx context.Context, listeners []proxy.Listener, offered func(name string) *os.File, proxies []int) (changed bool) {
+	var before, after []*proxy.Listener
+
+	for old, l := range listdiff.Sorted(s.listeners, listeners, compareListeners) {
+		before, after = append(before, old), append(after, l)
 	}
-	for name, st := range s.status {
-		if addresses[name] == st.Address {
-			continue
+
+	s.listeners = listeners
+	s.handOver(before, after)
+
+	for i, old := range before {
+		if old != nil && (after[i] == nil || after[i].Address != old.Address) {
+			s.remove(old.Name)
 		}
-		if f := s.open[name]; f != nil {
-			listen.Remove(f)
-			delete(s.open, name)
+
+		if l := after[i]; l != nil {
+			s.missing[l.Name] = *l
 		}
-		delete(s.status, name)
 	}
-	for _, l := range listeners {
-		if s.open[l.Name] == nil {
-			f := offered[l.Name]
-			if f != nil && (l.Kind == proxy.ListenSeed || listen.BoundTo(f, l.Address)) {
-				delete(offered, l.Name)
-			} else {
-				var err error
-				if f, err = s.listen(ctx, l); err != nil {
-					s.fail(l, err, proxies)
-					failed = true
-					continue
-				}
+
+	changed = len(before)+len(s.missing) > 0
+
+	for _, name := range slices.Sorted(maps.Keys(s.missing)) {
+		l := s.missing[name]
+
+		if s.open[name] == nil {
+			if err := s.acquire(ctx, l, offered(name)); err != nil {
+				s.fail(l, err, proxies)
+				continue
 			}
-			if _, waited := s.status[l.Name]; waited {
-				s.log.InfoContext(ctx, "listener is now open", slog.String("listener", l.Name), slog.String("address", l.Address))
-			}
-			s.open[l.Name] = f
-			s.status[l.Name] = ListenerStatus{Name: l.Name, Address: l.Address, Open: true, Since: time.Now()}
 		}
+
+		delete(s.missing, name)
+
 		if err := listen.SetMode(l); err != nil {
-			s.log.WarnContext(ctx, "cannot set the permissions of a listener socket", slog.String("listener", l.Name), slog.Any("error", err))
+			s.log.WarnContext(ctx, "cannot set the permissions of a listener socket", slog.String("listener", name), slog.Any("error", err))
 		}
 	}
-	for _, f := range offered {
-		_ = f.Close()
+
+	return changed
+}
+
+func compareListeners(a, b *proxy.Listener) int { return strings.Compare(a.Name, b.Name) }
+
+func (s *sockets) remove(name string) {
+	if f := s.open[name]; f != nil {
+		listen.Remove(f)
 	}
-	return failed
+
+	delete(s.open, name)
+	delete(s.status, name)
+	delete(s.missing, name)
+}
+
+// acquire gives a listener the offered socket if that fits, and opens one otherwise. offered may be nil.
+func (s *sockets) acquire(ctx context.Context, l proxy.Listener, offered *os.File) error {
+	socket := offered
+
+	if offered == nil || l.Kind != proxy.ListenSeed && !listen.BoundTo(offered, l.Address) {
+		if offered != nil {
+			_ = offered.Close()
+		}
+
+		var err error
+		if socket, err = s.listen(ctx, l); err != nil {
+			return err
+		}
+	}
+
+	if _, waited := s.status[l.Name]; waited {
+		s.log.InfoContext(ctx, "listener is now open", slog.String("listener", l.Name), slog.String("address", l.Address))
+	}
+
+	s.open[l.Name] = socket
+	s.status[l.Name] = ListenerStatus{Name: l.Name, Address: l.Address, Open: true, Since: time.Now()}
+
+	return nil
 }
 
 func (s *sockets) listen(ctx context.Context, l proxy.Listener) (*os.File, error) {
 	if !listen.Passable {
 		return nil, errProxyOpens
 	}
-	network := s.networks[l.Network]
+	var network netns.Namespace
+	if l.Network != "" {
+		network = s.networks()[l.Network]
+	}
 	if network.Name() != l.Network {
 		return nil, netns.ErrGone
 	}
@@ -165,16 +210,22 @@ func openedBy(proxies []int, address netip.AddrPort) (ours, others bool) {
 // justFailed reports whether a socket has only just failed to open. In a new network, the loopback address appears just before
 // the application starts, and our proxy needs a moment to release the port of a workload that has exited.
 func (s *sockets) justFailed() bool {
-	return slices.ContainsFunc(s.list(), func(l ListenerStatus) bool {
-		return !l.Open && (listen.Passable || !l.Held) && !l.inUse && time.Since(l.Since) < SocketRetry
-	})
+	for name := range s.missing {
+		if l := s.status[name]; (listen.Passable || !l.Held) && !l.inUse && time.Since(l.Since) < SocketRetry {
+			return true
+		}
+	}
+
+	return false
 }
 
 // list returns the state of every socket, sorted by name.
-func (s *sockets) list() (all []ListenerStatus) {
-	for _, name := range slices.Sorted(maps.Keys(s.status)) {
-		all = append(all, s.status[name])
+func (s *sockets) list() []ListenerStatus {
+	all := slices.Grow([]ListenerStatus(nil), len(s.listeners))
+	for i := range s.listeners {
+		all = append(all, s.status[s.listeners[i].Name])
 	}
+
 	return all
 }
 
@@ -212,9 +263,14 @@ func (m *Manager) findHolders(ctx context.Context) (waiting bool) {
 }
 
 // Listeners returns the state of the listening sockets, including the processes that are occupying ports.
+// The result must not be modified.
 func (m *Manager) Listeners() []ListenerStatus {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if len(m.holders) == 0 {
+		return m.state.Listeners
+	}
+
 	all := slices.Clone(m.state.Listeners)
 	for i, l := range all {
 		if cause, ok := m.holders[l.Name]; ok && l.Waiting != "" {

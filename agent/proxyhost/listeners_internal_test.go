@@ -23,7 +23,7 @@ func TestProxyMetricsSocketDoesNotServeAListener(t *testing.T) {
 
 	for metrics, wantHeld := range map[string]bool{address: false, "localhost" + port: false, "127.0.0.2" + port: true, "127.0.0.1:1": true, "": true} {
 		s := newSockets(slog.New(slog.DiscardHandler), metrics)
-		s.update(t.Context(), []proxy.Listener{{Name: "l", Kind: proxy.ListenUpstream, Address: address}}, nil, []int{os.Getpid()})
+		s.update(t.Context(), []proxy.Listener{{Name: "l", Kind: proxy.ListenUpstream, Address: address}}, func(string) *os.File { return nil }, []int{os.Getpid()})
 
 		got := s.status["l"]
 		if got.Held != wantHeld || strings.Contains(got.Waiting, "serves its metrics") == wantHeld {

@@ -6,16 +6,17 @@ import (
 	"log/slog"
 	"maps"
 	"os"
-	"reflect"
 	"slices"
+	"sync"
 	"time"
 
+	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
-	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 )
@@ -60,11 +61,19 @@ type planner struct {
 	fed    *proxy.Config // the part of config that was sent to the proxy
 	// origin and fedOrigin identify the content that config and fed were built from.
 	origin, fedOrigin feed.Origin
-	starting          map[string]time.Time // by listener: when to stop holding it back
-	arrivals          arrivals
-	logged            []plan.Problem
-	leaves            []*ca.Leaf
-	passed            map[string]*os.File
+	// services are those of the last full round. unannounced has the instances whose announcement may be out of date, as of announcedView.
+	services      []source.Service
+	unannounced   map[string]bool
+	announcedView *view.Snapshot
+	holds         holds
+	logged        []plan.Problem
+	leaves        []*ca.Leaf
+	passed        map[string]*os.File
+	passedFor     []proxy.Listener // the listeners of fed when passed was computed
+}
+
+func newPlanner(m *Manager) *planner {
+	return &planner{m: m, sockets: newSockets(m.cfg.Log, m.cfg.Metrics), holds: newHolds(), unannounced: map[string]bool{}}
 }
 
 // makePlanUnlessSuspended is like makePlan, but gives a suspended proxy an empty plan. That closes its listeners and connections, and
@@ -152,42 +161,22 @@ func (p *planner) refuse(ctx context.Context, cause string) {
 	p.m.state.Refused = cause
 }
 
-// holdBack returns the listeners of workloads that have just started and can't make calls yet. Their sockets are open, but the
-// proxy doesn't accept on them, so an application that starts before the servers respond waits instead of failing.
-func (p *planner) holdBack(services *source.Snapshot) map[string]bool {
-	held, before, now := map[string]bool{}, p.starting, time.Now()
-	p.starting = map[string]time.Time{}
-	repointed := p.repointed()
-	for _, s := range services.Services {
-		d := s.Definition.WithDefaults()
-		ready := s.Lasting || p.m.CanCall(d, p.inputs.View)
-		hold := func(name string, ready bool) {
-			if p.starting[name] = cmp.Or(p.starting[name], before[name], now.Add(startTimeout)); ready {
-				p.starting[name] = now
-			}
-		}
-		if d.ForwardProxy != nil {
-			ready = s.Lasting || ready && !slices.ContainsFunc(append(p.m.cfg.EgressTopics(), view.Addresses()), func(t view.Topic) bool { return !p.inputs.View.Has(t) })
-			hold(plan.ForwardName(d, s.Network.Name()), ready)
-		}
-		for _, name := range plan.IngressListeners(s.Ingress) {
-			hold(name, ready && plan.HasGatewayJobTopics(s, p.inputs.View))
-		}
-		for _, u := range d.Upstreams {
-			name := plan.ListenerName(d.Ref(), u, s.Network.Name())
-			if u.Protocol == catalog.ProtocolUDP && (repointed[name] || before[name].After(now)) {
-				hold(name, p.m.CanCall(d, p.inputs.View)) // datagrams wait in the socket
-			} else {
-				hold(name, ready || repointed[name]) // open connections need the listener, so the proxy makes their calls wait
-			}
-		}
+// noteServices finds the instances that have changed since the last full round.
+func (p *planner) noteServices(services *source.Snapshot) {
+	var removed []*source.Service
+
+	for old, s := range source.Diff(p.services, services.Services) {
+		p.unannounced[source.Key(cmp.Or(s, old).Definition)] = true
+		p.holds.add(s)
+		removed = append(removed, old)
 	}
-	for name, until := range p.starting {
-		if until.After(now) {
-			held[name] = true
-		}
+
+	// This comes last, so that a listener keeps its state when it passes to another instance.
+	for _, old := range removed {
+		p.holds.remove(old)
 	}
-	return held
+
+	p.services = services.Services
 }
 
 // passPlan sends the plan to the proxy, minus the listeners in without, if it differs from the last one sent.
@@ -195,7 +184,7 @@ func (p *planner) passPlan(ctx context.Context, without map[string]bool) {
 	m, config := p.m, p.config
 	if len(without) > 0 {
 		config.Listeners = slices.DeleteFunc(slices.Clone(config.Listeners), func(l proxy.Listener) bool { return without[l.Name] })
-		if reflect.DeepEqual(config.Listeners, p.fedListeners()) {
+		if listdiff.EqualLists(config.Listeners, p.fedListeners()) {
 			config.Listeners = p.fedListeners()
 		}
 	}
@@ -243,34 +232,63 @@ func (p *planner) passSockets(ctx context.Context, services *source.Snapshot) (f
 	if m.cfg.NoSockets || m.cfg.Envoy { // Envoy opens its own sockets
 		return false
 	}
-	p.sockets.networks = map[string]netns.Namespace{}
-	for _, s := range services.Services {
-		// If containers share a network, a stopping container's path to it may no longer be valid.
-		if _, known := p.sockets.networks[s.Network.Name()]; !known || !s.Drain {
-			p.sockets.networks[s.Network.Name()] = s.Network
-		}
-	}
 	pids := []int{}
 	for _, s := range m.cfg.Feed.Status() {
 		pids = append(pids, s.PID)
 	}
-	var offered map[string]*os.File
-	if slices.ContainsFunc(p.config.Listeners, func(l proxy.Listener) bool { return p.sockets.open[l.Name] == nil }) {
-		var err error
-		if offered, err = m.cfg.Feed.Sockets(m.cfg.ID); err != nil {
+
+	offered := func(name string) *os.File {
+		socket, err := m.cfg.Feed.Socket(m.cfg.ID, name)
+		if err != nil {
 			m.cfg.Log.ErrorContext(ctx, "cannot take over the proxy's sockets", slog.Any("error", err))
 		}
+
+		return socket
 	}
+
+	p.sockets.networks = sync.OnceValue(func() map[string]netns.Namespace { return networksOf(services, m.cfg.CaptureRules()) })
 	listeners, unsettled := p.servedListeners()
-	failed = p.sockets.update(ctx, listeners, offered, pids) || unsettled
-	if all := p.socketsToPass(); !maps.Equal(p.passed, all) {
-		if err := m.cfg.Feed.SetSockets(m.cfg.ID, all); err != nil {
-			m.cfg.Log.ErrorContext(ctx, "cannot pass sockets to the proxy", slog.Any("error", err))
+	changed := p.sockets.update(ctx, listeners, offered, pids)
+
+	if changed || !listdiff.Identical(p.passedFor, p.fedListeners()) {
+		p.passedFor = p.fedListeners()
+
+		if all := p.socketsToPass(); !maps.Equal(p.passed, all) {
+			if err := m.cfg.Feed.SetSockets(m.cfg.ID, all); err != nil {
+				m.cfg.Log.ErrorContext(ctx, "cannot pass sockets to the proxy", slog.Any("error", err))
+			}
+			p.passed = all
 		}
-		p.passed = all
 	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.state.Listeners = p.sockets.list()
-	return failed
+
+	if changed {
+		statuses := p.sockets.list()
+
+		m.mu.Lock()
+		m.state.Listeners = statuses
+		m.mu.Unlock()
+	}
+
+	return unsettled || len(p.sockets.missing) > 0
+}
+
+// networksOf returns the networks that the plan can refer to, by name.
+func networksOf(services *source.Snapshot, captured []*capture.Rules) map[string]netns.Namespace {
+	networks := map[string]netns.Namespace{}
+
+	for i := range services.Services {
+		// If containers share a network, a stopping container's path to it may no longer be valid.
+		s := &services.Services[i]
+		if _, known := networks[s.Network.Name()]; !known || !s.Drain {
+			networks[s.Network.Name()] = s.Network
+		}
+	}
+
+	for _, r := range captured {
+		if _, known := networks[r.Network.Name()]; !known {
+			networks[r.Network.Name()] = r.Network
+		}
+	}
+
+	return networks
 }

@@ -92,9 +92,6 @@ type Config struct {
 	Ready func(*source.Snapshot) map[string]bool
 	// Triggers signal that any of the above may have changed. For View and Listing, view.View.SettingsChanged is enough.
 	Triggers []changes.Source
-
-	// Arrived is called when AnnouncedHealth or AnnouncedPorts may have a different result. It must not block.
-	Arrived func()
 }
 
 // State is the result of the most recent plan build. Callers must not modify its contents.
@@ -111,19 +108,19 @@ type State struct {
 
 // Manager keeps the host's proxy up to date. It is safe for concurrent use.
 type Manager struct {
-	cfg     Config
-	planned changes.Signal
-	outage  outage
+	cfg                      Config
+	planned, announcedChange changes.Signal
+	outage                   outage
 
-	mu       sync.Mutex
-	state    State
-	arrivals arrivals                // nil before the first plan; never modified
-	ports    map[string]plannedPorts // by instance; never modified
-	holders  map[string]string       // by listener: why it can't be opened
+	mu          sync.Mutex
+	state       State
+	announced   map[string]announcement // by instance; nil before the first plan
+	reannounced map[string]bool         // see TakeAnnounced
+	holders     map[string]string       // by listener: why it can't be opened
 }
 
 // New returns a Manager that has no plan yet.
-func New(cfg Config) *Manager { return &Manager{cfg: cfg} }
+func New(cfg Config) *Manager { return &Manager{cfg: cfg, reannounced: map[string]bool{}} }
 
 // Run drives the proxy until ctx ends. Call it once the host has an identity.
 func (m *Manager) Run(ctx context.Context) error {

@@ -8,21 +8,31 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/proxy"
 )
 
 // handOver gives the socket of each listener that has left the plan to the new listener at the same address, if there is one.
 // Reopening the socket would reset the connections in its queue, and refuse new ones until the proxy has closed its duplicate.
-func (s *sockets) handOver(listeners []proxy.Listener) {
-	left := s.local
-	s.local = map[string]string{}
-	for _, l := range listeners {
-		key := l.LocalSocket()
-		if key == "" {
+// before and after are the versions of the listeners that have changed, as from listdiff.Sorted.
+func (s *sockets) handOver(before, after []*proxy.Listener) {
+	left := map[string]string{}
+
+	for _, old := range before {
+		if old != nil {
+			left[old.LocalSocket()] = old.Name
+			delete(s.local, old.LocalSocket())
+		}
+	}
+
+	for _, l := range after {
+		if l == nil || l.LocalSocket() == "" {
 			continue
 		}
-		s.local[key] = l.Name
-		if old := left[key]; s.open[old] != nil && s.open[l.Name] == nil {
+
+		s.local[l.LocalSocket()] = l.Name
+
+		if old := left[l.LocalSocket()]; s.open[old] != nil && s.open[l.Name] == nil {
 			st := s.status[old]
 			st.Name = l.Name
 			s.open[l.Name], s.status[l.Name] = s.open[old], st
@@ -44,25 +54,42 @@ func (p *planner) fedListeners() []proxy.Listener {
 // without that name, because the proxy would otherwise try to open the address itself.
 func (p *planner) socketsToPass() map[string]*os.File {
 	all := maps.Clone(p.sockets.open)
-	for _, l := range p.fedListeners() {
-		if f := p.sockets.open[p.sockets.local[l.LocalSocket()]]; f != nil && all[l.Name] == nil {
-			all[l.Name] = f
+
+	for fed := range listdiff.Sorted(p.fedListeners(), p.sockets.listeners, compareListeners) {
+		if fed == nil || all[fed.Name] != nil {
+			continue
+		}
+
+		if f := p.sockets.open[p.sockets.local[fed.LocalSocket()]]; f != nil {
+			all[fed.Name] = f
 		}
 	}
+
 	return all
 }
 
 // repointed returns the names of the listeners that take over the socket of a listener with another name.
 func (p *planner) repointed() map[string]bool {
-	fed, all := map[string]string{}, map[string]bool{}
-	for _, l := range p.fedListeners() {
-		fed[l.LocalSocket()] = l.Name
-	}
-	for _, l := range p.config.Listeners {
-		if key := l.LocalSocket(); key != "" && fed[key] != "" && fed[key] != l.Name {
-			all[l.Name] = true
+	fed, planned := map[string]string{}, map[string]string{}
+
+	for old, l := range listdiff.Sorted(p.fedListeners(), p.config.Listeners, compareListeners) {
+		if old != nil {
+			fed[old.LocalSocket()] = old.Name
+		}
+
+		if l != nil {
+			planned[l.LocalSocket()] = l.Name
 		}
 	}
+
+	all := map[string]bool{}
+
+	for socket, name := range planned {
+		if socket != "" && fed[socket] != "" && fed[socket] != name {
+			all[name] = true
+		}
+	}
+
 	return all
 }
 
@@ -72,20 +99,33 @@ func (p *planner) withLeavesInUse(leaves []*ca.Leaf) []*ca.Leaf {
 	if p.fed == nil || slices.Equal(leaves, p.leaves) {
 		return leaves
 	}
-	missing := map[spiffe.ID]bool{}
-	for _, l := range p.fed.Listeners {
-		missing[l.Source] = true
-	}
-	for _, in := range p.fed.Inbounds {
-		missing[in.Service] = true
-	}
-	for _, leaf := range leaves {
-		delete(missing, leaf.ID())
-	}
+	dropped := map[spiffe.ID]*ca.Leaf{}
 	for _, leaf := range p.leaves {
-		if missing[leaf.ID()] && time.Now().Before(leaf.NotAfter()) {
+		dropped[leaf.ID()] = leaf
+	}
+
+	for _, leaf := range leaves {
+		delete(dropped, leaf.ID())
+	}
+
+	if len(dropped) == 0 {
+		return leaves
+	}
+
+	inUse := map[*ca.Leaf]bool{}
+	for i := range p.fed.Listeners {
+		inUse[dropped[p.fed.Listeners[i].Source]] = true
+	}
+
+	for i := range p.fed.Inbounds {
+		inUse[dropped[p.fed.Inbounds[i].Service]] = true
+	}
+
+	for _, leaf := range p.leaves {
+		if inUse[leaf] && time.Now().Before(leaf.NotAfter()) {
 			leaves = append(leaves, leaf)
 		}
 	}
+
 	return leaves
 }

@@ -9,13 +9,14 @@ import (
 	"github.com/meshd/meshd/agent/identity"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy/feed"
 )
 
 // planProxy keeps the plan, the certificates and the sockets of the host's proxy up to date, until ctx ends.
 func (m *Manager) planProxy(ctx context.Context) error {
-	p := &planner{m: m, sockets: newSockets(m.cfg.Log, m.cfg.Metrics)}
+	p := newPlanner(m)
 	defer p.sockets.close()
 
 	var again changes.Signal
@@ -50,7 +51,7 @@ func (p *planner) quickRound(ctx context.Context) bool {
 	p.inputs.Listing = p.m.cfg.Listing(seen)
 	p.makePlan(ctx)
 
-	if !sameSockets(listeners, p.config.Listeners) || !identical(inbounds, p.config.Inbounds) {
+	if !sameSockets(listeners, p.config.Listeners) || !listdiff.Identical(inbounds, p.config.Inbounds) {
 		return false
 	}
 
@@ -79,6 +80,7 @@ func (p *planner) fullRound(ctx context.Context, triggers []changes.Source, time
 	p.step = m.cfg.Identity.Step()
 
 	p.makePlanUnlessSuspended(ctx, services)
+	p.noteServices(services)
 	held := p.holdBack(services)
 	arrived, waits := p.arriving(services)
 
@@ -86,13 +88,12 @@ func (p *planner) fullRound(ctx context.Context, triggers []changes.Source, time
 	failed := p.passSockets(ctx, services)
 	p.passPlan(ctx, held)
 
-	p.announcePorts()
 	p.announce(arrived)
 	m.cfg.Identity.ReportStep(p.step, identity.Proxy{Plan: p.fed, Leaves: p.leaves, Status: m.cfg.Feed.Status})
 
 	// The next round releases the sockets and certificates that only the previous plan needed.
 	after := m.State().Config
-	released := identical(before.Listeners, after.Listeners) && identical(before.Inbounds, after.Inbounds)
+	released := listdiff.Identical(before.Listeners, after.Listeners) && listdiff.Identical(before.Inbounds, after.Inbounds)
 	p.settled = released && len(held) == 0 && !waits && !p.suspended && p.step.ID == ""
 
 	// Users and symlinks to executables change without notification.

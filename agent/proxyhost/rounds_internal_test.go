@@ -57,7 +57,6 @@ func (h *fakeHost) manager(d catalog.Definition) *Manager {
 		Listing:      func(*view.Snapshot) *view.Listing { return nil },
 		CaptureRules: func() []*capture.Rules { return nil },
 		Suspended:    func() bool { return false },
-		Arrived:      func() {},
 	})
 }
 

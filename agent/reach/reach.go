@@ -82,14 +82,18 @@ func (p *Prober) Reachable(node string) bool {
 
 // Run probes until ctx is done, and then returns nil.
 func (p *Prober) Run(ctx context.Context) error {
+	clean := &view.Snapshot{}
+
 	for ctx.Err() == nil {
 		changed := p.view.ContentChanged()
-		addresses := p.view.Snapshot().Quarantined()
+		seen := p.view.Snapshot()
+		addresses := seen.Quarantined(clean)
 		p.round(ctx, addresses)
 		if len(addresses) > 0 {
 			retry.Sleep(ctx, Interval)
 			continue
 		}
+		clean = seen
 		select {
 		case <-ctx.Done():
 		case <-changed:

@@ -16,7 +16,7 @@ import (
 // decide puts the candidates into effect, except for invalid ones and those that claim a port, socket or name held by another file.
 func (r *Registry) decide(candidates map[string]version) {
 	names := slices.Sorted(maps.Keys(candidates))
-	chosen := map[string]version{}
+	chosen := make(map[string]version, len(names))
 	problems := map[string][]string{}
 	for _, name := range names {
 		chosen[name] = candidates[name]
@@ -66,7 +66,7 @@ func (r *Registry) reject(name string, f *file, v version, problems []string) {
 
 // claim is one claim of the nth definition of a file.
 type claim struct {
-	catalog.Claim
+	*catalog.Claim
 	file     string
 	n        int
 	priority priority
@@ -84,10 +84,11 @@ const (
 
 // runningClaims returns the claims of the running versions, keyed by the claimed resource.
 func (r *Registry) runningClaims() map[string][]claim {
-	all := map[string][]claim{}
+	all := make(map[string][]claim, 3*len(r.files))
 	for name, f := range r.files {
-		for n, d := range f.running.definitions {
-			for _, c := range d.Claims() {
+		for n := range f.running.definitions {
+			for i := range f.running.claims[n] {
+				c := &f.running.claims[n][i]
 				all[c.At()] = append(all[c.At()], claim{Claim: c, file: name, n: n})
 			}
 		}
@@ -97,14 +98,14 @@ func (r *Registry) runningClaims() map[string][]claim {
 
 // priorityOf returns the priority of one of d's claims. running are the current claims to the same resource. An instance that
 // moved to another file is recognized by its whole definition, because a different instance may have the same name.
-func (r *Registry) priorityOf(c claim, d catalog.Definition, running []claim) priority {
+func (r *Registry) priorityOf(c claim, d *catalog.Definition, running []claim) priority {
 	best := newClaim
 	for _, o := range running {
 		switch {
-		case !o.Same(c.Claim):
+		case !o.Same(*c.Claim):
 		case o.file == c.file:
 			return heldClaim
-		case !c.IsInstance() || reflect.DeepEqual(d, r.files[o.file].running.definitions[o.n]):
+		case !c.IsInstance() || reflect.DeepEqual(d, &r.files[o.file].running.definitions[o.n]):
 			best = movedClaim
 		}
 	}
@@ -114,23 +115,24 @@ func (r *Registry) priorityOf(c claim, d catalog.Definition, running []claim) pr
 // conflict finds two files that claim the same host resource. The loser is the file with the lower priority or, if both are
 // new, the one whose name sorts later. Two conflicting files that an older agent already accepted both stay in effect.
 func (r *Registry) conflict(names []string, chosen map[string]version, running map[string][]claim) (loser, problem string) {
-	taken := map[string][]claim{}
+	taken := make(map[string][]claim, len(running))
 	for _, c := range r.cfg.HostClaims {
-		taken[c.At()] = append(taken[c.At()], claim{Claim: c, priority: hostClaim})
+		taken[c.At()] = append(taken[c.At()], claim{Claim: &c, priority: hostClaim})
 	}
 	for _, name := range names {
-		for n, d := range chosen[name].definitions {
-			for _, one := range d.Claims() {
-				c := claim{Claim: one, file: name, n: n}
-				c.priority = r.priorityOf(c, d, running[c.At()])
+		v := chosen[name]
+		for n := range v.definitions {
+			for i := range v.claims[n] {
+				c := claim{Claim: &v.claims[n][i], file: name, n: n}
+				c.priority = r.priorityOf(c, &v.definitions[n], running[c.At()])
 				for _, o := range taken[c.At()] {
-					if o.file == name || c.Clash(o.Claim, o.file) == nil || !c.IsInstance() && min(o.priority, c.priority) > newClaim {
+					if o.file == name || c.Clash(*o.Claim, o.file) == nil || !c.IsInstance() && min(o.priority, c.priority) > newClaim {
 						continue
 					}
 					if o.priority < c.priority {
 						o, c = c, o
 					}
-					return c.file, manifest.Locate(c.file, chosen[c.file].data, c.n, c.Clash(o.Claim, o.file)).Error()
+					return c.file, manifest.Locate(c.file, chosen[c.file].data, c.n, c.Clash(*o.Claim, o.file)).Error()
 				}
 				taken[c.At()] = append(taken[c.At()], c)
 			}

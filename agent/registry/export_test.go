@@ -6,5 +6,5 @@ import "time"
 func (r *Registry) Scan(now time.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.scan(now, settle)
+	r.scan(now, settle, nil)
 }

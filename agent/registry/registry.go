@@ -105,9 +105,21 @@ type version struct {
 	stamp       stamp
 	data        []byte
 	definitions []catalog.Definition
-	nodeChecks  []catalog.Check
-	warnings    []string
-	err         error
+	// services and claims are parallel to definitions.
+	services   []source.Service
+	claims     [][]catalog.Claim
+	nodeChecks []catalog.Check
+	warnings   []string
+	err        error
+}
+
+func newVersion(name string, data []byte, parsed manifest.ServiceFile) version {
+	v := version{exists: true, data: data, definitions: parsed.Definitions, nodeChecks: parsed.NodeChecks}
+	for _, d := range v.definitions {
+		v.services, v.claims = append(v.services, fileService(name, d)), append(v.claims, d.Claims())
+	}
+
+	return v
 }
 
 func (v version) equal(o version) bool { return v.exists == o.exists && bytes.Equal(v.data, o.data) }
@@ -149,12 +161,10 @@ func (r *Registry) Load() error {
 	for name, content := range kept {
 		// Don't use parse, which also rejects conflicts within a file: older agents accepted such files, and they must stay in effect.
 		if parsed, err := manifest.ReadServiceFile(name, content); err == nil {
-			r.files[name] = &file{running: version{
-				exists: true, data: content, definitions: parsed.Definitions, nodeChecks: parsed.NodeChecks,
-			}}
+			r.files[name] = &file{running: newVersion(name, content, parsed)}
 		}
 	}
-	r.scan(time.Now(), 0)
+	r.scan(time.Now(), 0, nil)
 	r.publish()
 	return nil
 }
@@ -219,8 +229,12 @@ func (r *Registry) Run(ctx context.Context) error {
 	defer watcher.close()
 	timer := time.NewTimer(debounce)
 	defer timer.Stop()
-	var busy time.Time // time of the first notification since the last read, or zero
+	var busy time.Time     // time of the first notification since the last read, or zero
+	var nextPoll time.Time // when to read all files again
+
+	notified := map[string]bool{}
 	reload := r.reload.Next()
+
 	for {
 		select {
 		case <-ctx.Done():
@@ -229,6 +243,11 @@ func (r *Registry) Run(ctx context.Context) error {
 			if !watcher.concerns(e) {
 				continue
 			}
+			notified[filepath.Base(e.Name)] = true
+			if watcher.names[e.Name] {
+				nextPoll = time.Time{} // it may be another directory now
+			}
+
 			if busy.IsZero() {
 				busy = time.Now()
 			}
@@ -237,15 +256,22 @@ func (r *Registry) Run(ctx context.Context) error {
 			}
 			continue
 		case <-reload:
+			nextPoll = time.Time{}
 		case <-timer.C:
 		}
 		// Do this before reading the directory, so that no later change is missed.
 		busy, reload = time.Time{}, r.reload.Next()
 		watcher.refresh()
+		if !time.Now().Before(nextPoll) {
+			notified, nextPoll = nil, time.Now().Add(changes.UntilBeat(r.cfg.Poll))
+		}
+
 		r.mu.Lock()
-		next := r.scan(time.Now(), settle)
+		next := r.scan(time.Now(), settle, notified)
 		r.mu.Unlock()
-		timer.Reset(min(next, changes.UntilBeat(r.cfg.Poll)))
+
+		notified = map[string]bool{}
+		timer.Reset(min(next, time.Until(nextPoll)))
 	}
 }
 
@@ -264,15 +290,16 @@ func (r *Registry) startWatcher(ctx context.Context) *folderWatcher {
 }
 
 // scan reads the directory and applies the versions that are new and have settled. It returns the time
-// until the next scan. r.mu must be held.
-func (r *Registry) scan(now time.Time, settle time.Duration) time.Duration {
-	found, err := r.readFolder(now)
+// until the next scan. notified is as in readFolder. r.mu must be held.
+func (r *Registry) scan(now time.Time, settle time.Duration, notified map[string]bool) time.Duration {
+	found, err := r.readFolder(now, notified)
 	if err != nil {
 		if r.readErr != err.Error() {
 			r.cfg.Log.Error("cannot read the services directory; keeping the current services", slog.Any("error", err))
 			r.readErr = err.Error()
 			r.changed.Announce()
 		}
+		r.found = nil // its files must all be read again
 		return r.cfg.Poll
 	}
 	if r.stable && r.readErr == "" && maps.EqualFunc(found, r.found, version.same) {
@@ -281,8 +308,8 @@ func (r *Registry) scan(now time.Time, settle time.Duration) time.Duration {
 	}
 	r.found, r.stable = maps.Clone(found), true
 	next := r.cfg.Poll
-	before := r.describe()
-	candidates := map[string]version{}
+	before, wasReadable := r.describe(), r.readErr == ""
+	candidates := make(map[string]version, len(found))
 	for name := range r.files {
 		if _, ok := found[name]; !ok {
 			found[name] = version{}
@@ -313,7 +340,7 @@ func (r *Registry) scan(now time.Time, settle time.Duration) time.Duration {
 	}
 	r.decide(candidates)
 	r.readErr = ""
-	if after := r.describe(); after != before {
+	if !wasReadable || !maps.EqualFunc(before, r.describe(), fileState.equal) {
 		r.stable = false // a released claim may allow another file to take effect
 		r.publish()
 		r.save()
@@ -353,8 +380,9 @@ func parts(v version) map[string]bool {
 	return all
 }
 
-// readFolder returns the current version of every definition file in the directory.
-func (r *Registry) readFolder(now time.Time) (map[string]version, error) {
+// readFolder returns the current version of every definition file in the directory. If notified is not nil, it has the names that
+// notifications have reported since the last call, and the other regular files are taken to be unchanged unless they are settling.
+func (r *Registry) readFolder(now time.Time, notified map[string]bool) (map[string]version, error) {
 	entries, err := os.ReadDir(r.cfg.Folder)
 	if err != nil {
 		return nil, fmt.Errorf("read service definitions: %w", err)
@@ -365,9 +393,18 @@ func (r *Registry) readFolder(now time.Time) (map[string]version, error) {
 		if !manifest.ShouldRead(name) || strings.HasPrefix(name, ".") || e.IsDir() {
 			continue
 		}
+		if last, known := r.found[name]; known && notified != nil && !notified[name] && e.Type().IsRegular() && !r.isSettling(name) {
+			found[name] = last
+			continue
+		}
+
 		found[name] = read(filepath.Join(r.cfg.Folder, name), name, r.found[name], now)
 	}
 	return found, nil
+}
+
+func (r *Registry) isSettling(name string) bool {
+	return r.files[name] != nil && r.files[name].settling
 }
 
 // read parses a file unless its content is the same as last's.
@@ -413,38 +450,52 @@ func parse(name string, data []byte) version {
 		err = manifest.CheckDefinitionLimits(name, data)
 	}
 	if err != nil {
-		parsed = manifest.ServiceFile{}
+		return version{exists: true, data: data, err: err}
 	}
-	return version{
-		exists: true, data: data, definitions: parsed.Definitions, nodeChecks: parsed.NodeChecks, err: err,
-	}
+
+	return newVersion(name, data, parsed)
 }
 
-// describe returns a string that changes whenever the active versions or the reported problems do.
-func (r *Registry) describe() string {
-	var b strings.Builder
-	for _, name := range slices.Sorted(maps.Keys(r.files)) {
-		f := r.files[name]
-		fmt.Fprintf(&b, "%q %t %q %q\n", name, f.running.exists, f.running.data, f.problems)
+// fileState is what a scan can change about a file.
+type fileState struct {
+	exists   bool
+	data     []byte
+	problems []string
+}
+
+func (s fileState) equal(o fileState) bool {
+	return s.exists == o.exists && bytes.Equal(s.data, o.data) && slices.Equal(s.problems, o.problems)
+}
+
+// describe returns the active versions and the reported problems.
+func (r *Registry) describe() map[string]fileState {
+	all := make(map[string]fileState, len(r.files))
+	for name, f := range r.files {
+		all[name] = fileState{exists: f.running.exists, data: f.running.data, problems: f.problems}
 	}
-	return b.String() + r.readErr
+
+	return all
 }
 
 // publish collects the active definitions.
 func (r *Registry) publish() {
-	var all []source.Service
+	var all []*source.Service
 	var nodeChecks []catalog.Check
-	for name, f := range r.files {
+
+	for _, f := range r.files {
 		nodeChecks = append(nodeChecks, f.running.nodeChecks...)
-		for _, d := range f.running.definitions {
-			all = append(all, fileService(name, d))
+		for n := range f.running.definitions {
+			all = append(all, &f.running.services[n])
 		}
 	}
-	slices.SortFunc(all, func(a, b source.Service) int {
-		return strings.Compare(source.Key(a.Definition), source.Key(b.Definition))
-	})
+
+	slices.SortFunc(all, source.CompareKeys)
 	slices.SortFunc(nodeChecks, func(a, b catalog.Check) int { return strings.Compare(a.Name, b.Name) })
-	r.services, r.nodeChecks = all, nodeChecks
+
+	r.services, r.nodeChecks = slices.Grow([]source.Service(nil), len(all)), nodeChecks
+	for _, s := range all {
+		r.services = append(r.services, *s)
+	}
 }
 
 // save writes the active versions to disk for the next process.

@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -318,12 +319,14 @@ func TestFolderThatGoesAway(t *testing.T) {
 func TestRegistrations(t *testing.T) {
 	t.Parallel()
 	definitions := []catalog.Definition{{Name: "web", ID: "web-2", Port: 9002, Protocol: "http", Weight: 5, Tags: []string{"blue"}}, {Name: "cron", Namespace: "batch"}}
-	regs, err := registry.Registrations([]source.Service{{Definition: definitions[0]}, {Definition: definitions[1]}}, "vm-a", "rack-7", "10.0.0.1:7443",
-		func(s source.Service) catalog.InstanceStatus {
-			return catalog.InstanceStatus{Health: catalog.HealthWarning, Checks: []catalog.CheckState{{Name: source.Key(s.Definition)}}}
-		})
-	if err != nil {
-		t.Fatal(err)
+	var regs []*meshpb.Registration
+	for _, d := range definitions {
+		health := catalog.InstanceStatus{Health: catalog.HealthWarning, Checks: []catalog.CheckState{{Name: source.Key(d)}}}
+		r, err := registry.Registration(source.Service{Definition: d}, "vm-a", "rack-7", "10.0.0.1:7443", health)
+		if err != nil {
+			t.Fatal(err)
+		}
+		regs = append(regs, r)
 	}
 	var service catalog.Service
 	var instance catalog.Instance

@@ -1,15 +1,17 @@
 package registry
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
 	"log/slog"
+	"maps"
 	"slices"
 	"sync"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/meshd/meshd/agent/source"
@@ -24,48 +26,47 @@ const (
 	registerTimeout = 10 * time.Second
 	minBackoff      = 250 * time.Millisecond
 	maxBackoff      = 15 * time.Second
-	// repeat is how often an unchanged set is resent. This repairs the servers' records if they were lost, and costs almost nothing.
+	// repeat is how often all registrations are resent. This repairs the servers' records if they were lost.
 	repeat = 5 * time.Minute
 )
 
-// Registrations converts services into registrations for the servers. zone is the node's zone, or ""
-// if it has none. health returns an instance's status.
-func Registrations(services []source.Service, node, zone, meshAddress string, health func(source.Service) catalog.InstanceStatus) ([]*meshpb.Registration, error) {
-	all := make([]*meshpb.Registration, 0, len(services))
-	for _, s := range services {
-		d := s.Definition
-		instance := d.Instance(node, meshAddress)
-		instance.Zone, instance.Binding, instance.Listing = zone, binding(s), s.Listed(meshAddress)
-		instance.Tenancy = s.Tenancy
-		if at := slices.IndexFunc(instance.Ports, func(p catalog.InstancePort) bool { return p.Default }); at >= 0 && s.Alias != "" {
-			own := instance.Ports[at]
-			instance.Ports = append(instance.Ports, catalog.InstancePort{Name: s.Alias, Port: own.Port, Protocol: own.Protocol, Alias: true})
-		}
-		ref := instance.Ref()
-		for i := range instance.Ports {
-			instance.Ports[i].Stage = s.Stages[instance.Ports[i].Name]
-			instance.Ports[i].ServerName = proxy.ServerName(instance.Ports[i].Name, instance.ID, ref.Name, ref.Namespace)
-			if s.EnforcesRole {
-				instance.Ports[i].ServerName = proxy.RoleServerName(instance, instance.Ports[i].Name)
-			}
-		}
-		r := &meshpb.Registration{}
-		for _, part := range []struct {
-			to    *[]byte
-			value any
-		}{{&r.Service, d.Service()}, {&r.Instance, instance}, {&r.Status, health(s)}} {
-			data, err := json.Marshal(part.value)
-			if err != nil {
-				return nil, fmt.Errorf("register %s: %w", source.Key(d), err)
-			}
-			*part.to = data
-		}
-		if s.Guest {
-			r.Service = nil
-		}
-		all = append(all, r)
+// Registration converts a service into its registration for the servers. zone is the node's zone, or "" if it has none.
+func Registration(s source.Service, node, zone, meshAddress string, health catalog.InstanceStatus) (*meshpb.Registration, error) {
+	d := s.Definition
+	instance := d.Instance(node, meshAddress)
+	instance.Zone, instance.Binding, instance.Listing = zone, binding(s), s.Listed(meshAddress)
+	instance.Tenancy = s.Tenancy
+	if at := slices.IndexFunc(instance.Ports, func(p catalog.InstancePort) bool { return p.Default }); at >= 0 && s.Alias != "" {
+		own := instance.Ports[at]
+		instance.Ports = append(instance.Ports, catalog.InstancePort{Name: s.Alias, Port: own.Port, Protocol: own.Protocol, Alias: true})
 	}
-	return all, nil
+
+	ref := instance.Ref()
+	for i := range instance.Ports {
+		instance.Ports[i].Stage = s.Stages[instance.Ports[i].Name]
+		instance.Ports[i].ServerName = proxy.ServerName(instance.Ports[i].Name, instance.ID, ref.Name, ref.Namespace)
+		if s.EnforcesRole {
+			instance.Ports[i].ServerName = proxy.RoleServerName(instance, instance.Ports[i].Name)
+		}
+	}
+
+	r := &meshpb.Registration{}
+	for _, part := range []struct {
+		to    *[]byte
+		value any
+	}{{&r.Service, d.Service()}, {&r.Instance, instance}, {&r.Status, health}} {
+		data, err := json.Marshal(part.value)
+		if err != nil {
+			return nil, fmt.Errorf("register %s: %w", source.Key(d), err)
+		}
+		*part.to = data
+	}
+
+	if s.Guest {
+		r.Service = nil
+	}
+
+	return r, nil
 }
 
 // binding returns the value of catalog.Instance.Binding.
@@ -115,38 +116,86 @@ type Syncer struct {
 	wake    changes.Signal // wakes Run
 	changed changes.Signal // signals a change to status
 
-	mu       sync.Mutex
-	set      *meshpb.RegisterRequest // nil until Set is called; nothing is sent before then
+	// oldServer is a client whose server lacks UpdateRegistrations. Only Run uses it. The next release can drop it.
+	oldServer meshpb.MeshClient
+
+	mu sync.Mutex
+	// registrations is nil until Update is called, and nothing is sent before then.
+	registrations map[string]*meshpb.Registration
+	crashes       []source.Crash
+	version       uint64 // counts the changes to the two fields above
+	// unsent has the instances that were changed or removed since the last request.
+	unsent map[string]bool
+	// due is set if there is something to send, and complete if that must be everything.
+	due, complete bool
+	// answered has the instances that a server has responded to. It is nil before the first response.
+	answered map[string]bool
 	status   SyncStatus
-	answered *meshpb.RegisterRequest // the latest set that a server responded to
 	paused   bool
 	sending  bool
 }
 
+// request is one attempt to register.
+type request struct {
+	*meshpb.RegisterRequest
+
+	keys     []string // of the registrations
+	version  uint64
+	complete bool
+}
+
 // NewSyncer returns a Syncer that has nothing to send.
-func NewSyncer(cfg SyncConfig) *Syncer { return &Syncer{cfg: cfg} }
+func NewSyncer(cfg SyncConfig) *Syncer {
+	return &Syncer{cfg: cfg, unsent: map[string]bool{}, complete: true}
+}
 
-// Set replaces the set of registrations and the recent crashes. An unchanged set is not resent.
-func (s *Syncer) Set(all []*meshpb.Registration, crashes ...source.Crash) {
-	next := &meshpb.RegisterRequest{Registrations: all, Session: s.cfg.Session}
-	for _, crash := range crashes {
-		next.Crashes = append(next.Crashes, &meshpb.Crash{
-			Service: crash.Service.String(), Instance: crash.Instance,
-			UnixNano: crash.Time.UnixNano(), ExitCode: int64(crash.ExitCode),
-		})
-	}
-
+// Update sets the registrations of some instances, by source.Key, and removes those whose value is nil. It also replaces the recent
+// crashes. Unchanged registrations are not resent. The first call must list all instances.
+func (s *Syncer) Update(registrations map[string]*meshpb.Registration, crashes ...source.Crash) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.set != nil && proto.Equal(s.set, next) {
-		return
+
+	changed := s.registrations == nil || !slices.Equal(s.crashes, crashes)
+	s.crashes = crashes
+
+	if s.registrations == nil {
+		s.registrations = map[string]*meshpb.Registration{}
 	}
-	s.set, s.status.Current = next, false
+
+	for key, next := range registrations {
+		if proto.Equal(s.registrations[key], next) {
+			continue
+		}
+
+		changed = true
+		s.unsent[key] = true
+
+		s.registrations[key] = next
+		if next == nil {
+			delete(s.registrations, key)
+		}
+	}
+
+	if changed {
+		s.version++
+		s.due, s.status.Current = true, false
+		s.wake.Announce()
+	}
+}
+
+// Retry resends all registrations. Call it when the cause of a rejection may have cleared.
+func (s *Syncer) Retry() {
+	s.schedule(true)
 	s.wake.Announce()
 }
 
-// Retry resends the set. Call it when the cause of a rejection may have cleared.
-func (s *Syncer) Retry() { s.wake.Announce() }
+// schedule makes Run send a request when it next wakes.
+func (s *Syncer) schedule(complete bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	s.due, s.complete = true, s.complete || complete
+}
 
 // Pause stops sending until Resume is called. It returns once no request is in flight, so the server has responded
 // to all registrations before the caller's next request. If ctx is done first, nothing is paused.
@@ -175,7 +224,7 @@ func (s *Syncer) Pause(ctx context.Context) error {
 func (s *Syncer) Resume() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.paused = false
+	s.paused, s.due, s.complete = false, true, true
 	s.wake.Announce()
 }
 
@@ -190,71 +239,140 @@ func (s *Syncer) Status() SyncStatus {
 // is pending, because the previous process may have registered it.
 func (s *Syncer) Outcome(d catalog.Definition) (refusal string, pending bool) {
 	s.mu.Lock()
-	answered, refusals := s.answered, s.status.Refusals
-	s.mu.Unlock()
-	for _, r := range refusals {
+	defer s.mu.Unlock()
+
+	for _, r := range s.status.Refusals {
 		if r.Service == d.Ref().String() && r.Instance == d.InstanceID() {
 			return r.Reason, false
 		}
 	}
-	id, _ := json.Marshal(d.InstanceID()) // a string always encodes
-	return "", answered != nil && !slices.ContainsFunc(answered.GetRegistrations(), func(r *meshpb.Registration) bool {
-		var i catalog.Instance // decoding is slow, so search for the ID first
-		return bytes.Contains(r.GetInstance(), id) && json.Unmarshal(r.GetInstance(), &i) == nil && i.Ref() == d.Ref() && i.ID == d.InstanceID()
-	})
+
+	return "", s.answered != nil && !s.answered[source.Key(d)]
 }
 
 // Changed returns a channel that is closed when Status changes. Call it before Status.
 func (s *Syncer) Changed() <-chan struct{} { return s.changed.Next() }
 
-// Run sends the set whenever it changes and on every new connection, and retries failures and rejections
-// with jittered exponential backoff. It returns nil when ctx is done. Call it only once.
+// Run sends each change, and all registrations on every new connection. It retries failures and rejections with jittered exponential
+// backoff. It returns nil when ctx is done. Call it only once.
 func (s *Syncer) Run(ctx context.Context) error {
 	backoff := retry.Backoff{Min: minBackoff, Max: maxBackoff, Jitter: retry.Spread}
+
+	var again, repair <-chan time.Time
+	var previous, acceptedBy meshpb.MeshClient
+	var reconnected <-chan struct{}
+
 	for {
 		wake := s.wake.Next()
-		client, reconnected := s.cfg.Client()
-		s.mu.Lock()
-		set, send := s.set, s.set != nil && client != nil && !s.paused
-		s.sending = send
-		s.mu.Unlock()
-		var again <-chan time.Time
-		var acceptedBy meshpb.MeshClient
-		if send {
-			if s.send(ctx, client, set) {
+		client, nextConnection := s.cfg.Client()
+
+		// The same client returns after a pause of the store, which needs no burst of unchanged registrations. The servers may have
+		// removed some in the meantime, though, so the next change sends them all.
+		if reconnected != nextConnection || client != previous {
+			s.mu.Lock()
+			s.complete = true
+			s.due = s.due || client != nil && client != acceptedBy
+			s.mu.Unlock()
+		}
+
+		previous, reconnected = client, nextConnection
+
+		if req, ok := s.next(client); ok {
+			again, acceptedBy = nil, nil
+			if s.send(ctx, client, req) {
 				acceptedBy = client
 				backoff.Reset()
-				again = time.After(retry.Spread(repeat))
 			} else {
 				again = time.After(backoff.Next())
 			}
-		}
-		for waiting := true; waiting; {
-			waiting = false
-			select {
-			case <-ctx.Done():
-				return nil
-			case <-wake:
-			case <-again:
-			case <-reconnected:
-				// The same client returns after a pause of the store, which needs no burst of unchanged registrations.
-				client, reconnected = s.cfg.Client()
-				waiting = acceptedBy != nil && (client == nil || client == acceptedBy)
+
+			if req.complete {
+				repair = time.After(retry.Spread(repeat))
 			}
+		}
+
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-wake:
+		case <-reconnected:
+		case <-again:
+			s.schedule(false)
+		case <-repair:
+			s.schedule(true)
 		}
 	}
 }
 
+// next returns the request to send to a client, which may be nil, or false if there is none.
+func (s *Syncer) next(client meshpb.MeshClient) (request, bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	if !s.due || s.registrations == nil || client == nil || s.paused {
+		return request{}, false
+	}
+
+	req := request{RegisterRequest: &meshpb.RegisterRequest{Session: s.cfg.Session}, version: s.version}
+	req.complete = s.complete || client == s.oldServer
+
+	// A response replaces all refusals, and any change may have cleared one.
+	for _, r := range s.status.Refusals {
+		s.unsent[r.Service+"/"+r.Instance] = true
+		req.complete = req.complete || r.Service == "" // the server couldn't tell which instance it is
+	}
+
+	keys := maps.Keys(s.unsent)
+	if req.complete {
+		keys = maps.Keys(s.registrations)
+	}
+
+	for _, key := range slices.Sorted(keys) {
+		if r := s.registrations[key]; r != nil {
+			req.Registrations = append(req.Registrations, r)
+			req.keys = append(req.keys, key)
+		} else {
+			req.Removed = append(req.Removed, key)
+		}
+	}
+
+	for _, crash := range s.crashes {
+		req.Crashes = append(req.Crashes, &meshpb.Crash{
+			Service: crash.Service.String(), Instance: crash.Instance,
+			UnixNano: crash.Time.UnixNano(), ExitCode: int64(crash.ExitCode),
+		})
+	}
+
+	s.unsent = map[string]bool{}
+	s.due, s.complete, s.sending = false, false, true
+
+	return req, true
+}
+
 // send registers once; it reports whether everything was accepted.
-func (s *Syncer) send(ctx context.Context, client meshpb.MeshClient, set *meshpb.RegisterRequest) bool {
+func (s *Syncer) send(ctx context.Context, client meshpb.MeshClient, req request) bool {
 	ctx, cancel := context.WithTimeout(ctx, registerTimeout)
 	defer cancel()
-	resp, err := client.Register(ctx, set)
+	call := client.UpdateRegistrations
+	if req.complete {
+		call = client.Register
+	}
+
+	resp, err := call(ctx, req.RegisterRequest)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	defer s.changed.Announce()
 	s.sending = false
+
+	if !req.complete && status.Code(err) == codes.Unimplemented {
+		s.oldServer, s.due = client, true
+		s.wake.Announce()
+
+		return true
+	}
+
 	if err != nil {
+		s.complete = true // any part of the request may have been applied
 		if s.status.Error != err.Error() && ctx.Err() == nil {
 			s.cfg.Log.WarnContext(ctx, "registration failed; retrying", slog.Any("error", err))
 		}
@@ -270,9 +388,19 @@ func (s *Syncer) send(ctx context.Context, client meshpb.MeshClient, set *meshpb
 				slog.String("instance", r.Instance), slog.String("reason", r.Reason))
 		}
 	}
-	s.answered = set
+	if req.complete {
+		s.answered = make(map[string]bool, len(req.keys))
+	}
+
+	for _, key := range req.keys {
+		s.answered[key] = true
+	}
+
+	for _, key := range req.GetRemoved() {
+		delete(s.answered, key)
+	}
 	s.status = SyncStatus{
-		Current: s.set == set, At: time.Now(), Refusals: refusals,
+		Current: s.version == req.version, At: time.Now(), Refusals: refusals,
 		Position: catalog.Position{Generation: resp.GetPosition().GetGeneration(), Revision: resp.GetPosition().GetRevision()},
 	}
 	return len(refusals) == 0

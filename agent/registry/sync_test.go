@@ -12,6 +12,8 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/server/meshpb"
@@ -45,6 +47,11 @@ func (r *recorder) Register(_ context.Context, req *meshpb.RegisterRequest, _ ..
 		return nil, r.err
 	}
 	return &meshpb.RegisterResponse{Position: &meshpb.Position{Generation: "g", Revision: 9}, Refusals: r.refusals}, nil
+}
+
+// UpdateRegistrations responds as a 0.7.0 server does.
+func (*recorder) UpdateRegistrations(context.Context, *meshpb.RegisterRequest, ...grpc.CallOption) (*meshpb.RegisterResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "unknown method")
 }
 
 func (r *recorder) take() []string {
@@ -82,10 +89,11 @@ func (c *connection) set(client meshpb.MeshClient) {
 	c.changed = make(chan struct{})
 }
 
-func set(names ...string) []*meshpb.Registration {
-	var all []*meshpb.Registration
+// set returns the update that leaves exactly the named instances, out of a and b.
+func set(names ...string) map[string]*meshpb.Registration {
+	all := map[string]*meshpb.Registration{"a": nil, "b": nil}
 	for _, n := range names {
-		all = append(all, &meshpb.Registration{Instance: []byte(n)})
+		all[n] = &meshpb.Registration{Instance: []byte(n)}
 	}
 	return all
 }
@@ -109,18 +117,18 @@ func TestSync(t *testing.T) {
 			}
 		}
 		c.set(r)
-		step("nothing is sent before Set: the folder was not read yet", time.Hour)
+		step("nothing is sent before Update: the folder was not read yet", time.Hour)
 		c.set(nil)
-		s.Set(set("a", "b"))
+		s.Update(set("a", "b"))
 		step("not connected", time.Hour)
 		c.set(r)
 		step("on connection", 0, "ab")
 		if st := s.Status(); !st.Current || st.Position.Revision != 9 || st.Error != "" {
 			t.Errorf("status %+v", st)
 		}
-		s.Set(set("a", "b"))
+		s.Update(set("a", "b"))
 		step("no change", time.Minute)
-		s.Set(set("a"))
+		s.Update(set("a"))
 		step("a change", 0, "a")
 		c.set(nil)
 		step("the store pauses", time.Second)
@@ -137,7 +145,7 @@ func TestSync(t *testing.T) {
 		}
 
 		r.answer(errors.New("no quorum"))
-		s.Set(set())
+		s.Update(set())
 		synctest.Wait()
 		if st := s.Status(); st.Current || st.Error != "no quorum" {
 			t.Errorf("status %+v", st)
@@ -179,7 +187,7 @@ func TestPause(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 1)
 		go func() { done <- s.Run(ctx) }()
-		s.Set(set("a"))
+		s.Update(set("a"))
 		synctest.Wait()
 
 		short, stop := context.WithTimeout(t.Context(), time.Second)
@@ -202,7 +210,7 @@ func TestPause(t *testing.T) {
 		if diff := cmp.Diff([]string{"a"}, r.take()); diff != "" {
 			t.Error(diff)
 		}
-		s.Set(set("b"))
+		s.Update(set("b"))
 		s.Retry()
 		c.set(nil)
 		c.set(r)

@@ -19,17 +19,19 @@ type Departed struct {
 
 // departed returns the services that have left this host, oldest first, after an update from the previous snapshot to definitions.
 func departed(before *Snapshot, definitions []catalog.Definition, now time.Time) (all []Departed) {
-	skip := map[catalog.Name]bool{}
-	for _, d := range definitions {
-		skip[d.Ref()] = skip[d.Ref()] || len(d.WithDefaults().Ports) > 0
+	skip := make(map[catalog.Name]bool, len(definitions))
+	for i := range definitions {
+		if d := &definitions[i]; HasPorts(d) {
+			skip[d.Ref()] = true
+		}
 	}
 	for _, d := range before.Departed {
 		if !skip[d.Service] && now.Before(d.Until) {
 			all = append(all, d)
 		}
 	}
-	for _, d := range before.Definitions {
-		if !skip[d.Ref()] && len(d.WithDefaults().Ports) > 0 {
+	for i := range before.Definitions {
+		if d := &before.Definitions[i]; !skip[d.Ref()] && HasPorts(d) {
 			skip[d.Ref()] = true
 			all = append(all, Departed{Service: d.Ref(), Until: now.Add(proxy.LingerTime).Round(0)})
 		}

@@ -51,17 +51,36 @@ func (s Service) sendsRequestsTo(protected Service) bool {
 		})
 }
 
+// neighbors are the services that a workload may conflict with.
+type neighbors struct {
+	all []*Service
+	// protected are the ones that can conflict with a service that isn't protected itself.
+	protected []*Service
+}
+
+func (n *neighbors) add(s *Service) {
+	n.all = append(n.all, s)
+	if s.Definition.Protect || s.Definition.Adoptable {
+		n.protected = append(n.protected, s)
+	}
+}
+
 // protectionConflict returns why a workload in the host's network conflicts with other services, or "". Its author may
 // have no privileges on the host, so it must neither expose nor block other services' ports.
-func (s Service) protectionConflict(others ...[]Service) string {
+func (s Service) protectionConflict(others ...*neighbors) string {
 	if s.Lasting || s.Network.Name() != "" {
 		return ""
 	}
-	for _, list := range others {
+	for _, group := range others {
+		list := group.protected
+		if s.Definition.Protect || s.Definition.Adoptable {
+			list = group.all
+		}
+
 		for _, o := range list {
 			switch {
 			case s.Workload != nil && reflect.DeepEqual(s.Workload, o.Workload): // two services of one task
-			case s.LeadsTo(o) != 0 || s.sendsRequestsTo(o):
+			case s.LeadsTo(*o) != 0 || s.sendsRequestsTo(*o):
 				return fmt.Sprintf("it uses a port that is protected by service %s (%s): choose another port", o.Definition.Ref().Short(), o.Origin)
 			case o.LeadsTo(s) != 0:
 				return fmt.Sprintf("it would protect port %d, which belongs to service %s (%s): choose another port", o.LeadsTo(s), o.Definition.Ref().Short(), o.Origin)

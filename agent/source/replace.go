@@ -38,12 +38,10 @@ func (s Service) Replaces(file Service) bool {
 	return s.Registration != nil && !s.Foreign() && file.replaceable() && Key(s.Definition) == Key(file.Definition)
 }
 
-// lockedOutBy reports whether s is a registration whose imported file has a workload block. The file then wins, even
-// if the registration came first.
-func (s Service) lockedOutBy(files []Service) bool {
-	return s.Registration != nil && slices.ContainsFunc(files, func(file Service) bool {
-		return file.marked() && file.Definition.Workload != catalog.Workload{} && Key(file.Definition) == Key(s.Definition)
-	})
+// locksOutRegistration reports whether s comes from an imported file that has a workload block. The file then wins over a
+// registration of the same instance, even if that came first.
+func (s Service) locksOutRegistration() bool {
+	return s.Definition.Workload != catalog.Workload{} && s.marked()
 }
 
 // inherit returns a registration with the sidecar settings of the file that it replaces. In Consul, a sidecar can be

@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/listdiff"
 )
 
 const (
@@ -61,6 +62,7 @@ type Snapshot struct {
 	Services    []Service
 	Definitions []catalog.Definition
 	// Excluded are the instances of jobs whose service belongs to another namespace. They are checked and listed, but not in the mesh.
+	// They are sorted too.
 	Excluded []Service
 	// Replaceable are the services in files that yield to a registration, whether or not they already have.
 	Replaceable []catalog.Definition
@@ -74,7 +76,7 @@ type Snapshot struct {
 
 // Service returns the instance with the given Key.
 func (s *Snapshot) Service(key string) (Service, bool) {
-	i, ok := slices.BinarySearchFunc(s.Definitions, key, func(d catalog.Definition, key string) int { return strings.Compare(Key(d), key) })
+	i, ok := s.search(key)
 	if !ok {
 		return Service{}, false
 	}
@@ -115,6 +117,9 @@ type Set struct {
 	maintenance *maintenanceSet
 	earlier     kept                 // saved by the previous process
 	leaving     map[string]time.Time // when each lingering instance expires; used only by merge
+	// candidates and claims are memory that merge reuses.
+	candidates []candidate
+	claims     claims
 }
 
 // kept is the content of keptFile.
@@ -196,10 +201,13 @@ func (s *Set) Run(ctx context.Context) error {
 }
 
 func (s *Set) origins() map[string]string {
-	all := map[string]string{}
-	for _, one := range s.Snapshot().Services {
-		all[Key(one.Definition)] = one.Origin
+	services := s.Snapshot().Services
+
+	all := make(map[string]string, len(services))
+	for i := range services {
+		all[Key(services[i].Definition)] = services[i].Origin
 	}
+
 	return all
 }
 
@@ -215,79 +223,135 @@ func (s *Set) stateOf(one Source) State {
 // merge builds the next snapshot. origins maps each active instance to its origin.
 func (s *Set) merge(origins map[string]string) {
 	before, next := s.Snapshot(), &Snapshot{}
-	excluded, site := s.excluded(), s.Site()
-	var all []*candidate
-	for i, one := range s.cfg.Sources {
-		state := s.stateOf(one)
-		next.Groups = append(next.Groups, state.Groups...)
-		next.Crashes = newestCrashes(append(next.Crashes, state.Crashes...))
-		next.Sources = append(next.Sources, Status{
-			Name: one.Name(), Error: state.Error, Rejection: state.Rejection, Problems: slices.Clone(state.Problems),
-		})
-		for _, service := range state.Services {
-			s.maintenance.readFile(&service)
-			all = append(all, &candidate{Service: site.Resolve(service), source: i})
-		}
-	}
-	all, next.Replaceable = resolveReplacements(all, s.retired)
+	excluded := s.excluded()
 
-	var held, replacing, others, yielding []*candidate
-	var files []Service
-	for _, c := range all {
-		if c.Lasting {
-			files = append(files, c.Service)
-		}
-		switch {
-		case excluded(c.Service) || c.yieldsTo(files) || c.lockedOutBy(files):
-			yielding = append(yielding, c)
-		case c.replaces != "": // what it inherits may be new, and must not displace an active service
-			replacing = append(replacing, c)
-		case origins[Key(c.Definition)] == c.Origin:
-			held = append(held, c)
-		default:
-			others = append(others, c)
-		}
-	}
-	taken := newClaims(s.cfg.HostClaims)
-	for _, first := range slices.Concat(held, replacing, others, yielding) {
-		c := next.admit(first, files, taken)
+	var all []*candidate
+
+	all, next.Replaceable = resolveReplacements(s.collect(next), s.retired)
+	all, files := byPriority(all, origins, excluded)
+
+	s.claims.reset(s.cfg.HostClaims, len(all))
+
+	admitted := admission{sources: next.Sources, files: files, taken: &s.claims}
+
+	for _, first := range all {
+		c := admitted.admit(first)
 		if c == nil {
 			continue
 		}
+
 		if c.replaces != "" {
 			s.retired.add(Key(c.Definition))
 		}
+
 		s.maintenance.apply(&c.Service)
-		if excluded(c.Service) {
+
+		if excluded(&c.Service) {
 			next.Excluded = append(next.Excluded, c.Service)
 			continue
 		}
-		was, _ := before.Service(Key(c.Definition))
-		c.Checks = withSince(c.Checks, was.Checks)
-		next.Services = append(next.Services, c.Service)
+
+		if len(c.Checks) > 0 {
+			was, _ := before.Service(Key(c.Definition))
+			c.Checks = withSince(c.Checks, was.Checks)
+		}
+
+		admitted.active.add(&c.Service)
 	}
-	next.setServices(append(next.Services, s.lingering(before, taken)...))
+
+	slices.SortFunc(next.Excluded, func(a, b Service) int { return CompareKeys(&a, &b) })
+	next.setServices(append(admitted.active.all, s.lingering(before, admitted.taken)...), before)
 	next.Departed = departed(before, next.Definitions, time.Now())
+
 	// This comes first, so that the record is on disk when the registration call returns. The next merge retries it.
 	if err := errors.Join(s.retired.keys.save(), s.maintenance.save()); err != nil {
 		s.cfg.Log.Error("outdated service files could apply again after a restart", slog.Any("error", err))
 	}
-	if !reflect.DeepEqual(before, next) {
+
+	// Comparing the lists of services by identity spares a deep comparison up to their first difference.
+	if !listdiff.Identical(before.Services, next.Services) || !reflect.DeepEqual(before, next) {
 		s.snapshot.Store(next)
 		s.changed.Announce()
 		s.log(before, next)
 	}
 }
 
-// admit returns c or the first of its fallbacks that has no conflict, or nil. It records the results in s.Sources.
-func (s *Snapshot) admit(c *candidate, files []Service, taken claims) *candidate {
+// collect returns the services of all sources, and adds the rest of their states to next. The result is valid until the next call.
+func (s *Set) collect(next *Snapshot) []*candidate {
+	site := s.Site()
+
+	clear(s.candidates)
+	s.candidates = s.candidates[:0]
+
+	for i, one := range s.cfg.Sources {
+		state := s.stateOf(one)
+
+		next.Groups = append(next.Groups, state.Groups...)
+		next.Crashes = newestCrashes(append(next.Crashes, state.Crashes...))
+		next.Sources = append(next.Sources, Status{
+			Name: one.Name(), Error: state.Error, Rejection: state.Rejection, Problems: slices.Clone(state.Problems),
+		})
+
+		for _, service := range state.Services {
+			s.maintenance.readFile(&service)
+			s.candidates = append(s.candidates, candidate{Service: site.Resolve(service), source: i})
+		}
+	}
+
+	all := make([]*candidate, len(s.candidates))
+	for i := range all {
+		all[i] = &s.candidates[i]
+	}
+
+	return all
+}
+
+// byPriority returns the candidates in the order in which they are admitted, and the ones from files.
+func byPriority(all []*candidate, origins map[string]string, excluded func(*Service) bool) (ordered []*candidate, files neighbors) {
+	var held, replacing, others, yielding []*candidate
+
+	locked := map[string]bool{}
+
+	for _, c := range all {
+		if c.Lasting {
+			files.add(&c.Service)
+		}
+
+		if c.locksOutRegistration() {
+			locked[Key(c.Definition)] = true
+		}
+
+		switch key := Key(c.Definition); {
+		case excluded(&c.Service) || c.yieldsTo(files.all) || c.Registration != nil && locked[key]:
+			yielding = append(yielding, c)
+		case c.replaces != "": // what it inherits may be new, and must not displace an active service
+			replacing = append(replacing, c)
+		case origins[key] == c.Origin:
+			held = append(held, c)
+		default:
+			others = append(others, c)
+		}
+	}
+
+	return slices.Concat(held, replacing, others, yielding), files
+}
+
+// admission is the state of one merge.
+type admission struct {
+	sources       []Status
+	files, active neighbors
+	taken         *claims
+}
+
+// admit returns c or the first of its fallbacks that has no conflict, or nil. It records the results in a.sources.
+func (a *admission) admit(c *candidate) *candidate {
 	for ; c != nil; c = c.fallback {
-		status := &s.Sources[c.source]
+		status := &a.sources[c.source]
 		problem := cmp.Or(
-			c.unsupported(), c.forbiddenCommand(), c.invalidInheritance(), c.protectionConflict(files, s.Services),
+			c.unsupported(), c.forbiddenCommand(), c.invalidInheritance(), c.protectionConflict(&a.files, &a.active),
 		)
 		if problem == "" {
-			problem = taken.add(c.Service)
+			problem = a.taken.add(&c.Service)
 		}
 		if problem == "" {
 			status.Instances++
@@ -311,16 +375,25 @@ func withSince(checks, before []catalog.CheckState) []catalog.CheckState {
 
 // lingering returns the instances that have just exited and haven't been replaced. It omits instances
 // in the host's network, where an unrelated process could have taken the port.
-func (s *Set) lingering(before *Snapshot, taken claims) (all []Service) {
+func (s *Set) lingering(before *Snapshot, taken *claims) (all []*Service) {
 	now, leaving := time.Now(), map[string]time.Time{}
-	for _, one := range before.Services {
+
+	for i := range before.Services {
+		one := &before.Services[i]
+		if one.Network.Name() == "" {
+			continue
+		}
+
 		key := Key(one.Definition)
-		if until := cmp.Or(s.leaving[key], now.Add(linger)); one.Network.Name() != "" && now.Before(until) && taken.add(one) == "" {
-			one.Drain, leaving[key] = true, until
-			all = append(all, one)
+		if until := cmp.Or(s.leaving[key], now.Add(linger)); now.Before(until) && taken.add(one) == "" {
+			draining := *one
+			draining.Drain, leaving[key] = true, until
+			all = append(all, &draining)
 		}
 	}
+
 	s.leaving = leaving
+
 	return all
 }
 
@@ -342,8 +415,8 @@ func (s *Set) log(before, next *Snapshot) {
 			}
 		}
 	}
-	for _, one := range next.Services {
-		if was, ok := before.Service(Key(one.Definition)); !one.Lasting && (!ok || was.Drain != one.Drain) {
+	for was, one := range Diff(before.Services, next.Services) {
+		if one != nil && !one.Lasting && (was == nil || was.Drain != one.Drain) {
 			s.cfg.Log.Info("instance changed", slog.String("instance", Key(one.Definition)), slog.String("origin", one.Origin), slog.Bool("drains", one.Drain))
 		}
 	}
@@ -356,10 +429,21 @@ func (s *Set) save() func(context.Context) {
 		keep := kept{Boot: s.earlier.Boot, States: map[string]State{}, Departed: s.Snapshot().Departed}
 		for _, one := range s.cfg.Sources {
 			state := s.stateOf(one)
-			state.Services = slices.DeleteFunc(slices.Clone(state.Services), func(s Service) bool { return s.Lasting })
-			if len(state.Services)+len(state.Groups) > 0 {
-				keep.States[one.Name()], keep.Origins = state, s.origins()
+			all := state.Services
+
+			state.Services = nil
+			for i := range all {
+				if !all[i].Lasting {
+					state.Services = append(state.Services, all[i])
+				}
 			}
+			if len(state.Services)+len(state.Groups) > 0 {
+				keep.States[one.Name()] = state
+			}
+		}
+
+		if len(keep.States) > 0 {
+			keep.Origins = s.origins()
 		}
 		data, err := json.Marshal(keep)
 		if slices.Equal(data, saved) || saved == nil && len(keep.States)+len(keep.Departed)+len(s.earlier.States)+len(s.earlier.Departed) == 0 {
@@ -372,52 +456,4 @@ func (s *Set) save() func(context.Context) {
 			s.cfg.Log.ErrorContext(ctx, "cannot save container and job services to disk", slog.Any("error", err))
 		}
 	}
-}
-
-// claims are the names and ports in use, keyed by network and claimed resource.
-type claims map[[2]string][]claim
-
-type claim struct {
-	catalog.Claim
-	origin  string
-	lasting bool
-	open    bool // open to all processes on the host
-}
-
-func newClaims(host []catalog.Claim) claims {
-	all := claims{}
-	for _, c := range host {
-		at := [2]string{"", c.At()}
-		all[at] = append(all[at], claim{Claim: c, lasting: true})
-	}
-	return all
-}
-
-// add records all of a service's claims. On a conflict, it records none and returns the reason.
-func (all claims) add(s Service) (problem string) {
-	at := func(c catalog.Claim) [2]string {
-		if c.IsInstance() {
-			return [2]string{"", c.At()}
-		}
-		return [2]string{s.Network.Name(), c.At()}
-	}
-	own, open := s.Definition.Claims(), s.Workload == nil && s.Definition.Workload == catalog.Workload{}
-	for _, c := range own {
-		for _, other := range all[at(c)] {
-			if s.Lasting && other.lasting {
-				continue // already resolved by their source, which knows their earlier versions
-			}
-			if clash := c.Clash(other.Claim, other.origin); clash != nil {
-				return clash.Problem
-			}
-			// On a shared listener, one service's workload block would lock out the other's processes.
-			if c.SharesListener(other.Claim) && open != other.open {
-				return "port " + c.At() + " is already used by an upstream in " + other.origin + ": choose another port, or add a workload block to the service file"
-			}
-		}
-	}
-	for _, c := range own {
-		all[at(c)] = append(all[at(c)], claim{c, s.Origin, s.Lasting, open})
-	}
-	return ""
 }

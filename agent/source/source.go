@@ -7,6 +7,7 @@
 package source
 
 import (
+	"cmp"
 	"context"
 	"reflect"
 	"sync"
@@ -16,6 +17,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/internal/rejection"
 	"github.com/meshd/meshd/proxy"
@@ -162,7 +164,9 @@ type Admission struct {
 }
 
 // Key names an instance on its node: "namespace/service/id".
-func Key(d catalog.Definition) string { return d.Ref().String() + "/" + d.InstanceID() }
+func Key(d catalog.Definition) string {
+	return cmp.Or(d.Namespace, catalog.DefaultNamespace) + "/" + d.Name + "/" + cmp.Or(d.ID, d.Name)
+}
 
 // Group is the set of processes in a container or task, whether or not it defines a service. A service
 // file's workload block can refer to it.
@@ -212,7 +216,13 @@ func (l *Latest) update(change func(*State)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	before := l.state
-	if change(&l.state); !reflect.DeepEqual(before, l.state) {
+	change(&l.state)
+
+	// The services are compared on their own, because most are usually copies.
+	sameServices := listdiff.EqualLists(before.Services, l.state.Services)
+	before.Services = l.state.Services
+
+	if !sameServices || !reflect.DeepEqual(before, l.state) {
 		l.changed.Announce()
 	}
 }

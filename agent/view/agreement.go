@@ -19,6 +19,19 @@ type Confirmation struct {
 // Confirmation returns the newest position at which the snapshot's content, or the content that it was derived from, matched the server's.
 func (s *Snapshot) Confirmation() Confirmation { return s.confirmation }
 
+// setLive records that the server has sent a topic, whose content is now that in next. s.mu is held.
+func (s *session) setLive(next *Snapshot, t Topic) {
+	digest := next.topics.get(t).digest.Under(meshpb.PathOf(t.Kind, t.Name, t.Source, ""))
+
+	s.digest += digest - s.live[t]
+	s.live[t] = digest
+}
+
+func (s *session) isLive(t Topic) bool {
+	_, live := s.live[t]
+	return live
+}
+
 // compare checks the live topics of next against the server's digest, and records the result in next. s.mu is held.
 func (s *session) compare(next *Snapshot, at catalog.Position, want *meshpb.Content) {
 	if len(s.dropped) > 0 {
@@ -28,12 +41,8 @@ func (s *session) compare(next *Snapshot, at catalog.Position, want *meshpb.Cont
 	if want == nil || want.GetSubscription() != s.subscriptions {
 		return // the server is rewinding this host, or hasn't seen the newest Subscribe yet
 	}
-	var have uint64
-	for t := range s.live {
-		have += next.topics[t].digest.Under(meshpb.PathOf(t.Kind, t.Name, t.Source, ""))
-	}
 	next.confirmation = Confirmation{Stream: s.number, Position: at}
-	if s.differs = have != want.GetDigest(); s.differs {
+	if s.differs = s.digest != want.GetDigest(); s.differs {
 		next.confirmation = Confirmation{}
 	}
 }

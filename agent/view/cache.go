@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
-	"os"
 	"time"
 
 	"github.com/meshd/meshd/agent/statedir"
@@ -19,6 +18,8 @@ const cacheFile = "view.json"
 // cacheFormat is incremented when an older version could misread the file.
 const cacheFormat = 1
 
+var errUnusableCache = errors.New("cannot parse the file")
+
 type cache struct {
 	Format   int              `json:"format"`
 	Position catalog.Position `json:"position"`
@@ -30,6 +31,8 @@ type cachedTopic struct {
 	Topic
 	Position catalog.Position `json:"position"`
 	Items    []cachedItem     `json:"items"`
+	// Removed is set in a journal entry that drops the topic. The entry also deletes each item, so 0.7.0 loads an empty topic.
+	Removed bool `json:"removed,omitzero"`
 }
 
 // cachedItem stores the JSON as raw bytes, so that it round-trips exactly.
@@ -44,43 +47,30 @@ func (v *View) Load() error {
 	if v.cfg.Dir == (statedir.Dir{}) {
 		return nil
 	}
-	data, err := v.cfg.Dir.Read(cacheFile)
+	all, err := v.journal.read()
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	if err != nil && !errors.Is(err, statedir.ErrCorrupt) {
+	if err != nil && !errors.Is(err, statedir.ErrCorrupt) && !errors.Is(err, errUnusableCache) {
 		return fmt.Errorf("load the cached mesh state: %w", err)
-	}
-	var c cache
-	if err == nil {
-		err = json.Unmarshal(data, &c)
-	}
-	if err == nil && c.Format != cacheFormat {
-		err = fmt.Errorf("unsupported format %d, expected %d", c.Format, cacheFormat)
 	}
 	if err != nil {
 		v.cfg.Log.Error("ignoring the cached mesh state; this host has no policy and denies inbound traffic until it reaches a server",
 			slog.String("file", v.cfg.Dir.Path(cacheFile)), slog.Any("error", err))
 		return nil
 	}
-	entries, err := readJournal(v.cfg.Dir, data)
-	if err != nil {
-		v.cfg.Log.Error("cannot read the latest endpoint changes; endpoints may be out of date until this host reaches a server", slog.Any("error", err))
-	}
-
-	s := &Snapshot{topics: make(map[Topic]content, len(c.Topics)), directory: v.loadDirectory()}
+	s := &Snapshot{directory: v.loadDirectory()}
 	v.savedDirectory = s.directory
-
-	c.applyTo(s)
-	for _, entry := range entries {
+	for _, entry := range all {
 		entry.applyTo(s)
-		c.Alive = entry.Alive
 	}
+
+	alive := all[len(all)-1].Alive
 
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	v.snapshot, v.alive, v.savedAlive = s, c.Alive, c.Alive
-	v.unsaved = len(entries) > 0
+	v.snapshot, v.alive, v.savedAlive = s, alive, alive
+	v.unsaved = len(all) > 1
 	v.signals.announceAll()
 	v.changed.Announce()
 	return nil
@@ -91,7 +81,12 @@ func (c cache) applyTo(s *Snapshot) {
 	s.position = c.Position
 
 	for _, topic := range c.Topics {
-		items := s.topics[topic.Topic].items
+		if topic.Removed {
+			s.topics.delete(topic.Topic)
+			continue
+		}
+
+		items := s.topics.get(topic.Topic).items
 		if items == nil {
 			items = make(map[string][]byte, len(topic.Items))
 		}
@@ -104,20 +99,20 @@ func (c cache) applyTo(s *Snapshot) {
 			}
 		}
 
-		s.topics[topic.Topic] = content{position: topic.Position, items: items}
+		s.topics.set(topic.Topic, content{position: topic.Position, items: items})
 	}
 }
 
 // checkpoint writes the whole snapshot to cacheFile, and starts a new journal.
 func (v *View) checkpoint(s *Snapshot, alive time.Time) error {
-	v.journal = journal{}
+	v.journal.saved, v.journal.firstChange = nil, time.Time{}
 
 	c := cache{Format: cacheFormat, Position: s.position, Alive: alive}
-	for t, held := range s.topics {
+	for t, held := range s.topics.all() {
 		if t == Addresses() {
 			continue
 		}
-		topic := cachedTopic{Topic: t, Position: held.position, Items: make([]cachedItem, 0, len(held.items))}
+		topic := cachedTopic{Topic: t, Position: s.positionOf(held), Items: make([]cachedItem, 0, len(held.items))}
 		for key, data := range held.items {
 			topic.Items = append(topic.Items, cachedItem{Key: key, JSON: data})
 		}
@@ -129,20 +124,18 @@ func (v *View) checkpoint(s *Snapshot, alive time.Time) error {
 		return err
 	}
 
-	if err := v.cfg.Dir.Write(cacheFile, data); err != nil {
+	if err := v.journal.Rewrite(data); err != nil {
 		return err
 	}
 
-	_ = os.Remove(v.cfg.Dir.Path(journalFile)) // a leftover journal doesn't match the new file, so it is ignored
-	v.journal = newJournal(s, data)
+	v.journal.saved = s
 
 	return nil
 }
 
 // persist appends the snapshot's changes to the journal if it can, and writes a checkpoint otherwise.
 func (v *View) persist(s *Snapshot, alive time.Time, stopping bool) error {
-	entry, ok := v.journal.entryFor(s, alive)
-	if ok && !stopping && v.journal.add(v.cfg.Dir, s, entry) == nil {
+	if !stopping && v.journal.add(s, alive) {
 		return nil
 	}
 
@@ -165,7 +158,7 @@ func (v *View) save(stopping bool) bool {
 	due := v.unsaved || lag > saveAge || v.journal.needsCheckpoint()
 	v.unsaved = false
 	v.mu.Unlock()
-	flush := stopping && (lag > 0 || v.journal.size > 0)
+	flush := stopping && (lag > 0 || !v.journal.Empty())
 	if !due && !flush {
 		return true
 	}

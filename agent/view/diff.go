@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"iter"
 	"maps"
-	"reflect"
 	"strings"
 
 	"github.com/meshd/meshd/internal/changes"
@@ -15,23 +14,17 @@ const itemStaleCallers = "stale-callers"
 
 // Unsorted is like Items, but yields the items in no particular order, which is faster.
 func (s *Snapshot) Unsorted(topic Topic) iter.Seq2[string, []byte] {
-	return maps.All(s.topics[topic].items)
+	return maps.All(s.topics.get(topic).items)
 }
 
 // TouchedTopics yields the topics that were added, removed or written to since an earlier snapshot.
 func (s *Snapshot) TouchedTopics(before *Snapshot) iter.Seq[Topic] {
-	if s == before {
-		return func(func(Topic) bool) {}
-	}
-
-	return differingKeys(before.topics, s.topics, func(a, b content) bool {
-		return reflect.ValueOf(a.items).Pointer() == reflect.ValueOf(b.items).Pointer()
-	})
+	return s.topics.touched(&before.topics)
 }
 
 // ChangedKeys yields the keys of a topic's items that were added, removed or changed since an earlier snapshot.
 func (s *Snapshot) ChangedKeys(before *Snapshot, topic Topic) iter.Seq[string] {
-	return differingKeys(before.topics[topic].items, s.topics[topic].items, bytes.Equal)
+	return differingKeys(before.topics.get(topic).items, s.topics.get(topic).items, bytes.Equal)
 }
 
 func differingKeys[K comparable, V any](before, after map[K]V, equal func(a, b V) bool) iter.Seq[K] {
@@ -153,4 +146,15 @@ func settingsDiffer(before, after *Snapshot) bool {
 	}
 
 	return false
+}
+
+// TouchedServices is like TouchedTopics, but yields the services, as "namespace/service", of the Intentions and Traffic topics.
+func (s *Snapshot) TouchedServices(before *Snapshot) iter.Seq[string] {
+	return func(yield func(string) bool) {
+		for topic := range s.TouchedTopics(before) {
+			if (topic.Kind == "intentions" || topic.Kind == "traffic") && !yield(topic.Name) {
+				return
+			}
+		}
+	}
 }

@@ -57,7 +57,7 @@ func newDirectory(items map[string][]byte) *Directory {
 // renewDirectory rebuilds the directory after the topic changes. A just-restored server sends an empty topic, in
 // which case the previous addresses are kept.
 func (s *Snapshot) renewDirectory() {
-	if d := newDirectory(s.topics[Addresses()].items); d != nil {
+	if d := newDirectory(s.topics.get(Addresses()).items); d != nil {
 		s.directory = d
 	}
 }
@@ -193,7 +193,7 @@ func (d *Directory) makeIndex() {
 	}
 }
 
-// directoryFile is separate from cacheFile, which is rewritten whenever any policy changes.
+// directoryFile is separate from cacheFile, because it is as large as the mesh and rarely changes.
 const directoryFile = "addresses.json"
 
 // loadDirectory returns the cached Directory, or nil if there is none.

@@ -5,7 +5,10 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"math/rand/v2"
 	"os"
+	"slices"
+	"strconv"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -49,7 +52,10 @@ func newSavingView(t *testing.T) savingView {
 }
 
 func (v savingView) change(topic Topic, key, value string) {
-	v.set(v.Reported().With(Edits{topic: {key: []byte(value)}}), true, time.Time{})
+	next := v.Reported().With(Edits{topic: {key: []byte(value)}})
+	next.position.Revision++
+
+	v.set(next, true, time.Time{})
 	synctest.Wait()
 }
 
@@ -71,24 +77,24 @@ func (v savingView) expectAfterCrash(topic Topic, key, want string) {
 	}
 }
 
-func TestOnlyEndpointChangesAreJournaled(t *testing.T) {
+func TestChangesAreJournaled(t *testing.T) {
 	for _, row := range []struct {
-		topic              Topic
-		key, value         string
-		rewrites, settings bool
+		topic      Topic
+		key, value string
+		settings   bool
 	}{
-		{plainTopic, "status/a/x", "1", false, false},
-		{plainTopic, "instance/a/x", "", false, false},
-		{plainTopic, "other/default/b/lease/a", "1", false, false},
-		{Listed(), "default/b/a/x", "1", false, false},
-		{plainTopic, "denied", "1", true, true},
-		{plainTopic, "other/status/lease/denied", "1", true, true},
-		{plainTopic, "of-the-future", "1", true, true},
-		{rolesTopic, "instance/a/x", "1", true, false},
-		{accessTopic, "status/x", "1", true, false},
-		{accessTopic, "admission", "1", true, true},
-		{CA(), "revoked", "1", true, true},
-		{Topic{Kind: "upstream", Name: "default/new"}, "status/a/x", "1", true, true},
+		{plainTopic, "status/a/x", "1", false},
+		{plainTopic, "instance/a/x", "", false},
+		{plainTopic, "other/default/b/lease/a", "1", false},
+		{Listed(), "default/b/a/x", "1", false},
+		{plainTopic, "denied", "1", true},
+		{plainTopic, "other/status/lease/denied", "1", true},
+		{plainTopic, "of-the-future", "1", true},
+		{rolesTopic, "instance/a/x", "1", false},
+		{accessTopic, "status/x", "1", false},
+		{accessTopic, "admission", "1", true},
+		{CA(), "revoked", "1", true},
+		{Topic{Kind: "upstream", Name: "default/new"}, "status/a/x", "1", true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			v := newSavingView(t)
@@ -98,7 +104,7 @@ func TestOnlyEndpointChangesAreJournaled(t *testing.T) {
 			v.expectAfterCrash(row.topic, row.key, row.value)
 
 			rewrites, settings := !bytes.Equal(before, v.file(cacheFile)), signal != v.SettingsChanged()
-			if rewrites != row.rewrites || settings != row.settings {
+			if rewrites || settings != row.settings {
 				t.Errorf("%+v: rewrote the cache: %t; announced new settings: %t", row, rewrites, settings)
 			}
 		})
@@ -124,7 +130,7 @@ func TestJournalIsCheckpointed(t *testing.T) {
 		"stop":  func(v savingView) { v.stop() },
 		"delay": func(savingView) { time.Sleep(checkpointDelay + saveAge) },
 		"size": func(v savingView) {
-			v.change(plainTopic, "status/b/x", fmt.Sprintf("%*d", minJournalLimit, 1))
+			v.change(plainTopic, "status/b/x", fmt.Sprintf("%*d", statedir.MinJournalLimit, 1))
 			v.change(plainTopic, "status/b/x", "")
 		},
 		"deleted journal": func(v savingView) {
@@ -160,7 +166,8 @@ func TestTornOrOutdatedJournal(t *testing.T) {
 
 		// A crash during a checkpoint leaves the previous journal behind, and so does an older agent.
 		v.change(plainTopic, "status/a/x", "3")
-		v.change(plainTopic, "denied", "1")
+		v.stop()
+		synctest.Wait()
 		check.NoError(t, os.WriteFile(v.cfg.Dir.Path(journalFile), lines, 0o600))
 		v.expectAfterCrash(plainTopic, "status/a/x", "3")
 	})
@@ -195,5 +202,48 @@ func TestChangeIsSavedBeforeItIsConfirmed(t *testing.T) {
 
 		v.ReportApplied(Applied{Proxy: "host"})
 		v.expectAfterCrash(accessTopic, "rule", "deny")
+	})
+}
+
+func TestDamagedJournalDiscardsTheCache(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		v := newSavingView(t)
+		v.change(accessTopic, "rule", "allow")
+		v.change(accessTopic, "rule", "deny")
+		v.change(plainTopic, "status/a/x", "1")
+
+		lines := bytes.SplitAfter(v.file(journalFile), []byte("\n"))
+		clear(lines[1][70:80])
+		check.NoError(t, os.WriteFile(v.cfg.Dir.Path(journalFile), bytes.Join(lines, nil), 0o600))
+
+		v.expectAfterCrash(accessTopic, "rule", "")
+	})
+}
+
+func TestCrashRestoresEveryStep(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		v, random := newSavingView(t), rand.New(rand.NewPCG(1, 2))
+
+		for step := range 60 {
+			topic := Topic{Kind: "intentions", Name: strconv.Itoa(random.IntN(4))}
+			next := v.Reported().With(Edits{topic: {strconv.Itoa(random.IntN(2)): bytes.Repeat([]byte("x"), random.IntN(3))}})
+
+			if random.IntN(4) == 0 {
+				next.topics.delete(topic)
+			}
+
+			v.set(next, true, time.Time{})
+			synctest.Wait()
+
+			restarted := New(v.cfg)
+			check.NoError(t, restarted.Load())
+
+			loaded := restarted.Snapshot()
+			for topic := range loaded.TouchedTopics(next) {
+				if loaded.Has(topic) != next.Has(topic) || len(slices.Collect(loaded.ChangedKeys(next, topic))) > 0 {
+					t.Fatalf("step %d: topic %v differs after a crash", step, topic)
+				}
+			}
+		}
 	})
 }

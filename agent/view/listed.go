@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"maps"
 	"net/netip"
-	"reflect"
 	"slices"
 	"strings"
 
@@ -68,8 +67,8 @@ func (s *Snapshot) Listing(before *Listing) *Listing {
 		}
 	}
 
-	items := s.topics[Listed()].items
-	if reflect.ValueOf(items).Pointer() == reflect.ValueOf(before.items).Pointer() {
+	items := s.topics.get(Listed()).items
+	if sameMap(items, before.items) {
 		return before
 	}
 

@@ -29,7 +29,7 @@ func (v *View) Reported() *Snapshot {
 }
 
 // Topics yields the snapshot's topics, in no particular order.
-func (s *Snapshot) Topics() iter.Seq[Topic] { return maps.Keys(s.topics) }
+func (s *Snapshot) Topics() iter.Seq[Topic] { return s.topics.touched(&topicMap{}) }
 
 // Edits are new values for items, by topic and key. A nil value deletes its item.
 type Edits map[Topic]map[string][]byte
@@ -52,14 +52,14 @@ func (s *Snapshot) With(edits Edits) *Snapshot {
 	next := s.copyAt(s.position)
 
 	for topic, values := range edits {
-		edited := next.topics[topic]
+		edited := next.topics.get(topic)
 		edited.items = maps.Collect(maps.All(edited.items))
 
 		for key, value := range values {
 			edited.put(key, value)
 		}
 
-		next.topics[topic] = edited
+		next.topics.set(topic, edited)
 	}
 
 	return next

@@ -11,10 +11,12 @@ import (
 	"github.com/meshd/meshd/server/meshpb"
 )
 
-// Quarantined returns the mesh addresses of the quarantined nodes whose instances are in the snapshot, by node.
-func (s *Snapshot) Quarantined() map[string]string {
+// Quarantined returns the mesh addresses of the quarantined nodes whose instances are in the snapshot, by node. clean is an earlier
+// snapshot that had none, such as an empty one. The topics that are unchanged since then aren't searched.
+func (s *Snapshot) Quarantined(clean *Snapshot) map[string]string {
 	addresses := map[string]string{}
-	for _, c := range s.topics {
+	for topic := range s.TouchedTopics(clean) {
+		c := s.topics.get(topic)
 		var quarantined map[string]bool
 		for key, data := range c.items {
 			if !strings.Contains(key, "lease/") || !bytes.Contains(data, []byte(`"quarantined"`)) {

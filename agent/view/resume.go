@@ -27,7 +27,7 @@ func newResumption(from *Snapshot) resumption {
 		offered:    map[Topic]map[string]*meshpb.Buckets{},
 	}
 
-	for topic, held := range from.topics {
+	for topic, held := range from.topics.all() {
 		if held.position.Generation == r.generation {
 			r.held[topic] = held.items
 		}

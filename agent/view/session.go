@@ -19,11 +19,20 @@ func TooLarge(item []byte) bool { return string(item) == meshpb.TooLarge }
 
 // session tracks what one stream has subscribed to and received. It turns the server's messages into snapshots.
 type session struct {
-	mu         sync.Mutex // the stream's reader and its writer share the session
-	subscribed map[Topic]bool
+	mu sync.Mutex // the stream's reader and its writer share the session
+	// subscribed has the number of the last Subscribe that each current topic was part of.
+	subscribed map[Topic]uint64
+	// incremental is set if the server accepts changes to a subscription.
+	incremental bool
 	// live are the topics that the server has sent on this stream. Only those may
-	// change without a reset.
-	live map[Topic]bool
+	// change without a reset. The values are their digests, and digest is the sum.
+	live   map[Topic]uint64
+	digest uint64
+	// released are the topics that were live until a Subscribe since the server's last message.
+	released []Topic
+	// started is set once a message has been applied. pruned is the last subscription whose other topics were dropped.
+	started bool
+	pruned  uint64
 	// heartbeats counts heartbeats sent, and alives counts responses. unconfirmed is the number of heartbeats sent before the
 	// latest Subscribe; only the response to a later one confirms the new topic set.
 	heartbeats, alives, unconfirmed uint64
@@ -37,36 +46,48 @@ type session struct {
 	differs bool
 
 	resumption resumption
-	// settled is the last heartbeat response that was processed in full, with the resulting snapshot.
-	settled aliveInputs
-}
-
-// aliveInputs identifies a heartbeat response and the snapshot that it applies to.
-type aliveInputs struct {
-	snapshot             *Snapshot
-	at                   catalog.Position
-	digest, subscription uint64
 }
 
 func newSession(number uint64) *session {
-	return &session{number: number, dropped: map[Topic]bool{}}
+	return &session{number: number, subscribed: map[Topic]uint64{}, live: map[Topic]uint64{}, dropped: map[Topic]bool{}}
 }
 
 // subscribe returns the message that subscribes to topics. It records the set first, before any response can arrive.
 func (s *session) subscribe(topics []Topic) *meshpb.SyncRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	live := map[Topic]bool{}
-	s.subscribed, s.unconfirmed = make(map[Topic]bool, len(topics)), s.heartbeats
-	m := &meshpb.Subscribe{Topics: make([]*meshpb.Topic, len(topics))}
-	for i, t := range topics {
-		m.Topics[i], s.subscribed[t] = t.Wire(), true
-		if s.live[t] {
-			live[t] = true
+
+	m := &meshpb.Subscribe{Incremental: s.incremental && s.subscriptions > 0}
+	s.subscriptions, s.unconfirmed = s.subscriptions+1, s.heartbeats
+
+	for _, t := range topics {
+		known := len(s.subscribed)
+		s.subscribed[t] = s.subscriptions
+
+		if len(s.subscribed) > known || !m.GetIncremental() {
+			m.Topics = append(m.Topics, t.Wire())
 		}
 	}
-	s.live, s.subscriptions = live, s.subscriptions+1
-	maps.DeleteFunc(s.dropped, func(t Topic, _ bool) bool { return !live[t] })
+
+	for t, last := range s.subscribed {
+		if last == s.subscriptions {
+			continue
+		}
+
+		if m.GetIncremental() {
+			m.Removed = append(m.Removed, t.Wire())
+		}
+
+		if s.isLive(t) {
+			s.released = append(s.released, t)
+			s.digest -= s.live[t]
+		}
+
+		delete(s.subscribed, t)
+		delete(s.live, t)
+		delete(s.dropped, t)
+	}
+
 	return &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Subscribe{Subscribe: m}}
 }
 
@@ -75,7 +96,7 @@ func (s *session) allLive(topics []Topic) bool {
 	defer s.mu.Unlock()
 
 	for _, topic := range topics {
-		if !s.live[topic] {
+		if !s.isLive(topic) {
 			return false
 		}
 	}
@@ -106,12 +127,12 @@ func (s *session) batch(now *Snapshot, b *meshpb.Batch) (next *Snapshot, changed
 	if at.Generation == "" {
 		return nil, false, fmt.Errorf("%w: batch has no generation", ErrProtocol)
 	}
-	next = now.copyAt(at)
+	next = s.advance(now, at)
 	fresh := map[Topic]bool{} // the items were copied for this batch and may be written
 	matches := matchesOf(b)
 	for index, wire := range b.GetReset_() {
 		t := TopicOf(wire)
-		if !s.subscribed[t] {
+		if s.subscribed[t] == 0 {
 			continue
 		}
 
@@ -120,41 +141,48 @@ func (s *session) batch(now *Snapshot, b *meshpb.Batch) (next *Snapshot, changed
 			return nil, false, err
 		}
 
-		s.live[t] = true
-		if next.topics[t].position.After(at) {
+		if next.topics.get(t).position.After(at) {
+			s.setLive(next, t)
+			next.pin(t, false)
 			s.dropped[t] = true // the server lags, or its store was restored: only the server can tell
 			continue
 		}
 		delete(s.dropped, t)
-		restored.position = at
-		next.topics[t] = restored
+		restored.position, restored.follows = at, true
+		next.topics.set(t, restored)
+		s.setLive(next, t)
 		fresh[t] = true
 	}
 	for _, item := range b.GetItems() {
 		t, key, data := TopicOf(item.GetTopic()), item.GetKey(), item.GetJson()
-		if !s.subscribed[t] || s.dropped[t] {
+		if s.subscribed[t] == 0 || s.dropped[t] {
 			continue
 		}
 		if len(data) > meshpb.MaxItem {
 			return nil, false, fmt.Errorf("%w: item %q is too large (%d bytes, limit %d)", ErrProtocol, key, len(data), meshpb.MaxItem)
 		}
 		if !fresh[t] {
-			old := next.topics[t]
+			old := next.topics.get(t)
 			switch {
-			case !s.live[t] || !next.Has(t):
+			case !s.isLive(t) || !next.Has(t):
 				return nil, false, fmt.Errorf("%w: received updates for topic %v before its initial content", ErrProtocol, t)
 			case old.position.After(at):
 				s.dropped[t] = true
+				next.pin(t, false)
 				continue
 			case old.position.Generation != at.Generation:
 				return nil, false, fmt.Errorf("%w: topic %v changed its generation without a reset", ErrProtocol, t)
 			}
-			next.topics[t] = content{position: at, items: maps.Clone(old.items), digest: old.digest}
+			next.topics.set(t, content{position: at, items: maps.Clone(old.items), digest: old.digest, follows: true})
 			fresh[t] = true
 		}
-		held := next.topics[t]
+		held := next.topics.get(t)
 		held.put(key, data)
-		next.topics[t] = held
+		next.topics.set(t, held)
+	}
+
+	for t := range fresh {
+		s.setLive(next, t)
 	}
 
 	for _, wire := range b.GetReset_() {
@@ -167,7 +195,6 @@ func (s *session) batch(now *Snapshot, b *meshpb.Batch) (next *Snapshot, changed
 	if fresh[Addresses()] {
 		next.renewDirectory()
 	}
-	s.advanceLive(next, at)
 	s.compare(next, at, b.GetContent())
 	return next, len(fresh) > 0, nil
 }
@@ -175,13 +202,13 @@ func (s *session) batch(now *Snapshot, b *meshpb.Batch) (next *Snapshot, changed
 // shareIfEqual reuses the previous items of a topic if a reset has changed nothing, and reports whether it did. A reconnection then causes
 // no new plan and no write to disk.
 func (s *Snapshot) shareIfEqual(previous *Snapshot, topic Topic) bool {
-	before, after := previous.topics[topic], s.topics[topic]
+	before, after := previous.topics.get(topic), s.topics.get(topic)
 	if before.position.Generation != after.position.Generation || !maps.EqualFunc(before.items, after.items, bytes.Equal) {
 		return false
 	}
 
 	after.items = before.items
-	s.topics[topic] = after
+	s.topics.set(topic, after)
 
 	return true
 }
@@ -192,51 +219,70 @@ func (s *Snapshot) shareIfEqual(previous *Snapshot, topic Topic) bool {
 func (s *session) alive(now *Snapshot, a *meshpb.Alive) (next *Snapshot, changed bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	s.alives++
 	at := positionOf(a.GetPosition())
+	settled := s.started && len(s.released) == 0 && at == now.followed
 
-	// Snapshots are immutable, so the same inputs would give the same result.
-	inputs := aliveInputs{snapshot: now, at: at, digest: a.GetContent().GetDigest(), subscription: a.GetContent().GetSubscription()}
-	if inputs == s.settled && inputs.subscription == s.subscriptions {
+	next = s.advance(now, at)
+	s.compare(next, at, a.GetContent())
+
+	if s.alives > s.unconfirmed && s.pruned != s.subscriptions {
+		s.prune(next)
+	}
+
+	changed = next.Len() < now.Len() || next.directory != now.directory
+	if settled && !changed && next.confirmation == now.confirmation {
 		return now, false
 	}
 
-	next = now.copyAt(at)
-	s.advanceLive(next, at)
-	s.compare(next, at, a.GetContent())
-	if s.alives <= s.unconfirmed {
-		return next, false
-	}
-	s.resumption = resumption{} // no offer is outstanding, and the remaining content is about to be dropped
-	before := len(next.topics)
-	maps.DeleteFunc(next.topics, func(t Topic, _ content) bool { return !s.live[t] && t != Roots() && t != Servers() })
-	if !s.subscribed[Addresses()] {
-		next.directory = nil
-	}
-	s.settled = inputs
-	s.settled.snapshot = next
-	return next, len(next.topics) < before || next.directory != now.directory
+	return next, changed
 }
 
-// advanceLive moves the topics that this stream keeps up to date to a newer
-// position.
-func (s *session) advanceLive(next *Snapshot, at catalog.Position) {
-	for t := range s.live {
-		if c, ok := next.topics[t]; ok && at.After(c.position) && !s.dropped[t] {
-			c.position = at
-			next.topics[t] = c
+// prune drops the content that the server didn't send for the latest subscription.
+func (s *session) prune(next *Snapshot) {
+	s.pruned = s.subscriptions
+	s.resumption = resumption{} // no offer is outstanding, and the remaining content is about to be dropped
+
+	for t, held := range next.topics.all() {
+		if !held.follows && !s.isLive(t) && t != Roots() && t != Servers() {
+			next.topics.delete(t)
 		}
 	}
+
+	if s.subscribed[Addresses()] == 0 {
+		next.directory = nil
+	}
+}
+
+// advance returns a copy of a snapshot for a message at a position, to which the topics that this stream keeps up to date have moved.
+func (s *session) advance(now *Snapshot, at catalog.Position) *Snapshot {
+	next := now.copyAt(at)
+
+	for _, t := range s.released {
+		next.pin(t, false)
+	}
+
+	// No topic moves backward with its server, or follows another stream than the one that sent it.
+	if !s.started || at != next.followed && !at.After(next.followed) {
+		for t := range next.topics.all() {
+			next.pin(t, s.started)
+		}
+	}
+
+	next.followed = at
+	s.started, s.released = true, nil
+
+	return next
 }
 
 // copyAt returns a copy whose topics may be replaced. Its position is at, unless
 // that is older within the same generation.
 func (s *Snapshot) copyAt(at catalog.Position) *Snapshot {
-	next := &Snapshot{position: at, topics: make(map[Topic]content, len(s.topics)), directory: s.directory, confirmation: s.confirmation}
+	next := &Snapshot{position: at, topics: s.topics.clone(), followed: s.followed, directory: s.directory, confirmation: s.confirmation}
 	if at.Generation == "" || s.position.After(at) {
 		next.position = s.position
 	}
-	maps.Copy(next.topics, s.topics)
 	return next
 }
 

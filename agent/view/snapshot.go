@@ -15,9 +15,9 @@
 package view
 
 import (
+	"cmp"
 	"iter"
 	"maps"
-	"reflect"
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
@@ -63,6 +63,11 @@ func Upstream(source, destination catalog.Name) Topic {
 	return Topic{Kind: "upstream", Name: destination.String(), Source: source.String()}
 }
 
+// Compare orders topics by kind, name and source.
+func (t Topic) Compare(other Topic) int {
+	return cmp.Or(cmp.Compare(t.Kind, other.Kind), cmp.Compare(t.Name, other.Name), cmp.Compare(t.Source, other.Source))
+}
+
 // Wire returns the topic's protobuf form.
 func (t Topic) Wire() *meshpb.Topic {
 	return &meshpb.Topic{Kind: t.Kind, Name: t.Name, Source: t.Source}
@@ -76,8 +81,10 @@ func TopicOf(t *meshpb.Topic) Topic {
 // Snapshot is the content of all topics at one point in time. It is immutable, and the zero value is
 // empty.
 type Snapshot struct {
-	position  catalog.Position
-	topics    map[Topic]content
+	position catalog.Position
+	topics   topicMap
+	// followed is the position of the stream's last message; see content.follows.
+	followed  catalog.Position
 	directory *Directory
 
 	confirmation Confirmation
@@ -89,6 +96,25 @@ type content struct {
 	position catalog.Position
 	items    map[string][]byte
 	digest   meshpb.Digest // of items; only kept for topics that a stream has reset
+	// follows is set while a stream keeps the topic up to date. It is then also current at Snapshot.followed.
+	follows bool
+}
+
+// positionOf returns the newest position at which some content of the snapshot is known to be current.
+func (s *Snapshot) positionOf(held content) catalog.Position {
+	if held.follows && s.followed.After(held.position) {
+		return s.followed
+	}
+
+	return held.position
+}
+
+// pin records a topic's current position, and sets whether it follows the stream from now on. s must not be published yet.
+func (s *Snapshot) pin(topic Topic, follows bool) {
+	if held, ok := s.topics.lookup(topic); ok && held.follows {
+		held.position, held.follows = s.positionOf(held), follows
+		s.topics.set(topic, held)
+	}
 }
 
 // put replaces an item, or deletes it if data is empty.
@@ -105,9 +131,9 @@ func (c *content) put(key string, data []byte) {
 // NewSnapshot returns a snapshot of the given items, which the caller must not
 // change afterwards.
 func NewSnapshot(position catalog.Position, topics map[Topic]map[string][]byte) *Snapshot {
-	s := &Snapshot{position: position, topics: make(map[Topic]content, len(topics))}
+	s := &Snapshot{position: position}
 	for topic, items := range topics {
-		s.topics[topic] = content{position: position, items: items}
+		s.topics.set(topic, content{position: position, items: items})
 	}
 	s.renewDirectory()
 	return s
@@ -120,18 +146,18 @@ func (s *Snapshot) Position() catalog.Position { return s.position }
 // Has reports whether a server ever sent the topic. If not, its content is
 // unknown rather than empty.
 func (s *Snapshot) Has(topic Topic) bool {
-	_, ok := s.topics[topic]
+	_, ok := s.topics.lookup(topic)
 	return ok
 }
 
 // Len returns the number of topics.
-func (s *Snapshot) Len() int { return len(s.topics) }
+func (s *Snapshot) Len() int { return s.topics.size }
 
 // Items yields a topic's keys, sorted, and the JSON that the server sent, byte
 // for byte. The bytes must not be changed.
 func (s *Snapshot) Items(topic Topic) iter.Seq2[string, []byte] {
 	return func(yield func(string, []byte) bool) {
-		items := s.topics[topic].items
+		items := s.topics.get(topic).items
 		for _, key := range slices.Sorted(maps.Keys(items)) {
 			if !yield(key, items[key]) {
 				return
@@ -142,11 +168,11 @@ func (s *Snapshot) Items(topic Topic) iter.Seq2[string, []byte] {
 
 // Get returns one item of a topic.
 func (s *Snapshot) Get(topic Topic, key string) ([]byte, bool) {
-	data, ok := s.topics[topic].items[key]
+	data, ok := s.topics.get(topic).items[key]
 	return data, ok
 }
 
 // Shares reports whether no batch has touched a topic between two snapshots.
 func (s *Snapshot) Shares(other *Snapshot, topic Topic) bool {
-	return reflect.ValueOf(s.topics[topic].items).Pointer() == reflect.ValueOf(other.topics[topic].items).Pointer()
+	return sameMap(s.topics.get(topic).items, other.topics.get(topic).items)
 }

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/connectivity"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -40,6 +41,7 @@ func (v *View) serve(ctx context.Context, link *serverLink) (stop func()) {
 	v.mu.Lock()
 	v.streams++
 	state := newSession(v.streams)
+	state.incremental = link.welcome.GetFeatureLevel() != 0 // the next release can assume it
 	v.session = state
 	mayResume := !v.resyncing && !v.violated
 	v.mu.Unlock()
@@ -173,7 +175,7 @@ func (v *View) write(ctx context.Context, s syncStream, state *session, heartbea
 	for {
 		news := v.outgoing.Next()
 		v.mu.Lock()
-		if !subscribed || !slices.Equal(v.topics, topics) {
+		if !subscribed || !listdiff.Identical(v.topics, topics) {
 			subscribed, topics = true, v.topics
 			messages = append(messages, state.subscribe(topics))
 		}
@@ -238,8 +240,8 @@ func (v *View) noteServerTime(link *serverLink, alive *meshpb.Alive) {
 	v.cfg.ServerTime(link.welcome.GetServer(), sent, serverTime)
 }
 
-// isFromOldServer reports whether a heartbeat response is from a server before catalog.MinVersion. Servers don't send their feature level,
-// but only those send a digest without their time.
+// isFromOldServer reports whether a heartbeat response is from a server before catalog.MinVersion. Neither those nor 0.7.0 send their feature
+// level, but only those send a digest without their time.
 func isFromOldServer(alive *meshpb.Alive) bool {
 	return alive.GetContent() != nil && alive.GetServerTimeMs() == 0
 }

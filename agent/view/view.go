@@ -159,7 +159,7 @@ type View struct {
 func New(cfg Config) *View {
 	return &View{
 		cfg: cfg, snapshot: &Snapshot{}, applied: map[string]Applied{}, failures: map[string]string{}, since: time.Now(),
-		report:   &meshpb.Problems{OldProxies: []byte("null")},
+		report: &meshpb.Problems{OldProxies: []byte("null")}, journal: journal{Journal: cfg.Dir.Journal(cacheFile, journalFile)},
 		retryNow: make(chan struct{}, 1), moves: movePacer{interval: moveInterval},
 	}
 }
@@ -203,11 +203,13 @@ func (v *View) Connection() (*Connection, <-chan struct{}) {
 // Subscribe replaces the set of topics. A removed topic's content is dropped only after a server confirms the new set, so a
 // mistake in a file loses nothing while the servers are unreachable.
 func (v *View) Subscribe(topics []Topic) {
-	topics = slices.Clone(topics)
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	v.topics = topics
-	v.outgoing.Announce()
+
+	if !slices.Equal(v.topics, topics) {
+		v.topics = slices.Clone(topics)
+		v.outgoing.Announce()
+	}
 }
 
 // Live reports whether the server has sent all of the topics, and keeps them up to date. A topic that was recently removed stays

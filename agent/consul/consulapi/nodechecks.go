@@ -90,8 +90,7 @@ func (n *NodeChecks) apply(checks []consul.Check) {
 		runs = append(runs, c.Runs())
 	}
 	n.checks = checks
-	n.group.FollowRedirects(map[string]map[string]check.Redirects{nodeKey: redirectsOf(checks)})
-	n.group.Set(map[string][]catalog.Check{nodeKey: runs})
+	n.group.Set(nodeKey, check.Instance{Checks: runs, Redirects: redirectsOf(checks)})
 }
 
 // save writes the given checks and the current results to disk. n.mu is held.

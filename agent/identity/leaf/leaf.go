@@ -13,7 +13,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"math/rand/v2"
 	"slices"
 	"strings"
@@ -88,7 +87,7 @@ type Manager struct {
 
 	mu      sync.Mutex
 	entries map[spiffe.ID]*entry
-	order   []spiffe.ID // sorted keys of entries; nil if they must be sorted again
+	order   []spiffe.ID // sorted keys of entries
 	wanted  map[spiffe.ID]bool
 	fresh   map[spiffe.ID]*ca.Leaf // on disk, and put into use by the next publish
 	retired map[spiffe.ID]bool     // no longer wanted, but still on disk
@@ -187,7 +186,7 @@ func (m *Manager) use(l *ca.Leaf) {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.entries[l.ID()], m.order = m.newEntry(l), nil
+	m.put(l.ID(), m.newEntry(l))
 	delete(m.fresh, l.ID())
 	delete(m.retired, l.ID())
 	m.changed.Announce()
@@ -214,18 +213,20 @@ func (m *Manager) Want(ids []spiffe.ID) {
 	for _, id := range ids {
 		m.wanted[id] = true
 		if m.entries[id] == nil {
-			m.entries[id], m.order = m.reinstate(id), nil
+			m.put(id, m.reinstate(id))
 		}
 	}
-	for id := range m.entries {
+	m.order = slices.DeleteFunc(m.order, func(id spiffe.ID) bool {
 		if m.wanted[id] {
-			continue
+			return false
 		}
+
 		delete(m.entries, id)
 		delete(m.fresh, id)
-		m.order = nil
 		m.retired[id] = true
-	}
+
+		return true
+	})
 	if inSync {
 		m.deleteRetired()
 	}
@@ -244,9 +245,11 @@ func (m *Manager) Retry() {
 	}
 	m.retries++
 	for _, e := range m.entries {
-		e.retryAt = time.Time{}
+		if !e.retryAt.IsZero() {
+			e.retryAt = time.Time{}
+			m.wake.Announce()
+		}
 	}
-	m.wake.Announce()
 }
 
 func (m *Manager) newEntry(l *ca.Leaf) *entry {
@@ -298,22 +301,26 @@ func (m *Manager) Services() []*ca.Leaf {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	var all []*ca.Leaf
-	for _, id := range m.sorted() {
-		if l := m.entries[id].leaf; l != nil && id.Kind == spiffe.KindService && m.wanted[id] && time.Now().Before(l.NotAfter()) {
+
+	now := time.Now()
+	for _, id := range m.order {
+		if l := m.entries[id].leaf; l != nil && id.Kind == spiffe.KindService && m.wanted[id] && now.Before(l.NotAfter()) {
 			all = append(all, l)
 		}
 	}
 	return all
 }
 
-// sorted returns the identities in order. m.mu is held.
-func (m *Manager) sorted() []spiffe.ID {
-	if m.order == nil {
-		m.order = slices.SortedFunc(maps.Keys(m.entries), func(a, b spiffe.ID) int {
+// put adds or replaces an identity's entry. m.mu is held.
+func (m *Manager) put(id spiffe.ID, e *entry) {
+	if m.entries[id] == nil {
+		at, _ := slices.BinarySearchFunc(m.order, id, func(a, b spiffe.ID) int {
 			return cmp.Or(cmp.Compare(a.Kind, b.Kind), strings.Compare(a.String(), b.String()))
 		})
+		m.order = slices.Insert(m.order, at, id)
 	}
-	return m.order
+
+	m.entries[id] = e
 }
 
 // Changed returns a channel that is closed when a leaf is added or removed, or a Status changes. Call it before reading them.
@@ -332,7 +339,7 @@ func (m *Manager) list(wanted func(*entry) bool) []Status {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	var all []Status
-	for _, id := range m.sorted() {
+	for _, id := range m.order {
 		e := m.entries[id]
 		if !wanted(e) || !m.wanted[id] {
 			continue
@@ -382,7 +389,7 @@ func (m *Manager) due(now time.Time) ([]spiffe.ID, time.Duration) {
 		}
 	}
 	var due []spiffe.ID
-	for _, id := range m.sorted() {
+	for _, id := range m.order {
 		e := m.entries[id]
 		if !m.wanted[id] {
 			continue

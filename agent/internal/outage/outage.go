@@ -14,7 +14,6 @@ import (
 	"net"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -78,8 +77,7 @@ type Monitor struct {
 	changed changes.Signal
 	// rebooted is set if the previous process ended with a shutdown.
 	rebooted bool
-	// callerLost is set once the servers have reported a stale caller. They stop listing it long before its certificates expire.
-	callerLost atomic.Bool
+	callers  staleCallers
 
 	mu    sync.Mutex
 	state savedState
@@ -116,15 +114,7 @@ func Load(cfg Config) *Monitor {
 // Responding reports whether this host's proxy should respond to probes. It also does after a reboot, and once a caller of
 // a local service has lost the servers.
 func (m *Monitor) Responding(local []catalog.Definition) bool {
-	reported := m.cfg.View.Reported()
-
-	for _, definition := range local {
-		if _, ok := reported.Get(view.Traffic(definition.Ref()), "stale-callers"); ok {
-			m.callerLost.Store(true)
-		}
-	}
-
-	return m.rebooted || m.callerLost.Load() || m.current().Active
+	return m.rebooted || m.callers.lost(m.cfg.View, local) || m.current().Active
 }
 
 // Ready returns a function that reports whether an instance has passed its probes, or nil if no instance has.

@@ -232,10 +232,8 @@ func (m *mesh) register(t *testing.T, hosts ...*host) {
 		if h.definition == nil {
 			continue
 		}
-		r := check.Must(registry.Registrations([]source.Service{{Definition: *h.definition, Alias: h.alias}}, node, "", h.address.String(),
-			func(source.Service) catalog.InstanceStatus {
-				return catalog.InstanceStatus{Health: catalog.HealthPassing}
-			}))[0]
+		r := check.Must(registry.Registration(source.Service{Definition: *h.definition, Alias: h.alias}, node, "", h.address.String(),
+			catalog.InstanceStatus{Health: catalog.HealthPassing}))
 		all = append(all, r)
 	}
 	for _, refusal := range check.Must(m.agent.Register(t.Context(), &meshpb.RegisterRequest{Registrations: all})).GetRefusals() {

@@ -165,13 +165,11 @@ func (m *mesh) join(n *tenant) {
 func (m *mesh) register(one team, definitions []catalog.Definition) error {
 	n := m.tenants[one]
 	n.definitions = definitions
-	var services []source.Service
+	var all []*meshpb.Registration
 	for _, d := range definitions {
-		services = append(services, source.Service{Definition: d.WithDefaults()})
+		service, health := source.Service{Definition: d.WithDefaults()}, catalog.InstanceStatus{Health: catalog.HealthPassing}
+		all = append(all, check.Must(registry.Registration(service, one.host(), "", one.meshAddress(), health)))
 	}
-	all := check.Must(registry.Registrations(services, one.host(), "", one.meshAddress(), func(source.Service) catalog.InstanceStatus {
-		return catalog.InstanceStatus{Health: catalog.HealthPassing}
-	}))
 	if refusals := check.Must(n.agent.Register(m.t.Context(), &meshpb.RegisterRequest{Registrations: all})).GetRefusals(); len(refusals) > 0 {
 		return fmt.Errorf("refused: %s", refusals[0].GetReason())
 	}
