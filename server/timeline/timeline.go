@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/meshd/meshd/internal/abbrev"
@@ -36,6 +37,8 @@ type entry struct {
 	client.TimelineEvent
 	seq  uint64
 	text []byte // the event as JSON, for the file and for each other server
+	// replacedAt is the seq of an earlier event with the same ID, or 0. It lets List skip this one without the lock.
+	replacedAt atomic.Uint64
 }
 
 // A share is a group of events that compete for retention.
@@ -48,7 +51,7 @@ type Timeline struct {
 	journal *journal.Journal
 
 	mu      sync.Mutex
-	entries []*entry // by seq; they never change
+	entries []*entry // by seq; append-only, because List reads it without the lock, so pruning makes a copy
 	byID    map[string]*entry
 	floor   map[share]time.Time // events up to this time were evicted
 	seq     uint64
@@ -78,7 +81,8 @@ func (t *Timeline) record(e client.TimelineEvent, text []byte) {
 	e.Time, e.Summary = e.Time.UTC(), abbrev.Text(strings.ToValidUTF8(e.Summary, ""), maxSummary)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if known := t.byID[e.ID]; known != nil && !e.Time.Before(known.Time) || now.Sub(e.Time) > Kept || !e.Time.After(t.floor[shareOf(&e)]) {
+	known := t.byID[e.ID]
+	if known != nil && !e.Time.Before(known.Time) || now.Sub(e.Time) > Kept || !e.Time.After(t.floor[shareOf(&e)]) {
 		return
 	}
 	if text == nil || e != given {
@@ -88,7 +92,10 @@ func (t *Timeline) record(e client.TimelineEvent, text []byte) {
 		}
 	}
 	t.seq++
-	one := &entry{e, t.seq, text}
+	if known != nil {
+		known.replacedAt.Store(t.seq)
+	}
+	one := &entry{TimelineEvent: e, seq: t.seq, text: text}
 	t.entries, t.byID[e.ID] = append(t.entries, one), one
 	if t.seq-t.pruned >= slack {
 		t.prune(now)
@@ -106,7 +113,7 @@ func newestFirst(a, b *entry) int {
 func (t *Timeline) replaced(e *entry) bool { return t.byID[e.ID] != e }
 
 func (t *Timeline) prune(now time.Time) {
-	t.entries = slices.DeleteFunc(t.entries, t.replaced)
+	t.entries = slices.DeleteFunc(slices.Clone(t.entries), t.replaced)
 	byKind := map[string][]*entry{}
 	for _, e := range slices.SortedFunc(slices.Values(t.entries), newestFirst) {
 		if now.Sub(e.Time) > Kept {
@@ -138,10 +145,36 @@ func (t *Timeline) after(seq uint64) []*entry {
 
 // List returns the newest events for which wanted returns true, up to limit. wanted must not modify them.
 func (t *Timeline) List(limit int, wanted func(*client.TimelineEvent) bool) client.Timeline {
-	oldest := time.Now().Add(-Kept)
-	all := slices.DeleteFunc(t.after(0), func(e *entry) bool { return e.Time.Before(oldest) || !wanted(&e.TimelineEvent) })
-	slices.SortFunc(all, newestFirst)
-	return client.Timeline{Events: events(all[:min(len(all), limit)]), Total: len(all)}
+	t.mu.Lock()
+	entries, seq := t.entries, t.seq
+	t.mu.Unlock()
+
+	var (
+		oldest = time.Now().Add(-Kept)
+		total  int
+		newest []*entry
+		cutoff *entry // the newest event that is known not to fit
+	)
+
+	// Events arrive roughly in order, so going backward, nearly all of them fall behind the cutoff and are only counted.
+	for _, e := range slices.Backward(entries) {
+		if at := e.replacedAt.Load(); at != 0 && at <= seq || e.Time.Before(oldest) || !wanted(&e.TimelineEvent) {
+			continue
+		}
+
+		total++
+		if cutoff != nil && newestFirst(cutoff, e) < 0 {
+			continue
+		}
+
+		if newest = append(newest, e); len(newest)/2 > limit {
+			slices.SortFunc(newest, newestFirst)
+			newest, cutoff = newest[:limit], newest[limit]
+		}
+	}
+	slices.SortFunc(newest, newestFirst)
+
+	return client.Timeline{Events: events(newest[:min(len(newest), limit)]), Total: total}
 }
 
 func events(entries []*entry) []client.TimelineEvent {

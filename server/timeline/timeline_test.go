@@ -3,7 +3,11 @@ package timeline_test
 import (
 	"context"
 	"log/slog"
+	"math"
+	"math/rand/v2"
 	"os"
+	"runtime"
+	"strconv"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -14,6 +18,54 @@ import (
 
 func ofKind(t *timeline.Timeline, kind string) client.Timeline {
 	return t.List(1, func(e *client.TimelineEvent) bool { return e.Kind == kind })
+}
+
+func TestListReturnsTheNewestInAnyOrderOfArrival(t *testing.T) {
+	t.Parallel()
+
+	const count = 200
+	events, now := timeline.New("", slog.New(slog.DiscardHandler)), time.Now()
+
+	// Each event is recorded twice, and its earlier time counts.
+	for _, n := range rand.Perm(2 * count) {
+		age := time.Duration(n%count)*time.Minute + time.Duration(n/count)*time.Hour
+		events.Record(client.TimelineEvent{ID: strconv.Itoa(n % count), Kind: client.TimelineApply, Time: now.Add(-age)})
+	}
+
+	for _, limit := range []int{0, 1, 5, count - 1, math.MaxInt} {
+		got := events.List(limit, func(*client.TimelineEvent) bool { return true })
+		if got.Total != count || len(got.Events) != min(limit, count) {
+			t.Fatalf("limit %d: got %d events of %d", limit, len(got.Events), got.Total)
+		}
+		for i, e := range got.Events {
+			if e.ID != strconv.Itoa(i) {
+				t.Fatalf("limit %d: event %d has the ID %s", limit, i, e.ID)
+			}
+		}
+	}
+}
+
+func TestListCopiesOnlyWhatItReturns(t *testing.T) {
+	allocated := func(count int) uint64 {
+		events, now := timeline.New("", slog.New(slog.DiscardHandler)), time.Now()
+		for i := range count {
+			events.Record(client.TimelineEvent{Kind: client.TimelineApply, Time: now.Add(time.Duration(i-count) * time.Second)})
+		}
+
+		const runs = 100
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		for range runs {
+			ofKind(events, client.TimelineApply)
+		}
+		runtime.ReadMemStats(&after)
+
+		return (after.TotalAlloc - before.TotalAlloc) / runs
+	}
+
+	if few, many := allocated(300), allocated(3000); many > 2*few {
+		t.Errorf("listing one event allocates %d bytes among 300, and %d among 3,000", few, many)
+	}
 }
 
 func TestEventsOutliveFloodsAndServers(t *testing.T) {
