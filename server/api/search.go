@@ -2,7 +2,6 @@ package api
 
 import (
 	"cmp"
-	"maps"
 	"net"
 	"regexp"
 	"slices"
@@ -32,6 +31,7 @@ func (a *API) search(c *call) (any, error) {
 		return nil, err
 	}
 	var byName, byInstance []client.Match
+	instances := newInstanceMatcher(pattern)
 	for name := range state.Services.All(s) {
 		if err := c.Context().Err(); err != nil { // the user has kept typing
 			return nil, err
@@ -43,7 +43,7 @@ func (a *API) search(c *call) (any, error) {
 			byName = append(byName, client.Match{Service: name.String(), Field: "name", Text: name.Short()})
 		case c.may(acl.Read, acl.Instance, what):
 			for _, rec := range s.InstancesOf(name) {
-				if field, text := matchInstance(pattern, rec.Value); field != "" {
+				if field, text := instances.match(&rec.Value); field != "" {
 					byInstance = append(byInstance, client.Match{Service: name.String(), Field: field, Text: text})
 					break
 				}
@@ -75,24 +75,75 @@ func searchPattern(q string) (*regexp.Regexp, error) {
 	return parsed.Anywhere()
 }
 
-// matchInstance returns the first field that matches, "" if none does.
-func matchInstance(pattern *regexp.Regexp, i catalog.Instance) (field, text string) {
-	fields := [][2]string{{"node", i.Node}, {"id", i.ID}, {"zone", i.Zone}, {"address", i.MeshAddress}, {"address", i.External}}
-	if host, _, err := net.SplitHostPort(i.MeshAddress); err == nil {
-		for _, p := range i.Ports {
-			fields = append(fields, [2]string{"address", net.JoinHostPort(host, strconv.Itoa(int(p.Port)))})
+// An instanceMatcher searches instances for one request. Instances share most of their fields, so it matches each distinct value once.
+// Its functions return the text that matches, or "".
+type instanceMatcher struct {
+	pattern *regexp.Regexp
+	text    func(string) string
+	address func(meshPort) string
+	meta    func([2]string) string // a key and its value
+}
+
+// meshPort is an application's port on the host with a mesh address.
+type meshPort struct {
+	meshAddress string
+	port        uint16
+}
+
+func newInstanceMatcher(pattern *regexp.Regexp) *instanceMatcher {
+	m := &instanceMatcher{pattern: pattern}
+	m.text = memoized(m.ifMatches)
+	m.meta = memoized(func(pair [2]string) string { return m.ifMatches(pair[0] + "=" + pair[1]) })
+	m.address = memoized(func(p meshPort) string {
+		host, _, err := net.SplitHostPort(p.meshAddress)
+		if err != nil {
+			return ""
+		}
+		return m.ifMatches(net.JoinHostPort(host, strconv.Itoa(int(p.port))))
+	})
+
+	return m
+}
+
+func (m *instanceMatcher) ifMatches(text string) string {
+	if m.pattern.MatchString(text) {
+		return text
+	}
+	return ""
+}
+
+// match returns the first field that matches, or "" if none does.
+func (m *instanceMatcher) match(i *catalog.Instance) (field, text string) {
+	if text := m.text(i.Node); text != "" {
+		return "node", text
+	}
+	if text := m.ifMatches(i.ID); text != "" { // IDs rarely repeat
+		return "id", text
+	}
+	if text := m.text(i.Zone); text != "" {
+		return "zone", text
+	}
+	if text := cmp.Or(m.text(i.MeshAddress), m.text(i.External)); text != "" {
+		return "address", text
+	}
+
+	for _, p := range i.Ports {
+		if text := m.address(meshPort{i.MeshAddress, p.Port}); text != "" {
+			return "address", text
 		}
 	}
 	for _, tag := range i.Tags {
-		fields = append(fields, [2]string{"tag", tag})
-	}
-	for _, key := range slices.Sorted(maps.Keys(i.Meta)) {
-		fields = append(fields, [2]string{"meta", key + "=" + i.Meta[key]})
-	}
-	for _, f := range fields {
-		if f[1] != "" && pattern.MatchString(f[1]) {
-			return f[0], f[1]
+		if text := m.text(tag); text != "" {
+			return "tag", text
 		}
 	}
-	return "", ""
+
+	var firstKey string
+	for key, value := range i.Meta {
+		if pair := m.meta([2]string{key, value}); pair != "" && (field == "" || key < firstKey) {
+			field, text, firstKey = "meta", pair, key
+		}
+	}
+
+	return field, text
 }
