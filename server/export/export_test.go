@@ -4,11 +4,13 @@ import (
 	"fmt"
 	"os/exec"
 	"runtime"
+	"slices"
 	"strings"
 	"testing"
 	"testing/fstest"
 
 	"github.com/google/go-cmp/cmp"
+	"github.com/hashicorp/hcl/v2/hclwrite"
 
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/server/client"
@@ -84,6 +86,37 @@ func TestShortCommandLosesNothing(t *testing.T) {
 		if got := paste(t, `printf '%s|' "$@"`, resources); got != want {
 			t.Errorf("%s: %s, want %s", body, got, want)
 		}
+	}
+}
+
+func TestTerraformIsFormatted(t *testing.T) {
+	t.Parallel()
+
+	resources, _ := load(t, "a.hcl", everything)
+	x := export.NewTerraform(true)
+	for _, r := range slices.Concat(resources, resources) {
+		if err := x.Add(r); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	if diff := cmp.Diff(string(hclwrite.Format(x.Bytes())), string(x.Bytes())); diff != "" {
+		t.Errorf("terraform fmt would change it (-formatted +got):\n%s", diff)
+	}
+}
+
+func TestTerraformDescribesAKindOnce(t *testing.T) {
+	intention := client.Resource{Kind: client.KindIntention, Spec: []byte(`{"source":"web","destination":"api","action":"allow"}`)}
+	add := func(x *export.Terraform) {
+		if err := x.Add(intention); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	first := testing.AllocsPerRun(1, func() { add(export.NewTerraform(true)) })
+	shared := export.NewTerraform(true)
+	if next := testing.AllocsPerRun(1, func() { add(shared) }); next > first*3/4 {
+		t.Errorf("the first resource of a kind takes %.0f allocations, and the next one %.0f", first, next)
 	}
 }
 

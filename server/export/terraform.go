@@ -20,6 +20,10 @@ type Terraform struct {
 	imports   bool
 	labels    map[string]bool
 	addresses map[client.Kind]map[string]string // by kind and ID
+
+	// form and attributes describe the kind that was added last. Deriving them takes reflection, and resources come grouped by kind.
+	form       client.Form
+	attributes []tfshape.Attribute
 }
 
 // NewTerraform returns an empty configuration. If imports is set, each resource gets an import block, which suits resources that already
@@ -33,15 +37,19 @@ func (x *Terraform) Bytes() []byte { return x.text }
 
 // Add writes a resource's blocks. Its dependencies must be added first.
 func (x *Terraform) Add(r client.Resource) error {
-	form, err := formOf(r.Kind)
-	if err != nil {
-		return err
+	if x.attributes == nil || x.form.Kind != r.Kind {
+		form, err := formOf(r.Kind)
+		if err != nil {
+			return err
+		}
+		x.form, x.attributes = form, tfshape.Of(form)
 	}
+	form, attributes := x.form, x.attributes
+
 	full, _, err := form.Full(r.Spec)
 	if err != nil {
 		return fmt.Errorf("this version cannot read it: %w", err)
 	}
-	attributes := tfshape.Of(form)
 	meaning, err := tfshape.Read(attributes, full)
 	if err != nil {
 		return err
@@ -71,7 +79,7 @@ func (x *Terraform) Add(r client.Resource) error {
 	if needs := x.needs(r.Kind, meaning); len(needs) > 0 {
 		block.SetAttributeRaw("depends_on", hclwrite.TokensForTuple(needs))
 	}
-	x.text = append(x.text, hclwrite.Format(file.Bytes())...)
+	x.text = append(x.text, file.Bytes()...) // Bytes formats the tokens
 	return nil
 }
 
