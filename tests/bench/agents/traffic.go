@@ -80,6 +80,7 @@ func (m *Mesh) edges() [][]edge {
 // A pattern holds the rows of one edge for a question. All hosts share it, and only fill in the names.
 type pattern struct {
 	question tally.Question
+	filter   *flow.Filter
 	rows     map[edgeKind][]row
 }
 
@@ -96,7 +97,9 @@ type row struct {
 
 func newPattern(q tally.Question, incident Incident) *pattern {
 	p := &pattern{question: q, rows: map[edgeKind][]row{}}
-	if incident.NoCalls || q.By == tally.ByEjection || q.By == flow.ByCut {
+
+	var err error
+	if p.filter, err = q.Filter(); err != nil || incident.NoCalls || q.By == tally.ByEjection || q.By == flow.ByCut {
 		return p
 	}
 
@@ -139,6 +142,10 @@ func (p *pattern) encode(edges []edge) (encoded []byte, count int) {
 }
 
 func (p *pattern) place(edges []edge) []placedRow {
+	if len(p.rows) == 0 {
+		return nil
+	}
+
 	placed := make([]placedRow, 0, len(edges)*len(p.rows[edgeKind{shares: 1}]))
 	add := func(e *edge, to *target, shares int) {
 		rows := p.rows[edgeKind{e.breakable, shares}]
@@ -149,7 +156,7 @@ func (p *pattern) place(edges []edge) []placedRow {
 
 	for i := range edges {
 		switch e := &edges[i]; {
-		case !p.selects(e.source) && !p.selects(e.destination):
+		case !p.selects(e.source) && !p.selects(e.destination), !p.filter.Between(e.source, e.destination):
 		case p.question.By == flow.ByInstance:
 			for j := range e.targets {
 				add(e, &e.targets[j], len(e.targets))
