@@ -7,23 +7,25 @@ import (
 	"fmt"
 )
 
-// writeManifests writes the input of the bulk commands. mesh.hcl has the mesh's intentions, and more.hcl has a new one for each service.
+// writeManifests writes the input of the bulk commands. The directory "mesh" has the mesh's intentions, and more.hcl has a new one for each service.
 func (w *world) writeManifests(context.Context) error {
 	const intention = "intention \"default/%s\" \"default/%s\" {\n  action = \"allow\"\n  reason = \"it is called by design\"\n}\n"
 
-	var existing, more []byte
-	for i := range w.services() {
-		for n := range perService {
-			existing = fmt.Appendf(existing, intention, w.service(i), w.callee(i, n))
+	var err error
+	for n := range perService + 1 {
+		var text []byte
+		for i := range w.services() {
+			text = fmt.Appendf(text, intention, w.service(i), w.callee(i, n))
 		}
-		more = fmt.Appendf(more, intention, w.service(i), w.callee(i, perService))
+
+		path := fmt.Sprintf("mesh/%d.hcl", n)
+		if n == perService {
+			path = "more.hcl"
+		}
+		err = errors.Join(err, writeFile(path, text))
 	}
 
-	return errors.Join(
-		writeFile("mesh.hcl", existing),
-		writeFile("more.hcl", more),
-		writeFile("one.hcl", fmt.Appendf(nil, intention, w.vars["stranger"], w.vars["svc"])),
-	)
+	return errors.Join(err, writeFile("one.hcl", fmt.Appendf(nil, intention, w.vars["stranger"], w.vars["svc"])))
 }
 
 // configEntries returns a step that writes Consul's config entries to the directory "consul": the intentions of every service, and

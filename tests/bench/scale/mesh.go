@@ -184,12 +184,16 @@ func (w *world) startFleet(ctx, setup context.Context) error {
 		return err
 	}
 
+	if err := w.mesh.Allow(setup); err != nil { // before the hosts connect, so that they don't receive each batch
+		return err
+	}
+
 	w.fleet = w.mesh.Fleet()
 	go w.fleet.Run(ctx) //nolint:errcheck // always nil
 	if err := w.fleet.AwaitConnected(setup); err != nil {
 		return err
 	}
-	if err := errors.Join(w.mesh.Register(setup, w.fleet), w.mesh.Allow(setup)); err != nil {
+	if err := w.mesh.Register(setup, w.fleet); err != nil {
 		return err
 	}
 

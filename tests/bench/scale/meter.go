@@ -180,8 +180,8 @@ func (d *daemon) busy() bool {
 // background is a series of readings from a world in which no operation runs.
 type background []reading
 
-func (m *meter) recordBackground(ctx context.Context) (background, error) {
-	const length, interval = 3 * time.Second, 5 * time.Millisecond
+func (m *meter) recordBackground(ctx context.Context, length time.Duration) (background, error) {
+	const interval = 5 * time.Millisecond
 
 	if err := m.settle(ctx); err != nil {
 		return nil, err

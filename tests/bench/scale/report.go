@@ -142,15 +142,7 @@ func (b *bench) line(r *result) []string {
 
 	line := []string{r.figure(usual), r.figure(large), r.ratioText(large, usual), fmt.Sprint(r.maxGrowth()), verdict, strconv.Itoa(r.growth().N)}
 
-	parts := slices.Repeat([]string{figure.Missing}, int(roleCount))
-	if len(r.samples[large]) > 0 {
-		for i, used := range medianCost(r.samples[large]) {
-			if used > 0 {
-				parts[i] = number(used.Seconds() * 1000)
-			}
-		}
-	}
-	line = append(line, parts...)
+	line = append(line, r.parts()...)
 
 	if b.worlds[largeConsul] != nil {
 		line = append(line, r.figure(usualConsul), r.figure(largeConsul), r.ratioText(large, largeConsul))
@@ -189,6 +181,20 @@ func (b *bench) idleTable(idle []idleCost) harness.Table {
 	}
 
 	return table
+}
+
+// parts returns each role's cost at the large size.
+func (r *result) parts() []string {
+	parts := slices.Repeat([]string{figure.Missing}, int(roleCount))
+	if len(r.samples[large]) > 0 {
+		for i, used := range medianCost(r.samples[large]) {
+			if used > 0 {
+				parts[i] = number(used.Seconds() * 1000)
+			}
+		}
+	}
+
+	return parts
 }
 
 // figure returns a subject's median cost, which is a lower bound if it exceeded the time limit.

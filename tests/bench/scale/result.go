@@ -3,6 +3,7 @@ package main
 import (
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/tests/bench/figure"
@@ -17,8 +18,10 @@ const (
 	targetRounds = 9
 	slowRounds   = 2
 	slowRow      = 2 * time.Second
-	// failRounds is the fewest rounds after which a row can fail early. An unclear row gets up to maxRounds, within maxRowTime.
-	failRounds = 7
+	// A row fails only after failRounds, or after maxFailingRowTime.
+	failRounds        = 7
+	maxFailingRowTime = 20 * time.Second
+	// An unclear row gets up to maxRounds, within maxRowTime.
 	maxRounds  = 41
 	maxRowTime = 8 * time.Second
 )
@@ -85,6 +88,8 @@ func (r *result) enough(elapsed time.Duration) bool {
 		return true
 	case growth.Low > r.maxGrowth() && growth.N >= failRounds:
 		return true
+	case growth.Median > r.maxGrowth() && growth.N < failRounds:
+		return growth.N > slowRounds && elapsed > maxFailingRowTime
 	default:
 		return growth.N >= maxRounds || elapsed > maxRowTime && growth.N > slowRounds
 	}
@@ -107,7 +112,11 @@ func (r *result) summary() string {
 	if err := errors.Join(r.errs[:]...); err != nil {
 		return err.Error()
 	}
-	return fmt.Sprintf("%s to %s ms", r.figure(usual), r.figure(large))
+	if len(r.samples[large]) == 0 {
+		return r.figure(usual) + " ms"
+	}
+
+	return fmt.Sprintf("%s to %s ms (%s)", r.figure(usual), r.figure(large), strings.Join(r.parts(), ", "))
 }
 
 // failures returns an error that lists the rows that fail.

@@ -44,7 +44,7 @@ func routeRows() []row {
 		{do: api("POST /v1/can-i", `"allowed": ?true`).with(`{"verb": "read", "kind": "service", "namespace": "default", "name": "$svc"}`)},
 		{do: api("GET /v1/audit", "allowed")},
 		{do: api("GET /v1/snapshot", "."), whole: true},
-		{do: api("GET /v1/ca", "scale.mesh")},
+		{do: api("GET /v1/ca", "scale.mesh"), whole: true}, // it reports the first of all certificates to expire
 		{do: api("GET /v1/ca/roots", "scale.mesh")},
 		{do: api("GET /v1/ca/bundle", "x509-svid")},
 		{do: api("GET /v1/ca/leaves", "$svc"), whole: true},
@@ -77,7 +77,10 @@ func routeRows() []row {
 		{do: api("POST /v1/explain", "$src").with(access)},
 		{do: api("GET /v1/intentions/applicable?destination=$svc", "$src")},
 		{do: api("GET /v1/intentions/applicable?source=$src", "$svc")},
-		{do: api("GET /v1/intentions/history?namespace=default&destination=$src", "$src")},
+		{
+			whole: true, // it scans the history, which is longer at the large size
+			setup: sequence{addIntention(), deleteIntention()}, do: api("GET /v1/intentions/history?namespace=default&destination=$svc", "$stranger"),
+		},
 		{do: api("GET /v1/intentions/differences", `\{`)},
 		{
 			setup: write, cleanup: deleteIntention(),
@@ -109,7 +112,7 @@ func routeRows() []row {
 		{do: api("GET /v1/old-proxies", `\{`)},
 
 		{do: api("GET /v1/alerts", `\{`)},
-		{do: api("GET /v1/incidents", `\{`)},
+		{do: api("GET /v1/incidents?service=$svc", `\{`)},
 		{do: addSilence(), undo: deleteSilence()},
 		{setup: addSilence(), do: api("GET /v1/silences", "$silence"), cleanup: deleteSilence()},
 		{prepare: addSilence(), do: deleteSilence()},

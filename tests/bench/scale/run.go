@@ -88,15 +88,13 @@ func run(ctx context.Context, o options) error {
 		return err
 	}
 
-	idle, err := b.measureAll(selected)
-	if err != nil {
-		return err
-	}
-	if o.once {
-		return failures(selected)
+	// An interrupted run still reports the rows that it has finished.
+	finished, idle, err := b.measureAll(selected)
+	if !o.once {
+		err = errors.Join(err, b.report(os.Stdout, selected[:finished], idle, time.Since(started)))
 	}
 
-	return errors.Join(b.report(os.Stdout, selected, idle, time.Since(started)), failures(selected))
+	return errors.Join(err, failures(selected[:finished]))
 }
 
 // configure chooses the worlds that the rows need, and finds their programs.
@@ -172,7 +170,7 @@ type idleCost struct {
 	costs [subjectCount]cost
 }
 
-func (b *bench) measureAll(selected []*result) (idle []idleCost, err error) {
+func (b *bench) measureAll(selected []*result) (finished int, idle []idleCost, err error) {
 	for i, r := range selected {
 		if !b.once && !r.group.offline && (i == 0 || r.group != selected[i-1].group) {
 			next := idleCost{group: r.group.name}
@@ -181,7 +179,7 @@ func (b *bench) measureAll(selected []*result) (idle []idleCost, err error) {
 				return err
 			})
 			if err != nil {
-				return nil, err
+				return i, idle, err
 			}
 			idle = append(idle, next)
 		}
@@ -189,12 +187,12 @@ func (b *bench) measureAll(selected []*result) (idle []idleCost, err error) {
 		started := time.Now()
 		b.measure(r)
 		if err := errors.Join(r.errs[:]...); errors.Is(err, errWorldLost) {
-			return nil, err
+			return i, idle, err
 		}
 		fmt.Fprintf(os.Stderr, "bench-scale: %s: %s, in %.1f s\n", r.id(), r.summary(), time.Since(started).Seconds())
 	}
 
-	return idle, nil
+	return len(selected), idle, nil
 }
 
 // measure gives the worlds turns at a row until its verdict is clear. A world drops out at its first error.
