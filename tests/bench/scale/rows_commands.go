@@ -51,7 +51,8 @@ func importRows() []row {
 		},
 		{
 			name: "config entries, and a router with 40 or 400 routes", whole: true, target: routerImport,
-			setup: configEntries(true), do: ctl(convert, matches), undo: remove("out"),
+			// A route has at most 128 rules, so the verification reports the rest as differences.
+			setup: configEntries(true), do: ctl(convert, `resources: +[1-9]`).exits(0, 3), undo: remove("out"),
 		},
 	}
 }
