@@ -99,13 +99,19 @@ func (p *planner) withLeavesInUse(leaves []*ca.Leaf) []*ca.Leaf {
 	if p.fed == nil || slices.Equal(leaves, p.leaves) {
 		return leaves
 	}
-	dropped := map[spiffe.ID]*ca.Leaf{}
+	dropped, kept := map[spiffe.ID]*ca.Leaf{}, leaves
+
+	// Both lists are sorted, so most certificates match by position.
 	for _, leaf := range p.leaves {
-		dropped[leaf.ID()] = leaf
+		if at := slices.Index(kept, leaf); at >= 0 {
+			kept = kept[at+1:]
+		} else {
+			dropped[leaf.ID()] = leaf
+		}
 	}
 
-	for _, leaf := range leaves {
-		delete(dropped, leaf.ID())
+	for i := 0; len(dropped) > 0 && i < len(leaves); i++ {
+		delete(dropped, leaves[i].ID())
 	}
 
 	if len(dropped) == 0 {

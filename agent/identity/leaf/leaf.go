@@ -96,10 +96,12 @@ type Manager struct {
 
 // entry is one identity.
 type entry struct {
-	leaf     *ca.Leaf // nil if there is no valid leaf
-	renewAt  time.Time
-	alarmed  bool
-	outdated bool
+	leaf *ca.Leaf // nil if there is no valid leaf
+	// notAfter and alarmAt are the leaf's. Reading them from hundreds of parsed certificates would be slow.
+	notAfter, alarmAt time.Time
+	renewAt           time.Time
+	alarmed           bool
+	outdated          bool
 	// After a failure:
 	key     *ecdsa.PrivateKey // reused for the next request, because the servers record every key
 	err     string
@@ -253,7 +255,14 @@ func (m *Manager) Retry() {
 }
 
 func (m *Manager) newEntry(l *ca.Leaf) *entry {
-	return &entry{leaf: l, outdated: m.outdated(l), renewAt: l.RenewAt(rand.Float64())} //nolint:gosec // jitter, not security-sensitive
+	e := &entry{outdated: m.outdated(l), renewAt: l.RenewAt(rand.Float64())} //nolint:gosec // jitter, not security-sensitive
+	e.setLeaf(l)
+
+	return e
+}
+
+func (e *entry) setLeaf(l *ca.Leaf) {
+	e.leaf, e.notAfter, e.alarmAt, e.alarmed = l, l.NotAfter(), alarmAt(l), false
 }
 
 func (m *Manager) outdated(l *ca.Leaf) bool {
@@ -289,7 +298,7 @@ func (m *Manager) RenewServices() {
 func (m *Manager) Leaf(id spiffe.ID) *ca.Leaf {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if e := m.entries[id]; e != nil && e.leaf != nil && time.Now().Before(e.leaf.NotAfter()) {
+	if e := m.entries[id]; e != nil && e.leaf != nil && time.Now().Before(e.notAfter) {
 		return e.leaf
 	}
 	return nil
@@ -304,8 +313,8 @@ func (m *Manager) Services() []*ca.Leaf {
 
 	now := time.Now()
 	for _, id := range m.order {
-		if l := m.entries[id].leaf; l != nil && id.Kind == spiffe.KindService && m.wanted[id] && now.Before(l.NotAfter()) {
-			all = append(all, l)
+		if e := m.entries[id]; e.leaf != nil && id.Kind == spiffe.KindService && m.wanted[id] && now.Before(e.notAfter) {
+			all = append(all, e.leaf)
 		}
 	}
 	return all
@@ -332,7 +341,7 @@ func (m *Manager) Status() []Status { return m.list(func(*entry) bool { return t
 // Faulty is like Status, but returns only the identities that have an alarm or an expired leaf.
 func (m *Manager) Faulty() []Status {
 	now := time.Now()
-	return m.list(func(e *entry) bool { return e.leaf == nil || e.alarmed || now.After(e.leaf.NotAfter()) })
+	return m.list(func(e *entry) bool { return e.leaf == nil || e.alarmed || now.After(e.notAfter) })
 }
 
 func (m *Manager) list(wanted func(*entry) bool) []Status {
@@ -346,7 +355,7 @@ func (m *Manager) list(wanted func(*entry) bool) []Status {
 		}
 		s := Status{ID: id, Refused: e.refused, Error: e.err, Alarm: e.leaf == nil || e.alarmed}
 		if e.leaf != nil {
-			s.NotAfter, s.RenewAt, s.Outdated = e.leaf.NotAfter(), e.renewAt, e.outdated
+			s.NotAfter, s.RenewAt, s.Outdated = e.notAfter, e.renewAt, e.outdated
 		}
 		all = append(all, s)
 	}
@@ -396,8 +405,8 @@ func (m *Manager) due(now time.Time) ([]spiffe.ID, time.Duration) {
 		}
 		m.expire(id, e, now)
 		if e.leaf != nil {
-			sooner(e.leaf.NotAfter())
-			sooner(alarmAt(e.leaf))
+			sooner(e.notAfter)
+			sooner(e.alarmAt)
 		}
 		if now.Before(e.renewAt) && !e.outdated || now.Before(e.retryAt) {
 			sooner(e.renewAt)
@@ -415,14 +424,14 @@ func (m *Manager) due(now time.Time) ([]spiffe.ID, time.Duration) {
 func (m *Manager) expire(id spiffe.ID, e *entry, now time.Time) {
 	switch {
 	case e.leaf == nil:
-	case !now.Before(e.leaf.NotAfter()):
+	case !now.Before(e.notAfter):
 		m.cfg.Log.Error("certificate expired and could not be renewed; this identity is unusable", slog.String("id", id.String()),
-			slog.Time("not_after", e.leaf.NotAfter()), slog.String("error", e.err))
+			slog.Time("not_after", e.notAfter), slog.String("error", e.err))
 		e.leaf, e.renewAt = nil, time.Time{}
 		m.changed.Announce()
-	case !e.alarmed && !now.Before(alarmAt(e.leaf)):
+	case !e.alarmed && !now.Before(e.alarmAt):
 		m.cfg.Log.Error("certificate renewal has been failing for a quarter of the certificate's lifetime", slog.String("id", id.String()),
-			slog.Time("not_after", e.leaf.NotAfter()), slog.String("error", e.err))
+			slog.Time("not_after", e.notAfter), slog.String("error", e.err))
 		e.alarmed = true
 		m.changed.Announce()
 	}

@@ -112,7 +112,7 @@ func (m *Manager) renew(ctx context.Context, client meshpb.MeshClient, id spiffe
 	if err != nil && l != nil && (e.leaf == nil || e.alarmed || e.outdated) {
 		// The write failed, and the old leaf is missing, outdated or about to expire. A leaf that won't survive a
 		// restart is better than none. Run keeps retrying until one is on disk.
-		e.leaf, e.alarmed = l, false
+		e.setLeaf(l)
 	}
 	if err == nil {
 		m.fresh[id] = l
