@@ -42,6 +42,10 @@ var accessRows = map[string]struct {
 		_, err := c.Register(ctx, &meshpb.RegisterRequest{})
 		return err
 	}},
+	"UpdateRegistrations": {call: func(ctx context.Context, c meshpb.MeshClient) error {
+		_, err := c.UpdateRegistrations(ctx, &meshpb.RegisterRequest{})
+		return err
+	}},
 	"Acknowledge": {call: func(ctx context.Context, c meshpb.MeshClient) error {
 		_, err := c.Acknowledge(ctx, &meshpb.AcknowledgeRequest{})
 		return err
