@@ -2,6 +2,7 @@ package consulapi
 
 import (
 	"cmp"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -236,6 +237,10 @@ var (
 func failureOf(err error) *failure {
 	if f, ok := errors.AsType[*failure](err); ok {
 		return f
+	}
+	// A server that is cut off leaves the agent's connections open, so an outage starts with timeouts.
+	if client.CodeOf(err) == client.CodeUnavailable && errors.Is(err, context.DeadlineExceeded) {
+		return errNoServer
 	}
 	switch client.CodeOf(err) {
 	case client.CodeUnauthorized:
