@@ -188,7 +188,9 @@ func TestOneRegistrationTouchesNoOthers(t *testing.T) {
 		t.Errorf("found %d instances after building %d, or indexed the others again", len(found), h.built)
 	}
 
-	if err := h.disk.compact(); err != nil || string(check.Must(h.host.Dir.Read(registrationsFile))) != encode(all) {
-		t.Errorf("after a shutdown, the file lacks a registration: %v", err)
+	housekeep(t.Context(), h.Server)
+
+	if string(check.Must(h.host.Dir.Read(registrationsFile))) != encode(all) {
+		t.Error("the file that release 0.7.0 reads still lacks a registration")
 	}
 }

@@ -1,8 +1,10 @@
 package consulapi
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
+	"log/slog"
 	"sync"
 
 	"github.com/meshd/meshd/agent/statedir"
@@ -101,6 +103,12 @@ func (s *savedRegistrations) compact() error {
 	}
 
 	return s.rewrite(s.saved)
+}
+
+func compactRegistrations(ctx context.Context, s *Server) {
+	if err := s.disk.compact(); err != nil {
+		s.host.Log.ErrorContext(ctx, "cannot compact the saved Consul API registrations", slog.Any("error", err))
+	}
 }
 
 func (s *savedRegistrations) rewrite(all registrations) error {

@@ -129,11 +129,7 @@ func (s *Server) Run(ctx context.Context) error {
 	s.tasks.Go(func() { identifyJobs(ctx, s) })
 	s.tasks.Go(func() {
 		for retry.Sleep(ctx, problemAge/4) {
-			s.forgetIdle(callerIdle)
-			s.datacenters.forgetIdle(callerIdle)
-			if state := s.State(); len(state.Problems) > 0 && state.Error == "" {
-				s.publish() // the problem may have expired
-			}
+			housekeep(ctx, s)
 		}
 	})
 	var saver sync.WaitGroup
@@ -144,9 +140,7 @@ func (s *Server) Run(ctx context.Context) error {
 		}
 	}
 	s.nomadAccess.close()
-	if err := s.disk.compact(); err != nil {
-		s.host.Log.ErrorContext(ctx, "cannot compact the saved Consul API registrations", slog.Any("error", err))
-	}
+	compactRegistrations(ctx, s)
 	saver.Wait() // it needs the mirrors, which end next
 	s.mu.Lock()
 	s.stopped = true
@@ -156,6 +150,17 @@ func (s *Server) Run(ctx context.Context) error {
 	s.mu.Unlock()
 	s.tasks.Wait()
 	return nil
+}
+
+// housekeep does the server's periodic cleanup.
+func housekeep(ctx context.Context, s *Server) {
+	s.forgetIdle(callerIdle)
+	s.datacenters.forgetIdle(callerIdle)
+	compactRegistrations(ctx, s) // a downgrade may follow a crash
+
+	if state := s.State(); len(state.Problems) > 0 && state.Error == "" {
+		s.publish() // the problem may have expired
+	}
 }
 
 func (s *Server) serve(ctx context.Context) error {
