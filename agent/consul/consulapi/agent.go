@@ -62,11 +62,11 @@ func (s *Server) agentChecks(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	all := map[string]*api.HealthCheck{}
+	all := map[string]checkRow{}
 	for _, l := range append(s.locals(c), local{checks: s.NodeChecks.visible(c)}) {
 		for _, one := range l.checks {
 			if match(one) {
-				all[one.CheckID] = one
+				all[one.CheckID] = checkRowOf(one)
 			}
 		}
 	}

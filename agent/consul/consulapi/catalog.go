@@ -90,36 +90,30 @@ func (s *Server) catalogService(show serviceView) handler {
 }
 
 func (s *Server) catalogServices(c *call) (any, error) {
-	if c.query.Get("filter") != "" {
-		return query(s, c, catalogRows(c, direct), func(_ listing, rows []*catalogRow) any {
-			tags := serviceTags{}
-			for _, row := range rows {
-				tags.add(row.ServiceName, row.ServiceTags)
-			}
-			return tags.sorted()
-		})
-	}
-
-	if !c.query.Has("node-meta") { // every client keeps this query open
+	filtered := c.query.Get("filter") != ""
+	if !filtered && !c.query.Has("node-meta") { // every client keeps this query open
 		c.selects = topicTags
 	}
 
-	return readCatalog(s, c, func(l listing) any {
-		tags := serviceTags{}
-		for _, i := range l.instances {
-			tags.add(i.name(), i.ListedTags())
+	c.query.Del("tag") // Consul ignores it here
+
+	return query(s, c, catalogRows(c, direct), func(l listing, rows []*catalogRow) any {
+		for _, row := range rows {
+			l.tags.add(row.ServiceName, row.ServiceTags...)
 		}
 		for _, name := range l.withheld {
-			tags.add(name, nil)
+			if !filtered {
+				l.tags.add(name)
+			}
 		}
-		return tags.sorted()
+		return l.tags.sorted()
 	})
 }
 
 // serviceTags is the response of catalog/services.
 type serviceTags map[string][]string
 
-func (s serviceTags) add(service string, tags []string) { s[service] = append(s[service], tags...) }
+func (s serviceTags) add(service string, tags ...string) { s[service] = append(s[service], tags...) }
 
 func (s serviceTags) sorted() serviceTags {
 	for service, tags := range s {
@@ -190,8 +184,23 @@ func (s *Server) healthService(show serviceView) handler {
 				}
 			}
 			return rows
-		}, nil)
+		}, healthRows)
 	}
+}
+
+// A healthRow is an api.ServiceEntry with checkRows.
+type healthRow struct {
+	Node    *api.Node
+	Service *api.AgentService
+	Checks  []checkRow
+}
+
+func healthRows(_ listing, entries []*api.ServiceEntry) any {
+	rows := make([]healthRow, len(entries))
+	for i, entry := range entries {
+		rows[i] = healthRow{Node: entry.Node, Service: entry.Service, Checks: checkRows(entry.Checks)}
+	}
+	return rows
 }
 
 // flag parses a boolean query parameter. A parameter without a value is true.
@@ -229,7 +238,7 @@ func (s *Server) healthChecks(c *call) (any, error) {
 			rows = append(rows, i.checks()...)
 		}
 		return slices.DeleteFunc(rows, func(row *api.HealthCheck) bool { return state != api.HealthAny && row.Status != state })
-	}, nil)
+	}, func(_ listing, rows []*api.HealthCheck) any { return checkRows(rows) })
 }
 
 // Member states, as numbered by Consul's gossip protocol.

@@ -3,7 +3,7 @@ package consulapi
 import (
 	"cmp"
 	"crypto/sha256"
-	"fmt"
+	"encoding/hex"
 	"maps"
 	"net"
 	"slices"
@@ -23,6 +23,8 @@ type listing struct {
 	instances  []*instance
 	nodes      map[string]node
 	order      func(node, other string) int
+	// tags is filled in only for topicTags, whose listing then omits the catalog's instances and nodes.
+	tags serviceTags
 	// withheld names the services that exist in another datacenter, but whose instances are unknown.
 	withheld []string
 }
@@ -49,7 +51,7 @@ func (c *call) topic() topic {
 // service's instances. self is this agent's node. m.mu must be held.
 func (m *mirror) nodesOf(t topic, self string) (names []string) {
 	switch t.kind {
-	case topicService, topicConnect:
+	case topicService, topicConnect, topicTags:
 	case topicNode:
 		names = append(names, t.name.Name)
 	case topicState:
@@ -59,7 +61,7 @@ func (m *mirror) nodesOf(t topic, self string) (names []string) {
 		for _, i := range m.members(t) {
 			names = append(names, i.Node)
 		}
-	case topicAll, topicTags, topicNodes:
+	case topicAll, topicNodes:
 		for other := range m.topics { // every node has a topic
 			if other.kind == topicNode {
 				names = append(names, other.name.Name)
@@ -79,7 +81,7 @@ func (m *mirror) instancesOf(t topic, namespace string, nodes []string) []*insta
 
 	for _, name := range nodes {
 		switch t.kind {
-		case topicAll, topicTags:
+		case topicAll:
 			all = append(all, m.members(nodeTopic(name))...)
 		case topicNodes, topicState:
 			all = append(all, m.representatives(name, namespace)...)
@@ -99,7 +101,7 @@ func (m *mirror) instancesOf(t topic, namespace string, nodes []string) []*insta
 
 // list selects by the request's topic, namespace and node-meta. m.mu must be held.
 func (m *mirror) list(c *call, t topic, self string) listing {
-	l := listing{nodes: map[string]node{}, order: strings.Compare}
+	l := listing{nodes: map[string]node{}, order: strings.Compare, tags: serviceTags{}}
 	namespace, labels := c.namespace(), c.query["node-meta"]
 
 	admit := func(n node) bool {
@@ -134,6 +136,18 @@ func (m *mirror) list(c *call, t topic, self string) listing {
 
 		return !admit(n)
 	})
+
+	if t.kind == topicTags {
+		for key := range m.tags {
+			switch {
+			case key.namespace != namespace:
+			case key.isTag:
+				l.tags.add(key.service, key.tag)
+			default:
+				l.tags.add(key.service)
+			}
+		}
+	}
 
 	for name := range m.withheld {
 		if name.Namespace == namespace {
@@ -172,8 +186,9 @@ func (l *listing) node(name string) *api.Node {
 
 // nodeID derives an ID from a node name. It is formatted as a UUID, because some clients parse it.
 func nodeID(name string) string {
-	h := sha256.Sum256([]byte(name))
-	return fmt.Sprintf("%x-%x-%x-%x-%x", h[:4], h[4:6], h[6:8], h[8:10], h[10:16])
+	sum := sha256.Sum256([]byte(name))
+	h := hex.EncodeToString(sum[:16])
+	return h[:8] + "-" + h[8:12] + "-" + h[12:16] + "-" + h[16:20] + "-" + h[20:]
 }
 
 func splitAddress(address string) (host string, port int) {

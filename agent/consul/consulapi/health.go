@@ -99,6 +99,35 @@ func (i *instance) checksFor(throughProxy bool) (all api.HealthChecks) {
 	return all
 }
 
+// A checkRow is an api.HealthCheck as Consul sends it, with an empty definition. The SDK's encoder for that field takes
+// longer than the rest of the check.
+type checkRow struct {
+	Node, CheckID, Name, Status, Notes, Output string
+	ServiceID, ServiceName                     string
+	ServiceTags                                []string
+	Type                                       string
+	ExposedPort                                int
+	Definition                                 struct{}
+	CreateIndex, ModifyIndex                   uint64
+}
+
+func checkRowOf(c *api.HealthCheck) checkRow {
+	return checkRow{
+		Node: c.Node, CheckID: c.CheckID, Name: c.Name, Status: c.Status, Notes: c.Notes, Output: c.Output,
+		ServiceID: c.ServiceID, ServiceName: c.ServiceName, ServiceTags: c.ServiceTags, Type: c.Type,
+		CreateIndex: c.CreateIndex, ModifyIndex: c.ModifyIndex,
+	}
+}
+
+func checkRows(checks []*api.HealthCheck) []checkRow {
+	rows := make([]checkRow, len(checks))
+	for i, c := range checks {
+		rows[i] = checkRowOf(c)
+	}
+
+	return rows
+}
+
 // redirectsOf returns the checks that follow redirects, by name.
 func redirectsOf(checks []consul.Check) map[string]check.Redirects {
 	redirects := map[string]check.Redirects{}

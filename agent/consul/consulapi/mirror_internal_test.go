@@ -247,6 +247,37 @@ func allQueries(s *Server, namespace string) (all []*testQuery) {
 	return all
 }
 
+// compareWithScan returns what a query got from the indexes, and what a scan finds instead.
+func compareWithScan(t *testing.T, s *Server, m *mirror, q *testQuery, namespace string) (got, want any) {
+	t.Helper()
+
+	listed := m.list(testCall(t.Context(), m.who, "ns="+namespace), q.topic, "a")
+	instances, nodes := scan(m, q.topic, namespace)
+
+	switch q.topic.kind {
+	case topicState: // its listing is partial, so compare it with the response for all states, which has its own comparison
+		everything, _ := check.Must(s.healthChecks(testCall(t.Context(), m.who, q.query))).(json.RawMessage)
+
+		var rows []checkRow
+
+		check.NoError(t, json.Unmarshal(everything, &rows))
+		rows = slices.DeleteFunc(rows, func(row checkRow) bool { return row.Status != q.topic.name.Name })
+
+		return q.body, string(check.Must(json.Marshal(rows)))
+	case topicTags:
+		tags := serviceTags{}
+		for _, i := range instances {
+			tags.add(i.name(), i.ListedTags()...)
+		}
+
+		return q.body, string(check.Must(json.Marshal(tags.sorted())))
+	case topicNodes:
+		return listed.nodes, nodes
+	default:
+		return []any{append([]*instance{}, listed.instances...), listed.nodes}, []any{append([]*instance{}, instances...), nodes}
+	}
+}
+
 func TestIndexesAgreeWithAScan(t *testing.T) {
 	t.Parallel()
 
@@ -271,27 +302,8 @@ func TestIndexesAgreeWithAScan(t *testing.T) {
 					t.Fatalf("step %d, %v: woken=%t at index %d after %d:\n%s\n%s", step, q, woken, q.index, before.index, before.body, q.body)
 				}
 
-				if q.topic.kind == topicState {
-					continue // it lists only a part of the nodes and instances, so its response is compared below
-				}
-
-				got := m.list(testCall(t.Context(), m.who, "ns="+namespace), q.topic, "a")
-				instances, nodes := scan(m, q.topic, namespace)
-
-				if !reflect.DeepEqual(got.nodes, nodes) || q.topic.kind != topicNodes && len(got.instances)+len(instances) > 0 && !reflect.DeepEqual(got.instances, instances) {
-					t.Fatalf("step %d, %v: got %v on %v, want %v on %v", step, q, got.instances, got.nodes, instances, nodes)
-				}
-			}
-
-			for _, q := range queries[1:4] {
-				var all []json.RawMessage
-				if err := json.Unmarshal([]byte(queries[0].body), &all); err != nil {
-					t.Fatal(err)
-				}
-
-				all = slices.DeleteFunc(all, func(row json.RawMessage) bool { return !strings.Contains(string(row), `"Status":"`+q.pathValues[1]) })
-				if want := string(check.Must(json.Marshal(all))); q.body != want {
-					t.Fatalf("step %d, %v:\ngot  %s\nwant %s", step, q, q.body, want)
+				if got, want := compareWithScan(t, s, m, q, namespace); !reflect.DeepEqual(got, want) {
+					t.Fatalf("step %d, %v:\ngot  %v\nwant %v", step, q, got, want)
 				}
 			}
 		}
@@ -351,7 +363,7 @@ func TestQueriesDoNotVisitOtherInstances(t *testing.T) {
 		q.repeat(t, m)
 
 		visited := m.instancesOf(q.topic, "default", m.nodesOf(q.topic, "a"))
-		if q.topic.kind != topicAll && q.topic.kind != topicTags && len(visited) > 2 {
+		if q.topic.kind != topicAll && len(visited) > 2 {
 			t.Errorf("%v visits %d instances", q, len(visited))
 		}
 	}
