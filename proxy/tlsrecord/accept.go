@@ -33,16 +33,12 @@ func Accept(t Transport, config *tls.Config) (Session, tls.ConnectionState, erro
 	if state.Version != tls.VersionTLS13 {
 		return tls12Conn{sock.TLSConn{Conn: conn}, t}, state, nil
 	}
-	c, err := newConn(t, state, false, s.client, s.server)
+	c, err := newConn(ahead, &state, false, s)
 	if err != nil {
 		return nil, state, err
 	}
 	c.in.lenient = true
 	c.out.keys.skipOwn(written)
-	if len(ahead.unread) > 0 {
-		c.in.buf = readBuffers.Get()
-		c.in.buf.W = copy(c.in.buf.B, ahead.unread)
-	}
 	return c, state, nil
 }
 
@@ -89,30 +85,6 @@ func (k *trafficKeys) skipOwn(written []byte) {
 			k.seq--
 		}
 	}
-}
-
-// readAheadConn reads a client's flight with one system call.
-type readAheadConn struct {
-	Transport
-	unread []byte
-	buf    [2000]byte // for a ClientHello with a post-quantum key
-}
-
-// Read implements [net.Conn].
-func (c *readAheadConn) Read(p []byte) (int, error) {
-	if len(c.unread) == 0 {
-		if len(p) >= len(c.buf) {
-			return c.Transport.Read(p)
-		}
-		n, err := c.Transport.Read(c.buf[:])
-		if n == 0 {
-			return 0, err
-		}
-		c.unread = c.buf[:n]
-	}
-	n := copy(p, c.unread)
-	c.unread = c.unread[n:]
-	return n, nil
 }
 
 // tls12Conn is a TLS 1.2 session. It keeps its buffers while idle.

@@ -23,8 +23,12 @@ type Conn struct {
 	cause atomic.Pointer[error] // see SetCause
 }
 
-// newConn takes over after a handshake that ended with state. t must be positioned just after the handshake's last record in each direction.
-func newConn(t Transport, state tls.ConnectionState, isClient bool, read, write []byte) (*Conn, error) {
+// newConn takes over after a handshake that ended with state. ahead must be positioned just after the handshake's last record in each direction.
+func newConn(ahead *readAheadConn, state *tls.ConnectionState, isClient bool, secrets secrets) (*Conn, error) {
+	read, write := secrets.client, secrets.server
+	if isClient {
+		read, write = write, read
+	}
 	if state.Version != tls.VersionTLS13 || len(read) == 0 || len(write) == 0 {
 		return nil, fmt.Errorf("%w: %s", ErrUnsupported, tls.VersionName(state.Version))
 	}
@@ -32,10 +36,14 @@ func newConn(t Transport, state tls.ConnectionState, isClient bool, read, write 
 	if err != nil {
 		return nil, err
 	}
-	c := &Conn{t: t}
+	c := &Conn{t: ahead.Transport}
 	c.in.isClient, c.out.renewAfter = isClient, maxRecords
 	if err := errors.Join(c.in.keys.set(s, read), c.out.keys.set(s, write)); err != nil {
 		return nil, err
+	}
+	if len(ahead.unread) > 0 {
+		c.in.buf = readBuffers.Get()
+		c.in.buf.W = copy(c.in.buf.B, ahead.unread)
 	}
 	return c, nil
 }

@@ -3,12 +3,17 @@ package tlsrecord
 import (
 	"crypto/tls"
 	"encoding/binary"
+	"slices"
 )
 
 // Open makes a session of which both secrets and the suite are known.
 func Open(t Transport, isClient bool, suite uint16, read, write []byte) (*Conn, error) {
 	state := tls.ConnectionState{Version: tls.VersionTLS13, CipherSuite: suite}
-	return newConn(t, state, isClient, append([]byte(nil), read...), append([]byte(nil), write...))
+	s := secrets{client: slices.Clone(read), server: slices.Clone(write)}
+	if isClient {
+		s.client, s.server = s.server, s.client
+	}
+	return newConn(&readAheadConn{Transport: t}, &state, isClient, s)
 }
 
 // KeyAndIV derives them of a secret.

@@ -30,60 +30,110 @@ type Transport interface {
 // must close t. The state from crypto/tls is returned even on error; the Conn retains none of it.
 // Session tickets are disabled, unless GetConfigForClient enables them.
 func Server(ctx context.Context, t Transport, config *tls.Config) (*Conn, tls.ConnectionState, error) {
-	var s secrets
-	config = s.capture(config)
+	h := &handshake{ahead: readAheadConn{Transport: t, onlyHello: true}}
+	h.records = recordConn{Transport: &h.ahead, keepsWritten: true, readsAfterReset: true}
+
+	config = h.secrets.capture(config)
 	config.SessionTicketsDisabled = true
-	records := &recordConn{Transport: t, keepsWritten: true, readsAfterReset: true}
-	state, err := handshake(ctx, tls.Server(records, config))
-	if err != nil {
-		return nil, state, err
+
+	c, err := h.run(ctx, tls.Server(&h.records, config), false)
+	if err == nil {
+		c.out.keys.skipOwn(h.records.takeWritten())
 	}
-	c, err := newConn(t, state, false, s.client, s.server)
-	if err != nil {
-		return nil, state, err
-	}
-	c.out.keys.skipOwn(records.takeWritten())
-	return c, state, nil
+
+	return c, h.state, err
 }
 
 // Client is the client-side counterpart of [Server]. It discards session tickets, unless the session cache is a [TicketReceiver].
 func Client(ctx context.Context, t Transport, config *tls.Config) (*Conn, tls.ConnectionState, error) {
-	var s secrets
-	records := &recordConn{Transport: t}
-	conn := tls.Client(records, s.capture(config))
-	state, err := handshake(ctx, conn)
-	if err != nil {
-		return nil, state, err
+	h := &handshake{ahead: readAheadConn{Transport: t}}
+	h.records = recordConn{Transport: &h.ahead}
+
+	conn := tls.Client(&h.records, h.secrets.capture(config))
+
+	c, err := h.run(ctx, conn, true)
+	if receiver, ok := config.ClientSessionCache.(TicketReceiver); ok && err == nil && receiver.ExpectsTicket(&h.state) {
+		c.in.ticketDecoder = &ticketDecoder{conn: conn, records: &h.records}
 	}
-	c, err := newConn(t, state, true, s.server, s.client)
-	if err != nil {
-		return nil, state, err
-	}
-	if receiver, ok := config.ClientSessionCache.(TicketReceiver); ok && receiver.ExpectsTicket(&state) {
-		c.in.ticketDecoder = &ticketDecoder{conn: conn, records: records}
-	}
-	return c, state, nil
+
+	return c, h.state, err
 }
 
-func handshake(ctx context.Context, conn *tls.Conn) (tls.ConnectionState, error) {
-	// The handshake grows the stack to several times what a connection needs later. A separate goroutine's stack is freed when it exits.
-	done := make(chan error, 1)
+// handshake is the memory of one handshake. The resulting Conn must not refer to it for longer than its first record.
+type handshake struct {
+	secrets secrets
+	records recordConn
+	state   tls.ConnectionState
+	ahead   readAheadConn
+}
+
+// run completes the handshake, and sets h.state. That takes a larger stack than a connection needs later, so it uses a separate
+// goroutine, whose stack is freed when it exits.
+func (h *handshake) run(ctx context.Context, conn *tls.Conn, isClient bool) (c *Conn, err error) {
+	done := make(chan struct{})
+
 	go func() {
-		growStack()
-		done <- conn.HandshakeContext(ctx)
+		defer close(done)
+
+		growStack(false)
+
+		err = conn.HandshakeContext(ctx)
+		h.state = conn.ConnectionState()
+
+		if err == nil {
+			c, err = newConn(&h.ahead, &h.state, isClient, h.secrets)
+		}
 	}()
-	err := <-done
-	return conn.ConnectionState(), err
+
+	<-done
+
+	return c, err
 }
 
-// growStack gives a new goroutine the 32 KiB stack that ML-KEM needs. Otherwise, the stack doubles four times deep inside the handshake,
-// and the runtime adjusts every frame each time.
+// growStack gives a new goroutine the 16 KiB stack that a resumed handshake needs, if it is called with false. Otherwise, the stack
+// doubles several times deep inside the handshake, and the runtime adjusts every frame each time. It caches no larger stacks.
 //
 //go:noinline
-func growStack() {
-	var frame [16 << 10]byte
+func growStack(use bool) {
+	if use { // clearing the frame would touch all of its pages
+		var frame [8 << 10]byte
 
-	runtime.KeepAlive(&frame)
+		runtime.KeepAlive(&frame)
+	}
+}
+
+// readAheadConn reads the remote side's flight with one system call.
+type readAheadConn struct {
+	Transport
+	// onlyHello stops reading ahead at the first write. A client's data then stays in the socket, where others can inspect it.
+	onlyHello bool
+
+	stopped bool
+	unread  []byte
+	buf     [2000]byte // for a ClientHello with a post-quantum key
+}
+
+// Read implements [net.Conn].
+func (c *readAheadConn) Read(p []byte) (int, error) {
+	if len(c.unread) == 0 {
+		if c.stopped || len(p) >= len(c.buf) {
+			return c.Transport.Read(p)
+		}
+		n, err := c.Transport.Read(c.buf[:])
+		if n == 0 {
+			return 0, err
+		}
+		c.unread = c.buf[:n]
+	}
+	n := copy(p, c.unread)
+	c.unread = c.unread[n:]
+	return n, nil
+}
+
+// Write implements [net.Conn].
+func (c *readAheadConn) Write(p []byte) (int, error) {
+	c.stopped = c.onlyHello
+	return c.Transport.Write(p)
 }
 
 // recordConn never reads past the record that the handshake is reading. After the handshake,
