@@ -45,7 +45,7 @@ func (s *snapshot) eachApp(visit func(*appdial.App)) {
 // dialApp connects a TCP session to an inbound's target. greeting is sent first. The connection implements sock.Duplex.
 // If the caller's address can't be preserved, the reason is recorded in c.cause.
 func (c *connection) dialApp(ctx context.Context, d *appdial.Dialer, in *inboundRoute, greeting []byte) (conn net.Conn, err error) {
-	if app := in.appFor(c, c.origin); app != nil {
+	if app := in.appFor(c, &c.origin); app != nil {
 		return d.Dial(ctx, app, 0, greeting)
 	}
 
@@ -66,7 +66,7 @@ func (c *connection) dialApp(ctx context.Context, d *appdial.Dialer, in *inbound
 }
 
 // appFor returns the target for a call that the application must not see like other calls to the port, or nil.
-func (in *inboundRoute) appFor(c *connection, from appdial.Origin) *appdial.App {
+func (in *inboundRoute) appFor(c *connection, from *appdial.Origin) *appdial.App {
 	switch app := in.app; {
 	case !from.ViaIngress():
 		return in.localhostApp(from)
@@ -74,7 +74,7 @@ func (in *inboundRoute) appFor(c *connection, from appdial.Origin) *appdial.App 
 		return nil
 	case in.IngressFromLocalhost, in.ProxyProtocol: // applications usually accept a PROXY header only from localhost
 		return app
-	case in.PreserveCallerAddress, app.Callers != nil && !app.Callers.Source(from, isRelay(c, in)).IsLoopback():
+	case in.PreserveCallerAddress, app.Callers != nil && !app.Callers.Source(*from, isRelay(c, in)).IsLoopback():
 		return nil // the application sees the caller's address, or a placeholder
 	default:
 		return app.ForIngress(from.Local)
@@ -93,8 +93,9 @@ func (in *inboundRoute) stagedSource(c *connection, from appdial.Origin, r *requ
 
 // upstream returns the application's pool for a request, and whether its responses block (HTTP/1).
 func (in *inboundRoute) upstream(r *request) (up l7.Upstream, blocks bool) {
-	from := r.conn.origin
+	from := &r.conn.origin
 	if len(r.ex.Mesh.Client) > 0 {
+		from = new(*from)
 		from.Relayed = appdial.ParseRelayed(view(r.ex.Mesh.Client))
 	}
 
@@ -102,7 +103,7 @@ func (in *inboundRoute) upstream(r *request) (up l7.Upstream, blocks bool) {
 	if app := in.appFor(r.conn, from); app != nil {
 		ps = app.Pools()
 	} else if in.app.Callers != nil {
-		ps = stagedPools(r, from)
+		ps = stagedPools(r, *from)
 	} else if in.PreserveCallerAddress && from.ViaIngress() { // only sessions have the caller's address
 		ps = in.app.ForIngress(from.Local).Pools()
 	}

@@ -41,7 +41,7 @@ func ipv4Fallback(in proxy.Inbound, route proxy.LocalhostRoute) string {
 
 // localhostApp returns the target for a caller that dialed a loopback address on this host, or nil for any other caller. It relies only
 // on the addresses of the link's socket.
-func (in *inboundRoute) localhostApp(from appdial.Origin) *appdial.App {
+func (in *inboundRoute) localhostApp(from *appdial.Origin) *appdial.App {
 	if !from.Remote.IsLoopback() {
 		return nil
 	}

@@ -159,7 +159,9 @@ func (r *request) free() {
 	r.subject, r.conn, r.slashes = subject{}, nil, 0
 	r.progress, r.scratch, r.refused, r.cut, r.canceled = progress{}, r.scratch[:0], false, false, l7.None
 	r.routing.reset()
-	r.passed.Store(false)
+	if r.passed.Load() {
+		r.passed.Store(false)
+	}
 	r.plane.requests.pool.Put(r)
 }
 

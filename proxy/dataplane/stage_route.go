@@ -38,7 +38,9 @@ type routeState struct {
 
 // reset drops every reference, but keeps the memory.
 func (w *routeState) reset() {
-	*w = routeState{tried: w.tried[:0], refused: w.refused[:0], spent: w.spent[:0]}
+	tried, refused, spent := w.tried[:0], w.refused[:0], w.spent[:0]
+	*w = routeState{} // in place, unlike a literal that refers to w
+	w.tried, w.refused, w.spent = tried, refused, spent
 }
 
 // Usable implements traffic.Health. An instance whose ejection is over counts, or nothing would ever probe it.

@@ -52,6 +52,15 @@ func (f *Field) set(name, value []byte, m meta) {
 	f.ID, f.Pseudo, f.Flaw = m.id, m.pseudo, m.flaw
 }
 
+// AppendTo appends the field to a list. It copies member by member, because a wider copy would stall until the decoder's stores finish.
+func (f *Field) AppendTo(fields http1.Fields) http1.Fields {
+	fields = append(fields, http1.Field{})
+	last := &fields[len(fields)-1]
+	last.Name, last.Value, last.ID, last.Sensitive = f.Name, f.Value, f.ID, f.Sensitive
+
+	return fields
+}
+
 // overhead is what RFC 7541 section 4.1 adds to each entry.
 const overhead = 32
 

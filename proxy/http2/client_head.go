@@ -83,7 +83,7 @@ func (h *responseHead) field(f *hpack.Field, trailers bool) *l7.Error {
 		return errResponseValue
 	case trailers:
 		if !http1.ForbiddenTrailer(f.ID) { // forbidden trailers are dropped, as in HTTP/1.1
-			h.Fields = append(h.Fields, f.Field)
+			h.Fields = f.AppendTo(h.Fields)
 		}
 		return nil
 	}
@@ -100,7 +100,7 @@ func (h *responseHead) field(f *hpack.Field, trailers bool) *l7.Error {
 	default:
 	}
 	if !http1.HopByHop(f.ID) {
-		h.Fields = append(h.Fields, f.Field)
+		h.Fields = f.AppendTo(h.Fields)
 	}
 	return nil
 }

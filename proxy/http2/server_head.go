@@ -66,7 +66,9 @@ func (r *requestHead) clear() {
 		r.cookies = nil
 	}
 	clear(r.fields[:cap(r.fields)])
-	*r = requestHead{arena: r.arena[:0], fields: r.fields[:0], cookies: r.cookies[:0]}
+	arena, fields, cookies := r.arena[:0], r.fields[:0], r.cookies[:0]
+	*r = requestHead{} // in place, unlike a literal that refers to r
+	r.arena, r.fields, r.cookies = arena, fields, cookies
 }
 
 // read decodes a header block. Any error is a connection error.
@@ -158,7 +160,7 @@ func (r *requestHead) field(f *hpack.Field, limits *http1.Limits) {
 			return
 		}
 	}
-	r.fields = append(r.fields, f.Field)
+	r.fields = f.AppendTo(r.fields)
 }
 
 func isCookie(f *http1.Field) bool { return f.ID == http1.Other && string(f.Name) == "cookie" }

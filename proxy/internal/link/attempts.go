@@ -60,6 +60,9 @@ type moment struct{ nanotime atomic.Int64 }
 
 func (m *moment) set(fromNow time.Duration) { m.nanotime.Store(sock.Nanotime() + int64(fromNow)) }
 
+// clear moves m to the distant past, so that after needs no clock. Every request asks whether its endpoint is silent.
+func (m *moment) clear() { m.nanotime.Store(0) }
+
 func (m *moment) after(fromNow time.Duration) bool {
 	at := m.nanotime.Load()
 
@@ -231,8 +234,8 @@ func (a *Attempts) Record(err error) {
 	switch {
 	case err == nil:
 		a.connectedAt.set(0)
-		a.silentUntil.set(0)
-		a.stalledUntil.set(0)
+		a.silentUntil.clear()
+		a.stalledUntil.clear()
 	case IsLocalFailure(err):
 	case IsTimeout(err):
 		if !a.Silent() {
@@ -240,14 +243,14 @@ func (a *Attempts) Record(err error) {
 		}
 
 		if errors.Is(err, meshgateway.ErrOutage) { // only the local gateway had been acknowledging
-			a.stalledUntil.set(0)
+			a.stalledUntil.clear()
 		}
 
 		a.silentUntil.set(silenceLifetime)
 		a.lastTimeout.Store(new(err))
 	default:
-		a.silentUntil.set(0)
-		a.stalledUntil.set(0)
+		a.silentUntil.clear()
+		a.stalledUntil.clear()
 	}
 }
 
