@@ -82,7 +82,7 @@ func (h routedHost) repair() (first uint32) {
 }
 
 // connectAll checks the routes to virtual addresses, and returns both ends of every kind of swapped connection.
-func (h routedHost) connectAll() (conns []*net.TCPConn) {
+func (h routedHost) connectAll() (conns []net.Conn) {
 	h.t.Helper()
 	h.run(`ip route get 240.0.0.1 | grep "table 7443"; ip route get 240.0.0.1 from 127.0.0.1 | grep "table 7443"
 		ip route get fd00:1::1 | grep "table 7443"; ip route get fd00:1::1 ipproto udp | grep "table 7444"
@@ -271,7 +271,7 @@ func TestShadowedRedirectLeaksNothing(t *testing.T) {
 	}
 	check.Must(new(network).keep(t.Context(), h.rules, 0))
 
-	var conns []*net.TCPConn
+	var conns []net.Conn
 	for _, instance := range h.rules.Instances {
 		client := check.Must(net.DialTCP("tcp", nil, net.TCPAddrFromAddrPort(instance)))
 		server := check.Must(h.listener.AcceptTCP())

@@ -193,14 +193,12 @@ func (m *Manager) TryLastHops(ctx context.Context, dialer *dial.Dialer, hops []L
 func (h LastHop) try(ctx context.Context, dialer *dial.Dialer, sinkPort uint16) error {
 	local, remote := h.socketAddresses()
 
-	var conn *net.TCPConn
-	var err error
-
+	connect, source, to := dialer.From, local, remote
 	if h.swapped {
-		conn, err = dialer.AsCaller(ctx, remote, netip.AddrPortFrom(local, sinkPort))
-	} else {
-		conn, err = dialer.From(ctx, local, netip.AddrPortFrom(remote, sinkPort))
+		connect, source, to = dialer.AsCaller, remote, local
 	}
+
+	conn, err := connect(ctx, source, netip.AddrPortFrom(to, sinkPort))
 	if err != nil {
 		return err
 	}

@@ -117,7 +117,7 @@ func callerOf(app string) netip.Addr {
 	return netip.MustParseAddr("2001:db8:1::7")
 }
 
-func (h *dialedHost) dial(user int, app string, timeout time.Duration) (*net.TCPConn, error) {
+func (h *dialedHost) dial(user int, app string, timeout time.Duration) (net.Conn, error) {
 	_ = unix.Setfsuid(user) // for this thread only
 	defer unix.Setfsuid(0)  //nolint:errcheck // the next step would fail
 
@@ -143,7 +143,7 @@ func (h *dialedHost) mustNotConnect(when string, user int, apps ...string) {
 }
 
 // connect returns both ends of a working connection on which the application sees both addresses.
-func (h *dialedHost) connect(app string) (client, server *net.TCPConn) {
+func (h *dialedHost) connect(app string) (client net.Conn, server *net.TCPConn) {
 	h.t.Helper()
 
 	client, err := h.dial(dialedProxyUser, app, check.Timeout)
@@ -158,7 +158,7 @@ func (h *dialedHost) connect(app string) (client, server *net.TCPConn) {
 		h.t.Errorf("the application sees %s → %s, want %s → %s", remote, local, callerOf(app), app)
 	}
 
-	for from, to := range map[*net.TCPConn]*net.TCPConn{client: server, server: client} {
+	for from, to := range map[net.Conn]net.Conn{client: server, server: client} {
 		check.NoError(h.t, to.SetDeadline(time.Now().Add(check.Timeout)))
 		check.Must(from.Write([]byte("+")))
 		check.Must(to.Read(make([]byte, 1)))
@@ -167,7 +167,7 @@ func (h *dialedHost) connect(app string) (client, server *net.TCPConn) {
 	return client, server
 }
 
-func (h *dialedHost) mustNotLeak(when string, conns ...*net.TCPConn) {
+func (h *dialedHost) mustNotLeak(when string, conns ...net.Conn) {
 	h.t.Helper()
 
 	if h.leaks(conns...) {
@@ -176,7 +176,7 @@ func (h *dialedHost) mustNotLeak(when string, conns ...*net.TCPConn) {
 }
 
 // leaks writes to the connections, and searches the packet capture up to a datagram that is sent afterward.
-func (h *dialedHost) leaks(conns ...*net.TCPConn) (found bool) {
+func (h *dialedHost) leaks(conns ...net.Conn) (found bool) {
 	h.t.Helper()
 
 	for _, conn := range conns {

@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -39,7 +40,7 @@ func TestApplicationSeesTheCaller(t *testing.T) {
 	check.NoError(t, err)
 	t.Cleanup(func() { _ = listener.Close() })
 	check.NoError(t, listener.SetDeadline(time.Now().Add(check.Timeout)))
-	connect := func(user, i int, timeout time.Duration) (*net.TCPConn, error) {
+	connect := func(user, i int, timeout time.Duration) (*sock.Conn, error) {
 		_ = unix.Setfsuid(user) // for this thread only
 		defer unix.Setfsuid(0)  //nolint:errcheck // the next step would fail
 		return (&dial.Dialer{Log: slog.New(slog.DiscardHandler), Timeout: timeout}).AsCaller(t.Context(), callers[i], r.Preserved[i])
@@ -88,7 +89,7 @@ func TestApplicationSeesTheCaller(t *testing.T) {
 }
 
 // checkRetention closes a swapped connection, and checks that a removed port keeps its rules exactly until then.
-func checkRetention(t *testing.T, loaded *Rules, app netip.AddrPort, client, server *net.TCPConn) {
+func checkRetention(t *testing.T, loaded *Rules, app netip.AddrPort, client *sock.Conn, server net.Conn) {
 	t.Helper()
 
 	var retention swapRetention

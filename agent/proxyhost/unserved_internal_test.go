@@ -160,7 +160,7 @@ func TestQueuedConnectionsAreReset(t *testing.T) {
 			log := slog.New(slog.DiscardHandler)
 			l := proxy.Listener{Name: test.name, Kind: test.kind, Address: "127.0.0.1:0", Source: job, Cluster: test.cluster}
 			socket := check.Must(listen.Open(t.Context(), l))
-			listener := check.Must(listen.Listener(socket))
+			listener := check.Must(net.FileListener(socket))
 			m := New(Config{
 				Log: log, ID: "main", Feed: feed.NewServer(feed.ServerConfig{Log: log}),
 				Lost: func(loss proxy.Loss) { lost = append(lost, loss) },

@@ -3,6 +3,7 @@ package dataplane_test
 import (
 	"bufio"
 	"context"
+	"io"
 	"net"
 	"runtime"
 	"syscall"
@@ -166,6 +167,27 @@ func BenchmarkHTTP(b *testing.B) {
 			m.a.plan.Clusters[0].Upgrade = upgrade
 			loaded(m)
 			run(b, m.upstream)
+		})
+	}
+}
+
+// BenchmarkSession measures new TCP sessions in the whole process. Cold ones stay open, so each needs a new link.
+func BenchmarkSession(b *testing.B) {
+	for name, cold := range map[string]bool{"warm": false, "cold": true} {
+		b.Run(name, func(b *testing.B) {
+			m := newMesh(b, options{protocol: catalog.ProtocolTCP, apps: []string{benchApp(b)}, intention: allow()})
+			response := make([]byte, len(benchResponse)+100)
+			b.ReportAllocs()
+
+			for b.Loop() {
+				c := dial(b, m.upstream)
+				check.Must(io.WriteString(c, benchRequest))
+				check.Must(io.ReadFull(c, response))
+
+				if !cold {
+					_ = c.Close()
+				}
+			}
 		})
 	}
 }

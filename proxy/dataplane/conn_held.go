@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 
-	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/internal/waitq"
@@ -17,7 +16,7 @@ func (h adoptedHandler) startHeld(ctx context.Context, l *listener, call *synhol
 	permit := h.p.listeners.reserve(l)
 
 	go func() {
-		growStack()
+		growStack(false)
 
 		done := func() { h.p.listeners.release(permit) }
 
@@ -51,8 +50,8 @@ func (h adoptedHandler) startHeld(ctx context.Context, l *listener, call *synhol
 func (h adoptedHandler) serveHeld(ctx context.Context, listener string, call *synhold.Call, done func()) {
 	c := h.answerHeld(ctx, listener, call)
 
-	accepted := call.Finish()
-	if accepted == nil {
+	client := call.Finish()
+	if client == nil {
 		if c != nil {
 			h.close(c)
 		}
@@ -62,8 +61,7 @@ func (h adoptedHandler) serveHeld(ctx context.Context, listener string, call *sy
 		return
 	}
 
-	_ = accepted.SetKeepAliveConfig(dial.KeepAlive()) // it fails if the connection is gone already
-	client := sock.New(accepted)
+	client.StartKeepAlive()
 
 	if c != nil {
 		// The client may have given up, and another connection may have its port.

@@ -55,7 +55,7 @@ func (l *inboundLink) authenticate(links *link.Manager, conn *tlsrecord.Conn, cs
 			own = cmp.Or(own, in.leaf)
 		}
 	}
-	handshake := link.Handshake{Conn: conn, State: cs, Role: meshlink.Destination, Own: own, TrustEpoch: begun.trustEpoch}
+	handshake := link.Handshake{Conn: conn, State: cs, Role: meshlink.Destination, Peer: l.source, Own: own, TrustEpoch: begun.trustEpoch}
 	l.auth, err = links.NewAuth(handshake, links.Liveness.Watch(l.socket))
 	l.user = share.User{Service: l.auth.Proof().OwnID(), Caller: l.source}
 	return err

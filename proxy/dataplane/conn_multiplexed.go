@@ -32,7 +32,7 @@ func (p *Plane) serveMultiplexedLink(ctx context.Context, inbound *inboundLink, 
 
 	l.channels = l.auth.Demultiplex(l.socket, func(c *multiplex.Channel) {
 		p.tasks.Go(func() {
-			growStack()
+			growStack(false)
 			p.serveChannel(ctx, l, c)
 		})
 	})

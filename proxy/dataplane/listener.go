@@ -267,12 +267,15 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 			}
 		}
 
-		if l.claimed(nc) {
-			continue
+		client, ok := nc.(*sock.Conn)
+		if !ok {
+			stream, _ := nc.(sock.Stream) // the sockets of package net are streams
+			client = sock.New(stream)
 		}
 
-		stream, _ := nc.(sock.Stream) // TCP and unix sockets are streams
-		client := sock.New(stream)
+		if l.claimed(client) {
+			continue
+		}
 
 		if l.direction == flow.Outbound {
 			ls.intake.pushBack(ctx, l, client)
@@ -287,17 +290,17 @@ func (ls *listeners) accept(ctx context.Context, l *listener) {
 		p.Inherited = inherited
 		done := func() { ls.release(p) }
 
-		if !ls.admit(ctx, l, p, nc) {
+		if !ls.admit(ctx, l, p, client) {
 			done()
 			overload.Inc()
-			sock.Reset(nc)
+			sock.Reset(client)
 			continue
 		}
 
 		serve := func() {
-			growStack()
+			growStack(false)
 
-			l.keepAlive(nc)
+			client.StartKeepAlive()
 			l.serve(context.WithValue(ctx, permitKey{}, p), client, l.name, done)
 		}
 
@@ -334,23 +337,13 @@ func (ls *listeners) discardAbandoned(l *listener, client *sock.Conn) (dropped b
 	return true
 }
 
-// keepAlive starts the keepalive probes of an accepted connection. Setting the idle time first makes it count from now. A connection
-// that has been queued would otherwise be probed at once, and the reply would hide when its client closed.
-func (l *listener) keepAlive(nc net.Conn) {
-	tc, ok := nc.(*net.TCPConn)
-	if !ok {
-		return
+// keepAliveOf returns the keepalive settings of the connections that a kind of listener accepts.
+func keepAliveOf(kind proxy.ListenerKind) net.KeepAliveConfig {
+	if kind == proxy.ListenGateway { // the slower defaults of package net, because a phone may be unreachable for a while
+		return net.KeepAliveConfig{Enable: true, Idle: 15 * time.Second, Interval: 15 * time.Second, Count: 9}
 	}
 
-	config := dial.KeepAlive()
-	if l.kind == proxy.ListenGateway {
-		config = net.KeepAliveConfig{Enable: true} // the slower defaults, because a phone may be unreachable for a while
-	}
-
-	// These fail if the connection is gone already.
-	_ = tc.SetKeepAlivePeriod(config.Idle)
-	config.Idle = -1
-	_ = tc.SetKeepAliveConfig(config)
+	return dial.KeepAlive()
 }
 
 func (ls *listeners) acceptFailed(ctx context.Context, l *listener, err error) {
@@ -428,13 +421,15 @@ func (ls *listeners) release(p *share.Permit) {
 const stackReserve = 4 << 10
 
 // growStack grows the calling goroutine's stack in one step. Otherwise, it doubles several times deep inside a dial, and the runtime
-// has to adjust every frame each time. Call it while the stack is shallow. The collector can still shrink the stack later.
+// has to adjust every frame each time. Call it with false while the stack is shallow. The collector can still shrink the stack later.
 //
 //go:noinline
-func growStack() {
-	var frame [stackReserve]byte
+func growStack(use bool) {
+	if use { // clearing the frame would touch all of its pages
+		var frame [stackReserve]byte
 
-	runtime.KeepAlive(&frame)
+		runtime.KeepAlive(&frame)
+	}
 }
 
 type permitKey struct{}

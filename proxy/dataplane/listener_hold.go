@@ -4,14 +4,15 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"net"
 	"net/netip"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/synhold"
 )
 
@@ -235,7 +236,7 @@ func (n *networkHold) SetHolding(hold bool) {
 }
 
 func (n *networkHold) applyLocked(l *listener) {
-	if socket, ok := l.ln.(*net.TCPListener); ok {
+	if socket, ok := l.ln.(syscall.Conn); ok {
 		l.gate.Store(n.gate)
 		synhold.SetHolding(socket, n.holding)
 	}
@@ -255,11 +256,10 @@ func (n *networkHold) Start(call *synhold.Call) bool {
 }
 
 // claimed reports whether an accepted connection belongs to a held call, which then owns it.
-func (l *listener) claimed(nc net.Conn) bool {
+func (l *listener) claimed(client *sock.Conn) bool {
 	gate := l.gate.Load()
-	tc, isTCP := nc.(*net.TCPConn)
 
-	return gate != nil && isTCP && gate.Claim(tc)
+	return gate != nil && gate.Claim(client)
 }
 
 // PauseHolding makes the listeners accept connections to adopted addresses at once, until resume is called. Call it before another

@@ -69,7 +69,7 @@ func (s datagramSocket) Accept() (net.Conn, error) { return nil, net.ErrClosed }
 // fileListener is net.FileListener for every kind.
 func fileListener(kind proxy.ListenerKind, file *os.File) (net.Listener, error) {
 	if !kind.Datagrams() {
-		return listen.Listener(file)
+		return listen.Listener(file, keepAliveOf(kind))
 	}
 	socket, err := datagram.NewSocket(file)
 	return datagramSocket{socket}, err

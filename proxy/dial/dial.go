@@ -9,8 +9,9 @@ import (
 	"net"
 	"net/netip"
 	"sync"
-	"syscall"
 	"time"
+
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 const (
@@ -63,80 +64,60 @@ func SplitHost(address string) (host, port string, named bool) {
 
 // TCP connects to host:port. If the host is a name, it tries all of the addresses with staggered starts, and returns the first
 // connection that succeeds.
-func (d *Dialer) TCP(ctx context.Context, address string) (*net.TCPConn, error) {
+func (d *Dialer) TCP(ctx context.Context, address string) (*sock.Conn, error) {
 	if host, port, named := SplitHost(address); named {
 		return d.dialHost(ctx, host, port)
 	}
 	return d.dialIP(ctx, address)
 }
 
-func (d *Dialer) dialIP(ctx context.Context, address string) (*net.TCPConn, error) {
-	to, _ := netip.ParseAddrPort(address) // the dialer reports an invalid address
-	if sources, ok := avoidsLocalhost(ctx, to.Addr()); ok {
-		if source := RemoteSource(to.Addr(), sources); source.IsValid() {
-			return d.From(ctx, source, to)
-		}
+func (d *Dialer) dialIP(ctx context.Context, address string) (*sock.Conn, error) {
+	to, err := netip.ParseAddrPort(address)
+	if err != nil {
+		return nil, fmt.Errorf("connect to %s: %w", address, err)
 	}
 
-	return d.dialWith(ctx, net.Dialer{}, address)
+	r := route{to: to}
+	if sources, ok := avoidsLocalhost(ctx, to.Addr()); ok {
+		r.source = RemoteSource(to.Addr(), sources)
+	}
+
+	conn, err := d.dialRoute(ctx, r)
+	if err == nil || to.Addr() != netip.IPv6Unspecified() || r.source.IsValid() {
+		return conn, err
+	}
+
+	// As in package net, this address also means IPv4, because a host may have no IPv6 loopback address.
+	if conn, failed := d.dialRoute(ctx, route{to: netip.AddrPortFrom(netip.IPv4Unspecified(), to.Port())}); failed == nil {
+		return conn, nil
+	}
+
+	return nil, err
 }
 
-// dialWith connects to an IP address and port. It sets the dialer's timeout and keep-alive probes.
-func (d *Dialer) dialWith(ctx context.Context, dialer net.Dialer, address string) (*net.TCPConn, error) {
-	dialer.KeepAliveConfig = KeepAlive()
-	if isTentative(ctx) {
-		addControl(&dialer, func(fd uintptr) error {
-			delayACK(fd)
-			return nil
-		})
-	}
+// route describes the two ends of a connection.
+type route struct {
+	to           netip.AddrPort
+	source       netip.Addr // zero leaves the choice to the kernel
+	loopbackOnly bool       // the socket may use only the loopback interface
+}
 
-	return d.try(ctx, func(timeout time.Duration) (*net.TCPConn, error) {
-		dialer.Timeout = timeout
-		nc, err := d.ports.dial(ctx, dialer, address)
-		if err != nil {
-			return nil, err
-		}
-		conn, ok := nc.(*net.TCPConn)
-		if !ok {
-			_ = nc.Close()
-			return nil, errors.New("connect to " + address + ": not a TCP connection")
-		}
-		return conn, nil
+func (d *Dialer) dialRoute(ctx context.Context, r route) (*sock.Conn, error) {
+	return d.try(ctx, func(timeout time.Duration) (*sock.Conn, error) {
+		return d.ports.dial(ctx, r, time.Now().Add(timeout))
 	})
 }
 
-// addControl makes a dialer call f with its socket, after the functions that it already has.
-func addControl(dialer *net.Dialer, f func(fd uintptr) error) {
-	control := dialer.Control
-
-	dialer.Control = func(network, address string, raw syscall.RawConn) (err error) {
-		if control != nil {
-			if err := control(network, address, raw); err != nil {
-				return err
-			}
-		}
-
-		if closed := raw.Control(func(fd uintptr) { err = f(fd) }); closed != nil {
-			return closed
-		}
-
-		return err
-	}
-}
-
 // In connects to an address in another network namespace.
-func (d *Dialer) In(ctx context.Context, network *Network, to netip.AddrPort) (*net.TCPConn, error) {
-	return d.try(ctx, func(timeout time.Duration) (*net.TCPConn, error) {
-		ctx, cancel := context.WithTimeout(ctx, timeout)
-		defer cancel()
-		return network.TCP(ctx, to)
+func (d *Dialer) In(ctx context.Context, network *Network, to netip.AddrPort) (*sock.Conn, error) {
+	return d.try(ctx, func(timeout time.Duration) (*sock.Conn, error) {
+		return network.TCP(ctx, to, timeout)
 	})
 }
 
 // try spreads the Dialer's timeout over several attempts. An attempt that ran while this process got no CPU time doesn't count, so
 // the deadline of ctx should leave room for more.
-func (d *Dialer) try(ctx context.Context, attempt func(timeout time.Duration) (*net.TCPConn, error)) (conn *net.TCPConn, err error) {
+func (d *Dialer) try(ctx context.Context, attempt func(timeout time.Duration) (*sock.Conn, error)) (conn *sock.Conn, err error) {
 	timeout, rest := d.Timeout, time.Duration(0)
 	if timeout > 2*firstTry {
 		timeout, rest = firstTry, timeout-firstTry
@@ -166,7 +147,7 @@ func (d *Dialer) try(ctx context.Context, attempt func(timeout time.Duration) (*
 	return conn, err
 }
 
-func (d *Dialer) dialHost(ctx context.Context, host, port string) (*net.TCPConn, error) {
+func (d *Dialer) dialHost(ctx context.Context, host, port string) (*sock.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, HostTimeout)
 	defer cancel()
 	addresses, err := d.Addresses(ctx, host)
@@ -177,11 +158,11 @@ func (d *Dialer) dialHost(ctx context.Context, host, port string) (*net.TCPConn,
 }
 
 // First dials the given addresses of a host, and returns the first connection that succeeds.
-func (d *Dialer) First(ctx context.Context, host, port string, addresses []netip.Addr) (*net.TCPConn, error) {
+func (d *Dialer) First(ctx context.Context, host, port string, addresses []netip.Addr) (*sock.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, HostTimeout)
 	defer cancel()
 	type result struct {
-		conn *net.TCPConn
+		conn *sock.Conn
 		err  error
 	}
 	results := make(chan result, len(addresses))

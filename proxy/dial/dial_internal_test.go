@@ -1,13 +1,14 @@
 package dial
 
 import (
-	"net"
 	"os"
 	"slices"
 	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 func TestAttempts(t *testing.T) {
@@ -30,7 +31,7 @@ func TestAttempts(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				var got []time.Duration
-				_, err := (&Dialer{Timeout: time.Second}).try(t.Context(), func(timeout time.Duration) (*net.TCPConn, error) {
+				_, err := (&Dialer{Timeout: time.Second}).try(t.Context(), func(timeout time.Duration) (*sock.Conn, error) {
 					if got = append(got, timeout); len(got) > len(row.stall) {
 						return nil, row.err
 					}

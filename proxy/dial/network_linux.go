@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"net/netip"
 	"os"
 	"sync"
@@ -14,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/proxy/listen"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 const (
@@ -48,73 +48,34 @@ func (n *Network) Close() {
 	}
 }
 
-// TCP connects to an address of the namespace, until ctx ends.
-func (n *Network) TCP(ctx context.Context, to netip.AddrPort) (*net.TCPConn, error) {
-	conn, err := n.dial(ctx, to)
-	if err != nil {
-		return nil, &net.OpError{Op: "dial", Net: "tcp", Addr: net.TCPAddrFromAddrPort(to), Err: err}
-	}
-	return conn, nil
-}
+// TCP makes one attempt to connect to an address of the namespace.
+func (n *Network) TCP(ctx context.Context, to netip.AddrPort, timeout time.Duration) (*sock.Conn, error) {
+	deadline := time.Now().Add(timeout)
 
-func (n *Network) dial(ctx context.Context, to netip.AddrPort) (*net.TCPConn, error) {
-	fd, err := n.socket(ctx, loopbackOf(to.Addr()))
+	fd, err := n.socket(ctx, loopbackOf(to.Addr()), deadline)
 	if err != nil {
 		// Not %w: it must not look like the application's refusal.
-		return nil, errors.New("create a socket in the application's network namespace: " + err.Error())
+		return nil, dialError(to, errors.New("create a socket in the application's network namespace: "+err.Error()))
 	}
+
+	socket, r := sock.Unconnected(fd), route{to: to}
+
 	if _, ok := avoidsLocalhost(ctx, to.Addr()); ok {
-		if err := bindRemoteSource(fd, to.Addr()); err != nil {
-			_ = unix.Close(fd)
-			return nil, err
+		addresses, err := namespaceAddresses(fd)
+		if err != nil {
+			socket.Close()
+			return nil, dialError(to, err)
 		}
+
+		r.source = RemoteSource(to.Addr(), addresses)
 	}
-	if isTentative(ctx) {
-		delayACK(uintptr(fd))
-	}
-	err = unix.Connect(fd, sockaddr(to))
-	file := os.NewFile(uintptr(fd), "socket")
-	defer file.Close() //nolint:errcheck // the connection has a duplicate
-	if errors.Is(err, unix.EINPROGRESS) {
-		err = connected(ctx, file)
-	}
+
+	conn, err := connectSocket(ctx, socket, r, 0, deadline)
 	if errors.Is(err, unix.EADDRNOTAVAIL) {
 		return nil, fmt.Errorf("%w: %w", ErrNoPorts, err)
 	}
-	if err != nil {
-		return nil, os.NewSyscallError("connect", err)
-	}
-	nc, err := net.FileConn(file)
-	if err != nil {
-		return nil, err
-	}
-	conn, ok := nc.(*net.TCPConn)
-	// If nothing listens on a port in the ephemeral range, a socket can connect to itself.
-	if !ok || fmt.Sprint(nc.LocalAddr()) == fmt.Sprint(nc.RemoteAddr()) {
-		_ = nc.Close()
-		return nil, os.NewSyscallError("connect", unix.ECONNREFUSED)
-	}
-	_ = conn.SetKeepAliveConfig(KeepAlive()) // it fails if the connection is gone already
-	return conn, nil
-}
 
-// bindRemoteSource binds a socket to the address that RemoteSource chooses among those of the socket's own namespace.
-func bindRemoteSource(fd int, to netip.Addr) error {
-	addresses, err := namespaceAddresses(fd)
-	if err != nil {
-		return err
-	}
-
-	source := RemoteSource(to, addresses)
-	if !source.IsValid() {
-		return nil
-	}
-
-	if err := unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_BIND_ADDRESS_NO_PORT, 1); err != nil {
-		return os.NewSyscallError("setsockopt", err)
-	}
-
-	return os.NewSyscallError("bind", unix.Bind(fd, sockaddr(netip.AddrPortFrom(source, 0))))
+	return conn, err
 }
 
 // namespaceAddresses returns the first IPv4 addresses of a socket's network namespace. See netdevice(7), which has no such call for IPv6.
@@ -143,30 +104,8 @@ func namespaceAddresses(fd int) ([]netip.Addr, error) {
 	return addresses, nil
 }
 
-// connected waits for the end of a handshake.
-func connected(ctx context.Context, file *os.File) error {
-	raw, err := file.SyscallConn()
-	if err != nil {
-		return err
-	}
-	defer context.AfterFunc(ctx, func() { _ = file.SetWriteDeadline(time.Now()) })()
-	var failed error
-	err = raw.Write(func(fd uintptr) bool {
-		if code, _ := unix.GetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_ERROR); code > 0 {
-			failed = unix.Errno(code)
-			return true
-		}
-		_, err := unix.Getpeername(int(fd))
-		return err == nil
-	})
-	if err != nil {
-		return err
-	}
-	return failed
-}
-
 // socket returns an idle socket of the namespace.
-func (n *Network) socket(ctx context.Context, loopback netip.Addr) (fd int, err error) {
+func (n *Network) socket(ctx context.Context, loopback netip.Addr, deadline time.Time) (fd int, err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	err = listen.Control(n.seeds[0], func(server int) error {
@@ -182,7 +121,7 @@ func (n *Network) socket(ctx context.Context, loopback netip.Addr) (fd int, err 
 			}
 			defer unix.FcntlFlock(uintptr(server), unix.F_SETLK, &unix.Flock_t{Type: unix.F_UNLCK}) //nolint:errcheck // likewise
 			for range seedTries {
-				if fd, err = spawnSocket(server, client, loopback); err == nil || ctx.Err() != nil {
+				if fd, err = spawnSocket(server, client, loopback); err == nil || ctx.Err() != nil || time.Now().After(deadline) {
 					break
 				}
 			}

@@ -4,11 +4,12 @@ package dial
 
 import (
 	"context"
-	"net"
 	"net/netip"
 	"os"
+	"time"
 
 	"github.com/meshd/meshd/internal/system"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // Network is another network namespace. No plan names one here.
@@ -21,6 +22,6 @@ func NewNetwork(_, _ *os.File) *Network { return &Network{} }
 func (*Network) Close() {}
 
 // TCP fails.
-func (*Network) TCP(context.Context, netip.AddrPort) (*net.TCPConn, error) {
+func (*Network) TCP(context.Context, netip.AddrPort, time.Duration) (*sock.Conn, error) {
 	return nil, system.NeedsLinux("a network namespace")
 }

@@ -10,10 +10,12 @@ import (
 	"sync"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/listen"
+	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/tests/testutil/ports"
 )
 
@@ -50,7 +52,7 @@ func TestNetwork(t *testing.T) {
 		var all sync.WaitGroup
 		for i := range 200 {
 			all.Go(func() {
-				c, err := n.TCP(t.Context(), to)
+				c, err := n.TCP(t.Context(), to, time.Minute)
 				if err != nil {
 					t.Error(err)
 					return
@@ -66,11 +68,11 @@ func TestNetwork(t *testing.T) {
 		}
 		all.Wait()
 		_ = l.Close()
-		if _, err := n.TCP(t.Context(), to); !errors.Is(err, syscall.ECONNREFUSED) {
+		if _, err := n.TCP(t.Context(), to, time.Minute); !errors.Is(err, syscall.ECONNREFUSED) {
 			t.Errorf("without a listener: %v", err)
 		}
 		n.Close()
-		if _, err := n.TCP(t.Context(), to); err == nil || errors.Is(err, syscall.ECONNREFUSED) {
+		if _, err := n.TCP(t.Context(), to, time.Minute); err == nil || errors.Is(err, syscall.ECONNREFUSED) {
 			t.Errorf("without seeds: %v", err)
 		}
 	}
@@ -79,9 +81,10 @@ func TestNetwork(t *testing.T) {
 func BenchmarkNetwork(b *testing.B) {
 	l, n := echoing(b, "127.0.0.1:0")
 	to := netip.MustParseAddrPort(l.Addr().String())
-	for name, connect := range map[string]func() (*net.TCPConn, error){
-		"seeds":  func() (*net.TCPConn, error) { return n.TCP(b.Context(), to) },
-		"direct": func() (*net.TCPConn, error) { return net.DialTCP("tcp", nil, net.TCPAddrFromAddrPort(to)) },
+	direct := &dial.Dialer{Timeout: time.Minute}
+	for name, connect := range map[string]func() (*sock.Conn, error){
+		"seeds":  func() (*sock.Conn, error) { return n.TCP(b.Context(), to, time.Minute) },
+		"direct": func() (*sock.Conn, error) { return direct.TCP(b.Context(), to.String()) },
 	} {
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {

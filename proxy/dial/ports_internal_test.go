@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+	"syscall"
 	"testing"
 	"time"
 
@@ -56,7 +57,6 @@ func TestRecycledPortReplacesTimeWait(t *testing.T) {
 
 	// With an address of its own, no other test competes for the port.
 	const port = 61999
-	source := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 59, 10, 1)}}
 	p := sourcePorts{settings: portSettings{recycled: []uint16{port}}, settingsRead: time.Now().Add(time.Hour)}
 
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -65,8 +65,11 @@ func TestRecycledPortReplacesTimeWait(t *testing.T) {
 	}
 	defer func() { _ = listener.Close() }()
 
+	r := route{to: netip.MustParseAddrPort(listener.Addr().String()), source: netip.MustParseAddr("127.59.10.1")}
+	deadline := time.Now().Add(check.Timeout)
+
 	for i := range 20 {
-		conn, err := p.dial(t.Context(), source, listener.Addr().String())
+		conn, err := p.dial(t.Context(), r, deadline)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -79,55 +82,60 @@ func TestRecycledPortReplacesTimeWait(t *testing.T) {
 			t.Errorf("connection %d came from port %d, want %d", i, got, port)
 		}
 
-		// While the connection is open, a dialer that has only this port has none left.
-		_, err = new(sourcePorts).dial(t.Context(), *withSourcePort(source, port), listener.Addr().String())
-		if !errors.Is(err, ErrNoPorts) {
-			t.Errorf("with the only port in use, got %v", err)
+		// While the connection is open, its port can't reach the same destination again.
+		if _, err := connect(t.Context(), r, port, deadline); !errors.Is(err, syscall.EADDRNOTAVAIL) {
+			t.Errorf("with the port in use, got %v", err)
 		}
 
 		// The side that closes first keeps the TIME_WAIT entry.
-		client, _ := conn.(*net.TCPConn)
-		_ = client.CloseWrite()
+		_ = conn.CloseWrite()
 		_, _ = io.Copy(io.Discard, server)
 		_ = server.Close()
-		_, _ = io.Copy(io.Discard, client)
-		_ = client.Close()
+		_, _ = io.Copy(io.Discard, conn)
+		_ = conn.Close()
 	}
 }
 
-func TestLocalDialConnectsEarly(t *testing.T) {
+// Under overload, a deadline can pass before the next poll.
+func TestLocalDialNeedsNoPoll(t *testing.T) {
 	t.Parallel()
 
 	listener := check.Must(net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}))
 	t.Cleanup(func() { _ = listener.Close() })
-	check.NoError(t, listener.SetDeadline(time.Now().Add(check.Timeout)))
 
 	to := netip.MustParseAddrPort(listener.Addr().String())
 
-	for wantSource, dialer := range map[string]net.Dialer{
-		"127.0.0.1":   {},
-		"127.59.10.2": {LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 59, 10, 2)}, Control: deferPort},
-		"127.59.10.3": *withSourcePort(net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 59, 10, 3)}}, 61998),
+	for _, row := range []struct {
+		source     netip.Addr
+		port       uint16
+		wantSource string
+	}{
+		{wantSource: "127.0.0.1"},
+		{port: 61997, wantSource: "127.0.0.1"},
+		{source: netip.MustParseAddr("127.59.10.2"), wantSource: "127.59.10.2"},
+		{source: netip.MustParseAddr("127.59.10.3"), port: 61998, wantSource: "127.59.10.3"},
 	} {
-		early := connectEarly(dialer, to)
-
-		// This blocks unless the application has the connection before package net connects.
-		addControl(early, func(uintptr) error {
-			server, err := listener.Accept()
-			if err == nil {
-				t.Cleanup(func() { _ = server.Close() })
-			}
-
-			return err
-		})
-
-		conn, err := early.DialContext(t.Context(), "tcp", to.String())
+		conn, err := connect(t.Context(), route{to: to, source: row.source}, row.port, time.Unix(1, 0))
 		check.NoError(t, err)
 
-		if got := netip.MustParseAddrPort(conn.LocalAddr().String()).Addr().String(); got != wantSource {
-			t.Errorf("the connection came from %s, want %s", got, wantSource)
+		got := netip.MustParseAddrPort(conn.LocalAddr().String())
+		if got.Addr().String() != row.wantSource || row.port != 0 && got.Port() != row.port {
+			t.Errorf("the connection came from %s, want %s and port %d", got, row.wantSource, row.port)
 		}
 
 		_ = conn.Close()
 	}
+}
+
+func TestUnspecifiedIPv6AddressReachesIPv4(t *testing.T) {
+	t.Parallel()
+
+	listener := check.Must(net.ListenTCP("tcp4", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}))
+	t.Cleanup(func() { _ = listener.Close() })
+
+	to := netip.AddrPortFrom(netip.IPv6Unspecified(), netip.MustParseAddrPort(listener.Addr().String()).Port())
+
+	conn, err := (&Dialer{Timeout: check.Timeout}).TCP(t.Context(), to.String())
+	check.NoError(t, err)
+	check.NoError(t, conn.Close())
 }

@@ -6,11 +6,12 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"os"
 	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 const (
@@ -46,53 +47,22 @@ type portUse struct {
 }
 
 // dial makes one connection attempt.
-func (p *sourcePorts) dial(ctx context.Context, dialer net.Dialer, address string) (net.Conn, error) {
-	to, _ := netip.ParseAddrPort(address) // the dialer reports an invalid address
-
-	if p.countDial(to, time.Now()) {
+func (p *sourcePorts) dial(ctx context.Context, r route, deadline time.Time) (*sock.Conn, error) {
+	if p.countDial(r.to, time.Now()) {
 		for range recycleTries {
-			conn, err := connectEarly(*withSourcePort(dialer, p.nextRecycled(to)), to).DialContext(ctx, "tcp", address)
+			conn, err := connect(ctx, r, p.nextRecycled(r.to), deadline)
 			if !errors.Is(err, unix.EADDRINUSE) && !errors.Is(err, unix.EADDRNOTAVAIL) && !errors.Is(err, unix.EACCES) {
 				return conn, err
 			}
 		}
 	}
 
-	conn, err := connectEarly(dialer, to).DialContext(ctx, "tcp", address)
-	if errors.Is(err, unix.EADDRNOTAVAIL) && hasSourceAddress(to) {
+	conn, err := connect(ctx, r, 0, deadline)
+	if errors.Is(err, unix.EADDRNOTAVAIL) && hasSourceAddress(r.to) {
 		return nil, fmt.Errorf("%w: %w", ErrNoPorts, err)
 	}
 
 	return conn, err
-}
-
-// connectEarly returns a copy of dialer that starts connecting to a local application before package net does. That usually completes
-// the handshake, and the dialer's own call then succeeds without waiting for a poll. Under overload, that wait can outlast the timeout,
-// and the process would spend its time on abandoning connections that the application has accepted.
-func connectEarly(dialer net.Dialer, to netip.AddrPort) *net.Dialer {
-	chosen, _ := dialer.LocalAddr.(*net.TCPAddr)
-	source := chosen.AddrPort()
-
-	// Only dials to local applications have a source address. Their destination can be the caller's address; see AsCaller.
-	local := source.IsValid() || chosen == nil && to.Addr().IsLoopback()
-	if !local || to.Addr().Zone() != "" {
-		return &dialer
-	}
-
-	dialer.LocalAddr = nil // package net binds after Control, which is too late
-	addControl(&dialer, func(fd uintptr) error {
-		if source.IsValid() {
-			if err := unix.Bind(int(fd), sockaddr(source)); err != nil {
-				return os.NewSyscallError("bind", err)
-			}
-		}
-
-		_ = unix.Connect(int(fd), sockaddr(to)) // the dialer's call reports any error
-
-		return nil
-	})
-
-	return &dialer
 }
 
 // countDial counts a connection, and reports whether its destination has used up its share of the ports.
@@ -138,25 +108,6 @@ func (p *sourcePorts) nextRecycled(to netip.AddrPort) uint16 {
 	}
 
 	return ports[use.next]
-}
-
-// withSourcePort returns a copy of dialer that binds to port, which it shares with other connections.
-func withSourcePort(dialer net.Dialer, port uint16) *net.Dialer {
-	if port == 0 {
-		return &dialer
-	}
-
-	source := &net.TCPAddr{Port: int(port)}
-	if chosen, ok := dialer.LocalAddr.(*net.TCPAddr); ok {
-		source.IP = chosen.IP
-	}
-
-	dialer.LocalAddr = source
-	addControl(&dialer, func(fd uintptr) error {
-		return os.NewSyscallError("setsockopt", unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 1))
-	})
-
-	return &dialer
 }
 
 // hasSourceAddress reports whether this host has an address from which to reach a destination. For IPv6, Linux reports a missing

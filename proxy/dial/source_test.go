@@ -42,7 +42,7 @@ func TestNetworkConnectsFromItsOwnAddress(t *testing.T) {
 	// The host's addresses don't exist in a container.
 	ctx := dial.NotFromLocalhost(t.Context(), []netip.Addr{netip.MustParseAddr("192.0.2.77")})
 
-	conn := check.Must(network.TCP(ctx, to))
+	conn := check.Must(network.TCP(ctx, to, check.Timeout))
 	defer conn.Close() //nolint:errcheck // nothing was written
 
 	if got, want := netip.MustParseAddrPort(conn.LocalAddr().String()).Addr(), dial.RemoteSource(to.Addr(), own); got != want {

@@ -8,7 +8,6 @@ import (
 	"net"
 	"net/netip"
 	"os"
-	"reflect"
 	"strings"
 	"syscall"
 
@@ -16,6 +15,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // Passable reports whether the agent opens the sockets, and processes can pass them to each other.
@@ -62,16 +62,20 @@ func Open(ctx context.Context, l proxy.Listener) (*os.File, error) {
 	return file, nil
 }
 
-// Listener returns a net.Listener for a file from Open. The caller still owns the file. Accepted connections have no keepalive probes.
-func Listener(f *os.File) (net.Listener, error) {
-	ln, err := net.FileListener(f)
-
-	// FileListener takes no net.ListenConfig, and the default one probes a connection that has been queued as soon as it is accepted.
-	if tcp, ok := ln.(*net.TCPListener); ok {
-		if config := reflect.ValueOf(tcp).Elem().FieldByName("lc"); config.IsValid() && config.Type() == reflect.TypeFor[net.ListenConfig]() {
-			(*net.ListenConfig)(config.Addr().UnsafePointer()).KeepAlive = -1
-		}
+// Listener returns a net.Listener for a file from Open. The caller still owns the file. A TCP listener is a *sock.Listener.
+func Listener(f *os.File, keepAlive net.KeepAliveConfig) (ln net.Listener, err error) {
+	if _, at := boundTo(f); !at.IsValid() {
+		return net.FileListener(f)
 	}
+
+	err = Control(f, func(fd int) error {
+		tcp, err := sock.NewListener(fd, keepAlive)
+		if err == nil {
+			ln = tcp
+		}
+
+		return err
+	})
 
 	return ln, err
 }

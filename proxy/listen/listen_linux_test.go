@@ -2,12 +2,11 @@ package listen_test
 
 import (
 	"net"
-	"syscall"
 	"testing"
+	"time"
 
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/listen"
-	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 func TestClientsOfMultipathGetPlainTCP(t *testing.T) {
@@ -16,7 +15,7 @@ func TestClientsOfMultipathGetPlainTCP(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = file.Close() })
-	l, err := listen.Listener(file)
+	l, err := listen.Listener(file, net.KeepAliveConfig{Idle: time.Minute, Interval: time.Minute, Count: 1})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -32,22 +31,4 @@ func TestClientsOfMultipathGetPlainTCP(t *testing.T) {
 	if multipath, err := client.MultipathTCP(); multipath || err != nil {
 		t.Errorf("multipath: %v, %v", multipath, err)
 	}
-}
-
-// A probe would hide when the client of a queued connection has closed.
-func TestAcceptedConnectionsHaveNoKeepAlive(t *testing.T) {
-	file := check.Must(listen.Open(t.Context(), proxy.Listener{Address: "127.0.0.1:0"}))
-	defer listen.Remove(file)
-
-	ln := check.Must(listen.Listener(file))
-	client := check.Must(net.Dial("tcp", ln.Addr().String()))
-	accepted, _ := check.Must(ln.Accept()).(*net.TCPConn)
-
-	defer func() { _, _, _ = ln.Close(), client.Close(), accepted.Close() }()
-
-	check.NoError(t, check.Must(accepted.SyscallConn()).Control(func(fd uintptr) {
-		if check.Must(syscall.GetsockoptInt(int(fd), syscall.SOL_SOCKET, syscall.SO_KEEPALIVE)) != 0 {
-			t.Error("package net has enabled keepalive probes")
-		}
-	}))
 }

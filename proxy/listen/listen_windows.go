@@ -30,7 +30,7 @@ func Open(ctx context.Context, l proxy.Listener) (*os.File, error) {
 	if _, isPath := l.UnixPath(); isPath || l.Kind == proxy.ListenSeed || l.Kind.Datagrams() {
 		return nil, system.NeedsLinux("a non-TCP listener")
 	}
-	trial, err := bind(ctx, l.Address)
+	trial, err := bind(ctx, l.Address, net.KeepAliveConfig{})
 	if err != nil {
 		return nil, err
 	}
@@ -43,13 +43,13 @@ func Open(ctx context.Context, l proxy.Listener) (*os.File, error) {
 }
 
 // Listener returns a net.Listener for a file from Open. The caller still owns the file.
-func Listener(f *os.File) (net.Listener, error) {
+func Listener(f *os.File, keepAlive net.KeepAliveConfig) (net.Listener, error) {
 	_, at := boundTo(f)
-	return bind(context.Background(), at.String())
+	return bind(context.Background(), at.String(), keepAlive)
 }
 
-func bind(ctx context.Context, address string) (net.Listener, error) {
-	config := net.ListenConfig{Control: func(_, _ string, raw syscall.RawConn) (err error) {
+func bind(ctx context.Context, address string, keepAlive net.KeepAliveConfig) (net.Listener, error) {
+	config := net.ListenConfig{KeepAliveConfig: keepAlive, Control: func(_, _ string, raw syscall.RawConn) (err error) {
 		closed := raw.Control(func(fd uintptr) {
 			err = windows.SetsockoptInt(windows.Handle(fd), windows.SOL_SOCKET, exclusiveAddress, 1)
 		})

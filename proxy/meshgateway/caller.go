@@ -39,7 +39,7 @@ type Caller struct {
 }
 
 // Dial returns a connection to the target's proxy. own supplies the caller's Leaf and the Bundle.
-func (c *Caller) Dial(ctx context.Context, d *dial.Dialer, via *proxy.Peer, own ca.ClientOptions, target Target) (*net.TCPConn, error) {
+func (c *Caller) Dial(ctx context.Context, d *dial.Dialer, via *proxy.Peer, own ca.ClientOptions, target Target) (*sock.Conn, error) {
 	own.Accept, own.ALPN = ca.Expect(via.Gateway), []string{alpnCaller}
 	failure := fmt.Errorf("mesh gateway %s has no healthy instances", via.Gateway.Name)
 	addresses := c.order(via)
@@ -94,7 +94,7 @@ func (c *Caller) order(via *proxy.Peer) []string {
 }
 
 // through requests the target from one gateway. It drops the outer TLS after the response, because all later data is already encrypted.
-func through(ctx context.Context, d *dial.Dialer, address string, own ca.ClientOptions, request message) (*net.TCPConn, result, error) {
+func through(ctx context.Context, d *dial.Dialer, address string, own ca.ClientOptions, request message) (*sock.Conn, result, error) {
 	timeout := OpenTimeout
 	if request.HasAlternative {
 		timeout = gatewayTimeout
@@ -110,7 +110,7 @@ func through(ctx context.Context, d *dial.Dialer, address string, own ca.ClientO
 	var answer message
 	if err = secure.HandshakeContext(ctx); err == nil {
 		answer, err = ask(secure, request, OpenTimeout+linkTimeout)
-	} else if errors.Is(err, os.ErrDeadlineExceeded) && !sock.Undelivered(sock.New(conn)) {
+	} else if errors.Is(err, os.ErrDeadlineExceeded) && !sock.Undelivered(conn) {
 		err = fmt.Errorf("%w: %w", ErrStalled, err)
 	}
 	if !stop() {

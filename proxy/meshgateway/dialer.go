@@ -11,7 +11,6 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/internal/retry"
-	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tlsrecord"
 )
 
@@ -133,7 +132,7 @@ func (l *link) connect(ctx context.Context) (cs tls.ConnectionState, err error) 
 		return cs, err
 	}
 	plan := l.gateway.plan.Load()
-	l.socket = sock.New(conn)
+	l.socket = conn
 	l.conn, cs, err = tlsrecord.Client(ctx, l.socket, ca.ClientConfig(ca.ClientOptions{
 		Leaf:   func() (*tls.Certificate, error) { return plan.leaf(l.peer.own) },
 		Bundle: func() ca.Bundle { return plan.bundle },

@@ -230,7 +230,7 @@ func (l *link) deliver(ctx context.Context, target Target) {
 		count(notExported)
 	} else if _, err := conn.Write(hello); err == nil {
 		count(carried)
-		l.splice(sock.New(conn), l.peer.theirs, target)
+		l.splice(conn, l.peer.theirs, target)
 	}
 }
 

@@ -25,9 +25,11 @@ type AckState struct {
 	RTT time.Duration
 }
 
-// SetKeepAlive configures the keepalive probes of a TCP socket. It does nothing for other sockets.
+// SetKeepAlive configures the keepalive probes of a TCP socket. All fields must be set. It does nothing for other sockets.
 func (c *Conn) SetKeepAlive(config net.KeepAliveConfig) {
-	if tcp, ok := c.Stream.(*net.TCPConn); ok {
+	if tcp, ok := c.Stream.(interface {
+		SetKeepAliveConfig(config net.KeepAliveConfig) error
+	}); ok {
 		_ = tcp.SetKeepAliveConfig(config) // it fails only for a closed connection
 	}
 }

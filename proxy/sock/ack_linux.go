@@ -48,7 +48,7 @@ func (c *Conn) SetMinRTO(timeout time.Duration) bool {
 
 func (c *Conn) setTCPOption(option int, value int64) (accepted bool) {
 	_ = c.raw.Control(func(fd uintptr) { // it fails only for a closed connection
-		accepted = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, option, int(value)) == nil
+		accepted = setOption(fd, unix.IPPROTO_TCP, option, int(value)) == nil
 	})
 
 	return accepted

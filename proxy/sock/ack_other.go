@@ -15,3 +15,6 @@ func (*Conn) SetMaxAckDelay(time.Duration) bool { return false }
 
 // SetMinRTO reports false, because this platform has no such option.
 func (*Conn) SetMinRTO(time.Duration) bool { return false }
+
+// StartKeepAlive does nothing, because the listener has started the probes on this platform.
+func (*Conn) StartKeepAlive() {}

@@ -13,11 +13,10 @@ import (
 	"syscall"
 )
 
-// Stream is a stream socket of package net: *net.TCPConn or *net.UnixConn.
+// Stream is a nonblocking stream socket, such as a *net.TCPConn or a *net.UnixConn.
 type Stream interface {
 	net.Conn
 	syscall.Conn
-	CloseRead() error
 	CloseWrite() error
 }
 
@@ -25,10 +24,10 @@ type Stream interface {
 // reader and one concurrent writer. Create one with [New].
 type Conn struct {
 	Stream
-	raw      syscall.RawConn
+	raw      syscall.RawConn                // its errors must pass through rawFailure
 	original atomic.Pointer[netip.AddrPort] // see OriginalDestination
 
-	// The arguments and results of tryRead for the current read.
+	// The arguments and results of tryReadFunc for the current read.
 	tryReadFunc func(fd uintptr) bool // allocated once, so that reading doesn't allocate
 	view        []byte                // to read into, if source is nil
 	source      BufferSource
@@ -39,7 +38,7 @@ type Conn struct {
 	sizes       messageSizes
 	budget      readBudget
 
-	// The same for tryWrite.
+	// The same for tryWriteFunc.
 	tryWriteFunc func(fd uintptr) bool
 	parts        [3][]byte // what is left to write
 	waitForRoom  bool
@@ -78,12 +77,22 @@ var (
 	ErrNotSent = errors.New("the request was not sent")
 )
 
+// ownStream is a Stream of this package. Bypassing the wrapper that translates its errors saves a call for each read and write.
+type ownStream interface {
+	unwrapped() syscall.RawConn
+	failure(op string, err error) error
+}
+
 // New wraps s in a Conn, which takes ownership of it. It does no I/O.
 func New(s Stream) *Conn {
 	c := &Conn{Stream: s}
-	c.raw, _ = s.SyscallConn() // it fails only for a nil connection
+	if own, ok := s.(ownStream); ok {
+		c.raw = own.unwrapped()
+	} else {
+		c.raw, _ = s.SyscallConn() // it fails only for a nil connection
+	}
 	prepare(c.raw)
-	c.tryReadFunc, c.tryWriteFunc = c.tryRead, c.tryWrite
+	c.tryReadFunc, c.tryWriteFunc = c.newTryRead(), c.newTryWrite()
 	c.peekFunc = func(fd uintptr) { c.peeked, c.peekErr = peek(fd) }
 	return c
 }
@@ -128,8 +137,8 @@ func (c *Conn) read() (int, error) {
 	err := c.raw.Read(c.tryReadFunc)
 	switch {
 	case err != nil: // timed out or closed
-		return 0, err
-	case c.readErr == ErrStale, c.readErr == ErrNotSent: //nolint:errorlint // set in tryRead
+		return 0, c.rawFailure("raw-read", err)
+	case c.readErr == ErrStale, c.readErr == ErrNotSent: //nolint:errorlint // set in tryReadFunc
 		return 0, c.readErr
 	case c.readErr != nil:
 		return 0, c.failure("read", c.readErr)
@@ -141,38 +150,41 @@ func (c *Conn) read() (int, error) {
 	return c.received, nil
 }
 
-// tryRead returns false if the poller must wait for the socket to become readable.
-func (c *Conn) tryRead(fd uintptr) bool {
-	if r := c.request; r != nil {
-		c.request = nil
-		if _, err := peek(fd); err != syscall.EAGAIN { //nolint:errorlint // a raw errno is never wrapped
-			c.readErr = ErrStale
-			return true
+// newTryRead returns the callback for reads, which returns false if the poller must wait for the socket to become readable. A method
+// value would add a call, and every return after a system call is mispredicted.
+func (c *Conn) newTryRead() func(fd uintptr) bool {
+	return func(fd uintptr) bool {
+		if r := c.request; r != nil {
+			c.request = nil
+			if _, err := peek(fd); err != syscall.EAGAIN { //nolint:errorlint // a raw errno is never wrapped
+				c.readErr = ErrStale
+				return true
+			}
+			if !r.SendRequest() {
+				c.readErr = ErrNotSent
+				return true
+			}
+			return false // the poller tracks anything that has arrived since this call started
 		}
-		if !r.SendRequest() {
-			c.readErr = ErrNotSent
-			return true
+		if c.source == nil {
+			c.received, c.readErr = recv(fd, c.view)
+		} else if c.received, c.readErr = recv(fd, c.source.GetBuffer()); c.received == 0 {
+			c.source.PutBuffer()
+			c.emptyReads++
 		}
-		return false // the poller tracks anything that has arrived since this call started
+		if c.readErr == syscall.EAGAIN { //nolint:errorlint // a raw errno is never wrapped
+			c.budget = readBudget{}
+			return false
+		}
+		return true
 	}
-	if c.source == nil {
-		c.received, c.readErr = recv(fd, c.view)
-	} else if c.received, c.readErr = recv(fd, c.source.GetBuffer()); c.received == 0 {
-		c.source.PutBuffer()
-		c.emptyReads++
-	}
-	if c.readErr == syscall.EAGAIN { //nolint:errorlint // a raw errno is never wrapped
-		c.budget = readBudget{}
-		return false
-	}
-	return true
 }
 
 // Peek returns 1 if there is data to read, 0 and nil at EOF, and syscall.EAGAIN if a read would
 // block. It ignores deadlines. Only one goroutine may call it at a time.
 func (c *Conn) Peek() (int, error) {
 	if err := c.raw.Control(c.peekFunc); err != nil {
-		return 0, err
+		return 0, c.rawFailure("raw-control", err)
 	}
 	return c.peeked, c.peekErr
 }
@@ -201,34 +213,38 @@ func (c *Conn) write(parts [3][]byte, waitForRoom bool) (int64, error) {
 	err := c.whenWritable(c.tryWriteFunc)
 	c.parts, c.message = [3][]byte{}, message{}
 	c.sizes.noteWrite(c.sent)
-	if err == nil && c.writeErr != nil {
+	if err != nil {
+		err = c.rawFailure("raw-write", err)
+	} else if c.writeErr != nil {
 		err = c.failure("write", c.writeErr)
 	}
 	return int64(c.sent), err
 }
 
-// tryWrite returns false if the poller must wait for the socket to become writable.
-func (c *Conn) tryWrite(fd uintptr) bool {
-	for len(c.parts[0])+len(c.parts[1])+len(c.parts[2]) > 0 {
-		n, err := c.message.send(fd, &c.parts)
-		if err == syscall.EAGAIN { //nolint:errorlint // a raw errno is never wrapped
-			if c.sendBuffer.grow(fd) {
-				continue
+// newTryWrite returns the callback for writes, which returns false if the poller must wait for the socket to become writable.
+func (c *Conn) newTryWrite() func(fd uintptr) bool {
+	return func(fd uintptr) bool {
+		for len(c.parts[0])+len(c.parts[1])+len(c.parts[2]) > 0 {
+			n, err := c.message.send(fd, &c.parts)
+			if err == syscall.EAGAIN { //nolint:errorlint // a raw errno is never wrapped
+				if c.sendBuffer.grow(fd) {
+					continue
+				}
+				return !c.waitForRoom
 			}
-			return !c.waitForRoom
+			if err != nil {
+				c.writeErr = err
+				return true
+			}
+			c.sent += n
+			for i, p := range c.parts {
+				m := min(n, len(p))
+				c.parts[i] = p[m:]
+				n -= m
+			}
 		}
-		if err != nil {
-			c.writeErr = err
-			return true
-		}
-		c.sent += n
-		for i, p := range c.parts {
-			m := min(n, len(p))
-			c.parts[i] = p[m:]
-			n -= m
-		}
+		return true
 	}
-	return true
 }
 
 // SetLinger sets SO_LINGER on a TCP socket. It does nothing for other sockets, which have no reset.
@@ -237,6 +253,14 @@ func (c *Conn) SetLinger(sec int) error {
 		return l.SetLinger(sec)
 	}
 	return nil
+}
+
+// rawFailure translates an error of c.raw to the one that package net would return.
+func (c *Conn) rawFailure(op string, err error) error {
+	if own, ok := c.Stream.(ownStream); ok {
+		return own.failure(op, err)
+	}
+	return err
 }
 
 // failure wraps err in the same way as package net.

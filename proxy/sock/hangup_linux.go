@@ -2,7 +2,6 @@ package sock
 
 import (
 	"time"
-	"unsafe"
 
 	"golang.org/x/sys/unix"
 )
@@ -30,17 +29,14 @@ func (c *Conn) closedAfterAlert() (closed bool) {
 	return closed
 }
 
+// ClosedByPeer reports whether the remote side has stopped sending. Look can't detect that while there is unread data.
+func ClosedByPeer(fd uintptr) bool {
+	pending, _ := pollNow(fd, unix.POLLRDHUP)
+	return pending&(unix.POLLRDHUP|unix.POLLHUP|unix.POLLERR) != 0
+}
+
 func pollState(fd uintptr) State {
-	polled := unix.PollFd{Fd: int32(fd), Events: unix.POLLOUT} //nolint:gosec // a descriptor is small
+	pending, ok := pollNow(fd, unix.POLLOUT)
 
-	var noWait unix.Timespec
-
-	// After an ordinary system call, a scan may have to queue behind every busy connection.
-	//nolint:gosec // both values outlive the call
-	_, _, errno := unix.RawSyscall6(unix.SYS_PPOLL, uintptr(unsafe.Pointer(&polled)), 1, uintptr(unsafe.Pointer(&noWait)), 0, 0, 0)
-	if errno != 0 {
-		return State{}
-	}
-
-	return State{HungUp: polled.Revents&unix.POLLHUP != 0, Full: polled.Revents == 0}
+	return State{HungUp: pending&unix.POLLHUP != 0, Full: ok && pending == 0}
 }

@@ -10,7 +10,7 @@ import (
 // other than the connection's usual reader can call it. The caller must ensure that no other read is in progress.
 func (c *Conn) ReadNow(p []byte) (n int, err error) {
 	if closed := c.raw.Control(func(fd uintptr) { n, err = recv(fd, p) }); closed != nil {
-		return 0, closed
+		return 0, c.rawFailure("raw-control", closed)
 	}
 	switch {
 	case errors.Is(err, syscall.EAGAIN):
@@ -30,7 +30,7 @@ func (c *Conn) WriteNow(p []byte) (n int, err error) {
 		return 0, nil
 	}
 	if closed := c.raw.Control(func(fd uintptr) { n, err = new(message).send(fd, &[3][]byte{p}) }); closed != nil {
-		return 0, closed
+		return 0, c.rawFailure("raw-control", closed)
 	}
 	if err != nil && !errors.Is(err, syscall.EAGAIN) {
 		return 0, c.failure("write", err)

@@ -76,7 +76,7 @@ func (p *Pipes) Move(dst, src *Conn, took func(n int) bool) (readErr, writeErr e
 	for more := true; more; {
 		m.budget.beforeRead()
 		if err := src.raw.Read(fill); err != nil {
-			return err, nil
+			return src.rawFailure("raw-read", err), nil
 		}
 		if m.err != nil {
 			return src.failure("read", m.err), nil
@@ -89,7 +89,7 @@ func (p *Pipes) Move(dst, src *Conn, took func(n int) bool) (readErr, writeErr e
 		err := dst.raw.Write(drain)
 		p.put(m.pipe, m.held == 0)
 		if err != nil {
-			return nil, err
+			return nil, dst.rawFailure("raw-write", err)
 		}
 		if m.err != nil {
 			return nil, dst.failure("write", m.err)

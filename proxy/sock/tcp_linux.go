@@ -1,20 +1,10 @@
 package sock
 
-import (
-	"syscall"
-
-	"golang.org/x/sys/unix"
-)
+import "golang.org/x/sys/unix"
 
 // QuickAck immediately acknowledges the data read so far, and for a while any new data, instead of delaying the ACK for up to 40
 // ms. A sender that uses Nagle's algorithm (RFC 896) waits for that ACK before sending the rest of its data.
-func (c *Conn) QuickAck() {
-	_ = c.raw.Control(setQuickAck) // it fails only for a closed connection
-}
-
-func setQuickAck(fd uintptr) {
-	_ = syscall.SetsockoptInt(int(fd), syscall.IPPROTO_TCP, syscall.TCP_QUICKACK, 1) // other sockets have no such option
-}
+func (c *Conn) QuickAck() { c.setTCPOption(unix.TCP_QUICKACK, 1) }
 
 // Unacknowledged reports whether the remote side has yet to acknowledge data that was sent.
 func (c *Conn) Unacknowledged() bool { return c.tcpInfo().Unacked > 0 }
@@ -25,10 +15,6 @@ func (c *Conn) Unsent() bool { return c.tcpInfo().Notsent_bytes > 0 }
 
 // tcpInfo returns the kernel's statistics, or the zero value for a closed or non-TCP socket.
 func (c *Conn) tcpInfo() (info unix.TCPInfo) {
-	_ = c.raw.Control(func(fd uintptr) {
-		if got, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO); err == nil {
-			info = *got
-		}
-	})
+	_ = c.raw.Control(func(fd uintptr) { getOption(fd, unix.IPPROTO_TCP, unix.TCP_INFO, &info) })
 	return info
 }

@@ -3,9 +3,10 @@ package synhold
 import (
 	"context"
 	"iter"
-	"net"
 	"net/netip"
 	"time"
+
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 const (
@@ -31,7 +32,7 @@ type Call struct {
 	settled       chan struct{} // closed once the listener has accepted the connection, or the call has ended without one
 
 	// Gate.mu guards these fields.
-	client     *net.TCPConn
+	client     *sock.Conn
 	cancel     context.CancelFunc // ends the attempts; nil until they start
 	timer      *time.Timer        // calls expire
 	acceptedAt time.Time
@@ -142,7 +143,7 @@ func (c *Call) respond(kind byte) {
 
 // Finish ends the call, and returns its connection if the listener has accepted it. That can happen without Accept, if the listener has
 // stopped holding SYNs. The caller owns the connection.
-func (c *Call) Finish() *net.TCPConn {
+func (c *Call) Finish() *sock.Conn {
 	c.gate.mu.Lock()
 	defer c.gate.mu.Unlock()
 

@@ -9,6 +9,8 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 const (
@@ -295,7 +297,7 @@ func (g *Gate) readConfirmations(stop func()) error {
 }
 
 // Claim passes an accepted connection to its call, and reports whether it has one. It also works after Run has returned.
-func (g *Gate) Claim(nc *net.TCPConn) bool {
+func (g *Gate) Claim(nc *sock.Conn) bool {
 	from, _ := nc.RemoteAddr().(*net.TCPAddr)
 	to, _ := nc.LocalAddr().(*net.TCPAddr)
 	key := endpoints{unmapped(from), unmapped(to)}

@@ -73,7 +73,7 @@ type App struct {
 	renewed  time.Time
 	outside  *outside // nil for an application of this host
 	// connect, if not nil, is called instead of dialing Local.
-	connect func(context.Context) (*net.TCPConn, error)
+	connect func(context.Context) (*sock.Conn, error)
 
 	ingress *ingressApps   // nil unless connections to Local may come from localhost
 	source  *ingressSource // nil unless this is a result of ForIngress
@@ -160,7 +160,7 @@ func (d *Dialer) NewApp(in proxy.Inbound, key Key, seeds [2]string, cfg http2.Po
 	}
 
 	if key.fallback != "" {
-		app.connect = func(ctx context.Context) (*net.TCPConn, error) { return d.dialEither(ctx, in.Local, key.fallback) }
+		app.connect = func(ctx context.Context) (*sock.Conn, error) { return d.dialEither(ctx, in.Local, key.fallback) }
 	}
 
 	host, _, named := dial.SplitHost(in.Local)
@@ -202,7 +202,7 @@ func (d *Dialer) Dial(ctx context.Context, app *App, v httppool.Version, greetin
 	}
 	tc, err := connect(ctx, app)
 	if err != nil {
-		return nil, err // not a nil *net.TCPConn
+		return nil, err // not a nil *sock.Conn
 	}
 	if len(greeting) > 0 { // it fits into the empty buffer of the socket
 		if _, err := tc.Write(greeting); err != nil {
@@ -211,9 +211,9 @@ func (d *Dialer) Dial(ctx context.Context, app *App, v httppool.Version, greetin
 		}
 	}
 	if o == nil {
-		return sock.New(tc), nil
+		return tc, nil
 	}
-	nc := link.NewExternal(d.External, sock.New(tc), d.Liveness)
+	nc := link.NewExternal(d.External, tc, d.Liveness)
 	if o.tls == nil {
 		return nc, nil
 	}
@@ -244,7 +244,7 @@ func (d *Dialer) resolve(ctx context.Context, app *App) error {
 }
 
 // connect opens a TCP connection to an application, in the network that it is in.
-func (d *Dialer) connect(ctx context.Context, app *App) (*net.TCPConn, error) {
+func (d *Dialer) connect(ctx context.Context, app *App) (*sock.Conn, error) {
 	if app.connect != nil {
 		return app.connect(ctx)
 	}
@@ -264,7 +264,7 @@ func (d *Dialer) connect(ctx context.Context, app *App) (*net.TCPConn, error) {
 	return d.TCP.In(ctx, inside.Network, to)
 }
 
-func (d *Dialer) dialEither(ctx context.Context, address, fallback string) (*net.TCPConn, error) {
+func (d *Dialer) dialEither(ctx context.Context, address, fallback string) (*sock.Conn, error) {
 	conn, err := d.TCP.TCP(ctx, address)
 	if errors.Is(err, syscall.ECONNREFUSED) {
 		return d.TCP.TCP(ctx, fallback)

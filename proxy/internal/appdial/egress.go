@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"net"
 	"net/netip"
 	"strconv"
 	"strings"
@@ -18,6 +17,7 @@ import (
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // parentTimeout is how long a parent proxy may take to resolve a host and connect to it.
@@ -90,7 +90,7 @@ func (d *Dialer) Host(h *Hosts, rule *egress.Rule, key HostKey) *App {
 	if key.Proxied {
 		app.Parent = rule.Parent
 	}
-	app.connect = func(ctx context.Context) (*net.TCPConn, error) {
+	app.connect = func(ctx context.Context) (*sock.Conn, error) {
 		addresses, err := d.Addresses(ctx, rule, to)
 		if l7.Resolved(ctx); err != nil {
 			return nil, err
@@ -138,7 +138,7 @@ func (d *Dialer) parentAddresses(ctx context.Context, rule *egress.Rule, t egres
 }
 
 // dialParent connects to a parent proxy and, if tunnel is set, through it to the target.
-func (d *Dialer) dialParent(ctx context.Context, parent *egress.Parent, addresses []netip.Addr, to egress.Target, tunnel bool) (*net.TCPConn, error) {
+func (d *Dialer) dialParent(ctx context.Context, parent *egress.Parent, addresses []netip.Addr, to egress.Target, tunnel bool) (*sock.Conn, error) {
 	conn, err := d.Egress.First(ctx, "the parent proxy "+parent.Host, strconv.Itoa(int(parent.Port)), addresses)
 	if err != nil || !tunnel {
 		return conn, err

@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 // This file keeps the clients of ingress gateways from appearing as localhost, which many applications trust.
@@ -84,7 +85,7 @@ func (apps *ingressApps) retire() {
 }
 
 // connectForIngress is connect for an App that ForIngress has returned.
-func (d *Dialer) connectForIngress(ctx context.Context, app *App) (*net.TCPConn, error) {
+func (d *Dialer) connectForIngress(ctx context.Context, app *App) (*sock.Conn, error) {
 	// Without the list, the connection might come from localhost although the host has a better address.
 	own, err := d.own.Addresses()
 	if err != nil {

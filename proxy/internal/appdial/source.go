@@ -17,7 +17,6 @@ import (
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/internal/httppool"
-	"github.com/meshd/meshd/proxy/sock"
 )
 
 // This file chooses the address that an application with an adoption stage sees. See proxy/dial/DESIGN.md.
@@ -203,7 +202,7 @@ func (d *Dialer) DialFrom(ctx context.Context, source Source) (net.Conn, error) 
 	tc, err := connect(d.TCP, ctx, source.shown, source.entrance())
 	switch {
 	case err == nil:
-		return sock.New(tc), nil
+		return tc, nil
 	case source.Swapped:
 		return nil, fmt.Errorf("cannot connect to %s as %s (check that the application is listening and that traffic capture is on): %w", source.app, source.shown, err)
 	default:

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/tlsrecord"
@@ -38,6 +39,8 @@ type Handshake struct {
 	Conn  *tlsrecord.Conn
 	State *tls.ConnectionState
 	Role  meshlink.Role
+	// Peer is the identity that the handshake has verified.
+	Peer spiffe.ID
 	// Own is the certificate that this side has presented.
 	Own *ca.Leaf
 	// TrustEpoch was in effect before the handshake.
@@ -55,7 +58,7 @@ func (m *Manager) NewAuth(h Handshake, watched *liveness.Link) (*Auth, error) {
 	a := &Auth{
 		TLS: h.Conn, Liveness: watched, Opened: time.Now(), TrustEpoch: h.TrustEpoch,
 		Multiplexed: negotiated == Multiplexed || negotiated == reserving,
-		manager:     m, newest: newProof(h.State.PeerCertificates, h.Own, usage),
+		manager:     m, newest: newProof(h.Peer, h.State.PeerCertificates, h.Own, usage),
 	}
 
 	if !a.Multiplexed && Carried(negotiated) == negotiated {
@@ -102,7 +105,7 @@ func (a *Auth) PeerRenewed(chain ca.Chain) error {
 		return err
 	}
 
-	a.newest = newProof(chain, old.Own, old.usage)
+	a.newest = newProof(old.ID, chain, old.Own, old.usage)
 	a.manager.Proofs.WithLabelValues("accepted").Inc()
 
 	return nil

@@ -6,7 +6,6 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"net"
 	"slices"
 	"time"
 
@@ -132,7 +131,7 @@ func (e *Endpoint) dialOnce(ctx context.Context, alpn string, use ticketUse) (St
 }
 
 // connect opens a TCP connection to the endpoint.
-func (e *Endpoint) connect(ctx context.Context) (*net.TCPConn, error) {
+func (e *Endpoint) connect(ctx context.Context) (*sock.Conn, error) {
 	dialer, start := e.currentDialer(), time.Now()
 
 	tc, err := dialer.TCP(ctx, e.Address)
@@ -145,8 +144,8 @@ func (e *Endpoint) connect(ctx context.Context) (*net.TCPConn, error) {
 
 // mayHaveLostSYN reports whether a dial that has tried for some time may have waited for the network. Among thousands of runnable
 // goroutines, it can also take seconds to send its first SYN.
-func mayHaveLostSYN(tc *net.TCPConn, tried time.Duration) bool {
-	stats, known := sock.New(tc).PathStats()
+func mayHaveLostSYN(tc *sock.Conn, tried time.Duration) bool {
+	stats, known := tc.PathStats()
 
 	// A longer dial can move on to a new socket, which has no record of the earlier retransmissions.
 	return !known || stats.Lost > 0 || tried > patientConnectTimeout
@@ -154,14 +153,14 @@ func mayHaveLostSYN(tc *net.TCPConn, tried time.Duration) bool {
 
 // noteConnectTime records an outage if connecting has taken longer than limit, unless a paused proxy explains that. A destination with
 // a full queue drops SYNs too.
-func (e *Endpoint) noteConnectTime(tc *net.TCPConn, start time.Time, limit time.Duration) {
+func (e *Endpoint) noteConnectTime(tc *sock.Conn, start time.Time, limit time.Duration) {
 	took := time.Since(start)
 	if took <= limit || e.Attempts.Stalled() || e.manager.pauses.pausedSince(start) {
 		return
 	}
 
 	// A busy process can be slow to notice the response, even without a pause.
-	if took-sock.New(tc).AckState().SinceAck > limit {
+	if took-tc.AckState().SinceAck > limit {
 		e.Attempts.interruptedAt.set(0)
 	}
 }
@@ -211,14 +210,14 @@ func (e *Endpoint) slowPath() bool {
 func (e *Endpoint) RoundTrip() time.Duration { return time.Duration(e.roundTrip.Load()) }
 
 // newConn wraps a new connection that will carry alpn, and records its round trip.
-func (e *Endpoint) newConn(tc *net.TCPConn, alpn string, viaGateway bool) *Conn {
+func (e *Endpoint) newConn(tc *sock.Conn, alpn string, viaGateway bool) *Conn {
 	path := liveness.Path{Destination: tc.RemoteAddr().String()}
 	if viaGateway && alpn == HTTP1 {
 		path = liveness.Path{Destination: e.Node + "/" + e.ServerName, RelayedRequests: true}
 	}
 
 	m := e.manager
-	d := &Conn{Conn: sock.New(tc), registry: m.Dialed, Endpoint: e, ViaGateway: viaGateway, Datagrams: alpn == UDP}
+	d := &Conn{Conn: tc, registry: m.Dialed, Endpoint: e, ViaGateway: viaGateway, Datagrams: alpn == UDP}
 	d.Liveness = m.Liveness.WatchDialed(d.Conn, path)
 	d.Liveness.SharedResponses = alpn == HTTP2
 	d.forSessions = IsSession(alpn)
@@ -328,13 +327,14 @@ func (e *Endpoint) handshake(ctx context.Context, d *Conn, offered []string) (ne
 
 	own := cmp.Or(trust.Leaves[e.Source], e.Leaf)
 	d.handshake = time.Since(start)
-	d.Auth, err = m.NewAuth(Handshake{Conn: conn, State: &state, Role: meshlink.Caller, Own: own, TrustEpoch: trust.Epoch}, d.Liveness)
+	result := Handshake{Conn: conn, State: state, Role: meshlink.Caller, Peer: e.Service, Own: own, TrustEpoch: trust.Epoch}
+	d.Auth, err = m.NewAuth(result, d.Liveness)
 
 	return state.NegotiatedProtocol, err
 }
 
-// runTLS is tlsrecord.Client, counted as a setup in progress.
-func (e *Endpoint) runTLS(ctx context.Context, d *Conn, config *tls.Config) (*tlsrecord.Conn, tls.ConnectionState, error) {
+// runTLS is tlsrecord.Client, counted as a setup in progress. A copy of the state in each caller's frame would double their stack.
+func (e *Endpoint) runTLS(ctx context.Context, d *Conn, config *tls.Config) (*tlsrecord.Conn, *tls.ConnectionState, error) {
 	defer e.Attempts.trackSetup(d)()
 
 	// On a timeout, crypto/tls would close the socket. Only a reset tells a busy destination to skip the handshake.
@@ -345,7 +345,7 @@ func (e *Endpoint) runTLS(ctx context.Context, d *Conn, config *tls.Config) (*tl
 		err = ctx.Err()
 	}
 
-	return conn, state, err
+	return conn, &state, err
 }
 
 // register makes an authenticated link subject to reviews.

@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -23,7 +24,7 @@ func TestOnlyARetransmissionShowsALostSYN(t *testing.T) {
 	check.NoError(t, raw.Control(func(fd uintptr) { check.NoError(t, unix.Listen(int(fd), 0)) }))
 
 	address, _ := listener.Addr().(*net.TCPAddr)
-	prompt := check.Must(net.DialTCP("tcp", nil, address))
+	prompt := sock.New(check.Must(net.DialTCP("tcp", nil, address)))
 	t.Cleanup(func() { _ = prompt.Close() })
 
 	if mayHaveLostSYN(prompt, patientConnectTimeout) {
@@ -35,7 +36,7 @@ func TestOnlyARetransmissionShowsALostSYN(t *testing.T) {
 		accepted := make(chan net.Conn)
 		time.AfterFunc(100*time.Millisecond, func() { accepted <- check.Must(listener.Accept()) })
 
-		delayed := check.Must(net.DialTCP("tcp", nil, address))
+		delayed := sock.New(check.Must(net.DialTCP("tcp", nil, address)))
 		t.Cleanup(func() { _ = delayed.Close() })
 		_ = (<-accepted).Close()
 

@@ -33,9 +33,8 @@ func (c rawChain) der() [][]byte {
 	return out
 }
 
-// newProof returns the proof for a verified chain, on a link on which this side has presented own.
-func newProof(chain ca.Chain, own *ca.Leaf, usage x509.ExtKeyUsage) Proof {
-	id, _ := spiffe.FromCert(chain[0]) // it has been verified
+// newProof returns the proof for a chain that has been verified to have id, on a link on which this side has presented own.
+func newProof(id spiffe.ID, chain ca.Chain, own *ca.Leaf, usage x509.ExtKeyUsage) Proof {
 	proof := Proof{usage: usage, ID: id, Own: own, Key: ca.KeyOf(chain[0])}
 
 	for _, cert := range chain {

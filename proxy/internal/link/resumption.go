@@ -26,7 +26,7 @@ func (e *Endpoint) resumes(alpn string) bool {
 }
 
 // runTLSWithTickets is runTLS with d's use of tickets. It returns resume.ErrDeclined if the call needs another connection.
-func (e *Endpoint) runTLSWithTickets(ctx context.Context, d *Conn, config *tls.Config, trustEpoch uint64) (*tlsrecord.Conn, tls.ConnectionState, error) {
+func (e *Endpoint) runTLSWithTickets(ctx context.Context, d *Conn, config *tls.Config, trustEpoch uint64) (*tlsrecord.Conn, *tls.ConnectionState, error) {
 	if d.ticketUse == noTicket {
 		return e.runTLS(ctx, d, config)
 	}
@@ -51,7 +51,7 @@ func (e *Endpoint) runTLSWithTickets(ctx context.Context, d *Conn, config *tls.C
 
 // runResumption runs a handshake that offers a ticket. Any failure but a timeout counts as a declined ticket, so that calls see only
 // the errors of full handshakes.
-func (e *Endpoint) runResumption(ctx context.Context, d *Conn, config *tls.Config, offer *resume.Offer) (*tlsrecord.Conn, tls.ConnectionState, error) {
+func (e *Endpoint) runResumption(ctx context.Context, d *Conn, config *tls.Config, offer *resume.Offer) (*tlsrecord.Conn, *tls.ConnectionState, error) {
 	conn, state, err := e.runTLS(ctx, d, config)
 
 	switch {
@@ -63,10 +63,10 @@ func (e *Endpoint) runResumption(ctx context.Context, d *Conn, config *tls.Confi
 		_ = conn.Close()
 	case ctx.Err() != nil || IsTimeout(err):
 		offer.Finish(resume.Interrupted)
-		return nil, state, err
+		return nil, nil, err
 	}
 
 	offer.Finish(resume.Declined)
 
-	return nil, state, resume.ErrDeclined
+	return nil, nil, resume.ErrDeclined
 }

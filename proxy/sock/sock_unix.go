@@ -1,3 +1,5 @@
+//go:build unix
+
 package sock
 
 import (
@@ -8,7 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// prepare does nothing, because package net's sockets are already nonblocking.
+// prepare does nothing, because sockets are already nonblocking.
 func prepare(syscall.RawConn) {}
 
 // whenWritable calls try until it is done.
@@ -22,13 +24,6 @@ func Look(fd uintptr, p []byte) (int, error) {
 			return n, err
 		}
 	}
-}
-
-// ClosedByPeer reports whether the remote side has stopped sending. Look can't detect that while there is unread data.
-func ClosedByPeer(fd uintptr) bool {
-	one := []unix.PollFd{{Fd: int32(fd), Events: unix.POLLRDHUP}} //nolint:gosec // a descriptor is small
-	n, err := unix.Poll(one, 0)
-	return err == nil && n == 1 && one[0].Revents&(unix.POLLRDHUP|unix.POLLHUP|unix.POLLERR) != 0
 }
 
 // Exhausted reports whether connecting failed because this host has no descriptor, memory or port left.

@@ -1,6 +1,0 @@
-package sock
-
-// pollEvent is a no-op on Windows, which has no eventfd. A bulk transfer there yields only to goroutines that are already runnable.
-type pollEvent struct{}
-
-func (*pollEvent) roundTrip() {}
