@@ -13,8 +13,9 @@ import (
 type Listener struct {
 	socket    *tcpSocket
 	keepAlive net.KeepAliveConfig
-	// inherits is set once the queue has been empty. Until then, it may hold connections that are older than the listener's options.
-	inherits bool
+	// Connections inherit the listener's options if it supports them, which Multipath TCP may not. Until its queue has been empty,
+	// they can be older than those options.
+	hasOptions, wasEmpty bool
 }
 
 // NewListener returns a Listener for a duplicate of a listening TCP socket.
@@ -23,9 +24,7 @@ func NewListener(fd int, keepAlive net.KeepAliveConfig) (*Listener, error) {
 		return nil, os.NewSyscallError("fcntl", err)
 	}
 
-	if err := setInheritedOptions(uintptr(fd), keepAlive); err != nil {
-		return nil, err
-	}
+	hasOptions := setInheritedOptions(uintptr(fd), keepAlive) == nil
 
 	dup, err := duplicate(uintptr(fd))
 	if err != nil {
@@ -39,7 +38,7 @@ func NewListener(fd int, keepAlive net.KeepAliveConfig) (*Listener, error) {
 
 	s.loadAddresses(uintptr(dup))
 
-	return &Listener{socket: s, keepAlive: keepAlive}, nil
+	return &Listener{socket: s, keepAlive: keepAlive, hasOptions: hasOptions}, nil
 }
 
 // Accept implements net.Listener.
@@ -59,7 +58,7 @@ func (l *Listener) Accept() (net.Conn, error) {
 		}
 
 		if errno == unix.EAGAIN {
-			waited, l.inherits = true, true
+			waited, l.wasEmpty = true, true
 		}
 
 		return errno != unix.EAGAIN
@@ -72,7 +71,7 @@ func (l *Listener) Accept() (net.Conn, error) {
 		return nil, l.failure(os.NewSyscallError("accept4", errno))
 	}
 
-	if !l.inherits {
+	if !l.hasOptions || !l.wasEmpty {
 		_ = setInheritedOptions(uintptr(fd), l.keepAlive) // it fails if the connection is gone already
 	}
 
