@@ -95,7 +95,7 @@ func decodePlan(data []byte) ([]proxy.Part, error) {
 		parts, rest = parts.With(change.Put, change.Drop), rest[end:]
 	}
 
-	return parts.All(), nil
+	return parts.All(), nil //nolint:nilerr // an incomplete last change was never confirmed
 }
 
 // sealedLength returns the length of the checksum line and the JSON at the start of data. The line's newline is searched from an offset.
