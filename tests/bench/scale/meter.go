@@ -42,7 +42,13 @@ func (c cost) times(factor float64) cost {
 	return c
 }
 
-func (c cost) minus(other cost) cost { return c.plus(other.times(-1)) }
+// minus stops at zero for each role, so that an overestimate of one process's background work can't hide another's cost.
+func (c cost) minus(other cost) cost {
+	for r := range c {
+		c[r] = max(c[r]-other[r], 0)
+	}
+	return c
+}
 
 func (c cost) total() (sum time.Duration) {
 	for _, used := range c {
@@ -180,8 +186,9 @@ func (d *daemon) busy() bool {
 // background is a series of readings from a world in which no operation runs.
 type background []reading
 
-func (m *meter) recordBackground(ctx context.Context, length time.Duration) (background, error) {
-	const interval = 5 * time.Millisecond
+func (m *meter) recordBackground(ctx context.Context) (background, error) {
+	// A shorter recording could mistake one alert scan for steady work.
+	const length, interval = 10 * time.Second, 5 * time.Millisecond
 
 	if err := m.settle(ctx); err != nil {
 		return nil, err

@@ -87,7 +87,7 @@ func (g goal) line(results []*result) []string {
 		return []string{g.what, limit, figure.Missing, figure.Missing, verdict, figure.Missing}
 	}
 
-	return []string{g.what, limit, worst.ratioText(large, g.baseline), fmt.Sprintf("%d of %d", met, all), verdict, worst.id()}
+	return []string{g.what, limit, worst.ratioText(g.baseline), fmt.Sprintf("%d of %d", met, all), verdict, worst.id()}
 }
 
 func (b *bench) report(out io.Writer, results []*result, idle []idleCost, took time.Duration) error {
@@ -140,15 +140,15 @@ func (b *bench) line(r *result) []string {
 		verdict = "GROWS"
 	}
 
-	line := []string{r.figure(usual), r.figure(large), r.ratioText(large, usual), fmt.Sprint(r.maxGrowth()), verdict, strconv.Itoa(r.growth().N)}
+	line := []string{r.figure(usual), r.figure(large), r.ratioText(usual), fmt.Sprint(r.maxGrowth()), verdict, strconv.Itoa(r.growth().N)}
 
 	line = append(line, r.parts()...)
 
 	if b.worlds[largeConsul] != nil {
-		line = append(line, r.figure(usualConsul), r.figure(largeConsul), r.ratioText(large, largeConsul))
+		line = append(line, r.figure(usualConsul), r.figure(largeConsul), r.ratioText(largeConsul))
 	}
 	if b.worlds[largeRelease] != nil {
-		line = append(line, r.figure(largeRelease), r.ratioText(large, largeRelease))
+		line = append(line, r.figure(largeRelease), r.ratioText(largeRelease))
 	}
 
 	return append(line, r.name)
@@ -209,13 +209,14 @@ func (r *result) figure(s subject) string {
 	}
 }
 
-func (r *result) ratioText(a, b subject) string {
-	switch ratio := r.ratio(a, b); {
-	case ratio.N == 0, r.timedOut(a) && r.timedOut(b):
+// ratioText compares the large mesh with a baseline.
+func (r *result) ratioText(baseline subject) string {
+	switch ratio := r.ratio(large, baseline); {
+	case ratio.N == 0, r.timedOut(large) && r.timedOut(baseline):
 		return figure.Missing
-	case r.timedOut(a):
+	case r.timedOut(large):
 		return "> " + number(ratio.Median)
-	case r.timedOut(b):
+	case r.timedOut(baseline):
 		return "< " + number(ratio.Median)
 	default:
 		return number(ratio.Median)

@@ -53,7 +53,7 @@ func (r *result) spent(s subject) (sum time.Duration) {
 	return sum
 }
 
-// totals returns a subject's samples in milliseconds. Subtracting background work can make one negative, which no ratio could use.
+// totals returns a subject's samples in milliseconds. Subtracting background work can leave zero, which no ratio could use.
 func (r *result) totals(s subject) []float64 {
 	totals := make([]float64, len(r.samples[s]))
 	for i, sample := range r.samples[s] {

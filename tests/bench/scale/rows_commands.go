@@ -52,7 +52,7 @@ func importRows() []row {
 		{
 			name: "config entries, and a router with 40 or 400 routes", whole: true, target: routerImport,
 			// A route has at most 128 rules, so the verification reports the rest as differences.
-			setup: configEntries(true), do: ctl(convert, `resources: +[1-9]`).exits(0, 3), undo: remove("out"),
+			setup: configEntries(true), do: ctl(convert, matches+`|SOURCE +DESTINATION.*svc-00128`).exits(0, 3), undo: remove("out"),
 		},
 	}
 }

@@ -164,7 +164,7 @@ func (b *bench) inAllWorlds(do func(subject, *remote) error) error {
 	return group.Wait()
 }
 
-// idleCost is the CPU time that each world used per second before a group of rows.
+// idleCost is the CPU time that each world used per second before a group of rows: the first one, and the first with traffic.
 type idleCost struct {
 	group string
 	costs [subjectCount]cost
@@ -172,7 +172,7 @@ type idleCost struct {
 
 func (b *bench) measureAll(selected []*result) (finished int, idle []idleCost, err error) {
 	for i, r := range selected {
-		if !b.once && !r.group.offline && (i == 0 || r.group != selected[i-1].group) {
+		if !b.once && !r.group.offline && (idle == nil || r.group.traffic != selected[i-1].group.traffic) {
 			next := idleCost{group: r.group.name}
 			err := b.inAllWorlds(func(s subject, world *remote) (err error) {
 				next.costs[s], err = world.ask(order{Task: taskBackground, Row: r.index})

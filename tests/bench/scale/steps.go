@@ -86,8 +86,6 @@ type request struct {
 	statuses []int
 	// stream reads only until the response contains want, which is then plain text.
 	stream bool
-	// saveAs is a file for the response.
-	saveAs string
 }
 
 func api(line, want string) request {
@@ -114,11 +112,6 @@ func (r request) status(statuses ...int) request {
 
 func (r request) streaming() request {
 	r.stream = true
-	return r
-}
-
-func (r request) into(file string) request {
-	r.saveAs = file
 	return r
 }
 
@@ -150,11 +143,6 @@ func (r request) run(ctx context.Context, w *world) error {
 	out, err := io.ReadAll(response.Body)
 	if err != nil {
 		return err
-	}
-	if r.saveAs != "" {
-		if err := writeFile(r.saveAs, out); err != nil {
-			return err
-		}
 	}
 
 	return w.match(r, r.want, out)

@@ -135,11 +135,7 @@ func (w *world) obey(ctx context.Context, o order, r row) (used cost, err error)
 
 	switch o.Task {
 	case taskBackground:
-		length := 2 * time.Second
-		if r.group.traffic {
-			length = 10 * time.Second // includes the alert scans, which are expensive now
-		}
-		w.background, err = w.meter.recordBackground(ctx, length)
+		w.background, err = w.meter.recordBackground(ctx)
 		return w.background.during(time.Minute).times(1.0 / 60), err
 	case taskSetup:
 		return cost{}, w.runUnmeasured(ctx, r.setup, false)
