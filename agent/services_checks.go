@@ -83,8 +83,7 @@ func watchPlannedHealth(h *host) func(context.Context) {
 			return key == consulapi.FileNodeChecks
 		}
 
-		// The planner updates the selector before it reads an instance's health.
-		return h.traefik.Includes(key) || slices.ContainsFunc(s.Definition.Checks, isRoleCheck) || h.outage.Responding(h.services.Definitions())
+		return servesTraefik(h, s) || slices.ContainsFunc(s.Definition.Checks, isRoleCheck) || h.outage.Responding(h.services.Definitions())
 	}
 
 	return func(context.Context) {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/check"
+	"github.com/meshd/meshd/agent/consul/consulapi"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/statedir"
@@ -200,5 +201,28 @@ func TestTopicsEqualFullRebuild(t *testing.T) {
 		if !slices.Equal(got.sorted, want.sorted) || !maps.Equal(got.users, want.users) || len(got.byInstance) != len(want.byInstance) {
 			t.Fatalf("step %d: got %v, want %v", step, got.sorted, want.sorted)
 		}
+	}
+}
+
+func TestHealthOfNewTraefikInstanceWakesPlanner(t *testing.T) {
+	t.Parallel()
+
+	h, services := offlineHost(t)
+	h.cfg.ConsulAPI = &consulapi.Config{ConnectByDefault: true}
+	watch := watchPlannedHealth(h)
+
+	services.Publish(source.State{Services: []source.Service{{Definition: catalog.Definition{Name: "web", Port: 8080}}}})
+	h.services.Load()
+
+	// The registrar starts the checks before it updates the selector.
+	h.checked.update(t.Context(), h.services.Snapshot().Services, nil)
+
+	woken := h.plannedHealth.Next()
+	watch(t.Context())
+
+	select {
+	case <-woken:
+	default:
+		t.Fatal("the planner wasn't woken")
 	}
 }

@@ -24,6 +24,13 @@ func traefikTargets(h *host, services *source.Snapshot) ([]traefik.Target, []cat
 	return h.traefik.Targets(settings, services.Services)
 }
 
+// servesTraefik reports whether an instance has opted in. It doesn't ask the selector, whose last caller may have had an older snapshot.
+func servesTraefik(h *host, instance source.Service) bool {
+	api := h.cfg.ConsulAPI
+
+	return api != nil && traefik.Settings{ByDefault: api.ConnectByDefault}.Includes(instance)
+}
+
 // placesWithTraefik is like Config.places, but also marks the instances that take Traefik's new connections.
 func placesWithTraefik(h *host, services *source.Snapshot) map[string]plan.Place {
 	places := h.cfg.places(services)

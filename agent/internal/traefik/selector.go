@@ -32,7 +32,7 @@ func (s *Selector) Targets(settings Settings, services []source.Service) ([]Targ
 
 		delete(s.included, key)
 
-		if instance != nil && settings.includes(*instance) {
+		if instance != nil && settings.Includes(*instance) {
 			s.included[key] = *instance
 		}
 	}
@@ -45,14 +45,4 @@ func (s *Selector) Targets(settings Settings, services []source.Service) ([]Targ
 	}
 
 	return Targets(settings, included)
-}
-
-// Includes reports whether an instance, by source.Key, had opted in at the last call of Targets.
-func (s *Selector) Includes(key string) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-
-	_, included := s.included[key]
-
-	return included
 }

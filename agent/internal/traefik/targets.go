@@ -34,7 +34,7 @@ func Targets(settings Settings, services []source.Service) (targets []Target, pr
 	byName := map[string][]source.Service{}
 
 	for _, instance := range services {
-		if settings.includes(instance) {
+		if settings.Includes(instance) {
 			name := settings.identity(instance).ServerName()
 			byName[name] = append(byName[name], instance)
 		}
@@ -101,7 +101,8 @@ func prefer(all []source.Service, match func(source.Service) bool) []source.Serv
 	return matching
 }
 
-func (s Settings) includes(instance source.Service) bool {
+// Includes reports whether an instance has opted in, and has a port that Traefik can call.
+func (s Settings) Includes(instance source.Service) bool {
 	connect, tagged := option(instance, "consulcatalog.connect")
 	if !connect && (tagged || !s.ByDefault) {
 		return false
