@@ -75,18 +75,15 @@ func (w *world) writeProfile(ctx context.Context, r row, path string) error {
 		return err
 	}
 
-	report, err := exec.CommandContext(ctx, "perf", "report", "-i", path+".data", "--stdio", "--children", "-g", "none", "--sort=pid,symbol",
+	report, err := exec.CommandContext(ctx, "perf", "report", "-i", path+".data", "--stdio", "--children", "-g", "none", "--sort=comm,symbol",
 		"--comms=meshd,meshctl,mesh-proxy", "--percentage=relative", "--percent-limit=0.5").Output()
 	if err != nil {
 		return fmt.Errorf("perf report: %w", err)
 	}
 
 	var text []byte
-	for _, d := range w.meter.daemons {
-		text = fmt.Appendf(text, "# PID %d is %s\n", d.cmd.Process.Pid, d.cmd)
-	}
 	for line := range strings.Lines(string(report)) {
-		if line = strings.TrimRight(line, " -\n"); line != "" {
+		if line = strings.TrimRight(line, " .-\n"); line != "" {
 			text = fmt.Appendln(text, line)
 		}
 	}
