@@ -9,15 +9,16 @@ import (
 // SnapshotPrinter describes the successive snapshots of one plane. It numbers stateful objects as it first sees them, so two planes have
 // equal descriptions only if they also keep and replace the same pools and states.
 type SnapshotPrinter struct {
-	ids   map[any]int
-	used  map[*endpoint]bool
-	lines []string
+	ids    map[any]int
+	guards map[*upstreamRoute]*guard // as last seen
+	used   map[*endpoint]bool
+	lines  []string
 }
 
 // Describe returns the description of the current snapshot.
 func (sp *SnapshotPrinter) Describe(p *Plane) []string {
 	if sp.ids == nil {
-		sp.ids = map[any]int{}
+		sp.ids, sp.guards = map[any]int{}, map[*upstreamRoute]*guard{}
 	}
 
 	s := p.plan.current()
@@ -27,6 +28,11 @@ func (sp *SnapshotPrinter) Describe(p *Plane) []string {
 
 	for _, name := range slices.Sorted(maps.Keys(s.upstreams)) {
 		route := s.upstreams[name]
+		if first, seen := sp.guards[route]; seen && first != route.guard {
+			sp.add(name, "was modified while in use")
+		}
+
+		sp.guards[route] = route.guard
 		sp.add(name, route.guard != nil, route.others != nil, route.http || !route.httpUntil.IsZero()) // HTTP routes ignore httpUntil
 		sp.addRoute(s, route)
 		sp.addRoute(s, route.forHTTP)

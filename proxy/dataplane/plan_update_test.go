@@ -161,6 +161,12 @@ func mutatePlan(r *rand.Rand, config, initial proxy.Config) proxy.Config {
 		func() { config.Listeners = config.Listeners[:max(len(config.Listeners)-1, 1)] },
 		func() { config.Listeners = append(config.Listeners, pickOne(r, initial.Listeners...)) },
 		func() { listener.Kind = proxy.ListenGuarded },
+		func() {
+			for i := range config.Listeners {
+				config.Listeners[i].Kind = proxy.ListenUpstream
+			}
+		},
+		func() { listener.Source = pickOne(r, initial.Listeners...).Source },
 		func() { listener.Cluster = other.Name },
 		func() { listener.Address = pickOne(r, initial.Listeners...).Address },
 		func() { cluster.Denied = pickOne(r, "", "", "no intention") },
