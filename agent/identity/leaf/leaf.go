@@ -87,8 +87,7 @@ type Manager struct {
 
 	mu      sync.Mutex
 	entries map[spiffe.ID]*entry
-	order   []spiffe.ID // sorted keys of entries
-	wanted  map[spiffe.ID]bool
+	order   []*entry               // the values of entries, sorted by identity
 	fresh   map[spiffe.ID]*ca.Leaf // on disk, and put into use by the next publish
 	retired map[spiffe.ID]bool     // no longer wanted, but still on disk
 	retries uint64                 // calls of Retry
@@ -96,6 +95,10 @@ type Manager struct {
 
 // entry is one identity.
 type entry struct {
+	id spiffe.ID
+	// wanted is false for a leaf that was loaded or adopted, until Want lists it.
+	wanted bool
+
 	leaf *ca.Leaf // nil if there is no valid leaf
 	// notAfter and alarmAt are the leaf's. Reading them from hundreds of parsed certificates would be slow.
 	notAfter, alarmAt time.Time
@@ -112,10 +115,7 @@ type entry struct {
 
 // New returns a Manager without leaves.
 func New(cfg Config) *Manager {
-	return &Manager{
-		cfg: cfg, entries: map[spiffe.ID]*entry{}, wanted: map[spiffe.ID]bool{}, fresh: map[spiffe.ID]*ca.Leaf{},
-		retired: map[spiffe.ID]bool{},
-	}
+	return &Manager{cfg: cfg, entries: map[spiffe.ID]*entry{}, fresh: map[spiffe.ID]*ca.Leaf{}, retired: map[spiffe.ID]bool{}}
 }
 
 // Load reads the leaves on disk. It ignores damaged and expired ones, for which
@@ -211,21 +211,25 @@ func (m *Manager) Want(ids []spiffe.ID) {
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.wanted = make(map[spiffe.ID]bool, len(ids))
-	for _, id := range ids {
-		m.wanted[id] = true
-		if m.entries[id] == nil {
-			m.put(id, m.reinstate(id))
-		}
+	for _, e := range m.order {
+		e.wanted = false
 	}
-	m.order = slices.DeleteFunc(m.order, func(id spiffe.ID) bool {
-		if m.wanted[id] {
+	for _, id := range ids {
+		e := m.entries[id]
+		if e == nil {
+			e = m.reinstate(id)
+			m.put(id, e)
+		}
+		e.wanted = true
+	}
+	m.order = slices.DeleteFunc(m.order, func(e *entry) bool {
+		if e.wanted {
 			return false
 		}
 
-		delete(m.entries, id)
-		delete(m.fresh, id)
-		m.retired[id] = true
+		delete(m.entries, e.id)
+		delete(m.fresh, e.id)
+		m.retired[e.id] = true
 
 		return true
 	})
@@ -246,7 +250,7 @@ func (m *Manager) Retry() {
 		m.deleteRetired()
 	}
 	m.retries++
-	for _, e := range m.entries {
+	for _, e := range m.order {
 		if !e.retryAt.IsZero() {
 			e.retryAt = time.Time{}
 			m.wake.Announce()
@@ -312,8 +316,8 @@ func (m *Manager) Services() []*ca.Leaf {
 	var all []*ca.Leaf
 
 	now := time.Now()
-	for _, id := range m.order {
-		if e := m.entries[id]; e.leaf != nil && id.Kind == spiffe.KindService && m.wanted[id] && now.Before(e.notAfter) {
+	for _, e := range m.order {
+		if e.leaf != nil && e.id.Kind == spiffe.KindService && e.wanted && now.Before(e.notAfter) {
 			all = append(all, e.leaf)
 		}
 	}
@@ -322,14 +326,19 @@ func (m *Manager) Services() []*ca.Leaf {
 
 // put adds or replaces an identity's entry. m.mu is held.
 func (m *Manager) put(id spiffe.ID, e *entry) {
-	if m.entries[id] == nil {
-		at, _ := slices.BinarySearchFunc(m.order, id, func(a, b spiffe.ID) int {
-			return cmp.Or(cmp.Compare(a.Kind, b.Kind), strings.Compare(a.String(), b.String()))
-		})
-		m.order = slices.Insert(m.order, at, id)
+	e.id = id
+
+	if old := m.entries[id]; old != nil {
+		e.wanted = old.wanted
+		*old = *e
+
+		return
 	}
 
-	m.entries[id] = e
+	at, _ := slices.BinarySearchFunc(m.order, id, func(a *entry, b spiffe.ID) int {
+		return cmp.Or(cmp.Compare(a.id.Kind, b.Kind), strings.Compare(a.id.String(), b.String()))
+	})
+	m.entries[id], m.order = e, slices.Insert(m.order, at, e)
 }
 
 // Changed returns a channel that is closed when a leaf is added or removed, or a Status changes. Call it before reading them.
@@ -344,16 +353,15 @@ func (m *Manager) Faulty() []Status {
 	return m.list(func(e *entry) bool { return e.leaf == nil || e.alarmed || now.After(e.notAfter) })
 }
 
-func (m *Manager) list(wanted func(*entry) bool) []Status {
+func (m *Manager) list(include func(*entry) bool) []Status {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	var all []Status
-	for _, id := range m.order {
-		e := m.entries[id]
-		if !wanted(e) || !m.wanted[id] {
+	for _, e := range m.order {
+		if !e.wanted || !include(e) {
 			continue
 		}
-		s := Status{ID: id, Refused: e.refused, Error: e.err, Alarm: e.leaf == nil || e.alarmed}
+		s := Status{ID: e.id, Refused: e.refused, Error: e.err, Alarm: e.leaf == nil || e.alarmed}
 		if e.leaf != nil {
 			s.NotAfter, s.RenewAt, s.Outdated = e.notAfter, e.renewAt, e.outdated
 		}
@@ -398,12 +406,11 @@ func (m *Manager) due(now time.Time) ([]spiffe.ID, time.Duration) {
 		}
 	}
 	var due []spiffe.ID
-	for _, id := range m.order {
-		e := m.entries[id]
-		if !m.wanted[id] {
+	for _, e := range m.order {
+		if !e.wanted {
 			continue
 		}
-		m.expire(id, e, now)
+		m.expire(e, now)
 		if e.leaf != nil {
 			sooner(e.notAfter)
 			sooner(e.alarmAt)
@@ -413,7 +420,7 @@ func (m *Manager) due(now time.Time) ([]spiffe.ID, time.Duration) {
 			sooner(e.retryAt)
 			continue
 		}
-		due = append(due, id)
+		due = append(due, e.id)
 	}
 	slices.Reverse(due)
 	return due, next.Sub(now)
@@ -421,16 +428,16 @@ func (m *Manager) due(now time.Time) ([]spiffe.ID, time.Duration) {
 
 // expire drops a leaf that has expired, and raises the alarm before that happens.
 // m.mu is held.
-func (m *Manager) expire(id spiffe.ID, e *entry, now time.Time) {
+func (m *Manager) expire(e *entry, now time.Time) {
 	switch {
 	case e.leaf == nil:
 	case !now.Before(e.notAfter):
-		m.cfg.Log.Error("certificate expired and could not be renewed; this identity is unusable", slog.String("id", id.String()),
+		m.cfg.Log.Error("certificate expired and could not be renewed; this identity is unusable", slog.String("id", e.id.String()),
 			slog.Time("not_after", e.notAfter), slog.String("error", e.err))
 		e.leaf, e.renewAt = nil, time.Time{}
 		m.changed.Announce()
 	case !e.alarmed && !now.Before(e.alarmAt):
-		m.cfg.Log.Error("certificate renewal has been failing for a quarter of the certificate's lifetime", slog.String("id", id.String()),
+		m.cfg.Log.Error("certificate renewal has been failing for a quarter of the certificate's lifetime", slog.String("id", e.id.String()),
 			slog.Time("not_after", e.notAfter), slog.String("error", e.err))
 		e.alarmed = true
 		m.changed.Announce()

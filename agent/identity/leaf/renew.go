@@ -47,7 +47,7 @@ func (m *Manager) publish() {
 			next.backoff = m.entries[id].backoff
 			next.wait()
 		}
-		m.entries[id] = next
+		m.put(id, next)
 	}
 	clear(m.fresh)
 	m.changed.Announce()
