@@ -164,7 +164,7 @@ type ProxyStatus struct {
 	// Until is when a draining process closes its remaining connections; zero means never.
 	Until time.Time `json:"until,omitzero"`
 	Outlook
-	// Sockets are the names of the listening sockets that it was given or offered, sorted.
+	// Sockets are the names of the listening sockets that it was given or offered, sorted. The list is shared, and must not be modified.
 	Sockets []string `json:"sockets,omitempty"`
 }
 
@@ -436,7 +436,7 @@ func (s *Server) Status() []ProxyStatus {
 			st.KeepsCachedPlan = len(sess.keys) > 0
 		}
 		st.Wanted, st.Current = w.position, sess.answered == w.planSeq && st.Refused == ""
-		st.Sockets = slices.Clone(w.sortedSockets())
+		st.Sockets = w.sortedSockets()
 		st.Unresponsive = sess.process.silentChecks > reconnectChecks
 		if closeBy := sess.process.closeBy; !closeBy.IsZero() && (st.Until.IsZero() || closeBy.Before(st.Until)) {
 			st.Until = closeBy
@@ -456,7 +456,7 @@ func (w *wanted) sortedSockets() []string {
 	if w.socketNames == nil {
 		names := slices.Concat(slices.Collect(maps.Keys(w.passed)), slices.Collect(maps.Keys(w.offered)))
 		slices.Sort(names)
-		w.socketNames = slices.Compact(names)
+		w.socketNames = slices.Clip(slices.Compact(names))
 	}
 
 	return w.socketNames
