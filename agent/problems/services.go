@@ -100,9 +100,11 @@ func CaptureOff(services []source.Service, seen *view.Snapshot) []catalog.Proble
 			all.Add(catalog.ProblemCapture, "caller-address-lost", catalog.SeverityError, d.Ref().String(),
 				"%s rejects remote callers because preserve_caller_address requires traffic capture, which is off on this host → meshctl capture on", d.Ref().Short())
 		}
-		if adoption, ok := seen.Adoption(d.Ref()); ok && d.Adoptable && adoption.Stage != catalog.StageSeen {
-			all.Add(catalog.ProblemCapture, "unprotected", catalog.SeverityError, d.Ref().String(),
-				"the %s stage has no effect for %s because traffic capture is off on this host → meshctl capture on", adoption.Stage, d.Ref().Short())
+		if d.Adoptable {
+			if adoption, ok := seen.Adoption(d.Ref()); ok && adoption.Stage != catalog.StageSeen {
+				all.Add(catalog.ProblemCapture, "unprotected", catalog.SeverityError, d.Ref().String(),
+					"the %s stage has no effect for %s because traffic capture is off on this host → meshctl capture on", adoption.Stage, d.Ref().Short())
+			}
 		}
 		if d.Protect {
 			all.Add(catalog.ProblemCapture, "unprotected", catalog.SeverityError, d.Ref().String(),

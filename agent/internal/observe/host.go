@@ -121,7 +121,10 @@ func (h *host) addContainer(group source.Group) {
 }
 
 func (h *host) addService(service source.Service) {
-	definition := service.Definition.WithDefaults()
+	// Checks and upstreams don't matter here, and their defaults are the costly ones.
+	definition := service.Definition
+	definition.Checks, definition.Upstreams = nil, nil
+	definition = definition.WithDefaults()
 
 	var adoption catalog.Adoption
 	if definition.Adoptable {
@@ -180,7 +183,7 @@ func (h *host) protectedPorts() (ports []uint16) {
 }
 
 func (h *host) setListeners(sockets []socket) {
-	h.listeners = map[uint16][]listener{}
+	h.listeners = make(map[uint16][]listener, len(sockets))
 	for _, one := range h.withPublished(sockets, false) {
 		h.listeners[one.local.Port()] = append(h.listeners[one.local.Port()], one)
 	}
@@ -189,7 +192,7 @@ func (h *host) setListeners(sockets []socket) {
 // withPublished returns the listeners of one transport. The sockets that an engine opens for a published port count as the container's.
 func (h *host) withPublished(sockets []socket, udp bool) []listener {
 	published := slices.DeleteFunc(slices.Clone(h.published), func(l listener) bool { return l.udp != udp })
-	all := slices.Clone(published)
+	all := slices.Grow(slices.Clone(published), len(sockets))
 
 	for _, socket := range sockets {
 		one := listener{socket: socket, udp: udp}
