@@ -256,9 +256,9 @@ func (m *meshDialer) openUnlessChanged(
 	attempt, interrupt := context.WithCancel(ctx)
 	defer interrupt()
 
-	cluster := s.clusterSpecs[e.key.Cluster]
+	cluster := s.clusterSpec(e.key.Cluster)
 	watch := time.AfterFunc(longAttempt, func() {
-		for attempt.Err() == nil && reflect.DeepEqual(cluster, m.plan.current().clusterSpecs[e.key.Cluster]) {
+		for attempt.Err() == nil && reflect.DeepEqual(cluster, m.plan.current().clusterSpec(e.key.Cluster)) {
 			retry.Sleep(attempt, outagePoll)
 		}
 

@@ -334,7 +334,7 @@ func (c *connection) deniedBy(s *snapshot, route *upstreamRoute) bool {
 	switch {
 	case c.cluster == "":
 		return false
-	case s.denied[c.cluster]:
+	case s.denies(c.cluster):
 		return true
 	case route == nil || route.cluster.Denied == "":
 		return false

@@ -132,7 +132,7 @@ func (m *meshDialer) dialEndpoint(ctx context.Context, e *endpoint, alpn string)
 
 	// A cluster that was removed from the plan has no limit while its last requests finish.
 	plan := m.plan.current()
-	b := plan.breakers[balance.Key{Generation: e.key.Generation, Cluster: e.key.Cluster}]
+	b := plan.breaker(e.key.Generation, e.key.Cluster)
 	if b.load != nil {
 		if !b.take(&b.pending, b.limits.Pending, capPending) {
 			return nil, errPendingLimit
@@ -221,7 +221,7 @@ func (m *meshDialer) linkTarget(s *snapshot, e *endpoint) link.Target {
 	}
 
 	// Calls to a peer mesh aren't multiplexed, because a mesh gateway hides the loss and latency on the rest of the path.
-	upstream := s.breakers[balance.Key{Generation: key.Generation, Cluster: key.Cluster}].load
+	upstream := s.breaker(key.Generation, key.Cluster).load
 	if upstream != nil && !key.relayed && s.config.Peer(key.service.TrustDomain) == nil {
 		target.Bulk, target.InFlight = &upstream.bulk, e.state.Outstanding
 		target.MultiplexReservations = key.multiplexing.Requests && !key.protocol.Opaque()

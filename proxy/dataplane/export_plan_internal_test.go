@@ -1,6 +1,7 @@
 package dataplane
 
 import (
+	"encoding/json"
 	"fmt"
 	"maps"
 	"slices"
@@ -24,7 +25,13 @@ func (sp *SnapshotPrinter) Describe(p *Plane) []string {
 	s := p.plan.current()
 	sp.used = map[*endpoint]bool{}
 	sp.lines = nil
-	sp.add(s.config.Position, s.denied, s.roleHolders, len(s.breakers), slices.Sorted(maps.Keys(s.inbounds)))
+	sp.add(s.config.Position, s.roleHolders, len(s.ports), slices.Sorted(maps.Keys(s.inbounds)))
+
+	for _, name := range slices.Sorted(maps.Keys(s.clusters)) {
+		cluster := s.clusters[name]
+		spec, _ := json.Marshal(cluster.spec) //nolint:errchkjson // it was decoded from JSON
+		sp.add(name, string(spec), s.denies(name), cluster.breaker.allowance, sp.id(cluster.breaker.load), len(cluster.balancers))
+	}
 
 	for _, name := range slices.Sorted(maps.Keys(s.upstreams)) {
 		route := s.upstreams[name]

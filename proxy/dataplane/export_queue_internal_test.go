@@ -37,8 +37,8 @@ func OccupyAttempts(t *testing.T, p *Plane) {
 
 // PendingDials returns the number of calls that are opening a stream, or waiting to.
 func PendingDials(p *Plane) (count int64) {
-	for _, b := range p.plan.current().breakers {
-		count += b.pending.Load()
+	for _, cluster := range p.plan.current().clusters {
+		count += cluster.breaker.pending.Load()
 	}
 
 	return count

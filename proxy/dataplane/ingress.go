@@ -306,7 +306,7 @@ func (c *connection) reviewIngress(now time.Time, s *snapshot) (reason Reason, s
 	l := c.ingressListener(s)
 	overdue, streams := c.reviewRemoval(now, l)
 	switch {
-	case s.denied[c.cluster]:
+	case s.denies(c.cluster):
 		return ReasonPolicyChanged, 0
 	case c.http == nil && c.holderLostRole(s):
 		return ReasonRoleLost, 0

@@ -189,7 +189,7 @@ func (c *routeCompiler) ingressGateway(spec proxy.Gateway) (g *ingressGateway, e
 	}
 	plain := map[traffic.Target]*ingressBackend{}
 	for i, u := range spec.Spec.Upstreams() {
-		route, err := c.route(spec.Source, c.clusters[spec.Clusters[i]])
+		route, err := c.route(spec.Source, c.cluster(spec.Clusters[i]))
 		if err != nil {
 			return nil, err
 		}

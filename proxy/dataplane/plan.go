@@ -42,14 +42,11 @@ type snapshot struct {
 	inbounds       map[string]*inboundRoute  // by server name
 	consulRoutes   map[string]*consulRoute   // by proxy.Inbound.ConsulName
 	upstreams      map[string]*upstreamRoute // by listener
-	denied         map[string]bool           // clusters that the source may not call
 	policies       map[catalog.Name]policy   // of local services
 	clusters       map[string]*compiledCluster
-	clusterSpecs   map[string]*proxy.Cluster
 	appPools       http2.PoolConfig
 	apps           map[appdial.Key]*appdial.App
-	breakers       map[balance.Key]circuitBreaker // of clusters; their keys name no instance
-	ports          map[portKey]*protocolHint      // of destinations
+	ports          map[portKey]*protocolHint // of destinations
 
 	priorities  map[priorityKey]*balance.Priority
 	roleHolders map[string]map[string][]string // by cluster; see proxy.Cluster.RoleHolders
@@ -132,6 +129,7 @@ type upstreamRoute struct {
 	unauthorized bool           // this is the others route of a guarded listener
 
 	observePolicy *intentions.Policy // observe-mode intentions of a denied cluster, or nil
+	dependencies  []string           // see routeCompiler.dependencies
 
 	// forHTTP serves the open HTTP connections of a route that has changed to TCP, until httpUntil. It is nil for other routes.
 	forHTTP   *upstreamRoute
@@ -148,13 +146,8 @@ func (p *Plane) newSnapshot(cfg proxy.Config, before *snapshot) *snapshot {
 		leaves:         make(map[spiffe.ID]*ca.Leaf, len(cfg.Policies)),
 		inbounds:       make(map[string]*inboundRoute, len(cfg.Inbounds)),
 		upstreams:      make(map[string]*upstreamRoute, len(cfg.Listeners)),
-		denied:         make(map[string]bool, len(cfg.Clusters)),
 		policies:       make(map[catalog.Name]policy, len(cfg.Policies)),
-		clusters:       make(map[string]*compiledCluster, len(cfg.Clusters)),
-		clusterSpecs:   make(map[string]*proxy.Cluster, len(cfg.Clusters)),
-		breakers:       make(map[balance.Key]circuitBreaker, len(cfg.Clusters)),
 		apps:           make(map[appdial.Key]*appdial.App, len(cfg.Inbounds)),
-		ports:          map[portKey]*protocolHint{},
 
 		directories: map[string]*directory{},
 		replaced:    make(chan struct{}),
@@ -205,7 +198,7 @@ func (p *Plane) compile(cfg proxy.Config, leaves []*ca.Leaf, before *snapshot, m
 		}
 		s.policies[spec.Service] = policy{spec: spec, compiled: compiled}
 	}
-	callers := map[spiffe.ID]bool{}
+	callers := make(map[spiffe.ID]bool, len(cfg.Policies))
 	for _, l := range cfg.Listeners {
 		callers[l.Source] = true
 	}

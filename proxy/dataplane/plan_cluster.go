@@ -3,19 +3,24 @@ package dataplane
 import (
 	"cmp"
 	"iter"
+	"maps"
 	"reflect"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/internal/link"
 )
 
-// compiledCluster holds everything of a cluster that grows with its endpoints. Snapshots share it while the cluster and its users don't
+// compiledCluster is a cluster with its circuit breaker, balancers and endpoints. Snapshots share it while the cluster and its users don't
 // change. It is immutable once its snapshot is active.
 type compiledCluster struct {
+	spec      *proxy.Cluster
+	breaker   circuitBreaker
 	states    balance.Registry
 	balancers map[balancerVersion]*balancer
 	endpoints map[instanceKey][]*endpoint // in use by balancers
@@ -65,6 +70,30 @@ func (cc *compiledCluster) retire(next *compiledCluster) {
 	}
 }
 
+// clusterSpec returns the cluster with a name, or nil.
+func (s *snapshot) clusterSpec(name string) *proxy.Cluster {
+	if cluster := s.clusters[name]; cluster != nil {
+		return cluster.spec
+	}
+
+	return nil
+}
+
+// denies reports whether the plan has a cluster, and its source may not call it.
+func (s *snapshot) denies(name string) bool {
+	spec := s.clusterSpec(name)
+	return spec != nil && spec.Denied != ""
+}
+
+// breaker returns a cluster's circuit breaker. It is zero if the cluster isn't in the plan, or the plan has another generation.
+func (s *snapshot) breaker(generation, name string) circuitBreaker {
+	if cluster := s.clusters[name]; cluster != nil && generation == s.config.Position.Generation {
+		return cluster.breaker
+	}
+
+	return circuitBreaker{}
+}
+
 // findEndpoint returns the endpoint with a key, or nil.
 func (s *snapshot) findEndpoint(key endpointKey) *endpoint { return s.clusters[key.Cluster].find(&key) }
 
@@ -91,6 +120,36 @@ func (s *snapshot) sharesBalancersWith(before *snapshot) bool {
 		a.Zone == b.Zone && a.Limits == b.Limits && reflect.DeepEqual(a.Peers, b.Peers)
 }
 
+// updateClusters gives the snapshot its clusters. With reuse, it keeps those that haven't changed, and lets their routes reuse their
+// balancers. Call finishKeptClusters after the routes.
+func (c *routeCompiler) updateClusters(reuse bool) {
+	var previous, added []proxy.Cluster
+
+	c.s.clusters, c.changed = map[string]*compiledCluster{}, clusterSet{}
+	if reuse && len(c.before.clusters) > 0 {
+		previous, c.s.clusters = c.before.config.Clusters, maps.Clone(c.before.clusters)
+		c.reused = make(map[*balancer]bool, len(previous))
+	}
+
+	byName := func(a, b *proxy.Cluster) int { return strings.Compare(a.Name, b.Name) }
+	for old, current := range listdiff.Sorted(previous, c.s.config.Clusters, byName) {
+		if old != nil {
+			c.changed[old.Name] = true
+			delete(c.s.clusters, old.Name)
+		}
+
+		if current != nil {
+			added = append(added, *current)
+		}
+	}
+
+	// Additions come last, because an unsorted list can yield a cluster's removal after its addition.
+	for _, cl := range added {
+		c.changed[cl.Name] = true
+		c.addCluster(cl)
+	}
+}
+
 // addCluster adds a new or changed cluster to the snapshot. Its routes add the balancers.
 func (c *routeCompiler) addCluster(cl proxy.Cluster) {
 	keys := make([]balance.Key, 0, len(cl.Endpoints)+len(cl.LastResort))
@@ -103,63 +162,59 @@ func (c *routeCompiler) addCluster(cl proxy.Cluster) {
 	}
 
 	previous := cmp.Or(c.before.clusters[cl.Name], &compiledCluster{})
-	c.clusters[cl.Name] = &cl
 	c.s.clusters[cl.Name] = &compiledCluster{
+		spec:      &cl,
+		breaker:   newBreaker(&cl, cmp.Or(c.before.breaker(c.s.config.Position.Generation, cl.Name).load, &load{})),
 		states:    previous.states.Next(keys, time.Now()),
 		balancers: map[balancerVersion]*balancer{},
 		endpoints: make(map[instanceKey][]*endpoint, len(keys)),
 	}
-
-	key := balance.Key{Generation: c.s.config.Position.Generation, Cluster: cl.Name}
-	c.s.breakers[key] = newBreaker(&cl, cmp.Or(c.before.breakers[key].load, &load{}))
 }
 
-// keptCluster is an unchanged cluster, while its routes are compiled. The snapshot shares previous unless they need other balancers.
-type keptCluster struct {
-	previous *compiledCluster
-	reused   []*balancer
-}
-
-func (k *keptCluster) reuse(b *balancer) {
-	if !slices.Contains(k.reused, b) {
-		k.reused = append(k.reused, b)
+// kept returns the previous snapshot's version of a cluster if its balancers may be reused, and nil otherwise.
+func (c *routeCompiler) kept(name string) *compiledCluster {
+	if c.reused == nil || c.changed[name] {
+		return nil
 	}
-}
 
-// keepCluster adds an unchanged cluster to the snapshot, and lets its routes reuse their balancers. Call finishKeptClusters after them.
-func (c *routeCompiler) keepCluster(name string) {
-	previous := c.before.clusters[name]
-	c.kept[name], c.s.clusters[name] = &keptCluster{previous: previous}, previous
-	c.clusters[name] = c.before.clusterSpecs[name]
-
-	key := balance.Key{Generation: c.s.config.Position.Generation, Cluster: name}
-	c.s.breakers[key] = c.before.breakers[key]
+	return c.before.clusters[name]
 }
 
 // unshare returns the snapshot's own version of a kept cluster, which starts without balancers.
-func (c *routeCompiler) unshare(name string) *compiledCluster {
-	if previous := c.kept[name].previous; c.s.clusters[name] == previous {
-		c.s.clusters[name] = &compiledCluster{
-			states:    previous.states,
-			balancers: map[balancerVersion]*balancer{},
-			endpoints: map[instanceKey][]*endpoint{},
-		}
+func (c *routeCompiler) unshare(previous *compiledCluster) *compiledCluster {
+	name := previous.spec.Name
+	if c.s.clusters[name] == previous {
+		own := *previous
+		own.balancers, own.endpoints = map[balancerVersion]*balancer{}, map[instanceKey][]*endpoint{}
+		c.s.clusters[name] = &own
 	}
 
 	return c.s.clusters[name]
 }
 
+// reusesAll reports whether the routes have reused every balancer of a kept cluster.
+func (c *routeCompiler) reusesAll(previous *compiledCluster) bool {
+	for _, b := range previous.balancers {
+		if !c.reused[b] {
+			return false
+		}
+	}
+
+	return true
+}
+
 // finishKeptClusters adds the reused balancers to the kept clusters whose set of balancers has changed.
 func (c *routeCompiler) finishKeptClusters() {
-	for name, kept := range c.kept {
-		if len(kept.reused) == len(kept.previous.balancers) && c.s.clusters[name] == kept.previous {
+	for name, cluster := range c.s.clusters {
+		previous := c.kept(name)
+		if previous == nil || cluster == previous && c.reusesAll(previous) {
 			continue
 		}
 
-		cluster := c.unshare(name)
+		cluster = c.unshare(previous)
 
-		for version, b := range kept.previous.balancers {
-			if !slices.Contains(kept.reused, b) {
+		for version, b := range previous.balancers {
+			if !c.reused[b] {
 				continue
 			}
 
@@ -179,13 +234,13 @@ func (c *routeCompiler) balancer(cl *proxy.Cluster, of balancerKey) *balancer {
 	version := balancerVersion{balancerKey: of, serial: c.s.serial(of.source), protocol: cl.Protocol}
 	cluster := c.s.clusters[cl.Name]
 
-	if kept := c.kept[cl.Name]; kept != nil {
-		if b := kept.previous.balancers[version]; b != nil {
-			kept.reuse(b)
+	if kept := c.kept(cl.Name); kept != nil {
+		if b := kept.balancers[version]; b != nil {
+			c.reused[b] = true
 			return b
 		}
 
-		cluster = c.unshare(cl.Name)
+		cluster = c.unshare(kept)
 	}
 
 	b := cluster.balancers[version]
@@ -200,7 +255,7 @@ func (c *routeCompiler) balancer(cl *proxy.Cluster, of balancerKey) *balancer {
 func (c *routeCompiler) buildBalancer(cl *proxy.Cluster, of balancerVersion) *balancer {
 	s, now := c.s, time.Now()
 	cluster, previous := s.clusters[cl.Name], c.before.clusters[cl.Name]
-	renew := c.kept[cl.Name] == nil // reused balancers would keep the stale endpoint, so leave it to the sweep
+	renew := c.kept(cl.Name) == nil // reused balancers would keep the stale endpoint, so leave it to the sweep
 
 	specs := make([]proxy.Endpoint, 0, len(cl.Endpoints))
 	endpoints := make([]*endpoint, 0, len(cl.Endpoints))

@@ -10,7 +10,6 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
-	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/flow"
@@ -59,20 +58,30 @@ type balancerKey struct {
 type routeCompiler struct {
 	plane     *Plane
 	s, before *snapshot
-	clusters  map[string]*proxy.Cluster
-	kept      map[string]*keptCluster // the clusters of before whose balancers may be reused
+	changed   clusterSet         // added, modified or removed since before
+	reused    map[*balancer]bool // the balancers of before that routes still use; nil if no cluster is kept
+	override  *proxy.Cluster     // replaces the cluster with its name; see keepHTTP
+}
+
+// cluster returns the cluster with a name, or nil.
+func (c *routeCompiler) cluster(name string) *proxy.Cluster {
+	if c.override != nil && c.override.Name == name {
+		return c.override
+	}
+
+	return c.s.clusterSpec(name)
 }
 
 func (p *Plane) compileUpstreams(s, before *snapshot, mode compileMode) error {
-	c := routeCompiler{plane: p, s: s, before: before, clusters: s.clusterSpecs, kept: make(map[string]*keptCluster, len(s.config.Clusters))}
-	defer c.finishKeptClusters()
+	s.ports = make(map[portKey]*protocolHint, len(before.ports))
 
-	reuse := mode == compileChanges && s.sharesBalancersWith(before)
+	c := routeCompiler{plane: p, s: s, before: before}
+	c.updateClusters(mode == compileChanges && s.sharesBalancersWith(before))
+	defer c.finishKeptClusters()
 
 	for i := range s.config.Clusters {
 		cl := &s.config.Clusters[i]
 
-		s.denied[cl.Name] = cl.Denied != ""
 		if cl.NonMembers != nil {
 			s.nonMembers[cl.Name] = cl.NonMembers
 		}
@@ -83,12 +92,6 @@ func (p *Plane) compileUpstreams(s, before *snapshot, mode compileMode) error {
 			for _, name := range cl.Failover {
 				s.roleHolders[name] = cl.RoleHolders
 			}
-		}
-
-		if old := before.clusterSpecs[cl.Name]; reuse && old != nil && listdiff.Equal(cl, old) {
-			c.keepCluster(cl.Name)
-		} else {
-			c.addCluster(*cl)
 		}
 	}
 
@@ -102,7 +105,7 @@ func (p *Plane) compileUpstreams(s, before *snapshot, mode compileMode) error {
 		if !l.Kind.Upstream() && l.Kind != proxy.ListenDatagram {
 			continue
 		}
-		route, err := c.listenerRoute(l.Name, l.Source, c.clusters[l.Cluster], l.Kind == proxy.ListenGuarded)
+		route, err := c.listenerRoute(l.Name, l.Source, c.cluster(l.Cluster), l.Kind == proxy.ListenGuarded)
 		if err != nil {
 			return fmt.Errorf("%s: %w", proxy.Describe(l.Cluster), err)
 		}
@@ -132,8 +135,7 @@ func (c *routeCompiler) route(source spiffe.ID, cl *proxy.Cluster) (*upstreamRou
 		http: cl.Protocol.HTTP(), auto: cl.Protocol.OrAuto() == catalog.ProtocolAuto,
 		router: router, targets: make([]*balancer, len(router.Targets)),
 	}
-	breaker := c.s.breakers[balance.Key{Generation: c.s.config.Position.Generation, Cluster: cl.Name}]
-	route.waiters = &cmp.Or(breaker.load, &load{}).waiters
+	route.waiters = &c.s.clusters[cl.Name].breaker.waiters
 	route.observePolicy = compileObservePolicy(cl)
 	if route.auto {
 		key := portKey{cl.Service, cl.Port}
@@ -161,6 +163,7 @@ func (c *routeCompiler) route(source spiffe.ID, cl *proxy.Cluster) (*upstreamRou
 		}
 	}
 	c.addFailover(route)
+	route.dependencies = c.dependencies(route)
 	if d := route.choices[0]; len(route.choices) == 1 && !router.Draws() && d.failover == nil && !d.Balance.Hashes() {
 		route.fixed = d
 	}
@@ -169,7 +172,7 @@ func (c *routeCompiler) route(source spiffe.ID, cl *proxy.Cluster) (*upstreamRou
 
 func (c *routeCompiler) destination(route *upstreamRoute, choice *traffic.Choice) *destination {
 	target := route.router.Targets[choice.Target]
-	cl, subset := c.locateRole(c.clusters[route.cluster.ClusterOf(target)], target.Subset)
+	cl, subset := c.locateRole(c.cluster(route.cluster.ClusterOf(target)), target.Subset)
 	return c.destinationIn(route, choice, cl, subset)
 }
 
@@ -221,7 +224,7 @@ type balancer struct {
 func newBalancer(t *telemetry, s *snapshot, of balancerKey, cl *proxy.Cluster, specs []proxy.Endpoint, endpoints []*endpoint) *balancer {
 	b := &balancer{
 		telemetry: t, attempts: s.limits.Attempts, endpoints: endpoints,
-		breaker: s.breakers[balance.Key{Generation: s.config.Position.Generation, Cluster: cl.Name}],
+		breaker: s.clusters[cl.Name].breaker,
 		labels:  [...]string{metrics.ServiceLabel(of.source), metrics.LabelIn(of.source.TrustDomain, cl.Service), cl.Port},
 	}
 	settings := cl.Traffic.Settings.WithDefaults()

@@ -103,7 +103,7 @@ func (c *routeCompiler) directory(l proxy.Listener) error {
 		d.guard = c.plane.guards.newGuard(l.Workloads)
 	}
 	for _, to := range l.Destinations {
-		cluster := c.clusters[to.Cluster]
+		cluster := c.cluster(to.Cluster)
 		if cluster == nil {
 			return fmt.Errorf("listener %s: unknown cluster %s", l.Name, to.Cluster)
 		}
@@ -132,7 +132,7 @@ func (c *routeCompiler) directory(l proxy.Listener) error {
 			d.add(t, to.Ports, key)
 		}
 	}
-	d.floating = floatingAddresses(l, c.clusters)
+	d.floating = floatingAddresses(l, c.s)
 	c.s.directories[l.Name] = d
 	return nil
 }

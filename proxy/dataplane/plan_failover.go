@@ -22,7 +22,7 @@ func (c *routeCompiler) locateRole(cl *proxy.Cluster, subset string) (*proxy.Clu
 	name, _, _ := strings.Cut(subset, "@") // without the suffix that a rollout adds
 	site, remote := cl.Roles.InPeers.Sites[name]
 
-	if far := c.clusters[proxy.PeerClusterName(cl.Name, site.Peer)]; remote && far != nil {
+	if far := c.cluster(proxy.PeerClusterName(cl.Name, site.Peer)); remote && far != nil {
 		return far, site.Role
 	}
 
@@ -92,7 +92,7 @@ func (c *routeCompiler) addFailover(route *upstreamRoute) {
 			}
 		}
 		for _, name := range cl.Failover {
-			f.peers = append(f.peers, c.peerRoute(route, f, c.clusters[name]))
+			f.peers = append(f.peers, c.peerRoute(route, f, c.cluster(name)))
 		}
 	}
 }

@@ -17,7 +17,7 @@ type floatingAddress struct {
 }
 
 // floatingAddresses returns the addresses of a listener that belong to a group. Its destinations' clusters must exist.
-func floatingAddresses(l proxy.Listener, clusters map[string]*proxy.Cluster) map[netip.AddrPort]*floatingAddress {
+func floatingAddresses(l proxy.Listener, s *snapshot) map[netip.AddrPort]*floatingAddress {
 	groups := map[string]map[floating.Instance]string{}
 	addresses := map[netip.AddrPort]*floatingAddress{}
 
@@ -30,7 +30,7 @@ func floatingAddresses(l proxy.Listener, clusters map[string]*proxy.Cluster) map
 			groups[to.Group] = map[floating.Instance]string{}
 		}
 
-		cluster := clusters[to.Cluster]
+		cluster := s.clusterSpec(to.Cluster)
 
 		var instance floating.Instance
 		if len(cluster.Endpoints) > 0 {
@@ -79,7 +79,7 @@ func (s *snapshot) floatingGroups() map[floating.Key]floating.Group {
 func (s *snapshot) candidateEndpoint(group floating.Key, instance floating.Instance) (proxy.Endpoint, bool) {
 	for _, d := range s.directories {
 		for _, f := range d.floating {
-			if cluster := s.clusterSpecs[f.clusters[instance]]; f.group == group && cluster != nil && len(cluster.Endpoints) > 0 {
+			if cluster := s.clusterSpec(f.clusters[instance]); f.group == group && cluster != nil && len(cluster.Endpoints) > 0 {
 				return cluster.Endpoints[0], true
 			}
 		}

@@ -3,7 +3,6 @@ package dataplane
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 
@@ -118,8 +117,7 @@ func (c *routeCompiler) keepHTTP(now time.Time) error {
 			}
 			cluster, apart := route.cluster, *c
 			cluster.Protocol = catalog.ProtocolAuto
-			apart.clusters = maps.Clone(c.clusters)
-			apart.clusters[cluster.Name] = &cluster
+			apart.override = &cluster
 			var err error
 			if route.forHTTP, err = apart.route(route.source, &cluster); err != nil {
 				return fmt.Errorf("%s: %w", proxy.Describe(cluster.Name), err)

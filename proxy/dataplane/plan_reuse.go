@@ -1,12 +1,10 @@
 package dataplane
 
 import (
-	"cmp"
 	"slices"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -18,34 +16,49 @@ func (c *routeCompiler) listenerRoute(key string, source spiffe.ID, cl *proxy.Cl
 		return c.route(source, cl)
 	}
 
-	if old.auto {
-		port := portKey{cl.Service, cl.Port}
-		c.s.ports[port] = cmp.Or(c.s.ports[port], old.memory)
+	if port := (portKey{cl.Service, cl.Port}); old.auto && c.s.ports[port] == nil {
+		c.s.ports[port] = old.memory
 	}
 
 	for _, d := range old.choices {
-		c.kept[d.cluster.Name].reuse(d.balancer)
+		c.reused[d.balancer] = true
 	}
 
 	return old, nil
 }
 
-// canReuse reports whether a route depends only on clusters that were kept, through one balancer for each destination. Routes that also
-// have a guard, failover, roles or a fallback are rare, and are compiled again.
+// canReuse reports whether a route's dependencies and its source's certificate are unchanged. Guarded routes are compiled again.
 func (c *routeCompiler) canReuse(route *upstreamRoute) bool {
 	changedProtocol := route.cluster.Protocol == catalog.ProtocolTCP && !route.httpUntil.IsZero() // see keepHTTP
-	if c.kept[route.cluster.Name] == nil || route.guard != nil || changedProtocol || c.s.leaves[route.source] != c.before.leaves[route.source] {
+	if c.reused == nil || route.dependencies == nil || route.guard != nil || changedProtocol {
 		return false
 	}
 
+	return !slices.ContainsFunc(route.dependencies, func(name string) bool { return c.changed[name] }) &&
+		c.s.leaves[route.source] == c.before.leaves[route.source]
+}
+
+// dependencies returns the names of the clusters that a route was compiled from, if it has one balancer for each destination. For the
+// rare routes with failover, roles or a fallback, it returns nil, and they are never reused.
+func (c *routeCompiler) dependencies(route *upstreamRoute) []string {
 	for _, d := range route.choices {
 		if d.failover != nil || len(d.cluster.LastResort) > 0 || d.sessions != nil {
-			return false
+			return nil
 		}
 	}
 
-	return !slices.ContainsFunc(route.router.Targets, func(target traffic.Target) bool {
-		name := route.cluster.ClusterOf(target)
-		return c.kept[name] == nil || c.clusters[name].Roles != nil
-	})
+	names := []string{route.cluster.Name}
+
+	for _, target := range route.router.Targets {
+		cl := c.cluster(route.cluster.ClusterOf(target))
+		if cl == nil || cl.Roles != nil {
+			return nil
+		}
+
+		if cl.Name != route.cluster.Name {
+			names = append(names, cl.Name)
+		}
+	}
+
+	return names
 }

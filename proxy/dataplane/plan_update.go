@@ -63,7 +63,7 @@ func (u Updater) patch(plan proxy.Config, changed []proxy.Cluster, keys []*ca.Le
 
 	for i := range next.config.Clusters {
 		cluster := &next.config.Clusters[i]
-		if cluster.Roles != nil && !reflect.DeepEqual(cluster, before.clusterSpecs[cluster.Name]) {
+		if cluster.Roles != nil && !reflect.DeepEqual(cluster, before.clusterSpec(cluster.Name)) {
 			return false // a role probe has a new result
 		}
 	}
@@ -109,12 +109,10 @@ func (u Updater) patchRoutes(next, before *snapshot, changed []proxy.Cluster) bo
 	next.replaced = make(chan struct{})
 	next.upstreams = maps.Clone(before.upstreams)
 	next.clusters = maps.Clone(before.clusters)
-	next.clusterSpecs = maps.Clone(before.clusterSpecs)
-	next.breakers = maps.Clone(before.breakers)
 	next.ports = maps.Clone(before.ports)
 	next.priorities = maps.Clone(before.priorities)
 
-	c := routeCompiler{plane: u.Plane, s: next, before: before, clusters: next.clusterSpecs}
+	c := routeCompiler{plane: u.Plane, s: next, before: before}
 	for _, cluster := range changed {
 		c.addCluster(cluster)
 	}
@@ -126,7 +124,7 @@ func (u Updater) patchRoutes(next, before *snapshot, changed []proxy.Cluster) bo
 			continue
 		}
 
-		route, err := c.route(old.source, c.clusters[old.cluster.Name])
+		route, err := c.route(old.source, c.cluster(old.cluster.Name))
 		if err != nil || old.forHTTP != nil {
 			return false
 		}

@@ -308,6 +308,34 @@ func TestUpdatesRecompileOnlyWhatChanged(t *testing.T) {
 	}
 }
 
+// The feed sorts clusters by name, but the updater must not depend on that.
+func TestReorderedPlansEqualFullRebuilds(t *testing.T) {
+	var incremental, rebuilt dataplane.SnapshotPrinter
+
+	initial := callersPlan(newAuthority(t, trustDomain).bundle(t), 2, 3, 2)
+	r := rand.New(rand.NewPCG(1, 0))
+	config, pipeline, reference := initial, planPipeline{plane: newUnstartedPlane()}, newUnstartedPlane()
+
+	for step := range 300 {
+		next := mutatePlan(r, config, initial)
+		if next.Validate() != nil {
+			continue
+		}
+
+		config = next
+		i, j := r.IntN(len(config.Clusters)), r.IntN(len(config.Clusters))
+		config.Clusters[i], config.Clusters[j] = config.Clusters[j], config.Clusters[i]
+
+		pipeline.received.Config = config
+		pipeline.apply(t, delta.Change{})
+		check.Must(reference.Apply(t.Context(), config, nil, nil))
+
+		if want, got := rebuilt.Describe(reference), incremental.Describe(pipeline.plane); !slices.Equal(want, got) {
+			t.Fatalf("step %d: snapshot (-full +incremental):\n%s", step, cmp.Diff(want, got))
+		}
+	}
+}
+
 // BenchmarkPlanUpdate measures the agent's and the proxy's side together, on a host where 20 services each call 10 × 20 instances.
 func BenchmarkPlanUpdate(b *testing.B) {
 	config := callersPlan(newAuthority(b, trustDomain).bundle(b), 20, 10, 20)

@@ -118,9 +118,10 @@ func (r *reclaimer) reclaimAll(ctx context.Context, all []*connection, now time.
 // clustersNearLimit returns the clusters whose circuit breakers are about to reject calls.
 func (s *snapshot) clustersNearLimit() map[string]bool {
 	nearLimit := map[string]bool{}
-	for key, breaker := range s.breakers {
+	for name, cluster := range s.clusters {
+		breaker := &cluster.breaker
 		if 5*breaker.sessions.Load() >= 4*int64(breaker.limits.Connections) || 5*breaker.requests.Load() >= 4*int64(breaker.perInstance) {
-			nearLimit[key.Cluster] = true
+			nearLimit[name] = true
 		}
 	}
 

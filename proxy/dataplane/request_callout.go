@@ -42,7 +42,7 @@ func (c *routeCompiler) remote(in *inboundRoute, spec traffic.Remote, usual time
 		r.app = c.s.compileApp(c.before, &c.plane.appDialer, proxy.Inbound{Local: spec.Address, Network: in.Network, Protocol: catalog.ProtocolGRPC}, appdial.SeedNames(in.Inbound))
 		return r, nil
 	}
-	cl := c.clusters[name]
+	cl := c.cluster(name)
 	if cl == nil {
 		return r, nil
 	}

@@ -6,8 +6,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-
-	"github.com/meshd/meshd/proxy/balance"
 )
 
 // warnInterval is the minimum interval between warnings about a nearly exhausted limit.
@@ -15,12 +13,13 @@ const warnInterval = time.Hour
 
 // warnOfLimits logs the limits that have reached 80% since the last call.
 func (t *telemetry) warnOfLimits(ctx context.Context, now time.Time) {
-	for key, b := range t.plan.current().breakers {
+	for name, cluster := range t.plan.current().clusters {
+		b := cluster.breaker.load
 		b.nearLimit.Range(func(limit, value any) bool {
 			if logged, ok := value.(time.Time); !ok {
 				b.nearLimit.Store(limit, now)
 				t.log.LogAttrs(ctx, slog.LevelWarn, "upstream is at 80% of a circuit breaker limit; calls over the limit will be rejected",
-					upstreamAttr(key.Cluster), slog.Any("limit", limit))
+					upstreamAttr(name), slog.Any("limit", limit))
 			} else if now.Sub(logged) > warnInterval {
 				b.nearLimit.Delete(limit)
 			}
@@ -59,7 +58,7 @@ func (c *limitCollector) Collect(out chan<- prometheus.Metric) {
 		}
 	}
 	for labels, e := range busiest {
-		b := s.breakers[balance.Key{Generation: e.key.Generation, Cluster: e.key.Cluster}]
+		b := s.breaker(e.key.Generation, e.key.Cluster)
 		emit := func(name string, used int64, limit int) {
 			out <- prometheus.MustNewConstMetric(c.used, prometheus.GaugeValue, float64(used), labels[0], labels[1], labels[2], name)
 			out <- prometheus.MustNewConstMetric(c.limit, prometheus.GaugeValue, float64(limit), labels[0], labels[1], labels[2], name)

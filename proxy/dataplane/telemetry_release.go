@@ -41,7 +41,7 @@ func (s *snapshot) plannedServices() metrics.Planned {
 	}
 
 	addCluster := func(source spiffe.ID, name string) {
-		if cluster := s.clusterSpecs[name]; cluster != nil {
+		if cluster := s.clusterSpec(name); cluster != nil {
 			addUpstream(source, cluster.Service)
 		}
 	}
