@@ -91,6 +91,25 @@ func (d *DiskCache) SavePlan(parts []proxy.Part) error {
 // SaveKeys replaces the keys. It returns once they are on the disk.
 func (d *DiskCache) SaveKeys(keys []Key) error { return save(d, keysFile, keys) }
 
+// saveEncodedKeys is SaveKeys for keys that are already JSON.
+func (d *DiskCache) saveEncodedKeys(keys [][]byte) error {
+	size := len("[]")
+	for _, key := range keys {
+		size += len(key) + len(",")
+	}
+
+	body := append(make([]byte, 0, size), '[')
+	for i, key := range keys {
+		if i > 0 {
+			body = append(body, ',')
+		}
+		body = append(body, key...)
+	}
+
+	_, err := d.replace(keysFile, append(body, ']'))
+	return err
+}
+
 func (d *DiskCache) path(name string) string { return filepath.Join(d.dir, name) }
 
 func save[T any](d *DiskCache, name string, content []T) error {
@@ -100,12 +119,17 @@ func save[T any](d *DiskCache, name string, content []T) error {
 
 // write replaces a file, and returns its bytes.
 func write[T any](d *DiskCache, name string, content []T) ([]byte, error) {
-	if d.released.Load() {
-		return nil, nil
-	}
 	body, err := json.Marshal(content)
 	if err != nil {
 		return nil, fmt.Errorf("save %s: %w", d.path(name), err)
+	}
+	return d.replace(name, body)
+}
+
+// replace is write for content that is already JSON.
+func (d *DiskCache) replace(name string, body []byte) ([]byte, error) {
+	if d.released.Load() {
+		return nil, nil
 	}
 	data := statefile.Seal(cacheMagic, body)
 	if err := system.WriteFile(d.path(name), data, 0o600); err != nil {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -141,8 +142,9 @@ type Client struct {
 }
 
 type clientKey struct {
-	key  Key
-	leaf *ca.Leaf
+	leaf    *ca.Leaf
+	hash    string
+	encoded []byte // the Key as JSON, so that a save encodes only new keys
 }
 
 // clientSocket is a listening socket. own says that the agent did not pass it.
@@ -354,7 +356,7 @@ func (c *Client) attached(ctx context.Context, conn *conn) {
 		hello.Parts[p.Key()] = p.Hash
 	}
 	for id, k := range c.keys {
-		hello.Keys[id.String()] = k.key.hash()
+		hello.Keys[id.String()] = k.hash
 	}
 	c.write(ctx, Frame{Hello: &hello})
 	c.mu.Lock()
@@ -490,7 +492,12 @@ func (c *Client) takeKeys(k *Keys) error {
 			errs = append(errs, err)
 			continue
 		}
-		c.keys[one.ID] = clientKey{key: one, leaf: leaf}
+		encoded, err := json.Marshal(one)
+		if err != nil {
+			errs = append(errs, fmt.Errorf("encode the key for %s: %w", one.ID, err))
+			continue
+		}
+		c.keys[one.ID] = clientKey{leaf: leaf, hash: one.hash(), encoded: encoded}
 	}
 	for _, id := range k.Drop {
 		delete(c.keys, id)
@@ -523,11 +530,11 @@ func (c *Client) saveKeys(ctx context.Context) {
 	if c.cfg.Cache == nil || c.now() == Draining {
 		return
 	}
-	keys := make([]Key, 0, len(c.keys))
+	keys := make([][]byte, 0, len(c.keys))
 	for _, k := range c.keys {
-		keys = append(keys, k.key)
+		keys = append(keys, k.encoded)
 	}
-	if err := c.cfg.Cache.SaveKeys(keys); err != nil {
+	if err := c.cfg.Cache.saveEncodedKeys(keys); err != nil {
 		c.cfg.Log.LogAttrs(ctx, slog.LevelError, "keys are in use but could not be saved to disk", slog.Any("error", err))
 	}
 }

@@ -88,7 +88,7 @@ func (c *Client) accept(ctx context.Context, h Handler, plan delta.Plan, change 
 
 	c.parts, c.config, c.running, c.cached = plan.Parts, plan.Config, true, nil
 	c.loadShares()
-	c.dropOwnSockets(ctx, plan.Config)
+	c.dropOwnSockets(ctx)
 
 	return res, nil
 }

@@ -76,15 +76,11 @@ func (c *Client) openMissing(ctx context.Context, cfg proxy.Config) bool {
 }
 
 // dropOwnSockets closes the sockets that the plan does not name, unless the agent passed them.
-func (c *Client) dropOwnSockets(ctx context.Context, cfg proxy.Config) {
-	named := make(map[string]bool, len(cfg.Listeners))
-	for _, l := range cfg.Listeners {
-		named[l.Name] = true
-	}
+func (c *Client) dropOwnSockets(ctx context.Context) {
 	var gone []string
 	for name, s := range c.sockets {
-		if s.own && !named[name] {
-			if slices.ContainsFunc(cfg.Listeners, func(l proxy.Listener) bool { return listen.BoundTo(s.file, l.Address) }) {
+		if s.own && !c.usesAny([]string{name}) {
+			if slices.ContainsFunc(c.config.Listeners, func(l proxy.Listener) bool { return listen.BoundTo(s.file, l.Address) }) {
 				_ = s.file.Close() // the agent has given it to another listener, which still needs the path of a Unix socket
 			} else {
 				listen.Remove(s.file)
