@@ -1,10 +1,12 @@
 package dataplane
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 )
 
 // SnapshotPrinter describes the successive snapshots of one plane. It numbers stateful objects as it first sees them, so two planes have
@@ -104,6 +106,14 @@ func (sp *SnapshotPrinter) addDestination(s *snapshot, d *destination) {
 	if d.lastResort != nil {
 		sp.addDestination(s, d.lastResort.to)
 	}
+}
+
+// SweepRecompiles runs a sweep at a given time, and reports whether it replaced the snapshot.
+func SweepRecompiles(ctx context.Context, p *Plane, now time.Time) bool {
+	before := p.plan.current()
+	p.sweep(ctx, now)
+
+	return p.plan.current() != before
 }
 
 // CompiledRoute returns the identities of a listener's route and of its first balancer.

@@ -306,6 +306,14 @@ func TestUpdatesRecompileOnlyWhatChanged(t *testing.T) {
 	if _, got := dataplane.CompiledRoute(pipeline.plane, unrelated); got != balancer {
 		t.Error("removing a listener rebuilt an unrelated balancer")
 	}
+
+	config.Inbounds = nil
+	pipeline.send(t, config)
+
+	recompiled := dataplane.SweepRecompiles(t.Context(), pipeline.plane, time.Now().Add(5*time.Second))
+	if got, _ := dataplane.CompiledRoute(pipeline.plane, unrelated); !recompiled || got != route {
+		t.Errorf("closing a removed port: recompiled %v, kept an unrelated route %v; want both", recompiled, got == route)
+	}
 }
 
 // The feed sorts clusters by name, but the updater must not depend on that.

@@ -313,11 +313,13 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 
 	aged := s.ageDepartures(now, p.lateCalls)
 	swapChanged := !slices.Equal(s.swappedPorts, p.swap.UsablePorts(&s.config))
-	if !aged && !swapChanged && !s.pendingOverdue(now) && !s.stale(now) {
+	mode := compileChanges
+	if s.stale(now) {
+		mode = compileAll // replaces the pools whose peers' certificates expire soon
+	} else if !aged && !swapChanged && !s.pendingOverdue(now) {
 		return
 	}
-	// Recompile the same plan. This also replaces the pools whose peers' certificates expire soon.
-	next, err := p.compile(s.config, slices.Collect(maps.Values(s.leaves)), s, compileAll) //nolint:contextcheck // as in Apply
+	next, err := p.compile(s.config, slices.Collect(maps.Values(s.leaves)), s, mode) //nolint:contextcheck // as in Apply
 	if err != nil {
 		p.log.LogAttrs(ctx, slog.LevelError, "cannot recompile the proxy configuration", slog.Any("error", err))
 		return
