@@ -26,7 +26,7 @@ func (r *report) tables() []harness.Table {
 			"CPU time for two hops with mutual TLS. Each Redis connection keeps one `GET` of 100 B in flight to a single real server. "+
 				"A new connection fetches 100 B from one of five instances. "+
 				"By default, each session has a dedicated connection between the hops, as with HAProxy and Envoy. "+
-				"In *multiplexed* rows, the service sets [`multiplex = true`](reference/connections.md#multiplexing), which compares with Envoy-h2's HTTP/2 tunnels. "+
+				"In *multiplexed* rows, the service sets [`multiplex = true`](reference/traffic.md#multiplexing), which compares with Envoy-h2's HTTP/2 tunnels. "+
 				"Every proxy gets the same warm-up:\n\n"+
 				"- *Warm* connections follow others that have just closed.\n"+
 				"- *Cold* connections and *bursts* are measured once a link exists. "+

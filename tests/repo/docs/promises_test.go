@@ -13,12 +13,12 @@ import (
 
 const promisesFile = "testdata/outage-promises.txt"
 
-// TestOutagePromises checks that every statement in the outage guide and its reference names the tests that prove it, and that those tests exist.
+// TestOutagePromises checks that every statement in the outage guide and in the outage sections of its reference names the tests that prove it, and that those tests exist.
 func TestOutagePromises(t *testing.T) {
 	t.Parallel()
 
 	guide := string(check.Must(os.ReadFile("../../../docs/guide/outage.md")))
-	rules := string(check.Must(os.ReadFile("../../../docs/reference/outages.md")))
+	rules, _, _ := strings.Cut(string(check.Must(os.ReadFile("../../../docs/reference/failures.md"))), "\n## Waiting for an instance\n")
 	unproven := slices.Concat(statementsIn(guide), statementsIn(rules))
 	sources := map[string]string{}
 
