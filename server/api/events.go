@@ -22,7 +22,8 @@ func eventParameters() []parameter {
 	return []parameter{
 		windowStart, windowEnd,
 		{"service", "Filter by source or destination: SERVICE, NAMESPACE/SERVICE or NAMESPACE/*", text},
-		{"dependencies", "Also include the events of everything that the service calls, directly or through other services", boolean},
+		{"dependencies", "Also include the events of everything that the service calls, directly or through other services. " +
+			"This covers calls since a day before the time range, and a new one can take a minute to count", boolean},
 		{"kind", "Filter by event kind: " + strings.Join(client.TimelineKinds(), ", "), text},
 		{"limit", "Maximum number of events (default 100)", integer(1, 0)},
 	}

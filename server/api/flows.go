@@ -19,11 +19,14 @@ var (
 
 func windowParameters() []parameter {
 	return append(flowParameters("src", "dst"), windowStart, windowEnd,
-		parameter{"by", "Group by edge (the default), service, call, endpoint, status, instance, site, time or cut", text},
+		parameter{"by", "Group by edge (the default), service, call, endpoint, status, instance, site, time or cut. " +
+			"For the destination, call and endpoint require service:tap, and instance requires service:read. With site, gateway:read also " +
+			"grants a gateway's rows. The status, method and path filters don't work with instance, site or cut", text},
 		parameter{"status", "Include only requests with this status code, such as 401, or class, such as 5xx", text},
 		parameter{"method", "Include only requests with this HTTP method. Requires service:tap", text},
 		parameter{"path", "Include only requests whose path template has this prefix. Requires service:tap", text},
-		parameter{"step", "Minimum step size for by=time", text},
+		parameter{"step", "Minimum step size for by=time (default: a sixtieth of the range). A response has at most about 360 steps. " +
+			"With by=instance, setting it returns a flow for each instance and step that had traffic", text},
 		parameter{"callers", "Include only traffic recorded by the callers' proxies", boolean},
 		parameter{"observed", "Include only calls whose outcome would change if intentions in observe mode were enforced", boolean},
 		parameter{"sort", "Sort by calls (the default), errors, latency or last", text},

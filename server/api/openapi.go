@@ -41,6 +41,16 @@ func (a *API) openAPI(*call) (any, error) {
 		}
 		paths[r.pattern][strings.ToLower(r.method)] = s.describe(r, failure)
 	}
+	// An Item's status is raw JSON, so no route refers to these types. They come last, so that they can't take a released schema's name.
+	for _, status := range []any{
+		client.NodeStatus{}, client.ServiceStatus{}, client.InstanceStatus{}, client.GatewayStatus{}, client.JWTProviderStatus{}, client.SetStatus{},
+		traffic.RouteStatus{}, traffic.RolloutStatus{}, catalog.FederationStatus{},
+	} {
+		s.of(reflect.TypeOf(status))
+	}
+	if err := s.addDescriptions(); err != nil {
+		return nil, err
+	}
 	return object{
 		"openapi": "3.1.0",
 		"info":    object{"title": "meshd", "version": a.cfg.Info.Version, "description": "The HTTP API of a meshd server."},

@@ -50,6 +50,14 @@ func TestOpenAPIHasEveryRoute(t *testing.T) {
 	if role := doc.Components.Schemas["Role"].Properties; role["policies"] == nil {
 		t.Errorf("the released schema Role now describes another type: %s", role)
 	}
+	for _, schema := range []string{"DirectCall", "IgnoredCall"} {
+		if fields := doc.Components.Schemas[schema].Properties; !strings.Contains(string(fields["routed"]), `"description"`) {
+			t.Errorf("%s doesn't describe routed: %s", schema, fields["routed"])
+		}
+	}
+	if kind := doc.Components.Schemas["Ref"].Properties["kind"]; string(kind) != `{"type":"string"}` {
+		t.Errorf("a field without a description got another field's: %s", kind)
+	}
 	routes, ids := 0, map[string]bool{}
 	for _, r := range w.api.Routes() {
 		routes++
