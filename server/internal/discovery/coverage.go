@@ -26,7 +26,7 @@ type census struct {
 	called    map[catalog.Name]bool
 }
 
-// coverage computes the figure that docs/reference/api.md defines.
+// coverage computes the figure that docs/reference/adoption.md defines.
 func (g *Graph) coverage(reader Reader, workloads []client.DiscoveredWorkload) client.Coverage {
 	c := census{
 		reader: reader, exposures: map[catalog.Name]exposure{},

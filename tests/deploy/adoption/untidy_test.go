@@ -97,7 +97,7 @@ func (s *untidySite) enforceStore(t *testing.T) {
 	s.run(t, "db2", "meshd service accept --yes store")
 	s.run(t, "app", "meshd service accept --yes web jobs")
 
-	// This is the rule in docs/reference/networking.md.
+	// This is the rule in docs/reference/adoption.md.
 	s.run(t, "app", "ufw prepend allow out to 127.0.0.1 port 15100:16123 proto tcp")
 
 	s.run(t, "ops", "meshctl adopt store --to routed --yes --watch 5s")

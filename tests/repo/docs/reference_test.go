@@ -25,6 +25,7 @@ var kindPages = map[client.Kind][]string{
 	client.KindRoute:         {"traffic.md"},
 	client.KindRollout:       {"rollouts.md"},
 	client.KindGateway:       {"gateways.md", "traffic.md"},
+	client.KindAdoption:      {"adoption.md"},
 	client.KindPolicy:        {"access.md"},
 	client.KindRole:          {"access.md"},
 	client.KindJoinRule:      {"joining.md"},
