@@ -43,8 +43,15 @@ func (a *API) openAPI(*call) (any, error) {
 	}
 	// An Item's status is raw JSON, so no route refers to these types. They come last, so that they can't take a released schema's name.
 	for _, status := range []any{
-		client.NodeStatus{}, client.ServiceStatus{}, client.InstanceStatus{}, client.GatewayStatus{}, client.JWTProviderStatus{}, client.SetStatus{},
-		traffic.RouteStatus{}, traffic.RolloutStatus{}, catalog.FederationStatus{},
+		client.NodeStatus{},
+		client.ServiceStatus{},
+		client.InstanceStatus{},
+		client.GatewayStatus{},
+		client.JWTProviderStatus{},
+		client.SetStatus{},
+		traffic.RouteStatus{},
+		traffic.RolloutStatus{},
+		catalog.FederationStatus{},
 	} {
 		s.of(reflect.TypeOf(status))
 	}
