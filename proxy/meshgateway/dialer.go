@@ -36,6 +36,7 @@ type dialer struct {
 	notBefore    time.Time
 
 	lastAttempt, lastSuccess time.Time
+	heard                    time.Time // when one of its links was last pinged or used
 }
 
 // linkPool counts the links of one direction that are idle, or being dialed.
@@ -119,9 +120,19 @@ func (l *link) dial(ctx context.Context) {
 
 	// Links that fail together count as one failure. A timeout has been a pause already, and calls fail until the next success.
 	if now := time.Now(); now.After(d.notBefore) && !timedOut {
-		d.pause = retry.Double(d.pause, firstPause, maxPause)
-		d.notBefore = now.Add(retry.EqualJitter(d.pause))
+		d.backOff(now)
 	}
+}
+
+// backOff delays the next attempt. The delay grows only once the address has gone silent, because a load balancer keeps sending some
+// attempts to a closed port until its health check fails, which can take minutes.
+func (d *dialer) backOff(now time.Time) {
+	if now.Sub(d.heard) <= linkTimeout {
+		d.pause = 0
+	}
+
+	d.pause = retry.Double(d.pause, firstPause, maxPause)
+	d.notBefore = now.Add(retry.EqualJitter(d.pause))
 }
 
 func (l *link) connect(ctx context.Context) (cs tls.ConnectionState, err error) {

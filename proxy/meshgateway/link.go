@@ -118,7 +118,7 @@ func (l *link) alive(roundTrip time.Duration) bool {
 	if l.dialer == nil {
 		return true
 	}
-	if l.dialer.pause = 0; l.linkPool().spare > l.linkPool().wanted {
+	if l.dialer.heard = l.heard; l.linkPool().spare > l.linkPool().wanted {
 		l.uncount()
 	}
 	return l.counted
@@ -135,6 +135,7 @@ func (l *link) use(waiting int) error {
 	default:
 	}
 	if l.busy = true; l.dialer != nil {
+		l.dialer.heard = time.Now()
 		l.linkPool().demand(waiting)
 		l.uncount()
 	}
