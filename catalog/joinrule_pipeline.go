@@ -8,6 +8,9 @@ import (
 	"strings"
 )
 
+// childPipeline is the pipeline_source of every GitLab child pipeline.
+const childPipeline = "parent_pipeline"
+
 // A ciSystem describes the identity tokens of a CI system.
 type ciSystem struct {
 	// hosts matches the hostnames of the hosted service's issuers.
@@ -133,11 +136,36 @@ func (r JoinRule) AdmitPipeline(claims Claims) error {
 		}
 
 		for _, trigger := range claims[system.trigger] {
+			if trigger == childPipeline {
+				if err := r.admitChild(claims); err != nil {
+					return err
+				}
+			}
+
 			if r.Match[system.trigger] == "" && !slices.Contains(system.trustedTriggers, trigger) {
 				return fmt.Errorf("claim %s is %q, so the job might run code from a pull request or a fork: "+
 					"to allow it, use a separate rule with match.%[1]s", system.trigger, trigger)
 			}
 		}
+	}
+
+	return nil
+}
+
+// admitChild returns an error unless the rule admits a GitLab child pipeline. Its token doesn't say what started the
+// parent, so only ref_protected distinguishes a push from a merge request whose branch has the same name.
+func (r JoinRule) admitChild(claims Claims) error {
+	const unknown = "the job is in a child pipeline, which a merge request might have started"
+
+	protected := slices.Contains(claims["ref_protected"], "true")
+
+	switch source := r.Match["pipeline_source"]; {
+	case source == "":
+		return fmt.Errorf("%s: to allow it on a protected ref, use a separate rule with match.pipeline_source = %q",
+			unknown, childPipeline)
+	case source == childPipeline && r.Match["ref_protected"] == "" && !protected:
+		return fmt.Errorf("%s, and its ref isn't protected: protect the ref, or use a separate, read-only rule "+
+			"with match.ref_protected = \"false\"", unknown)
 	}
 
 	return nil

@@ -84,6 +84,7 @@ func TestAdmitPipeline(t *testing.T) {
 		github = "repository_id=74 ref=refs/heads/main"
 		gitlab = "project_id=20 ref_path=refs/heads/main"
 		byName = "repository=acme/shop ref=refs/heads/main"
+		child  = gitlab + " pipeline_source=parent_pipeline"
 	)
 
 	for _, row := range []struct{ match, claims, want string }{
@@ -96,7 +97,12 @@ func TestAdmitPipeline(t *testing.T) {
 		{github + " event_name=pull_request", github + " event_name=pull_request_target", "claim event_name"},
 		{gitlab, gitlab + " pipeline_source=push", ""},
 		{gitlab, gitlab + " pipeline_source=merge_request_event", "match.pipeline_source"},
-		{gitlab, gitlab + " pipeline_source=parent_pipeline", "match.pipeline_source"},
+		{gitlab, child + " ref_protected=true", "match.pipeline_source"},
+		{child, child + " ref_protected=true", ""},
+		{child, child + " ref_protected=false", "isn't protected"},
+		{child, child, "isn't protected"},
+		{child + " ref_protected=false", child + " ref_protected=false", ""},
+		{gitlab + " pipeline_source=*", child + " ref_protected=false", ""},
 		{gitlab, "project_id=21 job_project_id=20 ref_path=refs/heads/main", "claim project_id"},
 		{gitlab, "project_id=20 ref=main ref_path=refs/tags/main", "claim ref_path"},
 		{byName, byName, ""},

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -95,6 +96,23 @@ func TestPipelineLoginRejections(t *testing.T) {
 	p.audited("the rejected pipeline", func(r client.AuditRecord) bool {
 		return r.Outcome == client.AuditDenied && strings.Contains(r.Detail, "acme/shop refs/heads/topic run 1238")
 	})
+}
+
+// GitLab can list up to 200 groups in a token.
+func TestPipelineLoginWithLargeToken(t *testing.T) {
+	t.Parallel()
+	p := newPipelines(t)
+	p.put(p.rule("deploy", "admin"))
+
+	logIn := func(pathLength int) error {
+		groups := slices.Repeat([]string{strings.Repeat("g", pathLength)}, 200)
+		_, err := p.logIn("deploy", p.issuer.JWT(attesttest.GitHubClaims(time.Now()).With("groups_direct", groups)))
+
+		return err
+	}
+
+	p.ok(logIn(100))
+	p.wantError(logIn(200), "the identity token exceeds 32 KiB")
 }
 
 func TestPipelineCannotExtendItsAccess(t *testing.T) {

@@ -353,7 +353,7 @@ func (a *API) routes() []route {
 			summary: "Exchange the OIDC provider's code for an API token", body: client.LoginGrant{}, answer: client.Login{}, errors: absent, limit: maxLogin,
 		}},
 		{http.MethodPost, "/v1/login/workload", acl.Read, acl.Login, nil, workloadLogins{a}.login, operation{
-			summary: "Exchange a Nomad or CI identity for an API token", body: client.WorkloadLogin{}, answer: client.NewToken{}, limit: maxLogin,
+			summary: "Exchange a Nomad or CI identity for an API token", body: client.WorkloadLogin{}, answer: client.NewToken{}, limit: maxWorkloadLogin,
 		}},
 		{http.MethodPost, "/v1/logout", acl.Write, acl.Self, nil, a.logout, operation{
 			summary: "End the caller's login session", answer: client.Token{}, errors: []client.Code{client.CodeConflict},

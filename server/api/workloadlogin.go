@@ -20,11 +20,21 @@ import (
 // response is lost or its client restarts.
 const maxWorkloadTokens = 4
 
+// maxWorkloadLogin is the maximum request size in bytes. It has room for the largest token that package attest accepts, because
+// GitLab can list 200 groups in one.
+const maxWorkloadLogin = attest.MaxDocument + 1<<10
+
 // workloadLogins exchanges Nomad workload identities and CI jobs' identity tokens for API tokens.
 type workloadLogins struct{ api *API }
 
 func (l workloadLogins) login(c *call) (any, error) {
 	req, err := body[client.WorkloadLogin](c, "login")
+	if client.CodeOf(err) == client.CodeTooLarge {
+		return nil, &client.Error{
+			Code: client.CodeTooLarge, Message: fmt.Sprintf("the identity token exceeds %d KiB", attest.MaxDocument>>10),
+			Next: "configure its issuer to send fewer claims, such as GitLab's groups_direct",
+		}
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -64,7 +64,7 @@ func (all Regions) Named(region string) (Region, bool) {
 // ECS asks STS who signed document, a JSON-encoded sts.Call.
 func (c *Checker) ECS(ctx context.Context, rule catalog.ECSProof, regions Regions, document string, challenge ca.Challenge) (Verified, error) {
 	var call sts.Call
-	if len(document) > maxDocument || json.Unmarshal([]byte(document), &call) != nil || !call.WellFormed() {
+	if len(document) > MaxDocument || json.Unmarshal([]byte(document), &call) != nil || !call.WellFormed() {
 		return Verified{}, errors.New("the proof is not a signed STS request")
 	}
 	region, ok := regions.Named(call.Region)
@@ -110,7 +110,7 @@ func (r Region) caller(ctx context.Context, call sts.Call, challenge ca.Challeng
 		ARN  string `xml:"GetCallerIdentityResult>Arn"`
 		Code string `xml:"Error>Code"`
 	}
-	err = xml.NewDecoder(io.LimitReader(resp.Body, maxDocument)).Decode(&answer)
+	err = xml.NewDecoder(io.LimitReader(resp.Body, MaxDocument)).Decode(&answer)
 	switch {
 	case err == nil && resp.StatusCode == http.StatusOK && answer.ARN != "":
 		return answer.ARN, nil

@@ -39,8 +39,8 @@ var algorithms = []jose.SignatureAlgorithm{
 
 // payload returns the claims of a token that was signed with a key of the issuer.
 func (c *Checker) payload(ctx context.Context, from source, token string) ([]byte, error) {
-	if len(token) > maxDocument {
-		return nil, fmt.Errorf("the token is too large: %d bytes, the limit is %d", len(token), maxDocument)
+	if len(token) > MaxDocument {
+		return nil, fmt.Errorf("the token is too large: %d bytes, the limit is %d", len(token), MaxDocument)
 	}
 	signed, err := jose.ParseSignedCompact(strings.TrimSpace(token), algorithms)
 	if err != nil {

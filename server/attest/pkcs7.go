@@ -15,15 +15,15 @@ import (
 )
 
 const (
-	// maxDocument limits the input that an unauthenticated client can make a server parse. Cloud identity documents are 2 to 5 KiB.
-	maxDocument = 32 << 10
+	// MaxDocument limits the input that an unauthenticated client can make a server parse. Cloud identity documents are 2 to 5 KiB.
+	MaxDocument = 32 << 10
 	maxNesting  = 24
 )
 
 // parseSigned parses a base64 PKCS #7 message that has one signature with a secure algorithm. It doesn't verify the signature.
 func parseSigned(text string) (*pkcs7.PKCS7, error) {
-	if len(text) > maxDocument {
-		return nil, fmt.Errorf("the identity document is too large: %d bytes, the limit is %d", len(text), maxDocument)
+	if len(text) > MaxDocument {
+		return nil, fmt.Errorf("the identity document is too large: %d bytes, the limit is %d", len(text), MaxDocument)
 	}
 	data, err := base64.StdEncoding.DecodeString(text)
 	if rest, ok := skipValue(data, 0); err != nil || !ok || len(rest) > 0 {

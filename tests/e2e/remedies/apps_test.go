@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -161,12 +162,21 @@ func (s *scenario) cert(args []string) {
 }
 
 // jwt is a stand-in for the issuer https://issuer.test. It puts its keys in jwks.json and $jwks, and a token in host.jwt and $TOKEN.
-func (s *scenario) jwt([]string) {
+// Each argument names a file of JSON claims, which it adds to a further token in FILE.jwt.
+func (s *scenario) jwt(files []string) {
 	signer := attesttest.NewSigner("key-1", nil)
-	token := signer.JWT(attesttest.Claims{
+	claims := attesttest.Claims{
 		"iss": "https://issuer.test", "aud": "mesh", "sub": "a", "iat": time.Now().Unix(), "exp": time.Now().Add(time.Hour).Unix(),
 		"repository_id": "74", "ref": "refs/heads/main",
-	})
+	}
+
+	for _, file := range files {
+		extended := maps.Clone(claims)
+		s.Check(json.Unmarshal([]byte(s.ReadFile(file)), &extended))
+		s.write(file+".jwt", []byte(signer.JWT(extended)))
+	}
+
+	token := signer.JWT(claims)
 	s.write("jwks.json", []byte(signer.JWKS()))
 	s.write("host.jwt", []byte(token))
 	s.Setenv("jwks", strconv.Quote(signer.JWKS()))
