@@ -25,7 +25,7 @@ package_version=$(cmd/packaging/package-version.sh semver "$version")
 stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT
 rm -rf "$out"
-mkdir -p "$out" "$stage"/{files,common/{man,units}}
+mkdir -p "$out" "$stage"/{files,common/{man,units,observability}}
 
 build() { # build ARCH DIR PROGRAM...
 	GOARCH=$1 go build -trimpath -buildvcs=false -ldflags "-s -w -X main.version=$version" -o "$2/" "${@:3}"
@@ -57,6 +57,7 @@ for unit in cmd/*/systemd/*.service; do
 done
 gzip -n9 "$stage"/common/man/*
 cp -r cmd/packaging/examples "$stage/common/"
+cp docs/observability/{prometheus.yml,alerts.yml,dashboard.json} "$stage/common/observability/"
 cp -r cmd/packaging/scripts "$stage/"
 cp LICENSE cmd/*/systemd/*.{sysusers,tmpfiles,needrestart} cmd/packaging/*.logrotate "$stage/files/"
 chmod -R u=rwX,go=rX "$stage"

@@ -33,6 +33,9 @@ contents:
   - { src: "${STAGE}/common/meshctl.zsh", dst: /usr/share/zsh/site-functions/_meshctl, packager: rpm }
   - { src: "${STAGE}/common/meshctl.zsh", dst: /usr/share/zsh/site-functions/_meshctl, packager: apk }
   - { src: "${STAGE}/files/LICENSE", dst: /usr/share/doc/meshd/copyright }
+  # Not in /usr/share/doc, which minimal images don't install.
+  - { src: "${STAGE}/common/observability/", dst: /usr/share/meshd/observability/, type: tree }
+  - { dst: /usr/share/meshd, type: dir, file_info: { mode: 0755 }, packager: rpm }
   - { src: "${STAGE}/common/units/", dst: /usr/lib/systemd/system/, type: tree }
   - { src: "${STAGE}/files/meshd.sysusers", dst: /usr/lib/sysusers.d/meshd.conf }
   - { src: "${STAGE}/files/mesh-proxy.sysusers", dst: /usr/lib/sysusers.d/mesh-proxy.conf }

@@ -30,6 +30,7 @@ func rpm(t *testing.T, first, second string) {
 
 	d.Must(command + "--install /mnt/" + filepath.Base(older))
 	hasOverride(t, d)
+	hasPrometheusFiles(t, d, installedObservability)
 	if out := d.Must("systemctl is-enabled meshd-server meshd-agent mesh-proxy || true"); out != "disabled\ndisabled\ndisabled" {
 		t.Errorf("the package enables services:\n%s", out)
 	}
@@ -101,6 +102,7 @@ func tarball(t *testing.T, dir string) {
 	typePage(t, d)
 	d.Must("test -s /mnt/release/examples/server.hcl && systemctl restart meshd-server && meshctl members | grep v1.0.0")
 	hasOverride(t, d)
+	hasPrometheusFiles(t, d, "/mnt/release/observability")
 	top := d.Path("share", "release")
 	for _, program := range []string{"meshd", "mesh-proxy", "meshctl"} {
 		if got := output(t, filepath.Join(top, program), "--version"); !strings.Contains(got, "v1.0.0") {
@@ -134,6 +136,20 @@ func tarball(t *testing.T, dir string) {
 		slices.Sort(got)
 		if diff := cmp.Diff(want, got); diff != "" || len(want) == 0 {
 			t.Errorf("the components of %s, - program, + list:\n%s", program, diff)
+		}
+	}
+}
+
+const installedObservability = "/usr/share/meshd/observability"
+
+// hasPrometheusFiles checks that a directory has the files that docs/observability/README.md uses.
+func hasPrometheusFiles(t *testing.T, d *machines.Debian, dir string) {
+	t.Helper()
+
+	for _, name := range []string{"prometheus.yml", "alerts.yml", "dashboard.json"} {
+		want := check.Must(os.ReadFile("../../../docs/observability/" + name))
+		if d.Must("cat "+dir+"/"+name) != strings.TrimSpace(string(want)) {
+			t.Errorf("%s/%s differs from the manual's file", dir, name)
 		}
 	}
 }

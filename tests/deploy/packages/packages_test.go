@@ -107,6 +107,7 @@ func deb(t *testing.T, first, second string) {
 	d.Write("v1.0.0 answers\n", 0o644, "share", "www", "index.html")
 
 	typePage(t, d)
+	hasPrometheusFiles(t, d, installedObservability)
 	d.Must(`printf 'service "api" {\n port = 8081\n protocol = "http"\n}\n' >/etc/meshd/services.d/api.hcl &&
 systemd-run --quiet --unit=api python3 -m http.server --bind 127.0.0.1 --directory /mnt/www 8081 &&
 meshctl intention allow web api`)
