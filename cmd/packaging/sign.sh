@@ -24,6 +24,8 @@ key=${1:?$usage}
 build=$(realpath -m "${2:?$usage}")
 repository=$(realpath -m "${3:?$usage}")
 
+generate_key='gpg --quick-generate-key NAME rsa4096 sign never'
+
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
@@ -46,13 +48,34 @@ find_key() {
 	# Field 4 is the algorithm, and field 12 has an s if the key or subkey can sign.
 	if awk -F: '/^(sec|ssb):/ && $12 ~ /s/ && $4 != 1 { found = 1 } END { exit !found }' <<<"$keys"; then
 		fail "\"$key\" isn't an RSA key, which older versions of rpm require. To create one, run:" \
-			"gpg --quick-generate-key NAME rsa4096 sign"
+			"$generate_key"
 	fi
 
 	fingerprint=$(awk -F: '/^fpr:/ { print $10; exit }' <<<"$keys")
-	sign --output "$work/trial" --sign </dev/null || fail "can't sign with \"$key\". Check that it is unlocked and valid."
 	gpg --batch --export-options export-minimal --armor --export "$fingerprint" >"$work/meshd.asc"
 	gpg --batch --dearmor <"$work/meshd.asc" >"$work/keyring.gpg"
+}
+
+# check_key verifies a signature with Sequoia, as Debian 13 and RHEL 10 do. It is stricter than GnuPG.
+check_key() {
+	local expires
+	local renew="gpg --cert-digest-algo SHA256 --quick-set-expire $fingerprint never"
+	renew+=" && $renew '*'" # the subkeys
+
+	sign --output "$work/trial.sig" --detach-sign "$work/meshd.asc" ||
+		fail "can't sign with \"$key\". Check that it is unlocked and valid."
+	sqv --keyring "$work/meshd.asc" "$work/trial.sig" "$work/meshd.asc" >"$work/log" 2>&1 ||
+		fail "current versions of apt and rpm would reject \"$key\": $(<"$work/log")" \
+			$'\n'"To renew a SHA-1 self-signature, run: $renew" \
+			$'\n'"To replace a key that has fewer than 2,048 bits, run: $generate_key"
+
+	# Field 2 has an e or r if a key is expired or revoked, and field 7 is its expiry.
+	expires=$(gpg --batch --with-colons --list-keys "$fingerprint" |
+		awk -F: '(/^pub:/ || /^sub:/ && $12 ~ /s/) && $2 !~ /[er]/ && $7 { print $7 }' | sort -n | sed -n 1p)
+	if [[ -n $expires ]]; then
+		echo "sign: warning: \"$key\" expires on $(date -u -d "@$expires" +%F), and hosts will then reject the" \
+			"repositories. To remove the expiry, run: $renew" >&2
+	fi
 }
 
 # build_checksums lists the build's files, except for those that signing adds.
@@ -175,13 +198,26 @@ index_apt() {
 	local field=APT::FTPArchive::Release
 	apt-ftparchive --no-md5 --no-sha1 -o $field::Origin=meshd -o $field::Label=meshd -o $field::Suite=stable \
 		-o $field::Codename=stable -o $field::Components=main -o "$field::Architectures=$architectures" \
-		release "$suite" >"$work/Release"
+		-o $field::Acquire-By-Hash=yes release "$suite" >"$work/Release"
 	mv "$work/Release" "$suite/"
 	sign --output "$suite/InRelease" --clearsign "$suite/Release"
 	sign --armor --output "$suite/Release.gpg" --detach-sign "$suite/Release"
 
-	mkdir -p dists
-	cp -r "$suite" dists/
+	publish_suite "$suite" dists/stable
+}
+
+# publish_suite SUITE DIRECTORY adds a copy of each index under its hash, and keeps the earlier copies. A client then
+# finds the indexes that its InRelease lists, even if a cache has served an old one.
+publish_suite() {
+	local index bits
+	for index in "$1"/main/*/Packages*; do
+		for bits in 256 512; do
+			install -D -m 0644 "$index" "${index%/*}/by-hash/SHA$bits/$("sha${bits}sum" <"$index" | cut -d' ' -f1)"
+		done
+	done
+
+	mkdir -p "$2"
+	cp -r "$1"/{main,Release,Release.gpg,InRelease} "$2/" # InRelease last
 }
 
 index_yum() {
@@ -190,11 +226,12 @@ index_yum() {
 	sign --armor --output repodata/repomd.xml.asc --detach-sign repodata/repomd.xml
 }
 
-for program in gpg gpgv rpmsign apt-ftparchive createrepo_c; do
+for program in gpg gpgv sqv rpmsign apt-ftparchive createrepo_c; do
 	command -v "$program" >/dev/null || fail "$program is missing. As root, run: tests/testutil/setup/tools.sh sign"
 done
 
 find_key
+check_key
 check_build
 mkdir -p "$repository"
 check_repository

@@ -124,6 +124,7 @@ package pydoc3 python3
 sign  gpg      gpg
 sign  gpg-agent          gpg-agent
 sign  gpgv     gpgv
+sign  sqv      sqv
 sign  rpmsign  rpm
 sign  apt-ftparchive     apt-utils
 sign  createrepo_c       createrepo-c
