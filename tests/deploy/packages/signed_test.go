@@ -21,8 +21,10 @@ type releaser struct {
 	dir string
 }
 
-// releaserPrelude defines sign, and corrupt, which changes a file but not its size.
+// releaserPrelude defines sign, follow, which runs a command that sign has suggested, and corrupt, which changes a file
+// but not its size.
 const releaserPrelude = `sign() { "$CHECKOUT/cmd/packaging/sign.sh" "$@"; }
+follow() { command=$(sed -n "s/.*$1.*, run: //p" "$2"); eval "${command:?$(cat "$2")}"; }
 corrupt() { printf tampered | dd of="$1" bs=1 seek=$(($(stat -c %s "$1") / 2)) conv=notrunc status=none; }
 `
 
@@ -50,16 +52,20 @@ func signed(t *testing.T, first, second string) {
 
 	r := releaser{dir: t.TempDir()}
 	t.Cleanup(func() { r.must(t, "gpgconf --kill gpg-agent") })
-	r.must(t, `generate() { gpg --batch --passphrase '' --quick-generate-key "$1" "$2" sign never; }
-generate 'test releaser' rsa2048
-generate 'test other' rsa2048
-generate 'test curve' ed25519
+	r.must(t, `generate() { gpg --batch --passphrase '' --quick-generate-key "$@"; }
+generate 'test releaser' rsa2048 sign 1y
+generate 'test other' rsa2048 sign never
+generate 'test curve' ed25519 sign never
+generate 'test short' rsa1024 sign never
+gpg --batch --passphrase '' --cert-digest-algo SHA1 --quick-generate-key 'test legacy' rsa2048 sign never
 gpg --armor --export other >other.asc
 cp -r '`+first+`' first
 cp -r '`+second+`' second
-sign releaser first old
+sign releaser first old 2>warning || { cat warning; exit 1; }
 cp -r old new
-sign releaser second new`)
+sign releaser second new
+follow 'To remove the expiry' warning
+gpg --export-options export-minimal --armor --export releaser >renewed.asc`)
 
 	t.Run("checksums", func(t *testing.T) {
 		r.must(t, `cd first
@@ -95,6 +101,8 @@ cp old/SHA256SUMS.asc repository/
 		"sign unknown build repository":                      "no secret key matches",
 		"sign test build repository":                         "several keys match",
 		"sign curve build repository":                        "isn't an RSA key",
+		"sign short build repository":                        "would reject",
+		"sign legacy build repository":                       "SHA1",
 		"sign other build repository":                        "signed with another key",
 		"sign releaser missing repository":                   "has no SHA256SUMS",
 		"sign releaser build build/repository":               "which each build deletes",
@@ -107,6 +115,14 @@ cp old/SHA256SUMS.asc repository/
 		}
 	}
 
+	// The advice makes an old key usable, and a key without an expiry gets no warning.
+	r.must(t, `cp -r '`+unsigned+`' legacy
+if sign legacy legacy renewed 2>refusal; then exit 1; fi
+follow 'To renew' refusal
+sign legacy legacy renewed 2>warning || { cat warning; exit 1; }
+if grep expires warning; then exit 1; fi
+sqv --keyring renewed/meshd.asc renewed/apt/dists/stable/Release.gpg renewed/apt/dists/stable/Release`)
+
 	// Signing a rebuild of a published version changes no package.
 	r.must(t, "cp -r '"+unsigned+"' rebuilt; sign releaser rebuilt new; cmp rebuilt/SHA256SUMS second/SHA256SUMS")
 }
@@ -116,13 +132,16 @@ func bootClient(t *testing.T, r releaser, name string) *machines.Debian {
 	t.Helper()
 
 	d := machines.Boot(machines.NewNetwork(t, "").Host(t, name))
-	for _, file := range []string{"old", "new", "other.asc", "first/meshd.asc"} {
+	for _, file := range []string{"old", "new", "other.asc", "renewed.asc", "first/meshd.asc"} {
 		d.Share(t, filepath.Join(r.dir, file))
 	}
 	d.Write("- {hosts: localhost, gather_facts: false, roles: [install]}\n", 0o644, "share", "site.yml")
 	d.Write("- {hosts: localhost, gather_facts: false, tasks: [import_role: {name: uninstall, tasks_from: repository}]}\n",
 		0o644, "share", "remove.yml")
+	d.Write("- {hosts: localhost, gather_facts: false, tasks: [import_role: {name: uninstall, tasks_from: machine}]}\n",
+		0o644, "share", "uninstall.yml")
 	d.Share(t, "../../../ansible/roles")
+	d.Must("mkdir -p /mnt/collections/ansible_collections/meshd/mesh && cp -r /mnt/roles /mnt/collections/*/meshd/mesh/")
 	d.Must(`rm -rf /etc/apt/sources.list /etc/apt/sources.list.d/* /var/lib/apt/lists/* /etc/yum.repos.d &&
 mkdir /etc/yum.repos.d && ln -s old /mnt/served &&
 systemd-run --quiet --unit=web python3 -m http.server --bind 127.0.0.1 --directory /mnt 8000`)
@@ -170,6 +189,21 @@ func playbook(variables string) string {
 
 const removeRepository = "cd /mnt && LC_ALL=C.UTF-8 ANSIBLE_PIPELINING=1 /usr/bin/ansible-playbook remove.yml"
 
+// uninstall returns the command that removes the package, for a machine on which the role has found these files.
+func uninstall(found string) string {
+	return "cd /mnt && LC_ALL=C.UTF-8 ANSIBLE_PIPELINING=1 /usr/bin/ansible-playbook uninstall.yml " +
+		`-e '{"mesh__present": {"stdout_lines": [` + found + `]}}'`
+}
+
+// changesNothing runs a playbook that must have no work to do.
+func changesNothing(t *testing.T, d *machines.Debian, command string) {
+	t.Helper()
+
+	if out := d.Must(command); !strings.Contains(out, " changed=0 ") {
+		t.Errorf("%s isn't idempotent:\n%s", command, out)
+	}
+}
+
 const fromRepository = "mesh_repository=" + repositoryURL + "/ mesh_signing_key=meshd.asc "
 
 func installWithApt(t *testing.T, r releaser) {
@@ -181,8 +215,15 @@ func installWithApt(t *testing.T, r releaser) {
 
 	const upgrade = "rm -rf /var/lib/apt/lists/* && apt-get update && apt-get install -y meshd"
 	rejectsTampering(t, d, "apt/dists/stable/InRelease", "sed -i s/^Label:.*/Label:x/", upgrade, "is not signed")
-	rejectsTampering(t, d, "apt/dists/stable/main/*/Packages.gz", "corrupt", upgrade, "Hash Sum mismatch")
+	const index = "apt/dists/stable/main/*/by-hash/SHA512/$(cat new/apt/dists/stable/main/*/Packages.gz | sha512sum | cut -c-128)"
+	rejectsTampering(t, d, index, "corrupt", upgrade, "Hash Sum mismatch")
 	rejectsTampering(t, d, "apt/pool/main/*rc*.deb", "corrupt", upgrade, "Hash Sum mismatch")
+
+	// A cache serves the old InRelease along with the new indexes.
+	d.Must(`cd /mnt && cp -rl new cached && cp --remove-destination old/apt/dists/stable/InRelease cached/apt/dists/stable/ &&
+ln -sfn cached served && ` + upgrade + " && ln -sfn new served")
+	hasVersion(t, d, "v1.0.0")
+
 	d.Must(upgrade)
 	hasVersion(t, d, "v1.1.0-rc.1")
 
@@ -204,13 +245,32 @@ func installWithApt(t *testing.T, r releaser) {
 	hasVersion(t, d, "v1.0.0")
 	d.Must("ls /var/lib/apt/lists/*_old_*Packages*")
 
+	// Routine patching skips the package, but the role can still change its version.
+	const patch = "apt-get upgrade -y && apt-get dist-upgrade -y"
+	d.Must(patch)
+	hasVersion(t, d, "v1.0.0")
+	changesNothing(t, d, playbook(fromRepository+"mesh_version=1.0.0"))
+	d.Must(playbook("mesh_version=latest"))
+	hasVersion(t, d, "v1.1.0-rc.1")
+	d.Must(playbook("mesh_version=1.0.0") + " && " + patch)
+	hasVersion(t, d, "v1.0.0")
+	d.Must(playbook("mesh_version=1.0.0 mesh_hold=false") + " && " + patch)
+	hasVersion(t, d, "v1.1.0-rc.1")
+	d.Must("apt-mark hold meshd")
+
 	d.Must("cp /mnt/old/apt/pool/main/*.deb /mnt/first.deb")
 	out := d.Must(playbook("mesh_signing_key=meshd.asc mesh_package=first.deb"))
 	if !strings.Contains(out, "WARNING: mesh_signing_key doesn't verify") {
 		t.Errorf("the role didn't warn that a .deb file isn't verified:\n%s", out)
 	}
 
-	d.Must(removeRepository + " && test ! -e /etc/apt/sources.list.d/meshd.list -a ! -e /etc/apt/keyrings/meshd.asc")
+	d.Must(patch)
+	hasVersion(t, d, "v1.0.0")
+
+	remove := uninstall(`"/usr/bin/meshd", "/var/lib/dpkg/info/meshd.list"`)
+	d.Must(remove + " --check && apt-mark showhold | grep meshd")
+	d.Must(remove + " && test ! -e /usr/bin/meshd && ! apt-mark showhold | grep meshd")
+	d.Must("test ! -e /etc/apt/sources.list.d/meshd.list -a ! -e /etc/apt/keyrings/meshd.asc")
 }
 
 // installWithDnf uses Debian's dnf and rpm packages as a stand-in for Fedora and RHEL.
@@ -240,12 +300,34 @@ printf '[main]\nlocalpkg_gpgcheck=1\nreposdir=/etc/yum.repos.d\n' >/etc/dnf/dnf.
 
 	d.Must("dnf clean all && rpm --erase --allmatches gpg-pubkey && rm -r /etc/yum.repos.d/* /etc/pki/rpm-gpg /var/cache/dnf")
 	const withDnf = ` -e '{"ansible_facts": {"pkg_mgr": "dnf"}}'`
+	d.Must("echo 'exclude=kernel*' >>/etc/dnf/dnf.conf")
 	d.Must(playbook(fromRepository+"mesh_version=latest") + withDnf)
 	hasVersion(t, d, "v1.1.0-rc.1")
 
-	d.Must(removeRepository + " && test ! -e /etc/yum.repos.d/meshd.repo -a ! -e /etc/pki/rpm-gpg/meshd.asc")
+	// Routine patching skips the package. The role can still change its version, and keeps the host's own exclusions.
+	const patch = "dnf upgrade -y --refresh"
+	d.Must(playbook("mesh_version=1.0.0") + withDnf + " && " + patch)
+	hasVersion(t, d, "v1.0.0")
+	d.Must(playbook("mesh_version=1.0.0 mesh_hold=false") + withDnf + " && ! grep excludepkgs /etc/dnf/dnf.conf && " + patch)
+	hasVersion(t, d, "v1.1.0-rc.1")
+	d.Must("echo 'excludepkgs=glibc,meshd-extras' >>/etc/dnf/dnf.conf && cp /etc/dnf/dnf.conf /mnt/dnf.conf")
+
+	// A key whose expiry has changed replaces rpm's copy.
+	const keys = "rpm --query --queryformat '[%{PUBKEYS}]\\n' gpg-pubkey | sha256sum && rpm --query gpg-pubkey | wc -l"
+	before := d.Must(keys)
+	renew := playbook(fromRepository+"mesh_version=1.0.0 mesh_signing_key=renewed.asc") + withDnf
+	d.Must(renew + " && " + patch)
+	hasVersion(t, d, "v1.0.0")
+	if after := d.Must(keys); after == before || !strings.HasSuffix(after, "\n1") {
+		t.Errorf("rpm's keys and their count:\n%s\nbefore the renewal:\n%s", after, before)
+	}
+	changesNothing(t, d, renew)
+
+	remove := uninstall(`"/usr/bin/meshd"`)
+	d.Must(remove + " --check && " + remove + " && test ! -e /usr/bin/meshd && cmp /etc/dnf/dnf.conf /mnt/dnf.conf")
+	d.Must("test ! -e /etc/yum.repos.d/meshd.repo -a ! -e /etc/pki/rpm-gpg/meshd.asc")
 
 	// The key verifies a file even where dnf doesn't check local packages, which is its default.
-	d.Must("sed -i /localpkg_gpgcheck/d /etc/dnf/dnf.conf && rpm --erase meshd && cp /mnt/meshd*.rpm /mnt/unsigned.rpm")
+	d.Must("sed -i /localpkg_gpgcheck/d /etc/dnf/dnf.conf && cp /mnt/meshd*.rpm /mnt/unsigned.rpm")
 	rejects(t, d, playbook("mesh_signing_key=meshd.asc mesh_package=unsigned.rpm")+withDnf, "is not signed")
 }

@@ -4,3 +4,4 @@ mesh_package_remote_src: false
 mesh_repository: ""
 mesh_signing_key: ""
 mesh_version: ""
+mesh_hold: true

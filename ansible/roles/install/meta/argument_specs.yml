@@ -32,3 +32,9 @@ argument_specs:
         default: ""
         description: >-
           The version to install from the host's package repositories, such as C(1.2.0) or C(latest).
+      mesh_hold:
+        type: bool
+        default: true
+        description: >-
+          Whether to hold the package after installing it, so that routine patching with apt or dnf doesn't upgrade a host
+          ahead of its servers. The role itself can still upgrade and downgrade it. C(false) releases the hold.

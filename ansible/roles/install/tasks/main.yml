@@ -46,6 +46,7 @@
         name: "{{ mesh__file }}"
         state: present
         allow_downgrade: true
+        disable_excludes: main # the hold
         disable_gpg_check: "{{ mesh_signing_key | length == 0 }}" # local builds are unsigned
       when:
         - mesh_package is search('\.rpm$')
@@ -89,6 +90,7 @@
         update_cache: "{{ mesh_repository | length == 0 }}"
         cache_valid_time: "{{ 3600 if mesh_repository | length == 0 else 0 }}"
         allow_downgrade: true
+        allow_change_held_packages: true
       vars:
         # 1.2.1 must not match 1.2.10, and 1.2 must not match 1.20.
         mesh__wildcard: >-
@@ -101,4 +103,12 @@
         state: "{{ 'latest' if mesh_version == 'latest' else 'present' }}"
         update_cache: "{{ mesh_repository | length > 0 }}"
         allow_downgrade: true
+        disable_excludes: main # the hold
       when: ansible_facts.pkg_mgr != 'apt'
+
+# A hold would get in the way of whatever else installs the package.
+- name: Keep routine patching from upgrading the package
+  ansible.builtin.import_tasks: hold.yml
+  vars:
+    mesh__hold: "{{ mesh_hold }}"
+  when: mesh_package | length > 0 or mesh_version | length > 0

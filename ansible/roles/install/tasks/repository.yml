@@ -43,12 +43,26 @@
         mode: "0644"
       register: mesh__key_copied
 
+    # The rpm_key module of older Ansible versions fails on RHEL 10.1. Before version 6, rpm doesn't update a key that it
+    # already has, and neither does dnf, so a renewed key must replace their copies.
     - name: Import the key into rpm
-      ansible.builtin.rpm_key:
-        key: "{{ mesh__key_directory }}/meshd.asc"
-      when:
-        - not mesh__uses_apt | bool
-        - not (ansible_check_mode and mesh__key_copied is changed) # the file isn't there yet
+      ansible.builtin.shell:
+        cmd: |
+          set -e
+          scratch=$(mktemp -d)
+          trap 'rm -rf "$scratch"' EXIT
+          rpm --dbpath "$scratch" --import {{ mesh__key_directory }}/meshd.asc
+          content() { rpm "$@" --query --queryformat '[%{PUBKEYS}]' "$key"; }
+          for key in $(rpm --dbpath "$scratch" --query --queryformat '%{NAME}-%{VERSION} ' gpg-pubkey); do
+            [ "$(content)" != "$(content --dbpath "$scratch")" ] || continue
+            rm -rf /var/cache/dnf/meshd-*/pubring /var/cache/libdnf5/meshd-*/pubring
+            if rpm --quiet --query "$key"; then rpm --erase --allmatches "$key"; fi
+            rpm --import {{ mesh__key_directory }}/meshd.asc
+            echo imported
+          done
+      register: mesh__key_imported
+      changed_when: "'imported' in mesh__key_imported.stdout_lines"
+      when: not mesh__uses_apt | bool
 
     - name: Add the repository
       ansible.builtin.template:

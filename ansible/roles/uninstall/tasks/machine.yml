@@ -1,10 +1,18 @@
 ---
+- name: Release the hold on the package
+  ansible.builtin.include_role:
+    name: meshd.mesh.install
+    tasks_from: hold
+  vars:
+    mesh__hold: false
+
 # The package's scripts turn off traffic capture and DNS forwarding, and stop the units.
 - name: Remove the package with apt
   ansible.builtin.apt:
     name: meshd
     state: absent
     purge: true
+    force: "{{ ansible_check_mode }}" # the hold is still there
   environment: # with su, root inherits the user's PATH, which lacks tools that dpkg needs
     PATH: /usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
   when: "'/var/lib/dpkg/info/meshd.list' in mesh__present.stdout_lines"
@@ -14,6 +22,7 @@
   ansible.builtin.dnf:
     name: meshd
     state: absent
+    disable_excludes: main # in check mode, the hold is still there
   when: mesh__apt is skipped and '/usr/bin/meshd' in mesh__present.stdout_lines
 
 - name: Remove the package repository
@@ -69,8 +78,8 @@
   ansible.builtin.shell:
     cmd: >-
       grep -RlsE '/(etc|lib|run)/meshd/|meshd-(idle|agent)|mesh-proxy|[:#@]7453\b'
-      /etc/nomad.d /etc/docker /etc/containers /etc/cni /etc/dnsmasq.* /etc/unbound /etc/systemd/resolved.conf* /etc/systemd/system
-      || true
+      /etc/nomad.d /etc/docker /etc/containers /etc/cni /etc/dnsmasq.* /etc/NetworkManager/dnsmasq.d /etc/unbound
+      /etc/systemd/resolved.conf* /etc/systemd/system || true
   register: mesh__references
   changed_when: false
 
